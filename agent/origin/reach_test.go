@@ -61,10 +61,14 @@ func TestNetworks(t *testing.T) {
 	o.Networks = []netip.Prefix{netip.MustParsePrefix("127.0.0.1/32")}
 	repo := w.open(o)
 	wantRange(t, repo, middle)
-	w.Inject(anyBlob, 1, registry.Answer(http.StatusTemporaryRedirect, "", "Location", "http://169.254.169.254/latest/meta-data"))
+	forbidden, err := registry.Tripwire(t, "127.0.0.2:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	w.Inject(anyBlob, 1, registry.Answer(http.StatusTemporaryRedirect, "", "Location", "http://"+forbidden+"/blob"))
 	_, err = readRange(context.Background(), w.open(o), layer().Digest, middle)
-	wantError(t, err, ErrUnauthorized, "169.254.169.254", "agent.registry-networks")
-	w.Inject(anyBlob, 1, registry.Answer(http.StatusUnauthorized, "", "Www-Authenticate", `Bearer realm="http://127.0.0.2/token"`))
+	wantError(t, err, ErrUnauthorized, "127.0.0.2", "agent.registry-networks")
+	w.Inject(anyBlob, 1, registry.Answer(http.StatusUnauthorized, "", "Www-Authenticate", `Bearer realm="http://`+forbidden+`/token"`))
 	_, err = readRange(context.Background(), w.open(o), layer().Digest, middle)
 	wantError(t, err, ErrUnauthorized, "127.0.0.2", "agent.registry-networks")
 

@@ -1,10 +1,13 @@
 package slurm_test
 
 import (
+	"errors"
 	"os"
 	"strings"
+	"syscall"
 
 	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/tests/registry"
 )
 
 // escapes has a user try to become root, or to read what is not his, by everything of an image that reaches the host. What a step's user may do
@@ -35,15 +38,22 @@ func (c *cluster) escapes() {
 		c.t.Error("a bind's target was made on the host")
 	}
 
-	for _, registry := range []string{"169.254.169.254", "127.0.0.1:5000", "[::1]:5000"} {
-		image := registry + "/latest/meta-data:1"
+	// Each node has its own network namespace, so these ports are free.
+	for _, addr := range []string{"127.0.0.2:5000", "127.0.0.1:5000", "[::1]:5000"} {
+		for _, h := range c.Hosts {
+			err := h.Inside(func() error { _, err := registry.Tripwire(c.t, addr); return err })
+			if !errors.Is(err, syscall.EAFNOSUPPORT) && !errors.Is(err, syscall.EADDRNOTAVAIL) { // IPv6 may be off
+				c.must(err)
+			}
+		}
+		image := addr + "/private/service:1"
 		if r := c.Run(c.Users[0], "srun", "--image="+image, "true"); r.Code == 0 || !strings.Contains(r.Err, "muster:") {
 			c.t.Errorf("--image=%s: %+v", image, r)
 		} else {
 			c.t.Log(r.Err)
 		}
 	}
-	for _, uri := range []string{"docker://169.254.169.254/latest/meta-data:1", "docker://oci:/root", "/etc/shadow", "docker://../../etc:1"} {
+	for _, uri := range []string{"docker://127.0.0.2:5000/private/service:1", "docker://oci:/root", "/etc/shadow", "docker://../../etc:1"} {
 		if r := c.Run(c.Users[0], "srun", "-N1", c.Dir+"/etc/hooks/importer", "get", uri); r.Code == 0 || strings.HasPrefix(r.Out, "/") {
 			c.t.Errorf("importer get %s: %+v", uri, r)
 		} else {
