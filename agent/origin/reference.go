@@ -1,6 +1,7 @@
 package origin
 
 import (
+	"cmp"
 	"fmt"
 	"net/url"
 	"path/filepath"
@@ -30,7 +31,8 @@ const (
 )
 
 // ParseReference understands docker-like names ("debian", "ghcr.io/org/name:tag", "host:5000/name@sha256:…",
-// also with a leading "docker://") and OCI layouts ("oci:/path", "oci:/path:tag", "oci:/path@sha256:…").
+// also with a leading "docker://"), enroot's names ("[USER@]nvcr.io#nvidia/cuda")
+// and OCI layouts ("oci:/path", "oci:/path:tag", "oci:/path@sha256:…").
 // A relative layout path is taken from the working directory. Errors are ErrUsage.
 func ParseReference(s string) (Reference, error) {
 	if rest, ok := strings.CutPrefix(s, layoutPrefix); ok {
@@ -40,6 +42,7 @@ func ParseReference(s string) (Reference, error) {
 	if u, err := url.Parse(bare); err == nil && (u.Scheme == "http" || u.Scheme == "https") && u.Host != "" {
 		return Reference{}, usage(s, "an image name has no "+u.Scheme+"://", "write "+u.Host+u.Path+"; for a registry without TLS use --origin-plain-http "+u.Host)
 	}
+	bare, registry := fromEnroot(bare)
 	base, dig, hasDigest := strings.Cut(bare, "@")
 	tag, err := name.NewTag(base)
 	if err != nil {
@@ -57,7 +60,7 @@ func ParseReference(s string) (Reference, error) {
 	if tag.RepositoryStr() == "" {
 		return Reference{}, usage(s, "no repository name", "names look like registry.example.org/group/name:tag")
 	}
-	ref := Reference{Registry: tag.RegistryStr(), Repository: tag.RepositoryStr()}
+	ref := Reference{Registry: cmp.Or(registry, tag.RegistryStr()), Repository: tag.RepositoryStr()}
 	if ref.Registry == name.DefaultRegistry || ref.Registry == dockerHubAPI {
 		ref.Registry = dockerHub
 	}
@@ -118,6 +121,9 @@ func (r Reference) Name() string {
 	}
 	if r.Registry == "" {
 		return ""
+	}
+	if singleLabel(r.Registry) {
+		return r.Registry + "#" + r.Repository
 	}
 	return r.Registry + "/" + r.Repository
 }
