@@ -46,15 +46,19 @@ type Cluster struct {
 	plugin string
 	set    map[string]string
 	cloud  int
+	slurm  Installation
 }
 
 // Options say what a cluster is made of.
 type Options struct {
-	Nodes  int
-	Dir    string
-	Muster string // the program, readable for everybody
-	Plugin string // the directory that BuildPlugin has filled
-	Conf   string // lines for slurm.conf, before muster's own
+	Nodes int
+	Slurm Installation
+	// SlurmUser runs slurmctld as the account slurm instead of root.
+	SlurmUser bool
+	Dir       string
+	Muster    string // the program, readable for everybody
+	Plugin    string // the directory that BuildPlugin has filled
+	Conf      string // lines for slurm.conf, before muster's own
 	// Files are written beside slurm.conf. In both, and in Set, @DIR@ is the lab's directory, and @DIR@/here another one on each node.
 	Files map[string]string
 	// Set are settings of the agents and hooks, by key.
@@ -65,15 +69,6 @@ type Options struct {
 	Memory bool
 	// Rates of the links, Mbit/s; 0: not limited.
 	Rate, OriginRate int
-}
-
-// BuildPlugin builds the plug-in and the TaskProlog in a directory, as make does.
-func BuildPlugin(top, to string) error {
-	cmd := exec.Command("make", "-C", top, "plugin", "PLUGIN="+to)
-	if out, err := cmd.CombinedOutput(); err != nil {
-		return fmt.Errorf("building the plug-in (tests/setup installs gcc and libslurm-dev): %w: %s", err, out)
-	}
-	return nil
 }
 
 // New brings a cluster up: all nodes idle, all agents answering.
@@ -88,7 +83,8 @@ func New(ctx context.Context, o Options) (_ *Cluster, err error) {
 		return nil, err
 	}
 	c := &Cluster{
-		Lab: l, Ctl: l.Hosts[0], Nodes: l.Hosts[1:], etc: filepath.Join(l.Dir, "etc"), here: filepath.Join(l.Dir, "here"), muster: o.Muster, plugin: o.Plugin, set: o.Set, cloud: o.Cloud,
+		Lab: l, Ctl: l.Hosts[0], Nodes: l.Hosts[1:], etc: filepath.Join(l.Dir, "etc"), here: filepath.Join(l.Dir, "here"), muster: o.Muster,
+		plugin: filepath.Join(o.Plugin, o.Slurm.Name), slurm: o.Slurm, set: o.Set, cloud: o.Cloud,
 	}
 	defer func() {
 		if err != nil { // nothing else is left to look at
@@ -149,7 +145,7 @@ func (c *Cluster) hostFiles(memory bool) error {
 		}
 	}
 	for _, h := range c.Hosts {
-		script := "set -e\n"
+		script := "set -e\n" + c.slurm.mounts()
 		if memory {
 			script += fmt.Sprintf("cd %s; for d in jobs mounts; do mkdir $d; mount -t tmpfs -o mode=711 run $d; done\n", h.Dir)
 		}
@@ -211,8 +207,14 @@ KillWait=5
 PlugStackConfig=@DIR@/etc/plugstack.conf
 PartitionName=batch Nodes=@NODES@ Default=YES MaxTime=60 State=UP
 `+o.Conf) + nodes
-	// Naming the plug-in keeps slurmd from looking for a control group hierarchy that these hosts do not show.
-	files := map[string]string{"slurm.conf": conf, "cgroup.conf": "CgroupPlugin=cgroup/v1\n", "plugstack.conf": ""}
+	if o.SlurmUser {
+		conf = strings.Replace(conf, "SlurmUser=root", "SlurmUser=slurm", 1)
+		script := `cd "$0" && touch slurmctld.log slurmctld.pid && chown slurm: state slurmctld.log slurmctld.pid`
+		if out, err := c.Ctl.Command("sh", "-c", script, c.Dir).CombinedOutput(); err != nil {
+			return fmt.Errorf("%w: %s", err, out)
+		}
+	}
+	files := map[string]string{"slurm.conf": conf, "cgroup.conf": c.slurm.cgroupConf(), "plugstack.conf": ""}
 	for f, text := range o.Files {
 		files[f] = fill.Replace(text)
 	}
@@ -248,7 +250,9 @@ func (c *Cluster) Install(more ...string) error {
 				return err
 			}
 		}
-		if out, err := h.Command(c.muster, args...).CombinedOutput(); err != nil {
+		cmd := h.Command(c.muster, args...)
+		cmd.Env = c.env()
+		if out, err := cmd.CombinedOutput(); err != nil {
 			return fmt.Errorf("%s: muster install slurm: %w: %s", h.Name, err, out)
 		}
 	}
@@ -285,7 +289,8 @@ func (c *Cluster) start(h *lab.Host, name string, args ...string) error {
 		return err
 	}
 	defer log.Close()
-	cmd := h.Command(name, args...)
+	// Since Slurm 23.11 a daemon reconfigures by executing itself again, for which it needs its full path.
+	cmd := h.Command("sh", append([]string{"-c", `exec "$(command -v "$0")" "$@"`, name}, args...)...)
 	cmd.Env = c.env()
 	cmd.Stdout, cmd.Stderr = log, log
 	if err := cmd.Start(); err != nil {
@@ -296,7 +301,7 @@ func (c *Cluster) start(h *lab.Host, name string, args ...string) error {
 }
 
 func (c *Cluster) env() []string {
-	return []string{"PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root", "TERM=dumb", "LC_ALL=C", "SLURM_CONF=" + filepath.Join(c.etc, "slurm.conf"), "TMPDIR=" + os.TempDir()}
+	return []string{"PATH=" + c.slurm.path(), "HOME=/root", "TERM=dumb", "LC_ALL=C", "SLURM_CONF=" + filepath.Join(c.etc, "slurm.conf"), "TMPDIR=" + os.TempDir()}
 }
 
 func (c *Cluster) startDaemons(ctx context.Context) error {
