@@ -23,6 +23,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/configs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 	"github.com/muster-hpc/muster/peer"
@@ -217,18 +218,10 @@ func (a *app) repositories() (func(string, map[string]string) (origin.Repository
 func (a *app) registryNetworks() []netip.Prefix {
 	networks := []netip.Prefix{} // not nil: that would be all
 	for _, s := range a.cfg.Agent.RegistryNetworks {
-		n, _ := parseNetwork(s) // checked when the configuration was read
+		n, _ := config.ParseNetwork(s) // checked when the configuration was read
 		networks = append(networks, n)
 	}
 	return networks
-}
-
-// parseNetwork reads a network (10.1.0.0/16) or an address.
-func parseNetwork(s string) (netip.Prefix, error) {
-	if a, err := netip.ParseAddr(s); err == nil {
-		return netip.PrefixFrom(a, a.BitLen()), nil
-	}
-	return netip.ParsePrefix(s)
 }
 
 // agentWait is how long the agent waits for a registry that gives nothing before it looks for the bytes at other hosts.
@@ -341,10 +334,10 @@ func (a *app) reload(cmd *cobra.Command, id *peer.Identity, d *agent.Agent) {
 		return
 	}
 	var restart []string
-	was := settings(&a.cfg)
-	for i, s := range settings(&c) {
-		if s.key != "log.level" && !reflect.DeepEqual(s.value.Interface(), was[i].value.Interface()) {
-			restart = append(restart, s.key)
+	was := config.Settings(&a.cfg)
+	for i, s := range config.Settings(&c) {
+		if s.Key != "log.level" && !reflect.DeepEqual(s.Value.Interface(), was[i].Value.Interface()) {
+			restart = append(restart, s.Key)
 		}
 	}
 	var level slog.Level

@@ -9,7 +9,8 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/spf13/viper"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 )
 
 func parse(t *testing.T, args ...string) (Config, error) {
@@ -30,8 +31,8 @@ func TestSampleIsTheDefaults(t *testing.T) {
 		t.Fatal(err)
 	}
 	want := defaults()
-	for _, s := range settings(&got) { // empty or nil is the same
-		if list, ok := s.value.Addr().Interface().(*[]string); ok && len(*list) == 0 {
+	for _, s := range config.Settings(&got) { // empty or nil is the same
+		if list, ok := s.Value.Addr().Interface().(*[]string); ok && len(*list) == 0 {
 			*list = nil
 		}
 	}
@@ -43,13 +44,13 @@ func TestSampleIsTheDefaults(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, s := range settings(&want) {
-		leaf := s.key[strings.LastIndex(s.key, ".")+1:]
+	for _, s := range config.Settings(&want) {
+		leaf := s.Key[strings.LastIndex(s.Key, ".")+1:]
 		if !strings.Contains(string(b), leaf+":") {
-			t.Errorf("configs/agent.yaml does not have %s", s.key)
+			t.Errorf("configs/agent.yaml does not have %s", s.Key)
 		}
-		if s.help == "" {
-			t.Errorf("%s has no help", s.key)
+		if s.Help == "" {
+			t.Errorf("%s has no help", s.Key)
 		}
 	}
 }
@@ -66,19 +67,6 @@ func TestPrecedence(t *testing.T) {
 	if c.Store.Quota != 10<<30 || c.Store.Dir != "/variable" || c.Origin.Patience != 9*time.Second ||
 		c.Index.SpanSize != 2<<20 || c.Index.Use || c.Cores != 3 || len(c.Origin.PlainHTTP) != 2 {
 		t.Errorf("got %+v", c)
-	}
-}
-
-// A site's file says where the agent's store is. Users have stores of their own.
-func TestUsersHaveTheirStore(t *testing.T) {
-	v := viper.New()
-	v.SetConfigType("yaml")
-	if err := v.ReadConfig(strings.NewReader("store: {dir: /site, quota: 10GiB, allow-network-fs: true}\norigin: {plain-http: [a, b]}\ncores: 3\n")); err != nil {
-		t.Fatal(err)
-	}
-	got, err := withoutStore(v)
-	if err != nil || got.IsSet("store.dir") || got.IsSet("store.quota") || !got.GetBool("store.allow-network-fs") || len(got.GetStringSlice("origin.plain-http")) != 2 || got.GetInt("cores") != 3 {
-		t.Errorf("%v, %v", got.AllSettings(), err)
 	}
 }
 

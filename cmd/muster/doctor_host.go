@@ -70,7 +70,7 @@ func (a *app) doctorFuse(d *doctor, f features) {
 		d.bad(levelFail, "fuse", "unset "+lazyfs.CompatVariable, "%v%s", wrong, nobody)
 		return
 	}
-	dir, err := a.cfg.storeDir()
+	dir, err := a.cfg.StoreDir()
 	if err != nil {
 		return // doctorStore says so
 	}
@@ -145,7 +145,7 @@ const (
 )
 
 func (a *app) doctorStore(d *doctor) {
-	dir, err := a.cfg.storeDir()
+	dir, err := a.cfg.StoreDir()
 	if err != nil {
 		d.bad(levelFail, "store", "set store.dir", "%v", err)
 		return

@@ -44,11 +44,6 @@ var profiles = map[string]profile{
 	}},
 }
 
-// defaultProfiles are all but the one that brings programs.
-func defaultProfiles() []string {
-	return slices.DeleteFunc(slices.Sorted(maps.Keys(profiles)), func(p string) bool { return p == "slurm" })
-}
-
 // hostLibraries is where images for NVIDIA's devices look by themselves.
 const hostLibraries = "/usr/local/nvidia/lib64"
 

@@ -147,7 +147,7 @@ func (a *app) stagedSquashfs(ctx context.Context, step slurmStep, ref string) (s
 
 // importerDir is where this step's file is mounted without an agent.
 func (a *app) importerDir(step slurmStep) (string, error) {
-	dir, err := a.cfg.storeDir()
+	dir, err := a.cfg.StoreDir()
 	return filepath.Join(dir, "importer", step.own()), err
 }
 

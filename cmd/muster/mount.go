@@ -84,7 +84,7 @@ type mountFlags struct {
 func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountFlags) (m mounted, err error) {
 	cfg := a.cfg
 	// The mount's process works in / and may have another environment.
-	if cfg.Store.Dir, err = cfg.storeDir(); err != nil {
+	if cfg.Store.Dir, err = cfg.StoreDir(); err != nil {
 		return m, err
 	}
 	if r, err := origin.ParseReference(ref); err != nil {

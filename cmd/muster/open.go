@@ -59,7 +59,7 @@ func (a *app) repository(ref string) (origin.Repository, error) {
 
 // openStore opens the store, as configured or where it belongs.
 func (a *app) openStore() (*store.Store, error) {
-	dir, err := a.cfg.storeDir()
+	dir, err := a.cfg.StoreDir()
 	if err != nil {
 		return nil, fmt.Errorf("store: %w", err)
 	}

@@ -331,7 +331,7 @@ func seconds(s float64) string {
 func (a *app) space(p *preflight, img origin.Image) {
 	p.Needed = p.Size + int64(float64(p.Size)*indexFactor)
 	p.Unpacked = int64(float64(p.Size) * inflateFactor)
-	dir, err := a.cfg.storeDir()
+	dir, err := a.cfg.StoreDir()
 	if err != nil {
 		p.add(levelWarn, "where the store would be: %v", err)
 		return

@@ -1,0 +1,71 @@
+package config
+
+import (
+	"fmt"
+	"net"
+	"net/netip"
+	"path"
+	"path/filepath"
+	"slices"
+	"strconv"
+
+	"github.com/muster-hpc/muster/agent"
+)
+
+// check refuses values that would only fail later, far from where they were written.
+func (c *Config) check() error {
+	if !slices.Contains([]string{"debug", "info", "warn", "error"}, c.Log.Level) {
+		return fmt.Errorf("log.level is %q: it must be debug, info, warn or error", c.Log.Level)
+	}
+	if !slices.Contains([]string{"auto", "text", "json"}, c.Log.Format) {
+		return fmt.Errorf("log.format is %q: it must be auto, text or json", c.Log.Format)
+	}
+	if t := agent.Trust(c.Index.Trust); !slices.Contains([]agent.Trust{agent.TrustBuilder, agent.TrustTwo, agent.TrustSelf}, t) {
+		return fmt.Errorf("index.trust is %q: it must be builder, two or self", t)
+	}
+	if p, g := c.Network.Port, c.Network.GossipPort; p < 1 || p > 65535 || g < 1 || g > 65535 || p == g {
+		return fmt.Errorf("network.port %d and network.gossip-port %d must be two ports", p, g)
+	}
+	for _, a := range c.Agent.Admins {
+		if _, err := strconv.ParseUint(a, 10, 32); err != nil {
+			return fmt.Errorf("agent.admins has %q: it must be user ids", a)
+		}
+	}
+	for _, n := range c.Agent.RegistryNetworks {
+		if _, err := ParseNetwork(n); err != nil {
+			return fmt.Errorf("agent.registry-networks: %w", err)
+		}
+	}
+	for _, p := range slices.Concat(c.Agent.Registries, c.Cluster.Seeds) {
+		if _, err := path.Match(p, ""); err != nil {
+			return fmt.Errorf("%q is not a pattern: %w", p, err)
+		}
+	}
+	if c.Agent.Drain < 0 || c.Agent.Requests < 1 || c.Cluster.Hosts < 0 {
+		return fmt.Errorf("agent.drain, agent.requests and cluster.hosts must not be negative, requests not 0")
+	}
+	if c.Hooks.Deadline <= 0 || c.Hooks.Patience <= 0 || c.Hooks.Retries < 0 || !filepath.IsAbs(c.Hooks.Jobs) {
+		return fmt.Errorf("hooks.deadline and hooks.patience must be more than 0, hooks.retries not negative, hooks.jobs an absolute path")
+	}
+	if at := c.Mirror.Listen; at != "" {
+		host, _, err := net.SplitHostPort(at)
+		if ip := net.ParseIP(host); err != nil || host != "localhost" && (ip == nil || !ip.IsLoopback()) {
+			return fmt.Errorf("mirror.listen is %q: it must be an address of loopback with a port, such as 127.0.0.1:746", at)
+		}
+	}
+	if c.Cores < 0 || c.Origin.Connections < 0 || c.Origin.Patience < 0 || c.Origin.ResolvePatience < 0 {
+		return fmt.Errorf("cores, origin.connections and patience must not be negative")
+	}
+	if s := c.Index.SpanSize; s != 0 && (s < 64<<10 || s > 64<<20) {
+		return fmt.Errorf("index.span-size is %s: it must lie between 64KiB and 64MiB", s)
+	}
+	return nil
+}
+
+// ParseNetwork reads a network (10.1.0.0/16) or an address.
+func ParseNetwork(s string) (netip.Prefix, error) {
+	if a, err := netip.ParseAddr(s); err == nil {
+		return netip.PrefixFrom(a, a.BitLen()), nil
+	}
+	return netip.ParsePrefix(s)
+}

@@ -1,0 +1,138 @@
+package config
+
+import (
+	"encoding"
+	"errors"
+	"fmt"
+	"io/fs"
+	"math"
+	"os"
+	"reflect"
+	"slices"
+	"strings"
+
+	"github.com/go-viper/mapstructure/v2"
+	"github.com/spf13/pflag"
+	"github.com/spf13/viper"
+)
+
+// Load reads file (DefaultFile if empty and there), then variables, then flags.
+func Load(file string, flags *pflag.FlagSet) (Config, error) {
+	c := Default()
+	all := Settings(&c)
+	v := viper.New()
+	v.SetConfigType("yaml")
+	optional := file == ""
+	if optional {
+		file = DefaultFile
+	}
+	if f, err := os.Open(file); err == nil {
+		err = v.ReadConfig(f)
+		_ = f.Close()
+		if err != nil {
+			return c, fmt.Errorf("configuration %s: %w", file, err)
+		}
+	} else if !optional || !errors.Is(err, fs.ErrNotExist) {
+		return c, fmt.Errorf("configuration: %w", err)
+	}
+	// Only the file's keys are there so far.
+	if optional && os.Geteuid() != 0 {
+		var err error
+		if v, err = withoutStore(v); err != nil {
+			return c, fmt.Errorf("configuration %s: %w", file, err)
+		}
+	}
+	known := make([]string, len(all))
+	for i, s := range all {
+		known[i] = s.Key
+	}
+	for _, k := range v.AllKeys() {
+		if !slices.Contains(known, k) {
+			return c, fmt.Errorf("configuration %s: unknown key %q; the nearest known one is %q", file, k, nearest(k, known))
+		}
+	}
+	for _, s := range all {
+		v.SetDefault(s.Key, s.Value.Interface())
+		if err := v.BindEnv(s.Key, s.Variable()); err != nil {
+			return c, err
+		}
+		if flags != nil {
+			if f := flags.Lookup(s.Flag()); f != nil && f.Changed {
+				// As text, so that a flag, a variable and the file are read by the same rules.
+				v.Set(s.Key, f.Value.String())
+				if list, ok := f.Value.(pflag.SliceValue); ok {
+					v.Set(s.Key, list.GetSlice())
+				}
+			}
+		}
+	}
+	hook := mapstructure.ComposeDecodeHookFunc(
+		mapstructure.StringToTimeDurationHookFunc(),
+		mapstructure.StringToSliceHookFunc(","),
+		sizeHook,
+	)
+	if err := v.Unmarshal(&c, viper.DecodeHook(hook)); err != nil {
+		return c, fmt.Errorf("configuration: %w", err)
+	}
+	return c, c.check()
+}
+
+// withoutStore is the host's configuration for a user: the store in it is the agent's, and he has one of his own.
+func withoutStore(v *viper.Viper) (*viper.Viper, error) {
+	all := v.AllSettings()
+	if s, ok := all["store"].(map[string]any); ok {
+		delete(s, "dir")
+		delete(s, "quota")
+	}
+	own := viper.New()
+	return own, own.MergeConfigMap(all)
+}
+
+// sizeHook lets mapstructure read a Size from what YAML and variables give.
+func sizeHook(_, to reflect.Type, data any) (any, error) {
+	if to != reflect.TypeFor[Size]() {
+		return data, nil
+	}
+	if s, ok := data.(Size); ok {
+		return s, nil
+	}
+	var s Size
+	var _ encoding.TextUnmarshaler = &s
+	return s, s.UnmarshalText(fmt.Append(nil, data))
+}
+
+// nearest is the known key with the smallest edit distance from key. A key named without its group
+// (quota for store.quota) is near too.
+func nearest(key string, known []string) string {
+	best, least := "", math.MaxInt
+	for _, k := range known {
+		d := distance(key, k)
+		if _, leaf, ok := strings.Cut(k, "."); ok {
+			d = min(d, distance(key, leaf)+1)
+		}
+		if d < least {
+			best, least = k, d
+		}
+	}
+	return best
+}
+
+// distance is Levenshtein's: inserts, deletions and replacements of one byte that lead from a to b.
+func distance(a, b string) int {
+	row := make([]int, len(b)+1)
+	for j := range row {
+		row[j] = j
+	}
+	for i := range len(a) {
+		diagonal := row[0]
+		row[0] = i + 1
+		for j := range len(b) {
+			cost := 1
+			if a[i] == b[j] {
+				cost = 0
+			}
+			diagonal, row[j+1] = row[j+1], min(row[j+1]+1, row[j]+1, diagonal+cost)
+		}
+	}
+	return row[len(b)]
+}
