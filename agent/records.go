@@ -8,6 +8,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
+	"github.com/muster-hpc/muster/planner"
 )
 
 // A record is what an agent that is started again has to know of a mount: who it is for. Credentials are not in it.
@@ -43,7 +44,7 @@ func (j *job) recorded() record {
 func (j *job) goOn(r record) {
 	j.mount, j.of = r.Made, r.Of
 	j.accepted.Store(r.Accepted)
-	j.offered <- r.Spec
+	j.offered <- replan(r.Spec)
 	j.state.Mount = r.Mount
 }
 
@@ -140,4 +141,16 @@ func (a *Agent) sweepMountDirs() {
 			cancel()
 		}
 	}
+}
+
+// replan adapts a stored spec to this planner version. The blobs and nodes stay, so the tag is not resolved again and
+// all upgraded nodes of the job arrive at the same plan.
+func replan(encoded []byte) []byte {
+	if spec, err := planner.DecodeJobSpec(encoded); err == nil {
+		spec.Planner = planner.Version
+		if b, err := spec.Encode(); err == nil {
+			return b
+		}
+	}
+	return encoded
 }

@@ -1,0 +1,69 @@
+package agent_test
+
+import (
+	"encoding/json"
+	"errors"
+	"maps"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/planner"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// After an upgrade that changes the planner, a running job still reads the bytes that are not local yet, and from the
+// image that it mounted, although the tag has moved.
+func TestRestartWithAnotherPlannerVersion(t *testing.T) {
+	w := newWorld(t, 1<<20)
+	mounts := func(o *agent.Options) { o.Mounts = filepath.Join(w.dir, "mounts") }
+	n := w.start("n0", mounts)
+	stage := func(job string) *control.Report {
+		return w.stage(n, 1, func(q *control.StageRequest) { q.Job, q.NoMount = job, false })
+	}
+	first := stage("job")
+	defer func() { w.unstage(n, "job") }()
+	want := sums(t, stage("reference").Hosts[0].Mount)
+	w.unstage(n, "reference")
+	layer, err := n.store.Blob(w.layers[0])
+	if err != nil {
+		t.Fatal(err)
+	}
+	layer.Drop(ztoc.Range{End: w.size})
+	layer.Close()
+	n.stop()
+	w.retag()
+
+	files, _ := filepath.Glob(filepath.Join(n.store.Dir(), "state", "jobs", "*.json"))
+	if len(files) != 1 {
+		t.Fatalf("records: %v", files)
+	}
+	check := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	var record map[string]any
+	var stored struct{ Spec []byte }
+	b, err := os.ReadFile(files[0])
+	check(errors.Join(err, json.Unmarshal(b, &record), json.Unmarshal(b, &stored)))
+	spec, err := planner.DecodeJobSpec(stored.Spec)
+	check(err)
+	spec.Planner--
+	record["spec"], err = spec.Encode()
+	check(err)
+	delete(record, "version")
+	b, err = json.Marshal(record)
+	check(errors.Join(err, os.WriteFile(files[0], b, 0o600)))
+
+	n = w.start("n0", mounts)
+	if got := sums(t, first.Hosts[0].Mount); len(want) == 0 || !maps.Equal(got, want) {
+		t.Errorf("read %d files, which differ from the image's %d", len(got), len(want))
+	}
+	if r := stage("job"); r.Failed > 0 || r.Digest != first.Digest {
+		t.Errorf("%s is mounted, but the stage reports %+v", first.Digest, r)
+	}
+}
