@@ -34,6 +34,12 @@ type HoldOptions struct {
 	Optional     []string // paths of the host shown at the same place where they are there
 	ReadOnly     bool
 	WritableSize int64
+	Drivers      Drivers
+	RemapRoot    bool   // the user appears as root
+	Workdir      string // created if it is missing
+	// Layer is a node-local directory that keeps what is written, in place of memory. Holdings that are open at the
+	// same time share it, so each must stay open for as long as processes use its root.
+	Layer string
 }
 
 // Hold makes a Holding for the calling user, who is not root. It sees the host's processes, network and devices; what is written outside of

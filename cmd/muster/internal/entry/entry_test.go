@@ -1,4 +1,4 @@
-package main
+package entry
 
 import (
 	"os"
@@ -17,15 +17,16 @@ func TestEntry(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Setenv("SITE_A", "1")
-	a := &app{cfg: defaults()}
-	a.cfg.Entry.Binds = []string{"/scratch", "/data/all:/data:ro"}
-	a.cfg.Entry.Env = []string{"SITE_*", "OMP=2"}
-	a.cfg.Entry.CDI = []string{"x/gpu=all", "y/fpga=0"} // of the second this host has none
-	a.cfg.Entry.CDIDirs = []string{dir}
-	if err := checkEntry(&a.cfg); err != nil {
+	c := Config{Profiles: DefaultProfiles()}
+	c.Binds = []string{"/scratch", "/data/all:/data:ro"}
+	c.Env = []string{"SITE_*", "OMP=2"}
+	c.CDI = []string{"x/gpu=all", "y/fpga=0"} // of the second this host has none
+	c.CDIDirs = []string{dir}
+	if err := c.Check(); err != nil {
 		t.Fatal(err)
 	}
-	binds, env, err := a.entry(nil)
+	e, err := c.Resolve(os.Environ())
+	binds, env := e.Binds, e.Env(nil)
 	if err != nil || !slices.Equal(env, []string{"SITE_A=1", "OMP=2", "GPU=0"}) {
 		t.Errorf("%q, %v", env, err)
 	}
@@ -39,21 +40,21 @@ func TestEntry(t *testing.T) {
 			t.Errorf("no %+v in %+v", want, binds)
 		}
 	}
-	a.cfg.Entry.CDI = []string{"x/gpu=7"}
-	if _, _, err := a.entry(nil); err == nil || !strings.Contains(err.Error(), "x/gpu=7") {
+	c.CDI = []string{"x/gpu=7"}
+	if _, err := c.Resolve(nil); err == nil || !strings.Contains(err.Error(), "x/gpu=7") {
 		t.Errorf("a device that is not there: %v", err)
 	}
 	for _, wrong := range []func(*Config){
-		func(c *Config) { c.Entry.Profiles = []string{"gpus"} },
-		func(c *Config) { c.Entry.Binds = []string{"scratch"} },
-		func(c *Config) { c.Entry.Binds = []string{"/"} },
-		func(c *Config) { c.Entry.Binds = []string{"/a:/b:rx"} },
-		func(c *Config) { c.Entry.Env = []string{"=x"} },
+		func(c *Config) { c.Profiles = []string{"gpus"} },
+		func(c *Config) { c.Binds = []string{"scratch"} },
+		func(c *Config) { c.Binds = []string{"/"} },
+		func(c *Config) { c.Binds = []string{"/a:/b:rx"} },
+		func(c *Config) { c.Env = []string{"=x"} },
 	} {
-		c := defaults()
+		var c Config
 		wrong(&c)
-		if err := checkEntry(&c); err == nil {
-			t.Errorf("%+v is taken", c.Entry)
+		if err := c.Check(); err == nil {
+			t.Errorf("%+v is taken", c)
 		}
 	}
 }

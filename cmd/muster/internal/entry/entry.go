@@ -1,0 +1,141 @@
+// Package entry resolves the "entry" section of the configuration: the host files, devices and environment variables
+// that containers get. Whatever a node lacks is omitted, so that one configuration serves all nodes.
+package entry
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/agent/runtime/cdi"
+)
+
+// Config is the "entry" section of the configuration.
+type Config struct {
+	Profiles []string
+	Binds    []string // SRC[:DST[:FLAGS]]
+	Env      []string // see ExpandEnv
+	CDI      []string // vendor/class=name
+	CDIDirs  []string
+}
+
+// An Entry is a Config resolved on this node.
+type Entry struct {
+	Binds   []runtime.Bind
+	Drivers runtime.Drivers
+	env     []string
+}
+
+// Check validates c without looking at the node.
+func (c Config) Check() error {
+	for _, p := range c.Profiles {
+		if _, ok := profiles[p]; !ok {
+			return fmt.Errorf("entry.profiles has %q: it must be one of %s", p, strings.Join(profileNames(), ", "))
+		}
+	}
+	for _, s := range c.Binds {
+		if b, err := runtime.ParseBind(s); err != nil || !filepath.IsAbs(s) || b.Source == "/" {
+			return fmt.Errorf("entry.binds has %q: it must be SRC[:DST[:ro]] with absolute paths other than /", s)
+		}
+	}
+	if _, err := ExpandEnv(c.Env, nil); err != nil {
+		return fmt.Errorf("entry.env: %w", err)
+	}
+	return nil
+}
+
+// Resolve finds what c names on this node. Patterns in c.Env select from environ.
+func (c Config) Resolve(environ []string) (e Entry, err error) {
+	for _, name := range c.Profiles {
+		e.addProfile(profiles[name])
+	}
+	for _, s := range c.Binds {
+		b, err := runtime.ParseBind(s)
+		if err != nil {
+			return e, fmt.Errorf("entry.binds: %w", err)
+		}
+		b.Optional = true
+		e.Binds = append(e.Binds, b)
+	}
+	if e.env, err = ExpandEnv(c.Env, environ); err != nil {
+		return e, fmt.Errorf("entry.env: %w", err)
+	}
+	for _, d := range c.CDI {
+		edits, err := cdi.Find(c.CDIDirs, []string{d})
+		if errors.Is(err, cdi.ErrNoKind) {
+			continue
+		}
+		if err != nil {
+			return e, fmt.Errorf("entry.cdi: %w", err)
+		}
+		for _, m := range append(edits.Nodes, edits.Mounts...) {
+			e.Binds = append(e.Binds, runtime.Bind{Source: m.Host, Target: m.Container, ReadOnly: m.ReadOnly})
+		}
+		e.env = append(e.env, edits.Env...)
+	}
+	return e, nil
+}
+
+// Env returns the variables that override those of the image. Driver libraries are found through the linker cache,
+// so LD_LIBRARY_PATH only changes if the image sets it: its directories, which may hold stubs, are searched first.
+func (e Entry) Env(image []string) []string {
+	for _, kv := range slices.Backward(image) {
+		dirs, ok := strings.CutPrefix(kv, "LD_LIBRARY_PATH=")
+		if !ok {
+			continue
+		}
+		if len(e.Drivers.Libraries) == 0 || slices.Contains(strings.Split(dirs, ":"), hostLibraries) {
+			break
+		}
+		return append([]string{"LD_LIBRARY_PATH=" + strings.TrimSuffix(hostLibraries+":"+dirs, ":")}, e.env...)
+	}
+	return slices.Clone(e.env)
+}
+
+// Apply adds e to the root file system of a job step.
+func (e Entry) Apply(o *runtime.HoldOptions) error {
+	o.Drivers = e.Drivers
+	for _, b := range e.Binds {
+		plain := b == runtime.Bind{Source: b.Source, Target: b.Source, Optional: b.Optional}
+		switch {
+		case plain && b.Optional:
+			o.Optional = append(o.Optional, b.Source) // not mounted again if a parent directory is
+		case plain && strings.HasPrefix(b.Source, "/dev/"): // a step has the host's /dev
+			if _, err := os.Stat(b.Source); err != nil {
+				return err
+			}
+		default:
+			o.Binds = append(o.Binds, b)
+		}
+	}
+	return nil
+}
+
+// ExpandEnv turns settings into variables. Each is NAME=VALUE, or a name or glob pattern that selects from environ.
+func ExpandEnv(settings, environ []string) (env []string, err error) {
+	for _, s := range settings {
+		pattern, _, hasValue := strings.Cut(s, "=")
+		if pattern == "" {
+			return nil, fmt.Errorf("%q has no name", s)
+		}
+		if hasValue {
+			env = append(env, s)
+			continue
+		}
+		if _, err := path.Match(pattern, ""); err != nil {
+			return nil, fmt.Errorf("%q: %w", s, err)
+		}
+		for _, kv := range environ {
+			name, _, _ := strings.Cut(kv, "=")
+			if ok, _ := path.Match(pattern, name); ok {
+				env = append(env, kv)
+			}
+		}
+	}
+	return env, nil
+}
