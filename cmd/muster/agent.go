@@ -89,7 +89,7 @@ func (a *app) agent(cmd *cobra.Command) error {
 	// Hooks outlast the signal to stop, as the stages do that they wait for.
 	hooks, end := context.WithCancel(cmd.Context())
 	defer end()
-	go a.serveHooks(hooks)
+	go a.hookRunner().Serve(hooks)
 	return d.Run(ctx, func() { _ = mountd.Notify("READY=1") })
 }
 

@@ -102,7 +102,7 @@ func printChecked(w io.Writer, all []checked) {
 }
 
 func (a *app) doctorSlurm(d *doctor, node string) {
-	file := a.slurmConf()
+	file := a.hookRunner().SlurmConf()
 	if _, err := os.Stat(file); errors.Is(err, fs.ErrNotExist) {
 		d.ok("slurm", "no %s: not a Slurm node", file)
 		return

@@ -241,7 +241,7 @@ func (a *app) doctorNetwork(d *doctor) {
 
 func (a *app) doctorAgent(ctx context.Context, d *doctor, name string) {
 	const remedy = "systemctl enable --now muster-agent, and look at 'journalctl -u muster-agent'"
-	ctx, cancel := context.WithTimeout(ctx, agentBound)
+	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
 	c, err := a.agentClient()
 	if err != nil {

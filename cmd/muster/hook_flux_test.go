@@ -16,7 +16,6 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/tests/images"
 )
 
@@ -258,11 +257,12 @@ func TestFluxShell(t *testing.T) {
 	}
 	n.ok("mount", n.image, root)
 	defer n.ok("umount", root)
-	a := &app{cfg: defaults()}
-	a.cfg.Hooks.Jobs = filepath.Join(n.dir, "jobs")
-	job := jobhooks.Job{Scheduler: "flux", ID: "f8", UID: visitor, GID: visitor}
-	if err := a.writeNote(job, jobNote{Job: job.Stage(), Image: "reg.example/app:1", Rootfs: root}); err != nil {
+	jobs := filepath.Join(n.dir, "jobs")
+	if err := os.Mkdir(jobs, 0o755); err != nil {
 		t.Fatal(err)
+	}
+	for _, name := range []string{"jobs/flux-f8", "jobs/flux-f8.user"} { // as the prolog writes them
+		n.write(name, fmt.Sprintf(`{"job":"flux-f8","image":"reg.example/app:1","rootfs":%q}`, root))
 	}
 
 	device := "/dev/muster-test" // as vendors' are, in the host's /dev; it is another /dev/null
@@ -291,7 +291,7 @@ devices: [{name: "0", containerEdits: {env: [FAKE_DEVICE=0], deviceNodes: [{path
 		cmd := visits.command()
 		muster, cmd.Path = cmd.Path, filepath.Join(n.dir, "shell")
 		cmd.Args = append([]string{"shell", filepath.Join(n.dir, "flux_muster.so"), filepath.Join(n.dir, "info")}, command...)
-		cmd.Env = append(append(cmd.Env, "CONF_muster="+muster, "MUSTER_HOOKS_JOBS="+a.cfg.Hooks.Jobs, "MUSTER_AGENT_SOCKET="+filepath.Join(n.dir, "none")), entry...)
+		cmd.Env = append(append(cmd.Env, "CONF_muster="+muster, "MUSTER_HOOKS_JOBS="+jobs, "MUSTER_AGENT_SOCKET="+filepath.Join(n.dir, "none")), entry...)
 		var errs bytes.Buffer
 		cmd.Stderr = &errs
 		out, _ := cmd.Output()

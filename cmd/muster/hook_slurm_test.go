@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/jobhooks/slurm"
 	"github.com/muster-hpc/muster/tests/images"
 )
 
@@ -100,21 +99,6 @@ func TestSlurmHooks(t *testing.T) {
 	}
 }
 
-// TestSlurmSettings: hooks find a setting that is in an included file, also behind one that they cannot read.
-func TestSlurmSettings(t *testing.T) {
-	dir := t.TempDir()
-	t.Setenv("SLURM_CONF", filepath.Join(dir, "slurm.conf"))
-	for name, text := range map[string]string{"slurm.conf": "Include nowhere.conf\nInclude times.conf\nTmpFS=/scratch\n", "times.conf": "PrologEpilogTimeout=8\n"} {
-		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	conf := (&app{}).slurmSettings()
-	if got := slurm.Deadline(time.Minute, conf); got != 6*time.Second || slurm.Setting(conf, "TmpFS") != "/scratch" {
-		t.Errorf("deadline %v of %q", got, conf)
-	}
-}
-
 // A busyAgent takes its time to tell a job's nodes, and notes whether who asked has waited for it.
 type busyAgent struct {
 	control.Agent
@@ -123,7 +107,7 @@ type busyAgent struct {
 
 func (a busyAgent) Stage(ctx context.Context, _ control.Caller, _ control.StageRequest, _ func(control.StageEvent) error) error {
 	select {
-	case <-time.After(agentBound + announceBound): // longer than other questions may take
+	case <-time.After(6 * time.Second): // longer than other questions may take
 		a.told <- true
 	case <-ctx.Done():
 		a.told <- false

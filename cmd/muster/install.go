@@ -15,6 +15,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/muster-hpc/muster/cmd/muster/internal/hooks"
 	"github.com/muster-hpc/muster/jobhooks/slurm"
 )
 
@@ -78,7 +79,7 @@ func (a *app) installSlurm(f installFlags) error {
 	if err != nil {
 		return err
 	}
-	f.site.Muster, f.site.Jobs, f.site.Socket = exe, a.cfg.Hooks.Jobs, hooksSocket(a.cfg.Agent.Socket)
+	f.site.Muster, f.site.Jobs, f.site.Socket = exe, a.cfg.Hooks.Jobs, hooks.Socket(a.cfg.Agent.Socket)
 	f.site.Config = a.configFile
 	if f.built == "" {
 		f.built = filepath.Dir(exe)

@@ -16,7 +16,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
@@ -163,8 +162,4 @@ type app struct {
 	json       bool
 	level      slog.LevelVar                    // of the log; set by openLog
 	signalsTo  atomic.Pointer[chan<- os.Signal] // set while signals belong to the command that runs
-	environ    []string                         // of a hook that the agent runs for somebody, and
-	program    string                           // the muster that he would have run, and
-	caller     int32                            // his process
-	toAgent    *control.Client                  // the agent itself
 }

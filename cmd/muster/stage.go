@@ -17,9 +17,6 @@ import (
 
 // agentClient is a client of this host's agent.
 func (a *app) agentClient() (*control.Client, error) {
-	if a.toAgent != nil {
-		return a.toAgent.Lend(), nil
-	}
 	return control.Dial(a.cfg.Agent.Socket)
 }
 

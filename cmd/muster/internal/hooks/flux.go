@@ -1,4 +1,4 @@
-package main
+package hooks
 
 import (
 	"bufio"
@@ -15,43 +15,26 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
-	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/flux"
 )
 
-func (a *app) fluxHooks() *cobra.Command {
-	c := &cobra.Command{
-		Use:   "flux",
-		Short: "what Flux calls: prolog, epilog and others",
-		Long: `The hooks of Flux. A job names its image with -o muster.image=REF (flux run, submit, batch, alloc), or with
---setattr=system.muster.image=REF.`,
-	}
-	addHook(c, "prolog", "job-manager.prolog, per rank: mounts the job's image on this node, or tells the job why not", a.fluxProlog)
-	addHook(c, "epilog", "job-manager.epilog, per rank: releases what the job had on this node", a.fluxEpilog)
-	addHook(c, "housekeeping", "job-manager.housekeeping: releases what an epilog has left, and keeps the store within its quota", a.fluxHousekeeping)
-	addHook(c, "step", "for the shell plug-in: makes the root of a job's tasks and holds it until standard input ends", a.fluxStep)
-	addHook(c, "watch", "on one host, as the instance's owner: brings images of waiting jobs early, and ends jobs whose image is none", a.fluxWatch)
-	return c
-}
-
-// fluxProlog mounts and judges. Only a node that cannot mount anything fails: Flux drains it for every other exit than 0.
-func (a *app) fluxProlog(ctx context.Context) error {
+// FluxProlog mounts and judges. Only a node that cannot mount anything fails: Flux drains it for every other exit than 0.
+func (r *Runner) FluxProlog(ctx context.Context) error {
 	j, err := flux.Hook(os.Getenv)
 	if err != nil {
-		a.say("%v", err)
+		r.logf("%v", err)
 		return nil
 	}
 	// Whose epilog would not know what there is to release, leaves it to the job's shells to bring the image and take it away: a Flux of a user's own.
-	if os.MkdirAll(a.cfg.Hooks.Jobs, 0o711) != nil || unix.Access(a.cfg.Hooks.Jobs, unix.W_OK) != nil {
+	if os.MkdirAll(r.JobsDir, 0o711) != nil || unix.Access(r.JobsDir, unix.W_OK) != nil {
 		return nil
 	}
 	var s flux.Spec
 	if err := askFlux(ctx, &s, "job", "info", j.ID, "jobspec"); err != nil {
-		a.say("job %s: %v: its shell looks for an image by itself", j.ID, err)
+		r.logf("job %s: %v: its shell looks for an image by itself", j.ID, err)
 		return nil
 	}
 	ask, wrong := s.Ask()
@@ -61,64 +44,59 @@ func (a *app) fluxProlog(ctx context.Context) error {
 	if errors.Is(wrong, jobhooks.ErrNoImage) {
 		return nil
 	}
-	var r flux.Resources
+	var res flux.Resources
 	var rank int
-	err = errors.Join(askFlux(ctx, &r, "job", "info", j.ID, "R"), askFlux(ctx, &rank, "getattr", "rank"))
+	err = errors.Join(askFlux(ctx, &res, "job", "info", j.ID, "R"), askFlux(ctx, &rank, "getattr", "rank"))
 	if err == nil {
-		err = flux.Place(&j, r, rank)
+		err = flux.Place(&j, res, rank)
 	}
 	if err != nil { // the agent knows this host, and the job's shells know the others
-		a.say("job %s: %v", j.ID, err)
+		r.logf("job %s: %v", j.ID, err)
 	}
 	who, _ := accountOf(ctx, j.UID)
 	j.User, j.GID = who.name, who.gid
-	v, message := a.mountFor(ctx, j, wrong, a.cfg.Hooks.Deadline)
+	v, message := r.mountFor(ctx, j, wrong, r.PrologTimeout)
 	run, fail := flux.Tell(j, v, message)
 	if run != nil {
 		// An exception on the job ends its prologs, this one too: the command that raises it must not be cut off.
 		if _, err := fluxCommand(context.WithoutCancel(ctx), run...); err != nil {
-			a.say("%v", err)
+			r.logf("%v", err)
 		}
 	}
 	if fail != 0 {
-		return &coded{fail, errors.New(message)}
+		return withCode(fail, errors.New(message))
 	}
 	return nil
 }
 
-// fluxEpilog releases, and never fails: that would cost the node its place for something that housekeeping, or the agent, puts right.
-func (a *app) fluxEpilog(ctx context.Context) error {
+// FluxEpilog releases, and never fails: that would cost the node its place for something that housekeeping, or the agent, puts right.
+func (r *Runner) FluxEpilog(ctx context.Context) error {
 	j, err := flux.Hook(os.Getenv)
 	if err != nil {
-		a.say("%v", err)
+		r.logf("%v", err)
 		return nil
 	}
-	a.releaseJob(ctx, j)
+	r.releaseJob(ctx, j)
 	return nil
 }
 
-// fluxHousekeeping runs after the job is off the record, on a node that no job has. It never fails either.
-func (a *app) fluxHousekeeping(ctx context.Context) error {
+// FluxHousekeeping runs after the job is off the record, on a node that no job has. It never fails either.
+func (r *Runner) FluxHousekeeping(ctx context.Context) error {
 	j, err := flux.Hook(os.Getenv)
 	if err != nil {
-		a.say("%v", err)
+		r.logf("%v", err)
 		return nil
 	}
-	if _, err := os.Stat(a.notePath(j.Stage())); err == nil { // the epilog was killed, or there is none
-		a.releaseJob(ctx, j)
+	if _, err := os.Stat(r.recordPath(j.Stage())); err == nil { // the epilog was killed, or there is none
+		r.releaseJob(ctx, j)
 	} else {
-		a.removeNote(j.Stage()) // what a prolog was writing when it was killed
+		r.removeRecord(j.Stage()) // what a prolog was writing when it was killed
 	}
 	if os.Geteuid() != 0 { // a Flux of a user's own, on a node whose store is root's
 		return nil
 	}
-	st, err := a.openStore()
-	if err == nil {
-		_, err = st.GC(store.GCOptions{})
-		_ = st.Close()
-	}
-	if err != nil {
-		a.say("job %s: %v", j.ID, err)
+	if err := r.Cache.Trim(); err != nil {
+		r.logf("job %s: %v", j.ID, err)
 	}
 	return nil
 }
@@ -126,26 +104,26 @@ func (a *app) fluxHousekeeping(ctx context.Context) error {
 // maxShell bounds what a shell may say of itself: jobspecs carry scripts and files.
 const maxShell = 256 << 20
 
-// fluxStep is enterStep for Flux's shell plug-in, which passes on in one line what the shell knows. A job that is an instance of its own stays on
+// FluxStep is enterStep for Flux's shell plug-in, which passes on in one line what the shell knows. A job that is an instance of its own stays on
 // the host: the last line is "host" then, and the variables before it tell the shells within.
-func (a *app) fluxStep(ctx context.Context) error {
+func (r *Runner) FluxStep(ctx context.Context) error {
 	line, err := bufio.NewReader(io.LimitReader(os.Stdin, maxShell)).ReadBytes('\n')
 	if err != nil {
-		return a.enterStep(ctx, step{}, fmt.Errorf("%w: what the shell says of itself: %w", jobhooks.ErrEnvironment, err))
+		return r.enterStep(ctx, step{}, fmt.Errorf("%w: what the shell says of itself: %w", jobhooks.ErrEnvironment, err))
 	}
 	shell, err := flux.ParseShell(line)
 	if err != nil {
-		return a.enterStep(ctx, step{}, err)
+		return r.enterStep(ctx, step{}, err)
 	}
 	s := step{Shown: []string{shell.Env("HOME"), shell.Spec.Attributes.System.Cwd}}
 	var ask flux.Ask
 	s.Job, ask, err = shell.Wants(os.Getenv, parsesAsReference)
 	s.Binds, s.UID, s.GID = ask.Bind, uint32(os.Geteuid()), uint32(os.Getegid())
 	if errors.Is(err, jobhooks.ErrNoImage) {
-		a.tellPlugin("host", "no image")
+		r.tellPlugin("host", "no image")
 		return nil
 	}
-	if _, missing := os.Stat(a.notePath(s.Stage())); missing != nil && !shell.Spec.Instance() { // no prolog has run here, so no epilog will
+	if _, missing := os.Stat(r.recordPath(s.Stage())); missing != nil && !shell.Spec.Instance() { // no prolog has run here, so no epilog will
 		s.Release = true
 		if inner := shell.Job.String(); s.ID != inner { // others within the same instance have theirs
 			s.ID += "." + inner
@@ -153,13 +131,13 @@ func (a *app) fluxStep(ctx context.Context) error {
 	}
 	s.Env = []string{flux.VarJob + "=" + s.Stage()}
 	if err == nil && shell.Spec.Instance() {
-		if n, err := readNote(a.notePath(s.Stage()) + userNote); err == nil && n.Rootfs != "" {
+		if n, err := readRecord(r.recordPath(s.Stage()) + userSuffix); err == nil && n.Rootfs != "" {
 			s.Env = append(s.Env, "MUSTER_ROOTFS="+n.Rootfs)
 		}
 		for _, e := range append(s.Env, flux.VarImage+"="+ask.Image, flux.VarBind+"="+ask.Bind, flux.VarReady+"="+ask.Ready) {
-			a.tellPlugin("env", e)
+			r.tellPlugin("env", e)
 		}
-		a.tellPlugin("host", "an instance")
+		r.tellPlugin("host", "an instance")
 		return nil
 	}
 	// Tasks talk to their broker, and have their temporary directory there.
@@ -171,11 +149,11 @@ func (a *app) fluxStep(ctx context.Context) error {
 			return err
 		}
 	}
-	return a.enterStep(ctx, s, err)
+	return r.enterStep(ctx, s, err)
 }
 
-// fluxBound bounds one command to Flux.
-const fluxBound = 20 * time.Second
+// fluxTimeout bounds one command to Flux.
+const fluxTimeout = 20 * time.Second
 
 // askFlux reads an answer of Flux's, which is JSON.
 func askFlux(ctx context.Context, into any, args ...string) error {
@@ -191,7 +169,7 @@ func askFlux(ctx context.Context, into any, args ...string) error {
 
 // fluxCommand runs a client of Flux's. The hooks' scripts have put it on PATH.
 func fluxCommand(ctx context.Context, args ...string) ([]byte, error) {
-	ctx, cancel := context.WithTimeout(ctx, fluxBound)
+	ctx, cancel := context.WithTimeout(ctx, fluxTimeout)
 	defer cancel()
 	path, err := exec.LookPath("flux")
 	if err != nil {

@@ -1,4 +1,4 @@
-package main
+package hooks
 
 import (
 	"bytes"
@@ -18,21 +18,21 @@ import (
 
 // mountFor is what every scheduler's prolog does: it has the job's image mounted on this node, at most until the deadline, leaves word of it
 // for the hooks and steps after it, and judges. wrong is why what was asked for is no image, if it is not.
-func (a *app) mountFor(ctx context.Context, j jobhooks.Job, wrong error, deadline time.Duration) (v jobhooks.Verdict, message string) {
+func (r *Runner) mountFor(ctx context.Context, j jobhooks.Job, wrong error, deadline time.Duration) (v jobhooks.Verdict, message string) {
 	began := time.Now()
 	var o jobhooks.Outcome
 	// Should this process be killed, the epilog knows that there may be something to release.
-	note := jobNote{Job: j.Stage(), Image: jobhooks.Printable(j.Image, jobhooks.MaxReference), UID: j.UID}
-	if err := a.writeNote(j, note); err != nil {
-		a.say("%v", err) // the step finds no mount, and waits or ends
+	note := jobRecord{Job: j.Stage(), Image: jobhooks.Printable(j.Image, jobhooks.MaxReference), UID: j.UID}
+	if err := r.writeRecord(j, note); err != nil {
+		r.logf("%v", err) // the step finds no mount, and waits or ends
 	}
 	if wrong != nil {
 		o.Code, o.Text = exitUsage, wrong.Error()
 	} else {
-		secret := a.secretOf(ctx, j)
-		o = a.stageJob(ctx, j, secret, deadline-time.Since(began), nil)
+		secret := r.credentialsOf(ctx, j)
+		o = r.stageJob(ctx, j, secret, deadline-time.Since(began), nil)
 	}
-	v = jobhooks.Judge(j, o, jobhooks.Policy{Retries: a.cfg.Hooks.Retries, NodeCannot: cannotMount()})
+	v = jobhooks.Judge(j, o, jobhooks.Policy{Retries: r.Retries, NodeCannot: cannotMount()})
 	if o.Code != 0 {
 		message = jobhooks.Message(j, o)
 	}
@@ -40,18 +40,18 @@ func (a *app) mountFor(ctx context.Context, j jobhooks.Job, wrong error, deadlin
 	if v != jobhooks.Retry { // what may go away by itself a step tries again
 		note.Error = message
 	}
-	if err := a.writeNote(j, note); err != nil {
-		a.say("%v", err)
+	if err := r.writeRecord(j, note); err != nil {
+		r.logf("%v", err)
 	}
-	a.sayOutcome(j, o, v, message)
+	r.logOutcome(j, o, v, message)
 	if (v == jobhooks.Go || v == jobhooks.Wait) && os.Geteuid() == 0 { // only root tells of tasks
-		a.tasksBegin(ctx, j)
+		r.tasksBegin(ctx, j)
 	}
 	return v, message
 }
 
-// sayOutcome is the prolog's last line.
-func (a *app) sayOutcome(j jobhooks.Job, o jobhooks.Outcome, v jobhooks.Verdict, message string) {
+// logOutcome is the prolog's last line.
+func (r *Runner) logOutcome(j jobhooks.Job, o jobhooks.Outcome, v jobhooks.Verdict, message string) {
 	var text string
 	switch {
 	case o.Over:
@@ -63,14 +63,14 @@ func (a *app) sayOutcome(j jobhooks.Job, o jobhooks.Outcome, v jobhooks.Verdict,
 	case v == jobhooks.Wait:
 		text = fmt.Sprintf("image %s is not mounted after %.2f s: it goes on coming, and the job's first step waits for it", j.Image, o.Took.Seconds())
 	default:
-		a.say("job %s: %s: %s", j.ID, v, message)
+		r.logf("job %s: %s: %s", j.ID, v, message)
 		return
 	}
 	if j.Scheduler == "flux" { // its log has what comes from standard error as errors
-		fmt.Fprintf(a.out, "muster: job %s: %s\n", j.ID, text)
+		fmt.Fprintf(r.Out, "muster: job %s: %s\n", j.ID, text)
 		return
 	}
-	a.say("job %s: %s", j.ID, text)
+	r.logf("job %s: %s", j.ID, text)
 }
 
 // cannotMount says that no image can be mounted on this node: there is no FUSE.
@@ -84,31 +84,31 @@ func cannotMount() bool {
 }
 
 const (
-	agentBound = 5 * time.Second // of a short question to the agent
-	tasksBound = time.Second     // of the last one of a prolog, whose deadline may be over
+	agentTimeout = 5 * time.Second // of a short question to the agent
+	tasksTimeout = time.Second     // of the last one of a prolog, whose deadline may be over
 )
 
 // tasksBegin tells the agent that a job's tasks begin here, and how long they had to wait for this prolog.
-func (a *app) tasksBegin(ctx context.Context, j jobhooks.Job) {
-	ctx, cancel := context.WithTimeout(ctx, tasksBound)
+func (r *Runner) tasksBegin(ctx context.Context, j jobhooks.Job) {
+	ctx, cancel := context.WithTimeout(ctx, tasksTimeout)
 	defer cancel()
-	c, err := a.agentClient()
+	c, err := r.agentClient()
 	if err == nil {
-		err = c.Tasks(ctx, control.TasksRequest{Job: j.Stage(), Running: true, Prolog: a.age()})
+		err = c.Tasks(ctx, control.TasksRequest{Job: j.Stage(), Running: true, Prolog: r.age()})
 		_ = c.Close()
 	}
 	if err != nil {
-		a.say("job %s: %v", j.ID, err)
+		r.logf("job %s: %v", j.ID, err)
 	}
 }
 
 // age is how long ago this process was forked, which is before it was muster: a scheduler runs a shell that becomes it. Where the agent runs the hook it is the
 // caller's process. It is 0 in one that has more to do than one hook, whose age says nothing.
-func (a *app) age() time.Duration {
+func (r *Runner) age() time.Duration {
 	const tick = 10 * time.Millisecond // USER_HZ
 	of := "self"
-	if a.caller != 0 {
-		of = strconv.Itoa(int(a.caller))
+	if r.caller != 0 {
+		of = strconv.Itoa(int(r.caller))
 	} else if !slices.Contains(os.Args, "hook") {
 		return 0
 	}

@@ -1,4 +1,4 @@
-package main
+package hooks
 
 import (
 	"context"
@@ -28,30 +28,30 @@ const (
 	watchMost  = 32               // jobs at once
 )
 
-// comingNote is what PrologSlurmctld leaves for slurmResume beside the notes of jobs: the order that it has announced.
-const comingNote = ".coming"
+// announcedSuffix is what PrologSlurmctld leaves for SlurmResume beside the notes of jobs: the order that it has announced.
+const announcedSuffix = ".coming"
 
-func coming(j jobhooks.Job) control.StageRequest {
+func announcement(j jobhooks.Job) control.StageRequest {
 	return control.StageRequest{
 		Job: j.Stage(), Image: j.Image, Hosts: j.Hosts, Ready: j.Ready, UID: int64(j.UID), GID: int64(j.GID), Array: j.Array, Announce: true,
 	}
 }
 
-// leaveComing leaves an order for slurmResume.
-func (a *app) leaveComing(q control.StageRequest) error {
+// saveAnnouncement leaves an order for SlurmResume.
+func (r *Runner) saveAnnouncement(q control.StageRequest) error {
 	b, err := json.Marshal(q)
 	if err == nil {
-		err = os.MkdirAll(a.cfg.Hooks.Jobs, 0o711)
+		err = os.MkdirAll(r.JobsDir, 0o711)
 	}
 	if err == nil {
-		err = os.WriteFile(a.notePath(q.Job)+comingNote, b, 0o600)
+		err = os.WriteFile(r.recordPath(q.Job)+announcedSuffix, b, 0o600)
 	}
 	return err
 }
 
-// slurmResume announces the jobs that nodes are being started for once more, until all their nodes have addresses: when PrologSlurmctld ran, those in
+// SlurmResume announces the jobs that nodes are being started for once more, until all their nodes have addresses: when PrologSlurmctld ran, those in
 // a cloud had none.
-func (a *app) slurmResume(ctx context.Context) error {
+func (r *Runner) SlurmResume(ctx context.Context) error {
 	b, err := os.ReadFile(os.Getenv("SLURM_RESUME_FILE"))
 	if err != nil {
 		return fmt.Errorf("%w: SLURM_RESUME_FILE names what Slurm gives its ResumeProgram: call this from there", err)
@@ -66,16 +66,16 @@ func (a *app) slurmResume(ctx context.Context) error {
 	for {
 		var last error
 		left = slices.DeleteFunc(left, func(j jobhooks.Job) bool {
-			b, err := os.ReadFile(a.notePath(j.Stage()) + comingNote)
+			b, err := os.ReadFile(r.recordPath(j.Stage()) + announcedSuffix)
 			var q control.StageRequest
 			if err != nil || json.Unmarshal(b, &q) != nil { // it has no image, or is over
 				return time.Since(began) > resumeGrace
 			}
-			if err := a.announce(ctx, q); err != nil {
+			if err := r.announce(ctx, q); err != nil {
 				last = fmt.Errorf("job %s: its nodes are not told: %w", j.ID, err)
 				return false
 			}
-			a.say("job %s: nodes that boot for it are told of image %s", j.ID, q.Image)
+			r.logf("job %s: nodes that boot for it are told of image %s", j.ID, q.Image)
 			return true
 		})
 		if len(left) == 0 {
@@ -89,12 +89,12 @@ func (a *app) slurmResume(ctx context.Context) error {
 	}
 }
 
-// slurmWatch looks at the queue once a minute, for as long as it runs, and tells nodes of the jobs that Slurm means to start on them next.
-func (a *app) slurmWatch(ctx context.Context) error {
+// SlurmWatch looks at the queue once a minute, for as long as it runs, and tells nodes of the jobs that Slurm means to start on them next.
+func (r *Runner) SlurmWatch(ctx context.Context) error {
 	told := map[string]jobhooks.Job{}
 	for {
-		if err := a.watchQueue(ctx, told); err != nil && ctx.Err() == nil {
-			a.say("%v", err)
+		if err := r.watchQueue(ctx, told); err != nil && ctx.Err() == nil {
+			r.logf("%v", err)
 		}
 		select {
 		case <-time.After(watchEvery):
@@ -105,9 +105,9 @@ func (a *app) slurmWatch(ctx context.Context) error {
 }
 
 // watchQueue is one look. told are the jobs that nodes know of, by ID.
-func (a *app) watchQueue(ctx context.Context, told map[string]jobhooks.Job) error {
-	conf, mark := a.slurmSettings(), rand.Text()
-	out, err := a.slurmCommand(ctx, slurm.Queue(mark)...)
+func (r *Runner) watchQueue(ctx context.Context, told map[string]jobhooks.Job) error {
+	conf, mark := r.slurmSettings(), rand.Text()
+	out, err := r.slurmCommand(ctx, slurm.Queue(mark)...)
 	if err != nil {
 		return err
 	}
@@ -121,14 +121,14 @@ func (a *app) watchQueue(ctx context.Context, told map[string]jobhooks.Job) erro
 			continue
 		}
 		if known {
-			a.takeBack(ctx, j)
+			r.withdraw(ctx, j)
 		}
-		if err := a.announce(ctx, coming(j)); err != nil {
-			a.say("job %s: its nodes are not told: %v", j.ID, err)
+		if err := r.announce(ctx, announcement(j)); err != nil {
+			r.logf("job %s: its nodes are not told: %v", j.ID, err)
 			continue
 		}
 		told[j.ID] = j
-		a.say("job %s: %s are told of image %s", j.ID, strings.Join(j.Hosts, ","), j.Image)
+		r.logf("job %s: %s are told of image %s", j.ID, strings.Join(j.Hosts, ","), j.Image)
 	}
 	for id, j := range told {
 		if planned[id] {
@@ -136,27 +136,27 @@ func (a *app) watchQueue(ctx context.Context, told map[string]jobhooks.Job) erro
 		}
 		delete(told, id)
 		// One that has begun is PrologSlurmctld's, and EpilogSlurmctld ends it.
-		if shown, err := a.slurmCommand(ctx, "scontrol", "show", "job", id); err != nil || !strings.Contains(shown, "JobState=RUNNING") && !strings.Contains(shown, "JobState=CONFIGURING") {
-			a.takeBack(ctx, j)
+		if shown, err := r.slurmCommand(ctx, "scontrol", "show", "job", id); err != nil || !strings.Contains(shown, "JobState=RUNNING") && !strings.Contains(shown, "JobState=CONFIGURING") {
+			r.withdraw(ctx, j)
 		}
 	}
 	return nil
 }
 
-func (a *app) takeBack(ctx context.Context, j jobhooks.Job) {
-	if err := a.askAgent(ctx, agentBound, func(ctx context.Context, c *control.Client) error {
+func (r *Runner) withdraw(ctx context.Context, j jobhooks.Job) {
+	if err := r.callAgent(ctx, agentTimeout, func(ctx context.Context, c *control.Client) error {
 		_, err := c.Unstage(ctx, control.UnstageRequest{Job: j.Stage(), Announced: true})
 		return err
 	}); err != nil {
-		a.say("job %s: %v", j.ID, err)
+		r.logf("job %s: %v", j.ID, err)
 	}
 }
 
-// askAgent asks this host's agent something short. What takes it longer it goes on with.
-func (a *app) askAgent(ctx context.Context, bound time.Duration, ask func(context.Context, *control.Client) error) error {
+// callAgent asks this host's agent something short. What takes it longer it goes on with.
+func (r *Runner) callAgent(ctx context.Context, bound time.Duration, ask func(context.Context, *control.Client) error) error {
 	ctx, cancel := context.WithTimeout(ctx, bound)
 	defer cancel()
-	c, err := a.agentClient()
+	c, err := r.agentClient()
 	if err != nil {
 		return err
 	}
@@ -168,6 +168,6 @@ func (a *app) askAgent(ctx context.Context, bound time.Duration, ask func(contex
 }
 
 // announce has the agent tell a job's nodes of it.
-func (a *app) announce(ctx context.Context, q control.StageRequest) error {
-	return a.askAgent(ctx, agentBound, func(ctx context.Context, c *control.Client) error { _, err := c.Stage(ctx, q, nil); return err })
+func (r *Runner) announce(ctx context.Context, q control.StageRequest) error {
+	return r.callAgent(ctx, agentTimeout, func(ctx context.Context, c *control.Client) error { _, err := c.Stage(ctx, q, nil); return err })
 }

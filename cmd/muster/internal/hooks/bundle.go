@@ -1,4 +1,4 @@
-package main
+package hooks
 
 import (
 	"context"
@@ -13,14 +13,14 @@ import (
 
 // writeBundle makes the directory in which a job's image is mounted an OCI bundle, which MUSTER_BUNDLE names: for Slurm's own containers
 // (srun --container, oci.conf). Slurm 22.05 looks for BUNDLE/rootfs whatever the bundle says, and rootfs is what our mounts are called.
-func (a *app) writeBundle(ctx context.Context, j jobhooks.Job) error {
-	n, err := readNote(a.notePath(j.Stage()))
+func (r *Runner) writeBundle(ctx context.Context, j jobhooks.Job) error {
+	n, err := readRecord(r.recordPath(j.Stage()))
 	if err != nil {
 		return err
 	}
 	who, _ := accountOf(ctx, j.UID)
 	var binds []string
-	for _, b := range append([]string{"/tmp", "/var/tmp"}, a.cfg.Entry.Binds...) {
+	for _, b := range append([]string{"/tmp", "/var/tmp"}, r.EntryBinds...) {
 		if _, err := os.Stat(b); err == nil { // never asked of a home: its file system may hang
 			binds = append(binds, b)
 		}

@@ -1,4 +1,4 @@
-package main
+package hooks
 
 import (
 	"context"
@@ -14,34 +14,34 @@ import (
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 )
 
-// epilogBound is how long releasing may take: a mount whose last user does not let go is detached long before.
-const epilogBound = 40 * time.Second
+// epilogTimeout is how long releasing may take: a mount whose last user does not let go is detached long before.
+const epilogTimeout = 40 * time.Second
 
-// slurmEpilog releases, and never fails: that would cost the node its place for something that the next epilog, or the agent, puts right.
-func (a *app) slurmEpilog(ctx context.Context) error {
-	j, err := slurm.Prolog(a.getenv, func(string) error { return nil })
+// SlurmEpilog releases, and never fails: that would cost the node its place for something that the next epilog, or the agent, puts right.
+func (r *Runner) SlurmEpilog(ctx context.Context) error {
+	j, err := slurm.Prolog(r.getenv, func(string) error { return nil })
 	if errors.Is(err, jobhooks.ErrEnvironment) {
-		a.say("%v", err)
+		r.logf("%v", err)
 		return nil
 	}
-	a.releaseJob(ctx, j)
+	r.releaseJob(ctx, j)
 	return nil
 }
 
 // releaseJob ends everything that a job had on this node. Without an agent the mount is taken away all the same; the next agent finds that
 // it is gone.
-func (a *app) releaseJob(ctx context.Context, j jobhooks.Job) {
-	ctx, cancel := context.WithTimeout(ctx, epilogBound)
+func (r *Runner) releaseJob(ctx context.Context, j jobhooks.Job) {
+	ctx, cancel := context.WithTimeout(ctx, epilogTimeout)
 	defer cancel()
-	n, err := readNote(a.notePath(j.Stage()))
+	n, err := readRecord(r.recordPath(j.Stage()))
 	if err != nil {
-		a.say("job %s: %v", j.ID, err)
+		r.logf("job %s: %v", j.ID, err)
 	}
-	c, err := a.agentClient()
+	c, err := r.agentClient()
 	if err == nil {
 		defer c.Close()
 		if os.Geteuid() == 0 { // only root tells of tasks: a Flux of a user's own leaves the agent to think that there are none
-			short, stop := context.WithTimeout(ctx, agentBound)
+			short, stop := context.WithTimeout(ctx, agentTimeout)
 			err = c.Tasks(short, control.TasksRequest{Job: j.Stage()})
 			stop()
 		}
@@ -54,14 +54,14 @@ func (a *app) releaseJob(ctx context.Context, j jobhooks.Job) {
 		}
 	}
 	if err != nil {
-		a.say("job %s: %v", j.ID, err)
+		r.logf("job %s: %v", j.ID, err)
 		if _, mounted := lazyfs.Mounted(n.Rootfs); n.Rootfs != "" && mounted == nil {
 			if _, err := mountd.Unmount(ctx, n.Rootfs); err != nil {
-				a.say("job %s: %v", j.ID, err)
+				r.logf("job %s: %v", j.ID, err)
 				return // the note stays for who comes after
 			}
 			agent.RemoveMountDir(n.Rootfs)
 		}
 	}
-	a.removeNote(j.Stage())
+	r.removeRecord(j.Stage())
 }

@@ -1,4 +1,4 @@
-package main
+package hooks
 
 import (
 	"context"
@@ -11,7 +11,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -22,31 +21,6 @@ import (
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 )
-
-func (a *app) importerCommand() *cobra.Command {
-	c := &cobra.Command{
-		Use:   "importer",
-		Short: "what pyxis calls for an image: a squashfs file that is served lazily",
-		Long: `Speaks the importer protocol of pyxis, the plug-in that starts Slurm's jobs in enroot's containers. Its line in
-plugstack.conf names the script that 'muster install slurm' has written:
-
-    required /usr/lib/slurm/spank_pyxis.so importer=/usr/lib/muster/slurm/importer use_squashfuse=1
-
-The image comes through the agent: from the job's stage when its prolog has made one, else from one for this step.
-Where no agent answers it is mounted for the user alone.`,
-	}
-	c.AddCommand(
-		&cobra.Command{
-			Use: "get docker://[USER@][REGISTRY#]IMAGE[:TAG]", Short: "print the path of an image's squashfs file", Args: arguments(cobra.ExactArgs(1)),
-			RunE: func(cmd *cobra.Command, args []string) error { return a.importerGet(cmd.Context(), args[0]) },
-		},
-		&cobra.Command{
-			Use: "release", Short: "end what get has begun; may be called at any time, and again", Args: arguments(cobra.NoArgs),
-			RunE: func(cmd *cobra.Command, _ []string) error { return a.importerRelease(cmd.Context()) },
-		},
-	)
-	return c
-}
 
 // enrootReference is the image that a URI of enroot's names: docker://[USER@][REGISTRY#]IMAGE[:TAG]. Whose password is shown is for docker's
 // configuration to say, not for USER.
@@ -60,15 +34,15 @@ func enrootReference(uri string) (string, error) {
 	}
 	s = strings.Replace(s, "#", "/", 1)
 	if err := jobhooks.CheckImage(s, parsesAsReference); err != nil {
-		return "", &coded{exitUsage, err}
+		return "", usagef("%w", err)
 	}
 	return s, nil
 }
 
-// A slurmStep is the job and the step that pyxis calls for.
-type slurmStep struct{ job, step string }
+// A importerStep is the job and the step that pyxis calls for.
+type importerStep struct{ job, step string }
 
-func stepOfEnv() (s slurmStep, err error) {
+func stepOfEnv() (s importerStep, err error) {
 	for name, to := range map[string]*string{"SLURM_JOB_ID": &s.job, "SLURM_STEP_ID": &s.step} {
 		n, err := strconv.ParseUint(os.Getenv(name), 10, 32)
 		if err != nil {
@@ -80,9 +54,9 @@ func stepOfEnv() (s slurmStep, err error) {
 }
 
 // own is the name of a stage for this step alone, and of its directory where there is no agent.
-func (s slurmStep) own() string { return "slurm-" + s.job + "." + s.step }
+func (s importerStep) own() string { return "slurm-" + s.job + "." + s.step }
 
-func (a *app) importerGet(ctx context.Context, uri string) error {
+func (r *Runner) ImporterGet(ctx context.Context, uri string) error {
 	step, err := stepOfEnv()
 	if err != nil {
 		return err
@@ -91,31 +65,31 @@ func (a *app) importerGet(ctx context.Context, uri string) error {
 	if err != nil {
 		return err
 	}
-	path, err := a.stagedSquashfs(ctx, step, ref)
+	path, err := r.stagedSquashfs(ctx, step, ref)
 	if errors.Is(err, control.ErrNoAgent) {
-		path, err = a.ownSquashfs(ctx, step, ref)
+		path, err = r.ownSquashfs(ctx, step, ref)
 	}
 	if _, unseen := os.Stat(path); err == nil && unseen != nil { // job_container/tmpfs gives jobs mounts of their own
-		err = &coded{exitUnsupported, fmt.Errorf("image %s: the agent shows it on this node, and this job does not see that: job_container.conf needs Shared=true (Slurm 23.02 and later)", ref)}
+		err = withCode(exitUnsupported, fmt.Errorf("image %s: the agent shows it on this node, and this job does not see that: job_container.conf needs Shared=true (Slurm 23.02 and later)", ref))
 	}
 	if err != nil {
 		return err
 	}
-	_, err = fmt.Fprintln(a.out, path)
+	_, err = fmt.Fprintln(r.Out, path)
 	return err
 }
 
 // stagedSquashfs has the agent show the image that the job's prolog staged, or stages it for this step.
-func (a *app) stagedSquashfs(ctx context.Context, step slurmStep, ref string) (string, error) {
-	c, err := a.agentClient()
+func (r *Runner) stagedSquashfs(ctx context.Context, step importerStep, ref string) (string, error) {
+	c, err := r.agentClient()
 	if err != nil {
 		return "", err
 	}
 	defer c.Close()
-	r, err := c.Squashfs(ctx, control.SquashfsRequest{Job: "slurm-" + step.job, Image: ref})
+	file, err := c.Squashfs(ctx, control.SquashfsRequest{Job: "slurm-" + step.job, Image: ref})
 	var said *control.Error
 	if !errors.As(err, &said) || said.Code != exitNoImage {
-		return r.Path, err
+		return file.Path, err
 	}
 	q := control.StageRequest{Job: step.own(), Image: ref, Here: true, UID: -1, GID: -1}
 	for _, name := range []string{"SLURM_STEP_NODELIST", "SLURM_JOB_NODELIST"} {
@@ -129,8 +103,8 @@ func (a *app) stagedSquashfs(ctx context.Context, step slurmStep, ref string) (s
 	if err != nil {
 		return "", err
 	}
-	if q.Secret, err = userSecret(ctx, parsed); err != nil {
-		a.say("image %s: going on without a login: %v", ref, err)
+	if q.Secret, err = r.Credentials(ctx, parsed); err != nil {
+		r.logf("image %s: going on without a login: %v", ref, err)
 	}
 	report, err := c.Stage(ctx, q, nil)
 	if err != nil {
@@ -141,18 +115,18 @@ func (a *app) stagedSquashfs(ctx context.Context, step slurmStep, ref string) (s
 			return "", &control.Error{Text: h.Error, Code: max(h.Code, 1)}
 		}
 	}
-	r, err = c.Squashfs(ctx, control.SquashfsRequest{Job: q.Job, Image: ref})
-	return r.Path, err
+	file, err = c.Squashfs(ctx, control.SquashfsRequest{Job: q.Job, Image: ref})
+	return file.Path, err
 }
 
 // importerDir is where this step's file is mounted without an agent.
-func (a *app) importerDir(step slurmStep) (string, error) {
-	dir, err := a.cfg.StoreDir()
+func (r *Runner) importerDir(step importerStep) (string, error) {
+	dir, err := r.Cache.Dir()
 	return filepath.Join(dir, "importer", step.own()), err
 }
 
-func (a *app) ownSquashfs(ctx context.Context, step slurmStep, ref string) (string, error) {
-	dir, err := a.importerDir(step)
+func (r *Runner) ownSquashfs(ctx context.Context, step importerStep, ref string) (string, error) {
+	dir, err := r.importerDir(step)
 	if err != nil {
 		return "", err
 	}
@@ -160,25 +134,16 @@ func (a *app) ownSquashfs(ctx context.Context, step slurmStep, ref string) (stri
 	if _, err := lazyfs.Mounted(dir); err == nil { // asked again
 		return path, nil
 	}
-	st, err := a.openStore() // makes its directory, or says why not
-	if err != nil {
-		return "", err
-	}
-	_ = st.Close()
-	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return "", err
-	}
-	_, err = a.mount(ctx, ref, dir, imageFlags{}, mountFlags{squashfs: true})
-	return path, err
+	return path, r.Cache.MountSquashfs(ctx, ref, dir)
 }
 
-// importerRelease is called for every step, often twice, and after a SIGKILL too: what is not there is released.
-func (a *app) importerRelease(ctx context.Context) error {
+// ImporterRelease is called for every step, often twice, and after a SIGKILL too: what is not there is released.
+func (r *Runner) ImporterRelease(ctx context.Context) error {
 	step, err := stepOfEnv()
 	if err != nil {
 		return err
 	}
-	dir, err := a.importerDir(step)
+	dir, err := r.importerDir(step)
 	if err != nil {
 		return err
 	}
@@ -197,7 +162,7 @@ func (a *app) importerRelease(ctx context.Context) error {
 		}
 		time.Sleep(50 * time.Millisecond)
 	}
-	c, err := a.agentClient()
+	c, err := r.agentClient()
 	if err != nil {
 		return err
 	}

@@ -1,4 +1,4 @@
-package main
+package hooks
 
 import (
 	"bytes"
@@ -25,24 +25,24 @@ import (
 // here says how it has ended. Only who the agent runs as, root, is served: the environment of others says nothing of jobs.
 
 const (
-	hookAlive = time.Second     // how often a caller is told that his hook is being run; he waits for five
-	hookAsks  = 5 * time.Second // a caller has so long to say what he wants
-	maxHooks  = 64              // at a time
-	maxAsked  = 4 << 20         // bytes of arguments and environment
+	heartbeatInterval = time.Second     // how often a caller is told that his hook is being run; he waits for five
+	requestTimeout    = 5 * time.Second // a caller has so long to say what he wants
+	maxHooks          = 64              // at a time
+	maxRequest        = 4 << 20         // bytes of arguments and environment
 )
 
-// hooksSocket is where the agent with this socket takes hooks.
-func hooksSocket(agent string) string { return filepath.Join(filepath.Dir(agent), "hooks.sock") }
+// Socket is where the agent with this socket takes hooks.
+func Socket(agent string) string { return filepath.Join(filepath.Dir(agent), "hooks.sock") }
 
-// serveHooks runs hooks until ctx ends.
-func (a *app) serveHooks(ctx context.Context) {
-	l, err := control.Listen(hooksSocket(a.cfg.Agent.Socket))
+// Serve runs hooks until ctx ends.
+func (r *Runner) Serve(ctx context.Context) {
+	l, err := control.Listen(Socket(r.AgentSocket))
 	if err != nil {
 		slog.Warn("Slurm's hooks start muster each time", "cause", err)
 		return
 	}
 	defer context.AfterFunc(ctx, func() { _ = l.Close() })()
-	client, err := a.agentClient()
+	client, err := r.agentClient()
 	if err != nil {
 		slog.Warn("Slurm's hooks start muster each time", "cause", err)
 		return
@@ -59,7 +59,7 @@ func (a *app) serveHooks(ctx context.Context) {
 			go func() {
 				defer func() { <-places }()
 				defer c.Close()
-				a.serveHook(ctx, c, client)
+				r.serveHook(ctx, c, client)
 			}()
 		default:
 			_ = c.Close()
@@ -68,16 +68,17 @@ func (a *app) serveHooks(ctx context.Context) {
 }
 
 // serveHook runs one hook. A caller who hears nothing of its end runs it himself.
-func (a *app) serveHook(ctx context.Context, c net.Conn, client *control.Client) {
+func (r *Runner) serveHook(ctx context.Context, c net.Conn, client *control.Client) {
 	who, err := control.AtOtherEnd(c)
 	if err != nil || int(who.UID) != os.Geteuid() {
 		return
 	}
-	args, environ, err := hookAsked(c)
-	if err != nil || hasLeft(c) {
+	args, environ, err := readRequest(c)
+	if err != nil || disconnected(c) {
 		return
 	}
-	h := &app{cfg: a.cfg, configFile: a.configFile, environ: environ, program: args[0], caller: who.PID, toAgent: client}
+	h := *r
+	h.environ, h.program, h.caller, h.agent = environ, args[0], who.PID, client
 	run := h.servedHook(args[1:])
 	if run == nil {
 		return
@@ -86,7 +87,7 @@ func (a *app) serveHook(ctx context.Context, c net.Conn, client *control.Client)
 	if err != nil {
 		return
 	}
-	h.out, h.err = says, says
+	h.Out, h.Err = says, says
 	passedOn := make(chan struct{})
 	go func() {
 		defer close(passedOn)
@@ -101,12 +102,12 @@ func (a *app) serveHook(ctx context.Context, c net.Conn, client *control.Client)
 	}()
 	done := make(chan byte, 1)
 	go func() {
-		code := h.ended(run(ctx))
+		code := h.finish(run(ctx))
 		_ = says.Close()
 		<-passedOn
 		done <- byte(code)
 	}()
-	alive := time.NewTicker(hookAlive)
+	alive := time.NewTicker(heartbeatInterval)
 	defer alive.Stop()
 	for {
 		select {
@@ -121,9 +122,9 @@ func (a *app) serveHook(ctx context.Context, c net.Conn, client *control.Client)
 	}
 }
 
-// hasLeft reports whether a caller has gone. An agent that was stopped for a while finds questions of prologs that have given up since, and whose epilogs may be over:
+// disconnected reports whether a caller has gone. An agent that was stopped for a while finds questions of prologs that have given up since, and whose epilogs may be over:
 // nobody would take away what it mounts for them.
-func hasLeft(c net.Conn) (left bool) {
+func disconnected(c net.Conn) (left bool) {
 	s, ok := c.(syscall.Conn)
 	if !ok {
 		return false
@@ -148,16 +149,16 @@ func (t hookText) Write(p []byte) (int, error) {
 	return t.to.Write(bytes.ReplaceAll(p, []byte{0}, []byte{'?'}))
 }
 
-// hookAsked reads what a caller wants: the length of the rest, his arguments, an empty string, and the environment, each with a zero at its end.
-func hookAsked(c net.Conn) (args, environ []string, err error) {
-	_ = c.SetReadDeadline(time.Now().Add(hookAsks))
+// readRequest reads what a caller wants: the length of the rest, his arguments, an empty string, and the environment, each with a zero at its end.
+func readRequest(c net.Conn) (args, environ []string, err error) {
+	_ = c.SetReadDeadline(time.Now().Add(requestTimeout))
 	defer c.SetReadDeadline(time.Time{}) //nolint:errcheck // then reading fails, which ends the hook
 	head := make([]byte, 4)
 	if _, err := io.ReadFull(c, head); err != nil {
 		return nil, nil, err
 	}
 	size := binary.NativeEndian.Uint32(head)
-	if size > maxAsked {
+	if size > maxRequest {
 		return nil, nil, errNoHook
 	}
 	b := make([]byte, size)
@@ -173,14 +174,14 @@ func hookAsked(c net.Conn) (args, environ []string, err error) {
 }
 
 // servedHook is what arguments of muster ask for, or nil when only muster itself can do it: what it is, or by which configuration, is not the agent's.
-func (a *app) servedHook(args []string) func(context.Context) error {
-	file := DefaultConfigFile
+func (r *Runner) servedHook(args []string) func(context.Context) error {
+	file := r.DefaultConfigFile
 	if len(args) > 1 && args[0] == "--config" {
 		file, args = args[1], args[2:]
 	}
-	own := a.configFile
+	own := r.ConfigFile
 	if own == "" {
-		own = DefaultConfigFile
+		own = r.DefaultConfigFile
 	}
 	if file != own {
 		theirs, err := os.Stat(file)
@@ -189,35 +190,18 @@ func (a *app) servedHook(args []string) func(context.Context) error {
 			return nil
 		}
 	}
-	if slices.ContainsFunc(a.environ, func(e string) bool { return strings.HasPrefix(e, "MUSTER_") }) {
+	if slices.ContainsFunc(r.environ, func(e string) bool { return strings.HasPrefix(e, "MUSTER_") }) {
 		return nil
 	}
 	switch strings.Join(args, " ") {
 	case "hook slurm prolog":
-		return a.slurmProlog
+		return r.SlurmProlog
 	case "hook slurm epilog":
-		return a.slurmEpilog
+		return r.SlurmEpilog
 	case "hook slurm prolog-ctld":
-		return a.slurmPrologCtld
+		return r.SlurmPrologCtld
 	case "hook slurm epilog-ctld":
-		return a.slurmEpilogCtld
+		return r.SlurmEpilogCtld
 	}
 	return nil
-}
-
-// environment is that of the hook: this process's own, unless the agent runs it for somebody.
-func (a *app) environment() []string {
-	if a.environ != nil {
-		return a.environ
-	}
-	return os.Environ()
-}
-
-func (a *app) getenv(name string) string {
-	for _, e := range a.environment() {
-		if v, ok := strings.CutPrefix(e, name+"="); ok {
-			return v
-		}
-	}
-	return ""
 }

@@ -1,4 +1,4 @@
-package main
+package hooks
 
 import (
 	"context"
@@ -14,7 +14,7 @@ import (
 func TestServedHooks(t *testing.T) {
 	dir := t.TempDir()
 	ask, itself, config := filepath.Join(dir, "ask"), filepath.Join(dir, "muster"), filepath.Join(dir, "agent.yaml")
-	if out, err := exec.Command("cc", "-D_GNU_SOURCE", "-DSILENCE=1", "-static", "-o", ask, "../../jobhooks/slurm/spank/ask.c").CombinedOutput(); err != nil {
+	if out, err := exec.Command("cc", "-D_GNU_SOURCE", "-DSILENCE=1", "-static", "-o", ask, "../../../../jobhooks/slurm/spank/ask.c").CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
 	for file, text := range map[string]string{itself: "#!/bin/sh\necho itself\n", config: "{}\n"} {
@@ -22,18 +22,18 @@ func TestServedHooks(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	a := &app{cfg: defaults(), configFile: config}
-	a.cfg.Agent.Socket, a.cfg.Hooks.Jobs = filepath.Join(dir, "agent.sock"), filepath.Join(dir, "jobs")
+	r := &Runner{ConfigFile: config}
+	r.AgentSocket, r.JobsDir = filepath.Join(dir, "agent.sock"), filepath.Join(dir, "jobs")
 	ctx, cancel := context.WithCancel(t.Context())
 	served := make(chan struct{})
-	go func() { a.serveHooks(ctx); close(served) }()
+	go func() { r.Serve(ctx); close(served) }()
 	defer func() { cancel(); <-served }()
 	hangs, err := net.Listen("unix", filepath.Join(dir, "hangs.sock"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer hangs.Close()
-	socket := hooksSocket(a.cfg.Agent.Socket)
+	socket := Socket(r.AgentSocket)
 	for {
 		if c, err := net.Dial("unix", socket); err == nil {
 			_ = c.Close()

@@ -1,4 +1,4 @@
-package main
+package hooks
 
 import (
 	"bufio"
@@ -17,16 +17,16 @@ import (
 // early is how long an image that was brought early counts as here: arrays of jobs come with one image.
 const early = 10 * time.Minute
 
-// fluxWatch reads the job manager's journal for as long as the instance lives. A job whose image is none gets its exception before it has nodes; the
+// FluxWatch reads the job manager's journal for as long as the instance lives. A job whose image is none gets its exception before it has nodes; the
 // image of every other is brought to this host while the job waits for them, and so leaves the registry once and before anybody needs it.
-func (a *app) fluxWatch(ctx context.Context) error {
+func (r *Runner) FluxWatch(ctx context.Context) error {
 	path, err := exec.LookPath("flux")
 	if err != nil {
 		return err
 	}
 	cmd := exec.CommandContext(ctx, path, "python", "-c", flux.Journal)
 	cmd.Dir = "/"
-	cmd.Stderr = a.err
+	cmd.Stderr = r.Err
 	cmd.WaitDelay = time.Second
 	out, err := cmd.StdoutPipe()
 	if err != nil {
@@ -41,7 +41,7 @@ func (a *app) fluxWatch(ctx context.Context) error {
 		line, err := lines.ReadBytes('\n')
 		if err != nil {
 			if !errors.Is(err, io.EOF) {
-				a.say("journal: %v", err)
+				r.logf("journal: %v", err)
 			}
 			break
 		}
@@ -50,13 +50,13 @@ func (a *app) fluxWatch(ctx context.Context) error {
 		case errors.Is(err, jobhooks.ErrNoImage):
 		case errors.Is(err, jobhooks.ErrImage):
 			message := jobhooks.Message(j, jobhooks.Outcome{Text: err.Error()})
-			a.say("job %s: %s", j.ID, message)
+			r.logf("job %s: %s", j.ID, message)
 			run, _ := flux.Tell(j, jobhooks.Hold, message)
 			if _, err := fluxCommand(ctx, run...); err != nil {
-				a.say("%v", err)
+				r.logf("%v", err)
 			}
 		case err != nil:
-			a.say("%v", err)
+			r.logf("%v", err)
 		case time.Since(brought[j.Image]) > early:
 			for image, at := range brought {
 				if time.Since(at) > early {
@@ -64,8 +64,8 @@ func (a *app) fluxWatch(ctx context.Context) error {
 				}
 			}
 			brought[j.Image] = time.Now()
-			if err := a.bringEarly(ctx, j.Image); err != nil { // private, or gone: the job's prolog says so to whom it concerns
-				a.say("job %s: image %s: not brought early: %v", j.ID, j.Image, err)
+			if err := r.prefetch(ctx, j.Image); err != nil { // private, or gone: the job's prolog says so to whom it concerns
+				r.logf("job %s: image %s: not brought early: %v", j.ID, j.Image, err)
 			}
 		}
 	}
@@ -75,11 +75,11 @@ func (a *app) fluxWatch(ctx context.Context) error {
 	return nil
 }
 
-// bringEarly has the agent fetch an image into this host's store, and does not wait.
-func (a *app) bringEarly(ctx context.Context, image string) error {
-	ctx, cancel := context.WithTimeout(ctx, agentBound)
+// prefetch has the agent fetch an image into this host's store, and does not wait.
+func (r *Runner) prefetch(ctx context.Context, image string) error {
+	ctx, cancel := context.WithTimeout(ctx, agentTimeout)
 	defer cancel()
-	c, err := a.agentClient()
+	c, err := r.agentClient()
 	if err != nil {
 		return err
 	}
