@@ -6,6 +6,8 @@ BIN     := build/muster
 VERSION := $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
 
 export CGO_ENABLED := 0
+# The binary, the linters and the tests then share compiled packages, also between checkouts.
+export GOFLAGS += -trimpath
 
 .DEFAULT_GOAL := build
 # Where the C parts go: Slurm's plug-in, and the small programs beside it. A plug-in is good for the release of Slurm whose headers it saw.
@@ -38,12 +40,13 @@ demo: build
 
 setup:
 	tests/setup test
+	tests/setup-tools apptainer mpich openmpi prometheus trixie
 
 # The test images come first: built once on a machine, that takes minutes. The gate runs every test package, counts, and fails when a test leaves a mount, a process or a
 # temporary file behind.
 test: setup lint build
 	$(GO) run ./tests/images/cmd/images test
-	$(GO) run ./tests/gate ./...
+	$(GO) run ./tests/gate -also-race './agent ./agent/internal/... ./peer/...' ./...
 
 unit: build
 	$(GO) run ./tests/gate $$($(GO) list ./... | grep -v -e /tests/e2e -e /tests/cluster -e /tests/containerd)
@@ -52,6 +55,7 @@ e2e: setup build
 	$(GO) run ./tests/gate ./tests/e2e/... ./tests/cluster/... ./tests/containerd/...
 
 e2e-long: setup build
+	tests/setup-tools pytorch
 	MUSTER_LONG=1 $(GO) run ./tests/gate -timeout 60m ./tests/e2e/... ./tests/cluster/... ./tests/containerd/... ./lazyfs/mountd ./peer/... ./agent
 
 lint:
@@ -59,9 +63,8 @@ lint:
 	$(GO) vet ./...
 	$(GO) tool staticcheck ./...
 
-# The race detector needs cgo.
-race:
-	CGO_ENABLED=1 $(GO) run ./tests/gate -race $$($(GO) list ./... | grep -v -e /tests/e2e -e /tests/cluster -e /tests/containerd)
+race: setup
+	$(GO) run ./tests/gate -race $$($(GO) list ./... | grep -v -e /tests/e2e -e /tests/cluster -e /tests/containerd)
 
 # Every fuzz target there is, FUZZTIME each.
 FUZZTIME ?= 30s

@@ -53,6 +53,8 @@ func TestMount(t *testing.T) {
 }
 
 func TestNothing(t *testing.T) {}
+
+func TestSkipped(t *testing.T) { t.Log("looking"); t.Skip("flux is not on PATH") }
 `
 
 // TestGateCatchesLeaks runs the gate over tests that all pass: with a leak it fails and names it, without it passes.
@@ -69,7 +71,7 @@ func TestGateCatchesLeaks(t *testing.T) {
 	}
 	pid := filepath.Join(dir, "pid")
 	for run, leaks := range map[string][]string{
-		"TestNothing":                    nil,
+		"TestNothing|TestSkipped":        nil,
 		"TestFile|TestMount|TestProcess": {"leaked-file", "leaked-mount", "sleep 600"},
 	} {
 		cmd := exec.Command(gate, "-run", "^("+run+")$", ".")
@@ -80,7 +82,7 @@ func TestGateCatchesLeaks(t *testing.T) {
 		if b, err := os.ReadFile(pid); err == nil {
 			exec.Command("kill", "-9", string(b)).Run() //nolint:errcheck // it may have ended
 		}
-		if leaks == nil && (err != nil || !strings.HasSuffix(text, "1 passed, 0 failed\n")) {
+		if leaks == nil && (err != nil || !strings.HasSuffix(text, "skipped (1): flux is not on PATH\n    leaky TestSkipped\n1 passed, 0 failed, 1 skipped\n")) {
 			t.Errorf("%s: %v: %s", run, err, text)
 		}
 		for _, l := range leaks {

@@ -1,0 +1,130 @@
+package main
+
+import (
+	"bytes"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+)
+
+// leftovers waits for what is on its way out, then names what stayed. A mount that somebody had a copy of when it was taken away has its processes
+// for ten seconds more.
+func leftovers(dir string, before, filesBefore map[string]bool) []string {
+	patience := time.Minute
+	if nested() { // its test leaves things that stay
+		patience = 5 * time.Second
+	}
+	var left []string
+	for end := time.Now().Add(patience); time.Now().Before(end); {
+		left = left[:0]
+		for m := range musterMounts(dir) {
+			if !before[m] {
+				left = append(left, "mount "+m)
+			}
+		}
+		left = append(left, processes(dir)...)
+		left = append(left, files(dir)...)
+		for f := range elsewhere() {
+			if !filesBefore[f] && f != dir {
+				left = append(left, "file "+f)
+			}
+		}
+		if len(left) == 0 {
+			return nil
+		}
+		time.Sleep(100 * time.Millisecond)
+	}
+	// Cleaned up, so that the next run starts clean; said all the same.
+	for m := range musterMounts(dir) {
+		// What is elsewhere may be somebody's who works beside this run.
+		if !before[m] && strings.HasPrefix(m, dir+"/") {
+			_ = syscall.Unmount(m, syscall.MNT_DETACH)
+		}
+	}
+	return left
+}
+
+// within is set in the environment of the tests: a gate that one of them runs looks beneath its own directory only,
+// because the tests beside it mount and unmount all the time.
+const within = "MUSTER_GATE"
+
+func nested() bool { return os.Getenv(within) != "" }
+
+// musterMounts is the set of mount points beneath dir, of whatever kind, and of muster's everywhere.
+func musterMounts(dir string) map[string]bool {
+	mounts := map[string]bool{}
+	b, err := os.ReadFile("/proc/self/mountinfo")
+	if err != nil {
+		return mounts
+	}
+	for line := range strings.Lines(string(b)) {
+		f := strings.Fields(line)
+		if len(f) < 5 {
+			continue
+		}
+		at, err := strconv.Unquote(`"` + strings.ReplaceAll(f[4], `"`, `\"`) + `"`)
+		if err != nil {
+			at = f[4]
+		}
+		ours := strings.Contains(line, " - fuse.muster ") || strings.Contains(line, " muster-r")
+		if strings.HasPrefix(at, dir+"/") || ours && !nested() {
+			mounts[at] = true
+		}
+	}
+	return mounts
+}
+
+// elsewhere is what tests that cannot use TMPDIR (it may be on tmpfs, or hidden from a container) leave:
+// everything called muster… in the usual places.
+func elsewhere() map[string]bool {
+	found := map[string]bool{}
+	if nested() {
+		return found
+	}
+	for _, pattern := range []string{"/tmp/muster*", "/var/tmp/muster*", "/dev/shm/muster*", "/run/muster*"} {
+		names, _ := filepath.Glob(pattern)
+		for _, n := range names {
+			found[n] = true
+		}
+	}
+	return found
+}
+
+// processes names every process, other than this one, that has dir in its environment.
+func processes(dir string) (left []string) {
+	all, _ := filepath.Glob("/proc/[0-9]*/environ")
+	for _, p := range all {
+		pid := filepath.Base(filepath.Dir(p))
+		if pid == strconv.Itoa(os.Getpid()) {
+			continue
+		}
+		b, err := os.ReadFile(p)
+		if err != nil || !bytes.Contains(b, []byte(dir)) {
+			continue
+		}
+		cmd, _ := os.ReadFile("/proc/" + pid + "/cmdline")
+		left = append(left, fmt.Sprintf("process %s: %s", pid, strings.TrimSpace(string(bytes.ReplaceAll(cmd, []byte{0}, []byte{' '})))))
+	}
+	return left
+}
+
+// files names what lies directly in dir.
+func files(dir string) (left []string) {
+	entries, err := os.ReadDir(dir)
+	if err != nil {
+		return []string{err.Error()}
+	}
+	for _, e := range entries {
+		kind := "file "
+		if e.Type()&fs.ModeDir != 0 {
+			kind = "directory "
+		}
+		left = append(left, kind+filepath.Join(dir, e.Name()))
+	}
+	return left
+}

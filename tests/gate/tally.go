@@ -1,0 +1,104 @@
+package main
+
+import (
+	"bufio"
+	"encoding/json"
+	"fmt"
+	"io"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// An event is one line of go test -json; see `go doc test2json`.
+type event struct {
+	Action  string
+	Package string
+	Test    string
+	Output  string
+	Elapsed float64
+}
+
+// slowTest is the duration, in seconds, from which a passing test is listed.
+const slowTest = 20
+
+// A tally counts test results. Subtests count as tests.
+type tally struct {
+	passed, failed int
+	skipped        map[string][]string // test names by reason
+}
+
+// follow counts the events of go test -json. It prints the output of every test that fails or never finishes.
+func (n *tally) follow(r io.Reader, w io.Writer) {
+	output := map[string][]string{}
+	sc := bufio.NewScanner(r)
+	sc.Buffer(make([]byte, 64<<10), 16<<20)
+	for sc.Scan() {
+		var e event
+		if json.Unmarshal(sc.Bytes(), &e) != nil {
+			fmt.Fprintln(w, sc.Text())
+			continue
+		}
+		name := strings.TrimSpace(strings.TrimPrefix(e.Package, module) + " " + e.Test)
+		switch e.Action {
+		case "output":
+			output[name] = append(output[name], e.Output)
+		case "build-output":
+			fmt.Fprint(w, e.Output)
+		case "pass", "skip", "fail":
+			n.record(w, e, name, output[name])
+			delete(output, name)
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(output)) {
+		fmt.Fprintf(w, "unfinished: %s\n%s", name, strings.Join(output[name], ""))
+	}
+}
+
+// record counts and prints the result of a test or package.
+func (n *tally) record(w io.Writer, e event, name string, output []string) {
+	switch {
+	case e.Action == "fail":
+		fmt.Fprintf(w, "FAIL %-60s %6.1fs\n%s", name, e.Elapsed, strings.Join(output, ""))
+	case e.Action == "pass" && e.Test == "":
+		fmt.Fprintf(w, "ok   %-60s %6.1fs\n", name, e.Elapsed)
+	case e.Action == "pass" && e.Elapsed >= slowTest:
+		fmt.Fprintf(w, "slow %-60s %6.1fs\n", name, e.Elapsed)
+	}
+	if e.Test == "" {
+		return
+	}
+	switch e.Action {
+	case "pass":
+		n.passed++
+	case "fail":
+		n.failed++
+	case "skip":
+		reason := skipReason(output)
+		n.skipped[reason] = append(n.skipped[reason], name)
+	}
+}
+
+var logLine = regexp.MustCompile(`^\s+\S+\.go:\d+: (.+)`)
+
+// skipReason is the last message that a skipped test logged.
+func skipReason(output []string) string {
+	for _, line := range slices.Backward(output) {
+		if m := logLine.FindStringSubmatch(line); m != nil {
+			return m[1]
+		}
+	}
+	return "no reason given"
+}
+
+// summarize prints the skipped tests by reason, then the totals.
+func (n *tally) summarize(w io.Writer) {
+	skipped := 0
+	for _, reason := range slices.Sorted(maps.Keys(n.skipped)) {
+		tests := n.skipped[reason]
+		skipped += len(tests)
+		fmt.Fprintf(w, "skipped (%d): %s\n    %s\n", len(tests), reason, strings.Join(tests, "\n    "))
+	}
+	fmt.Fprintf(w, "%d passed, %d failed, %d skipped\n", n.passed, n.failed, skipped)
+}
