@@ -1,0 +1,53 @@
+// Package compat compares this tree's Go API and command line with the release's. The tests that need running agents
+// of both versions are the TestRelease tests of tests/cluster.
+package compat
+
+import (
+	"go/types"
+	"strings"
+	"testing"
+
+	"golang.org/x/exp/apidiff"
+	"golang.org/x/tools/go/packages"
+
+	"github.com/muster-hpc/muster/tests/internal/release"
+)
+
+const module = "github.com/muster-hpc/muster"
+
+// api loads the importable product packages of the source tree in dir.
+func api(t *testing.T, dir string) *apidiff.Module {
+	t.Helper()
+	load := func(mode packages.LoadMode, patterns ...string) []*packages.Package {
+		all, err := packages.Load(&packages.Config{Context: t.Context(), Dir: dir, Mode: mode}, patterns...)
+		if err != nil || packages.PrintErrors(all) > 0 {
+			t.Fatalf("loading %s: %v", dir, err)
+		}
+		return all
+	}
+	var public []string
+	for _, p := range load(packages.NeedName, "./...") {
+		if p.Name != "main" && !strings.Contains(p.PkgPath, "/internal/") && !strings.HasPrefix(p.PkgPath, module+"/tests/") {
+			public = append(public, p.PkgPath)
+		}
+	}
+	var loaded []*types.Package
+	for _, p := range load(packages.NeedName|packages.NeedTypes, public...) {
+		loaded = append(loaded, p.Types)
+	}
+	if len(loaded) < 25 {
+		t.Fatalf("found only %d packages in %s", len(loaded), dir)
+	}
+	return &apidiff.Module{Path: module, Packages: loaded}
+}
+
+func TestGoAPI(t *testing.T) {
+	for _, c := range apidiff.ModuleChanges(api(t, release.Source(t)), api(t, "../..")).Changes {
+		switch {
+		case !c.Compatible:
+			t.Error(c.Message)
+		case strings.HasPrefix(c.Message, "package "):
+			t.Errorf("%s: new packages go under internal/", c.Message)
+		}
+	}
+}

@@ -1,0 +1,60 @@
+// Package release provides the source and the binary of the released commit, for compatibility tests.
+package release
+
+import (
+	"context"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"testing"
+	"time"
+)
+
+// Commit is the release that every later version must stay compatible with.
+const Commit = "cfd17072fb02ee7be214a6af44e409d3c8c1d64c"
+
+// Source returns a directory with the released source tree and its binary. It is built once from the repository's
+// history and kept in the user's cache directory. The test is skipped in a checkout without that history.
+func Source(t testing.TB) string {
+	t.Helper()
+	cache, err := os.UserCacheDir()
+	if err != nil {
+		t.Fatal(err)
+	}
+	dir := filepath.Join(cache, "muster-release-"+Commit[:7])
+	if _, err := os.Stat(dir); err == nil {
+		return dir
+	}
+	if exec.Command("git", "cat-file", "-e", Commit).Run() != nil {
+		t.Skipf("the released commit %.7s is not in this checkout: run git fetch --unshallow", Commit)
+	}
+	if err := os.MkdirAll(cache, 0o755); err != nil {
+		t.Fatal(err)
+	}
+	tmp, err := os.MkdirTemp(cache, "muster-release-")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer os.RemoveAll(tmp)
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, "bash", "-ec", `set -o pipefail
+		git -C "$(git rev-parse --show-toplevel)" archive "$1" | tar -x -C "$2"
+		cd "$2"
+		CGO_ENABLED=0 go build -trimpath -buildvcs=false -ldflags "-s -X main.version=${1:0:7}" -o muster ./cmd/muster`,
+		"release", Commit, tmp)
+	cmd.WaitDelay = 10 * time.Second
+	if out, err := cmd.CombinedOutput(); err != nil {
+		t.Fatalf("building the release: %v\n%s", err, out)
+	}
+	if err := os.Rename(tmp, dir); err != nil && !os.IsExist(err) { // another package's test may have been faster
+		t.Fatal(err)
+	}
+	return dir
+}
+
+// Binary returns the path of the released muster.
+func Binary(t testing.TB) string {
+	t.Helper()
+	return filepath.Join(Source(t), "muster")
+}
