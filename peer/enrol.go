@@ -117,7 +117,12 @@ type Issuer struct {
 	Dir  string        // of the CA
 	Life time.Duration // of certificates
 	Log  *slog.Logger
+	// Tokens, if not nil, serves TokenPath: it gives tokens to nodes that authenticate by other means.
+	Tokens http.Handler
 }
+
+// TokenPath is the route of Issuer.Tokens.
+const TokenPath = "/token"
 
 // Serve answers on l until ctx ends.
 func (i *Issuer) Serve(ctx context.Context, l net.Listener) error {
@@ -160,6 +165,10 @@ func (i *Issuer) tls() (*tls.Config, error) {
 }
 
 func (i *Issuer) answer(w http.ResponseWriter, r *http.Request) {
+	if i.Tokens != nil && r.URL.Path == TokenPath {
+		i.Tokens.ServeHTTP(w, r)
+		return
+	}
 	a, name, err := i.enrol(r)
 	if err != nil {
 		i.Log.Warn("no certificate is issued", "host", name, "from", r.RemoteAddr, "cause", err)
