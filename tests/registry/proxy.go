@@ -394,7 +394,7 @@ func (w *writer) Write(b []byte) (int, error) {
 // ReadFrom lets the kernel copy files to sockets, paced as well; with a fault it is a plain copy.
 func (w *writer) ReadFrom(src io.Reader) (int64, error) {
 	from, ok := w.ResponseWriter.(io.ReaderFrom)
-	if !ok || w.act.name != "" || w.conn.limit() > 0 {
+	if !ok || w.act.name != "" || w.chunk() < int64(len(copyBuffer{})) && w.conn.limit() > 0 {
 		b := buffers.Get().(*copyBuffer)
 		defer buffers.Put(b)
 		return io.CopyBuffer(struct{ io.Writer }{w}, src, b[:])

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -29,6 +30,8 @@ type Options struct {
 	Binary string
 	// Registry is a directory of docker-registry that has images already, to be shared by labs one after the other. Empty: a new one.
 	Registry string
+	// Upstream, if set, answers the nodes in place of docker-registry.
+	Upstream http.Handler
 	// Keep leaves Dir there, for a look at the logs.
 	Keep bool
 }
@@ -116,8 +119,12 @@ func (l *Lab) startOrigin() (err error) {
 	if l.debian, err = registry.StartDebian(dir); err != nil {
 		return err
 	}
+	upstream := l.o.Upstream
+	if upstream == nil {
+		upstream = l.debian.Handler()
+	}
 	return l.reg.Inside(func() (err error) {
-		l.Origin, err = registry.StartProxyAt(OriginAddr, l.debian.Handler())
+		l.Origin, err = registry.StartProxyAt(OriginAddr, upstream)
 		return err
 	})
 }

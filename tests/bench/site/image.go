@@ -1,0 +1,151 @@
+package main
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"time"
+
+	benchlab "github.com/muster-hpc/muster/tests/bench/lab"
+	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/tests/internal/tools"
+	"github.com/muster-hpc/muster/tests/registry"
+)
+
+// The image is in three repositories, named after what is attached to it.
+const (
+	bare     = "nothing"
+	indexed  = "index"
+	profiled = "profile"
+)
+
+type image struct {
+	layout   string
+	root     string // unpacked
+	size     int64  // compressed
+	registry http.Handler
+}
+
+// unit is T.
+func (i *image) unit() time.Duration {
+	return time.Duration(float64(i.size) / totalRate * float64(time.Second))
+}
+
+// prepare builds, unpacks and indexes the image, once per machine, and pushes it to a registry.
+func prepare(ctx context.Context) (*image, error) {
+	cache, err := os.UserCacheDir()
+	if err != nil {
+		return nil, err
+	}
+	cache = filepath.Join(cache, "muster-bench-site")
+	img := &image{layout: *layout}
+	if img.layout == "" {
+		img.layout = filepath.Join(cache, "pytorch")
+		if err := once(img.layout, func(dir string) error { return buildPyTorch(ctx, dir) }); err != nil {
+			return nil, err
+		}
+	}
+	layers, err := benchlab.Layers(img.layout)
+	if err != nil {
+		return nil, err
+	}
+	for _, l := range layers {
+		img.size += l.Size
+	}
+	cache = fmt.Sprintf("%s/%.6x", cache, sha256.Sum256(fmt.Append(nil, layers, *command)))
+	img.root = cache + "/bundle/rootfs"
+	if err := once(cache+"/bundle", func(dir string) error { _, err := benchlab.Unpack(img.layout, dir); return err }); err != nil {
+		return nil, err
+	}
+	if img.registry, err = registry.NewHandler(cache+"/registry", registry.Options{Referrers: true}); err != nil {
+		return nil, err
+	}
+	server := httptest.NewServer(img.registry)
+	defer server.Close()
+	for _, name := range []string{bare, indexed, profiled} {
+		ref := fmt.Sprintf("%s/%s:latest", server.Listener.Addr(), name)
+		if _, err := registry.Push(ctx, ref, img.layout, ""); err != nil {
+			return nil, err
+		}
+		store := "--store-dir=" + filepath.Join(cache, name)
+		if name == profiled {
+			err = once(filepath.Join(cache, name), func(string) error { return execute(ctx, *binary, store, "run", ref, "sh", "-c", *command) })
+		}
+		if err == nil && name != bare {
+			err = execute(ctx, *binary, store, "index", "push", ref)
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	return img, nil
+}
+
+// once builds dir unless an earlier run has completed it.
+func once(dir string, build func(dir string) error) error {
+	if _, err := os.Stat(dir + ".ready"); err == nil {
+		return nil
+	}
+	if err := errors.Join(os.RemoveAll(dir), os.MkdirAll(filepath.Dir(dir), 0o755)); err != nil {
+		return err
+	}
+	if err := build(dir); err != nil {
+		return err
+	}
+	return os.WriteFile(dir+".ready", nil, 0o644)
+}
+
+// buildPyTorch adds conda-forge's PyTorch to the Debian test image as one layer, as a Dockerfile would.
+func buildPyTorch(ctx context.Context, dir string) error {
+	env, ok := tools.Find("pytorch")
+	if !ok {
+		return errors.New("no PyTorch environment: run tests/setup-tools pytorch, or give -image")
+	}
+	base, err := images.Get("debian-python")
+	if err != nil {
+		return err
+	}
+	layers, err := images.ReadLayout(base)
+	if err != nil {
+		return err
+	}
+	tar := dir + ".tar"
+	defer os.Remove(tar)
+	defer os.Remove(tar + ".gz")
+	if err := execute(ctx, "sh", "-ec", `"$1/bin/python" -c 'import torch'
+		tar -C "$1" --sort=name --transform='s|^\.|opt/conda|S' -cf "$2" .
+		pigz -kf "$2"`, "build", env, tar); err != nil {
+		return err
+	}
+	archive, err := os.ReadFile(tar)
+	if err != nil {
+		return err
+	}
+	blob, err := os.ReadFile(tar + ".gz")
+	if err != nil {
+		return err
+	}
+	layers = append(layers, images.NewLayer(layers[0].MediaType, blob, archive))
+	return images.WriteImage(dir, images.Image{Layers: layers, Config: images.RunConfig{Env: []string{images.PathEnv}}})
+}
+
+func execute(ctx context.Context, name string, args ...string) error {
+	if out, err := exec.CommandContext(ctx, name, args...).CombinedOutput(); err != nil {
+		return fmt.Errorf("%s %q: %w: %s", name, args, err, out)
+	}
+	return nil
+}
+
+// distant delays every request.
+func distant(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		time.Sleep(latency)
+		next.ServeHTTP(w, r)
+	})
+}

@@ -1,0 +1,137 @@
+// Site measures job starts as a site sees them: default settings, a real PyTorch image, fast links between the nodes,
+// and a distant registry (50 ms per request, 60 MB/s per response, 250 MB/s in total).
+//
+// Times are given in T, the image's size divided by the registry's total rate. Overhead is the time to the first output
+// on the slowest node, minus that of the same command from a plain directory on as many nodes in the same round.
+package main
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"os"
+	"os/signal"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/muster-hpc/muster/tests/bench/report"
+	"github.com/muster-hpc/muster/tests/cluster/lab"
+)
+
+const (
+	latency      = 50 * time.Millisecond
+	responseRate = 60e6
+	totalRate    = 250e6
+)
+
+var (
+	binary  = flag.String("muster", "build/muster", "the binary to measure")
+	layout  = flag.String("image", "", "OCI layout of the image; by default PyTorch on Debian")
+	command = flag.String("command", `/opt/conda/bin/python -B -c 'import torch; print(torch.ones(3).sum())'`, "shell command to run in the image")
+	rounds  = flag.Int("rounds", 3, "rounds; the medians are reported")
+	only    = flag.String("only", "profile,index,nothing,second,complete,run,cpu,interference,containerd", "scenarios to run")
+	set     = flag.String("set", "", "agent settings, as KEY=VALUE separated by spaces")
+	verbose = flag.Bool("v", false, "print each node's phases and each round's figures")
+)
+
+var scenarios = map[string]func(*site) error{
+	"profile":      func(s *site) error { return s.firstJob(profiled, 1.2) },
+	"index":        func(s *site) error { return s.firstJob(indexed, 2) },
+	"nothing":      func(s *site) error { return s.firstJob(bare, 3) },
+	"second":       (*site).secondJob,
+	"complete":     (*site).busyHolders,
+	"run":          (*site).firstRun,
+	"cpu":          (*site).cpu,
+	"interference": (*site).interference,
+	"containerd":   (*site).containerd,
+}
+
+func main() {
+	flag.Parse()
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	err := run(ctx)
+	stop()
+	if err != nil {
+		fmt.Fprintln(os.Stderr, "bench-site:", err)
+		os.Exit(1)
+	}
+}
+
+func run(ctx context.Context) (err error) {
+	if *binary, err = filepath.Abs(*binary); err != nil {
+		return err
+	}
+	img, err := prepare(ctx)
+	if err != nil {
+		return err
+	}
+	res := &results{values: map[string][]float64{}}
+	res.add("image", float64(img.size)/1e6, "MB", 0)
+	res.add("T", img.unit().Seconds(), "s", 0)
+	for range *rounds {
+		for name := range strings.SplitSeq(*only, ",") {
+			if err := measure(ctx, name, img, res); err != nil {
+				return fmt.Errorf("%s: %w", name, err)
+			}
+		}
+	}
+	_, err = report.Write(os.Stdout, "site", res.medians())
+	return err
+}
+
+// measure runs one scenario on a new cluster with empty caches.
+func measure(ctx context.Context, name string, img *image, res *results) error {
+	scenario := scenarios[name]
+	if scenario == nil {
+		return fmt.Errorf("no such scenario; choose from %s", flag.Lookup("only").DefValue)
+	}
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Minute)
+	defer cancel()
+	l, err := lab.New(ctx, lab.Options{Hosts: 4, Binary: *binary, Upstream: distant(img.registry)})
+	if err != nil {
+		return err
+	}
+	defer l.Close()
+	l.Origin.SetRate(totalRate)
+	l.Origin.SetConnRate(responseRate)
+	s := &site{Lab: l, results: res, ctx: ctx, image: img}
+	if err := s.startAgents(l.Hosts); err != nil {
+		return err
+	}
+	syscall.Sync()
+	return scenario(s)
+}
+
+// results collects the figures of all rounds.
+type results struct {
+	figures []figure
+	values  map[string][]float64
+}
+
+type figure struct {
+	name, unit string
+	limit      float64 // 0: no target
+}
+
+func (r *results) add(name string, value float64, unit string, limit float64) {
+	if r.values[name] == nil {
+		r.figures = append(r.figures, figure{name, unit, limit})
+	}
+	r.values[name] = append(r.values[name], value)
+	if *verbose {
+		fmt.Printf("%s: %.4g %s\n", name, value, unit)
+	}
+}
+
+func (r *results) medians() (rows []report.Row) {
+	for _, f := range r.figures {
+		if v := report.Median(r.values[f.name]); f.limit > 0 {
+			rows = append(rows, report.AtMost(f.name, v, f.unit, f.limit))
+		} else {
+			rows = append(rows, report.Figure(f.name, v, f.unit))
+		}
+	}
+	return rows
+}

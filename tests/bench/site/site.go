@@ -1,0 +1,145 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/muster-hpc/muster/agent/control"
+	benchlab "github.com/muster-hpc/muster/tests/bench/lab"
+	"github.com/muster-hpc/muster/tests/cluster/lab"
+)
+
+// A site is the cluster of one scenario. Its methods do what a scheduler does.
+type site struct {
+	*lab.Lab
+	*results
+	ctx   context.Context
+	image *image
+}
+
+// startAgents returns when every node knows all the others.
+func (s *site) startAgents(nodes []*lab.Host) error {
+	settings := map[string]string{}
+	for _, pair := range strings.Fields(*set) {
+		key, value, _ := strings.Cut(pair, "=")
+		settings[key] = value
+	}
+	if err := s.Start(s.ctx, lab.StartOptions{Set: settings}, nodes...); err != nil {
+		return err
+	}
+	return s.await(s.Hosts, func(st control.Status) bool {
+		return len(slices.DeleteFunc(st.Peers, func(p control.Peer) bool { return p.Host == st.Host })) >= len(s.Hosts)-1
+	})
+}
+
+// await polls the nodes until each one's status satisfies ok.
+func (s *site) await(nodes []*lab.Host, ok func(control.Status) bool) error {
+	_, err := slowest(nodes, func(h *lab.Host) (time.Duration, error) {
+		for {
+			st, err := h.Agent().Status(s.ctx, control.StatusRequest{})
+			if err != nil || ok(st) {
+				return 0, err
+			}
+			time.Sleep(100 * time.Millisecond)
+		}
+	})
+	return err
+}
+
+// slowest runs f on all nodes at once and returns the longest time.
+func slowest(nodes []*lab.Host, f func(*lab.Host) (time.Duration, error)) (time.Duration, error) {
+	var g errgroup.Group
+	times := make([]time.Duration, len(nodes))
+	for i, h := range nodes {
+		g.Go(func() (err error) { times[i], err = f(h); return err })
+	}
+	err := g.Wait()
+	return slices.Max(times), err
+}
+
+// A job is an image staged on some nodes.
+type job struct {
+	name   string
+	nodes  []*lab.Host
+	mounts []string
+	took   time.Duration
+}
+
+// prologs stages the image with one request on each node.
+func (s *site) prologs(name, repo string, nodes []*lab.Host, ready control.Ready) (j job, err error) {
+	j = job{name: name, nodes: nodes, mounts: make([]string, len(nodes))}
+	q := control.StageRequest{Job: name, Image: s.Ref(repo), Hosts: strings.Split(s.Names(nodes...), ","), Ready: ready, UID: -1, GID: -1, Here: true}
+	began := time.Now()
+	j.took, err = slowest(nodes, func(h *lab.Host) (time.Duration, error) {
+		r, err := h.Agent().Stage(s.ctx, q, func(control.StageEvent) {})
+		if err != nil {
+			return 0, err
+		}
+		state := r.Hosts[0]
+		if r.Failed > 0 {
+			return 0, fmt.Errorf("%s: %s", h.Name, state.Error)
+		}
+		if *verbose {
+			fmt.Printf("  %s %s %+v %v\n", name, h.Name, state.Bytes, state.Phases)
+		}
+		j.mounts[slices.Index(nodes, h)] = state.Mount
+		return time.Since(began), nil
+	})
+	return j, err
+}
+
+// tasks tells the agents whether the job's tasks are running.
+func (s *site) tasks(j job, running bool) error {
+	_, err := slowest(j.nodes, func(h *lab.Host) (time.Duration, error) {
+		return 0, h.Agent().Tasks(s.ctx, control.TasksRequest{Job: j.name, Running: running})
+	})
+	return err
+}
+
+// start runs a job's prologs and then the command, and returns the time to the last node's first output.
+func (s *site) start(name, repo string, nodes []*lab.Host) (job, time.Duration, error) {
+	j, err := s.prologs(name, repo, nodes, control.Mounted)
+	if err == nil {
+		err = s.tasks(j, true)
+	}
+	if err != nil {
+		return j, 0, err
+	}
+	first, err := slowest(nodes, func(h *lab.Host) (time.Duration, error) { return firstOutput(h, j.mounts[slices.Index(nodes, h)]) })
+	return j, j.took + first, err
+}
+
+// plain times the command from the unpacked directory, after a run that fills the page cache.
+func (s *site) plain(nodes []*lab.Host) (time.Duration, error) {
+	run := func(h *lab.Host) (time.Duration, error) { return firstOutput(h, s.image.root) }
+	if _, err := run(nodes[0]); err != nil {
+		return 0, err
+	}
+	took, err := slowest(nodes, run)
+	s.add("plain directory: first output", took.Seconds(), "s", 0)
+	return took, err
+}
+
+func firstOutput(h *lab.Host, root string) (time.Duration, error) {
+	first, _, err := benchlab.FirstOutput(h.Command("bwrap", "--ro-bind", root, "/", "--dev", "/dev", "--proc", "/proc",
+		"--ro-bind", "/sys", "/sys", "--tmpfs", "/tmp", "/bin/sh", "-c", *command))
+	return first, err
+}
+
+// inT converts a duration to multiples of T.
+func (s *site) inT(d time.Duration) float64 { return float64(d) / float64(s.image.unit()) }
+
+// cpuTicks returns the machine's busy and total CPU time.
+func cpuTicks() (busy, total float64) {
+	b, _ := os.ReadFile("/proc/stat")
+	var user, nice, system, idle, wait, irq, softirq float64
+	_, _ = fmt.Sscan(strings.TrimPrefix(string(b), "cpu"), &user, &nice, &system, &idle, &wait, &irq, &softirq)
+	busy = user + nice + system + irq + softirq
+	return busy, busy + idle + wait
+}

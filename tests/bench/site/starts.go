@@ -1,0 +1,129 @@
+package main
+
+import (
+	"errors"
+	"path/filepath"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	benchlab "github.com/muster-hpc/muster/tests/bench/lab"
+	"github.com/muster-hpc/muster/tests/cluster/lab"
+	"github.com/muster-hpc/muster/tests/containerd/node"
+	"github.com/muster-hpc/muster/tests/registry"
+)
+
+func (s *site) firstJob(repo string, limit float64) error {
+	return s.overhead(repo, repo, s.Hosts[:2], 0, limit)
+}
+
+// overhead starts a job and reports it against a plain directory. The limits are in T.
+func (s *site) overhead(name, repo string, nodes []*lab.Host, mountedLimit, limit float64) error {
+	plain, err := s.plain(nodes)
+	if err != nil {
+		return err
+	}
+	s.Origin.ResetLog()
+	busy0, total0 := cpuTicks()
+	j, first, err := s.start(name, repo, nodes)
+	if err != nil {
+		return err
+	}
+	busy, total := cpuTicks()
+	s.add(name+": mounted", s.inT(j.took), "T", mountedLimit)
+	s.add(name+": overhead", s.inT(first-plain), "T", limit)
+	s.add(name+": CPUs busy", 100*(busy-busy0)/(total-total0), "%", 0)
+	s.add(name+": registry requests", float64(s.Origin.Count(registry.Match{})), "", 0)
+	s.add(name+": from the registry", float64(s.Origin.Bytes(registry.Match{}))/float64(s.image.size), "images", 0)
+	return nil
+}
+
+// holders runs a first job on two nodes and leaves its tasks running, with the image complete.
+func (s *site) holders() (job, error) {
+	j, _, err := s.start("first", bare, s.Hosts[:2])
+	if err != nil {
+		return j, err
+	}
+	if _, err := s.prologs(j.name, bare, j.nodes, control.Complete); err != nil {
+		return j, err
+	}
+	return j, s.awaitIdle()
+}
+
+// awaitIdle waits until the agents have finished their background work, which here would compete for the same cores.
+func (s *site) awaitIdle() error {
+	for last := -time.Hour; ; {
+		now := agentCPU(s.Hosts)
+		if now-last < 50*time.Millisecond {
+			return nil
+		}
+		last = now
+		if err := benchlab.Sleep(s.ctx, 2*time.Second); err != nil {
+			return err
+		}
+	}
+}
+
+func (s *site) secondJob() error {
+	if _, err := s.holders(); err != nil {
+		return err
+	}
+	return s.overhead("second", bare, s.Hosts[2:], 0.4, 1.2)
+}
+
+// busyHolders completes the image on two empty nodes, first from busy holders and then from idle ones.
+func (s *site) busyHolders() error {
+	first, err := s.holders()
+	if err != nil {
+		return err
+	}
+	others := s.Hosts[2:]
+	busy, err := s.prologs("busy", bare, others, control.Complete)
+	if err != nil {
+		return err
+	}
+	_, err = others[0].Agent().Unstage(s.ctx, control.UnstageRequest{Job: busy.name})
+	for _, h := range others {
+		err = errors.Join(err, h.Stop(), h.Wipe())
+	}
+	if err := errors.Join(err, s.startAgents(others), s.tasks(first, false), s.awaitIdle()); err != nil {
+		return err
+	}
+	idle, err := s.prologs("idle", bare, others, control.Complete)
+	s.add("complete: idle holders", s.inT(idle.took), "T", 0)
+	s.add("complete: busy / idle holders", float64(busy.took)/float64(idle.took), "", 1.5)
+	return err
+}
+
+// firstRun compares a first muster run from the registry with one from a local OCI layout, which only builds the index.
+func (s *site) firstRun() error {
+	h := s.Hosts[0]
+	run := func(store, ref string) (time.Duration, error) {
+		first, _, err := benchlab.FirstOutput(h.Command(*binary, "--store-dir", filepath.Join(h.Dir, store), "--quiet",
+			"--origin-plain-http", lab.OriginAddr, "run", ref, "echo"))
+		return first, err
+	}
+	local, err := run("local", "oci:"+s.image.layout)
+	if err != nil {
+		return err
+	}
+	pull, err := run("pulled", s.Ref(bare))
+	s.add("run: local index build", s.inT(local), "T", 0)
+	s.add("run: first pull / max(T, index build)", float64(pull)/float64(max(local, s.image.unit())), "", 1.25)
+	return err
+}
+
+// containerd times a plain pull and unpack on two nodes, after which the command would run from a plain directory.
+func (s *site) containerd() error {
+	took, err := slowest(s.Hosts[:2], func(h *lab.Host) (time.Duration, error) {
+		n, err := node.Start(s.ctx, h, filepath.Join(h.Dir, "containerd"), node.Options{Snapshotter: "overlayfs", Pause: s.Ref(bare)})
+		if err != nil {
+			return 0, err
+		}
+		defer n.Stop()
+		began := time.Now()
+		err = n.Pull(s.ctx, s.Ref(bare))
+		return time.Since(began), err
+	})
+	s.add("containerd: pull and unpack", s.inT(took), "T", 0)
+	return err
+}
