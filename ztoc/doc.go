@@ -49,6 +49,9 @@
 // Where a layer brings its own table (the last two rows) the tar archive in it is never looked at. The
 // inflated coordinates are then virtual: the chunks of all files one behind the other in blob order.
 //
+// Two formats hold no tar archive and are never detected, because only the manifest can tell them from a file with the
+// same content: FormatRaw (BuildRaw) and FormatSquashfs (OpenSquashfs).
+//
 // # Forms
 //
 // In memory a Ztoc is a slice of rows, a slice of packed windows and the packed entries. Pack writes

@@ -27,8 +27,12 @@ func (z *Ztoc) Inflate(dst []byte, i int, blob []byte) error {
 		return fmt.Errorf("%w: span %d", ErrMismatch, i)
 	}
 	switch z.Format {
-	case FormatTar:
+	case FormatTar, FormatRaw:
 		copy(dst, blob)
+	case FormatSquashfs:
+		if err := r.codec.Decompress(dst, blob); err != nil {
+			return fmt.Errorf("%w: span %d: %w", ErrIndex, i, err)
+		}
 	case FormatGzip:
 		w := windowBuffers.Get().(*[windowSize]byte)
 		defer windowBuffers.Put(w)

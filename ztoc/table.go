@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"io"
 	"sort"
+
+	"github.com/muster-hpc/muster/ztoc/internal/squashfs"
 )
 
 // What callers of this package decide on. Every error of the package wraps one of them, or the
@@ -53,6 +55,7 @@ type Ztoc struct {
 	InflatedSize int64 // end of the last span; for a SOCI ztoc what is known of it, see TarSize
 	// TarSize is where a tar reader stops: behind the two zero blocks, before what padding follows.
 	// It is SOCI's uncompressed_archive_size. 0 for formats that come with their own table.
+	// For FormatSquashfs it is the offset of the file system in the blob.
 	TarSize  int64
 	SpanSize int64 // inflated bytes between checkpoints that were asked for; a span may be longer
 
@@ -67,7 +70,7 @@ type Ztoc struct {
 //
 //	 0 out start   8 blob start   16 out length u32   20 blob length u32
 //	24 window: offset in the windows section u64   32 window length u32
-//	36 first chunk u32   40 number of chunks u32   44 bits u8   45 window kind u8   46 0 u16
+//	36 first chunk u32   40 number of chunks u32   44 bits u8   45 window kind u8   46 squashfs codec u8   47 0 u8
 //	48 digest [32]   80 first 16 bytes of the SHA-256 of the window's frame
 type row struct {
 	out, blob             int64
@@ -76,6 +79,7 @@ type row struct {
 	windowLen             uint32
 	firstChunk, numChunks uint32
 	bits, kind            uint8
+	codec                 squashfs.Codec
 	digest                [32]byte
 	windowSum             [16]byte
 }
@@ -104,7 +108,7 @@ func (r *row) append(b []byte) []byte {
 	b = le.AppendUint32(b, r.windowLen)
 	b = le.AppendUint32(b, r.firstChunk)
 	b = le.AppendUint32(b, r.numChunks)
-	b = append(b, r.bits, r.kind, 0, 0)
+	b = append(b, r.bits, r.kind, byte(r.codec), 0)
 	b = append(b, r.digest[:]...)
 	return append(b, r.windowSum[:]...)
 }
@@ -123,6 +127,7 @@ func (z *Ztoc) row(i int) row {
 		numChunks:  le.Uint32(b[40:]),
 		bits:       b[44],
 		kind:       b[45],
+		codec:      squashfs.Codec(b[46]),
 		digest:     [32]byte(b[48:80]),
 		windowSum:  [16]byte(b[80:96]),
 	}
@@ -223,7 +228,7 @@ func (z *Ztoc) check() error {
 			return fmt.Errorf("%w: window %d of %d bytes", ErrInvalid, i, r.windowLen)
 		case r.window > uint64(len(z.windows)) || uint64(r.windowLen) > uint64(len(z.windows))-r.window:
 			return fmt.Errorf("%w: window %d is outside of its section", ErrInvalid, i)
-		case z.Format == FormatTar && r.outLen != r.blobLen:
+		case (z.Format == FormatTar || z.Format == FormatRaw) && r.outLen != r.blobLen:
 			return fmt.Errorf("%w: span %d is %d bytes in the blob and %d in the layer", ErrInvalid, i, r.blobLen, r.outLen)
 		case chunked && (r.numChunks == 0 || r.firstChunk > chunks || r.numChunks > chunks-r.firstChunk):
 			return fmt.Errorf("%w: chunks of span %d", ErrInvalid, i)

@@ -61,6 +61,9 @@ func sized(b []byte, n int64) []byte {
 // It costs what building the table does. A table that a layer brings itself (Format.Chunked) does not pass: it leaves out the archive's headers. Its digest in the
 // manifest proves it.
 func (z *Ztoc) Verify(ctx context.Context, blob io.ReaderAt, diffID Digest) error {
+	if z.Format == FormatRaw || z.Format == FormatSquashfs {
+		return z.verifyByRebuilding(ctx, blob)
+	}
 	// What the spans give is a tar archive again, whose table must be the same.
 	spans := z.Reader(ctx, blob, 0, z.NumSpans())
 	if diffID != "" && z.InflatedSize == z.TarSize {

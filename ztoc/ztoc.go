@@ -132,9 +132,11 @@ const (
 	FormatZstd                          // independent zstd frames
 	FormatEStargz                       // one gzip member per chunk, digests over inflated chunks
 	FormatZstdChunked                   // one zstd frame per chunk, digests over inflated chunks
+	FormatRaw                           // a single file, not an archive
+	FormatSquashfs                      // a squashfs file system, whose blocks are the spans
 )
 
-var formatNames = [...]string{"", "tar", "gzip", "zstd", "estargz", "zstd:chunked"}
+var formatNames = [...]string{"", "tar", "gzip", "zstd", "estargz", "zstd:chunked", "raw", "squashfs"}
 
 func (f Format) String() string {
 	if int(f) < len(formatNames) && f != 0 {
