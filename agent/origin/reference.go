@@ -12,9 +12,9 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A Reference names an image: in a registry, or in an OCI layout on a file system.
+// A Reference names an image: in a registry, in an OCI layout directory or in a file.
 //
-// Exactly one of Registry and Layout is set. Tag and Digest may both be given; then the digest is what
+// Exactly one of Registry, Layout and File is set. Tag and Digest may both be given; then the digest is what
 // is fetched and the tag is only for people. The zero Reference names nothing.
 type Reference struct {
 	Registry   string      // host or host:port as people write it: "docker.io", "localhost:5000"
@@ -22,6 +22,8 @@ type Reference struct {
 	Layout     string      // absolute, clean path of the layout's directory
 	Tag        string      // empty: see Digest; for a layout both may be empty: its only image
 	Digest     ztoc.Digest // of the manifest or index
+	File       string      // absolute path of a squashfs, a SIF or an archive
+	Archive    string      // "docker-archive:" or "oci-archive:"; empty: the content of File decides
 }
 
 const (
@@ -31,14 +33,22 @@ const (
 )
 
 // ParseReference understands docker-like names ("debian", "ghcr.io/org/name:tag", "host:5000/name@sha256:…",
-// also with a leading "docker://"), enroot's names ("[USER@]nvcr.io#nvidia/cuda")
-// and OCI layouts ("oci:/path", "oci:/path:tag", "oci:/path@sha256:…").
-// A relative layout path is taken from the working directory. Errors are ErrUsage.
-func ParseReference(s string) (Reference, error) {
+// also with a leading "docker://" or "oras://"), enroot's names ("[USER@]nvcr.io#nvidia/cuda"),
+// OCI layouts ("oci:/path", "oci:/path:tag", "oci:/path@sha256:…")
+// and image files ("./app.sif", "app.sqsh", "docker-archive:app.tar[:name:tag]", "oci-archive:app.tar[:tag]").
+// A relative path is taken from the working directory. Errors are ErrUsage.
+func ParseReference(s string) (Reference, error) { return ParseReferenceIn(s, "") }
+
+// ParseReferenceIn is like ParseReference, but resolves the relative path of an image file against the absolute
+// directory dir. It does not access the file.
+func ParseReferenceIn(s, dir string) (Reference, error) {
 	if rest, ok := strings.CutPrefix(s, layoutPrefix); ok {
 		return parseLayoutReference(s, rest)
 	}
-	bare := strings.TrimPrefix(s, "docker://")
+	if isFileReference(s) {
+		return parseFileReference(s, dir)
+	}
+	bare := strings.TrimPrefix(strings.TrimPrefix(s, "docker://"), "oras://")
 	if u, err := url.Parse(bare); err == nil && (u.Scheme == "http" || u.Scheme == "https") && u.Host != "" {
 		return Reference{}, usage(s, "an image name has no "+u.Scheme+"://", "write "+u.Host+u.Path+"; for a registry without TLS use --origin-plain-http "+u.Host)
 	}
@@ -55,7 +65,7 @@ func ParseReference(s string) (Reference, error) {
 		return Reference{}, usage(s, "not an image name", hint)
 	}
 	if strings.HasPrefix(base, "/") || strings.HasPrefix(base, ".") {
-		return Reference{}, usage(s, "not an image name", "an OCI layout on a file system is written oci:"+base)
+		return Reference{}, usage(s, "not an image name", "a path is written without docker:// or oras://")
 	}
 	if tag.RepositoryStr() == "" {
 		return Reference{}, usage(s, "no repository name", "names look like registry.example.org/group/name:tag")
@@ -120,7 +130,7 @@ func (r Reference) Name() string {
 		return layoutPrefix + r.Layout
 	}
 	if r.Registry == "" {
-		return ""
+		return r.Archive + r.File
 	}
 	if singleLabel(r.Registry) {
 		return r.Registry + "#" + r.Repository

@@ -34,6 +34,15 @@ func TestParseReference(t *testing.T) {
 		{"oci:/scratch/a:b/c", "oci:/scratch/a:b/c"},
 		{"oci:/scratch/x@" + dig, "oci:/scratch/x@" + dig},
 		{"oci:/scratch/x:t@" + dig, "oci:/scratch/x:t@" + dig},
+		{"oras://ghcr.io/a/b:t", "ghcr.io/a/b:t"},
+		{"ghcr.io/a/b.sif", "ghcr.io/a/b.sif:latest"},
+		{"docker://a/b:v1.sif", "docker.io/a/b:v1.sif"},
+		{"app.sif", wd + "/app.sif"},
+		{"images/nvidia+pytorch:25.sqsh", wd + "/images/nvidia+pytorch:25.sqsh"},
+		{"./my image", wd + "/my image"},
+		{"/home/me@site//link/../a.sif@" + dig, "/home/me@site/link/../a.sif@" + dig},
+		{"docker-archive:a.tar:org/app:1", "docker-archive:" + wd + "/a.tar:org/app:1"},
+		{"oci-archive:///a.tar", "oci-archive:/a.tar"},
 		{"oci:rel:t", "oci:" + filepath.Join(wd, "rel") + ":t"},
 	}
 	for _, tt := range tests {
@@ -68,6 +77,8 @@ func TestParseReference(t *testing.T) {
 func FuzzParseReference(f *testing.F) {
 	f.Add("ghcr.io/a/b:t@sha256:44136fa355b3678a1146ad16f7e8649e94fb4fc21fe77e8310c060f61caaff8a")
 	f.Add("oci:/a:b/c:d")
+	f.Add("docker-archive:a.tar:b:c")
+	f.Add("../a.sif")
 	f.Fuzz(func(t *testing.T, s string) {
 		ref, err := ParseReference(s)
 		if err != nil {
