@@ -70,6 +70,8 @@ agent:
   selinux-context: ""
   # Address of /metrics and /healthz, such as 127.0.0.1:9464. Empty: none.
   metrics: ""
+  # Loopback address for Go profiles under /debug/pprof/, such as 127.0.0.1:6060. Empty: disabled.
+  pprof: ""
   # User ids that may stage for other users, besides root.
   admins: []
   # Registries that images may come from, as patterns (ghcr.io, *.example.org). Empty: all.

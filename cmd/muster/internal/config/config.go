@@ -80,6 +80,8 @@ type Config struct {
 		SELinuxContext string `mapstructure:"selinux-context" help:"SELinux context of mounted images' files; empty: the host's default"`
 		// Metrics is an address for Prometheus. It tells how much moves, not what.
 		Metrics string `mapstructure:"metrics" help:"address of /metrics and /healthz; empty: none"`
+		// Pprof has no authentication: any local user can read the profiles.
+		Pprof string `mapstructure:"pprof" help:"loopback address for Go profiles under /debug/pprof/; empty: disabled"`
 		// Admins are user ids that may stage, and end stages, for others.
 		Admins []string `mapstructure:"admins" help:"user ids that may stage for others, besides root"`
 		// Registries limits where the daemon, which reaches more than users do, fetches from.
