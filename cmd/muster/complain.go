@@ -1,23 +1,19 @@
 package main
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"io"
-	"unicode"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 )
 
-// complain tells an error to a person: image, host and cause, then the next thing to try. Never a stack
-// trace.
+// complain prints an error and, where one is known, what to try next.
 func (a *app) complain(err error) {
 	text, next := err.Error(), ""
-	// What an origin says names image, host and cause by itself; what was wrapped around it on the way only
-	// says that again.
+	// A registry error already names the image, host and cause; its wrappers only repeat them.
 	var o *origin.Error
 	if errors.As(err, &o) {
 		said := *o
@@ -33,22 +29,12 @@ func (a *app) complain(err error) {
 	}
 }
 
-// A plainWriter writes text for people. Much of it is what others have said: names of jobs, errors of registries and hosts.
+// A plainWriter sanitizes text on its way to a terminal.
 type plainWriter struct{ to io.Writer }
 
 func (w plainWriter) Write(b []byte) (int, error) {
 	_, err := w.to.Write(plain(b))
 	return len(b), err
-}
-
-// plain is text without what moves a terminal's cursor, or colours or hides what stands there.
-func plain(b []byte) []byte {
-	return bytes.Map(func(r rune) rune {
-		if r == '\n' || r == '\t' || unicode.IsGraphic(r) {
-			return r
-		}
-		return '?'
-	}, b)
 }
 
 // nextStep is what usually helps against errors of this kind.

@@ -18,13 +18,11 @@ const upgradeWait = 90 * time.Second
 func (a *app) upgradeMountsCommand() *cobra.Command {
 	c := &cobra.Command{
 		Use:   "upgrade-mounts [DIR…]",
-		Short: "have running mounts served by this program, while they are in use",
-		Long: `Replaces the processes of the mounts on DIR, or of all mounts of this user (root: of
-everybody), by processes of this very program: call it after a new version of muster
-was installed. Who reads from a mount notices a pause of some milliseconds.
+		Short: "switch live mounts to this version of muster",
+		Long: `Replaces the server processes of the mounts at DIR with this binary. Without DIR it upgrades all of your mounts,
+or every user's if you are root. Run it after installing a new version. Reads pause briefly and do not fail.
 
-A mount that this version cannot read stays with the processes that it has; then the
-exit code is 1 and the message says why.`,
+A mount whose format this version cannot read keeps its old processes. The command then explains why and exits with 1.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 0 {
 				args = mountd.Mounts()

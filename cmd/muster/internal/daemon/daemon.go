@@ -1,0 +1,91 @@
+// Package daemon runs an agent as a system service. It translates the configuration into agent options, handles
+// signals and reloads, and reports readiness to systemd.
+package daemon
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"os"
+	"sync/atomic"
+	"syscall"
+
+	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/lazyfs/mountd"
+	"github.com/muster-hpc/muster/peer"
+)
+
+// ErrConfig marks settings that are well-formed but cannot work on this node.
+var ErrConfig = errors.New("invalid configuration")
+
+// Options are the inputs of a Daemon. The caller closes Store and MountLog.
+type Options struct {
+	Config   config.Config
+	Load     func() (config.Config, error) // reads the configuration again, on SIGHUP
+	Version  string
+	Identity *peer.Identity
+	Store    *store.Store
+	Group    func(node string) string // the node's rack or leaf switch
+	ExitCode func(error) int
+
+	Level    *slog.LevelVar // of the default logger
+	Audit    *slog.Logger   // not subject to Level
+	MountLog *os.File
+}
+
+// A Daemon is an agent and the settings that can change while it runs.
+type Daemon struct {
+	o          Options
+	agent      *agent.Agent
+	registries atomic.Pointer[registries] // replaced by a reload
+	unapplied  atomic.Value               // string: what the last reload could not apply
+}
+
+// New creates the agent. Nothing listens until Run.
+func New(o Options) (*Daemon, error) {
+	d := &Daemon{o: o}
+	r, err := newRegistries(o.Config, o.Version)
+	if err != nil {
+		return nil, err
+	}
+	d.registries.Store(r)
+	options, err := d.agentOptions()
+	if err != nil {
+		return nil, err
+	}
+	d.agent, err = agent.New(options)
+	return d, err
+}
+
+// Agent returns the daemon's agent.
+func (d *Daemon) Agent() *agent.Agent { return d.agent }
+
+// Run serves until ctx ends or a signal other than SIGHUP arrives, then drains.
+func (d *Daemon) Run(ctx context.Context, signals <-chan os.Signal) error {
+	if addr := d.o.Config.Agent.Pprof; addr != "" {
+		profiler, err := startProfiler(addr)
+		if err != nil {
+			return err
+		}
+		defer profiler.Close()
+	}
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	done := make(chan error, 1)
+	go func() { done <- d.agent.Run(ctx, func() { _ = mountd.Notify("READY=1") }) }()
+	for {
+		select {
+		case err := <-done:
+			return err
+		case s := <-signals:
+			if s == syscall.SIGHUP {
+				d.reload()
+				continue
+			}
+			_ = mountd.Notify("STOPPING=1")
+			stop()
+		}
+	}
+}

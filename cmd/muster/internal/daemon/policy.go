@@ -1,0 +1,46 @@
+package daemon
+
+import (
+	"fmt"
+	"net/netip"
+	"path"
+	"slices"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+)
+
+// AllowImage returns an error unless agent.registries allows the image's registry.
+func AllowImage(cfg *config.Config, ref string) error {
+	r, err := origin.ParseReference(ref)
+	if err != nil {
+		return err
+	}
+	if allowed := cfg.Agent.Registries; len(allowed) > 0 && !Matches(allowed, r.Registry) {
+		return fmt.Errorf("image %s: registry %q is not among agent.registries %v", ref, r.Registry, allowed)
+	}
+	return nil
+}
+
+// IsSeed reports whether a node may contact registries.
+func IsSeed(cfg *config.Config, node string) bool {
+	return len(cfg.Cluster.Seeds) == 0 || Matches(cfg.Cluster.Seeds, node)
+}
+
+// RegistryNetworks returns the non-public networks that the daemon may connect to on behalf of users.
+func RegistryNetworks(cfg *config.Config) []netip.Prefix {
+	networks := []netip.Prefix{} // nil would allow every network
+	for _, s := range cfg.Agent.RegistryNetworks {
+		n, _ := config.ParseNetwork(s) // validated by config.Load
+		networks = append(networks, n)
+	}
+	return networks
+}
+
+// Matches reports whether name matches any of the glob patterns.
+func Matches(patterns []string, name string) bool {
+	return slices.ContainsFunc(patterns, func(p string) bool {
+		ok, err := path.Match(p, name)
+		return ok && err == nil
+	})
+}

@@ -1,0 +1,126 @@
+package daemon
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	lru "github.com/hashicorp/golang-lru/v2"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+)
+
+const (
+	// jobTimeout is how long the agent waits for an unresponsive registry before it tries peers.
+	jobTimeout = 10 * time.Second
+	// mirrorTimeout is short because clients of the mirror can fall back to the registry themselves.
+	mirrorTimeout = 2 * time.Second
+	// maxMirrorClients limits the credentials whose tokens are cached.
+	maxMirrorClients = 1024
+)
+
+// registries holds the daemon's registry clients for one version of the configuration. A client caches tokens, so
+// different credentials never share one.
+type registries struct {
+	cfg       config.Config
+	base      origin.Options
+	anonymous *origin.Client
+	mirror    *lru.Cache[mirrorUser, *origin.Client]
+}
+
+type mirrorUser struct {
+	registry   string
+	credential origin.Credential
+}
+
+func newRegistries(cfg config.Config, version string) (r *registries, err error) {
+	r = &registries{cfg: cfg, base: origin.Options{
+		Version:   version,
+		CertsDir:  cfg.Origin.CertsDir,
+		PlainHTTP: cfg.Origin.PlainHTTP,
+		MaxConns:  cfg.Origin.Connections,
+		Except:    []string{cfg.Mirror.Listen},
+		Networks:  RegistryNetworks(&cfg),
+	}}
+	r.mirror, err = lru.NewWithEvict(maxMirrorClients, func(_ mirrorUser, c *origin.Client) { _ = c.Close() })
+	if err != nil {
+		return nil, err
+	}
+	r.anonymous, err = r.jobClient(nil)
+	return r, err
+}
+
+// closeIdle closes idle connections. Repositories that are already open keep working.
+func (r *registries) closeIdle() {
+	_ = r.anonymous.Close()
+	r.mirror.Purge()
+}
+
+// Secret looks up the credentials for an image and encodes them for a staging request.
+func Secret(ctx context.Context, ref origin.Reference, credentials origin.Credentials) (map[string]string, error) {
+	if ref.Layout != "" {
+		return nil, nil
+	}
+	cred, err := credentials(ctx, ref.Registry, ref.Repository)
+	if err != nil || cred.Username == "" {
+		return nil, err
+	}
+	return map[string]string{ref.Registry: cred.Username + ":" + cred.Password}, nil
+}
+
+// forJob opens a repository with the secret of a staging request, or anonymously.
+func (r *registries) forJob(image string, secret map[string]string) (origin.Repository, error) {
+	ref, err := origin.ParseReference(image)
+	if err != nil {
+		return nil, err
+	}
+	c := r.anonymous
+	if len(secret) > 0 {
+		if c, err = r.jobClient(secret); err != nil {
+			return nil, err
+		}
+	}
+	return c.Repository(ref)
+}
+
+func (r *registries) jobClient(secret map[string]string) (*origin.Client, error) {
+	o := r.base
+	o.MaxWait, o.ResolveWait = jobTimeout, r.cfg.Origin.ResolvePatience
+	o.Credentials = func(_ context.Context, host, _ string) (origin.Credential, error) {
+		user, password, ok := strings.Cut(secret[host], ":")
+		if !ok {
+			return origin.Credential{}, nil
+		}
+		return origin.Credential{Username: user, Password: password}, nil
+	}
+	return origin.New(o)
+}
+
+// forMirror opens a repository with the credential that a client of the mirror sent.
+func (r *registries) forMirror(image string, cred origin.Credential) (origin.Repository, error) {
+	ref, err := origin.ParseReference(image)
+	if err != nil {
+		return nil, err
+	}
+	user := mirrorUser{ref.Registry, cred}
+	if c, ok := r.mirror.Get(user); ok {
+		return c.Repository(ref)
+	}
+	o := r.base
+	o.MaxWait, o.ResolveWait, o.Idle = mirrorTimeout, mirrorTimeout, 2*mirrorTimeout
+	o.Credentials = func(_ context.Context, host, _ string) (origin.Credential, error) {
+		if host != ref.Registry { // another mirror, for which the credential was not meant
+			return origin.Credential{}, nil
+		}
+		return cred, nil
+	}
+	c, err := origin.New(o)
+	if err != nil {
+		return nil, err
+	}
+	if first, raced, _ := r.mirror.PeekOrAdd(user, c); raced {
+		c = first
+	}
+	return c.Repository(ref)
+}
