@@ -202,6 +202,7 @@ type unclaimed struct{ fetch.Blob }
 
 // resolve fills o.img from the origin, or from what was kept when the origin cannot be reached.
 func (o *opener) resolve(ctx context.Context) (offline bool, err error) {
+	o.cacheFile()
 	ref := o.Repo.Reference()
 	if ref.Digest != "" && !o.AskAlways {
 		// A digest never means anything else, so what is kept needs no asking.
@@ -492,7 +493,7 @@ func (im *Image) Summary() Summary {
 		Image: im.Resolved.Ref.String(), Digest: im.Resolved.Digest, Platform: im.Resolved.Platform,
 		Offline: im.Offline, Start: im.start, Layers: im.Layers, Inodes: im.Tree.Inodes, Notes: im.Notes,
 		Took: im.o.Progress.Phases(), Fetched: fetched,
-		Bytes: fetched.OriginBytes + im.o.documents,
+		Bytes: im.o.originBytes(fetched.OriginBytes),
 	}
 }
 

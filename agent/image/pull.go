@@ -94,8 +94,7 @@ func (o *opener) pull(ctx context.Context, l origin.Descriptor, v *view, cores i
 	opts.Progress = o.Progress.layer(l.Digest)
 	mode := ModePulled
 	z, err := o.streamed(ctx, l, func(r io.Reader) (*ztoc.Ztoc, error) {
-		z, _, err := ztoc.Build(r, opts)
-		return z, err
+		return buildIndex(l, r, &blobReader{ctx: ctx, chain: o.chain, ref: l.Ref()}, opts)
 	})
 	if errors.Is(err, ztoc.ErrNoRestart) {
 		mode = ModeDerived
@@ -111,7 +110,7 @@ func (o *opener) pull(ctx context.Context, l origin.Descriptor, v *view, cores i
 	if mode == ModeDerived {
 		o.derived.enter(z.Blob, l)
 	}
-	v.use(o.keepZtoc(ztocKey(l.Digest, ""), z), mode, 0)
+	v.use(o.keepZtoc(o.builtKey(l), z), mode, 0)
 	o.decode(v)
 	return nil
 }

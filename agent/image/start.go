@@ -23,7 +23,7 @@ func kept(st *store.Store, img origin.Image, job string) (*opener, []*view, bool
 			o.maps.close()
 			return nil, nil, false
 		}
-		views = append(views, &view{ztoc: z, report: LayerReport{Digest: l.Digest}})
+		views = append(views, &view{ztoc: z, content: l.Content, report: LayerReport{Digest: l.Digest}})
 	}
 	return o, views, true
 }

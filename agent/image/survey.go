@@ -62,7 +62,7 @@ func Survey(ctx context.Context, opts Options) (*Surveyed, error) {
 	if s.Whole != "" && o.RequireLazy {
 		return nil, notLazy(o.img.Ref, s.Whole)
 	}
-	if onlySmallMissing(views) {
+	if onlySmallMissing(views) || o.img.File != nil { // resolving a file has cached its layers
 		if err := o.pullMissing(ctx, views); err != nil {
 			return nil, err
 		}
@@ -245,10 +245,12 @@ func readTable(f *os.File, layer origin.Descriptor) []byte {
 
 // BuildTable builds a layer's packed table from its bytes in order, all of which it reads, and checks their digest
 // (ztoc.ErrMismatch). A layer that has no restart points is ErrDerive: each host makes its own view of it, in Open.
+// For a squashfs layer, r must also be an io.ReaderAt.
 func BuildTable(r io.Reader, layer origin.Descriptor, o Options, cores int) ([]byte, error) {
 	opts := (&opener{Options: o}).buildOptions(layer)
 	opts.Cores = cores
-	z, _, err := ztoc.Build(r, opts)
+	blob, _ := r.(io.ReaderAt)
+	z, err := buildIndex(layer, r, blob, opts)
 	if errors.Is(err, ztoc.ErrNoRestart) {
 		return nil, fmt.Errorf("layer %s: %w: %w", layer.Digest, ErrDerive, err)
 	}

@@ -48,16 +48,24 @@ type LayerReport struct {
 type view struct {
 	ztoc    *ztoc.Ztoc
 	report  LayerReport
+	content origin.Content
 	entries func() ([]ztoc.Entry, error) // of ztoc, decoded once
 }
 
 // id names what offsets in v count from and which spans they fall into.
 func (v *view) id() string {
-	return fmt.Sprintf("%s %s %s %d", v.report.Digest.Hex(), v.ztoc.Format, v.ztoc.Blob.Hex(), v.ztoc.NumEntries())
+	id := fmt.Sprintf("%s %s %s %d", v.report.Digest.Hex(), v.ztoc.Format, v.ztoc.Blob.Hex(), v.ztoc.NumEntries())
+	if v.content.Format == ztoc.FormatRaw {
+		id += fmt.Sprintf(" %q %o", v.content.Name, v.content.Mode)
+	}
+	return id
 }
 
 // form says what offsets in v count in: the layer's tar archive, or the chunks of a table of its own.
 func (v *view) form() string {
+	if v.content.Format != 0 {
+		return v.content.Format.String()
+	}
 	if v.ztoc.Format.Chunked() {
 		return "chunks"
 	}
@@ -87,7 +95,7 @@ func (o *opener) findViews(ctx context.Context) ([]*view, error) {
 	})
 	asked := false // an index has to be looked for
 	for i, l := range o.img.Layers {
-		v := &view{report: LayerReport{Digest: l.Digest, Size: l.Size, MediaType: l.MediaType}}
+		v := &view{content: l.Content, report: LayerReport{Digest: l.Digest, Size: l.Size, MediaType: l.MediaType}}
 		views[i] = v
 		if z := o.keptZtoc(l); z != nil {
 			if z.Blob != l.Digest {
@@ -155,6 +163,9 @@ func (o *opener) coveredBy(index func() (*foundIndex, string)) bool {
 func (v *view) use(z *ztoc.Ztoc, mode Mode, indexBytes int64) {
 	v.ztoc = z
 	v.entries = sync.OnceValues(z.Entries)
+	if v.content.Format == ztoc.FormatRaw {
+		v.entries = v.rawEntries
+	}
 	v.report.Mode = mode
 	v.report.Index = indexBytes
 	v.report.Format = z.Format.String()
@@ -174,7 +185,7 @@ func (o *opener) decode(v *view) {
 // duplicateOf is the first layer with the same blob as layer i, or -1 if i is the first.
 func duplicateOf(layers []origin.Descriptor, i int) int {
 	for j := range i {
-		if layers[j].Digest == layers[i].Digest {
+		if layers[j].Digest == layers[i].Digest && layers[j].Content.Format == layers[i].Content.Format {
 			return j
 		}
 	}
@@ -206,6 +217,9 @@ func (o *opener) findView(ctx context.Context, l origin.Descriptor, asked bool, 
 		return nil, 0, "", reason + why
 	}
 	z, n, err = ix.ztocOf(ctx, o.Repo, l)
+	if err == nil && !interprets(z, l) {
+		err = errNoEntry
+	}
 	if err != nil {
 		return nil, 0, "", reason + fmt.Sprintf("index %.19s: %v", ix.Digest, err)
 	}
@@ -222,6 +236,8 @@ func (o *opener) ownTOC(ctx context.Context, l origin.Descriptor) (*ztoc.Ztoc, i
 	var z *ztoc.Ztoc
 	var err error
 	switch digest := l.Annotations[ztoc.EStargzDigestAnnotation]; {
+	case l.Content.Format != 0:
+		return nil, 0, errNoTOC
 	case strings.HasSuffix(l.MediaType, "zstd"):
 		z, err = ztoc.ParseZstdChunked(blob, l.Size, l.Annotations)
 		if errors.Is(err, ztoc.ErrUnsupported) && blob.n == 0 {
@@ -269,6 +285,9 @@ func (b *blobReader) ReadAt(p []byte, off int64) (int, error) {
 // torn, or written by a version that packs differently.
 func (o *opener) keptZtoc(l origin.Descriptor) *ztoc.Ztoc {
 	z, err := o.findZtoc(l.Digest)
+	if err == nil && !interprets(z, l) {
+		z, _, err = o.mapZtoc(alternateKey(l))
+	}
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil
@@ -380,6 +399,9 @@ func (o *opener) kept(key string, z *ztoc.Ztoc, err error) *ztoc.Ztoc {
 	if err == nil {
 		var kept *ztoc.Ztoc
 		if kept, _, err = o.mapZtoc(key); err == nil {
+			if kept.Format != z.Format { // replaced meanwhile by another interpretation of the blob
+				return z
+			}
 			return kept
 		}
 	}

@@ -42,6 +42,7 @@ type Descriptor struct {
 	ArtifactType string
 	Platform     string   // "linux/arm64/v8", for a manifest within an index
 	URLs         []string // where a foreign layer lies
+	Content      Content  `json:"-"` // set in Image.Layers
 }
 
 // Ref is the descriptor as ztoc says it.
@@ -56,7 +57,7 @@ type Image struct {
 	Config      []byte
 	ConfigFile  Config
 	Layers      []Descriptor  // bottom first
-	DiffIDs     []ztoc.Digest // one per layer
+	DiffIDs     []ztoc.Digest // one per layer; empty strings for an artifact
 	Platform    string
 	Annotations map[string]string // the manifest's own
 	// The index the manifest was chosen from, for discovery of SOCI v2; empty if Ref names a manifest.
@@ -64,11 +65,20 @@ type Image struct {
 	IndexManifest   []byte
 	IndexDescriptor Descriptor // the manifest's descriptor in that index, with its annotations
 	Above           [][]byte   // the indexes that lead from Ref to that one where indexes nest, outermost first
+
+	File *FileSource `json:",omitempty"` // set if Ref names an image file
 }
 
 // read sets what follows from the image's manifest, which is m, and its config.
 func (i *Image) read(m manifest) (err error) {
 	i.Layers, i.Annotations = m.layers, m.annotations
+	for n, l := range i.Layers {
+		i.Layers[n].Content = m.contentOf(l)
+	}
+	if m.isArtifact() {
+		i.ConfigFile, i.DiffIDs = m.artifactConfig(), make([]ztoc.Digest, len(m.layers))
+		return nil
+	}
 	i.ConfigFile, i.DiffIDs, err = parseConfig(i.Config, len(m.layers))
 	return err
 }
@@ -325,14 +335,12 @@ func imageConfig(t string) bool {
 	return t == "" || t == string(types.OCIConfigJSON) || t == string(types.DockerConfigJSON)
 }
 
-// checkImage refuses what is a manifest but no container image, and layers that lie elsewhere.
+// checkImage refuses artifacts that cannot be mounted, and foreign layers.
 func (m manifest) checkImage() error {
-	switch {
-	case imageConfig(m.config.MediaType):
-	case m.artifactType != "":
-		return fmt.Errorf("%w: an artifact of type %.100q, not a container image", ErrUnsupported, m.artifactType)
-	default:
-		return fmt.Errorf("%w: an artifact of type %.100q, not a container image", ErrUnsupported, m.config.MediaType)
+	if m.isArtifact() {
+		if err := m.checkArtifact(); err != nil {
+			return err
+		}
 	}
 	for i, l := range m.layers {
 		if len(l.URLs) > 0 || !types.MediaType(l.MediaType).IsDistributable() {

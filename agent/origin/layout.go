@@ -14,13 +14,21 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/muster-hpc/muster/agent/internal/imagefile"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// layout is an OCI image layout directory.
+// layout is an OCI image layout: a directory or, for a File, an archive.
 type layout struct {
-	ref Reference
-	dir string
+	ref     Reference
+	dir     string
+	archive *imagefile.Archive // instead of dir
+}
+
+// A section is an open file, or a part of one.
+type section struct {
+	*io.SectionReader
+	io.Closer
 }
 
 var _ Repository = (*layout)(nil)
@@ -32,6 +40,9 @@ const (
 
 func openLayout(ref Reference) (*layout, error) {
 	l := &layout{ref: ref, dir: ref.Layout}
+	if info, err := os.Stat(l.dir); err == nil && !info.IsDir() {
+		return nil, usage(ref.String(), "a file, not a layout directory", "name an image file by its path alone: "+l.dir)
+	}
 	b, err := l.file("oci-layout", 4<<10)
 	if err != nil {
 		return nil, l.fail("", err, "an OCI layout has the files oci-layout, index.json and blobs/ (umoci, skopeo copy docker://… oci:…)")
@@ -68,7 +79,14 @@ func (l *layout) fail(op string, err error, next string) error {
 
 // open opens a regular file of the layout. Symbolic links may not lead out of it, and nothing that
 // blocks or has side effects when opened is waited for.
-func (l *layout) open(name string) (*os.File, int64, error) {
+func (l *layout) open(name string) (*section, int64, error) {
+	if l.archive != nil {
+		member, err := l.archive.Open(name)
+		if err != nil {
+			return nil, 0, err
+		}
+		return &section{member, io.NopCloser(nil)}, member.Size(), nil
+	}
 	root, err := os.OpenRoot(l.dir)
 	if err != nil {
 		return nil, 0, err
@@ -86,7 +104,7 @@ func (l *layout) open(name string) (*os.File, int64, error) {
 		f.Close()
 		return nil, 0, err
 	}
-	return f, st.Size(), nil
+	return &section{io.NewSectionReader(f, 0, st.Size()), f}, st.Size(), nil
 }
 
 func (l *layout) file(name string, limit int64) ([]byte, error) {
@@ -98,11 +116,7 @@ func (l *layout) file(name string, limit int64) ([]byte, error) {
 	if size > limit {
 		return nil, fmt.Errorf("%w: %s has %d bytes, at most %d are read", ErrUnsupported, name, size, limit)
 	}
-	b, err := io.ReadAll(io.LimitReader(f, limit+1))
-	if err == nil && int64(len(b)) > limit {
-		err = fmt.Errorf("%w: %s grows while it is read", ErrUnsupported, name)
-	}
-	return b, err
+	return io.ReadAll(f)
 }
 
 func blobName(d ztoc.Digest) string { return "blobs/sha256/" + d.Hex() }
@@ -159,7 +173,7 @@ type fileBody struct {
 	ctx  context.Context
 	l    *layout
 	op   string
-	f    *os.File
+	f    *section
 	next int64
 	end  int64
 }
@@ -283,6 +297,8 @@ func (l *layout) Resolve(ctx context.Context, wish string) (Image, error) {
 		switch images := plainImages(idx); {
 		case len(images) == 1:
 			target = string(images[0].Digest)
+		case len(idx.manifests) == 1: // an artifact
+			target = string(idx.manifests[0].Digest)
 		case len(images) > 1 && len(tagsOf(idx)) == 0:
 			d, err := manifest{manifests: images}.choose(want) // index.json as the image's index
 			if err != nil {
@@ -290,10 +306,18 @@ func (l *layout) Resolve(ctx context.Context, wish string) (Image, error) {
 			}
 			target = string(d.Digest)
 		default:
-			return Image{Ref: l.ref}, &Error{Image: l.ref.String(), Message: "the layout has " + l.names(idx), Next: "say which: oci:" + l.dir + ":TAG", Err: ErrUsage}
+			return Image{Ref: l.ref}, &Error{Image: l.ref.String(), Message: "the layout has " + l.names(idx), Next: "say which: " + l.name() + ":TAG", Err: ErrUsage}
 		}
 	}
 	return resolve(ctx, l, l.ref, target, wish)
+}
+
+// name is the layout's reference in a form that takes a tag.
+func (l *layout) name() string {
+	if l.archive != nil {
+		return ociArchive + l.ref.File
+	}
+	return l.ref.Name()
 }
 
 // plainImages are the entries of index.json that are images: no referrers.

@@ -14,8 +14,8 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A Repository is where one image's blobs and manifests come from. There are two kinds: a repository of
-// a registry (with its mirrors), and an OCI layout. All methods may be called by many goroutines.
+// A Repository is where one image's blobs and manifests come from. There are three kinds: a repository of
+// a registry (with its mirrors), an OCI layout and a File. All methods may be called by many goroutines.
 type Repository interface {
 	// Reference is the reference the repository was opened with.
 	Reference() Reference
@@ -194,6 +194,10 @@ func New(o Options) (*Client, error) {
 
 // Repository opens the repository of ref. Only the configuration of its host is read: nothing is asked.
 func (c *Client) Repository(ref Reference) (Repository, error) {
+	if ref.File != "" {
+		// Callers use OpenFile, so that a daemon never opens a user's path with its own permissions by accident.
+		return nil, usage(ref.String(), "an image file cannot be used here", "name an image in a registry")
+	}
 	if ref.Layout != "" {
 		return openLayout(ref)
 	}

@@ -50,15 +50,19 @@ func (a *app) mountCommand() *cobra.Command {
 	var o mountFlags
 	c := &cobra.Command{
 		Use:   "mount IMAGE DIR",
-		Short: "mount an image read-only on a directory, for any runtime that takes one",
-		Long: `Mounts IMAGE on DIR and returns when its files can be read. What is read is fetched then.
-The mount is read-only, nosuid and nodev. Root's mounts show the image's owners and are
-open to every user; another user's mounts are his alone, and every file in them is his.
+		Short: "mount an image or an OCI artifact read-only on a directory",
+		Long: `Mounts IMAGE on DIR and returns as soon as its files can be read. Data is fetched on demand.
 
-With --squashfs DIR has one file, image.sqsh: the image as a squashfs, for runtimes that take no directory.
-It is served as lazily as the tree is, and is nowhere on disk.
+IMAGE is an image or artifact in a registry (ghcr.io/org/model:1, oras://ghcr.io/org/app:1), an OCI layout
+(oci:DIR[:TAG]) or an image file (app.sif, app.sqsh, docker-archive:app.tar, oci-archive:app.tar).
 
-'muster umount DIR' ends it. A server of the mount that dies is replaced under it.`,
+The mount is read-only, nosuid and nodev. If root mounts it, files keep their owners and all users have access.
+Otherwise only the calling user has access, and owns every file.
+
+With --squashfs, DIR contains only image.sqsh: the image as a squashfs, for runtimes that need a file.
+That file is generated on demand and takes no disk space.
+
+Unmount with 'muster umount DIR'. If the mount's server crashes, it is restarted without unmounting.`,
 		Args: arguments(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			m, err := a.mount(cmd.Context(), args[0], args[1], f, o)
@@ -89,12 +93,12 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 	}
 	if r, err := origin.ParseReference(ref); err != nil {
 		return m, err
-	} else if r.Layout != "" {
+	} else if r.IsLocal() {
 		ref = r.String()
 	}
 	if real, err := filepath.EvalSymlinks(dir); err == nil {
 		if c, err := lazyfs.Mounted(real); err == nil {
-			return m, usagef("%s is mounted on %s already; 'muster umount' ends that", strings.TrimPrefix(c.Source, "muster#"), dir)
+			return m, usagef("%s is mounted on %s already; unmount it with 'muster umount'", strings.TrimPrefix(c.Source, "muster#"), dir)
 		}
 	}
 	request, err := json.Marshal(mountRequest{ref, f.platform, f.requireLazy, o.selinux, o.squashfs, cfg})
@@ -281,9 +285,9 @@ func buildMount(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 func (a *app) umountCommand() *cobra.Command {
 	c := &cobra.Command{
 		Use:   "umount DIR…",
-		Short: "end mounts of muster",
-		Long: `Unmounts and waits until the mount's processes have ended. When something inside is still in
-use the mount is detached: nobody new finds it, those inside are served a little longer.`,
+		Short: "unmount images",
+		Long: `Unmounts each DIR and waits for its server to exit. A mount that is still in use is detached:
+it disappears from DIR, and processes that have files open can read them for a short while longer.`,
 		Args: arguments(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			type ended struct {
@@ -303,7 +307,7 @@ use the mount is detached: nobody new finds it, those inside are served a little
 			err := a.result(done, func(io.Writer) {
 				for _, d := range done {
 					if d.Busy && !a.quiet {
-						fmt.Fprintf(a.err, "muster: %s was still in use and is detached: who is inside is served a little longer\n", d.Dir)
+						fmt.Fprintf(a.err, "muster: %s was still in use and is detached: open files remain readable for a short while\n", d.Dir)
 					}
 				}
 			})

@@ -50,6 +50,9 @@ func (a *app) repository(ref string) (origin.Repository, error) {
 	if err != nil {
 		return nil, err
 	}
+	if r.File != "" {
+		return origin.OpenFile(r, origin.FileOptions{}), nil
+	}
 	c, err := a.client()
 	if err != nil {
 		return nil, err

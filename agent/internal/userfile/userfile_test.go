@@ -1,0 +1,70 @@
+package userfile
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"testing"
+)
+
+func check(t *testing.T, errs ...error) {
+	t.Helper()
+	if err := errors.Join(errs...); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestPermissionsAreTheUsers(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("needs root")
+	}
+	dir, err := os.MkdirTemp("/tmp", "muster-userfile-") // TMPDIR may be private
+	check(t, err)
+	defer os.RemoveAll(dir)
+	check(t, os.Chmod(dir, 0o711), os.Mkdir(dir+"/private", 0o700), os.Symlink("own", dir+"/link"))
+	create := func(name string, uid, gid int, mode os.FileMode) string {
+		path := filepath.Join(dir, name)
+		check(t, os.WriteFile(path, nil, mode), os.Chmod(path, mode), os.Chown(path, uid, gid))
+		return path
+	}
+	hidden, err := os.Open(create("private/file", 0, 0, 0o644))
+	check(t, err)
+	defer hidden.Close()
+	user := User{47110, 47120}
+	for _, tt := range []struct {
+		path string
+		user User
+		want error
+	}{
+		{create("own", 47110, 0, 0o400), user, nil},
+		{dir + "/link", user, nil},
+		{create("group", 0, 47120, 0o640), user, nil},
+		{create("account-group", 0, 1, 0o640), User{1, 47120}, nil}, // uid 1 has gid 1 in /etc/passwd
+		{create("root-group", 0, 0, 0o640), User{UID: 47110}, os.ErrPermission},
+		{create("other", 47111, 47121, 0o640), user, os.ErrPermission},
+		{hidden.Name(), user, os.ErrPermission},
+		{fmt.Sprint("/proc/self/fd/", hidden.Fd()), user, os.ErrPermission},
+		{hidden.Name(), User{}, nil},
+	} {
+		if _, err := Open(t.Context(), tt.path, &tt.user); !errors.Is(err, tt.want) {
+			t.Errorf("%s as %v: %v, want %v", tt.path, tt.user, err, tt.want)
+		}
+	}
+}
+
+func TestChangeIsDetected(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "file")
+	check(t, os.WriteFile(path, []byte("one"), 0o644))
+	f, err := Open(t.Context(), path, nil)
+	check(t, err)
+	defer f.Close()
+	b := make([]byte, 3)
+	if _, err := f.ReadAt(b, 0); err != nil || string(b) != "one" {
+		t.Fatalf("read %q, %v", b, err)
+	}
+	check(t, os.WriteFile(path, []byte("two"), 0o644))
+	if n, err := f.ReadAt(b, 0); n != 0 || !errors.Is(err, ErrChanged) {
+		t.Errorf("read %d bytes, %v", n, err)
+	}
+}

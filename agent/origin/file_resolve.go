@@ -1,0 +1,236 @@
+package origin
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/muster-hpc/muster/agent/internal/imagefile"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// Resolve reads the file and describes it as an OCI image.
+func (f *File) Resolve(ctx context.Context, platform string) (Image, error) {
+	file, err := f.open(ctx)
+	if err != nil {
+		return Image{Ref: f.ref}, err
+	}
+	defer file.Close()
+	r := fileResolver{file, platform, &FileSource{file.Version(), map[ztoc.Digest]ztoc.Range{}}}
+	img, err := r.resolve(ctx)
+	if err != nil {
+		return Image{Ref: f.ref}, f.classify(err)
+	}
+	img.File = r.source
+	f.resolved.Store(&img)
+	return img, nil
+}
+
+// A fileResolver holds the state of one call of File.Resolve.
+type fileResolver struct {
+	openedFile
+	platform string
+	source   *FileSource
+}
+
+func (r fileResolver) resolve(ctx context.Context) (Image, error) {
+	ref, whole := r.repo.ref, io.NewSectionReader(r.openedFile, 0, r.Version().Size)
+	format, err := imagefile.Detect(whole)
+	switch {
+	case err != nil:
+		return Image{}, err
+	case format != imagefile.Tar && ref.Archive != "":
+		return Image{}, usage(ref.String(), "a squashfs or SIF, not an archive", "leave out "+ref.Archive)
+	case format != imagefile.Tar:
+		return r.squashfs(ctx, whole, format)
+	}
+	archive, err := imagefile.OpenArchive(whole)
+	if err != nil {
+		return Image{}, err
+	}
+	l := &layout{ref: ref, archive: archive}
+	// Since version 25, Docker writes archives that are of both kinds.
+	_, notDocker := archive.Open("manifest.json")
+	_, notOCI := archive.Open("index.json")
+	switch {
+	case notOCI == nil && (notDocker != nil || ref.Archive == ociArchive):
+		return r.ociArchive(ctx, l)
+	case notDocker == nil:
+		return r.dockerArchive(ctx, l)
+	}
+	return Image{}, fmt.Errorf("%w: the archive has no manifest; use 'docker save', not 'docker export'", ErrUnsupported)
+}
+
+// importLayer computes the digest of a section of the file, which must be want unless that is empty.
+func (r fileResolver) importLayer(ctx context.Context, layer *io.SectionReader, want ztoc.Digest) (Descriptor, error) {
+	_, offset, size := layer.Outer()
+	at := ztoc.Range{Start: offset, End: offset + size}
+	key := fmt.Sprint(r.Identity(), at)
+	if user := r.repo.o.User; user != nil {
+		key += fmt.Sprint(" uid ", user.UID)
+	}
+	d, err := r.repo.digestOf(ctx, key, layer)
+	if err == nil && want != "" && d != want {
+		err = fmt.Errorf("%w: layer %s hashes to %s", ErrDigest, want, d)
+	}
+	r.source.Layers[d] = at
+	return Descriptor{Digest: d, Size: size}, err
+}
+
+// squashfs presents a squashfs or SIF as an image whose only layer is the whole file.
+func (r fileResolver) squashfs(ctx context.Context, file *io.SectionReader, format imagefile.Format) (Image, error) {
+	root, arch, err := imagefile.OpenRoot(file)
+	run, mediaType := imagefile.ApptainerConfig(), mediaTypeSIF
+	if err == nil && format == imagefile.Squashfs {
+		mediaType = mediaTypeSquashfs
+		run, err = imagefile.SquashfsConfig(root)
+	}
+	if err != nil {
+		return Image{}, err
+	}
+	layer, err := r.importLayer(ctx, file, "")
+	if err != nil {
+		return Image{}, err
+	}
+	layer.MediaType = mediaType
+	config := map[string]any{"config": run, "rootfs": map[string]any{"type": "layers", "diff_ids": []ztoc.Digest{layer.Digest}}}
+	if arch != "" {
+		config["os"], config["architecture"] = "linux", arch
+	}
+	encoded, err := json.Marshal(config)
+	if err != nil {
+		return Image{}, err
+	}
+	return r.assemble(ctx, encoded, []jsonDescriptor{layer.json()})
+}
+
+func (r fileResolver) ociArchive(ctx context.Context, l *layout) (Image, error) {
+	img, err := l.Resolve(ctx, r.platform)
+	if err != nil {
+		return img, err
+	}
+	for _, layer := range img.Layers {
+		member, err := l.archive.Open(blobName(layer.Digest))
+		if err != nil {
+			return img, err
+		}
+		if member.Size() != layer.Size {
+			return img, fmt.Errorf("%w: layer %s has %d bytes, not %d", ErrDigest, layer.Digest, member.Size(), layer.Size)
+		}
+		if _, err := r.importLayer(ctx, member, layer.Digest); err != nil {
+			return img, err
+		}
+	}
+	return img, nil
+}
+
+func (r fileResolver) dockerArchive(ctx context.Context, l *layout) (Image, error) {
+	saved, err := selectSavedImage(l)
+	if err != nil {
+		return Image{}, err
+	}
+	config, err := l.file(saved.Config, MaxDocument)
+	if err != nil {
+		return Image{}, err
+	}
+	_, diffIDs, err := parseConfig(config, len(saved.Layers))
+	if err != nil {
+		return Image{}, err
+	}
+	layers := []jsonDescriptor{}
+	for i, name := range saved.Layers {
+		member, err := l.archive.Open(name)
+		if err != nil {
+			return Image{}, err
+		}
+		want, compression := diffIDs[i], compressionOf(member)
+		if compression != "" { // then only the member's name may state its digest
+			want, _ = ztoc.ParseDigest("sha256:" + strings.TrimSuffix(strings.TrimPrefix(name, "blobs/sha256/"), ".tar.gz"))
+		}
+		layer, err := r.importLayer(ctx, member, want)
+		if err != nil {
+			return Image{}, err
+		}
+		layer.MediaType = "application/vnd.oci.image.layer.v1.tar" + compression
+		layers = append(layers, layer.json())
+	}
+	return r.assemble(ctx, config, layers)
+}
+
+// compressionOf returns the media type suffix of a layer.
+func compressionOf(layer io.ReaderAt) string {
+	var magic [3]byte
+	_, _ = layer.ReadAt(magic[:], 0) // reading the whole layer reports the error
+	return map[string]string{"\x1f\x8b\x08": "+gzip", "\x28\xb5\x2f": "+zstd"}[string(magic[:])]
+}
+
+// A savedImage is an entry in the manifest.json of "docker save".
+type savedImage struct {
+	Config           string
+	RepoTags, Layers []string
+}
+
+func selectSavedImage(l *layout) (savedImage, error) {
+	b, err := l.file("manifest.json", 1<<20)
+	if err != nil {
+		return savedImage{}, err
+	}
+	var images []savedImage
+	if err := json.Unmarshal(b, &images); err != nil {
+		return savedImage{}, fmt.Errorf("%w: manifest.json: %w", ztoc.ErrInvalid, err)
+	}
+	if l.ref.Tag == "" && len(images) == 1 {
+		return images[0], nil
+	}
+	want, _ := ParseReference("docker://" + l.ref.Tag)
+	var names []string
+	for _, img := range images {
+		if slices.ContainsFunc(img.RepoTags, func(name string) bool {
+			got, err := ParseReference("docker://" + name)
+			return err == nil && got == want
+		}) {
+			return img, nil
+		}
+		names = append(names, img.RepoTags...)
+	}
+	e := &Error{
+		Message: clean(fmt.Sprintf("the archive has %d images: %s", len(images), strings.Join(names, ", "))),
+		Next:    "select one with " + dockerArchive + l.ref.File + ":NAME:TAG", Err: ErrNotFound,
+	}
+	if l.ref.Tag == "" {
+		e.Err = ErrUsage
+	}
+	return savedImage{}, e
+}
+
+// assemble generates the manifest of a file that has none, and resolves it with the checks that every image gets.
+func (r fileResolver) assemble(ctx context.Context, config []byte, layers []jsonDescriptor) (Image, error) {
+	body, err := json.Marshal(map[string]any{
+		"schemaVersion": 2, "mediaType": MediaTypeManifest, "layers": layers,
+		"config": Descriptor{MediaType: MediaTypeConfig, Digest: ztoc.DigestOf(config), Size: int64(len(config))}.json(),
+	})
+	if err != nil {
+		return Image{}, err
+	}
+	ref, d := r.repo.ref, ztoc.DigestOf(body)
+	if ref.Digest != "" && ref.Digest != d {
+		return Image{}, fmt.Errorf("%w: its manifest digest is now %s", ErrFileChanged, d)
+	}
+	return resolve(ctx, generated{r.repo, Manifest{MediaTypeManifest, d, body}, config}, ref, string(d), r.platform)
+}
+
+// generated serves one manifest and its config from memory.
+type generated struct {
+	Repository
+	manifest Manifest
+	config   []byte
+}
+
+func (g generated) Manifest(context.Context, string) (Manifest, error) { return g.manifest, nil }
+
+func (g generated) Blob(context.Context, ztoc.Digest, ztoc.Range) (io.ReadCloser, error) {
+	return bytesBody(g.config), nil
+}
