@@ -17,6 +17,10 @@ type Bind struct {
 	Target   string // absolute, in the image; made when missing
 	ReadOnly bool
 	Optional bool // left out where the host has no Source, or not for this user
+
+	NoExec       bool
+	NonRecursive bool // without the mounts below Source
+	Tmpfs        bool // an empty tmpfs; there is no Source
 }
 
 // ParseBind reads SRC[:DST[:ro|rw]]. A relative SRC is taken from the working directory; DST is SRC
@@ -96,7 +100,7 @@ func beneath(root, path string, missing missing) (*os.File, error) {
 			} else {
 				err = makeFile(at, name)
 			}
-			if err == nil {
+			if err == nil || errors.Is(err, unix.EEXIST) { // another rank or step was faster
 				f, err = openPath(at, name, unix.O_NOFOLLOW)
 			}
 		}
@@ -197,12 +201,16 @@ const (
 	readOnly limits = unix.MOUNT_ATTR_RDONLY
 	noSuid   limits = unix.MOUNT_ATTR_NOSUID
 	noDev    limits = unix.MOUNT_ATTR_NODEV
+	noExec   limits = unix.MOUNT_ATTR_NOEXEC
 )
 
 // limits of a bind: for users what is shown of the host gives no rights, and has devices only where they belong.
 func (s *stage) limits(b Bind) (l limits) {
 	if b.ReadOnly {
 		l |= readOnly
+	}
+	if b.NoExec {
+		l |= noExec
 	}
 	if s.user {
 		l |= noSuid
@@ -216,11 +224,8 @@ func (s *stage) limits(b Bind) (l limits) {
 // showBinds shows the binds of the options, which separate has opened.
 func (s *stage) showBinds() error {
 	for i, b := range s.o.Binds {
-		if s.binds[i] == nil {
-			continue
-		}
-		err := bindInto(s.root, s.binds[i], b.Target, s.limits(b))
-		if b.Optional && (errors.Is(err, unix.EROFS) || errors.Is(err, unix.EACCES)) {
+		err := s.mountBind(b, s.binds[i])
+		if b.Optional && noMountPoint(err) {
 			continue // an image where that place cannot be made goes without
 		}
 		if err != nil {
@@ -230,8 +235,31 @@ func (s *stage) showBinds() error {
 	return nil
 }
 
+func noMountPoint(err error) bool {
+	return errors.Is(err, unix.EROFS) || errors.Is(err, unix.EACCES) || errors.Is(err, unix.ENOTDIR) || errors.Is(err, unix.ELOOP)
+}
+
+func (s *stage) mountBind(b Bind, src *os.File) error {
+	switch {
+	case b.Tmpfs:
+		if err := s.at(b.Target, "tmpfs", "tmpfs", 0, ""); err != nil {
+			return err
+		}
+		return limitAt(s.root, b.Target, s.limits(b))
+	case src == nil:
+		return nil
+	case b.NonRecursive:
+		return bindWith(s.root, src, b.Target, unix.MS_BIND, s.limits(b))
+	}
+	return bindInto(s.root, src, b.Target, s.limits(b))
+}
+
 // bindInto binds the open file src, and what is mounted below it, to target beneath root.
 func bindInto(root string, src *os.File, target string, l limits) error {
+	return bindWith(root, src, target, unix.MS_BIND|unix.MS_REC, l)
+}
+
+func bindWith(root string, src *os.File, target string, flags uintptr, l limits) error {
 	st, err := os.Stat(proc(src))
 	if err != nil {
 		return err
@@ -245,13 +273,17 @@ func bindInto(root string, src *os.File, target string, l limits) error {
 		return err
 	}
 	defer at.Close()
-	if err := unix.Mount(proc(src), proc(at), "", unix.MS_BIND|unix.MS_REC, ""); err != nil {
+	if err := unix.Mount(proc(src), proc(at), "", flags, ""); err != nil {
 		return &os.PathError{Op: "bind mount on", Path: target, Err: err}
 	}
+	return limitAt(root, target, l)
+}
+
+// limitAt limits the topmost mount on target.
+func limitAt(root, target string, l limits) error {
 	if l == 0 {
 		return nil
 	}
-	// What is there now is the bind, not what at opened.
 	on, err := beneath(root, target, missingFails)
 	if err != nil {
 		return err
@@ -279,7 +311,7 @@ func limit(f *os.File, l limits) error {
 		{readOnly, unix.ST_RDONLY, unix.MS_RDONLY},
 		{noSuid, unix.ST_NOSUID, unix.MS_NOSUID},
 		{noDev, unix.ST_NODEV, unix.MS_NODEV},
-		{0, unix.ST_NOEXEC, unix.MS_NOEXEC},
+		{noExec, unix.ST_NOEXEC, unix.MS_NOEXEC},
 		{0, unix.ST_NOATIME, unix.MS_NOATIME},
 		{0, unix.ST_NODIRATIME, unix.MS_NODIRATIME},
 		{0, unix.ST_RELATIME, unix.MS_RELATIME},

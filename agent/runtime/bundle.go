@@ -8,24 +8,26 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+
+	specs "github.com/opencontainers/runtime-spec/specs-go"
 )
 
 // Bundle is the config.json of an OCI bundle whose root is a mounted tree, read-only, for a runtime that others start as the user (runc
 // without root). Programs begin in home, and see themselves as root, who is the user. Nothing can be made in the tree: of home and binds,
 // directories that the host has, those are there for which the tree has one too, or an empty one somewhere above.
 func Bundle(tree string, uid, gid int, env []string, home string, binds []string) ([]byte, error) {
-	spec := ociSpec{
-		Version: "1.0.2",
-		Process: ociProcess{Args: []string{"/bin/sh"}, Env: env, Cwd: "/", Capabilities: map[string][]string{}, NoNewPrivileges: true},
-		Root:    ociRoot{tree, true},
-		Mounts: []ociMount{
-			{"/proc", "bind", "/proc", []string{"rbind"}},
-			{"/sys", "bind", "/sys", []string{"rbind", "ro"}},
-			{"/dev", "bind", "/dev", []string{"rbind"}},
+	spec := specs.Spec{
+		Version: ociVersion,
+		Process: &specs.Process{Args: []string{"/bin/sh"}, Env: env, Cwd: "/", Capabilities: &specs.LinuxCapabilities{}, NoNewPrivileges: true},
+		Root:    &specs.Root{Path: tree, Readonly: true},
+		Mounts: []specs.Mount{
+			ociBind("/proc", "/proc"),
+			ociBind("/sys", "/sys", "ro"),
+			ociBind("/dev", "/dev"),
 		},
-		Linux: ociLinux{
-			Namespaces:  []ociNamespace{{"mount"}, {"user"}},
-			UIDMappings: []ociMapping{{0, uid, 1}}, GIDMappings: []ociMapping{{0, gid, 1}},
+		Linux: &specs.Linux{
+			Namespaces:  []specs.LinuxNamespace{{Type: specs.MountNamespace}, {Type: specs.UserNamespace}},
+			UIDMappings: mapToRoot(uid), GIDMappings: mapToRoot(gid),
 		},
 	}
 	inside, err := os.OpenRoot(tree) // an image may have links out of itself
@@ -48,16 +50,26 @@ func Bundle(tree string, uid, gid int, env []string, home string, binds []string
 					continue
 				}
 				memory = at
-				spec.Mounts = append(spec.Mounts, ociMount{at, "tmpfs", "tmpfs", []string{"nosuid", "nodev", "mode=755"}})
+				spec.Mounts = append(spec.Mounts, specs.Mount{
+					Destination: at, Type: "tmpfs", Source: "tmpfs", Options: []string{"nosuid", "nodev", "mode=755"},
+				})
 			}
 			bound = d
-			spec.Mounts = append(spec.Mounts, ociMount{d, "bind", d, []string{"rbind", "nosuid", "nodev"}})
+			spec.Mounts = append(spec.Mounts, ociBind(d, d, "nosuid", "nodev"))
 		}
 		if d == home {
 			spec.Process.Cwd = home
 		}
 	}
-	return json.Marshal(spec)
+	// Slurm reads and edits the bundle. Keep "terminal" explicit: the library omits it when it is false.
+	type process struct {
+		*specs.Process
+		Terminal bool `json:"terminal"`
+	}
+	return json.Marshal(struct {
+		specs.Spec
+		Process process `json:"process"`
+	}{spec, process{Process: spec.Process}})
 }
 
 // nearest is dir, or what is closest above it in a tree.

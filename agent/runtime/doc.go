@@ -1,40 +1,44 @@
-// Package runtime runs a command over a FUSE tree that the calling process serves, in namespaces that
-// leave nothing behind however either side ends.
+// Package runtime runs a command on a FUSE file system that the caller serves, in namespaces that leave nothing behind
+// however either side exits.
 //
-// # The algorithm
+// # Running a command
 //
-// Two processes are the same program: the front, which called Start, and the stage, process 1 of a
-// PID namespace of its own. They talk over a socket pair.
+// Two processes of the same program talk over a socket pair: the front, which called Start, and the stage.
 //
-//  1. The front clones the stage into a new mount and PID namespace, and for anybody but root into a
-//     new user namespace too, in which the user keeps his own numbers and nobody else exists. The stage
-//     gets SIGKILL when the front's thread dies, so that thread stays locked for the stage's life.
-//  2. The stage mounts /proc and a private tmpfs, mounts the FUSE tree in there, and sends the
-//     descriptor to the front. Start returns: the front serves the descriptor from now on.
-//  3. Run sends the command. The stage lays an overlay over the tree (what is written goes into the
-//     tmpfs), puts /dev, /proc, /sys, the host's resolv.conf and hosts and the binds into it, each target
-//     resolved beneath the new root, looks up user and command there, and starts the chosen runtime.
-//  4. The stage reaps children until the command's own process has ended, passes on the signals that
-//     the front sends, and reports the exit code. Then it ends, and the kernel with it every process
-//     in the PID namespace and every mount in the mount namespace.
+//  1. The front starts the stage in new mount and PID namespaces. An ordinary user also gets a user namespace that maps
+//     only their own IDs.
+//  2. The stage mounts /proc, a private tmpfs and the FUSE file system, and sends the FUSE descriptor to the front.
+//     Start returns, and the front serves the descriptor from then on.
+//  3. Run sends the command. The stage assembles the root file system: an overlay that writes to the tmpfs, /dev, /proc,
+//     /sys, resolv.conf, hosts and the bind mounts, with every target resolved inside the new root. It runs the device
+//     hooks, looks up the user and the program, and starts the chosen runtime.
+//  4. The stage forwards signals, reaps children and reports the exit code. When it exits, the kernel removes every
+//     process and mount in its namespaces. It also exits when the front dies.
 //
-// A front that is killed takes the stage with it by the death signal, and the stage takes all the
-// rest. No file is made outside of the private tmpfs, no mount is seen by the host, and no cgroup is
-// made: the command stays in the caller's cgroup, where a scheduler's limits and accounting apply.
-// runc and crun are kept from making one by showing them the cgroup file systems read-only.
+// No file is created outside the tmpfs, the host sees no mount, and the command stays in the caller's cgroup, where the
+// scheduler's limits apply. runc and crun see the cgroup file systems read-only, so that they create no cgroup.
+//
+// # Ranks
+//
+// Shared-memory MPI transports address ranks by PID, and the kernel only lets them copy within one user namespace.
+//
+//  1. The first rank on a node starts an image server (Attach). That is a separate process, so that any rank can exit
+//     without delay and without taking the mount from the others.
+//  2. The server mounts the image once (StartShared). All servers of one launch use the same user namespace.
+//  3. Each rank receives that namespace and a clone of the mount, and starts its own stage there (Lease.Start), in the
+//     host's PID namespace. The command descends from its rank, so it keeps the rank's CPU binding, cgroup and open
+//     files. The stage is a subreaper and kills what the command leaves running.
+//  4. The server exits when the last rank disconnects.
+//
+// # Job steps
+//
+// Hold assembles a root file system from an existing mount, for a scheduler's plug-in to enter.
 //
 // # Runtimes
 //
-// All runtimes get the same root, put together by the stage. For root: runc, crun, builtin; for
-// others: bwrap, ch-run, apptainer, runc, builtin. The first that is installed is used. "builtin" needs
-// nothing installed: it changes into the root, gives up capabilities and executes the command.
+// Every runtime gets the same root file system. runc and crun execute the command from an OCI bundle. The others alter
+// the environment or the arguments, so they start this program (exec.go), which then executes the command unchanged.
+// Root has Docker's default capabilities except CAP_MKNOD. An ordinary user has none and cannot gain any.
 //
-// What the command sees: the host's network, hostname, IPC and /dev/shm; a /dev with the usual nodes; a
-// /proc with its own processes only; /sys read-only. As root with runc it has docker's default
-// capabilities less CAP_MKNOD; with any runtime a user has none and cannot gain any.
-//
-// # What is not promised
-//
-// The namespaces keep the host clean; they are no wall against a hostile program that was started as
-// root. A user's command runs as that user alone: other owners, and the image's own User, need root.
+// The namespaces keep the host clean. They do not contain a hostile program that root has started.
 package runtime

@@ -1,13 +1,14 @@
 package runtime
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"syscall"
 	"time"
@@ -25,6 +26,7 @@ type Holding struct {
 	process *os.Process
 	wire    *wire
 	done    chan error
+	layer   *share // nil without HoldOptions.Layer
 }
 
 // HoldOptions say what the root is made of, besides the host's /dev, /proc and /sys.
@@ -45,56 +47,77 @@ type HoldOptions struct {
 // Hold makes a Holding for the calling user, who is not root. It sees the host's processes, network and devices; what is written outside of
 // binds goes into memory. ctx bounds Hold only.
 func Hold(ctx context.Context, o HoldOptions) (*Holding, error) {
-	uid, gid := os.Geteuid(), os.Getegid()
-	front, stage, err := pair()
+	h, err := startHolder(o.RemapRoot)
 	if err != nil {
 		return nil, err
 	}
-	cmd := &exec.Cmd{
-		Path: "/proc/self/exe", Args: []string{holdName}, Env: os.Environ(), Stderr: os.Stderr, ExtraFiles: []*os.File{stage},
-		SysProcAttr: &syscall.SysProcAttr{
-			Cloneflags:  syscall.CLONE_NEWNS | syscall.CLONE_NEWUSER,
-			UidMappings: []syscall.SysProcIDMap{{ContainerID: uid, HostID: uid, Size: 1}},
-			GidMappings: []syscall.SysProcIDMap{{ContainerID: gid, HostID: gid, Size: 1}},
-			AmbientCaps: stageCapabilities,
-		},
-	}
-	if err := cmd.Start(); err != nil {
-		_ = stage.Close()
-		_ = front.Close()
-		return nil, fmt.Errorf("%w: making namespaces: %w (user namespaces may be switched off: see sysctl user.max_user_namespaces and kernel.unprivileged_userns_clone)", ErrUnsupported, err)
-	}
-	_ = stage.Close()
-	h := &Holding{Pid: cmd.Process.Pid, process: cmd.Process, wire: front, done: make(chan error, 1)}
-	go func() { h.done <- cmd.Wait() }()
-	stop := context.AfterFunc(ctx, func() { _ = front.conn.Close() })
-	err = h.setup(o)
-	if !stop() && ctx.Err() != nil {
-		err = ctx.Err()
-	}
-	if err != nil {
+	if err := h.setup(ctx, o); err != nil {
 		h.Close()
 		return nil, err
 	}
 	return h, nil
 }
 
-func (h *Holding) setup(o HoldOptions) error {
-	if err := h.wire.send(message{Hold: &o}, nil); err != nil {
-		return err
+func startHolder(remapRoot bool) (*Holding, error) {
+	front, socket, err := pair()
+	if err != nil {
+		return nil, err
 	}
-	m, _, err := h.wire.receive()
-	switch {
-	case err != nil:
-		return fmt.Errorf("the process that holds the root ended: %w", err)
-	case m.Failed != nil:
-		return m.Failed.asError()
+	defer socket.Close()
+	cmd := &exec.Cmd{
+		Path: selfExe, Args: []string{holdName, strconv.Itoa(firstExtra)}, Stderr: os.Stderr, ExtraFiles: []*os.File{socket},
+		SysProcAttr: &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNS},
 	}
-	return nil
+	uid, gid := os.Geteuid(), os.Getegid()
+	if remapRoot {
+		uid, gid = 0, 0
+	}
+	withUserNamespace(cmd.SysProcAttr, uid, gid)
+	if err := cmd.Start(); err != nil {
+		_ = front.Close()
+		return nil, namespaceError(err)
+	}
+	h := &Holding{Pid: cmd.Process.Pid, process: cmd.Process, wire: front, done: make(chan error, 1)}
+	go func() { h.done <- cmd.Wait(); close(h.done) }()
+	return h, nil
+}
+
+// holdSetup is the first message to a holder. It carries the overlay if another Holding has mounted the layer.
+type holdSetup struct {
+	Options HoldOptions
+	Caller  account
+}
+
+func (h *Holding) setup(ctx context.Context, o HoldOptions) (err error) {
+	var overlay *os.File
+	if o.Layer != "" {
+		if h.layer, overlay, err = joinLayer(ctx, o.Layer); err != nil {
+			return fmt.Errorf("writable layer: %w", err)
+		}
+		defer overlay.Close()
+	}
+	_, err = h.wire.call(ctx, message{Hold: &holdSetup{o, callerAccount(ctx)}}, overlay)
+	if disconnected(err) {
+		return fmt.Errorf("the process that holds the root file system exited: %w", err)
+	}
+	if err == nil && h.layer != nil {
+		go h.layer.serve(func() (*os.File, error) { return requestClone(h.wire) })
+	}
+	return err
+}
+
+// joinLayer returns the overlay that uses dir, if there is one: two overlays must not have the same upper directory.
+func joinLayer(ctx context.Context, dir string) (*share, *os.File, error) {
+	var st unix.Stat_t
+	if err := cmp.Or(os.MkdirAll(dir, 0o700), unix.Stat(dir, &st)); err != nil {
+		return nil, nil, err
+	}
+	return rendezvousFor("layer", fmt.Sprint(st.Dev, st.Ino)).join(ctx)
 }
 
 // Close ends the process that holds. Whoever has joined stays.
 func (h *Holding) Close() {
+	defer h.layer.Close()
 	_ = h.wire.Close()
 	_ = h.process.Kill() // it may hang in a directory of the host's that does not answer
 	select {
@@ -103,89 +126,106 @@ func (h *Holding) Close() {
 	}
 }
 
-func holdMain() int {
-	unix.CloseOnExec(3)
-	w, err := newWire(os.NewFile(3, "front"))
-	if err != nil {
-		fmt.Fprintln(os.Stderr, "muster:", err)
-		return 1
-	}
-	m, _, err := w.receive()
+// serveHold assembles the root file system, moves into it and stays until the front disconnects.
+func (s *stage) serveHold() error {
+	m, err := s.wire.receive()
 	if err != nil || m.Hold == nil {
-		return 1
+		return fmt.Errorf("no setup from the front: %v", err)
 	}
-	s := &stage{wire: w, uid: os.Geteuid(), gid: os.Getegid(), user: true}
-	if err := s.hold(*m.Hold); err != nil {
-		_ = w.send(message{Failed: asFailure(err)}, nil)
-		return 1
+	o := m.Hold.Options
+	if o.RemapRoot { // package managers need the image's own accounts, and add to them
+		o.Binds = slices.DeleteFunc(o.Binds, func(b Bind) bool { return b.Optional && isHostAccounts(b) })
 	}
-	if w.send(message{Mounted: true}, nil) == nil {
-		_, _, _ = w.receive() // until the front goes
+	s.user, s.caller = true, m.Hold.Caller
+	s.o = Options{ReadOnly: o.ReadOnly, WritableSize: o.WritableSize, Drivers: o.Drivers}
+	s.o.Binds = append(hostBinds(o.Optional), o.Binds...)
+	if err := s.mountRoot(o, m.file(0)); err != nil {
+		return err
 	}
-	return 0
+	if err := s.populate(o.Workdir); err != nil {
+		return err
+	}
+	if err := cmp.Or(s.seal(), s.pivot()); err != nil {
+		return err
+	}
+	if err := s.wire.send(message{Mounted: true}); err != nil {
+		return err
+	}
+	serveClones(s.wire, "/")
+	return nil
 }
 
-// hold makes the root and moves into it.
-func (s *stage) hold(o HoldOptions) error {
-	s.o.ReadOnly, s.o.WritableSize = o.ReadOnly, o.WritableSize
+// hostBinds mounts the host's kernel file systems, resolver files and the given paths, as far as this user can reach
+// them. A path inside another comes with it.
+func hostBinds(optional []string) (binds []Bind) {
+	paths := append([]string{"/dev", "/proc", "/sys", "/etc/resolv.conf", "/etc/hosts"}, optional...)
+	slices.SortStableFunc(paths, func(a, b string) int { return strings.Count(a, "/") - strings.Count(b, "/") })
+	var mounted []string
+	for _, p := range paths {
+		if _, err := os.Stat(p); err == nil && !covered(p, mounted) {
+			mounted = append(mounted, p)
+			binds = append(binds, Bind{Source: p, Target: p, Optional: strings.HasPrefix(p, "/etc/")})
+		}
+	}
+	return binds
+}
+
+// mountRoot mounts the writable image on s.root: the given overlay, or a new one.
+func (s *stage) mountRoot(o HoldOptions, overlay *os.File) error {
+	// Both may be below the directory that the private tmpfs is about to cover.
 	tree, err := openPath(unix.AT_FDCWD, o.Tree, unix.O_DIRECTORY)
 	if err != nil {
 		return &os.PathError{Op: "open the image", Path: o.Tree, Err: err}
 	}
 	defer tree.Close()
-	// Opened before anything is mounted over anything; see separate, which opens the binds.
-	type show struct {
-		from *os.File
-		to   string
-	}
-	var shown []show
-	for _, p := range append([]string{"/dev", "/proc", "/sys", "/etc/resolv.conf", "/etc/hosts"}, o.Optional...) {
-		f, err := os.OpenFile(p, unix.O_PATH|unix.O_CLOEXEC, 0)
+	layer := privateDir
+	if o.Layer != "" {
+		dir, err := os.Open(o.Layer)
 		if err != nil {
-			continue // this host has none, or not for this user
+			return err
 		}
-		shown = append(shown, show{f, p})
+		defer dir.Close()
+		layer = proc(dir)
 	}
-	s.o.Binds = o.Binds
-	if err := errors.Join(s.separate(), s.private()); err != nil {
+	if err := s.separate(); err != nil {
 		return err
 	}
-	at := filepath.Join(s.dir, "tree")
-	if err := unix.Mount(proc(tree), at, "", unix.MS_BIND, ""); err != nil {
+	if err := s.private(); err != nil {
+		return err
+	}
+	if err := unix.Mount(proc(tree), s.tree, "", unix.MS_BIND, ""); err != nil {
 		return fmt.Errorf("bind mount of the image: %w", err)
 	}
-	if err := s.overlay(at); err != nil {
+	if overlay != nil {
+		err = attachClone(overlay, s.root)
+	} else {
+		err = s.overlay(layer)
+	}
+	if err != nil {
 		return err
 	}
-	// What is shown of the host from around it must not bring it along. An overlay could not be made of it any more.
-	if err := unix.Mount("", s.dir, "", unix.MS_UNBINDABLE, ""); err != nil {
-		return os.NewSyscallError("make unbindable", err)
+	// This also makes the clone of a read-only root writable. It is denied where the root is the image's own mount.
+	err = unix.Mount("", s.root, "", unix.MS_REMOUNT|unix.MS_BIND|unix.MS_NODEV|unix.MS_NOSUID, "")
+	if errors.Is(err, unix.EPERM) {
+		return nil
 	}
-	// What is beneath another comes after it.
-	slices.SortStableFunc(shown, func(a, b show) int { return strings.Count(a.to, "/") - strings.Count(b.to, "/") })
-	var seen []string
-	for _, b := range shown {
-		if slices.ContainsFunc(seen, func(p string) bool { return b.to == p || strings.HasPrefix(b.to, p+"/") }) {
-			continue // it came with what it is beneath
+	return os.NewSyscallError("remount", err)
+}
+
+// populate adds the host's files, the drivers, the caller's account and the working directory to a step's root.
+func (s *stage) populate(workdir string) error {
+	propagation := func(flag uintptr) func() error {
+		return func() error { return os.NewSyscallError("mount", unix.Mount("", s.dir, "", flag, "")) }
+	}
+	// While it is unbindable, the private tmpfs does not come along with the host's /tmp.
+	steps := []func() error{propagation(unix.MS_UNBINDABLE), s.showBinds, propagation(unix.MS_PRIVATE), s.tmp, s.installDrivers}
+	if s.uid != 0 {
+		steps = append(steps, s.addCaller)
+	}
+	for _, step := range steps {
+		if err := step(); err != nil {
+			return err
 		}
-		if err := bindInto(s.root, b.from, b.to, s.limits(Bind{Source: b.to})); err != nil {
-			if strings.HasPrefix(b.to, "/etc/") {
-				continue // an image where that place cannot be made goes without
-			}
-			return fmt.Errorf("showing %s: %w", b.to, err)
-		}
-		seen = append(seen, b.to)
-		_ = b.from.Close()
 	}
-	if err := errors.Join(s.showBinds(), s.tmp()); err != nil {
-		return err
-	}
-	flags := uintptr(unix.MS_REMOUNT | unix.MS_BIND | unix.MS_NODEV | unix.MS_NOSUID)
-	if s.o.ReadOnly {
-		flags |= unix.MS_RDONLY
-	}
-	if err := unix.Mount("", s.root, "", flags, ""); err != nil && !errors.Is(err, unix.EPERM) {
-		return fmt.Errorf("closing the root: %w", err)
-	}
-	return s.pivot()
+	return s.makeWorkdir(workdir)
 }

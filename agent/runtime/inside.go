@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
+	"strings"
 	"sync/atomic"
 	"syscall"
 
@@ -16,71 +17,100 @@ import (
 // A Mount mounts an empty FUSE connection on dir and returns its descriptor. The stage calls it.
 type Mount func(ctx context.Context, dir string, o Options) (*os.File, error)
 
-// Inside has to be the first thing that main calls. It returns unless this process is a stage or the
-// builtin runtime, and never in these.
+// Inside must be the first call in main. It does not return if this process is a stage.
 func Inside(mount Mount) {
-	switch os.Args[0] {
-	case insideName:
-		os.Exit(stageMain(mount))
-	case execName:
-		os.Exit(execMain())
+	if os.Args[0] == insideName {
+		stageMain(func(s *stage) error { return s.serve(mount) })
 	}
 }
 
-// A process that holds a root is started for each step of a job on each node, and needs nothing but this package: it does not wait until all others of the
-// program are initialised, which takes four times as long as its work.
+// These helper processes need only this package. Initializing the rest of the program would take longer than their work.
 func init() {
-	if os.Args[0] == holdName {
-		os.Exit(holdMain())
+	switch {
+	case os.Args[0] == holdName:
+		stageMain((*stage).serveHold)
+	case len(os.Args) == 3 && os.Args[1] == execFlag:
+		if err := execMain(); err != nil {
+			fmt.Fprintln(os.Stderr, "muster:", err)
+		}
+		os.Exit(1)
 	}
 }
 
-// A stage is process 1 of the namespaces.
-type stage struct {
-	wire  *wire
-	o     Options
-	user  bool       // in a user namespace
-	uid   int        // who runs all this
-	gid   int        //
-	dir   string     // the private tmpfs
-	binds []*os.File // the sources of o.Binds, nil for one that is left out
-	root  string     // of the command, in dir
+// A role is what a stage does.
+type role int
+
+const (
+	standalone role = iota // mounts the image and runs a command, as process 1 of a PID namespace
+	mountOnly              // mounts the image for the ranks on a node
+	rank                   // runs a command on that mount, in the host's PID namespace
+)
+
+// setup is the first message to a stage.
+type setup struct {
+	Options Options
+	Role    role
+	Caller  account
 }
 
-// privateDir is hidden by the private tmpfs, in the stage's mount namespace only. Sources of binds
-// beneath it are opened before.
+// A stage is the process that owns a container's mount namespace.
+type stage struct {
+	wire     *wire
+	o        Options
+	role     role
+	user     bool // in a user namespace
+	uid, gid int
+	caller   account
+
+	dir    string     // the private tmpfs
+	tree   string     // the image, in dir
+	root   string     // the container's root file system, in dir
+	hidden *os.File   // the directory of the host that dir covers
+	binds  []*os.File // the sources of o.Binds; nil where there is none
+	self   []*os.File // see openSelf
+}
+
+// privateDir is covered by the private tmpfs, in the stage's mount namespace only.
 const privateDir = "/tmp"
 
-func stageMain(mount Mount) int {
-	// Process 1 ends by itself, not by what a terminal or the front's group gets.
-	signal.Notify(make(chan os.Signal, 1), syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGQUIT,
-		syscall.SIGTSTP, syscall.SIGTTIN, syscall.SIGTTOU, syscall.SIGUSR1, syscall.SIGUSR2, syscall.SIGWINCH, syscall.SIGPIPE)
-	unix.CloseOnExec(3)
-	w, err := newWire(os.NewFile(3, "front"))
+// defaultUmask is Docker's. It applies to the command and to the mount points, whatever the caller's umask is.
+const defaultUmask = 0o022
+
+// stageMain runs serve, reports its error to the front and exits.
+func stageMain(serve func(*stage) error) {
+	w, err := parentWire()
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "muster:", err)
-		return 1
+		os.Exit(1)
 	}
-	s := &stage{wire: w, uid: os.Geteuid(), gid: os.Getegid()}
-	s.user = s.uid != 0
-	if err := s.serve(mount); err != nil {
-		_ = w.send(message{Failed: asFailure(err)}, nil)
-		return 1
+	// A signal to the terminal or to the whole job is meant for the command.
+	signal.Notify(make(chan os.Signal, 1), syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGQUIT,
+		syscall.SIGTSTP, syscall.SIGTTIN, syscall.SIGTTOU, syscall.SIGPIPE)
+	inherited() // keeps the command's descriptors from hooks
+	unix.Umask(defaultUmask)
+	s := &stage{wire: w, uid: os.Geteuid(), gid: os.Getegid(), user: os.Geteuid() != 0}
+	if err := serve(s); err != nil {
+		_ = w.send(message{Failed: asFailure(err)})
+		s.exit(1)
 	}
-	return 0
+	s.exit(0)
 }
 
 func (s *stage) serve(mount Mount) error {
-	m, _, err := s.wire.receive()
+	m, err := s.wire.receive()
 	if err != nil || m.Setup == nil {
-		return fmt.Errorf("no set-up from the front: %v", err)
+		return fmt.Errorf("no setup from the front: %v", err)
 	}
-	s.o = *m.Setup
+	s.o, s.role, s.caller = m.Setup.Options, m.Setup.Role, m.Setup.Caller
 	if err := s.prepare(); err != nil {
 		return err
 	}
-	tree := filepath.Join(s.dir, "tree")
-	device, err := mount(context.Background(), tree, s.o)
+	var device *os.File
+	if s.role == rank {
+		err = attachClone(m.file(0), s.tree)
+	} else {
+		device, err = mount(context.Background(), s.tree, s.o)
+	}
 	if err != nil {
 		return fmt.Errorf("mounting the image: %w", err)
 	}
@@ -89,7 +119,16 @@ func (s *stage) serve(mount Mount) error {
 	if err != nil {
 		return err
 	}
-	m, _, err = s.wire.receive()
+	if s.role == mountOnly {
+		serveClones(s.wire, s.tree)
+		return nil
+	}
+	return s.runCommand()
+}
+
+// runCommand runs the command that the front sends and reports its exit code.
+func (s *stage) runCommand() error {
+	m, err := s.wire.receive()
 	if err != nil {
 		return err // the front went away
 	}
@@ -99,19 +138,19 @@ func (s *stage) serve(mount Mount) error {
 	// From here on files of the image are read, and they may never come.
 	var pid atomic.Int64
 	go s.passSignals(&pid)
-	if err := s.assemble(tree); err != nil {
+	if err := s.assemble(); err != nil {
 		return err
 	}
 	p, err := s.resolve(*m.Command)
 	if err != nil {
 		return err
 	}
-	name, r, err := s.launch(p)
+	r, err := s.launch(p)
 	if err != nil {
 		return err
 	}
 	pid.Store(int64(r.pid))
-	err = s.wire.send(message{Started: &started{name}}, r.terminal)
+	err = s.wire.send(message{Started: &started{r.pid}}, r.terminal)
 	r.drop()
 	if err != nil {
 		return err
@@ -120,16 +159,16 @@ func (s *stage) serve(mount Mount) error {
 	if err != nil {
 		return err
 	}
-	return s.wire.send(message{Exited: &code}, nil)
+	return s.wire.send(message{Exited: &exited{code}})
 }
 
 // passSignals sends what the front asks for to pid, and ends the process, and with it the namespaces,
 // when the front closes the socket. The front has signals for it from Started on.
 func (s *stage) passSignals(pid *atomic.Int64) {
 	for {
-		m, _, err := s.wire.receive()
+		m, err := s.wire.receive()
 		if err != nil {
-			os.Exit(1)
+			s.exit(1)
 		}
 		if p := pid.Load(); p > 0 && m.Signal > 0 {
 			_ = unix.Kill(int(p), unix.Signal(m.Signal))
@@ -137,32 +176,16 @@ func (s *stage) passSignals(pid *atomic.Int64) {
 	}
 }
 
-// reap waits for children, its own and orphans, until the command has ended.
-func reap(r running) (code int, err error) {
-	for {
-		var ws unix.WaitStatus
-		got, err := unix.Wait4(-1, &ws, 0, nil)
-		switch {
-		case errors.Is(err, unix.EINTR):
-		case err != nil:
-			return 0, os.NewSyscallError("wait", err)
-		case got != r.ends:
-		case ws.Signaled() && r.ends != r.pid && unix.Kill(r.pid, 0) == nil:
-			// The runtime above the command was killed (Ctrl-C reaches both); the command, which may have
-			// a mind to go on, is a child of this process now.
-			r.ends = r.pid
-		case ws.Signaled():
-			return 128 + int(ws.Signal()), nil
-		case ws.Exited():
-			return ws.ExitStatus(), nil
-		}
-	}
-}
-
 // prepare takes the stage's mounts away from the host's, and makes the private tmpfs.
-func (s *stage) prepare() error {
+func (s *stage) prepare() (err error) {
+	if s.self, err = openSelf(); err != nil {
+		return err
+	}
 	if err := s.separate(); err != nil {
 		return err
+	}
+	if s.role != standalone {
+		return errors.Join(unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0), s.private())
 	}
 	// Runtimes look up their children in /proc, so it must show this PID namespace. In a user namespace
 	// beneath a container the kernel may refuse; then only runtimes that do not care will work.
@@ -181,7 +204,7 @@ func (s *stage) separate() error {
 	// Open before anything is mounted over anything: paths mean what they mean to the caller.
 	for _, b := range s.o.Binds {
 		f, err := os.OpenFile(b.Source, unix.O_PATH|unix.O_CLOEXEC, 0)
-		if err != nil && b.Optional {
+		if err != nil && (b.Optional || b.Tmpfs) {
 			f, err = nil, nil
 		}
 		if err != nil {
@@ -195,6 +218,7 @@ func (s *stage) separate() error {
 // private mounts the private tmpfs.
 func (s *stage) private() error {
 	s.dir = privateDir
+	s.hidden, _ = openPath(unix.AT_FDCWD, s.dir, 0) // if it is missing, the mount fails
 	options := "mode=0755"
 	if s.o.WritableSize > 0 {
 		options += fmt.Sprintf(",size=%d", s.o.WritableSize)
@@ -202,11 +226,30 @@ func (s *stage) private() error {
 	if err := unix.Mount("muster-run", s.dir, "tmpfs", unix.MS_NODEV, options); err != nil {
 		return fmt.Errorf("mounting a tmpfs: %w", err)
 	}
-	for _, d := range []string{"tree", "upper", "work", "root", "old", "bundle", "state"} {
+	for _, d := range []string{"tree", "root", "bare", "bundle", "state"} {
 		if err := os.Mkdir(filepath.Join(s.dir, d), 0o755); err != nil {
 			return err
 		}
 	}
-	s.root = filepath.Join(s.dir, "root")
+	s.tree, s.root = filepath.Join(s.dir, "tree"), filepath.Join(s.dir, "root")
 	return nil
+}
+
+// reveal makes paths of the host that the private tmpfs covers visible again, for runtimes and hooks installed there.
+// Whatever cannot be revealed is reported as missing when it is used.
+func (s *stage) reveal(paths ...string) {
+	for _, path := range paths {
+		rest, ok := strings.CutPrefix(path, s.dir+"/")
+		if !ok {
+			continue
+		}
+		top, _, _ := strings.Cut(rest, "/")
+		if _, err := os.Lstat(filepath.Join(s.dir, top)); err == nil {
+			continue
+		}
+		if f, err := openPath(int(s.hidden.Fd()), top, 0); err == nil {
+			_ = bindInto(s.dir, f, top, 0)
+			_ = f.Close()
+		}
+	}
 }

@@ -1,6 +1,7 @@
 package runtime
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -82,16 +83,36 @@ func lookPath(name string) (string, error) {
 	return "", fmt.Errorf("%w: %s is not installed", ErrUnsupported, name)
 }
 
+// CheckRank reports whether the caller can run an MPI rank with the named runtime; "" is the default.
+func CheckRank(name string) error {
+	if os.Geteuid() == 0 || name == "" || name == builtin.name {
+		return nil
+	}
+	return fmt.Errorf("runtime %s puts each MPI rank in its own user namespace, which breaks shared-memory transports", name)
+}
+
+// runtimeEnv is the environment of a runtime's program. The caller's other variables, such as APPTAINER_BIND or
+// LISTEN_FDS, would change the container.
+func (s *stage) runtimeEnv() []string {
+	return []string{
+		"PATH=" + cmp.Or(os.Getenv("PATH"), DefaultPath), "LD_LIBRARY_PATH=" + os.Getenv("LD_LIBRARY_PATH"),
+		"HOME=" + filepath.Join(s.dir, "state"), "USER=" + s.caller.Name,
+	}
+}
+
 // launch starts p with the runtime that was asked for, or with the first that can.
-func (s *stage) launch(p process) (name string, r running, err error) {
+func (s *stage) launch(p process) (r running, err error) {
 	all := userStarters
 	if !s.user {
 		all = rootStarters
+	} else if s.role == rank {
+		all = []starter{builtin} // see CheckRank
 	}
+	s.reveal(filepath.SplitList(os.Getenv("PATH"))...)
 	chosen := slices.IndexFunc(all, func(st starter) bool { return st.name == s.o.Runtime })
 	if s.o.Runtime != "" {
 		if chosen < 0 {
-			return "", r, fmt.Errorf("%w: no runtime %q for this user: it must be one of %s", ErrUnsupported, s.o.Runtime, strings.Join(Names(!s.user), ", "))
+			return r, fmt.Errorf("%w: no runtime %q for this user: it must be one of %s", ErrUnsupported, s.o.Runtime, strings.Join(Names(!s.user), ", "))
 		}
 		all = all[chosen : chosen+1]
 	}
@@ -105,26 +126,23 @@ func (s *stage) launch(p process) (name string, r running, err error) {
 			r, err = st.start(s, binary, p)
 		}
 		if err == nil {
-			return st.name, r, nil
+			return r, nil
 		}
 		var command *CommandError
 		if errors.As(err, &command) || s.o.Runtime != "" {
-			return "", r, err
+			return r, err
 		}
 		refused = append(refused, fmt.Errorf("%s: %w", st.name, err))
 		err = nil
 	}
-	return "", r, errors.Join(refused...)
+	return r, errors.Join(refused...)
 }
 
 // spawn starts a runtime's program as the plain caller: what the stage may do in its user namespace is
 // not inherited. With a terminal the program is in its foreground.
 func (s *stage) spawn(cmd *exec.Cmd) (r running, err error) {
-	if cmd.Env == nil {
-		cmd.Env = os.Environ()
-	}
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
-	cmd.SysProcAttr = &syscall.SysProcAttr{}
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	var slave *os.File
 	if s.o.Terminal {
 		if r.terminal, slave, err = openTerminal(s.root); err != nil {
@@ -161,10 +179,12 @@ func (s *stage) forkPlain(cmd *exec.Cmd) (int, error) {
 		pid int
 		err error
 	}
+	cmd.Dir = "/" // the caller's working directory may be deleted or inaccessible
 	done := make(chan result)
 	go func() {
-		// Ambient capabilities belong to the thread that forks; it is thrown away afterwards.
+		// Ambient capabilities and the signal mask belong to the thread that forks, so it is never reused.
 		runtime.LockOSThread()
+		resetSignals()
 		if s.user {
 			if err := unix.Prctl(unix.PR_CAP_AMBIENT, unix.PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0); err != nil {
 				done <- result{0, os.NewSyscallError("prctl", err)}
@@ -177,6 +197,7 @@ func (s *stage) forkPlain(cmd *exec.Cmd) (int, error) {
 			return
 		}
 		done <- result{cmd.Process.Pid, nil}
+		select {} // the child would get its death signal if this thread exited
 	}()
 	r := <-done
 	return r.pid, r.err

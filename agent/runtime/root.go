@@ -10,8 +10,8 @@ import (
 )
 
 // assemble makes the command's root from the tree: overlay, /dev, /proc, /sys, host files, binds.
-func (s *stage) assemble(tree string) error {
-	if err := s.overlay(tree); err != nil {
+func (s *stage) assemble() error {
+	if err := s.overlay(s.dir); err != nil {
 		return err
 	}
 	steps := []func() error{s.tmp, s.dev, s.proc, s.sys, s.hostFiles}
@@ -20,14 +20,22 @@ func (s *stage) assemble(tree string) error {
 			return fmt.Errorf("preparing the root: %w", err)
 		}
 	}
-	return s.showBinds()
+	if err := s.showBinds(); err != nil {
+		return err
+	}
+	return s.installDrivers()
 }
 
-// overlay puts a writable layer over the tree. Which options work is found out by trying: kernels
+// overlay puts a writable layer, kept in the directory layer, over the tree.
+// Which options work is found out by trying: kernels
 // differ, and so do vendors' kernels of the same version. A FUSE lower has no UUID, which makes index
 // and xino impossible; saying so keeps the kernel's log clean.
-func (s *stage) overlay(tree string) error {
-	base := fmt.Sprintf("lowerdir=%s,upperdir=%s,workdir=%s", tree, filepath.Join(s.dir, "upper"), filepath.Join(s.dir, "work"))
+func (s *stage) overlay(layer string) error {
+	upper, work := filepath.Join(layer, "upper"), filepath.Join(layer, "work")
+	if err := errors.Join(os.MkdirAll(upper, 0o755), os.MkdirAll(work, 0o755)); err != nil {
+		return err
+	}
+	base := fmt.Sprintf("lowerdir=%s,upperdir=%s,workdir=%s", s.tree, upper, work)
 	variants := []string{",index=off,xino=off", ""}
 	if s.user {
 		// trusted.* attributes are not for user namespaces; user.* on tmpfs exist since 6.6. Without them
@@ -37,7 +45,7 @@ func (s *stage) overlay(tree string) error {
 	// The name tells from outside which mount is the root's: a look into the namespace's table of mounts finds nothing else of it.
 	source := "muster-root"
 	var st unix.Stat_t
-	err := unix.Stat(tree, &st)
+	err := unix.Stat(s.tree, &st)
 	if err == nil {
 		source += fmt.Sprintf("-%d", unix.Minor(st.Dev))
 	}
@@ -50,11 +58,11 @@ func (s *stage) overlay(tree string) error {
 			break
 		}
 	}
-	if !s.user || !(errors.Is(err, unix.EPERM) || errors.Is(err, unix.ENODEV)) {
+	if !s.user || layer != s.dir || !(errors.Is(err, unix.EPERM) || errors.Is(err, unix.ENODEV)) {
 		return fmt.Errorf("overlay over the image: %w", err)
 	}
 	// Before 5.11 user namespaces have no overlay: then the tree itself, which nobody can write.
-	if err := unix.Mount(tree, s.root, "", unix.MS_BIND, ""); err != nil {
+	if err := unix.Mount(s.tree, s.root, "", unix.MS_BIND, ""); err != nil {
 		return fmt.Errorf("bind mount of the image: %w", err)
 	}
 	s.o.ReadOnly = true
@@ -177,7 +185,7 @@ func (s *stage) dev() error {
 func (s *stage) proc() error {
 	err := s.at("/proc", "proc", "proc", unix.MS_NOSUID|unix.MS_NODEV|unix.MS_NOEXEC, "")
 	if err != nil && s.user && errors.Is(err, unix.EPERM) {
-		// Parts of the host's /proc are hidden from us, so a new one would show too much.
+		// The PID namespace is the host's, or parts of the host's /proc are masked.
 		return s.at("/proc", "/proc", "", unix.MS_BIND|unix.MS_REC, "")
 	}
 	return err
@@ -205,4 +213,65 @@ func (s *stage) hostFiles() error {
 		_ = src.Close()
 	}
 	return nil
+}
+
+// replaceFile gives a file of the container new content and never changes a file of the host: where the path is not in
+// the writable layer, a private copy is mounted over it.
+func (s *stage) replaceFile(path string, content []byte) error {
+	if s.writeInLayer(path, content) == nil {
+		return nil
+	}
+	name, err := writeTemp(s.dir, content)
+	if err != nil {
+		return err
+	}
+	private, err := openPath(unix.AT_FDCWD, name, 0)
+	if err != nil {
+		return err
+	}
+	defer private.Close()
+	return bindInto(s.root, private, path, readOnly)
+}
+
+func (s *stage) writeInLayer(path string, content []byte) error {
+	dir, err := beneath(s.root, filepath.Dir(path), missingDir)
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	name, err := writeTemp(s.root, content)
+	if err != nil {
+		return err
+	}
+	defer os.Remove(name)
+	return os.Rename(name, filepath.Join(proc(dir), filepath.Base(path))) // fails in or on a bind mount
+}
+
+func writeTemp(dir string, content []byte) (name string, err error) {
+	f, err := os.CreateTemp(dir, ".muster-")
+	if err != nil {
+		return "", err
+	}
+	_, err = f.Write(content)
+	if err = errors.Join(err, f.Chmod(0o644), f.Close()); err != nil {
+		_ = os.Remove(f.Name())
+	}
+	return f.Name(), err
+}
+
+// pivot makes the assembled root the root of the stage's mount namespace.
+func (s *stage) pivot() error {
+	// pivot_root wants a mount point; its target for the old root must be beneath the new one.
+	if err := unix.Chdir(s.root); err != nil {
+		return err
+	}
+	if err := unix.PivotRoot(".", "."); err != nil {
+		return os.NewSyscallError("pivot_root", err)
+	}
+	// The old root now lies over the new one, at the same place.
+	if err := unix.Unmount(".", unix.MNT_DETACH); err != nil {
+		return os.NewSyscallError("umount", err)
+	}
+	s.root = "/"
+	return os.Chdir("/")
 }

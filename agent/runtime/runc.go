@@ -1,72 +1,43 @@
 package runtime
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
+	"unicode/utf8"
 
+	"github.com/moby/sys/mountinfo"
+	specs "github.com/opencontainers/runtime-spec/specs-go"
 	"golang.org/x/sys/unix"
 )
 
-// The part of OCI's runtime-spec config.json that is used here.
-type (
-	ociSpec struct {
-		Version string     `json:"ociVersion"`
-		Process ociProcess `json:"process"`
-		Root    ociRoot    `json:"root"`
-		Mounts  []ociMount `json:"mounts"`
-		Linux   ociLinux   `json:"linux"`
+// ociVersion is the version of the runtime specification that bundles declare. They use nothing newer.
+const ociVersion = "1.0.2"
+
+func ociBind(source, target string, options ...string) specs.Mount {
+	return specs.Mount{Destination: target, Type: "bind", Source: source, Options: append([]string{"rbind"}, options...)}
+}
+
+func mapToRoot(id int) []specs.LinuxIDMapping {
+	return []specs.LinuxIDMapping{{HostID: uint32(id), Size: 1}}
+}
+
+// writeBundle writes config.json and returns its directory.
+func (s *stage) writeBundle(spec specs.Spec) (string, error) {
+	b, err := json.Marshal(spec)
+	if err != nil {
+		return "", err
 	}
-	ociProcess struct {
-		Terminal        bool                `json:"terminal"`
-		ConsoleSize     *ociSize            `json:"consoleSize,omitempty"`
-		User            ociUser             `json:"user"`
-		Args            []string            `json:"args"`
-		Env             []string            `json:"env"`
-		Cwd             string              `json:"cwd"`
-		Capabilities    map[string][]string `json:"capabilities"`
-		NoNewPrivileges bool                `json:"noNewPrivileges"`
-	}
-	ociSize struct {
-		Height uint16 `json:"height"`
-		Width  uint16 `json:"width"`
-	}
-	ociUser struct {
-		UID    int   `json:"uid"`
-		GID    int   `json:"gid"`
-		Groups []int `json:"additionalGids,omitempty"`
-	}
-	ociRoot struct {
-		Path     string `json:"path"`
-		ReadOnly bool   `json:"readonly"`
-	}
-	ociMount struct {
-		Destination string   `json:"destination"`
-		Type        string   `json:"type"`
-		Source      string   `json:"source"`
-		Options     []string `json:"options"`
-	}
-	ociLinux struct {
-		Namespaces    []ociNamespace `json:"namespaces"`
-		UIDMappings   []ociMapping   `json:"uidMappings,omitempty"`
-		GIDMappings   []ociMapping   `json:"gidMappings,omitempty"`
-		MaskedPaths   []string       `json:"maskedPaths"`
-		ReadonlyPaths []string       `json:"readonlyPaths"`
-	}
-	ociNamespace struct {
-		Type string `json:"type"`
-	}
-	ociMapping struct {
-		Container int `json:"containerID"`
-		Host      int `json:"hostID"`
-		Size      int `json:"size"`
-	}
-)
+	dir := filepath.Join(s.dir, "bundle")
+	return dir, os.WriteFile(filepath.Join(dir, "config.json"), b, 0o600)
+}
 
 // containerCapabilities are docker's default ones, less CAP_MKNOD: no device cgroup guards the devices.
 var containerCapabilities = []int{
@@ -84,20 +55,20 @@ var capabilityNames = map[int]string{
 // spec is the config.json for p. The root is complete: no mount is left to the runtime but one of /dev
 // on itself, which tells it not to make devices. There is no PID namespace: the stage's is used, so
 // that a signal ends a command that does not handle it, as outside, which it would not do to process 1.
-func (s *stage) spec(p process) ociSpec {
-	spec := ociSpec{
-		Version: "1.0.2",
-		Process: ociProcess{
+func (s *stage) spec(p process) specs.Spec {
+	spec := specs.Spec{
+		Version: ociVersion,
+		Process: &specs.Process{
 			Terminal: s.o.Terminal,
-			User:     ociUser{p.uid, p.gid, p.groups},
-			Args:     append([]string{p.path}, p.args[1:]...),
-			Env:      p.env,
-			Cwd:      p.dir,
+			User:     specs.User{UID: uint32(p.UID), GID: uint32(p.GID)},
+			Args:     p.Args,
+			Env:      p.Env,
+			Cwd:      p.Dir,
 		},
-		Root:   ociRoot{s.root, s.o.ReadOnly},
-		Mounts: []ociMount{{"/dev", "bind", filepath.Join(s.root, "dev"), []string{"rbind"}}},
-		Linux: ociLinux{
-			Namespaces:    []ociNamespace{{"mount"}},
+		Root:   &specs.Root{Path: s.root, Readonly: s.o.ReadOnly},
+		Mounts: []specs.Mount{ociBind(filepath.Join(s.root, "dev"), "/dev")},
+		Linux: &specs.Linux{
+			Namespaces:    []specs.LinuxNamespace{{Type: specs.MountNamespace}},
 			MaskedPaths:   []string{"/proc/kcore", "/proc/keys", "/proc/latency_stats", "/proc/timer_list", "/proc/sched_debug", "/sys/firmware"},
 			ReadonlyPaths: []string{"/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"},
 		},
@@ -105,24 +76,27 @@ func (s *stage) spec(p process) ociSpec {
 	if s.o.Terminal {
 		// Whoever sets it later is too late for a command that asks at once.
 		if ws, err := unix.IoctlGetWinsize(int(os.Stdin.Fd()), unix.TIOCGWINSZ); err == nil {
-			spec.Process.ConsoleSize = &ociSize{ws.Row, ws.Col}
+			spec.Process.ConsoleSize = &specs.Box{Height: uint(ws.Row), Width: uint(ws.Col)}
 		}
 	}
 	if s.user {
 		// The only identity there is; runc insists on being root of its user namespace.
-		spec.Linux.Namespaces = append(spec.Linux.Namespaces, ociNamespace{"user"})
-		spec.Linux.UIDMappings = []ociMapping{{0, s.uid, 1}}
-		spec.Linux.GIDMappings = []ociMapping{{0, s.gid, 1}}
-		spec.Process.User = ociUser{}
+		spec.Linux.Namespaces = append(spec.Linux.Namespaces, specs.LinuxNamespace{Type: specs.UserNamespace})
+		spec.Linux.UIDMappings = mapToRoot(s.uid)
+		spec.Linux.GIDMappings = mapToRoot(s.gid)
+		spec.Process.User = specs.User{}
 		spec.Process.NoNewPrivileges = true
-		spec.Process.Capabilities = map[string][]string{}
+		spec.Process.Capabilities = &specs.LinuxCapabilities{}
 		return spec
 	}
 	var names []string
 	for _, c := range containerCapabilities {
 		names = append(names, capabilityNames[c])
 	}
-	spec.Process.Capabilities = map[string][]string{"bounding": names, "permitted": names, "effective": names}
+	spec.Process.Capabilities = &specs.LinuxCapabilities{Bounding: names, Permitted: names, Effective: names}
+	for _, g := range p.Groups {
+		spec.Process.User.AdditionalGids = append(spec.Process.User.AdditionalGids, uint32(g))
+	}
 	return spec
 }
 
@@ -142,20 +116,29 @@ func (s *stage) startCrun(binary string, p process) (running, error) {
 // startOCI lets an OCI runtime start p detached: then the command's process is the stage's child, and
 // nothing stands between the command and its signals and exit code.
 func (s *stage) startOCI(binary string, p process, global ...string) (r running, err error) {
+	if !utf8.ValidString(strings.Join(slices.Concat(p.Args, p.Env, []string{p.Dir}), " ")) {
+		return r, fmt.Errorf("%s cannot pass arguments or variables that are not UTF-8: use --runtime builtin", binary)
+	}
 	if err := hideCgroups(); err != nil {
 		return r, err
 	}
-	b, err := json.Marshal(s.spec(p))
+	bundle, err := s.writeBundle(s.spec(p))
 	if err != nil {
 		return r, err
 	}
-	bundle, state := filepath.Join(s.dir, "bundle"), filepath.Join(s.dir, "state")
-	if err := os.WriteFile(filepath.Join(bundle, "config.json"), b, 0o600); err != nil {
+	// The runtime preserves only a contiguous range of descriptors.
+	null, err := os.Open(os.DevNull)
+	if err != nil {
 		return r, err
 	}
+	defer null.Close()
+	var files descriptors
+	for _, f := range inherited() {
+		files = append(files, cmp.Or(f, null))
+	}
 	log, pidFile := filepath.Join(bundle, "log"), filepath.Join(bundle, "pid")
-	args := append(global, "--root", state, "--log", log, "--log-format", "json",
-		"run", "--detach", "--bundle", bundle, "--pid-file", pidFile)
+	args := append(global, "--root", filepath.Join(s.dir, "state"), "--log", log, "--log-format", "json",
+		"run", "--detach", "--bundle", bundle, "--pid-file", pidFile, "--preserve-fds", strconv.Itoa(len(files)))
 	received := make(chan *os.File, 1)
 	if s.o.Terminal {
 		path := filepath.Join(bundle, "console")
@@ -168,7 +151,7 @@ func (s *stage) startOCI(binary string, p process, global ...string) (r running,
 		go func() { received <- receiveConsole(console) }()
 	}
 	cmd := exec.Command(binary, append(args, "muster")...)
-	cmd.Env = os.Environ()
+	cmd.Env, cmd.ExtraFiles = s.runtimeEnv(), files
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
 	pid, err := s.forkPlain(cmd)
 	if err != nil {
@@ -184,7 +167,7 @@ func (s *stage) startOCI(binary string, p process, global ...string) (r running,
 	}
 	r.pid, err = strconv.Atoi(strings.TrimSpace(string(text)))
 	if err != nil || r.pid <= 1 {
-		return r, fmt.Errorf("%s wrote no process number", binary)
+		return r, fmt.Errorf("%s wrote no PID", binary)
 	}
 	r.ends = r.pid
 	if s.o.Terminal {
@@ -201,21 +184,11 @@ func receiveConsole(l *net.UnixListener) *os.File {
 		return nil
 	}
 	defer c.Close()
-	buf, oob := make([]byte, 4096), make([]byte, unix.CmsgSpace(4))
-	_, n, _, _, err := c.ReadMsgUnix(buf, oob)
-	if err != nil {
+	files, err := readWithFiles(c, make([]byte, 4096))
+	if err != nil || len(files) != 1 {
 		return nil
 	}
-	control, err := unix.ParseSocketControlMessage(oob[:n])
-	if err != nil || len(control) != 1 {
-		return nil
-	}
-	fds, err := unix.ParseUnixRights(&control[0])
-	if err != nil || len(fds) != 1 {
-		return nil
-	}
-	unix.CloseOnExec(fds[0])
-	return os.NewFile(uintptr(fds[0]), "terminal")
+	return files[0]
 }
 
 // runtimeError is what the runtime wrote to its log, or that it wrote nothing.
@@ -244,23 +217,19 @@ func runtimeError(binary, log string, code int) error {
 // not make a cgroup leaves the command in the caller's, where it is accounted, and nothing is left when
 // everything is killed.
 func hideCgroups() error {
-	b, err := os.ReadFile("/proc/self/mountinfo")
+	mounts, err := mountinfo.GetMounts(mountinfo.PrefixFilter("/sys/fs/cgroup"))
 	if err != nil {
 		return err
 	}
-	for line := range strings.Lines(string(b)) {
-		f := strings.Fields(line)
-		if len(f) < 5 || (f[4] != "/sys/fs/cgroup" && !strings.HasPrefix(f[4], "/sys/fs/cgroup/")) {
-			continue
-		}
-		at, err := openPath(unix.AT_FDCWD, f[4], 0)
+	for _, m := range mounts {
+		at, err := openPath(unix.AT_FDCWD, m.Mountpoint, 0)
 		if err != nil {
 			continue // hidden by another mount, so hidden from the runtime too
 		}
 		err = limit(at, readOnly)
 		_ = at.Close()
 		if err != nil {
-			return fmt.Errorf("making %s read-only: %w", f[4], err)
+			return fmt.Errorf("making %s read-only: %w", m.Mountpoint, err)
 		}
 	}
 	return nil

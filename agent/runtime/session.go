@@ -4,10 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"os/exec"
 	"runtime"
+	"strings"
 	"syscall"
 	"time"
 
@@ -39,6 +39,7 @@ type Options struct {
 	Terminal     bool  // give the command a terminal of its own, joined to the caller's
 	Runtime      string
 	Context      string // SELinux context of the tree's files
+	Drivers      Drivers
 }
 
 // A Command is what to run. Paths and users are the image's.
@@ -54,11 +55,13 @@ type Session struct {
 	wire   *wire
 	device *os.File
 	term   bool
+	pid    int           // of the stage
+	share  *share        // of its user namespace, if other image servers may join it
 	done   chan struct{} // closed when the stage has ended
 	status error         // of the stage, once done is closed
 }
 
-// insideName and execName as os.Args[0] make this program the stage, or the builtin runtime.
+// The names of the stage (its os.Args[0]) and of the process that executes the command.
 const (
 	insideName = "muster-inside"
 	execName   = "muster-exec"
@@ -70,85 +73,62 @@ const closeWait = 10 * time.Second
 // Start makes the namespaces and mounts an empty FUSE connection in them; the caller serves Device.
 // ctx bounds Start only.
 func Start(ctx context.Context, o Options) (*Session, error) {
-	front, stage, err := pair()
+	return start(ctx, setup{Options: o}, nil, nil)
+}
+
+// start starts a stage, in userNS if that is not nil. tree is the shared mount, for a rank.
+func start(ctx context.Context, first setup, userNS, tree *os.File) (*Session, error) {
+	front, socket, err := pair()
 	if err != nil {
 		return nil, err
 	}
-	cmd := &exec.Cmd{
-		Path: "/proc/self/exe", Args: []string{insideName}, Env: os.Environ(),
-		Stdin: os.Stdin, Stdout: os.Stdout, Stderr: os.Stderr, ExtraFiles: []*os.File{stage},
-		SysProcAttr: &syscall.SysProcAttr{
-			Cloneflags: syscall.CLONE_NEWNS | syscall.CLONE_NEWPID,
-			Pdeathsig:  syscall.SIGKILL,
-			// Out of the terminal's process group: the front passes signals on, once.
-			Setsid: true,
-		},
-	}
-	if uid, gid := os.Geteuid(), os.Getegid(); uid != 0 {
-		a := cmd.SysProcAttr
-		a.Cloneflags |= syscall.CLONE_NEWUSER
-		a.UidMappings = []syscall.SysProcIDMap{{ContainerID: uid, HostID: uid, Size: 1}}
-		a.GidMappings = []syscall.SysProcIDMap{{ContainerID: gid, HostID: gid, Size: 1}}
-		a.AmbientCaps = stageCapabilities
-	}
-	s := &Session{wire: front, term: o.Terminal, done: make(chan struct{})}
-	err = s.start(cmd)
-	_ = stage.Close()
+	s := &Session{wire: front, term: first.Options.Terminal, done: make(chan struct{})}
+	err = s.supervise(func() (*os.Process, error) {
+		if userNS != nil {
+			return forkStageInto(userNS, socket)
+		}
+		return forkStage(first.Role, socket)
+	})
+	_ = socket.Close()
 	if err != nil {
 		_ = front.Close()
-		if errors.Is(err, unix.EPERM) || errors.Is(err, unix.ENOSPC) || errors.Is(err, unix.EINVAL) || errors.Is(err, unix.EACCES) {
-			err = fmt.Errorf("%w: making namespaces: %w (user namespaces may be switched off: see sysctl user.max_user_namespaces and kernel.unprivileged_userns_clone)", ErrUnsupported, err)
-		}
-		return nil, err
+		return nil, namespaceError(err)
 	}
-	// Whoever cancels ends the stage, which ends the wait below.
-	stop := context.AfterFunc(ctx, func() { _ = front.conn.Close() })
-	err = s.setup(o)
-	if !stop() && ctx.Err() != nil {
-		err = ctx.Err()
+	if first.Role != mountOnly {
+		first.Caller = callerAccount(ctx)
+	}
+	m, err := front.call(ctx, message{Setup: &first}, tree)
+	if s.device = m.file(0); err == nil && s.device != nil {
+		// FUSE's readers block in read(2), outside the poller.
+		err = os.NewSyscallError("setnonblock", syscall.SetNonblock(int(s.device.Fd()), false))
 	}
 	if err != nil {
-		return nil, errors.Join(err, s.Close())
+		return nil, errors.Join(s.lost(err), s.Close())
 	}
 	return s, nil
 }
 
-// start runs the stage and waits for it on one locked thread: the stage's death signal comes when
-// the thread that cloned it ends, not the process.
-func (s *Session) start(cmd *exec.Cmd) error {
-	begun := make(chan error)
+// supervise starts the stage and waits for it on one locked thread, because the death signal is sent when the parent
+// thread exits, not the process.
+func (s *Session) supervise(fork func() (*os.Process, error)) error {
+	forked := make(chan error)
 	go func() {
-		runtime.LockOSThread() // never unlocked: the thread ends with the goroutine, after the stage
-		err := cmd.Start()
-		begun <- err
+		runtime.LockOSThread() // never unlocked: the thread exits after the stage
+		p, err := fork()
 		if err != nil {
+			forked <- err
 			return
 		}
-		s.status = cmd.Wait()
+		s.pid = p.Pid
+		forked <- nil
+		state, err := p.Wait()
+		if err == nil && !state.Success() {
+			err = &exec.ExitError{ProcessState: state}
+		}
+		s.status = err
 		close(s.done)
 	}()
-	return <-begun
-}
-
-func (s *Session) setup(o Options) error {
-	if err := s.wire.send(message{Setup: &o}, nil); err != nil {
-		return s.lost(err)
-	}
-	m, f, err := s.wire.receive()
-	switch {
-	case err != nil:
-		return s.lost(err)
-	case m.Failed != nil:
-		return m.Failed.asError()
-	case !m.Mounted || f == nil:
-		return errors.New("the stage did not mount the tree")
-	}
-	// FUSE's readers block in read(2): the poller knows nothing of it.
-	if err := syscall.SetNonblock(int(f.Fd()), false); err != nil {
-		return os.NewSyscallError("setnonblock", err)
-	}
-	s.device = f
-	return nil
+	return <-forked
 }
 
 // Device is the descriptor of the mounted tree. The caller closes it.
@@ -160,10 +140,11 @@ func (s *Session) Device() *os.File { return s.device }
 func (s *Session) Run(ctx context.Context, c Command, signals <-chan os.Signal, started func()) (int, error) {
 	stop := context.AfterFunc(ctx, func() { _ = s.wire.conn.Close() })
 	defer stop()
-	if err := s.wire.send(message{Command: &c}, nil); err != nil {
+	if err := s.wire.send(message{Command: &c}); err != nil {
 		return 0, s.lost(err)
 	}
-	m, master, err := s.wire.receive()
+	m, err := s.wire.receive()
+	master := m.file(0)
 	if err == nil && m.Started != nil {
 		started() // before ctx is let go, so that a signal goes one way or the other
 	}
@@ -173,8 +154,6 @@ func (s *Session) Run(ctx context.Context, c Command, signals <-chan os.Signal, 
 	switch {
 	case err != nil:
 		return 0, s.lost(err)
-	case m.Failed != nil:
-		return 0, m.Failed.asError()
 	case m.Started == nil:
 		return 0, errors.New("the stage did not start the command")
 	}
@@ -199,30 +178,28 @@ func (s *Session) Run(ctx context.Context, c Command, signals <-chan os.Signal, 
 				case n == syscall.SIGWINCH && t != nil:
 					t.resize()
 				default:
-					_ = s.wire.send(message{Signal: int(n)}, nil)
+					_ = s.wire.send(message{Signal: int(n)})
 				}
 			case <-ended:
 				return
 			}
 		}
 	}()
-	m, _, err = s.wire.receive()
+	m, err = s.wire.receive()
 	close(ended)
 	<-quiet
 	switch {
 	case err != nil:
 		return 0, s.lost(err)
-	case m.Failed != nil:
-		return 0, m.Failed.asError()
 	case m.Exited == nil:
 		return 0, errors.New("the stage did not say how the command ended")
 	}
-	return *m.Exited, nil
+	return m.Exited.Code, nil
 }
 
 // lost explains a broken socket: the stage has ended without a word.
 func (s *Session) lost(err error) error {
-	if !errors.Is(err, io.EOF) && !errors.Is(err, unix.EPIPE) && !errors.Is(err, unix.ECONNRESET) {
+	if !disconnected(err) {
 		return err
 	}
 	select {
@@ -232,12 +209,13 @@ func (s *Session) lost(err error) error {
 		}
 	case <-time.After(closeWait):
 	}
-	return errors.New("the process that holds the container ended without a word")
+	return errors.New("the process that holds the container exited unexpectedly")
 }
 
 // Close ends the stage and everything in its namespaces, and waits for that. It may be called at any
 // time, more than once.
 func (s *Session) Close() error {
+	s.share.Close()
 	_ = s.wire.Close()
 	select {
 	case <-s.done:
@@ -252,7 +230,7 @@ func (f *failure) asError() error {
 	case f.Code != 0:
 		return &CommandError{f.Code, f.Text}
 	case f.Unsupported:
-		return fmt.Errorf("%w: %s", ErrUnsupported, f.Text)
+		return fmt.Errorf("%w: %s", ErrUnsupported, strings.TrimPrefix(f.Text, ErrUnsupported.Error()+": "))
 	case f.NoSpace:
 		return fmt.Errorf("%w: %s", ErrNoSpace, f.Text)
 	}

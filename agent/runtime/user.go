@@ -1,81 +1,106 @@
 package runtime
 
 import (
-	"encoding/json"
-	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
+
+	"github.com/moby/sys/mountinfo"
+	"golang.org/x/sys/unix"
 )
 
-// startBwrap uses bubblewrap. It stays between the stage and the command, so the command's own process
-// number is asked for: signals and the exit code are then the command's, not bubblewrap's.
-func (s *stage) startBwrap(binary string, p process) (running, error) {
-	info, theirs, err := os.Pipe()
-	if err != nil {
+// startBuiltin changes the stage's own root, which also releases the host's mounts.
+func (s *stage) startBuiltin(_ string, p process) (running, error) {
+	if err := s.pivot(); err != nil {
 		return running{}, err
 	}
-	defer info.Close()
-	defer theirs.Close()
-	cmd := exec.Command(binary, append([]string{
-		// Devices are allowed because those below the root are the stage's choice.
-		"--unshare-user", "--dev-bind", s.root, "/", "--chdir", p.dir, "--info-fd", "3", "--", p.path,
-	}, p.args[1:]...)...)
-	cmd.Env = p.env
-	cmd.ExtraFiles = []*os.File{theirs}
-	r, err := s.spawn(cmd)
-	if err != nil {
-		return r, err
-	}
-	_ = theirs.Close()
-	// It writes one object and closes, or ends and closes.
-	var said struct {
-		Child int `json:"child-pid"`
-	}
-	if err := json.NewDecoder(info).Decode(&said); err != nil || said.Child <= 1 {
-		r.drop()
-		return r, fmt.Errorf("bwrap ended with code %d before it started the command", waitChild(r.ends))
-	}
-	r.pid = said.Child
-	return r, nil
+	return s.startThrough(nil, nil, p)
 }
 
-// startChRun uses Charliecloud. It executes the command in its own process.
+// startBwrap uses bubblewrap. Devices are allowed because the stage has chosen them.
+func (s *stage) startBwrap(binary string, p process) (running, error) {
+	return s.startThrough([]string{binary, "--unshare-user", "--dev-bind", s.root, "/", "--"}, nil, p)
+}
+
+// startChRun uses Charliecloud, which always mounts $TMPDIR and some paths of the host over those of the image.
 func (s *stage) startChRun(binary string, p process) (running, error) {
-	env := filepath.Join(s.dir, "bundle", "env")
-	// One NAME=VALUE a line; a value with a newline cannot be said, and is left out.
-	var lines strings.Builder
-	for _, kv := range p.env {
-		if !strings.Contains(kv, "\n") {
-			lines.WriteString(kv + "\n")
-		}
-	}
-	if err := os.WriteFile(env, []byte(lines.String()), 0o600); err != nil {
+	if err := s.substitute("/dev", "/sys", "/etc/hosts", "/etc/resolv.conf", "/etc/machine-id"); err != nil {
 		return running{}, err
 	}
-	args := []string{"--unset-env=*", "--set-env=" + env, "--cd=" + p.dir, "--no-passwd", "--private-tmp"}
+	args := []string{binary, "--no-passwd"}
 	if !s.o.ReadOnly {
 		args = append(args, "--write")
 	}
-	cmd := exec.Command(binary, append(append(args, s.root, "--", p.path), p.args[1:]...)...)
-	cmd.Env = append(os.Environ(), "USER="+callerName(s.uid)) // it ends when USER is not set
-	return s.spawn(cmd)
+	return s.startThrough(append(args, s.root, "--"), []string{"TMPDIR=" + filepath.Join(s.root, "tmp")}, p)
 }
 
-// startApptainer uses Apptainer's own user namespace. It executes the command in its own process.
+// startApptainer uses Apptainer. It cannot bind a root that has submounts, so it gets the overlay alone, and the
+// submounts as its own bind mounts.
 func (s *stage) startApptainer(binary string, p process) (running, error) {
+	bare := filepath.Join(s.dir, "bare")
+	if err := unix.Mount(s.root, bare, "", unix.MS_BIND, ""); err != nil {
+		return running{}, os.NewSyscallError("bind mount", err)
+	}
+	mounts, err := s.submounts()
+	if err != nil {
+		return running{}, err
+	}
+	// Apptainer looks up the caller, and replaces the image's account files unless they are bind mounts.
+	if err := s.substitute(passwdFile, groupFile); err != nil {
+		return running{}, err
+	}
+	for _, file := range []string{passwdFile, groupFile} {
+		if st, err := os.Lstat(s.root + file); err == nil && st.Mode().IsRegular() && !covered(file, mounts) {
+			mounts = append(mounts, file)
+		}
+	}
 	args := []string{
-		"--silent", "exec", "--userns", "--cleanenv", "--no-home", "--no-mount", "home,cwd,tmp,hostfs,bind-paths,dev,proc,sys,devpts",
-		"--pwd", p.dir,
+		binary, "--silent", "exec", "--userns", "--cleanenv", "--no-home", "--pwd", "/",
+		"--no-mount", "home,cwd,tmp,hostfs,bind-paths,dev,proc,sys,devpts",
 	}
 	if !s.o.ReadOnly {
 		args = append(args, "--writable")
 	}
-	cmd := exec.Command(binary, append(append(args, s.root, p.path), p.args[1:]...)...)
-	cmd.Env = os.Environ()
-	for _, kv := range p.env {
-		cmd.Env = append(cmd.Env, "APPTAINERENV_"+kv)
+	csv := func(field string) string { return `"` + strings.ReplaceAll(field, `"`, `""`) + `"` }
+	for _, m := range mounts {
+		args = append(args, "--mount", "type=bind,"+csv("source="+s.root+m)+","+csv("destination="+m))
 	}
-	return s.spawn(cmd)
+	return s.startThrough(append(args, bare), []string{"APPTAINER_CONFIGDIR=" + filepath.Join(s.dir, "state")}, p)
+}
+
+// substitute mounts paths of the container over those of the host, in the stage's namespace, where both exist.
+func (s *stage) substitute(paths ...string) error {
+	for _, path := range paths {
+		if _, err := os.Stat(path); err != nil {
+			continue
+		}
+		ours, err := beneath(s.root, path, missingFails)
+		if err != nil {
+			continue
+		}
+		err = bindInto("/", ours, path, 0)
+		_ = ours.Close()
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// submounts returns the outermost mount points in the container.
+func (s *stage) submounts() (paths []string, err error) {
+	mounts, err := mountinfo.GetMounts(mountinfo.PrefixFilter(s.root))
+	slices.SortFunc(mounts, func(a, b *mountinfo.Info) int { return strings.Compare(a.Mountpoint, b.Mountpoint) })
+	for _, m := range mounts {
+		if path := strings.TrimPrefix(m.Mountpoint, s.root); path != "" && !covered(path, paths) {
+			paths = append(paths, path)
+		}
+	}
+	return paths, err
+}
+
+// covered reports whether path is one of dirs, or inside one.
+func covered(path string, dirs []string) bool {
+	return slices.ContainsFunc(dirs, func(dir string) bool { return strings.HasPrefix(path+"/", dir+"/") })
 }

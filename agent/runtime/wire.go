@@ -2,9 +2,10 @@ package runtime
 
 import (
 	"bytes"
-	"encoding/json"
+	"context"
+	"encoding/binary"
+	"encoding/gob"
 	"errors"
-	"fmt"
 	"io"
 	"net"
 	"os"
@@ -12,38 +13,61 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A message is one line of JSON on the socket pair between front and stage; a descriptor may ride on
-// it. Exactly one field is set.
+// A message travels between two processes of the same executable. It is encoded with gob because arguments, variables
+// and paths are arbitrary bytes, which JSON would alter.
 type message struct {
-	Setup   *Options     `json:",omitempty"` // front: first of all
-	Hold    *HoldOptions `json:",omitempty"` // the same, to a process that holds namespaces
-	Mounted bool         `json:",omitempty"` // stage: the tree is mounted; carries the FUSE descriptor
-	Command *Command     `json:",omitempty"` // front: run this
-	Started *started     `json:",omitempty"` // stage: the command runs; carries the terminal's master, if any
-	Signal  int          `json:",omitempty"` // front: pass this signal on
-	Failed  *failure     `json:",omitempty"` // stage: last message, nothing was run
-	Exited  *int         `json:",omitempty"` // stage: last message, the exit code
+	// To a stage.
+	Setup   *setup
+	Hold    *holdSetup
+	Command *Command
+	Signal  int
+	Clone   bool // asks for a clone of the mount that the stage shares
+
+	// From a stage.
+	Mounted bool     // carries the FUSE descriptor or the clone, if any
+	Started *started // carries the terminal's master, if any
+	Exited  *exited
+	Failed  *failure
+
+	Exec *process // to the process that executes the command
+
+	// From an image server.
+	Info []byte
+	Last bool // the server is about to exit
+
+	files []*os.File // the descriptors that came with it; the receiver closes them
 }
 
-type started struct{ Runtime string }
+type (
+	started struct{ PID int }
+	exited  struct{ Code int }
+)
 
-// A failure is an error on its way through the socket.
+// A failure is an error in a message.
 type failure struct {
-	Code        int // 126 or 127 when the command is to blame, 0 when muster is
+	Code        int // 126 or 127 if the command is at fault, otherwise 0
 	Text        string
 	Unsupported bool
 	NoSpace     bool
 }
 
-const maxMessage = 8 << 20 // an environment is at most 2 MiB or so; JSON may quote it
-
-// A wire is one end of the socket pair. Each direction has one user.
-type wire struct {
-	conn    *net.UnixConn
-	pending []byte
-	files   []*os.File
+// file returns descriptor i of m, or nil.
+func (m message) file(i int) *os.File {
+	if i < len(m.files) {
+		return m.files[i]
+	}
+	return nil
 }
 
+const (
+	maxMessage = 16 << 20 // bytes; Linux limits arguments and environment to 6 MiB
+	maxFiles   = 2
+)
+
+// A wire is one end of a connection. It allows one sender and one receiver at a time.
+type wire struct{ conn *net.UnixConn }
+
+// newWire takes over the socket f.
 func newWire(f *os.File) (*wire, error) {
 	c, err := net.FileConn(f)
 	_ = f.Close()
@@ -52,91 +76,106 @@ func newWire(f *os.File) (*wire, error) {
 	}
 	u, ok := c.(*net.UnixConn)
 	if !ok {
-		return nil, errors.New("not a unix socket")
+		return nil, errors.New("not a Unix socket")
 	}
-	return &wire{conn: u}, nil
+	return &wire{u}, nil
 }
 
-func (w *wire) send(m message, f *os.File) error {
-	b, err := json.Marshal(m)
-	if err != nil {
+// send writes the length of m together with the files that are not nil, and then m.
+func (w *wire) send(m message, files ...*os.File) error {
+	var body bytes.Buffer
+	if err := gob.NewEncoder(&body).Encode(m); err != nil {
 		return err
 	}
 	var rights []byte
-	if f != nil {
-		rights = unix.UnixRights(int(f.Fd()))
+	for _, f := range files {
+		if f != nil {
+			rights = append(rights, unix.UnixRights(int(f.Fd()))...)
+		}
 	}
-	// The rights ride on the first byte; a stream may take the rest in several writes.
-	b = append(b, '\n')
-	n, _, err := w.conn.WriteMsgUnix(b, rights, nil)
-	if err == nil && n < len(b) {
-		_, err = w.conn.Write(b[n:])
+	_, _, err := w.conn.WriteMsgUnix(binary.NativeEndian.AppendUint32(nil, uint32(body.Len())), rights, nil)
+	if err == nil {
+		_, err = w.conn.Write(body.Bytes())
 	}
 	return err
 }
 
-// receive waits for the next message, and for its descriptor if it has one, which the caller closes.
-func (w *wire) receive() (message, *os.File, error) {
-	var m message
-	buf, oob := make([]byte, 64<<10), make([]byte, unix.CmsgSpace(4*4))
-	for {
-		if line, rest, ok := bytes.Cut(w.pending, []byte{'\n'}); ok {
-			w.pending = rest
-			if err := json.Unmarshal(line, &m); err != nil {
-				return m, nil, fmt.Errorf("message of the other side: %w", err)
-			}
-			var f *os.File
-			if (m.Mounted || m.Started != nil) && len(w.files) > 0 {
-				f, w.files = w.files[0], w.files[1:]
-			}
-			return m, f, nil
-		}
-		if len(w.pending) > maxMessage {
-			return m, nil, errors.New("message of the other side is too long")
-		}
-		n, oobn, _, _, err := w.conn.ReadMsgUnix(buf, oob)
-		if err == nil && n == 0 {
-			err = io.EOF
-		}
-		if err != nil {
-			return m, nil, err
-		}
-		w.pending = append(w.pending, buf[:n]...)
-		control, err := unix.ParseSocketControlMessage(oob[:oobn])
-		if err != nil {
-			return m, nil, err
-		}
-		for _, c := range control {
-			fds, err := unix.ParseUnixRights(&c)
-			if err != nil {
-				continue
-			}
-			for _, fd := range fds {
-				unix.CloseOnExec(fd)
-				w.files = append(w.files, os.NewFile(uintptr(fd), "received"))
-			}
-		}
+// receive waits for the next message. A failure that the other side reports is returned as the error.
+func (w *wire) receive() (m message, err error) {
+	var length [4]byte
+	if m.files, err = readWithFiles(w.conn, length[:]); err != nil {
+		return m, err
 	}
+	n := binary.NativeEndian.Uint32(length[:])
+	if n > maxMessage {
+		return m, errors.New("the arguments and environment are too large")
+	}
+	if err := gob.NewDecoder(io.LimitReader(w.conn, int64(n))).Decode(&m); err != nil {
+		return m, err
+	}
+	if m.Failed != nil {
+		return m, m.Failed.asError()
+	}
+	return m, nil
 }
 
-func (w *wire) Close() error {
-	for _, f := range w.files {
-		_ = f.Close()
+// await is receive, but closes w if ctx ends first.
+func (w *wire) await(ctx context.Context) (message, error) {
+	stop := context.AfterFunc(ctx, func() { _ = w.Close() })
+	m, err := w.receive()
+	if !stop() {
+		closeFiles(m.files)
+		return message{}, ctx.Err()
 	}
-	return w.conn.Close()
+	return m, err
 }
 
-// pair makes the two ends.
-func pair() (front *wire, stage *os.File, err error) {
+// call sends a request and waits for the reply.
+func (w *wire) call(ctx context.Context, m message, files ...*os.File) (message, error) {
+	if err := w.send(m, files...); err != nil {
+		return message{}, err
+	}
+	return w.await(ctx)
+}
+
+func (w *wire) Close() error { return w.conn.Close() }
+
+// disconnected reports whether err means that the other side has closed the connection.
+func disconnected(err error) bool {
+	return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) ||
+		errors.Is(err, unix.EPIPE) || errors.Is(err, unix.ECONNRESET)
+}
+
+// readWithFiles reads once into p and returns the descriptors that were attached.
+func readWithFiles(c *net.UnixConn, p []byte) (files []*os.File, err error) {
+	oob := make([]byte, unix.CmsgSpace(4*maxFiles))
+	n, oobn, _, _, err := c.ReadMsgUnix(p, oob)
+	if err != nil {
+		return nil, err
+	}
+	if n == 0 {
+		return nil, io.EOF
+	}
+	control, err := unix.ParseSocketControlMessage(oob[:oobn])
+	for _, c := range control {
+		fds, _ := unix.ParseUnixRights(&c) // other control messages have none
+		for _, fd := range fds {
+			files = append(files, os.NewFile(uintptr(fd), "received"))
+		}
+	}
+	return files, err
+}
+
+// pair creates a connection to a child process.
+func pair() (ours *wire, theirs *os.File, err error) {
 	fds, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
 		return nil, nil, os.NewSyscallError("socketpair", err)
 	}
-	stage = os.NewFile(uintptr(fds[1]), "stage")
-	front, err = newWire(os.NewFile(uintptr(fds[0]), "front"))
-	if err != nil {
-		_ = stage.Close()
+	theirs = os.NewFile(uintptr(fds[1]), "child")
+	if ours, err = newWire(os.NewFile(uintptr(fds[0]), "parent")); err != nil {
+		_ = theirs.Close()
 		return nil, nil, err
 	}
-	return front, stage, nil
+	return ours, theirs, nil
 }

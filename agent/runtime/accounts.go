@@ -1,0 +1,266 @@
+package runtime
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+)
+
+const (
+	passwdFile   = "/etc/passwd"
+	groupFile    = "/etc/group"
+	nsswitchFile = "/etc/nsswitch.conf"
+
+	maxDatabase   = 64 << 20 // bytes of one of these files
+	getentTimeout = 5 * time.Second
+)
+
+// An account is the caller as the host knows them.
+type account struct{ Name, Group, Comment, Home, Shell string }
+
+// callerAccount looks up the caller. It runs in the front, where name services see the real UID.
+func callerAccount(ctx context.Context) account {
+	a := account{Name: cmp.Or(os.Getenv("SLURM_JOB_USER"), os.Getenv("USER"), os.Getenv("LOGNAME"))}
+	if f := hostEntry(ctx, passwdFile, os.Geteuid()); len(f) >= 7 {
+		a = account{Name: f[0], Comment: f[4], Home: f[5], Shell: f[6]}
+	} else if a.Name == "" || a.Name == "root" || strings.ContainsAny(a.Name, ":\n/ ") {
+		a.Name = "user"
+	}
+	a.Group = a.Name
+	if f := hostEntry(ctx, groupFile, os.Getegid()); f != nil {
+		a.Group = f[0]
+	}
+	return a
+}
+
+// hostEntry finds an ID in a file of the host, or else with getent: a static program cannot load NSS modules.
+func hostEntry(ctx context.Context, file string, id int) []string {
+	db, _ := os.ReadFile(file)
+	if f := findID(db, id); f != nil {
+		return f
+	}
+	getent, err := lookPath("getent")
+	if err != nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, getentTimeout)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, getent, filepath.Base(file), strconv.Itoa(id))
+	cmd.WaitDelay = time.Second
+	db, _ = cmd.Output() // no output means no entry
+	return findID(db, id)
+}
+
+func findID(db []byte, id int) []string {
+	want := strconv.Itoa(id)
+	for f := range fields(db, 3) {
+		if f[2] == want {
+			return f
+		}
+	}
+	return nil
+}
+
+// isHostAccounts reports whether b puts one of the host's account files in place of the image's.
+func isHostAccounts(b Bind) bool {
+	return b.Source == b.Target && slices.Contains([]string{passwdFile, groupFile, nsswitchFile}, b.Target)
+}
+
+func (s *stage) hasHostAccounts() bool { return slices.ContainsFunc(s.o.Binds, isHostAccounts) }
+
+// readDatabase reads an account file of a root file system. A missing file is empty.
+func readDatabase(root, file string) ([]byte, error) {
+	db, err := readBeneath(root, file, maxDatabase)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, nil
+	}
+	if len(db) > 0 && db[len(db)-1] != '\n' {
+		db = append(db, '\n')
+	}
+	return db, err
+}
+
+// callerHome is the caller's home directory if the container has it, and otherwise /.
+func (s *stage) callerHome() string {
+	if home := cmp.Or(os.Getenv("HOME"), s.caller.Home); filepath.IsAbs(home) && !strings.ContainsAny(home, ":\n") {
+		if f, err := beneath(s.root, home, missingFails); err == nil {
+			_ = f.Close()
+			return home
+		}
+	}
+	return "/"
+}
+
+// addCaller gives the caller's IDs their names in the container, since many programs fail without them. The image
+// cannot reach the host's directory service, because it lacks the NSS modules.
+func (s *stage) addCaller() error {
+	a := s.caller
+	if !s.hasHostAccounts() || a.Home == "" {
+		a.Home, a.Shell = s.callerHome(), "/bin/sh"
+	}
+	if s.hasHostAccounts() {
+		conf, _ := readDatabase(s.root, nsswitchFile)
+		if changed := withFilesService(conf); !bytes.Equal(changed, conf) {
+			_ = s.replaceFile(nsswitchFile, changed)
+		}
+	}
+	return errors.Join(
+		s.addEntry(passwdFile, a.Name, s.uid, fmt.Sprintf("%d:%s:%s:%s", s.gid, a.Comment, a.Home, a.Shell)),
+		s.addEntry(groupFile, a.Group, s.gid, ""))
+}
+
+// addEntry makes id resolve to name. It goes first if the image uses the ID for another name, as is common for 1000.
+func (s *stage) addEntry(file, name string, id int, rest string) error {
+	db, err := readDatabase(s.root, file)
+	if err != nil {
+		return err
+	}
+	line := fmt.Appendf(nil, "%s:x:%d:%s\n", name, id, rest)
+	switch known := findID(db, id); {
+	case known == nil:
+		db = append(db, line...)
+	case known[0] != name:
+		db = append(line, db...)
+	default:
+		return nil
+	}
+	_ = s.replaceFile(file, db) // if the file cannot be created, the command runs without a name
+	return nil
+}
+
+// withFilesService returns an nsswitch.conf that looks for users and groups in files.
+func withFilesService(conf []byte) (out []byte) {
+	for line := range strings.Lines(string(conf)) {
+		db, services, _ := strings.Cut(line, ":")
+		active, _, _ := strings.Cut(services, "#")
+		if db = strings.TrimSpace(db); (db == "passwd" || db == "group") && !slices.Contains(strings.Fields(active), "files") {
+			line = db + ": files " + services
+		}
+		out = append(out, line...)
+	}
+	return out
+}
+
+// restoreImageAccounts puts the image's accounts before the host's, so that the image's USER keeps its meaning.
+func (s *stage) restoreImageAccounts() error {
+	for _, file := range []string{passwdFile, groupFile} {
+		image, err := readDatabase(s.tree, file)
+		if err != nil {
+			return err
+		}
+		host, err := readDatabase(s.root, file)
+		if err != nil {
+			return err
+		}
+		if err := s.replaceFile(file, append(image, host...)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// callerIdentity is identity for an ordinary user, who can only run commands as themselves.
+func (s *stage) callerIdentity(who string, p *process) (home string, err error) {
+	p.UID, p.GID, p.Unprivileged = s.uid, s.gid, true
+	user, group, _ := strings.Cut(who, ":")
+	if !slices.Contains([]string{"", strconv.Itoa(s.uid), s.caller.Name}, user) ||
+		!slices.Contains([]string{"", strconv.Itoa(s.gid), s.caller.Group}, group) {
+		return "", fmt.Errorf("%w: --user %s: without root, a command can only run as its caller (%s)",
+			ErrUnsupported, who, s.caller.Name)
+	}
+	return s.callerHome(), s.addCaller()
+}
+
+// identity sets who p runs as, and returns the home directory.
+func (s *stage) identity(who string, p *process) (home string, err error) {
+	if s.user {
+		return s.callerIdentity(who, p)
+	}
+	if who == "" || who == "0" || who == "root" {
+		return "/root", nil // the same in every image: nothing to read, nothing to fetch
+	}
+	if s.hasHostAccounts() {
+		if err := s.restoreImageAccounts(); err != nil {
+			return "", err
+		}
+	}
+	name, group, _ := strings.Cut(who, ":")
+	name, hasGroup := cmp.Or(name, "0"), group != ""
+	passwd, err := readDatabase(s.root, passwdFile)
+	if err != nil {
+		return "", err
+	}
+	home = "/"
+	found := false
+	for f := range fields(passwd, 7) {
+		if f[0] != name && f[2] != name {
+			continue
+		}
+		uid, err1 := strconv.Atoi(f[2])
+		gid, err2 := strconv.Atoi(f[3])
+		if err1 == nil && err2 == nil {
+			p.UID, p.GID, home, found = uid, gid, f[5], true
+			name = f[0]
+			break
+		}
+	}
+	if !found {
+		if p.UID, err = number(name); err != nil {
+			return "", fmt.Errorf("user %q is not in the image's /etc/passwd", name)
+		}
+	}
+	if !hasGroup && !found {
+		return home, nil
+	}
+	groups, err := readDatabase(s.root, groupFile)
+	if err != nil {
+		return "", err
+	}
+	matched := false
+	for f := range fields(groups, 4) {
+		gid, err := strconv.Atoi(f[2])
+		if err != nil {
+			continue
+		}
+		if hasGroup && (f[0] == group || f[2] == group) && !matched {
+			p.GID, matched = gid, true
+		}
+		if !hasGroup && slices.Contains(strings.Split(f[3], ","), name) {
+			p.Groups = append(p.Groups, gid)
+		}
+	}
+	if hasGroup && !matched {
+		if p.GID, err = number(group); err != nil {
+			return "", fmt.Errorf("group %q is not in the image's /etc/group", group)
+		}
+	}
+	return home, nil
+}
+
+// number reads a numeric id, which needs no entry in the image.
+func number(s string) (int, error) {
+	n, err := strconv.ParseUint(s, 10, 31)
+	return int(n), err
+}
+
+// fields gives the lines of a colon-separated database that have at least n fields.
+func fields(db []byte, n int) func(yield func([]string) bool) {
+	return func(yield func([]string) bool) {
+		for line := range bytes.Lines(db) {
+			f := strings.Split(strings.TrimRight(string(line), "\r\n"), ":")
+			if len(f) >= n && !strings.HasPrefix(f[0], "#") && !yield(f) {
+				return
+			}
+		}
+	}
+}

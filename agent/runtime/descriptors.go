@@ -1,0 +1,56 @@
+package runtime
+
+import (
+	"os"
+	"slices"
+	"strconv"
+	"sync"
+
+	"golang.org/x/sys/unix"
+)
+
+// firstExtra is the descriptor of exec.Cmd.ExtraFiles[0].
+const firstExtra = 3
+
+// descriptors are the open files of a child process, in the form of exec.Cmd.ExtraFiles: nil entries are closed.
+type descriptors []*os.File
+
+// inherited returns the descriptors that this process was started with, such as an MPI launcher's socket. Go opens its
+// own close-on-exec. From the first call on, only children that are given these descriptors inherit them.
+var inherited = sync.OnceValue(func() (d descriptors) {
+	entries, _ := os.ReadDir("/proc/self/fd") // without /proc, no stage starts either
+	for _, e := range entries {
+		fd, _ := strconv.Atoi(e.Name())
+		flags, err := unix.FcntlInt(uintptr(fd), unix.F_GETFD, 0)
+		if fd < firstExtra || err != nil || flags&unix.FD_CLOEXEC != 0 {
+			continue
+		}
+		unix.CloseOnExec(fd)
+		for len(d) <= fd-firstExtra {
+			d = append(d, nil)
+		}
+		d[fd-firstExtra] = os.NewFile(uintptr(fd), "inherited")
+	}
+	return d
+})
+
+// add gives f a free descriptor and returns its number. Copies of d are not affected.
+func (d *descriptors) add(f *os.File) int {
+	*d = append(slices.Clip(*d), f)
+	return firstExtra + len(*d) - 1
+}
+
+// parentWire opens the connection whose descriptor is the last argument of this process.
+func parentWire() (*wire, error) {
+	fd, err := strconv.Atoi(os.Args[len(os.Args)-1])
+	if err != nil {
+		return nil, err
+	}
+	return newWire(os.NewFile(uintptr(fd), "parent"))
+}
+
+func closeFiles(files []*os.File) {
+	for _, f := range files {
+		_ = f.Close() // also accepts nil
+	}
+}

@@ -1,0 +1,70 @@
+package runtime
+
+import (
+	"bytes"
+	"errors"
+	"os"
+	"strconv"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// exit ends the stage and all its descendants. In a PID namespace the kernel does that. The stage of a rank has none,
+// but is a subreaper: it inherits the children of every process that it kills.
+func (s *stage) exit(code int) {
+	if s.role == rank {
+		syscall.ForkLock.Lock() // another goroutine may be about to start the command
+		for deadline := time.Now().Add(closeWait); hasChildren() && time.Now().Before(deadline); {
+			killChildren()
+			time.Sleep(time.Millisecond)
+		}
+	}
+	os.Exit(code)
+}
+
+// hasChildren reaps the children that have exited and reports whether any remain.
+func hasChildren() bool {
+	for {
+		if pid, err := unix.Wait4(-1, nil, unix.WNOHANG|unix.WALL, nil); pid <= 0 {
+			return !errors.Is(err, unix.ECHILD)
+		}
+	}
+}
+
+func killChildren() {
+	ours := []byte("\nPPid:\t" + strconv.Itoa(os.Getpid()) + "\n")
+	entries, _ := os.ReadDir("/proc")
+	for _, e := range entries {
+		pid, err := strconv.Atoi(e.Name())
+		if err != nil {
+			continue
+		}
+		if status, _ := os.ReadFile("/proc/" + e.Name() + "/status"); bytes.Contains(status, ours) {
+			_ = unix.Kill(pid, unix.SIGKILL)
+		}
+	}
+}
+
+// reap waits for children, its own and orphans, until the command has ended.
+func reap(r running) (code int, err error) {
+	for {
+		var ws unix.WaitStatus
+		got, err := unix.Wait4(-1, &ws, 0, nil)
+		switch {
+		case errors.Is(err, unix.EINTR):
+		case err != nil:
+			return 0, os.NewSyscallError("wait", err)
+		case got != r.ends:
+		case ws.Signaled() && r.ends != r.pid && unix.Kill(r.pid, 0) == nil:
+			// The runtime above the command was killed (Ctrl-C reaches both); the command, which may have
+			// a mind to go on, is a child of this process now.
+			r.ends = r.pid
+		case ws.Signaled():
+			return 128 + int(ws.Signal()), nil
+		case ws.Exited():
+			return ws.ExitStatus(), nil
+		}
+	}
+}
