@@ -305,9 +305,6 @@ cat /sys/class/net/lo/mtu
 `
 		out, errs, _ := r.run(t, "sh", "-c", script)
 		want := "null\n3\ndev\nno disks\nwritten\n0\nown processes\nsys is read-only\n65536\n"
-		if r.runtime == "ch-run" { // brings the host's /dev
-			out = strings.Replace(out, "dev\n", "dev\nno disks\n", 1)
-		}
 		if out != want {
 			t.Errorf("got\n%swant\n%s\n%s", out, want, errs)
 		}
