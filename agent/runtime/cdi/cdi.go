@@ -1,215 +1,154 @@
-// Package cdi reads specifications of the Container Device Interface: files in which vendors say what a device needs in a container.
-// (https://github.com/cncf-tags/container-device-interface, SPEC.md)
+// Package cdi translates Container Device Interface specifications, in which vendors describe what their devices need
+// in a container. The CDI library (tags.cncf.io/container-device-interface) parses and validates them; a device in a
+// later directory overrides one of the same name.
 //
-//  1. Every *.json and *.yaml of the directories is read; a kind in a later directory takes the place of the same kind in an earlier one.
-//  2. A device is named vendor/class=name; "all" means every device of the kind.
-//  3. What comes out is the edits that muster makes: device nodes, mounts and variables, those of the kind once, before those of its devices.
-//
-// Anything else a specification asks for is refused, with the reason, as the device would not work without it: hooks are programs that run with a
-// container's rights over its root; groups, Intel RDT and network devices need a runtime with root's rights.
+// A device is named vendor/class=name. Unless a specification defines "all", that name means every device of the kind.
+// Edits that muster cannot apply are refused, because the device would not work without them.
 package cdi
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
-	"io/fs"
-	"os"
 	"path"
-	"path/filepath"
 	"slices"
 	"strings"
 
-	"go.yaml.in/yaml/v3"
+	oci "github.com/opencontainers/runtime-spec/specs-go"
+	library "tags.cncf.io/container-device-interface/pkg/cdi"
+	"tags.cncf.io/container-device-interface/specs-go"
 )
 
-// Edits are what devices need in a container.
+// Edits are the files and variables that devices need in a container.
 type Edits struct {
 	Nodes  []Mount  // device nodes
 	Mounts []Mount  // files and directories of the host
 	Env    []string // NAME=VALUE
 }
 
-// A Mount shows a path of the host in a container.
+// A Mount is a bind mount from the host into a container.
 type Mount struct {
 	Host, Container string
 	ReadOnly        bool
 }
 
-// ErrNotFound says that no specification has a device.
-var ErrNotFound = errors.New("no such CDI device")
-
-// ErrNoKind says that no specification is about a device's kind: this host has none of them.
-var ErrNoKind = errors.New("no CDI specification")
-
-// ErrUnsupported says that a device needs what muster does not do.
-var ErrUnsupported = errors.New("not supported by muster")
-
-// The file format, as far as it matters. Keys that are not here change nothing in a container.
-type spec struct {
-	Kind    string `yaml:"kind"`
-	Devices []struct {
-		Name  string `yaml:"name"`
-		Edits edits  `yaml:"containerEdits"`
-	} `yaml:"devices"`
-	Edits edits `yaml:"containerEdits"`
+// An Injection is everything that devices need in a container.
+type Injection struct {
+	Edits
+	Hooks  []oci.Hook // to run on the host, in order, once the mounts are in place
+	Groups []int
 }
 
-type edits struct {
-	Env         []string `yaml:"env"`
-	DeviceNodes []struct {
-		Path     string `yaml:"path"`
-		HostPath string `yaml:"hostPath"`
-	} `yaml:"deviceNodes"`
-	Mounts []struct {
-		HostPath      string   `yaml:"hostPath"`
-		ContainerPath string   `yaml:"containerPath"`
-		Options       []string `yaml:"options"`
-		Type          string   `yaml:"type"`
-	} `yaml:"mounts"`
-	Hooks []struct {
-		Name string `yaml:"hookName"`
-		Path string `yaml:"path"`
-	} `yaml:"hooks"`
-	GIDs       []uint32  `yaml:"additionalGids"`
-	RDT        yaml.Node `yaml:"intelRdt"`
-	NetDevices yaml.Node `yaml:"netDevices"`
-}
+var (
+	// ErrNotFound means that no specification has the device.
+	ErrNotFound = errors.New("no such CDI device")
+	// ErrNoKind means that no specification has the device's kind: this node has no such devices.
+	ErrNoKind = errors.New("no CDI specification")
+	// ErrUnsupported means that a device needs something that muster cannot provide.
+	ErrUnsupported = errors.New("not supported by muster")
+)
 
-// maxSpec bounds a file, bytes.
-const maxSpec = 16 << 20
-
-// Find gives the edits for some devices, by the specifications of dirs. Directories that are not there have none.
-func Find(dirs []string, devices []string) (e Edits, err error) {
+// Find returns the edits for devices. It refuses devices with hooks or groups, which only Registry.Resolve can return.
+func Find(dirs []string, devices []string) (Edits, error) {
 	if len(devices) == 0 {
-		return e, nil
+		return Edits{}, nil
 	}
-	specs := map[string][]spec{}
-	for _, dir := range dirs {
-		here, err := read(dir)
+	r, err := Load(dirs)
+	if err != nil {
+		return Edits{}, err
+	}
+	in, err := r.Resolve(devices)
+	if err == nil && len(in.Hooks)+len(in.Groups) > 0 {
+		err = fmt.Errorf("%w: hooks and additionalGids need Registry.Resolve", ErrUnsupported)
+	}
+	return in.Edits, err
+}
+
+// Resolve returns what devices need. The common edits of a specification come once, before those of its devices.
+func (r *Registry) Resolve(devices []string) (in Injection, err error) {
+	applied := map[*specs.ContainerEdits]bool{}
+	for _, request := range devices {
+		names, err := r.expand(request)
 		if err != nil {
-			return e, err
+			return in, err
 		}
-		for kind, s := range here {
-			specs[kind] = s
-		}
-	}
-	seen := map[string]bool{}
-	for _, d := range devices {
-		kind, name, ok := strings.Cut(d, "=")
-		if !ok || kind == "" || name == "" {
-			return e, fmt.Errorf("%w: %q is not vendor/class=name", ErrNotFound, d)
-		}
-		if len(specs[kind]) == 0 {
-			return e, fmt.Errorf("%w of %s in %s", ErrNoKind, kind, strings.Join(dirs, ", "))
-		}
-		found := false
-		for i, s := range specs[kind] {
-			for _, x := range s.Devices {
-				if x.Name != name && name != "all" {
+		for _, name := range names {
+			d := r.devices[name]
+			if d.conflict != "" {
+				return in, fmt.Errorf("CDI device %s is defined twice, in %s and %s", name, d.conflict, d.file)
+			}
+			for _, edits := range []*specs.ContainerEdits{d.common, d.own} {
+				if applied[edits] {
 					continue
 				}
-				found = true
-				id := fmt.Sprint(kind, i)
-				if !seen[id] {
-					seen[id] = true
-					if err := e.add(s.Edits); err != nil {
-						return e, fmt.Errorf("CDI device %s: %w", d, err)
-					}
-				}
-				if id += "=" + x.Name; !seen[id] {
-					seen[id] = true
-					if err := e.add(x.Edits); err != nil {
-						return e, fmt.Errorf("CDI device %s: %w", d, err)
-					}
+				applied[edits] = true
+				if err := in.add(edits); err != nil {
+					return in, fmt.Errorf("CDI device %s: %w", name, err)
 				}
 			}
 		}
-		if !found {
-			return e, fmt.Errorf("%w: %s in %s", ErrNotFound, d, strings.Join(dirs, ", "))
-		}
 	}
-	return e, nil
+	return in, nil
 }
 
-// read gives the specifications of a directory by kind.
-func read(dir string) (map[string][]spec, error) {
-	files, err := os.ReadDir(dir)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil
+func (r *Registry) expand(request string) ([]string, error) {
+	kind, name, _ := strings.Cut(request, "=")
+	if kind == "" || name == "" {
+		return nil, fmt.Errorf("%w: %q is not vendor/class=name", ErrNotFound, request)
 	}
-	if err != nil {
-		return nil, err
-	}
-	all := map[string][]spec{}
-	for _, f := range files {
-		if ext := filepath.Ext(f.Name()); ext != ".json" && ext != ".yaml" {
-			continue
-		}
-		name := filepath.Join(dir, f.Name())
-		if st, err := os.Stat(name); err != nil || !st.Mode().IsRegular() || st.Size() > maxSpec {
-			return nil, fmt.Errorf("CDI specification %s: not a file of at most %d MiB: %v", name, maxSpec>>20, err)
-		}
-		b, err := os.ReadFile(name)
-		var s spec
-		if err == nil {
-			err = yaml.Unmarshal(b, &s) // JSON is YAML
-		}
-		if err == nil && s.Kind == "" {
-			err = errors.New("it has no kind")
-		}
-		if err != nil {
-			return nil, fmt.Errorf("CDI specification %s: %w", name, err)
-		}
-		all[s.Kind] = append(all[s.Kind], s)
-	}
-	return all, nil
-}
-
-// add checks some edits of a specification, and adds them.
-func (e *Edits) add(x edits) error {
+	all, err := r.Devices(kind)
 	switch {
-	case len(x.Hooks) > 0:
-		return fmt.Errorf("%w: its hook %s (%s) is a program to run over the container's root; write the specification without hooks, or use a profile of 'entry'",
-			ErrUnsupported, x.Hooks[0].Name, x.Hooks[0].Path)
-	case len(x.GIDs) > 0:
-		return fmt.Errorf("%w: additionalGids: a job keeps its own groups", ErrUnsupported)
-	case !x.RDT.IsZero() || !x.NetDevices.IsZero():
-		return fmt.Errorf("%w: intelRdt and netDevices need root's rights", ErrUnsupported)
+	case err != nil:
+		return nil, err
+	case slices.Contains(all, request):
+		return []string{request}, nil
+	case name == "all":
+		return all, nil
+	}
+	return nil, fmt.Errorf("%w: %s in %s", ErrNotFound, request, strings.Join(r.dirs, ", "))
+}
+
+func (in *Injection) add(x *specs.ContainerEdits) (err error) {
+	if x.IntelRdt != nil || len(x.NetDevices) > 0 {
+		return fmt.Errorf("%w: intelRdt and netDevices need a privileged runtime", ErrUnsupported)
 	}
 	for _, n := range x.DeviceNodes {
-		m := Mount{Host: n.HostPath, Container: n.Path}
-		if m.Host == "" {
-			m.Host = n.Path
-		}
-		if err := m.check(); err != nil {
+		if in.Nodes, err = appendMount(in.Nodes, Mount{Host: cmp.Or(n.HostPath, n.Path), Container: n.Path}); err != nil {
 			return err
 		}
-		e.Nodes = append(e.Nodes, m)
 	}
-	for _, n := range x.Mounts {
-		if n.Type != "" && n.Type != "bind" && n.Type != "none" {
-			return fmt.Errorf("%w: a mount of type %q", ErrUnsupported, n.Type)
+	for _, m := range x.Mounts {
+		if m.Type != "" && m.Type != "bind" && m.Type != "none" {
+			return fmt.Errorf("%w: a mount of type %q", ErrUnsupported, m.Type)
 		}
-		m := Mount{Host: n.HostPath, Container: n.ContainerPath, ReadOnly: slices.Contains(n.Options, "ro")}
-		if err := m.check(); err != nil {
+		in.Mounts, err = appendMount(in.Mounts, Mount{m.HostPath, m.ContainerPath, slices.Contains(m.Options, "ro")})
+		if err != nil {
 			return err
 		}
-		e.Mounts = append(e.Mounts, m)
 	}
-	for _, v := range x.Env {
-		if name, _, ok := strings.Cut(v, "="); !ok || name == "" {
-			return fmt.Errorf("env %q is not NAME=VALUE", v)
+	for _, h := range x.Hooks {
+		if !slices.Contains([]string{library.PrestartHook, library.CreateRuntimeHook, library.CreateContainerHook}, h.HookName) {
+			return fmt.Errorf("%w: the %s hook %s", ErrUnsupported, h.HookName, h.Path)
 		}
-		e.Env = append(e.Env, v)
+		in.Hooks = append(in.Hooks, oci.Hook{Path: h.Path, Args: h.Args, Env: h.Env, Timeout: h.Timeout})
 	}
+	for _, gid := range x.AdditionalGIDs {
+		if gid != 0 && !slices.Contains(in.Groups, int(gid)) { // the specification says to ignore 0
+			in.Groups = append(in.Groups, int(gid))
+		}
+	}
+	in.Env = append(in.Env, x.Env...)
 	return nil
 }
 
-func (m Mount) check() error {
+func appendMount(mounts []Mount, m Mount) ([]Mount, error) {
 	for _, p := range []string{m.Host, m.Container} {
 		if !path.IsAbs(p) || path.Clean(p) == "/" {
-			return fmt.Errorf("path %q is not one beneath /", p)
+			return nil, fmt.Errorf("path %q must be absolute and not /", p)
 		}
 	}
-	return nil
+	if slices.Contains(mounts, m) {
+		return mounts, nil
+	}
+	return append(mounts, m), nil
 }

@@ -3,7 +3,6 @@
 package entry
 
 import (
-	"errors"
 	"fmt"
 	"os"
 	"path"
@@ -12,7 +11,6 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/runtime"
-	"github.com/muster-hpc/muster/agent/runtime/cdi"
 )
 
 // Config is the "entry" section of the configuration.
@@ -50,9 +48,14 @@ func (c Config) Check() error {
 }
 
 // Resolve finds what c names on this node. Patterns in c.Env select from environ.
-func (c Config) Resolve(environ []string) (e Entry, err error) {
+func (c Config) Resolve(environ []string) (Entry, error) { return c.ResolveWithGPUs(environ, GPUs{}) }
+
+// ResolveWithGPUs is like Resolve, but a GPU request replaces the GPUs that c names.
+func (c Config) ResolveWithGPUs(environ []string, gpus GPUs) (e Entry, err error) {
 	for _, name := range c.Profiles {
-		e.addProfile(profiles[name])
+		if !gpus.requested() || !slices.Contains(gpuProfiles, name) {
+			e.addProfile(profiles[name])
+		}
 	}
 	for _, s := range c.Binds {
 		b, err := runtime.ParseBind(s)
@@ -65,20 +68,8 @@ func (c Config) Resolve(environ []string) (e Entry, err error) {
 	if e.env, err = ExpandEnv(c.Env, environ); err != nil {
 		return e, fmt.Errorf("entry.env: %w", err)
 	}
-	for _, d := range c.CDI {
-		edits, err := cdi.Find(c.CDIDirs, []string{d})
-		if errors.Is(err, cdi.ErrNoKind) {
-			continue
-		}
-		if err != nil {
-			return e, fmt.Errorf("entry.cdi: %w", err)
-		}
-		for _, m := range append(edits.Nodes, edits.Mounts...) {
-			e.Binds = append(e.Binds, runtime.Bind{Source: m.Host, Target: m.Container, ReadOnly: m.ReadOnly})
-		}
-		e.env = append(e.env, edits.Env...)
-	}
-	return e, nil
+	err = e.addDevices(c, gpus, environ)
+	return e, err
 }
 
 // Env returns the variables that override those of the image. Driver libraries are found through the linker cache,

@@ -1,0 +1,119 @@
+package container
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"os"
+	goruntime "runtime"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/lazyfs"
+)
+
+const (
+	// cacheSize bounds the decompressed bytes in memory. It is larger than for other mounts, because a program is
+	// certain to start, and startups return to spans that they have read before. It is released when reading stops.
+	cacheSize = 96 << 20
+	// unmountTimeout is how long the server may take to notice that its mount is gone.
+	unmountTimeout = 5 * time.Second
+)
+
+// A mount is an image that this process serves to a session.
+type mount struct {
+	session *runtime.Session
+	image   *image.Image
+	closer  io.Closer // of image
+	server  *lazyfs.Server
+	stop    context.CancelFunc
+	served  chan error
+	guessed chan struct{}
+}
+
+// mountInfo is what a run needs to know about its mount, which may be in another process.
+type mountInfo struct {
+	Config  origin.Config
+	Summary image.Summary
+	Stats   lazyfs.Stats
+}
+
+// openMount creates the namespaces and opens the image concurrently, and then starts serving.
+func openMount(ctx context.Context, r Request, start func(context.Context) (*runtime.Session, error)) (*mount, error) {
+	m := new(mount)
+	g, opening := errgroup.WithContext(ctx)
+	g.Go(func() (err error) {
+		m.session, err = start(opening)
+		return r.named(err)
+	})
+	g.Go(func() (err error) {
+		m.image, m.closer, err = r.Open(opening)
+		return err
+	})
+	err := g.Wait()
+	if err == nil {
+		err = r.named(m.serve())
+	}
+	if err == nil {
+		return m, nil
+	}
+	if m.session != nil {
+		_ = m.session.Close()
+	}
+	if m.closer != nil {
+		_ = m.closer.Close()
+	}
+	return nil, err
+}
+
+func (m *mount) serve() (err error) {
+	config := m.image.Config()
+	if config.Compat, err = lazyfs.ParseCompat(os.Getenv(lazyfs.CompatVariable)); err != nil {
+		return UsageError{err}
+	}
+	config.Inflaters, config.Memory = goruntime.GOMAXPROCS(0), cacheSize
+	goruntime.GOMAXPROCS(lazyfs.Threads(config.Inflaters))
+	if m.server, err = lazyfs.New(config); err != nil {
+		return err
+	}
+	ctx, stop := context.WithCancel(context.Background())
+	m.stop, m.served, m.guessed = stop, make(chan error, 1), make(chan struct{})
+	go func() {
+		err := m.server.Serve(ctx, m.session.Device())
+		if err != nil { // reads would wait forever
+			_ = m.session.Device().Close()
+			_ = m.session.Close()
+		}
+		m.served <- err
+	}()
+	go func() {
+		defer close(m.guessed)
+		m.image.Guess(ctx, m.server)
+	}()
+	return nil
+}
+
+func (m *mount) info() mountInfo {
+	return mountInfo{m.image.Resolved.ConfigFile, m.image.Summary(), m.server.Stats()}
+}
+
+// close ends the session, which removes the mount and thereby stops the server. It returns the final statistics.
+func (m *mount) close() (mountInfo, error) {
+	defer m.closer.Close()
+	err := m.session.Close()
+	select {
+	case serveErr := <-m.served:
+		if serveErr != nil {
+			err = fmt.Errorf("serving the image: %w", serveErr)
+		}
+	case <-time.After(unmountTimeout):
+	}
+	m.stop()
+	<-m.guessed
+	_ = m.session.Device().Close()
+	return m.info(), err
+}

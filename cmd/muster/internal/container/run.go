@@ -1,0 +1,94 @@
+// Package container implements muster run: it validates the request, mounts the image and runs the command in it.
+//
+// A standalone run serves its own mount. Under a parallel launcher, the first rank on a node starts this program again
+// with the same command line, as the image server for all of them. Package runtime describes the processes.
+package container
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/lazyfs"
+)
+
+// A container is a session whose image is mounted.
+type container struct {
+	session *runtime.Session
+	config  origin.Config
+	close   func() (mountInfo, error)
+}
+
+// Run runs the request and returns the command's exit code.
+func Run(ctx context.Context, r Request) (int, error) {
+	if launcher, ok := serverOf(os.Args[0]); ok {
+		return 0, serveRanks(r, launcher)
+	}
+	p, err := newPlan(r, os.Environ())
+	if err != nil {
+		return 0, err
+	}
+	create := p.createStandalone
+	if p.rank {
+		create = p.createRank
+	}
+	began := time.Now()
+	c, err := create(ctx)
+	if err != nil {
+		return 0, err
+	}
+	ready := time.Since(began)
+
+	signals := make(chan os.Signal, 16)
+	runtime.Notify(signals)
+	code, err := c.session.Run(ctx, p.command(c.config), signals, func() { r.HandOver(signals) })
+	info, closeErr := c.close()
+	err = cmp.Or(closeErr, err) // a failed server explains the rest
+	if r.Report != "" {
+		result := report{info.Summary, info.Stats, ready.Seconds(), time.Since(began).Seconds(), code}
+		err = errors.Join(err, result.write(r.Report))
+	}
+	return code, r.named(err)
+}
+
+func (p *plan) createStandalone(ctx context.Context) (container, error) {
+	m, err := openMount(ctx, p.Request, func(ctx context.Context) (*runtime.Session, error) {
+		return runtime.Start(ctx, p.options)
+	})
+	if err != nil {
+		return container{}, err
+	}
+	return container{m.session, m.image.Resolved.ConfigFile, m.close}, nil
+}
+
+// named adds the image's name to an error.
+func (r Request) named(err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("%s: %w", r.Image, err)
+}
+
+// A report is what --report writes.
+type report struct {
+	image.Summary
+	Server lazyfs.Stats `json:"server"`
+	Ready  float64      `json:"ready_seconds"` // until the image was mounted
+	Took   float64      `json:"total_seconds"`
+	Exit   int          `json:"exit"`
+}
+
+func (r report) write(file string) error {
+	b, err := json.MarshalIndent(r, "", "  ")
+	if err != nil {
+		return err
+	}
+	return os.WriteFile(file, append(b, '\n'), 0o644)
+}
