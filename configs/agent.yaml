@@ -131,6 +131,12 @@ hooks:
   patience: 15m0s
   # How often a job is queued again when its image failed for a passing reason, before it is held.
   retries: 3
+  # Where named containers (--image-name) keep their writes until the job ends: local, and writable by all users.
+  containers: /var/tmp
+  # Slurm's SlurmUser. On the controller, this account may announce jobs to their nodes.
+  slurm-user: slurm
+  # Default options of steps that use --container-image, in place of enroot.conf. See docs/pyxis.md.
+  pyxis-defaults: [container-writable, container-mount-home]
 
 # What a job's tasks find of the host in their image, besides /dev, /proc, /sys, /tmp, /var/tmp, home and working directory; and commands of
 # 'muster run --entry'. What a host has not is left out, so one file serves all hosts.

@@ -138,6 +138,12 @@ type Config struct {
 		Patience time.Duration `mapstructure:"patience" help:"how long a job's step waits for its image"`
 		// Retries is how often a job whose image failed for a passing reason is queued again, before it is held.
 		Retries int `mapstructure:"retries" help:"how often a job is queued again before it is held"`
+		// Containers must be writable by all users, and on a local file system that supports an overlay's upper layer.
+		Containers string `mapstructure:"containers" help:"node-local directory for what jobs write in named containers"`
+		// SlurmUser may announce jobs to their nodes, as root may.
+		SlurmUser string `mapstructure:"slurm-user" help:"the account that slurmctld runs as (SlurmUser), if not root"`
+		// PyxisDefaults replace the settings that a site had in enroot.conf.
+		PyxisDefaults []string `mapstructure:"pyxis-defaults" help:"default options of steps that use pyxis's --container-image"`
 	} `mapstructure:"hooks"`
 	Entry struct {
 		// Profiles are the parts of a host that jobs use: see entry.go. One that a host has not is left out.
@@ -184,6 +190,9 @@ func Default() Config {
 	c.Hooks.Deadline = 10 * time.Second
 	c.Hooks.Patience = 15 * time.Minute
 	c.Hooks.Retries = 3
+	c.Hooks.Containers = "/var/tmp"
+	c.Hooks.SlurmUser = "slurm"
+	c.Hooks.PyxisDefaults = []string{"container-writable", "container-mount-home"}
 	c.Entry.Profiles = []string{"accounts", "cvmfs", "hugepages", "infiniband", "kfd", "munge", "nvidia", "pmix", "shm"}
 	c.Entry.CDIDirs = []string{"/etc/cdi", "/var/run/cdi"}
 	c.Network.Port = 7464
