@@ -74,7 +74,7 @@ agent:
   pprof: ""
   # User ids that may stage for other users, besides root.
   admins: []
-  # Registries that images may come from, as patterns (ghcr.io, *.example.org). Empty: all.
+  # Registries that images may come from, as patterns (ghcr.io, *.example.org); "file" allows image files. Empty: all.
   registries: []
   # File that 'docker login' or 'podman login --authfile' has written, with the logins that private images of 'prestage' take. Helpers that it names are not
   # run. Empty: none.

@@ -66,6 +66,9 @@ func (a *app) stage(ctx context.Context, q control.StageRequest) error {
 	if err != nil {
 		return err
 	}
+	if ref.IsLocal() { // the agent has another working directory
+		q.Image = ref.String()
+	}
 	// Credentials are looked up here because the daemon never runs a user's credential helper.
 	if q.Secret, err = userSecret(ctx, ref); err != nil {
 		return err
@@ -152,10 +155,13 @@ to keep the node out of service until they are complete.`,
 			if len(known) == 0 {
 				known = a.cfg.Prestage
 			}
-			for _, image := range known {
+			for i, image := range known {
 				ref, err := origin.ParseReference(image)
 				if err != nil {
 					return err
+				}
+				if ref.IsLocal() {
+					known[i] = ref.String()
 				}
 				if q.Secret[image], err = userSecret(cmd.Context(), ref); err != nil {
 					return err

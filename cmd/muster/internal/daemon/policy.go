@@ -16,6 +16,9 @@ func AllowImage(cfg *config.Config, ref string) error {
 	if err != nil {
 		return err
 	}
+	if r.File != "" {
+		r.Registry = "file"
+	}
 	if allowed := cfg.Agent.Registries; len(allowed) > 0 && !Matches(allowed, r.Registry) {
 		return fmt.Errorf("image %s: registry %q is not among agent.registries %v", ref, r.Registry, allowed)
 	}

@@ -59,7 +59,7 @@ func (r *registries) closeIdle() {
 
 // Secret looks up the credentials for an image and encodes them for a staging request.
 func Secret(ctx context.Context, ref origin.Reference, credentials origin.Credentials) (map[string]string, error) {
-	if ref.Layout != "" {
+	if ref.IsLocal() {
 		return nil, nil
 	}
 	cred, err := credentials(ctx, ref.Registry, ref.Repository)
