@@ -170,7 +170,7 @@ func (s *Server) mode(row tree.Row) (id int32, need bool) {
 		var err error
 		if id, err = s.register(f, s.table.Size(row)); err != nil {
 			p.off, id = err, 0
-			s.log.Warn("muster reads the copies of large files for the kernel, which does not do it by itself", "cause", err)
+			s.log.Warn("FUSE passthrough is unavailable; muster serves decompressed files itself", "cause", err)
 		}
 	}
 	p.decide(row, id)
@@ -185,7 +185,7 @@ type backingMap struct {
 }
 
 // ErrStacked says why the kernel reads no copies by itself although it could.
-var ErrStacked = errors.New("the store lies on a stacked file system (overlay, ecryptfs), which the kernel does not pass files through from")
+var ErrStacked = errors.New("the cache is on a stacked file system (overlay, ecryptfs), which does not support FUSE passthrough")
 
 const iocBackingOpen = 1<<30 | 16<<16 | 229<<8 | 1 // _IOW(229, 1, struct fuse_backing_map)
 
@@ -209,7 +209,7 @@ func passBy(conn int, f *os.File) (int32, error) {
 	case errno == syscall.ELOOP:
 		return 0, ErrStacked
 	case errno != 0:
-		return 0, fmt.Errorf("the kernel does not take a backing file: %w", errno)
+		return 0, fmt.Errorf("the kernel rejected a backing file: %w", errno)
 	}
 	return int32(id), nil
 }
@@ -334,7 +334,7 @@ func (s *Server) makeBacking(ctx context.Context) {
 					return
 				}
 				if err != nil {
-					s.log.Debug("a large file gets no copy", "inode", row.Node(), "cause", err)
+					s.log.Debug("cannot cache a decompressed copy of a large file", "inode", row.Node(), "cause", err)
 					continue
 				}
 				s.stats.backed.Add(1)

@@ -163,7 +163,7 @@ func (s *Server) openCopy(row tree.Row) *fileCopy {
 	c, err := newFileCopy(f, s.table.Size(row))
 	if err != nil {
 		_ = f.Close()
-		s.log.Debug("a copy is not used", "error", err)
+		s.log.Debug("ignoring a decompressed copy", "error", err)
 		return nil
 	}
 	return c

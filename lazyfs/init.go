@@ -36,7 +36,7 @@ func ParseCompat(s string) (Compat, error) {
 	case "", Compat514:
 		return c, nil
 	}
-	return "", fmt.Errorf("%s=%q: only %q is known", CompatVariable, s, Compat514)
+	return "", fmt.Errorf("%s=%q: the only supported value is %q", CompatVariable, s, Compat514)
 }
 
 // mask is what c takes away from the flags that a kernel offers.

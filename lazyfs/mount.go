@@ -169,7 +169,7 @@ func mayMountOn(dir string) error {
 		err = unix.EPERM
 	}
 	if errors.Is(err, fs.ErrPermission) {
-		err = fmt.Errorf("%w: only root mounts on a directory that is not his own to write to", err)
+		err = fmt.Errorf("%w: the mount point must be a directory that you can write to", err)
 	}
 	return err
 }
@@ -180,7 +180,7 @@ func helper() (string, error) {
 			return p, nil
 		}
 	}
-	return "", fmt.Errorf("%w: neither root nor fusermount3 (package fuse3) there", ErrNoFUSE)
+	return "", fmt.Errorf("%w: mounting requires root or fusermount3 (package fuse3)", ErrNoFUSE)
 }
 
 // Unmount takes the mount on dir away. When something inside is still in use it is detached instead:
@@ -266,7 +266,7 @@ func Mounted(dir string) (Connection, error) {
 // notMounted says that a directory is none of our mounts.
 type notMounted string
 
-func (dir notMounted) Error() string        { return "nothing of muster is mounted on " + string(dir) }
+func (dir notMounted) Error() string        { return "no muster mount at " + string(dir) }
 func (dir notMounted) Is(target error) bool { return target == fs.ErrNotExist }
 
 // parseMountinfo reads "36 35 0:53 / /mnt ro,nosuid - fuse.muster muster#name ro,user_id=0".

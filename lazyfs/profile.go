@@ -93,7 +93,7 @@ func DecodeProfile(b []byte) (Profile, error) {
 		}
 		total += n[2] - n[1]
 		if len(p.Ranges) == MaxProfileRanges || total > MaxProfileBytes {
-			return Profile{}, fmt.Errorf("%w: larger than a profile may be", ErrProfile)
+			return Profile{}, fmt.Errorf("%w: profile exceeds the size limit", ErrProfile)
 		}
 		p.Ranges = append(p.Ranges, ProfileRange{int(n[0]), n[1], n[2]})
 	}

@@ -228,7 +228,7 @@ func (s *Server) Serve(ctx context.Context, dev *os.File) error {
 		return err
 	}
 	if lim.request > minReadBuffer {
-		return fmt.Errorf("the kernel was promised room for requests of %d bytes, there is room for %d", lim.request, minReadBuffer)
+		return fmt.Errorf("the negotiated FUSE request size is %d bytes, but the buffers hold %d", lim.request, minReadBuffer)
 	}
 	if s.slots == nil {
 		if s.slots, err = newPrivateSlots(); err != nil {

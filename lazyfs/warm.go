@@ -241,7 +241,7 @@ func openWarm(f *os.File, layers []Layer) (*warm, error) {
 		return nil, err
 	}
 	if string(head[:len(warmMagic)]) != warmMagic || string(foot[warmFooter-len(warmMagic):]) != warmMagic {
-		return nil, bad("no magic at its ends")
+		return nil, bad("bad magic number")
 	}
 	if v := binary.LittleEndian.Uint32(head[len(warmMagic):]); v != warmVersion {
 		return nil, bad(fmt.Sprintf("version %d", v))
@@ -273,14 +273,14 @@ func openWarm(f *os.File, layers []Layer) (*warm, error) {
 			sum:   [sha256.Size]byte(e[16:]),
 		}
 		if p.layer >= len(layers) || p.n == 0 || p.n > WarmPiece || p.off < 0 || p.off > maxInflated {
-			return nil, bad(fmt.Sprintf("piece %d is impossible", i))
+			return nil, bad(fmt.Sprintf("piece %d is invalid", i))
 		}
 		w.pieces[i] = p
 		w.end += int64(p.n)
 		w.byLayer[p.layer] = append(w.byLayer[p.layer], i)
 	}
 	if w.end != size-int64(warmFooter)-int64(len(index)) {
-		return nil, bad("its pieces are not its data")
+		return nil, bad("its index does not match its data")
 	}
 	for _, l := range w.byLayer {
 		slices.SortFunc(l, func(a, b int) int { return cmp.Compare(w.pieces[a].off, w.pieces[b].off) })
@@ -387,7 +387,7 @@ func (s *Server) useWarm(f *os.File, err error) {
 		_ = f.Close()
 	}
 	if err != nil && !errors.Is(err, errNotKept) {
-		s.log.Warn("no warm file is kept", "error", err)
+		s.log.Warn("cannot save the warm file", "error", err)
 	}
 }
 

@@ -178,7 +178,7 @@ func (s *Server) work(u *unit) {
 }
 
 // errRotten says that a piece of the warm file is not what was written there. Readers fall back to spans.
-var errRotten = errors.New("a piece of the warm file is rotten")
+var errRotten = errors.New("a piece of the warm file is corrupt")
 
 // maxRejects bounds how often one load takes bytes that turn out wrong, whatever Blobs says.
 const maxRejects = 8
@@ -256,7 +256,7 @@ func (s *Server) loadWarm(u *unit) error {
 		s.unreserve(buf)
 		s.stats.warmBad.Add(1)
 		if s.logged.first("warm") {
-			s.log.Warn("warm file is damaged, using spans where it is", "error", err)
+			s.log.Warn("warm file is damaged, reading the affected parts from the layers", "error", err)
 		}
 		return errRotten
 	}

@@ -228,7 +228,7 @@ func (z *Ztoc) sociEntries(toc flatTable) (es []Entry, err error) {
 	for i := range n {
 		e, err := sociEntry(r.table(r.element(at, i)))
 		if err == nil && (e.Offset < next || e.Size < 0 || e.Offset > z.InflatedSize || e.Size > z.InflatedSize-e.Offset) {
-			err = fmt.Errorf("%w: content at %d, %d bytes, does not fit behind %d", ErrInvalid, e.Offset, e.Size, next)
+			err = fmt.Errorf("%w: content at %d, %d bytes, does not fit after %d", ErrInvalid, e.Offset, e.Size, next)
 		}
 		if err == nil {
 			next = alignBlock(e.Offset + e.Size)
@@ -280,7 +280,7 @@ func sociEntry(t flatTable) (e Entry, err error) {
 		x := r.table(r.element(at, i))
 		e.PAX[i] = Record{x.string(0), x.string(1)}
 		if strings.HasPrefix(e.PAX[i].Key, paxSparse) {
-			return e, fmt.Errorf("%w: a sparse file, whose holes SOCI's ztoc cannot say", ErrUnsupported)
+			return e, fmt.Errorf("%w: a sparse file, whose holes a SOCI ztoc cannot represent", ErrUnsupported)
 		}
 	}
 	return e, r.err

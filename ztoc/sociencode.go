@@ -19,7 +19,7 @@ func EncodeSOCI(z *Ztoc) ([]byte, error) {
 		return nil, fmt.Errorf("%w: SOCI has no ztoc for an empty layer", ErrUnsupported)
 	}
 	if z.Format == FormatGzip && n*sociCheckpoint > maxSOCI {
-		return nil, fmt.Errorf("%w: SOCI's ztoc would have %d bytes of windows, more than a flatbuffer can", ErrUnsupported, n*sociCheckpoint)
+		return nil, fmt.Errorf("%w: SOCI's ztoc would have %d bytes of windows, more than a flatbuffer can hold", ErrUnsupported, n*sociCheckpoint)
 	}
 	es, err := z.Entries()
 	if err != nil {
@@ -39,7 +39,7 @@ func (z *Ztoc) encodeSOCI(es []Entry, points []byte) ([]byte, error) {
 	n := z.NumSpans()
 	size := int64(len(points)) + int64(n)*80 + z.toc.raw + int64(len(es))*256
 	if size > maxSOCI {
-		return nil, fmt.Errorf("%w: SOCI's ztoc for this layer would have %d bytes, more than a flatbuffer can", ErrUnsupported, size)
+		return nil, fmt.Errorf("%w: SOCI's ztoc for this layer would have %d bytes, more than a flatbuffer can hold", ErrUnsupported, size)
 	}
 	// Strings and tables are written from the end of the buffer in the order they are made, so the
 	// order of calls below is the order SOCI's writer has.
@@ -49,7 +49,7 @@ func (z *Ztoc) encodeSOCI(es []Entry, points []byte) ([]byte, error) {
 	files := make([]flatbuffers.UOffsetT, len(es))
 	for i := len(es) - 1; i >= 0; i-- {
 		if es[i].Sparse != nil {
-			return nil, fmt.Errorf("%w: %.200q is a sparse file, whose holes SOCI's ztoc cannot say", ErrUnsupported, es[i].Name)
+			return nil, fmt.Errorf("%w: %.200q is a sparse file, whose holes a SOCI ztoc cannot represent", ErrUnsupported, es[i].Name)
 		}
 		files[i] = sociFile(b, &es[i])
 	}

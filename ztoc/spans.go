@@ -119,7 +119,7 @@ func (d *spanDigester) each(r Range, f func(at int64, b []byte)) error {
 		at += int64(len(p))
 	}
 	if at < r.End {
-		return fmt.Errorf("%w: span %v reaches behind the blob", ErrInvalid, r)
+		return fmt.Errorf("%w: span %v extends past the end of the blob", ErrInvalid, r)
 	}
 	return nil
 }

@@ -93,7 +93,7 @@ func walkTar(t *tape, add func(*Entry) error) (end int64, err error) {
 			return t.pos, nil
 		}
 		if err != nil && !errors.Is(err, tar.ErrInsecurePath) {
-			return t.pos, fmt.Errorf("%w: tar header behind entry %d, at %d of the inflated layer: %w", ErrInvalid, n, t.pos, err)
+			return t.pos, fmt.Errorf("%w: tar header after entry %d, at %d of the decompressed layer: %w", ErrInvalid, n, t.pos, err)
 		}
 		e, physical, err := tarEntry(hdr, t.header, t.pos)
 		if err != nil {

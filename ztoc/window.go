@@ -202,7 +202,7 @@ func unpackWindow(w *[windowSize]byte, kind uint8, packed []byte) error {
 		at += length
 	}
 	if len(data) != 0 {
-		return fmt.Errorf("%w: %d bytes behind a sparse window", ErrIndex, len(data))
+		return fmt.Errorf("%w: %d trailing bytes after a sparse window", ErrIndex, len(data))
 	}
 	return nil
 }

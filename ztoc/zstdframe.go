@@ -73,7 +73,7 @@ func parseFrameHeader(b []byte) (h frameHeader, err error) {
 }
 
 // errBigFrame ends reading by frames; the rest has to be read as a stream.
-var errBigFrame = errors.New("zstd frame beyond what is inflated at once")
+var errBigFrame = errors.New("zstd frame too large to decompress at once")
 
 // A zstdFrame is a frame that was read whole.
 type zstdFrame struct {

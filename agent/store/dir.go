@@ -52,7 +52,7 @@ func defaultDir(uid int, cache string, tmps ...string) (string, error) {
 		}
 		why = append(why, err.Error())
 	}
-	return "", fmt.Errorf("no directory is fit for a store, name one with --store-dir DIR: %s", strings.Join(why, "; "))
+	return "", fmt.Errorf("no usable cache directory; specify one with --store-dir DIR: %s", strings.Join(why, "; "))
 }
 
 // checkLocal says what is wrong with the file system that dir is, or would be, on.
@@ -89,7 +89,7 @@ func checkDir(dir string, uid int) error {
 	case int(st.Uid) != uid:
 		return fmt.Errorf("%s belongs to user %d, not to %d", dir, st.Uid, uid)
 	case st.Mode&0o022 != 0:
-		return fmt.Errorf("%s may be written to by others (mode %#o): chmod 700 it", dir, st.Mode&0o777)
+		return fmt.Errorf("%s is writable by others (mode %#o): chmod 700 it", dir, st.Mode&0o777)
 	}
 	return nil
 }
@@ -103,7 +103,7 @@ func makeDir(dir string) error {
 			return err
 		}
 		if st.Mode&unix.S_IFMT == unix.S_IFLNK && int(st.Uid) != os.Geteuid() && st.Uid != 0 {
-			return fmt.Errorf("%s is a symbolic link of user %d", dir, st.Uid)
+			return fmt.Errorf("%s is a symbolic link owned by user %d", dir, st.Uid)
 		}
 		return checkDir(real, os.Geteuid())
 	}

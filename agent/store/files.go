@@ -180,7 +180,7 @@ func (s *Store) Get(kind Kind, key string) (*os.File, error) {
 	if err := s.checkSeal(f); err != nil {
 		f.Close()
 		if errors.Is(err, errTorn) {
-			s.log.Warn("muster: a damaged file is removed", "path", path, "cause", err)
+			s.log.Warn("muster: removing a damaged file from the cache", "path", path, "cause", err)
 			s.unlinkIdle(item{path: path})
 			err = &fs.PathError{Op: "open", Path: path, Err: fs.ErrNotExist}
 		}

@@ -53,7 +53,7 @@ func (s *Store) claim(me *hostID) error {
 	if me == nil {
 		id, err := thisHost()
 		if err != nil {
-			return fmt.Errorf("cannot tell which host this is: %w", err)
+			return fmt.Errorf("cannot identify this node: %w", err)
 		}
 		me = &id
 	}
@@ -79,7 +79,7 @@ func (s *Store) claim(me *hostID) error {
 	case was.Boot == "" || was.Boot == me.Boot || was.Machine == me.Machine && was.Node == me.Node:
 		err = writeClaim(f, *me)
 	case s.fs.Network || tryFlock(f, unix.LOCK_EX) != nil:
-		err = fmt.Errorf("%w: %s (machine %s) has claimed it and this is %s (machine %s): give each host a directory of its own; if %s is gone for good, remove %s",
+		err = fmt.Errorf("%w: %s (machine %s) has claimed it and this is %s (machine %s): use a separate directory on each node; if %s no longer exists, remove %s",
 			ErrHost, was.Node, was.Machine, me.Node, me.Machine, was.Node, name)
 	default:
 		err = writeClaim(f, *me)

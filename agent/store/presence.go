@@ -202,7 +202,7 @@ func seized(snap []uint64) bool {
 	return false
 }
 
-var errMap = errors.New("presence cannot be read")
+var errMap = errors.New("cannot read the map of cached ranges")
 
 // guard runs f, which touches mapped memory, and turns a fault into an error: the kernel raises one where the disk
 // fails below a mapping or somebody cut the file short. Without it the process would die.

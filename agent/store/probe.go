@@ -81,7 +81,7 @@ func mountType(dir string, dev uint64) (string, error) {
 	if byPath != "" {
 		return byPath, nil
 	}
-	return "", fmt.Errorf("%s is on no mount that /proc/self/mountinfo lists", dir)
+	return "", fmt.Errorf("cannot find the mount of %s in /proc/self/mountinfo", dir)
 }
 
 // realPath is dir without symbolic links, as mountinfo has it.

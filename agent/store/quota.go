@@ -214,7 +214,7 @@ func (s *Store) evict(target int64, idleOnly bool) {
 	}
 	keep, err := s.pinned()
 	if err != nil {
-		s.log.Warn("muster: nothing is evicted", "cause", err)
+		s.log.Warn("muster: cache eviction failed", "cause", err)
 		return
 	}
 	slices.SortFunc(c.items, func(a, b item) int {

@@ -64,7 +64,7 @@ func (c *countingWriter) Write(p []byte) (int, error) {
 }
 
 // ErrUnchecked says that a spare file was written before this host booted, and power may have been lost since: Check reads it.
-var ErrUnchecked = errors.New("not checked since this host booted")
+var ErrUnchecked = errors.New("not verified since this node booted")
 
 // Spare opens a file that was written, or checked as a whole, since this host booted; ErrUnchecked, or fs.ErrNotExist when there is
 // none. It does not read the file, so it does not wait for a disk. The file may be evicted while it is open.

@@ -112,7 +112,7 @@ func Open(dir string, o Options) (*Store, error) {
 		found = *o.fs
 	}
 	if found.Network && !o.AllowNetwork {
-		return nil, fmt.Errorf("store %s: %w: %s; choose a directory on a local disk (--store-dir DIR), or allow it where no other host uses it", dir, ErrNetwork, found.Type)
+		return nil, fmt.Errorf("store %s: %w: %s; choose a directory on a local disk (--store-dir DIR), or set store.allow-network-fs if only this node uses it", dir, ErrNetwork, found.Type)
 	}
 	s := &Store{
 		dir: dir, fs: found, log: o.Logger,
@@ -242,7 +242,7 @@ func (s *Store) checkFormat() error {
 		return fmt.Errorf("%s is not a version file of muster: the directory belongs to something else, or is damaged (then remove it)", name)
 	}
 	if n > formatVersion {
-		return fmt.Errorf("%w: version %d, this muster knows %d; use a newer muster or another directory", ErrVersion, n, formatVersion)
+		return fmt.Errorf("%w: version %d, this muster supports %d; use a newer muster or another directory", ErrVersion, n, formatVersion)
 	}
 	return nil
 }
@@ -260,7 +260,7 @@ func ownName(n string) bool {
 // warnOnce logs why nothing is stored, the first time.
 func (s *Store) warnOnce(why string) {
 	if s.warned.CompareAndSwap(false, true) {
-		s.log.Warn("muster: nothing more is stored for now, reads go on uncached",
+		s.log.Warn("muster: the cache is full; reads continue uncached",
 			"dir", s.dir, "cause", why, "next", "free space there, raise the quota, unpin images (muster cache ls, muster cache unpin), or choose another --store-dir")
 	}
 }

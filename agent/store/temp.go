@@ -35,7 +35,7 @@ func (s *Store) newTemp() (*temp, error) {
 		}
 		f.Close()
 	}
-	return nil, errors.New("cannot make a temporary file")
+	return nil, errors.New("cannot create a temporary file")
 }
 
 // rename gives the file its final name, replacing what has it.

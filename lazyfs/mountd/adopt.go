@@ -43,11 +43,11 @@ func replaceParent(exe, dir string, log *os.File, k *kit, m message, within time
 	closeAll(files)
 	switch {
 	case err != nil:
-		err = fmt.Errorf("the new parent ended before it took over: %w", err)
+		err = fmt.Errorf("the new parent exited before it took over: %w", err)
 	case got.Kind == kindFailed:
 		err = errors.New(got.Error)
 	case got.Kind != kindHere:
-		err = fmt.Errorf("the new parent said %q", got.Kind)
+		err = fmt.Errorf("unexpected message %q from the new parent", got.Kind)
 	}
 	if err != nil {
 		_ = proc.Kill()
@@ -191,11 +191,11 @@ type upgrade struct {
 func (p *parent) beginUpgrade(a *asker) error {
 	switch {
 	case p.upgrade != nil:
-		return errors.New("another upgrade is going on")
+		return errors.New("another upgrade is in progress")
 	case p.client != nil || p.standby != nil || p.server == nil:
-		return errors.New("the mount is just being started: try again")
+		return errors.New("the mount is still starting: try again")
 	case len(a.files) != 1:
-		return errors.New("no program came along")
+		return errors.New("the upgrade request includes no executable")
 	}
 	exe, err := pathOf(a.files[0])
 	if err != nil {
@@ -249,7 +249,7 @@ func (p *parent) successorSaid(u *upgrade, m message) error {
 	case m.Kind == kindFailed && !u.over:
 		return p.giveUp(u, errors.New(m.Error))
 	case m.Kind == "" && !u.over:
-		return p.giveUp(u, errors.New("the new program's process ended; is it a muster that knows upgrades?"))
+		return p.giveUp(u, errors.New("the new executable exited; check that it is a muster version that supports upgrades"))
 	case m.Kind == "":
 		// The new parent died in between. If it had told its server to serve, that one starts another.
 		time.Sleep(time.Second)

@@ -67,7 +67,7 @@ func (a *asker) reply(m message, files ...*os.File) {
 func (p *parent) listen() {
 	l, err := net.ListenUnix("unixpacket", &net.UnixAddr{Name: controlName(p.st.Conn) + "-" + rand.Text(), Net: "unixpacket"})
 	if err != nil {
-		p.log.Warn("the mount can neither be upgraded nor kept", "error", err)
+		p.log.Warn("no control socket: the mount cannot be upgraded or supervised", "error", err)
 		return
 	}
 	p.control = l
@@ -144,7 +144,7 @@ func (p *parent) answer(a *asker) {
 		closeAll(a.files)
 		p.tieTo(a.conn)
 	default:
-		a.reply(message{Kind: kindRefused, Error: fmt.Sprintf("%q is not known here", a.m.Kind)})
+		a.reply(message{Kind: kindRefused, Error: fmt.Sprintf("unknown request %q", a.m.Kind)})
 	}
 }
 
@@ -166,7 +166,7 @@ func connect(ctx context.Context, dir string) (*pipe, error) {
 	}
 	c, err := dial(ctx, conn)
 	if err != nil {
-		return nil, fmt.Errorf("%s: its mount does not answer (it is of another network namespace, of a muster without upgrades, or dead): %w", dir, err)
+		return nil, fmt.Errorf("%s: the mount is not responding (it is dead, too old, or in another network namespace): %w", dir, err)
 	}
 	return &pipe{f: c}, nil
 }
@@ -211,7 +211,7 @@ func dial(ctx context.Context, conn lazyfs.Connection) (*net.UnixConn, error) {
 			if uid, err = peer(&pipe{f: c}); err == nil && (uid == 0 || uid == uint32(os.Geteuid())) {
 				return c, nil
 			}
-			err = errors.Join(err, fmt.Errorf("user %d pretends to be it", uid))
+			err = errors.Join(err, fmt.Errorf("its control socket belongs to another user (UID %d)", uid))
 			c.Close()
 		}
 		if time.Now().After(end) {
@@ -240,7 +240,7 @@ func Upgrade(ctx context.Context, dir string) error {
 	got, files, err := request(ctx, dir, message{Kind: kindUpgrade}, exe)
 	closeAll(files)
 	if err == nil && got.Kind != kindReady {
-		err = fmt.Errorf("%s: its mount said %q", dir, got.Kind)
+		err = fmt.Errorf("%s: unexpected reply %q from the mount", dir, got.Kind)
 	}
 	return err
 }

@@ -41,7 +41,7 @@ func (b *book) bury(role string, vain bool, now time.Time) (wait time.Duration, 
 	if vain {
 		v := note(inVain)
 		if v >= maxDeaths {
-			return 0, fmt.Errorf("the mount's %s died %d times within %v without having answered anything", role, v, deathsWithin)
+			return 0, fmt.Errorf("the mount's %s died %d times within %v without serving a request", role, v, deathsWithin)
 		}
 		// 0, 100, 200, 400 ms: what is short now (memory, processes) may be there then.
 		if v > 1 {

@@ -115,7 +115,7 @@ func (k *Keeper) Resume() {
 			got.Close()
 			unstore(minor)
 			if !errors.Is(err, fs.ErrNotExist) {
-				k.log.Warn("a mount that systemd had kept is lost", "cause", err)
+				k.log.Warn("cannot recover a mount from systemd's file descriptor store", "cause", err)
 			}
 		}
 	}
@@ -153,7 +153,7 @@ func (k *Keeper) resume(got *kit) error {
 		}
 		// Nobody has the other end of this pipe, so it is as if they died now.
 		if err := got.renew(); err != nil {
-			k.log.Error("a mount that systemd had kept is lost", "dir", st.Start.Dir, "cause", err)
+			k.log.Error("cannot recover a mount from systemd's file descriptor store", "dir", st.Start.Dir, "cause", err)
 			got.Close()
 			return
 		}

@@ -60,7 +60,7 @@ func (k *Keeper) Keep(ctx context.Context, dir string) error {
 	}
 	st, err := got.standing()
 	if err == nil && got.exe == nil {
-		err = errors.New("the mount did not say what its program is")
+		err = errors.New("the mount did not send its executable")
 	}
 	if err != nil {
 		got.Close()
@@ -76,7 +76,7 @@ func (k *Keeper) take(got *kit, st standing) error {
 	if k.done || k.kept[st.Conn.Minor] != nil {
 		got.Close()
 		if k.done {
-			return errors.New("the keeper is closed")
+			return errors.New("the mount supervisor is closed")
 		}
 		return nil
 	}
@@ -127,7 +127,7 @@ func (k *Keeper) watch(got *kit, st standing) {
 			if done := k.closing(); done {
 				return
 			}
-			k.log.Error("ending a mount whose processes died", "dir", st.Start.Dir, "error", err)
+			k.log.Error("aborting a mount whose processes died", "dir", st.Start.Dir, "error", err)
 			_ = lazyfs.Abort(st.Start.Dir)
 			_ = got.release(st)
 			removeGroup(st.Group.Dir)
@@ -149,11 +149,11 @@ func (k *Keeper) revive(got *kit, st standing) error {
 			return err
 		}
 		time.Sleep(wait)
-		k.log.Warn("all processes of a mount died, starting others", "dir", st.Start.Dir)
+		k.log.Warn("all processes of a mount died; restarting them", "dir", st.Start.Dir)
 		k.mu.Lock()
 		if k.done {
 			k.mu.Unlock()
-			return errors.New("the keeper is being closed")
+			return errors.New("the mount supervisor is shutting down")
 		}
 		err = got.renew()
 		k.mu.Unlock()

@@ -102,7 +102,7 @@ func (k *kit) keep(s standing) error {
 }
 
 // errVersion says that a mount was made by a program whose memory of it this one does not understand.
-var errVersion = errors.New("the mount was made by a muster of another version")
+var errVersion = errors.New("the mount was created by another version of muster")
 
 func (k *kit) standing() (s standing, err error) {
 	b, err := io.ReadAll(io.NewSectionReader(k.state, 0, maxStanding))
@@ -110,10 +110,10 @@ func (k *kit) standing() (s standing, err error) {
 		return s, err
 	}
 	if err := json.NewDecoder(bytes.NewReader(b)).Decode(&s); err != nil {
-		return s, fmt.Errorf("what is known of the mount: %w", err)
+		return s, fmt.Errorf("decode mount state: %w", err)
 	}
 	if s.Version != standingVersion || s.Slots != lazyfs.SlotsVersion {
-		return s, fmt.Errorf("%w: %d.%d, this one knows %d.%d", errVersion, s.Version, s.Slots, standingVersion, lazyfs.SlotsVersion)
+		return s, fmt.Errorf("%w: %d.%d, this version supports %d.%d", errVersion, s.Version, s.Slots, standingVersion, lazyfs.SlotsVersion)
 	}
 	return s, nil
 }

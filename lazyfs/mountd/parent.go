@@ -97,7 +97,7 @@ func runParent(client *pipe, log *slog.Logger, code func(error) int) error {
 	case kindAdopt:
 		err = p.adopt(client, m, files)
 	default:
-		return fmt.Errorf("%q is no way to start", m.Kind)
+		return fmt.Errorf("unknown start mode %q", m.Kind)
 	}
 	if err == nil {
 		err = p.run()
@@ -215,11 +215,11 @@ func (p *parent) handle(e event) error {
 		return p.serverSaid(e)
 	case e.client:
 		if p.client != nil {
-			return errors.New("the command was ended before the mount was ready")
+			return errors.New("the command exited before the mount was ready")
 		}
 	case e.looked:
 		if e.ready != nil {
-			return fmt.Errorf("mount %s: the root directory does not answer: %w", p.start.Dir, e.ready)
+			return fmt.Errorf("mount %s: the root directory is not responding: %w", p.start.Dir, e.ready)
 		}
 		return p.ready()
 	case e.mounts:
@@ -227,7 +227,7 @@ func (p *parent) handle(e event) error {
 			p.linger()
 		}
 	case e.linger:
-		p.log.Warn("processes still use what was unmounted: ending the connection")
+		p.log.Warn("a detached mount is still in use; aborting its FUSE connection")
 		return errGone
 	case e.signal:
 		return errGone
@@ -330,7 +330,7 @@ func (p *parent) mount(e event) error {
 		return err
 	}
 	if err := p.st.Conn.SetReadahead(p.start.Ahead); err != nil && !errors.Is(err, fs.ErrPermission) && !errors.Is(err, fs.ErrNotExist) {
-		p.log.Debug("readahead stays as it is", "error", err)
+		p.log.Debug("cannot set readahead", "error", err)
 	}
 	if err := p.kit.keep(p.st); err != nil {
 		return err
@@ -385,9 +385,9 @@ func (p *parent) serverDied(cause error) error {
 	p.server = nil
 	switch {
 	case !p.live:
-		return fmt.Errorf("the server ended before it was ready: %w", cause)
+		return fmt.Errorf("the server exited before it was ready: %w", cause)
 	case p.standby != nil:
-		return fmt.Errorf("its server ended before it was ready: %w", cause)
+		return fmt.Errorf("its server exited before it was ready: %w", cause)
 	case p.upgrade != nil && p.upgrade.over:
 		return p.handOver()
 	case s.last != nil && s.last.Error == "":
@@ -396,7 +396,7 @@ func (p *parent) serverDied(cause error) error {
 		cause = errors.New(s.last.Error)
 	}
 	if errors.Is(cause, io.EOF) {
-		cause = errors.New("it was killed, or crashed: then its last words are above")
+		cause = errors.New("killed or crashed; any crash output is above")
 	}
 	if p.client != nil {
 		return fmt.Errorf("the server died before the mount was ready: %w", cause)

@@ -405,7 +405,7 @@ func upgradeIsRefused(t *testing.T) {
 	}
 }
 
-// Servers that die without having answered anything end the mount, with a reason, and whoever waits is let go.
+// Servers that die without serving a request end the mount, with a reason, and whoever waits is let go.
 func TestTooManyDeaths(t *testing.T) { eachMode(t, tooManyDeaths) }
 
 func tooManyDeaths(t *testing.T) {
@@ -431,7 +431,7 @@ func tooManyDeaths(t *testing.T) {
 		t.Error("a reader hangs")
 	}
 	gone(t, m.Dir, soon)
-	if b, err := os.ReadFile(log); err != nil || !strings.Contains(string(b), "died 5 times within 30s without having answered anything") {
+	if b, err := os.ReadFile(log); err != nil || !strings.Contains(string(b), "died 5 times within 30s without serving a request") {
 		t.Errorf("log: %s", b)
 	}
 }

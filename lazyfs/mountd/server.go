@@ -97,7 +97,7 @@ type serverProcess struct {
 
 var (
 	errOrphan = errors.New("the parent is gone")
-	errTold   = errors.New("the parent says that the mount is over")
+	errTold   = errors.New("the parent shut the mount down")
 )
 
 func runServer(conn *pipe, log *slog.Logger, build Builder, code func(error) int) error {
@@ -293,7 +293,7 @@ func (p *serverProcess) another() (*pipe, error) {
 		}
 		p.log.Error("start a parent", "error", err)
 		if time.Now().Add(wait).After(give) {
-			return nil, fmt.Errorf("no new one for %v, last: %w", adoptWait, err)
+			return nil, fmt.Errorf("restart failed for %v: %w", adoptWait, err)
 		}
 		time.Sleep(wait)
 		wait = min(2*wait, 2*time.Second)
@@ -315,7 +315,7 @@ func mapModes(f *os.File) ([]byte, error) {
 	}
 	mem, err := unix.Mmap(int(f.Fd()), modesOffset, lazyfs.ModesSize, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {
-		return nil, fmt.Errorf("map how files were opened: %w", err)
+		return nil, fmt.Errorf("map the table of open modes: %w", err)
 	}
 	return mem, nil
 }

@@ -126,7 +126,7 @@ func (p *Prepared) Start(ctx context.Context, o Options) (*Mount, error) {
 	dir, ours := p.dir, p.pipe
 	now, err := filepath.EvalSymlinks(dir)
 	if err == nil && now != dir {
-		err = fmt.Errorf("mount on %s: it leads to %s now", dir, now)
+		err = fmt.Errorf("mount on %s: the path now resolves to %s", dir, now)
 	}
 	if err != nil {
 		p.Close()
@@ -175,7 +175,7 @@ func (p *Prepared) Start(ctx context.Context, o Options) (*Mount, error) {
 	if e := (*Error)(nil); errors.As(err, &e) {
 		return nil, err
 	}
-	return nil, fmt.Errorf("the mount's process ended without a word (its log may say why): %w", err)
+	return nil, fmt.Errorf("the mount's process exited unexpectedly (see mount.log in the cache directory): %w", err)
 }
 
 // Unmount is Unmount of the mount's directory.

@@ -30,7 +30,7 @@ func TieTo(ctx context.Context, dir string) (*Tie, error) {
 	got, files, err := conn.request(ctx, dir, message{Kind: kindTie})
 	closeAll(files)
 	if err == nil && got.Kind != kindReady {
-		err = fmt.Errorf("%s: its mount said %q", dir, got.Kind)
+		err = fmt.Errorf("%s: unexpected reply %q from the mount", dir, got.Kind)
 	}
 	if err != nil {
 		conn.Close()
@@ -68,7 +68,7 @@ func (t *Tie) Free(ctx context.Context) error {
 		}
 	default:
 	}
-	return errors.New(t.dir + ": its mount is ending")
+	return errors.New(t.dir + ": the mount is shutting down")
 }
 
 // Close ends the mount, unless it was set free.
