@@ -35,7 +35,7 @@
 //	format              "muster store 1"
 //	host                JSON: boot ID, machine ID and node name of the host that has claimed the store
 //	lock                flock of whoever evicts or collects
-//	usage               one page; at byte 64 the counter of allocated bytes, in the host's byte order
+//	usage               one page; at byte 64 the counter of allocated bytes, at 256 those of Activity, in the host's byte order
 //	blobs/HEX-SIZE      a blob: its bytes; at the next multiple of 64 KiB a header of 4 KiB (magic "MUSTERB\x01", size,
 //	                    at byte 48 where the next punch starts, at byte 64 the digest) and the words, in the host's byte order
 //	files/KIND/KEY      small files, each with a seal (seal.go)

@@ -232,7 +232,9 @@ func (s *Store) evict(target int64, idleOnly bool) {
 		case keep.has(it):
 		case lastKind(it.kind):
 			last = append(last, it)
-		case !s.unlinkIdle(it):
+		case s.unlinkIdle(it):
+			s.countEviction(it.alloc)
+		default:
 			busy = append(busy, it)
 		}
 	}
@@ -242,14 +244,18 @@ func (s *Store) evict(target int64, idleOnly bool) {
 			break
 		}
 		if it.kind == "" {
+			before := s.used().Load()
 			s.punch(it, target)
+			s.countEviction(before - s.used().Load())
 		}
 	}
 	for _, it := range last {
 		if enough() {
 			return
 		}
-		s.unlinkIdle(it)
+		if s.unlinkIdle(it) {
+			s.countEviction(it.alloc)
+		}
 	}
 }
 

@@ -66,6 +66,8 @@ type Store struct {
 	count atomic.Pointer[atomic.Int64]
 	slots chan struct{} // bounds what is being written at once
 
+	usageMu sync.RWMutex // keeps usage mapped during withActivity; taken after mu
+
 	fullUntil atomic.Int64 // unix nanoseconds until which writes are not tried
 	warned    atomic.Bool
 	seq       atomic.Int64 // names of temporary files
@@ -194,6 +196,8 @@ func (s *Store) unmapUsage() {
 		return
 	}
 	s.count.Store(new(atomic.Int64))
+	s.usageMu.Lock()
+	defer s.usageMu.Unlock()
 	unix.Munmap(s.usage) //nolint:errcheck // a mapping of ours
 	s.usage = nil
 }
@@ -267,6 +271,7 @@ func (s *Store) warnOnce(why string) {
 
 // degrade notes that writes fail and says so once.
 func (s *Store) degrade(why string) error {
+	s.countFull()
 	s.fullUntil.Store(time.Now().Add(retryFull).UnixNano())
 	s.warnOnce(why)
 	return fmt.Errorf("%w: %s: %s", ErrNoSpace, s.dir, why)
