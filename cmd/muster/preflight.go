@@ -205,6 +205,8 @@ func kindOf(d origin.Descriptor) string {
 	switch {
 	case strings.Contains(m, "foreign") || strings.Contains(m, "nondistributable"):
 		return "foreign"
+	case d.Content.Format != 0:
+		return d.Content.Format.String()
 	case chunked != 0:
 		return chunked.String()
 	case strings.HasSuffix(m, "zstd"):

@@ -157,5 +157,5 @@ func (p *plan) command(c origin.Config) runtime.Command {
 	return runtime.Command{
 		Args: slices.Concat(c.Entrypoint, c.Cmd), Env: append(env, p.userEnv...),
 		Dir: cmp.Or(p.Workdir, c.WorkingDir), User: cmp.Or(p.User, c.User),
-	}
+	}.WithEnvScripts(p.userEnv)
 }
