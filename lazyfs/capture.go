@@ -73,7 +73,7 @@ func (c *capture) take(w *scratch) {
 func (c *capture) add(layer int, off int64, b []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.over.Load() {
+	if c.over.Load() || c.layers[layer].Generated {
 		return
 	}
 	if c.pieces == nil {
@@ -118,9 +118,11 @@ func (c *capture) note(w *scratch) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, x := range w.where {
-		c.more.add(x.layer, x.off, x.off+x.n)
+		if !c.layers[x.layer].Generated {
+			c.more.add(x.layer, x.off, x.off+x.n)
+			c.news = true
+		}
 	}
-	c.news = true
 }
 
 // beyond is what was noted, when there is news. Readers are quiet.

@@ -14,6 +14,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
 )
 
@@ -269,18 +270,19 @@ type notMounted string
 func (dir notMounted) Error() string        { return "no muster mount at " + string(dir) }
 func (dir notMounted) Is(target error) bool { return target == fs.ErrNotExist }
 
-// parseMountinfo reads "36 35 0:53 / /mnt ro,nosuid - fuse.muster muster#name ro,user_id=0".
+// parseMountinfo reads one line of /proc/self/mountinfo, if it is a mount of ours. Other lines are not parsed: a node
+// may have thousands, and some exceed the parser's length limit.
 func parseMountinfo(line string) (c Connection, dir string, ok bool) {
-	front, back, ok := strings.Cut(line, " - ")
-	f, g := strings.Fields(front), strings.Fields(back)
-	if !ok || len(f) < 5 || len(g) < 2 || g[0] != "fuse."+Subtype {
+	if !strings.Contains(line, " - fuse."+Subtype+" ") {
 		return c, "", false
 	}
-	if _, err := fmt.Sscanf(f[2], "%d:%d", &c.Major, &c.Minor); err != nil {
+	mounts, err := mountinfo.GetMountsFromReader(strings.NewReader(line), mountinfo.FSTypeFilter("fuse."+Subtype))
+	if err != nil || len(mounts) != 1 {
 		return c, "", false
 	}
-	c.Source = unescape(g[1])
-	for o := range strings.SplitSeq(strings.Join(g[2:], ","), ",") {
+	m := mounts[0]
+	c = Connection{Major: uint32(m.Major), Minor: uint32(m.Minor), Source: m.Source}
+	for o := range strings.SplitSeq(m.VFSOptions, ",") {
 		if id, ok := strings.CutPrefix(o, "user_id="); ok {
 			n, err := strconv.ParseUint(id, 10, 32)
 			if err != nil {
@@ -289,23 +291,7 @@ func parseMountinfo(line string) (c Connection, dir string, ok bool) {
 			c.User = uint32(n)
 		}
 	}
-	return c, unescape(f[4]), true
-}
-
-// unescape undoes the octal escapes of /proc/mounts.
-func unescape(s string) string {
-	var b strings.Builder
-	for i := 0; i < len(s); i++ {
-		if s[i] == '\\' && i+3 < len(s) {
-			if n, err := strconv.ParseUint(s[i+1:i+4], 8, 8); err == nil {
-				b.WriteByte(byte(n))
-				i += 3
-				continue
-			}
-		}
-		b.WriteByte(s[i])
-	}
-	return b.String()
+	return c, m.Mountpoint, true
 }
 
 // SetReadahead tells the kernel how many bytes to read ahead in files of c. The protocol can only lower it from

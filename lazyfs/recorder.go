@@ -12,7 +12,8 @@ const maxBulk = 64 // readers in bulk that are told from a start
 
 // recorder notes what is read, in order, until the program has started.
 type recorder struct {
-	sizes []int64 // of the inflated layers
+	layers []Layer
+	sizes  []int64 // of the inflated layers
 
 	pending atomic.Int64  // reads not answered yet
 	last    atomic.Int64  // when a read came or was answered last, Unix nanoseconds
@@ -27,6 +28,7 @@ type recorder struct {
 }
 
 func (r *recorder) init(layers []Layer) {
+	r.layers = layers
 	r.wake = make(chan struct{}, 1)
 	r.asleep.Store(true)
 	for _, l := range layers {
@@ -47,7 +49,7 @@ func (r *recorder) note(where []stretch) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, x := range where {
-		if r.isBulk(x) {
+		if r.isBulk(x) || r.layers[x.layer].Generated {
 			continue
 		}
 		start := x.off &^ (profilePage - 1)

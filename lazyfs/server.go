@@ -50,6 +50,9 @@ type Ztoc interface {
 type Layer struct {
 	Ref  ztoc.BlobRef
 	Ztoc Ztoc
+	// Generated marks a layer that only some mounts of the image have, and that is always in memory. Profiles and
+	// warm files leave it out, so that all mounts can share them.
+	Generated bool
 }
 
 // Config is what a Server serves and with what means. Zero means the default.

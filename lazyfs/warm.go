@@ -68,7 +68,9 @@ type warm struct {
 func layersSum(layers []Layer) [sha256.Size]byte {
 	h := sha256.New()
 	for _, l := range layers {
-		io.WriteString(h, string(l.Ref.Digest)+"\n")
+		if !l.Generated {
+			io.WriteString(h, string(l.Ref.Digest)+"\n")
+		}
 	}
 	return [sha256.Size]byte(h.Sum(nil))
 }
@@ -99,7 +101,7 @@ func writeWarm(ctx context.Context, w io.Writer, in *inflater, old *warm, p Prof
 	}
 	var there Profile
 	for _, r := range p.Ranges {
-		if r.Layer >= 0 && r.Layer < len(in.layers) {
+		if r.Layer >= 0 && r.Layer < len(in.layers) && !in.layers[r.Layer].Generated {
 			r.End = min(r.End, inflatedSize(in.layers[r.Layer]))
 			there.Ranges = append(there.Ranges, r)
 		}

@@ -94,9 +94,6 @@ func TestNetworkRefused(t *testing.T) {
 	if f, err := probeType("/dev/shm"); err != nil || f.Type != "tmpfs" || !f.Memory {
 		t.Errorf("/dev/shm: %+v, %v", f, err)
 	}
-	if got := unescapeMount(`/a\040b\134c\04`); got != `/a b\c\04` {
-		t.Errorf("unescaped to %q", got)
-	}
 }
 
 func TestDefaultDir(t *testing.T) {

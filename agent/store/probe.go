@@ -1,12 +1,11 @@
 package store
 
 import (
-	"bufio"
 	"fmt"
 	"os"
-	"strconv"
 	"strings"
 
+	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
 )
 
@@ -44,36 +43,23 @@ func probeType(dir string) (FS, error) {
 // systems have one number): the entry with dir's device number; where one file system has several (btrfs gives
 // its subvolumes numbers that are in no entry), the longest mount point that dir is below.
 func mountType(dir string, dev uint64) (string, error) {
-	f, err := os.Open("/proc/self/mountinfo")
+	mounts, err := mountinfo.GetMounts(nil)
 	if err != nil {
 		return "", err
 	}
-	defer f.Close()
-	want := fmt.Sprintf("%d:%d", unix.Major(dev), unix.Minor(dev))
 	real, err := realPath(dir)
 	if err != nil {
 		return "", err
 	}
 	var byPath, byDev string
 	longest := -1
-	sc := bufio.NewScanner(f)
-	sc.Buffer(nil, 1<<20)
-	for sc.Scan() {
-		// 36 35 98:0 /root /mount/point options optional... - type source superoptions
-		left, right, ok := strings.Cut(sc.Text(), " - ")
-		l, r := strings.Fields(left), strings.Fields(right)
-		if !ok || len(l) < 5 || len(r) < 1 {
-			continue
+	for _, m := range mounts {
+		if unix.Mkdev(uint32(m.Major), uint32(m.Minor)) == dev {
+			byDev = m.FSType
 		}
-		if l[2] == want {
-			byDev = r[0]
+		if below(real, m.Mountpoint) && len(m.Mountpoint) >= longest { // later mounts hide earlier ones
+			longest, byPath = len(m.Mountpoint), m.FSType
 		}
-		if mp := unescapeMount(l[4]); below(real, mp) && len(mp) >= longest { // later mounts hide earlier ones
-			longest, byPath = len(mp), r[0]
-		}
-	}
-	if err := sc.Err(); err != nil {
-		return "", err
 	}
 	if byDev != "" {
 		return byDev, nil
@@ -96,25 +82,6 @@ func realPath(dir string) (string, error) {
 
 func below(path, dir string) bool {
 	return dir == "/" || path == dir || strings.HasPrefix(path, dir+"/")
-}
-
-// unescapeMount undoes the octal escapes of mountinfo.
-func unescapeMount(s string) string {
-	if !strings.Contains(s, `\`) {
-		return s
-	}
-	var b strings.Builder
-	for i := 0; i < len(s); i++ {
-		if s[i] == '\\' && i+3 < len(s) {
-			if n, err := strconv.ParseUint(s[i+1:i+4], 8, 8); err == nil {
-				b.WriteByte(byte(n))
-				i += 3
-				continue
-			}
-		}
-		b.WriteByte(s[i])
-	}
-	return b.String()
 }
 
 // probeHoles tries whether sparse files and hole punching work.

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
 )
 
@@ -135,17 +136,16 @@ func processorGroup(cgroups, mounts string) (dir string, v2 bool) {
 			path, v2 = f[2], false
 		}
 	}
-	for line := range strings.Lines(mounts) {
-		front, back, _ := strings.Cut(strings.TrimSpace(line), " - ")
-		f, g := strings.Fields(front), strings.Fields(back)
-		if len(f) < 5 || len(g) < 3 || path == "" {
+	all, err := mountinfo.GetMountsFromReader(strings.NewReader(mounts), nil)
+	if err != nil || path == "" {
+		return "", v2
+	}
+	for _, m := range all {
+		if v2 && m.FSType != "cgroup2" || !v2 && (m.FSType != "cgroup" || !has(m.VFSOptions, "cpu")) {
 			continue
 		}
-		if v2 && g[0] != "cgroup2" || !v2 && (g[0] != "cgroup" || !has(g[2], "cpu")) {
-			continue
-		}
-		if in, ok := strings.CutPrefix(path, strings.TrimSuffix(f[3], "/")); ok {
-			return filepath.Join(f[4], in), v2
+		if in, ok := strings.CutPrefix(path, strings.TrimSuffix(m.Root, "/")); ok {
+			return filepath.Join(m.Mountpoint, in), v2
 		}
 	}
 	return "", v2

@@ -3,6 +3,7 @@ package tree
 import (
 	"fmt"
 	"io"
+	"slices"
 
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -46,6 +47,13 @@ type Note struct {
 // bytes. It needs about 200 bytes of memory per entry beyond the entries, and the table's size. Entries that
 // cannot be in a file system are skipped and noted; ErrEntries says that an index is broken.
 func Build(w io.Writer, layers []Layer, o Options) (Stats, error) {
+	return BuildWithExtra(w, layers, nil, o)
+}
+
+// BuildWithExtra is like Build, but adds files on top of the image. Their content is one more layer, which is stored
+// in the table at the end of Meta. Existing directories keep their attributes, and a file whose parent is not a
+// directory is omitted.
+func BuildWithExtra(w io.Writer, layers []Layer, extra []ExtraFile, o Options) (Stats, error) {
 	if o.MaxInodes <= 0 {
 		o.MaxInodes = 16 << 20
 	}
@@ -66,7 +74,7 @@ func Build(w io.Writer, layers []Layer, o Options) (Stats, error) {
 	if entries > maxRows {
 		return Stats{}, errTooMany(maxRows)
 	}
-	m := newMerge(o, entries)
+	m := newMerge(o, entries+2*len(extra)) // with room for their directories
 	for i, l := range layers {
 		m.layer, m.layerEnd = i, l.Size
 		for k := range l.Entries {
@@ -75,6 +83,15 @@ func Build(w io.Writer, layers []Layer, o Options) (Stats, error) {
 				return m.stats, err
 			}
 		}
+	}
+	if len(extra) > 0 {
+		content, err := m.addExtra(len(layers), extra)
+		if err != nil {
+			return m.stats, err
+		}
+		blob := ztoc.BlobRef{Digest: ztoc.DigestOf(content), Size: int64(len(content))}
+		layers = append(slices.Clip(layers), Layer{LayerRef: LayerRef{Blob: blob, Size: blob.Size}})
+		o.Meta = slices.Concat(o.Meta, content)
 	}
 	c := &encoder{m: m, have: make(map[string]uint32, m.live), sets: make(map[string]uint32)}
 	if err := c.layers(layers); err != nil {
