@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"sync"
 	"syscall"
+	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
@@ -26,6 +27,7 @@ type miss struct {
 	pid    uint32
 	row    tree.Row
 	off, n int64
+	since  time.Time // when it began to wait for a unit
 
 	on    *unit     // waits for it
 	next  *miss     // of the same unit
@@ -252,6 +254,9 @@ func (w *scratch) eachPiece(f func(b []byte, hole bool)) {
 
 // park makes m wait for u.
 func (s *Server) park(m *miss, u *unit) {
+	if m.since.IsZero() {
+		m.since = time.Now()
+	}
 	m.on = u
 	u.wait(m)
 	s.parked[m.unique] = m
@@ -353,6 +358,9 @@ func (s *Server) release(m *miss) {
 
 // finish ends a miss that was answered and is not parked.
 func (s *Server) finish(m *miss) {
+	if s.cfg.Counter != nil && !m.since.IsZero() {
+		s.cfg.Counter.CountReadWait(time.Since(m.since))
+	}
 	s.mu.Lock()
 	s.release(m)
 	m.over = true
@@ -364,6 +372,9 @@ func (s *Server) finish(m *miss) {
 // fail answers EIO, and says why in the log, once per cause.
 func (s *Server) fail(w *scratch, unique uint64, err error) {
 	s.stats.failed.Add(1)
+	if s.cfg.Counter != nil {
+		s.cfg.Counter.CountReadError()
+	}
 	if s.logged.first(err.Error()) {
 		s.log.Error("read failed: the reader gets an input/output error", "error", err)
 	}

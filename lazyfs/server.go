@@ -109,6 +109,16 @@ type Config struct {
 	// files were opened the first time. nil: private.
 	Modes []byte
 	Log   *slog.Logger
+	// Counter receives slow and failed reads; nil: none.
+	Counter ReadCounter
+}
+
+// A ReadCounter collects metrics of reads. Its methods are called concurrently and must not block.
+type ReadCounter interface {
+	// CountReadWait is called for each read that waited for data to be fetched or decompressed.
+	CountReadWait(time.Duration)
+	// CountReadError is called for each read that fails with EIO.
+	CountReadError()
 }
 
 // A Server serves one mounted image. It keeps nothing about inodes: node IDs are rows of the table.
