@@ -48,17 +48,17 @@ var exitCodes = []struct {
 	meaning string
 	next    string
 }{
-	{exitDone, "done", ""},
+	{exitDone, "success", ""},
 	{exitOther, "any other error", ""},
-	{exitUsage, "wrong usage: a flag, an argument or a key of the configuration", ""},
-	{exitNoImage, "no such image, tag or platform", "check the name; of an image also the tag, and --platform"},
-	{exitUnauthorized, "not authorised", "log in with 'docker login' or 'podman login' as this user, or ask who owns the image"},
-	{exitUnreachable, "the origin cannot be reached, or did not answer in time", "check the network, proxies (HTTPS_PROXY) and mirrors in /etc/containerd/certs.d; --origin-patience sets how long to wait"},
-	{exitIntegrity, "bytes do not match their digest", "remove the image from the store with 'muster cache rm' and try again; if it stays, the registry or a mirror serves damaged data"},
-	{exitNoSpace, "no space left in the store", "free space, run 'muster cache gc', or choose another place with --store-dir"},
-	{exitNoAgent, "no agent answers", "start the agent, or use a command that needs none"},
-	{exitUnsupported, "not supported on this host", "'muster version --json' shows what this host can do"},
-	{exitRunFailed, "'muster run' only: muster itself failed, for any of the reasons above", "the message says which"},
+	{exitUsage, "invalid flag, argument or configuration", ""},
+	{exitNoImage, "no such image, tag or platform", "check the name and, for an image, the tag and --platform"},
+	{exitUnauthorized, "not authorized", "log in with 'docker login' or 'podman login' as this user, or ask the image's owner for access"},
+	{exitUnreachable, "the registry is unreachable or timed out", "check the network, proxies (HTTPS_PROXY) and mirrors in /etc/containerd/certs.d; --origin-patience sets the timeout"},
+	{exitIntegrity, "digest mismatch", "remove the image with 'muster cache rm' and retry; if the error persists, the registry or a mirror is serving corrupt data"},
+	{exitNoSpace, "no space left in the cache", "free space, run 'muster cache gc', or choose another directory with --store-dir"},
+	{exitNoAgent, "the agent is not responding", "start the agent ('systemctl start muster-agent'), or use 'muster run', which needs none"},
+	{exitUnsupported, "not supported on this node", "'muster version --json' shows what this node supports"},
+	{exitRunFailed, "'muster run' only: muster itself failed, for any of the reasons above", "see the message above"},
 	{exitNotExecutable, "'muster run' only: the command cannot be executed", "check its mode and its interpreter"},
 	{exitNoCommand, "'muster run' only: the command is not in the image", "check its name and the image's PATH"},
 }
@@ -169,8 +169,7 @@ func exitCodesTopic() *cobra.Command {
 		fmt.Fprintf(&b, "  %3d  %s\n", e.code, e.meaning)
 	}
 	b.WriteString(`
-'muster run' ends with the exit code of the command, or 128 + N when signal N
-ended it. When muster itself fails there the code is 125 and the message says why.
+'muster run' returns the command's exit code, or 128 + N if signal N killed it.
 `)
 	return &cobra.Command{Use: "exit-codes", Short: "what the exit codes mean", Long: b.String()}
 }

@@ -30,15 +30,14 @@ func TestExitCodes(t *testing.T) {
 	}
 }
 
-// The README repeats the table, since it is what people read before they have the program.
-func TestReadmeHasTheExitCodes(t *testing.T) {
-	b, err := os.ReadFile("../../README.md")
+func TestManualHasTheExitCodes(t *testing.T) {
+	b, err := os.ReadFile("../../docs/troubleshooting.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, e := range exitCodes {
 		if row := fmt.Sprintf("| %d | %s |", e.code, e.meaning); !strings.Contains(string(b), row) {
-			t.Errorf("README.md lacks the row %s", row)
+			t.Errorf("docs/troubleshooting.md lacks the row %s", row)
 		}
 	}
 }
