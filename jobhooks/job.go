@@ -3,8 +3,10 @@ package jobhooks
 import (
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 	"time"
+	"unicode"
 
 	"github.com/muster-hpc/muster/agent/control"
 )
@@ -54,19 +56,32 @@ func CheckImage(s string, parse func(string) error) error {
 		if c >= 'a' && c <= 'z' || c >= 'A' && c <= 'Z' || c >= '0' && c <= '9' || strings.IndexByte("./:@_-", c) >= 0 {
 			continue
 		}
-		return fmt.Errorf("%w: %.80q: %q cannot stand in a name", ErrImage, s, c)
+		return fmt.Errorf("%w: %.80q: %q is not allowed in a name", ErrImage, s, c)
 	}
 	if s[0] == '-' { // somebody's flag
 		return fmt.Errorf("%w: %.80q", ErrImage, s)
 	}
 	// The agent reads a layout with root's rights.
 	if strings.HasPrefix(s, "oci:") {
-		return fmt.Errorf("%w: %.80q: a job's image comes from a registry", ErrImage, s)
+		return fmt.Errorf("%w: %.80q: a job's image comes from a registry or a file", ErrImage, s)
 	}
 	if err := parse(s); err != nil {
 		return fmt.Errorf("%w: %w", ErrImage, err)
 	}
 	return nil
+}
+
+var imageFile = regexp.MustCompile(`^(\.{0,2}/|(docker|oci)-archive:)|\.(sqsh|sqfs|squashfs|sif)$`)
+
+// CheckImageOrFile is like CheckImage, but also accepts enroot's REGISTRY#IMAGE, and the path of an image file with any
+// printable characters. The agent opens such a file with the user's permissions.
+func CheckImageOrFile(s string, parse func(string) error) error {
+	name := strings.Replace(s, "#", "/", 1)
+	if imageFile.MatchString(s) && !strings.HasPrefix(s, "oci:") && s[0] != '-' &&
+		len(s) <= MaxReference && !strings.ContainsFunc(s, unicode.IsControl) {
+		name = "file" // nothing more to check but the syntax
+	}
+	return CheckImage(name, func(string) error { return parse(s) })
 }
 
 // CommentImage is the image that a comment asks for: the first word "image=REF", words being parted by blanks, commas and semicolons.
@@ -126,11 +141,11 @@ const (
 // next is what the owner of a job can do about a failure with an exit code.
 var next = map[int]string{
 	codeNoImage:      "check name and tag",
-	codeUnauthorized: "log in with 'docker login' or 'podman login' and submit again, or ask who owns the image",
-	codeUnreachable:  "try again later; when it stays, ask whether the node reaches the registry",
-	codeIntegrity:    "try again; when it stays, the registry serves damaged data",
-	codeNoSpace:      "ask for room in the node's store of images",
-	codeNoAgent:      "ask for muster's agent to be started on the node ('muster doctor' there says more)",
+	codeUnauthorized: "log in with 'docker login' or 'podman login' and submit again, or ask the image's owner for access",
+	codeUnreachable:  "try again later; if it persists, ask whether the node can reach the registry",
+	codeIntegrity:    "try again; if it persists, the registry serves corrupt data",
+	codeNoSpace:      "ask for more space in the node's image cache",
+	codeNoAgent:      "ask for muster's agent to be started on the node ('muster doctor' there has details)",
 }
 
 // Judge makes a verdict of an outcome.

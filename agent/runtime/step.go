@@ -6,14 +6,16 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 )
 
-// A Step is what the root of a job's steps is made of, known before they begin: a scheduler's prolog leaves it in a file for who makes the roots (cmd/step).
+// A Step describes the container of a job's steps. The prolog saves it in a file for cmd/step.
 type Step struct {
-	Image string // as the job has asked for it
-	Hold  HoldOptions
-	Env   []string // for the tasks
+	Image   string // as the job has asked for it
+	Options string // the job's container options, encoded; a step with others needs muster
+	Hold    HoldOptions
+	Env     []string // for the tasks
 }
 
 // maxStep bounds the file of a Step, bytes.
@@ -47,6 +49,33 @@ func (o *HoldOptions) Show(dirs []string, binds string) error {
 		o.Binds = append(o.Binds, bind)
 	}
 	return nil
+}
+
+// systemDirs hold an image's own programs and configuration, which the host's must never replace implicitly.
+var systemDirs = []string{
+	"/", "/bin", "/etc", "/lib", "/lib64", "/opt", "/sbin", "/usr", "/usr/bin", "/usr/lib", "/usr/lib64", "/usr/local",
+	"/usr/local/bin", "/usr/local/lib", "/usr/sbin", "/var",
+}
+
+// ShowJobDirs mounts directories of a job, such as its home, at their own paths and at those that they resolve to.
+// It accesses them, so it must run as the job's user.
+func (o *HoldOptions) ShowJobDirs(dirs ...string) {
+	for _, dir := range dirs {
+		if !filepath.IsAbs(dir) {
+			continue
+		}
+		if resolved, err := filepath.EvalSymlinks(dir); err == nil && !slices.Contains(systemDirs, resolved) {
+			o.Optional = append(o.Optional, resolved, filepath.Clean(dir))
+		}
+	}
+}
+
+// ShowWorkdir mounts a job's working directory, also at the job's $PWD if that is another path to it.
+func (o *HoldOptions) ShowWorkdir(dir, pwd string) {
+	o.ShowJobDirs(dir)
+	if resolved, err := filepath.EvalSymlinks(pwd); err == nil && resolved == dir && pwd != dir {
+		o.ShowJobDirs(pwd)
+	}
 }
 
 // Tell tells a scheduler's plug-in of a root: the variables for the tasks, and whose namespaces they join.

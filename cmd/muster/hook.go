@@ -10,6 +10,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/entry"
 	"github.com/muster-hpc/muster/cmd/muster/internal/hooks"
 )
 
@@ -124,8 +125,9 @@ func (a *app) hookRunner() *hooks.Runner {
 		ConfigFile: a.configFile, DefaultConfigFile: DefaultConfigFile,
 		AgentSocket: a.cfg.Agent.Socket, JobsDir: a.cfg.Hooks.Jobs,
 		PrologTimeout: a.cfg.Hooks.Deadline, StepTimeout: a.cfg.Hooks.Patience, Retries: a.cfg.Hooks.Retries,
-		WritableSize: int64(a.cfg.Run.WritableSize),
-		Entry:        a.entry, EntryEnv: a.cfg.Entry.Env, EntryBinds: a.cfg.Entry.Binds,
+		WritableSize:  int64(a.cfg.Run.WritableSize),
+		Entry:         entry.Config(a.cfg.Entry),
+		ContainersDir: a.cfg.Hooks.Containers, SlurmUser: a.cfg.Hooks.SlurmUser, PyxisDefaults: a.cfg.Hooks.PyxisDefaults,
 		Credentials: userSecret, ExitCode: exitCode, Cache: hookCache{a},
 	}
 }

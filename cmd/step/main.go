@@ -1,12 +1,13 @@
-// Step makes the root of a job's step on a node, for a scheduler's plug-in (jobhooks/enter):
+// Step creates the container of a job step for Slurm's plug-in (jobhooks/enter):
 //
-//	step FILE MUSTER hook slurm step …
+//	step FILE MUSTER hook slurm step ...
 //
-// FILE is what the job's prolog has left (runtime.Step). Where there is none, the step wants another image, or anything fails, this becomes MUSTER, which
-// can do all that a step may need, and takes several times as long to start: a job's tasks wait for it on each node.
+// FILE is the runtime.Step that the job's prolog saved. If there is none, the step has other options, or anything fails,
+// this executes MUSTER, which handles every case but takes several times as long to start.
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -44,17 +45,16 @@ func prepared(file string) (*runtime.Holding, []string, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	// The components of a heterogeneous job are all told of one image.
-	if image := os.Getenv("MUSTER_IMAGE"); image != s.Image || os.Getenv("MUSTER_COMPONENTS") != "" {
-		return nil, nil, fmt.Errorf("the step's image is %q", image)
+	job, own := os.Getenv("MUSTER_JOB_OPTIONS"), os.Getenv("MUSTER_STEP_OPTIONS")
+	if s.Options == "" || cmp.Or(job, own) != s.Options || cmp.Or(own, job) != s.Options || os.Getenv("HOME") == "" {
+		return nil, nil, errors.New("the step differs from its job")
 	}
 	var tree, beside syscall.Stat_t
 	if err := errors.Join(syscall.Stat(s.Hold.Tree, &tree), syscall.Stat(filepath.Dir(s.Hold.Tree), &beside)); err != nil || tree.Dev == beside.Dev {
 		return nil, nil, fmt.Errorf("%s: nothing is mounted (%v)", s.Hold.Tree, err)
 	}
-	if err := s.Hold.Show([]string{os.Getenv("HOME"), os.Getenv("MUSTER_WORKDIR")}, os.Getenv("MUSTER_BIND")); err != nil {
-		return nil, nil, err
-	}
+	s.Hold.ShowJobDirs(os.Getenv("HOME"), os.Getenv("JOB_TMPDIR"), filepath.Dir(os.Getenv("MUSTER_STEP_PROGRAM")))
+	s.Hold.ShowWorkdir(os.Getenv("MUSTER_WORKDIR"), os.Getenv("JOB_PWD"))
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
 	h, err := runtime.Hold(ctx, s.Hold)

@@ -1,12 +1,12 @@
-// How a scheduler's plug-in enters an image, for every scheduler the same: included by the plug-ins (slurm/spank, flux/shell).
+// How a scheduler's plug-in enters a container. Included by slurm/spank and flux/shell.
 //
-//  1. enter_ask runs "muster hook SCHEDULER step" as the user, once per step and node. That makes user and mount namespaces of the user's own
-//     with the image as their root, and says so in lines (cmd/muster/hook_step.go). The plug-in hands each line to its scheduler; this
-//     opens the namespaces, and lets that process end, unless it has to release the image when the scheduler has no epilog for that.
-//  2. enter_join joins them in a task, between fork and exec, goes to the task's working directory and gives up gaining privileges. A task
-//     that cannot join ends there: it never runs outside of its image.
+//  1. enter_ask runs "muster hook SCHEDULER step" as the user, once per step and node. That creates user and mount
+//     namespaces with the image as their root, and answers in lines (see cmd/muster/internal/hooks/step.go). enter_ask
+//     opens the namespaces and lets muster exit, unless it asks to stay until the step ends.
+//  2. enter_join joins the namespaces in a task, between fork and exec. A task that cannot join exits there: it never
+//     runs outside its image.
 //
-// What the user says is passed on as it is, never to a shell.
+// User input is passed on verbatim, never to a shell.
 
 #include <sys/types.h>
 #include <errno.h>
@@ -24,25 +24,31 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#define CLOSE_RANGE 436 // of Linux 5.9, on every architecture; older C libraries do not name it
+#include "fakeroot.h"
+#include "fds.h"
+#include "save.h"
 
-#define ENTER_LINE (1 << 20)        // most of one line of muster: an environment's value
-#define ENTER_SAID (8 << 20)        // most of all that muster says
-#define ENTER_WAIT (60 * 60 * 1000) // ms; muster has a bound of its own below this
+#define ENTER_LINE (1 << 20)        // size limit of one line from muster
+#define ENTER_SAID (8 << 20)        // size limit of all lines
+#define ENTER_WAIT (60 * 60 * 1000) // ms; muster's own timeout is shorter
 
-// enter_said is what the plug-in does with a line: kind is "say", "fail", "env" or "host" (the step stays on the host), text the rest.
+// enter_said handles a line that needs the scheduler's API. kind is its first word, text the rest.
 typedef void enter_said(void *to, const char *kind, char *text);
 
 struct enter {
-	const char *muster, *config; // the program, and its configuration or NULL
-	const char *step, *prepared; // NULL, or a program that makes most roots sooner, and the file that it does so by (cmd/step)
+	const char *muster, *config; // the program, and its configuration file or NULL
+	const char *step, *prepared; // the fast path (cmd/step) and its input file, or NULL
 	const char *scheduler;
-	int user_ns, mount_ns; // of the root, -1 when there is none
-	int host;              // muster said that the step stays on the host
-	int stays, held;       // muster goes on until held is closed, or this process ends: it releases the image then
+	int user_ns, mount_ns; // of the container, or -1
+	int host;              // the step runs on the host
+	int stays, held;       // muster keeps running until held is closed
+	char *cwd;             // working directory in the container; NULL: the task's own
+	char *save;            // socket on which muster saves the container, or NULL
+	int fakeroot;          // the user is mapped to root
+	int relay;             // the scheduler signals only a task's first process
 };
 
-// enter_child becomes muster, as the user for good: a scheduler's daemon may only have lent us his rights.
+// enter_child executes muster with the user's IDs for good: the daemon may have changed only its effective ones.
 static void enter_child(const struct enter *e, int in, int out, char **env)
 {
 	char *argv[] = { (char *)e->step, (char *)e->prepared, (char *)e->muster, "hook", (char *)e->scheduler, "step", e->config ? "--config" : NULL, (char *)e->config, NULL };
@@ -51,9 +57,7 @@ static void enter_child(const struct enter *e, int in, int out, char **env)
 
 	if (null < 0 || dup2(in, 0) < 0 || dup2(out, 1) < 0 || dup2(null, 2) < 0)
 		_exit(126);
-	if (syscall(CLOSE_RANGE, 3, ~0U, 0)) // an older kernel
-		for (int fd = 3; fd < 1024; fd++)
-			close(fd);
+	fds_close_extra();
 	for (int s = 1; s < NSIG; s++)
 		signal(s, SIG_DFL);
 	sigemptyset(&none);
@@ -95,6 +99,11 @@ static int enter_line(struct enter *e, char *l, enter_said *said, void *to)
 		e->stays = 1;
 		return 0;
 	}
+	if (!strcmp(l, "cwd"))
+		return !(e->cwd = strdup(rest));
+	if (!strcmp(l, "save"))
+		return !(e->save = strdup(rest));
+	e->fakeroot |= !strcmp(l, "fakeroot");
 	said(to, l, rest);
 	e->host = !strcmp(l, "host");
 	return e->host || !strcmp(l, "fail");
@@ -141,7 +150,7 @@ static int enter_listen(struct enter *e, int fd, enter_said *said, void *to)
 
 // enter_ask has muster make the root, and opens it. input, where there is one, is the line that muster reads first. It returns 0 when there is
 // a root, or the step stays on the host; otherwise "fail" was said.
-static int enter_ask(struct enter *e, char **env, const char *input, enter_said *said, void *to)
+static inline int enter_ask(struct enter *e, char **env, const char *input, enter_said *said, void *to)
 {
 	int in[2], out[2], status = 0, said_all = 0;
 	char text[64];
@@ -180,7 +189,7 @@ static int enter_ask(struct enter *e, char **env, const char *input, enter_said 
 	while (pid > 0 && waitpid(pid, &status, 0) < 0 && errno == EINTR)
 		;
 	if (pid > 0 && !said_all) { // 126 and 127: it cannot be run as the user
-		snprintf(text, sizeof text, "muster ended without a word: %s %d", WIFEXITED(status) ? "exit code" : "signal",
+		snprintf(text, sizeof text, "the step hook exited without an answer: %s %d", WIFEXITED(status) ? "exit code" : "signal",
 			WIFEXITED(status) ? WEXITSTATUS(status) : WTERMSIG(status));
 		said(to, "fail", text);
 	}
@@ -191,9 +200,8 @@ static int enter_ask(struct enter *e, char **env, const char *input, enter_said 
 static void enter_join(const struct enter *e, const char *image, void (*arrange)(void))
 {
 	char cwd[PATH_MAX];
+	const char *dir = e->cwd ? e->cwd : getcwd(cwd, sizeof cwd);
 
-	if (!getcwd(cwd, sizeof cwd))
-		strcpy(cwd, "/");
 	// The user namespace is this user's, so joining it gives the right to join the other; executing the command takes it away again.
 	if (e->user_ns < 0 || e->mount_ns < 0 || setns(e->user_ns, CLONE_NEWUSER) || setns(e->mount_ns, CLONE_NEWNS)) {
 		dprintf(2, "muster: image %s is not entered on this node: the task is not run%s%s\n", image,
@@ -202,18 +210,19 @@ static void enter_join(const struct enter *e, const char *image, void (*arrange)
 	}
 	if (arrange)
 		arrange();
-	if (chdir(cwd)) {
-		dprintf(2, "muster: %s is not in the image (a bind shows it): starting in /\n", cwd);
-		if (chdir("/"))
-			_exit(1);
-	}
-	if (prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)) {
-		dprintf(2, "muster: image %s: no_new_privs: %m\n", image);
+	if (!dir || chdir(dir)) { // anywhere else, the task's output would be lost
+		dprintf(2, "muster: working directory %s: %m\n", dir ? dir : "of the task");
 		_exit(1);
 	}
+	if (prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) || (e->fakeroot && fakeroot_filter())) {
+		dprintf(2, "muster: image %s: cannot restrict the task's privileges: %m\n", image);
+		_exit(1);
+	}
+	if (e->save)
+		save_supervise(e->save, e->relay);
 }
 
-static void enter_close(struct enter *e)
+static inline void enter_close(struct enter *e)
 {
 	if (e->user_ns >= 0)
 		close(e->user_ns);

@@ -1,15 +1,12 @@
-// Package slurm reads the environments of Slurm's hooks, and says verdicts in Slurm's language.
+// Package slurm parses the environments of Slurm's hooks and its configuration, and turns verdicts into its commands.
 //
-//	PrologSlurmctld  once, on the controller: the reference is looked at before a node is touched, and the nodes' agents begin
-//	Prolog           on each node, as root: the image is mounted, or the scheduler is told why not
-//	TaskProlog       for each task, as the user: MUSTER_… variables; a step whose node lacks the plug-in ends here. Slurm runs it after
-//	                 the image was entered, so it is C too (spank/task-prolog.c), static, and shown in the image
-//	Epilog           on each node, as root: what the job had is released
-//	EpilogSlurmctld  once, on the controller: what its nodes were told, and no prolog has asked for, ends
-//	ResumeProgram    on the controller: nodes that boot for a job are told of it when they have an address
+//	PrologSlurmctld  on the controller: validates the request and announces the job to its nodes
+//	Prolog           on each node, as root: mounts the image, or requeues or holds the job
+//	TaskProlog       in each task: stops it if it asked for an image and the plug-in did not load (spank/task-prolog.c)
+//	Epilog           on each node, as root: releases the job's images
+//	EpilogSlurmctld  on the controller: withdraws the announcement
+//	ResumeProgram    on the controller: announces the job to nodes that boot for it
 //
-// What a failure costs is Slurm's own decision, seen on 22.05: a Prolog that fails drains its node and holds the job; one that calls
-// `scontrol requeue` or `scontrol requeuehold` and returns 0 costs the node nothing. So Prolog here fails for Broken only.
-//
-// The plug-in (spank/muster.c) enters the image; it is C because Slurm loads it, and knows nothing but whom to ask.
+// A Prolog that fails drains its node. One that calls `scontrol requeue` or `scontrol requeuehold` and exits 0 does not,
+// so only the verdict Broken fails. The plug-in (spank/muster.c) moves tasks into their container.
 package slurm

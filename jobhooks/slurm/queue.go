@@ -62,7 +62,7 @@ func Planned(mark, out string, before time.Time, environment func(id string) []b
 		if j.Image = savedImage(environment(f[2])); j.Image == "" {
 			j.Image = jobhooks.CommentImage(f[7])
 		}
-		if j.Image != NoImage && jobhooks.CheckImage(j.Image, parse) == nil {
+		if j.Image != NoImage && jobhooks.CheckImageOrFile(j.Image, parse) == nil {
 			jobs = append(jobs, j)
 		}
 	}

@@ -1,6 +1,7 @@
 package slurm
 
 import (
+	"cmp"
 	"fmt"
 	"strconv"
 	"strings"
@@ -66,7 +67,7 @@ func Prolog(env func(string) string, parse func(string) error) (jobhooks.Job, er
 	if j.Ready, err = control.ParseReady(env("SPANK_" + VarReady)); err != nil {
 		return j, fmt.Errorf("%w: %w", jobhooks.ErrImage, err)
 	}
-	return j, jobhooks.CheckImage(j.Image, parse)
+	return j, jobhooks.CheckImageOrFile(j.Image, parse)
 }
 
 // A Command is what to run for a verdict: an argument list, never a shell's line.
@@ -93,11 +94,35 @@ func Goes(shown string) bool {
 	return state == "RUNNING" || state == "CONFIGURING" || state == "PENDING"
 }
 
-// Deadline is how long a Prolog may take: as configured, and below PrologEpilogTimeout of slurm.conf, which would drain the node.
-func Deadline(configured time.Duration, conf []byte) time.Duration {
-	seconds, err := strconv.ParseUint(Setting(conf, "PrologEpilogTimeout"), 10, 16)
-	if err != nil || seconds == 0 || seconds == 65534 { // 65534 is how Slurm writes "none"
-		return configured
+// Select picks one job from the output of `scontrol show job ID`, and returns the name by which scontrol addresses only
+// that job. An array's last task has the array's own ID, which scontrol takes to mean all its tasks.
+func Select(id, shown string) (name, record string) {
+	_, record, isArray := strings.Cut("\n"+shown, "\nJobId="+id+" ArrayJobId="+id+" ArrayTaskId=")
+	if !isArray {
+		return id, shown
 	}
-	return min(configured, time.Duration(seconds)*time.Second*3/4)
+	record, _, _ = strings.Cut(record, "\nJobId=")
+	task, _, _ := strings.Cut(record, " ")
+	if _, err := strconv.ParseUint(task, 10, 32); err != nil { // a range of pending tasks
+		return id, ""
+	}
+	return id + "_" + task, record
+}
+
+// Timeout returns how long slurm.conf lets hooks of a kind ("Prolog" or "Epilog") run, or 0 if there is no limit.
+func Timeout(conf []byte, kind string) time.Duration {
+	seconds, err := strconv.ParseUint(cmp.Or(Setting(conf, kind+"Timeout"), Setting(conf, "PrologEpilogTimeout")), 10, 16)
+	if err != nil || seconds >= 65534 { // Slurm's values for "unset" and "infinite"
+		return 0
+	}
+	return time.Duration(seconds) * time.Second
+}
+
+// Deadline returns how long a prolog may wait for an image: as configured, but at most three quarters of Slurm's
+// timeout, which would drain the node.
+func Deadline(configured time.Duration, conf []byte) time.Duration {
+	if limit := Timeout(conf, "Prolog"); limit > 0 {
+		return min(configured, limit*3/4)
+	}
+	return configured
 }

@@ -1,20 +1,15 @@
-// Slurm's TaskProlog: variables for a task, and the guard of its image. Slurm runs it as the user for each task, after the plug-in
-// (muster.c) has entered the image, so it may run inside of one: it is linked statically and needs nothing but itself.
+// Slurm's TaskProlog: the guard that stops a task which asked for an image on a node whose plug-in did not load. For
+// tasks on the host it exports where the job's image is mounted.
 //
-// Beside it lies "jobs", a link to the directory hooks.jobs, which muster's prolog keeps.
-//
-// A step that asked for an image, on a node where no plug-in has entered it, ends here: never a task outside of its image. For all others
-// it prints what Slurm is to export, and for most nothing.
+// Before Slurm 23.11, and under pyxis, it runs inside the container, so it is linked statically. The link "jobs" in its
+// directory points to hooks.jobs.
 
-#include <limits.h>
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
-#include <unistd.h>
+#include <signal.h>
 
-// What Slurm starts by itself has a step's number from here on (slurm.h): the shell that salloc opens on a node, where it is set up to. As a batch
-// script it stays on the host.
-#define MAX_NORMAL_STEP 0xfffffff0UL
+#include "request.h"
+
+#define MAX_NORMAL_STEP 0xfffffff0UL // slurm.h; salloc's shell has a higher number
+#define MAX_COMPONENTS 128
 
 static const char *env(const char *name)
 {
@@ -23,43 +18,57 @@ static const char *env(const char *name)
 	return v ? v : "";
 }
 
+static unsigned long number(const char *name)
+{
+	return strtoul(env(name), NULL, 10);
+}
+
+static void print_export(const char *name, const char *value)
+{
+	printf("export %s=%s\n", name, value);
+}
+
+static int wanted(const char *jobs)
+{
+	int is_script = !*env("SLURM_STEP_ID") || number("SLURM_STEP_ID") >= MAX_NORMAL_STEP;
+	const char *image = env("MUSTER_STEP_IMAGE"); // the only variable that an older plug-in sets
+
+	if (request_wanted(env(JOB_OPTIONS), env(STEP_OPTIONS), is_script))
+		return 1;
+	if (is_script || *env(STEP_OPTIONS))
+		return 0;
+	for (unsigned long i = 0; i < number("SLURM_HET_SIZE") && i < MAX_COMPONENTS; i++)
+		if (request_saved(jobs, number("SLURM_JOB_ID") + i))
+			return 1;
+	return *image && strcmp(image, "none");
+}
+
+static int stop_task(void)
+{
+	pid_t task = number("SLURM_TASK_PID");
+
+	// Of a TaskProlog's output, Slurm shows only the "print" lines.
+	printf("print muster: this step asked for an image, but node %.100s has not entered it, its Slurm plug-in is missing "
+	       "or was built for another Slurm release: the task is not run\n", env("SLURMD_NODENAME"));
+	// A site's script that calls this program without exec may discard its exit status.
+	if (task > 1 && task != getppid() && !strcmp(env("SLURM_SCRIPT_CONTEXT"), "prolog_task"))
+		kill(task, SIGKILL);
+	return 1;
+}
+
 int main(void)
 {
-	const char *image = env("MUSTER_STEP_IMAGE"), *job = env("SLURM_JOB_ID"), *step = env("SLURM_STEP_ID");
-	char enters[PATH_MAX], path[PATH_MAX], rootfs[PATH_MAX], *end;
-	ssize_t n;
+	const char *step = *env("SLURM_STEP_ID") ? env("SLURM_STEP_ID") : "batch";
+	char jobs[PATH_MAX] = "", *slash;
 
-	if (*image && *step && strtoul(step, NULL, 10) < MAX_NORMAL_STEP && strcmp(image, "none")) { // the batch script has no step, and stays on the host
-		if (strcmp(step, env("MUSTER_ENTERS"))) {
-			// Slurm shows a TaskProlog's "print" lines only, before the task's own output.
-			printf("print muster: image %.200s: node %.100s has not entered it, its Slurm plug-in is missing or failed: the task is not run\n",
-				image, env("SLURMD_NODENAME"));
-			return 1;
-		}
-		puts("unset MUSTER_ENTERS");
+	if (!strcmp(env(HANDLED), step)) {
+		puts("unset " HANDLED);
 		return 0;
 	}
-	if (!*job || strspn(job, "0123456789") != strlen(job))
-		return 0;
-	n = readlink("/proc/self/exe", enters, sizeof enters - 1);
-	if (n <= 0)
-		return 0;
-	enters[n] = 0;
-	if ((end = strrchr(enters, '/')))
-		*end = 0;
-	if (snprintf(path, sizeof path, "%s/jobs/slurm-%s.rootfs", enters, job) >= (int)sizeof path)
-		return 0;
-	n = readlink(path, rootfs, sizeof rootfs - 1);
-	if (n <= 0)
-		return 0; // no image, or it is not there yet
-	rootfs[n] = 0;
-	if (strchr(rootfs, '\n'))
-		return 0;
-	printf("export MUSTER_JOB=slurm-%s\nexport MUSTER_ROOTFS=%s\n", job, rootfs);
-	if ((end = strrchr(rootfs, '/'))) { // for srun --container: the prolog may have made an OCI bundle of the directory around it
-		*end = 0;
-		if (snprintf(path, sizeof path, "%s/config.json", rootfs) < (int)sizeof path && !access(path, R_OK))
-			printf("export MUSTER_BUNDLE=%s\n", rootfs);
-	}
+	if (readlink("/proc/self/exe", jobs, sizeof jobs - sizeof "/jobs") > 0 && (slash = strrchr(jobs, '/')))
+		strcpy(slash, "/jobs");
+	if (wanted(jobs))
+		return stop_task();
+	request_export(jobs, number("SLURM_JOB_ID"), print_export);
 	return 0;
 }

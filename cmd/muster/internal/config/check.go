@@ -44,6 +44,9 @@ func (c *Config) check() error {
 	if c.Agent.Drain < 0 || c.Agent.Requests < 1 || c.Cluster.Hosts < 0 {
 		return fmt.Errorf("agent.drain, agent.requests and cluster.hosts must not be negative, requests not 0")
 	}
+	if !filepath.IsAbs(c.Hooks.Containers) {
+		return fmt.Errorf("hooks.containers is %q: it must be an absolute path", c.Hooks.Containers)
+	}
 	if c.Hooks.Deadline <= 0 || c.Hooks.Patience <= 0 || c.Hooks.Retries < 0 || !filepath.IsAbs(c.Hooks.Jobs) {
 		return fmt.Errorf("hooks.deadline and hooks.patience must be more than 0, hooks.retries not negative, hooks.jobs an absolute path")
 	}

@@ -9,30 +9,18 @@ import (
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/jobhooks"
-	"github.com/muster-hpc/muster/jobhooks/slurm"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 )
 
-// epilogTimeout is how long releasing may take: a mount whose last user does not let go is detached long before.
+// epilogTimeout limits releasing a job. A mount that is still busy is detached long before.
 const epilogTimeout = 40 * time.Second
 
-// SlurmEpilog releases, and never fails: that would cost the node its place for something that the next epilog, or the agent, puts right.
-func (r *Runner) SlurmEpilog(ctx context.Context) error {
-	j, err := slurm.Prolog(r.getenv, func(string) error { return nil })
-	if errors.Is(err, jobhooks.ErrEnvironment) {
-		r.logf("%v", err)
-		return nil
-	}
-	r.releaseJob(ctx, j)
-	return nil
-}
-
-// releaseJob ends everything that a job had on this node. Without an agent the mount is taken away all the same; the next agent finds that
-// it is gone.
+// releaseJob removes everything that a job had on this node. If the agent is down, it unmounts the image itself.
 func (r *Runner) releaseJob(ctx context.Context, j jobhooks.Job) {
 	ctx, cancel := context.WithTimeout(ctx, epilogTimeout)
 	defer cancel()
+	defer r.removeContainers(j)
 	n, err := readRecord(r.recordPath(j.Stage()))
 	if err != nil {
 		r.logf("job %s: %v", j.ID, err)
@@ -40,7 +28,7 @@ func (r *Runner) releaseJob(ctx context.Context, j jobhooks.Job) {
 	c, err := r.agentClient()
 	if err == nil {
 		defer c.Close()
-		if os.Geteuid() == 0 { // only root tells of tasks: a Flux of a user's own leaves the agent to think that there are none
+		if os.Geteuid() == 0 { // only root may report tasks
 			short, stop := context.WithTimeout(ctx, agentTimeout)
 			err = c.Tasks(short, control.TasksRequest{Job: j.Stage()})
 			stop()
@@ -58,7 +46,7 @@ func (r *Runner) releaseJob(ctx context.Context, j jobhooks.Job) {
 		if _, mounted := lazyfs.Mounted(n.Rootfs); n.Rootfs != "" && mounted == nil {
 			if _, err := mountd.Unmount(ctx, n.Rootfs); err != nil {
 				r.logf("job %s: %v", j.ID, err)
-				return // the note stays for who comes after
+				return // keep the record for a later attempt
 			}
 			agent.RemoveMountDir(n.Rootfs)
 		}

@@ -17,6 +17,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/cmd/muster/internal/jobopts"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/flux"
 )
@@ -115,10 +116,10 @@ func (r *Runner) FluxStep(ctx context.Context) error {
 	if err != nil {
 		return r.enterStep(ctx, step{}, err)
 	}
-	s := step{Shown: []string{shell.Env("HOME"), shell.Spec.Attributes.System.Cwd}}
+	s := step{Dir: shell.Spec.Attributes.System.Cwd, Environ: append(os.Environ(), "HOME="+shell.Env("HOME"))}
 	var ask flux.Ask
 	s.Job, ask, err = shell.Wants(os.Getenv, parsesAsReference)
-	s.Binds, s.UID, s.GID = ask.Bind, uint32(os.Geteuid()), uint32(os.Getegid())
+	s.UID, s.GID = uint32(os.Geteuid()), uint32(os.Getegid())
 	if errors.Is(err, jobhooks.ErrNoImage) {
 		r.tellPlugin("host", "no image")
 		return nil
@@ -142,12 +143,10 @@ func (r *Runner) FluxStep(ctx context.Context) error {
 	}
 	// Tasks talk to their broker, and have their temporary directory there.
 	if socket, ok := strings.CutPrefix(os.Getenv("FLUX_URI"), "local://"); ok {
-		s.Shown = append(s.Shown, filepath.Dir(socket))
+		s.HostPaths = append(s.HostPaths, filepath.Dir(socket))
 	}
-	if home := shell.Env("HOME"); home != "" { // of the user, not of the broker
-		if err := os.Setenv("HOME", home); err != nil {
-			return err
-		}
+	if err == nil && ask.Bind != "" {
+		s.Options, err = jobopts.Parse([]jobopts.Setting{{Name: "muster.bind", Value: ask.Bind}}, s.Dir)
 	}
 	return r.enterStep(ctx, s, err)
 }

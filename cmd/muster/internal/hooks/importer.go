@@ -22,12 +22,11 @@ import (
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 )
 
-// enrootReference is the image that a URI of enroot's names: docker://[USER@][REGISTRY#]IMAGE[:TAG]. Whose password is shown is for docker's
-// configuration to say, not for USER.
+// enrootReference converts docker://[USER@][REGISTRY#]IMAGE[:TAG] to an image reference. USER is ignored.
 func enrootReference(uri string) (string, error) {
 	s, ok := strings.CutPrefix(uri, "docker://")
 	if !ok {
-		return "", usagef("%.200q is no image of a registry: docker://[USER@][REGISTRY#]IMAGE[:TAG]", uri)
+		return "", usagef("%.200q is not a registry image: docker://[USER@][REGISTRY#]IMAGE[:TAG]", uri)
 	}
 	if _, image, ok := strings.Cut(s, "@"); ok && !strings.HasPrefix(image, "sha256:") {
 		s = image
@@ -36,10 +35,13 @@ func enrootReference(uri string) (string, error) {
 	if err := jobhooks.CheckImage(s, parsesAsReference); err != nil {
 		return "", usagef("%w", err)
 	}
+	if isImageFile(s) {
+		return "", usagef("%.200q is a path, not a registry image", uri)
+	}
 	return s, nil
 }
 
-// A importerStep is the job and the step that pyxis calls for.
+// An importerStep is the job and the step that pyxis calls for.
 type importerStep struct{ job, step string }
 
 func stepOfEnv() (s importerStep, err error) {
@@ -56,6 +58,7 @@ func stepOfEnv() (s importerStep, err error) {
 // own is the name of a stage for this step alone, and of its directory where there is no agent.
 func (s importerStep) own() string { return "slurm-" + s.job + "." + s.step }
 
+// ImporterGet prints the path of a squashfs file with the image that pyxis asks for.
 func (r *Runner) ImporterGet(ctx context.Context, uri string) error {
 	step, err := stepOfEnv()
 	if err != nil {
@@ -70,7 +73,8 @@ func (r *Runner) ImporterGet(ctx context.Context, uri string) error {
 		path, err = r.ownSquashfs(ctx, step, ref)
 	}
 	if _, unseen := os.Stat(path); err == nil && unseen != nil { // job_container/tmpfs gives jobs mounts of their own
-		err = withCode(exitUnsupported, fmt.Errorf("image %s: the agent shows it on this node, and this job does not see that: job_container.conf needs Shared=true (Slurm 23.02 and later)", ref))
+		err = withCode(exitUnsupported, fmt.Errorf("image %s: its mount is not visible to this job: "+
+			"job_container.conf needs Shared=true (Slurm 23.02 and later), namespace.yaml 'shared: true'", ref))
 	}
 	if err != nil {
 		return err
@@ -104,7 +108,7 @@ func (r *Runner) stagedSquashfs(ctx context.Context, step importerStep, ref stri
 		return "", err
 	}
 	if q.Secret, err = r.Credentials(ctx, parsed); err != nil {
-		r.logf("image %s: going on without a login: %v", ref, err)
+		r.logf("image %s: continuing without credentials: %v", ref, err)
 	}
 	report, err := c.Stage(ctx, q, nil)
 	if err != nil {
@@ -137,7 +141,7 @@ func (r *Runner) ownSquashfs(ctx context.Context, step importerStep, ref string)
 	return path, r.Cache.MountSquashfs(ctx, ref, dir)
 }
 
-// ImporterRelease is called for every step, often twice, and after a SIGKILL too: what is not there is released.
+// ImporterRelease undoes ImporterGet. pyxis calls it for every step, often twice, so nothing to release is no error.
 func (r *Runner) ImporterRelease(ctx context.Context) error {
 	step, err := stepOfEnv()
 	if err != nil {

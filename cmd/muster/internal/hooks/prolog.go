@@ -16,35 +16,37 @@ import (
 	"github.com/muster-hpc/muster/jobhooks"
 )
 
-// mountFor is what every scheduler's prolog does: it has the job's image mounted on this node, at most until the deadline, leaves word of it
-// for the hooks and steps after it, and judges. wrong is why what was asked for is no image, if it is not.
-func (r *Runner) mountFor(ctx context.Context, j jobhooks.Job, wrong error, deadline time.Duration) (v jobhooks.Verdict, message string) {
+// mountFor is the prolog of every scheduler: it waits at most deadline for the job's image to be mounted, writes the
+// job's record and returns a verdict. invalid is the error in the job's request, if any.
+func (r *Runner) mountFor(ctx context.Context, j jobhooks.Job, invalid error, deadline time.Duration) (v jobhooks.Verdict, message string) {
 	began := time.Now()
 	var o jobhooks.Outcome
 	// Should this process be killed, the epilog knows that there may be something to release.
-	note := jobRecord{Job: j.Stage(), Image: jobhooks.Printable(j.Image, jobhooks.MaxReference), UID: j.UID}
-	if err := r.writeRecord(j, note); err != nil {
+	record := jobRecord{Job: j.Stage(), Image: jobhooks.Printable(j.Image, jobhooks.MaxReference), UID: j.UID}
+	if err := r.writeRecord(j, record); err != nil {
 		r.logf("%v", err) // the step finds no mount, and waits or ends
 	}
-	if wrong != nil {
-		o.Code, o.Text = exitUsage, wrong.Error()
+	if invalid != nil {
+		o.Code, o.Text = exitUsage, invalid.Error()
 	} else {
-		secret := r.credentialsOf(ctx, j)
+		lookup, cancel := context.WithTimeout(ctx, deadline)
+		secret := r.credentialsOf(lookup, j)
+		cancel()
 		o = r.stageJob(ctx, j, secret, deadline-time.Since(began), nil)
 	}
 	v = jobhooks.Judge(j, o, jobhooks.Policy{Retries: r.Retries, NodeCannot: cannotMount()})
 	if o.Code != 0 {
 		message = jobhooks.Message(j, o)
 	}
-	note.Rootfs, note.Code = o.Mount, o.Code
-	if v != jobhooks.Retry { // what may go away by itself a step tries again
-		note.Error = message
+	record.Rootfs, record.Code = o.Mount, o.Code
+	if v != jobhooks.Retry { // steps retry transient failures
+		record.Error = message
 	}
-	if err := r.writeRecord(j, note); err != nil {
+	if err := r.writeRecord(j, record); err != nil {
 		r.logf("%v", err)
 	}
 	r.logOutcome(j, o, v, message)
-	if (v == jobhooks.Go || v == jobhooks.Wait) && os.Geteuid() == 0 { // only root tells of tasks
+	if (v == jobhooks.Go || v == jobhooks.Wait) && os.Geteuid() == 0 { // only root may report tasks
 		r.tasksBegin(ctx, j)
 	}
 	return v, message
@@ -57,11 +59,11 @@ func (r *Runner) logOutcome(j jobhooks.Job, o jobhooks.Outcome, v jobhooks.Verdi
 	case o.Over:
 		text = fmt.Sprintf("it was ended %.2f s after its prolog had begun, before image %s was mounted", o.Took.Seconds(), j.Image)
 	case v == jobhooks.Go && o.Late:
-		text = fmt.Sprintf("image %s is mounted after %.2f s, and not yet %s: it goes on coming", j.Image, o.Took.Seconds(), j.Ready)
+		text = fmt.Sprintf("image %s is mounted after %.2f s, and not yet %s: fetching continues", j.Image, o.Took.Seconds(), j.Ready)
 	case v == jobhooks.Go:
 		text = fmt.Sprintf("image %s is %s after %.2f s", j.Image, o.Ready, o.Took.Seconds())
 	case v == jobhooks.Wait:
-		text = fmt.Sprintf("image %s is not mounted after %.2f s: it goes on coming, and the job's first step waits for it", j.Image, o.Took.Seconds())
+		text = fmt.Sprintf("image %s is not mounted after %.2f s: fetching continues, and the job's first step waits for it", j.Image, o.Took.Seconds())
 	default:
 		r.logf("job %s: %s: %s", j.ID, v, message)
 		return
@@ -73,7 +75,7 @@ func (r *Runner) logOutcome(j jobhooks.Job, o jobhooks.Outcome, v jobhooks.Verdi
 	r.logf("job %s: %s", j.ID, text)
 }
 
-// cannotMount says that no image can be mounted on this node: there is no FUSE.
+// cannotMount reports whether this node lacks FUSE.
 func cannotMount() bool {
 	f, err := os.OpenFile("/dev/fuse", os.O_RDWR, 0)
 	if err != nil {
@@ -88,7 +90,7 @@ const (
 	tasksTimeout = time.Second     // of the last one of a prolog, whose deadline may be over
 )
 
-// tasksBegin tells the agent that a job's tasks begin here, and how long they had to wait for this prolog.
+// tasksBegin reports to the agent that the job's tasks are starting, and how long the prolog took.
 func (r *Runner) tasksBegin(ctx context.Context, j jobhooks.Job) {
 	ctx, cancel := context.WithTimeout(ctx, tasksTimeout)
 	defer cancel()
@@ -102,8 +104,7 @@ func (r *Runner) tasksBegin(ctx context.Context, j jobhooks.Job) {
 	}
 }
 
-// age is how long ago this process was forked, which is before it was muster: a scheduler runs a shell that becomes it. Where the agent runs the hook it is the
-// caller's process. It is 0 in one that has more to do than one hook, whose age says nothing.
+// age returns the time since the scheduler started the hook's process, or 0 if this process is not a hook.
 func (r *Runner) age() time.Duration {
 	const tick = 10 * time.Millisecond // USER_HZ
 	of := "self"

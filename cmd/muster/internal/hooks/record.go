@@ -12,8 +12,7 @@ import (
 	"github.com/muster-hpc/muster/jobhooks"
 )
 
-// A jobRecord is what a node's prolog knows of a job, for the hooks after it: for root in a file that only root reads, and for the job's user in one
-// that he may read, and cannot change.
+// A jobRecord is what a node's prolog saves for the job's steps and epilog. The user cannot change it.
 type jobRecord struct {
 	Job    string `json:"job"`
 	Image  string `json:"image"`
@@ -23,14 +22,16 @@ type jobRecord struct {
 	Code   int    `json:"code,omitempty"`
 }
 
-// recordPath is where a job's note is. The name is the ID, which was checked to be a number or such.
+// recordPath returns the file of a job's record. The job ID in stage must have been validated.
 func (r *Runner) recordPath(stage string) string { return filepath.Join(r.JobsDir, stage) }
 
-// userSuffix is the copy for the user, rootfsSuffix a link to the mount for those who cannot read JSON (task-prolog.c), stepSuffix a runtime.Step.
+// Suffixes of the files beside a job's record.
 const (
-	stepSuffix   = ".step"
-	userSuffix   = ".user"
-	rootfsSuffix = ".rootfs"
+	userSuffix      = ".user"    // a copy that the job's user can read
+	rootfsSuffix    = ".rootfs"  // a link to the mount, for the C programs
+	stepSuffix      = ".step"    // a runtime.Step
+	optionsSuffix   = ".options" // the options of a heterogeneous job's component
+	announcedSuffix = ".coming"  // on the controller: the job as it was announced
 )
 
 func (r *Runner) writeRecord(j jobhooks.Job, n jobRecord) error {
@@ -51,7 +52,7 @@ func (r *Runner) writeRecord(j jobhooks.Job, n jobRecord) error {
 	return errors.Join(writeFileFor(path, b, 0), writeFileFor(path+userSuffix, b, j.UID))
 }
 
-// writeFileFor writes a file that one user may read, and root.
+// writeFileFor atomically writes a file that only root and one user can read.
 func writeFileFor(path string, b []byte, reader uint32) error {
 	tmp := path + ".new"
 	_ = os.Remove(tmp)
@@ -67,7 +68,7 @@ func writeFileFor(path string, b []byte, reader uint32) error {
 	return os.Rename(tmp, path)
 }
 
-// readRecord reads a note; one that is not there is empty.
+// readRecord returns an empty record if the file is missing.
 func readRecord(path string) (n jobRecord, err error) {
 	f, err := os.Open(path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -85,7 +86,8 @@ func readRecord(path string) (n jobRecord, err error) {
 }
 
 func (r *Runner) removeRecord(stage string) {
-	for _, kind := range []string{"", userSuffix, rootfsSuffix, stepSuffix, ".new", userSuffix + ".new", stepSuffix + ".new"} { // a prolog that was killed leaves the last ones
-		_ = os.Remove(r.recordPath(stage) + kind)
+	for _, suffix := range []string{userSuffix, rootfsSuffix, stepSuffix, optionsSuffix, ""} {
+		_ = os.Remove(r.recordPath(stage) + suffix)
+		_ = os.Remove(r.recordPath(stage) + suffix + ".new") // left by a prolog that was killed
 	}
 }

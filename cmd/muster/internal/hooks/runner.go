@@ -4,7 +4,7 @@
 //     slurm_prefetch.go, flux_watch.go).
 //  2. On each node, the prolog has the agent mount the job's image and writes a job record (prolog.go, record.go).
 //  3. For each step, the scheduler's plug-in runs the step hook as the user. It builds the container's namespaces,
-//     which the tasks join (step.go, root.go).
+//     which the tasks join (step.go, container.go).
 //  4. The epilog releases the mount and removes the record (epilog.go).
 //
 // A prolog or epilog that fails drains its node, so they fail only if the node cannot mount anything. The agent runs
@@ -17,12 +17,11 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"strings"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/entry"
 )
 
 // A Runner runs hooks with one node's settings.
@@ -37,11 +36,11 @@ type Runner struct {
 	StepTimeout       time.Duration // hooks.patience
 	Retries           int           // hooks.retries
 	WritableSize      int64         // run.writable-size, bytes
-	EntryEnv          []string      // entry.env
-	EntryBinds        []string      // entry.binds
+	ContainersDir     string        // hooks.containers
+	SlurmUser         string        // hooks.slurm-user
+	PyxisDefaults     []string      // hooks.pyxis-defaults
+	Entry             entry.Config
 
-	// Entry returns the site's host mounts and variables for an image with the given environment.
-	Entry func(imageEnv []string) ([]runtime.Bind, []string, error)
 	// Credentials returns the calling user's credentials for an image's registry.
 	Credentials func(context.Context, origin.Reference) (map[string]string, error)
 	// ExitCode classifies an error as one of muster's exit codes.
@@ -111,12 +110,8 @@ func (r *Runner) environment() []string {
 }
 
 func (r *Runner) getenv(name string) string {
-	for _, e := range r.environment() {
-		if v, ok := strings.CutPrefix(e, name+"="); ok {
-			return v
-		}
-	}
-	return ""
+	v, _ := lookupEnv(r.environment(), name)
+	return v
 }
 
 // readOr returns a file's contents, or nil if it cannot be read.

@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
@@ -20,18 +21,21 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 )
 
-// The agent runs hooks for Slurm: a job waits for the prologs of all its nodes, and starting muster takes longer than most of them have to do. Slurm's scripts
-// call a small program (jobhooks/slurm/spank/ask.c), which passes on arguments and environment, prints what the hook says, and runs muster itself when nobody
-// here says how it has ended. Only who the agent runs as, root, is served: the environment of others says nothing of jobs.
+// The agent runs Slurm's prologs and epilogs, because starting muster takes longer than most of them. The hook scripts
+// call jobhooks/slurm/spank/ask.c, which forwards arguments and environment, prints the output, and runs muster itself
+// if it receives no exit code. Only the agent's own user may run hooks; SlurmUser may only send notices.
+//
+// A request is a native-endian uint32 length, then the arguments, an empty string and the environment, each terminated
+// by NUL. The response is the hook's output, in which NUL '+' is a heartbeat and NUL DIGIT the exit code.
 
 const (
-	heartbeatInterval = time.Second     // how often a caller is told that his hook is being run; he waits for five
-	requestTimeout    = 5 * time.Second // a caller has so long to say what he wants
-	maxHooks          = 64              // at a time
-	maxRequest        = 4 << 20         // bytes of arguments and environment
+	heartbeatInterval = time.Second // ask.c gives up after five
+	requestTimeout    = 5 * time.Second
+	maxHooks          = 64      // concurrent
+	maxRequest        = 4 << 20 // bytes
 )
 
-// Socket is where the agent with this socket takes hooks.
+// Socket returns the path of the hooks' socket, given the agent's.
 func Socket(agent string) string { return filepath.Join(filepath.Dir(agent), "hooks.sock") }
 
 // Serve runs hooks until ctx ends.
@@ -48,18 +52,19 @@ func (r *Runner) Serve(ctx context.Context) {
 		return
 	}
 	defer client.Close()
-	places := make(chan struct{}, maxHooks)
+	refusals := sync.Map{} // UIDs, each logged once
+	slots := make(chan struct{}, maxHooks)
 	for {
 		c, err := l.Accept()
 		if err != nil {
 			return
 		}
 		select {
-		case places <- struct{}{}:
+		case slots <- struct{}{}:
 			go func() {
-				defer func() { <-places }()
+				defer func() { <-slots }()
 				defer c.Close()
-				r.serveHook(ctx, c, client)
+				r.serveHook(ctx, c, client, &refusals)
 			}()
 		default:
 			_ = c.Close()
@@ -67,10 +72,17 @@ func (r *Runner) Serve(ctx context.Context) {
 	}
 }
 
-// serveHook runs one hook. A caller who hears nothing of its end runs it himself.
-func (r *Runner) serveHook(ctx context.Context, c net.Conn, client *control.Client) {
+// serveHook runs one hook. A caller that gets no exit code runs the hook itself.
+func (r *Runner) serveHook(ctx context.Context, c net.Conn, client *control.Client, refusals *sync.Map) {
 	who, err := control.AtOtherEnd(c)
-	if err != nil || int(who.UID) != os.Geteuid() {
+	if err != nil {
+		return
+	}
+	trusted := int(who.UID) == os.Geteuid()
+	if !trusted && !r.isSlurmUser(ctx, who.UID) {
+		if _, logged := refusals.Swap(who.UID, true); !logged {
+			slog.Warn("hook refused: the caller is neither root nor hooks.slurm-user", "uid", who.UID)
+		}
 		return
 	}
 	args, environ, err := readRequest(c)
@@ -79,7 +91,12 @@ func (r *Runner) serveHook(ctx context.Context, c net.Conn, client *control.Clie
 	}
 	h := *r
 	h.environ, h.program, h.caller, h.agent = environ, args[0], who.PID, client
-	run := h.servedHook(args[1:])
+	var run func(context.Context) error
+	if len(args) == 2 && args[0] == noticeCommand {
+		run = func(ctx context.Context) error { return h.serveNotice(ctx, args[1], who.UID) }
+	} else if trusted {
+		run = h.servedHook(args[1:])
+	}
 	if run == nil {
 		return
 	}
@@ -97,7 +114,7 @@ func (r *Runner) serveHook(ctx context.Context, c net.Conn, client *control.Clie
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	go func() {
-		_, _ = c.Read(make([]byte, 1)) // nothing comes but his end
+		_, _ = c.Read(make([]byte, 1)) // returns when the caller disconnects
 		cancel()
 	}()
 	done := make(chan byte, 1)
@@ -122,8 +139,8 @@ func (r *Runner) serveHook(ctx context.Context, c net.Conn, client *control.Clie
 	}
 }
 
-// disconnected reports whether a caller has gone. An agent that was stopped for a while finds questions of prologs that have given up since, and whose epilogs may be over:
-// nobody would take away what it mounts for them.
+// disconnected reports whether the caller has gone. An agent that was suspended finds requests from prologs that have
+// given up and whose epilogs may be over: nothing would release what it mounted for them.
 func disconnected(c net.Conn) (left bool) {
 	s, ok := c.(syscall.Conn)
 	if !ok {
@@ -142,14 +159,14 @@ func disconnected(c net.Conn) (left bool) {
 
 var errNoHook = errors.New("not a hook")
 
-// hookText writes what a hook says. A zero parts it from what the agent says of the hook.
+// hookText writes a hook's output without NUL, which the protocol reserves.
 type hookText struct{ to io.Writer }
 
 func (t hookText) Write(p []byte) (int, error) {
 	return t.to.Write(bytes.ReplaceAll(p, []byte{0}, []byte{'?'}))
 }
 
-// readRequest reads what a caller wants: the length of the rest, his arguments, an empty string, and the environment, each with a zero at its end.
+// readRequest returns the caller's arguments and environment.
 func readRequest(c net.Conn) (args, environ []string, err error) {
 	_ = c.SetReadDeadline(time.Now().Add(requestTimeout))
 	defer c.SetReadDeadline(time.Time{}) //nolint:errcheck // then reading fails, which ends the hook
@@ -173,7 +190,7 @@ func readRequest(c net.Conn) (args, environ []string, err error) {
 	return all[:end], all[end+1 : len(all)-1 : len(all)-1], nil
 }
 
-// servedHook is what arguments of muster ask for, or nil when only muster itself can do it: what it is, or by which configuration, is not the agent's.
+// servedHook returns the hook that args select, or nil if it is another command or uses another configuration.
 func (r *Runner) servedHook(args []string) func(context.Context) error {
 	file := r.DefaultConfigFile
 	if len(args) > 1 && args[0] == "--config" {
@@ -202,6 +219,27 @@ func (r *Runner) servedHook(args []string) func(context.Context) error {
 		return r.SlurmPrologCtld
 	case "hook slurm epilog-ctld":
 		return r.SlurmEpilogCtld
+	}
+	return nil
+}
+
+// callServer sends a request without an environment, and returns the output as an error unless the exit code is 0.
+func callServer(socket string, timeout time.Duration, args ...string) error {
+	c, err := net.DialTimeout("unix", socket, timeout)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	_ = c.SetDeadline(time.Now().Add(timeout))
+	request := strings.Join(args, "\x00") + "\x00\x00"
+	_, _ = c.Write(append(binary.NativeEndian.AppendUint32(nil, uint32(len(request))), request...)) // no answer follows a failure
+	response, _ := io.ReadAll(io.LimitReader(c, maxRequest))
+	output, code, answered := strings.Cut(strings.ReplaceAll(string(response), "\x00+", ""), "\x00")
+	switch {
+	case !answered:
+		return errors.New("the agent did not answer: check that hooks.slurm-user in its configuration is Slurm's SlurmUser")
+	case code != "0":
+		return errors.New(strings.TrimSpace(strings.TrimPrefix(output, "muster: ")))
 	}
 	return nil
 }

@@ -1,68 +1,161 @@
 package hooks
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync"
 	"time"
 
+	"github.com/muster-hpc/muster/cmd/muster/internal/jobopts"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/slurm"
 )
 
-// SlurmProlog mounts and judges. Only a node that cannot mount anything fails: every other exit than 0 would cost Slurm the node.
+// scontrolTimeout limits all commands that report one verdict.
+const scontrolTimeout = 20 * time.Second
+
+// SlurmProlog mounts the job's image. It fails, which drains the node, only if the node cannot mount anything.
 func (r *Runner) SlurmProlog(ctx context.Context) error {
-	j, err := slurm.Prolog(r.getenv, parsesAsReference)
-	if errors.Is(err, jobhooks.ErrNoImage) {
-		if j.Image == slurm.NoImage && j.Whole != j.ID { // its steps may be started together with those of a component that has one
-			if err := r.writeRecord(j, jobRecord{Job: j.Stage(), Image: j.Image, UID: j.UID}); err != nil {
-				r.logf("%v", err)
-			}
+	return r.withinSlurmTimeout(ctx, "Prolog", r.slurmProlog)
+}
+
+// SlurmEpilog releases the job's images. It never fails: the agent cleans up what an epilog leaves.
+func (r *Runner) SlurmEpilog(ctx context.Context) error {
+	return r.withinSlurmTimeout(ctx, "Epilog", func(ctx context.Context) error {
+		j, err := slurm.Prolog(r.getenv, func(string) error { return nil })
+		if errors.Is(err, jobhooks.ErrEnvironment) {
+			r.logf("%v", err)
+			return nil
 		}
+		r.releaseJob(ctx, j)
+		return nil
+	})
+}
+
+// withinSlurmTimeout returns before Slurm would kill a hook and drain the node, even if the hook is stuck in a system
+// call. kind is "Prolog" or "Epilog".
+func (r *Runner) withinSlurmTimeout(ctx context.Context, kind string, hook func(context.Context) error) error {
+	limit := slurm.Timeout(r.slurmSettings(), kind)
+	if limit == 0 {
+		return hook(ctx)
+	}
+	left := limit*9/10 - r.age()
+	ctx, cancel := context.WithTimeout(ctx, left)
+	defer cancel()
+	done := make(chan error, 1)
+	go func() { done <- hook(ctx) }()
+	select {
+	case err := <-done:
+		return err
+	case <-time.After(left):
+		r.logf("giving up before Slurm's %s timeout of %v", kind, limit)
 		return nil
 	}
-	if errors.Is(err, jobhooks.ErrEnvironment) {
-		r.logf("%v", err)
+}
+
+// slurmJob reads the job, and its encoded container options, from a prolog's environment. Errors are slurm.Prolog's.
+func (r *Runner) slurmJob() (s step, options string, err error) {
+	options = cmp.Or(r.getenv("SPANK_MUSTER_OPTIONS"), singleOptions(r.getenv, "SPANK_"))
+	if s.Job, err = slurm.Prolog(r.getenv, parsesAsReference); err != nil {
+		return s, options, err
+	}
+	s.Dir = cmp.Or(r.getenv("SLURM_JOB_WORK_DIR"), "/")
+	settings, err := jobopts.Decode(options)
+	if err == nil { // the image may come from the job's comment
+		err = s.configure(append(settings, jobopts.Setting{Name: "image", Value: s.Image}))
+	}
+	if err != nil {
+		err = invalidRequest{err}
+	}
+	return s, options, err
+}
+
+// invalidRequest makes an error in a job's options count as an invalid image, which holds the job.
+type invalidRequest struct{ error }
+
+func (invalidRequest) Is(target error) bool { return target == jobhooks.ErrImage }
+
+func (r *Runner) slurmProlog(ctx context.Context) error {
+	s, options, invalid := r.slurmJob()
+	j := s.Job
+	if errors.Is(invalid, jobhooks.ErrEnvironment) {
+		r.logf("%v", invalid)
 		return nil
 	}
-	_ = os.Remove(r.recordPath(j.Stage()) + stepSuffix) // of the job's last time here, whose epilog did not come
+	if options != "" && r.getenv("SLURM_HET_JOB_ID") != "" {
+		if err := r.saveComponentOptions(j, options); err != nil {
+			r.logf("job %s: %v", j.ID, err)
+		}
+	}
+	if errors.Is(invalid, jobhooks.ErrNoImage) {
+		return nil
+	}
+	// A requeued job may have run here before without an epilog.
+	_ = os.Remove(r.recordPath(j.Stage()) + stepSuffix)
+	r.removeContainers(j)
+
 	conf := r.slurmSettings()
-	v, message := r.mountFor(ctx, j, err, slurm.Deadline(r.PrologTimeout, conf))
-	if v == jobhooks.Go {
-		if err := r.prepareSteps(j, conf); err != nil {
-			r.logf("job %s: its steps begin more slowly: %v", j.ID, err)
-		}
+	timeout := min(r.PrologTimeout, slurm.Deadline(math.MaxInt64, conf)-r.age())
+	var mounts sync.WaitGroup
+	if invalid == nil {
+		mounts.Go(func() { r.stageMounts(ctx, j, s.Options.Mounts, timeout) })
 	}
-	if _, err := os.Stat(filepath.Join(filepath.Dir(r.SlurmConf()), "oci.conf")); err == nil && v == jobhooks.Go {
+	v, message := r.mountFor(ctx, j, invalid, timeout)
+	mounts.Wait()
+	if v != jobhooks.Go {
+		return r.applyVerdict(ctx, j, v, message)
+	}
+	if err := r.prepareSteps(j, options, conf); err != nil {
+		r.logf("job %s: its steps will start more slowly: %v", j.ID, err)
+	}
+	if _, err := os.Stat(filepath.Join(filepath.Dir(r.SlurmConf()), "oci.conf")); err == nil {
 		if err := r.writeBundle(ctx, j); err != nil {
 			r.logf("job %s: no bundle for --container: %v", j.ID, err)
 		}
 	}
-	return r.applyVerdict(ctx, j, v, message)
+	return nil
 }
 
-// scontrolTimeout bounds all that is said to Slurm of a job. With it a prolog that has used up its deadline still ends before PrologEpilogTimeout, after
-// which Slurm drains the node.
-const scontrolTimeout = 20 * time.Second
+// stageMounts stages a job's additional mounts ahead of its steps, which report any failure.
+func (r *Runner) stageMounts(ctx context.Context, j jobhooks.Job, mounts []jobopts.Mount, timeout time.Duration) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	for _, m := range mounts {
+		j.Image = m.Image
+		r.stageJob(ctx, j, r.credentialsOf(ctx, j), timeout, nil)
+	}
+}
 
-// applyVerdict says a verdict. A job that cannot be queued again, because somebody waits for it (srun, salloc), goes on: its steps end with the
-// same message on their standard error.
+// saveComponentOptions keeps the options of one component of a heterogeneous job for its steps.
+func (r *Runner) saveComponentOptions(j jobhooks.Job, options string) error {
+	if err := r.writeRecord(j, jobRecord{Job: j.Stage(), Image: j.Image, UID: j.UID}); err != nil {
+		return err
+	}
+	return writeFileFor(r.recordPath(j.Stage())+optionsSuffix, []byte(options), j.UID)
+}
+
+// applyVerdict requeues or holds a job. Interactive jobs cannot be requeued; their steps fail with the same message.
 func (r *Runner) applyVerdict(ctx context.Context, j jobhooks.Job, v jobhooks.Verdict, message string) error {
+	commands, fail := slurm.Tell(j, v, message)
+	if len(commands) == 0 {
+		return nil
+	}
 	ctx, cancel := context.WithTimeout(ctx, scontrolTimeout)
 	defer cancel()
-	commands, fail := slurm.Tell(j, v, message)
+	shown, err := r.slurmCommand(ctx, "scontrol", "show", "job", j.Whole)
+	j.Whole, shown = slurm.Select(j.Whole, shown)
+	commands, _ = slurm.Tell(j, v, message)
 	for _, c := range commands {
-		if strings.HasPrefix(c[1], "requeue") {
-			if shown, err := r.slurmCommand(ctx, "scontrol", "show", "job", j.Whole); err != nil || !slurm.Goes(shown) {
-				r.logf("job %s is not queued again: it has ended meanwhile (%v)", j.ID, err)
-				continue
-			}
-		}
-		if _, err := r.slurmCommand(ctx, c...); err != nil {
+		if strings.HasPrefix(c[1], "requeue") && !slurm.Goes(shown) {
+			r.logf("job %s is not requeued: %v", j.ID, cmp.Or(err, errors.New("it has already ended")))
+		} else if _, err := r.slurmCommand(ctx, c...); err != nil {
 			r.logf("%v", err)
 		}
 	}
@@ -72,24 +165,32 @@ func (r *Runner) applyVerdict(ctx context.Context, j jobhooks.Job, v jobhooks.Ve
 	return nil
 }
 
-// slurmCommand runs a client of Slurm's. Its hooks come without PATH.
+// slurmCommand runs one of Slurm's client commands.
 func (r *Runner) slurmCommand(ctx context.Context, args ...string) (string, error) {
-	path, err := exec.LookPath(args[0])
-	if err != nil {
-		path = "/usr/bin/" + args[0]
-	}
-	cmd := exec.CommandContext(ctx, path, args[1:]...)
+	cmd := exec.CommandContext(ctx, r.slurmProgram(args[0]), args[1:]...)
 	cmd.Dir = "/"
 	cmd.Env = append(r.environment(), "SLURM_TIME_FORMAT=%s")
 	cmd.WaitDelay = time.Second
 	out, err := cmd.CombinedOutput()
 	if err != nil {
-		return "", fmt.Errorf("%s: %w: %s", args[0]+" "+args[1], err, jobhooks.Printable(string(out), 300))
+		return "", fmt.Errorf("%s %s: %w: %s", args[0], args[1], err, jobhooks.Printable(string(out), 300))
 	}
 	return string(out), nil
 }
 
-// SlurmConf is where slurm.conf is: where Slurm says, where sites have it, or where slurmd keeps what it has from the controller.
+// slurmProgram finds a client in the hook's PATH, which is not this process's when the agent runs the hook, and then
+// in the prefix that holds slurm.conf.
+func (r *Runner) slurmProgram(name string) string {
+	prefix := filepath.Dir(filepath.Dir(r.SlurmConf()))
+	for _, dir := range append(filepath.SplitList(r.getenv("PATH")), filepath.Join(prefix, "bin"), "/usr/local/bin", "/usr/bin") {
+		if path, err := exec.LookPath(filepath.Join(dir, name)); err == nil && filepath.IsAbs(dir) {
+			return path
+		}
+	}
+	return name
+}
+
+// SlurmConf returns the path of slurm.conf: $SLURM_CONF, the usual place, or slurmd's copy in a configless cluster.
 func (r *Runner) SlurmConf() string {
 	if f := r.getenv("SLURM_CONF"); f != "" {
 		return f
@@ -103,7 +204,7 @@ func (r *Runner) SlurmConf() string {
 	return site
 }
 
-// slurmSettings is slurm.conf with what it includes, for hooks: as much of it as can be read here, which on a cluster that has it elsewhere is nothing.
+// slurmSettings returns slurm.conf with its includes, skipping files that cannot be read.
 func (r *Runner) slurmSettings() []byte {
 	conf, _ := slurm.Whole(r.SlurmConf(), func(path string) ([]byte, error) { return readOr(path), nil })
 	return conf

@@ -3,69 +3,65 @@ package hooks
 import (
 	"context"
 	"errors"
+	"fmt"
+	"log/syslog"
 	"os"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/jobhooks"
-	"github.com/muster-hpc/muster/jobhooks/slurm"
 )
 
-// What runs on Slurm's controller. It may have no agent, and its agent no way to a registry: then a job's nodes begin with their own prologs. Slurm
-// holds the job's nodes meanwhile, so nobody waits for anything but a word to them.
-
+// Slurm holds a job's nodes while the controller's hooks run, so these only notify the nodes. Without an agent on the
+// controller, nodes start fetching in their own prologs.
 const (
-	// announceTimeout is how long a job is kept for telling its nodes; the agent goes on with it.
-	announceTimeout = time.Second
-	// arrayTimeout is the same for a job of an array. Only here is known that it is one: nodes that begin before they are told ask for themselves what its tag
-	// means, and may hear something else than the array's other jobs.
+	announceTimeout = time.Second // the agent carries on afterwards
+	// arrayTimeout applies to array tasks. Only the controller knows that a job is one, and a node that starts before it
+	// is notified resolves the tag itself, possibly to another image than the other tasks.
 	arrayTimeout = 15 * time.Second
 )
 
+// SlurmPrologCtld announces a job to its nodes, or holds it if its request is invalid.
 func (r *Runner) SlurmPrologCtld(ctx context.Context) error {
-	j, err := slurm.Prolog(r.getenv, parsesAsReference)
-	if errors.Is(err, jobhooks.ErrImage) {
-		message := jobhooks.Message(j, jobhooks.Outcome{Text: err.Error()})
-		r.logf("job %s: %s", j.ID, message)
-		return r.applyVerdict(ctx, j, jobhooks.Hold, message)
-	}
-	if err != nil {
+	return r.withinSlurmTimeout(ctx, "Prolog", func(ctx context.Context) error {
+		s, _, err := r.slurmJob()
+		if errors.Is(err, jobhooks.ErrImage) {
+			message := jobhooks.Message(s.Job, jobhooks.Outcome{Text: err.Error()})
+			r.logf("job %s: %s", s.ID, message)
+			return r.applyVerdict(ctx, s.Job, jobhooks.Hold, message)
+		}
+		if err == nil {
+			r.notifyFromController(ctx, notice{Event: jobAllocated, Job: s.Job})
+		}
 		return nil
-	}
-	q := announcement(j)
-	if err := r.saveAnnouncement(q); err != nil {
-		r.logf("job %s: nodes that boot for it will not be told: %v", j.ID, err)
-	}
-	r.askController(ctx, j, func(ctx context.Context, c *control.Client) error {
-		_, err := c.Stage(ctx, q, nil)
-		return err
 	})
-	return nil
 }
 
+// SlurmEpilogCtld withdraws a job's announcement.
 func (r *Runner) SlurmEpilogCtld(ctx context.Context) error {
-	j, err := slurm.Prolog(r.getenv, parsesAsReference)
-	if err != nil {
+	return r.withinSlurmTimeout(ctx, "Epilog", func(ctx context.Context) error {
+		if s, _, err := r.slurmJob(); err == nil {
+			r.notifyFromController(ctx, notice{Event: jobEnded, Job: s.Job})
+		}
 		return nil
-	}
-	_ = os.Remove(r.recordPath(j.Stage()) + announcedSuffix)
-	r.askController(ctx, j, func(ctx context.Context, c *control.Client) error {
-		_, err := c.Unstage(ctx, control.UnstageRequest{Job: j.Stage(), Announced: true, Over: true})
-		return err
 	})
-	return nil
 }
 
-// askController asks the controller's agent, if it has one.
-func (r *Runner) askController(ctx context.Context, j jobhooks.Job, ask func(context.Context, *control.Client) error) {
+func (r *Runner) notifyFromController(ctx context.Context, n notice) {
 	if _, err := os.Stat(r.AgentSocket); err != nil {
+		_ = os.Remove(r.recordPath(n.Job.Stage()) + announcedSuffix)
 		return
 	}
-	bound := announceTimeout
-	if j.Array != "" {
-		bound = arrayTimeout
+	n.Timeout = announceTimeout
+	if n.Job.Array != "" {
+		n.Timeout = arrayTimeout
 	}
-	if err := r.callAgent(ctx, bound, ask); err != nil {
-		r.logf("job %s: its nodes are not told: %v", j.ID, err)
+	if err := r.notify(ctx, n); err != nil {
+		text := fmt.Sprintf("job %s: its nodes were not notified: %v", n.Job.ID, err)
+		r.logf("%s", text)
+		// slurmctld discards the output of a hook that succeeds.
+		if log, err := syslog.New(syslog.LOG_DAEMON, "muster"); err == nil {
+			_ = log.Warning(text)
+			_ = log.Close()
+		}
 	}
 }

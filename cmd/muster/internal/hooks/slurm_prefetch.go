@@ -4,170 +4,130 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"os"
 	"slices"
 	"strings"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/slurm"
 )
 
-// What has nodes begin with an image before their job does: both run on the controller and announce the job there, as its PrologSlurmctld does.
-
 const (
-	resumeFor   = 15 * time.Minute // nodes have a name and an address by then
-	resumeEvery = 2 * time.Second
-	resumeGrace = 5 * time.Second // PrologSlurmctld runs at the same time
+	resumeTimeout  = 15 * time.Minute // for booting nodes to get their addresses
+	resumeInterval = 2 * time.Second
+	resumeGrace    = 5 * time.Second // PrologSlurmctld runs concurrently
 
-	watchEvery = time.Minute
-	watchAhead = 15 * time.Minute // later plans change too often
-	watchMost  = 32               // jobs at once
+	watchInterval = time.Minute
+	watchHorizon  = 15 * time.Minute // later plans change too often
+	watchMaxJobs  = 32
 )
 
-// announcedSuffix is what PrologSlurmctld leaves for SlurmResume beside the notes of jobs: the order that it has announced.
-const announcedSuffix = ".coming"
-
-func announcement(j jobhooks.Job) control.StageRequest {
-	return control.StageRequest{
-		Job: j.Stage(), Image: j.Image, Hosts: j.Hosts, Ready: j.Ready, UID: int64(j.UID), GID: int64(j.GID), Array: j.Array, Announce: true,
-	}
-}
-
-// saveAnnouncement leaves an order for SlurmResume.
-func (r *Runner) saveAnnouncement(q control.StageRequest) error {
-	b, err := json.Marshal(q)
-	if err == nil {
-		err = os.MkdirAll(r.JobsDir, 0o711)
-	}
-	if err == nil {
-		err = os.WriteFile(r.recordPath(q.Job)+announcedSuffix, b, 0o600)
-	}
-	return err
-}
-
-// SlurmResume announces the jobs that nodes are being started for once more, until all their nodes have addresses: when PrologSlurmctld ran, those in
-// a cloud had none.
+// SlurmResume announces the jobs that nodes are booting for again, until all their nodes have addresses. Cloud nodes
+// had none when PrologSlurmctld ran.
 func (r *Runner) SlurmResume(ctx context.Context) error {
-	b, err := os.ReadFile(os.Getenv("SLURM_RESUME_FILE"))
+	b, err := os.ReadFile(r.getenv("SLURM_RESUME_FILE"))
 	if err != nil {
-		return fmt.Errorf("%w: SLURM_RESUME_FILE names what Slurm gives its ResumeProgram: call this from there", err)
+		return fmt.Errorf("%w: call this from Slurm's ResumeProgram, which has SLURM_RESUME_FILE", err)
 	}
 	left, err := slurm.Resumed(b)
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, resumeFor)
+	ctx, cancel := context.WithTimeout(ctx, resumeTimeout)
 	defer cancel()
 	began := time.Now()
 	for {
 		var last error
 		left = slices.DeleteFunc(left, func(j jobhooks.Job) bool {
-			b, err := os.ReadFile(r.recordPath(j.Stage()) + announcedSuffix)
-			var q control.StageRequest
-			if err != nil || json.Unmarshal(b, &q) != nil { // it has no image, or is over
+			if json.Unmarshal(readOr(r.recordPath(j.Stage())+announcedSuffix), &j) != nil { // no image, or it has ended
 				return time.Since(began) > resumeGrace
 			}
-			if err := r.announce(ctx, q); err != nil {
-				last = fmt.Errorf("job %s: its nodes are not told: %w", j.ID, err)
+			if err := r.announce(ctx, j); err != nil {
+				last = err
 				return false
 			}
-			r.logf("job %s: nodes that boot for it are told of image %s", j.ID, q.Image)
 			return true
 		})
 		if len(left) == 0 {
 			return nil
 		}
 		select {
-		case <-time.After(resumeEvery):
+		case <-time.After(resumeInterval):
 		case <-ctx.Done():
 			return last
 		}
 	}
 }
 
-// SlurmWatch looks at the queue once a minute, for as long as it runs, and tells nodes of the jobs that Slurm means to start on them next.
+// SlurmWatch polls the queue until ctx ends, and announces the jobs that Slurm plans to start soon to their nodes.
 func (r *Runner) SlurmWatch(ctx context.Context) error {
-	told := map[string]jobhooks.Job{}
+	announced := map[string]jobhooks.Job{}
 	for {
-		if err := r.watchQueue(ctx, told); err != nil && ctx.Err() == nil {
+		if err := r.pollQueue(ctx, announced); err != nil && ctx.Err() == nil {
 			r.logf("%v", err)
 		}
 		select {
-		case <-time.After(watchEvery):
+		case <-time.After(watchInterval):
 		case <-ctx.Done():
 			return nil
 		}
 	}
 }
 
-// watchQueue is one look. told are the jobs that nodes know of, by ID.
-func (r *Runner) watchQueue(ctx context.Context, told map[string]jobhooks.Job) error {
+// pollQueue brings announced, which holds jobs by ID, up to date with Slurm's plan.
+func (r *Runner) pollQueue(ctx context.Context, announced map[string]jobhooks.Job) error {
 	conf, mark := r.slurmSettings(), rand.Text()
 	out, err := r.slurmCommand(ctx, slurm.Queue(mark)...)
 	if err != nil {
 		return err
 	}
 	saved := func(id string) []byte { return readOr(slurm.SavedEnvironment(conf, id)) }
-	next := slurm.Planned(mark, out, time.Now().Add(watchAhead), saved, parsesAsReference)
+	next := slurm.Planned(mark, out, time.Now().Add(watchHorizon), saved, parsesAsReference)
 	planned := map[string]bool{}
-	for _, j := range next[:min(len(next), watchMost)] {
+	for _, j := range next[:min(len(next), watchMaxJobs)] {
+		if j.Image, err = resolveImage(j.Image, "/"); err != nil || isImageFile(j.Image) {
+			continue
+		}
 		planned[j.ID] = true
-		before, known := told[j.ID]
+		before, known := announced[j.ID]
 		if known && before.Image == j.Image && slices.Equal(before.Hosts, j.Hosts) {
 			continue
 		}
 		if known {
 			r.withdraw(ctx, j)
 		}
-		if err := r.announce(ctx, announcement(j)); err != nil {
-			r.logf("job %s: its nodes are not told: %v", j.ID, err)
+		if err := r.announce(ctx, j); err != nil {
+			r.logf("%v", err)
 			continue
 		}
-		told[j.ID] = j
-		r.logf("job %s: %s are told of image %s", j.ID, strings.Join(j.Hosts, ","), j.Image)
+		announced[j.ID] = j
 	}
-	for id, j := range told {
+	for id, j := range announced {
 		if planned[id] {
 			continue
 		}
-		delete(told, id)
-		// One that has begun is PrologSlurmctld's, and EpilogSlurmctld ends it.
-		if shown, err := r.slurmCommand(ctx, "scontrol", "show", "job", id); err != nil || !strings.Contains(shown, "JobState=RUNNING") && !strings.Contains(shown, "JobState=CONFIGURING") {
+		delete(announced, id)
+		// EpilogSlurmctld withdraws a job that has started.
+		shown, _ := r.slurmCommand(ctx, "scontrol", "show", "job", id)
+		if _, shown = slurm.Select(id, shown); !slurm.Goes(shown) || strings.Contains(shown, "JobState=PENDING") {
 			r.withdraw(ctx, j)
 		}
 	}
 	return nil
 }
 
-func (r *Runner) withdraw(ctx context.Context, j jobhooks.Job) {
-	if err := r.callAgent(ctx, agentTimeout, func(ctx context.Context, c *control.Client) error {
-		_, err := c.Unstage(ctx, control.UnstageRequest{Job: j.Stage(), Announced: true})
-		return err
-	}); err != nil {
-		r.logf("job %s: %v", j.ID, err)
+func (r *Runner) announce(ctx context.Context, j jobhooks.Job) error {
+	if err := r.notify(ctx, notice{jobPlanned, j, agentTimeout}); err != nil {
+		return fmt.Errorf("job %s: its nodes were not notified: %w", j.ID, err)
 	}
-}
-
-// callAgent asks this host's agent something short. What takes it longer it goes on with.
-func (r *Runner) callAgent(ctx context.Context, bound time.Duration, ask func(context.Context, *control.Client) error) error {
-	ctx, cancel := context.WithTimeout(ctx, bound)
-	defer cancel()
-	c, err := r.agentClient()
-	if err != nil {
-		return err
-	}
-	defer c.Close()
-	if err := ask(ctx, c); ctx.Err() == nil && !errors.Is(err, context.DeadlineExceeded) {
-		return err
-	}
+	r.logf("job %s: prefetching image %s on %s", j.ID, j.Image, strings.Join(j.Hosts, ","))
 	return nil
 }
 
-// announce has the agent tell a job's nodes of it.
-func (r *Runner) announce(ctx context.Context, q control.StageRequest) error {
-	return r.callAgent(ctx, agentTimeout, func(ctx context.Context, c *control.Client) error { _, err := c.Stage(ctx, q, nil); return err })
+func (r *Runner) withdraw(ctx context.Context, j jobhooks.Job) {
+	if err := r.notify(ctx, notice{jobWithdrawn, j, agentTimeout}); err != nil {
+		r.logf("job %s: %v", j.ID, err)
+	}
 }

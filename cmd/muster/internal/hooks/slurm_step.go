@@ -1,131 +1,207 @@
 package hooks
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/jobopts"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 	"github.com/muster-hpc/muster/jobhooks/slurm"
 )
 
-// SlurmStep is enterStep for Slurm's plug-in, which says in the environment what it wants.
+// perComponent replaces a step's options when they differ between the components of a heterogeneous job.
+const perComponent = "per-component"
+
+// SlurmStep creates a step's container for the SPANK plug-in, which describes the step in the environment (see
+// write_hook_environment in jobhooks/slurm/spank/muster.c).
 func (r *Runner) SlurmStep(ctx context.Context) error {
-	s, err := r.slurmStepAsked(ctx)
-	if err == nil && s.Image == slurm.NoImage {
+	s, err := r.readSlurmStep(ctx)
+	if errors.Is(err, jobhooks.ErrNoImage) {
 		r.tellPlugin("host", "")
 		return nil
 	}
 	return r.enterStep(ctx, s, err)
 }
 
-func (r *Runner) slurmStepAsked(ctx context.Context) (s step, err error) {
-	id := os.Getenv("SLURM_JOB_ID")
-	s.Job = jobhooks.Job{Scheduler: "slurm", ID: id, Image: os.Getenv(slurm.VarImage), UID: uint32(os.Geteuid()), GID: uint32(os.Getegid())}
-	if _, err := strconv.ParseUint(id, 10, 32); err != nil {
-		return s, fmt.Errorf("%w: SLURM_JOB_ID is %.40q", jobhooks.ErrEnvironment, id)
+func (r *Runner) readSlurmStep(ctx context.Context) (s step, err error) {
+	s.Job = jobhooks.Job{Scheduler: "slurm", ID: r.getenv("SLURM_JOB_ID"), UID: uint32(os.Geteuid()), GID: uint32(os.Getegid())}
+	if _, err := strconv.ParseUint(s.ID, 10, 32); err != nil {
+		return s, fmt.Errorf("%w: SLURM_JOB_ID is %.40q", jobhooks.ErrEnvironment, s.ID)
 	}
-	if os.Getenv("MUSTER_COMPONENTS") != "" && os.Getenv("MUSTER_STEP_OWN") != "1" {
-		// Slurm hands one image to all components of a heterogeneous job. Which one this is for, its prolog knows.
-		n, err := readRecord(r.recordPath(s.Stage()) + userSuffix)
-		if err == nil && n.Image == "" {
-			err = errors.New("this component of the job has asked for no image, and another has: give it --image=REF, or --image=none to stay on the host")
+	s.Dir, s.Environ = r.getenv("MUSTER_WORKDIR"), []string{"HOME=" + r.getenv("HOME")}
+	for _, e := range r.environment() {
+		if e, ok := strings.CutPrefix(e, "JOB_"); ok {
+			s.Environ = append(s.Environ, e)
 		}
-		if err != nil || n.Image == slurm.NoImage {
-			s.Image = n.Image
-			return s, err
-		}
-		s.Image = n.Image
 	}
-	if err := jobhooks.CheckImage(s.Image, parsesAsReference); err != nil {
+	record, err := readRecord(r.recordPath(s.Stage()) + userSuffix)
+	if err != nil {
 		return s, err
 	}
-	if s.Here, s.Hosts, err = r.stepHosts(ctx); err != nil {
+	settings, err := r.slurmStepSettings(&s, record)
+	if err != nil {
 		return s, err
 	}
-	s.Binds = os.Getenv("MUSTER_BIND")
-	s.Shown = append([]string{os.Getenv("HOME"), os.Getenv("MUSTER_WORKDIR")}, slurmShown(r.slurmSettings(), s.Here)...)
-	s.Ready, err = control.ParseReady(os.Getenv(slurm.VarReady))
-	return s, err
+	if err := s.configure(settings); err != nil {
+		return s, err
+	}
+	if s.InheritedImage && isImageFile(s.Image) && isImageFile(record.Image) {
+		s.Image = record.Image // the script may have changed directory since the prolog resolved it
+	}
+	if err := r.placeSlurmStep(ctx, &s); err != nil {
+		return s, err
+	}
+	s.HostPaths = slurmHostPaths(r.slurmSettings(), s.Here)
+	if program := r.getenv("MUSTER_STEP_PROGRAM"); program != "" { // a site's TaskProlog calls the guard beside it
+		s.HostPaths = append(s.HostPaths, filepath.Dir(program))
+	}
+	return s, nil
 }
 
-// slurmShown are the paths of a node that Slurm, with this configuration, wants to be in each image.
-func slurmShown(conf []byte, node string) (paths []string) {
-	for _, key := range []string{
-		"TaskProlog",              // is run once the image is entered
-		"SlurmdSpoolDir", "TmpFS", // PMIx has its sockets in one, and what ranks share in the other
-	} {
-		paths = append(paths, strings.NewReplacer("%n", node, "%h", node).Replace(slurm.Setting(conf, key)))
+// slurmStepSettings combines the options of the site, the job and the step.
+func (r *Runner) slurmStepSettings(s *step, record jobRecord) ([]jobopts.Setting, error) {
+	jobList, stepList := r.getenv("MUSTER_JOB_OPTIONS"), r.getenv("MUSTER_STEP_OPTIONS")
+	if old := singleOptions(r.getenv, ""); old != "" {
+		jobList = old
+		if r.getenv("MUSTER_STEP_OWN") == "1" {
+			stepList = old
+		}
 	}
-	return paths
+	// The environment has the options of only one component of a heterogeneous job.
+	if saved := readOr(r.recordPath(s.Stage()) + optionsSuffix); saved != nil {
+		jobList = string(saved)
+	} else if stepList == perComponent || len(r.slurmComponents(s)) > 0 && record.Image == "" && stepList == "" {
+		return nil, errors.New("this component of the job has no image, but another has: " +
+			"give it --image=REF, or --image=none to run on the host")
+	}
+	job, jobErr := jobopts.Decode(jobList)
+	own, ownErr := jobopts.Decode(strings.TrimPrefix(stepList, perComponent))
+	if err := cmp.Or(jobErr, ownErr, jobopts.CheckConflicts(own)); err != nil {
+		return nil, err
+	}
+	s.InheritedImage = !jobopts.Has(own, "image")
+	settings := jobopts.Inherit(job, own)
+	if o, err := jobopts.Parse(settings, s.Dir); err != nil || !o.Pyxis {
+		return settings, err
+	}
+	return slices.Concat(jobopts.Flags(r.PyxisDefaults), jobopts.PyxisEnv(s.getenv, settings), settings), nil
 }
 
-// prepareSteps leaves word of what the roots of the job's steps are made of, so that making one takes no start of muster (cmd/step).
-func (r *Runner) prepareSteps(j jobhooks.Job, conf []byte) error {
-	if slices.ContainsFunc(r.EntryEnv, func(e string) bool { return !strings.Contains(e, "=") }) {
-		return nil // it is the step's own variables that such a pattern passes on
+// singleOptions encodes the options of an older plug-in, which passes each in a variable of its own. Nodes keep such a
+// plug-in until 'muster install slurm' runs again, and queued jobs keep what it set.
+func singleOptions(getenv func(string) string, prefix string) string {
+	var settings []jobopts.Setting
+	for _, o := range [][2]string{{"image", slurm.VarImage}, {"image-ready", slurm.VarReady}, {"image-bind", "MUSTER_BIND"}} {
+		if v := getenv(prefix + o[1]); v != "" {
+			settings = append(settings, jobopts.Setting{Name: o[0], Value: v})
+		}
 	}
-	n, err := readRecord(r.recordPath(j.Stage()))
+	return jobopts.Encode(settings)
+}
+
+// slurmComponents returns the node list of each component of a heterogeneous job.
+func (r *Runner) slurmComponents(s *step) (lists []string) {
+	if old := r.getenv("MUSTER_COMPONENTS"); old != "" {
+		return strings.Split(old, ";")
+	}
+	for {
+		n := strconv.Itoa(len(lists))
+		list := cmp.Or(s.getenv("SLURM_JOB_NODELIST_HET_GROUP_"+n), s.getenv("SLURM_JOB_NODELIST_PACK_GROUP_"+n))
+		if list == "" {
+			return lists
+		}
+		lists = append(lists, list)
+	}
+}
+
+// placeSlurmStep finds the step's nodes and tasks, and which node this is.
+func (r *Runner) placeSlurmStep(ctx context.Context, s *step) (err error) {
+	s.Tasks = tasks{RankVar: "SLURM_PROCID", LocalRankVar: "SLURM_LOCALID"}
+	s.Tasks.Local, _ = strconv.Atoi(r.getenv("MUSTER_TASKS"))
+	s.Tasks.JobNumber, _ = strconv.ParseUint(s.getenv("SLURM_JOB_ID"), 10, 32)
+	list := s.getenv("SLURM_NODELIST")
+	if r.getenv("MUSTER_SCRIPT") != "1" { // a script's SLURM_STEP_* are those of the step that submitted it
+		list = cmp.Or(r.getenv("MUSTER_HOSTS"), s.getenv("SLURM_STEP_NODELIST"), list)
+		s.Tasks.Total, _ = strconv.Atoi(cmp.Or(s.getenv("SLURM_STEP_NUM_TASKS"), s.getenv("SLURM_NTASKS")))
+	}
+	if s.Hosts, err = hostlist.Expand(list); err != nil {
+		return err
+	}
+	number, err := strconv.Atoi(r.getenv("SLURM_NODEID"))
+	if err != nil || number < 0 || number >= len(s.Hosts) {
+		return fmt.Errorf("%w: SLURM_NODEID is %.40q of %d nodes", jobhooks.ErrEnvironment, r.getenv("SLURM_NODEID"), len(s.Hosts))
+	}
+	s.Here, s.Tasks.FirstHost = s.Hosts[number], s.Hosts[0]
+	components := r.slurmComponents(s)
+	if len(components) == 0 {
+		return nil
+	}
+	// The list spans all components, while the node's number counts within one. The agent knows which node this is.
+	client, err := r.agentClient()
 	if err != nil {
 		return err
 	}
-	env := stepEnv(n.Rootfs)
-	binds, more, err := r.Entry(env)
+	defer client.Close()
+	ctx, cancel := context.WithTimeout(ctx, r.StepTimeout)
+	defer cancel()
+	status, err := client.Status(ctx, control.StatusRequest{Job: "none"})
 	if err != nil {
 		return err
 	}
-	o, err := r.stepRoot(n.Rootfs, binds)
-	if err == nil {
-		err = o.Show(slurmShown(conf, j.Here), "")
+	s.Here = status.Host
+	for _, list := range components {
+		if nodes, _ := hostlist.Expand(list); slices.Contains(nodes, s.Here) {
+			s.Hosts = slices.DeleteFunc(s.Hosts, func(h string) bool { return !slices.Contains(nodes, h) })
+			break
+		}
 	}
+	return nil
+}
+
+// slurmHostPaths returns the paths that Slurm needs in every container.
+func slurmHostPaths(conf []byte, node string) []string {
+	host, _ := os.Hostname()
+	host, _, _ = strings.Cut(host, ".")
+	expand := strings.NewReplacer("%n", node, "%h", host).Replace
+	return []string{
+		slurm.Setting(conf, "TaskProlog"),                                          // runs in the container before Slurm 23.11
+		expand(cmp.Or(slurm.Setting(conf, "SlurmdSpoolDir"), "/var/spool/slurmd")), // batch scripts and PMIx's sockets
+		expand(slurm.Setting(conf, "TmpFS")),                                       // PMIx's shared files
+	}
+}
+
+// prepareSteps saves the description of the job's container for cmd/step, which starts sooner than muster. It does so
+// only if that description cannot depend on the step.
+func (r *Runner) prepareSteps(j jobhooks.Job, options string, conf []byte) error {
+	settings, err := jobopts.Decode(options)
+	perStep := func(s jobopts.Setting) bool { return s.Name != "image" && s.Name != "image-ready" }
+	isPattern := func(e string) bool { return !strings.Contains(e, "=") }
+	if err != nil || len(settings) == 0 || slices.ContainsFunc(settings, perStep) ||
+		slices.ContainsFunc(r.Entry.Env, isPattern) || isImageFile(j.Image) {
+		return err
+	}
+	record, err := readRecord(r.recordPath(j.Stage()))
 	if err != nil {
 		return err
 	}
-	b, err := json.Marshal(runtime.Step{Image: j.Image, Hold: o, Env: append(env, more...)})
+	c, err := r.describeContainer(&step{Job: j, HostPaths: slurmHostPaths(conf, j.Here)}, record.Rootfs)
+	if err != nil || len(c.startup) > 0 {
+		return err
+	}
+	b, err := json.Marshal(runtime.Step{Image: j.Image, Options: options, Hold: c.root, Env: c.env})
 	if err != nil {
 		return err
 	}
 	return writeFileFor(r.recordPath(j.Stage())+stepSuffix, b, j.UID)
-}
-
-// stepHosts are this node and those that the step's image is for. The components of a heterogeneous job have images of their own, and Slurm numbers a
-// step's nodes over all of them: there this node is who its agent says.
-func (r *Runner) stepHosts(ctx context.Context) (node string, hosts []string, err error) {
-	if hosts, err = hostlist.Expand(os.Getenv("MUSTER_HOSTS")); err != nil {
-		return "", nil, err
-	}
-	if components := os.Getenv("MUSTER_COMPONENTS"); components != "" {
-		c, err := r.agentClient()
-		if err != nil {
-			return "", nil, err
-		}
-		defer c.Close()
-		s, err := c.Status(ctx, control.StatusRequest{Job: "none"})
-		if err != nil {
-			return "", nil, err
-		}
-		for list := range strings.SplitSeq(components, ";") {
-			component, err := hostlist.Expand(list)
-			if err != nil {
-				return "", nil, err
-			}
-			if slices.Contains(component, s.Host) {
-				return s.Host, slices.DeleteFunc(hosts, func(h string) bool { return !slices.Contains(component, h) }), nil
-			}
-		}
-		return "", nil, fmt.Errorf("%w: node %s is in none of the job's components %.200q", jobhooks.ErrEnvironment, s.Host, components)
-	}
-	number, err := strconv.Atoi(os.Getenv("SLURM_NODEID"))
-	if err != nil || number < 0 || number >= len(hosts) {
-		return "", nil, fmt.Errorf("%w: SLURM_NODEID is %.40q of %d nodes", jobhooks.ErrEnvironment, os.Getenv("SLURM_NODEID"), len(hosts))
-	}
-	return hosts[number], hosts, nil
 }

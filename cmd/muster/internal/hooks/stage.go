@@ -10,14 +10,14 @@ import (
 	"github.com/muster-hpc/muster/jobhooks"
 )
 
-// parsesAsReference is jobhooks' question about a reference.
+// parsesAsReference is the parser that jobhooks.CheckImage takes.
 func parsesAsReference(s string) error {
 	_, err := origin.ParseReference(s)
 	return err
 }
 
-// stageJob has the agent stage a job's image on this node, and comes back when it is as ready as was asked for, has failed, or at the
-// deadline. It never fails: what goes wrong is the outcome.
+// stageJob has the agent stage a job's image on this node. It returns when the image is as ready as requested, on
+// failure, or at the deadline, after which staging continues.
 func (r *Runner) stageJob(ctx context.Context, j jobhooks.Job, secret map[string]string, deadline time.Duration, each func(control.HostState)) jobhooks.Outcome {
 	began := time.Now()
 	var o jobhooks.Outcome

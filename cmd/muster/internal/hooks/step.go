@@ -1,6 +1,7 @@
 package hooks
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -8,130 +9,158 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"time"
 
-	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/jobopts"
 	"github.com/muster-hpc/muster/jobhooks"
-	"github.com/muster-hpc/muster/lazyfs"
 )
 
-// A step is what a scheduler's plug-in asks a root for, on this node and as the user.
+// A step is a plug-in's request for a container on this node.
 type step struct {
-	jobhooks.Job          // whose step it is; image, readiness and hosts are the step's own
-	Binds        string   // what the user binds: SRC[:DST[:ro]], with commas between
-	Shown        []string // paths of the host that are in the root where the host has them
-	Env          []string // for the tasks, over what the image says
-	Release      bool     // no epilog will come: what the step has staged ends with it
+	jobhooks.Job   // Image, Ready and Hosts are the step's own
+	Options        jobopts.Options
+	Dir            string   // working directory on the host
+	Environ        []string // the job's environment
+	HostPaths      []string // what the scheduler needs in the container; missing paths are skipped
+	Env            []string // for the tasks; overrides the image's
+	Tasks          tasks
+	InheritedImage bool // the image is the job's; the step named none
+	Release        bool // no epilog will run, so the step releases what it staged
 }
 
-// enterStep makes the root of one step on one node, as the user, and holds it while the plug-in opens its namespaces. It talks to the
-// plug-in in lines:
+// tasks describes a step's tasks in the scheduler's terms.
+type tasks struct {
+	Total, Local          int    // in the step and on this node; 0 if unknown
+	FirstHost             string // where task 0 runs
+	JobNumber             uint64 // the same on all nodes
+	RankVar, LocalRankVar string // the variables in which a task finds its ranks
+}
+
+// configure sets the step's options and image. Dir must be set.
+func (s *step) configure(settings []jobopts.Setting) (err error) {
+	if s.Options, err = jobopts.Parse(settings, s.Dir); err != nil {
+		return err
+	}
+	for i, m := range s.Options.Mounts {
+		if s.Options.Mounts[i].Image, err = resolveImage(m.Image, s.Dir); err != nil {
+			return err
+		}
+	}
+	s.Image, s.Ready = s.Options.Image, s.Options.Ready
+	switch {
+	case s.Image == "none":
+		return jobhooks.ErrNoImage
+	case s.Image != "":
+		s.Image, err = resolveImage(s.Image, s.Dir)
+	case s.Options.Name == "":
+		err = errors.New("container options need an image, or the name of an existing container")
+	}
+	return err
+}
+
+func (s *step) getenv(name string) string {
+	v, _ := lookupEnv(s.Environ, name)
+	return v
+}
+
+// enterStep creates a step's container, as the user, and holds it until the plug-in closes standard input. If invalid
+// is not nil, it only reports that error. It answers the plug-in (jobhooks/enter/enter.h) in lines:
 //
-//	say TEXT        for the user's eyes
-//	env NAME=VALUE  for the tasks
-//	stay TEXT       standard input has to stay open until the step ends
-//	pid N           the namespaces of this process are the root; last line when all is well
-//	host TEXT       last line when there is nothing to enter, and the step stays on the host
-//	fail TEXT       last line otherwise
+//	say TEXT        a message for the user
+//	unset NAME      remove a variable from the tasks' environment
+//	copy NAME=FROM  in each task, set a variable to the value of another
+//	env NAME=VALUE  set a variable
+//	cwd PATH        the tasks' working directory, if not the job's
+//	uses PATH       one of the user's mounts has this source or target
+//	fakeroot        the user is mapped to root
+//	save ADDRESS    each task reports to this socket when it ends
+//	stay            keep standard input open until the step ends
 //
-// It ends when the plug-in closes its standard input. wrong is why there is no such step, if there is none.
-func (r *Runner) enterStep(ctx context.Context, s step, wrong error) error {
-	ctx, cancel := context.WithTimeout(ctx, r.StepTimeout)
-	defer cancel()
-	talk := r.tellPlugin
+// The last line is one of:
+//
+//	pid N           join the namespaces of this process
+//	host TEXT       run on the host
+//	fail TEXT       do not run
+func (r *Runner) enterStep(ctx context.Context, s step, invalid error) error {
 	if s.Release {
 		defer r.releaseJob(context.WithoutCancel(ctx), s.Job)
 	}
-	tree, err := "", wrong
+	err := invalid
 	if err == nil {
-		tree, err = r.stepTree(ctx, s, func(text string) { talk("say", jobhooks.Printable(text, 300)) })
+		err = r.holdContainer(ctx, &s)
 	}
 	if err != nil {
-		talk("fail", jobhooks.Printable(err.Error(), 900))
+		r.tellPlugin("fail", jobhooks.Printable(err.Error(), 900))
 		return ErrReported
 	}
-	env := stepEnv(tree)
-	binds, more, err := r.Entry(env)
+	return nil
+}
+
+func (r *Runner) holdContainer(ctx context.Context, s *step) error {
+	ctx, cancel := context.WithTimeout(ctx, r.StepTimeout)
+	defer cancel()
+	if err := s.adoptUserEnv(ctx); err != nil {
+		return err
+	}
+	var named namedContainer
+	defer named.Close()
+	tree, err := r.rootTree(ctx, s, &named)
 	if err != nil {
-		talk("fail", jobhooks.Printable(err.Error(), 900))
-		return ErrReported
+		return err
 	}
-	o, err := r.stepRoot(tree, binds)
-	if err == nil {
-		err = o.Show(s.Shown, s.Binds)
+	if s.Options.Save != "" {
+		saver, err := startSaver(s, tree)
+		if err != nil {
+			return fmt.Errorf("cannot save the container as %s: %w", s.Options.Save, err)
+		}
+		defer saver.Close()
+		r.tellPlugin("save", saver.name)
 	}
-	var h *runtime.Holding
-	if err == nil {
-		h, err = runtime.Hold(ctx, o)
-	}
+	c, err := r.describeContainer(s, tree)
 	if err != nil {
-		talk("fail", jobhooks.Printable(err.Error(), 900))
-		return ErrReported
+		return err
+	}
+	c.root.Layer = named.layer
+	for _, m := range s.Options.Mounts {
+		source, err := r.mountedImage(ctx, s, m.Image)
+		if err != nil {
+			return err
+		}
+		c.addBind(runtime.Bind{Source: source, Target: m.Target, ReadOnly: true})
+	}
+	h, err := runtime.Hold(ctx, c.root)
+	if err != nil {
+		return err
 	}
 	defer h.Close()
-	if s.Release {
-		talk("stay", "to release the image")
+	if len(c.startup) > 0 {
+		stop, err := r.runStartup(ctx, s, c, h.Pid)
+		if err != nil {
+			return err
+		}
+		defer stop()
 	}
-	if err := h.Tell(r.Out, slices.Concat(env, more, s.Env)); err != nil {
+	if s.Release || s.Options.Name != "" || s.Options.Save != "" || s.Options.Entrypoint {
+		r.tellPlugin("stay", "")
+	}
+	if dir := cmp.Or(s.workdir(), c.workdir); dir != "" {
+		r.tellPlugin("cwd", dir)
+	}
+	fmt.Fprint(r.Out, c.directives)
+	if err := h.Tell(r.Out, slices.Concat(c.env, s.Env)); err != nil {
 		return err
 	}
 	_, _ = io.Copy(io.Discard, os.Stdin)
 	return nil
 }
 
-// tellPlugin says one line to a plug-in.
-func (r *Runner) tellPlugin(kind, text string) {
-	fmt.Fprintf(r.Out, "%s %s\n", kind, strings.NewReplacer("\n", " ", "\x00", "").Replace(text))
+func directive(kind, text string) string {
+	return kind + " " + strings.NewReplacer("\n", " ", "\x00", "").Replace(text) + "\n"
 }
 
-// agentRestartTimeout is how long an agent may be away that is upgraded, or was killed and is started again.
-const agentRestartTimeout = 10 * time.Second
+func (r *Runner) tellPlugin(kind, text string) { fmt.Fprint(r.Out, directive(kind, text)) }
 
-// stepTree is where the step's image is mounted: by the job's prolog, or now, when the prolog has left it on its way or the step has an image
-// of its own.
-func (r *Runner) stepTree(ctx context.Context, s step, say func(string)) (string, error) {
-	n, err := readRecord(r.recordPath(s.Stage()) + userSuffix)
-	if err != nil {
-		return "", fmt.Errorf("image %s: what the prolog has left cannot be read: %w", s.Image, err)
-	}
-	if n.Image == s.Image && n.Error != "" {
-		return "", errors.New(strings.TrimPrefix(n.Error, "muster: "))
-	}
-	if n.Image == s.Image && n.Rootfs != "" {
-		if _, err := lazyfs.Mounted(n.Rootfs); err != nil {
-			return "", fmt.Errorf("image %s: its mount %s on node %s is gone: %w", s.Image, n.Rootfs, s.Here, err)
-		}
-		return n.Rootfs, nil
-	}
-	ref, err := origin.ParseReference(s.Image)
-	if err != nil {
-		return "", err
-	}
-	secret, err := r.Credentials(ctx, ref)
-	if err != nil {
-		say(fmt.Sprintf("image %s: going on without a login: %v", s.Image, err))
-	}
-	said, back := time.Now(), time.Now().Add(min(agentRestartTimeout, r.StepTimeout/2))
-	stage := func() jobhooks.Outcome {
-		return r.stageJob(ctx, s.Job, secret, r.StepTimeout, func(h control.HostState) {
-			if time.Since(said) > 5*time.Second && s.Speaks() {
-				said = time.Now()
-				say(fmt.Sprintf("image %s: %s, %d of %d MB", s.Image, h.Phase, h.Present/1e6, h.Total/1e6))
-			}
-		})
-	}
-	o := stage()
-	for o.Code == exitNoAgent && time.Now().Before(back) {
-		time.Sleep(agentRestartTimeout / 20)
-		o = stage()
-	}
-	if o.Code != 0 {
-		return "", errors.New(strings.TrimPrefix(jobhooks.Message(s.Job, o), "muster: "))
-	}
-	if o.Mount == "" {
-		return "", fmt.Errorf("image %s: not mounted on node %s after %v", s.Image, s.Here, o.Took.Round(time.Second))
-	}
-	return o.Mount, nil
+// tellUser has the plug-in print a message in the job's output.
+func (r *Runner) tellUser(format string, args ...any) {
+	r.tellPlugin("say", jobhooks.Printable(fmt.Sprintf(format, args...), 300))
 }

@@ -1,0 +1,115 @@
+package hooks
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/jobhooks"
+	"github.com/muster-hpc/muster/lazyfs"
+)
+
+// agentRestartTimeout is how long a step waits for an agent that is being restarted or upgraded.
+const agentRestartTimeout = 10 * time.Second
+
+// resolveImage validates what a user asked for, and makes the path of an image file absolute.
+func resolveImage(image, dir string) (string, error) {
+	err := jobhooks.CheckImageOrFile(image, func(s string) error {
+		ref, err := origin.ParseReferenceIn(s, dir)
+		if err == nil && (ref.File != "" || strings.Contains(s, "#")) {
+			image = ref.String()
+		}
+		return err
+	})
+	return image, err
+}
+
+func isImageFile(image string) bool {
+	ref, err := origin.ParseReferenceIn(image, "/")
+	return err == nil && ref.File != ""
+}
+
+// rootTree returns the mounted image of the step's container. If that has a name, it is opened as named.
+func (r *Runner) rootTree(ctx context.Context, s *step, named *namedContainer) (string, error) {
+	mount := func() (string, error) { return r.mountedImage(ctx, s, s.Image) }
+	if s.Options.Name == "" {
+		return mount()
+	}
+	tree, err := named.open(ctx, r.containersDir(s.Job), s, mount)
+	if err == nil {
+		err = checkMounted(tree, s.Here)
+	}
+	if err != nil {
+		return "", fmt.Errorf("container %q on node %s: %w", s.Options.Name, s.Here, err)
+	}
+	return tree, nil
+}
+
+// mountedImage returns where an image is mounted for the step's job, staging it unless the prolog has.
+func (r *Runner) mountedImage(ctx context.Context, s *step, image string) (string, error) {
+	record, err := readRecord(r.recordPath(s.Stage()) + userSuffix)
+	if err != nil {
+		return "", fmt.Errorf("image %s: reading the prolog's record: %w", image, err)
+	}
+	if record.Image != image || isImageFile(image) { // an earlier step may have replaced a file
+		record = jobRecord{}
+	}
+	if record.Error != "" {
+		return "", errors.New(strings.TrimPrefix(record.Error, "muster: "))
+	}
+	tree := record.Rootfs
+	if tree == "" {
+		j := s.Job
+		j.Image = image
+		if tree, err = r.stageAsUser(ctx, j); err != nil {
+			return "", err
+		}
+	}
+	if err := checkMounted(tree, s.Here); err != nil {
+		return "", fmt.Errorf("image %s: %w", image, err)
+	}
+	return tree, nil
+}
+
+// checkMounted keeps a step from entering the empty directory under a mount that it cannot see.
+func checkMounted(tree, node string) error {
+	if _, err := lazyfs.Mounted(tree); err != nil {
+		return fmt.Errorf("its mount on node %s is gone or not visible to this job (%w); if Slurm gives jobs their own mount "+
+			"namespace, it needs 'shared: true' in namespace.yaml or Shared=true in job_container.conf", node, err)
+	}
+	return nil
+}
+
+func (r *Runner) stageAsUser(ctx context.Context, j jobhooks.Job) (string, error) {
+	ref, err := origin.ParseReference(j.Image)
+	if err != nil {
+		return "", err
+	}
+	secret, err := r.Credentials(ctx, ref)
+	if err != nil {
+		r.tellUser("image %s: continuing without credentials: %v", j.Image, err)
+	}
+	reported, giveUp := time.Now(), time.Now().Add(min(agentRestartTimeout, r.StepTimeout/2))
+	progress := func(h control.HostState) {
+		if time.Since(reported) > 5*time.Second && j.Speaks() {
+			reported = time.Now()
+			r.tellUser("image %s: %s, %d of %d MB", j.Image, h.Phase, h.Present/1e6, h.Total/1e6)
+		}
+	}
+	o := r.stageJob(ctx, j, secret, r.StepTimeout, progress)
+	for o.Code == exitNoAgent && time.Now().Before(giveUp) {
+		time.Sleep(agentRestartTimeout / 20)
+		o = r.stageJob(ctx, j, secret, r.StepTimeout, progress)
+	}
+	if o.Code != 0 {
+		return "", errors.New(strings.TrimPrefix(jobhooks.Message(j, o), "muster: "))
+	}
+	if o.Mount == "" {
+		return "", fmt.Errorf("image %s: not mounted on node %s after %v", j.Image, j.Here, o.Took.Round(time.Second))
+	}
+	return o.Mount, nil
+}

@@ -1,0 +1,69 @@
+// Saving a container when its tasks have ended. Schedulers ignore failures of their exit hooks, so the only way to fail
+// the step is a task's exit status: each task of such a step gets a parent that reports to muster before it exits.
+// The other end is cmd/muster/internal/hooks/save.go.
+
+#pragma once
+
+#include <fcntl.h>
+#include <signal.h>
+#include <stddef.h>
+#include <stdio.h>
+#include <sys/prctl.h>
+#include <sys/un.h>
+#include <sys/wait.h>
+
+#include "fds.h"
+
+// save_request sends muster the container's root without the mounts on it, and waits for the answer: "ok" or an error.
+static inline int save_request(const char *name)
+{
+	struct sockaddr_un to = { .sun_family = AF_UNIX };
+	int length = snprintf(to.sun_path + 1, sizeof to.sun_path - 1, "%.100s", name); // an abstract address
+	int sock = socket(AF_UNIX, SOCK_STREAM, 0), tree = syscall(OPEN_TREE, AT_FDCWD, "/", 1); // OPEN_TREE_CLONE
+	char answer[1024] = "";
+
+	if (sock < 0 || tree < 0 || connect(sock, (struct sockaddr *)&to, offsetof(struct sockaddr_un, sun_path) + 1 + length) ||
+	    fds_send(sock, &tree, 1) || recv(sock, answer, sizeof answer - 1, MSG_WAITALL) < 0)
+		snprintf(answer, sizeof answer, "%m");
+	if (!strcmp(answer, "ok"))
+		return 0;
+	dprintf(2, "muster: the container was not saved: %s\n", *answer ? answer : "muster was killed");
+	return 1;
+}
+
+// save_supervise forks and returns in the child. The parent exits as the child does, or with 1 if saving fails.
+static inline void save_supervise(const char *name, int relay)
+{
+	sigset_t all, before;
+	int status = 0, failed;
+	pid_t child;
+
+	sigfillset(&all);
+	sigprocmask(SIG_SETMASK, &all, &before);
+	signal(SIGCHLD, SIG_DFL);
+	if ((child = fork()) < 0) {
+		dprintf(2, "muster: fork: %m\n");
+		_exit(1);
+	}
+	if (child == 0) {
+		sigprocmask(SIG_SETMASK, &before, NULL);
+		return;
+	}
+	fds_close_extra();
+	while (waitpid(child, &status, WNOHANG) == 0) {
+		int sig = sigwaitinfo(&all, NULL);
+
+		if (relay && sig > 0 && sig != SIGCHLD)
+			kill(child, sig);
+	}
+	failed = save_request(name);
+	if (WIFSIGNALED(status)) {
+		prctl(PR_SET_DUMPABLE, 0, 0, 0, 0); // keep the task's own core file
+		signal(WTERMSIG(status), SIG_DFL);
+		sigdelset(&all, WTERMSIG(status));
+		sigprocmask(SIG_SETMASK, &all, NULL);
+		kill(getpid(), WTERMSIG(status));
+		_exit(128 + WTERMSIG(status));
+	}
+	_exit(WEXITSTATUS(status) ? WEXITSTATUS(status) : failed);
+}
