@@ -32,6 +32,9 @@ type BuildOptions struct {
 	// Cores is how many cores may inflate one gzip or zstd layer at once; hashing comes on top. 0: one.
 	// More help a first pull when the layer is large and the node idle.
 	Cores int
+	// StopEarly makes Build return ErrNoRestart as soon as that is certain, without valid Sums, so that Derive can
+	// work while the layer is still being downloaded. Derive ignores it.
+	StopEarly bool
 	// Progress is called from time to time with the bytes of the blob taken in and of the layer
 	// inflated so far, from within Build.
 	Progress func(blob, inflated int64)
@@ -147,6 +150,7 @@ type layer struct {
 	broken    bool  // reading failed for a reason that is not the layer's fault
 	spans     *spanDigester
 	noRestart bool
+	draining  bool         // the rest of the blob is read only for its digest
 	framer    *framer      // takes the inflated layer too, in Derive
 	diff      chan *buffer // caller → diffID, nil when that is not wanted
 	diffSum   hash.Hash
@@ -213,6 +217,10 @@ func (l *layer) Read(p []byte) (int, error) {
 			return 0, io.EOF
 		}
 		l.cur, l.curAt = b, 0
+		if l.noRestart && l.o.StopEarly && l.framer == nil && !l.draining {
+			l.broken = true
+			return 0, ErrNoRestart
+		}
 		if l.framer != nil {
 			if err := l.framer.broken(); err != nil {
 				l.broken = true
@@ -253,7 +261,7 @@ func (l *layer) cut(s cut) error {
 	}
 	l.spans.kept = s.blob.End
 	if l.spans.n++; l.spans.n > maxSpans {
-		return fmt.Errorf("%w: more than %d spans", ErrUnsupported, maxSpans)
+		return fmt.Errorf("%w: more than %d spans", ErrTooLarge, maxSpans)
 	}
 	l.spans.in <- spanEvent{cut: s, isCut: true}
 	return nil
@@ -297,7 +305,8 @@ func (l *layer) walk(o *BuildOptions, add func(*Entry) error) (sums Sums, tarEnd
 	sums.BlobSize = l.taken
 	sums.Blob = DigestFromSum([32]byte(l.spans.layer.Sum(nil)))
 	if err != nil {
-		if o.Want != "" && o.Want != sums.Blob && (errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnsupported)) {
+		partial := errors.Is(err, ErrTooLarge) // the digest covers only what was read
+		if o.Want != "" && o.Want != sums.Blob && !partial && (errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnsupported)) {
 			err = fmt.Errorf("%w: blob is %s, wanted %s; its content: %w", ErrMismatch, sums.Blob, o.Want, err)
 		}
 		return sums, tarEnd, err
@@ -323,6 +332,7 @@ func (l *layer) walk(o *BuildOptions, add func(*Entry) error) (sums Sums, tarEnd
 func (l *layer) inflate(o *BuildOptions, add func(*Entry) error) (f Format, tarEnd int64, err error) {
 	head := bufio.NewReaderSize(l, 4<<10)
 	rest := func(err error) error {
+		l.draining = true
 		if err != nil {
 			l.giveUp()
 		}

@@ -7,6 +7,7 @@ import (
 	"math"
 	"slices"
 	"time"
+	"unsafe"
 
 	"github.com/klauspost/compress/zstd"
 )
@@ -98,13 +99,13 @@ func predict(prev *Entry) int64 {
 
 func (w *entryWriter) add(e *Entry) error {
 	if w.n++; w.n > maxEntries {
-		return fmt.Errorf("%w: more than %d entries", ErrUnsupported, maxEntries)
+		return fmt.Errorf("%w: a layer may have at most %d entries", ErrTooLarge, maxEntries)
 	}
 	w.buf = appendEntry(w.buf[:0], e, &w.prev)
 	w.raw += int64(len(w.buf))
 	w.name += int64(len(e.Name))
 	if w.raw > maxEntryBytes || w.name > maxNameBytes {
-		return fmt.Errorf("%w: names and attributes of %d and %d bytes", ErrUnsupported, w.name, w.raw)
+		return fmt.Errorf("%w: a layer may have at most %d MiB of names and %d MiB of attributes", ErrTooLarge, maxNameBytes>>20, maxEntryBytes>>20)
 	}
 	w.prev = *e
 	if _, err := w.enc.Write(w.buf); err != nil {
@@ -116,6 +117,12 @@ func (w *entryWriter) add(e *Entry) error {
 func (w *entryWriter) finish() (entryTable, error) {
 	if err := w.enc.Close(); err != nil {
 		return entryTable{}, err
+	}
+	// Very regular entries compress beyond what check accepts. A skippable frame makes up the difference.
+	if short := minPacked(w.raw) - int64(len(w.out)); short > 0 {
+		w.out = binary.LittleEndian.AppendUint32(w.out, skippableBits)
+		w.out = binary.LittleEndian.AppendUint32(w.out, uint32(short))
+		w.out = append(w.out, make([]byte, short)...)
 	}
 	return entryTable{packed: w.out, raw: w.raw, n: w.n, sum: sha256.Sum256(w.out)}, nil
 }
@@ -405,11 +412,36 @@ func (t *entryTable) decode() ([]Entry, error) {
 	return slices.Clip(es), nil
 }
 
+// memory estimates what decode allocates. Only a pass over the entries tells the size of their names, which share
+// prefixes in the table; it is skipped where even the worst case is small beside limit.
+func (t *entryTable) memory(limit int64) int64 {
+	size := int64(t.n)*int64(unsafe.Sizeof(Entry{})) + 2*t.raw
+	if size > limit || maxNameBytes < limit/8 {
+		return size
+	}
+	raw := make([]byte, t.raw)
+	if unzstdExact(raw, t.packed) != nil {
+		return size // decode reports it
+	}
+	r := entryReader{s: string(raw)}
+	var prev Entry
+	for i := 0; i < t.n && !r.failed; i++ {
+		var e Entry
+		r.entry(&e, &prev)
+		size += int64(len(e.PAX))*int64(unsafe.Sizeof(Record{})) + int64(len(e.Sparse))*int64(unsafe.Sizeof(Extent{}))
+		prev = e
+	}
+	return size + r.names
+}
+
+// minPacked is the smallest table that may decompress to raw bytes: a tiny one must not claim a huge allocation.
+func minPacked(raw int64) int64 { return (raw - 1<<20 + 1<<10 - 1) >> 10 }
+
 // check makes sure that decode allocates no more than the table's own bounds allow.
 func (t *entryTable) check() error {
 	const least = 5 // bytes of the shortest entry
 	if t.n < 0 || t.n > maxEntries || t.raw < 0 || t.raw > maxEntryBytes || int64(t.n) > t.raw/least ||
-		t.raw > 1<<20+1<<10*int64(len(t.packed)) {
+		int64(len(t.packed)) < minPacked(t.raw) {
 		return fmt.Errorf("%w: %d entries in %d bytes", ErrInvalid, t.n, t.raw)
 	}
 	return nil

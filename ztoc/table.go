@@ -21,6 +21,8 @@ var (
 	ErrNoRestart = errors.New("layer has no restart points within reach")
 	// ErrUnsupported: a kind of layer or table that this package does not know, or that the asked form cannot say.
 	ErrUnsupported = errors.New("not supported")
+	// ErrTooLarge: the input is sound but exceeds a limit. It is also ErrUnsupported.
+	ErrTooLarge = fmt.Errorf("%w: too large", ErrUnsupported)
 	// ErrInvalid: a malformed table, table of contents or layer.
 	ErrInvalid = errors.New("malformed")
 )
@@ -196,6 +198,10 @@ func (z *Ztoc) NumEntries() int { return z.toc.n }
 // Entries decodes the entries, in archive order. Each call decodes anew and gives the caller its
 // own slice; the strings share memory with each other, not with z.
 func (z *Ztoc) Entries() ([]Entry, error) { return z.toc.decode() }
+
+// EntriesMemory estimates the bytes that Entries allocates. It needs less than limit bytes itself; a result above limit
+// is a lower bound.
+func (z *Ztoc) EntriesMemory(limit int64) int64 { return z.toc.memory(limit) }
 
 // check makes sure of everything that indexing into the tables relies on.
 func (z *Ztoc) check() error {
