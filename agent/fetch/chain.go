@@ -116,6 +116,10 @@ type Options struct {
 	// Ahead is how far ahead of its reader a Stream may run, in bytes. It has to fit the store's quota
 	// with room to spare. Default 16 MiB.
 	Ahead int64
+	// Window is how far, in bytes, the chain may run ahead of one reader to hide the origin's latency. A Stream then
+	// uses parallel requests, and misses are widened and read ahead by the measured bandwidth-delay product. It has to
+	// fit the store's quota several times. Default 0: requests have fixed sizes, and a Stream uses one at a time.
+	Window int64
 
 	// Yield is how long a flight waits while another process of the host fetches the same range and nothing
 	// of it arrives. Too short and slow registries are asked twice, too long and a stopped process holds up
@@ -181,6 +185,7 @@ type Chain struct {
 	parked  [classes]int // queued flights that wait for another process; they are in no queue
 	closed  bool
 	stats   Stats
+	link    link
 
 	sleepers int // flights so far that had a Sleeper
 }
@@ -199,6 +204,10 @@ type blob struct {
 	waiters map[*waiter]struct{}
 	rejects map[ztoc.Range]*reject
 	came    int64 // bytes that flights have brought
+
+	unstored bool // the store did not keep the latest chunk
+	noRanges bool // the origin has ignored a range
+	sweeps   int
 }
 
 // New makes a chain. Close must be called.
@@ -472,6 +481,9 @@ func (c *Chain) join(b *blob, to reading, todo []ztoc.Range, cl class, s *stream
 	if joined {
 		c.stats.Joined++
 	}
+	if cl == demand && trust {
+		c.readAhead(b, ztoc.Range{Start: w.need[0].Start, End: w.need[len(w.need)-1].End})
+	}
 	c.pump()
 	return w, nil
 }
@@ -580,7 +592,7 @@ func (c *Chain) Prefetch(ctx context.Context, ref ztoc.BlobRef, ranges []ztoc.Ra
 	var wanted []ztoc.Range // neighbours joined over small gaps: a gap costs less than a request
 	for _, r := range ranges {
 		r = whole.Intersect(r)
-		if n := len(wanted); n > 0 && r.Start >= wanted[n-1].Start && r.Start <= wanted[n-1].End+prefetchGap {
+		if n := len(wanted); n > 0 && r.Start >= wanted[n-1].Start && r.Start <= wanted[n-1].End+max(prefetchGap, c.roundTrip()/4) {
 			wanted[n-1].End = max(wanted[n-1].End, r.End)
 			continue
 		}

@@ -30,6 +30,11 @@
 // Stream gives a whole blob in order, for the first pull. It is a reader with a flight that runs ahead
 // of it, by a bounded distance; other readers join it.
 //
+// With Options.Window the chain hides latency (link.go). It measures the bandwidth-delay product of the origin's
+// responses and derives from it the segments of a stream, which it fetches in parallel, the unit of a miss, the gaps
+// that a prefetch bridges, and the read-ahead of sequential misses. If the origin ignores a range, one request for the
+// whole blob replaces all others (sweep.go).
+//
 // Memory: a flight holds what has arrived and is not in the store yet: one chunk. When the store keeps
 // nothing (no space) it holds up to 3 MiB, so that late joiners are served; with 8 flights that is 24
 // MiB, however many readers wait.

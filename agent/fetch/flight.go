@@ -59,6 +59,7 @@ type flight struct {
 	b     *blob
 	class class
 	force bool  // fetched even if the store says that it is present
+	sweep bool  // fetches the whole blob from an origin that ignores ranges; never cut
 	start int64 // where the request began
 	pos   int64 // [pos, end) is still to come
 	end   int64
@@ -212,8 +213,8 @@ func (f *flight) holds(todo []ztoc.Range) bool {
 }
 
 // far reports whether a demand read at pos should not wait for the flight to get there.
-func (f *flight) far(pos int64) bool {
-	return f.class != demand && (f.state == queued || pos-f.pos > demandAhead)
+func (f *flight) far(pos, roundTrip int64) bool {
+	return f.class != demand && !f.sweep && (f.state == queued || pos-f.pos > max(demandAhead, roundTrip))
 }
 
 // waits reports whether nothing has come of a running prefetch, or nothing more.

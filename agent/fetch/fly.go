@@ -13,6 +13,7 @@ import (
 func (c *Chain) fly(f *flight) {
 	defer c.wg.Done()
 	began := time.Now()
+	var responded time.Time
 	first := f.start
 	ask := ztoc.Range{Start: first, End: first}
 	err := func() error {
@@ -33,6 +34,11 @@ func (c *Chain) fly(f *flight) {
 			stop()
 			body.Close()
 		}()
+		if c.sweepInstead(f, body) {
+			return nil
+		}
+		responded = time.Now()
+		c.responded(f, responded.Sub(began))
 		if s, ok := body.(Sleeper); ok {
 			c.mu.Lock()
 			f.body, f.later = s, c.sleepers%phases*(chunkSize/phases)
@@ -47,6 +53,7 @@ func (c *Chain) fly(f *flight) {
 	f.release(f.claimed)
 	c.running[f.class]--
 	got := ztoc.Range{Start: first, End: f.pos}
+	c.link.transferred(got.Len(), time.Since(responded))
 	left := f.toCome()
 	dead := f.dead
 	f.remove()
@@ -64,6 +71,17 @@ func (c *Chain) fly(f *flight) {
 	}
 	if !ask.Empty() {
 		c.event(Event{Kind: Ended, Blob: f.b.ref, Range: got, Class: f.class.String(), At: time.Now(), Took: time.Since(began), Err: err})
+	}
+}
+
+// responded notes that f's response has begun. Its stream may fan out now, since the origin honours ranges.
+func (c *Chain) responded(f *flight, latency time.Duration) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.link.responded(latency)
+	if f.stream != nil {
+		f.stream.started = true
+		f.stream.fillWindow()
 	}
 }
 
@@ -104,8 +122,8 @@ func (c *Chain) room(f *flight) ([]byte, error) {
 			return nil, nil
 		}
 		awaited := f.b.awaited(f.toCome())
-		if f.stream != nil && f.want.gone && !awaited {
-			f.end = f.pos // the stream was closed; others only needed it to come this far
+		if (f.stream != nil && f.want.gone || f.sweep && f.unstored) && !awaited {
+			f.end = f.pos // the stream was closed, or the sweep is not stored; others only needed it to come this far
 			c.mu.Unlock()
 			return nil, nil
 		}
@@ -154,6 +172,9 @@ func (c *Chain) room(f *flight) ([]byte, error) {
 func (c *Chain) ahead(f *flight) int64 {
 	if f.unstored {
 		return keepOther / 2
+	}
+	if c.parallel(f.b) {
+		return max(c.o.Ahead, c.o.Window)
 	}
 	return c.o.Ahead
 }
@@ -213,6 +234,7 @@ func (c *Chain) storeChunk(f *flight) {
 			st.Drop(r)
 		}
 	}
+	f.b.unstored = !kept
 	if kept {
 		for w := range f.b.waiters {
 			if w.stored && w.take(base, buf) {

@@ -22,7 +22,7 @@ func (c *Chain) cover(b *blob, need ztoc.Range, cl class, o coverOptions) (launc
 		i := b.at(pos)
 		if i < len(b.flights) && b.flights[i].pos <= pos {
 			f := b.flights[i]
-			if cl == demand && (f.far(pos) || c.o.PatientPrefetch && f.waits()) {
+			if cl == demand && (f.far(pos, c.roundTrip()) || c.o.PatientPrefetch && f.waits()) {
 				c.carve(f, ztoc.Range{Start: pos, End: min(need.End, f.end)})
 				continue
 			}
@@ -58,6 +58,9 @@ func (c *Chain) launch(b *blob, r ztoc.Range, cl class, o coverOptions) int64 {
 	wide := r
 	unit := c.unit(b)
 	switch {
+	case cl == streaming && c.parallel(b):
+		most = c.segment()
+		wide.End = min(r.Start+most, b.ref.Size)
 	case cl == streaming:
 		most = maxStream
 		wide.End = b.ref.Size
@@ -109,7 +112,7 @@ func (c *Chain) launch(b *blob, r ztoc.Range, cl class, o coverOptions) int64 {
 // unit is what a small read of b is widened to.
 func (c *Chain) unit(b *blob) int64 {
 	u := c.o.Unit
-	for 2*u <= min(b.came, c.o.MaxUnit) {
+	for 2*u <= min(b.came, max(c.o.MaxUnit, c.roundTrip()/2)) {
 		u *= 2
 	}
 	return u
@@ -290,9 +293,12 @@ func (c *Chain) ready(f *flight) bool {
 // prefetchSize bounds the next request of a Prefetch call. What was asked for first is wanted first, but
 // requests that run at once share the link: so the first ones are small, and each round doubles.
 func (c *Chain) prefetchSize(w *want) int64 {
+	if w == nil && c.roundTrip() > 0 { // read-ahead, spread over several connections
+		return min(max(prefetchStart, c.roundTrip()), c.o.MaxPrefetch)
+	}
 	if w == nil {
 		return c.o.MaxPrefetch
 	}
 	round := w.begun / (c.o.Requests - c.o.Reserved)
-	return min(prefetchStart<<min(round, 10), c.o.MaxPrefetch)
+	return min(max(prefetchStart, c.roundTrip())<<min(round, 10), c.o.MaxPrefetch)
 }

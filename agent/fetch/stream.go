@@ -18,6 +18,32 @@ type stream struct {
 	cancel context.CancelFunc
 	want   *want
 	pos    int64 // next byte to read; written by the reader under Chain.mu
+
+	// Guarded by Chain.mu.
+	started bool  // a request has been answered
+	planned int64 // fillWindow has requested everything before this offset
+}
+
+// parallel reports whether streams of b use several requests at once. The store holds what arrives out of order.
+func (c *Chain) parallel(b *blob) bool {
+	return c.o.Window >= 2*minSegment && b.ref.Size > 2*minSegment && c.o.Requests-c.o.Reserved > 1 &&
+		!b.unstored && !b.noRanges && b.kept.get() != nil
+}
+
+// fillWindow requests the segments ahead of the reader, up to two for each connection. The caller holds Chain.mu.
+func (s *stream) fillWindow() {
+	c, b := s.c, s.b
+	if !s.started || s.want.gone || c.closed || !c.parallel(b) {
+		return
+	}
+	segment := c.segment()
+	limit := s.pos + min(c.o.Window, 2*int64(c.o.Requests-c.o.Reserved)*segment)
+	for s.planned = max(s.planned, s.pos); s.planned < b.ref.Size && s.planned+segment <= limit; s.planned += segment {
+		for _, gap := range b.kept.get().Missing(ztoc.Range{Start: s.planned, End: min(s.planned+segment, b.ref.Size)}) {
+			c.cover(b, gap, streaming, coverOptions{stream: s, want: s.want, stored: true})
+		}
+	}
+	c.pump()
 }
 
 // Stream reads the whole blob in offset order and stores it on the way. Parts that the store has are read
@@ -70,6 +96,7 @@ func (s *stream) Read(p []byte) (int, error) {
 	}
 	s.c.mu.Lock()
 	s.pos += n
+	s.fillWindow()
 	for _, f := range s.b.flights {
 		if f.stream == s {
 			f.poke()

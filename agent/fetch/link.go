@@ -1,0 +1,87 @@
+package fetch
+
+import (
+	"time"
+
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+const (
+	// distantLatency is the latency from which fetching more than was requested pays off.
+	distantLatency = 10 * time.Millisecond
+	// minRateSample is the smallest response that says something about the rate.
+	minRateSample = 256 << 10
+
+	maxRoundTrip = 4 << 20 // bounds link.roundTrip
+	minSegment   = 8 << 20 // bytes of one request of a parallel stream
+)
+
+// A link estimates the connection to the origin from recent requests. It is guarded by Chain.mu.
+type link struct {
+	latencies      [8]time.Duration // ring
+	responses      int
+	bytes, seconds float64 // of response bodies; both decay
+}
+
+func (l *link) responded(latency time.Duration) {
+	l.latencies[l.responses%len(l.latencies)] = latency
+	l.responses++
+}
+
+func (l *link) transferred(bytes int64, took time.Duration) {
+	if bytes >= minRateSample {
+		l.bytes, l.seconds = l.bytes*0.75+float64(bytes), l.seconds*0.75+took.Seconds()
+	}
+}
+
+// roundTrip is the bandwidth-delay product of one response: the bytes that cost as much time as another request. It is
+// 0 for a nearby or unmeasured origin. The lowest recent latency counts, since handshakes and queues inflate the rest.
+func (l *link) roundTrip() int64 {
+	latency := l.latencies[0]
+	for _, d := range l.latencies[:min(l.responses, len(l.latencies))] {
+		latency = min(latency, d)
+	}
+	if l.responses < 3 || l.bytes == 0 || latency < distantLatency {
+		return 0
+	}
+	return int64(min(l.bytes/l.seconds*latency.Seconds(), maxRoundTrip)) / blockSize * blockSize
+}
+
+// roundTrip is link.roundTrip, within what Options.Window allows.
+func (c *Chain) roundTrip() int64 { return min(c.link.roundTrip(), c.o.Window/8/blockSize*blockSize) }
+
+// segment is the request size of a parallel stream: a connection waits for about a fifth of its time.
+func (c *Chain) segment() int64 { return max(minSegment, 4*c.roundTrip()) }
+
+// readAhead prefetches behind a miss that continues a sequential read. It fetches at most as much as the reader has
+// covered so far, which bounds the waste when the reader stops.
+func (c *Chain) readAhead(b *blob, miss ztoc.Range) {
+	st, most := b.kept.get(), 8*c.roundTrip()
+	if st == nil || most == 0 || b.unstored {
+		return
+	}
+	end := miss.Start / blockSize * blockSize
+	if i := b.at(miss.Start); i < len(b.flights) {
+		end = min(end, b.flights[i].start) // its bytes may not be stored yet
+	}
+	run := ztoc.Range{Start: max(0, end-most), End: end}
+	if run.Empty() {
+		return
+	}
+	for _, gap := range st.Missing(run) {
+		if i := b.at(gap.Start); i == len(b.flights) || b.flights[i].start > gap.Start {
+			run.Start = gap.End
+		}
+	}
+	unit := c.unit(b)
+	if run.Len() < 2*unit {
+		return
+	}
+	ahead := ztoc.Range{Start: miss.End, End: min((miss.End+run.Len())/unit*unit, b.ref.Size)}
+	if ahead.Empty() {
+		return
+	}
+	for _, gap := range st.Missing(ahead) {
+		c.cover(b, gap, prefetch, coverOptions{stored: true})
+	}
+}
