@@ -175,7 +175,8 @@ func TestTokenServerTroubles(t *testing.T) {
 		{"no token", registry.Answer(200, `{"expires_in":5}`), 0, ErrProtocol},
 		{"token with line break", registry.Answer(200, `{"token":"a\r\nX: y"}`), 0, ErrProtocol},
 		{"huge", registry.Answer(200, `{"token":"`+strings.Repeat("x", maxToken)+`"}`), 0, ErrProtocol},
-		{"redirect", registry.Answer(302, "", "Location", "http://127.0.0.1:1/"), 0, ErrUnauthorized},
+		{"redirect", registry.Answer(302, "", "Location", "/token"), 1, nil},
+		{"redirect loop", registry.Answer(302, "", "Location", "/token"), 0, ErrUnauthorized},
 		{"worthless token", registry.Answer(200, `{"access_token":"abc"}`), 0, ErrUnauthorized},
 	}
 	for _, tt := range tests {

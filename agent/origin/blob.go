@@ -35,7 +35,7 @@ func (r *remote) Blob(ctx context.Context, d ztoc.Digest, rng ztoc.Range) (io.Re
 
 // Reject has the blob asked for elsewhere from now on, where there is an elsewhere: what the last one gave of it was wrong.
 func (r *remote) Reject(d ztoc.Digest, _ ztoc.Range, _ error) {
-	if e := r.up.giver(d); e != nil {
+	if e, ok := r.up.lastSource.Get(d); ok {
 		e.reject(d)
 	}
 }
@@ -57,7 +57,18 @@ type body struct {
 	w    *watched
 	err  error // sticky
 
+	unwanted int64 // bytes of a that precede next
+	ignored  bool  // a holds the whole blob, although a part was requested
+
 	waker waker
+}
+
+// RangeIgnored reports whether the server is sending the whole blob for this part of it. Nothing is downloaded and
+// discarded before the first Read.
+func (b *body) RangeIgnored() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.ignored
 }
 
 // WakeAt says how many bytes are worth waking up for to whoever reads the body; 1: any. It may be called while another goroutine reads.
@@ -82,10 +93,15 @@ func (b *body) Read(p []byte) (int, error) {
 			}
 			continue
 		}
+		if err := b.skip(); err != nil {
+			b.broke(err)
+			continue
+		}
 		n, err := b.w.Read(p[:min(int64(len(p)), b.end-b.next)])
 		b.next += int64(n)
 		if n > 0 {
 			b.p.progress()
+			watchdogOf(b.ctx).credit(time.Duration(n) * time.Second / stallRate)
 			if err != nil && b.next < b.end {
 				b.broke(err)
 			}
@@ -152,10 +168,9 @@ func (b *body) broke(err error) {
 		err = io.ErrUnexpectedEOF
 	}
 	b.r.c.n.resumed.Add(1)
-	e, t0, signed := b.a.e, b.a.t0, b.a.signed
+	b.a.e.dropSigned(b.d, b.a.signed)
+	b.a.failed()
 	b.finish(bare(err))
-	e.dropSigned(b.d, signed)
-	e.failed(t0)
 	b.p.tries++
 }
 
@@ -189,16 +204,10 @@ func (b *body) open() error {
 		}
 		skip, err := b.accept(c, a)
 		if err == nil {
-			b.r.up.answered(b.d, a.e)
+			b.r.up.lastSource.Add(b.d, a.e)
 			b.a, b.w = a, &watched{a: a, left: a.ContentLength, min: b.r.c.o.MinRate, window: b.r.c.o.RateWindow, waker: &b.waker}
 			b.waker.use(a.conn)
-			if err := b.skip(skip); err != nil {
-				b.broke(err)
-				if b.err != nil {
-					return b.err
-				}
-				return b.open()
-			}
+			b.unwanted = skip
 			return nil
 		}
 		sentinel := ErrProtocol
@@ -206,7 +215,7 @@ func (b *body) open() error {
 			sentinel = ErrDigest
 		}
 		b.no[a.e] = a.refuse(b.r, c, elsewhere, sentinel, strings.TrimPrefix(err.Error(), ErrDigest.Error()+": "), "tell the administrator of "+a.rec.Host)
-		a.e.failed(a.t0)
+		a.failed()
 	}
 }
 
@@ -219,12 +228,14 @@ func (b *body) accept(c *call, a *answer) (skip int64, err error) {
 		return 0, errors.New("a web page instead of a blob; is there a login page between us?")
 	}
 	size := int64(-1)
-	if a.StatusCode == http.StatusOK {
-		size = a.ContentLength
-		if b.next > 0 {
-			a.e.noRange.Store(true)
-			skip = b.next
-		}
+	full := a.StatusCode == http.StatusOK
+	b.ignored = full && (b.next > 0 || b.end >= 0 && b.end < a.ContentLength)
+	a.e.fullStatus.Store(full)
+	if b.ignored || !full {
+		a.e.noRange.Store(b.ignored)
+	}
+	if full {
+		size, skip = a.ContentLength, b.next
 	} else {
 		cr, ok := parseContentRange(a.Header.Get("Content-Range"))
 		switch {
@@ -258,7 +269,9 @@ func (b *body) accept(c *call, a *answer) (skip int64, err error) {
 }
 
 // skip reads and drops what a server sends that ignores Range.
-func (b *body) skip(n int64) error {
+func (b *body) skip() error {
+	n := b.unwanted
+	b.unwanted = 0
 	buf := make([]byte, min(n, 64<<10))
 	for n > 0 {
 		k, err := b.w.Read(buf[:min(n, int64(len(buf)))])
@@ -300,12 +313,12 @@ func (w *watched) Read(p []byte) (int, error) {
 	if w.timer == nil {
 		w.timer = time.AfterFunc(time.Hour, func() {
 			// Something may have come, only not as much as was worth waking up for.
-			if !w.waker.rouse(func() { w.timer.Reset(e.idle) }) {
+			if !w.waker.rouse(func() { w.timer.Reset(e.idle()) }) {
 				stop(errStalled)
 			}
 		})
 	}
-	w.timer.Reset(e.idle)
+	w.timer.Reset(e.idle())
 	w.waker.begin(w.left)
 	e.active.Add(1)
 	n, err := w.a.Body.Read(p)

@@ -1,14 +1,14 @@
 package origin
 
 import (
+	"cmp"
 	"context"
-	"encoding/json"
+	"errors"
 	"fmt"
-	"os"
-	"strings"
+	"slices"
+	"time"
 
-	"github.com/google/go-containerregistry/pkg/authn"
-	"github.com/google/go-containerregistry/pkg/name"
+	"github.com/muster-hpc/muster/agent/origin/internal/credentials"
 )
 
 // A Credential is what a host is shown. At most one of its three forms is used: a registry token as it
@@ -27,7 +27,7 @@ func (c Credential) String() string {
 	if c.Empty() {
 		return "anonymous"
 	}
-	return "credential of " + clean(c.Username)
+	return "credential of " + clean(cmp.Or(c.Username, "a token holder"))
 }
 
 // GoString hides everything too.
@@ -47,69 +47,111 @@ func Static(host string, c Credential) Credentials {
 	}
 }
 
-// Docker looks where docker, podman and skopeo of the calling user look: ~/.docker/config.json,
-// $DOCKER_CONFIG, $REGISTRY_AUTH_FILE, containers/auth.json, and the credential helpers named there.
-// It runs programs of the user, so a daemon running as root must not use it for others.
+// Docker finds the calling user's credentials where docker, podman, enroot and Apptainer keep them; docs/registries.md
+// has the order. A broken source is an error only if no other has credentials. It runs the user's credential helpers,
+// so a daemon running as root must not use it for others.
 func Docker() Credentials {
 	return func(ctx context.Context, host, repository string) (Credential, error) {
-		if host == dockerHub || host == dockerHubAPI {
-			host = name.DefaultRegistry
-		}
-		reg, err := name.NewRegistry(host)
-		if err != nil {
-			return Credential{}, err
-		}
-		a, err := authn.Resolve(ctx, authn.DefaultKeychain, reg.Repo(repository))
-		if err != nil {
-			return Credential{}, fmt.Errorf("docker's config: %w", err)
-		}
-		if a == authn.Anonymous {
-			return Credential{}, nil
-		}
-		cfg, err := authn.Authorization(ctx, a)
-		if err != nil {
-			return Credential{}, fmt.Errorf("docker's config: %w", err)
-		}
-		return Credential{
-			Username: cfg.Username, Password: cfg.Password,
-			IdentityToken: cfg.IdentityToken, RegistryToken: cfg.RegistryToken,
-		}, nil
-	}
-}
-
-// AuthFile looks into a file that docker or podman login has written, each time anew. It runs no helpers, so a daemon may use it. Of several entries for a
-// host the one for the repository, or for the longest part of its name, counts.
-func AuthFile(path string) Credentials {
-	return func(_ context.Context, host, repository string) (Credential, error) {
-		var file struct {
-			Auths map[string]authn.AuthConfig `json:"auths"`
-		}
-		b, err := os.ReadFile(path)
-		if err == nil {
-			err = json.Unmarshal(b, &file)
-		}
-		if err != nil {
-			return Credential{}, fmt.Errorf("logins for registries: %s: %w", path, err)
-		}
-		var c authn.AuthConfig
-		longest, whole := 0, hubName(host)+"/"+repository+"/"
-		for key, of := range file.Auths {
-			if key = hubName(key) + "/"; len(key) > longest && strings.HasPrefix(whole, key) {
-				c, longest = of, len(key)
+		search := searchOf(ctx)
+		conf, _ := loadRegistriesConf() // errors are logged when a repository is opened
+		query := credentials.Query{Host: host, Repository: repository, Indirect: search.indirect, Helpers: conf.CredentialHelpers}
+		var errs []error
+		for found, err := range credentials.Find(ctx, query) {
+			if err != nil {
+				errs = append(errs, err)
+			} else if cred := Credential(found); !slices.Contains(search.rejected, cred) {
+				return cred, nil
 			}
 		}
-		return Credential{Username: c.Username, Password: c.Password, IdentityToken: c.IdentityToken, RegistryToken: c.RegistryToken}, nil
+		return Credential{}, errors.Join(errs...)
 	}
 }
 
-// hubName is a registry, or a repository of it, as people write it, where docker writes "https://index.docker.io/v1/".
-func hubName(key string) string {
-	if _, rest, ok := strings.Cut(key, "://"); ok {
-		key = strings.TrimSuffix(strings.TrimSuffix(strings.TrimSuffix(rest, "/"), "/v1"), "/v2")
+// CredentialVariables lists the environment variables that Docker reads, other than HOME and PATH.
+func CredentialVariables() []string { return credentials.Variables() }
+
+// CredentialFiles lists paths of which one exists if Docker can find anything for a user who sets none of
+// CredentialVariables. It lets a privileged caller avoid starting a process as that user.
+func CredentialFiles(home string, uid uint32) []string {
+	files := append(credentials.DefaultFiles(home, int(uid)), home+"/.config/containers")
+	if conf, _ := loadRegistriesConf(); len(conf.CredentialHelpers) > 0 {
+		files = append(files, containersDir)
 	}
-	host, path, _ := strings.Cut(key, "/")
-	if host == name.DefaultRegistry || host == dockerHubAPI {
-		host = dockerHub
+	return files
+}
+
+// AuthFile reads a file written by docker login or podman login, on every lookup. It runs no helpers, so a daemon may
+// use it. The entry with the longest matching namespace applies.
+func AuthFile(path string) Credentials {
+	return func(_ context.Context, host, repository string) (Credential, error) {
+		found, err := credentials.InFile(path, credentials.Query{Host: host, Repository: repository})
+		if err != nil {
+			return Credential{}, fmt.Errorf("registry credentials: %s: %w", path, err)
+		}
+		return Credential(found), nil
 	}
-	return strings.TrimSuffix(host+"/"+path, "/")
+}
+
+// A search narrows a lookup. It travels in the context, for Credentials that have several candidates.
+type search struct {
+	rejected []Credential
+	indirect bool // the host is a mirror or a redirect target
+}
+
+type searchKey struct{}
+
+func searchOf(ctx context.Context) search {
+	s, _ := ctx.Value(searchKey{}).(search)
+	return s
+}
+
+const (
+	maxCredentials = 6                // candidates tried for one host
+	lookupTimeout  = 15 * time.Second // a home directory may hang
+)
+
+// credential returns the best credential for e that is not in rejected, or none. The error, which is also logged, says
+// that a source is broken; the caller continues anonymously.
+func (c *Client) credential(ctx context.Context, e *endpoint, repository string, rejected []Credential) (Credential, error) {
+	if c.o.Credentials == nil || e.cfg.anonymous || len(rejected) >= maxCredentials {
+		return Credential{}, nil
+	}
+	resume := watchdogOf(ctx).suspend()
+	defer resume()
+	lookup, cancel := context.WithTimeout(context.WithValue(ctx, searchKey{}, search{rejected, e.cfg.indirect}), lookupTimeout)
+	defer cancel()
+	type result struct {
+		cred Credential
+		err  error
+	}
+	done := make(chan result, 1)
+	go func() { // abandoned if it hangs in the file system
+		cred, err := c.o.Credentials(lookup, e.loginHost(), repository)
+		done <- result{cred, err}
+	}()
+	var got result
+	select {
+	case got = <-done:
+	case <-lookup.Done():
+		got.err = context.Cause(lookup)
+	}
+	if ctx.Err() == nil && len(rejected) == 0 {
+		c.warn("continuing without registry credentials", got.err)
+	}
+	if got.err != nil || slices.Contains(rejected, got.cred) {
+		return Credential{}, got.err
+	}
+	return got.cred, nil
+}
+
+// loginHost is the name under which e's credentials are stored.
+func (e *endpoint) loginHost() string {
+	if e.host == dockerHubAPI {
+		return dockerHub
+	}
+	return e.host
+}
+
+func (e *endpoint) loginHint() string {
+	return "check the name; if the image is private, run docker login " + e.loginHost() + " or log in with podman, Apptainer or enroot"
 }

@@ -3,18 +3,15 @@
 //
 // A read of a part of a blob, which is what the rest of muster does most, goes like this:
 //
-//  1. [ParseReference] makes a [Reference] of what people write, and [Client.Repository] finds the places
-//     that answer for its registry: the mirrors of certs.d/HOST/hosts.toml in their order, then the
-//     registry itself. Nothing is asked yet.
-//  2. [Repository.Blob] asks the first of them that does not rest and has not lately said no (remote.doExcept).
-//     A mirror that fails is left alone for half a minute and more each time; a mirror's 404 is believed
-//     for a minute. The registry itself is asked again after a pause with full jitter, or when it says
-//     (Retry-After), and a 429 to one request quiets all.
-//  3. One question (remote.ask) follows redirects itself, so that nothing that proves who we are goes to
-//     another host: no Authorization, no client certificate, no header of hosts.toml. The signed URL that a
-//     blob redirects to is kept while it is valid; when it is refused, the registry is asked again.
-//  4. A 401, or a 403 where a token held before, makes a new token. The first request to be refused fetches
-//     it, the others refused with the same token wait for that one.
+//  1. [ParseReference] makes a [Reference], and [Client.Repository] lists its endpoints (upstream.go): the mirrors of
+//     hosts.toml and registries.conf, then the registry. Broken settings are logged and skipped.
+//  2. [Repository.Blob] tries the best endpoint, and the next as well when it fails or is slow (failover.go). A mirror
+//     that fails becomes the last choice for 30 s or more; its 404 is trusted for a minute. Retries use full jitter or
+//     Retry-After, and a 429 pauses all requests to the endpoint.
+//  3. An exchange (exchange.go) follows redirects itself, so that no Authorization header, client certificate or
+//     header of hosts.toml reaches another host. A blob's signed URL is reused until it expires or is refused.
+//  4. A token is renewed when it expires or is refused, once for all requests that share it (auth.go). The user's
+//     credentials are tried in turn, then anonymous access.
 //  5. The body (type body) hands on what arrives. When a response breaks, stalls for longer than
 //     Options.Idle, or trickles below Options.MinRate while others do not, the rest is asked for again from
 //     where it stopped. A server that answers 200 to a Range request has its bytes skipped, and is asked

@@ -3,78 +3,47 @@ package origin
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"math/rand/v2"
-	"net"
 	"net/http"
 	"net/url"
-	"os"
-	"path/filepath"
-	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	lru "github.com/hashicorp/golang-lru/v2"
+
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// An upstream is all the places that answer for one registry: its mirrors in the order configured, then
-// the registry itself.
-type upstream struct {
-	registry  string
-	stamp     string // of the configuration it was made from
-	endpoints []*endpoint
-
-	mu   sync.Mutex
-	gave map[ztoc.Digest]*endpoint // who answered last for a blob
-}
-
-// answered notes that bytes of a blob come from e.
-func (u *upstream) answered(d ztoc.Digest, e *endpoint) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if len(u.gave) >= maxRemembered {
-		clear(u.gave)
-	}
-	if u.gave == nil {
-		u.gave = map[ztoc.Digest]*endpoint{}
-	}
-	u.gave[d] = e
-}
-
-// giver is who answered last for a blob; nil when nobody has.
-func (u *upstream) giver(d ztoc.Digest) *endpoint {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	return u.gave[d]
-}
-
-// An endpoint is one of them, with what was learned about it.
+// An endpoint is a registry or one of its mirrors, with what was learned about it.
 type endpoint struct {
-	host   string // for people
+	c      *Client
+	host   string
 	mirror bool
-	ns     string // registry a mirror is asked about; empty for the registry itself
 	cfg    hostConfig
-	own    *http.Client // for the endpoint itself
-	other  *http.Client // for hosts it redirects to: no client certificates, no headers of hosts.toml
-	idle   time.Duration
-	scheme atomic.Pointer[string] // overrides cfg.base.Scheme once a loopback host turned out to speak TLS
-	report func(Request)
+	own    *http.Client           // for the endpoint itself
+	other  *http.Client           // for hosts it redirects to: no client certificates, no headers of hosts.toml
+	scheme atomic.Pointer[string] // overrides cfg.base.Scheme; see switchScheme
 
-	answered atomic.Bool  // ever, with anything that is HTTP
-	noRange  atomic.Bool  // answered 200 to a ranged request
-	floor    atomic.Int64 // minimum rate; sinks while everything here is slow
-	active   atomic.Int64 // bodies being waited for
-	moved    atomic.Int64 // bytes received, for the rate of the whole host
+	schemeKnown atomic.Bool  // it has responded over the current scheme
+	answered    atomic.Bool  // it has served a request
+	noRange     atomic.Bool  // it ignored the latest Range header
+	fullStatus  atomic.Bool  // its latest response to a range was 200, which is legitimate if the range is the whole blob
+	lastResort  atomic.Bool  // a mirror that had to be used while in back-off: it gets the registry's timeouts
+	floor       atomic.Int64 // minimum rate; sinks while everything here is slow
+	active      atomic.Int64 // bodies being waited for
+	moved       atomic.Int64 // bytes received, for the rate of the whole host
 
-	mu     sync.Mutex
-	rest   time.Time                 // not to be asked before
-	fails  int                       // rests in a row
-	misses map[string]time.Time      // path → until when its 404 is believed
-	wrong  map[ztoc.Digest]time.Time // until when its bytes of a blob are the last choice
-	signed map[ztoc.Digest]signedURL
-	auths  map[string]*authorizer // by scope
+	misses  *lru.Cache[string, time.Time]      // by path: until when a mirror's 404 is trusted
+	wrong   *lru.Cache[ztoc.Digest, time.Time] // until when it is the last choice for a blob
+	signed  *lru.Cache[ztoc.Digest, signedURL]
+	auths   *lru.Cache[string, *authorizer] // by scope
+	targets *lru.Cache[url.URL, *endpoint]  // registries that it redirects to
+
+	mu      sync.Mutex
+	paused  time.Time // no request before then, at the endpoint's demand
+	backoff time.Time // other endpoints are preferred until then
+	fails   int       // consecutive back-offs
 }
 
 type signedURL struct {
@@ -83,175 +52,55 @@ type signedURL struct {
 }
 
 const (
-	mirrorRest    = 30 * time.Second // a mirror that failed is left alone this long, doubled each time
-	maxMirrorRest = 5 * time.Minute
-	missLife      = time.Minute
-	wrongLife     = 10 * time.Minute
-	maxRemembered = 4096 // entries of misses and signed
+	mirrorBackoff    = 30 * time.Second // doubled with each consecutive failure
+	maxMirrorBackoff = 5 * time.Minute
+	missLife         = time.Minute
+	wrongLife        = 10 * time.Minute
 )
 
-// upstream finds or builds the endpoints of registry. A changed hosts.toml counts from the next repository
-// that is opened, as with containerd.
-func (c *Client) upstream(registry string) (*upstream, error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	stamp := c.certs.stamp(registry)
-	if u := c.upstreams[registry]; u != nil && u.stamp == stamp {
-		return u, nil
-	}
-	f, _, err := c.certs.lookup(registry)
-	if err != nil {
-		return nil, err
-	}
-	u := &upstream{registry: registry, stamp: stamp}
-	server := f.server
-	server.named = server.base.Host != ""
-	if server.base.Host == "" {
-		host := registry
-		if host == dockerHub {
-			host = dockerHubAPI
-		}
-		scheme := "https"
-		if c.plain(registry) {
-			scheme = "http"
-		}
-		server.base = url.URL{Scheme: scheme, Host: host, Path: "/v2"}
-		if len(f.hosts) == 0 && (len(server.ca) > 0 || len(server.clients) > 0) {
-			server.base.Scheme = "https" // who configures certificates means TLS
-		}
-		if !server.pull && !server.resolve && !server.push {
-			server.pull, server.resolve, server.push = true, true, true
-		}
-	}
-	for _, h := range f.hosts {
-		if slices.Contains(c.o.Except, h.base.Host) {
-			continue
-		}
-		h.named = true
-		// A host that is the registry itself carries the registry's settings; it is no mirror.
-		e, err := c.endpoint(registry, h, h.base.Host != server.base.Host)
-		if err != nil {
-			return nil, certsError(registry, filepath.Join(c.o.CertsDir, registry), err)
-		}
-		u.endpoints = append(u.endpoints, e)
-	}
-	if !slices.ContainsFunc(f.hosts, func(h hostConfig) bool { return h.base == server.base && h.pull && h.resolve && h.push }) {
-		e, err := c.endpoint(registry, server, false)
-		if err != nil {
-			return nil, certsError(registry, filepath.Join(c.o.CertsDir, registry), err)
-		}
-		u.endpoints = append(u.endpoints, e)
-	}
-	if len(c.upstreams) >= maxRemembered { // users name what they like
-		clear(c.upstreams)
-	}
-	c.upstreams[registry] = u
-	return u, nil
+// endpoint makes the endpoint of a configured host. The caller holds Client.mu.
+func (c *Client) endpoint(h hostConfig) *endpoint {
+	e := c.newEndpoint(h)
+	dial := cmp.Or(h.dial, min(c.o.Idle, 30*time.Second))
+	e.own = c.httpClient(h, dial)
+	h.clients, h.named = nil, false
+	e.other = c.httpClient(h, dial)
+	return e
 }
 
-// plain reports whether a registry is spoken to without TLS.
-func (c *Client) plain(registry string) bool {
-	host := registry
-	if h, _, err := net.SplitHostPort(registry); err == nil {
-		host = h
-	}
-	for _, p := range c.o.PlainHTTP {
-		if p == "*" || p == registry || p == host {
-			return true
-		}
-	}
-	return loopback(registry)
-}
-
-func loopback(hostport string) bool {
-	host := hostport
-	if h, _, err := net.SplitHostPort(hostport); err == nil {
-		host = h
-	}
-	ip := net.ParseIP(strings.Trim(host, "[]"))
-	return host == "localhost" || strings.HasSuffix(host, ".localhost") || ip != nil && ip.IsLoopback()
-}
-
-// endpoint makes one. The caller holds Client.mu.
-func (c *Client) endpoint(registry string, h hostConfig, mirror bool) (*endpoint, error) {
+func (c *Client) newEndpoint(h hostConfig) *endpoint {
 	e := &endpoint{
-		host: h.base.Host, mirror: mirror, cfg: h, idle: c.o.Idle,
-		misses: map[string]time.Time{}, wrong: map[ztoc.Digest]time.Time{}, signed: map[ztoc.Digest]signedURL{}, auths: map[string]*authorizer{},
+		c: c, host: h.base.Host, mirror: h.mirror, cfg: h,
+		misses: newCache[string, time.Time](), wrong: newCache[ztoc.Digest, time.Time](), signed: newCache[ztoc.Digest, signedURL](),
+		auths: newCache[string, *authorizer](), targets: newCache[url.URL, *endpoint](),
 	}
 	e.floor.Store(c.o.MinRate)
-	e.report = c.record
-	if mirror {
-		e.ns = registry
-		e.idle = c.o.MirrorIdle
-	}
-	dial := cmp.Or(h.dial, min(e.idle, 30*time.Second))
-	var err error
-	if e.own, err = c.httpClient(h, dial); err != nil {
-		return nil, err
-	}
-	h.clients, h.named = nil, false
-	e.other, err = c.httpClient(h, dial)
-	return e, err
+	return e
 }
 
-// httpClient is the client for hosts configured as h. Endpoints with the same certificates share one, so
-// that the limit on connections is one per host, not one per registry that the host mirrors. It follows no
-// redirects: ask does, and knows what must not follow. The caller holds Client.mu.
-func (c *Client) httpClient(h hostConfig, dial time.Duration) (*http.Client, error) {
-	guarded := c.o.Networks != nil && !h.named
-	key := fmt.Sprint(h.skipVerify, dial, guarded)
-	for _, f := range slices.Concat(h.ca, slices.Concat(pairs(h.clients)...)) {
-		key += " " + f
-		if st, err := os.Stat(f); err == nil {
-			key += fmt.Sprint(st.ModTime().UnixNano())
-		}
+// redirectTarget holds the authentication state for a registry that e redirects to.
+func (e *endpoint) redirectTarget(u *url.URL) *endpoint {
+	base := url.URL{Scheme: u.Scheme, Host: u.Host}
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	t, ok := e.targets.Get(base)
+	if !ok {
+		t = e.c.newEndpoint(hostConfig{
+			base: base, mirror: e.mirror, indirect: e.cfg.indirect || u.Host != e.host,
+			anonymous: u.Scheme == "http" && !e.c.plain(u.Host),
+		})
+		t.own, t.other = e.other, e.other
+		e.targets.Add(base, t)
 	}
-	if client := c.clients[key]; client != nil {
-		return client, nil
-	}
-	t, err := h.tlsConfig()
-	if err != nil {
-		return nil, err
-	}
-	var p http.Protocols
-	p.SetHTTP1(true) // HTTP/2 would put all requests on one connection: one stall stalls all
-	d := &net.Dialer{Timeout: dial, KeepAlive: 15 * time.Second}
-	proxy, connect := c.o.Proxy, d.DialContext
-	if guarded {
-		g := &guard{listed: c.o.Networks, choose: c.o.Proxy}
-		proxy = g.proxy
-		connect = func(ctx context.Context, network, hostport string) (net.Conn, error) {
-			own := *d
-			own.Control = g.control(hostport)
-			return own.DialContext(ctx, network, hostport)
-		}
-	}
-	client := &http.Client{
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
-		Transport: &http.Transport{
-			Proxy:                  proxy,
-			DialContext:            connect,
-			TLSClientConfig:        t,
-			TLSHandshakeTimeout:    dial,
-			IdleConnTimeout:        90 * time.Second,
-			MaxConnsPerHost:        c.o.MaxConns,
-			MaxIdleConnsPerHost:    c.o.MaxConns,
-			DisableCompression:     true, // blobs are compared byte by byte
-			ReadBufferSize:         64 << 10,
-			MaxResponseHeaderBytes: 64 << 10,
-			Protocols:              &p,
-		},
-	}
-	c.clients[key] = client
-	return client, nil
+	return t
 }
 
-func pairs(list [][2]string) [][]string {
-	out := make([][]string, len(list))
-	for i := range list {
-		out[i] = list[i][:]
+// idle is how long a response may stall.
+func (e *endpoint) idle() time.Duration {
+	if e.mirror && !e.lastResort.Load() {
+		return e.c.o.MirrorIdle
 	}
-	return out
+	return e.c.o.Idle
 }
 
 // baseURL is the API's root as it is spoken to now.
@@ -274,140 +123,116 @@ func (e *endpoint) can(c *call) bool {
 	}
 }
 
-// sleeps is how long e is not to be asked.
+// sleeps is how much longer requests to e are paused.
 func (e *endpoint) sleeps(now time.Time) time.Duration {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	return e.rest.Sub(now)
+	return e.paused.Sub(now)
 }
 
-// quiet makes everybody leave e alone until d from now.
+// quiet pauses all requests to e for d.
 func (e *endpoint) quiet(d time.Duration) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if t := time.Now().Add(d); t.After(e.rest) {
-		e.rest = t
+	if t := time.Now().Add(d); t.After(e.paused) {
+		e.paused = t
 	}
 }
 
-// failed notes that a request begun at started got nothing useful. A mirror is then left alone for a
-// while; the registry itself is not, for there is nobody else to ask.
+// failed puts a mirror in back-off after a request that began at started. The registry is the last choice anyway.
 func (e *endpoint) failed(started time.Time) {
-	if !e.mirror {
-		return
-	}
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	now := time.Now()
-	if e.rest.After(now) || e.rest.After(started) {
-		return // one outage, noticed by many
+	if !e.mirror || e.backoff.After(started) { // many requests notice one outage
+		return
 	}
-	d := min(mirrorRest<<min(e.fails, 8), maxMirrorRest)
-	e.rest = now.Add(d)
+	e.backoff = time.Now().Add(min(mirrorBackoff<<min(e.fails, 8), maxMirrorBackoff))
 	e.fails++
 }
 
-func (e *endpoint) worked() {
+// worked notes a success. It ends the back-off if the request was sent in spite of it.
+func (e *endpoint) worked(despiteBackoff bool) {
 	e.answered.Store(true)
-	if !e.mirror {
-		return
-	}
-	e.mu.Lock()
-	e.fails = 0
-	e.mu.Unlock()
-}
-
-// missed reports whether e lately said it does not have path; miss makes it remember.
-func (e *endpoint) missed(path string) bool {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	t, ok := e.misses[path]
-	return ok && time.Now().Before(t)
+	if e.fails = 0; despiteBackoff {
+		e.backoff = time.Time{}
+	}
+}
+
+func (e *endpoint) demoted() bool {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return time.Now().Before(e.backoff)
+}
+
+// missed reports whether a mirror recently responded 404 for path.
+func (e *endpoint) missed(path string) bool {
+	until, _ := e.misses.Get(path)
+	return time.Now().Before(until)
 }
 
 func (e *endpoint) miss(path string) {
-	if !e.mirror {
-		return
+	if e.mirror {
+		e.misses.Add(path, time.Now().Add(missLife))
 	}
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	if len(e.misses) >= maxRemembered {
-		clear(e.misses)
-	}
-	e.misses[path] = time.Now().Add(missLife)
 }
 
-// rank orders those that could be asked for c: who gave wrong bytes of the blob comes last, and for a part of a blob who ignores
-// ranges before that.
+// rank orders the candidates for c; lower is better.
 func (e *endpoint) rank(c *call) (n int) {
 	if c.rng.Start > 0 && e.noRange.Load() {
-		n = 1
+		n++
 	}
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	if t, ok := e.wrong[c.digest]; ok && time.Now().Before(t) {
+	if e.demoted() {
 		n += 2
+	}
+	if e.corrupt(c.digest) {
+		n += 4
 	}
 	return n
 }
 
 // reject makes e the last choice for a blob for a while.
 func (e *endpoint) reject(d ztoc.Digest) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	if len(e.wrong) >= maxRemembered {
-		clear(e.wrong)
-	}
-	e.wrong[d] = time.Now().Add(wrongLife)
-	delete(e.signed, d) // perhaps it was not e but where e sent us
+	e.wrong.Add(d, time.Now().Add(wrongLife))
+	e.signed.Remove(d) // the redirect target may be at fault
+}
+
+func (e *endpoint) corrupt(d ztoc.Digest) bool {
+	until, _ := e.wrong.Get(d)
+	return time.Now().Before(until)
 }
 
 func (e *endpoint) signedFor(d ztoc.Digest) *url.URL {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	s, ok := e.signed[d]
-	if !ok {
-		return nil
+	if s, _ := e.signed.Get(d); time.Now().Before(s.expires) {
+		return s.u
 	}
-	if time.Now().After(s.expires) {
-		delete(e.signed, d)
-		return nil
-	}
-	return s.u
+	return nil
 }
 
-func (e *endpoint) keepSigned(d ztoc.Digest, u *url.URL, until time.Time) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	if len(e.signed) >= maxRemembered {
-		clear(e.signed)
-	}
-	e.signed[d] = signedURL{u, until}
+func (e *endpoint) keepSigned(d ztoc.Digest, u *url.URL) {
+	e.signed.Add(d, signedURL{u, expiry(u, time.Now())})
 }
 
-// dropSigned forgets u, not a newer one that another request has brought meanwhile.
+// dropSigned forgets u, unless another request has replaced it meanwhile.
 func (e *endpoint) dropSigned(d ztoc.Digest, u *url.URL) {
-	if u == nil {
-		return
-	}
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	if e.signed[d].u == u {
-		delete(e.signed, d)
+	if s, ok := e.signed.Peek(d); ok && s.u == u {
+		e.signed.Remove(d)
 	}
 }
 
-// auth is the authorizer for a scope such as "repository:library/debian:pull".
-func (e *endpoint) auth(scope string) *authorizer {
+// auth returns the authorizer for a repository.
+func (e *endpoint) auth(repository string, push bool) *authorizer {
+	scope := "repository:" + repository + ":pull"
+	if push {
+		scope += ",push"
+	}
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	a := e.auths[scope]
-	if a == nil {
-		if len(e.auths) >= maxRemembered {
-			clear(e.auths)
-		}
-		a = &authorizer{scope: scope, fetch: make(chan struct{}, 1)}
-		e.auths[scope] = a
+	a, ok := e.auths.Get(scope)
+	if !ok {
+		a = &authorizer{e: e, repository: repository, scope: scope, renewing: make(chan struct{}, 1)}
+		e.auths.Add(scope, a)
 	}
 	return a
 }

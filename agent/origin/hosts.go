@@ -1,9 +1,7 @@
 package origin
 
 import (
-	"bytes"
-	"crypto/tls"
-	"crypto/x509"
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -18,9 +16,11 @@ import (
 
 	"github.com/pelletier/go-toml/v2"
 	"github.com/pelletier/go-toml/v2/unstable"
+
+	"github.com/muster-hpc/muster/agent/origin/internal/conffile"
 )
 
-// hostConfig is one host of a hosts.toml: a mirror, or the registry itself.
+// hostConfig is one configured host: a mirror, or the registry itself.
 type hostConfig struct {
 	base       url.URL // scheme, host and path of the API's root, "/v2" included
 	pull       bool
@@ -32,6 +32,13 @@ type hostConfig struct {
 	header     http.Header
 	dial       time.Duration // 0: not told
 	named      bool          // by the administrator: it is reached wherever it is
+
+	mirror          bool
+	ns              string // registry that a proxy is asked about
+	repository, tag string // replace those of the reference, if set
+	eitherScheme    bool   // both HTTP and HTTPS may be tried
+	indirect        bool   // not the registry that the user named
+	anonymous       bool   // credentials must not be sent
 }
 
 // hostsFile is one parsed hosts.toml.
@@ -43,10 +50,8 @@ type hostsFile struct {
 // certsDir finds a registry's configuration in containerd's layout of directories.
 type certsDir struct{ dir string }
 
-// maxHostsFile bounds a hosts.toml, bytes.
-const maxHostsFile = 1 << 20
-
 // lookup reads the configuration of registry (host or host:port). ok is false if there is none.
+// f is usable even with an error.
 func (c *certsDir) lookup(registry string) (f hostsFile, ok bool, err error) {
 	for _, name := range certsDirNames(registry) {
 		dir := filepath.Join(c.dir, name)
@@ -58,40 +63,20 @@ func (c *certsDir) lookup(registry string) (f hostsFile, ok bool, err error) {
 			return f, false, certsError(registry, dir, err)
 		}
 		file := filepath.Join(dir, "hosts.toml")
-		b, err := readLimited(file, maxHostsFile)
-		if errors.Is(err, fs.ErrNotExist) {
-			f, err = dockerCerts(dir)
-			if err != nil {
-				return f, false, certsError(registry, dir, err)
+		b, err := conffile.Read(file)
+		if len(b) > 0 {
+			if f, err = parseHosts(b, dir); err == nil {
+				return f, true, nil
 			}
-			return f, true, nil
 		}
-		if err == nil {
-			f, err = parseHosts(b, dir)
-		}
-		if err != nil {
+		// Like containerd, fall back on the directory's certificates if the file is missing, empty or broken.
+		f, dirErr := dockerCerts(dir)
+		if err = cmp.Or(err, dirErr); err != nil {
 			return f, false, certsError(registry, file, err)
 		}
 		return f, true, nil
 	}
 	return f, false, nil
-}
-
-// stamp changes when the files that lookup would read have changed.
-func (c *certsDir) stamp(registry string) string {
-	for _, name := range certsDirNames(registry) {
-		dir := filepath.Join(c.dir, name)
-		st, err := os.Stat(dir)
-		if err != nil || !st.IsDir() {
-			continue
-		}
-		s := fmt.Sprint(name, st.ModTime().UnixNano())
-		if st, err := os.Stat(filepath.Join(dir, "hosts.toml")); err == nil {
-			s += fmt.Sprint(" ", st.ModTime().UnixNano(), st.Size())
-		}
-		return s
-	}
-	return ""
 }
 
 func certsError(registry, file string, err error) error {
@@ -107,17 +92,6 @@ func certsDirNames(registry string) []string {
 	}
 	names = append(names, registry, "_default")
 	return slices.DeleteFunc(names, func(n string) bool { return strings.ContainsAny(n, `/\`) || n == "." || n == ".." })
-}
-
-func readLimited(file string, limit int64) ([]byte, error) {
-	st, err := os.Stat(file)
-	if err != nil {
-		return nil, err
-	}
-	if !st.Mode().IsRegular() || st.Size() > limit {
-		return nil, fmt.Errorf("not a regular file of at most %d bytes", limit)
-	}
-	return os.ReadFile(file)
 }
 
 // tomlHost is a host's table as it stands in the file.
@@ -352,37 +326,12 @@ func dockerCerts(dir string) (hostsFile, error) {
 		case ".crt":
 			f.server.ca = append(f.server.ca, file)
 		case ".cert":
-			f.server.clients = append(f.server.clients, [2]string{file, strings.TrimSuffix(file, ".cert") + ".key"})
+			key := strings.TrimSuffix(file, ".cert") + ".key"
+			if _, err := os.Stat(key); errors.Is(err, fs.ErrNotExist) {
+				key = file
+			}
+			f.server.clients = append(f.server.clients, [2]string{file, key})
 		}
 	}
 	return f, nil
-}
-
-// tlsConfig loads what the files of c say.
-func (c hostConfig) tlsConfig() (*tls.Config, error) {
-	t := &tls.Config{MinVersion: tls.VersionTLS12, InsecureSkipVerify: c.skipVerify}
-	if len(c.ca) > 0 {
-		pool, err := x509.SystemCertPool()
-		if err != nil {
-			pool = x509.NewCertPool()
-		}
-		for _, f := range c.ca {
-			b, err := readLimited(f, 16<<20)
-			if err != nil {
-				return nil, fmt.Errorf("CA file %s: %w", f, err)
-			}
-			if !pool.AppendCertsFromPEM(bytes.TrimSpace(b)) {
-				return nil, fmt.Errorf("CA file %s: no certificate in it", f)
-			}
-		}
-		t.RootCAs = pool
-	}
-	for _, p := range c.clients {
-		cert, err := tls.LoadX509KeyPair(p[0], p[1])
-		if err != nil {
-			return nil, fmt.Errorf("client certificate %s: %w", p[0], err)
-		}
-		t.Certificates = append(t.Certificates, cert)
-	}
-	return t, nil
 }

@@ -111,6 +111,7 @@ func TestCertsDirOrder(t *testing.T) {
 	// docker's form: certificates only.
 	writeFile(t, "x", dir, "docker.example", "ca.crt")
 	writeFile(t, "x", dir, "docker.example", "me.cert")
+	writeFile(t, "x", dir, "docker.example", "me.key")
 	f, ok, err := c.lookup("docker.example")
 	if err != nil || !ok || len(f.server.ca) != 1 || len(f.server.clients) != 1 || filepath.Base(f.server.clients[0][1]) != "me.key" {
 		t.Errorf("%+v %v", f, err)

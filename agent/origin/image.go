@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
-	"runtime"
 	"slices"
 	"strings"
 
@@ -29,6 +28,11 @@ const MaxDocument = 8 << 20
 
 // maxListed bounds the layers of a manifest and the manifests of an index.
 const maxListed = 1 << 16
+
+// MaxLayers bounds the layers of an image. Docker builds about 125 at most.
+const MaxLayers = 4096
+
+var errSchema1 = fmt.Errorf("%w: an image of Docker's schema 1; push it again with a current docker or skopeo", ErrUnsupported)
 
 // maxBlob bounds what a descriptor may claim, bytes: sums of sizes must not overflow.
 const maxBlob = 1 << 44
@@ -208,10 +212,10 @@ func parseManifest(contentType string, body []byte) (manifest, error) {
 		return m, fmt.Errorf("%w: manifest is not JSON: %s", ErrProtocol, clean(err.Error()))
 	}
 	if n := max(len(probe.Manifests), len(probe.Layers)); n > maxListed {
-		return m, fmt.Errorf("%w: a manifest that lists %d others, at most %d are read", ErrUnsupported, n, maxListed)
+		return m, fmt.Errorf("%w: the manifest lists %d layers or images; the limit is %d", ErrUnsupported, n, maxListed)
 	}
 	if probe.SchemaVersion == 1 || probe.FSLayers != nil {
-		return m, fmt.Errorf("%w: an image of Docker's schema 1; push it again with a current docker or skopeo", ErrUnsupported)
+		return m, errSchema1
 	}
 	m.mediaType = probe.MediaType
 	if m.mediaType == "" {
@@ -342,125 +346,13 @@ func (m manifest) checkImage() error {
 			return err
 		}
 	}
+	if len(m.layers) > MaxLayers {
+		return fmt.Errorf("%w: the image has %d layers; the limit is %d", ErrUnsupported, len(m.layers), MaxLayers)
+	}
 	for i, l := range m.layers {
 		if len(l.URLs) > 0 || !types.MediaType(l.MediaType).IsDistributable() {
 			return fmt.Errorf("%w: layer %d of %d is a foreign layer (%.100s), kept outside the registry; rebuild the image without it", ErrUnsupported, i+1, len(m.layers), l.MediaType)
 		}
 	}
 	return nil
-}
-
-// DefaultPlatform is this machine's: "linux/amd64".
-func DefaultPlatform() string { return runtime.GOOS + "/" + runtime.GOARCH }
-
-type platform struct{ os, arch, variant string }
-
-func parsePlatform(s string) (platform, error) {
-	if s == "" {
-		s = DefaultPlatform()
-	}
-	parts := strings.Split(s, "/")
-	if len(parts) == 1 {
-		parts = append([]string{"linux"}, parts...) // "arm64" as people write it
-	}
-	if len(parts) > 3 || slices.Contains(parts, "") {
-		return platform{}, usage(s, "not a platform", "platforms look like linux/amd64 or linux/arm64/v8")
-	}
-	return newPlatform(parts[0], parts[1], append(parts, "")[2]), nil
-}
-
-// newPlatform brings the spellings in use to one: x86_64 and aarch64 occur, and v1 and v8 are what
-// amd64 and arm64 mean when they say nothing.
-func newPlatform(os, arch, variant string) platform {
-	p := platform{strings.ToLower(os), strings.ToLower(arch), strings.ToLower(variant)}
-	switch p.arch {
-	case "x86_64", "x86-64":
-		p.arch = "amd64"
-	case "aarch64":
-		p.arch = "arm64"
-	case "armhf":
-		p.arch, p.variant = "arm", "v7"
-	}
-	if p.arch == "amd64" && p.variant == "v1" || p.arch == "arm64" && p.variant == "v8" {
-		p.variant = ""
-	}
-	return p
-}
-
-func (p platform) String() string { return platformName(p.os, p.arch, p.variant) }
-
-func platformName(os, arch, variant string) string {
-	s := os + "/" + arch
-	if variant != "" {
-		s += "/" + variant
-	}
-	if s == "/" {
-		return ""
-	}
-	return s
-}
-
-// runs reports how well an image of platform h suits a wish for p: 0 not at all, more is better. A wish
-// without a variant takes the plainest there is: code for amd64/v3 may not run here.
-func (p platform) runs(h platform) int {
-	switch {
-	case h.os != p.os || h.arch != p.arch:
-		return 0
-	case h.variant == p.variant:
-		return 100
-	case p.variant != "" && h.variant == "":
-		return 50
-	case p.variant == "" && p.arch == "arm" && h.variant == "v8":
-		return 10
-	case p.variant == "" && p.arch == "arm":
-		return 40 + len(h.variant) + int(h.variant[len(h.variant)-1]-'0')%10
-	case p.variant == "" && p.arch == "amd64":
-		return 0
-	case p.variant == "":
-		return 20
-	}
-	return 0
-}
-
-// choose picks the manifest of an index for a platform; the error lists what there is.
-func (m manifest) choose(want platform) (Descriptor, error) {
-	var (
-		best  Descriptor
-		score int
-		have  []string
-	)
-	for _, d := range m.manifests {
-		t := types.MediaType(d.MediaType)
-		if !t.IsImage() && !t.IsIndex() || d.Annotations["vnd.docker.reference.type"] != "" || !imageConfig(d.ArtifactType) {
-			continue // attestations and indexes of other tools
-		}
-		if d.Platform == "" && len(m.manifests) == 1 {
-			return d, nil // says nothing; the config will
-		}
-		if d.Platform == "" || strings.HasPrefix(d.Platform, "unknown/") {
-			continue
-		}
-		have = append(have, d.Platform)
-		parts := append(strings.Split(d.Platform, "/"), "", "")
-		if s := want.runs(newPlatform(parts[0], parts[1], parts[2])); s > score {
-			best, score = d, s
-		}
-	}
-	if score == 0 {
-		return best, platformError(want, have)
-	}
-	return best, nil
-}
-
-func platformError(want platform, have []string) error {
-	slices.Sort(have)
-	have = slices.Compact(have)
-	message := fmt.Sprintf("it does not exist for %s, only for %s", want, clean(strings.Join(have, ", ")))
-	if len(have) == 0 {
-		message = fmt.Sprintf("it does not exist for %s, and does not say for what it does", want)
-	}
-	return &Error{
-		Message: message,
-		Next:    "choose one with --platform", Err: ErrPlatform,
-	}
 }

@@ -86,7 +86,14 @@ func TestChoosePlatform(t *testing.T) {
 		{"linux/arm", []string{"linux/arm/v5", "linux/arm/v7", "linux/arm/v6"}, 1},
 		{"linux/amd64", []string{"windows/amd64", "unknown/unknown"}, -1},
 		{"linux/amd64", []string{""}, 0}, // says nothing: the config will
-		{"linux/amd64", []string{"", ""}, -1},
+		{"linux/amd64", []string{"", ""}, 0},
+		{"linux/amd64", []string{"linux/arm64", ""}, 1},
+		{"linux/amd64", []string{"", "linux/amd64"}, 1},
+		{"linux/amd64", []string{"linux/arm64", "linux/386"}, 1},
+		{"linux/amd64/v4", []string{"linux/amd64", "linux/amd64/v3", "linux/amd64/v2"}, 1},
+		{"linux/arm/v7", []string{"linux/arm/v5", "linux/arm/v6"}, 1},
+		{"linux/arm64/v9", []string{"linux/arm64", "linux/arm64/v8.2"}, 1},
+		{"linux/ppc64le", []string{"linux/ppc64le/power9"}, 0},
 		{"linux/amd64", nil, -1},
 	} {
 		p, err := parsePlatform(tt.want)

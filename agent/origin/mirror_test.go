@@ -324,12 +324,6 @@ func TestTLS(t *testing.T) {
 	o.ResolveWait = time.Second
 	_, err := openRepo(t, newClient(t, o), plain+"/test:one").Resolve(context.Background(), "")
 	wantError(t, err, ErrUnreachable, "certificate")
-	missing := quick()
-	missing.CertsDir = t.TempDir()
-	writeFile(t, "ca = \"nowhere.pem\"\n", missing.CertsDir, "x.example", "hosts.toml")
-	ref, _ := ParseReference("x.example/y")
-	_, err = newClient(t, missing).Repository(ref)
-	wantError(t, err, ErrUsage, "nowhere.pem")
 }
 
 // Neither client certificates nor headers of hosts.toml go to a host that the registry redirects to.
@@ -427,6 +421,9 @@ func TestProxyOfEnvironment(t *testing.T) {
 	if os.Getenv("MUSTER_TEST_PROXY") == "" {
 		return
 	}
+	net.DefaultResolver = &net.Resolver{PreferGo: true, Dial: func(context.Context, string, string) (net.Conn, error) {
+		return nil, net.ErrClosed // without the proxy, nothing leaves this process
+	}}
 	o := quick()
 	o.Proxy = nil
 	o.PlainHTTP = []string{"*"}

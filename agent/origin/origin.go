@@ -11,6 +11,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	lru "github.com/hashicorp/golang-lru/v2"
+
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -56,7 +58,7 @@ type Options struct {
 	// Version goes into the User-Agent, "muster/VERSION".
 	Version string
 	// Credentials finds what to present to a host; nil is anonymous. Docker finds them where docker,
-	// podman and skopeo keep them. Called at every token fetch, so that helpers can rotate.
+	// podman, enroot and Apptainer keep them. Called at every token fetch, so that helpers can rotate.
 	Credentials Credentials
 	// CertsDir holds HOST/hosts.toml files in containerd's form; "" is /etc/containerd/certs.d. A
 	// directory that does not exist is an empty one.
@@ -83,7 +85,7 @@ type Options struct {
 	MaxConns int
 	// Idle abandons a connection that has sent nothing for so long while somebody waited. 0 is 10 s.
 	Idle time.Duration
-	// MirrorIdle is Idle for mirrors, also for connecting: a dead mirror must not be felt. 0 is 2 s.
+	// MirrorIdle is Idle for mirrors, and how long a request waits before the next endpoint is tried too. 0 is 2 s.
 	MirrorIdle time.Duration
 	// MinRate in bytes per second and RateWindow: a connection slower than this over a window is
 	// abandoned, unless the whole host is that slow. 0 is 8 KiB/s over 5 s.
@@ -169,14 +171,15 @@ type Stats struct {
 // A Client speaks to registries for all repositories of a process. It keeps connections, tokens and
 // what it learned about hosts.
 type Client struct {
-	o     Options
-	certs *certsDir
+	o      Options
+	certs  *certsDir
+	warned *lru.Cache[string, bool] // by message
 
 	fallbackPause time.Duration // between writing a fallback tag and looking whether it survived
 
 	mu        sync.Mutex
-	upstreams map[string]*upstream    // by registry
-	clients   map[string]*http.Client // by what httpClient makes them from
+	upstreams *lru.Cache[string, *upstream] // by registry and settings
+	clients   map[string]*http.Client       // by what httpClient makes them from
 
 	n struct {
 		requests, bytes, blobs, blobBytes, skipped, failures, resumed, throttled, tokens atomic.Int64
@@ -189,7 +192,10 @@ func New(o Options) (*Client, error) {
 	if o.MaxConns < 1 || o.MaxWait < 0 || o.ResolveWait < 0 || o.Idle < 0 || o.MinRate < 0 {
 		return nil, &Error{Message: "negative limits", Err: ErrUsage}
 	}
-	return &Client{o: o, certs: &certsDir{dir: o.CertsDir}, upstreams: map[string]*upstream{}, clients: map[string]*http.Client{}, fallbackPause: 200 * time.Millisecond}, nil
+	return &Client{
+		o: o, certs: &certsDir{dir: o.CertsDir}, warned: newCache[string, bool](),
+		upstreams: newCache[string, *upstream](), clients: map[string]*http.Client{}, fallbackPause: 200 * time.Millisecond,
+	}, nil
 }
 
 // Repository opens the repository of ref. Only the configuration of its host is read: nothing is asked.
@@ -204,7 +210,7 @@ func (c *Client) Repository(ref Reference) (Repository, error) {
 	if ref.Registry == "" || ref.Repository == "" {
 		return nil, usage(ref.String(), "an empty reference", "use ParseReference")
 	}
-	u, err := c.upstream(ref.Registry)
+	u, err := c.upstream(ref)
 	if err != nil {
 		return nil, err
 	}

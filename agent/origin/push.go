@@ -238,7 +238,7 @@ func (d Descriptor) json() jsonDescriptor {
 	j := jsonDescriptor{MediaType: d.MediaType, ArtifactType: d.ArtifactType, Digest: d.Digest, Size: d.Size, Annotations: d.Annotations}
 	if d.Platform != "" {
 		if p, err := parsePlatform(d.Platform); err == nil {
-			j.Platform = &jsonPlatform{OS: p.os, Architecture: p.arch, Variant: p.variant}
+			j.Platform = &jsonPlatform{OS: p.OS, Architecture: p.Architecture, Variant: p.Variant}
 		}
 	}
 	return j

@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/url"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/muster-hpc/muster/ztoc"
@@ -34,9 +35,24 @@ func (r *remote) Referrers(ctx context.Context, subject ztoc.Digest, artifactTyp
 	if _, err := ztoc.ParseDigest(string(subject)); err != nil {
 		return Referrers{}, usage(string(subject), "not a digest", "")
 	}
-	list, why, err := r.referrersAPI(ctx, subject, artifactType)
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	api, cancelAPI := context.WithCancel(ctx)
+	defer cancelAPI()
+	tagged := sync.OnceValues(func() (Manifest, error) { return r.Manifest(ctx, fallbackTag(subject)) })
+	if isOptional(ctx) { // an API that hangs must not use up the time for the tag
+		defer time.AfterFunc(stallHedge, func() {
+			if _, err := tagged(); err == nil {
+				cancelAPI()
+			}
+		}).Stop()
+	}
+	list, why, err := r.referrersAPI(api, subject, artifactType)
+	if ctx.Err() != nil {
+		return Referrers{}, context.Cause(ctx)
+	}
 	if err != nil {
-		return Referrers{}, err
+		why = "the referrers API is slow"
 	}
 	out := Referrers{Unsure: why != whyNoAPI && why != whyNothing}
 	if out.Manifests, err = r.ofType(ctx, list, artifactType); err != nil {
@@ -48,7 +64,7 @@ func (r *remote) Referrers(ctx context.Context, subject ztoc.Digest, artifactTyp
 	}
 	// Also where the API answered with an empty list: registries that gained it later do not move the
 	// tags that clients pushed before.
-	m, err := r.Manifest(ctx, fallbackTag(subject))
+	m, err := tagged()
 	switch {
 	case ctx.Err() != nil:
 		return out, context.Cause(ctx)

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
+	"net/http/httptest"
 	"slices"
 	"strings"
 	"sync"
@@ -17,6 +19,8 @@ import (
 // F32: whatever a registry makes of the question, it is "no index" with a reason.
 func TestReferrersOfOddRegistries(t *testing.T) {
 	any := registry.Match{Kind: registry.Referrers}
+	login := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "<html>") }))
+	t.Cleanup(login.Close)
 	tests := []struct {
 		name   string
 		fault  registry.Action
@@ -25,7 +29,7 @@ func TestReferrersOfOddRegistries(t *testing.T) {
 		{"404 json", registry.Answer(404, `{"errors":[{"code":"NOT_FOUND","message":"no"}]}`), "no referrers API"},
 		{"404 page (Quay of old)", registry.Answer(404, "<html>404</html>"), "no referrers API"},
 		{"page (a login proxy)", registry.HTML(), "web page"},
-		{"redirect to a page (Artifact Registry)", registry.Answer(302, "", "Location", "https://127.0.0.1:1/login"), "connect"},
+		{"redirect to a page (Artifact Registry)", registry.Answer(302, "", "Location", login.URL), "web page"},
 		{"redirect loop", registry.Answer(302, "", "Location", "/v2/test/referrers/"+string(layer().Digest)), "redirect"},
 		{"redirect to nowhere", registry.Answer(302, ""), "redirect"},
 		{"400", registry.Answer(400, "bad"), "400"},

@@ -26,13 +26,33 @@ var _ Repository = (*remote)(nil)
 
 func (r *remote) Reference() Reference { return r.ref }
 
-func (r *remote) RangesIgnored() bool {
+// RangesIgnored considers only the endpoints that have served a request: the others may be out of reach.
+func (r *remote) RangesIgnored() (ignored bool) {
 	for _, e := range r.up.endpoints {
-		if e.cfg.pull && !e.noRange.Load() && !(e.mirror && !e.answered.Load()) {
-			return false
+		if e.cfg.pull && e.answered.Load() {
+			if ignored = e.noRange.Load(); !ignored {
+				break
+			}
 		}
 	}
-	return true
+	return ignored
+}
+
+// probeSize is the layer size from which range support matters.
+const probeSize = 4 << 20
+
+// probeRanges settles RangesIgnored with a one-byte request, if the response for the config left it in doubt.
+func (r *remote) probeRanges(ctx context.Context, img Image) {
+	large := slices.IndexFunc(img.Layers, func(l Descriptor) bool { return l.Size >= probeSize })
+	e, ok := r.up.lastSource.Get(ztoc.DigestOf(img.Config))
+	if large < 0 || !ok || !e.fullStatus.Load() || e.noRange.Load() {
+		return
+	}
+	ctx, cancel := Optional(ctx)
+	defer cancel()
+	if body, err := r.Blob(ctx, img.Layers[large].Digest, ztoc.Range{Start: 1, End: 2}); err == nil {
+		body.Close()
+	}
 }
 
 var acceptManifests = http.Header{"Accept": {strings.Join([]string{MediaTypeManifest, MediaTypeIndex, MediaTypeDocker, MediaTypeDockerList, "*/*;q=0.1"}, ", ")}}
@@ -71,14 +91,14 @@ func (r *remote) document(ctx context.Context, c *call, check func(http.Header, 
 				}
 			}
 		}
-		a.e.failed(a.t0)
+		a.failed()
 		if f.verdict == elsewhere {
 			no[a.e] = f
 			continue
 		}
 		p.tries++
 		if time.Since(p.since) > p.max {
-			return nil, nil, r.exhausted(c, f, p, 0)
+			return nil, nil, exhausted(f, p)
 		}
 		if err := sleep(ctx, jitter(p.tries-1)); err != nil {
 			return nil, nil, err
@@ -123,10 +143,11 @@ func (r *remote) manifest(ctx context.Context, tagOrDigest string, whom need) (M
 		if want == "" {
 			want = h.Get("Docker-Content-Digest") // a tag's only check; a lie here and in the body is consistent
 		}
-		if strings.HasPrefix(want, "sha256:") && want != string(got) {
+		_, err := parseManifest(h.Get("Content-Type"), b)
+		// The digest of a signed schema 1 manifest leaves its signatures out.
+		if strings.HasPrefix(want, "sha256:") && want != string(got) && !errors.Is(err, errSchema1) {
 			return fmt.Errorf("%w: it hashes to %s", ErrDigest, got)
 		}
-		_, err := parseManifest(h.Get("Content-Type"), b)
 		return err
 	})
 	if err != nil {
@@ -172,7 +193,11 @@ func validTag(s string) bool {
 }
 
 func (r *remote) Resolve(ctx context.Context, platform string) (Image, error) {
-	return resolve(ctx, r, r.ref, r.ref.target(), platform)
+	img, err := resolve(ctx, r, r.ref, r.ref.target(), platform)
+	if err == nil {
+		r.probeRanges(ctx, img)
+	}
+	return img, err
 }
 
 // maxNesting bounds indexes within indexes.
@@ -222,9 +247,9 @@ func resolve(ctx context.Context, repo Repository, ref Reference, target, wish s
 	}
 	have := newPlatform(img.ConfigFile.OS, img.ConfigFile.Architecture, img.ConfigFile.Variant)
 	img.Platform = have.String()
-	if img.Platform == "" {
+	if have.Architecture == "" {
 		img.Platform = want.String() // an image that says nothing runs where it runs
-	} else if img.IndexDigest == "" && want.runs(have) == 0 || have.os != want.os || have.arch != want.arch {
+	} else if !want.accepts(have) {
 		return img, imageError(ref, "", platformError(want, []string{img.Platform}))
 	}
 	return img, nil
@@ -279,4 +304,11 @@ func (r *remote) Tags(ctx context.Context) ([]string, error) {
 	}
 	slices.Sort(tags)
 	return slices.Compact(tags), nil
+}
+
+// Revalidate reports whether repo's reference still resolves to img. It costs one HEAD request, which registries do
+// not count as a pull, and which also verifies the caller's access.
+func Revalidate(ctx context.Context, repo Repository, img Image, platform string) (bool, error) {
+	d, err := repo.Digest(ctx, repo.Reference().target())
+	return err == nil && img.follows(d, platform) == nil, err
 }

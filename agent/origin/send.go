@@ -25,12 +25,14 @@ type answer struct {
 	stop   context.CancelCauseFunc
 	t0     time.Time
 	conn   net.Conn // that it came over
+
+	optional bool // see call.optional
 }
 
-// send sends one request. On success the caller owns the answer's body.
+// send sends one request; header is the Authorization for u's host. On success the caller owns the answer's body.
 func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, same bool, header string) (*answer, error) {
 	own, stop := context.WithCancelCause(ctx)
-	a := &answer{e: e, stop: stop, t0: time.Now(), rec: Request{
+	a := &answer{e: e, optional: c.optional(ctx), stop: stop, t0: time.Now(), rec: Request{
 		Kind: c.kind, Method: c.method, Host: u.Host, Digest: c.digest, Range: c.rng, Mirror: e.mirror, Signed: !same, Attempt: c.tried,
 	}}
 	if a.rec.Method == "" {
@@ -47,8 +49,29 @@ func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, sam
 	// The wait for an answer begins when the request has been written: before that it may wait for one of
 	// the connections allowed, and that is no fault of the server.
 	wait := &silence{after: e.headerWait(c), do: func() { stop(errSilent) }}
+	hedge := &silence{after: r.c.o.MirrorIdle, do: func() {
+		select {
+		case c.slow <- struct{}{}:
+		default:
+		}
+	}}
+	defer hedge.end()
+	if watchdogOf(ctx) != nil {
+		hedge.after = min(hedge.after, stallHedge)
+	}
+	resume := watchdogOf(ctx).suspend()
+	defer resume()
+	dequeued := sync.OnceFunc(func() {
+		resume()
+		hedge.begin()
+	})
 	trace := httptrace.WithClientTrace(own, &httptrace.ClientTrace{
-		GotConn:      func(i httptrace.GotConnInfo) { a.conn = i.Conn },
+		DNSStart:     func(httptrace.DNSStartInfo) { dequeued() },
+		ConnectStart: func(_, _ string) { dequeued() },
+		GotConn: func(i httptrace.GotConnInfo) {
+			a.conn = i.Conn
+			dequeued()
+		},
 		WroteRequest: func(httptrace.WroteRequestInfo) { wait.begin() },
 	})
 	req, err := http.NewRequestWithContext(trace, a.rec.Method, u.String(), nil)
@@ -69,9 +92,9 @@ func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, sam
 		for k, v := range e.cfg.header {
 			req.Header[k] = v
 		}
-		if header != "" {
-			req.Header.Set("Authorization", header)
-		}
+	}
+	if header != "" {
+		req.Header.Set("Authorization", header)
 	}
 	for k, v := range c.header {
 		req.Header[k] = v
@@ -99,6 +122,9 @@ func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, sam
 		return nil, r.broken(e, c, u.Host, cause)
 	}
 	a.Response = resp
+	if same && resp.StatusCode != http.StatusBadRequest {
+		e.schemeKnown.Store(true)
+	}
 	a.rec.Status, a.rec.Waited = resp.StatusCode, time.Since(a.t0)
 	return a, nil
 }
@@ -142,13 +168,27 @@ var errSilent = errors.New("no answer")
 // may need minutes until it has a large blob, and asking it again does not make it faster.
 func (e *endpoint) headerWait(c *call) time.Duration {
 	const longest = 2 * time.Minute
-	switch {
-	case e.mirror:
-		return e.idle
-	case c.kind == KindUpload:
-		return max(e.idle, longest) // storage may copy what was uploaded before it answers
+	idle := e.c.o.Idle
+	if c.kind == KindUpload {
+		return max(idle, longest) // storage may copy what was uploaded before it answers
 	}
-	return max(e.idle, min(e.idle<<min(c.tried, 10), longest))
+	return max(idle, min(idle<<min(c.tried, 10), longest))
+}
+
+// failed puts the endpoint in back-off after a response that turned out to be useless.
+func (a *answer) failed() {
+	if !a.optional {
+		a.e.failed(a.t0)
+	}
+}
+
+// readRest reads up to limit more bytes of the body, for a bounded time.
+func (a *answer) readRest(limit int64) []byte {
+	stop := a.stop
+	defer time.AfterFunc(a.e.idle(), func() { stop(errStalled) }).Stop()
+	b, _ := io.ReadAll(io.LimitReader(a.Body, limit))
+	a.rec.Bytes += int64(len(b))
+	return b
 }
 
 // done ends the request and reports it, once.
@@ -159,7 +199,7 @@ func (a *answer) done() {
 	a.stop(nil)
 	a.stop = nil
 	a.rec.Duration = time.Since(a.t0)
-	a.e.report(a.rec)
+	a.e.c.record(a.rec)
 }
 
 // drop reads the little that may be left so that the connection can be used again, then ends.
@@ -168,8 +208,7 @@ func (a *answer) drop(err error) {
 		return
 	}
 	if err == nil {
-		n, _ := io.CopyN(io.Discard, a.Body, 4<<10)
-		a.rec.Bytes += n
+		a.readRest(4 << 10)
 	}
 	a.Body.Close()
 	if err != nil {
@@ -183,9 +222,7 @@ func (a *answer) refuse(r *remote, c *call, v verdict, sentinel error, message, 
 	err := &Error{Op: c.op, Image: r.ref.String(), Host: a.rec.Host, Status: a.rec.Status, Message: message, Next: next, Err: sentinel}
 	if a.Response != nil && a.stop != nil {
 		if message == "" {
-			b, _ := io.ReadAll(io.LimitReader(a.Body, maxErrorBody))
-			a.rec.Bytes += int64(len(b))
-			err.Message = registryMessage(a.Header.Get("Content-Type"), b)
+			err.Message = registryMessage(a.Header.Get("Content-Type"), a.readRest(maxErrorBody))
 		}
 		a.drop(nil)
 	}
@@ -215,13 +252,17 @@ func (r *remote) status(e *endpoint, c *call, a *answer) *refusal {
 	s := a.StatusCode
 	after := retryAfter(a.Header, time.Now())
 	switch {
+	case a.optional && (s == http.StatusTooManyRequests || later(s) && after > 0):
+		return a.refuse(r, c, elsewhere, ErrTooMany, "", "")
+	case s == http.StatusUnauthorized || s == http.StatusForbidden: // from a redirect target
+		return a.refuse(r, c, elsewhere, ErrUnauthorized, "", "")
 	case s == http.StatusTooManyRequests:
 		// Everybody asks this host later, not only this call.
 		e.quiet(max(after, 100*time.Millisecond))
 		if tell, ok := a.Request.Context().Value(quietKey{}).(func(time.Duration)); ok {
 			tell(after)
 		}
-		f := a.refuse(r, c, again, ErrTooMany, "", "try again later, or log in: registries allow users more than strangers")
+		f := a.refuse(r, c, again, ErrTooMany, "", "try again later, or log in: anonymous users have lower rate limits")
 		f.after = after
 		return f
 	case later(s):
@@ -259,25 +300,14 @@ var errNeedsTLS = errors.New("the host wants TLS")
 
 // needsTLS reports whether a 400 to plain HTTP is a TLS server's (the text is Go's and nginx's).
 func (e *endpoint) needsTLS(a *answer) bool {
-	u := e.baseURL()
-	if u.Scheme != "http" || !loopback(u.Host) || e.answered.Load() {
+	if a.Request.URL.Scheme != "http" || a.rec.Signed || !loopback(e.host) && !e.cfg.eitherScheme {
 		return false
 	}
-	b, _ := io.ReadAll(io.LimitReader(a.Body, 4<<10))
+	b := a.readRest(4 << 10)
 	s := strings.ToLower(string(b))
 	a.Body.Close()
 	a.Body = io.NopCloser(strings.NewReader(string(b)))
 	return strings.Contains(s, "to an https server") || strings.Contains(s, "to https port")
-}
-
-// switchScheme makes a loopback host that turned out to speak TLS be spoken to so from now on.
-func (e *endpoint) switchScheme(err *Error) bool {
-	if !errors.Is(err, errNeedsTLS) || e.scheme.Load() != nil {
-		return false
-	}
-	s := "https"
-	e.scheme.Store(&s)
-	return true
 }
 
 // broken turns a failure below HTTP into a refusal: what time cannot heal is final.

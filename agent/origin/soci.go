@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -60,16 +61,20 @@ func FindIndex(ctx context.Context, repo Repository, img Image) (x Index, reason
 	for _, l := range img.Layers {
 		size[l.Digest] = l.Size
 	}
-	list, why, err := ListIndexes(ctx, repo, img)
-	covered := int64(-1)
 	var reasons []string
+	if name := indexName(img); name != "" {
+		f := readNamed(ctx, repo, img, name)
+		if f.Reason == "" {
+			return f.Index, "", nil
+		}
+		reasons = append(reasons, f.Reason)
+	}
+	list, why, err := referringIndexes(ctx, repo, img)
+	covered := int64(-1)
 	for _, f := range list {
 		if f.Reason != "" {
 			reasons = append(reasons, f.Reason)
 			continue
-		}
-		if f.Version == 2 {
-			return f.Index, "", nil
 		}
 		// SOCI leaves open which of several is meant.
 		var n int64
@@ -96,6 +101,15 @@ func ListIndexes(ctx context.Context, repo Repository, img Image) (list []Found,
 	if name := indexName(img); name != "" {
 		list = append(list, readNamed(ctx, repo, img, name))
 	}
+	more, why, err := referringIndexes(ctx, repo, img)
+	if err != nil {
+		return nil, "", err
+	}
+	return append(list, more...), why, nil
+}
+
+// referringIndexes reads the version 1 indexes of img concurrently.
+func referringIndexes(ctx context.Context, repo Repository, img Image) (list []Found, why string, err error) {
 	refs, err := repo.Referrers(ctx, img.Digest, MediaTypeSOCIv1)
 	switch {
 	case ctx.Err() != nil:
@@ -106,15 +120,17 @@ func ListIndexes(ctx context.Context, repo Repository, img Image) (list []Found,
 		return list, refs.Reason, nil
 	}
 	slices.SortFunc(refs.Manifests, func(a, b Descriptor) int { return cmp.Compare(a.Digest, b.Digest) })
-	for _, d := range refs.Manifests[:min(len(refs.Manifests), maxIndexes)] {
-		f := Found{Index: Index{Version: 1, Digest: d.Digest}}
-		if x, err := readIndex(ctx, repo, img, d.Digest, 1); err != nil {
-			f.Reason = fmt.Sprintf("SOCI index %s: %s", d.Digest, brief(err))
-		} else {
-			f.Index = x
-		}
-		list = append(list, f)
+	list = make([]Found, min(len(refs.Manifests), maxIndexes))
+	var wg sync.WaitGroup
+	for i, d := range refs.Manifests[:len(list)] {
+		wg.Go(func() {
+			x, err := readIndex(ctx, repo, img, d.Digest, 1)
+			if list[i].Index = x; err != nil {
+				list[i] = Found{Index{Version: 1, Digest: d.Digest}, fmt.Sprintf("SOCI index %s: %s", d.Digest, brief(err))}
+			}
+		})
 	}
+	wg.Wait()
 	if ctx.Err() != nil {
 		return nil, "", context.Cause(ctx)
 	}

@@ -89,7 +89,7 @@ func (t *Tokens) issue(w http.ResponseWriter, r *http.Request) {
 	t.issued++
 	t.mu.Unlock()
 	w.Header().Set("Content-Type", "application/json")
-	json.NewEncoder(w).Encode(map[string]any{"token": tok, "access_token": tok, "expires_in": max(1, int(t.o.TTL.Seconds()))})
+	json.NewEncoder(w).Encode(map[string]any{"token": tok, "access_token": tok, "expires_in": max(1, int(time.Until(until).Round(time.Second).Seconds()))})
 }
 
 // admit lets a request with a valid token pass, and answers any other.

@@ -1,0 +1,198 @@
+package origin
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"net/url"
+	"regexp"
+)
+
+const (
+	maxHops     = 10 // redirects of one request, as in containerd
+	maxExpired  = 8  // consecutive signed URLs of one request that are refused
+	maxRenewals = 3 * maxCredentials
+)
+
+// An exchange is the series of HTTP requests that one call takes at one endpoint: it follows redirects, and renews
+// tokens and signed URLs. Credentials never follow a redirect; another registry is authenticated with separately.
+type exchange struct {
+	r *remote
+	e *endpoint
+	c *call
+
+	root   url.URL
+	start  *url.URL // at the endpoint itself
+	next   *url.URL
+	signed *url.URL // the cached redirect for this blob, by the pointer it is cached as
+
+	hops, expired, renewals int
+	refusals                map[refusalKey]int
+}
+
+type refusalKey struct {
+	auth *authorizer
+	cred Credential
+}
+
+// ask sends a call to one endpoint. The error is a *refusal or the end of ctx.
+func (r *remote) ask(ctx context.Context, e *endpoint, c *call) (*answer, error) {
+	root := e.baseURL()
+	a, err := r.exchange(ctx, e, c, root)
+	if err != nil && ctx.Err() == nil && e.switchScheme(root.Scheme, err) {
+		return r.exchange(ctx, e, c, e.baseURL())
+	}
+	return a, err
+}
+
+func (r *remote) exchange(ctx context.Context, e *endpoint, c *call, root url.URL) (*answer, error) {
+	x := &exchange{r: r, e: e, c: c, root: root, start: e.url(&root, r.ref, c), refusals: map[refusalKey]int{}}
+	x.next = x.start
+	if signed := e.signedFor(c.digest); signed != nil && c.download() {
+		x.next, x.signed = signed, signed
+	}
+	for {
+		a, err := x.step(ctx)
+		if err != nil {
+			e.dropSigned(c.digest, x.signed) // the registry may know another host
+		}
+		if a != nil || err != nil {
+			return a, err
+		}
+	}
+}
+
+// step sends one request. It returns neither a response nor an error when another must follow.
+func (x *exchange) step(ctx context.Context) (*answer, error) {
+	auth := x.authorizer()
+	var sent authorization
+	if auth != nil {
+		sent = auth.fresh(ctx)
+	}
+	a, err := x.r.send(ctx, x.e, x.c, x.next, sameOrigin(x.next, &x.root), sent.header)
+	if err != nil {
+		return nil, err
+	}
+	a.signed = x.signed
+	status := a.StatusCode
+	if auth != nil && (x.c.answers(status) || isRedirect(status)) {
+		auth.worked(sent)
+	}
+	switch {
+	case x.c.answers(status):
+		return a, nil
+	case isRedirect(status):
+		return nil, x.follow(a)
+	case auth != nil && x.needsToken(status, auth, sent):
+		return nil, x.authenticate(ctx, a, auth, sent)
+	case auth == nil && x.c.kind == KindBlob && !later(status) && status != http.StatusRequestedRangeNotSatisfiable:
+		return nil, x.renewSignedURL(ctx, a)
+	}
+	return nil, x.r.status(x.e, x.c, a)
+}
+
+func sameOrigin(a, b *url.URL) bool { return a.Scheme == b.Scheme && a.Host == b.Host }
+
+func isRedirect(status int) bool {
+	return status == 301 || status == 302 || status == 303 || status == 307 || status == 308
+}
+
+var registryPath = regexp.MustCompile(`/v2/(.+)/(?:manifests/[^/]+|(?:blobs|referrers)/\w+:\w+|tags/list)$`)
+
+// authorizer returns the authorizer for the next request, or nil if it goes to plain storage.
+func (x *exchange) authorizer() *authorizer {
+	if sameOrigin(x.next, &x.root) {
+		return x.e.auth(x.e.repository(x.r.ref), x.c.need == needPush)
+	}
+	query := x.next.Query()
+	query.Del("ns")
+	m := registryPath.FindStringSubmatch(x.next.Path)
+	if m == nil || x.c.kind == KindBlob && len(query) > 0 {
+		return nil
+	}
+	return x.e.redirectTarget(x.next).auth(m[1], false)
+}
+
+func (x *exchange) follow(a *answer) error {
+	next, err := a.Location()
+	a.drop(nil)
+	if x.hops++; err != nil || x.hops > maxHops || next.Host == "" || next.Scheme != "http" && next.Scheme != "https" {
+		return a.refuse(x.r, x.c, elsewhere, ErrProtocol, "an invalid or endless redirect", "")
+	}
+	if x.c.kind == KindUpload {
+		return a.refuse(x.r, x.c, elsewhere, ErrProtocol, "it redirects an upload to "+next.Host, "")
+	}
+	next.User = nil
+	if x.c.download() && !sameOrigin(next, &x.root) {
+		x.signed = next
+		x.e.keepSigned(x.c.digest, next)
+	}
+	x.next = next
+	return nil
+}
+
+// renewSignedURL starts over at the registry: the URL has expired, or the storage does not have the blob yet.
+func (x *exchange) renewSignedURL(ctx context.Context, a *answer) error {
+	x.e.dropSigned(x.c.digest, x.signed)
+	if x.expired++; x.expired > maxExpired {
+		return a.refuse(x.r, x.c, elsewhere, ErrNotFound, "the storage that "+x.e.host+" redirects to refuses", "tell the registry's administrator")
+	}
+	a.drop(nil)
+	x.next, x.signed, x.hops = x.start, nil, 0
+	if x.expired > 1 {
+		return sleep(ctx, jitter(x.expired-2))
+	}
+	return nil
+}
+
+// needsToken reports whether a status calls for authentication. ECR Public reports an expired token with 400.
+func (x *exchange) needsToken(status int, auth *authorizer, sent authorization) bool {
+	if status == http.StatusBadRequest {
+		return x.renewals == 0 && sent.bearerToken() != "" && auth.everWorked() && x.c.kind != KindReferrers && x.c.kind != KindUpload
+	}
+	return status == http.StatusUnauthorized || status == http.StatusForbidden
+}
+
+// authenticate obtains a new Authorization header after sent was refused.
+func (x *exchange) authenticate(ctx context.Context, a *answer, auth *authorizer, sent authorization) error {
+	no := a.refuse(x.r, x.c, elsewhere, ErrUnauthorized, "", auth.e.loginHint())
+	key := refusalKey{auth, sent.cred}
+	if sent.header != "" {
+		x.refusals[key]++
+	}
+	limit := 2
+	if auth.everWorked() && !x.c.optional(ctx) {
+		limit = 7 // this is expiry, and a fast rotation can win a race
+	}
+	n := x.refusals[key]
+	if x.renewals++; x.renewals > maxRenewals || n >= limit && !auth.reject(sent.cred) {
+		auth.forgetRejected()
+		no.err.Message += sent.problem
+		return no
+	}
+	if n > 2 {
+		if err := sleep(ctx, jitter(n-3)); err != nil {
+			return err
+		}
+	}
+	err := auth.renew(ctx, sent, a.Header)
+	if errors.Is(err, errNoChallenge) {
+		return no
+	}
+	var cause *Error
+	if !errors.As(err, &cause) {
+		return err
+	}
+	failure := *cause
+	failure.Image, failure.Op = x.r.ref.String(), x.c.op
+	if cause.Op != "" {
+		failure.Op += " (" + cause.Op + ")"
+	}
+	if failure.Next == "" && failure.Err == ErrUnauthorized {
+		failure.Next = auth.e.loginHint()
+	}
+	if Unavailable(failure.Err) {
+		return &refusal{verdict: again, err: &failure}
+	}
+	return &refusal{verdict: elsewhere, err: &failure}
+}

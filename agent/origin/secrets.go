@@ -1,0 +1,100 @@
+package origin
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/origin/internal/credentials"
+)
+
+// Secrets are a user's credentials for one image, in the form in which they are handed to an agent. Keys are "HOST",
+// then "HOST#1", "HOST#2" and so on for alternatives. Values are "USER:PASSWORD"; tokens have reserved user names.
+type Secrets map[string]string
+
+const (
+	bearerUser = "<bearer>"
+	// alternativesTimeout bounds the search for anything but the registry's first credentials.
+	alternativesTimeout = time.Second
+)
+
+func secretKey(host string, n int) string {
+	if n == 0 {
+		return host
+	}
+	return host + "#" + strconv.Itoa(n)
+}
+
+// Secrets collects the client's credentials for ref's registry and mirrors, without a request. Broken sources are
+// logged and skipped, since the image may be public.
+func (c *Client) Secrets(ctx context.Context, ref Reference) Secrets {
+	if ref.IsLocal() {
+		return nil
+	}
+	up, err := c.upstream(ref)
+	if err != nil {
+		return nil // a blocked registry
+	}
+	secrets := Secrets{}
+	lookup := ctx
+	for _, e := range slices.Backward(up.endpoints) {
+		var found []Credential
+		for len(found) < maxCredentials {
+			cred, _ := c.credential(lookup, e, e.repository(ref), found)
+			if lookup == ctx && (e.cfg.pull || e.cfg.resolve) {
+				var cancel context.CancelFunc
+				lookup, cancel = context.WithTimeout(ctx, alternativesTimeout)
+				defer cancel()
+			}
+			if cred.Empty() {
+				break
+			}
+			key := secretKey(e.loginHost(), len(found))
+			secrets[key] = cmp.Or(secrets[key], cred.encode())
+			found = append(found, cred)
+		}
+	}
+	if len(secrets) == 0 {
+		return nil
+	}
+	return secrets
+}
+
+// Credentials returns a lookup in s.
+func (s Secrets) Credentials() Credentials {
+	return func(ctx context.Context, host, _ string) (Credential, error) {
+		for n := range maxCredentials {
+			cred := decodeCredential(s[secretKey(host, n)])
+			if !slices.Contains(searchOf(ctx).rejected, cred) {
+				return cred, nil
+			}
+		}
+		return Credential{}, nil
+	}
+}
+
+func (c Credential) encode() string {
+	switch {
+	case c.RegistryToken != "":
+		return bearerUser + ":" + c.RegistryToken
+	case c.IdentityToken != "":
+		return credentials.TokenUser + ":" + c.IdentityToken
+	}
+	return c.Username + ":" + c.Password
+}
+
+func decodeCredential(s string) Credential {
+	user, password, ok := strings.Cut(s, ":")
+	switch {
+	case !ok:
+		return Credential{}
+	case user == bearerUser:
+		return Credential{RegistryToken: password}
+	case user == credentials.TokenUser:
+		return Credential{IdentityToken: password}
+	}
+	return Credential{Username: user, Password: password}
+}
