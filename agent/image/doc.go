@@ -6,19 +6,19 @@
 // Open does, in this order:
 //
 //  1. Resolve the reference at its origin: manifest and config, both checked against their digests.
-//     When the origin cannot be reached and the same reference was opened here before, the manifest
-//     kept from then is used and a warning says so. From here on only digests travel.
+//     A reference that was opened here before costs one HEAD request; if that fails or takes 2 s, the
+//     cached manifest is used with a warning. From here on only digests travel.
 //  2. Find each layer's view (a ztoc and the blob it describes), the cheapest first:
 //     a ztoc kept from an earlier time; the layer's own table of contents (eStargz, zstd:chunked),
 //     when the manifest's annotations give its digest; an index beside the image (SOCI v2 by the
-//     manifest's annotation, SOCI v1 by referrers). An index that dangles or does not decode is a
+//     manifest's annotation, SOCI v1 by referrers). An index that dangles, stalls or does not decode is a
 //     reason in the report, never an error.
 //  3. Pull the layers that have no view yet, several at once, the largest first: a layer streams
 //     from the origin into the store and through ztoc.Build in one pass, which checks its digest.
 //     A layer without useful restart points is re-framed into a derived blob by ztoc.Derive. The
 //     views are kept for the next time.
 //  4. Build the table of the merged tree, or take the one kept for the same manifest and the same
-//     views.
+//     views. An image with more entries than the limit or the available memory allows is refused.
 //  5. Map table and ztocs, and hand out a lazyfs.Config whose Blobs is the chain store → origin, with
 //     the start-up profile of an earlier run, or else with a guess made from the command, its
 //     interpreter, the libraries it is linked with and what a Python program imports. Imports wait for a program that
@@ -29,7 +29,7 @@
 //
 // # What runs concurrently
 //
-// The views of all layers are looked for at once, at most four layers are pulled at a time.
+// The views of all layers are looked for at once, and 4 to 16 layers are pulled at a time, depending on the cores.
 // Everything ends when the context given to Open ends; after Open returned, only the chain and the
 // lazyfs server have goroutines, and Image.Close ends those of the chain.
 //

@@ -1,9 +1,7 @@
 package image
 
 import (
-	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -55,6 +53,9 @@ type Options struct {
 	OnFetch  func(fetch.Event) // told of each request to the origin; may be nil
 	// AskAlways asks the origin also where the store knows what a digest names: only the origin can say whether its credentials may have it.
 	AskAlways bool
+	// UsableOffline reports whether the caller would accept a cached image without the registry's confirmation. If not,
+	// a slow registry gets the full timeout. Nil: it would.
+	UsableOffline func(origin.Image) bool
 	// Unclaimed leaves it to Repo to keep the processes of this host from fetching the same twice: it is the agent, which claims what it
 	// fetches itself.
 	Unclaimed bool
@@ -93,6 +94,7 @@ type opener struct {
 	chain   *fetch.Chain
 	derived derivedOrigin
 	maps    mappings
+	budget  entryBudget
 	// documents is the bytes of manifests, indexes and their tables that came from the origin. Open adds to it
 	// from one goroutine at a time.
 	documents int64
@@ -169,6 +171,10 @@ func (o *opener) newChain(from fetch.Origin) *fetch.Chain {
 	if o.Alone {
 		unit, maxUnit = 0, 4*ztoc.PieceSize
 	}
+	var window int64
+	if o.Alone && !o.Unclaimed { // an agent hides the latency for its mounts
+		window = min(maxWindow, o.Store.Quota()/int64(4*parallelPulls()))
+	}
 	return fetch.New(fetch.Options{
 		Store: fetch.StoreFunc(func(ref ztoc.BlobRef) (fetch.Blob, error) {
 			b, err := o.Store.Blob(ref)
@@ -181,6 +187,7 @@ func (o *opener) newChain(from fetch.Origin) *fetch.Chain {
 		Requests:  o.Requests,
 		Unit:      unit,
 		MaxUnit:   maxUnit,
+		Window:    window,
 		Temporary: o.Temporary,
 		Patience:  o.Patience,
 		OnEvent:   o.OnFetch,
@@ -200,68 +207,6 @@ func (o *opener) closeChains() error {
 // An unclaimed blob is one that no fetch.Claimer can be seen in.
 type unclaimed struct{ fetch.Blob }
 
-// resolve fills o.img from the origin, or from what was kept when the origin cannot be reached.
-func (o *opener) resolve(ctx context.Context) (offline bool, err error) {
-	o.cacheFile()
-	ref := o.Repo.Reference()
-	if ref.Digest != "" && !o.AskAlways {
-		// A digest never means anything else, so what is kept needs no asking.
-		if o.img, err = o.keptImage(ref); err == nil {
-			return false, nil
-		}
-	}
-	o.img, err = o.Repo.Resolve(ctx, o.Platform)
-	if err == nil {
-		o.documents += int64(len(o.img.Manifest) + len(o.img.Config) + len(o.img.IndexManifest))
-		o.keepImage(ref)
-		return false, nil
-	}
-	if !errors.Is(err, origin.ErrUnreachable) && !errors.Is(err, origin.ErrTooMany) {
-		return false, err
-	}
-	kept, keptErr := o.keptImage(ref)
-	if keptErr != nil {
-		return false, err
-	}
-	o.img = kept
-	o.Log.Warn("the origin cannot be asked; using the image as it was resolved before", "image", ref, "digest", kept.Digest, "cause", err)
-	return true, nil
-}
-
-func (o *opener) refKey(ref origin.Reference) string {
-	if ref.Digest != "" {
-		ref.Tag = "" // says nothing beside a digest: name@digest is found under what name:tag came to
-	}
-	return store.Key(ref.String() + " " + cmp.Or(o.Platform, origin.DefaultPlatform()))
-}
-
-func (o *opener) keptImage(ref origin.Reference) (origin.Image, error) {
-	var img origin.Image
-	f, err := o.Store.Get(store.KindRef, o.refKey(ref))
-	if err != nil {
-		return img, err
-	}
-	defer f.Close()
-	b, err := io.ReadAll(io.LimitReader(f, MaxResolved))
-	if err != nil {
-		return img, err
-	}
-	return DecodeImage(b, ref, o.Platform)
-}
-
-func (o *opener) keepImage(ref origin.Reference) {
-	b, err := json.Marshal(o.img)
-	// By digest too: what once was resolved is then opened again without asking anybody.
-	for _, r := range []origin.Reference{ref, ref.WithDigest(o.img.Digest)} {
-		if err == nil {
-			err = o.Store.PutBytes(store.KindRef, o.refKey(r), b)
-		}
-		if err != nil {
-			o.Log.Debug("a resolved reference is not kept", "image", r, "cause", err)
-		}
-	}
-}
-
 // openTable opens the table of what the mount shows.
 func (im *Image) openTable(views []*view) (err error) {
 	if im.o.Table != nil {
@@ -279,6 +224,9 @@ func (im *Image) openTable(views []*view) (err error) {
 
 // buildTable merges the layers.
 func (im *Image) buildTable(w io.Writer, views []*view) error {
+	if err := im.o.budget.admit(views); err != nil {
+		return err
+	}
 	layers := make([]tree.Layer, len(views))
 	var g errgroup.Group
 	g.SetLimit(runtime.GOMAXPROCS(0))
@@ -379,11 +327,12 @@ func (im *Image) record(views []*view) {
 		Reference: im.Resolved.Ref.String(),
 		Files: []store.File{
 			{Kind: store.KindTable, Key: im.o.scoped(tableKey(views))},
-			{Kind: store.KindRef, Key: im.o.refKey(im.Resolved.Ref)},
-			{Kind: store.KindRef, Key: im.o.refKey(im.Resolved.Ref.WithDigest(im.Resolved.Digest))},
 			{Kind: store.KindProfile, Key: im.startKey},
 			{Kind: store.KindWarm, Key: im.o.scoped(im.startKey)},
 		},
+	}
+	for _, ref := range im.o.aliases(im.Resolved.Ref) {
+		rec.Files = append(rec.Files, store.File{Kind: store.KindRef, Key: im.o.refKey(ref)})
 	}
 	for i, v := range views {
 		rec.Blobs = append(rec.Blobs, im.Resolved.Layers[i].Ref())

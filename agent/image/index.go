@@ -8,7 +8,9 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 
+	"github.com/muster-hpc/muster/agent/image/internal/memlimit"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -42,6 +44,29 @@ type foundIndex struct {
 	origin.Index
 	packed  map[ztoc.Digest]packedTable // by layer
 	profile *origin.Descriptor
+
+	required bool                  // the caller cannot do without it, so the usual timeouts apply
+	stalled  atomic.Pointer[error] // set when a download timed out; no others are tried
+}
+
+// download fetches a blob of the index. Unless the index is required, it gives up when the registry stalls.
+func (ix *foundIndex) download(ctx context.Context, repo origin.Repository, d origin.Descriptor, limit int64) ([]byte, error) {
+	if d.Size > maxTogether {
+		limit = min(limit, memlimit.Available().Bytes/4) // it is decoded and packed in memory
+	}
+	if ix.required {
+		return origin.ReadBlob(ctx, repo, d, limit)
+	}
+	if err := ix.stalled.Load(); err != nil {
+		return nil, *err
+	}
+	ctx, cancel := origin.Optional(ctx)
+	defer cancel()
+	b, err := origin.ReadBlob(ctx, repo, d, limit)
+	if origin.Unavailable(err) {
+		ix.stalled.Store(&err)
+	}
+	return b, err
 }
 
 // A packedTable is where the packed table of a layer lies.
@@ -59,11 +84,11 @@ type tables struct {
 	err     error
 }
 
-func (t *tables) read(ctx context.Context, repo origin.Repository) ([]byte, error) {
+func (t *tables) read(ctx context.Context, ix *foundIndex, repo origin.Repository) ([]byte, error) {
 	if !t.several {
-		return origin.ReadBlob(ctx, repo, t.Descriptor, maxIndexBlob)
+		return ix.download(ctx, repo, t.Descriptor, maxIndexBlob)
 	}
-	t.once.Do(func() { t.b, t.err = origin.ReadBlob(ctx, repo, t.Descriptor, maxTogether) })
+	t.once.Do(func() { t.b, t.err = ix.download(ctx, repo, t.Descriptor, maxTogether) })
 	return t.b, t.err
 }
 
@@ -92,7 +117,13 @@ func (ix *foundIndex) enter(d origin.Descriptor) {
 
 // findIndex looks for an index beside img. There being none, or none that can be used, is no error:
 // it returns nil and a reason for the report.
-func findIndex(ctx context.Context, repo origin.Repository, img origin.Image) (*foundIndex, string) {
+func findIndex(ctx context.Context, repo origin.Repository, img origin.Image, required bool) (*foundIndex, string) {
+	// The timeout is for registries: an image on a file system is as slow as its index.
+	if required = required || repo.Reference().IsLocal(); !required {
+		var cancel context.CancelFunc
+		ctx, cancel = origin.Optional(ctx)
+		defer cancel()
+	}
 	x, why, err := origin.FindIndex(ctx, repo, img)
 	switch {
 	case err != nil:
@@ -100,7 +131,9 @@ func findIndex(ctx context.Context, repo origin.Repository, img origin.Image) (*
 	case x.Empty():
 		return nil, cmp.Or(why, "the image has no index")
 	}
-	return withPacked(x), ""
+	ix := withPacked(x)
+	ix.required = required
+	return ix, ""
 }
 
 // withPacked sorts out what only muster reads. Types it does not know are passed over, and so is a second
@@ -143,11 +176,11 @@ func (ix *foundIndex) ztocOf(ctx context.Context, repo origin.Repository, layer 
 	decode := ztoc.DecodeSOCI
 	if t, packed := ix.packed[layer.Digest]; packed {
 		decode = ztoc.Unpack
-		if b, err = t.blob.read(ctx, repo); err == nil {
+		if b, err = t.blob.read(ctx, ix, repo); err == nil {
 			b = b[t.at.Start:t.at.End:t.at.End]
 		}
 	} else if d, ok := ix.Ztocs[layer.Digest]; ok {
-		b, err = origin.ReadBlob(ctx, repo, d, maxIndexBlob)
+		b, err = ix.download(ctx, repo, d, maxIndexBlob)
 	} else {
 		return nil, 0, errNoEntry
 	}

@@ -15,9 +15,23 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// maxPulls bounds how many layers are pulled at once: enough to keep a link and the cores busy, few
-// enough that the windows and buffers of the builders do not add up.
-const maxPulls = 4
+// minPulls is how many layers even a small node pulls at once, to keep its link busy.
+const minPulls = 4
+
+// parallelPulls is how many layers are pulled at once. Each costs its builder's windows and buffers.
+func parallelPulls() int { return min(max(minPulls, runtime.GOMAXPROCS(0)/2), 16) }
+
+// maxWindow bounds how far the download of a layer runs ahead of its builder, in bytes.
+const maxWindow = 256 << 20
+
+// coresFor shares cores among layers in proportion to their size, so that they finish together. A layer that outweighs
+// all others gets every core, since it is soon alone.
+func coresFor(size, total int64, cores int) int {
+	if 2*size > total {
+		return cores
+	}
+	return max(1, int(size*int64(cores)/max(total, 1)))
+}
 
 // hugeLayer is the size from which spans are hugeSpan unless the configuration says otherwise: the table of a
 // layer is in memory while it is built, and with small spans that of 20 GB would take 200 MB.
@@ -47,14 +61,9 @@ func (o *opener) pullMissing(ctx context.Context, views []*view) error {
 		return int(max(-1, min(1, o.img.Layers[b].Size-o.img.Layers[a].Size)))
 	})
 	g, ctx := errgroup.WithContext(ctx)
-	g.SetLimit(maxPulls)
+	g.SetLimit(parallelPulls())
 	for _, i := range missing {
-		// Beside many layers of one size one core each is best; a layer that outweighs the others would keep the
-		// other cores waiting.
-		cores := 1
-		if 2*o.img.Layers[i].Size > bytes {
-			cores = runtime.GOMAXPROCS(0)
-		}
+		cores := coresFor(o.img.Layers[i].Size, bytes, runtime.GOMAXPROCS(0))
 		g.Go(func() error { return o.pull(ctx, o.img.Layers[i], views[i], cores) })
 	}
 	if err := g.Wait(); err != nil {
@@ -86,11 +95,11 @@ func (o *opener) pullAgain(ctx context.Context, views []*view, cause error) erro
 	return o.pullMissing(ctx, views)
 }
 
-// pull streams one layer through the builder. A layer that has no restart points is read a second
-// time, from the store, to be re-framed.
+// pull streams one layer through the builder. A layer that has no restart points is re-framed instead,
+// starting over from the store as soon as that is known.
 func (o *opener) pull(ctx context.Context, l origin.Descriptor, v *view, cores int) error {
 	opts := o.buildOptions(l)
-	opts.Cores = cores
+	opts.Cores, opts.StopEarly = cores, true
 	opts.Progress = o.Progress.layer(l.Digest)
 	mode := ModePulled
 	z, err := o.streamed(ctx, l, func(r io.Reader) (*ztoc.Ztoc, error) {

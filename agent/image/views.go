@@ -84,12 +84,12 @@ const WholeBelow = 4 << 20
 func (o *opener) findViews(ctx context.Context) ([]*view, error) {
 	views := make([]*view, len(o.img.Layers))
 	g, ctx := errgroup.WithContext(ctx)
-	g.SetLimit(2 * maxPulls)
+	g.SetLimit(2 * minPulls)
 	index := sync.OnceValues(func() (*foundIndex, string) {
 		if o.NoIndex {
 			return nil, "an index was not looked for"
 		}
-		ix, why := findIndex(ctx, o.Repo, o.img)
+		ix, why := findIndex(ctx, o.Repo, o.img, o.RequireLazy)
 		o.index = ix
 		return ix, why
 	})
@@ -177,7 +177,7 @@ func (v *view) use(z *ztoc.Ztoc, mode Mode, indexBytes int64) {
 // and they are needed: now, while other layers' tables are on their way. What fails will fail again in openTable. Survey
 // leaves the table to who mounts.
 func (o *opener) decode(v *view) {
-	if !o.surveying {
+	if !o.surveying && o.budget.ample(v.ztoc, len(o.img.Layers)) {
 		_, _ = v.entries()
 	}
 }

@@ -1,0 +1,93 @@
+package image
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"io"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// resolve fills o.img. A cached result is revalidated with a HEAD request, and used as it is if the registry is down.
+func (o *opener) resolve(ctx context.Context) (offline bool, err error) {
+	o.cacheFile()
+	ref := o.Repo.Reference()
+	cached, cacheErr := o.keptImage(ref)
+	if cacheErr == nil {
+		current := ref.Digest != "" && !o.AskAlways // a digest never changes its meaning
+		if !current && !ref.IsLocal() {
+			current, err = o.revalidate(ctx, cached)
+		}
+		if current {
+			o.img = cached
+			return false, nil
+		}
+	}
+	if !origin.Unavailable(err) { // includes registries that refuse HEAD
+		if o.img, err = o.Repo.Resolve(ctx, o.Platform); err == nil {
+			o.documents += int64(len(o.img.Manifest) + len(o.img.Config) + len(o.img.IndexManifest))
+			o.keepImage(ref)
+			return false, nil
+		}
+	}
+	if cacheErr != nil || !origin.Unavailable(err) {
+		return false, err
+	}
+	o.img = cached
+	o.Log.Warn("the registry is unavailable; using the image as it was resolved before", "image", ref, "digest", cached.Digest, "cause", err)
+	return true, nil
+}
+
+func (o *opener) revalidate(ctx context.Context, cached origin.Image) (bool, error) {
+	if o.UsableOffline == nil || o.UsableOffline(cached) {
+		var cancel context.CancelFunc
+		ctx, cancel = origin.FailFast(ctx)
+		defer cancel()
+	}
+	return origin.Revalidate(ctx, o.Repo, cached, o.Platform)
+}
+
+// aliases lists the references under which the image is cached: ref, and the digests that ref resolved to.
+func (o *opener) aliases(ref origin.Reference) []origin.Reference {
+	refs := []origin.Reference{ref, ref.WithDigest(o.img.Digest)}
+	if o.img.IndexDigest != "" && o.img.IndexDigest == ztoc.DigestOf(o.img.IndexManifest) {
+		refs = append(refs, ref.WithDigest(o.img.IndexDigest))
+	}
+	return refs
+}
+
+func (o *opener) refKey(ref origin.Reference) string {
+	if ref.Digest != "" {
+		ref.Tag = "" // says nothing beside a digest: name@digest is found under what name:tag came to
+	}
+	return store.Key(ref.String() + " " + cmp.Or(o.Platform, origin.DefaultPlatform()))
+}
+
+func (o *opener) keptImage(ref origin.Reference) (origin.Image, error) {
+	var img origin.Image
+	f, err := o.Store.Get(store.KindRef, o.refKey(ref))
+	if err != nil {
+		return img, err
+	}
+	defer f.Close()
+	b, err := io.ReadAll(io.LimitReader(f, MaxResolved))
+	if err != nil {
+		return img, err
+	}
+	return DecodeImage(b, ref, o.Platform)
+}
+
+func (o *opener) keepImage(ref origin.Reference) {
+	b, err := json.Marshal(o.img)
+	for _, r := range o.aliases(ref) {
+		if err == nil {
+			err = o.Store.PutBytes(store.KindRef, o.refKey(r), b)
+		}
+		if err != nil {
+			o.Log.Debug("a resolved reference is not kept", "image", r, "cause", err)
+		}
+	}
+}
