@@ -24,6 +24,26 @@ type Image struct {
 	Blobs     []ztoc.BlobRef `json:"blobs"`     // its layers, derived ones too
 	Files     []File         `json:"files"`     // its small files
 	Created   time.Time      `json:"created"`   // first put; filled in by PutImage
+
+	// Aliases are the other references that the image was opened by, most recent first. PutImage fills them in.
+	Aliases []string `json:"aliases,omitempty"`
+}
+
+// maxAliases bounds the earlier references that a record remembers.
+const maxAliases = 256
+
+// inherit keeps the references of an earlier record, and the files that resolve them.
+func (im *Image) inherit(old Image) {
+	names := append([]string{old.Reference}, old.Aliases...)
+	im.Aliases = slices.DeleteFunc(names, func(n string) bool { return n == im.Reference || n == "" })
+	im.Aliases = im.Aliases[:min(len(im.Aliases), maxAliases)]
+	im.Files = slices.Clone(im.Files)
+	limit := len(im.Files) + 3*maxAliases // by tag, manifest digest and index digest
+	for _, f := range old.Files {
+		if f.Kind == KindRef && len(im.Files) < limit && !slices.Contains(im.Files, f) {
+			im.Files = append(im.Files, f)
+		}
+	}
 }
 
 // A File names a small file.
@@ -57,6 +77,7 @@ func (s *Store) PutImage(im Image) error {
 	}
 	if old, err := s.image(im.Key); err == nil && !old.Created.IsZero() {
 		im.Created = old.Created
+		im.inherit(old)
 	}
 	if im.Created.IsZero() {
 		im.Created = time.Now().UTC()

@@ -3,34 +3,25 @@ package main
 import (
 	"fmt"
 	"io"
-	"strings"
-	"text/tabwriter"
 	"time"
 
 	"github.com/spf13/cobra"
 
-	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cache"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
 func (a *app) cacheCommand() *cobra.Command {
-	c := &cobra.Command{Use: "cache", Short: "what the store holds: ls, gc, rm, pin, unpin"}
+	c := &cobra.Command{Use: "cache", Short: "manage the local cache: ls, gc, rm, pin, unpin"}
 	c.AddCommand(a.cacheLs(), a.cacheGC(), a.cacheRm(), a.cachePin(), a.cacheUnpin())
 	return c
-}
-
-// cacheList is what cache ls prints.
-type cacheList struct {
-	Dir    string            `json:"dir"`
-	Usage  store.Usage       `json:"usage"`
-	Images []store.ImageInfo `json:"images"`
 }
 
 func (a *app) cacheLs() *cobra.Command {
 	c := &cobra.Command{
 		Use:   "ls",
-		Short: "list the images in the store, least recently used first",
+		Short: "list cached images, least recently used first",
 		Args:  arguments(cobra.NoArgs),
 		RunE: func(*cobra.Command, []string) error {
 			st, err := a.openStore()
@@ -38,53 +29,18 @@ func (a *app) cacheLs() *cobra.Command {
 				return err
 			}
 			defer st.Close()
-			l := cacheList{Dir: st.Dir()}
+			l := cache.Listing{Dir: st.Dir()}
 			if l.Images, err = st.List(); err != nil {
 				return err
 			}
 			if l.Usage, err = st.Usage(); err != nil {
 				return err
 			}
-			return a.result(l, l.print)
+			return a.result(l, l.Print)
 		},
 	}
 	a.jsonFlag(c)
 	return c
-}
-
-func (l cacheList) print(w io.Writer) {
-	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
-	fmt.Fprintln(tw, "IMAGE\tDIGEST\tSIZE\tHERE\tON DISK\tUSED\t")
-	for _, i := range l.Images {
-		var flags []string
-		if i.InUse {
-			flags = append(flags, "in use")
-		}
-		if i.Pinned {
-			flags = append(flags, "pinned")
-		}
-		here := 100.0
-		if i.Size > 0 {
-			here = 100 * float64(i.Present) / float64(i.Size)
-		}
-		fmt.Fprintf(tw, "%s\t%.12s\t%s\t%.0f%%\t%s\t%s\t%s\n",
-			i.Reference, i.Key, megabytes(i.Size), here, megabytes(i.Alloc), ago(time.Since(i.Used)), strings.Join(flags, ", "))
-	}
-	_ = tw.Flush()
-	fmt.Fprintf(w, "%s: %s used of %s, %s free on the disk\n", l.Dir, megabytes(l.Usage.Used), megabytes(l.Usage.Quota), megabytes(l.Usage.Free))
-}
-
-// ago is a time past, for people.
-func ago(d time.Duration) string {
-	switch {
-	case d < time.Minute:
-		return "now"
-	case d < 2*time.Hour:
-		return fmt.Sprintf("%d min ago", int(d.Minutes()))
-	case d < 48*time.Hour:
-		return fmt.Sprintf("%d h ago", int(d.Hours()))
-	}
-	return fmt.Sprintf("%d days ago", int(d.Hours()/24))
 }
 
 func (a *app) cacheGC() *cobra.Command {
@@ -92,7 +48,7 @@ func (a *app) cacheGC() *cobra.Command {
 	var grace time.Duration
 	c := &cobra.Command{
 		Use:   "gc",
-		Short: "remove what dead processes and forgotten images left, and keep the store within its quota",
+		Short: "remove temporary and unreferenced files, and enforce the quota",
 		Args:  arguments(cobra.NoArgs),
 		RunE: func(*cobra.Command, []string) error {
 			st, err := a.openStore()
@@ -115,8 +71,8 @@ func (a *app) cacheGC() *cobra.Command {
 			})
 		},
 	}
-	c.Flags().Var(&target, "target", "bring the store down to this size, evicting the least recently used; 0: its quota")
-	c.Flags().DurationVar(&grace, "grace", store.DefaultGrace, "keep what belongs to no image for so long after its last use")
+	c.Flags().Var(&target, "target", "evict the least recently used data down to this size; by default the quota")
+	c.Flags().DurationVar(&grace, "grace", store.DefaultGrace, "keep unreferenced files for this long after their last use")
 	a.jsonFlag(c)
 	return c
 }
@@ -124,7 +80,7 @@ func (a *app) cacheGC() *cobra.Command {
 func (a *app) cacheRm() *cobra.Command {
 	c := &cobra.Command{
 		Use:   "rm IMAGE…",
-		Short: "remove images from the store, by name, or by digest or the beginning of it",
+		Short: "remove cached images by name, digest or digest prefix",
 		Args:  arguments(cobra.MinimumNArgs(1)),
 		RunE: func(_ *cobra.Command, args []string) error {
 			st, err := a.openStore()
@@ -159,7 +115,7 @@ func (a *app) cacheRm() *cobra.Command {
 func (a *app) cachePin() *cobra.Command {
 	return &cobra.Command{
 		Use:   "pin IMAGE…",
-		Short: "keep what the store has, and gets, of these images: it is not evicted for others",
+		Short: "protect images from eviction, including data fetched later",
 		Args:  arguments(cobra.MinimumNArgs(1)),
 		RunE: func(_ *cobra.Command, args []string) error {
 			return a.pins(args, func(st *store.Store, im store.Image) error {
@@ -176,7 +132,7 @@ func (a *app) cachePin() *cobra.Command {
 func (a *app) cacheUnpin() *cobra.Command {
 	return &cobra.Command{
 		Use:   "unpin IMAGE…",
-		Short: "let these images be evicted again",
+		Short: "allow images to be evicted again",
 		Args:  arguments(cobra.MinimumNArgs(1)),
 		RunE: func(_ *cobra.Command, args []string) error {
 			return a.pins(args, func(st *store.Store, im store.Image) error { return st.Unpin(im.Key) })
@@ -201,9 +157,9 @@ func eachImage(st *store.Store, names []string, f func(store.Image) error) error
 		return err
 	}
 	for _, name := range names {
-		found := findImages(images, name)
+		found := cache.Find(images, name)
 		if len(found) == 0 {
-			return &coded{exitNoImage, fmt.Errorf("%s is not in the store %s: 'muster cache ls' lists what is", name, st.Dir())}
+			return &coded{exitNoImage, fmt.Errorf("%s is not in the store %s: 'muster cache ls' lists the cached images", name, st.Dir())}
 		}
 		for _, im := range found {
 			if err := f(im); err != nil {
@@ -212,31 +168,4 @@ func eachImage(st *store.Store, names []string, f func(store.Image) error) error
 		}
 	}
 	return nil
-}
-
-// findImages is the recorded images that name means: all versions of a reference, or one digest, of which
-// eight digits are enough when they are unambiguous.
-func findImages(images []store.Image, name string) (found []store.Image) {
-	ref, err := origin.ParseReference(name)
-	for _, im := range images {
-		if err == nil && im.Reference == ref.String() {
-			found = append(found, im)
-		}
-	}
-	if len(found) > 0 {
-		return found
-	}
-	hex := strings.TrimPrefix(name, "sha256:")
-	if len(hex) < 8 {
-		return nil
-	}
-	for _, im := range images {
-		if strings.HasPrefix(im.Key, hex) {
-			found = append(found, im)
-		}
-	}
-	if len(found) > 1 {
-		return nil
-	}
-	return found
 }

@@ -14,10 +14,10 @@ import (
 func (a *app) indexCommand() *cobra.Command {
 	c := &cobra.Command{
 		Use:   "index",
-		Short: "SOCI-compatible indexes beside images: create, push, list",
-		Long: `An index lets even the very first run of an image start at once. It lies beside the image
-in the registry and changes nothing about it; SOCI reads it too. Without one, muster makes
-its own at the first run.`,
+		Short: "manage SOCI-compatible image indexes: create, push, list",
+		Long: `An index lets the first run of an image start before the image is downloaded. It is attached
+to the image in the registry as an OCI referrer and does not change the image. Without one,
+muster builds a local index during the first run.`,
 	}
 	c.AddCommand(a.indexMake(false), a.indexMake(true), a.indexList())
 	return c
@@ -36,7 +36,7 @@ func (a *app) indexMake(push bool) *cobra.Command {
 	var plain bool
 	c := &cobra.Command{
 		Use:   "create IMAGE",
-		Short: "make the index of an image and keep its tables in the store; fetches the image once",
+		Short: "download an image, build its index and cache it locally",
 		Args:  arguments(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			img, err := a.openImage(cmd.Context(), args[0], f, nil, nil)
@@ -62,12 +62,12 @@ func (a *app) indexMake(push bool) *cobra.Command {
 		},
 	}
 	if push {
-		c.Use, c.Short = "push IMAGE", "make the index of an image and push it beside the image"
+		c.Use, c.Short = "push IMAGE", "build the index of an image and attach it to the image in the registry"
 	}
 	c.Flags().StringVar(&f.platform, "platform", "", "platform of the image, such as linux/arm64; default this machine's")
 	c.Flags().Var(&minLayer, "min-layer", "leave out layers smaller than this; 0: 4MiB for SOCI, none for muster")
-	c.Flags().Var(&sociSpan, "soci-span-size", "span size of the tables for SOCI; 0: 4MiB")
-	c.Flags().BoolVar(&plain, "plain-soci", false, "leave out what only muster reads: packed tables, start-up profile")
+	c.Flags().Var(&sociSpan, "soci-span-size", "span size of the SOCI layer indexes; 0: 4MiB")
+	c.Flags().BoolVar(&plain, "plain-soci", false, "omit muster's packed layer indexes and startup profile")
 	a.jsonFlag(c)
 	return c
 }
@@ -102,7 +102,7 @@ func (a *app) indexList() *cobra.Command {
 	var platform string
 	c := &cobra.Command{
 		Use:   "list IMAGE",
-		Short: "list the indexes that lie beside an image",
+		Short: "list the indexes attached to an image",
 		Args:  arguments(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			repo, err := a.repository(args[0])
