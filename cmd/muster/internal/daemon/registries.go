@@ -2,7 +2,7 @@ package daemon
 
 import (
 	"context"
-	"strings"
+	"os"
 	"time"
 
 	lru "github.com/hashicorp/golang-lru/v2"
@@ -59,14 +59,11 @@ func (r *registries) closeIdle() {
 
 // Secret looks up the credentials for an image and encodes them for a staging request.
 func Secret(ctx context.Context, ref origin.Reference, credentials origin.Credentials) (map[string]string, error) {
-	if ref.IsLocal() {
-		return nil, nil
-	}
-	cred, err := credentials(ctx, ref.Registry, ref.Repository)
-	if err != nil || cred.Username == "" {
+	c, err := origin.New(origin.Options{Credentials: credentials, CertsDir: os.Getenv("MUSTER_ORIGIN_CERTS_DIR")})
+	if err != nil {
 		return nil, err
 	}
-	return map[string]string{ref.Registry: cred.Username + ":" + cred.Password}, nil
+	return c.Secrets(ctx, ref), nil
 }
 
 // forJob opens a repository with the secret of a staging request, or anonymously.
@@ -87,13 +84,7 @@ func (r *registries) forJob(image string, secret map[string]string) (origin.Repo
 func (r *registries) jobClient(secret map[string]string) (*origin.Client, error) {
 	o := r.base
 	o.MaxWait, o.ResolveWait = jobTimeout, r.cfg.Origin.ResolvePatience
-	o.Credentials = func(_ context.Context, host, _ string) (origin.Credential, error) {
-		user, password, ok := strings.Cut(secret[host], ":")
-		if !ok {
-			return origin.Credential{}, nil
-		}
-		return origin.Credential{Username: user, Password: password}, nil
-	}
+	o.Credentials = origin.Secrets(secret).Credentials()
 	return origin.New(o)
 }
 
