@@ -1,6 +1,7 @@
 package costmodel
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -32,26 +33,14 @@ type Scenario struct {
 	Hosts      int
 	Slow       float64 // share of hosts in the slow class
 	Parameters Parameters
-}
 
-// A Strategy is a way to bring images to hosts.
-type Strategy struct {
-	Name  string `json:"name"`
-	Label string `json:"label"`
-	How   string `json:"how"` // the formula in words
-}
+	// Model predicts plain pulls, and muster's first pull if it has data on that. If it is nil or the rate is [Given],
+	// a plain pull takes bytes ÷ rate. Registry (see [Registry]) and Instance, both optional, select its closest runs.
+	Model              *Model
+	Registry, Instance string
 
-// Strategies in the order of an estimate.
-var Strategies = []Strategy{
-	{"registry", "every host pulls from the registry", "new bytes ÷ rate, longer by growth for each 100 hosts"},
-	{"near", "near registry or pull-through mirror", "new bytes ÷ rate, no growth; each layer leaves the origin once"},
-	{"ssd", "registry, unpacked on local SSD", "as registry; what is not transfer takes ssd-factor"},
-	{"zstd", "registry, layers in zstd", "as registry, with zstd-size bytes; what is not transfer takes zstd-factor"},
-	{"lazy", "lazy with an index, from the registry", "lazy-mount, then touched bytes ÷ lazy-rate, longer by growth"},
-	{"squashfs", "one squashfs or SIF on a shared file system", "touched bytes ÷ min(link, shared-fs ÷ hosts); the file was made before"},
-	{"muster", "muster, first pull", "the swarm's pipeline (origin, links, hops), or one core's inflating of the largest layer; then touched bytes inflated"},
-	{"muster-again", "muster, again on the same hosts", "warm-mount, then touched bytes inflated from the host's store"},
-	{"prestaged", "pre-staged and unpacked before the job", "nothing but the dispatch ramp; the staging itself was paid before"},
+	ImageHosts map[string]int // by name, for images that only some hosts need; the others wait for them
+	Plan       Plan
 }
 
 // A Quantity is a number with the interval that the parameters' ranges give it.
@@ -65,13 +54,14 @@ type Quantity struct {
 // image, so all hosts wait as long as the slowest.
 type Outcome struct {
 	Strategy
-	Median      Quantity `json:"median_s"`        // time to start, median host
-	Slowest     Quantity `json:"slowest_s"`       // time to start, slowest host
-	Waiting     Quantity `json:"waiting_host_s"`  // seconds of all hosts
-	NodeHours   Quantity `json:"node_hours"`      //
-	Cost        Quantity `json:"cost_usd"`        // of the hosts while they wait
-	Egress      Quantity `json:"egress_bytes"`    // that leave the registry
-	EgressCost  Quantity `json:"egress_cost_usd"` // and what they cost, NAT included
+	Median      Quantity `json:"median_s"`                          // time to start of the median host, from its own dispatch
+	Slowest     Quantity `json:"slowest_s"`                         // time to start, slowest host
+	Waiting     Quantity `json:"waiting_host_s"`                    // seconds of all hosts
+	NodeHours   Quantity `json:"node_hours"`                        //
+	Cost        Quantity `json:"cost_usd"`                          // of the hosts while they wait
+	Egress      Quantity `json:"egress_bytes"`                      // that leave the registry before the start
+	Background  float64  `json:"background_egress_bytes,omitempty"` // and after it
+	EgressCost  Quantity `json:"egress_cost_usd"`                   // and what they cost, NAT included
 	PerImage    []Step   `json:"per_image"`
 	Preparation string   `json:"preparation,omitempty"` // what must have been done before, not counted
 }
@@ -107,6 +97,15 @@ type Estimation struct {
 	Strategies []Outcome   `json:"strategies"`
 	Sharing    Sharing     `json:"sharing"`
 	Parameters []Parameter `json:"parameters"`
+	Notes      []string    `json:"notes,omitempty"` // where the answer goes beyond the data
+}
+
+// Outcome returns the outcome of a strategy; it is zero for an unknown name.
+func (e *Estimation) Outcome(strategy string) Outcome {
+	if i := slices.IndexFunc(e.Strategies, func(o Outcome) bool { return o.Name == strategy }); i >= 0 {
+		return e.Strategies[i]
+	}
+	return Outcome{}
 }
 
 func (s *Scenario) check() error {
@@ -126,10 +125,15 @@ func (s *Scenario) check() error {
 		if !(p.Low >= 0) || !(p.Low <= p.Mid) || !(p.Mid <= p.High) || math.IsInf(p.High, 0) {
 			return bad("parameter %s is %g to %g with %g between; it must be 0 or more, and in order", name, p.Low, p.High, p.Mid)
 		}
+		if p.Unit == "share" && p.High > 1 {
+			return bad("%s is %g, but a share lies between 0 and 1; for a percentage write %g%%", name, p.High, p.High)
+		}
 	}
-	for _, name := range []string{ParamRate, ParamLink, ParamOrigin, ParamSharedFS, ParamLazyRate, ParamInflate} {
+	for _, name := range []string{
+		ParamRate, ParamLink, ParamOrigin, ParamSharedFS, ParamLazyRate, ParamInflate, ParamResponse, ParamMirror, ParamDisk, ParamCores,
+	} {
 		if !(s.Parameters[name].Low > 0) {
-			return bad("%s must be more than 0 bytes per second", name)
+			return bad("%s must be more than 0", name)
 		}
 	}
 	for _, i := range s.Images {
@@ -167,15 +171,20 @@ func sum(m map[string]float64) float64 {
 // A piece is what one image of the sequence adds to what a host has.
 type piece struct {
 	bytes, newBytes, largest float64
-	layers, newLayers        int
+	layers, newLayers, hosts int
+	name                     string
+
+	// Seconds that the model predicts, or 0: a plain pull, the same on at most studyNodes hosts, muster's first pull.
+	pull, smallPull, staged float64
 }
 
 // pieces follow the caches of hosts through the sequence: by layers, of which each is pulled once.
-func pieces(images []Image) []piece {
+func (s *Scenario) pieces() []piece {
 	have := map[string]bool{}
-	out := make([]piece, len(images))
-	for i, img := range images {
+	out := make([]piece, len(s.Images))
+	for i, img := range s.Images {
 		p := &out[i]
+		p.name, p.hosts = img.Name, max(1, min(s.Hosts, cmp.Or(s.ImageHosts[img.Name], s.Hosts)))
 		own := distinct([]Image{img})
 		for _, name := range slices.Sorted(maps.Keys(own)) {
 			b := own[name]
@@ -192,86 +201,16 @@ func pieces(images []Image) []piece {
 	return out
 }
 
-// values are the parameters of one evaluation.
-type values map[string]float64
-
-// figures are what one evaluation of a strategy comes to.
-type figures struct {
-	median, slowest, egress float64
-	steps                   []float64
-}
-
-// growth is how much longer a pull takes on hosts than on the clusters that the rate was measured on.
-func (v values) growth(hosts int) float64 {
-	n := func(hosts float64) float64 { return 1 + v[ParamGrowth]*hosts/100 }
-	return n(float64(hosts)) / n(min(studyNodes, float64(hosts)))
-}
-
-// muster's own defaults, as planner has them.
-const (
-	swarmSeeds  = 16
-	swarmFanout = 4
-	swarmPiece  = 256 << 10
-)
-
-// start is the time from an image's first start until the median host has it, without the ramp, and what leaves the registry.
-func (v values) start(strategy string, p piece, hosts int) (seconds, egress float64) {
-	n := float64(hosts)
-	pull := p.newBytes / v[ParamRate] * v.growth(hosts)
-	transfer := min(pull, p.newBytes/v[ParamLink])
-	touched := p.bytes * v[ParamTouched]
-	switch strategy {
-	case "registry":
-		return pull, n * p.newBytes
-	case "near":
-		return p.newBytes / v[ParamRate], p.newBytes
-	case "ssd":
-		return transfer + (pull-transfer)*v[ParamSSD], n * p.newBytes
-	case "zstd":
-		return (transfer + (pull-transfer)*v[ParamZstdFactor]) * v[ParamZstdSize], n * p.newBytes * v[ParamZstdSize]
-	case "lazy":
-		// What an image before it has touched of a shared layer is taken to be there.
-		fresh := p.newBytes * v[ParamTouched]
-		return v[ParamLazyMount] + fresh/v[ParamLazyRate]*v.growth(hosts), n * fresh
-	case "squashfs":
-		// One file for each image: nothing is shared between them.
-		return touched * v[ParamSquashSize] / min(v[ParamLink], v[ParamSharedFS]/n), 0
-	case "muster":
-		swarm := Swarm{
-			Bytes: p.newBytes, Hosts: hosts, Seeds: swarmSeeds, Fanout: swarmFanout, Piece: swarmPiece,
-			Origin: min(v[ParamOrigin], n*v[ParamLink]), Up: v[ParamLink], Down: v[ParamLink], Hop: v[ParamHop],
-		}
-		return v[ParamWarm] + max(swarm.Pipeline(), p.largest/v[ParamInflate]) + touched/v[ParamInflate], p.newBytes
-	case "muster-again":
-		return v[ParamWarm] + touched/v[ParamInflate], 0
-	default: // prestaged
-		return 0, 0
-	}
-}
-
-// evaluate is one strategy with one value for each parameter.
-func (s *Scenario) evaluate(strategy string, ps []piece, v values) figures {
-	var f figures
-	spread := Spread{SlowShare: s.Slow}
-	slow := spread.Slowest(s.Hosts, max(1, v[ParamSlow]))
-	ramp := v[ParamRamp] * float64(s.Hosts)
-	for _, p := range ps {
-		t, egress := v.start(strategy, p, s.Hosts)
-		f.median += t + ramp/2
-		f.slowest += t*slow + ramp
-		f.egress += egress
-		f.steps = append(f.steps, t*slow+ramp)
-	}
-	return f
-}
-
 // Estimate works out all strategies. Errors are [ErrScenario].
 func Estimate(s Scenario) (Estimation, error) {
+	given := s.Parameters
+	s.Parameters = physicalDefaults()
+	maps.Copy(s.Parameters, given)
 	if err := s.check(); err != nil {
 		return Estimation{}, err
 	}
-	ps := pieces(s.Images)
-	e := Estimation{Hosts: s.Hosts}
+	ps := s.pieces()
+	e := Estimation{Hosts: s.Hosts, Notes: s.predict(ps)}
 	for i, p := range ps {
 		e.Images = append(e.Images, Step{Image: s.Images[i].Name, Bytes: p.bytes, NewBytes: p.newBytes, Layers: p.layers, NewLayer: p.newLayers})
 	}
@@ -294,52 +233,65 @@ func (s *Scenario) middle() values {
 	return v
 }
 
-// quantity evaluates f at the middle of all parameters and, one after another, at each one's ends. The ends of the interval add
-// up the logarithms of what each parameter does as if they were independent: the root of the sum of squares.
-func (s *Scenario) quantity(f func(values) float64) Quantity {
-	v := s.middle()
-	mid := f(v)
-	q := Quantity{Range: exactly(mid)}
-	if mid <= 0 {
-		q.High = mid
-		for _, name := range slices.Sorted(maps.Keys(s.Parameters)) {
-			v[name] = s.Parameters[name].High
-			q.High = max(q.High, f(v))
-			v[name] = s.Parameters[name].Mid
+// A trial is a strategy evaluated with one set of parameter values.
+type trial struct {
+	figures
+	v values
+}
+
+// A sweep holds the trial at the middle of all parameters, and those at both ends of each uncertain one.
+type sweep struct {
+	middle trial
+	ends   map[string][2]trial
+}
+
+func (s *Scenario) sweep(strategy string, images []piece) sweep {
+	middle := s.middle()
+	w := sweep{trial{s.evaluate(strategy, images, middle), middle}, map[string][2]trial{}}
+	for name, p := range s.Parameters {
+		at := func(end float64) trial {
+			v := maps.Clone(middle)
+			v[name] = end
+			return trial{s.evaluate(strategy, images, v), v}
 		}
-		return q
+		if p.Low < p.High {
+			w.ends[name] = [2]trial{at(p.Low), at(p.High)}
+		}
 	}
+	return w
+}
+
+// quantity returns f with its interval. The effects of the parameters are taken to be independent: their logarithms
+// add up as the root of the sum of squares.
+func (w sweep) quantity(f func(figures, values) float64) Quantity {
+	mid := f(w.middle.figures, w.middle.v)
+	q := Quantity{Range: exactly(mid)}
 	var up, down, most float64
-	for _, name := range slices.Sorted(maps.Keys(s.Parameters)) {
-		p := s.Parameters[name]
-		if p.Low == p.High {
+	for _, name := range slices.Sorted(maps.Keys(w.ends)) {
+		ends := w.ends[name]
+		a, b := f(ends[0].figures, ends[0].v), f(ends[1].figures, ends[1].v)
+		if mid <= 0 {
+			q.High = max(q.High, a, b)
 			continue
 		}
-		high, low := 0.0, 0.0
-		for _, end := range []float64{p.Low, p.High} {
-			v[name] = end
-			d := math.Log(max(f(v), 1e-9) / mid)
-			high, low = max(high, d), min(low, d)
-		}
-		v[name] = p.Mid
+		high, low := math.Log(max(a, b, mid)/mid), math.Log(max(min(a, b, mid)/mid, 1e-9))
 		up, down = up+high*high, down+low*low
+		q.Low, q.High = mid*math.Exp(-math.Sqrt(down)), mid*math.Exp(math.Sqrt(up))
 		if high-low > most+1e-9 {
 			most, q.Main = high-low, name
 		}
 	}
-	q.Low, q.High = mid*math.Exp(-math.Sqrt(down)), mid*math.Exp(math.Sqrt(up))
 	return q
 }
 
 func (s *Scenario) outcome(strategy Strategy, ps []piece, images []Step) Outcome {
-	o := Outcome{Strategy: strategy, PerImage: slices.Clone(images)}
-	for i, t := range s.evaluate(strategy.Name, ps, s.middle()).steps {
+	w := s.sweep(strategy.Name, ps)
+	o := Outcome{Strategy: strategy, PerImage: slices.Clone(images), Background: w.middle.background, Preparation: preparations[strategy.Name]}
+	for i, t := range w.middle.steps {
 		o.PerImage[i].Slowest = t
 	}
 	n := float64(s.Hosts)
-	of := func(f func(figures, values) float64) Quantity {
-		return s.quantity(func(v values) float64 { return f(s.evaluate(strategy.Name, ps, v), v) })
-	}
+	of := w.quantity
 	o.Median = of(func(f figures, _ values) float64 { return f.median })
 	o.Slowest = of(func(f figures, _ values) float64 { return f.slowest })
 	o.Waiting = of(func(f figures, _ values) float64 { return f.slowest * n })
@@ -347,20 +299,8 @@ func (s *Scenario) outcome(strategy Strategy, ps []piece, images []Step) Outcome
 	o.Cost = of(func(f figures, v values) float64 { return f.slowest * n / 3600 * v[ParamPrice] })
 	o.Egress = of(func(f figures, _ values) float64 { return f.egress })
 	o.EgressCost = of(func(f figures, v values) float64 {
-		return f.egress/1e9*v[ParamEgress] + f.egress/(1<<30)*v[ParamNAT]
+		return (f.egress + f.background) * (v[ParamEgress]/1e9 + v[ParamNAT]/(1<<30))
 	})
-	switch strategy.Name {
-	case "squashfs":
-		o.Preparation = "one pull and conversion of each image"
-	case "zstd":
-		o.Preparation = "each image pushed again in zstd"
-	case "lazy":
-		o.Preparation = "an index pushed beside each image"
-	case "prestaged":
-		o.Preparation = "as the staging: see muster, first pull"
-	case "muster-again":
-		o.Preparation = "one earlier job on these hosts"
-	}
 	return o
 }
 

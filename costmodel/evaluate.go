@@ -1,6 +1,7 @@
 package costmodel
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 	"math/rand/v2"
@@ -23,7 +24,10 @@ type Scores struct {
 }
 
 // errorsOf gathers errors for Scores.
-type errorsOf struct{ all, apps, zeros, makespan []float64 }
+type errorsOf struct {
+	all, apps, zeros, makespan []float64
+	printed                    printedErrors
+}
 
 func (e *errorsOf) add(r *run, hosts []float64, makespan float64) {
 	for i, p := range hosts {
@@ -41,14 +45,15 @@ func (e *errorsOf) add(r *run, hosts []float64, makespan float64) {
 }
 
 func (e *errorsOf) scores() Scores {
-	of := func(x []float64) Score {
-		if len(x) == 0 {
-			return Score{}
-		}
-		round := func(v float64) float64 { return math.Round(v*1e5) / 1e5 }
-		return Score{len(x), round(median(x)), round(Quantile(x, 0.9))}
+	return Scores{score(e.all), score(e.apps), score(e.zeros), score(e.makespan)}
+}
+
+func score(x []float64) Score {
+	if len(x) == 0 {
+		return Score{}
 	}
-	return Scores{of(e.all), of(e.apps), of(e.zeros), of(e.makespan)}
+	round := func(v float64) float64 { return math.Round(v*1e5) / 1e5 }
+	return Score{len(x), round(median(x)), round(Quantile(x, 0.9))}
 }
 
 // Evaluate scores m on events, without those that [Usable] drops. Of an event that is predicted nothing is used that is
@@ -68,7 +73,11 @@ func (m *Model) evaluate(events []Event, e *errorsOf) error {
 	}
 	for i := range runs {
 		before := runs[i].before()
-		hosts := m.hosts(&before, m.predictPull(&before))
+		pull := m.predictPull(&before)
+		if before.plain() {
+			pull = math.Log(m.printed(&before).median)
+		}
+		hosts := m.hosts(&before, pull)
 		e.add(&runs[i], hosts, m.predictMakespan(&before, hosts))
 	}
 	return nil
@@ -81,15 +90,15 @@ func (r *run) before() run {
 	return b
 }
 
-// A predictor scores itself on events after it has learned from others.
-type predictor func(learn, predict []Event, e *errorsOf) error
+// A method scores itself on events after it has learned from others.
+type method func(learn, predict []Event, e *errorsOf) error
 
 func ours(learn, predict []Event, e *errorsOf) error {
 	m, err := Fit(learn, "")
 	if err != nil {
 		return err
 	}
-	return m.evaluate(predict, e)
+	return cmp.Or(m.evaluate(predict, e), e.printed.add(m, predict))
 }
 
 // A Comparison is one way of splitting events, with the scores of the model and of two baselines that see the same.
@@ -98,6 +107,8 @@ type Comparison struct {
 	Model    Scores `json:"model"`
 	Baseline Scores `json:"baseline"`        // a + b·new_bytes per strategy and content
 	Layers   Scores `json:"baseline_layers"` // the same and c·layers
+
+	Printed Accuracy `json:"printed"` // of the plain pull in an estimate
 }
 
 // By says what a cross-validation keeps together.
@@ -106,6 +117,7 @@ type By string
 const (
 	ByRun     By = "run"     // other runs on the same cluster are known, as to a site that has a history
 	ByCluster By = "cluster" // nothing of the cluster is known
+	ByImage   By = "image"   // the image has never been pulled
 )
 
 // CrossValidate splits events by run or cluster into folds, predicts each from a model of the others, and scores all. The split is the
@@ -114,11 +126,19 @@ func CrossValidate(events []Event, by By, folds int, seed uint64) (Comparison, e
 	if folds < 2 || folds > 100 {
 		return Comparison{}, badEvents("%d folds; a cross-validation needs 2 to 100", folds)
 	}
-	if by != ByRun && by != ByCluster {
-		return Comparison{}, badEvents("a split by %.40q; accepted are run and cluster", by)
+	if by != ByRun && by != ByCluster && by != ByImage {
+		return Comparison{}, badEvents("a split by %.40q; accepted are image, run and cluster", by)
 	}
+	return compare(fmt.Sprintf("%d folds by %s, seed %d", folds, by, seed), folds, events, foldsOf(events, by, folds, seed))
+}
+
+// foldsOf assigns events to folds.
+func foldsOf(events []Event, by By, folds int, seed uint64) func(*Event) int {
 	part := func(e *Event) string {
-		if by == ByCluster {
+		switch by {
+		case ByImage:
+			return e.Image
+		case ByCluster:
 			return clusterOf(e.Experiment, e.Strategy, e.InstanceType, e.ClusterNodes)
 		}
 		return e.Run
@@ -137,44 +157,50 @@ func CrossValidate(events []Event, by By, folds int, seed uint64) (Comparison, e
 	for i, k := range rng.Perm(len(ids)) {
 		fold[ids[k]] = i % folds
 	}
-	return compare(fmt.Sprintf("%d folds by %s, seed %d", folds, by, seed), folds, events, func(e *Event) int { return fold[part(e)] })
+	return func(e *Event) int { return fold[part(e)] }
+}
+
+// split holds out fold k.
+func split(events []Event, fold func(*Event) int, k int) (learn, predict []Event) {
+	for i := range events {
+		if fold(&events[i]) == k {
+			predict = append(predict, events[i])
+		} else {
+			learn = append(learn, events[i])
+		}
+	}
+	return learn, predict
 }
 
 // Extrapolate fits on clusters of up to nodes hosts and scores on larger ones.
 func Extrapolate(events []Event, nodes int) (Comparison, error) {
-	split := func(e *Event) int {
+	fold := func(e *Event) int {
 		if e.ClusterNodes > nodes {
 			return 0
 		}
 		return -1 // learned from, never predicted
 	}
-	return compare(fmt.Sprintf("fit on up to %d nodes, predict more", nodes), 1, events, split)
+	return compare(fmt.Sprintf("fit on up to %d nodes, predict more", nodes), 1, events, fold)
 }
 
 func compare(name string, folds int, events []Event, fold func(*Event) int) (Comparison, error) {
 	c := Comparison{Split: name}
 	for _, p := range []struct {
-		predictor
+		method
 		to *Scores
 	}{{ours, &c.Model}, {baseline(false), &c.Baseline}, {baseline(true), &c.Layers}} {
 		var e errorsOf
 		for k := range folds {
-			var learn, predict []Event
-			for i := range events {
-				if fold(&events[i]) == k {
-					predict = append(predict, events[i])
-				} else {
-					learn = append(learn, events[i])
-				}
-			}
+			learn, predict := split(events, fold, k)
 			if len(predict) == 0 {
 				continue
 			}
-			if err := p.predictor(learn, predict, &e); err != nil {
+			if err := p.method(learn, predict, &e); err != nil {
 				return c, err
 			}
 		}
 		*p.to = e.scores()
+		c.Printed = cmp.Or(c.Printed, e.printed.accuracy())
 	}
 	if c.Model.All.N == 0 {
 		return c, badEvents("no run to predict with this split")
@@ -183,7 +209,7 @@ func compare(name string, folds int, events []Event, fold func(*Event) int) (Com
 }
 
 // baseline is a + b·new_bytes, and with layers + c·layers, per strategy and content, by least absolute relative error.
-func baseline(layers bool) predictor {
+func baseline(layers bool) method {
 	row := func(e *Event) []float64 {
 		x := []float64{1, e.NewBytes / 1e9}
 		if layers {

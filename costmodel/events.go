@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/muster-hpc/muster/costmodel/internal/table"
 )
 
 // What an [Event] pulled.
@@ -46,8 +48,6 @@ func badEvents(format string, args ...any) error {
 
 // Limits of what is read, so that a wrong file costs little.
 const (
-	maxEvents   = 2_000_000
-	maxField    = 1024
 	maxSeconds  = 86400 // a pull of more than a day is a file in milliseconds
 	maxByteSize = 1 << 50
 	leastBytes  = 1e4 // compressed bytes of the median event: less is a file in MB
@@ -84,159 +84,74 @@ var columns = []struct {
 	{"clock", false},
 }
 
-// ReadEvents reads events from CSV with a header. Columns may come in any order; those that the model has no use for
-// may be missing, unknown ones are ignored. Errors are [ErrEvents] and name line and column; values in other units
-// than the columns say (milliseconds, megabytes) are errors where they can be recognised.
+// ReadEvents reads a table in the study's columns, or Kubernetes events in JSON as kubernetes-event-exporter and
+// kubectl print them. Columns may come in any order, and unknown ones are ignored. Errors are [ErrEvents] and name the
+// line. Values in the wrong unit (milliseconds, megabytes) are errors where they can be recognised.
 func ReadEvents(r io.Reader) ([]Event, error) {
-	c := csv.NewReader(r)
-	c.ReuseRecord = true
-	header, err := c.Read()
-	if errors.Is(err, io.EOF) {
-		return nil, badEvents("the file is empty; its first line must name the columns %s", requiredColumns())
-	} else if err != nil {
-		return nil, badEvents("no CSV: %v", err)
-	}
-	at := map[string]int{}
-	for i, name := range header {
-		name = strings.TrimSpace(strings.TrimPrefix(name, "\ufeff"))
-		if _, twice := at[name]; twice && name != "" {
-			return nil, badEvents("column %.60q is there twice", name)
-		}
-		at[name] = i
-	}
-	var missing []string
-	for _, col := range columns {
-		if _, ok := at[col.name]; !ok && col.required {
-			missing = append(missing, col.name)
-		}
-	}
-	if len(missing) > 0 {
-		return nil, badEvents("column %s missing; needed are %s", strings.Join(missing, ", "), requiredColumns())
+	text, err := table.Decode(r)
+	if err != nil {
+		return nil, badEvents("%v", err)
 	}
 	var events []Event
-	names := map[string]string{} // one copy of each name
-	for {
-		rec, err := c.Read()
-		if errors.Is(err, io.EOF) {
-			break
-		} else if err != nil {
-			return nil, badEvents("%v", err)
-		}
-		line, _ := c.FieldPos(0)
-		if len(events) == maxEvents {
-			return nil, badEvents("line %d: more than %d events", line, maxEvents)
-		}
-		p := record{rec: rec, at: at, line: line, names: names}
-		e := p.event()
-		if p.err != nil {
-			return nil, p.err
-		}
-		events = append(events, e)
+	if isKubernetesEvents(text) {
+		events, err = readKubernetesEvents(text)
+	} else {
+		err = table.Each(text, requiredColumns(), func(row *table.Row) { events = append(events, eventOf(row)) })
 	}
-	return events, checkUnits(events)
+	if err != nil {
+		return nil, badEvents("%v", err)
+	}
+	return events, checkUnits(Usable(events))
 }
 
-func requiredColumns() string {
-	var all []string
+func requiredColumns() (names []string) {
 	for _, col := range columns {
 		if col.required {
-			all = append(all, col.name)
+			names = append(names, col.name)
 		}
 	}
-	return strings.Join(all, ", ")
+	return names
 }
 
-// A record reads the fields of one line; err is the first thing wrong.
-type record struct {
-	rec   []string
-	at    map[string]int
-	line  int
-	names map[string]string
-	err   error
-}
-
-func (p *record) field(name string) (string, bool) {
-	i, ok := p.at[name]
-	if !ok {
-		return "", false
-	}
-	return strings.TrimSpace(p.rec[i]), true
-}
-
-func (p *record) fail(format string, args ...any) {
-	if p.err == nil {
-		p.err = badEvents("line %d: %s", p.line, fmt.Sprintf(format, args...))
-	}
-}
-
-func (p *record) text(name string) string {
-	s, _ := p.field(name)
-	if s == "" || len(s) > maxField {
-		p.fail("%s is empty or longer than %d bytes", name, maxField)
-		return ""
-	}
-	if known, ok := p.names[s]; ok {
-		return known
-	}
-	s = strings.Clone(s)
-	p.names[s] = s
-	return s
-}
-
-// number is the value of a column within [low, high]; absent tells that an empty field is 0.
-func (p *record) number(name string, low, high float64, absent bool, unit string) float64 {
-	s, ok := p.field(name)
-	if (!ok || s == "") && absent {
-		return 0
-	}
-	v, err := strconv.ParseFloat(s, 64)
-	if err != nil || math.IsNaN(v) || v < low || v > high {
-		p.fail("%s is %.40q; it must be a number of %s from %g to %g", name, s, unit, low, high)
-		return 0
-	}
-	return v
-}
-
-func (p *record) event() Event {
+func eventOf(row *table.Row) Event {
+	nodes := row.Number("cluster_nodes", 1, 1e7, "hosts")
 	e := Event{
-		Run: p.text("run_id"), Experiment: p.text("experiment"), Strategy: p.text("strategy"), Image: p.text("image"),
-		Content: p.text("content"), InstanceType: p.text("instance_type"), Node: p.text("node"),
-		TotalBytes:    p.number("total_bytes", 1, maxByteSize, false, "bytes"),
-		NewBytes:      p.number("new_bytes", 0, maxByteSize, false, "bytes"),
-		UnpackedBytes: p.number("unpacked_bytes", 0, maxByteSize, true, "bytes"),
-		Layers:        p.number("layers", 0, 1e6, true, "layers"),
-		ClusterNodes:  int(p.number("cluster_nodes", 1, 1e7, false, "hosts")),
-		Start:         p.number("start_s", 0, maxSeconds*30, false, "seconds"),
-		Pull:          p.number("pull_s", 0, maxSeconds, false, "seconds"),
+		Run: row.Text("run_id"), Experiment: row.Text("experiment"), Strategy: row.Text("strategy"), Image: row.Text("image"),
+		Content: strings.ToLower(row.Text("content")), InstanceType: row.Text("instance_type"), Node: row.Text("node"),
+		TotalBytes:    row.Number("total_bytes", 1, maxByteSize, "bytes"),
+		NewBytes:      row.Number("new_bytes", 0, maxByteSize, "bytes"),
+		UnpackedBytes: row.OptionalNumber("unpacked_bytes", maxByteSize, "bytes"),
+		Layers:        row.OptionalNumber("layers", 1e6, "layers"),
+		ClusterNodes:  int(nodes),
+		Start:         row.Number("start_s", 0, maxSeconds*30, "seconds"),
+		Pull:          row.Number("pull_s", 0, maxSeconds, "seconds"),
 	}
-	switch e.Content {
-	case ContentApp, ContentZeros, "":
-	default:
-		p.fail("content is %.40q; it must be app or zeros", e.Content)
+	if nodes != math.Trunc(nodes) {
+		row.Fail("cluster_nodes is %g; it must be a whole number", nodes)
+	}
+	if e.Content != ContentApp && e.Content != ContentZeros {
+		row.Fail("content is %.40q; it must be app or zeros", e.Content)
 	}
 	if e.NewBytes > e.TotalBytes*1.001 {
-		p.fail("new_bytes %.0f is more than total_bytes %.0f", e.NewBytes, e.TotalBytes)
+		row.Fail("new_bytes %.0f is more than total_bytes %.0f", e.NewBytes, e.TotalBytes)
 	}
-	switch s, _ := p.field("suspect_cached"); strings.ToLower(s) {
-	case "", "0", "false", "0.0":
-	case "1", "true", "1.0":
+	switch s := row.Optional("suspect_cached"); strings.ToLower(s) {
+	case "", "0", "false", "no", "0.0":
+	case "1", "true", "yes", "1.0":
 		e.Suspect = true
 	default:
-		p.fail("suspect_cached is %.40q; it must be 0 or 1", s)
+		row.Fail("suspect_cached is %.40q; it must be 0 or 1", s)
 	}
 	return e
 }
 
 // checkUnits finds files whose numbers are no seconds or no bytes: single values may be odd, the median is not.
 func checkUnits(events []Event) error {
-	if len(events) == 0 {
-		return badEvents("no line of data after the header")
-	}
 	var bytes []float64
 	speed := map[string][]float64{}
 	for _, e := range events {
 		bytes = append(bytes, e.TotalBytes)
-		speed[e.Content] = append(speed[e.Content], max(e.NewBytes, 1)/max(e.Pull, 0.05))
+		speed[e.Content] = append(speed[e.Content], e.TotalBytes/e.Pull)
 	}
 	if m := median(bytes); m < leastBytes {
 		return badEvents("the median of total_bytes is %.0f: sizes must be in bytes, not in MB", m)
@@ -276,9 +191,10 @@ func WriteEvents(w io.Writer, events []Event) error {
 			suspect = "1"
 		}
 		if err := c.Write([]string{
-			e.Run, e.Experiment, e.Strategy, e.Image, e.Content, number(e.TotalBytes), number(e.NewBytes),
-			known(e.UnpackedBytes), known(e.Layers), strconv.Itoa(e.ClusterNodes), strconv.Itoa(seen[e.Run]), e.InstanceType,
-			e.Node, "", number(e.Start), number(e.Pull), "", "", suspect, "",
+			table.Escape(e.Run), table.Escape(e.Experiment), table.Escape(e.Strategy), table.Escape(e.Image),
+			e.Content, number(e.TotalBytes), number(e.NewBytes),
+			known(e.UnpackedBytes), known(e.Layers), strconv.Itoa(e.ClusterNodes), strconv.Itoa(seen[e.Run]),
+			table.Escape(e.InstanceType), table.Escape(e.Node), "", number(e.Start), number(e.Pull), "", "", suspect, "",
 		}); err != nil {
 			return err
 		}
@@ -289,7 +205,11 @@ func WriteEvents(w io.Writer, events []Event) error {
 
 // Usable drops the events that say nothing: pulls of layers that were there already.
 func Usable(events []Event) []Event {
-	return slices.DeleteFunc(slices.Clone(events), func(e Event) bool { return e.Suspect || e.Pull <= 0.05 })
+	return slices.DeleteFunc(slices.Clone(events), Event.cached)
+}
+
+func (e Event) cached() bool {
+	return e.Suspect || e.Pull <= 0.05 || e.NewBytes == 0 && byMuster(e.Strategy)
 }
 
 func median(x []float64) float64 { return Quantile(x, 0.5) }

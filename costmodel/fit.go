@@ -5,6 +5,7 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"strings"
 )
 
 // MaxRuns is how many runs of a content a fit takes: the newest, which are the last of the file.
@@ -31,7 +32,11 @@ func Fit(events []Event, source string) (*Model, error) {
 		return nil, err
 	}
 	if runs = newest(runs); len(runs) < 3 {
-		return nil, badEvents("%d runs with pulls that were not cached; a fit needs 3 or more", len(runs))
+		found := ""
+		for _, r := range runs {
+			found += fmt.Sprintf("; %.80q: %.3g GB in %.4g s on %.60s", r.Image, r.New/1e9, median(r.pull), strings.Join(r.hosts, ","))
+		}
+		return nil, badEvents("a fit needs 3 or more runs that were not cached, found %d%s", len(runs), found)
 	}
 	m := &Model{Version: modelVersion, Source: source, Events: len(usable), Dropped: len(events) - len(usable)}
 	m.Likeness.Pull, m.Likeness.Start, m.Likeness.Last = pullLikeness, startLikeness, lastLikeness
@@ -49,7 +54,7 @@ func Fit(events []Event, source string) (*Model, error) {
 	if err := m.fitMakespans(); err != nil {
 		return nil, err
 	}
-	m.Rate, m.Spread = rates(m, usable), spreads(m)
+	m.Rate, m.Spread, m.Warm = rates(m, usable), spreads(m), warmStarts(events)
 	for i := range m.Runs { // what was observed is not part of a model
 		m.Runs[i].pull, m.Runs[i].start, m.Runs[i].hosts = nil, nil, nil
 	}
@@ -247,10 +252,25 @@ func rates(m *Model, events []Event) Range {
 	var all []float64
 	for _, e := range events {
 		r := run{Strategy: e.Strategy, Content: e.Content, Image: e.Image, Layers: e.Layers}
-		if e.Content == ContentApp && e.NewBytes >= realPull && !m.mounts(&r) {
+		if e.Content == ContentApp && e.NewBytes >= realPull && !m.mounts(&r) && !byMuster(e.Strategy) {
 			all = append(all, e.NewBytes/e.Pull)
 		}
 	}
+	return percentiles(all)
+}
+
+// warmStarts are the times of muster's stages on hosts that had the image.
+func warmStarts(events []Event) Range {
+	var all []float64
+	for _, e := range events {
+		if byMuster(e.Strategy) && e.cached() {
+			all = append(all, e.Pull)
+		}
+	}
+	return percentiles(all)
+}
+
+func percentiles(all []float64) Range {
 	if len(all) == 0 {
 		return Range{}
 	}

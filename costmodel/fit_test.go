@@ -38,7 +38,14 @@ func TestStudyModel(t *testing.T) {
 	if m.Rate.Mid < 28e6 || m.Rate.Mid > 33e6 {
 		t.Errorf("median rate %.1f MB/s, the study says 31.5", m.Rate.Mid/1e6)
 	}
-	m.Rate = StudyRate
+	m.Rate, m.Accuracy = StudyRate, Validate(events)
+	t.Logf("%+v", m.Accuracy)
+	stated := Study().Accuracy
+	for _, s := range [][2]Score{{m.Accuracy.All, stated.All}, {m.Accuracy.Unseen, stated.Unseen}, {m.Accuracy.SizeOnly, stated.SizeOnly}} {
+		if s[0].N == 0 || s[0].MdAPE > 0.15 || !*update && math.Abs(s[0].MdAPE-s[1].MdAPE) > 1e-3 {
+			t.Errorf("held-out error %+v, stated as %+v; the limit is 15 %%", s[0], s[1])
+		}
+	}
 	if *update {
 		b, err := json.Marshal(m)
 		if err != nil {

@@ -111,7 +111,7 @@ func fitPositive(x [][]float64, y []float64) []float64 {
 		}
 		for j := range b {
 			if weight[j] > 0 {
-				b[j] *= math.Exp(max(-0.5, min(0.5, pull[j]/weight[j]*float64(p))))
+				b[j] *= math.Exp(max(-0.5, min(0.5, pull[j]/weight[j])))
 			}
 		}
 	}

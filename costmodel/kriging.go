@@ -28,6 +28,7 @@ var pullLikeness = []likeness{
 	{Of: "cluster", Spread: 0.12, Size: true, Layers: true},   //
 	{Of: "instance", Spread: 0.1, Size: true},                 // cores and disk
 	{Of: "experiment", Spread: 0.1, Size: true, Layers: true}, // set-up and season
+	{Of: "registry", Spread: 0.3, Size: true},                 // curvature that the linear formula misses
 }
 
 // What the starts of runs have in common.
@@ -78,6 +79,8 @@ func placeOf(ls []likeness, r *run, mounted bool) place {
 			p.value[i] = mode + r.Strategy + "|" + r.Image + r.share()
 		case "strategy":
 			p.value[i] = mode + r.Strategy
+		case "registry":
+			p.value[i] = mode + formulaKey(r, mounted)
 		case "cluster":
 			p.value[i] = mode + r.cluster()
 		case "instance":

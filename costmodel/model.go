@@ -1,6 +1,7 @@
 package costmodel
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -43,6 +44,11 @@ type Model struct {
 	Rate Range `json:"rate"`
 	// Spread is how hosts of one run differ.
 	Spread Spread `json:"spread"`
+
+	// Warm is the time in seconds of muster's stages on hosts that had the image; zero if there were none.
+	Warm Range `json:"warm,omitzero"`
+	// Accuracy is what [Validate] found for the model's events. [Fit] leaves it zero.
+	Accuracy Accuracy `json:"accuracy,omitzero"`
 
 	// Likeness and Runs are what deviations from the formulas are predicted from.
 	Likeness struct {
@@ -115,7 +121,7 @@ func ReadModel(r io.Reader) (*Model, error) {
 		return nil, err
 	}
 	m := new(Model)
-	switch err := json.Unmarshal(b, m); {
+	switch err := json.Unmarshal(bytes.TrimPrefix(b, []byte("\ufeff")), m); {
 	case len(b) > maxModel:
 		return nil, fmt.Errorf("%w: larger than %d MiB", ErrModel, maxModel>>20)
 	case err != nil:
@@ -201,8 +207,9 @@ func (m *Model) formula(r *run, mounted bool) Formula {
 const farFrom = 64
 
 // predictPull is the median host's pull, as a logarithm of seconds.
-func (m *Model) predictPull(r *run) float64 {
-	mounted := m.mounts(r)
+func (m *Model) predictPull(r *run) float64 { return m.predictAs(r, m.mounts(r)) }
+
+func (m *Model) predictAs(r *run, mounted bool) float64 {
 	if most := m.largest[formulaKey(r, mounted)]; r.Content == ContentApp && !mounted && most > 0 && r.Nodes > max(most, farFrom) {
 		known := *r
 		known.Nodes = most
@@ -250,6 +257,8 @@ type Summary struct {
 	Rate     Range          `json:"rate"` // B/s
 	Spread   Spread         `json:"spread"`
 	Slow     []string       `json:"slow_hosts"`
+	Warm     Range          `json:"warm,omitzero"` // seconds
+	Accuracy Accuracy       `json:"accuracy,omitzero"`
 }
 
 // A NamedFormula is a formula and what it is of.
@@ -261,6 +270,7 @@ type NamedFormula struct {
 // Summary of m.
 func (m *Model) Summary() Summary {
 	s := Summary{Source: m.Source, Events: m.Events, Dropped: m.Dropped, Runs: len(m.Runs), Rate: m.Rate, Spread: m.Spread, Slow: m.Slow}
+	s.Warm, s.Accuracy = m.Warm, m.Accuracy
 	for _, key := range slices.Sorted(maps.Keys(m.Pull)) {
 		if key != ContentApp && key != ContentZeros { // fallbacks
 			s.Formulas = append(s.Formulas, NamedFormula{"pull " + key, m.Pull[key]})

@@ -50,7 +50,33 @@ const (
 	ParamSquashSize = "squashfs-size"
 	ParamWarm       = "warm-mount"
 	ParamHop        = "hop"
+
+	ParamPullFactor  = "pull-factor"
+	ParamLatency     = "origin-latency"
+	ParamResponse    = "response-rate"
+	ParamMirror      = "mirror-rate"
+	ParamCores       = "node-cores"
+	ParamDisk        = "disk-rate"
+	ParamTransferCPU = "transfer-cpu"
+	ParamReadCPU     = "read-cpu"
+	ParamProfiled    = "profiled"
+
+	// Present only with a model of muster's own reports.
+	paramSiteMount = "site-mount"
+	paramSiteRamp  = "site-ramp"
 )
+
+func (p Parameters) set(name, unit string, r Range, origin, note string) {
+	p[name] = Parameter{Name: name, Unit: unit, Range: r, Origin: origin, Note: note}
+}
+
+// Give replaces a parameter's value by one from the user.
+func (p Parameters) Give(name string, r Range, note string) {
+	p.set(name, p[name].Unit, r, Given, note)
+}
+
+// around is v with a range of the given factor to either side.
+func around(v, factor float64) Range { return Range{v / factor, v, v * factor} }
 
 func exactly(v float64) Range { return Range{v, v, v} }
 
@@ -60,20 +86,42 @@ const studyNodes = 32
 // Defaults are the parameters that m and the program bring, all but the price, which nobody can assume. registry is where the
 // images are, as [Registry] names it.
 func Defaults(m *Model, registry string) Parameters {
-	p := Parameters{}
-	set := func(name, unit string, r Range, origin, note string) {
-		p[name] = Parameter{Name: name, Unit: unit, Range: r, Origin: origin, Note: note}
+	p := physicalDefaults()
+	p.setPlain(m.Plain(), Registry(registry))
+	p.setMuster(m)
+	return p
+}
+
+// setMuster sets what a model of muster's own reports knows.
+func (p Parameters) setMuster(m *Model) {
+	source := "fitted on " + m.Source
+	if m.Warm.Mid > 0 {
+		p.set(ParamWarm, "s", m.Warm, Fitted, "time to mount a cached image: "+source)
 	}
+	if f, ok := m.Mount["muster-mounted|"+ContentApp]; ok {
+		p.set(paramSiteMount, "s", around(f.Fixed, 1.5), Fitted, "time for muster to mount an image lazily: "+source)
+	}
+	if r, ok := m.Ramp[ContentApp]; ok && m.Plain() != m {
+		p.set(paramSiteRamp, "s/host", around(r[1], 2), Fitted, "ramp of muster's stages: "+source)
+	}
+}
+
+// setPlain sets what a model knows of pulls without muster.
+func (p Parameters) setPlain(m *Model, registry string) {
+	set := p.set
 	source := "fitted on " + m.Source
 	if m.Rate.Mid > 0 {
-		set(ParamRate, "B/s", m.Rate, Fitted, "download and unpack of real images above 200 MB per host: "+source)
+		set(ParamRate, "B/s", m.Rate, Fitted, "download and unpack per host; replaces the model if given: "+source)
 	} else {
 		set(ParamRate, "B/s", Range{22e6, 31.5e6, 46e6}, Assumed, "the study's; the model given has no real pull above 200 MB")
+	}
+	if e := m.Accuracy.Unseen; e.N > 0 {
+		set(ParamPullFactor, "×", around(1, 1+e.P90), Fitted, "scales predicted plain pulls; the range is the P90 error on unseen images")
 	}
 	worst, best := 0.0, math.Inf(1)
 	for key := range maps.Keys(m.Pull) {
 		name, isApp := strings.CutSuffix(key, "|"+ContentApp)
-		if !isApp {
+		if !isApp || byMuster(name) {
 			continue
 		}
 		if g, ok := m.Growth(name); ok {
@@ -102,20 +150,12 @@ func Defaults(m *Model, registry string) Parameters {
 	} else {
 		set(ParamSlow, "×", Range{1, 1, 1.18}, Assumed, "no slow host in the model's data")
 	}
-	set(ParamLink, "B/s", Range{0.6e9, 1.25e9, 3e9}, Assumed, "of each host: 10 Gbit/s; give --link")
-	set(ParamOrigin, "B/s", Range{100e6, 400e6, 1.6e9}, Assumed, "what a registry gives to up to 16 seeds of one cluster together; give --origin-rate")
-	set(ParamSharedFS, "B/s", Range{1e9, 5e9, 20e9}, Assumed, "reads of all hosts together from a shared file system; give --shared-fs")
-	set(ParamEgress, "$/GB", exactly(0), Assumed, "for what leaves the registry: nothing within a region; give --egress-price")
-	set(ParamNAT, "$/GiB", exactly(0), Assumed, "for what passes a NAT gateway: there is none; give --nat-price (Cloud NAT: 0.045)")
-	set(ParamTouched, "share", Range{0.02, 0.13, 0.3}, Assumed, "of an image read before it works: 0.13 for 'import torch', measured on one machine")
 	mount := Range{0.5, 1.2, 4}
 	origin, note := Assumed, "to mount an image with an index: measured on one machine"
 	if f, ok := anyMount(m); ok {
 		mount, origin, note = Range{f / 2, f, 3 * f}, Fitted, "to mount a streamed image: "+source
 	}
 	set(ParamLazyMount, "s", mount, origin, note)
-	set(ParamLazyRate, "B/s", Range{5e6, 9.7e6, 30e6}, Assumed, "compressed bytes that a program faults in one after another: SOCI and stargz, 'import torch', one machine")
-	set(ParamInflate, "B/s", Range{60e6, 120e6, 240e6}, Assumed, "compressed bytes inflated, hashed and indexed per core as they stream; --measure measures it here")
 	pd, ssd := m.Pull["gke-ar-pd|"+ContentZeros].PerUnpackedGB, m.Pull["gke-ar-ssd|"+ContentZeros].PerUnpackedGB
 	if pd > 0 && ssd > 0 {
 		f := min(1, ssd/pd)
@@ -123,10 +163,33 @@ func Defaults(m *Model, registry string) Parameters {
 	} else {
 		set(ParamSSD, "×", Range{0.5, 0.75, 1}, Assumed, "time to unpack on local SSD against persistent disk")
 	}
+}
+
+// physicalDefaults are the parameters that need no model.
+func physicalDefaults() Parameters {
+	p := Parameters{}
+	set := p.set
+	set(ParamLink, "B/s", Range{0.6e9, 1.25e9, 3e9}, Assumed, "network rate of each host: 10 Gbit/s; give --link")
+	set(ParamOrigin, "B/s", Range{1.7e9, 6e9, 24e9}, Assumed, "total rate of the registry: the highest that the study saw; give --origin-rate")
+	set(ParamSharedFS, "B/s", Range{1e9, 5e9, 20e9}, Assumed, "reads of all hosts together from a shared file system; give --shared-fs")
+	set(ParamEgress, "$/GB", exactly(0), Assumed, "price of registry egress: none within a region; give --egress-price")
+	set(ParamNAT, "$/GiB", exactly(0), Assumed, "price of NAT gateway traffic: no gateway; give --nat-price (Cloud NAT: 0.045)")
+	set(ParamTouched, "share", Range{0.02, 0.13, 0.3}, Assumed, "start-up set, the part of an image read before the first output: 0.13 for 'import torch', measured on one machine")
+	set(ParamLazyRate, "B/s", Range{5e6, 9.7e6, 30e6}, Assumed, "compressed bytes that a program faults in one after another: SOCI and stargz, 'import torch', one machine")
+	set(ParamInflate, "B/s", around(indexRate, 1.7), Assumed, "compressed bytes inflated, hashed and indexed per core as they stream; --measure measures it here")
+	set(ParamPullFactor, "×", around(1, 1.5), Assumed, "scales predicted plain pulls")
+	set(ParamLatency, "s", Range{0.01, 0.05, 0.2}, Assumed, "latency of one registry request")
+	set(ParamResponse, "B/s", Range{30e6, 60e6, 120e6}, Assumed, "rate of one registry response")
+	set(ParamMirror, "B/s", around(12.5e9, 4), Assumed, "total rate of a near registry or mirror: 100 Gbit/s")
+	set(ParamCores, "cores", Range{4, 16, 64}, Assumed, "cores of a host that are free for the start; a fraction if hosts share a machine")
+	set(ParamDisk, "B/s", Range{0.25e9, 1e9, 3e9}, Assumed, "rate of a host's local disk")
+	set(ParamTransferCPU, "s/GB", around(transferCPU, 1.5), Assumed, "CPU time to receive, verify, store and forward: from muster's benchmarks")
+	set(ParamReadCPU, "s/GB", around(readCPU, 1.5), Assumed, "CPU time to read compressed bytes through a mount: from muster's benchmarks")
+	set(ParamProfiled, "share", exactly(0), Assumed, "part of the start-up set that a published profile lists; 1 if the index has a profile")
 	set(ParamZstdSize, "×", Range{0.8, 0.9, 1}, Assumed, "size of zstd layers against gzip")
 	set(ParamZstdFactor, "×", Range{0.55, 0.7, 0.9}, Assumed, "time to unpack zstd layers: inflating is 40 % of it, writing files stays")
 	set(ParamSquashSize, "×", Range{0.9, 1.05, 1.3}, Assumed, "size of a squashfs or SIF file against gzip layers")
-	set(ParamWarm, "s", Range{0.1, 0.3, 1}, Assumed, "to mount an image whose bytes are in the host's store")
+	set(ParamWarm, "s", around(mountCPU, 3), Assumed, "time to mount a cached image")
 	set(ParamHop, "s", Range{0.005, 0.02, 0.1}, Assumed, "one piece from host to host in muster's swarm")
 	return p
 }
@@ -135,7 +198,7 @@ func Defaults(m *Model, registry string) Parameters {
 func anyMount(m *Model) (float64, bool) {
 	for _, content := range []string{ContentApp, ContentZeros} {
 		for _, key := range slices.Sorted(maps.Keys(m.Mount)) {
-			if strings.HasSuffix(key, "|"+content) {
+			if strings.HasSuffix(key, "|"+content) && !byMuster(key) {
 				return m.Mount[key].Fixed, true
 			}
 		}
@@ -145,6 +208,12 @@ func anyMount(m *Model) (float64, bool) {
 
 // Registry names the registry of an image by its host, as models do: ghcr.io is ghcr, Artifact Registry is ar.
 func Registry(host string) string {
+	host = strings.ToLower(strings.TrimSpace(host))
+	if _, rest, ok := strings.Cut(host, "://"); ok {
+		host = rest
+	}
+	host, _, _ = strings.Cut(host, "/")
+	host = strings.TrimSuffix(host, ":443")
 	for _, known := range []struct{ suffix, name string }{
 		{"ghcr.io", "ghcr"},
 		{"pkg.dev", "ar"},
@@ -174,14 +243,4 @@ var Instances = map[string]float64{
 	"n1-standard-16":   0.76,
 	"n1-standard-64":   3.04,
 	"V100":             2.48,
-}
-
-// PriceOf is the price of an instance type; the error names those that are known.
-func PriceOf(instance string) (Parameter, error) {
-	p, ok := Instances[instance]
-	if !ok {
-		return Parameter{}, fmt.Errorf("%w: no price of instance type %.60q; known are %s; any other is given in dollars per hour", ErrScenario,
-			instance, strings.Join(slices.Sorted(maps.Keys(Instances)), ", "))
-	}
-	return Parameter{Name: ParamPrice, Unit: "$/h", Range: exactly(p), Origin: Assumed, Note: "list price of " + instance + " in 2024, from the study"}, nil
 }
