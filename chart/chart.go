@@ -2,11 +2,13 @@
 package chart
 
 import (
+	"cmp"
 	"fmt"
 	"html"
 	"html/template"
 	"io"
 	"math"
+	"strconv"
 	"strings"
 )
 
@@ -16,6 +18,35 @@ func Page(w io.Writer, title string, body template.HTML) error {
 		Title string
 		Body  template.HTML
 	}{title, body})
+}
+
+// Render writes a page whose body is a template. It is parsed here, so programs that draw nothing do not pay for it.
+func Render(w io.Writer, title, body string, funcs template.FuncMap, data any) error {
+	t, err := template.New(title).Funcs(funcs).Parse(body)
+	if err != nil {
+		return err
+	}
+	var out strings.Builder
+	if err := t.Execute(&out, data); err != nil {
+		return err
+	}
+	return Page(w, title, template.HTML(out.String())) //nolint:gosec // made by a template
+}
+
+// Ticks returns a function that labels ticks in multiples of unit, without trailing zeros.
+func Ticks(prefix, suffix string, unit float64) func(float64) string {
+	return func(v float64) string {
+		return prefix + strconv.FormatFloat(math.Round(v/unit*1e9)/1e9, 'f', -1, 64) + suffix
+	}
+}
+
+// shorten keeps the end of a label, which tells image names apart.
+func shorten(label string) string {
+	const longest = 44
+	if r := []rune(label); len(r) > longest {
+		return "…" + string(r[len(r)-longest+1:])
+	}
+	return label
 }
 
 // Alone is a chart as a file of its own.
@@ -55,31 +86,28 @@ type Bar struct {
 	Text, Hint string
 }
 
-// Bars draws bars on a logarithmic scale from the unit's floor on, as SVG.
+// Bars draws bars as SVG, on a linear scale from zero with round ticks. The axis reaches at least to floor.
 func Bars(bars []Bar, floor float64, tick func(float64) string) template.HTML {
-	const left, width, row, top, right = 330, 1100, 30, 26, 190
-	most := floor * 10
+	const left, width, row, top, right = 330, 1100, 30, 26, 220
+	most := floor
 	for _, b := range bars {
 		most = max(most, b.High, b.Value, b.Further)
 	}
-	decades := math.Ceil(math.Log10(most/floor) - 1e-9)
-	x := func(v float64) float64 {
-		if v <= floor {
-			return left
-		}
-		return left + math.Log10(v/floor)/decades*(width-left-right)
-	}
+	most = cmp.Or(most, 1)
+	step := Step(most / 7)
+	steps := math.Ceil(most/step - 1e-9)
+	x := func(v float64) float64 { return left + max(v, 0)/(steps*step)*(width-left-right) }
 	height := top + row*len(bars) + 8
 	var s strings.Builder
 	fmt.Fprintf(&s, `<svg viewBox="0 0 %d %d" width="%d" height="%d" role="img" xmlns="http://www.w3.org/2000/svg">`, width, height, width, height)
-	for d := 0.0; d <= decades; d++ {
-		v := floor * math.Pow(10, d)
+	for d := 0.0; d <= steps; d++ {
+		v := d * step
 		fmt.Fprintf(&s, `<line class="grid" x1="%.1f" x2="%.1f" y1="%d" y2="%d"/><text class="soft" x="%.1f" y="16" text-anchor="middle">%s</text>`,
 			x(v), x(v), top-4, height, x(v), html.EscapeString(tick(v)))
 	}
 	for i, b := range bars {
 		y := top + row*i
-		fmt.Fprintf(&s, `<g><title>%s</title><text x="%d" y="%d" text-anchor="end">%s</text>`, html.EscapeString(b.Hint), left-10, y+19, html.EscapeString(b.Label))
+		fmt.Fprintf(&s, `<g><title>%s</title><text x="%d" y="%d" text-anchor="end">%s</text>`, html.EscapeString(b.Hint), left-10, y+19, html.EscapeString(shorten(b.Label)))
 		if b.Further > b.Value {
 			fmt.Fprintf(&s, `<rect class="bar2" x="%d" y="%d" width="%.1f" height="16" rx="2"/>`, left, y+6, x(b.Further)-left)
 		}

@@ -3,11 +3,13 @@ package peer
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net"
 	"net/netip"
 	"os"
 	"strconv"
-	"strings"
+
+	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
 
 // Seeds say whom to join: "10.0.0.1:7946", "node1:7946", or without the port where it is the usual one. They are asked at the start and again and again, so a list
@@ -26,10 +28,9 @@ func SeedFile(path string) Seeds {
 		if err != nil {
 			return nil, err
 		}
-		var hosts []string
-		for _, line := range strings.Split(string(text), "\n") {
-			line, _, _ = strings.Cut(line, "#")
-			hosts = append(hosts, strings.Fields(line)...)
+		hosts, err := hostlist.ParseFile(string(text))
+		if err != nil {
+			return nil, fmt.Errorf("%s: %w", path, err)
 		}
 		return hosts, nil
 	}

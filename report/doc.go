@@ -8,6 +8,7 @@
 //     the median host's (slow.go).
 //  4. What hosts took in earlier stages tells whether it is always the same ones.
 //  5. [Events] gives the same in the columns of the study, so that package costmodel fits and scores on it.
+//  6. A [Collector] sums up all stages of a [Period].
 //
 // Seconds and bytes everywhere.
 //

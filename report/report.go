@@ -132,16 +132,23 @@ func Of(stage control.Record, answers []control.HostRecords, price float64) (*Re
 	records := map[string]control.Record{}
 	whys := map[string]string{}
 	earlier := map[string][]control.Earlier{}
+	member := map[string]bool{}
+	for _, name := range hostNames(stage.Hosts) {
+		member[name] = true
+	}
 	for _, a := range answers {
 		whys[a.Host] = a.Error
 		earlier[a.Host] = a.Earlier
 		for _, c := range a.Records {
-			if old, ok := records[a.Host]; c.ID == stage.ID && (!ok || old.Began.Before(c.Began)) {
+			if old, ok := records[a.Host]; member[a.Host] && sameAttempt(c, stage) && (!ok || old.Began.Before(c.Began)) {
 				records[a.Host] = c
 			}
 		}
 	}
 	for _, c := range records {
+		if level(c.Asked) > level(r.Asked) {
+			r.Asked = c.Asked
+		}
 		if r.Began.IsZero() || c.Began.Before(r.Began) {
 			r.Began = c.Began
 		}
@@ -160,7 +167,7 @@ func Of(stage control.Record, answers []control.HostRecords, price float64) (*Re
 	for _, name := range hostNames(stage.Hosts) {
 		c, ok := records[name]
 		if !ok {
-			r.Silent = append(r.Silent, Silent{name, cmp.Or(whys[name], "it remembers nothing of this stage")})
+			r.Silent = append(r.Silent, Silent{name, cmp.Or(whys[name], "it has no record of this stage")})
 			continue
 		}
 		r.add(c, factors[name])
@@ -168,6 +175,30 @@ func Of(stage control.Record, answers []control.HostRecords, price float64) (*Re
 	r.sum(price)
 	r.Slow = slowHosts(r)
 	return r, nil
+}
+
+// attemptGap separates two runs of a stage from one run with late hosts.
+const attemptGap = 15 * time.Minute
+
+// sameAttempt rejects the record of an earlier run, which a host returns if it missed the latest.
+func sameAttempt(c, stage control.Record) bool {
+	return c.ID == stage.ID && (c.Bound < 0 || stage.Began.Sub(c.Began.Add(c.State.Took)) < attemptGap)
+}
+
+var levels = [...]control.Ready{control.Mounted, control.Warm, control.Complete}
+
+func level(r control.Ready) int { return max(0, slices.Index(levels[:], r)) }
+
+// timeUntil is a host's time to a readiness, in seconds. When a job is staged again for a higher one, hosts that have
+// already reached it keep the time of the first request in Took, and the others do not.
+func timeUntil(s control.HostState, ready control.Ready) float64 {
+	var reached time.Duration
+	for _, r := range levels[level(ready):] {
+		if t, ok := s.At(control.PointReady + string(r)); ok && (reached == 0 || t < reached) {
+			reached = t
+		}
+	}
+	return max(s.Took, reached).Seconds()
 }
 
 // hostNames are the names in "name=address" or "name".
@@ -182,7 +213,7 @@ func hostNames(hosts []string) []string {
 // add enters one host.
 func (r *Report) add(c control.Record, e *Earlier) {
 	h := Host{
-		Host: c.State.Host, Error: c.State.Error, Start: c.Began.Sub(r.Began).Seconds(), Took: c.State.Took.Seconds(), Ready: c.State.Ready, Mount: c.State.Mount,
+		Host: c.State.Host, Error: c.State.Error, Start: c.Began.Sub(r.Began).Seconds(), Took: timeUntil(c.State, r.Asked), Ready: c.State.Ready, Mount: c.State.Mount,
 		Phases: map[string]float64{}, Bytes: Sources{c.State.Bytes, c.State.Sent}, Late: c.State.Late, Work: c.Work, Bound: c.Bound.Seconds(), Earlier: e,
 	}
 	for _, name := range Phases {

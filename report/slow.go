@@ -38,6 +38,22 @@ type Slow struct {
 	Always bool    `json:"always"`
 }
 
+// medians are the median duration and the median end of a stage's hosts.
+type medians struct{ took, end float64 }
+
+func medianOf(hosts []Host) medians {
+	var took, end []float64
+	for _, h := range hosts {
+		took, end = append(took, h.Took), append(end, h.end())
+	}
+	return medians{costmodel.Quantile(took, 0.5), costmodel.Quantile(end, 0.5)}
+}
+
+// exceededBy reports whether h was slow. A host that began early and was ready with the rest has delayed nobody.
+func (m medians) exceededBy(h Host) bool {
+	return m.took > 0 && h.Took > SlowAbove*m.took && h.Took-m.took >= slowLeast && h.end()-m.end >= slowLeast/2
+}
+
 // slowHosts finds slow hosts and what stands out of their work.
 func slowHosts(r *Report) []Slow {
 	all := r.done()
@@ -45,10 +61,10 @@ func slowHosts(r *Report) []Slow {
 	if len(all) < 2 {
 		return out
 	}
-	mid := middle(all)
+	mid, typical := middle(all), medianOf(all)
 	for _, h := range all {
 		more := h.Took - r.Median
-		if h.Took <= SlowAbove*r.Median || more < slowLeast {
+		if !typical.exceededBy(h) {
 			continue
 		}
 		s := Slow{Host: h.Host, Factor: h.Took / r.Median, More: more, Always: h.Earlier.Always()}

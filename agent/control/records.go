@@ -20,6 +20,8 @@ type Record struct {
 	Layers int         `json:"layers"`
 	// Hosts are all of the job, "name=address:port". Set in Stages only: what each host says leaves them out.
 	Hosts []string `json:"hosts,omitempty"`
+	// Nodes is the number of hosts, where Hosts is left out of the answer to a request with Since.
+	Nodes int `json:"nodes,omitempty"`
 
 	// Began is when the host began. In a HostRecords it is by the clock of the agent that was asked, right within Bound; Bound is
 	// negative where the host was started anew since, and Began is what its clock said then.
@@ -81,6 +83,8 @@ type RecordsRequest struct {
 	Hosts []string `json:"hosts,omitempty"`
 	// Earlier is how many stages before this one each host tells of.
 	Earlier int `json:"earlier,omitempty"`
+	// Since, in place of Job, asks for every stage that began at or after it: of Hosts, or else of all known hosts.
+	Since time.Time `json:"since,omitzero"`
 }
 
 // A RecordsEvent is one message of the answer: first Stages alone, oldest first, then hosts as they answer.
@@ -95,6 +99,10 @@ type HostRecords struct {
 	Error   string    `json:"error,omitempty"` // it could not be asked
 	Records []Record  `json:"records,omitempty"`
 	Earlier []Earlier `json:"earlier,omitempty"` // newest first
+
+	// With Since: the host has withheld jobs that the asking host took no part in; its history may not reach back that far.
+	Restricted bool `json:"restricted,omitempty"`
+	Truncated  bool `json:"truncated,omitempty"`
 }
 
 // An Earlier is a stage that a host had before.

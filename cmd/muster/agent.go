@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/daemon"
+	"github.com/muster-hpc/muster/cmd/muster/internal/topology"
 	"github.com/muster-hpc/muster/peer"
 )
 
@@ -47,7 +48,7 @@ func (a *app) agent(cmd *cobra.Command) (err error) {
 	if o.Identity, err = peer.LoadIdentity(a.cfg.Cluster.Keys); err != nil {
 		return fmt.Errorf("cannot load this node's keys: %w; run 'muster agent init' or 'muster agent join'", err)
 	}
-	if o.Group, err = hostGroups(a.cfg.Cluster.Groups); err != nil {
+	if o.Group, err = topology.Groups(a.cfg.Cluster.Groups); err != nil {
 		return usagef("cluster.groups: %w", err)
 	}
 	if o.Store, err = a.openStore(); err != nil {

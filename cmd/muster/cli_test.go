@@ -19,6 +19,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/cmd/muster/internal/preflight"
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/registry"
 )
@@ -723,21 +725,21 @@ func TestPreflightFindings(t *testing.T) {
 		level string
 		text  string
 	}{
-		{"torture", nil, 0, levelWarn, "docker takes at most 125"},
-		{"empty-layers", nil, 0, levelNote, "repeated"},
-		{"empty-layers", nil, 0, levelNote, "empty"},
-		{"arm64-only", nil, exitNoImage, levelFail, "linux/arm64"},
-		{"arm64-only", []string{"--platform", "linux/arm64"}, 0, levelNote, "mounted at once"},
-		{"zstd-single", nil, 0, levelWarn, "no index"},
-		{"estargz", nil, 0, levelNote, "mounted at once"},
-		{"indexed", nil, 0, levelNote, "an index lies beside it"},
+		{"torture", nil, 0, "warn", "docker takes at most 125"},
+		{"empty-layers", nil, 0, "note", "repeated"},
+		{"empty-layers", nil, 0, "note", "empty"},
+		{"arm64-only", nil, exitNoImage, "fail", "linux/arm64"},
+		{"arm64-only", []string{"--platform", "linux/arm64"}, 0, "note", "mounted at once"},
+		{"zstd-single", nil, 0, "warn", "no index"},
+		{"estargz", nil, 0, "note", "mounted at once"},
+		{"indexed", nil, 0, "note", "an index lies beside it"},
 	} {
 		out, errs, code := c.run(append(append([]string{"preflight", "--json"}, test.args...), refs[test.image])...)
-		var p preflight
+		var p preflight.Result
 		if err := json.Unmarshal([]byte(out), &p); err != nil {
 			t.Fatalf("%s: %v\n%s%s", test.image, err, out, errs)
 		}
-		if code != test.code || !slices.ContainsFunc(p.Findings, func(f finding) bool { return f.Level == test.level && strings.Contains(f.Text, test.text) }) {
+		if code != test.code || !slices.ContainsFunc(p.Findings, func(f preflight.Finding) bool { return f.Level == test.level && strings.Contains(f.Text, test.text) }) {
 			t.Errorf("%s: code %d, want %d; no %s %q in %+v", test.image, code, test.code, test.level, test.text, p.Findings)
 		}
 		if code == 0 && (p.OverlayLimit < 2 || p.Needed < p.Size || p.Free == 0) {

@@ -1,15 +1,18 @@
 package main
 
 import (
+	"math"
 	"os"
 
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/demo"
+	"github.com/muster-hpc/muster/cmd/muster/internal/units"
 )
 
 func (a *app) demoCommand() *cobra.Command {
 	o := demo.Options{Out: a.out, Err: a.err}
+	link := units.Megabits(1000)
 	c := &cobra.Command{
 		Use:   "demo [LAYOUT]",
 		Short: "compare muster with a plain pull, using a local registry and cluster",
@@ -23,7 +26,7 @@ To use a real image, run it as root with LAYOUT, an OCI layout that contains Pyt
 		Args:             arguments(cobra.MaximumNArgs(1)),
 		PersistentPreRun: func(*cobra.Command, []string) {}, // overrides loading the configuration
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if o.Link < 0 || o.Link > 1e6 {
+			if o.Link = int64(math.Ceil(float64(link))); o.Link > 1e6 {
 				return usagef("--link must be between 0 and 1000000 Mbit/s")
 			}
 			if len(args) > 0 {
@@ -35,7 +38,7 @@ To use a real image, run it as root with LAYOUT, an OCI layout that contains Pyt
 			return demo.Run(cmd.Context(), o)
 		},
 	}
-	c.Flags().Int64Var(&o.Link, "link", 1000, "bandwidth of the registry in Mbit/s; 0: unlimited")
+	c.Flags().Var(&link, "link", "bandwidth of the registry; a bare number is Mbit/s; 0: unlimited")
 	c.AddCommand(&cobra.Command{
 		Use:    "workload ROOT",
 		Short:  "the program of the sample image",

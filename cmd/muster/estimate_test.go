@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/muster-hpc/muster/cmd/muster/internal/similarity"
 	"github.com/muster-hpc/muster/costmodel"
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/registry"
@@ -117,7 +118,7 @@ func TestEstimateImages(t *testing.T) {
 
 	heat, svg := filepath.Join(t.TempDir(), "heat.html"), filepath.Join(t.TempDir(), "heat.svg")
 	out = c.ok("similarity", "--json", "--html", heat, "--svg", svg, "--jobs", "1,2,1", ref, c.image, "a=1MB")
-	s := decode[[]similarity](t, out)
+	s := decode[[]similarity.Result](t, out)
 	if len(s) != 1 || s[0].Matrix[0][1] != 1 || s[0].Matrix[0][2] != 0 || s[0].Savings.Jobs != 3 {
 		t.Errorf("similarity %+v", s)
 	}
@@ -334,27 +335,4 @@ func layoutWithoutSizes(t *testing.T) string {
 		}
 	}
 	return "oci:" + dir
-}
-
-func TestParseRange(t *testing.T) {
-	for text, want := range map[string]costmodel.Range{
-		"31.5MB/s":         {Low: 31.5e6, Mid: 31.5e6, High: 31.5e6},
-		"2..8 MB/s":        {Low: 2e6, Mid: 4e6, High: 8e6},
-		"22..31.5..46MB/s": {Low: 22e6, Mid: 31.5e6, High: 46e6},
-		"10Gbit/s":         {Low: 1.25e9, Mid: 1.25e9, High: 1.25e9},
-	} {
-		got, err := parseRange(text, "B/s")
-		if err != nil || math.Abs(got.Mid/want.Mid-1) > 1e-9 || got.Low != want.Low || got.High != want.High {
-			t.Errorf("%s is %+v, %v; want %+v", text, got, err, want)
-		}
-	}
-	if got, err := parseRange("13%", "share"); err != nil || math.Abs(got.Mid-0.13) > 1e-12 {
-		t.Errorf("13%% is %+v, %v", got, err)
-	}
-	// The help shows defaults as one would give them.
-	for name, p := range costmodel.Defaults(costmodel.Study(), "") {
-		if got, err := parseRange(writtenRange(p), p.Unit); err != nil || math.Abs(got.High-p.High) > p.High/1000 {
-			t.Errorf("%s: %s is %+v, %v; want %+v", name, writtenRange(p), got, err, p.Range)
-		}
-	}
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/units"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 )
@@ -136,6 +137,7 @@ Settings come from flags, MUSTER_… variables and /etc/muster/agent.yaml, in th
 		exitCodesTopic(),
 		configTopic(),
 	)
+	units.ExtendDurationFlags(root)
 	return root
 }
 

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/muster-hpc/muster/cmd/muster/internal/plan"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 	"github.com/muster-hpc/muster/tests/images"
 )
@@ -40,7 +41,7 @@ func TestPlan(t *testing.T) {
 		if test.fails != 0 {
 			continue
 		}
-		var p planned
+		var p plan.Plan
 		if err := json.Unmarshal([]byte(out), &p); err != nil {
 			t.Fatal(err)
 		}

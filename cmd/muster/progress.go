@@ -7,18 +7,9 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 )
 
-const (
-	silentFor = render.SilentFor
-	barEvery  = render.BarEvery
-	lineEvery = render.LineEvery
-)
-
 var (
 	megabytes  = render.Bytes
-	drawBar    = render.Bar
-	fit        = render.Fit
 	isTerminal = render.IsTerminal
-	width      = render.Width
 	plain      = render.Sanitize
 )
 

@@ -12,6 +12,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/daemon"
+	"github.com/muster-hpc/muster/cmd/muster/internal/jobspec"
 	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 )
 
@@ -145,11 +146,15 @@ func (a *app) unstageCommand() *cobra.Command {
 func (a *app) prestageCommand() *cobra.Command {
 	var wait bool
 	c := &cobra.Command{
-		Use:   "prestage [IMAGE…]",
+		Use:   "prestage [IMAGE|JOBFILE…]",
 		Short: "fetch images into this node's cache ahead of jobs, preferring peers",
 		Long: `Fetches images into this node's cache; by default, those in the 'prestage' setting. A boot script can use --wait
-to keep the node out of service until they are complete.`,
+to keep the node out of service until they are complete. A job file, as for 'muster estimate', stands for its images.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
+			args, err := jobspec.Expand(args)
+			if err != nil {
+				return err
+			}
 			q := control.PrestageRequest{Images: args, Wait: wait, Secret: map[string]map[string]string{}}
 			known := args
 			if len(known) == 0 {

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"compress/gzip"
 	"encoding/json"
 	"io"
 	"os"
@@ -9,6 +8,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/muster-hpc/muster/cmd/muster/internal/estimate"
+	"github.com/muster-hpc/muster/cmd/muster/internal/study"
+	"github.com/muster-hpc/muster/costmodel"
 	"github.com/muster-hpc/muster/tests/images"
 )
 
@@ -22,7 +24,7 @@ func TestStudy(t *testing.T) {
 		t.Fatal(err)
 	}
 	args := []string{"study", file, "-o", out, "--strategies", "muster-lazy", "--instance", "here", "--json"}
-	var rows []studyRow
+	var rows []study.Row
 	if err := json.Unmarshal([]byte(c.ok(args...)), &rows); err != nil || len(rows) != 4 {
 		t.Fatalf("%+v, %v", rows, err)
 	}
@@ -34,7 +36,7 @@ func TestStudy(t *testing.T) {
 			t.Errorf("an image of %.0f bytes", r.Bytes)
 		}
 	}
-	events, err := readEvents(filepath.Join(out, "events.csv"))
+	events, err := estimate.ReadEvents(filepath.Join(out, "events.csv"))
 	if err != nil || len(events) != 8 {
 		t.Fatalf("%d events, %v", len(events), err)
 	}
@@ -47,13 +49,11 @@ func TestStudy(t *testing.T) {
 	}
 
 	// The second half is lost: only that is measured again.
-	half := events[:4]
-	s := studying{file: filepath.Join(out, "events.csv"), events: half}
-	if err := s.keep(); err != nil {
+	if err := writeFile(filepath.Join(out, "events.csv"), func(w io.Writer) error { return costmodel.WriteEvents(w, events[:4]) }); err != nil {
 		t.Fatal(err)
 	}
 	c.ok(args...)
-	again, err := readEvents(filepath.Join(out, "events.csv"))
+	again, err := estimate.ReadEvents(filepath.Join(out, "events.csv"))
 	if err != nil || len(again) != 8 || again[3].Pull != events[3].Pull || again[6].Pull == events[6].Pull {
 		t.Errorf("%d events, %v", len(again), err)
 	}
@@ -76,7 +76,7 @@ func TestStudyStrategies(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Setenv("MUSTER_STUDY_DIR", work)
-	var rows []studyRow
+	var rows []study.Row
 	if err := json.Unmarshal([]byte(c.ok("study", file, "-o", out, "--strategies", "skopeo-umoci,podman,containerd", "--json")), &rows); err != nil || len(rows) != 3 {
 		t.Fatalf("%+v, %v", rows, err)
 	}
@@ -90,45 +90,6 @@ func TestStudyStrategies(t *testing.T) {
 	}
 	if _, errs, code := inProcess(t, "study", file, "-o", out, "--strategies", "apptainer"); code != exitUnsupported || !strings.Contains(errs, "apptainer is not installed") {
 		t.Errorf("without apptainer: code %d, %s", code, errs)
-	}
-}
-
-// Content compresses as programs do, is the same each time, and has the size that was asked for.
-func TestStudyLayer(t *testing.T) {
-	img := &studyImage{Bytes: 2_000_000, Layers: 1}
-	var ref string
-	for range 2 {
-		f, err := os.Create(filepath.Join(t.TempDir(), "layer"))
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer f.Close()
-		l, err := writeStudyLayer(f, studySeed(img, 0), img.Bytes)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if ref != "" && ref != string(l.ref.Digest) {
-			t.Error("another layer of the same parameters")
-		}
-		ref = string(l.ref.Digest)
-		if got := float64(l.unpacked) / float64(l.ref.Size); got < 1.7 || got > 4 || l.ref.Size < img.Bytes || l.ref.Size > img.Bytes*5/4 {
-			t.Errorf("%d bytes, which inflate to %.2f times as many", l.ref.Size, got)
-		}
-		if _, err := f.Seek(0, io.SeekStart); err != nil {
-			t.Fatal(err)
-		}
-		z, err := gzip.NewReader(f)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if n, err := io.Copy(io.Discard, z); err != nil || n != l.unpacked {
-			t.Errorf("inflates to %d bytes, %v", n, err)
-		}
-	}
-	other := *img
-	other.only = "x"
-	if studySeed(img, 0) == studySeed(&other, 0) || studySeed(img, 0) == studySeed(img, 1) {
-		t.Error("layers that should differ are the same")
 	}
 }
 

@@ -37,7 +37,8 @@ type Host struct {
 // Expand is the names of a list, in order. An empty list has none.
 func Expand(list string) ([]string, error) { return expandList(list, false) }
 
-// ExpandAll is Expand for a list in which a host may come more than once: Flux writes a name for each broker, and tests run several on a host.
+// ExpandAll is Expand for lists that schedulers write. A host may appear more than once, as Flux names it for each
+// broker, and a range may outgrow its padding, as in node[01-100].
 func ExpandAll(list string) ([]string, error) { return expandList(list, true) }
 
 func expandList(list string, again bool) ([]string, error) {
@@ -75,7 +76,7 @@ func parse(list string, again bool) ([]Host, error) {
 		if given && (addr == "" || strings.ContainsAny(pattern, "[]") || strings.ContainsAny(addr, " \t\r\n=")) {
 			return nil, fmt.Errorf("%w: %.80q", ErrInvalid, item)
 		}
-		names, err := expand(pattern, MaxHosts-len(hosts))
+		names, err := expand(pattern, MaxHosts-len(hosts), again)
 		if err != nil {
 			return nil, fmt.Errorf("%w: %.80q: %w", ErrInvalid, item, err)
 		}
@@ -109,7 +110,7 @@ func cutItem(list string) (item, rest string, more bool) {
 }
 
 // expand is the names that a pattern means, room at most.
-func expand(pattern string, room int) ([]string, error) {
+func expand(pattern string, room int, outgrow bool) ([]string, error) {
 	names := []string{""}
 	for pattern != "" {
 		plain, rest, open := strings.Cut(pattern, "[")
@@ -126,7 +127,7 @@ func expand(pattern string, room int) ([]string, error) {
 				return nil, errors.New("a bracket is not closed")
 			}
 			var err error
-			if words, err = numbers(inside, room); err != nil {
+			if words, err = numbers(inside, room, outgrow); err != nil {
 				return nil, err
 			}
 			pattern = after
@@ -151,10 +152,11 @@ func expand(pattern string, room int) ([]string, error) {
 	return names, nil
 }
 
-// numbers is what a bracket stands for.
-func numbers(inside string, room int) (words []string, err error) {
-	for part := range strings.SplitSeq(inside, ",") {
-		from, to, isRange := strings.Cut(part, "-")
+// ranges parses the inside of a bracket. With outgrow, numbers may become wider than their padding, as in [01-100].
+func ranges(inside string, outgrow bool) (parts []part, err error) {
+	isPadded := func(s string) bool { return len(s) > 1 && s[0] == '0' }
+	for text := range strings.SplitSeq(inside, ",") {
+		from, to, isRange := strings.Cut(text, "-")
 		if !isRange {
 			to = from
 		}
@@ -162,17 +164,27 @@ func numbers(inside string, room int) (words []string, err error) {
 		hi, err2 := number(to)
 		switch {
 		case err1 != nil || err2 != nil || hi < lo:
-			return nil, fmt.Errorf("%.40q is not a number or a range", part)
-		case len(to) != len(from) && (from[0] == '0' || to[0] == '0'):
-			return nil, fmt.Errorf("%.40q: of what width?", part)
-		case hi-lo >= room-len(words):
+			return nil, fmt.Errorf("%.40q is not a number or a range", text)
+		case len(to) != len(from) && (isPadded(to) || isPadded(from) && !outgrow):
+			return nil, fmt.Errorf("%.40q: the ends of a zero-padded range differ in width", text)
+		}
+		parts = append(parts, part{lo, hi, len(from)})
+	}
+	return parts, nil
+}
+
+// numbers is what a bracket stands for.
+func numbers(inside string, room int, outgrow bool) (words []string, err error) {
+	parts, err := ranges(inside, outgrow)
+	for _, p := range parts {
+		if p.hi-p.lo >= room-len(words) {
 			return nil, fmt.Errorf("more than %d hosts", MaxHosts)
 		}
-		for n := lo; n <= hi; n++ {
-			words = append(words, padded(n, len(from)))
+		for n := p.lo; n <= p.hi; n++ {
+			words = append(words, padded(n, p.width))
 		}
 	}
-	return words, nil
+	return words, err
 }
 
 func number(s string) (int, error) {
@@ -235,7 +247,7 @@ func Fold(names []string) string {
 			flush()
 			prefix, suffix = pre, suf
 		}
-		if k := len(parts) - 1; k >= 0 && n == parts[k].hi+1 && len(padded(n, parts[k].width)) == width && len(strconv.Itoa(n)) <= maxDigit {
+		if k := len(parts) - 1; k >= 0 && parts[k].continuesWith(n, width) {
 			parts[k].hi = n
 			continue
 		}
@@ -246,6 +258,11 @@ func Fold(names []string) string {
 }
 
 type part struct{ lo, hi, width int }
+
+func (p part) continuesWith(n, width int) bool {
+	unpadded := len(strconv.Itoa(p.lo)) == p.width
+	return n == p.hi+1 && len(padded(n, p.width)) == width && (unpadded || width == p.width)
+}
 
 func (p part) String() string {
 	if p.lo == p.hi {

@@ -1,19 +1,19 @@
 package config
 
 import (
-	"encoding"
+	"bytes"
 	"errors"
 	"fmt"
 	"io/fs"
 	"math"
 	"os"
-	"reflect"
 	"slices"
 	"strings"
 
-	"github.com/go-viper/mapstructure/v2"
 	"github.com/spf13/pflag"
 	"github.com/spf13/viper"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/input"
 )
 
 // Load reads file (DefaultFile if empty and there), then variables, then flags.
@@ -26,10 +26,8 @@ func Load(file string, flags *pflag.FlagSet) (Config, error) {
 	if optional {
 		file = DefaultFile
 	}
-	if f, err := os.Open(file); err == nil {
-		err = v.ReadConfig(f)
-		_ = f.Close()
-		if err != nil {
+	if text, err := input.ReadText(file); err == nil {
+		if err := v.ReadConfig(bytes.NewReader(text)); err != nil {
 			return c, fmt.Errorf("configuration %s: %w", file, err)
 		}
 	} else if !optional || !errors.Is(err, fs.ErrNotExist) {
@@ -47,12 +45,15 @@ func Load(file string, flags *pflag.FlagSet) (Config, error) {
 		known[i] = s.Key
 	}
 	for _, k := range v.AllKeys() {
-		if !slices.Contains(known, k) {
+		section := slices.ContainsFunc(known, func(key string) bool { return strings.HasPrefix(key, k+".") })
+		if section && v.Get(k) != nil {
+			return c, fmt.Errorf("configuration %s: %q is a section and takes keys, not a value", file, k)
+		}
+		if !section && !slices.Contains(known, k) {
 			return c, fmt.Errorf("configuration %s: unknown key %q; the nearest known one is %q", file, k, nearest(k, known))
 		}
 	}
 	for _, s := range all {
-		v.SetDefault(s.Key, s.Value.Interface())
 		if err := v.BindEnv(s.Key, s.Variable()); err != nil {
 			return c, err
 		}
@@ -65,14 +66,9 @@ func Load(file string, flags *pflag.FlagSet) (Config, error) {
 				}
 			}
 		}
-	}
-	hook := mapstructure.ComposeDecodeHookFunc(
-		mapstructure.StringToTimeDurationHookFunc(),
-		mapstructure.StringToSliceHookFunc(","),
-		sizeHook,
-	)
-	if err := v.Unmarshal(&c, viper.DecodeHook(hook)); err != nil {
-		return c, fmt.Errorf("configuration: %w", err)
+		if err := s.set(v.Get(s.Key)); err != nil {
+			return c, fmt.Errorf("configuration: %s: %w", s.Key, err)
+		}
 	}
 	return c, c.check()
 }
@@ -86,19 +82,6 @@ func withoutStore(v *viper.Viper) (*viper.Viper, error) {
 	}
 	own := viper.New()
 	return own, own.MergeConfigMap(all)
-}
-
-// sizeHook lets mapstructure read a Size from what YAML and variables give.
-func sizeHook(_, to reflect.Type, data any) (any, error) {
-	if to != reflect.TypeFor[Size]() {
-		return data, nil
-	}
-	if s, ok := data.(Size); ok {
-		return s, nil
-	}
-	var s Size
-	var _ encoding.TextUnmarshaler = &s
-	return s, s.UnmarshalText(fmt.Append(nil, data))
 }
 
 // nearest is the known key with the smallest edit distance from key. A key named without its group

@@ -2,48 +2,21 @@ package config
 
 import (
 	"fmt"
-	"math"
 	"strconv"
-	"strings"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/units"
 )
 
 // A Size is a number of bytes, written like 20GiB, 512MiB, 1.5GB or 4096.
 type Size int64
 
-var units = []struct {
-	name string
-	n    float64
-}{
-	{"KiB", 1 << 10},
-	{"MiB", 1 << 20},
-	{"GiB", 1 << 30},
-	{"TiB", 1 << 40},
-	{"kB", 1e3},
-	{"KB", 1e3},
-	{"MB", 1e6},
-	{"GB", 1e9},
-	{"TB", 1e12},
-	{"K", 1 << 10},
-	{"M", 1 << 20},
-	{"G", 1 << 30},
-	{"T", 1 << 40},
-	{"B", 1},
-}
-
 // UnmarshalText reads a size; K, M, G and T alone mean KiB to TiB.
 func (s *Size) UnmarshalText(b []byte) error {
-	text, factor := strings.TrimSpace(string(b)), 1.0
-	for _, u := range units {
-		if number, ok := strings.CutSuffix(text, u.name); ok {
-			text, factor = strings.TrimSpace(number), u.n
-			break
-		}
+	n, err := units.ParseSize(string(b))
+	if err != nil {
+		return err
 	}
-	n, err := strconv.ParseFloat(text, 64)
-	if err != nil || math.IsNaN(n) || n < 0 || n*factor > math.MaxInt64/2 {
-		return fmt.Errorf("%q is not a size: write it like 20GiB, 1.5GB or 4096", b)
-	}
-	*s = Size(n * factor)
+	*s = Size(n)
 	return nil
 }
 

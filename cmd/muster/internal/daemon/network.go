@@ -70,7 +70,7 @@ func gossipSeeds(join []string, port int) (peer.Seeds, error) {
 		} else if strings.Contains(entry, ":") { // an address: host lists contain no colon
 			sources = append(sources, peer.SeedList(entry))
 		} else {
-			nodes, err := hostlist.Expand(strings.TrimRight(entry, ", "))
+			nodes, err := hostlist.Expand(hostlist.Normalize(entry))
 			if err != nil {
 				return nil, err
 			}

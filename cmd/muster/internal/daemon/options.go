@@ -8,6 +8,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
 
 // agentOptions translates the configuration.
@@ -43,7 +44,7 @@ func (d *Daemon) agentOptions() (agent.Options, error) {
 		Trees:       cfg.Containerd.Trees,
 
 		Seed:      func(node string) bool { return IsSeed(cfg, node) },
-		Scheduler: func(node string) bool { return Matches(cfg.Cluster.Schedulers, node) },
+		Scheduler: func(node string) bool { return hostlist.Match(cfg.Cluster.Schedulers, node) },
 		Images:    func(ref string) error { return AllowImage(&d.registries.Load().cfg, ref) },
 		Repository: func(ref string, secret map[string]string) (origin.Repository, error) {
 			return d.registries.Load().forJob(ref, secret)

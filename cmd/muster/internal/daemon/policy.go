@@ -8,6 +8,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
 
 // AllowImage returns an error unless agent.registries allows the image's registry.
@@ -27,7 +28,7 @@ func AllowImage(cfg *config.Config, ref string) error {
 
 // IsSeed reports whether a node may contact registries.
 func IsSeed(cfg *config.Config, node string) bool {
-	return len(cfg.Cluster.Seeds) == 0 || Matches(cfg.Cluster.Seeds, node)
+	return len(cfg.Cluster.Seeds) == 0 || hostlist.Match(cfg.Cluster.Seeds, node)
 }
 
 // RegistryNetworks returns the non-public networks that the daemon may connect to on behalf of users.

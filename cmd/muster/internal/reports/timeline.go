@@ -1,58 +1,17 @@
-package main
+package reports
 
 import (
 	"fmt"
 	"html"
 	"html/template"
-	"io"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/muster-hpc/muster/chart"
+	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 	"github.com/muster-hpc/muster/costmodel"
 	"github.com/muster-hpc/muster/report"
 )
-
-// reportPage is reports as one HTML file with timelines.
-func reportPage(w io.Writer, all []*report.Report) error {
-	var body strings.Builder
-	if err := reportBody.Execute(&body, all); err != nil {
-		return err
-	}
-	return chart.Page(w, "muster report", template.HTML(body.String())) //nolint:gosec // made by a template
-}
-
-var reportBody = template.Must(template.New("report").Funcs(template.FuncMap{
-	"seconds": lasted, "bytes": some, "timeline": timeline, "milli": func(s float64) string { return fmt.Sprintf("%.1f", 1000*s) },
-	"when": func(t time.Time) string { return t.Format(time.DateTime) }, "two": func(v float64) string { return fmt.Sprintf("%.2f", v) },
-	"whole": func(v float64) string { return fmt.Sprintf("%.0f", v) },
-	"money": func(v float64) string { return fmt.Sprintf("$%.4g", v) }, "before": before, "phases": func() []string { return report.Phases },
-	"at": func(h report.Host, p string) string {
-		if t, ok := h.Phases[p]; ok {
-			return fmt.Sprintf("%.2f", t)
-		}
-		return ""
-	},
-	"shown": func(r *report.Report) []report.Host { return r.SlowestHosts(200) },
-}).Parse(`{{range .}}{{$r := .}}<h1>Job {{.Job}}</h1>
-<p>{{.Image}} was {{.Asked}} on {{.Ready}} of {{.Nodes}} hosts {{seconds .Makespan}} after the first began, {{when .Began}}.</p>
-<p class="note">The last host began {{seconds .StartSkew}} after the first; the median host took {{seconds .Median}}, slowest ÷ median {{two .Ratio}}; clocks aligned within {{milli .ClockBound}} ms{{if .ClockUnknown}}, but for {{.ClockUnknown}} hosts that were started anew since{{end}}.
-Until all were ready {{whole .NodeSeconds}} node-seconds passed, {{whole .Idle}} of them ready hosts waited for others{{with .Money}}: {{money .Total}} and {{money .Idle}} at ${{.PerHour}} per host and hour{{end}}.{{if .Prologs}} The job's prologs took {{whole .Prologs}}.{{end}}
-{{bytes .Size}} in {{.Layers}} layers for each host: {{bytes .Bytes.Origin}} from the origin in {{.Bytes.OriginRequests}} requests, {{bytes .Bytes.Peer}} from other hosts, {{bytes .Bytes.Store}} were there.</p>
-<h2>Timeline</h2>
-{{timeline .}}
-{{if .Slow}}<h2>Slow hosts</h2>
-<div class="wide"><table><tr><th>host</th><th>× median</th><th>more</th><th>cause</th><th>why</th></tr>
-{{range .Slow}}<tr><td>{{.Host}}</td><td class="n">{{two .Factor}}</td><td class="n">{{seconds .More}}</td><td>{{.Cause}}</td><td>{{.Why}}{{before $r .}}</td></tr>
-{{end}}</table></div>{{end}}
-{{if .Silent}}<h2>Hosts that told nothing</h2><table>{{range .Silent}}<tr><td>{{.Host}}</td><td>{{.Why}}</td></tr>
-{{end}}</table>{{end}}
-<h2>Hosts{{if gt (len .Hosts) 200}}: the 200 that took longest{{end}}</h2>
-<div class="wide"><table><tr><th>host</th><th>start</th>{{range phases}}<th>{{.}}</th>{{end}}<th>origin</th><th>peers</th><th>had</th><th>passed on</th><th></th></tr>
-{{range shown .}}{{$h := .}}<tr><td>{{.Host}}</td><td class="n">{{two .Start}}</td>{{range phases}}<td class="n">{{at $h .}}</td>{{end}}<td class="n">{{bytes .Bytes.Origin}}</td><td class="n">{{bytes .Bytes.Peer}}</td><td class="n">{{bytes .Bytes.Store}}</td><td class="n">{{bytes .Bytes.Sent}}</td><td>{{.Error}}</td></tr>
-{{end}}</table></div>
-{{end}}`))
 
 // The parts of a host's time, by what ends each; the last colour goes on until everything is complete.
 var timelineParts = []struct{ until, colour, what string }{
@@ -196,7 +155,7 @@ func timeline(r *report.Report) template.HTML {
 			fmt.Fprintf(&s, `<circle class="bar" cx="%.1f" cy="%.1f" r="4"/>`, x(t), float64(y)+float64(h)/2)
 		}
 		if l.label != "" {
-			fmt.Fprintf(&s, `<text x="%d" y="%d" text-anchor="end">%s</text>`, left-8, y+h-1, html.EscapeString(fit(l.label, 23)))
+			fmt.Fprintf(&s, `<text x="%d" y="%d" text-anchor="end">%s</text>`, left-8, y+h-1, html.EscapeString(render.Fit(l.label, 23)))
 		}
 		s.WriteString(`</g>`)
 	}

@@ -1,4 +1,4 @@
-package main
+package study
 
 import (
 	"archive/tar"
@@ -19,8 +19,8 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A studyImage is one image of a study. What it has been made of is set by makeImage.
-type studyImage struct {
+// A testImage is one image of a study. What it has been made of is set by makeImage.
+type testImage struct {
 	Bytes  int64 // compressed, of all layers, about
 	Layers int
 	ref    string
@@ -33,11 +33,11 @@ type studyImage struct {
 }
 
 // makeImage makes an image and pushes it. The same parameters give the same bytes, so that what a registry has already is not sent again.
-func (a *app) makeImage(ctx context.Context, img *studyImage) error {
+func (s *Study) makeImage(ctx context.Context, img *testImage) error {
 	if img.digests != nil {
 		return nil
 	}
-	repo, err := a.repository(img.ref)
+	repo, err := s.Open(img.ref)
 	if err != nil {
 		return err
 	}
@@ -98,12 +98,12 @@ func (a *app) makeImage(ctx context.Context, img *studyImage) error {
 }
 
 // fresh is an image like img that no host has: agents keep what they have brought.
-func (img *studyImage) fresh(only string) *studyImage {
-	return &studyImage{Bytes: img.Bytes, Layers: img.Layers, ref: img.ref + "-" + only, only: only}
+func (img *testImage) fresh(only string) *testImage {
+	return &testImage{Bytes: img.Bytes, Layers: img.Layers, ref: img.ref + "-" + only, only: only}
 }
 
 // studySeed tells the layers of images apart.
-func studySeed(img *studyImage, layer int) [32]byte {
+func studySeed(img *testImage, layer int) [32]byte {
 	return sha256.Sum256(fmt.Appendf(nil, "muster study %d %d %d %s", img.Bytes, img.Layers, layer, img.only))
 }
 

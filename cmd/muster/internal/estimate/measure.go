@@ -1,4 +1,4 @@
-package main
+package estimate
 
 import (
 	"archive/tar"
@@ -10,6 +10,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/muster-hpc/muster/cmd/muster/internal/units"
 	"github.com/muster-hpc/muster/costmodel"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -36,7 +37,7 @@ func measureHere(ctx context.Context, p costmodel.Parameters) error {
 	v := p[costmodel.ParamInflate]
 	v.Range = costmodel.Range{Low: rates[0], Mid: rates[len(rates)/2], High: rates[len(rates)-1]}
 	v.Origin = costmodel.Measured
-	v.Note = fmt.Sprintf("compressed bytes inflated, hashed and indexed per core: slowest, median and fastest of %d layers of %s made up here", len(rates), megabytes(int64(len(layer))))
+	v.Note = fmt.Sprintf("compressed bytes inflated, hashed and indexed per core: slowest, median and fastest of %d layers of %s made up here", len(rates), units.Bytes(int64(len(layer))))
 	p[costmodel.ParamInflate] = v
 	return nil
 }

@@ -1,4 +1,4 @@
-package main
+package study
 
 import (
 	"cmp"
@@ -7,38 +7,37 @@ import (
 	"html/template"
 	"io"
 	"maps"
-	"math"
 	"slices"
 	"strings"
 
 	"github.com/muster-hpc/muster/chart"
+	"github.com/muster-hpc/muster/cmd/muster/internal/similarity"
+	"github.com/muster-hpc/muster/cmd/muster/internal/units"
 	"github.com/muster-hpc/muster/costmodel"
 )
 
-// studyPage is the results of a study as one HTML file: pull time by size, layers, hosts and strategy, and what the images share.
-func studyPage(w io.Writer, events []costmodel.Event, images *costmodel.Similarity) error {
+// writePage is the results of a study as one HTML file: pull time by size, layers, hosts and strategy, and what the images share.
+func writePage(w io.Writer, events []costmodel.Event, images *costmodel.Similarity) error {
 	data := struct {
-		Rows    []studyRow
-		Charts  []studyChart
+		Rows    []Row
+		Charts  []figure
 		Heat    template.HTML
 		Events  int
 		Similar *costmodel.Similarity
-	}{Rows: summariseStudy(events), Events: len(events), Similar: images}
-	data.Charts = studyCharts(events)
+	}{Rows: summarize(events), Events: len(events), Similar: images}
+	data.Charts = figures(events)
 	if images != nil {
-		data.Heat = template.HTML(heatMap(*images, true)) //nolint:gosec // heatMap escapes
+		data.Heat = template.HTML(similarity.HeatMap(*images, true)) //nolint:gosec // similarity.HeatMap escapes
 	}
-	var body strings.Builder
-	if err := studyBody.Execute(&body, data); err != nil {
-		return err
-	}
-	return chart.Page(w, "muster study", template.HTML(body.String())) //nolint:gosec // made by a template
+	return chart.Render(w, "muster study", pageBody, pageFuncs, data)
 }
 
-var studyBody = template.Must(template.New("study").Funcs(template.FuncMap{
-	"lasted": lasted, "bytes": func(v float64) string { return megabytes(int64(v)) },
-}).Parse(`<h1>Pulls</h1>
-<p class="note">{{.Events}} pulls. Bars and points are medians over hosts and iterations; bars go on, paler, to the slowest pull. Scales are logarithmic.</p>
+var pageFuncs = template.FuncMap{
+	"lasted": units.ExactSeconds, "bytes": units.Bytes[float64],
+}
+
+const pageBody = `<h1>Pulls</h1>
+<p class="note">{{.Events}} pulls. Bars and points are medians over hosts and iterations; light bars extend to the slowest pull.</p>
 {{range .Charts}}<h2>{{.Title}}</h2>
 {{.SVG}}
 {{end}}{{with .Similar}}<h2>What the images share</h2>
@@ -47,26 +46,26 @@ var studyBody = template.Must(template.New("study").Funcs(template.FuncMap{
 <h2>The numbers</h2>
 <div class="wide"><table><tr><th>strategy</th><th>bytes</th><th>layers</th><th>hosts</th><th>pulls</th><th>median</th><th>slowest</th></tr>
 {{range .Rows}}<tr><td>{{.Strategy}}</td><td class="n">{{bytes .Bytes}}</td><td class="n">{{.Layers}}</td><td class="n">{{.Hosts}}</td><td class="n">{{.Pulls}}</td><td class="n">{{lasted .Median}}</td><td class="n">{{lasted .Slowest}}</td></tr>
-{{end}}</table></div>`))
+{{end}}</table></div>`
 
-// A studyChart is one picture of a study.
-type studyChart struct {
+// A figure is one picture of a study.
+type figure struct {
 	Title string
 	SVG   template.HTML
 }
 
-// studyCharts are pull times against what differs between the pulls; what does not differ has no chart.
-func studyCharts(events []costmodel.Event) (all []studyChart) {
+// figures are pull times against what differs between the pulls; what does not differ has no chart.
+func figures(events []costmodel.Event) (all []figure) {
 	if len(events) > 0 {
 		all = append(all, strategyChart(events))
 	}
-	inMB := func(v float64) string { return megabytes(int64(v)) }
+	inMB := units.Bytes[float64]
 	for _, c := range []struct {
 		title, x, per string
 		value, other  func(costmodel.Event) float64
 		tick          func(float64) string
 	}{
-		{"Pull time by size", "compressed bytes", "layers", askedSize, func(e costmodel.Event) float64 { return e.Layers }, inMB},
+		{"Pull time by size", "compressed bytes", "layers", askedSize, func(e costmodel.Event) float64 { return e.Layers }, chart.Ticks("", " MB", 1e6)},
 		{"Pull time by layers", "layers", "bytes", func(e costmodel.Event) float64 { return e.Layers }, askedSize, nil},
 		{"Pull time by hosts", "hosts", "bytes", func(e costmodel.Event) float64 { return float64(e.ClusterNodes) }, askedSize, nil},
 	} {
@@ -98,7 +97,7 @@ func studyCharts(events []costmodel.Event) (all []studyChart) {
 			}
 			series = append(series, s)
 		}
-		all = append(all, studyChart{c.title, chart.Lines(chart.Axes{X: c.x, Y: "seconds", LogX: true, LogY: true, TickX: c.tick}, series)})
+		all = append(all, figure{c.title, chart.Lines(chart.Axes{X: c.x, Y: "seconds", TickX: c.tick}, series)})
 	}
 	return all
 }
@@ -113,39 +112,39 @@ func askedSize(e costmodel.Event) float64 {
 }
 
 // strategyChart is how long each strategy took over all images.
-func strategyChart(events []costmodel.Event) studyChart {
+func strategyChart(events []costmodel.Event) figure {
 	times := map[string][]float64{}
-	least := math.Inf(1)
 	for _, e := range events {
 		times[e.Strategy] = append(times[e.Strategy], e.Pull)
-		least = min(least, e.Pull)
 	}
 	var bars []chart.Bar
 	for _, name := range slices.Sorted(maps.Keys(times)) {
 		t := times[name]
 		mid, last := costmodel.Quantile(t, 0.5), slices.Max(t)
-		bars = append(bars, chart.Bar{Label: name, Value: mid, Further: last, Text: lasted(mid) + ", slowest " + lasted(last), Hint: fmt.Sprintf("%d pulls", len(t))})
+		bars = append(bars, chart.Bar{Label: name, Value: mid, Further: last, Text: units.ExactSeconds(mid) + ", slowest " + units.ExactSeconds(last), Hint: fmt.Sprintf("%d pulls", len(t))})
 	}
-	return studyChart{"Pull time by strategy", chart.Bars(bars, math.Pow(10, math.Floor(math.Log10(least))), lasted)}
+	slices.SortStableFunc(bars, func(a, b chart.Bar) int { return cmp.Compare(a.Value, b.Value) })
+	title := fmt.Sprintf("%s was fastest, with a median of %s", bars[0].Label, units.ExactSeconds(bars[0].Value))
+	return figure{title, chart.Bars(bars, 0, chart.Ticks("", " s", 1))}
 }
 
-// studySimilarity is what the study's images share, as their manifests say; nil when there are less than two.
-func (a *app) studySimilarity(ctx context.Context, images []studyImage) *costmodel.Similarity {
+// compareImages is what the study's images share, as their manifests say; nil when there are less than two.
+func (s *Study) compareImages(ctx context.Context) *costmodel.Similarity {
 	var there []costmodel.Image
-	for _, img := range images {
-		m, _, err := a.estimateImage(ctx, img.ref, "")
+	for _, img := range s.images {
+		m, err := s.Open.Images(ctx, []string{img.ref}, "")
 		if err != nil {
 			continue // stages have images of their own: this one may never have been made
 		}
-		m.Name = img.ref[strings.LastIndexByte(img.ref, ':')+1:]
-		there = append(there, m)
+		m[0].Name = img.ref[strings.LastIndexByte(img.ref, ':')+1:]
+		there = append(there, m...)
 	}
 	if len(there) < 2 {
 		return nil
 	}
-	s, err := costmodel.Similar(there)
+	shared, err := costmodel.Similar(there)
 	if err != nil {
 		return nil
 	}
-	return &s
+	return &shared
 }

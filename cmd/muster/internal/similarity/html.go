@@ -1,4 +1,4 @@
-package main
+package similarity
 
 import (
 	"fmt"
@@ -9,25 +9,25 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/chart"
+	"github.com/muster-hpc/muster/cmd/muster/internal/units"
 	"github.com/muster-hpc/muster/costmodel"
 )
 
-// similarityPage is similarities as one HTML file with heat maps.
-func similarityPage(w io.Writer, all []similarity) error {
-	var body strings.Builder
-	if err := similarityBody.Execute(&body, all); err != nil {
-		return err
-	}
-	return chart.Page(w, "muster similarity", template.HTML(body.String())) //nolint:gosec // made by a template
+// Page writes similarities as one HTML file with heat maps.
+func Page(w io.Writer, all []Result) error {
+	return chart.Render(w, "muster similarity", pageBody, pageFuncs, all)
 }
 
-var similarityBody = template.Must(template.New("similarity").Funcs(template.FuncMap{
-	"bytes": func(v float64) string { return megabytes(int64(v)) }, "took": took,
+var pageFuncs = template.FuncMap{
+	"bytes": units.Bytes[float64], "took": units.Seconds,
 	"percent": func(v float64) string { return fmt.Sprintf("%.1f %%", 100*v) },
 	"three":   func(v float64) string { return fmt.Sprintf("%.3f", v) },
-	"map":     func(s similarity) template.HTML { return template.HTML(heatMap(s.Similarity, true)) }, //nolint:gosec // heatMap escapes
+	"map":     func(s Result) template.HTML { return template.HTML(HeatMap(s.Similarity, true)) }, //nolint:gosec // HeatMap escapes
 	"rate":    func() string { return fmt.Sprintf("%.1f MB/s", costmodel.StudyRate.Mid/1e6) },
-}).Parse(`<h1>What images share</h1>
+}
+
+const pageBody = `<h1>What images share</h1>
+{{range .}}<p><b>{{with .Set}}{{.}}: {{end}}{{len .Images}} images of {{bytes .Bytes}} need {{bytes .UniqueBytes}} of distinct layers.</b></p>{{end}}
 <div class="wide"><table><tr><th>set</th><th>images</th><th>layers</th><th>unique</th><th>unique pulls</th><th>bytes</th><th>unique bytes</th><th>share</th><th>mean Jaccard</th><th>off-diagonal</th><th>by bytes</th></tr>
 {{range .}}<tr><td>{{or .Set "these"}}</td><td class="n">{{len .Images}}</td><td class="n">{{.Layers}}</td><td class="n">{{.Unique}}</td><td class="n">{{percent .UniquePulls}}</td><td class="n">{{bytes .Bytes}}</td><td class="n">{{bytes .UniqueBytes}}</td><td class="n">{{three .UniqueShare}}</td><td class="n">{{three .Mean}}</td><td class="n">{{three .OffDiagonal}}</td><td class="n">{{three .MeanBytes}}</td></tr>
 {{end}}</table></div>
@@ -35,16 +35,16 @@ var similarityBody = template.Must(template.New("similarity").Funcs(template.Fun
 <p class="note">Jaccard index of the layers of each two images: 1 is the same layers, 0 none in common. Alike images are next to each other.</p>
 {{map .}}
 {{with .Savings}}{{if gt .Jobs 1}}<p>{{.Jobs}} jobs pull {{bytes .Bytes}} per host; {{bytes .Worst}} if no two shared a layer; with a common base {{bytes .WithBase}}, which saves {{bytes .Saved}} ({{percent .SavedShare}}), {{took .Seconds.Mid}} per host at {{rate}}.</p>{{end}}{{end}}
-{{end}}`))
+{{end}}`
 
-// similaritySVG is a heat map as a file of its own.
-func similaritySVG(w io.Writer, s similarity) error {
-	_, err := io.WriteString(w, `<?xml version="1.0" encoding="UTF-8"?>`+"\n"+heatMap(s.Similarity, false)+"\n")
+// SVG writes a heat map as a file of its own.
+func SVG(w io.Writer, s Result) error {
+	_, err := io.WriteString(w, `<?xml version="1.0" encoding="UTF-8"?>`+"\n"+HeatMap(s.Similarity, false)+"\n")
 	return err
 }
 
-// heatMap draws the matrix in the clustering's order. Within a page the text takes the page's colours.
-func heatMap(s costmodel.Similarity, inPage bool) string {
+// HeatMap draws the matrix in the clustering's order. Within a page the text takes the page's colours.
+func HeatMap(s costmodel.Similarity, inPage bool) string {
 	const longest = 46
 	n := len(s.Order)
 	cell := max(4, min(26, 900/max(n, 1)))

@@ -1,0 +1,202 @@
+package jobspec
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+
+	"go.yaml.in/yaml/v3"
+)
+
+// parseDocuments finds the one job among YAML or JSON documents. Other objects, such as a Service, are skipped.
+func parseDocuments(text string) (*Job, error) {
+	var value any
+	if json.Unmarshal([]byte(text), &value) == nil && strings.Contains(text, `\`) { // YAML lacks some escapes of JSON
+		plain, _ := json.Marshal(value)
+		text = string(plain)
+	}
+	var jobs []*Job
+	for d := yaml.NewDecoder(strings.NewReader(text)); ; {
+		var doc document
+		if err := d.Decode(&doc); errors.Is(err, io.EOF) {
+			break
+		} else if err != nil {
+			return nil, fmt.Errorf("neither a batch script nor a valid job spec: %w", err)
+		}
+		for _, doc := range append(doc.Items, doc) {
+			j, err := doc.job()
+			if err != nil {
+				return nil, err
+			}
+			if j != nil {
+				jobs = append(jobs, j)
+			}
+		}
+	}
+	if len(jobs) != 1 {
+		return nil, fmt.Errorf("found %d jobs; expected one batch script, Flux jobspec, Kubernetes Job, JobSet or MiniCluster", len(jobs))
+	}
+	return jobs[0], nil
+}
+
+// A document is a Kubernetes object or a Flux jobspec.
+type document struct {
+	Kind  string
+	Spec  yaml.Node
+	Items []document
+
+	Resources  []fluxResource
+	Attributes struct {
+		System struct {
+			Duration float64
+			Muster   container
+			Shell    struct{ Options struct{ Muster container } }
+		}
+	}
+}
+
+type container struct{ Image string }
+
+// A count is a whole number, possibly quoted, or the lower end of a Flux range.
+type count int
+
+func (c *count) UnmarshalYAML(n *yaml.Node) error {
+	r := struct{ Min string }{n.Value}
+	if n.Kind == yaml.MappingNode {
+		if err := n.Decode(&r); err != nil {
+			return err
+		}
+	}
+	v, err := strconv.ParseFloat(strings.TrimSpace(r.Min), 64)
+	if err != nil || v < 0 || v > math.MaxInt32 || v != math.Trunc(v) {
+		return fmt.Errorf("line %d: %.40q is not a whole number of 0 or more", n.Line, r.Min)
+	}
+	*c = count(v)
+	return nil
+}
+
+func (c *count) or(fallback int) int {
+	if c == nil {
+		return fallback
+	}
+	return int(*c)
+}
+
+// job returns nil for a document that is no job.
+func (d *document) job() (*Job, error) {
+	j := &Job{Kind: strings.TrimSpace(d.Kind)}
+	var spec interface{ addTo(*Job) }
+	switch j.Kind {
+	case "Job":
+		spec = new(kubeJob)
+	case "JobSet":
+		spec = new(jobSet)
+	case "MiniCluster":
+		spec = new(miniCluster)
+	default:
+		if len(d.Resources) == 0 {
+			return nil, nil
+		}
+		system := d.Attributes.System
+		j.Kind, j.TimeLimit = "Flux jobspec", system.Duration
+		j.addGroup(fluxNodes(d.Resources), cmp.Or(system.Shell.Options.Muster.Image, system.Muster.Image))
+		return j, nil
+	}
+	if err := d.Spec.Decode(spec); err != nil {
+		return nil, err
+	}
+	spec.addTo(j)
+	return j, nil
+}
+
+type fluxResource struct {
+	Type  string
+	Count count
+	With  []fluxResource
+}
+
+// fluxNodes is 0 for a job that only asks for slots.
+func fluxNodes(resources []fluxResource) (nodes int) {
+	for _, r := range resources {
+		each := 1
+		if strings.TrimSpace(r.Type) != "node" {
+			each = fluxNodes(r.With)
+		}
+		nodes = min(nodes+int(r.Count)*each, maxNodes+1)
+	}
+	return nodes
+}
+
+type pod struct {
+	Containers     []container
+	InitContainers []container       `yaml:"initContainers"`
+	NodeSelector   map[string]string `yaml:"nodeSelector"`
+	Deadline       count             `yaml:"activeDeadlineSeconds"`
+}
+
+func (p pod) add(j *Job, replicas int) {
+	if replicas == 0 {
+		return
+	}
+	var refs []string
+	for _, c := range slices.Concat(p.InitContainers, p.Containers) {
+		refs = append(refs, c.Image)
+	}
+	if t := cmp.Or(p.NodeSelector["node.kubernetes.io/instance-type"], p.NodeSelector["beta.kubernetes.io/instance-type"]); t != "" {
+		if j.Instance != "" && j.Instance != t {
+			j.note("The job selects several instance types; all nodes are priced as one.")
+		}
+		if j.Instance == "" || replicas > j.Nodes {
+			j.Instance = t
+		}
+	}
+	j.TimeLimit = max(j.TimeLimit, float64(p.Deadline))
+	j.addGroup(min(replicas, maxNodes+1), refs...)
+	j.note("Each pod is assumed to run on a node of its own; otherwise give --hosts.")
+}
+
+type kubeJob struct {
+	Parallelism, Completions *count
+	Deadline                 count `yaml:"activeDeadlineSeconds"`
+	Template                 struct{ Spec pod }
+}
+
+func (k *kubeJob) addTo(j *Job) { k.add(j, 1) }
+
+func (k *kubeJob) add(j *Job, replicas int) {
+	p := k.Template.Spec
+	p.Deadline = cmp.Or(k.Deadline, p.Deadline)
+	p.add(j, replicas*min(k.Parallelism.or(1), k.Completions.or(math.MaxInt)))
+}
+
+type jobSet struct {
+	Jobs []struct {
+		Replicas *count
+		Template struct{ Spec kubeJob }
+	} `yaml:"replicatedJobs"`
+}
+
+func (s *jobSet) addTo(j *Job) {
+	for _, r := range s.Jobs {
+		r.Template.Spec.add(j, r.Replicas.or(1))
+	}
+}
+
+type miniCluster struct {
+	Size       *count
+	Deadline   count `yaml:"deadlineSeconds"`
+	Containers []container
+	Flux       struct{ Container container }
+	Pod        pod
+}
+
+func (m *miniCluster) addTo(j *Job) {
+	p := pod{Containers: append(m.Containers, m.Flux.Container), NodeSelector: m.Pod.NodeSelector, Deadline: m.Deadline}
+	p.add(j, m.Size.or(1))
+}

@@ -1,0 +1,142 @@
+package reports
+
+import (
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"text/tabwriter"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/cmd/muster/internal/units"
+	"github.com/muster-hpc/muster/report"
+)
+
+// PrintList writes stages as a table, or with quiet only the names of their jobs.
+func PrintList(w io.Writer, stages []control.Record, quiet bool) {
+	var said []string
+	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
+	if !quiet {
+		fmt.Fprintln(tw, "BEGAN\tJOB\tIMAGE\tHOSTS\tUID\tSTATE\tREADY AFTER")
+	}
+	for _, s := range stages {
+		if quiet && !slices.Contains(said, s.Job) {
+			said = append(said, s.Job)
+			fmt.Fprintln(tw, s.Job)
+		} else if !quiet {
+			fmt.Fprintf(tw, "%s\t%s\t%s\t%d\t%d\t%s\t%.2f s\n", s.Began.Format(time.DateTime), s.Job, s.Image, len(s.Hosts), s.UID, s.State.Phase, s.State.Took.Seconds())
+		}
+	}
+	_ = tw.Flush()
+}
+
+// Print writes reports as text.
+func Print(w io.Writer, all []*report.Report, quiet bool) {
+	for i, r := range all {
+		if i > 0 {
+			fmt.Fprintln(w)
+		}
+		printRecords(w, r, quiet)
+	}
+}
+
+// shownHosts is how many hosts a report prints; of more, only so many that took longest.
+const shownHosts = 24
+
+func printRecords(w io.Writer, r *report.Report, quiet bool) {
+	fmt.Fprintf(w, "job %s: %s was %s on %d of %d hosts %s after the first began, %s\n", r.Job, r.Image, r.Asked, r.Ready, r.Nodes, units.ExactSeconds(r.Makespan), r.Began.Format(time.DateTime))
+	if quiet {
+		return
+	}
+	unknown := ""
+	if r.ClockUnknown > 0 {
+		unknown = fmt.Sprintf(" (%d hosts have rebooted since, so their clocks are not aligned)", r.ClockUnknown)
+	}
+	fmt.Fprintf(w, "  last host began %s after the first; median host took %s, slowest ÷ median %.2f; clocks aligned within %.1f ms%s\n",
+		units.ExactSeconds(r.StartSkew), units.ExactSeconds(r.Median), r.Ratio, 1000*r.ClockBound, unknown)
+	share := 0.0
+	if r.Size > 0 {
+		share = float64(r.Bytes.Origin) / float64(r.Size)
+	}
+	fmt.Fprintf(w, "  image %s in %d layers, for each host; %.2f times from the origin in %d requests, %s from other hosts, %s cached\n",
+		units.Bytes(r.Size), r.Layers, share, r.Bytes.OriginRequests, units.Bytes(r.Bytes.Peer), units.Bytes(r.Bytes.Store))
+	fmt.Fprintf(w, "  until all were ready: %.1f node-seconds, of which %.1f ready hosts waited for others", r.NodeSeconds, r.Idle)
+	if m := r.Money; m != nil {
+		fmt.Fprintf(w, "; %s and %s at $%g per node-hour", units.Dollars(m.Total), units.Dollars(m.Idle), m.PerHour)
+	}
+	fmt.Fprintln(w)
+	if r.Prologs > 0 {
+		fmt.Fprintf(w, "  the job's prologs took %.1f node-seconds\n", r.Prologs)
+	}
+	hosts := r.Hosts
+	if len(hosts) > shownHosts {
+		hosts = r.SlowestHosts(shownHosts)
+		fmt.Fprintf(w, "\nThe %d hosts that took longest, of %d (--json and --html have all):\n", shownHosts, len(r.Hosts))
+	} else {
+		fmt.Fprintln(w)
+	}
+	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
+	prolog := ""
+	if r.Prologs > 0 {
+		prolog = "\tPROLOG"
+	}
+	fmt.Fprintf(tw, "  HOST%s\tSTART\t%s\tORIGIN\tPEERS\tCACHED\tSENT\n", prolog, strings.ToUpper(strings.Join(report.Phases, "\t")))
+	for _, h := range hosts {
+		fmt.Fprintf(tw, "  %s", h.Host)
+		if h.Prolog != nil {
+			fmt.Fprintf(tw, "\t%.2f to %.2f", h.Prolog.Began, h.Prolog.Ended)
+		} else if prolog != "" {
+			fmt.Fprint(tw, "\t-")
+		}
+		fmt.Fprintf(tw, "\t%.2f", h.Start)
+		for _, p := range report.Phases {
+			if t, ok := h.Phases[p]; ok {
+				fmt.Fprintf(tw, "\t%.2f", t)
+			} else {
+				fmt.Fprint(tw, "\t-")
+			}
+		}
+		fmt.Fprintf(tw, "\t%s\t%s\t%s\t%s\n", units.Bytes(h.Bytes.Origin), units.Bytes(h.Bytes.Peer), units.Bytes(h.Bytes.Store), units.Bytes(h.Bytes.Sent))
+	}
+	_ = tw.Flush()
+	fmt.Fprintln(w, "  (seconds after the first host began; - is not reached, or not seen)")
+	var lines []string
+	for _, h := range r.Hosts {
+		if h.Error != "" {
+			lines = append(lines, h.Host+": "+h.Error)
+		}
+	}
+	printSome(w, lines)
+	lines = nil
+	for _, s := range r.Silent {
+		lines = append(lines, s.Host+" did not report: "+s.Why)
+	}
+	printSome(w, lines)
+	lines = nil
+	for _, s := range r.Slow {
+		lines = append(lines, fmt.Sprintf("slow: %s, %.2f times the median, %s more: %s: %s%s", s.Host, s.Factor, units.ExactSeconds(s.More), s.Cause, s.Why, before(r, s)))
+	}
+	printSome(w, lines)
+}
+
+// printSome prints as many lines as hosts are shown.
+func printSome(w io.Writer, lines []string) {
+	for i, l := range lines {
+		if i == shownHosts {
+			fmt.Fprintf(w, "  and %d more\n", len(lines)-i)
+			return
+		}
+		fmt.Fprintln(w, "  "+l)
+	}
+}
+
+// before says how a slow host was in earlier stages.
+func before(r *report.Report, s report.Slow) string {
+	for _, h := range r.Hosts {
+		if e := h.Earlier; h.Host == s.Host && e != nil {
+			return fmt.Sprintf("; slow in %d of %d earlier stages (median factor %.2f)", e.Slow, e.Stages, e.Factor)
+		}
+	}
+	return ""
+}

@@ -1,0 +1,48 @@
+package study
+
+import (
+	"compress/gzip"
+	"io"
+	"os"
+	"path/filepath"
+	"testing"
+)
+
+// Content compresses as programs do, is the same each time, and has the size that was asked for.
+func TestStudyLayer(t *testing.T) {
+	img := &testImage{Bytes: 2_000_000, Layers: 1}
+	var ref string
+	for range 2 {
+		f, err := os.Create(filepath.Join(t.TempDir(), "layer"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer f.Close()
+		l, err := writeStudyLayer(f, studySeed(img, 0), img.Bytes)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if ref != "" && ref != string(l.ref.Digest) {
+			t.Error("another layer of the same parameters")
+		}
+		ref = string(l.ref.Digest)
+		if got := float64(l.unpacked) / float64(l.ref.Size); got < 1.7 || got > 4 || l.ref.Size < img.Bytes || l.ref.Size > img.Bytes*5/4 {
+			t.Errorf("%d bytes, which inflate to %.2f times as many", l.ref.Size, got)
+		}
+		if _, err := f.Seek(0, io.SeekStart); err != nil {
+			t.Fatal(err)
+		}
+		z, err := gzip.NewReader(f)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if n, err := io.Copy(io.Discard, z); err != nil || n != l.unpacked {
+			t.Errorf("inflates to %d bytes, %v", n, err)
+		}
+	}
+	other := *img
+	other.only = "x"
+	if studySeed(img, 0) == studySeed(&other, 0) || studySeed(img, 0) == studySeed(img, 1) {
+		t.Error("layers that should differ are the same")
+	}
+}

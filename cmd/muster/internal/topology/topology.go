@@ -1,0 +1,124 @@
+// Package topology finds out which hosts share an uplink, from host lists or Slurm's topology files.
+package topology
+
+import (
+	"cmp"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/input"
+	"github.com/muster-hpc/muster/jobhooks/hostlist"
+	"github.com/muster-hpc/muster/jobhooks/slurm"
+)
+
+// Groups returns the group of each host. Items are the values of cluster.groups: a host list for each group, or
+// file:PATH of a topology.conf or topology.yaml. Without items, Slurm's own file is read if there is one.
+// Hosts that are not listed share the group "".
+func Groups(items []string) (func(host string) string, error) {
+	if len(items) == 0 {
+		return slurmGroups(filepath.Dir(cmp.Or(os.Getenv("SLURM_CONF"), "/etc/slurm/slurm.conf")))
+	}
+	var lists []string
+	for _, item := range items {
+		more := []string{item}
+		if file, ok := strings.CutPrefix(item, "file:"); ok {
+			var err error
+			if more, err = read(file); err != nil {
+				return nil, err
+			}
+			if len(more) == 0 {
+				return nil, fmt.Errorf("%s lists no switch or block with nodes", file)
+			}
+		}
+		lists = append(lists, more...)
+	}
+	return index(lists)
+}
+
+// slurmGroups reads the file that Slurm would. Nobody has asked for it, so one that cannot be read only costs a warning.
+func slurmGroups(dir string) (func(string) string, error) {
+	for _, name := range []string{"topology.yaml", "topology.conf"} {
+		file := filepath.Join(dir, name)
+		if _, err := os.Stat(file); err != nil {
+			continue
+		}
+		lists, readErr := read(file)
+		group, err := index(lists)
+		if err = cmp.Or(readErr, err); err == nil {
+			return group, nil
+		}
+		slog.Warn("Slurm's topology is ignored; set cluster.groups", "file", file, "cause", err)
+		break
+	}
+	return index(nil)
+}
+
+func index(lists []string) (func(string) string, error) {
+	group := map[string]string{}
+	for i, list := range lists {
+		hosts, err := hostlist.ExpandAll(hostlist.Normalize(list))
+		if err != nil {
+			return nil, fmt.Errorf("group %.80q: %w", list, err)
+		}
+		for _, h := range hosts {
+			group[h] = fmt.Sprint("group", i)
+		}
+	}
+	return func(host string) string { return group[host] }, nil
+}
+
+func read(file string) ([]string, error) {
+	text, err := slurm.Whole(file, input.ReadText)
+	if err != nil {
+		return nil, err
+	}
+	lists, err := parse(string(text))
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", file, err)
+	}
+	return lists, nil
+}
+
+// parse returns the host list of each leaf switch, block or ring.
+func parse(text string) (lists []string, err error) {
+	nodes := regexp.MustCompile(`(?i)(?:^|\s)Nodes\s*=\s*("[^"]*"|\S+)`)
+	for line := range strings.Lines(strings.ReplaceAll(text, "\\\n", "")) {
+		line, _, _ = strings.Cut(line, "#")
+		if strings.IndexAny(strings.TrimSpace(line), "-[") == 0 {
+			return parseYAML(text)
+		}
+		if m := nodes.FindStringSubmatch(line); m != nil {
+			lists = append(lists, strings.Trim(m[1], `"`))
+		}
+	}
+	return lists, nil
+}
+
+// parseYAML takes the cluster's default topology, or else the first.
+func parseYAML(text string) (lists []string, err error) {
+	type leaves []struct{ Nodes string }
+	type topology struct {
+		Default bool `yaml:"cluster_default"`
+		Tree    struct{ Switches leaves }
+		Block   struct{ Blocks leaves }
+		Ring    struct{ Rings leaves }
+	}
+	var all []topology
+	if err := yaml.Unmarshal([]byte(text), &all); err != nil || len(all) == 0 {
+		return nil, err
+	}
+	t := all[max(0, slices.IndexFunc(all, func(t topology) bool { return t.Default }))]
+	for _, leaf := range slices.Concat(t.Tree.Switches, t.Block.Blocks, t.Ring.Rings) {
+		if leaf.Nodes != "" {
+			lists = append(lists, leaf.Nodes)
+		}
+	}
+	return lists, nil
+}
