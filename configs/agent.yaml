@@ -141,15 +141,15 @@ hooks:
 # What a job's tasks find of the host in their image, besides /dev, /proc, /sys, /tmp, /var/tmp, home and working directory; and commands of
 # 'muster run --entry'. What a host has not is left out, so one file serves all hosts.
 entry:
-  # Parts of the host by name. slurm, its client and configuration, is the only one that is not here.
+  # Named sets of host files (docs/gpus-mpi.md). All but slurm are enabled by default.
   profiles: [accounts, cvmfs, hugepages, infiniband, kfd, munge, nvidia, pmix, shm]
-  # More of it: SRC[:DST[:ro]], such as /scratch.
+  # Additional bind mounts: SRC[:DST[:ro]], such as /scratch.
   binds: []
   # Variables over the image's own: NAME=VALUE, or NAME or a pattern to pass on those of the hook.
   env: []
-  # Devices as their vendors' CDI specifications have them: vendor.com/class=name, or =all. Hooks in them are refused.
+  # CDI devices: vendor.com/class=name, or =all. Their hooks run as the user.
   cdi: []
-  # Where these are; a kind in a later directory replaces that in an earlier one.
+  # Directories of CDI specifications. A device in a later directory wins.
   cdi-dirs: [/etc/cdi, /var/run/cdi]
 
 # For containerd, CRI-O, podman and docker, which pull through the agent then: docs/runtimes.md.

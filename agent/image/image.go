@@ -42,6 +42,8 @@ type Options struct {
 	RequireLazy bool
 	// Squashfs has the mount show one file, SquashfsName, instead of the image's tree: the image as a squashfs.
 	Squashfs bool
+	// RuntimeFiles adds the files from which Apptainer, Charliecloud and enroot read the image's configuration.
+	RuntimeFiles bool
 	// NoIndex passes over indexes beside the image, as if there were none.
 	NoIndex bool
 	// Table is the table file of a mount that is alive, for the successor of its server: it is used as it is, and
@@ -214,7 +216,8 @@ func (im *Image) openTable(views []*view) (err error) {
 		im.table, im.file = im.served, im.o.Table
 		return err
 	}
-	im.table, im.file, err = im.keptTable(im.o.scoped(tableKey(views)), func(w io.Writer) error { return im.buildTable(w, views) })
+	key := im.o.scoped(tableKeyWith(views, im.o.extraFiles()))
+	im.table, im.file, err = im.keptTable(key, func(w io.Writer) error { return im.buildTable(w, views) })
 	im.served = im.table
 	if err == nil && im.o.Squashfs {
 		err = im.openSquashfs(views)
@@ -246,7 +249,7 @@ func (im *Image) buildTable(w io.Writer, views []*view) error {
 	if err := g.Wait(); err != nil {
 		return err
 	}
-	stats, err := tree.Build(w, layers, tree.Options{})
+	stats, err := tree.BuildWithExtra(w, layers, im.o.extraFiles(), tree.Options{})
 	im.Notes = nil
 	for _, n := range stats.Notes {
 		im.Notes = append(im.Notes, fmt.Sprintf("layer %d, %q: %s", n.Layer, n.Name, n.Reason))
@@ -326,7 +329,6 @@ func (im *Image) record(views []*view) {
 		Key:       key,
 		Reference: im.Resolved.Ref.String(),
 		Files: []store.File{
-			{Kind: store.KindTable, Key: im.o.scoped(tableKey(views))},
 			{Kind: store.KindProfile, Key: im.startKey},
 			{Kind: store.KindWarm, Key: im.o.scoped(im.startKey)},
 		},
@@ -346,6 +348,9 @@ func (im *Image) record(views []*view) {
 			}
 		}
 		im.Layers = append(im.Layers, v.report)
+	}
+	for _, key := range tableKeys(im.Resolved, views) {
+		rec.Files = append(rec.Files, store.File{Kind: store.KindTable, Key: im.o.scoped(key)})
 	}
 	if im.o.Squashfs {
 		rec.Files = append(rec.Files, store.File{Kind: store.KindTable, Key: im.squashfsKey(views)})
@@ -378,6 +383,7 @@ func (im *Image) configure(views []*view) {
 	for _, v := range views {
 		im.config.Layers = append(im.config.Layers, lazyfs.Layer{Ref: v.blob(), Ztoc: v.ztoc})
 	}
+	im.configureGenerated()
 	if im.o.Squashfs {
 		im.configureSquashfs()
 	}

@@ -4,8 +4,8 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"slices"
 
-	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/squash"
@@ -20,7 +20,7 @@ import (
 const SquashfsName = "image.sqsh"
 
 func (im *Image) squashfsKey(views []*view) string {
-	return store.Key(fmt.Sprintf("squashfs 1 %s %+v", im.o.scoped(tableKey(views)), im.o.Presentation))
+	return store.Key(fmt.Sprintf("squashfs 1 %s %+v", im.o.scoped(tableKeyWith(views, im.o.extraFiles())), im.o.Presentation))
 }
 
 // openSquashfs has the mount show the squashfs file of im.table.
@@ -36,7 +36,7 @@ func (im *Image) openSquashfs(views []*view) error {
 		}
 		meta := ztoc.BlobRef{Digest: ztoc.DigestOf(s.Meta), Size: int64(len(s.Meta))}
 		return tree.WriteFile(w, tree.File{
-			Name: SquashfsName, Size: s.Size, Runs: s.Runs, Meta: s.Meta,
+			Name: SquashfsName, Size: s.Size, Runs: s.Runs, Meta: slices.Concat(im.table.Meta(), s.Meta),
 			Layers: append(append([]tree.LayerRef(nil), im.table.Layers()...), tree.LayerRef{Blob: meta, Size: meta.Size}),
 		})
 	})
@@ -45,44 +45,17 @@ func (im *Image) openSquashfs(views []*view) error {
 
 // configureSquashfs completes the configuration for a squashfs file.
 func (im *Image) configureSquashfs() {
-	meta := tableBytes(im.served.Meta())
-	refs := im.served.Layers()
-	ref := refs[len(refs)-1].Blob
-	im.config.Layers = append(im.config.Layers, lazyfs.Layer{Ref: ref, Ztoc: meta})
-	im.config.Blobs = withTable{im.o.chain, ref, meta}
 	im.config.Backing = nil // of the whole image in one file
 	// What readers of the file touch is not what readers of the tree do, but better than nothing the first time.
 	known := im.keptProfile()
+	if len(im.config.Layers) > len(im.Layers)+1 {
+		im.startKey += " with runtime files" // which renumber the layers
+	}
 	im.startKey = store.Key("squashfs " + im.startKey)
 	if len(known) > 0 && len(im.keptProfile()) == 0 {
 		if err := im.o.Store.PutBytes(store.KindProfile, im.startKey, known); err != nil {
 			im.o.notKept("the start-up profile is not kept", err)
 		}
-	}
-}
-
-// withTable is a chain that also has a blob which lies in the mount's table.
-type withTable struct {
-	*fetch.Chain
-	ref   ztoc.BlobRef
-	bytes tableBytes
-}
-
-func (w withTable) ReadAt(ctx context.Context, ref ztoc.BlobRef, p []byte, off int64, pri ztoc.Priority) error {
-	if ref != w.ref {
-		return w.Chain.ReadAt(ctx, ref, p, off, pri)
-	}
-	copy(p, w.bytes[off:])
-	return nil
-}
-
-func (w withTable) Local(ref ztoc.BlobRef, r ztoc.Range) bool {
-	return ref == w.ref || w.Chain.Local(ref, r)
-}
-
-func (w withTable) Prefetch(ctx context.Context, ref ztoc.BlobRef, r []ztoc.Range) {
-	if ref != w.ref {
-		w.Chain.Prefetch(ctx, ref, r)
 	}
 }
 

@@ -46,7 +46,11 @@ func Believe(st *store.Store, img origin.Image, job string) {
 		}
 		o.borrow(string(ztoc.DigestOf(packed)))
 	}
-	for kind, key := range map[store.Kind]string{store.KindTable: tableKey(views), store.KindWarm: startKey(img, views)} {
+	kinds := map[string]store.Kind{startKey(img, views): store.KindWarm}
+	for _, key := range tableKeys(img, views) {
+		kinds[key] = store.KindTable
+	}
+	for key, kind := range kinds {
 		if err := st.Rename(kind, o.scoped(key), key); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			slog.Debug("the next mount makes a file again", "kind", kind, "cause", err)
 		}

@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/cmd/muster/internal/entry"
 )
 
 // Short names for what most commands use of the config package.
@@ -26,10 +27,13 @@ func defaults() Config { return config.Default() }
 // load reads and validates the configuration. Any failure is a usage error.
 func load(file string, flags *pflag.FlagSet) (Config, error) {
 	c, err := config.Load(file, flags)
+	if err == nil {
+		err = entry.Config(c.Entry).Check()
+	}
 	if err != nil {
 		return c, usage(err)
 	}
-	return c, checkEntry(&c)
+	return c, nil
 }
 
 // flags gives root a flag for each setting.

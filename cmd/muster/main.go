@@ -17,6 +17,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/overlayprobe"
 	"github.com/muster-hpc/muster/cmd/muster/internal/units"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
@@ -37,7 +38,7 @@ func main() {
 		}
 		return dev, nil
 	})
-	probeOverlay()
+	overlayprobe.Main()
 	// So are the processes of a mount.
 	mountd.Main(buildMount, exitCode)
 	os.Exit(run(os.Args[1:]))

@@ -33,6 +33,7 @@ type mountRequest struct {
 	RequireLazy bool
 	SELinux     string
 	Squashfs    bool
+	Raw         bool
 	Config      Config
 }
 
@@ -75,6 +76,7 @@ Unmount with 'muster umount DIR'. If the mount's server crashes, it is restarted
 	f.add(c)
 	c.Flags().StringVar(&o.selinux, "selinux-context", "", "SELinux context of the image's files")
 	c.Flags().BoolVar(&o.squashfs, "squashfs", false, "show the image as one file, "+image.SquashfsName)
+	c.Flags().BoolVar(&o.raw, "raw", false, "omit the files that give Apptainer, Charliecloud and enroot the image's ENV and ENTRYPOINT")
 	a.jsonFlag(c)
 	return c
 }
@@ -83,6 +85,7 @@ Unmount with 'muster umount DIR'. If the mount's server crashes, it is restarted
 type mountFlags struct {
 	selinux  string
 	squashfs bool
+	raw      bool
 }
 
 func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountFlags) (m mounted, err error) {
@@ -101,7 +104,7 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 			return m, usagef("%s is mounted on %s already; unmount it with 'muster umount'", strings.TrimPrefix(c.Source, "muster#"), dir)
 		}
 	}
-	request, err := json.Marshal(mountRequest{ref, f.platform, f.requireLazy, o.selinux, o.squashfs, cfg})
+	request, err := json.Marshal(mountRequest{ref, f.platform, f.requireLazy, o.selinux, o.squashfs, o.raw, cfg})
 	if err != nil {
 		return m, err
 	}
@@ -256,6 +259,7 @@ func buildMount(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 	}()
 	img, err := a.openWith(ctx, ref, image.Options{
 		Platform: q.Platform, RequireLazy: q.RequireLazy, Squashfs: q.Squashfs, Progress: progress, Table: r.Table, Presentation: presentation(true), AnyCommand: true,
+		RuntimeFiles: !q.Raw,
 	})
 	opened()
 	<-told

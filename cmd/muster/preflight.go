@@ -7,11 +7,12 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/muster-hpc/muster/cmd/muster/internal/overlayprobe"
 	"github.com/muster-hpc/muster/cmd/muster/internal/preflight"
 )
 
 func (a *app) preflightCommand() *cobra.Command {
-	o := preflight.Options{Link: 1000, Config: &a.cfg, Open: a.repository, OpenStore: a.openStore, OverlayLimit: overlayLimit}
+	o := preflight.Options{Link: 1000, Config: &a.cfg, Open: a.repository, OpenStore: a.openStore, OverlayLimit: overlayprobe.Limit}
 	c := &cobra.Command{
 		Use:   "preflight JOBFILE|IMAGE",
 		Short: "check an image for problems before fetching it",

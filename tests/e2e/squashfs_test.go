@@ -29,8 +29,8 @@ func TestSquashfsEqualsMount(t *testing.T) {
 		t.Run(c.name+map[bool]string{true: "/image", false: "/user"}[c.user == 0], func(t *testing.T) {
 			t.Parallel()
 			h := newHost(t, c.user)
-			want := h.walk(h.mount(image(t, c.name)))
-			got := h.walk(h.readSquashfs(h.squashfs(image(t, c.name))))
+			want := h.walk(h.mount(image(t, c.name), "--raw"))
+			got := h.walk(h.readSquashfs(h.squashfs(image(t, c.name), "--raw")))
 			report(t, compare.Diff(got, asSquashfs(want), compare.DiffOptions{}))
 		})
 	}
@@ -53,9 +53,9 @@ func asSquashfs(l compare.Listing) compare.Listing {
 }
 
 // squashfs mounts an image as a squashfs file until the test ends.
-func (h *host) squashfs(ref string) string {
+func (h *host) squashfs(ref string, flags ...string) string {
 	h.t.Helper()
-	return filepath.Join(h.mount(ref, "--squashfs"), "image.sqsh")
+	return filepath.Join(h.mount(ref, append(flags, "--squashfs")...), "image.sqsh")
 }
 
 // readSquashfs mounts the file system in a squashfs file until the test ends: the kernel's way for root, squashfuse for others.
@@ -115,9 +115,9 @@ func TestSquashfsImporter(t *testing.T) {
 	h.must("cache", "gc")
 }
 
-// TestSquashfsWaysIn runs the lines of docs/ways-in.md whose runtimes Debian has, as they stand there but for names.
+// TestSquashfsWaysIn runs the lines of docs/apptainer.md whose runtimes Debian has, as they stand there but for names.
 func TestSquashfsWaysIn(t *testing.T) {
-	page, err := os.ReadFile("../../docs/ways-in.md")
+	page, err := os.ReadFile("../../docs/apptainer.md")
 	if err != nil {
 		t.Fatal(err)
 	}

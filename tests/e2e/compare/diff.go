@@ -28,11 +28,13 @@ type DiffOptions struct {
 }
 
 // Diff tells what is different in got from want, a line for each thing and file, in the order of paths;
-// empty when nothing is. The last line says how many lines more there would be.
+// empty when nothing is. The last line says how many lines more there would be. The files that a mount generates
+// for other runtimes are no difference from an image that lacks them.
 func Diff(got, want Listing, o DiffOptions) []string {
 	if o.Max == 0 {
 		o.Max = 50
 	}
+	got = withoutGenerated(got, want)
 	d := differ{o: o}
 	i, j := 0, 0
 	for i < len(got) || j < len(want) {

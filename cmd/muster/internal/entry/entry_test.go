@@ -17,7 +17,7 @@ func TestEntry(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Setenv("SITE_A", "1")
-	c := Config{Profiles: DefaultProfiles()}
+	c := Config{Profiles: []string{"accounts"}}
 	c.Binds = []string{"/scratch", "/data/all:/data:ro"}
 	c.Env = []string{"SITE_*", "OMP=2"}
 	c.CDI = []string{"x/gpu=all", "y/fpga=0"} // of the second this host has none

@@ -56,11 +56,6 @@ const hostLibraries = "/usr/local/nvidia/lib64"
 
 func profileNames() []string { return slices.Sorted(maps.Keys(profiles)) }
 
-// DefaultProfiles returns every profile except slurm.
-func DefaultProfiles() []string {
-	return slices.DeleteFunc(profileNames(), func(p string) bool { return p == "slurm" })
-}
-
 // addProfile adds the files of p that this node has, and reports whether it has any.
 func (e *Entry) addProfile(p profile) bool {
 	paths := glob([]string{"/"}, p.paths)

@@ -1,4 +1,5 @@
-package main
+// Package overlayprobe measures how many layers the kernel's overlayfs can stack.
+package overlayprobe
 
 import (
 	"context"
@@ -15,19 +16,19 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// overlayProbeName as os.Args[0] makes this program the one that tries.
-const overlayProbeName = "muster-overlay-probe"
+// childName as os.Args[0] makes this program the probe.
+const childName = "muster-overlay-probe"
 
-// mostOverlayLayers is beyond what any kernel stacks; 500 is usual.
-const mostOverlayLayers = 600
+// maxLayers is beyond what any kernel stacks; 500 is usual.
+const maxLayers = 600
 
-// overlayLimit is how many lower directories this kernel's overlayfs stacks, found out by mounting in
+// Limit is how many lower directories this kernel's overlayfs stacks, found out by mounting in
 // namespaces that end with the attempt; 0 when that is not allowed.
-func overlayLimit(ctx context.Context) int {
+func Limit(ctx context.Context) int {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "/proc/self/exe")
-	cmd.Args = []string{overlayProbeName}
+	cmd.Args = []string{childName}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNS, Pdeathsig: syscall.SIGKILL}
 	if os.Geteuid() != 0 {
 		a := cmd.SysProcAttr
@@ -43,12 +44,12 @@ func overlayLimit(ctx context.Context) int {
 	return n
 }
 
-// probeOverlay is that program; it returns when this process is another one.
-func probeOverlay() {
-	if os.Args[0] != overlayProbeName {
+// Main runs the probe and exits if Limit started this process. Call it early in main.
+func Main() {
+	if os.Args[0] != childName {
 		return
 	}
-	n, err := tryOverlay()
+	n, err := probe()
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
@@ -57,7 +58,7 @@ func probeOverlay() {
 	os.Exit(0)
 }
 
-func tryOverlay() (int, error) {
+func probe() (int, error) {
 	const dir = "/tmp"
 	if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, ""); err != nil {
 		return 0, err
@@ -69,7 +70,7 @@ func tryOverlay() (int, error) {
 	if err := os.Chdir(dir); err != nil {
 		return 0, err
 	}
-	names := make([]string, mostOverlayLayers)
+	names := make([]string, maxLayers)
 	for i := range names {
 		names[i] = strconv.FormatInt(int64(i), 36)
 		if err := os.Mkdir(names[i], 0o755); err != nil {
@@ -87,5 +88,5 @@ func tryOverlay() (int, error) {
 		return true
 	}
 	// The first number of layers, from 2 on, that fails; overlay wants two of them without an upper one.
-	return sort.Search(mostOverlayLayers-1, func(i int) bool { return !stacks(i + 2) }) + 1, nil
+	return sort.Search(maxLayers-1, func(i int) bool { return !stacks(i + 2) }) + 1, nil
 }
