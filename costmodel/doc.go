@@ -1,5 +1,5 @@
 // Package costmodel says how long a set of images takes to be usable on the hosts of a job, and what the waiting costs.
-// It is arithmetic over numbers that others bring: no network, no disk, no clock, and nothing of ours is imported.
+// It is arithmetic over numbers that others bring: no network, no disk, no clock.
 //
 // # Three questions
 //
@@ -26,6 +26,9 @@
 //     is the shrunken mean of what was seen of it.
 //  5. Starts are spread by a dispatch ramp. The makespan of a run is the slowest host's pull and a part of the
 //     ramp, corrected by kriging as in 3.
+//
+// [Estimate] and [Evaluate] take a plain pull from the same predictor (predict.go), and raise it to the bounds of link,
+// registry, CPU and disk (strategies.go). muster's own strategies follow a physical model of measured costs (muster.go).
 //
 // Nothing runs concurrently here, and all functions may be called from several goroutines at once. Fitting takes time with the
 // cube of the number of runs; [Fit] takes the newest [MaxRuns] of them.

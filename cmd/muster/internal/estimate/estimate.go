@@ -222,6 +222,10 @@ func (r *Result) summarize() {
 		}
 		r.Summary = append(r.Summary, s)
 	}
+	if ramp := r.Outcome("prestaged").Slowest; ramp.Low < ramp.High && ramp.Mid > r.Summary[1].Seconds/3 {
+		r.Notes = append(r.Notes, fmt.Sprintf("Each wait includes %s until the last host is dispatched, as in the model's data; "+
+			"see 'muster estimate --ramp'.", units.Seconds(ramp.Mid)))
+	}
 }
 
 // openModel reads a model, or returns the study's.
