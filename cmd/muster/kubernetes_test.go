@@ -39,8 +39,8 @@ type object struct {
 				PriorityClassName             string `yaml:"priorityClassName"`
 				TerminationGracePeriodSeconds int    `yaml:"terminationGracePeriodSeconds"`
 				Tolerations                   []struct{ Operator string }
-				InitContainers                []container `yaml:"initContainers"`
-				Containers                    []container
+				InitContainers                []podContainer `yaml:"initContainers"`
+				Containers                    []podContainer
 				Volumes                       []volume
 			}
 		}
@@ -58,7 +58,7 @@ type metadata struct {
 	Labels          map[string]string
 }
 
-type container struct {
+type podContainer struct {
 	Name, Image string
 	Args        []string
 	Lifecycle   struct {
