@@ -80,7 +80,7 @@ func (r *Row) Number(column string, low, high float64, unit string) float64 {
 		r.Fail("%s is %q, which could be %g or %g; use a decimal point and no thousands separator", column, s, v, comma)
 	}
 	if !(v >= low && v <= high) {
-		r.Fail("%s is %.40q; it must be a number of %s from %g to %g", column, s, unit, low, high)
+		r.Fail("%s is %.40q; it must be a number of %s from %.0f to %.0f", column, s, unit, low, high)
 		return 0
 	}
 	return v
