@@ -15,6 +15,11 @@ func (r *Result) Page(w io.Writer) error {
 	return chart.Render(w, "muster estimate", pageBody, pageFuncs, r)
 }
 
+// withInterval labels a bar. The label follows the interval's line, so a lone value would be read as its upper end.
+func withInterval(q costmodel.Quantity, format string) string {
+	return fmt.Sprintf(format+" (%s to %s)", units.Figure(q.Mid), units.Figure(q.Low), units.Figure(q.High))
+}
+
 var pageFuncs = template.FuncMap{
 	"took": units.Seconds, "dollars": units.Dollars, "cents": units.Cents, "figure": units.Figure, "bytes": units.Bytes[float64],
 	"totalEgress": totalEgress, "amount": amount, "unit": shownUnit, "mega": func(v float64) string { return fmt.Sprintf("%.1f", v/1e6) },
@@ -24,7 +29,7 @@ var pageFuncs = template.FuncMap{
 		for _, o := range all {
 			bars = append(bars, chart.Bar{
 				Label: o.Label, Value: o.Median.Mid, Further: o.Slowest.Mid, Low: o.Slowest.Low, High: o.Slowest.High,
-				Text: units.Seconds(o.Slowest.Mid), Hint: o.Label + ": " + o.How,
+				Text: withInterval(o.Slowest, "%s s"), Hint: o.Label + ": " + o.How,
 			})
 		}
 		return chart.Bars(bars, 0.1, chart.Ticks("", " s", 1))
@@ -32,7 +37,7 @@ var pageFuncs = template.FuncMap{
 	"costs": func(all []costmodel.Outcome) template.HTML {
 		var bars []chart.Bar
 		for _, o := range all {
-			bars = append(bars, chart.Bar{Label: o.Label, Value: o.Cost.Mid, Low: o.Cost.Low, High: o.Cost.High, Text: units.Dollars(o.Cost.Mid), Hint: fmt.Sprintf("%s: %s node-hours", o.Label, units.Figure(o.NodeHours.Mid))})
+			bars = append(bars, chart.Bar{Label: o.Label, Value: o.Cost.Mid, Low: o.Cost.Low, High: o.Cost.High, Text: withInterval(o.Cost, "$%s"), Hint: fmt.Sprintf("%s: %s node-hours", o.Label, units.Figure(o.NodeHours.Mid))})
 		}
 		return chart.Bars(bars, 0.01, chart.Ticks("$", "", 1))
 	},
@@ -51,7 +56,7 @@ const pageBody = `<h1>{{.Headline}}</h1>
 <ul class="note">{{range .Caveats}}<li>{{.}}</li>{{end}}</ul>
 <p class="note">{{.Hosts}} host{{if ne .Hosts 1}}s{{end}}, {{.Pulls}}; hosts keep the layers they have. Fitted parameters: {{.Model}}.</p>
 <h2>Time to start</h2>
-<p class="note">Dark bars: median host. Light bars and labels: slowest host. Lines: its interval over the ranges of the parameters.</p>
+<p class="note">Solid bars: median host. Faint bars and labels: slowest host. Lines: its interval over the ranges of the parameters.</p>
 {{times .Ranked}}
 <h2>Cost of the hosts while they wait</h2>
 <p class="note">A job starts when its last host does, so all hosts wait for the slowest.</p>
