@@ -54,7 +54,7 @@ func Planned(mark, out string, before time.Time, environment func(id string) []b
 		if err != nil || never != nil || !time.Unix(start, 0).Before(before) {
 			continue
 		}
-		hosts, err := hostlist.Expand(f[6])
+		hosts, err := hostlist.ExpandAll(f[6])
 		if err != nil || len(hosts) == 0 || f[6] == "(null)" {
 			continue
 		}

@@ -55,7 +55,7 @@ func Prolog(env func(string) string, parse func(string) error) (jobhooks.Job, er
 		list = env("SLURM_JOB_NODELIST")
 	}
 	var err error
-	if j.Hosts, err = hostlist.Expand(list); err != nil {
+	if j.Hosts, err = hostlist.ExpandAll(list); err != nil {
 		return j, fmt.Errorf("%w: node list: %w", jobhooks.ErrEnvironment, err)
 	}
 	if j.Image = env("SPANK_" + VarImage); j.Image == "" {

@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -53,6 +54,9 @@ func TestProlog(t *testing.T) {
 		{"a comment without image", "Prolog", "node2", map[string]string{"SLURM_JOB_COMMENT": "myimage=a"}, "", "", jobhooks.ErrNoImage},
 		{"on the host all the same", "Prolog", "node2", map[string]string{"SPANK_MUSTER_IMAGE": "none"}, "", "", jobhooks.ErrNoImage},
 		{"a shell's words", "Prolog", "node2", map[string]string{"SPANK_MUSTER_IMAGE": "a$(reboot)"}, "", "", jobhooks.ErrImage},
+		{"a file", "Prolog", "node2", map[string]string{"SPANK_MUSTER_IMAGE": "my dir/a+b.sqsh"}, "my dir/a+b.sqsh", control.Mounted, nil},
+		{"a file of two lines", "Prolog", "node2", map[string]string{"SPANK_MUSTER_IMAGE": "/a\nb.sif"}, "", "", jobhooks.ErrImage},
+		{"a layout named like a file", "Prolog", "node2", map[string]string{"SPANK_MUSTER_IMAGE": "oci:/a.sif"}, "", "", jobhooks.ErrImage},
 		{"two lines", "Prolog", "node2", map[string]string{"SPANK_MUSTER_IMAGE": "a\nb"}, "", "", jobhooks.ErrImage},
 		{"a layout of the host", "Prolog", "node2", map[string]string{"SPANK_MUSTER_IMAGE": "oci:/root/secret"}, "", "", jobhooks.ErrImage},
 		{"too long", "Prolog", "node2", map[string]string{"SPANK_MUSTER_IMAGE": strings.Repeat("a", 2000)}, "", "", jobhooks.ErrImage},
@@ -115,14 +119,42 @@ func TestGoes(t *testing.T) {
 	}
 }
 
+const shownArray = "JobId=8 ArrayJobId=7 ArrayTaskId=1 JobName=x\n   JobState=COMPLETED Reason=None\n\n" +
+	"JobId=7 ArrayJobId=7 ArrayTaskId=2 JobName=x\n   JobState=RUNNING Reason=Prolog\n"
+
+func TestSelect(t *testing.T) {
+	for shown, want := range map[string]string{
+		shownArray: "7_2 true",
+		"JobId=7 JobName=x ArrayJobId=3 ArrayTaskId=1\n   JobState=RUNNING Reason=None\n":   "7 true",
+		"JobId=7 ArrayJobId=7 ArrayTaskId=2-9 JobName=x\n   JobState=PENDING Reason=None\n": "7 false",
+	} {
+		if name, record := slurm.Select("7", shown); fmt.Sprint(name, " ", slurm.Goes(record)) != want {
+			t.Errorf("%q: %s, %q; want %s", shown, name, record, want)
+		}
+	}
+}
+
+// FuzzSelect checks that nothing a user writes into a job makes root address another job.
+func FuzzSelect(f *testing.F) {
+	f.Add(shownArray)
+	own := regexp.MustCompile(`^7(_\d+)?$`)
+	f.Fuzz(func(t *testing.T, shown string) {
+		if name, _ := slurm.Select("7", shown); !own.MatchString(name) {
+			t.Errorf("%q selects %q", shown, name)
+		}
+	})
+}
+
 func TestDeadline(t *testing.T) {
 	for conf, want := range map[string]time.Duration{
-		"":                                        10 * time.Second,
-		"PrologEpilogTimeout=1800\n":              10 * time.Second,
-		"prologepilogtimeout = 4 # short\n":       3 * time.Second,
-		"PrologEpilogTimeout=65534\n":             10 * time.Second,
-		"#PrologEpilogTimeout=4\n":                10 * time.Second,
-		"PrologEpilogTimeout=8\nProlog=/x=y\n#\n": 6 * time.Second,
+		"": 10 * time.Second,
+		"PrologTimeout=8\nPrologEpilogTimeout=120\n": 6 * time.Second,
+		"EpilogTimeout=4\n":                          10 * time.Second,
+		"PrologEpilogTimeout=1800\n":                 10 * time.Second,
+		"prologepilogtimeout = 4 # short\n":          3 * time.Second,
+		"PrologEpilogTimeout=65534\n":                10 * time.Second,
+		"#PrologEpilogTimeout=4\n":                   10 * time.Second,
+		"PrologEpilogTimeout=8\nProlog=/x=y\n#\n":    6 * time.Second,
 	} {
 		if got := slurm.Deadline(10*time.Second, []byte(conf)); got != want {
 			t.Errorf("%q: %v, want %v", conf, got, want)
@@ -150,6 +182,24 @@ func TestTaskProlog(t *testing.T) {
 		out, err := cmd.Output()
 		if !strings.Contains(string(out), x.want) || x.want == "" && len(out) > 0 || (err != nil) != strings.Contains(x.want, "not run") {
 			t.Errorf("%+v: %v, %q", x, err, out)
+		}
+	}
+	const job, step = "SLURM_SPANK_MUSTER_OPTIONS=", "SLURM_STEP_ID=0 SLURM_MUSTER_STEP_OPTIONS="
+	for env, stopped := range map[string]bool{
+		job + "image=a&":                               false, // a batch script
+		job + "container-image=a&":                     true,
+		job + "container-image=a& MUSTER_ENTERS=batch": false,
+		job + "image=a& " + step:                       true,
+		job + "image=a& " + step + "image=none&":       false,
+		job + "image=none& " + step + "image=none2&":   true,
+		job + "image-bind=/image=a& " + step:           false,
+		step + "container-name=n&":                     true,
+		step + "per-component":                         true,
+	} {
+		cmd := exec.Command(bin)
+		cmd.Env = strings.Fields("SLURM_JOB_ID=7 " + env)
+		if out, err := cmd.Output(); (err != nil) != stopped {
+			t.Errorf("%s: %v, %q", env, err, out)
 		}
 	}
 }

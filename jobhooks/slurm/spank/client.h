@@ -125,6 +125,19 @@ static void export_value(spank_t sp, const char *name, const char *encoded)
 		refuse("cannot pass the image to the job");
 }
 
+// has_auth_env reports whether registry credentials may depend on the job's environment, which a prolog does not get.
+static int has_auth_env(const char *list)
+{
+	static const char *suffixes[] = { "DOCKER_CONFIG=", "_AUTH_FILE=", "DOCKER_AUTH_CONFIG=", "_DOCKER_PASSWORD=", "_CONFIGDIR=",
+					  "ENROOT_CONFIG_PATH=", "ENROOT_SYSCONF_PATH=", "XDG_CONFIG_HOME=" };
+
+	for (char **e = environ; *e; e++)
+		for (size_t i = 0; i < sizeof suffixes / sizeof *suffixes; i++)
+			if (strstr(*e, suffixes[i]))
+				return 1;
+	return request_value(list, "container-image", "container-image") != NULL; // enroot's file can use any variable
+}
+
 // export_step sets the variables that srun passes to its tasks.
 static void export_step(const char *job, const char *step, int components_differ)
 {
@@ -173,6 +186,8 @@ static void client_export(spank_t sp)
 		refuse("cannot pass the container options to the job");
 	export_value(sp, "MUSTER_IMAGE", request_image(all));
 	export_value(sp, "MUSTER_READY", request_value(all, "image-ready", "image-ready"));
+	if (request_image(all) && has_auth_env(all))
+		export_value(sp, "MUSTER_AUTH_ENV", "1");
 
 	// These describe the step from which this client was started.
 	unsetenv(STEP_OPTIONS);

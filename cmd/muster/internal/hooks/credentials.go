@@ -17,17 +17,18 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/jobhooks"
 )
 
-// credentialsTimeout bounds what a user's home directory and helpers may take; maxCredentials what they may say.
 const (
-	credentialsTimeout = 3 * time.Second
-	maxCredentials     = 64 << 10
+	lookupTimeout      = 3 * time.Second  // for a name service or a home directory
+	credentialsTimeout = 12 * time.Second // credential helpers may call a remote service
+	maxCredentials     = 64 << 10         // bytes
 )
 
-// credentialsOf is what a job's user may show to the image's registry, found by a process of his. Nothing is an answer too: most images are
-// public. When that process does not come back, because a home directory hangs, it is left behind.
+// credentialsOf returns the job user's credentials for the image's registry, or nil. They are read by a process of that
+// user, which is abandoned if it hangs in the home directory.
 func (r *Runner) credentialsOf(ctx context.Context, j jobhooks.Job) map[string]string {
 	ctx, cancel := context.WithTimeout(ctx, credentialsTimeout)
 	defer cancel()
@@ -42,8 +43,8 @@ func (r *Runner) credentialsOf(ctx context.Context, j jobhooks.Job) map[string]s
 	if !ok || !filepath.IsAbs(who.home) {
 		return nil
 	}
-	// Most users have nothing to show, and a process takes long.
-	if !mayFindAny(ctx, j.UID, j.GID, filepath.Join(who.home, ".docker/config.json"), filepath.Join(who.home, ".config/containers/auth.json")) {
+	// Most users have no credentials, and starting a process is slow.
+	if !mayFindAny(ctx, j.UID, j.GID, origin.CredentialFiles(who.home, j.UID)...) {
 		return nil
 	}
 	cmd := exec.CommandContext(ctx, exe, "--config", os.DevNull, "hook", "secret", j.Image)
@@ -58,7 +59,7 @@ func (r *Runner) credentialsOf(ctx context.Context, j jobhooks.Job) map[string]s
 	go func() { done <- cmd.Run() }()
 	select {
 	case err = <-done:
-	case <-time.After(credentialsTimeout + 2*time.Second):
+	case <-ctx.Done():
 		return nil
 	}
 	var secret map[string]string
@@ -68,9 +69,11 @@ func (r *Runner) credentialsOf(ctx context.Context, j jobhooks.Job) map[string]s
 	return secret
 }
 
-// mayFindAny reports whether a user may find one of these files. It looks with his rights on files, and is no process of his: a file system that shows itself
-// to these alone, as his own FUSE mount does, says neither yes nor no. Where a directory hangs it says no when ctx ends.
+// mayFindAny reports whether one of the files may exist for a user. It looks with the user's file system IDs, and counts
+// a denial as yes: the user's own FUSE mount admits only their processes. It reports false if a directory hangs.
 func mayFindAny(ctx context.Context, uid, gid uint32, files ...string) bool {
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
 	found := make(chan bool, 1)
 	go func() {
 		if os.Geteuid() == 0 {
@@ -97,7 +100,7 @@ func mayFindAny(ctx context.Context, uid, gid uint32, files ...string) bool {
 	}
 }
 
-// limited keeps so many bytes of what is written.
+// limited keeps the first bytes written to it and discards the rest.
 type limited struct {
 	b    bytes.Buffer
 	left int
@@ -117,7 +120,7 @@ type account struct {
 	home string
 }
 
-// accountOf asks where users are: files, which it reads itself, LDAP, sssd. These may hang.
+// accountOf looks a user up in /etc/passwd, then through NSS.
 func accountOf(ctx context.Context, uid uint32) (who account, ok bool) {
 	number := strconv.FormatUint(uint64(uid), 10)
 	for line := range strings.Lines(string(readOr("/etc/passwd"))) {
@@ -125,7 +128,7 @@ func accountOf(ctx context.Context, uid uint32) (who account, ok bool) {
 			return accountIn(line)
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, credentialsTimeout)
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
 	// By its path: Slurm's hooks have no PATH.
 	cmd := exec.CommandContext(ctx, "/usr/bin/getent", "passwd", number)

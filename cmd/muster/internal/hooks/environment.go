@@ -18,28 +18,29 @@ func lookupEnv(env []string, name string) (string, bool) {
 	return "", false
 }
 
-// credentialVars are the variables by which container tools find a user's registry credentials.
-var credentialVars = []string{
-	"HOME", "XDG_CONFIG_HOME", "XDG_RUNTIME_DIR", "DOCKER_CONFIG", "REGISTRY_AUTH_FILE", "ENROOT_CONFIG_PATH",
-	"APPTAINER_CONFIGDIR", "APPTAINER_AUTH_FILE", "APPTAINER_DOCKER_USERNAME", "APPTAINER_DOCKER_PASSWORD",
-	"SINGULARITY_CONFIGDIR", "SINGULARITY_DOCKER_USERNAME", "SINGULARITY_DOCKER_PASSWORD",
+// ensureHome supplies HOME to a job that exports none.
+func (s *step) ensureHome(ctx context.Context) {
+	if s.getenv("HOME") != "" {
+		return
+	}
+	if who, ok := accountOf(ctx, s.UID); ok {
+		s.Environ = append(s.Environ, "HOME="+who.home)
+	}
 }
 
-// adoptUserEnv supplies HOME to a job that exports none, and has this process look for credentials as the job would.
-func (s *step) adoptUserEnv(ctx context.Context) error {
-	if s.getenv("HOME") == "" {
-		if who, ok := accountOf(ctx, s.UID); ok {
-			s.Environ = append(s.Environ, "HOME="+who.home)
+// withEnv runs f with more variables in this process's environment.
+func withEnv(env []string, f func()) {
+	set := func(env []string) {
+		for _, e := range env {
+			name, value, _ := strings.Cut(e, "=")
+			_ = os.Setenv(name, value) // fails only for an empty name
 		}
 	}
-	for _, name := range credentialVars {
-		if v := s.getenv(name); v != "" {
-			if err := os.Setenv(name, v); err != nil {
-				return err
-			}
-		}
-	}
-	return nil
+	own := os.Environ()
+	set(env)
+	f()
+	os.Clearenv()
+	set(own)
 }
 
 // keptEnv returns the job's variables that the user wants to override the image's.

@@ -98,7 +98,7 @@ func (r *Runner) stagedSquashfs(ctx context.Context, step importerStep, ref stri
 	q := control.StageRequest{Job: step.own(), Image: ref, Here: true, UID: -1, GID: -1}
 	for _, name := range []string{"SLURM_STEP_NODELIST", "SLURM_JOB_NODELIST"} {
 		if list := os.Getenv(name); list != "" && len(q.Hosts) == 0 {
-			if q.Hosts, err = hostlist.Expand(list); err != nil {
+			if q.Hosts, err = hostlist.ExpandAll(list); err != nil {
 				return "", err
 			}
 		}

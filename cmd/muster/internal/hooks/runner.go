@@ -68,10 +68,11 @@ var ErrReported = errors.New("already reported")
 
 // The exit codes that hooks act on; see 'muster help exit-codes'.
 const (
-	exitUsage       = 2
-	exitNoImage     = 3
-	exitNoAgent     = 8
-	exitUnsupported = 9
+	exitUsage        = 2
+	exitNoImage      = 3
+	exitUnauthorized = 4
+	exitNoAgent      = 8
+	exitUnsupported  = 9
 )
 
 func withCode(code int, err error) error { return &control.Error{Text: err.Error(), Code: code} }

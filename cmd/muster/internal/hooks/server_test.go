@@ -2,12 +2,15 @@ package hooks
 
 import (
 	"context"
+	"encoding/binary"
+	"io"
 	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 )
 
 // TestServedHooks has the agent run what it can, and the caller everything else.
@@ -40,6 +43,21 @@ func TestServedHooks(t *testing.T) {
 			break
 		}
 	}
+	// Installed copies of ask.c depend on these exact bytes.
+	c, err := net.Dial("unix", socket)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	_ = c.SetDeadline(time.Now().Add(time.Minute))
+	request := "muster\x00--config\x00" + config + "\x00hook\x00slurm\x00epilog\x00\x00SLURM_JOB_ID=x\x00"
+	_, _ = c.Write(append(binary.NativeEndian.AppendUint32(nil, uint32(len(request))), request...))
+	response, err := io.ReadAll(c)
+	const golden = "muster: not the environment of this hook: SLURM_JOB_ID is \"x\"\n\x000"
+	if got := strings.ReplaceAll(string(response), "\x00+", ""); err != nil || got != golden {
+		t.Errorf("response %q, %v", got, err)
+	}
+
 	const wrong = "muster: not the environment of this hook"
 	for _, x := range []struct{ name, socket, args, env, want string }{
 		{"the agent's", socket, "--config " + config + " hook slurm epilog", "SLURM_JOB_ID=x", wrong},

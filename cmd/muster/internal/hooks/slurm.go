@@ -109,6 +109,11 @@ func (r *Runner) slurmProlog(ctx context.Context) error {
 	}
 	v, message := r.mountFor(ctx, j, invalid, timeout)
 	mounts.Wait()
+	if r.getenv("SPANK_MUSTER_AUTH_ENV") != "" { // the steps may find credentials that a prolog cannot
+		if record, _ := readRecord(r.recordPath(j.Stage())); record.Code == exitUnauthorized {
+			return nil
+		}
+	}
 	if v != jobhooks.Go {
 		return r.applyVerdict(ctx, j, v, message)
 	}

@@ -135,7 +135,7 @@ func (r *Runner) placeSlurmStep(ctx context.Context, s *step) (err error) {
 		list = cmp.Or(r.getenv("MUSTER_HOSTS"), s.getenv("SLURM_STEP_NODELIST"), list)
 		s.Tasks.Total, _ = strconv.Atoi(cmp.Or(s.getenv("SLURM_STEP_NUM_TASKS"), s.getenv("SLURM_NTASKS")))
 	}
-	if s.Hosts, err = hostlist.Expand(list); err != nil {
+	if s.Hosts, err = hostlist.ExpandAll(list); err != nil {
 		return err
 	}
 	number, err := strconv.Atoi(r.getenv("SLURM_NODEID"))
@@ -161,7 +161,7 @@ func (r *Runner) placeSlurmStep(ctx context.Context, s *step) (err error) {
 	}
 	s.Here = status.Host
 	for _, list := range components {
-		if nodes, _ := hostlist.Expand(list); slices.Contains(nodes, s.Here) {
+		if nodes, _ := hostlist.ExpandAll(list); slices.Contains(nodes, s.Here) {
 			s.Hosts = slices.DeleteFunc(s.Hosts, func(h string) bool { return !slices.Contains(nodes, h) })
 			break
 		}

@@ -99,9 +99,7 @@ func (r *Runner) enterStep(ctx context.Context, s step, invalid error) error {
 func (r *Runner) holdContainer(ctx context.Context, s *step) error {
 	ctx, cancel := context.WithTimeout(ctx, r.StepTimeout)
 	defer cancel()
-	if err := s.adoptUserEnv(ctx); err != nil {
-		return err
-	}
+	s.ensureHome(ctx)
 	var named namedContainer
 	defer named.Close()
 	tree, err := r.rootTree(ctx, s, &named)

@@ -58,14 +58,14 @@ func (r *Runner) mountedImage(ctx context.Context, s *step, image string) (strin
 	if record.Image != image || isImageFile(image) { // an earlier step may have replaced a file
 		record = jobRecord{}
 	}
-	if record.Error != "" {
+	if record.Error != "" && record.Code != exitUnauthorized { // the job's environment may have other credentials
 		return "", errors.New(strings.TrimPrefix(record.Error, "muster: "))
 	}
 	tree := record.Rootfs
 	if tree == "" {
 		j := s.Job
 		j.Image = image
-		if tree, err = r.stageAsUser(ctx, j); err != nil {
+		if tree, err = r.stageAsUser(ctx, j, s.Environ); err != nil {
 			return "", err
 		}
 	}
@@ -84,12 +84,13 @@ func checkMounted(tree, node string) error {
 	return nil
 }
 
-func (r *Runner) stageAsUser(ctx context.Context, j jobhooks.Job) (string, error) {
+func (r *Runner) stageAsUser(ctx context.Context, j jobhooks.Job, environ []string) (string, error) {
 	ref, err := origin.ParseReference(j.Image)
 	if err != nil {
 		return "", err
 	}
-	secret, err := r.Credentials(ctx, ref)
+	var secret map[string]string
+	withEnv(environ, func() { secret, err = r.Credentials(ctx, ref) }) // credential files and helpers may use any variable
 	if err != nil {
 		r.tellUser("image %s: continuing without credentials: %v", j.Image, err)
 	}
