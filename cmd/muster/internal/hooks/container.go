@@ -51,7 +51,11 @@ func (r *Runner) describeContainer(s *step, tree string) (*container, error) {
 	if err != nil {
 		return nil, err
 	}
-	site, err := r.Entry.Resolve(s.Environ)
+	config := r.Entry
+	if s.Options.RemapRoot { // package managers need the image's own accounts, writable
+		config.Profiles = slices.DeleteFunc(slices.Clone(config.Profiles), func(p string) bool { return p == "accounts" })
+	}
+	site, err := config.Resolve(s.Environ)
 	if err != nil {
 		return nil, err
 	}
