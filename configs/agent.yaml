@@ -1,135 +1,137 @@
-# muster's configuration, as /etc/muster/agent.yaml or named with --config. Every key is also a flag
-# (store.dir is --store-dir) and a variable (MUSTER_STORE_DIR). A flag wins over a variable, a
-# variable over this file. An unknown key is an error. What stands here are the defaults, so an empty
-# file, or none, does the same.
+# muster's configuration: /etc/muster/agent.yaml, or the file given with --config. The values shown are the defaults.
+# Each key is also a flag (store.dir is --store-dir) and an environment variable (MUSTER_STORE_DIR). Flags override the
+# environment, which overrides this file. Unknown keys are errors. Durations look like 90s, 15m or 30d; a bare number is
+# seconds. 'muster help agent' lists the settings that a reload applies.
 
 store:
-  # Directory of what was fetched, shared by the agent and every muster of root. It must be on a disk of this
-  # host, never shared by two hosts; on tmpfs it takes memory from jobs. Users have stores of their own: in
-  # /etc/muster/agent.yaml neither this nor quota is meant for them.
-  # Empty: /var/lib/muster for root; for others ~/.cache/muster if that is on a local disk, else
+  # Cache directory, shared by the agent and root's commands. Use a local disk and never share it between nodes; on
+  # tmpfs it takes memory from jobs. Other users have their own caches, which ignore dir and quota in
+  # /etc/muster/agent.yaml. Empty: /var/lib/muster for root; for others ~/.cache/muster if that is local, otherwise
   # /var/tmp/muster-UID.
   dir: ""
-  # Most bytes on disk (20GiB, 1.5TB, ...). Beyond it whole blobs that no mount uses are evicted, the
-  # longest unused first. 0: half of the free space, at most 200 GB.
+  # Cache size limit, such as 20GiB or 1.5TB. Unused blobs are evicted first, least recently used first. 0: half of the
+  # free space, at most 200 GB.
   quota: 0
-  # NFS, Lustre, GPFS and the like are refused unless this is true.
+  # Allow the cache on NFS, Lustre, GPFS and the like. This is slow, and safe only if one node uses the directory.
   allow-network-fs: false
 
 origin:
-  # Connections to one registry at a time; 0 leaves it to muster.
+  # Maximum connections per registry. 0: automatic. Too many can trigger rate limits.
   connections: 0
-  # How long a registry that does not answer is asked again before a reader gets an error; 0s leaves
-  # it to muster.
+  # How long to retry an unresponsive registry. 0: 5m, or 1m in the agent. If it is too short, a registry restart causes
+  # read errors in jobs.
   patience: 0s
-  # The same for manifests and logins, where a person waits who may have mistyped.
+  # Timeout for manifest and token requests, including retries. 0: 20s.
   resolve-patience: 0s
-  # Registries (host or host:port) to ask without TLS. localhost always is.
+  # Registries (host or host:port) to contact without TLS, in addition to localhost.
   plain-http: []
-  # containerd's directory of hosts.toml files: mirrors, CA files, client certificates.
+  # Directory of containerd's hosts.toml files: mirrors, CAs and client certificates.
   certs-dir: /etc/containerd/certs.d
 
 index:
-  # Inflated bytes between the restart points of indexes that muster builds, 64KiB to 64MiB; 0 leaves
-  # it to muster. Small spans cost index, large ones cost inflating for each read.
+  # Uncompressed bytes between seek points in new layer indexes. 0: 512KiB. The range is 64KiB to 64MiB. Smaller spans
+  # make the index larger and random reads cheaper.
   span-size: 0
-  # Use an index (SOCI) that is found beside the image.
+  # Use a SOCI index that is attached to the image.
   use: true
-  # An index decides what a mount shows. Whom the agent believes about one that hosts have built, so that it keeps it for later jobs: builder (the one that has
-  # built it), two (hosts that have built the same), or self (every host builds its own, and uses no other).
+  # Which layer indexes are cached for later jobs: builder (any peer's), two (confirmed by a second node) or self (each
+  # node builds its own). See docs/security.md.
   trust: two
-  # Push the index of an image that came without, with the credentials of the job's user.
+  # Attach new indexes to the image in its registry, with the job user's credentials.
   push: false
 
-# Cores to inflate and hash with. 0: all.
+# CPU cores for commands that open an image themselves (run, mount). 0: automatic. The agent and staged mounts ignore
+# this setting.
 cores: 0
 
 run:
-  # What starts commands in images: runc, crun, bwrap, ch-run, apptainer or builtin. Empty: the first
-  # that is installed, see 'muster run --help'.
+  # Container runtime: runc, crun, bwrap, ch-run, apptainer or builtin. Empty: automatic; see 'muster run --help'.
   runtime: ""
-  # Most memory for what a command writes into its image. 0: half of the memory.
+  # Memory limit of the container's writable layer. 0: half of the memory.
   writable-size: 0
 
 log:
   # debug, info, warn or error
   level: warn
-  # text, json, or auto: text on a terminal, json elsewhere
+  # text, json or auto (text on a terminal, otherwise json)
   format: auto
 
-# What follows is for the daemon, 'muster agent', and for the commands that ask it.
+# The node daemon, 'muster agent'. See docs/agent.md.
 agent:
-  # The scheduler's name of this node. Empty: the name in its certificate.
+  # This node's name in the scheduler. Default: the name in its certificate.
   name: ""
-  # Where commands and mounts find the agent. Who asks, the kernel tells.
+  # Socket on which commands, hooks and mounts reach the agent.
   socket: /run/muster/agent.sock
-  # Directory of the mount points of staged images.
+  # Directory for the mount points of staged images.
   mounts: /run/muster/mounts
-  # SELinux context of the images' files. Hosts that enforce it want system_u:object_r:container_ro_file_t:s0 for containers of
-  # containerd. Empty: the host's default.
+  # SELinux context of files in mounted images. Empty: the system default. With containerd in enforcing mode, use
+  # system_u:object_r:container_ro_file_t:s0.
   selinux-context: ""
-  # Address of /metrics and /healthz, such as 127.0.0.1:9464. Empty: none.
+  # Listen address for /metrics and /healthz, such as :9464. Empty: disabled.
   metrics: ""
   # Loopback address for Go profiles under /debug/pprof/, such as 127.0.0.1:6060. Empty: disabled.
   pprof: ""
-  # User ids that may stage for other users, besides root.
+  # User IDs, besides root, that may stage for others and see all jobs and nodes.
   admins: []
-  # Registries that images may come from, as patterns (ghcr.io, *.example.org); "file" allows image files. Empty: all.
+  # Allowed registries, as glob patterns. Empty: all. Examples: ghcr.io, *.example.org, and "file" for image files.
   registries: []
-  # File that 'docker login' or 'podman login --authfile' has written, with the logins that private images of 'prestage' take. Helpers that it names are not
-  # run. Empty: none.
+  # Docker or Podman credentials file for the images in 'prestage'. Only root should be able to read it. Credential
+  # helpers are not run.
   auth-file: ""
-  # Networks and addresses that are not public (private, loopback, link-local) and that images may come from all the same: the daemon reaches what its
-  # users do not. Redirects count too. What certs-dir names is reached in any case; a cloud's metadata service only when its address itself is listed.
+  # Private, loopback and link-local networks that the agent may pull from. Users can make the agent send requests
+  # there, so leave out management networks. This also applies to redirects. Hosts in certs-dir are always allowed, and
+  # a cloud metadata service only if its exact address is listed.
   registry-networks: [10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, "fc00::/7"]
-  # How long stages under way may go on after SIGTERM.
+  # How long to wait for staging in progress after SIGTERM.
   drain: 20s
   # Requests to a registry that one stage has under way on this host.
   requests: 4
-  # How long an image stays mounted after a job for the next one of the same user, which then starts sooner. It goes before when memory gets short. 0: not at all.
+  # How long to keep an idle mount for the same user's next job. 0: disabled. It is unmounted earlier if memory runs
+  # low.
   spare: 0s
   # From a job's first task on a host does demand reads only, and passes nothing on to other jobs' hosts. These two let it.
   fetch-on: false
   serve-others: false
 
 network:
-  # Where this host gossips: an address, a network (10.1.0.0/16) or an interface. Empty: the address that leads to the default route, or the only one.
+  # Address, network (CIDR) or interface for gossip. Default: that of the default route.
   control: ""
-  # Networks or interfaces on which pieces of images move, the first one is listened on. Nothing ever moves on others. Empty: as
-  # control, and no limit.
+  # Networks (CIDR) or interfaces for image data. Empty: unrestricted. The agent listens on the first, or on the control
+  # address if there is none. It never falls back to another network.
   data: []
-  # Port for other agents; the same on all hosts, so that a host list is enough to find them.
+  # TCP port for peers; must be the same on all nodes.
   port: 7464
+  # TCP and UDP port for gossip, and the default port in cluster.join.
   gossip-port: 7946
 
 cluster:
-  # Directory with ca.pem, host.pem, host.key and gossip.keys, as 'muster agent init' makes them.
+  # Directory with this node's ca.pem, host.pem, host.key and gossip.keys.
   keys: /etc/muster/keys
-  # Host, or host:port, where 'muster agent issue' runs: the agent gets its next certificate there. Empty: somebody puts it into keys.
+  # Host[:port] of 'muster agent issue', for certificate renewal. Empty: renew manually.
   issuer: ""
-  # Whom to join: hosts (node1, 10.1.0.1:7946), file:/path with a host a line, dns:name. Empty: nobody; stages work from
-  # their host lists all the same.
+  # Gossip members to contact at startup: host lists, host:port, file:/path or dns:name. List a few nodes that are
+  # always up. Without any, staging works, but finds no cached copies outside the job's nodes.
   join: []
-  # Hosts that may reach the registries, as patterns (login*, node00[1-4]). The same on all hosts. Empty: all.
+  # Nodes that can reach registries, as host lists or glob patterns. Empty: all. It must be the same on all nodes.
   seeds: []
-  # Hosts that share an uplink, such as a rack's: a host list for each group (node[001-032]), or file:/path of a topology.conf of
-  # Slurm. An image enters each group once. Empty: /etc/slurm/topology.conf, where there is one.
+  # Nodes that share an uplink: a host list per group, or file:/path. Empty: Slurm's topology. The file is a
+  # topology.conf or topology.yaml. An image crosses each uplink once.
   groups: []
-  # Hosts that may tell others of jobs to come, as patterns: those of the scheduler. Empty: nobody, and hosts begin with their prologs.
+  # Scheduler nodes that may announce jobs, as host lists or glob patterns. Without any, fetching begins in the prolog.
   schedulers: []
-  # How many hosts the cluster has, about. 0: as many as join names.
+  # Approximate cluster size, for tuning gossip. 0: the number of nodes in cluster.join.
   hosts: 0
 
-# What schedulers' hooks do: 'muster hook slurm …'.
+# Scheduler prologs, epilogs and job steps.
 hooks:
-  # Where they leave word of this node's jobs; on a tmpfs.
+  # Directory for the hooks' job state. Use a tmpfs, so that a reboot clears it.
   jobs: /run/muster/jobs
-  # How long a prolog waits for an image to be mounted. It is cut to three quarters of Slurm's PrologEpilogTimeout. An image that
-  # needs longer goes on coming: the job's first step waits.
+  # How long a prolog waits for an image. It is capped at three quarters of Slurm's prolog timeout. After that, staging
+  # continues and the job's first step waits.
   deadline: 10s
-  # How long a step waits for its image then.
+  # How long a job step waits for its image.
   patience: 15m0s
-  # How often a job is queued again when its image failed for a passing reason, before it is held.
+  # How often a job is requeued after a transient failure before it is held.
   retries: 3
   # Where named containers (--image-name) keep their writes until the job ends: local, and writable by all users.
   containers: /var/tmp
@@ -152,20 +154,22 @@ entry:
   # Directories of CDI specifications. A device in a later directory wins.
   cdi-dirs: [/etc/cdi, /var/run/cdi]
 
-# For containerd, CRI-O, podman and docker, which pull through the agent then: docs/runtimes.md.
+# A pull-through registry mirror for containerd, CRI-O, Podman and Docker. See docs/runtimes.md.
 mirror:
-  # An address of loopback, such as 127.0.0.1:746. Empty: none. A port from 1024 on can be taken by any user while the agent is down, and runtimes believe
-  # who answers there.
+  # Loopback address of the registry mirror, such as 127.0.0.1:746. Empty: disabled. Use a port below 1024: while the
+  # agent is down, any user could bind a higher one and serve a different image for a tag.
   listen: ""
-  # Whom docker means, which names no registry when it asks a mirror.
+  # Registry for mirror requests that name none, such as Docker's.
   registry: docker.io
 
-# What containerd pulls through this agent; see docs/containerd.md.
+# The containerd snapshotter. See docs/containerd.md.
 containerd:
-  # Refuse images that can only be mounted once layers are fetched whole, for want of an index ('muster index push' makes one).
+  # Refuse images that need whole layers downloaded before mounting. 'muster index push' creates the index that avoids
+  # this.
   require-lazy: false
-  # Directories where layers lie unpacked, such as /cvmfs/unpacked.cern.ch. What is there is not fetched, and believed as it is.
+  # Directories of unpacked layers, such as /cvmfs/unpacked.cern.ch. Their contents are used instead of fetching, and
+  # are not verified.
   trees: []
 
-# Images that this host fetches, from its peers first, when the agent starts.
+# Images that the agent fetches at startup, preferring peers.
 prestage: []

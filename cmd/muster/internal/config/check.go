@@ -24,11 +24,11 @@ func (c *Config) check() error {
 		return fmt.Errorf("index.trust is %q: it must be builder, two or self", t)
 	}
 	if p, g := c.Network.Port, c.Network.GossipPort; p < 1 || p > 65535 || g < 1 || g > 65535 || p == g {
-		return fmt.Errorf("network.port %d and network.gossip-port %d must be two ports", p, g)
+		return fmt.Errorf("network.port %d and network.gossip-port %d must be different ports from 1 to 65535", p, g)
 	}
 	for _, a := range c.Agent.Admins {
 		if _, err := strconv.ParseUint(a, 10, 32); err != nil {
-			return fmt.Errorf("agent.admins has %q: it must be user ids", a)
+			return fmt.Errorf("agent.admins has %q: it must list numeric user IDs", a)
 		}
 	}
 	for _, n := range c.Agent.RegistryNetworks {
@@ -42,7 +42,7 @@ func (c *Config) check() error {
 		}
 	}
 	if c.Agent.Drain < 0 || c.Agent.Requests < 1 || c.Cluster.Hosts < 0 {
-		return fmt.Errorf("agent.drain, agent.requests and cluster.hosts must not be negative, requests not 0")
+		return fmt.Errorf("agent.requests must be positive; agent.drain and cluster.hosts must not be negative")
 	}
 	if !filepath.IsAbs(c.Hooks.Containers) {
 		return fmt.Errorf("hooks.containers is %q: it must be an absolute path", c.Hooks.Containers)
@@ -53,14 +53,14 @@ func (c *Config) check() error {
 	if at := c.Mirror.Listen; at != "" {
 		host, _, err := net.SplitHostPort(at)
 		if ip := net.ParseIP(host); err != nil || host != "localhost" && (ip == nil || !ip.IsLoopback()) {
-			return fmt.Errorf("mirror.listen is %q: it must be an address of loopback with a port, such as 127.0.0.1:746", at)
+			return fmt.Errorf("mirror.listen is %q: it must be a loopback address with a port, such as 127.0.0.1:746", at)
 		}
 	}
 	if c.Cores < 0 || c.Origin.Connections < 0 || c.Origin.Patience < 0 || c.Origin.ResolvePatience < 0 {
 		return fmt.Errorf("cores, origin.connections and patience must not be negative")
 	}
 	if s := c.Index.SpanSize; s != 0 && (s < 64<<10 || s > 64<<20) {
-		return fmt.Errorf("index.span-size is %s: it must lie between 64KiB and 64MiB", s)
+		return fmt.Errorf("index.span-size is %s: it must be between 64KiB and 64MiB", s)
 	}
 	return nil
 }

@@ -16,128 +16,76 @@ const DefaultFile = "/etc/muster/agent.yaml"
 
 // Config is every setting of muster. A key of the file such as store.dir is also the flag --store-dir
 // and the variable MUSTER_STORE_DIR; a flag wins over a variable, a variable over the file.
+// configs/agent.yaml explains how to choose the values.
 type Config struct {
 	Store struct {
-		// Dir holds what was fetched and is shared by every muster of this host and user. It must be
-		// on a disk of this host: two hosts must never share one, and on tmpfs it takes memory from the
-		// jobs. Too small a disk means that images are fetched again and again.
-		Dir string `mapstructure:"dir" help:"directory of what was fetched; default /var/lib/muster for root, else a local directory of the user"`
-		// Quota is the most bytes the store takes on disk. Beyond it whole blobs that no mount uses are
-		// evicted, the longest unused first. An image larger than the quota runs, but fetches again what
-		// was evicted. Zero is half of the free space, at most 200 GB.
-		Quota Size `mapstructure:"quota" help:"largest size of the store; 0: half of the free space, at most 200GB"`
-		// AllowNetworkFS permits a store on NFS, Lustre, GPFS and the like. It is slow, and corrupts
-		// nothing only as long as one host uses the directory.
-		AllowNetworkFS bool `mapstructure:"allow-network-fs" help:"allow the store on a network file system"`
+		Dir            string `mapstructure:"dir" help:"cache directory; default: /var/lib/muster for root, otherwise a local per-user directory"`
+		Quota          Size   `mapstructure:"quota" help:"cache size limit; 0: half of the free space, at most 200GB"`
+		AllowNetworkFS bool   `mapstructure:"allow-network-fs" help:"allow the cache on a network file system"`
 	} `mapstructure:"store"`
 	Origin struct {
-		// Connections bounds the connections to one registry host. One connection rarely fills a fast
-		// link; very many make a registry answer 429.
-		Connections int `mapstructure:"connections" help:"most connections to one registry at a time"`
-		// Patience is how long an unreachable registry is asked again before a reader gets an error.
-		// Short: a restart of the registry kills jobs. Long: a job hangs although nobody will repair it.
-		Patience time.Duration `mapstructure:"patience" help:"how long to go on asking a registry that does not answer"`
-		// ResolvePatience is the same for names, logins and indexes, where a person waits who may have mistyped.
-		ResolvePatience time.Duration `mapstructure:"resolve-patience" help:"how long to go on asking for a manifest or a login"`
-		// PlainHTTP lists registries (host or host:port) that are asked without TLS. localhost always is.
-		PlainHTTP []string `mapstructure:"plain-http" help:"registries to ask without TLS"`
-		// CertsDir is containerd's directory of hosts.toml files: mirrors, CA files, client certificates.
-		CertsDir string `mapstructure:"certs-dir" help:"directory of containerd's hosts.toml files"`
+		Connections     int           `mapstructure:"connections" help:"maximum connections per registry; 0: automatic"`
+		Patience        time.Duration `mapstructure:"patience" help:"how long to retry an unresponsive registry; 0: 5m, or 1m in the agent"`
+		ResolvePatience time.Duration `mapstructure:"resolve-patience" help:"timeout for manifest and token requests, including retries; 0: 20s"`
+		PlainHTTP       []string      `mapstructure:"plain-http" help:"registries (host or host:port) to contact without TLS, in addition to localhost"`
+		CertsDir        string        `mapstructure:"certs-dir" help:"directory of containerd's hosts.toml files: mirrors, CAs and client certificates"`
 	} `mapstructure:"origin"`
 	Index struct {
-		// SpanSize is the inflated size after which a ztoc has the next restart point. Small: less is
-		// inflated for one read, but each span costs up to 32 KiB of window. Large: the other way round.
-		SpanSize Size `mapstructure:"span-size" help:"inflated bytes between restart points of indexes that are built"`
-		// Use looks for an index beside the image (SOCI). Without it a first run builds one's own.
-		Use bool `mapstructure:"use" help:"use an index that is found beside the image"`
-		// Trust decides who can show this host's jobs files that are not in the image: any host of a job, two that lie together, or none.
-		Trust string `mapstructure:"trust" help:"who has to have built an index before the agent keeps it for later jobs: builder, two or self"`
-		// Push needs users who may push to the image's repository.
-		Push bool `mapstructure:"push" help:"have the agent push the index of an image that came without, as the job's user"`
+		SpanSize Size   `mapstructure:"span-size" help:"uncompressed bytes between seek points in new layer indexes; 0: 512KiB"`
+		Use      bool   `mapstructure:"use" help:"use a SOCI index that is attached to the image"`
+		Trust    string `mapstructure:"trust" help:"which layer indexes are cached for later jobs: builder, two or self"`
+		Push     bool   `mapstructure:"push" help:"attach new indexes to the image in its registry, with the job user's credentials"`
 	} `mapstructure:"index"`
-	// Cores is how many cores may inflate and hash at a time. A running job wants its cores for itself.
-	Cores int `mapstructure:"cores" help:"cores to inflate and hash with; 0: all"`
+	Cores int `mapstructure:"cores" help:"CPU cores for commands that open an image themselves (run, mount); 0: automatic"`
 	Run   struct {
-		// Runtime starts the command: see muster run --help. Empty chooses what is installed.
-		Runtime string `mapstructure:"runtime" help:"what starts commands in images: runc, crun, bwrap, ch-run, apptainer or builtin"`
-		// WritableSize bounds what a command may write into its image, which is memory.
-		WritableSize Size `mapstructure:"writable-size" help:"most memory for what a command writes into its image; 0: half of the memory"`
+		Runtime      string `mapstructure:"runtime" help:"container runtime: runc, crun, bwrap, ch-run, apptainer or builtin"`
+		WritableSize Size   `mapstructure:"writable-size" help:"memory limit of the container's writable layer; 0: half of the memory"`
 	} `mapstructure:"run"`
 	Log struct {
 		// Level is debug, info, warn or error.
-		Level string `mapstructure:"level" help:"debug, info, warn or error"`
-		// Format is text or json; auto is text on a terminal and json elsewhere.
-		Format string `mapstructure:"format" help:"text, json or auto: json when not on a terminal"`
+		Level  string `mapstructure:"level" help:"debug, info, warn or error"`
+		Format string `mapstructure:"format" help:"text, json or auto (text on a terminal, otherwise json)"`
 	} `mapstructure:"log"`
 	Agent struct {
-		// Name is the scheduler's name of this node: what host lists say. It has to be the name in the certificate.
-		Name string `mapstructure:"name" help:"the scheduler's name of this node; default the name in its certificate"`
-		// Socket is where commands, hooks and mounts find the agent.
-		Socket string `mapstructure:"socket" help:"the agent's socket"`
-		// Mounts is the directory of mount points. On a tmpfs nothing of it is left after a reboot.
-		Mounts string `mapstructure:"mounts" help:"directory of the mount points of staged images"`
-		// SELinuxContext is what an enforcing host wants of files that containers use.
-		SELinuxContext string `mapstructure:"selinux-context" help:"SELinux context of mounted images' files; empty: the host's default"`
-		// Metrics is an address for Prometheus. It tells how much moves, not what.
-		Metrics string `mapstructure:"metrics" help:"address of /metrics and /healthz; empty: none"`
+		Name           string `mapstructure:"name" help:"this node's name in the scheduler; default: the name in its certificate"`
+		Socket         string `mapstructure:"socket" help:"socket on which commands, hooks and mounts reach the agent"`
+		Mounts         string `mapstructure:"mounts" help:"directory for the mount points of staged images"`
+		SELinuxContext string `mapstructure:"selinux-context" help:"SELinux context of files in mounted images; empty: the system default"`
+		Metrics        string `mapstructure:"metrics" help:"listen address for /metrics and /healthz, such as :9464; empty: disabled"`
 		// Pprof has no authentication: any local user can read the profiles.
-		Pprof string `mapstructure:"pprof" help:"loopback address for Go profiles under /debug/pprof/; empty: disabled"`
-		// Admins are user ids that may stage, and end stages, for others.
-		Admins []string `mapstructure:"admins" help:"user ids that may stage for others, besides root"`
-		// Registries limits where the daemon, which reaches more than users do, fetches from.
-		Registries []string `mapstructure:"registries" help:"registries that images may come from, as patterns; empty: all"`
-		// AuthFile is for root's eyes. Jobs bring their users' logins; this is for what nobody has asked for.
-		AuthFile string `mapstructure:"auth-file" help:"file of docker or podman with the logins that the images of 'prestage' take"`
-		// RegistryNetworks are what the daemon may reach for its users besides public addresses. One that lists a management network has users look
-		// into it; one that leaves out the site's registry has no images.
-		RegistryNetworks []string `mapstructure:"registry-networks" help:"private, loopback and link-local networks that images may come from"`
-		// Drain is how long SIGTERM waits for stages. Too short and a restart of the agent fails jobs' starts.
-		Drain time.Duration `mapstructure:"drain" help:"how long stages may go on after SIGTERM"`
+		Pprof            string        `mapstructure:"pprof" help:"loopback address for Go profiles under /debug/pprof/; empty: disabled"`
+		Admins           []string      `mapstructure:"admins" help:"user IDs, besides root, that may stage for others and see all jobs and nodes"`
+		Registries       []string      `mapstructure:"registries" help:"allowed registries, as glob patterns; empty: all"`
+		AuthFile         string        `mapstructure:"auth-file" help:"Docker or Podman credentials file for the images in 'prestage'"`
+		RegistryNetworks []string      `mapstructure:"registry-networks" help:"private, loopback and link-local networks that the agent may pull from"`
+		Drain            time.Duration `mapstructure:"drain" help:"how long to wait for staging in progress after SIGTERM"`
 		// Requests times the number of seeds is what a registry gets at once.
-		Requests int `mapstructure:"requests" help:"requests to a registry that one stage has under way on this host"`
-		// Spare saves the next job of the same user and image the time that mounting takes, and its programs that of reading. It costs two idle processes,
-		// and a mount that a site's own checks may take for one that was forgotten: so it is not the default.
-		Spare time.Duration `mapstructure:"spare" help:"how long a mount stays after its job for the next one of the same user and image; 0: not at all"`
+		Requests int           `mapstructure:"requests" help:"requests to a registry that one stage has under way on this host"`
+		Spare    time.Duration `mapstructure:"spare" help:"how long to keep an idle mount for the same user's next job; 0: disabled"`
 		// FetchOn and ServeOthers decide how much a running job has its node for itself.
 		FetchOn     bool `mapstructure:"fetch-on" help:"let stages go on while a job's tasks run on this host"`
 		ServeOthers bool `mapstructure:"serve-others" help:"pass images on to hosts of other jobs while a job's tasks run on this host"`
 	} `mapstructure:"agent"`
 	Network struct {
-		// Control is where gossip goes; few bytes, but never late. The management network is fine.
-		Control string `mapstructure:"control" help:"where to gossip: an address, a network (CIDR) or an interface; default the one of the default route"`
-		// Data is where images move: the fast network. Nothing falls back to another.
-		Data []string `mapstructure:"data" help:"networks (CIDR) or interfaces on which images move; the first is listened on; default as control, no limit"`
-		// Port is the same on all hosts, so that a host list is enough to find them.
-		Port       int `mapstructure:"port" help:"port for other agents"`
-		GossipPort int `mapstructure:"gossip-port" help:"port for gossip"`
+		Control    string   `mapstructure:"control" help:"address, network (CIDR) or interface for gossip; default: that of the default route"`
+		Data       []string `mapstructure:"data" help:"networks (CIDR) or interfaces for image data; empty: unrestricted"`
+		Port       int      `mapstructure:"port" help:"TCP port for peers; must be the same on all nodes"`
+		GossipPort int      `mapstructure:"gossip-port" help:"TCP and UDP port for gossip, and the default port in cluster.join"`
 	} `mapstructure:"network"`
 	Cluster struct {
-		// Keys is the directory that makes this host a member. Whoever has it is one.
-		Keys string `mapstructure:"keys" help:"directory of this host's certificate and keys"`
-		// Issuer renews certificates, which may live for days then instead of a year.
-		Issuer string `mapstructure:"issuer" help:"where 'muster agent issue' runs, for new certificates; empty: somebody else sees to them"`
-		// Join needs a few hosts that are always there.
-		Join []string `mapstructure:"join" help:"whom to join: hosts, file:/path or dns:name"`
-		// Seeds says who may reach registries. Wrong, and stages wait for hosts that cannot.
-		Seeds []string `mapstructure:"seeds" help:"hosts that may reach the registries, as patterns; empty: all"`
-		// Groups are the racks or leaf switches: an image enters each once. Wrong ones cost a hop or two; none, where uplinks are oversubscribed, the
-		// uplinks' time for every host.
-		Groups []string `mapstructure:"groups" help:"hosts that share an uplink: a host list for each group, or file:/path of a topology.conf; empty: Slurm's, where there is one"`
-		// Schedulers may have any host fetch an image, so that it is there when a job begins.
-		Schedulers []string `mapstructure:"schedulers" help:"hosts that tell others of jobs to come, as patterns: the scheduler's own"`
-		// Hosts chooses between quick gossip and cheap gossip.
-		Hosts int `mapstructure:"hosts" help:"about how many hosts the cluster has; 0: as many as join names"`
+		Keys       string   `mapstructure:"keys" help:"directory with this node's ca.pem, host.pem, host.key and gossip.keys"`
+		Issuer     string   `mapstructure:"issuer" help:"host[:port] of 'muster agent issue', for certificate renewal; empty: renew manually"`
+		Join       []string `mapstructure:"join" help:"gossip members to contact at startup: host lists, host:port, file:/path or dns:name"`
+		Seeds      []string `mapstructure:"seeds" help:"nodes that can reach registries, as host lists or glob patterns; empty: all"`
+		Groups     []string `mapstructure:"groups" help:"nodes that share an uplink: a host list per group, or file:/path; empty: Slurm's topology"`
+		Schedulers []string `mapstructure:"schedulers" help:"scheduler nodes that may announce jobs, as host lists or glob patterns"`
+		Hosts      int      `mapstructure:"hosts" help:"approximate cluster size, for tuning gossip; 0: the number of nodes in cluster.join"`
 	} `mapstructure:"cluster"`
 	Hooks struct {
-		// Jobs is where hooks leave word of jobs for those that come after: on a tmpfs, so that a reboot forgets it.
-		Jobs string `mapstructure:"jobs" help:"directory where schedulers' hooks keep what they know of this node's jobs"`
-		// Deadline is how long a prolog may wait for an image. Long: a node stands idle. Short: jobs wait in their first step instead,
-		// where their owners see it. It is cut below the scheduler's own timeout, which would take the node out of service.
+		Jobs     string        `mapstructure:"jobs" help:"directory for the hooks' job state"`
 		Deadline time.Duration `mapstructure:"deadline" help:"how long a prolog waits for an image"`
-		// Patience is how long a step waits for an image that its prolog has left on its way.
-		Patience time.Duration `mapstructure:"patience" help:"how long a job's step waits for its image"`
-		// Retries is how often a job whose image failed for a passing reason is queued again, before it is held.
-		Retries int `mapstructure:"retries" help:"how often a job is queued again before it is held"`
+		Patience time.Duration `mapstructure:"patience" help:"how long a job step waits for its image"`
+		Retries  int           `mapstructure:"retries" help:"how often a job is requeued after a transient failure before it is held"`
 		// Containers must be writable by all users, and on a local file system that supports an overlay's upper layer.
 		Containers string `mapstructure:"containers" help:"node-local directory for what jobs write in named containers"`
 		// SlurmUser may announce jobs to their nodes, as root may.
@@ -146,30 +94,21 @@ type Config struct {
 		PyxisDefaults []string `mapstructure:"pyxis-defaults" help:"default options of steps that use pyxis's --container-image"`
 	} `mapstructure:"hooks"`
 	Entry struct {
-		// Profiles are the parts of a host that jobs use: see entry.go. One that a host has not is left out.
-		Profiles []string `mapstructure:"profiles" help:"parts of the host that jobs find in their images, by name: accounts, munge, nvidia, …"`
-		// Binds are more of it, such as scratch file systems.
-		Binds []string `mapstructure:"binds" help:"paths of the host that jobs find in their images: SRC[:DST[:ro]]; left out where there is none"`
-		// Env goes over the image's own variables.
-		Env []string `mapstructure:"env" help:"variables that jobs find in their images: NAME=VALUE, or a pattern of variables to pass on"`
-		// CDI are devices by the specifications of their vendors.
-		CDI     []string `mapstructure:"cdi" help:"devices that jobs find in their images, as CDI names them: vendor.com/class=name, or =all"`
-		CDIDirs []string `mapstructure:"cdi-dirs" help:"directories of CDI specifications, the last one wins"`
+		Profiles []string `mapstructure:"profiles" help:"named sets of host mounts and devices for containers"`
+		Binds    []string `mapstructure:"binds" help:"host paths to bind-mount, as SRC[:DST[:ro]]; missing ones are skipped"`
+		Env      []string `mapstructure:"env" help:"container environment: NAME=VALUE, or a name or pattern to pass through"`
+		CDI      []string `mapstructure:"cdi" help:"CDI devices for containers: vendor.com/class=name or vendor.com/class=all"`
+		CDIDirs  []string `mapstructure:"cdi-dirs" help:"directories of CDI specifications; later ones take precedence"`
 	} `mapstructure:"entry"`
 	Mirror struct {
-		// Listen is where this host's runtimes pull through the agent. What they show for private images goes there in the clear, so it is on loopback.
-		Listen string `mapstructure:"listen" help:"address on loopback where containerd, podman or docker pull through the agent; empty: none"`
-		// Registry is whom docker means, which names none.
-		Registry string `mapstructure:"registry" help:"registry of requests that name none"`
+		Listen   string `mapstructure:"listen" help:"loopback address of the registry mirror, such as 127.0.0.1:746; empty: disabled"`
+		Registry string `mapstructure:"registry" help:"registry for mirror requests that name none, such as Docker's"`
 	} `mapstructure:"mirror"`
 	Containerd struct {
-		// RequireLazy makes pods fail at once, with the reason, that would otherwise wait until a whole image is there.
-		RequireLazy bool `mapstructure:"require-lazy" help:"refuse containerd's pulls of images that can only be mounted once layers are fetched whole"`
-		// Trees are believed: nothing in them can be checked against an image's digests.
-		Trees []string `mapstructure:"trees" help:"directories where layers lie unpacked, as in /cvmfs/unpacked.cern.ch: containerd's images use them"`
+		RequireLazy bool     `mapstructure:"require-lazy" help:"refuse images that need whole layers downloaded before mounting"`
+		Trees       []string `mapstructure:"trees" help:"directories of unpacked layers, such as /cvmfs/unpacked.cern.ch"`
 	} `mapstructure:"containerd"`
-	// Prestage is what a host fetches before it takes jobs.
-	Prestage []string `mapstructure:"prestage" help:"images that the agent fetches when it starts"`
+	Prestage []string `mapstructure:"prestage" help:"images that the agent fetches at startup, preferring peers"`
 }
 
 // Default is the configuration of a host without any file. Zeros leave the choice to the package that
