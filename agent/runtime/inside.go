@@ -155,11 +155,11 @@ func (s *stage) runCommand() error {
 	if err != nil {
 		return err
 	}
-	code, err := reap(r)
+	status, err := reap(r)
 	if err != nil {
 		return err
 	}
-	return s.wire.send(message{Exited: &exited{code}})
+	return s.wire.send(message{Exited: &status})
 }
 
 // passSignals sends what the front asks for to pid, and ends the process, and with it the namespaces,

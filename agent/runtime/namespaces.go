@@ -87,6 +87,13 @@ func forkStageInto(userNS, socket *os.File) (*os.Process, error) {
 	}
 	c.path, c.argv, c.envp = unsafe.Pointer(args[0]), unsafe.Pointer(&args[1]), unsafe.Pointer(&env[0])
 
+	// Go raises the soft limit on open files at startup. The child must get the original, which only Exec restores.
+	var raised unix.Rlimit
+	if unix.Getrlimit(unix.RLIMIT_NOFILE, &raised) == nil {
+		_ = syscall.Exec("", nil, nil) // always fails
+		defer func() { _ = unix.Setrlimit(unix.RLIMIT_NOFILE, &raised) }()
+	}
+
 	var all, old unix.Sigset_t // no Go signal handler may run in the child
 	for i := range all.Val {
 		all.Val[i] = ^all.Val[i]

@@ -48,23 +48,23 @@ func killChildren() {
 }
 
 // reap waits for children, its own and orphans, until the command has ended.
-func reap(r running) (code int, err error) {
+func reap(r running) (exited, error) {
 	for {
 		var ws unix.WaitStatus
 		got, err := unix.Wait4(-1, &ws, 0, nil)
 		switch {
 		case errors.Is(err, unix.EINTR):
 		case err != nil:
-			return 0, os.NewSyscallError("wait", err)
+			return exited{}, os.NewSyscallError("wait", err)
 		case got != r.ends:
 		case ws.Signaled() && r.ends != r.pid && unix.Kill(r.pid, 0) == nil:
-			// The runtime above the command was killed (Ctrl-C reaches both); the command, which may have
-			// a mind to go on, is a child of this process now.
+			// The runtime above the command was killed (Ctrl-C reaches both); the command, which may
+			// keep running, is a child of this process now.
 			r.ends = r.pid
 		case ws.Signaled():
-			return 128 + int(ws.Signal()), nil
+			return exited{128 + int(ws.Signal()), int(ws.Signal())}, nil
 		case ws.Exited():
-			return ws.ExitStatus(), nil
+			return exited{Code: ws.ExitStatus()}, nil
 		}
 	}
 }

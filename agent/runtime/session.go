@@ -55,6 +55,7 @@ type Session struct {
 	wire   *wire
 	device *os.File
 	term   bool
+	signal int           // that killed the command
 	pid    int           // of the stage
 	share  *share        // of its user namespace, if other image servers may join it
 	done   chan struct{} // closed when the stage has ended
@@ -194,6 +195,7 @@ func (s *Session) Run(ctx context.Context, c Command, signals <-chan os.Signal, 
 	case m.Exited == nil:
 		return 0, errors.New("the stage did not say how the command ended")
 	}
+	s.signal = m.Exited.Signal
 	return m.Exited.Code, nil
 }
 

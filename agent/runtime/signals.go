@@ -3,26 +3,49 @@ package runtime
 import (
 	"os"
 	"os/signal"
+	"runtime"
 	"unsafe"
 
 	"golang.org/x/sys/unix"
 )
 
-// Notify sends to c every signal that Run passes on to the command, but for SIGTERM, SIGINT and SIGHUP: those mean
-// the caller as long as there is no command, so that he has to receive them himself, and pass them to c from then
-// on.
+// Notify sends to c the signals that Run forwards, except SIGTERM, SIGINT and SIGHUP. The caller handles those itself
+// until the command runs, and sends them to c from then on.
 func Notify(c chan<- os.Signal) {
 	signal.Notify(c, unix.SIGQUIT, unix.SIGUSR1, unix.SIGUSR2, unix.SIGALRM, unix.SIGCONT, unix.SIGWINCH, unix.SIGXCPU)
 }
 
+// RaiseSignal kills this process with the signal that killed the command, if there was one. Launchers tell a crash from
+// an exit code: MPICH's would otherwise leave the other ranks waiting for one that crashed before MPI_Init.
+func (s *Session) RaiseSignal() {
+	if s.signal == 0 {
+		return
+	}
+	runtime.LockOSThread()
+	_ = unix.Prctl(unix.PR_SET_DUMPABLE, 0, 0, 0, 0) // a core file would overwrite the command's
+	resetSignals()
+	sigaction(s.signal, new(signalAction))
+	_ = unix.Tgkill(os.Getpid(), unix.Gettid(), unix.Signal(s.signal))
+}
+
+const numSignals = 64
+
+// A signalAction is the kernel's struct sigaction, which starts with the handler. Its zero value is the default action.
+type signalAction [4]uintptr
+
+// sigaction returns the action for sig, and replaces it unless set is nil.
+func sigaction(sig int, set *signalAction) (old signalAction) {
+	_, _, _ = unix.RawSyscall6(unix.SYS_RT_SIGACTION, uintptr(sig),
+		uintptr(unsafe.Pointer(set)), uintptr(unsafe.Pointer(&old)), numSignals/8, 0, 0)
+	return old
+}
+
 // resetSignals makes the programs that this thread starts begin with no signal ignored or blocked.
 func resetSignals() {
-	const ignore, setSize = 1, 8 // SIG_IGN, and the bytes of the kernel's signal set
-	for sig := uintptr(1); sig <= 8*setSize; sig++ {
-		var current, standard [4]uintptr // struct sigaction, which starts with the handler
-		_, _, _ = unix.RawSyscall6(unix.SYS_RT_SIGACTION, sig, 0, uintptr(unsafe.Pointer(&current)), setSize, 0, 0)
-		if current[0] == ignore {
-			_, _, _ = unix.RawSyscall6(unix.SYS_RT_SIGACTION, sig, uintptr(unsafe.Pointer(&standard)), 0, setSize, 0, 0)
+	const ignore = 1 // SIG_IGN
+	for sig := 1; sig <= numSignals; sig++ {
+		if sigaction(sig, nil)[0] == ignore {
+			sigaction(sig, new(signalAction))
 		}
 	}
 	_ = unix.PthreadSigmask(unix.SIG_SETMASK, new(unix.Sigset_t), nil)

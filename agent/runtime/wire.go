@@ -40,7 +40,7 @@ type message struct {
 
 type (
 	started struct{ PID int }
-	exited  struct{ Code int }
+	exited  struct{ Code, Signal int }
 )
 
 // A failure is an error in a message.

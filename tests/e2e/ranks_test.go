@@ -73,7 +73,7 @@ func TestRanksShareAndLeave(t *testing.T) {
 		h := newHost(t, user)
 		stop := func(r *running, signal syscall.Signal, want int) {
 			t.Helper()
-			if err := r.Process.Signal(signal); err != nil || r.end(t) != want {
+			if err := r.Process.Signal(signal); err != nil || r.end(t) != want || r.ProcessState.Exited() != (want < 128) {
 				t.Errorf("after %v: %v, %v; %s", signal, err, r.ProcessState, r.err.String())
 			}
 		}
@@ -95,6 +95,7 @@ func TestRanksShareAndLeave(t *testing.T) {
 
 		h.muster("run", ref+"-missing", "id").expectFailure(t, 125, "-missing")
 		h.muster("run", ref, "missing").expectFailure(t, 127, "missing")
+		h.program("sh", "-c", `ulimit -Sn 500; exec "$@"`, "sh", binary, "run", "--runtime=builtin", ref, "sh", "-c", "ulimit -n").expect(t, "500\n")
 		if _, s := h.reported(ref, "id"); len(s.Layers) != 1 {
 			t.Errorf("the report of a rank: %+v", s)
 		}

@@ -26,7 +26,7 @@ type container struct {
 	close   func() (mountInfo, error)
 }
 
-// Run runs the request and returns the command's exit code.
+// Run runs the request and returns the command's exit code. A rank dies of the signal that killed its command.
 func Run(ctx context.Context, r Request) (int, error) {
 	if launcher, ok := serverOf(os.Args[0]); ok {
 		return 0, serveRanks(r, launcher)
@@ -54,6 +54,9 @@ func Run(ctx context.Context, r Request) (int, error) {
 	if r.Report != "" {
 		result := report{info.Summary, info.Stats, ready.Seconds(), time.Since(began).Seconds(), code}
 		err = errors.Join(err, result.write(r.Report))
+	}
+	if p.rank && err == nil {
+		c.session.RaiseSignal()
 	}
 	return code, r.named(err)
 }
