@@ -8,9 +8,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
-	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/cmd/muster/internal/doctor"
 	"github.com/muster-hpc/muster/tests/images"
 )
 
@@ -37,14 +36,14 @@ func TestDoctor(t *testing.T) {
 		{"a full disk", "mkdir full && mount -t tmpfs -o size=1m none full", "store", "fail", "full", []string{"--store-dir", "full/store"}},
 		{"no files left", "mkdir none && mount -t tmpfs -o size=1g,nr_inodes=1 none none", "store", "fail", "0 files left", []string{"--store-dir", "none/store"}},
 		{"no agent", "", "agent", "fail", "no agent answers", nil},
-		{"no mtab", "cp -a /etc etc && rm etc/mtab && mount --bind etc /etc", "umount", "warn", "cannot take their mounts away", nil},
+		{"no mtab", "cp -a /etc etc && rm etc/mtab && mount --bind etc /etc", "umount", "warn", "cannot unmount", nil},
 		{"no keys", "", "keys", "fail", "no such file", nil},
 		{"an interface that is not there", "", "network", "fail", "eth77", []string{"--network-control", "eth77"}},
 		{"a registry that nothing leads to", "true", "registry", "fail", "10.255.255.1", []string{"10.255.255.1:5000/a:1"}},
 		{"a registry that the agent may not ask", "", "registry", "fail", "agent.registry-networks", []string{ref}},
 		{"a registry that no image may come from", "", "registry", "fail", "agent.registries", []string{"--agent-registries", "ghcr.io", ref}},
 		{"a registry", "", "registry", "ok", "answers", []string{"--agent-registry-networks", "127.0.0.0/8", ref}},
-		{"no image", "", "registry", "note", "no registry was asked", nil},
+		{"no image", "", "registry", "note", "no registry was checked", nil},
 	} {
 		t.Run(x.name, func(t *testing.T) {
 			reg.Clear()
@@ -70,13 +69,13 @@ func TestDoctor(t *testing.T) {
 			if !errors.As(err, &exit) || exit.ExitCode() != exitOther { // without an agent something always fails
 				t.Errorf("%v", err)
 			}
-			var all []checked
+			var all doctor.Report
 			if err := json.Unmarshal(out, &all); err != nil {
 				t.Fatalf("%v: %s", err, out)
 			}
 			found := false
 			for _, f := range all {
-				if f.Level != levelOK && f.Remedy == "" {
+				if f.Level != "ok" && f.Remedy == "" {
 					t.Errorf("no remedy: %+v", f)
 				}
 				found = found || f.What == x.what && f.Level == x.level && strings.Contains(f.Text+f.Remedy, x.text)
@@ -92,27 +91,7 @@ func TestDoctor(t *testing.T) {
 func TestDoctorWithoutAgent(t *testing.T) {
 	c := newCLI(t, 0, images.RunConfig{})
 	out, err := c.command("doctor", "--json", "--agent-socket", c.dir+"/none.sock", "--cluster-keys", c.dir+"/none").Output()
-	if err != nil || !strings.Contains(string(out), "this host has no agent") {
+	if err != nil || !strings.Contains(string(out), "this node has no agent") {
 		t.Errorf("%v: %s", err, out)
-	}
-}
-
-func TestClocksApart(t *testing.T) {
-	for want, clocks := range map[string][]control.Clock{
-		"":                                     {{Host: "b", Ahead: time.Second}, {Host: "c", Ahead: -time.Second}},
-		"fail this host's clock":               {{Host: "b", Ahead: -time.Hour}, {Host: "c", Ahead: -time.Hour}},
-		"warn that of c is 1h0m0s ahead of it": {{Host: "b"}, {Host: "c", Ahead: time.Hour}},
-		"warn that of b is 6s behind it":       {{Host: "b", Ahead: -6 * time.Second}},
-	} {
-		var d doctor
-		d.apart(clocks)
-		got := ""
-		for _, f := range d.all {
-			got += f.Level + " " + f.Text
-		}
-		level, text, _ := strings.Cut(want, " ")
-		if !strings.HasPrefix(got, level) || !strings.Contains(got, text) || want == "" && got != "" {
-			t.Errorf("%v: %q, want %q", clocks, got, want)
-		}
 	}
 }

@@ -262,6 +262,11 @@ housekeeping = { path = "/usr/libexec/flux/cmd/flux-run-housekeeping", allowed-e
 `,
 }
 
+var prologOnly = map[string]string{
+	"system/conf.d/system.toml": "exec.imp = '/imp'\n[job-manager]\nplugins = [ { load = 'perilog.so' } ]\nprolog.per-rank = true\n",
+	"imp/conf.d/imp.toml":       "run.prolog.path = '/usr/libexec/flux/cmd/flux-run-prolog'\n",
+}
+
 func with(have map[string]string, path, text string) map[string]string {
 	have = maps.Clone(have)
 	have[path] = text
@@ -293,10 +298,20 @@ func TestFiles(t *testing.T) {
 				"system/conf.d/a.toml":      "job-manager = { epilog = { command = [\"/mine\"] } }\n",
 				"imp/conf.d/imp.toml":       "[run.prolog]\n",
 			},
-			"shell/lua.d/muster.lua system/conf.d/muster.toml",
-			[]string{"[job-manager.housekeeping]"},
-			[]string{"plugins", "prolog"},
+			"shell/lua.d/muster.lua", nil, nil,
 			[]string{"perilog.so", "/opt/hooks/prolog", "per-rank = true to [job-manager.prolog]", "/opt/hooks/epilog", "per-rank = true to [job-manager.epilog]", "[run] tables"},
+		},
+		{
+			"an IMP with a prolog and no epilog", prologOnly, "shell/lua.d/muster.lua", nil, nil,
+			[]string{"prolog stays disabled", "[run.epilog]", "[run.housekeeping]"},
+		},
+		{
+			"the same, after the epilog's note was followed",
+			with(prologOnly, "imp/conf.d/imp.toml", prologOnly["imp/conf.d/imp.toml"]+"run.epilog.path = '/opt/hooks/epilog'\n"),
+			"shell/lua.d/muster.lua system/conf.d/muster.toml system/prolog.d/muster",
+			[]string{"[job-manager.epilog]"},
+			[]string{"housekeeping"},
+			[]string{"[run.housekeeping]"},
 		},
 		{
 			"as Flux's guide for administrators has it", guide,
@@ -405,6 +420,8 @@ func TestCheck(t *testing.T) {
 		{"root may not ask", strings.ReplaceAll(imp, "true", "false"), nil, fine, ours, []string{"warn root may not ask"}},
 	} {
 		have := map[string]string{"system/conf.d/exec.toml": x.exec}
+		site := site
+		site.Launchers = true
 		files, _, _ := site.Files(have)
 		maps.Copy(have, files)
 		if x.change != nil {

@@ -1,144 +1,138 @@
 package flux
 
 import (
-	"encoding/json"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 )
 
-// A Site is where things are on an instance's nodes; the same on all of them.
+// A Site holds the paths of an installation, which are the same on all nodes.
 type Site struct {
 	Muster string // the program
-	Config string // its configuration; empty: where it looks by itself
+	Config string // its configuration; empty: the default
 	Jobs   string // hooks.jobs
-	Hooks  string // directory of the scripts below
+	Hooks  string // directory of Scripts
 	Plugin string // the shell plug-in
-	Flux   string // directory of Flux's configuration, /etc/flux
+	Flux   string // Flux's configuration directory, /etc/flux
+	// Launchers makes the instance's configuration tolerate nodes that lack the hooks, instead of draining them.
+	Launchers bool
 }
 
-// quote makes a path one word of sh.
-func quote(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'" }
-
-// command is muster with its configuration, for sh.
-func (s Site) command() string {
-	if s.Config == "" {
-		return quote(s.Muster)
-	}
-	return quote(s.Muster) + " --config " + quote(s.Config)
+// Ours lists every file that Files may return.
+var Ours = []string{
+	dropIn("prolog"), dropIn("epilog"), dropIn("housekeeping"),
+	privileged + "/muster.toml", rc + "/muster.lua", system + "/muster.toml",
 }
 
-// Scripts are the hooks, by file name. They are sh, because most jobs have no image and must not pay for the start of a larger program. None of
-// them fails without muster: that would drain the node.
-func (s Site) Scripts() map[string]string {
-	const head = "#!/bin/sh\n# Written by 'muster install flux', which also takes it away. A job without an image ends in this file.\n"
-	there := "[ -x " + quote(s.Muster) + ` ] || { echo "muster: not installed on this node" >&2; exit 0; }` + "\n"
-	run := func(hook string) string { return "exec " + s.command() + " hook flux " + hook + "\n" }
-	// The image stands in the jobspec, as a key: what users write in a string has a backslash before its quotes. Without an answer the shell
-	// plug-in looks for itself. FLUX_EXEC_PATH tells where flux is when the IMP has made PATH short.
-	asked := `PATH="$PATH:${FLUX_EXEC_PATH%%:*}/../../../bin"
-case "$(flux job info "$FLUX_JOB_ID" jobspec)" in
-*'"muster":'*) ;;
-*) exit 0 ;;
-esac
-`
-	// The prolog's note is called after the ID with an f, whichever it is spelled with here.
-	noted := `id="${FLUX_JOB_ID#ƒ}"
-[ -e ` + quote(s.Jobs) + `/flux-f"${id#f}" ] || exit 0
-`
-	return map[string]string{
-		"prolog":       head + asked + there + run("prolog"),
-		"epilog":       head + noted + there + run("epilog"),
-		"housekeeping": head + there + run("housekeeping"),
-	}
-}
-
-// Rc is the shell's initialisation for the plug-in, for lua.d. Where its file is missing, jobs that ask for an image end, and others do not notice.
-func (s Site) Rc() string {
-	conf := "muster = " + strconv.Quote(s.Muster)
-	if s.Config != "" {
-		conf += ", config = " + strconv.Quote(s.Config)
-	}
-	return fmt.Sprintf(`-- Written by 'muster install flux', which also takes it away.
-local file = %s
-local f = io.open (file)
-if f then
-  f:close ()
-  plugin.load { file = file, conf = { %s } }
-elseif shell.options.muster or shell.info.jobspec.attributes.system.muster or os.getenv ("MUSTER_IMAGE") then
-  shell.die ("muster: " .. file .. " is missing on this node: the job's tasks are not run outside of their image")
-end
-`, strconv.Quote(s.Plugin), conf)
-}
-
-// Ours are all files that Files may name.
-var Ours = []string{dropIn("prolog"), dropIn("epilog"), dropIn("housekeeping"), privileged + "/muster.toml", rc + "/muster.lua", system + "/muster.toml"}
-
-// Files are what to add beneath Flux, by path: configuration, and scripts in "….d" for sites whose hooks run all scripts of a directory. have is what the
-// site has there already (Configs), by the same paths: tables that it has are left to it, and notes say what to do about each. Hooks go through the IMP
-// where jobs do.
+// Files returns the files to add under Flux's directory, given those that the site has (Configs), both by relative
+// path. The site's own tables stay as they are; notes say what the administrator has to add to them.
 //
-// Flux merges its files table by table, but an array of ours would take the place of the site's. The IMP does not even merge tables.
+// Flux merges its files table by table, but an array replaces the site's. The IMP does not even merge tables.
 func (s Site) Files(have map[string]string) (files map[string]string, notes []string, err error) {
 	conf, err := readConf(have, system)
 	if err != nil {
 		return nil, nil, err
 	}
-	root, err := readConf(have, privileged)
+	imp, err := readConf(have, privileged)
 	if err != nil {
 		return nil, nil, err
 	}
-	files = map[string]string{rc + "/muster.lua": s.Rc()}
-	const ours = "# Written by 'muster install flux', which also takes it away.\n"
-	imp, text := conf.in("exec")["imp"] != nil, ""
+	var systemText, impText string
 	if loaded, listed := conf.perilog(); !listed {
-		text += "[job-manager]\nplugins = [ { load = \"perilog.so\" } ]\n"
+		systemText = "[job-manager]\nplugins = [ { load = \"perilog.so\" } ]\n"
 	} else if !loaded {
 		notes = append(notes, `add { load = "perilog.so" } to plugins of [job-manager]: it runs prologs and epilogs`)
 	}
-	run, owners := "", "[ \"flux\" ]"
-	if users, ok := root.in("exec")["allowed-users"].([]any); ok { // an IMP that refuses to run a prolog costs every node its place
-		b, err := json.Marshal(users)
-		if err != nil {
-			return nil, nil, err
-		}
-		owners = string(b)
+	files = map[string]string{rc + "/muster.lua": s.Rc()}
+	hooks := []wiring{s.wire("prolog", conf, imp, have), s.wire("epilog", conf, imp, have), s.wire("housekeeping", conf, imp, have)}
+	if hooks[0].runs && !hooks[1].runs && !hooks[2].runs { // nothing would release what the prolog mounts
+		hooks[0] = wiring{notes: []string{"muster's prolog stays disabled until its epilog can run; meanwhile job shells mount and release images"}}
 	}
-	for _, h := range []struct{ name, more string }{
-		{"prolog", "per-rank = true\ntimeout = \"5m\"\n"}, {"epilog", "per-rank = true\ntimeout = \"5m\"\n"}, {"housekeeping", ""},
-	} {
-		script, hook := filepath.Join(s.Hooks, h.name), conf.in("job-manager", h.name)
-		scripts := imp && hook["command"] == nil && runsAll(root, h.name) && have[own(h.name)] == ""
-		if scripts {
+	for _, h := range hooks {
+		systemText, impText, notes = systemText+h.system, impText+h.imp, append(notes, h.notes...)
+		if h.dropIn {
 			files[dropIn(h.name)] = s.Scripts()[h.name]
 		}
-		if hook != nil {
-			if !scripts {
-				notes = append(notes, fmt.Sprintf("[job-manager.%s] is there already: call %s at the end of what it runs", h.name, script))
-			}
-			if hook["per-rank"] != true && h.more != "" {
-				notes = append(notes, fmt.Sprintf("add per-rank = true to [job-manager.%s]: it has to run on every node of a job", h.name))
-			}
-			continue
-		}
-		text += "[job-manager." + h.name + "]\n" + h.more
-		if !imp {
-			text += "command = [ " + strconv.Quote(script) + " ]\n"
-		}
-		if !scripts {
-			run += "[run." + h.name + "]\npath = " + strconv.Quote(script) + "\nallowed-users = " + owners + "\nallowed-environment = [ \"FLUX_*\" ]\n"
-		}
 	}
-	if text != "" {
-		files[system+"/muster.toml"] = ours + text
-	}
-	if imp && run != "" {
-		if root["run"] != nil {
-			notes = append(notes, "the IMP has [run] tables already, and takes them from one file only: add these there:\n"+run)
-		} else {
-			files[privileged+"/muster.toml"] = ours + run
+	for dir, text := range map[string]string{system: systemText, privileged: impText} {
+		if text != "" {
+			files[dir+"/muster.toml"] = "# " + writtenBy + text
 		}
 	}
 	return files, notes, nil
+}
+
+// A wiring is what it takes to have Flux run one of muster's hooks.
+type wiring struct {
+	name        string
+	system, imp string // tables for the instance and for the IMP
+	dropIn      bool
+	runs        bool // without further work by the administrator
+	notes       []string
+}
+
+func (s Site) wire(name string, conf, imp table, have map[string]string) wiring {
+	w := wiring{name: name}
+	script, hook, impPath := filepath.Join(s.Hooks, name), conf.in("job-manager", name), first(conf.in("exec")["imp"])
+	viaIMP, run := impPath != "" && hook["command"] == nil, imp.in("run", name)
+	switch {
+	case viaIMP && runsAll(imp, name) && have[own(name)] == "":
+		w.dropIn, w.runs = true, true
+	case program(hook["command"]) == script, viaIMP && first(run["path"]) == script,
+		hook != nil && strings.Contains(have[own(name)], script):
+		w.runs = true
+	case hook != nil:
+		w.notes = append(w.notes, fmt.Sprintf("[job-manager.%s] is the site's own: call %s at the end of its script", name, script))
+	case !viaIMP:
+		w.runs = true
+	case imp["run"] == nil:
+		w.imp, w.runs = impTable(name, script, imp), true
+	default: // enabling a hook that the IMP refuses would drain every node
+		w.notes = append(w.notes, "the IMP reads its [run] tables from one file: put this one beside the site's, "+
+			"on every node, and install again:\n"+impTable(name, script, imp))
+	}
+	perRank := name != "housekeeping"
+	if hook != nil && perRank && hook["per-rank"] != true {
+		w.notes = append(w.notes, fmt.Sprintf("add per-rank = true to [job-manager.%s]: it must run on every node of a job", name))
+	}
+	if hook != nil || !w.runs {
+		return w
+	}
+	w.system = "[job-manager." + name + "]\n"
+	if perRank {
+		w.system += "per-rank = true\ntimeout = \"5m\"\n"
+	}
+	command := []string{script}
+	if viaIMP {
+		command = []string{impPath, "run", name} // Flux's default
+	}
+	if s.Launchers {
+		command = s.launcher(name, command)
+	}
+	if s.Launchers || !viaIMP {
+		w.system += "command = [ " + tomlStrings(command) + " ]\n"
+	}
+	return w
+}
+
+// impTable lets the users who may start jobs through the IMP run a hook as root.
+func impTable(name, script string, imp table) string {
+	owners := []string{"flux"}
+	if users, ok := imp.in("exec")["allowed-users"].([]any); ok {
+		owners = nil
+		for _, u := range users {
+			owners = append(owners, first(u))
+		}
+	}
+	return fmt.Sprintf("[run.%s]\npath = %q\nallowed-users = [%s]\nallowed-environment = [ \"FLUX_*\" ]\n", name, script, tomlStrings(owners))
+}
+
+func tomlStrings(list []string) string {
+	list = slices.Clone(list)
+	for i, s := range list {
+		list[i] = strconv.Quote(s)
+	}
+	return strings.Join(list, ", ")
 }

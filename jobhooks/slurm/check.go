@@ -1,7 +1,9 @@
 package slurm
 
 import (
+	"cmp"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -10,72 +12,139 @@ import (
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
 
-// again is the remedy for most.
-const again = "run 'muster install slurm' (--dry-run shows what it does)"
+const reinstall = "run 'muster install slurm' (--dry-run shows the changes)"
 
-// Check looks at slurm.conf and plugstack.conf, with what they include. runs says why a program cannot be executed, read reads a file.
+// Check is Cluster.Check for an unknown version of Slurm.
 func Check(conf, plugstack string, runs func(path string) error, read func(path string) ([]byte, error)) (found jobhooks.Findings) {
-	get := func(key string) string { return Setting([]byte(conf), key) }
-	for _, k := range []struct{ name, without, broken string }{
-		{"Prolog", "no image is mounted before a job's first step", "Slurm drains a node for that"},
-		{"Epilog", "images stay mounted after their jobs", "Slurm drains a node for that"},
-		{"TaskProlog", "on a node without the plug-in a task would run outside of its image", "no task can start"},
-	} {
-		path := get(k.name)
-		if path == "" {
-			found.Add(jobhooks.Fail, again, "slurm.conf has no %s: %s", k.name, k.without)
-			continue
-		}
-		if strings.ContainsAny(path, "*?[") { // Slurm takes a pattern too
-			continue
-		}
-		if err := runs(path); err != nil {
-			found.Add(jobhooks.Fail, "copy the scripts to every node: "+again, "%s: %v: %s", k.name, err, k.broken)
-		} else if own, err := read(path); err == nil && !jobhooks.Calls(own) {
-			found.Add(jobhooks.Warn, "call muster's at its end: 'muster install slurm --dry-run' names it", "%s=%s is the site's own and does not call muster's: %s", k.name, path, k.without)
-		}
-	}
-	if get("PrologSlurmctld") == "" {
-		found.Add(jobhooks.Warn, again, "slurm.conf has no PrologSlurmctld: a job with a wrong image name is held only when its nodes have been waiting for it")
-	}
-	if missing := lacks(get("PrologFlags"), "Alloc"); len(missing) > 0 {
-		found.Add(jobhooks.Fail, "add PrologFlags=Alloc,DeferBatch", "PrologFlags has no Alloc: the prologs of a job's other nodes run at its first step only, one after the other nodes have fetched")
-	}
-	if n, err := strconv.ParseUint(get("PrologEpilogTimeout"), 10, 16); err != nil || n == 65534 {
-		found.Add(jobhooks.Warn, "set PrologEpilogTimeout=120", "PrologEpilogTimeout is not set: a hook that hangs holds its node for ever")
-	} else if n < 5 {
-		found.Add(jobhooks.Warn, "set PrologEpilogTimeout=120", "PrologEpilogTimeout is %d s: prologs have to give up so early that every first start waits in its step", n)
-	}
-	line := ""
-	for l := range strings.Lines(plugstack) {
-		if f := strings.Fields(l); len(f) > 1 && (f[0] == "optional" || f[0] == "required") && strings.Contains(filepath.Base(f[1]), "muster") {
-			line = l
-		}
-	}
-	f := strings.Fields(line)
-	switch {
-	case line == "":
-		found.Add(jobhooks.Fail, again, "plugstack.conf does not name the plug-in: srun has no --image")
-	case f[0] == "required":
-		found.Add(jobhooks.Warn, "make it 'optional': steps with an image end on a node without the plug-in either way", "plugstack.conf has the plug-in as required: where its file is missing, slurmd and srun do not start at all")
-	}
-	if line != "" {
-		if _, err := read(f[1]); err != nil {
-			found.Add(jobhooks.Fail, "copy the plug-in to every node, or take its line out of plugstack.conf", "the plug-in: %v", err)
-		}
-	}
-	if strings.Contains(plugstack, "pyxis") && get("TaskProlog") != "" {
-		if _, err := read(EnrootMounts); err != nil {
-			found.Add(jobhooks.Fail, again, "pyxis: Slurm runs TaskProlog in its containers, and enroot does not show it there: every step with --container-image ends (%v)", err)
-		}
-	}
-	return found
+	return Cluster{Conf: conf, Plugstack: plugstack}.Check(runs, read)
 }
 
-// spare is the memory of a node, in MB, that jobs should leave to what runs beside them.
-const spare = 512
+// Check examines the configuration as a node sees it. runs says why a program cannot be executed, read reads a file.
+func (c Cluster) Check(runs func(path string) error, read func(path string) ([]byte, error)) jobhooks.Findings {
+	k := checker{Cluster: c, runs: runs, read: read}
+	k.hook("Prolog", jobhooks.Warn, "no image is mounted before a job's first step", "Slurm drains this node")
+	k.hook("Epilog", jobhooks.Warn, "images stay mounted after their jobs", "Slurm drains this node")
+	if line := c.plugin("muster"); line == nil || line[0] != "required" {
+		k.hook("TaskProlog", jobhooks.Fail, "on a node without the plug-in, tasks would run outside their image", "no task can start")
+	}
+	if c.Get("PrologSlurmctld") == "" {
+		k.Add(jobhooks.Warn, reinstall, "slurm.conf has no PrologSlurmctld: nodes do not prefetch, and wait for invalid images")
+	}
+	if len(lacks(c.Get("PrologFlags"), "Alloc")) > 0 {
+		k.Add(jobhooks.Warn, "add PrologFlags=Alloc,DeferBatch while no jobs are running",
+			"PrologFlags has no Alloc: a node mounts a job's image only at its first step")
+	}
+	k.timeouts()
+	k.plugstack()
+	k.namespaces()
+	return k.Findings
+}
 
-// CheckMemory looks at what slurm.conf leaves on a node of so many MB to other programs than jobs.
+type checker struct {
+	Cluster
+	jobhooks.Findings
+	runs func(path string) error
+	read func(path string) ([]byte, error)
+}
+
+// hook checks that the programs of a key can run, and reports at level if none calls muster's.
+func (k *checker) hook(key, level, without, broken string) {
+	programs := k.Programs(key)
+	if len(programs) == 0 {
+		k.Add(jobhooks.Fail, reinstall, "slurm.conf has no %s: %s", key, without)
+		return
+	}
+	var foreign []string
+	for _, path := range programs {
+		if strings.ContainsAny(path, "*?[") {
+			continue
+		}
+		if err := k.runs(path); err != nil {
+			k.Add(jobhooks.Fail, reinstall, "%s: %v: %s", key, err, broken)
+			continue
+		}
+		text, err := k.read(path)
+		if err == nil && !jobhooks.Calls(text) {
+			foreign = append(foreign, path)
+		}
+	}
+	if len(foreign) == len(programs) {
+		k.Add(level, "call muster's at its end: 'muster install slurm --dry-run' prints the line",
+			"%s=%s does not call muster's: %s", key, strings.Join(foreign, ","), without)
+	}
+}
+
+// minTimeout is the shortest useful timeout for hooks, in seconds.
+const minTimeout = 8
+
+func (k *checker) timeouts() {
+	keys := []string{"PrologTimeout", "EpilogTimeout"}
+	for i, key := range keys {
+		if k.Get(key) == "" {
+			keys[i] = "PrologEpilogTimeout"
+		}
+	}
+	for _, key := range slices.Compact(keys) {
+		if n, err := strconv.ParseUint(k.Get(key), 10, 16); err != nil || n == 65534 {
+			k.Add(jobhooks.Warn, "set "+key+"=120, or more if the site's hooks need it", "%s is not set: a hook that hangs blocks its node", key)
+		} else if n < minTimeout {
+			k.Add(jobhooks.Warn, "set "+key+"=120", "%s is %d s: hooks have too little time to mount and release images", key, n)
+		}
+	}
+}
+
+func (k *checker) plugstack() {
+	path, args := k.Plugin()
+	if path == "" {
+		k.Add(jobhooks.Fail, reinstall, "plugstack.conf does not name the plug-in: srun has no --image")
+		return
+	}
+	hasTaskProlog := k.Get("TaskProlog") != ""
+	if k.plugin("muster")[0] == "required" && hasTaskProlog {
+		k.Add(jobhooks.Warn, "make it 'optional' and let TaskProlog guard the image",
+			"the plug-in is required in plugstack.conf: where it is missing or stale, slurmd and srun do not start")
+	}
+	if _, err := k.read(path); err != nil {
+		k.Add(jobhooks.Fail, reinstall, "the plug-in: %v", err)
+	}
+	switch {
+	case !k.HasPyxis():
+	case args["pyxis"] == "1":
+		k.Add(jobhooks.Fail, "remove pyxis, or run 'muster install slurm --pyxis=false'", "both pyxis and muster register --container-image")
+	case hasTaskProlog && k.taskPrologBreaksPyxis():
+		k.Add(jobhooks.Fail, "upgrade Slurm, or remove TaskProlog and "+reinstall, "on Slurm %s, any TaskProlog makes pyxis steps fail", k.Version)
+	case hasTaskProlog:
+		if _, err := k.read(EnrootMounts); err != nil {
+			k.Add(jobhooks.Fail, reinstall, "enroot does not mount TaskProlog into containers, so pyxis steps fail: %v", err)
+		}
+	}
+}
+
+var reShared = regexp.MustCompile(`(?im)^[^#\n]*\bshared\s*[:=]\s*["']?(true|yes|1)\b`)
+
+// namespaces checks that a per-job mount namespace receives the images that are mounted after it was created.
+func (k *checker) namespaces() {
+	kind := cmp.Or(k.Get("NamespaceType"), k.Get("JobContainerType"))
+	file, setting := "job_container.conf", "Shared=true"
+	switch filepath.Base(kind) {
+	case "linux":
+		file, setting = "namespace.yaml", "shared: true"
+	case "tmpfs":
+	default:
+		return
+	}
+	text, _ := k.read(k.Path(file))
+	pluginInside := k.Version >= release2511 || k.Get("NamespaceType") != "" ||
+		hasFlag(k.Get("SlurmdParameters"), "contain_spank") || hasFlag("true,yes,1", Setting(text, "EntireStepInNS"))
+	if pluginInside && !reShared.Match(text) {
+		k.Add(jobhooks.Fail, "set '"+setting+"' in "+k.Path(file), "%s hides images that are mounted after a job has started", kind)
+	}
+}
+
+// reservedMB is the memory that jobs should leave to system services.
+const reservedMB = 512
+
+// CheckMemory warns if slurm.conf gives jobs all the memory of a node that has total MB.
 func CheckMemory(conf, node string, total int64) (found jobhooks.Findings) {
 	var lines []string
 	for l := range strings.Lines(conf) {
@@ -91,8 +160,9 @@ func CheckMemory(conf, node string, total int64) (found jobhooks.Findings) {
 	}
 	all := []byte(strings.Join(lines, "\n"))
 	most, err := strconv.ParseInt(Setting(all, "RealMemory"), 10, 64)
-	if err == nil && Setting(all, "MemSpecLimit") == "" && most > total-spare {
-		found.Add(jobhooks.Warn, "add MemSpecLimit=1024 to the node's line in slurm.conf", "jobs may take all of the node's memory (RealMemory=%d of %d MB): the kernel then ends jobs, the agent or the server of a mount", most, total)
+	if err == nil && Setting(all, "MemSpecLimit") == "" && most > total-reservedMB {
+		found.Add(jobhooks.Warn, "add MemSpecLimit=1024 to the node's line in slurm.conf",
+			"jobs may take all of the node's memory (RealMemory=%d of %d MB): the OOM killer may then kill jobs, the agent or a mount", most, total)
 	}
 	return found
 }

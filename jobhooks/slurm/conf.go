@@ -3,45 +3,69 @@ package slurm
 import (
 	"fmt"
 	"path/filepath"
+	"regexp"
 	"strings"
 )
 
-// lines are those of slurm.conf as Slurm reads them: without comments, and one where a backslash has the next go on.
+var (
+	reComment = regexp.MustCompile(`(^|[^\\])#.*`)
+	rePair    = regexp.MustCompile(`([\w.]+)\s*=\s*(?:"([^"]*)"|(\S*))`)
+)
+
+// lines calls each for the logical lines of slurm.conf: without comments, and joined after a backslash.
 func lines(conf []byte, each func(string)) {
 	whole := ""
-	for line := range strings.Lines(string(conf)) {
-		line, _, _ = strings.Cut(strings.TrimRight(line, "\r\n"), "#")
-		if before, more := strings.CutSuffix(line, `\`); more {
-			whole += before
-			continue
+	for line := range strings.Lines(strings.TrimPrefix(string(conf), "\ufeff")) {
+		if strings.Contains(line, "#") {
+			line = strings.ReplaceAll(reComment.ReplaceAllString(line, "$1"), `\#`, "#")
 		}
-		each(strings.TrimSpace(whole + line))
-		whole = ""
+		line, continued := strings.CutSuffix(strings.TrimRight(line, " \t\r\n"), `\`)
+		if whole += line; !continued {
+			each(strings.TrimSpace(whole))
+			whole = ""
+		}
 	}
 	each(strings.TrimSpace(whole))
 }
 
-// Setting is a key of slurm.conf, or empty. Keys have no case, values with spaces have quotes; the last line that has the key counts. Files that conf
-// includes are not read: see Whole.
-func Setting(conf []byte, key string) (value string) {
+// Settings returns every value of a key of slurm.conf, in order. Keys are case-insensitive, and a line may have several.
+// Included files are not read: see Whole.
+func Settings(conf []byte, key string) (values []string) {
+	key = strings.ToLower(key)
 	lines(conf, func(line string) {
-		k, v, ok := strings.Cut(line, "=")
-		if !ok || !strings.EqualFold(strings.TrimSpace(k), key) {
+		if !strings.Contains(strings.ToLower(line), key) {
 			return
 		}
-		v = strings.TrimSpace(v)
-		if quoted, ok := strings.CutPrefix(v, `"`); ok {
-			v, _, _ = strings.Cut(quoted, `"`)
+		for _, pair := range rePair.FindAllStringSubmatch(line, -1) {
+			name := strings.ToLower(pair[1])
+			if name == key {
+				values = append(values, pair[2]+pair[3])
+			}
+			if name == "nodename" || name == "partitionname" { // the rest describes that node or partition
+				return
+			}
 		}
-		value = v
 	})
-	return value
+	return values
+}
+
+// Setting returns the last value of a key, which is the one that counts for most keys, or "".
+func Setting(conf []byte, key string) string {
+	if values := Settings(conf, key); len(values) > 0 {
+		return values[len(values)-1]
+	}
+	return ""
+}
+
+// hasFlag reports whether a comma-separated list contains flag.
+func hasFlag(list, flag string) bool {
+	return strings.Contains(","+strings.ToLower(list)+",", ","+strings.ToLower(flag)+",")
 }
 
 // maxIncludes bounds files that include each other.
-const maxIncludes = 100
+const maxIncludes = 1000
 
-// Whole is slurm.conf with the files that it includes in their places. read reads one.
+// Whole returns slurm.conf with each included file in its place. read reads a file.
 func Whole(file string, read func(path string) ([]byte, error)) ([]byte, error) {
 	var b strings.Builder
 	files := 0
@@ -54,13 +78,16 @@ func Whole(file string, read func(path string) ([]byte, error)) ([]byte, error) 
 		if err != nil {
 			return err
 		}
-		for line := range strings.Lines(string(text)) {
+		for line := range strings.Lines(strings.TrimPrefix(string(text), "\ufeff")) {
 			f := strings.Fields(line)
 			if len(f) < 2 || !strings.EqualFold(f[0], "include") {
 				b.WriteString(line)
 				continue
 			}
-			path := strings.ReplaceAll(f[1], "%c", strings.ToLower(Setting([]byte(b.String()), "ClusterName")))
+			path := f[1]
+			if strings.Contains(path, "%c") {
+				path = strings.ReplaceAll(path, "%c", strings.ToLower(Setting([]byte(b.String()), "ClusterName")))
+			}
 			if !filepath.IsAbs(path) {
 				path = filepath.Join(filepath.Dir(file), path)
 			}
@@ -75,14 +102,20 @@ func Whole(file string, read func(path string) ([]byte, error)) ([]byte, error) 
 	return []byte(b.String()), err
 }
 
-// The lines that part ours from a site's own.
+// The markers around muster's block. beginNL says that the site's text did not end with a newline.
 const (
 	begin   = "# muster: begin (written by 'muster install slurm', removed by 'muster install slurm --undo')\n"
 	beginNL = "# muster: begin, with the new line before it (written by 'muster install slurm', removed by 'muster install slurm --undo')\n"
 	end     = "# muster: end\n"
 )
 
-// AddLines is conf, which has none, with lines of ours in a block at its end.
+// The markers as editors may have saved them.
+var (
+	reBegin = regexp.MustCompile(`(?m)^\x{feff}?[ \t]*# muster: begin(,?).*\n?`)
+	reEnd   = regexp.MustCompile(`(?m)^[ \t]*# muster: end[ \t\r]*$\n?`)
+)
+
+// AddLines appends muster's block to conf, which must not have one.
 func AddLines(conf, ours string) string {
 	switch {
 	case ours == "":
@@ -93,18 +126,26 @@ func AddLines(conf, ours string) string {
 	return conf + begin + ours + end
 }
 
-// Remove is conf without our block, byte for byte what the site wrote. It fails when somebody has taken the block's last line away.
-func Remove(conf string) (string, error) {
-	for _, mark := range []string{"\n" + beginNL, begin} {
-		before, rest, found := strings.Cut(conf, mark)
-		if !found {
-			continue
-		}
-		_, after, found := strings.Cut(rest, end)
-		if !found {
-			return conf, fmt.Errorf("the line %q is gone that ends what muster has written: put it back behind the last line that is muster's", strings.TrimSpace(end))
-		}
-		return before + after, nil
+// Split separates conf into the site's text, byte for byte, and the lines of muster's block.
+func Split(conf string) (site, ours string, err error) {
+	from := reBegin.FindStringSubmatchIndex(conf)
+	if from == nil {
+		return conf, "", nil
 	}
-	return conf, nil
+	before, rest := conf[:from[0]], conf[from[1]:]
+	to := reEnd.FindStringIndex(rest)
+	if to == nil {
+		return conf, "", fmt.Errorf("end marker %q is missing: restore it after the last line of the muster block", strings.TrimSpace(end))
+	}
+	after := rest[to[1]:]
+	if addedNewline := from[3] > from[2]; addedNewline && after == "" {
+		before = strings.TrimSuffix(before, "\n")
+	}
+	return before + after, strings.ReplaceAll(rest[:to[0]], "\r\n", "\n"), nil
+}
+
+// Remove returns conf without muster's block.
+func Remove(conf string) (string, error) {
+	site, _, err := Split(conf)
+	return site, err
 }

@@ -1,0 +1,103 @@
+// Package doctor checks whether jobs can start in images on this node. Where it can, it tries what a job needs instead
+// of inspecting settings: it mounts a file system, calls the agent and the registry, and on request submits a job.
+package doctor
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"slices"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/jobhooks"
+)
+
+// Options say what to check.
+type Options struct {
+	Config     *config.Config
+	ConfigFile string // empty: the default
+	Version    string
+	Origin     origin.Options
+	Remedy     func(error) string // advice for a registry's error
+	Images     []string
+	Job        bool     // run a job in each image
+	JobArgs    []string // for srun or flux submit
+}
+
+// A Check is one line of a Report.
+type Check struct {
+	What   string `json:"what"`
+	Level  string `json:"level"`
+	Text   string `json:"text"`
+	Remedy string `json:"remedy,omitempty"`
+}
+
+// The values of Check.Level, besides "ok".
+const (
+	note = "note"        // not checked, or good to know
+	warn = jobhooks.Warn // costs time, or will fail later
+	fail = jobhooks.Fail // jobs with an image do not work
+)
+
+// A Report is the result of all checks.
+type Report []Check
+
+// Failed reports whether any check failed.
+func (r Report) Failed() bool {
+	return slices.ContainsFunc(r, func(c Check) bool { return c.Level == fail })
+}
+
+// Print writes a line for each check and each remedy.
+func (r Report) Print(w io.Writer) {
+	for _, c := range r {
+		fmt.Fprintf(w, "%-4s  %-9s  %s\n", c.Level, c.What, c.Text)
+		if c.Remedy != "" {
+			fmt.Fprintf(w, "%15s  -> %s\n", "", c.Remedy)
+		}
+	}
+}
+
+type doctor struct {
+	Options
+	node   string    // the name in the certificate, once it is read
+	submit submitter // of the first scheduler found
+	report Report
+}
+
+// Run runs all checks.
+func Run(ctx context.Context, o Options) Report {
+	d := doctor{Options: o}
+	f := Probe(ctx, o.Version)
+	d.kernel(f)
+	d.fuse(f)
+	d.clock()
+	d.cache()
+	if d.expectsAgent() {
+		d.certificate()
+		d.network()
+		d.agent(ctx)
+	} else {
+		d.add(note, "agent", "run 'muster setup node' if jobs are to use images here",
+			"this node has no agent, configuration or certificate; 'muster run' and 'muster mount' need none")
+	}
+	d.slurm(ctx)
+	d.flux(ctx)
+	d.containerd()
+	for _, image := range o.Images {
+		d.registry(ctx, image)
+		if o.Job {
+			d.job(ctx, image)
+		}
+	}
+	if len(o.Images) == 0 {
+		d.add(note, "registry", "muster doctor IMAGE", "no image was given, so no registry was checked")
+	}
+	return d.report
+}
+
+func (d *doctor) add(level, what, remedy, format string, args ...any) {
+	d.report = append(d.report, Check{what, level, fmt.Sprintf(format, args...), remedy})
+}
+
+func (d *doctor) ok(what, format string, args ...any) { d.add("ok", what, "", format, args...) }

@@ -1,0 +1,236 @@
+package install
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/muster-hpc/muster/jobhooks/slurm"
+)
+
+// ErrNodesFirst means that the node's files are installed, but that editing slurm.conf now could drain other nodes.
+var ErrNodesFirst = errors.New("slurm.conf was not changed: with this Slurm configuration, jobs would fail on nodes " +
+	"without muster. Install it on all nodes, then repeat this command with --nodes-ready")
+
+// A slurmConf is the state of a cluster's configuration before a change.
+type slurmConf struct {
+	in                 SlurmInstallation
+	site               slurm.Cluster // without muster's blocks
+	block, pluginBlock string        // of slurm.conf and plugstack.conf
+	running            string        // the controller's configuration; empty if it is down
+}
+
+func (s Slurm) readConf(ctx context.Context, in SlurmInstallation) (conf slurmConf, err error) {
+	conf.in = in
+	if s.Configless && !exists(in.Conf) {
+		return conf, nil
+	}
+	if conf.site, err = in.siteCluster(); err != nil {
+		return conf, fmt.Errorf("read Slurm's configuration (--conf): %w", err)
+	}
+	if _, conf.block, err = readBlock(in.Conf); err != nil {
+		return conf, err
+	}
+	if _, conf.pluginBlock, err = readBlock(plugstackPath(conf.site)); err != nil {
+		return conf, err
+	}
+	if conf.running, err = in.Running(ctx, conf.site); err != nil && !IsController(conf.site) && (s.Configless || conf.block != "") {
+		err = nil // a node image has no munged, and the controller has already made the decisions
+	}
+	return conf, err
+}
+
+var reLauncher = regexp.MustCompile(`(?m)=(/\S*)/muster(-prolog|-epilog|[-/]task-prolog)(-ctld)?$`)
+
+// launcherDir returns the directory for launchers, or "" if slurm.conf is to name the hooks themselves: because the
+// site chose their directory, or because an existing block does.
+func (s Slurm) launcherDir(conf slurmConf) string {
+	if s.Configless || s.Site.Hooks != SlurmHooks {
+		return ""
+	}
+	if m := reLauncher.FindStringSubmatch(conf.block); m != nil {
+		return m[1]
+	}
+	if strings.Contains(conf.block, s.Site.Hooks+"/prolog") {
+		return ""
+	}
+	if _, err := os.Readlink(conf.in.Conf); err == nil && !conf.site.Configless() {
+		if target, err := filepath.EvalSymlinks(conf.in.Conf); err == nil {
+			return filepath.Dir(target) // the directory that nodes share
+		}
+	}
+	return conf.site.Dir
+}
+
+// configure writes the launchers, then the blocks that name them.
+func (s Slurm) configure(ctx context.Context, c *Change, conf slurmConf) error {
+	s.Site.Launchers, s.Site.Pyxis = s.launcherDir(conf), strings.Contains(conf.pluginBlock, " pyxis=1")
+	if s.Pyxis != nil {
+		s.Site.Pyxis = *s.Pyxis
+	}
+	if s.Site.Pyxis && conf.site.HasPyxis() {
+		return errors.New("pyxis is loaded and owns the --container options: remove it from plugstack.conf, or use --pyxis=false")
+	}
+	keys := slices.DeleteFunc(s.Site.Keys(), func(k slurm.Key) bool {
+		if k.Name == "PrologFlags" && conf.site.Get(k.Name) == "" && !conf.mayAddAlloc(ctx) {
+			c.Note("PrologFlags=%s is left out, because running jobs would fail. It makes starts faster: "+
+				"repeat this command on the controller when no jobs are running", k.Value)
+			return true
+		}
+		return filepath.IsAbs(k.Value) && conf.callsHook(k)
+	})
+	plan := s.Site.Plan(conf.site, keys)
+	c.Notes = append(c.Notes, plan.Notes...)
+	if plan.NodesFirst && s.Site.Launchers != "" && conf.running != "" && conf.pluginBlock == "" && !s.NodesReady {
+		return ErrNodesFirst
+	}
+	for _, path := range slices.Sorted(maps.Keys(plan.Launchers)) {
+		if err := c.Write(path, plan.Launchers[path], 0o755); err != nil {
+			return err
+		}
+	}
+	// A node leaves an existing copy alone: the directory may be shared and read-only.
+	if guard := filepath.Join(plan.GuardDir, "task-prolog"); plan.GuardDir != "" && (!exists(guard) || IsController(conf.site)) {
+		program, err := ReadOptional(filepath.Join(s.Site.Hooks, "task-prolog"))
+		if err == nil && program == "" { // a dry run has not written it
+			c.Files = append(c.Files, File{Path: guard, Action: written})
+		} else if err == nil {
+			err = errors.Join(c.Write(guard, program, 0o755), s.linkJobs(c, plan.GuardDir))
+		}
+		if err != nil {
+			return err
+		}
+	}
+	if err := setBlock(c, conf.in.Conf, plan.Conf); err != nil {
+		return err
+	}
+	return setBlock(c, plugstackPath(conf.site), plan.Plugstack)
+}
+
+// callsHook reports whether the site runs a hook by its own means.
+func (conf slurmConf) callsHook(k slurm.Key) bool {
+	call := regexp.MustCompile(`(?m)^[^#\n]*` + regexp.QuoteMeta(k.Value) + `([^-\w]|$)`)
+	for _, pattern := range conf.site.Programs(k.Name) {
+		paths, _ := filepath.Glob(pattern)
+		for _, path := range paths {
+			target, _ := filepath.EvalSymlinks(path)
+			text, _ := ReadOptional(path)
+			if target == k.Value || call.MatchString(text) && !strings.Contains(text, "Written by 'muster install") {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// mayAddAlloc reports whether PrologFlags=Alloc can be enabled. A slurmd with that flag refuses the steps of any job
+// that the controller started without it.
+func (conf slurmConf) mayAddAlloc(ctx context.Context) bool {
+	if strings.Contains(slurm.Setting([]byte(conf.block), "PrologFlags")+slurm.Setting([]byte(conf.running), "PrologFlags"), "Alloc") {
+		return true
+	}
+	if conf.running == "" {
+		return conf.block == "" || IsController(conf.site)
+	}
+	if !IsController(conf.site) {
+		return false
+	}
+	jobs, err := conf.submitTimes(ctx)
+	return err == nil && len(jobs) == 0
+}
+
+// submitTimes returns the Unix time at which each unfinished job was submitted.
+func (conf slurmConf) submitTimes(ctx context.Context) (times []int64, err error) {
+	if conf.running == "" {
+		return nil, nil
+	}
+	out, err := conf.in.Run(ctx, "squeue", "--all", "--noheader", "--states=PD,R,S,CF,CG", "--format=%V")
+	for _, field := range strings.Fields(out) {
+		t, _ := strconv.ParseInt(field, 10, 64) // unknown counts as old
+		times = append(times, t)
+	}
+	return times, err
+}
+
+// keptFor starts the block that undo leaves for unfinished jobs.
+const keptFor = "# Kept for jobs submitted until Unix time %d\n"
+
+// undo removes the blocks. While jobs remain that may have asked for an image, it keeps the TaskProlog that stops them
+// from running on the host, and the Epilog that releases their mounts.
+func (conf slurmConf) undo(ctx context.Context, c *Change) error {
+	jobs, err := conf.submitTimes(ctx)
+	if err != nil {
+		return err
+	}
+	until := time.Now().Unix()
+	_, _ = fmt.Sscanf(conf.block, keptFor, &until)
+	keep := ""
+	if len(jobs) > 0 && slices.Min(jobs) <= until {
+		for line := range strings.Lines(conf.block) {
+			if strings.HasPrefix(line, "TaskProlog=") || strings.HasPrefix(line, "Epilog=") {
+				keep += line
+			}
+		}
+		if strings.HasPrefix(conf.pluginBlock, "required") {
+			c.Note("cancel queued jobs that use an image: without the plug-in and a TaskProlog, they would run on the host")
+		}
+	}
+	if keep != "" {
+		keep = fmt.Sprintf(keptFor, until) + keep
+		c.Note("TaskProlog and Epilog stay for the jobs that are already queued: repeat --undo when those have finished")
+	}
+	if err := setBlock(c, plugstackPath(conf.site), ""); err != nil {
+		return err
+	}
+	return setBlock(c, conf.in.Conf, keep)
+}
+
+// readBlock returns the site's part of a file and muster's.
+func readBlock(path string) (site, block string, err error) {
+	text, err := ReadOptional(path)
+	if err != nil {
+		return "", "", err
+	}
+	if strings.ContainsRune(text, 0) {
+		return "", "", fmt.Errorf("%s is not UTF-8 text", path)
+	}
+	if site, block, err = slurm.Split(text); err != nil {
+		err = fmt.Errorf("%s: %w", path, err)
+	}
+	return site, block, err
+}
+
+// setBlock replaces muster's block in a file. A file that muster created is removed with its block.
+func setBlock(c *Change, path, block string) error {
+	site, was, err := readBlock(path)
+	switch {
+	case err != nil:
+		return err
+	case block == was:
+		c.Files = append(c.Files, File{Path: path, Action: unchanged})
+		return nil
+	case site+block == "" && !wasEmpty(path):
+		return c.Remove(path)
+	}
+	return c.Edit(path, slurm.AddLines(site, block))
+}
+
+// wasEmpty reports whether a backup shows that the site had the file, with nothing in it.
+func wasEmpty(path string) bool {
+	if target, err := filepath.EvalSymlinks(path); err == nil {
+		path = target
+	}
+	backups, _ := filepath.Glob(path + backupInfix + "*")
+	return slices.ContainsFunc(backups, func(b string) bool {
+		st, err := os.Stat(b)
+		return err == nil && st.Size() == 0
+	})
+}

@@ -1,0 +1,92 @@
+package flux
+
+import (
+	"fmt"
+	"path/filepath"
+	"strconv"
+	"strings"
+)
+
+// quote makes s one word of sh.
+func quote(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'" }
+
+const (
+	writtenBy = "Written by 'muster install flux'.\n"
+
+	// exitUnlessImage ends a prolog whose job has no muster key; inside a string, the quotes would be escaped. The IMP
+	// resets PATH, but FLUX_EXEC_PATH still leads to flux.
+	exitUnlessImage = `PATH="$PATH:${FLUX_EXEC_PATH%%:*}/../../../bin"
+case "$(flux job info "$FLUX_JOB_ID" jobspec)" in
+*'"muster":'*) ;;
+*) exit 0 ;;
+esac
+`
+	// rejectJob fails the job without draining the node. The exception sends SIGTERM to the job's prologs.
+	rejectJob = `trap '' TERM
+flux job raise --type=muster --severity=0 --message="muster is not installed on node $(uname -n)" "$FLUX_JOB_ID"
+exit 0
+`
+	// launch starts the sh script of a launcher: $0 is a hook, and the arguments are the command that runs it.
+	launch = `[ -x "$0" ] && exec "$@"` + "\n"
+)
+
+// Scripts returns the hooks by file name. They are shell scripts so that jobs without an image do not pay for starting
+// muster. Flux drains a node whose hook fails, so the only failure they pass on is the prolog's exit code 1: the node
+// cannot mount images.
+func (s Site) Scripts() map[string]string {
+	const head = "#!/bin/sh\n# " + writtenBy
+	command := quote(s.Muster)
+	if s.Config != "" {
+		command += " --config " + quote(s.Config)
+	}
+	// sh runs a trap only while it waits for a background job.
+	run := func(hook string) string {
+		return "[ -x " + quote(s.Muster) + ` ] || { echo "muster: not installed on this node" >&2; exit 0; }` + "\n" +
+			"trap 'kill $!; wait; exit 0' TERM\n" + command + " hook flux " + hook + " &\nwait $!\n"
+	}
+	guard := "if [ ! -r " + quote(filepath.Join(s.Flux, rc, "muster.lua")) + " ]; then\n" + rejectJob + "fi\n"
+	// The job's record is named with "f", whichever way the ID is spelled here.
+	exitUnlessRecord := `id="${FLUX_JOB_ID#ƒ}"` + "\n[ -e " + quote(s.Jobs) + `/flux-f"${id#f}" ] || exit 0` + "\n"
+	return map[string]string{
+		"prolog":       head + exitUnlessImage + guard + run("prolog") + "[ $? != 1 ]\n",
+		"epilog":       head + exitUnlessRecord + run("epilog") + "exit 0\n",
+		"housekeeping": head + run("housekeeping") + "exit 0\n",
+	}
+}
+
+// launcher wraps the command of a hook, so that a node without muster rejects jobs with an image and runs all others.
+func (s Site) launcher(hook string, command []string) []string {
+	otherwise := "exit 0\n"
+	if hook == "prolog" {
+		otherwise = exitUnlessImage + rejectJob
+	}
+	return append([]string{"/bin/sh", "-c", launch + otherwise, filepath.Join(s.Hooks, hook)}, command...)
+}
+
+// program returns the program that a hook's command runs, looking through a launcher.
+func program(command any) string {
+	if list, ok := command.([]any); ok && len(list) > 4 && strings.HasPrefix(first(list[2]), launch) {
+		return first(list[4])
+	}
+	return first(command)
+}
+
+// Rc returns the job shell's lua.d file. It loads the plug-in; if that is missing or does not load, it fails the jobs
+// that ask for an image, and no others.
+func (s Site) Rc() string {
+	conf := "muster = " + strconv.Quote(s.Muster)
+	if s.Config != "" {
+		conf += ", config = " + strconv.Quote(s.Config)
+	}
+	return fmt.Sprintf(`-- %slocal file = %q
+local inherited = (os.getenv (%q) or "") ~= ""
+if shell.options.muster ~= nil or shell.info.jobspec.attributes.system.muster ~= nil or inherited then
+  local f = io.open (file)
+  if not f then
+    shell.die ("muster: " .. file .. " is missing on this node: refusing to run the job outside its image")
+  end
+  f:close ()
+  plugin.load { file = file, conf = { %s } }
+end
+`, writtenBy, s.Plugin, VarImage, conf)
+}
