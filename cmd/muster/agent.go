@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"net/netip"
 	"os"
 	"strings"
 	"time"
@@ -13,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/daemon"
+	"github.com/muster-hpc/muster/cmd/muster/internal/enroll"
 	"github.com/muster-hpc/muster/cmd/muster/internal/topology"
 	"github.com/muster-hpc/muster/peer"
 )
@@ -67,20 +67,11 @@ func (a *app) agent(cmd *cobra.Command) (err error) {
 	ctx, stop := context.WithCancel(cmd.Context())
 	defer stop()
 	if a.cfg.Cluster.Issuer != "" {
-		go a.renew(ctx, o.Identity, d.Agent())
+		go enroll.KeepRenewed(ctx, a.cfg.Cluster.Issuer, a.cfg.Cluster.Keys, o.Identity, d.ReloadKeys)
 	}
 	go a.hookRunner().Serve(ctx)
 	return d.Run(ctx, signals)
 }
-
-func (a *app) mayBeStaged(ref string) error     { return daemon.AllowImage(&a.cfg, ref) }
-func (a *app) mayAsk(node string) bool          { return daemon.IsSeed(&a.cfg, node) }
-func (a *app) registryNetworks() []netip.Prefix { return daemon.RegistryNetworks(&a.cfg) }
-
-var (
-	matches   = daemon.Matches
-	localAddr = daemon.LocalAddr
-)
 
 func (a *app) agentInit() *cobra.Command {
 	var hosts string

@@ -214,6 +214,12 @@ func TestFluxStep(t *testing.T) {
 	if got := step(`{"attributes":{"system":{"muster":{"image":"none"}}}}`, "MUSTER_JOB=flux-f9", "MUSTER_IMAGE=a"); got != "host no image\n" {
 		t.Errorf("on the host within: %q", got)
 	}
+	if got := step(strings.Replace(broker, "a/b:1", "none", 1), "MUSTER_JOB=flux-f9", "MUSTER_IMAGE=a"); got != "env MUSTER_IMAGE=\nhost no image\n" {
+		t.Errorf("a nested instance on the host: %q", got)
+	}
+	if got := step(`{"attributes":{"system":{"muster":{"imgae":"a"}}}}`); got != "fail muster.imgae=\"a\": unknown option\n" {
+		t.Errorf("a misspelled option: %q", got)
+	}
 	if got := step(`{"attributes":{"system":{"muster":{"image":"a b"}}}}`); !strings.HasPrefix(got, "fail not an image") {
 		t.Errorf("a wrong image: %q", got)
 	}

@@ -97,6 +97,7 @@ it mounts the image at once and fetches what the program reads while it runs.
 
 Settings come from flags, MUSTER_… variables and /etc/muster/agent.yaml, in this order:
 'muster help config' lists them. 'muster help exit-codes' lists the exit codes.`,
+		Version:       version,
 		SilenceErrors: true,
 		SilenceUsage:  true,
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
@@ -125,6 +126,7 @@ Settings come from flags, MUSTER_… variables and /etc/muster/agent.yaml, in th
 		a.statusCommand(),
 		a.hookCommand(),
 		a.importerCommand(),
+		a.setupCommand(),
 		a.installCommand(),
 		a.doctorCommand(),
 		a.cacheCommand(),
@@ -135,6 +137,7 @@ Settings come from flags, MUSTER_… variables and /etc/muster/agent.yaml, in th
 		a.similarityCommand(),
 		a.demoCommand(),
 		a.versionCommand(),
+		manCommand(),
 		exitCodesTopic(),
 		configTopic(),
 	)

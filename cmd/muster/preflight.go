@@ -2,8 +2,6 @@ package main
 
 import (
 	"errors"
-	"os"
-	"path/filepath"
 
 	"github.com/spf13/cobra"
 
@@ -35,22 +33,4 @@ The exit code is 0 if all images can be used; otherwise see 'muster help exit-co
 	c.Flags().Var(&o.Link, "link", "rate of the link to the registry, such as 10Gbit/s; a bare number is Mbit/s")
 	a.jsonFlag(c)
 	return c
-}
-
-// How bad a finding is.
-const (
-	levelNote = "note" // good to know
-	levelWarn = "warn" // it will work, slower or with more space than need be
-	levelFail = "fail" // it will not work
-)
-
-// existing is dir or the nearest directory above it that exists.
-func existing(dir string) string {
-	for dir != "/" && dir != "." {
-		if _, err := os.Stat(dir); err == nil {
-			break
-		}
-		dir = filepath.Dir(dir)
-	}
-	return dir
 }

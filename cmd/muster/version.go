@@ -43,13 +43,6 @@ func (a *app) versionCommand() *cobra.Command {
 	return c
 }
 
-func orNone(s string) string {
-	if s == "" {
-		return "none"
-	}
-	return s
-}
-
 // jsonFlag gives c --json.
 func (a *app) jsonFlag(c *cobra.Command) {
 	c.Flags().BoolVar(&a.json, "json", false, "print the result as JSON")

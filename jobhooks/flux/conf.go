@@ -7,6 +7,8 @@ import (
 	"slices"
 
 	"github.com/pelletier/go-toml/v2"
+
+	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
 
 // A table is one of a configuration, parsed.
@@ -97,4 +99,18 @@ func first(command any) string {
 	}
 	s, _ := command.(string)
 	return s
+}
+
+// Leader returns the host of rank 0 according to the files of a system instance (Configs), or "".
+func Leader(have map[string]string) string {
+	conf, _ := readConf(have, system)
+	hosts, _ := conf.in("bootstrap")["hosts"].([]any)
+	if len(hosts) == 0 {
+		return ""
+	}
+	entry, _ := hosts[0].(map[string]any)
+	if names, err := hostlist.ExpandAll(first(entry["host"])); err == nil && len(names) > 0 {
+		return names[0]
+	}
+	return ""
 }

@@ -1,20 +1,18 @@
-// Package flux reads what Flux says of a job, and says verdicts in Flux's language.
+// Package flux parses what Flux says about a job, and generates and checks Flux's configuration.
 //
-//	prolog        on each node (perilog.so, per-rank), as root through the IMP or as the instance's owner without it: the image is mounted, or
-//	              the job is told why not
-//	shell plug-in on each node, as the user, before the job's tasks: they enter the image (shell/muster.c)
-//	epilog        on each node: what the job had is released
-//	housekeeping  on each node, off the job's record: what an epilog that was killed has left
-//	watch         on one host: bad references and early staging, from the job manager's journal
+//	prolog        on each node, as root through the IMP or else as the instance owner: mounts the image, or fails the job
+//	shell plug-in on each node, as the user: moves the tasks into the container (shell/muster.c)
+//	epilog        on each node: releases the job's images
+//	housekeeping  on each node: releases what a killed epilog left
+//	watch         on one node: rejects invalid requests and prefetches, from the job manager's journal
 //
-// Flux gives its hooks a job's ID only. The image stands in the jobspec, attributes.system.muster or -o muster.…, and the nodes in R; both are
-// asked for with "flux job info". What failures cost was seen on 0.88: a prolog that exits with anything but 0 fails the job and drains the
-// node; one that raises an exception on the job and exits with 0 fails the job alone. There is no queueing again in Flux, so what may go away
-// by itself is left to the job's first step, which tries again for longer.
+// Hooks receive only a job ID, and get the jobspec and R with "flux job info". A prolog that exits with an error fails
+// the job and drains the node; one that raises an exception and exits with 0 fails only the job. Flux cannot requeue, so
+// transient failures are left to the job shell, which retries for longer.
 //
-// Why the journal and not a jobtap plug-in: that is loaded into the job manager, has to be built for each release, and a fault in it ends the
-// whole instance. What it could do more, holding a job until its image is there, the shell plug-in does on the nodes.
+// The watcher is not a jobtap plug-in because that would have to be built for each release, and a fault in it would end
+// the whole instance.
 //
-// A job that is an instance itself (flux batch, flux alloc) stays on the host, as Flux has to run there. Its image is passed on in the
-// environment of its brokers, where the shells of the jobs within find it: Flux runs no hooks for them and hands no attributes down.
+// A job that is itself an instance (flux batch, flux alloc) stays on the host. Flux runs no hooks for the jobs inside it
+// and passes no attributes down, so they inherit its options through the environment of its brokers.
 package flux

@@ -18,10 +18,11 @@ const NoImage = "none"
 
 // What an instance's brokers have in their environment for the jobs within.
 const (
-	VarJob   = "MUSTER_JOB" // the stage that the instance's image belongs to
-	VarImage = "MUSTER_IMAGE"
-	VarBind  = "MUSTER_BIND"
-	VarReady = "MUSTER_READY"
+	VarJob     = "MUSTER_JOB" // the stage that the instance's image belongs to
+	VarImage   = "MUSTER_IMAGE"
+	VarBind    = "MUSTER_BIND"
+	VarReady   = "MUSTER_READY"
+	VarOptions = "MUSTER_OPTIONS" // all other options, encoded
 )
 
 // An Ask is what a user wants: attributes.system.muster of the jobspec (--setattr=system.muster.image=REF), or the shell's options

@@ -16,19 +16,21 @@ const (
 	// exitUnlessImage ends a prolog whose job has no muster key; inside a string, the quotes would be escaped. The IMP
 	// resets PATH, but FLUX_EXEC_PATH still leads to flux.
 	exitUnlessImage = `PATH="$PATH:${FLUX_EXEC_PATH%%:*}/../../../bin"
-case "$(flux job info "$FLUX_JOB_ID" jobspec)" in
+jobspec=$(flux job info "$FLUX_JOB_ID" jobspec)
+case "$jobspec" in
 *'"muster":'*) ;;
 *) exit 0 ;;
 esac
 `
-	// rejectJob fails the job without draining the node. The exception sends SIGTERM to the job's prologs.
-	rejectJob = `trap '' TERM
-flux job raise --type=muster --severity=0 --message="muster is not installed on node $(uname -n)" "$FLUX_JOB_ID"
-exit 0
-`
+	notInstalled = "muster is not installed on node $(uname -n)"
 	// launch starts the sh script of a launcher: $0 is a hook, and the arguments are the command that runs it.
 	launch = `[ -x "$0" ] && exec "$@"` + "\n"
 )
+
+// rejectJob returns commands that fail the job without draining the node. The exception sends SIGTERM to its prologs.
+func rejectJob(message string) string {
+	return "trap '' TERM\n" + `flux job raise --type=muster --severity=0 --message="` + message + `" "$FLUX_JOB_ID"` + "\nexit 0\n"
+}
 
 // Scripts returns the hooks by file name. They are shell scripts so that jobs without an image do not pay for starting
 // muster. Flux drains a node whose hook fails, so the only failure they pass on is the prolog's exit code 1: the node
@@ -44,7 +46,8 @@ func (s Site) Scripts() map[string]string {
 		return "[ -x " + quote(s.Muster) + ` ] || { echo "muster: not installed on this node" >&2; exit 0; }` + "\n" +
 			"trap 'kill $!; wait; exit 0' TERM\n" + command + " hook flux " + hook + " &\nwait $!\n"
 	}
-	guard := "if [ ! -r " + quote(filepath.Join(s.Flux, rc, "muster.lua")) + " ]; then\n" + rejectJob + "fi\n"
+	guard := "if [ ! -r " + quote(filepath.Join(s.Flux, rc, "muster.lua")) + " ]; then\n" + rejectJob(notInstalled) + "fi\n" +
+		`case "$jobspec" in *'"initrc":'*)` + "\n" + rejectJob("muster: -o initrc would skip the plug-in: use -o userrc") + "esac\n"
 	// The job's record is named with "f", whichever way the ID is spelled here.
 	exitUnlessRecord := `id="${FLUX_JOB_ID#ƒ}"` + "\n[ -e " + quote(s.Jobs) + `/flux-f"${id#f}" ] || exit 0` + "\n"
 	return map[string]string{
@@ -58,7 +61,7 @@ func (s Site) Scripts() map[string]string {
 func (s Site) launcher(hook string, command []string) []string {
 	otherwise := "exit 0\n"
 	if hook == "prolog" {
-		otherwise = exitUnlessImage + rejectJob
+		otherwise = exitUnlessImage + rejectJob(notInstalled)
 	}
 	return append([]string{"/bin/sh", "-c", launch + otherwise, filepath.Join(s.Hooks, hook)}, command...)
 }

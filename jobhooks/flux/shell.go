@@ -19,7 +19,7 @@ type Shell struct {
 // ParseShell reads one.
 func ParseShell(b []byte) (s Shell, err error) {
 	if err = json.Unmarshal(b, &s); err != nil {
-		err = fmt.Errorf("%w: what the shell says of itself: %w", jobhooks.ErrEnvironment, err)
+		err = fmt.Errorf("%w: job information: %w", jobhooks.ErrEnvironment, err)
 	}
 	return s, err
 }
@@ -30,22 +30,30 @@ func (s *Shell) Env(name string) (v string) {
 	return v
 }
 
-// Wants is the job that the shell starts tasks of, and what it asked for. instance reads the environment of the brokers: what a job
-// within an instance does not say itself, it has from there. Job is then the outer one's, whose epilog releases it.
-func (s *Shell) Wants(instance func(string) string, parse func(string) error) (j jobhooks.Job, a Ask, err error) {
+// Place returns the job whose tasks the shell starts, with its nodes. instance reads the brokers' environment: inside an
+// instance that has an image, the ID is that of the outer job, whose epilog releases the images.
+func (s *Shell) Place(instance func(string) string) (j jobhooks.Job, err error) {
 	j = jobhooks.Job{Scheduler: "flux", ID: s.Job.String()}
-	if j.Hosts, j.Here, err = s.R.hosts(s.Rank); err != nil {
+	if outer := instance(VarJob); outer != "" {
+		scheduler, id, _ := strings.Cut(outer, "-")
+		if (scheduler != "flux" && scheduler != "slurm") || id == "" || strings.Trim(id, digits+"0") != "" {
+			return j, fmt.Errorf("%w: %s is %.40q", jobhooks.ErrEnvironment, VarJob, outer)
+		}
+		j.Scheduler, j.ID = scheduler, id
+	}
+	j.Hosts, j.Here, err = s.R.hosts(s.Rank)
+	return j, err
+}
+
+// Wants is Place with the job's image, bind mounts and readiness, its own or inherited from the instance.
+func (s *Shell) Wants(instance func(string) string, parse func(string) error) (j jobhooks.Job, a Ask, err error) {
+	if j, err = s.Place(instance); err != nil {
 		return j, a, err
 	}
 	if a, err = s.Spec.Ask(); err != nil {
 		return j, a, err
 	}
-	if outer := instance(VarJob); outer != "" {
-		scheduler, id, _ := strings.Cut(outer, "-")
-		if (scheduler != "flux" && scheduler != "slurm") || id == "" || strings.Trim(id, digits+"0") != "" {
-			return j, a, fmt.Errorf("%w: %s is %.40q", jobhooks.ErrEnvironment, VarJob, outer)
-		}
-		j.Scheduler, j.ID = scheduler, id
+	if instance(VarJob) != "" {
 		if a.Image == "" {
 			a.Image = instance(VarImage)
 			a.Ready = instance(VarReady)

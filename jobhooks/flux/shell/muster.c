@@ -1,13 +1,10 @@
-// Flux's shell plug-in: the tasks of a job that asked for an image (-o muster.image=REF, --setattr=system.muster.image=REF) enter it.
+// The Flux shell plug-in. It moves the tasks of a job with -o muster.image=REF into their container.
 //
-//  1. shell.init (as the user, once per job and node): whatever looks like an image is asked for, "muster hook flux step" is told what the shell
-//     knows, and answers with variables for the tasks and the namespaces of a root (../../enter/enter.h), or that the job stays on the host.
-//  2. task.exec (in each task, between fork and exec) joins them.
+//  1. shell.init (as the user, once per job and node) sends the shell's job information to "muster hook flux step". That
+//     answers with environment variables and namespaces (../../enter/enter.h), or says that the job runs on the host.
+//  2. task.exec (in each task, between fork and exec) joins the namespaces.
 //
-// A job for which that fails does not start any task. One that asks for nothing costs a look at a string.
-// Everything that decides anything is in muster, where it is tested.
-//
-// It is loaded by lua.d/muster.lua, which 'muster install flux' writes:
+// If either fails, no task runs. All decisions are made in muster. lua.d/muster.lua loads the plug-in:
 //
 //	plugin.load { file = "/usr/lib/muster/flux_muster.so", conf = { muster = "/usr/bin/muster", config = "/etc/muster/agent.yaml" } }
 
@@ -19,21 +16,33 @@
 #include <flux/shell.h>
 
 static struct enter root = { .muster = "/usr/bin/muster", .scheduler = "flux", .user_ns = -1, .mount_ns = -1 };
-static char *why; // muster's last word when it failed
+static char *why; // muster's error message
 
-// said does what one line of muster says.
+// Variables that each task sets to the value of another.
+static struct {
+	char *name, *from;
+} copies[8];
+static size_t ncopies;
+
+// said handles one line of muster's answer.
 static void said(void *to, const char *kind, char *text)
 {
-	char *value;
+	char *value = strchr(text, '=');
 
 	if (!strcmp(kind, "say")) {
 		shell_log("%s", text);
 	} else if (!strcmp(kind, "fail")) {
 		free(why);
 		why = strdup(text);
-	} else if (!strcmp(kind, "env") && (value = strchr(text, '='))) {
+	} else if (!strcmp(kind, "unset")) {
+		flux_shell_unsetenv(to, text);
+	} else if (!strcmp(kind, "env") && value) {
 		*value++ = 0;
-		flux_shell_setenvf((flux_shell_t *)to, 1, text, "%s", value);
+		flux_shell_setenvf(to, 1, text, "%s", value);
+	} else if (!strcmp(kind, "copy") && value) {
+		if (ncopies == sizeof copies / sizeof *copies || !(copies[ncopies].name = strndup(text, value - text)) ||
+		    !(copies[ncopies++].from = strdup(value + 1)))
+			shell_die(1, "cannot set %s", text);
 	}
 }
 
@@ -41,10 +50,10 @@ static int shell_init(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *ar
 {
 	flux_shell_t *shell = flux_plugin_get_shell(p);
 	char *info = NULL, *line = NULL;
-	int failed;
+	int failed, local = 0;
 
-	if (flux_shell_get_info(shell, &info) < 0) {
-		shell_die(1, "flux_shell_get_info: %s", strerror(errno));
+	if (flux_shell_get_info(shell, &info) < 0 || flux_shell_rank_info_unpack(shell, -1, "{s:i}", "ntasks", &local) < 0) {
+		shell_die(1, "cannot read the job's information: %s", strerror(errno));
 		return -1;
 	}
 	// An instance's brokers have the image of the jobs within in their environment. In a string this key would have a backslash.
@@ -52,7 +61,8 @@ static int shell_init(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *ar
 		free(info);
 		return 0;
 	}
-	failed = asprintf(&line, "%s\n", info) < 0 || enter_ask(&root, environ, line, said, shell);
+	failed = asprintf(&line, "{\"local_ntasks\":%d,%s\n", local, info + 1) < 0 ||
+		 enter_ask(&root, environ, line, said, shell);
 	free(info);
 	free(line);
 	if (failed) {
@@ -77,6 +87,16 @@ static int task_exec(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *arg
 
 	if (root.user_ns < 0)
 		return 0;
+	for (size_t i = 0; i < ncopies; i++) {
+		flux_cmd_t *cmd = flux_shell_task_cmd(flux_shell_current_task(flux_plugin_get_shell(p)));
+		const char *value = flux_cmd_getenv(cmd, copies[i].from);
+
+		if (value)
+			flux_cmd_setenvf(cmd, 1, copies[i].name, "%s", value);
+	}
+	// Saving makes the task a child of this process. Flux signals this one's group, and gives the child another.
+	if ((e.relay = e.save != NULL))
+		setpgid(0, 0);
 	e.user_ns = from_shell(root.user_ns);
 	e.mount_ns = from_shell(root.mount_ns);
 	enter_join(&e, "of the job", NULL);

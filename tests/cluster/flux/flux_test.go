@@ -1,6 +1,5 @@
-// Package flux runs the hooks and the shell plug-in of Flux as Flux does, on one host with a real agent, a real registry and a real image. Flux itself
-// is in no Debian package: its place take the environments, the jobspec and the resources that a real one (flux-core 0.88) gave its hooks,
-// a "flux" that answers from them, and a shell (jobhooks/flux/testdata/standin) that starts tasks as flux-shell does.
+// Package flux tests muster under Flux. TestRealFlux runs whenever flux is on PATH. TestFlux injects failures into the
+// hooks on one node: it replays what flux-core 0.88 gave them, and starts tasks with jobhooks/flux/testdata/standin.
 package flux
 
 import (
@@ -32,7 +31,7 @@ func TestMain(m *testing.M) { os.Exit(run(m)) }
 var long = os.Getenv("MUSTER_LONG") != ""
 
 func run(m *testing.M) int {
-	if !long {
+	if _, err := exec.LookPath("flux"); err != nil && !long {
 		return m.Run()
 	}
 	dir, err := os.MkdirTemp("", "muster-flux-")
@@ -628,6 +627,7 @@ devices: [{name: "0", containerEdits: {env: [FAKE_DEVICE=0], deviceNodes: [{path
 			t.Errorf("a dry run: %s", out)
 		}
 		n.install("--undo")
+		n.install("--purge")
 		for _, dir := range []string{"etc/flux", "hooks", "flux_muster.so"} {
 			_ = filepath.WalkDir(n.path(dir), func(path string, d os.DirEntry, err error) error {
 				if err == nil && !d.IsDir() {

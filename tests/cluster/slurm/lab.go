@@ -24,6 +24,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/tests/cluster/lab"
+	"github.com/muster-hpc/muster/tests/internal/site"
 )
 
 // A User is somebody whom jobs run as. The number is also that of the group.
@@ -53,6 +54,10 @@ type Cluster struct {
 type Options struct {
 	Nodes int
 	Slurm Installation
+	// Bare leaves muster to the test: nothing is installed, no agent runs, and each host is isolated (site.Isolate).
+	Bare bool
+	// Configless has the nodes of a bare cluster get their configuration from the controller.
+	Configless bool
 	// SlurmUser runs slurmctld as the account slurm instead of root.
 	SlurmUser bool
 	Dir       string
@@ -109,20 +114,20 @@ func New(ctx context.Context, o Options) (_ *Cluster, err error) {
 			return nil, err
 		}
 	}
-	if err := c.hostFiles(o.Memory); err != nil {
+	if err := c.hostFiles(o); err != nil {
 		return nil, err
 	}
 	if err := c.configure(o); err != nil {
 		return nil, err
 	}
-	if err := c.startDaemons(ctx); err != nil {
+	if err := c.startDaemons(ctx, o); err != nil {
 		return nil, err
 	}
 	return c, nil
 }
 
 // hostFiles gives every host the lab's names and users, and its own directory at the common path.
-func (c *Cluster) hostFiles(memory bool) error {
+func (c *Cluster) hostFiles(o Options) error {
 	hosts := "127.0.0.1 localhost\n"
 	for _, h := range c.Hosts {
 		hosts += h.IP() + " " + h.Name + "\n"
@@ -146,7 +151,13 @@ func (c *Cluster) hostFiles(memory bool) error {
 	}
 	for _, h := range c.Hosts {
 		script := "set -e\n" + c.slurm.mounts()
-		if memory {
+		if o.Bare {
+			if err := site.Isolate(h, c.slurm.Root); err != nil {
+				return err
+			}
+			script = "set -e\nmkdir -m 755 /run/munge; ln -s " + c.Dir + "/munge/sock /run/munge/munge.socket.2\n"
+		}
+		if o.Memory {
 			script += fmt.Sprintf("cd %s; for d in jobs mounts; do mkdir $d; mount -t tmpfs -o mode=711 run $d; done\n", h.Dir)
 		}
 		script += fmt.Sprintf("mount --rbind %s %s\n", h.Dir, c.here)
@@ -195,7 +206,7 @@ JobAcctGatherType=jobacct_gather/none
 AccountingStorageType=accounting_storage/none
 SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU
-SchedulerParameters=nohold_on_prolog_fail,sched_interval=2,bf_interval=2
+SchedulerParameters=nohold_on_prolog_fail,sched_interval=1,bf_interval=1,batch_sched_delay=0
 MpiDefault=none
 SwitchType=switch/none
 SlurmdParameters=config_overrides
@@ -207,6 +218,9 @@ KillWait=5
 PlugStackConfig=@DIR@/etc/plugstack.conf
 PartitionName=batch Nodes=@NODES@ Default=YES MaxTime=60 State=UP
 `+o.Conf) + nodes
+	if o.Configless {
+		conf += "SlurmctldParameters=enable_configless\n"
+	}
 	if o.SlurmUser {
 		conf = strings.Replace(conf, "SlurmUser=root", "SlurmUser=slurm", 1)
 		script := `cd "$0" && touch slurmctld.log slurmctld.pid && chown slurm: state slurmctld.log slurmctld.pid`
@@ -232,6 +246,9 @@ PartitionName=batch Nodes=@NODES@ Default=YES MaxTime=60 State=UP
 		if err := errors.Join(os.MkdirAll(spool, 0o755), os.MkdirAll(tmp, 0o777), os.Chmod(tmp, 0o777|os.ModeSticky)); err != nil {
 			return err
 		}
+	}
+	if o.Bare {
+		return nil
 	}
 	return c.Install()
 }
@@ -265,6 +282,13 @@ func (c *Cluster) Muster(h *lab.Host, args ...string) (string, error) {
 	cmd.Env = c.env()
 	out, err := cmd.CombinedOutput()
 	return string(out), err
+}
+
+// Shell runs a script on a host, as root.
+func (c *Cluster) Shell(h *lab.Host, script string) (string, error) {
+	cmd := h.Command("sh", "-ec", script)
+	cmd.Env = c.env()
+	return site.Output(cmd)
 }
 
 // Jobs is hooks.jobs of every host.
@@ -304,7 +328,7 @@ func (c *Cluster) env() []string {
 	return []string{"PATH=" + c.slurm.path(), "HOME=/root", "TERM=dumb", "LC_ALL=C", "SLURM_CONF=" + filepath.Join(c.etc, "slurm.conf"), "TMPDIR=" + os.TempDir()}
 }
 
-func (c *Cluster) startDaemons(ctx context.Context) error {
+func (c *Cluster) startDaemons(ctx context.Context, o Options) error {
 	munge := filepath.Join(c.Dir, "munge")
 	key := make([]byte, 1024)
 	if _, err := rand.Read(key); err != nil {
@@ -324,13 +348,19 @@ func (c *Cluster) startDaemons(ctx context.Context) error {
 		return err
 	}
 	up := c.Nodes[:len(c.Nodes)-c.cloud]
+	var more []string
+	if o.Configless {
+		more = []string{"--conf-server", c.Ctl.Name}
+	}
 	for _, h := range up {
-		if err := c.StartNode(h); err != nil {
+		if err := c.StartNode(h, more...); err != nil {
 			return err
 		}
 	}
-	if err := c.StartAgents(ctx, c.Hosts[:1+len(up)]...); err != nil {
-		return err
+	if !o.Bare {
+		if err := c.StartAgents(ctx, c.Hosts[:1+len(up)]...); err != nil {
+			return err
+		}
 	}
 	return c.Await(ctx, 2*time.Minute, "idle nodes", func() bool {
 		out, err := c.Slurm("sinfo", "-h", "-N", "-o", "%N %T")

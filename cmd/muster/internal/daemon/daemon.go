@@ -59,9 +59,6 @@ func New(o Options) (*Daemon, error) {
 	return d, err
 }
 
-// Agent returns the daemon's agent.
-func (d *Daemon) Agent() *agent.Agent { return d.agent }
-
 // Run serves until ctx ends or a signal other than SIGHUP arrives, then drains.
 func (d *Daemon) Run(ctx context.Context, signals <-chan os.Signal) error {
 	if addr := d.o.Config.Agent.Pprof; addr != "" {

@@ -1,17 +1,18 @@
 package hooks
 
 import (
-	"bufio"
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
+	"maps"
 	"os"
 	"os/exec"
-	"path/filepath"
+	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
@@ -22,44 +23,80 @@ import (
 	"github.com/muster-hpc/muster/jobhooks/flux"
 )
 
-// FluxProlog mounts and judges. Only a node that cannot mount anything fails: Flux drains it for every other exit than 0.
+// FluxProlog mounts the job's image, or fails the job. It returns an error, for which Flux drains the node, only if the
+// node cannot mount any image.
 func (r *Runner) FluxProlog(ctx context.Context) error {
 	j, err := flux.Hook(os.Getenv)
 	if err != nil {
 		r.logf("%v", err)
 		return nil
 	}
-	// Whose epilog would not know what there is to release, leaves it to the job's shells to bring the image and take it away: a Flux of a user's own.
+	// Without a record the epilog would release nothing, so in a user's own instance the job shells do the work.
 	if os.MkdirAll(r.JobsDir, 0o711) != nil || unix.Access(r.JobsDir, unix.W_OK) != nil {
 		return nil
 	}
-	var s flux.Spec
-	if err := askFlux(ctx, &s, "job", "info", j.ID, "jobspec"); err != nil {
-		r.logf("job %s: %v: its shell looks for an image by itself", j.ID, err)
+	var spec flux.Spec
+	if err := askFlux(ctx, &spec, "job", "info", j.ID, "jobspec"); err != nil {
+		r.logf("job %s: %v: leaving the image to its shell", j.ID, err)
 		return nil
 	}
-	ask, wrong := s.Ask()
-	if wrong == nil {
-		wrong = flux.Want(&j, ask, parsesAsReference)
-	}
-	if errors.Is(wrong, jobhooks.ErrNoImage) {
+	s := step{Job: j, Dir: cmp.Or(spec.Attributes.System.Cwd, "/")}
+	_, invalid := s.configureFlux(&spec, nil)
+	if errors.Is(invalid, jobhooks.ErrNoImage) || invalid == nil && s.Image == "" {
 		return nil
 	}
 	var res flux.Resources
 	var rank int
 	err = errors.Join(askFlux(ctx, &res, "job", "info", j.ID, "R"), askFlux(ctx, &rank, "getattr", "rank"))
 	if err == nil {
-		err = flux.Place(&j, res, rank)
+		err = flux.Place(&s.Job, res, rank)
 	}
-	if err != nil { // the agent knows this host, and the job's shells know the others
+	if err != nil { // the agent knows this node, and the job's shells know the others
 		r.logf("job %s: %v", j.ID, err)
 	}
 	who, _ := accountOf(ctx, j.UID)
-	j.User, j.GID = who.name, who.gid
-	v, message := r.mountFor(ctx, j, wrong, r.PrologTimeout)
+	s.User, s.GID = who.name, who.gid
+	var mounts sync.WaitGroup
+	if invalid == nil {
+		mounts.Go(func() { r.stageMounts(ctx, s.Job, s.Options.Mounts, r.PrologTimeout) })
+	}
+	v, message := r.mountFor(ctx, s.Job, invalid, r.PrologTimeout)
+	mounts.Wait()
+	return r.tellFlux(ctx, s.Job, v, message)
+}
+
+// configureFlux applies the inherited settings and then the jobspec's, and returns both. Errors match ErrNoImage or
+// ErrImage.
+func (s *step) configureFlux(spec *flux.Spec, inherited []jobopts.Setting) ([]jobopts.Setting, error) {
+	options, err := spec.Options()
+	if err != nil {
+		return nil, err
+	}
+	var own []jobopts.Setting
+	for _, key := range slices.Sorted(maps.Keys(options)) {
+		own = append(own, jobopts.Setting{Name: "muster." + key, Value: options[key]})
+	}
+	settings := jobopts.Inherit(inherited, own)
+	s.InheritedImage = !jobopts.Has(own, "image")
+	switch {
+	case len(settings) == 0:
+		err = jobhooks.ErrNoImage
+	case jobopts.Has(own, "readonly") && jobopts.Has(own, "writable"): // a jobspec does not say which came last
+		err = errors.New("muster.readonly and muster.writable exclude each other")
+	default:
+		err = s.configure(settings)
+	}
+	if err != nil && !errors.Is(err, jobhooks.ErrNoImage) {
+		err = invalidRequest{err}
+	}
+	return settings, err
+}
+
+// tellFlux acts on a verdict.
+func (r *Runner) tellFlux(ctx context.Context, j jobhooks.Job, v jobhooks.Verdict, message string) error {
 	run, fail := flux.Tell(j, v, message)
 	if run != nil {
-		// An exception on the job ends its prologs, this one too: the command that raises it must not be cut off.
+		// An exception terminates the job's prologs, including this one, which must not interrupt the command.
 		if _, err := fluxCommand(context.WithoutCancel(ctx), run...); err != nil {
 			r.logf("%v", err)
 		}
@@ -70,7 +107,7 @@ func (r *Runner) FluxProlog(ctx context.Context) error {
 	return nil
 }
 
-// FluxEpilog releases, and never fails: that would cost the node its place for something that housekeeping, or the agent, puts right.
+// FluxEpilog releases the job's images. It never fails: housekeeping or the agent cleans up what it leaves.
 func (r *Runner) FluxEpilog(ctx context.Context) error {
 	j, err := flux.Hook(os.Getenv)
 	if err != nil {
@@ -81,7 +118,7 @@ func (r *Runner) FluxEpilog(ctx context.Context) error {
 	return nil
 }
 
-// FluxHousekeeping runs after the job is off the record, on a node that no job has. It never fails either.
+// FluxHousekeeping releases what an epilog has left, and trims the cache. It never fails.
 func (r *Runner) FluxHousekeeping(ctx context.Context) error {
 	j, err := flux.Hook(os.Getenv)
 	if err != nil {
@@ -100,55 +137,6 @@ func (r *Runner) FluxHousekeeping(ctx context.Context) error {
 		r.logf("job %s: %v", j.ID, err)
 	}
 	return nil
-}
-
-// maxShell bounds what a shell may say of itself: jobspecs carry scripts and files.
-const maxShell = 256 << 20
-
-// FluxStep is enterStep for Flux's shell plug-in, which passes on in one line what the shell knows. A job that is an instance of its own stays on
-// the host: the last line is "host" then, and the variables before it tell the shells within.
-func (r *Runner) FluxStep(ctx context.Context) error {
-	line, err := bufio.NewReader(io.LimitReader(os.Stdin, maxShell)).ReadBytes('\n')
-	if err != nil {
-		return r.enterStep(ctx, step{}, fmt.Errorf("%w: what the shell says of itself: %w", jobhooks.ErrEnvironment, err))
-	}
-	shell, err := flux.ParseShell(line)
-	if err != nil {
-		return r.enterStep(ctx, step{}, err)
-	}
-	s := step{Dir: shell.Spec.Attributes.System.Cwd, Environ: append(os.Environ(), "HOME="+shell.Env("HOME"))}
-	var ask flux.Ask
-	s.Job, ask, err = shell.Wants(os.Getenv, parsesAsReference)
-	s.UID, s.GID = uint32(os.Geteuid()), uint32(os.Getegid())
-	if errors.Is(err, jobhooks.ErrNoImage) {
-		r.tellPlugin("host", "no image")
-		return nil
-	}
-	if _, missing := os.Stat(r.recordPath(s.Stage())); missing != nil && !shell.Spec.Instance() { // no prolog has run here, so no epilog will
-		s.Release = true
-		if inner := shell.Job.String(); s.ID != inner { // others within the same instance have theirs
-			s.ID += "." + inner
-		}
-	}
-	s.Env = []string{flux.VarJob + "=" + s.Stage()}
-	if err == nil && shell.Spec.Instance() {
-		if n, err := readRecord(r.recordPath(s.Stage()) + userSuffix); err == nil && n.Rootfs != "" {
-			s.Env = append(s.Env, "MUSTER_ROOTFS="+n.Rootfs)
-		}
-		for _, e := range append(s.Env, flux.VarImage+"="+ask.Image, flux.VarBind+"="+ask.Bind, flux.VarReady+"="+ask.Ready) {
-			r.tellPlugin("env", e)
-		}
-		r.tellPlugin("host", "an instance")
-		return nil
-	}
-	// Tasks talk to their broker, and have their temporary directory there.
-	if socket, ok := strings.CutPrefix(os.Getenv("FLUX_URI"), "local://"); ok {
-		s.HostPaths = append(s.HostPaths, filepath.Dir(socket))
-	}
-	if err == nil && ask.Bind != "" {
-		s.Options, err = jobopts.Parse([]jobopts.Setting{{Name: "muster.bind", Value: ask.Bind}}, s.Dir)
-	}
-	return r.enterStep(ctx, s, err)
 }
 
 // fluxTimeout bounds one command to Flux.

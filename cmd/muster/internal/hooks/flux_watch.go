@@ -2,10 +2,11 @@ package hooks
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"io"
+	"maps"
 	"os/exec"
 	"time"
 
@@ -14,20 +15,14 @@ import (
 	"github.com/muster-hpc/muster/jobhooks/flux"
 )
 
-// early is how long an image that was brought early counts as here: arrays of jobs come with one image.
-const early = 10 * time.Minute
+// prefetchInterval is how often an image is prefetched at most: many jobs often share one.
+const prefetchInterval = 10 * time.Minute
 
-// FluxWatch reads the job manager's journal for as long as the instance lives. A job whose image is none gets its exception before it has nodes; the
-// image of every other is brought to this host while the job waits for them, and so leaves the registry once and before anybody needs it.
+// FluxWatch follows the job manager's journal until the instance ends. It fails jobs with invalid options before they
+// get nodes, and prefetches the images of the others to this node.
 func (r *Runner) FluxWatch(ctx context.Context) error {
-	path, err := exec.LookPath("flux")
-	if err != nil {
-		return err
-	}
-	cmd := exec.CommandContext(ctx, path, "python", "-c", flux.Journal)
-	cmd.Dir = "/"
-	cmd.Stderr = r.Err
-	cmd.WaitDelay = time.Second
+	cmd := exec.CommandContext(ctx, "flux", "python", "-c", flux.Journal)
+	cmd.Dir, cmd.Stderr, cmd.WaitDelay = "/", r.Err, time.Second
 	out, err := cmd.StdoutPipe()
 	if err != nil {
 		return err
@@ -35,47 +30,42 @@ func (r *Runner) FluxWatch(ctx context.Context) error {
 	if err := cmd.Start(); err != nil {
 		return err
 	}
-	brought := map[string]time.Time{}
-	lines := bufio.NewReader(out)
-	for {
+	prefetched := map[string]time.Time{}
+	for lines := bufio.NewReader(out); ; {
 		line, err := lines.ReadBytes('\n')
 		if err != nil {
-			if !errors.Is(err, io.EOF) {
-				r.logf("journal: %v", err)
-			}
 			break
 		}
-		j, err := flux.ParseSubmitted(line, parsesAsReference)
-		switch {
-		case errors.Is(err, jobhooks.ErrNoImage):
-		case errors.Is(err, jobhooks.ErrImage):
-			message := jobhooks.Message(j, jobhooks.Outcome{Text: err.Error()})
-			r.logf("job %s: %s", j.ID, message)
-			run, _ := flux.Tell(j, jobhooks.Hold, message)
-			if _, err := fluxCommand(ctx, run...); err != nil {
-				r.logf("%v", err)
-			}
-		case err != nil:
-			r.logf("%v", err)
-		case time.Since(brought[j.Image]) > early:
-			for image, at := range brought {
-				if time.Since(at) > early {
-					delete(brought, image)
-				}
-			}
-			brought[j.Image] = time.Now()
-			if err := r.prefetch(ctx, j.Image); err != nil { // private, or gone: the job's prolog says so to whom it concerns
-				r.logf("job %s: image %s: not brought early: %v", j.ID, j.Image, err)
-			}
-		}
+		r.fluxSubmitted(ctx, line, prefetched)
 	}
 	if err := cmd.Wait(); err != nil {
-		return fmt.Errorf("the journal of Flux has ended: %w", err)
+		return fmt.Errorf("reading Flux's journal: %w", err)
 	}
 	return nil
 }
 
-// prefetch has the agent fetch an image into this host's store, and does not wait.
+func (r *Runner) fluxSubmitted(ctx context.Context, line []byte, prefetched map[string]time.Time) {
+	job, err := flux.ParseShell(line) // a journal line has the same jobid and jobspec
+	if err != nil {
+		r.logf("%v", err)
+		return
+	}
+	s := step{Job: jobhooks.Job{Scheduler: "flux", ID: job.Job.String()}, Dir: cmp.Or(job.Spec.Attributes.System.Cwd, "/")}
+	maps.DeleteFunc(prefetched, func(_ string, at time.Time) bool { return time.Since(at) > prefetchInterval })
+	switch _, err := s.configureFlux(&job.Spec, nil); {
+	case errors.Is(err, jobhooks.ErrImage):
+		message := jobhooks.Message(s.Job, jobhooks.Outcome{Text: err.Error()})
+		r.logf("job %s: %s", s.ID, message)
+		_ = r.tellFlux(ctx, s.Job, jobhooks.Hold, message) // only Broken is an error
+	case err == nil && s.Image != "" && !isImageFile(s.Image) && prefetched[s.Image].IsZero():
+		prefetched[s.Image] = time.Now()
+		if err := r.prefetch(ctx, s.Image); err != nil { // the job's prolog tells the user
+			r.logf("job %s: image %s was not prefetched: %v", s.ID, s.Image, err)
+		}
+	}
+}
+
+// prefetch has the agent fetch an image into this node's cache, without waiting for it.
 func (r *Runner) prefetch(ctx context.Context, image string) error {
 	ctx, cancel := context.WithTimeout(ctx, agentTimeout)
 	defer cancel()

@@ -29,16 +29,16 @@ func Run(ctx context.Context, env []string, name string, args ...string) (string
 	return strings.TrimSpace(string(out)), err
 }
 
-// findPrefix returns the installation prefix of a program that is on PATH, or in the bin directory of one of the
-// prefixes. It returns "" if there is none.
+// findPrefix returns the installation prefix of a program, or "". It tries PATH, then the prefixes. /usr counts only as
+// one of those, because the PATH of a package manager or of systemd says nothing about which installation a site uses.
 func findPrefix(program string, prefixes ...string) string {
 	if path, err := exec.LookPath(program); err == nil {
-		if path, err = filepath.EvalSymlinks(path); err == nil {
+		if path, err = filepath.EvalSymlinks(path); err == nil && filepath.Dir(path) != "/usr/bin" {
 			return filepath.Dir(filepath.Dir(path))
 		}
 	}
 	for _, prefix := range prefixes {
-		if exists(filepath.Join(prefix, "bin", program)) {
+		if filepath.IsAbs(prefix) && exists(filepath.Join(prefix, "bin", program)) {
 			return prefix
 		}
 	}

@@ -39,7 +39,7 @@ func FindFlux(ctx context.Context, prefix, conf string) FluxInstallation {
 	var last Flux
 	_, _ = readRecord(FluxHooks, &last) // only a hint
 	in := FluxInstallation{
-		Prefix: cmp.Or(prefix, findPrefix("flux", cmp.Or(last.Prefix, "/usr"), "/usr/local", "/opt/flux")),
+		Prefix: cmp.Or(prefix, findPrefix("flux", last.Prefix, strings.TrimSuffix(cmp.Or(conf, last.Site.Flux), "/etc/flux"), "/usr", "/usr/local", "/opt/flux")),
 		Conf:   cmp.Or(conf, last.Site.Flux),
 	}
 	if in.Conf == "" && in.Prefix != "" {

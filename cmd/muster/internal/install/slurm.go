@@ -69,10 +69,14 @@ func (s Slurm) installFiles(ctx context.Context, c *Change, in SlurmInstallation
 	if err != nil {
 		return fmt.Errorf("%w; install a C compiler and this Slurm's headers (libslurm-dev, slurm-devel), or use --prefix or --from", err)
 	}
-	s.Site.Bin = in.Bin()
+	s.Site.Bin, s.Conf = in.Bin(), in.Conf
 	files := s.Site.Scripts()
 	for _, name := range slurmPrograms {
-		if files[name], err = s.obtain(ctx, c, name, filepath.Join(s.Site.Hooks, name), "slurm/spank/"+name+".c", "-static"); err != nil {
+		build := s.Build
+		if !exists(filepath.Join(s.From, name)) { // unlike the plug-in, they need no headers of Slurm's
+			build.From = ""
+		}
+		if files[name], err = build.obtain(ctx, c, name, filepath.Join(s.Site.Hooks, name), "slurm/spank/"+name+".c", "-static"); err != nil {
 			return fmt.Errorf("%w; install the static C library (libc6-dev, glibc-static), or use --from", err)
 		}
 	}

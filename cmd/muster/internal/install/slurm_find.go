@@ -35,8 +35,8 @@ func FindSlurm(ctx context.Context, prefix, conf string) SlurmInstallation {
 		in.Conf = filepath.Join(in.Conf, "slurm.conf")
 	}
 	if in.Prefix == "" {
-		besideConf := filepath.Dir(filepath.Dir(cmp.Or(in.Conf, "/usr/etc/slurm.conf")))
-		in.Prefix = findPrefix("scontrol", cmp.Or(last.Prefix, "/usr"), besideConf, "/usr/local", "/opt/slurm", "/opt/slurm/current")
+		besideConf := strings.TrimSuffix(in.Conf, "/etc/slurm.conf")
+		in.Prefix = findPrefix("scontrol", filepath.Dir(last.Site.Bin), besideConf, "/usr", "/usr/local", "/opt/slurm", "/opt/slurm/current")
 	}
 	etc := filepath.Join(cmp.Or(in.Prefix, "/usr"), "etc")
 	for _, path := range []string{etc + "/slurm.conf", etc + "/slurm/slurm.conf", "/etc/slurm/slurm.conf", configlessConf} {

@@ -64,6 +64,15 @@ int flux_shell_setenvf(flux_shell_t *s, int overwrite, const char *name, const c
 	return 0;
 }
 
+int flux_shell_unsetenv(flux_shell_t *s, const char *name) { return unsetenv(name); }
+
+// Task counts and per-task variables are tested with the real Flux only.
+int flux_shell_rank_info_unpack(flux_shell_t *s, int rank, const char *fmt, ...) { return 0; }
+flux_shell_task_t *flux_shell_current_task(flux_shell_t *s) { abort(); }
+flux_cmd_t *flux_shell_task_cmd(flux_shell_task_t *t) { abort(); }
+const char *flux_cmd_getenv(const flux_cmd_t *c, const char *name) { abort(); }
+int flux_cmd_setenvf(flux_cmd_t *c, int overwrite, const char *name, const char *fmt, ...) { abort(); }
+
 void flux_shell_log(const char *component, int level, const char *file, int line, const char *fmt, ...)
 {
 	va_list ap;

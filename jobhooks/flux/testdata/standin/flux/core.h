@@ -13,3 +13,8 @@ struct flux_plugin_handler {
 
 int flux_plugin_register(flux_plugin_t *, const char *name, const struct flux_plugin_handler[]);
 int flux_plugin_conf_unpack(flux_plugin_t *, const char *fmt, ...);
+
+typedef struct flux_command flux_cmd_t;
+
+const char *flux_cmd_getenv(const flux_cmd_t *, const char *name);
+int flux_cmd_setenvf(flux_cmd_t *, int overwrite, const char *name, const char *fmt, ...);

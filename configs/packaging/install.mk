@@ -1,0 +1,55 @@
+# Installation and packages. Included by the Makefile.
+
+PREFIX   ?= /usr/local
+STEP     ?= build/step
+PACKAGES ?= build/packages
+ARCHES   ?= amd64 arm64
+NFPM     ?= $(or $(shell command -v nfpm),$(GO) run github.com/goreleaser/nfpm/v2/cmd/nfpm@v2.41.3)
+# A muster that runs on this machine, to generate man pages and completions.
+HOST_BIN ?= $(BIN)
+# Package versions must start with a digit and increase: the last tag, the number of commits, and the commit.
+PACKAGE_VERSION ?= $(shell (git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/dev/null || echo v0.0.0) | sed 's/^v//; s/-/~/g')$(shell \
+	n=$$(git rev-list --count HEAD 2>/dev/null) && echo "+$$n.g$$(git rev-parse --short HEAD)")
+
+dest = $(DESTDIR)$(PREFIX)
+generate = $(abspath $(HOST_BIN)) --config /dev/null
+
+.PHONY: install uninstall packages package
+
+# Builds only if nothing is built yet, so that 'make && sudo make install' does not compile as root.
+install: $(if $(and $(wildcard $(BIN)),$(wildcard $(STEP))),,build)
+	install -D -m 755 $(BIN) "$(dest)/bin/muster"
+	install -D -m 755 $(STEP) "$(dest)/libexec/muster/step"
+	install -D -m 644 -t "$(dest)/lib/systemd/system" configs/systemd/*
+	sed -i 's|/usr/bin/muster|$(PREFIX)/bin/muster|' "$(dest)"/lib/systemd/system/muster*.service
+	install -D -m 644 -t "$(dest)/share/doc/muster" README.md LICENSE
+	install -D -m 644 -t "$(dest)/share/doc/muster/docs" docs/*.md
+	install -D -m 644 -t "$(dest)/share/muster" configs/agent.yaml configs/slurm/oci.conf $(wildcard configs/monitoring/*.*ml configs/monitoring/*.json)
+	set -e; umask 022; cd "$(dest)/share"; \
+	mkdir -p man/man1 bash-completion/completions zsh/site-functions fish/vendor_completions.d; \
+	$(generate) man man/man1; gzip -9nf man/man1/muster*.1; \
+	$(generate) completion bash >bash-completion/completions/muster; \
+	$(generate) completion zsh >zsh/site-functions/_muster; \
+	$(generate) completion fish >fish/vendor_completions.d/muster.fish
+
+uninstall:
+	cd "$(dest)" && rm -rf bin/muster libexec/muster $(patsubst configs/systemd/%,lib/systemd/system/%,$(wildcard configs/systemd/*)) \
+		share/muster share/doc/muster share/man/man1/muster*.1.gz share/bash-completion/completions/muster \
+		share/zsh/site-functions/_muster share/fish/vendor_completions.d/muster.fish
+
+packages: build
+	set -e; for arch in $(ARCHES); do \
+		programs="BIN=$(PACKAGES)/$$arch/muster STEP=$(PACKAGES)/$$arch/step"; \
+		GOARCH=$$arch $(MAKE) build $$programs; \
+		$(MAKE) package ARCH=$$arch HOST_BIN=$(BIN) $$programs; \
+	done
+
+# The deb and the rpm of BIN and STEP, which were built for ARCH.
+package: stage = $(PACKAGES)/$(ARCH)/root
+package:
+	rm -rf $(stage)
+	$(MAKE) install DESTDIR=$(stage) PREFIX=/usr
+	cp configs/packaging/* $(stage)
+	set -e; cd $(stage); for format in deb rpm; do \
+		ARCH=$(ARCH) VERSION=$(PACKAGE_VERSION) $(NFPM) package --packager $$format --target $(abspath $(PACKAGES)); \
+	done
