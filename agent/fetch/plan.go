@@ -213,7 +213,7 @@ func (c *Chain) pump() {
 		}
 		f.state = running
 		pri := ztoc.Demand
-		if f.class == prefetch {
+		if f.class == prefetch || f.sweep {
 			pri = ztoc.Prefetch
 		}
 		f.ctx, f.cancel = context.WithCancel(context.WithValue(c.ctx, priorityKey{}, pri))

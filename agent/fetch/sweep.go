@@ -11,13 +11,19 @@ type RangeIgnorer interface {
 	RangeIgnored() bool
 }
 
+// RangeIgnored reports whether body is a RangeIgnorer that says so. Wrappers of a body pass the answer on with it.
+func RangeIgnored(body io.Reader) bool {
+	r, ok := body.(RangeIgnorer)
+	return ok && r.RangeIgnored()
+}
+
 // maxSweeps bounds the sweeps of one blob, which a small store may keep evicting.
 const maxSweeps = 2
 
 // sweepInstead replaces all flights of f's blob with a sweep, one request for the whole blob, if the server ignored
 // f's range. Otherwise each miss would download the blob from its start. Waiters are served as the sweep passes.
 func (c *Chain) sweepInstead(f *flight, body io.Reader) bool {
-	if r, ok := body.(RangeIgnorer); !ok || !r.RangeIgnored() {
+	if !RangeIgnored(body) {
 		return false
 	}
 	c.mu.Lock()

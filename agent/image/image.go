@@ -58,6 +58,9 @@ type Options struct {
 	// UsableOffline reports whether the caller would accept a cached image without the registry's confirmation. If not,
 	// a slow registry gets the full timeout. Nil: it would.
 	UsableOffline func(origin.Image) bool
+	// LastDigest is the manifest that the caller last got for the reference. If that image is cached, it takes the place
+	// of the store's own record of the tag. May be empty.
+	LastDigest ztoc.Digest
 	// Unclaimed leaves it to Repo to keep the processes of this host from fetching the same twice: it is the agent, which claims what it
 	// fetches itself.
 	Unclaimed bool

@@ -58,3 +58,10 @@ func (b *entryBudget) ample(z *ztoc.Ztoc, layers int) bool {
 	share := b.available().Bytes / int64(4*layers)
 	return z.NumEntries() <= maxEntries/layers && z.EntriesMemory(share) <= share
 }
+
+// affordableCores reduces the cores that decompress a layer to what free bytes of memory allow. Parallel decompression
+// buffers the output of every core and of three more chunks; a single core needs next to nothing.
+func affordableCores(cores int, free int64) int {
+	const perChunk = 64 << 20 // including garbage
+	return int(max(1, min(int64(cores), free/perChunk-3)))
+}

@@ -64,6 +64,7 @@ func (o *opener) pullMissing(ctx context.Context, views []*view) error {
 	g.SetLimit(parallelPulls())
 	for _, i := range missing {
 		cores := coresFor(o.img.Layers[i].Size, bytes, runtime.GOMAXPROCS(0))
+		cores = affordableCores(cores, o.budget.available().Bytes/int64(min(len(missing), parallelPulls())))
 		g.Go(func() error { return o.pull(ctx, o.img.Layers[i], views[i], cores) })
 	}
 	if err := g.Wait(); err != nil {

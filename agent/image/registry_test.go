@@ -207,6 +207,11 @@ func TestEntryLimits(t *testing.T) {
 }
 
 func TestCoresAreShared(t *testing.T) {
+	for free, want := range map[int64]int{300 << 20: 1, 1 << 30: 13, 1 << 40: 64} {
+		if got := affordableCores(64, free); got != want {
+			t.Errorf("%d MiB free: %d cores, want %d", free>>20, got, want)
+		}
+	}
 	for size, want := range map[int64]int{0: 1, 5: 16, 9: 28, 11: 64} {
 		if got := coresFor(size, 20, 64); got != want {
 			t.Errorf("%d of 20 GB: %d of 64 cores, want %d", size, got, want)

@@ -5,24 +5,42 @@ import (
 	"context"
 	"encoding/json"
 	"io"
+	"log/slog"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
+// Resolve does only the first step of Open.
+func Resolve(ctx context.Context, opts Options) (origin.Image, error) {
+	o := &opener{Options: opts}
+	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
+	_, err := o.resolve(ctx)
+	return o.img, err
+}
+
 // resolve fills o.img. A cached result is revalidated with a HEAD request, and used as it is if the registry is down.
 func (o *opener) resolve(ctx context.Context) (offline bool, err error) {
 	o.cacheFile()
 	ref := o.Repo.Reference()
 	cached, cacheErr := o.keptImage(ref)
+	recorded := cacheErr == nil
+	if o.LastDigest != "" && o.LastDigest != cached.Digest && ref.Digest == "" {
+		if last, err := o.keptImage(ref.WithDigest(o.LastDigest)); err == nil {
+			last.Ref = ref
+			cached, cacheErr, recorded = last, nil, false
+		}
+	}
 	if cacheErr == nil {
 		current := ref.Digest != "" && !o.AskAlways // a digest never changes its meaning
 		if !current && !ref.IsLocal() {
 			current, err = o.revalidate(ctx, cached)
 		}
 		if current {
-			o.img = cached
+			if o.img = cached; !recorded {
+				o.keepImage(ref)
+			}
 			return false, nil
 		}
 	}

@@ -18,14 +18,17 @@ type Headroom struct {
 	Limit string // names the limit, for messages
 }
 
+// mountReserve is kept free under ulimit -d and -v for the buffers of a mount: the heap never unmaps what it has used.
+const mountReserve = 64 << 20
+
 // Available considers the process's resource limits, its cgroups and the node's free memory.
 func Available() Headroom {
 	heap := []metrics.Sample{{Name: "/memory/classes/heap/free:bytes"}, {Name: "/memory/classes/heap/released:bytes"}}
 	metrics.Read(heap)
-	return read(os.DirFS("/"), int64(heap[0].Value.Uint64()+heap[1].Value.Uint64()))
+	return read(os.DirFS("/"), int64(heap[0].Value.Uint64()+heap[1].Value.Uint64())-mountReserve)
 }
 
-// read does the work of Available. reusable is heap space that is mapped but unused.
+// read does the work of Available. reusable is added to what the resource limits leave.
 func read(root fs.FS, reusable int64) Headroom {
 	h := Headroom{Bytes: math.MaxInt64}
 	// number returns the value after key in a file, or 0 if it is missing or unlimited.
