@@ -1,7 +1,6 @@
-// Muster runs container images before they have been downloaded.
+// Muster distributes container images to the nodes of a job and mounts them lazily.
 //
-// One file per subcommand; what they share is in config.go (the configuration and its flags), open.go
-// (store, registry and image), exit.go (exit codes), complain.go (how an error is told) and progress.go.
+// Each subcommand has a file here that parses its flags and calls a package, most often one under internal/.
 package main
 
 import (
@@ -91,12 +90,13 @@ func (a *app) handOver(to chan<- os.Signal) { a.signalsTo.Store(&to) }
 func (a *app) command() *cobra.Command {
 	root := &cobra.Command{
 		Use:   "muster",
-		Short: "run container images before they have been downloaded",
-		Long: `muster runs a container image from any registry before it has been downloaded:
-it mounts the image at once and fetches what the program reads while it runs.
+		Short: "distribute and lazily mount container images on a cluster",
+		Long: `muster pulls a container image once for all nodes of a job, shares it peer to peer and mounts it without
+unpacking. With a layer index, programs start before the download has finished. Without one, the first use downloads
+the whole image and builds the index. 'muster demo' shows both.
 
-Settings come from flags, MUSTER_… variables and /etc/muster/agent.yaml, in this order:
-'muster help config' lists them. 'muster help exit-codes' lists the exit codes.`,
+Flags override MUSTER_* environment variables, which override /etc/muster/agent.yaml.
+'muster help config' lists the settings, and 'muster help exit-codes' the exit codes.`,
 		Version:       version,
 		SilenceErrors: true,
 		SilenceUsage:  true,
