@@ -10,6 +10,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -146,21 +148,23 @@ func Rendezvous(key string, names []string, n int) []string {
 		score uint64
 		name  string
 	}
-	all := make([]scored, len(names))
-	for i, name := range names {
+	var top []scored // the best n so far, in order
+	for _, name := range names {
 		h := fnv.New64a()
 		h.Write([]byte(name))
 		h.Write([]byte{0})
 		h.Write([]byte(key))
-		all[i] = scored{mix(h.Sum64()), name}
+		s := scored{mix(h.Sum64()), name}
+		i, duplicate := slices.BinarySearchFunc(top, s, func(a, b scored) int {
+			return cmp.Or(cmp.Compare(b.score, a.score), cmp.Compare(a.name, b.name))
+		})
+		if i < n && !duplicate {
+			top = slices.Insert(top[:min(len(top), n-1)], i, s)
+		}
 	}
-	slices.SortFunc(all, func(a, b scored) int {
-		return cmp.Or(cmp.Compare(b.score, a.score), cmp.Compare(a.name, b.name))
-	})
-	all = slices.Compact(all)
-	out := make([]string, 0, min(n, len(all)))
-	for _, s := range all[:min(n, len(all))] {
-		out = append(out, s.name)
+	out := make([]string, len(top))
+	for i, s := range top {
+		out[i] = s.name
 	}
 	return out
 }
@@ -270,12 +274,10 @@ func (d *Directory) Find(ctx context.Context, digests []ztoc.Digest) map[ztoc.Di
 // each calls f for all hosts, 16 at a time, and counts how often it went well.
 func (d *Directory) each(hosts []Host, f func(Host) error) (reached int, err error) {
 	var mu sync.Mutex
-	var wg sync.WaitGroup
-	places := make(chan struct{}, 16)
+	var g errgroup.Group
+	g.SetLimit(16)
 	for _, h := range hosts {
-		places <- struct{}{}
-		wg.Go(func() {
-			defer func() { <-places }()
+		g.Go(func() error {
 			e := f(h)
 			mu.Lock()
 			defer mu.Unlock()
@@ -284,8 +286,9 @@ func (d *Directory) each(hosts []Host, f func(Host) error) (reached int, err err
 			} else {
 				reached++
 			}
+			return nil
 		})
 	}
-	wg.Wait()
+	_ = g.Wait()
 	return reached, err
 }
