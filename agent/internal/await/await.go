@@ -1,0 +1,83 @@
+// Package await has the cancellable waits that the agent's packages share.
+package await
+
+import (
+	"context"
+	"sync"
+	"time"
+)
+
+// Chan waits for a receive from c, or returns the cause of ctx ending.
+func Chan[T any](ctx context.Context, c <-chan T) error {
+	select {
+	case <-c:
+		return nil
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+}
+
+// Sleep waits for d, or returns the cause of ctx ending.
+func Sleep(ctx context.Context, d time.Duration) error { return Chan(ctx, time.After(d)) }
+
+// Closed reports whether c is closed.
+func Closed(c <-chan struct{}) bool {
+	select {
+	case <-c:
+		return true
+	default:
+		return false
+	}
+}
+
+// Poke sends on a buffered channel unless a wake-up is already pending.
+func Poke(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
+
+// A Signal broadcasts changes of some state. It is guarded by that state's lock.
+type Signal struct{ c chan struct{} }
+
+// Next returns a channel that the next Notify closes.
+func (s *Signal) Next() <-chan struct{} {
+	if s.c == nil {
+		s.c = make(chan struct{})
+	}
+	return s.c
+}
+
+// Notify wakes all waiters.
+func (s *Signal) Notify() {
+	if s.c != nil {
+		close(s.c)
+		s.c = nil
+	}
+}
+
+// A Group tracks background goroutines. Unlike with a sync.WaitGroup, an RPC handler may call Go during shutdown.
+type Group struct {
+	mu     sync.Mutex
+	closed bool
+	wg     sync.WaitGroup
+}
+
+// Go starts f, unless the group is closed.
+func (g *Group) Go(f func()) (started bool) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if !g.closed {
+		g.wg.Go(f)
+	}
+	return !g.closed
+}
+
+// Close waits for the running goroutines.
+func (g *Group) Close() {
+	g.mu.Lock()
+	g.closed = true
+	g.mu.Unlock()
+	g.wg.Wait()
+}

@@ -1,0 +1,116 @@
+// Package blob adds shared handles and arrival notifications to the local cache (package store). Writes through a
+// Handle wake waiters at once; writes by other processes are found by polling.
+package blob
+
+import (
+	"io"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/internal/memo"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// verifiedTTL is how long a verified blob is not hashed again for the next job. Reads are checked against the layer
+// index in any case.
+const verifiedTTL = 10 * time.Minute
+
+// A Cache tracks the open blobs of a store.
+type Cache struct {
+	Store *store.Store
+
+	writeTime, written atomic.Int64
+	verified           memo.Map[ztoc.BlobRef, bool]
+
+	mu sync.Mutex
+	// A digest can be open with several sizes: a manifest with a false size must not keep others from the blob.
+	open map[ztoc.Digest][]*Handle
+}
+
+// NewCache wraps a store.
+func NewCache(st *store.Store) *Cache { return &Cache{Store: st, open: map[ztoc.Digest][]*Handle{}} }
+
+// Open returns the shared handle of a blob. The caller closes it.
+func (c *Cache) Open(ref ztoc.BlobRef) (*Handle, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, h := range c.open[ref.Digest] {
+		if h.Ref == ref {
+			h.users++
+			return h, nil
+		}
+	}
+	b, err := c.Store.Blob(ref)
+	if err != nil {
+		return nil, err
+	}
+	h := &Handle{Blob: b, Ref: ref, cache: c, users: 1, watchers: map[*func(ztoc.Range)]bool{}}
+	c.open[ref.Digest] = append(c.open[ref.Digest], h)
+	return h, nil
+}
+
+// Blob implements fetch.Store.
+func (c *Cache) Blob(ref ztoc.BlobRef) (fetch.Blob, error) {
+	h, err := c.Open(ref)
+	if err != nil {
+		return nil, err
+	}
+	return h, nil
+}
+
+// Find looks up a cached blob by digest. Of several sizes it picks the verified one, or else the fullest.
+func (c *Cache) Find(d ztoc.Digest) (ztoc.BlobRef, bool) {
+	c.mu.Lock()
+	open := slices.Clone(c.open[d])
+	c.mu.Unlock()
+	for _, h := range open {
+		if c.verified.Has(h.Ref) {
+			return h.Ref, true
+		}
+	}
+	return c.Store.Find(d)
+}
+
+// Complete lists the fully cached blobs among refs and the store's images.
+func (c *Cache) Complete(refs []ztoc.BlobRef) (list []ztoc.Digest) {
+	images, _ := c.Store.Images()
+	for _, im := range images {
+		for _, b := range im.Blobs {
+			if ref, ok := c.Store.Find(b.Digest); ok && ref == b {
+				refs = append(refs, b)
+			}
+		}
+	}
+	listed := map[ztoc.Digest]bool{}
+	for _, ref := range refs {
+		if listed[ref.Digest] {
+			continue
+		}
+		if h, err := c.Open(ref); err == nil {
+			if h.Complete() {
+				list, listed[ref.Digest] = append(list, ref.Digest), true
+			}
+			_ = h.Close()
+		}
+	}
+	return list
+}
+
+// Written returns the total time spent in writes, and their bytes.
+func (c *Cache) Written() (time.Duration, int64) {
+	return time.Duration(c.writeTime.Load()), c.written.Load()
+}
+
+// ReadFile returns up to limit bytes of one of the store's small files.
+func (c *Cache) ReadFile(kind store.Kind, key string, limit int64) ([]byte, error) {
+	f, err := c.Store.Get(kind, key)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	return io.ReadAll(io.LimitReader(f, limit))
+}

@@ -1,0 +1,132 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/peer"
+)
+
+// Join starts gossip. Listen must have been called.
+func (n *Node) Join(o peer.GossipOptions) (err error) {
+	o.Self.Name, o.Log = n.Name, cmp.Or(o.Log, n.Log.Logger)
+	if o.Self.Data, err = netip.ParseAddrPort(n.Self().Addr); err != nil {
+		return err
+	}
+	g, err := peer.StartGossip(o)
+	if err != nil {
+		return err
+	}
+	g.Watch(func(peer.MemberEvent) {
+		n.mu.Lock()
+		defer n.mu.Unlock()
+		n.members = nil
+	})
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.gossip = g
+	return nil
+}
+
+// Gossip returns nil until Join has succeeded.
+func (n *Node) Gossip() *peer.Gossip {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.gossip
+}
+
+// Members lists the live nodes, including this one, sorted by name. The slice is shared: do not modify it.
+func (n *Node) Members() []peer.Host {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.members == nil && n.gossip != nil {
+		for _, m := range n.gossip.Members() {
+			n.members = append(n.members, m.Host())
+		}
+	}
+	return n.members
+}
+
+// AwaitMembers waits up to ten seconds for gossip to find another node.
+func (n *Node) AwaitMembers(ctx context.Context) {
+	for range 200 {
+		if len(n.Members()) > 1 || await.Sleep(ctx, 50*time.Millisecond) != nil {
+			return
+		}
+	}
+}
+
+func find(members []peer.Host, name string) peer.Host {
+	i, ok := slices.BinarySearchFunc(members, name, func(h peer.Host, name string) int { return cmp.Compare(h.Name, name) })
+	if !ok {
+		return peer.Host{}
+	}
+	return members[i]
+}
+
+// Owners returns the first count eligible members in the rendezvous order of key.
+func (n *Node) Owners(key string, count int, eligible func(name string) bool) (owners []peer.Host) {
+	members := n.Members()
+	names := make([]string, 0, len(members))
+	for _, m := range members {
+		if eligible(m.Name) {
+			names = append(names, m.Name)
+		}
+	}
+	for _, name := range peer.Rendezvous(key, names, count) {
+		owners = append(owners, find(members, name))
+	}
+	return owners
+}
+
+// Others returns hosts without this node.
+func (n *Node) Others(hosts []peer.Host) []peer.Host {
+	return slices.DeleteFunc(slices.Clone(hosts), func(h peer.Host) bool { return h.Name == n.Name })
+}
+
+// Lookup resolves "name", by gossip or else by DNS, or parses "name=address:port".
+func (n *Node) Lookup(ctx context.Context, s string) (h peer.Host, err error) {
+	name, addr, given := strings.Cut(s, "=")
+	switch {
+	case name == "" || len(name) > peer.MaxName:
+		return h, control.Errorf(control.CodeUsage, "%q is not a valid node name", s)
+	case given:
+	case name == n.Name:
+		addr = n.Self().Addr
+	default:
+		if addr = find(n.Members(), name).Addr; addr == "" {
+			if addr, err = n.lookupDNS(ctx, name); err != nil {
+				return h, control.Errorf(control.CodeUsage, "node %s is not a gossip member, and: %v", name, err)
+			}
+		}
+	}
+	if _, _, err := net.SplitHostPort(addr); err != nil {
+		return h, control.Errorf(control.CodeUsage, "node %s: address %q: %v", name, addr, err)
+	}
+	return peer.Host{Name: name, Addr: addr}, nil
+}
+
+func (n *Node) lookupDNS(ctx context.Context, name string) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, n.Timeout)
+	defer cancel()
+	ips, err := net.DefaultResolver.LookupNetIP(ctx, "ip", name)
+	if err != nil {
+		return "", err
+	}
+	for _, ip := range ips {
+		ip = ip.Unmap()
+		if len(n.Networks) == 0 || slices.ContainsFunc(n.Networks, func(p netip.Prefix) bool { return p.Contains(ip) }) {
+			return net.JoinHostPort(ip.String(), strconv.Itoa(n.Port)), nil
+		}
+	}
+	return "", fmt.Errorf("none of its addresses %v is in the data networks %v", ips, n.Networks)
+}

@@ -1,0 +1,180 @@
+// Package progress tracks the status of one staging operation on this node: phases, byte counts and time spent.
+package progress
+
+import (
+	"cmp"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/procfs"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/await"
+)
+
+// A Tracker holds a control.HostState and wakes those who watch it.
+type Tracker struct {
+	Began time.Time
+
+	Cached, FromPeers, FromRegistry, Sent atomic.Int64 // bytes
+	PeerRequests, RegistryRequests        atomic.Int64
+	PeerWait, RegistryWait                atomic.Int64 // nanoseconds, summed over all requests
+	Paced                                 atomic.Int64 // bytes received during PeerWait
+
+	firstByte sync.Once
+	written   func() (time.Duration, int64)
+	baseline  usage
+
+	mu      sync.Mutex
+	state   control.HostState
+	version int
+	changed await.Signal
+	work    *control.Work // set at readiness or failure
+}
+
+// New starts the clock. written returns the node's total cache write time and bytes.
+func New(node string, written func() (time.Duration, int64)) *Tracker {
+	t := &Tracker{Began: time.Now(), written: written, state: control.HostState{Host: node, Phase: control.PhaseWaiting}}
+	t.baseline = t.usage()
+	return t
+}
+
+// Update changes the state and wakes watchers.
+func (t *Tracker) Update(f func(*control.HostState)) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	f(&t.state)
+	t.version++
+	t.changed.Notify()
+}
+
+// Phase ends the current phase and starts another.
+func (t *Tracker) Phase(name string) {
+	t.Update(func(s *control.HostState) {
+		s.Phases = append(s.Phases, control.Phase{Name: name, Start: t.endPhase(name)})
+	})
+}
+
+func (t *Tracker) endPhase(next string) time.Duration {
+	s, now := &t.state, time.Since(t.Began)
+	s.Phase = next
+	if n := len(s.Phases); n > 0 && s.Phases[n-1].End == 0 {
+		s.Phases[n-1].End = now
+	}
+	return now
+}
+
+// Event records something that ends now, outside the sequence of phases.
+func (t *Tracker) Event(name string, took time.Duration) {
+	t.Update(func(s *control.HostState) {
+		now := time.Since(t.Began)
+		s.Phases = append(s.Phases, control.Phase{Name: name, Start: now - took, End: now})
+	})
+}
+
+var levels = map[control.Ready]int{control.Mounted: 1, control.Warm: 2, control.Complete: 3}
+
+// Satisfies reports whether one readiness level implies another.
+func Satisfies(have, want control.Ready) bool { return levels[have] >= levels[want] }
+
+// Reach records a readiness level, and reports whether that finishes an operation that wants the given one.
+func (t *Tracker) Reach(r, want control.Ready) (finished bool) {
+	work := t.measure()
+	t.Update(func(s *control.HostState) {
+		now := time.Since(t.Began)
+		if Satisfies(r, s.Ready) {
+			s.Ready = r
+		}
+		s.Phases = append(s.Phases, control.Phase{Name: control.PointReady + string(r), Start: now, End: now})
+		if finished = !s.Done() && Satisfies(s.Ready, want); !finished {
+			return
+		}
+		s.Phase, s.Took, s.Present, t.work = control.PhaseDone, now, s.Total, &work
+		if s.Ready != control.Complete {
+			s.Present = min(s.Total, t.Cached.Load()+t.Received())
+		}
+		for i := range s.Phases {
+			s.Phases[i].End = cmp.Or(s.Phases[i].End, now)
+		}
+	})
+	return finished
+}
+
+// Fail records a failure and its exit code.
+func (t *Tracker) Fail(err error, code int) {
+	work := t.measure()
+	t.Update(func(s *control.HostState) {
+		s.Error, s.Code, s.Took, t.work = err.Error(), code, t.endPhase(control.PhaseFailed), &work
+	})
+}
+
+// FirstByte records the first arrival of data. Later calls do nothing.
+func (t *Tracker) FirstByte() { t.firstByte.Do(func() { t.Event(control.PointFirstByte, 0) }) }
+
+// Received is the number of bytes that came over the network.
+func (t *Tracker) Received() int64 { return t.FromPeers.Load() + t.FromRegistry.Load() }
+
+// Watch returns the state, its version, and a channel that is closed at the next version.
+func (t *Tracker) Watch() (control.HostState, int, <-chan struct{}) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	s := t.state
+	s.Phases, s.Late, s.Sent = slices.Clone(s.Phases), slices.Clone(s.Late), t.Sent.Load()
+	s.Bytes = control.Sources{
+		Store: t.Cached.Load(), Peer: t.FromPeers.Load(), Origin: t.FromRegistry.Load(),
+		PeerRequests: t.PeerRequests.Load(), OriginRequests: t.RegistryRequests.Load(),
+	}
+	if !s.Done() {
+		s.Took, s.Present = time.Since(t.Began), min(s.Total, s.Bytes.Store+s.Bytes.Peer+s.Bytes.Origin)
+	}
+	return s, t.version, t.changed.Next()
+}
+
+// State returns the current state.
+func (t *Tracker) State() control.HostState {
+	s, _, _ := t.Watch()
+	return s
+}
+
+// usage is a sample of the node's cumulative counters.
+type usage struct {
+	write             time.Duration
+	written           int64
+	busy, iowait, all float64 // CPU seconds since boot
+}
+
+func (t *Tracker) usage() (u usage) {
+	u.write, u.written = t.written()
+	if proc, err := procfs.NewDefaultFS(); err == nil {
+		stat, _ := proc.Stat()
+		c := stat.CPUTotal // guest time is included in User and Nice
+		u.busy, u.iowait = c.User+c.Nice+c.System+c.IRQ+c.SoftIRQ+c.Steal, c.Iowait
+		u.all = u.busy + c.Iowait + c.Idle
+	}
+	return u
+}
+
+func (t *Tracker) measure() control.Work {
+	now, then := t.usage(), t.baseline
+	w := control.Work{
+		Write: now.write - then.write, Written: now.written - then.written,
+		Origin: time.Duration(t.RegistryWait.Load()), Peer: time.Duration(t.PeerWait.Load()), Paced: t.Paced.Load(),
+	}
+	if all := now.all - then.all; all > 0 {
+		w.Busy, w.IOWait = min(1, (now.busy-then.busy)/all), (now.iowait-then.iowait)/all
+	}
+	return w
+}
+
+// Work says where the time went until readiness, or until now.
+func (t *Tracker) Work() control.Work {
+	t.mu.Lock()
+	w := t.work
+	t.mu.Unlock()
+	if w == nil {
+		return t.measure()
+	}
+	return *w
+}

@@ -1,0 +1,65 @@
+// Package telemetry holds an agent's log, audit log and Prometheus metrics.
+package telemetry
+
+import (
+	"log/slog"
+	"net/http"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+)
+
+// A Log is a logger with the agent's audit log and metrics.
+type Log struct {
+	*slog.Logger
+	PeerBytes, RegistryBytes, SentBytes, CorruptBytes prometheus.Counter
+	Excluded, Denied, Indexed, BadIndexes, Mounts     prometheus.Counter
+	Stages, MirrorRequests                            *prometheus.CounterVec // by outcome
+	StageSeconds                                      prometheus.Histogram
+
+	node     string
+	audit    *slog.Logger
+	registry *prometheus.Registry
+}
+
+// New registers the metrics of a node.
+func New(node string, log, audit *slog.Logger) *Log {
+	l := &Log{Logger: log, node: node, audit: audit, registry: prometheus.NewRegistry()}
+	vector := func(name, help string, labels ...string) *prometheus.CounterVec {
+		v := prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, labels)
+		l.registry.MustRegister(v)
+		return v
+	}
+	counter := func(name, help string) prometheus.Counter { return vector(name, help).WithLabelValues() }
+	received := vector("muster_received_bytes_total", "Blob bytes received, by source.", "source")
+	l.PeerBytes, l.RegistryBytes = received.WithLabelValues("peer"), received.WithLabelValues("origin")
+	l.SentBytes = counter("muster_sent_bytes_total", "Blob bytes read for sending to peers.")
+	l.CorruptBytes = counter("muster_wrong_bytes_total", "Bytes that did not match their digest.")
+	l.Excluded = counter("muster_peers_passed_over_total", "Peers excluded from a job as slow, unreachable or faulty.")
+	l.Denied = counter("muster_denied_total", "Peer requests for blobs that were denied.")
+	l.Indexed = counter("muster_tables_built_total", "Layer indexes built on this node.")
+	l.BadIndexes = counter("muster_wrong_tables_total", "Layer indexes from peers that did not match their layer.")
+	l.Mounts = counter("muster_mounts_total", "Mounts created.")
+	l.Stages = vector("muster_stages_total", "Finished staging operations, by outcome.", "outcome")
+	l.MirrorRequests = vector("muster_mirror_requests_total",
+		"Mirror requests, by outcome: served, missed (the client uses the registry), broken (aborted).", "outcome")
+	l.StageSeconds = prometheus.NewHistogram(prometheus.HistogramOpts{
+		Name: "muster_stage_seconds", Help: "Time from the staging request to readiness on this node.",
+		Buckets: prometheus.ExponentialBuckets(0.1, 2, 14),
+	})
+	l.registry.MustRegister(l.StageSeconds)
+	return l
+}
+
+// Audit records a security-relevant event.
+func (l *Log) Audit(event string, attrs ...any) {
+	l.audit.Info("audit", append([]any{"event", event, "host", l.node}, attrs...)...)
+}
+
+// Gauge registers a metric that is computed when scraped.
+func (l *Log) Gauge(name, help string, f func() float64) {
+	l.registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, f))
+}
+
+// Metrics serves the metrics.
+func (l *Log) Metrics() http.Handler { return promhttp.HandlerFor(l.registry, promhttp.HandlerOpts{}) }
