@@ -1,0 +1,113 @@
+// Package indexer obtains the layer indexes (zTOCs) that a mount needs.
+//
+//  1. An index that is cached, or that the resolver found attached to the image, is used as it is.
+//  2. Otherwise one node of the job builds it while the layer arrives, and signs it. It is relayed down a tree of its
+//     own (relay.go). If that node fails, a second one builds it, and after that each node for itself.
+//  3. An index decides what a mount shows, and no digest in the image covers it. A peer's index is therefore valid for
+//     one job only, until a second node has built the same one (confirm.go).
+package indexer
+
+import (
+	"context"
+	"runtime"
+	"runtime/debug"
+	"sync"
+
+	"golang.org/x/sync/semaphore"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/transfer"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// Trust is the policy for indexes built by peers. agent.Trust documents the values.
+type Trust string
+
+const (
+	trustBuilder Trust = "builder"
+	trustTwo     Trust = "two"
+	trustSelf    Trust = "self"
+)
+
+// Options configure an Indexer.
+type Options struct {
+	Node      *cluster.Node
+	Cache     *blob.Cache
+	Transfers *transfer.Service
+	Trust     Trust
+	Image     image.Options // the node's store and index settings
+}
+
+// An Indexer builds and serves layer indexes within the node's CPU budget.
+type Indexer struct {
+	Options
+	slots *semaphore.Weighted
+	sets  sync.Map // *transfer.Session → *Set
+}
+
+// New registers the index RPC.
+func New(o Options) *Indexer {
+	x := &Indexer{Options: o, slots: semaphore.NewWeighted(int64(Workers()))}
+	peer.Handle(o.Node.Server, indexRPC, x.handleIndex)
+	return x
+}
+
+// Workers limits both the layers that are indexed at once and the cores for one layer. Each takes 14 MB, which is most
+// of an agent's memory.
+func Workers() int { return min(runtime.GOMAXPROCS(0), 3) }
+
+// Reserve takes n of the Workers slots.
+func (x *Indexer) Reserve(ctx context.Context, n int) (release func(), err error) {
+	if err := x.slots.Acquire(ctx, int64(n)); err != nil {
+		return nil, err
+	}
+	countBuilds(1)
+	return func() {
+		countBuilds(-1)
+		x.slots.Release(int64(n))
+	}, nil
+}
+
+// gc is process-wide, like the heap.
+var gc struct {
+	sync.Mutex
+	builds, percent int
+}
+
+// countBuilds sets GOGC to 10 during builds. Their buffers have no pointers, so frequent collection is nearly free and
+// halves the memory.
+func countBuilds(delta int) {
+	gc.Lock()
+	defer gc.Unlock()
+	if gc.builds == 0 {
+		gc.percent = debug.SetGCPercent(10)
+	}
+	if gc.builds += delta; gc.builds == 0 {
+		debug.SetGCPercent(gc.percent)
+	}
+}
+
+// statement is what a builder signs, so that relays can change neither the index nor its author. The text is part of
+// the protocol.
+func statement(layer, index ztoc.Digest) []byte {
+	return []byte("the table of " + layer + " is " + index)
+}
+
+func (x *Indexer) sign(layer ztoc.Digest, index ztoc.BlobRef) (peer.ZtocAnswer, error) {
+	signature, err := x.Node.Client.Sign(statement(layer, index.Digest))
+	return peer.ZtocAnswer{Ref: index, Builder: x.Node.Name, Signature: signature}, err
+}
+
+// build indexes a layer as it arrives. The caller has reserved a slot.
+func (x *Indexer) build(ctx context.Context, h *blob.Handle, l origin.Descriptor, cores int) (peer.ZtocAnswer, []byte, error) {
+	packed, err := image.BuildTable(h.Reader(ctx), l, x.Image, cores)
+	if err != nil {
+		return peer.ZtocAnswer{}, nil, err
+	}
+	a, err := x.sign(l.Digest, ztoc.BlobRef{Digest: ztoc.DigestOf(packed), Size: int64(len(packed))})
+	return a, packed, err
+}

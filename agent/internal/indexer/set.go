@@ -1,0 +1,219 @@
+package indexer
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/internal/resolve"
+	"github.com/muster-hpc/muster/agent/internal/transfer"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// builders is how many nodes are asked for an index before this node builds it.
+const builders = 2
+
+// A Set holds the layer indexes of one job. Layers are numbered as in the plan.
+type Set struct {
+	x            *Indexer
+	session      *transfer.Session
+	plan         *resolve.Plan
+	log          *slog.Logger
+	finished     <-chan struct{}
+	used, second []*result     // by layer: the index in use, and a second node's
+	confirmed    *origin.Image // set by Confirm if it cached the indexes for later jobs
+
+	mu     sync.Mutex
+	shared map[ztoc.BlobRef]*blob.Handle // packed indexes that peers can read; nil after Close
+}
+
+// A result describes an index once done is closed. An empty Builder means that it was already cached, and an empty Ref
+// with a Builder that the layer has no seek points, so each node derives a blob of its own.
+type result struct {
+	peer.ZtocAnswer
+	err   error
+	built bool // here, which verified the layer's digest
+	once  sync.Once
+	done  chan struct{}
+}
+
+func (r *result) set(a peer.ZtocAnswer, built bool, err error) {
+	r.once.Do(func() {
+		r.ZtocAnswer, r.built, r.err = a, built, err
+		close(r.done)
+	})
+}
+
+// NewSet returns the Set of a session. finished is closed when the job will obtain no more indexes.
+func (x *Indexer) NewSet(session *transfer.Session, finished <-chan struct{}) *Set {
+	s := &Set{
+		x: x, session: session, plan: session.Plan, log: x.Node.Log.With("job", session.Plan.Spec.Job),
+		finished: finished, shared: map[ztoc.BlobRef]*blob.Handle{},
+	}
+	for range session.Blobs {
+		s.used = append(s.used, &result{done: make(chan struct{})})
+		s.second = append(s.second, &result{done: make(chan struct{})})
+	}
+	x.sets.Store(session, s)
+	return s
+}
+
+// Close stops serving the indexes.
+func (s *Set) Close() {
+	s.x.sets.Delete(s.session)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, h := range s.shared {
+		_ = h.Close()
+	}
+	s.shared = nil
+}
+
+// Ensure returns when every layer has an index in the cache or, if it cannot have one, is complete.
+func (s *Set) Ensure(ctx context.Context, img origin.Image) error {
+	for _, l := range img.Layers {
+		if s.plan.Number(l.Digest) < 0 {
+			return fmt.Errorf("layer %s is not in the plan: %w", l.Digest, ztoc.ErrMismatch)
+		}
+	}
+	g, ctx := errgroup.WithContext(ctx)
+	for _, l := range img.Layers {
+		n := s.plan.Number(l.Digest)
+		if _, ok := image.TableOf(s.x.Cache.Store, l, ""); ok {
+			s.used[n].set(peer.ZtocAnswer{}, false, nil)
+		} else if _, ok := image.TableOf(s.x.Cache.Store, l, s.plan.Spec.Job); ok {
+			s.used[n].set(peer.ZtocAnswer{}, false, peer.ErrNotHere) // from before a restart: usable, but not relayed
+		} else {
+			g.Go(func() error { return s.obtain(ctx, n, l) })
+		}
+	}
+	return g.Wait()
+}
+
+func (s *Set) obtain(ctx context.Context, n int, l origin.Descriptor) error {
+	if s.x.Trust == trustSelf {
+		return s.build(ctx, n, l)
+	}
+	if d := s.plan.Spec.Blobs[n].Ztoc; d != "" {
+		return s.adopt(l, d, s.plan.Spec.Job, func() ([]byte, error) { return s.session.Metadata(ctx, s.plan.Number(d)) })
+	}
+	for _, builder := range s.plan.Indexers(n, builders) {
+		if builder == s.plan.Me {
+			break
+		}
+		err := s.askRelays(ctx, n, builder, buildGrace, func(ctx context.Context, i int) error { return s.fetch(ctx, i, n, l) })
+		if err == nil || ctx.Err() != nil {
+			return err
+		}
+		s.log.Warn("failing over to the next indexer", "layer", l.Digest, "host", s.plan.Nodes[builder].Name, "cause", err)
+	}
+	return s.build(ctx, n, l)
+}
+
+func (s *Set) build(ctx context.Context, n int, l origin.Descriptor) (err error) {
+	defer func() { s.used[n].set(peer.ZtocAnswer{}, false, err) }() // unless already set
+	began, cores := time.Now(), 1
+	if 2*l.Size > s.plan.Size {
+		cores = Workers()
+	}
+	release, err := s.x.Reserve(ctx, 1)
+	if err != nil {
+		return err
+	}
+	defer release()
+	for try := 0; ; try++ {
+		a, packed, err := s.x.build(ctx, s.session.Blobs[n], l, cores)
+		switch {
+		case errors.Is(err, image.ErrDerive):
+			return s.awaitUnseekable(ctx, n, s.x.Node.Name)
+		case err != nil && ctx.Err() != nil:
+			return context.Cause(ctx)
+		case (errors.Is(err, ztoc.ErrMismatch) || errors.Is(err, ztoc.ErrInvalid)) && try < transfer.MaxRepairs:
+			if err = s.session.Repair(ctx, n); err == nil {
+				continue
+			}
+		case err == nil:
+			err = cmp.Or(s.share(n, a.Ref, func() []byte { return packed }), image.KeepTable(s.x.Cache.Store, l, packed, ""))
+		}
+		if err == nil {
+			s.used[n].set(a, true, nil)
+			s.session.Progress.Event("index", time.Since(began))
+			s.x.Node.Log.Indexed.Inc()
+		}
+		return err
+	}
+}
+
+// awaitUnseekable waits for a layer without seek points, from which the mount will derive a seekable blob.
+func (s *Set) awaitUnseekable(ctx context.Context, n int, builder string) error {
+	s.used[n].set(peer.ZtocAnswer{Builder: builder}, false, nil)
+	return s.session.Blobs[n].Wait(ctx, s.session.Blobs[n].Whole())
+}
+
+// adopt caches another node's index for one job or, with an empty name, for all. get is not called if an earlier job
+// left an index with this digest.
+func (s *Set) adopt(l origin.Descriptor, index ztoc.Digest, job string, get func() ([]byte, error)) error {
+	st := s.x.Cache.Store
+	if image.LinkTable(st, l.Digest, string(index), job) {
+		return nil
+	}
+	packed, err := get()
+	if err == nil {
+		err = image.KeepTable(st, l, packed, job)
+	}
+	if err == nil {
+		image.LinkTable(st, l.Digest, job, string(index))
+	}
+	return err
+}
+
+// share makes the index of layer n available to peers as a blob, until Close.
+func (s *Set) share(n int, index ztoc.BlobRef, content func() []byte) (err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.shared == nil {
+		return peer.ErrNotHere
+	}
+	h := s.shared[index]
+	if h == nil {
+		if h, err = s.x.Cache.Open(index); err != nil {
+			return err
+		}
+		s.shared[index] = h
+	}
+	if !h.Complete() {
+		err = peer.ErrNotHere
+		if packed := content(); packed != nil {
+			err = h.WriteAt(packed, 0)
+		}
+	}
+	if err == nil {
+		s.session.Access.Attach(index.Digest, n)
+	}
+	return err
+}
+
+// VerifyLayer checks the digest of layer n. Where this node builds the index, that pass does it.
+func (s *Set) VerifyLayer(ctx context.Context, n int) error {
+	if s.x.Trust == trustSelf || s.plan.Indexer(n) == s.plan.Me {
+		if err := await.Chan(ctx, s.used[n].done); err != nil {
+			return err
+		}
+		if s.used[n].built {
+			s.session.Access.Verified(n)
+			return nil
+		}
+	}
+	return s.session.Verify(ctx, n)
+}

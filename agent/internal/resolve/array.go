@@ -1,0 +1,74 @@
+package resolve
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/peer"
+)
+
+// All jobs of an array must get the same image, although they start on different nodes and perhaps hours apart. One
+// node of the cluster, chosen by a hash of the array, therefore resolves the tag once for all of them. Images that
+// need credentials are resolved by each job.
+var arrayRPC = peer.Question[arrayRequest, string]{Name: "Array", Timeout: 30 * time.Second}
+
+const arrayTTL = 7 * 24 * time.Hour
+
+type arrayRequest struct {
+	Array    string `json:"array"`
+	Image    string `json:"image"`
+	Platform string `json:"platform,omitempty"`
+	UID      uint32 `json:"uid"` // so that no other user can pin the tag
+}
+
+// arrayImage returns the request's image, pinned to its array's digest if there is one.
+func (r *Resolver) arrayImage(ctx context.Context, q Request) (ref string) {
+	if q.Array == "" || len(q.Secret) > 0 {
+		return q.Image
+	}
+	var err error
+	n, ask := r.Node, arrayRequest{q.Array, q.Image, q.Platform, q.UID}
+	// A controller may have no route to the registry.
+	owner := n.Owners(q.Array+" "+q.Image, 1, func(name string) bool { return n.Seed(name) && !n.Scheduler(name) })
+	if len(owner) == 0 || owner[0].Name == n.Name {
+		ref, err = r.handleArray(ctx, n.Name, ask)
+	} else {
+		ref, err = peer.Ask(ctx, n.Client, owner[0], arrayRPC, ask)
+	}
+	if err == nil && !Pins(ref, q.Image) {
+		err = fmt.Errorf("%w: unexpected image %.200q", peer.ErrProtocol, ref)
+	}
+	if err != nil {
+		n.Log.Info("resolving the tag separately for an array job", "job", q.Job, "array", q.Array, "cause", err)
+		return q.Image
+	}
+	return ref
+}
+
+func (r *Resolver) handleArray(ctx context.Context, _ string, q arrayRequest) (string, error) {
+	return r.arrays.Do(ctx, q, func() (string, time.Duration, error) {
+		ref, err := origin.ParseReference(q.Image)
+		if err = cmp.Or(r.Allowed(q.Image), err); err != nil {
+			return "", 0, err
+		}
+		img, err := r.Anonymous(r.ctx, ref.String(), q.Platform)
+		if err != nil {
+			return "", 0, err
+		}
+
+		// Prefer the digest of the image index, through which attached artifacts are found.
+		return ref.WithDigest(cmp.Or(img.IndexDigest, img.Digest)).String(), arrayTTL, nil
+	})
+}
+
+// Anonymous resolves a reference without a user's credentials.
+func (r *Resolver) Anonymous(ctx context.Context, ref, platform string) (origin.Image, error) {
+	repo, err := r.Repository(ref, nil)
+	if err != nil {
+		return origin.Image{}, err
+	}
+	return repo.Resolve(ctx, platform)
+}

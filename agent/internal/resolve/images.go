@@ -1,0 +1,80 @@
+package resolve
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/memo"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+const (
+	maxImages    = 300
+	unindexedTTL = time.Minute // an index may be pushed at any time
+)
+
+// DecodeImage checks blob 0 of a plan against the request and caches the image, so that the next job's resolver needs
+// one registry request instead of four.
+func (r *Resolver) DecodeImage(b []byte, q Request, p *Plan) (img origin.Image, err error) {
+	ref, err := origin.ParseReference(q.Image)
+	if err != nil {
+		return img, err
+	}
+	if img, err = image.DecodeImage(b, ref, q.Platform); err != nil {
+		return img, err
+	}
+	if img.Digest != p.Spec.Manifest {
+		return img, fmt.Errorf("image %s: %w: manifest %s, the plan says %s", ref, ztoc.ErrMismatch, img.Digest, p.Spec.Manifest)
+	}
+	image.Keep(r.Image.Store, img, q.Platform)
+	r.images.Put(img.Ref.String()+" "+q.Platform, img, memo.Forever)
+	if p.LargestUnindexed() >= 0 {
+		r.unindexed.Put(pinned(img), true, unindexedTTL)
+	}
+	return img, nil
+}
+
+// A cachingRepository answers from earlier jobs' images. It does not trust them: the registry still says which digest
+// a tag has and whether the user has access, and the cached documents must match that digest.
+type cachingRepository struct {
+	origin.Repository
+	r         *Resolver
+	registry  string
+	needIndex bool
+}
+
+func (c cachingRepository) Resolve(ctx context.Context, platform string) (origin.Image, error) {
+	ref := c.Reference()
+	if img, ok := c.r.images.Get(ref.String() + " " + platform); ok {
+		d, err := c.Digest(ctx, cmp.Or(string(ref.Digest), ref.Tag))
+		if errors.Is(err, origin.ErrUnreachable) || errors.Is(err, origin.ErrTooMany) {
+			return origin.Image{}, err
+		}
+		if err == nil {
+			img, err = img.Reread(ref.WithDigest(d), platform)
+		}
+		if err == nil {
+			img.Ref = ref
+			return img, nil
+		}
+	}
+	return c.Repository.Resolve(ctx, platform)
+}
+
+func (c cachingRepository) Referrers(ctx context.Context, subject ztoc.Digest, kind string) (origin.Referrers, error) {
+	if !c.needIndex && c.r.unindexed.Has(c.Reference().WithDigest(subject).String()) {
+		return origin.Referrers{Reason: "there was none a moment ago"}, nil
+	}
+	return c.Repository.Referrers(ctx, subject, kind)
+}
+
+func (c cachingRepository) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+	c.r.Authz.NoteWrite(d, c.registry)
+	return c.Repository.Blob(ctx, d, r)
+}

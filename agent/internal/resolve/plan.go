@@ -1,0 +1,164 @@
+package resolve
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/planner"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// A Plan is a job's spec and distribution plan as seen from this node. It is immutable. Nodes and blobs are numbered
+// as in the spec; blob 0 is the resolved image.
+type Plan struct {
+	*planner.Plan
+	Spec       *planner.JobSpec
+	Encoded    []byte // Spec
+	ID         string
+	Me         int
+	Nodes      []peer.Host
+	Candidates []string      // nodes that can reach the registry; all, if none is known to
+	Resolvers  []string      // in the order in which they are asked
+	Layers     []int         // numbers of the blobs that are layers
+	Digests    []ztoc.Digest // of Layers
+	Size       int64         // of Layers
+	NotLazy    string        // why layers must be fetched before mounting; known only on the resolver
+
+	numbers map[ztoc.Digest]int
+}
+
+// NewPlan decodes and checks the spec of a job.
+func (r *Resolver) NewPlan(job string, encoded []byte) (*Plan, error) {
+	spec, err := planner.DecodeJobSpec(encoded)
+	switch {
+	case err != nil:
+		return nil, err
+	case spec.Job != job:
+		return nil, fmt.Errorf("%w: it is for job %s, not %s", planner.ErrInvalid, spec.Job, job)
+	case len(spec.Blobs) == 0 || spec.Blobs[0].Kind != planner.Meta || spec.Blobs[0].Size > image.MaxResolved:
+		return nil, fmt.Errorf("%w: it does not begin with the resolved image", planner.ErrInvalid)
+	}
+	q := RequestOf(spec)
+	p := &Plan{Spec: spec, Encoded: encoded, Nodes: q.Hosts, Candidates: r.candidates(q), numbers: map[ztoc.Digest]int{}}
+	if p.Plan, err = planner.New(spec); err != nil {
+		return nil, err
+	}
+	if p.Me = p.Host(r.Node.Name); p.Me < 0 {
+		return nil, fmt.Errorf("%w: it does not include this node, %s", planner.ErrInvalid, r.Node.Name)
+	}
+	p.ID, p.Resolvers = p.Plan.ID().String(), planner.Resolver(job, p.Candidates)
+	for n, b := range spec.Blobs {
+		if p.numbers[b.Digest] = n; b.Kind == planner.Layer {
+			p.Layers, p.Digests, p.Size = append(p.Layers, n), append(p.Digests, b.Digest), p.Size+b.Size
+		}
+	}
+	return p, nil
+}
+
+// Replan adapts a stored spec to this planner version. The blobs and nodes stay, so the tag is not resolved again and
+// all upgraded nodes of the job arrive at the same plan.
+func Replan(encoded []byte) []byte {
+	if spec, err := planner.DecodeJobSpec(encoded); err == nil {
+		spec.Planner = planner.Version
+		if b, err := spec.Encode(); err == nil {
+			return b
+		}
+	}
+	return encoded
+}
+
+// Number returns the number of a blob, or -1.
+func (p *Plan) Number(d ztoc.Digest) int {
+	if n, ok := p.numbers[d]; ok {
+		return n
+	}
+	return -1
+}
+
+// IsLayer reports whether n is the number of a layer.
+func (p *Plan) IsLayer(n int) bool {
+	return n >= 0 && n < len(p.Spec.Blobs) && p.Spec.Blobs[n].Kind == planner.Layer
+}
+
+// IsProfile reports whether blob n is a startup profile.
+func (p *Plan) IsProfile(n int) bool { return n > 0 && p.Spec.Blobs[n].Kind == planner.Meta }
+
+// Descriptor describes blob n by digest and size.
+func (p *Plan) Descriptor(n int) origin.Descriptor {
+	return origin.Descriptor{Digest: p.Spec.Blobs[n].Digest, Size: p.Spec.Blobs[n].Size}
+}
+
+// TreeAt returns the distribution tree of the byte at off in blob n.
+func (p *Plan) TreeAt(n int, off int64) int { return p.Tree(p.PieceAt(n, off)) }
+
+// PiecesIn lists the pieces of blob n that r touches.
+func (p *Plan) PiecesIn(n int, r ztoc.Range) (list []planner.Piece) {
+	if !r.Empty() {
+		for x, last := p.PieceAt(n, r.Start), p.PieceAt(n, r.End-1); x <= last; x++ {
+			list = append(list, x)
+		}
+	}
+	return list
+}
+
+// LargestUnindexed returns the largest layer that lacks an index and is big enough to need one, or -1.
+func (p *Plan) LargestUnindexed() int {
+	largest, size := -1, int64(image.WholeBelow-1)
+	for _, n := range p.Layers {
+		if b := p.Spec.Blobs[n]; b.Ztoc == "" && b.Size > size {
+			largest, size = n, b.Size
+		}
+	}
+	return largest
+}
+
+// Generated holds the content of blobs that a resolver makes and no registry has.
+type Generated = map[ztoc.Digest][]byte
+
+// Blobs lists what staging an image delivers to each node, in the order of the spec.
+func Blobs(found *image.Surveyed) (blobs []planner.Blob, content Generated, err error) {
+	content = Generated{}
+	add := func(k planner.Kind, b []byte) ztoc.Digest {
+		d := ztoc.DigestOf(b)
+		if content[d] == nil && len(b) > 0 {
+			content[d] = b
+			blobs = append(blobs, planner.Blob{BlobRef: ztoc.BlobRef{Digest: d, Size: int64(len(b))}, Kind: k})
+		}
+		return d
+	}
+	resolved, err := image.EncodeImage(found.Image)
+	if err != nil {
+		return nil, nil, err
+	}
+	add(planner.Meta, resolved)
+	if len(found.Profile) > 0 {
+		add(planner.Meta, found.Profile)
+	}
+	var layers []planner.Blob
+	first := found.StartRanges()
+	for i, l := range found.Image.Lowest(len(found.Tables)).Layers {
+		b := planner.Blob{BlobRef: l.Ref(), Kind: planner.Layer, First: first[l.Digest]}
+		if slices.ContainsFunc(layers, func(o planner.Blob) bool { return o.Digest == b.Digest }) {
+			continue
+		}
+		if t := found.Tables[i]; t != nil {
+			b.Ztoc = add(planner.Table, t)
+		}
+		layers = append(layers, b)
+	}
+	// Layers without an index come first, largest first: they decide when the image can be mounted.
+	slices.SortStableFunc(layers, func(x, y planner.Blob) int {
+		if (x.Ztoc == "") != (y.Ztoc == "") {
+			return cmp.Compare(len(x.Ztoc), len(y.Ztoc))
+		}
+		if x.Ztoc != "" {
+			return 0
+		}
+		return cmp.Compare(y.Size, x.Size)
+	})
+	return append(blobs, layers...), content, nil
+}

@@ -1,0 +1,91 @@
+package resolve
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/planner"
+)
+
+// ContainerdJob is the job name of images that containerd pulls. They stay staged until containerd removes them.
+const ContainerdJob = "containerd"
+
+// A Request asks for an image to be staged. It is the same on all nodes of the job.
+type Request struct {
+	Job      string        `json:"job"`
+	Image    string        `json:"image"`
+	Platform string        `json:"platform,omitempty"`
+	Hosts    []peer.Host   `json:"hosts"`
+	Ready    control.Ready `json:"ready"`
+	UID      uint32        `json:"uid"`
+	GID      uint32        `json:"gid"`
+	NoMount  bool          `json:"noMount,omitempty"`
+	Layers   int           `json:"layers,omitempty"` // only the lowest so many; 0: all
+	Lazy     bool          `json:"lazy,omitempty"`   // fail if layers must be fetched before mounting
+	Timeout  time.Duration `json:"timeout"`
+	Array    string        `json:"array,omitempty"`
+	// Try identifies one call of Stage. A node's late request does not restart what has failed in the same call.
+	Try string `json:"try,omitempty"`
+	// Announced marks advance notice from the scheduler: nobody is waiting yet.
+	Announced bool `json:"announced,omitempty"`
+	// Secret maps registry hosts to "user:password". It travels between agents over TLS and is never stored.
+	Secret map[string]string `json:"secret,omitempty"`
+}
+
+// Limit is the time allowed for staging, an hour by default.
+func (q Request) Limit() time.Duration { return cmp.Or(max(q.Timeout, 0), time.Hour) }
+
+// ID names the staging operation on every node. It is short enough for deliberate collisions: compare Identity too.
+func (q Request) ID() string { return q.Job + "/" + store.Key(q.Identity())[:12] }
+
+// Identity is what distinguishes staging operations: job, image and user.
+func (q Request) Identity() string {
+	s := fmt.Sprintf("%s\x00%s\x00%s\x00%d", q.Job, q.Image, q.Platform, q.UID)
+	if q.Layers > 0 {
+		s += "\x00" + strconv.Itoa(q.Layers)
+	}
+	return s
+}
+
+// Names lists the node names.
+func (q Request) Names() []string {
+	names := make([]string, len(q.Hosts))
+	for i, h := range q.Hosts {
+		names[i] = h.Name
+	}
+	return names
+}
+
+// Has reports whether a node belongs to the job.
+func (q Request) Has(node string) bool {
+	return slices.ContainsFunc(q.Hosts, func(h peer.Host) bool { return h.Name == node })
+}
+
+// FromContainerd reports whether containerd made the request. A user's job may have the same name.
+func (q Request) FromContainerd() bool { return q.UID == 0 && q.Job == ContainerdJob }
+
+// Privileged reports whether the request is for root, who can read the cache anyway. containerd acts for other users.
+func (q Request) Privileged() bool { return q.UID == 0 && !q.FromContainerd() }
+
+// RequestOf returns as much of the request as a spec reveals.
+func RequestOf(spec *planner.JobSpec) Request {
+	q := Request{Image: spec.Image, Hosts: make([]peer.Host, len(spec.Hosts))}
+	for i, h := range spec.Hosts {
+		q.Hosts[i] = peer.Host{Name: h.Name, Addr: h.Addr}
+	}
+	return q
+}
+
+// Pins reports whether image names a digest in the repository of ref.
+func Pins(image, ref string) bool {
+	got, err1 := origin.ParseReference(image)
+	want, err2 := origin.ParseReference(ref)
+	return err1 == nil && err2 == nil && got.Digest != "" && got.Name() == want.Name()
+}

@@ -1,0 +1,313 @@
+package transfer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sort"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/planner"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+const (
+	maxEvictions = 4 // downloads after which the cache had lost part of the image
+
+	runsInFlight = 2       // per root: one being received, one being requested
+	runOverlap   = 1 << 20 // bytes left of a run when the next is requested, to hide the registry's latency
+	fewSeeds     = 4       // with fewer, both runs are received at once: one connection rarely fills the link
+
+	startupSlack   = 2 * time.Second // a root waits this much longer than expected for the others' startup set
+	maxStartupWait = 20 * time.Second
+
+	pollRounds   = 6
+	pollInterval = 500 * time.Millisecond
+)
+
+var errComplete = errors.New("all pieces are cached")
+
+// Fill downloads the plan's blobs, and again whatever is evicted or dropped before verified is closed. download calls
+// Download when the node's policy allows.
+func (s *Session) Fill(ctx context.Context, verified <-chan struct{}, download func(context.Context) error) error {
+	drops := func() (n int64) {
+		for _, h := range s.Blobs {
+			n += h.Drops()
+		}
+		return n
+	}
+	for evictions := 0; evictions < maxEvictions; {
+		before := drops()
+		if err := download(ctx); err != nil {
+			return err
+		}
+		for !slices.ContainsFunc(s.Blobs, func(h *blob.Handle) bool { return !h.Complete() }) {
+			select {
+			case <-verified:
+				return nil
+			case <-time.After(blob.PollInterval):
+			}
+		}
+		if drops() == before {
+			evictions++
+		}
+	}
+	return fmt.Errorf("image %s: cache %s on node %s keeps evicting this image during staging: %w; "+
+		"raise store.quota, or use 'muster run', which needs less",
+		s.Plan.Spec.Image, s.svc.Cache.Store.Dir(), s.node.Name, store.ErrNoSpace)
+}
+
+// A download is one pass over the plan's missing pieces.
+type download struct {
+	s      *Session
+	ctx    context.Context
+	group  *errgroup.Group
+	pieces [][]planner.Piece // by tree
+	health []*cluster.Health // by tree
+
+	mu       sync.Mutex
+	parents  map[int]*parent // running streams, by node
+	checked  time.Time       // by the straggler detector
+	received int64           // at that time
+}
+
+// Download returns when every piece has been cached once.
+func (s *Session) Download(ctx context.Context) error {
+	s.downloading.Store(true)
+	defer s.downloading.Store(false)
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	p := s.Plan
+	d := &download{s: s, parents: map[int]*parent{}, checked: time.Now(), received: s.Progress.Received()}
+	d.group, d.ctx = errgroup.WithContext(ctx)
+	for range p.Trees() {
+		d.pieces, d.health = append(d.pieces, nil), append(d.health, s.client.Health.Scope())
+	}
+	for x := range planner.Piece(p.Pieces()) {
+		d.pieces[p.Tree(x)] = append(d.pieces[p.Tree(x)], x)
+	}
+	d.group.Go(d.seed)
+	for t := range p.Trees() {
+		if p.Root(t) != p.Me {
+			d.assign(t)
+		}
+	}
+	var watchers sync.WaitGroup
+	watchers.Go(d.detectStragglers)
+	watchers.Go(func() { // pieces also arrive in other ways
+		if !slices.ContainsFunc(s.Blobs, func(h *blob.Handle) bool { return h.Wait(d.ctx, h.Whole()) != nil }) {
+			cancel(errComplete)
+		}
+	})
+	err := d.group.Wait()
+	watchers.Wait()
+	if errors.Is(context.Cause(ctx), errComplete) {
+		return nil
+	}
+	return err
+}
+
+// seed fetches this node's share: metadata alongside the layers, and of those the startup working set first.
+func (d *download) seed() error {
+	p := d.s.Plan
+	runs := p.Runs(p.Me)
+	first := slices.IndexFunc(runs, func(r planner.Run) bool { return p.IsLayer(r.Blob) })
+	if first < 0 {
+		return d.fetchRuns(runs)
+	}
+	metadata, runs := runs[:first], runs[first:]
+	d.group.Go(func() error { return d.fetchRuns(metadata) })
+	d.probeBackups(runs[0])
+	if p.Spec.KnowsFirst() {
+		var startup []planner.Run
+		for _, run := range runs {
+			in, _ := split([]ztoc.Range{run.Range}, p.Spec.Blobs[run.Blob].First)
+			for _, r := range in {
+				startup = append(startup, planner.Run{Blob: run.Blob, Range: r})
+			}
+		}
+		began := time.Now()
+		if err := d.fetchRuns(startup); err != nil {
+			return err
+		}
+
+		// Leave the links to the other roots. Their shares are equal, but the registry may serve them in turn.
+		expected := time.Since(began) * time.Duration(len(p.Seeds()))
+		wait, cancel := context.WithTimeout(d.ctx, min(expected+startupSlack, maxStartupWait))
+		_ = d.s.AwaitStartupSet(wait)
+		cancel()
+	}
+	return d.fetchRuns(runs)
+}
+
+// probeBackups finds out whether this root started so late that its backup seeds have taken over.
+func (d *download) probeBackups(r planner.Run) {
+	s, h := d.s, d.s.Blobs[r.Blob]
+	_, piece := s.Plan.Range(r.First)
+	if h.Have(piece) {
+		return
+	}
+
+	// Give up quickly on a silent node. A busy one may be checking access, and could save a whole run.
+	quick, busy := s.node.Timeout/15, s.node.Timeout/3
+	p := make([]byte, piece.Len())
+	for _, i := range s.Plan.Deputies(s.Plan.Tree(r.First)) {
+		for began := time.Now(); ; time.Sleep(quick / 10) {
+			ctx, cancel := context.WithTimeout(d.ctx, quick)
+			err := s.node.Client.Read(ctx, s.Plan.Nodes[i], s.Hello, h.Ref.Digest, p, piece.Start)
+			cancel()
+			if err == nil {
+				s.log.Info("started late: peers already have this node's share")
+				s.startedLate.Store(true)
+				return
+			}
+			if !errors.Is(err, peer.ErrBusy) || time.Since(began) > busy {
+				break
+			}
+		}
+	}
+}
+
+// fetchRuns fetches runs nearly in sequence, because layers are decompressed and hashed in order as they arrive.
+func (d *download) fetchRuns(runs []planner.Run) error {
+	g, ctx := errgroup.WithContext(d.ctx)
+	g.SetLimit(runsInFlight)
+	for _, run := range runs {
+		running, done := context.WithCancel(ctx)
+		g.Go(func() error {
+			defer done()
+			return d.fetch(ctx, run.Blob, run.Range)
+		})
+		if r := run.Range; len(d.s.Plan.Seeds()) >= fewSeeds {
+			_ = d.s.Blobs[run.Blob].Wait(running, ztoc.Range{Start: r.Start, End: max(r.Start, r.End-runOverlap)})
+		}
+	}
+	return g.Wait()
+}
+
+func (d *download) fetch(ctx context.Context, n int, r ztoc.Range) error {
+	if err := d.s.chain.Ensure(ctx, d.s.Blobs[n].Ref, r, ztoc.Prefetch); err != nil {
+		return fmt.Errorf("image %s: %w", d.s.Plan.Spec.Image, err)
+	}
+	return nil
+}
+
+// missing returns the uncached ranges of a tree, by blob, merged.
+func (d *download) missing(tree int) map[int][]ztoc.Range {
+	out := map[int][]ztoc.Range{}
+	for _, x := range d.pieces[tree] {
+		n, piece := d.s.Plan.Range(x)
+		for _, gap := range d.s.Blobs[n].Missing(piece) {
+			gap = piece.Intersect(gap)
+			if last := len(out[n]) - 1; last >= 0 && out[n][last].End == gap.Start {
+				out[n][last].End = gap.End
+			} else {
+				out[n] = append(out[n], gap)
+			}
+		}
+	}
+	return out
+}
+
+// missingStartup is missing, limited to the startup working set.
+func (d *download) missingStartup(tree int) map[int][]ztoc.Range {
+	out := map[int][]ztoc.Range{}
+	for n, gaps := range d.missing(tree) {
+		if in, _ := split(gaps, d.s.Plan.Spec.Blobs[n].First); len(in) > 0 {
+			out[n] = in
+		}
+	}
+	return out
+}
+
+// assign requests a tree from its nearest usable ancestor or, if there is none, through the chain.
+func (d *download) assign(tree int) {
+	p := d.s.Plan
+	if d.ctx.Err() != nil || len(d.missing(tree)) == 0 {
+		return
+	}
+	for _, i := range p.Ancestors(tree, p.Me) {
+		if !d.health[tree].Is(p.Nodes[i].Name, cluster.Declined, cluster.Excluded) {
+			d.subscribe(i, tree)
+			return
+		}
+	}
+	d.group.Go(func() error {
+		d.pollUpstream(tree, d.missing)
+		for n, gaps := range d.missing(tree) {
+			for _, r := range gaps {
+				if err := d.fetch(d.ctx, n, r); err != nil {
+					return err
+				}
+			}
+		}
+		return nil
+	})
+}
+
+// failOver moves a tree to the next ancestor. The startup working set bypasses that node's queue.
+func (d *download) failOver(tree int) {
+	d.assign(tree)
+	if len(d.missingStartup(tree)) > 0 {
+		d.group.Go(func() error { d.pollUpstream(tree, d.missingStartup); return nil })
+	}
+}
+
+// pollUpstream collects pieces from the top of a tree for a few seconds. A node that has excluded all its ancestors
+// is probably mistaken, and the pieces will turn up there. Backup seeds skip this: it is their job to fetch them.
+func (d *download) pollUpstream(tree int, missing func(tree int) map[int][]ztoc.Range) {
+	s := d.s
+	if s.Plan.Root(tree) == s.Plan.Me || slices.Contains(s.Plan.Deputies(tree), s.Plan.Me) {
+		return
+	}
+	sources := s.cached(s.upstream(tree)...)
+	for round := 1; ; round++ {
+		for n, gaps := range missing(tree) {
+			for _, gap := range gaps {
+				for _, x := range s.Plan.PiecesIn(n, gap) {
+					_, r := s.Plan.Range(x)
+					r = r.Intersect(gap)
+					if p := make([]byte, r.Len()); s.readFrom(d.ctx, sources, n, p, r.Start) == nil {
+						_ = s.chain.Give(s.Blobs[n].Ref, p, r.Start) // otherwise it stays missing
+					} else if d.ctx.Err() != nil {
+						return
+					}
+				}
+			}
+		}
+		if len(missing(tree)) == 0 || round == pollRounds || await.Sleep(d.ctx, pollInterval) != nil {
+			return
+		}
+	}
+}
+
+// split divides list into the parts inside and outside of others, which are sorted and disjoint.
+func split(list, others []ztoc.Range) (in, out []ztoc.Range) {
+	for _, r := range list {
+		from := sort.Search(len(others), func(i int) bool { return others[i].End > r.Start })
+		for _, o := range others[from:] {
+			both := r.Intersect(o)
+			if both.Empty() {
+				break
+			}
+			if r.Start < both.Start {
+				out = append(out, ztoc.Range{Start: r.Start, End: both.Start})
+			}
+			in = append(in, both)
+			r.Start = both.End
+		}
+		if !r.Empty() {
+			out = append(out, r)
+		}
+	}
+	return in, out
+}

@@ -1,0 +1,274 @@
+package transfer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/planner"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+var (
+	// errDeclined marks a refusal by an authenticated parent, as opposed to whatever else listens at its address.
+	errDeclined  = errors.New("the parent declined")
+	errNotCached = errors.New("cannot write to the cache")
+)
+
+// A parent is the stream of pieces from one ancestor.
+type parent struct {
+	d                   *download
+	node                int
+	name                string
+	received, requested atomic.Int64 // bytes
+
+	// Guarded by download.mu.
+	trees   map[int]bool
+	pending []int        // trees not yet requested
+	stream  *peer.Stream // nil until connected
+	abort   context.CancelCauseFunc
+	pace    planner.Feed
+	waited  time.Duration // see chargeWait
+	checked int64         // received at the last check
+
+	// Used only by run.
+	open     int // unanswered requests
+	sentPlan bool
+}
+
+// subscribe adds a tree to a node's stream, starting the stream if necessary.
+func (d *download) subscribe(node, tree int) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	p := d.parents[node]
+	if p == nil {
+		p = &parent{d: d, node: node, name: d.s.Plan.Nodes[node].Name, trees: map[int]bool{}}
+		d.parents[node] = p
+		d.group.Go(p.run)
+	}
+	p.trees[tree] = true
+	p.pending = append(p.pending, tree) // requested after the next frame, which comes within peer.Beat
+}
+
+// run receives until every request is answered. If the parent fails, its trees fail over and the download continues.
+func (p *parent) run() error {
+	d, s := p.d, p.d.s
+	err := p.receive()
+	// Reconnect while that makes progress: a healthy stream is cut when its certificate expires.
+	for got := int64(0); errors.Is(err, peer.ErrTruncated) && p.received.Load() > got && d.ctx.Err() == nil; {
+		got = p.received.Load()
+		p.requestAgain()
+		err = p.receive()
+	}
+	declined := errors.Is(err, peer.ErrBusy) || errors.Is(err, errDeclined)
+	d.mu.Lock()
+	delete(d.parents, p.node)
+	trees := slices.Sorted(maps.Keys(p.trees))
+	for _, t := range trees {
+		if declined || err == nil && !slices.Contains(p.pending, t) {
+			d.health[t].Mark(p.name, cluster.Declined)
+		}
+	}
+	d.mu.Unlock()
+	switch {
+	case d.ctx.Err() != nil:
+		return context.Cause(d.ctx)
+	case errors.Is(err, errNotCached):
+		return err
+	case declined:
+		s.log.Info("a parent declined; trying other sources", "host", p.name, "cause", err)
+	case err != nil:
+		if s.exclude(p.node, err.Error(), p.waited) && errors.Is(err, peer.ErrSlow) {
+			s.notify(peer.Note{Kind: peer.NoteSlow}, p.node)
+		}
+	}
+	for _, t := range trees {
+		d.failOver(t) // does nothing for a complete tree
+	}
+	return nil
+}
+
+func (p *parent) receive() error {
+	d, s := p.d, p.d.s
+	ctx, cancel := context.WithCancelCause(d.ctx)
+	defer cancel(nil)
+	stream, err := s.node.Client.Open(ctx, s.Plan.Nodes[p.node], s.Hello)
+	if err != nil {
+		return err
+	}
+	defer func() {
+		paced, waited := stream.Pace()
+		s.Progress.Paced.Add(paced)
+		s.Progress.PeerWait.Add(int64(waited))
+		_ = stream.Close()
+	}()
+	s.Progress.PeerRequests.Add(1)
+	d.mu.Lock()
+	p.stream, p.abort, p.pace, p.open = stream, cancel, planner.Feed{}, 0
+	d.mu.Unlock()
+	for err == nil {
+		if err := p.request(stream); err != nil || p.open == 0 {
+			return err
+		}
+		var e peer.Event
+		switch e, err = stream.Next(); {
+		case err != nil:
+		case e.Kind == peer.Bytes:
+			err = p.write(e)
+		case e.Kind == peer.Missing:
+			p.withdrawn(s.Plan.Number(e.Digest), e.Ranges)
+		case e.Kind == peer.Done:
+			p.open--
+		case e.Kind == peer.Refused:
+			p.open--
+			err = p.refused(e.Err)
+		}
+	}
+	return err
+}
+
+// request asks for the pending trees: metadata first, then the startup working set, then the rest.
+func (p *parent) request(stream *peer.Stream) error {
+	p.d.mu.Lock()
+	pending := p.pending
+	p.pending = nil
+	p.d.mu.Unlock()
+	if len(pending) == 0 {
+		return nil
+	}
+	const metadata, startup, rest = 0, 1, 2
+	blobs, classes := p.d.s.Plan.Spec.Blobs, [3]map[int][]ztoc.Range{{}, {}, {}}
+	for _, t := range pending {
+		for n, gaps := range p.d.missing(t) {
+			if blobs[n].Kind != planner.Layer {
+				classes[metadata][n] = append(classes[metadata][n], gaps...)
+				continue
+			}
+			in, out := split(gaps, blobs[n].First)
+			classes[startup][n], classes[rest][n] = append(classes[startup][n], in...), append(classes[rest][n], out...)
+		}
+	}
+	for class, wanted := range classes {
+		want := stream.Want
+		if class == startup {
+			want = stream.WantSoon
+		}
+		for n, b := range blobs {
+			for batch := range slices.Chunk(wanted[n], peer.MaxRanges/2) {
+				if _, err := want(b.Digest, batch); err != nil {
+					return err
+				}
+				p.open++
+				for _, r := range batch {
+					p.requested.Add(r.Len())
+				}
+			}
+		}
+	}
+	return nil
+}
+
+func (p *parent) requestAgain() {
+	p.d.mu.Lock()
+	defer p.d.mu.Unlock()
+	p.pending = slices.Collect(maps.Keys(p.trees))
+	p.requested.Store(p.received.Load())
+}
+
+func (p *parent) write(e peer.Event) error {
+	s := p.d.s
+	n := s.Plan.Number(e.Digest)
+	if n < 0 {
+		return fmt.Errorf("%w: data for an unknown blob", peer.ErrProtocol)
+	}
+	if err := s.chain.Give(s.Blobs[n].Ref, e.Data, e.Range.Start); err != nil {
+		return fmt.Errorf("%w: %w", errNotCached, err)
+	}
+	s.pieces.fromPeer(p.node, s.Plan.PiecesIn(n, e.Range))
+	s.client.Count(p.name, len(e.Data))
+	p.received.Add(e.Range.Len())
+	return nil
+}
+
+// withdrawn fails over the trees of ranges that the parent will not deliver.
+func (p *parent) withdrawn(n int, list []ztoc.Range) {
+	if n < 0 {
+		return
+	}
+	d := p.d
+	for _, r := range list {
+		for _, x := range d.s.Plan.PiecesIn(n, r) {
+			t := d.s.Plan.Tree(x)
+			d.health[t].Mark(p.name, cluster.Declined)
+			d.mu.Lock()
+			subscribed := p.trees[t]
+			delete(p.trees, t)
+			d.mu.Unlock()
+			if subscribed {
+				d.failOver(t)
+			}
+		}
+	}
+}
+
+// refused handles a refused request. A parent that does not know the plan is sent it, once.
+func (p *parent) refused(err error) error {
+	if errors.Is(err, peer.ErrDenied) {
+		return fmt.Errorf("%w: %w", errDeclined, err)
+	}
+	if p.sentPlan || !errors.Is(err, peer.ErrNotHere) {
+		return err
+	}
+	p.sentPlan = true
+	if err = p.d.s.SendPlan(p.d.ctx, p.node); errors.Is(err, peer.ErrNotHere) { // for example, an unsigned plan
+		return fmt.Errorf("%w: %w", errDeclined, err)
+	}
+	p.requestAgain()
+	return err
+}
+
+// detectStragglers aborts slow and stalled streams until the download ends.
+func (d *download) detectStragglers() {
+	var detector planner.Referee
+	for tick := time.Tick(planner.LookEvery); await.Chan(d.ctx, tick) == nil; {
+		d.mu.Lock()
+		now, received := time.Now(), d.s.Progress.Received()
+		d.chargeWait(now, received)
+		var connected []*parent
+		var paces []*planner.Feed
+		for _, p := range d.parents {
+			if p.stream != nil {
+				p.pace.Bytes, p.pace.Waited = p.stream.Pace()
+				p.pace.Got, p.pace.Wanted = p.received.Load(), p.requested.Load()
+				connected, paces = append(connected, p), append(paces, &p.pace)
+			}
+		}
+		for i, why := range detector.Judge(now, received, paces) {
+			if why != "" {
+				connected[i].abort(fmt.Errorf("%w: %s", peer.ErrSlow, why))
+			}
+		}
+		d.mu.Unlock()
+	}
+}
+
+// chargeWait charges a parent the time since the last check if all other sources delivered less than half the average
+// rate. Otherwise a slow parent has cost nothing. The caller holds d.mu.
+func (d *download) chargeWait(now time.Time, received int64) {
+	took, average := now.Sub(d.checked), float64(received)/now.Sub(d.s.Progress.Began).Seconds()
+	for _, p := range d.parents {
+		got := p.received.Load()
+		if others := received - d.received - (got - p.checked); float64(others) <= average/2*took.Seconds() {
+			p.waited += took
+		}
+		p.checked = got
+	}
+	d.checked, d.received = now, received
+}

@@ -1,0 +1,153 @@
+package transfer
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"sync/atomic"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/ranges"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+const (
+	maxUpstream   = 16 // nodes at the top of a tree that are asked for a missing piece
+	maxProxies    = 3  // seeds that are asked to fetch what this node cannot
+	proxyTimeouts = 3  // a reader waits this many short timeouts for a root that fetches on its behalf
+)
+
+// open is the chain's way to a range that is not cached.
+func (s *Session) open(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+	n := s.Plan.Number(d)
+	if n < 0 {
+		return nil, fmt.Errorf("blob %s is not part of image %s", d, s.Plan.Spec.Image)
+	}
+	if !s.Plan.IsLayer(n) {
+		return s.openMetadata(ctx, n, r)
+	}
+	f := &flight{}
+	body, err := s.client.Open(ctx, ranges.Request{
+		Digest: d, Range: r,
+		Sources: func(r ztoc.Range) []ranges.Source { return s.layerSources(ctx, n, r, f) },
+		Fallback: func(r ztoc.Range) []ranges.Source {
+			if s.seeding.delegates(ctx) {
+				return s.cached(s.upstream(s.Plan.TreeAt(n, r.Start))...)
+			}
+			return s.anyPeer(n, r)
+		},
+	})
+	if err != nil {
+		return nil, err
+	}
+	if f.ReadCloser = body; s.seeding.delegates(ctx) {
+		s.seeding.advance()
+	}
+	return f, nil
+}
+
+// A flight is one request of the chain.
+type flight struct {
+	io.ReadCloser
+	urgent atomic.Bool // a reader is waiting for these bytes
+}
+
+// WakeAt implements fetch.Sleeper. It is not passed on to the socket: the kernel would buffer that much on each
+// connection, and those bytes would still arrive while prefetch is throttled.
+func (f *flight) WakeAt(n int) { f.urgent.Store(n == 1) }
+
+// layerSources lists where to get a range of layer n.
+func (s *Session) layerSources(ctx context.Context, n int, r ztoc.Range, f *flight) (list []ranges.Source) {
+	b, tree := s.Plan.Spec.Blobs[n], s.Plan.TreeAt(n, r.Start)
+	if s.seeding.delegates(ctx) {
+		if list = s.cached(s.upstream(tree)...); !s.seeding.overdue() {
+			return list
+		}
+	}
+	list = append(list, s.client.Cached(s.holders()[b.Digest]...)...)
+	if b.Size < image.WholeBelow && b.Ztoc != "" { // the resolver pulled it, unless the image came with an index
+		list = append(list, s.cached(s.named(s.Plan.Resolvers[:1])...)...)
+	}
+	switch {
+	case !s.node.IsSeed():
+		return append(list, s.anyPeer(n, r)...)
+	case s.registry.down.Load() || s.startedLate.Load():
+		list = append(list, s.anyPeer(n, r)...)
+	case s.Plan.Root(tree) != s.Plan.Me: // standing in for the root: others may have it by now
+		list = append(list, s.cached(s.upstream(tree)...)...)
+	}
+	return append(list, s.registry.source(f))
+}
+
+// ancestorSources lists where to get a range that a reader is waiting for. The tree's root comes first and fetches it
+// if necessary, so that it leaves the registry only once.
+func (s *Session) ancestorSources(tree int) (list []ranges.Source) {
+	for _, i := range s.Plan.Ancestors(tree, s.Plan.Me) {
+		switch {
+		case s.abandoned.Load() || s.Is(i, cluster.Excluded, cluster.Unresponsive):
+		case i == s.Plan.Root(tree):
+			list = slices.Insert(list, 0, s.client.Proxy(s.Plan.Nodes[i], proxyTimeouts*s.node.Timeout))
+		default:
+			list = append(list, s.cached(i)...)
+		}
+	}
+	return list
+}
+
+// anyPeer lists all other nodes of the job, the excluded ones last. If the registry fails here, other seeds are then
+// asked to fetch the range: a restarted agent, for example, has lost the user's credentials.
+func (s *Session) anyPeer(n int, r ztoc.Range) []ranges.Source {
+	var healthy, excluded []int
+	for i := range s.Plan.Nodes {
+		if s.Is(i, cluster.Excluded) {
+			excluded = append(excluded, i)
+		} else if i != s.Plan.Me {
+			healthy = append(healthy, i)
+		}
+	}
+	list := s.cached(append(healthy, excluded...)...)
+	if s.registry.down.Load() {
+		seeds := s.usable(append(s.Plan.Seeds(), s.Plan.Deputies(s.Plan.TreeAt(n, r.Start))...))
+		for _, i := range seeds[:min(len(seeds), maxProxies)] {
+			list = append(list, s.client.Proxy(s.Plan.Nodes[i], s.node.Timeout))
+		}
+	}
+	return list
+}
+
+// upstream lists the usable nodes that receive a tree's pieces first.
+func (s *Session) upstream(tree int) []int {
+	nodes := make([]int, len(s.Plan.Nodes))
+	for i := range nodes {
+		nodes[s.Plan.Rank(tree, i)] = i
+	}
+	nodes = s.usable(nodes)
+	return nodes[:min(len(nodes), maxUpstream)]
+}
+
+// named returns the numbers of some nodes, without this one.
+func (s *Session) named(names []string) (nodes []int) {
+	for _, name := range names {
+		if i := s.Plan.Host(name); i != s.Plan.Me {
+			nodes = append(nodes, i)
+		}
+	}
+	return nodes
+}
+
+func (s *Session) cached(nodes ...int) (list []ranges.Source) {
+	for _, i := range nodes {
+		list = append(list, s.client.Cached(s.Plan.Nodes[i])...)
+	}
+	return list
+}
+
+// readFrom fills p from blob n at the given sources, bypassing the chain and the cache.
+func (s *Session) readFrom(ctx context.Context, sources []ranges.Source, n int, p []byte, off int64) error {
+	q := ranges.Request{Digest: s.Blobs[n].Ref.Digest, Range: blob.Extent(p, off), Sources: ranges.Fixed(sources...)}
+	_, err := s.client.ReadFull(ctx, q, p)
+	return err
+}

@@ -1,0 +1,101 @@
+package transfer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// MaxRepairs is how often a corrupt layer is repaired before staging fails.
+const MaxRepairs = 3
+
+// Reasons for excluding a peer.
+const (
+	sentCorrupt   = "sent corrupt data"
+	sentBadHashes = "sent wrong piece hashes"
+)
+
+// Verify hashes layer n as it arrives, and repairs it if necessary.
+func (s *Session) Verify(ctx context.Context, n int) error {
+	h := s.Blobs[n]
+	if h.Verified() {
+		return nil
+	}
+	for try := 0; ; try++ {
+		switch sum, err := h.Hash(ctx); {
+		case err != nil:
+			return err
+		case sum == h.Ref.Digest:
+			s.Access.Verified(n)
+			return nil
+		case try == MaxRepairs:
+			return fmt.Errorf("layer %s: %w: it hashes to %s", h.Ref.Digest, ztoc.ErrMismatch, sum)
+		}
+		if err := s.Repair(ctx, n); err != nil {
+			return err
+		}
+	}
+}
+
+// Reject drops a range that a mount found corrupt, unless the layer index shows that it is fine. Its sender is
+// excluded only if it sends corrupt data again: the fault may lie with the local disk or the mount.
+func (s *Session) Reject(ctx context.Context, n int, r ztoc.Range, cause string) error {
+	if r.Empty() {
+		return nil
+	}
+	ref := s.Blobs[n].Ref
+	z, bad := s.badSpans(n, r)
+	if z != nil && len(bad) == 0 {
+		s.log.Warn("a mount rejected valid data", "layer", ref.Digest, "range", r, "cause", cause)
+		return nil
+	}
+	blamed := map[int]bool{}
+	for _, i := range bad {
+		span := z.Span(i).Blob
+		for _, x := range s.Plan.PiecesIn(n, span) {
+			node := s.pieces.source(x)
+			if node < 0 || blamed[node] || !s.Blobs[n].Have(span) {
+				continue
+			}
+			if p := make([]byte, span.Len()); s.readFrom(ctx, s.cached(node), n, p, span.Start) == nil && !matches(z, i, p) {
+				blamed[node] = true
+				s.blame(node, "layer", ref.Digest, "cause", cause)
+			}
+		}
+	}
+	s.pieces.set(unknownSource, s.Plan.PiecesIn(n, r)...)
+	return s.chain.Reject(ref, r, errors.New(cause))
+}
+
+// badSpans checks the spans of layer n that r touches, and lists the missing and corrupt ones. The index is nil if
+// nothing could be checked.
+func (s *Session) badSpans(n int, r ztoc.Range) (index *ztoc.Ztoc, bad []int) {
+	z, err := ztoc.Unpack(image.KeptTable(s.svc.Cache.Store, s.Plan.Descriptor(n), s.Plan.Spec.Job))
+	if err != nil || z.BlobSize != s.Blobs[n].Ref.Size { // a peer may have built it
+		return nil, nil
+	}
+	for i := range z.NumSpans() {
+		if span := z.Span(i).Blob; !span.Intersect(r).Empty() {
+			index = z
+			if p, err := s.Blobs[n].Bytes(span); err != nil || !matches(z, i, p) {
+				bad = append(bad, i)
+			}
+		}
+	}
+	return index, bad
+}
+
+func matches(z *ztoc.Ztoc, i int, in []byte) bool {
+	return z.Inflate(make([]byte, z.Span(i).Out.Len()), i, in) == nil
+}
+
+// blame excludes the source of corrupt data, if it is a peer.
+func (s *Session) blame(source int, attrs ...any) {
+	if source >= 0 && source != s.Plan.Me {
+		s.exclude(source, sentCorrupt, 0)
+		s.node.Log.Audit("wrong-bytes", append(attrs, "job", s.Plan.Spec.Job, "source", s.Plan.Nodes[source].Name)...)
+	}
+}
