@@ -1,0 +1,180 @@
+package mounts
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"sync"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/lazyfs"
+	"github.com/muster-hpc/muster/lazyfs/mountd"
+	"github.com/muster-hpc/muster/lazyfs/tree"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// agentTimeout is how long a read waits for an unreachable agent: long enough for an upgrade.
+const agentTimeout = 2 * time.Minute
+
+// Config has the fields of agent.MountConf. Their names are part of the request's encoding.
+type Config struct {
+	Quota        int64
+	AllowNetwork bool
+	Log          *os.File `json:"-"`
+	SELinux      string
+}
+
+// A request tells a mount's process what to serve.
+type request struct {
+	Agent        string            `json:"agent"` // the socket
+	Job          string            `json:"job"`
+	Image        string            `json:"image"` // name@digest
+	Platform     string            `json:"platform,omitempty"`
+	Layers       int               `json:"layers,omitempty"`
+	Alone        bool              `json:"alone,omitempty"`
+	Store        string            `json:"store"`
+	Presentation tree.Presentation `json:"presentation"`
+	Squashfs     bool              `json:"squashfs,omitempty"`
+	Config
+}
+
+// IsRequest reports whether a mount process's request is for Build.
+func IsRequest(encoded []byte) bool {
+	var q request
+	return json.Unmarshal(encoded, &q) == nil && q.Store != "" && q.Job != ""
+}
+
+// Build is the mountd.Builder of staged mounts. It reads from the cache and asks the agent for missing bytes.
+func Build(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
+	var q request
+	if err := json.Unmarshal(r.Request, &q); err != nil {
+		return nil, fmt.Errorf("request: %w", err)
+	}
+	ref, err := origin.ParseReference(q.Image)
+	if err != nil {
+		return nil, err
+	}
+	st, err := store.Open(q.Store, store.Options{Quota: q.Quota, AllowNetwork: q.AllowNetwork})
+	if err != nil {
+		return nil, err
+	}
+	c, err := control.Dial(q.Agent)
+	if err != nil {
+		_ = st.Close()
+		return nil, err
+	}
+	release := func() { _, _ = c.Close(), st.Close() }
+	img, err := image.Open(ctx, image.Options{
+		Repo: agentRepo{c, ref, q.Job}, Store: st, Platform: q.Platform, Layers: q.Layers, Job: q.Job,
+		Presentation: q.Presentation, Squashfs: q.Squashfs, Table: r.Table, Alone: q.Alone, Unclaimed: true,
+		AnyCommand: true, Patience: agentTimeout, PatientPrefetch: true, Log: slog.Default(),
+		Temporary: func(err error) bool { // no answer at all: the agent may be restarting
+			return !errors.As(err, new(*control.Error)) && !errors.Is(err, control.ErrRefused)
+		},
+	})
+	if err != nil {
+		release()
+		return nil, err
+	}
+	return &mountd.Source{
+		Config: img.Config(), Table: img.TableFile(), State: []byte("{}"),
+		Mount: lazyfs.MountOptions{Name: q.Image, Context: q.SELinux, AllowOther: os.Geteuid() == 0},
+		Close: func() error { defer release(); return img.Close() },
+		Serving: func(ctx context.Context, s *lazyfs.Server) {
+			var wg sync.WaitGroup
+			defer wg.Wait()
+			wg.Go(func() { reportFirstRead(ctx, c, q.Job, s) })
+			img.Guess(ctx, s)
+		},
+	}, nil
+}
+
+// reportFirstRead tells the agent when a program first reads from the mount. It polls less often as time passes.
+func reportFirstRead(ctx context.Context, c *control.Client, job string, s *lazyfs.Server) {
+	for began := time.Now(); s.Stats().Reads == 0; {
+		if await.Sleep(ctx, min(max(50*time.Millisecond, time.Since(began)/100), 2*time.Second)) != nil {
+			return
+		}
+	}
+	seen := time.Now()
+	for range 5 { // the agent may be restarting, or may not have written the record yet
+		call, cancel := context.WithTimeout(ctx, 5*time.Second)
+		err := c.FirstRead(call, control.FirstReadRequest{Job: job, Ago: time.Since(seen)})
+		cancel()
+		if err == nil || await.Sleep(ctx, 2*time.Second) != nil {
+			return
+		}
+	}
+}
+
+// An agentRepo is an origin.Repository that only reads blobs, through the agent.
+type agentRepo struct {
+	client *control.Client
+	ref    origin.Reference
+	job    string
+}
+
+var errNotCached = errors.New("not in the cache, and a staged mount does not contact registries")
+
+func (a agentRepo) read(d ztoc.Digest, r ztoc.Range) control.ReadRequest {
+	return control.ReadRequest{Job: a.job, Image: a.ref.String(), Blob: ztoc.BlobRef{Digest: d}, Range: r}
+}
+
+func (a agentRepo) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+	q := a.read(d, r)
+	q.Ahead = fetch.Priority(ctx) == ztoc.Prefetch
+	return a.client.Read(ctx, q)
+}
+
+// Reject implements fetch.Rejecter.
+func (a agentRepo) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
+	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+	defer cancel()
+	q := a.read(d, r)
+	q.Wrong = cause.Error()
+	_ = a.client.Reject(ctx, q)
+}
+
+func (a agentRepo) Reference() origin.Reference { return a.ref }
+
+func (agentRepo) RangesIgnored() bool { return false }
+
+func (agentRepo) Digest(context.Context, string) (ztoc.Digest, error) { return "", errNotCached }
+
+func (agentRepo) BlobSize(context.Context, ztoc.Digest) (int64, error) { return 0, errNotCached }
+
+func (agentRepo) Tags(context.Context) ([]string, error) { return nil, errNotCached }
+
+func (a agentRepo) Resolve(context.Context, string) (origin.Image, error) {
+	return origin.Image{}, fmt.Errorf("image %s: %w", a.ref, errNotCached)
+}
+
+func (agentRepo) Manifest(context.Context, string) (origin.Manifest, error) {
+	return origin.Manifest{}, errNotCached
+}
+
+func (agentRepo) PullToken(context.Context, ztoc.Digest) (origin.Credential, error) {
+	return origin.Credential{}, errNotCached
+}
+
+func (agentRepo) Referrers(context.Context, ztoc.Digest, string) (origin.Referrers, error) {
+	return origin.Referrers{Reason: errNotCached.Error()}, nil
+}
+
+func (agentRepo) PushBlob(context.Context, ztoc.BlobRef, func() (io.ReadCloser, error)) error {
+	return errNotCached
+}
+
+func (agentRepo) PushManifest(context.Context, string, []byte, string) (ztoc.Digest, error) {
+	return "", errNotCached
+}
