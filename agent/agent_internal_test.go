@@ -1,12 +1,18 @@
 package agent
 
 import (
+	"errors"
+	"strconv"
 	"testing"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/progress"
+	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/planner"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // Orders that have failed make room for as many others, also while they take long to end.
@@ -27,21 +33,80 @@ func TestMakeRoom(t *testing.T) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	const failed, user = 3, 1000
-	for i := range maxOrders {
-		j := a.newJob(itoa(i), order{Job: itoa(i), UID: user})
-		close(j.over)
+	for i := range maxPerUser {
+		j := a.newJob(strconv.Itoa(i), resolve.Request{Job: strconv.Itoa(i), UID: user})
+		close(j.finished)
 		if i < failed {
-			j.state.Phase = control.PhaseFailed
+			j.progress.Fail(origin.ErrUnreachable, control.CodeOther)
 			j.ending.Lock()
 			defer j.ending.Unlock()
 		}
 		a.jobs[j.id] = j
 	}
 	n := 0
-	for n < maxOrders && a.makeRoom(user, nil) == nil {
+	for n < maxPerUser && a.makeRoom(user, nil) == nil {
 		n++
 	}
 	if n != failed {
 		t.Errorf("%d orders are let in for %d that have failed", n, failed)
+	}
+}
+
+// A host of a job has taken its id for an order of its own.
+func TestSameID(t *testing.T) {
+	real := resolve.Request{Job: "1", Image: "a@" + string(ztoc.DigestOf(nil)), Hosts: []peer.Host{{Name: "here"}, {Name: "there"}}}
+	evil := real
+	evil.Image = "b"
+	a := &Agent{o: Options{Name: "here"}.withDefaults(), jobs: map[string]*job{}}
+	j := &job{a: a, id: real.ID(), ctx: t.Context(), startedBy: "there", req: evil, progress: new(progress.Tracker), claimed: make(chan struct{})}
+	close(j.claimed)
+	a.jobs[j.id] = j
+	if _, err := a.beginFor("there", real); !errors.Is(err, peer.ErrDenied) {
+		t.Errorf("another image is taken for this one: %v", err)
+	}
+}
+
+// A job was withdrawn while its plan was being made.
+func TestWithdrawn(t *testing.T) {
+	st, err := store.Open(t.TempDir(), store.Options{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer st.Close()
+	a, err := New(Options{
+		Name: "here", Store: st, Network: peer.NewMemory().Host("here"),
+		Repository: func(string, map[string]string) (origin.Repository, error) { return nil, origin.ErrUnreachable },
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer a.close()
+	about := []byte("what the resolver has found out")
+	d := ztoc.DigestOf(about)
+	o := resolve.Request{Job: "1", Image: "registry.example/a:1", Hosts: []peer.Host{{Name: "here", Addr: "here:1"}}}
+	spec := &planner.JobSpec{
+		Planner: planner.Version, Job: o.ID(), Image: "registry.example/a@" + string(d), Manifest: d,
+		Hosts: []planner.Host{{Name: "here", Addr: "here:1"}},
+		Blobs: []planner.Blob{{BlobRef: ztoc.BlobRef{Digest: d, Size: int64(len(about))}, Kind: planner.Meta}},
+	}
+	encoded, err := spec.Encode()
+	if err != nil {
+		t.Fatal(err)
+	}
+	j := a.newJob(o.ID(), o)
+	a.jobs[j.id] = j
+	if !a.drop(j) {
+		t.Fatal("it is not withdrawn")
+	}
+	plan, err := a.resolver.NewPlan(j.id, encoded)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := j.use(plan, map[ztoc.Digest][]byte{d: about}); err != nil {
+		t.Fatal(err)
+	}
+	defer close(j.finished)
+	if a.transfers.Await(t.Context(), plan.ID) != nil {
+		t.Error("its plan is still followed")
 	}
 }

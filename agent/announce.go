@@ -4,174 +4,94 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"sync"
+	"slices"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/peer"
 )
 
-// A job may be announced by the scheduler's own host, which stages nothing itself and may have no way to a registry: the job's hosts begin before
-// anybody waits for them.
+// The scheduler's node can announce a job, so that its nodes start before anyone waits for them:
 //
-//  1. The announcing agent tells the order to all hosts of the job, and goes on trying those that do not answer yet: they may be booting for it.
-//  2. Each of them begins the job, unclaimed: bytes and tables come, nothing is mounted. What fails meanwhile fails for nobody, and is tried again
-//     with the order of the job's user, and his credentials.
-//  3. The first order in earnest claims the job (job.adopt). What nobody claims ends when the announcing agent takes it back, or after
-//     stageTimeout.
-//  4. It is taken back when the job ends. Who still waits for the image then, or asks for it a moment later, is told so: prologs and steps are told nothing
-//     by the scheduler (unstage.go).
-
-// announceQuestion begins an order at another host, unclaimed.
-var announceQuestion = peer.Question[order, struct{}]{Name: "Coming", MaxAsk: 4 << 20}
+//  1. It sends the request to all nodes of the job, and retries those that do not answer: they may be booting.
+//  2. Each starts the job unclaimed, fetching and indexing but not mounting. What fails is retried later with the user's
+//     credentials.
+//  3. The first real request claims the job. An unclaimed one ends when it is withdrawn or times out.
+//  4. When the scheduler ends the job, the withdrawal also releases prologs and steps that still wait for the image.
 
 const (
-	announceFor   = 20 * time.Minute // nodes boot in less
-	announceEvery = time.Second
-	announceAtOne = 32 // hosts are told at once
+	announceFor    = 20 * time.Minute // longer than a boot
+	announceRetry  = time.Second
+	announceFanOut = 32
 )
 
-// announceJob tells a job's hosts of it. It returns when all were tried once, and goes on with those that did not answer.
-func (a *Agent) announceJob(ctx context.Context, o order) {
-	telling, cancel := context.WithTimeout(a.ctx, announceFor)
-	a.mu.Lock()
-	if before := a.coming[o.Job]; before != nil {
-		before.cancel()
-	}
-	c := &announced{hosts: o.Hosts, cancel: cancel}
-	a.coming[o.Job] = c
-	a.mu.Unlock()
-	once := make(chan struct{})
-	a.jobsWG.Go(func() {
-		defer cancel()
-		left := a.tellComing(telling, o, o.Hosts)
-		close(once)
-		for len(left) > 0 {
-			select {
-			case <-time.After(announceEvery):
-			case <-telling.Done():
-				return
-			}
-			left = a.tellComing(telling, o, left)
-		}
-	})
-	select {
-	case <-once:
-	case <-ctx.Done():
-	}
-}
-
-// tellComing tells hosts of an order, and gives those to be tried again.
-func (a *Agent) tellComing(ctx context.Context, o order, hosts []peer.Host) (left []peer.Host) {
-	var mu sync.Mutex
-	var wg sync.WaitGroup
-	places := make(chan struct{}, announceAtOne)
-	for _, h := range hosts {
-		places <- struct{}{}
-		wg.Go(func() {
-			defer func() { <-places }()
-			ask, cancel := context.WithTimeout(ctx, a.o.Ask)
-			defer cancel()
-			_, err := peer.Ask(ask, a.client, h, announceQuestion, o)
-			switch {
-			case err == nil || ctx.Err() != nil:
-			case errors.Is(err, peer.ErrDenied):
-				a.log.Warn("a host is told of no jobs by this one: its setting cluster.schedulers does not name it", "job", o.Job, "host", h.Name, "cause", err)
-			default:
-				mu.Lock()
-				defer mu.Unlock()
-				left = append(left, h)
-			}
-		})
-	}
-	wg.Wait()
-	return left
-}
-
-// An announced job is one that this agent has told others of.
 type announced struct {
 	hosts  []peer.Host
 	cancel context.CancelFunc
 }
 
-// withdraw ends what this agent has announced of a job, where nobody has claimed it. over: the job has ended.
+// announceJob returns when every node has been tried once, and retries in the background.
+func (a *Agent) announceJob(ctx context.Context, q resolve.Request) {
+	sending, cancel := context.WithTimeout(a.ctx, announceFor)
+	a.mu.Lock()
+	if before := a.coming[q.Job]; before != nil {
+		before.cancel()
+	}
+	a.coming[q.Job] = &announced{q.Hosts, cancel}
+	a.mu.Unlock()
+	send := func(h peer.Host) (retry []peer.Host) {
+		if _, err := cluster.Call(sending, a.node, h, announceRPC, q); errors.Is(err, peer.ErrDenied) {
+			a.log.Warn("announcement refused: add this node to cluster.schedulers", "job", q.Job, "host", h.Name, "cause", err)
+		} else if err != nil {
+			return []peer.Host{h}
+		}
+		return nil
+	}
+	tried := make(chan struct{}, 1)
+	a.jobsWG.Go(func() {
+		defer cancel()
+		for left := q.Hosts; ; {
+			left = slices.Concat(cluster.FanOut(left, announceFanOut, send)...)
+			if await.Poke(tried); len(left) == 0 || await.Sleep(sending, announceRetry) != nil {
+				return
+			}
+		}
+	})
+	_ = await.Chan(ctx, tried)
+}
+
+// withdraw ends an announced job where it is unclaimed. over says that the scheduler has ended it.
 func (a *Agent) withdraw(ctx context.Context, job string, over bool) control.UnstageReply {
 	a.mu.Lock()
 	c := a.coming[job]
 	delete(a.coming, job)
 	a.mu.Unlock()
-	r := control.UnstageReply{Hosts: []control.UnstagedHost{}}
 	if c == nil {
-		return r
+		return control.UnstageReply{Hosts: []control.UnstagedHost{}}
 	}
 	c.cancel()
-	var mu sync.Mutex
-	var wg sync.WaitGroup
-	places := make(chan struct{}, announceAtOne)
-	for _, h := range c.hosts {
-		places <- struct{}{}
-		wg.Go(func() {
-			defer func() { <-places }()
-			ask, cancel := context.WithTimeout(ctx, a.o.Ask)
-			defer cancel()
-			got, err := peer.Ask(ask, a.client, h, unstageQuestion, unstageAsk{Job: job, UID: -1, Unclaimed: true, Over: over})
-			got.Host = h.Name
-			if err != nil {
-				got.Error = err.Error()
-			}
-			mu.Lock()
-			defer mu.Unlock()
-			r.Hosts = append(r.Hosts, got)
-		})
-	}
-	wg.Wait()
-	return r
+	u := unstageRequest{Job: job, UID: -1, Unclaimed: true, Over: over}
+	return control.UnstageReply{Hosts: a.unstageAt(ctx, c.hosts, u, a.o.Ask)}
 }
 
-// answerComing begins what a scheduler's host announces.
-func (a *Agent) answerComing(_ context.Context, from string, o order) (struct{}, error) {
-	if !a.o.Scheduler(from) || !o.has(a.o.Name) {
+func (a *Agent) handleAnnounce(_ context.Context, from string, q resolve.Request) (struct{}, error) {
+	if !a.o.Scheduler(from) || !q.Has(a.o.Name) {
 		return struct{}{}, fmt.Errorf("%w: %s announces a job on %s", peer.ErrDenied, from, a.o.Name)
 	}
-	o.Announced, o.Secret = true, nil
-	_, err := a.begin(o)
+	q.Announced, q.Secret = true, nil
+	_, err := a.begin(q)
 	return struct{}{}, err
 }
 
-// claimed reports whether somebody has asked for the job in earnest.
-func (j *job) claimed() bool {
-	select {
-	case <-j.ordered:
-		return true
-	default:
-		return false
-	}
-}
-
-// inVain reports whether this host was to resolve the image and could not, before anybody has claimed the job, and nobody else has done so since.
-func (j *job) inVain() bool {
-	select {
-	case <-j.frozen:
-		return false
-	default:
-	}
-	select {
-	case <-j.helpless:
-		return !j.claimed()
-	default:
-		return false
-	}
-}
-
-// drop ends a job that nobody has claimed. It has no mount, and whoever claims it a moment later begins another.
+// drop ends a job if it is unclaimed, and so has no mount.
 func (a *Agent) drop(j *job) (dropped bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if j.claimed() || a.jobs[j.id] != j {
-		return false
+	if dropped = !await.Closed(j.claimed) && a.jobs[j.id] == j; dropped {
+		a.discard(j)
 	}
-	a.forget(j)
-	j.cancel(errUnstaged)
-	a.jobsWG.Go(j.release)
-	return true
+	return dropped
 }

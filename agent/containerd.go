@@ -10,15 +10,13 @@ import (
 	"slices"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/mounts"
+	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/snapshotter"
-	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
-
-// containerdJob names the orders of images that containerd has: each of this host alone, until containerd removes the image.
-const containerdJob = "containerd"
 
 // serveContainerd answers containerd on the agent's socket. An agent that cannot is one all the same, and so is one without root.
 func (a *Agent) serveContainerd(s *control.Server) (closes func()) {
@@ -26,7 +24,7 @@ func (a *Agent) serveContainerd(s *control.Server) (closes func()) {
 		return func() {}
 	}
 	sn, err := snapshotter.New(a.ctx, snapshotter.Options{
-		Dir: filepath.Join(a.o.Store.Dir(), "state", "containerd"), Images: containerdImages{a}, Trees: a.o.Trees, RequireLazy: a.o.RequireLazy, Log: a.log,
+		Dir: filepath.Join(a.o.Store.Dir(), "state", "containerd"), Images: containerdImages{a}, Trees: a.o.Trees, RequireLazy: a.o.RequireLazy, Log: a.o.Log,
 	})
 	if err != nil {
 		a.log.Warn("containerd finds no snapshotter here", "cause", err)
@@ -49,10 +47,8 @@ func (c containerdImages) Resolve(ctx context.Context, name, manifest string) (s
 	if ref.Layout != "" {
 		return "", fmt.Errorf("image %s: containerd pulls from registries only", name)
 	}
-	if c.a.o.Images != nil {
-		if err := c.a.o.Images(ref.String()); err != nil {
-			return "", err
-		}
+	if err := c.a.o.Images(ref.String()); err != nil {
+		return "", err
 	}
 	if manifest != "" {
 		d, err := ztoc.ParseDigest(manifest)
@@ -61,11 +57,7 @@ func (c containerdImages) Resolve(ctx context.Context, name, manifest string) (s
 	if ref.Digest != "" {
 		return ref.String(), nil
 	}
-	repo, err := c.a.o.Repository(ref.String(), nil)
-	if err != nil {
-		return "", err
-	}
-	img, err := repo.Resolve(ctx, "")
+	img, err := c.a.resolver.Anonymous(ctx, ref.String(), "")
 	return ref.WithDigest(img.Digest).String(), err
 }
 
@@ -75,19 +67,17 @@ func (c containerdImages) Stage(ctx context.Context, image string, lazy bool) (g
 	}
 	j, err := c.stage(ctx, snapshotter.Tree{Image: image}, lazy, true)
 	if err == nil {
-		_, err = j.meta(ctx)
+		_, err = j.loadImage(ctx)
 	} else if errors.Is(err, snapshotter.ErrNoMount) {
 		err = nil // Mount will say so
 	}
 	if err != nil {
 		return got, err
 	}
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	for _, d := range j.diffIDs {
+	for _, d := range j.image.Load().DiffIDs {
 		got.DiffIDs = append(got.DiffIDs, string(d))
 	}
-	got.Whole = j.whole
+	got.Whole = j.session.Plan.NotLazy
 	return got, nil
 }
 
@@ -96,11 +86,7 @@ func (c containerdImages) unpacked(ctx context.Context, image string) (got snaps
 	if len(c.a.o.Trees) == 0 {
 		return got
 	}
-	repo, err := c.a.o.Repository(image, nil)
-	if err != nil {
-		return got
-	}
-	img, err := repo.Resolve(ctx, "")
+	img, err := c.a.resolver.Anonymous(ctx, image, "")
 	if err != nil {
 		return got
 	}
@@ -120,7 +106,7 @@ func (c containerdImages) Layers(ctx context.Context, image string) (layers []sn
 	}
 	reading, cancel := context.WithCancelCause(ctx)
 	go func() { // whoever waits for a byte waits for the stage
-		s, err := j.settled(reading)
+		s, err := j.until(reading, control.HostState.Done)
 		if s.Phase == control.PhaseFailed {
 			err = &control.Error{Text: s.Error, Code: s.Code}
 		}
@@ -134,20 +120,18 @@ func (c containerdImages) Layers(ctx context.Context, image string) (layers []sn
 			done()
 		}
 	}()
-	if err := j.thaw(ctx); err != nil {
-		return nil, nil, err
-	}
-	img, err := j.meta(reading)
+
+	img, err := j.loadImage(reading)
 	if err != nil {
 		return nil, nil, err
 	}
 	for i, l := range img.Layers {
-		n := j.number(l.Digest)
+		n := j.session.Plan.Number(l.Digest)
 		if n < 0 {
 			return nil, nil, fmt.Errorf("layer %s is not in the plan: %w", l.Digest, ztoc.ErrMismatch)
 		}
 		layers = append(layers, snapshotter.Layer{
-			DiffID: string(img.DiffIDs[i]), Open: func() io.Reader { return j.blobs[n].inOrder(reading) },
+			DiffID: string(img.DiffIDs[i]), Open: func() io.Reader { return j.session.Blobs[n].Reader(reading) },
 		})
 	}
 	return layers, done, nil
@@ -158,12 +142,12 @@ func (c containerdImages) Mount(ctx context.Context, t snapshotter.Tree) (string
 	if err != nil {
 		return "", err
 	}
-	return c.a.mountDir(j.id), nil
+	return j.mount.Dir(), nil
 }
 
-func (c containerdImages) order(t snapshotter.Tree) order {
-	return order{
-		Job: containerdJob, Image: t.Image, Layers: t.Layers, Hosts: []peer.Host{{Name: c.a.o.Name, Addr: c.a.addr}}, Ready: control.Mounted,
+func (c containerdImages) order(t snapshotter.Tree) resolve.Request {
+	return resolve.Request{
+		Job: resolve.ContainerdJob, Image: t.Image, Layers: t.Layers, Hosts: []peer.Host{c.a.node.Self()}, Ready: control.Mounted,
 	}
 }
 
@@ -178,7 +162,7 @@ func (c containerdImages) stage(ctx context.Context, t snapshotter.Tree, lazy, s
 			return nil, err
 		}
 		s, err := j.until(ctx, func(s control.HostState) bool {
-			return s.Done() || soon && (s.Phase == "fetch" && j.fetchedWhole() != "" ||
+			return s.Done() || soon && (s.Phase == "fetch" && j.session.Plan.NotLazy != "" ||
 				slices.ContainsFunc(s.Phases, func(p control.Phase) bool { return p.Name == control.PointIndexed }))
 		})
 		if err != nil {
@@ -188,68 +172,36 @@ func (c containerdImages) stage(ctx context.Context, t snapshotter.Tree, lazy, s
 			return j, nil
 		}
 		if s.Phase == control.PhaseFailed {
-			<-j.over // so that the next one is not taken for this
-			if j.unmounted.Load() {
+			<-j.finished // so that the next one is not taken for this
+			if j.mountFailed.Load() {
 				return j, fmt.Errorf("%w: %s", snapshotter.ErrNoMount, s.Error)
 			}
 			return nil, &control.Error{Text: s.Error, Code: s.Code}
 		}
-		dir := c.a.mountDir(j.id)
-		if _, err := lazyfs.Mounted(dir); err == nil && !lazyfs.Dead(dir) {
+		if mounts.IsAlive(j.mount.Dir()) {
 			return j, nil
 		}
 		// Somebody has taken the mount away, or it died too often.
 		c.a.log.Warn("an image of containerd's is mounted again", "image", t.Image)
-		if _, err := c.a.end(ctx, j); err != nil {
+		if err := c.a.end(j); err != nil {
 			return nil, err
-		}
-	}
-}
-
-// settled waits until a job is done, or has failed.
-func (j *job) settled(ctx context.Context) (control.HostState, error) {
-	return j.until(ctx, control.HostState.Done)
-}
-
-// fetchedWhole is why layers have to be here before the image can be mounted; empty: none has to, or that is not known yet.
-func (j *job) fetchedWhole() string {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	return j.whole
-}
-
-// until waits for a state.
-func (j *job) until(ctx context.Context, is func(control.HostState) bool) (control.HostState, error) {
-	for {
-		s, _, changed := j.status()
-		if is(s) {
-			return s, nil
-		}
-		select {
-		case <-changed:
-		case <-j.ctx.Done():
-			return s, context.Cause(j.ctx)
-		case <-ctx.Done():
-			return s, context.Cause(ctx)
 		}
 	}
 }
 
 func (c containerdImages) End(image string) error {
 	var err error
-	for _, j := range c.a.jobsOf(unstageAsk{Job: containerdJob, UID: 0}) {
-		if j.asked().Image == image {
-			if _, failed := c.a.end(c.a.ctx, j); failed != nil {
-				err = failed
-			}
+	for _, j := range c.a.jobsOf(resolve.ContainerdJob, 0) {
+		if j.request().Image == image {
+			err = errors.Join(err, c.a.end(j))
 		}
 	}
 	return err
 }
 
 func (c containerdImages) Staged() (images []string) {
-	for _, j := range c.a.jobsOf(unstageAsk{Job: containerdJob, UID: 0}) {
-		images = append(images, j.asked().Image)
+	for _, j := range c.a.jobsOf(resolve.ContainerdJob, 0) {
+		images = append(images, j.request().Image)
 	}
 	slices.Sort(images)
 	return slices.Compact(images)

@@ -2,37 +2,38 @@ package agent
 
 import (
 	"context"
-	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/authz"
+	"github.com/muster-hpc/muster/agent/internal/backoff"
+	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/indexer"
+	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
 // Vouch gives a spec a grant that somebody signs.
-func Vouch(c *peer.Client, spec *planner.JobSpec) error { return vouch(c, spec, false) }
+func Vouch(c *peer.Client, spec *planner.JobSpec) error { return authz.Sign(c, spec, false) }
 
 // Shown is a spec's grant as one of its hosts shows it.
-func Shown(spec *planner.JobSpec, host int) []byte { return shown(spec, host) }
+func Shown(spec *planner.JobSpec, host int) []byte { return authz.TokenFor(spec, host) }
 
 // OrderID is the id of root's order for an image.
-func OrderID(job, image string) string { return order{Job: job, Image: image}.id() }
+func OrderID(job, image string) string { return resolve.Request{Job: job, Image: image}.ID() }
 
 // Quarantine has the agent take a host for a liar.
-func (a *Agent) Quarantine(host string) { a.liars.Store(host, time.Now()) }
+func (a *Agent) Quarantine(host string) { a.node.Health.Mark(host, cluster.Quarantined) }
 
 // NoInflating keeps the agent from building tables until it is ended.
 func (a *Agent) NoInflating(ctx context.Context) (end func(), err error) {
-	n := int64(inflaters())
-	return func() { a.inflate.Release(n) }, a.inflate.Acquire(ctx, n)
+	return a.indexer.Reserve(ctx, indexer.Workers())
 }
 
 // WasQuiet reports whether a job of the agent has left its origin alone for a while.
 func (a *Agent) WasQuiet() bool {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	for _, j := range a.plans {
-		if j.quiet.Load() > 0 {
+	for _, j := range a.allJobs() {
+		if !a.transfers.Backoff.Until(backoff.KeyOf(authz.RegistryOf(j.request().Image), "")).IsZero() {
 			return true
 		}
 	}
@@ -41,22 +42,22 @@ func (a *Agent) WasQuiet() bool {
 
 // HasTasks reports whether the agent thinks that a job's tasks run on its host.
 func (a *Agent) HasTasks(job string) bool {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	return a.tasks[job]
+	a.tasks.mu.Lock()
+	defer a.tasks.mu.Unlock()
+	return a.tasks.running[job]
 }
 
 // Holders is how many hosts the directory names that have all of a blob.
 func (a *Agent) Holders(ctx context.Context, d ztoc.Digest) int {
-	dir := a.directory()
-	if dir == nil {
-		return 0
-	}
-	return len(dir.Find(ctx, []ztoc.Digest{d})[d])
+	return len(a.node.Holders(ctx, d)[d])
 }
 
 // Sums is the question for what a host knows of a layer's pieces.
-var Sums = sumsQuestion
+var Sums = peer.Question[SumsAsk, []byte]{Name: "Sums", MaxAnswer: 64 << 20}
 
 // SumsAsk is what it asks.
-type SumsAsk = sumsAsk
+type SumsAsk struct {
+	Plan string `json:"plan"`
+	Blob int    `json:"blob"`
+	Some bool   `json:"some,omitempty"`
+}

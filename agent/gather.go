@@ -6,7 +6,6 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"net"
 	"os"
 	"slices"
 	"strings"
@@ -15,6 +14,8 @@ import (
 	"unicode"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/peer"
@@ -26,10 +27,10 @@ import (
 // stage goes on.
 func (a *Agent) Stage(ctx context.Context, c control.Caller, q control.StageRequest, tell func(control.StageEvent) error) error {
 	began := time.Now()
-	o, err := a.orderOf(ctx, c, q)
+	o, err := a.requestOf(ctx, c, q)
 	if err != nil {
-		a.audit("refused", "image", q.Image, "caller", c.String(), "cause", err.Error())
-		a.metrics.stages.WithLabelValues("refused").Inc()
+		a.log.Audit("refused", "image", q.Image, "caller", c.String(), "cause", err.Error())
+		a.log.Stages.WithLabelValues("refused").Inc()
 		return err
 	}
 	if q.Announce {
@@ -37,7 +38,7 @@ func (a *Agent) Stage(ctx context.Context, c control.Caller, q control.StageRequ
 		return nil
 	}
 	o.Try = rand.Text()
-	a.audit("stage-asked", "job", o.Job, "image", o.Image, "uid", o.UID, "caller", c.String(), "hosts", len(o.Hosts))
+	a.log.Audit("stage-asked", "job", o.Job, "image", o.Image, "uid", o.UID, "caller", c.String(), "hosts", len(o.Hosts))
 	watched := o.Hosts
 	if q.Here {
 		watched = slices.DeleteFunc(slices.Clone(o.Hosts), func(h peer.Host) bool { return h.Name != a.o.Name })
@@ -61,9 +62,9 @@ func (a *Agent) Stage(ctx context.Context, c control.Caller, q control.StageRequ
 	return tell(control.StageEvent{Report: &r})
 }
 
-// orderOf checks a request and makes it an order.
-func (a *Agent) orderOf(ctx context.Context, c control.Caller, q control.StageRequest) (order, error) {
-	o := order{Job: q.Job, Image: q.Image, Platform: q.Platform, UID: c.UID, GID: c.GID, NoMount: q.NoMount, Timeout: q.Timeout, Secret: q.Secret, Array: q.Array}
+// requestOf checks a request and makes it an order.
+func (a *Agent) requestOf(ctx context.Context, c control.Caller, q control.StageRequest) (resolve.Request, error) {
+	o := resolve.Request{Job: q.Job, Image: q.Image, Platform: q.Platform, UID: c.UID, GID: c.GID, NoMount: q.NoMount, Timeout: q.Timeout, Secret: q.Secret, Array: q.Array}
 	if q.UID >= 0 && uint32(q.UID) != c.UID {
 		if !a.mayActForOthers(c) {
 			return o, fmt.Errorf("%w: uid %d cannot stage for uid %d", control.ErrRefused, c.UID, q.UID)
@@ -72,7 +73,7 @@ func (a *Agent) orderOf(ctx context.Context, c control.Caller, q control.StageRe
 	}
 	for _, name := range []string{q.Job, q.Array, q.Platform} { // they are kept, sent to all hosts, and shown to root
 		if len(name) > peer.MaxName || strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsGraphic(r) }) {
-			return o, &control.Error{Text: fmt.Sprintf("%.40q… is no name: %d printable bytes at most", name, peer.MaxName), Code: 2}
+			return o, control.Errorf(control.CodeUsage, "%.40q… is no name: %d printable bytes at most", name, peer.MaxName)
 		}
 	}
 	secret := 0
@@ -80,7 +81,7 @@ func (a *Agent) orderOf(ctx context.Context, c control.Caller, q control.StageRe
 		secret += len(host) + len(s)
 	}
 	if secret > maxSecret {
-		return o, &control.Error{Text: fmt.Sprintf("%d bytes to be shown to registries, at most %d", secret, maxSecret), Code: 2}
+		return o, control.Errorf(control.CodeUsage, "%d bytes to be shown to registries, at most %d", secret, maxSecret)
 	}
 	ref, err := origin.ParseReference(q.Image)
 	if err != nil {
@@ -91,29 +92,27 @@ func (a *Agent) orderOf(ctx context.Context, c control.Caller, q control.StageRe
 		// The agent's rights are not the user's: it would read, and show him, what he may not.
 		return o, fmt.Errorf("%w: %s: an agent of uid %d reads no path for uid %d; push the image to a registry, or use 'muster mount'", control.ErrRefused, o.Image, os.Geteuid(), o.UID)
 	}
-	if a.o.Images != nil {
-		if err := a.o.Images(o.Image); err != nil {
-			return o, fmt.Errorf("%w: %w", control.ErrRefused, err)
-		}
+	if err := a.o.Images(o.Image); err != nil {
+		return o, fmt.Errorf("%w: %w", control.ErrRefused, err)
 	}
 	if o.Ready, err = control.ParseReady(string(q.Ready)); err != nil {
-		return o, &control.Error{Text: err.Error(), Code: 2}
+		return o, &control.Error{Text: err.Error(), Code: control.CodeUsage}
 	}
 	hosts := q.Hosts
 	if len(hosts) == 0 {
 		hosts = []string{a.o.Name}
 	}
 	if len(hosts) > planner.MaxHosts {
-		return o, &control.Error{Text: fmt.Sprintf("%d hosts; a job has %d at most", len(hosts), planner.MaxHosts), Code: 2}
+		return o, control.Errorf(control.CodeUsage, "%d hosts; a job has %d at most", len(hosts), planner.MaxHosts)
 	}
 	known := make(map[string]bool, len(hosts))
 	for _, h := range hosts {
-		host, err := a.hostOf(ctx, h)
+		host, err := a.node.Lookup(ctx, h)
 		if err != nil {
 			return o, err
 		}
 		if known[host.Name] {
-			return o, &control.Error{Text: "host " + host.Name + " is named twice", Code: 2}
+			return o, &control.Error{Text: "host " + host.Name + " is named twice", Code: control.CodeUsage}
 		}
 		known[host.Name] = true
 		o.Hosts = append(o.Hosts, host)
@@ -121,11 +120,11 @@ func (a *Agent) orderOf(ctx context.Context, c control.Caller, q control.StageRe
 	if q.Announce && !a.mayActForOthers(c) {
 		return o, fmt.Errorf("%w: only root announces jobs", control.ErrRefused)
 	}
-	if !q.Announce && !o.has(a.o.Name) {
-		return o, &control.Error{Text: fmt.Sprintf("this host, %s, is not among the hosts %s: ask an agent of the job", a.o.Name, strings.Join(q.Hosts, ",")), Code: 2}
+	if !q.Announce && !o.Has(a.o.Name) {
+		return o, control.Errorf(control.CodeUsage, "this host, %s, is not among the hosts %s: ask an agent of the job", a.o.Name, strings.Join(q.Hosts, ","))
 	}
 	if o.Job == "" {
-		o.Job = "muster-" + store.Key(itoa(o.UID) + " " + o.Image + " " + strings.Join(o.names(), " "))[:10]
+		o.Job = "muster-" + store.Key(fmt.Sprint(o.UID) + " " + o.Image + " " + strings.Join(o.Names(), " "))[:10]
 	}
 	return o, nil
 }
@@ -133,40 +132,10 @@ func (a *Agent) orderOf(ctx context.Context, c control.Caller, q control.StageRe
 // maxSecret bounds what a user's credentials for an order take, bytes.
 const maxSecret = 64 << 10
 
-// mayActForOthers reports whether a caller may stage, and end stages, for other users.
-func (a *Agent) mayActForOthers(c control.Caller) bool {
-	return c.Root() || slices.Contains(a.o.Admins, c.UID)
-}
-
-// hostOf is a host as it is dialled, of "name" or "name=address:port".
-func (a *Agent) hostOf(ctx context.Context, s string) (peer.Host, error) {
-	name, addr, given := strings.Cut(s, "=")
-	if name == "" || len(name) > peer.MaxName {
-		return peer.Host{}, &control.Error{Text: fmt.Sprintf("%q is not a host", s), Code: 2}
-	}
-	switch {
-	case given:
-	case name == a.o.Name:
-		addr = a.addr
-	default:
-		if addr = a.memberAddr(name); addr == "" {
-			ip, err := a.lookUp(ctx, name)
-			if err != nil {
-				return peer.Host{}, &control.Error{Text: fmt.Sprintf("host %s: %v; gossip does not know it either", name, err), Code: 2}
-			}
-			addr = net.JoinHostPort(ip, fmt.Sprint(a.o.Port))
-		}
-	}
-	if _, _, err := net.SplitHostPort(addr); err != nil {
-		return peer.Host{}, &control.Error{Text: fmt.Sprintf("host %s: address %q: %v", name, addr, err), Code: 2}
-	}
-	return peer.Host{Name: name, Addr: addr}, nil
-}
-
 // A gathering watches an order on hosts.
 type gathering struct {
 	a     *Agent
-	o     order
+	o     resolve.Request
 	hosts []peer.Host // those that are watched
 	began time.Time
 	fresh chan struct{} // capacity 1: a state has changed
@@ -175,11 +144,11 @@ type gathering struct {
 	states  []control.HostState
 	silent  []bool // the host did not answer the last question
 	changed map[int]bool
-	digest  string
+	digest  ztoc.Digest
 	plan    string
 }
 
-func (g *gathering) set(i int, s control.HostState, digest, plan string) {
+func (g *gathering) set(i int, s control.HostState, digest ztoc.Digest, plan string) {
 	g.mu.Lock()
 	g.states[i] = s
 	if g.changed == nil {
@@ -188,16 +157,13 @@ func (g *gathering) set(i int, s control.HostState, digest, plan string) {
 	g.changed[i] = true
 	g.digest, g.plan = cmp.Or(digest, g.digest), cmp.Or(plan, g.plan)
 	g.mu.Unlock()
-	select {
-	case g.fresh <- struct{}{}:
-	default:
-	}
+	await.Poke(g.fresh)
 }
 
 // follow begins the order on one host and follows it to the end.
 func (g *gathering) follow(ctx context.Context, i int) {
 	h := g.hosts[i]
-	id := g.o.id()
+	id := g.o.ID()
 	fail := func(err error) {
 		if ctx.Err() == nil {
 			g.set(i, control.HostState{Host: h.Name, Phase: control.PhaseFailed, Error: err.Error(), Code: g.a.o.ExitCode(err), Took: time.Since(g.began)}, "", "")
@@ -216,12 +182,12 @@ func (g *gathering) follow(ctx context.Context, i int) {
 	}
 	version, silent, gone := -1, time.Now(), false
 	for {
-		var r stateAnswer
+		var r stateResponse
 		if here {
-			r, err = g.a.stateOf(ctx, stateAsk{id, version, g.every()})
+			r, err = g.a.handleState(ctx, h.Name, stateRequest{id, version, g.every()})
 		} else {
 			ask, cancel := context.WithTimeout(ctx, g.every()+answerWait)
-			r, err = peer.Ask(ask, g.a.client, h, stateQuestion, stateAsk{id, version, g.every()})
+			r, err = peer.Ask(ask, g.a.node.Client, h, stateRPC, stateRequest{id, version, g.every()})
 			gone = ask.Err() == nil
 			cancel()
 		}
@@ -238,11 +204,7 @@ func (g *gathering) follow(ctx context.Context, i int) {
 			}
 			version = -1
 		case err != nil:
-			select {
-			case <-time.After(stateEvery):
-			case <-ctx.Done():
-				return
-			}
+			_ = await.Sleep(ctx, stateEvery)
 		}
 		if err != nil {
 			continue
@@ -289,25 +251,19 @@ func (g *gathering) over(i int, silent time.Duration, gone bool) bool {
 // beginAt has another host begin, asking again while it cannot be reached.
 func (g *gathering) beginAt(ctx context.Context, h peer.Host) error {
 	for began := time.Now(); ; {
-		_, err := peer.Ask(ctx, g.a.client, h, stageQuestion, g.o)
+		_, err := peer.Ask(ctx, g.a.node.Client, h, stageRPC, g.o)
 		if err == nil || ctx.Err() != nil || errors.Is(err, peer.ErrDenied) || time.Since(began) > g.a.o.Absent {
 			return err
 		}
-		select {
-		case <-time.After(stateEvery):
-		case <-ctx.Done():
-			return context.Cause(ctx)
-		}
+		_ = await.Sleep(ctx, stateEvery)
 	}
 }
 
 // show tells what changes until all hosts are done.
 func (g *gathering) show(ctx context.Context, tell func(control.StageEvent) error) error {
 	for {
-		select {
-		case <-g.fresh:
-		case <-ctx.Done():
-			return context.Cause(ctx)
+		if err := await.Chan(ctx, g.fresh); err != nil {
+			return err
 		}
 		g.mu.Lock()
 		var e control.StageEvent
@@ -334,7 +290,7 @@ func (g *gathering) report() control.Report {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	r := control.Report{
-		Job: g.o.Job, Image: g.o.Image, Digest: ztoc.Digest(g.digest), Plan: g.plan, Ready: g.o.Ready, Makespan: time.Since(g.began), Hosts: g.states,
+		Job: g.o.Job, Image: g.o.Image, Digest: g.digest, Plan: g.plan, Ready: g.o.Ready, Makespan: time.Since(g.began), Hosts: g.states,
 	}
 	var took []time.Duration
 	for _, s := range g.states {

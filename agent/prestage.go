@@ -8,6 +8,8 @@ import (
 	"sync"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
 )
@@ -35,8 +37,7 @@ func (a *Agent) Prestage(ctx context.Context, c control.Caller, q control.Presta
 			if err != nil {
 				return err
 			}
-			s, _, _ := j.status()
-			if err := tell(control.PrestageEvent{Image: i, State: s}); err != nil {
+			if err := tell(control.PrestageEvent{Image: i, State: j.progress.State()}); err != nil {
 				return err
 			}
 		}
@@ -56,24 +57,16 @@ func (a *Agent) prestageOne(image string, secret map[string]string) (*job, error
 			return nil, fmt.Errorf("image %s: %w", image, err)
 		}
 	}
-	j, err := a.begin(order{
-		Job: prestageJob, Image: ref.String(), Hosts: []peer.Host{{Name: a.o.Name, Addr: a.addr}}, Ready: control.Complete, NoMount: true, Secret: secret,
+	j, err := a.begin(resolve.Request{
+		Job: prestageJob, Image: ref.String(), Hosts: []peer.Host{a.node.Self()}, Ready: control.Complete, NoMount: true, Secret: secret,
 	})
 	if err != nil {
 		return nil, err
 	}
-	j.closing.Do(func() {
-		a.jobsWG.Add(1)
-		go func() {
-			defer a.jobsWG.Done()
-			select {
-			case <-j.over:
-				if s, _, _ := j.status(); s.Phase == control.PhaseDone {
-					_, _ = a.end(context.Background(), j)
-				}
-			case <-a.ctx.Done():
-			}
-		}()
+	a.jobsWG.Go(func() {
+		if await.Chan(a.ctx, j.finished) == nil && j.progress.State().Phase == control.PhaseDone {
+			_ = a.end(j)
+		}
 	})
 	return j, nil
 }
@@ -93,7 +86,7 @@ func (a *Agent) prestage(ctx context.Context, images []string, secret map[string
 		}
 		wg.Go(func() {
 			for {
-				s, _, changed := j.status()
+				s, _, changed := j.progress.Watch()
 				mu.Lock()
 				if tell != nil {
 					if err := tell(control.PrestageEvent{Image: i, State: s}); err != nil {
@@ -104,12 +97,7 @@ func (a *Agent) prestage(ctx context.Context, images []string, secret map[string
 					errs = append(errs, &control.Error{Text: s.Error, Code: s.Code})
 				}
 				mu.Unlock()
-				if s.Done() {
-					return
-				}
-				select {
-				case <-changed:
-				case <-ctx.Done():
+				if s.Done() || await.Chan(ctx, changed) != nil {
 					return
 				}
 			}

@@ -1,210 +1,149 @@
 package agent
 
 import (
+	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
-	"strconv"
-	"sync"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/agent/internal/history"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-var _ control.Agent = (*Agent)(nil)
+// mayActForOthers reports whether a caller may stage, unstage and inspect other users' jobs.
+func (a *Agent) mayActForOthers(c control.Caller) bool {
+	return c.Root() || slices.Contains(a.o.Admins, c.UID)
+}
 
-// Status is the agent as the caller may see it: his own jobs, or all for root.
+// scope returns the user whose jobs a caller may see, or -1 for all.
+func (a *Agent) scope(c control.Caller) int64 {
+	if a.mayActForOthers(c) {
+		return -1
+	}
+	return int64(c.UID)
+}
+
+// Status describes the agent and the caller's jobs, or all jobs for root.
 func (a *Agent) Status(ctx context.Context, c control.Caller, q control.StatusRequest) (control.Status, error) {
 	s := control.Status{
-		Host: a.o.Name, Version: a.o.Version, Up: time.Since(a.began), Peers: a.peers(), Jobs: []control.JobStatus{},
+		Host: a.o.Name, Version: a.o.Version, Up: time.Since(a.began), Draining: a.draining.Load(),
+		Peers: []control.Peer{}, Jobs: []control.JobStatus{},
 		Store: control.StoreStatus{Dir: a.o.Store.Dir(), Quota: a.o.Store.Quota()},
 	}
 	if u, err := a.o.Store.Usage(); err == nil {
 		s.Store.Used = u.Used
 	}
 	if q.Clocks {
-		s.Clocks = a.clocks(ctx)
+		s.Clocks = a.history.Skew(ctx)
 	}
-	a.mu.Lock()
-	s.Draining = a.draining
-	jobs := make([]*job, 0, len(a.jobs))
-	for _, j := range a.jobs {
-		jobs = append(jobs, j)
+	for _, m := range a.node.Members() {
+		s.Peers = append(s.Peers, control.Peer{Host: m.Name, Address: m.Addr, State: "alive"})
 	}
-	a.mu.Unlock()
-	for _, j := range jobs {
-		o := j.asked()
-		if (!a.mayActForOthers(c) && o.UID != c.UID) || (q.Job != "" && o.Job != q.Job) {
+	for _, j := range a.allJobs() {
+		r, state := j.request(), j.progress.State()
+		if !a.mayActForOthers(c) && r.UID != c.UID || q.Job != "" && r.Job != q.Job {
 			continue
 		}
-		st, version, _ := j.status()
-		r := j.answer(st, version)
-		s.Bytes, s.Sent = s.Bytes.Add(st.Bytes), s.Sent+st.Sent
-		s.Jobs = append(s.Jobs, control.JobStatus{
-			Job: o.Job, Image: o.Image, UID: int64(o.UID), Digest: ztoc.Digest(r.Digest), Plan: r.Plan, Hosts: o.names(), Began: j.began, State: st,
-		})
+		js := control.JobStatus{Job: r.Job, Image: r.Image, UID: int64(r.UID), Hosts: r.Names(), Began: j.progress.Began, State: state}
+		js.Digest, js.Plan = j.resolved()
+		s.Jobs, s.Bytes, s.Sent = append(s.Jobs, js), s.Bytes.Add(state.Bytes), s.Sent+state.Sent
 	}
 	slices.SortFunc(s.Jobs, func(x, y control.JobStatus) int { return x.Began.Compare(y.Began) })
 	return s, nil
 }
 
-// errNoJob says that a mount asks for bytes of a job that the agent does not know.
-var errNoJob = errors.New("no such job")
-
-// Read gives a mount bytes that the store has not, and takes its word that some were wrong.
+// Read serves a mount's cache miss, or takes its report of corrupt data.
 func (a *Agent) Read(ctx context.Context, c control.Caller, q control.ReadRequest, send func([]byte) error) error {
-	j := a.readsFor(q.Job, q.Blob.Digest)
+	j := a.mountOwner(q.Job, q.Blob.Digest)
 	if j == nil {
-		return &control.Error{Text: fmt.Sprintf("job %s: %v on host %s", q.Job, errNoJob, a.o.Name), Code: 3}
+		return control.Errorf(control.CodeNotFound, "job %s: no such job on node %s", q.Job, a.o.Name)
 	}
-	if o := j.asked(); !c.Root() && c.UID != o.UID {
+	if !c.Root() && c.UID != j.request().UID {
 		return fmt.Errorf("%w: job %s is another user's", control.ErrRefused, q.Job)
 	}
-	if err := j.thaw(ctx); err != nil {
+	err := j.resolution.Wait(ctx)
+	if err == nil && !c.Root() { // mounts read as root, and were authorized when they were made
+		err = j.authorize(ctx)
+	}
+	if err != nil {
 		return err
 	}
-	if !c.Root() { // a mount reads as root
-		if err := j.entitled(ctx); err != nil {
-			return err
-		}
-	}
-	n := j.number(q.Blob.Digest)
-	if n < 0 || q.Range.Start < 0 || q.Range.End < q.Range.Start || q.Range.End > j.spec.Blobs[n].Size {
-		return &control.Error{Text: fmt.Sprintf("blob %s %v is not of job %s", q.Blob.Digest, q.Range, q.Job), Code: 1}
+	n := j.session.Plan.Number(q.Blob.Digest)
+	if n < 0 || q.Range.Start < 0 || q.Range.End < q.Range.Start || q.Range.End > j.session.Blobs[n].Ref.Size {
+		return control.Errorf(control.CodeOther, "blob %s %v is not part of job %s", q.Blob.Digest, q.Range, q.Job)
 	}
 	if q.Wrong != "" {
-		return j.wrong(ctx, n, q.Range, q.Wrong)
+		return j.session.Reject(ctx, n, q.Range, q.Wrong)
 	}
-	var bringing sync.WaitGroup
-	defer bringing.Wait()
-	coming, stop := context.WithCancel(ctx)
-	defer stop()
-	alone := q.Range.Len() > readStep && len(j.spec.Hosts) == 1
-	if alone { // nobody else brings what comes next: one request for it all, not one for each step
-		bringing.Go(func() {
-			defer stop()
-			pri := ztoc.Demand
-			if q.Ahead {
-				pri = ztoc.Prefetch
-				j.awaitStage(coming, n, q.Range)
+	return j.session.Read(ctx, n, q.Range, q.Ahead, send)
+}
+
+// mountOwner finds the job behind a mount's request. A reused mount still gives the ID of its first job.
+func (a *Agent) mountOwner(id string, d ztoc.Digest) *job {
+	for _, j := range a.allJobs() {
+		if m, _ := j.mount.Identity(); m.Job == id && j.id != id {
+			if p := j.resolution.Plan(); p == nil || p.Number(d) >= 0 { // nil just after a restart
+				return j
 			}
-			_ = j.chain.Ensure(coming, j.blobs[n].ref, q.Range, pri) // each step tells what went wrong
-		})
+		}
 	}
-	buf := make([]byte, min(readStep, q.Range.Len()))
-	for off := q.Range.Start; off < q.Range.End; {
-		p := buf[:min(int64(len(buf)), q.Range.End-off)]
-		step := ztoc.Range{Start: off, End: off + int64(len(p))}
-		switch {
-		case alone:
-			_ = j.blobs[n].wait(coming, step)
-		case q.Ahead:
-			j.awaitStage(ctx, n, step)
-		}
-		if err := j.demand(ctx, n, p, off); err != nil {
-			return err
-		}
-		if err := send(p); err != nil {
-			return err
-		}
-		off += int64(len(p))
-	}
-	return nil
+	return a.job(id)
 }
 
-// awaitStage waits for bytes as long as the stage is about to bring them: fetched for a mount that reads ahead they would cost requests of
-// their own, on every host.
-func (j *job) awaitStage(ctx context.Context, n int, r ztoc.Range) {
-	for began := time.Now(); j.taking.Load() && time.Since(began) < aheadPatience && ctx.Err() == nil; {
-		turn, cancel := context.WithTimeout(ctx, time.Second)
-		err := j.blobs[n].wait(turn, r)
-		cancel()
-		if err == nil {
-			return
-		}
+// Squashfs also mounts an image of the caller's job as a single file, until the job ends.
+func (a *Agent) Squashfs(ctx context.Context, c control.Caller, q control.SquashfsRequest) (r control.SquashfsReply, err error) {
+	ref, err := origin.ParseReference(q.Image)
+	if err != nil {
+		return r, err
 	}
-}
-
-// aheadPatience bounds awaitStage.
-const aheadPatience = time.Minute
-
-// readStep is how many bytes of a Read are in memory at once.
-const readStep = 256 << 10
-
-// demand reads for somebody who waits: from the store, from the hosts that stand before this one in the plan, or through the chain. A piece that
-// nobody has yet is brought by the root of its tree, so that it leaves the origin once.
-func (j *job) demand(ctx context.Context, n int, p []byte, off int64) error {
-	h := j.blobs[n]
-	if h.blob.ReadAt(p, off) == nil {
-		return nil
-	}
-	hello := j.hello(ztoc.Demand)
-	t := j.plan.Tree(j.plan.PieceAt(n, off))
-	before := j.plan.Ancestors(t, j.me)
-	if i := slices.Index(before, j.plan.Root(t)); i > 0 { // the root first: it has everything first
-		before = slices.Insert(slices.Delete(before, i, i+1), 0, j.plan.Root(t))
-	}
-	for _, i := range before {
-		if j.isLate(i) || j.isDeaf(i) || j.gaveUp.Load() {
+	for _, j := range a.jobsOf(q.Job, int64(c.UID)) {
+		s := j.progress.State()
+		if j.request().Image != ref.String() || s.Mount == "" {
 			continue
 		}
-		read, patience := j.a.client.Read, j.a.o.Ask
-		if i == j.plan.Root(t) {
-			read, patience = j.a.client.Bring, bringAsks*j.a.o.Ask
+		if s.Phase == control.PhaseFailed {
+			return r, &control.Error{Text: s.Error, Code: max(s.Code, control.CodeOther)}
 		}
-		ask, cancel := context.WithTimeout(ctx, patience)
-		err := read(ask, j.hostAt(i), hello, j.spec.Blobs[n].Digest, p, off)
-		cancel()
-		switch {
-		case err == nil:
-			j.got(fromPeer, int64(len(p)))
-			j.peerRequests.Add(1)
-			_ = j.chain.Give(j.spec.Blobs[n].BlobRef, p, off) // whole blocks of it
-			return nil
-		case ctx.Err() != nil:
-			return context.Cause(ctx)
-		case !errors.Is(err, peer.ErrNotHere) && !errors.Is(err, peer.ErrBusy) && !errors.Is(err, peer.ErrDenied):
-			j.deaf.Store(i, time.Now())
+		img, err := j.loadImage(ctx)
+		if err = cmp.Or(err, context.Cause(j.ctx)); err == nil {
+			r.Path, err = j.mount.Squashfs(ctx, j.mountSpec(img))
+		}
+		return r, err
+	}
+	return r, control.Errorf(control.CodeNotFound, "image %s is not mounted on node %s for job %s", ref, a.o.Name, q.Job)
+}
+
+// Records sends the history records of a job's nodes, with times by this node's clock.
+func (a *Agent) Records(ctx context.Context, c control.Caller, q control.RecordsRequest, tell func(control.RecordsEvent) error) error {
+	return a.history.Collect(ctx, a.scope(c), q, tell)
+}
+
+// FirstRead records when a program first read from a job's mount.
+func (a *Agent) FirstRead(_ context.Context, c control.Caller, q control.FirstReadRequest) error {
+	now := history.Now()
+	add := func(s *control.HostState, began time.Duration) {
+		at := now.Up - max(q.Ago, 0) - began
+		if _, known := s.At(control.PointFirstExec); !known && at > 0 {
+			s.Phases = append(s.Phases, control.Phase{Name: control.PointFirstExec, Start: at, End: at})
 		}
 	}
-	return j.chain.ReadAt(ctx, j.spec.Blobs[n].BlobRef, p, off, ztoc.Demand)
-}
-
-// How long a reader waits for a root that fetches for him, as a multiple of Options.Ask, and how long readers leave a host alone that was asked in vain.
-const (
-	bringAsks = 3
-	deafFor   = 30 * time.Second
-)
-
-// isDeaf reports whether a host did not answer a reader a short time ago.
-func (j *job) isDeaf(host int) bool {
-	at, ok := j.deaf.Load(host)
-	return ok && time.Since(at.(time.Time)) < deafFor
-}
-
-// wrong looks at bytes that a reader says are wrong. If they are, they are dropped, and who brought them is not asked again if he gives wrong ones
-// once more: what is wrong may as well be this host's disk, or the mount that says so. Bytes that cannot be judged are dropped, and nobody is
-// blamed.
-func (j *job) wrong(ctx context.Context, n int, r ztoc.Range, cause string) error {
-	if r.Empty() {
+	if j := a.job(q.Job); j != nil && !j.restored && (c.Root() || c.UID == j.request().UID) {
+		j.progress.Update(func(s *control.HostState) { add(s, j.clock.Up) })
+		if j.progress.State().Done() {
+			j.saveHistory()
+		}
 		return nil
 	}
-	bad, judged := j.wrongIn(n, r)
-	if judged && len(bad) == 0 {
-		j.a.log.Warn("a mount says that bytes are wrong, and they are not", "job", j.id, "layer", j.spec.Blobs[n].Digest, "range", r, "cause", cause)
+	return a.history.Update(q.Job, func(r *control.Record) error {
+		if !c.Root() && int64(c.UID) != r.UID {
+			return fmt.Errorf("%w: stage %s is another user's", control.ErrRefused, q.Job)
+		}
+		if r.Boot == now.Boot {
+			add(&r.State, r.Up)
+		}
 		return nil
-	}
-	for _, host := range j.guilty(ctx, n, bad) {
-		j.passOver(host, "sent wrong bytes", 0)
-		j.a.audit("wrong-bytes", "job", j.id, "layer", j.spec.Blobs[n].Digest, "source", j.spec.Hosts[host].Name, "cause", cause)
-	}
-	for x := j.plan.PieceAt(n, r.Start); x <= j.plan.PieceAt(n, r.End-1); x++ {
-		j.setBrought(x, unknownHost)
-	}
-	return j.chain.Reject(j.spec.Blobs[n].BlobRef, r, errors.New(cause))
+	})
 }
-
-func itoa[T ~uint32 | ~int](n T) string { return strconv.FormatInt(int64(n), 10) }

@@ -3,9 +3,11 @@ package agent_test
 import (
 	"encoding/json"
 	"errors"
+	"log/slog"
 	"maps"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/muster-hpc/muster/agent"
@@ -65,5 +67,22 @@ func TestRestartWithAnotherPlannerVersion(t *testing.T) {
 	}
 	if r := stage("job"); r.Failed > 0 || r.Digest != first.Digest {
 		t.Errorf("%s is mounted, but the stage reports %+v", first.Digest, r)
+	}
+}
+
+// After a rollback, the records of the newer version are reported and left for the next upgrade.
+func TestUnreadableRecordIsKept(t *testing.T) {
+	w := newWorld(t)
+	n := w.start("n0", nil)
+	n.stop()
+	const text = `{"version":2,"id":"job"}`
+	file := filepath.Join(n.store.Dir(), "state", "jobs", "newer.json")
+	if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o700), os.WriteFile(file, []byte(text), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	var log strings.Builder
+	w.start("n0", func(o *agent.Options) { o.Log = slog.New(slog.NewTextHandler(&log, nil)) }).stop()
+	if b, err := os.ReadFile(file); string(b) != text || !strings.Contains(log.String(), file) {
+		t.Errorf("the record is %q, %v; the log says:\n%s", b, err, &log)
 	}
 }

@@ -5,300 +5,286 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/mounts"
+	"github.com/muster-hpc/muster/agent/internal/resolve"
+	"github.com/muster-hpc/muster/agent/internal/transfer"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
-	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// stage is the whole flow on one host: a plan, its pieces, the tables, the mount, the proof.
+// stage is the whole flow on one node.
 func (j *job) stage(ctx context.Context) error {
-	j.phase("resolve")
-	defer func() {
-		if p := j.soon.Swap(nil); p != nil {
-			p.Close()
-		}
-	}()
-	if j.asked().Job == containerdJob { // it never gets a mount that another job has left
-		j.prepareMount()
+	j.progress.Phase("resolve")
+	defer j.mount.Unprepare()
+	if j.request().Job == resolve.ContainerdJob && j.wantsMount() { // it never reuses an idle mount
+		j.mount.Prepare()
 	}
-	claimed := j.claimed()
-	err := j.freeze(ctx)
-	if err != nil && !claimed { // it has failed for nobody: it is tried again for whoever asks
-		select {
-		case <-j.ordered:
-			err = j.freeze(ctx)
-		case <-ctx.Done():
-		}
+	claimed := await.Closed(j.claimed)
+	err := j.resolution.Run(ctx, j.request(), j.use)
+	if err != nil && !claimed && await.Chan(ctx, j.claimed) == nil { // retry with the user's request
+		err = j.resolution.Run(ctx, j.request(), j.use)
 	}
 	if err != nil {
 		return err
 	}
-	close(j.frozen)
-	j.point(control.PointResolved)
-	if size, quota := j.size(), j.a.o.Store.Quota(); size > quota {
-		// It would lose old pieces for new ones for ever, and those behind it would wait for them.
-		return fmt.Errorf("image %s: its layers have %d bytes, the store %s on host %s has room for %d: %w; raise store.quota, or use 'muster run', which needs less",
-			j.spec.Image, size, j.a.o.Store.Dir(), j.a.o.Name, quota, store.ErrNoSpace)
+	j.progress.Event(control.PointResolved, 0)
+	if p, st := j.session.Plan, j.a.o.Store; p.Size > st.Quota() { // it would evict its own pieces forever
+		return fmt.Errorf("image %s: its layers have %d bytes, but the cache %s on node %s has room for %d: %w; "+
+			"raise store.quota, or use 'muster run', which needs less",
+			p.Spec.Image, p.Size, st.Dir(), j.a.o.Name, st.Quota(), store.ErrNoSpace)
 	}
 
-	j.phase("fetch")
+	j.progress.Phase("fetch")
 	g, ctx := errgroup.WithContext(ctx)
-	proven := make(chan struct{})
-	g.Go(func() error { return j.takeAll(ctx, proven) }) // every piece into the store, and on to others as they come
-	g.Go(func() error {                                  // the tables, and with them the tree
-		img, err := j.meta(ctx)
-		if err != nil {
-			return err
-		}
-		if err := j.index(ctx, img); err != nil {
-			return err
-		}
-		j.point(control.PointIndexed)
-		j.keepProfile(ctx, img)
-		if err := j.present(ctx, img); err != nil {
-			return err
-		}
-		return j.warm(ctx)
-	})
-	g.Go(func() error { defer close(proven); return j.check(ctx) }) // each layer's digest
-	g.Go(func() error { j.prepareLate(ctx); return nil })
+	verified := make(chan struct{})
+	g.Go(func() error { return j.session.Fill(ctx, verified, j.download) })
+	g.Go(func() error { return j.indexAndMount(ctx) })
+	g.Go(func() error { defer close(verified); return j.verify(ctx) })
+	g.Go(func() error { j.prepareMount(ctx); return nil })
 	if err := g.Wait(); err != nil {
 		return err
 	}
-	j.opens()
+	j.session.Access.Publish()
 	j.reached(control.Complete)
-	j.record()
-	j.a.haveNews()
+	j.a.node.AnnounceSoon()
 	return nil
 }
 
-// run stages and records how it ended.
-func (j *job) run() {
-	defer close(j.over)
-	ctx, cancel := context.WithCancelCause(j.ctx)
-	defer cancel(nil)
-	j.mu.Lock()
-	j.limit = time.AfterFunc(j.order.limit(), func() { // what comes after the asked readiness has all the time in the world
-		if s, _, _ := j.status(); !s.Done() {
-			cancel(fmt.Errorf("not staged within %v: %w", j.asked().limit(), context.DeadlineExceeded))
+// use sets up the parts of the job that depend on its plan.
+func (j *job) use(p *resolve.Plan, generated resolve.Generated) error {
+	a := j.a
+	session, err := a.transfers.NewSession(j.ctx, transfer.Job{
+		Plan: p, Progress: j.progress, Accepted: j.accepted, Request: j.request, Regenerate: j.resolution.Regenerate,
+	}, generated)
+	if err != nil {
+		return err
+	}
+	j.progress.Update(func(s *control.HostState) {
+		if s.Total = p.Size; p.Spec.KnowsFirst() {
+			s.Start = control.StartProfile
 		}
 	})
-	j.mu.Unlock()
-	defer j.limit.Stop()
+	defer a.authz.Flush()
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	j.session, j.indexes = session, a.indexer.NewSet(session, j.finished)
+	if a.jobs[j.id] == j { // it may have been withdrawn meanwhile
+		session.Register(generated)
+	}
+	return nil
+}
+
+// indexAndMount takes the job to the readiness levels mounted and warm.
+func (j *job) indexAndMount(ctx context.Context) error {
+	img, err := j.loadImage(ctx)
+	if err == nil {
+		err = j.indexes.Ensure(ctx, img)
+	}
+	if err != nil {
+		return err
+	}
+	j.progress.Event(control.PointIndexed, 0)
+	j.saveProfile(ctx, img)
+	if err = await.Chan(ctx, j.claimed); err == nil && img.Ref.String() != j.request().Image {
+		img, err = j.loadImage(ctx) // only now is it known which image the user wants
+	}
+	if err == nil {
+		err = j.authorize(ctx)
+	}
+	if err == nil && j.wantsMount() {
+		err = j.mountImage(ctx, img)
+	}
+	if err != nil {
+		return err
+	}
+	j.reached(control.Mounted)
+	if j.session.Plan.Spec.KnowsFirst() || j.session.Complete() { // without a profile, only a complete image is warm
+		if err = j.session.AwaitStartupSet(ctx); err == nil {
+			j.reached(control.Warm)
+		}
+	}
+	return err
+}
+
+// loadImage waits for the resolved image, checks it against the request, and returns the requested layers.
+func (j *job) loadImage(ctx context.Context) (origin.Image, error) {
+	if err := j.resolution.Wait(ctx); err != nil {
+		return origin.Image{}, err
+	}
+	b, err := j.session.Metadata(ctx, 0)
+	if err != nil {
+		return origin.Image{}, err
+	}
+	img, err := j.a.resolver.DecodeImage(b, j.request(), j.session.Plan)
+	if err != nil {
+		return img, fmt.Errorf("as resolved by node %s: %w", cmp.Or(j.session.Access.Signer, "(not signed)"), err)
+	}
+	j.image.Store(&img)
+	return img.Lowest(j.request().Layers), nil
+}
+
+// saveProfile caches the startup profile for the mount.
+func (j *job) saveProfile(ctx context.Context, img origin.Image) {
+	for n := range j.session.Blobs {
+		if !j.session.Plan.IsProfile(n) {
+			continue
+		}
+		profile, err := j.session.Metadata(ctx, n)
+		if err == nil {
+			err = image.KeepProfile(j.a.o.Store, img, j.id, profile)
+		}
+		if err != nil && ctx.Err() == nil {
+			j.a.log.Info("not using a startup profile", "job", j.id, "cause", err)
+		}
+	}
+}
+
+func (j *job) authorize(ctx context.Context) error {
+	if q := j.request(); !q.Privileged() {
+		return j.session.Access.MayRead(ctx, q.UID, j.indexes.VerifyLayer)
+	}
+	return nil
+}
+
+func (j *job) verify(ctx context.Context) error {
+	if err := j.yieldToContainer(ctx); err != nil {
+		return err
+	}
+	g, ctx := errgroup.WithContext(ctx)
+	for _, n := range j.session.Plan.Layers {
+		g.Go(func() error { return j.indexes.VerifyLayer(ctx, n) })
+	}
+	return g.Wait()
+}
+
+func (j *job) wantsMount() bool {
+	return await.Closed(j.claimed) && !j.request().NoMount && j.a.o.Mounts != ""
+}
+
+// prepareMount starts the mount's processes while the last index is being built, which all nodes are waiting for.
+func (j *job) prepareMount(ctx context.Context) {
+	p := j.session.Plan
+	if n := p.LargestUnindexed(); n >= 0 && j.session.Blobs[n].Wait(ctx, ztoc.Range{End: p.Spec.Blobs[n].Size / 2}) == nil &&
+		j.wantsMount() && !j.a.mounts.HasIdle(j.request().UID, p.Digests) {
+		j.mount.Prepare()
+	}
+}
+
+func (j *job) mountSpec(img origin.Image) mounts.Spec {
+	q := j.request()
+	return mounts.Spec{
+		Image: img, Platform: q.Platform, Layers: q.Layers, UID: q.UID, GID: q.GID, Alone: len(q.Hosts) == 1,
+		Reusable: q.Job != resolve.ContainerdJob, // containerd relies on stable paths
+	}
+}
+
+func (j *job) mountImage(ctx context.Context, img origin.Image) error {
+	began, spec := time.Now(), j.mountSpec(img)
+	if resumed := j.progress.State().Mount != ""; resumed || !j.mount.Claim(ctx, spec, j.saveRecord) {
+		if err := j.mount.Start(ctx, spec); err != nil {
+			if j.mountFailed.Store(ctx.Err() == nil); !resumed {
+				j.a.removeRecord(j.id)
+			}
+			return err
+		}
+	}
+	dir := j.mount.Dir()
+	j.progress.Update(func(s *control.HostState) { s.Mount, s.Start = dir, cmp.Or(s.Start, control.StartGuess) })
+	j.progress.Event("mount", time.Since(began))
+	return nil
+}
+
+// run stages and records the outcome.
+func (j *job) run() {
+	defer close(j.finished)
+	ctx, cancel := context.WithCancelCause(j.ctx)
+	defer cancel(nil)
+	go func() {
+		for await.Chan(ctx, j.timeout.C) == nil {
+			if !j.progress.State().Done() { // work beyond the requested readiness has no time limit
+				cancel(fmt.Errorf("not staged within %v: %w", j.request().Limit(), context.DeadlineExceeded))
+			}
+		}
+	}()
 	err := j.stage(ctx)
 	if err == nil {
-		j.a.log.Info("staged", "job", j.id, "image", j.asked().Image, "took", time.Since(j.began))
-		if err := j.believe(ctx); err != nil && ctx.Err() == nil {
-			j.betrayed(err)
-		}
+		j.a.log.Info("staged", "job", j.id, "image", j.request().Image, "took", time.Since(j.progress.Began))
+		j.confirmIndexes(ctx)
 		return
 	}
 	if c := context.Cause(ctx); c != nil && !errors.Is(err, c) {
 		err = c
 	}
-	select {
-	case <-j.frozen:
-		j.giveUp()
-	default:
-		j.failed = err
-		close(j.frozen)
+	if j.session != nil {
+		j.session.Abandon()
+	} else {
+		j.resolution.Fail(err)
 	}
-	if errors.Is(err, errUnstaged) || errors.Is(err, errStopped) {
-		return
-	}
-	if errors.Is(err, errOver) {
-		j.change(func(s *control.HostState) {
+	switch {
+	case errors.Is(err, errUnstaged), errors.Is(err, errStopped):
+	case errors.Is(err, errOver):
+		j.progress.Update(func(s *control.HostState) {
 			if !s.Done() {
-				s.Phase, s.Over, s.Error, s.Took = control.PhaseFailed, true, err.Error(), time.Since(j.began)
+				s.Phase, s.Over, s.Error, s.Took = control.PhaseFailed, true, err.Error(), time.Since(j.progress.Began)
 			}
 		})
-		return
+	case j.a.drop(j):
+	case j.progress.State().Done(): // as ready as requested; reads fetch what is missing
+		j.a.log.Warn("an image is not complete", "job", j.id, "image", j.request().Image, "cause", err)
+	default:
+		j.fail(err)
 	}
-	if j.a.drop(j) {
-		return
-	}
-	if s, _, _ := j.status(); s.Done() { // as ready as was asked for; readers bring what is missing
-		j.a.log.Warn("an image is not complete", "job", j.id, "image", j.asked().Image, "cause", err)
-		return
-	}
-	j.fail(err)
 }
 
-// fail records that the job has failed on this host.
+// confirmIndexes checks the indexes that peers built. A mount with a wrong one is removed, so that programs get errors
+// instead of wrong files.
+func (j *job) confirmIndexes(ctx context.Context) {
+	if j.wantsMount() && await.Sleep(ctx, startupGrace) != nil {
+		return
+	}
+	if err := j.indexes.Confirm(ctx, *j.image.Load()); err != nil {
+		j.session.Abandon()
+		j.fail(err)
+		if _, err := j.mount.Remove(nil); err != nil {
+			j.a.log.Error("cannot remove a mount that shows wrong files", "job", j.id, "cause", err)
+		}
+	} else if j.a.o.Push {
+		j.indexes.Push(ctx)
+	}
+}
+
 func (j *job) fail(err error) {
-	j.a.log.Error("a stage failed", "job", j.id, "image", j.asked().Image, "cause", err)
-	j.a.audit("stage-failed", "job", j.id, "image", j.asked().Image, "uid", j.asked().UID, "cause", err.Error())
-	j.a.metrics.stages.WithLabelValues("failed").Inc()
-	code := j.a.o.ExitCode(err)
-	var told *control.Error
-	if errors.As(err, &told) {
-		code = told.Code
+	q, log, code := j.request(), j.a.log, j.a.o.ExitCode(err)
+	if e, ok := errors.AsType[*control.Error](err); ok {
+		code = e.Code
 	}
-	took := time.Since(j.began)
-	j.phase(control.PhaseFailed)
-	j.change(func(s *control.HostState) { s.Error, s.Code, s.Took = err.Error(), code, took })
-	j.measured()
-	j.record()
+	log.Error("a stage failed", "job", j.id, "image", q.Image, "cause", err)
+	log.Audit("stage-failed", "job", j.id, "image", q.Image, "uid", q.UID, "cause", err.Error())
+	log.Stages.WithLabelValues("failed").Inc()
+	j.progress.Fail(err, code)
+	j.saveHistory()
 }
 
-// reached notes a readiness. The order is done when it is the one that was asked for.
+// reached records a readiness level. The request is done at the one that it asked for.
 func (j *job) reached(r control.Ready) {
-	took, asked := time.Since(j.began), j.asked()
-	done := false
-	j.change(func(s *control.HostState) {
-		if readyLevel[r] > readyLevel[s.Ready] {
-			s.Ready = r
-		}
-		s.Phases = append(s.Phases, control.Phase{Name: control.PointReady + string(r), Start: took, End: took})
-		done = !s.Done() && readyLevel[s.Ready] >= readyLevel[asked.Ready]
-	})
-	if !done {
-		return
+	j.mu.Lock() // adopt may raise the requested level
+	q, done := j.req, j.progress.Reach(r, j.req.Ready)
+	j.mu.Unlock()
+	if log, seconds := j.a.log, time.Since(j.progress.Began).Seconds(); done {
+		log.Stages.WithLabelValues("done").Inc()
+		log.StageSeconds.Observe(seconds)
+		log.Audit("stage", "job", j.id, "image", q.Image, "digest", string(j.session.Plan.Spec.Manifest), "uid", q.UID,
+			"ready", string(r), "seconds", seconds)
 	}
-	j.change(func(s *control.HostState) {
-		s.Phase, s.Took, s.Present = control.PhaseDone, took, s.Total
-		if s.Ready != control.Complete {
-			s.Present = min(s.Total, j.fromStore.Load()+j.fromPeer.Load()+j.fromOrigin.Load())
-		}
-		for i := range s.Phases {
-			if s.Phases[i].End == 0 {
-				s.Phases[i].End = took
-			}
-		}
-	})
-	j.a.metrics.stages.WithLabelValues("done").Inc()
-	j.a.metrics.took.Observe(took.Seconds())
-	j.measured()
-	j.record()
-	j.a.audit("stage", "job", j.id, "image", j.asked().Image, "digest", string(j.spec.Manifest), "uid", j.asked().UID, "ready", string(r), "seconds", took.Seconds())
-}
-
-// readyLevel orders what an order may ask for.
-var readyLevel = map[control.Ready]int{control.Mounted: 1, control.Warm: 2, control.Complete: 3}
-
-// meta waits for the resolved image, checks it, and has the store know it.
-func (j *job) meta(ctx context.Context) (origin.Image, error) {
-	b, err := j.document(ctx, 0) // the resolver puts it first
-	if err != nil {
-		return origin.Image{}, err
-	}
-	img, err := j.resolved(b)
-	if err != nil {
-		return img, err
-	}
-	image.Keep(j.a.o.Store, img, j.asked().Platform)
-	j.a.known.learn(img, j.asked().Platform, j.spec.Blobs)
-	img = img.Lowest(j.asked().Layers)
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	j.diffIDs = img.DiffIDs
-	return img, nil
-}
-
-// resolved reads what the job's resolver has found out about its image. He is believed as to what a tag means; what a digest means is checked.
-func (j *job) resolved(b []byte) (img origin.Image, err error) {
-	o := j.asked()
-	ref, err := origin.ParseReference(o.Image)
-	if err != nil {
-		return img, err
-	}
-	if img, err = image.DecodeImage(b, ref, o.Platform); err == nil && img.Digest != j.spec.Manifest {
-		err = fmt.Errorf("image %s: %w: manifest %s, the plan says %s", ref, ztoc.ErrMismatch, img.Digest, j.spec.Manifest)
-	}
-	if err != nil {
-		err = fmt.Errorf("as host %s has resolved it for the job: %w", cmp.Or(j.voucher, "(not signed)"), err)
-	}
-	return img, err
-}
-
-// keepProfile has the store know what the program will touch first, for the mount.
-func (j *job) keepProfile(ctx context.Context, img origin.Image) {
-	for i, b := range j.spec.Blobs {
-		if b.Kind != planner.Meta || i == 0 {
-			continue
-		}
-		profile, err := j.document(ctx, i)
-		if ctx.Err() != nil {
-			return
-		}
-		if err == nil {
-			err = image.KeepProfile(j.a.o.Store, img, j.id, profile)
-		}
-		if err != nil {
-			j.a.log.Info("a start-up profile is not used", "job", j.id, "cause", err)
-		}
+	if done || r == control.Complete {
+		j.saveHistory()
 	}
 }
-
-// isHere reports whether all layers are here.
-func (j *job) isHere() bool {
-	return !slices.ContainsFunc(j.layers(), func(n int) bool { return !j.blobs[n].has(j.blobs[n].whole()) })
-}
-
-// warm waits for what the program will touch first. Where nothing is known of that, only all of the image is warm.
-func (j *job) warm(ctx context.Context) error {
-	if !j.spec.KnowsFirst() && !j.isHere() {
-		return nil
-	}
-	if err := j.awaitFirst(ctx); err != nil {
-		return err
-	}
-	j.reached(control.Warm)
-	return nil
-}
-
-// awaitFirst waits until what programs touch first is here.
-func (j *job) awaitFirst(ctx context.Context) error {
-	for i, b := range j.spec.Blobs {
-		for _, r := range b.First {
-			if err := j.blobs[i].wait(ctx, r); err != nil {
-				return err
-			}
-		}
-	}
-	return nil
-}
-
-// present mounts the image, unless only its bytes are wanted.
-func (j *job) present(ctx context.Context, img origin.Image) error {
-	select {
-	case <-j.ordered: // a plan may be followed before the order has come
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
-	if img.Ref.String() != j.asked().Image { // only now it is known what the image has to be
-		var err error
-		if img, err = j.meta(ctx); err != nil {
-			return err
-		}
-	}
-	if err := j.entitled(ctx); err != nil {
-		return err
-	}
-	if j.asked().NoMount || j.a.o.Mounts == "" {
-		j.reached(control.Mounted)
-		return nil
-	}
-	began := time.Now()
-	if err := j.mountImage(ctx, img); err != nil {
-		j.unmounted.Store(ctx.Err() == nil)
-		return err
-	}
-	if !j.spec.KnowsFirst() {
-		j.change(func(s *control.HostState) { s.Start = control.StartGuess })
-	}
-	j.mark("mount", began)
-	j.reached(control.Mounted)
-	return nil
-}
-
-// stageTimeout bounds a stage whose order does not.
-const stageTimeout = time.Hour

@@ -183,7 +183,7 @@ func TestLyingIndexer(t *testing.T) {
 						if err != nil || len(s.Jobs) != 1 || s.Jobs[0].State.Phase != control.PhaseFailed {
 							return false
 						}
-						if !strings.Contains(s.Jobs[0].State.Error, "host "+liar+" has built a wrong table") {
+						if !strings.Contains(s.Jobs[0].State.Error, "node "+liar+" built a wrong index") {
 							t.Errorf("%s: %s", n.name, s.Jobs[0].State.Error)
 						}
 						deceived++

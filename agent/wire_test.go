@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/authz"
 	"github.com/muster-hpc/muster/agent/internal/wiretest"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
@@ -11,32 +12,16 @@ import (
 )
 
 func TestWire(t *testing.T) {
-	wiretest.RPC(t, stageQuestion)
-	wiretest.RPC(t, stateQuestion)
-	wiretest.RPC(t, unstageQuestion)
-	wiretest.RPC(t, announceQuestion)
-	wiretest.RPC(t, arrayQuestion)
-	wiretest.RPC(t, specQuestion)
-	wiretest.RPC(t, tableQuestion)
-	wiretest.RPC(t, showQuestion)
-	wiretest.RPC(t, sumsQuestion)
-	wiretest.RPC(t, profileQuestion)
-	wiretest.RPC(t, lendQuestion)
-	wiretest.RPC(t, manifestQuestion)
-	wiretest.RPC(t, clockQuestion)
-	wiretest.RPC(t, recordQuestion)
+	wiretest.RPC(t, stageRPC)
+	wiretest.RPC(t, stateRPC)
+	wiretest.RPC(t, unstageRPC)
+	wiretest.RPC(t, announceRPC)
 	wiretest.RPC(t, peer.Begin)
 	wiretest.RPC(t, peer.Tell)
 	wiretest.RPC(t, peer.Holders)
 	wiretest.RPC(t, peer.Announce)
-	wiretest.Message[mountRequest](t, "mount-request")
 	wiretest.Message[record](t, "job-record")
 	d := ztoc.DigestOf(nil)
-	wiretest.Golden(t, "authz-keys", []string{giversKey(ztoc.BlobRef{Digest: d, Size: 7}), openKey(d), verdictKey("image", anybody), verdictKey("image", "uid 7")})
-	wiretest.Golden(t, "index-statement", string(tableWord("layer", "index")))
-	wiretest.Golden(t, "order-id", order{Job: "1", Image: "image", Platform: "linux/arm64", UID: 7, Layers: 2}.id())
-	wiretest.Golden(t, "spec-final", string((&Agent{o: Options{}.withDefaults()}).final(&control.Error{Text: "text", Code: 3})))
-	wiretest.Golden(t, "mount-dirs", []string{new(Agent).mountDir("id"), new(Agent).squashfsDir("id")})
 	spec := &planner.JobSpec{
 		Planner: 5, Job: "1", Image: "image", Manifest: d, Access: []byte("grant"),
 		Hosts: []planner.Host{{Name: "a", Addr: "a:1", Seed: true}, {Name: "b", Addr: "b:1", Group: "rack"}, {Name: "c", Addr: "c:1", Slow: true}},
@@ -46,7 +31,7 @@ func TestWire(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	wiretest.Golden(t, "spec", map[string][]byte{"encoded": encoded, "token": shown(spec, 1)})
+	wiretest.Golden(t, "spec", map[string][]byte{"encoded": encoded, "token": authz.TokenFor(spec, 1)})
 }
 
 // Hooks, commands and mount processes use the control socket.

@@ -1,0 +1,120 @@
+package agent
+
+import (
+	"cmp"
+	"context"
+	"log/slog"
+	"net/netip"
+	"os"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/snapshotter"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/peer"
+)
+
+// Options configure an agent. Name, Store, Repository and Network are required.
+type Options struct {
+	Name    string // the scheduler's node name, as in the certificate
+	Version string
+	Store   *store.Store
+	// Repository opens an image's repository. secret maps registry hosts to the user's "user:password"; with nil, the
+	// agent's own credentials apply.
+	Repository func(ref string, secret map[string]string) (origin.Repository, error)
+
+	Network peer.Network
+	Listen  []string // addresses for peers; the first is advertised
+	Port    int      // of peers that are named without an address
+	Gossip  *peer.GossipOptions
+	Socket  string // for commands and mounts; empty: none
+	Mounts  string // directory of mount points
+	Metrics string // address of /metrics and /healthz; empty: none
+	Mirror  MirrorOptions
+	Admins  []uint32 // users besides root who may stage for others
+
+	Data      []netip.Prefix           // networks in which peers' addresses are looked up; empty: all
+	Seed      func(host string) bool   // nodes that can reach registries; nil: all. Must agree on all nodes
+	Scheduler func(host string) bool   // nodes that may announce other nodes' jobs; nil: none
+	Group     func(host string) string // a node's rack or leaf switch; nil: unknown
+
+	SpanSize  int64 // of layer indexes built here; 0: the default
+	NoIndex   bool  // ignore indexes attached to images
+	Trust     Trust // TrustTwo by default
+	Push      bool  // attach built indexes to the image in its registry
+	Tool      string
+	MountConf MountConf
+	Prestage  []string               // images to fetch at startup
+	Images    func(ref string) error // the site's image policy; nil allows all
+	// PrestageLogin returns the credentials for an image of Prestage. Nil: none.
+	PrestageLogin func(ctx context.Context, image string) (map[string]string, error)
+	RequireLazy   bool              // fail containerd's pulls that cannot be mounted lazily
+	Trees         snapshotter.Trees // where containerd's layers may already be unpacked
+	Spare         time.Duration     // how long a mount is kept for the same user's next job; 0: not at all
+	// While a job's tasks run, FetchOn keeps prefetch going and ServeOthers keeps serving other jobs' nodes.
+	FetchOn, ServeOthers bool
+
+	Requests  int           // concurrent registry requests per job. Default 4, which makes 64 with 16 seeds
+	Patience  time.Duration // how long a failing registry is retried. Default 1 minute
+	Introduce time.Duration // how long a peer's request for an unknown plan waits for it. Default 500 ms
+	Absent    time.Duration // how long Stage waits for an unreachable node. Default 30 s
+	Ask       time.Duration // timeout of a short peer RPC. Default 3 s
+	Drain     time.Duration // how long shutdown waits for running operations. Default 20 s
+	Peer      peer.ClientOptions
+	Serve     peer.ServerOptions
+
+	ExitCode func(error) int // of errors returned to commands; nil: 1
+	Log      *slog.Logger
+	Audit    *slog.Logger // one line per staging operation, denial and push; nil: Log
+}
+
+// Trust says which layer indexes are cached for later jobs. An index decides what a mount shows, and no digest in the
+// image covers it. One that is not cached is valid only for the job that it was built for.
+type Trust string
+
+// The values of Trust.
+const (
+	TrustBuilder Trust = "builder" // one node builds it, and all trust that node
+	TrustTwo     Trust = "two"     // a second node confirms it after staging; if they differ, each node checks it
+	TrustSelf    Trust = "self"    // every node builds its own
+)
+
+// MirrorOptions configure the registry mirror.
+type MirrorOptions struct {
+	Listen   string // a loopback address; empty: none
+	Registry string // for requests that name none. Default docker.io
+	// Repository opens "registry/name" with a client's credentials. It should fail fast, because the client can use the
+	// registry itself. Nil: nothing is fetched for mirror clients, on this node or others.
+	Repository func(name string, c origin.Credential) (origin.Repository, error)
+}
+
+// MountConf configures the processes of mounts.
+type MountConf struct {
+	Quota        int64 // of the store
+	AllowNetwork bool
+	Log          *os.File `json:"-"` // nil: none
+	SELinux      string
+}
+
+func (o Options) withDefaults() Options {
+	o.Patience = cmp.Or(max(o.Patience, 0), time.Minute)
+	o.Introduce = cmp.Or(max(o.Introduce, 0), 500*time.Millisecond)
+	o.Absent = cmp.Or(max(o.Absent, 0), 30*time.Second)
+	o.Ask = cmp.Or(max(o.Ask, 0), 3*time.Second)
+	o.Drain = cmp.Or(max(o.Drain, 0), 20*time.Second)
+	o.Requests = cmp.Or(max(o.Requests, 0), 4)
+	o.Trust = cmp.Or(o.Trust, TrustTwo)
+	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
+	o.Audit = cmp.Or(o.Audit, o.Log)
+	o.Seed, o.Scheduler, o.Group = orAlways(o.Seed, true), orAlways(o.Scheduler, false), orAlways(o.Group, "")
+	o.Images, o.ExitCode = orAlways(o.Images, nil), orAlways(o.ExitCode, control.CodeOther)
+	return o
+}
+
+func orAlways[A, R any](f func(A) R, result R) func(A) R {
+	if f == nil {
+		return func(A) R { return result }
+	}
+	return f
+}

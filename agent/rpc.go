@@ -1,0 +1,134 @@
+package agent
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/resolve"
+	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/planner"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// The peer RPCs of the job lifecycle. The internal packages register their own.
+var (
+	stageRPC    = peer.Question[resolve.Request, struct{}]{Name: "Stage", MaxAsk: 4 << 20}
+	announceRPC = peer.Question[resolve.Request, struct{}]{Name: "Coming", MaxAsk: 4 << 20}
+	stateRPC    = peer.Question[stateRequest, stateResponse]{Name: "State", MaxAnswer: 1 << 20, Timeout: 10 * time.Second}
+	unstageRPC  = peer.Question[unstageRequest, control.UnstagedHost]{Name: "Unstage", Timeout: 30 * time.Second}
+)
+
+// A stateRequest is a long poll. It is answered when the job is done, or after Every.
+type stateRequest struct {
+	ID      string        `json:"id"`
+	Version int           `json:"version"` // that the caller has; -1: none
+	Every   time.Duration `json:"every"`
+}
+
+type stateResponse struct {
+	State   control.HostState `json:"state"`
+	Version int               `json:"version"`
+	Digest  ztoc.Digest       `json:"digest,omitempty"`
+	Plan    string            `json:"plan,omitempty"`
+}
+
+type unstageRequest struct {
+	Job       string `json:"job"`
+	UID       int64  `json:"uid"`                 // -1: any
+	Unclaimed bool   `json:"unclaimed,omitempty"` // only withdraw an announcement
+	Over      bool   `json:"over,omitempty"`      // see control.UnstageRequest
+	KeepIdle  bool   `json:"-"`
+}
+
+// stateEvery is the shortest interval between progress reports.
+const stateEvery = 300 * time.Millisecond
+
+func (a *Agent) handle() {
+	s := a.node.Server
+	peer.Handle(s, peer.Begin, a.handlePlan)
+	peer.Handle(s, announceRPC, a.handleAnnounce)
+	peer.Handle(s, stateRPC, a.handleState)
+	peer.Handle(s, unstageRPC, a.handleUnstage)
+	peer.Handle(s, stageRPC, func(_ context.Context, from string, q resolve.Request) (struct{}, error) {
+		_, err := a.beginFor(from, q)
+		return struct{}{}, err
+	})
+	peer.Handle(s, resolve.SpecRPC, func(ctx context.Context, from string, q resolve.Request) ([]byte, error) {
+		j, err := a.beginFor(from, q)
+		if err != nil {
+			return nil, err
+		}
+		return j.resolution.Respond(ctx)
+	})
+}
+
+// handlePlan takes a spec from a peer that already follows it, so that nobody waits for this node's own prolog.
+func (a *Agent) handlePlan(_ context.Context, from string, encoded []byte) (none struct{}, _ error) {
+	spec, err := planner.DecodeJobSpec(encoded)
+	if err != nil {
+		return none, fmt.Errorf("%w: %w", peer.ErrProtocol, err)
+	}
+	if spec.Planner != planner.Version {
+		a.transfers.Ignore(spec.ID().String())
+		return none, fmt.Errorf("%w: node %s uses planner version %d, not %d", peer.ErrNotHere, a.o.Name, planner.Version, spec.Planner)
+	}
+	q := resolve.RequestOf(spec)
+	if err := a.checkPeerRequest(from, q); err != nil {
+		return none, err
+	}
+	j, known := a.job(spec.Job), q
+	if j != nil {
+		known = j.request()
+	}
+	unsigned := a.resolver.CheckSigner(spec, known)
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	switch {
+	case j != nil && !j.admits(from, q):
+		return none, j.deny(from)
+	case j != nil && unsigned == nil:
+		j.resolution.Offer(encoded)
+	case a.jobs[spec.Job] != nil: // it keeps asking the resolvers
+	case unsigned != nil || a.draining.Load() || a.ctx.Err() != nil:
+		return none, cmp.Or(unsigned, peer.ErrNotHere)
+	default:
+		j = a.newJob(spec.Job, q)
+		j.resolution.Offer(encoded)
+		a.start(j, from)
+	}
+	return none, nil
+}
+
+func (a *Agent) handleState(ctx context.Context, from string, q stateRequest) (r stateResponse, _ error) {
+	j := a.job(q.ID)
+	if j == nil {
+		return r, peer.ErrNotHere
+	}
+	if !j.request().Has(from) {
+		return r, j.deny(from)
+	}
+	poll, cancel := context.WithTimeout(ctx, min(max(q.Every, stateEvery), 5*time.Second))
+	defer cancel()
+	for {
+		var changed <-chan struct{}
+		if r.State, r.Version, changed = j.progress.Watch(); r.Version > q.Version && r.State.Done() || await.Chan(poll, changed) != nil {
+			r.Digest, r.Plan = j.resolved()
+			return r, context.Cause(ctx)
+		}
+	}
+}
+
+func (a *Agent) handleUnstage(ctx context.Context, from string, q unstageRequest) (control.UnstagedHost, error) {
+	jobs, scheduler := a.jobsOf(q.Job, q.UID), a.o.Scheduler(from)
+	for _, j := range jobs {
+		if !scheduler && !j.request().Has(from) {
+			return control.UnstagedHost{}, j.deny(from)
+		}
+	}
+	q.Over = q.Over && scheduler
+	return a.unstageHere(ctx, q, jobs), nil
+}
