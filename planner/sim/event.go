@@ -196,7 +196,7 @@ type run struct {
 	count int
 }
 
-// How agents look for what no ancestor brings (agent/steps.go).
+// How agents look for what no ancestor brings (agent/internal/transfer).
 const (
 	scrapeHosts = 16
 	scrapeTries = 6
@@ -204,7 +204,7 @@ const (
 	asideTries  = 400
 )
 
-// requestsAtOnce is how many runs a seed has under way: one where there are fewRoots or more (agent/steps.go).
+// requestsAtOnce is how many runs a seed has under way: one where there are fewRoots or more (agent/internal/transfer).
 const (
 	requestsAtOnce = 2
 	fewRoots       = 4
