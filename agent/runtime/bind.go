@@ -223,6 +223,10 @@ func (s *stage) limits(b Bind) (l limits) {
 
 // showBinds shows the binds of the options, which separate has opened.
 func (s *stage) showBinds() error {
+	// While it is unbindable, the private tmpfs does not come along with a bind mount of the host's /tmp.
+	if err := unix.Mount("", s.dir, "", unix.MS_UNBINDABLE, ""); err != nil {
+		return os.NewSyscallError("mount", err)
+	}
 	for i, b := range s.o.Binds {
 		err := s.mountBind(b, s.binds[i])
 		if b.Optional && noMountPoint(err) {
@@ -232,7 +236,7 @@ func (s *stage) showBinds() error {
 			return fmt.Errorf("bind %s: %w", b, err)
 		}
 	}
-	return nil
+	return os.NewSyscallError("mount", unix.Mount("", s.dir, "", unix.MS_PRIVATE, ""))
 }
 
 func noMountPoint(err error) bool {

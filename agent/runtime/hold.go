@@ -214,11 +214,7 @@ func (s *stage) mountRoot(o HoldOptions, overlay *os.File) error {
 
 // populate adds the host's files, the drivers, the caller's account and the working directory to a step's root.
 func (s *stage) populate(workdir string) error {
-	propagation := func(flag uintptr) func() error {
-		return func() error { return os.NewSyscallError("mount", unix.Mount("", s.dir, "", flag, "")) }
-	}
-	// While it is unbindable, the private tmpfs does not come along with the host's /tmp.
-	steps := []func() error{propagation(unix.MS_UNBINDABLE), s.showBinds, propagation(unix.MS_PRIVATE), s.tmp, s.installDrivers}
+	steps := []func() error{s.showBinds, s.tmp, s.installDrivers}
 	if s.uid != 0 {
 		steps = append(steps, s.addCaller)
 	}

@@ -143,6 +143,8 @@ func TestRuntimesAgree(t *testing.T) {
 		).expect(t, "sh\n/work\n0022\nin\nin\nin\nin\n1\n")
 		h.program("sh", "-c", caller, input, binary, "run", "--entrypoint", "grep", ref, "-E", "^Sig(Blk|Ign)", "/proc/self/status").
 			expect(t, "SigBlk:\t0000000000000000\nSigIgn:\t0000000000000000\n")
+		h.muster("run", "-b", "/tmp", "--entrypoint", "grep", ref, "-q", "^muster-run ", "/proc/mounts").
+			expectFailure(t, 1) // the host's /tmp, not the tmpfs that covers it during setup
 		h.muster("run", "--entrypoint", "sh", ref, "-c", "kill $$").expectFailure(t, 128+15)
 
 		if latin1 := h.muster("run", ref, "caf\xe9"); runtime == "runc" || runtime == "crun" {
