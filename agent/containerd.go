@@ -44,7 +44,7 @@ func (c containerdImages) Resolve(ctx context.Context, name, manifest string) (s
 	if err != nil {
 		return "", err
 	}
-	if ref.Layout != "" {
+	if ref.IsLocal() {
 		return "", fmt.Errorf("image %s: containerd pulls from registries only", name)
 	}
 	if err := c.a.o.Images(ref.String()); err != nil {

@@ -58,6 +58,9 @@ func New(node *cluster.Node, cache *blob.Cache) *Authorizer {
 // RegistryOf returns the registry of an image reference, as provenance records and tokens name it.
 func RegistryOf(ref string) string {
 	r, err := origin.ParseReference(ref)
+	if r.File != "" {
+		return "/file" // one for all: a file's digests are computed from its bytes, so it cannot claim another's
+	}
 	if err != nil || r.Registry == "" {
 		return "oci-layout" // only the agent's own user may name one
 	}

@@ -209,6 +209,11 @@ func (r *reader) Read(p []byte) (int, error) {
 	}
 }
 
+// ReadAt waits for any part of the blob. Indexing a squashfs needs it.
+func (r *reader) ReadAt(p []byte, off int64) (int, error) {
+	return io.ReadFull(&reader{r.ctx, r.h, off}, p)
+}
+
 // Hash computes the blob's digest as it arrives, on a low-priority thread.
 func (h *Handle) Hash(ctx context.Context) (ztoc.Digest, error) {
 	sum, done := sha256.New(), make(chan error)

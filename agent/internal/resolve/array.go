@@ -26,7 +26,7 @@ type arrayRequest struct {
 
 // arrayImage returns the request's image, pinned to its array's digest if there is one.
 func (r *Resolver) arrayImage(ctx context.Context, q Request) (ref string) {
-	if q.Array == "" || len(q.Secret) > 0 {
+	if q.Array == "" || !q.Anonymous() {
 		return q.Image
 	}
 	var err error

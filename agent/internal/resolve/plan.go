@@ -27,6 +27,7 @@ type Plan struct {
 	Digests    []ztoc.Digest // of Layers
 	Size       int64         // of Layers
 	NotLazy    string        // why layers must be fetched before mounting; known only on the resolver
+	FileBytes  int64         // read from the image file to resolve it; known only on the resolver
 
 	numbers map[ztoc.Digest]int
 }
@@ -50,7 +51,7 @@ func (r *Resolver) NewPlan(job string, encoded []byte) (*Plan, error) {
 	if p.Me = p.Host(r.Node.Name); p.Me < 0 {
 		return nil, fmt.Errorf("%w: it does not include this node, %s", planner.ErrInvalid, r.Node.Name)
 	}
-	p.ID, p.Resolvers = p.Plan.ID().String(), planner.Resolver(job, p.Candidates)
+	p.ID, p.Resolvers = p.Plan.ID().String(), r.resolvers(job, q)
 	for n, b := range spec.Blobs {
 		if p.numbers[b.Digest] = n; b.Kind == planner.Layer {
 			p.Layers, p.Digests, p.Size = append(p.Layers, n), append(p.Digests, b.Digest), p.Size+b.Size

@@ -22,8 +22,14 @@ import (
 
 // SpecRPC is peer.Spec with time for the resolver to work. Its handler starts the job and calls Resolution.Respond.
 var SpecRPC = peer.Question[Request, []byte]{
-	Name: peer.Spec.Name, MaxAsk: peer.Spec.MaxAsk, MaxAnswer: peer.Spec.MaxAnswer, Timeout: 2 * time.Minute,
+	Name: peer.Spec.Name, MaxAsk: peer.Spec.MaxAsk, MaxAnswer: peer.Spec.MaxAnswer, Timeout: fileTimeout,
 }
+
+// How long a resolver may take before the next one is asked. Resolving a file includes reading all of it.
+const (
+	registryTimeout = 2 * time.Minute
+	fileTimeout     = 15 * time.Minute
+)
 
 // finalPrefix marks a response that holds a permanent error instead of a spec, so that all nodes report the same.
 const finalPrefix = "final "
@@ -66,7 +72,7 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 		if err != nil {
 			return err
 		}
-		p.NotLazy = res.notLazy
+		p.NotLazy, p.FileBytes = res.notLazy, res.fileBytes
 		if err = use(p, res.generated); err == nil {
 			x.plan = p
 			close(x.done)
@@ -78,7 +84,7 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 	}
 	var errs error
 	node := x.r.Node
-	for _, name := range planner.Resolver(x.job, x.r.candidates(q)) {
+	for _, name := range x.r.resolvers(x.job, q) {
 		err := accept(x.ask(ctx, q, name))
 		if err == nil {
 			return nil
@@ -118,7 +124,11 @@ func (x *Resolution) ask(ctx context.Context, q Request, name string) (result, e
 	if name == node.Name {
 		return x.r.resolve(ctx, q)
 	}
-	ctx, cancel := context.WithCancel(ctx)
+	timeout := registryTimeout
+	if q.File() != "" {
+		timeout = fileTimeout
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	var response []byte
 	answered := make(chan error, 1)
@@ -153,8 +163,8 @@ func (r *Resolver) final(err error) []byte {
 			e.Text = cause.Error()
 		}
 	}
-	switch e.Code {
-	case control.CodeUsage, control.CodeNotFound, control.CodeUnauthorized, control.CodeUnsupported:
+	permanent := []int{control.CodeUsage, control.CodeNotFound, control.CodeUnauthorized, control.CodeUnsupported}
+	if slices.Contains(permanent, e.Code) || errors.Is(err, origin.ErrFileChanged) {
 		b, _ := json.Marshal(e) // a string and an int
 		return append([]byte(finalPrefix), b...)
 	}

@@ -65,7 +65,7 @@ func (r *Resolver) candidates(q Request) []string {
 // CheckSigner checks that a spec, which any peer can offer, was made by one of the job's resolvers.
 func (r *Resolver) CheckSigner(spec *planner.JobSpec, q Request) error {
 	by, _ := r.Authz.SignerOf(spec)
-	if !slices.Contains(planner.Resolver(spec.Job, r.candidates(q)), by) || r.Node.Health.Is(by, cluster.Quarantined) {
+	if !slices.Contains(r.resolvers(spec.Job, q), by) || r.Node.Health.Is(by, cluster.Quarantined) {
 		return fmt.Errorf("%w: %q is not a resolver of job %s", peer.ErrNotHere, by, spec.Job)
 	}
 	return nil
@@ -76,12 +76,13 @@ type result struct {
 	encoded   []byte
 	generated Generated
 	notLazy   string
+	fileBytes int64
 }
 
 // resolve makes the spec on this node.
 func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err error) {
 	ref := r.arrayImage(ctx, q)
-	repo, err := r.Repository(ref, q.Secret)
+	repo, err := r.open(ref, q)
 	if err != nil {
 		return res, err
 	}
@@ -106,6 +107,9 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 		}
 	}
 	found.Profile, res.notLazy = r.collectProfiles(ctx, q, found), found.Whole
+	if file, ok := repo.(*origin.File); ok {
+		res.fileBytes = file.BytesRead()
+	}
 
 	spec := &planner.JobSpec{Planner: planner.Version, Job: q.ID(), Image: pinned(found.Image), Manifest: found.Image.Digest}
 	if spec.Blobs, res.generated, err = Blobs(found); err != nil {
@@ -115,7 +119,7 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 		spec.Hosts = append(spec.Hosts, planner.Host{Name: h.Name, Addr: h.Addr, Seed: r.Node.Seed(h.Name), Group: r.Group(h.Name)})
 	}
 	if accepted {
-		if err := authz.Sign(r.Node.Client, spec, len(q.Secret) == 0); err != nil {
+		if err := authz.Sign(r.Node.Client, spec, q.Anonymous()); err != nil {
 			r.Node.Log.Warn("cannot sign the job's access token", "job", q.Job, "cause", err)
 		}
 	}
@@ -130,7 +134,7 @@ func pinned(img origin.Image) string { return img.Ref.WithDigest(img.Digest).Str
 // authorize reports whether the registry accepted the user, now or, if it is down, earlier. Root may go on without.
 func (r *Resolver) authorize(q Request, ref string, found *image.Surveyed) (accepted bool, err error) {
 	if !found.Offline {
-		r.Authz.AllowImage(pinned(found.Image), q.UID, len(q.Secret) == 0)
+		r.Authz.AllowImage(pinned(found.Image), q.UID, q.Anonymous())
 		if ref != q.Image {
 			r.Authz.AllowImage(ref, q.UID, true)
 		}

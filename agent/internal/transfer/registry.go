@@ -45,6 +45,9 @@ func (s *Session) Repository() (origin.Repository, error) {
 	if !resolve.Pins(pinned, q.Image) {
 		return nil, fmt.Errorf("image %s: %w: the job's resolver says that it is %s", q.Image, ztoc.ErrMismatch, pinned)
 	}
+	if q.File() != "" {
+		return s.openFile(q)
+	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.repo == nil || !maps.Equal(g.secret, q.Secret) {

@@ -81,13 +81,14 @@ func (v *Service) NewSession(ctx context.Context, j Job, generated resolve.Gener
 	s.pieces = pieceSources{from: map[planner.Piece]int{}, partial: map[planner.Piece]int64{}}
 	s.seeding = seeding{stopped: make(chan struct{}), reports: map[int]bool{}}
 	s.Access = v.Authz.NewJob(ctx, p.Spec, s.Blobs, j.Accepted, func() authz.Client {
-		return authz.Client{Origin: originFunc(s.registry.sample), Anonymous: len(j.Request().Secret) == 0}
+		return authz.Client{Origin: originFunc(s.registry.sample), Anonymous: j.Request().Anonymous()}
 	})
 	o := fetch.Options{
 		Store: v.Cache, Origin: originFunc(s.open), Requests: v.Requests, Patience: v.RetryFor,
 		MaxPrefetch: 2 * planner.DefaultRun, // a run is one request, and may be longer than average
 		Temporary: func(err error) bool {
-			return !errors.Is(err, origin.ErrUnauthorized) && !errors.Is(err, origin.ErrNotFound)
+			return !errors.Is(err, origin.ErrUnauthorized) && !errors.Is(err, origin.ErrNotFound) &&
+				!errors.Is(err, origin.ErrFileChanged)
 		},
 	}
 	if len(p.Nodes) > 1 {
@@ -133,6 +134,8 @@ func (s *Session) Register(generated resolve.Generated) {
 	for _, n := range s.Plan.Layers {
 		s.Progress.Cached.Add(s.Blobs[n].Present())
 	}
+	s.Progress.FromRegistry.Add(s.Plan.FileBytes) // resolving a file is what cached it
+	s.Progress.Cached.Store(max(0, s.Progress.Cached.Load()-s.Plan.FileBytes))
 	s.svc.mu.Lock()
 	defer s.svc.mu.Unlock()
 	s.svc.sessions[s.Plan.ID] = s

@@ -68,7 +68,9 @@ func (s *Session) layerSources(ctx context.Context, n int, r ztoc.Range, f *flig
 		}
 	}
 	list = append(list, s.client.Cached(s.holders()[b.Digest]...)...)
-	if b.Size < image.WholeBelow && b.Ztoc != "" { // the resolver pulled it, unless the image came with an index
+	if s.Request().File() != "" { // the resolver has read all of it
+		list = append(list, s.cached(s.named(s.Plan.Resolvers)...)...)
+	} else if b.Size < image.WholeBelow && b.Ztoc != "" { // the resolver pulled it, unless the image came with an index
 		list = append(list, s.cached(s.named(s.Plan.Resolvers[:1])...)...)
 	}
 	switch {
