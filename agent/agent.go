@@ -23,6 +23,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/history"
 	"github.com/muster-hpc/muster/agent/internal/indexer"
 	"github.com/muster-hpc/muster/agent/internal/memo"
+	"github.com/muster-hpc/muster/agent/internal/monitor"
 	"github.com/muster-hpc/muster/agent/internal/mounts"
 	"github.com/muster-hpc/muster/agent/internal/pullthrough"
 	"github.com/muster-hpc/muster/agent/internal/resolve"
@@ -48,6 +49,7 @@ type Agent struct {
 	mounts    *mounts.Table
 	mirror    *pullthrough.Source
 	history   *history.History
+	monitor   *monitor.Monitor
 	tasks     tasks
 
 	ctx      context.Context // of all jobs
@@ -103,6 +105,7 @@ func New(o Options) (*Agent, error) {
 	})
 	a.history = history.New(a.node, filepath.Join(o.Store.Dir(), "state", "history"), a.summaries)
 	a.registerGauges()
+	a.monitor = a.newMonitor()
 	a.handle()
 	return a, nil
 }
@@ -152,6 +155,8 @@ func (a *Agent) Run(ctx context.Context, ready func()) error {
 		o.Self.Version, o.Self.Epoch = a.o.Version, uint64(a.began.UnixNano())
 		if err := a.node.Join(o); err != nil {
 			a.log.Warn("no gossip: stages work from their host lists", "cause", err)
+		} else {
+			a.monitor.Watch(a.node.Gossip().Roster)
 		}
 	}
 	g.Go(func() error {

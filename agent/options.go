@@ -24,6 +24,9 @@ type Options struct {
 	// agent's own credentials apply.
 	Repository func(ref string, secret map[string]string) (origin.Repository, error)
 
+	// Identity is the certificate whose expiry is monitored; nil: none.
+	Identity *peer.Identity
+
 	Network peer.Network
 	Listen  []string // addresses for peers; the first is advertised
 	Port    int      // of peers that are named without an address

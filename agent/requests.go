@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -28,13 +29,17 @@ func (a *Agent) scope(c control.Caller) int64 {
 
 // Status describes the agent and the caller's jobs, or all jobs for root.
 func (a *Agent) Status(ctx context.Context, c control.Caller, q control.StatusRequest) (control.Status, error) {
+	if q.Cluster && !a.mayActForOthers(c) { // it makes a request to every node
+		return control.Status{}, fmt.Errorf("%w: only root and agent.admins may list the cluster", control.ErrRefused)
+	}
+	node := a.monitor.Local()
 	s := control.Status{
 		Host: a.o.Name, Version: a.o.Version, Up: time.Since(a.began), Draining: a.draining.Load(),
 		Peers: []control.Peer{}, Jobs: []control.JobStatus{},
-		Store: control.StoreStatus{Dir: a.o.Store.Dir(), Quota: a.o.Store.Quota()},
+		Store: node.Store, Node: &node,
 	}
-	if u, err := a.o.Store.Usage(); err == nil {
-		s.Store.Used = u.Used
+	if q.Cluster {
+		s.Nodes = a.monitor.Cluster(ctx, strings.Fields(q.Nodes))
 	}
 	if q.Clocks {
 		s.Clocks = a.history.Skew(ctx)

@@ -190,6 +190,10 @@ type UnstagedHost struct {
 type StatusRequest struct {
 	Job    string `json:"job,omitempty"`    // only this one
 	Clocks bool   `json:"clocks,omitempty"` // ask some other hosts what time it is
+
+	// Cluster requests Status.Nodes: of the space-separated Nodes, or by default of all known nodes.
+	Cluster bool   `json:"cluster,omitempty"`
+	Nodes   string `json:"nodes,omitempty"`
 }
 
 // A Status is an agent as a user may see it.
@@ -204,6 +208,9 @@ type Status struct {
 	Peers    []Peer        `json:"peers"`
 	Clocks   []Clock       `json:"clocks,omitempty"` // of those that have answered
 	Jobs     []JobStatus   `json:"jobs"`
+
+	Node  *NodeStatus  `json:"node,omitempty"`  // this node, over all users; nil from older agents
+	Nodes []NodeStatus `json:"nodes,omitempty"` // see StatusRequest.Cluster
 }
 
 // A Clock is how far another host's clock is ahead of this one's, right within some milliseconds.

@@ -204,28 +204,3 @@ to keep the node out of service until they are complete. A job file, as for 'mus
 	a.jsonFlag(c)
 	return c
 }
-
-func (a *app) statusCommand() *cobra.Command {
-	var job string
-	c := &cobra.Command{
-		Use:   "status",
-		Short: "show the agent's jobs, peers and cache",
-		Long:  `Shows the agent's state and the user's own jobs; root sees all.`,
-		Args:  arguments(cobra.NoArgs),
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			c, err := a.agentClient()
-			if err != nil {
-				return err
-			}
-			defer c.Close()
-			s, err := c.Status(cmd.Context(), control.StatusRequest{Job: job})
-			if err != nil {
-				return err
-			}
-			return a.result(s, func(w io.Writer) { render.Status(w, s) })
-		},
-	}
-	c.Flags().StringVar(&job, "job", "", "only this job")
-	a.jsonFlag(c)
-	return c
-}

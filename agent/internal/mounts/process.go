@@ -86,8 +86,10 @@ func Build(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 		release()
 		return nil, err
 	}
+	config := img.Config()
+	config.Counter = st
 	return &mountd.Source{
-		Config: img.Config(), Table: img.TableFile(), State: []byte("{}"),
+		Config: config, Table: img.TableFile(), State: []byte("{}"),
 		Mount: lazyfs.MountOptions{Name: q.Image, Context: q.SELinux, AllowOther: os.Geteuid() == 0},
 		Close: func() error { defer release(); return img.Close() },
 		Serving: func(ctx context.Context, s *lazyfs.Server) {

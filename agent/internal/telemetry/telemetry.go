@@ -6,7 +6,9 @@ import (
 	"net/http"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/collectors"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
+	dto "github.com/prometheus/client_model/go"
 )
 
 // A Log is a logger with the agent's audit log and metrics.
@@ -48,7 +50,28 @@ func New(node string, log, audit *slog.Logger) *Log {
 		Buckets: prometheus.ExponentialBuckets(0.1, 2, 14),
 	})
 	l.registry.MustRegister(l.StageSeconds)
+	l.Register(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	// A series must exist at zero, or rate() misses its first increment.
+	for _, outcome := range []string{"done", "failed", "refused"} {
+		l.Stages.WithLabelValues(outcome)
+	}
+	for _, outcome := range []string{"served", "missed", "broken"} {
+		l.MirrorRequests.WithLabelValues(outcome)
+	}
 	return l
+}
+
+// Register adds collectors to the metrics.
+func (l *Log) Register(c ...prometheus.Collector) { l.registry.MustRegister(c...) }
+
+// Traffic returns the blob bytes moved so far.
+func (l *Log) Traffic() (fromRegistries, fromPeers, sent int64) {
+	value := func(c prometheus.Counter) int64 {
+		var m dto.Metric
+		_ = c.Write(&m) // cannot fail for a counter
+		return int64(m.GetCounter().GetValue())
+	}
+	return value(l.RegistryBytes), value(l.PeerBytes), value(l.SentBytes)
 }
 
 // Audit records a security-relevant event.

@@ -11,6 +11,7 @@ import (
 	"syscall"
 
 	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
@@ -40,13 +41,12 @@ type Daemon struct {
 	o          Options
 	agent      *agent.Agent
 	registries atomic.Pointer[registries] // replaced by a reload
-	unapplied  atomic.Value               // string: what the last reload could not apply
 }
 
 // New creates the agent. Nothing listens until Run.
 func New(o Options) (*Daemon, error) {
 	d := &Daemon{o: o}
-	r, err := newRegistries(o.Config, o.Version)
+	r, err := newRegistries(o.Config, o.Version, d.countRequest)
 	if err != nil {
 		return nil, err
 	}
@@ -58,6 +58,8 @@ func New(o Options) (*Daemon, error) {
 	d.agent, err = agent.New(options)
 	return d, err
 }
+
+func (d *Daemon) countRequest(r origin.Request) { d.agent.CountRequest(r) }
 
 // Run serves until ctx ends or a signal other than SIGHUP arrives, then drains.
 func (d *Daemon) Run(ctx context.Context, signals <-chan os.Signal) error {

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
@@ -103,7 +104,9 @@ func TestReloadChangesRegistryPolicy(t *testing.T) {
 	d.o.Load = func() (config.Config, error) { return config.Default(), errors.New("line 3:\n bad") }
 	d.reload()
 	expect(origin.ErrNotFound)
-	if got := d.unapplied.Load(); got != "reload failed: line 3: bad" {
+	status, err := d.agent.Status(t.Context(), control.Caller{}, control.StatusRequest{})
+	check(t, err)
+	if got := status.Node.Problems; !slices.Equal(got, []string{"reload failed: line 3: bad"}) {
 		t.Errorf("status after a failed reload: %q", got)
 	}
 }

@@ -16,6 +16,7 @@ func (d *Daemon) agentOptions() (agent.Options, error) {
 	cfg := &d.o.Config
 	o := agent.Options{
 		Name:     d.o.Identity.Name(),
+		Identity: d.o.Identity,
 		Version:  d.o.Version,
 		Tool:     "muster " + d.o.Version,
 		Store:    d.o.Store,

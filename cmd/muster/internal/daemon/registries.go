@@ -34,8 +34,9 @@ type mirrorUser struct {
 	credential origin.Credential
 }
 
-func newRegistries(cfg config.Config, version string) (r *registries, err error) {
+func newRegistries(cfg config.Config, version string, count func(origin.Request)) (r *registries, err error) {
 	r = &registries{cfg: cfg, base: origin.Options{
+		OnRequest: count,
 		Version:   version,
 		CertsDir:  cfg.Origin.CertsDir,
 		PlainHTTP: cfg.Origin.PlainHTTP,

@@ -34,7 +34,7 @@ func (d *Daemon) reload() {
 	default:
 		slog.Info("reloaded the configuration, certificates and gossip keys")
 	}
-	d.unapplied.Store(problem)
+	d.agent.SetConfigProblem(problem)
 	_ = mountd.Notify("STATUS=" + problem)
 }
 
@@ -53,7 +53,7 @@ func (d *Daemon) apply() (restart []string, err error) {
 			restart = append(restart, s.Key)
 		}
 	}
-	r, err := newRegistries(effective, d.o.Version)
+	r, err := newRegistries(effective, d.o.Version, d.countRequest)
 	if err != nil {
 		return nil, err
 	}

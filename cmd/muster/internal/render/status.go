@@ -1,8 +1,12 @@
 package render
 
 import (
+	"cmp"
 	"fmt"
 	"io"
+	"maps"
+	"slices"
+	"strings"
 	"text/tabwriter"
 	"time"
 
@@ -15,9 +19,16 @@ func Status(w io.Writer, s control.Status) {
 	if s.Draining {
 		state = "draining"
 	}
-	fmt.Fprintf(w, "%s: muster %s, %s; cache %s, %s of %s; %d peers; from registries %s, from peers %s, forwarded %s\n",
+	fmt.Fprintf(w, "%s: muster %s, %s; cache %s, %s of %s; %d peers; these jobs: from registries %s, from peers %s, forwarded %s\n",
 		s.Host, s.Version, state, s.Store.Dir, Bytes(s.Store.Used), Bytes(s.Store.Quota), max(0, len(s.Peers)-1),
 		Bytes(s.Bytes.Origin), Bytes(s.Bytes.Peer), Bytes(s.Sent))
+	if n := s.Node; n != nil {
+		fmt.Fprintf(w, "since startup, for all jobs and the mirror: from registries %s, from peers %s, forwarded %s\n",
+			Bytes(n.FromRegistries), Bytes(n.FromPeers), Bytes(n.Sent))
+		for _, problem := range n.Problems {
+			fmt.Fprintln(w, "problem:", problem)
+		}
+	}
 	if len(s.Jobs) == 0 {
 		return
 	}
@@ -28,4 +39,38 @@ func Status(w io.Writer, s control.Status) {
 			100*float64(j.State.Present)/float64(max(j.State.Total, 1)), len(j.Hosts), j.UID, j.State.Mount)
 	}
 	_ = tw.Flush()
+}
+
+// Cluster prints one row per node, and totals.
+func Cluster(w io.Writer, nodes []control.NodeStatus) {
+	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
+	fmt.Fprintln(tw, "NODE\tSTATE\tVERSION\tCACHE\tJOBS\tPROBLEMS")
+	states, versions, troubled := map[string]int{}, map[string]int{}, 0
+	for _, n := range nodes {
+		cache, jobs, problems := "-", "-", "-"
+		if n.State == control.NodeUp || n.State == control.NodeDraining {
+			cache, jobs = Bytes(n.Store.Used)+" / "+Bytes(n.Store.Quota), fmt.Sprint(n.Jobs)
+		}
+		if n.Failed > 0 {
+			jobs += fmt.Sprintf(" (%d failed)", n.Failed)
+		}
+		if len(n.Problems) > 0 {
+			problems = strings.Join(strings.Fields(strings.Join(n.Problems, "; ")), " ")
+			troubled++
+		}
+		version := cmp.Or(n.Version, "unknown")
+		states[n.State]++
+		versions[version]++
+		fmt.Fprintf(tw, "%s\t%s\t%s\t%s\t%s\t%s\n", n.Host, n.State, version, cache, jobs, problems)
+	}
+	_ = tw.Flush()
+	fmt.Fprintf(w, "nodes: %s; with problems: %d; versions: %s\n", tally(states), troubled, tally(versions))
+}
+
+func tally(counts map[string]int) string {
+	var parts []string
+	for _, name := range slices.Sorted(maps.Keys(counts)) {
+		parts = append(parts, fmt.Sprintf("%s (%d)", name, counts[name]))
+	}
+	return strings.Join(parts, ", ")
 }

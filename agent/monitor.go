@@ -1,0 +1,31 @@
+package agent
+
+import (
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/monitor"
+	"github.com/muster-hpc/muster/agent/origin"
+)
+
+func (a *Agent) newMonitor() *monitor.Monitor {
+	cfg := monitor.Config{Node: a.node, Version: a.o.Version, Store: a.o.Store, Load: func() monitor.Load {
+		jobs, failed := map[string]bool{}, map[string]bool{} // by name: a job may have several images
+		for _, j := range a.allJobs() {
+			name := j.request().Job
+			jobs[name] = true
+			if j.progress.State().Phase == control.PhaseFailed {
+				failed[name] = true
+			}
+		}
+		return monitor.Load{Jobs: len(jobs), Failed: len(failed), Draining: a.draining.Load()}
+	}}
+	if a.o.Identity != nil {
+		cfg.Certificate = a.o.Identity
+	}
+	return monitor.New(cfg)
+}
+
+// CountRequest adds a registry request to the metrics. Use it as origin.Options.OnRequest.
+func (a *Agent) CountRequest(r origin.Request) { a.monitor.CountRequest(r.Status) }
+
+// SetConfigProblem shows in the status and metrics why the configuration is not fully in effect. Empty text clears it.
+func (a *Agent) SetConfigProblem(text string) { a.monitor.SetConfigProblem(text) }
