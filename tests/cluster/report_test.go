@@ -114,3 +114,61 @@ func TestReport(t *testing.T) {
 		t.Logf("%s", out)
 	}
 }
+
+// The scheduler's node sums up jobs that it took no part in. Another node says that it cannot.
+func TestReportSince(t *testing.T) {
+	c := newCluster(t, 3, 200)
+	head, node := c.Hosts[0], c.Hosts[1]
+	c.start(lab.StartOptions{Set: map[string]string{"cluster.schedulers": head.Name}})
+	run := func(at *lab.Host, args ...string) string {
+		t.Helper()
+		out, errs, code, err := at.Muster(t.Context(), args...)
+		if err != nil || code != 0 {
+			t.Fatalf("%v: %d %v %s", args, code, err, errs)
+		}
+		return out
+	}
+	period := func(at *lab.Host, args ...string) (p report.Period) {
+		t.Helper()
+		if err := json.Unmarshal([]byte(run(at, append([]string{"report", "--json", "--since"}, args...)...)), &p); err != nil {
+			t.Fatal(err)
+		}
+		return p
+	}
+	img, _ := c.made("since", 3)
+	_, compute, _ := strings.Cut(c.Names(), ",")
+	c.stage(node, 0, img, "--hosts", compute, "--ready", "complete", "--job", "slurm-3")
+	c.stage(c.Hosts[2], 0, img, "--ready", "complete", "--job", "=1+1")
+	job := c.report(node, "3")[0]
+
+	dir := t.TempDir()
+	page, events, script := filepath.Join(dir, "page.html"), filepath.Join(dir, "events.csv"), filepath.Join(dir, "job.sbatch")
+	var p report.Period
+	for end := time.Now().Add(time.Minute); (p.Stages < 2 || p.Incomplete > 0) && time.Now().Before(end); { // records follow readiness
+		p = period(head, "30d", "--hosts", c.Names(), "--price", "98", "--html", page)
+	}
+	if p.Stages != 2 || p.ColdStages != 1 || p.Hosts != 3 || p.Cost <= 0 || p.SavedBytes == 0 || p.SavedBytes+p.RegistryBytes < 2*job.Size ||
+		len(p.Restricted) != 0 {
+		t.Errorf("on the scheduler's node: %+v", p)
+	}
+	if b, err := os.ReadFile(page); err != nil || !strings.Contains(string(b), "<h1>Jobs waited") {
+		t.Errorf("page: %v: %s", err, b)
+	}
+	if text := run(node, "report", "--since", "30d"); !strings.Contains(text, "1 stage on") || !strings.Contains(text, "cluster.schedulers") {
+		t.Errorf("on a compute node:\n%s", text)
+	}
+	if p := period(node, "1ns"); p.Stages != 0 {
+		t.Errorf("an empty period: %+v", p)
+	}
+
+	c.report(c.Hosts[2], "=1+1", "--instance", "p4d.24xlarge", "--csv", events)
+	if b, err := os.ReadFile(events); err != nil || !strings.Contains(string(b), "\n'=1+1") || !strings.Contains(string(b), ",p4d.24xlarge,") {
+		t.Errorf("export: %v: %s", err, b)
+	}
+	if err := os.WriteFile(script, []byte("#!/bin/sh\nsrun --container-image "+img.ref+" true\n"), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	if out := run(head, "prestage", "--wait", script); !strings.Contains(out, img.ref+": done") {
+		t.Errorf("prestage of a job file: %s", out)
+	}
+}

@@ -82,6 +82,18 @@ func (f *Files) prune() {
 	}
 }
 
+// full reports whether the history is at one of its limits, so that records may have been pruned.
+func (f *Files) full() bool {
+	var total, largest int64
+	names := f.names()
+	for _, name := range names {
+		if st, err := os.Stat(filepath.Join(f.Dir, name)); err == nil {
+			total, largest = total+st.Size(), max(largest, st.Size())
+		}
+	}
+	return len(names) >= maxFiles || total+largest > maxBytes
+}
+
 // names lists the record files, oldest first.
 func (f *Files) names() (names []string) {
 	entries, _ := os.ReadDir(f.Dir)

@@ -31,15 +31,20 @@ var recordsRPC = peer.Question[query, response]{Name: "Records", MaxAnswer: 16 <
 
 // A query selects operations by IDs, or else by Job and UID.
 type query struct {
-	IDs     []string `json:"ids,omitempty"`
-	Job     string   `json:"job,omitempty"`
-	UID     int64    `json:"uid"`               // -1: any
-	Earlier int      `json:"earlier,omitempty"` // how many earlier operations of the same users to summarize
+	IDs     []string  `json:"ids,omitempty"`
+	Job     string    `json:"job,omitempty"`
+	UID     int64     `json:"uid"`               // -1: any
+	Earlier int       `json:"earlier,omitempty"` // how many earlier operations of the same users to summarize
+	Since   time.Time `json:"since,omitzero"`    // if set, all of UID's records from then on
 }
 
 type response struct {
 	Records []control.Record  `json:"records"`
 	Earlier []control.Earlier `json:"earlier,omitempty"`
+
+	// As in control.HostRecords.
+	Restricted bool `json:"restricted,omitempty"`
+	Truncated  bool `json:"truncated,omitempty"`
 }
 
 // New registers the history RPCs. running returns records of the current jobs.
@@ -52,15 +57,24 @@ func New(node *cluster.Node, dir string, running func() []control.Record) *Histo
 	return h
 }
 
+func (h *History) trusts(node string) bool { return node == h.node.Name || h.node.Scheduler(node) }
+
+func tookPart(r control.Record, node string) bool {
+	return slices.ContainsFunc(r.Hosts, func(s string) bool { return control.HostName(s) == node })
+}
+
 // local returns the newest record of each matching operation. A peer cannot prove which user it acts for, so it sees
 // only the jobs that it took part in, unless it is a scheduler.
 func (h *History) local(from string, q query) (r response) {
-	trusted := from == h.node.Name || h.node.Scheduler(from)
+	if !q.Since.IsZero() {
+		return h.localPeriod(from, q)
+	}
+	trusted := h.trusts(from)
 	newest := map[string]control.Record{}
 	add := func(c control.Record) {
 		match := slices.Contains(q.IDs, c.ID) ||
 			len(q.IDs) == 0 && (q.UID < 0 || c.UID == q.UID) && (q.Job == "" || c.Job == q.Job || c.ID == q.Job)
-		visible := trusted || slices.ContainsFunc(c.Hosts, func(s string) bool { return control.HostName(s) == from })
+		visible := trusted || tookPart(c, from)
 		if old, ok := newest[c.ID]; match && visible && (!ok || old.Began.Before(c.Began)) {
 			newest[c.ID] = c
 		}
@@ -94,7 +108,10 @@ func (h *History) local(from string, q query) (r response) {
 
 // Collect sends the operations of a user (-1: any) that match req and then, for a named job, each node's records.
 func (h *History) Collect(ctx context.Context, uid int64, req control.RecordsRequest, send func(control.RecordsEvent) error) error {
-	q := query{Job: req.Job, UID: uid}
+	q := query{Job: req.Job, UID: uid, Since: req.Since}
+	if !q.Since.IsZero() {
+		return h.collectPeriod(ctx, q, req.Hosts, send)
+	}
 	stages := h.local(h.node.Name, q).Records
 	for _, name := range req.Hosts {
 		host, err := h.node.Lookup(ctx, name)
@@ -161,5 +178,5 @@ func (h *History) collectFrom(ctx context.Context, host peer.Host, q query) cont
 		c.Began, c.Bound = s.align(*c)
 		c.State.Host = host.Name
 	}
-	return control.HostRecords{Host: host.Name, Records: r.Records, Earlier: r.Earlier}
+	return control.HostRecords{Host: host.Name, Records: r.Records, Earlier: r.Earlier, Restricted: r.Restricted, Truncated: r.Truncated}
 }

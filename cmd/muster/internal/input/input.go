@@ -14,20 +14,16 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 )
 
-const (
-	exitUsage       = 2
-	exitUnsupported = 9
-	maxText         = 16 << 20
-)
+const maxText = 16 << 20
 
 // Errorf returns a one-line error that makes muster exit with the code for invalid usage.
 func Errorf(format string, args ...any) error {
-	return &control.Error{Code: exitUsage, Text: strings.Join(strings.Fields(fmt.Sprintf(format, args...)), " ")}
+	return &control.Error{Code: control.CodeUsage, Text: strings.Join(strings.Fields(fmt.Sprintf(format, args...)), " ")}
 }
 
 // Unsupportedf returns an error for valid input that muster or this host cannot handle.
 func Unsupportedf(format string, args ...any) error {
-	return &control.Error{Code: exitUnsupported, Text: fmt.Sprintf(format, args...)}
+	return &control.Error{Code: control.CodeUnsupported, Text: fmt.Sprintf(format, args...)}
 }
 
 // ReadText returns a file as UTF-8 with Unix line endings and without a byte order mark or no-break spaces.

@@ -62,14 +62,12 @@ func jobNames(job string) []string {
 	return names
 }
 
-const exitNotFound = 3
-
 func (q Query) find(ctx context.Context, job string) (stages []control.Record, hosts []control.HostRecords, err error) {
 	var notFound error
 	for _, name := range jobNames(job) {
 		request := control.RecordsRequest{Job: name, Hosts: q.Hosts, Earlier: q.Earlier}
 		stages, err = q.records(ctx, request, func(h control.HostRecords) { hosts = append(hosts, h) })
-		if e, ok := errors.AsType[*control.Error](err); !ok || e.Code != exitNotFound {
+		if e, ok := errors.AsType[*control.Error](err); !ok || e.Code != control.CodeNotFound {
 			return stages, hosts, err
 		}
 		notFound = cmp.Or(notFound, err)
