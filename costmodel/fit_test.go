@@ -76,7 +76,6 @@ func TestStudyModel(t *testing.T) {
 }
 
 // TestBetterThanBaselines: on runs that it has not seen the model is clearly better than the baselines, on every key.
-// docs/estimate.md has the table of ten folds.
 func TestBetterThanBaselines(t *testing.T) {
 	events := studyEvents(t)
 	c, err := CrossValidate(events, ByRun, 4, 1)
