@@ -61,6 +61,7 @@ func (w *world) has(n *node) bool {
 }
 
 func TestAnnounced(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 4<<20, 1<<20)
 	nodes := w.scheduled(3, nil)
 	w.announce(nodes[0], "a", "n1=n1:1", "n2=n2:1", "n3=n3:1")
@@ -136,6 +137,7 @@ func TestAnnouncedOver(t *testing.T) {
 
 // An order has the time that it asks for, also when its job was begun before, by a host that knew nothing of it or for less.
 func TestTimeout(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 8<<20)
 	w.index()
 	nodes := w.scheduled(2, nil)
@@ -193,6 +195,7 @@ func TestAnnouncedPrivate(t *testing.T) {
 
 // An announced job finds no registry. Its order does neither, or does: what was before holds up no host.
 func TestAnnouncedUnreachable(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 1<<20)
 	var down atomic.Bool
 	var asked atomic.Int64

@@ -263,6 +263,7 @@ func TestProfileIsGone(t *testing.T) {
 
 // The host that should build a layer's table gets no bytes, because tasks run there. The others do not wait for it.
 func TestIndexerIsLate(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 8<<20, 2<<20)
 	nodes := w.swarm(4, nil)
 	bad := w.indexer([]string{"n0", "n1", "n2", "n3"})
@@ -424,6 +425,7 @@ func TestNobodyVouchesForPeers(t *testing.T) {
 
 // A host that is gone for good is given up as soon as the others are done.
 func TestHostIsGone(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 8<<20, 4<<20)
 	w.proxy.SetRate(6 << 20)
 	nodes := w.swarm(4, nil)
@@ -468,6 +470,7 @@ func TestFewSeeds(t *testing.T) {
 
 // With the origin gone after one copy has left it, other hosts take that copy.
 func TestOriginGone(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 6<<20, 2<<20)
 	nodes := w.swarm(3, nil)
 	// All have heard of the image, so that any can resolve it; only n0 keeps its bytes.
@@ -518,6 +521,7 @@ func (w *world) forgetBytes(n *node) {
 
 // While a job's tasks run, bytes stand still, but for those that somebody reads; afterwards they go on.
 func TestJobsComeFirst(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 6<<20, 2<<20)
 	nodes := w.swarm(2, func(_ int, o *agent.Options) { o.ServeOthers = true })
 	tasks := func(n *node, running bool) {
@@ -634,6 +638,7 @@ func TestOtherPlanner(t *testing.T) {
 
 // A host whose disk is full says so, and holds nobody up.
 func TestFullDisk(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 12<<20, 2<<20)
 	nodes := w.swarm(4, func(i int, o *agent.Options) {
 		if i != 2 {
@@ -689,6 +694,7 @@ func TestEvicted(t *testing.T) {
 
 // A store that has just room for an image, and none for what is told of it, loses some of it for ever.
 func TestEvictedForEver(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 16<<20, 16<<20)
 	n := w.start("n0", func(o *agent.Options) {
 		small, err := store.Open(filepath.Join(w.dir, "small"), store.Options{Quota: w.size + 64<<10})
@@ -706,6 +712,7 @@ func TestEvictedForEver(t *testing.T) {
 
 // What turns out wrong again and again, before all is proven, is not lost for want of room.
 func TestWrongAgainAndAgain(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 8<<20)
 	n := w.start("n0", nil)
 	prove, err := n.agent.NoInflating(t.Context())

@@ -92,6 +92,7 @@ func TestF30MirrorPrivate(t *testing.T) {
 
 // What a client shows stays on its host: others get a token that opens one repository, and bring as much as ever.
 func TestMirrorLogin(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 300_000, 50_000_000)
 	if _, err := w.proxy.RequireTokens(registry.TokenOptions{User: "ann", Password: "secret"}); err != nil {
 		t.Fatal(err)
@@ -259,6 +260,7 @@ func TestF28MirrorTooMany(t *testing.T) {
 
 // F23: what cannot be helped with is a 404 at once, and the registry that is gone is not asked for each.
 func TestF23MirrorOriginGone(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 300_000)
 	n := w.mirrors(1, nil)[0]
 	if err := n.pull(t, w.image); err != nil {
@@ -314,6 +316,7 @@ func TestMirrorBadOrigin(t *testing.T) {
 
 // F23: a host that takes connections and says nothing is passed over, and the client has its image.
 func TestF23MirrorStalledHost(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 300_000, 20_000_000)
 	n := w.mirrors(1, nil)[0]
 	l, err := net.Listen("tcp", "127.0.0.1:0") // the kernel accepts, nobody reads

@@ -345,6 +345,7 @@ func TestDeadHost(t *testing.T) {
 }
 
 func TestLateHost(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 8<<20, 4<<20)
 	w.proxy.SetRate(8 << 20)
 	nodes := w.swarm(3, nil)
