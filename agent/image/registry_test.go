@@ -179,6 +179,18 @@ func TestIgnoredRangesWithIndex(t *testing.T) {
 	}
 }
 
+func TestFirstPullUsesRanges(t *testing.T) {
+	layer := zeroLayer(t, 30, 1<<20)
+	w := worldWithLayer(t, layer)
+	s, err := store.Open(t.TempDir(), store.Options{Quota: 16 << 30})
+	check(t, err)
+	t.Cleanup(func() { s.Close() })
+	im := w.open(s, func(o *Options) { o.Alone = true })
+	if got := im.Fetched(); got.OriginRequests != 4 || got.OriginBytes != int64(len(layer)) {
+		t.Errorf("for %d bytes: %+v", len(layer), got)
+	}
+}
+
 func TestLayerLimit(t *testing.T) {
 	layer := zeroLayer(t, 1, 1)
 	w := worldWithLayer(t, layer)

@@ -12,6 +12,7 @@ import (
 	"io/fs"
 	"sync"
 
+	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/internal/progress"
 	"github.com/muster-hpc/muster/peer"
@@ -174,6 +175,9 @@ func (r *reader) Read(p []byte) (int, error) {
 	}
 	return 0, io.EOF
 }
+
+// RangeIgnored implements fetch.RangeIgnorer.
+func (r *reader) RangeIgnored() bool { return fetch.RangeIgnored(r.body) }
 
 func (r *reader) Close() error {
 	r.mu.Lock()

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
 )
@@ -15,7 +16,10 @@ import (
 // need credentials are resolved by each job.
 var arrayRPC = peer.Question[arrayRequest, string]{Name: "Array", Timeout: 30 * time.Second}
 
-const arrayTTL = 7 * 24 * time.Hour
+const (
+	arrayTTL           = 7 * 24 * time.Hour
+	cachedArrayTimeout = 5 * time.Second
+)
 
 type arrayRequest struct {
 	Array    string `json:"array"`
@@ -28,6 +32,11 @@ type arrayRequest struct {
 func (r *Resolver) arrayImage(ctx context.Context, q Request) (ref string) {
 	if q.Array == "" || !q.Anonymous() {
 		return q.Image
+	}
+	if r.lastUsed(q) != "" { // the owner may have no cached copy, and wait for a registry that is down
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, cachedArrayTimeout)
+		defer cancel()
 	}
 	var err error
 	n, ask := r.Node, arrayRequest{q.Array, q.Image, q.Platform, q.UID}
@@ -54,7 +63,12 @@ func (r *Resolver) handleArray(ctx context.Context, _ string, q arrayRequest) (s
 		if err = cmp.Or(r.Allowed(q.Image), err); err != nil {
 			return "", 0, err
 		}
-		img, err := r.Anonymous(r.ctx, ref.String(), q.Platform)
+		o := r.imageOptions(Request{Image: q.Image, Platform: q.Platform, UID: q.UID})
+		if o.Repo, err = r.Repository(ref.String(), nil); err != nil {
+			return "", 0, err
+		}
+		o.Platform = q.Platform
+		img, err := image.Resolve(r.ctx, o)
 		if err != nil {
 			return "", 0, err
 		}

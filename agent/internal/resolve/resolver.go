@@ -86,7 +86,7 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 	if err != nil {
 		return res, err
 	}
-	registry, o := authz.RegistryOf(ref), r.Image
+	registry, o := authz.RegistryOf(ref), r.imageOptions(q)
 	accepted := ref != q.Image && r.Authz.ImagePublic(ref)
 	o.Repo = cachingRepository{repo, r, registry, q.Lazy}
 	o.Platform, o.Layers, o.RequireLazy, o.AskAlways = q.Platform, q.Layers, q.Lazy, !accepted
@@ -115,6 +115,9 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 	if spec.Blobs, res.generated, err = Blobs(found); err != nil {
 		return res, err
 	}
+	if repo.RangesIgnored() {
+		spec.Params.Seeds = 1 // every seed would download each layer whole
+	}
 	for _, h := range q.Hosts {
 		spec.Hosts = append(spec.Hosts, planner.Host{Name: h.Name, Addr: h.Addr, Seed: r.Node.Seed(h.Name), Group: r.Group(h.Name)})
 	}
@@ -131,7 +134,8 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 
 func pinned(img origin.Image) string { return img.Ref.WithDigest(img.Digest).String() }
 
-// authorize reports whether the registry accepted the user, now or, if it is down, earlier. Root may go on without.
+// authorize reports whether the registry accepted the user, now or, if it is down, earlier.
+// A job may go on without that if usableOffline allows it.
 func (r *Resolver) authorize(q Request, ref string, found *image.Surveyed) (accepted bool, err error) {
 	if !found.Offline {
 		r.Authz.AllowImage(pinned(found.Image), q.UID, q.Anonymous())
@@ -140,7 +144,7 @@ func (r *Resolver) authorize(q Request, ref string, found *image.Surveyed) (acce
 		}
 		return true, nil
 	}
-	if accepted = r.Authz.ImageAllowed(pinned(found.Image), q.UID); accepted || q.UID == 0 {
+	if accepted = r.Authz.ImageAllowed(pinned(found.Image), q.UID); accepted || r.usableOffline(q, found.Image) {
 		return accepted, nil
 	}
 	r.Node.Log.Audit("refused", "job", q.Job, "image", q.Image, "uid", q.UID, "cause", "the registry is unreachable")

@@ -163,6 +163,9 @@ func (b *registryBody) Read(p []byte) (int, error) {
 	return n, err
 }
 
+// RangeIgnored implements fetch.RangeIgnorer.
+func (b *registryBody) RangeIgnored() bool { return fetch.RangeIgnored(b.body) }
+
 func (b *registryBody) Close() error {
 	b.release()
 	return b.body.Close()

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sync/atomic"
 
+	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
@@ -54,6 +55,9 @@ type flight struct {
 	io.ReadCloser
 	urgent atomic.Bool // a reader is waiting for these bytes
 }
+
+// RangeIgnored implements fetch.RangeIgnorer.
+func (f *flight) RangeIgnored() bool { return fetch.RangeIgnored(f.ReadCloser) }
 
 // WakeAt implements fetch.Sleeper. It is not passed on to the socket: the kernel would buffer that much on each
 // connection, and those bytes would still arrive while prefetch is throttled.
