@@ -183,6 +183,7 @@ func (j *job) mountSpec(img origin.Image) mounts.Spec {
 	return mounts.Spec{
 		Image: img, Platform: q.Platform, Layers: q.Layers, UID: q.UID, GID: q.GID, Alone: len(q.Hosts) == 1,
 		Reusable: q.Job != resolve.ContainerdJob, // containerd relies on stable paths
+		Raw:      q.FromContainerd(),             // other images build on its snapshots
 	}
 }
 

@@ -32,6 +32,7 @@ type Spec struct {
 	UID, GID uint32
 	Alone    bool // the job has no other nodes
 	Reusable bool // the mount may come from, and pass to, another job
+	Raw      bool // without the files that Apptainer, Charliecloud and enroot read
 }
 
 // A Mount is one job's root file system and, on request, its squashfs file. It exists before anything is mounted.
@@ -123,7 +124,7 @@ func (m *Mount) Squashfs(ctx context.Context, s Spec) (string, error) {
 func (m *Mount) request(s Spec) request {
 	q := request{
 		Agent: m.t.Socket, Image: s.Image.Ref.WithDigest(s.Image.Digest).String(), Platform: s.Platform,
-		Layers: s.Layers, Alone: s.Alone, Store: m.t.Store.Dir(), Config: m.t.Config,
+		Layers: s.Layers, Alone: s.Alone, RuntimeFiles: !s.Raw, Store: m.t.Store.Dir(), Config: m.t.Config,
 	}
 	if s.UID != 0 {
 		q.Presentation = tree.Presentation{User: true, UID: s.UID, GID: s.GID, NoOwners: true}

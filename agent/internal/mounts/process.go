@@ -45,6 +45,7 @@ type request struct {
 	Store        string            `json:"store"`
 	Presentation tree.Presentation `json:"presentation"`
 	Squashfs     bool              `json:"squashfs,omitempty"`
+	RuntimeFiles bool              `json:"runtime_files,omitempty"`
 	Config
 }
 
@@ -77,7 +78,7 @@ func Build(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 	img, err := image.Open(ctx, image.Options{
 		Repo: agentRepo{c, ref, q.Job}, Store: st, Platform: q.Platform, Layers: q.Layers, Job: q.Job,
 		Presentation: q.Presentation, Squashfs: q.Squashfs, Table: r.Table, Alone: q.Alone, Unclaimed: true,
-		AnyCommand: true, Patience: agentTimeout, PatientPrefetch: true, Log: slog.Default(),
+		RuntimeFiles: q.RuntimeFiles, AnyCommand: true, Patience: agentTimeout, PatientPrefetch: true, Log: slog.Default(),
 		Temporary: func(err error) bool { // no answer at all: the agent may be restarting
 			return !errors.As(err, new(*control.Error)) && !errors.Is(err, control.ErrRefused)
 		},
