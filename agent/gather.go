@@ -64,14 +64,14 @@ func (a *Agent) Stage(ctx context.Context, c control.Caller, q control.StageRequ
 
 // requestOf checks a request and makes it an order.
 func (a *Agent) requestOf(ctx context.Context, c control.Caller, q control.StageRequest) (resolve.Request, error) {
-	o := resolve.Request{Job: q.Job, Image: q.Image, Platform: q.Platform, UID: c.UID, GID: c.GID, NoMount: q.NoMount, Timeout: q.Timeout, Secret: q.Secret, Array: q.Array}
+	o := resolve.Request{Job: q.Job, Image: q.Image, Platform: q.Platform, UID: c.UID, GID: c.GID, NoMount: q.NoMount, Timeout: q.Timeout, Secret: q.Secret, Array: q.Array, Revision: q.Revision}
 	if q.UID >= 0 && uint32(q.UID) != c.UID {
 		if !a.mayActForOthers(c) {
 			return o, fmt.Errorf("%w: uid %d cannot stage for uid %d", control.ErrRefused, c.UID, q.UID)
 		}
 		o.UID, o.GID = uint32(q.UID), uint32(max(q.GID, 0))
 	}
-	for _, name := range []string{q.Job, q.Array, q.Platform} { // they are kept, sent to all hosts, and shown to root
+	for _, name := range []string{q.Job, q.Array, q.Platform, q.Revision} { // they are kept, sent to all hosts, and shown to root
 		if len(name) > peer.MaxName || strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsGraphic(r) }) {
 			return o, control.Errorf(control.CodeUsage, "%.40q… is no name: %d printable bytes at most", name, peer.MaxName)
 		}

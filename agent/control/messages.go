@@ -50,6 +50,9 @@ type StageRequest struct {
 	// Announce says that the job is coming: its hosts begin as far as they can without its user's credentials, and Stage returns once they were told.
 	// The agent that is asked need not be one of them. A host ends what nobody there has asked for in earnest after an hour, or with Unstage.
 	Announce bool `json:"announce,omitempty"`
+	// Revision distinguishes stages of the same job and image. A job keeps the content that it first resolved; with
+	// another Revision, which must be the same on all its nodes, it resolves the tag or file again.
+	Revision string `json:"revision,omitempty"`
 	// Array names jobs that are to have the same image, whatever its tag means meanwhile.
 	Array   string        `json:"array,omitempty"`
 	Timeout time.Duration `json:"timeout,omitempty"` // 0: the agent's own bound

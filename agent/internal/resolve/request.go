@@ -31,6 +31,7 @@ type Request struct {
 	Lazy     bool          `json:"lazy,omitempty"`   // fail if layers must be fetched before mounting
 	Timeout  time.Duration `json:"timeout"`
 	Array    string        `json:"array,omitempty"`
+	Revision string        `json:"revision,omitempty"` // see control.StageRequest
 	// Try identifies one call of Stage. A node's late request does not restart what has failed in the same call.
 	Try string `json:"try,omitempty"`
 	// Announced marks advance notice from the scheduler: nobody is waiting yet.
@@ -50,6 +51,9 @@ func (q Request) Identity() string {
 	s := fmt.Sprintf("%s\x00%s\x00%s\x00%d", q.Job, q.Image, q.Platform, q.UID)
 	if q.Layers > 0 {
 		s += "\x00" + strconv.Itoa(q.Layers)
+	}
+	if q.Revision != "" {
+		s += "\x00revision " + q.Revision
 	}
 	return s
 }
