@@ -84,12 +84,12 @@ agent:
   registry-networks: [10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, "fc00::/7"]
   # How long to wait for staging in progress after SIGTERM.
   drain: 20s
-  # Requests to a registry that one stage has under way on this host.
+  # Concurrent registry requests per staging operation on this node.
   requests: 4
   # How long to keep an idle mount for the same user's next job. 0: disabled. It is unmounted earlier if memory runs
   # low.
   spare: 0s
-  # From a job's first task on a host does demand reads only, and passes nothing on to other jobs' hosts. These two let it.
+  # While a job's tasks run on this node: continue background fetching, and serve the nodes of other jobs.
   fetch-on: false
   serve-others: false
 
@@ -140,14 +140,14 @@ hooks:
   # Default options of steps that use --container-image, in place of enroot.conf. See docs/pyxis.md.
   pyxis-defaults: [container-writable, container-mount-home]
 
-# What a job's tasks find of the host in their image, besides /dev, /proc, /sys, /tmp, /var/tmp, home and working directory; and commands of
-# 'muster run --entry'. What a host has not is left out, so one file serves all hosts.
+# Host mounts and devices for job steps and 'muster run --entry', in addition to /dev, /proc, /sys, /tmp, /var/tmp, and
+# the home and working directories. Whatever a node lacks is skipped, so one file suits all nodes.
 entry:
   # Named sets of host files (docs/gpus-mpi.md). All but slurm are enabled by default.
   profiles: [accounts, cvmfs, hugepages, infiniband, kfd, munge, nvidia, pmix, shm]
   # Additional bind mounts: SRC[:DST[:ro]], such as /scratch.
   binds: []
-  # Variables over the image's own: NAME=VALUE, or NAME or a pattern to pass on those of the hook.
+  # Environment variables that override the image's: NAME=VALUE, or a name or pattern to pass through.
   env: []
   # CDI devices: vendor.com/class=name, or =all. Their hooks run as the user.
   cdi: []

@@ -14,6 +14,6 @@
 //
 // What runs concurrently: each call has a goroutine; Close ends the calls and waits for them.
 //
-// Not promised: that two versions of muster understand each other's messages. Client and server are one binary; Version
-// is compared on the first call, and a difference is said, not guessed around.
+// Compatibility: mounts started by an older version call the new agent after an upgrade, so fields and methods may be
+// added, but never renamed, retyped or removed. Calls do not compare versions; 'muster doctor' reports a difference.
 package control

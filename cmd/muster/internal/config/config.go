@@ -60,11 +60,11 @@ type Config struct {
 		RegistryNetworks []string      `mapstructure:"registry-networks" help:"private, loopback and link-local networks that the agent may pull from"`
 		Drain            time.Duration `mapstructure:"drain" help:"how long to wait for staging in progress after SIGTERM"`
 		// Requests times the number of seeds is what a registry gets at once.
-		Requests int           `mapstructure:"requests" help:"requests to a registry that one stage has under way on this host"`
+		Requests int           `mapstructure:"requests" help:"concurrent registry requests per staging operation on this node"`
 		Spare    time.Duration `mapstructure:"spare" help:"how long to keep an idle mount for the same user's next job; 0: disabled"`
 		// FetchOn and ServeOthers decide how much a running job has its node for itself.
-		FetchOn     bool `mapstructure:"fetch-on" help:"let stages go on while a job's tasks run on this host"`
-		ServeOthers bool `mapstructure:"serve-others" help:"pass images on to hosts of other jobs while a job's tasks run on this host"`
+		FetchOn     bool `mapstructure:"fetch-on" help:"continue background fetching while a job's tasks run on this node"`
+		ServeOthers bool `mapstructure:"serve-others" help:"serve the nodes of other jobs while a job's tasks run on this node"`
 	} `mapstructure:"agent"`
 	Network struct {
 		Control    string   `mapstructure:"control" help:"address, network (CIDR) or interface for gossip; default: that of the default route"`
