@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/muster-hpc/muster/tests/cluster/slurm"
+	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/internal/tools"
 )
 
@@ -36,4 +37,11 @@ func TestRunAsRank(t *testing.T) {
 		c.same(c.ok("srun", "--mpi="+protocol, "-n2", binary, "--store-dir", home+"/store", "--origin-plain-http", registry,
 			"run", "--entry", "-b", prefix, "-b", ring+":/ring", ref, "/ring"), "rank 0/2 got 2", "rank 1/2 got 1")
 	}
+}
+
+// TestJobMountHasRuntimeFiles checks that an agent's mount carries the image's ENV for other runtimes.
+func TestJobMountHasRuntimeFiles(t *testing.T) {
+	long(t)
+	c := newCluster(t, slurm.Options{Nodes: 1})
+	c.same(c.ok("srun", "--image="+c.pushWith("cat", nil, "/bin/cat"), "/bin/cat", "/ch/environment"), images.PathEnv)
 }
