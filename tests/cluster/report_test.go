@@ -171,4 +171,11 @@ func TestReportSince(t *testing.T) {
 	if out := run(head, "prestage", "--wait", script); !strings.Contains(out, img.ref+": done") {
 		t.Errorf("prestage of a job file: %s", out)
 	}
+
+	// The cache knows a staged image by its tag, also on a node that did not resolve it.
+	run(c.Hosts[2], "unstage", "=1+1")
+	run(node, "unstage", "slurm-3")
+	for _, h := range c.Hosts[1:] {
+		run(h, "--store-dir", h.Store(), "cache", "rm", img.ref)
+	}
 }
