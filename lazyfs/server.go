@@ -111,6 +111,9 @@ type Config struct {
 	Log   *slog.Logger
 	// Counter receives slow and failed reads; nil: none.
 	Counter ReadCounter
+	// AlwaysXattrs answers getxattr with ENODATA even if the image has no extended attributes. By default such an image
+	// answers ENOTSUP, which saves a request per lookup but makes containerd's diff fail.
+	AlwaysXattrs bool
 }
 
 // A ReadCounter collects metrics of reads. Its methods are called concurrently and must not block.
@@ -171,7 +174,7 @@ func New(c Config) (*Server, error) {
 	}
 	c.setDefaults()
 	s := &Server{
-		table: c.Table, look: c.Presentation, xattrs: c.Table.AnyXattrs(c.Presentation), layers: c.Layers, blobs: c.Blobs, log: c.Log, cfg: c, slots: c.Slots, serving: make(chan struct{}),
+		table: c.Table, look: c.Presentation, xattrs: c.AlwaysXattrs || c.Table.AnyXattrs(c.Presentation), layers: c.Layers, blobs: c.Blobs, log: c.Log, cfg: c, slots: c.Slots, serving: make(chan struct{}),
 		inflated: newPool(4 << 20), compressed: newPool(4 << 20),
 	}
 	s.ahead, _ = c.Blobs.(Prefetcher)

@@ -89,6 +89,7 @@ func Build(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 	}
 	config := img.Config()
 	config.Counter = st
+	config.AlwaysXattrs = !q.RuntimeFiles // containerd's mounts
 	return &mountd.Source{
 		Config: config, Table: img.TableFile(), State: []byte("{}"),
 		Mount: lazyfs.MountOptions{Name: q.Image, Context: q.SELinux, AllowOther: os.Geteuid() == 0},
