@@ -1,4 +1,4 @@
-// Package arrows keeps the arrows of docs/design.md section 3: which of our packages may import
+// Package arrows keeps the arrows of docs/design.md: which of our packages may import
 // which, and which one owns each outside library. It lists what is allowed, so a new import is a
 // decision that somebody writes down here.
 package arrows
@@ -28,14 +28,14 @@ var allowed = map[string]struct {
 	"lazyfs/squash":         {[]string{"lazyfs/tree"}, "a file format is arithmetic over a table: it reads no layer and no file"},
 	"lazyfs":                {[]string{"lazyfs/tree", "ztoc"}, "the server reads through its own Blobs interface: it knows no store and no origin"},
 	"lazyfs/mountd":         {[]string{"lazyfs", "lazyfs/tree", "ztoc", "agent/store"}, "a mount's process reads the store and links no registry client"},
-	"agent/origin":          {[]string{"ztoc"}, "origin knows how to ask registries, not what is done with the answers"},
+	"agent/origin":          {[]string{"agent/internal/imagefile", "agent/internal/userfile", "ztoc"}, "origin knows how to ask registries, not what is done with the answers"},
 	"agent/store":           {[]string{"ztoc"}, "the store keeps ranges of blobs and knows nobody who fills or reads it"},
 	"agent/fetch":           {[]string{"ztoc"}, "the chain sees store and origin through interfaces that it owns"},
 	"agent/fetch/fetchtest": {[]string{"agent/fetch", "ztoc"}, "a conformance suite knows the interface it is about and nothing more"},
 	"agent/mirror":          {[]string{"agent/origin", "ztoc"}, "the mirror speaks the registry's protocol and says what went wrong in origin's words; who has the bytes is the agent's matter"},
 	"agent/control":         {[]string{"ztoc"}, "who asks the agent, hooks and mounts too, links the questions and the words, nothing else"},
 	"agent/image": {
-		[]string{"agent/origin", "agent/store", "agent/fetch", "lazyfs", "lazyfs/squash", "lazyfs/tree", "ztoc"},
+		[]string{"agent/origin", "agent/store", "agent/fetch", "agent/internal/imagefile", "lazyfs", "lazyfs/squash", "lazyfs/tree", "ztoc"},
 		"image is the one place that puts an image together; mounting it is its caller's business",
 	},
 	"planner":           {[]string{"ztoc"}, "a plan is a pure function of a job spec: it knows digests and ranges, and nothing that two hosts could see differently"},
@@ -65,7 +65,7 @@ var allowed = map[string]struct {
 	"configs/runtimes":         {nil, "what is changed in a runtime's configuration is a function of text: files are the command's business"},
 	"agent/runtime/cdi":        {nil, "what vendors say of their devices is text: who makes mounts of it is the caller's business"},
 	"agent/runtime":            {nil, "running a command over a root is about namespaces, not about images"},
-	"peer":                     {[]string{"ztoc"}, "the swarm carries bytes and asks through interfaces that it owns: it knows no plan, no store and no agent"},
+	"peer":                     {[]string{"jobhooks/hostlist", "ztoc"}, "the swarm carries bytes and asks through interfaces that it owns: it knows no plan, no store and no agent"},
 	"peer/peertest":            {[]string{"peer", "ztoc"}, "a conformance suite knows the interface it is about and nothing more"},
 	"cmd/step":                 {[]string{"agent/runtime"}, "it is there to start sooner than muster does"},
 	"cmd/muster": {
@@ -76,6 +76,29 @@ var allowed = map[string]struct {
 		},
 		"the command puts packages together; the demo alone uses the test registry",
 	},
+}
+
+// agentLayers orders the packages under agent/internal. Each may import those of earlier layers only.
+var agentLayers = [][]string{
+	{"await", "imagefile", "statefile", "telemetry", "userfile", "wiretest"},
+	{"memo", "progress"},
+	{"backoff", "blob", "cluster", "mounts"},
+	{"authz", "history", "monitor", "ranges"},
+	{"pullthrough", "resolve"},
+	{"transfer"},
+	{"indexer"},
+}
+
+// layer is the position of a package in agentLayers, or -1.
+func layer(path string) int {
+	name, ok := strings.CutPrefix(path, "agent/internal/")
+	return slices.IndexFunc(agentLayers, func(names []string) bool { return ok && slices.Contains(names, name) })
+}
+
+// parent is the package that an internal package is part of, and whose import rule it shares.
+func parent(path string) string {
+	p, _, _ := strings.Cut(path, "/internal/")
+	return p
 }
 
 // owners says where an outside library may be imported, tests and everything under tests/ included
@@ -94,10 +117,10 @@ var owners = []struct {
 	{"google.golang.org/grpc", []string{"peer", "agent/control", "agent/snapshotter", "agent/snapshotter/snapshottertest", "tests/containerd/node"}, false, "gRPC carries questions: between hosts, on the local socket, and containerd's"},
 	{"github.com/containerd/containerd", []string{"agent/snapshotter", "agent/snapshotter/snapshottertest"}, true, "only the snapshotter speaks with containerd; tests pull as it does"},
 	{"go.etcd.io/bbolt", []string{"agent/snapshotter"}, false, "containerd's packages keep their snapshots in it, and nothing else needs a database"},
-	{"github.com/prometheus", []string{"agent"}, false, "what the agent counts is told in one file of it"},
+	{"github.com/prometheus", []string{"agent"}, false, "only the agent exports metrics"},
 	{"github.com/spf13/cobra", []string{"cmd/muster"}, false, "flags and commands live in cmd and nowhere else"},
 	{"github.com/spf13/pflag", []string{"cmd/muster"}, false, "flags and commands live in cmd and nowhere else"},
-	{"go.yaml.in/yaml", []string{"agent/runtime/cdi"}, true, "muster's own configuration is read by viper"},
+	{"go.yaml.in/yaml", []string{"agent/runtime/cdi", "cmd/muster"}, true, "only the command and the CDI reader parse files that users write"},
 	{"github.com/spf13/viper", []string{"cmd/muster"}, false, "the configuration file is known to cmd only"},
 }
 
@@ -148,14 +171,18 @@ func TestArrows(t *testing.T) {
 		if strings.HasPrefix(p.ImportPath, "tests/") {
 			continue // what tests are made of may use everything
 		}
-		rule, known := allowed[p.ImportPath]
-		if !known {
-			t.Errorf("package %s is not in the list: say in docs/design.md section 3 what it is for, and here what it may import", p.ImportPath)
+		rule, known := allowed[parent(p.ImportPath)]
+		if !known || strings.HasPrefix(p.ImportPath, "agent/internal/") && layer(p.ImportPath) < 0 {
+			t.Errorf("package %s is not in the list: say in docs/design.md what it is for, and here what it may import", p.ImportPath)
 			continue
 		}
 		for _, i := range p.Imports {
 			ours, ok := strings.CutPrefix(i, module)
-			if ok && !slices.Contains(rule.imports, ours) {
+			own := strings.HasPrefix(ours, parent(p.ImportPath)+"/internal/")
+			if from := layer(p.ImportPath); from >= 0 && layer(ours) >= from {
+				t.Errorf("%s imports %s, which is not in a lower layer", p.ImportPath, ours)
+			}
+			if ok && !own && !slices.Contains(rule.imports, ours) {
 				t.Errorf("%s imports %s: %s", p.ImportPath, ours, rule.why)
 			}
 		}
@@ -173,7 +200,7 @@ func TestOneLibraryOneOwner(t *testing.T) {
 			if strings.HasPrefix(p.ImportPath, "tests/") {
 				product, test = false, product || test
 			}
-			if slices.Contains(o.in, p.ImportPath) {
+			if slices.Contains(o.in, p.ImportPath) || slices.Contains(o.in, parent(p.ImportPath)) {
 				continue
 			}
 			if product || (test && !o.tests) {
