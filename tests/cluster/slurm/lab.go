@@ -1,7 +1,7 @@
 // Package slurm brings up a real Slurm on the hosts of a lab (tests/cluster/lab): slurmctld on the first, slurmd and an agent on each of the
 // others, munge between them, and muster put in by 'muster install slurm'.
 //
-//  1. All hosts share the machine's file system, so the cluster's files (slurm.conf, plug-in, scripts, munge's socket) are in one directory.
+//  1. All hosts share the machine's file system, so the cluster's files (slurm.conf, plug-in, scripts, munge's key) are in one directory.
 //     What each has for itself, its agent's configuration and the notes of its hooks, is beneath one path that is another directory in
 //     each host's mount namespace.
 //  2. Every host has an /etc/hosts and an /etc/passwd of the lab's, with the users that jobs run as.
@@ -155,7 +155,7 @@ func (c *Cluster) hostFiles(o Options) error {
 			if err := site.Isolate(h, c.slurm.Root); err != nil {
 				return err
 			}
-			script = "set -e\nmkdir -m 755 /run/munge; ln -s " + c.Dir + "/munge/sock /run/munge/munge.socket.2\n"
+			script = "set -e\nmkdir -m 755 /run/munge; ln -s " + c.here + "/munge /run/munge/munge.socket.2\n"
 		}
 		if o.Memory {
 			script += fmt.Sprintf("cd %s; for d in jobs mounts; do mkdir $d; mount -t tmpfs -o mode=711 run $d; done\n", h.Dir)
@@ -189,7 +189,7 @@ SlurmctldHost=@CTL@(@IP@)
 SlurmUser=root
 SlurmdUser=root
 AuthType=auth/munge
-AuthInfo=socket=@DIR@/munge/sock
+AuthInfo=socket=@DIR@/here/munge
 CredType=cred/munge
 StateSaveLocation=@DIR@/state
 SlurmdSpoolDir=@DIR@/%n/spool
@@ -337,12 +337,16 @@ func (c *Cluster) startDaemons(ctx context.Context, o Options) error {
 	if err := os.WriteFile(filepath.Join(munge, "key"), key, 0o400); err != nil {
 		return err
 	}
-	if err := c.start(c.Ctl, "munged", "--foreground", "--force", "--key-file="+munge+"/key", "--socket="+munge+"/sock", "--pid-file="+munge+"/pid",
-		"--log-file="+munge+"/log", "--seed-file="+munge+"/seed"); err != nil {
-		return err
-	}
-	if err := c.Await(ctx, time.Minute, "munge's socket", func() bool { _, err := os.Stat(munge + "/sock"); return err == nil }); err != nil {
-		return err
+	// One for each host: a shared munged would take a credential that two nodes decode for a replay.
+	for _, h := range c.Hosts {
+		socket := filepath.Join(h.Dir, "munge")
+		if err := c.start(h, "munged", "--foreground", "--force", "--key-file="+munge+"/key", "--socket="+socket,
+			"--pid-file="+socket+".pid", "--seed-file="+socket+".seed"); err != nil {
+			return err
+		}
+		if err := c.Await(ctx, time.Minute, "munge's socket", func() bool { _, err := os.Stat(socket); return err == nil }); err != nil {
+			return err
+		}
 	}
 	if err := c.start(c.Ctl, "slurmctld", "-D", "-c"); err != nil {
 		return err
