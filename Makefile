@@ -18,6 +18,9 @@ SPANK   := jobhooks/slurm/spank
 
 build:
 	$(GO) build -trimpath -ldflags "-s -w -X main.version=$(VERSION)" -o $(BIN) ./cmd/muster
+	$(GO) build -trimpath -ldflags "-s -w" -o $(STEP) ./cmd/step
+
+include configs/packaging/install.mk
 
 # The image for configs/kubernetes, as an OCI layout for machines like this one.
 image: build
@@ -26,9 +29,10 @@ image: build
 # Needs Go, a C compiler and Slurm's headers (Debian: gcc, libslurm-dev).
 plugin:
 	@mkdir -p $(PLUGIN)
-	$(CC) -D_GNU_SOURCE -O2 -Wall -Wextra -Wno-unused-parameter -Werror -shared -fPIC -o $(PLUGIN)/spank_muster.so $(SPANK)/muster.c
-	$(CC) -D_GNU_SOURCE -O2 -Wall -Wextra -Werror -static -s -o $(PLUGIN)/task-prolog $(SPANK)/task-prolog.c
-	$(CC) -D_GNU_SOURCE -O2 -Wall -Wextra -Werror -static -s -o $(PLUGIN)/ask $(SPANK)/ask.c
+	$(CC) $(CPPFLAGS) $(CFLAGS) $(LDFLAGS) -D_GNU_SOURCE -O2 -Wall -Wextra -Wno-unused-parameter -Werror -shared -fPIC -o $(PLUGIN)/spank_muster.so $(SPANK)/muster.c
+	$(CC) $(CPPFLAGS) $(CFLAGS) $(LDFLAGS) -D_GNU_SOURCE -O2 -Wall -Wextra -Werror -static -s -o $(PLUGIN)/task-prolog $(SPANK)/task-prolog.c
+	$(CC) $(CPPFLAGS) $(CFLAGS) $(LDFLAGS) -D_GNU_SOURCE -O2 -Wall -Wextra -Werror -static -s -o $(PLUGIN)/ask $(SPANK)/ask.c
+	$(CC) $(CPPFLAGS) $(CFLAGS) $(LDFLAGS) -D_GNU_SOURCE -O2 -Wall -Wextra -Werror -static -s -o $(PLUGIN)/launch $(SPANK)/launch.c
 	$(GO) build -trimpath -ldflags "-s -w" -o $(PLUGIN)/step ./cmd/step
 
 # A registry inside the program, a real image in it, a program run from it lazily, a plain pull and unpack of the
@@ -101,7 +105,7 @@ sim-trees:
 FLUX_CFLAGS ?= $(shell pkg-config --cflags flux-core)
 plugin-flux:
 	@mkdir -p $(PLUGIN)
-	$(CC) -D_GNU_SOURCE -O2 -Wall -Wextra -Wno-unused-parameter -Wno-missing-field-initializers -Werror -shared -fPIC $(FLUX_CFLAGS) -o $(PLUGIN)/flux_muster.so jobhooks/flux/shell/muster.c
+	$(CC) $(CPPFLAGS) $(CFLAGS) $(LDFLAGS) -D_GNU_SOURCE -O2 -Wall -Wextra -Wno-unused-parameter -Wno-missing-field-initializers -Werror -shared -fPIC $(FLUX_CFLAGS) -o $(PLUGIN)/flux_muster.so jobhooks/flux/shell/muster.c
 
 clean:
 	rm -rf build
