@@ -76,7 +76,7 @@ func (c *Chain) Stream(ctx context.Context, ref ztoc.BlobRef) (io.ReadCloser, er
 		}
 	}
 	if !c.closed && first.Start < c.o.Ahead {
-		c.cover(b, first, streaming, coverOptions{stream: s, want: s.want})
+		c.cover(b, first, streaming, coverOptions{stream: s, want: s.want, stored: true})
 		c.pump()
 	}
 	return s, nil

@@ -7,6 +7,8 @@ import (
 	"io"
 	"runtime"
 	"slices"
+	"strings"
+	"sync"
 
 	"golang.org/x/sync/errgroup"
 
@@ -100,17 +102,27 @@ func (o *opener) pullAgain(ctx context.Context, views []*view, cause error) erro
 // starting over from the store as soon as that is known.
 func (o *opener) pull(ctx context.Context, l origin.Descriptor, v *view, cores int) error {
 	opts := o.buildOptions(l)
-	opts.Cores, opts.StopEarly = cores, true
+	opts.Cores, opts.StopEarly = cores, strings.HasSuffix(l.MediaType, "zstd") // often a single frame
 	opts.Progress = o.Progress.layer(l.Digest)
-	mode := ModePulled
+	var mode Mode
+	var download sync.WaitGroup
 	z, err := o.streamed(ctx, l, func(r io.Reader) (*ztoc.Ztoc, error) {
-		return buildIndex(l, r, &blobReader{ctx: ctx, chain: o.chain, ref: l.Ref()}, opts)
-	})
-	if errors.Is(err, ztoc.ErrNoRestart) {
+		mode = ModePulled
+		z, err := buildIndex(l, r, &blobReader{ctx: ctx, chain: o.chain, ref: l.Ref()}, opts)
+		if !errors.Is(err, ztoc.ErrNoRestart) {
+			return z, err
+		}
 		mode = ModeDerived
-		v.report.Reason = joinReason(v.report.Reason, err.Error())
-		z, err = o.streamed(ctx, l, func(r io.Reader) (*ztoc.Ztoc, error) { return o.derive(r, opts) })
-	}
+		// The download continues into the store; closing r would drop the bytes in flight. streamed ends the copy.
+		download.Go(func() { _, _ = io.Copy(io.Discard, r) })
+		again, err := o.chain.Stream(ctx, l.Ref())
+		if err != nil {
+			return nil, err
+		}
+		defer again.Close()
+		return o.derive(again, opts)
+	})
+	download.Wait()
 	if err != nil {
 		return fmt.Errorf("image %s: layer %s: %w", o.img.Ref, l.Digest, err)
 	}
@@ -118,6 +130,7 @@ func (o *opener) pull(ctx context.Context, l origin.Descriptor, v *view, cores i
 		z.Blob = l.Digest
 	}
 	if mode == ModeDerived {
+		v.report.Reason = joinReason(v.report.Reason, ztoc.ErrNoRestart.Error())
 		o.derived.enter(z.Blob, l)
 	}
 	v.use(o.keepZtoc(o.builtKey(l), z), mode, 0)
