@@ -10,7 +10,7 @@ import (
 )
 
 // ErrNoPassthrough says that this kernel reads no copies by itself.
-var ErrNoPassthrough = errors.New("this kernel passes no files through FUSE")
+var ErrNoPassthrough = errors.New("this kernel does not support FUSE passthrough")
 
 // Probe tries what mounts of this process will meet, on an empty one that nobody else sees and that ends with the call, however that ends: mounts is why none can be
 // made or answered; passes why the kernel would not read copies of large files in dir by itself (ErrNoPassthrough, ErrStacked).
@@ -42,7 +42,7 @@ func probe(dir string, compat Compat) (mounts, passes error) {
 		return err, nil
 	}
 	if notThere != nil {
-		return nil, fmt.Errorf("no file can be made in %s: %w", dir, notThere)
+		return nil, fmt.Errorf("cannot create a file in %s: %w", dir, notThere)
 	}
 	f := os.NewFile(uintptr(fd), dir)
 	defer f.Close()

@@ -294,7 +294,7 @@ func (c *Client) reader(ctx context.Context, to Host) (s *Stream, used bool, err
 	case r.places <- struct{}{}:
 	case <-ctx.Done():
 		c.drop(to, false)
-		return nil, false, fmt.Errorf("%w: other readers have all connections to %s: %w", ErrBusy, to, context.Cause(ctx)) // it has not been asked
+		return nil, false, fmt.Errorf("%w: all connections to %s are in use: %w", ErrBusy, to, context.Cause(ctx)) // it has not been asked
 	}
 	c.mu.Lock()
 	if n := len(r.idle); n > 0 {
@@ -379,7 +379,7 @@ func (c *Client) expire(s *Stream) {
 // digest.
 func (c *Client) Blob(ctx context.Context, to Host, h Hello, ref ztoc.BlobRef, max int64) ([]byte, error) {
 	if ref.Size < 0 || ref.Size > max {
-		return nil, fmt.Errorf("%s: %s has %d bytes, at most %d are taken", to, ref.Digest, ref.Size, max)
+		return nil, fmt.Errorf("%s: %s has %d bytes, the limit is %d", to, ref.Digest, ref.Size, max)
 	}
 	h.Priority = ztoc.Prefetch
 	s, err := c.Open(ctx, to, h)
@@ -410,7 +410,7 @@ func (c *Client) Blob(ctx context.Context, to Host, h Hello, ref ztoc.BlobRef, m
 		}
 	}
 	if ztoc.DigestOf(b) != ref.Digest {
-		return nil, fmt.Errorf("%s: %w: %s has other bytes", to, ErrWrong, ref.Digest)
+		return nil, fmt.Errorf("%s: %w: digest mismatch for %s", to, ErrWrong, ref.Digest)
 	}
 	return b, nil
 }

@@ -47,7 +47,7 @@ type token struct {
 // NewToken makes a token for a host with the CA in dir. One that the host had before is good no more.
 func NewToken(dir, name string, life time.Duration) (string, error) {
 	if err := checkName(name); err != nil || name == issuerName {
-		return "", errors.Join(err, fmt.Errorf("no host may be called %q", name))
+		return "", errors.Join(err, fmt.Errorf("invalid or reserved node name %q", name))
 	}
 	ca, _, _, err := loadCA(dir)
 	if err != nil {
@@ -72,7 +72,7 @@ func NewToken(dir, name string, life time.Duration) (string, error) {
 
 // spend uses a token, once.
 func spend(dir, name, secret string) error {
-	refused := fmt.Errorf("%w: no such token for host %s: it was used, has expired, or is another host's", ErrDenied, name)
+	refused := fmt.Errorf("%w: invalid token for node %s: it was used, has expired, or was issued for another node", ErrDenied, name)
 	if checkName(name) != nil {
 		return refused
 	}
@@ -171,14 +171,14 @@ func (i *Issuer) answer(w http.ResponseWriter, r *http.Request) {
 	}
 	a, name, err := i.enrol(r)
 	if err != nil {
-		i.Log.Warn("no certificate is issued", "host", name, "from", r.RemoteAddr, "cause", err)
+		i.Log.Warn("certificate request failed", "host", name, "from", r.RemoteAddr, "cause", err)
 		a = enrolled{Error: err.Error()}
 		if !errors.Is(err, ErrDenied) { // what is wrong here is nobody's business
-			a.Error = "the issuer cannot do it; its log says why"
+			a.Error = "the issuer failed; see its log"
 		}
 		w.WriteHeader(http.StatusForbidden)
 	} else {
-		i.Log.Info("a certificate is issued", "host", name, "from", r.RemoteAddr, "life", i.Life)
+		i.Log.Info("issued a certificate", "host", name, "from", r.RemoteAddr, "life", i.Life)
 	}
 	_ = json.NewEncoder(w).Encode(a)
 }
@@ -196,7 +196,7 @@ func (i *Issuer) enrol(r *http.Request) (a enrolled, name string, err error) {
 	if q.Secret != "" {
 		err = spend(i.Dir, q.Name, q.Secret)
 	} else if len(r.TLS.VerifiedChains) == 0 {
-		err = fmt.Errorf("%w: neither a token nor a certificate of this cluster", ErrDenied)
+		err = fmt.Errorf("%w: a token or a certificate of this cluster is required", ErrDenied)
 	} else {
 		err = named(*r.TLS, q.Name)
 	}
@@ -217,7 +217,7 @@ func Join(ctx context.Context, addr, name, token string) (*Issued, error) {
 	secret, hash, ok := strings.Cut(strings.TrimSpace(token), ".")
 	want, err := base64.RawURLEncoding.DecodeString(hash)
 	if !ok || secret == "" || err != nil || len(want) != sha256.Size {
-		return nil, errors.New("that is no token: 'muster agent token' makes one")
+		return nil, errors.New("malformed token; create one with 'muster agent token'")
 	}
 	return enrol(ctx, addr, enrolment{Name: name, Secret: secret}, &tls.Config{VerifyConnection: func(s tls.ConnectionState) error {
 		for _, c := range s.PeerCertificates {
@@ -227,7 +227,7 @@ func Join(ctx context.Context, addr, name, token string) (*Issued, error) {
 				return isIssuer(s, roots)
 			}
 		}
-		return fmt.Errorf("%w: it is of another cluster than the token", ErrDenied)
+		return fmt.Errorf("%w: the issuer and the token belong to different clusters", ErrDenied)
 	}})
 }
 

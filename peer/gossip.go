@@ -109,7 +109,7 @@ func StartGossip(o GossipOptions) (*Gossip, error) {
 		return nil, errors.New("gossip needs a key")
 	}
 	if a := o.Self.Control.Addr(); !a.IsValid() || a.IsUnspecified() {
-		return nil, fmt.Errorf("gossip needs an address of its own, not %v: others are told where it is", o.Self.Control)
+		return nil, fmt.Errorf("gossip needs a specific address to advertise, not %v", o.Self.Control)
 	}
 	if o.Log == nil {
 		o.Log = slog.New(slog.DiscardHandler)

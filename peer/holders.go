@@ -83,7 +83,7 @@ func (t *HolderTable) Announce(_ context.Context, from string, a Announcement) (
 		t.remove(d, from)
 		list, known := t.blobs[d]
 		if !known && len(t.blobs) >= t.max {
-			return struct{}{}, fmt.Errorf("%w: %d blobs are known already", ErrBusy, t.max)
+			return struct{}{}, fmt.Errorf("%w: %d blobs fill the holder directory", ErrBusy, t.max)
 		}
 		list = slices.Insert(list, 0, holder{Host{from, a.Addr}, now.Add(min(a.TTL, maxTTL))})
 		t.blobs[d] = list[:min(len(list), MaxHolders)]

@@ -79,7 +79,7 @@ func (id *Identity) load() error {
 		return fmt.Errorf("identity in %s: %w", id.dir, err)
 	}
 	if len(cert.Leaf.DNSNames) == 0 {
-		return fmt.Errorf("identity in %s: %s names no host", id.dir, HostFile)
+		return fmt.Errorf("identity in %s: %s contains no node name", id.dir, HostFile)
 	}
 	if id.cert != nil && cert.Leaf.DNSNames[0] != id.cert.Leaf.DNSNames[0] {
 		return fmt.Errorf("identity in %s: the name changed from %s to %s", id.dir, id.cert.Leaf.DNSNames[0], cert.Leaf.DNSNames[0])
@@ -146,7 +146,7 @@ func (id *Identity) server() *tls.Config {
 	c.ClientAuth = tls.RequireAndVerifyClientCert
 	c.VerifyConnection = func(s tls.ConnectionState) error {
 		if s.NegotiatedProtocol == "" {
-			return errors.New("no protocol was agreed on")
+			return errors.New("no protocol was negotiated")
 		}
 		return named(s, "")
 	}
@@ -168,7 +168,7 @@ func (id *Identity) client(name, proto string) *tls.Config {
 	roots := c.RootCAs
 	c.VerifyConnection = func(s tls.ConnectionState) error {
 		if s.NegotiatedProtocol != proto {
-			return fmt.Errorf("the other end does not speak %s", proto)
+			return fmt.Errorf("the peer does not support %s", proto)
 		}
 		between := x509.NewCertPool()
 		for _, cert := range s.PeerCertificates[1:] {

@@ -82,7 +82,7 @@ func Issue(dir, name string, addresses []netip.Addr, life time.Duration) (*Issue
 		return nil, err
 	}
 	if name == issuerName {
-		return nil, fmt.Errorf("no host may be called %s", name)
+		return nil, fmt.Errorf("invalid or reserved node name %s", name)
 	}
 	cert, ca, err := sign(dir, name, key.Public(), addresses, life)
 	if err != nil {
@@ -105,7 +105,7 @@ func sign(dir, name string, key any, addresses []netip.Addr, life time.Duration)
 		return nil, nil, err
 	}
 	if life <= 0 {
-		return nil, nil, fmt.Errorf("a certificate that lives %v", life)
+		return nil, nil, fmt.Errorf("invalid certificate lifetime %v", life)
 	}
 	parent, caKey, ca, err := loadCA(dir)
 	if err != nil {
@@ -186,11 +186,11 @@ func ownCA(text []byte, key *ecdsa.PrivateKey) (*x509.Certificate, error) {
 // checkName takes what schedulers use as node names.
 func checkName(name string) error {
 	if name == "" || len(name) > MaxName {
-		return fmt.Errorf("a host name of %d bytes", len(name))
+		return fmt.Errorf("invalid node name length: %d bytes", len(name))
 	}
 	for _, r := range name {
 		if (r < 'a' || r > 'z') && (r < 'A' || r > 'Z') && (r < '0' || r > '9') && r != '-' && r != '_' && r != '.' {
-			return fmt.Errorf("host name %q: only letters, digits, '-', '_' and '.' are taken", name)
+			return fmt.Errorf("host name %q: only letters, digits, '-', '_' and '.' are allowed", name)
 		}
 	}
 	return nil
@@ -260,7 +260,7 @@ func LoadGossipKeys(path string) ([][]byte, error) {
 	for _, line := range strings.Fields(string(text)) {
 		key, err := base64.StdEncoding.DecodeString(line)
 		if err != nil || len(key) != 32 {
-			return nil, fmt.Errorf("%s: a key is 32 bytes in base64", path)
+			return nil, fmt.Errorf("%s: each key must be 32 bytes, base64-encoded", path)
 		}
 		keys = append(keys, key)
 	}

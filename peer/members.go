@@ -145,7 +145,9 @@ func appendMeta(b []byte, m Member) []byte {
 
 // parseMeta fills in what b says. Name and Control are set already.
 func parseMeta(m Member, b []byte) (Member, error) {
-	bad := func() (Member, error) { return m, fmt.Errorf("%w: %s says %.40x of itself", ErrProtocol, m.Name, b) }
+	bad := func() (Member, error) {
+		return m, fmt.Errorf("%w: %s sent invalid gossip metadata %.40x", ErrProtocol, m.Name, b)
+	}
 	if len(b) < 2 || b[0] != metaForm || len(b) < 2+int(b[1])+3 {
 		return bad()
 	}

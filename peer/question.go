@@ -115,7 +115,7 @@ func Ask[Q, A any](ctx context.Context, c *Client, to Host, q Question[Q, A], qu
 		return answer, err
 	}
 	if len(b) > maxAsk {
-		return answer, fmt.Errorf("peer: question %s of %d bytes, at most %d", q.Name, len(b), maxAsk)
+		return answer, fmt.Errorf("peer: request %s of %d bytes, at most %d", q.Name, len(b), maxAsk)
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -131,7 +131,7 @@ func Handle[Q, A any](s *Server, q Question[Q, A], f func(ctx context.Context, f
 	maxAsk, maxAnswer, timeout := q.limits()
 	s.ask.handle(q.Name, maxAsk, func(ctx context.Context, from string, b []byte) ([]byte, error) {
 		if len(b) > maxAsk {
-			return nil, fmt.Errorf("%w: question %s of %d bytes", ErrProtocol, q.Name, len(b))
+			return nil, fmt.Errorf("%w: request %s of %d bytes", ErrProtocol, q.Name, len(b))
 		}
 		question, err := decode[Q](b)
 		if err != nil {
@@ -145,7 +145,7 @@ func Handle[Q, A any](s *Server, q Question[Q, A], f func(ctx context.Context, f
 		}
 		out, err := encode(answer)
 		if err == nil && len(out) > maxAnswer {
-			err = fmt.Errorf("answer to %s of %d bytes, at most %d", q.Name, len(out), maxAnswer)
+			err = fmt.Errorf("response to %s of %d bytes, at most %d", q.Name, len(out), maxAnswer)
 		}
 		return out, err
 	})

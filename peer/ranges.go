@@ -59,7 +59,7 @@ func newCut(ranges []ztoc.Range, unit int64) (cut, error) {
 	for _, r := range ranges {
 		n += (r.End-1)/c.unit - r.Start/c.unit + 1
 		if n > MaxPieces*(ztoc.PieceSize/c.unit) {
-			return c, fmt.Errorf("%w: more than %d pieces in one want", ErrProtocol, MaxPieces)
+			return c, fmt.Errorf("%w: more than %d pieces in one request", ErrProtocol, MaxPieces)
 		}
 		c.first = append(c.first, int(n))
 	}

@@ -98,7 +98,7 @@ func (p *parent) hear(ctx context.Context, h header) error {
 			return err
 		}
 		if hello.Priority != p.priority {
-			return fmt.Errorf("%w: a connection keeps its priority", ErrProtocol)
+			return fmt.Errorf("%w: a connection cannot change its priority", ErrProtocol)
 		}
 		p.asker.Hello = hello
 		return nil
@@ -112,7 +112,7 @@ func (p *parent) hear(ctx context.Context, h header) error {
 			return err
 		}
 		if h.kind == kindBring && (p.priority != ztoc.Demand || len(ranges) != 1 || p.bringing()) {
-			return fmt.Errorf("%w: only readers have something brought, one range at a time", ErrProtocol)
+			return fmt.Errorf("%w: only on-demand reads may trigger a fetch, one range at a time", ErrProtocol)
 		}
 		c, err := newCut(ranges, unitOf(h.kind))
 		if err != nil {

@@ -92,7 +92,7 @@ func (s *Stream) want(kind byte, prefix []byte, d ztoc.Digest, ranges []ztoc.Ran
 		return 0, err
 	}
 	if len(ranges) == 0 || len(ranges) > MaxRanges {
-		return 0, fmt.Errorf("peer: a want of %d ranges", len(ranges))
+		return 0, fmt.Errorf("peer: invalid request for %d ranges", len(ranges))
 	}
 	unit := unitOf(kind)
 	if _, err := newCut(ranges, unit); err != nil {
@@ -164,7 +164,7 @@ func (s *Stream) failure(err error) error {
 		err = fmt.Errorf("%w: nothing for %v", ErrSlow, s.c.o.Stall)
 	case errors.Is(err, ErrSlow), errors.Is(err, ErrProtocol), errors.Is(err, ErrBusy):
 	default:
-		err = fmt.Errorf("%w with %d wants open: %w", ErrTruncated, open, err)
+		err = fmt.Errorf("%w with %d requests pending: %w", ErrTruncated, open, err)
 	}
 	return fmt.Errorf("%s: %w", s.host, err)
 }
@@ -201,14 +201,14 @@ func (s *Stream) next() (Event, error) {
 		}
 		s.mu.Unlock()
 		if w == nil {
-			return Event{}, fmt.Errorf("%w: frame for want %d, which is not open", ErrProtocol, h.want)
+			return Event{}, fmt.Errorf("%w: frame for unknown request %d", ErrProtocol, h.want)
 		}
 	}
 	switch h.kind {
 	case kindData:
 		r := ztoc.Range{Start: int64(h.offset), End: int64(h.offset) + int64(h.length)}
 		if w.left -= r.Len(); w.left < 0 || !holds(w.ranges, r) {
-			return Event{}, fmt.Errorf("%w: %v was not wanted, or came before", ErrProtocol, r)
+			return Event{}, fmt.Errorf("%w: %v was not requested, or was sent twice", ErrProtocol, r)
 		}
 		data := s.buf[:h.length]
 		if err := s.read(data, true); err != nil {
@@ -228,7 +228,7 @@ func (s *Stream) next() (Event, error) {
 		}
 		for _, r := range ranges {
 			if !holds(w.ranges, r) {
-				return Event{}, fmt.Errorf("%w: %v is missing, and was not wanted", ErrProtocol, r)
+				return Event{}, fmt.Errorf("%w: %v was reported missing but never requested", ErrProtocol, r)
 			}
 		}
 		s.rate.more = false

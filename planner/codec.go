@@ -109,7 +109,7 @@ func DecodeJobSpec(b []byte) (*JobSpec, error) {
 		if strings.HasPrefix(m, magic[:len(magic)-1]) {
 			err = ErrVersion
 		}
-		return nil, fmt.Errorf("%w: not of format %q", err, magic)
+		return nil, fmt.Errorf("%w: format is not %q", err, magic)
 	}
 	s := &JobSpec{}
 	s.Planner = uint32(r.number(1<<32 - 1))
@@ -144,13 +144,13 @@ func DecodeJobSpec(b []byte) (*JobSpec, error) {
 		s.Access = []byte(a)
 	}
 	if r.bad || len(r.b) != 0 {
-		return nil, fmt.Errorf("%w: malformed, or something behind it", ErrInvalid)
+		return nil, fmt.Errorf("%w: malformed or followed by trailing data", ErrInvalid)
 	}
 	if err := s.Validate(); err != nil {
 		return nil, err
 	}
 	if !bytes.Equal(s.append(make([]byte, 0, len(b))), b) { // numbers written with more bytes than needed
-		return nil, fmt.Errorf("%w: not in the one form", ErrInvalid)
+		return nil, fmt.Errorf("%w: not canonically encoded", ErrInvalid)
 	}
 	return s, nil
 }

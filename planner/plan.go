@@ -47,7 +47,7 @@ func New(s *JobSpec) (*Plan, error) {
 		return nil, err
 	}
 	if s.Planner != Version {
-		return nil, fmt.Errorf("%w: it is of version %d, this is %d", ErrVersion, s.Planner, Version)
+		return nil, fmt.Errorf("%w: got version %d, expected %d", ErrVersion, s.Planner, Version)
 	}
 	p := &Plan{spec: s, id: s.ID(), grid: s.piece(), runs: map[int][]Run{}, number: make(map[string]int, len(s.Hosts))}
 	for i, h := range s.Hosts {

@@ -140,17 +140,17 @@ func (r *Referee) Judge(now time.Time, all int64, feeds []*Feed) []string {
 		why[k] = p.stuck(now, all, turns)
 		if why[k] == "" && len(feeds) > 2 && (bytes >= behindLeast || part > 0.5) && now.Sub(p.began) > behindAfter && now.Sub(r.late) > stuckAfter &&
 			p.part() < part/behindFactor {
-			why[k] = fmt.Sprintf("%.0f %% of what it was asked for, when most others brought %.0f %% or more", 100*p.part(), 100*part)
+			why[k] = fmt.Sprintf("%.0f %% of the requested data, while most peers sent %.0f %% or more", 100*p.part(), 100*part)
 		}
 		if why[k] == "" && others && r.most <= lastFew && now.Sub(p.began) > lastLeast && now.Sub(r.late) > lastLeast &&
 			p.pace() < r.best/lastFactor && p.owes() > max(lastLeast.Seconds()+lastFactor*rest, lastTogether*together) {
-			why[k] = fmt.Sprintf("%.2f MB/s and %d MB to come, when most others need %.0f s or less", p.pace()/1e6, (p.Wanted-p.Got)/1e6, rest)
+			why[k] = fmt.Sprintf("%.2f MB/s and %d MB remaining, while most peers need %.0f s or less", p.pace()/1e6, (p.Wanted-p.Got)/1e6, rest)
 		}
 		for i := range p.windows {
 			if w := &p.windows[i]; why[k] == "" && len(known[i]) > 1 && w.time >= windows[i].after {
 				slices.Sort(known[i])
 				if most := known[i][few(len(known[i]))]; w.pace() < most/windows[i].factor {
-					why[k] = fmt.Sprintf("%.2f MB/s when most others sent %.2f or more", w.pace()/1e6, most/1e6)
+					why[k] = fmt.Sprintf("%.2f MB/s, while most peers sent %.2f or more", w.pace()/1e6, most/1e6)
 				}
 			}
 		}

@@ -133,10 +133,10 @@ func (p PlanID) String() string { return hex.EncodeToString(p[:]) }
 func ParsePlanID(s string) (PlanID, error) {
 	var p PlanID
 	if len(s) != 2*len(p) {
-		return p, fmt.Errorf("%w: %.80q is no plan ID", ErrInvalid, s)
+		return p, fmt.Errorf("%w: %.80q is not a plan ID", ErrInvalid, s)
 	}
 	if _, err := hex.Decode(p[:], []byte(s)); err != nil || p.String() != s {
-		return PlanID{}, fmt.Errorf("%w: %.80q is no plan ID", ErrInvalid, s)
+		return PlanID{}, fmt.Errorf("%w: %.80q is not a plan ID", ErrInvalid, s)
 	}
 	return p, nil
 }
@@ -203,12 +203,12 @@ func (s *JobSpec) validateBlobs() error {
 		end := int64(-1)
 		for _, r := range b.First {
 			if r.Start <= end || r.Empty() || r.End > b.Size || b.Kind != Layer || r.Start%block != 0 || r.End%block != 0 && r.End != b.Size {
-				return fmt.Errorf("%w: %v of blob %s is to be first", ErrInvalid, r, b.Digest)
+				return fmt.Errorf("%w: invalid startup range %v of blob %s", ErrInvalid, r, b.Digest)
 			}
 			end = r.End
 		}
 		if first += len(b.First); first > MaxFirst {
-			return fmt.Errorf("%w: more than %d ranges are to be first", ErrInvalid, MaxFirst)
+			return fmt.Errorf("%w: more than %d startup ranges", ErrInvalid, MaxFirst)
 		}
 		if b.Size > MaxPieces*piece {
 			return fmt.Errorf("%w: blob %s of %d bytes", ErrInvalid, b.Digest, b.Size)
@@ -222,7 +222,7 @@ func (s *JobSpec) validateBlobs() error {
 	}
 	for _, b := range s.Blobs {
 		if b.Ztoc != "" && !seen[b.Ztoc] {
-			return fmt.Errorf("%w: blob %s has a table that is not in the list", ErrInvalid, b.Digest)
+			return fmt.Errorf("%w: blob %s refers to an unlisted layer index", ErrInvalid, b.Digest)
 		}
 	}
 	return nil

@@ -407,7 +407,7 @@ func (t *entryTable) decode() ([]Entry, error) {
 		}
 	}
 	if r.s != "" {
-		return nil, fmt.Errorf("%w: %d bytes behind the entries", ErrInvalid, len(r.s))
+		return nil, fmt.Errorf("%w: %d trailing bytes after the entries", ErrInvalid, len(r.s))
 	}
 	return slices.Clip(es), nil
 }

@@ -28,7 +28,7 @@ func ParseReady(s string) (Ready, error) {
 	case Mounted, Warm, Complete:
 		return r, nil
 	}
-	return "", fmt.Errorf("%q: readiness is mounted, warm or complete", s)
+	return "", fmt.Errorf("%q: readiness must be mounted, warm or complete", s)
 }
 
 // A StageRequest asks for an image on the hosts of a job.

@@ -48,7 +48,7 @@ func Listen(path string) (net.Listener, error) {
 	}
 	if c, err := net.DialTimeout("unix", path, time.Second); err == nil {
 		_ = c.Close()
-		return nil, fmt.Errorf("socket %s: another agent answers there", path)
+		return nil, fmt.Errorf("socket %s: another agent is already listening", path)
 	}
 	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, err
@@ -101,7 +101,7 @@ func (s *Server) Also() grpc.ServiceRegistrar { return s.grpc }
 func onlyRoot(ctx context.Context) error {
 	c, err := callerOf(ctx)
 	if err == nil && !c.Root() {
-		err = status.Error(codes.PermissionDenied, "only root may ask that")
+		err = status.Error(codes.PermissionDenied, "this request requires root")
 	}
 	return err
 }

@@ -137,7 +137,7 @@ func (u *ofUser) enter(c Caller, what string) (leave func(), err error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if u.n[c.UID] >= maxOfUser {
-		return nil, status.Errorf(codes.ResourceExhausted, "uid %d has %d %s: end some", c.UID, maxOfUser, what)
+		return nil, status.Errorf(codes.ResourceExhausted, "uid %d has %d %s: the per-user limit is reached", c.UID, maxOfUser, what)
 	}
 	u.n[c.UID]++
 	return sync.OnceFunc(func() {
@@ -211,7 +211,7 @@ func callerOf(ctx context.Context) (Caller, error) {
 			return c, nil
 		}
 	}
-	return Caller{}, status.Error(codes.Unauthenticated, "who calls is not known")
+	return Caller{}, status.Error(codes.Unauthenticated, "cannot identify the caller")
 }
 
 // An Error is a failure with the exit code that a command ends with.

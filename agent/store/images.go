@@ -167,7 +167,7 @@ func readRecords[T any](s *Store, dir string, key func(T) string) ([]T, error) {
 		case err != nil && !errors.Is(err, errDamaged) && n.Type().IsRegular():
 			return nil, err
 		case err != nil || key(v) != n.Name():
-			s.log.Warn("muster: a damaged record is removed", "path", s.path(dir, n.Name()), "cause", err)
+			s.log.Warn("muster: removing a damaged record from the cache", "path", s.path(dir, n.Name()), "cause", err)
 			s.removeCounted(s.path(dir, n.Name())) //nolint:errcheck // tried again next time
 		default:
 			out = append(out, v)
@@ -211,7 +211,7 @@ func (s *Store) pinned() (set, error) {
 	keep := newSet()
 	pins, err := s.Pins()
 	if err != nil {
-		return keep, fmt.Errorf("what is pinned: %w", err)
+		return keep, fmt.Errorf("list pinned images: %w", err)
 	}
 	for _, p := range pins {
 		for _, d := range p.Blobs {
@@ -221,7 +221,7 @@ func (s *Store) pinned() (set, error) {
 		case err == nil:
 			keep.add(im)
 		case !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, errDamaged):
-			return keep, fmt.Errorf("what is pinned: %w", err)
+			return keep, fmt.Errorf("list pinned images: %w", err)
 		}
 	}
 	return keep, nil
@@ -270,7 +270,7 @@ func (s *Store) referred() (set, error) {
 	}
 	images, err := s.Images()
 	if err != nil {
-		return keep, fmt.Errorf("what images refer to: %w", err)
+		return keep, fmt.Errorf("list the blobs of cached images: %w", err)
 	}
 	for _, im := range images {
 		keep.add(im)

@@ -31,7 +31,7 @@ func TestDoctor(t *testing.T) {
 		{"no device", "mount -t tmpfs none /dev && mknod -m 666 /dev/null c 1 3", "fuse", "fail", "no such file", nil},
 		{"a device for root only", "mount -t tmpfs none /dev && mknod -m 666 /dev/null c 1 3 && mknod -m 600 /dev/fuse c 10 229", "fuse", "warn", "only root", nil},
 		{"a container without rights", "drop", "fuse", "fail", "not permitted", nil},
-		{"an old kernel", "export MUSTER_FUSE_COMPAT=5.14", "copies", "note", "this kernel passes no files", nil},
+		{"an old kernel", "export MUSTER_FUSE_COMPAT=5.14", "copies", "note", "this kernel does not support FUSE passthrough", nil},
 		{"a store on an overlay", "mkdir up work && mount -t tmpfs none up && mkdir up/a up/b && mount -t overlay none -o lowerdir=/usr/lib,upperdir=up/a,workdir=up/b work", "copies", "warn", "stacked", []string{"--store-dir", "work"}},
 		{"a full disk", "mkdir full && mount -t tmpfs -o size=1m none full", "store", "fail", "full", []string{"--store-dir", "full/store"}},
 		{"no files left", "mkdir none && mount -t tmpfs -o size=1g,nr_inodes=1 none none", "store", "fail", "0 files left", []string{"--store-dir", "none/store"}},
