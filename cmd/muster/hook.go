@@ -85,7 +85,7 @@ func (a *app) secretCommand() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			secret, err := userSecret(cmd.Context(), ref)
+			secret, err := a.userSecret(cmd.Context(), ref)
 			if err != nil {
 				return err
 			}
@@ -128,7 +128,7 @@ func (a *app) hookRunner() *hooks.Runner {
 		WritableSize:  int64(a.cfg.Run.WritableSize),
 		Entry:         entry.Config(a.cfg.Entry),
 		ContainersDir: a.cfg.Hooks.Containers, SlurmUser: a.cfg.Hooks.SlurmUser, PyxisDefaults: a.cfg.Hooks.PyxisDefaults,
-		Credentials: userSecret, ExitCode: exitCode, Cache: hookCache{a},
+		Credentials: a.userSecret, ExitCode: exitCode, Cache: hookCache{a},
 	}
 }
 

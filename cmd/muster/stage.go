@@ -71,7 +71,7 @@ func (a *app) stage(ctx context.Context, q control.StageRequest) error {
 		q.Image = ref.String()
 	}
 	// Credentials are looked up here because the daemon never runs a user's credential helper.
-	if q.Secret, err = userSecret(ctx, ref); err != nil {
+	if q.Secret, err = a.userSecret(ctx, ref); err != nil {
 		return err
 	}
 	c, err := a.agentClient()
@@ -97,8 +97,8 @@ func (a *app) stage(ctx context.Context, q control.StageRequest) error {
 }
 
 // userSecret returns the calling user's credentials for an image.
-func userSecret(ctx context.Context, ref origin.Reference) (map[string]string, error) {
-	return daemon.Secret(ctx, ref, origin.Docker())
+func (a *app) userSecret(ctx context.Context, ref origin.Reference) (map[string]string, error) {
+	return daemon.Secret(ctx, &a.cfg, ref, origin.Docker())
 }
 
 func (a *app) unstageCommand() *cobra.Command {
@@ -168,7 +168,7 @@ to keep the node out of service until they are complete. A job file, as for 'mus
 				if ref.IsLocal() {
 					known[i] = ref.String()
 				}
-				if q.Secret[image], err = userSecret(cmd.Context(), ref); err != nil {
+				if q.Secret[image], err = a.userSecret(cmd.Context(), ref); err != nil {
 					return err
 				}
 			}

@@ -75,7 +75,7 @@ func (d *Daemon) agentOptions() (agent.Options, error) {
 			if err != nil {
 				return nil, err
 			}
-			return Secret(ctx, ref, credentials)
+			return Secret(ctx, &d.registries.Load().cfg, ref, credentials)
 		}
 	}
 	for _, s := range cfg.Agent.Admins {

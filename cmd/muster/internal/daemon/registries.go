@@ -2,7 +2,6 @@ package daemon
 
 import (
 	"context"
-	"os"
 	"time"
 
 	lru "github.com/hashicorp/golang-lru/v2"
@@ -59,8 +58,10 @@ func (r *registries) closeIdle() {
 }
 
 // Secret looks up the credentials for an image and encodes them for a staging request.
-func Secret(ctx context.Context, ref origin.Reference, credentials origin.Credentials) (map[string]string, error) {
-	c, err := origin.New(origin.Options{Credentials: credentials, CertsDir: os.Getenv("MUSTER_ORIGIN_CERTS_DIR")})
+func Secret(
+	ctx context.Context, cfg *config.Config, ref origin.Reference, credentials origin.Credentials,
+) (map[string]string, error) {
+	c, err := origin.New(origin.Options{Credentials: credentials, CertsDir: cfg.Origin.CertsDir})
 	if err != nil {
 		return nil, err
 	}
