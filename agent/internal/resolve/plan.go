@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/authz"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
@@ -20,6 +21,7 @@ type Plan struct {
 	Encoded    []byte // Spec
 	ID         string
 	Me         int
+	Token      []byte // the access token that this node presents
 	Nodes      []peer.Host
 	Candidates []string      // nodes that can reach the registry; all, if none is known to
 	Resolvers  []string      // in the order in which they are asked
@@ -52,6 +54,7 @@ func (r *Resolver) NewPlan(job string, encoded []byte) (*Plan, error) {
 		return nil, fmt.Errorf("%w: it does not include this node, %s", planner.ErrInvalid, r.Node.Name)
 	}
 	p.ID, p.Resolvers = p.Plan.ID().String(), r.resolvers(job, q)
+	p.Token = authz.TokenFor(spec, p.Me)
 	for n, b := range spec.Blobs {
 		if p.numbers[b.Digest] = n; b.Kind == planner.Layer {
 			p.Layers, p.Digests, p.Size = append(p.Layers, n), append(p.Digests, b.Digest), p.Size+b.Size

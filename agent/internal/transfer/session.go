@@ -74,7 +74,7 @@ func (v *Service) NewSession(ctx context.Context, j Job, generated resolve.Gener
 			return nil, err
 		}
 	}
-	s.Hello = peer.Hello{Plan: p.ID, Rank: p.Me, Priority: ztoc.Prefetch, Grant: authz.TokenFor(p.Spec, p.Me)}
+	s.Hello = peer.Hello{Plan: p.ID, Rank: p.Me, Priority: ztoc.Prefetch, Grant: p.Token}
 	s.client = &ranges.Client{Node: v.Node, Hello: s.Hello, Health: v.Node.Health.Scope(), Progress: j.Progress}
 	s.registry = &registry{s: s}
 	s.holders = sync.OnceValue(func() map[ztoc.Digest][]peer.Host { return v.Node.Holders(ctx, p.Digests...) })
