@@ -278,3 +278,17 @@ func TestArtifacts(t *testing.T) {
 		}
 	}
 }
+
+func TestUntaggedLayoutWithAReferrer(t *testing.T) {
+	st, dir := newStore(t), t.TempDir()
+	noErrors(t, images.WriteArtifact(dir, artifactLayer("application/x-config", []byte("{}")), artifactLayer(tarLayer, tarOf(t, "a", "1"))))
+	im, err := openLocal(t, st, "oci:"+dir)
+	noErrors(t, err)
+	descriptor := `{"mediaType":"application/x-index","size":1,"digest":"` + string(im.Resolved.Digest) + `"}`
+	referrer := `{"schemaVersion":2,"layers":[],"config":` + descriptor + `,"subject":` + descriptor + `}`
+	_, err = im.o.Repo.PushManifest(t.Context(), origin.MediaTypeManifest, []byte(referrer), "")
+	noErrors(t, err)
+	im, err = openLocal(t, st, "oci:"+dir)
+	noErrors(t, err)
+	wantFile(t, im, "a", []byte("1"))
+}

@@ -440,6 +440,9 @@ func (l *layout) PushManifest(ctx context.Context, mediaType string, body []byte
 		return d, nil // reached through an index that names it
 	}
 	desc := Descriptor{MediaType: m.mediaType, Digest: d, Size: int64(len(body)), ArtifactType: m.artifactType}
+	if m.subject != "" { // so that Resolve does not take a referrer for a second image
+		desc.ArtifactType = m.kind()
+	}
 	if tag != "" {
 		desc.Annotations = map[string]string{refName: tag}
 	}
