@@ -10,6 +10,7 @@ import (
 	"runtime"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/muster-hpc/muster/lazyfs/tree"
@@ -69,10 +70,10 @@ type Config struct {
 	// not whole or belongs to other layers is refused by New (ErrWarm): try again without it.
 	Warm *os.File
 
-	// Memory bounds the inflated bytes kept, default 56 MiB. Below four spans, sequential reads inflate one
+	// Memory bounds the inflated bytes kept, see DefaultMemory. Below four spans, sequential reads inflate one
 	// span at a time; above, it only helps readers who come back to a span that the page cache has lost.
 	Memory int64
-	// Compressed bounds the compressed bytes in flight between Blobs and inflating, default 24 MiB. It is what
+	// Compressed bounds the compressed bytes in flight between Blobs and inflating, 24 MiB or more by default. It is what
 	// limits the number of spans waiting for the network, beside Fetches.
 	Compressed int64
 	// Fetches bounds how many spans wait for Blobs at the same time, default 64.
@@ -201,6 +202,14 @@ const defaultLoops = 4
 // those that do, nor for those that wait for the disk.
 func Threads(inflaters int) int { return inflaters + defaultLoops }
 
+// DefaultMemory is the size of the decompressed cache: 14 MiB for each decompressor, within 1/128 of the node's RAM,
+// and at least 56 MiB. Read-ahead is a fixed part of it.
+func DefaultMemory(inflaters int) int64 {
+	var info syscall.Sysinfo_t
+	_ = syscall.Sysinfo(&info) // on failure the minimum applies
+	return max(56<<20, min(int64(inflaters)*14<<20, int64(info.Totalram)*int64(info.Unit)/128))
+}
+
 func (c *Config) setDefaults() {
 	or := func(v *int, d int) {
 		if *v <= 0 {
@@ -212,10 +221,10 @@ func (c *Config) setDefaults() {
 	or(&c.Loops, defaultLoops)
 	c.Loops = max(c.Loops, 2)
 	if c.Memory <= 0 {
-		c.Memory = 56 << 20
+		c.Memory = DefaultMemory(c.Inflaters)
 	}
 	if c.Compressed <= 0 {
-		c.Compressed = 24 << 20
+		c.Compressed = DefaultMemory(c.Inflaters) * 3 / 7
 	}
 	if c.Quiet <= 0 {
 		c.Quiet = 2 * time.Second

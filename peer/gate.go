@@ -6,6 +6,9 @@ import (
 	"time"
 )
 
+// holdFrames leaves a prefetch stream a fifth of its rate under constant demand, however fast the link is.
+const holdFrames = 4
+
 // A gate lets prefetch wait for demand.
 type gate struct {
 	mu   sync.Mutex
@@ -30,15 +33,17 @@ func (g *gate) leave() {
 	}
 }
 
-// wait returns when no demand is in progress, or after HoldBack.
-func (g *gate) wait(ctx context.Context) {
+// wait returns when no demand is in progress, or after holdFrames times what the stream's last frame took, but at most
+// HoldBack. last is when the stream's previous wait ended.
+func (g *gate) wait(ctx context.Context, last *time.Time) {
+	defer func() { *last = time.Now() }()
 	g.mu.Lock()
 	open := g.open
 	g.mu.Unlock()
 	if open == nil {
 		return
 	}
-	t := time.NewTimer(HoldBack)
+	t := time.NewTimer(holdFrames * min(time.Since(*last), HoldBack/holdFrames))
 	defer t.Stop()
 	select {
 	case <-open:

@@ -21,6 +21,7 @@ type parent struct {
 
 	priority ztoc.Priority // of all wants of the connection
 	asker    Asker         // of the wants to come; used by listen only
+	passed   time.Time     // see gate.wait; used by send only
 
 	mu      sync.Mutex
 	wants   map[uint32]*want // open ones
@@ -473,7 +474,7 @@ func (p *parent) enter(ctx context.Context, places chan any, beat <-chan time.Ti
 func (p *parent) piece(ctx context.Context, it item, beat <-chan time.Time) error {
 	r := it.w.cut.item(int(it.i))
 	if p.priority == ztoc.Prefetch {
-		p.s.demand.wait(ctx)
+		p.s.demand.wait(ctx, &p.passed)
 	}
 	for _, places := range []chan any{p.share.bufs[p.priority], p.s.bufs[p.priority]} {
 		if err := p.enter(ctx, places, beat); err != nil {

@@ -53,6 +53,7 @@ type Stream struct {
 
 	rate     meter     // used by Next only
 	heard    time.Time // when the deadline for reading was set; used by Next only
+	passed   time.Time // see gate.wait; used by Next only
 	prefetch bool
 
 	writing sync.Mutex // held while a frame is written
@@ -186,7 +187,7 @@ func (s *Stream) Next() (Event, error) {
 
 func (s *Stream) next() (Event, error) {
 	if s.prefetch {
-		s.c.demand.wait(s.ctx)
+		s.c.demand.wait(s.ctx, &s.passed)
 	}
 	h, err := s.header()
 	if err != nil {

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"runtime"
 	"strconv"
 	"strings"
 	"sync"
@@ -82,10 +83,12 @@ const (
 	formatLine    = "muster store "
 
 	writeChunk = 256 << 10 // bytes of one pwrite
-	writeSlots = 4         // pwrites at once: with writeChunk, the bytes a recount may miss
 
 	retryFull = 5 * time.Second
 )
+
+// writeSlots is the number of concurrent pwrites. With writeChunk, it bounds the bytes that a recount may miss.
+func writeSlots() int { return min(max(4, runtime.NumCPU()/4), 32) }
 
 // The folders of a store.
 const (
@@ -118,7 +121,7 @@ func Open(dir string, o Options) (*Store, error) {
 	}
 	s := &Store{
 		dir: dir, fs: found, log: o.Logger,
-		slots: make(chan struct{}, writeSlots),
+		slots: make(chan struct{}, writeSlots()),
 		open:  map[string]*file{},
 	}
 	if s.log == nil {

@@ -220,7 +220,7 @@ func TestTorture(t *testing.T) {
 			select {
 			case <-done:
 				// Four processes with writeSlots chunks in flight, and tables of the file system.
-				if limit := int64(tortureQuota + 6<<20); most > limit {
+				if limit := int64(tortureQuota + 2<<20 + 4*writeSlots()*writeChunk); most > limit {
 					t.Errorf("the store took %d bytes of a quota of %d", most, tortureQuota)
 				}
 				t.Logf("zeroing %v: %v, at most %d of %d bytes", zero, count, most, tortureQuota)

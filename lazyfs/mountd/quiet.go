@@ -15,20 +15,19 @@ import (
 // to a second. What nobody waits for, such as completing an image, belongs to a process that answers nobody, or into a control
 // group, which bounds whole processes (group.go, configs/systemd). Reading to make copies is last at the disk (lazyfs.AtIdle).
 
-// maxThreads bounds how many processors the server of a mount uses at once, on machines that have more: the program it
-// serves wants them.
-const maxThreads = 8
+// A server uses all cores of a node with up to fewThreads. On larger ones it leaves half to the programs that it serves.
+const fewThreads, maxThreads = 8, 32
 
-// heapLimit bounds the heap of a server, which inflated spans are not in, bytes. Garbage is collected when it is reached, and when readers have been quiet for
+// heapLimit bounds the heap of a server with fewThreads, which inflated spans are not in, bytes. Garbage is collected when it is reached, and when readers have been quiet for
 // a while (lazyfs): not while a program starts, which would wait for the processor.
 const heapLimit = 56 << 20
 
 // beQuiet sets the limits of a server.
 func beQuiet() {
 	runtime.GOMAXPROCS(lazyfs.Threads(inflaters()))
-	debug.SetMemoryLimit(heapLimit)
+	debug.SetMemoryLimit(heapLimit * int64(max(inflaters(), fewThreads)) / fewThreads)
 	debug.SetGCPercent(-1)
 }
 
 // inflaters is how many spans a server inflates at once.
-func inflaters() int { return min(runtime.NumCPU(), maxThreads) }
+func inflaters() int { return min(runtime.NumCPU(), max(fewThreads, runtime.NumCPU()/2), maxThreads) }

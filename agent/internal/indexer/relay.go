@@ -83,7 +83,7 @@ func (s *Set) awaitOverdue(ctx context.Context, node, n int, grace time.Duration
 // ask requests the index of a layer, optionally from a builder other than not.
 func (s *Set) ask(ctx context.Context, node int, layer ztoc.Digest, not string) (peer.ZtocAnswer, error) {
 	q := peer.ZtocAsk{Layer: layer, Plan: s.plan.ID, Grant: s.session.Hello.Grant, Not: not}
-	return peer.Ask(ctx, s.x.Node.Client, s.plan.Nodes[node], indexRPC, q)
+	return cluster.Ask(ctx, s.x.Node, s.plan.Nodes[node], indexRPC, q)
 }
 
 func (s *Set) checkSignature(layer ztoc.Digest, a peer.ZtocAnswer) error {

@@ -24,6 +24,9 @@ import (
 // builders is how many nodes are asked for an index before this node builds it.
 const builders = 2
 
+// bytesPerCore is how much of a layer it takes to make another core's buffers worthwhile.
+const bytesPerCore = 8 << 20
+
 // A Set holds the layer indexes of one job. Layers are numbered as in the plan.
 type Set struct {
 	x            *Indexer
@@ -121,12 +124,20 @@ func (s *Set) obtain(ctx context.Context, n int, l origin.Descriptor) error {
 	return s.build(ctx, n, l)
 }
 
+// cores divides the workers among the layers that this node indexes, by size.
+func (s *Set) cores(n int) int {
+	blobs, total := s.plan.Spec.Blobs, int64(1)
+	for _, k := range s.plan.Layers {
+		if k == n || s.x.Trust == trustSelf || blobs[k].Ztoc == "" && s.plan.Indexer(k) == s.plan.Me {
+			total += blobs[k].Size
+		}
+	}
+	return 1 + int(min(int64(Workers())*blobs[n].Size/total, blobs[n].Size/bytesPerCore))
+}
+
 func (s *Set) build(ctx context.Context, n int, l origin.Descriptor) (err error) {
 	defer func() { s.used[n].set(peer.ZtocAnswer{}, false, err) }() // unless already set
-	began, cores := time.Now(), 1
-	if 2*l.Size > s.plan.Size {
-		cores = Workers()
-	}
+	began, cores := time.Now(), s.cores(n)
 	release, err := s.x.Reserve(ctx, 1)
 	if err != nil {
 		return err

@@ -75,7 +75,7 @@ func (m *mount) serve() (err error) {
 	if config.Compat, err = lazyfs.ParseCompat(os.Getenv(lazyfs.CompatVariable)); err != nil {
 		return UsageError{err}
 	}
-	config.Inflaters, config.Memory = goruntime.GOMAXPROCS(0), cacheSize
+	config.Inflaters, config.Memory = goruntime.GOMAXPROCS(0), max(cacheSize, lazyfs.DefaultMemory(goruntime.GOMAXPROCS(0)))
 	goruntime.GOMAXPROCS(lazyfs.Threads(config.Inflaters))
 	if m.server, err = lazyfs.New(config); err != nil {
 		return err
