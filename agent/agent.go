@@ -50,7 +50,7 @@ type Agent struct {
 	mirror    *pullthrough.Source
 	history   *history.History
 	monitor   *monitor.Monitor
-	tasks     tasks
+	tasks     *tasks
 
 	ctx      context.Context // of all jobs
 	cancel   context.CancelCauseFunc
@@ -75,7 +75,7 @@ func New(o Options) (*Agent, error) {
 	a := &Agent{
 		o: o, log: telemetry.New(o.Name, o.Log, o.Audit), began: time.Now(), cache: blob.NewCache(o.Store),
 		jobs: map[string]*job{}, coming: map[string]*announced{},
-		tasks: tasks{log: o.Log, fetchOn: o.FetchOn, serveOthers: o.ServeOthers, running: map[string]bool{}},
+		tasks: newTasks(o),
 	}
 	a.ctx, a.cancel = context.WithCancelCause(context.Background())
 	pauses := new(backoff.Table)
@@ -92,13 +92,14 @@ func New(o Options) (*Agent, error) {
 	a.transfers = transfer.New(transfer.Options{
 		Node: a.node, Cache: a.cache, Authz: a.authz, Backoff: pauses, Repository: o.Repository,
 		Serves: a.tasks.serves, Requests: o.Requests, RetryFor: o.Patience, PlanWait: o.Introduce,
+		Busy: a.tasks.busy, Budget: a.tasks.budget,
 	})
 	a.indexer = indexer.New(indexer.Options{
 		Node: a.node, Cache: a.cache, Transfers: a.transfers, Trust: indexer.Trust(o.Trust), Image: settings,
 	})
 	a.mirror = pullthrough.New(a.ctx, pullthrough.Options{
 		Node: a.node, Cache: a.cache, Authz: a.authz, Backoff: pauses, Repository: o.Mirror.Repository,
-		Allowed: o.Images, Serves: func() bool { return a.tasks.serves("") }, Requests: o.Requests,
+		Allowed: o.Images, Serves: a.tasks.servesMirror, Requests: o.Requests,
 	})
 	a.mounts = mounts.NewTable(a.ctx, mounts.Options{
 		Root: o.Mounts, Socket: o.Socket, Store: o.Store, Config: mounts.Config(o.MountConf), IdleTTL: o.Spare, Log: a.log,

@@ -519,8 +519,8 @@ func (w *world) forgetBytes(n *node) {
 	}
 }
 
-// While a job's tasks run, bytes stand still, but for those that somebody reads; afterwards they go on.
-func TestJobsComeFirst(t *testing.T) {
+// Without FetchOn, prefetch pauses while a job's tasks run and resumes afterwards.
+func TestFetchOnDisabled(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 6<<20, 2<<20)
 	nodes := w.swarm(2, func(_ int, o *agent.Options) { o.ServeOthers = true })

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/transfer"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/snapshotter"
 	"github.com/muster-hpc/muster/agent/store"
@@ -56,9 +57,12 @@ type Options struct {
 	Trees         snapshotter.Trees // where containerd's layers may already be unpacked
 	Spare         time.Duration     // how long a mount is kept for the same user's next job; 0: not at all
 	// While a job's tasks run, FetchOn keeps prefetch going and ServeOthers keeps serving other jobs' nodes.
+	// 'muster agent' sets both by default.
 	FetchOn, ServeOthers bool
+	BusyCPU              int   // percent of all cores for that work, besides idle time. Default 1
+	BusyBandwidth        int64 // its disk and network traffic in bytes per second. Default 1 GB
 
-	Requests  int           // concurrent registry requests per job. Default 4, which makes 64 with 16 seeds
+	Requests  int           // concurrent registry requests per job. Default 8
 	Patience  time.Duration // how long a failing registry is retried. Default 1 minute
 	Introduce time.Duration // how long a peer's request for an unknown plan waits for it. Default 500 ms
 	Absent    time.Duration // how long Stage waits for an unreachable node. Default 30 s
@@ -106,7 +110,9 @@ func (o Options) withDefaults() Options {
 	o.Absent = cmp.Or(max(o.Absent, 0), 30*time.Second)
 	o.Ask = cmp.Or(max(o.Ask, 0), 3*time.Second)
 	o.Drain = cmp.Or(max(o.Drain, 0), 20*time.Second)
-	o.Requests = cmp.Or(max(o.Requests, 0), 4)
+	o.Requests = cmp.Or(max(o.Requests, 0), 8)
+	o.BusyCPU, o.BusyBandwidth = cmp.Or(max(o.BusyCPU, 0), 1), cmp.Or(max(o.BusyBandwidth, 0), 1e9)
+	o.Peer.Demand = cmp.Or(max(o.Peer.Demand, 0), transfer.DemandConns)
 	o.Trust = cmp.Or(o.Trust, TrustTwo)
 	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
 	o.Audit = cmp.Or(o.Audit, o.Log)

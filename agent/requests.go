@@ -53,7 +53,9 @@ func (a *Agent) Status(ctx context.Context, c control.Caller, q control.StatusRe
 			continue
 		}
 		js := control.JobStatus{Job: r.Job, Image: r.Image, UID: int64(r.UID), Hosts: r.Names(), Began: j.progress.Began, State: state}
-		js.Digest, js.Plan = j.resolved()
+		if js.Digest, js.Plan = j.resolved(); js.Plan != "" && state.Ready != control.Complete {
+			js.State.Present = j.session.Present()
+		}
 		s.Jobs, s.Bytes, s.Sent = append(s.Jobs, js), s.Bytes.Add(state.Bytes), s.Sent+state.Sent
 	}
 	slices.SortFunc(s.Jobs, func(x, y control.JobStatus) int { return x.Began.Compare(y.Began) })

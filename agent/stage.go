@@ -12,6 +12,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/mounts"
 	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/agent/internal/transfer"
@@ -63,6 +64,7 @@ func (j *job) use(p *resolve.Plan, generated resolve.Generated) error {
 	a := j.a
 	session, err := a.transfers.NewSession(j.ctx, transfer.Job{
 		Plan: p, Progress: j.progress, Accepted: j.accepted, Request: j.request, Regenerate: j.resolution.Regenerate,
+		Background: j.background,
 	}, generated)
 	if err != nil {
 		return err
@@ -206,7 +208,7 @@ func (j *job) mountImage(ctx context.Context, img origin.Image) error {
 // run stages and records the outcome.
 func (j *job) run() {
 	defer close(j.finished)
-	ctx, cancel := context.WithCancelCause(j.ctx)
+	ctx, cancel := context.WithCancelCause(blob.WithPace(j.ctx, j.pace))
 	defer cancel(nil)
 	go func() {
 		for await.Chan(ctx, j.timeout.C) == nil {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/budget"
 	"github.com/muster-hpc/muster/agent/internal/mounts"
 )
 
@@ -20,11 +21,11 @@ const startupGrace = 5 * time.Second
 
 var errPaused = errors.New("a job's tasks are running on this node")
 
-// tasks tracks which jobs have tasks running on this node, and decides what the agent may do meanwhile. By default it
-// fetches only what someone is waiting for, and serves only those jobs' own nodes.
+// tasks tracks which jobs have tasks running on this node, and decides what the agent may do meanwhile.
 type tasks struct {
 	log                  *slog.Logger
 	fetchOn, serveOthers bool
+	budget               *budget.Budget
 
 	mu      sync.Mutex
 	running map[string]bool
@@ -41,19 +42,37 @@ func (t *tasks) set(job string, running bool) {
 	t.log.Info("tasks", "job", job, "running", running, "jobs with tasks here", len(t.running))
 }
 
-// busy reports whether prefetch should pause, with a channel that is closed when that may have changed.
-func (t *tasks) busy() (bool, <-chan struct{}) {
+func newTasks(o Options) *tasks {
+	return &tasks{
+		log: o.Log, fetchOn: o.FetchOn, serveOthers: o.ServeOthers, running: map[string]bool{},
+		budget: budget.New(float64(o.BusyCPU)/100, o.BusyBandwidth),
+	}
+}
+
+// busy reports whether any job's tasks are running.
+func (t *tasks) busy() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return len(t.running) > 0
+}
+
+// paused reports whether prefetch should pause, with a channel that is closed when that may have changed.
+func (t *tasks) paused() (bool, <-chan struct{}) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return len(t.running) > 0 && !t.fetchOn, t.changed.Next()
 }
 
-// serves reports whether to accept prefetch streams from the nodes of a job.
+// serves reports whether to accept prefetch streams from the nodes of a job; "" is any that this node is not in.
 func (t *tasks) serves(job string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return len(t.running) == 0 || t.serveOthers || t.fetchOn || t.running[job]
+	return len(t.running) == 0 || t.serveOthers || t.fetchOn && job != "" || t.running[job]
 }
+
+// servesMirror reports whether to serve other nodes' mirrors. Their clients are waiting, so a node over its budget
+// declines instead of slowing them down.
+func (t *tasks) servesMirror() bool { return !t.busy() || t.serveOthers && !t.budget.Exhausted() }
 
 // Tasks is called by the hooks when a job's tasks start and end on this node.
 func (a *Agent) Tasks(_ context.Context, c control.Caller, q control.TasksRequest) error {
@@ -87,7 +106,15 @@ func (a *Agent) endLost() {
 	}
 }
 
-// download runs the session's download, pausing while tasks run here and nobody is waiting for this job.
+// background reports whether the budget applies to the job: tasks run on this node, and no request is waiting for it.
+func (j *job) background() bool {
+	return j.a.tasks.busy() && (!await.Closed(j.claimed) || j.request().Job == prestageJob || j.progress.State().Done())
+}
+
+// pace keeps hashing and indexing within the budget.
+func (j *job) pace(ctx context.Context, n int64) { j.a.tasks.budget.Wait(ctx, n, j.background) }
+
+// download runs the session's download. Without FetchOn, it pauses while tasks run here and nobody is waiting for it.
 func (j *job) download(ctx context.Context) error {
 	if err := j.yieldToContainer(ctx); err != nil {
 		return err
@@ -107,7 +134,7 @@ func (j *job) download(ctx context.Context) error {
 // awaitPause waits until the download should pause, or should not. containerd's pulls never pause.
 func (j *job) awaitPause(ctx context.Context, want bool) error {
 	for {
-		busy, tasksChanged := j.a.tasks.busy()
+		busy, tasksChanged := j.a.tasks.paused()
 		s, _, changed := j.progress.Watch()
 		q := j.request()
 		if awaited := await.Closed(j.claimed) && !q.NoMount && !s.Done(); want == (busy && !awaited && !q.FromContainerd()) {

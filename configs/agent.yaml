@@ -84,14 +84,17 @@ agent:
   registry-networks: [10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, "fc00::/7"]
   # How long to wait for staging in progress after SIGTERM.
   drain: 20s
-  # Concurrent registry requests per staging operation on this node.
-  requests: 4
+  # Concurrent registry requests per staging operation on this node, at most. Fewer are used for a nearby registry.
+  requests: 8
   # How long to keep an idle mount for the same user's next job. 0: disabled. It is unmounted earlier if memory runs
   # low.
   spare: 0s
   # While a job's tasks run on this node: continue background fetching, and serve the nodes of other jobs.
-  fetch-on: false
-  serve-others: false
+  fetch-on: true
+  serve-others: true
+  # The budget for that work: percent of all cores, besides idle time, and bytes per second of disk and network traffic.
+  busy-cpu: 1
+  busy-bandwidth: 1GB
 
 network:
   # Address, network (CIDR) or interface for gossip. Default: that of the default route.

@@ -1,6 +1,7 @@
 package fetch
 
 import (
+	"sync"
 	"time"
 
 	"github.com/muster-hpc/muster/ztoc"
@@ -34,13 +35,19 @@ func (l *link) transferred(bytes int64, took time.Duration) {
 	}
 }
 
-// roundTrip is the bandwidth-delay product of one response: the bytes that cost as much time as another request. It is
-// 0 for a nearby or unmeasured origin. The lowest recent latency counts, since handshakes and queues inflate the rest.
-func (l *link) roundTrip() int64 {
+// latency is the lowest recent one, since handshakes and queues inflate the rest.
+func (l *link) latency() time.Duration {
 	latency := l.latencies[0]
 	for _, d := range l.latencies[:min(l.responses, len(l.latencies))] {
 		latency = min(latency, d)
 	}
+	return latency
+}
+
+// roundTrip is the bandwidth-delay product of one response: the bytes that cost as much time as another request. It is
+// 0 for a nearby or unmeasured origin.
+func (l *link) roundTrip() int64 {
+	latency := l.latency()
 	if l.responses < 3 || l.bytes == 0 || latency < distantLatency {
 		return 0
 	}
@@ -84,4 +91,49 @@ func (c *Chain) readAhead(b *blob, miss ztoc.Range) {
 	for _, gap := range st.Missing(ahead) {
 		c.cover(b, gap, prefetch, coverOptions{stored: true})
 	}
+}
+
+// A Link is the estimate that a Chain keeps of its origin, for callers whose Origin combines several sources. Its
+// methods may be called concurrently.
+type Link struct {
+	mu   sync.Mutex
+	link link
+}
+
+// Responded records the time from a request to its response.
+func (l *Link) Responded(latency time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.link.responded(latency)
+}
+
+// Transferred records a response's body.
+func (l *Link) Transferred(bytes int64, took time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.link.transferred(bytes, took)
+}
+
+// Distant reports whether the latency is worth hiding.
+func (l *Link) Distant() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.link.latency() >= distantLatency
+}
+
+// RoundTrip is the bandwidth-delay product of one response in bytes, or 0 for a nearby or unmeasured origin.
+func (l *Link) RoundTrip() int64 {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.link.roundTrip()
+}
+
+// Rate is the expected bytes per second of a request for n bytes, latency included, or 0 if it is unknown.
+func (l *Link) Rate(n int64) float64 {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.link.bytes == 0 {
+		return 0
+	}
+	return float64(n) / (l.link.latency().Seconds() + float64(n)*l.link.seconds/l.link.bytes)
 }

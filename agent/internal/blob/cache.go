@@ -17,7 +17,7 @@ import (
 
 // verifiedTTL is how long a verified blob is not hashed again for the next job. Reads are checked against the layer
 // index in any case.
-const verifiedTTL = 10 * time.Minute
+const verifiedTTL = 24 * time.Hour
 
 // A Cache tracks the open blobs of a store.
 type Cache struct {

@@ -2,16 +2,10 @@ package blob
 
 import (
 	"context"
-	"crypto/sha256"
-	"errors"
-	"io"
-	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/store"
@@ -177,52 +171,4 @@ func (h *Handle) Wait(ctx context.Context, r ztoc.Range) error {
 func (h *Handle) Bytes(r ztoc.Range) ([]byte, error) {
 	p := make([]byte, r.Len())
 	return p, h.ReadAt(p, r.Start)
-}
-
-// Reader reads the blob from the start, waiting for bytes that have not arrived.
-func (h *Handle) Reader(ctx context.Context) io.Reader { return &reader{ctx: ctx, h: h} }
-
-type reader struct {
-	ctx context.Context
-	h   *Handle
-	off int64
-}
-
-func (r *reader) Read(p []byte) (int, error) {
-	if p = p[:min(int64(len(p)), readStep, r.h.Ref.Size-r.off)]; len(p) == 0 {
-		return 0, io.EOF
-	}
-	for next := Extent(p, r.off); ; {
-		if err := r.h.Wait(r.ctx, next); err != nil {
-			return 0, err
-		}
-		switch err := r.h.ReadAt(p, r.off); {
-		case err == nil:
-			r.off = next.End
-			return len(p), nil
-		case !errors.Is(err, store.ErrAbsent): // a disk error: the next reader fetches the range again
-			r.h.Drop(next)
-			return 0, err
-		case r.ctx.Err() != nil:
-			return 0, r.ctx.Err()
-		}
-	}
-}
-
-// ReadAt waits for any part of the blob. Indexing a squashfs needs it.
-func (r *reader) ReadAt(p []byte, off int64) (int, error) {
-	return io.ReadFull(&reader{r.ctx, r.h, off}, p)
-}
-
-// Hash computes the blob's digest as it arrives, on a low-priority thread.
-func (h *Handle) Hash(ctx context.Context) (ztoc.Digest, error) {
-	sum, done := sha256.New(), make(chan error)
-	go func() {
-		runtime.LockOSThread() // never unlocked: the thread, and its priority, end with the goroutine
-		_ = unix.Setpriority(unix.PRIO_PROCESS, unix.Gettid(), 10)
-		_, err := io.CopyBuffer(sum, h.Reader(ctx), make([]byte, readStep))
-		done <- err
-	}()
-	err := <-done
-	return ztoc.DigestFromSum([sha256.Size]byte(sum.Sum(nil))), err
 }

@@ -87,6 +87,9 @@ func (t *Tracker) Reach(r, want control.Ready) (finished bool) {
 		if Satisfies(r, s.Ready) {
 			s.Ready = r
 		}
+		if r == control.Complete {
+			s.Present = s.Total
+		}
 		s.Phases = append(s.Phases, control.Phase{Name: control.PointReady + string(r), Start: now, End: now})
 		if finished = !s.Done() && Satisfies(s.Ready, want); !finished {
 			return

@@ -4,14 +4,21 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
+
+// MaxUrgent is the most bytes that a proxy or a holder is asked for in one on-demand request.
+const MaxUrgent = 1 << 20
 
 const (
 	chunkSize    = 256 << 10        // of one on-demand request; what follows is streamed
@@ -23,7 +30,7 @@ const (
 func (c *Client) Cached(hosts ...peer.Host) (sources []Source) {
 	for _, h := range hosts {
 		open := func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
-			b, err := c.chunk(ctx, h, d, r, false, c.Node.Timeout)
+			b, err := c.chunk(ctx, h, d, r, c.Node.Client.Read, chunkSize, c.Node.Timeout)
 			if err == nil && b.left.Len() > chunkSize {
 				b.stream, _ = c.subscribe(ctx, h, d, b.left)
 			}
@@ -34,71 +41,96 @@ func (c *Client) Cached(hosts ...peer.Host) (sources []Source) {
 	return sources
 }
 
-// Proxy returns a source that makes a peer fetch what it lacks from the registry.
+// Holder returns a source for a peer that has the whole blob. It streams within its budget, or refuses to, unless the
+// read is urgent.
+func (c *Client) Holder(h peer.Host, urgent bool) Source {
+	return Source{h.Name, func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+		if urgent {
+			return c.chunk(ctx, h, d, r, c.retrying(c.Node.Client.Read), MaxUrgent, c.Node.Timeout)
+		}
+		// A holder in the same job would promise what it has evicted, so first ask whether it still has the range.
+		probe, cancel := context.WithTimeout(ctx, c.Node.Timeout)
+		defer cancel()
+		if err := c.Node.Client.Read(probe, h, c.Hello, d, make([]byte, 1), r.Start); err != nil && !errors.Is(err, peer.ErrBusy) {
+			return nil, err
+		}
+		return c.stream(ctx, h, d, r, false)
+	}}
+}
+
+// Proxy returns a source that makes a peer fetch what it lacks.
 func (c *Client) Proxy(h peer.Host, timeout time.Duration) Source {
 	return Source{h.Name, func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
-		return c.chunk(ctx, h, d, r, true, timeout)
+		return c.chunk(ctx, h, d, r, c.retrying(c.Node.Client.Bring), MaxUrgent, timeout)
 	}}
 }
 
 // Stream opens a range that a peer has promised, and waits for its first bytes.
 func (c *Client) Stream(ctx context.Context, h peer.Host, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+	return c.stream(ctx, h, d, r, true)
+}
+
+func (c *Client) stream(ctx context.Context, h peer.Host, d ztoc.Digest, r ztoc.Range, promised bool) (io.ReadCloser, error) {
 	s, err := c.subscribe(ctx, h, d, r)
 	if err != nil {
 		return nil, err
 	}
-	b := &peerBody{stream: s, left: r, promised: true, early: map[int64][]byte{}}
+	b := &peerBody{stream: s, left: r, promised: promised, early: map[int64][]byte{}}
 	if err := b.receive(); err != nil {
-		_ = s.Close()
+		if s.release(false); s.reused && errors.Is(err, peer.ErrTruncated) { // it ended while idle
+			return c.stream(ctx, h, d, r, promised)
+		}
 		return nil, err
 	}
 	return b, nil
 }
 
+type readFunc func(context.Context, peer.Host, peer.Hello, ztoc.Digest, []byte, int64) error
+
+// retrying repeats a read briefly while the peer is busy, which usually means that it is still checking access.
+func (c *Client) retrying(read readFunc) readFunc {
+	return func(ctx context.Context, h peer.Host, hello peer.Hello, d ztoc.Digest, p []byte, off int64) error {
+		for pause := 5 * time.Millisecond; ; pause *= 2 {
+			err := read(ctx, h, hello, d, p, off)
+			if !errors.Is(err, peer.ErrBusy) || pause > c.Node.Timeout/6 || await.Sleep(ctx, pause) != nil {
+				return err
+			}
+		}
+	}
+}
+
+// chunk reads the start of r, up to limit bytes, with one on-demand request.
 func (c *Client) chunk(
-	ctx context.Context, h peer.Host, d ztoc.Digest, r ztoc.Range, proxy bool, timeout time.Duration,
+	ctx context.Context, h peer.Host, d ztoc.Digest, r ztoc.Range, read readFunc, limit int64, timeout time.Duration,
 ) (*peerBody, error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	n, read := r.Len(), c.Node.Client.Read
-	if n > chunkSize {
-		n = chunkSize - r.Start%chunkSize
+	n := r.Len()
+	if n > limit {
+		n = limit - r.Start%limit
 	}
-	if proxy {
-		read = c.Node.Client.Bring
-	}
-	buf := buffers.Get().(*[chunkSize]byte)
-	if err := read(ctx, h, c.Hello, d, buf[:n], r.Start); err != nil {
+	buf := buffers.Get().(*[]byte)
+	*buf = slices.Grow((*buf)[:0], int(n))[:n]
+	if err := read(ctx, h, c.Hello, d, *buf, r.Start); err != nil {
 		buffers.Put(buf)
 		return nil, err
 	}
 	c.Progress.PeerRequests.Add(1)
-	return &peerBody{buf: buf, ready: buf[:n], left: ztoc.Range{Start: r.Start + n, End: r.End}}, nil
+	return &peerBody{buf: buf, ready: *buf, left: ztoc.Range{Start: r.Start + n, End: r.End}}, nil
 }
 
-var buffers = sync.Pool{New: func() any { return new([chunkSize]byte) }}
-
-func (c *Client) subscribe(ctx context.Context, h peer.Host, d ztoc.Digest, r ztoc.Range) (*peer.Stream, error) {
-	s, err := c.Node.Client.Open(ctx, h, c.Hello)
-	if err != nil {
-		return nil, err
-	}
-	if _, err := s.Want(d, []ztoc.Range{r}); err != nil {
-		_ = s.Close()
-		return nil, err
-	}
-	c.Progress.PeerRequests.Add(1)
-	return s, nil
-}
+var buffers = sync.Pool{New: func() any { return new([]byte) }}
 
 // A peerBody delivers a peer's bytes in order.
 type peerBody struct {
 	ready    []byte           // received and unread; points into buf or the stream's buffer
-	buf      *[chunkSize]byte // pooled; nil once it has been read
+	buf      *[]byte          // pooled; nil once it has been read
 	left     ztoc.Range       // not yet received
-	stream   *peer.Stream     // nil: ready is all
+	stream   *stream          // nil: ready is all
 	promised bool             // wait for gaps, and treat an early end as an error
 	early    map[int64][]byte // frames behind a gap, by offset
+
+	drained, closed atomic.Bool
 }
 
 // receive waits for the bytes at left.Start.
@@ -113,6 +145,7 @@ func (b *peerBody) receive() error {
 			if time.Since(last) > stallTimeout {
 				return fmt.Errorf("%s: %w: no data for %v", b.stream.Host(), peer.ErrSlow, stallTimeout)
 			}
+		case e.Want != b.stream.want: // the end of the previous range
 		case e.Kind == peer.Bytes && e.Range.Start == b.left.Start:
 			b.ready = e.Data
 		case e.Kind == peer.Bytes && b.promised:
@@ -141,12 +174,13 @@ func (b *peerBody) Read(p []byte) (int, error) {
 		buffers.Put(b.buf)
 		b.buf = nil
 	}
+	b.drained.Store(len(b.ready) == 0 && b.left.Empty())
 	return n, nil
 }
 
 func (b *peerBody) Close() error {
-	if b.stream == nil {
-		return nil
+	if b.stream != nil && !b.closed.Swap(true) {
+		b.stream.release(b.drained.Load())
 	}
-	return b.stream.Close()
+	return nil
 }

@@ -47,6 +47,8 @@ type Client struct {
 	Hello    peer.Hello
 	Health   *cluster.Health
 	Progress *progress.Tracker
+
+	streams streamPool
 }
 
 // Count accounts for n bytes received from a peer or, with an empty name, from the registry.

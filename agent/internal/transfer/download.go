@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sort"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -15,20 +16,12 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/store"
-	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
 const (
 	maxEvictions = 4 // downloads after which the cache had lost part of the image
-
-	runsInFlight = 2       // per root: one being received, one being requested
-	runOverlap   = 1 << 20 // bytes left of a run when the next is requested, to hide the registry's latency
-	fewSeeds     = 4       // with fewer, both runs are received at once: one connection rarely fills the link
-
-	startupSlack   = 2 * time.Second // a root waits this much longer than expected for the others' startup set
-	maxStartupWait = 20 * time.Second
 
 	pollRounds   = 6
 	pollInterval = 500 * time.Millisecond
@@ -73,6 +66,7 @@ type download struct {
 	group  *errgroup.Group
 	pieces [][]planner.Piece // by tree
 	health []*cluster.Health // by tree
+	warm   atomic.Bool       // the startup working set is cached
 
 	mu       sync.Mutex
 	parents  map[int]*parent // running streams, by node
@@ -95,6 +89,7 @@ func (s *Session) Download(ctx context.Context) error {
 	for x := range planner.Piece(p.Pieces()) {
 		d.pieces[p.Tree(x)] = append(d.pieces[p.Tree(x)], x)
 	}
+	d.warm.Store(!p.Spec.KnowsFirst())
 	d.group.Go(d.seed)
 	for t := range p.Trees() {
 		if p.Root(t) != p.Me {
@@ -102,6 +97,7 @@ func (s *Session) Download(ctx context.Context) error {
 		}
 	}
 	var watchers sync.WaitGroup
+	watchers.Go(func() { d.warm.Store(s.AwaitStartupSet(d.ctx) == nil) })
 	watchers.Go(d.detectStragglers)
 	watchers.Go(func() { // pieces also arrive in other ways
 		if !slices.ContainsFunc(s.Blobs, func(h *blob.Handle) bool { return h.Wait(d.ctx, h.Whole()) != nil }) {
@@ -116,82 +112,14 @@ func (s *Session) Download(ctx context.Context) error {
 	return err
 }
 
-// seed fetches this node's share: metadata alongside the layers, and of those the startup working set first.
-func (d *download) seed() error {
-	p := d.s.Plan
-	runs := p.Runs(p.Me)
-	first := slices.IndexFunc(runs, func(r planner.Run) bool { return p.IsLayer(r.Blob) })
-	if first < 0 {
-		return d.fetchRuns(runs)
-	}
-	metadata, runs := runs[:first], runs[first:]
-	d.group.Go(func() error { return d.fetchRuns(metadata) })
-	d.probeBackups(runs[0])
-	if p.Spec.KnowsFirst() {
-		var startup []planner.Run
-		for _, run := range runs {
-			in, _ := split([]ztoc.Range{run.Range}, p.Spec.Blobs[run.Blob].First)
-			for _, r := range in {
-				startup = append(startup, planner.Run{Blob: run.Blob, Range: r})
-			}
-		}
-		began := time.Now()
-		if err := d.fetchRuns(startup); err != nil {
-			return err
-		}
+// budgeted reports whether the download is subject to the node's budget now.
+func (d *download) budgeted() bool { return d.warm.Load() && d.s.Background() }
 
-		// Leave the links to the other roots. Their shares are equal, but the registry may serve them in turn.
-		expected := time.Since(began) * time.Duration(len(p.Seeds()))
-		wait, cancel := context.WithTimeout(d.ctx, min(expected+startupSlack, maxStartupWait))
-		_ = d.s.AwaitStartupSet(wait)
-		cancel()
+// admit waits until the budget allows fetching r. Responses are not slowed down, because a reader may join them.
+func (d *download) admit(ctx context.Context, n int, r ztoc.Range) {
+	for _, gap := range d.s.Blobs[n].Missing(r) {
+		d.s.svc.Budget.Wait(ctx, gap.Len(), d.budgeted)
 	}
-	return d.fetchRuns(runs)
-}
-
-// probeBackups finds out whether this root started so late that its backup seeds have taken over.
-func (d *download) probeBackups(r planner.Run) {
-	s, h := d.s, d.s.Blobs[r.Blob]
-	_, piece := s.Plan.Range(r.First)
-	if h.Have(piece) {
-		return
-	}
-
-	// Give up quickly on a silent node. A busy one may be checking access, and could save a whole run.
-	quick, busy := s.node.Timeout/15, s.node.Timeout/3
-	p := make([]byte, piece.Len())
-	for _, i := range s.Plan.Deputies(s.Plan.Tree(r.First)) {
-		for began := time.Now(); ; time.Sleep(quick / 10) {
-			ctx, cancel := context.WithTimeout(d.ctx, quick)
-			err := s.node.Client.Read(ctx, s.Plan.Nodes[i], s.Hello, h.Ref.Digest, p, piece.Start)
-			cancel()
-			if err == nil {
-				s.log.Info("started late: peers already have this node's share")
-				s.startedLate.Store(true)
-				return
-			}
-			if !errors.Is(err, peer.ErrBusy) || time.Since(began) > busy {
-				break
-			}
-		}
-	}
-}
-
-// fetchRuns fetches runs nearly in sequence, because layers are decompressed and hashed in order as they arrive.
-func (d *download) fetchRuns(runs []planner.Run) error {
-	g, ctx := errgroup.WithContext(d.ctx)
-	g.SetLimit(runsInFlight)
-	for _, run := range runs {
-		running, done := context.WithCancel(ctx)
-		g.Go(func() error {
-			defer done()
-			return d.fetch(ctx, run.Blob, run.Range)
-		})
-		if r := run.Range; len(d.s.Plan.Seeds()) >= fewSeeds {
-			_ = d.s.Blobs[run.Blob].Wait(running, ztoc.Range{Start: r.Start, End: max(r.Start, r.End-runOverlap)})
-		}
-	}
-	return g.Wait()
 }
 
 func (d *download) fetch(ctx context.Context, n int, r ztoc.Range) error {
@@ -245,6 +173,7 @@ func (d *download) assign(tree int) {
 		d.pollUpstream(tree, d.missing)
 		for n, gaps := range d.missing(tree) {
 			for _, r := range gaps {
+				d.admit(d.ctx, n, r)
 				if err := d.fetch(d.ctx, n, r); err != nil {
 					return err
 				}

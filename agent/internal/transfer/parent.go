@@ -22,6 +22,11 @@ var (
 	errNotCached = errors.New("cannot write to the cache")
 )
 
+// backgroundStall is how long a parent may send nothing while nobody is waiting for the download.
+const backgroundStall = time.Minute
+
+const maxIdleReconnects = 2
+
 // A parent is the stream of pieces from one ancestor.
 type parent struct {
 	d                   *download
@@ -30,13 +35,14 @@ type parent struct {
 	received, requested atomic.Int64 // bytes
 
 	// Guarded by download.mu.
-	trees   map[int]bool
-	pending []int        // trees not yet requested
-	stream  *peer.Stream // nil until connected
-	abort   context.CancelCauseFunc
-	pace    planner.Feed
-	waited  time.Duration // see chargeWait
-	checked int64         // received at the last check
+	trees    map[int]bool
+	pending  []int        // trees not yet requested
+	stream   *peer.Stream // nil until connected
+	abort    context.CancelCauseFunc
+	pace     planner.Feed
+	waited   time.Duration // see chargeWait
+	advanced time.Time     // when a check last found more
+	checked  int64         // received at the last check
 
 	// Used only by run.
 	open     int // unanswered requests
@@ -60,13 +66,7 @@ func (d *download) subscribe(node, tree int) {
 // run receives until every request is answered. If the parent fails, its trees fail over and the download continues.
 func (p *parent) run() error {
 	d, s := p.d, p.d.s
-	err := p.receive()
-	// Reconnect while that makes progress: a healthy stream is cut when its certificate expires.
-	for got := int64(0); errors.Is(err, peer.ErrTruncated) && p.received.Load() > got && d.ctx.Err() == nil; {
-		got = p.received.Load()
-		p.requestAgain()
-		err = p.receive()
-	}
+	err := p.receiveAll()
 	declined := errors.Is(err, peer.ErrBusy) || errors.Is(err, errDeclined)
 	d.mu.Lock()
 	delete(d.parents, p.node)
@@ -95,6 +95,21 @@ func (p *parent) run() error {
 	return nil
 }
 
+// receiveAll reconnects a stream that was cut, as a healthy one is when its certificate expires. The parent may have
+// had nothing to send until then.
+func (p *parent) receiveAll() error {
+	for idle := 0; ; p.requestAgain() {
+		got := p.received.Load()
+		err := p.receive()
+		if idle++; p.received.Load() > got {
+			idle = 0
+		}
+		if !errors.Is(err, peer.ErrTruncated) || idle > maxIdleReconnects || p.d.ctx.Err() != nil {
+			return err
+		}
+	}
+}
+
 func (p *parent) receive() error {
 	d, s := p.d, p.d.s
 	ctx, cancel := context.WithCancelCause(d.ctx)
@@ -111,7 +126,7 @@ func (p *parent) receive() error {
 	}()
 	s.Progress.PeerRequests.Add(1)
 	d.mu.Lock()
-	p.stream, p.abort, p.pace, p.open = stream, cancel, planner.Feed{}, 0
+	p.stream, p.abort, p.pace, p.open, p.advanced = stream, cancel, planner.Feed{}, 0, time.Now()
 	d.mu.Unlock()
 	for err == nil {
 		if err := p.request(stream); err != nil || p.open == 0 {
@@ -122,6 +137,7 @@ func (p *parent) receive() error {
 		case err != nil:
 		case e.Kind == peer.Bytes:
 			err = p.write(e)
+			s.svc.Budget.Wait(ctx, e.Range.Len(), d.budgeted)
 		case e.Kind == peer.Missing:
 			p.withdrawn(s.Plan.Number(e.Digest), e.Ranges)
 		case e.Kind == peer.Done:
@@ -238,13 +254,23 @@ func (p *parent) refused(err error) error {
 func (d *download) detectStragglers() {
 	var detector planner.Referee
 	for tick := time.Tick(planner.LookEvery); await.Chan(d.ctx, tick) == nil; {
+		budgeted := d.budgeted()
+		if budgeted {
+			detector = planner.Referee{}
+		}
 		d.mu.Lock()
 		now, received := time.Now(), d.s.Progress.Received()
 		d.chargeWait(now, received)
 		var connected []*parent
 		var paces []*planner.Feed
 		for _, p := range d.parents {
-			if p.stream != nil {
+			switch {
+			case p.stream == nil:
+			case budgeted: // so are the parents, whose rates then mean nothing
+				if p.pace = (planner.Feed{}); now.Sub(p.advanced) > backgroundStall {
+					p.abort(fmt.Errorf("%w: nothing for %v", peer.ErrSlow, backgroundStall))
+				}
+			default:
 				p.pace.Bytes, p.pace.Waited = p.stream.Pace()
 				p.pace.Got, p.pace.Wanted = p.received.Load(), p.requested.Load()
 				connected, paces = append(connected, p), append(paces, &p.pace)
@@ -268,7 +294,9 @@ func (d *download) chargeWait(now time.Time, received int64) {
 		if others := received - d.received - (got - p.checked); float64(others) <= average/2*took.Seconds() {
 			p.waited += took
 		}
-		p.checked = got
+		if got > p.checked {
+			p.checked, p.advanced = got, now
+		}
 	}
 	d.checked, d.received = now, received
 }

@@ -2,9 +2,11 @@ package transfer
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -18,45 +20,40 @@ const (
 func (s *Session) Read(ctx context.Context, n int, r ztoc.Range, ahead bool, send func([]byte) error) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
-	fetching, stop := context.WithCancel(ctx)
-	defer stop()
-	alone := r.Len() > readStep && len(s.Plan.Nodes) == 1
-	if alone { // no peer delivers what follows, so make one request instead of one per step
-		wg.Go(func() {
-			defer stop()
-			priority := ztoc.Demand
-			if ahead {
-				priority = ztoc.Prefetch
-				s.awaitDownload(fetching, n, r)
-			}
-			_ = s.chain.Ensure(fetching, s.Blobs[n].Ref, r, priority) // the steps report errors
-		})
-	}
+	fetching, stop := context.WithCancelCause(ctx)
+	defer stop(nil)
+	wg.Go(func() {
+		priority := ztoc.Demand
+		if ahead {
+			priority = ztoc.Prefetch
+			s.awaitDownload(fetching, n, r)
+		}
+		stop(s.fetchMiss(fetching, n, r, priority))
+	})
 	buf := make([]byte, min(readStep, r.Len()))
 	for off := r.Start; off < r.End; off += readStep {
 		p := buf[:min(readStep, r.End-off)]
-		if alone {
-			_ = s.Blobs[n].Wait(fetching, blob.Extent(p, off))
-		} else if ahead {
-			s.awaitDownload(ctx, n, blob.Extent(p, off))
+		err := s.Blobs[n].Wait(fetching, blob.Extent(p, off))
+		if err == nil || errors.Is(err, context.Canceled) || errors.Is(err, fetch.ErrNotKept) {
+			err = s.readAt(ctx, n, p, off)
 		}
-		if err := s.readAt(ctx, n, p, off); err != nil {
-			return err
+		if err == nil {
+			err = send(p)
 		}
-		if err := send(p); err != nil {
+		if err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// readAt handles a cache miss: the cache again, the ancestors in the piece's tree, then layerSources via the chain.
+// readAt reads from the cache or, if that has not kept the bytes, past it.
 func (s *Session) readAt(ctx context.Context, n int, p []byte, off int64) error {
 	h := s.Blobs[n]
 	if h.ReadAt(p, off) == nil {
 		return nil
 	}
-	if s.readFrom(ctx, s.ancestorSources(s.Plan.TreeAt(n, off)), n, p, off) == nil {
+	if s.readFrom(ctx, s.ancestorSources(s.segmentAt(n, blob.Extent(p, off)).tree), n, p, off) == nil {
 		_ = s.chain.Give(h.Ref, p, off) // the reader has its bytes even if the cache is full
 		return nil
 	}
@@ -64,9 +61,13 @@ func (s *Session) readAt(ctx context.Context, n int, p []byte, off int64) error 
 }
 
 // awaitDownload gives a running download time to deliver r. Fetching it separately would cost requests on every node.
+// In the background, only the startup working set arrives soon enough.
 func (s *Session) awaitDownload(ctx context.Context, n int, r ztoc.Range) {
 	for began := time.Now(); s.downloading.Load() && time.Since(began) < readAheadTimeout && ctx.Err() == nil; {
-		turn, cancel := context.WithTimeout(ctx, time.Second)
+		if s.Background() && !s.inStartupSet(n, r) {
+			return
+		}
+		turn, cancel := context.WithTimeout(ctx, blob.PollInterval)
 		err := s.Blobs[n].Wait(turn, r)
 		cancel()
 		if err == nil {

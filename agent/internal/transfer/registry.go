@@ -33,10 +33,21 @@ type registry struct {
 	s        *Session
 	down     atomic.Bool // a request failed, and nothing has arrived since
 	throttle throttle
+	link     *fetch.Link
 
 	mu     sync.Mutex
 	repo   origin.Repository
 	secret map[string]string // that repo was opened with
+}
+
+// link returns the estimate for a registry, which jobs share for an hour.
+func (v *Service) link(host string) *fetch.Link {
+	l, ok := v.links.Get(host)
+	if !ok {
+		l = new(fetch.Link)
+		v.links.Put(host, l, time.Hour)
+	}
+	return l
 }
 
 // Repository opens the job's repository with the user's current credentials.
@@ -101,12 +112,17 @@ func (g *registry) source(f *flight) ranges.Source {
 			b.release()
 			return nil, err
 		}
+		b.size, b.responded = r.Len(), time.Now()
+		g.link.Responded(b.responded.Sub(began))
 		return b, nil
 	}}
 }
 
 // throttleSeeds holds back all seeds' prefetch until ctx ends.
 func (g *registry) throttleSeeds(ctx context.Context) {
+	if g.link.RoundTrip() >= ztoc.PieceSize { // a miss costs mostly latency, which an idle link does not shorten
+		return
+	}
 	hold := func(d time.Duration) {
 		g.throttle.hold(d)
 		g.s.notify(peer.Note{Kind: peer.NoteReader, For: d}, g.s.Plan.Seeds()...)
@@ -127,6 +143,9 @@ type registryBody struct {
 	left     ztoc.Range
 	recorded int64 // pieces up to this offset
 	release  func()
+
+	size      int64
+	responded time.Time
 }
 
 func (b *registryBody) observe(began time.Time, err error) {
@@ -148,6 +167,9 @@ func (b *registryBody) Read(p []byte) (int, error) {
 	n, err := b.body.Read(p)
 	if b.left.Start += int64(n); n > 0 {
 		s.registry.down.Store(false)
+		if b.left.Empty() {
+			s.registry.link.Transferred(b.size, time.Since(b.responded))
+		}
 	}
 	b.observe(began, err)
 	for b.flight != nil && b.recorded < b.left.Start {

@@ -9,7 +9,6 @@ import (
 
 	"github.com/muster-hpc/muster/agent/internal/authz"
 	"github.com/muster-hpc/muster/agent/internal/blob"
-	"github.com/muster-hpc/muster/agent/internal/telemetry"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
@@ -18,11 +17,14 @@ import (
 // maxProxied bounds the bytes that a peer can make this node fetch with one request.
 const maxProxied = 4 << 20
 
+// smallBlob is the size up to which a blob is served outside the budget: mounts wait for indexes and small layers.
+const smallBlob = 16 << 20
+
 // Open implements peer.Source. It serves any cached blob that the peer is authorized for. Missing pieces are promised
 // only within a shared plan, to a node that comes later in the piece's tree, so waits cannot form a cycle.
 func (v *Service) Open(ctx context.Context, from peer.Asker, d ztoc.Digest) (peer.Blob, error) {
 	s, _ := v.find(from.Plan)
-	if s == nil && from.Priority == ztoc.Prefetch {
+	if s == nil && from.Priority == ztoc.Prefetch && !v.holds(d) {
 		s = v.Await(ctx, from.Plan)
 	}
 	b, err := v.open(ctx, from, s, d)
@@ -34,8 +36,22 @@ func (v *Service) Open(ctx context.Context, from peer.Asker, d ztoc.Digest) (pee
 	return b, err
 }
 
+// holds reports whether this node can serve a blob as a holder, without waiting for a plan that it may not be part of.
+func (v *Service) holds(d ztoc.Digest) bool {
+	ref, ok := v.Cache.Find(d)
+	if !ok || !v.Serves("") {
+		return false
+	}
+	h, err := v.Cache.Open(ref)
+	if err != nil {
+		return false
+	}
+	defer h.Close()
+	return h.Complete()
+}
+
 func (v *Service) open(ctx context.Context, from peer.Asker, s *Session, d ztoc.Digest) (_ peer.Blob, err error) {
-	b := &upload{log: v.Node.Log, s: s, n: -1, prefetch: from.Priority == ztoc.Prefetch}
+	b := &upload{svc: v, plan: from.Plan, s: s, n: -1, prefetch: from.Priority == ztoc.Prefetch}
 	var job string
 	var access *authz.Job
 	if s != nil {
@@ -69,7 +85,8 @@ func (v *Service) open(ctx context.Context, from peer.Asker, s *Session, d ztoc.
 // An upload is a blob that a peer reads. It implements peer.Blob.
 type upload struct {
 	*blob.Handle
-	log      *telemetry.Log
+	svc      *Service
+	plan     string
 	s        *Session // nil without a shared plan
 	n, to    int      // blob and peer in the plan; n is -1 for other blobs
 	prefetch bool
@@ -110,20 +127,27 @@ func (b *upload) Bring(r ztoc.Range) {
 	b.fetching.Store(true)
 	go func() {
 		defer close(done)
-		_ = s.chain.Ensure(ctx, b.Ref, r, ztoc.Demand) // the peer sees what is missing
+		_ = s.fetchFor(ctx, b.to, b.n, r) // the peer sees what is missing
 		b.fetching.Store(false)
 		b.Notify(r)
 	}()
 }
 
 func (b *upload) ReadAt(p []byte, off int64) error {
+	s := b.s
+	if s == nil {
+		s, _ = b.svc.find(b.plan) // the job may have started here since
+	}
+	if s == nil && b.prefetch && b.Ref.Size > smallBlob { // within a job, the receivers set the pace
+		b.svc.Budget.Wait(context.Background(), int64(len(p)), b.svc.Busy)
+	}
 	if err := b.Handle.ReadAt(p, off); err != nil {
 		return err
 	}
-	if b.s != nil {
-		b.s.Progress.Sent.Add(int64(len(p)))
+	if s != nil {
+		s.Progress.Sent.Add(int64(len(p)))
 	}
-	b.log.SentBytes.Add(float64(len(p)))
+	b.svc.Node.Log.SentBytes.Add(float64(len(p)))
 	return nil
 }
 

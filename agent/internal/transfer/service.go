@@ -1,10 +1,10 @@
 // Package transfer moves a job's blobs into the local cache and serves them to peers. A Session follows one plan:
 //
 //  1. The root of each distribution tree fetches its pieces in long range requests; every other node has one stream
-//     per parent (download.go, parent.go). What arrives is cached and forwarded at once (serve.go).
+//     per parent (seed.go, parent.go). What arrives is cached and forwarded at once (serve.go).
 //  2. A slow, unreachable or faulty parent is excluded for the rest of the job. The next ancestor takes over, and in
 //     the end the registry. A node that enough children find slow stops seeding (seeding.go).
-//  3. A mount's cache miss is fetched at once, ahead of the plan (read.go).
+//  3. A mount's cache miss travels up a tree at once, ahead of the plan (read.go, miss.go).
 //  4. Each layer is hashed as it arrives. Corrupt pieces are traced to their source and replaced (repair.go).
 //
 // sources.go says where a range is looked for when no parent stream delivers it. A byte may leave the registry more
@@ -16,10 +16,12 @@ import (
 	"sync"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/authz"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/backoff"
 	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/internal/budget"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -36,6 +38,8 @@ type Options struct {
 	Backoff    *backoff.Table
 	Repository func(ref string, secret map[string]string) (origin.Repository, error)
 	Serves     func(job string) bool // whether to accept prefetch streams now, for a job or for none
+	Busy       func() bool           // whether tasks run on this node
+	Budget     *budget.Budget        // for background work meanwhile
 	Requests   int                   // concurrent registry requests per job
 	RetryFor   time.Duration         // how long a failing registry is retried
 	PlanWait   time.Duration         // how long a request for an unknown plan waits for it
@@ -44,7 +48,9 @@ type Options struct {
 // A Service holds a node's sessions and answers its peers.
 type Service struct {
 	Options
-	ignored memo.Map[string, bool] // IDs of plans that this node will never follow
+	ignored memo.Map[string, bool]        // IDs of plans that this node will never follow
+	links   memo.Map[string, *fetch.Link] // by registry
+	relayed sync.Map                      // peer name → *atomic.Int32: see relay
 
 	mu       sync.Mutex
 	sessions map[string]*Session // by plan ID

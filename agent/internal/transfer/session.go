@@ -35,6 +35,7 @@ type Job struct {
 	Progress   *progress.Tracker
 	Accepted   bool                   // see authz.NewJob
 	Request    func() resolve.Request // may change: a plan can arrive before the user's credentials
+	Background func() bool            // whether tasks run on this node and nobody is waiting for the operation
 	Regenerate func(context.Context, resolve.Request, ztoc.Digest) ([]byte, error)
 }
 
@@ -58,6 +59,10 @@ type Session struct {
 	pieces   pieceSources
 	repairs  []*repair // by blob
 	seeding  seeding
+	misses   *misses
+
+	holderRates sync.Map // route → *rateMeter
+	holderTurn  atomic.Uint32
 
 	downloading atomic.Bool
 	startedLate atomic.Bool // backup seeds have already fetched part of this node's share
@@ -76,7 +81,7 @@ func (v *Service) NewSession(ctx context.Context, j Job, generated resolve.Gener
 	}
 	s.Hello = peer.Hello{Plan: p.ID, Rank: p.Me, Priority: ztoc.Prefetch, Grant: p.Token}
 	s.client = &ranges.Client{Node: v.Node, Hello: s.Hello, Health: v.Node.Health.Scope(), Progress: j.Progress}
-	s.registry = &registry{s: s}
+	s.registry, s.misses = &registry{s: s, link: v.link(authz.RegistryOf(p.Spec.Image))}, newMisses()
 	s.holders = sync.OnceValue(func() map[ztoc.Digest][]peer.Host { return v.Node.Holders(ctx, p.Digests...) })
 	s.pieces = pieceSources{from: map[planner.Piece]int{}, partial: map[planner.Piece]int64{}}
 	s.seeding = seeding{stopped: make(chan struct{}), reports: map[int]bool{}}
@@ -131,9 +136,7 @@ func (s *Session) closeBlobs() {
 // Register takes the session's leases and makes it visible to peers. Flush the Authorizer before downloading.
 func (s *Session) Register(generated resolve.Generated) {
 	s.Access.Begin(generated)
-	for _, n := range s.Plan.Layers {
-		s.Progress.Cached.Add(s.Blobs[n].Present())
-	}
+	s.Progress.Cached.Add(s.Present())
 	s.Progress.FromRegistry.Add(s.Plan.FileBytes) // resolving a file is what cached it
 	s.Progress.Cached.Store(max(0, s.Progress.Cached.Load()-s.Plan.FileBytes))
 	s.svc.mu.Lock()
@@ -166,6 +169,24 @@ func (s *Session) Complete() bool {
 	return !slices.ContainsFunc(s.Plan.Layers, func(n int) bool { return !s.Blobs[n].Complete() })
 }
 
+// Present returns the cached bytes of all layers.
+func (s *Session) Present() (bytes int64) {
+	for _, n := range s.Plan.Layers {
+		bytes += s.Blobs[n].Present()
+	}
+	return bytes
+}
+
+// inStartupSet reports whether most of r belongs to the startup working set.
+func (s *Session) inStartupSet(n int, r ztoc.Range) bool {
+	in, _ := split([]ztoc.Range{r}, s.Plan.Spec.Blobs[n].First)
+	var bytes int64
+	for _, part := range in {
+		bytes += part.Len()
+	}
+	return 2*bytes > r.Len()
+}
+
 // AwaitStartupSet waits until the startup working set is cached.
 func (s *Session) AwaitStartupSet(ctx context.Context) error {
 	for n, b := range s.Plan.Spec.Blobs {
@@ -180,7 +201,7 @@ func (s *Session) AwaitStartupSet(ctx context.Context) error {
 
 // SendPlan starts the job on a node that does not know it yet.
 func (s *Session) SendPlan(ctx context.Context, node int) error {
-	_, err := peer.Ask(ctx, s.node.Client, s.Plan.Nodes[node], peer.Begin, s.Plan.Encoded)
+	_, err := cluster.Ask(ctx, s.node, s.Plan.Nodes[node], peer.Begin, s.Plan.Encoded)
 	return err
 }
 

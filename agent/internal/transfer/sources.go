@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"slices"
 	"sync/atomic"
 
@@ -17,6 +18,7 @@ import (
 
 const (
 	maxUpstream   = 16 // nodes at the top of a tree that are asked for a missing piece
+	maxSampled    = 16 // further nodes, different ones at each attempt
 	maxProxies    = 3  // seeds that are asked to fetch what this node cannot
 	proxyTimeouts = 3  // a reader waits this many short timeouts for a root that fetches on its behalf
 )
@@ -38,7 +40,7 @@ func (s *Session) open(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.Rea
 			if s.seeding.delegates(ctx) {
 				return s.cached(s.upstream(s.Plan.TreeAt(n, r.Start))...)
 			}
-			return s.anyPeer(n, r)
+			return append(s.client.Cached(s.holders()[d]...), s.anyPeer(n, r)...)
 		},
 	})
 	if err != nil {
@@ -71,7 +73,10 @@ func (s *Session) layerSources(ctx context.Context, n int, r ztoc.Range, f *flig
 			return list
 		}
 	}
-	list = append(list, s.client.Cached(s.holders()[b.Digest]...)...)
+	fast, slow := s.holderSources(ctx, n, r)
+	if list = append(list, fast...); !s.node.IsSeed() || s.registry.down.Load() {
+		list = append(list, slow...)
+	}
 	if s.Request().File() != "" { // the resolver has read all of it
 		list = append(list, s.cached(s.named(s.Plan.Resolvers)...)...)
 	} else if b.Size < image.WholeBelow && b.Ztoc != "" { // the resolver pulled it, unless the image came with an index
@@ -88,33 +93,20 @@ func (s *Session) layerSources(ctx context.Context, n int, r ztoc.Range, f *flig
 	return append(list, s.registry.source(f))
 }
 
-// ancestorSources lists where to get a range that a reader is waiting for. The tree's root comes first and fetches it
-// if necessary, so that it leaves the registry only once.
-func (s *Session) ancestorSources(tree int) (list []ranges.Source) {
-	for _, i := range s.Plan.Ancestors(tree, s.Plan.Me) {
-		switch {
-		case s.abandoned.Load() || s.Is(i, cluster.Excluded, cluster.Unresponsive):
-		case i == s.Plan.Root(tree):
-			list = slices.Insert(list, 0, s.client.Proxy(s.Plan.Nodes[i], proxyTimeouts*s.node.Timeout))
-		default:
-			list = append(list, s.cached(i)...)
-		}
-	}
-	return list
-}
-
-// anyPeer lists all other nodes of the job, the excluded ones last. If the registry fails here, other seeds are then
-// asked to fetch the range: a restarted agent, for example, has lost the user's credentials.
+// anyPeer lists the top of the tree and a sample of other nodes, the excluded ones last. If the registry fails here,
+// other seeds are then asked to fetch the range: a restarted agent, for example, has lost the user's credentials.
 func (s *Session) anyPeer(n int, r ztoc.Range) []ranges.Source {
-	var healthy, excluded []int
-	for i := range s.Plan.Nodes {
-		if s.Is(i, cluster.Excluded) {
+	nodes := s.upstream(s.Plan.TreeAt(n, r.Start))
+	size, first := len(s.Plan.Nodes), rand.IntN(len(s.Plan.Nodes))
+	var excluded []int
+	for k := range min(size, maxSampled) {
+		if i := (first + k) % size; s.Is(i, cluster.Excluded) {
 			excluded = append(excluded, i)
-		} else if i != s.Plan.Me {
-			healthy = append(healthy, i)
+		} else if i != s.Plan.Me && !slices.Contains(nodes, i) {
+			nodes = append(nodes, i)
 		}
 	}
-	list := s.cached(append(healthy, excluded...)...)
+	list := s.cached(append(nodes, excluded...)...)
 	if s.registry.down.Load() {
 		seeds := s.usable(append(s.Plan.Seeds(), s.Plan.Deputies(s.Plan.TreeAt(n, r.Start))...))
 		for _, i := range seeds[:min(len(seeds), maxProxies)] {

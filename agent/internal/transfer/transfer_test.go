@@ -2,11 +2,13 @@ package transfer
 
 import (
 	"context"
+	"io"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/progress"
 	"github.com/muster-hpc/muster/agent/internal/wiretest"
 )
@@ -74,4 +76,52 @@ func TestWait(t *testing.T) {
 func TestWire(t *testing.T) {
 	wiretest.RPC(t, sampleRPC)
 	wiretest.RPC(t, hashesRPC)
+}
+
+func TestWindow(t *testing.T) {
+	const far = 50 * time.Millisecond
+	for name, tc := range map[string]struct {
+		latency               time.Duration
+		rate, run             int64
+		seeds, requests, want int
+	}{
+		"nearby":       {time.Millisecond, 500e6, 8 << 20, 2, 8, 2},
+		"distant":      {far, 60e6, 8 << 20, 2, 8, 6},
+		"slow link":    {far, 2e6, 8 << 20, 2, 8, 2},
+		"short runs":   {far, 2e6, 64 << 10, 2, 8, 6},
+		"many seeds":   {far, 60e6, 8 << 20, 16, 8, 4},
+		"few requests": {far, 60e6, 8 << 20, 2, 4, 3},
+	} {
+		var link fetch.Link
+		for range 3 {
+			link.Responded(tc.latency)
+			link.Transferred(tc.rate, time.Second)
+		}
+		if got := window(&link, tc.run, tc.seeds, tc.requests); got != tc.want {
+			t.Errorf("%s: %d requests in flight, want %d", name, got, tc.want)
+		}
+	}
+}
+
+// A steadyBody delivers so many bytes per second.
+type steadyBody time.Duration
+
+func (rate steadyBody) Read(p []byte) (int, error) {
+	time.Sleep(time.Duration(len(p)) * time.Second / time.Duration(rate))
+	return len(p), nil
+}
+
+func TestSlowHolderIsLeft(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		registry := func() float64 { return 2e6 }
+		for rate, slow := range map[steadyBody]bool{1e6: true, 3e6: false} {
+			b := &meteredBody{ReadCloser: io.NopCloser(rate), meter: new(rateMeter), needed: registry}
+			if n, _ := io.CopyN(io.Discard, b, 30e6); slow && n > 4e6 || !slow && n != 30e6 || b.meter.below(registry) != slow {
+				t.Errorf("took %d bytes from a holder with %d bytes/s", n, rate)
+			}
+			if time.Sleep(rateTTL); b.meter.below(registry) {
+				t.Error("the holder gets no second chance")
+			}
+		}
+	})
 }

@@ -41,6 +41,9 @@ func (c *Config) check() error {
 			return fmt.Errorf("%q is not a pattern: %w", p, err)
 		}
 	}
+	if c.Agent.BusyCPU < 1 || c.Agent.BusyCPU > 100 || c.Agent.BusyBandwidth < 4<<20 {
+		return fmt.Errorf("agent.busy-cpu must be from 1 to 100, and agent.busy-bandwidth at least 4MiB")
+	}
 	if c.Agent.Drain < 0 || c.Agent.Requests < 1 || c.Cluster.Hosts < 0 {
 		return fmt.Errorf("agent.requests must be positive; agent.drain and cluster.hosts must not be negative")
 	}

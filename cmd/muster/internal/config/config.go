@@ -63,8 +63,10 @@ type Config struct {
 		Requests int           `mapstructure:"requests" help:"concurrent registry requests per staging operation on this node"`
 		Spare    time.Duration `mapstructure:"spare" help:"how long to keep an idle mount for the same user's next job; 0: disabled"`
 		// FetchOn and ServeOthers decide how much a running job has its node for itself.
-		FetchOn     bool `mapstructure:"fetch-on" help:"continue background fetching while a job's tasks run on this node"`
-		ServeOthers bool `mapstructure:"serve-others" help:"serve the nodes of other jobs while a job's tasks run on this node"`
+		FetchOn       bool `mapstructure:"fetch-on" help:"continue background fetching while a job's tasks run on this node"`
+		ServeOthers   bool `mapstructure:"serve-others" help:"serve the nodes of other jobs while a job's tasks run on this node"`
+		BusyCPU       int  `mapstructure:"busy-cpu" help:"percent of all cores, besides idle time, for background work while tasks run"`
+		BusyBandwidth Size `mapstructure:"busy-bandwidth" help:"disk and network bytes per second for background work while tasks run"`
 	} `mapstructure:"agent"`
 	Network struct {
 		Control    string   `mapstructure:"control" help:"address, network (CIDR) or interface for gossip; default: that of the default route"`
@@ -124,7 +126,9 @@ func Default() Config {
 		c.Agent.RegistryNetworks = append(c.Agent.RegistryNetworks, n.String())
 	}
 	c.Agent.Drain = 20 * time.Second
-	c.Agent.Requests = 4
+	c.Agent.Requests = 8
+	c.Agent.FetchOn, c.Agent.ServeOthers = true, true
+	c.Agent.BusyCPU, c.Agent.BusyBandwidth = 1, 1e9
 	c.Hooks.Jobs = "/run/muster/jobs"
 	c.Hooks.Deadline = 10 * time.Second
 	c.Hooks.Patience = 15 * time.Minute

@@ -36,6 +36,9 @@ func (d *Daemon) agentOptions() (agent.Options, error) {
 		Patience:    cfg.Origin.Patience,
 		Prestage:    cfg.Prestage,
 
+		BusyCPU:       cfg.Agent.BusyCPU,
+		BusyBandwidth: int64(cfg.Agent.BusyBandwidth),
+
 		SpanSize: int64(cfg.Index.SpanSize),
 		NoIndex:  !cfg.Index.Use,
 		Trust:    agent.Trust(cfg.Index.Trust),

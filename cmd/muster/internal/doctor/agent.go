@@ -80,6 +80,16 @@ func (d *doctor) network() {
 	d.ok("network", "other agents reach this one at %s", addr)
 }
 
+func (d *doctor) backgroundWork() {
+	const remedy = "remove the setting; agent.busy-cpu and agent.busy-bandwidth protect running jobs"
+	if !d.Config.Agent.FetchOn {
+		d.add(warn, "background", remedy, "agent.fetch-on is false: jobs depend on the registry for as long as they run")
+	}
+	if !d.Config.Agent.ServeOthers {
+		d.add(warn, "background", remedy, "agent.serve-others is false: other jobs pull from the registry while this node is busy")
+	}
+}
+
 func (d *doctor) agent(ctx context.Context) {
 	const start = "systemctl enable --now muster-agent, and see 'journalctl -u muster-agent'"
 	ctx, cancel := context.WithTimeout(ctx, agentTimeout)

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 )
 
 func TestClocksApart(t *testing.T) {
@@ -25,5 +26,18 @@ func TestClocksApart(t *testing.T) {
 		if !strings.HasPrefix(got, level) || !strings.Contains(got, text) || want == "" && got != "" {
 			t.Errorf("%v: %q, want %q", clocks, got, want)
 		}
+	}
+}
+
+func TestBackgroundWork(t *testing.T) {
+	var d doctor
+	cfg := config.Default()
+	d.Config = &cfg
+	if d.backgroundWork(); len(d.report) > 0 {
+		t.Errorf("by default: %v", d.report)
+	}
+	d.Config.Agent.FetchOn, d.Config.Agent.ServeOthers = false, false
+	if d.backgroundWork(); len(d.report) != 2 || d.report[0].Level != warn || d.report[1].Level != warn {
+		t.Errorf("both disabled: %v", d.report)
 	}
 }

@@ -76,6 +76,7 @@ func Run(ctx context.Context, o Options) Report {
 	if d.expectsAgent() {
 		d.certificate()
 		d.network()
+		d.backgroundWork()
 		d.agent(ctx)
 	} else {
 		d.add(note, "agent", "run 'muster setup node' if jobs are to use images here",

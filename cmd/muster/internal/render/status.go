@@ -39,6 +39,11 @@ func Status(w io.Writer, s control.Status) {
 			100*float64(j.State.Present)/float64(max(j.State.Total, 1)), len(j.Hosts), j.UID, j.State.Mount)
 	}
 	_ = tw.Flush()
+	for _, j := range s.Jobs {
+		if at, ok := j.State.At(control.PointReady + string(control.Complete)); ok {
+			fmt.Fprintf(w, "job %s: %s was complete after %.1f s and no longer needs the registry\n", j.Job, j.Image, at.Seconds())
+		}
+	}
 }
 
 // Cluster prints one row per node, and totals.

@@ -1,0 +1,149 @@
+package agent_test
+
+import (
+	"archive/tar"
+	"bytes"
+	"io"
+	"os"
+	"path/filepath"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/tests/registry"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// markBusy reports a job's tasks as running on the nodes.
+func (w *world) markBusy(job string, nodes ...*node) {
+	w.t.Helper()
+	for _, n := range nodes {
+		if err := n.client.Tasks(w.t.Context(), control.TasksRequest{Job: job, Running: true}); err != nil {
+			w.t.Fatal(err)
+		}
+	}
+}
+
+func TestImageCompletesBesideTasks(t *testing.T) {
+	const size = 12 << 20
+	w := newWorld(t, size)
+	w.index()
+	nodes := w.swarm(3, func(_ int, o *agent.Options) {
+		o.FetchOn, o.ServeOthers, o.Mounts = true, true, filepath.Join(w.dir, "mounts", o.Name)
+	})
+	w.markBusy("job", nodes...)
+	w.proxy.SetRate(512 << 10)
+	r := w.stage(nodes[0], 3, func(q *control.StageRequest) { q.Job, q.Ready, q.NoMount = "job", control.Mounted, false })
+	defer w.unstage(nodes[0], "job")
+	if r.Failed > 0 || r.Bytes.Origin >= w.size {
+		t.Fatalf("not mounted lazily: %+v", r)
+	}
+	w.proxy.SetRate(0)
+	for _, n := range nodes {
+		w.until(func() bool { return w.jobs(n)[0].State.Ready == control.Complete })
+		s := w.jobs(n)[0].State
+		if _, ok := s.At(control.PointReady + string(control.Complete)); !ok || s.Present != s.Total {
+			t.Errorf("status of %s: %+v", n.name, s)
+		}
+	}
+	if err := w.proxy.Down(); err != nil {
+		t.Fatal(err)
+	}
+	content, err := layer(t, 1, size).Uncompressed()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer content.Close()
+	for archive := tar.NewReader(content); ; {
+		file, err := archive.Next()
+		if err == io.EOF {
+			return
+		} else if err != nil {
+			t.Fatal(err)
+		}
+		want, _ := io.ReadAll(archive)
+		for _, h := range r.Hosts {
+			if got, err := os.ReadFile(filepath.Join(h.Mount, file.Name)); err != nil || !bytes.Equal(got, want) {
+				t.Fatalf("%s on %s differs: %v", file.Name, h.Host, err)
+			}
+		}
+	}
+}
+
+func TestBusyHolder(t *testing.T) {
+	for name, tc := range map[string]struct {
+		size           int
+		serves         bool
+		bandwidth      int64
+		peer, registry bool // where the layer comes from
+	}{
+		"serves":    {12 << 20, true, 0, true, false},
+		"opted out": {12 << 20, false, 0, false, true},
+		"too slow":  {48 << 20, true, 4 << 20, true, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t, tc.size)
+			nodes := w.mirrors(2, func(_ int, o *agent.Options) {
+				o.FetchOn, o.ServeOthers, o.BusyBandwidth = true, tc.serves, tc.bandwidth
+			})
+			stage := func(n *node) control.Sources {
+				r := w.stage(n, 1, func(q *control.StageRequest) { q.Job, q.Hosts = n.name, []string{n.name + "=" + n.agent.Addr()} })
+				w.verify(n)
+				return r.Bytes
+			}
+			stage(nodes[0])
+			w.markBusy(nodes[0].name, nodes[0])
+			w.until(func() bool { return nodes[1].agent.Holders(t.Context(), w.layers[0].Digest) == 1 })
+			if got := stage(nodes[1]); got.Peer > 0 != tc.peer || got.Origin > 0 != tc.registry {
+				t.Errorf("%d bytes from the holder, %d from the registry", got.Peer, got.Origin)
+			}
+		})
+	}
+}
+
+// When all nodes miss the same range, it leaves the registry in one request and each node serves only its children.
+func TestMissesTravelUpTheTree(t *testing.T) {
+	const size = 32
+	w := newWorld(t, 12<<20)
+	nodes := w.swarm(size, func(_ int, o *agent.Options) {
+		o.Seed = func(name string) bool { return name == "n0" }
+		o.Peer.Stall, o.Drain = time.Minute, time.Millisecond
+	})
+	w.markBusy("other", nodes...) // without FetchOn, nothing is prefetched
+	var staging, readers sync.WaitGroup
+	t.Cleanup(staging.Wait)
+	staging.Go(func() {
+		_, _ = nodes[0].client.Stage(t.Context(), control.StageRequest{Image: w.image, Job: "7", Hosts: hosts(size), UID: -1, NoMount: true}, nil)
+	})
+	for _, n := range nodes {
+		w.until(func() bool { jobs := w.jobs(n); return len(jobs) == 1 && jobs[0].Plan != "" })
+	}
+	w.proxy.ResetLog()
+	miss, digests := ztoc.Range{Start: 2 << 20, End: 3 << 20}, make([]ztoc.Digest, size)
+	for i, n := range nodes {
+		readers.Go(func() {
+			body, err := n.client.Read(t.Context(), control.ReadRequest{Job: agent.OrderID("7", w.image), Blob: w.layers[0], Range: miss})
+			if err != nil {
+				t.Error(err)
+				return
+			}
+			defer body.Close()
+			got, err := io.ReadAll(body)
+			if digests[i] = ztoc.DigestOf(got); err != nil || int64(len(got)) != miss.Len() {
+				t.Errorf("%s read %d bytes: %v", n.name, len(got), err)
+			}
+		})
+	}
+	readers.Wait()
+	for i, n := range nodes {
+		s := w.jobs(n)[0].State
+		if s.Sent > size/4*miss.Len() || s.Bytes.PeerRequests > 1 || digests[i] != digests[0] {
+			t.Errorf("%s sent %d bytes, made %d requests and read %s", n.name, s.Sent, s.Bytes.PeerRequests, digests[i])
+		}
+	}
+	if got := w.proxy.Count(registry.Match{Kind: registry.Blob}); got != 1 {
+		t.Errorf("%d registry requests", got)
+	}
+}

@@ -1,0 +1,68 @@
+package blob
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"io"
+
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+type paceKey struct{}
+
+// WithPace returns a context under which Reader and Hash call pace before they read n bytes.
+func WithPace(ctx context.Context, pace func(ctx context.Context, n int64)) context.Context {
+	return context.WithValue(ctx, paceKey{}, pace)
+}
+
+// Reader reads the blob from the start, waiting for bytes that have not arrived.
+func (h *Handle) Reader(ctx context.Context) io.Reader { return &reader{ctx: ctx, h: h} }
+
+type reader struct {
+	ctx context.Context
+	h   *Handle
+	off int64
+}
+
+func (r *reader) Read(p []byte) (int, error) {
+	if p = p[:min(int64(len(p)), readStep, r.h.Ref.Size-r.off)]; len(p) == 0 {
+		return 0, io.EOF
+	}
+	if pace, ok := r.ctx.Value(paceKey{}).(func(context.Context, int64)); ok {
+		pace(r.ctx, int64(len(p)))
+	}
+	for next := Extent(p, r.off); ; {
+		if err := r.h.Wait(r.ctx, next); err != nil {
+			return 0, err
+		}
+		if r.off/scanStep != next.End/scanStep { // the disk reads on while the caller computes
+			if ahead := r.h.Whole().Intersect(ztoc.Range{Start: next.End, End: next.End + 2*scanStep}); r.h.Have(ahead) && !ahead.Empty() {
+				r.h.WillNeed(ahead)
+			}
+		}
+		switch err := r.h.ReadAt(p, r.off); {
+		case err == nil:
+			r.off = next.End
+			return len(p), nil
+		case !errors.Is(err, store.ErrAbsent): // a disk error: the next reader fetches the range again
+			r.h.Drop(next)
+			return 0, err
+		case r.ctx.Err() != nil:
+			return 0, r.ctx.Err()
+		}
+	}
+}
+
+// ReadAt waits for any part of the blob. Indexing a squashfs needs it.
+func (r *reader) ReadAt(p []byte, off int64) (int, error) {
+	return io.ReadFull(&reader{r.ctx, r.h, off}, p)
+}
+
+// Hash computes the blob's digest as it arrives.
+func (h *Handle) Hash(ctx context.Context) (ztoc.Digest, error) {
+	sum := sha256.New()
+	_, err := io.CopyBuffer(sum, h.Reader(ctx), make([]byte, readStep))
+	return ztoc.DigestFromSum([sha256.Size]byte(sum.Sum(nil))), err
+}

@@ -1,0 +1,97 @@
+// Package budget limits the agent's background work while jobs run on the node.
+//
+// CPU time is a token bucket: a small share of all cores flows in, plus a multiple of their idle time, and what the
+// process uses flows out. Beside a job that saturates the node only the share remains; otherwise the agent gets most
+// of what the job leaves. Thread priorities cannot do this, because the Go runtime stops all threads together, so a
+// starved one would delay on-demand reads.
+package budget
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/internal/await"
+)
+
+const (
+	step    = 256 << 10              // bytes admitted at once
+	minRate = 4 << 20                // bytes per second that pass in any case, so that images always complete
+	maxWait = 500 * time.Millisecond // in the queue, per step; peers take a longer silence for a failure
+
+	sampleInterval = 50 * time.Millisecond
+	idleGain       = 4 // the agent settles at idleGain/(idleGain+1) of the spare CPU time, or at what it needs
+	// Less idle time than this is a job's own synchronization, which the agent would disturb.
+	minIdleCores, minIdleShare = 0.25, 0.05
+
+	burst   = 250 * time.Millisecond // of all cores, and of the bandwidth
+	maxDebt = 10 * time.Second       // of the share; foreground work is charged too, and should soon be forgotten
+)
+
+// A Budget paces background work. Waiters take turns.
+type Budget struct {
+	share     float64
+	bandwidth int64
+	cpu       meter
+	turn      chan struct{}
+	due       time.Time // when the bytes admitted so far fit the bandwidth; guarded by turn
+
+	mu         sync.Mutex
+	credit     float64 // CPU seconds
+	used, idle float64 // the meter's last readings
+	sampled    time.Time
+}
+
+// New returns a budget of a share (0 to 1) of all cores, and of bytes per second of disk and network traffic.
+func New(share float64, bandwidth int64) *Budget { return newBudget(share, bandwidth, systemMeter()) }
+
+func newBudget(share float64, bandwidth int64, cpu meter) *Budget {
+	return &Budget{share: share, bandwidth: max(bandwidth, minRate), cpu: cpu, turn: make(chan struct{}, 1)}
+}
+
+// Wait delays work on n bytes. It returns early when ctx ends or the budget no longer applies.
+func (b *Budget) Wait(ctx context.Context, n int64, applies func() bool) {
+	for ; n > 0 && ctx.Err() == nil && applies(); n -= step {
+		select {
+		case b.turn <- struct{}{}:
+			if d := b.delay(min(n, step)); d > 0 {
+				_ = await.Sleep(ctx, d)
+			}
+			<-b.turn
+		case <-time.After(maxWait):
+		case <-ctx.Done():
+		}
+	}
+}
+
+func (b *Budget) delay(n int64) time.Duration {
+	if b.Exhausted() {
+		return time.Duration(n) * time.Second / minRate
+	}
+	if earliest := time.Now().Add(-burst); b.due.Before(earliest) {
+		b.due = earliest
+	}
+	b.due = b.due.Add(time.Duration(n) * time.Second / time.Duration(b.bandwidth))
+	return time.Until(b.due)
+}
+
+// Exhausted reports whether the process has used more CPU time than it may.
+func (b *Budget) Exhausted() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	used, cores := b.cpu.used(), b.cpu.cores
+	b.credit, b.used = b.credit-(used-b.used), used
+	if elapsed := time.Since(b.sampled); elapsed >= sampleInterval {
+		idle := b.cpu.idle()
+		b.credit += b.share * cores * elapsed.Seconds()
+		if spare := idle - b.idle; spare > max(minIdleCores, minIdleShare*cores)*elapsed.Seconds() {
+			b.credit += idleGain * spare
+		}
+		if elapsed > maxDebt { // the last readings say nothing about the present
+			b.credit = 0
+		}
+		b.credit = min(max(b.credit, -b.share*cores*maxDebt.Seconds()), cores*burst.Seconds())
+		b.idle, b.sampled = idle, time.Now()
+	}
+	return b.credit < 0
+}

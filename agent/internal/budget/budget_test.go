@@ -1,0 +1,59 @@
+package budget
+
+import (
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+func always() bool { return true }
+
+// One worker, which could move 250 MiB/s on one of eight cores, runs beside a job with a 1 % budget.
+func TestRate(t *testing.T) {
+	for name, tc := range map[string]struct {
+		spare, foreground float64 // cores
+		bandwidth         int64
+		least, most       float64 // MiB/s
+	}{
+		"saturated":         {0, 0, 1 << 30, 19, 21},
+		"nearly saturated":  {0.2, 0, 1 << 30, 19, 21},
+		"one spare core":    {1, 0, 1 << 30, 150, 250},
+		"two spare cores":   {2, 0, 1 << 30, 248, 250},
+		"bandwidth":         {8, 0, 50 << 20, 49, 51},
+		"never starved out": {0, 1, 1 << 30, 3.9, 4.1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				began, used, bytes := time.Now(), 0.0, 0.0
+				b := newBudget(0.01, tc.bandwidth, meter{
+					cores: 8,
+					used:  func() float64 { return used + tc.foreground*time.Since(began).Seconds() },
+					idle:  func() float64 { return tc.spare*time.Since(began).Seconds() - min(1, tc.spare)*used },
+				})
+				for ; time.Since(began) < time.Minute; bytes += step {
+					b.Wait(t.Context(), step, always)
+					time.Sleep(time.Millisecond)
+					used += 0.001
+				}
+				if rate := bytes / (1 << 20) / 60; rate < tc.least || rate > tc.most {
+					t.Errorf("%.1f MiB/s, want %v to %v", rate, tc.least, tc.most)
+				}
+			})
+		})
+	}
+}
+
+func TestWaitsAreBounded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b, began := New(0.01, minRate), time.Now()
+		var wg sync.WaitGroup
+		for range 200 {
+			wg.Go(func() { b.Wait(t.Context(), step, always) })
+		}
+		wg.Go(func() { b.Wait(t.Context(), 1<<40, func() bool { return time.Since(began) < maxWait/2 }) })
+		if wg.Wait(); time.Since(began) > 2*maxWait {
+			t.Errorf("waited %v", time.Since(began))
+		}
+	})
+}

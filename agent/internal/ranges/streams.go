@@ -1,0 +1,91 @@
+package ranges
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// idleTimeout is how long a stream is kept for the next range, which saves a TLS handshake.
+const idleTimeout = time.Second
+
+// A stream is a connection that carries one range after another.
+type stream struct {
+	*peer.Stream
+	pool   *streamPool
+	cancel context.CancelFunc
+	unbind func() bool // from the current range's context
+	want   uint32      // the current range's request
+	reused bool
+}
+
+type streamPool struct {
+	mu   sync.Mutex
+	idle map[*stream]*time.Timer
+}
+
+func (p *streamPool) take(h peer.Host) *stream {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for s, expiry := range p.idle {
+		if s.Host() == h && expiry.Stop() {
+			delete(p.idle, s)
+			s.reused = true
+			return s
+		}
+	}
+	return nil
+}
+
+// release ends the current range, and keeps the stream if all of it was read.
+func (s *stream) release(drained bool) {
+	if !s.unbind() || !drained {
+		s.close()
+		return
+	}
+	p := s.pool
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.idle == nil {
+		p.idle = map[*stream]*time.Timer{}
+	}
+	p.idle[s] = time.AfterFunc(idleTimeout, func() {
+		s.close()
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		delete(p.idle, s)
+	})
+}
+
+func (s *stream) close() {
+	if s.Stream != nil {
+		_ = s.Close()
+	}
+	s.cancel()
+}
+
+// subscribe requests a range on an idle stream or a new one.
+func (c *Client) subscribe(ctx context.Context, h peer.Host, d ztoc.Digest, r ztoc.Range) (_ *stream, err error) {
+	s := c.streams.take(h)
+	if s != nil {
+		s.unbind = context.AfterFunc(ctx, s.cancel)
+	} else {
+		life, cancel := context.WithCancel(context.Background())
+		s = &stream{pool: &c.streams, cancel: cancel, unbind: context.AfterFunc(ctx, cancel)}
+		s.Stream, err = c.Node.Client.Open(life, h, c.Hello)
+	}
+	if err == nil {
+		s.want, err = s.Want(d, []ztoc.Range{r})
+	}
+	if err != nil {
+		if s.release(false); s.reused && ctx.Err() == nil {
+			return c.subscribe(ctx, h, d, r)
+		}
+		return nil, err
+	}
+	c.Progress.PeerRequests.Add(1)
+	return s, nil
+}
