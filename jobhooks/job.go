@@ -24,6 +24,7 @@ type Job struct {
 	Here      string        // this node, empty where the hook runs on none
 	Restarts  int           // how often the job was queued again
 	Array     string        // the array that it is one of: all of them are to have the same image
+	Revision  string        // distinguishes versions of an image file within the job
 }
 
 // Stage is the job's name at the agents: epilogs, which know the ID only, find it again.

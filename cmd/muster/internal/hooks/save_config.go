@@ -35,11 +35,13 @@ func addEnrootConfig(mksquashfs *exec.Cmd, tree, root string) error {
 		}
 	}
 	dir := strings.NewReplacer(`\`, `\\`, `"`, `\"`, `$`, `\$`, "`", "\\`").Replace(cmp.Or(image.WorkingDir, "/"))
-	rc := fmt.Sprintf("cd \"%s\" || exit\n[ $# -gt 0 ] || set --%s\nexec%s \"$@\"\n", dir, shellWords(image.Cmd), shellWords(image.Entrypoint))
+	rc := fmt.Sprintf("cd \"%s\" || exit\n. /etc/rc.local\n[ $# -gt 0 ] || set --%s\nexec%s \"$@\"\n",
+		dir, shellWords(image.Cmd), shellWords(image.Entrypoint))
 	mksquashfs.Env = []string{"ENVIRONMENT=" + env.String(), "RC=" + rc}
 	mksquashfs.Args = append(mksquashfs.Args,
 		"-p", `etc/environment f 644 0 0 printf %s "$ENVIRONMENT"`, "-p", `etc/rc f 644 0 0 printf %s "$RC"`,
-		"-wildcards", "-e", "etc/environment", "etc/rc")
+		"-p", "etc/rc.local f 644 0 0 true", "-p", "etc/fstab f 644 0 0 true", // enroot would apply the distribution's
+		"-wildcards", "-e", "etc/environment", "etc/rc", "etc/rc.local", "etc/fstab")
 	return nil
 }
 

@@ -165,7 +165,7 @@ func (r *Runner) applyVerdict(ctx context.Context, j jobhooks.Job, v jobhooks.Ve
 		}
 	}
 	if fail != 0 {
-		return withCode(fail, errors.New(message))
+		return withCode(fail, errors.New(strings.TrimPrefix(message, "muster: ")))
 	}
 	return nil
 }

@@ -91,6 +91,7 @@ func (r *Runner) slurmStepSettings(s *step, record jobRecord) ([]jobopts.Setting
 		return nil, err
 	}
 	s.InheritedImage = !jobopts.Has(own, "image")
+	s.Reread = r.getenv("MUSTER_JOB_OPTIONS") != "" && !s.InheritedImage // not the step that created the job
 	settings := jobopts.Inherit(job, own)
 	if o, err := jobopts.Parse(settings, s.Dir); err != nil || !o.Pyxis {
 		return settings, err

@@ -33,7 +33,8 @@ func (r *Runner) stageJob(ctx context.Context, j jobhooks.Job, secret map[string
 	ctx, cancel := context.WithTimeout(ctx, deadline)
 	defer cancel()
 	q := control.StageRequest{
-		Job: j.Stage(), Image: j.Image, Hosts: j.Hosts, Ready: j.Ready, UID: int64(j.UID), GID: int64(j.GID), Here: true, Secret: secret,
+		Job: j.Stage(), Image: j.Image, Hosts: j.Hosts, Ready: j.Ready, UID: int64(j.UID), GID: int64(j.GID),
+		Here: true, Secret: secret, Revision: j.Revision,
 	}
 	report, err := c.Stage(ctx, q, func(e control.StageEvent) {
 		for _, h := range e.Hosts {

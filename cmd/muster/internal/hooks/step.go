@@ -25,6 +25,7 @@ type step struct {
 	Env            []string // for the tasks; overrides the image's
 	Tasks          tasks
 	InheritedImage bool // the image is the job's; the step named none
+	Reread         bool // use the image file as it is now, even if the prolog staged it
 	Release        bool // no epilog will run, so the step releases what it staged
 }
 

@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -33,6 +35,22 @@ func isImageFile(image string) bool {
 	return err == nil && ref.File != ""
 }
 
+// fileRevision identifies the current version of an image file, which an earlier step may have replaced. It returns ""
+// for anything else, and leaves reporting errors to the agent.
+func fileRevision(image string) string {
+	ref, _ := origin.ParseReference(image)
+	f, err := os.OpenFile(ref.File, os.O_RDONLY|syscall.O_NONBLOCK, 0) // unlike stat, this revalidates NFS's cache
+	if err != nil {
+		return ""
+	}
+	defer f.Close()
+	st, err := f.Stat()
+	if err != nil {
+		return ""
+	}
+	return fmt.Sprintf("%d-%d", st.Size(), st.ModTime().UnixNano())
+}
+
 // rootTree returns the mounted image of the step's container. If that has a name, it is opened as named.
 func (r *Runner) rootTree(ctx context.Context, s *step, named *namedContainer) (string, error) {
 	mount := func() (string, error) { return r.mountedImage(ctx, s, s.Image) }
@@ -55,16 +73,19 @@ func (r *Runner) mountedImage(ctx context.Context, s *step, image string) (strin
 	if err != nil {
 		return "", fmt.Errorf("image %s: reading the prolog's record: %w", image, err)
 	}
-	if record.Image != image || isImageFile(image) { // an earlier step may have replaced a file
+	j := s.Job
+	j.Image = image
+	if record.Image != image || s.Reread && isImageFile(image) {
 		record = jobRecord{}
+		if image == s.Image {
+			j.Revision = fileRevision(image)
+		}
 	}
 	if record.Error != "" && record.Code != exitUnauthorized { // the job's environment may have other credentials
 		return "", errors.New(strings.TrimPrefix(record.Error, "muster: "))
 	}
 	tree := record.Rootfs
 	if tree == "" {
-		j := s.Job
-		j.Image = image
 		if tree, err = r.stageAsUser(ctx, j, s.Environ); err != nil {
 			return "", err
 		}
