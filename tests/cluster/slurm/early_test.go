@@ -13,13 +13,15 @@ import (
 
 // TestEarly has nodes begin with images before the jobs that want them: on nodes that are busy still, and on one that boots for its job.
 func TestEarly(t *testing.T) {
-	long(t)
-	c := newCluster(t, slurm.Options{
+	onEachSlurm(t, slurm.Options{
 		Nodes: 3, Cloud: 1,
 		Conf: "ResumeProgram=@DIR@/etc/resume\nSuspendProgram=/bin/true\nSuspendTime=3600\nSuspendTimeout=5\nResumeTimeout=300\nSlurmctldParameters=idle_on_node_suspend\n",
 		// A site's own, which starts machines, with the line at its end that install asks for.
 		Files: map[string]string{"resume": "#!/bin/sh\necho \"$1\" >>@DIR@/wanted\n@DIR@/etc/hooks/resume \"$@\" >@DIR@/resume.out 2>&1\n"},
-	})
+	}, testEarly)
+}
+
+func testEarly(c *cluster) {
 	home := c.Users[0].Home
 	// begun waits until a node's agent has begun with a job that nobody has claimed there.
 	begun := func(id string, h *lab.Host) {

@@ -14,8 +14,10 @@ import (
 
 // TestEvents is the policy as a table: what becomes of a job, by what happens and when. All nodes are idle afterwards, with nothing of the job left.
 func TestEvents(t *testing.T) {
-	long(t)
-	c := newCluster(t, slurm.Options{Nodes: 2, Set: map[string]string{"hooks.deadline": "5s"}})
+	onEachSlurm(t, slurm.Options{Nodes: 2, Set: map[string]string{"hooks.deadline": "80s"}}, testEvents)
+}
+
+func testEvents(c *cluster) {
 	home := c.Users[0].Home
 	cancel := func(id string, _ *lab.Host) { c.cancel(id) }
 	requeue := func(id string, _ *lab.Host) {
@@ -60,11 +62,16 @@ func TestEvents(t *testing.T) {
 				"srun sh -c 'echo $SLURM_PROCID >>"+mark+"; read go <"+mark+".go; "+which+"'")
 			began := func() int { b, _ := os.ReadFile(mark); return strings.Count(string(b), "\n") }
 			c.must(c.Await(c.t.Context(), bound, x.phase, func() bool {
-				_, err := os.Lstat(filepath.Join(h.Dir, "jobs", "slurm-"+id))
-				return err == nil && (x.phase == "prolog" || began() == 2)
+				records, _ := filepath.Glob(filepath.Join(c.Dir, "h[12]", "jobs", "slurm-"+id))
+				return len(records) == 2 && (x.phase == "prolog" || began() == 2)
 			}))
 			x.event(id, h)
 			c.until(id, x.want...)
+			if x.phase == "prolog" && x.what == "cancelled" { // they end although Slurm does not signal them
+				c.must(c.Await(c.t.Context(), bound, "early end of both prologs", func() bool {
+					return strings.Count(c.Logs("slurmd.log", 1<<20), "output:muster: job "+id+": it was ended ") == 2
+				}))
+			}
 			c.must(c.OriginHeal())
 			if !h.Running() {
 				defer func() {
@@ -77,6 +84,11 @@ func TestEvents(t *testing.T) {
 				return
 			}
 			if strings.Contains(x.want[0], "PENDING") {
+				// Slurm needs ten seconds for a second start, so by default only the job that muster requeued gets one.
+				if x.what != "agent killed" && os.Getenv("MUSTER_LONG") == "" {
+					c.cancel(id)
+					return
+				}
 				if !h.Running() {
 					c.start(h)
 				}

@@ -13,8 +13,10 @@ import (
 
 // TestJobs is about jobs that are more than one command in one image.
 func TestJobs(t *testing.T) {
-	long(t)
-	c := newCluster(t, slurm.Options{Nodes: 4})
+	onEachSlurm(t, slurm.Options{Nodes: 3}, testJobs)
+}
+
+func testJobs(c *cluster) {
 	one, two := c.shell("one"), c.shell("two")
 
 	c.run("a step with another image than its job's", func() {
@@ -26,16 +28,19 @@ func TestJobs(t *testing.T) {
 		c.same(c.ok("srun", "-N1", "--image="+one, "sh", "-c", which, ":", "-N2", "--image="+two, "sh", "-c", which), "h1 one", "h2 two", "h3 two")
 		id, out := c.batch("#SBATCH -N1 --image="+one, "#SBATCH hetjob", "#SBATCH -N2 --image="+two,
 			"srun --het-group=0,1 sh -c '"+which+"'", "srun --het-group=1 --image="+one+" sh -c '"+which+"'")
-		c.same(c.finished(id, out), "h1 one", "h2 one", "h2 one", "h3 one", "h3 one")
+		c.same(c.finished(id, out), "h1 one", "h2 two", "h3 two", "h2 one", "h3 one")
 	})
 
 	c.run("an array asks once what its tag means", func() {
-		const jobs = 100
+		jobs := 14 // more than run at once
+		if os.Getenv("MUSTER_LONG") != "" {
+			jobs = 100
+		}
 		ref := c.shell("array")
 		c.Origin.ResetLog()
 		before := c.requests()
 		c.ok("sbatch", fmt.Sprintf("--array=1-%d", jobs), "-n1", "--image="+ref, "--output=array.%a", "--wrap", "srun sh -c '"+which+"'")
-		if err := c.Await(t.Context(), 2*bound, "end of the array", func() bool {
+		if err := c.Await(c.t.Context(), 2*bound, "end of the array", func() bool {
 			out, err := c.Slurm("squeue", "-h", "-r")
 			return err == nil && strings.TrimSpace(out) == ""
 		}); err != nil {

@@ -7,30 +7,18 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/muster-hpc/muster/tests/cluster/lab"
 	"github.com/muster-hpc/muster/tests/cluster/slurm"
 )
 
 // TestPolicy has everything go wrong that makes Slurm drain nodes, hold jobs or let them hang when a hook is careless, and looks at what becomes of
 // job and nodes. Each part ends with all nodes idle and nothing left on them.
 func TestPolicy(t *testing.T) {
-	long(t)
-	c := newCluster(t, slurm.Options{Nodes: 4, Conf: "PrologEpilogTimeout=30\n", Set: map[string]string{"hooks.deadline": "5s"}})
+	onEachSlurm(t, slurm.Options{Nodes: 4, Conf: "PrologEpilogTimeout=30\n", Set: map[string]string{"hooks.deadline": "5s"}}, testPolicy)
+}
+
+func testPolicy(c *cluster) {
 	image := c.shell("policy")
 	fresh := func(name string) string { return c.shell(name) } // no node has anything of it
-	prologs := func(id string, nodes ...*lab.Host) {
-		c.t.Helper()
-		if err := c.Await(c.t.Context(), bound, "prologs", func() bool {
-			for _, h := range nodes {
-				if _, err := os.Lstat(filepath.Join(h.Dir, "jobs", "slurm-"+id)); err != nil {
-					return false
-				}
-			}
-			return true
-		}); err != nil {
-			c.t.Fatal(err)
-		}
-	}
 
 	c.run("the registry is silent while the prologs run: the job goes on, its first step waits", func() {
 		ref := fresh("silent")
@@ -63,20 +51,6 @@ func TestPolicy(t *testing.T) {
 		c.cancel(id)
 		c.clean()
 		c.must(c.OriginHeal())
-	})
-
-	c.run("cancelled while the prologs run: these end, although Slurm does not tell them", func() {
-		ref := fresh("cancelled")
-		c.must(c.OriginCut())
-		id, _ := c.batch("#SBATCH -N2 --image="+ref, "srun sh -c '"+which+"'")
-		prologs(id, c.Nodes[:2]...)
-		c.cancel(id)
-		c.clean()
-		c.until(id, "JobState=CANCELLED", "Restarts=0")
-		c.must(c.OriginHeal())
-		if log := c.Logs("slurmd.log", 1<<20); strings.Count(log, "prolog success rc:0 output:muster: job "+id+": it was ended ") != 2 {
-			c.t.Error("prologs have waited for the image of a job that was cancelled")
-		}
 	})
 
 	c.run("a node that cannot mount anything: drained, alone, and the job goes elsewhere", func() {

@@ -20,18 +20,24 @@ func (c *cluster) private() {
 		c.t.Fatal(err)
 	}
 	login := fmt.Sprintf(`{"auths":{%q:{"auth":%q}}}`, lab.OriginAddr, base64.StdEncoding.EncodeToString([]byte("ada:secret")))
+	c.must(os.WriteFile(ada.Home+"/auth.json", []byte(login), 0o644))
+	c.same(c.ok("env", "REGISTRY_AUTH_FILE="+ada.Home+"/auth.json", "srun", "-wh3", "--image="+ref, "sh", "-c", which), "h3 private")
+	id := c.ok("env", "REGISTRY_AUTH_FILE="+ada.Home+"/auth.json", "sbatch", "--parsable", "-wh3", "-oout", "--image="+ref,
+		"--wrap", "srun sh -c '"+which+"'")[0]
+	c.same(c.finished(id, ada.Home+"/out"), "h3 private")
+
 	layout := filepath.Join(c.Dir, "login")
 	c.must(os.Mkdir(layout, 0o755))
 	c.must(images.WriteImage(layout, images.Image{
 		Layers: []images.Blob{images.Layer(images.Dir(".docker"), images.File(".docker/config.json", login))},
 	}))
 	c.must(os.Chmod("/dev/fuse", 0o666)) // as real hosts have it
-	id := strconv.Itoa(ada.ID)
+	uid := strconv.Itoa(ada.ID)
 	for _, h := range []*lab.Host{c.Ctl, c.Nodes[0], c.Nodes[1]} {
 		store := filepath.Join(h.Dir, "ada")
 		c.must(os.Mkdir(store, 0o755))
 		c.must(os.Chown(store, ada.ID, ada.ID))
-		cmd := h.Command("setpriv", "--reuid", id, "--regid", id, "--clear-groups", binary, "--store-dir", store, "mount", "oci:"+layout, ada.Home)
+		cmd := h.Command("setpriv", "--reuid", uid, "--regid", uid, "--clear-groups", binary, "--store-dir", store, "mount", "oci:"+layout, ada.Home)
 		cmd.Env = []string{"PATH=/usr/bin:/bin", "HOME=/"}
 		if out, err := cmd.CombinedOutput(); err != nil {
 			c.t.Fatalf("%s: %v: %s", h.Name, err, out)

@@ -3,6 +3,7 @@ package slurm_test
 import (
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 
 	"github.com/muster-hpc/muster/tests/images"
@@ -20,13 +21,19 @@ func (c *cluster) shell(name string) string {
 // pushWith pushes an image of programs and libraries of this machine, with all that they are linked with, with its own name in /which, and more.
 func (c *cluster) pushWith(name string, more []images.Entry, files ...string) string {
 	c.t.Helper()
+	return c.pushConfigured(name, images.RunConfig{Env: []string{images.PathEnv}, Cmd: []string{"/bin/sh"}}, more, files...)
+}
+
+// pushConfigured is pushWith with another image configuration.
+func (c *cluster) pushConfigured(name string, config images.RunConfig, more []images.Entry, files ...string) string {
+	c.t.Helper()
 	out, err := exec.Command("ldd", files...).Output()
 	if err != nil {
 		c.t.Fatalf("ldd: %v", err)
 	}
 	for f := range strings.FieldsSeq(string(out)) {
 		if strings.HasPrefix(f, "/") && !strings.HasSuffix(f, ":") {
-			files = append(files, f)
+			files = append(files, filepath.Clean(f))
 		}
 	}
 	entries := []images.Entry{images.File("which", name+"\n"), images.Symlink("bin/sh", "dash")}
@@ -50,9 +57,9 @@ func (c *cluster) pushWith(name string, more []images.Entry, files ...string) st
 		entries = append(entries, images.File(strings.TrimPrefix(f, "/"), string(b)).With(0o755, 0, 0))
 	}
 	dir := c.t.TempDir()
-	c.must(images.WriteImage(dir, images.Image{
-		Config: images.RunConfig{Env: []string{images.PathEnv}, Cmd: []string{"/bin/sh"}}, Layers: []images.Blob{images.Layer(entries...)},
-	}))
+	archive := images.Tar(entries...)
+	layer := images.NewLayer("application/vnd.oci.image.layer.v1.tar+gzip", images.GzipStored(archive), archive)
+	c.must(images.WriteImage(dir, images.Image{Config: config, Layers: []images.Blob{layer}}))
 	ref, err := c.Push(c.t.Context(), name, dir)
 	if err != nil {
 		c.t.Fatal(err)

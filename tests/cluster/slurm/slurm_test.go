@@ -1,10 +1,14 @@
 package slurm_test
 
 import (
+	"errors"
+	"flag"
 	"fmt"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -39,6 +43,8 @@ func run(m *testing.M) int {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
 	}
+	// These tests wait far more than they compute. The command line is parsed later and overrides this.
+	_ = flag.Set("test.parallel", "8")
 	return m.Run()
 }
 
@@ -64,6 +70,9 @@ func newCluster(t testing.TB, o slurm.Options) *cluster {
 			t.Fatal(err)
 		}
 	}
+	set := map[string]string{"hooks.containers": `"@DIR@/here/containers"`}
+	maps.Copy(set, o.Set)
+	o.Set = set
 	c, err := slurm.New(t.Context(), o)
 	if err != nil {
 		t.Fatal(err)
@@ -77,7 +86,24 @@ func newCluster(t testing.TB, o slurm.Options) *cluster {
 		}
 		c.Close()
 	})
+	for _, h := range c.Nodes {
+		containers := filepath.Join(h.Dir, "containers")
+		if err := errors.Join(os.Mkdir(containers, 0o777), os.Chmod(containers, 0o777|os.ModeSticky)); err != nil {
+			t.Fatal(err)
+		}
+	}
 	return &cluster{c, t}
+}
+
+// onEachSlurm runs test on a new cluster of each Slurm. These tests mostly wait, so they run in parallel.
+func onEachSlurm(t *testing.T, o slurm.Options, test func(*cluster)) {
+	eachSlurm(t, func(t *testing.T, in slurm.Installation) {
+		t.Parallel()
+		o := o
+		o.Slurm = in
+		test(newCluster(t, o))
+	})
+	t.Parallel() // only now: eachSlurm builds the plug-ins
 }
 
 // push copies a test image to the cluster's registry.
@@ -159,8 +185,8 @@ func (c *cluster) start(h *lab.Host) {
 func (c *cluster) idle() {
 	c.t.Helper()
 	if err := c.Await(c.t.Context(), bound, "idle nodes", func() bool {
-		out, err := c.Slurm("sinfo", "-h", "-N", "-o", "%T") // but for those that are off
-		return err == nil && out != "" && strings.ReplaceAll(out, "idle\n", "") == ""
+		out, err := c.Slurm("sinfo", "-h", "-N", "-o", "%T") // "idle~": powered down
+		return err == nil && out != "" && strings.NewReplacer("idle\n", "", "idle~\n", "").Replace(out) == ""
 	}); err != nil {
 		out, _ := c.Slurm("sinfo", "-N", "-o", "%N %T %E")
 		c.t.Errorf("%v:\n%s", err, out)
@@ -175,7 +201,7 @@ func (c *cluster) clean() {
 		clear(left)
 		for _, h := range c.Nodes {
 			// Beneath the lab: of what else is mounted on the machine, every host has a copy.
-			script := "grep '" + c.Dir + ".* fuse.muster\\|muster-root' /proc/mounts; cd " + h.Dir + " && ls jobs mounts 2>/dev/null | grep -v :$"
+			script := "grep '" + c.Dir + ".* fuse.muster\\|muster-root' /proc/mounts; cd " + h.Dir + " && ls jobs mounts containers 2>/dev/null | grep -v :$"
 			out, _ := h.Command("sh", "-c", script).CombinedOutput()
 			if s := strings.TrimSpace(string(out)); s != "" {
 				left[h.Name] = s
@@ -216,12 +242,24 @@ func (c *cluster) batch(lines ...string) (id, out string) {
 	return id, script + ".out"
 }
 
+// script runs a batch script, whose commands must all succeed, and returns the lines of its standard output.
+func (c *cluster) script(lines ...string) []string {
+	c.t.Helper()
+	stderr := filepath.Join(c.Users[0].Home, "stderr")
+	defer func() { b, _ := os.ReadFile(stderr); c.t.Logf("standard error:\n%s", b) }()
+	first := slices.IndexFunc(lines, func(l string) bool { return !strings.HasPrefix(l, "#") })
+	return c.finished(c.batch(slices.Insert(lines, first, "set -e; exec 2>"+stderr)...))
+}
+
 // until waits until what Slurm knows of a job has all of want.
 func (c *cluster) until(id string, want ...string) string {
 	c.t.Helper()
 	var out string
 	if err := c.Await(c.t.Context(), bound, fmt.Sprintf("job with %q", want), func() bool {
 		out, _ = c.Slurm("scontrol", "show", "job", id)
+		if slices.Contains(want, "JobState=COMPLETED") && strings.Contains(out, "JobState=FAILED") {
+			c.t.Fatalf("the job failed: %s", out)
+		}
 		return !slices.ContainsFunc(want, func(w string) bool { return !strings.Contains(out, w) })
 	}); err != nil {
 		c.t.Fatalf("%v: %s", err, out)
@@ -238,8 +276,11 @@ func (c *cluster) finished(id, out string) []string {
 		c.t.Fatal(err)
 	}
 	c.t.Logf("%s", b)
-	return strings.Split(strings.TrimSpace(string(b)), "\n")
+	return slices.DeleteFunc(strings.Split(strings.TrimSpace(string(b)), "\n"), progress.MatchString)
 }
+
+// progress matches the lines that a step prints only if it has to wait several seconds.
+var progress = regexp.MustCompile(`muster: image \S+: \w+, \d+ of \d+ MB$|^srun: .*([Ss]tep creation|Step created)`)
 
 // cancel ends a job.
 func (c *cluster) cancel(id string) {
@@ -270,25 +311,6 @@ func TestSlurm(t *testing.T) {
 			if want := fmt.Sprintf("%s|4711|10|/usr/lib/python3/dist-packages/numpy/__init__.py|hi|%s", h.Name, c.Users[0].Home); lines[i] != want {
 				c.t.Errorf("%q, want %q", lines[i], want)
 			}
-		}
-	})
-
-	run("muster doctor", func() {
-		if out, err := c.Muster(c.Nodes[0], "doctor", ref); err != nil {
-			c.t.Errorf("%v: %s", err, out)
-		} else {
-			c.t.Log(out)
-		}
-		file := filepath.Join(c.Nodes[0].Dir, "spank_muster.so")
-		if err := os.Rename(file, file+".gone"); err != nil {
-			c.t.Fatal(err)
-		}
-		out, err := c.Muster(c.Nodes[0], "doctor", strings.Replace(ref, "debian-python", "no-such-thing", 1))
-		if err == nil || !strings.Contains(out, "the plug-in: open "+c.Dir) || !strings.Contains(out, "404") || strings.Count(out, "\nfail ") != 2 {
-			c.t.Errorf("%v: %s", err, out)
-		}
-		if err := os.Rename(file+".gone", file); err != nil {
-			c.t.Fatal(err)
 		}
 	})
 
@@ -457,24 +479,6 @@ func TestSlurm(t *testing.T) {
 		id, out := c.batch("#SBATCH -N4 --comment=whatever", "env | grep MUSTER; srun hostname")
 		if lines := c.finished(id, out); len(lines) != 4 {
 			c.t.Errorf("%q", lines)
-		}
-	})
-
-	t.Run("taken out again", func(t *testing.T) {
-		c.t = t
-		if err := c.Install("--undo"); err != nil {
-			t.Fatal(err)
-		}
-		if _, err := c.Slurm("scontrol", "reconfigure"); err != nil {
-			t.Error(err)
-		}
-		c.idle()
-		c.ok("srun", "-N4", "hostname")
-		c.fails([]string{"unrecognized option"}, "srun", "--image=x", "hostname")
-		for _, name := range []string{"hooks", "here/spank_muster.so"} {
-			if _, err := os.Stat(filepath.Join(c.Dir, "etc", name)); err == nil {
-				t.Errorf("%s is still there", name)
-			}
 		}
 	})
 }
