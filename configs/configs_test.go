@@ -10,7 +10,7 @@ import (
 // The units are files that systemd reads: sections, keys, and what the agent relies on.
 func TestUnits(t *testing.T) {
 	units, err := filepath.Glob("systemd/*")
-	if err != nil || len(units) != 5 {
+	if err != nil || len(units) != 6 {
 		t.Fatal(units, err)
 	}
 	for _, u := range units {
@@ -35,6 +35,8 @@ func TestUnits(t *testing.T) {
 			want = []string{"User=flux", "PartOf=flux.service", "ExecStart=/usr/bin/muster hook flux watch\n"}
 		case "muster-slurm-watch.service":
 			want = []string{"PartOf=slurmctld.service", "ExecStart=/usr/bin/muster hook slurm watch\n"}
+		case "muster-issuer.service":
+			want = []string{"ExecStart=/usr/bin/muster agent issue /var/lib/muster-ca --munge\n"}
 		case "muster-agent.service":
 			// The agent tells when it is ready, and mounts survive it.
 			want = []string{"Type=notify", "ExecStart=/usr/bin/muster agent\n", "KillMode=process", "Slice=muster.slice", "RuntimeDirectoryPreserve=yes"}
