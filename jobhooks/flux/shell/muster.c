@@ -66,8 +66,22 @@ static int shell_init(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *ar
 	free(info);
 	free(line);
 	if (failed) {
-		shell_die(1, "%s", why ? why : "no memory");
+		shell_die(1, "%s", why ? why : "out of memory");
 		return -1;
+	}
+	if (root.cwd)
+		flux_shell_setenvf(shell, 1, "PWD", "%s", root.cwd);
+	return 0;
+}
+
+static int task_init(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *args, void *data)
+{
+	for (size_t i = 0; i < ncopies; i++) {
+		flux_cmd_t *cmd = flux_shell_task_cmd(flux_shell_current_task(flux_plugin_get_shell(p)));
+		const char *value = flux_cmd_getenv(cmd, copies[i].from);
+
+		if (value)
+			flux_cmd_setenvf(cmd, 1, copies[i].name, "%s", value);
 	}
 	return 0;
 }
@@ -87,13 +101,6 @@ static int task_exec(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *arg
 
 	if (root.user_ns < 0)
 		return 0;
-	for (size_t i = 0; i < ncopies; i++) {
-		flux_cmd_t *cmd = flux_shell_task_cmd(flux_shell_current_task(flux_plugin_get_shell(p)));
-		const char *value = flux_cmd_getenv(cmd, copies[i].from);
-
-		if (value)
-			flux_cmd_setenvf(cmd, 1, copies[i].name, "%s", value);
-	}
 	// Saving makes the task a child of this process. Flux signals this one's group, and gives the child another.
 	if ((e.relay = e.save != NULL))
 		setpgid(0, 0);
@@ -111,6 +118,7 @@ static int shell_exit(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *ar
 
 static const struct flux_plugin_handler handlers[] = {
 	{ "shell.init", shell_init, NULL },
+	{ "task.init", task_init, NULL },
 	{ "task.exec", task_exec, NULL },
 	{ "shell.exit", shell_exit, NULL },
 	{ 0 },

@@ -46,7 +46,7 @@ func FindSlurm(ctx context.Context, prefix, conf string) SlurmInstallation {
 	}
 	// The daemons print their version without reading the configuration; a login node has only the clients.
 	for _, program := range []string{"sbin/slurmd", "sbin/slurmctld", "bin/scontrol"} {
-		if in.Version == 0 && in.Prefix != "" {
+		if in.Version == 0 && in.Prefix != "" && (program != "bin/scontrol" || in.Conf == "" || exists(in.Conf)) {
 			out, _ := Run(ctx, in.Env(), filepath.Join(in.Prefix, program), "-V")
 			in.Version = slurm.ParseVersion(out)
 		}
@@ -135,7 +135,7 @@ func ShortName(host string) string {
 
 // NodeNames returns the names that slurm.conf gives to this host as a compute node.
 func (in SlurmInstallation) NodeNames(ctx context.Context) []string {
-	if in.Conf == "" {
+	if !exists(in.Conf) { // a client would wait a minute for it
 		return nil
 	}
 	out, _ := in.Run(ctx, "scontrol", "show", "aliases")

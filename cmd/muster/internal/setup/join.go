@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io/fs"
+	"os"
 	"time"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
@@ -55,8 +56,15 @@ func NodeName(ctx context.Context, cfg *config.Config) string {
 	if cfg.Agent.Name != "" {
 		return cfg.Agent.Name
 	}
-	if names := install.FindSlurm(ctx, "", "").NodeNames(ctx); len(names) == 1 {
+	in := install.FindSlurm(ctx, "", "")
+	if names := in.NodeNames(ctx); len(names) == 1 {
 		return names[0]
+	}
+	// A configless node has no slurm.conf until slurmd starts, which is after the agent. It keeps the name it had.
+	if _, err := os.Stat(in.Conf); err != nil && in.Conf != "" {
+		if id, err := peer.LoadIdentity(cfg.Cluster.Keys); err == nil {
+			return id.Name()
+		}
 	}
 	return install.Hostname()
 }
