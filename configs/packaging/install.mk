@@ -24,7 +24,7 @@ install: $(if $(and $(wildcard $(BIN)),$(wildcard $(STEP))),,build)
 	sed -i 's|/usr/bin/muster|$(PREFIX)/bin/muster|' "$(dest)"/lib/systemd/system/muster*.service
 	install -D -m 644 -t "$(dest)/share/doc/muster" README.md LICENSE
 	install -D -m 644 -t "$(dest)/share/doc/muster/docs" docs/*.md
-	install -D -m 644 -t "$(dest)/share/muster" configs/agent.yaml configs/slurm/oci.conf $(wildcard configs/monitoring/*.*ml configs/monitoring/*.json)
+	install -D -m 644 -t "$(dest)/share/muster" configs/agent.yaml configs/slurm/oci.conf configs/monitoring/alerts.yaml configs/monitoring/dashboard.json
 	set -e; umask 022; cd "$(dest)/share"; \
 	mkdir -p man/man1 bash-completion/completions zsh/site-functions fish/vendor_completions.d; \
 	$(generate) man man/man1; gzip -9nf man/man1/muster*.1; \
