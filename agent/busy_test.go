@@ -4,6 +4,7 @@ import (
 	"archive/tar"
 	"bytes"
 	"io"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"sync"
@@ -70,6 +71,30 @@ func TestImageCompletesBesideTasks(t *testing.T) {
 			}
 		}
 	}
+}
+
+func TestBackgroundDownloadOutlastsOutage(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 12<<20)
+	w.index()
+	log, err := os.Create(filepath.Join(w.dir, "log"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer log.Close()
+	n := w.start("n0", func(o *agent.Options) { o.Patience, o.Log = time.Nanosecond, slog.New(slog.NewTextHandler(log, nil)) })
+	w.proxy.SetRate(256 << 10)
+	w.stage(n, 1, func(q *control.StageRequest) { q.Ready = control.Mounted })
+	if err := w.proxy.Down(); err != nil {
+		t.Fatal(err)
+	}
+	w.until(func() bool { b, _ := os.ReadFile(log.Name()); return bytes.Contains(b, []byte("will be retried")) })
+	w.proxy.SetRate(0)
+	if err := w.proxy.Up(); err != nil {
+		t.Fatal(err)
+	}
+	w.until(func() bool { return w.jobs(n)[0].State.Ready == control.Complete })
+	w.verify(n)
 }
 
 func TestBusyHolder(t *testing.T) {

@@ -14,6 +14,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/budget"
 	"github.com/muster-hpc/muster/agent/internal/mounts"
+	"github.com/muster-hpc/muster/agent/origin"
 )
 
 // startupGrace is how long a program that has just started has the network and CPUs to itself.
@@ -123,10 +124,15 @@ func (j *job) download(ctx context.Context) error {
 		running, stop := context.WithCancelCause(ctx)
 		go func() { stop(cmp.Or(j.awaitPause(running, true), errPaused)) }()
 		err := j.session.Download(running)
-		if stop(nil); err == nil || !errors.Is(context.Cause(running), errPaused) {
+		switch stop(nil); {
+		case err != nil && errors.Is(context.Cause(running), errPaused):
+			j.a.log.Info("a stage pauses while tasks run here", "job", j.id)
+		case errors.Is(err, origin.ErrUnreachable) && j.progress.State().Done(): // the job may outlast the outage
+			j.a.log.Warn("the background download failed and will be retried", "job", j.id, "cause", err)
+			_ = await.Sleep(ctx, time.Second)
+		default:
 			return err
 		}
-		j.a.log.Info("a stage pauses while tasks run here", "job", j.id)
 	}
 	return context.Cause(ctx)
 }

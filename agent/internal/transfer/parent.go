@@ -9,7 +9,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
@@ -22,9 +21,6 @@ var (
 	errNotCached = errors.New("cannot write to the cache")
 )
 
-// backgroundStall is how long a parent may send nothing while nobody is waiting for the download.
-const backgroundStall = time.Minute
-
 const maxIdleReconnects = 2
 
 // A parent is the stream of pieces from one ancestor.
@@ -32,6 +28,7 @@ type parent struct {
 	d                   *download
 	node                int
 	name                string
+	began               time.Time
 	received, requested atomic.Int64 // bytes
 
 	// Guarded by download.mu.
@@ -55,7 +52,7 @@ func (d *download) subscribe(node, tree int) {
 	defer d.mu.Unlock()
 	p := d.parents[node]
 	if p == nil {
-		p = &parent{d: d, node: node, name: d.s.Plan.Nodes[node].Name, trees: map[int]bool{}}
+		p = &parent{d: d, node: node, name: d.s.Plan.Nodes[node].Name, began: time.Now(), trees: map[int]bool{}}
 		d.parents[node] = p
 		d.group.Go(p.run)
 	}
@@ -248,55 +245,4 @@ func (p *parent) refused(err error) error {
 	}
 	p.requestAgain()
 	return err
-}
-
-// detectStragglers aborts slow and stalled streams until the download ends.
-func (d *download) detectStragglers() {
-	var detector planner.Referee
-	for tick := time.Tick(planner.LookEvery); await.Chan(d.ctx, tick) == nil; {
-		budgeted := d.budgeted()
-		if budgeted {
-			detector = planner.Referee{}
-		}
-		d.mu.Lock()
-		now, received := time.Now(), d.s.Progress.Received()
-		d.chargeWait(now, received)
-		var connected []*parent
-		var paces []*planner.Feed
-		for _, p := range d.parents {
-			switch {
-			case p.stream == nil:
-			case budgeted: // so are the parents, whose rates then mean nothing
-				if p.pace = (planner.Feed{}); now.Sub(p.advanced) > backgroundStall {
-					p.abort(fmt.Errorf("%w: nothing for %v", peer.ErrSlow, backgroundStall))
-				}
-			default:
-				p.pace.Bytes, p.pace.Waited = p.stream.Pace()
-				p.pace.Got, p.pace.Wanted = p.received.Load(), p.requested.Load()
-				connected, paces = append(connected, p), append(paces, &p.pace)
-			}
-		}
-		for i, why := range detector.Judge(now, received, paces) {
-			if why != "" {
-				connected[i].abort(fmt.Errorf("%w: %s", peer.ErrSlow, why))
-			}
-		}
-		d.mu.Unlock()
-	}
-}
-
-// chargeWait charges a parent the time since the last check if all other sources delivered less than half the average
-// rate. Otherwise a slow parent has cost nothing. The caller holds d.mu.
-func (d *download) chargeWait(now time.Time, received int64) {
-	took, average := now.Sub(d.checked), float64(received)/now.Sub(d.s.Progress.Began).Seconds()
-	for _, p := range d.parents {
-		got := p.received.Load()
-		if others := received - d.received - (got - p.checked); float64(others) <= average/2*took.Seconds() {
-			p.waited += took
-		}
-		if got > p.checked {
-			p.checked, p.advanced = got, now
-		}
-	}
-	d.checked, d.received = now, received
 }

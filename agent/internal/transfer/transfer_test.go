@@ -125,3 +125,14 @@ func TestSlowHolderIsLeft(t *testing.T) {
 		}
 	})
 }
+
+func TestKeepsUp(t *testing.T) {
+	now := time.Now()
+	p := &parent{began: now.Add(-10 * time.Second), advanced: now}
+	p.received.Store(100e6)
+	for registry, want := range map[float64]bool{0: false, 15e6: true, 60e6: false} {
+		if p.keepsUp(now, registry) != want || p.keepsUp(now.Add(recently), registry/2) {
+			t.Errorf("10 MB/s against a registry with %v bytes/s: want %v, and false once stalled", registry, want)
+		}
+	}
+}
