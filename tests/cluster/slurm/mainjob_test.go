@@ -41,13 +41,15 @@ func (c *cluster) ring(mpi, pmi string) {
 	libraries, err := filepath.Glob(prefix + "/lib/libmpi.so.[0-9][0-9]")
 	c.must(err)
 	ref := c.pushWith(mpi, []images.Entry{images.File("ring", string(ring)).With(0o755, 0, 0)}, libraries...)
-	rounds := 2
+	jobs, rounds := 1, 2
 	if os.Getenv("MUSTER_LONG") != "" {
-		rounds = 50
+		jobs, rounds = 5, 10
 	}
-	// The lab's nodes share a kernel, so UCX has to be told that they do not share memory.
-	lines := c.script("#SBATCH -N2 --ntasks-per-node=2 --image="+ref,
-		"export UCX_TLS=tcp,self UCX_NET_DEVICES=eth0 OMPI_MCA_pml=ob1 OMPI_MCA_btl_tcp_if_include=eth0 OMPI_MCA_mpi_yield_when_idle=1",
-		fmt.Sprintf("for i in {1..%d}; do srun --mpi=%s /ring; done", rounds, pmi))
-	c.same(lines, slices.Repeat([]string{"rank 0/4 got 4", "rank 1/4 got 1", "rank 2/4 got 2", "rank 3/4 got 3"}, rounds)...)
+	for range jobs {
+		// The lab's nodes share a kernel, so UCX has to be told that they do not share memory.
+		lines := c.script("#SBATCH -N2 --ntasks-per-node=2 --image="+ref,
+			"export UCX_TLS=tcp,self UCX_NET_DEVICES=eth0 OMPI_MCA_pml=ob1 OMPI_MCA_btl_tcp_if_include=eth0 OMPI_MCA_mpi_yield_when_idle=1",
+			fmt.Sprintf("for i in {1..%d}; do srun --mpi=%s /ring; done", rounds, pmi))
+		c.same(lines, slices.Repeat([]string{"rank 0/4 got 4", "rank 1/4 got 1", "rank 2/4 got 2", "rank 3/4 got 3"}, rounds)...)
+	}
 }
