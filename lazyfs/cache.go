@@ -130,7 +130,7 @@ type cache struct {
 	disk   []*miss // what waits until one of them is done
 
 	touched []bitmap // by layer: spans that somebody has read
-	streams []stream
+	streams [64]stream
 	clock   uint64 // orders the streams' use
 	replay  replay
 	closed  bool
@@ -144,7 +144,6 @@ func (c *cache) init(cfg Config) {
 	c.units = map[unitID]*unit{}
 	c.lru.next, c.lru.prev = &c.lru, &c.lru
 	c.limit = cfg.Memory
-	c.streams = make([]stream, max(16, 2*cfg.Inflaters))
 	c.parked = map[uint64]*miss{}
 	c.near = lane{limit: 2 * cfg.Inflaters, maxBytes: cfg.Compressed / 3, pri: ztoc.Demand}
 	c.far = lane{limit: cfg.Fetches, maxBytes: cfg.Compressed / 3, pri: ztoc.Demand}
