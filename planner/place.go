@@ -14,15 +14,26 @@ func Rendezvous(key string, members []string, n int) []string {
 		sum  [sha256.Size]byte
 		name string
 	}
-	all := make([]weight, len(members))
-	for i, m := range members {
-		b := make([]byte, 0, 64)
-		b = append(append(append(b, m...), 0), key...) // names have no NUL
-		all[i] = weight{sha256.Sum256(b), m}
+	order := func(a, b weight) int {
+		if c := bytes.Compare(b.sum[:], a.sum[:]); c != 0 {
+			return c
+		}
+		return cmp.Compare(a.name, b.name)
 	}
-	slices.SortFunc(all, func(a, b weight) int {
-		return cmp.Or(bytes.Compare(b.sum[:], a.sum[:]), cmp.Compare(a.name, b.name))
-	})
+	var all []weight
+	var b []byte
+	trimmed := false // all[:n] were the best at some point, so nothing behind all[n-1] can win
+	for _, m := range members {
+		b = append(append(append(b[:0], m...), 0), key...) // names have no NUL
+		if w := (weight{sha256.Sum256(b), m}); !trimmed || order(w, all[n-1]) < 0 {
+			all = append(all, w)
+		}
+		if len(all) == 2*n {
+			slices.SortFunc(all, order)
+			all, trimmed = all[:n], true
+		}
+	}
+	slices.SortFunc(all, order)
 	list := make([]string, min(n, len(all)))
 	for i := range list {
 		list[i] = all[i].name
@@ -51,17 +62,15 @@ func (p *Plan) chooseIndexers() {
 	}
 	slices.SortStableFunc(layers, func(a, b int) int { return cmp.Compare(p.spec.Blobs[b].Size, p.spec.Blobs[a].Size) })
 	var names []string
-	number := map[string]int{}
 	for pass := 0; names == nil; pass++ { // slow hosts only where there is no other
-		for i, h := range p.spec.Hosts {
+		for _, h := range p.spec.Hosts {
 			if pass > 0 || !h.Slow {
 				names = append(names, h.Name)
-				number[h.Name] = i
 			}
 		}
 	}
 	for _, name := range Rendezvous("indexer\x00"+string(p.spec.Manifest), names, len(names)) {
-		p.index = append(p.index, number[name])
+		p.index = append(p.index, p.number[name])
 	}
 	p.turn = map[int]int{}
 	for k, b := range layers {

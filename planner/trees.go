@@ -1,7 +1,7 @@
 package planner
 
 import (
-	"cmp"
+	"maps"
 	"slices"
 )
 
@@ -195,28 +195,24 @@ func (g *grower) relay(root int, share int64, list []int32) int {
 	return -1
 }
 
+// sorted orders the hosts other than root by load, with slow ones last, and equal ones in turn. There are few distinct
+// loads, so buckets are much faster than comparisons.
 func (g *grower) sorted(root int) []int32 {
-	n := len(g.hosts)
-	type key struct {
-		load int64
-		rank int32 // turn, slow hosts last
-		host int32
-	}
-	keys := make([]key, 0, n)
-	for i := range n {
-		if i == root {
-			continue
-		}
-		k := key{g.load[i] + 2*g.part[root][i], int32((i - g.turn + n) % n), int32(i)}
+	n, part := len(g.hosts), g.part[root]
+	buckets := map[int64][]int32{}
+	for k := range n {
+		i := (g.turn + k) % n
+		load := g.load[i] + 2*part[i]
 		if g.hosts[i].Slow {
-			k.load = 1 << 62
+			load = 1 << 62
 		}
-		keys = append(keys, k)
+		if i != root {
+			buckets[load] = append(buckets[load], int32(i))
+		}
 	}
-	slices.SortFunc(keys, func(a, b key) int { return cmp.Or(cmp.Compare(a.load, b.load), cmp.Compare(a.rank, b.rank)) })
-	list := make([]int32, len(keys))
-	for i, k := range keys {
-		list[i] = k.host
+	list := make([]int32, 0, n)
+	for _, load := range slices.Sorted(maps.Keys(buckets)) {
+		list = append(list, buckets[load]...)
 	}
 	return list
 }
