@@ -1,6 +1,7 @@
 package peer
 
 import (
+	"container/list"
 	"context"
 	"errors"
 	"fmt"
@@ -271,13 +272,14 @@ type asker struct {
 	mu     sync.Mutex
 	closed bool
 	hosts  map[Host]*line
+	idle   list.List // of the Hosts whose lines have no users, least recently used first
 }
 
 // A line is the connection to one host. Guarded by asker.mu but for failed.
 type line struct {
 	conn   *grpc.ClientConn
 	users  int
-	used   time.Time
+	idle   *list.Element         // in asker.idle, while it has no users
 	failed atomic.Pointer[error] // why the last dial failed; nil when it did not
 }
 
@@ -306,8 +308,9 @@ func (a *asker) ask(ctx context.Context, to Host, name string, question []byte, 
 	defer func() {
 		a.mu.Lock()
 		defer a.mu.Unlock()
-		l.users--
-		l.used = time.Now()
+		if l.users--; l.users == 0 {
+			l.idle = a.idle.PushBack(to)
+		}
 	}()
 	var answer []byte
 	err = l.conn.Invoke(ctx, service+name, &question, &answer, grpc.MaxCallRecvMsgSize(maxAnswer))
@@ -324,7 +327,9 @@ func (a *asker) line(to Host) (*line, error) {
 		return nil, ErrClosed
 	}
 	if l := a.hosts[to]; l != nil {
-		l.users++
+		if l.users++; l.users == 1 {
+			a.idle.Remove(l.idle)
+		}
 		return l, nil
 	}
 	if len(a.hosts) >= a.limit {
@@ -361,16 +366,10 @@ func (a *asker) line(to Host) (*line, error) {
 // makeRoom closes the connection that has been idle for longest. When all are in use the limit is passed: whoever asks
 // has a bound of its own.
 func (a *asker) makeRoom() {
-	var oldest Host
-	var found *line
-	for h, l := range a.hosts {
-		if l.users == 0 && (found == nil || l.used.Before(found.used)) {
-			oldest, found = h, l
-		}
-	}
-	if found != nil {
+	if e := a.idle.Front(); e != nil {
+		oldest := a.idle.Remove(e).(Host)
+		a.hosts[oldest].conn.Close()
 		delete(a.hosts, oldest)
-		found.conn.Close()
 	}
 }
 

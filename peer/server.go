@@ -18,7 +18,8 @@ import (
 // ServerOptions bound what a server gives. Zero values give the defaults.
 type ServerOptions struct {
 	// Conns is the most connections at once; PerHost is the most of one host. Too few and the hosts of wide plans are told ErrBusy;
-	// each costs about 40 KiB. An eighth of Conns is kept for questions and demand. Default 1,024 and 32.
+	// each costs about 40 KiB. An eighth of Conns is kept for demand. Default 1,024 and 32. RPC connections, which are mostly
+	// idle, are counted separately: PerHost of one host, and eight times Conns in all.
 	Conns, PerHost int
 	// Buffers is how many frames may be on their way into sockets at once, of FrameSize bytes each, and hostBuffers to one host; demand
 	// has a quarter more of its own. Default 64: 16 MiB.
@@ -80,6 +81,8 @@ type Server struct {
 	strangers []net.Conn // those of conns that have not shown yet who they are, the oldest first
 	byHost    map[string]*share
 	named     int // connections in byHost
+	rpcByHost map[string]int
+	rpcConns  int // connections in rpcByHost
 
 	counts serverCounts
 	told   atomic.Int64 // when a stranger was last logged, unix seconds
@@ -116,6 +119,7 @@ type serverCounts struct {
 func NewServer(n Network, source Source, o ServerOptions) *Server {
 	o = o.withDefaults()
 	s := &Server{net: n, source: source, o: o, conns: map[net.Conn]struct{}{}, byHost: map[string]*share{}}
+	s.rpcByHost = map[string]int{}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	s.bufs[ztoc.Demand] = make(chan any, max(1, o.Buffers/4))
 	s.bufs[ztoc.Prefetch] = make(chan any, o.Buffers)
@@ -207,7 +211,7 @@ func (s *Server) take(conn net.Conn) bool {
 	if s.closed {
 		return false
 	}
-	if len(s.conns) >= 2*s.o.Conns {
+	if len(s.conns)-s.rpcConns >= 2*s.o.Conns {
 		s.counts.refused.Add(1)
 		if len(s.strangers) == 0 {
 			return false
@@ -238,7 +242,7 @@ func (s *Server) leave(conn net.Conn) {
 	delete(s.conns, conn)
 }
 
-// admit counts a connection of a known host; room is kept for questions and demand.
+// admit counts a range connection of a known host; room is kept for demand.
 func (s *Server) admit(host string, prefetch bool) (*share, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -269,6 +273,28 @@ func (s *Server) dismiss(host string) {
 	}
 }
 
+// admitRPC counts an RPC connection, which never takes the place of a range stream.
+func (s *Server) admitRPC(host string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.rpcConns >= 8*s.o.Conns || s.rpcByHost[host] >= s.o.PerHost {
+		s.counts.refused.Add(1)
+		return false
+	}
+	s.rpcConns++
+	s.rpcByHost[host]++
+	return true
+}
+
+func (s *Server) dismissRPC(host string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.rpcConns--
+	if s.rpcByHost[host]--; s.rpcByHost[host] == 0 {
+		delete(s.rpcByHost, host)
+	}
+}
+
 // serve is the life of one connection.
 func (s *Server) serve(conn net.Conn) {
 	ctx, cancel := context.WithTimeout(s.ctx, 5*time.Second)
@@ -288,10 +314,10 @@ func (s *Server) serve(conn net.Conn) {
 	}
 	switch ses.proto {
 	case protoAsk:
-		if _, err := s.admit(ses.peer, false); err != nil {
+		if !s.admitRPC(ses.peer) {
 			return // gRPC has no word for it before its preface; the asker sees a closed connection
 		}
-		defer s.dismiss(ses.peer)
+		defer s.dismissRPC(ses.peer)
 		s.ask.serve(s.ctx, ses)
 	case protoRanges:
 		s.ranges(ses)
