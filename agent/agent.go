@@ -19,6 +19,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/authz"
 	"github.com/muster-hpc/muster/agent/internal/backoff"
 	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/internal/catalog"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/internal/history"
 	"github.com/muster-hpc/muster/agent/internal/indexer"
@@ -43,6 +44,7 @@ type Agent struct {
 	node      *cluster.Node
 	cache     *blob.Cache
 	authz     *authz.Authorizer
+	catalog   *catalog.Catalog
 	resolver  *resolve.Resolver
 	transfers *transfer.Service
 	indexer   *indexer.Indexer
@@ -85,8 +87,12 @@ func New(o Options) (*Agent, error) {
 		Log: a.log, Timeout: o.Ask, Port: o.Port, Networks: o.Data, Seed: o.Seed, Scheduler: o.Scheduler,
 	})
 	a.authz = authz.New(a.node, a.cache)
+	a.catalog = catalog.New(catalog.Options{
+		Node: a.node, Cache: a.cache, Authz: a.authz, Repository: o.Repository, Allowed: o.Images,
+		Quorum: map[Trust]int{TrustBuilder: 1, TrustTwo: 2}[o.Trust],
+	})
 	a.resolver = resolve.New(a.ctx, resolve.Options{
-		Node: a.node, Authz: a.authz, Image: settings, Repository: o.Repository,
+		Node: a.node, Authz: a.authz, Catalog: a.catalog, Image: settings, Repository: o.Repository,
 		Allowed: o.Images, Group: o.Group, ExitCode: o.ExitCode,
 	})
 	a.transfers = transfer.New(transfer.Options{
@@ -160,10 +166,7 @@ func (a *Agent) Run(ctx context.Context, ready func()) error {
 			a.monitor.Watch(a.node.Gossip().Roster)
 		}
 	}
-	g.Go(func() error {
-		a.node.Announce(ctx, func() []ztoc.Digest { return a.cache.Complete(a.transfers.Layers()) })
-		return nil
-	})
+	g.Go(func() error { a.node.Announce(ctx, a.holdings); return nil })
 	if len(a.o.Prestage) > 0 {
 		g.Go(func() error {
 			if a.o.Gossip != nil && a.o.Gossip.Seeds != nil { // peers may have the images
@@ -178,6 +181,15 @@ func (a *Agent) Run(ctx context.Context, ready func()) error {
 		ready()
 	}
 	return g.Wait()
+}
+
+// holdings lists this node's keys for the holder directory. Of a large job, only the first nodes announce at once.
+func (a *Agent) holdings() (keys []ztoc.Digest, crowded bool) {
+	jobs := a.allJobs()
+	return a.catalog.Keys(a.transfers.Layers()), len(jobs) > 0 && !slices.ContainsFunc(jobs, func(j *job) bool {
+		p := j.resolution.Plan()
+		return p == nil || p.Me < cluster.EnoughHolders
+	})
 }
 
 func (a *Agent) drain() {

@@ -2,6 +2,7 @@ package agent
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
@@ -16,7 +17,7 @@ import (
 
 // The scheduler's node can announce a job, so that its nodes start before anyone waits for them:
 //
-//  1. It sends the request to all nodes of the job, and retries those that do not answer: they may be booting.
+//  1. It sends the request to all nodes of the job (forward.go), and retries those that do not answer: they may be booting.
 //  2. Each starts the job unclaimed, fetching and indexing but not mounting. What fails is retried later with the user's
 //     credentials.
 //  3. The first real request claims the job. An unclaimed one ends when it is withdrawn or times out.
@@ -42,8 +43,11 @@ func (a *Agent) announceJob(ctx context.Context, q resolve.Request) {
 	}
 	a.coming[q.Job] = &announced{q.Hosts, cancel}
 	a.mu.Unlock()
+	q.Announced, q.Secret = true, nil
+	encoded, _ := json.Marshal(q) // strings and numbers
+	rpc := peer.Question[[]byte, struct{}](announceRPC)
 	send := func(h peer.Host) (retry []peer.Host) {
-		if _, err := cluster.Call(sending, a.node, h, announceRPC, q); errors.Is(err, peer.ErrDenied) {
+		if _, err := cluster.Call(sending, a.node, h, rpc, encoded); errors.Is(err, peer.ErrDenied) {
 			a.log.Warn("announcement refused: add this node to cluster.schedulers", "job", q.Job, "host", h.Name, "cause", err)
 		} else if err != nil {
 			return []peer.Host{h}
@@ -53,7 +57,7 @@ func (a *Agent) announceJob(ctx context.Context, q resolve.Request) {
 	tried := make(chan struct{}, 1)
 	a.jobsWG.Go(func() {
 		defer cancel()
-		for left := q.Hosts; ; {
+		for left := a.broadcast(sending, q); ; {
 			left = slices.Concat(cluster.FanOut(left, announceFanOut, send)...)
 			if await.Poke(tried); len(left) == 0 || await.Sleep(sending, announceRetry) != nil {
 				return

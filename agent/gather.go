@@ -6,25 +6,20 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"os"
 	"slices"
-	"strings"
 	"sync"
 	"time"
-	"unicode"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/internal/resolve"
-	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/peer"
-	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// Stage begins an order on all its hosts and tells how they come along, until each is ready or has failed. When the client goes away the
-// stage goes on.
+// Stage starts a request on its nodes and reports their progress until each is ready or has failed. Staging continues if
+// the client disconnects.
 func (a *Agent) Stage(ctx context.Context, c control.Caller, q control.StageRequest, tell func(control.StageEvent) error) error {
 	began := time.Now()
 	o, err := a.requestOf(ctx, c, q)
@@ -50,9 +45,18 @@ func (a *Agent) Stage(ctx context.Context, c control.Caller, q control.StageRequ
 	defer cancel()
 	var wg sync.WaitGroup
 	defer wg.Wait()
+	pending, unstarted := watched, map[peer.Host]bool{}
+	if !q.Here {
+		pending = a.broadcast(ctx, o)
+	}
+	for _, h := range pending {
+		unstarted[h] = true
+	}
 	for i, h := range watched {
 		g.states[i] = control.HostState{Host: h.Name, Phase: control.PhaseWaiting}
-		wg.Go(func() { g.follow(ctx, i) })
+	}
+	for i, h := range watched {
+		wg.Go(func() { g.follow(ctx, i, unstarted[h]) })
 	}
 	defer cancel()
 	if err := g.show(ctx, tell); err != nil {
@@ -62,77 +66,7 @@ func (a *Agent) Stage(ctx context.Context, c control.Caller, q control.StageRequ
 	return tell(control.StageEvent{Report: &r})
 }
 
-// requestOf checks a request and makes it an order.
-func (a *Agent) requestOf(ctx context.Context, c control.Caller, q control.StageRequest) (resolve.Request, error) {
-	o := resolve.Request{Job: q.Job, Image: q.Image, Platform: q.Platform, UID: c.UID, GID: c.GID, NoMount: q.NoMount, Timeout: q.Timeout, Secret: q.Secret, Array: q.Array, Revision: q.Revision}
-	if q.UID >= 0 && uint32(q.UID) != c.UID {
-		if !a.mayActForOthers(c) {
-			return o, fmt.Errorf("%w: uid %d cannot stage for uid %d", control.ErrRefused, c.UID, q.UID)
-		}
-		o.UID, o.GID = uint32(q.UID), uint32(max(q.GID, 0))
-	}
-	for _, name := range []string{q.Job, q.Array, q.Platform, q.Revision} { // they are kept, sent to all hosts, and shown to root
-		if len(name) > peer.MaxName || strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsGraphic(r) }) {
-			return o, control.Errorf(control.CodeUsage, "%.40q… is no name: %d printable bytes at most", name, peer.MaxName)
-		}
-	}
-	secret := 0
-	for host, s := range q.Secret {
-		secret += len(host) + len(s)
-	}
-	if secret > maxSecret {
-		return o, control.Errorf(control.CodeUsage, "%d bytes to be shown to registries, at most %d", secret, maxSecret)
-	}
-	ref, err := origin.ParseReference(q.Image)
-	if err != nil {
-		return o, err
-	}
-	o.Image = ref.String()
-	if ref.Layout != "" && int(o.UID) != os.Geteuid() {
-		// The agent's rights are not the user's: it would read, and show him, what he may not.
-		return o, fmt.Errorf("%w: %s: an agent of uid %d reads no path for uid %d; push the image to a registry, or use 'muster mount'", control.ErrRefused, o.Image, os.Geteuid(), o.UID)
-	}
-	if err := a.o.Images(o.Image); err != nil {
-		return o, fmt.Errorf("%w: %w", control.ErrRefused, err)
-	}
-	if o.Ready, err = control.ParseReady(string(q.Ready)); err != nil {
-		return o, &control.Error{Text: err.Error(), Code: control.CodeUsage}
-	}
-	hosts := q.Hosts
-	if len(hosts) == 0 {
-		hosts = []string{a.o.Name}
-	}
-	if len(hosts) > planner.MaxHosts {
-		return o, control.Errorf(control.CodeUsage, "%d hosts; a job has %d at most", len(hosts), planner.MaxHosts)
-	}
-	known := make(map[string]bool, len(hosts))
-	for _, h := range hosts {
-		host, err := a.node.Lookup(ctx, h)
-		if err != nil {
-			return o, err
-		}
-		if known[host.Name] {
-			return o, &control.Error{Text: "host " + host.Name + " is named twice", Code: control.CodeUsage}
-		}
-		known[host.Name] = true
-		o.Hosts = append(o.Hosts, host)
-	}
-	if q.Announce && !a.mayActForOthers(c) {
-		return o, fmt.Errorf("%w: only root announces jobs", control.ErrRefused)
-	}
-	if !q.Announce && !o.Has(a.o.Name) {
-		return o, control.Errorf(control.CodeUsage, "this host, %s, is not among the hosts %s: ask an agent of the job", a.o.Name, strings.Join(q.Hosts, ","))
-	}
-	if o.Job == "" {
-		o.Job = "muster-" + store.Key(fmt.Sprint(o.UID) + " " + o.Image + " " + strings.Join(o.Names(), " "))[:10]
-	}
-	return o, nil
-}
-
-// maxSecret bounds what a user's credentials for an order take, bytes.
-const maxSecret = 64 << 10
-
-// A gathering watches an order on hosts.
+// A gathering collects the progress of a request from its nodes.
 type gathering struct {
 	a     *Agent
 	o     resolve.Request
@@ -160,8 +94,8 @@ func (g *gathering) set(i int, s control.HostState, digest ztoc.Digest, plan str
 	await.Poke(g.fresh)
 }
 
-// follow begins the order on one host and follows it to the end.
-func (g *gathering) follow(ctx context.Context, i int) {
+// follow polls one node until it is done, after starting the job there if necessary.
+func (g *gathering) follow(ctx context.Context, i int, start bool) {
 	h := g.hosts[i]
 	id := g.o.ID()
 	fail := func(err error) {
@@ -173,7 +107,7 @@ func (g *gathering) follow(ctx context.Context, i int) {
 	var err error
 	if here {
 		_, err = g.a.begin(g.o)
-	} else {
+	} else if start {
 		err = g.beginAt(ctx, h)
 	}
 	if err != nil {
@@ -194,6 +128,9 @@ func (g *gathering) follow(ctx context.Context, i int) {
 		switch {
 		case ctx.Err() != nil:
 			return
+		case errors.Is(err, peer.ErrBusy) && time.Since(g.began) < g.o.Limit():
+			silent = time.Now()
+			_ = await.Sleep(ctx, stateEvery)
 		case err != nil && g.over(i, time.Since(silent), gone):
 			fail(fmt.Errorf("host %s: no answer for %v: %w", h.Name, time.Since(silent).Round(time.Second), err))
 			return
@@ -221,14 +158,13 @@ func (g *gathering) follow(ctx context.Context, i int) {
 	}
 }
 
-// every is how often a host tells how it comes along: with many hosts less often, so that listening stays cheap. The end is told at once.
+// every is the interval of progress reports, which grows with the job. Completion is reported at once.
 func (g *gathering) every() time.Duration {
 	return min(max(stateEvery, time.Duration(len(g.hosts))*3*time.Millisecond), 5*time.Second)
 }
 
-// How long a host may be silent that has taken the order (until then see Options.Absent), and, when only silent hosts are left to wait for, while nobody
-// listens there. The last one is how much a host that dies costs the others at most; an agent that is being started again has about that time. A host
-// that listens and does not answer may only be stopped for a moment.
+// How long a node that has accepted the request may be silent (before that, see Options.Absent). lastSilence applies when
+// only silent nodes remain and this one refuses connections: it bounds what a dead node costs the others.
 const (
 	hostSilence = 15 * time.Second
 	lastSilence = 1500 * time.Millisecond
@@ -251,7 +187,7 @@ func (g *gathering) over(i int, silent time.Duration, gone bool) bool {
 // beginAt has another host begin, asking again while it cannot be reached.
 func (g *gathering) beginAt(ctx context.Context, h peer.Host) error {
 	for began := time.Now(); ; {
-		_, err := peer.Ask(ctx, g.a.node.Client, h, stageRPC, g.o)
+		_, err := cluster.Ask(ctx, g.a.node, h, stageRPC, g.o)
 		if err == nil || ctx.Err() != nil || errors.Is(err, peer.ErrDenied) || time.Since(began) > g.a.o.Absent {
 			return err
 		}

@@ -43,6 +43,12 @@ func (j *job) stage(ctx context.Context) error {
 			p.Spec.Image, p.Size, st.Dir(), j.a.o.Name, st.Quota(), store.ErrNoSpace)
 	}
 
+	go func() {
+		if await.Chan(j.ctx, j.session.StoppedSeeding()) == nil {
+			j.a.node.MarkSlow()
+		}
+	}()
+
 	j.progress.Phase("fetch")
 	g, ctx := errgroup.WithContext(ctx)
 	verified := make(chan struct{})
@@ -54,6 +60,7 @@ func (j *job) stage(ctx context.Context) error {
 		return err
 	}
 	j.session.Access.Publish()
+	j.a.resolver.Promote(j.session.Plan)
 	j.reached(control.Complete)
 	j.a.node.AnnounceSoon()
 	return nil
@@ -108,6 +115,7 @@ func (j *job) indexAndMount(ctx context.Context) error {
 		return err
 	}
 	j.reached(control.Mounted)
+	j.a.node.AnnounceSoon()
 	if j.session.Plan.Spec.KnowsFirst() || j.session.Complete() { // without a profile, only a complete image is warm
 		if err = j.session.AwaitStartupSet(ctx); err == nil {
 			j.reached(control.Warm)
@@ -221,6 +229,7 @@ func (j *job) run() {
 	if err == nil {
 		j.a.log.Info("staged", "job", j.id, "image", j.request().Image, "took", time.Since(j.progress.Began))
 		j.confirmIndexes(ctx)
+		j.a.node.AnnounceSoon()
 		return
 	}
 	if c := context.Cause(ctx); c != nil && !errors.Is(err, c) {

@@ -62,7 +62,7 @@ func (a *Agent) unstageAt(ctx context.Context, hosts []peer.Host, u unstageReque
 	return cluster.FanOut(hosts, unstageFanOut, func(h peer.Host) control.UnstagedHost {
 		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
-		got, err := peer.Ask(ctx, a.node.Client, h, unstageRPC, u)
+		got, err := cluster.Ask(ctx, a.node, h, unstageRPC, u)
 		if got.Host = h.Name; err != nil {
 			got.Error = err.Error()
 		}

@@ -16,6 +16,7 @@ func TestWire(t *testing.T) {
 	wiretest.RPC(t, stateRPC)
 	wiretest.RPC(t, unstageRPC)
 	wiretest.RPC(t, announceRPC)
+	wiretest.Golden(t, "peer-Forward", map[string]any{"rpc": forwardRPC, "request": forwardRequest{[]byte("{}"), []int{7}}})
 	wiretest.RPC(t, peer.Begin)
 	wiretest.RPC(t, peer.Tell)
 	wiretest.RPC(t, peer.Holders)

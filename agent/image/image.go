@@ -68,6 +68,9 @@ type Options struct {
 	Alone bool
 	// Job names a job whose tables (KeepTable) are used where the store has none that is believed.
 	Job string
+	// PeerIndexes returns the packed index, or nil, of each layer that has none in the store. Only Survey calls it, before
+	// it looks in the registry. May be nil.
+	PeerIndexes func(context.Context, origin.Image, []origin.Descriptor) [][]byte
 	// Temporary, Patience and PatientPrefetch are fetch.Options'.
 	Temporary       func(error) bool
 	Patience        time.Duration

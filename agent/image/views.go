@@ -93,7 +93,6 @@ func (o *opener) findViews(ctx context.Context) ([]*view, error) {
 		o.index = ix
 		return ix, why
 	})
-	asked := false // an index has to be looked for
 	for i, l := range o.img.Layers {
 		v := &view{content: l.Content, report: LayerReport{Digest: l.Digest, Size: l.Size, MediaType: l.MediaType}}
 		views[i] = v
@@ -103,8 +102,11 @@ func (o *opener) findViews(ctx context.Context) ([]*view, error) {
 			}
 			v.use(z, ModeKept, 0)
 		}
-		asked = asked || v.ztoc == nil && l.Size >= WholeBelow
 	}
+	if o.surveying {
+		o.usePeerIndexes(ctx, views)
+	}
+	asked := fetchedWhole(views) != "" // an index has to be looked for
 	for i, l := range o.img.Layers {
 		v := views[i]
 		if v.ztoc != nil || duplicateOf(o.img.Layers, i) >= 0 {

@@ -261,3 +261,12 @@ func (s *Store) removeCounted(path string) (freed int64, err error) {
 	s.used().Add(-st.Blocks * 512)
 	return st.Blocks * 512, nil
 }
+
+// Has reports whether a small file exists. Unlike Get, it neither verifies the file nor counts as a use.
+func (s *Store) Has(kind Kind, key string) bool {
+	path, err := s.filePath(kind, key)
+	if err == nil {
+		_, err = os.Lstat(path)
+	}
+	return err == nil
+}

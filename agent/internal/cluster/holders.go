@@ -2,6 +2,8 @@ package cluster
 
 import (
 	"context"
+	"math/rand/v2"
+	"slices"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/await"
@@ -10,9 +12,14 @@ import (
 )
 
 const (
-	holderTTL     = 3 * time.Minute        // of an announcement; it is repeated three times as often
-	holderTimeout = 500 * time.Millisecond // the most that a look-up may delay a transfer
+	holderTTL     = 3 * time.Minute // of an announcement; it is repeated three times as often
+	holderTimeout = 500 * time.Millisecond
+	maxRest       = time.Hour
 )
+
+// EnoughHolders is how many nodes announce one key. The others stay silent, or the few nodes that keep a popular blob's
+// list would hear from the whole cluster every minute.
+const EnoughHolders = 16
 
 // directory returns nil while no peer is known.
 func (n *Node) directory() *peer.Directory {
@@ -22,27 +29,36 @@ func (n *Node) directory() *peer.Directory {
 	return &peer.Directory{Client: n.Client, Self: n.Self(), Table: n.holders, TTL: holderTTL, Hosts: n.Members}
 }
 
-// Holders returns peers that have announced a complete copy of each blob. The result is only a hint.
-func (n *Node) Holders(ctx context.Context, blobs ...ztoc.Digest) map[ztoc.Digest][]peer.Host {
+// Holders returns peers that have announced each key: for a blob's digest, a complete copy. The result is only a hint.
+func (n *Node) Holders(ctx context.Context, keys ...ztoc.Digest) map[ztoc.Digest][]peer.Host {
 	d := n.directory()
-	if d == nil {
+	if d == nil || len(keys) == 0 {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, holderTimeout)
+	ctx, cancel := context.WithTimeout(ctx, max(holderTimeout, n.Timeout/6))
 	defer cancel()
-	return d.Find(ctx, blobs)
+	return d.Find(ctx, keys)
 }
 
-// Announce publishes this node's complete blobs periodically, until ctx ends.
-func (n *Node) Announce(ctx context.Context, complete func() []ztoc.Digest) {
+// Announce publishes this node's keys periodically, until ctx ends. list also says whether enough other nodes are known
+// to be announcing the keys that are new here.
+func (n *Node) Announce(ctx context.Context, list func() (keys []ztoc.Digest, crowded bool)) {
+	if n.Gossip() == nil {
+		return
+	}
+	n.AwaitMembers(ctx)
+	s := schedule{self: n.Name, find: func(keys []ztoc.Digest) map[ztoc.Digest][]peer.Host { return n.Holders(ctx, keys...) }}
 	for tick := time.Tick(holderTTL / 3); ctx.Err() == nil; {
 		if d := n.directory(); d != nil {
+			keys, crowded := list()
+			keys = s.due(keys, crowded, len(n.Members()))
 			call, cancel := context.WithTimeout(ctx, n.Timeout)
-			if err := d.Announce(call, complete(), nil); err != nil && ctx.Err() == nil {
+			if err := d.Announce(call, keys, nil); err != nil && ctx.Err() == nil {
 				n.Log.Debug("cannot announce cached blobs", "cause", err)
 			}
 			cancel()
 		}
+		n.publishRate()
 		select {
 		case <-tick:
 		case <-n.announce:
@@ -51,5 +67,46 @@ func (n *Node) Announce(ctx context.Context, complete func() []ztoc.Digest) {
 	}
 }
 
-// AnnounceSoon triggers an announcement, after a blob has become complete.
+// AnnounceSoon triggers an announcement of new keys.
 func (n *Node) AnnounceSoon() { await.Poke(n.announce) }
+
+// A schedule decides when a node announces each key.
+type schedule struct {
+	self string
+	find func([]ztoc.Digest) map[ztoc.Digest][]peer.Host
+	next map[ztoc.Digest]time.Time
+}
+
+// due returns the keys to announce now. A node that finds enough holders ahead of it in a key's rendezvous order rests
+// for a time that grows with the cluster, so the directory's load does not.
+func (s *schedule) due(keys []ztoc.Digest, crowded bool, members int) (due []ztoc.Digest) {
+	now, before := time.Now(), s.next
+	rest := func() time.Time {
+		return now.Add(rand.N(min(maxRest, time.Duration(members)*2*time.Minute/EnoughHolders)))
+	}
+	s.next = make(map[ztoc.Digest]time.Time, len(keys))
+	for _, key := range slices.Compact(slices.Sorted(slices.Values(keys))) {
+		at, known := before[key]
+		if !known && crowded {
+			at = rest()
+		} else if !at.After(now) {
+			at, due = now.Add(holderTTL/6), append(due, key)
+		}
+		s.next[key] = at
+	}
+	if members <= EnoughHolders || len(due) == 0 {
+		return due
+	}
+	listed := s.find(due)
+	return slices.DeleteFunc(due, func(key ztoc.Digest) bool {
+		names := []string{s.self}
+		for _, h := range listed[key] {
+			names = append(names, h.Name)
+		}
+		if slices.Contains(peer.Rendezvous("holder "+string(key), names, EnoughHolders), s.self) {
+			return false
+		}
+		s.next[key] = rest()
+		return true
+	})
+}

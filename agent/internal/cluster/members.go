@@ -3,15 +3,10 @@ package cluster
 import (
 	"cmp"
 	"context"
-	"fmt"
-	"net"
 	"net/netip"
 	"slices"
-	"strconv"
-	"strings"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/peer"
 )
@@ -91,42 +86,4 @@ func (n *Node) Owners(key string, count int, eligible func(name string) bool) (o
 // Others returns hosts without this node.
 func (n *Node) Others(hosts []peer.Host) []peer.Host {
 	return slices.DeleteFunc(slices.Clone(hosts), func(h peer.Host) bool { return h.Name == n.Name })
-}
-
-// Lookup resolves "name", by gossip or else by DNS, or parses "name=address:port".
-func (n *Node) Lookup(ctx context.Context, s string) (h peer.Host, err error) {
-	name, addr, given := strings.Cut(s, "=")
-	switch {
-	case name == "" || len(name) > peer.MaxName:
-		return h, control.Errorf(control.CodeUsage, "%q is not a valid node name", s)
-	case given:
-	case name == n.Name:
-		addr = n.Self().Addr
-	default:
-		if addr = find(n.Members(), name).Addr; addr == "" {
-			if addr, err = n.lookupDNS(ctx, name); err != nil {
-				return h, control.Errorf(control.CodeUsage, "node %s is not a gossip member, and: %v", name, err)
-			}
-		}
-	}
-	if _, _, err := net.SplitHostPort(addr); err != nil {
-		return h, control.Errorf(control.CodeUsage, "node %s: address %q: %v", name, addr, err)
-	}
-	return peer.Host{Name: name, Addr: addr}, nil
-}
-
-func (n *Node) lookupDNS(ctx context.Context, name string) (string, error) {
-	ctx, cancel := context.WithTimeout(ctx, n.Timeout)
-	defer cancel()
-	ips, err := net.DefaultResolver.LookupNetIP(ctx, "ip", name)
-	if err != nil {
-		return "", err
-	}
-	for _, ip := range ips {
-		ip = ip.Unmap()
-		if len(n.Networks) == 0 || slices.ContainsFunc(n.Networks, func(p netip.Prefix) bool { return p.Contains(ip) }) {
-			return net.JoinHostPort(ip.String(), strconv.Itoa(n.Port)), nil
-		}
-	}
-	return "", fmt.Errorf("none of its addresses %v is in the data networks %v", ips, n.Networks)
 }

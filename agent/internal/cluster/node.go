@@ -5,12 +5,14 @@ package cluster
 import (
 	"cmp"
 	"context"
+	"net"
 	"net/netip"
 	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/internal/telemetry"
 	"github.com/muster-hpc/muster/peer"
 )
@@ -33,6 +35,8 @@ type Node struct {
 	Options
 	Health Health // the node-wide scope
 
+	dns      memo.Flight[string, string]
+	lookupIP func(ctx context.Context, network, host string) ([]netip.Addr, error)
 	holders  *peer.HolderTable
 	announce chan struct{} // pending request for an early announcement
 
@@ -45,6 +49,7 @@ type Node struct {
 // New registers the holder directory's RPCs.
 func New(o Options) *Node {
 	n := &Node{Options: o, holders: peer.NewHolderTable(0), announce: make(chan struct{}, 1)}
+	n.lookupIP = net.DefaultResolver.LookupNetIP
 	peer.Handle(o.Server, peer.Holders, n.holders.Find)
 	peer.Handle(o.Server, peer.Announce, n.holders.Announce)
 	return n
@@ -76,12 +81,14 @@ func (n *Node) Close() {
 	}
 	_ = n.Client.Close()
 	_ = n.Server.Close()
+	n.dns.Close()
 }
 
 // Call makes an RPC with the node's short timeout.
 func Call[Q, A any](ctx context.Context, n *Node, to peer.Host, rpc peer.Question[Q, A], q Q) (A, error) {
 	ctx, cancel := context.WithTimeout(ctx, n.Timeout)
 	defer cancel()
+	to, _ = n.Locate(ctx, to) // dialing reports an unknown name
 	return peer.Ask(ctx, n.Client, to, rpc, q)
 }
 

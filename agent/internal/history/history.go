@@ -121,7 +121,7 @@ func (h *History) Collect(ctx context.Context, uid int64, req control.RecordsReq
 		if len(stages) > 0 || host.Name == h.node.Name {
 			break
 		}
-		r, err := peer.Ask(ctx, h.node.Client, host, recordsRPC, q)
+		r, err := cluster.Ask(ctx, h.node, host, recordsRPC, q)
 		if err != nil {
 			h.Log.Info("cannot get a node's records", "host", host.Name, "cause", err)
 		}
@@ -167,7 +167,7 @@ func (h *History) collectFrom(ctx context.Context, host peer.Host, q query) cont
 	if host.Name == h.node.Name {
 		now := Now()
 		r, s = h.local(host.Name, q), sample{Clock: now, at: now.Wall}
-	} else if r, err = peer.Ask(ctx, h.node.Client, host, recordsRPC, q); err == nil {
+	} else if r, err = cluster.Ask(ctx, h.node, host, recordsRPC, q); err == nil {
 		s, err = h.sampleClock(ctx, host)
 	}
 	if err != nil {

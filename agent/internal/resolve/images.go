@@ -1,6 +1,7 @@
 package resolve
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -9,15 +10,12 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
-	"github.com/muster-hpc/muster/agent/internal/memo"
+	"github.com/muster-hpc/muster/agent/internal/catalog"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-const (
-	maxImages    = 300
-	unindexedTTL = time.Minute // an index may be pushed at any time
-)
+const unindexedTTL = time.Minute // an index may be pushed at any time
 
 // DecodeImage checks blob 0 of a plan against the request and caches the image, so that the next job's resolver needs
 // one registry request instead of four.
@@ -34,7 +32,7 @@ func (r *Resolver) DecodeImage(b []byte, q Request, p *Plan) (img origin.Image, 
 	}
 	image.Keep(r.Image.Store, img, q.Platform)
 	r.recordUse(q, p, img)
-	r.images.Put(img.Ref.String()+" "+q.Platform, img, memo.Forever)
+	r.Catalog.Add(img, q.Platform, p.Spec.Blobs[0].BlobRef)
 	if p.LargestUnindexed() >= 0 {
 		r.unindexed.Put(pinned(img), true, unindexedTTL)
 	}
@@ -46,22 +44,22 @@ func (r *Resolver) DecodeImage(b []byte, q Request, p *Plan) (img origin.Image, 
 type cachingRepository struct {
 	origin.Repository
 	r         *Resolver
+	search    *catalog.Search
 	registry  string
 	needIndex bool
 }
 
 func (c cachingRepository) Resolve(ctx context.Context, platform string) (origin.Image, error) {
 	ref := c.Reference()
-	if img, ok := c.r.images.Get(ref.String() + " " + platform); ok {
+	if img, ok := c.search.Image(ctx, ref); ok {
 		d, err := c.Digest(ctx, cmp.Or(string(ref.Digest), ref.Tag))
 		if errors.Is(err, origin.ErrUnreachable) || errors.Is(err, origin.ErrTooMany) {
 			return origin.Image{}, err
 		}
 		if err == nil {
-			img, err = img.Reread(ref.WithDigest(d), platform)
+			img, err = origin.Replay(ctx, c.Repository, d, platform, img)
 		}
 		if err == nil {
-			img.Ref = ref
 			return img, nil
 		}
 	}
@@ -77,5 +75,8 @@ func (c cachingRepository) Referrers(ctx context.Context, subject ztoc.Digest, k
 
 func (c cachingRepository) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
 	c.r.Authz.NoteWrite(d, c.registry)
+	if b := c.search.SmallLayer(ctx, d); b != nil {
+		return io.NopCloser(io.NewSectionReader(bytes.NewReader(b), r.Start, r.Len())), nil
+	}
 	return c.Repository.Blob(ctx, d, r)
 }

@@ -31,7 +31,8 @@ type Plan struct {
 	NotLazy    string        // why layers must be fetched before mounting; known only on the resolver
 	FileBytes  int64         // read from the image file to resolve it; known only on the resolver
 
-	numbers map[ztoc.Digest]int
+	confirmed []ztoc.Digest // indexes that had a quorum; known only on the resolver
+	numbers   map[ztoc.Digest]int
 }
 
 // NewPlan decodes and checks the spec of a job.

@@ -72,6 +72,11 @@ func (q Request) Has(node string) bool {
 	return slices.ContainsFunc(q.Hosts, func(h peer.Host) bool { return h.Name == node })
 }
 
+// host returns a node of the job by name.
+func (q Request) host(node string) peer.Host {
+	return q.Hosts[slices.IndexFunc(q.Hosts, func(h peer.Host) bool { return h.Name == node })]
+}
+
 // FromContainerd reports whether containerd made the request. A user's job may have the same name.
 func (q Request) FromContainerd() bool { return q.UID == 0 && q.Job == ContainerdJob }
 

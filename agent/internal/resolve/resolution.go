@@ -62,7 +62,7 @@ func (x *Resolution) Offer(encoded []byte) {
 	}
 }
 
-// Run tries the job's resolvers in turn until use accepts a plan. After an error, call Run again or Fail.
+// Run tries this node's relays and the job's resolvers in turn until use accepts a plan. After an error, call Run again or Fail.
 func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generated) error) error {
 	accept := func(res result, err error) error {
 		if err != nil {
@@ -72,7 +72,10 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 		if err != nil {
 			return err
 		}
-		p.NotLazy, p.FileBytes = res.notLazy, res.fileBytes
+		p.NotLazy, p.FileBytes, p.confirmed = res.notLazy, res.fileBytes, res.confirmed
+		if res.token != nil {
+			p.Token = res.token
+		}
 		if err = use(p, res.generated); err == nil {
 			x.plan = p
 			close(x.done)
@@ -83,8 +86,13 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 		return accept(result{encoded: <-x.offered}, nil)
 	}
 	var errs error
-	node := x.r.Node
-	for _, name := range x.r.resolvers(x.job, q) {
+	node, resolvers := x.r.Node, x.r.resolvers(x.job, q)
+	if err := accept(x.askRelays(ctx, q, resolvers)); err == nil {
+		return nil
+	} else if errors.As(err, new(finalError)) {
+		errs, resolvers = err, nil
+	}
+	for _, name := range resolvers {
 		err := accept(x.ask(ctx, q, name))
 		if err == nil {
 			return nil
@@ -115,7 +123,7 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 	return fmt.Errorf("image %s: %w", q.Image, errs)
 }
 
-// ask gets the spec from one resolver, or from an offer that arrives meanwhile.
+// ask gets the spec from one node, or from an offer that arrives meanwhile.
 func (x *Resolution) ask(ctx context.Context, q Request, name string) (result, error) {
 	node := x.r.Node
 	if node.Health.Is(name, cluster.Quarantined) {
@@ -134,12 +142,12 @@ func (x *Resolution) ask(ctx context.Context, q Request, name string) (result, e
 	answered := make(chan error, 1)
 	go func() {
 		var err error
-		response, err = peer.Ask(ctx, node.Client, q.Hosts[slices.Index(q.Names(), name)], SpecRPC, q)
+		response, err = cluster.Ask(ctx, node, q.host(name), SpecRPC, q)
 		answered <- err
 	}()
 	select {
 	case b := <-x.offered:
-		return result{encoded: b}, nil
+		return result{encoded: b, offered: true}, nil
 	case err := <-answered:
 		var e control.Error
 		if text, ok := bytes.CutPrefix(response, []byte(finalPrefix)); ok && json.Unmarshal(text, &e) == nil {

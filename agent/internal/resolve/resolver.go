@@ -1,8 +1,9 @@
 // Package resolve turns a staging Request into the Plan that all nodes of a job share.
 //
 //  1. A hash of the job picks a resolver and two backups among the job's nodes that can reach the registry.
-//  2. The resolver looks up the manifest, layer indexes and startup profile, and signs a JobSpec.
-//  3. The other nodes ask it for the spec, or take it from a peer that already has it (Resolution).
+//  2. The resolver looks up the manifest, layer indexes and startup profile, in the cluster before the registry, and
+//     signs a JobSpec.
+//  3. The other nodes ask for the spec along a tree (relay.go), or are offered it by a peer (Resolution).
 //  4. Every node computes the same Plan from the spec.
 //
 // The resolver is trusted for what a tag means. What a digest means is checked by every node.
@@ -12,21 +13,24 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"time"
+	"sync"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/authz"
+	"github.com/muster-hpc/muster/agent/internal/catalog"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // Options configure a Resolver.
 type Options struct {
 	Node       *cluster.Node
 	Authz      *authz.Authorizer
+	Catalog    *catalog.Catalog
 	Image      image.Options // the node's store and index settings
 	Repository func(ref string, secret map[string]string) (origin.Repository, error)
 	Allowed    func(ref string) error // the site's image policy
@@ -39,16 +43,13 @@ type Resolver struct {
 	Options
 	ctx       context.Context
 	arrays    memo.Flight[arrayRequest, string]
-	images    memo.Map[string, origin.Image] // by reference and platform
-	unindexed memo.Map[string, bool]         // by name@digest: the registry had no index attached
+	unindexed memo.Map[string, bool] // by name@digest: the registry had no index attached
 }
 
 // New registers the resolver's RPCs. Background work ends with ctx.
 func New(ctx context.Context, o Options) *Resolver {
 	r := &Resolver{Options: o, ctx: ctx}
-	r.images.Size = maxImages
 	peer.Handle(o.Node.Server, arrayRPC, r.handleArray)
-	peer.Handle(o.Node.Server, profileRPC, r.handleProfile)
 	return r
 }
 
@@ -64,8 +65,12 @@ func (r *Resolver) candidates(q Request) []string {
 
 // CheckSigner checks that a spec, which any peer can offer, was made by one of the job's resolvers.
 func (r *Resolver) CheckSigner(spec *planner.JobSpec, q Request) error {
+	return r.checkSigner(spec, r.resolvers(spec.Job, q))
+}
+
+func (r *Resolver) checkSigner(spec *planner.JobSpec, resolvers []string) error {
 	by, _ := r.Authz.SignerOf(spec)
-	if !slices.Contains(r.resolvers(spec.Job, q), by) || r.Node.Health.Is(by, cluster.Quarantined) {
+	if !slices.Contains(resolvers, by) || r.Node.Health.Is(by, cluster.Quarantined) {
 		return fmt.Errorf("%w: %q is not a resolver of job %s", peer.ErrNotHere, by, spec.Job)
 	}
 	return nil
@@ -74,13 +79,19 @@ func (r *Resolver) CheckSigner(spec *planner.JobSpec, q Request) error {
 // A result is an encoded spec and, on the resolver, its by-products.
 type result struct {
 	encoded   []byte
+	offered   bool
 	generated Generated
 	notLazy   string
 	fileBytes int64
+	token     []byte
+	confirmed []ztoc.Digest
 }
 
 // resolve makes the spec on this node.
 func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err error) {
+	if q.Hosts, err = r.Node.LocateAll(ctx, q.Hosts); err != nil {
+		r.Node.Log.Warn("cannot find the address of every node", "job", q.Job, "cause", err)
+	}
 	ref := r.arrayImage(ctx, q)
 	repo, err := r.open(ref, q)
 	if err != nil {
@@ -88,7 +99,8 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 	}
 	registry, o := authz.RegistryOf(ref), r.imageOptions(q)
 	accepted := ref != q.Image && r.Authz.ImagePublic(ref)
-	o.Repo = cachingRepository{repo, r, registry, q.Lazy}
+	search := r.search(q)
+	o.Repo, o.PeerIndexes = cachingRepository{repo, r, search, registry, q.Lazy}, search.Indexes
 	o.Platform, o.Layers, o.RequireLazy, o.AskAlways = q.Platform, q.Layers, q.Lazy, !accepted
 	found, err := image.Survey(ctx, o)
 	if err == nil && !accepted {
@@ -106,7 +118,13 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 			found.Tables[i] = nil
 		}
 	}
-	found.Profile, res.notLazy = r.collectProfiles(ctx, q, found), found.Whole
+	var located sync.WaitGroup
+	if !found.Offline {
+		located.Go(func() { search.Locate(ctx, found.Image, nil) })
+	}
+	found.Profile = search.Profile(ctx, found)
+	located.Wait()
+	res.notLazy, res.token, res.confirmed = found.Whole, search.Token(), search.Confirmed()
 	if file, ok := repo.(*origin.File); ok {
 		res.fileBytes = file.BytesRead()
 	}
@@ -118,9 +136,7 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 	if repo.RangesIgnored() {
 		spec.Params.Seeds = 1 // every seed would download each layer whole
 	}
-	for _, h := range q.Hosts {
-		spec.Hosts = append(spec.Hosts, planner.Host{Name: h.Name, Addr: h.Addr, Seed: r.Node.Seed(h.Name), Group: r.Group(h.Name)})
-	}
+	spec.Hosts = r.hosts(q, search.IsSlow)
 	if accepted {
 		if err := authz.Sign(r.Node.Client, spec, q.Anonymous()); err != nil {
 			r.Node.Log.Warn("cannot sign the job's access token", "job", q.Job, "cause", err)
@@ -151,32 +167,33 @@ func (r *Resolver) authorize(q Request, ref string, found *image.Surveyed) (acce
 	return false, fmt.Errorf("image %s: %w: cannot check whether uid %d has access", q.Image, origin.ErrUnreachable, q.UID)
 }
 
-// profileRPC asks for the startup profile with the key image.Surveyed.Start. Profiles reveal offsets, not content.
-var profileRPC = peer.Question[string, []byte]{Name: "Profile", MaxAnswer: 2 << 20}
-
-const (
-	profilePeers   = 16 // enough, because the ranks of a job read nearly the same
-	profileTimeout = 100 * time.Millisecond
-)
-
-func (r *Resolver) handleProfile(_ context.Context, _, key string) ([]byte, error) {
-	if b := image.KeptProfile(r.Image.Store, key); b != nil {
-		return b, nil
+// Promote caches the indexes that had a quorum for all later jobs, so that they outlive their first holders. The plan's
+// layers must have been verified.
+func (r *Resolver) Promote(p *Plan) {
+	for _, b := range p.Spec.Blobs {
+		if slices.Contains(p.confirmed, b.Ztoc) {
+			image.LinkTable(r.Image.Store, b.Digest, string(b.Ztoc), "")
+		}
 	}
-	return nil, peer.ErrNotHere
 }
 
-// collectProfiles merges the local startup profile with those on some of the job's other nodes.
-func (r *Resolver) collectProfiles(ctx context.Context, q Request, found *image.Surveyed) []byte {
-	if found.Start == "" {
-		return found.Profile
+// hosts describes a job's nodes to the planner.
+func (r *Resolver) hosts(q Request, isSlow func(node string) bool) []planner.Host {
+	hosts, slow := make([]planner.Host, len(q.Hosts)), 0
+	for i, h := range q.Hosts {
+		hosts[i] = planner.Host{Name: h.Name, Addr: h.Addr, Seed: r.Node.Seed(h.Name), Group: r.Group(h.Name)}
+		if slow < len(hosts)/2 && isSlow(h.Name) { // more leaves would overload the rest
+			hosts[i].Slow = true
+			slow++
+		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, profileTimeout)
-	defer cancel()
-	peers := r.Node.Others(q.Hosts)
-	profiles := cluster.FanOut(peers[:min(len(peers), profilePeers)], profilePeers, func(h peer.Host) []byte {
-		b, _ := peer.Ask(ctx, r.Node.Client, h, profileRPC, found.Start)
-		return b
-	})
-	return image.MergeProfiles(append([][]byte{found.Profile}, profiles...))
+	return hosts
+}
+
+func (r *Resolver) search(q Request) *catalog.Search {
+	j := catalog.Job{Hosts: q.Hosts, Platform: q.Platform, Secret: q.Secret}
+	for _, name := range r.resolvers(q.ID(), q) {
+		j.Resolvers = append(j.Resolvers, q.host(name))
+	}
+	return r.Catalog.Search(j)
 }

@@ -1,0 +1,118 @@
+// Package catalog lets a job use what earlier jobs left anywhere in the cluster: manifests, layer indexes and startup
+// profiles.
+//
+//  1. Every node lists what it has in the holder directory (Keys), and answers for it (serve.go).
+//  2. A job's resolver looks there before it asks the registry (Search). The results travel with the job's plan.
+//
+// Nodes outside a job are not trusted. Manifests are checked against the registry's digest, and profiles are only hints.
+// No digest covers an index, so a quorum of nodes must have built or confirmed the same one.
+package catalog
+
+import (
+	"cmp"
+
+	lru "github.com/hashicorp/golang-lru/v2"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/authz"
+	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+const maxImages = 300
+
+// Options configure a Catalog.
+type Options struct {
+	Node       *cluster.Node
+	Cache      *blob.Cache
+	Authz      *authz.Authorizer
+	Quorum     int // how many nodes must agree on an index; 0: use none
+	Repository func(ref string, secret map[string]string) (origin.Repository, error)
+	Allowed    func(ref string) error // the site's image policy
+}
+
+// A Catalog is one node's part of the cluster's memory.
+type Catalog struct {
+	Options
+	images *lru.Cache[ztoc.Digest, recent] // by imageKey
+}
+
+// recent is the image that a job on this node got for a reference.
+type recent struct {
+	origin.Image
+	blob ztoc.BlobRef // its encoding
+}
+
+// New registers the catalog's RPCs.
+func New(o Options) *Catalog {
+	c := &Catalog{Options: o}
+	c.images, _ = lru.New[ztoc.Digest, recent](maxImages)
+	peer.Handle(o.Node.Server, imageRPC, c.handleImage)
+	peer.Handle(o.Node.Server, inventoryRPC, c.handleInventory)
+	peer.Handle(o.Node.Server, readIndexRPC, c.handleReadIndex)
+	peer.Handle(o.Node.Server, authorizeRPC, c.handleAuthorize)
+	peer.Handle(o.Node.Server, profileRPC, c.handleProfile)
+	return c
+}
+
+// Directory keys have the form of digests, so that agents of any version can keep them.
+func indexKey(layer ztoc.Digest) ztoc.Digest { return ztoc.DigestOf([]byte("index " + layer)) }
+
+func profileKey(start string) ztoc.Digest { return ztoc.DigestOf([]byte("profile " + start)) }
+
+func imageKey(ref origin.Reference, platform string) ztoc.Digest {
+	return ztoc.DigestOf([]byte("image " + ref.String() + " " + cmp.Or(platform, origin.DefaultPlatform())))
+}
+
+// Add remembers a job's image, and the blob in which it arrived.
+func (c *Catalog) Add(img origin.Image, platform string, encoded ztoc.BlobRef) {
+	c.images.Add(imageKey(img.Ref, platform), recent{img, encoded})
+}
+
+// Keys lists what this node announces in the holder directory. layers are those of its running jobs.
+func (c *Catalog) Keys(layers []ztoc.BlobRef) (keys []ztoc.Digest) {
+	st := c.Cache.Store
+	for _, key := range c.images.Keys() {
+		img, ok := c.images.Peek(key)
+		if ok && c.Authz.IsPublic(img.blob.Digest) {
+			keys = append(keys, key)
+		}
+		for _, l := range img.Layers {
+			if ref, _ := st.Find(l.Digest); ref == l.Ref() {
+				layers = append(layers, ref)
+			}
+		}
+	}
+	keys = append(keys, c.Cache.Complete(layers)...)
+	mounted, _ := st.Images()
+	for _, img := range mounted {
+		layers = append(layers, img.Blobs...)
+		for _, f := range img.Files {
+			if f.Kind == store.KindProfile { // even if it is missing: a running mount may record it at any moment
+				keys = append(keys, profileKey(f.Key))
+			}
+		}
+	}
+	for _, l := range layers {
+		if image.HasIndex(st, l.Digest) {
+			keys = append(keys, indexKey(l.Digest))
+		}
+	}
+	return keys
+}
+
+func (c *Catalog) complete(layer ztoc.BlobRef) bool {
+	if ref, _ := c.Cache.Find(layer.Digest); ref != layer {
+		return false
+	}
+	h, err := c.Cache.Open(layer)
+	if err != nil {
+		return false
+	}
+	defer h.Close()
+	return h.Complete()
+}

@@ -1,0 +1,9 @@
+package cluster
+
+import (
+	"testing"
+
+	"github.com/muster-hpc/muster/agent/internal/wiretest"
+)
+
+func TestWire(t *testing.T) { wiretest.RPC(t, pingRPC) }

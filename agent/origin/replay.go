@@ -1,0 +1,36 @@
+package origin
+
+import (
+	"bytes"
+	"context"
+	"io"
+
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// Replay resolves the digest d of repo without a request, from the documents of an untrusted image. Unlike with Reread,
+// every field of the result follows from d.
+func Replay(ctx context.Context, repo Repository, d ztoc.Digest, platform string, from Image) (Image, error) {
+	return resolve(ctx, replayed{repo, from}, repo.Reference(), string(d), platform)
+}
+
+type replayed struct {
+	Repository
+	from Image
+}
+
+func (r replayed) Manifest(_ context.Context, digest string) (Manifest, error) {
+	mediaType := r.from.MediaType
+	for _, body := range append([][]byte{r.from.Manifest, r.from.IndexManifest}, r.from.Above...) {
+		if d := ztoc.DigestOf(body); string(d) == digest {
+			return Manifest{Digest: d, MediaType: mediaType, Body: body}, nil
+		}
+		mediaType = MediaTypeIndex
+	}
+	return Manifest{}, ErrNotFound
+}
+
+// Blob returns the config, which ReadBlob verifies.
+func (r replayed) Blob(context.Context, ztoc.Digest, ztoc.Range) (io.ReadCloser, error) {
+	return io.NopCloser(bytes.NewReader(r.from.Config)), nil
+}
