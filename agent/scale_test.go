@@ -55,6 +55,9 @@ func simultaneousPrologs(t *testing.T, n int, fault string) (busiest load) {
 		w.net.Cut(dead)
 	}
 	nodes = slices.DeleteFunc(nodes, func(n *node) bool { return n.name == dead })
+	for _, n := range nodes {
+		w.jobs(n) // connects now: the socket has a short timeout, and all agents share this machine
+	}
 	var reports []control.Report
 	done := make(chan struct{})
 	go func() {
