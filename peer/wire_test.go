@@ -386,7 +386,7 @@ func TestNoConnectionFree(t *testing.T) {
 		}
 		time.Sleep(2 * Beat)
 		began := time.Now()
-		if c.demand.wait(t.Context()); time.Since(began) > 0 {
+		if c.demand.wait(t.Context(), new(time.Time)); time.Since(began) > 0 {
 			t.Error("prefetch is held back for a host that has nothing to send yet")
 		}
 		if err := <-waits; errors.Is(err, ErrBusy) || !errors.Is(err, context.DeadlineExceeded) {
