@@ -488,6 +488,7 @@ func TestF31BlockedReaders(t *testing.T) {
 	c := newCluster(t, slurm.Options{Nodes: 2, OriginRate: 40})
 	ref := c.push("debian-python")
 	c.index("debian-python")
+	c.Origin.SetRate(1 << 20) // so that the background download is far from done when the link is cut
 	home := c.Users[0].Home
 	ranks := 8
 	if os.Getenv("MUSTER_LONG") != "" {
@@ -541,6 +542,7 @@ func TestF31BlockedReaders(t *testing.T) {
 	if t.Failed() {
 		return
 	}
+	c.Origin.SetRate(0)
 	if err := c.OriginHeal(); err != nil {
 		t.Fatal(err)
 	}
