@@ -23,13 +23,10 @@ var binary string
 
 func TestMain(m *testing.M) { os.Exit(run(m)) }
 
-// long says that what takes minutes is wanted: all of this does. The agent's own tests ask its snapshotter without a containerd.
+// long selects more rounds and images, for make e2e-long.
 var long = os.Getenv("MUSTER_LONG") != ""
 
 func run(m *testing.M) int {
-	if !long {
-		return m.Run()
-	}
 	dir, err := os.MkdirTemp("", "muster-containerd-")
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
@@ -59,9 +56,6 @@ const bound = 5 * time.Minute
 
 func newHost(t testing.TB, set map[string]string) *host {
 	t.Helper()
-	if !long {
-		t.Skip("make e2e-long runs this")
-	}
 	l, err := lab.New(t.Context(), lab.Options{Hosts: 1, Binary: binary})
 	if err != nil {
 		t.Fatal(err)

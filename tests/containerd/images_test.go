@@ -109,14 +109,20 @@ func TestPullAndRun(t *testing.T) {
 	if n := h.Origin.Count(registry.Match{Kind: registry.Blob, Method: "GET"}); n == 0 {
 		t.Error("nothing was fetched")
 	}
-	h.same(ref)
+	if long { // TestImages compares smaller images
+		h.same(ref)
+	}
 	h.remove(ref)
 }
 
 // TestImages finds the same files in every test image that containerd can unpack, whatever its layers are made of.
 func TestImages(t *testing.T) {
 	h := newHost(t, nil)
-	for _, name := range images.Names() {
+	names := []string{"gzip", "mixed"}
+	if long {
+		names = images.Names()
+	}
+	for _, name := range names {
 		if name == "debian-scipy" || name == "one-layer" || strings.HasPrefix(name, "broken-") { // the benches': more of the same; and what nobody should run
 			continue
 		}
@@ -253,7 +259,9 @@ func TestNoFUSE(t *testing.T) {
 		if got := h.Origin.Log(registry.Match{Kind: registry.Blob, Method: "GET"}); len(got) == 0 {
 			t.Error("nothing was fetched")
 		}
-		h.same(ref)
+		if long || name == "mixed" {
+			h.same(ref)
+		}
 	}
 	if got := strings.TrimSpace(h.run(h.Ref("debian-python"), "echo", "runs")); got != "runs" {
 		t.Errorf("%q", got)

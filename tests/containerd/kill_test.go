@@ -12,6 +12,9 @@ import (
 // TestKills kills the agent, the mounts or containerd at some moment of a pull, a run, a commit or a removal. Whatever came of that, with everything started again
 // the image can be pulled, run and removed, and nothing is left.
 func TestKills(t *testing.T) {
+	if !long {
+		t.Skip("make e2e-long runs this")
+	}
 	h := newHost(t, nil)
 	ref := h.push("escape")
 	ctx, cancel := context.WithTimeout(t.Context(), 2*bound)
