@@ -81,9 +81,10 @@ var allowed = map[string]struct {
 // agentLayers orders the packages under agent/internal. Each may import those of earlier layers only.
 var agentLayers = [][]string{
 	{"await", "imagefile", "statefile", "telemetry", "userfile", "wiretest"},
-	{"memo", "progress"},
+	{"budget", "memo", "progress"},
 	{"backoff", "blob", "cluster", "mounts"},
 	{"authz", "history", "monitor", "ranges"},
+	{"catalog"},
 	{"pullthrough", "resolve"},
 	{"transfer"},
 	{"indexer"},
