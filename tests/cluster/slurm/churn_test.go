@@ -128,6 +128,7 @@ func (c *cluster) crash(h *lab.Host) {
 		c.t.Fatalf("%s: %v: %s", h.Name, err, out)
 	}
 	c.start(h)
+	c.must(c.StartMunge(c.t.Context(), h))
 	c.must(c.StartNode(h))
 	_, _ = c.Slurm("scontrol", "update", "NodeName="+h.Name, "State=resume") // it may have come back by itself
 }

@@ -337,14 +337,8 @@ func (c *Cluster) startDaemons(ctx context.Context, o Options) error {
 	if err := os.WriteFile(filepath.Join(munge, "key"), key, 0o400); err != nil {
 		return err
 	}
-	// One for each host: a shared munged would take a credential that two nodes decode for a replay.
 	for _, h := range c.Hosts {
-		socket := filepath.Join(h.Dir, "munge")
-		if err := c.start(h, "munged", "--foreground", "--force", "--key-file="+munge+"/key", "--socket="+socket,
-			"--pid-file="+socket+".pid", "--seed-file="+socket+".seed"); err != nil {
-			return err
-		}
-		if err := c.Await(ctx, time.Minute, "munge's socket", func() bool { _, err := os.Stat(socket); return err == nil }); err != nil {
+		if err := c.StartMunge(ctx, h); err != nil {
 			return err
 		}
 	}
@@ -370,6 +364,19 @@ func (c *Cluster) startDaemons(ctx context.Context, o Options) error {
 		out, err := c.Slurm("sinfo", "-h", "-N", "-o", "%N %T")
 		return err == nil && strings.Count(out, " idle\n") == len(up) // a node that is off is "idle~"
 	})
+}
+
+// StartMunge starts a node's munged. A shared one would take a credential that two nodes decode for a replay.
+func (c *Cluster) StartMunge(ctx context.Context, h *lab.Host) error {
+	socket := filepath.Join(h.Dir, "munge")
+	if err := os.RemoveAll(socket); err != nil { // left by a crash
+		return err
+	}
+	if err := c.start(h, "munged", "--foreground", "--force", "--key-file="+c.Dir+"/munge/key", "--socket="+socket,
+		"--pid-file="+socket+".pid", "--seed-file="+socket+".seed"); err != nil {
+		return err
+	}
+	return c.Await(ctx, time.Minute, "munge's socket", func() bool { _, err := os.Stat(socket); return err == nil })
 }
 
 // StartNode starts a node's slurmd.
