@@ -229,7 +229,7 @@ func (h *Host) Stop() error {
 	if h.node.cmd == nil {
 		return nil
 	}
-	syscall.Kill(h.node.pid, syscall.SIGTERM) //nolint:errcheck // it may have ended
+	h.Signal(syscall.SIGTERM) //nolint:errcheck // it may have ended
 	select {
 	case <-h.node.done:
 		h.node.ended()
@@ -245,12 +245,15 @@ func (h *Host) Kill() {
 	if h.node.cmd == nil {
 		return
 	}
-	syscall.Kill(h.node.pid, syscall.SIGKILL) //nolint:errcheck // it may have ended
+	h.Signal(syscall.SIGKILL) //nolint:errcheck // it may have ended
 	h.node.ended()
 }
 
 // Signal sends the agent a signal: SIGSTOP has it stall, with its connections open.
 func (h *Host) Signal(s syscall.Signal) error {
+	if !h.Running() || h.node.pid == 0 { // 0 would signal the whole test run
+		return os.ErrProcessDone
+	}
 	err := syscall.Kill(h.node.pid, s)
 	if s == syscall.SIGCONT {
 		h.node.wake()

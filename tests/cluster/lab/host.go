@@ -125,6 +125,11 @@ func name(cmd *exec.Cmd) string {
 
 // Sweep kills every process of the host, its agent too.
 func (h *Host) Sweep() {
+	select {
+	case <-h.done: // its PID may belong to a process of another namespace by now
+		return
+	default:
+	}
 	// Process 1 of the namespace is spared: kill(-1) reaches all others.
 	exec.Command("nsenter", "-t", strconv.Itoa(h.pid), "-m", "-p", "--", "bash", "-c", "kill -KILL -1").Run() //nolint:errcheck // it kills itself too
 	h.behind.Wait()
