@@ -14,7 +14,7 @@ export GOFLAGS += -trimpath
 PLUGIN  := build
 SPANK   := jobhooks/slurm/spank
 
-.PHONY: build image plugin plugin-flux demo test setup lint unit e2e e2e-long race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-site sim sim-trees clean
+.PHONY: build image plugin plugin-flux demo test setup lint unit e2e e2e-long race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-site bench-estimate sim sim-trees clean
 
 build:
 	$(GO) build -trimpath -ldflags "-s -w -X main.version=$(VERSION)" -o $(BIN) ./cmd/muster
@@ -82,7 +82,7 @@ fuzz:
 	MUSTER_STREAMS=1000000 $(GO) test -timeout 60m -run TestZlib ./ztoc/inflate
 
 # Each bench prints a table and writes build/bench/NAME.json.
-bench: bench-inflate bench-ztoc bench-read bench-mount bench-start bench-swarm bench-containerd bench-jobs bench-site
+bench: bench-inflate bench-ztoc bench-read bench-mount bench-start bench-swarm bench-containerd bench-jobs bench-site bench-estimate
 
 bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs: bench-%: build
 	tests/setup bench
@@ -92,6 +92,10 @@ bench-site: build
 	tests/setup bench
 	tests/setup-tools pytorch
 	$(GO) run ./tests/bench/site $(ARGS)
+
+# Compares muster estimate with the last bench-site and bench-swarm.
+bench-estimate: build
+	$(GO) run ./tests/bench/estimate $(ARGS)
 
 # What stages take on up to 16,384 hosts, simulated: a table, build/bench/sim.json, sim.html and sim.svg. Some minutes on one core.
 sim:

@@ -1,0 +1,110 @@
+// Estimate compares what muster estimate prints with the results of bench-site and bench-swarm in build/bench, given
+// those benchmarks' default parameters.
+package main
+
+import (
+	"encoding/json"
+	"errors"
+	"flag"
+	"fmt"
+	"math"
+	"os"
+	"os/exec"
+	"runtime"
+	"slices"
+	"strings"
+
+	"github.com/muster-hpc/muster/tests/bench/report"
+	"github.com/muster-hpc/muster/tests/images"
+)
+
+var (
+	binary  = flag.String("muster", "build/muster", "the binary whose estimates are checked")
+	layout  = flag.String("image", "", "OCI layout that bench-site used; by default its PyTorch image")
+	touched = flag.String("touched", "0.25", "share of that image that the command reads")
+)
+
+func main() {
+	flag.Parse()
+	if err := run(); err != nil {
+		fmt.Fprintln(os.Stderr, "bench-estimate:", err)
+		os.Exit(1)
+	}
+}
+
+// A comparison is one measurement, and the arguments that estimate it.
+type comparison struct {
+	name, strategy string
+	seconds        float64
+	nodes          int
+	flags, layout  string
+}
+
+func run() error {
+	site, siteErr := report.Read("site")
+	swarm, swarmErr := report.Read("swarm")
+	small, imageErr := images.Get("debian-python")
+	cache, err := os.UserCacheDir()
+	if err := errors.Join(siteErr, swarmErr, imageErr, err); err != nil {
+		return fmt.Errorf("run make bench-site bench-swarm first: %w", err)
+	}
+	if *layout == "" {
+		*layout = cache + "/muster-bench-site/pytorch"
+	}
+	measured := map[string]float64{}
+	for _, r := range slices.Concat(site, swarm) {
+		measured[r.Name] = r.Value
+	}
+	onSite := func(name, strategy, flags string) comparison {
+		flags += " --link 100Gbit/s --origin-rate 250MB/s --response-rate 60MB/s --origin-latency 50ms --touched " + *touched
+		return comparison{name, strategy, measured[name+": overhead"] * measured["T"], 2, flags, *layout}
+	}
+	all := []comparison{
+		onSite("nothing", "muster", ""),
+		onSite("index", "muster-index", ""),
+		onSite("profile", "muster-index", "--profiled 1"),
+		onSite("second", "muster-known", ""),
+	}
+	for n := 1; n <= 16; n *= 2 {
+		name := fmt.Sprintf("N=%d complete", n)
+		const flags = "--link 95.6Mbit/s --origin-rate 95.6Mbit/s --origin-latency 1ms --touched 0" // 100 Mbit/s less headers
+		all = append(all, comparison{name, "muster", measured[name], n, flags, small})
+	}
+	var rows []report.Row
+	for _, c := range slices.DeleteFunc(all, func(c comparison) bool { return c.seconds == 0 }) {
+		estimated, err := c.estimate()
+		if err != nil {
+			return fmt.Errorf("%s: %w", c.name, err)
+		}
+		name := fmt.Sprintf("%s: %.1f s estimated, %.1f s measured", c.name, estimated, c.seconds)
+		rows = append(rows, report.AtMost(name, 100*math.Abs(estimated/c.seconds-1), "%", 25))
+	}
+	_, err = report.Write(os.Stdout, "estimate", rows)
+	return err
+}
+
+func (c comparison) estimate() (seconds float64, err error) {
+	args := fmt.Sprintf("estimate --json --price 1 --ramp 0 --slow-ratio 1 --hosts %d --node-cores %g %s",
+		c.nodes, float64(runtime.NumCPU())/float64(c.nodes), c.flags)
+	cmd := exec.Command(*binary, append(strings.Fields(args), "oci:"+c.layout)...)
+	cmd.Stderr = os.Stderr
+	out, err := cmd.Output()
+	if err != nil {
+		return 0, err
+	}
+	var answer struct {
+		Strategies []struct {
+			Name   string
+			Median struct{ Mid float64 } `json:"median_s"`
+		}
+	}
+	if err := json.Unmarshal(out, &answer); err != nil {
+		return 0, err
+	}
+	for _, s := range answer.Strategies {
+		if s.Name == c.strategy {
+			return s.Median.Mid, nil
+		}
+	}
+	return 0, fmt.Errorf("no strategy %s in the estimate", c.strategy)
+}
