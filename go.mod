@@ -35,6 +35,8 @@ require (
 	mvdan.cc/sh/v3 v3.12.0
 )
 
+require github.com/google/renameio/v2 v2.0.2
+
 require (
 	github.com/containerd/platforms v1.0.0-rc.2
 	github.com/felixge/httpsnoop v1.0.4 // indirect

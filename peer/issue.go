@@ -15,6 +15,8 @@ import (
 	"path/filepath"
 	"strings"
 	"time"
+
+	"github.com/google/renameio/v2"
 )
 
 // An Issued is what one host needs to be part of the cluster. It goes to the host over a channel that keeps Key secret.
@@ -217,23 +219,15 @@ type file struct {
 // writeAll replaces files one after the other, each at once.
 func writeAll(dir string, files []file) error {
 	for _, f := range files {
-		t, err := os.CreateTemp(dir, "."+f.name+".*")
+		t, err := renameio.NewPendingFile(filepath.Join(dir, f.name), renameio.WithTempDir(dir), renameio.WithStaticPermissions(f.mode))
 		if err != nil {
 			return err
 		}
-		_, err = t.Write(f.text)
-		if err == nil {
-			err = t.Chmod(f.mode)
+		defer t.Cleanup()
+		if _, err := t.Write(f.text); err != nil {
+			return err
 		}
-		if err == nil {
-			err = t.Sync()
-		}
-		t.Close()
-		if err == nil {
-			err = os.Rename(t.Name(), filepath.Join(dir, f.name))
-		}
-		if err != nil {
-			os.Remove(t.Name())
+		if err := t.CloseAtomicallyReplace(); err != nil {
 			return err
 		}
 	}

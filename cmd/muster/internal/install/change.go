@@ -20,6 +20,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/google/renameio/v2"
 )
 
 // A Change edits files and records what it did, or in a dry run what it would do.
@@ -126,18 +128,16 @@ func writeAtomic(path, text string, mode fs.FileMode, uid, gid int) error {
 	if err := mkdirPublic(filepath.Dir(path)); err != nil {
 		return err
 	}
-	f, err := os.CreateTemp(filepath.Dir(path), ".muster-*")
+	f, err := renameio.TempFile(filepath.Dir(path), path)
 	if err != nil {
 		return fmt.Errorf("write %s: %w", path, errors.Unwrap(err))
 	}
+	defer f.Cleanup()
 	_, err = f.WriteString(text)
-	if err = errors.Join(err, f.Chown(uid, gid), f.Chmod(mode), f.Sync(), f.Close()); err == nil {
-		err = os.Rename(f.Name(), path)
+	if err = errors.Join(err, f.Chown(uid, gid), f.Chmod(mode)); err != nil {
+		return err
 	}
-	if err != nil {
-		_ = os.Remove(f.Name())
-	}
-	return err
+	return f.CloseAtomicallyReplace()
 }
 
 // mkdirPublic creates missing directories with mode 0755 whatever the umask: jobs load files from them.
