@@ -45,15 +45,6 @@ func outputOf(t *testing.T, cmd *exec.Cmd) string {
 	return stdout.String()
 }
 
-func runApptainer(t *testing.T, args ...string) {
-	t.Helper()
-	bin := filepath.Join(tools.Dir(t, "apptainer"), "bin")
-	cmd := exec.Command(bin+"/apptainer", args...)
-	state := t.TempDir()
-	cmd.Env = []string{"PATH=" + bin + ":/usr/bin:/bin", "TMPDIR=" + state, "APPTAINER_CACHEDIR=" + state, "APPTAINER_CONFIGDIR=" + state}
-	outputOf(t, cmd)
-}
-
 const (
 	sifPayload    = 24 << 20
 	sifOwner      = 47110
@@ -81,7 +72,7 @@ func buildSIF(t *testing.T) image {
 		t.Fatal(err)
 	}
 	file := dir + "/app.sif"
-	runApptainer(t, "build", file, dir+"/app.def")
+	tools.Apptainer(t, "build", file, dir+"/app.def")
 	info, err := os.Stat(file)
 	if err := errors.Join(err, os.Chown(file, sifOwner, 0), os.Chmod(file, 0o640)); err != nil {
 		t.Fatal(err)
@@ -139,7 +130,7 @@ func TestSIFOnFourNodes(t *testing.T) {
 	}
 
 	// The same file from a registry, on empty caches.
-	runApptainer(t, "push", "--no-https", sif.ref, "oras://"+c.Direct()+"/sif:latest")
+	tools.Apptainer(t, "push", "--no-https", sif.ref, "oras://"+c.Direct()+"/sif:latest")
 	pushed := image{ref: "oras://" + lab.OriginAddr + "/sif:latest", size: sif.size}
 	ctx, cancel := context.WithTimeout(t.Context(), bound)
 	defer cancel()

@@ -1,0 +1,44 @@
+package slurm_test
+
+import (
+	"os"
+	"os/exec"
+	"testing"
+
+	"github.com/muster-hpc/muster/tests/cluster/slurm"
+	"github.com/muster-hpc/muster/tests/internal/tools"
+)
+
+const sifDefinition = `Bootstrap: scratch
+%setup
+	cp -L --parents /bin/sh $(ldd /bin/sh | grep -o '/[^ ]*') "$APPTAINER_ROOTFS"
+	echo sif >"$APPTAINER_ROOTFS/which"
+%environment
+	export GREETING="$(echo hello)"
+`
+
+// An ordinary user runs image files from the home directory on two nodes.
+func TestImageFiles(t *testing.T) {
+	c := newCluster(t, slurm.Options{Nodes: 2})
+	home := c.Users[0].Home
+	c.run("SIF", func() {
+		c.must(os.WriteFile(home+"/app.def", []byte(sifDefinition), 0o644))
+		tools.Apptainer(c.t, "build", home+"/app.sif", home+"/app.def")
+		c.must(os.Chmod(home+"/app.sif", 0o644))
+		c.same(c.ok("srun", "-N2", "--image=app.sif", "sh", "-c", which+"; echo $GREETING"), "h1 sif", "h2 sif", "hello", "hello")
+		c.must(os.Chmod(home+"/app.sif", 0o600)) // root's, and cached by now
+		c.fails([]string{"permission denied"}, "srun", "--image=app.sif", "sh", "-c", "true")
+	})
+	for _, format := range []string{"docker-archive", "oci-archive"} {
+		c.run(format, func() {
+			c.shell(format)
+			file := home + "/" + format + ".tar"
+			if out, err := exec.CommandContext(c.t.Context(), "skopeo", "copy", "--src-tls-verify=false",
+				"docker://"+c.Direct()+"/"+format, format+":"+file).CombinedOutput(); err != nil {
+				c.t.Fatalf("skopeo: %v: %s", err, out)
+			}
+			c.must(os.Chmod(file, 0o644))
+			c.same(c.ok("srun", "-N2", "--image="+format+":"+file, "sh", "-c", which), "h1 "+format, "h2 "+format)
+		})
+	}
+}
