@@ -22,7 +22,8 @@ const maxFileReference = 4096
 
 var imageExtensions = []string{".sqsh", ".squashfs", ".sqfs", ".sif", ".simg", ".tar", ".tar.gz", ".tgz"}
 
-func hasImageExtension(s string) bool {
+// HasImageExtension reports whether a name ends like that of an image file, such as .sif or .sqsh.
+func HasImageExtension(s string) bool {
 	return slices.ContainsFunc(imageExtensions, func(ext string) bool { return strings.HasSuffix(strings.ToLower(s), ext) })
 }
 
@@ -40,7 +41,7 @@ func isFileReference(s string) bool {
 	first, _, nested := strings.Cut(s, "/")
 	namesHost := nested && (first == "localhost" || strings.ContainsAny(first, ".:"))
 	path, _, _ := strings.Cut(s, "@sha256:")
-	return !namesHost && hasImageExtension(path)
+	return !namesHost && HasImageExtension(path)
 }
 
 func parseFileReference(s, dir string) (ref Reference, err error) {
@@ -68,7 +69,7 @@ func parseFileReference(s, dir string) (ref Reference, err error) {
 		return Reference{}, usage(s, "a path must be printable UTF-8 of at most 4096 bytes", "")
 	case ref.Archive != "" && strings.Contains(ref.File, ":"):
 		return Reference{}, usage(s, "the path of an archive cannot contain a colon", "leave out "+ref.Archive)
-	case strings.Contains(filepath.Base(ref.File), ":") && !hasImageExtension(ref.File):
+	case strings.Contains(filepath.Base(ref.File), ":") && !HasImageExtension(ref.File):
 		return Reference{}, usage(s, "an image file has no tag", "an OCI layout directory is written oci:"+path)
 	}
 	return ref, nil

@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/input"
 )
 
@@ -125,7 +126,7 @@ func IsFile(arg string) bool {
 	switch {
 	case err != nil:
 		return extension && (isPath || !strings.ContainsAny(arg, ":/"))
-	case st.IsDir():
+	case st.IsDir() || origin.HasImageExtension(arg):
 		return false
 	case extension || !st.Mode().IsRegular(): // a pipe can be read only once
 		return true
