@@ -14,6 +14,7 @@ import (
 
 // TestSpare has jobs leave their mounts to each other.
 func TestSpare(t *testing.T) {
+	const user = 4799 // not root: the mount namespaces of other tests would count as users of the mount
 	w := newWorld(t, 2<<20, 1<<20)
 	options := func(o *agent.Options) { o.Mounts, o.Spare = filepath.Join(w.dir, "mounts", o.Name), time.Hour }
 	n := w.start("n0", options)
@@ -42,18 +43,18 @@ func TestSpare(t *testing.T) {
 		t.Errorf("%s: %s is still there", why, dir)
 	}
 
-	first := stage("first", 0)
+	first := stage("first", user)
 	want := sums(t, first)
 	end("first", true)
 	if !there(first) {
 		t.Fatal("the mount was not left")
 	}
-	second := stage("second", 0)
+	second := stage("second", user)
 	if second != first {
 		t.Errorf("mounted on %s, and %s was there", second, first)
 	}
 	// A job that is queued again has the name of the one that the mount was made for.
-	again := stage("first", 0)
+	again := stage("first", user)
 	if again == second {
 		t.Error("two jobs have one mount")
 	}
@@ -61,7 +62,7 @@ func TestSpare(t *testing.T) {
 	if got := sums(t, again); len(got) != len(want) {
 		t.Errorf("%d files of %d", len(got), len(want))
 	}
-	if third := stage("third", 0); third != second {
+	if third := stage("third", user); third != second {
 		t.Errorf("mounted on %s, and %s was there", third, second)
 	}
 	if other := stage("other", 4711); other == second || other == again {
@@ -83,15 +84,15 @@ func TestSpare(t *testing.T) {
 	_ = inside.Wait()
 
 	// It goes when somebody says so, when its processes are gone, and with the agent.
-	dir := stage("a", 0)
+	dir := stage("a", user)
 	end("a", true)
 	end("a", false)
 	goes(dir, "unstaged after its job")
-	dir = stage("b", 0)
+	dir = stage("b", user)
 	end("b", true)
 	killProcesses(t, dir)
 	goes(dir, "its processes were killed")
-	dir = stage("c", 0)
+	dir = stage("c", user)
 	end("c", true)
 	if !there(dir) {
 		t.Error("the mount was not left")
@@ -99,7 +100,7 @@ func TestSpare(t *testing.T) {
 	n.stop()
 	goes(dir, "the agent was stopped")
 	n = w.start("n0", func(o *agent.Options) { options(o); o.Spare = 100 * time.Millisecond })
-	dir = stage("d", 0)
+	dir = stage("d", user)
 	end("d", true)
 	goes(dir, "its time is over")
 }
