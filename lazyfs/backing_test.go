@@ -200,11 +200,6 @@ func TestSuccessorKnowsModes(t *testing.T) {
 	m.unmount(t)
 
 	modes := make([]byte, lazyfs.ModesSize)
-	mem, err := unix.Mmap(-1, 0, lazyfs.SlotsSize, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED|unix.MAP_ANONYMOUS|unix.MAP_NORESERVE)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer unix.Munmap(mem) //nolint:errcheck // the test is over
 	dir := t.TempDir()
 	dev, err := lazyfs.Mount(t.Context(), dir, lazyfs.MountOptions{Name: t.Name()})
 	if err != nil {
@@ -215,8 +210,14 @@ func TestSuccessorKnowsModes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	// The threads of a server that was stopped keep waiting for requests, so each server has a device of its own.
+	// Unlike a killed process, a stopped server still has a thread reading the device. So each server needs its own
+	// slots: in shared ones it could clear a request that its successor has just read, which nobody would answer.
 	serve := func() (*mounted, func()) {
+		mem, err := unix.Mmap(-1, 0, lazyfs.SlotsSize, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED|unix.MAP_ANONYMOUS|unix.MAP_NORESERVE)
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _ = unix.Munmap(mem) })
 		cfg := lazyfs.Config{Table: img.table, Layers: img.layers, Init: agreed, Modes: modes}
 		backed(c, img)(&cfg)
 		if cfg.Slots, err = lazyfs.NewSharedSlots(mem); err != nil {
