@@ -1,11 +1,14 @@
 package main
 
 import (
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
+	"time"
 )
 
 // leaky is a test package whose tests pass and leave something behind.
@@ -93,5 +96,27 @@ func TestGateCatchesLeaks(t *testing.T) {
 		if m, _ := os.ReadFile("/proc/self/mounts"); strings.Contains(string(m), "leaked-mount") {
 			t.Error("the gate did not clear up the mount")
 		}
+	}
+}
+
+// A call into a FUSE mount that nobody serves returns once the watchdog fires.
+func TestWatchdogAbortsMounts(t *testing.T) {
+	dir := t.TempDir()
+	dev, err := syscall.Open("/dev/fuse", syscall.O_RDWR|syscall.O_CLOEXEC, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer syscall.Close(dev)
+	if err := syscall.Mount("stuck", dir, "fuse", 0, fmt.Sprintf("fd=%d,rootmode=40000,user_id=0,group_id=0", dev)); err != nil {
+		t.Fatal(err)
+	}
+	defer syscall.Unmount(dir, syscall.MNT_DETACH) //nolint:errcheck // the watchdog has done it
+	returned := make(chan error, 1)
+	go func() { _, err := os.Stat(dir + "/file"); returned <- err }()
+	defer newWatchdog(filepath.Dir(dir), 100*time.Millisecond).timer.Stop()
+	select {
+	case <-returned:
+	case <-time.After(time.Minute):
+		t.Error("the call is still blocked")
 	}
 }

@@ -19,6 +19,7 @@ package main
 import (
 	"flag"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"slices"
@@ -59,7 +60,7 @@ func main() {
 	if *alsoRace != "" {
 		runs = append(runs, slices.Concat(args, raceFlags, strings.Fields(*alsoRace)))
 	}
-	os.Exit(gate(runs...))
+	os.Exit(gate(*timeout, runs...))
 }
 
 // packages is what patterns name: what may be tested at once, and what has to be alone. Real processes in namespaces of
@@ -77,7 +78,7 @@ func packages(patterns []string) (beside, alone []string, err error) {
 }
 
 // gate runs go test with each of runs, one after the other, and says how it went.
-func gate(runs ...[]string) int {
+func gate(timeout time.Duration, runs ...[]string) int {
 	dir, err := os.MkdirTemp("", "muster-gate-")
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "gate:", err)
@@ -93,7 +94,7 @@ func gate(runs ...[]string) int {
 	count := &tally{skipped: map[string][]string{}}
 	for _, args := range runs {
 		failed := count.failed
-		if err := goTest(dir, args, count); err != nil && count.failed == failed {
+		if err := goTest(dir, args, timeout, count); err != nil && count.failed == failed {
 			// The run itself broke: a package that does not build, a crash outside any test.
 			fmt.Println("FAIL go test:", err)
 			count.failed++
@@ -115,7 +116,7 @@ func gate(runs ...[]string) int {
 }
 
 // goTest runs go with args, and with dir for temporary files.
-func goTest(dir string, args []string, count *tally) error {
+func goTest(dir string, args []string, timeout time.Duration, count *tally) error {
 	cmd := exec.Command("go", args...)
 	cmd.Env = append(os.Environ(), "TMPDIR="+dir, within+"=1")
 	if slices.Contains(args, "-race") {
@@ -129,6 +130,8 @@ func goTest(dir string, args []string, count *tally) error {
 	if err := cmd.Start(); err != nil {
 		return err
 	}
-	count.follow(out, os.Stdout)
+	w := newWatchdog(dir, timeout+timeout/10)
+	defer w.timer.Stop()
+	count.follow(io.TeeReader(out, w), os.Stdout)
 	return cmd.Wait()
 }
