@@ -5,12 +5,12 @@ import (
 	"math"
 )
 
-// muster's measured costs, from 'make bench-site' and 'make bench-swarm'. The first four are defaults of parameters.
+// muster's costs, fitted on 'make bench-site' and 'make bench-swarm'. The first four are defaults of parameters.
 const (
-	transferCPU = 4.8   // CPU seconds per GB that a node receives, verifies, stores and forwards (transfer-cpu)
-	indexRate   = 138e6 // compressed bytes per second that one core inflates, hashes and indexes (inflate)
-	readCPU     = 7.2   // CPU seconds per compressed GB that a program reads through a mount (read-cpu)
-	mountCPU    = 0.3   // CPU seconds per node to plan, connect and mount (warm-mount)
+	transferCPU = 2.2   // CPU seconds per GB that a node receives, verifies, stores and forwards (transfer-cpu)
+	indexRate   = 220e6 // compressed bytes per second that one core inflates, hashes and indexes (inflate)
+	readCPU     = 20    // CPU seconds per compressed GB that a program reads through a mount (read-cpu)
+	mountCPU    = 0.35  // CPU seconds per node to plan, connect and mount (warm-mount)
 
 	resolveRequests = 4     // sequential registry requests before the first layer byte
 	indexRequests   = 3     // further ones to find and fetch a published index
@@ -25,7 +25,7 @@ const (
 	swarmSeeds    = 16
 	swarmFanout   = 4
 	swarmPiece    = 256 << 10
-	seedRequests  = 4 // concurrent registry requests per seed
+	seedRequests  = 6 // concurrent prefetch requests per seed
 	indexBuilders = 2 // nodes that index each layer
 )
 
@@ -97,8 +97,9 @@ func (s stage) startup() float64 { return s.newBytes * min(1, s.v[ParamTouched]+
 func (s stage) indexed() start {
 	misses := s.newBytes * s.v[ParamTouched] * (1 - s.v[ParamProfiled]) / missBytes
 	onDemand := s.transfer(s.startup(), true, false) + misses*(s.v[ParamLatency]+missBytes/s.v[ParamResponse])
+	whole := math.Hypot(s.network(s.newBytes, true), s.local(s.newBytes, false)+s.read()) - s.read() // the program reads meanwhile
 	return start{
-		seconds: s.fixed() + indexRequests*s.v[ParamLatency] + min(onDemand, s.transfer(s.newBytes, true, false)),
+		seconds: s.fixed() + indexRequests*s.v[ParamLatency] + min(onDemand, whole),
 		egress:  s.startup(), background: s.newBytes - s.startup(),
 	}
 }
