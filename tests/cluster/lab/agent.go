@@ -109,6 +109,8 @@ func (h *Host) Start(ctx context.Context, o StartOptions) error {
 	cmd := h.Command(binary, "agent", "--config", config)
 	cmd.Env = h.env()
 	cmd.Stdout, cmd.Stderr = log, log
+	// Tests stop agents. The test's own process group may be orphaned, where stopped processes get SIGHUP and SIGCONT.
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	if err := cmd.Start(); err != nil {
 		log.Close()
 		return fmt.Errorf("host %s: %w", h.Name, err)
