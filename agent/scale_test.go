@@ -31,7 +31,7 @@ import (
 type load struct{ rpcs, conns int }
 
 // simultaneousPrologs runs a job's prologs on n nodes. fault is "resolver" (it dies at work), "relay" (it is down) or "".
-func simultaneousPrologs(t *testing.T, n int, fault string) (busiest load) {
+func simultaneousPrologs(t *testing.T, n int, fault string, configure func(int, *agent.Options)) (busiest load) {
 	w := newWorld(t, 100<<10)
 	w.proxy.Inject(registry.Match{}, -1, registry.Delay(300*time.Millisecond))
 	var names []string
@@ -42,7 +42,7 @@ func simultaneousPrologs(t *testing.T, n int, fault string) (busiest load) {
 	relay := slices.Min(slices.DeleteFunc(names, func(name string) bool { return slices.Contains(resolvers, name) }))
 	dead := map[string]string{"resolver": resolvers[0], "relay": relay}[fault]
 	nodes := w.swarm(n, func(i int, o *agent.Options) {
-		if patient(i, o); o.Name == dead {
+		if configure(i, o); o.Name == dead {
 			o.Repository = func(string, map[string]string) (origin.Repository, error) {
 				time.Sleep(300 * time.Millisecond)
 				w.net.Cut(dead)
@@ -84,11 +84,16 @@ func simultaneousPrologs(t *testing.T, n int, fault string) (busiest load) {
 func TestSimultaneousPrologs(t *testing.T) {
 	for _, fault := range []string{"", "resolver", "relay"} {
 		t.Run("dead="+fault, func(t *testing.T) {
-			if got := simultaneousPrologs(t, 64, fault); fault == "" && got.rpcs > 48 {
+			if got := simultaneousPrologs(t, 64, fault, patient); fault == "" && got.rpcs > 48 {
 				t.Errorf("one node answered %d RPCs", got.rpcs)
 			}
 		})
 	}
+}
+
+// defaultTimeouts is patient with the timeouts of a production agent.
+func defaultTimeouts(_ int, o *agent.Options) {
+	o.Ask, o.Introduce, o.Peer, o.ServeOthers = 0, 0, peer.ClientOptions{}, true
 }
 
 func TestPrologsScale(t *testing.T) {
@@ -97,8 +102,8 @@ func TestPrologsScale(t *testing.T) {
 	}
 	for _, fault := range []string{"", "resolver"} {
 		var small, large load
-		t.Run("256,dead="+fault, func(t *testing.T) { small = simultaneousPrologs(t, 256, fault) })
-		t.Run("1024,dead="+fault, func(t *testing.T) { large = simultaneousPrologs(t, 1024, fault) })
+		t.Run("256,dead="+fault, func(t *testing.T) { small = simultaneousPrologs(t, 256, fault, defaultTimeouts) })
+		t.Run("1024,dead="+fault, func(t *testing.T) { large = simultaneousPrologs(t, 1024, fault, defaultTimeouts) })
 		if large.rpcs > 2*small.rpcs || large.conns > 2*small.conns {
 			t.Errorf("the busiest node's load grows from %+v to %+v", small, large)
 		}
