@@ -15,7 +15,10 @@ import (
 func Ask[Q, A any](ctx context.Context, n *Node, to peer.Host, rpc peer.Question[Q, A], q Q) (A, error) {
 	ctx, cancel := context.WithTimeout(ctx, cmp.Or(rpc.Timeout, 10*n.Timeout))
 	defer cancel()
-	to, _ = n.Locate(ctx, to) // dialing reports an unknown name
+	to, unknown := n.dialable(ctx, to)
+	if unknown != nil {
+		return *new(A), unknown
+	}
 	for pause := 10 * time.Millisecond; ; pause = min(2*pause, time.Second) {
 		a, err := peer.Ask(ctx, n.Client, to, rpc, q)
 		if !errors.Is(err, peer.ErrBusy) || await.Sleep(ctx, pause/2+rand.N(pause)) != nil {

@@ -71,6 +71,16 @@ func (n *Node) Locate(ctx context.Context, h peer.Host) (peer.Host, error) {
 	return peer.Host{Name: h.Name, Addr: addr}, nil
 }
 
+// dialable locates the target of an RPC. With data networks the dialer denies names, which callers would take for the
+// peer's final refusal; but a node without an address may only be booting.
+func (n *Node) dialable(ctx context.Context, h peer.Host) (peer.Host, error) {
+	h, err := n.Locate(ctx, h)
+	if err != nil && len(n.Networks) > 0 {
+		return h, fmt.Errorf("no address yet: %v", err) // not wrapped: it is no usage error here
+	}
+	return h, nil
+}
+
 // LocateAll calls Locate for every host. It returns all of them, and the first error.
 func (n *Node) LocateAll(ctx context.Context, hosts []peer.Host) ([]peer.Host, error) {
 	ctx, cancel := context.WithTimeout(ctx, 5*n.Timeout)

@@ -88,7 +88,10 @@ func (n *Node) Close() {
 func Call[Q, A any](ctx context.Context, n *Node, to peer.Host, rpc peer.Question[Q, A], q Q) (A, error) {
 	ctx, cancel := context.WithTimeout(ctx, n.Timeout)
 	defer cancel()
-	to, _ = n.Locate(ctx, to) // dialing reports an unknown name
+	to, unknown := n.dialable(ctx, to)
+	if unknown != nil {
+		return *new(A), unknown
+	}
 	return peer.Ask(ctx, n.Client, to, rpc, q)
 }
 
