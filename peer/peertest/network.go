@@ -329,8 +329,15 @@ func TestNetwork(t *testing.T, pair func(t *testing.T) Pair) {
 		var coming atomic.Bool
 		shelf.Promise(d, func(peer.Asker, ztoc.Range) bool { return coming.Load() })
 		var wg sync.WaitGroup
-		defer wg.Wait()
+		var mu sync.Mutex // orders the server's wg.Go with wg.Wait
+		defer func() {
+			mu.Lock()
+			defer mu.Unlock()
+			wg.Wait()
+		}()
 		shelf.Fetch = func(d ztoc.Digest, r ztoc.Range) {
+			mu.Lock()
+			defer mu.Unlock()
 			coming.Store(true)
 			wg.Go(func() {
 				time.Sleep(2 * peer.Beat) // longer than a parent is silent
