@@ -207,6 +207,11 @@ func Wait(ctx context.Context, limit time.Duration, ready func() error) error {
 // FirstOutput runs cmd and gives the time to the first byte it prints, or to its end when it prints
 // nothing, and to its end. A command that fails is an error with what it said.
 func FirstOutput(cmd *exec.Cmd) (first, whole time.Duration, err error) {
+	return AtFirstOutput(cmd, func() {})
+}
+
+// AtFirstOutput is FirstOutput, and calls f at that moment.
+func AtFirstOutput(cmd *exec.Cmd, f func()) (first, whole time.Duration, err error) {
 	var stderr bytes.Buffer
 	cmd.Stderr = &stderr
 	out, err := cmd.StdoutPipe()
@@ -220,6 +225,7 @@ func FirstOutput(cmd *exec.Cmd) (first, whole time.Duration, err error) {
 	var b [1]byte
 	n, _ := out.Read(b[:])
 	first = time.Since(start)
+	f()
 	io.Copy(io.Discard, out) //nolint:errcheck // the exit code tells
 	err = cmd.Wait()
 	whole = time.Since(start)

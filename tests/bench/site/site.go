@@ -3,9 +3,9 @@ package main
 import (
 	"context"
 	"fmt"
-	"os"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -102,44 +102,51 @@ func (s *site) tasks(j job, running bool) error {
 	return err
 }
 
-// start runs a job's prologs and then the command, and returns the time to the last node's first output.
-func (s *site) start(name, repo string, nodes []*lab.Host) (job, time.Duration, error) {
+// start runs a job's prologs and then the command. It returns what was spent until the last node's first output.
+func (s *site) start(name, repo string, nodes []*lab.Host) (job, cost, error) {
+	before := s.usage(nodes)
 	j, err := s.prologs(name, repo, nodes, control.Mounted)
 	if err == nil {
 		err = s.tasks(j, true)
 	}
 	if err != nil {
-		return j, 0, err
+		return j, cost{}, err
 	}
-	first, err := slowest(nodes, func(h *lab.Host) (time.Duration, error) { return firstOutput(h, j.mounts[slices.Index(nodes, h)]) })
-	return j, j.took + first, err
+	c, err := s.firstOutput(nodes, j.mounts)
+	c.elapsed += j.took
+	c.usage = c.usage.since(before)
+	return j, c, err
 }
 
 // plain times the command from the unpacked directory, after a run that fills the page cache.
-func (s *site) plain(nodes []*lab.Host) (time.Duration, error) {
-	run := func(h *lab.Host) (time.Duration, error) { return firstOutput(h, s.image.root) }
-	if _, err := run(nodes[0]); err != nil {
-		return 0, err
+func (s *site) plain(nodes []*lab.Host) (cost, error) {
+	roots := slices.Repeat([]string{s.image.root}, len(nodes))
+	if _, err := s.firstOutput(nodes[:1], roots); err != nil {
+		return cost{}, err
 	}
-	took, err := slowest(nodes, run)
-	s.add("plain directory: first output", took.Seconds(), "s", 0)
-	return took, err
+	c, err := s.firstOutput(nodes, roots)
+	s.add("plain directory: first output", c.elapsed.Seconds(), "s", 0)
+	s.add("plain directory: CPU", c.program.Seconds(), "s", 0)
+	return c, err
 }
 
-func firstOutput(h *lab.Host, root string) (time.Duration, error) {
-	first, _, err := benchlab.FirstOutput(h.Command("bwrap", "--ro-bind", root, "/", "--dev", "/dev", "--proc", "/proc",
-		"--ro-bind", "/sys", "/sys", "--tmpfs", "/tmp", "/bin/sh", "-c", *command))
-	return first, err
+// firstOutput runs the command on each node, in its root. Usage is read at the first output, since exiting costs CPU too.
+func (s *site) firstOutput(nodes []*lab.Host, roots []string) (c cost, err error) {
+	var mu sync.Mutex
+	c.elapsed, err = slowest(nodes, func(h *lab.Host) (time.Duration, error) {
+		cmd := h.Command("bwrap", "--ro-bind", roots[slices.Index(nodes, h)], "/", "--dev", "/dev", "--proc", "/proc",
+			"--ro-bind", "/sys", "/sys", "--tmpfs", "/tmp", "/bin/sh", "-c", *command)
+		first, _, err := benchlab.AtFirstOutput(cmd, func() {
+			mu.Lock()
+			defer mu.Unlock()
+			program, now := treeCPU(cmd.Process.Pid), s.usage([]*lab.Host{h})
+			now.program, now.mounts = c.program+program, c.mounts+now.mounts-program
+			c.usage = now
+		})
+		return first, err
+	})
+	return c, err
 }
 
 // inT converts a duration to multiples of T.
 func (s *site) inT(d time.Duration) float64 { return float64(d) / float64(s.image.unit()) }
-
-// cpuTicks returns the machine's busy and total CPU time.
-func cpuTicks() (busy, total float64) {
-	b, _ := os.ReadFile("/proc/stat")
-	var user, nice, system, idle, wait, irq, softirq float64
-	_, _ = fmt.Sscan(strings.TrimPrefix(string(b), "cpu"), &user, &nice, &system, &idle, &wait, &irq, &softirq)
-	busy = user + nice + system + irq + softirq
-	return busy, busy + idle + wait
-}

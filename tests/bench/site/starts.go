@@ -23,15 +23,13 @@ func (s *site) overhead(name, repo string, nodes []*lab.Host, mountedLimit, limi
 		return err
 	}
 	s.Origin.ResetLog()
-	busy0, total0 := cpuTicks()
-	j, first, err := s.start(name, repo, nodes)
+	j, c, err := s.start(name, repo, nodes)
 	if err != nil {
 		return err
 	}
-	busy, total := cpuTicks()
 	s.add(name+": mounted", s.inT(j.took), "T", mountedLimit)
-	s.add(name+": overhead", s.inT(first-plain), "T", limit)
-	s.add(name+": CPUs busy", 100*(busy-busy0)/(total-total0), "%", 0)
+	s.add(name+": overhead", s.inT(c.elapsed-plain.elapsed), "T", limit)
+	s.breakdown(name, c, plain)
 	s.add(name+": registry requests", float64(s.Origin.Count(registry.Match{})), "", 0)
 	s.add(name+": from the registry", float64(s.Origin.Bytes(registry.Match{}))/float64(s.image.size), "images", 0)
 	return nil

@@ -1,0 +1,78 @@
+package main
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"runtime"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/muster-hpc/muster/tests/cluster/lab"
+)
+
+const tick = 10 * time.Millisecond // USER_HZ is 100 everywhere
+
+// A usage is CPU time by consumer, user and system together.
+type usage struct {
+	program, agents, mounts time.Duration
+	registry                time.Duration // this process
+	busy, idle              time.Duration // of the whole machine
+}
+
+// A cost is what a start took.
+type cost struct {
+	usage
+	elapsed time.Duration
+}
+
+// usage reads the counters. Its mounts are all processes of some nodes but their agents.
+func (s *site) usage(nodes []*lab.Host) usage {
+	u := usage{agents: agentCPU(s.Hosts), registry: ownCPU()}
+	for _, h := range nodes {
+		u.mounts += h.Others()
+	}
+	b, _ := os.ReadFile("/proc/stat")
+	var user, nice, system, idle, wait, irq, softirq time.Duration
+	_, _ = fmt.Sscan(strings.TrimPrefix(string(b), "cpu"), &user, &nice, &system, &idle, &wait, &irq, &softirq)
+	u.busy, u.idle = (user+nice+system+irq+softirq)*tick, (idle+wait)*tick
+	return u
+}
+
+func (u usage) since(o usage) usage {
+	return usage{u.program - o.program, u.agents - o.agents, u.mounts - o.mounts, u.registry - o.registry, u.busy - o.busy, u.idle - o.idle}
+}
+
+// breakdown reports where a start's CPU time went, and the overhead that would remain if all cores were always busy.
+// "Other" is kernel threads, such as writeback, and whatever else runs on the machine.
+func (s *site) breakdown(name string, c, plain cost) {
+	sum := c.program + c.agents + c.mounts + c.registry
+	s.add(name+": CPU of the program", c.program.Seconds(), "s", 0)
+	s.add(name+": CPU of the agents", c.agents.Seconds(), "s", 0)
+	s.add(name+": CPU of the mounts", c.mounts.Seconds(), "s", 0)
+	s.add(name+": CPU of the registry", c.registry.Seconds(), "s", 0)
+	s.add(name+": CPU, other", (c.busy - sum).Seconds(), "s", 0)
+	s.add(name+": CPU, idle", c.idle.Seconds(), "s", 0)
+	s.add(name+": overhead, CPU bound", s.inT((sum-plain.program)/time.Duration(runtime.NumCPU())), "T", 0)
+}
+
+// treeCPU is the CPU time of a process and its descendants, including those that have ended.
+func treeCPU(pid int) (total time.Duration) {
+	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+	if fields := strings.Fields(string(stat[strings.LastIndexByte(string(stat), ')')+1:])); len(fields) >= 15 {
+		for _, field := range fields[11:15] { // utime, stime, cutime, cstime
+			n, _ := strconv.Atoi(field)
+			total += time.Duration(n) * tick
+		}
+	}
+	lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", pid))
+	for _, list := range lists {
+		children, _ := os.ReadFile(list)
+		for child := range strings.FieldsSeq(string(children)) {
+			n, _ := strconv.Atoi(child)
+			total += treeCPU(n)
+		}
+	}
+	return total
+}
