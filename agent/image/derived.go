@@ -1,10 +1,12 @@
 package image
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"os"
 	"sync"
 
@@ -136,6 +138,25 @@ func (w *window) Write(p []byte) (int, error) {
 		return n, errEnough
 	}
 	return n, nil
+}
+
+// Derive caches a seekable blob for a layer of which BuildTable said ErrDerive, unless there is one. It reads r once,
+// so it can run during the download, and Open then finds the result.
+func Derive(r io.Reader, layer origin.Descriptor, options Options, cores int) error {
+	o := &opener{Options: options}
+	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
+	defer o.maps.close()
+	if o.keptZtoc(layer) != nil {
+		return nil
+	}
+	opts := o.buildOptions(layer)
+	opts.Cores = cores
+	z, err := o.derive(r, opts)
+	if err != nil {
+		return fmt.Errorf("layer %s: %w", layer.Digest, err)
+	}
+	o.keepZtoc(o.builtKey(layer), z)
+	return nil
 }
 
 // derive re-frames a layer into a derived blob in the store and returns its view.

@@ -102,7 +102,7 @@ func (o *opener) pullAgain(ctx context.Context, views []*view, cause error) erro
 // starting over from the store as soon as that is known.
 func (o *opener) pull(ctx context.Context, l origin.Descriptor, v *view, cores int) error {
 	opts := o.buildOptions(l)
-	opts.Cores, opts.StopEarly = cores, strings.HasSuffix(l.MediaType, "zstd") // often a single frame
+	opts.Cores = cores
 	opts.Progress = o.Progress.layer(l.Digest)
 	var mode Mode
 	var download sync.WaitGroup
@@ -140,6 +140,7 @@ func (o *opener) pull(ctx context.Context, l origin.Descriptor, v *view, cores i
 
 func (o *opener) buildOptions(l origin.Descriptor) ztoc.BuildOptions {
 	opts := ztoc.BuildOptions{SpanSize: o.SpanSize, Tool: o.Tool, Want: l.Digest}
+	opts.StopEarly = strings.HasSuffix(l.MediaType, "zstd") // often a single frame
 	if opts.SpanSize == 0 && l.Size > hugeLayer {
 		opts.SpanSize = hugeSpan
 	}

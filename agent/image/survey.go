@@ -243,8 +243,8 @@ func readTable(f *os.File, layer origin.Descriptor) []byte {
 	return b
 }
 
-// BuildTable builds a layer's packed table from its bytes in order, all of which it reads, and checks their digest
-// (ztoc.ErrMismatch). A layer that has no restart points is ErrDerive: each host makes its own view of it, in Open.
+// BuildTable builds a layer's packed table from its bytes in order, and checks their digest (ztoc.ErrMismatch).
+// A layer that has no restart points is ErrDerive, possibly before all of it was read: each host makes its own view of it.
 // For a squashfs layer, r must also be an io.ReaderAt.
 func BuildTable(r io.Reader, layer origin.Descriptor, o Options, cores int) ([]byte, error) {
 	opts := (&opener{Options: o}).buildOptions(layer)
@@ -263,5 +263,5 @@ func BuildTable(r io.Reader, layer origin.Descriptor, o Options, cores int) ([]b
 	return ztoc.Pack(z)
 }
 
-// ErrDerive says that a layer has to be re-framed to be mounted, which Open does where the layer is complete.
+// ErrDerive says that a layer has to be re-framed to be mounted, which Derive or Open does.
 var ErrDerive = errors.New("the layer has no restart points")

@@ -105,7 +105,7 @@ func (s *Set) fetch(ctx context.Context, node, n int, l origin.Descriptor) error
 		return err
 	}
 	if a.Ref.Digest == "" {
-		return s.awaitUnseekable(ctx, n, a.Builder)
+		return s.derive(ctx, n, l, a.Builder)
 	}
 	if err := s.checkSignature(l.Digest, a); err != nil {
 		return err

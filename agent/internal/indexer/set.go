@@ -142,12 +142,14 @@ func (s *Set) build(ctx context.Context, n int, l origin.Descriptor) (err error)
 	if err != nil {
 		return err
 	}
+	release = sync.OnceFunc(release)
 	defer release()
 	for try := 0; ; try++ {
 		a, packed, err := s.x.build(ctx, s.session.Blobs[n], l, cores)
 		switch {
 		case errors.Is(err, image.ErrDerive):
-			return s.awaitUnseekable(ctx, n, s.x.Node.Name)
+			release()
+			return s.derive(ctx, n, l, s.x.Node.Name)
 		case err != nil && ctx.Err() != nil:
 			return context.Cause(ctx)
 		case (errors.Is(err, ztoc.ErrMismatch) || errors.Is(err, ztoc.ErrInvalid)) && try < transfer.MaxRepairs:
@@ -166,10 +168,22 @@ func (s *Set) build(ctx context.Context, n int, l origin.Descriptor) (err error)
 	}
 }
 
-// awaitUnseekable waits for a layer without seek points, from which the mount will derive a seekable blob.
-func (s *Set) awaitUnseekable(ctx context.Context, n int, builder string) error {
+// derive waits for a layer without seek points, and meanwhile makes the seekable blob that a mount needs. If that fails,
+// for example on corrupt data that has yet to be repaired, the mount makes it.
+func (s *Set) derive(ctx context.Context, n int, l origin.Descriptor, builder string) error {
 	s.used[n].set(peer.ZtocAnswer{Builder: builder}, false, nil)
-	return s.session.Blobs[n].Wait(ctx, s.session.Blobs[n].Whole())
+	h := s.session.Blobs[n]
+	if !s.session.Request().NoMount {
+		release, err := s.x.Reserve(ctx, 1)
+		if err != nil {
+			return err
+		}
+		err = image.Derive(h.Reader(ctx), l, s.x.Image, s.cores(n))
+		if release(); err != nil && ctx.Err() == nil {
+			s.log.Info("cannot derive a seekable blob during the download", "cause", err)
+		}
+	}
+	return h.Wait(ctx, h.Whole())
 }
 
 // adopt caches another node's index for one job or, with an empty name, for all. get is not called if an earlier job
