@@ -141,6 +141,15 @@ func (r *remote) PushManifest(ctx context.Context, mediaType string, body []byte
 	return d, nil
 }
 
+// CurrentManifest fetches what a tag names in the registry itself, for a caller that will push to it: a mirror may be
+// out of date.
+func CurrentManifest(ctx context.Context, repo Repository, tag string) (Manifest, error) {
+	if r, ok := repo.(*remote); ok {
+		return r.manifest(ctx, tag, needPush)
+	}
+	return repo.Manifest(ctx, tag)
+}
+
 func (r *remote) putManifest(ctx context.Context, target, mediaType string, body []byte, d ztoc.Digest) (http.Header, error) {
 	c := &call{
 		kind: KindManifest, op: "push of manifest " + target, method: http.MethodPut, path: "manifests/" + target,

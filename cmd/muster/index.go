@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"text/tabwriter"
@@ -8,6 +9,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/sociv2"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -30,21 +33,25 @@ type madeIndex struct {
 	Pushed bool `json:"pushed"`
 }
 
+// indexFlags are the flags of index create and push.
+type indexFlags struct {
+	imageFlags
+	minLayer, sociSpan Size
+	plain              bool
+	v2Tag              string
+}
+
 func (a *app) indexMake(push bool) *cobra.Command {
-	var f imageFlags
-	var minLayer, sociSpan Size
-	var plain bool
+	var f indexFlags
 	c := &cobra.Command{
 		Use:   "create IMAGE",
 		Short: "download an image, build its index and cache it locally",
 		Args:  arguments(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			img, err := a.openImage(cmd.Context(), args[0], f, nil, nil)
-			if err != nil {
-				return err
+			if cmd.Flags().Changed("soci-v2-tag") {
+				return a.publishSOCIv2(cmd.Context(), args[0], f)
 			}
-			defer img.Close()
-			x, err := img.MakeIndex(cmd.Context(), image.IndexOptions{MinLayer: int64(minLayer), SOCISpan: int64(sociSpan), PlainSOCI: plain})
+			x, err := a.buildIndex(cmd.Context(), args[0], f)
 			if err != nil {
 				return err
 			}
@@ -63,27 +70,93 @@ func (a *app) indexMake(push bool) *cobra.Command {
 	}
 	if push {
 		c.Use, c.Short = "push IMAGE", "build the index of an image and attach it to the image in the registry"
+		c.Long = `Build the index of an image and attach it to the image in the registry, in SOCI's version 1
+format. The image and its tag do not change.
+
+soci-snapshotter 0.10 and later uses only version 2 by default, in which the image names its
+index. --soci-v2-tag also publishes such a copy of the image, with the same layers, under the
+tag that you give. It indexes every Linux platform unless you give --platform. To replace the
+original, give the image's own tag; its digest then changes, so sign it again.`
+		c.Example = `  muster index push registry.example.org/app:1.2
+  muster index push registry.example.org/app:1.2 --soci-v2-tag 1.2-soci`
+		c.Flags().StringVar(&f.v2Tag, "soci-v2-tag", "", "also publish a SOCI v2 image under this `tag`")
 	}
 	c.Flags().StringVar(&f.platform, "platform", "", "platform of the image, such as linux/arm64; default this machine's")
-	c.Flags().Var(&minLayer, "min-layer", "leave out layers smaller than this; 0: 4MiB for SOCI, none for muster")
-	c.Flags().Var(&sociSpan, "soci-span-size", "span size of the SOCI layer indexes; 0: 4MiB")
-	c.Flags().BoolVar(&plain, "plain-soci", false, "omit muster's packed layer indexes and startup profile")
+	c.Flags().Var(&f.minLayer, "min-layer", "leave out layers smaller than this; 0: 4MiB for SOCI, none for muster")
+	c.Flags().Var(&f.sociSpan, "soci-span-size", "span size of the SOCI layer indexes; 0: 4MiB")
+	c.Flags().BoolVar(&f.plain, "plain-soci", false, "omit muster's packed layer indexes and startup profile")
 	a.jsonFlag(c)
 	return c
 }
 
-func (m madeIndex) print(w io.Writer) {
-	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
-	fmt.Fprintln(tw, "LAYER\tSIZE\tSOCI\tPACKED\t")
-	for _, l := range m.Layers {
-		fmt.Fprintf(tw, "%s\t%s\t%s\t%s\t%s\n", short(l.Digest), megabytes(l.Size), sizeOrNone(l.SOCI), sizeOrNone(l.Packed), l.Reason)
+func (a *app) buildIndex(ctx context.Context, ref string, f indexFlags) (*image.Index, error) {
+	img, err := a.openImage(ctx, ref, f.imageFlags, nil, nil)
+	if err != nil {
+		return nil, err
 	}
-	_ = tw.Flush()
+	defer img.Close()
+	return img.MakeIndex(ctx, image.IndexOptions{MinLayer: int64(f.minLayer), SOCISpan: int64(f.sociSpan), PlainSOCI: f.plain})
+}
+
+func (a *app) publishSOCIv2(ctx context.Context, name string, f indexFlags) error {
+	ref, err := origin.ParseReference(name)
+	if err != nil {
+		return err
+	}
+	client, err := a.client()
+	if err != nil {
+		return err
+	}
+	r, err := sociv2.Publish(ctx, client, ref, sociv2.Options{
+		Tag: f.v2Tag, Platform: f.platform,
+		Build: func(ctx context.Context, ref origin.Reference, platform string) (*image.Index, error) {
+			f.platform = platform
+			return a.buildIndex(ctx, ref.String(), f)
+		},
+	})
+	if err != nil {
+		return err
+	}
+	return a.result(r, func(w io.Writer) { printSOCIv2(w, r) })
+}
+
+func printSOCIv2(w io.Writer, r *sociv2.Result) {
+	for _, p := range r.Platforms {
+		switch {
+		case p.Layers != nil:
+			fmt.Fprintf(w, "%s: index %s\n", p.Platform, p.Index)
+			printIndexLayers(w, p.Layers)
+		case p.Index != "":
+			fmt.Fprintf(w, "%s: keeps index %s\n", p.Platform, p.Index)
+		default:
+			fmt.Fprintf(w, "%s: no index: %s\n", p.Platform, p.Reason)
+		}
+	}
+	state := "new tag"
+	if r.Previous == r.Digest {
+		state = "unchanged"
+	} else if r.Previous != "" {
+		state = "was " + string(r.Previous)
+	}
+	fmt.Fprintf(w, "SOCI v2 image %s@%s (%s)\n", r.Published, r.Digest, state)
+}
+
+func (m madeIndex) print(w io.Writer) {
+	printIndexLayers(w, m.Layers)
 	state := "not pushed: 'muster index push' does that"
 	if m.Pushed {
 		state = "pushed"
 	}
 	fmt.Fprintf(w, "index %s of %s, %s\n", m.Digest, m.Image, state)
+}
+
+func printIndexLayers(w io.Writer, layers []image.IndexLayer) {
+	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
+	fmt.Fprintln(tw, "LAYER\tSIZE\tSOCI\tPACKED\t")
+	for _, l := range layers {
+		fmt.Fprintf(tw, "%s\t%s\t%s\t%s\t%s\n", short(l.Digest), megabytes(l.Size), sizeOrNone(l.SOCI), sizeOrNone(l.Packed), l.Reason)
+	}
+	_ = tw.Flush()
 }
 
 func sizeOrNone(n int64) string {
