@@ -14,7 +14,7 @@ export GOFLAGS += -trimpath
 PLUGIN  := build
 SPANK   := jobhooks/slurm/spank
 
-.PHONY: build image plugin plugin-flux demo test setup lint unit e2e e2e-long race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-site bench-estimate sim sim-trees clean
+.PHONY: build image plugin plugin-flux demo test setup lint unit e2e e2e-long e2e-kubernetes race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-site bench-estimate sim sim-trees clean
 
 build:
 	$(GO) build -trimpath -ldflags "-s -w -X main.version=$(VERSION)" -o $(BIN) ./cmd/muster
@@ -61,6 +61,12 @@ e2e: setup build
 e2e-long: setup build
 	tests/setup-tools pytorch
 	MUSTER_LONG=1 $(GO) run ./tests/gate -timeout 60m ./tests/e2e/... ./tests/cluster/... ./tests/containerd/... ./lazyfs/mountd ./peer/... ./agent
+
+# A real control plane, Helm and three kubelets, in namespaces on this machine. Needs micromamba.
+e2e-kubernetes:
+	tests/setup kubernetes
+	tests/setup-tools kubernetes
+	MUSTER_KUBERNETES=1 $(GO) run ./tests/gate -timeout 40m ./tests/kubernetes
 
 lint:
 	@out=$$($(GO) tool gofumpt -l .); if [ -n "$$out" ]; then echo "not formatted by gofumpt:"; echo "$$out"; exit 1; fi

@@ -211,6 +211,9 @@ func (h *Host) Heal() error { return h.lab.sw.ip("link set " + h.port() + " up")
 // Addr is where the host's agent listens.
 func (h *Host) Addr() string { return fmt.Sprintf("%s:%d", h.addr, AgentPort) }
 
+// PID is a process in the host's namespaces.
+func (h *Host) PID() int { return h.pid }
+
 // IP is the host's address.
 func (h *Host) IP() string { return h.addr }
 

@@ -1,0 +1,46 @@
+package lab
+
+import (
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+)
+
+// Where the chart is installed.
+const (
+	Namespace = "muster"
+	Release   = "muster"
+)
+
+// InstallChart pushes the image of a muster binary, installs or upgrades the chart of this checkout, and waits until it
+// is ready. args are further arguments for helm.
+func (c *Cluster) InstallChart(ctx context.Context, binary string, args ...string) error {
+	top, err := output(exec.CommandContext(ctx, "go", "list", "-m", "-f", "{{.Dir}}"))
+	if err != nil {
+		return err
+	}
+	configs := filepath.Join(strings.TrimSpace(top), "configs/kubernetes")
+	program, err := os.ReadFile(binary)
+	if err != nil {
+		return err
+	}
+	tag := fmt.Sprintf("%.6x", sha256.Sum256(program))
+	layout := filepath.Join(c.Dir, "muster-"+tag)
+	if _, err := os.Stat(filepath.Join(layout, "index.json")); err != nil {
+		if _, err := output(exec.CommandContext(ctx, "go", "run", filepath.Join(configs, "image"), binary, layout)); err != nil {
+			return err
+		}
+	}
+	if err := c.Push(ctx, Public+"/muster:"+tag, layout); err != nil {
+		return err
+	}
+	_, err = c.Helm(ctx, append([]string{
+		"upgrade", "--install", Release, filepath.Join(configs, "chart"), "--namespace", Namespace, "--create-namespace",
+		"--set", "image.repository=" + Public + "/muster", "--set-string", "image.tag=" + tag, "--wait",
+	}, args...)...)
+	return err
+}

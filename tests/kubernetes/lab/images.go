@@ -1,0 +1,98 @@
+package lab
+
+import (
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/tests/registry"
+)
+
+// Direct translates a reference in one of the registries to one that this machine reaches over plain HTTP. Requests
+// there need no credentials and are not logged.
+func (c *Cluster) Direct(ref string) string {
+	host, rest, _ := strings.Cut(ref, "/")
+	return c.desc.Direct[host] + "/" + rest
+}
+
+// Push copies the image in an OCI layout to a reference such as Public+"/app:1".
+func (c *Cluster) Push(ctx context.Context, ref, layout string) error {
+	_, err := registry.Push(ctx, c.Direct(ref), layout, "")
+	return err
+}
+
+// PushImage pushes an image that is in memory.
+func (c *Cluster) PushImage(ctx context.Context, ref string, image images.Image) error {
+	dir, err := os.MkdirTemp(c.Dir, "image-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir)
+	layout := filepath.Join(dir, "layout")
+	if err := images.WriteImage(layout, image); err != nil {
+		return err
+	}
+	return c.Push(ctx, ref, layout)
+}
+
+func (c *Cluster) pushPause(ctx context.Context) error {
+	return c.PushImage(ctx, pauseImage, images.Image{
+		Layers: []images.Blob{images.Layer(images.Waiter("pause"))},
+		Config: images.RunConfig{Entrypoint: []string{"/pause"}},
+	})
+}
+
+// Requests returns what the nodes have asked the registry for the repository of ref.
+func (c *Cluster) Requests(ref string) (log []registry.Record, err error) {
+	err = c.rpc.Call("Lab.Requests", ref, &log)
+	return log, err
+}
+
+// BlobBytes returns how many bytes of blobs the registry has sent from the repository of ref.
+func (c *Cluster) BlobBytes(ref string) (n int64, err error) {
+	log, err := c.Requests(ref)
+	for _, r := range log {
+		if r.Kind == registry.Blob && r.Status < 300 {
+			n += r.Bytes
+		}
+	}
+	return n, err
+}
+
+// Delete makes the registry answer 404 for the whole repository of ref from now on.
+func (c *Cluster) Delete(ref string) error { return c.rpc.Call("Lab.Delete", ref, new(bool)) }
+
+// Workload returns an image with sh and coreutils, and one more layer for each size. Layer i holds /data/i, which has
+// that many random bytes, and /data/i.sha256 for "sha256sum -c". Images with different seeds share no layer.
+func Workload(seed string, sizes ...int) (images.Image, error) {
+	layout, err := images.Get("gzip")
+	if err != nil {
+		return images.Image{}, err
+	}
+	base, err := images.ReadLayout(layout)
+	if err != nil {
+		return images.Image{}, err
+	}
+	shell, err := images.Gunzip(base[0])
+	if err != nil {
+		return images.Image{}, err
+	}
+	shell = images.TarOf(shell, images.Tar(images.File("seed", seed)))
+	image := images.Image{
+		Layers: []images.Blob{images.NewLayer(images.MediaLayerGzip, images.Gzip(shell), shell)},
+		Config: images.RunConfig{Env: []string{images.PathEnv}, Cmd: []string{"sleep", "infinity"}},
+	}
+	random := rand.NewChaCha8(sha256.Sum256([]byte(seed)))
+	for i, size := range sizes {
+		name, data := fmt.Sprintf("data/%d", i), make([]byte, size)
+		_, _ = random.Read(data)
+		image.Layers = append(image.Layers, images.Layer(images.Dir("data"), images.File(name, string(data)),
+			images.File(name+".sha256", fmt.Sprintf("%x  /%s\n", sha256.Sum256(data), name))))
+	}
+	return image, nil
+}

@@ -1,0 +1,123 @@
+package lab
+
+import (
+	"crypto/tls"
+	"io"
+	"log"
+	"net"
+	"net/http"
+	"net/http/httputil"
+	"os"
+	"path/filepath"
+	"strings"
+
+	hosts "github.com/muster-hpc/muster/tests/cluster/lab"
+	"github.com/muster-hpc/muster/tests/registry"
+)
+
+// The registries, by the host names that nodes use. They have separate storage.
+const (
+	Public = "public.registry.test"
+	Basic  = "basic.registry.test" // wants User and Password with every request
+	Token  = "token.registry.test" // wants a bearer token, for which it wants User and Password
+
+	User     = "alice"
+	Password = "correct-horse"
+)
+
+const pauseImage = Public + "/pause:1"
+
+// registries is a TLS server in front of three docker-registry processes, each behind a logging proxy.
+type registries struct {
+	host    *hosts.Host
+	ca      keyPair
+	direct  map[string]string // loopback addresses that need no credentials and are not logged
+	proxies map[string]*registry.Proxy
+	closers []io.Closer
+}
+
+// start serves the registries on r.host. public is the address of a running registry.
+func (r *registries) start(public string) error {
+	r.ca, r.direct, r.proxies = newCA("registries"), map[string]string{Public: public}, map[string]*registry.Proxy{}
+	for _, name := range []string{Basic, Token} {
+		dir := filepath.Join(r.host.Dir, name)
+		if err := os.Mkdir(dir, 0o755); err != nil {
+			return err
+		}
+		s, err := registry.StartDebian(dir)
+		if err != nil {
+			return err
+		}
+		r.direct[name], r.closers = s.Addr, append(r.closers, s)
+	}
+	mux := http.NewServeMux()
+	for name, addr := range r.direct {
+		upstream := registry.Upstream(addr)
+		if name == Basic {
+			upstream = requirePassword(upstream)
+		}
+		p, err := registry.StartProxy(upstream)
+		if err != nil {
+			return err
+		}
+		r.proxies[name], r.closers = p, append(r.closers, p)
+		front := registry.Upstream(p.Addr).(*httputil.ReverseProxy)
+		mux.Handle(name+"/", front)
+		if name != Token {
+			continue
+		}
+		tokens, err := p.RequireTokens(registry.TokenOptions{User: User, Password: Password})
+		if err != nil {
+			return err
+		}
+		mux.Handle(Token+"/token", registry.Upstream(tokens.Addr()))
+		front.ModifyResponse = func(resp *http.Response) error {
+			if challenge := resp.Header.Get("Www-Authenticate"); challenge != "" {
+				resp.Header.Set("Www-Authenticate", strings.Replace(challenge, "http://"+tokens.Addr(), "https://"+Token, 1))
+			}
+			return nil
+		}
+	}
+	var l net.Listener
+	if err := r.host.Inside(func() (err error) { l, err = net.Listen("tcp", ":443"); return err }); err != nil {
+		return err
+	}
+	s := &http.Server{
+		Handler: mux, ErrorLog: log.New(io.Discard, "", 0),
+		TLSConfig: &tls.Config{Certificates: r.ca.server(Public, Basic, Token).tls()},
+	}
+	r.closers = append(r.closers, s)
+	go s.ServeTLS(l, "", "") //nolint:errcheck // ends with close
+	return nil
+}
+
+func requirePassword(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if user, password, _ := r.BasicAuth(); user != User || password != Password {
+			w.Header().Set("Www-Authenticate", `Basic realm="lab"`)
+			http.Error(w, `{"errors":[{"code":"UNAUTHORIZED","message":"authentication required"}]}`, http.StatusUnauthorized)
+			return
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+// hostsLine is the registries' entry in /etc/hosts.
+func (r *registries) hostsLine() string {
+	return strings.Join([]string{r.host.IP(), Public, Basic, Token}, " ") + "\n"
+}
+
+func (r *registries) close() {
+	for _, c := range r.closers {
+		_ = c.Close()
+	}
+}
+
+// splitRef returns the registry and the repository of a reference.
+func splitRef(ref string) (host, repo string) {
+	host, repo, _ = strings.Cut(ref, "/")
+	if i := strings.IndexAny(repo, ":@"); i >= 0 {
+		repo = repo[:i]
+	}
+	return host, repo
+}

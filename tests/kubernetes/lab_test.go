@@ -1,0 +1,61 @@
+package kubernetes
+
+import (
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/muster-hpc/muster/tests/kubernetes/lab"
+)
+
+// The other tests rely on a node being a machine of its own, which leaves the real one alone.
+func TestLabNode(t *testing.T) {
+	c, ctx := cluster(t), t.Context()
+	sysctls := func() (values string) {
+		for _, name := range []string{"vm/overcommit_memory", "kernel/panic", "kernel/panic_on_oops", "kernel/core_pattern", "fs/nr_open", "fs/file-max"} {
+			b, err := os.ReadFile("/proc/sys/" + name)
+			check(t, err)
+			values += name + "=" + string(b)
+		}
+		return values
+	}
+	before := sysctls()
+	node, err := c.AddNode(ctx, lab.NodeOptions{Name: unique("spare"), Taints: []string{"spare=true:NoExecute"}})
+	check(t, err)
+	defer func() { check(t, node.Remove(ctx)) }()
+
+	ns := namespace(t, c)
+	ref, _ := pushWorkload(t, c, lab.Public)
+	check(t, c.Apply(ctx, fmt.Sprintf(`
+apiVersion: v1
+kind: Pod
+metadata: {name: host, namespace: %s}
+spec:
+  nodeName: %s
+  hostPID: true
+  tolerations: [{key: spare, operator: Exists}]
+  containers: [{name: main, image: %q, securityContext: {privileged: true}}]
+`, ns, node.Name, ref)))
+	_, err = c.WaitPods(ctx, ns, "", 1, lab.Pod.Ready)
+	check(t, err)
+	out := kubectl(t, c, "exec", "-n", ns, "host", "--", "chroot", "/proc/1/root", "sh", "-ec",
+		"touch /run/marker /var/lib/marker; cat /proc/1/comm /etc/hostname")
+	if want := "systemd\n" + node.Name + "\n"; out != want {
+		t.Errorf("a hostPID pod sees %q, want %q", out, want)
+	}
+
+	check(t, node.Reboot(ctx))
+	_, err = node.Run(ctx, "test -e /var/lib/marker; test ! -e /run/marker; test ! -w /usr/bin; test ! -w /proc/sys/fs/nr_open")
+	check(t, err)
+	_, err = c.WaitPods(ctx, ns, "", 1, func(p lab.Pod) bool { return p.Ready() && p.Status.ContainerStatuses[0].RestartCount > 0 })
+	check(t, err)
+	routes, err := node.Run(ctx, "ip route")
+	check(t, err)
+	if strings.Contains(routes, "default") {
+		t.Errorf("the node has a default route:\n%s", routes)
+	}
+	if after := sysctls(); after != before {
+		t.Errorf("the machine's sysctls changed from\n%sto\n%s", before, after)
+	}
+}
