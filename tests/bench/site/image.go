@@ -26,6 +26,7 @@ const (
 )
 
 type image struct {
+	cache    string // what is built once per machine
 	layout   string
 	root     string // unpacked
 	size     int64  // compressed
@@ -44,7 +45,7 @@ func prepare(ctx context.Context) (*image, error) {
 		return nil, err
 	}
 	cache = filepath.Join(cache, "muster-bench-site")
-	img := &image{layout: *layout}
+	img := &image{cache: cache, layout: *layout}
 	if img.layout == "" {
 		img.layout = filepath.Join(cache, "pytorch")
 		if err := once(img.layout, func(dir string) error { return buildPyTorch(ctx, dir) }); err != nil {

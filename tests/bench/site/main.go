@@ -31,7 +31,7 @@ var (
 	layout  = flag.String("image", "", "OCI layout of the image; by default PyTorch on Debian")
 	command = flag.String("command", `/opt/conda/bin/python -B -c 'import torch; print(torch.ones(3).sum())'`, "shell command to run in the image")
 	rounds  = flag.Int("rounds", 3, "rounds; the medians are reported")
-	only    = flag.String("only", "profile,index,nothing,second,complete,run,cpu,interference,containerd", "scenarios to run")
+	only    = flag.String("only", "profile,index,nothing,second,complete,run,cpu,interference,containerd,size,prolog", "scenarios to run")
 	set     = flag.String("set", "", "agent settings, as KEY=VALUE separated by spaces")
 	verbose = flag.Bool("v", false, "print each node's phases and each round's figures")
 )
@@ -46,6 +46,8 @@ var scenarios = map[string]func(*site) error{
 	"cpu":          (*site).cpu,
 	"interference": (*site).interference,
 	"containerd":   (*site).containerd,
+	"size":         (*site).tenfold,
+	"prolog":       (*site).prolog,
 }
 
 func main() {

@@ -2,8 +2,11 @@ package main
 
 import (
 	"errors"
+	"fmt"
 	"path/filepath"
 	"time"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/control"
 	benchlab "github.com/muster-hpc/muster/tests/bench/lab"
@@ -23,9 +26,14 @@ func (s *site) overhead(name, repo string, nodes []*lab.Host, mountedLimit, limi
 		return err
 	}
 	s.Origin.ResetLog()
+	var began unix.Timespec
+	_ = unix.ClockGettime(unix.CLOCK_MONOTONIC, &began)
 	j, c, err := s.start(name, repo, nodes)
 	if err != nil {
 		return err
+	}
+	if at := time.Duration(began.Nano()); *verbose { // for a profile from perf record -k monotonic
+		fmt.Printf("  perf report --time %.3f,%.3f\n", at.Seconds(), (at + c.elapsed).Seconds())
 	}
 	s.add(name+": mounted", s.inT(j.took), "T", mountedLimit)
 	s.add(name+": overhead", s.inT(c.elapsed-plain.elapsed), "T", limit)
