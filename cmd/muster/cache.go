@@ -23,12 +23,7 @@ func (a *app) cacheLs() *cobra.Command {
 		Use:   "ls",
 		Short: "list cached images, least recently used first",
 		Args:  arguments(cobra.NoArgs),
-		RunE: func(*cobra.Command, []string) error {
-			st, err := a.openStore()
-			if err != nil {
-				return err
-			}
-			defer st.Close()
+		RunE: a.withStore(func(st *store.Store, args []string) (err error) {
 			l := cache.Listing{Dir: st.Dir()}
 			if l.Images, err = st.List(); err != nil {
 				return err
@@ -37,7 +32,7 @@ func (a *app) cacheLs() *cobra.Command {
 				return err
 			}
 			return a.result(l, l.Print)
-		},
+		}),
 	}
 	a.jsonFlag(c)
 	return c
@@ -50,12 +45,7 @@ func (a *app) cacheGC() *cobra.Command {
 		Use:   "gc",
 		Short: "remove temporary and unreferenced files, and enforce the quota",
 		Args:  arguments(cobra.NoArgs),
-		RunE: func(*cobra.Command, []string) error {
-			st, err := a.openStore()
-			if err != nil {
-				return err
-			}
-			defer st.Close()
+		RunE: a.withStore(func(st *store.Store, args []string) (err error) {
 			r, err := st.GC(store.GCOptions{Target: int64(target), Grace: max(grace, 1)}) // 0 would be the default
 			if err != nil {
 				return err
@@ -69,7 +59,7 @@ func (a *app) cacheGC() *cobra.Command {
 			return a.result(out, func(w io.Writer) {
 				fmt.Fprintf(w, "%s freed: %d files, %d of them temporary; %s used\n", megabytes(r.Freed), r.Files+r.Temp, r.Temp, megabytes(r.Used))
 			})
-		},
+		}),
 	}
 	c.Flags().Var(&target, "target", "evict the least recently used data down to this size; by default the quota")
 	c.Flags().DurationVar(&grace, "grace", store.DefaultGrace, "keep unreferenced files for this long after their last use")
@@ -82,12 +72,7 @@ func (a *app) cacheRm() *cobra.Command {
 		Use:   "rm IMAGE…",
 		Short: "remove cached images by name, digest or digest prefix",
 		Args:  arguments(cobra.MinimumNArgs(1)),
-		RunE: func(_ *cobra.Command, args []string) error {
-			st, err := a.openStore()
-			if err != nil {
-				return err
-			}
-			defer st.Close()
+		RunE: a.withStore(func(st *store.Store, args []string) (err error) {
 			type removed struct {
 				Image  string `json:"image"`
 				Digest string `json:"digest"`
@@ -106,7 +91,7 @@ func (a *app) cacheRm() *cobra.Command {
 					fmt.Fprintf(w, "%s (%.19s): %s freed\n", d.Image, d.Digest, megabytes(d.Freed))
 				}
 			})
-		},
+		}),
 	}
 	a.jsonFlag(c)
 	return c
@@ -117,15 +102,15 @@ func (a *app) cachePin() *cobra.Command {
 		Use:   "pin IMAGE…",
 		Short: "protect images from eviction, including data fetched later",
 		Args:  arguments(cobra.MinimumNArgs(1)),
-		RunE: func(_ *cobra.Command, args []string) error {
-			return a.pins(args, func(st *store.Store, im store.Image) error {
+		RunE: a.withStore(func(st *store.Store, args []string) error {
+			return eachImage(st, args, func(im store.Image) error {
 				blobs := make([]ztoc.Digest, len(im.Blobs))
 				for i, b := range im.Blobs {
 					blobs[i] = b.Digest
 				}
 				return st.Pin(im.Key, blobs)
 			})
-		},
+		}),
 	}
 }
 
@@ -134,20 +119,22 @@ func (a *app) cacheUnpin() *cobra.Command {
 		Use:   "unpin IMAGE…",
 		Short: "allow images to be evicted again",
 		Args:  arguments(cobra.MinimumNArgs(1)),
-		RunE: func(_ *cobra.Command, args []string) error {
-			return a.pins(args, func(st *store.Store, im store.Image) error { return st.Unpin(im.Key) })
-		},
+		RunE: a.withStore(func(st *store.Store, args []string) error {
+			return eachImage(st, args, func(im store.Image) error { return st.Unpin(im.Key) })
+		}),
 	}
 }
 
-// pins changes the pins of images.
-func (a *app) pins(names []string, change func(*store.Store, store.Image) error) error {
-	st, err := a.openStore()
-	if err != nil {
-		return err
+// withStore makes a command that works on the open cache.
+func (a *app) withStore(run func(st *store.Store, args []string) error) func(*cobra.Command, []string) error {
+	return func(_ *cobra.Command, args []string) error {
+		st, err := a.cfg.OpenStore()
+		if err != nil {
+			return err
+		}
+		defer st.Close()
+		return run(st, args)
 	}
-	defer st.Close()
-	return eachImage(st, names, func(im store.Image) error { return change(st, im) })
 }
 
 // eachImage calls f for the recorded images that names mean, and ends with the first error.

@@ -8,6 +8,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 )
 
 // complain prints an error and, where one is known, what to try next.
@@ -20,7 +21,7 @@ func (a *app) complain(err error) {
 		next, said.Next = o.Next, ""
 		text = said.Error()
 	}
-	fmt.Fprintf(a.err, "muster: %s\n", plain([]byte(text)))
+	fmt.Fprintf(a.err, "muster: %s\n", render.Sanitize([]byte(text)))
 	if next == "" {
 		next = nextStep(err)
 	}
@@ -33,7 +34,7 @@ func (a *app) complain(err error) {
 type plainWriter struct{ to io.Writer }
 
 func (w plainWriter) Write(b []byte) (int, error) {
-	_, err := w.to.Write(plain(b))
+	_, err := w.to.Write(render.Sanitize(b))
 	return len(b), err
 }
 

@@ -9,8 +9,9 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
-	"github.com/muster-hpc/muster/cmd/muster/internal/entry"
+	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 )
 
 // Short names for what most commands use of the config package.
@@ -27,9 +28,6 @@ func defaults() Config { return config.Default() }
 // load reads and validates the configuration. Any failure is a usage error.
 func load(file string, flags *pflag.FlagSet) (Config, error) {
 	c, err := config.Load(file, flags)
-	if err == nil {
-		err = entry.Config(c.Entry).Check()
-	}
 	if err != nil {
 		return c, usage(err)
 	}
@@ -52,6 +50,9 @@ func (a *app) configure(cmd *cobra.Command) error {
 		return err
 	}
 	a.cfg = c
+	if a.control, err = control.Dial(c.Agent.Socket); err != nil {
+		return err
+	}
 	if file != "" {
 		if a.configFile, err = filepath.Abs(file); err != nil {
 			return err
@@ -70,7 +71,7 @@ func (a *app) openLog() error {
 	o := &slog.HandlerOptions{Level: &a.level}
 	text := a.cfg.Log.Format == "text"
 	if a.cfg.Log.Format == "auto" {
-		text = isTerminal(a.err)
+		text = render.IsTerminal(a.err)
 	}
 	if text {
 		slog.SetDefault(slog.New(slog.NewTextHandler(a.err, o)))

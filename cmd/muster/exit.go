@@ -17,6 +17,7 @@ import (
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/daemon"
+	"github.com/muster-hpc/muster/cmd/muster/internal/hooks"
 	"github.com/muster-hpc/muster/costmodel"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/peer"
@@ -64,7 +65,7 @@ var exitCodes = []struct {
 }
 
 // errSaid is an error that was already told to the user: only its exit code is left.
-var errSaid = errors.New("already said")
+var errSaid = hooks.ErrReported
 
 // A coded is an error whose exit code is known where it arises.
 type coded struct {
@@ -145,11 +146,6 @@ func exitCode(err error) int {
 	if errors.As(err, &told) {
 		return told.Code
 	}
-	return meaning(err)
-}
-
-// meaning is the exit code of an error that does not carry one.
-func meaning(err error) int {
 	for _, s := range sentinels {
 		if errors.Is(err, s.err) {
 			return s.code

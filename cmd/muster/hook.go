@@ -3,14 +3,10 @@ package main
 import (
 	"context"
 	"encoding/json"
-	"errors"
-	"os"
 
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/agent/store"
-	"github.com/muster-hpc/muster/cmd/muster/internal/entry"
 	"github.com/muster-hpc/muster/cmd/muster/internal/hooks"
 )
 
@@ -66,11 +62,7 @@ func (a *app) hook(use, short string, run func(*hooks.Runner, context.Context) e
 	return &cobra.Command{
 		Use: use, Short: short, Args: arguments(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			err := run(a.hookRunner(), cmd.Context())
-			if errors.Is(err, hooks.ErrReported) {
-				return errSaid
-			}
-			return err
+			return run(a.hookRunner(), cmd.Context())
 		},
 	}
 }
@@ -121,39 +113,11 @@ If no agent is running, the image is mounted for the user alone.`,
 
 func (a *app) hookRunner() *hooks.Runner {
 	return &hooks.Runner{
-		Out: a.out, Err: a.err,
-		ConfigFile: a.configFile, DefaultConfigFile: DefaultConfigFile,
-		AgentSocket: a.cfg.Agent.Socket, JobsDir: a.cfg.Hooks.Jobs,
-		PrologTimeout: a.cfg.Hooks.Deadline, StepTimeout: a.cfg.Hooks.Patience, Retries: a.cfg.Hooks.Retries,
-		WritableSize:  int64(a.cfg.Run.WritableSize),
-		Entry:         entry.Config(a.cfg.Entry),
-		ContainersDir: a.cfg.Hooks.Containers, SlurmUser: a.cfg.Hooks.SlurmUser, PyxisDefaults: a.cfg.Hooks.PyxisDefaults,
-		Credentials: a.userSecret, ExitCode: exitCode, Cache: hookCache{a},
+		Config: a.cfg, ConfigFile: a.configFile, Out: a.out, Err: a.err, Client: a.control,
+		Credentials: a.userSecret, ExitCode: exitCode,
+		MountSquashfs: func(ctx context.Context, image, dir string) error {
+			_, err := a.mount(ctx, image, dir, imageFlags{}, mountFlags{squashfs: true})
+			return err
+		},
 	}
-}
-
-// hookCache implements hooks.Cache with the cache and mount commands.
-type hookCache struct{ a *app }
-
-func (c hookCache) Dir() (string, error) { return c.a.cfg.StoreDir() }
-
-func (c hookCache) Trim() error {
-	st, err := c.a.openStore()
-	if err != nil {
-		return err
-	}
-	_, err = st.GC(store.GCOptions{})
-	return errors.Join(err, st.Close())
-}
-
-func (c hookCache) MountSquashfs(ctx context.Context, image, dir string) error {
-	st, err := c.a.openStore() // creates the cache directory, which contains dir
-	if err != nil {
-		return err
-	}
-	if err := errors.Join(st.Close(), os.MkdirAll(dir, 0o700)); err != nil {
-		return err
-	}
-	_, err = c.a.mount(ctx, image, dir, imageFlags{}, mountFlags{squashfs: true})
-	return err
 }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/overlayprobe"
 	"github.com/muster-hpc/muster/cmd/muster/internal/units"
@@ -163,7 +164,8 @@ func arguments(check cobra.PositionalArgs) cobra.PositionalArgs {
 type app struct {
 	out, err   *os.File
 	cfg        Config
-	configFile string // as given with --config, absolute
+	configFile string          // as given with --config, absolute
+	control    *control.Client // of this node's agent; it connects when first used
 	quiet      bool
 	json       bool
 	level      slog.LevelVar                    // of the log; set by openLog

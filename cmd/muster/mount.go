@@ -22,6 +22,7 @@ import (
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 )
@@ -130,7 +131,7 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 		progress image.Snapshot
 		opened   image.Summary
 	}
-	stop := a.showOpening(ref, func() image.Snapshot {
+	stop := render.Opening(a.notes(), ref, func() image.Snapshot {
 		seen.Lock()
 		defer seen.Unlock()
 		return seen.progress
@@ -190,9 +191,6 @@ const mountLogRoom = 16 << 10
 
 // mountLog is where the processes of mounts write what goes wrong after their command has ended.
 func mountLog(store string) (*os.File, error) {
-	if err := os.MkdirAll(store, 0o755); err != nil {
-		return nil, err
-	}
 	file := filepath.Join(store, "mount.log")
 	flags := os.O_CREATE | os.O_WRONLY | os.O_APPEND
 	if st, err := os.Stat(file); err == nil && st.Size() > maxMountLog {

@@ -14,6 +14,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/tree"
 )
@@ -60,14 +61,7 @@ func (a *app) repository(ref string) (origin.Repository, error) {
 	return c.Repository(r)
 }
 
-// openStore opens the store, as configured or where it belongs.
-func (a *app) openStore() (*store.Store, error) {
-	dir, err := a.cfg.StoreDir()
-	if err != nil {
-		return nil, fmt.Errorf("store: %w", err)
-	}
-	return store.Open(dir, store.Options{Quota: int64(a.cfg.Store.Quota), AllowNetwork: a.cfg.Store.AllowNetworkFS, Logger: slog.Default()})
-}
+func (a *app) openStore() (*store.Store, error) { return a.cfg.OpenStore() }
 
 // presentation is how the image's owners look to whoever runs muster: root has use for real ones, others
 // would find files that belong to nobody. copies says that the tree may be copied, and not only run.
@@ -93,7 +87,7 @@ func (o *opened) Close() error {
 // openImage opens ref and shows how far it is. What fails names the image.
 func (a *app) openImage(ctx context.Context, ref string, f imageFlags, command []string, onFetch func(fetch.Event)) (*opened, error) {
 	progress := new(image.Progress)
-	defer a.showOpening(ref, progress.Snapshot)()
+	defer render.Opening(a.notes(), ref, progress.Snapshot)()
 	return a.openWith(ctx, ref, image.Options{
 		Platform: f.platform, RequireLazy: f.requireLazy, Command: command, OnFetch: onFetch, Progress: progress, Presentation: presentation(false),
 	})

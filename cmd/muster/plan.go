@@ -11,7 +11,7 @@ import (
 )
 
 func (a *app) planCommand() *cobra.Command {
-	o := plan.Options{Link: 1000, Config: &a.cfg, Open: a.repository, OpenStore: a.openStore}
+	o := plan.Options{Link: 1000, Config: &a.cfg, Open: a.repository}
 	c := &cobra.Command{
 		Use:   "plan JOBFILE|IMAGE [--hosts LIST]",
 		Short: "show how a stage would move an image to a job's hosts, and how long it would take",

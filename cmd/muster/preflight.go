@@ -5,12 +5,11 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/overlayprobe"
 	"github.com/muster-hpc/muster/cmd/muster/internal/preflight"
 )
 
 func (a *app) preflightCommand() *cobra.Command {
-	o := preflight.Options{Link: 1000, Config: &a.cfg, Open: a.repository, OpenStore: a.openStore, OverlayLimit: overlayprobe.Limit}
+	o := preflight.Options{Link: 1000, Config: &a.cfg, Open: a.repository}
 	c := &cobra.Command{
 		Use:   "preflight JOBFILE|IMAGE",
 		Short: "check an image for problems before fetching it",

@@ -12,7 +12,6 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
-	"github.com/muster-hpc/muster/cmd/muster/internal/entry"
 )
 
 func (a *app) runCommand() *cobra.Command {
@@ -68,10 +67,6 @@ By default the runtime is the first one installed of
 	fl.Lookup("tty").NoOptDefVal = "true"
 	fl.StringVar(&r.Report, "report", "", "write a JSON report of how the image was opened and what was fetched to this file")
 	fl.StringVar(&r.SELinux, "selinux-context", "", "SELinux context of the image's files")
-	// The runtime is a setting like others; here it is one of the flags people look for.
-	if fl := c.InheritedFlags().Lookup("run-runtime"); fl != nil {
-		fl.Hidden = false
-	}
 	fl.String("runtime", "", "same as --run-runtime")
 	c.PreRun = func(cmd *cobra.Command, _ []string) {
 		if r, _ := cmd.Flags().GetString("runtime"); r != "" {
@@ -94,7 +89,7 @@ func failedRun(err error) error {
 }
 
 func (a *app) run(ctx context.Context, r container.Request, f imageFlags) error {
-	r.Runtime, r.WritableSize, r.Entry = a.cfg.Run.Runtime, int64(a.cfg.Run.WritableSize), entry.Config(a.cfg.Entry)
+	r.Runtime, r.WritableSize, r.Entry = a.cfg.Run.Runtime, int64(a.cfg.Run.WritableSize), a.cfg.Entry
 	r.HandOver = a.handOver
 	r.OpenSettings = fmt.Sprint(f, a.cfg.Store.Dir)
 	r.Open = func(ctx context.Context) (*image.Image, io.Closer, error) {
@@ -105,10 +100,7 @@ func (a *app) run(ctx context.Context, r container.Request, f imageFlags) error 
 		return img.Image, img, nil
 	}
 	code, err := container.Run(ctx, r)
-	switch {
-	case errors.As(err, new(container.UsageError)):
-		return usage(err)
-	case err != nil:
+	if err != nil {
 		return err
 	}
 	return finished(code)

@@ -27,18 +27,14 @@ in the order given, such as 1,2,1,3; by default each image runs once.`,
 			if err != nil {
 				return err
 			}
-			if page != "" {
-				if err := writeFile(page, func(w io.Writer) error { return similarity.Page(w, all) }); err != nil {
-					return err
-				}
+			if err := writeIfNamed(page, func(w io.Writer) error { return similarity.Page(w, all) }); err != nil {
+				return err
 			}
-			if svg != "" {
-				if len(all) > 1 {
-					return usagef("--svg draws one set of images: choose it with --set")
-				}
-				if err := writeFile(svg, func(w io.Writer) error { return similarity.SVG(w, all[0]) }); err != nil {
-					return err
-				}
+			if svg != "" && len(all) > 1 {
+				return usagef("--svg draws one set of images: choose it with --set")
+			}
+			if err := writeIfNamed(svg, func(w io.Writer) error { return similarity.SVG(w, all[0]) }); err != nil {
+				return err
 			}
 			return a.result(all, func(w io.Writer) { similarity.Print(w, all) })
 		},

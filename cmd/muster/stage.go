@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"maps"
 	"slices"
 	"strings"
 
@@ -74,13 +75,8 @@ func (a *app) stage(ctx context.Context, q control.StageRequest) error {
 	if q.Secret, err = a.userSecret(ctx, ref); err != nil {
 		return err
 	}
-	c, err := a.agentClient()
-	if err != nil {
-		return err
-	}
-	defer c.Close()
 	show := render.NewStageProgress(a.notes(), q.Image)
-	report, err := c.Stage(ctx, q, show.Observe)
+	report, err := a.control.Stage(ctx, q, show.Observe)
 	show.Clear()
 	if err != nil {
 		return err
@@ -113,12 +109,7 @@ func (a *app) unstageCommand() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			c, err := a.agentClient()
-			if err != nil {
-				return err
-			}
-			defer c.Close()
-			r, err := c.Unstage(cmd.Context(), control.UnstageRequest{Job: args[0], Hosts: list, Here: here})
+			r, err := a.control.Unstage(cmd.Context(), control.UnstageRequest{Job: args[0], Hosts: list, Here: here})
 			if err != nil {
 				return err
 			}
@@ -172,27 +163,19 @@ to keep the node out of service until they are complete. A job file, as for 'mus
 					return err
 				}
 			}
-			c, err := a.agentClient()
-			if err != nil {
-				return err
-			}
-			defer c.Close()
 			last := map[string]control.PrestageEvent{}
 			show := render.NewStageProgress(a.notes(), "prestage")
-			err = c.Prestage(cmd.Context(), q, func(e control.PrestageEvent) {
+			err = a.control.Prestage(cmd.Context(), q, func(e control.PrestageEvent) {
 				last[e.Image] = e
 				e.State.Host = e.Image
 				show.Observe(control.StageEvent{Hosts: []control.HostState{e.State}})
 			})
 			show.Clear()
-			list := []control.PrestageEvent{}
-			for _, e := range last {
-				list = append(list, e)
-			}
-			slices.SortFunc(list, func(x, y control.PrestageEvent) int { return strings.Compare(x.Image, y.Image) })
 			if err != nil {
 				return err
 			}
+			list := slices.AppendSeq([]control.PrestageEvent{}, maps.Values(last))
+			slices.SortFunc(list, func(x, y control.PrestageEvent) int { return strings.Compare(x.Image, y.Image) })
 			return a.result(list, func(w io.Writer) {
 				for _, e := range list {
 					fmt.Fprintf(w, "%s: %s, %s of %s here\n", e.Image, e.State.Phase, render.Bytes(e.State.Present), render.Bytes(e.State.Total))

@@ -30,12 +30,7 @@ members of the gossip group, or the nodes given with --hosts.`,
 			if q.Cluster && q.Job != "" {
 				return usagef("--job cannot be combined with --cluster or --hosts; 'muster report' shows a job's nodes")
 			}
-			c, err := a.agentClient()
-			if err != nil {
-				return err
-			}
-			defer c.Close()
-			s, err := c.Status(cmd.Context(), q)
+			s, err := a.control.Status(cmd.Context(), q)
 			if err != nil {
 				return err
 			}

@@ -36,7 +36,7 @@ run on all hosts at once through --launch, or without it on this host only.`,
 			if s.Hosts, err = expandHosts(hosts); err != nil {
 				return err
 			}
-			s.Quiet = a.quiet
+			s.Progress, s.Agent = a.notes(), a.control
 			if err := s.Load(cmd.Context(), args[0]); err != nil {
 				return err
 			}

@@ -65,7 +65,7 @@ func (c *Config) check() error {
 	if s := c.Index.SpanSize; s != 0 && (s < 64<<10 || s > 64<<20) {
 		return fmt.Errorf("index.span-size is %s: it must be between 64KiB and 64MiB", s)
 	}
-	return nil
+	return c.Entry.Check()
 }
 
 // ParseNetwork reads a network (10.1.0.0/16) or an address.

@@ -2,6 +2,8 @@
 package config
 
 import (
+	"fmt"
+	"log/slog"
 	"path/filepath"
 	"time"
 
@@ -9,6 +11,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/entry"
 )
 
 // DefaultFile is read when it exists and --config does not name another.
@@ -95,13 +98,7 @@ type Config struct {
 		// PyxisDefaults replace the settings that a site had in enroot.conf.
 		PyxisDefaults []string `mapstructure:"pyxis-defaults" help:"default options of steps that use pyxis's --container-image"`
 	} `mapstructure:"hooks"`
-	Entry struct {
-		Profiles []string `mapstructure:"profiles" help:"named sets of host mounts and devices for containers"`
-		Binds    []string `mapstructure:"binds" help:"host paths to bind-mount, as SRC[:DST[:ro]]; missing ones are skipped"`
-		Env      []string `mapstructure:"env" help:"container environment: NAME=VALUE, or a name or pattern to pass through"`
-		CDI      []string `mapstructure:"cdi" help:"CDI devices for containers: vendor.com/class=name or vendor.com/class=all"`
-		CDIDirs  []string `mapstructure:"cdi-dirs" help:"directories of CDI specifications; later ones take precedence"`
-	} `mapstructure:"entry"`
+	Entry  entry.Config `mapstructure:"entry"`
 	Mirror struct {
 		Listen   string `mapstructure:"listen" help:"loopback address of the registry mirror, such as 127.0.0.1:746; empty: disabled"`
 		Registry string `mapstructure:"registry" help:"registry for mirror requests that name none, such as Docker's"`
@@ -153,4 +150,13 @@ func (c *Config) StoreDir() (string, error) {
 		return filepath.Abs(c.Store.Dir)
 	}
 	return store.DefaultDir()
+}
+
+// OpenStore opens the cache in StoreDir.
+func (c *Config) OpenStore() (*store.Store, error) {
+	dir, err := c.StoreDir()
+	if err != nil {
+		return nil, fmt.Errorf("store: %w", err)
+	}
+	return store.Open(dir, store.Options{Quota: int64(c.Store.Quota), AllowNetwork: c.Store.AllowNetworkFS, Logger: slog.Default()})
 }

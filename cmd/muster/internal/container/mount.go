@@ -13,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/input"
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
@@ -73,7 +74,7 @@ func openMount(ctx context.Context, r Request, start func(context.Context) (*run
 func (m *mount) serve() (err error) {
 	config := m.image.Config()
 	if config.Compat, err = lazyfs.ParseCompat(os.Getenv(lazyfs.CompatVariable)); err != nil {
-		return UsageError{err}
+		return input.Errorf("%v", err)
 	}
 	config.Inflaters, config.Memory = goruntime.GOMAXPROCS(0), max(cacheSize, lazyfs.DefaultMemory(goruntime.GOMAXPROCS(0)))
 	goruntime.GOMAXPROCS(lazyfs.Threads(config.Inflaters))

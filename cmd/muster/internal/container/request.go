@@ -3,7 +3,6 @@ package container
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"io"
 	"os"
 	"path"
@@ -16,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/entry"
+	"github.com/muster-hpc/muster/cmd/muster/internal/input"
 )
 
 // A Request is the command line and configuration of muster run.
@@ -44,11 +44,6 @@ type Request struct {
 	HandOver func(chan<- os.Signal)
 }
 
-// A UsageError is a mistake on the command line.
-type UsageError struct{ error }
-
-func usagef(format string, args ...any) error { return UsageError{fmt.Errorf(format, args...)} }
-
 // A plan is a validated request: all that is known before the image is opened.
 type plan struct {
 	Request
@@ -65,13 +60,13 @@ func newPlan(r Request, environ []string) (p plan, err error) {
 		Name: r.Image, ReadOnly: r.ReadOnly, Runtime: r.Runtime, WritableSize: r.WritableSize, Context: r.SELinux,
 	}
 	if names := runtime.Names(os.Geteuid() == 0); r.Runtime != "" && !slices.Contains(names, r.Runtime) {
-		return p, usagef("--runtime is %q: it must be one of %s", r.Runtime, strings.Join(names, ", "))
+		return p, input.Errorf("--runtime is %q: it must be one of %s", r.Runtime, strings.Join(names, ", "))
 	}
 	if r.Workdir != "" && !path.IsAbs(r.Workdir) {
-		return p, usagef("--workdir %q is not absolute", r.Workdir)
+		return p, input.Errorf("--workdir %q is not absolute", r.Workdir)
 	}
 	if p.userEnv, err = entry.ExpandEnv(r.Env, environ); err != nil {
-		return p, usagef("--env %w", err)
+		return p, input.Errorf("--env %v", err)
 	}
 	if p.options.Terminal, err = wantsTerminal(r.TTY); err != nil {
 		return p, err
@@ -82,7 +77,7 @@ func newPlan(r Request, environ []string) (p plan, err error) {
 	for _, s := range r.Binds {
 		b, err := runtime.ParseBind(s)
 		if err != nil {
-			return p, UsageError{err}
+			return p, input.Errorf("%v", err)
 		}
 		p.options.Binds = append(p.options.Binds, b)
 	}
@@ -101,7 +96,7 @@ func (p *plan) addLauncher(env environment) error {
 		p.options.Binds = append(p.options.Binds, runtime.Bind{Source: dir, Target: dir, Optional: true})
 	}
 	if err := runtime.CheckRank(p.Runtime); p.rank && err != nil {
-		return usagef("%w: use --runtime builtin, or --no-rank if the tasks do not communicate", err)
+		return input.Errorf("%v: use --runtime builtin, or --no-rank if the tasks do not communicate", err)
 	}
 	return nil
 }
@@ -109,7 +104,7 @@ func (p *plan) addLauncher(env environment) error {
 func (p *plan) addHost(environ []string) error {
 	gpus, err := entry.ParseGPUs(p.GPUs)
 	if err != nil {
-		return usagef("--gpus %w", err)
+		return input.Errorf("--gpus %v", err)
 	}
 	config := entry.Config{CDIDirs: p.Entry.CDIDirs}
 	if p.UseEntry {
@@ -124,9 +119,9 @@ func wantsTerminal(flag string) (bool, error) {
 	have := term.IsTerminal(0) && term.IsTerminal(1)
 	switch {
 	case flag == "true" && !have:
-		return false, usagef("--tty: standard input and output must be terminals")
+		return false, input.Errorf("--tty: standard input and output must be terminals")
 	case flag != "true" && flag != "false" && flag != "auto":
-		return false, usagef("--tty is %q: it must be auto, true or false", flag)
+		return false, input.Errorf("--tty is %q: it must be auto, true or false", flag)
 	}
 	return have && flag != "false", nil
 }

@@ -15,11 +15,11 @@ import (
 
 // Config is the "entry" section of the configuration.
 type Config struct {
-	Profiles []string
-	Binds    []string // SRC[:DST[:FLAGS]]
-	Env      []string // see ExpandEnv
-	CDI      []string // vendor/class=name
-	CDIDirs  []string
+	Profiles []string `mapstructure:"profiles" help:"named sets of host mounts and devices for containers"`
+	Binds    []string `mapstructure:"binds" help:"host paths to bind-mount, as SRC[:DST[:ro]]; missing ones are skipped"`
+	Env      []string `mapstructure:"env" help:"container environment: NAME=VALUE, or a name or pattern to pass through"`
+	CDI      []string `mapstructure:"cdi" help:"CDI devices for containers: vendor.com/class=name or vendor.com/class=all"`
+	CDIDirs  []string `mapstructure:"cdi-dirs" help:"directories of CDI specifications; later ones take precedence"`
 }
 
 // An Entry is a Config resolved on this node.

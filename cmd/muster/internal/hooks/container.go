@@ -62,7 +62,7 @@ func (r *Runner) describeContainer(s *step, tree string) (*container, error) {
 	o := s.Options
 	c := &container{
 		root: runtime.HoldOptions{
-			Tree: tree, WritableSize: r.WritableSize, ReadOnly: o.ReadOnly, RemapRoot: o.RemapRoot,
+			Tree: tree, WritableSize: int64(r.Run.WritableSize), ReadOnly: o.ReadOnly, RemapRoot: o.RemapRoot,
 			Optional: []string{"/tmp", "/var/tmp"},
 		},
 		env:     slices.Concat(image.Env, site.Env(image.Env)),

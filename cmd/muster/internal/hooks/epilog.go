@@ -2,8 +2,6 @@ package hooks
 
 import (
 	"context"
-	"errors"
-	"os"
 	"time"
 
 	"github.com/muster-hpc/muster/agent"
@@ -25,21 +23,8 @@ func (r *Runner) releaseJob(ctx context.Context, j jobhooks.Job) {
 	if err != nil {
 		r.logf("job %s: %v", j.ID, err)
 	}
-	c, err := r.agentClient()
-	if err == nil {
-		defer c.Close()
-		if os.Geteuid() == 0 { // only root may report tasks
-			short, stop := context.WithTimeout(ctx, agentTimeout)
-			err = c.Tasks(short, control.TasksRequest{Job: j.Stage()})
-			stop()
-		}
-	}
-	if err == nil {
-		_, err = c.Unstage(ctx, control.UnstageRequest{Job: j.Stage(), Here: true, Spare: true})
-		var said *control.Error
-		if errors.As(err, &said) && said.Code == exitNoImage { // nothing was staged
-			err = nil
-		}
+	if err = r.reportTasks(ctx, control.TasksRequest{Job: j.Stage()}, agentTimeout); err == nil {
+		err = r.unstage(ctx, control.UnstageRequest{Job: j.Stage(), Here: true, Spare: true})
 	}
 	if err != nil {
 		r.logf("job %s: %v", j.ID, err)

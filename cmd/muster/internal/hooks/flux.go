@@ -18,6 +18,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/jobopts"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/flux"
@@ -32,7 +34,7 @@ func (r *Runner) FluxProlog(ctx context.Context) error {
 		return nil
 	}
 	// Without a record the epilog would release nothing, so in a user's own instance the job shells do the work.
-	if os.MkdirAll(r.JobsDir, 0o711) != nil || unix.Access(r.JobsDir, unix.W_OK) != nil {
+	if os.MkdirAll(r.Hooks.Jobs, 0o711) != nil || unix.Access(r.Hooks.Jobs, unix.W_OK) != nil {
 		return nil
 	}
 	var spec flux.Spec
@@ -58,9 +60,9 @@ func (r *Runner) FluxProlog(ctx context.Context) error {
 	s.User, s.GID = who.name, who.gid
 	var mounts sync.WaitGroup
 	if invalid == nil {
-		mounts.Go(func() { r.stageMounts(ctx, s.Job, s.Options.Mounts, r.PrologTimeout) })
+		mounts.Go(func() { r.stageMounts(ctx, s.Job, s.Options.Mounts, r.Hooks.Deadline) })
 	}
-	v, message := r.mountFor(ctx, s.Job, invalid, r.PrologTimeout)
+	v, message := r.mountFor(ctx, s.Job, invalid, r.Hooks.Deadline)
 	mounts.Wait()
 	return r.tellFlux(ctx, s.Job, v, message)
 }
@@ -102,7 +104,7 @@ func (r *Runner) tellFlux(ctx context.Context, j jobhooks.Job, v jobhooks.Verdic
 		}
 	}
 	if fail != 0 {
-		return withCode(fail, errors.New(message))
+		return &control.Error{Code: fail, Text: message}
 	}
 	return nil
 }
@@ -133,7 +135,12 @@ func (r *Runner) FluxHousekeeping(ctx context.Context) error {
 	if os.Geteuid() != 0 { // a Flux of a user's own, on a node whose store is root's
 		return nil
 	}
-	if err := r.Cache.Trim(); err != nil {
+	st, err := r.OpenStore()
+	if err == nil {
+		defer st.Close()
+		_, err = st.GC(store.GCOptions{})
+	}
+	if err != nil {
 		r.logf("job %s: %v", j.ID, err)
 	}
 	return nil

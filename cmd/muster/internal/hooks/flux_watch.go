@@ -69,10 +69,5 @@ func (r *Runner) fluxSubmitted(ctx context.Context, line []byte, prefetched map[
 func (r *Runner) prefetch(ctx context.Context, image string) error {
 	ctx, cancel := context.WithTimeout(ctx, agentTimeout)
 	defer cancel()
-	c, err := r.agentClient()
-	if err != nil {
-		return err
-	}
-	defer c.Close()
-	return c.Prestage(ctx, control.PrestageRequest{Images: []string{image}}, func(control.PrestageEvent) {})
+	return r.Client.Prestage(ctx, control.PrestageRequest{Images: []string{image}}, func(control.PrestageEvent) {})
 }

@@ -1,6 +1,7 @@
 package hooks
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -16,6 +17,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/input"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 	"github.com/muster-hpc/muster/lazyfs"
@@ -26,17 +28,17 @@ import (
 func enrootReference(uri string) (string, error) {
 	s, ok := strings.CutPrefix(uri, "docker://")
 	if !ok {
-		return "", usagef("%.200q is not a registry image: docker://[USER@][REGISTRY#]IMAGE[:TAG]", uri)
+		return "", input.Errorf("%.200q is not a registry image: docker://[USER@][REGISTRY#]IMAGE[:TAG]", uri)
 	}
 	if _, image, ok := strings.Cut(s, "@"); ok && !strings.HasPrefix(image, "sha256:") {
 		s = image
 	}
 	s = strings.Replace(s, "#", "/", 1)
 	if err := jobhooks.CheckImage(s, parsesAsReference); err != nil {
-		return "", usagef("%w", err)
+		return "", input.Errorf("%v", err)
 	}
 	if isImageFile(s) {
-		return "", usagef("%.200q is a path, not a registry image", uri)
+		return "", input.Errorf("%.200q is a path, not a registry image", uri)
 	}
 	return s, nil
 }
@@ -48,7 +50,7 @@ func stepOfEnv() (s importerStep, err error) {
 	for name, to := range map[string]*string{"SLURM_JOB_ID": &s.job, "SLURM_STEP_ID": &s.step} {
 		n, err := strconv.ParseUint(os.Getenv(name), 10, 32)
 		if err != nil {
-			return s, usagef("%s is %.40q: pyxis calls this in a job step of Slurm", name, os.Getenv(name))
+			return s, input.Errorf("%s is %.40q: pyxis calls this in a job step of Slurm", name, os.Getenv(name))
 		}
 		*to = strconv.FormatUint(n, 10)
 	}
@@ -73,8 +75,8 @@ func (r *Runner) ImporterGet(ctx context.Context, uri string) error {
 		path, err = r.ownSquashfs(ctx, step, ref)
 	}
 	if _, unseen := os.Stat(path); err == nil && unseen != nil { // job_container/tmpfs gives jobs mounts of their own
-		err = withCode(exitUnsupported, fmt.Errorf("image %s: its mount is not visible to this job: "+
-			"job_container.conf needs Shared=true (Slurm 23.02 and later), namespace.yaml 'shared: true'", ref))
+		err = input.Unsupportedf("image %s: its mount is not visible to this job: "+
+			"job_container.conf needs Shared=true (Slurm 23.02 and later), namespace.yaml 'shared: true'", ref)
 	}
 	if err != nil {
 		return err
@@ -85,23 +87,13 @@ func (r *Runner) ImporterGet(ctx context.Context, uri string) error {
 
 // stagedSquashfs has the agent show the image that the job's prolog staged, or stages it for this step.
 func (r *Runner) stagedSquashfs(ctx context.Context, step importerStep, ref string) (string, error) {
-	c, err := r.agentClient()
-	if err != nil {
-		return "", err
-	}
-	defer c.Close()
-	file, err := c.Squashfs(ctx, control.SquashfsRequest{Job: "slurm-" + step.job, Image: ref})
-	var said *control.Error
-	if !errors.As(err, &said) || said.Code != exitNoImage {
+	file, err := r.Client.Squashfs(ctx, control.SquashfsRequest{Job: "slurm-" + step.job, Image: ref})
+	if !notStaged(err) {
 		return file.Path, err
 	}
 	q := control.StageRequest{Job: step.own(), Image: ref, Here: true, UID: -1, GID: -1}
-	for _, name := range []string{"SLURM_STEP_NODELIST", "SLURM_JOB_NODELIST"} {
-		if list := os.Getenv(name); list != "" && len(q.Hosts) == 0 {
-			if q.Hosts, err = hostlist.ExpandAll(list); err != nil {
-				return "", err
-			}
-		}
+	if q.Hosts, err = hostlist.ExpandAll(cmp.Or(os.Getenv("SLURM_STEP_NODELIST"), os.Getenv("SLURM_JOB_NODELIST"))); err != nil {
+		return "", err
 	}
 	parsed, err := origin.ParseReference(ref)
 	if err != nil {
@@ -110,22 +102,20 @@ func (r *Runner) stagedSquashfs(ctx context.Context, step importerStep, ref stri
 	if q.Secret, err = r.Credentials(ctx, parsed); err != nil {
 		r.logf("image %s: continuing without credentials: %v", ref, err)
 	}
-	report, err := c.Stage(ctx, q, nil)
+	report, err := r.Client.Stage(ctx, q, nil)
 	if err != nil {
 		return "", err
 	}
-	for _, h := range report.Hosts {
-		if h.Phase == control.PhaseFailed {
-			return "", &control.Error{Text: h.Error, Code: max(h.Code, 1)}
-		}
+	if err := stageFailure(report); err != nil {
+		return "", err
 	}
-	file, err = c.Squashfs(ctx, control.SquashfsRequest{Job: q.Job, Image: ref})
+	file, err = r.Client.Squashfs(ctx, control.SquashfsRequest{Job: q.Job, Image: ref})
 	return file.Path, err
 }
 
 // importerDir is where this step's file is mounted without an agent.
 func (r *Runner) importerDir(step importerStep) (string, error) {
-	dir, err := r.Cache.Dir()
+	dir, err := r.StoreDir()
 	return filepath.Join(dir, "importer", step.own()), err
 }
 
@@ -138,7 +128,14 @@ func (r *Runner) ownSquashfs(ctx context.Context, step importerStep, ref string)
 	if _, err := lazyfs.Mounted(dir); err == nil { // asked again
 		return path, nil
 	}
-	return path, r.Cache.MountSquashfs(ctx, ref, dir)
+	st, err := r.OpenStore() // creates the cache directory, which contains dir
+	if err != nil {
+		return "", err
+	}
+	if err := errors.Join(st.Close(), os.MkdirAll(dir, 0o700)); err != nil {
+		return "", err
+	}
+	return path, r.MountSquashfs(ctx, ref, dir)
 }
 
 // ImporterRelease undoes ImporterGet. pyxis calls it for every step, often twice, so nothing to release is no error.
@@ -166,15 +163,8 @@ func (r *Runner) ImporterRelease(ctx context.Context) error {
 		}
 		time.Sleep(50 * time.Millisecond)
 	}
-	c, err := r.agentClient()
-	if err != nil {
+	if err := r.unstage(ctx, control.UnstageRequest{Job: step.own(), Here: true}); !errors.Is(err, control.ErrNoAgent) {
 		return err
 	}
-	defer c.Close()
-	_, err = c.Unstage(ctx, control.UnstageRequest{Job: step.own(), Here: true})
-	var said *control.Error
-	if errors.Is(err, control.ErrNoAgent) || errors.As(err, &said) && said.Code == exitNoImage {
-		return nil
-	}
-	return err
+	return nil
 }

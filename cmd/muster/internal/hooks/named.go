@@ -28,7 +28,7 @@ type namedContainer struct {
 // containersDir holds a job's named containers. It includes the host name in case several nodes share its parent.
 func (r *Runner) containersDir(j jobhooks.Job) string {
 	host, _ := os.Hostname()
-	return filepath.Join(r.ContainersDir, fmt.Sprintf("muster-%s-%d-%s", host, j.UID, j.Stage()))
+	return filepath.Join(r.Hooks.Containers, fmt.Sprintf("muster-%s-%d-%s", host, j.UID, j.Stage()))
 }
 
 // open returns the mounted image of the step's named container, calling mount if the container is new.

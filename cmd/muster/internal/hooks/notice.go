@@ -40,20 +40,20 @@ func (r *Runner) notify(ctx context.Context, n notice) error {
 		return nil
 	}
 	var socket unix.Stat_t
-	if uid := os.Geteuid(); uid == 0 || unix.Stat(r.AgentSocket, &socket) != nil || int(socket.Uid) == uid {
+	if uid := os.Geteuid(); uid == 0 || unix.Stat(r.Agent.Socket, &socket) != nil || int(socket.Uid) == uid {
 		return r.deliver(ctx, n, 0)
 	}
 	b, err := json.Marshal(n)
 	if err != nil {
 		return err
 	}
-	return callServer(Socket(r.AgentSocket), n.Timeout+agentTimeout, noticeCommand, string(b))
+	return callServer(Socket(r.Agent.Socket), n.Timeout+agentTimeout, noticeCommand, string(b))
 }
 
 // isSlurmUser reports whether uid is the account in hooks.slurm-user.
 func (r *Runner) isSlurmUser(ctx context.Context, uid uint32) bool {
 	who, ok := accountOf(ctx, uid)
-	return ok && who.name == r.SlurmUser
+	return ok && who.name == r.Hooks.SlurmUser
 }
 
 // serveNotice delivers a notice from SlurmUser, in the agent.
@@ -77,7 +77,7 @@ func (r *Runner) deliver(ctx context.Context, n notice, reader uint32) error {
 	switch n.Event {
 	case jobAllocated:
 		b, err := json.Marshal(j)
-		if err := errors.Join(err, os.MkdirAll(r.JobsDir, 0o711), writeFileFor(saved, b, reader)); err != nil {
+		if err := errors.Join(err, os.MkdirAll(r.Hooks.Jobs, 0o711), writeFileFor(saved, b, reader)); err != nil {
 			r.logf("job %s: nodes that boot for it will not be notified: %v", j.ID, err)
 		}
 	case jobEnded:
@@ -85,23 +85,19 @@ func (r *Runner) deliver(ctx context.Context, n notice, reader uint32) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, min(n.Timeout, arrayTimeout))
 	defer cancel()
-	c, err := r.agentClient()
-	if err != nil {
-		return err
-	}
-	defer c.Close()
+	var err error
 	if n.Event == jobPlanned || n.Event == jobAllocated {
-		_, err = c.Stage(ctx, control.StageRequest{
+		_, err = r.Client.Stage(ctx, control.StageRequest{
 			Job: j.Stage(), Image: j.Image, Hosts: j.Hosts, Ready: j.Ready, UID: int64(j.UID), GID: int64(j.GID),
 			Array: j.Array, Announce: true,
 		}, nil)
 	} else {
-		_, err = c.Unstage(ctx, control.UnstageRequest{Job: j.Stage(), Announced: true, Over: n.Event == jobEnded})
+		_, err = r.Client.Unstage(ctx, control.UnstageRequest{Job: j.Stage(), Announced: true, Over: n.Event == jobEnded})
 	}
 	if ctx.Err() != nil || errors.Is(err, context.DeadlineExceeded) {
 		return nil
 	}
-	if err != nil && r.agent != nil {
+	if err != nil && r.caller != 0 {
 		slog.Warn("cannot notify a job's nodes", "job", j.Stage(), "event", n.Event, "cause", err)
 	}
 	return err

@@ -27,14 +27,14 @@ func (r *Runner) mountFor(ctx context.Context, j jobhooks.Job, invalid error, de
 		r.logf("%v", err) // the step finds no mount, and waits or ends
 	}
 	if invalid != nil {
-		o.Code, o.Text = exitUsage, invalid.Error()
+		o.Code, o.Text = control.CodeUsage, invalid.Error()
 	} else {
 		lookup, cancel := context.WithTimeout(ctx, deadline)
 		secret := r.credentialsOf(lookup, j)
 		cancel()
 		o = r.stageJob(ctx, j, secret, deadline-time.Since(began), nil)
 	}
-	v = jobhooks.Judge(j, o, jobhooks.Policy{Retries: r.Retries, NodeCannot: cannotMount()})
+	v = jobhooks.Judge(j, o, jobhooks.Policy{Retries: r.Hooks.Retries, NodeCannot: cannotMount()})
 	if o.Code != 0 {
 		message = jobhooks.Message(j, o)
 	}
@@ -46,8 +46,10 @@ func (r *Runner) mountFor(ctx context.Context, j jobhooks.Job, invalid error, de
 		r.logf("%v", err)
 	}
 	r.logOutcome(j, o, v, message)
-	if (v == jobhooks.Go || v == jobhooks.Wait) && os.Geteuid() == 0 { // only root may report tasks
-		r.tasksBegin(ctx, j)
+	if v == jobhooks.Go || v == jobhooks.Wait {
+		if err := r.reportTasks(ctx, control.TasksRequest{Job: j.Stage(), Running: true, Prolog: r.age()}, tasksTimeout); err != nil {
+			r.logf("job %s: %v", j.ID, err)
+		}
 	}
 	return v, message
 }
@@ -90,18 +92,14 @@ const (
 	tasksTimeout = time.Second     // of the last one of a prolog, whose deadline may be over
 )
 
-// tasksBegin reports to the agent that the job's tasks are starting, and how long the prolog took.
-func (r *Runner) tasksBegin(ctx context.Context, j jobhooks.Job) {
-	ctx, cancel := context.WithTimeout(ctx, tasksTimeout)
+// reportTasks tells the agent that a job's tasks are starting or have ended. Only root may.
+func (r *Runner) reportTasks(ctx context.Context, q control.TasksRequest, timeout time.Duration) error {
+	if os.Geteuid() != 0 {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	c, err := r.agentClient()
-	if err == nil {
-		err = c.Tasks(ctx, control.TasksRequest{Job: j.Stage(), Running: true, Prolog: r.age()})
-		_ = c.Close()
-	}
-	if err != nil {
-		r.logf("job %s: %v", j.ID, err)
-	}
+	return r.Client.Tasks(ctx, q)
 }
 
 // age returns the time since the scheduler started the hook's process, or 0 if this process is not a hook.

@@ -23,7 +23,7 @@ type jobRecord struct {
 }
 
 // recordPath returns the file of a job's record. The job ID in stage must have been validated.
-func (r *Runner) recordPath(stage string) string { return filepath.Join(r.JobsDir, stage) }
+func (r *Runner) recordPath(stage string) string { return filepath.Join(r.Hooks.Jobs, stage) }
 
 // Suffixes of the files beside a job's record.
 const (
@@ -35,7 +35,7 @@ const (
 )
 
 func (r *Runner) writeRecord(j jobhooks.Job, n jobRecord) error {
-	if err := os.MkdirAll(r.JobsDir, 0o711); err != nil {
+	if err := os.MkdirAll(r.Hooks.Jobs, 0o711); err != nil {
 		return err
 	}
 	b, err := json.Marshal(n)

@@ -17,69 +17,34 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/cmd/muster/internal/entry"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 )
 
 // A Runner runs hooks with one node's settings.
 type Runner struct {
-	Out, Err io.Writer
-
-	ConfigFile        string        // as given with --config, or empty
-	DefaultConfigFile string        // what applies without --config
-	AgentSocket       string        // agent.socket
-	JobsDir           string        // hooks.jobs
-	PrologTimeout     time.Duration // hooks.deadline
-	StepTimeout       time.Duration // hooks.patience
-	Retries           int           // hooks.retries
-	WritableSize      int64         // run.writable-size, bytes
-	ContainersDir     string        // hooks.containers
-	SlurmUser         string        // hooks.slurm-user
-	PyxisDefaults     []string      // hooks.pyxis-defaults
-	Entry             entry.Config
+	config.Config
+	ConfigFile string // as given with --config, or empty
+	Out, Err   io.Writer
+	Client     *control.Client // of the agent
 
 	// Credentials returns the calling user's credentials for an image's registry.
 	Credentials func(context.Context, origin.Reference) (map[string]string, error)
 	// ExitCode classifies an error as one of muster's exit codes.
 	ExitCode func(error) int
-	Cache    Cache
+	// MountSquashfs mounts an image on dir as a squashfs file, from the calling user's own cache.
+	MountSquashfs func(ctx context.Context, image, dir string) error
 
 	// Set when the agent runs a hook on behalf of another process.
-	environ []string        // the caller's environment
-	program string          // the muster binary that the caller would have run
-	caller  int32           // the caller's PID
-	agent   *control.Client // shared connection to the agent
-}
-
-// Cache is the calling user's local cache, for the hooks that use it without the agent.
-type Cache interface {
-	Dir() (string, error)
-	// Trim evicts images until the cache is within its quota.
-	Trim() error
-	// MountSquashfs creates dir and mounts an image there as a squashfs file.
-	MountSquashfs(ctx context.Context, image, dir string) error
+	environ []string // the caller's environment
+	program string   // the muster binary that the caller would have run
+	caller  int32    // the caller's PID
 }
 
 // ErrReported is returned by a hook that has already reported its failure to the plug-in.
 var ErrReported = errors.New("already reported")
-
-// The exit codes that hooks act on; see 'muster help exit-codes'.
-const (
-	exitUsage        = 2
-	exitNoImage      = 3
-	exitUnauthorized = 4
-	exitNoAgent      = 8
-	exitUnsupported  = 9
-)
-
-func withCode(code int, err error) error { return &control.Error{Text: err.Error(), Code: code} }
-
-func usagef(format string, args ...any) error {
-	return withCode(exitUsage, fmt.Errorf(format, args...))
-}
 
 // logf writes a line to the hook's standard error.
 func (r *Runner) logf(format string, args ...any) {
@@ -93,13 +58,6 @@ func (r *Runner) finish(err error) int {
 	}
 	r.logf("%v", err)
 	return r.ExitCode(err)
-}
-
-func (r *Runner) agentClient() (*control.Client, error) {
-	if r.agent != nil {
-		return r.agent.Lend(), nil
-	}
-	return control.Dial(r.AgentSocket)
 }
 
 // environment returns the hook's environment, which is the caller's when the agent runs the hook.

@@ -2,6 +2,7 @@ package hooks
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -19,6 +20,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 )
 
 // The agent runs Slurm's prologs and epilogs, because starting muster takes longer than most of them. The hook scripts
@@ -40,18 +42,12 @@ func Socket(agent string) string { return filepath.Join(filepath.Dir(agent), "ho
 
 // Serve runs hooks until ctx ends.
 func (r *Runner) Serve(ctx context.Context) {
-	l, err := control.Listen(Socket(r.AgentSocket))
+	l, err := control.Listen(Socket(r.Agent.Socket))
 	if err != nil {
 		slog.Warn("Slurm's hooks start muster each time", "cause", err)
 		return
 	}
 	defer context.AfterFunc(ctx, func() { _ = l.Close() })()
-	client, err := r.agentClient()
-	if err != nil {
-		slog.Warn("Slurm's hooks start muster each time", "cause", err)
-		return
-	}
-	defer client.Close()
 	refusals := sync.Map{} // UIDs, each logged once
 	slots := make(chan struct{}, maxHooks)
 	for {
@@ -64,7 +60,7 @@ func (r *Runner) Serve(ctx context.Context) {
 			go func() {
 				defer func() { <-slots }()
 				defer c.Close()
-				r.serveHook(ctx, c, client, &refusals)
+				r.serveHook(ctx, c, &refusals)
 			}()
 		default:
 			_ = c.Close()
@@ -73,7 +69,7 @@ func (r *Runner) Serve(ctx context.Context) {
 }
 
 // serveHook runs one hook. A caller that gets no exit code runs the hook itself.
-func (r *Runner) serveHook(ctx context.Context, c net.Conn, client *control.Client, refusals *sync.Map) {
+func (r *Runner) serveHook(ctx context.Context, c net.Conn, refusals *sync.Map) {
 	who, err := control.AtOtherEnd(c)
 	if err != nil {
 		return
@@ -90,7 +86,7 @@ func (r *Runner) serveHook(ctx context.Context, c net.Conn, client *control.Clie
 		return
 	}
 	h := *r
-	h.environ, h.program, h.caller, h.agent = environ, args[0], who.PID, client
+	h.environ, h.program, h.caller = environ, args[0], who.PID
 	var run func(context.Context) error
 	if len(args) == 2 && args[0] == noticeCommand {
 		run = func(ctx context.Context) error { return h.serveNotice(ctx, args[1], who.UID) }
@@ -100,17 +96,7 @@ func (r *Runner) serveHook(ctx context.Context, c net.Conn, client *control.Clie
 	if run == nil {
 		return
 	}
-	said, says, err := os.Pipe()
-	if err != nil {
-		return
-	}
-	h.Out, h.Err = says, says
-	passedOn := make(chan struct{})
-	go func() {
-		defer close(passedOn)
-		defer said.Close()
-		_, _ = io.Copy(hookText{c}, said)
-	}()
+	h.Out, h.Err = hookText{c}, hookText{c}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	go func() {
@@ -118,12 +104,7 @@ func (r *Runner) serveHook(ctx context.Context, c net.Conn, client *control.Clie
 		cancel()
 	}()
 	done := make(chan byte, 1)
-	go func() {
-		code := h.finish(run(ctx))
-		_ = says.Close()
-		<-passedOn
-		done <- byte(code)
-	}()
+	go func() { done <- byte(h.finish(run(ctx))) }()
 	alive := time.NewTicker(heartbeatInterval)
 	defer alive.Stop()
 	for {
@@ -192,15 +173,11 @@ func readRequest(c net.Conn) (args, environ []string, err error) {
 
 // servedHook returns the hook that args select, or nil if it is another command or uses another configuration.
 func (r *Runner) servedHook(args []string) func(context.Context) error {
-	file := r.DefaultConfigFile
+	file := config.DefaultFile
 	if len(args) > 1 && args[0] == "--config" {
 		file, args = args[1], args[2:]
 	}
-	own := r.ConfigFile
-	if own == "" {
-		own = r.DefaultConfigFile
-	}
-	if file != own {
+	if own := cmp.Or(r.ConfigFile, config.DefaultFile); file != own {
 		theirs, err := os.Stat(file)
 		mine, err2 := os.Stat(own)
 		if err != nil || err2 != nil || !os.SameFile(theirs, mine) {

@@ -26,7 +26,7 @@ func TestServedHooks(t *testing.T) {
 		}
 	}
 	r := &Runner{ConfigFile: config}
-	r.AgentSocket, r.JobsDir = filepath.Join(dir, "agent.sock"), filepath.Join(dir, "jobs")
+	r.Agent.Socket, r.Hooks.Jobs = filepath.Join(dir, "agent.sock"), filepath.Join(dir, "jobs")
 	ctx, cancel := context.WithCancel(t.Context())
 	served := make(chan struct{})
 	go func() { r.Serve(ctx); close(served) }()
@@ -36,7 +36,7 @@ func TestServedHooks(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer hangs.Close()
-	socket := Socket(r.AgentSocket)
+	socket := Socket(r.Agent.Socket)
 	for {
 		if c, err := net.Dial("unix", socket); err == nil {
 			_ = c.Close()

@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/cmd/muster/internal/jobopts"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/slurm"
@@ -102,7 +103,7 @@ func (r *Runner) slurmProlog(ctx context.Context) error {
 	r.removeContainers(j)
 
 	conf := r.slurmSettings()
-	timeout := min(r.PrologTimeout, slurm.Deadline(math.MaxInt64, conf)-r.age())
+	timeout := min(r.Hooks.Deadline, slurm.Deadline(math.MaxInt64, conf)-r.age())
 	var mounts sync.WaitGroup
 	if invalid == nil {
 		mounts.Go(func() { r.stageMounts(ctx, j, s.Options.Mounts, timeout) })
@@ -110,7 +111,7 @@ func (r *Runner) slurmProlog(ctx context.Context) error {
 	v, message := r.mountFor(ctx, j, invalid, timeout)
 	mounts.Wait()
 	if r.getenv("SPANK_MUSTER_AUTH_ENV") != "" { // the steps may find credentials that a prolog cannot
-		if record, _ := readRecord(r.recordPath(j.Stage())); record.Code == exitUnauthorized {
+		if record, _ := readRecord(r.recordPath(j.Stage())); record.Code == control.CodeUnauthorized {
 			return nil
 		}
 	}
@@ -165,7 +166,7 @@ func (r *Runner) applyVerdict(ctx context.Context, j jobhooks.Job, v jobhooks.Ve
 		}
 	}
 	if fail != 0 {
-		return withCode(fail, errors.New(strings.TrimPrefix(message, "muster: ")))
+		return &control.Error{Code: fail, Text: strings.TrimPrefix(message, "muster: ")}
 	}
 	return nil
 }

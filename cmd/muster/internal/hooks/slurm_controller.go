@@ -47,7 +47,7 @@ func (r *Runner) SlurmEpilogCtld(ctx context.Context) error {
 }
 
 func (r *Runner) notifyFromController(ctx context.Context, n notice) {
-	if _, err := os.Stat(r.AgentSocket); err != nil {
+	if _, err := os.Stat(r.Agent.Socket); err != nil {
 		_ = os.Remove(r.recordPath(n.Job.Stage()) + announcedSuffix)
 		return
 	}

@@ -96,7 +96,7 @@ func (r *Runner) slurmStepSettings(s *step, record jobRecord) ([]jobopts.Setting
 	if o, err := jobopts.Parse(settings, s.Dir); err != nil || !o.Pyxis {
 		return settings, err
 	}
-	return slices.Concat(jobopts.Flags(r.PyxisDefaults), jobopts.PyxisEnv(s.getenv, settings), settings), nil
+	return slices.Concat(jobopts.Flags(r.Hooks.PyxisDefaults), jobopts.PyxisEnv(s.getenv, settings), settings), nil
 }
 
 // singleOptions encodes the options of an older plug-in, which passes each in a variable of its own. Nodes keep such a
@@ -149,14 +149,9 @@ func (r *Runner) placeSlurmStep(ctx context.Context, s *step) (err error) {
 		return nil
 	}
 	// The list spans all components, while the node's number counts within one. The agent knows which node this is.
-	client, err := r.agentClient()
-	if err != nil {
-		return err
-	}
-	defer client.Close()
-	ctx, cancel := context.WithTimeout(ctx, r.StepTimeout)
+	ctx, cancel := context.WithTimeout(ctx, r.Hooks.Patience)
 	defer cancel()
-	status, err := client.Status(ctx, control.StatusRequest{Job: "none"})
+	status, err := r.Client.Status(ctx, control.StatusRequest{Job: "none"})
 	if err != nil {
 		return err
 	}

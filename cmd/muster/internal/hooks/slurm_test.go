@@ -60,8 +60,9 @@ func TestSlurmProgram(t *testing.T) {
 
 // TestOlderPlugin reads a step as a plug-in describes it that has not been reinstalled since muster was upgraded.
 func TestOlderPlugin(t *testing.T) {
-	r := &Runner{JobsDir: t.TempDir(), environ: strings.Fields("HOME=/h MUSTER_IMAGE=a/b MUSTER_READY= MUSTER_BIND=/x:/y:ro " +
+	r := &Runner{environ: strings.Fields("HOME=/h MUSTER_IMAGE=a/b MUSTER_READY= MUSTER_BIND=/x:/y:ro " +
 		"MUSTER_HOSTS=n[1-2] MUSTER_COMPONENTS= MUSTER_STEP_OWN=0 MUSTER_WORKDIR=/w SLURM_JOB_ID=3 SLURM_NODEID=1")}
+	r.Hooks.Jobs = t.TempDir()
 	s, err := r.readSlurmStep(t.Context())
 	got := fmt.Sprintln(s.Image, s.Options.Binds, s.Hosts, s.Here, s.Dir, s.getenv("HOME"))
 	if err != nil || got != "a/b [/x:/y:ro] [n1 n2] n2 /w /h\n" {

@@ -3,6 +3,7 @@ package hooks
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -21,22 +22,13 @@ func parsesAsReference(s string) error {
 func (r *Runner) stageJob(ctx context.Context, j jobhooks.Job, secret map[string]string, deadline time.Duration, each func(control.HostState)) jobhooks.Outcome {
 	began := time.Now()
 	var o jobhooks.Outcome
-	failed := func(err error) jobhooks.Outcome {
-		o.Code, o.Text, o.Took = r.ExitCode(err), err.Error(), time.Since(began)
-		return o
-	}
-	c, err := r.agentClient()
-	if err != nil {
-		return failed(err)
-	}
-	defer c.Close()
 	ctx, cancel := context.WithTimeout(ctx, deadline)
 	defer cancel()
 	q := control.StageRequest{
 		Job: j.Stage(), Image: j.Image, Hosts: j.Hosts, Ready: j.Ready, UID: int64(j.UID), GID: int64(j.GID),
 		Here: true, Secret: secret, Revision: j.Revision,
 	}
-	report, err := c.Stage(ctx, q, func(e control.StageEvent) {
+	report, err := r.Client.Stage(ctx, q, func(e control.StageEvent) {
 		for _, h := range e.Hosts {
 			o.Mount, o.Ready = h.Mount, h.Ready
 			if each != nil {
@@ -44,24 +36,38 @@ func (r *Runner) stageJob(ctx context.Context, j jobhooks.Job, secret map[string
 			}
 		}
 	})
+	o.Took = time.Since(began)
+	o.Late = err != nil && (ctx.Err() != nil || errors.Is(err, context.DeadlineExceeded)) // staging continues
 	if err == nil && report != nil {
-		for _, h := range report.Hosts {
-			if h.Over {
-				o.Over, o.Took = true, time.Since(began)
-				return o
-			}
-			if h.Phase == control.PhaseFailed {
-				return failed(&control.Error{Text: h.Error, Code: max(h.Code, 1)})
-			}
+		o.Over = slices.ContainsFunc(report.Hosts, func(h control.HostState) bool { return h.Over })
+		err = stageFailure(report)
+	}
+	if err != nil && !o.Late && !o.Over {
+		o.Code, o.Text = r.ExitCode(err), err.Error()
+	}
+	return o
+}
+
+// stageFailure returns the error of the first node that has failed.
+func stageFailure(report *control.Report) error {
+	for _, h := range report.Hosts {
+		if h.Phase == control.PhaseFailed {
+			return &control.Error{Text: h.Error, Code: max(h.Code, 1)}
 		}
 	}
-	if err != nil && (ctx.Err() != nil || errors.Is(err, context.DeadlineExceeded)) { // it goes on without us
-		o.Late, o.Took = true, time.Since(began)
-		return o
+	return nil
+}
+
+// notStaged reports whether the agent has answered that it does not have a job or its image.
+func notStaged(err error) bool {
+	said, ok := errors.AsType[*control.Error](err)
+	return ok && said.Code == control.CodeNotFound
+}
+
+// unstage releases a job. It is no error if nothing was staged.
+func (r *Runner) unstage(ctx context.Context, q control.UnstageRequest) error {
+	if _, err := r.Client.Unstage(ctx, q); !notStaged(err) {
+		return err
 	}
-	if err != nil {
-		return failed(err)
-	}
-	o.Took = time.Since(began)
-	return o
+	return nil
 }

@@ -98,7 +98,7 @@ func (r *Runner) enterStep(ctx context.Context, s step, invalid error) error {
 }
 
 func (r *Runner) holdContainer(ctx context.Context, s *step) error {
-	ctx, cancel := context.WithTimeout(ctx, r.StepTimeout)
+	ctx, cancel := context.WithTimeout(ctx, r.Hooks.Patience)
 	defer cancel()
 	s.ensureHome(ctx)
 	var named namedContainer

@@ -81,7 +81,7 @@ func (r *Runner) mountedImage(ctx context.Context, s *step, image string) (strin
 			j.Revision = fileRevision(image)
 		}
 	}
-	if record.Error != "" && record.Code != exitUnauthorized { // the job's environment may have other credentials
+	if record.Error != "" && record.Code != control.CodeUnauthorized { // the job's environment may have other credentials
 		return "", errors.New(strings.TrimPrefix(record.Error, "muster: "))
 	}
 	tree := record.Rootfs
@@ -115,17 +115,17 @@ func (r *Runner) stageAsUser(ctx context.Context, j jobhooks.Job, environ []stri
 	if err != nil {
 		r.tellUser("image %s: continuing without credentials: %v", j.Image, err)
 	}
-	reported, giveUp := time.Now(), time.Now().Add(min(agentRestartTimeout, r.StepTimeout/2))
+	reported, giveUp := time.Now(), time.Now().Add(min(agentRestartTimeout, r.Hooks.Patience/2))
 	progress := func(h control.HostState) {
 		if time.Since(reported) > 5*time.Second && j.Speaks() {
 			reported = time.Now()
 			r.tellUser("image %s: %s, %d of %d MB", j.Image, h.Phase, h.Present/1e6, h.Total/1e6)
 		}
 	}
-	o := r.stageJob(ctx, j, secret, r.StepTimeout, progress)
-	for o.Code == exitNoAgent && time.Now().Before(giveUp) {
+	o := r.stageJob(ctx, j, secret, r.Hooks.Patience, progress)
+	for o.Code == r.ExitCode(control.ErrNoAgent) && time.Now().Before(giveUp) {
 		time.Sleep(agentRestartTimeout / 20)
-		o = r.stageJob(ctx, j, secret, r.StepTimeout, progress)
+		o = r.stageJob(ctx, j, secret, r.Hooks.Patience, progress)
 	}
 	if o.Code != 0 {
 		return "", errors.New(strings.TrimPrefix(jobhooks.Message(j, o), "muster: "))

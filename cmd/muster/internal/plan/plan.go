@@ -13,7 +13,6 @@ import (
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/image"
-	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/estimate"
 	"github.com/muster-hpc/muster/cmd/muster/internal/input"
@@ -32,9 +31,8 @@ type Options struct {
 	Link, OriginLink units.Megabits
 	Params           planner.Params
 
-	Config    *config.Config
-	Open      estimate.Opener
-	OpenStore func() (*store.Store, error)
+	Config *config.Config
+	Open   estimate.Opener
 }
 
 // A Plan is what muster plan prints: the plan of a stage, and how long it should take.
@@ -118,7 +116,7 @@ func (f Options) plan(ctx context.Context, ref string, hosts []planner.Host) (*p
 	if err != nil {
 		return nil, err
 	}
-	st, err := f.OpenStore()
+	st, err := f.Config.OpenStore()
 	if err != nil {
 		return nil, err
 	}

@@ -21,6 +21,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/jobspec"
+	"github.com/muster-hpc/muster/cmd/muster/internal/overlayprobe"
 	"github.com/muster-hpc/muster/cmd/muster/internal/units"
 	"github.com/muster-hpc/muster/costmodel"
 	"github.com/muster-hpc/muster/ztoc"
@@ -110,10 +111,8 @@ type Options struct {
 	Platform string
 	Link     units.Megabits
 
-	Config       *config.Config
-	Open         func(ref string) (origin.Repository, error)
-	OpenStore    func() (*store.Store, error)
-	OverlayLimit func(context.Context) int
+	Config *config.Config
+	Open   func(ref string) (origin.Repository, error)
 }
 
 // Run checks an image, or each image of a job file. An image that cannot be used has both a result and an error.
@@ -159,7 +158,7 @@ func (o Options) check(ctx context.Context, ref string) (*Result, error) {
 		index = indexes[0] // the one that a mount takes
 		p.Index, p.IndexReason = index.Digest, index.Reason
 	}
-	p.OverlayLimit = o.OverlayLimit(ctx)
+	p.OverlayLimit = overlayprobe.Limit(ctx)
 	err = p.layers(img, index)
 	p.counts()
 	p.cost()
@@ -348,7 +347,7 @@ func (o Options) space(p *Result, img origin.Image) {
 	p.StoreDir = dir
 	var used int64
 	if st, err := os.Stat(filepath.Join(dir, ".")); err == nil && st.IsDir() {
-		if s, err := o.OpenStore(); err == nil {
+		if s, err := o.Config.OpenStore(); err == nil {
 			p.Quota, p.StoreKind = s.Quota(), s.FS().Type
 			if u, err := s.Usage(); err == nil {
 				used = u.Used

@@ -75,15 +75,10 @@ func (s *Study) pull(ctx context.Context, r trial) ([]Pull, error) {
 
 // stage has the agents bring an image, which no host has: it is made for this run.
 func (s *Study) stage(ctx context.Context, r trial) ([]Pull, error) {
-	c, err := control.Dial(s.Config.Agent.Socket)
-	if err != nil {
-		return nil, err
-	}
-	defer c.Close()
 	job := fmt.Sprintf("study-%d-%d", os.Getpid(), time.Now().UnixNano())
 	q := control.StageRequest{Job: job, Image: r.image.ref, Ready: stagedStrategies[r.strategy], UID: -1, GID: -1, NoMount: r.strategy == "muster-complete"}
 	q.Hosts = s.Hosts
-	got, err := c.Stage(ctx, q, nil)
+	got, err := s.Agent.Stage(ctx, q, nil)
 	if err == nil && got != nil && got.Failed > 0 {
 		for _, h := range got.Hosts {
 			if h.Error != "" {
@@ -94,7 +89,7 @@ func (s *Study) stage(ctx context.Context, r trial) ([]Pull, error) {
 	var pulls []Pull
 	if err == nil {
 		var all []*report.Report
-		all, err = reports.Query{Client: c}.Jobs(ctx, job)
+		all, err = reports.Query{Client: s.Agent}.Jobs(ctx, job)
 		for _, rep := range all {
 			for _, h := range rep.Hosts {
 				pulls = append(pulls, Pull{h.Host, rep.Began.Add(time.Duration(h.Start * 1e9)), h.Took})
@@ -103,7 +98,7 @@ func (s *Study) stage(ctx context.Context, r trial) ([]Pull, error) {
 	}
 	end, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Minute)
 	defer cancel()
-	_, gone := c.Unstage(end, control.UnstageRequest{Job: job})
+	_, gone := s.Agent.Unstage(end, control.UnstageRequest{Job: job})
 	return pulls, errors.Join(err, gone)
 }
 

@@ -107,14 +107,9 @@ func (s *Study) available(ctx context.Context) (names, left []string, err error)
 
 // noAgent says why there is no agent to stage with, or nothing.
 func (s *Study) noAgent(ctx context.Context) string {
-	c, err := control.Dial(s.Config.Agent.Socket)
-	if err != nil {
-		return err.Error()
-	}
-	defer c.Close()
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
-	if _, err := c.Status(ctx, control.StatusRequest{}); err != nil {
+	if _, err := s.Agent.Status(ctx, control.StatusRequest{}); err != nil {
 		return "no agent answers at " + cmp.Or(s.Config.Agent.Socket, control.DefaultSocket)
 	}
 	return ""

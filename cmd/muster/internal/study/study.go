@@ -13,6 +13,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/estimate"
 	"github.com/muster-hpc/muster/cmd/muster/internal/input"
@@ -29,7 +30,8 @@ type Study struct {
 	Open      estimate.Opener
 	WriteFile func(name string, write func(io.Writer) error) error
 	Log       io.Writer
-	Quiet     bool
+	Progress  io.Writer
+	Agent     *control.Client
 
 	hosts    []string
 	images   []testImage
@@ -123,15 +125,15 @@ func (s *Study) Run(ctx context.Context) ([]Row, error) {
 // measure saves each result at once. An image is generated and pushed when it is first needed.
 func (s *Study) measure(ctx context.Context, runs []trial) error {
 	began, drawn := time.Now(), time.Time{}
-	bar := !s.Quiet && render.IsTerminal(s.Log)
+	bar := render.IsTerminal(s.Progress)
 	for i, r := range runs {
 		text := fmt.Sprintf("%d of %d pulls, %s %s, %.0f s", i, len(runs), r.strategy, r.image.ref, time.Since(began).Seconds())
 		switch {
 		case bar:
 			fmt.Fprint(s.Log, "\r\x1b[K"+render.Fit(render.Bar(float64(i)/float64(len(runs)), 24)+" "+text, render.Width(s.Log)))
-		case !s.Quiet && time.Since(drawn) > render.LineEvery:
+		case time.Since(drawn) > render.LineEvery:
 			drawn = time.Now()
-			fmt.Fprintln(s.Log, "muster: "+text)
+			fmt.Fprintln(s.Progress, "muster: "+text)
 		}
 		id := r.id(s.Experiment)
 		name := r.image.ref
