@@ -74,15 +74,17 @@ func ParseReferenceIn(s, dir string) (Reference, error) {
 	if ref.Registry == name.DefaultRegistry || ref.Registry == dockerHubAPI {
 		ref.Registry = dockerHub
 	}
-	if !hasDigest {
+	if !hasDigest || strings.HasSuffix(base, ":"+tag.TagStr()) {
 		ref.Tag = tag.TagStr()
-		return ref, nil
 	}
-	if ref.Digest, err = ztoc.ParseDigest(dig); err != nil {
-		return Reference{}, usage(s, "the part after @ is not a sha256 digest", "write sha256: and 64 hex digits in lower case")
+	if hasDigest {
+		if ref.Digest, err = ztoc.ParseDigest(dig); err != nil {
+			return Reference{}, usage(s, "the part after @ is not a sha256 digest", "write sha256: and 64 hex digits in lower case")
+		}
 	}
-	if strings.HasSuffix(base, ":"+tag.TagStr()) {
-		ref.Tag = tag.TagStr()
+	// References travel as text, and must not turn into a path on the way: docker://oci:/path.
+	if full := ref.String(); strings.HasPrefix(full, layoutPrefix) || isFileReference(full) {
+		return Reference{}, usage(s, "not an image name", "a path is written without docker:// or oras://")
 	}
 	return ref, nil
 }
@@ -146,10 +148,7 @@ func (r Reference) WithDigest(d ztoc.Digest) Reference {
 
 // target is what to ask for: the digest if there is one.
 func (r Reference) target() string {
-	if r.Digest != "" {
-		return string(r.Digest)
-	}
-	return r.Tag
+	return cmp.Or(string(r.Digest), r.Tag)
 }
 
 func usage(image, message, next string) error {

@@ -1,6 +1,7 @@
 package origin
 
 import (
+	"errors"
 	"os"
 	"path/filepath"
 	"strings"
@@ -89,4 +90,12 @@ func FuzzParseReference(f *testing.F) {
 			t.Errorf("%q: %+v came back as %+v, %v", s, ref, back, err)
 		}
 	})
+}
+
+func TestRegistryNameNeverReadsBackAsPath(t *testing.T) {
+	for _, s := range []string{"docker://oci:/root", "docker://oci:5000/a", "oras://oci-archive:/a.tar", "docker://docker-archive:1/a"} {
+		if ref, err := ParseReference(s); !errors.Is(err, ErrUsage) {
+			t.Errorf("%s: %v, %v", s, ref, err)
+		}
+	}
 }
