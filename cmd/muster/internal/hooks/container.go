@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
 )
 
@@ -23,17 +24,9 @@ type container struct {
 	directives string   // more lines for the plug-in
 }
 
-// imageConfig is the part of an OCI image configuration that applies to a step.
-type imageConfig struct {
-	Env        []string
-	Entrypoint []string
-	Cmd        []string
-	WorkingDir string
-}
-
 // readImageConfig reads the configuration that the agent stores beside a mount. PATH is never the host's.
-func readImageConfig(tree string) (imageConfig, error) {
-	var file struct{ Config imageConfig }
+func readImageConfig(tree string) (origin.Config, error) {
+	var file struct{ Config origin.Config }
 	b, err := os.ReadFile(filepath.Join(filepath.Dir(tree), agent.ConfigName))
 	if err == nil {
 		err = json.Unmarshal(b, &file)

@@ -9,11 +9,14 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
+	"strings"
 	"time"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/jobhooks"
 )
 
@@ -124,6 +127,33 @@ func (v *saver) save(ctx context.Context, root *os.File) error {
 		return err
 	}
 	return os.Rename(tmp, v.path)
+}
+
+// addEnrootConfig has mksquashfs store the configuration of the image at tree as enroot does. root is the container being
+// saved. An image from enroot or Apptainer already carries its configuration.
+func addEnrootConfig(mksquashfs *exec.Cmd, tree, root string) error {
+	config, err := readImageConfig(tree)
+	if st, missing := os.Lstat(filepath.Join(tree, "etc/rc")); err != nil || missing == nil && st.Mode().IsRegular() {
+		return err
+	}
+	var replaced []string
+	for i, f := range image.EnrootFiles(config) {
+		if f.Path == "/etc/environment" { // users of enroot define variables by appending to it
+			original := slices.Collect(strings.Lines(string(readOr(tree + f.Path))))
+			for line := range strings.Lines(string(readOr(root + f.Path))) {
+				if !slices.Contains(original, line) {
+					f.Content += line
+				}
+			}
+		}
+		mksquashfs.Env = append(mksquashfs.Env, fmt.Sprintf("FILE%d=%s", i, f.Content))
+		mksquashfs.Args = append(mksquashfs.Args, "-p", fmt.Sprintf(`%s f 644 0 0 printf %%s "$FILE%d"`, f.Path[1:], i))
+		replaced = append(replaced, f.Path[1:])
+	}
+	if replaced != nil {
+		mksquashfs.Args = slices.Concat(mksquashfs.Args, []string{"-wildcards", "-e"}, replaced)
+	}
+	return nil
 }
 
 // Close abandons a save in progress.

@@ -15,6 +15,8 @@ import (
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/agent/origin"
 )
 
 const (
@@ -29,12 +31,12 @@ const (
 )
 
 // startupCommand returns what has to run in the container before the tasks, as a prefix for another command.
-func startupCommand(image imageConfig, entrypoint bool) []string {
+func startupCommand(image origin.Config, entrypoint bool) []string {
 	script := ""
 	if dir, _ := lookupEnv(image.Env, "MUSTER_ENV_SCRIPTS"); dir != "" {
 		script = sourceScripts
 	}
-	if !entrypoint {
+	if !entrypoint || slices.Equal(image.Entrypoint, []string{""}) { // how a Dockerfile removes its base's
 		image.Entrypoint = nil
 	}
 	if script == "" && len(image.Entrypoint) == 0 {
