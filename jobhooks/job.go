@@ -72,7 +72,7 @@ func CheckImage(s string, parse func(string) error) error {
 	return nil
 }
 
-var imageFile = regexp.MustCompile(`^(\.{0,2}/|(docker|oci)-archive:)|\.(sqsh|sqfs|squashfs|sif)$`)
+var imageFile = regexp.MustCompile(`^(\.{0,2}/|~/|(docker|oci)-archive:)|\.(sqsh|sqfs|squashfs|sif)$`)
 
 // CheckImageOrFile is like CheckImage, but also accepts enroot's REGISTRY#IMAGE, and the path of an image file with any
 // printable characters. The agent opens such a file with the user's permissions.
@@ -127,26 +127,22 @@ type Policy struct {
 	NodeCannot bool
 }
 
-// Exit codes of muster that verdicts depend on; they are numbered in cmd/muster.
+// The exit codes of muster that package control does not name.
 const (
-	codeUsage        = 2
-	codeNoImage      = 3
-	codeUnauthorized = 4
-	codeUnreachable  = 5
-	codeIntegrity    = 6
-	codeNoSpace      = 7
-	codeNoAgent      = 8
-	codeUnsupported  = 9
+	codeUnreachable = 5
+	codeIntegrity   = 6
+	codeNoSpace     = 7
+	codeNoAgent     = 8
 )
 
 // next is what the owner of a job can do about a failure with an exit code.
 var next = map[int]string{
-	codeNoImage:      "check name and tag",
-	codeUnauthorized: "log in with 'docker login' or 'podman login' and submit again, or ask the image's owner for access",
-	codeUnreachable:  "try again later; if it persists, ask whether the node can reach the registry",
-	codeIntegrity:    "try again; if it persists, the registry serves corrupt data",
-	codeNoSpace:      "ask for more space in the node's image cache",
-	codeNoAgent:      "ask for muster's agent to be started on the node ('muster doctor' there has details)",
+	control.CodeNotFound:     "check name and tag",
+	control.CodeUnauthorized: "log in with 'docker login' or 'podman login' and submit again, or ask the image's owner for access",
+	codeUnreachable:          "try again later; if it persists, ask whether the node can reach the registry",
+	codeIntegrity:            "try again; if it persists, the registry serves corrupt data",
+	codeNoSpace:              "ask for more space in the node's image cache",
+	codeNoAgent:              "ask for muster's agent to be started on the node ('muster doctor' there has details)",
 }
 
 // Judge makes a verdict of an outcome.
@@ -158,9 +154,9 @@ func Judge(j Job, o Outcome, p Policy) Verdict {
 		return Go
 	case o.Code == 0 || o.Late:
 		return Wait
-	case o.Code == codeUnsupported && p.NodeCannot:
+	case o.Code == control.CodeUnsupported && p.NodeCannot:
 		return Broken
-	case o.Code == codeUsage || o.Code == codeNoImage || o.Code == codeUnauthorized || o.Code == codeUnsupported:
+	case o.Code == control.CodeUsage || o.Code == control.CodeNotFound || o.Code == control.CodeUnauthorized || o.Code == control.CodeUnsupported:
 		// All nodes hear the same from the same registry: one of them says so.
 		if !j.Speaks() {
 			return Leave

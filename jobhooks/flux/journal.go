@@ -2,8 +2,6 @@ package flux
 
 import (
 	_ "embed"
-	"encoding/json"
-	"fmt"
 
 	"github.com/muster-hpc/muster/jobhooks"
 )
@@ -16,12 +14,9 @@ var Journal string
 
 // ParseSubmitted reads a line of Journal: a job, and what its user asks for. It fails with ErrNoImage, or with ErrImage.
 func ParseSubmitted(line []byte, parse func(string) error) (j jobhooks.Job, err error) {
-	var s struct {
-		Job  ID   `json:"jobid"`
-		Spec Spec `json:"jobspec"`
-	}
-	if err := json.Unmarshal(line, &s); err != nil {
-		return j, fmt.Errorf("%w: the journal says %.80q: %w", jobhooks.ErrEnvironment, line, err)
+	s, err := ParseShell(line) // it has the same jobid and jobspec
+	if err != nil {
+		return j, err
 	}
 	j = jobhooks.Job{Scheduler: "flux", ID: s.Job.String()}
 	a, err := s.Spec.Ask()

@@ -25,9 +25,7 @@ const (
 func Prolog(env func(string) string, parse func(string) error) (jobhooks.Job, error) {
 	j := jobhooks.Job{Scheduler: "slurm", ID: env("SLURM_JOB_ID"), User: env("SLURM_JOB_USER"), Here: env("SLURMD_NODENAME")}
 	// The components of a heterogeneous job are jobs to Slurm's hooks, and one to its commands.
-	if j.Whole = env("SLURM_HET_JOB_ID"); j.Whole == "" {
-		j.Whole = j.ID
-	}
+	j.Whole = cmp.Or(env("SLURM_HET_JOB_ID"), j.ID)
 	for _, id := range []string{j.ID, j.Whole} {
 		if n, err := strconv.ParseUint(id, 10, 32); err != nil || n == 0 {
 			return j, fmt.Errorf("%w: SLURM_JOB_ID is %.40q", jobhooks.ErrEnvironment, id)
@@ -50,17 +48,12 @@ func Prolog(env func(string) string, parse func(string) error) (jobhooks.Job, er
 		}
 		j.Restarts = int(n)
 	}
-	list := env("SLURM_NODELIST")
-	if list == "" { // the controller's hooks have this name for it
-		list = env("SLURM_JOB_NODELIST")
-	}
+	list := cmp.Or(env("SLURM_NODELIST"), env("SLURM_JOB_NODELIST")) // the controller's hooks have the second
 	var err error
 	if j.Hosts, err = hostlist.ExpandAll(list); err != nil {
 		return j, fmt.Errorf("%w: node list: %w", jobhooks.ErrEnvironment, err)
 	}
-	if j.Image = env("SPANK_" + VarImage); j.Image == "" {
-		j.Image = jobhooks.CommentImage(env("SLURM_JOB_COMMENT"))
-	}
+	j.Image = cmp.Or(env("SPANK_"+VarImage), jobhooks.CommentImage(env("SLURM_JOB_COMMENT")))
 	if j.Image == "" || j.Image == NoImage {
 		return j, jobhooks.ErrNoImage
 	}

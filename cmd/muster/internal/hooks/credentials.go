@@ -2,6 +2,7 @@ package hooks
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -32,13 +33,6 @@ const (
 func (r *Runner) credentialsOf(ctx context.Context, j jobhooks.Job) map[string]string {
 	ctx, cancel := context.WithTimeout(ctx, credentialsTimeout)
 	defer cancel()
-	exe, err := r.program, error(nil)
-	if exe == "" {
-		exe, err = os.Executable()
-	}
-	if err != nil {
-		return nil
-	}
 	who, ok := accountOf(ctx, j.UID)
 	if !ok || !filepath.IsAbs(who.home) {
 		return nil
@@ -47,7 +41,8 @@ func (r *Runner) credentialsOf(ctx context.Context, j jobhooks.Job) map[string]s
 	if !mayFindAny(ctx, j.UID, j.GID, origin.CredentialFiles(who.home, j.UID)...) {
 		return nil
 	}
-	cmd := exec.CommandContext(ctx, exe, "--config", os.DevNull, "hook", "secret", j.Image)
+	exe, _ := os.Executable() // without one, the command does not start
+	cmd := exec.CommandContext(ctx, cmp.Or(r.program, exe), "--config", os.DevNull, "hook", "secret", j.Image)
 	cmd.Dir = "/"
 	cmd.Env = []string{"HOME=" + who.home, "PATH=/usr/local/bin:/usr/bin:/bin", "USER=" + j.User}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Credential: &syscall.Credential{Uid: j.UID, Gid: j.GID}}
@@ -57,14 +52,13 @@ func (r *Runner) credentialsOf(ctx context.Context, j jobhooks.Job) map[string]s
 	cmd.WaitDelay = time.Second
 	done := make(chan error, 1)
 	go func() { done <- cmd.Run() }()
-	select {
-	case err = <-done:
-	case <-ctx.Done():
-		return nil
-	}
 	var secret map[string]string
-	if err != nil || json.Unmarshal(out.b.Bytes(), &secret) != nil {
-		return nil
+	select {
+	case err := <-done:
+		if err != nil || json.Unmarshal(out.b.Bytes(), &secret) != nil {
+			return nil
+		}
+	case <-ctx.Done():
 	}
 	return secret
 }
@@ -120,32 +114,32 @@ type account struct {
 	home string
 }
 
+// noGroup is the group of a user who cannot be looked up. Root's would open the image files that it may read.
+const noGroup = 65534
+
 // accountOf looks a user up in /etc/passwd, then through NSS.
 func accountOf(ctx context.Context, uid uint32) (who account, ok bool) {
 	number := strconv.FormatUint(uint64(uid), 10)
-	for line := range strings.Lines(string(readOr("/etc/passwd"))) {
-		if f := strings.Split(line, ":"); len(f) > 2 && f[2] == number {
-			return accountIn(line)
-		}
+	if who, ok = accountIn(readOr("/etc/passwd"), number); ok {
+		return who, true
 	}
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
 	// By its path: Slurm's hooks have no PATH.
 	cmd := exec.CommandContext(ctx, "/usr/bin/getent", "passwd", number)
-	cmd.Env = []string{"PATH=/usr/bin:/bin"}
-	out, err := cmd.Output()
-	if err != nil {
-		return who, false
-	}
-	return accountIn(string(out))
+	cmd.Env, cmd.WaitDelay = []string{"PATH=/usr/bin:/bin"}, time.Second
+	out, _ := cmd.Output() // no output means no entry
+	return accountIn(out, number)
 }
 
-// accountIn reads a line of passwd(5).
-func accountIn(line string) (who account, ok bool) {
-	f := strings.Split(strings.TrimSpace(line), ":")
-	if len(f) < 7 {
-		return who, false
+// accountIn finds a user ID in the lines of passwd(5).
+func accountIn(passwd []byte, uid string) (who account, ok bool) {
+	for line := range strings.Lines(string(passwd)) {
+		if f := strings.Split(line, ":"); len(f) >= 7 && f[2] == uid {
+			if gid, err := strconv.ParseUint(f[3], 10, 32); err == nil {
+				return account{f[0], uint32(gid), f[5]}, true
+			}
+		}
 	}
-	gid, err := strconv.ParseUint(f[3], 10, 32)
-	return account{f[0], uint32(gid), f[5]}, err == nil
+	return account{gid: noGroup}, false
 }

@@ -1,6 +1,7 @@
 package hooks
 
 import (
+	"cmp"
 	"context"
 	"os"
 	"slices"
@@ -26,6 +27,17 @@ func (s *step) ensureHome(ctx context.Context) {
 	if who, ok := accountOf(ctx, s.UID); ok {
 		s.Environ = append(s.Environ, "HOME="+who.home)
 	}
+}
+
+// expandHome resolves the ~/ of an image file, which shells leave alone in --image=~/app.sif. The hook's own home
+// directory is not the user's.
+func (s *step) expandHome(image string) string {
+	archive, path, ok := strings.Cut(image, "~/")
+	if !ok || archive != "" && !strings.HasSuffix(archive, "-archive:") {
+		return image
+	}
+	s.ensureHome(context.Background())
+	return archive + cmp.Or(s.getenv("HOME"), "./~") + "/" + path // the controller may not know the user
 }
 
 // withEnv runs f with more variables in this process's environment.

@@ -19,11 +19,9 @@ func (r *Runner) releaseJob(ctx context.Context, j jobhooks.Job) {
 	ctx, cancel := context.WithTimeout(ctx, epilogTimeout)
 	defer cancel()
 	defer r.removeContainers(j)
-	n, err := readRecord(r.recordPath(j.Stage()))
-	if err != nil {
-		r.logf("job %s: %v", j.ID, err)
-	}
-	if err = r.reportTasks(ctx, control.TasksRequest{Job: j.Stage()}, agentTimeout); err == nil {
+	n, _ := readRecord(r.recordPath(j.Stage())) // removeRecord reports an unreadable one
+	err := r.reportTasks(ctx, control.TasksRequest{Job: j.Stage()}, agentTimeout)
+	if err == nil {
 		err = r.unstage(ctx, control.UnstageRequest{Job: j.Stage(), Here: true, Spare: true})
 	}
 	if err != nil {

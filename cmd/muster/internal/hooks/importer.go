@@ -18,29 +18,20 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/input"
-	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 )
 
-// enrootReference converts docker://[USER@][REGISTRY#]IMAGE[:TAG] to an image reference. USER is ignored.
-func enrootReference(uri string) (string, error) {
-	s, ok := strings.CutPrefix(uri, "docker://")
-	if !ok {
-		return "", input.Errorf("%.200q is not a registry image: docker://[USER@][REGISTRY#]IMAGE[:TAG]", uri)
+// enrootReference parses docker://[USER@][REGISTRY#]IMAGE[:TAG]. USER is ignored.
+func enrootReference(uri string) (origin.Reference, error) {
+	if !strings.HasPrefix(uri, "docker://") {
+		return origin.Reference{}, input.Errorf("%.200q is not a registry image: docker://[USER@][REGISTRY#]IMAGE[:TAG]", uri)
 	}
-	if _, image, ok := strings.Cut(s, "@"); ok && !strings.HasPrefix(image, "sha256:") {
-		s = image
+	if _, name, ok := strings.Cut(uri, "@"); ok && !strings.HasPrefix(name, "sha256:") {
+		uri = "docker://" + name
 	}
-	s = strings.Replace(s, "#", "/", 1)
-	if err := jobhooks.CheckImage(s, parsesAsReference); err != nil {
-		return "", input.Errorf("%v", err)
-	}
-	if isImageFile(s) {
-		return "", input.Errorf("%.200q is a path, not a registry image", uri)
-	}
-	return s, nil
+	return origin.ParseReference(uri)
 }
 
 // An importerStep is the job and the step that pyxis calls for.
@@ -86,20 +77,16 @@ func (r *Runner) ImporterGet(ctx context.Context, uri string) error {
 }
 
 // stagedSquashfs has the agent show the image that the job's prolog staged, or stages it for this step.
-func (r *Runner) stagedSquashfs(ctx context.Context, step importerStep, ref string) (string, error) {
-	file, err := r.Client.Squashfs(ctx, control.SquashfsRequest{Job: "slurm-" + step.job, Image: ref})
+func (r *Runner) stagedSquashfs(ctx context.Context, step importerStep, ref origin.Reference) (string, error) {
+	file, err := r.Client.Squashfs(ctx, control.SquashfsRequest{Job: "slurm-" + step.job, Image: ref.String()})
 	if !notStaged(err) {
 		return file.Path, err
 	}
-	q := control.StageRequest{Job: step.own(), Image: ref, Here: true, UID: -1, GID: -1}
+	q := control.StageRequest{Job: step.own(), Image: ref.String(), Here: true, UID: -1, GID: -1}
 	if q.Hosts, err = hostlist.ExpandAll(cmp.Or(os.Getenv("SLURM_STEP_NODELIST"), os.Getenv("SLURM_JOB_NODELIST"))); err != nil {
 		return "", err
 	}
-	parsed, err := origin.ParseReference(ref)
-	if err != nil {
-		return "", err
-	}
-	if q.Secret, err = r.Credentials(ctx, parsed); err != nil {
+	if q.Secret, err = r.Credentials(ctx, ref); err != nil {
 		r.logf("image %s: continuing without credentials: %v", ref, err)
 	}
 	report, err := r.Client.Stage(ctx, q, nil)
@@ -109,7 +96,7 @@ func (r *Runner) stagedSquashfs(ctx context.Context, step importerStep, ref stri
 	if err := stageFailure(report); err != nil {
 		return "", err
 	}
-	file, err = r.Client.Squashfs(ctx, control.SquashfsRequest{Job: q.Job, Image: ref})
+	file, err = r.Client.Squashfs(ctx, control.SquashfsRequest{Job: q.Job, Image: ref.String()})
 	return file.Path, err
 }
 
@@ -119,7 +106,7 @@ func (r *Runner) importerDir(step importerStep) (string, error) {
 	return filepath.Join(dir, "importer", step.own()), err
 }
 
-func (r *Runner) ownSquashfs(ctx context.Context, step importerStep, ref string) (string, error) {
+func (r *Runner) ownSquashfs(ctx context.Context, step importerStep, ref origin.Reference) (string, error) {
 	dir, err := r.importerDir(step)
 	if err != nil {
 		return "", err
@@ -135,7 +122,7 @@ func (r *Runner) ownSquashfs(ctx context.Context, step importerStep, ref string)
 	if err := errors.Join(st.Close(), os.MkdirAll(dir, 0o700)); err != nil {
 		return "", err
 	}
-	return path, r.MountSquashfs(ctx, ref, dir)
+	return path, r.MountSquashfs(ctx, ref.String(), dir)
 }
 
 // ImporterRelease undoes ImporterGet. pyxis calls it for every step, often twice, so nothing to release is no error.

@@ -76,7 +76,7 @@ func (n *namedContainer) open(ctx context.Context, parent string, s *step, mount
 	if err != nil {
 		return "", err
 	}
-	return tree, json.NewEncoder(file).Encode(jobRecord{Image: s.Image, Rootfs: tree})
+	return tree, json.NewEncoder(file).Encode(jobRecord{Version: recordVersion, Image: s.Image, Rootfs: tree})
 }
 
 // Close ends the step's use. It accepts a container that was never opened.

@@ -22,7 +22,10 @@ func (r *Runner) mountFor(ctx context.Context, j jobhooks.Job, invalid error, de
 	began := time.Now()
 	var o jobhooks.Outcome
 	// Should this process be killed, the epilog knows that there may be something to release.
-	record := jobRecord{Job: j.Stage(), Image: jobhooks.Printable(j.Image, jobhooks.MaxReference), UID: j.UID}
+	record := jobRecord{Job: j.Stage(), Image: j.Image, UID: j.UID}
+	if invalid != nil {
+		record.Image = jobhooks.Printable(j.Image, jobhooks.MaxReference)
+	}
 	if err := r.writeRecord(j, record); err != nil {
 		r.logf("%v", err) // the step finds no mount, and waits or ends
 	}

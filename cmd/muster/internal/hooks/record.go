@@ -1,12 +1,14 @@
 package hooks
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
-	"io"
+	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
+	"time"
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/jobhooks"
@@ -14,13 +16,17 @@ import (
 
 // A jobRecord is what a node's prolog saves for the job's steps and epilog. The user cannot change it.
 type jobRecord struct {
-	Job    string `json:"job"`
-	Image  string `json:"image"`
-	UID    uint32 `json:"uid"`
-	Rootfs string `json:"rootfs,omitempty"` // empty: not mounted yet, or never
-	Error  string `json:"error,omitempty"`  // why it never will be
-	Code   int    `json:"code,omitempty"`
+	Version int    `json:"version,omitempty"` // none is 1
+	Job     string `json:"job"`
+	Image   string `json:"image"`
+	UID     uint32 `json:"uid"`
+	Rootfs  string `json:"rootfs,omitempty"` // empty: not mounted yet, or never
+	Error   string `json:"error,omitempty"`  // why it never will be
+	Code    int    `json:"code,omitempty"`
 }
+
+// recordVersion is the current format of a jobRecord. Adding a field does not change it.
+const recordVersion = 1
 
 // recordPath returns the file of a job's record. The job ID in stage must have been validated.
 func (r *Runner) recordPath(stage string) string { return filepath.Join(r.Hooks.Jobs, stage) }
@@ -38,11 +44,13 @@ func (r *Runner) writeRecord(j jobhooks.Job, n jobRecord) error {
 	if err := os.MkdirAll(r.Hooks.Jobs, 0o711); err != nil {
 		return err
 	}
+	n.Version = recordVersion
 	b, err := json.Marshal(n)
 	if err != nil {
 		return err
 	}
 	path := r.recordPath(j.Stage())
+	r.preserveRecord(path)
 	if n.Rootfs != "" {
 		_ = os.Remove(path + rootfsSuffix)
 		if err := os.Symlink(n.Rootfs, path+rootfsSuffix); err != nil {
@@ -52,7 +60,8 @@ func (r *Runner) writeRecord(j jobhooks.Job, n jobRecord) error {
 	return errors.Join(writeFileFor(path, b, 0), writeFileFor(path+userSuffix, b, j.UID))
 }
 
-// writeFileFor atomically writes a file that only root and one user can read.
+// writeFileFor atomically writes a file that only root and one user can read. The temporary name is fixed, so that
+// removeRecord finds what a killed prolog has left.
 func writeFileFor(path string, b []byte, reader uint32) error {
 	tmp := path + ".new"
 	_ = os.Remove(tmp)
@@ -70,22 +79,31 @@ func writeFileFor(path string, b []byte, reader uint32) error {
 
 // readRecord returns an empty record if the file is missing.
 func readRecord(path string) (n jobRecord, err error) {
-	f, err := os.Open(path)
-	if errors.Is(err, fs.ErrNotExist) {
+	b, err := os.ReadFile(path)
+	if errors.Is(err, fs.ErrNotExist) || err == nil && len(b) == 0 { // empty: the plug-in's mark that a step has an image
 		return n, nil
 	}
+	if err = cmp.Or(err, json.Unmarshal(b, &n)); err == nil && n.Version > recordVersion {
+		err = fmt.Errorf("record version %d is newer than the supported version %d", n.Version, recordVersion)
+	}
 	if err != nil {
-		return n, err
+		return jobRecord{}, fmt.Errorf("%s: %w", path, err)
 	}
-	defer f.Close()
-	b, err := io.ReadAll(io.LimitReader(f, 1<<20))
-	if err != nil || len(b) == 0 { // empty: the plug-in's mark that a step has an image
-		return n, err
+	return n, nil
+}
+
+// preserveRecord moves an unreadable record out of the way, so that it is neither overwritten nor deleted.
+func (r *Runner) preserveRecord(path string) {
+	if _, err := readRecord(path); err != nil {
+		kept := fmt.Sprintf("%s.%d.unreadable", path, time.Now().UnixNano())
+		if os.Rename(path, kept) == nil {
+			r.logf("%v; it is kept as %s", err, kept)
+		}
 	}
-	return n, json.Unmarshal(b, &n)
 }
 
 func (r *Runner) removeRecord(stage string) {
+	r.preserveRecord(r.recordPath(stage))
 	for _, suffix := range []string{userSuffix, rootfsSuffix, stepSuffix, optionsSuffix, ""} {
 		_ = os.Remove(r.recordPath(stage) + suffix)
 		_ = os.Remove(r.recordPath(stage) + suffix + ".new") // left by a prolog that was killed

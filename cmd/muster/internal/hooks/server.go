@@ -33,6 +33,7 @@ import (
 const (
 	heartbeatInterval = time.Second // ask.c gives up after five
 	requestTimeout    = 5 * time.Second
+	acceptRetry       = 50 * time.Millisecond
 	maxHooks          = 64      // concurrent
 	maxRequest        = 4 << 20 // bytes
 )
@@ -52,8 +53,12 @@ func (r *Runner) Serve(ctx context.Context) {
 	slots := make(chan struct{}, maxHooks)
 	for {
 		c, err := l.Accept()
-		if err != nil {
+		if errors.Is(err, net.ErrClosed) {
 			return
+		}
+		if err != nil { // out of descriptors
+			time.Sleep(acceptRetry)
+			continue
 		}
 		select {
 		case slots <- struct{}{}:

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -13,7 +14,7 @@ import (
 
 // parsesAsReference is the parser that jobhooks.CheckImage takes.
 func parsesAsReference(s string) error {
-	_, err := origin.ParseReference(s)
+	_, err := origin.ParseReference(strings.Replace(s, "~/", "/", 1)) // a prolog has no home directory; see expandHome
 	return err
 }
 

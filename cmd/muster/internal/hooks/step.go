@@ -43,7 +43,7 @@ func (s *step) configure(settings []jobopts.Setting) (err error) {
 		return err
 	}
 	for i, m := range s.Options.Mounts {
-		if s.Options.Mounts[i].Image, err = resolveImage(m.Image, s.Dir); err != nil {
+		if s.Options.Mounts[i].Image, err = resolveImage(s.expandHome(m.Image), s.Dir); err != nil {
 			return err
 		}
 	}
@@ -52,7 +52,7 @@ func (s *step) configure(settings []jobopts.Setting) (err error) {
 	case s.Image == "none":
 		return jobhooks.ErrNoImage
 	case s.Image != "":
-		s.Image, err = resolveImage(s.Image, s.Dir)
+		s.Image, err = resolveImage(s.expandHome(s.Image), s.Dir)
 	case s.Options.Name == "":
 		err = errors.New("container options need an image, or the name of an existing container")
 	}

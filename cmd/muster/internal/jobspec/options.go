@@ -59,11 +59,12 @@ func (o options) image() string {
 	return normalizeRef(cmp.Or(o["image"], o["container-image"], jobhooks.CommentImage(o["comment"])))
 }
 
-// normalizeRef turns enroot's [docker://][USER@]REGISTRY#IMAGE into an ordinary reference.
+// normalizeRef turns enroot's [docker://][USER@]REGISTRY#IMAGE into an ordinary reference, where there is one.
 func normalizeRef(ref string) string {
 	ref = strings.TrimPrefix(ref, "docker://")
-	if registry, image, ok := strings.Cut(ref, "#"); ok {
-		return registry[strings.LastIndexByte(registry, '@')+1:] + "/" + image
+	registry, image, ok := strings.Cut(ref, "#")
+	if registry = registry[strings.LastIndexByte(registry, '@')+1:]; ok && strings.ContainsAny(registry, ".:") {
+		return registry + "/" + image
 	}
 	return ref
 }
