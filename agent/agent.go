@@ -88,7 +88,7 @@ func New(o Options) (*Agent, error) {
 	})
 	a.authz = authz.New(a.node, a.cache)
 	a.catalog = catalog.New(catalog.Options{
-		Node: a.node, Cache: a.cache, Authz: a.authz, Repository: o.Repository, Allowed: o.Images,
+		Node: a.node, Cache: a.cache, Authz: a.authz, Repository: o.Repository, Allowed: o.Images, Secrets: a.secretsFor,
 		Quorum: map[Trust]int{TrustBuilder: 1, TrustTwo: 2}[o.Trust],
 	})
 	a.resolver = resolve.New(a.ctx, resolve.Options{
@@ -169,9 +169,7 @@ func (a *Agent) Run(ctx context.Context, ready func()) error {
 	g.Go(func() error { a.node.Announce(ctx, a.holdings); return nil })
 	if len(a.o.Prestage) > 0 {
 		g.Go(func() error {
-			if a.o.Gossip != nil && a.o.Gossip.Seeds != nil { // peers may have the images
-				a.node.AwaitMembers(ctx)
-			}
+			a.awaitPeers(ctx)
 			_ = a.prestage(ctx, a.o.Prestage, nil, nil)
 			return nil
 		})

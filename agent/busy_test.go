@@ -130,23 +130,42 @@ func TestBusyHolder(t *testing.T) {
 
 // When all nodes miss the same range, it leaves the registry in one request and each node serves only its children.
 func TestMissesTravelUpTheTree(t *testing.T) {
-	const size = 32
-	w := newWorld(t, 12<<20)
-	nodes := w.swarm(size, func(_ int, o *agent.Options) {
+	allMiss(t, 32, 12<<20, ztoc.Range{Start: 2 << 20, End: 3 << 20})
+}
+
+func TestMissesScale(t *testing.T) {
+	if os.Getenv("MUSTER_LONG") == "" {
+		t.Skip("runs 1,024 agents; set MUSTER_LONG=1")
+	}
+	var small, large load
+	miss := ztoc.Range{Start: 2 << 20, End: 2<<20 + 64<<10}
+	t.Run("256", func(t *testing.T) { small = allMiss(t, 256, 12<<20, miss) })
+	t.Run("1024", func(t *testing.T) { large = allMiss(t, 1024, 12<<20, miss) })
+	if large.rpcs > 2*small.rpcs || large.conns > 2*small.conns {
+		t.Errorf("the busiest node's load grows from %+v to %+v", small, large)
+	}
+}
+
+// allMiss returns the most requests that any node has answered, range requests included, and the most connections.
+func allMiss(t *testing.T, size, imageBytes int, miss ztoc.Range) (busiest load) {
+	w := newWorld(t, imageBytes)
+	nodes := w.swarm(size, func(i int, o *agent.Options) {
+		patient(i, o)
 		o.Seed = func(name string) bool { return name == "n0" }
-		o.Peer.Stall, o.Drain = time.Minute, time.Millisecond
+		o.Drain = time.Millisecond
 	})
 	w.markBusy("other", nodes...) // without FetchOn, nothing is prefetched
 	var staging, readers sync.WaitGroup
 	t.Cleanup(staging.Wait)
-	staging.Go(func() {
-		_, _ = nodes[0].client.Stage(t.Context(), control.StageRequest{Image: w.image, Job: "7", Hosts: hosts(size), UID: -1, NoMount: true}, nil)
-	})
+	q := control.StageRequest{Image: w.image, Job: "7", Hosts: hosts(size), UID: -1, NoMount: true, Here: true}
+	for _, n := range nodes {
+		staging.Go(func() { _, _ = n.client.Stage(t.Context(), q, nil) })
+	}
 	for _, n := range nodes {
 		w.until(func() bool { jobs := w.jobs(n); return len(jobs) == 1 && jobs[0].Plan != "" })
 	}
 	w.proxy.ResetLog()
-	miss, digests := ztoc.Range{Start: 2 << 20, End: 3 << 20}, make([]ztoc.Digest, size)
+	digests := make([]ztoc.Digest, size)
 	for i, n := range nodes {
 		readers.Go(func() {
 			body, err := n.client.Read(t.Context(), control.ReadRequest{Job: agent.OrderID("7", w.image), Blob: w.layers[0], Range: miss})
@@ -164,11 +183,15 @@ func TestMissesTravelUpTheTree(t *testing.T) {
 	readers.Wait()
 	for i, n := range nodes {
 		s := w.jobs(n)[0].State
-		if s.Sent > size/4*miss.Len() || s.Bytes.PeerRequests > 1 || digests[i] != digests[0] {
+		if s.Sent > 8*miss.Len() || s.Bytes.PeerRequests > 1 || digests[i] != digests[0] {
 			t.Errorf("%s sent %d bytes, made %d requests and read %s", n.name, s.Sent, s.Bytes.PeerRequests, digests[i])
 		}
+		stats := n.agent.Node().Server.Stats()
+		busiest = load{max(busiest.rpcs, int(stats.Answers+s.Sent/miss.Len())), max(busiest.conns, stats.Conns)}
 	}
 	if got := w.proxy.Count(registry.Match{Kind: registry.Blob}); got != 1 {
 		t.Errorf("%d registry requests", got)
 	}
+	t.Logf("%d nodes: busiest %+v", size, busiest)
+	return busiest
 }

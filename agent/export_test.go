@@ -8,6 +8,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/internal/indexer"
 	"github.com/muster-hpc/muster/agent/internal/resolve"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
@@ -60,4 +61,9 @@ type SumsAsk struct {
 	Plan string `json:"plan"`
 	Blob int    `json:"blob"`
 	Some bool   `json:"some,omitempty"`
+}
+
+// Authorize asks another node for an access token, as a single-node job does.
+func (a *Agent) Authorize(ctx context.Context, img origin.Image, secret map[string]string, at peer.Host) []byte {
+	return a.resolver.Authorize(ctx, resolve.Request{Hosts: []peer.Host{a.node.Self()}, Secret: secret}, img, at)
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
@@ -16,6 +17,9 @@ import (
 
 // prestageJob names the orders that only bring bytes.
 const prestageJob = "prestage"
+
+// joinTimeout is how long after the agent's start prestaging waits for gossip to find a peer.
+const joinTimeout = 10 * time.Second
 
 // Prestage brings images to this host before a job asks for them.
 func (a *Agent) Prestage(ctx context.Context, c control.Caller, q control.PrestageRequest, tell func(control.PrestageEvent) error) error {
@@ -31,6 +35,7 @@ func (a *Agent) Prestage(ctx context.Context, c control.Caller, q control.Presta
 			return err
 		}
 	}
+	a.awaitPeers(ctx)
 	if !q.Wait {
 		for _, i := range images {
 			j, err := a.prestageOne(i, q.Secret[i])
@@ -44,6 +49,15 @@ func (a *Agent) Prestage(ctx context.Context, c control.Caller, q control.Presta
 		return nil
 	}
 	return a.prestage(ctx, images, q.Secret, tell)
+}
+
+// awaitPeers lets an agent that has just started join the cluster, where others may have or be pulling the images.
+func (a *Agent) awaitPeers(ctx context.Context) {
+	if a.o.Gossip != nil && a.o.Gossip.Seeds != nil {
+		ctx, cancel := context.WithDeadline(ctx, a.began.Add(joinTimeout))
+		defer cancel()
+		a.node.AwaitMembers(ctx)
+	}
 }
 
 // prestageOne begins to bring one image. Its work goes on without anybody watching; then the order ends and the bytes stay.

@@ -172,8 +172,7 @@ func (w *world) variant(seed uint64, size int) string {
 	return fmt.Sprint(w.image, "-", seed)
 }
 
-// 100 jobs of 5 images run on 16 busy nodes, as many at a time as fit. Jobs share nothing with a first pull that is still in
-// progress elsewhere, so the next job is submitted only after an image's first one has it.
+// 100 jobs of 5 images run on 16 busy nodes, as many at a time as fit.
 func TestReplay(t *testing.T) {
 	if os.Getenv("MUSTER_LONG") == "" {
 		t.Skip("runs 200 jobs; set MUSTER_LONG=1")
@@ -210,17 +209,12 @@ func replay(t *testing.T, quota int64) float64 {
 		free <- n
 	}
 	var running sync.WaitGroup
-	r, seen := rand.New(rand.NewPCG(1, 2)), map[string]bool{}
+	r := rand.New(rand.NewPCG(1, 2))
 	for i := range 100 {
 		q := control.StageRequest{Job: fmt.Sprint(i), Image: images[r.IntN(len(images))], Ready: control.Complete, NoMount: true}
 		var on []*node
 		for range 1 + r.IntN(6) {
 			on = append(on, <-free)
-		}
-		if !seen[q.Image] {
-			seen[q.Image] = true
-			w.prologs(on, q)
-			w.awaitListed(nodes[(slices.Index(nodes, on[0])+1)%len(nodes)], on[0])
 		}
 		running.Go(func() {
 			w.prologs(on, q)

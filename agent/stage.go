@@ -71,7 +71,7 @@ func (j *job) use(p *resolve.Plan, generated resolve.Generated) error {
 	a := j.a
 	session, err := a.transfers.NewSession(j.ctx, transfer.Job{
 		Plan: p, Progress: j.progress, Accepted: j.accepted, Request: j.request, Regenerate: j.resolution.Regenerate,
-		Background: j.background,
+		Background: j.background, Authorize: j.accessToken,
 	}, generated)
 	if err != nil {
 		return err

@@ -21,7 +21,7 @@ import (
 //
 //	hello    plan's length (1 byte), plan, rank (4), priority (1), grant's length (2), grant
 //	want     digest (32 bytes), ranges
-//	bring    as want, for a reader, one range at a time: what the parent has not, it fetches for him if it can
+//	bring    as want, for one range: the parent fetches what it lacks, if it can
 //	soon     as want, to be sent in smaller pieces
 //	drop     ranges
 //

@@ -112,8 +112,8 @@ func (p *parent) hear(ctx context.Context, h header) error {
 		if err != nil {
 			return err
 		}
-		if h.kind == kindBring && (p.priority != ztoc.Demand || len(ranges) != 1 || p.bringing()) {
-			return fmt.Errorf("%w: only on-demand reads may trigger a fetch, one range at a time", ErrProtocol)
+		if h.kind == kindBring && (len(ranges) != 1 || p.priority == ztoc.Demand && p.bringing()) {
+			return fmt.Errorf("%w: a fetch can be triggered for one range at a time", ErrProtocol)
 		}
 		c, err := newCut(ranges, unitOf(h.kind))
 		if err != nil {

@@ -86,6 +86,11 @@ func (s *Stream) WantSoon(d ztoc.Digest, ranges []ztoc.Range) (uint32, error) {
 	return s.want(kindSoon, nil, d, ranges)
 }
 
+// Bring is Want for one range, which the parent fetches if it lacks it and can.
+func (s *Stream) Bring(d ztoc.Digest, ranges []ztoc.Range) (uint32, error) {
+	return s.want(kindBring, nil, d, ranges)
+}
+
 // want writes a Want, or what is like one, behind prefix.
 func (s *Stream) want(kind byte, prefix []byte, d ztoc.Digest, ranges []ztoc.Range) (uint32, error) {
 	ranges, err := normal(ranges)

@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"io"
+	"sync"
 
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"
@@ -59,6 +60,34 @@ func (r *reader) Read(p []byte) (int, error) {
 func (r *reader) ReadAt(p []byte, off int64) (int, error) {
 	return io.ReadFull(&reader{r.ctx, r.h, off}, p)
 }
+
+// Section opens a range, which must be cached by the time it is read.
+func (c *Cache) Section(ref ztoc.BlobRef, r ztoc.Range) (io.ReadCloser, error) {
+	h, err := c.Open(ref)
+	if err != nil {
+		return nil, err
+	}
+	return &section{h, r, sync.OnceValue(h.Close)}, nil
+}
+
+type section struct {
+	h     *Handle
+	left  ztoc.Range
+	close func() error
+}
+
+func (s *section) Read(p []byte) (int, error) {
+	if p = p[:min(int64(len(p)), s.left.Len())]; len(p) == 0 {
+		return 0, io.EOF
+	}
+	if err := s.h.ReadAt(p, s.left.Start); err != nil {
+		return 0, err
+	}
+	s.left.Start += int64(len(p))
+	return len(p), nil
+}
+
+func (s *section) Close() error { return s.close() }
 
 // Hash computes the blob's digest as it arrives.
 func (h *Handle) Hash(ctx context.Context) (ztoc.Digest, error) {

@@ -10,6 +10,7 @@ package catalog
 
 import (
 	"cmp"
+	"context"
 
 	lru "github.com/hashicorp/golang-lru/v2"
 
@@ -33,6 +34,8 @@ type Options struct {
 	Quorum     int // how many nodes must agree on an index; 0: use none
 	Repository func(ref string, secret map[string]string) (origin.Repository, error)
 	Allowed    func(ref string) error // the site's image policy
+	// Secrets returns the credentials that this node currently holds for an image (name@digest).
+	Secrets func(ctx context.Context, ref origin.Reference) []map[string]string
 }
 
 // A Catalog is one node's part of the cluster's memory.

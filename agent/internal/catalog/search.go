@@ -134,33 +134,10 @@ func (s *Search) Locate(ctx context.Context, img origin.Image, unindexed []origi
 		for _, a := range s.answers {
 			answered = append(answered, a.from)
 		}
-		if s.token = s.authorize(ctx, img, answered); s.token != nil {
+		if s.token = s.Authorize(ctx, img, answered); s.token != nil {
 			s.answers = poll(ctx, s, answered, nil, inventoryRPC, inventoryRequest{s.layers, s.token})
 		}
 	})
-}
-
-// authorize gets a token from another node. Credentials stay within the job; without any, other seeds will do.
-func (s *Search) authorize(ctx context.Context, img origin.Image, others []peer.Host) []byte {
-	n, signers := s.c.Node, s.job.Resolvers
-	if len(s.job.Secret) == 0 {
-		signers = slices.DeleteFunc(slices.Concat(signers, others), func(h peer.Host) bool { return !n.Seed(h.Name) })
-	}
-	encoded, err := image.EncodeImage(img)
-	if err != nil {
-		return nil
-	}
-	q := authorizeRequest{img.Ref.WithDigest(img.Digest).String(), s.job.Platform, encoded, s.job.Secret}
-	ctx, cancel := context.WithTimeout(ctx, n.Timeout)
-	defer cancel()
-	for _, h := range signers[:min(len(signers), 3)] {
-		token, err := cluster.Ask(ctx, n, h, authorizeRPC, q)
-		if err == nil && len(token) <= peer.MaxGrant {
-			return token
-		}
-		n.Log.Debug("cannot get an access token", "host", h.Name, "image", q.Ref, "cause", err)
-	}
-	return nil
 }
 
 // Token returns an access token for this node, if holders required one.

@@ -2,14 +2,11 @@ package catalog
 
 import (
 	"context"
-	"errors"
 	"fmt"
 
 	"github.com/muster-hpc/muster/agent/image"
-	"github.com/muster-hpc/muster/agent/internal/authz"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
-	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -18,7 +15,6 @@ var (
 	imageRPC     = peer.Question[ztoc.Digest, ztoc.BlobRef]{Name: "Image"}
 	inventoryRPC = peer.Question[inventoryRequest, inventory]{Name: "Inventory", MaxAsk: 1 << 20, MaxAnswer: 1 << 20}
 	readIndexRPC = peer.Question[indexRequest, []byte]{Name: "ReadIndex", MaxAnswer: indexChunk}
-	authorizeRPC = peer.Question[authorizeRequest, []byte]{Name: "Authorize", MaxAsk: 4 << 20}
 	// profileRPC asks for the startup profile with the key image.Surveyed.Start. Profiles reveal offsets, not content.
 	profileRPC = peer.Question[string, []byte]{Name: "Profile", MaxAnswer: 2 << 20}
 )
@@ -47,13 +43,6 @@ type indexRequest struct {
 	Layer  ztoc.BlobRef `json:"layer"`
 	Offset int64        `json:"offset"`
 	Token  []byte       `json:"token,omitempty"`
-}
-
-type authorizeRequest struct {
-	Ref      string            `json:"ref"` // with the manifest's digest
-	Platform string            `json:"platform,omitempty"`
-	Image    []byte            `json:"image"` // from image.EncodeImage
-	Secret   map[string]string `json:"secret,omitempty"`
 }
 
 func (c *Catalog) handleImage(_ context.Context, _ string, key ztoc.Digest) (ztoc.BlobRef, error) {
@@ -103,34 +92,6 @@ func (c *Catalog) handleReadIndex(ctx context.Context, from string, q indexReque
 	}
 	p := make([]byte, min(indexChunk, index.Size-q.Offset))
 	return p, image.ReadIndexAt(c.Cache.Store, l, p, q.Offset)
-}
-
-// handleAuthorize signs a token for the caller if the registry accepts the credentials. Holders ignore a token that its
-// bearer has signed, so the job's own is of no use to its resolver.
-func (c *Catalog) handleAuthorize(ctx context.Context, from string, q authorizeRequest) ([]byte, error) {
-	ref, err := origin.ParseReference(q.Ref)
-	if err != nil || ref.IsLocal() || ref.Digest == "" || c.Allowed(q.Ref) != nil {
-		return nil, fmt.Errorf("%w: image %.200q", peer.ErrDenied, q.Ref)
-	}
-	img, err := image.DecodeImage(q.Image, ref, q.Platform)
-	if err != nil {
-		return nil, err
-	}
-	repo, err := c.Repository(q.Ref, q.Secret)
-	if err != nil {
-		return nil, err
-	}
-	if ok, err := origin.Revalidate(ctx, repo, img, q.Platform); !ok {
-		return nil, errors.Join(peer.ErrDenied, err)
-	}
-	spec := &planner.JobSpec{Image: q.Ref, Hosts: []planner.Host{{Name: from}}}
-	for _, l := range img.Layers {
-		spec.Blobs = append(spec.Blobs, planner.Blob{BlobRef: l.Ref()})
-	}
-	if err := authz.Sign(c.Node.Client, spec, false); err != nil {
-		return nil, err
-	}
-	return authz.TokenFor(spec, 0), nil
 }
 
 func (c *Catalog) handleProfile(_ context.Context, _, key string) ([]byte, error) {

@@ -38,6 +38,7 @@ type Node struct {
 	dns      memo.Flight[string, string]
 	lookupIP func(ctx context.Context, network, host string) ([]netip.Addr, error)
 	holders  *peer.HolderTable
+	pulls    pullTable
 	announce chan struct{} // pending request for an early announcement
 
 	mu      sync.Mutex
@@ -46,12 +47,14 @@ type Node struct {
 	members []peer.Host  // cached; nil after a change
 }
 
-// New registers the holder directory's RPCs.
+// New registers the RPCs of the holder and pull directories.
 func New(o Options) *Node {
 	n := &Node{Options: o, holders: peer.NewHolderTable(0), announce: make(chan struct{}, 1)}
 	n.lookupIP = net.DefaultResolver.LookupNetIP
 	peer.Handle(o.Server, peer.Holders, n.holders.Find)
 	peer.Handle(o.Server, peer.Announce, n.holders.Announce)
+	n.pulls.batches.Size = maxPullKeys
+	peer.Handle(o.Server, joinRPC, n.handleJoin)
 	return n
 }
 

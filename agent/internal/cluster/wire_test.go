@@ -6,4 +6,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/wiretest"
 )
 
-func TestWire(t *testing.T) { wiretest.RPC(t, pingRPC) }
+func TestWire(t *testing.T) {
+	wiretest.RPC(t, pingRPC)
+	wiretest.RPC(t, joinRPC)
+}

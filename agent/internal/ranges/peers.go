@@ -32,7 +32,7 @@ func (c *Client) Cached(hosts ...peer.Host) (sources []Source) {
 		open := func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
 			b, err := c.chunk(ctx, h, d, r, c.Node.Client.Read, chunkSize, c.Node.Timeout)
 			if err == nil && b.left.Len() > chunkSize {
-				b.stream, _ = c.subscribe(ctx, h, d, b.left)
+				b.stream, _ = c.subscribe(ctx, h, (*peer.Stream).Want, d, b.left)
 			}
 			return b, err
 		}
@@ -54,7 +54,7 @@ func (c *Client) Holder(h peer.Host, urgent bool) Source {
 		if err := c.Node.Client.Read(probe, h, c.Hello, d, make([]byte, 1), r.Start); err != nil && !errors.Is(err, peer.ErrBusy) {
 			return nil, err
 		}
-		return c.stream(ctx, h, d, r, false)
+		return c.stream(ctx, h, (*peer.Stream).Want, d, r, false)
 	}}
 }
 
@@ -67,18 +67,44 @@ func (c *Client) Proxy(h peer.Host, timeout time.Duration) Source {
 
 // Stream opens a range that a peer has promised, and waits for its first bytes.
 func (c *Client) Stream(ctx context.Context, h peer.Host, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
-	return c.stream(ctx, h, d, r, true)
+	return c.stream(ctx, h, (*peer.Stream).Want, d, r, true)
 }
 
-func (c *Client) stream(ctx context.Context, h peer.Host, d ztoc.Digest, r ztoc.Range, promised bool) (io.ReadCloser, error) {
-	s, err := c.subscribe(ctx, h, d, r)
+// ProxyStream is Stream for a peer that fetches what it lacks. The body is Forwarded.
+func (c *Client) ProxyStream(ctx context.Context, h peer.Host, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+	body, err := c.stream(ctx, h, (*peer.Stream).Bring, d, r, true)
+	if err != nil {
+		return nil, err
+	}
+	return &forwardedBody{peerBody: body.(*peerBody)}, nil
+}
+
+// Forwarded is a body whose sender may itself be waiting for the data.
+type Forwarded interface {
+	// SendTime returns how long the reader has waited, since the last call, for data that the sender already had.
+	SendTime() time.Duration
+}
+
+type forwardedBody struct{ *peerBody }
+
+func (b *forwardedBody) SendTime() time.Duration {
+	_, total := b.stream.Pace()
+	since := total - b.stream.paced
+	b.stream.paced = total
+	return since
+}
+
+func (c *Client) stream(
+	ctx context.Context, h peer.Host, want wantFunc, d ztoc.Digest, r ztoc.Range, promised bool,
+) (io.ReadCloser, error) {
+	s, err := c.subscribe(ctx, h, want, d, r)
 	if err != nil {
 		return nil, err
 	}
 	b := &peerBody{stream: s, left: r, promised: promised, early: map[int64][]byte{}}
 	if err := b.receive(); err != nil {
 		if s.release(false); s.reused && errors.Is(err, peer.ErrTruncated) { // it ended while idle
-			return c.stream(ctx, h, d, r, promised)
+			return c.stream(ctx, h, want, d, r, promised)
 		}
 		return nil, err
 	}

@@ -20,6 +20,7 @@ type stream struct {
 	unbind func() bool // from the current range's context
 	want   uint32      // the current range's request
 	reused bool
+	paced  time.Duration // see forwardedBody
 }
 
 type streamPool struct {
@@ -67,8 +68,10 @@ func (s *stream) close() {
 	s.cancel()
 }
 
+type wantFunc func(*peer.Stream, ztoc.Digest, []ztoc.Range) (uint32, error)
+
 // subscribe requests a range on an idle stream or a new one.
-func (c *Client) subscribe(ctx context.Context, h peer.Host, d ztoc.Digest, r ztoc.Range) (_ *stream, err error) {
+func (c *Client) subscribe(ctx context.Context, h peer.Host, want wantFunc, d ztoc.Digest, r ztoc.Range) (_ *stream, err error) {
 	s := c.streams.take(h)
 	if s != nil {
 		s.unbind = context.AfterFunc(ctx, s.cancel)
@@ -78,11 +81,11 @@ func (c *Client) subscribe(ctx context.Context, h peer.Host, d ztoc.Digest, r zt
 		s.Stream, err = c.Node.Client.Open(life, h, c.Hello)
 	}
 	if err == nil {
-		s.want, err = s.Want(d, []ztoc.Range{r})
+		s.want, err = want(s.Stream, d, []ztoc.Range{r})
 	}
 	if err != nil {
 		if s.release(false); s.reused && ctx.Err() == nil {
-			return c.subscribe(ctx, h, d, r)
+			return c.subscribe(ctx, h, want, d, r)
 		}
 		return nil, err
 	}

@@ -190,6 +190,12 @@ func (r *Resolver) hosts(q Request, isSlow func(node string) bool) []planner.Hos
 	return hosts
 }
 
+// Authorize gets an access token for this node, with the help of one outside the job if necessary. It returns nil if
+// that fails.
+func (r *Resolver) Authorize(ctx context.Context, q Request, img origin.Image, outside peer.Host) []byte {
+	return r.search(q).Authorize(ctx, img, []peer.Host{outside})
+}
+
 func (r *Resolver) search(q Request) *catalog.Search {
 	j := catalog.Job{Hosts: q.Hosts, Platform: q.Platform, Secret: q.Secret}
 	for _, name := range r.resolvers(q.ID(), q) {

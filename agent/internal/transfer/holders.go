@@ -55,10 +55,16 @@ func (m *rateMeter) below(rate func() float64) bool {
 	return time.Since(m.measured) < rateTTL && m.rate < rate()
 }
 
-// A route is a way to a holder. Urgent reads are measured separately, because they are exempt from its budget.
+// A route is a way to a holder, or to an earlier pull. Urgent reads are measured separately, because they are exempt
+// from its budget.
 type route struct {
 	peer.Host
-	urgent bool
+	urgent, pull bool
+}
+
+func (s *Session) meter(to route) *rateMeter {
+	m, _ := s.holderRates.LoadOrStore(to, new(rateMeter))
+	return m.(*rateMeter)
 }
 
 // holderSources lists the nodes that have all of layer n: those to prefer to the registry, and the rest.
@@ -73,20 +79,18 @@ func (s *Session) holderSources(ctx context.Context, n int, r ztoc.Range) (fast,
 	}
 	first := s.Plan.Me + int(s.holderTurn.Add(1)) // spreads the load
 	for i := range hosts {
-		to := route{hosts[(first+i)%len(hosts)], urgent}
-		v, _ := s.holderRates.LoadOrStore(to, new(rateMeter))
-		if m := v.(*rateMeter); m.below(needed) || s.client.Health.Is(to.Name, cluster.Unresponsive, cluster.Excluded) {
+		to := route{Host: hosts[(first+i)%len(hosts)], urgent: urgent}
+		if m := s.meter(to); m.below(needed) || s.client.Health.Is(to.Name, cluster.Unresponsive, cluster.Excluded) {
 			slow = append(slow, s.client.Cached(to.Host)...)
 		} else {
-			fast = append(fast, s.metered(to, m, needed))
+			fast = append(fast, metered(s.client.Holder(to.Host, urgent), m, needed))
 		}
 	}
 	return fast, slow
 }
 
-func (s *Session) metered(to route, m *rateMeter, needed func() float64) ranges.Source {
-	source := s.client.Holder(to.Host, to.urgent)
-	return ranges.Source{Peer: to.Name, Open: func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+func metered(source ranges.Source, m *rateMeter, needed func() float64) ranges.Source {
+	return ranges.Source{Peer: source.Peer, Open: func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
 		began := time.Now()
 		body, err := source.Open(ctx, d, r)
 		if errors.Is(err, peer.ErrBusy) {
@@ -95,7 +99,9 @@ func (s *Session) metered(to route, m *rateMeter, needed func() float64) ranges.
 		if err != nil {
 			return nil, err
 		}
-		return &meteredBody{ReadCloser: body, meter: m, needed: needed, opening: time.Since(began)}, nil
+		b := &meteredBody{ReadCloser: body, meter: m, needed: needed, waited: time.Since(began)}
+		b.sending, _ = body.(ranges.Forwarded)
+		return b, nil
 	}}
 }
 
@@ -104,14 +110,18 @@ type meteredBody struct {
 	io.ReadCloser
 	meter   *rateMeter
 	needed  func() float64
-	opening time.Duration // not yet counted
+	sending ranges.Forwarded // set if the peer waits for the bytes itself, which says nothing about its speed
+	waited  time.Duration    // not yet counted
 }
 
 func (b *meteredBody) Read(p []byte) (int, error) {
 	began := time.Now()
 	n, err := b.ReadCloser.Read(p)
-	b.meter.add(n, b.opening+time.Since(began))
-	if b.opening = 0; err == nil && n > 0 && b.meter.below(b.needed) {
+	if b.waited += time.Since(began); b.sending != nil {
+		b.waited = b.sending.SendTime()
+	}
+	b.meter.add(n, b.waited)
+	if b.waited = 0; err == nil && n > 0 && b.meter.below(b.needed) {
 		err = io.EOF
 	}
 	return n, err

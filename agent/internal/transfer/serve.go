@@ -1,6 +1,7 @@
 package transfer
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -21,7 +22,7 @@ const maxProxied = 4 << 20
 const smallBlob = 16 << 20
 
 // Open implements peer.Source. It serves any cached blob that the peer is authorized for. Missing pieces are promised
-// only within a shared plan, to a node that comes later in the piece's tree, so waits cannot form a cycle.
+// only to a node that comes later in the piece's tree or in the pull directory, so waits cannot form a cycle.
 func (v *Service) Open(ctx context.Context, from peer.Asker, d ztoc.Digest) (peer.Blob, error) {
 	s, _ := v.find(from.Plan)
 	if s == nil && from.Priority == ztoc.Prefetch && !v.holds(d) {
@@ -65,6 +66,12 @@ func (v *Service) open(ctx context.Context, from peer.Asker, s *Session, d ztoc.
 	}
 	if b.n >= 0 { // another image's manifest may state a different size
 		b.Handle, _ = v.Cache.Open(s.Blobs[b.n].Ref)
+	} else if leader, n := v.leader(from.Plan, d); leader != nil {
+		if v.declines(from, leader.Blobs[n].Ref) {
+			return nil, peer.ErrBusy
+		}
+		b.Handle, _ = v.Cache.Open(leader.Blobs[n].Ref)
+		b.leader = leader
 	} else if ref, ok := v.Cache.Find(d); ok {
 		b.Handle, _ = v.Cache.Open(ref)
 	}
@@ -72,7 +79,7 @@ func (v *Service) open(ctx context.Context, from peer.Asker, s *Session, d ztoc.
 		return nil, peer.ErrNotHere
 	}
 	err = v.Authz.MayServe(ctx, from, access, b.Ref)
-	if err == nil && s == nil && from.Plan != "" && b.prefetch && !b.Complete() {
+	if err == nil && s == nil && b.leader == nil && from.Plan != "" && b.prefetch && !b.Complete() {
 		err = peer.ErrNotHere // makes the peer send its plan
 	}
 	if err != nil {
@@ -88,6 +95,7 @@ type upload struct {
 	svc      *Service
 	plan     string
 	s        *Session // nil without a shared plan
+	leader   *Session // set instead if the peer follows a pull
 	n, to    int      // blob and peer in the plan; n is -1 for other blobs
 	prefetch bool
 
@@ -112,22 +120,33 @@ func (s *Session) mayProxy(n int, r ztoc.Range) bool {
 
 // Bring fetches r on the peer's behalf, ahead of the plan.
 func (b *upload) Bring(r ztoc.Range) {
-	s := b.s
-	if s == nil || !s.mayProxy(b.n, r) || b.Have(r) {
-		return
+	switch s := b.s; {
+	case r.Empty() || !b.Whole().Contains(r) || b.Have(r):
+	case b.leader != nil && r.Len() <= maxLed:
+		priority := ztoc.Demand
+		if b.prefetch {
+			priority = ztoc.Prefetch
+		}
+		b.fetch(b.leader.ctx, r, func(ctx context.Context) error {
+			return b.leader.fetchForFollower(ctx, b.leader.Plan.Number(b.Ref.Digest), r, priority)
+		})
+	case s == nil || b.prefetch || !s.mayProxy(b.n, r):
+	case s.registry.down.Load() && s.Plan.Root(s.Plan.TreeAt(b.n, r.Start)) != s.Plan.Me:
+		// Two nodes without a registry would ask each other, so only the tree's root still tries.
+	default:
+		b.fetch(s.ctx, r, func(ctx context.Context) error { return s.fetchFor(ctx, b.to, b.n, r) })
 	}
+}
 
-	// Two nodes without a registry would ask each other, so only the tree's root still tries.
-	if s.registry.down.Load() && s.Plan.Root(s.Plan.TreeAt(b.n, r.Start)) != s.Plan.Me {
-		return
-	}
-	ctx, cancel := context.WithCancel(s.ctx)
+// fetch promises r while get runs.
+func (b *upload) fetch(ctx context.Context, r ztoc.Range, get func(context.Context) error) {
+	ctx, cancel := context.WithCancel(ctx)
 	done := make(chan struct{})
 	b.stop = func() { cancel(); <-done }
 	b.fetching.Store(true)
 	go func() {
 		defer close(done)
-		_ = s.fetchFor(ctx, b.to, b.n, r) // the peer sees what is missing
+		_ = get(ctx) // the peer sees what is missing
 		b.fetching.Store(false)
 		b.Notify(r)
 	}()
@@ -144,7 +163,7 @@ func (b *upload) ReadAt(p []byte, off int64) error {
 	if err := b.Handle.ReadAt(p, off); err != nil {
 		return err
 	}
-	if s != nil {
+	if s = cmp.Or(s, b.leader); s != nil {
 		s.Progress.Sent.Add(int64(len(p)))
 	}
 	b.svc.Node.Log.SentBytes.Add(float64(len(p)))

@@ -6,6 +6,7 @@
 //     the end the registry. A node that enough children find slow stops seeding (seeding.go).
 //  3. A mount's cache miss travels up a tree at once, ahead of the plan (read.go, miss.go).
 //  4. Each layer is hashed as it arrives. Corrupt pieces are traced to their source and replaced (repair.go).
+//  5. Separate jobs that need a layer at the same time fetch it through the earliest one (follow.go, lead.go).
 //
 // sources.go says where a range is looked for when no parent stream delivers it. A byte may leave the registry more
 // than once: an excluded seed may already have fetched what its backup fetches again.
@@ -54,15 +55,17 @@ type Service struct {
 
 	mu       sync.Mutex
 	sessions map[string]*Session // by plan ID
+	pulls    map[string]*Session // by pull ID
 	added    await.Signal
 }
 
 // New registers the transfer RPCs.
 func New(o Options) *Service {
-	v := &Service{Options: o, sessions: map[string]*Session{}}
+	v := &Service{Options: o, sessions: map[string]*Session{}, pulls: map[string]*Session{}}
 	peer.Handle(o.Node.Server, peer.Tell, v.handleNote)
 	peer.Handle(o.Node.Server, sampleRPC, v.handleSample)
 	peer.Handle(o.Node.Server, hashesRPC, v.handleHashes)
+	peer.Handle(o.Node.Server, ancestryRPC, v.handleAncestry)
 	return v
 }
 

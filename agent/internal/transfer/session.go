@@ -2,6 +2,7 @@ package transfer
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"io"
 	"log/slog"
@@ -37,6 +38,7 @@ type Job struct {
 	Request    func() resolve.Request // may change: a plan can arrive before the user's credentials
 	Background func() bool            // whether tasks run on this node and nobody is waiting for the operation
 	Regenerate func(context.Context, resolve.Request, ztoc.Digest) ([]byte, error)
+	Authorize  func(context.Context, peer.Host) []byte // gets an access token with the help of an outside node; nil: none
 }
 
 // A Session transfers the blobs of one plan. Nodes and blobs are numbered as in the plan.
@@ -60,6 +62,9 @@ type Session struct {
 	repairs  []*repair // by blob
 	seeding  seeding
 	misses   *misses
+	follower *follower
+	pullID   string
+	suspect  sync.Map // digests of layers that had corrupt data, and no longer come from outside the job
 
 	holderRates sync.Map // route → *rateMeter
 	holderTurn  atomic.Uint32
@@ -88,8 +93,9 @@ func (v *Service) NewSession(ctx context.Context, j Job, generated resolve.Gener
 	s.Access = v.Authz.NewJob(ctx, p.Spec, s.Blobs, j.Accepted, func() authz.Client {
 		return authz.Client{Origin: originFunc(s.registry.sample), Anonymous: j.Request().Anonymous()}
 	})
+	s.follower, s.pullID = newFollower(s), pullPrefix+rand.Text()
 	o := fetch.Options{
-		Store: v.Cache, Origin: originFunc(s.open), Requests: v.Requests, Patience: v.RetryFor,
+		Store: v.Cache, Origin: chainOrigin{s}, Requests: v.Requests, Patience: v.RetryFor,
 		MaxPrefetch: 2 * planner.DefaultRun, // a run is one request, and may be longer than average
 		Temporary: func(err error) bool {
 			return !errors.Is(err, origin.ErrUnauthorized) && !errors.Is(err, origin.ErrNotFound) &&
@@ -141,8 +147,11 @@ func (s *Session) Register(generated resolve.Generated) {
 	s.Progress.Cached.Store(max(0, s.Progress.Cached.Load()-s.Plan.FileBytes))
 	s.svc.mu.Lock()
 	defer s.svc.mu.Unlock()
-	s.svc.sessions[s.Plan.ID] = s
+	s.svc.sessions[s.Plan.ID], s.svc.pulls[s.pullID] = s, s
 	s.svc.added.Notify()
+	if !s.Complete() { // later pulls must find this one even if it fetches nothing yet
+		s.background.Go(func() { s.follower.ancestry() })
+	}
 }
 
 // Unregister undoes Register.
@@ -150,6 +159,7 @@ func (s *Session) Unregister() {
 	s.Access.End()
 	s.svc.mu.Lock()
 	defer s.svc.mu.Unlock()
+	delete(s.svc.pulls, s.pullID)
 	if s.svc.sessions[s.Plan.ID] == s {
 		delete(s.svc.sessions, s.Plan.ID)
 	}

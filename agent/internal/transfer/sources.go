@@ -23,8 +23,16 @@ const (
 	proxyTimeouts = 3  // a reader waits this many short timeouts for a root that fetches on its behalf
 )
 
-// open is the chain's way to a range that is not cached.
-func (s *Session) open(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+// A chainOrigin is the chain's way to a range that is not cached.
+type chainOrigin struct{ s *Session }
+
+// Reject implements fetch.Rejecter. Data from outside the job cannot be traced, and asking the same node again would
+// turn its fault into a read error here.
+func (o chainOrigin) Reject(d ztoc.Digest, _ ztoc.Range, _ error) { o.s.suspect.Store(d, true) }
+
+// Blob implements fetch.Origin.
+func (o chainOrigin) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+	s := o.s
 	n := s.Plan.Number(d)
 	if n < 0 {
 		return nil, fmt.Errorf("blob %s is not part of image %s", d, s.Plan.Spec.Image)
@@ -73,7 +81,7 @@ func (s *Session) layerSources(ctx context.Context, n int, r ztoc.Range, f *flig
 			return list
 		}
 	}
-	fast, slow := s.holderSources(ctx, n, r)
+	fast, slow := s.outsideSources(ctx, n, r)
 	if list = append(list, fast...); !s.node.IsSeed() || s.registry.down.Load() {
 		list = append(list, slow...)
 	}
@@ -91,6 +99,19 @@ func (s *Session) layerSources(ctx context.Context, n int, r ztoc.Range, f *flig
 		list = append(list, s.cached(s.upstream(tree)...)...)
 	}
 	return append(list, s.registry.source(f))
+}
+
+// outsideSources lists the holders and earlier pulls of layer n: those to prefer to the registry, and the rest.
+func (s *Session) outsideSources(ctx context.Context, n int, r ztoc.Range) (fast, slow []ranges.Source) {
+	fast, slow = s.holderSources(ctx, n, r)
+	if _, suspect := s.suspect.Load(s.Blobs[n].Ref.Digest); suspect {
+		return nil, append(fast, slow...)
+	}
+	pulls, preferred := s.follower.sources(ctx, n, r)
+	if preferred {
+		return append(pulls, fast...), slow
+	}
+	return append(fast, pulls...), slow
 }
 
 // anyPeer lists the top of the tree and a sample of other nodes, the excluded ones last. If the registry fails here,

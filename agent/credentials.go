@@ -1,0 +1,43 @@
+package agent
+
+import (
+	"context"
+	"maps"
+	"slices"
+
+	"github.com/muster-hpc/muster/agent/internal/resolve"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/peer"
+)
+
+// accessToken gets a token with which this node can read the job's layers from nodes outside the job.
+func (j *job) accessToken(ctx context.Context, outside peer.Host) []byte {
+	if _, err := j.loadImage(ctx); err != nil {
+		return nil
+	}
+	return j.a.resolver.Authorize(ctx, j.request(), *j.image.Load(), outside)
+}
+
+// secretsFor returns the credentials that this node's jobs and its prestage setting use for an image (name@digest).
+func (a *Agent) secretsFor(ctx context.Context, ref origin.Reference) (list []map[string]string) {
+	add := func(secret map[string]string) {
+		if len(secret) > 0 && !slices.ContainsFunc(list, func(s map[string]string) bool { return maps.Equal(s, secret) }) {
+			list = append(list, secret)
+		}
+	}
+	for _, j := range a.allJobs() {
+		if manifest, _ := j.resolved(); manifest == ref.Digest && resolve.Pins(ref.String(), j.request().Image) {
+			if j.image.Load() == nil { // the job has only just begun, and the catalog does not know the image yet
+				_, _ = j.loadImage(ctx)
+			}
+			add(j.request().Secret)
+		}
+	}
+	for _, image := range a.o.Prestage {
+		if a.o.PrestageLogin != nil && resolve.Pins(ref.String(), image) {
+			secret, _ := a.o.PrestageLogin(ctx, image)
+			add(secret)
+		}
+	}
+	return list
+}

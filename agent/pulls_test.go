@@ -1,0 +1,215 @@
+package agent_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/tests/registry"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+var wholeImage = control.StageRequest{Ready: control.Complete, NoMount: true}
+
+// separately runs one job on each group of nodes, all at once.
+func (w *world) separately(q control.StageRequest, groups ...[]*node) {
+	var jobs sync.WaitGroup
+	for i, on := range groups {
+		q := q
+		q.Job = fmt.Sprint("job", i)
+		jobs.Go(func() { w.prologs(on, q) })
+	}
+	jobs.Wait()
+}
+
+func (w *world) pulledAtMost(images float64, nodes ...*node) {
+	w.t.Helper()
+	got := float64(w.layerBytes()) / float64(w.size)
+	if w.t.Logf("%.3f images from the registry", got); got > images {
+		w.t.Errorf("want at most %v", images)
+	}
+	for _, n := range nodes {
+		w.verify(n)
+	}
+}
+
+// delayLayers keeps every pull in progress until the others have begun.
+func (w *world) delayLayers() {
+	for _, l := range w.layers {
+		w.proxy.Inject(registry.Match{Ref: string(l.Digest)}, -1, registry.Delay(300*time.Millisecond))
+	}
+	w.proxy.ResetLog()
+}
+
+func TestSeparateJobsShareOnePull(t *testing.T) {
+	for name, c := range map[string]struct {
+		jobs             [][]int
+		private, indexed bool
+	}{
+		"single nodes":        {jobs: [][]int{{0}, {1}, {2}, {3}, {4}}},
+		"indexed":             {jobs: [][]int{{0}, {1}, {2}}, indexed: true},
+		"private":             {jobs: [][]int{{0}, {1}, {2}}, private: true},
+		"several nodes each":  {jobs: [][]int{{0, 1}, {2, 3}, {4}}},
+		"private, two each":   {jobs: [][]int{{0, 1}, {2, 3}}, private: true, indexed: true},
+		"jobs on shared node": {jobs: [][]int{{0}, {0}, {0}, {1}}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w, q, change := newWorld(t, 18<<20, 100<<10), wholeImage, patient
+			if c.indexed {
+				w.index()
+			}
+			if c.private {
+				change, q.Secret = w.private()
+			}
+			nodes := w.mirrors(slices.Max(slices.Concat(c.jobs...))+1, func(i int, o *agent.Options) { change(i, o); patient(i, o) })
+			groups := make([][]*node, len(c.jobs))
+			for i, job := range c.jobs {
+				for _, n := range job {
+					groups[i] = append(groups[i], nodes[n])
+				}
+			}
+			w.delayLayers()
+			w.separately(q, groups...)
+			w.pulledAtMost(1.05, nodes...)
+		})
+	}
+}
+
+// Each node begins as soon as it knows any peer, so they disagree about who keeps the pull directory.
+func TestPrestageOnNodesThatBootTogether(t *testing.T) {
+	w := newWorld(t, 4<<20)
+	w.mirrors(1, patient)
+	w.delayLayers()
+	var nodes []*node
+	for i := range 8 {
+		nodes = append(nodes, w.member(fmt.Sprint("new", i), func(o *agent.Options) { patient(i, o); o.Prestage = []string{w.image} }))
+	}
+	for _, n := range nodes {
+		if err := n.client.Prestage(t.Context(), control.PrestageRequest{Wait: true}, func(control.PrestageEvent) {}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	w.pulledAtMost(1.05, nodes...)
+}
+
+// The first pull never gets its bytes, and ends while the others are waiting for it.
+func TestFollowersOutliveTheirLeader(t *testing.T) {
+	for _, how := range []string{"unstaged", "stopped"} {
+		t.Run(how, func(t *testing.T) {
+			w := newWorld(t, 2<<20)
+			nodes := w.mirrors(3, func(i int, o *agent.Options) { patient(i, o); o.Drain = time.Millisecond })
+			layer := registry.Match{Ref: string(w.layers[0].Digest)}
+			w.proxy.Inject(layer, 1, registry.Delay(time.Minute))
+			var stages sync.WaitGroup
+			defer stages.Wait()
+			first, leave := context.WithCancel(t.Context())
+			defer leave()
+			stages.Go(func() {
+				q := wholeImage
+				q.Job, q.Image, q.Hosts = "first", w.image, []string{"n0=" + nodes[0].agent.Addr()}
+				_, _ = nodes[0].client.Stage(first, q, nil)
+			})
+			w.until(func() bool { s := w.jobs(nodes[0]); return len(s) > 0 && s[0].State.Bytes.OriginRequests > 0 })
+			stages.Go(func() { w.separately(wholeImage, nodes[1:2], nodes[2:]) })
+			w.until(func() bool {
+				return !slices.ContainsFunc(nodes[1:], func(n *node) bool {
+					s := w.jobs(n)
+					return len(s) == 0 || s[0].State.Bytes.PeerRequests == 0
+				})
+			})
+			if leave(); how == "stopped" {
+				nodes[0].stop()
+			} else {
+				w.epilogs(nodes[:1], "first")
+			}
+			stages.Wait()
+			w.pulledAtMost(1.05, nodes[1:]...)
+		})
+	}
+}
+
+// A node without the first job's credentials gets no token, although it knows the whole manifest.
+func TestPrivatePullNeedsTheSameCredentials(t *testing.T) {
+	w := newWorld(t, 100<<10)
+	img, q := w.resolved(), wholeImage
+	change, secret := w.private()
+	nodes := w.mirrors(3, func(i int, o *agent.Options) { change(i, o); patient(i, o) })
+	q.Secret = secret
+	w.prologs(nodes[:1], q)
+	w.awaitListed(nodes[1], nodes[0])
+	w.proxy.ResetLog()
+	w.prologs(nodes[1:2], q)
+	w.pulledAtMost(0, nodes[:2]...)
+
+	wrong := maps.Clone(secret)
+	for host := range wrong {
+		wrong[host] += "x"
+	}
+	holder := peer.Host{Name: "n0", Addr: nodes[0].agent.Addr()}
+	for _, secret := range []map[string]string{nil, wrong} {
+		if token := nodes[2].agent.Authorize(t.Context(), img, secret, holder); token != nil {
+			t.Errorf("a token for the credentials %v", secret)
+		}
+	}
+	if nodes[2].agent.Authorize(t.Context(), img, secret, holder) == nil {
+		t.Error("no token for the right credentials")
+	}
+	hello := peer.Hello{Plan: "pull-guessed"}
+	err := nodes[2].agent.Node().Client.Bring(t.Context(), holder, hello, w.layers[0].Digest, make([]byte, 1), 0)
+	if !errors.Is(err, peer.ErrDenied) && !errors.Is(err, peer.ErrBusy) {
+		t.Errorf("a read without a token: %v", err)
+	}
+}
+
+// Asking the same holder again would end in a read error, although the registry is fine.
+func TestCorruptHolderIsLeft(t *testing.T) {
+	w := newWorld(t, 2<<20)
+	w.index()
+	nodes := w.mirrors(2, patient)
+	w.prologs(nodes[:1], wholeImage)
+	w.awaitListed(nodes[1], nodes[0])
+	ref, bad := w.layers[0], ztoc.Range{Start: 64 << 10, End: 128 << 10}
+	b, err := nodes[0].store.Blob(ref)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer b.Close()
+	want := make([]byte, bad.Len())
+	if err := b.ReadAt(want, bad.Start); err != nil {
+		t.Fatal(err)
+	}
+	if b.Drop(bad); b.WriteAt(make([]byte, bad.Len()), bad.Start) != nil {
+		t.Fatal("cannot corrupt the holder")
+	}
+	w.prologs(nodes[1:], wholeImage)
+	w.verify(nodes[1])
+
+	id := agent.OrderID(w.jobs(nodes[1])[0].Job, w.image)
+	mine, err := nodes[1].store.Blob(ref)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer mine.Close()
+	mine.Drop(bad)
+	read := func(wrong string) (got []byte) {
+		q := control.ReadRequest{Job: id, Blob: ref, Range: bad, Wrong: wrong}
+		if err := nodes[1].agent.Read(t.Context(), control.Caller{}, q, func(p []byte) error { got = append(got, p...); return nil }); err != nil {
+			t.Fatal(err)
+		}
+		return got
+	}
+	if slices.Equal(read(""), want) {
+		t.Fatal("the first read did not come from the holder")
+	}
+	if read("digest mismatch"); !slices.Equal(read(""), want) {
+		t.Error("the second read is corrupt too")
+	}
+}
