@@ -10,7 +10,7 @@ import (
 )
 
 // A capture makes the warm file while the program starts: what readers get is at hand just then, so it costs a copy and a
-// hash instead of inflating it again. After that it notes what programs that start later read beyond it (growWarm). A nil capture does nothing.
+// checksum instead of inflating it again. After that it notes what programs that start later read beyond it (growWarm). A nil capture does nothing.
 type capture struct {
 	keep   func(write func(io.Writer) error) (*os.File, error)
 	layers []Layer
@@ -35,8 +35,10 @@ type kept struct {
 type piece struct {
 	layer int
 	off   int64
-	b     []byte
+	b     []byte // from pieceBuffers
 }
+
+var pieceBuffers = sync.Pool{New: func() any { return new([WarmPiece]byte) }}
 
 const (
 	capturePending = 64       // pieces between readers and the file; when the file is slower, pieces are left out
@@ -100,10 +102,8 @@ func (c *capture) add(layer int, off int64, b []byte) {
 		}
 		for r.Start < r.End {
 			n := min(r.End-r.Start, WarmPiece)
-			p := piece{layer, r.Start, append([]byte(nil), b[r.Start-off:][:n]...)}
-			select {
-			case c.pieces <- p:
-			default:
+			if len(c.pieces) < cap(c.pieces) {
+				c.pieces <- piece{layer, r.Start, append(pieceBuffers.Get().(*[WarmPiece]byte)[:0], b[r.Start-off:][:n]...)}
 			}
 			r.Start += n
 		}
@@ -148,6 +148,7 @@ func (c *capture) write(w io.Writer) error {
 		if err == nil {
 			err = out.add(p.layer, p.off, p.b)
 		}
+		pieceBuffers.Put((*[WarmPiece]byte)(p.b[:WarmPiece]))
 	}
 	if err != nil {
 		return err

@@ -8,6 +8,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"io"
 	"math"
 	"os"
@@ -24,15 +25,16 @@ import (
 //
 //	header   "\x89mwarm\r\n", version uint32, zeros up to 4096 bytes
 //	data     the pieces, one behind the other
-//	index    of each piece: layer uint32, length uint32, offset in the inflated layer uint64, SHA-256 of its bytes
+//	index    of each piece: layer uint32, length uint32, offset in the inflated layer uint64, 32 bytes of checksum
 //	footer   number of pieces uint64, SHA-256 over the digests of the image's layers, SHA-256 of the index and the
 //	         footer before this field, "\x89mwarm\r\n"
 //
-// A piece has at most WarmPiece bytes. It is hashed each time it is read, so the file needs no care: a rotten piece costs
-// the inflating it would have saved.
+// A piece has at most WarmPiece bytes. It is checked each time it is read, so the file needs no care: a rotten piece costs
+// the inflating it would have saved. The checksum is a CRC-32C followed by zeros; in version 1 it is a SHA-256. It lies
+// beside the data, so either detects only accidents.
 const (
 	warmMagic   = "\x89mwarm\r\n"
-	warmVersion = 1
+	warmVersion = 2
 	warmHeader  = 4096
 	warmEntry   = 16 + sha256.Size
 	warmFooter  = 8 + 2*sha256.Size + len(warmMagic)
@@ -58,10 +60,22 @@ type warmPiece struct {
 
 type warm struct {
 	f       *os.File
+	version uint32
 	pieces  []warmPiece
 	byLayer [][]int // sorted by offset
 	rotten  []atomic.Bool
 	end     int64 // of the data
+}
+
+var castagnoli = crc32.MakeTable(crc32.Castagnoli)
+
+// pieceSum is the checksum of a piece in a version of the format.
+func pieceSum(version uint32, b []byte) (sum [sha256.Size]byte) {
+	if version == 1 {
+		return sha256.Sum256(b)
+	}
+	binary.LittleEndian.PutUint32(sum[:], crc32.Checksum(b, castagnoli))
+	return sum
 }
 
 // layersSum is what a warm file belongs to.
@@ -142,7 +156,7 @@ func (x *warmWriter) add(layer int, off int64, b []byte) error {
 	if _, err := x.w.Write(b); err != nil {
 		return err
 	}
-	sum := sha256.Sum256(b)
+	sum := pieceSum(warmVersion, b)
 	x.index = binary.LittleEndian.AppendUint32(x.index, uint32(layer))
 	x.index = binary.LittleEndian.AppendUint32(x.index, uint32(len(b)))
 	x.index = binary.LittleEndian.AppendUint64(x.index, uint64(off))
@@ -245,8 +259,9 @@ func openWarm(f *os.File, layers []Layer) (*warm, error) {
 	if string(head[:len(warmMagic)]) != warmMagic || string(foot[warmFooter-len(warmMagic):]) != warmMagic {
 		return nil, bad("bad magic number")
 	}
-	if v := binary.LittleEndian.Uint32(head[len(warmMagic):]); v != warmVersion {
-		return nil, bad(fmt.Sprintf("version %d", v))
+	version := binary.LittleEndian.Uint32(head[len(warmMagic):])
+	if version < 1 || version > warmVersion {
+		return nil, bad(fmt.Sprintf("version %d", version))
 	}
 	if sum := layersSum(layers); !bytes.Equal(foot[8:8+sha256.Size], sum[:]) {
 		return nil, bad("other layers")
@@ -255,7 +270,7 @@ func openWarm(f *os.File, layers []Layer) (*warm, error) {
 	if n > maxWarmPieces || int64(n)*warmEntry > size-int64(warmHeader+warmFooter) {
 		return nil, bad(fmt.Sprintf("%d pieces", n))
 	}
-	w := &warm{f: f, pieces: make([]warmPiece, n), byLayer: make([][]int, len(layers)), rotten: make([]atomic.Bool, n)}
+	w := &warm{f: f, version: version, pieces: make([]warmPiece, n), byLayer: make([][]int, len(layers)), rotten: make([]atomic.Bool, n)}
 	index := make([]byte, int64(n)*warmEntry, int(n)*warmEntry+warmFooter)
 	if _, err := f.ReadAt(index, size-int64(warmFooter)-int64(len(index))); err != nil && len(index) > 0 {
 		return nil, err
@@ -357,8 +372,8 @@ func (w *warm) without(p Profile) (out Profile) {
 func (w *warm) read(p []byte, piece int) error {
 	m := &w.pieces[piece]
 	_, err := w.f.ReadAt(p, m.at)
-	if err == nil && sha256.Sum256(p) != m.sum {
-		err = errors.New("it does not match its digest")
+	if err == nil && pieceSum(w.version, p) != m.sum {
+		err = errors.New("it does not match its checksum")
 	}
 	if err != nil {
 		w.rotten[piece].Store(true)
