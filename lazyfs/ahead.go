@@ -24,7 +24,8 @@ type stream struct {
 }
 
 const (
-	streamStart = 192 << 10 // bytes read in order until a reader counts as a stream: more than one request of the kernel
+	streamStart = 1 << 20   // bytes read in order until a reader counts as a stream: more than one page fault reads
+	streamSure  = 8 << 20   // and until it is likely to go on
 	streamSlack = 256 << 10 // gap that a stream may jump: files that are in the page cache already, headers
 	overtaken   = 4         // and how many requests of the size of this one: they overtake each other on their way
 	streamBack  = 2 << 20   // how far back it may come, for the same reason
@@ -93,9 +94,13 @@ func (s *Server) streamAt(x stretch, row tree.Row) *stream {
 	return oldest
 }
 
-// extend loads ahead of st: as much as it has read, within the budget, but the next span at least.
+// extend loads ahead of st: a quarter of what it has read, within the budget, but the next span at least. A starting
+// program has many short streams, so these skip what is probably in the page cache, and leave the profile's spans to it.
 func (s *Server) extend(st *stream, limit int64) {
-	window := min(st.done, s.streamBudget())
+	if here, _ := s.unitAt(st.layer, st.next-1); s.profiled[here] && st.done < longRead {
+		return
+	}
+	window := min(st.done/4, s.streamBudget())
 	at := max(st.ahead, st.next)
 	warm := s.inWarm(st.layer, st.next-1)
 	for at < limit && s.aheadOfStreams < s.streamBudget() {
@@ -103,7 +108,9 @@ func (s *Server) extend(st *stream, limit int64) {
 		if id == zeroUnit || (warm && id.source() != warmSource) || (at >= st.next+window && st.ahead > st.next) {
 			break
 		}
-		s.loadAhead(id, &s.aheadOfStreams)
+		if st.done >= streamSure || !s.wasRead(id) {
+			s.loadAhead(id, &s.aheadOfStreams)
+		}
 		at = end
 		st.ahead = end
 	}
@@ -145,7 +152,7 @@ func (s *Server) neighbour(x stretch) {
 		s.along(here.index())
 		return
 	}
-	if s.cpu == 0 || s.aheadOfMisses >= missBudget {
+	if s.cpu == 0 || s.profiled[here] || s.aheadOfMisses >= missBudget {
 		return
 	}
 	if s.guessed >= guessMemory/4 && s.guessedRight*3 < s.guessed {
@@ -155,7 +162,7 @@ func (s *Server) neighbour(x stretch) {
 		return
 	}
 	id, _ := s.unitAt(x.layer, end)
-	if id == zeroUnit || s.units[id] != nil || here.source() != id.source() || !s.isLocal(id) {
+	if id == zeroUnit || s.units[id] != nil || s.wasRead(id) || here.source() != id.source() || !s.isLocal(id) {
 		return
 	}
 	s.loadAhead(id, &s.aheadOfMisses)
@@ -301,6 +308,11 @@ func (s *Server) fetchAhead(units []unitID) {
 	}
 }
 
+// wasRead reports whether a unit is a span of which a reader has had some.
+func (c *cache) wasRead(id unitID) bool {
+	return id.source() != warmSource && c.touched[id.source()].has(id.index())
+}
+
 // pump goes on with the replay as far as its budget goes: what was inflated ahead and not read yet counts. Spans
 // that readers have reached by themselves are passed over.
 func (s *Server) pump() {
@@ -308,7 +320,7 @@ func (s *Server) pump() {
 	for r.at < len(r.units) && s.aheadOfReplay < s.replayBudget() {
 		id := r.units[r.at]
 		r.at++
-		if id.source() == warmSource || !s.touched[id.source()].has(id.index()) {
+		if !s.wasRead(id) {
 			s.loadAhead(id, &s.aheadOfReplay)
 		}
 	}

@@ -135,6 +135,8 @@ type cache struct {
 	replay  replay
 	closed  bool
 
+	profiled map[unitID]bool // spans of Config.Profile
+
 	// Bytes of units loaded or being loaded ahead and not read yet, by the reason.
 	aheadOfStreams, aheadOfReplay, aheadOfMisses int64
 	guessed, guessedRight                        int // of the last neighbours loaded, see neighbour

@@ -19,7 +19,7 @@
 //
 //   - Whoever reads a layer in order (a large file, or a tree in readdir order) has the next spans inflated on all
 //     processors, and tells Blobs of the compressed bytes further on.
-//   - A start-up profile of an earlier run is replayed in its order.
+//   - A start-up profile of an earlier run is replayed in its order. Within it, nothing else is guessed.
 //   - The span behind one that was missing is inflated too when it is local and a processor is free, as long as that
 //     proves right often enough.
 //   - A warm file, the inflated bytes that an earlier start read, replaces spans where it has them. Each piece is checked

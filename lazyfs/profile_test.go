@@ -3,6 +3,7 @@ package lazyfs_test
 import (
 	"bytes"
 	"context"
+	"crypto/sha256"
 	"encoding/binary"
 	"errors"
 	"io"
@@ -243,6 +244,21 @@ func TestWarmFileGrows(t *testing.T) {
 	}
 }
 
+// Short streams are what a starting program makes. Within its profile, they cause no span to be inflated beyond it.
+func TestNothingIsInflatedBeyondTheProfile(t *testing.T) {
+	img := build(t, testSpan, true, []member{file("big", text(1, 16<<20))})
+	const n, header = 3 << 20, 512
+	p := lazyfs.Profile{Ranges: []lazyfs.ProfileRange{{Start: header, End: header + n}}}
+	m := mount(t, img, "", func(c *lazyfs.Config) { c.Profile, c.Blobs = p, near{c.Blobs.(*memory)} })
+	if got := preadAs(t, unix.FADV_RANDOM, m.path("big"), 0, n); !bytes.Equal(got, img.files["big"][:n]) {
+		t.Error("wrong bytes")
+	}
+	m.unmount(t)
+	if got, want := m.server.Stats().Inflated, len(img.spansOf(t, "big", 0, n)); got != int64(want) {
+		t.Errorf("%d spans were inflated, the profile has %d", got, want)
+	}
+}
+
 func TestWarmFile(t *testing.T) {
 	img := profiled(t)
 	path := filepath.Join(t.TempDir(), "warm")
@@ -289,6 +305,21 @@ func TestWarmFile(t *testing.T) {
 					t.Errorf("%s: %d bytes, %v", name, len(got), err)
 				}
 			}
+			if s := m.server.Stats(); s.WarmPieces == 0 || s.WarmBad != 0 {
+				t.Errorf("%+v", s)
+			}
+		})
+		t.Run("version 1", func(t *testing.T) {
+			b := slices.Clone(good)
+			b[8] = 1
+			data := b[4096:]
+			for entry := range slices.Chunk(b[len(b)-tail:len(b)-80], 48) {
+				n := binary.LittleEndian.Uint32(entry[4:])
+				*(*[32]byte)(entry[16:]), data = sha256.Sum256(data[:n]), data[n:]
+			}
+			*(*[32]byte)(b[len(b)-40:]) = sha256.Sum256(b[len(b)-tail : len(b)-40])
+			m := mount(t, img, c, func(c *lazyfs.Config) { c.Warm = open(t, b) })
+			readParts(t, m, img)
 			if s := m.server.Stats(); s.WarmPieces == 0 || s.WarmBad != 0 {
 				t.Errorf("%+v", s)
 			}

@@ -189,6 +189,10 @@ func New(c Config) (*Server, error) {
 		}
 		s.warm.Store(w)
 	}
+	s.profiled = map[unitID]bool{}
+	for _, id := range s.unitsOf(c.Profile) {
+		s.profiled[id] = id.source() != warmSource
+	}
 	if c.KeepWarm != nil {
 		s.capture = &capture{keep: c.KeepWarm, layers: c.Layers}
 		s.capture.over.Store(c.Warm != nil)
