@@ -14,6 +14,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/moby/sys/user"
 )
 
 const (
@@ -61,10 +63,10 @@ func hostEntry(ctx context.Context, file string, id int) []string {
 	return findID(db, id)
 }
 
+// findID returns the fields of the first line of an account file that has the given ID, or nil.
 func findID(db []byte, id int) []string {
-	want := strconv.Itoa(id)
-	for f := range fields(db, 3) {
-		if f[2] == want {
+	for line := range strings.Lines(string(db)) {
+		if f := strings.Split(strings.TrimRight(line, "\r\n"), ":"); len(f) >= 3 && f[2] == strconv.Itoa(id) && line[0] != '#' {
 			return f
 		}
 	}
@@ -172,8 +174,8 @@ func (s *stage) restoreImageAccounts() error {
 // callerIdentity is identity for an ordinary user, who can only run commands as themselves.
 func (s *stage) callerIdentity(who string, p *process) (home string, err error) {
 	p.UID, p.GID, p.Unprivileged = s.uid, s.gid, true
-	user, group, _ := strings.Cut(who, ":")
-	if !slices.Contains([]string{"", strconv.Itoa(s.uid), s.caller.Name}, user) ||
+	name, group, _ := strings.Cut(who, ":")
+	if !slices.Contains([]string{"", strconv.Itoa(s.uid), s.caller.Name}, name) ||
 		!slices.Contains([]string{"", strconv.Itoa(s.gid), s.caller.Group}, group) {
 		return "", fmt.Errorf("%w: --user %s: without root, a command can only run as its caller (%s)",
 			ErrUnsupported, who, s.caller.Name)
@@ -194,73 +196,20 @@ func (s *stage) identity(who string, p *process) (home string, err error) {
 			return "", err
 		}
 	}
-	name, group, _ := strings.Cut(who, ":")
-	name, hasGroup := cmp.Or(name, "0"), group != ""
-	passwd, err := readDatabase(s.root, passwdFile)
-	if err != nil {
+	passwd, passwdErr := readDatabase(s.root, passwdFile)
+	groups, groupErr := readDatabase(s.root, groupFile)
+	if err := cmp.Or(passwdErr, groupErr); err != nil {
 		return "", err
 	}
-	home = "/"
-	found := false
-	for f := range fields(passwd, 7) {
-		if f[0] != name && f[2] != name {
-			continue
-		}
-		uid, err1 := strconv.Atoi(f[2])
-		gid, err2 := strconv.Atoi(f[3])
-		if err1 == nil && err2 == nil {
-			p.UID, p.GID, home, found = uid, gid, f[5], true
-			name = f[0]
-			break
-		}
-	}
-	if !found {
-		if p.UID, err = number(name); err != nil {
-			return "", fmt.Errorf("user %q is not in the image's /etc/passwd", name)
-		}
-	}
-	if !hasGroup && !found {
-		return home, nil
-	}
-	groups, err := readDatabase(s.root, groupFile)
-	if err != nil {
+	u, err := user.GetExecUser(who, &user.ExecUser{Home: "/"}, bytes.NewReader(passwd), bytes.NewReader(groups))
+	switch name, group, _ := strings.Cut(who, ":"); {
+	case errors.Is(err, user.ErrNoPasswdEntries):
+		return "", fmt.Errorf("user %q is not in the image's /etc/passwd", name)
+	case errors.Is(err, user.ErrNoGroupEntries):
+		return "", fmt.Errorf("group %q is not in the image's /etc/group", group)
+	case err != nil:
 		return "", err
 	}
-	matched := false
-	for f := range fields(groups, 4) {
-		gid, err := strconv.Atoi(f[2])
-		if err != nil {
-			continue
-		}
-		if hasGroup && (f[0] == group || f[2] == group) && !matched {
-			p.GID, matched = gid, true
-		}
-		if !hasGroup && slices.Contains(strings.Split(f[3], ","), name) {
-			p.Groups = append(p.Groups, gid)
-		}
-	}
-	if hasGroup && !matched {
-		if p.GID, err = number(group); err != nil {
-			return "", fmt.Errorf("group %q is not in the image's /etc/group", group)
-		}
-	}
-	return home, nil
-}
-
-// number reads a numeric id, which needs no entry in the image.
-func number(s string) (int, error) {
-	n, err := strconv.ParseUint(s, 10, 31)
-	return int(n), err
-}
-
-// fields gives the lines of a colon-separated database that have at least n fields.
-func fields(db []byte, n int) func(yield func([]string) bool) {
-	return func(yield func([]string) bool) {
-		for line := range bytes.Lines(db) {
-			f := strings.Split(strings.TrimRight(string(line), "\r\n"), ":")
-			if len(f) >= n && !strings.HasPrefix(f[0], "#") && !yield(f) {
-				return
-			}
-		}
-	}
+	p.UID, p.GID, p.Groups = u.Uid, u.Gid, u.Sgids
+	return u.Home, nil
 }

@@ -76,11 +76,7 @@ func beneath(root, path string, missing missing) (*os.File, error) {
 		return nil, err
 	}
 	stack := []*os.File{top}
-	defer func() {
-		for _, f := range stack {
-			_ = f.Close()
-		}
-	}()
+	defer func() { closeFiles(stack) }()
 	todo := split(path)
 	for links := 0; len(todo) > 0; {
 		name := todo[0]
@@ -127,9 +123,7 @@ func beneath(root, path string, missing missing) (*os.File, error) {
 		}
 		target := string(buf[:n])
 		if strings.HasPrefix(target, "/") {
-			for _, f := range stack[1:] {
-				_ = f.Close()
-			}
+			closeFiles(stack[1:])
 			stack = stack[:1]
 		}
 		todo = append(split(target), todo...)
@@ -256,6 +250,16 @@ func (s *stage) mountBind(b Bind, src *os.File) error {
 		return bindWith(s.root, src, b.Target, unix.MS_BIND, s.limits(b))
 	}
 	return bindInto(s.root, src, b.Target, s.limits(b))
+}
+
+// bindPath binds a path of the stage's own mount namespace to target in the root.
+func (s *stage) bindPath(source, target string, l limits) error {
+	src, err := os.OpenFile(source, unix.O_PATH|unix.O_CLOEXEC, 0)
+	if err != nil {
+		return err
+	}
+	defer src.Close()
+	return bindInto(s.root, src, target, l)
 }
 
 // bindInto binds the open file src, and what is mounted below it, to target beneath root.

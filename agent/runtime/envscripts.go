@@ -3,20 +3,13 @@ package runtime
 import (
 	"fmt"
 	"slices"
-	"strings"
 )
 
 // WithEnvScripts returns c wrapped so that it first sources DIR/*.sh inside the container, if its environment has
 // MUSTER_ENV_SCRIPTS=DIR. That is how Apptainer images define their environment. overrides are NAME=VALUE pairs that
 // take precedence over the scripts.
 func (c Command) WithEnvScripts(overrides []string) Command {
-	var dir string
-	for _, kv := range c.Env {
-		if value, ok := strings.CutPrefix(kv, "MUSTER_ENV_SCRIPTS="); ok {
-			dir = value
-		}
-	}
-	if dir == "" || len(c.Args) == 0 {
+	if lookupEnv(c.Env, "MUSTER_ENV_SCRIPTS") == "" || len(c.Args) == 0 {
 		return c
 	}
 	// The function hides the command's arguments from the scripts. The directory of the host's drivers is hidden as

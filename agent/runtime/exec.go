@@ -156,12 +156,8 @@ func dropPrivileges(p *process) error {
 		}
 		return nil // executed as not-root without ambient capabilities: none are left
 	}
-	keep := map[int]bool{}
-	for _, c := range containerCapabilities {
-		keep[c] = true
-	}
 	for c := 0; c <= unix.CAP_LAST_CAP; c++ {
-		if keep[c] {
+		if containerCapabilities[c] != "" {
 			continue
 		}
 		// EINVAL: the kernel does not know this one, so nobody has it.

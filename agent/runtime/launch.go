@@ -17,9 +17,8 @@ import (
 
 // A starter starts a process in the assembled root.
 type starter struct {
-	name   string
-	binary string // looked up in PATH; "" needs none
-	start  func(s *stage, binary string, p process) (running, error)
+	name  string // also of its program, except for builtin
+	start func(s *stage, binary string, p process) (running, error)
 }
 
 // A running is a command that was started.
@@ -30,44 +29,44 @@ type running struct {
 }
 
 var (
-	builtin = starter{"builtin", "", (*stage).startBuiltin}
+	builtin = starter{"builtin", (*stage).startBuiltin}
 
 	// The order is the order of preference.
 	rootStarters = []starter{
-		{"runc", "runc", (*stage).startRunc},
-		{"crun", "crun", (*stage).startCrun},
+		{"runc", (*stage).startRunc},
+		{"crun", (*stage).startCrun},
 		builtin,
 	}
 	userStarters = []starter{
-		{"bwrap", "bwrap", (*stage).startBwrap},
-		{"ch-run", "ch-run", (*stage).startChRun},
-		{"apptainer", "apptainer", (*stage).startApptainer},
-		{"runc", "runc", (*stage).startRunc},
+		{"bwrap", (*stage).startBwrap},
+		{"ch-run", (*stage).startChRun},
+		{"apptainer", (*stage).startApptainer},
+		{"runc", (*stage).startRunc},
 		builtin,
 	}
 )
 
+func starters(root bool) []starter {
+	if root {
+		return rootStarters
+	}
+	return userStarters
+}
+
 // Names are the runtimes for root, or for others, the preferred first.
 func Names(root bool) (names []string) {
-	all := userStarters
-	if root {
-		all = rootStarters
-	}
-	for _, st := range all {
+	for _, st := range starters(root) {
 		names = append(names, st.name)
 	}
 	return names
 }
 
 // Installed is where the program of a runtime is, "" when it is not there or the runtime needs none.
-func Installed(name string) string {
-	for _, st := range slices.Concat(rootStarters, userStarters) {
-		if st.name == name && st.binary != "" {
-			path, _ := lookPath(st.binary)
-			return path
-		}
+func Installed(name string) (path string) {
+	if name != builtin.name && slices.Contains(append(Names(true), Names(false)...), name) {
+		path, _ = lookPath(name)
 	}
-	return ""
+	return path
 }
 
 // lookPath finds a runtime also where the PATH of a user does not lead.
@@ -102,10 +101,8 @@ func (s *stage) runtimeEnv() []string {
 
 // launch starts p with the runtime that was asked for, or with the first that can.
 func (s *stage) launch(p process) (r running, err error) {
-	all := userStarters
-	if !s.user {
-		all = rootStarters
-	} else if s.role == rank {
+	all := starters(!s.user)
+	if s.user && s.role == rank {
 		all = []starter{builtin} // see CheckRank
 	}
 	s.reveal(filepath.SplitList(os.Getenv("PATH"))...)
@@ -119,8 +116,8 @@ func (s *stage) launch(p process) (r running, err error) {
 	var refused []error
 	for _, st := range all {
 		binary := ""
-		if st.binary != "" {
-			binary, err = lookPath(st.binary)
+		if st.name != builtin.name {
+			binary, err = lookPath(st.name)
 		}
 		if err == nil {
 			r, err = st.start(s, binary, p)
@@ -175,32 +172,28 @@ func (r *running) drop() {
 
 // forkPlain starts cmd without inheritable capabilities and does not wait for it: reap does.
 func (s *stage) forkPlain(cmd *exec.Cmd) (int, error) {
-	type result struct {
-		pid int
-		err error
-	}
 	cmd.Dir = "/" // the caller's working directory may be deleted or inaccessible
-	done := make(chan result)
+	started := make(chan error)
 	go func() {
 		// Ambient capabilities and the signal mask belong to the thread that forks, so it is never reused.
 		runtime.LockOSThread()
 		resetSignals()
+		var err error
 		if s.user {
-			if err := unix.Prctl(unix.PR_CAP_AMBIENT, unix.PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0); err != nil {
-				done <- result{0, os.NewSyscallError("prctl", err)}
-				return
-			}
+			err = os.NewSyscallError("prctl", unix.Prctl(unix.PR_CAP_AMBIENT, unix.PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0))
 		}
-		err := cmd.Start()
-		if err != nil {
-			done <- result{0, err}
-			return
+		if err == nil {
+			err = cmd.Start()
 		}
-		done <- result{cmd.Process.Pid, nil}
-		select {} // the child would get its death signal if this thread exited
+		started <- err
+		if err == nil {
+			select {} // the child would get its death signal if this thread exited
+		}
 	}()
-	r := <-done
-	return r.pid, r.err
+	if err := <-started; err != nil {
+		return 0, err
+	}
+	return cmd.Process.Pid, nil
 }
 
 // waitChild waits for the end of one child and returns its exit code.

@@ -79,8 +79,9 @@ func environment(given []string, home string) (env []string) {
 	return env
 }
 
+// lookupEnv returns the last value of a variable.
 func lookupEnv(env []string, name string) string {
-	for _, kv := range env {
+	for _, kv := range slices.Backward(env) {
 		if v, ok := strings.CutPrefix(kv, name+"="); ok {
 			return v
 		}

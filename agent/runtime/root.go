@@ -138,13 +138,7 @@ func (s *stage) dev() error {
 			}
 			continue
 		}
-		src, err := os.OpenFile("/dev/"+d.name, unix.O_PATH|unix.O_CLOEXEC, 0)
-		if err != nil {
-			return err
-		}
-		err = bindInto(s.root, src, "/dev/"+d.name, 0)
-		_ = src.Close()
-		if err != nil {
+		if err := s.bindPath("/dev/"+d.name, "/dev/"+d.name, 0); err != nil {
 			return err
 		}
 	}
@@ -169,13 +163,10 @@ func (s *stage) dev() error {
 		return err
 	}
 	for _, shared := range []string{"/dev/shm", "/dev/mqueue"} {
-		src, err := os.OpenFile(shared, unix.O_PATH|unix.O_CLOEXEC|unix.O_DIRECTORY, 0)
-		if err != nil {
+		if st, err := os.Stat(shared); err != nil || !st.IsDir() {
 			continue // the host has none
 		}
-		err = bindInto(s.root, src, shared, 0)
-		_ = src.Close()
-		if err != nil {
+		if err := s.bindPath(shared, shared, 0); err != nil {
 			return err
 		}
 	}
@@ -192,25 +183,13 @@ func (s *stage) proc() error {
 }
 
 // sys is the host's, read-only: the network namespace is the host's too. Control groups come with it.
-func (s *stage) sys() error {
-	src, err := os.OpenFile("/sys", unix.O_PATH|unix.O_CLOEXEC, 0)
-	if err != nil {
-		return err
-	}
-	defer src.Close()
-	return bindInto(s.root, src, "/sys", readOnly)
-}
+func (s *stage) sys() error { return s.bindPath("/sys", "/sys", readOnly) }
 
 // hostFiles lets names resolve as on the host. An image where the place cannot be made (read-only, or
 // a link to nowhere) goes without.
 func (s *stage) hostFiles() error {
 	for _, path := range []string{"/etc/resolv.conf", "/etc/hosts"} {
-		src, err := os.OpenFile(path, unix.O_PATH|unix.O_CLOEXEC, 0)
-		if err != nil {
-			continue
-		}
-		_ = bindInto(s.root, src, path, readOnly)
-		_ = src.Close()
+		_ = s.bindPath(path, path, readOnly)
 	}
 	return nil
 }
@@ -225,12 +204,7 @@ func (s *stage) replaceFile(path string, content []byte) error {
 	if err != nil {
 		return err
 	}
-	private, err := openPath(unix.AT_FDCWD, name, 0)
-	if err != nil {
-		return err
-	}
-	defer private.Close()
-	return bindInto(s.root, private, path, readOnly)
+	return s.bindPath(name, path, readOnly)
 }
 
 func (s *stage) writeInLayer(path string, content []byte) error {

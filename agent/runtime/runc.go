@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"net"
 	"os"
 	"os/exec"
@@ -40,12 +41,7 @@ func (s *stage) writeBundle(spec specs.Spec) (string, error) {
 }
 
 // containerCapabilities are docker's default ones, less CAP_MKNOD: no device cgroup guards the devices.
-var containerCapabilities = []int{
-	unix.CAP_CHOWN, unix.CAP_DAC_OVERRIDE, unix.CAP_FOWNER, unix.CAP_FSETID, unix.CAP_KILL, unix.CAP_SETGID, unix.CAP_SETUID,
-	unix.CAP_SETPCAP, unix.CAP_NET_BIND_SERVICE, unix.CAP_NET_RAW, unix.CAP_SYS_CHROOT, unix.CAP_AUDIT_WRITE, unix.CAP_SETFCAP,
-}
-
-var capabilityNames = map[int]string{
+var containerCapabilities = map[int]string{
 	unix.CAP_CHOWN: "CAP_CHOWN", unix.CAP_DAC_OVERRIDE: "CAP_DAC_OVERRIDE", unix.CAP_FOWNER: "CAP_FOWNER", unix.CAP_FSETID: "CAP_FSETID",
 	unix.CAP_KILL: "CAP_KILL", unix.CAP_SETGID: "CAP_SETGID", unix.CAP_SETUID: "CAP_SETUID", unix.CAP_SETPCAP: "CAP_SETPCAP",
 	unix.CAP_NET_BIND_SERVICE: "CAP_NET_BIND_SERVICE", unix.CAP_NET_RAW: "CAP_NET_RAW", unix.CAP_SYS_CHROOT: "CAP_SYS_CHROOT",
@@ -89,10 +85,7 @@ func (s *stage) spec(p process) specs.Spec {
 		spec.Process.Capabilities = &specs.LinuxCapabilities{}
 		return spec
 	}
-	var names []string
-	for _, c := range containerCapabilities {
-		names = append(names, capabilityNames[c])
-	}
+	names := slices.Sorted(maps.Values(containerCapabilities))
 	spec.Process.Capabilities = &specs.LinuxCapabilities{Bounding: names, Permitted: names, Effective: names}
 	for _, g := range p.Groups {
 		spec.Process.User.AdditionalGids = append(spec.Process.User.AdditionalGids, uint32(g))

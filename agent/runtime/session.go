@@ -241,8 +241,7 @@ func (f *failure) asError() error {
 
 func asFailure(err error) *failure {
 	f := &failure{Text: err.Error(), Unsupported: errors.Is(err, ErrUnsupported), NoSpace: errors.Is(err, unix.ENOSPC)}
-	var c *CommandError
-	if errors.As(err, &c) {
+	if c, ok := errors.AsType[*CommandError](err); ok {
 		f.Code = c.Code
 	}
 	return f

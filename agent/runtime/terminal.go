@@ -4,7 +4,6 @@ import (
 	"io"
 	"os"
 	"strconv"
-	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -17,7 +16,6 @@ type terminal struct {
 	in     *os.File
 	saved  *term.State
 	drain  chan struct{} // closed when the command's side has nothing more to say
-	once   sync.Once
 }
 
 // drainWait bounds how long output is read after the command has ended; the kernel ends the rest of
@@ -51,14 +49,12 @@ func copySize(to, from *os.File) {
 
 // Close waits for the last output and gives the caller's terminal back as it was.
 func (t *terminal) Close() {
-	t.once.Do(func() {
-		select {
-		case <-t.drain:
-		case <-time.After(drainWait):
-		}
-		_ = term.Restore(int(t.in.Fd()), t.saved)
-		_ = t.master.Close()
-	})
+	select {
+	case <-t.drain:
+	case <-time.After(drainWait):
+	}
+	_ = term.Restore(int(t.in.Fd()), t.saved)
+	_ = t.master.Close()
 }
 
 // openTerminal makes a terminal in the devpts file system below root and returns its two ends.
