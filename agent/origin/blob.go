@@ -14,16 +14,12 @@ import (
 )
 
 func (r *remote) Blob(ctx context.Context, d ztoc.Digest, rng ztoc.Range) (io.ReadCloser, error) {
-	if _, err := ztoc.ParseDigest(string(d)); err != nil {
-		return nil, usage(string(d), "not a digest", "")
-	}
-	all := rng == ztoc.Range{}
-	if rng.Start < 0 || !all && rng.Empty() {
-		return nil, usage(rng.String(), "not a range of a blob", "")
+	if err := checkRange(d, rng); err != nil {
+		return nil, err
 	}
 	b := &body{r: r, d: d, next: rng.Start, end: rng.End, size: -1, p: newPatience(r.c.o.MaxWait), no: map[*endpoint]*refusal{}}
 	b.ctx, b.cancel = context.WithCancelCause(ctx)
-	if all {
+	if rng == (ztoc.Range{}) {
 		b.end = -1
 	}
 	if err := b.open(); err != nil {
@@ -31,6 +27,17 @@ func (r *remote) Blob(ctx context.Context, d ztoc.Digest, rng ztoc.Range) (io.Re
 		return nil, err
 	}
 	return b, nil
+}
+
+// checkRange validates the arguments of Repository.Blob.
+func checkRange(d ztoc.Digest, r ztoc.Range) error {
+	if _, err := ztoc.ParseDigest(string(d)); err != nil {
+		return usage(string(d), "not a digest", "")
+	}
+	if r.Start < 0 || r != (ztoc.Range{}) && r.Empty() {
+		return usage(r.String(), "not a range of a blob", "")
+	}
+	return nil
 }
 
 // Reject has the blob asked for elsewhere from now on, where there is an elsewhere: what the last one gave of it was wrong.
@@ -122,9 +129,7 @@ func (b *body) Close() error {
 	b.cancel(errClosed)
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.a != nil {
-		b.finish(errClosed)
-	}
+	b.finish(errClosed)
 	if b.err == nil {
 		b.err = errClosed
 	}
@@ -143,16 +148,11 @@ func (b *body) finish(err error) {
 		err = errClosed // an unknown or long rest is not read: the connection is cheaper than that
 	}
 	b.a.rec.Bytes = b.w.n
-	rec := err
-	if rec == errClosed {
-		rec = nil
-	}
-	if err != nil {
+	if err == errClosed { // not a failure of the request
 		b.a.Body.Close()
-		b.a.rec.Err = rec
 		b.a.done()
 	} else {
-		b.a.drop(nil)
+		b.a.drop(err)
 	}
 	b.a, b.w = nil, nil
 }
@@ -270,18 +270,13 @@ func (b *body) accept(c *call, a *answer) (skip int64, err error) {
 
 // skip reads and drops what a server sends that ignores Range.
 func (b *body) skip() error {
-	n := b.unwanted
-	b.unwanted = 0
-	buf := make([]byte, min(n, 64<<10))
-	for n > 0 {
-		k, err := b.w.Read(buf[:min(n, int64(len(buf)))])
-		n -= int64(k)
-		b.r.c.n.skipped.Add(int64(k))
-		if err != nil && n > 0 {
-			return err
-		}
+	if b.unwanted == 0 {
+		return nil
 	}
-	return nil
+	n, err := io.CopyN(io.Discard, b.w, b.unwanted)
+	b.unwanted = 0
+	b.r.c.n.skipped.Add(n)
+	return err
 }
 
 // watched reads a response's body and gives up on one that stalls or trickles while somebody waits.

@@ -3,8 +3,10 @@ package origin
 import (
 	"context"
 	"io"
+	"maps"
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
 	"time"
 
@@ -46,15 +48,7 @@ func (c *call) download() bool { return c.kind == KindBlob && c.method == "" }
 func (c *call) optional(ctx context.Context) bool { return c.kind == KindReferrers || isOptional(ctx) }
 
 func (c *call) answers(status int) bool {
-	if status == http.StatusOK {
-		return true
-	}
-	for _, s := range c.status {
-		if s == status {
-			return true
-		}
-	}
-	return false
+	return status == http.StatusOK || slices.Contains(c.status, status)
 }
 
 // patience is how long one operation has got nothing useful.
@@ -93,9 +87,7 @@ func (r *remote) path(c *call) string { return r.ref.Repository + "/" + c.path }
 // url is where a call goes at an endpoint whose root is root.
 func (e *endpoint) url(root *url.URL, ref Reference, c *call) *url.URL {
 	q := url.Values{}
-	for k, v := range c.query {
-		q[k] = v
-	}
+	maps.Copy(q, c.query)
 	if e.cfg.ns != "" && c.need != needPush {
 		q.Set("ns", e.cfg.ns)
 	}

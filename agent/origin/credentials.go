@@ -67,11 +67,8 @@ func Docker() Credentials {
 	}
 }
 
-// CredentialVariables lists the environment variables that Docker reads, other than HOME and PATH.
-func CredentialVariables() []string { return credentials.Variables() }
-
-// CredentialFiles lists paths of which one exists if Docker can find anything for a user who sets none of
-// CredentialVariables. It lets a privileged caller avoid starting a process as that user.
+// CredentialFiles lists paths of which one exists if Docker can find anything for a user whose environment has
+// only HOME and PATH. It lets a privileged caller avoid starting a process as that user.
 func CredentialFiles(home string, uid uint32) []string {
 	files := append(credentials.DefaultFiles(home, int(uid)), home+"/.config/containers")
 	if conf, _ := loadRegistriesConf(); len(conf.CredentialHelpers) > 0 {

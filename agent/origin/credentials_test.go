@@ -15,7 +15,9 @@ import (
 func userWith(t *testing.T, host string, settings map[string]string) (home string) {
 	t.Helper()
 	home = t.TempDir()
-	for _, name := range CredentialVariables() {
+	for _, name := range strings.Fields(`REGISTRY_AUTH_FILE DOCKER_AUTH_CONFIG DOCKER_CONFIG XDG_RUNTIME_DIR XDG_CONFIG_HOME
+		ENROOT_CONFIG_PATH ENROOT_SYSCONF_PATH APPTAINER_AUTH_FILE APPTAINER_CONFIGDIR APPTAINER_DOCKER_USERNAME
+		APPTAINER_DOCKER_PASSWORD SINGULARITY_AUTH_FILE SINGULARITY_CONFIGDIR SINGULARITY_DOCKER_USERNAME SINGULARITY_DOCKER_PASSWORD`) {
 		t.Setenv(name, "")
 	}
 	all := map[string]string{

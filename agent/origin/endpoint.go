@@ -2,7 +2,6 @@ package origin
 
 import (
 	"cmp"
-	"context"
 	"math/rand/v2"
 	"net/http"
 	"net/url"
@@ -12,6 +11,8 @@ import (
 
 	lru "github.com/hashicorp/golang-lru/v2"
 
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -34,9 +35,9 @@ type endpoint struct {
 	active      atomic.Int64 // bodies being waited for
 	moved       atomic.Int64 // bytes received, for the rate of the whole host
 
-	misses  *lru.Cache[string, time.Time]      // by path: until when a mirror's 404 is trusted
-	wrong   *lru.Cache[ztoc.Digest, time.Time] // until when it is the last choice for a blob
-	signed  *lru.Cache[ztoc.Digest, signedURL]
+	misses  memo.Map[string, bool]      // paths for which a mirror's 404 is trusted
+	wrong   memo.Map[ztoc.Digest, bool] // blobs for which it is the last choice
+	signed  memo.Map[ztoc.Digest, *url.URL]
 	auths   *lru.Cache[string, *authorizer] // by scope
 	targets *lru.Cache[url.URL, *endpoint]  // registries that it redirects to
 
@@ -44,11 +45,6 @@ type endpoint struct {
 	paused  time.Time // no request before then, at the endpoint's demand
 	backoff time.Time // other endpoints are preferred until then
 	fails   int       // consecutive back-offs
-}
-
-type signedURL struct {
-	u       *url.URL
-	expires time.Time
 }
 
 const (
@@ -71,9 +67,9 @@ func (c *Client) endpoint(h hostConfig) *endpoint {
 func (c *Client) newEndpoint(h hostConfig) *endpoint {
 	e := &endpoint{
 		c: c, host: h.base.Host, mirror: h.mirror, cfg: h,
-		misses: newCache[string, time.Time](), wrong: newCache[ztoc.Digest, time.Time](), signed: newCache[ztoc.Digest, signedURL](),
 		auths: newCache[string, *authorizer](), targets: newCache[url.URL, *endpoint](),
 	}
+	e.misses.Size, e.wrong.Size, e.signed.Size = cacheEntries, cacheEntries, cacheEntries
 	e.floor.Store(c.o.MinRate)
 	return e
 }
@@ -166,18 +162,6 @@ func (e *endpoint) demoted() bool {
 	return time.Now().Before(e.backoff)
 }
 
-// missed reports whether a mirror recently responded 404 for path.
-func (e *endpoint) missed(path string) bool {
-	until, _ := e.misses.Get(path)
-	return time.Now().Before(until)
-}
-
-func (e *endpoint) miss(path string) {
-	if e.mirror {
-		e.misses.Add(path, time.Now().Add(missLife))
-	}
-}
-
 // rank orders the candidates for c; lower is better.
 func (e *endpoint) rank(c *call) (n int) {
 	if c.rng.Start > 0 && e.noRange.Load() {
@@ -186,7 +170,7 @@ func (e *endpoint) rank(c *call) (n int) {
 	if e.demoted() {
 		n += 2
 	}
-	if e.corrupt(c.digest) {
+	if e.wrong.Has(c.digest) {
 		n += 4
 	}
 	return n
@@ -194,30 +178,14 @@ func (e *endpoint) rank(c *call) (n int) {
 
 // reject makes e the last choice for a blob for a while.
 func (e *endpoint) reject(d ztoc.Digest) {
-	e.wrong.Add(d, time.Now().Add(wrongLife))
-	e.signed.Remove(d) // the redirect target may be at fault
-}
-
-func (e *endpoint) corrupt(d ztoc.Digest) bool {
-	until, _ := e.wrong.Get(d)
-	return time.Now().Before(until)
-}
-
-func (e *endpoint) signedFor(d ztoc.Digest) *url.URL {
-	if s, _ := e.signed.Get(d); time.Now().Before(s.expires) {
-		return s.u
-	}
-	return nil
-}
-
-func (e *endpoint) keepSigned(d ztoc.Digest, u *url.URL) {
-	e.signed.Add(d, signedURL{u, expiry(u, time.Now())})
+	e.wrong.Put(d, true, wrongLife)
+	e.signed.Put(d, nil, 0) // the redirect target may be at fault
 }
 
 // dropSigned forgets u, unless another request has replaced it meanwhile.
 func (e *endpoint) dropSigned(d ztoc.Digest, u *url.URL) {
-	if s, ok := e.signed.Peek(d); ok && s.u == u {
-		e.signed.Remove(d)
+	if kept, _ := e.signed.Get(d); kept == u {
+		e.signed.Put(d, nil, 0)
 	}
 }
 
@@ -266,14 +234,4 @@ func jitter(n int) time.Duration {
 	return time.Duration(rand.Int64N(int64(min(200*time.Millisecond<<min(n, 10), 10*time.Second)))) + time.Millisecond
 }
 
-// sleep waits for d or the end of ctx.
-func sleep(ctx context.Context, d time.Duration) error {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return nil
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
-}
+var sleep = await.Sleep

@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"net/url"
 	"regexp"
+	"time"
 )
 
 const (
@@ -48,7 +49,7 @@ func (r *remote) ask(ctx context.Context, e *endpoint, c *call) (*answer, error)
 func (r *remote) exchange(ctx context.Context, e *endpoint, c *call, root url.URL) (*answer, error) {
 	x := &exchange{r: r, e: e, c: c, root: root, start: e.url(&root, r.ref, c), refusals: map[refusalKey]int{}}
 	x.next = x.start
-	if signed := e.signedFor(c.digest); signed != nil && c.download() {
+	if signed, ok := e.signed.Get(c.digest); ok && c.download() {
 		x.next, x.signed = signed, signed
 	}
 	for {
@@ -125,7 +126,7 @@ func (x *exchange) follow(a *answer) error {
 	next.User = nil
 	if x.c.download() && !sameOrigin(next, &x.root) {
 		x.signed = next
-		x.e.keepSigned(x.c.digest, next)
+		x.e.signed.Put(x.c.digest, next, time.Until(expiry(next, time.Now())))
 	}
 	x.next = next
 	return nil

@@ -159,7 +159,7 @@ func (f *failover) cancelRunning() {
 func (f *failover) pick() (best *endpoint, wait time.Duration) {
 	now, final := time.Now(), f.registryRefusal()
 	for _, e := range f.r.up.endpoints {
-		if !e.can(f.c) || f.refused[e] != nil || f.running[e] != nil || e.missed(f.r.path(f.c)) {
+		if !e.can(f.c) || f.refused[e] != nil || f.running[e] != nil || e.misses.Has(f.r.path(f.c)) {
 			continue
 		}
 		d := max(0, e.sleeps(now), f.retryAt[e].Sub(now))
@@ -168,7 +168,7 @@ func (f *failover) pick() (best *endpoint, wait time.Duration) {
 		case retry && now.Add(d).After(f.deadline(e)):
 		case final != nil && (retry || final.err.Err == ErrNotFound && e.demoted()):
 			// The registry has decided, so a broken mirror is not waited for.
-		case len(f.running) > 0 && e.corrupt(f.c.digest):
+		case len(f.running) > 0 && e.wrong.Has(f.c.digest):
 		case best == nil || d < wait || d == wait && e.rank(f.c) < best.rank(f.c):
 			best, wait = e, d
 		}
@@ -204,7 +204,7 @@ func (f *failover) failure() error {
 		case f.failed[e] != nil:
 			errs = append(errs, exhausted(f.failed[e], f.p))
 		case !e.can(f.c):
-		case e.missed(f.r.path(f.c)):
+		case e.misses.Has(f.r.path(f.c)):
 			errs = append(errs, &Error{Host: e.host, Err: ErrNotFound})
 		case pause > 0:
 			errs = append(errs, &Error{Host: e.host, Message: "retry after " + pause.Round(time.Second).String(), Err: ErrTooMany, RetryAfter: pause})

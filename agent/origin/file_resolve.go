@@ -219,18 +219,5 @@ func (r fileResolver) assemble(ctx context.Context, config []byte, layers []json
 	if ref.Digest != "" && ref.Digest != d {
 		return Image{}, fmt.Errorf("%w: its manifest digest is now %s", ErrFileChanged, d)
 	}
-	return resolve(ctx, generated{r.repo, Manifest{MediaTypeManifest, d, body}, config}, ref, string(d), r.platform)
-}
-
-// generated serves one manifest and its config from memory.
-type generated struct {
-	Repository
-	manifest Manifest
-	config   []byte
-}
-
-func (g generated) Manifest(context.Context, string) (Manifest, error) { return g.manifest, nil }
-
-func (g generated) Blob(context.Context, ztoc.Digest, ztoc.Range) (io.ReadCloser, error) {
-	return bytesBody(g.config), nil
+	return resolve(ctx, replayed{r.repo, Image{MediaType: MediaTypeManifest, Manifest: body, Config: config}}, ref, string(d), r.platform)
 }

@@ -2,6 +2,7 @@ package origin
 
 import (
 	"net/http"
+	"regexp"
 	"strconv"
 	"strings"
 	"time"
@@ -16,98 +17,45 @@ type challenge struct {
 // maxHeader bounds what is looked at in one header value; longer ones are cut, never an error.
 const maxHeader = 16 << 10
 
-// parseChallenges reads the value of one WWW-Authenticate header (RFC 9110 section 11.6.1), which may
-// hold several challenges. Malformed rests are dropped.
-func parseChallenges(s string) []challenge {
-	if len(s) > maxHeader {
-		s = s[:maxHeader]
-	}
-	var out []challenge
-	for {
-		s = strings.TrimLeft(s, " \t,")
-		word, rest := token(s)
-		if word == "" {
+// challengeItem matches a scheme, or a parameter with a quoted or a bare value.
+var challengeItem = regexp.MustCompile(`^[ \t,]*([\w!#$%&'*+.^|~/\x60-]+)([ \t]*=[ \t]*(?:"((?:[^"\\]|\\.)*)"|([^, \t]*)))?`)
+
+var quotedPair = regexp.MustCompile(`\\(.)`)
+
+// parseChallenges reads the value of one WWW-Authenticate header (RFC 9110 section 11.6.1), up to anything malformed.
+// Unlike containerd's parser, it finds every challenge of a header, as in "Negotiate, Basic realm=x".
+func parseChallenges(s string) (out []challenge) {
+	for s = s[:min(len(s), maxHeader)]; ; {
+		m := challengeItem.FindStringSubmatch(s)
+		switch {
+		case m == nil || strings.HasPrefix(m[4], `"`):
 			return out
+		case m[2] == "" || out == nil:
+			out = append(out, challenge{strings.ToLower(m[1]), map[string]string{}})
+		default:
+			out[len(out)-1].params[strings.ToLower(m[1])] = quotedPair.ReplaceAllString(m[3], "$1") + m[4]
 		}
-		s = rest
-		// A word is a parameter's name when "=" and a value follow, else a new scheme.
-		if after, ok := strings.CutPrefix(strings.TrimLeft(s, " \t"), "="); ok && len(out) > 0 {
-			var val string
-			val, s, ok = value(strings.TrimLeft(after, " \t"))
-			if !ok {
-				return out
-			}
-			out[len(out)-1].params[strings.ToLower(word)] = val
-			continue
-		}
-		out = append(out, challenge{strings.ToLower(word), map[string]string{}})
+		s = s[len(m[0]):]
 	}
-}
-
-func isToken(c byte) bool {
-	return c >= '0' && c <= '9' || c >= 'a' && c <= 'z' || c >= 'A' && c <= 'Z' || strings.IndexByte("!#$%&'*+-.^_`|~/", c) >= 0
-}
-
-func token(s string) (word, rest string) {
-	i := 0
-	for i < len(s) && isToken(s[i]) {
-		i++
-	}
-	return s[:i], s[i:]
-}
-
-// value reads a token or a quoted string.
-func value(s string) (val, rest string, ok bool) {
-	if !strings.HasPrefix(s, `"`) {
-		i := strings.IndexAny(s, ", \t")
-		if i < 0 {
-			i = len(s)
-		}
-		return s[:i], s[i:], true
-	}
-	var b strings.Builder
-	for i := 1; i < len(s); i++ {
-		switch s[i] {
-		case '"':
-			return b.String(), s[i+1:], true
-		case '\\':
-			if i++; i == len(s) {
-				return "", "", false
-			}
-		}
-		b.WriteByte(s[i])
-	}
-	return "", "", false
 }
 
 // contentRange is what a 206 says it holds: bytes [start, end) of a blob of size, -1 if not told.
 type contentRange struct{ start, end, size int64 }
 
+var contentRangeValue = regexp.MustCompile(`^\s*bytes ([^-]*)-([^/]*)/(.*?)\s*$`)
+
 func parseContentRange(s string) (contentRange, bool) {
-	s, ok := strings.CutPrefix(strings.TrimSpace(s), "bytes ")
-	if !ok {
+	m := contentRangeValue.FindStringSubmatch(s)
+	if m == nil {
 		return contentRange{}, false
 	}
-	span, total, ok := strings.Cut(s, "/")
-	if !ok {
-		return contentRange{}, false
+	start, ok1 := number(m[1])
+	last, ok2 := number(m[2])
+	size, ok3 := number(m[3])
+	if m[3] == "*" {
+		size = -1
 	}
-	a, b, ok := strings.Cut(span, "-")
-	if !ok {
-		return contentRange{}, false
-	}
-	start, ok1 := number(a)
-	last, ok2 := number(b)
-	if !ok1 || !ok2 || last < start {
-		return contentRange{}, false
-	}
-	r := contentRange{start, last + 1, -1}
-	if total != "*" {
-		if r.size, ok = number(total); !ok || r.size < r.end {
-			return contentRange{}, false
-		}
-	}
-	return r, true
+	return contentRange{start, last + 1, size}, ok1 && ok2 && start <= last && (m[3] == "*" || ok3 && last < size)
 }
 
 // number reads a plain decimal below 2^62.
@@ -120,33 +68,13 @@ func number(s string) (int64, bool) {
 	return n, err == nil && n < 1<<62
 }
 
+var linkToNext = regexp.MustCompile(`(?i)<([^>]*)>(?:[^<]*;)?\s*rel\s*=\s*"?next"?\s*(?:[;,]|$)`)
+
 // nextLink finds the target of rel="next" in a Link header (RFC 8288).
 func nextLink(h http.Header) string {
 	for _, v := range h.Values("Link") {
-		if len(v) > maxHeader {
-			continue
-		}
-		for {
-			_, rest, ok := strings.Cut(v, "<")
-			if !ok {
-				break
-			}
-			target, rest, ok := strings.Cut(rest, ">")
-			if !ok {
-				break
-			}
-			params, more, _ := strings.Cut(rest, "<")
-			v = ""
-			if more != "" {
-				v = "<" + more
-			}
-			for p := range strings.SplitSeq(params, ";") {
-				k, val, _ := strings.Cut(strings.Trim(p, " \t,"), "=")
-				val = strings.Trim(strings.TrimSpace(val), `"`)
-				if strings.EqualFold(strings.TrimSpace(k), "rel") && strings.EqualFold(val, "next") {
-					return target
-				}
-			}
+		if m := linkToNext.FindStringSubmatch(v); m != nil && len(v) <= maxHeader {
+			return m[1]
 		}
 	}
 	return ""
@@ -155,9 +83,6 @@ func nextLink(h http.Header) string {
 // retryAfter reads Retry-After: seconds, or a date. 0 if there is none. It is never more than a day.
 func retryAfter(h http.Header, now time.Time) time.Duration {
 	v := strings.TrimSpace(h.Get("Retry-After"))
-	if v == "" {
-		return 0
-	}
 	d := time.Duration(0)
 	if n, ok := number(v); ok {
 		d = time.Duration(min(n, 86400)) * time.Second

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"net/http"
 	"net/url"
 	"os"
@@ -156,13 +157,7 @@ func hostOrder(b []byte, hosts map[string]tomlHost) []string {
 		}
 	}
 	// What was written in another way (an inline table) comes last, sorted.
-	var rest []string
-	for name := range hosts {
-		if !slices.Contains(order, name) {
-			rest = append(rest, name)
-		}
-	}
-	slices.Sort(rest)
+	rest := slices.DeleteFunc(slices.Sorted(maps.Keys(hosts)), func(name string) bool { return slices.Contains(order, name) })
 	return append(order, rest...)
 }
 
@@ -270,26 +265,18 @@ func stringList(v any) ([]string, error) {
 func fileList(v any, dir string) ([]string, error) {
 	files, err := stringList(v)
 	for i, f := range files {
-		files[i] = within(dir, f)
+		if !filepath.IsAbs(f) {
+			files[i] = filepath.Join(dir, f)
+		}
 	}
 	return files, err
-}
-
-func within(dir, f string) string {
-	if filepath.IsAbs(f) {
-		return f
-	}
-	return filepath.Join(dir, f)
 }
 
 // clientList reads client certificates: a file, a list of files, or a list of [certificate, key].
 func clientList(v any, dir string) ([][2]string, error) {
 	list, ok := v.([]any)
-	if !ok {
-		list = nil
-		if v != nil {
-			list = []any{v}
-		}
+	if !ok && v != nil {
+		list = []any{v}
 	}
 	var out [][2]string
 	for _, e := range list {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -239,32 +240,25 @@ func parseManifest(contentType string, body []byte) (manifest, error) {
 	if m.index && probe.Layers != nil || !m.index && probe.Manifests != nil {
 		return m, fmt.Errorf("%w: a manifest with both layers and manifests", ErrProtocol)
 	}
-	if m.index {
-		p, err := v1.ParseIndexManifest(bytes.NewReader(body))
-		if err != nil {
-			return m, fmt.Errorf("%w: index: %s", ErrProtocol, clean(err.Error()))
-		}
-		m.annotations, m.artifactType = p.Annotations, p.ArtifactType
-		m.manifests, err = descriptors(p.Manifests)
-		if err == nil && p.Subject != nil {
-			m.subject, err = ztoc.ParseDigest(p.Subject.Digest.String())
-		}
-		return m, err
+	var p struct { // the fields of v1.Manifest and v1.IndexManifest
+		v1.Manifest
+		Manifests []v1.Descriptor `json:"manifests"`
 	}
-	p, err := v1.ParseManifest(bytes.NewReader(body))
+	err := json.Unmarshal(body, &p)
 	if err != nil {
 		return m, fmt.Errorf("%w: manifest: %s", ErrProtocol, clean(err.Error()))
 	}
 	m.annotations, m.artifactType = p.Annotations, p.ArtifactType
-	if m.config, err = descriptor(p.Config); err != nil {
-		return m, err
-	}
 	if p.Subject != nil {
 		if m.subject, err = ztoc.ParseDigest(p.Subject.Digest.String()); err != nil {
 			return m, fmt.Errorf("%w: subject: %s", ErrProtocol, clean(err.Error()))
 		}
 	}
-	m.layers, err = descriptors(p.Layers)
+	if m.index {
+		m.manifests, err = descriptors(p.Manifests)
+	} else if m.config, err = descriptor(p.Config); err == nil {
+		m.layers, err = descriptors(p.Layers)
+	}
 	return m, err
 }
 
@@ -315,12 +309,8 @@ func parseConfig(body []byte, layers int) (Config, []ztoc.Digest, error) {
 		OS: cf.OS, Architecture: cf.Architecture, Variant: cf.Variant,
 		Entrypoint: cf.Config.Entrypoint, Cmd: cf.Config.Cmd, Env: cf.Config.Env,
 		WorkingDir: cf.Config.WorkingDir, User: cf.Config.User, StopSignal: cf.Config.StopSignal,
-		Labels: cf.Config.Labels,
+		Labels: cf.Config.Labels, Volumes: slices.Sorted(maps.Keys(cf.Config.Volumes)),
 	}
-	for v := range cf.Config.Volumes {
-		c.Volumes = append(c.Volumes, v)
-	}
-	slices.Sort(c.Volumes)
 	if len(cf.RootFS.DiffIDs) != layers {
 		return Config{}, nil, fmt.Errorf("%w: %d layers, but the config lists %d diff IDs", ErrProtocol, layers, len(cf.RootFS.DiffIDs))
 	}

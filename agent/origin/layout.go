@@ -14,6 +14,8 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/google/renameio/v2"
+
 	"github.com/muster-hpc/muster/agent/internal/imagefile"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -125,19 +127,15 @@ func (l *layout) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.Read
 	if err := ctx.Err(); err != nil {
 		return nil, context.Cause(ctx)
 	}
-	if _, err := ztoc.ParseDigest(string(d)); err != nil {
-		return nil, usage(string(d), "not a digest", "")
-	}
-	all := r == ztoc.Range{}
-	if r.Start < 0 || !all && r.Empty() {
-		return nil, usage(r.String(), "not a range of a blob", "")
+	if err := checkRange(d, r); err != nil {
+		return nil, err
 	}
 	op := "blob " + string(d)
 	f, size, err := l.open(blobName(d))
 	if err != nil {
 		return nil, l.fail(op, err, "check that the layout is complete")
 	}
-	if all {
+	if r == (ztoc.Range{}) {
 		r.End = size
 	}
 	if r.End > size {
@@ -406,12 +404,11 @@ func (l *layout) write(ctx context.Context, name string, src io.Reader, ref ztoc
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err
 	}
-	f, err := os.CreateTemp(filepath.Dir(path), ".muster-*")
+	f, err := renameio.NewPendingFile(path, renameio.WithTempDir(filepath.Dir(path)), renameio.WithStaticPermissions(0o644))
 	if err != nil {
 		return err
 	}
-	defer os.Remove(f.Name()) // no longer there once renamed
-	defer f.Close()
+	defer f.Cleanup()
 	h := newHash()
 	n, err := io.Copy(io.MultiWriter(f, h), &ctxReader{ctx, src})
 	if err != nil {
@@ -420,10 +417,7 @@ func (l *layout) write(ctx context.Context, name string, src io.Reader, ref ztoc
 	if ref.Digest != "" && (n != ref.Size || h.digest() != ref.Digest) {
 		return &Error{Op: "write of blob " + string(ref.Digest), Image: l.ref.String(), Message: fmt.Sprintf("%d bytes that hash to %s", n, h.digest()), Err: ErrDigest}
 	}
-	if err := errors.Join(f.Chmod(0o644), f.Close()); err != nil {
-		return err
-	}
-	return os.Rename(f.Name(), path)
+	return f.CloseAtomicallyReplace()
 }
 
 func (l *layout) PushManifest(ctx context.Context, mediaType string, body []byte, tag string) (ztoc.Digest, error) {

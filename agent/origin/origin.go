@@ -1,6 +1,7 @@
 package origin
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -97,30 +98,17 @@ type Options struct {
 }
 
 func (o Options) withDefaults() Options {
-	set := func(d *time.Duration, v time.Duration) {
-		if *d == 0 {
-			*d = v
-		}
-	}
-	set(&o.MaxWait, 5*time.Minute)
-	set(&o.ResolveWait, 20*time.Second)
-	set(&o.Idle, 10*time.Second)
-	set(&o.MirrorIdle, 2*time.Second)
-	set(&o.RateWindow, 5*time.Second)
-	if o.MinRate == 0 {
-		o.MinRate = 8 << 10
-	}
-	if o.MaxConns == 0 {
-		o.MaxConns = 8
-	}
-	if o.CertsDir == "" {
-		o.CertsDir = "/etc/containerd/certs.d"
-	}
+	o.MaxWait = cmp.Or(o.MaxWait, 5*time.Minute)
+	o.ResolveWait = cmp.Or(o.ResolveWait, 20*time.Second)
+	o.Idle = cmp.Or(o.Idle, 10*time.Second)
+	o.MirrorIdle = cmp.Or(o.MirrorIdle, 2*time.Second)
+	o.RateWindow = cmp.Or(o.RateWindow, 5*time.Second)
+	o.MinRate = cmp.Or(o.MinRate, 8<<10)
+	o.MaxConns = cmp.Or(o.MaxConns, 8)
+	o.CertsDir = cmp.Or(o.CertsDir, "/etc/containerd/certs.d")
+	o.Version = cmp.Or(o.Version, "devel")
 	if o.Proxy == nil {
 		o.Proxy = http.ProxyFromEnvironment
-	}
-	if o.Version == "" {
-		o.Version = "devel"
 	}
 	return o
 }

@@ -17,10 +17,7 @@ func DefaultPlatform() string { return runtime.GOOS + "/" + runtime.GOARCH }
 type platform struct{ platforms.Platform }
 
 func parsePlatform(s string) (platform, error) {
-	if s == "" {
-		s = DefaultPlatform()
-	}
-	parts := strings.Split(s, "/")
+	parts := strings.Split(cmp.Or(s, DefaultPlatform()), "/")
 	if len(parts) == 1 {
 		parts = append([]string{"linux"}, parts...) // "arm64" as people write it
 	}

@@ -1,6 +1,7 @@
 package origin
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"net"
@@ -72,13 +73,7 @@ func (g *guard) proxy(req *http.Request) (*url.URL, error) {
 			return nil, err
 		}
 	}
-	port := u.Port()
-	if port == "" {
-		port = map[string]string{"https": "443", "socks5": "1080", "socks5h": "1080"}[u.Scheme]
-	}
-	if port == "" {
-		port = "80"
-	}
+	port := cmp.Or(u.Port(), map[string]string{"https": "443", "socks5": "1080", "socks5h": "1080"}[u.Scheme], "80")
 	g.proxies.Store(net.JoinHostPort(u.Hostname(), port), true)
 	return u, nil
 }

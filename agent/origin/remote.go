@@ -1,6 +1,7 @@
 package origin
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -8,6 +9,7 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -127,6 +129,29 @@ func (r *remote) Manifest(ctx context.Context, tagOrDigest string) (Manifest, er
 
 // manifest is Manifest; with needPush the registry itself is asked, for mirrors may be behind.
 func (r *remote) manifest(ctx context.Context, tagOrDigest string, whom need) (Manifest, error) {
+	c, err := manifestCall(tagOrDigest, whom)
+	if err != nil {
+		return Manifest{}, err
+	}
+	var m Manifest
+	_, _, err = r.document(ctx, c, func(h http.Header, b []byte) error {
+		p, err := parseManifest(h.Get("Content-Type"), b)
+		got := ztoc.DigestOf(b)
+		want := cmp.Or(string(c.digest), h.Get("Docker-Content-Digest")) // a tag's only check; a lie here and in the body is consistent
+		// The digest of a signed schema 1 manifest leaves its signatures out.
+		if strings.HasPrefix(want, "sha256:") && want != string(got) && !errors.Is(err, errSchema1) {
+			return fmt.Errorf("%w: it hashes to %s", ErrDigest, got)
+		}
+		if err == nil {
+			m = Manifest{MediaType: p.mediaType, Digest: got, Body: b}
+		}
+		return err
+	})
+	return m, err
+}
+
+// manifestCall asks for a manifest. A digest needs no endpoint that may resolve tags.
+func manifestCall(tagOrDigest string, whom need) (*call, error) {
 	c := &call{kind: KindManifest, op: "manifest " + tagOrDigest, path: "manifests/" + tagOrDigest, header: acceptManifests, need: whom}
 	if d, err := ztoc.ParseDigest(tagOrDigest); err == nil {
 		c.digest = d
@@ -134,63 +159,30 @@ func (r *remote) manifest(ctx context.Context, tagOrDigest string, whom need) (M
 			c.need = needPull
 		}
 	} else if !validTag(tagOrDigest) {
-		return Manifest{}, usage(tagOrDigest, "neither a tag nor a digest", "")
+		return nil, usage(tagOrDigest, "neither a tag nor a digest", "")
 	}
-	var m Manifest
-	b, h, err := r.document(ctx, c, func(h http.Header, b []byte) error {
-		got := ztoc.DigestOf(b)
-		want := string(c.digest)
-		if want == "" {
-			want = h.Get("Docker-Content-Digest") // a tag's only check; a lie here and in the body is consistent
-		}
-		_, err := parseManifest(h.Get("Content-Type"), b)
-		// The digest of a signed schema 1 manifest leaves its signatures out.
-		if strings.HasPrefix(want, "sha256:") && want != string(got) && !errors.Is(err, errSchema1) {
-			return fmt.Errorf("%w: it hashes to %s", ErrDigest, got)
-		}
-		return err
-	})
-	if err != nil {
-		return m, err
-	}
-	p, err := parseManifest(h.Get("Content-Type"), b)
-	if err != nil {
-		return m, err
-	}
-	return Manifest{MediaType: p.mediaType, Digest: ztoc.DigestOf(b), Body: b}, nil
+	return c, nil
 }
 
 func (r *remote) Digest(ctx context.Context, tagOrDigest string) (ztoc.Digest, error) {
-	c := &call{kind: KindManifest, op: "manifest " + tagOrDigest, method: http.MethodHead, path: "manifests/" + tagOrDigest, header: acceptManifests, need: needResolve}
-	want, err := ztoc.ParseDigest(tagOrDigest)
-	if err == nil {
-		c.digest, c.need = want, needPull
-	} else if !validTag(tagOrDigest) {
-		return "", usage(tagOrDigest, "neither a tag nor a digest", "")
+	c, err := manifestCall(tagOrDigest, needResolve)
+	if err != nil {
+		return "", err
 	}
+	c.method = http.MethodHead
 	a, err := r.do(ctx, c, newPatience(r.c.o.ResolveWait))
 	if err != nil {
 		return "", err
 	}
 	a.drop(nil)
-	if want != "" {
-		return want, nil
-	}
-	if d, err := ztoc.ParseDigest(a.Header.Get("Docker-Content-Digest")); err == nil {
+	if d, err := ztoc.ParseDigest(cmp.Or(string(c.digest), a.Header.Get("Docker-Content-Digest"))); err == nil {
 		return d, nil
 	}
 	m, err := r.Manifest(ctx, tagOrDigest) // an old registry, or a digest of another kind
 	return m.Digest, err
 }
 
-func validTag(s string) bool {
-	if s == "" || len(s) > 128 || s[0] == '.' || s[0] == '-' {
-		return false
-	}
-	return strings.IndexFunc(s, func(c rune) bool {
-		return !(c >= 'a' && c <= 'z' || c >= 'A' && c <= 'Z' || c >= '0' && c <= '9' || c == '_' || c == '.' || c == '-')
-	}) < 0
-}
+var validTag = regexp.MustCompile(`^\w[\w.-]{0,127}$`).MatchString
 
 func (r *remote) Resolve(ctx context.Context, platform string) (Image, error) {
 	img, err := resolve(ctx, r, r.ref, r.ref.target(), platform)

@@ -1,7 +1,6 @@
 package origin
 
 import (
-	"bytes"
 	"context"
 	"io"
 
@@ -14,6 +13,7 @@ func Replay(ctx context.Context, repo Repository, d ztoc.Digest, platform string
 	return resolve(ctx, replayed{repo, from}, repo.Reference(), string(d), platform)
 }
 
+// replayed serves the documents of an image from memory.
 type replayed struct {
 	Repository
 	from Image
@@ -32,5 +32,5 @@ func (r replayed) Manifest(_ context.Context, digest string) (Manifest, error) {
 
 // Blob returns the config, which ReadBlob verifies.
 func (r replayed) Blob(context.Context, ztoc.Digest, ztoc.Range) (io.ReadCloser, error) {
-	return io.NopCloser(bytes.NewReader(r.from.Config)), nil
+	return bytesBody(r.from.Config), nil
 }

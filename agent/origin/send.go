@@ -1,12 +1,13 @@
 package origin
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net"
 	"net/http"
 	"net/http/httptrace"
@@ -14,6 +15,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/muster-hpc/muster/agent/internal/await"
 )
 
 // An answer is a response with a status the call accepts; the caller closes it.
@@ -33,11 +36,8 @@ type answer struct {
 func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, same bool, header string) (*answer, error) {
 	own, stop := context.WithCancelCause(ctx)
 	a := &answer{e: e, optional: c.optional(ctx), stop: stop, t0: time.Now(), rec: Request{
-		Kind: c.kind, Method: c.method, Host: u.Host, Digest: c.digest, Range: c.rng, Mirror: e.mirror, Signed: !same, Attempt: c.tried,
+		Kind: c.kind, Method: cmp.Or(c.method, http.MethodGet), Host: u.Host, Digest: c.digest, Range: c.rng, Mirror: e.mirror, Signed: !same, Attempt: c.tried,
 	}}
-	if a.rec.Method == "" {
-		a.rec.Method = http.MethodGet
-	}
 	var body io.ReadCloser
 	if c.body != nil {
 		var err error
@@ -49,12 +49,7 @@ func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, sam
 	// The wait for an answer begins when the request has been written: before that it may wait for one of
 	// the connections allowed, and that is no fault of the server.
 	wait := &silence{after: e.headerWait(c), do: func() { stop(errSilent) }}
-	hedge := &silence{after: r.c.o.MirrorIdle, do: func() {
-		select {
-		case c.slow <- struct{}{}:
-		default:
-		}
-	}}
+	hedge := &silence{after: r.c.o.MirrorIdle, do: func() { await.Poke(c.slow) }}
 	defer hedge.end()
 	if watchdogOf(ctx) != nil {
 		hedge.after = min(hedge.after, stallHedge)
@@ -89,16 +84,12 @@ func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, sam
 	client := e.other
 	if same {
 		client = e.own
-		for k, v := range e.cfg.header {
-			req.Header[k] = v
-		}
+		maps.Copy(req.Header, e.cfg.header)
 	}
 	if header != "" {
 		req.Header.Set("Authorization", header)
 	}
-	for k, v := range c.header {
-		req.Header[k] = v
-	}
+	maps.Copy(req.Header, c.header)
 	req.Header.Set("User-Agent", r.c.userAgent())
 	if c.kind == KindBlob {
 		req.Header.Set("Accept-Encoding", "identity")
@@ -273,7 +264,9 @@ func (r *remote) status(e *endpoint, c *call, a *answer) *refusal {
 		f.after = after
 		return f
 	case s == http.StatusNotFound:
-		e.miss(r.path(c))
+		if e.mirror {
+			e.misses.Put(r.path(c), true, missLife)
+		}
 		next := "check name and tag"
 		if c.kind == KindBlob {
 			next = "the image is not complete in the registry: push it again"
@@ -316,23 +309,16 @@ func (r *remote) broken(e *endpoint, c *call, host string, cause error) *refusal
 		Op: c.op, Image: r.ref.String(), Host: host, Message: clean(cause.Error()), Err: ErrUnreachable, Cause: cause,
 		Next: "check network, proxy settings and that the registry runs",
 	}}
-	var (
-		unknown  x509.UnknownAuthorityError
-		hostname x509.HostnameError
-		invalid  x509.CertificateInvalidError
-		verify   *tls.CertificateVerificationError
-		record   tls.RecordHeaderError
-		dns      *net.DNSError
-	)
+	var dns *net.DNSError
 	switch {
 	case errors.Is(cause, errReach):
 		f.verdict = elsewhere
 		f.err.Err = ErrUnauthorized
 		f.err.Next = reachNext
-	case errors.As(cause, &unknown), errors.As(cause, &hostname), errors.As(cause, &invalid), errors.As(cause, &verify):
+	case errors.As(cause, new(*tls.CertificateVerificationError)):
 		f.verdict = elsewhere
 		f.err.Next = "put its CA into " + r.c.o.CertsDir + "/" + r.up.registry + "/hosts.toml (ca = \"file\")"
-	case errors.As(cause, &record), strings.Contains(cause.Error(), "server gave HTTP response to HTTPS client"):
+	case errors.As(cause, new(tls.RecordHeaderError)), strings.Contains(cause.Error(), "server gave HTTP response to HTTPS client"):
 		f.verdict = elsewhere
 		f.err.Next = "if it really has no TLS: --origin-plain-http HOST"
 	case errors.As(cause, &dns) && dns.IsNotFound:

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"net/url"
 	"os"
 	"slices"
 	"strings"
@@ -19,25 +20,13 @@ import (
 
 // plain reports whether a registry is spoken to without TLS.
 func (c *Client) plain(registry string) bool {
-	host := registry
-	if h, _, err := net.SplitHostPort(registry); err == nil {
-		host = h
-	}
-	for _, p := range c.o.PlainHTTP {
-		if p == "*" || p == registry || p == host {
-			return true
-		}
-	}
-	return loopback(registry)
+	host := (&url.URL{Host: registry}).Hostname()
+	return loopback(registry) || slices.ContainsFunc(c.o.PlainHTTP, func(p string) bool { return p == "*" || p == registry || p == host })
 }
 
 func loopback(hostport string) bool {
-	host := hostport
-	if h, _, err := net.SplitHostPort(hostport); err == nil {
-		host = h
-	}
-	ip := net.ParseIP(strings.Trim(host, "[]"))
-	return host == "localhost" || strings.HasSuffix(host, ".localhost") || ip != nil && ip.IsLoopback()
+	host := (&url.URL{Host: hostport}).Hostname()
+	return host == "localhost" || strings.HasSuffix(host, ".localhost") || net.ParseIP(host).IsLoopback()
 }
 
 // httpClient is the client for hosts configured as h. Endpoints with the same certificates share one, so

@@ -7,19 +7,7 @@ import (
 
 const enrootConf = "/etc/enroot/enroot.conf"
 
-// Variables lists the environment variables that hold or locate credentials, other than HOME and PATH.
-func Variables() []string {
-	names := []string{
-		"REGISTRY_AUTH_FILE", "DOCKER_AUTH_CONFIG", "DOCKER_CONFIG", "XDG_RUNTIME_DIR", "XDG_CONFIG_HOME",
-		"ENROOT_CONFIG_PATH", "ENROOT_SYSCONF_PATH",
-	}
-	for _, suffix := range []string{"AUTH_FILE", "CONFIGDIR", "DOCKER_USERNAME", "DOCKER_PASSWORD"} {
-		names = append(names, "APPTAINER_"+suffix, "SINGULARITY_"+suffix)
-	}
-	return names
-}
-
-// DefaultFiles lists the files that Find reads when none of Variables is set.
+// DefaultFiles lists the files that Find reads when no variable other than HOME is set.
 func DefaultFiles(home string, uid int) []string {
 	files := append(runtimeFiles(uid), enrootConf)
 	for _, name := range []string{
