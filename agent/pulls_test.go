@@ -78,7 +78,20 @@ func TestSeparateJobsShareOnePull(t *testing.T) {
 			}
 			w.delayLayers()
 			w.separately(q, groups...)
-			w.pulledAtMost(1.05, nodes...)
+			w.pulledAtMost(1.005, nodes...)
+			attached := map[string]bool{}
+			for _, r := range w.proxy.Log(registry.Match{Kind: registry.Blob}) {
+				if r.Bytes < 4<<10 || slices.ContainsFunc(w.layers, func(l ztoc.BlobRef) bool { return string(l.Digest) == r.Ref }) {
+					continue
+				}
+				if attached[r.Ref] {
+					t.Errorf("the index blob %s left the registry again", r.Ref)
+				}
+				attached[r.Ref] = true
+			}
+			if c.indexed && len(attached) == 0 {
+				t.Error("the index is too small to be shared")
+			}
 		})
 	}
 }
@@ -97,7 +110,7 @@ func TestPrestageOnNodesThatBootTogether(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	w.pulledAtMost(1.05, nodes...)
+	w.pulledAtMost(1.005, nodes...)
 }
 
 // The first pull never gets its bytes, and ends while the others are waiting for it.

@@ -11,6 +11,7 @@ package catalog
 import (
 	"cmp"
 	"context"
+	"sync"
 
 	lru "github.com/hashicorp/golang-lru/v2"
 
@@ -41,7 +42,8 @@ type Options struct {
 // A Catalog is one node's part of the cluster's memory.
 type Catalog struct {
 	Options
-	images *lru.Cache[ztoc.Digest, recent] // by imageKey
+	images    *lru.Cache[ztoc.Digest, recent] // by imageKey
+	downloads sync.Map                        // pull ID → *download
 }
 
 // recent is the image that a job on this node got for a reference.
@@ -59,6 +61,7 @@ func New(o Options) *Catalog {
 	peer.Handle(o.Node.Server, readIndexRPC, c.handleReadIndex)
 	peer.Handle(o.Node.Server, authorizeRPC, c.handleAuthorize)
 	peer.Handle(o.Node.Server, profileRPC, c.handleProfile)
+	peer.Handle(o.Node.Server, awaitBlobRPC, c.handleAwaitBlob)
 	return c
 }
 

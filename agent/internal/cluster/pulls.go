@@ -48,6 +48,12 @@ type joinRequest struct {
 	Keys []ztoc.Digest `json:"keys"`
 }
 
+// PullKey is a blob's key in the pull directory. It includes the registry, whose consent is what lets one pull read
+// another's bytes.
+func PullKey(registry string, blob ztoc.Digest) ztoc.Digest {
+	return ztoc.DigestOf([]byte("pull " + registry + " " + string(blob)))
+}
+
 // JoinPulls enters a pull in the directory, and returns its ancestry for each key that has earlier pulls. Every pull
 // needs an ID of its own.
 func (n *Node) JoinPulls(ctx context.Context, id string, keys []ztoc.Digest) map[ztoc.Digest]Ancestry {

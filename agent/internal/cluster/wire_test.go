@@ -9,4 +9,5 @@ import (
 func TestWire(t *testing.T) {
 	wiretest.RPC(t, pingRPC)
 	wiretest.RPC(t, joinRPC)
+	wiretest.Golden(t, "pull-key", PullKey("registry.example", "layer"))
 }

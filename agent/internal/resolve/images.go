@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
@@ -47,9 +48,18 @@ type cachingRepository struct {
 	search    *catalog.Search
 	registry  string
 	needIndex bool
+	resolved  *origin.Image // set by Resolve
 }
 
-func (c cachingRepository) Resolve(ctx context.Context, platform string) (origin.Image, error) {
+func (c *cachingRepository) Resolve(ctx context.Context, platform string) (origin.Image, error) {
+	img, err := c.resolve(ctx, platform)
+	if err == nil {
+		c.resolved = &img
+	}
+	return img, err
+}
+
+func (c *cachingRepository) resolve(ctx context.Context, platform string) (origin.Image, error) {
 	ref := c.Reference()
 	if img, ok := c.search.Image(ctx, ref); ok {
 		d, err := c.Digest(ctx, cmp.Or(string(ref.Digest), ref.Tag))
@@ -66,17 +76,33 @@ func (c cachingRepository) Resolve(ctx context.Context, platform string) (origin
 	return c.Repository.Resolve(ctx, platform)
 }
 
-func (c cachingRepository) Referrers(ctx context.Context, subject ztoc.Digest, kind string) (origin.Referrers, error) {
+func (c *cachingRepository) Referrers(ctx context.Context, subject ztoc.Digest, kind string) (origin.Referrers, error) {
 	if !c.needIndex && c.r.unindexed.Has(c.Reference().WithDigest(subject).String()) {
 		return origin.Referrers{Reason: "there was none a moment ago"}, nil
 	}
 	return c.Repository.Referrers(ctx, subject, kind)
 }
 
-func (c cachingRepository) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
-	c.r.Authz.NoteWrite(d, c.registry)
-	if b := c.search.SmallLayer(ctx, d); b != nil {
+func (c *cachingRepository) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+	b := c.search.SmallLayer(ctx, d)
+	if b == nil && c.readsWhole(d, r) {
+		b, err := c.search.Shared(ctx, *c.resolved, ztoc.BlobRef{Digest: d, Size: r.End}, func() ([]byte, error) {
+			return origin.ReadBlob(ctx, c.Repository, origin.Descriptor{Digest: d, Size: r.End}, r.End)
+		})
+		c.r.Authz.NoteWrite(d, c.registry)
+		return io.NopCloser(bytes.NewReader(b)), err
+	}
+	if c.r.Authz.NoteWrite(d, c.registry); b != nil {
 		return io.NopCloser(io.NewSectionReader(bytes.NewReader(b), r.Start, r.Len())), nil
 	}
 	return c.Repository.Blob(ctx, d, r)
+}
+
+// readsWhole reports whether r is all of a small layer, or of a blob that is attached to a registry's image.
+func (c *cachingRepository) readsWhole(d ztoc.Digest, r ztoc.Range) bool {
+	if c.resolved == nil || c.resolved.Ref.IsLocal() || r.Start != 0 {
+		return false
+	}
+	i := slices.IndexFunc(c.resolved.Layers, func(l origin.Descriptor) bool { return l.Digest == d })
+	return i < 0 || r.End == c.resolved.Layers[i].Size && r.End < image.WholeBelow
 }

@@ -100,7 +100,8 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 	registry, o := authz.RegistryOf(ref), r.imageOptions(q)
 	accepted := ref != q.Image && r.Authz.ImagePublic(ref)
 	search := r.search(q)
-	o.Repo, o.PeerIndexes = cachingRepository{repo, r, search, registry, q.Lazy}, search.Indexes
+	o.Repo = &cachingRepository{Repository: repo, r: r, search: search, registry: registry, needIndex: q.Lazy}
+	o.PeerIndexes = search.Indexes
 	o.Platform, o.Layers, o.RequireLazy, o.AskAlways = q.Platform, q.Layers, q.Lazy, !accepted
 	found, err := image.Survey(ctx, o)
 	if err == nil && !accepted {

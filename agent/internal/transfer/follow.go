@@ -52,11 +52,6 @@ func newFollower(s *Session) *follower {
 
 func (f *follower) resolver() string { return cmp.Or(f.s.Access.Signer, f.s.Plan.Resolvers[0]) }
 
-// pullKey includes the registry, because its consent is what lets a follower read the leader's bytes.
-func pullKey(registry string, layer ztoc.Digest) ztoc.Digest {
-	return ztoc.DigestOf([]byte("pull " + registry + " " + string(layer)))
-}
-
 func (f *follower) lookUp() map[int]cluster.Ancestry {
 	s, p := f.s, f.s.Plan
 	ref, err := origin.ParseReference(p.Spec.Image)
@@ -80,7 +75,7 @@ func (f *follower) join(registry string) map[int]cluster.Ancestry {
 	var keys []ztoc.Digest
 	for _, n := range s.Plan.Layers {
 		if h := s.Blobs[n]; !h.Complete() {
-			key := pullKey(registry, h.Ref.Digest)
+			key := cluster.PullKey(registry, h.Ref.Digest)
 			keys, numbers[key] = append(keys, key), n
 		}
 	}

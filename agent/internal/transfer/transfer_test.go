@@ -77,7 +77,6 @@ func TestWire(t *testing.T) {
 	wiretest.RPC(t, sampleRPC)
 	wiretest.RPC(t, hashesRPC)
 	wiretest.RPC(t, ancestryRPC)
-	wiretest.Golden(t, "pull-key", pullKey("registry.example", "layer"))
 }
 
 func TestWindow(t *testing.T) {
