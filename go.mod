@@ -39,6 +39,8 @@ require github.com/google/renameio/v2 v2.0.2
 
 require github.com/moby/sys/user v0.5.1
 
+require github.com/agnivade/levenshtein v1.2.2
+
 require (
 	github.com/containerd/platforms v1.0.0-rc.2
 	github.com/felixge/httpsnoop v1.0.4 // indirect

@@ -188,13 +188,8 @@ func numbers(inside string, room int, outgrow bool) (words []string, err error) 
 }
 
 func number(s string) (int, error) {
-	if s == "" || len(s) > maxDigit {
+	if len(s) > maxDigit || strings.Trim(s, "0123456789") != "" {
 		return 0, strconv.ErrSyntax
-	}
-	for i := range len(s) {
-		if !digit(s[i]) {
-			return 0, strconv.ErrSyntax
-		}
 	}
 	return strconv.Atoi(s)
 }
@@ -209,27 +204,18 @@ func digit(c byte) bool  { return c >= '0' && c <= '9' }
 
 // Fold writes names as a short list, in their order: runs of names that differ in their last number become a bracket.
 func Fold(names []string) string {
-	var b strings.Builder
+	var items []string
 	var parts []part // of the bracket that is open
 	var prefix, suffix string
 	flush := func() {
-		if parts == nil {
-			return
-		}
-		if b.Len() > 0 {
-			b.WriteByte(',')
+		var words []string
+		for _, p := range parts {
+			words = append(words, p.String())
 		}
 		if len(parts) == 1 && parts[0].lo == parts[0].hi {
-			b.WriteString(prefix + parts[0].String() + suffix)
-		} else {
-			b.WriteString(prefix + "[")
-			for i, p := range parts {
-				if i > 0 {
-					b.WriteByte(',')
-				}
-				b.WriteString(p.String())
-			}
-			b.WriteString("]" + suffix)
+			items = append(items, prefix+words[0]+suffix)
+		} else if parts != nil {
+			items = append(items, prefix+"["+strings.Join(words, ",")+"]"+suffix)
 		}
 		parts = nil
 	}
@@ -237,10 +223,7 @@ func Fold(names []string) string {
 		pre, n, width, suf, ok := lastNumber(name)
 		if !ok {
 			flush()
-			if b.Len() > 0 {
-				b.WriteByte(',')
-			}
-			b.WriteString(name)
+			items = append(items, name)
 			continue
 		}
 		if parts == nil || pre != prefix || suf != suffix {
@@ -254,7 +237,7 @@ func Fold(names []string) string {
 		parts = append(parts, part{n, n, width})
 	}
 	flush()
-	return b.String()
+	return strings.Join(items, ",")
 }
 
 type part struct{ lo, hi, width int }

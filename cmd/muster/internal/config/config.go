@@ -4,6 +4,7 @@ package config
 import (
 	"fmt"
 	"log/slog"
+	"os"
 	"path/filepath"
 	"time"
 
@@ -159,4 +160,12 @@ func (c *Config) OpenStore() (*store.Store, error) {
 		return nil, fmt.Errorf("store: %w", err)
 	}
 	return store.Open(dir, store.Options{Quota: int64(c.Store.Quota), AllowNetwork: c.Store.AllowNetworkFS, Logger: slog.Default()})
+}
+
+// NearestExisting returns dir, or its closest parent that exists: muster creates directories on first use.
+func NearestExisting(dir string) string {
+	if _, err := os.Stat(dir); err == nil || dir == filepath.Dir(dir) {
+		return dir
+	}
+	return NearestExisting(filepath.Dir(dir))
 }

@@ -13,6 +13,8 @@ import (
 	"github.com/spf13/pflag"
 	"github.com/spf13/viper"
 
+	"github.com/agnivade/levenshtein"
+
 	"github.com/muster-hpc/muster/cmd/muster/internal/input"
 )
 
@@ -89,33 +91,13 @@ func withoutStore(v *viper.Viper) (*viper.Viper, error) {
 func nearest(key string, known []string) string {
 	best, least := "", math.MaxInt
 	for _, k := range known {
-		d := distance(key, k)
+		d := levenshtein.ComputeDistance(key, k)
 		if _, leaf, ok := strings.Cut(k, "."); ok {
-			d = min(d, distance(key, leaf)+1)
+			d = min(d, levenshtein.ComputeDistance(key, leaf)+1)
 		}
 		if d < least {
 			best, least = k, d
 		}
 	}
 	return best
-}
-
-// distance is Levenshtein's: inserts, deletions and replacements of one byte that lead from a to b.
-func distance(a, b string) int {
-	row := make([]int, len(b)+1)
-	for j := range row {
-		row[j] = j
-	}
-	for i := range len(a) {
-		diagonal := row[0]
-		row[0] = i + 1
-		for j := range len(b) {
-			cost := 1
-			if a[i] == b[j] {
-				cost = 0
-			}
-			diagonal, row[j+1] = row[j+1], min(row[j+1]+1, row[j]+1, diagonal+cost)
-		}
-	}
-	return row[len(b)]
 }

@@ -24,7 +24,7 @@ func (s Setting) set(value any) (err error) {
 	case *time.Duration:
 		*field, err = units.ParseDuration(text, time.Second)
 	case *bool:
-		*field, err = parseBool(text)
+		*field, err = units.ParseBool(text)
 	case *int:
 		if f, ok := value.(float64); ok && f != math.Trunc(f) || mapstructure.WeakDecode(value, field) != nil {
 			err = fmt.Errorf("%.40q is not a whole number", text)
@@ -40,16 +40,6 @@ func (s Setting) set(value any) (err error) {
 		err = mapstructure.WeakDecode(value, field)
 	}
 	return err
-}
-
-func parseBool(text string) (bool, error) {
-	switch strings.ToLower(text) {
-	case "true", "t", "yes", "y", "on", "1":
-		return true, nil
-	case "false", "f", "no", "n", "off", "0", "":
-		return false, nil
-	}
-	return false, fmt.Errorf("%.40q is neither true nor false", text)
 }
 
 // joinBrackets trims items and restores host lists such as node[1,3] that were split at their commas.

@@ -93,10 +93,7 @@ func (d *demo) cluster(ctx context.Context, img origin.Image) (err error) {
 		return err
 	}
 	fmt.Fprintf(out, "\n   Output of 'muster report demo --instance %s'\n%s", instanceType, text)
-	var sent int64
-	for _, q := range d.proxy.Log(registry.Match{}) {
-		sent += q.Bytes
-	}
+	sent := trial{requests: d.proxy.Log(registry.Match{})}.bytes()
 	fmt.Fprintf(out, "  the registry sent %s for %d nodes; separate pulls would have taken %s\n",
 		render.Bytes(sent), clusterSize, render.Bytes(clusterSize*img.Size()))
 	return nil

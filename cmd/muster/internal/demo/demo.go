@@ -81,18 +81,7 @@ func (d *demo) heading(format string, args ...any) { fmt.Fprintf(d.Out, "\n"+for
 
 // publish pushes the image to the demo's registry.
 func (d *demo) publish(ctx context.Context) (img origin.Image, err error) {
-	layout := d.Layout
-	if layout == "" {
-		d.heading("Generating a sample image from this executable and synthetic data.")
-		layout = filepath.Join(d.dir, "sample")
-		if err := writeSample(ctx, layout); err != nil {
-			return img, fmt.Errorf("generate the sample image: %w", err)
-		}
-	}
 	d.ref = d.proxy.Addr + "/demo:1"
-	if _, err := registry.Push(ctx, d.ref, layout, ""); err != nil {
-		return img, fmt.Errorf("OCI layout %s: %w", layout, err)
-	}
 	ref, err := origin.ParseReference(d.ref)
 	if err != nil {
 		return img, err
@@ -103,6 +92,14 @@ func (d *demo) publish(ctx context.Context) (img origin.Image, err error) {
 	}
 	if d.repo, err = client.Repository(ref); err != nil {
 		return img, err
+	}
+	if d.Layout == "" {
+		d.heading("Generating a sample image from this executable and synthetic data.")
+		if err := pushSample(ctx, d.repo); err != nil {
+			return img, fmt.Errorf("generate the sample image: %w", err)
+		}
+	} else if _, err := registry.Push(ctx, d.ref, d.Layout, ""); err != nil {
+		return img, fmt.Errorf("OCI layout %s: %w", d.Layout, err)
 	}
 	if img, err = d.repo.Resolve(ctx, ""); err != nil {
 		return img, err

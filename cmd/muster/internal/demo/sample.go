@@ -1,26 +1,22 @@
 package demo
 
 import (
-	"archive/tar"
 	"bytes"
-	"compress/gzip"
 	"context"
 	"debug/elf"
-	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"math/rand/v2"
 	"os"
 	"path"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"strings"
 
-	"github.com/opencontainers/go-digest"
-	"github.com/opencontainers/image-spec/specs-go"
 	oci "github.com/opencontainers/image-spec/specs-go/v1"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/synthetic"
 )
 
 // The sample image needs nothing but this executable. Its first layer holds the executable, the others generated data.
@@ -110,83 +106,27 @@ func programFiles() ([]file, error) {
 	return files, nil
 }
 
-// writeSample writes the sample image to dir as an OCI layout.
-func writeSample(ctx context.Context, dir string) error {
-	files, err := programFiles()
+// pushSample generates the sample image in repo.
+func pushSample(ctx context.Context, repo origin.Repository) error {
+	program, err := programFiles()
 	if err != nil {
 		return err
 	}
-	l := &layoutWriter{dir: dir, err: os.MkdirAll(filepath.Join(dir, "blobs", "sha256"), 0o755)}
-	l.addLayer(files)
-	for layer := range dataLayers {
-		if err := context.Cause(ctx); err != nil {
-			return err
+	run := oci.ImageConfig{Env: []string{"LD_LIBRARY_PATH=" + sampleLibs}, Cmd: sampleCommand("/")}
+	_, _, err = synthetic.Push(ctx, repo, run, 1+dataLayers, func(i int, l *synthetic.Layer) {
+		if i == 0 {
+			for _, f := range program {
+				l.Add(f.path[1:], 0o755, f.data)
+			}
+			return
 		}
-		files = nil
-		for n := layer * filesPerLayer; n < (layer+1)*filesPerLayer; n++ {
-			files = append(files, file{dataPath(n), dataFile(n)})
+		for n := (i - 1) * filesPerLayer; n < i*filesPerLayer; n++ {
+			l.Add(dataPath(n)[1:], 0o755, dataFile(n))
 		}
-		l.addLayer(files)
-	}
-	return l.finish(oci.ImageConfig{Env: []string{"LD_LIBRARY_PATH=" + sampleLibs}, Cmd: sampleCommand("/")})
+	})
+	return err
 }
 
 func sampleCommand(root string) []string {
 	return []string{filepath.Join(root, sampleProgram), "demo", "workload", root}
-}
-
-// A layoutWriter writes an OCI layout with one image. Errors are collected, and returned by finish.
-type layoutWriter struct {
-	dir     string
-	layers  []oci.Descriptor
-	diffIDs []digest.Digest
-	err     error
-}
-
-func (l *layoutWriter) addLayer(files []file) {
-	var blob bytes.Buffer
-	diffID := digest.SHA256.Digester()
-	zw, _ := gzip.NewWriterLevel(&blob, gzip.BestSpeed) // fails only for an invalid level
-	tw := tar.NewWriter(io.MultiWriter(zw, diffID.Hash()))
-	for _, f := range files {
-		headerErr := tw.WriteHeader(&tar.Header{Name: f.path[1:], Mode: 0o755, Size: int64(len(f.data))})
-		_, err := tw.Write(f.data)
-		l.err = errors.Join(l.err, headerErr, err)
-	}
-	l.err = errors.Join(l.err, tw.Close(), zw.Close())
-	l.layers = append(l.layers, l.addBlob(oci.MediaTypeImageLayerGzip, blob.Bytes()))
-	l.diffIDs = append(l.diffIDs, diffID.Digest())
-}
-
-func (l *layoutWriter) finish(run oci.ImageConfig) error {
-	v2 := specs.Versioned{SchemaVersion: 2}
-	config := l.addBlob(oci.MediaTypeImageConfig, l.encode(oci.Image{
-		Platform: oci.Platform{OS: "linux", Architecture: runtime.GOARCH},
-		Config:   run,
-		RootFS:   oci.RootFS{Type: "layers", DiffIDs: l.diffIDs},
-	}))
-	manifest := l.addBlob(oci.MediaTypeImageManifest, l.encode(oci.Manifest{
-		Versioned: v2, MediaType: oci.MediaTypeImageManifest, Config: config, Layers: l.layers,
-	}))
-	l.write(oci.ImageIndexFile, l.encode(oci.Index{Versioned: v2, Manifests: []oci.Descriptor{manifest}}))
-	l.write(oci.ImageLayoutFile, l.encode(oci.ImageLayout{Version: oci.ImageLayoutVersion}))
-	return l.err
-}
-
-func (l *layoutWriter) addBlob(mediaType string, b []byte) oci.Descriptor {
-	d := digest.FromBytes(b)
-	l.write("blobs/sha256/"+d.Encoded(), b)
-	return oci.Descriptor{MediaType: mediaType, Digest: d, Size: int64(len(b))}
-}
-
-func (l *layoutWriter) encode(v any) []byte {
-	b, err := json.Marshal(v)
-	l.err = errors.Join(l.err, err)
-	return b
-}
-
-func (l *layoutWriter) write(name string, b []byte) {
-	if l.err == nil {
-		l.err = os.WriteFile(filepath.Join(l.dir, name), b, 0o644)
-	}
 }

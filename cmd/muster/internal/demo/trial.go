@@ -1,13 +1,13 @@
 package demo
 
 import (
+	"bufio"
 	"bytes"
 	"errors"
 	"fmt"
 	"io"
 	"os/exec"
 	"slices"
-	"strings"
 	"text/tabwriter"
 	"time"
 
@@ -56,20 +56,13 @@ func (d *demo) firstOutput(cmd *exec.Cmd) (first time.Time, err error) {
 	if err := cmd.Start(); err != nil {
 		return first, err
 	}
-	var text bytes.Buffer
-	buf := make([]byte, 4096)
-	for {
-		n, readErr := out.Read(buf)
-		if n > 0 && first.IsZero() {
-			first = time.Now()
-		}
-		text.Write(buf[:n])
-		if readErr != nil {
-			break
-		}
+	r := bufio.NewReader(out)
+	if _, err := r.Peek(1); err == nil {
+		first = time.Now()
 	}
+	text, _ := io.ReadAll(r) // Wait reports a failure
 	err = cmd.Wait()
-	fmt.Fprintf(d.Out, "   %s\n", strings.TrimSpace(text.String()))
+	fmt.Fprintf(d.Out, "   %s\n", bytes.TrimSpace(text))
 	if err == nil && first.IsZero() {
 		err = errors.New("the program wrote nothing")
 	}

@@ -164,7 +164,7 @@ func (d *doctor) userAccess() {
 		}
 	}
 	for _, dir := range []string{d.Config.Agent.Mounts, d.Config.Hooks.Jobs} {
-		if _, err := unix.Getxattr(nearestExisting(dir), "system.posix_acl_access", nil); errors.Is(err, unix.EOPNOTSUPP) {
+		if _, err := unix.Getxattr(config.NearestExisting(dir), "system.posix_acl_access", nil); errors.Is(err, unix.EOPNOTSUPP) {
 			d.add(fail, "socket", "choose a directory on tmpfs or on a local disk with ACLs",
 				"%s: the file system has no ACLs, which give a job's user access", dir)
 			return

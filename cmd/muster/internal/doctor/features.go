@@ -56,7 +56,7 @@ func Probe(ctx context.Context, version string) Features {
 		_ = dev.Close()
 	}
 	f.FuseHelper, _ = exec.LookPath("fusermount3")
-	f.Overlay = hasOverlay()
+	f.Overlay = hasOverlay(f.Kernel)
 	f.UserNS = mayUnshareUser(ctx)
 	for _, name := range runtime.Names(f.User == 0) {
 		r := runtimeInfo{Name: name, Path: runtime.Installed(name)}
@@ -68,17 +68,10 @@ func Probe(ctx context.Context, version string) Features {
 }
 
 // hasOverlay looks at what the kernel has loaded, and at the module otherwise: mounting loads it.
-func hasOverlay() bool {
+func hasOverlay(kernel string) bool {
 	b, _ := os.ReadFile("/proc/filesystems")
-	if strings.Contains(string(b), "\toverlay\n") {
-		return true
-	}
-	var u unix.Utsname
-	if unix.Uname(&u) != nil {
-		return false
-	}
-	_, err := os.Stat("/lib/modules/" + unix.ByteSliceToString(u.Release[:]) + "/kernel/fs/overlayfs")
-	return err == nil
+	_, err := os.Stat("/lib/modules/" + kernel + "/kernel/fs/overlayfs")
+	return strings.Contains(string(b), "\toverlay\n") || err == nil
 }
 
 // mayUnshareUser tries with a program that does nothing.

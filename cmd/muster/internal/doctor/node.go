@@ -4,13 +4,12 @@ import (
 	"errors"
 	"io/fs"
 	"os"
-	"path/filepath"
 	"strings"
 	"time"
 
 	"golang.org/x/sys/unix"
 
-	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 	"github.com/muster-hpc/muster/lazyfs"
 )
@@ -81,7 +80,7 @@ func (d *doctor) tryMount() {
 	if err != nil {
 		return // cache reports it
 	}
-	mountErr, passthroughErr := lazyfs.Probe(nearestExisting(dir), compat)
+	mountErr, passthroughErr := lazyfs.Probe(config.NearestExisting(dir), compat)
 	if mountErr != nil {
 		d.add(fail, "fuse", "run the agent with CAP_SYS_ADMIN: on the host, or in a privileged container", cannotMount, mountErr)
 		return
@@ -129,7 +128,7 @@ func (d *doctor) cache() {
 		return
 	}
 	var st unix.Statfs_t
-	if err := unix.Statfs(nearestExisting(dir), &st); err != nil {
+	if err := unix.Statfs(config.NearestExisting(dir), &st); err != nil {
 		d.add(fail, "store", localDisk, "%s: %v", dir, err)
 		return
 	}
@@ -139,7 +138,7 @@ func (d *doctor) cache() {
 		return
 	}
 	if _, err := os.Stat(dir); err == nil {
-		s, err := store.Open(dir, store.Options{Quota: int64(d.Config.Store.Quota), AllowNetwork: d.Config.Store.AllowNetworkFS})
+		s, err := d.Config.OpenStore()
 		if errors.Is(err, fs.ErrPermission) {
 			d.ok("store", "%s belongs to another user", dir)
 			return
@@ -158,12 +157,4 @@ func (d *doctor) cache() {
 	default:
 		d.ok("store", "%s: %s free", dir, render.Bytes(free))
 	}
-}
-
-// nearestExisting returns dir, or its closest parent that exists: muster creates directories on first use.
-func nearestExisting(dir string) string {
-	if _, err := os.Stat(dir); err == nil || dir == filepath.Dir(dir) {
-		return dir
-	}
-	return nearestExisting(filepath.Dir(dir))
 }

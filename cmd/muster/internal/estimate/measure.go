@@ -1,15 +1,14 @@
 package estimate
 
 import (
-	"archive/tar"
 	"bytes"
-	"compress/gzip"
 	"context"
 	"fmt"
 	"math/rand/v2"
 	"slices"
 	"time"
 
+	"github.com/muster-hpc/muster/cmd/muster/internal/synthetic"
 	"github.com/muster-hpc/muster/cmd/muster/internal/units"
 	"github.com/muster-hpc/muster/costmodel"
 	"github.com/muster-hpc/muster/ztoc"
@@ -51,11 +50,7 @@ func sampleLayer() ([]byte, error) {
 		words[i] = byte(rng.Uint32())
 	}
 	var out bytes.Buffer
-	zip, err := gzip.NewWriterLevel(&out, 6)
-	if err != nil {
-		return nil, err
-	}
-	w := tar.NewWriter(zip)
+	layer := synthetic.NewLayer(&out, 6)
 	body := make([]byte, 0, size+64)
 	for i := range files {
 		body = body[:0]
@@ -63,18 +58,8 @@ func sampleLayer() ([]byte, error) {
 			at, n := rng.IntN(len(words)-32), 4+rng.IntN(24)
 			body = append(body, words[at:at+n]...)
 		}
-		if err := w.WriteHeader(&tar.Header{Name: fmt.Sprintf("usr/lib/sample%d.so", i), Mode: 0o644, Size: int64(len(body))}); err != nil {
-			return nil, err
-		}
-		if _, err := w.Write(body); err != nil {
-			return nil, err
-		}
+		layer.Add(fmt.Sprintf("usr/lib/sample%d.so", i), 0o644, body)
 	}
-	if err := w.Close(); err != nil {
-		return nil, err
-	}
-	if err := zip.Close(); err != nil {
-		return nil, err
-	}
-	return out.Bytes(), nil
+	err := layer.Close()
+	return out.Bytes(), err
 }

@@ -37,8 +37,9 @@ func compile(ctx context.Context, source string, flags ...string) (string, error
 
 // Build says where the compiled parts come from.
 type Build struct {
-	Prefix string `json:"prefix,omitempty"` // of the scheduler's installation; empty: detect
-	From   string `json:"-"`                // directory of prebuilt files; empty: compile
+	Version int    `json:"version"`          // of the record; none is 1
+	Prefix  string `json:"prefix,omitempty"` // of the scheduler's installation; empty: detect
+	From    string `json:"-"`                // directory of prebuilt files; empty: compile
 }
 
 // obtain returns the file name from b.From, or compiles source. A node that cannot compile uses the file beside the

@@ -156,6 +156,7 @@ func (f Flux) install(ctx context.Context, c *Change, configure bool) error {
 	if err := write(fluxRc, fluxIMP); err != nil {
 		return err
 	}
+	f.Version = recordVersion
 	if err := writeHooks(c, f.Site.Hooks, f.Site.Scripts(), f); err != nil {
 		return err
 	}

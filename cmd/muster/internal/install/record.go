@@ -21,6 +21,9 @@ const (
 // recordFile, in the hooks directory, holds the options of an installation for Refresh and for doctor.
 const recordFile = "install.json"
 
+// recordVersion is the current format of that file. Adding a field does not change it.
+const recordVersion = 1
+
 // writeHooks writes the scripts, and options as the record.
 func writeHooks(c *Change, dir string, scripts map[string]string, options any) error {
 	for _, name := range slices.Sorted(maps.Keys(scripts)) {
@@ -53,7 +56,14 @@ func readRecord(dir string, options any) (bool, error) {
 	if text == "" {
 		return false, err
 	}
-	if err := json.Unmarshal([]byte(text), options); err != nil {
+	var header Build
+	if err = json.Unmarshal([]byte(text), &header); header.Version > recordVersion {
+		err = fmt.Errorf("record version %d is newer than the supported version %d", header.Version, recordVersion)
+	}
+	if err == nil {
+		err = json.Unmarshal([]byte(text), options)
+	}
+	if err != nil {
 		return false, fmt.Errorf("%s: %w", path, err)
 	}
 	return true, nil

@@ -69,7 +69,7 @@ func (s Slurm) installFiles(ctx context.Context, c *Change, in SlurmInstallation
 	if err != nil {
 		return fmt.Errorf("%w; install a C compiler and this Slurm's headers (libslurm-dev, slurm-devel), or use --prefix or --from", err)
 	}
-	s.Site.Bin, s.Conf = in.Bin(), in.Conf
+	s.Version, s.Site.Bin, s.Conf = recordVersion, in.Bin(), in.Conf
 	files := s.Site.Scripts()
 	for _, name := range slurmPrograms {
 		build := s.Build

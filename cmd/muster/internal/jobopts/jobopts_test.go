@@ -1,6 +1,7 @@
 package jobopts
 
 import (
+	"fmt"
 	"os"
 	"path"
 	"reflect"
@@ -24,11 +25,11 @@ func decode(t *testing.T, s string) []Setting {
 func TestSlurmHeader(t *testing.T) {
 	const file = "../../../../jobhooks/slurm/spank/options.h"
 	if os.Getenv("MUSTER_UPDATE_GOLDEN") != "" {
-		if err := os.WriteFile(file, []byte(SlurmHeader()), 0o644); err != nil {
+		if err := os.WriteFile(file, []byte(slurmHeader()), 0o644); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if got, err := os.ReadFile(file); err != nil || string(got) != SlurmHeader() {
+	if got, err := os.ReadFile(file); err != nil || string(got) != slurmHeader() {
 		t.Errorf("%s is out of date (%v): run this test with MUSTER_UPDATE_GOLDEN=1", file, err)
 	}
 }
@@ -105,4 +106,26 @@ func FuzzParse(f *testing.F) {
 			}
 		}
 	})
+}
+
+// slurmHeader returns the table as rows of a C array, for jobhooks/slurm/spank/options.h.
+func slurmHeader() string {
+	var b strings.Builder
+	b.WriteString("// Code generated from cmd/muster/internal/jobopts/table.go by its TestSlurmHeader. DO NOT EDIT.\n\n")
+	for _, opt := range table {
+		for _, name := range []string{opt.slurm(), opt.pyxis} {
+			switch {
+			case name == "":
+				continue
+			case opt.arg != "":
+				fmt.Fprintf(&b, "OPTION(%q, %q, %q)\n", name, opt.arg, opt.help)
+			default:
+				fmt.Fprintf(&b, "FLAG(%q, %q)\n", name, opt.help)
+			}
+			if opt.negatable {
+				fmt.Fprintf(&b, "FLAG(%q, %q)\n", "no-"+name, "do not "+opt.help)
+			}
+		}
+	}
+	return b.String()
 }

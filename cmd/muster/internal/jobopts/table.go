@@ -1,13 +1,13 @@
 package jobopts
 
 import (
+	"cmp"
 	"errors"
-	"fmt"
 	"slices"
-	"strconv"
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/cmd/muster/internal/units"
 )
 
 // An option is one row of the table that all spellings share.
@@ -99,47 +99,14 @@ func (opt *option) slurm() string {
 	return "image-" + opt.key
 }
 
-// SlurmHeader returns the table as rows of a C array, for jobhooks/slurm/spank/options.h.
-func SlurmHeader() string {
-	var b strings.Builder
-	b.WriteString("// Code generated from cmd/muster/internal/jobopts/table.go by its TestSlurmHeader. DO NOT EDIT.\n\n")
-	for _, opt := range table {
-		for _, name := range []string{opt.slurm(), opt.pyxis} {
-			switch {
-			case name == "":
-				continue
-			case opt.arg != "":
-				fmt.Fprintf(&b, "OPTION(%q, %q, %q)\n", name, opt.arg, opt.help)
-			default:
-				fmt.Fprintf(&b, "FLAG(%q, %q)\n", name, opt.help)
-			}
-			if opt.negatable {
-				fmt.Fprintf(&b, "FLAG(%q, %q)\n", "no-"+name, "do not "+opt.help)
-			}
-		}
-	}
-	return b.String()
-}
-
-func parseBool(s string) (bool, error) {
-	switch s = strings.ToLower(s); s {
-	case "", "y", "yes":
-		return true, nil
-	case "n", "no":
-		return false, nil
-	}
-	v, err := strconv.ParseBool(s)
-	if err != nil {
-		return false, errors.New("must be true or false")
-	}
-	return v, nil
-}
-
 func boolean(set func(*Options, bool)) func(*Options, Setting) error {
 	return func(o *Options, s Setting) error {
-		v, err := parseBool(s.Value)
+		v, err := units.ParseBool(cmp.Or(s.Value, "true"))
+		if err != nil {
+			return errors.New("must be true or false")
+		}
 		set(o, v != s.negated())
-		return err
+		return nil
 	}
 }
 

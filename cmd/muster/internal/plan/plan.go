@@ -190,11 +190,8 @@ func describePlan(ref string, p *planner.Plan, f Options) *Plan {
 	spec := p.Spec()
 	n := len(spec.Hosts)
 	d := &Plan{
-		Image: ref, Manifest: spec.Manifest, Blobs: len(spec.Blobs), Pieces: p.Pieces(), Piece: p.PieceSize(), Fanout: f.Params.Fanout,
+		Image: ref, Manifest: spec.Manifest, Blobs: len(spec.Blobs), Pieces: p.Pieces(), Piece: p.PieceSize(), Fanout: cmp.Or(f.Params.Fanout, planner.DefaultFanout),
 		FromOrigin: p.FromOrigin(), Link: float64(f.Link), OriginLink: float64(f.OriginLink), Hosts: make([]Host, n), Trees: []Tree{},
-	}
-	if d.Fanout == 0 {
-		d.Fanout = planner.DefaultFanout
 	}
 	for i, h := range spec.Hosts {
 		d.Hosts[i] = Host{Name: h.Name, Slow: h.Slow}

@@ -3,6 +3,7 @@ package plan
 import (
 	"fmt"
 	"io"
+	"strings"
 	"text/tabwriter"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
@@ -32,25 +33,19 @@ func (d *Plan) Print(w io.Writer) {
 		len(d.Trees), d.Fanout, d.Hops, d.Peers, d.Uneven)
 	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
 	fmt.Fprintln(tw, "HOST\tFROM REGISTRY\tREQUESTS\tSENDS\tPEERS\tINDEXES")
-	for i, h := range d.Hosts {
-		if i == manyHosts {
-			break
-		}
+	for _, h := range d.Hosts[:min(len(d.Hosts), manyHosts)] {
 		fetches := "-"
 		if h.Seed {
 			fetches = units.Bytes(h.Fetches)
 		}
-		note := ""
+		var notes []string
 		if h.Slow {
-			note = "does not forward"
+			notes = append(notes, "does not forward")
 		}
-		for k, x := range h.Indexes {
-			if k > 0 || note != "" {
-				note += ", "
-			}
-			note += units.Digest(x)
+		for _, x := range h.Indexes {
+			notes = append(notes, units.Digest(x))
 		}
-		fmt.Fprintf(tw, "%s\t%s\t%d\t%s\t%d\t%s\n", h.Name, fetches, h.Requests, units.Bytes(h.Sends), h.Peers, note)
+		fmt.Fprintf(tw, "%s\t%s\t%d\t%s\t%d\t%s\n", h.Name, fetches, h.Requests, units.Bytes(h.Sends), h.Peers, strings.Join(notes, ", "))
 	}
 	_ = tw.Flush()
 	if more := len(d.Hosts) - manyHosts; more > 0 {

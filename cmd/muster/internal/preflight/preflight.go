@@ -361,7 +361,7 @@ func (o Options) space(p *Result, img origin.Image) {
 		}
 	}
 	var fs unix.Statfs_t
-	if unix.Statfs(existing(dir), &fs) == nil {
+	if unix.Statfs(config.NearestExisting(dir), &fs) == nil {
 		p.Free = int64(fs.Bavail) * fs.Bsize
 	}
 	switch {
@@ -375,15 +375,4 @@ func (o Options) space(p *Result, img origin.Image) {
 	} else if p.Quota > 0 && !p.Here && used+p.Needed > p.Quota {
 		p.add(levelNote, "other images will be evicted from the store (%s of %s used)", units.Bytes(used), units.Bytes(p.Quota))
 	}
-}
-
-// existing is dir or the nearest directory above it that exists.
-func existing(dir string) string {
-	for dir != "/" && dir != "." {
-		if _, err := os.Stat(dir); err == nil {
-			break
-		}
-		dir = filepath.Dir(dir)
-	}
-	return dir
 }

@@ -6,6 +6,8 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/synthetic"
 )
 
 // Content compresses as programs do, is the same each time, and has the size that was asked for.
@@ -18,16 +20,17 @@ func TestStudyLayer(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer f.Close()
-		l, err := writeStudyLayer(f, studySeed(img, 0), img.Bytes)
-		if err != nil {
+		l := synthetic.NewLayer(f, gzip.BestSpeed)
+		fillStudyLayer(l, studySeed(img, 0), img.Bytes)
+		if err := l.Close(); err != nil {
 			t.Fatal(err)
 		}
-		if ref != "" && ref != string(l.ref.Digest) {
+		if ref != "" && ref != string(l.Packed.Digest()) {
 			t.Error("another layer of the same parameters")
 		}
-		ref = string(l.ref.Digest)
-		if got := float64(l.unpacked) / float64(l.ref.Size); got < 1.7 || got > 4 || l.ref.Size < img.Bytes || l.ref.Size > img.Bytes*5/4 {
-			t.Errorf("%d bytes, which inflate to %.2f times as many", l.ref.Size, got)
+		ref = string(l.Packed.Digest())
+		if got := float64(l.Unpacked.Size) / float64(l.Packed.Size); got < 1.7 || got > 4 || l.Packed.Size < img.Bytes || l.Packed.Size > img.Bytes*5/4 {
+			t.Errorf("%d bytes, which inflate to %.2f times as many", l.Packed.Size, got)
 		}
 		if _, err := f.Seek(0, io.SeekStart); err != nil {
 			t.Fatal(err)
@@ -36,7 +39,7 @@ func TestStudyLayer(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if n, err := io.Copy(io.Discard, z); err != nil || n != l.unpacked {
+		if n, err := io.Copy(io.Discard, z); err != nil || n != l.Unpacked.Size {
 			t.Errorf("inflates to %d bytes, %v", n, err)
 		}
 	}

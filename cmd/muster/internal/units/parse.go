@@ -114,6 +114,17 @@ func ParseShare(text string) (float64, error) {
 	return scaled(text, number, map[string]float64{"": 1, "%": 0.01}[unit], "a share: write it like 0.13 or 13%")
 }
 
+// ParseBool reads true, yes, on or 1, and their opposites. Empty is false.
+func ParseBool(text string) (bool, error) {
+	switch strings.ToLower(text) {
+	case "true", "t", "yes", "y", "on", "1":
+		return true, nil
+	case "false", "f", "no", "n", "off", "0", "":
+		return false, nil
+	}
+	return false, fmt.Errorf("%.40q is neither true nor false", text)
+}
+
 func timeUnit(name string) time.Duration {
 	switch name {
 	case "ns":

@@ -98,18 +98,6 @@ type fileRow struct {
 
 var typeNames = [...]string{"reg", "dir", "symlink", "hardlink", "char", "block", "fifo"}
 
-func fileRows(z *ztoc.Ztoc) ([]fileRow, error) {
-	entries, err := z.Entries()
-	if err != nil {
-		return nil, err
-	}
-	rows := make([]fileRow, len(entries))
-	for i, e := range entries {
-		rows[i] = fileRow{e.Name, typeNames[e.Type], fmt.Sprintf("%04o", e.Mode&0o7777), fmt.Sprintf("%d:%d", e.UID, e.GID), e.Size, e.Offset, e.Linkname}
-	}
-	return rows, nil
-}
-
 // A Listing is a summary with, optionally, all spans and files.
 type Listing struct {
 	Summary
@@ -126,12 +114,15 @@ func List(z *ztoc.Ztoc, spans, files bool) (l Listing, err error) {
 			l.SpanList = append(l.SpanList, spanRow{i, [2]int64{s.Blob.Start, s.Blob.End}, [2]int64{s.Out.Start, s.Out.End}})
 		}
 	}
-	if files {
-		if l.FileList, err = fileRows(z); err != nil {
-			return l, err
-		}
+	if !files {
+		return l, nil
 	}
-	return l, nil
+	entries, err := z.Entries()
+	for _, e := range entries {
+		mode, owner := fmt.Sprintf("%04o", e.Mode&0o7777), fmt.Sprintf("%d:%d", e.UID, e.GID)
+		l.FileList = append(l.FileList, fileRow{e.Name, typeNames[e.Type], mode, owner, e.Size, e.Offset, e.Linkname})
+	}
+	return l, err
 }
 
 // Print writes the listing as text.
