@@ -113,3 +113,31 @@ func TestIndexNamedByTheImage(t *testing.T) {
 		t.Errorf("%+v %v", x, err)
 	}
 }
+
+// The layout is the output of 'soci convert --standalone --min-layer-size 0' (soci-snapshotter 77fb4266) for a Docker
+// image with one file.
+func TestImageFromSOCIConvert(t *testing.T) {
+	repo, err := openLayout(Reference{Layout: "testdata/soci-convert"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	img, err := repo.Resolve(t.Context(), "linux/amd64")
+	if err != nil {
+		t.Fatal(err)
+	}
+	x, reason, err := FindIndex(t.Context(), repo, img)
+	if err != nil || x.Version != 2 {
+		t.Fatalf("%+v %q %v", x, reason, err)
+	}
+	b, err := ReadBlob(t.Context(), repo, x.Ztocs[img.Layers[0].Digest], 1<<20)
+	if err != nil {
+		t.Fatal(err)
+	}
+	z, err := ztoc.DecodeSOCI(b)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if entries, err := z.Entries(); err != nil || len(entries) != 1 || entries[0].Name != "hello" || z.BlobSize != img.Layers[0].Size {
+		t.Errorf("%+v %v", entries, err)
+	}
+}
