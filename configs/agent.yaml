@@ -85,7 +85,7 @@ agent:
   # How long to wait for staging in progress after SIGTERM.
   drain: 20s
   # Concurrent registry requests per staging operation on this node, at most. Fewer are used for a nearby registry.
-  requests: 8
+  requests: 16
   # How long to keep an idle mount for the same user's next job. 0: disabled. It is unmounted earlier if memory runs
   # low.
   spare: 0s

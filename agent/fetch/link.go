@@ -114,11 +114,11 @@ func (l *Link) Transferred(bytes int64, took time.Duration) {
 	l.link.transferred(bytes, took)
 }
 
-// Distant reports whether the latency is worth hiding.
-func (l *Link) Distant() bool {
+// Near reports whether the latency has been measured, and is not worth hiding.
+func (l *Link) Near() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.link.latency() >= distantLatency
+	return l.link.responses > 0 && l.link.latency() < distantLatency
 }
 
 // RoundTrip is the bandwidth-delay product of one response in bytes, or 0 for a nearby or unmeasured origin.

@@ -96,7 +96,7 @@ func (d *download) probeBackups(r planner.Run) {
 // which shrinks the window again.
 func window(link *fetch.Link, run int64, seeds, requests int) int {
 	most := max(runsInFlight, min(requests-requests/4, maxJobRuns/seeds)) // the chain reserves a quarter for misses
-	if link.Distant() && run <= shortRun {
+	if run <= shortRun && !link.Near() {
 		return most
 	}
 	return min(most, runsInFlight+int(link.RoundTrip()/bytesPerExtraRun))

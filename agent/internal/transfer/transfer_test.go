@@ -102,6 +102,9 @@ func TestWindow(t *testing.T) {
 			t.Errorf("%s: %d requests in flight, want %d", name, got, tc.want)
 		}
 	}
+	if got := window(new(fetch.Link), 64<<10, 2, 8); got != 6 {
+		t.Errorf("short runs on an unmeasured link: %d requests in flight, want 6", got)
+	}
 }
 
 // A steadyBody delivers so many bytes per second.

@@ -124,7 +124,7 @@ func Default() Config {
 		c.Agent.RegistryNetworks = append(c.Agent.RegistryNetworks, n.String())
 	}
 	c.Agent.Drain = 20 * time.Second
-	c.Agent.Requests = 8
+	c.Agent.Requests = 16
 	c.Agent.FetchOn, c.Agent.ServeOthers = true, true
 	c.Agent.BusyCPU, c.Agent.BusyBandwidth = 1, 1e9
 	c.Hooks.Jobs = "/run/muster/jobs"
