@@ -223,16 +223,33 @@ type replay struct {
 // startReplay has the spans of the configured profile loaded.
 func (s *Server) startReplay() {
 	s.warm.Load().advise()
-	s.loadInOrder(s.cfg.Profile)
+	units := s.unitsOf(s.cfg.Profile)
+	s.fetchAhead(units)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.replay.units = units
+	s.start()
 }
 
-// Ahead has what p names loaded before readers ask for it, in its order and behind what earlier calls named: the
-// fetching of all of it starts now, inflating keeps within the budget for what nobody has read yet. It may be
-// called before Serve runs, and waits for that then; otherwise it returns at once.
+// Ahead has what p names fetched before readers ask for it, in its order and behind what earlier calls named. Only the
+// beginning of all that is inflated too, as much as the cache holds for it: a guessed order is too vague for more, and
+// spans would be evicted before they are read. It may be called before Serve runs, and waits for that then; otherwise it
+// returns at once.
 func (s *Server) Ahead(ctx context.Context, p Profile) {
-	if s.waitServing(ctx) == nil {
-		s.loadInOrder(p)
+	if s.waitServing(ctx) != nil {
+		return
 	}
+	units := s.unitsOf(p)
+	s.fetchAhead(units)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, id := range units {
+		if s.guessedBytes < s.replayBudget() && s.units[id] == nil && !s.wasRead(id) {
+			s.loadAhead(id, &s.aheadOfReplay)
+			s.guessedBytes += s.units[id].size
+		}
+	}
+	s.start()
 }
 
 // waitServing waits until Serve runs.
@@ -243,15 +260,6 @@ func (s *Server) waitServing(ctx context.Context) error {
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
-}
-
-func (s *Server) loadInOrder(p Profile) {
-	units := s.unitsOf(p)
-	s.fetchAhead(units)
-	s.mu.Lock()
-	s.replay.units = append(s.replay.units, units...)
-	s.start()
-	s.mu.Unlock()
 }
 
 // sliver is what a profile may have beyond the warm file without a span being loaded ahead for it: recording rounds to

@@ -135,7 +135,8 @@ type cache struct {
 	replay  replay
 	closed  bool
 
-	profiled map[unitID]bool // spans of Config.Profile
+	profiled     map[unitID]bool // spans of Config.Profile
+	guessedBytes int64           // inflated for Ahead so far
 
 	// Bytes of units loaded or being loaded ahead and not read yet, by the reason.
 	aheadOfStreams, aheadOfReplay, aheadOfMisses int64

@@ -259,6 +259,23 @@ func TestNothingIsInflatedBeyondTheProfile(t *testing.T) {
 	}
 }
 
+// A guess is inflated only as far as the cache can keep it until it is read.
+func TestGuessIsInflatedOnlyAtItsBeginning(t *testing.T) {
+	img := build(t, testSpan, true, []member{file("big", text(1, 16<<20)), file("other", text(2, 8<<20))})
+	m := mount(t, img, "", func(c *lazyfs.Config) { c.Memory = 4 << 20 })
+	m.server.Ahead(t.Context(), lazyfs.Profile{Ranges: []lazyfs.ProfileRange{{End: 16 << 20}}})
+	waitFor(t, "the beginning", func() bool { return m.server.Stats().InflatedBytes > 1<<20 })
+	if got, err := os.ReadFile(m.path("other")); err != nil || !bytes.Equal(got, img.files["other"]) { // evicts it
+		t.Errorf("%d bytes, %v", len(got), err)
+	}
+	late := img.spansOf(t, "big", 2<<20, 13<<20)
+	for _, r := range m.blobs.asked() {
+		if slices.Contains(late, r.r) {
+			t.Errorf("loaded %v", r)
+		}
+	}
+}
+
 func TestWarmFile(t *testing.T) {
 	img := profiled(t)
 	path := filepath.Join(t.TempDir(), "warm")
