@@ -5,11 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/mounts"
 	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -23,8 +25,15 @@ func (a *Agent) serveContainerd(s *control.Server) (closes func()) {
 	if os.Geteuid() != 0 {
 		return func() {}
 	}
+	pins, err := loadPins(a.o.Store)
+	if err != nil {
+		a.log.Warn("some of containerd's images will need their registry to be mounted again", "cause", err)
+	}
+	images := containerdImages{a, pins}
+	a.mirror.Secrets.Renewed = images.renew // before the mirror listens
 	sn, err := snapshotter.New(a.ctx, snapshotter.Options{
-		Dir: filepath.Join(a.o.Store.Dir(), "state", "containerd"), Images: containerdImages{a}, Trees: a.o.Trees, RequireLazy: a.o.RequireLazy, Log: a.o.Log,
+		Dir: filepath.Join(a.o.Store.Dir(), "state", "containerd"), Images: images,
+		Trees: a.o.Trees, RequireLazy: a.o.RequireLazy, Log: a.o.Log,
 	})
 	if err != nil {
 		a.log.Warn("containerd finds no snapshotter here", "cause", err)
@@ -35,7 +44,10 @@ func (a *Agent) serveContainerd(s *control.Server) (closes func()) {
 }
 
 // containerdImages mounts images for the snapshotter.
-type containerdImages struct{ a *Agent }
+type containerdImages struct {
+	a    *Agent
+	pins *containerdPins
+}
 
 var _ snapshotter.Images = containerdImages{}
 
@@ -70,6 +82,9 @@ func (c containerdImages) Stage(ctx context.Context, image string, lazy bool) (g
 		_, err = j.loadImage(ctx)
 	} else if errors.Is(err, snapshotter.ErrNoMount) {
 		err = nil // Mount will say so
+	}
+	if err == nil {
+		err = c.pins.add(image, *j.image.Load(), false)
 	}
 	if err != nil {
 		return got, err
@@ -108,7 +123,9 @@ func (c containerdImages) Layers(ctx context.Context, image string) (layers []sn
 	go func() { // whoever waits for a byte waits for the stage
 		s, err := j.until(reading, control.HostState.Done)
 		if s.Phase == control.PhaseFailed {
-			err = &control.Error{Text: s.Error, Code: s.Code}
+			if err = (&control.Error{Text: s.Error, Code: s.Code}); s.Code == control.CodeNotFound || s.Code == control.CodeUnauthorized {
+				err = fmt.Errorf("%w: %w", snapshotter.ErrUnavailable, err)
+			}
 		}
 		if err != nil {
 			cancel(err)
@@ -122,6 +139,10 @@ func (c containerdImages) Layers(ctx context.Context, image string) (layers []sn
 	}()
 
 	img, err := j.loadImage(reading)
+	if err != nil && j.resolution.Plan() == nil { // the job has failed, and its state says how
+		<-reading.Done()
+		err = context.Cause(reading)
+	}
 	if err != nil {
 		return nil, nil, err
 	}
@@ -142,12 +163,49 @@ func (c containerdImages) Mount(ctx context.Context, t snapshotter.Tree) (string
 	if err != nil {
 		return "", err
 	}
+	if img := j.image.Load(); img != nil && t.Layers == 0 {
+		if err := c.pins.add(t.Image, *img, true); err != nil {
+			c.a.log.Warn("an image of containerd's will need its registry to be mounted again", "image", t.Image, "cause", err)
+		}
+	}
 	return j.mount.Dir(), nil
 }
 
 func (c containerdImages) order(t snapshotter.Tree) resolve.Request {
-	return resolve.Request{
+	q := resolve.Request{
 		Job: resolve.ContainerdJob, Image: t.Image, Layers: t.Layers, Hosts: []peer.Host{c.a.node.Self()}, Ready: control.Mounted,
+		Secret: c.a.mirror.Secrets.Of(t.Image), Pulled: c.pins.restore(t.Image),
+	}
+	for _, j := range c.jobs(t.Image) {
+		if q.Secret == nil { // the mirror has forgotten it
+			q.Secret = j.request().Secret
+		}
+	}
+	return q
+}
+
+func (c containerdImages) jobs(image string) []*job {
+	return slices.DeleteFunc(c.a.jobsOf(resolve.ContainerdJob, 0), func(j *job) bool { return j.request().Image != image })
+}
+
+// renew gives an incomplete image the credentials of a newer pull, and resumes its download. Its own may have expired,
+// or were lost in a restart. The snapshotter does not hear of that pull, because containerd has the layers.
+func (c containerdImages) renew() {
+	for _, j := range c.a.jobsOf(resolve.ContainerdJob, 0) {
+		s, q := j.progress.State(), j.request()
+		secret := c.a.mirror.Secrets.Of(q.Image)
+		if s.Ready == control.Complete || secret == nil || maps.Equal(secret, q.Secret) {
+			continue
+		}
+		j.mu.Lock()
+		j.req.Secret = secret
+		j.mu.Unlock()
+		if s.Mount != "" && await.Closed(j.finished) {
+			q.Ready, q.Secret, q.Pulled = control.Complete, secret, c.pins.restore(q.Image)
+			if _, err := c.a.begin(q); err != nil {
+				c.a.log.Warn("cannot resume the download of an image", "image", q.Image, "cause", err)
+			}
+		}
 	}
 }
 
@@ -162,7 +220,8 @@ func (c containerdImages) stage(ctx context.Context, t snapshotter.Tree, lazy, s
 			return nil, err
 		}
 		s, err := j.until(ctx, func(s control.HostState) bool {
-			return s.Done() || soon && (s.Phase == "fetch" && j.session.Plan.NotLazy != "" ||
+			mounted := s.Ready != "" && s.Mount != "" // another request may be waiting for the whole image
+			return s.Done() || mounted || soon && (s.Phase == "fetch" && j.session.Plan.NotLazy != "" ||
 				slices.ContainsFunc(s.Phases, func(p control.Phase) bool { return p.Name == control.PointIndexed }))
 		})
 		if err != nil {
@@ -190,16 +249,15 @@ func (c containerdImages) stage(ctx context.Context, t snapshotter.Tree, lazy, s
 }
 
 func (c containerdImages) End(image string) error {
-	var err error
-	for _, j := range c.a.jobsOf(resolve.ContainerdJob, 0) {
-		if j.request().Image == image {
-			err = errors.Join(err, c.a.end(j))
-		}
+	err := c.pins.remove(image)
+	for _, j := range c.jobs(image) {
+		err = errors.Join(err, c.a.end(j))
 	}
 	return err
 }
 
-func (c containerdImages) Staged() (images []string) {
+func (c containerdImages) Staged() []string {
+	images := c.pins.names()
 	for _, j := range c.a.jobsOf(resolve.ContainerdJob, 0) {
 		images = append(images, j.request().Image)
 	}

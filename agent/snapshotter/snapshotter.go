@@ -14,6 +14,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	diffapi "github.com/containerd/containerd/api/services/diff/v1"
 	snapshotsapi "github.com/containerd/containerd/api/services/snapshots/v1"
 	"github.com/containerd/containerd/v2/contrib/snapshotservice"
 	"github.com/containerd/containerd/v2/core/mount"
@@ -161,6 +162,7 @@ func (s *Snapshotter) Close() error {
 // Register has containerd's calls answered by s.
 func (s *Snapshotter) Register(on grpc.ServiceRegistrar) {
 	snapshotsapi.RegisterSnapshotsServer(on, snapshotservice.FromSnapshotter(s))
+	diffapi.RegisterDiffServer(on, exporter{images: s.o.Images})
 }
 
 // Cleanup removes directories that belong to no snapshot.

@@ -23,6 +23,9 @@ import (
 // ErrNoMount says that an image is here, or on its way, but cannot be mounted: its bytes have to be unpacked.
 var ErrNoMount = errors.New("the image cannot be mounted")
 
+// ErrUnavailable says that some bytes of an image are not here, and that its registry no longer gives them out.
+var ErrUnavailable = errors.New("the image is incomplete, and cannot be completed")
+
 // A Layer is one of an image that is unpacked.
 type Layer struct {
 	DiffID string

@@ -43,7 +43,9 @@ func (s *Source) Manifest(ctx context.Context, r mirror.Request, ref string) (do
 	d, _ := ztoc.ParseDigest(ref)
 	doc, ok := s.publicManifest(d)
 	if !ok {
-		doc, err = s.sharedFetch(ctx, r, ref)
+		if doc, err = s.sharedFetch(ctx, r, ref); err == nil {
+			s.Secrets.record(r, doc)
+		}
 	}
 	if err == nil {
 		s.recordImage(r, doc)

@@ -44,6 +44,8 @@ type Options struct {
 // A Source implements mirror.Source.
 type Source struct {
 	Options
+	Secrets Secrets
+
 	ctx        context.Context
 	background await.Group
 	client     *ranges.Client

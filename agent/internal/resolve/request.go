@@ -36,6 +36,9 @@ type Request struct {
 	Try string `json:"try,omitempty"`
 	// Announced marks advance notice from the scheduler: nobody is waiting yet.
 	Announced bool `json:"announced,omitempty"`
+	// Pulled marks an image that containerd has mounted on this node before. Like any image that containerd has, it needs
+	// neither the registry nor another access check. Its spec is not signed, so it gains no access to peers.
+	Pulled bool `json:"pulled,omitempty"`
 	// Secret maps registry hosts to "user:password". It travels between agents over TLS and is never stored.
 	Secret map[string]string `json:"secret,omitempty"`
 }
@@ -81,7 +84,7 @@ func (q Request) host(node string) peer.Host {
 func (q Request) FromContainerd() bool { return q.UID == 0 && q.Job == ContainerdJob }
 
 // Privileged reports whether the request is for root, who can read the cache anyway. containerd acts for other users.
-func (q Request) Privileged() bool { return q.UID == 0 && !q.FromContainerd() }
+func (q Request) Privileged() bool { return q.UID == 0 && (!q.FromContainerd() || q.Pulled) }
 
 // RequestOf returns as much of the request as a spec reveals.
 func RequestOf(spec *planner.JobSpec) Request {

@@ -102,9 +102,9 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 	search := r.search(q)
 	o.Repo = &cachingRepository{Repository: repo, r: r, search: search, registry: registry, needIndex: q.Lazy}
 	o.PeerIndexes = search.Indexes
-	o.Platform, o.Layers, o.RequireLazy, o.AskAlways = q.Platform, q.Layers, q.Lazy, !accepted
+	o.Platform, o.Layers, o.RequireLazy, o.AskAlways = q.Platform, q.Layers, q.Lazy, !accepted && !q.Pulled
 	found, err := image.Survey(ctx, o)
-	if err == nil && !accepted {
+	if err == nil && !accepted && !q.Pulled {
 		accepted, err = r.authorize(q, ref, found)
 	}
 	if err != nil {

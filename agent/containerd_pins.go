@@ -1,0 +1,148 @@
+package agent
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/statefile"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+const (
+	pinPrefix = "containerd-"
+	// pinnedShare is the part of store.quota, in percent, that containerd's images may take. Indexes and jobs need the rest.
+	pinnedShare = 80
+)
+
+// A pinRecord is what it takes, with the cached layers, to mount one of containerd's images without its registry.
+type pinRecord struct {
+	statefile.Header
+	Name     string `json:"name"`     // name@digest
+	Resolved []byte `json:"resolved"` // see image.EncodeImage
+	// Mounted says that the image has passed the access check and was mounted.
+	Mounted bool `json:"mounted"`
+
+	image origin.Image
+}
+
+// containerdPins keeps the images that containerd has from being evicted. containerd believes that it has their bytes,
+// so nobody would pull them again, and by then the registry or the credentials may be gone.
+type containerdPins struct {
+	store *store.Store
+
+	mu     sync.Mutex
+	byName map[string]pinRecord
+}
+
+// loadPins reads the records, and removes the pins that have none.
+func loadPins(st *store.Store) (*containerdPins, error) {
+	p := &containerdPins{store: st, byName: map[string]pinRecord{}}
+	files, errs := filepath.Glob(p.path("*"))
+	for _, file := range files {
+		var r pinRecord
+		err := statefile.Read(file, &r)
+		if err == nil {
+			r.image, err = decodePinned(r)
+		}
+		if err != nil {
+			errs = errors.Join(errs, fmt.Errorf("%s: %w", file, err))
+			continue
+		}
+		p.byName[r.Name] = r
+	}
+	pins, err := st.Pins()
+	for _, pin := range pins {
+		if strings.HasPrefix(pin.Key, pinPrefix) && !slices.Contains(files, p.path(pin.Key)) {
+			errs = errors.Join(errs, st.Unpin(pin.Key))
+		}
+	}
+	return p, errors.Join(errs, err)
+}
+
+func decodePinned(r pinRecord) (origin.Image, error) {
+	ref, err := origin.ParseReference(r.Name)
+	if err != nil {
+		return origin.Image{}, err
+	}
+	return image.DecodeImage(r.Resolved, ref, "")
+}
+
+func pinKey(name string) string { return pinPrefix + store.Key(name)[:32] }
+
+func (p *containerdPins) path(key string) string {
+	return filepath.Join(p.store.Dir(), "state", "containerd", "images", key+".json")
+}
+
+// add pins an image. One that is not mounted yet is refused if there is no room, and containerd then unpacks it itself.
+func (p *containerdPins) add(name string, img origin.Image, mounted bool) (err error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if old, ok := p.byName[name]; ok && (old.Mounted || !mounted) {
+		return nil
+	}
+	if size, room := p.sizeWith(img), p.store.Quota()/100*pinnedShare; size > room && !mounted {
+		return fmt.Errorf("with it, containerd's images would take %d bytes of the cache, and may take %d: %w; "+
+			"raise store.quota or remove images", size, room, store.ErrNoSpace)
+	}
+	r := pinRecord{Name: name, Mounted: mounted, image: img}
+	r.Version = statefile.Version
+	if r.Resolved, err = image.EncodeImage(img); err != nil {
+		return err
+	}
+	var layers []ztoc.Digest
+	for _, l := range img.Layers {
+		layers = append(layers, l.Digest)
+	}
+	if err = p.store.Pin(pinKey(name), layers); err == nil {
+		p.byName[name] = r
+		err = statefile.Write(p.path(pinKey(name)), r)
+	}
+	return err
+}
+
+// sizeWith returns the bytes of all pinned layers and those of img. The caller holds p.mu.
+func (p *containerdPins) sizeWith(img origin.Image) (size int64) {
+	layers, seen := slices.Clone(img.Layers), map[ztoc.Digest]bool{}
+	for _, r := range p.byName {
+		layers = append(layers, r.image.Layers...)
+	}
+	for _, l := range layers {
+		if !seen[l.Digest] {
+			seen[l.Digest], size = true, size+l.Size
+		}
+	}
+	return size
+}
+
+// restore reports whether an image was mounted before, and then puts its manifest back into the cache.
+func (p *containerdPins) restore(name string) bool {
+	p.mu.Lock()
+	r := p.byName[name]
+	p.mu.Unlock()
+	if r.Mounted {
+		image.Keep(p.store, r.image, "")
+	}
+	return r.Mounted
+}
+
+func (p *containerdPins) remove(name string) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	delete(p.byName, name)
+	statefile.Remove[pinRecord](p.path(pinKey(name)))
+	return p.store.Unpin(pinKey(name))
+}
+
+func (p *containerdPins) names() []string {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return slices.Collect(maps.Keys(p.byName))
+}
