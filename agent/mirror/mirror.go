@@ -79,6 +79,10 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		refuse(w, http.StatusNotFound, "UNSUPPORTED", "no such endpoint")
 		return
 	}
+	if p.name == ProbeRepository {
+		probe(w, r)
+		return
+	}
 	q, ok := whom(p.name, r.URL.Query(), h.Registry)
 	if !ok {
 		refuse(w, http.StatusNotFound, "NAME_INVALID", "not the name of a repository and its registry")
@@ -107,6 +111,21 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case kindTags:
 		h.tags(w, r, q, p.name)
 	}
+}
+
+// A pull from ProbeRepository tests whether a containerd uses the mirror: it then fails with ProbeStatus, which no
+// registry sends. The mirror answers by itself.
+const (
+	ProbeRepository = "muster-mirror-probe"
+	ProbeStatus     = http.StatusTeapot
+)
+
+func probe(w http.ResponseWriter, r *http.Request) {
+	status := http.StatusNotFound
+	if r.URL.Query().Has("ns") { // containerd sends it only to mirrors
+		status = ProbeStatus
+	}
+	refuse(w, status, "NAME_UNKNOWN", "this name only tests the mirror")
 }
 
 func (h *Handler) manifest(w http.ResponseWriter, r *http.Request, q Request, reference string) {

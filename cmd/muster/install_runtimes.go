@@ -20,7 +20,7 @@ Files are edited in place, with a backup (FILE.before-muster-TIME). While the ag
 fall back to the registry.`,
 	}
 	change := a.changesFiles(c, func(ctx context.Context, change *install.Change) error {
-		r.Mirror, r.Socket = a.cfg.Mirror.Listen, a.cfg.Agent.Socket
+		r.Mirror, r.Socket, r.Store = a.cfg.Mirror.Listen, a.cfg.Agent.Socket, a.cfg.Store.Dir
 		if r.Mirror == "" && !change.Undo {
 			return usagef("mirror.listen is not set: add 'mirror: {listen: 127.0.0.1:746}' to %s and restart the agent", DefaultConfigFile)
 		}
@@ -32,12 +32,39 @@ fall back to the registry.`,
 }
 
 func (a *app) installContainerd() *cobra.Command {
+	var check bool
 	c, r := a.installRuntime("containerd", "make containerd and Kubernetes pull through this node's agent",
 		`Adds the agent's mirror to the default hosts.toml and to that of each registry. Registers their directory and the
-agent's snapshotter in containerd's configuration.`, install.ContainerdConfig, install.Runtime.Containerd)
-	c.Flags().BoolVar(&r.MirrorsOnly, "mirrors-only", false, "edit only hosts.toml, which needs no restart")
-	c.Flags().BoolVar(&r.Snapshotter, "snapshotter", false, "also mount Kubernetes images lazily; pods then need the agent to start")
-	c.Flags().BoolVar(&r.Restart, "restart", false, "restart containerd if its configuration changed; containers keep running")
+agent's snapshotter in containerd's configuration.
+
+With --snapshotter, pods start before their images are downloaded, and the images that containerd already has stay
+usable. No container can then be started or deleted while the agent is down; running ones continue.
+
+--undo first unpacks the lazily pulled images in the previous snapshotter. Containers that use muster's keep running,
+and need the agent until they are deleted: run --undo again then, or use --wait.`,
+		install.ContainerdConfig, func(r install.Runtime, ctx context.Context, change *install.Change) error {
+			switch {
+			case r.Wait != 0 && !change.Undo:
+				return usagef("--wait needs --undo")
+			case !check:
+				return r.Containerd(ctx, change)
+			}
+			err := r.ContainerdCheck()(ctx)
+			if err == nil {
+				change.Note("the running containerd uses muster")
+			}
+			return err
+		})
+	f := c.Flags()
+	f.BoolVar(&r.MirrorsOnly, "mirrors-only", false, "edit only hosts.toml, which needs no restart")
+	f.BoolVar(&r.Snapshotter, "snapshotter", false, "also mount Kubernetes images lazily; pods then need the agent to start")
+	f.BoolVar(&r.Restart, "restart", false, "restart containerd if it needs the change; containers keep running")
+	f.BoolVar(&check, "check", false, "change nothing; fail unless the running containerd uses the mirror (and, with --snapshotter, that)")
+	f.DurationVar(&r.Wait, "wait", 0, "with --undo: how long to wait for the containers that use the snapshotter to be deleted")
+	f.StringVar(&r.Address, "address", "", "containerd's socket (default: from its configuration)")
+	f.StringVar(&r.Unit, "unit", "containerd", "containerd's systemd unit")
+	c.MarkFlagsMutuallyExclusive("check", "undo")
+	c.MarkFlagsMutuallyExclusive("check", "restart")
 	return c
 }
 

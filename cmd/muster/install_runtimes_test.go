@@ -14,8 +14,9 @@ import (
 func TestInstallRuntimes(t *testing.T) {
 	dir := t.TempDir()
 	certs := filepath.Join(dir, "certs.d")
+	const config = "version = 2\nroot = %q\n[grpc]\naddress = %q\n[plugins.\"io.containerd.grpc.v1.cri\".registry]\n  config_path = %q"
 	for name, text := range map[string]string{
-		"containerd/config.toml":        fmt.Sprintf("version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry]\n  config_path = %q", certs),
+		"containerd/config.toml":        fmt.Sprintf(config, dir+"/root", dir+"/sock", certs),
 		"certs.d/ghcr.io/hosts.toml":    "server = \"https://ghcr.io\"\n[host.\"https://site\"]\n",
 		"docker/daemon.json":            "{\n  \"data-root\": \"/x\"\n}\n",
 		"containers/registries.conf":    "unqualified-search-registries = [\"docker.io\"]\n",
@@ -33,7 +34,9 @@ func TestInstallRuntimes(t *testing.T) {
 	files := func() map[string]string {
 		all := map[string]string{}
 		err := filepath.Walk(dir, func(path string, st os.FileInfo, err error) error {
-			if err == nil && !st.IsDir() {
+			if err == nil && st.Mode().Type() == os.ModeSymlink {
+				all[path], err = os.Readlink(path)
+			} else if err == nil && !st.IsDir() {
 				var b []byte
 				b, err = os.ReadFile(path)
 				all[path] = fmt.Sprint(st.Mode(), " ", string(b))
@@ -48,7 +51,7 @@ func TestInstallRuntimes(t *testing.T) {
 	install := func(args ...string) string {
 		t.Helper()
 		cmd := exec.Command(os.Args[0], append([]string{"install"}, args...)...)
-		cmd.Env = append(os.Environ(), mainEnv+"=1", "MUSTER_MIRROR_LISTEN=127.0.0.1:746")
+		cmd.Env = append(os.Environ(), mainEnv+"=1", "MUSTER_MIRROR_LISTEN=127.0.0.1:746", "MUSTER_STORE_DIR="+dir+"/store")
 		out, err := cmd.CombinedOutput()
 		if err != nil {
 			t.Fatalf("install %q: %v\n%s", args, err, out)

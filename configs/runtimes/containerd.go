@@ -1,21 +1,12 @@
 package runtimes
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
+	"path/filepath"
+	"slices"
 	"strings"
-)
-
-// Tables of containerd's configuration, by its version. Version 3 came with containerd 2 and splits what was one table.
-var (
-	registry = map[int64][]string{
-		2: {"plugins", "io.containerd.grpc.v1.cri", "registry"},
-		3: {"plugins", "io.containerd.cri.v1.images", "registry"},
-	}
-	images = map[int64][]string{
-		2: {"plugins", "io.containerd.grpc.v1.cri", "containerd"},
-		3: {"plugins", "io.containerd.cri.v1.images"},
-	}
 )
 
 // SnapshotterName is how containerd names muster's snapshotter.
@@ -24,79 +15,85 @@ const SnapshotterName = "muster"
 // CertsDir is where containerd looks for hosts.toml when nothing says otherwise.
 const CertsDir = "/etc/containerd/certs.d"
 
+var proxyTable = []string{"proxy_plugins", SnapshotterName}
+
 // A Containerd is what is to be in containerd's configuration.
 type Containerd struct {
-	Version     int64  // of a configuration that does not exist yet: 2, or 3 for containerd 2
+	Version     int64  // of a configuration that does not exist yet: 2 for containerd 1, 3 for containerd 2, 0 if unknown
 	Socket      string // of the agent
 	Snapshotter bool   // the CRI's images are mounted by muster
-}
-
-// version is that of a configuration.
-func (c Containerd) version(text string) (int64, error) {
-	if strings.TrimSpace(text) == "" {
-		if c.Version == 0 {
-			return 0, errors.New("there is no configuration, and no containerd to ask which version it reads: 'containerd config default' writes one")
-		}
-		return c.Version, nil
-	}
-	m, err := parse(text)
-	if err != nil {
-		return 0, err
-	}
-	v, _ := m["version"].(int64)
-	if registry[v] == nil {
-		return v, fmt.Errorf("configuration version %d, muster knows 2 and 3: 'containerd config migrate' writes a newer one", v)
-	}
-	return v, nil
+	Root        string // the snapshotter's directory, whose file system kubelet watches
+	ConfigPath  string // for a configuration that has no config_path; empty: CertsDir
+	ProxyOnly   bool   // register the snapshotter and leave the CRI alone
 }
 
 // Set is containerd's config.toml with what muster needs, and certs is the directory of hosts.toml files that it names then.
 func (c Containerd) Set(text string) (changed, certs string, notes []string, err error) {
-	text = Undo(text)
-	v, err := c.version(text)
+	texts, notes, err := c.SetAll([]string{text})
 	if err != nil {
-		return text, "", nil, err
+		return Undo(text), "", nil, err
 	}
-	certs, named := Certs(text)
-	settings := []Setting{{[]string{"proxy_plugins", SnapshotterName}, "type", "snapshot"}, {[]string{"proxy_plugins", SnapshotterName}, "address", c.Socket}}
-	if !named {
-		old := ""
-		for _, key := range []string{"mirrors", "configs"} {
-			if m, _ := Get(text, registry[v], key).(map[string]any); len(m) > 0 {
-				old = key
-			}
-		}
-		if old != "" {
-			notes = append(notes, fmt.Sprintf("registry.%s is in use, which containerd does not take together with config_path: move it to %s/HOST/hosts.toml, then run this again; until then Kubernetes does not pull through muster", old, certs))
-		} else {
-			settings = append(settings, Setting{registry[v], "config_path", certs})
-		}
-	}
-	if c.Snapshotter {
-		settings = append(settings, Setting{images[v], "snapshotter", SnapshotterName}, Setting{images[v], "disable_snapshot_annotations", false})
-		if v == 3 { // containerd 2 can pull by its transfer service, which asks the snapshotter's own entry
-			settings = append(settings, Setting{[]string{"proxy_plugins", SnapshotterName, "exports"}, "enable_remote_snapshot_annotations", "true"})
-		}
-	}
-	if text == "" {
-		changed = block("", fmt.Sprintf("version = %d\n", v))
-	} else {
-		changed = text
-	}
-	changed, err = Set(changed, settings)
-	if err != nil {
-		return text, "", nil, err
-	}
-	return changed, certs, notes, nil
+	certs, _ = Certs(texts[0])
+	return texts[0], certs, notes, nil
 }
 
-// Certs is the directory of hosts.toml files that a config.toml names, or the usual one when it names none.
-func Certs(text string) (dir string, named bool) {
-	for _, v := range []int64{2, 3} {
-		list, _ := Get(text, registry[v], "config_path").(string)
-		if first, _, _ := strings.Cut(list, ":"); first != "" { // containerd 2 takes a list
-			return first, true
+// SetAll is Set for config.toml and the files that it imports, in the order in which containerd loads them.
+func (c Containerd) SetAll(texts []string) (changed, notes []string, err error) {
+	for _, text := range texts {
+		changed = append(changed, Undo(text))
+	}
+	if strings.TrimSpace(changed[0]) == "" {
+		if c.Version == 0 {
+			return nil, nil, errors.New("there is no configuration, and no containerd to ask which version it reads: " +
+				"'containerd config default' writes one")
 		}
+		changed[0] += block(changed[0], fmt.Sprintf("version = %d\n", c.Version))
+	}
+	config, err := c.Read(changed)
+	if err != nil {
+		return nil, nil, err
+	}
+	proxy := []Setting{{proxyTable, "type", "snapshot"}, {proxyTable, "address", c.Socket}}
+	exports := slices.Concat(proxyTable, []string{"exports"}) // containerd 1.6 ignores them
+	if c.Root != "" {
+		proxy = append(proxy, Setting{exports, "root", c.Root})
+	}
+	proxy = append(proxy, Setting{exports, "enable_remote_snapshot_annotations", "true"}) // for the transfer service
+	at := config.last(func(f file) bool { return Get(f.text, proxyTable[:1], SnapshotterName) != nil })
+	if changed[at], err = Set(changed[at], proxy); err != nil || c.ProxyOnly {
+		return changed, nil, err
+	}
+
+	at = config.criFile()
+	cri, notes := c.criSettings(config, config.files[at].layout)
+	changed[at], err = Set(changed[at], cri)
+	return changed, notes, err
+}
+
+func (c Containerd) criSettings(config Config, l layout) (settings []Setting, notes []string) {
+	dirs := config.CertsDirs()
+	if old := config.legacyRegistry(); dirs == nil && old != "" {
+		notes = append(notes, fmt.Sprintf("registry.%s is in use, which containerd does not take together with config_path: "+
+			"move it to %s/HOST/hosts.toml, then run this again; until then Kubernetes does not pull through muster", old, CertsDir))
+	} else if dirs == nil {
+		path := cmp.Or(c.ConfigPath, CertsDir)
+		settings, dirs = append(settings, Setting{l.registry, "config_path", path}), filepath.SplitList(path)
+	}
+	if c.Snapshotter {
+		settings = append(settings, Setting{l.images, "snapshotter", SnapshotterName})
+	}
+	// The transfer service of containerd 2 takes a list of directories for one path. This key makes the CRI pull
+	// without that service, and unlike use_local_image_pull it exists in every configuration version.
+	if c.Snapshotter || len(dirs) > 1 && config.merges {
+		settings = append(settings, Setting{l.images, "disable_snapshot_annotations", false})
+	}
+	return settings, notes
+}
+
+// Certs is the first directory of hosts.toml files that a config.toml names, or the usual one when it names none.
+func Certs(text string) (dir string, named bool) {
+	if config, err := (Containerd{}).Read([]string{text}); err == nil && config.CertsDirs() != nil {
+		return config.CertsDirs()[0], true
 	}
 	return CertsDir, false
 }
@@ -108,59 +105,36 @@ type Finding struct {
 }
 
 // Findings are what a containerd's config.toml says about its use of muster.
-func Findings(text string) (list []Finding) {
-	m, err := parse(text)
+func Findings(text string) []Finding {
+	config, err := Containerd{}.Read([]string{text})
 	if err != nil {
-		return []Finding{{Text: "config.toml cannot be read: " + err.Error(), Remedy: "correct it: containerd does not start with it"}}
+		return []Finding{{Text: "config.toml cannot be read: " + err.Error(), Remedy: "correct it"}}
 	}
-	v, _ := m["version"].(int64)
-	if registry[v] == nil {
-		return []Finding{{Text: fmt.Sprintf("config.toml has version %d", v), Remedy: "containerd config migrate"}}
-	}
-	if on, _ := Get(text, images[v], "discard_unpacked_layers").(bool); on {
-		list = append(list, Finding{Text: "discard_unpacked_layers is on: containerd keeps no layer to share; muster shares from its own store", Harmless: true})
-	}
-	address, _ := Get(text, []string{"proxy_plugins", SnapshotterName}, "address").(string)
-	used, _ := Get(text, images[v], "snapshotter").(string)
-	hidden, told := Get(text, images[v], "disable_snapshot_annotations").(bool)
-	switch {
-	case used == SnapshotterName && address == "":
-		list = append(list, Finding{Text: "the CRI uses a snapshotter muster that is not configured: nothing can be pulled", Remedy: "muster install containerd --snapshotter"})
-	case used == SnapshotterName && (hidden || !told): // true is the default of version 2
-		list = append(list, Finding{Text: "disable_snapshot_annotations is on: the snapshotter is not told which image a layer is of, so none is mounted lazily", Remedy: "muster install containerd --snapshotter"})
-	case used != SnapshotterName && address != "":
-		list = append(list, Finding{Text: "muster's snapshotter is there and the CRI does not use it: images are pulled whole", Remedy: "muster install containerd --snapshotter, if pods are to start before their images are complete", Harmless: true})
-	}
-	return list
+	return config.Findings()
 }
 
-// Hosts is a hosts.toml with the mirror before all other hosts.
-func Hosts(text, mirror string) (string, error) {
-	text = Undo(text)
-	want, err := parse(text)
-	if err != nil {
-		return text, err
+// Findings are what the configuration says about its use of muster.
+func (c Config) Findings() (list []Finding) {
+	const install = "muster install containerd --snapshotter"
+	if c.images("discard_unpacked_layers") == true {
+		list = append(list, Finding{
+			Text: "discard_unpacked_layers is on: containerd keeps no layer to share; muster shares from its own store", Harmless: true,
+		})
 	}
-	url := "http://" + mirror
-	hosts, ok := want["host"].(map[string]any)
-	if !ok && want["host"] != nil || hosts[url] != nil {
-		return text, ErrByHand
+	registered, used := c.text(proxyTable, "address") != "", c.Snapshotter() == SnapshotterName
+	switch {
+	case used && !registered:
+		list = append(list, Finding{Text: "the CRI uses a snapshotter muster that is not configured: nothing can be pulled", Remedy: install})
+	case used && c.images("disable_snapshot_annotations") != false: // true by default
+		list = append(list, Finding{
+			Text:   "disable_snapshot_annotations is on: the snapshotter is not told which image a layer is of, so none is mounted lazily",
+			Remedy: install,
+		})
+	case registered && !used:
+		list = append(list, Finding{
+			Text:   "muster's snapshotter is there and the CRI does not use it: images are pulled whole",
+			Remedy: install + ", if pods are to start before their images are complete", Harmless: true,
+		})
 	}
-	if hosts == nil {
-		hosts = map[string]any{}
-		want["host"] = hosts
-	}
-	hosts[url] = map[string]any{"capabilities": []any{"pull", "resolve"}}
-	table := fmt.Sprintf("[host.%q]\n  capabilities = [\"pull\", \"resolve\"]\n", url)
-	lines := strings.SplitAfter(text, "\n")
-	at := len(text)
-	for i, n := 0, 0; i < len(lines); i++ {
-		if strings.HasPrefix(strings.TrimLeft(lines[i], " \t"), "[") {
-			at = n
-			break
-		}
-		n += len(lines[i])
-	}
-	out := text[:at] + block(text[:at], table) + text[at:]
-	return out, same(out, want)
+	return list
 }

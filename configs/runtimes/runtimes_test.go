@@ -2,6 +2,7 @@ package runtimes
 
 import (
 	"os/exec"
+	"slices"
 	"strings"
 	"testing"
 
@@ -38,11 +39,17 @@ func TestContainerd(t *testing.T) {
 		{"a table at the end", "version = 3\n[plugins.\"io.containerd.cri.v1.images\".registry]", 0, CertsDir, []string{`config_path = "/etc/containerd/certs.d"`}, 0},
 		{"a directory of the site's", "version = 2\n[plugins.'io.containerd.grpc.v1.cri'.registry]\n  config_path = '/srv/certs' # ours\n", 0, "/srv/certs", []string{"# ours"}, 0},
 		{"two directories", "version = 3\n[plugins.'io.containerd.cri.v1.images'.registry]\nconfig_path = '/etc/containerd/certs.d:/etc/docker/certs.d'\n", 0, CertsDir, nil, 0},
+		{"version 4", "version = 4\n", 3, CertsDir, []string{`[plugins."io.containerd.cri.v1.images"]`, `root = "/var/lib/muster/state/containerd"`}, 0},
+		{"version 1", "version = 1\n", 2, CertsDir, []string{"[plugins.cri.registry]", "[plugins.cri.containerd]"}, 0},
+		{"no version", "# nothing\n", 3, CertsDir, []string{"[plugins.cri.containerd]"}, 0},
+		{"no version, but newer tables", "[plugins.'io.containerd.grpc.v1.cri'.registry]\nconfig_path = '/c'\n", 3, "/c", []string{`"io.containerd.grpc.v1.cri".containerd]`}, 0},
+		{"BOM and CRLF", "\ufeffversion = 2\r\n[plugins.'io.containerd.grpc.v1.cri'.containerd]\r\nsnapshotter = 'native'\r\n", 2, CertsDir, []string{`snapshotter = "muster"`}, 0},
+		{"credentials", "version = 2\n[plugins.'io.containerd.grpc.v1.cri'.registry.configs.r.auth]\nusername = 'u'\n", 2, CertsDir, []string{"config_path"}, 0},
 		{"mirrors as they were", "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry.mirrors.\"docker.io\"]\nendpoint = [\"https://m\"]\n", 0, CertsDir, []string{"https://m"}, 1},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			c := Containerd{Version: tt.version, Socket: sock, Snapshotter: true}
+			c := Containerd{Version: tt.version, Socket: sock, Snapshotter: true, Root: "/var/lib/muster/state/containerd"}
 			got, certs, notes, err := c.Set(tt.text)
 			if err != nil || certs != tt.certs || len(notes) != tt.notes {
 				t.Fatalf("%q %q %v", certs, notes, err)
@@ -63,11 +70,64 @@ func TestContainerd(t *testing.T) {
 			}
 		})
 	}
-	for _, text := range []string{"version = 1\n", "version = ", "version = 2\nproxy_plugins = { muster = { type = 'x' } }\n", "[plugins]\n"} {
+	for _, text := range []string{"version = 5\n", "version = ", "version = 2\nproxy_plugins = { muster = { type = 'x' } }\n"} {
 		if got, _, _, err := (Containerd{Socket: sock}).Set(text); err == nil || got != text {
 			t.Errorf("%q: %v\n%s", text, err, got)
 		}
 	}
+}
+
+// TestImports checks that the settings go where containerd reads them, and that they hide none of the site's.
+func TestImports(t *testing.T) {
+	const (
+		certs   = "version = 2\n[plugins.'io.containerd.grpc.v1.cri'.registry]\nconfig_path = '/a:/b'\n"
+		runtime = "version = 2\n[plugins.'io.containerd.grpc.v1.cri'.containerd]\nsnapshotter = 'native'\n"
+		other   = "version = 2\nroot = '/data'\n"
+	)
+	for _, tt := range []struct {
+		name    string
+		version int64
+		texts   []string
+		edited  int
+		certs   []string
+	}{
+		{"containerd 1 replaces a plug-in's table", 2, []string{certs, runtime, other}, 1, []string{CertsDir}},
+		{"containerd 2 merges it", 3, []string{certs, runtime, other}, 1, []string{"/a", "/b"}},
+		{"an import without the plug-in", 2, []string{certs, other}, 0, []string{"/a", "/b"}},
+		{"an older import", 3, []string{"version = 4\n", certs, other}, 1, []string{"/a", "/b"}},
+	} {
+		c := Containerd{Version: tt.version, Socket: sock, Snapshotter: true}
+		got, _, err := c.SetAll(tt.texts)
+		if err != nil {
+			t.Fatalf("%s: %v", tt.name, err)
+		}
+		config, err := c.Read(got)
+		if err != nil || config.Snapshotter() != SnapshotterName || !slices.Equal(config.CertsDirs(), tt.certs) || config.Root() != "/data" {
+			t.Errorf("%s: %v\n%q", tt.name, err, got)
+		}
+		for i, text := range got {
+			if strings.Contains(text, `snapshotter = "muster"`) != (i == tt.edited) || Undo(text) != tt.texts[i] {
+				t.Errorf("%s: file %d:\n%s", tt.name, i, text)
+			}
+		}
+	}
+}
+
+// FuzzContainerd checks that whatever is accepted can be undone, and is stable.
+func FuzzContainerd(f *testing.F) {
+	for _, text := range []string{"version = 4\n", "[plugins.cri]\r\n", "\ufeff[plugins.cri.containerd]\nsnapshotter = 'x'", "[proxy_plugins]"} {
+		f.Add(text)
+	}
+	f.Fuzz(func(t *testing.T, text string) {
+		if strings.Contains(text, "# muster: ") {
+			return
+		}
+		c := Containerd{Version: 3, Socket: sock, Snapshotter: true}
+		got, _, _, err := c.Set(text)
+		if again, _, _, _ := c.Set(got); Undo(got) != text || err == nil && (again != got || len(Findings(got)) > 1) {
+			t.Errorf("%q became %q, then %q", text, got, again)
+		}
+	})
 }
 
 func TestFindings(t *testing.T) {
@@ -77,7 +137,7 @@ func TestFindings(t *testing.T) {
 		"version = 2\n[proxy_plugins.muster]\naddress = 'x'\n":                                                                           "does not use it",
 		"version = 2\n[proxy_plugins.muster]\naddress = 'x'\n[plugins.'io.containerd.grpc.v1.cri'.containerd]\nsnapshotter = 'muster'\n": "disable_snapshot_annotations",
 		"version = 3\n[plugins.'io.containerd.cri.v1.images']\nsnapshotter = 'muster'\n":                                                 "nothing can be pulled",
-		"version = 1\n": "version 1",
+		"version = 5\n": "version 5",
 		"version = ":    "cannot be read",
 	} {
 		if f := Findings(text); len(f) != 1 || !strings.Contains(f[0].Text, want) {
@@ -106,6 +166,10 @@ func TestHosts(t *testing.T) {
 		if back := Undo(got); back != text {
 			t.Errorf("undone: %q, was %q", back, text)
 		}
+	}
+	got, err := Hosts("", at, "ca.crt", "me.cert", "me.key", "notes")
+	if err != nil || !strings.Contains(got, `ca = ["ca.crt"]`) || !strings.Contains(got, `client = [["me.cert", "me.key"]]`) || Undo(got) != "" {
+		t.Errorf("beside certificates: %v\n%s", err, got)
 	}
 	if _, err := Hosts("host = 3\n", at); err == nil {
 		t.Error("a host that is none")

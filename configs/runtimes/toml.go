@@ -25,6 +25,9 @@ const (
 	was     = " # muster: was "
 )
 
+// bom is the byte order mark, which containerd 1 accepts.
+const bom = "\ufeff"
+
 // A Setting is a key of a table of a TOML file.
 type Setting struct {
 	Table []string
@@ -37,6 +40,10 @@ var ErrByHand = errors.New("it cannot be changed without risk: do it by hand")
 
 // Set is text with the settings in it.
 func Set(text string, settings []Setting) (string, error) {
+	if rest, ok := strings.CutPrefix(text, bom); ok {
+		out, err := Set(rest, settings)
+		return bom + out, err
+	}
 	want, err := parse(text)
 	if err != nil {
 		return text, err
@@ -62,7 +69,7 @@ func same(text string, want map[string]any) error {
 
 func parse(text string) (map[string]any, error) {
 	m := map[string]any{}
-	return m, toml.Unmarshal([]byte(text), &m)
+	return m, toml.Unmarshal([]byte(strings.TrimPrefix(text, bom)), &m)
 }
 
 // put sets a value in a parsed file; false if something else is in its place.
@@ -175,6 +182,9 @@ func block(text, lines string) string {
 
 // Undo is text without anything of ours.
 func Undo(text string) string {
+	if rest, ok := strings.CutPrefix(text, bom); ok {
+		return bom + Undo(rest)
+	}
 	for {
 		at := strings.Index(text, begin+"\n")
 		if nl := strings.Index(text, "\n"+beginNL+"\n"); nl >= 0 && (at < 0 || nl < at) {

@@ -71,7 +71,7 @@ var allowed = map[string]struct {
 	"cmd/muster": {
 		[]string{
 			"agent/origin", "agent/store", "agent/fetch", "agent/image", "agent/runtime", "agent/runtime/cdi",
-			"agent", "agent/control", "peer", "planner", "jobhooks", "jobhooks/flux", "jobhooks/hostlist", "jobhooks/slurm", "configs", "configs/runtimes",
+			"agent", "agent/control", "agent/mirror", "peer", "planner", "jobhooks", "jobhooks/flux", "jobhooks/hostlist", "jobhooks/slurm", "configs", "configs/runtimes",
 			"lazyfs", "lazyfs/tree", "lazyfs/mountd", "ztoc", "costmodel", "report", "chart", "tests/registry",
 		},
 		"the command puts packages together; the demo alone uses the test registry",
@@ -115,8 +115,8 @@ var owners = []struct {
 	{"github.com/klauspost/compress", []string{"ztoc"}, true, "how layers are compressed is ztoc's subject alone"},
 	{"github.com/google/flatbuffers", []string{"ztoc"}, false, "SOCI's file format is ztoc's subject alone"},
 	{"github.com/hashicorp/memberlist", []string{"peer"}, false, "membership is one file of peer; nothing else needs gossip to be up"},
-	{"google.golang.org/grpc", []string{"peer", "agent/control", "agent/snapshotter", "agent/snapshotter/snapshottertest", "tests/containerd/node"}, false, "gRPC carries questions: between hosts, on the local socket, and containerd's"},
-	{"github.com/containerd/containerd", []string{"agent/snapshotter", "agent/snapshotter/snapshottertest"}, true, "only the snapshotter speaks with containerd; tests pull as it does"},
+	{"google.golang.org/grpc", []string{"peer", "cmd/muster/internal/containerd", "agent/control", "agent/snapshotter", "agent/snapshotter/snapshottertest", "tests/containerd/node"}, false, "gRPC carries questions: between hosts, on the local socket, and containerd's"},
+	{"github.com/containerd/containerd", []string{"cmd/muster/internal/containerd", "agent/snapshotter", "agent/snapshotter/snapshottertest"}, true, "only the snapshotter and its installer speak with containerd; tests pull as it does"},
 	{"go.etcd.io/bbolt", []string{"agent/snapshotter"}, false, "containerd's packages keep their snapshots in it, and nothing else needs a database"},
 	{"github.com/prometheus", []string{"agent"}, false, "only the agent exports metrics"},
 	{"github.com/spf13/cobra", []string{"cmd/muster"}, false, "flags and commands live in cmd and nowhere else"},

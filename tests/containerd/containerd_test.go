@@ -49,6 +49,8 @@ type host struct {
 	agent *lab.Host
 	set   map[string]string // of the agent's configuration
 	n     int               // containers so far
+
+	failedRestarts int // how many of the next restarts leave containerd down
 }
 
 // bound is how long anything may take: much longer than it should, so that a busy machine is no failure.
@@ -61,21 +63,22 @@ func newHost(t testing.TB, set map[string]string) *host {
 		t.Fatal(err)
 	}
 	h := &host{Lab: l, t: t, agent: l.Hosts[0], set: set}
-	t.Cleanup(func() {
-		if t.Failed() {
-			for _, f := range []string{h.agent.Log(), filepath.Join(h.dir(), "log")} {
-				b, _ := os.ReadFile(f)
-				t.Logf("%s:\n%s", f, b[max(0, len(b)-8000):])
-			}
-		}
-		l.Close()
-	})
+	t.Cleanup(l.Close)
+	t.Cleanup(h.logOnFailure)
 	h.startAgent()
 	h.startContainerd()
 	return h
 }
 
-func (h *host) dir() string { return filepath.Join(h.Lab.Dir, "containerd") }
+func (h *host) logOnFailure() {
+	for _, f := range []string{h.agent.Log(), filepath.Join(h.dir(), "log")} {
+		if b, _ := os.ReadFile(f); h.t.Failed() {
+			h.t.Logf("%s:\n%s", f, b[max(0, len(b)-8000):])
+		}
+	}
+}
+
+func (h *host) dir() string { return filepath.Join(h.agent.Dir, "containerd") }
 
 func (h *host) startAgent() {
 	h.t.Helper()

@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"syscall"
 	"time"
@@ -27,6 +28,9 @@ type Options struct {
 	Snapshotter string
 	// Pause is the image of pod sandboxes; a ref in the lab's registry.
 	Pause string
+	// Stock leaves muster out of the configuration, for 'muster install containerd' to add. The file then has the newest
+	// version that this containerd knows.
+	Stock bool
 }
 
 // A Node is a containerd.
@@ -57,20 +61,47 @@ func Start(ctx context.Context, h *lab.Host, dir string, o Options) (*Node, erro
 	if out, err := h.Command("sh", "-c", "mkdir -p /run/containerd && { mountpoint -q /run/containerd || mount -t tmpfs tmpfs /run/containerd; }").CombinedOutput(); err != nil {
 		return nil, fmt.Errorf("/run/containerd: %w: %s", err, out)
 	}
+	if o.Stock {
+		if err := n.migrateConfig(); err != nil {
+			return nil, err
+		}
+	}
+	return n, n.Launch(ctx)
+}
+
+// migrateConfig has containerd 2 rewrite its configuration. containerd 1 has no such command, or nothing to migrate.
+func (n *Node) migrateConfig() error {
+	if out, err := exec.Command("containerd", "--version").Output(); err != nil || !strings.Contains(string(out), "containerd/v2") {
+		return err
+	}
+	out, err := exec.Command("containerd", "--config", n.Config(), "config", "migrate").Output()
+	if err != nil {
+		return err
+	}
+	imports := regexp.MustCompile(`(?m)^imports = .*\n`) // they are the machine's
+	return os.WriteFile(n.Config(), imports.ReplaceAll(out, nil), 0o644)
+}
+
+// Config is containerd's configuration file.
+func (n *Node) Config() string { return n.path("config.toml") }
+
+// Launch starts a containerd that has been stopped, with its configuration as it is now.
+func (n *Node) Launch(ctx context.Context) error {
 	log, err := os.OpenFile(n.Log(), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	defer log.Close()
-	n.cmd = h.Command("containerd", "--config", n.path("config.toml"))
+	n.cmd = n.Host.Command("containerd", "--config", n.path("config.toml"))
 	n.cmd.Stdout, n.cmd.Stderr = log, log
 	if err := n.cmd.Start(); err != nil {
-		return nil, err
+		return err
 	}
-	n.done = make(chan struct{})
-	go func() { n.cmd.Wait(); close(n.done) }() //nolint:errcheck // its log tells
+	cmd, done := n.cmd, make(chan struct{})
+	n.done = done
+	go func() { cmd.Wait(); close(done) }() //nolint:errcheck // its log tells
 	if n.conn, err = grpc.NewClient("unix://"+n.path("sock"), grpc.WithTransportCredentials(insecure.NewCredentials())); err != nil {
-		return nil, err
+		return err
 	}
 	n.Images, n.Runtime = cri.NewImageServiceClient(n.conn), cri.NewRuntimeServiceClient(n.conn)
 	err = benchlab.Wait(ctx, time.Minute, func() error {
@@ -85,9 +116,9 @@ func Start(ctx context.Context, h *lab.Host, dir string, o Options) (*Node, erro
 	if err != nil {
 		b, _ := os.ReadFile(n.Log())
 		n.Kill()
-		return nil, fmt.Errorf("containerd does not answer: %w: %s", err, b[max(0, len(b)-2000):])
+		return fmt.Errorf("containerd does not answer: %w: %s", err, b[max(0, len(b)-2000):])
 	}
-	return n, nil
+	return nil
 }
 
 func (n *Node) path(name string) string { return filepath.Join(n.Dir, name) }
@@ -100,6 +131,14 @@ func (n *Node) config(o Options) string {
 	if o.Snapshotter == "" {
 		o.Snapshotter = "muster"
 	}
+	proxy := fmt.Sprintf(`[proxy_plugins.muster]
+  type = "snapshot"
+  address = %q
+  [proxy_plugins.muster.exports]
+    enable_remote_snapshot_annotations = "true"`, n.Host.Socket())
+	if o.Stock {
+		proxy, o.Snapshotter = "", "overlayfs"
+	}
 	return fmt.Sprintf(`version = 2
 root = %q
 state = %q
@@ -108,11 +147,7 @@ disabled_plugins = ["io.containerd.snapshotter.v1.btrfs", "io.containerd.snapsho
   level = "warn"
 [grpc]
   address = %q
-[proxy_plugins.muster]
-  type = "snapshot"
-  address = %q
-  [proxy_plugins.muster.exports]
-    enable_remote_snapshot_annotations = "true"
+%s
 [plugins."io.containerd.grpc.v1.cri"]
   sandbox_image = %q
   disable_apparmor = true
@@ -123,13 +158,13 @@ disabled_plugins = ["io.containerd.snapshotter.v1.btrfs", "io.containerd.snapsho
     conf_dir = %[6]q
   [plugins."io.containerd.grpc.v1.cri".containerd]
     snapshotter = %[7]q
-    disable_snapshot_annotations = false
+    disable_snapshot_annotations = %[9]t
     discard_unpacked_layers = true
     [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
       runtime_type = "io.containerd.runc.v2"
   [plugins."io.containerd.grpc.v1.cri".registry]
     config_path = %[8]q
-`, n.path("root"), n.path("state"), n.path("sock"), n.Host.Socket(), o.Pause, n.path("none"), o.Snapshotter, n.path("certs"))
+`, n.path("root"), n.path("state"), n.path("sock"), proxy, o.Pause, n.path("none"), o.Snapshotter, n.path("certs"), o.Stock)
 }
 
 // Kill kills containerd. What it runs goes on.
@@ -141,6 +176,11 @@ func (n *Node) Stop() { n.signal(syscall.SIGTERM) }
 func (n *Node) signal(s syscall.Signal) {
 	if n.conn != nil {
 		_ = n.conn.Close()
+	}
+	select {
+	case <-n.done: // its PID may be another process's by now
+		return
+	default:
 	}
 	if pid, err := lab.PID(n.cmd); err == nil {
 		_ = syscall.Kill(pid, s)

@@ -84,7 +84,7 @@ func Run(ctx context.Context, o Options) Report {
 	}
 	d.slurm(ctx)
 	d.flux(ctx)
-	d.containerd()
+	d.containerd(ctx)
 	for _, image := range o.Images {
 		d.registry(ctx, image)
 		if o.Job {

@@ -12,7 +12,6 @@ import (
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/daemon"
 	"github.com/muster-hpc/muster/cmd/muster/internal/install"
-	"github.com/muster-hpc/muster/configs/runtimes"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/flux"
 	"github.com/muster-hpc/muster/jobhooks/slurm"
@@ -139,19 +138,4 @@ func executable(path string) error {
 		return &os.PathError{Op: "execute", Path: path, Err: err}
 	}
 	return nil
-}
-
-// containerd checks a containerd that is configured to use muster.
-func (d *doctor) containerd() {
-	text, _ := install.ReadOptional(install.ContainerdConfig)
-	if !strings.Contains(text, runtimes.SnapshotterName) {
-		return
-	}
-	for _, f := range runtimes.Findings(text) {
-		if f.Harmless {
-			d.ok("containerd", "%s", strings.TrimSuffix(f.Text+"; "+f.Remedy, "; "))
-		} else {
-			d.add(warn, "containerd", f.Remedy, "%s", f.Text)
-		}
-	}
 }

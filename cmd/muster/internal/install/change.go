@@ -31,6 +31,8 @@ type Change struct {
 	DryRun bool     `json:"dryRun"`
 	Undo   bool     `json:"removed"`
 	Purge  bool     `json:"-"`
+	// InUse lists the containers that keep an undo of containerd's snapshotter from being complete.
+	InUse []string `json:"inUse,omitempty"`
 }
 
 // A File is one file of a Change.

@@ -1,7 +1,6 @@
 package install
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,107 +8,27 @@ import (
 	"net"
 	"os"
 	"path/filepath"
-	"slices"
 	"strconv"
-	"strings"
+	"time"
 
 	"github.com/muster-hpc/muster/configs/runtimes"
 )
 
-// ContainerdConfig is containerd's default configuration file.
-const ContainerdConfig = "/etc/containerd/config.toml"
-
 // A Runtime configures a container runtime to pull through the agent.
 type Runtime struct {
-	File        string   // the runtime's configuration
-	Mirror      string   // mirror.listen
-	Socket      string   // agent.socket
-	Registries  []string // podman only
-	MirrorsOnly bool     // containerd only
-	Snapshotter bool     // containerd only
-	Restart     bool
-}
+	File       string   // the runtime's configuration
+	Mirror     string   // mirror.listen
+	Socket     string   // agent.socket
+	Registries []string // podman only
+	Restart    bool
 
-// Containerd edits containerd's configuration and hosts.toml files.
-func (r Runtime) Containerd(ctx context.Context, c *Change) error {
-	r.checkPort(c)
-	was, err := ReadOptional(r.File)
-	if err != nil {
-		return err
-	}
-	if r.MirrorsOnly {
-		certs, named := runtimes.Certs(was)
-		if !named && !c.Undo {
-			c.Note("%s does not name a config_path: Kubernetes pulls through muster once it is set to %s", r.File, certs)
-		}
-		return r.hostsFiles(c, certs)
-	}
-	settings := runtimes.Containerd{Version: containerdVersion(ctx), Socket: r.Socket, Snapshotter: r.Snapshotter}
-	text, certs, notes, err := settings.Set(was)
-	if c.Undo {
-		text, certs, notes = runtimes.Undo(was), cmp.Or(certs, runtimes.CertsDir), nil
-	} else if err != nil {
-		return fmt.Errorf("%s: %w", r.File, err)
-	}
-	// Mirrors first: containerd reads them at each pull, and does not start with a wrong configuration.
-	if err := r.hostsFiles(c, certs); err != nil {
-		return err
-	}
-	if err := editRuntime(c, r.File, text, runtimes.Undo); err != nil {
-		return err
-	}
-	c.Notes = append(c.Notes, notes...)
-	if text != "" {
-		for _, f := range runtimes.Findings(text) {
-			c.Notes = append(c.Notes, strings.TrimSuffix(f.Text+"; "+f.Remedy, "; "))
-		}
-	}
-	return r.apply(ctx, c, "restart", "containerd")
-}
-
-// containerdVersion is the configuration version of the installed containerd, or 0 if there is none.
-func containerdVersion(ctx context.Context) int64 {
-	out, err := Run(ctx, nil, "containerd", "--version") // containerd github.com/containerd/containerd 1.6.20~ds1 …
-	if err != nil {
-		return 0
-	}
-	for _, w := range strings.Fields(out) {
-		if strings.HasPrefix(w, "1.") || strings.HasPrefix(w, "v1.") {
-			return 2
-		}
-	}
-	return 3
-}
-
-// hostsFiles edits the default hosts.toml and that of each registry.
-func (r Runtime) hostsFiles(c *Change, dir string) error {
-	files, err := filepath.Glob(filepath.Join(dir, "*", "hosts.toml"))
-	if err != nil {
-		return err
-	}
-	if all := filepath.Join(dir, "_default", "hosts.toml"); !slices.Contains(files, all) {
-		files = append(files, all)
-	}
-	for _, file := range files {
-		was, err := ReadOptional(file)
-		if err != nil {
-			return err
-		}
-		text := runtimes.Undo(was)
-		if !c.Undo {
-			if text, err = runtimes.Hosts(was, r.Mirror); err != nil {
-				c.Note("%s: %v; this registry is not mirrored", file, err)
-				continue
-			}
-		}
-		if err := editRuntime(c, file, text, runtimes.Undo); err != nil {
-			return err
-		}
-	}
-	if c.Undo {
-		c.removeEmpty(filepath.Join(dir, "_default"), dir)
-	}
-	return nil
+	// For containerd only.
+	MirrorsOnly bool
+	Snapshotter bool
+	Store       string        // store.dir; empty: the default
+	Address     string        // containerd's socket; empty: as configured in File
+	Unit        string        // containerd's systemd unit; empty: containerd
+	Wait        time.Duration // how long an undo waits for the containers that use the snapshotter
 }
 
 // Podman writes a drop-in for registries.conf.

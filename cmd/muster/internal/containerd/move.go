@@ -1,0 +1,175 @@
+package containerd
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+
+	diffapi "github.com/containerd/containerd/api/services/diff/v1"
+	imagesapi "github.com/containerd/containerd/api/services/images/v1"
+	"github.com/containerd/containerd/api/types"
+	"github.com/containerd/containerd/v2/core/content"
+	"github.com/containerd/containerd/v2/core/mount"
+	"github.com/containerd/containerd/v2/pkg/namespaces"
+	"github.com/containerd/errdefs"
+	"github.com/opencontainers/go-digest"
+	"github.com/opencontainers/image-spec/identity"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// lazyLabel marks a snapshot of muster's whose directory is empty, because the agent mounts its image.
+const lazyLabel = "muster/image"
+
+// errNoSource means that a layer can be neither copied nor unpacked.
+var errNoSource = errors.New("its layers are not on this node")
+
+// Import gives muster's snapshotter the images that the CRI has in another one. The CRI does not pull them again, and
+// cannot unpack them if their blobs were discarded. The notes name those that have to be pulled again.
+func (c *Client) Import(ctx context.Context, from string) (notes []string, _ error) {
+	ctx, cancel := context.WithTimeout(namespaces.WithNamespace(ctx, criNamespace), moveTimeout)
+	defer cancel()
+	err := move{c: c, from: from, to: muster}.all(ctx, func(img *image, cause error) error {
+		notes = append(notes, fmt.Sprintf("image %s cannot be used until it is removed and pulled again: %v", img.names[0], cause))
+		return nil
+	})
+	return notes, err
+}
+
+// Export gives another snapshotter the images that muster's has. The agent unpacks the lazy layers.
+// An image that it cannot complete is removed, so that it is pulled again; the notes name those.
+func (c *Client) Export(ctx context.Context, to, agentSocket string) (notes []string, _ error) {
+	agent, err := dial(agentSocket)
+	if err != nil {
+		return nil, err
+	}
+	defer agent.Close()
+	m := move{c: c, from: muster, to: to, agent: diffapi.NewDiffClient(agent)}
+	err = c.eachNamespace(ctx, func(ctx context.Context) error {
+		return m.all(ctx, func(img *image, cause error) error {
+			for _, name := range img.names {
+				if _, err := imagesapi.NewImagesClient(c.conn).Delete(ctx, &imagesapi.DeleteImageRequest{Name: name}); err != nil {
+					return err
+				}
+			}
+			notes = append(notes, fmt.Sprintf("image %s was removed and has to be pulled again: %v", img.names[0], cause))
+			return nil
+		})
+	})
+	return notes, err
+}
+
+// Release lets containerd collect those of muster's snapshots that no container uses. Export comes first.
+func (c *Client) Release(ctx context.Context) error {
+	return c.eachNamespace(ctx, func(ctx context.Context) error {
+		var configs []digest.Digest
+		err := c.content().Walk(ctx, func(i content.Info) error {
+			configs = append(configs, i.Digest)
+			return nil
+		}, fmt.Sprintf("labels.%q", refLabel(muster)))
+		if err != nil || len(configs) == 0 {
+			return err
+		}
+		return c.withLease(ctx, func(ctx context.Context) (err error) {
+			for _, config := range configs {
+				err = errors.Join(err, c.setRef(ctx, config, muster, ""))
+			}
+			return err
+		})
+	})
+}
+
+// A move copies images from one snapshotter to another. The originals stay.
+type move struct {
+	c        *Client
+	from, to string
+	agent    diffapi.DiffClient // for lazy layers
+}
+
+// all copies the images of ctx's namespace, and calls lost for those whose layers are not to be had.
+func (m move) all(ctx context.Context, lost func(*image, error) error) error {
+	list, err := m.c.unpackedIn(ctx, m.from)
+	list = slices.DeleteFunc(list, func(img *image) bool { return img.config.Labels[refLabel(m.to)] != "" })
+	if err != nil || len(list) == 0 {
+		return err
+	}
+	return m.c.withLease(ctx, func(ctx context.Context) (errs error) {
+		for _, img := range list {
+			err := m.image(ctx, img)
+			if errors.Is(err, errNoSource) {
+				err = lost(img, err)
+			}
+			if _, gone := m.c.content().Info(ctx, img.config.Digest); err != nil && !errdefs.IsNotFound(gone) {
+				errs = errors.Join(errs, fmt.Errorf("copy image %s from snapshotter %s to %s: %w", img.names[0], m.from, m.to, err))
+			}
+		}
+		return errs
+	})
+}
+
+func (m move) image(ctx context.Context, img *image) error {
+	to, parent := m.c.snapshotter(m.to), ""
+	for i, chain := range identity.ChainIDs(slices.Clone(img.diffIDs)) {
+		name, key := chain.String(), tempKey()
+		if _, err := to.Stat(ctx, name); errdefs.IsNotFound(err) {
+			mounts, err := to.Prepare(ctx, key, parent) // removed with the lease, unless it is committed
+			if err == nil {
+				err = m.layer(ctx, img, i, name, mounts)
+			}
+			if err == nil {
+				err = to.Commit(ctx, name, key)
+			}
+			if err != nil && !errdefs.IsAlreadyExists(err) {
+				return err
+			}
+		} else if err != nil {
+			return err
+		}
+		parent = name
+	}
+	return m.c.setRef(ctx, img.config.Digest, m.to, parent)
+}
+
+func tempKey() string { return "muster-install-" + rand.Text() }
+
+// layer fills the new snapshot at mounts with layer i, which is the snapshot name in the source.
+func (m move) layer(ctx context.Context, img *image, i int, name string, mounts []mount.Mount) error {
+	from := m.c.snapshotter(m.from)
+	info, err := from.Stat(ctx, name)
+	if err != nil {
+		return err
+	}
+	lazy := info.Labels[lazyLabel] != ""
+	if !lazy && isOverlay(m.from) && isOverlay(m.to) {
+		view, err := from.View(ctx, tempKey(), name)
+		if err != nil {
+			return err
+		}
+		return linkLayer(view, mounts)
+	}
+	if i < len(img.layers) {
+		if _, err := m.c.content().Info(ctx, img.layers[i].Digest); err == nil {
+			l := img.layers[i]
+			blob := &types.Descriptor{MediaType: l.MediaType, Digest: l.Digest.String(), Size: l.Size, Annotations: l.Annotations}
+			got, err := diffapi.NewDiffClient(m.c.conn).Apply(ctx, &diffapi.ApplyRequest{Diff: blob, Mounts: mount.ToProto(mounts)})
+			if id := got.GetApplied().GetDigest(); err == nil && id != img.diffIDs[i].String() {
+				err = fmt.Errorf("layer %s has the diff ID %s, not %s", l.Digest, id, img.diffIDs[i])
+			}
+			return err
+		}
+	}
+	if !lazy {
+		return errNoSource
+	}
+	layer := &types.Descriptor{Digest: img.diffIDs[i].String(), Annotations: info.Labels}
+	_, err = m.agent.Apply(ctx, &diffapi.ApplyRequest{Diff: layer, Mounts: mount.ToProto(mounts)})
+	if status.Code(err) == codes.NotFound {
+		return fmt.Errorf("%w: %s", errNoSource, status.Convert(err).Message())
+	}
+	return err
+}
+
+// isOverlay reports whether a snapshotter keeps each layer in a directory, in the format of the kernel's overlayfs.
+func isOverlay(snapshotter string) bool { return snapshotter == "overlayfs" || snapshotter == muster }

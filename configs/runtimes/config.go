@@ -1,0 +1,151 @@
+package runtimes
+
+import (
+	"cmp"
+	"fmt"
+	"path/filepath"
+	"slices"
+)
+
+// A layout says where a configuration version has the CRI's image settings.
+type layout struct {
+	plugin           string
+	images, registry []string
+}
+
+func newLayout(plugin string, images ...string) layout {
+	return layout{plugin, append([]string{"plugins", plugin}, images...), []string{"plugins", plugin, "registry"}}
+}
+
+// layouts is indexed by configuration version. Version 3 came with containerd 2.0, version 4 with 2.3.
+var layouts = []layout{
+	1: newLayout("cri", "containerd"),
+	2: newLayout("io.containerd.grpc.v1.cri", "containerd"),
+	3: newLayout("io.containerd.cri.v1.images"),
+	4: newLayout("io.containerd.cri.v1.images"),
+}
+
+type file struct {
+	text   string
+	layout layout
+}
+
+func (f file) has(l layout) bool { return Get(f.text, []string{"plugins"}, l.plugin) != nil }
+
+// A Config is containerd's configuration, as containerd combines it from config.toml and its imports.
+type Config struct {
+	files []file
+	// merges is set for containerd 2, which merges the files key by key. In containerd 1, the last file that has a table
+	// of a plug-in replaces all settings of that plug-in.
+	merges bool
+}
+
+// Read parses config.toml and the files that it imports, in the order in which containerd loads them.
+func (c Containerd) Read(texts []string) (config Config, err error) {
+	root := int64(1)
+	for i, text := range texts {
+		m, err := parse(text)
+		if err != nil {
+			return config, err
+		}
+		version, _ := m["version"].(int64)
+		if version < 0 || version >= int64(len(layouts)) {
+			return config, fmt.Errorf("configuration version %d is not supported; muster knows versions up to %d", version, len(layouts)-1)
+		}
+		if i == 0 {
+			root = max(version, 1)
+			config.merges = c.Version > 2 || root > 2
+		}
+		f := file{text, layouts[root]} // containerd 1 reads every file by the version of the first
+		if config.merges {             // containerd 2 migrates each file, and keeps the tables that are newer than it
+			f.layout = layouts[cmp.Or(version, root)]
+			for _, l := range layouts[max(version, 1):] {
+				if f.has(l) {
+					f.layout = l
+					break
+				}
+			}
+		}
+		config.files = append(config.files, f)
+	}
+	return config, nil
+}
+
+// last returns the number of the last file that matches, or else of config.toml.
+func (c Config) last(match func(file) bool) int {
+	for i, f := range slices.Backward(c.files) {
+		if match(f) {
+			return i
+		}
+	}
+	return 0
+}
+
+// criFile returns the number of the file whose CRI settings take precedence.
+func (c Config) criFile() int { return c.last(func(f file) bool { return f.has(f.layout) }) }
+
+// cri returns the effective value of a CRI setting, or nil.
+func (c Config) cri(table func(layout) []string, key string) any {
+	get := func(f file) any { return Get(f.text, table(f.layout), key) }
+	if !c.merges {
+		return get(c.files[c.criFile()])
+	}
+	return get(c.files[c.last(func(f file) bool { return get(f) != nil })])
+}
+
+func (c Config) images(key string) any {
+	return c.cri(func(l layout) []string { return l.images }, key)
+}
+
+func (c Config) registry(key string) any {
+	return c.cri(func(l layout) []string { return l.registry }, key)
+}
+
+// text returns the last non-empty value of a string setting outside the CRI.
+func (c Config) text(table []string, key string) (value string) {
+	for _, f := range c.files {
+		s, _ := Get(f.text, table, key).(string)
+		value = cmp.Or(s, value)
+	}
+	return value
+}
+
+// Root is containerd's data directory.
+func (c Config) Root() string { return cmp.Or(c.text(nil, "root"), "/var/lib/containerd") }
+
+// Address is containerd's socket.
+func (c Config) Address() string {
+	return cmp.Or(c.text([]string{"plugins", "io.containerd.server.v1.grpc"}, "address"), c.text([]string{"grpc"}, "address"),
+		"/run/containerd/containerd.sock")
+}
+
+// Snapshotter is the one that the CRI uses.
+func (c Config) Snapshotter() string {
+	name, _ := c.images("snapshotter").(string)
+	return cmp.Or(name, "overlayfs")
+}
+
+// CertsDirs lists the directories of config_path. It is nil if that is unset.
+func (c Config) CertsDirs() (dirs []string) {
+	path, _ := c.registry("config_path").(string)
+	for _, dir := range filepath.SplitList(path) {
+		if dir != "" {
+			dirs = append(dirs, dir)
+		}
+	}
+	return dirs
+}
+
+// legacyRegistry names a setting in use with which containerd refuses config_path, or returns "".
+func (c Config) legacyRegistry() string {
+	if mirrors, _ := c.registry("mirrors").(map[string]any); len(mirrors) > 0 {
+		return "mirrors"
+	}
+	configs, _ := c.registry("configs").(map[string]any)
+	for _, host := range configs {
+		if m, _ := host.(map[string]any); m["tls"] != nil {
+			return "configs.*.tls"
+		}
+	}
+	return ""
+}
