@@ -54,7 +54,7 @@ type scratch struct {
 	moved bool // the read reached a unit that nobody had read before
 
 	door bool // it is this loop that is at the device
-	away bool // it is this loop that is door.away
+	away bool // this loop counts in door.away
 }
 
 func newScratch() *scratch {
@@ -153,7 +153,8 @@ func (s *Server) loop() error {
 
 // share lets the next loop in while this one copies, if another request is waiting already.
 func (s *Server) share(w *scratch) {
-	if w.door && s.conn.ready() && s.door.away.CompareAndSwap(false, true) {
+	if w.door && int(s.door.away.Load()) < copiers(s.cfg.Inflaters) && s.conn.ready() {
+		s.door.away.Add(1)
 		w.away = true
 		s.leaveDoor(w)
 	}
@@ -163,7 +164,7 @@ func (s *Server) share(w *scratch) {
 func (s *Server) back(w *scratch) {
 	if w.away {
 		w.away = false
-		s.door.away.Store(false)
+		s.door.away.Add(-1)
 	}
 }
 
@@ -229,8 +230,8 @@ func (s *Server) letIn() {
 // that is asked now and then does not take a processor from anybody, and one that nobody asks sleeps.
 type door struct {
 	sync.Mutex
-	away       atomic.Bool // a loop copies meanwhile; with more of them reads in order would not look like that any more
-	vain, skip int         // chances left out after the last time in vain, and how many of them are left
+	away       atomic.Int32 // loops that copy meanwhile
+	vain, skip int          // chances left out after the last time in vain, and how many of them are left
 
 	row  tree.Row // the copy that the loop at the device read last,
 	next int64    // and where that ended

@@ -121,6 +121,28 @@ func TestNeighbour(t *testing.T) {
 	}
 }
 
+// With the loops of a large node, parallel readers of different files still count as streams.
+func TestParallelReadersOnALargeNode(t *testing.T) {
+	var members []member
+	for i := range 6 {
+		members = append(members, file(fmt.Sprint("f", i), text(uint64(i), 8<<20)))
+	}
+	img := build(t, testSpan, true, members)
+	m := mount(t, img, "", func(c *lazyfs.Config) { c.Inflaters = 32 })
+	var wg sync.WaitGroup
+	for _, f := range members {
+		wg.Go(func() {
+			if got, err := os.ReadFile(m.path(f.Name)); err != nil || !bytes.Equal(got, f.body) {
+				t.Errorf("%s: %d bytes of %d, %v", f.Name, len(got), len(f.body), err)
+			}
+		})
+	}
+	wg.Wait()
+	if s, spans := m.server.Stats(), int64(img.layers[0].Ztoc.NumSpans()); s.Inflated > spans || s.AheadUsed < spans/4 {
+		t.Errorf("%d spans: %+v", spans, s)
+	}
+}
+
 // Reading everything in order asks for each span once, whatever was fetched ahead.
 func TestEverythingIsFetchedOnce(t *testing.T) {
 	var members []member

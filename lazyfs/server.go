@@ -81,8 +81,8 @@ type Config struct {
 	// Inflaters bounds how many spans are inflated at the same time, default one per processor. GOMAXPROCS
 	// should be Threads of it.
 	Inflaters int
-	// Loops is how many threads answer requests as they come, default 4, at least 2. One of them waits at the device, and all others may wait for
-	// the disk (copies.go).
+	// Loops is how many threads answer requests as they come, at least 2. The default is 4, and more from 8 Inflaters on.
+	// One of them waits at the device, and all others may wait for the disk (copies.go).
 	Loops int
 	// Quiet is how long readers must have been quiet, in time during which no read was waiting, until what was
 	// read counts as the start-up of a program and the profile is done. Default 2 s.
@@ -200,11 +200,14 @@ func New(c Config) (*Server, error) {
 	return s, nil
 }
 
-const defaultLoops = 4
+// copiers is how many loops may copy replies beside the one at the device. One copies about as fast as four threads inflate.
+func copiers(inflaters int) int { return max(1, inflaters/4) }
+
+func defaultLoops(inflaters int) int { return 3 + copiers(inflaters) }
 
 // Threads is the GOMAXPROCS of a process whose server inflates so many spans at once: requests that need no inflating must not wait for
 // those that do, nor for those that wait for the disk.
-func Threads(inflaters int) int { return inflaters + defaultLoops }
+func Threads(inflaters int) int { return inflaters + defaultLoops(inflaters) }
 
 // DefaultMemory is the size of the decompressed cache: 14 MiB for each decompressor, within 1/128 of the node's RAM,
 // and at least 56 MiB. Read-ahead is a fixed part of it.
@@ -222,7 +225,7 @@ func (c *Config) setDefaults() {
 	}
 	or(&c.Fetches, 64)
 	or(&c.Inflaters, runtime.NumCPU())
-	or(&c.Loops, defaultLoops)
+	or(&c.Loops, defaultLoops(c.Inflaters))
 	c.Loops = max(c.Loops, 2)
 	if c.Memory <= 0 {
 		c.Memory = DefaultMemory(c.Inflaters)
