@@ -124,6 +124,7 @@ func (s *site) slowdown(name string, receiver *lab.Host) error {
 	}
 	time.Sleep(warmUp)
 	before, _ := receiver.Counters()
+	cpu := agentCPU(s.Hosts)
 	rate := map[syscall.Signal]float64{}
 	for range turns {
 		for _, sig := range []syscall.Signal{syscall.SIGSTOP, syscall.SIGCONT} {
@@ -139,6 +140,8 @@ func (s *site) slowdown(name string, receiver *lab.Host) error {
 	}
 	after, _ := receiver.Counters()
 	s.add("beside a node that "+name+": slower by", 100*(rate[syscall.SIGSTOP]/rate[syscall.SIGCONT]-1), "%", 3)
+	cpu = (agentCPU(s.Hosts) - cpu) / time.Duration(runtime.NumCPU())
+	s.add("beside a node that "+name+": agents' share of all cores", 100*float64(cpu)/float64(turns*turn), "%", 0)
 	s.add("beside a node that "+name+": transfer", float64(after-before)/1e6/(turns*turn).Seconds(), "MB/s", 0)
 	return nil
 }
