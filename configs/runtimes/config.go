@@ -65,6 +65,9 @@ func (c Containerd) Read(texts []string) (config Config, err error) {
 					break
 				}
 			}
+			if Get(text, f.layout.images, "runtimes") == nil { // the migration then drops these settings
+				f.layout.images = layouts[3].images
+			}
 		}
 		config.files = append(config.files, f)
 	}

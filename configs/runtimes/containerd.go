@@ -33,7 +33,7 @@ func (c Containerd) Set(text string) (changed, certs string, notes []string, err
 	if err != nil {
 		return Undo(text), "", nil, err
 	}
-	certs, _ = Certs(texts[0])
+	certs, _ = c.certs(texts[0])
 	return texts[0], certs, notes, nil
 }
 
@@ -91,8 +91,10 @@ func (c Containerd) criSettings(config Config, l layout) (settings []Setting, no
 }
 
 // Certs is the first directory of hosts.toml files that a config.toml names, or the usual one when it names none.
-func Certs(text string) (dir string, named bool) {
-	if config, err := (Containerd{}).Read([]string{text}); err == nil && config.CertsDirs() != nil {
+func Certs(text string) (dir string, named bool) { return Containerd{}.certs(text) }
+
+func (c Containerd) certs(text string) (dir string, named bool) {
+	if config, err := c.Read([]string{text}); err == nil && config.CertsDirs() != nil {
 		return config.CertsDirs()[0], true
 	}
 	return CertsDir, false

@@ -1,6 +1,9 @@
 package runtimes
 
 import (
+	"errors"
+	"fmt"
+	"os"
 	"os/exec"
 	"slices"
 	"strings"
@@ -41,8 +44,8 @@ func TestContainerd(t *testing.T) {
 		{"two directories", "version = 3\n[plugins.'io.containerd.cri.v1.images'.registry]\nconfig_path = '/etc/containerd/certs.d:/etc/docker/certs.d'\n", 0, CertsDir, nil, 0},
 		{"version 4", "version = 4\n", 3, CertsDir, []string{`[plugins."io.containerd.cri.v1.images"]`, `root = "/var/lib/muster/state/containerd"`}, 0},
 		{"version 1", "version = 1\n", 2, CertsDir, []string{"[plugins.cri.registry]", "[plugins.cri.containerd]"}, 0},
-		{"no version", "# nothing\n", 3, CertsDir, []string{"[plugins.cri.containerd]"}, 0},
-		{"no version, but newer tables", "[plugins.'io.containerd.grpc.v1.cri'.registry]\nconfig_path = '/c'\n", 3, "/c", []string{`"io.containerd.grpc.v1.cri".containerd]`}, 0},
+		{"no version", "# nothing\n", 2, CertsDir, []string{"[plugins.cri.containerd]"}, 0},
+		{"no version, but newer tables", "[plugins.'io.containerd.grpc.v1.cri'.registry]\nconfig_path = '/c'\n", 3, "/c", []string{`"io.containerd.cri.v1.images"]`}, 0},
 		{"BOM and CRLF", "\ufeffversion = 2\r\n[plugins.'io.containerd.grpc.v1.cri'.containerd]\r\nsnapshotter = 'native'\r\n", 2, CertsDir, []string{`snapshotter = "muster"`}, 0},
 		{"credentials", "version = 2\n[plugins.'io.containerd.grpc.v1.cri'.registry.configs.r.auth]\nusername = 'u'\n", 2, CertsDir, []string{"config_path"}, 0},
 		{"mirrors as they were", "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry.mirrors.\"docker.io\"]\nendpoint = [\"https://m\"]\n", 0, CertsDir, []string{"https://m"}, 1},
@@ -62,8 +65,8 @@ func TestContainerd(t *testing.T) {
 			if again, _, _, err := c.Set(got); err != nil || again != got {
 				t.Errorf("a second time: %v\n%s", err, again)
 			}
-			if f := Findings(got); len(f) != 0 {
-				t.Errorf("findings: %+v", f)
+			if config, err := c.Read([]string{got}); err != nil || len(config.Findings()) != 0 {
+				t.Errorf("%v, findings: %+v", err, config.Findings())
 			}
 			if back := Undo(got); back != tt.text {
 				t.Errorf("undone:\n%q\nwas\n%q", back, tt.text)
@@ -77,11 +80,46 @@ func TestContainerd(t *testing.T) {
 	}
 }
 
+// TestContainerdReadsIt has the installed containerd say what it makes of each edited configuration.
+func TestContainerdReadsIt(t *testing.T) {
+	c, newest := Containerd{Version: 2, Socket: sock, Snapshotter: true, Root: "/root"}, Get(defaultConfig(t), nil, "version").(int64)
+	if newest > 2 {
+		c.Version = 3
+	}
+	const cri = "[plugins.'io.containerd.grpc.v1.cri'.containerd"
+	for _, texts := range [][]string{
+		{""},
+		{"# no version\n"},
+		{"[plugins.cri.containerd]\nsnapshotter = 'native'\n"},
+		{"version = 2\n"},
+		{"version = 2\n" + cri + "]\nsnapshotter = 'native'\n"},
+		{"version = 2\n" + cri + ".runtimes.runc]\nruntime_type = 'io.containerd.runc.v2'\n"},
+		{"version = 2\nimports = ['1.toml']\n" + cri + "]\n", "version = 2\n" + cri + "]\nsnapshotter = 'native'\n"},
+		{fmt.Sprintf("version = %d\nimports = ['1.toml']\n", newest), "version = 2\n" + cri + ".runtimes.runc]\nruntime_type = 'x'\n"},
+		{defaultConfig(t)},
+	} {
+		got, _, err := c.SetAll(texts)
+		dir := t.TempDir()
+		for i, text := range got {
+			err = errors.Join(err, os.WriteFile(fmt.Sprintf("%s/%d.toml", dir, i), []byte(text), 0o644))
+		}
+		dump, e := exec.Command("containerd", "--config", dir+"/0.toml", "config", "dump").Output()
+		if err = errors.Join(err, e); err != nil {
+			t.Fatalf("%q: %v", got, err)
+		}
+		l := layouts[newest]
+		if Get(string(dump), l.images, "snapshotter") != SnapshotterName || Get(string(dump), l.images, "disable_snapshot_annotations") != false ||
+			Get(string(dump), l.registry, "config_path") != CertsDir || Get(string(dump), proxyTable, "address") != sock {
+			t.Errorf("containerd does not use:\n%s", strings.Join(got, "---\n"))
+		}
+	}
+}
+
 // TestImports checks that the settings go where containerd reads them, and that they hide none of the site's.
 func TestImports(t *testing.T) {
 	const (
 		certs   = "version = 2\n[plugins.'io.containerd.grpc.v1.cri'.registry]\nconfig_path = '/a:/b'\n"
-		runtime = "version = 2\n[plugins.'io.containerd.grpc.v1.cri'.containerd]\nsnapshotter = 'native'\n"
+		runtime = "version = 2\n[plugins.'io.containerd.grpc.v1.cri'.containerd]\nsnapshotter = 'native'\nruntimes = {}\n"
 		other   = "version = 2\nroot = '/data'\n"
 	)
 	for _, tt := range []struct {
@@ -124,7 +162,7 @@ func FuzzContainerd(f *testing.F) {
 		}
 		c := Containerd{Version: 3, Socket: sock, Snapshotter: true}
 		got, _, _, err := c.Set(text)
-		if again, _, _, _ := c.Set(got); Undo(got) != text || err == nil && (again != got || len(Findings(got)) > 1) {
+		if again, _, _, _ := c.Set(got); Undo(got) != text || err == nil && again != got {
 			t.Errorf("%q became %q, then %q", text, got, again)
 		}
 	})

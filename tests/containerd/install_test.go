@@ -9,6 +9,7 @@ import (
 
 	cri "k8s.io/cri-api/pkg/apis/runtime/v1"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/registry"
 )
@@ -182,6 +183,11 @@ func TestInstallMirror(t *testing.T) {
 			t.Errorf("%s %s came from %s", r.Method, r.Path, r.Agent)
 		}
 	}
+	s, err := h.agent.Agent().Status(t.Context(), control.StatusRequest{})
+	if blobs := h.Origin.Bytes(registry.Match{Kind: registry.Blob}); err != nil || blobs == 0 || s.Node.FromRegistries < blobs {
+		t.Errorf("status counts %+v of the mirror's %d bytes: %v", s.Node, blobs, err)
+	}
+
 	h.install(1, "--restart", "--snapshotter")
 	lazy := h.pushLayers("lazy", changes...)
 	h.pull(lazy)
@@ -191,7 +197,12 @@ func TestInstallMirror(t *testing.T) {
 	if w.expect(look, lookResult); w.snapshotter() != "overlayfs" {
 		t.Errorf("the snapshotter is %s", w.snapshotter())
 	}
-	h.install(0, "--undo", "--restart") // only the snapshotter's entry was left
+	if out, _, err := h.tryInstall("--undo", "--restart"); err != nil {
+		t.Errorf("undo: %v: %s", err, out)
+	}
+	if now, _ := os.ReadFile(h.Config()); string(now) != string(was) {
+		t.Errorf("the configuration after undo:\n%s", now)
+	}
 	if left, _ := filepath.Glob(h.dir() + "/*.toml?*"); left != nil {
 		t.Errorf("left behind: %v", left)
 	}

@@ -148,6 +148,8 @@ disabled_plugins = ["io.containerd.snapshotter.v1.btrfs", "io.containerd.snapsho
 [grpc]
   address = %q
 %s
+[plugins."io.containerd.nri.v1.nri"]
+  disable = true # its socket is the machine's
 [plugins."io.containerd.grpc.v1.cri"]
   sandbox_image = %q
   disable_apparmor = true
@@ -190,7 +192,9 @@ func (n *Node) signal(s syscall.Signal) {
 
 // Command is a call of ctr, not yet started.
 func (n *Node) Command(args ...string) *exec.Cmd {
-	return n.Host.Command("ctr", append([]string{"--address", n.path("sock")}, args...)...)
+	cmd := n.Host.Command("ctr", append([]string{"--address", n.path("sock")}, args...)...)
+	cmd.Env = append(os.Environ(), "CONTAINERD_SUPPRESS_DEPRECATION_WARNINGS=1")
+	return cmd
 }
 
 // Ctr asks containerd by its own command.
