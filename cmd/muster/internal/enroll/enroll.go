@@ -1,11 +1,18 @@
-// Package enroll gets a node its certificate with the site's MUNGE key, so that no per-node secret has to be copied.
+// Package enroll gets a node its certificate with a credential that it already has, so that no per-node secret has to
+// be copied. The node trades the credential for a one-time token (peer.NewToken) at the issuer, and redeems that
+// (peer.Join), which pins the cluster's CA.
+//
+// With MUNGE:
 //
 //  1. The node sends its name and a nonce to the issuer, in a MUNGE credential.
-//  2. The issuer verifies that root encoded it. It answers with the nonce and a one-time token (peer.NewToken), in a
-//     credential that only root can decode.
-//  3. The node verifies that root encoded the answer, and redeems the token (peer.Join), which pins the cluster's CA.
+//  2. The issuer verifies that root encoded it. It answers with the nonce and the token, in a credential that only root
+//     can decode.
+//  3. The node verifies that root encoded the answer.
 //
 // Root on any node of the MUNGE realm can enroll under any name, just as it can act as any user towards the scheduler.
+//
+// With a bearer token, such as that of a Kubernetes pod, the node must know the CA beforehand to verify the issuer. The
+// issuer derives the node's name from the token.
 package enroll
 
 import (
@@ -29,9 +36,12 @@ import (
 
 const (
 	maxCredential = 8 << 10
-	maxParallel   = 16 // munge processes on the issuer, when a whole cluster boots
+	maxParallel   = 16 // credentials that the issuer verifies at once, when a whole cluster boots
 	tokenLifetime = 5 * time.Minute
 )
+
+// unverified is for a node that does not know the CA yet. MUNGE authenticates and encrypts both directions.
+var unverified = &tls.Config{InsecureSkipVerify: true}
 
 // Addr adds the issuer's default port to an address that has none.
 func Addr(issuer string) string {
@@ -43,6 +53,11 @@ func Addr(issuer string) string {
 
 // Handler serves tokens of the CA in caDir. It is meant for peer.Issuer.Tokens.
 func (m Munge) Handler(caDir string, log *slog.Logger) http.Handler {
+	return handler(log, func(ctx context.Context, credential []byte) ([]byte, error) { return m.grant(ctx, caDir, credential) })
+}
+
+// handler answers each credential with what grant returns for it.
+func handler(log *slog.Logger, grant func(context.Context, []byte) ([]byte, error)) http.Handler {
 	slots := semaphore.NewWeighted(maxParallel)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		credential, err := io.ReadAll(io.LimitReader(r.Body, maxCredential))
@@ -50,14 +65,14 @@ func (m Munge) Handler(caDir string, log *slog.Logger) http.Handler {
 			err = slots.Acquire(r.Context(), 1)
 		}
 		if err == nil {
-			credential, err = m.grant(r.Context(), caDir, credential)
+			credential, err = grant(r.Context(), credential)
 			slots.Release(1)
 		}
 		if err == nil {
 			_, _ = w.Write(credential)
 			return
 		}
-		log.Warn("MUNGE enrollment failed", "from", r.RemoteAddr, "cause", err)
+		log.Warn("enrollment failed", "from", r.RemoteAddr, "cause", err)
 		if errors.Is(err, peer.ErrDenied) {
 			http.Error(w, strings.TrimPrefix(err.Error(), peer.ErrDenied.Error()+": "), http.StatusUnauthorized)
 		} else {
@@ -107,7 +122,7 @@ func (m Munge) join(ctx context.Context, addr, name string) (*peer.Issued, error
 	if err != nil {
 		return nil, err
 	}
-	if credential, err = post(ctx, addr, credential); err != nil {
+	if credential, err = post(ctx, addr, credential, unverified); err != nil {
 		return nil, err
 	}
 	response, err := m.decode(ctx, credential, kindResponse)
@@ -120,13 +135,12 @@ func (m Munge) join(ctx context.Context, addr, name string) (*peer.Issued, error
 	return peer.Join(ctx, addr, name, response.Token)
 }
 
-func post(ctx context.Context, addr string, credential []byte) ([]byte, error) {
+func post(ctx context.Context, addr string, credential []byte, verify *tls.Config) ([]byte, error) {
 	r, err := http.NewRequestWithContext(ctx, http.MethodPost, "https://"+addr+peer.TokenPath, bytes.NewReader(credential))
 	if err != nil {
 		return nil, err
 	}
-	// The node does not know the CA yet. MUNGE authenticates and encrypts both directions.
-	t := &http.Transport{DisableKeepAlives: true, TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}
+	t := &http.Transport{DisableKeepAlives: true, TLSClientConfig: verify}
 	resp, err := t.RoundTrip(r)
 	if err != nil {
 		return nil, err

@@ -89,12 +89,12 @@ func TestJoin(t *testing.T) {
 	}
 	credential, err := site.encode(ctx, message{Kind: kindRequest, Name: "node1"})
 	if err == nil {
-		_, err = post(ctx, addr, credential)
+		_, err = post(ctx, addr, credential, unverified)
 	}
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, err = post(ctx, addr, credential) // a credential is valid once
+	_, err = post(ctx, addr, credential, unverified) // a credential is valid once
 	refused(err, "unmunge")
 }
 
