@@ -14,7 +14,7 @@ export GOFLAGS += -trimpath
 PLUGIN  := build
 SPANK   := jobhooks/slurm/spank
 
-.PHONY: build image plugin plugin-flux demo test setup lint unit e2e e2e-long e2e-kubernetes race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-site bench-estimate sim sim-trees clean
+.PHONY: build image manifest plugin plugin-flux demo test setup lint unit e2e e2e-long e2e-kubernetes race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-site bench-estimate sim sim-trees clean
 
 build:
 	$(GO) build -trimpath -ldflags "-s -w -X main.version=$(VERSION)" -o $(BIN) ./cmd/muster
@@ -25,6 +25,11 @@ include configs/packaging/install.mk
 # The image for configs/kubernetes, as an OCI layout for machines like this one.
 image: build
 	$(GO) run ./configs/kubernetes/image $(BIN) build/image
+
+# Renders the chart for 'kubectl apply'. Needs helm.
+manifest:
+	@mkdir -p build
+	configs/kubernetes/render >build/muster.yaml && mv build/muster.yaml configs/kubernetes/muster.yaml
 
 # Needs Go, a C compiler and Slurm's headers (Debian: gcc, libslurm-dev).
 plugin:
@@ -44,7 +49,7 @@ demo: build
 
 setup:
 	tests/setup test
-	tests/setup-tools apptainer mpich openmpi prometheus trixie
+	tests/setup-tools apptainer helm mpich openmpi prometheus trixie
 
 # The test images come first: built once on a machine, that takes minutes. The gate runs every test package, counts, and fails when a test leaves a mount, a process or a
 # temporary file behind.

@@ -1,154 +1,66 @@
 package main
 
 import (
-	"bytes"
 	"errors"
 	"io"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 
 	"go.yaml.in/yaml/v3"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/kubernetes/host"
 )
 
-// object is what configs/kubernetes uses of Kubernetes' API, so that a misspelt or misplaced field is an error.
-type object struct {
-	APIVersion string `yaml:"apiVersion"`
-	Kind       string
-	Metadata   metadata
-	Data       map[string]string
-	Spec       struct {
-		Selector struct {
-			MatchLabels map[string]string `yaml:"matchLabels"`
-		}
-		UpdateStrategy struct {
-			Type          string
-			RollingUpdate struct {
-				MaxUnavailable string `yaml:"maxUnavailable"`
-			} `yaml:"rollingUpdate"`
-		} `yaml:"updateStrategy"`
-		Template struct {
-			Metadata metadata
-			Spec     struct {
-				HostNetwork                   bool   `yaml:"hostNetwork"`
-				DNSPolicy                     string `yaml:"dnsPolicy"`
-				AutomountServiceAccountToken  bool   `yaml:"automountServiceAccountToken"`
-				PriorityClassName             string `yaml:"priorityClassName"`
-				TerminationGracePeriodSeconds int    `yaml:"terminationGracePeriodSeconds"`
-				Tolerations                   []struct{ Operator string }
-				InitContainers                []podContainer `yaml:"initContainers"`
-				Containers                    []podContainer
-				Volumes                       []volume
-			}
-		}
-	}
-}
-
-type volume struct {
-	Name      string
-	ConfigMap struct{ Name string }       `yaml:"configMap"`
-	HostPath  struct{ Path, Type string } `yaml:"hostPath"`
-}
-
-type metadata struct {
-	Name, Namespace string
-	Labels          map[string]string
-}
-
-type podContainer struct {
-	Name, Image string
-	Args        []string
-	Lifecycle   struct {
-		PreStop struct{ Exec struct{ Command []string } } `yaml:"preStop"`
-	}
-	ReadinessProbe struct {
-		HTTPGet struct {
-			Host, Path string
-			Port       int
-		} `yaml:"httpGet"`
-	} `yaml:"readinessProbe"`
-	Resources       struct{ Requests map[string]string }
-	SecurityContext struct {
-		AllowPrivilegeEscalation bool `yaml:"allowPrivilegeEscalation"`
-		ReadOnlyRootFilesystem   bool `yaml:"readOnlyRootFilesystem"`
-	} `yaml:"securityContext"`
-	VolumeMounts []struct {
-		Name      string
-		MountPath string `yaml:"mountPath"`
-		SubPath   string `yaml:"subPath"`
-		ReadOnly  bool   `yaml:"readOnly"`
-	} `yaml:"volumeMounts"`
-}
-
-// The manifest is what Kubernetes and this program understand: its fields, names, configuration and commands.
-func TestKubernetes(t *testing.T) {
-	b, err := os.ReadFile("../../configs/kubernetes/muster.yaml")
+// The chart's configuration and command lines are ones that this program accepts. tests/kubernetes checks that the
+// manifest is the chart's output, and has the API server validate it.
+func TestKubernetesManifest(t *testing.T) {
+	manifest, err := os.Open("../../configs/kubernetes/muster.yaml")
 	if err != nil {
 		t.Fatal(err)
 	}
-	objects := map[string]object{}
-	d := yaml.NewDecoder(bytes.NewReader(b))
-	d.KnownFields(true)
-	for {
-		var o object
+	defer manifest.Close()
+	file := filepath.Join(t.TempDir(), "agent.yaml")
+	var commands [][]string
+	for d := yaml.NewDecoder(manifest); ; {
+		var o struct {
+			Kind       string
+			Data       map[string]string
+			StringData map[string]string `yaml:"stringData"`
+			Spec       struct {
+				Template struct {
+					Spec struct{ Containers []struct{ Args []string } }
+				}
+			}
+		}
 		if err := d.Decode(&o); errors.Is(err, io.EOF) {
 			break
 		} else if err != nil {
 			t.Fatal(err)
 		}
-		objects[o.Kind] = o
-	}
-	set, settings := objects["DaemonSet"], objects["ConfigMap"]
-	pod := set.Spec.Template.Spec
-	if set.APIVersion != "apps/v1" || set.Spec.Selector.MatchLabels["app"] != set.Spec.Template.Metadata.Labels["app"] || set.Metadata.Namespace != objects["Namespace"].Metadata.Name || settings.Metadata.Namespace != set.Metadata.Namespace {
-		t.Error("names do not fit together")
-	}
-	file := filepath.Join(t.TempDir(), "agent.yaml")
-	if err := os.WriteFile(file, []byte(settings.Data["agent.yaml"]), 0o644); err != nil {
-		t.Fatal(err)
-	}
-	cfg, err := load(file, nil)
-	if err != nil || cfg.Mirror.Listen == "" {
-		t.Errorf("the agent's configuration: %v", err)
-	}
-	commands := [][]string{}
-	for _, c := range append(pod.InitContainers, pod.Containers...) {
-		commands = append(commands, c.Args)
-		if stop := c.Lifecycle.PreStop.Exec.Command; len(stop) > 0 {
-			if stop[0] != "/usr/bin/muster" { // configs/kubernetes/image puts it there
-				t.Errorf("%s is not in the image", stop[0])
-			}
-			commands = append(commands, stop[1:])
+		if o.Kind == "Secret" && len(o.Data)+len(o.StringData) > 0 {
+			t.Error("the manifest contains a secret")
 		}
-		if c.Image != "muster:latest" {
-			t.Errorf("make image builds no %s", c.Image)
-		}
-		for _, m := range c.VolumeMounts {
-			if !slices.ContainsFunc(pod.Volumes, func(v volume) bool {
-				return v.Name == m.Name && (v.ConfigMap.Name == settings.Metadata.Name || v.HostPath.Path == m.MountPath)
-			}) {
-				t.Errorf("%s: volume %s is not there, or is another path of the node", c.Name, m.Name)
+		if settings, ok := o.Data["agent.yaml"]; ok {
+			text, err := host.AgentConfig([]byte(settings), netip.MustParseAddr("127.0.0.1"))
+			if err := errors.Join(err, os.WriteFile(file, []byte(text), 0o644)); err != nil {
+				t.Fatal(err)
 			}
 		}
-		if at := c.ReadinessProbe.HTTPGet; at.Path != "" && !strings.HasPrefix(cfg.Agent.Metrics, at.Host+":") {
-			t.Errorf("%s is asked at %s, and answers at %s", c.Name, at.Host, cfg.Agent.Metrics)
+		for _, c := range o.Spec.Template.Spec.Containers {
+			commands = append(commands, c.Args)
 		}
 	}
-	if len(commands) != 3 {
-		t.Fatalf("commands %q", commands)
+	if cfg, err := load(file, nil); err != nil || cfg.Mirror.Listen == "" || len(commands) != 2 {
+		t.Errorf("configuration: %v; commands: %q", err, commands)
 	}
 	for _, args := range commands {
-		if args[0] == "install" {
-			args = append(slices.Clone(args), "--dry-run")
-		} else {
-			args = append(slices.Clone(args), "--help")
-		}
-		cmd := exec.Command(os.Args[0], append([]string{"--config", file}, args...)...)
+		cmd := exec.Command(os.Args[0], append(args, "--help")...)
 		cmd.Env = append(os.Environ(), mainEnv+"=1")
-		if out, err := cmd.CombinedOutput(); err != nil {
+		if out, err := cmd.CombinedOutput(); err != nil || !strings.Contains(string(out), "muster "+args[0]+" "+args[1]) {
 			t.Errorf("muster %q: %v\n%s", args, err, out)
 		}
 	}

@@ -128,6 +128,7 @@ Flags override MUSTER_* environment variables, which override /etc/muster/agent.
 		a.hookCommand(),
 		a.importerCommand(),
 		a.setupCommand(),
+		a.kubernetesCommand(),
 		a.installCommand(),
 		a.doctorCommand(),
 		a.cacheCommand(),

@@ -1,4 +1,4 @@
-// Command image makes the image that muster.yaml names: the program and nothing else, as an OCI layout. "make image" calls it.
+// Command image makes the image for the chart: the program and nothing else, as an OCI layout. "make image" calls it.
 package main
 
 import (

@@ -1,0 +1,143 @@
+// Package host installs muster on a Kubernetes node, outside any pod, and removes it again.
+//
+// The agent is a systemd service that starts before containerd: in a pod, it could not serve the snapshotter that its
+// own pod needs after a reboot. A second service (Watch) removes everything once the chart is gone, because by then no
+// pod is left to do it. Whoever changes the installation holds the lock: the node pod for as long as it runs, the
+// second service for one step at a time. Every step can be repeated after an interruption.
+package host
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/google/renameio/v2"
+	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/install"
+)
+
+// Paths on the node.
+const (
+	stateDir   = "/etc/muster/kubernetes"
+	KeysDir    = stateDir + "/keys"
+	peersFile  = stateDir + "/peers"
+	recordFile = stateDir + "/install.json"
+	removeFile = stateDir + "/uninstall" // exists once the installation is to be removed
+	runDir     = "/run/muster"
+	lockFile   = "/run/muster-kubernetes.lock"
+	unitDir    = "/etc/systemd/system/"
+
+	agentUnit = "muster-agent.service"
+	watchUnit = "muster-kubernetes.service"
+	sliceUnit = "muster.slice"
+)
+
+// An Installation describes muster on a node. It is stored there, for the removal.
+type Installation struct {
+	Version int `json:"version"`
+
+	Namespace      string        `json:"namespace"` // of the node pod
+	Dir            string        `json:"dir"`       // the program is Dir/bin/muster
+	Store          string        `json:"store"`
+	Mirror         string        `json:"mirror"`
+	Snapshotter    bool          `json:"snapshotter"`
+	Containerd     string        `json:"containerd"` // its configuration file
+	ContainerdUnit string        `json:"containerdUnit"`
+	UninstallAfter time.Duration `json:"uninstallAfter"` // without a node pod
+	Environment    []string      `json:"-"`              // of the agent, as NAME=VALUE
+
+	// Configured is set before containerd's configuration is first changed.
+	Configured bool `json:"configured"`
+}
+
+const recordVersion = 1
+
+func (in Installation) program() string { return filepath.Join(in.Dir, "bin", "muster") }
+
+// A Host is the node that this process runs on. It must be in the node's mount and PID namespaces.
+type Host struct {
+	Root       string // prefix of all paths; empty except in tests
+	Run        func(ctx context.Context, program string, args ...string) error
+	Containerd func(Installation) Containerd
+}
+
+// Local returns this node.
+func Local() *Host {
+	return &Host{Containerd: newContainerd, Run: func(ctx context.Context, program string, args ...string) error {
+		_, err := install.Run(ctx, nil, program, args...)
+		return err
+	}}
+}
+
+func (h *Host) systemctl(ctx context.Context, args ...string) error {
+	return h.Run(ctx, "systemctl", args...)
+}
+
+// record returns the stored installation. Its Version is 0 if there is none.
+func (h *Host) record() (in Installation, err error) {
+	text, err := install.ReadOptional(h.Root + recordFile)
+	if text == "" {
+		return in, err
+	}
+	if err := json.Unmarshal([]byte(text), &in); err != nil {
+		return in, fmt.Errorf("%s: %w", recordFile, err)
+	}
+	if in.Version != recordVersion {
+		return in, fmt.Errorf("%s has version %d, which this muster cannot read", recordFile, in.Version)
+	}
+	return in, nil
+}
+
+func (h *Host) writeRecord(in Installation) error {
+	in.Version = recordVersion
+	b, err := json.MarshalIndent(in, "", "  ")
+	if err != nil {
+		return err
+	}
+	return h.writeState(recordFile, string(b)+"\n")
+}
+
+func (h *Host) writeState(path, text string) error {
+	if was, err := os.ReadFile(h.Root + path); err == nil && string(was) == text {
+		return nil
+	}
+	if err := os.MkdirAll(h.Root+stateDir, 0o755); err != nil {
+		return err
+	}
+	return renameio.WriteFile(h.Root+path, []byte(text), 0o644, renameio.WithTempDir(h.Root+stateDir))
+}
+
+// SetPeers replaces the addresses at which the agent looks for gossip members.
+func (h *Host) SetPeers(lines string) error { return h.writeState(peersFile, lines+"\n") }
+
+// ErrLocked means that a node pod is running, or that a removal is in progress.
+var ErrLocked = errors.New("another process is managing muster on this node")
+
+// Lock takes the right to change the installation, without waiting.
+func (h *Host) Lock() (unlock func(), err error) {
+	f, err := os.OpenFile(h.Root+lockFile, os.O_CREATE|os.O_RDWR, 0o600)
+	if err != nil {
+		return nil, err
+	}
+	if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
+		_ = f.Close()
+		return nil, ErrLocked
+	}
+	// The previous holder may have deleted the file after it was opened here.
+	locked, _ := f.Stat()
+	if current, _ := os.Stat(f.Name()); !os.SameFile(locked, current) {
+		_ = f.Close()
+		return nil, ErrLocked
+	}
+	return func() { _, _ = os.Remove(f.Name()), f.Close() }, nil
+}
+
+func (h *Host) exists(path string) bool {
+	_, err := os.Lstat(h.Root + path)
+	return err == nil
+}

@@ -1,0 +1,75 @@
+package host
+
+import (
+	"fmt"
+	"net"
+	"net/netip"
+	"strings"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/cmd/muster/internal/daemon"
+)
+
+// AgentConfig returns the node's agent.yaml: the chart's settings, and those that follow from the installation.
+func AgentConfig(chart []byte, nodeIP netip.Addr) (string, error) {
+	settings := map[string]any{}
+	if err := yaml.Unmarshal(chart, &settings); err != nil {
+		return "", err
+	}
+	if settings == nil {
+		settings = map[string]any{}
+	}
+	for _, s := range []struct {
+		key   string
+		value any // nil: unset
+	}{
+		{"agent.name", nil},
+		{"agent.socket", control.DefaultSocket},
+		{"agent.mounts", runDir + "/mounts"},
+		{"cluster.issuer", nil},
+		{"cluster.keys", KeysDir},
+		{"cluster.join", []string{"file:" + peersFile}},
+		{"network.control", stableName(nodeIP)},
+	} {
+		name, key, _ := strings.Cut(s.key, ".")
+		section, _ := settings[name].(map[string]any)
+		if section == nil {
+			section = map[string]any{}
+		}
+		if _, set := section[key]; set {
+			return "", fmt.Errorf("config.%s cannot be set under Kubernetes: remove it from the chart's values", s.key)
+		}
+		if s.value != nil {
+			section[key], settings[name] = s.value, section
+		}
+	}
+	var out strings.Builder
+	e := yaml.NewEncoder(&out)
+	e.SetIndent(2)
+	err := e.Encode(settings)
+	return writtenBy + out.String(), err
+}
+
+// stableName returns a value of network.control that selects ip. It prefers an interface or a network to the address
+// itself: an agent that cannot start after the address has changed would keep its own pod from starting.
+func stableName(ip netip.Addr) string {
+	interfaces, _ := net.Interfaces()
+	for _, i := range interfaces {
+		addrs, _ := i.Addrs()
+		for _, a := range addrs {
+			network, err := netip.ParsePrefix(a.String())
+			if err != nil || network.Addr() != ip {
+				continue
+			}
+			for _, name := range []string{i.Name, network.Masked().String()} {
+				if selected, _, _ := daemon.LocalAddr(name); selected == ip {
+					return name
+				}
+			}
+			return ip.String()
+		}
+	}
+	return "" // translated on the way to this node: use the default route
+}

@@ -1,0 +1,192 @@
+// Package node is the pod that muster's DaemonSet runs on each node. In the node's mount namespace, it
+//
+//  1. gets a certificate and gossip addresses from the issuer, and keeps both current;
+//  2. installs or upgrades the agent, and configures containerd (package host);
+//  3. prestages images;
+//  4. reports ready for as long as containerd uses the agent, and repeats step 2 if it does not.
+//
+// Pods do not depend on it: when it ends, the agent keeps running. Only if the chart's ConfigMap was deleted too does it
+// request the removal of muster from the node.
+package node
+
+import (
+	"context"
+	"errors"
+	"io"
+	"log/slog"
+	"net"
+	"net/netip"
+	"os"
+	"os/exec"
+	"sync"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/cmd/muster/internal/kubernetes/api"
+	"github.com/muster-hpc/muster/cmd/muster/internal/kubernetes/host"
+	"github.com/muster-hpc/muster/cmd/muster/internal/kubernetes/issuer"
+)
+
+const (
+	tick          = 250 * time.Millisecond
+	checkInterval = 10 * time.Second
+	checkTimeout  = 30 * time.Second
+	// repairAfter leaves systemd the time to restart a crashed service.
+	repairAfter = 30 * time.Second
+	// deletionWait covers the time between the deletion of the DaemonSet and that of the ConfigMap.
+	deletionWait = 3 * time.Second
+)
+
+// Agent is what the pod asks of the agent. *control.Client implements it.
+type Agent interface {
+	Status(context.Context, control.StatusRequest) (control.Status, error)
+	Prestage(context.Context, control.PrestageRequest, func(control.PrestageEvent)) error
+}
+
+// A Pod manages muster on its node. Its fields must be set before Run.
+type Pod struct {
+	Node      string // its name in Kubernetes
+	IP        netip.Addr
+	TokenFile string // for the issuer
+	API       *api.Client
+	Agent     Agent
+
+	Host         *host.Host
+	Installation host.Installation
+	Program      io.ReadSeeker
+	AgentConfig  string
+	Prestage     Prestage
+
+	cluster   api.Cache[api.ConfigMap]
+	readiness readiness
+}
+
+// Run manages the node until ctx ends, and answers readiness probes on l.
+func (p *Pod) Run(ctx context.Context, l net.Listener) error {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	background, stop := context.WithCancel(context.WithoutCancel(ctx))
+	defer stop()
+	p.readiness.problem = "starting"
+	wg.Go(func() { p.readiness.serve(background, l) })
+	wg.Go(func() { issuer.FollowCluster(background, p.API, &p.cluster) })
+
+	unlock, err := p.Host.Lock()
+	for ; errors.Is(err, host.ErrLocked); unlock, err = p.Host.Lock() {
+		if p.readiness.set(err); !sleep(ctx, tick) {
+			return nil
+		}
+	}
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	if p.retry(ctx, time.Minute, func() error { return p.Host.Claim(background, p.Installation, p.Program) }) {
+		p.manage(ctx)
+	}
+	for began := time.Now(); time.Since(began) < deletionWait; time.Sleep(tick) {
+		if found, known := p.cluster.Objects(); known && len(found) == 0 {
+			slog.Info("the chart was uninstalled: the node now removes muster")
+			return p.Host.RequestRemoval()
+		}
+	}
+	slog.Info("the pod ends; the agent keeps running")
+	return nil
+}
+
+// manage returns when ctx ends.
+func (p *Pod) manage(ctx context.Context) {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { p.keepEnrolled(ctx) })
+	for !p.enrolled() {
+		if p.readiness.set(errors.New("waiting for a certificate from the muster-issuer pod")); !sleep(ctx, tick) {
+			return
+		}
+	}
+	check := p.Host.Containerd(p.Installation).Check
+	prestaged := false
+	// An installation is finished even if the pod is deleted meanwhile. Each failed one may restart services.
+	for p.retry(ctx, 10*time.Minute, func() error { return p.install(context.WithoutCancel(ctx), check) }) {
+		if !prestaged {
+			p.prestage(ctx)
+			prestaged = true
+		}
+		p.monitor(ctx, check)
+	}
+}
+
+func (p *Pod) install(ctx context.Context, check func(context.Context) error) error {
+	if err := p.Host.StartAgent(ctx, p.Installation, p.Program, p.AgentConfig); err != nil {
+		return err
+	}
+	ask, cancel := context.WithTimeout(ctx, checkTimeout)
+	defer cancel()
+	status, err := p.Agent.Status(ask, control.StatusRequest{})
+	if err == nil && status.Host != p.Node { // a machine cloned from another node's disk
+		err = p.Host.RestartAgent(ctx)
+	}
+	if err == nil {
+		err = p.Host.ConfigureContainerd(ctx, p.Installation)
+	}
+	if err != nil {
+		return err
+	}
+	return p.check(ctx, check)
+}
+
+func (p *Pod) check(ctx context.Context, containerd func(context.Context) error) error {
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
+	defer cancel()
+	if _, err := p.Agent.Status(ctx, control.StatusRequest{}); err != nil {
+		return err
+	}
+	return containerd(ctx)
+}
+
+// monitor keeps the readiness current. It returns when the node needs repair, or ctx ends.
+func (p *Pod) monitor(ctx context.Context, containerd func(context.Context) error) {
+	for healthy := time.Now(); time.Since(healthy) < repairAfter; {
+		err := p.check(ctx, containerd)
+		if ctx.Err() != nil {
+			return
+		}
+		pause := time.Second
+		if p.readiness.set(err); err == nil {
+			healthy, pause = time.Now(), checkInterval
+		}
+		sleep(ctx, pause)
+	}
+}
+
+// retry repeats a step, with pauses that grow to limit, until it succeeds. It returns false if ctx ends first.
+func (p *Pod) retry(ctx context.Context, limit time.Duration, step func() error) bool {
+	for pause := 2 * time.Second; ctx.Err() == nil; pause = min(2*pause, limit) {
+		err := step()
+		if err == nil {
+			return true
+		}
+		p.readiness.set(err)
+		sleep(ctx, pause)
+	}
+	return false
+}
+
+// sleep returns false if ctx ends first.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(d):
+		return true
+	}
+}
+
+// CopyAgentLog copies the agent's journal to the pod's log until ctx ends.
+func CopyAgentLog(ctx context.Context) {
+	cmd := exec.CommandContext(ctx, "journalctl", "--follow", "--quiet", "--lines=20", "--output=cat", "--unit=muster-agent.service")
+	cmd.Stdout = os.Stdout
+	if err := cmd.Run(); ctx.Err() == nil {
+		slog.Warn("the agent's log is only in the node's journal", "cause", err)
+	}
+}
