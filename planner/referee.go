@@ -137,7 +137,7 @@ func (r *Referee) Judge(now time.Time, all int64, feeds []*Feed) []string {
 	rest, others := mostOwe(feeds, r.most-r.off-len(feeds))
 	together := r.rest(now, all, feeds)
 	for k, p := range feeds {
-		why[k] = p.stuck(now, all, turns)
+		why[k] = p.stuck(now, all, turns, now.Sub(r.late) <= stuckAfter)
 		if why[k] == "" && len(feeds) > 2 && (bytes >= behindLeast || part > 0.5) && now.Sub(p.began) > behindAfter && now.Sub(r.late) > stuckAfter &&
 			p.part() < part/behindFactor {
 			why[k] = fmt.Sprintf("%.0f %% of the requested data, while most peers sent %.0f %% or more", 100*p.part(), 100*part)
@@ -215,11 +215,11 @@ func mostBrought(feeds []*Feed) (part float64, bytes int64) {
 	return parts[few(len(parts))], all[few(len(all))]
 }
 
-// stuck says why a feed that brings nothing is to be sent off, or nothing.
-func (p *Feed) stuck(now time.Time, all, turns int64) string {
+// stuck says why a feed that brings nothing is to be sent off, or nothing. A busy host allows it more time.
+func (p *Feed) stuck(now time.Time, all, turns int64, busy bool) string {
 	idle := now.Sub(p.since)
 	switch meanwhile := all - p.Got - p.others; {
-	case idle > stuckAfter && meanwhile > turns*ztoc.PieceSize:
+	case !busy && idle > stuckAfter && meanwhile > turns*ztoc.PieceSize:
 		return fmt.Sprintf("nothing for %.1f s, %d pieces from others meanwhile", idle.Seconds(), meanwhile/ztoc.PieceSize)
 	case idle > stuckEver:
 		return fmt.Sprintf("nothing for %.0f s", idle.Seconds())

@@ -46,6 +46,7 @@ func TestReferee(t *testing.T) {
 		{"half of them behind a full uplink", steady(0.3, 0.3, 0.4, 6, 6, 6), LookEvery, 0, 0},
 		{"alone", steady(0.1), LookEvery, 0, 0},
 		{"silent, and all else is here", small, LookEvery, 4 * time.Second, 5 * time.Second},
+		{"silent, seen from a busy host", steady(-1e-9, 10, 10, 10), 3 * LookEvery, 0, 0},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			var r Referee
