@@ -162,7 +162,12 @@ func allMiss(t *testing.T, size, imageBytes int, miss ztoc.Range) (busiest load)
 		staging.Go(func() { _, _ = n.client.Stage(t.Context(), q, nil) })
 	}
 	for _, n := range nodes {
-		w.until(func() bool { jobs := w.jobs(n); return len(jobs) == 1 && jobs[0].Plan != "" })
+		for jobs := w.jobs(n); len(jobs) != 1 || jobs[0].Plan == ""; jobs = w.jobs(n) { // 1,024 plans take minutes under load
+			if len(jobs) == 1 && jobs[0].State.Done() {
+				t.Fatalf("%s: %+v", n.name, jobs[0].State)
+			}
+			time.Sleep(50 * time.Millisecond)
+		}
 	}
 	w.proxy.ResetLog()
 	digests := make([]ztoc.Digest, size)
