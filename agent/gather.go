@@ -55,9 +55,16 @@ func (a *Agent) Stage(ctx context.Context, c control.Caller, q control.StageRequ
 	for i, h := range watched {
 		g.states[i] = control.HostState{Host: h.Name, Phase: control.PhaseWaiting}
 	}
+	direct := func(i int) { wg.Go(func() { g.follow(ctx, i, unstarted[watched[i]]) }) }
+	var started []int
 	for i, h := range watched {
-		wg.Go(func() { g.follow(ctx, i, unstarted[h]) })
+		if unstarted[h] || h.Name == a.o.Name {
+			direct(i)
+		} else {
+			started = append(started, i)
+		}
 	}
+	wg.Go(func() { g.followTree(ctx, started, direct) })
 	defer cancel()
 	if err := g.show(ctx, tell); err != nil {
 		return err
@@ -92,6 +99,30 @@ func (g *gathering) set(i int, s control.HostState, digest ztoc.Digest, plan str
 	g.digest, g.plan = cmp.Or(digest, g.digest), cmp.Or(plan, g.plan)
 	g.mu.Unlock()
 	await.Poke(g.fresh)
+}
+
+// followTree polls many nodes along a tree until they are done. The last few, and those that the tree does not reach,
+// are handed to direct.
+func (g *gathering) followTree(ctx context.Context, pending []int, direct func(i int)) {
+	for len(pending) > cluster.TreeAbove && ctx.Err() == nil {
+		hosts := make([]peer.Host, len(pending))
+		for k, i := range pending {
+			hosts[k] = g.hosts[i]
+		}
+		answers := stateTree.Ask(ctx, g.a.node, hosts, stateRequest{g.o.ID(), -1, g.every()}, g.every())
+		pending = slices.DeleteFunc(pending, func(i int) bool {
+			r, ok := answers[g.hosts[i].Name]
+			if r.State.Host = g.hosts[i].Name; ok {
+				g.set(i, r.State, r.Digest, r.Plan)
+			} else {
+				direct(i)
+			}
+			return !ok || r.State.Done()
+		})
+	}
+	for _, i := range pending {
+		direct(i)
+	}
 }
 
 // follow polls one node until it is done, after starting the job there if necessary.

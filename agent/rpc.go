@@ -51,7 +51,7 @@ func (a *Agent) handle() {
 	s := a.node.Server
 	peer.Handle(s, peer.Begin, a.handlePlan)
 	peer.Handle(s, announceRPC, a.handleAnnounce)
-	peer.Handle(s, forwardRPC, a.handleForward)
+	a.handleTrees()
 	peer.Handle(s, stateRPC, a.handleState)
 	peer.Handle(s, unstageRPC, a.handleUnstage)
 	peer.Handle(s, stageRPC, func(_ context.Context, from string, q resolve.Request) (struct{}, error) {

@@ -150,6 +150,20 @@ func TestLargeJobIsForwarded(t *testing.T) {
 	}
 }
 
+func TestLargeJobIsWatchedAndEnded(t *testing.T) {
+	const size = 40
+	w := newWorld(t, 1)
+	nodes := w.swarm(size, patient)
+	r := w.stage(nodes[0], size, func(q *control.StageRequest) { q.Job = "large" })
+	if r.Failed > 0 || slices.ContainsFunc(r.Hosts, func(h control.HostState) bool { return h.Ready != control.Complete }) {
+		t.Errorf("%d nodes failed, or are not complete", r.Failed)
+	}
+	ended, err := nodes[0].client.Unstage(t.Context(), control.UnstageRequest{Job: "large"})
+	if err != nil || len(ended.Hosts) != size || slices.ContainsFunc(nodes, func(n *node) bool { return len(w.jobs(n)) > 0 }) {
+		t.Errorf("unstaged on %d nodes: %v", len(ended.Hosts), err)
+	}
+}
+
 // variant pushes the image with one more layer.
 func (w *world) variant(seed uint64, size int) string {
 	w.t.Helper()

@@ -54,7 +54,17 @@ func (a *Agent) Unstage(ctx context.Context, c control.Caller, q control.Unstage
 		hosts = append(hosts, j.request().Hosts...)
 	}
 	slices.SortFunc(hosts, func(x, y peer.Host) int { return cmp.Or(cmp.Compare(x.Name, y.Name), cmp.Compare(x.Addr, y.Addr)) })
-	r.Hosts = append(r.Hosts, a.unstageAt(ctx, a.node.Others(slices.Compact(hosts)), u, unstageRPC.Timeout)...)
+	hosts = a.node.Others(slices.Compact(hosts))
+	if len(hosts) > cluster.TreeAbove {
+		answers := unstageTree.Ask(ctx, a.node, hosts, u, unstageRPC.Timeout/3)
+		for name, got := range answers {
+			got.Host = name
+			r.Hosts = append(r.Hosts, got)
+		}
+		hosts = unanswered(hosts, answers)
+	}
+	r.Hosts = append(r.Hosts, a.unstageAt(ctx, hosts, u, unstageRPC.Timeout)...)
+	slices.SortStableFunc(r.Hosts[1:], func(x, y control.UnstagedHost) int { return cmp.Compare(x.Host, y.Host) })
 	return r, nil
 }
 

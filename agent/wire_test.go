@@ -1,10 +1,12 @@
 package agent
 
 import (
+	"encoding/json"
 	"testing"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/authz"
+	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/internal/wiretest"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
@@ -16,7 +18,12 @@ func TestWire(t *testing.T) {
 	wiretest.RPC(t, stateRPC)
 	wiretest.RPC(t, unstageRPC)
 	wiretest.RPC(t, announceRPC)
-	wiretest.Golden(t, "peer-Forward", map[string]any{"rpc": forwardRPC, "request": forwardRequest{[]byte("{}"), []int{7}}})
+	wiretest.Golden(t, "peer-StageTree", map[string]any{
+		"rpc": stageTree, "request": cluster.TreeRequest[json.RawMessage]{Request: []byte("{}"), To: []string{"a"}},
+		"response": map[string]struct{}{"a": {}},
+	})
+	wiretest.RPC(t, peer.Question[cluster.TreeRequest[stateRequest], map[string]stateResponse](stateTree))
+	wiretest.RPC(t, peer.Question[cluster.TreeRequest[unstageRequest], map[string]control.UnstagedHost](unstageTree))
 	wiretest.RPC(t, peer.Begin)
 	wiretest.RPC(t, peer.Tell)
 	wiretest.RPC(t, peer.Holders)
