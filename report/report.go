@@ -48,6 +48,9 @@ type Report struct {
 	Bytes Sources `json:"bytes"`
 	Hosts []Host  `json:"hosts"` // in the job's order
 	Slow  []Slow  `json:"slow"`  // slowest first
+
+	Instance string   `json:"instance,omitempty"` // the hosts' instance type, if the scheduler knows it and all have the same
+	Notes    []string `json:"notes,omitempty"`    // what is missing or assumed
 }
 
 // Sources is control's, and what was passed on.

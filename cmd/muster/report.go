@@ -3,21 +3,25 @@ package main
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"io"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/estimate"
+	"github.com/muster-hpc/muster/cmd/muster/internal/kubejob"
 	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/reports"
-	"github.com/muster-hpc/muster/report"
 )
 
 type reportFlags struct {
 	hosts, html, csv, since, experiment string
 	earlier                             int
 	pricing                             estimate.Pricing
+	kubectl                             kubejob.Kubectl
+	records                             []string
 }
 
 func (a *app) reportCommand() *cobra.Command {
@@ -28,6 +32,9 @@ func (a *app) reportCommand() *cobra.Command {
 		Long: `With JOB, shows each host's phases, where the bytes came from, what the wait cost, and which
 hosts were slow and why. JOB is a Slurm or Flux job ID, or the name given to 'muster stage'.
 
+For Kubernetes, JOB is job/NAME or minicluster/NAME. That needs kubectl and no local agent, and
+the price defaults to that of the nodes' instance type label.
+
 With --since, sums up the cluster: node-hours and money spent waiting, registry bytes saved,
 the costliest images, hosts that are repeatedly slow, and what to pre-stage. Run it on a host
 in cluster.schedulers; other hosts only learn of jobs that they took part in.
@@ -35,6 +42,7 @@ in cluster.schedulers; other hosts only learn of jobs that they took part in.
 With neither, lists the jobs recorded on this host. Users see their own jobs; root sees all.
 
   muster report 4711 --instance hpc6a.48xlarge --html job.html
+  muster report job/train -n research
   muster report --since 30d --price 2.88 --html month.html
   muster report $(muster report -q) --csv events.csv`,
 		RunE: func(cmd *cobra.Command, jobs []string) error {
@@ -50,6 +58,12 @@ With neither, lists the jobs recorded on this host. Users see their own jobs; ro
 				q.Progress = a.err
 			}
 			switch {
+			case len(f.records) > 0:
+				records, err := q.Records(cmd.Context(), f.records)
+				if err != nil {
+					return err
+				}
+				return json.NewEncoder(a.out).Encode(records)
 			case f.since != "":
 				return a.reportPeriod(cmd.Context(), q, since, f.html)
 			case len(jobs) > 0:
@@ -68,6 +82,11 @@ With neither, lists the jobs recorded on this host. Users see their own jobs; ro
 	c.Flags().StringVar(&f.csv, "csv", "", "write the hosts' times to this file, for 'muster estimate fit'")
 	c.Flags().IntVar(&f.earlier, "earlier", 20, "number of earlier stages to compare hosts in, 0 to 50")
 	c.Flags().StringVar(&f.experiment, "experiment", "muster", "label for the rows of --csv, such as the cluster's name")
+	c.Flags().StringVarP(&f.kubectl.Namespace, "namespace", "n", "", "namespace of a Kubernetes Job (default: kubectl's)")
+	c.Flags().StringVar(&f.kubectl.Context, "context", "", "kubeconfig context for a Kubernetes Job (default: kubectl's)")
+	c.Flags().StringVar(&f.kubectl.Kubeconfig, "kubeconfig", "", "kubeconfig file for a Kubernetes Job (default: kubectl's)")
+	c.Flags().StringSliceVar(&f.records, "records", nil, "print a host's records of these repositories; the report of a Kubernetes Job runs this on each node")
+	c.Flags().Lookup("records").Hidden = true
 	addPriceFlags(c, &f.pricing)
 	a.jsonFlag(c)
 	return c
@@ -75,7 +94,10 @@ With neither, lists the jobs recorded on this host. Users see their own jobs; ro
 
 // query validates the flags.
 func (f reportFlags) query(jobs []string) (q reports.Query, since time.Time, err error) {
+	kubernetes := slices.ContainsFunc(jobs, func(job string) bool { _, ok := kubejob.ParseName(job); return ok })
 	switch {
+	case !kubernetes && f.kubectl != (kubejob.Kubectl{}):
+		err = usagef("--namespace, --context and --kubeconfig are for a Kubernetes Job, written as job/NAME or minicluster/NAME")
 	case f.earlier < 0 || f.earlier > 50:
 		err = usagef("--earlier is %d; it must be 0 to 50", f.earlier)
 	case f.since != "" && (len(jobs) > 0 || f.csv != ""):
@@ -87,7 +109,11 @@ func (f reportFlags) query(jobs []string) (q reports.Query, since time.Time, err
 	}
 	price, priceErr := reports.Price(f.pricing, f.csv != "")
 	hosts, hostsErr := expandHosts(f.hosts)
-	return reports.Query{Hosts: hosts, Earlier: f.earlier, Price: price}, since, cmp.Or(err, priceErr, hostsErr)
+	q = reports.Query{Hosts: hosts, Earlier: f.earlier, Price: price, Kubernetes: kubejob.Query{Kubectl: f.kubectl, Price: price}}
+	if kubernetes && priceErr == nil {
+		q.Kubernetes.Catalogue, priceErr = f.pricing.Instances()
+	}
+	return q, since, cmp.Or(err, priceErr, hostsErr)
 }
 
 func (a *app) reportPeriod(ctx context.Context, q reports.Query, since time.Time, page string) error {
@@ -109,8 +135,7 @@ func (a *app) reportJobs(ctx context.Context, q reports.Query, jobs []string, f 
 	if err := writeIfNamed(f.html, func(w io.Writer) error { return reports.Page(w, all) }); err != nil {
 		return err
 	}
-	site := report.Site{Experiment: f.experiment, Instance: cmp.Or(f.pricing.Instance, "unknown")}
-	if err := writeIfNamed(f.csv, func(w io.Writer) error { return reports.WriteCSV(w, all, site) }); err != nil {
+	if err := writeIfNamed(f.csv, func(w io.Writer) error { return reports.WriteCSV(w, all, f.experiment, f.pricing.Instance) }); err != nil {
 		return err
 	}
 	return a.result(all, func(w io.Writer) { reports.Print(w, all, a.quiet) })

@@ -14,6 +14,7 @@ func TestReportErrors(t *testing.T) {
 		"--price":       {"job", "--price", "cheap"},
 		"more than 0":   {"job", "--price", "0"},
 		"0 to 50":       {"job", "--earlier", "51"},
+		"job/NAME":      {"train", "-n", "research"},
 		"no job":        {"--csv", "x"},
 	} {
 		oneLineError(t, want, append([]string{"report", "--agent-socket", none}, args...)...)

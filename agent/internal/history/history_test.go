@@ -91,3 +91,26 @@ func TestWire(t *testing.T) {
 	wiretest.RPC(t, clockRPC)
 	wiretest.RPC(t, recordsRPC)
 }
+
+// A lazy start is recorded when it is mounted, and goes on transferring after that.
+func TestCurrentPrefersRunning(t *testing.T) {
+	record := func(id string, second, sent int64) control.Record {
+		return control.Record{ID: id, Began: time.Unix(second, 0), State: control.HostState{Sent: sent}}
+	}
+	h := &History{
+		Files:   Files{Log: slog.New(slog.DiscardHandler), Dir: t.TempDir()},
+		running: func() []control.Record { return []control.Record{record("a", 2, 20), record("b", 3, 30)} },
+	}
+	for _, r := range []control.Record{record("a", 1, 10), record("a", 2, 0), record("c", 4, 40)} {
+		if err := h.Save(r); err != nil {
+			t.Fatal(err)
+		}
+	}
+	var sent []int64
+	for _, r := range h.current() {
+		sent = append(sent, r.State.Sent)
+	}
+	if want := []int64{40, 30, 20, 10}; !slices.Equal(sent, want) {
+		t.Errorf("sent %v, want %v", sent, want)
+	}
+}

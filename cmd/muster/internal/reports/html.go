@@ -17,12 +17,12 @@ func Page(w io.Writer, all []*report.Report) error {
 }
 
 var pageFuncs = template.FuncMap{
-	"seconds": units.ExactSeconds, "bytes": units.Bytes[int64], "timeline": timeline, "milli": func(s float64) string { return fmt.Sprintf("%.1f", 1000*s) },
+	"seconds": units.ExactSeconds, "bytes": units.Bytes[int64], "timeline": timeline, "clocks": clocks, "hasBytes": hasBytes, "sources": sources,
 	"when": func(t time.Time) string { return t.Format(time.DateTime) }, "two": func(v float64) string { return fmt.Sprintf("%.2f", v) },
 	"whole": func(v float64) string { return fmt.Sprintf("%.0f", v) },
-	"money": units.Dollars, "before": before, "phases": func() []string { return report.Phases },
+	"money": units.Dollars, "before": before, "phases": phases,
 	"at": func(h report.Host, p string) string {
-		if t, ok := h.Phases[p]; ok {
+		if t, ok := reached(h, p); ok {
 			return fmt.Sprintf("%.2f", t)
 		}
 		return ""
@@ -30,12 +30,13 @@ var pageFuncs = template.FuncMap{
 	"shown": func(r *report.Report) []report.Host { return r.SlowestHosts(200) },
 }
 
-const pageBody = `{{range .}}{{$r := .}}<h1>Job {{.Job}} waited {{seconds .Makespan}} for its image</h1>
+const pageBody = `{{range .}}{{$r := .}}<h1>Job {{.Job}} waited {{seconds .Makespan}} {{if eq .Asked "running"}}for its containers{{else}}for its image{{end}}</h1>
 <p>{{.Image}} was {{.Asked}} on {{.Ready}} of {{.Nodes}} hosts {{seconds .Makespan}} after the first began, {{when .Began}}.</p>
-<p class="note">The last host began {{seconds .StartSkew}} after the first; the median host took {{seconds .Median}}, slowest ÷ median {{two .Ratio}}; clocks aligned within {{milli .ClockBound}} ms{{if .ClockUnknown}}, but for {{.ClockUnknown}} hosts that have rebooted since{{end}}.
+<p class="note">The last host began {{seconds .StartSkew}} after the first; the median host took {{seconds .Median}}, slowest ÷ median {{two .Ratio}}; {{clocks .}}.
 Until all were ready {{whole .NodeSeconds}} node-seconds passed, {{whole .Idle}} of them ready hosts waited for others{{with .Money}}: {{money .Total}} and {{money .Idle}} at ${{.PerHour}} per host and hour{{end}}.{{if .Prologs}} The job's prologs took {{whole .Prologs}}.{{end}}
-{{bytes .Size}} in {{.Layers}} layers for each host: {{bytes .Bytes.Origin}} from the origin in {{.Bytes.OriginRequests}} requests, {{bytes .Bytes.Peer}} from other hosts, {{bytes .Bytes.Store}} cached.</p>
-<h2>Timeline</h2>
+{{if hasBytes .}}{{bytes .Size}} in {{.Layers}} layers for each host: {{bytes .Bytes.Origin}} from the origin in {{.Bytes.OriginRequests}} requests, {{bytes .Bytes.Peer}} from other hosts, {{bytes .Bytes.Store}} cached.{{end}}</p>
+{{range .Notes}}<p class="note">{{.}}</p>
+{{end}}<h2>Timeline</h2>
 {{timeline .}}
 {{if .Slow}}<h2>Slow hosts</h2>
 <div class="wide"><table><tr><th>host</th><th>× median</th><th>more</th><th>cause</th><th>why</th></tr>
@@ -44,7 +45,7 @@ Until all were ready {{whole .NodeSeconds}} node-seconds passed, {{whole .Idle}}
 {{if .Silent}}<h2>Hosts that did not report</h2><table>{{range .Silent}}<tr><td>{{.Host}}</td><td>{{.Why}}</td></tr>
 {{end}}</table>{{end}}
 <h2>Hosts{{if gt (len .Hosts) 200}}: the 200 that took longest{{end}}</h2>
-<div class="wide"><table><tr><th>host</th><th>start</th>{{range phases}}<th>{{.}}</th>{{end}}<th>origin</th><th>peers</th><th>cached</th><th>sent</th><th></th></tr>
-{{range shown .}}{{$h := .}}<tr><td>{{.Host}}</td><td class="n">{{two .Start}}</td>{{range phases}}<td class="n">{{at $h .}}</td>{{end}}<td class="n">{{bytes .Bytes.Origin}}</td><td class="n">{{bytes .Bytes.Peer}}</td><td class="n">{{bytes .Bytes.Store}}</td><td class="n">{{bytes .Bytes.Sent}}</td><td>{{.Error}}</td></tr>
+<div class="wide"><table><tr><th>host</th><th>start</th>{{range phases .}}<th>{{.}}</th>{{end}}<th>origin</th><th>peers</th><th>cached</th><th>sent</th><th></th></tr>
+{{range shown .}}{{$h := .}}<tr><td>{{.Host}}</td><td class="n">{{two .Start}}</td>{{range phases $r}}<td class="n">{{at $h .}}</td>{{end}}{{range sources $r $h}}<td class="n">{{.}}</td>{{end}}<td>{{.Error}}</td></tr>
 {{end}}</table></div>
 {{end}}`

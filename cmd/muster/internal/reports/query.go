@@ -7,12 +7,14 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/cmd/muster/internal/estimate"
 	"github.com/muster-hpc/muster/cmd/muster/internal/input"
+	"github.com/muster-hpc/muster/cmd/muster/internal/kubejob"
 	"github.com/muster-hpc/muster/cmd/muster/internal/units"
 	"github.com/muster-hpc/muster/costmodel"
 	"github.com/muster-hpc/muster/jobhooks/flux"
@@ -26,6 +28,8 @@ type Query struct {
 	Earlier  int
 	Price    float64   // dollars per node-hour, or 0
 	Progress io.Writer // a terminal, or nil
+
+	Kubernetes kubejob.Query
 }
 
 func (q Query) records(ctx context.Context, r control.RecordsRequest, each func(control.HostRecords)) ([]control.Record, error) {
@@ -79,6 +83,14 @@ func (q Query) find(ctx context.Context, job string) (stages []control.Record, h
 func (q Query) Jobs(ctx context.Context, jobs ...string) (all []*report.Report, err error) {
 	for _, job := range jobs {
 		stages, hosts, err := q.find(ctx, job)
+		if name, ok := kubejob.ParseName(job); ok && err != nil { // a stage can have such a name too
+			r, err := q.Kubernetes.Report(ctx, name)
+			if err != nil {
+				return nil, err
+			}
+			all = append(all, r)
+			continue
+		}
 		if err != nil {
 			return nil, err
 		}
@@ -91,6 +103,21 @@ func (q Query) Jobs(ctx context.Context, jobs ...string) (all []*report.Report, 
 		}
 	}
 	return all, nil
+}
+
+// Records returns all that the one host in q.Hosts has recorded of the images in some repositories.
+func (q Query) Records(ctx context.Context, repositories []string) (found control.HostRecords, err error) {
+	if len(q.Hosts) != 1 {
+		return found, input.Errorf("--records needs one host in --hosts")
+	}
+	_, err = q.records(ctx, control.RecordsRequest{Since: time.Unix(1, 0), Hosts: q.Hosts}, func(h control.HostRecords) { found = h })
+	if err == nil && found.Error != "" {
+		err = errors.New(found.Error)
+	}
+	found.Records = slices.DeleteFunc(found.Records, func(r control.Record) bool {
+		return !slices.Contains(repositories, kubejob.Repository(r.Image))
+	})
+	return found, err
 }
 
 // Period sums up all stages that began at or after since.
@@ -135,9 +162,10 @@ func Price(p estimate.Pricing, export bool) (float64, error) {
 }
 
 // WriteCSV writes the hosts' times in the columns that 'muster estimate fit' reads.
-func WriteCSV(w io.Writer, all []*report.Report, site report.Site) error {
+func WriteCSV(w io.Writer, all []*report.Report, experiment, instance string) error {
 	var events []costmodel.Event
 	for _, r := range all {
+		site := report.Site{Experiment: experiment, Instance: cmp.Or(instance, r.Instance, "unknown")}
 		events = append(events, report.Events(r, site)...)
 	}
 	if len(events) == 0 {

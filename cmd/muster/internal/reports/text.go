@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/cmd/muster/internal/kubejob"
 	"github.com/muster-hpc/muster/cmd/muster/internal/units"
 	"github.com/muster-hpc/muster/report"
 )
@@ -49,18 +50,16 @@ func printRecords(w io.Writer, r *report.Report, quiet bool) {
 	if quiet {
 		return
 	}
-	unknown := ""
-	if r.ClockUnknown > 0 {
-		unknown = fmt.Sprintf(" (%d hosts have rebooted since, so their clocks are not aligned)", r.ClockUnknown)
-	}
-	fmt.Fprintf(w, "  last host began %s after the first; median host took %s, slowest ÷ median %.2f; clocks aligned within %.1f ms%s\n",
-		units.ExactSeconds(r.StartSkew), units.ExactSeconds(r.Median), r.Ratio, 1000*r.ClockBound, unknown)
+	fmt.Fprintf(w, "  last host began %s after the first; median host took %s, slowest ÷ median %.2f; %s\n",
+		units.ExactSeconds(r.StartSkew), units.ExactSeconds(r.Median), r.Ratio, clocks(r))
 	share := 0.0
 	if r.Size > 0 {
 		share = float64(r.Bytes.Origin) / float64(r.Size)
 	}
-	fmt.Fprintf(w, "  image %s in %d layers, for each host; %.2f times from the origin in %d requests, %s from other hosts, %s cached\n",
-		units.Bytes(r.Size), r.Layers, share, r.Bytes.OriginRequests, units.Bytes(r.Bytes.Peer), units.Bytes(r.Bytes.Store))
+	if hasBytes(r) {
+		fmt.Fprintf(w, "  image %s in %d layers, for each host; %.2f times from the origin in %d requests, %s from other hosts, %s cached\n",
+			units.Bytes(r.Size), r.Layers, share, r.Bytes.OriginRequests, units.Bytes(r.Bytes.Peer), units.Bytes(r.Bytes.Store))
+	}
 	fmt.Fprintf(w, "  until all were ready: %.1f node-seconds, of which %.1f ready hosts waited for others", r.NodeSeconds, r.Idle)
 	if m := r.Money; m != nil {
 		fmt.Fprintf(w, "; %s and %s at $%g per node-hour", units.Dollars(m.Total), units.Dollars(m.Idle), m.PerHour)
@@ -81,7 +80,7 @@ func printRecords(w io.Writer, r *report.Report, quiet bool) {
 	if r.Prologs > 0 {
 		prolog = "\tPROLOG"
 	}
-	fmt.Fprintf(tw, "  HOST%s\tSTART\t%s\tORIGIN\tPEERS\tCACHED\tSENT\n", prolog, strings.ToUpper(strings.Join(report.Phases, "\t")))
+	fmt.Fprintf(tw, "  HOST%s\tSTART\t%s\tORIGIN\tPEERS\tCACHED\tSENT\n", prolog, strings.ToUpper(strings.Join(phases(r), "\t")))
 	for _, h := range hosts {
 		fmt.Fprintf(tw, "  %s", h.Host)
 		if h.Prolog != nil {
@@ -90,14 +89,14 @@ func printRecords(w io.Writer, r *report.Report, quiet bool) {
 			fmt.Fprint(tw, "\t-")
 		}
 		fmt.Fprintf(tw, "\t%.2f", h.Start)
-		for _, p := range report.Phases {
-			if t, ok := h.Phases[p]; ok {
+		for _, p := range phases(r) {
+			if t, ok := reached(h, p); ok {
 				fmt.Fprintf(tw, "\t%.2f", t)
 			} else {
 				fmt.Fprint(tw, "\t-")
 			}
 		}
-		fmt.Fprintf(tw, "\t%s\t%s\t%s\t%s\n", units.Bytes(h.Bytes.Origin), units.Bytes(h.Bytes.Peer), units.Bytes(h.Bytes.Store), units.Bytes(h.Bytes.Sent))
+		fmt.Fprintf(tw, "\t%s\n", strings.Join(sources(r, h), "\t"))
 	}
 	_ = tw.Flush()
 	fmt.Fprintln(w, "  (seconds after the first host began; - is not reached, or not seen)")
@@ -118,6 +117,47 @@ func printRecords(w io.Writer, r *report.Report, quiet bool) {
 		lines = append(lines, fmt.Sprintf("slow: %s, %.2f times the median, %s more: %s: %s%s", s.Host, s.Factor, units.ExactSeconds(s.More), s.Cause, s.Why, before(r, s)))
 	}
 	printSome(w, lines)
+	printSome(w, r.Notes)
+}
+
+// hasBytes is false for a Kubernetes Job of which no agent has a record.
+func hasBytes(r *report.Report) bool { return r.Asked != kubejob.Running || r.Size > 0 }
+
+// sources are the byte columns of a host.
+func sources(r *report.Report, h report.Host) []string {
+	if r.Asked == kubejob.Running && h.Bytes == (report.Sources{}) {
+		return []string{"-", "-", "-", "-"}
+	}
+	return []string{units.Bytes(h.Bytes.Origin), units.Bytes(h.Bytes.Peer), units.Bytes(h.Bytes.Store), units.Bytes(h.Bytes.Sent)}
+}
+
+// clocks says how exactly the hosts' times compare.
+func clocks(r *report.Report) string {
+	if r.Asked == kubejob.Running {
+		return "pod times are whole seconds, and clocks are not aligned"
+	}
+	s := fmt.Sprintf("clocks aligned within %.1f ms", 1000*r.ClockBound)
+	if r.ClockUnknown > 0 {
+		s += fmt.Sprintf(" (%d hosts have rebooted since, so their clocks are not aligned)", r.ClockUnknown)
+	}
+	return s
+}
+
+// phases are the time columns of a report's table of hosts.
+func phases(r *report.Report) []string {
+	if r.Asked == kubejob.Running {
+		return append(slices.Clone(report.Phases), string(kubejob.Running))
+	}
+	return report.Phases
+}
+
+// reached returns a host's value in such a column.
+func reached(h report.Host, phase string) (seconds float64, ok bool) {
+	if phase == string(kubejob.Running) {
+		return h.Start + h.Took, h.Error == ""
+	}
+	seconds, ok = h.Phases[phase]
+	return seconds, ok
 }
 
 // printSome prints as many lines as hosts are shown.

@@ -35,6 +35,7 @@ const (
 type lane struct {
 	label, hint string
 	start       float64
+	ready       float64 // 0 if it never was
 	at          map[string]float64
 	failed      bool
 }
@@ -53,7 +54,11 @@ func laneOf(h report.Host) lane {
 	if h.Error != "" {
 		hint.WriteString(", " + h.Error)
 	}
-	return lane{h.Host, hint.String(), h.Start, h.Phases, h.Error != ""}
+	l := lane{label: h.Host, hint: hint.String(), start: h.Start, at: h.Phases, failed: h.Error != ""}
+	if !l.failed {
+		l.ready = h.Start + h.Took
+	}
+	return l
 }
 
 // medianLane is many hosts in one lane.
@@ -72,6 +77,7 @@ func medianLane(hosts []report.Host, first int) lane {
 		return costmodel.Quantile(v, 0.5), true
 	}
 	l.start, _ = of(func(h report.Host) (float64, bool) { return h.Start, true })
+	l.ready, _ = of(func(h report.Host) (float64, bool) { return h.Start + h.Took, h.Error == "" })
 	for _, p := range report.Phases {
 		if t, ok := of(func(h report.Host) (float64, bool) { t, ok := h.Phases[p]; return t, ok }); ok {
 			l.at[p] = t
@@ -140,6 +146,9 @@ func timeline(r *report.Report) template.HTML {
 	draw := func(l lane, y, h int) {
 		fmt.Fprintf(&s, `<g><title>%s</title>`, html.EscapeString(l.hint))
 		from := l.start
+		if l.ready > from { // shows where no phase covers it, as for a pod whose image was cached
+			fmt.Fprintf(&s, `<rect x="%.1f" y="%d" width="%.1f" height="%d" fill="#9a9a9a"/>`, x(from), y, x(l.ready)-x(from), h)
+		}
 		for _, p := range timelineParts {
 			t, ok := l.at[p.until]
 			if !ok || t <= from {
