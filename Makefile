@@ -14,7 +14,7 @@ export GOFLAGS += -trimpath
 PLUGIN  := build
 SPANK   := jobhooks/slurm/spank
 
-.PHONY: build image manifest plugin plugin-flux demo test setup lint unit e2e e2e-long e2e-kubernetes race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-site bench-estimate sim sim-trees clean
+.PHONY: build image manifest plugin plugin-flux demo test setup lint unit e2e e2e-long e2e-kubernetes race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-estimate sim sim-trees clean
 
 build:
 	$(GO) build -trimpath -ldflags "-s -w -X main.version=$(VERSION)" -o $(BIN) ./cmd/muster
@@ -93,11 +93,16 @@ fuzz:
 	MUSTER_STREAMS=1000000 $(GO) test -timeout 60m -run TestZlib ./ztoc/inflate
 
 # Each bench prints a table and writes build/bench/NAME.json.
-bench: bench-inflate bench-ztoc bench-read bench-mount bench-start bench-swarm bench-containerd bench-jobs bench-site bench-estimate
+bench: bench-inflate bench-ztoc bench-read bench-mount bench-start bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-estimate
 
 bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs: bench-%: build
 	tests/setup bench
 	$(GO) run ./tests/bench/$*
+
+bench-kubernetes: build
+	tests/setup kubernetes
+	tests/setup-tools kubernetes
+	$(GO) run ./tests/bench/kubernetes $(ARGS)
 
 bench-site: build
 	tests/setup bench

@@ -114,11 +114,17 @@ func (c *Cluster) Apply(ctx context.Context, manifest string) error {
 
 // Get decodes the JSON at a path of the API server. It is much cheaper than kubectl, so poll with it.
 func (c *Cluster) Get(path string, v any) error {
-	var body []byte
-	if err := c.rpc.Call("Lab.Get", path, &body); err != nil {
+	body, err := c.Do(APIRequest{Path: path})
+	if err != nil {
 		return err
 	}
 	return json.Unmarshal(body, v)
+}
+
+// Do sends a request to the API server, and returns the response's body.
+func (c *Cluster) Do(r APIRequest) (body []byte, err error) {
+	err = c.rpc.Call("Lab.Do", r, &body)
+	return body, err
 }
 
 // Wait calls check until it succeeds. After the timeout it returns the last error.

@@ -72,7 +72,7 @@ func startControlPlane(ctx context.Context, h *hosts.Host, bin string) (*control
 		--authorization-mode=Node,RBAC --enable-admission-plugins=NodeRestriction --enable-priority-and-fairness=false`); err != nil {
 		return nil, err
 	}
-	if err := Wait(ctx, 3*time.Minute, func() error { _, err := c.get("/readyz"); return err }); err != nil {
+	if err := Wait(ctx, 3*time.Minute, func() error { _, err := c.do(APIRequest{Path: "/readyz"}); return err }); err != nil {
 		return nil, fmt.Errorf("API server: %w\n%s", err, tail(filepath.Join(h.Dir, "kube-apiserver.log")))
 	}
 	const common = "--kubeconfig=kubeconfig --leader-elect=false --secure-port=0 "
@@ -84,16 +84,24 @@ func startControlPlane(ctx context.Context, h *hosts.Host, bin string) (*control
 		--flex-volume-plugin-dir=plugins --kube-api-qps=200 --kube-api-burst=400`)
 }
 
-// get reads a path of the API server as the administrator.
-func (c *controlPlane) get(path string) ([]byte, error) {
-	resp, err := c.client.Get(c.url() + path)
+// An APIRequest is a request to the API server.
+type APIRequest struct{ Method, Path, YAML string }
+
+// do sends a request as the administrator.
+func (c *controlPlane) do(r APIRequest) ([]byte, error) {
+	req, err := http.NewRequest(r.Method, c.url()+r.Path, strings.NewReader(r.YAML))
+	if err != nil {
+		return nil, err
+	}
+	req.Header.Set("Content-Type", "application/yaml")
+	resp, err := c.client.Do(req)
 	if err != nil {
 		return nil, err
 	}
 	defer resp.Body.Close()
 	body, err := io.ReadAll(resp.Body)
-	if err == nil && resp.StatusCode != http.StatusOK {
-		err = fmt.Errorf("GET %s: %s: %s", path, resp.Status, body)
+	if err == nil && resp.StatusCode >= 300 {
+		err = fmt.Errorf("%s %s: %s: %s", r.Method, r.Path, resp.Status, body)
 	}
 	return body, err
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 
@@ -66,6 +67,23 @@ func (c *Cluster) BlobBytes(ref string) (n int64, err error) {
 
 // Delete makes the registry answer 404 for the whole repository of ref from now on.
 func (c *Cluster) Delete(ref string) error { return c.rpc.Call("Lab.Delete", ref, new(bool)) }
+
+// Withhold makes downloads of a blob wait until Release.
+func (c *Cluster) Withhold(digest string) error { return c.rpc.Call("Lab.Withhold", digest, new(bool)) }
+
+// Release ends Withhold.
+func (c *Cluster) Release(digest string) error { return c.rpc.Call("Lab.Release", digest, new(bool)) }
+
+// PushIndex attaches an index to an image with a muster binary.
+func (c *Cluster) PushIndex(ctx context.Context, binary, ref string) error {
+	store, err := os.MkdirTemp(c.Dir, "store-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(store)
+	_, err = output(exec.CommandContext(ctx, binary, "index", "push", "--store-dir", store, c.Direct(ref)))
+	return err
+}
 
 // Workload returns an image with sh and coreutils, and one more layer for each size. Layer i holds /data/i, which has
 // that many random bytes, and /data/i.sha256 for "sha256sum -c". Images with different seeds share no layer.

@@ -194,8 +194,8 @@ func (o *owner) Remove(name string, _ *bool) error {
 	})
 }
 
-func (o *owner) Get(path string, body *[]byte) (err error) {
-	*body, err = o.control.get(path)
+func (o *owner) Do(r APIRequest, body *[]byte) (err error) {
+	*body, err = o.control.do(r)
 	return err
 }
 
@@ -214,6 +214,18 @@ func (o *owner) Requests(ref string, log *[]registry.Record) error {
 		*log = p.Log(match)
 	}
 	return err
+}
+
+func (o *owner) Withhold(digest string, _ *bool) error {
+	o.registries.withheld.Store(digest, make(chan struct{}))
+	return nil
+}
+
+func (o *owner) Release(digest string, _ *bool) error {
+	if released, ok := o.registries.withheld.LoadAndDelete(digest); ok {
+		close(released.(chan struct{}))
+	}
+	return nil
 }
 
 func (o *owner) Delete(ref string, _ *bool) error {

@@ -27,9 +27,9 @@ type Pod struct {
 		Phase, Reason, Message, PodIP string
 		Conditions                    []Condition
 		ContainerStatuses             []struct {
-			ContainerID  string
-			RestartCount int
-			State        struct {
+			ContainerID, ImageID string
+			RestartCount         int
+			State                struct {
 				Waiting             struct{ Reason, Message string }
 				Running, Terminated struct{ StartedAt time.Time }
 			}

@@ -8,8 +8,10 @@ import (
 	"net/http"
 	"net/http/httputil"
 	"os"
+	"path"
 	"path/filepath"
 	"strings"
+	"sync"
 
 	hosts "github.com/muster-hpc/muster/tests/cluster/lab"
 	"github.com/muster-hpc/muster/tests/registry"
@@ -34,6 +36,8 @@ type registries struct {
 	direct  map[string]string // loopback addresses that need no credentials and are not logged
 	proxies map[string]*registry.Proxy
 	closers []io.Closer
+
+	withheld sync.Map // by blob digest, a channel that is closed on release
 }
 
 // start serves the registries on r.host. public is the address of a running registry.
@@ -83,12 +87,27 @@ func (r *registries) start(public string) error {
 		return err
 	}
 	s := &http.Server{
-		Handler: mux, ErrorLog: log.New(io.Discard, "", 0),
+		Handler: r.withhold(mux), ErrorLog: log.New(io.Discard, "", 0),
 		TLSConfig: &tls.Config{Certificates: r.ca.server(Public, Basic, Token).tls()},
 	}
 	r.closers = append(r.closers, s)
 	go s.ServeTLS(l, "", "") //nolint:errcheck // ends with close
 	return nil
+}
+
+// withhold delays downloads of withheld blobs. Access checks, which ask for one byte, pass.
+func (r *registries) withhold(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
+		released, ok := r.withheld.Load(path.Base(req.URL.Path))
+		if ok && req.Method == http.MethodGet && req.Header.Get("Range") != "bytes=0-0" {
+			select {
+			case <-released.(chan struct{}):
+			case <-req.Context().Done():
+				return
+			}
+		}
+		next.ServeHTTP(w, req)
+	})
 }
 
 func requirePassword(next http.Handler) http.Handler {

@@ -1,0 +1,106 @@
+package kubernetes
+
+import (
+	"encoding/json"
+	"fmt"
+	"math"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/muster-hpc/muster/costmodel"
+	"github.com/muster-hpc/muster/report"
+	"github.com/muster-hpc/muster/tests/kubernetes/lab"
+)
+
+func TestJobReport(t *testing.T) {
+	c := withChart(t)
+	ns := namespace(t, c)
+	muster := func(args ...string) string {
+		t.Helper()
+		var stderr strings.Builder
+		cmd := c.Command(t.Context(), musterBinary(t), append([]string{"report", "-n", ns, "--agent-socket", filepath.Join(scratch, "none")}, args...)...)
+		cmd.Stderr = &stderr
+		out, err := cmd.Output()
+		if err != nil {
+			t.Fatalf("muster report %q: %v: %s", args, err, &stderr)
+		}
+		return string(out)
+	}
+	reportOf := func(args ...string) *report.Report {
+		t.Helper()
+		var all []*report.Report
+		check(t, json.Unmarshal([]byte(muster(append(args, "--json")...)), &all))
+		if len(all) != 1 || all[0].Nodes != 3 || all[0].Ready != 3 {
+			t.Fatalf("want one report with three ready nodes:\n%s", muster(args...))
+		}
+		return all[0]
+	}
+
+	// Like a MiniCluster, the Job has an init container with an image of its own.
+	app, appSize := pushWorkload(t, c, lab.Public, 16<<20)
+	view, viewSize := pushWorkload(t, c, lab.Public)
+	check(t, c.PushIndex(t.Context(), musterBinary(t), app))
+	initContainer := fmt.Sprintf(`initContainers: [{name: view, image: %q, command: [sleep, "2"]}]`, view)
+	before := time.Now().Truncate(time.Second)
+	pods := runJob(t, c, ns, "cold", app, initContainer)
+	waitComplete(t, app, c.Nodes()...)
+	waitComplete(t, view, c.Nodes()...)
+
+	page := filepath.Join(t.TempDir(), "job.html")
+	text := muster("job/cold", "--html", page)
+	t.Log("\n" + text)
+	r, size := reportOf("minicluster/cold"), appSize+viewSize
+	if r.Size != size || r.Layers != 3 || r.Began.Before(before) || r.Instance != lab.InstanceType {
+		t.Errorf("%d bytes in %d layers on %s at %v; want %d in 3 on %s after %v", r.Size, r.Layers, r.Instance, r.Began, size, lab.InstanceType, before)
+	}
+	var sent int64
+	for _, ref := range []string{app, view} {
+		n, err := c.BlobBytes(ref)
+		check(t, err)
+		sent += n
+	}
+	near := func(got, want int64) bool { return math.Abs(float64(got-want)) < 0.03*float64(size) } // indexes are blobs too
+	if !near(r.Bytes.Origin, sent) {
+		t.Errorf("%d bytes from the registry, which has sent %d", r.Bytes.Origin, sent)
+	}
+	var last time.Time
+	for _, p := range pods {
+		if at := p.Status.ContainerStatuses[0].State.Terminated.StartedAt; at.After(last) {
+			last = at
+		}
+	}
+	if want := last.Sub(r.Began).Seconds(); r.Makespan < max(want, 2) || r.Makespan >= want+1 {
+		t.Errorf("makespan %.2f s, but the last container started after %.0f s", r.Makespan, want)
+	}
+	for _, h := range r.Hosts {
+		if got := h.Bytes.Origin + h.Bytes.Peer + h.Bytes.Store; got < size || got > size+size/10 {
+			t.Errorf("%s got %+v of %d bytes", h.Host, h.Bytes, size)
+		}
+		if mounted := h.Phases["mounted"]; mounted < h.Start+2 || mounted > h.Start+h.Took {
+			t.Errorf("%s ran after %.2f s, with phases %v", h.Host, h.Start+h.Took, h.Phases)
+		}
+	}
+	price := costmodel.BuiltinCatalogue().Find(lab.InstanceType).Price
+	if r.Money == nil || math.Abs(r.Money.Total-3*r.Makespan*price/3600) > 1e-9 {
+		t.Errorf("cost %+v of %.2f s at $%g", r.Money, r.Makespan, price)
+	}
+	html, err := os.ReadFile(page)
+	check(t, err)
+	for _, want := range []string{ns + "/cold", app, view, "node1", "node2", "node3", lab.InstanceType} {
+		if !strings.Contains(text, want) || !strings.Contains(string(html), want) {
+			t.Errorf("the text or the page lacks %q", want)
+		}
+	}
+
+	// The second Job finds the images on its nodes, and changes nothing in the report of the first.
+	runJob(t, c, ns, "warm", app, initContainer)
+	if warm := reportOf("job/warm", "--price", "3"); warm.Bytes.Store != 3*size || warm.Bytes.Origin+warm.Bytes.Peer != 0 || warm.Money.PerHour != 3 {
+		t.Errorf("second Job: %+v, %+v; want %d bytes cached at $3", warm.Bytes, warm.Money, 3*size)
+	}
+	if again := reportOf("job/cold"); again.Bytes.Sources != r.Bytes.Sources || again.Makespan != r.Makespan {
+		t.Errorf("the first Job now has %+v in %.2f s; it had %+v in %.2f s", again.Bytes, again.Makespan, r.Bytes, r.Makespan)
+	}
+}
