@@ -27,7 +27,7 @@ func (a *Agent) serveContainerd(s *control.Server) (closes func()) {
 	}
 	pins, err := loadPins(a.o.Store)
 	if err != nil {
-		a.log.Warn("some of containerd's images will need their registry to be mounted again", "cause", err)
+		a.log.Warn("cannot read all pins; some images will need their registry after a reboot", "cause", err)
 	}
 	images := containerdImages{a, pins}
 	a.mirror.Secrets.Renewed = images.renew // before the mirror listens
@@ -40,6 +40,13 @@ func (a *Agent) serveContainerd(s *control.Server) (closes func()) {
 		return func() {}
 	}
 	sn.Register(s.Also())
+	for _, j := range a.jobsOf(resolve.ContainerdJob, 0) { // an earlier version did not pin what it mounted
+		a.jobsWG.Go(func() {
+			if s, err := j.until(a.ctx, control.HostState.Done); err == nil && s.Mount != "" {
+				images.mounted(j)
+			}
+		})
+	}
 	return func() { _ = sn.Close() }
 }
 
@@ -163,12 +170,17 @@ func (c containerdImages) Mount(ctx context.Context, t snapshotter.Tree) (string
 	if err != nil {
 		return "", err
 	}
-	if img := j.image.Load(); img != nil && t.Layers == 0 {
-		if err := c.pins.add(t.Image, *img, true); err != nil {
-			c.a.log.Warn("an image of containerd's will need its registry to be mounted again", "image", t.Image, "cause", err)
+	c.mounted(j)
+	return j.mount.Dir(), nil
+}
+
+// mounted records that a job's image may be mounted again without its registry.
+func (c containerdImages) mounted(j *job) {
+	if q, img := j.request(), j.image.Load(); img != nil && q.Layers == 0 {
+		if err := c.pins.add(q.Image, *img, true); err != nil {
+			c.a.log.Warn("cannot pin an image; it will need its registry after a reboot", "image", q.Image, "cause", err)
 		}
 	}
-	return j.mount.Dir(), nil
 }
 
 func (c containerdImages) order(t snapshotter.Tree) resolve.Request {
@@ -249,11 +261,11 @@ func (c containerdImages) stage(ctx context.Context, t snapshotter.Tree, lazy, s
 }
 
 func (c containerdImages) End(image string) error {
-	err := c.pins.remove(image)
+	var err error
 	for _, j := range c.jobs(image) {
 		err = errors.Join(err, c.a.end(j))
 	}
-	return err
+	return errors.Join(err, c.pins.remove(image))
 }
 
 func (c containerdImages) Staged() []string {

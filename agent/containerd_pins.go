@@ -9,6 +9,8 @@ import (
 	"strings"
 	"sync"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/statefile"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -20,6 +22,8 @@ const (
 	pinPrefix = "containerd-"
 	// pinnedShare is the part of store.quota, in percent, that containerd's images may take. Indexes and jobs need the rest.
 	pinnedShare = 80
+	// fullDisk is the disk usage, in percent, that kubelet's image garbage collection aims for by default.
+	fullDisk = 80
 )
 
 // A pinRecord is what it takes, with the cached layers, to mount one of containerd's images without its registry.
@@ -133,12 +137,27 @@ func (p *containerdPins) restore(name string) bool {
 	return r.Mounted
 }
 
+// remove unpins an image. Its bytes stay cached unless the disk is filling up: kubelet then removes images to make
+// room, and evicts pods if that frees nothing.
 func (p *containerdPins) remove(name string) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	img := p.byName[name].image
 	delete(p.byName, name)
 	statefile.Remove[pinRecord](p.path(pinKey(name)))
-	return p.store.Unpin(pinKey(name))
+	unpinned := p.sizeWith(img) - p.sizeWith(origin.Image{})
+	if err := p.store.Unpin(pinKey(name)); err != nil || unpinned == 0 {
+		return err
+	}
+	var disk unix.Statfs_t
+	if err := unix.Statfs(p.store.Dir(), &disk); err != nil || disk.Bavail*100 >= disk.Blocks*(100-fullDisk) {
+		return err
+	}
+	usage, err := p.store.Usage()
+	if err == nil {
+		_, err = p.store.GC(store.GCOptions{Target: max(1, usage.Used-unpinned)})
+	}
+	return err
 }
 
 func (p *containerdPins) names() []string {

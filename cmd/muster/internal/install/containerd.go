@@ -18,6 +18,7 @@ import (
 
 const (
 	restartTimeout = 2 * time.Minute // until a restarted containerd has loaded its containers
+	cleanupTimeout = 30 * time.Second
 	usersInterval  = 2 * time.Second
 )
 
@@ -267,11 +268,19 @@ func (s containerdSetup) release(ctx context.Context) error {
 	return s.client.Release(ctx)
 }
 
+// awaitCleanup gives containerd time to remove from the snapshotter what it has already forgotten, which unmounts it.
+func (s containerdSetup) awaitCleanup() {
+	for deadline := time.Now().Add(cleanupTimeout); s.hasSnapshots() && time.Now().Before(deadline); {
+		time.Sleep(usersInterval / 10)
+	}
+}
+
 // awaitUsers sets Change.InUse to the containers that still need the snapshotter after Runtime.Wait.
 func (s containerdSetup) awaitUsers(ctx context.Context) (err error) {
 	for deadline := time.Now().Add(s.Wait); ; {
 		s.c.InUse, err = s.client.Users(ctx)
 		if err == nil && s.c.InUse == nil {
+			s.awaitCleanup()
 			return nil
 		}
 		if !time.Now().Before(deadline) {
