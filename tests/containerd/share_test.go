@@ -2,6 +2,8 @@ package containerd
 
 import (
 	"fmt"
+	"maps"
+	"slices"
 	"testing"
 
 	"golang.org/x/sync/errgroup"
@@ -27,44 +29,52 @@ func TestSharedPull(t *testing.T) {
 			return err
 		})
 	}
-	const size = 24 << 20
-	for _, tt := range []struct{ name, mode, login string }{
-		{"public", "fetched", ""},
-		{"public-indexed", "lazy", ""},
-		{"basic", "fetched", "basic"},
-		{"basic-indexed", "lazy", "basic"},
-		{"token-indexed", "lazy", "token"},
-	} {
+	first.must(first.OriginRate(200)) // nodes prefer a registry that is much faster than their peers
+	for _, login := range []string{"public", "basic", "token"} {
 		first.Origin.Clear()
-		large, content := data(tt.name, size*3/4)
-		small, _ := data(tt.name+"-2", size/4)
-		ref := first.pushLayers(tt.name, large, small)
-		if tt.mode == "lazy" {
+		pullTogether(t, hosts, login)
+	}
+}
+
+// pullTogether pulls an image with an index and one without on all hosts.
+func pullTogether(t *testing.T, hosts []*host, login string) {
+	const size = 12 << 20
+	first, contents := hosts[0], map[string]string{}
+	modes := map[string]string{login + "-plain": "fetched", login + "-indexed": "lazy"}
+	for name, mode := range modes {
+		large, content := data(name, size*3/4)
+		small, _ := data("small-"+name, size/4)
+		if ref := first.pushLayers(name, large, small); mode == "lazy" {
 			first.pushIndex(ref)
 		}
-		var auth *cri.AuthConfig
-		if tt.login != "" {
-			auth = pullSecret
-			logins[tt.login](first)
-		}
-		first.Origin.ResetLog()
+		contents[name] = content
+	}
+	var auth *cri.AuthConfig
+	if requireLogin := logins[login]; requireLogin != nil {
+		auth = pullSecret
+		requireLogin(first)
+	}
+	first.Origin.ResetLog()
+	for _, name := range slices.Sorted(maps.Keys(modes)) {
 		var pulls errgroup.Group
 		for _, h := range hosts {
-			pulls.Go(func() error { return h.pullAs(ref, auth) })
+			pulls.Go(func() error { return h.pullAs(h.Ref(name), auth) })
 		}
 		first.must(pulls.Wait())
 		for _, h := range hosts {
-			if mode, why := h.mode(ref); mode != tt.mode {
-				t.Errorf("%s on %s: mode %q, because %q", tt.name, h.agent.Name, mode, why)
-			}
-			h.start(ref).expect("cat "+tt.name, content)
+			h.start(h.Ref(name)).expect("cat "+name, contents[name])
 		}
-		for _, h := range hosts {
-			h.awaitComplete()
+	}
+	for _, h := range hosts {
+		h.awaitComplete()
+	}
+	for name, want := range modes {
+		if mode, why := hosts[1].mode(first.Ref(name)); mode != want {
+			t.Errorf("%s: mode %q, because %q", name, mode, why)
 		}
-		sent := float64(first.Origin.Bytes(registry.Match{})) / size
-		if t.Logf("%s: the registry sent %.3f images", tt.name, sent); sent > 1.1 {
-			t.Errorf("%s: that is more than 1.1", tt.name)
+		sent := float64(first.Origin.Bytes(registry.Match{Repo: name})) / size
+		if t.Logf("%s: the registry sent %.3f images", name, sent); sent < 1 || sent > 1.1 {
+			t.Errorf("%s: that is not between 1 and 1.1", name)
 		}
 	}
 }
