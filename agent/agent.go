@@ -53,6 +53,7 @@ type Agent struct {
 	history   *history.History
 	monitor   *monitor.Monitor
 	tasks     *tasks
+	prestaged memo.Map[string, map[string]string] // credentials by repository, so that later nodes can prove theirs
 
 	ctx      context.Context // of all jobs
 	cancel   context.CancelCauseFunc

@@ -18,7 +18,7 @@ func (j *job) accessToken(ctx context.Context, outside peer.Host) []byte {
 	return j.a.resolver.Authorize(ctx, j.request(), *j.image.Load(), outside)
 }
 
-// secretsFor returns the credentials that this node's jobs and its prestage setting use for an image (name@digest).
+// secretsFor returns the credentials with which this node has staged or prestaged an image (name@digest).
 func (a *Agent) secretsFor(ctx context.Context, ref origin.Reference) (list []map[string]string) {
 	add := func(secret map[string]string) {
 		if len(secret) > 0 && !slices.ContainsFunc(list, func(s map[string]string) bool { return maps.Equal(s, secret) }) {
@@ -33,11 +33,7 @@ func (a *Agent) secretsFor(ctx context.Context, ref origin.Reference) (list []ma
 			add(j.request().Secret)
 		}
 	}
-	for _, image := range a.o.Prestage {
-		if a.o.PrestageLogin != nil && resolve.Pins(ref.String(), image) {
-			secret, _ := a.o.PrestageLogin(ctx, image)
-			add(secret)
-		}
-	}
+	prestaged, _ := a.prestaged.Get(ref.Name())
+	add(prestaged)
 	return list
 }

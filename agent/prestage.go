@@ -10,6 +10,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
@@ -70,6 +71,9 @@ func (a *Agent) prestageOne(image string, secret map[string]string) (*job, error
 		if secret, err = a.o.PrestageLogin(a.ctx, image); err != nil {
 			return nil, fmt.Errorf("image %s: %w", image, err)
 		}
+	}
+	if len(secret) > 0 {
+		a.prestaged.Put(ref.Name(), secret, memo.Forever)
 	}
 	j, err := a.begin(resolve.Request{
 		Job: prestageJob, Image: ref.String(), Hosts: []peer.Host{a.node.Self()}, Ready: control.Complete, NoMount: true, Secret: secret,

@@ -182,6 +182,25 @@ func TestPrivatePullNeedsTheSameCredentials(t *testing.T) {
 	}
 }
 
+func TestPrivatePrestageFromPeers(t *testing.T) {
+	w := newWorld(t, 100<<10)
+	change, secret := w.private()
+	nodes := w.mirrors(2, func(i int, o *agent.Options) { change(i, o); patient(i, o) })
+	q := control.PrestageRequest{Images: []string{w.image}, Secret: map[string]map[string]string{w.image: secret}, Wait: true}
+	for _, n := range nodes {
+		w.proxy.ResetLog()
+		if err := n.client.Prestage(t.Context(), q, func(control.PrestageEvent) {}); err != nil {
+			t.Fatal(err)
+		}
+		w.until(func() bool { return len(w.jobs(n)) == 0 })
+		w.awaitListed(nodes[1], nodes[0])
+	}
+	w.pulledAtMost(0, nodes...)
+	if images, err := nodes[1].store.Images(); err != nil || len(images) != 1 || len(images[0].Blobs) != 1 {
+		t.Errorf("the cache lists %+v, %v", images, err)
+	}
+}
+
 // Asking the same holder again would end in a read error, although the registry is fine.
 func TestCorruptHolderIsLeft(t *testing.T) {
 	w := newWorld(t, 2<<20)

@@ -61,6 +61,9 @@ func (j *job) stage(ctx context.Context) error {
 	}
 	j.session.Access.Publish()
 	j.a.resolver.Promote(j.session.Plan)
+	if q := j.request(); q.NoMount && q.Layers == 0 {
+		j.a.catalog.List(*j.image.Load())
+	}
 	j.reached(control.Complete)
 	j.a.node.AnnounceSoon()
 	return nil

@@ -11,6 +11,7 @@ package catalog
 import (
 	"cmp"
 	"context"
+	"slices"
 	"sync"
 
 	lru "github.com/hashicorp/golang-lru/v2"
@@ -77,6 +78,21 @@ func imageKey(ref origin.Reference, platform string) ztoc.Digest {
 // Add remembers a job's image, and the blob in which it arrived.
 func (c *Catalog) Add(img origin.Image, platform string, encoded ztoc.BlobRef) {
 	c.images.Add(imageKey(img.Ref, platform), recent{img, encoded})
+}
+
+// List records an image that was never mounted, so that the cache lists it and its layers are announced after a restart.
+// A mount's record knows more, and stays.
+func (c *Catalog) List(img origin.Image) {
+	st, r := c.Cache.Store, store.Image{Key: img.Digest.Hex(), Reference: img.Ref.String()}
+	if known, _ := st.Images(); slices.ContainsFunc(known, func(o store.Image) bool { return o.Key == r.Key }) {
+		return
+	}
+	for _, l := range img.Layers {
+		r.Blobs, r.Files = append(r.Blobs, l.Ref()), append(r.Files, store.File{Kind: store.KindZtoc, Key: l.Digest.Hex()})
+	}
+	if err := st.PutImage(r); err != nil {
+		c.Node.Log.Info("cannot list an image in the cache", "image", r.Reference, "cause", err)
+	}
 }
 
 // Keys lists what this node announces in the holder directory. layers are those of its running jobs.
