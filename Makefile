@@ -1,5 +1,5 @@
-# What people and CI call. Everything is built static; make needs Go and nothing else, each target
-# that needs more installs it first through tests/setup (Debian packages, as root).
+# Binaries are static, and building them needs only Go. Test and benchmark targets first install their other
+# dependencies with tests/setup (Debian packages, as root).
 
 GO      ?= go
 BIN     := build/muster
@@ -10,7 +10,7 @@ export CGO_ENABLED := 0
 export GOFLAGS += -trimpath
 
 .DEFAULT_GOAL := build
-# Where the C parts go: Slurm's plug-in, and the small programs beside it. A plug-in is good for the release of Slurm whose headers it saw.
+# Output directory of the plug-ins and their helpers. Slurm loads only a plug-in built with its own release's headers.
 PLUGIN  := build
 SPANK   := jobhooks/slurm/spank
 
@@ -40,9 +40,7 @@ plugin:
 	$(CC) $(CPPFLAGS) $(CFLAGS) $(LDFLAGS) -D_GNU_SOURCE -O2 -Wall -Wextra -Werror -static -s -o $(PLUGIN)/launch $(SPANK)/launch.c
 	$(GO) build -trimpath -ldflags "-s -w" -o $(PLUGIN)/step ./cmd/step
 
-# A registry inside the program, a real image in it, a program run from it lazily, a plain pull and unpack of the
-# same image beside it, and a cluster of four agents that pull it once. Building the image the first time takes a
-# minute or two.
+# 'muster demo' with a real Debian and Python image. Building that image takes a minute or two the first time.
 demo: build
 	tests/setup demo
 	$(BIN) demo "$$($(GO) run ./tests/images/cmd/images debian-python)"
@@ -51,8 +49,8 @@ setup:
 	tests/setup test
 	tests/setup-tools apptainer helm mpich openmpi prometheus trixie
 
-# The test images come first: built once on a machine, that takes minutes. The gate runs every test package, counts, and fails when a test leaves a mount, a process or a
-# temporary file behind.
+# The test images are built once per machine, which takes minutes. tests/gate runs the test packages, lists skipped
+# tests, and fails if a test leaves a mount, a process or a temporary file behind.
 test: setup lint build
 	$(GO) run ./tests/images/cmd/images test
 	$(GO) run ./tests/gate -also-race './agent ./agent/internal/... ./peer/...' ./...
@@ -81,7 +79,7 @@ lint:
 race: setup
 	$(GO) run ./tests/gate -race $$($(GO) list ./... | grep -v -e /tests/e2e -e /tests/cluster -e /tests/containerd)
 
-# Every fuzz target there is, FUZZTIME each.
+# Runs each fuzz target for FUZZTIME.
 FUZZTIME ?= 30s
 fuzz:
 	@set -e; grep -rl --include='*_test.go' '^func Fuzz' . | sort | while read -r f; do \
@@ -92,7 +90,7 @@ fuzz:
 	done
 	MUSTER_STREAMS=1000000 $(GO) test -timeout 60m -run TestZlib ./ztoc/inflate
 
-# Each bench prints a table and writes build/bench/NAME.json.
+# Each benchmark prints a table and writes build/bench/NAME.json.
 bench: bench-inflate bench-ztoc bench-read bench-mount bench-start bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-estimate
 
 bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs: bench-%: build
@@ -113,15 +111,15 @@ bench-site: build
 bench-estimate: build
 	$(GO) run ./tests/bench/estimate $(ARGS)
 
-# What stages take on up to 16,384 hosts, simulated: a table, build/bench/sim.json, sim.html and sim.svg. Some minutes on one core.
+# Simulates staging on up to 16,384 nodes, and writes build/bench/sim.{json,html,svg}. Takes a few minutes.
 sim:
 	$(GO) run ./tests/bench/sim
 
-# The tables of docs/trees.md, which the numbers of package planner come from.
+# Regenerates the tables in docs/trees.md, on which the planner's constants are based.
 sim-trees:
 	$(GO) run ./planner/sim/trees -w docs/trees.md
 
-# Flux's shell plug-in needs its headers, which no Debian package has: FLUX_CFLAGS says where they are when pkg-config does not know.
+# Needs Flux's headers, which Debian does not package. Set FLUX_CFLAGS if pkg-config cannot find them.
 FLUX_CFLAGS ?= $(shell pkg-config --cflags flux-core)
 plugin-flux:
 	@mkdir -p $(PLUGIN)

@@ -76,8 +76,9 @@ format. The image and its tag do not change.
 soci-snapshotter 0.10 and later uses only version 2 by default, in which the image names its
 index. --soci-v2-tag also publishes such a copy of the image, with the same layers, under the
 tag that you give. It indexes every Linux platform unless you give --platform. To replace the
-original, give the image's own tag; its digest then changes, so sign it again.`
-		c.Example = `  muster index push registry.example.org/app:1.2
+original, give the image's own tag; its digest then changes, so sign it again.
+
+  muster index push registry.example.org/app:1.2
   muster index push registry.example.org/app:1.2 --soci-v2-tag 1.2-soci`
 		c.Flags().StringVar(&f.v2Tag, "soci-v2-tag", "", "also publish a SOCI v2 image under this `tag`")
 	}
