@@ -125,7 +125,7 @@ func (s site) inOneCluster() {
 func (s site) clean(node string) {
 	s.Helper()
 	s.await(func() error {
-		left, err := s.c.Node(node).Run(s.Context(), `
+		left, err := s.c.Node(node).Run(s.Context(), `set +e
 			find /etc /opt /run /var/lib -xdev -name '*muster*' -prune -print 2>/dev/null
 			grep -rls muster /etc/containerd
 			grep -ls '^muster' /proc/[0-9]*/comm

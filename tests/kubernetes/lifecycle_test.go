@@ -18,6 +18,7 @@ const (
 	startupTaint = "startup-taint.cluster-autoscaler.kubernetes.io/muster"
 	agentPID     = "systemctl show -P MainPID muster-agent"
 	runtimePID   = "systemctl show -P MainPID containerd"
+	removalLog   = "journalctl -q _PID=$(systemctl show -P MainPID muster-kubernetes) -b"
 	clusterKeys  = "cat /etc/muster/kubernetes/keys/ca.pem /etc/muster/kubernetes/keys/gossip.keys | sha256sum"
 )
 
@@ -113,7 +114,7 @@ func TestLifecycle(t *testing.T) {
 		}
 		s.start("node2", image, "muster")
 		s.rolledOut()
-		if strings.Contains(c.Node("node2").Journal(1000, "muster-kubernetes"), "removing muster") {
+		if strings.Contains(s.on("node2", removalLog), "removing muster") {
 			s.Error("the reboot started the removal")
 		}
 	})
@@ -181,14 +182,13 @@ func newNode(s site, keys, public, private string) {
 
 // removal checks the cluster after muster's objects were deleted. The witness runs on a muster mount on node1.
 func removal(s site, witness workload, image string) {
-	for _, n := range s.c.Nodes() {
-		s.await(func() error {
-			_, err := n.Run(s.Context(), `! grep -rs -e 127.0.0.1:746 -e 'snapshotter = .muster' /etc/containerd --include '*.toml'
-				test /run/containerd/containerd.sock -nt /etc/containerd/config.toml || ! grep -s muster /etc/containerd/config.toml`)
-			return err
-		})
-	}
-	if strings.Contains(s.c.Node("node1").Journal(1000, "muster-kubernetes"), "has no pod of its DaemonSet") {
+	s.await(func() error {
+		if log := s.on("node1", removalLog); !strings.Contains(log, "new pods do not use it") {
+			return fmt.Errorf("containerd was not switched back: %s", log)
+		}
+		return nil
+	})
+	if strings.Contains(s.on("node1", removalLog), "has no pod of its DaemonSet") {
 		s.Error("the node's pod did not notice the removal")
 	}
 	later := s.start("node1", image, "overlayfs")

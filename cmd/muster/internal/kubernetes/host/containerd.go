@@ -61,7 +61,7 @@ func (c localContainerd) HasPod(ctx context.Context, labels map[string]string) (
 
 func logChange(c install.Change) {
 	for _, f := range c.Files {
-		if c.Changed(f.Path) {
+		if f.Action != "unchanged" {
 			slog.Info("containerd's configuration changed", "file", f.Path, "action", f.Action)
 		}
 	}

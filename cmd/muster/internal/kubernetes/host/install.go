@@ -38,6 +38,9 @@ WantedBy=multi-user.target
 `
 )
 
+// ErrRestored marks an upgrade that was reverted.
+var ErrRestored = errors.New("the previous version and settings were restored")
+
 // Claim returns an error unless the installation can be made on this node. Otherwise it cancels a pending removal and
 // starts the service that removes muster later, so that nothing written from now on is left behind.
 func (h *Host) Claim(ctx context.Context, in Installation, program io.ReadSeeker) error {
@@ -146,7 +149,7 @@ func (h *Host) StartAgent(ctx context.Context, in Installation, program io.ReadS
 		if failed := errors.Join(files.revert(), h.RestartAgent(ctx)); failed != nil {
 			return errors.Join(err, failed)
 		}
-		return fmt.Errorf("the previous version and settings were restored, because %w", err)
+		return fmt.Errorf("%w, because %w", ErrRestored, err)
 	}
 	slog.Info("started the agent", "program", in.program())
 	if upgrade {

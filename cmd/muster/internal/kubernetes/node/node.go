@@ -166,7 +166,9 @@ func (p *Pod) retry(ctx context.Context, limit time.Duration, step func() error)
 		if err == nil {
 			return true
 		}
-		p.readiness.set(err)
+		if p.readiness.set(err); errors.Is(err, host.ErrRestored) {
+			pause = limit // each attempt interrupts a working agent
+		}
 		sleep(ctx, pause)
 	}
 	return false
