@@ -53,7 +53,7 @@ func (s *Search) Authorize(ctx context.Context, img origin.Image, others []peer.
 	if err != nil {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, n.Timeout)
+	ctx, cancel := context.WithTimeout(ctx, 2*n.Timeout) // the signer has to authenticate with the registry
 	defer cancel()
 	q := authorizeRequest{Ref: img.Ref.WithDigest(img.Digest).String(), Platform: s.job.Platform, Image: encoded, Secret: s.job.Secret}
 	if token := s.askSigners(ctx, s.job.Resolvers, q); token != nil {

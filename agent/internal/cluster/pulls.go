@@ -77,7 +77,7 @@ func (n *Node) JoinPulls(ctx context.Context, id string, keys []ztoc.Digest) map
 		answers := FanOut(hosts, 16, func(h peer.Host) map[ztoc.Digest]Ancestry {
 			answer, err := n.joinAt(ctx, h, joinRequest{n.Self().Addr, id, batches[h]})
 			if err != nil {
-				n.Log.Debug("cannot look up concurrent pulls", "host", h.Name, "cause", err)
+				n.Log.Info("cannot look up concurrent pulls", "host", h.Name, "cause", err)
 				unresponsive.Mark(h.Name, Unresponsive)
 			}
 			return answer

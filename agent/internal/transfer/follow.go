@@ -32,7 +32,7 @@ type follower struct {
 
 	mu      sync.Mutex // held while the token is obtained
 	token   []byte
-	asked   map[string]bool // nodes that were asked for a token
+	refused *cluster.Health // nodes that recently gave no token
 	clients map[clientKey]*ranges.Client
 }
 
@@ -42,7 +42,7 @@ type clientKey struct {
 }
 
 func newFollower(s *Session) *follower {
-	f := &follower{s: s, asked: map[string]bool{}, clients: map[clientKey]*ranges.Client{}}
+	f := &follower{s: s, refused: new(cluster.Health), clients: map[clientKey]*ranges.Client{}}
 	f.ancestry = sync.OnceValue(f.lookUp)
 	if p := s.Plan; f.resolver() != s.node.Name || !bytes.Equal(p.Token, authz.TokenFor(p.Spec, p.Me)) {
 		f.token = p.Token // signed by another node
@@ -138,8 +138,11 @@ func (f *follower) client(p cluster.Pull, background bool) *ranges.Client {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	s, key := f.s, clientKey{p.ID, background}
-	if f.token == nil && !f.asked[p.Node.Name] {
-		f.asked[p.Node.Name], f.token = true, s.Authorize(s.ctx, p.Node)
+	if f.token == nil && !f.refused.Is(p.Node.Name, cluster.Unresponsive) {
+		if f.token = s.Authorize(s.ctx, p.Node); f.token == nil {
+			f.refused.Mark(p.Node.Name, cluster.Unresponsive)
+			s.log.Info("cannot share another job's pull without an access token", "host", p.Node.Name)
+		}
 	}
 	if f.clients[key] == nil && f.token != nil {
 		hello := peer.Hello{Plan: p.ID, Priority: ztoc.Prefetch, Grant: f.token}
