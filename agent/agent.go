@@ -162,7 +162,7 @@ func (a *Agent) Run(ctx context.Context, ready func()) error {
 		o := *a.o.Gossip
 		o.Self.Version, o.Self.Epoch = a.o.Version, uint64(a.began.UnixNano())
 		if err := a.node.Join(o); err != nil {
-			a.log.Warn("no gossip: stages work from their host lists", "cause", err)
+			a.log.Warn("gossip is disabled; jobs use only their own node lists", "cause", err)
 		} else {
 			a.monitor.Watch(a.node.Gossip().Roster)
 		}

@@ -36,7 +36,7 @@ func (a *Agent) serveContainerd(s *control.Server) (closes func()) {
 		Trees: a.o.Trees, RequireLazy: a.o.RequireLazy, Log: a.o.Log,
 	})
 	if err != nil {
-		a.log.Warn("containerd finds no snapshotter here", "cause", err)
+		a.log.Warn("the containerd snapshotter is unavailable", "cause", err)
 		return func() {}
 	}
 	sn.Register(s.Also())
@@ -253,7 +253,7 @@ func (c containerdImages) stage(ctx context.Context, t snapshotter.Tree, lazy, s
 			return j, nil
 		}
 		// Somebody has taken the mount away, or it died too often.
-		c.a.log.Warn("an image of containerd's is mounted again", "image", t.Image)
+		c.a.log.Warn("remounted a containerd image", "image", t.Image)
 		if err := c.a.end(j); err != nil {
 			return nil, err
 		}

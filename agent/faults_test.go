@@ -443,7 +443,7 @@ func TestHostIsGone(t *testing.T) {
 	}()
 	r := w.stage(nodes[0], 4, nil)
 	<-cut
-	if r.Failed != 1 || !strings.Contains(r.Hosts[2].Error, "no answer for") || strings.Contains(r.Hosts[2].Error, "15s") {
+	if r.Failed != 1 || !strings.Contains(r.Hosts[2].Error, "no response for") || strings.Contains(r.Hosts[2].Error, "15s") {
 		t.Errorf("%+v", r.Hosts)
 	}
 	for _, n := range []*node{nodes[0], nodes[1], nodes[3]} {

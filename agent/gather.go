@@ -163,7 +163,7 @@ func (g *gathering) follow(ctx context.Context, i int, start bool) {
 			silent = time.Now()
 			_ = await.Sleep(ctx, stateEvery)
 		case err != nil && g.over(i, time.Since(silent), gone):
-			fail(fmt.Errorf("host %s: no answer for %v: %w", h.Name, time.Since(silent).Round(time.Second), err))
+			fail(fmt.Errorf("node %s: no response for %v: %w", h.Name, time.Since(silent).Round(time.Second), err))
 			return
 		case errors.Is(err, peer.ErrNotHere) && !here: // its agent was started again in the middle
 			if err := g.beginAt(ctx, h); err != nil {

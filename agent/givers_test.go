@@ -61,7 +61,7 @@ func TestRegistryOfOnesOwn(t *testing.T) {
 		return func(q *control.StageRequest) { q.Image, q.Job, q.UID, q.GID = ref, job, 4711, 4711 }
 	}
 	r := w.stage(nodes[0], 1, mallory("here"))
-	if h := r.Hosts[0]; h.Phase != control.PhaseFailed || h.Code != 4 || !strings.Contains(h.Error, "does not show that it has") {
+	if h := r.Hosts[0]; h.Phase != control.PhaseFailed || h.Code != 4 || !strings.Contains(h.Error, "failed to return samples of") {
 		t.Errorf("where it is: %+v", h)
 	}
 	if r := w.stage(nodes[1], 2, mallory("there")); r.Failed != 2 || r.Bytes.Peer > 1<<20 {

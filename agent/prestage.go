@@ -25,7 +25,7 @@ const joinTimeout = 10 * time.Second
 // Prestage brings images to this host before a job asks for them.
 func (a *Agent) Prestage(ctx context.Context, c control.Caller, q control.PrestageRequest, tell func(control.PrestageEvent) error) error {
 	if !a.mayActForOthers(c) {
-		return fmt.Errorf("%w: only root brings images without a job, and whom the setting agent.admins names", control.ErrRefused)
+		return fmt.Errorf("%w: only root and agent.admins may prestage images", control.ErrRefused)
 	}
 	images := q.Images
 	if len(images) == 0 {

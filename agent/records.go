@@ -79,6 +79,6 @@ func (a *Agent) restore() {
 		a.mu.Lock()
 		a.start(j, "")
 		a.mu.Unlock()
-		a.log.Info("a job's mount was found again", "job", r.ID, "mount", r.Mount)
+		a.log.Info("adopted a job's mount", "job", r.ID, "mount", r.Mount)
 	}
 }

@@ -100,7 +100,7 @@ func (a *Agent) endLost() {
 			continue
 		}
 		err := a.end(j)
-		a.log.Warn("a job has ended, and this agent was not told", "job", j.id, "cause", err)
+		a.log.Warn("a job ended without notifying this agent", "job", j.id, "cause", err)
 		if !slices.ContainsFunc(a.jobsOf(name, -1), func(other *job) bool { return mounts.IsMounted(other.mount.Dir()) }) {
 			a.tasks.set(name, false)
 		}
@@ -126,7 +126,7 @@ func (j *job) download(ctx context.Context) error {
 		err := j.session.Download(running)
 		switch stop(nil); {
 		case err != nil && errors.Is(context.Cause(running), errPaused):
-			j.a.log.Info("a stage pauses while tasks run here", "job", j.id)
+			j.a.log.Info("pausing staging while tasks run on this node", "job", j.id)
 		case errors.Is(err, origin.ErrUnreachable) && j.progress.State().Done(): // the job may outlast the outage
 			j.a.log.Warn("the background download failed and will be retried", "job", j.id, "cause", err)
 			_ = await.Sleep(ctx, time.Second)

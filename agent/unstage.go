@@ -44,7 +44,7 @@ func (a *Agent) Unstage(ctx context.Context, c control.Caller, q control.Unstage
 	}
 	idle, jobs := !u.KeepIdle && a.mounts.RemoveIdle(u.Job, u.UID), a.jobsOf(u.Job, u.UID)
 	if !idle && len(jobs) == 0 && len(hosts) == 0 {
-		return r, control.Errorf(control.CodeNotFound, "job %s: not staged on host %s by this user", q.Job, a.o.Name)
+		return r, control.Errorf(control.CodeNotFound, "job %s: not staged on node %s by this user", q.Job, a.o.Name)
 	}
 	a.log.Audit("unstage", "job", q.Job, "caller", c.String())
 	if r.Hosts = append(r.Hosts, a.unstageHere(ctx, u, jobs)); q.Here {

@@ -59,7 +59,7 @@ func (a *Agent) requestOf(ctx context.Context, c control.Caller, q control.Stage
 		return o, fmt.Errorf("%w: only root announces jobs", control.ErrRefused)
 	}
 	if !q.Announce && !o.Has(a.o.Name) {
-		return o, control.Errorf(control.CodeUsage, "this host, %s, is not among the hosts %s: ask an agent of the job", a.o.Name, strings.Join(q.Hosts, ","))
+		return o, control.Errorf(control.CodeUsage, "this node, %s, is not among the nodes %s: run the command on a node of the job", a.o.Name, strings.Join(q.Hosts, ","))
 	}
 	if o.Job == "" {
 		o.Job = "muster-" + store.Key(fmt.Sprint(o.UID) + " " + o.Image + " " + strings.Join(o.Names(), " "))[:10]
@@ -78,7 +78,7 @@ func (a *Agent) hostsOf(ctx context.Context, q control.StageRequest) (hosts []pe
 		names = []string{a.o.Name}
 	}
 	if len(names) > planner.MaxHosts {
-		return nil, control.Errorf(control.CodeUsage, "%d hosts; the limit for a job is %d", len(names), planner.MaxHosts)
+		return nil, control.Errorf(control.CodeUsage, "%d nodes; the limit for a job is %d", len(names), planner.MaxHosts)
 	}
 	hosts, known := make([]peer.Host, len(names)), make(map[string]bool, len(names))
 	for i, name := range names {
@@ -86,7 +86,7 @@ func (a *Agent) hostsOf(ctx context.Context, q control.StageRequest) (hosts []pe
 			return nil, err
 		}
 		if known[hosts[i].Name] {
-			return nil, control.Errorf(control.CodeUsage, "host %s is named twice", hosts[i].Name)
+			return nil, control.Errorf(control.CodeUsage, "node %s is named twice", hosts[i].Name)
 		}
 		known[hosts[i].Name] = true
 	}

@@ -24,7 +24,7 @@ const (
 // Strategies in the order of an estimate.
 var Strategies = []Strategy{
 	{StrategyRegistry, "every host pulls from the registry", "the fitted model, or new bytes ÷ rate if a rate is given"},
-	{"near", "near registry or pull-through mirror", "a plain pull on at most 32 hosts; each layer leaves the origin once"},
+	{"near", "near registry or pull-through mirror", "a plain pull on at most 32 hosts; each layer leaves the upstream registry once"},
 	{"ssd", "registry, unpacked on local SSD", "a plain pull with unpacking scaled by ssd-factor"},
 	{"zstd", "registry, layers in zstd", "a plain pull with bytes scaled by zstd-size and unpacking by zstd-factor"},
 	{"lazy", "lazy with an index, from the registry", "lazy-mount, then the start-up set ÷ lazy-rate, scaled by growth"},
@@ -40,7 +40,7 @@ var Strategies = []Strategy{
 var preparations = map[string]string{
 	"squashfs":      "one pull and conversion of each image",
 	"zstd":          "each image pushed again in zstd",
-	"lazy":          "an index pushed beside each image",
+	"lazy":          "an index attached to each image",
 	"prestaged":     "a first pull before the job",
 	"muster-again":  "one earlier job on these hosts",
 	StrategyIndexed: "'muster index push' for each image",

@@ -137,7 +137,7 @@ func (s *Server) planLayer(w *scratch, layer int, off, n int64) error {
 		}
 		i, hi := z.SpansOf(ztoc.Range{Start: off, End: off + 1})
 		if i >= hi {
-			return fmt.Errorf("layer %d, %s: no span holds byte %d of the inflated layer", layer, s.layers[layer].Ref.Digest, off)
+			return fmt.Errorf("layer %d, %s: no span holds byte %d of the decompressed layer", layer, s.layers[layer].Ref.Digest, off)
 		}
 		out := z.Span(i).Out
 		k := min(limit, out.End-off)

@@ -404,7 +404,7 @@ func (s *Server) useWarm(f *os.File, err error) {
 		_ = f.Close()
 	}
 	if err != nil && !errors.Is(err, errNotKept) {
-		s.log.Warn("cannot save the warm file", "error", err)
+		s.log.Warn("cannot cache the startup data", "error", err)
 	}
 }
 

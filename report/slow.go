@@ -154,13 +154,13 @@ func why(h Host, mid worked, more float64) (Cause, string) {
 	var list []found
 	if s := w.late - mid.late; s > 0 && len(h.Late) > 0 {
 		l := slices.MaxFunc(h.Late, func(a, b control.LatePeer) int { return cmp.Compare(a.Waited, b.Waited) })
-		list = append(list, found{CauseParent, s, fmt.Sprintf("waited %.1f s for hosts that it passed over, most for %s: %s", w.late, l.Host, l.Why)})
+		list = append(list, found{CauseParent, s, fmt.Sprintf("waited %.1f s for peers before failing over, most for %s: %s", w.late, l.Host, l.Why)})
 	}
 	if s := w.write - mid.write; s > 0 && w.writes < lower*mid.writes {
-		list = append(list, found{CauseDisk, s, fmt.Sprintf("its disk took %s, the median host's %s; its processors waited %.0f %% of the time for disks", mbs(w.writes), mbs(mid.writes), 100*h.Work.IOWait)})
+		list = append(list, found{CauseDisk, s, fmt.Sprintf("its disk took %s, the median host's %s; its CPUs waited %.0f %% of the time for disks", mbs(w.writes), mbs(mid.writes), 100*h.Work.IOWait)})
 	}
 	if s := w.origin - mid.origin; s > 0 && h.Bytes.Origin > 0 && (mid.origins == 0 || w.origins <= lower*mid.origins || mid.origin == 0) {
-		list = append(list, found{CauseOrigin, s, fmt.Sprintf("waited %.1f s for %.1f MB from the origin (%s)", w.origin, float64(h.Bytes.Origin)/1e6, mbs(w.origins))})
+		list = append(list, found{CauseOrigin, s, fmt.Sprintf("waited %.1f s for %.1f MB from the registry (%s)", w.origin, float64(h.Bytes.Origin)/1e6, mbs(w.origins))})
 	}
 	cpu := w.busy >= busyHost && w.busy >= busyMore*mid.busy
 	if w.pace > 0 && w.pace < lower*mid.pace && !cpu {
@@ -173,7 +173,7 @@ func why(h Host, mid worked, more float64) (Cause, string) {
 		}
 	}
 	if cpu {
-		return CauseCPU, fmt.Sprintf("its processors were busy %.0f %% of the time, the median host's %.0f %%", 100*w.busy, 100*mid.busy)
+		return CauseCPU, fmt.Sprintf("its CPUs were busy %.0f %% of the time, the median host's %.0f %%", 100*w.busy, 100*mid.busy)
 	}
 	return CauseUnknown, "nothing that was measured stands out"
 }

@@ -307,7 +307,7 @@ func (l *layer) walk(o *BuildOptions, add func(*Entry) error) (sums Sums, tarEnd
 	if err != nil {
 		partial := errors.Is(err, ErrTooLarge) // the digest covers only what was read
 		if o.Want != "" && o.Want != sums.Blob && !partial && (errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnsupported)) {
-			err = fmt.Errorf("%w: blob is %s, wanted %s; its content: %w", ErrMismatch, sums.Blob, o.Want, err)
+			err = fmt.Errorf("%w: blob is %s, expected %s; its content: %w", ErrMismatch, sums.Blob, o.Want, err)
 		}
 		return sums, tarEnd, err
 	}
@@ -319,10 +319,10 @@ func (l *layer) walk(o *BuildOptions, add func(*Entry) error) (sums Sums, tarEnd
 		sums.DiffID = sums.Blob
 	}
 	if o.Want != "" && o.Want != sums.Blob {
-		return sums, tarEnd, fmt.Errorf("%w: blob is %s, wanted %s", ErrMismatch, sums.Blob, o.Want)
+		return sums, tarEnd, fmt.Errorf("%w: blob is %s, expected %s", ErrMismatch, sums.Blob, o.Want)
 	}
 	if o.DiffID != "" && o.DiffID != sums.DiffID {
-		return sums, tarEnd, fmt.Errorf("%w: inflated layer is %s, wanted diff ID %s", ErrMismatch, sums.DiffID, o.DiffID)
+		return sums, tarEnd, fmt.Errorf("%w: decompressed layer is %s, expected diff ID %s", ErrMismatch, sums.DiffID, o.DiffID)
 	}
 	return sums, tarEnd, nil
 }

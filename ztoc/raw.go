@@ -76,7 +76,7 @@ func (z *Ztoc) hashSpans(r io.Reader, rows []row, o BuildOptions) error {
 	}
 	z.Blob = DigestFromSum([sha256.Size]byte(whole.Sum(nil)))
 	if o.Want != "" && o.Want != z.Blob {
-		return fmt.Errorf("%w: blob is %s, wanted %s", ErrMismatch, z.Blob, o.Want)
+		return fmt.Errorf("%w: blob is %s, expected %s", ErrMismatch, z.Blob, o.Want)
 	}
 	return z.check()
 }

@@ -18,7 +18,7 @@ var (
 	// ErrIndex: the bytes are right and the index lies about them. Fetching again does not help.
 	ErrIndex = errors.New("index does not describe its layer")
 	// ErrNoRestart: the layer is sound but has no useful restart points: Derive a blob from it.
-	ErrNoRestart = errors.New("layer has no restart points within reach")
+	ErrNoRestart = errors.New("layer has no usable seek points")
 	// ErrUnsupported: a kind of layer or table that this package does not know, or that the asked form cannot say.
 	ErrUnsupported = errors.New("not supported")
 	// ErrTooLarge: the input is sound but exceeds a limit. It is also ErrUnsupported.

@@ -259,7 +259,7 @@ func (c *Chain) ReadAt(ctx context.Context, ref ztoc.BlobRef, p []byte, off int6
 }
 
 // ErrNotKept says that bytes came and the store did not keep them.
-var ErrNotKept = errors.New("not kept by the store")
+var ErrNotKept = errors.New("not kept in the cache")
 
 // Ensure brings r of the blob into the store. It returns when all of it is there, when ctx ends, or with the origin's
 // error; ErrNotKept when the store does not take it. What was asked for with one call goes out in few, long

@@ -29,7 +29,7 @@ func TestEnsure(t *testing.T) {
 		t.Fatal(err)
 	}
 	if m := b.Missing(ztoc.Range{Start: mib, End: 13 * mib}); len(m) > 0 {
-		t.Errorf("not in the store: %v", m)
+		t.Errorf("not in the cache: %v", m)
 	}
 	if got, want := trace(o), "1024+3072 5120+8192"; got != want {
 		t.Errorf("requests %q, want %q", got, want)

@@ -192,7 +192,7 @@ func (o *opener) adopt(f *os.File, ref ztoc.BlobRef) error {
 		switch err := b.WriteAt(buf[:n], off); {
 		case errors.Is(err, store.ErrNoSpace):
 			// Reads of it will be slow, each made from the layer; they will not be wrong.
-			o.Log.Warn("a derived blob is not kept: reads of its layer start from the beginning each time",
+			o.Log.Warn("cannot cache a derived blob; every read of its layer starts from the beginning",
 				"blob", ref.Digest, "bytes", ref.Size, "cause", err)
 			return nil
 		case err != nil:

@@ -156,7 +156,7 @@ func Open(ctx context.Context, opts Options) (_ *Image, err error) {
 	err = im.openTable(views)
 	if errors.Is(err, tree.ErrEntries) || errors.Is(err, ztoc.ErrInvalid) {
 		// A table somebody else made has entries that cannot be true. Ours will not.
-		o.Log.Warn("indexes that were found are not used", "image", o.img.Ref, "cause", err)
+		o.Log.Warn("ignoring the indexes that were found", "image", o.img.Ref, "cause", err)
 		if err = o.pullAgain(ctx, views, err); err == nil {
 			err = im.openTable(views)
 		}
@@ -272,7 +272,7 @@ func (im *Image) keptTable(key string, build func(io.Writer) error) (*tree.Table
 			return t, f, nil
 		}
 		_ = f.Close()
-		im.o.Log.Warn("building a table again", "cause", err)
+		im.o.Log.Warn("rebuilding the file system metadata", "cause", err)
 	}
 	put := im.o.Store.Put(store.KindTable, key, build)
 	if put == nil {
@@ -362,7 +362,7 @@ func (im *Image) record(views []*view) {
 		rec.Files = append(rec.Files, store.File{Kind: store.KindTable, Key: im.squashfsKey(views)})
 	}
 	if err := im.o.Store.PutImage(rec); err != nil {
-		im.o.Log.Debug("the image is not recorded in the store", "cause", err)
+		im.o.Log.Debug("cannot record the image in the cache", "cause", err)
 	}
 }
 

@@ -100,9 +100,9 @@ func (im *Image) MakeIndex(ctx context.Context, o IndexOptions) (*Index, error) 
 		case l.Size < minPacked:
 			il.Reason = "small: fetched whole"
 		case z.Blob != l.Digest:
-			il.Reason = "it has no restart points in the registry's form"
+			il.Reason = "it has no seek points"
 		case z.Format.Chunked():
-			il.Reason = z.Format.String() + " brings its own table"
+			il.Reason = z.Format.String() + " has its own table of contents"
 		default:
 			var soci []byte
 			var err error

@@ -34,7 +34,7 @@ func (im *Image) loadProfile() string {
 	}
 	p, err := lazyfs.DecodeProfile(b)
 	if err != nil {
-		im.o.Log.Warn("a start-up profile is not used", "cause", err)
+		im.o.Log.Warn("ignoring a startup profile", "cause", err)
 		return "guess"
 	}
 	im.config.Profile = p
@@ -58,9 +58,9 @@ func (im *Image) openWarm() bool {
 		return true
 	}
 	_ = w.Close()
-	im.o.Log.Warn("a warm file is not used", "cause", err)
+	im.o.Log.Warn("ignoring the cached startup data", "cause", err)
 	if err := im.o.Store.Delete(store.KindWarm, im.o.scoped(im.startKey)); err != nil {
-		im.o.Log.Debug("an unusable warm file stays", "cause", err)
+		im.o.Log.Debug("cannot remove unusable startup data", "cause", err)
 	}
 	return false
 }
@@ -114,7 +114,7 @@ func (o *opener) fetchProfile(ctx context.Context, ix *foundIndex, key string) {
 		err = o.Store.PutBytes(store.KindProfile, key, b)
 	}
 	if err != nil {
-		o.Log.Info("the index's start-up profile is not used", "cause", err)
+		o.Log.Info("ignoring the index's startup profile", "cause", err)
 	}
 }
 
@@ -129,11 +129,11 @@ func (im *Image) keepProfile(p lazyfs.Profile) {
 		}
 		// The warm file lacks what is new. The next mount makes it again.
 		if err := im.o.Store.Delete(store.KindWarm, im.o.scoped(im.startKey)); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			im.o.Log.Debug("an outdated warm file stays", "cause", err)
+			im.o.Log.Debug("cannot remove outdated startup data", "cause", err)
 		}
 	}
 	if err := im.o.Store.PutBytes(store.KindProfile, im.startKey, p.Encode()); err != nil {
-		im.o.notKept("the start-up profile is not kept", err)
+		im.o.notKept("cannot cache the startup profile", err)
 	}
 }
 

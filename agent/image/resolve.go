@@ -105,7 +105,7 @@ func (o *opener) keepImage(ref origin.Reference) {
 			err = o.Store.PutBytes(store.KindRef, o.refKey(r), b)
 		}
 		if err != nil {
-			o.Log.Debug("a resolved reference is not kept", "image", r, "cause", err)
+			o.Log.Debug("cannot cache a resolved reference", "image", r, "cause", err)
 		}
 	}
 }

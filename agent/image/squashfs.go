@@ -54,7 +54,7 @@ func (im *Image) configureSquashfs() {
 	im.startKey = store.Key("squashfs " + im.startKey)
 	if len(known) > 0 && len(im.keptProfile()) == 0 {
 		if err := im.o.Store.PutBytes(store.KindProfile, im.startKey, known); err != nil {
-			im.o.notKept("the start-up profile is not kept", err)
+			im.o.notKept("cannot cache the startup profile", err)
 		}
 	}
 }

@@ -52,7 +52,7 @@ func Believe(st *store.Store, img origin.Image, job string) {
 	}
 	for key, kind := range kinds {
 		if err := st.Rename(kind, o.scoped(key), key); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			slog.Debug("the next mount makes a file again", "kind", kind, "cause", err)
+			slog.Debug("the next mount will regenerate a file", "kind", kind, "cause", err)
 		}
 	}
 }

@@ -147,7 +147,7 @@ func KeepTable(st *store.Store, layer origin.Descriptor, packed []byte, job stri
 		return err
 	}
 	if z.Blob != layer.Digest || z.BlobSize != layer.Size {
-		return fmt.Errorf("%w: a table of blob %s of %d bytes", ztoc.ErrIndex, z.Blob, z.BlobSize)
+		return fmt.Errorf("%w: a layer index of blob %s of %d bytes", ztoc.ErrIndex, z.Blob, z.BlobSize)
 	}
 	return st.PutBytes(store.KindZtoc, ztocKey(layer.Digest, job), packed)
 }
@@ -264,4 +264,4 @@ func BuildTable(r io.Reader, layer origin.Descriptor, o Options, cores int) ([]b
 }
 
 // ErrDerive says that a layer has to be re-framed to be mounted, which Derive or Open does.
-var ErrDerive = errors.New("the layer has no restart points")
+var ErrDerive = errors.New("the layer has no seek points")

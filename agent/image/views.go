@@ -87,7 +87,7 @@ func (o *opener) findViews(ctx context.Context) ([]*view, error) {
 	g.SetLimit(2 * minPulls)
 	index := sync.OnceValues(func() (*foundIndex, string) {
 		if o.NoIndex {
-			return nil, "an index was not looked for"
+			return nil, "index.use is false"
 		}
 		ix, why := findIndex(ctx, o.Repo, o.img, o.RequireLazy)
 		o.index = ix
@@ -197,7 +197,7 @@ func duplicateOf(layers []origin.Descriptor, i int) int {
 // findView looks for a table of l that somebody else made; in an index only if one is asked for in any case. The reason says why there is none.
 func (o *opener) findView(ctx context.Context, l origin.Descriptor, asked bool, index func() (*foundIndex, string)) (*ztoc.Ztoc, int64, Mode, string) {
 	if o.Repo.RangesIgnored() {
-		return nil, 0, "", "the origin ignores ranges, so a layer can only be fetched whole"
+		return nil, 0, "", "the registry ignores ranges, so a layer can only be fetched whole"
 	}
 	z, n, err := o.ownTOC(ctx, l)
 	if err == nil {
@@ -294,7 +294,7 @@ func (o *opener) keptZtoc(l origin.Descriptor) *ztoc.Ztoc {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil
 	case err != nil:
-		o.Log.Warn("dropping a kept ztoc", "layer", l.Digest, "cause", err)
+		o.Log.Warn("discarding a cached layer index", "layer", l.Digest, "cause", err)
 		return nil
 	}
 	if z.Blob != l.Digest {
@@ -407,7 +407,7 @@ func (o *opener) kept(key string, z *ztoc.Ztoc, err error) *ztoc.Ztoc {
 			return kept
 		}
 	}
-	o.notKept("a ztoc is not kept", err, "key", key)
+	o.notKept("cannot cache a layer index", err, "key", key)
 	return z
 }
 

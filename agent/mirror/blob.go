@@ -49,7 +49,7 @@ func (h *Handler) blob(w http.ResponseWriter, r *http.Request, q Request, d ztoc
 		h.Done(Served)
 	case l.sent:
 		h.Done(Broken)
-		h.Log.Warn("mirror: an answer was cut off", "blob", d, "image", q.Name(), "cause", body.err)
+		h.Log.Warn("mirror: a response was aborted", "blob", d, "image", q.Name(), "cause", body.err)
 		panic(http.ErrAbortHandler) // ends the connection, and nothing else
 	default:
 		h.Done(Missed)
@@ -96,7 +96,7 @@ func (l *lateWriter) Write(p []byte) (int, error) {
 // end sends a header to which no byte belongs.
 func (l *lateWriter) end() {
 	if l.status == http.StatusRequestedRangeNotSatisfiable {
-		refuse(l.ResponseWriter, l.status, "RANGE_INVALID", "the range begins behind the end")
+		refuse(l.ResponseWriter, l.status, "RANGE_INVALID", "the range starts past the end of the blob")
 		return
 	}
 	if !l.sent {
@@ -109,7 +109,7 @@ func (l *lateWriter) end() {
 const step = 256 << 10
 
 // errWrong says that a blob's bytes are not what its digest names.
-var errWrong = errors.New("the bytes do not have the blob's digest")
+var errWrong = errors.New("the data does not match the blob's digest")
 
 // A reader reads a Blob as http.ServeContent wants it.
 type reader struct {

@@ -94,7 +94,7 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		var err error
 		if d, err = ztoc.ParseDigest(p.reference); err != nil {
 			if reDigest.MatchString(p.reference) && !strings.HasPrefix(p.reference, "sha256:") {
-				refuse(w, http.StatusNotFound, "BLOB_UNKNOWN", "only sha256 digests are known here")
+				refuse(w, http.StatusNotFound, "BLOB_UNKNOWN", "only sha256 digests are supported")
 				return
 			}
 			refuse(w, http.StatusBadRequest, "DIGEST_INVALID", "not a digest")
@@ -208,7 +208,7 @@ func (h *Handler) tags(w http.ResponseWriter, r *http.Request, q Request, name s
 	if s := query.Get("n"); s != "" {
 		n, err := strconv.Atoi(s)
 		if err != nil || n < 0 {
-			refuse(w, http.StatusBadRequest, "PAGINATION_NUMBER_INVALID", "n is a number of tags")
+			refuse(w, http.StatusBadRequest, "PAGINATION_NUMBER_INVALID", "n must be a number of tags")
 			return
 		}
 		most = n

@@ -178,7 +178,7 @@ func (b *body) broke(err error) {
 func (b *body) open() error {
 	if b.p.tries > 1 { // a first break is resumed at once
 		if time.Since(b.p.since) > b.p.max {
-			return &Error{Op: "blob " + string(b.d), Image: b.r.ref.String(), Host: b.r.up.registry, Message: fmt.Sprintf("connections break without a byte (tried %d times)", b.p.tries), Err: ErrUnreachable}
+			return &Error{Op: "blob " + string(b.d), Image: b.r.ref.String(), Host: b.r.up.registry, Message: fmt.Sprintf("connections fail before any data arrives (tried %d times)", b.p.tries), Err: ErrUnreachable}
 		}
 		if err := sleep(b.ctx, jitter(b.p.tries-2)); err != nil {
 			return err
@@ -225,7 +225,7 @@ func (b *body) accept(c *call, a *answer) (skip int64, err error) {
 		return 0, fmt.Errorf("it re-encodes blobs as %.20q", enc)
 	}
 	if strings.HasPrefix(a.Header.Get("Content-Type"), "text/html") {
-		return 0, errors.New("a web page instead of a blob; is there a login page between us?")
+		return 0, errors.New("a web page instead of a blob; check for a captive portal or proxy login page")
 	}
 	size := int64(-1)
 	full := a.StatusCode == http.StatusOK
@@ -242,9 +242,9 @@ func (b *body) accept(c *call, a *answer) (skip int64, err error) {
 		case !ok:
 			return 0, fmt.Errorf("an unreadable Content-Range: %s", clean(a.Header.Get("Content-Range")))
 		case cr.start != b.next:
-			return 0, fmt.Errorf("bytes from %d were asked for, bytes from %d came", b.next, cr.start)
+			return 0, fmt.Errorf("requested a range from byte %d, received one from %d", b.next, cr.start)
 		case b.end >= 0 && cr.end > b.end:
-			return 0, fmt.Errorf("bytes up to %d were asked for, bytes up to %d came", b.end, cr.end)
+			return 0, fmt.Errorf("requested a range up to byte %d, received one up to %d", b.end, cr.end)
 		case a.ContentLength >= 0 && a.ContentLength != cr.end-cr.start:
 			return 0, fmt.Errorf("%d bytes in a Content-Range of %d", a.ContentLength, cr.end-cr.start)
 		}
@@ -254,10 +254,10 @@ func (b *body) accept(c *call, a *answer) (skip int64, err error) {
 		return 0, fmt.Errorf("%w: the blob had %d bytes before, now %d", ErrDigest, b.size, size)
 	}
 	if size >= 0 && b.end > size {
-		return 0, fmt.Errorf("%w: the blob has %d bytes there, byte %d was asked for", ErrDigest, size, b.end-1)
+		return 0, fmt.Errorf("%w: the blob has %d bytes there, but byte %d was requested", ErrDigest, size, b.end-1)
 	}
 	if b.end < 0 && size < 0 {
-		return 0, errors.New("it does not tell the blob's size")
+		return 0, errors.New("the response does not give the blob's size")
 	}
 	if b.end < 0 {
 		b.end = size

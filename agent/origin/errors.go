@@ -70,7 +70,7 @@ func (e *Error) Error() string {
 var usualNext = map[error]string{
 	ErrUnreachable: "try again later",
 	ErrTooMany:     "try again later",
-	ErrDigest:      "try again; if it stays, the registry, a mirror or a proxy gives damaged data",
+	ErrDigest:      "try again; if the error persists, the registry, a mirror or a proxy is serving corrupt data",
 	ErrProtocol:    "check that this is a registry, and what proxies are in between",
 }
 
@@ -121,7 +121,7 @@ func registryMessage(contentType string, body []byte) string {
 		return clean(s3.Code + ": " + s3.Message)
 	}
 	if strings.Contains(contentType, "html") || strings.HasPrefix(strings.TrimSpace(string(body)), "<") {
-		return "a web page, not a registry's answer"
+		return "a web page, not a registry response"
 	}
 	return clean(string(body))
 }

@@ -146,7 +146,7 @@ func TestRegistryMessage(t *testing.T) {
 		{"application/json", `{"message":"hm"}`, "hm"},
 		{"application/json", `{"other":{"token":"hunter2"}}`, ""},
 		{"application/xml", `<?xml version="1.0"?><Error><Code>AccessDenied</Code><Message>Request has expired</Message><StringToSign>hunter2</StringToSign></Error>`, "AccessDenied: Request has expired"},
-		{"text/html", "<html>x</html>", "a web page, not a registry's answer"},
+		{"text/html", "<html>x</html>", "a web page, not a registry response"},
 		{"text/plain", "see https://h/p?Signature=hunter2&x=y now\n\x1b[31mred", "see https://h/p?… now [31mred"},
 		{"text/plain", strings.Repeat("é", 400), strings.Repeat("é", 150) + "…"},
 	} {

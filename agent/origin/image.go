@@ -200,7 +200,7 @@ type manifest struct {
 func parseManifest(contentType string, body []byte) (manifest, error) {
 	var m manifest
 	if len(body) > MaxDocument {
-		return m, fmt.Errorf("%w: manifest of %d bytes, at most %d are read", ErrUnsupported, len(body), MaxDocument)
+		return m, fmt.Errorf("%w: the manifest has %d bytes; the limit is %d", ErrUnsupported, len(body), MaxDocument)
 	}
 	var probe struct { // whose lists take no memory: "{}" is two bytes, and a descriptor more than a hundred
 		SchemaVersion int64      `json:"schemaVersion"`
@@ -228,7 +228,7 @@ func parseManifest(contentType string, body []byte) (manifest, error) {
 	case MediaTypeManifest, MediaTypeDocker:
 	default:
 		if probe.Manifests == nil && probe.Layers == nil {
-			return m, fmt.Errorf("%w: a document of type %.100q is no image manifest", ErrUnsupported, m.mediaType)
+			return m, fmt.Errorf("%w: a document of type %.100q is not an image manifest", ErrUnsupported, m.mediaType)
 		}
 		m.index = probe.Manifests != nil
 		m.mediaType = MediaTypeManifest

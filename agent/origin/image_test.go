@@ -203,7 +203,7 @@ func TestResolveRefuses(t *testing.T) {
 	wantError(t, err, ErrProtocol, "config")
 	put(image(slices.Concat(config, []byte(strings.Repeat(" ", MaxDocument))), ""))
 	_, err = repo.Resolve(ctx, "linux/amd64")
-	wantError(t, err, ErrUnsupported, "at most")
+	wantError(t, err, ErrUnsupported, "the limit is")
 	put(image(config, `{"mediaType":"application/vnd.docker.image.rootfs.foreign.diff.tar.gzip","urls":["https://x"],`+push([]byte("l"))+`}`))
 	_, err = repo.Resolve(ctx, "linux/amd64")
 	wantError(t, err, ErrUnsupported, "foreign", ":odd")

@@ -116,7 +116,7 @@ func (l *layout) file(name string, limit int64) ([]byte, error) {
 	}
 	defer f.Close()
 	if size > limit {
-		return nil, fmt.Errorf("%w: %s has %d bytes, at most %d are read", ErrUnsupported, name, size, limit)
+		return nil, fmt.Errorf("%w: %s has %d bytes; the limit is %d", ErrUnsupported, name, size, limit)
 	}
 	return io.ReadAll(f)
 }
@@ -140,7 +140,7 @@ func (l *layout) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.Read
 	}
 	if r.End > size {
 		f.Close()
-		return nil, &Error{Op: op, Image: l.ref.String(), Message: fmt.Sprintf("the file has %d bytes, byte %d was asked for", size, r.End-1), Next: "check that the copy of the layout is complete", Err: ErrDigest}
+		return nil, &Error{Op: op, Image: l.ref.String(), Message: fmt.Sprintf("the file has %d bytes, but byte %d was requested", size, r.End-1), Next: "check that the copy of the layout is complete", Err: ErrDigest}
 	}
 	return &fileBody{ctx: ctx, l: l, op: op, f: f, next: r.Start, end: r.End}, nil
 }
@@ -152,7 +152,7 @@ func (l *layout) Digest(ctx context.Context, tagOrDigest string) (ztoc.Digest, e
 
 // PullToken is nobody's: a layout is read by who may read its files.
 func (l *layout) PullToken(context.Context, ztoc.Digest) (Credential, error) {
-	return Credential{}, &Error{Op: "token", Image: l.ref.String(), Message: "a layout makes no tokens", Err: ErrUnsupported}
+	return Credential{}, &Error{Op: "token", Image: l.ref.String(), Message: "a layout cannot issue tokens", Err: ErrUnsupported}
 }
 
 func (l *layout) BlobSize(_ context.Context, d ztoc.Digest) (int64, error) {
@@ -389,7 +389,7 @@ func (l *layout) PushBlob(ctx context.Context, ref ztoc.BlobRef, open func() (io
 	}
 	src, err := open()
 	if err != nil {
-		return fmt.Errorf("reading what is to be pushed: %w", err)
+		return fmt.Errorf("reading the data to push: %w", err)
 	}
 	defer src.Close()
 	if err := l.write(ctx, blobName(ref.Digest), src, ref); err != nil {

@@ -253,14 +253,14 @@ func ReadBlob(ctx context.Context, repo Repository, d Descriptor, limit int64) (
 	if d.Size > limit {
 		return nil, &Error{
 			Op: "blob " + string(d.Digest), Image: repo.Reference().String(),
-			Message: fmt.Sprintf("%d bytes, at most %d are read", d.Size, limit), Err: ErrUnsupported,
+			Message: fmt.Sprintf("%d bytes; the limit is %d", d.Size, limit), Err: ErrUnsupported,
 		}
 	}
 	if d.Size == 0 {
 		if d.Digest == ztoc.DigestOf(nil) {
 			return nil, nil
 		}
-		return nil, &Error{Op: "blob " + string(d.Digest), Image: repo.Reference().String(), Message: "size 0 is not its size", Err: ErrDigest}
+		return nil, &Error{Op: "blob " + string(d.Digest), Image: repo.Reference().String(), Message: "its descriptor wrongly gives size 0", Err: ErrDigest}
 	}
 	rc, err := repo.Blob(ctx, d.Digest, ztoc.Range{End: d.Size})
 	if err != nil {

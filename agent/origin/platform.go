@@ -96,7 +96,7 @@ func platformError(want platform, have []string) error {
 	have = slices.Compact(have)
 	message := fmt.Sprintf("it does not exist for %s, only for %s", want, clean(strings.Join(have, ", ")))
 	if len(have) == 0 {
-		message = fmt.Sprintf("it does not exist for %s, and does not say for what it does", want)
+		message = fmt.Sprintf("it does not exist for %s, and lists no platforms", want)
 	}
 	return &Error{
 		Message: message,

@@ -51,7 +51,7 @@ func (r *remote) BlobSize(ctx context.Context, d ztoc.Digest) (int64, error) {
 	}
 	a.drop(nil)
 	if a.ContentLength < 0 {
-		return 0, &Error{Op: c.op, Image: r.ref.String(), Host: a.rec.Host, Message: "it does not tell the blob's size", Err: ErrProtocol}
+		return 0, &Error{Op: c.op, Image: r.ref.String(), Host: a.rec.Host, Message: "the response does not give the blob's size", Err: ErrProtocol}
 	}
 	return a.ContentLength, nil
 }
@@ -88,7 +88,7 @@ func (r *remote) upload(ctx context.Context, ref ztoc.BlobRef, open func() (io.R
 	a.drop(nil)
 	at, err := a.Request.URL.Parse(a.Header.Get("Location"))
 	if err != nil || a.Header.Get("Location") == "" || at.User != nil || at.Scheme != "http" && at.Scheme != "https" {
-		return &Error{Op: op, Image: r.ref.String(), Host: a.rec.Host, Status: a.StatusCode, Message: "no usable upload location in its answer", Err: ErrProtocol}
+		return &Error{Op: op, Image: r.ref.String(), Host: a.rec.Host, Status: a.StatusCode, Message: "no usable upload location in its response", Err: ErrProtocol}
 	}
 	if at.Host == a.Request.URL.Host {
 		at.Scheme = a.Request.URL.Scheme // a registry behind a TLS proxy says http of itself

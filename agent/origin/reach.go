@@ -34,9 +34,9 @@ var (
 )
 
 // errReach says that an address is not for images. It is final: nobody else is asked, and it is not asked again.
-var errReach = errors.New("images do not come from there")
+var errReach = errors.New("address not allowed")
 
-const reachNext = "if images do come from there, list its network in agent.registry-networks on all hosts"
+const reachNext = "to allow it, add its network to agent.registry-networks on all nodes"
 
 // mayReach is nil when a connection may be made to ip: it is a public address, or in one of the networks listed.
 func mayReach(ip netip.Addr, listed []netip.Prefix) error {
@@ -52,7 +52,7 @@ func mayReach(ip netip.Addr, listed []netip.Prefix) error {
 	if slices.ContainsFunc(listed, func(p netip.Prefix) bool { return p.Contains(ip) && (!secret || p.IsSingleIP()) }) {
 		return nil
 	}
-	return fmt.Errorf("%w: %s is no public address, and in none of the networks that are listed", errReach, ip)
+	return fmt.Errorf("%w: %s is neither a public address nor in an allowed network", errReach, ip)
 }
 
 // A guard refuses connections to addresses that are not listed. Proxies are the administrator's, and are reached wherever they are.

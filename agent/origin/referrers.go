@@ -142,7 +142,7 @@ func (r *remote) referrersAPI(whole context.Context, subject ztoc.Digest, artifa
 		case whole.Err() != nil:
 			return nil, "", context.Cause(whole)
 		case ctx.Err() != nil:
-			return list, fmt.Sprintf("referrers API: no useful answer within %v", referrersWait), nil
+			return list, fmt.Sprintf("referrers API: no usable response within %v", referrersWait), nil
 		case errors.Is(err, ErrNotFound):
 			return list, whyNoAPI, nil
 		case err != nil:

@@ -38,7 +38,7 @@ func TestReferrersOfOddRegistries(t *testing.T) {
 		{"500 (Harbor 2.8)", registry.Answer(500, "oops"), "500"},
 		{"empty body", registry.Answer(200, ""), "JSON"},
 		{"cut json", registry.Answer(200, `{"schemaVersion":2,"manifests":[`), "JSON"},
-		{"another json", registry.Answer(200, `{"repositories":[]}`), "no image manifest"},
+		{"another json", registry.Answer(200, `{"repositories":[]}`), "not an image manifest"},
 		{"a manifest", registry.Answer(200, `{"schemaVersion":2,"layers":[],"config":{"digest":"`+string(layer().Digest)+`","size":1}}`), "not a list"},
 		{"null list", registry.Answer(200, `{"schemaVersion":2,"mediaType":"`+MediaTypeIndex+`","manifests":null}`), "nothing refers"},
 		{"bad digests", registry.Answer(200, `{"schemaVersion":2,"manifests":[{"digest":"sha1:abc","size":1}]}`), "unsupported hash"},
@@ -241,7 +241,7 @@ func TestReadBlob(t *testing.T) {
 		t.Error(len(b), err)
 	}
 	_, err := ReadBlob(ctx, repo, d, layerSize-1)
-	wantError(t, err, ErrUnsupported, "at most")
+	wantError(t, err, ErrUnsupported, "the limit is")
 	w.Inject(anyBlob, 1, registry.FlipAt(layerSize-1))
 	_, err = ReadBlob(ctx, repo, d, layerSize)
 	wantError(t, err, ErrDigest, string(d.Digest))

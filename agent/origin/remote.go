@@ -217,7 +217,7 @@ func resolve(ctx context.Context, repo Repository, ref Reference, target, wish s
 			break
 		}
 		if depth == maxNesting {
-			return img, imageError(ref, "manifest "+target, fmt.Errorf("%w: indexes within indexes within indexes", ErrUnsupported))
+			return img, imageError(ref, "manifest "+target, fmt.Errorf("%w: image indexes are nested too deeply", ErrUnsupported))
 		}
 		if depth > 0 {
 			img.Above = append(img.Above, img.IndexManifest)

@@ -43,7 +43,7 @@ func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, sam
 		var err error
 		if body, err = c.body(); err != nil {
 			stop(nil)
-			return nil, fmt.Errorf("reading what is to be pushed: %w", err)
+			return nil, fmt.Errorf("reading the data to push: %w", err)
 		}
 	}
 	// The wait for an answer begins when the request has been written: before that it may wait for one of
@@ -279,7 +279,7 @@ func (r *remote) status(e *endpoint, c *call, a *answer) *refusal {
 		f.err.Cause = errNeedsTLS
 		return f
 	case s == http.StatusProxyAuthRequired:
-		return a.refuse(r, c, elsewhere, ErrUnauthorized, "the proxy wants authentication", "put user and password into HTTPS_PROXY")
+		return a.refuse(r, c, elsewhere, ErrUnauthorized, "the proxy requires authentication", "put user and password into HTTPS_PROXY")
 	}
 	f := a.refuse(r, c, elsewhere, ErrProtocol, "", "")
 	if c.kind == KindUpload && strings.Contains(f.err.Message, "DIGEST_INVALID") {
@@ -289,7 +289,7 @@ func (r *remote) status(e *endpoint, c *call, a *answer) *refusal {
 }
 
 // errNeedsTLS says that a host we spoke plain HTTP to wants TLS.
-var errNeedsTLS = errors.New("the host wants TLS")
+var errNeedsTLS = errors.New("the host requires TLS")
 
 // needsTLS reports whether a 400 to plain HTTP is a TLS server's (the text is Go's and nginx's).
 func (e *endpoint) needsTLS(a *answer) bool {
@@ -307,7 +307,7 @@ func (e *endpoint) needsTLS(a *answer) bool {
 func (r *remote) broken(e *endpoint, c *call, host string, cause error) *refusal {
 	f := &refusal{verdict: again, err: &Error{
 		Op: c.op, Image: r.ref.String(), Host: host, Message: clean(cause.Error()), Err: ErrUnreachable, Cause: cause,
-		Next: "check network, proxy settings and that the registry runs",
+		Next: "check the network, the proxy settings and that the registry is running",
 	}}
 	var dns *net.DNSError
 	switch {

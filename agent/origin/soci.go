@@ -162,7 +162,7 @@ func readNamed(ctx context.Context, repo Repository, img Image, name string) Fou
 	f := Found{Index: Index{Version: 2}}
 	d, err := ztoc.ParseDigest(name)
 	if err != nil {
-		f.Reason = "the image names a SOCI index by something that is no digest"
+		f.Reason = "the image's SOCI index annotation is not a digest"
 		return f
 	}
 	f.Digest = d
@@ -194,7 +194,7 @@ func readIndex(ctx context.Context, repo Repository, img Image, d ztoc.Digest, v
 		return Index{}, fmt.Errorf("%w: not a SOCI index of version %d", ErrProtocol, version)
 	}
 	if version == 1 && m.subject != "" && m.subject != img.Digest {
-		return Index{}, fmt.Errorf("%w: it is about another image", ErrProtocol)
+		return Index{}, fmt.Errorf("%w: it belongs to another image", ErrProtocol)
 	}
 	layers := map[ztoc.Digest]bool{}
 	for _, l := range img.Layers {

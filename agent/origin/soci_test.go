@@ -85,7 +85,7 @@ func TestIndexNamedByTheImage(t *testing.T) {
 		return cp
 	}
 	gone := string(ztoc.DigestOf([]byte("gone")))
-	for d, why := range map[string]string{gone: "not found", "../x": "no digest", string(img.Digest): "not a SOCI index"} {
+	for d, why := range map[string]string{gone: "not found", "../x": "not a digest", string(img.Digest): "not a SOCI index"} {
 		x, reason, err := FindIndex(ctx, repo, named(d))
 		if err != nil || len(x.Ztocs) > 0 || !strings.Contains(reason, why) {
 			t.Errorf("%s: %+v %q %v", d, x, reason, err)

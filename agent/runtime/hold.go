@@ -130,7 +130,7 @@ func (h *Holding) Close() {
 func (s *stage) serveHold() error {
 	m, err := s.wire.receive()
 	if err != nil || m.Hold == nil {
-		return fmt.Errorf("no setup from the front: %v", err)
+		return fmt.Errorf("no setup from the parent process: %v", err)
 	}
 	o := m.Hold.Options
 	if o.RemapRoot { // package managers need the image's own accounts, and add to them

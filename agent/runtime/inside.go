@@ -99,7 +99,7 @@ func stageMain(serve func(*stage) error) {
 func (s *stage) serve(mount Mount) error {
 	m, err := s.wire.receive()
 	if err != nil || m.Setup == nil {
-		return fmt.Errorf("no setup from the front: %v", err)
+		return fmt.Errorf("no setup from the parent process: %v", err)
 	}
 	s.o, s.role, s.caller = m.Setup.Options, m.Setup.Role, m.Setup.Caller
 	if err := s.prepare(); err != nil {
@@ -133,7 +133,7 @@ func (s *stage) runCommand() error {
 		return err // the front went away
 	}
 	if m.Command == nil {
-		return errors.New("no command from the front")
+		return errors.New("no command from the parent process")
 	}
 	// From here on files of the image are read, and they may never come.
 	var pid atomic.Int64

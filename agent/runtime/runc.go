@@ -197,7 +197,7 @@ func runtimeError(binary, log string, code int) error {
 	name := filepath.Base(binary)
 	switch {
 	case last == "":
-		return fmt.Errorf("%s ended with code %d", name, code)
+		return fmt.Errorf("%s exited with code %d", name, code)
 	case strings.Contains(last, "exec format error") || strings.Contains(last, "permission denied"):
 		return &CommandError{126, name + ": " + last}
 	case strings.Contains(last, "no such file or directory") && strings.Contains(last, "exec "):

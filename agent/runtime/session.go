@@ -19,7 +19,7 @@ var (
 	// ErrUnsupported says that this host lacks what running needs: namespaces, FUSE, a runtime.
 	ErrUnsupported = errors.New("not supported on this host")
 	// ErrNoSpace says that the private tmpfs is full.
-	ErrNoSpace = errors.New("no memory left for what the command writes; a larger --run-writable-size may help")
+	ErrNoSpace = errors.New("the container's writable layer is full; a larger --run-writable-size may help")
 )
 
 // A CommandError says that the command is to blame, with the exit code that docker gives.
@@ -156,7 +156,7 @@ func (s *Session) Run(ctx context.Context, c Command, signals <-chan os.Signal, 
 	case err != nil:
 		return 0, s.lost(err)
 	case m.Started == nil:
-		return 0, errors.New("the stage did not start the command")
+		return 0, errors.New("the container's helper did not start the command")
 	}
 	var t *terminal
 	if s.term && master != nil {
@@ -193,7 +193,7 @@ func (s *Session) Run(ctx context.Context, c Command, signals <-chan os.Signal, 
 	case err != nil:
 		return 0, s.lost(err)
 	case m.Exited == nil:
-		return 0, errors.New("the stage did not say how the command ended")
+		return 0, errors.New("the container's helper did not report the command's exit status")
 	}
 	s.signal = m.Exited.Signal
 	return m.Exited.Code, nil

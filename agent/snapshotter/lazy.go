@@ -91,7 +91,7 @@ func treeOf(i snapshots.Info) (t Tree, ok bool) {
 func (s *Snapshotter) adopt(ctx context.Context, parent string, labels map[string]string) (why string, err error) {
 	target := labels[labelTarget]
 	if target == "" || labels[labelRef] == "" {
-		why = "the client does not say which image it pulls"
+		why = "the client did not pass the image reference"
 	} else {
 		exists := fmt.Errorf("target snapshot %s: %w", target, errdefs.ErrAlreadyExists)
 		name := nameOf(target, parent)
@@ -112,7 +112,7 @@ func (s *Snapshotter) adopt(ctx context.Context, parent string, labels map[strin
 		}
 	}
 	if s.o.RequireLazy {
-		return "", fmt.Errorf("image %s is not pulled, because only what can be mounted before it is here may be: %s: %w", labels[labelRef], why, errdefs.ErrFailedPrecondition)
+		return "", fmt.Errorf("image %s cannot be mounted lazily, which containerd.require-lazy requires: %s: %w", labels[labelRef], why, errdefs.ErrFailedPrecondition)
 	}
 	s.o.Log.Warn("containerd fetches and unpacks a layer", "image", labels[labelRef], "layer", target, "cause", why)
 	return why, nil
@@ -144,7 +144,7 @@ func (s *Snapshotter) commitLazy(ctx context.Context, name, parent string, label
 	}
 	n := layersTo(got.DiffIDs, labels[labelTarget])
 	if n == 0 {
-		return fmt.Sprintf("%s has no such layer: its name means another image than when containerd resolved it", image), nil
+		return fmt.Sprintf("%s has no such layer: its tag has moved since containerd resolved it", image), nil
 	}
 	layers := []lazyLayer{{name, parent, s.lazyLabels(labels, image, got, n)}}
 	if len(s.o.Trees) == 0 { // else the next one may lie there
@@ -349,7 +349,7 @@ func ownAs(upper, dir string) error {
 	want, ok := st.Sys().(*syscall.Stat_t)
 	is, ok2 := have.Sys().(*syscall.Stat_t)
 	if !ok || !ok2 {
-		return errors.New("no owner in what stat says")
+		return errors.New("stat returned no owner")
 	}
 	if want.Uid == is.Uid && want.Gid == is.Gid {
 		return nil

@@ -215,7 +215,7 @@ func (s *Snapshotter) View(ctx context.Context, key, parent string, opts ...snap
 // undo removes a snapshot that its maker will not hear of.
 func (s *Snapshotter) undo(ctx context.Context, key string, cause error) error {
 	if err := s.Snapshotter.Remove(context.WithoutCancel(ctx), key); err != nil {
-		s.o.Log.Warn("a snapshot that cannot be mounted is left", "key", key, "cause", err)
+		s.o.Log.Warn("cannot remove an unmountable snapshot", "key", key, "cause", err)
 	}
 	return cause
 }
@@ -256,7 +256,7 @@ func (s *Snapshotter) Update(ctx context.Context, info snapshots.Info, fields ..
 	own := ownLabels(old.Labels)
 	for _, f := range fields {
 		if name, ok := strings.CutPrefix(f, "labels."); ok && strings.HasPrefix(name, ownPrefix) {
-			return old, fmt.Errorf("label %s says what the snapshot is: %w", name, errdefs.ErrInvalidArgument)
+			return old, fmt.Errorf("label %s is reserved: %w", name, errdefs.ErrInvalidArgument)
 		}
 	}
 	info.Labels = withoutOwn(info.Labels)
@@ -327,6 +327,6 @@ func (s *Snapshotter) drop(image string, n int) {
 
 func (s *Snapshotter) end(image string) {
 	if err := s.o.Images.End(image); err != nil {
-		s.o.Log.Warn("the mounts of an image that nothing uses are left", "image", image, "cause", err)
+		s.o.Log.Warn("cannot unmount an unused image", "image", image, "cause", err)
 	}
 }

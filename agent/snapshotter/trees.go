@@ -66,7 +66,7 @@ func hides(dir string) bool {
 func (g ground) lost() error {
 	for _, dir := range g.links {
 		if _, err := os.Stat(dir); err != nil {
-			return fmt.Errorf("a layer that was not fetched because it was here: %w: mount that file system again, or remove the image and pull it again", err)
+			return fmt.Errorf("a layer from containerd.trees is unavailable: %w: mount that file system again, or remove the image and pull it again", err)
 		}
 	}
 	return nil

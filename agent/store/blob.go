@@ -96,7 +96,7 @@ func (s *Store) Blob(ref ztoc.BlobRef) (*Blob, error) {
 	if f == nil {
 		var err error
 		if f, err = s.openFile(name, ref, true); err != nil {
-			return nil, fmt.Errorf("store %s: blob %s: %w", s.dir, ref.Digest, err)
+			return nil, fmt.Errorf("cache %s: blob %s: %w", s.dir, ref.Digest, err)
 		}
 		s.open[name] = f
 	}

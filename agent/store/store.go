@@ -20,18 +20,18 @@ import (
 // Errors that callers decide on.
 var (
 	// ErrAbsent says that some of the bytes asked for are not in the store.
-	ErrAbsent = errors.New("not in the store")
+	ErrAbsent = errors.New("not in the cache")
 	// ErrNoSpace says that bytes were not kept: the disk is full or the quota cannot be met. It is not
 	// fatal to whoever has the bytes in hand.
-	ErrNoSpace = errors.New("no space in the store")
+	ErrNoSpace = errors.New("no space in the cache")
 	// ErrCorrupt says that a blob whose blocks are all here does not match its digest.
 	ErrCorrupt = errors.New("stored bytes do not match their digest")
 	// ErrNetwork says that a store was asked for on a file system that other hosts may share.
 	ErrNetwork = errors.New("not a local file system")
 	// ErrHost says that a store belongs to another host.
-	ErrHost = errors.New("store belongs to another host")
+	ErrHost = errors.New("the cache belongs to another node")
 	// ErrVersion says that a store was written by a newer muster.
-	ErrVersion = errors.New("store has a newer format")
+	ErrVersion = errors.New("the cache has a newer format")
 	// ErrClosed says that a handle or the store was closed.
 	ErrClosed = errors.New("store is closed")
 )
@@ -117,7 +117,7 @@ func Open(dir string, o Options) (*Store, error) {
 		found = *o.fs
 	}
 	if found.Network && !o.AllowNetwork {
-		return nil, fmt.Errorf("store %s: %w: %s; choose a directory on a local disk (--store-dir DIR), or set store.allow-network-fs if only this node uses it", dir, ErrNetwork, found.Type)
+		return nil, fmt.Errorf("cache %s: %w: %s; choose a directory on a local disk (--store-dir DIR), or set store.allow-network-fs if only this node uses it", dir, ErrNetwork, found.Type)
 	}
 	s := &Store{
 		dir: dir, fs: found, log: o.Logger,

@@ -146,7 +146,7 @@ func eachImage(st *store.Store, names []string, f func(store.Image) error) error
 	for _, name := range names {
 		found := cache.Find(images, name)
 		if len(found) == 0 {
-			return &coded{exitNoImage, fmt.Errorf("%s is not in the store %s: 'muster cache ls' lists the cached images", name, st.Dir())}
+			return &coded{exitNoImage, fmt.Errorf("%s is not in the cache %s: 'muster cache ls' lists the cached images", name, st.Dir())}
 		}
 		for _, im := range found {
 			if err := f(im); err != nil {

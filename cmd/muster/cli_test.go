@@ -600,7 +600,7 @@ func TestPin(t *testing.T) {
 	if n, pinned := here(); n != 0 || pinned {
 		t.Errorf("unpinned: %d bytes are here, pinned %v", n, pinned)
 	}
-	if _, errs, code := c.run("cache", "pin", "nobody/knows:this"); code != exitNoImage || !strings.Contains(errs, "not in the store") {
+	if _, errs, code := c.run("cache", "pin", "nobody/knows:this"); code != exitNoImage || !strings.Contains(errs, "not in the cache") {
 		t.Errorf("code %d: %s", code, errs)
 	}
 }
@@ -731,7 +731,7 @@ func TestPreflightFindings(t *testing.T) {
 		{"arm64-only", []string{"--platform", "linux/arm64"}, 0, "note", "mounted at once"},
 		{"zstd-single", nil, 0, "warn", "no index"},
 		{"estargz", nil, 0, "note", "mounted at once"},
-		{"indexed", nil, 0, "note", "an index lies beside it"},
+		{"indexed", nil, 0, "note", "it has an index"},
 	} {
 		out, errs, code := c.run(append(append([]string{"preflight", "--json"}, test.args...), refs[test.image])...)
 		var p preflight.Result

@@ -83,14 +83,14 @@ func (a *app) openLog() error {
 
 func configTopic() *cobra.Command {
 	var b strings.Builder
-	b.WriteString(`Settings, each a key of the configuration file, a flag and a variable. A flag wins
-over a variable, a variable over the file (` + DefaultConfigFile + `, or --config).
-configs/agent.yaml is a sample with every key explained.
+	b.WriteString(`Each setting is a key of the configuration file, a flag and an environment variable. Flags
+override the environment, which overrides the file (` + DefaultConfigFile + `, or --config).
+share/muster/agent.yaml, under /usr or /usr/local, is a sample that explains every key.
 
 `)
 	c := defaults()
 	for _, s := range config.Settings(&c) {
 		fmt.Fprintf(&b, "  %s\n      --%s  %s\n      %s\n", s.Key, s.Flag(), s.Variable(), s.Help)
 	}
-	return &cobra.Command{Use: "config", Short: "every setting: key, flag and variable", Long: b.String()}
+	return &cobra.Command{Use: "config", Short: "every setting: key, flag and environment variable", Long: b.String()}
 }

@@ -46,7 +46,7 @@ lists all parameters and says which are fitted or assumed.
 	}
 	addEstimateFlags(c, &o)
 	c.Flags().StringVar(&o.Registry, "registry", "", "registry of the images, such as ghcr.io; by default taken from their names")
-	c.Flags().IntVar(&o.Times, "times", 1, "number of consecutive runs on the same hosts")
+	c.Flags().IntVar(&o.Times, "times", 1, "number of consecutive runs on the same nodes")
 	c.Flags().StringVar(&page, "html", "", "write a self-contained page with charts to this file")
 	c.Flags().BoolVar(&o.Measure, "measure", false, "measure this machine's indexing rate (takes two seconds)")
 	// Every muster command gets here, so the study's model is only loaded when help is asked for.
@@ -66,7 +66,7 @@ lists all parameters and says which are fitted or assumed.
 
 // addEstimateFlags defines the flags that estimate and plan share.
 func addEstimateFlags(c *cobra.Command, o *estimate.Options) {
-	c.Flags().StringVar(&o.Hosts, "hosts", "", "number of hosts, or a host list such as node[01-16]")
+	c.Flags().StringVar(&o.Hosts, "hosts", "", "number of nodes, or a host list such as node[01-16]")
 	c.Flags().StringVar(&o.Time, "time", "", "length of the run, such as 2h; by default the job's time limit")
 	c.Flags().StringVar(&o.Model, "model", "", "model from 'muster estimate fit'; by default the study's")
 	c.Flags().StringVar(&o.Platform, "platform", "", "platform of the images, such as linux/arm64; by default this machine's")

@@ -14,8 +14,8 @@ func (a *app) planCommand() *cobra.Command {
 	o := plan.Options{Link: 1000, Config: &a.cfg, Open: a.repository}
 	c := &cobra.Command{
 		Use:   "plan JOBFILE|IMAGE [--hosts LIST]",
-		Short: "show how a stage would move an image to a job's hosts, and how long it would take",
-		Long: `Prints the plan that a job's agents would follow: which hosts fetch from the registry, how much
+		Short: "show how an image would be distributed to a job's nodes, and how long it would take",
+		Long: `Prints the plan that a job's agents would follow: which nodes fetch from the registry, how much
 each sends to others, and the times that 'muster estimate' predicts for these links. Only the
 manifest, config and index are fetched, and no agent is needed.
 
@@ -31,13 +31,13 @@ JOBFILE is as for 'muster estimate'. With several images, --json prints an array
 	}
 	addEstimateFlags(c, &o.Options)
 	f := c.Flags()
-	f.StringVar(&o.Seeds, "seeds", "", "hosts that may reach the registry; by default cluster.seeds, or all")
-	f.StringVar(&o.Slow, "slow", "", "hosts that do not forward to others")
-	f.Var(&o.Link, "link", "rate of each host's link, such as 100Gbit/s; a bare number is Mbit/s")
+	f.StringVar(&o.Seeds, "seeds", "", "nodes that may reach the registry; by default cluster.seeds, or all")
+	f.StringVar(&o.Slow, "slow", "", "nodes that do not forward to others")
+	f.Var(&o.Link, "link", "rate of each node's link, such as 100Gbit/s; a bare number is Mbit/s")
 	f.Var(&o.OriginLink, "origin-link", "total rate of the registry; by default as --link")
 	f.Var(&o.OriginLink, "origin-rate", "same as --origin-link")
-	f.IntVar(&o.Params.Trees, "trees", 0, "approximate number of trees; by default chosen from the number of hosts")
-	f.IntVar(&o.Params.Fanout, "fanout", 0, fmt.Sprintf("children of a host in a tree; by default %d", planner.DefaultFanout))
+	f.IntVar(&o.Params.Trees, "trees", 0, "approximate number of trees; by default chosen from the number of nodes")
+	f.IntVar(&o.Params.Fanout, "fanout", 0, fmt.Sprintf("children of a node in a distribution tree; by default %d", planner.DefaultFanout))
 	a.jsonFlag(c)
 	return c
 }

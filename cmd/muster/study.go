@@ -26,8 +26,8 @@ and DIR/study.html. An interrupted study resumes where it stopped.
   iterations: 3
 
 Strategies: ` + strings.Join(study.StrategyNames(), ", ") + `.
-muster-mounted and muster-complete stage on all --hosts through this host's agent. The others
-run on all hosts at once through --launch, or without it on this host only.`,
+muster-mounted and muster-complete stage on all --hosts through this node's agent. The others
+run on all nodes at once through --launch, or without it on this node only.`,
 		Args: arguments(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			if s.Out == "" && !dryRun {
@@ -52,8 +52,8 @@ run on all hosts at once through --launch, or without it on this host only.`,
 		},
 	}
 	c.Flags().StringVarP(&s.Out, "output", "o", "", "directory for the results")
-	c.Flags().StringVar(&hosts, "hosts", "", "hosts that pull; by default this one")
-	c.Flags().StringVar(&s.Launch, "launch", "", "prefix that runs a command on a host: 'ssh {host}' or 'srun -N1 -w {host}'")
+	c.Flags().StringVar(&hosts, "hosts", "", "nodes that pull; by default this one")
+	c.Flags().StringVar(&s.Launch, "launch", "", "prefix that runs a command on a node: 'ssh {host}' or 'srun -N1 -w {host}'")
 	c.Flags().StringSliceVar(&s.Strategies, "strategies", nil, "strategies to measure; by default all that are installed")
 	c.Flags().StringVar(&s.Instance, "instance", "unknown", "instance type to record in the events")
 	c.Flags().StringVar(&s.Experiment, "experiment", "study", "label for the events, such as the cluster's name")

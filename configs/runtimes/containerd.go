@@ -120,7 +120,7 @@ func (c Config) Findings() (list []Finding) {
 	const install = "muster install containerd --snapshotter"
 	if c.images("discard_unpacked_layers") == true {
 		list = append(list, Finding{
-			Text: "discard_unpacked_layers is on: containerd keeps no layer to share; muster shares from its own store", Harmless: true,
+			Text: "discard_unpacked_layers is on: containerd keeps no layer to share; muster shares from its own cache", Harmless: true,
 		})
 	}
 	registered, used := c.text(proxyTable, "address") != "", c.Snapshotter() == SnapshotterName
@@ -129,12 +129,12 @@ func (c Config) Findings() (list []Finding) {
 		list = append(list, Finding{Text: "the CRI uses a snapshotter muster that is not configured: nothing can be pulled", Remedy: install})
 	case used && c.images("disable_snapshot_annotations") != false: // true by default
 		list = append(list, Finding{
-			Text:   "disable_snapshot_annotations is on: the snapshotter is not told which image a layer is of, so none is mounted lazily",
+			Text:   "disable_snapshot_annotations is on: the snapshotter does not get image references, so nothing is mounted lazily",
 			Remedy: install,
 		})
 	case registered && !used:
 		list = append(list, Finding{
-			Text:   "muster's snapshotter is there and the CRI does not use it: images are pulled whole",
+			Text:   "muster's snapshotter is registered, but the CRI does not use it: images are pulled whole",
 			Remedy: install + ", if pods are to start before their images are complete", Harmless: true,
 		})
 	}

@@ -52,7 +52,7 @@ func Check(have map[string]string, runs func(path string) error, read func(path 
 			}
 			if allowed, _ := run["allowed-environment"].([]any); !slices.Contains(allowed, any("FLUX_*")) {
 				found.Add(jobhooks.Fail, `add allowed-environment = [ "FLUX_*" ] to [run.`+h.name+`]`,
-					"the IMP keeps from the %s the variables that identify the job: %s", h.name, h.without)
+					"the IMP does not pass the job's environment variables to the %s: %s", h.name, h.without)
 			}
 			script = first(run["path"])
 			if runsAll(root, h.name) {
@@ -80,7 +80,7 @@ func Check(have map[string]string, runs func(path string) error, read func(path 
 	}
 	if imp != "" && conf.in("access")["allow-root-owner"] != true {
 		found.Add(jobhooks.Warn, "add allow-root-owner = true to [access]",
-			"root may not ask Flux for a job's image: nothing is mounted until its tasks start")
+			"root may not read jobspecs from Flux: nothing is mounted until its tasks start")
 	}
 	return found
 }

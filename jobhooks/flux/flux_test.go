@@ -417,7 +417,7 @@ func TestCheck(t *testing.T) {
 				have["system/epilog"] = "#!/bin/sh\n"
 			}, fine, ours, []string{"fail the prolog that Flux runs", "fail the epilog that Flux runs"},
 		},
-		{"root may not ask", strings.ReplaceAll(imp, "true", "false"), nil, fine, ours, []string{"warn root may not ask"}},
+		{"root may not read", strings.ReplaceAll(imp, "true", "false"), nil, fine, ours, []string{"warn root may not read"}},
 	} {
 		have := map[string]string{"system/conf.d/exec.toml": x.exec}
 		site := site

@@ -82,7 +82,7 @@ func parse(list string, again bool) ([]Host, error) {
 		}
 		for _, name := range names {
 			if seen[name] && !again {
-				return nil, fmt.Errorf("%w: %.80q: %s comes twice", ErrInvalid, item, name)
+				return nil, fmt.Errorf("%w: %.80q: %s is listed twice", ErrInvalid, item, name)
 			}
 			seen[name] = true
 			hosts = append(hosts, Host{name, addr})
@@ -116,7 +116,7 @@ func expand(pattern string, room int, outgrow bool) ([]string, error) {
 		plain, rest, open := strings.Cut(pattern, "[")
 		for i := range len(plain) {
 			if c := plain[i]; !letter(c) && !digit(c) && c != '.' && c != '-' && c != '_' {
-				return nil, fmt.Errorf("%q cannot stand in a name", c)
+				return nil, fmt.Errorf("%q is not allowed in a name", c)
 			}
 		}
 		words := []string{""}

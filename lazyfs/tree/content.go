@@ -80,7 +80,7 @@ func refuseXattr(x xattr, typ uint32) string {
 	case strings.HasPrefix(x.name, "trusted.overlay."), strings.HasPrefix(x.name, "user.overlay."):
 		return "belongs to overlayfs"
 	case len(x.name) > maxName, x.name == "", strings.IndexByte(x.name, 0) >= 0:
-		return "has no possible name"
+		return "has an invalid name"
 	case len(x.value) > maxXattr:
 		return "is larger than 64 KiB"
 	case strings.HasPrefix(x.name, "user."):
@@ -88,7 +88,7 @@ func refuseXattr(x xattr, typ uint32) string {
 			return "is not possible on this type of file"
 		}
 	case !strings.HasPrefix(x.name, "security.") && !strings.HasPrefix(x.name, "trusted.") && !strings.HasPrefix(x.name, "system."):
-		return "is in no name space of Linux"
+		return "is not in a Linux xattr namespace"
 	}
 	return ""
 }

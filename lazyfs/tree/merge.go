@@ -288,7 +288,7 @@ func (m *merge) whiteout(dir, base string) error {
 	m.stats.Whiteouts++
 	switch base[len(whiteoutPrefix):] {
 	case "", ".", "..":
-		return refusal("whiteout of no name") // umoci would remove the directory, or the one above
+		return refusal("whiteout without a name") // umoci would remove the directory, or the one above
 	}
 	at, err := m.directory(dir)
 	if err == errAbsent || err == errNotInDir {

@@ -16,7 +16,7 @@ func corrupt(format string, args ...any) error {
 // Errors are ErrVersion or ErrCorrupt.
 func Open(b []byte) (*Table, error) {
 	if len(b) < headerSize || string(b[:len(magic)]) != magic {
-		return nil, corrupt("not a table file")
+		return nil, corrupt("not a file system metadata file")
 	}
 	if v := le.Uint32(b[headVersion:]); v != version {
 		return nil, fmt.Errorf("%w: %d, this muster reads %d", ErrVersion, v, version)

@@ -18,7 +18,7 @@ func (r Row) Node() uint64 { return uint64(r) + 1 }
 // Errors that callers decide on.
 var (
 	// ErrVersion says that a table was written by a version of muster that this one cannot read.
-	ErrVersion = errors.New("table has another version")
+	ErrVersion = errors.New("the file system metadata has another version")
 	// ErrCorrupt says that a table is not what Build wrote: cut, rotten or hostile.
 	ErrCorrupt = errors.New("table is corrupt")
 	// ErrNotDir says that a path goes through something that is not a directory.

@@ -298,10 +298,10 @@ func TestXattrs(t *testing.T) {
 	}
 	want := []string{
 		`l: xattr "user.a" is not possible on this type of file`,
-		`n: xattr "nowhere.a" is in no name space of Linux`,
+		`n: xattr "nowhere.a" is not in a Linux xattr namespace`,
 		`n: xattr "trusted.overlay.redirect" belongs to overlayfs`,
 		`n: xattr "user.big" is larger than 64 KiB`,
-		`n: xattr "" has no possible name`,
+		`n: xattr "" has an invalid name`,
 	}
 	if strings.Join(why, "\n") != strings.Join(want, "\n") || st.Skipped != 0 {
 		t.Errorf("notes:\n%s\nwant:\n%s", strings.Join(why, "\n"), strings.Join(want, "\n"))

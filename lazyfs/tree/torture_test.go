@@ -154,9 +154,9 @@ func TestRefusedEntries(t *testing.T) {
 		{"hard link to itself", stack{{file("a/b", "1"), hardlink("a", "a/b")}}},
 		{"symbolic link without a target", stack{{symlink("a", "")}}},
 		{"symbolic link's target is longer", stack{{symlink("a", strings.Repeat("t", 4096))}}},
-		{"whiteout of no name", stack{{file(".wh.", "")}}},
-		{"whiteout of no name", stack{{file("d/x", "")}, {file("d/.wh..", "")}}},
-		{"whiteout of no name", stack{{file("d/x", "")}, {file("d/.wh...", "")}}},
+		{"whiteout without a name", stack{{file(".wh.", "")}}},
+		{"whiteout without a name", stack{{file("d/x", "")}, {file("d/.wh..", "")}}},
+		{"whiteout without a name", stack{{file("d/x", "")}, {file("d/.wh...", "")}}},
 	} {
 		t.Run(c.why, func(t *testing.T) {
 			ls, _ := layers(t, c.s)

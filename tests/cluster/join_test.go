@@ -67,7 +67,7 @@ func TestJoinAndReload(t *testing.T) {
 		}
 	}
 	if long {
-		until(t, "a new certificate", says("this host has a new certificate"))
+		until(t, "a new certificate", says("renewed this node's certificate"))
 	} else if out, code := muster(h, "agent", "join", ip, "--cluster-keys", keys); code != 0 {
 		t.Errorf("renew: exit code %d: %s", code, out)
 	}

@@ -36,7 +36,7 @@ func (z *Authorizer) challenge(ctx context.Context, h *blob.Handle, registry str
 		g.Go(func() error { return compareSample(ctx, h, from) })
 	}
 	if err := g.Wait(); err != nil {
-		return fmt.Errorf("registry %s does not show that it has %s: %w", registry, h.Ref.Digest, err)
+		return fmt.Errorf("registry %s failed to return samples of %s: %w", registry, h.Ref.Digest, err)
 	}
 	if samples == fullChallenge {
 		z.sources.add(h.Ref, registry)

@@ -78,7 +78,7 @@ func (c *cachingRepository) resolve(ctx context.Context, platform string) (origi
 
 func (c *cachingRepository) Referrers(ctx context.Context, subject ztoc.Digest, kind string) (origin.Referrers, error) {
 	if !c.needIndex && c.r.unindexed.Has(c.Reference().WithDigest(subject).String()) {
-		return origin.Referrers{Reason: "there was none a moment ago"}, nil
+		return origin.Referrers{Reason: "none was found in a recent lookup"}, nil
 	}
 	return c.Repository.Referrers(ctx, subject, kind)
 }

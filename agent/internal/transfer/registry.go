@@ -54,7 +54,7 @@ func (v *Service) link(host string) *fetch.Link {
 func (s *Session) Repository() (origin.Repository, error) {
 	g, q, pinned := s.registry, s.Request(), s.Plan.Spec.Image
 	if !resolve.Pins(pinned, q.Image) {
-		return nil, fmt.Errorf("image %s: %w: the job's resolver says that it is %s", q.Image, ztoc.ErrMismatch, pinned)
+		return nil, fmt.Errorf("image %s: %w: the job's resolver reported %s", q.Image, ztoc.ErrMismatch, pinned)
 	}
 	if q.File() != "" {
 		return s.openFile(q)

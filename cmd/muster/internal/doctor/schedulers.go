@@ -91,7 +91,7 @@ func (d *doctor) slurmNames(ctx context.Context, in install.SlurmInstallation, c
 func slurmRunning(ctx context.Context, in install.SlurmInstallation, c slurm.Cluster) (found jobhooks.Findings) {
 	running, err := in.Running(ctx, c)
 	if running == "" || err != nil {
-		found.Add(note, "check 'scontrol ping'", "the controller does not answer: its configuration was not compared")
+		found.Add(note, "check 'scontrol ping'", "the controller is not responding: its configuration was not compared")
 		return found
 	}
 	for _, key := range []string{"Prolog", "Epilog", "TaskProlog"} {

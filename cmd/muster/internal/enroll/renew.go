@@ -21,10 +21,10 @@ func KeepRenewed(ctx context.Context, issuer, keys string, id *peer.Identity, re
 				err = reload()
 			}
 			if err == nil {
-				slog.Info("this host has a new certificate", "until", id.Expires())
+				slog.Info("renewed this node's certificate", "until", id.Expires())
 				continue
 			}
-			slog.Error("this host's certificate is not renewed", "until", id.Expires(), "cause", err)
+			slog.Error("cannot renew this node's certificate", "until", id.Expires(), "cause", err)
 			wait = renewRetry
 		}
 		select {

@@ -28,7 +28,7 @@ func measureHere(ctx context.Context, p costmodel.Parameters) error {
 		}
 		start := time.Now()
 		if _, _, err := ztoc.Build(bytes.NewReader(layer), ztoc.BuildOptions{Tool: "muster estimate", HashInflated: true}); err != nil {
-			return fmt.Errorf("measuring how fast a core inflates: %w", err)
+			return fmt.Errorf("measuring the decompression rate: %w", err)
 		}
 		rates = append(rates, float64(len(layer))/time.Since(start).Seconds())
 	}
@@ -36,7 +36,7 @@ func measureHere(ctx context.Context, p costmodel.Parameters) error {
 	v := p[costmodel.ParamInflate]
 	v.Range = costmodel.Range{Low: rates[0], Mid: rates[len(rates)/2], High: rates[len(rates)-1]}
 	v.Origin = costmodel.Measured
-	v.Note = fmt.Sprintf("compressed bytes inflated, hashed and indexed per core: slowest, median and fastest of %d layers of %s made up here", len(rates), units.Bytes(int64(len(layer))))
+	v.Note = fmt.Sprintf("compressed bytes decompressed, hashed and indexed per core: slowest, median and fastest of %d generated layers of %s", len(rates), units.Bytes(int64(len(layer))))
 	p[costmodel.ParamInflate] = v
 	return nil
 }

@@ -45,7 +45,7 @@ func Socket(agent string) string { return filepath.Join(filepath.Dir(agent), "ho
 func (r *Runner) Serve(ctx context.Context) {
 	l, err := control.Listen(Socket(r.Agent.Socket))
 	if err != nil {
-		slog.Warn("Slurm's hooks start muster each time", "cause", err)
+		slog.Warn("cannot serve Slurm's hooks; each will start its own muster process", "cause", err)
 		return
 	}
 	defer context.AfterFunc(ctx, func() { _ = l.Close() })()
@@ -219,7 +219,7 @@ func callServer(socket string, timeout time.Duration, args ...string) error {
 	output, code, answered := strings.Cut(strings.ReplaceAll(string(response), "\x00+", ""), "\x00")
 	switch {
 	case !answered:
-		return errors.New("the agent did not answer: check that hooks.slurm-user in its configuration is Slurm's SlurmUser")
+		return errors.New("the agent did not respond: check that hooks.slurm-user in its configuration is Slurm's SlurmUser")
 	case code != "0":
 		return errors.New(strings.TrimSpace(strings.TrimPrefix(output, "muster: ")))
 	}

@@ -140,7 +140,7 @@ func (o Options) check(ctx context.Context, ref string) (*Result, error) {
 	switch {
 	case errors.Is(err, origin.ErrPlatform):
 		p.Platforms = platformsOf(ctx, repo)
-		p.add(levelFail, "there is no %s in it: it exists for %s", cmp.Or(o.Platform, origin.DefaultPlatform()), cmp.Or(strings.Join(p.Platforms, ", "), "none"))
+		p.add(levelFail, "it is not available for %s, only for %s", cmp.Or(o.Platform, origin.DefaultPlatform()), cmp.Or(strings.Join(p.Platforms, ", "), "none"))
 		return p, err
 	case errors.Is(err, origin.ErrUnsupported):
 		p.add(levelFail, "%v", err)
@@ -257,10 +257,10 @@ func (p *Result) counts() {
 		}
 	}
 	if n > dockerLayers {
-		p.add(levelWarn, "%d layers: docker takes at most %d. muster has no limit", n, dockerLayers)
+		p.add(levelWarn, "%d layers: docker takes at most %d. muster has no such limit", n, dockerLayers)
 	}
 	if p.OverlayLimit > 0 && n > p.OverlayLimit {
-		p.add(levelWarn, "%d layers: overlayfs of this kernel stacks %d. muster mounts one tree and has no limit", n, p.OverlayLimit)
+		p.add(levelWarn, "%d layers: overlayfs of this kernel stacks %d. muster mounts one file system and has no such limit", n, p.OverlayLimit)
 	}
 	if p.OverlayLimit == 0 {
 		p.add(levelNote, "the layer limit of this kernel's overlayfs could not be probed")
@@ -295,9 +295,9 @@ func (p *Result) cost() {
 	p.PlainTime = p.predict(costmodel.StrategyRegistry)
 	switch {
 	case p.FirstPull == 0 && p.IndexSize > 0:
-		p.add(levelNote, "an index lies beside it: the first start fetches %s of tables, then what the program reads", units.Bytes(p.IndexSize+small))
+		p.add(levelNote, "it has an index: the first start fetches %s of layer indexes, then what the program reads", units.Bytes(p.IndexSize+small))
 	case p.FirstPull == 0:
-		p.add(levelNote, "it can be mounted at once: no layer has to be fetched whole but small ones")
+		p.add(levelNote, "it can be mounted at once: only small layers are fetched whole")
 	default:
 		why := "it has no index"
 		if p.IndexSize > 0 {
@@ -308,7 +308,7 @@ func (p *Result) cost() {
 			why, units.Bytes(p.FirstPull), units.Seconds(p.FirstPullTime), p.Link, units.Seconds(p.PlainTime))
 	}
 	if derived > 0 {
-		p.add(levelNote, "%d zstd layers may have no restart points: then they are re-framed once while they stream", derived)
+		p.add(levelNote, "%d zstd layers may have no seek points: if so, they are recompressed once during the download", derived)
 	}
 }
 
@@ -341,7 +341,7 @@ func (o Options) space(p *Result, img origin.Image) {
 	p.Unpacked = int64(float64(p.Size) * inflateFactor)
 	dir, err := o.Config.StoreDir()
 	if err != nil {
-		p.add(levelWarn, "cannot locate the store: %v", err)
+		p.add(levelWarn, "cannot locate the cache: %v", err)
 		return
 	}
 	p.StoreDir = dir
@@ -357,7 +357,7 @@ func (o Options) space(p *Result, img origin.Image) {
 			}
 			_ = s.Close()
 		} else {
-			p.add(levelFail, "the store cannot be used: %v", err)
+			p.add(levelFail, "the cache cannot be used: %v", err)
 		}
 	}
 	var fs unix.Statfs_t
@@ -366,13 +366,13 @@ func (o Options) space(p *Result, img origin.Image) {
 	}
 	switch {
 	case p.Here:
-		p.add(levelNote, "the store has it already, or part of it")
+		p.add(levelNote, "it is already cached, at least in part")
 	case p.Free > 0 && p.Needed > p.Free:
 		p.add(levelWarn, "%s needs %s and has %s free: what does not fit is fetched again each time it is read", dir, units.Bytes(p.Needed), units.Bytes(p.Free))
 	}
 	if p.Quota > 0 && p.Needed > p.Quota {
-		p.add(levelWarn, "it is larger than the store's quota of %s: parts are evicted and fetched again", units.Bytes(p.Quota))
+		p.add(levelWarn, "it is larger than the cache's quota of %s: parts are evicted and fetched again", units.Bytes(p.Quota))
 	} else if p.Quota > 0 && !p.Here && used+p.Needed > p.Quota {
-		p.add(levelNote, "other images will be evicted from the store (%s of %s used)", units.Bytes(used), units.Bytes(p.Quota))
+		p.add(levelNote, "other images will be evicted from the cache (%s of %s used)", units.Bytes(used), units.Bytes(p.Quota))
 	}
 }

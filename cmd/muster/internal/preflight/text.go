@@ -27,7 +27,7 @@ func (p *Result) Print(w io.Writer) {
 		}
 		fmt.Fprintf(tw, "first start\tstreams %s, about %s at %g Mbit/s; plain pull and unpack about %s\n",
 			units.Bytes(p.FirstPull), units.Seconds(p.FirstPullTime), p.Link, units.Seconds(p.PlainTime))
-		fmt.Fprintf(tw, "store\t%s: needs up to %s, %s free\n", p.StoreDir, units.Bytes(p.Needed), units.Bytes(p.Free))
+		fmt.Fprintf(tw, "cache\t%s: needs up to %s, %s free\n", p.StoreDir, units.Bytes(p.Needed), units.Bytes(p.Free))
 	}
 	_ = tw.Flush()
 	if len(p.Layers) > 0 {

@@ -57,7 +57,7 @@ func printRecords(w io.Writer, r *report.Report, quiet bool) {
 		share = float64(r.Bytes.Origin) / float64(r.Size)
 	}
 	if hasBytes(r) {
-		fmt.Fprintf(w, "  image %s in %d layers, for each host; %.2f times from the origin in %d requests, %s from other hosts, %s cached\n",
+		fmt.Fprintf(w, "  image %s in %d layers, for each host; %.2f times from the registry in %d requests, %s from other hosts, %s cached\n",
 			units.Bytes(r.Size), r.Layers, share, r.Bytes.OriginRequests, units.Bytes(r.Bytes.Peer), units.Bytes(r.Bytes.Store))
 	}
 	fmt.Fprintf(w, "  until all were ready: %.1f node-seconds, of which %.1f ready hosts waited for others", r.NodeSeconds, r.Idle)

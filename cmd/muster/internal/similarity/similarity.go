@@ -90,7 +90,7 @@ func parseJobs(text string, images int) ([]int, error) {
 	for _, part := range strings.Split(text, ",") {
 		n, err := strconv.Atoi(strings.TrimSpace(part))
 		if err != nil || n < 1 || n > images {
-			return nil, input.Errorf("--jobs: %.20q is no image; they are 1 to %d, in the order given", part, images)
+			return nil, input.Errorf("--jobs: %.20q is not an image number; they are 1 to %d, in the order given", part, images)
 		}
 		jobs = append(jobs, n-1)
 	}

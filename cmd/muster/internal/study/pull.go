@@ -228,7 +228,7 @@ func startDaemon(ctx context.Context, daemon, ready []string) (stop func(), err 
 		}
 		if ctx.Err() != nil || time.Since(began) > 2*time.Minute {
 			stop()
-			return nil, fmt.Errorf("%s does not answer: %.500s", daemon[0], bytes.TrimSpace(said.Bytes()))
+			return nil, fmt.Errorf("%s is not responding: %.500s", daemon[0], bytes.TrimSpace(said.Bytes()))
 		}
 	}
 }

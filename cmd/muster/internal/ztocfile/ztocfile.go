@@ -131,7 +131,7 @@ func (l Listing) Print(w io.Writer) {
 	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
 	defer tw.Flush()
 	for _, s := range l.SpanList {
-		fmt.Fprintf(tw, "span %d\tlayer [%d, %d)\tinflated [%d, %d)\n", s.Index, s.Blob[0], s.Blob[1], s.Out[0], s.Out[1])
+		fmt.Fprintf(tw, "span %d\tlayer [%d, %d)\tdecompressed [%d, %d)\n", s.Index, s.Blob[0], s.Blob[1], s.Out[0], s.Out[1])
 	}
 	for _, f := range l.FileList {
 		link := ""
@@ -163,7 +163,7 @@ func OpenLayer(zfile, lfile string) (*ztoc.Ztoc, *os.File, error) {
 	}
 	st, err := f.Stat()
 	if err == nil && st.Size() != z.BlobSize {
-		err = fmt.Errorf("%s has %d bytes, the ztoc is about a layer of %d: %w", lfile, st.Size(), z.BlobSize, ztoc.ErrMismatch)
+		err = fmt.Errorf("%s has %d bytes, but the ztoc describes a layer of %d: %w", lfile, st.Size(), z.BlobSize, ztoc.ErrMismatch)
 	}
 	if err != nil {
 		_ = f.Close()
