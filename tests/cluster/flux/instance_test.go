@@ -127,7 +127,13 @@ func (in *instance) lines(script string, want ...string) {
 // refuses submits a job with the given options. It must fail with a message, before any task has run.
 func (in *instance) refuses(options, want string) {
 	in.t.Helper()
-	out, err := in.run(in.Hosts[0], asAda+"flux run "+options+" echo RAN")
+	in.refusesIn("", options, want)
+}
+
+// refusesIn is like refuses, inside the instance that the command outer starts.
+func (in *instance) refusesIn(outer, options, want string) {
+	in.t.Helper()
+	out, err := in.run(in.Hosts[0], asAda+outer+" flux run "+options+" printf R%sN A") // a broker logs the command line
 	if err == nil || !strings.Contains(out, want) || strings.Contains(out, "RAN") {
 		in.t.Errorf("flux run %s: %v, want an error with %q\n%s", options, err, want, out)
 	}

@@ -31,6 +31,7 @@ func TestRealFlux(t *testing.T) {
 		in.refuses("-o muster.readonly", "need an image")
 		in.refuses("-o muster.image=$I-missing", "404")
 		in.refuses("-o muster.image=$I -o initrc=/dev/null", "userrc")
+		in.refuses("-o muster.image=$I -o initrc=/dev/null --flags=novalidate", "userrc") // by the prolog
 		in.root("cd /usr/lib/muster; mv flux_muster.so good; echo damaged >flux_muster.so", in.Hosts[1])
 		in.refuses("-N2 -o muster.image=$I", "flux_muster.so")
 		in.healthy()
@@ -43,6 +44,10 @@ func TestRealFlux(t *testing.T) {
 			flux run -o muster.name=c sh -c "echo kept >/file"; flux run -o muster.name=c cat /file
 			flux alloc -N1 -o muster.image=none flux run ./where nested'`,
 			"script host", "/etc", "none host", "kept", "nested host")
+		// A nested instance has no prolog to refuse these.
+		in.refusesIn("flux alloc -N1 -o muster.image=$I", "-o initrc=/dev/null", "userrc")
+		in.refusesIn("flux alloc -N1", "-o muster.image=$I -o initrc=/dev/null", "userrc")
+		in.lines("flux alloc -N1 flux run -o initrc=/dev/null ./where plain", "plain host")
 	})
 	in.part("doctor", func(in *instance) {
 		in.root("muster doctor", in.Hosts[1])

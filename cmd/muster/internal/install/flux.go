@@ -3,6 +3,7 @@ package install
 import (
 	"cmp"
 	"context"
+	_ "embed"
 	"errors"
 	"fmt"
 	"os"
@@ -24,7 +25,11 @@ const (
 	fluxSystem = "system/conf.d/muster.toml"
 	fluxIMP    = "imp/conf.d/muster.toml"
 	fluxRc     = "shell/lua.d/muster.lua"
+	fluxCLI    = "cli/plugins/muster.py"
 )
+
+//go:embed flux_validator.py
+var fluxValidator string
 
 var fluxDropIns = []string{"system/epilog.d/muster", "system/housekeeping.d/muster", "system/prolog.d/muster"}
 
@@ -128,7 +133,7 @@ func (f Flux) install(ctx context.Context, c *Change, configure bool) error {
 	if err != nil {
 		return fmt.Errorf("%s: %w", in.Conf, err)
 	}
-	c.Notes = append(c.Notes, notes...)
+	c.Notes, files[fluxCLI] = append(c.Notes, notes...), fluxValidator
 	plugin, err := f.obtain(ctx, c, "flux_muster.so", f.Site.Plugin, "flux/shell/muster.c", pluginFlags(in.Prefix)...)
 	if err != nil {
 		return fmt.Errorf("shell plug-in: %w; install a C compiler and Flux's headers, or use --from", err)
@@ -141,7 +146,7 @@ func (f Flux) install(ctx context.Context, c *Change, configure bool) error {
 				err = c.Remove(f.path(name))
 			case isTOML:
 				err = c.Edit(f.path(name), text)
-			case name == fluxRc:
+			case name == fluxRc, name == fluxCLI:
 				err = c.Write(f.path(name), text, 0o644)
 			default:
 				err = c.Write(f.path(name), text, 0o755)
@@ -153,7 +158,7 @@ func (f Flux) install(ctx context.Context, c *Change, configure bool) error {
 	if err := c.Write(f.Site.Plugin, plugin, 0o644); err != nil {
 		return err
 	}
-	if err := write(fluxRc, fluxIMP); err != nil {
+	if err := write(fluxRc, fluxCLI, fluxIMP); err != nil {
 		return err
 	}
 	f.Version = recordVersion
@@ -184,5 +189,6 @@ func (f Flux) purge(c *Change) error {
 			return err
 		}
 	}
-	return c.Remove(f.Site.Plugin)
+	compiled, _ := filepath.Glob(f.path("cli/plugins/__pycache__/muster.*.pyc")) // Python's cache
+	return c.Remove(append(compiled, f.path(fluxCLI), f.Site.Plugin)...)
 }
