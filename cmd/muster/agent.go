@@ -51,7 +51,7 @@ func (a *app) agent(cmd *cobra.Command) (err error) {
 	if o.Group, err = topology.Groups(a.cfg.Cluster.Groups); err != nil {
 		return usagef("cluster.groups: %w", err)
 	}
-	if o.Store, err = a.openStore(); err != nil {
+	if o.Store, err = a.cfg.OpenStore(); err != nil {
 		return err
 	}
 	defer o.Store.Close()

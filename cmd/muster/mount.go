@@ -110,7 +110,7 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 		return m, err
 	}
 	// The store is made, or refused, before anything of ours lies in its directory.
-	st, err := a.openStore()
+	st, err := a.cfg.OpenStore()
 	if err != nil {
 		return m, err
 	}

@@ -61,8 +61,6 @@ func (a *app) repository(ref string) (origin.Repository, error) {
 	return c.Repository(r)
 }
 
-func (a *app) openStore() (*store.Store, error) { return a.cfg.OpenStore() }
-
 // presentation is how the image's owners look to whoever runs muster: root has use for real ones, others
 // would find files that belong to nobody. copies says that the tree may be copied, and not only run.
 func presentation(copies bool) tree.Presentation {
@@ -102,7 +100,7 @@ func (a *app) openWith(ctx context.Context, ref string, o image.Options) (*opene
 	if err != nil {
 		return nil, err
 	}
-	st, err := a.openStore()
+	st, err := a.cfg.OpenStore()
 	if err != nil {
 		return nil, err
 	}
