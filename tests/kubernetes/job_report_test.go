@@ -6,14 +6,37 @@ import (
 	"math"
 	"os"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/muster-hpc/muster/costmodel"
 	"github.com/muster-hpc/muster/report"
+	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/kubernetes/lab"
 )
+
+// pushMultiPlatform is like pushWorkload for an index of two platforms, whose digest is not the one that agents record.
+func pushMultiPlatform(t *testing.T, c *lab.Cluster) (ref string, size int64) {
+	t.Helper()
+	ref, dir := lab.Public+"/"+unique("view")+":1", t.TempDir()
+	image, err := lab.Workload(ref)
+	check(t, err)
+	var manifests []images.Descriptor
+	for _, arch := range []string{"s390x", runtime.GOARCH} {
+		image.Platform = images.Platform{OS: "linux", Architecture: arch}
+		d, err := images.AddImage(dir, image)
+		check(t, err)
+		d.Platform = new(image.Platform)
+		manifests = append(manifests, d)
+	}
+	index := images.NewBlob(images.MediaIndex, images.IndexJSON(manifests...))
+	check(t, images.AddBlob(dir, index))
+	check(t, images.WriteTag(dir, index.Descriptor))
+	check(t, c.Push(t.Context(), ref, dir))
+	return ref, image.Layers[0].Size
+}
 
 func TestJobReport(t *testing.T) {
 	c := withChart(t)
@@ -41,7 +64,7 @@ func TestJobReport(t *testing.T) {
 
 	// Like a MiniCluster, the Job has an init container with an image of its own.
 	app, appSize := pushWorkload(t, c, lab.Public, 16<<20)
-	view, viewSize := pushWorkload(t, c, lab.Public)
+	view, viewSize := pushMultiPlatform(t, c)
 	check(t, c.PushIndex(t.Context(), musterBinary(t), app))
 	initContainer := fmt.Sprintf(`initContainers: [{name: view, image: %q, command: [sleep, "2"]}]`, view)
 	before := time.Now().Truncate(time.Second)

@@ -73,7 +73,10 @@ func (n *node) record(images []image) (r control.Record, notes []string) {
 		pulled = append(pulled, pulls)
 	}
 	r.State.Phases = n.phases(pulled)
-	mounted, known := r.State.At(control.PointReady + string(control.Mounted))
+	firstUse, known := r.State.At(control.PointFirstExec)
+	if !known {
+		firstUse, known = r.State.At(control.PointReady + string(control.Mounted))
+	}
 	switch {
 	case n.failed:
 		r.State.Phase, r.State.Error = control.PhaseFailed, n.err.Error()
@@ -82,32 +85,35 @@ func (n *node) record(images []image) (r control.Record, notes []string) {
 	case !n.restarted:
 		r.State.Took = max(0, n.started.Sub(n.scheduled))
 	case known:
-		r.State.Took = mounted
-		notes = append(notes, "containers have restarted and Kubernetes no longer has their first start; the time is until the images were mounted")
+		r.State.Took = firstUse
+		notes = append(notes, "containers have restarted and Kubernetes no longer has their first start; the time is the agent's")
 	default:
 		r.State.Phase, r.State.Error = "unknown", "containers have restarted and Kubernetes no longer has their first start"
 	}
 	return r, notes
 }
 
-// pulls returns the node's records of an image, oldest first: those of the pods' start, and those that completed before.
+// pulls returns the node's records of an image: those of the pods' start, oldest first, and the last one before that.
 func (n *node) pulls(img image) (pulls, cached []control.Record) {
 	records := slices.DeleteFunc(slices.Clone(n.history), func(r control.Record) bool {
 		late := n.err == nil && r.Began.After(n.started.Add(resolution))
 		return Repository(r.Image) != img.repository || r.Digest == "" || late
 	})
-	// Agents record the digest of the platform's manifest. If the pod has that of an index, only the time tells.
+	// Agents record the digest of the platform's manifest. If the pod has that of an index, the tag has to do, and
+	// without one only the time tells.
 	same := func(r control.Record) bool { return slices.Contains(img.digests, string(r.Digest)) }
-	exact := slices.ContainsFunc(records, same)
+	if !slices.ContainsFunc(records, same) {
+		same = func(r control.Record) bool { return tag(r.Image) == tag(img.name) }
+	}
+	records = slices.DeleteFunc(records, func(r control.Record) bool { return !same(r) })
+	identified := tag(img.name) != "" || len(records) > 0 && slices.Contains(img.digests, string(records[0].Digest))
 	slices.SortFunc(records, func(a, b control.Record) int { return a.Began.Compare(b.Began) })
 	for _, r := range records {
-		switch ended := r.Began.Add(r.State.Took); {
-		case exact && !same(r):
 		// The scheduler's clock may be a little ahead of the node's.
-		case r.Job == containerdJob && ended.After(n.scheduled.Add(-resolution)):
+		if r.Job == containerdJob && r.Began.Add(r.State.Took).After(n.scheduled.Add(-resolution)) {
 			pulls = append(pulls, r)
-		case exact && r.State.Phase == control.PhaseDone:
-			cached = append(cached, r)
+		} else if identified && r.State.Phase == control.PhaseDone {
+			cached = []control.Record{r}
 		}
 	}
 	return pulls, cached

@@ -42,6 +42,12 @@ func Repository(ref string) string {
 	return ref
 }
 
+// tag returns the tag that a reference is resolved by, or was before a digest was added.
+func tag(ref string) string {
+	r, _ := origin.ParseReference(ref)
+	return r.Tag
+}
+
 func startOf(j job, pods []pod) (*start, error) {
 	s := &start{job: j.Metadata}
 	pods = slices.DeleteFunc(pods, func(p pod) bool {
