@@ -401,7 +401,7 @@ func TestCheck(t *testing.T) {
 		{
 			"an IMP that keeps all to itself", imp, func(have map[string]string) {
 				have["imp/conf.d/muster.toml"] = strings.ReplaceAll(have["imp/conf.d/muster.toml"], "FLUX_*", "PATH")
-			}, fine, ours, []string{"fail keeps from the prolog", "fail keeps from the epilog"},
+			}, fine, ours, []string{"fail environment variables to the prolog", "fail environment variables to the epilog"},
 		},
 		{
 			"no TOML", "", func(have map[string]string) { have["system/conf.d/site.toml"] = "[exec\n" }, fine, ours, []string{"fail system/conf.d/site.toml"},
