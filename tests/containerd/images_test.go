@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/muster-hpc/muster/tests/containerd/node"
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/registry"
 )
@@ -20,7 +21,11 @@ func (h *host) unpacked(ref string) (chain string, err error) {
 	h.t.Helper()
 	ctx, cancel := context.WithTimeout(h.t.Context(), bound)
 	defer cancel()
-	out, err := h.Ctr(ctx, "-n", "plain", "images", "pull", "--plain-http", "--print-chainid", ref)
+	pull := []string{"-n", "plain", "images", "pull", "--plain-http", "--print-chainid"}
+	if node.IsV2() {
+		pull = append(pull, "--local")
+	}
+	out, err := h.Ctr(ctx, append(pull, ref)...)
 	_, chain, _ = strings.Cut(out, "image chain ID: ")
 	chain, _, _ = strings.Cut(chain, "\n")
 	return chain, err

@@ -63,7 +63,7 @@ func TestInstallAndUndo(t *testing.T) {
 	// One image lies on imported layers, the other is lazy from its second layer on.
 	big, content := data("big", 5<<20)
 	extended := h.pushLayers("extended", append(changes[:2:2], big)...)
-	lazy := h.pushLayers("lazy", append([]images.Blob{big}, changes...)...)
+	lazy := h.pushMultiPlatform("lazy", append([]images.Blob{big}, changes...)...)
 	h.pushIndex(lazy)
 	h.pull(extended)
 	h.pull(lazy)
@@ -155,16 +155,17 @@ func (h *host) mountCount(want int) error {
 	return nil
 }
 
-// TestInstallMirror installs the mirror where config_path is a list in an imported file, and restores a configuration
-// with which containerd does not start.
+// TestInstallMirror installs the mirror where config_path is a list in an imported file, and the snapshotter is not
+// overlayfs. It also restores a configuration with which containerd does not start.
 func TestInstallMirror(t *testing.T) {
 	t.Parallel()
 	h := newStockHosts(t, 1)[0]
 	text, err := os.ReadFile(h.Config())
 	h.must(err)
 	first, certs := filepath.Join(h.dir(), "first"), filepath.Join(h.dir(), "certs")
+	site := strings.NewReplacer(certs, first+":"+certs, `"overlayfs"`, `"native"`, "'overlayfs'", "'native'").Replace(string(text))
 	h.must(os.Mkdir(first, 0o755))
-	h.must(os.WriteFile(filepath.Join(h.dir(), "site.toml"), []byte(strings.ReplaceAll(string(text), certs, first+":"+certs)), 0o644))
+	h.must(os.WriteFile(filepath.Join(h.dir(), "site.toml"), []byte(site), 0o644))
 	h.must(os.WriteFile(h.Config(), append([]byte("imports = [\"site.toml\"]\n"), text...), 0o644))
 
 	was, err := os.ReadFile(h.Config())
@@ -194,7 +195,7 @@ func TestInstallMirror(t *testing.T) {
 	h.deleteUpstream("lazy", "pause")
 	h.install(1, "--restart") // the mirror alone again
 	w := h.start(lazy)
-	if w.expect(look, lookResult); w.snapshotter() != "overlayfs" {
+	if w.expect(look, lookResult); w.snapshotter() != "native" {
 		t.Errorf("the snapshotter is %s", w.snapshotter())
 	}
 	if out, _, err := h.tryInstall("--undo", "--restart"); err != nil {

@@ -50,7 +50,7 @@ func TestPrivate(t *testing.T) {
 			h.pull(h.Ref("pause"))
 			big, content := data("big", 5<<20)
 			other, otherContent := data("other", 5<<20)
-			ref, known := h.pushLayers("private", big), h.pushLayers("known", other)
+			ref, known := h.pushLayers("private", big), h.pushMultiPlatform("known", other)
 			h.pushIndex(ref)
 			h.pushIndex(known)
 			h.ctr("content", "fetch", "--plain-http", "--metadata-only", known) // containerd will not ask for this manifest again

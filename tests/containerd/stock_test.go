@@ -2,6 +2,7 @@ package containerd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -108,15 +109,31 @@ func data(name string, size int) (images.Blob, string) {
 	return images.Layer(images.File(name, string(b))), string(b)
 }
 
-// waiter is the lowest layer of the images that pushLayers makes.
-var waiter = images.Layer(images.Dir("."), images.Waiter("wait"))
+// waiting is an image with the layers, and below them a program that only waits.
+func waiting(layers []images.Blob) images.Image {
+	program := images.Layer(images.Dir("."), images.Waiter("wait"))
+	return images.Image{Layers: append([]images.Blob{program}, layers...), Config: images.RunConfig{Cmd: []string{"/wait"}}}
+}
 
-// pushLayers pushes an image whose program only waits.
+// pushLayers pushes a waiting image.
 func (h *host) pushLayers(name string, layers ...images.Blob) (ref string) {
 	h.t.Helper()
 	dir := h.t.TempDir()
-	h.must(images.WriteImage(dir, images.Image{Layers: append([]images.Blob{waiter}, layers...), Config: images.RunConfig{Cmd: []string{"/wait"}}}))
+	h.must(images.WriteImage(dir, waiting(layers)))
 	ref, err := h.Push(h.t.Context(), name, dir)
+	h.must(err)
+	return ref
+}
+
+// pushMultiPlatform is pushLayers with an image index above the manifest.
+func (h *host) pushMultiPlatform(name string, layers ...images.Blob) (ref string) {
+	h.t.Helper()
+	dir := h.t.TempDir()
+	manifest, err := images.AddImage(dir, waiting(layers))
+	manifest.Platform = &images.Platform{Architecture: "amd64", OS: "linux"}
+	index := images.NewBlob(images.MediaIndex, images.IndexJSON(manifest))
+	h.must(errors.Join(err, images.AddBlob(dir, index), images.WriteTag(dir, index.Descriptor)))
+	ref, err = h.Push(h.t.Context(), name, dir)
 	h.must(err)
 	return ref
 }

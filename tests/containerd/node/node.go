@@ -61,7 +61,7 @@ func Start(ctx context.Context, h *lab.Host, dir string, o Options) (*Node, erro
 	if out, err := h.Command("sh", "-c", "mkdir -p /run/containerd && { mountpoint -q /run/containerd || mount -t tmpfs tmpfs /run/containerd; }").CombinedOutput(); err != nil {
 		return nil, fmt.Errorf("/run/containerd: %w: %s", err, out)
 	}
-	if o.Stock {
+	if o.Stock && IsV2() {
 		if err := n.migrateConfig(); err != nil {
 			return nil, err
 		}
@@ -69,11 +69,14 @@ func Start(ctx context.Context, h *lab.Host, dir string, o Options) (*Node, erro
 	return n, n.Launch(ctx)
 }
 
-// migrateConfig has containerd 2 rewrite its configuration. containerd 1 has no such command, or nothing to migrate.
+// IsV2 reports whether the containerd in PATH is of version 2.
+func IsV2() bool {
+	out, _ := exec.Command("containerd", "--version").Output()
+	return strings.Contains(string(out), "containerd/v2")
+}
+
+// migrateConfig has containerd 2 rewrite its configuration.
 func (n *Node) migrateConfig() error {
-	if out, err := exec.Command("containerd", "--version").Output(); err != nil || !strings.Contains(string(out), "containerd/v2") {
-		return err
-	}
 	out, err := exec.Command("containerd", "--config", n.Config(), "config", "migrate").Output()
 	if err != nil {
 		return err
