@@ -121,12 +121,13 @@ func (s site) inOneCluster() {
 	})
 }
 
-// clean waits until a node has no file, process, mount or unit of muster's. kubelet's logs of its pods do not count.
+// clean waits until a node has no file, process, mount or unit of muster's. Its image and its pods' logs are
+// kubelet's to delete.
 func (s site) clean(node string) {
 	s.Helper()
 	s.await(func() error {
 		left, err := s.c.Node(node).Run(s.Context(), `set +e
-			find /etc /opt /run /var/lib -xdev -name '*muster*' -prune -print 2>/dev/null
+			find /etc /opt /run /var/lib -xdev -name '*.overlayfs' -prune -o -name '*muster*' -prune -print 2>/dev/null
 			grep -rls muster /etc/containerd
 			grep -ls '^muster' /proc/[0-9]*/comm
 			grep -F -e fuse.muster -e /run/muster -e /var/lib/muster /proc/1/mounts

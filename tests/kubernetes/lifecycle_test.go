@@ -145,9 +145,10 @@ func TestLifecycle(t *testing.T) {
 // newNode adds a node as an autoscaler does, after the issuer was restarted.
 func newNode(s site, keys, public, private string) {
 	layerBytes := func() int64 {
-		n, err := s.c.BlobBytes(public)
-		check(s.T, err)
-		return n
+		a, errA := s.c.BlobBytes(public)
+		b, errB := s.c.BlobBytes(private)
+		check(s.T, errors.Join(errA, errB))
+		return a + b
 	}
 	before := layerBytes()
 	node, err := s.c.AddNode(s.Context(), lab.NodeOptions{Name: unique("scaled"), Taints: []string{startupTaint + "=true:NoSchedule"}})
