@@ -81,7 +81,7 @@ func ownCPU() time.Duration {
 }
 
 // interference measures fixed work on all cores beside a busy node that completes its image, then beside one that
-// serves it. In the second case the receiving node runs on the same cores, so the figure includes its share.
+// serves it. In the second case the receiver runs on the same cores, so its CPU time is subtracted.
 func (s *site) interference() error {
 	for i, name := range []string{"completes", "serves"} {
 		nodes := s.Hosts[i : i+1]
@@ -90,7 +90,7 @@ func (s *site) interference() error {
 			err = s.tasks(j, true)
 		}
 		if err == nil {
-			err = s.slowdown(name, nodes[0])
+			err = s.slowdown(name, s.Hosts[0], nodes[0])
 		}
 		if err == nil && i == 0 {
 			_, err = s.prologs(name, indexed, nodes, control.Complete)
@@ -103,13 +103,14 @@ func (s *site) interference() error {
 }
 
 // slowdown compares the rate of fixed work with the agents running and stopped, in short alternating turns, because
-// the machine's own speed drifts by more than the effect.
-func (s *site) slowdown(name string, receiver *lab.Host) error {
+// the machine's own speed drifts by more than the effect. A stopped agent's budget still fills, which overstates the
+// effect by the ratio of the turns.
+func (s *site) slowdown(name string, node, receiver *lab.Host) error {
 	const (
 		warmUp = 6 * time.Second // the start-up set is fetched outside the budget
-		turn   = 250 * time.Millisecond
 		turns  = 24
 	)
+	turn := map[syscall.Signal]time.Duration{syscall.SIGSTOP: 100 * time.Millisecond, syscall.SIGCONT: 400 * time.Millisecond}
 	var work atomic.Int64
 	var wg sync.WaitGroup
 	defer wg.Wait()
@@ -124,8 +125,9 @@ func (s *site) slowdown(name string, receiver *lab.Host) error {
 	}
 	time.Sleep(warmUp)
 	before, _ := receiver.Counters()
-	cpu := agentCPU(s.Hosts)
-	rate := map[syscall.Signal]float64{}
+	nodeCPU, _ := node.Usage()
+	receiverCPU, _ := receiver.Usage()
+	done, took := map[syscall.Signal]float64{}, map[syscall.Signal]float64{}
 	for range turns {
 		for _, sig := range []syscall.Signal{syscall.SIGSTOP, syscall.SIGCONT} {
 			for _, h := range s.Hosts {
@@ -133,15 +135,25 @@ func (s *site) slowdown(name string, receiver *lab.Host) error {
 					return err
 				}
 			}
-			began, done := time.Now(), work.Load()
-			time.Sleep(turn)
-			rate[sig] += float64(work.Load()-done) / time.Since(began).Seconds()
+			began, from := time.Now(), work.Load()
+			time.Sleep(turn[sig])
+			done[sig] += float64(work.Load() - from)
+			took[sig] += time.Since(began).Seconds()
 		}
 	}
 	after, _ := receiver.Counters()
-	s.add("beside a node that "+name+": slower by", 100*(rate[syscall.SIGSTOP]/rate[syscall.SIGCONT]-1), "%", 3)
-	cpu = (agentCPU(s.Hosts) - cpu) / time.Duration(runtime.NumCPU())
-	s.add("beside a node that "+name+": agents' share of all cores", 100*float64(cpu)/float64(turns*turn), "%", 0)
-	s.add("beside a node that "+name+": transfer", float64(after-before)/1e6/(turns*turn).Seconds(), "MB/s", 0)
+	running := took[syscall.SIGCONT]
+	share := func(h *lab.Host, before time.Duration) float64 {
+		cpu, _ := h.Usage()
+		return 100 * (cpu - before).Seconds() / running / float64(runtime.NumCPU())
+	}
+	slower := 100 * (done[syscall.SIGSTOP]/took[syscall.SIGSTOP]/(done[syscall.SIGCONT]/running) - 1)
+	if receiver != node {
+		s.add("beside a node that "+name+": with the receiver, slower by", slower, "%", 0)
+		slower -= share(receiver, receiverCPU)
+	}
+	s.add("beside a node that "+name+": slower by", slower, "%", 3)
+	s.add("beside a node that "+name+": its agent's share of all cores", share(node, nodeCPU), "%", 0)
+	s.add("beside a node that "+name+": transfer", float64(after-before)/1e6/running, "MB/s", 0)
 	return nil
 }
