@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"hash"
 	"io"
+	"runtime"
 	"sync"
 
 	"github.com/klauspost/compress/zstd"
@@ -13,16 +14,16 @@ import (
 // DerivedFrame is how many inflated bytes each frame of a derived blob holds.
 const DerivedFrame = 1 << 20
 
-// deriveWorkers is how many frames are compressed at once. Two are enough to keep up with one core
-// that inflates, and leave a node with a running job its other cores.
-const deriveWorkers = 2
+// Bounds on how many frames are compressed at once; BuildOptions.Cores decides between them. Compressing takes about
+// four times as long as decoding, which is sequential.
+const minDeriveWorkers, maxDeriveWorkers = 2, 8
 
 // deriveEncoder compresses the frames of derived blobs. Its options are part of what a derived blob
 // is: the same layer gives the same bytes, for one version of the encoder.
 var deriveEncoder = sync.OnceValue(func() *zstd.Encoder {
-	e, err := zstd.NewWriter(nil, zstd.WithEncoderConcurrency(deriveWorkers), zstd.WithEncoderCRC(false),
-		zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithWindowSize(DerivedFrame), zstd.WithSingleSegment(true),
-		zstd.WithZeroFrames(true))
+	e, err := zstd.NewWriter(nil, zstd.WithEncoderConcurrency(max(minDeriveWorkers, min(runtime.NumCPU(), maxDeriveWorkers))),
+		zstd.WithEncoderCRC(false), zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithWindowSize(DerivedFrame),
+		zstd.WithSingleSegment(true), zstd.WithZeroFrames(true))
 	if err != nil {
 		panic(err) // constant options
 	}
@@ -40,7 +41,7 @@ func Derive(r io.Reader, w io.Writer, o BuildOptions) (*Ztoc, Sums, error) {
 	}
 	o.SpanSize, o.MaxBlock = DerivedFrame, MaxBlock
 	entries := newEntryWriter()
-	f := newFramer(w)
+	f := newFramer(w, max(minDeriveWorkers, min(o.Cores, maxDeriveWorkers)))
 	l := openLayer(r, &o)
 	l.giveUp() // on spans of the blob that is read
 	l.framer = f
@@ -90,9 +91,9 @@ type frame struct {
 	ready   chan struct{}
 }
 
-func newFramer(w io.Writer) *framer {
+func newFramer(w io.Writer, workers int) *framer {
 	f := &framer{
-		w: w, free: make(chan *frame, deriveWorkers+2), todo: make(chan *frame, deriveWorkers+2),
+		w: w, free: make(chan *frame, workers+2), todo: make(chan *frame, workers+2),
 		done: make(chan struct{}), failed: make(chan struct{}), sum: sha256.New(),
 	}
 	for range cap(f.free) {

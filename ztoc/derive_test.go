@@ -55,7 +55,7 @@ func TestDerive(t *testing.T) {
 				t.Fatal("inflated layer differs")
 			}
 			checkEntries(t, z, layer)
-			if _, _, err := Derive(bytes.NewReader(blob), &again, BuildOptions{}); err != nil || !bytes.Equal(again.Bytes(), derived.Bytes()) {
+			if _, _, err := Derive(bytes.NewReader(blob), &again, BuildOptions{Cores: 8}); err != nil || !bytes.Equal(again.Bytes(), derived.Bytes()) {
 				t.Fatalf("deriving is not deterministic: %v", err)
 			}
 			// The derived blob is a zstd layer like any other.
