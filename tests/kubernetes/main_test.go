@@ -84,6 +84,7 @@ func withChart(t *testing.T) *lab.Cluster {
 	c := cluster(t)
 	if !installed || c.Get("/apis/apps/v1/namespaces/"+lab.Namespace+"/daemonsets/muster", &struct{}{}) != nil {
 		check(t, c.InstallChart(t.Context(), musterBinary(t)))
+		kubectl(t, c, "rollout", "status", "-n", lab.Namespace, "daemonset/muster", "--timeout=10m") // helm does not wait for all nodes
 		installed = true
 	}
 	_, err := c.WaitPods(t.Context(), lab.Namespace, "app=muster", len(c.Nodes()), lab.Pod.Ready)

@@ -1,6 +1,7 @@
 package lab
 
 import (
+	"bytes"
 	"context"
 	"crypto/sha256"
 	"fmt"
@@ -9,6 +10,8 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+
+	"github.com/klauspost/compress/gzip"
 
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/registry"
@@ -101,8 +104,12 @@ func Workload(seed string, sizes ...int) (images.Image, error) {
 		return images.Image{}, err
 	}
 	shell = images.TarOf(shell, images.Tar(images.File("seed", seed)))
+	var compressed bytes.Buffer
+	w := gzip.NewWriter(&compressed) // several times as fast as images.Gzip, and each test pays for it
+	_, _ = w.Write(shell)
+	_ = w.Close()
 	image := images.Image{
-		Layers: []images.Blob{images.NewLayer(images.MediaLayerGzip, images.Gzip(shell), shell)},
+		Layers: []images.Blob{images.NewLayer(images.MediaLayerGzip, compressed.Bytes(), shell)},
 		Config: images.RunConfig{Env: []string{images.PathEnv}, Cmd: []string{"sleep", "infinity"}},
 	}
 	random := rand.NewChaCha8(sha256.Sum256([]byte(seed)))
