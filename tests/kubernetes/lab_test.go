@@ -3,6 +3,7 @@ package kubernetes
 import (
 	"fmt"
 	"os"
+	"os/exec"
 	"strings"
 	"testing"
 
@@ -24,6 +25,12 @@ func TestLabNode(t *testing.T) {
 	node, err := c.AddNode(ctx, lab.NodeOptions{Name: unique("spare"), Taints: []string{"spare=true:NoExecute"}})
 	check(t, err)
 	defer func() { check(t, node.Remove(ctx)) }()
+	version := kubectl(t, c, "get", "node", node.Name, "-o", "jsonpath={.status.nodeInfo.containerRuntimeVersion}")
+	onPath, err := exec.CommandContext(ctx, "containerd", "--version").Output()
+	check(t, err)
+	if t.Log(version); !strings.Contains(string(onPath), strings.TrimPrefix(version, "containerd://")) {
+		t.Errorf("the node runs %s, but PATH has %s", version, onPath)
+	}
 
 	ns := namespace(t, c)
 	ref, _ := pushWorkload(t, c, lab.Public)
