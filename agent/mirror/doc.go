@@ -16,6 +16,8 @@
 // 404 is "ask the registry": for what does not exist, and for all that went wrong here. 401 asks for credentials of the registry, which the client
 // may know for this mirror; 429 with Retry-After is the registry's own word, and asking it directly would not help. Errors have OCI's JSON.
 //
+// ProbeRepository is answered here, so that the installer can tell whether containerd uses the mirror.
+//
 // # What is not promised
 //
 // Bytes of a part of a blob are not proven, as they are not by any registry: clients check the digest of the whole. Nothing can be pushed.

@@ -29,6 +29,8 @@
 // asks for Mounts. An image's mounts end with its last lazy layer, and with them all fetching for it. New ends those that a killed agent has left
 // without one.
 //
+// When containerd stops using this snapshotter, the installer has it unpack each lazy layer into a snapshot of the next one (export.go).
+//
 // # What runs concurrently
 //
 // All methods. A tree's lock is held while its mounts are ended, so that a pull that begins just then waits, and gets new ones. Nobody waits for a stage

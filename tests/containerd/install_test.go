@@ -54,8 +54,10 @@ func TestInstallAndUndo(t *testing.T) {
 	if out, _, err := h.tryInstall("--check", "--snapshotter"); err == nil || !strings.Contains(out, "does not use muster's snapshotter") {
 		t.Errorf("a check before the restart: %v: %s", err, out)
 	}
+	h.doctorSays("warn  containerd  the running containerd does not use muster's snapshotter")
 	h.install(1, "--snapshotter", "--restart")
 	h.install(0, "--snapshotter", "--restart")
+	h.doctorSays("ok    containerd  the running containerd uses the mirror and the snapshotter")
 	h.install(0, "--check", "--snapshotter")
 	imported := h.start(old)
 	imported.expect(look, lookResult)
@@ -124,6 +126,15 @@ func TestInstallAndUndo(t *testing.T) {
 		h.start(ref).expect(look+"; cat big", lookResult+content)
 	}
 	before.expect("cat note", "before\n")
+}
+
+func (h *host) doctorSays(want string) {
+	h.t.Helper()
+	script := `mount --bind "$0" /etc/containerd && "$1" --config "$2" doctor; umount /etc/containerd`
+	out, _ := h.agent.Command("sh", "-c", script, h.dir(), binary, filepath.Join(h.agent.Dir, "agent.yaml")).CombinedOutput()
+	if !strings.Contains(string(out), want) {
+		h.t.Errorf("doctor does not say %q:\n%s", want, out)
+	}
 }
 
 // checkUsage asks what kubelet needs for eviction: the image file system, and the bytes that a container has written.
