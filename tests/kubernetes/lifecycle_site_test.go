@@ -43,7 +43,7 @@ func (s site) await(condition func() error) {
 }
 
 // A workload is a pod that has written to its root file system.
-type workload struct{ name, container string }
+type workload struct{ name, container, cgroups string }
 
 // start runs a pod on a node, and checks which snapshotter it got.
 func (s site) start(node, image, snapshotter string) workload {
@@ -59,7 +59,8 @@ spec:
   containers: [{name: main, image: %[4]q, volumeMounts: [{name: volume, mountPath: /volume}]}]
   volumes: [{name: volume, emptyDir: {}}]`, w.name, s.ns, node, image)))
 	w.container = s.container(w)
-	s.exec(w, "echo kept >/written; echo kept >/volume/written; sync /volume/written; sha256sum -c /data/0.sha256")
+	w.cgroups = s.exec(w, `echo kept >/written; echo kept >/volume/written; sync /volume/written
+		sha256sum --quiet -c /data/0.sha256; cat /proc/1/cgroup`)
 	_, id, _ := strings.Cut(w.container, "://")
 	if info := s.on(node, "ctr -n k8s.io containers info "+id); !strings.Contains(info, `"Snapshotter": "`+snapshotter+`"`) {
 		s.Fatalf("the new pod on %s does not use the snapshotter %s", node, snapshotter)
@@ -85,15 +86,16 @@ func (s site) exec(w workload, script string) (out string) {
 	return out
 }
 
-// undisturbed checks that a pod has its first container and its writes, and can read its image past the page cache.
+// undisturbed checks that a pod has its first container, its writes and its cgroups, and can read its image.
 func (s site) undisturbed(w workload) {
 	s.Helper()
 	if id := s.container(w); id != w.container {
 		s.Fatalf("container %s was replaced by %s", w.container, id)
 	}
-	out := s.exec(w, "cat /written; dd if=/data/0 iflag=nocache count=0 status=none; sha256sum --quiet -c /data/0.sha256")
-	if out != "kept\n" {
-		s.Fatalf("the container's file holds %q", out)
+	out := s.exec(w, `cat /written /proc/1/cgroup
+		dd if=/data/0 iflag=nocache count=0 status=none; sha256sum --quiet -c /data/0.sha256`)
+	if want := "kept\n" + w.cgroups; out != want {
+		s.Fatalf("the container's file and cgroups are %q, not %q", out, want)
 	}
 }
 

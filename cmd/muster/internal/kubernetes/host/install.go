@@ -18,11 +18,14 @@ import (
 const (
 	writtenBy = "# Written by muster's DaemonSet, which overwrites changes.\n"
 
+	// With cgroup v1, systemd empties a controller's hierarchy when the last unit that uses it stops. That includes the
+	// cgroups of containers, unless kubelet uses the systemd driver. So the units must not use cpu or blkio there.
 	sliceAddition = `
-# kubelet gives pods a far higher weight than jobs have, and they wait for the agent as they do for containerd.
-CPUWeight=100
-IOWeight=100
+# Default weights: pods wait for the agent as they do for containerd.
+CPUWeight=
+IOWeight=
 `
+	cgroupV1Addition = "Delegate=no\n"
 
 	watchUnitText = `[Unit]
 Description=muster: removal from this node once its DaemonSet is gone
@@ -106,15 +109,16 @@ func (h *Host) unit(in Installation, name, text string) file {
 	return file{h.Root + unitDir + name, 0o644, strings.NewReader(writtenBy + text)}
 }
 
-// environment returns the section of a service that sets variables.
-func environment(variables []string) (section string) {
-	for _, v := range variables {
+// agentAddition returns what is appended to the agent's unit.
+func (h *Host) agentAddition(in Installation) string {
+	section := "\n[Service]\n"
+	if !h.exists("/sys/fs/cgroup/cgroup.controllers") {
+		section += cgroupV1Addition
+	}
+	for _, v := range in.Environment {
 		section += "Environment=" + strings.ReplaceAll(strconv.Quote(v), "%", "%%") + "\n"
 	}
-	if section == "" {
-		return ""
-	}
-	return "\n[Service]\n" + section
+	return section
 }
 
 // StartAgent installs or upgrades the program and its configuration, and restarts the agent if either has changed. If
@@ -127,7 +131,7 @@ func (h *Host) StartAgent(ctx context.Context, in Installation, program io.ReadS
 		{h.Root + config.DefaultFile, 0o644, strings.NewReader(agentConfig)},
 		h.unit(in, watchUnit, watchUnitText),
 	}
-	for name, addition := range map[string]string{sliceUnit: sliceAddition, agentUnit: environment(in.Environment)} {
+	for name, addition := range map[string]string{sliceUnit: sliceAddition, agentUnit: h.agentAddition(in)} {
 		text, err := configs.Units.ReadFile("systemd/" + name)
 		if err != nil {
 			return err
