@@ -212,6 +212,9 @@ func (c containerdImages) renew() {
 		j.mu.Lock()
 		j.req.Secret = secret
 		j.mu.Unlock()
+		if s.Mount != "" {
+			j.saveSecret()
+		}
 		if s.Mount != "" && await.Closed(j.finished) {
 			q.Ready, q.Secret, q.Pulled = control.Complete, secret, c.pins.restore(q.Image)
 			if _, err := c.a.begin(q); err != nil {

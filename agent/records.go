@@ -31,7 +31,10 @@ func (a *Agent) recordPath(id string) string {
 	return filepath.Join(a.recordsDir(), store.Key(id)[:16]+".json")
 }
 
-func (a *Agent) removeRecord(id string) { statefile.Remove[record](a.recordPath(id)) }
+func (a *Agent) removeRecord(id string) {
+	statefile.Remove[record](a.recordPath(id))
+	a.removeSecret(id)
+}
 
 // record describes a job that has a plan.
 func (j *job) record() record {
@@ -42,6 +45,7 @@ func (j *job) record() record {
 }
 
 func (j *job) saveRecord() {
+	j.saveSecret()
 	if err := statefile.Write(j.a.recordPath(j.id), j.record()); err != nil {
 		j.a.log.Warn("cannot save a job's record; a restarted agent will not know its mount", "job", j.id, "cause", err)
 	}
@@ -69,8 +73,10 @@ func (a *Agent) restore() {
 		if !a.mounts.Recover(r.ID, r.Identity, r.Mount) {
 			a.log.Info("a job's mount is gone", "job", r.ID, "mount", r.Mount)
 			_ = os.Remove(file)
+			a.removeSecret(r.ID)
 			continue
 		}
+		r.Request.Secret = a.savedSecret(r.ID)
 		j := a.newJob(r.ID, r.Request)
 		j.resume(r)
 		known, err := a.history.Find(r.ID)

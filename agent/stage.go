@@ -65,6 +65,7 @@ func (j *job) stage(ctx context.Context) error {
 		j.a.catalog.List(*j.image.Load())
 	}
 	j.reached(control.Complete)
+	j.a.removeSecret(j.id)
 	j.a.node.AnnounceSoon()
 	return nil
 }

@@ -29,6 +29,7 @@ func TestWire(t *testing.T) {
 	wiretest.RPC(t, peer.Holders)
 	wiretest.RPC(t, peer.Announce)
 	wiretest.Message[record](t, "job-record")
+	wiretest.Message[secretRecord](t, "secret-record")
 	d := ztoc.DigestOf(nil)
 	spec := &planner.JobSpec{
 		Planner: 5, Job: "1", Image: "image", Manifest: d, Access: []byte("grant"),

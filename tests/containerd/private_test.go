@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/base64"
 	"os/exec"
+	"path/filepath"
 	"testing"
 	"time"
 
@@ -46,6 +47,10 @@ func TestPrivate(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			h := newStockHosts(t, 1)[0]
+			saved := filepath.Join(filepath.Dir(h.agent.Socket()), "credentials")
+			if name == "basic" { // as /run is; on a disk, nothing is saved
+				h.must(h.agent.Command("sh", "-c", `mkdir "$0" && mount -t tmpfs tmpfs "$0"`, saved).Run())
+			}
 			h.install(1, "--snapshotter", "--restart")
 			h.pull(h.Ref("pause"))
 			big, content := data("big", 5<<20)
@@ -79,7 +84,8 @@ func TestPrivate(t *testing.T) {
 			h.awaitComplete()
 			refused()
 
-			// The agent loses the credentials before it has the image, and gets them again with the next pull.
+			// The agent dies before it has the image. Its successor goes on with the same credentials or, if they are lost,
+			// with those of the next pull.
 			h.Origin.Inject(registry.Match{Ref: other.Digest}, 1, registry.Hang())
 			h.must(h.pullAs(known, pullSecret))
 			if mode, why := h.mode(known); mode != "lazy" {
@@ -92,9 +98,16 @@ func TestPrivate(t *testing.T) {
 				return nil
 			})
 			h.agent.Kill()
-			h.startAgent()
-			h.must(h.pullAs(known, pullSecret))
+			if kept := h.agent.Command("grep", "-rqs", ".", saved).Run() == nil; kept != (name == "basic") {
+				t.Errorf("credentials were saved: %v", kept)
+			}
+			if h.startAgent(); name == "token" {
+				h.must(h.pullAs(known, pullSecret))
+			}
 			h.awaitComplete()
+			h.until("the credentials are deleted", func() error {
+				return h.agent.Command("sh", "-c", "! grep -rqs . "+saved).Run()
+			})
 			h.start(known).expect("cat other", otherContent)
 
 			found, _ := exec.Command("grep", "-rlF", "-e", pullSecret.Password, "-e", encoded(pullSecret), h.agent.Store(), h.agent.Log()).Output()
