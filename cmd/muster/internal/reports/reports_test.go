@@ -3,6 +3,7 @@ package reports
 import (
 	"bytes"
 	"encoding/xml"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -11,6 +12,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/cmd/muster/internal/kubejob"
 	"github.com/muster-hpc/muster/report"
 )
 
@@ -87,5 +89,35 @@ func TestReportText(t *testing.T) {
 			t.Errorf("%d hosts: %d lines\n%s", n, lines, b.String())
 		}
 		t.Logf("%s", b.String())
+	}
+}
+
+// Without agents' records, a Kubernetes Job has times only. Its bytes are unknown, not zero.
+func TestKubernetesJob(t *testing.T) {
+	stage := control.Record{ID: "uid", Job: "ns/train", Image: "app:1", Asked: kubejob.Running, Hosts: []string{"node1"}}
+	record := control.Record{ID: "uid", Began: time.Unix(1e9, 0), Bound: -1, State: control.HostState{Host: "node1", Phase: control.PhaseDone, Took: 7 * time.Second}}
+	r, err := report.Of(stage, []control.HostRecords{{Host: "node1", Records: []control.Record{record}}}, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	r.Instance, r.Notes = "m7i.large", []string{"no <agent>"}
+	var text, page, csv bytes.Buffer
+	Print(&text, []*report.Report{r}, false)
+	if err := errors.Join(Page(&page, []*report.Report{r}), WriteCSV(&csv, []*report.Report{r}, "site", "")); err != nil {
+		t.Fatal(err)
+	}
+	for _, c := range []struct {
+		got  string
+		want []string
+	}{
+		{strings.Join(strings.Fields(text.String()), " "), []string{"whole seconds", "RUNNING", " 7.00 - - - - ", "no <agent>"}},
+		{page.String(), []string{"whole seconds", "<th>running</th>", `7.00</td><td class="n">-</td>`, "no &lt;agent&gt;"}},
+		{csv.String(), []string{"muster-running", "m7i.large"}},
+	} {
+		for _, want := range c.want {
+			if !strings.Contains(c.got, want) || strings.Contains(c.got, "rebooted") || strings.Contains(c.got, "0 layers") {
+				t.Errorf("want %q, and nothing of reboots or layers, in:\n%s", want, c.got)
+			}
+		}
 	}
 }
