@@ -67,10 +67,10 @@ func TestLifecycle(t *testing.T) {
 		s.undisturbed(witness)
 	})
 
+	next := filepath.Join(t.TempDir(), "muster")
 	s.step("upgrade", func(s site) {
 		program, err := os.ReadFile(musterBinary(t))
 		check(s.T, err)
-		next := filepath.Join(t.TempDir(), "muster")
 		check(s.T, os.WriteFile(next, append(program, "next version"...), 0o755))
 
 		// This agent cannot start, which must not strand the node.
@@ -97,6 +97,29 @@ func TestLifecycle(t *testing.T) {
 			s.Error("the cluster's keys have changed, or containerd was restarted")
 		}
 		s.inOneCluster()
+	})
+
+	s.step("CA replaced", func(s site) {
+		s.kubectl("patch", "-n", lab.Namespace, "secret", "muster-ca", "--type", "merge", "-p", `{"data":null}`)
+		s.kubectl("rollout", "restart", "-n", lab.Namespace, "deployment/muster-issuer")
+		s.await(func() error {
+			if a, b, c := s.on("node1", clusterKeys), s.on("node2", clusterKeys), s.on("node3", clusterKeys); a == keys || a != b || a != c {
+				return errors.New("not all nodes have the new keys")
+			}
+			return nil
+		})
+		s.inOneCluster()
+	})
+
+	s.step("mirror only and back", func(s site) {
+		for _, snapshotter := range []string{"overlayfs", "muster"} {
+			lazy := fmt.Sprint("snapshotter=", snapshotter == "muster")
+			check(s.T, c.InstallChart(s.Context(), next, append(values, "--set", lazy)...))
+			s.rolledOut()
+			s.start("node1", image, snapshotter)
+		}
+		s.undisturbed(witness)
+		containerd = s.on("node1", runtimePID)
 	})
 
 	s.step("reboot without the image upstream", func(s site) {
