@@ -161,7 +161,7 @@ func TestLifecycle(t *testing.T) {
 		s.rolledOut()
 		_, err := c.Helm(s.Context(), "uninstall", lab.Release, "-n", lab.Namespace)
 		check(s.T, err)
-		removal(s, witness, image)
+		removal(s, witness, image, "node2")
 	})
 }
 
@@ -205,13 +205,20 @@ func newNode(s site, keys, public, private string) {
 }
 
 // removal checks the cluster after muster's objects were deleted. The witness runs on a muster mount on node1.
-func removal(s site, witness workload, image string) {
-	s.await(func() error {
-		if log := s.on("node1", removalLog); !strings.Contains(log, "new pods do not use it") {
-			return fmt.Errorf("containerd was not switched back: %s", log)
-		}
-		return nil
-	})
+// The nodes in reboot lose power while their removal waits for pods.
+func removal(s site, witness workload, image string, reboot ...string) {
+	for _, node := range append(reboot, "node1") {
+		s.await(func() error {
+			if log := s.on(node, removalLog); !strings.Contains(log, "new pods do not use it") {
+				return fmt.Errorf("containerd on %s was not switched back: %s", node, log)
+			}
+			return nil
+		})
+	}
+	for _, node := range reboot {
+		check(s.T, s.c.Node(node).Reboot(s.Context()))
+		s.start(node, image, "overlayfs")
+	}
 	if strings.Contains(s.on("node1", removalLog), "has no pod of its DaemonSet") {
 		s.Error("the node's pod did not notice the removal")
 	}
