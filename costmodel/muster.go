@@ -25,8 +25,9 @@ const (
 	swarmSeeds    = 16
 	swarmFanout   = 4
 	swarmPiece    = 256 << 10
-	seedRequests  = 6 // concurrent prefetch requests per seed
-	indexBuilders = 2 // nodes that index each layer
+	seedRequests  = 12 // concurrent prefetch requests per seed
+	jobRequests   = 64 // and per job
+	indexBuilders = 2  // nodes that index each layer
 )
 
 // A Plan holds the choices of muster's planner that affect time. Zero values mean its defaults.
@@ -48,7 +49,7 @@ func (s stage) network(bytes float64, fromRegistry bool) float64 {
 	seeds, link := min(cmp.Or(s.plan.Seeds, swarmSeeds), s.hosts), s.v[ParamLink]
 	source := link
 	if fromRegistry {
-		source = min(s.v[ParamOrigin], float64(seeds)*min(link, seedRequests*s.v[ParamResponse]))
+		source = min(s.v[ParamOrigin], float64(seeds)*link, float64(min(seeds*seedRequests, jobRequests))*s.v[ParamResponse])
 	}
 	return Swarm{
 		Bytes: bytes, Hosts: s.hosts, Leaves: s.plan.Leaves, Seeds: seeds, Fanout: cmp.Or(s.plan.Fanout, swarmFanout),
