@@ -53,7 +53,7 @@ type Client struct {
 
 // Count accounts for n bytes received from a peer or, with an empty name, from the registry.
 func (c *Client) Count(from string, n int) {
-	if from == c.Node.Name { // another job on this node fetched them
+	if from != "" && from == c.Node.Name { // another job on this node fetched them
 		c.Progress.Cached.Add(int64(n))
 		return
 	}
