@@ -7,12 +7,13 @@ import (
 )
 
 // Hosts is a hosts.toml with the mirror before all other hosts.
-//
-// neighbors are the names of the files in its directory. Where there is no hosts.toml, containerd takes the registry's
-// certificates from those, so a new hosts.toml names them.
-func Hosts(text, mirror string, neighbors ...string) (string, error) {
+func Hosts(text, mirror string) (string, error) { return HostsBeside(text, mirror, nil) }
+
+// HostsBeside is Hosts for a directory that has the named files. Where there is no hosts.toml, containerd takes the
+// registry's certificates from those, so a new hosts.toml names them.
+func HostsBeside(text, mirror string, neighbors []string) (string, error) {
 	if rest, ok := strings.CutPrefix(text, bom); ok {
-		out, err := Hosts(rest, mirror, neighbors...)
+		out, err := HostsBeside(rest, mirror, neighbors)
 		return bom + out, err
 	}
 	text, tls := Undo(text), ""

@@ -205,7 +205,7 @@ func TestHosts(t *testing.T) {
 			t.Errorf("undone: %q, was %q", back, text)
 		}
 	}
-	got, err := Hosts("", at, "ca.crt", "me.cert", "me.key", "notes")
+	got, err := HostsBeside("", at, []string{"ca.crt", "me.cert", "me.key", "notes"})
 	if err != nil || !strings.Contains(got, `ca = ["ca.crt"]`) || !strings.Contains(got, `client = [["me.cert", "me.key"]]`) || Undo(got) != "" {
 		t.Errorf("beside certificates: %v\n%s", err, got)
 	}

@@ -208,7 +208,7 @@ func (r Runtime) editHosts(c *Change, roots []string) error {
 		text, dir := runtimes.Undo(was), filepath.Dir(file)
 		if !c.Undo {
 			neighbors, _ := fs.Glob(os.DirFS(dir), "*")
-			if text, err = runtimes.Hosts(was, r.Mirror, neighbors...); err != nil {
+			if text, err = runtimes.HostsBeside(was, r.Mirror, neighbors); err != nil {
 				c.Note("%s: %v; this registry is not mirrored", file, err)
 				continue
 			}
