@@ -114,7 +114,7 @@ func TestUpgradeMounts(t *testing.T) {
 				if r.code != 1 {
 					t.Errorf("upgrade to a muster of another version of tables: exit code %d", r.code)
 				}
-				plainMessage(t, r.stderr, dir, "refused", "table", "1", "2", "served as before")
+				plainMessage(t, r.stderr, dir, "refused", "file system metadata", "1", "2", "served as before")
 				served(backward)
 				close(stop)
 				wg.Wait()
