@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -190,6 +191,10 @@ func quiet(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, role := range [][]string{{}, {"server"}, {"server", "parent"}}[i] {
+			// Without a keeper, both must not be dead at once. The kernel does not cache this, so a server has to answer.
+			if err := syscall.Statfs(all[i].Dir, new(syscall.Statfs_t)); err != nil {
+				t.Fatal(err)
+			}
 			kill(t, role, all[i].Dir)
 		}
 		if hash(t, all[i].Dir+"/data") != sum {
