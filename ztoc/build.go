@@ -144,10 +144,10 @@ type layer struct {
 
 	cur       *buffer
 	curAt     int
-	taken     int64 // bytes of the blob
-	ahead     int64 // of these, not inflated yet but taken ahead, as frames are
-	pos       int64 // inflated bytes
-	broken    bool  // reading failed for a reason that is not the layer's fault
+	taken     int64        // bytes of the blob
+	ahead     int64        // of these, not inflated yet but taken ahead, as frames are
+	pos       atomic.Int64 // inflated bytes; a zstd decoder calls Read, which reports it, from a goroutine of its own
+	broken    bool         // reading failed for a reason that is not the layer's fault
 	spans     *spanDigester
 	noRestart bool
 	draining  bool         // the rest of the blob is read only for its digest
@@ -234,7 +234,7 @@ func (l *layer) Read(p []byte) (int, error) {
 			l.giveUp()
 		}
 		if l.o.Progress != nil {
-			l.o.Progress(l.taken, l.pos)
+			l.o.Progress(l.taken, l.pos.Load())
 		}
 	}
 	n := copy(p, l.cur.b[l.curAt:])
@@ -270,7 +270,7 @@ func (l *layer) cut(s cut) error {
 // next is the next of src's data, which the others who want it have been given.
 func (l *layer) next(src source) ([]byte, error) {
 	b, err := src.next()
-	l.pos += int64(len(b))
+	l.pos.Add(int64(len(b)))
 	if l.framer != nil {
 		l.framer.add(b)
 	}
@@ -311,7 +311,7 @@ func (l *layer) walk(o *BuildOptions, add func(*Entry) error) (sums Sums, tarEnd
 		}
 		return sums, tarEnd, err
 	}
-	sums.InflatedSize = l.pos
+	sums.InflatedSize = l.pos.Load()
 	switch {
 	case l.diffSum != nil:
 		sums.DiffID = DigestFromSum([32]byte(l.diffSum.Sum(nil)))
@@ -372,7 +372,7 @@ func (l *layer) inflate(o *BuildOptions, add func(*Entry) error) (f Format, tarE
 			return f, tarEnd, rerr
 		}
 		if !l.noRestart {
-			if cerr := l.lastCut(f, l.pos); cerr != nil {
+			if cerr := l.lastCut(f, l.pos.Load()); cerr != nil {
 				err = cerr
 			}
 		}
