@@ -221,11 +221,15 @@ func (c *Chain) storeChunk(f *flight) {
 	st := f.b.kept.get()
 	c.mu.Lock()
 	buf, base, skip := f.buf, f.base, f.unstored || len(f.buf) == 0
+	valid := without(ztoc.Range{Start: base, End: base + int64(len(buf))}, f.rejected)
 	c.mu.Unlock()
 	if skip {
 		return
 	}
-	kept := st != nil && st.WriteAt(buf, base) == nil
+	kept := st != nil
+	for _, r := range valid { // rejected bytes must not be readable, even for a moment
+		kept = kept && st.WriteAt(buf[r.Start-base:r.End-base], r.Start) == nil
+	}
 	c.event(Event{Kind: Arrived, Blob: f.b.ref, Range: ztoc.Range{Start: base, End: base + int64(len(buf))}, Class: f.class.String(), At: time.Now()})
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -253,6 +257,20 @@ func (c *Chain) storeChunk(f *flight) {
 		f.remove() // fetched for nothing
 		f.cancel()
 	}
+}
+
+// without returns the parts of r that lie outside all holes.
+func without(r ztoc.Range, holes []ztoc.Range) []ztoc.Range {
+	parts := []ztoc.Range{r}
+	for _, hole := range holes {
+		var next []ztoc.Range
+		for _, p := range parts {
+			next = addRange(next, ztoc.Range{Start: p.Start, End: max(p.Start, min(p.End, hole.Start))})
+			next = addRange(next, ztoc.Range{Start: min(p.End, max(p.Start, hole.End)), End: p.End})
+		}
+		parts = next
+	}
+	return parts
 }
 
 // notKept ends the wait of those who want r in the store.
