@@ -77,6 +77,11 @@ func simultaneousPrologs(t *testing.T, n int, fault string, configure func(int, 
 	images := float64(w.layerBytes()) / float64(w.size)
 	if t.Logf("%d nodes: busiest %+v, %.2f images from the registry", n, busiest, images); images > 1.05 {
 		t.Error("more than 1.05 images")
+		for _, r := range reports {
+			if h := r.Hosts[0]; h.Bytes.Origin > 0 {
+				t.Logf("%s took %d bytes from the registry, having excluded %v", h.Host, h.Bytes.Origin, h.Late)
+			}
+		}
 	}
 	return busiest
 }
