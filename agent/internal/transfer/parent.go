@@ -93,7 +93,7 @@ func (p *parent) run() error {
 }
 
 // receiveAll reconnects a stream that was cut, as a healthy one is when its certificate expires. The parent may have
-// had nothing to send until then.
+// had nothing to send until then. A node that is starved of CPU does the same for a stream that seemed slow.
 func (p *parent) receiveAll() error {
 	for idle := 0; ; p.requestAgain() {
 		got := p.received.Load()
@@ -101,7 +101,8 @@ func (p *parent) receiveAll() error {
 		if idle++; p.received.Load() > got {
 			idle = 0
 		}
-		if !errors.Is(err, peer.ErrTruncated) || idle > maxIdleReconnects || p.d.ctx.Err() != nil {
+		retry := errors.Is(err, peer.ErrTruncated) || errors.Is(err, peer.ErrSlow) && p.received.Load() == got && p.d.starved()
+		if !retry || idle > maxIdleReconnects || p.d.ctx.Err() != nil {
 			return err
 		}
 	}
