@@ -110,6 +110,7 @@ func (f *follower) sources(ctx context.Context, n int, r ztoc.Range) (list []ran
 		switch {
 		case p.Node.Name == s.node.Name:
 			list = append(list, s.svc.localPull(p.ID))
+		case slices.Contains(s.holders()[s.Blobs[n].Ref.Digest], p.Node): // measured as a holder, with its budget's delays
 		case m.below(needed) || s.client.Health.Is(p.Node.Name, cluster.Unresponsive, cluster.Excluded, cluster.Quarantined):
 		case urgent: // not metered: the time is mostly the registry's
 			list = append(list, s.svc.relay(f.remotePull(p, false)))
