@@ -182,6 +182,34 @@ func TestPrivatePullNeedsTheSameCredentials(t *testing.T) {
 	}
 }
 
+// The second job's resolver finds no holder, and so no reason to get a token. The first job completes only later.
+func TestPrivateHolderAppearsAfterResolving(t *testing.T) {
+	w, q := newWorld(t, 1<<20), wholeImage
+	change, secret := w.private()
+	q.Secret = secret
+	nodes := w.mirrors(2, func(i int, o *agent.Options) { change(i, o); patient(i, o) })
+	pause := func(n *node, paused bool) {
+		if err := n.client.Tasks(t.Context(), control.TasksRequest{Job: "other", Running: paused}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	w.proxy.ResetLog()
+	var stages sync.WaitGroup
+	defer stages.Wait()
+	for i, n := range nodes {
+		pause(n, true)
+		stages.Go(func() { w.prologs(nodes[i:i+1], q) })
+		w.until(func() bool { s := w.jobs(n); return len(s) > 0 && s[0].State.Total > 0 })
+		time.Sleep(100 * time.Millisecond) // it enters the pull directory
+	}
+	for _, n := range nodes {
+		pause(n, false)
+		w.until(func() bool { return w.jobs(n)[0].State.Ready == control.Complete })
+		w.awaitListed(nodes[1], nodes[0])
+	}
+	w.pulledAtMost(1.005, nodes...)
+}
+
 func TestPrivatePrestageFromPeers(t *testing.T) {
 	w := newWorld(t, 100<<10)
 	change, secret := w.private()

@@ -13,12 +13,15 @@ const (
 	Quarantined  Reason = iota // node: it built a wrong layer index, and may not resolve or index
 	Excluded                   // job: it is slow or unreachable, or sent corrupt data
 	Unresponsive               // job or mirror: a range request failed
+	NoToken                    // job: it was asked for an access token in vain
 	Declined                   // one tree of a download: it is healthy but will not send these pieces
 	slow                       // node, about itself: see MarkSlow
 )
 
 // lifetimes has the reasons that expire before their scope ends.
-var lifetimes = map[Reason]time.Duration{Quarantined: 24 * time.Hour, Unresponsive: 30 * time.Second, slow: time.Hour}
+var lifetimes = map[Reason]time.Duration{
+	Quarantined: 24 * time.Hour, Unresponsive: 30 * time.Second, NoToken: 30 * time.Second, slow: time.Hour,
+}
 
 // Health is one scope of the peer-health table. A scope sees its own entries and those of the enclosing scopes, so
 // one job's trouble with a peer does not affect another job.

@@ -1,15 +1,12 @@
 package transfer
 
 import (
-	"bytes"
 	"cmp"
 	"context"
-	"io"
 	"slices"
 	"sync"
 
 	"github.com/muster-hpc/muster/agent/fetch"
-	"github.com/muster-hpc/muster/agent/internal/authz"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -29,33 +26,18 @@ var ancestryRPC = peer.Question[string, map[int]cluster.Ancestry]{Name: "Ancestr
 type follower struct {
 	s        *Session
 	ancestry func() map[int]cluster.Ancestry // by layer; looked up once
-
-	mu      sync.Mutex // held while the token is obtained
-	token   []byte
-	refused *cluster.Health // nodes that recently gave no token
-	clients map[clientKey]*ranges.Client
-}
-
-type clientKey struct {
-	pull       string
-	background bool
 }
 
 func newFollower(s *Session) *follower {
-	f := &follower{s: s, refused: new(cluster.Health), clients: map[clientKey]*ranges.Client{}}
+	f := &follower{s: s}
 	f.ancestry = sync.OnceValue(f.lookUp)
-	if p := s.Plan; f.resolver() != s.node.Name || !bytes.Equal(p.Token, authz.TokenFor(p.Spec, p.Me)) {
-		f.token = p.Token // signed by another node
-	}
 	return f
 }
-
-func (f *follower) resolver() string { return cmp.Or(f.s.Access.Signer, f.s.Plan.Resolvers[0]) }
 
 func (f *follower) lookUp() map[int]cluster.Ancestry {
 	s, p := f.s, f.s.Plan
 	ref, err := origin.ParseReference(p.Spec.Image)
-	resolver := p.Host(f.resolver())
+	resolver := p.Host(s.resolver())
 	switch {
 	case err != nil || ref.IsLocal() || s.node.Gossip() == nil || resolver < 0:
 		return nil
@@ -88,7 +70,7 @@ func (f *follower) join(registry string) map[int]cluster.Ancestry {
 
 func (v *Service) handleAncestry(_ context.Context, from, plan string) (map[int]cluster.Ancestry, error) {
 	s, _ := v.find(plan)
-	if s == nil || s.Plan.Host(from) < 0 || s.follower.resolver() != v.Node.Name {
+	if s == nil || s.Plan.Host(from) < 0 || s.resolver() != v.Node.Name {
 		return nil, peer.ErrNotHere
 	}
 	return s.follower.ancestry(), nil
@@ -113,44 +95,10 @@ func (f *follower) sources(ctx context.Context, n int, r ztoc.Range) (list []ran
 		case slices.Contains(s.holders()[s.Blobs[n].Ref.Digest], p.Node): // measured as a holder, with its budget's delays
 		case m.below(needed) || s.client.Health.Is(p.Node.Name, cluster.Unresponsive, cluster.Excluded, cluster.Quarantined):
 		case urgent: // not metered: the time is mostly the registry's
-			list = append(list, s.svc.relay(f.remotePull(p, false)))
+			list = append(list, s.svc.relay(s.guest.pull(p, false)))
 		default:
-			list = append(list, metered(f.remotePull(p, background), m, needed))
+			list = append(list, metered(s.guest.pull(p, background), m, needed))
 		}
 	}
 	return list, a.Position >= crowd
-}
-
-func (f *follower) remotePull(p cluster.Pull, background bool) ranges.Source {
-	return ranges.Source{Peer: p.Node.Name, Open: func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
-		c := f.client(p, background)
-		switch {
-		case c == nil:
-			return nil, peer.ErrDenied
-		case fetch.Priority(ctx) == ztoc.Demand:
-			return c.Proxy(p.Node, proxyTimeouts*f.s.node.Timeout).Open(ctx, d, r)
-		}
-		return c.ProxyStream(ctx, p.Node, d, r)
-	}}
-}
-
-// client returns a client that names an earlier pull, or nil if there is no access token to present.
-func (f *follower) client(p cluster.Pull, background bool) *ranges.Client {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	s, key := f.s, clientKey{p.ID, background}
-	if f.token == nil && !f.refused.Is(p.Node.Name, cluster.Unresponsive) {
-		if f.token = s.Authorize(s.ctx, p.Node); f.token == nil {
-			f.refused.Mark(p.Node.Name, cluster.Unresponsive)
-			s.log.Info("cannot share another job's pull without an access token", "host", p.Node.Name)
-		}
-	}
-	if f.clients[key] == nil && f.token != nil {
-		hello := peer.Hello{Plan: p.ID, Priority: ztoc.Prefetch, Grant: f.token}
-		if background {
-			hello.Rank = backgroundRank
-		}
-		f.clients[key] = &ranges.Client{Node: s.node, Hello: hello, Health: s.client.Health, Progress: s.Progress}
-	}
-	return f.clients[key]
 }

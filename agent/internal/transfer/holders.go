@@ -81,9 +81,10 @@ func (s *Session) holderSources(ctx context.Context, n int, r ztoc.Range) (fast,
 	for i := range hosts {
 		to := route{Host: hosts[(first+i)%len(hosts)], urgent: urgent}
 		if m := s.meter(to); m.below(needed) || s.client.Health.Is(to.Name, cluster.Unresponsive, cluster.Excluded) {
-			slow = append(slow, s.client.Cached(to.Host)...)
+			slow = append(slow, s.guest.cached(to.Host)...)
 		} else {
-			fast = append(fast, metered(s.client.Holder(to.Host, urgent), m, needed))
+			source := s.guest.holder(to.Host, func(c *ranges.Client) ranges.Source { return c.Holder(to.Host, urgent) })
+			fast = append(fast, metered(source, m, needed))
 		}
 	}
 	return fast, slow

@@ -1,6 +1,7 @@
 package transfer
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -63,6 +64,7 @@ type Session struct {
 	seeding  seeding
 	misses   *misses
 	follower *follower
+	guest    *guest
 	pullID   string
 	suspect  sync.Map // digests of layers that had corrupt data, and no longer come from outside the job
 
@@ -93,7 +95,7 @@ func (v *Service) NewSession(ctx context.Context, j Job, generated resolve.Gener
 	s.Access = v.Authz.NewJob(ctx, p.Spec, s.Blobs, j.Accepted, func() authz.Client {
 		return authz.Client{Origin: originFunc(s.registry.sample), Anonymous: j.Request().Anonymous()}
 	})
-	s.follower, s.pullID = newFollower(s), pullPrefix+rand.Text()
+	s.follower, s.guest, s.pullID = newFollower(s), newGuest(s), pullPrefix+rand.Text()
 	o := fetch.Options{
 		Store: v.Cache, Origin: chainOrigin{s}, Requests: v.Requests, Patience: v.RetryFor,
 		MaxPrefetch: 2 * planner.DefaultRun, // a run is one request, and may be longer than average
@@ -214,6 +216,8 @@ func (s *Session) SendPlan(ctx context.Context, node int) error {
 	_, err := cluster.Ask(ctx, s.node, s.Plan.Nodes[node], peer.Begin, s.Plan.Encoded)
 	return err
 }
+
+func (s *Session) resolver() string { return cmp.Or(s.Access.Signer, s.Plan.Resolvers[0]) }
 
 // Is reports whether a node is avoided for any of the reasons.
 func (s *Session) Is(node int, reasons ...cluster.Reason) bool {

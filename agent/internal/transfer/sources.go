@@ -48,7 +48,7 @@ func (o chainOrigin) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.
 			if s.seeding.delegates(ctx) {
 				return s.cached(s.upstream(s.Plan.TreeAt(n, r.Start))...)
 			}
-			return append(s.client.Cached(s.holders()[d]...), s.anyPeer(n, r)...)
+			return append(s.guest.cached(s.holders()[d]...), s.anyPeer(n, r)...)
 		},
 	})
 	if err != nil {
