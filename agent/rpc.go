@@ -67,19 +67,31 @@ func (a *Agent) handle() {
 	})
 }
 
-// handlePlan takes a spec from a peer that already follows it, so that nobody waits for this node's own prolog.
-func (a *Agent) handlePlan(_ context.Context, from string, encoded []byte) (none struct{}, _ error) {
+// handlePlan takes a spec from a peer that already follows it, so that nobody waits for this node's own prolog. It
+// answers once the peer's next request will find the plan.
+func (a *Agent) handlePlan(ctx context.Context, from string, encoded []byte) (struct{}, error) {
+	j, err := a.offerPlan(from, encoded)
+	if j != nil {
+		ctx, cancel := context.WithTimeout(ctx, a.o.Ask)
+		defer cancel()
+		_ = j.resolution.Wait(ctx)
+	}
+	return struct{}{}, err
+}
+
+// offerPlan returns the job that takes a peer's spec, if any.
+func (a *Agent) offerPlan(from string, encoded []byte) (*job, error) {
 	spec, err := planner.DecodeJobSpec(encoded)
 	if err != nil {
-		return none, fmt.Errorf("%w: %w", peer.ErrProtocol, err)
+		return nil, fmt.Errorf("%w: %w", peer.ErrProtocol, err)
 	}
 	if spec.Planner != planner.Version {
 		a.transfers.Ignore(spec.ID().String())
-		return none, fmt.Errorf("%w: node %s uses planner version %d, not %d", peer.ErrNotHere, a.o.Name, planner.Version, spec.Planner)
+		return nil, fmt.Errorf("%w: node %s uses planner version %d, not %d", peer.ErrNotHere, a.o.Name, planner.Version, spec.Planner)
 	}
 	q := resolve.RequestOf(spec)
 	if err := a.checkPeerRequest(from, q); err != nil {
-		return none, err
+		return nil, err
 	}
 	j, known := a.job(spec.Job), q
 	if j != nil {
@@ -90,18 +102,19 @@ func (a *Agent) handlePlan(_ context.Context, from string, encoded []byte) (none
 	defer a.mu.Unlock()
 	switch {
 	case j != nil && !j.admits(from, q):
-		return none, j.deny(from)
+		return nil, j.deny(from)
 	case j != nil && unsigned == nil:
 		j.resolution.Offer(encoded)
 	case a.jobs[spec.Job] != nil: // it keeps asking the resolvers
+		return nil, nil
 	case unsigned != nil || a.draining.Load() || a.ctx.Err() != nil:
-		return none, cmp.Or(unsigned, peer.ErrNotHere)
+		return nil, cmp.Or(unsigned, peer.ErrNotHere)
 	default:
 		j = a.newJob(spec.Job, q)
 		j.resolution.Offer(encoded)
 		a.start(j, from)
 	}
-	return none, nil
+	return j, nil
 }
 
 func (a *Agent) handleState(ctx context.Context, from string, q stateRequest) (r stateResponse, _ error) {

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 
+	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
@@ -19,8 +20,11 @@ func (s *Session) metadataNodes(n int, off int64) []int {
 }
 
 func (s *Session) openMetadata(ctx context.Context, n int, r ztoc.Range) (io.ReadCloser, error) {
-	sources := ranges.Fixed(s.cached(s.metadataNodes(n, r.Start)...)...)
-	body, err := s.client.Open(ctx, ranges.Request{Digest: s.Blobs[n].Ref.Digest, Range: r, Sources: sources})
+	sources := s.cached(s.metadataNodes(n, r.Start)...)
+	if i := s.Plan.Host(s.resolver()); i >= 0 && i != s.Plan.Me && !s.Is(i, cluster.Excluded, cluster.Unresponsive) {
+		sources = append(sources, s.client.Holder(s.Plan.Nodes[i], true)) // asks again while it is busy
+	}
+	body, err := s.client.Open(ctx, ranges.Request{Digest: s.Blobs[n].Ref.Digest, Range: r, Sources: ranges.Fixed(sources...)})
 	if err == nil || !s.node.IsSeed() {
 		return body, err
 	}
