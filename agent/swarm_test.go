@@ -282,9 +282,6 @@ func (w *world) originBytes(most float64) {
 func TestStage(t *testing.T) {
 	for _, n := range []int{1, 2, 4, 8, 16} {
 		t.Run(fmt.Sprint(n), func(t *testing.T) {
-			if raceDetector && n > 4 {
-				t.Skip("runs without the race detector only: under it, this many agents starve and exclude each other as slow")
-			}
 			w := newWorld(t, 12<<20, 5<<20, 1<<20)
 			nodes := w.swarm(n, nil)
 			w.proxy.ResetLog()

@@ -167,7 +167,7 @@ func (s *Stream) failure(err error) error {
 	case closed:
 		err = ErrClosed
 	case errors.Is(err, os.ErrDeadlineExceeded):
-		err = fmt.Errorf("%w: nothing for %v", ErrSlow, s.c.o.Stall)
+		err = fmt.Errorf("%w: nothing for %v (%w)", ErrSlow, s.c.o.Stall, os.ErrDeadlineExceeded)
 	case errors.Is(err, ErrSlow), errors.Is(err, ErrProtocol), errors.Is(err, ErrBusy):
 	default:
 		err = fmt.Errorf("%w with %d requests pending: %w", ErrTruncated, open, err)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"sync"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/await"
@@ -28,10 +29,34 @@ func Ask[Q, A any](ctx context.Context, n *Node, to peer.Host, rpc peer.Question
 }
 
 // pingRPC has no handler: agents of every version reject it at once, however busy they are.
-var pingRPC = peer.Question[struct{}, struct{}]{Name: "Ping", Timeout: time.Minute}
+var pingRPC = peer.Question[struct{}, struct{}]{Name: "Ping", Timeout: 15 * time.Second}
 
-// Responds reports whether a peer's agent answers within the short timeout.
-func (n *Node) Responds(ctx context.Context, h peer.Host) bool {
-	_, err := Call(ctx, n, h, pingRPC, struct{}{})
+// graceRounds is the number of its own round trips that a node adds to a timeout in Grace.
+const graceRounds = 4
+
+func (n *Node) ping(ctx context.Context, h peer.Host) bool {
+	_, err := Ask(ctx, n, h, pingRPC, struct{}{})
 	return errors.Is(err, peer.ErrUnknown)
+}
+
+// Grace waits for d, and longer if this node is starved of CPU: a peer's silence may then be this node's own fault.
+// Timers do not show that, because they fire on time while network events queue up, so the node pings itself.
+func (n *Node) Grace(ctx context.Context, d time.Duration) error {
+	for range graceRounds {
+		if err := await.Sleep(ctx, d/graceRounds); err != nil {
+			return err
+		}
+		n.ping(ctx, n.Self())
+	}
+	return context.Cause(ctx)
+}
+
+// Responds reports whether a peer's agent answers within the Grace of a timeout.
+func (n *Node) Responds(ctx context.Context, h peer.Host, timeout time.Duration) bool {
+	ctx, cancel := context.WithCancel(ctx)
+	var grace sync.WaitGroup
+	defer grace.Wait()
+	defer cancel()
+	grace.Go(func() { _ = n.Grace(ctx, timeout); cancel() })
+	return n.ping(ctx, h)
 }

@@ -73,7 +73,7 @@ func (s *Set) awaitOverdue(ctx context.Context, node, n int, grace time.Duration
 		if deadline.IsZero() && h.Complete() {
 			deadline = time.Now().Add(grace + time.Duration(h.Ref.Size/minBuildRate)*time.Second)
 		}
-		if s.session.Is(node, cluster.Excluded) || !deadline.IsZero() && time.Now().After(deadline) {
+		if s.session.Is(node, cluster.Excluded) || !deadline.IsZero() && time.Now().After(deadline) && s.x.Node.Grace(ctx, 0) == nil {
 			return errOverdue
 		}
 	}

@@ -41,7 +41,7 @@ func (x *Resolution) askRelays(ctx context.Context, q Request, resolvers []strin
 		go func() { // a relay may wait long for the resolver, but must not hang itself
 			defer cancel()
 			for alive := true; alive; {
-				alive = await.Sleep(call, node.Timeout) == nil && node.Responds(call, q.host(name))
+				alive = await.Sleep(call, node.Timeout) == nil && node.Responds(call, q.host(name), node.Timeout)
 			}
 		}()
 		res, err = x.ask(call, q, name)
@@ -60,7 +60,7 @@ func (x *Resolution) askRelays(ctx context.Context, q Request, resolvers []strin
 			return res, err
 		}
 		node.Log.Info("cannot get the job spec from a relay", "job", x.job, "host", name, "cause", err)
-		if !hung && node.Responds(ctx, q.host(name)) {
+		if !hung && node.Responds(ctx, q.host(name), node.Timeout) {
 			break // it has tried the rest of the path itself
 		}
 	}

@@ -72,7 +72,6 @@ type download struct {
 	parents  map[int]*parent // running streams, by node
 	checked  time.Time       // by the straggler detector
 	received int64           // at that time
-	late     time.Time       // when a check last came late
 }
 
 // Download returns when every piece has been cached once.

@@ -1,10 +1,12 @@
 package transfer
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"maps"
+	"os"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -18,10 +20,14 @@ import (
 var (
 	// errDeclined marks a refusal by an authenticated parent, as opposed to whatever else listens at its address.
 	errDeclined  = errors.New("the parent declined")
+	errPlanSent  = errors.New("the parent did not know the plan")
 	errNotCached = errors.New("cannot write to the cache")
 )
 
-const maxIdleReconnects = 2
+const (
+	maxIdleReconnects = 2 // in a row
+	maxTimeouts       = 2 // that a parent is forgiven
+)
 
 // A parent is the stream of pieces from one ancestor.
 type parent struct {
@@ -43,6 +49,7 @@ type parent struct {
 
 	// Used only by run.
 	open     int // unanswered requests
+	timeouts int
 	sentPlan bool
 }
 
@@ -92,8 +99,7 @@ func (p *parent) run() error {
 	return nil
 }
 
-// receiveAll reconnects a stream that was cut, as a healthy one is when its certificate expires. The parent may have
-// had nothing to send until then. A node that is starved of CPU does the same for a stream that seemed slow.
+// receiveAll receives on as many streams as it takes.
 func (p *parent) receiveAll() error {
 	for idle := 0; ; p.requestAgain() {
 		got := p.received.Load()
@@ -101,11 +107,19 @@ func (p *parent) receiveAll() error {
 		if idle++; p.received.Load() > got {
 			idle = 0
 		}
-		retry := errors.Is(err, peer.ErrTruncated) || errors.Is(err, peer.ErrSlow) && p.received.Load() == got && p.d.starved()
-		if !retry || idle > maxIdleReconnects || p.d.ctx.Err() != nil {
+		if idle > maxIdleReconnects || p.d.ctx.Err() != nil || !p.worthRetrying(err) {
 			return err
 		}
 	}
+}
+
+// worthRetrying reports whether a new stream is likely to succeed.
+func (p *parent) worthRetrying(err error) bool {
+	if s := p.d.s; errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, context.DeadlineExceeded) {
+		p.timeouts++
+		return p.timeouts <= maxTimeouts && s.node.Responds(p.d.ctx, s.Plan.Nodes[p.node], s.node.Timeout/6)
+	}
+	return errors.Is(err, errPlanSent) || errors.Is(err, peer.ErrTruncated) // even a healthy one is cut when its certificate expires
 }
 
 func (p *parent) receive() error {
@@ -244,6 +258,5 @@ func (p *parent) refused(err error) error {
 	if err = p.d.s.SendPlan(p.d.ctx, p.node); errors.Is(err, peer.ErrNotHere) { // for example, an unsigned plan
 		return fmt.Errorf("%w: %w", errDeclined, err)
 	}
-	p.requestAgain()
-	return err
+	return cmp.Or(err, errPlanSent)
 }

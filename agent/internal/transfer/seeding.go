@@ -43,9 +43,6 @@ func (g *seeding) overdue() bool {
 func (s *Session) StoppedSeeding() <-chan struct{} { return s.seeding.stopped }
 
 func (s *Session) reportedSlow(by int) {
-	if s.Plan.Size <= ztoc.PieceSize { // there is no work to hand over, and the one response would be thrown away
-		return
-	}
 	children := map[int]bool{}
 	for t := range s.Plan.Trees() {
 		for c := range s.Plan.Children(t, s.Plan.Me) {

@@ -15,8 +15,6 @@ const (
 	// A parent that keeps up has sent data recently, and at least at this average rate.
 	recently      = 4 * time.Second
 	minKeepUpRate = 2 << 20
-
-	lateCheck = 2 * planner.LookEvery // since the previous one
 )
 
 // detectStragglers aborts slow and stalled streams until the download ends.
@@ -29,9 +27,6 @@ func (d *download) detectStragglers() {
 		}
 		d.mu.Lock()
 		now, received := time.Now(), d.s.Progress.Received()
-		if now.Sub(d.checked) > lateCheck {
-			d.late = now
-		}
 		d.chargeWait(now, received)
 		var connected []*parent
 		var paces []*planner.Feed
@@ -55,13 +50,6 @@ func (d *download) detectStragglers() {
 		}
 		d.mu.Unlock()
 	}
-}
-
-// starved reports whether this node has recently been too busy to run its own checks on time.
-func (d *download) starved() bool {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	return time.Since(d.checked) > lateCheck || time.Since(d.late) < recently
 }
 
 // chargeWait charges a parent the time since the last check if all other sources delivered less than half the average
