@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/internal/wiretest"
 )
 
@@ -112,5 +113,9 @@ func TestCurrentPrefersRunning(t *testing.T) {
 	}
 	if want := []int64{40, 30, 20, 10}; !slices.Equal(sent, want) {
 		t.Errorf("sent %v, want %v", sent, want)
+	}
+	h.node = &cluster.Node{Options: cluster.Options{Name: "self"}}
+	if r := h.local("self", query{IDs: []string{"a"}}).Records; len(r) != 1 || r[0].State.Sent != 20 {
+		t.Errorf("a job's report has %+v", r)
 	}
 }
