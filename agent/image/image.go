@@ -165,7 +165,7 @@ func Open(ctx context.Context, opts Options) (_ *Image, err error) {
 		return nil, fmt.Errorf("image %s: %w", o.img.Ref, err)
 	}
 	im.startKey = startKey(o.img, views)
-	o.fetchProfile(ctx, o.index, im.startKey)
+	o.keepIndexProfile(im.startKey)
 	o.index = nil // it may hold megabytes of tables, which are in the store now
 	im.record(views)
 	im.configure(views)

@@ -44,6 +44,7 @@ type foundIndex struct {
 	origin.Index
 	packed  map[ztoc.Digest]packedTable // by layer
 	profile *origin.Descriptor
+	startup []byte // the profile's content; set by findViews
 
 	required bool                  // the caller cannot do without it, so the usual timeouts apply
 	stalled  atomic.Pointer[error] // set when a download timed out; no others are tried

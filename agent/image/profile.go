@@ -96,25 +96,26 @@ func MergeProfiles(all [][]byte) []byte {
 	return known[0].Merge(known[1:]...).Encode()
 }
 
-// fetchProfile keeps the profile that came with an index, unless there is one from here.
-func (o *opener) fetchProfile(ctx context.Context, ix *foundIndex, key string) {
-	if ix == nil || ix.profile == nil {
-		return
-	}
-	if f, err := o.Store.Get(store.KindProfile, key); err == nil {
-		f.Close()
-		return
-	}
+// fetchProfile returns the profile that came with an index, or nil if it is unusable.
+func (o *opener) fetchProfile(ctx context.Context, ix *foundIndex) []byte {
 	b, err := ix.download(ctx, o.Repo, *ix.profile, maxProfile)
-	o.documents += int64(len(b))
 	if err == nil {
 		_, err = lazyfs.DecodeProfile(b)
 	}
-	if err == nil {
-		err = o.Store.PutBytes(store.KindProfile, key, b)
-	}
 	if err != nil {
 		o.Log.Info("ignoring the index's startup profile", "cause", err)
+		return nil
+	}
+	return b
+}
+
+// keepIndexProfile caches the profile that came with the index, unless this node has one.
+func (o *opener) keepIndexProfile(key string) {
+	if o.index == nil || o.index.startup == nil || KeptProfile(o.Store, key) != nil {
+		return
+	}
+	if err := o.Store.PutBytes(store.KindProfile, key, o.index.startup); err != nil {
+		o.notKept("cannot cache the startup profile", err)
 	}
 }
 

@@ -79,7 +79,7 @@ func Survey(ctx context.Context, opts Options) (*Surveyed, error) {
 	}
 	if !slices.ContainsFunc(views, func(v *view) bool { return v.ztoc == nil }) { // the name of a profile depends on the views
 		s.Start = startKey(o.img, views)
-		o.fetchProfile(ctx, o.index, s.Start)
+		o.keepIndexProfile(s.Start)
 		s.Profile = KeptProfile(o.Store, s.Start)
 	}
 	s.Bytes = o.documents + o.chain.Stats().OriginBytes

@@ -82,15 +82,21 @@ const WholeBelow = 4 << 20
 // findViews gives each layer the cheapest view there is without fetching the layer. Layers without
 // one keep a nil ztoc and the reason.
 func (o *opener) findViews(ctx context.Context) ([]*view, error) {
+	var profile sync.WaitGroup
+	defer profile.Wait()
+	whole, cancel := context.WithCancel(ctx)
+	defer cancel()
 	views := make([]*view, len(o.img.Layers))
-	g, ctx := errgroup.WithContext(ctx)
+	g, ctx := errgroup.WithContext(whole)
 	g.SetLimit(2 * minPulls)
 	index := sync.OnceValues(func() (*foundIndex, string) {
 		if o.NoIndex {
 			return nil, "index.use is false"
 		}
 		ix, why := findIndex(ctx, o.Repo, o.img, o.RequireLazy)
-		o.index = ix
+		if o.index = ix; ix != nil && ix.profile != nil {
+			profile.Go(func() { ix.startup = o.fetchProfile(whole, ix) })
+		}
 		return ix, why
 	})
 	for i, l := range o.img.Layers {
@@ -137,8 +143,8 @@ func (o *opener) findViews(ctx context.Context) ([]*view, error) {
 			o.documents += v.report.Index
 		}
 	}
-	if o.index != nil {
-		o.documents += o.index.Bytes
+	if profile.Wait(); o.index != nil {
+		o.documents += o.index.Bytes + int64(len(o.index.startup))
 	}
 	return views, nil
 }
