@@ -44,8 +44,10 @@ type unstageRequest struct {
 	KeepIdle  bool   `json:"-"`
 }
 
-// stateEvery is the shortest interval between progress reports.
-const stateEvery = 300 * time.Millisecond
+const (
+	stateEvery  = 300 * time.Millisecond // the shortest interval between progress reports
+	planTimeout = 2 * time.Second        // of handlePlan; well within that of peer.Begin
+)
 
 func (a *Agent) handle() {
 	s := a.node.Server
@@ -72,7 +74,7 @@ func (a *Agent) handle() {
 func (a *Agent) handlePlan(ctx context.Context, from string, encoded []byte) (struct{}, error) {
 	j, err := a.offerPlan(from, encoded)
 	if j != nil {
-		ctx, cancel := context.WithTimeout(ctx, a.o.Ask)
+		ctx, cancel := context.WithTimeout(ctx, planTimeout)
 		defer cancel()
 		_ = j.resolution.Wait(ctx)
 	}
