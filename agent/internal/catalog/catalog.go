@@ -20,6 +20,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/authz"
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/peer"
@@ -45,6 +46,7 @@ type Catalog struct {
 	Options
 	images    *lru.Cache[ztoc.Digest, recent] // by imageKey
 	downloads sync.Map                        // pull ID → *download
+	proofs    memo.Flight[ztoc.Digest, []byte]
 }
 
 // recent is the image that a job on this node got for a reference.

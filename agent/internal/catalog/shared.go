@@ -71,7 +71,7 @@ func (s *Search) fromEarlier(ctx context.Context, d *download, pulls []cluster.P
 	defer cancel()
 	q := awaitBlobRequest{Blob: d.blob}
 	if len(pulls) > 0 && len(d.secret) > 0 {
-		q.Proof = proof(n.Name, d.image, d.secret)
+		q.Proof = s.c.proof(n.Name, d.image, d.secret)
 	}
 	for _, p := range pulls {
 		if q.Pull = p.ID; s.silent.Is(p.Node.Name, cluster.Unresponsive) {
@@ -126,7 +126,7 @@ func (c *Catalog) handleAwaitBlob(ctx context.Context, from string, q awaitBlobR
 		return nil, peer.ErrNotHere
 	}
 	d := v.(*download)
-	if d.blob != q.Blob || len(d.secret) > 0 && !hmac.Equal(q.Proof, proof(from, d.image, d.secret)) {
+	if d.blob != q.Blob || len(d.secret) > 0 && !hmac.Equal(q.Proof, c.proof(from, d.image, d.secret)) {
 		return nil, fmt.Errorf("%w: node %s does not have these credentials", peer.ErrDenied, c.Node.Name)
 	}
 	if err := await.Chan(ctx, d.done); err != nil {

@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/authz"
@@ -16,6 +17,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // Holders ignore a token that its bearer has signed, so a job's own is of no use to its resolver. authorizeRPC has
@@ -26,6 +28,7 @@ const (
 	maxSigners = 3 // that are asked, within the job and outside it
 	// proofRounds makes guessing a password from a proof expensive. It is part of the protocol.
 	proofRounds = 100_000
+	proofTTL    = time.Minute
 )
 
 type authorizeRequest struct {
@@ -45,6 +48,13 @@ func proof(node string, img origin.Image, secret map[string]string) []byte {
 	return key
 }
 
+// proof is the function proof, computed once for all blobs of an image.
+func (c *Catalog) proof(node string, img origin.Image, secret map[string]string) []byte {
+	key := ztoc.DigestOf(fmt.Appendf(nil, "%q %q %q", node, img.Digest, secret))
+	p, _ := c.proofs.Do(context.Background(), key, func() ([]byte, time.Duration, error) { return proof(node, img, secret), proofTTL, nil })
+	return p
+}
+
 // Authorize gets a token from one of the job's other resolvers, or else from others. It returns nil if none signs one.
 // Credentials stay within the job.
 func (s *Search) Authorize(ctx context.Context, img origin.Image, others []peer.Host) []byte {
@@ -60,7 +70,7 @@ func (s *Search) Authorize(ctx context.Context, img origin.Image, others []peer.
 		return token
 	}
 	if len(q.Secret) > 0 {
-		q.Image, q.Secret, q.Proof = nil, nil, proof(n.Name, img, q.Secret)
+		q.Image, q.Secret, q.Proof = nil, nil, s.c.proof(n.Name, img, q.Secret)
 	}
 	return s.askSigners(ctx, others, q)
 }
@@ -114,7 +124,7 @@ func (c *Catalog) proven(ctx context.Context, from string, ref origin.Reference,
 	secrets, images := c.Secrets(ctx, ref), c.images.Values()
 	if i := slices.IndexFunc(images, func(img recent) bool { return img.Digest == ref.Digest }); i >= 0 {
 		for _, secret := range secrets {
-			if hmac.Equal(got, proof(from, images[i].Image, secret)) {
+			if hmac.Equal(got, c.proof(from, images[i].Image, secret)) {
 				encoded, err := image.EncodeImage(images[i].Image)
 				return encoded, secret, err
 			}
