@@ -34,7 +34,7 @@ type GossipOptions struct {
 	// Seeds name at the start.
 	Hosts int
 	// Budget is bytes/s that a host may spend on comparing its list with another's; at least 30 s lie between two times. Too high and
-	// large clusters chatter, too low and hosts that missed news stay ignorant longer. Default 1 kB/s.
+	// large clusters chatter, too low and hosts that missed news stay ignorant longer. Default 1 kB/s. It is exceeded while the cluster grows quickly.
 	Budget int64
 
 	Log *slog.Logger // nil: none
@@ -58,9 +58,9 @@ type GossipOptions struct {
 // for the last time. Pieces that were sent least go first, so nearly all is known long before. A host that fails is
 // noticed after about 4 · lg N · Probe: 27 s at 2,000.
 //
-// Measured with 2,000 hosts in memory (TestGossipCost), mean over hosts and a minute: 2.6 kB/s when all start at once, and 94 % known after
-// a minute, 99.5 % after two; 2.1 at rest; 2.0 when half of them fail at once. Only the seeds send more, and only in that first minute: each of
-// four tells its list to 500 hosts, 183 kB/s. More seeds share that.
+// Measured with 2,000 hosts in memory (TestGossipCost), mean over hosts and a minute: 2.9 kB/s when all start at once, and 98 % known after
+// a minute, 99.9 % after two; 1.9 at rest and when half of them fail at once. Only the seeds send more, and only in that first minute: each of
+// four tells its list to 500 hosts, 211 kB/s. More seeds share that.
 type tuning struct {
 	Probe    time.Duration
 	Interval time.Duration
@@ -77,12 +77,15 @@ func tuningFor(hosts int) tuning {
 	return tuning{Probe: 2 * time.Second, Interval: time.Second, Fan: 2, Repeat: 2}
 }
 
-// memberBytes is what one member costs in a compressed list.
-const memberBytes = 60
+const (
+	memberBytes = 60 // what one member costs in a compressed list
+	minCompare  = 30 * time.Second
+	staleGrowth = 20 // a list that has grown by one part in this many is compared early
+)
 
 // compareEvery is how often a host compares its list with another's.
 func compareEvery(hosts int, budget int64) time.Duration {
-	return max(30*time.Second, time.Duration(2*memberBytes*int64(hosts))*time.Second/time.Duration(budget))
+	return max(minCompare, time.Duration(2*memberBytes*int64(hosts))*time.Second/time.Duration(budget))
 }
 
 // Gossip is this host's part in membership. It keeps a Roster of who is there, this host included. Close must be called.
@@ -269,8 +272,21 @@ func (g *Gossip) run(ctx context.Context) {
 			}
 		}
 		pause = time.Second
-		every := compareEvery(len(g.Members()), g.o.Budget)
-		g.sleep(ctx, every/2+rand.N(every))
+		g.awaitCompare(ctx)
+	}
+}
+
+// awaitCompare waits for the next comparison. It ends early if gossip brings many new members, because it then misses
+// many too: nodes are booting in a batch, or the last list was incomplete.
+func (g *Gossip) awaitCompare(ctx context.Context) {
+	known := len(g.Members())
+	every := compareEvery(known, g.o.Budget)
+	for left := every/2 + rand.N(every); left > 0 && ctx.Err() == nil; {
+		step := min(left, minCompare+rand.N(minCompare))
+		if g.sleep(ctx, step); len(g.Members()) > known+known/staleGrowth {
+			return
+		}
+		left -= step
 	}
 }
 
