@@ -10,7 +10,6 @@ package indexer
 import (
 	"context"
 	"runtime"
-	"runtime/debug"
 	"sync"
 
 	"golang.org/x/sync/semaphore"
@@ -56,8 +55,8 @@ func New(o Options) *Indexer {
 	return x
 }
 
-// Workers limits both the layers that are indexed at once and the cores for one layer. Each takes 14 MB, which is most
-// of an agent's memory.
+// Workers limits both the layers that are indexed at once and the cores for one layer. Each takes workerBytes, which is
+// most of an agent's memory.
 func Workers() int { return min(runtime.GOMAXPROCS(0), 32) }
 
 // Reserve takes n of the Workers slots.
@@ -65,30 +64,11 @@ func (x *Indexer) Reserve(ctx context.Context, n int) (release func(), err error
 	if err := x.slots.Acquire(ctx, int64(n)); err != nil {
 		return nil, err
 	}
-	countBuilds(1)
+	countWorkers(n)
 	return func() {
-		countBuilds(-1)
+		countWorkers(-n)
 		x.slots.Release(int64(n))
 	}, nil
-}
-
-// gc is process-wide, like the heap.
-var gc struct {
-	sync.Mutex
-	builds, percent int
-}
-
-// countBuilds sets GOGC to 10 during builds. Their buffers have no pointers, so frequent collection is nearly free and
-// halves the memory.
-func countBuilds(delta int) {
-	gc.Lock()
-	defer gc.Unlock()
-	if gc.builds == 0 {
-		gc.percent = debug.SetGCPercent(10)
-	}
-	if gc.builds += delta; gc.builds == 0 {
-		debug.SetGCPercent(gc.percent)
-	}
 }
 
 // statement is what a builder signs, so that relays can change neither the index nor its author. The text is part of
