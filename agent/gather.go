@@ -151,7 +151,7 @@ func (g *gathering) follow(ctx context.Context, i int, start bool) {
 		if here {
 			r, err = g.a.handleState(ctx, h.Name, stateRequest{id, version, g.every()})
 		} else {
-			ask, cancel := context.WithTimeout(ctx, g.every()+answerWait)
+			ask, cancel := context.WithTimeout(ctx, g.every()+answerWait+time.Since(silent)) // it may just be slow
 			r, err = peer.Ask(ask, g.a.node.Client, h, stateRPC, stateRequest{id, version, g.every()})
 			gone = ask.Err() == nil
 			cancel()
@@ -199,7 +199,7 @@ func (g *gathering) every() time.Duration {
 const (
 	hostSilence = 15 * time.Second
 	lastSilence = 1500 * time.Millisecond
-	answerWait  = 2 * time.Second // of one question
+	answerWait  = 2 * time.Second // of the first poll
 )
 
 // over reports whether a host that has been silent for so long is given up. gone says that nobody listens there, as against one who does not answer.

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"slices"
 	"syscall"
 	"testing"
 	"time"
@@ -119,9 +120,11 @@ func TestF29ManyStagesAtOnce(t *testing.T) {
 	}
 	for k, i := range all {
 		go func() {
-			_, _, code, err := c.Hosts[k%n].Stage(t.Context(), i.ref, "--hosts", c.Names(), "--ready", "complete", "--no-mount")
+			r, _, code, err := c.Hosts[k%n].Stage(t.Context(), i.ref, "--hosts", c.Names(), "--ready", "complete", "--no-mount")
 			if err != nil {
 				t.Error(err)
+			} else if at := slices.IndexFunc(r.Hosts, func(h control.HostState) bool { return h.Error != "" }); at >= 0 {
+				t.Error(r.Hosts[at].Error)
 			}
 			codes <- code
 		}()
