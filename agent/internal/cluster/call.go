@@ -29,12 +29,16 @@ func Ask[Q, A any](ctx context.Context, n *Node, to peer.Host, rpc peer.Question
 }
 
 // pingRPC has no handler: agents of every version reject it at once, however busy they are.
-var pingRPC = peer.Question[struct{}, struct{}]{Name: "Ping", Timeout: 15 * time.Second}
+var pingRPC = peer.Question[struct{}, struct{}]{Name: "Ping", Timeout: time.Minute}
 
-// graceRounds is the number of its own round trips that a node adds to a timeout in Grace.
-const graceRounds = 4
+const (
+	graceRounds = 4 // of its own round trips, which a node adds to a timeout in Grace
+	pingTimeout = 15 * time.Second
+)
 
 func (n *Node) ping(ctx context.Context, h peer.Host) bool {
+	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
+	defer cancel()
 	_, err := Ask(ctx, n, h, pingRPC, struct{}{})
 	return errors.Is(err, peer.ErrUnknown)
 }
