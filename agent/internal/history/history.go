@@ -63,18 +63,6 @@ func tookPart(r control.Record, node string) bool {
 	return slices.ContainsFunc(r.Hosts, func(s string) bool { return control.HostName(s) == node })
 }
 
-// current is newest, with the running operations. They replace their stored records, which lack what was transferred
-// after the readiness was reached.
-func (h *History) current(ids ...string) []control.Record {
-	running := h.running()
-	all := slices.DeleteFunc(slices.Collect(h.newest(ids...)), func(c control.Record) bool {
-		return slices.ContainsFunc(running, func(r control.Record) bool { return r.ID == c.ID && r.Began.Equal(c.Began) })
-	})
-	all = append(all, running...)
-	slices.SortStableFunc(all, func(x, y control.Record) int { return y.Began.Compare(x.Began) })
-	return all
-}
-
 // local returns the newest record of each matching operation. A peer cannot prove which user it acts for, so it sees
 // only the jobs that it took part in, unless it is a scheduler.
 func (h *History) local(from string, q query) (r response) {
@@ -83,13 +71,19 @@ func (h *History) local(from string, q query) (r response) {
 	}
 	trusted := h.trusts(from)
 	newest := map[string]control.Record{}
-	for _, c := range h.current(q.IDs...) {
+	add := func(c control.Record) {
 		match := slices.Contains(q.IDs, c.ID) ||
 			len(q.IDs) == 0 && (q.UID < 0 || c.UID == q.UID) && (q.Job == "" || c.Job == q.Job || c.ID == q.Job)
 		visible := trusted || tookPart(c, from)
-		if _, ok := newest[c.ID]; match && visible && !ok {
+		if old, ok := newest[c.ID]; match && visible && (!ok || old.Began.Before(c.Began)) {
 			newest[c.ID] = c
 		}
+	}
+	for _, c := range h.running() { // first, so that they replace their stored records
+		add(c)
+	}
+	for c := range h.newest(q.IDs...) {
+		add(c)
 	}
 	users := map[int64]bool{}
 	for _, c := range newest {

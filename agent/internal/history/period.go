@@ -12,6 +12,18 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/cluster"
 )
 
+// current returns all records, newest first. Running operations replace their stored records, which lack what was
+// transferred after the readiness was reached.
+func (h *History) current() []control.Record {
+	running := h.running()
+	all := slices.DeleteFunc(slices.Collect(h.newest()), func(c control.Record) bool {
+		return slices.ContainsFunc(running, func(r control.Record) bool { return r.ID == c.ID && r.Began.Equal(c.Began) })
+	})
+	all = append(all, running...)
+	slices.SortStableFunc(all, func(x, y control.Record) int { return y.Began.Compare(x.Began) })
+	return all
+}
+
 // localPeriod returns every record since q.Since. Host lists are left out: all nodes together would send their square.
 func (h *History) localPeriod(from string, q query) response {
 	r := response{Restricted: !h.trusts(from)}
