@@ -355,14 +355,22 @@ func takeOver(t *testing.T, dir string) {
 	if err := again(t, "", asUpgrader, dir).Run(); err != nil {
 		t.Error(err)
 	}
+	awaitProcesses(t, dir, old, func(now []int) bool {
+		return len(now) == 2 && !slices.ContainsFunc(now, func(pid int) bool { return slices.Contains(old, pid) })
+	})
+}
+
+// awaitProcesses waits until ok accepts the processes of the mount on dir.
+func awaitProcesses(t *testing.T, dir string, old []int, ok func(now []int) bool) {
+	t.Helper()
 	for end := time.Now().Add(soon); ; time.Sleep(time.Millisecond) {
 		now := append(processes("parent", dir), processes("server", dir)...)
-		if len(now) == 2 && !slices.ContainsFunc(now, func(pid int) bool { return slices.Contains(old, pid) }) {
-			break
+		if ok(now) {
+			return
 		}
 		if time.Now().After(end) {
 			t.Errorf("processes were %v, are %v", old, now)
-			break
+			return
 		}
 	}
 }
@@ -391,9 +399,8 @@ func upgradeIsRefused(t *testing.T) {
 	if err == nil || !strings.Contains(string(out), "refused: cannot read version 1 of the table") {
 		t.Errorf("%v: %s", err, out)
 	}
-	if now := append(processes("parent", m.Dir), processes("server", m.Dir)...); !slices.Equal(now, old) {
-		t.Errorf("processes were %v, are %v", old, now)
-	}
+	// The refused program has been killed, and exits asynchronously.
+	awaitProcesses(t, m.Dir, old, func(now []int) bool { return slices.Equal(now, old) })
 	if hash(t, m.Dir+"/data") != sum {
 		t.Error("wrong content")
 	}
