@@ -142,7 +142,7 @@ func (g *gathering) follow(ctx context.Context, i int, start bool) {
 		err = g.beginAt(ctx, h)
 	}
 	if err != nil {
-		fail(fmt.Errorf("host %s: %w", h.Name, err))
+		fail(fmt.Errorf("node %s: %w", h.Name, err))
 		return
 	}
 	version, silent, gone := -1, time.Now(), false
@@ -167,7 +167,7 @@ func (g *gathering) follow(ctx context.Context, i int, start bool) {
 			return
 		case errors.Is(err, peer.ErrNotHere) && !here: // its agent was started again in the middle
 			if err := g.beginAt(ctx, h); err != nil {
-				fail(fmt.Errorf("host %s: %w", h.Name, err))
+				fail(fmt.Errorf("node %s: %w", h.Name, err))
 				return
 			}
 			version = -1

@@ -113,13 +113,13 @@ func (s *Scenario) check() error {
 		return fmt.Errorf("%w: %s", ErrScenario, fmt.Sprintf(format, args...))
 	}
 	if s.Hosts < 1 || s.Hosts > 1e7 {
-		return bad("%d hosts; accepted are 1 to 10,000,000", s.Hosts)
+		return bad("%d nodes; the range is 1 to 10,000,000", s.Hosts)
 	}
 	if len(s.Images) == 0 {
 		return bad("no image")
 	}
 	if _, ok := s.Parameters[ParamPrice]; !ok {
-		return bad("no price: name an instance type (%v) or give dollars per hour and host", slices.Sorted(maps.Keys(Instances)))
+		return bad("no price: name an instance type (%v) or give dollars per node-hour", slices.Sorted(maps.Keys(Instances)))
 	}
 	for name, p := range s.Parameters {
 		if !(p.Low >= 0) || !(p.Low <= p.Mid) || !(p.Mid <= p.High) || math.IsInf(p.High, 0) {

@@ -27,7 +27,7 @@ func (t *tcp) sign(b []byte) ([]byte, error) {
 	cert, _ := t.id.now()
 	key, ok := cert.PrivateKey.(crypto.Signer)
 	if !ok {
-		return nil, fmt.Errorf("peer: the host's key cannot sign")
+		return nil, fmt.Errorf("peer: the node's key cannot sign")
 	}
 	message := append([]byte(signContext), b...)
 	var by []byte

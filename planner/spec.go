@@ -152,7 +152,7 @@ func (s *JobSpec) Validate() error {
 	case !text(s.Image, MaxImage):
 		return fmt.Errorf("%w: image %.80q", ErrInvalid, s.Image)
 	case len(s.Hosts) == 0 || len(s.Hosts) > MaxHosts:
-		return fmt.Errorf("%w: %d hosts", ErrInvalid, len(s.Hosts))
+		return fmt.Errorf("%w: %d nodes", ErrInvalid, len(s.Hosts))
 	case len(s.Blobs) > MaxBlobs:
 		return fmt.Errorf("%w: %d blobs", ErrInvalid, len(s.Blobs))
 	case len(s.Access) > MaxAccess:
@@ -173,7 +173,7 @@ func (s *JobSpec) Validate() error {
 			return err
 		}
 		if names[h.Name] {
-			return fmt.Errorf("%w: host %q twice", ErrInvalid, h.Name)
+			return fmt.Errorf("%w: node %q is listed twice", ErrInvalid, h.Name)
 		}
 		names[h.Name] = true
 	}
@@ -230,10 +230,10 @@ func (s *JobSpec) validateBlobs() error {
 
 func (h Host) validate() error {
 	if h.Name == "" || !text(h.Name, MaxName) || !text(h.Group, MaxName) || !text(h.Addr, MaxName) {
-		return fmt.Errorf("%w: host %.80q at %.80q in group %.80q", ErrInvalid, h.Name, h.Addr, h.Group)
+		return fmt.Errorf("%w: node %.80q at %.80q in group %.80q", ErrInvalid, h.Name, h.Addr, h.Group)
 	}
 	if _, port, err := net.SplitHostPort(h.Addr); err != nil || port == "" {
-		return fmt.Errorf("%w: host %q: address %.80q is not host:port", ErrInvalid, h.Name, h.Addr)
+		return fmt.Errorf("%w: node %q: address %.80q is not host:port", ErrInvalid, h.Name, h.Addr)
 	}
 	return nil
 }

@@ -122,8 +122,8 @@ func (e *Earlier) Always() bool { return e != nil && e.Stages >= 2 && 2*e.Slow >
 // minCommon is how many hosts two stages have to have in common to be compared.
 const minCommon = 3
 
-// ErrEmpty says that no host has a record of the stage.
-var ErrEmpty = errors.New("no host has a record")
+// ErrEmpty says that no node has a record of the stage.
+var ErrEmpty = errors.New("no node has a record")
 
 // Of makes the report of one stage: of what the agent said of it, which names the hosts, and of what each host has answered. price is dollars per
 // hour and host, 0 when it is not known.

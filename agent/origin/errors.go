@@ -19,7 +19,7 @@ var (
 	ErrUsage        = errors.New("wrong usage")                   // a name or option that cannot be right
 	ErrNotFound     = errors.New("not found")                     // the origin answers, and has no such thing
 	ErrUnauthorized = errors.New("not authorised")                // no credentials, or they were refused
-	ErrUnreachable  = errors.New("origin unreachable")            // no useful answer within the patience allowed
+	ErrUnreachable  = errors.New("registry unreachable")          // no useful answer within the patience allowed
 	ErrTooMany      = errors.New("too many requests")             // the registry limits us for longer than the patience allowed
 	ErrDigest       = errors.New("content does not match digest") // bytes or sizes that are not what was named
 	ErrProtocol     = errors.New("unusable answer")               // answers that no registry may give, after asking everywhere

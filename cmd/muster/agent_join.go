@@ -32,7 +32,7 @@ func (a *app) agentToken() *cobra.Command {
 				return err
 			}
 			if len(names) == 0 {
-				return usagef("--hosts: no host")
+				return usagef("--hosts names no node")
 			}
 			tokens := map[string]string{}
 			for _, n := range names {

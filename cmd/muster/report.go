@@ -28,18 +28,18 @@ func (a *app) reportCommand() *cobra.Command {
 	var f reportFlags
 	c := &cobra.Command{
 		Use:   "report [JOB... | --since PERIOD]",
-		Short: "show how long jobs waited for images, what that cost, and which hosts were slow",
-		Long: `With JOB, shows each host's phases, where the bytes came from, what the wait cost, and which
-hosts were slow and why. JOB is a Slurm or Flux job ID, or the name given to 'muster stage'.
+		Short: "show how long jobs waited for images, what that cost, and which nodes were slow",
+		Long: `With JOB, shows each node's phases, where the bytes came from, what the wait cost, and which
+nodes were slow and why. JOB is a Slurm or Flux job ID, or the name given to 'muster stage'.
 
 For Kubernetes, JOB is job/NAME or minicluster/NAME. That needs kubectl and no local agent, and
 the price defaults to that of the nodes' instance type label.
 
-With --since, sums up the cluster: node-hours and money spent waiting, registry bytes saved,
-the costliest images, hosts that are repeatedly slow, and what to pre-stage. Run it on a host
-in cluster.schedulers; other hosts only learn of jobs that they took part in.
+With --since, summarizes the cluster: node-hours and money spent waiting, registry bytes saved,
+the costliest images, nodes that are repeatedly slow, and what to pre-stage. Run it on a node
+in cluster.schedulers; other nodes only learn of jobs that they took part in.
 
-With neither, lists the jobs recorded on this host. Users see their own jobs; root sees all.
+With neither, lists the jobs recorded on this node. Users see their own jobs; root sees all.
 
   muster report 4711 --instance hpc6a.48xlarge --html job.html
   muster report job/train -n research
@@ -77,15 +77,15 @@ With neither, lists the jobs recorded on this host. Users see their own jobs; ro
 		},
 	}
 	c.Flags().StringVar(&f.since, "since", "", "sum up all jobs of a period, such as 30d, or since a date")
-	c.Flags().StringVar(&f.hosts, "hosts", "", "hosts to ask for a job that this host does not know; with --since, the hosts to sum up")
+	c.Flags().StringVar(&f.hosts, "hosts", "", "nodes to query for a job that this node does not know; with --since, the nodes to summarize")
 	c.Flags().StringVar(&f.html, "html", "", "write a self-contained page with charts to this file")
-	c.Flags().StringVar(&f.csv, "csv", "", "write the hosts' times to this file, for 'muster estimate fit'")
-	c.Flags().IntVar(&f.earlier, "earlier", 20, "number of earlier stages to compare hosts in, 0 to 50")
+	c.Flags().StringVar(&f.csv, "csv", "", "write the nodes' times to this file, for 'muster estimate fit'")
+	c.Flags().IntVar(&f.earlier, "earlier", 20, "number of earlier stages to compare nodes in, 0 to 50")
 	c.Flags().StringVar(&f.experiment, "experiment", "muster", "label for the rows of --csv, such as the cluster's name")
 	c.Flags().StringVarP(&f.kubectl.Namespace, "namespace", "n", "", "namespace of a Kubernetes Job (default: kubectl's)")
 	c.Flags().StringVar(&f.kubectl.Context, "context", "", "kubeconfig context for a Kubernetes Job (default: kubectl's)")
 	c.Flags().StringVar(&f.kubectl.Kubeconfig, "kubeconfig", "", "kubeconfig file for a Kubernetes Job (default: kubectl's)")
-	c.Flags().StringSliceVar(&f.records, "records", nil, "print a host's records of these repositories; the report of a Kubernetes Job runs this on each node")
+	c.Flags().StringSliceVar(&f.records, "records", nil, "print a node's records of these repositories; the report of a Kubernetes Job runs this on each node")
 	c.Flags().Lookup("records").Hidden = true
 	addPriceFlags(c, &f.pricing)
 	a.jsonFlag(c)
@@ -105,7 +105,7 @@ func (f reportFlags) query(jobs []string) (q reports.Query, since time.Time, err
 	case f.since != "":
 		since, err = reports.ParseSince(f.since, time.Now())
 	case len(jobs) == 0 && (f.html != "" || f.csv != ""):
-		err = usagef("no job given; 'muster report' lists the jobs recorded on this host")
+		err = usagef("no job given; 'muster report' lists the jobs recorded on this node")
 	}
 	price, priceErr := reports.Price(f.pricing, f.csv != "")
 	hosts, hostsErr := expandHosts(f.hosts)

@@ -122,7 +122,7 @@ func (a *app) unstageCommand() *cobra.Command {
 			})
 			for _, h := range r.Hosts {
 				if h.Error != "" {
-					return fmt.Errorf("job %s: host %s: %s", args[0], h.Host, h.Error)
+					return fmt.Errorf("job %s: node %s: %s", args[0], h.Host, h.Error)
 				}
 			}
 			return err

@@ -61,7 +61,7 @@ run on all nodes at once through --launch, or without it on this node only.`,
 	a.jsonFlag(c)
 	c.AddCommand(&cobra.Command{
 		Use:    "pull STRATEGY IMAGE",
-		Short:  "time one pull into an empty directory; --launch runs this on each host",
+		Short:  "time one pull into an empty directory; --launch runs this on each node",
 		Args:   arguments(cobra.ExactArgs(2)),
 		Hidden: true,
 		RunE: func(cmd *cobra.Command, args []string) error {

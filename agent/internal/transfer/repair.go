@@ -249,7 +249,7 @@ func (f *findings) add(source int, corrupt bool) {
 func (r *repair) report(f *findings) {
 	s := r.s
 	for source, n := range f.corrupt {
-		name := map[int]string{registrySource: "the origin", unknownSource: "unknown"}[source]
+		name := map[int]string{registrySource: "the registry", unknownSource: "unknown"}[source]
 		if source >= 0 {
 			name = s.Plan.Nodes[source].Name
 		}

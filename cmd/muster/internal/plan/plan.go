@@ -142,7 +142,7 @@ func (f Options) plan(ctx context.Context, ref string, hosts []planner.Host) (*p
 // hosts describes the job's hosts. Those that are only counted get placeholder names.
 func (f Options) hosts(r *estimate.Request) ([]planner.Host, error) {
 	if r.Hosts > hostlist.MaxHosts {
-		return nil, input.Errorf("%d hosts; a plan has at most %d", r.Hosts, hostlist.MaxHosts)
+		return nil, input.Errorf("%d nodes; a plan has at most %d", r.Hosts, hostlist.MaxHosts)
 	}
 	names := slices.Clone(r.Names)
 	for i := 1; len(names) < r.Hosts; i++ {
@@ -178,7 +178,7 @@ func (f Options) hosts(r *estimate.Request) ([]planner.Host, error) {
 		for _, name := range list {
 			i, ok := number[name]
 			if !ok {
-				return nil, input.Errorf("%s: %s is not among the hosts", mark.flag, name)
+				return nil, input.Errorf("%s: %s is not among the nodes", mark.flag, name)
 			}
 			mark.set(&hosts[i])
 		}

@@ -304,7 +304,7 @@ func (p *Result) cost() {
 			why = "its index does not cover all layers"
 		}
 		p.add(levelWarn, "%s: the first start streams %s, about %s at %g Mbit/s (a plain pull and unpack: about %s). "+
-			"Later starts on this host are immediate, and 'muster index push' makes first starts lazy too",
+			"Later starts on this node are immediate, and 'muster index push' makes first starts lazy too",
 			why, units.Bytes(p.FirstPull), units.Seconds(p.FirstPullTime), p.Link, units.Seconds(p.PlainTime))
 	}
 	if derived > 0 {

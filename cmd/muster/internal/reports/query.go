@@ -40,7 +40,7 @@ func (q Query) records(ctx context.Context, r control.RecordsRequest, each func(
 			each(h)
 		}
 		if answered += len(e.Hosts); q.Progress != nil {
-			fmt.Fprintf(q.Progress, "\r%d hosts have answered", answered)
+			fmt.Fprintf(q.Progress, "\r%d nodes have responded", answered)
 		}
 	})
 	if q.Progress != nil {
@@ -108,7 +108,7 @@ func (q Query) Jobs(ctx context.Context, jobs ...string) (all []*report.Report, 
 // Records returns all that the one host in q.Hosts has recorded of the images in some repositories.
 func (q Query) Records(ctx context.Context, repositories []string) (found control.HostRecords, err error) {
 	if len(q.Hosts) != 1 {
-		return found, input.Errorf("--records needs one host in --hosts")
+		return found, input.Errorf("--records needs one node in --hosts")
 	}
 	_, err = q.records(ctx, control.RecordsRequest{Since: time.Unix(1, 0), Hosts: q.Hosts}, func(h control.HostRecords) { found = h })
 	if err == nil && found.Error != "" {
@@ -130,7 +130,7 @@ func (q Query) Period(ctx context.Context, since time.Time) (*report.Period, err
 	case p.Hosts > 0:
 		return p, nil
 	case len(p.Silent) > 0:
-		return nil, fmt.Errorf("no host has answered; %s: %s", p.Silent[0].Host, p.Silent[0].Why)
+		return nil, fmt.Errorf("no node responded; %s: %s", p.Silent[0].Host, p.Silent[0].Why)
 	}
 	return nil, errors.New("the running agent is too old for --since; restart it with this version")
 }
@@ -169,7 +169,7 @@ func WriteCSV(w io.Writer, all []*report.Report, experiment, instance string) er
 		events = append(events, report.Events(r, site)...)
 	}
 	if len(events) == 0 {
-		return input.Errorf("no host became ready, so there is nothing to export")
+		return input.Errorf("no node became ready, so there is nothing to export")
 	}
 	return costmodel.WriteEvents(w, events)
 }

@@ -37,7 +37,7 @@ func (o Options) slurm(in install.SlurmInstallation) (scheduler, error) {
 		s.names, s.addrs = append(s.names, install.ShortName(h.Name)), append(s.addrs, h.Addr)
 	}
 	if o.IsController && len(s.names) > 0 && s.names[0] != install.Hostname() && s.names[0] != "localhost" {
-		return s, fmt.Errorf("the primary controller is %s: on this host, run 'muster setup node'", s.names[0])
+		return s, fmt.Errorf("the primary controller is %s: on this node, run 'muster setup node'", s.names[0])
 	}
 	s.reload = func(ctx context.Context, c *install.Change) error {
 		if o.IsController {

@@ -65,7 +65,7 @@ func (s *Study) pull(ctx context.Context, r trial) ([]Pull, error) {
 			}
 			pulls[i].Host = h
 			if err != nil {
-				errs[i] = fmt.Errorf("host %s: %w: %.500s", h, err, bytes.TrimSpace(said.Bytes()))
+				errs[i] = fmt.Errorf("node %s: %w: %.500s", h, err, bytes.TrimSpace(said.Bytes()))
 			}
 		})
 	}
@@ -108,7 +108,7 @@ func (s *Study) PullHere(ctx context.Context, strategy, image string) (p Pull, e
 	defer cancel()
 	tool, ok := localStrategies[strategy]
 	if !ok {
-		return p, input.Errorf("no strategy %.40q that runs on a host alone; there are %s", strategy, strings.Join(slices.Sorted(maps.Keys(localStrategies)), ", "))
+		return p, input.Errorf("no strategy %.40q that runs on a single node; there are %s", strategy, strings.Join(slices.Sorted(maps.Keys(localStrategies)), ", "))
 	}
 	self, err := os.Executable()
 	if err != nil {
