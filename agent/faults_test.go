@@ -807,3 +807,24 @@ func TestPlanNotTaken(t *testing.T) {
 		t.Errorf("refused %d times: %+v", refused.Load(), h)
 	}
 }
+
+// A node that needs seconds for every response is not reported as dead.
+func TestSlowToRespond(t *testing.T) {
+	w := newWorld(t, 1<<20)
+	w.index()
+	type words = map[string]any
+	s := peer.NewServer(w.net.Host("n1"), early{}, peer.ServerOptions{})
+	peer.Handle(s, peer.Question[words, words]{Name: "Stage"}, func(context.Context, string, words) (words, error) { return words{}, nil })
+	peer.Handle(s, peer.Question[words, words]{Name: "State"}, func(context.Context, string, words) (words, error) {
+		time.Sleep(3 * time.Second) // longer than the first poll waits
+		return words{"state": control.HostState{Phase: control.PhaseDone}}, nil
+	})
+	if _, err := s.Listen("n1:1"); err != nil {
+		t.Fatal(err)
+	}
+	defer s.Close()
+	r := w.stage(w.start("n0", nil), 2, nil)
+	if r.Failed > 0 || r.Hosts[1].Phase != control.PhaseDone {
+		t.Errorf("%+v", r.Hosts)
+	}
+}
