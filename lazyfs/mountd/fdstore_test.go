@@ -118,6 +118,22 @@ func (s *fdStore) names() []string {
 	return slices.Sorted(maps.Keys(s.held))
 }
 
+// copies duplicates the stored descriptors, which a notification may close at any time.
+func (s *fdStore) copies(t *testing.T) map[string]*os.File {
+	t.Helper()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	files := map[string]*os.File{}
+	for name, f := range s.held {
+		fd, err := unix.FcntlInt(f.Fd(), unix.F_DUPFD_CLOEXEC, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		files[name] = os.NewFile(uintptr(fd), name)
+	}
+	return files
+}
+
 // wait waits until n descriptors are there.
 func (s *fdStore) wait(t *testing.T, n int) {
 	t.Helper()
@@ -132,9 +148,10 @@ func (s *fdStore) wait(t *testing.T, n int) {
 func (s *fdStore) service(t *testing.T, errand, arg string) (stop func(kill bool)) {
 	t.Helper()
 	cmd := exec.Command("sh", "-c", `LISTEN_PID=$$ exec "$0"`, "/proc/"+fmt.Sprint(os.Getpid())+"/exe")
-	names := s.names()
-	for _, name := range names {
-		cmd.ExtraFiles = append(cmd.ExtraFiles, s.held[name])
+	var names []string
+	for name, f := range s.copies(t) {
+		defer f.Close()
+		names, cmd.ExtraFiles = append(names, name), append(cmd.ExtraFiles, f)
 	}
 	cmd.Env = append(os.Environ(), errand+"="+arg, "NOTIFY_SOCKET="+s.socket, fmt.Sprintf("LISTEN_FDS=%d", len(names)), "LISTEN_FDNAMES="+strings.Join(names, ":"))
 	return startKeeper(t, cmd)
