@@ -264,9 +264,5 @@ my $bad = 0; while (wait != -1) { $bad ||= $? } exit($bad != 0)`
 			most = max(most, private(t, m.Dir))
 		}
 	}
-	if most > 120<<20 {
-		t.Errorf("%d MiB while 64 ranks read", most>>20)
-	} else {
-		t.Logf("%d MiB while 64 ranks read", most>>20)
-	}
+	checkMemory(t, most, 120<<20, "while 64 ranks read")
 }

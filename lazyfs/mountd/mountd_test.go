@@ -15,6 +15,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime/debug"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -594,6 +596,16 @@ func private(t *testing.T, dir string) (n int) {
 	return n
 }
 
+// checkMemory enforces a limit, except with the race detector, whose shadow memory about doubles the figure.
+func checkMemory(t *testing.T, n, limit int, when string) {
+	t.Helper()
+	t.Logf("%d MiB %s", n>>20, when)
+	info, _ := debug.ReadBuildInfo()
+	if n > limit && !slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"}) {
+		t.Errorf("the limit is %d MiB", limit>>20)
+	}
+}
+
 func TestMemory(t *testing.T) { eachModeIfLong(t, memory) }
 
 func memory(t *testing.T) {
@@ -606,17 +618,11 @@ func memory(t *testing.T) {
 	if out, err := exec.Command("find", m.Dir, "-printf", "%s").CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
-	if n := private(t, m.Dir); n > 30<<20 {
-		t.Errorf("%d MiB with 50,000 inodes", n>>20)
-	}
+	checkMemory(t, private(t, m.Dir), 30<<20, "with 50,000 inodes")
 	if hash(t, filepath.Join(m.Dir, "data")) != sum {
 		t.Error("wrong content")
 	}
-	if n := private(t, m.Dir); n > 120<<20 {
-		t.Errorf("%d MiB after reading everything", n>>20)
-	} else {
-		t.Logf("%d MiB after reading everything", n>>20)
-	}
+	checkMemory(t, private(t, m.Dir), 120<<20, "after reading everything")
 	if _, err := m.Unmount(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -641,11 +647,7 @@ print "started\n"; <STDIN>; kill 9, @p; wait for @p`
 	}
 	stdout.Read(make([]byte, 10))
 	time.Sleep(500 * time.Millisecond)
-	if n := private(t, m.Dir); n > 120<<20 {
-		t.Errorf("%d MiB with 500 readers waiting", n>>20)
-	} else {
-		t.Logf("%d MiB with 500 readers waiting", n>>20)
-	}
+	checkMemory(t, private(t, m.Dir), 120<<20, "with 500 readers waiting")
 	began := time.Now()
 	stdin.Close()
 	if err := readers.Wait(); err != nil || time.Since(began) > soon {
