@@ -1,6 +1,9 @@
 package peer_test
 
 import (
+	"context"
+	"errors"
+	"net"
 	"net/netip"
 	"testing"
 	"time"
@@ -58,4 +61,19 @@ func TestNetworks(t *testing.T) {
 			return peertest.Pair{A: peer.NewTCP(of("a"), peer.TCPOptions{}), B: peer.NewTCP(of("b"), peer.TCPOptions{}), Addr: "[::1]:0"}
 		})
 	})
+}
+
+// The kernel of a busy peer accepts a connection long before its agent answers the handshake.
+func TestConnectTimeoutExcludesHandshake(t *testing.T) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	c := peertest.Client(t, peer.NewTCP(cluster(t)("b"), peer.TCPOptions{Connect: time.Second, Dial: time.Minute}), peer.ClientOptions{})
+	ctx, cancel := context.WithCancel(t.Context())
+	defer time.AfterFunc(1500*time.Millisecond, cancel).Stop()
+	if _, err := c.Open(ctx, peer.Host{Name: "a", Addr: l.Addr().String()}, peer.Hello{}); !errors.Is(err, context.Canceled) {
+		t.Errorf("%v, want to wait until cancelled", err)
+	}
 }

@@ -19,6 +19,9 @@ type TCPOptions struct {
 	// Dial bounds setting up a connection, the handshake included. Too short and a busy host seems dead, too long and
 	// a dead one costs its children time. Default 3 s.
 	Dial time.Duration
+	// Connect bounds the TCP connection alone. The peer's kernel accepts it, so it can be short even if the peer is
+	// busy. The default is Dial.
+	Connect time.Duration
 }
 
 // readBatch is how much of what a parent sends is read from the socket at once.
@@ -74,7 +77,7 @@ func (t *tcp) dial(ctx context.Context, to Host, proto string) (*session, error)
 	}
 	ctx, cancel := context.WithTimeout(ctx, t.o.Dial)
 	defer cancel()
-	var d net.Dialer
+	d := net.Dialer{Timeout: t.o.Connect}
 	conn, err := d.DialContext(ctx, "tcp", to.Addr)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", to, err)

@@ -125,6 +125,10 @@ func TestF29ManyStagesAtOnce(t *testing.T) {
 				t.Error(err)
 			} else if at := slices.IndexFunc(r.Hosts, func(h control.HostState) bool { return h.Error != "" }); at >= 0 {
 				t.Error(r.Hosts[at].Error)
+			} else if r.Bytes.Origin > i.size*101/100 {
+				for _, h := range r.Hosts {
+					t.Logf("%s: %s took %d bytes from the registry, and excluded %v", i.ref, h.Host, h.Bytes.Origin, h.Late)
+				}
 			}
 			codes <- code
 		}()
@@ -139,7 +143,9 @@ func TestF29ManyStagesAtOnce(t *testing.T) {
 		c.complete(i, c.Hosts...)
 		bytes += i.size
 	}
-	if got := c.Origin.Bytes(layerBytes()); float64(got) > 1.1*float64(bytes) {
+	got := c.Origin.Bytes(layerBytes())
+	t.Logf("%.3f times the images' bytes left the registry", float64(got)/float64(bytes))
+	if float64(got) > 1.1*float64(bytes) {
 		t.Errorf("%d bytes of layers left the origin, the images have %d", got, bytes)
 	}
 }

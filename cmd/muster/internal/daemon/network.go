@@ -16,8 +16,9 @@ import (
 	"github.com/muster-hpc/muster/peer"
 )
 
-// dialTimeout bounds connecting to a peer. A node that is powered off delays its children by this much, once.
-const dialTimeout = time.Second
+// connectTimeout bounds the TCP connection to a peer, without the TLS handshake. A node that is powered off delays its
+// children by this much, once.
+const connectTimeout = time.Second
 
 // setNetwork fills in the peer transport and gossip.
 func (d *Daemon) setNetwork(o *agent.Options) error {
@@ -39,7 +40,7 @@ func (d *Daemon) setNetwork(o *agent.Options) error {
 	}
 	o.Port = cfg.Network.Port
 	o.Listen = []string{netip.AddrPortFrom(dataAddr, uint16(o.Port)).String()}
-	o.Network = peer.NewTCP(d.o.Identity, peer.TCPOptions{Data: o.Data, Dial: dialTimeout})
+	o.Network = peer.NewTCP(d.o.Identity, peer.TCPOptions{Data: o.Data, Connect: connectTimeout})
 
 	keys, err := d.gossipKeys()
 	if err != nil || keys == nil {
