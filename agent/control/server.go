@@ -66,7 +66,12 @@ func Listen(path string) (net.Listener, error) {
 }
 
 // Serve answers on l until Stop.
-func (s *Server) Serve(l net.Listener) error { return s.grpc.Serve(l) }
+func (s *Server) Serve(l net.Listener) error {
+	if err := s.grpc.Serve(l); !errors.Is(err, grpc.ErrServerStopped) { // Stop came first
+		return err
+	}
+	return nil
+}
 
 // New readies a server for Serve.
 func New(a Agent, exitCode func(error) int) *Server {

@@ -112,3 +112,16 @@ func TestDeadlineOfACall(t *testing.T) {
 		t.Errorf("%v", err)
 	}
 }
+
+// An agent can be told to stop before its server's goroutine has run.
+func TestStopBeforeServe(t *testing.T) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := New(patient{}, nil)
+	s.Stop()
+	if err := s.Serve(l); err != nil {
+		t.Error(err)
+	}
+}
