@@ -441,6 +441,28 @@ func TestCancel(t *testing.T) {
 	}
 }
 
+// The origin has already sent the rest of a short response, so cancelling it would have those bytes sent twice.
+func TestShortFlightOutlivesItsReader(t *testing.T) {
+	data := fetchtest.Content(1, 16*mib)
+	ref, r := fetchtest.Ref(data), ztoc.Range{End: mib}
+	o := fetchtest.NewOrigin(data)
+	o.Gate = make(chan struct{})
+	c := newChain(t, fetch.Options{Store: fetchtest.NewStore(), Origin: o})
+	ctx, cancel := context.WithCancel(t.Context())
+	left := make(chan error)
+	go func() { left <- c.Ensure(ctx, ref, r, ztoc.Demand) }()
+	o.Gate <- struct{}{}
+	o.Gate <- struct{}{} // the first read has been accounted for
+	cancel()
+	if err := <-left; !errors.Is(err, context.Canceled) {
+		t.Fatalf("cancelled read: %v", err)
+	}
+	close(o.Gate)
+	if err := c.Ensure(t.Context(), ref, r, ztoc.Demand); err != nil || len(o.Requests()) != 1 {
+		t.Errorf("requests %v, %v", o.Requests(), err)
+	}
+}
+
 // TestClose is F10: nothing comes from the origin after Close.
 func TestClose(t *testing.T) {
 	data := fetchtest.Content(1, 64*mib)

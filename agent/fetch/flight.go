@@ -40,7 +40,9 @@ const (
 
 	followUnits = 4 // how many units more a small demand read fetches where it goes on from what is present
 
-	nearlyDone = 512 << 10 // a flight with less than that, and a quarter of it, to come is not cancelled
+	// A flight that is receiving and has no more than nearlyDone to come is not cancelled: the origin has probably sent
+	// it already.
+	nearlyDone = 1 << 20
 
 	prefetchStart = 1 << 20 // bytes of the first requests of a Prefetch call
 

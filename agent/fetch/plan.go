@@ -188,7 +188,7 @@ func (c *Chain) abandon(b *blob, r ztoc.Range) {
 		if left.Intersect(r).Empty() || b.awaited(left) || f.want != nil && !f.want.gone {
 			continue
 		}
-		if f.state == running && left.Len() <= nearlyDone && left.Len() <= max(nearlyDone/8, (f.end-f.start)/4) {
+		if f.state == running && (left.Len() <= nearlyDone/16 || left.Len() <= nearlyDone && f.pos > f.start) {
 			continue
 		}
 		f.remove()
