@@ -44,11 +44,22 @@ func (n *Node) Members() []peer.Host {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.members == nil && n.gossip != nil {
-		for _, m := range n.gossip.Members() {
+		for i, m := range n.gossip.Members() {
+			if i == 0 || m.Epoch < n.first.Epoch {
+				n.first = m
+			}
 			n.members = append(n.members, m.Host())
 		}
 	}
 	return n.members
+}
+
+// oldest returns the member whose agent started first, if there is gossip.
+func (n *Node) oldest() peer.Host {
+	n.Members()
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.first.Host()
 }
 
 // AwaitMembers waits up to ten seconds for gossip to find another node.

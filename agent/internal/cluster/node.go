@@ -45,6 +45,7 @@ type Node struct {
 	addr    string
 	gossip  *peer.Gossip // nil: none
 	members []peer.Host  // cached; nil after a change
+	first   peer.Member  // of members, the one whose agent started first
 }
 
 // New registers the RPCs of the holder and pull directories.

@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -19,6 +20,9 @@ import (
 // A new pull asks those nodes in rendezvous order, and stops at the first that knows an earlier pull. That order is
 // the same on all nodes, even while they know different members. A pull's ancestors have therefore either arrived
 // earlier at the same node or gone on to a later one, and waits cannot form a cycle.
+//
+// While many nodes join, two of them may have no such node in common. A pull that has found nothing therefore ends at
+// the agent that has run longest, under a key of its own so that this is always the last step.
 var joinRPC = peer.Question[joinRequest, map[ztoc.Digest]Ancestry]{Name: "JoinPulls", MaxAsk: 1 << 20, MaxAnswer: 8 << 20}
 
 const (
@@ -57,41 +61,50 @@ func PullKey(registry string, blob ztoc.Digest) ztoc.Digest {
 // JoinPulls enters a pull in the directory, and returns its ancestry for each key that has earlier pulls. Every pull
 // needs an ID of its own.
 func (n *Node) JoinPulls(ctx context.Context, id string, keys []ztoc.Digest) map[ztoc.Digest]Ancestry {
-	found, keepers := map[ztoc.Digest]Ancestry{}, map[ztoc.Digest][]peer.Host{}
+	found, steps := map[ztoc.Digest]Ancestry{}, map[ztoc.Digest][]joinStep{}
+	oldest := n.oldest()
 	for _, key := range keys {
-		keepers[key] = n.Owners(string(key), peer.DirectoryHosts, func(string) bool { return true })
+		for _, h := range n.Owners(string(key), peer.DirectoryHosts, func(string) bool { return true }) {
+			steps[key] = append(steps[key], joinStep{h, key})
+		}
+		if oldest.Name != "" {
+			steps[key] = append(steps[key], joinStep{oldest, ztoc.DigestOf([]byte("root " + key))})
+		}
 	}
 	unresponsive := n.Health.Scope()
-	for round := range peer.DirectoryHosts {
-		var hosts []peer.Host
+	for round := range peer.DirectoryHosts + 1 {
 		batches := map[peer.Host][]ztoc.Digest{}
-		for key, list := range keepers {
-			if round >= len(list) || unresponsive.Is(list[round].Name, Unresponsive) {
-				continue
+		for _, list := range steps {
+			if round < len(list) && !unresponsive.Is(list[round].at.Name, Unresponsive) {
+				batches[list[round].at] = append(batches[list[round].at], list[round].key)
 			}
-			if batches[list[round]] == nil {
-				hosts = append(hosts, list[round])
-			}
-			batches[list[round]] = append(batches[list[round]], key)
 		}
-		answers := FanOut(hosts, 16, func(h peer.Host) map[ztoc.Digest]Ancestry {
+		answers := map[ztoc.Digest]Ancestry{}
+		for _, answer := range FanOut(slices.Collect(maps.Keys(batches)), 16, func(h peer.Host) map[ztoc.Digest]Ancestry {
 			answer, err := n.joinAt(ctx, h, joinRequest{n.Self().Addr, id, batches[h]})
 			if err != nil {
 				n.Log.Info("cannot look up concurrent pulls", "host", h.Name, "cause", err)
 				unresponsive.Mark(h.Name, Unresponsive)
 			}
+			maps.DeleteFunc(answer, func(key ztoc.Digest, _ Ancestry) bool { return !slices.Contains(batches[h], key) })
 			return answer
-		})
-		for i, h := range hosts {
-			for _, key := range batches[h] {
-				if a := answers[i][key]; len(a.Earlier) > 0 {
-					found[key] = a
-					delete(keepers, key)
-				}
+		}) {
+			maps.Copy(answers, answer)
+		}
+		for key, list := range steps {
+			if round < len(list) && len(answers[list[round].key].Earlier) > 0 {
+				found[key] = answers[list[round].key]
+				delete(steps, key)
 			}
 		}
 	}
 	return found
+}
+
+// A joinStep enters a pull at one node.
+type joinStep struct {
+	at  peer.Host
+	key ztoc.Digest
 }
 
 func (n *Node) joinAt(ctx context.Context, h peer.Host, q joinRequest) (map[ztoc.Digest]Ancestry, error) {
