@@ -2,13 +2,17 @@ package cluster
 
 import (
 	"fmt"
+	"log/slog"
 	"math/bits"
+	"net/netip"
 	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/telemetry"
 	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 func pullOf(i int) Pull { return Pull{Node: peer.Host{Name: fmt.Sprint(i)}, ID: fmt.Sprint(i)} }
@@ -56,4 +60,36 @@ func TestPullBatches(t *testing.T) {
 			t.Errorf("after hours: %v", got)
 		}
 	})
+}
+
+// The first node to boot knows few members, and none of them is among the directory nodes that a later one chooses.
+func TestPullsMeetWhileMembershipGrows(t *testing.T) {
+	network, log := peer.NewMemory(), slog.New(slog.DiscardHandler)
+	var nodes []*Node
+	var hosts []peer.Host
+	for i := range 9 {
+		h := peer.Host{Name: fmt.Sprint("n", i), Addr: fmt.Sprintf("10.0.0.%d:1", i)}
+		n := New(Options{
+			Name: h.Name, Log: telemetry.New(h.Name, log, log), Timeout: time.Minute,
+			Client: peer.NewClient(network.Host(h.Name), peer.ClientOptions{}),
+			Server: peer.NewServer(network.Host(h.Name), peer.NotHere{}, peer.ServerOptions{}),
+		})
+		defer n.Close()
+		if err := n.Listen(h.Addr); err != nil {
+			t.Fatal(err)
+		}
+		n.first = peer.Member{Name: "n0", Data: netip.MustParseAddrPort("10.0.0.0:1")}
+		nodes, hosts = append(nodes, n), append(hosts, h)
+	}
+	early, late := nodes[1], nodes[8]
+	early.members, late.members = hosts[:2], hosts
+	for i := range 20 {
+		keys := []ztoc.Digest{ztoc.DigestOf([]byte{byte(i)})}
+		if found := early.JoinPulls(t.Context(), "early", keys); len(found) > 0 {
+			t.Errorf("key %d: the first pull follows %v", i, found)
+		}
+		if got := late.JoinPulls(t.Context(), "late", keys)[keys[0]].Earlier; !slices.Equal(got, []Pull{{hosts[1], "early"}}) {
+			t.Errorf("key %d: the second pull follows %v", i, got)
+		}
+	}
 }
