@@ -152,11 +152,11 @@ func (s *Store) openParts(o Options) error {
 		return err
 	}
 	s.sweepTemp()
-	if o.fs == nil {
-		s.fs.Holes, s.fs.Punch = s.probeHoles()
-	}
 	if s.usage, err = s.mapUsage(); err != nil {
 		return err
+	}
+	if o.fs == nil { // after mapUsage: the probe may take the last free blocks, and a forked child can hold on to them
+		s.fs.Holes, s.fs.Punch = s.probeHoles()
 	}
 	s.count.Store(counter(s.usage))
 	s.quota = o.Quota
