@@ -74,26 +74,26 @@ func (n *Node) JoinPulls(ctx context.Context, id string, keys []ztoc.Digest) map
 	unresponsive := n.Health.Scope()
 	for round := range peer.DirectoryHosts + 1 {
 		batches := map[peer.Host][]ztoc.Digest{}
-		for _, list := range steps {
-			if round < len(list) && !unresponsive.Is(list[round].at.Name, Unresponsive) {
-				batches[list[round].at] = append(batches[list[round].at], list[round].key)
+		for key, list := range steps {
+			if round >= len(list) {
+				delete(steps, key)
+			} else if step := list[round]; !unresponsive.Is(step.at.Name, Unresponsive) {
+				batches[step.at] = append(batches[step.at], step.key)
 			}
 		}
-		answers := map[ztoc.Digest]Ancestry{}
-		for _, answer := range FanOut(slices.Collect(maps.Keys(batches)), 16, func(h peer.Host) map[ztoc.Digest]Ancestry {
+		hosts := slices.Collect(maps.Keys(batches))
+		answers := FanOut(hosts, 16, func(h peer.Host) map[ztoc.Digest]Ancestry {
 			answer, err := n.joinAt(ctx, h, joinRequest{n.Self().Addr, id, batches[h]})
 			if err != nil {
 				n.Log.Info("cannot look up concurrent pulls", "host", h.Name, "cause", err)
 				unresponsive.Mark(h.Name, Unresponsive)
 			}
-			maps.DeleteFunc(answer, func(key ztoc.Digest, _ Ancestry) bool { return !slices.Contains(batches[h], key) })
 			return answer
-		}) {
-			maps.Copy(answers, answer)
-		}
+		})
 		for key, list := range steps {
-			if round < len(list) && len(answers[list[round].key].Earlier) > 0 {
-				found[key] = answers[list[round].key]
+			step := list[round]
+			if i := slices.Index(hosts, step.at); i >= 0 && len(answers[i][step.key].Earlier) > 0 {
+				found[key] = answers[i][step.key]
 				delete(steps, key)
 			}
 		}
