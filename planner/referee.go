@@ -16,7 +16,9 @@ const (
 	lookLate     = 2 * LookEvery // between two looks, from which on this host is busy itself
 	behindAfter  = 2 * time.Second
 	behindFactor = 5
-	behindLeast  = 8 * ztoc.PieceSize // that most others have brought at least, or half of what they were asked for
+	behindLeast  = 8 * ztoc.PieceSize // bytes that most other parents must have sent
+	behindDue    = 2 * behindLeast    // bytes that the parent would have sent, had it kept up with them
+	behindEnd    = 0.75               // fraction sent by most parents from which neither minimum applies
 	lastLeast    = 4 * time.Second    // that it needs more than others
 	lastFactor   = 3
 	lastTogether = 2 // and this times what all need for the rest together
@@ -138,8 +140,7 @@ func (r *Referee) Judge(now time.Time, all int64, feeds []*Feed) []string {
 	together := r.rest(now, all, feeds)
 	for k, p := range feeds {
 		why[k] = p.stuck(now, all, turns, now.Sub(r.late) <= stuckAfter)
-		if why[k] == "" && len(feeds) > 2 && (bytes >= behindLeast || part > 0.5) && now.Sub(p.began) > behindAfter && now.Sub(r.late) > stuckAfter &&
-			p.part() < part/behindFactor {
+		if why[k] == "" && len(feeds) > 2 && now.Sub(p.began) > behindAfter && now.Sub(r.late) > stuckAfter && p.behind(part, bytes) {
 			why[k] = fmt.Sprintf("%.0f %% of the requested data, while most peers sent %.0f %% or more", 100*p.part(), 100*part)
 		}
 		if why[k] == "" && others && r.most <= lastFew && now.Sub(p.began) > lastLeast && now.Sub(r.late) > lastLeast &&
@@ -199,6 +200,13 @@ func (r *Referee) rest(now time.Time, all int64, feeds []*Feed) float64 {
 
 // part is how much of what it was asked for a feed has brought.
 func (p *Feed) part() float64 { return float64(p.Got) / float64(max(p.Wanted, 1)) }
+
+// behind reports whether a feed lags far behind most others, which have sent the given fraction and bytes. A shortfall
+// of a few pieces is no evidence: seeds start unevenly, and each deals its pieces to its trees in turn.
+func (p *Feed) behind(part float64, bytes int64) bool {
+	evident := bytes >= behindLeast && part*float64(p.Wanted) >= behindDue
+	return (evident || part > behindEnd) && p.part() < part/behindFactor
+}
 
 // mostBrought is how much most feeds have brought at least: as a part of what they were asked for, and in bytes.
 func mostBrought(feeds []*Feed) (part float64, bytes int64) {

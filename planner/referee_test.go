@@ -3,6 +3,8 @@ package planner
 import (
 	"testing"
 	"time"
+
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // TestReferee plays feeds of given paces, in MB/s, and looks at who is sent off, and when.
@@ -141,5 +143,47 @@ func TestFullLink(t *testing.T) {
 				t.Fatalf("feed %d after %v: %s", i, at, why)
 			}
 		}
+	}
+}
+
+// TestSmallShare: one of 15 parents was asked for seven pieces. It may start seconds late, but not hold up the end.
+func TestSmallShare(t *testing.T) {
+	const took = 6 * time.Second // for every parent's share
+	for _, c := range []struct {
+		name     string
+		sent     func(at time.Duration) float64 // fraction of the small share
+		excluded bool
+	}{
+		{"starts late", func(at time.Duration) float64 { return max(0, (at - 3*time.Second).Seconds()/took.Seconds()) }, false},
+		{"trickles", func(at time.Duration) float64 { return at.Seconds() / took.Seconds() / 10 }, true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			var r Referee
+			feeds := []*Feed{{Wanted: 7 * ztoc.PieceSize}}
+			for range 14 {
+				feeds = append(feeds, &Feed{Wanted: 10e6})
+			}
+			begin := time.Now()
+			for at := LookEvery; at < took; at += LookEvery {
+				feeds[0].Got = int64(c.sent(at) * float64(feeds[0].Wanted))
+				all := feeds[0].Got
+				for _, p := range feeds[1:] {
+					p.Got = int64(at.Seconds() / took.Seconds() * float64(p.Wanted))
+					all += p.Got
+				}
+				for i, why := range r.Judge(begin.Add(at), all, feeds) {
+					if why == "" {
+						continue
+					}
+					if i != 0 || !c.excluded {
+						t.Errorf("feed %d after %v: %s", i, at, why)
+					}
+					return
+				}
+			}
+			if c.excluded {
+				t.Error("the slow parent was not excluded")
+			}
+		})
 	}
 }
