@@ -3,10 +3,12 @@ package agent_test
 import (
 	"bytes"
 	"context"
+	"crypto/rand"
 	"crypto/sha256"
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -15,6 +17,7 @@ import (
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -78,8 +81,10 @@ func manyHosts(t *testing.T, index bool, n int, bad map[int]bool) {
 	}
 	var gave atomic.Int64
 	var nodes []*node
+	var names []string
 	for i := range n {
 		name := fmt.Sprintf("n%d", i)
+		names = append(names, name)
 		lies, isBad := bad[i]
 		if !isBad {
 			nodes = append(nodes, w.start(name, func(o *agent.Options) { o.Absent = time.Second }))
@@ -95,7 +100,17 @@ func manyHosts(t *testing.T, index bool, n int, bad map[int]bool) {
 		}
 		t.Cleanup(func() { s.Close() })
 	}
-	w.stage(nodes[0], n, func(q *control.StageRequest) { q.Timeout = 5 * time.Minute })
+	w.stage(nodes[0], n, func(q *control.StageRequest) {
+		q.Timeout = 5 * time.Minute
+
+		// Staging needs one of the job's three resolvers, and the bad hosts cannot resolve.
+		for honest := false; !honest; {
+			q.Job = rand.Text()
+			for _, name := range planner.Resolver(agent.OrderID(q.Job, q.Image), names) {
+				honest = honest || slices.ContainsFunc(nodes, func(x *node) bool { return x.name == name })
+			}
+		}
+	})
 	for _, x := range nodes {
 		// Each says itself how it went: with all of them in one process the one that was asked may have lost sight of some.
 		w.until(func() bool {
