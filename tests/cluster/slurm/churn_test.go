@@ -77,13 +77,15 @@ func TestChurn(t *testing.T) {
 					t.Errorf("job %s is held, and its owner is not told why: %s", j.id, out)
 				}
 				c.cancel(j.id)
-			default: // queued again: Slurm lets two minutes pass, so that all epilogs are over
+			default:
+				// Start a requeued job only after its revoked credential has expired (120 s). Otherwise Slurm 22.05
+				// can skip the prolog and drain the node (Slurm bug 15656).
 				over = false
 				_, n, _ := strings.Cut(out, "Restarts=")
 				n, _, _ = strings.Cut(n, " ")
 				if start := j.id + " " + n; !again[start] {
 					again[start] = true
-					_, _ = c.Slurm("scontrol", "update", "JobId="+j.id, "StartTime=now+20")
+					_, _ = c.Slurm("scontrol", "update", "JobId="+j.id, "StartTime=now+125")
 				}
 			}
 			states[state]++
