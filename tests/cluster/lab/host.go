@@ -32,7 +32,9 @@ type Host struct {
 }
 
 // hold is what keeps a host's namespaces: process 1 of them, which collects whoever loses his parent.
-const hold = `mount --make-rprivate / && mount -t proc proc /proc && hostname "$1" && ip link set lo up || exit 1
+// Each host has its own /dev/shm: MPI names its segments after host and job, which labs have in common.
+const hold = `mount --make-rprivate / && mount -t proc proc /proc && mount -t tmpfs -o nosuid,nodev shm /dev/shm || exit 1
+hostname "$1" && ip link set lo up || exit 1
 echo up; exec 2>/dev/null
 while :; do sleep 3600 & wait; done`
 
