@@ -16,7 +16,10 @@ import (
 
 // TestMainJob is what muster is for: an ordinary user runs numpy and MPI programs from images on several nodes.
 func TestMainJob(t *testing.T) {
-	onEachSlurm(t, slurm.Options{Nodes: 2}, func(c *cluster) {
+	// MPI ranks poll, which would starve the other tests' clusters, so only the Slurm versions run in parallel.
+	eachSlurm(t, func(t *testing.T, in slurm.Installation) {
+		t.Parallel()
+		c := newCluster(t, slurm.Options{Nodes: 2, Slurm: in})
 		c.run("numpy", func() {
 			const program = `import numpy, os; print(os.uname().nodename, os.getuid(), numpy.arange(5).sum())`
 			c.same(c.ok("srun", "-N2", "--image="+c.push("debian-python"), "python3", "-c", program), "h1 4711 10", "h2 4711 10")
