@@ -154,7 +154,7 @@ func TestSmallShare(t *testing.T) {
 		sent     func(at time.Duration) float64 // fraction of the small share
 		excluded bool
 	}{
-		{"starts late", func(at time.Duration) float64 { return max(0, (at - 3*time.Second).Seconds()/took.Seconds()) }, false},
+		{"starts late", func(at time.Duration) float64 { return max(0, (at-3*time.Second).Seconds()/took.Seconds()) }, false},
 		{"trickles", func(at time.Duration) float64 { return at.Seconds() / took.Seconds() / 10 }, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
