@@ -116,6 +116,7 @@ cluster:
   # always up. Without any, staging works, but finds no cached copies outside the job's nodes.
   join: []
   # Nodes that can reach registries, as host lists or glob patterns. Empty: all. It must be the same on all nodes.
+  # These are not gossip seeds, which are in join.
   seeds: []
   # Nodes that share an uplink: a host list per group, or file:/path. Empty: Slurm's topology. The file is a
   # topology.conf or topology.yaml. An image crosses each uplink once.
@@ -143,8 +144,9 @@ hooks:
   # Default options of steps that use --container-image, in place of enroot.conf. See docs/pyxis.md.
   pyxis-defaults: [container-writable, container-mount-home]
 
-# Host mounts and devices for job steps and 'muster run --entry', in addition to /dev, /proc, /sys, /tmp, /var/tmp, and
-# the home and working directories. Whatever a node lacks is skipped, so one file suits all nodes.
+# Host mounts and devices for job steps and 'muster run --entry'. Job steps also get the host's /dev, /proc, /sys, /tmp,
+# /var/tmp, and the home and working directories; 'muster run' needs --bind for the last four. Whatever a node lacks is
+# skipped, so one file suits all nodes.
 entry:
   # Named sets of host files (docs/gpus-mpi.md). All but slurm are enabled by default.
   profiles: [accounts, cvmfs, hugepages, infiniband, kfd, munge, nvidia, pmix, shm]
