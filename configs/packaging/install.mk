@@ -12,6 +12,10 @@ PACKAGE_VERSION ?= $(shell (git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/
 	n=$$(git rev-list --count HEAD 2>/dev/null) && echo "+$$n.g$$(git rev-parse --short HEAD)")
 
 dest = $(DESTDIR)$(PREFIX)
+# The files outside docs that the manual links to.
+linked = configs/agent.yaml configs/slurm/oci.conf configs/monitoring/alerts.yaml configs/monitoring/dashboard.json \
+	configs/kubernetes/muster.yaml configs/kubernetes/chart/values.yaml \
+	costmodel/instances.csv costmodel/testdata/README.md costmodel/testdata/LICENSE
 generate = $(abspath $(HOST_BIN)) --config /dev/null
 
 .PHONY: install uninstall packages package
@@ -27,6 +31,7 @@ install: $(if $(and $(wildcard $(BIN)),$(wildcard $(STEP))),$(if $(outdated),bui
 	sed -i 's|/usr/bin/muster|$(PREFIX)/bin/muster|' "$(dest)"/lib/systemd/system/muster*.service
 	install -D -m 644 -t "$(dest)/share/doc/muster" README.md LICENSE
 	install -D -m 644 -t "$(dest)/share/doc/muster/docs" docs/*.md
+	set -e; for f in $(linked); do install -D -m 644 $$f "$(dest)/share/doc/muster/$$f"; done
 	install -D -m 644 -t "$(dest)/share/muster" configs/agent.yaml configs/slurm/oci.conf configs/monitoring/alerts.yaml configs/monitoring/dashboard.json
 	set -e; umask 022; cd "$(dest)/share"; \
 	mkdir -p man/man1 bash-completion/completions zsh/site-functions fish/vendor_completions.d; \
