@@ -40,8 +40,8 @@ agent's snapshotter in containerd's configuration.
 With --snapshotter, pods start before their images are downloaded, and the images that containerd already has stay
 usable. No container can then be started or deleted while the agent is down; running ones continue.
 
---undo first unpacks the lazily pulled images in the previous snapshotter. Containers that use muster's keep running,
-and need the agent until they are deleted: run --undo again then, or use --wait.`,
+--undo first unpacks the lazily pulled images in the previous snapshotter. Containers on muster's snapshotter keep
+running, and need the agent until they are deleted: run --undo again then, or use --wait.`,
 		install.ContainerdConfig, func(r install.Runtime, ctx context.Context, change *install.Change) error {
 			switch {
 			case r.Wait != 0 && !change.Undo:
@@ -59,7 +59,7 @@ and need the agent until they are deleted: run --undo again then, or use --wait.
 	f.BoolVar(&r.MirrorsOnly, "mirrors-only", false, "edit only hosts.toml, which needs no restart")
 	f.BoolVar(&r.Snapshotter, "snapshotter", false, "also mount Kubernetes images lazily; pods then need the agent to start")
 	f.BoolVar(&r.Restart, "restart", false, "restart containerd if it needs the change; containers keep running")
-	f.BoolVar(&check, "check", false, "change nothing; fail unless the running containerd uses the mirror (and, with --snapshotter, that)")
+	f.BoolVar(&check, "check", false, "change nothing; fail unless the running containerd uses the mirror and, with --snapshotter, the snapshotter")
 	f.DurationVar(&r.Wait, "wait", 0, "with --undo: how long to wait for the containers that use the snapshotter to be deleted")
 	f.StringVar(&r.Address, "address", "", "containerd's socket (default: from its configuration)")
 	f.StringVar(&r.Unit, "unit", "containerd", "containerd's systemd unit")

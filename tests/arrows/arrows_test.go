@@ -125,7 +125,8 @@ var owners = []struct {
 	{"github.com/spf13/viper", []string{"cmd/muster"}, false, "the configuration file is known to cmd only"},
 }
 
-// A mount lives long and there are many on a host: what its process links is memory on every one.
+// What these packages must not import, even indirectly. Only cmd/step is a program of its own: a mount's process is the
+// whole muster binary, so for the others this limits dependencies, not memory.
 var notLinked = map[string][]string{
 	"lazyfs/mountd": {"github.com/google/go-containerregistry", "github.com/hashicorp/memberlist", "github.com/prometheus", "github.com/containerd/containerd/v2"},
 	"lazyfs":        {"net/http"},
@@ -216,7 +217,7 @@ func TestNotLinked(t *testing.T) {
 		for _, d := range p.Deps {
 			for _, bad := range notLinked[p.ImportPath] {
 				if d == bad || (strings.Contains(bad, ".") && strings.HasPrefix(d, bad)) {
-					t.Errorf("%s links %s, which it must not: a mount's process stays small, a step's begins soon, and ztoc touches no network", p.ImportPath, d)
+					t.Errorf("%s links %s, which it must not: a mount needs no registry or cluster code, a step begins soon, and ztoc touches no network", p.ImportPath, d)
 				}
 			}
 		}

@@ -257,10 +257,10 @@ func (p *Result) counts() {
 		}
 	}
 	if n > dockerLayers {
-		p.add(levelWarn, "%d layers: docker takes at most %d. muster has no such limit", n, dockerLayers)
+		p.add(levelWarn, "%d layers: docker takes at most %d. muster takes %d", n, dockerLayers, origin.MaxLayers)
 	}
 	if p.OverlayLimit > 0 && n > p.OverlayLimit {
-		p.add(levelWarn, "%d layers: overlayfs of this kernel stacks %d. muster mounts one file system and has no such limit", n, p.OverlayLimit)
+		p.add(levelWarn, "%d layers: overlayfs of this kernel stacks %d. muster mounts one file system, so that limit does not apply", n, p.OverlayLimit)
 	}
 	if p.OverlayLimit == 0 {
 		p.add(levelNote, "the layer limit of this kernel's overlayfs could not be probed")

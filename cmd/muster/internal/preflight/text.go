@@ -5,6 +5,7 @@ import (
 	"io"
 	"text/tabwriter"
 
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/units"
 )
 
@@ -19,14 +20,18 @@ func (p *Result) Print(w io.Writer) {
 		}
 		fmt.Fprintf(tw, "digest\t%s, %s\n", p.Digest, p.Platform)
 		fmt.Fprintf(tw, "size\t%s in %d layers, the largest %s; about %s unpacked\n", units.Bytes(p.Size), n, units.Bytes(p.Largest), units.Bytes(p.Unpacked))
-		fmt.Fprintf(tw, "layer limits\tdocker %d, overlayfs of this kernel %s, muster none\n", dockerLayers, zeroUnknown(p.OverlayLimit))
+		fmt.Fprintf(tw, "layer limits\tdocker %d, overlayfs of this kernel %s, muster %d\n", dockerLayers, zeroUnknown(p.OverlayLimit), origin.MaxLayers)
 		if p.Index != "" {
 			fmt.Fprintf(tw, "index\t%s, %s to fetch\n", units.Digest(p.Index), units.Bytes(p.IndexSize))
 		} else {
 			fmt.Fprintf(tw, "index\tnone: %s\n", p.IndexReason)
 		}
-		fmt.Fprintf(tw, "first start\tstreams %s, about %s at %g Mbit/s; plain pull and unpack about %s\n",
-			units.Bytes(p.FirstPull), units.Seconds(p.FirstPullTime), p.Link, units.Seconds(p.PlainTime))
+		first := "lazy"
+		if p.FirstPull > 0 {
+			first = fmt.Sprintf("downloads %s before mounting", units.Bytes(p.FirstPull))
+		}
+		fmt.Fprintf(tw, "first start\t%s, about %s at %g Mbit/s; plain pull and unpack about %s\n",
+			first, units.Seconds(p.FirstPullTime), p.Link, units.Seconds(p.PlainTime))
 		fmt.Fprintf(tw, "cache\t%s: needs up to %s, %s free\n", p.StoreDir, units.Bytes(p.Needed), units.Bytes(p.Free))
 	}
 	_ = tw.Flush()
