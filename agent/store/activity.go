@@ -37,16 +37,16 @@ type sharedActivity struct {
 	readErrors, lastReadError         atomic.Int64
 	readWaitMicros                    atomic.Int64
 	readWaits                         [len(readWaitBounds) + 1]atomic.Int64
+	lastDamage                        atomic.Int64 // Unix nanoseconds; see LastDamage
+}
+
+func activityAt(page []byte) *sharedActivity {
+	return (*sharedActivity)(unsafe.Pointer(&page[activityOffset]))
 }
 
 // withActivity calls f unless the page has been unmapped.
 func (s *Store) withActivity(f func(*sharedActivity)) {
-	s.usageMu.RLock()
-	defer s.usageMu.RUnlock()
-	if s.usage != nil {
-		// A fault, as on a full copy-on-write file system, must not kill a mount for the sake of a counter.
-		_ = guard(func() { f((*sharedActivity)(unsafe.Pointer(&s.usage[activityOffset]))) })
-	}
+	s.usage.access(func(page []byte) { f(activityAt(page)) })
 }
 
 // CountReadWait records a read from a mount that had to wait.

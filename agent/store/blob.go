@@ -28,6 +28,7 @@ const (
 	mapHeader  = 4 << 10
 	blobMagic  = "MUSTERB\x01"
 	handOffset = 48 // of the eviction hand in the header
+	markOffset = 56 // of the modification time that markUnmodified has set
 	touchEvery = int64(time.Second)
 )
 
@@ -80,11 +81,8 @@ func mapLen(size int64) int64    { return mapHeader + (wordsFor(size)*8+4095)/40
 // Blob opens the stored part of a blob, and makes an empty one if there is none. ErrNoSpace when even that does
 // not fit.
 func (s *Store) Blob(ref ztoc.BlobRef) (*Blob, error) {
-	if _, err := ztoc.ParseDigest(string(ref.Digest)); err != nil {
+	if err := checkRef(ref); err != nil {
 		return nil, err
-	}
-	if ref.Size < 0 || ref.Size > MaxBlob {
-		return nil, fmt.Errorf("blob %s: size %d is out of bounds", ref.Digest, ref.Size)
 	}
 	name := blobName(ref)
 	s.mu.Lock()
@@ -102,6 +100,14 @@ func (s *Store) Blob(ref ztoc.BlobRef) (*Blob, error) {
 	}
 	f.refs++
 	return &Blob{file: f}, nil
+}
+
+func checkRef(ref ztoc.BlobRef) error {
+	if ref.Size < 0 || ref.Size > MaxBlob {
+		return fmt.Errorf("blob %s: size %d is out of bounds", ref.Digest, ref.Size)
+	}
+	_, err := ztoc.ParseDigest(string(ref.Digest))
+	return err
 }
 
 // openFile opens the file of a blob. With create it makes one if need be; without, it is fs.ErrNotExist.
@@ -123,7 +129,7 @@ func (s *Store) openFile(name string, ref ztoc.BlobRef, create bool) (*file, err
 			return out, nil
 		}
 		f.Close()
-		// An evictor unlinked it between our open and our lock, or it is damaged and was removed.
+		// An evictor unlinked it between our open and our lock.
 		if !errors.Is(err, errStale) || try >= 20 {
 			return nil, err
 		}
@@ -132,7 +138,7 @@ func (s *Store) openFile(name string, ref ztoc.BlobRef, create bool) (*file, err
 
 var errStale = errors.New("file was replaced")
 
-// mapFile locks and maps an opened blob file and checks its header.
+// mapFile locks and maps an opened blob file, and restores it if it is damaged.
 func (s *Store) mapFile(f *os.File, name string, ref ztoc.BlobRef) (*file, error) {
 	if err := waitFlock(f, unix.LOCK_SH); err != nil {
 		return nil, err
@@ -145,17 +151,6 @@ func (s *Store) mapFile(f *os.File, name string, ref ztoc.BlobRef) (*file, error
 		return nil, errStale
 	}
 	off, n := mapOffset(ref.Size), mapLen(ref.Size)
-	hdr := make([]byte, mapHeader)
-	if _, err := f.ReadAt(hdr, off); st.Size != off+n || err != nil || !headerOK(hdr, ref) {
-		// Not a file we made, or power was lost while it was made. Nobody can be using it.
-		if err := tryFlock(f, unix.LOCK_EX); err != nil {
-			return nil, fmt.Errorf("%s is damaged: %w", f.Name(), err)
-		}
-		if err := os.Remove(f.Name()); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return nil, err
-		}
-		return nil, errStale
-	}
 	m, err := unix.Mmap(int(f.Fd()), off, int(n), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {
 		return nil, fmt.Errorf("%s: mmap: %w", f.Name(), err)
@@ -164,7 +159,12 @@ func (s *Store) mapFile(f *os.File, name string, ref ztoc.BlobRef) (*file, error
 	if ref.Size > 0 {
 		words = unsafe.Slice((*uint64)(unsafe.Pointer(&m[mapHeader])), wordsFor(ref.Size))
 	}
-	return &file{s: s, ref: ref, name: name, f: f, m: m, table: presence{words: words, size: ref.Size}}, nil
+	out := &file{s: s, ref: ref, name: name, f: f, m: m, table: presence{words: words, size: ref.Size}}
+	if err := out.restore(); err != nil {
+		_ = unix.Munmap(m)
+		return nil, err
+	}
+	return out, nil
 }
 
 func header(ref ztoc.BlobRef) []byte {
@@ -193,7 +193,7 @@ func (s *Store) createFile(path string, ref ztoc.BlobRef) error {
 	if charge > s.quota { // not worth emptying the store and a warning: the size is anybody's claim
 		return fmt.Errorf("%w: blob of %d bytes, quota of %d", ErrNoSpace, ref.Size, s.quota)
 	}
-	if err := s.reserve(charge); err != nil {
+	if err := s.charge(charge); err != nil {
 		return err
 	}
 	t, err := s.newTemp()
@@ -292,7 +292,7 @@ func (b *Blob) Missing(r ztoc.Range) []ztoc.Range {
 	}
 	defer b.exit()
 	var out []ztoc.Range
-	if guard(func() { out = b.file.table.missing(r) }) != nil {
+	if b.file.access(func() { out = b.file.table.missing(r) }) != nil {
 		return all
 	}
 	return out
@@ -326,19 +326,18 @@ func (b *Blob) ReadAt(p []byte, off int64) error {
 	defer b.exit()
 	var buf [40]uint64 // words of a read of 4 MiB, and a few
 	var rerr error
-	err := guard(func() {
+	err := b.file.access(func() {
 		lo, hi := b.file.table.outer(r)
 		snap := b.file.table.snapshot(buf[:0], lo, hi)
 		if !allPresent(snap, lo, hi) {
 			rerr = ErrAbsent
 			return
 		}
-		if _, err := b.file.f.ReadAt(p, off); err != nil {
-			rerr = fmt.Errorf("%s: %w", b.file.f.Name(), err)
-			return
-		}
+		_, err := b.file.f.ReadAt(p, off)
 		if !b.file.table.unchanged(snap, lo, hi) {
 			rerr = ErrAbsent
+		} else if err != nil {
+			rerr = fmt.Errorf("%s: %w", b.file.f.Name(), err)
 		}
 	})
 	if err != nil {
@@ -387,7 +386,7 @@ func (b *Blob) writeBlocks(p []byte, r ztoc.Range) error {
 	}
 	s.slots <- struct{}{} // held for one pwrite, and for an eviction if the quota asks for one
 	defer func() { <-s.slots }()
-	if err := s.reserve(charge); err != nil {
+	if err := s.charge(charge); err != nil {
 		return err
 	}
 	if !b.enter() {
@@ -399,7 +398,7 @@ func (b *Blob) writeBlocks(p []byte, r ztoc.Range) error {
 	var fresh int64
 	var werr error
 	held := false
-	err := guard(func() {
+	err := f.access(func() {
 		lo, hi := f.table.inner(r)
 		snap := f.table.snapshot(buf[:0], lo, hi)
 		if held = seized(snap); held {
@@ -415,7 +414,7 @@ func (b *Blob) writeBlocks(p []byte, r ztoc.Range) error {
 	case err != nil:
 		return err
 	case held:
-		f.repair()
+		f.releaseSeized()
 	case werr != nil:
 		return s.spaceError(werr)
 	}
@@ -432,8 +431,8 @@ func (f *file) pwrite(p []byte, off int64) error {
 	return err
 }
 
-// repair releases words that an evictor left seized when it was killed. If the lock is taken, one is at work.
-func (f *file) repair() {
+// releaseSeized releases words that an evictor left seized when it was killed. If the lock is taken, one is at work.
+func (f *file) releaseSeized() {
 	if !f.s.lock.try() {
 		return
 	}
@@ -450,7 +449,7 @@ func (b *Blob) Drop(r ztoc.Range) {
 	}
 	defer b.exit()
 	lo, hi := b.file.table.outer(r)
-	guard(func() { b.file.table.drop(lo, hi) }) //nolint:errcheck // what cannot be read counts as absent
+	b.file.access(func() { b.file.table.drop(lo, hi) }) //nolint:errcheck // what cannot be read counts as absent
 }
 
 // Verify hashes a complete blob: nil when it matches its digest, ErrCorrupt when it does not, ErrAbsent when
@@ -482,7 +481,45 @@ func (f *file) touch() {
 	if now-last < touchEvery || !f.used.CompareAndSwap(last, now) {
 		return
 	}
-	setTimes(f.f, now)
+	if f.unmodified() {
+		f.markUnmodified()
+	} else {
+		setTimes(f.f, now)
+	}
+}
+
+// MarkUnmodified makes Unmodified true, for all processes.
+func (b *Blob) MarkUnmodified() {
+	if b.enter() {
+		defer b.exit()
+		b.file.markUnmodified()
+	}
+}
+
+// Unmodified reports whether nothing, not even another program, has written to the blob's file since MarkUnmodified.
+// It can be false without a write, but does not detect corruption by the disk.
+func (b *Blob) Unmodified() bool {
+	if !b.enter() {
+		return false
+	}
+	defer b.exit()
+	return b.file.unmodified()
+}
+
+// markUnmodified sets the modification time and records it in the header. Any write makes the two differ.
+func (f *file) markUnmodified() {
+	now := time.Now().Truncate(time.Microsecond).UnixNano()
+	if guard(func() { atomic.StoreUint64(f.field(markOffset), uint64(now)) }) == nil { // first, because it is a write
+		setTimes(f.f, now)
+	}
+}
+
+func (f *file) unmodified() (is bool) {
+	var st unix.Stat_t
+	if unix.Fstat(int(f.f.Fd()), &st) == nil {
+		_ = guard(func() { is = atomic.LoadUint64(f.field(markOffset)) == uint64(st.Mtim.Nano()) })
+	}
+	return is
 }
 
 // setTimes sets the modification time, by which eviction orders, to now.
@@ -526,5 +563,8 @@ func (f *file) unmap() error {
 	return errors.Join(unix.Munmap(m), f.f.Close())
 }
 
-// hand is where the next eviction from within this blob starts, in bytes. It lies in the shared header.
-func (f *file) hand() *uint64 { return (*uint64)(unsafe.Pointer(&f.m[handOffset])) }
+// hand is where the next eviction from within this blob starts, in bytes.
+func (f *file) hand() *uint64 { return f.field(handOffset) }
+
+// field is a word of the shared header.
+func (f *file) field(offset int) *uint64 { return (*uint64)(unsafe.Pointer(&f.m[offset])) }

@@ -24,6 +24,12 @@ func TestVersion(t *testing.T) {
 		t.Errorf("a newer store: %v", err)
 	}
 	write("something else")
+	openStore(t, dir, Options{}).Close()
+	if b, _ := os.ReadFile(dir + "/format"); string(b) != "muster store 1\n" {
+		t.Errorf("a damaged version file became %q", b)
+	}
+	dir = t.TempDir()
+	write("something else")
 	if _, err := Open(dir, Options{}); err == nil || errors.Is(err, ErrVersion) {
 		t.Errorf("a foreign version file: %v", err)
 	}

@@ -12,12 +12,12 @@
 //  3. Presence is a hint and the digest is the truth: nothing is ever synced to disk, and whoever
 //     reads hashes. Power loss, torn writes, bit rot and wrong bytes from the network are one
 //     case: the reader calls Drop and fetches again. Small files, which nobody hashes, carry a checksum
-//     that is looked at once in each boot.
+//     that Get verifies. Damaged or deleted control files are restored (repair.go).
 //  4. All processes add what they are about to write to one shared counter. Whoever takes it over the
 //     quota holds the store's lock, counts the blocks that are really allocated, and evicts: first
 //     whole blobs and files that nobody has open, least recently used first, by unlinking; then
 //     ranges of open blobs: their words are emptied (odd count: nobody may mark), the hole is
-//     punched, the words are released (even count). What is pinned stays.
+//     punched, the words are released (even count). What is pinned or reserved (reserve.go) stays.
 //  5. An open handle holds a shared flock on the blob's file, so the kernel itself forgets who uses a blob
 //     when a process is killed. The same goes for temporary files: one that can be locked
 //     belongs to nobody and is swept.
@@ -37,7 +37,7 @@
 //	lock                flock of whoever evicts or collects
 //	usage               one page; at byte 64 the counter of allocated bytes, at 256 those of Activity, in the host's byte order
 //	blobs/HEX-SIZE      a blob: its bytes; at the next multiple of 64 KiB a header of 4 KiB (magic "MUSTERB\x01", size,
-//	                    at byte 48 where the next punch starts, at byte 64 the digest) and the words, in the host's byte order
+//	                    at byte 48 where the next punch starts, at 56 the mark of Unmodified, at 64 the digest) and the words, in the host's byte order
 //	files/KIND/KEY      small files, each with a seal (seal.go)
 //	images/KEY pins/KEY JSON records
 //	tmp/                files being written

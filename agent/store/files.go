@@ -28,9 +28,11 @@ const (
 	KindWarm     Kind = "warm"     // what is inflated ahead
 	KindRef      Kind = "ref"      // what a reference resolved to
 	KindBacking  Kind = "backing"  // plain copy of a large file of an image, the first to be evicted
+
+	kindStamp Kind = "stamp" // the verified version of the copy with the same key
 )
 
-var kinds = []Kind{KindZtoc, KindTable, KindManifest, KindProfile, KindWarm, KindRef, KindBacking}
+var kinds = []Kind{KindZtoc, KindTable, KindManifest, KindProfile, KindWarm, KindRef, KindBacking, kindStamp}
 
 // ErrKey says that a kind or key cannot name a file of the store.
 var ErrKey = errors.New("not a valid key")
@@ -114,7 +116,8 @@ func (s *Store) putFile(path string, write func(io.Writer) error) error {
 		s.used().Add(-w.charged)
 		return w.err
 	}
-	setSeal(t.f, seal(s.boot, w.written, w.sum.Sum32()))
+	setSeal(t.f, seal(s.me.Boot, w.written, w.sum.Sum32()))
+	setTimes(t.f, time.Now().UnixNano()) // finer than the kernel's clock, so that an immediate write changes it
 	var st, old unix.Stat_t
 	unix.Fstat(int(t.f.Fd()), &st) //nolint:errcheck // an open file
 	if unix.Lstat(path, &old) != nil {
@@ -143,7 +146,7 @@ func (w *chargedWriter) Write(p []byte) (n int, err error) {
 		part := p[n:min(len(p), n+writeChunk)]
 		if need := w.written + int64(len(part)) - w.charged; need > 0 {
 			need = (need + BlockSize - 1) / BlockSize * BlockSize
-			if w.err = w.s.reserve(need); w.err != nil {
+			if w.err = w.s.charge(need); w.err != nil {
 				break
 			}
 			w.charged += need
@@ -165,29 +168,28 @@ func (w *chargedWriter) Write(p []byte) (n int, err error) {
 	return n, w.err
 }
 
-// Get opens a small file for reading; fs.ErrNotExist if there is none, or one that a crash has damaged. It is evicted last while the file is open. A
-// mapping of it stays good for ever, whatever is evicted.
+// Get opens a small file for reading, and verifies it; fs.ErrNotExist if there is none, or it was damaged. It is not
+// evicted while it is open or mapped.
 func (s *Store) Get(kind Kind, key string) (*os.File, error) {
+	f, err := s.openSmall(kind, key)
+	if err != nil {
+		return nil, err
+	}
+	_ = waitFlock(f, unix.LOCK_SH) // without it, the file may be evicted and stays readable
+	touchFile(f)
+	if err := s.verify(f, kind); err != nil {
+		f.Close()
+		return nil, err
+	}
+	return f, nil
+}
+
+func (s *Store) openSmall(kind Kind, key string) (*os.File, error) {
 	path, err := s.filePath(kind, key)
 	if err != nil {
 		return nil, err
 	}
-	f, err := os.OpenFile(path, os.O_RDONLY|unix.O_NOFOLLOW, 0)
-	if err != nil {
-		return nil, err
-	}
-	tryFlock(f, unix.LOCK_SH) //nolint:errcheck // an evictor has it: then we have the last of it
-	if err := s.checkSeal(f); err != nil {
-		f.Close()
-		if errors.Is(err, errTorn) {
-			s.log.Warn("muster: removing a damaged file from the cache", "path", path, "cause", err)
-			s.unlinkIdle(item{path: path})
-			err = &fs.PathError{Op: "open", Path: path, Err: fs.ErrNotExist}
-		}
-		return nil, err
-	}
-	touchFile(f)
-	return f, nil
+	return os.OpenFile(path, os.O_RDONLY|unix.O_NOFOLLOW, 0)
 }
 
 // touchFile notes the time of use, at most once a second.
@@ -222,6 +224,14 @@ func (s *Store) Link(kind Kind, from, to string) error {
 	path, err := s.filePath(kind, to)
 	if err != nil || old == path {
 		return err
+	}
+	f, err := s.Get(kind, from)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	if there, err := s.Get(kind, to); err == nil {
+		return there.Close()
 	}
 	if err := os.Link(old, path); err != nil {
 		if errors.Is(err, fs.ErrExist) {

@@ -49,15 +49,8 @@ func thisHost() (hostID, error) {
 //     the flock confirms, and the claim becomes ours.
 //   - Another host's claim on a file system that may reach further (AllowNetwork): flocks prove
 //     nothing there, so it is refused.
-func (s *Store) claim(me *hostID) error {
-	if me == nil {
-		id, err := thisHost()
-		if err != nil {
-			return fmt.Errorf("cannot identify this node: %w", err)
-		}
-		me = &id
-	}
-	s.boot = me.Boot
+func (s *Store) claim() error {
+	me := s.me
 	// One process at a time looks and writes.
 	if err := s.lock.lock(); err != nil {
 		return err
@@ -75,14 +68,14 @@ func (s *Store) claim(me *hostID) error {
 		json.Unmarshal(b, &was) //nolint:errcheck // see above
 	}
 	switch {
-	case was == *me:
+	case was == me:
 	case was.Boot == "" || was.Boot == me.Boot || was.Machine == me.Machine && was.Node == me.Node:
-		err = writeClaim(f, *me)
+		err = writeClaim(f, me)
 	case s.fs.Network || tryFlock(f, unix.LOCK_EX) != nil:
 		err = fmt.Errorf("%w: %s (machine %s) has claimed it and this is %s (machine %s): use a separate directory on each node; if %s no longer exists, remove %s",
 			ErrHost, was.Node, was.Machine, me.Node, me.Machine, was.Node, name)
 	default:
-		err = writeClaim(f, *me)
+		err = writeClaim(f, me)
 	}
 	if err == nil {
 		err = tryFlock(f, unix.LOCK_SH)
@@ -90,6 +83,9 @@ func (s *Store) claim(me *hostID) error {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		f.Close()
 		return err
+	}
+	if s.host != nil {
+		s.host.Close()
 	}
 	s.host = f
 	return nil

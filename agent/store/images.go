@@ -156,7 +156,7 @@ var errDamaged = errors.New("damaged")
 // stand in the way of the others. One that cannot be read now is an error, because what it refers to would look unused.
 func readRecords[T any](s *Store, dir string, key func(T) string) ([]T, error) {
 	names, err := os.ReadDir(s.path(dir))
-	if err != nil {
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, err
 	}
 	var out []T
@@ -203,7 +203,7 @@ func (t set) has(it item) bool {
 // uses reports whether t has the item, or what it is a copy of (BackingKey).
 func (t set) uses(it item) bool {
 	of, _, ok := strings.Cut(it.key, "-")
-	return t.has(it) || ok && it.kind == KindBacking && t.blobs[ztoc.Digest("sha256:"+of)]
+	return t.has(it) || ok && (it.kind == KindBacking || it.kind == kindStamp) && t.blobs[ztoc.Digest("sha256:"+of)]
 }
 
 // pinned is everything that pins keep.
@@ -344,7 +344,7 @@ func (s *Store) GC(o GCOptions) (GCReport, error) {
 			s.unlinkIdle(it)
 		}
 	}
-	s.evict(o.Target, false)
+	s.evict(o.Target, o.Target)
 	end := s.recount()
 	r.Files = max(0, len(start.items)-len(end.items))
 	r.Used = end.total

@@ -334,7 +334,7 @@ func TestHandles(t *testing.T) {
 		t.Errorf("blob of a closed store: %v", err)
 	}
 	b.Close()
-	if s.usage != nil || len(s.open) != 0 {
+	if s.usage.m != nil || len(s.open) != 0 {
 		t.Error("something is left mapped")
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -48,23 +49,32 @@ func waitFlock(f *os.File, how int) error {
 // A dirLock is the store's lock: held by one goroutine of one process at a time.
 type dirLock struct {
 	mu sync.Mutex
-	f  *os.File
+	f  atomic.Pointer[os.File] // changed with mu held
 }
 
-func openLock(name string) (*dirLock, error) {
+// open opens the lock's file, in place of an earlier one.
+func (l *dirLock) open(name string) error {
 	f, err := os.OpenFile(name, os.O_RDWR|os.O_CREATE|unix.O_NOFOLLOW, 0o600)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	return &dirLock{f: f}, nil
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if old := l.f.Swap(f); old != nil {
+		old.Close()
+	}
+	return nil
 }
+
+// current reports whether the lock's file still has its name.
+func (l *dirLock) current() bool { return hasItsName(l.f.Load()) }
 
 // try takes the lock if nobody has it.
 func (l *dirLock) try() bool {
 	if !l.mu.TryLock() {
 		return false
 	}
-	if tryFlock(l.f, unix.LOCK_EX) != nil {
+	if tryFlock(l.f.Load(), unix.LOCK_EX) != nil {
 		l.mu.Unlock()
 		return false
 	}
@@ -74,20 +84,22 @@ func (l *dirLock) try() bool {
 // lock takes the lock, waiting at most lockWait for another process.
 func (l *dirLock) lock() error {
 	l.mu.Lock()
-	if err := waitFlock(l.f, unix.LOCK_EX); err != nil {
+	if err := waitFlock(l.f.Load(), unix.LOCK_EX); err != nil {
 		l.mu.Unlock()
-		return fmt.Errorf("%s: %w", l.f.Name(), err)
+		return fmt.Errorf("%s: %w", l.f.Load().Name(), err)
 	}
 	return nil
 }
 
 func (l *dirLock) unlock() {
-	unix.Flock(int(l.f.Fd()), unix.LOCK_UN) //nolint:errcheck // cannot fail on a lock we hold
+	unix.Flock(int(l.f.Load().Fd()), unix.LOCK_UN) //nolint:errcheck // cannot fail on a lock we hold
 	l.mu.Unlock()
 }
 
 func (l *dirLock) close() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.f.Close()
+	if f := l.f.Load(); f != nil {
+		f.Close()
+	}
 }

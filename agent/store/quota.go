@@ -5,11 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"math"
 	"os"
 	"slices"
 	"sync/atomic"
 	"time"
-	"unsafe"
 
 	"golang.org/x/sys/unix"
 
@@ -17,63 +17,12 @@ import (
 )
 
 const (
-	usageMagic   = "MUSTERU\x01"
 	fullDiskRoom = 32 << 20 // freed at once when the disk, not the quota, is full
 	punchStep    = 1 << 20
 )
 
-// mapUsage maps the counter of allocated bytes that the processes share, and makes it if need be.
-func (s *Store) mapUsage() ([]byte, error) {
-	path := s.path("usage")
-	for range 20 {
-		f, err := os.OpenFile(path, os.O_RDWR|unix.O_NOFOLLOW, 0)
-		if errors.Is(err, fs.ErrNotExist) {
-			if err := s.createUsage(path); err != nil && !errors.Is(err, fs.ErrExist) {
-				return nil, err
-			}
-			continue
-		}
-		if err != nil {
-			return nil, err
-		}
-		hdr := make([]byte, 4096)
-		_, err = f.ReadAt(hdr, 0)
-		if err != nil || string(hdr[:8]) != usageMagic {
-			f.Close()
-			if err := os.Remove(path); err != nil {
-				return nil, err
-			}
-			continue
-		}
-		m, err := unix.Mmap(int(f.Fd()), 0, 4096, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
-		f.Close()
-		if err != nil {
-			return nil, fmt.Errorf("%s: mmap: %w", path, err)
-		}
-		return m, nil
-	}
-	return nil, fmt.Errorf("%s cannot be opened", path)
-}
-
-// counter is the counter in the mapping of mapUsage.
-func counter(m []byte) *atomic.Int64 { return (*atomic.Int64)(unsafe.Pointer(&m[64])) }
-
-func (s *Store) createUsage(path string) error {
-	t, err := s.newTemp()
-	if err != nil {
-		return err
-	}
-	defer t.discard()
-	b := make([]byte, 4096)
-	copy(b, usageMagic)
-	if _, err := t.f.WriteAt(b, 0); err != nil {
-		return err
-	}
-	return t.link(path)
-}
-
-// reserve charges n bytes that are about to be allocated, and evicts if they take the store over its quota.
-func (s *Store) reserve(n int64) error {
+// charge counts n bytes that are about to be allocated, and evicts if they take the store over its quota.
+func (s *Store) charge(n int64) error {
 	if n == 0 {
 		return nil
 	}
@@ -89,13 +38,13 @@ func (s *Store) reserve(n int64) error {
 	}
 	defer s.lock.unlock()
 	if s.used().Load()+n > s.quota { // else another evicted while we waited
-		s.evict(s.lowWater()-n, false)
+		s.evict(s.lowWater()-n, s.quota-n)
 	}
 	if s.used().Add(n) <= s.quota {
 		return nil
 	}
 	s.used().Add(-n)
-	return s.degrade(fmt.Sprintf("the quota of %d bytes is used up by pinned images and files in use", s.quota))
+	return s.degrade(fmt.Sprintf("the quota of %d bytes is used up by running jobs, pinned images and files in use", s.quota))
 }
 
 // lowWater is what eviction brings usage down to: some way below the quota, so that it runs seldom.
@@ -111,7 +60,7 @@ func (s *Store) evictSome(n int64) bool {
 	}
 	defer s.lock.unlock()
 	before := s.recount().total
-	s.evict(max(0, before-n), true)
+	s.evict(max(0, before-n), math.MaxInt64)
 	return s.used().Load() < before
 }
 
@@ -191,6 +140,7 @@ func (s *Store) survey() census {
 	for _, n := range []string{"", "format", "host", "lock", "usage"} {
 		add(n, "")
 	}
+	applyStamps(c.items)
 	return c
 }
 
@@ -205,9 +155,9 @@ func firstKind(k Kind) int {
 	return 0
 }
 
-// evict brings usage down to target if it can, with idleOnly as far as nobody has the files open. The
-// caller holds the store's lock.
-func (s *Store) evict(target int64, idleOnly bool) {
+// evict brings usage down to target, as far as removing what nobody has open goes. If it is still above limit, ranges
+// of open blobs follow, and then the last kinds. Pinned and reserved blobs stay. The caller holds the store's lock.
+func (s *Store) evict(target, limit int64) {
 	c := s.recount()
 	if s.used().Load() <= target {
 		return
@@ -238,19 +188,22 @@ func (s *Store) evict(target int64, idleOnly bool) {
 			busy = append(busy, it)
 		}
 	}
+	if s.used().Load() <= limit {
+		return
+	}
 	// Ranges of blobs that are in use.
 	for _, it := range busy {
-		if enough() || idleOnly {
+		if enough() {
 			break
 		}
-		if it.kind == "" {
+		if it.kind == "" && !it.test(isReserved) {
 			before := s.used().Load()
 			s.punch(it, target)
 			s.countEviction(before - s.used().Load())
 		}
 	}
 	for _, it := range last {
-		if enough() {
+		if s.used().Load() <= limit {
 			return
 		}
 		if s.unlinkIdle(it) {
@@ -270,11 +223,13 @@ func (s *Store) unlinkIdle(it item) bool {
 	if tryFlock(f, unix.LOCK_EX) != nil {
 		return false
 	}
-	var st, there unix.Stat_t
-	if unix.Fstat(int(f.Fd()), &st) != nil || unix.Lstat(it.path, &there) != nil || st.Ino != there.Ino {
-		return false
-	}
-	if os.Remove(it.path) != nil {
+	return s.unlinkOpen(f)
+}
+
+// unlinkOpen removes an open file unless it has been replaced, and says whether it did.
+func (s *Store) unlinkOpen(f *os.File) bool {
+	var st unix.Stat_t
+	if unix.Fstat(int(f.Fd()), &st) != nil || !hasItsName(f) || os.Remove(f.Name()) != nil {
 		return false
 	}
 	s.used().Add(-st.Blocks * 512)
@@ -293,7 +248,7 @@ func (s *Store) punch(it item, target int64) {
 	}
 	defer f.unmap() //nolint:errcheck // nothing was written through it
 	guard(func() {  //nolint:errcheck // a blob that cannot be read is left alone
-		hand := min(int64(atomic.LoadUint64(f.hand()))/punchStep*punchStep, it.ref.Size)
+		hand := int64(min(atomic.LoadUint64(f.hand())/punchStep*punchStep, uint64(it.ref.Size)))
 		end := f.punchFrom(hand, it.ref.Size, target)
 		if end >= it.ref.Size && s.used().Load() > target {
 			end = f.punchFrom(0, hand, target)

@@ -405,10 +405,13 @@ func TestTruncatedUnderneath(t *testing.T) {
 	if b.Complete() {
 		t.Error("complete without presence")
 	}
-	b.Drop(ztoc.Range{End: 1 << 20})
-	b.WriteAt(data, 0)
+	if err := b.WriteAt(data, 0); err != nil || b.Verify(t.Context()) != nil {
+		t.Errorf("through the handle that was open: %v", err)
+	}
 	b.Close()
-	// The next one to open it makes it new.
+	if err := os.Truncate(path, 1000); err != nil {
+		t.Fatal(err)
+	}
 	b = openBlob(t, s, refOf(data))
 	if b.Present() != 0 {
 		t.Error("a damaged file was taken over")

@@ -7,15 +7,16 @@ import (
 	"hash"
 	"hash/crc32"
 	"io"
+	"io/fs"
 	"os"
+	"sync"
+	"time"
 
 	"golang.org/x/sys/unix"
 )
 
-// A small file is not hashed by whoever reads it, and not synced to disk by whoever writes it. What power
-// loss may have done to it is told by its seal: an extended attribute with the file's size, the checksum of
-// its content, and the boot in which it was last known to be good. The attribute is metadata, which file
-// systems keep in order; the content may be missing from any point on, or be zeros.
+// A small file is not synced to disk, and its readers trust it. Its seal detects power loss and later damage: an
+// extended attribute with the file's size, the checksum of its content, and the boot in which it was last verified.
 //
 //	byte 0   1
 //	byte 1   first 16 bytes of the SHA-256 of the boot ID
@@ -24,7 +25,12 @@ import (
 const (
 	sealAttr = "user.muster.seal"
 	sealLen  = 29
+
+	maxVerified = 4096 // files that a process remembers as verified
 )
+
+// sealAttrs are tried in order. Before Linux 6.6, tmpfs has only trusted attributes, which need root.
+var sealAttrs = []string{sealAttr, "trusted.muster.seal"}
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
@@ -40,54 +46,138 @@ func seal(boot string, size int64, sum uint32) []byte {
 
 // setSeal seals f. Where there are no extended attributes a file has no seal.
 func setSeal(f *os.File, b []byte) {
-	unix.Fsetxattr(int(f.Fd()), sealAttr, b, 0) //nolint:errcheck // see above
+	for _, name := range sealAttrs {
+		if unix.Fsetxattr(int(f.Fd()), name, b, 0) != unix.EOPNOTSUPP {
+			return
+		}
+	}
+}
+
+// sealOf returns nil for a file without a seal, or with that of a later version.
+func sealOf(f *os.File) []byte {
+	b := make([]byte, sealLen+1)
+	for _, name := range sealAttrs {
+		if n, err := unix.Fgetxattr(int(f.Fd()), name, b); err == nil && n == sealLen && b[0] == 1 {
+			return b[:n]
+		}
+	}
+	return nil
 }
 
 // errTorn says that a file is not what was written.
-var errTorn = errors.New("damaged by a crash")
+var errTorn = errors.New("it does not match its checksum")
 
-// sealedNow says whether f has a seal of this boot, and its size.
-func (s *Store) sealedNow(f *os.File) (bool, error) {
-	var b [sealLen + 1]byte
-	n, err := unix.Fgetxattr(int(f.Fd()), sealAttr, b[:])
-	if err != nil || n != sealLen || b[0] != 1 {
-		return false, nil //nolint:nilerr // it has none
-	}
-	st, err := f.Stat()
-	if err != nil {
-		return false, err
-	}
-	return string(b[:17]) == string(seal(s.boot, 0, 0)[:17]) && st.Size() == int64(binary.LittleEndian.Uint64(b[17:])), nil
+// A fileVersion changes whenever a file is written to, replaced or touched.
+type fileVersion struct {
+	ino                uint64
+	size, mtime, ctime int64
 }
 
-// checkSeal says whether f is what was written. In the boot in which it was written it is: then its size is
-// all that is looked at. Otherwise all of it is read, once, and sealed for this boot.
-func (s *Store) checkSeal(f *os.File) error {
-	var b [sealLen + 1]byte
-	n, err := unix.Fgetxattr(int(f.Fd()), sealAttr, b[:])
-	if err != nil || n != sealLen || b[0] != 1 {
-		return nil // written without, or by a later version
+func versionOf(f *os.File) (fileVersion, error) {
+	var st unix.Stat_t
+	err := unix.Fstat(int(f.Fd()), &st)
+	return fileVersion{st.Ino, st.Size, st.Mtim.Nano(), st.Ctim.Nano()}, os.NewSyscallError("fstat", err)
+}
+
+// verifiedFiles saves a process from reading a file again that it opens several times in a row.
+type verifiedFiles struct {
+	mu  sync.Mutex
+	set map[fileVersion]bool
+}
+
+func (v *verifiedFiles) has(f fileVersion) bool {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	return v.set[f]
+}
+
+func (v *verifiedFiles) add(f fileVersion) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if v.set == nil || len(v.set) >= maxVerified {
+		v.set = map[fileVersion]bool{}
 	}
-	size := int64(binary.LittleEndian.Uint64(b[17:]))
-	sum := binary.LittleEndian.Uint32(b[25:])
-	st, err := f.Stat()
+	v.set[f] = true
+}
+
+// verify checks f against its seal. A damaged file is removed, even if it is in use, and reported as fs.ErrNotExist.
+func (s *Store) verify(f *os.File, kind Kind) error {
+	if err := s.checkSeal(f, kind); err != nil {
+		s.discard(f, err)
+		return &fs.PathError{Op: "open", Path: f.Name(), Err: fs.ErrNotExist}
+	}
+	return nil
+}
+
+func (s *Store) discard(f *os.File, cause error) {
+	s.log.Warn("muster: removing a damaged file from the cache", "path", f.Name(), "cause", cause)
+	s.noteDamage()
+	s.unlinkOpen(f)
+}
+
+func (s *Store) checkSeal(f *os.File, kind Kind) error {
+	sealed := sealOf(f)
+	if sealed == nil {
+		return nil
+	}
+	size, sum := int64(binary.LittleEndian.Uint64(sealed[17:])), binary.LittleEndian.Uint32(sealed[25:])
+	version, err := versionOf(f)
 	if err != nil {
 		return err
 	}
-	if st.Size() != size {
+	if version.size != size {
 		return errTorn
 	}
-	now := seal(s.boot, size, sum)
-	if string(now) == string(b[:n]) {
+	current := seal(s.me.Boot, size, sum)
+	thisBoot := string(current) == string(sealed)
+	// Warm files are large, a start waits for them, and their readers verify each piece.
+	if thisBoot && (kind == KindWarm || s.verified.has(version)) {
 		return nil
 	}
-	h := newSum()
-	if _, err := io.Copy(h, io.NewSectionReader(f, 0, size)); err != nil {
+	h, buf := newSum(), make([]byte, min(size+1, writeChunk))
+	if _, err := io.CopyBuffer(h, io.NewSectionReader(f, 0, size), buf); err != nil {
 		return err
 	}
 	if h.Sum32() != sum {
 		return errTorn
 	}
-	setSeal(f, now)
+	s.verified.add(version)
+	if !thisBoot && kind != KindBacking { // that would outdate a copy's stamp
+		setSeal(f, current)
+	}
 	return nil
+}
+
+func (s *Store) noteDamage() {
+	s.withActivity(func(a *sharedActivity) { a.lastDamage.Store(time.Now().UnixNano()) })
+}
+
+// LastDamage verifies the files that mounts have mapped, and returns when any process last found a damaged file, in
+// Unix nanoseconds. While that stays the same, a mount that was made before is intact.
+func (s *Store) LastDamage() (when int64) {
+	for _, kind := range []Kind{KindZtoc, KindTable, KindBacking} {
+		names, _ := os.ReadDir(s.path(filesDir, string(kind)))
+		for _, n := range names {
+			s.verifyMapped(kind, n.Name())
+		}
+	}
+	s.withActivity(func(a *sharedActivity) { when = a.lastDamage.Load() })
+	return when
+}
+
+func (s *Store) verifyMapped(kind Kind, key string) {
+	f, err := s.openSmall(kind, key)
+	if err != nil {
+		return
+	}
+	defer f.Close()
+	switch {
+	case kind != KindBacking:
+		if isInUse(f) {
+			_ = s.verify(f, kind)
+		}
+	case s.Has(kindStamp, key) && !s.stamped(f, key): // verifying it could take minutes
+		s.noteDamage()
+		_ = s.Delete(kindStamp, key)
+	}
 }

@@ -1,11 +1,13 @@
 package store
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"io"
 	"io/fs"
 	"os"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -15,6 +17,9 @@ import (
 // Spare files are plain copies of what else is in the store (KindBacking). They are made only from room that is free, are
 // evicted before everything else, also while the kernel reads one (whoever has a file open keeps it), and are given out only
 // when they are known to be what was written.
+//
+// A copy is too large to verify at each use. Its stamp, a small file with the same key, therefore records the boot and
+// the fileVersion in which it was written or verified. Copies are never touched: the stamp has their time of use.
 
 // BackingKey is the key of a copy of what text describes, which is a part of a blob (the first, where it is of several): when images
 // with the blob are removed and no other has it, so is the copy.
@@ -40,7 +45,7 @@ func (s *Store) PutSpare(kind Kind, key string, size int64, write func(io.Writer
 	if free := int64(disk.Bavail) * disk.Bsize; free < size+size/4+fullDiskRoom {
 		return fmt.Errorf("%w: %d bytes free on the disk, for %d", ErrNoSpace, free, size)
 	}
-	return s.Put(kind, key, func(w io.Writer) error {
+	err = s.Put(kind, key, func(w io.Writer) error {
 		c := &countingWriter{w: w}
 		if err := write(c); err != nil {
 			return err
@@ -50,6 +55,46 @@ func (s *Store) PutSpare(kind Kind, key string, size int64, write func(io.Writer
 		}
 		return nil
 	})
+	if err != nil {
+		return err
+	}
+	f, err := s.openSmall(kind, key)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	return s.PutBytes(kindStamp, key, s.stampOf(f))
+}
+
+func (s *Store) stampOf(f *os.File) []byte {
+	v, _ := versionOf(f)
+	return fmt.Appendf(nil, "%s %d %d %d %d\n", s.me.Boot, v.ino, v.size, v.mtime, v.ctime)
+}
+
+// stamped reports whether a copy is unchanged since it was last verified, in this boot.
+func (s *Store) stamped(f *os.File, key string) bool {
+	stamp, err := s.openSmall(kindStamp, key)
+	if err != nil {
+		return false
+	}
+	defer stamp.Close()
+	b, err := io.ReadAll(io.LimitReader(stamp, BlockSize))
+	return err == nil && bytes.Equal(b, s.stampOf(f))
+}
+
+// applyStamps gives copies the time of use of their stamps.
+func applyStamps(items []item) {
+	used := map[string]time.Time{}
+	for _, it := range items {
+		if it.kind == kindStamp {
+			used[it.key] = it.used
+		}
+	}
+	for i, it := range items {
+		if t, ok := used[it.key]; ok && it.kind == KindBacking {
+			items[i].used = t
+		}
+	}
 }
 
 type countingWriter struct {
@@ -63,29 +108,22 @@ func (c *countingWriter) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// ErrUnchecked says that a spare file was written before this host booted, and power may have been lost since: Check reads it.
-var ErrUnchecked = errors.New("not verified since this node booted")
+// ErrUnchecked says that a spare file may have changed, or was written before this node booted: Check reads it.
+var ErrUnchecked = errors.New("not verified since it was last modified or this node booted")
 
-// Spare opens a file that was written, or checked as a whole, since this host booted; ErrUnchecked, or fs.ErrNotExist when there is
-// none. It does not read the file, so it does not wait for a disk. The file may be evicted while it is open.
+// Spare opens a file that is unchanged since it was written or checked in this boot; ErrUnchecked, or fs.ErrNotExist
+// when there is none. It does not read the file, so it does not wait for a disk. The file may be evicted while it is open.
 func (s *Store) Spare(kind Kind, key string) (*os.File, error) {
-	path, err := s.filePath(kind, key)
+	f, err := s.openSmall(kind, key)
 	if err != nil {
 		return nil, err
 	}
-	f, err := os.OpenFile(path, os.O_RDONLY|unix.O_NOFOLLOW, 0)
-	if err != nil {
-		return nil, err
-	}
-	ok, err := s.sealedNow(f)
-	if err == nil && !ok {
-		err = fmt.Errorf("%s: %w", path, ErrUnchecked)
-	}
-	if err != nil {
+	if !s.stamped(f, key) {
 		_ = f.Close()
-		return nil, err
+		return nil, fmt.Errorf("%s: %w", f.Name(), ErrUnchecked)
 	}
-	touchFile(f)
+	now := time.Now()
+	_ = os.Chtimes(s.path(filesDir, string(kindStamp), key), now, now) // only the order of eviction depends on it
 	return f, nil
 }
 
@@ -100,14 +138,23 @@ func (s *Store) Any(kind Kind) bool {
 	return len(names) > 0
 }
 
-// Check reads a spare file of an earlier boot as a whole, and removes it when it is damaged. From then on Spare opens it.
+// Check reads a spare file as a whole, and removes it if it is damaged or has no seal. From then on Spare opens it.
 func (s *Store) Check(kind Kind, key string) error {
-	f, err := s.Get(kind, key)
+	f, err := s.openSmall(kind, key)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
 	if err != nil {
 		return err
 	}
-	return f.Close()
+	defer f.Close()
+	stamp := s.stampOf(f) // first, so that a write during the check outdates it
+	if sealOf(f) == nil {
+		s.discard(f, errors.New("it has no checksum"))
+		return nil
+	}
+	if s.verify(f, kind) != nil {
+		return nil
+	}
+	return s.PutBytes(kindStamp, key, stamp)
 }

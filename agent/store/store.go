@@ -60,14 +60,16 @@ type Store struct {
 	fs    FS
 	log   *slog.Logger
 
-	boot  string   // ID of this kernel's boot
-	lock  *dirLock // one evictor or collector at a time, over all processes
-	host  *os.File // shared flock held while open
-	usage []byte   // mapping of the shared counter; until closed and without handles
-	count atomic.Pointer[atomic.Int64]
+	me    hostID
+	lock  dirLock       // one evictor or collector at a time, over all processes
+	usage usagePage     // mapped until the store is closed and has no handles
 	slots chan struct{} // bounds what is being written at once
 
-	usageMu sync.RWMutex // keeps usage mapped during withActivity; taken after mu
+	layoutMu sync.Mutex // held by Repair and Close
+	host     *os.File   // shared flock held while open; guarded by layoutMu
+
+	reserving sync.Mutex
+	verified  verifiedFiles
 
 	fullUntil atomic.Int64 // unix nanoseconds until which writes are not tried
 	warned    atomic.Bool
@@ -136,58 +138,47 @@ func Open(dir string, o Options) (*Store, error) {
 
 // openParts does what Open does after the directory is known to be fit.
 func (s *Store) openParts(o Options) error {
-	if err := s.checkFormat(); err != nil {
-		return err
-	}
-	for _, d := range []string{blobsDir, filesDir, imagesDir, pinsDir, tmpDir} {
-		if err := os.Mkdir(s.path(d), 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
-			return err
-		}
-	}
 	var err error
-	if s.lock, err = openLock(s.path("lock")); err != nil {
+	if o.host != nil {
+		s.me = *o.host
+	} else if s.me, err = thisHost(); err != nil {
+		return fmt.Errorf("cannot identify this node: %w", err)
+	}
+	if err := s.makeLayout(); err != nil {
 		return err
 	}
-	if err := s.claim(o.host); err != nil {
-		return err
-	}
-	s.sweepTemp()
-	if s.usage, err = s.mapUsage(); err != nil {
+	if err := s.attach(); err != nil {
 		return err
 	}
 	if o.fs == nil { // after mapUsage: the probe may take the last free blocks, and a forked child can hold on to them
 		s.fs.Holes, s.fs.Punch = s.probeHoles()
 	}
-	s.count.Store(counter(s.usage))
 	s.quota = o.Quota
 	if s.quota <= 0 {
 		s.quota = DefaultQuota(s.dir, s.fs, s.used().Load())
 	}
-	// The counter may stem from before a crash: count anew, unless somebody is at it.
-	if s.lock.try() {
-		s.recount()
-		s.lock.unlock()
-	}
+	s.tryRecount() // the counter may stem from before a crash
 	return nil
 }
 
 // used is the counter of allocated bytes.
-func (s *Store) used() *atomic.Int64 { return s.count.Load() }
+func (s *Store) used() *usagePage { return &s.usage }
 
 // Close releases the store. Handles of blobs that are still open stay usable; other methods of the store must have
 // returned.
 func (s *Store) Close() error {
+	s.layoutMu.Lock()
+	defer s.layoutMu.Unlock()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closed {
 		return nil
 	}
 	s.closed = true
-	if s.lock != nil {
-		s.lock.close()
-	}
+	s.lock.close()
 	if s.host != nil {
 		s.host.Close()
+		s.host = nil
 	}
 	s.unmapUsage()
 	return nil
@@ -195,14 +186,9 @@ func (s *Store) Close() error {
 
 // unmapUsage lets go of the shared counter once nobody needs it. The caller holds s.mu.
 func (s *Store) unmapUsage() {
-	if !s.closed || len(s.open) > 0 || s.usage == nil {
-		return
+	if s.closed && len(s.open) == 0 {
+		s.usage.close()
 	}
-	s.count.Store(new(atomic.Int64))
-	s.usageMu.Lock()
-	defer s.usageMu.Unlock()
-	unix.Munmap(s.usage) //nolint:errcheck // a mapping of ours
-	s.usage = nil
 }
 
 // Dir is the directory of the store.
@@ -218,27 +204,12 @@ func (s *Store) path(elem ...string) string {
 	return filepath.Join(append([]string{s.dir}, elem...)...)
 }
 
-// checkFormat reads the version file, or writes it into a new store.
+// checkFormat reads the version file. It writes one into a new store, and into one whose version file is damaged.
 func (s *Store) checkFormat() error {
 	name := s.path("format")
 	b, err := os.ReadFile(name)
 	if errors.Is(err, fs.ErrNotExist) {
-		names, err := os.ReadDir(s.dir)
-		if err != nil {
-			return err
-		}
-		for _, n := range names {
-			// Another process may be making the same store at this moment.
-			if !ownName(n.Name()) {
-				return fmt.Errorf("the directory holds other files (%s): choose an empty one", n.Name())
-			}
-		}
-		tmp := fmt.Sprintf("%s.%d", name, os.Getpid())
-		if err := os.WriteFile(tmp, fmt.Appendf(nil, "%s%d\n", formatLine, formatVersion), 0o600); err != nil {
-			os.Remove(tmp)
-			return err
-		}
-		return os.Rename(tmp, name)
+		return s.writeFormat()
 	}
 	if err != nil {
 		return err
@@ -246,12 +217,37 @@ func (s *Store) checkFormat() error {
 	v, ok := strings.CutPrefix(strings.TrimSpace(string(b)), formatLine)
 	n, err := strconv.Atoi(v)
 	if !ok || err != nil || n < 1 {
-		return fmt.Errorf("%s is not a version file of muster: the directory belongs to something else, or is damaged (then remove it)", name)
+		if _, err := os.Lstat(s.path("usage")); err != nil {
+			return fmt.Errorf("%s is not a version file of muster: the directory belongs to something else, or is damaged (then remove it)", name)
+		}
+		s.log.Warn("muster: replacing a damaged file in the cache", "path", name)
+		return s.writeFormat()
 	}
 	if n > formatVersion {
 		return fmt.Errorf("%w: version %d, this muster supports %d; use a newer muster or another directory", ErrVersion, n, formatVersion)
 	}
 	return nil
+}
+
+// writeFormat marks the directory as a store, unless it holds something else.
+func (s *Store) writeFormat() error {
+	names, err := os.ReadDir(s.dir)
+	if err != nil {
+		return err
+	}
+	for _, n := range names {
+		// Another process may be making the same store at this moment.
+		if !ownName(n.Name()) {
+			return fmt.Errorf("the directory holds other files (%s): choose an empty one", n.Name())
+		}
+	}
+	name := s.path("format")
+	tmp := fmt.Sprintf("%s.%d", name, os.Getpid())
+	if err := os.WriteFile(tmp, fmt.Appendf(nil, "%s%d\n", formatLine, formatVersion), 0o600); err != nil {
+		os.Remove(tmp)
+		return err
+	}
+	return os.Rename(tmp, name)
 }
 
 // ownName reports whether a name in the store's directory is one of muster's, or one that a file system

@@ -1,0 +1,138 @@
+package store
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+
+	"golang.org/x/sys/unix"
+)
+
+// probeSize is how much free space Health requires, in bytes.
+const probeSize = 1 << 20
+
+// Repair recreates the store's directories and control files where they were deleted or damaged since Open. A process
+// that keeps a store open for long calls it before new work. It takes a few system calls if nothing is wrong.
+func (s *Store) Repair() error {
+	s.layoutMu.Lock()
+	defer s.layoutMu.Unlock()
+	if s.host == nil {
+		return ErrClosed
+	}
+	err := makeDir(s.dir)
+	if err == nil {
+		err = s.makeLayout()
+	}
+	if err == nil && !(s.usage.current() && s.lock.current() && hasItsName(s.host)) {
+		s.log.Warn("muster: recreating the deleted cache", "dir", s.dir)
+		err = s.attach()
+		s.tryRecount()
+	}
+	if err != nil {
+		return fmt.Errorf("cache %s: %w", s.dir, s.spaceError(err))
+	}
+	return nil
+}
+
+// Health repairs the store and returns nil if it can take new data, or ErrNoSpace if its disk is full. A quota that
+// running jobs have used up is not a fault.
+func (s *Store) Health() error {
+	if err := s.Repair(); err != nil {
+		return err
+	}
+	err := s.probeSpace()
+	if isFull(err) && s.evictSome(fullDiskRoom) {
+		err = s.probeSpace()
+	}
+	switch {
+	case isFull(err):
+		return fmt.Errorf("%w: %s: %w", ErrNoSpace, s.dir, errors.Unwrap(err))
+	case err != nil:
+		return fmt.Errorf("cache %s: %w", s.dir, err)
+	}
+	return nil
+}
+
+func (s *Store) probeSpace() error {
+	t, err := s.newTemp()
+	if err != nil {
+		return err
+	}
+	defer t.discard()
+	return os.NewSyscallError("fallocate", allocate(t.f, 0, probeSize))
+}
+
+// makeLayout checks the format, and creates the directories that are missing.
+func (s *Store) makeLayout() error {
+	if err := s.checkFormat(); err != nil {
+		return err
+	}
+	for _, d := range []string{blobsDir, filesDir, imagesDir, pinsDir, tmpDir} {
+		if err := os.Mkdir(s.path(d), 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
+			return err
+		}
+	}
+	return nil
+}
+
+// attach opens the files that the store's processes share, in place of those that were open.
+func (s *Store) attach() error {
+	if err := s.lock.open(s.path("lock")); err != nil {
+		return err
+	}
+	if err := s.claim(); err != nil {
+		return err
+	}
+	s.sweepTemp()
+	return s.mapUsage()
+}
+
+// tryRecount corrects the usage counter, unless another process holds the lock and is probably doing that.
+func (s *Store) tryRecount() {
+	if s.lock.try() {
+		s.recount()
+		s.lock.unlock()
+	}
+}
+
+// hasItsName reports whether f is still the file at the path by which it was opened.
+func hasItsName(f *os.File) bool {
+	var open, named unix.Stat_t
+	return unix.Fstat(int(f.Fd()), &open) == nil && unix.Lstat(f.Name(), &named) == nil &&
+		open.Dev == named.Dev && open.Ino == named.Ino
+}
+
+// restore makes a truncated or overwritten blob file valid and empty. It works in place, because other processes may
+// have the file mapped. An intact file is left alone.
+func (f *file) restore() error {
+	off, n := mapOffset(f.ref.Size), mapLen(f.ref.Size)
+	st, err := f.f.Stat()
+	if err != nil {
+		return err
+	}
+	hdr := make([]byte, mapHeader)
+	if _, err := f.f.ReadAt(hdr, off); err == nil && st.Size() == off+n && headerOK(hdr, f.ref) {
+		return nil
+	}
+	f.s.log.Warn("muster: emptying a damaged blob in the cache", "path", f.f.Name())
+	if err := f.f.Truncate(off + n); err != nil {
+		return f.s.spaceError(err)
+	}
+	if err := allocate(f.f, off, n); err != nil {
+		return f.s.spaceError(err)
+	}
+	if err := guard(func() { f.table.drop(0, blocks(f.ref.Size)) }); err != nil {
+		return err
+	}
+	_, err = f.f.WriteAt(header(f.ref), off)
+	return f.s.spaceError(err)
+}
+
+// access runs do, which uses the file's mapping. If that faults, the file is restored and do runs again.
+func (f *file) access(do func()) error {
+	if err := guard(do); err == nil || f.restore() != nil {
+		return err
+	}
+	return guard(do)
+}

@@ -1,0 +1,142 @@
+package store
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// reservedOffset is the byte of a blob's file on which a Reservation holds a shared lock. It lies beyond all claims.
+const reservedOffset = 2 * MaxBlob
+
+// A Reservation keeps blobs from being evicted by any process, and counts their full size against the quota. It
+// consists of file locks, so it ends with its process.
+type Reservation struct{ files []*os.File }
+
+// A FullError is the ErrNoSpace of Reserve. Sizes are in bytes.
+type FullError struct {
+	Dir   string
+	Need  int64 // for the blobs that were not reserved yet
+	Taken int64 // by reservations, pins and files in use
+	Quota int64
+}
+
+func (e *FullError) Unwrap() error { return ErrNoSpace }
+
+func (e *FullError) Error() string {
+	return fmt.Sprintf("%v %s: the image needs %.1f MB, and running jobs and pinned images use %.1f of %.1f MB",
+		ErrNoSpace, e.Dir, float64(e.Need)/1e6, float64(e.Taken)/1e6, float64(e.Quota)/1e6)
+}
+
+// Reserve reserves blobs if they fit into the quota beside everything else that cannot be evicted. Blobs that are
+// already reserved always fit.
+func (s *Store) Reserve(refs []ztoc.BlobRef) (_ *Reservation, err error) {
+	s.reserving.Lock()
+	defer s.reserving.Unlock()
+	r, added := new(Reservation), map[ztoc.BlobRef]bool{}
+	defer func() {
+		if err != nil {
+			r.Release()
+		}
+	}()
+	var need int64
+	for _, ref := range refs {
+		if added[ref] {
+			continue
+		}
+		f, err := s.openReserved(ref)
+		if err != nil {
+			return nil, err
+		}
+		r.files = append(r.files, f)
+		if !isReserved(f) {
+			added[ref] = true
+			need += fullSize(ref)
+		}
+	}
+	if need == 0 {
+		return r, nil
+	}
+	// The locks come first, so that two processes cannot both count on the same room.
+	taken, err := s.unevictable(added)
+	if err != nil {
+		return nil, err
+	}
+	if taken+need > s.quota {
+		return nil, &FullError{Dir: s.dir, Need: need, Taken: taken, Quota: s.quota}
+	}
+	return r, nil
+}
+
+// Release ends the reservation. It may be called again, or on nil.
+func (r *Reservation) Release() {
+	if r == nil {
+		return
+	}
+	for _, f := range r.files {
+		_ = f.Close()
+	}
+}
+
+// openReserved opens a blob's file with the locks of a reservation.
+func (s *Store) openReserved(ref ztoc.BlobRef) (*os.File, error) {
+	if err := checkRef(ref); err != nil {
+		return nil, err
+	}
+	blob, err := s.openFile(blobName(ref), ref, true)
+	if err != nil {
+		return nil, fmt.Errorf("cache %s: blob %s: %w", s.dir, ref.Digest, err)
+	}
+	lock := unix.Flock_t{Type: unix.F_RDLCK, Start: reservedOffset, Len: 1}
+	_ = unix.FcntlFlock(blob.f.Fd(), unix.F_OFD_SETLK, &lock) // without such locks, the blob is still evicted last
+	_ = unix.Munmap(blob.m)
+	return blob.f, nil
+}
+
+// isReserved reports whether a blob is reserved through another descriptor than f.
+func isReserved(f *os.File) bool {
+	lock := unix.Flock_t{Type: unix.F_WRLCK, Start: reservedOffset, Len: 1}
+	return unix.FcntlFlock(f.Fd(), unix.F_OFD_GETLK, &lock) == nil && lock.Type != unix.F_UNLCK
+}
+
+// fullSize is the space that a complete blob takes.
+func fullSize(ref ztoc.BlobRef) int64 { return blocks(ref.Size)*BlockSize + mapLen(ref.Size) }
+
+// unevictable returns the space of pinned items, small files in use, and reserved blobs other than except.
+func (s *Store) unevictable(except map[ztoc.BlobRef]bool) (total int64, err error) {
+	keep, err := s.pinned()
+	if err != nil {
+		return 0, err
+	}
+	for _, it := range s.survey().items {
+		switch {
+		case it.kind == "" && except[it.ref]:
+		case it.kind == "" && it.test(isReserved):
+			total += fullSize(it.ref)
+		case keep.has(it), slices.Contains(heldKinds, it.kind) && it.test(isInUse):
+			total += it.alloc
+		}
+	}
+	return total, nil
+}
+
+// heldKinds are the small files that mounts keep open.
+var heldKinds = []Kind{KindZtoc, KindTable, KindWarm}
+
+// isInUse reports whether another descriptor than f has the file locked. Otherwise f holds the lock until it is closed.
+func isInUse(f *os.File) bool { return errors.Is(tryFlock(f, unix.LOCK_EX), errBusy) }
+
+// test opens the item's file for a test of its locks.
+func (it item) test(is func(*os.File) bool) bool {
+	f, err := os.OpenFile(it.path, os.O_RDONLY|unix.O_NOFOLLOW, 0)
+	if err != nil {
+		return false
+	}
+	defer f.Close()
+	return is(f)
+}

@@ -1,0 +1,64 @@
+package store
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+func TestReservedBlobIsNotEvicted(t *testing.T) {
+	dir, o := t.TempDir(), Options{Quota: 10 << 20}
+	s, other := openStore(t, dir, o), openStore(t, dir, o)
+	mine, theirs := content(1, 4<<20), content(2, 8<<20)
+	r, err := s.Reserve([]ztoc.BlobRef{refOf(mine)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer r.Release()
+	b := openBlob(t, s, refOf(mine))
+	if err := b.WriteAt(mine, 0); err != nil {
+		t.Fatal(err)
+	}
+	large := openBlob(t, other, refOf(theirs))
+	if err := large.WriteAt(theirs, 0); err != nil || large.Complete() || !b.Complete() {
+		t.Fatalf("%d bytes of the reserved blob and %d of the other are left: %v", b.Present(), large.Present(), err)
+	}
+	r.Release()
+	b.Close()
+	if err := large.WriteAt(theirs, 0); err != nil || !large.Complete() {
+		t.Errorf("after the release: %v", err)
+	}
+}
+
+func TestReserveCountsFullSizesOnce(t *testing.T) {
+	dir, o := t.TempDir(), Options{Quota: 10 << 20}
+	s, other := openStore(t, dir, o), openStore(t, dir, o)
+	blob := func(name string, mib int64) ztoc.BlobRef {
+		return ztoc.BlobRef{Digest: ztoc.DigestOf([]byte(name)), Size: mib << 20}
+	}
+	base := blob("base", 6)
+	first, err := s.Reserve([]ztoc.BlobRef{base, base})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer first.Release()
+	_, err = other.Reserve([]ztoc.BlobRef{blob("other", 5)})
+	if full, ok := errors.AsType[*FullError](err); !ok || !errors.Is(err, ErrNoSpace) || full.Need>>20 != 5 || full.Taken>>20 != 6 {
+		t.Fatalf("5 MiB beside 6 that have not arrived yet: %v", err)
+	}
+	second, err := other.Reserve([]ztoc.BlobRef{base, blob("top", 3)})
+	if err != nil {
+		t.Fatalf("an image on the same base: %v", err)
+	}
+	first.Release()
+	if _, err := s.Reserve([]ztoc.BlobRef{blob("other", 5)}); !errors.Is(err, ErrNoSpace) {
+		t.Errorf("the base is still reserved by the second image: %v", err)
+	}
+	second.Release()
+	third, err := s.Reserve([]ztoc.BlobRef{blob("other", 5)})
+	if err != nil {
+		t.Errorf("after both were released: %v", err)
+	}
+	third.Release()
+}
