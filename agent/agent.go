@@ -53,6 +53,7 @@ type Agent struct {
 	history   *history.History
 	monitor   *monitor.Monitor
 	tasks     *tasks
+	handover  *handover
 	prestaged memo.Map[string, map[string]string] // credentials by repository, so that later nodes can prove theirs
 
 	ctx      context.Context // of all jobs
@@ -78,7 +79,7 @@ func New(o Options) (*Agent, error) {
 	a := &Agent{
 		o: o, log: telemetry.New(o.Name, o.Log, o.Audit), began: time.Now(), cache: blob.NewCache(o.Store),
 		jobs: map[string]*job{}, coming: map[string]*announced{},
-		tasks: newTasks(o),
+		tasks: newTasks(o), handover: &handover{socket: o.Socket},
 	}
 	a.ctx, a.cancel = context.WithCancelCause(context.Background())
 	pauses := new(backoff.Table)

@@ -4,11 +4,72 @@ import (
 	"context"
 	"maps"
 	"slices"
+	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
 )
+
+// saveSecret hands the job's credentials to the next agent. Even a complete image needs them to repair damage in the
+// cache, but containerd's images stay mounted indefinitely, so theirs are kept only during the download.
+func (j *job) saveSecret() {
+	err := j.a.handover.save(j.ctx, j.id, func() map[string]string {
+		q := j.request()
+		if q.FromContainerd() && j.progress.State().Ready == control.Complete {
+			return nil
+		}
+		return q.Secret
+	})
+	if err != nil {
+		j.a.log.Warn("a restarted agent will lack a job's credentials", "job", j.id, "cause", err)
+	}
+}
+
+// removeSecret is called when a job's image is complete. See saveSecret.
+func (a *Agent) removeSecret(id string) {
+	if j := a.job(id); j != nil && j.request().FromContainerd() {
+		a.handover.remove(id)
+	}
+}
+
+// renewSecret adds the credentials of a later request for the job, since its first ones may expire. Those remain as
+// alternatives: a step with a wrong password must not cut off the others.
+func (j *job) renewSecret(q resolve.Request) {
+	if q.Announced {
+		return
+	}
+	j.mu.Lock()
+	secret := origin.Secrets(j.req.Secret).Renewed(q.Secret)
+	if secretSize(secret) > maxSecret {
+		secret = q.Secret
+	}
+	changed := !maps.Equal(secret, j.req.Secret)
+	j.req.Secret = secret
+	j.mu.Unlock()
+	if changed && j.wantsMount() {
+		j.saveSecret()
+	}
+}
+
+// awaitRenewal waits until the job has other credentials than the refused ones, or a request needs the download's
+// result. Repeating a refused password could lock the account.
+func (j *job) awaitRenewal(ctx context.Context, refused map[string]string) {
+	for maps.Equal(j.request().Secret, refused) && j.progress.State().Done() && !j.session.Complete() {
+		if await.Sleep(ctx, time.Second) != nil {
+			return
+		}
+	}
+}
+
+func secretSize(secret map[string]string) (bytes int) {
+	for host, s := range secret {
+		bytes += len(host) + len(s)
+	}
+	return bytes
+}
 
 // accessToken gets a token with which this node can read the job's layers from nodes outside the job.
 func (j *job) accessToken(ctx context.Context, outside peer.Host) []byte {

@@ -1,46 +1,131 @@
 package agent
 
 import (
+	"context"
+	"errors"
 	"os"
 	"path/filepath"
+	"sync"
 
 	"golang.org/x/sys/unix"
 
-	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/statefile"
 	"github.com/muster-hpc/muster/agent/store"
 )
 
-// A secretRecord hands the credentials of one of containerd's images to the next agent while the image is incomplete.
-// Running pods would otherwise get read errors after an upgrade. It is written only to a tmpfs, and readable only by root.
+// sharedMemory holds the handover directory of an agent whose socket is on a disk.
+const sharedMemory = "/dev/shm"
+
+// A handover keeps the credentials of mounted jobs for the next agent, whose reads would otherwise fail after an upgrade
+// or a crash. They never reach a disk: each job's are in a file on a tmpfs, readable only by the agent's user.
+type handover struct {
+	socket string // identifies the agent
+
+	mu sync.Mutex
+}
+
 type secretRecord struct {
 	statefile.Header
 	Secret map[string]string `json:"secret"`
+	Socket string            `json:"socket,omitempty"` // agents may share a directory
 }
 
-func (a *Agent) secretPath(id string) string {
-	return filepath.Join(filepath.Dir(a.o.Socket), "credentials", store.Key(id)[:16]+".json")
+func (h *handover) besideSocket() string { return filepath.Join(filepath.Dir(h.socket), "credentials") }
+
+// sharedPrefix is followed by a random suffix, so that no other user can take the name first.
+func (h *handover) sharedPrefix() string {
+	return "muster-credentials-" + store.Key(h.socket)[:16] + "-"
 }
 
-func (j *job) saveSecret() {
-	q, a := j.request(), j.a
-	if !q.FromContainerd() || q.Secret == nil || j.progress.State().Ready == control.Complete {
-		return
+// dirs lists the handover directories that exist and are safe to use.
+func (h *handover) dirs() (dirs []string) {
+	if h.socket == "" {
+		return nil
 	}
+	shared, _ := filepath.Glob(filepath.Join(sharedMemory, h.sharedPrefix()+"*"))
+	for _, dir := range append([]string{h.besideSocket()}, shared...) {
+		var st unix.Stat_t
+		if unix.Lstat(dir, &st) == nil && st.Mode&unix.S_IFMT == unix.S_IFDIR && int(st.Uid) == os.Geteuid() && inMemory(dir) {
+			dirs = append(dirs, dir)
+		}
+	}
+	return dirs
+}
+
+func inMemory(dir string) bool {
 	var fs unix.Statfs_t
-	if dir := filepath.Dir(a.secretPath(j.id)); os.MkdirAll(dir, 0o700) != nil || unix.Statfs(dir, &fs) != nil || fs.Type != unix.TMPFS_MAGIC {
-		return
-	}
-	r := secretRecord{statefile.Header{Version: statefile.Version}, q.Secret}
-	if err := statefile.Write(a.secretPath(j.id), r); err != nil {
-		a.log.Warn("a restarted agent will lack an image's credentials", "image", q.Image, "cause", err)
-	}
+	return unix.Statfs(dir, &fs) == nil && (fs.Type == unix.TMPFS_MAGIC || fs.Type == unix.RAMFS_MAGIC)
 }
 
-func (a *Agent) savedSecret(id string) map[string]string {
-	var r secretRecord
-	_ = statefile.Read(a.secretPath(id), &r) // most jobs have none
-	return r.Secret
+// makeDir returns the directory to write to.
+func (h *handover) makeDir() (string, error) {
+	if inMemory(filepath.Dir(h.socket)) {
+		_ = os.Mkdir(h.besideSocket(), 0o700) // dirs checks the result
+	}
+	if dirs := h.dirs(); len(dirs) > 0 {
+		return dirs[0], os.Chmod(dirs[0], 0o700)
+	}
+	if !inMemory(sharedMemory) {
+		return "", errors.New("neither the directory of agent.socket nor " + sharedMemory + " is a tmpfs")
+	}
+	return os.MkdirTemp(sharedMemory, h.sharedPrefix())
 }
 
-func (a *Agent) removeSecret(id string) { _ = os.Remove(a.secretPath(id)) }
+// save stores a job's current credentials, unless the job's context has ended: its file may have been removed already.
+func (h *handover) save(ctx context.Context, id string, current func() map[string]string) error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	secret := current()
+	if h.socket == "" || len(secret) == 0 || ctx.Err() != nil {
+		return nil
+	}
+	dir, err := h.makeDir()
+	if err != nil {
+		return err
+	}
+	r := secretRecord{statefile.Header{Version: statefile.Version}, secret, h.socket}
+	return statefile.Write(filepath.Join(dir, recordName(id)), r)
+}
+
+// load returns a job's saved credentials, or nil.
+func (h *handover) load(id string) map[string]string {
+	for _, dir := range h.dirs() {
+		var r secretRecord
+		if statefile.Read(filepath.Join(dir, recordName(id)), &r) == nil {
+			return r.Secret
+		}
+	}
+	return nil
+}
+
+func (h *handover) remove(id string) {
+	h.removeIf(func(file string) bool { return filepath.Base(file) == recordName(id) })
+}
+
+// sweep removes the credentials of jobs that have no record in a directory, for example because the cache was deleted.
+func (h *handover) sweep(records string) {
+	h.removeIf(func(file string) bool {
+		var r secretRecord
+		if statefile.Read(file, &r) == nil && r.Socket != "" && r.Socket != h.socket {
+			return false
+		}
+		_, err := os.Stat(filepath.Join(records, filepath.Base(file)))
+		return errors.Is(err, os.ErrNotExist)
+	})
+}
+
+func (h *handover) removeIf(match func(file string) bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, dir := range h.dirs() {
+		entries, _ := os.ReadDir(dir)
+		for _, e := range entries {
+			if file := filepath.Join(dir, e.Name()); recordFile.MatchString(e.Name()) && match(file) {
+				_ = os.Remove(file)
+			}
+		}
+		if dir != h.besideSocket() {
+			_ = os.Remove(dir) // succeeds if it is empty
+		}
+	}
+}

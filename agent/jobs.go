@@ -154,6 +154,7 @@ func (a *Agent) enter(q resolve.Request, from string) (*job, error) {
 			return old, nil
 		case s.Phase != control.PhaseFailed && (!finished || progress.Satisfies(s.Ready, q.Ready)):
 			old.adopt(q)
+			old.renewSecret(q)
 			return old, nil
 		}
 	}
@@ -170,6 +171,8 @@ func (a *Agent) enter(q resolve.Request, from string) (*job, error) {
 	if old != nil {
 		if old.progress.State().Mount != "" && old.session != nil { // the mount may be in use
 			j.resume(old.record())
+			j.req.Secret = old.request().Secret
+			j.renewSecret(q)
 		}
 		a.discard(old)
 	}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"os"
 	"path/filepath"
+	"regexp"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/mounts"
@@ -27,13 +28,16 @@ type record struct {
 
 func (a *Agent) recordsDir() string { return filepath.Join(a.o.Store.Dir(), "state", "jobs") }
 
-func (a *Agent) recordPath(id string) string {
-	return filepath.Join(a.recordsDir(), store.Key(id)[:16]+".json")
-}
+func recordName(id string) string { return store.Key(id)[:16] + ".json" }
+
+// recordFile matches recordName, and the temporary files that statefile derives from it.
+var recordFile = regexp.MustCompile(`^[0-9a-f]{16}\.json`)
+
+func (a *Agent) recordPath(id string) string { return filepath.Join(a.recordsDir(), recordName(id)) }
 
 func (a *Agent) removeRecord(id string) {
 	statefile.Remove[record](a.recordPath(id))
-	a.removeSecret(id)
+	a.handover.remove(id)
 }
 
 // record describes a job that has a plan.
@@ -62,6 +66,7 @@ func (j *job) resume(r record) {
 // restore turns the previous agent's live mounts into jobs again, and cleans up after the others.
 func (a *Agent) restore() {
 	defer a.mounts.Sweep()
+	defer a.handover.sweep(a.recordsDir())
 	files, _ := filepath.Glob(filepath.Join(a.recordsDir(), "*.json"))
 	for _, file := range files {
 		var r record
@@ -73,10 +78,9 @@ func (a *Agent) restore() {
 		if !a.mounts.Recover(r.ID, r.Identity, r.Mount) {
 			a.log.Info("a job's mount is gone", "job", r.ID, "mount", r.Mount)
 			_ = os.Remove(file)
-			a.removeSecret(r.ID)
 			continue
 		}
-		r.Request.Secret = a.savedSecret(r.ID)
+		r.Request.Secret = a.handover.load(r.ID)
 		j := a.newJob(r.ID, r.Request)
 		j.resume(r)
 		known, err := a.history.Find(r.ID)

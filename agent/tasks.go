@@ -123,13 +123,18 @@ func (j *job) download(ctx context.Context) error {
 	for j.awaitPause(ctx, false) == nil {
 		running, stop := context.WithCancelCause(ctx)
 		go func() { stop(cmp.Or(j.awaitPause(running, true), errPaused)) }()
+		secret := j.request().Secret
 		err := j.session.Download(running)
 		switch stop(nil); {
 		case err != nil && errors.Is(context.Cause(running), errPaused):
 			j.a.log.Info("pausing staging while tasks run on this node", "job", j.id)
-		case errors.Is(err, origin.ErrUnreachable) && j.progress.State().Done(): // the job may outlast the outage
+		case origin.Unavailable(err) && j.progress.State().Done(): // the job may outlast the outage
 			j.a.log.Warn("the background download failed and will be retried", "job", j.id, "cause", err)
 			_ = await.Sleep(ctx, time.Second)
+		case errors.Is(err, origin.ErrUnauthorized) && j.progress.State().Done():
+			j.a.log.Warn("the registry refuses a running job's credentials; the download resumes when they are renewed",
+				"job", j.id, "cause", err)
+			j.awaitRenewal(ctx, secret)
 		default:
 			return err
 		}

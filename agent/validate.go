@@ -29,11 +29,7 @@ func (a *Agent) requestOf(ctx context.Context, c control.Caller, q control.Stage
 			return o, control.Errorf(control.CodeUsage, "invalid name %.40q: at most %d printable bytes are allowed", name, peer.MaxName)
 		}
 	}
-	secret := 0
-	for host, s := range q.Secret {
-		secret += len(host) + len(s)
-	}
-	if secret > maxSecret {
+	if secret := secretSize(q.Secret); secret > maxSecret {
 		return o, control.Errorf(control.CodeUsage, "the credentials take %d bytes; the limit is %d", secret, maxSecret)
 	}
 	ref, err := origin.ParseReference(q.Image)

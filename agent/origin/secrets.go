@@ -3,6 +3,7 @@ package origin
 import (
 	"cmp"
 	"context"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -61,6 +62,36 @@ func (c *Client) Secrets(ctx context.Context, ref Reference) Secrets {
 		return nil
 	}
 	return secrets
+}
+
+// Renewed returns s with the credentials of newer that it lacks, which are then tried first.
+func (s Secrets) Renewed(newer Secrets) Secrets {
+	merged := maps.Clone(s)
+	for host := range newer {
+		if strings.Contains(host, "#") {
+			continue
+		}
+		known := s.of(host)
+		list := slices.DeleteFunc(newer.of(host), func(c string) bool { return slices.Contains(known, c) })
+		list = append(list, known...)
+		if merged == nil {
+			merged = Secrets{}
+		}
+		for n, c := range list[:min(len(list), maxCredentials)] {
+			merged[secretKey(host, n)] = c
+		}
+	}
+	return merged
+}
+
+// of lists the encoded credentials for a host, best first.
+func (s Secrets) of(host string) (list []string) {
+	for n := range maxCredentials {
+		if c := s[secretKey(host, n)]; c != "" {
+			list = append(list, c)
+		}
+	}
+	return list
 }
 
 // Credentials returns a lookup in s.

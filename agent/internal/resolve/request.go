@@ -39,7 +39,7 @@ type Request struct {
 	// Pulled marks an image that containerd has mounted on this node before. Like any image that containerd has, it needs
 	// neither the registry nor another access check. Its spec is not signed, so it gains no access to peers.
 	Pulled bool `json:"pulled,omitempty"`
-	// Secret maps registry hosts to "user:password". It travels between agents over TLS and is never stored.
+	// Secret maps registry hosts to "user:password". It travels between agents over TLS and is never written to a disk.
 	Secret map[string]string `json:"secret,omitempty"`
 }
 
