@@ -4,12 +4,13 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
-	"path"
 	"path/filepath"
 	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/runtime"
 )
 
 // check refuses values that would only fail later, far from where they were written.
@@ -36,16 +37,15 @@ func (c *Config) check() error {
 			return fmt.Errorf("agent.registry-networks: %w", err)
 		}
 	}
-	for _, p := range slices.Concat(c.Agent.Registries, c.Cluster.Seeds) {
-		if _, err := path.Match(p, ""); err != nil {
-			return fmt.Errorf("%q is not a pattern: %w", p, err)
-		}
+	runtimes := slices.Compact(slices.Sorted(slices.Values(append(runtime.Names(true), runtime.Names(false)...))))
+	if c.Run.Runtime != "" && !slices.Contains(runtimes, c.Run.Runtime) {
+		return fmt.Errorf("run.runtime is %q: it must be one of %s", c.Run.Runtime, strings.Join(runtimes, ", "))
 	}
 	if c.Agent.BusyCPU < 1 || c.Agent.BusyCPU > 100 || c.Agent.BusyBandwidth < 4<<20 {
 		return fmt.Errorf("agent.busy-cpu must be from 1 to 100, and agent.busy-bandwidth at least 4MiB")
 	}
-	if c.Agent.Drain < 0 || c.Agent.Requests < 1 || c.Cluster.Hosts < 0 {
-		return fmt.Errorf("agent.requests must be positive; agent.drain and cluster.hosts must not be negative")
+	if c.Agent.Drain < 0 || c.Agent.Spare < 0 || c.Agent.Requests < 1 || c.Cluster.Hosts < 0 {
+		return fmt.Errorf("agent.requests must be positive; agent.drain, agent.spare and cluster.hosts must not be negative")
 	}
 	if !filepath.IsAbs(c.Hooks.Containers) {
 		return fmt.Errorf("hooks.containers is %q: it must be an absolute path", c.Hooks.Containers)

@@ -2,22 +2,53 @@ package config
 
 import (
 	"encoding"
+	"errors"
 	"fmt"
 	"math"
+	"strconv"
 	"strings"
 	"time"
-
-	"github.com/go-viper/mapstructure/v2"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/units"
 )
 
-// set stores a value from the file, a variable or a flag. Nil keeps the default.
-func (s Setting) set(value any) (err error) {
-	if value == nil {
+// setFromFile is set for a value in the configuration file.
+func (s Setting) setFromFile(value any) error { return s.set(value, literalPath) }
+
+// set validates and stores a string or a []string. Nil keeps the default. Paths go through resolve.
+func (s Setting) set(value any, resolve func(path string) (string, error)) error {
+	items, isList := value.([]string)
+	text, isText := value.(string)
+	text = strings.TrimSpace(text)
+	list, takesList := s.Value.Addr().Interface().(*[]string)
+	switch {
+	case !isList && !isText:
 		return nil
+	case !takesList && isList:
+		return errors.New("it takes one value, not a list")
+	case !takesList:
+		return s.setText(text, resolve)
+	case isText:
+		items = strings.FieldsFunc(text, func(r rune) bool { return r == ',' || r == '\n' })
 	}
-	text := strings.TrimSpace(fmt.Sprint(value))
+	*list = []string{}
+	for _, item := range joinBrackets(items) {
+		if item == "" {
+			continue
+		}
+		item, err := s.validate(item, resolve)
+		if err != nil {
+			return err
+		}
+		*list = append(*list, item)
+	}
+	if len(items) > 0 && len(*list) == 0 { // an empty list often means "all"
+		return errors.New("the list has only empty items; write [] for an empty list")
+	}
+	return nil
+}
+
+func (s Setting) setText(text string, resolve func(string) (string, error)) (err error) {
 	switch field := s.Value.Addr().Interface().(type) {
 	case encoding.TextUnmarshaler:
 		return field.UnmarshalText([]byte(text))
@@ -26,20 +57,23 @@ func (s Setting) set(value any) (err error) {
 	case *bool:
 		*field, err = units.ParseBool(text)
 	case *int:
-		if f, ok := value.(float64); ok && f != math.Trunc(f) || mapstructure.WeakDecode(value, field) != nil {
-			err = fmt.Errorf("%.40q is not a whole number", text)
-		}
-	case *[]string:
-		if _, ok := value.(string); ok {
-			value = strings.FieldsFunc(text, func(r rune) bool { return r == ',' })
-		}
-		var items []string
-		err = mapstructure.WeakDecode(value, &items)
-		*field = joinBrackets(items)
-	default:
-		err = mapstructure.WeakDecode(value, field)
+		*field, err = parseInt(text)
+	case *string:
+		*field, err = s.validate(text, resolve)
 	}
 	return err
+}
+
+// parseInt reads a decimal number, also as YAML allows it to be written: 1_000, 16.0 or 1e3. Empty is 0.
+func parseInt(text string) (int, error) {
+	if text == "" {
+		return 0, nil
+	}
+	f, err := strconv.ParseFloat(strings.ReplaceAll(text, "_", ""), 64)
+	if err != nil || f != math.Trunc(f) || math.Abs(f) > math.MaxInt32 {
+		return 0, fmt.Errorf("%.40q is not a whole number", text)
+	}
+	return int(f), nil
 }
 
 // joinBrackets trims items and restores host lists such as node[1,3] that were split at their commas.

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -29,6 +30,11 @@ type Entry struct {
 	env     []string
 }
 
+var (
+	notOnePath = regexp.MustCompile(`[*?]|\$[A-Za-z_{(]|[,;\s]/|\{.*,.*\}|\[.*\]`)
+	envPattern = regexp.MustCompile(`^[^\d\s$,:/][^\s$,:/]*$`)
+)
+
 // Check validates c without looking at the node.
 func (c Config) Check() error {
 	for _, p := range c.Profiles {
@@ -39,6 +45,22 @@ func (c Config) Check() error {
 	for _, s := range c.Binds {
 		if b, err := runtime.ParseBind(s); err != nil || !filepath.IsAbs(s) || b.Source == "/" {
 			return fmt.Errorf("entry.binds has %q: it must be SRC[:DST[:ro]] with absolute paths other than /", s)
+		}
+		if notOnePath.MatchString(s) { // it would be skipped as missing
+			return fmt.Errorf("entry.binds has %q: list each path on its own, without wildcards or variables", s)
+		}
+	}
+	for _, s := range c.Env {
+		if name, _, _ := strings.Cut(s, "="); !envPattern.MatchString(name) {
+			return fmt.Errorf("entry.env has %q: it must be NAME=VALUE, a name or a pattern; quote a value with commas in a list", s)
+		}
+		if name, _, hasValue := strings.Cut(s, "="); hasValue && strings.ContainsAny(name, "*?[") {
+			return fmt.Errorf("entry.env has %q: a pattern cannot have a value", s)
+		}
+	}
+	for _, s := range c.CDI {
+		if !qualified(s) {
+			return fmt.Errorf("entry.cdi has %q: it must be vendor.com/class=name or vendor.com/class=all", s)
 		}
 	}
 	if _, err := ExpandEnv(c.Env, nil); err != nil {

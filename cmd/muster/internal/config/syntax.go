@@ -1,0 +1,179 @@
+package config
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"path"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/jobopts"
+	"github.com/muster-hpc/muster/jobhooks/hostlist"
+)
+
+// paths are the settings whose values are paths.
+var paths = []string{
+	"store.dir", "origin.certs-dir", "agent.socket", "agent.mounts", "agent.auth-file", "cluster.keys",
+	"hooks.jobs", "hooks.containers", "entry.cdi-dirs", "containerd.trees",
+}
+
+// pathItems are the lists in which an item can be file:PATH.
+var pathItems = []string{"cluster.join", "cluster.groups"}
+
+// syntax checks a setting's value, or each of its items. It refuses what could never have an effect.
+var syntax = map[string]func(string) error{
+	"origin.plain-http":    checkPlainHTTP,
+	"agent.registries":     checkRegistryPattern,
+	"agent.metrics":        checkListenAddress,
+	"cluster.issuer":       checkAddress,
+	"cluster.join":         checkJoin,
+	"cluster.seeds":        checkNodePattern,
+	"cluster.schedulers":   checkNodePattern,
+	"hooks.pyxis-defaults": checkPyxisOption,
+	"mirror.registry":      checkRegistry,
+	"prestage":             checkImage,
+}
+
+// validate returns a value of the setting, or an item of it, with its path resolved.
+func (s Setting) validate(text string, resolve func(string) (string, error)) (string, error) {
+	var err error
+	resolved := text
+	file, isFile := strings.CutPrefix(text, "file:")
+	switch {
+	case text == "":
+	case slices.Contains(paths, s.Key):
+		resolved, err = resolve(text)
+	case isFile && slices.Contains(pathItems, s.Key):
+		resolved, err = resolve(file)
+		resolved = "file:" + resolved
+	case syntax[s.Key] != nil:
+		err = syntax[s.Key](text)
+	}
+	if err != nil {
+		return "", fmt.Errorf("%.200q %w", text, err)
+	}
+	return resolved, nil
+}
+
+var variable = regexp.MustCompile(`\$[A-Za-z_{(]`)
+
+// literalPath is for paths in the file. It is read by several users and in several directories, so a path that depends
+// on either would not be the same for all.
+func literalPath(p string) (string, error) {
+	if !filepath.IsAbs(p) || variable.MatchString(p) {
+		return "", errors.New("is not an absolute path; write it in full, without ~ or variables")
+	}
+	return p, nil
+}
+
+// absolutePath is for paths in flags and variables. Shells do not expand the ~ in --store-dir=~/cache.
+func absolutePath(p string) (string, error) {
+	switch {
+	case filepath.IsAbs(p):
+		return p, nil
+	case !strings.HasPrefix(p, "~"):
+		return filepath.Abs(p)
+	}
+	home, err := os.UserHomeDir()
+	if err != nil || p != "~" && p[1] != '/' {
+		return "", errors.New("cannot be expanded; write the path in full")
+	}
+	return filepath.Join(home, p[1:]), nil
+}
+
+// hostPort is a host name or an IP address, with an optional port.
+var hostPort = regexp.MustCompile(`^([\w.-]+|\[[0-9A-Fa-f:.]+(%[\w.-]+)?\])(:\d{1,5})?$`)
+
+func checkAddress(s string) error {
+	if _, err := netip.ParseAddr(s); err != nil && !hostPort.MatchString(s) {
+		return errors.New("is not a host; write HOST or HOST:PORT, without a scheme, a path or wildcards")
+	}
+	return nil
+}
+
+func checkListenAddress(s string) error {
+	if _, _, err := net.SplitHostPort(s); err != nil {
+		return errors.New("is not a listen address; write :PORT or HOST:PORT")
+	}
+	return nil
+}
+
+func checkPlainHTTP(s string) error {
+	if s == "*" {
+		return nil
+	}
+	return checkAddress(s)
+}
+
+func checkRegistry(s string) error {
+	if !hostPort.MatchString(s) {
+		return errors.New("is not a registry; write HOST or HOST:PORT, without a scheme or a repository")
+	}
+	return nil
+}
+
+// checkRegistryPattern refuses a pattern that no image's registry can match.
+func checkRegistryPattern(s string) error {
+	if _, err := path.Match(s, ""); err != nil {
+		return errors.New("is not a glob pattern; check its brackets")
+	}
+	if strings.ContainsAny(s, "/@#{}, \t") {
+		return errors.New("can never match; write one registry as HOST or HOST:PORT, without a scheme or a repository")
+	}
+	if strings.ContainsAny(s, `*?[\`) {
+		return nil
+	}
+	if ref, err := origin.ParseReference(s + "/a/b"); err == nil && ref.Registry != s && strings.Contains(s, ".") {
+		return fmt.Errorf("can never match; write %s", ref.Registry)
+	}
+	return checkRegistry(s)
+}
+
+func checkJoin(s string) error {
+	if name, ok := strings.CutPrefix(s, "dns:"); ok {
+		return checkAddress(name)
+	}
+	if strings.Contains(s, ":") {
+		return checkAddress(s)
+	}
+	if _, err := hostlist.Expand(hostlist.Normalize(s)); err != nil {
+		return fmt.Errorf("is not a host list: %w", err)
+	}
+	return nil
+}
+
+// nodePattern is what hostlist.Match can match against a node's name.
+var nodePattern = regexp.MustCompile(`^([\w.*?-]|\[\^?[\w,-]+\])+$`)
+
+func checkNodePattern(s string) error {
+	for _, item := range hostlist.Items(hostlist.Normalize(s)) {
+		if !nodePattern.MatchString(item) {
+			return errors.New("can never match; write node names, host lists such as node[01-04], or patterns such as gpu*")
+		}
+	}
+	return nil
+}
+
+func checkPyxisOption(s string) error {
+	if _, err := jobopts.Parse(jobopts.Flags([]string{s}), "/"); err != nil {
+		return fmt.Errorf("is not a valid option: %w", err)
+	}
+	return nil
+}
+
+func checkImage(s string) error {
+	here, err := origin.ParseReferenceIn(s, "/")
+	if err != nil {
+		return fmt.Errorf("is not an image: %w", err)
+	}
+	if elsewhere, _ := origin.ParseReferenceIn(s, "/elsewhere"); elsewhere != here || strings.HasPrefix(s, "~") {
+		return errors.New("is not an absolute path; write it in full")
+	}
+	return nil
+}
