@@ -16,6 +16,10 @@ type Step struct {
 	Options string // the job's container options, encoded; a step with others needs muster
 	Hold    HoldOptions
 	Env     []string // for the tasks
+
+	// The description is out of date once SettingsFile, if set, no longer contains Settings.
+	SettingsFile string `json:",omitempty"`
+	Settings     []byte `json:",omitempty"`
 }
 
 // maxStep bounds the file of a Step, bytes.

@@ -41,7 +41,7 @@ func (a *app) agent(cmd *cobra.Command) (err error) {
 	signals := make(chan os.Signal, 4)
 	a.handOver(signals)
 	o := daemon.Options{
-		Config: a.cfg, Version: version, ExitCode: exitCode, Level: &a.level,
+		Config: a.cfg, File: a.configFile, Publish: true, Version: version, ExitCode: exitCode, Level: &a.level,
 		Load:  func() (Config, error) { return load(a.configFile, cmd.Flags()) },
 		Audit: slog.New(slog.NewJSONHandler(a.err, nil)),
 	}
@@ -69,7 +69,9 @@ func (a *app) agent(cmd *cobra.Command) (err error) {
 	if a.cfg.Cluster.Issuer != "" {
 		go enroll.KeepRenewed(ctx, a.cfg.Cluster.Issuer, a.cfg.Cluster.Keys, o.Identity, d.ReloadKeys)
 	}
-	go a.hookRunner().Serve(ctx)
+	hooks := a.hookRunner()
+	hooks.Settings = d.Settings
+	go hooks.Serve(ctx)
 	return d.Run(ctx, signals)
 }
 

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"log/slog"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/cmd/muster/internal/hooks"
 	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 )
 
@@ -42,15 +44,29 @@ func (a *app) flags(root *cobra.Command) {
 	config.AddFlags(f)
 }
 
+// agentClients are the commands that work with the node's agent. They use the settings that it has in effect.
+var agentClients = []string{"hook", "importer", "stage", "unstage", "prestage", "status", "report", "health"}
+
+func isAgentClient(cmd *cobra.Command) bool {
+	words := strings.Fields(cmd.CommandPath())
+	return len(words) > 1 && slices.Contains(agentClients, words[1])
+}
+
 // configure reads the configuration for cmd and sets up the log.
-func (a *app) configure(cmd *cobra.Command) error {
+func (a *app) configure(cmd *cobra.Command) (err error) {
 	file, _ := cmd.Flags().GetString("config")
-	c, err := load(file, cmd.Flags())
-	if err != nil {
-		return err
+	if isAgentClient(cmd) {
+		a.cfg, a.snapshot, err = config.LoadEffective(file, cmd.Flags())
+	} else {
+		a.cfg, err = config.Load(file, cmd.Flags())
 	}
-	a.cfg = c
-	if a.control, err = control.Dial(c.Agent.Socket); err != nil {
+	if err != nil {
+		if cmd.Name() == "step" {
+			hooks.RefuseStep(a.out, err)
+		}
+		return usage(err)
+	}
+	if a.control, err = control.Dial(a.cfg.Agent.Socket); err != nil {
 		return err
 	}
 	if file != "" {

@@ -113,7 +113,7 @@ If no agent is running, the image is mounted for the user alone.`,
 
 func (a *app) hookRunner() *hooks.Runner {
 	return &hooks.Runner{
-		Config: a.cfg, ConfigFile: a.configFile, Out: a.out, Err: a.err, Client: a.control,
+		Config: a.cfg, ConfigFile: a.configFile, Snapshot: a.snapshot, Out: a.out, Err: a.err, Client: a.control,
 		Credentials: a.userSecret, ExitCode: exitCode,
 		MountSquashfs: func(ctx context.Context, image, dir string) error {
 			_, err := a.mount(ctx, image, dir, imageFlags{}, mountFlags{squashfs: true})

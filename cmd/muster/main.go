@@ -17,6 +17,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/overlayprobe"
 	"github.com/muster-hpc/muster/cmd/muster/internal/units"
 	"github.com/muster-hpc/muster/lazyfs"
@@ -166,6 +167,7 @@ type app struct {
 	out, err   *os.File
 	cfg        Config
 	configFile string          // as given with --config, absolute
+	snapshot   config.Snapshot // if cfg is the agent's
 	control    *control.Client // of this node's agent; it connects when first used
 	quiet      bool
 	json       bool

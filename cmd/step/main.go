@@ -7,6 +7,7 @@
 package main
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -48,6 +49,9 @@ func prepared(file string) (*runtime.Holding, []string, error) {
 	job, own := os.Getenv("MUSTER_JOB_OPTIONS"), os.Getenv("MUSTER_STEP_OPTIONS")
 	if s.Options == "" || cmp.Or(job, own) != s.Options || cmp.Or(own, job) != s.Options || os.Getenv("HOME") == "" {
 		return nil, nil, errors.New("the step differs from its job")
+	}
+	if now, _ := os.ReadFile(s.SettingsFile); !bytes.Equal(now, s.Settings) {
+		return nil, nil, errors.New("the node's settings have changed since the prolog")
 	}
 	var tree, beside syscall.Stat_t
 	if err := errors.Join(syscall.Stat(s.Hold.Tree, &tree), syscall.Stat(filepath.Dir(s.Hold.Tree), &beside)); err != nil || tree.Dev == beside.Dev {

@@ -6,9 +6,11 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"net"
 	"os"
 	"sync/atomic"
 	"syscall"
+	"time"
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -25,6 +27,8 @@ var ErrConfig = errors.New("invalid configuration")
 type Options struct {
 	Config   config.Config
 	Load     func() (config.Config, error) // reads the configuration again, on SIGHUP
+	File     string                        // as given with --config, or empty
+	Publish  bool                          // keep a config.Snapshot for hooks and steps
 	Version  string
 	Identity *peer.Identity
 	Store    *store.Store
@@ -41,6 +45,7 @@ type Daemon struct {
 	o          Options
 	agent      *agent.Agent
 	registries atomic.Pointer[registries] // replaced by a reload
+	snapshot   atomic.Pointer[published]
 }
 
 // New creates the agent. Nothing listens until Run.
@@ -55,8 +60,14 @@ func New(o Options) (*Daemon, error) {
 	if err != nil {
 		return nil, err
 	}
-	d.agent, err = agent.New(options)
-	return d, err
+	if d.agent, err = agent.New(options); err != nil {
+		return nil, err
+	}
+	if c, err := net.DialTimeout("unix", o.Config.Agent.Socket, time.Second); err == nil {
+		_ = c.Close()
+		d.o.Publish = false // the snapshot is another agent's, and Run will fail
+	}
+	return d, d.publish(o.Config)
 }
 
 func (d *Daemon) countRequest(r origin.Request) { d.agent.CountRequest(r) }

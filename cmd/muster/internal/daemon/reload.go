@@ -2,6 +2,7 @@ package daemon
 
 import (
 	"errors"
+	"fmt"
 	"io/fs"
 	"log/slog"
 	"path/filepath"
@@ -18,6 +19,32 @@ import (
 var Reloadable = []string{
 	"log.level", "origin.plain-http", "origin.certs-dir", "origin.connections", "origin.resolve-patience",
 	"agent.registries", "agent.registry-networks",
+	"hooks.deadline", "hooks.patience", "hooks.retries", "hooks.slurm-user", "hooks.pyxis-defaults", "run.writable-size",
+	"entry.profiles", "entry.binds", "entry.env", "entry.cdi", "entry.cdi-dirs",
+}
+
+// published are the settings in effect, and their snapshot.
+type published struct {
+	config   config.Config
+	snapshot config.Snapshot
+}
+
+// Settings returns the settings in effect.
+func (d *Daemon) Settings() (config.Config, config.Snapshot) {
+	p := d.snapshot.Load()
+	return p.config, p.snapshot
+}
+
+// publish makes hooks and steps use c.
+func (d *Daemon) publish(c config.Config) (err error) {
+	p := published{config: c}
+	if d.o.Publish {
+		if p.snapshot, err = config.Publish(c, d.o.File); err != nil {
+			return fmt.Errorf("saving the settings for hooks: %w", err)
+		}
+	}
+	d.snapshot.Store(&p)
+	return nil
 }
 
 // reload handles SIGHUP. The sender of a signal gets no reply, so anything that was not applied is logged as an error,
@@ -49,8 +76,6 @@ func (d *Daemon) apply() (restart []string, err error) {
 	for i, s := range config.Settings(&loaded) {
 		if slices.Contains(Reloadable, s.Key) {
 			current[i].Value.Set(s.Value)
-		} else if !sameValue(s.Value, current[i].Value) {
-			restart = append(restart, s.Key)
 		}
 	}
 	r, err := newRegistries(effective, d.o.Version, d.countRequest)
@@ -60,8 +85,22 @@ func (d *Daemon) apply() (restart []string, err error) {
 	if err := d.ReloadKeys(); err != nil {
 		return nil, err
 	}
+	if err := d.publish(effective); err != nil {
+		return nil, err
+	}
 	d.registries.Swap(r).closeIdle()
-	return restart, d.o.Level.UnmarshalText([]byte(effective.Log.Level))
+	return Changed(effective, loaded), d.o.Level.UnmarshalText([]byte(effective.Log.Level))
+}
+
+// Changed returns the keys of the settings in which two configurations differ.
+func Changed(a, b config.Config) (keys []string) {
+	others := config.Settings(&b)
+	for i, s := range config.Settings(&a) {
+		if !sameValue(s.Value, others[i].Value) {
+			keys = append(keys, s.Key)
+		}
+	}
+	return keys
 }
 
 // sameValue treats an empty list and an absent one as equal.

@@ -9,6 +9,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -119,6 +120,21 @@ func (d *doctor) agent(ctx context.Context) {
 		d.userAccess()
 	}
 	d.openFileLimit()
+}
+
+// settingsInEffect compares the configuration file with what the agent, the hooks and the steps use.
+func (d *doctor) settingsInEffect() {
+	file, err := config.Load(d.ConfigFile, nil)
+	effective, _, err2 := config.LoadEffective(d.ConfigFile, nil)
+	changed := daemon.Changed(file, effective)
+	if err != nil || err2 != nil || len(changed) == 0 {
+		return
+	}
+	remedy := "systemctl reload muster-agent"
+	if slices.ContainsFunc(changed, func(key string) bool { return !slices.Contains(daemon.Reloadable, key) }) {
+		remedy = "systemctl restart muster-agent; mounts are kept"
+	}
+	d.add(warn, "settings", remedy, "the agent and its jobs do not use the file's %s", strings.Join(changed, ", "))
 }
 
 // clockSkew compares this node's clock with its peers'.

@@ -78,6 +78,7 @@ func Run(ctx context.Context, o Options) Report {
 		d.network()
 		d.backgroundWork()
 		d.agent(ctx)
+		d.settingsInEffect()
 	} else {
 		d.add(note, "agent", "run 'muster setup node' if jobs are to use images here",
 			"this node has no agent, configuration or certificate; 'muster run' and 'muster mount' need none")

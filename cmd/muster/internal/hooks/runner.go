@@ -26,10 +26,13 @@ import (
 // A Runner runs hooks with one node's settings.
 type Runner struct {
 	config.Config
-	ConfigFile string // as given with --config, or empty
+	ConfigFile string          // as given with --config, or empty
+	Snapshot   config.Snapshot // that Config was read from, if any
 	Out, Err   io.Writer
 	Client     *control.Client // of the agent
 
+	// Settings, if not nil, gives Serve the settings for each hook.
+	Settings func() (config.Config, config.Snapshot)
 	// Credentials returns the calling user's credentials for an image's registry.
 	Credentials func(context.Context, origin.Reference) (map[string]string, error)
 	// ExitCode classifies an error as one of muster's exit codes.

@@ -2,7 +2,6 @@ package hooks
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -79,8 +78,12 @@ func (r *Runner) serveHook(ctx context.Context, c net.Conn, refusals *sync.Map) 
 	if err != nil {
 		return
 	}
+	h := *r
+	if r.Settings != nil {
+		h.Config, h.Snapshot = r.Settings()
+	}
 	trusted := int(who.UID) == os.Geteuid()
-	if !trusted && !r.isSlurmUser(ctx, who.UID) {
+	if !trusted && !h.isSlurmUser(ctx, who.UID) {
 		if _, logged := refusals.Swap(who.UID, true); !logged {
 			slog.Warn("hook refused: the caller is neither root nor hooks.slurm-user", "uid", who.UID)
 		}
@@ -90,7 +93,6 @@ func (r *Runner) serveHook(ctx context.Context, c net.Conn, refusals *sync.Map) 
 	if err != nil || disconnected(c) {
 		return
 	}
-	h := *r
 	h.environ, h.program, h.caller = environ, args[0], who.PID
 	var run func(context.Context) error
 	if len(args) == 2 && args[0] == noticeCommand {
@@ -182,12 +184,8 @@ func (r *Runner) servedHook(args []string) func(context.Context) error {
 	if len(args) > 1 && args[0] == "--config" {
 		file, args = args[1], args[2:]
 	}
-	if own := cmp.Or(r.ConfigFile, config.DefaultFile); file != own {
-		theirs, err := os.Stat(file)
-		mine, err2 := os.Stat(own)
-		if err != nil || err2 != nil || !os.SameFile(theirs, mine) {
-			return nil
-		}
+	if !config.SameFile(file, r.ConfigFile) {
+		return nil
 	}
 	if slices.ContainsFunc(r.environ, func(e string) bool { return strings.HasPrefix(e, "MUSTER_") }) {
 		return nil

@@ -195,7 +195,9 @@ func (r *Runner) prepareSteps(j jobhooks.Job, options string, conf []byte) error
 	if err != nil || len(c.startup) > 0 {
 		return err
 	}
-	b, err := json.Marshal(runtime.Step{Image: j.Image, Options: options, Hold: c.root, Env: c.env})
+	b, err := json.Marshal(runtime.Step{
+		Image: j.Image, Options: options, Hold: c.root, Env: c.env, SettingsFile: r.Snapshot.Path, Settings: r.Snapshot.Text,
+	})
 	if err != nil {
 		return err
 	}

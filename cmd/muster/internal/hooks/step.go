@@ -153,6 +153,13 @@ func (r *Runner) holdContainer(ctx context.Context, s *step) error {
 	return nil
 }
 
+// RefuseStep tells a plug-in why its step hook cannot run. Plug-ins do not read the hook's standard error.
+func RefuseStep(plugin io.Writer, cause error) {
+	node, _ := os.Hostname()
+	fmt.Fprint(plugin, directive("fail", fmt.Sprintf("muster's settings on node %s are invalid (%s); ask the administrator to correct them",
+		node, jobhooks.Printable(cause.Error(), 700))))
+}
+
 func directive(kind, text string) string {
 	return kind + " " + strings.NewReplacer("\n", " ", "\x00", "").Replace(text) + "\n"
 }

@@ -1,0 +1,56 @@
+package slurm_test
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/muster-hpc/muster/tests/cluster/slurm"
+)
+
+// TestSite is about a node's settings and file systems.
+func TestSite(t *testing.T) {
+	onEachSlurm(t, slurm.Options{Nodes: 1, Set: map[string]string{"entry.env": "[VERSION=first]"}}, func(c *cluster) {
+		ref := c.shell("site")
+		c.run("all steps use the agent's settings", func() { c.oneVersionOfSettings(ref) })
+	})
+}
+
+func (c *cluster) oneVersionOfSettings(ref string) {
+	h, home := c.Nodes[0], c.Users[0].Home
+	file := filepath.Join(h.Dir, "agent.yaml")
+	original, err := os.ReadFile(file)
+	c.must(err)
+	edited := strings.Replace(string(original), "=first", "=second", 1)
+	reload := func(text, logged string) {
+		c.must(os.WriteFile(file, []byte(text), 0o644))
+		count := func() int { log, _ := os.ReadFile(h.Log()); return strings.Count(string(log), logged) }
+		before := count()
+		c.must(h.Signal(syscall.SIGHUP))
+		c.must(c.Await(c.t.Context(), bound, "reload", func() bool { return count() > before }))
+	}
+	defer reload(string(original), "reloaded the")
+
+	// One job runs throughout. In each round it has a step without options and one with.
+	id, out := c.batch("#SBATCH --image="+ref, "for round in 1 2 3; do until [ -e go$round ]; do sleep 0.1; done",
+		`srun sh -c "echo $round \$VERSION"; srun --image-readonly sh -c "echo $round \$VERSION"; touch done$round; done`)
+	round := func(n string) {
+		c.must(os.WriteFile(home+"/go"+n, nil, 0o644))
+		c.must(c.Await(c.t.Context(), bound, "round "+n, func() bool { _, err := os.Stat(home + "/done" + n); return err == nil }))
+	}
+	c.must(os.WriteFile(file, []byte(edited), 0o644))
+	round("1")
+	if text, _ := c.Muster(h, "doctor"); !strings.Contains(text, "do not use the file's entry.env") {
+		c.t.Errorf("doctor does not notice the edit:\n%s", text)
+	}
+	reload(edited+"\ttypo: [\n", "reload failed")
+	round("2")
+	if text, _ := c.Muster(h, "status"); !strings.Contains(text, "reload failed") {
+		c.t.Errorf("status does not report the typo:\n%s", text)
+	}
+	reload(edited, "reloaded the")
+	round("3")
+	c.same(c.finished(id, out), "1 first", "1 first", "2 first", "2 first", "3 second", "3 second")
+}
