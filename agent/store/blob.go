@@ -248,7 +248,7 @@ func allocate(f *os.File, off, n int64) error {
 // spaceError turns "disk full" into ErrNoSpace with its warning.
 func (s *Store) spaceError(err error) error {
 	if isFull(err) {
-		return s.degrade(err.Error())
+		return s.degrade(&s.diskFull, err.Error())
 	}
 	return err
 }
@@ -377,7 +377,7 @@ func (b *Blob) WriteAt(p []byte, off int64) error {
 // writeBlocks writes and marks one chunk: whole blocks that were absent a moment ago.
 func (b *Blob) writeBlocks(p []byte, r ztoc.Range) error {
 	f, s := b.file, b.file.s
-	if s.degraded() {
+	if s.diskFull.active() {
 		return ErrNoSpace
 	}
 	charge := (r.Len() + BlockSize - 1) / BlockSize * BlockSize
@@ -387,7 +387,10 @@ func (b *Blob) writeBlocks(p []byte, r ztoc.Range) error {
 	s.slots <- struct{}{} // held for one pwrite, and for an eviction if the quota asks for one
 	defer func() { <-s.slots }()
 	if err := s.charge(charge); err != nil {
-		return err
+		if !b.reserved() {
+			return err
+		}
+		s.used().Add(charge) // files that were written after the reservation have taken its room
 	}
 	if !b.enter() {
 		s.used().Add(-charge)

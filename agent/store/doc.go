@@ -28,7 +28,7 @@
 // Not promised: that what was written can be read later; that the order of eviction is exact
 // (times of use are noted once a second); that processes which open one store with different quotas agree: the
 // smallest holds. The quota may be exceeded by what is being written at one moment, at most
-// 1 MiB for each process.
+// 1 MiB for each process, and by the small files of running jobs while reserved blobs are completed.
 //
 // On disk, all in one directory that only its owner may enter:
 //

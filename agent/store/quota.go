@@ -26,13 +26,16 @@ func (s *Store) charge(n int64) error {
 	if n == 0 {
 		return nil
 	}
-	if s.degraded() {
+	if s.diskFull.active() {
 		return fmt.Errorf("%w: %s", ErrNoSpace, s.dir)
 	}
 	if s.used().Add(n) <= s.quota {
 		return nil
 	}
 	s.used().Add(-n) // or the recount would take it for a byte that is not there
+	if s.quotaFull.active() {
+		return fmt.Errorf("%w: %s", ErrNoSpace, s.dir)
+	}
 	if err := s.lock.lock(); err != nil {
 		return fmt.Errorf("%w: %w", ErrNoSpace, err)
 	}
@@ -44,7 +47,7 @@ func (s *Store) charge(n int64) error {
 		return nil
 	}
 	s.used().Add(-n)
-	return s.degrade(fmt.Sprintf("the quota of %d bytes is used up by running jobs, pinned images and files in use", s.quota))
+	return s.degrade(&s.quotaFull, fmt.Sprintf("the quota of %d bytes is used up by running jobs, pinned images and files in use", s.quota))
 }
 
 // lowWater is what eviction brings usage down to: some way below the quota, so that it runs seldom.

@@ -165,7 +165,7 @@ func TestQuotaPinnedFull(t *testing.T) {
 	if err := s.Unpin(Key("a")); err != nil {
 		t.Fatal(err)
 	}
-	s.fullUntil.Store(0) // as if retryFull had passed
+	s.Repair() // as if retryFull had passed
 	if err := b.WriteAt(more, 0); err != nil || !b.Complete() {
 		t.Errorf("after unpinning: %v", err)
 	}
@@ -240,7 +240,7 @@ func TestDiskFull(t *testing.T) {
 	}
 	// A blob that cannot even be begun.
 	io.Copy(mustAppend(t, mnt+"/ballast"), zeros{})
-	s.fullUntil.Store(0)
+	s.Repair()
 	other := content(51, 1<<20)
 	if b, err := s.Blob(refOf(other)); err == nil {
 		if err := b.WriteAt(other, 0); !errors.Is(err, ErrNoSpace) {

@@ -20,6 +20,8 @@ func (s *Store) Repair() error {
 	if s.host == nil {
 		return ErrClosed
 	}
+	s.diskFull.until.Store(0) // there may be room again
+	s.quotaFull.until.Store(0)
 	err := makeDir(s.dir)
 	if err == nil {
 		err = s.makeLayout()

@@ -14,8 +14,8 @@ import (
 // reservedOffset is the byte of a blob's file on which a Reservation holds a shared lock. It lies beyond all claims.
 const reservedOffset = 2 * MaxBlob
 
-// A Reservation keeps blobs from being evicted by any process, and counts their full size against the quota. It
-// consists of file locks, so it ends with its process.
+// A Reservation keeps blobs from being evicted by any process, and counts their full size against the quota, which
+// therefore never refuses a write to them. It consists of file locks, so it ends with its process.
 type Reservation struct{ files []*os.File }
 
 // A FullError is the ErrNoSpace of Reserve. Sizes are in bytes.
@@ -102,6 +102,14 @@ func (s *Store) openReserved(ref ztoc.BlobRef) (*os.File, error) {
 func isReserved(f *os.File) bool {
 	lock := unix.Flock_t{Type: unix.F_WRLCK, Start: reservedOffset, Len: 1}
 	return unix.FcntlFlock(f.Fd(), unix.F_OFD_GETLK, &lock) == nil && lock.Type != unix.F_UNLCK
+}
+
+func (b *Blob) reserved() bool {
+	if !b.enter() {
+		return false
+	}
+	defer b.exit()
+	return isReserved(b.file.f)
 }
 
 // fullSize is the space that a complete blob takes.

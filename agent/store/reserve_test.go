@@ -62,3 +62,25 @@ func TestReserveCountsFullSizesOnce(t *testing.T) {
 	}
 	third.Release()
 }
+
+func TestReservedBlobCompletesInFullCache(t *testing.T) {
+	s, data := openStore(t, t.TempDir(), Options{Quota: 10 << 20}), content(1, 8<<20)
+	r, err := s.Reserve([]ztoc.BlobRef{refOf(data)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer r.Release()
+	put(t, s, KindWarm, "of-a-running-job", content(2, 4<<20))
+	f, err := s.Get(KindWarm, "of-a-running-job")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer f.Close()
+	b := openBlob(t, s, refOf(data))
+	if err := b.WriteAt(data, 0); err != nil || !b.Complete() {
+		t.Errorf("%d bytes were kept: %v", b.Present(), err)
+	}
+	if err := s.PutBytes(KindRef, "a", []byte("more")); !errors.Is(err, ErrNoSpace) {
+		t.Errorf("a write beyond the quota that is not reserved: %v", err)
+	}
+}

@@ -71,9 +71,9 @@ type Store struct {
 	reserving sync.Mutex
 	verified  verifiedFiles
 
-	fullUntil atomic.Int64 // unix nanoseconds until which writes are not tried
-	warned    atomic.Bool
-	seq       atomic.Int64 // names of temporary files
+	diskFull, quotaFull pause // while they last, writes and evictions are not tried
+	warned              atomic.Bool
+	seq                 atomic.Int64 // names of temporary files
 
 	mu     sync.Mutex
 	open   map[string]*file // by file name; an entry has at least one handle
@@ -254,7 +254,7 @@ func (s *Store) writeFormat() error {
 // makes itself.
 func ownName(n string) bool {
 	switch n {
-	case blobsDir, filesDir, imagesDir, pinsDir, tmpDir, "lock", "host", "usage", "lost+found", "mounts", "state", "run":
+	case blobsDir, filesDir, imagesDir, pinsDir, tmpDir, "lock", "host", "usage", "lost+found", "mounts", "state", "run", "mount.log":
 		return true
 	}
 	return strings.HasPrefix(n, "format")
@@ -268,18 +268,20 @@ func (s *Store) warnOnce(why string) {
 	}
 }
 
-// degrade notes that writes fail and says so once.
-func (s *Store) degrade(why string) error {
-	s.countFull()
-	s.fullUntil.Store(time.Now().Add(retryFull).UnixNano())
-	s.warnOnce(why)
-	return fmt.Errorf("%w: %s: %s", ErrNoSpace, s.dir, why)
+// A pause is the time, in Unix nanoseconds, until which something that has failed is not tried again.
+type pause struct{ until atomic.Int64 }
+
+func (p *pause) active() bool {
+	t := p.until.Load()
+	return t != 0 && time.Now().UnixNano() < t
 }
 
-// degraded reports whether writes are not even tried at the moment.
-func (s *Store) degraded() bool {
-	t := s.fullUntil.Load()
-	return t != 0 && time.Now().UnixNano() < t
+// degrade notes that writes fail and says so once.
+func (s *Store) degrade(p *pause, why string) error {
+	s.countFull()
+	p.until.Store(time.Now().Add(retryFull).UnixNano())
+	s.warnOnce(why)
+	return fmt.Errorf("%w: %s: %s", ErrNoSpace, s.dir, why)
 }
 
 // isFull reports whether err is a file system's way to say that there is no room.
