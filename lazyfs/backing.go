@@ -26,7 +26,7 @@ import (
 //     inflated, and shared by all images that have the same bytes of the same layer. The kernel reads it in the
 //     mounts that are made after it; in this one, and where it reads none, the server does (copies.go).
 //   - Opening: without passthrough no open reaches the server. With it each does, so the kernel is asked for passthrough only
-//     when the image has a backing file as it is mounted.
+//     when backing files make up much of the image as it is mounted (HasBacking).
 //   - A file's mode, cached or passed through, is decided when it is opened for the first time in the mount, and holds as long as the
 //     mount does: the kernel fails opens of a file in two modes at once, and the server does not know how long the kernel goes
 //     on using an open. What was opened cached stays so although a copy was made since; what was passed through stays so
@@ -59,6 +59,8 @@ const (
 	modeEntry  = 16 // node uint64, backing ID uint32 (0: cached), 4 bytes unused; in the order of this machine. Node 0: free
 	maxContent = 64 // extents of a file with a backing file
 	reallyRead = 64 << 20
+
+	passBytesPerInode = 1 << 20 // see HasBacking
 )
 
 // pass is what a server knows of the files opened in this mount that could be passed through.
@@ -247,19 +249,21 @@ func eachLarge(t *tree.Table, f func(row tree.Row, content []ProfileRange) bool)
 	}
 }
 
-// HasBacking says whether a file of the table has a backing file, and this process may have the kernel use it.
-func HasBacking(c Config) (has bool) {
+// HasBacking reports whether passthrough is worth its two requests per open: this process may use it, and the backing
+// files are large in relation to the number of inodes, as those of a model are.
+func HasBacking(c Config) bool {
 	if c.Backing == nil || c.Table == nil || !mayPass() || !c.Backing.Any() {
 		return false
 	}
-	eachLarge(c.Table, func(_ tree.Row, content []ProfileRange) bool {
+	missing := c.Table.Totals().Inodes * passBytesPerInode
+	eachLarge(c.Table, func(row tree.Row, content []ProfileRange) bool {
 		if f := c.Backing.Open(content); f != nil {
 			_ = f.Close()
-			has = true
+			missing -= c.Table.Size(row)
 		}
-		return !has
+		return missing > 0
 	})
-	return has
+	return missing <= 0
 }
 
 // mayPass says whether the kernel takes backing files from this process, if it takes any.

@@ -1,6 +1,7 @@
 package lazyfs
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"syscall"
@@ -13,7 +14,7 @@ import (
 
 // Copies that the server reads. Where the kernel does not read a large file by itself (before 6.9, for users, in a mount that opened it
 // before it had a copy) the server answers from the copy, which costs neither inflating nor hashing: Backing gives it out only when it is
-// known to be what was written, and that is all that the kernel goes by either.
+// known to be what was written, and each read checks that it has not been modified since.
 //
 // The kernel reads ahead for those who read the mount, and again for those who read the copy, as on any disk: so the disk is ahead of both.
 // A loop waits for it itself, instead of waking somebody who does, and lets another one to the device meanwhile if anybody asks. One loop is
@@ -26,22 +27,40 @@ const (
 
 // A fileCopy is the copy of a file. Its descriptor is closed when nobody refers to it any more.
 type fileCopy struct {
-	f   *os.File
-	raw syscall.RawConn // of f
+	f      *os.File
+	raw    syscall.RawConn // of f
+	opened unix.Stat_t
+}
+
+var errModified = errors.New("the file was modified")
+
+// check fails if the file has been written to since it was opened. A write updates the times before the data, so a
+// check after a read covers that read.
+func (c *fileCopy) check() error {
+	var now unix.Stat_t
+	if err := unix.Fstat(int(c.f.Fd()), &now); err != nil {
+		return err
+	}
+	evicted := now.Nlink == 0 // which changes ctime
+	if now.Mtim != c.opened.Mtim || now.Size != c.opened.Size || now.Ctim != c.opened.Ctim && !evicted {
+		return errModified
+	}
+	return nil
 }
 
 // newFileCopy is f, which must have size bytes.
 func newFileCopy(f *os.File, size int64) (*fileCopy, error) {
-	st, err := f.Stat()
-	if err == nil && st.Size() != size {
-		err = fmt.Errorf("%s has %d bytes, not %d", f.Name(), st.Size(), size)
+	var st unix.Stat_t
+	err := unix.Fstat(int(f.Fd()), &st)
+	if err == nil && st.Size != size {
+		err = fmt.Errorf("%s has %d bytes, not %d", f.Name(), st.Size, size)
 	}
 	if err != nil {
 		return nil, err
 	}
 	_ = unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_SEQUENTIAL) // reads twice as far ahead; who reads here and there sees none of that
 	raw, err := f.SyscallConn()
-	return &fileCopy{f: f, raw: raw}, err
+	return &fileCopy{f: f, raw: raw, opened: st}, err
 }
 
 // readCopy answers the read m, whose slot is parked if it says so, from m.copy.
@@ -93,6 +112,9 @@ func (s *Server) readDisk(w *scratch, m *miss) {
 	} else if buf, err = s.borrow(w, int(m.n)); err == nil {
 		_, err = m.copy.f.ReadAt(buf, m.off)
 	}
+	if err == nil {
+		err = m.copy.check()
+	}
 	s.door.quick.Store(time.Since(began) < quickDisk)
 	s.mu.Lock()
 	waits := s.parked[m.unique] == m
@@ -104,6 +126,7 @@ func (s *Server) readDisk(w *scratch, m *miss) {
 	case !waits:
 		w.pipe.close()
 	case err != nil:
+		w.pipe.close() // it may hold the reply
 		if s.logged.first("copy") {
 			s.log.Warn("the copy of a large file cannot be read, using spans", "error", err)
 		}

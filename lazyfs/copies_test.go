@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"math/rand/v2"
 	"os"
@@ -197,4 +198,50 @@ func (c *oneCopy) Open([]lazyfs.ProfileRange) *os.File {
 
 func (c *oneCopy) Make([]lazyfs.ProfileRange, int64, func(io.Writer) error) error {
 	return errors.New("none is made")
+}
+
+// withCopy mounts an image once, so that its file "large" has a copy, and returns that copy's path.
+func withCopy(t *testing.T, img *image, c *copies) string {
+	t.Helper()
+	m := mount(t, img, "", backed(c, img))
+	m.same(t, img, "large")
+	waitFor(t, "a copy", func() bool { return m.server.Stats().Backed == 1 })
+	m.unmount(t)
+	all, _ := filepath.Glob(filepath.Join(c.dir, "*"))
+	return all[0]
+}
+
+func TestOverwrittenCopyIsNotRead(t *testing.T) {
+	img, c := twoLarge(t), &copies{dir: diskDir(t)}
+	path := withCopy(t, img, c)
+	m := mount(t, img, lazyfs.Compat514, backed(c, img))
+	m.same(t, img, "large")
+	if m.server.Stats().CopyReads == 0 {
+		t.Fatal("the copy is not used")
+	}
+	if err := os.WriteFile(path, make([]byte, len(img.files["large"])), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	m.forget(t, "large")
+	m.same(t, img, "large")
+}
+
+// One large file among many small ones, as in a Python image, must not make every open a request.
+func TestWarmOpensSendNoRequests(t *testing.T) {
+	members, names := []member{file("first", text(1, 100)), file("large", text(2, 9<<20))}, []string{"large"}
+	for i := range 50 {
+		names = append(names, fmt.Sprint("module", i))
+		members = append(members, file(names[i+1], text(uint64(i), 1000)))
+	}
+	img, c := build(t, 1<<20, true, members), &copies{dir: diskDir(t)}
+	withCopy(t, img, c)
+	m := mount(t, img, "", backed(c, img))
+	m.same(t, img, names...)
+	before := m.server.Stats()
+	for range 8 {
+		m.same(t, img, names...)
+	}
+	if after := m.server.Stats(); after.Requests != before.Requests || after.CopyReads == 0 {
+		t.Errorf("%d requests for %d opens, %d reads from the copy", after.Requests-before.Requests, 8*len(names), after.CopyReads)
+	}
 }

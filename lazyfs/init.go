@@ -69,6 +69,19 @@ const (
 // must happen after mounting, and is bounded: the kernel sends INIT with the mount. With passthrough, that is taken too when
 // the kernel offers it: from then on opening a file costs a request (see backing.go).
 func Negotiate(dev *os.File, compat Compat, passthrough bool) (Init, error) {
+	return MountOptions{Passthrough: passthrough}.Negotiate(dev, compat)
+}
+
+// For returns o with the kernel features that the image of c needs.
+func (o MountOptions) For(c Config) MountOptions {
+	o.Passthrough = HasBacking(c)
+	// A user owns every file of its presentation, and the IDs in an ACL may be invalid in its user namespace.
+	o.ACL = !c.Presentation.User && c.Table != nil && c.Table.AnyACLs()
+	return o
+}
+
+// Negotiate is like the function of that name, with the features of o.
+func (o MountOptions) Negotiate(dev *os.File, compat Compat) (Init, error) {
 	buf := make([]byte, minReadBuffer)
 	var n int
 	var err error
@@ -98,7 +111,10 @@ func Negotiate(dev *os.File, compat Compat, passthrough bool) (Init, error) {
 		offered = in.Flags64()
 	}
 	want := wanted
-	if passthrough {
+	if o.ACL {
+		want |= fuse.CAP_POSIX_ACL
+	}
+	if o.Passthrough {
 		want |= fuse.CAP_PASSTHROUGH
 		out.MaxStackDepth = 1 // one file system below ours, none below that; an overlay over ours still works
 	}

@@ -33,6 +33,8 @@ type MountOptions struct {
 	Context string
 	// Passthrough asks the kernel for passthrough of files (HasBacking says when that is worth it).
 	Passthrough bool
+	// ACL has the kernel enforce POSIX ACLs, which costs a request for each inode that another than its owner uses.
+	ACL bool `json:",omitempty"`
 	// Helper forces mounting by fusermount3 also where mount(2) would do.
 	Helper bool
 }
@@ -84,7 +86,11 @@ func mountDirect(dir string, o MountOptions) (*os.File, error) {
 	}
 	fd, err := unix.Open("/dev/fuse", unix.O_RDWR|unix.O_CLOEXEC, 0)
 	if err != nil {
-		return nil, fmt.Errorf("%w: open /dev/fuse: %w (is the fuse module loaded?)", ErrNoFUSE, err)
+		remedy := "load the fuse module"
+		if errors.Is(err, fs.ErrPermission) {
+			remedy = "give it mode 0666"
+		}
+		return nil, fmt.Errorf("%w: open /dev/fuse: %w; ask an administrator to %s", ErrNoFUSE, err, remedy)
 	}
 	data := fmt.Sprintf("fd=%d,rootmode=%o,user_id=%d,group_id=%d,default_permissions", fd, st.Mode&unix.S_IFMT, os.Geteuid(), os.Getegid())
 	if o.AllowOther {

@@ -104,6 +104,8 @@ type Config struct {
 	// returns when the profile is done: nil, or an error when what came was not worth keeping. Later it is called when programs have read much that the
 	// file lacks: then write writes a larger one.
 	KeepWarm func(write func(io.Writer) error) (*os.File, error)
+	// DropWarm removes the kept warm file, once a piece of it has turned out corrupt, so that the next mount writes a new one.
+	DropWarm func()
 	// Backing keeps plain copies of large files that are really read, for passthrough; nil: none.
 	Backing Backing
 	// Modes is memory of ModesSize bytes, zero at first, that all servers of a mount share, aligned to a page: how
@@ -249,7 +251,7 @@ func (c *Config) setDefaults() {
 // that wait for requests end with the mount or the process. Serve is called once. It does not close dev.
 func (s *Server) Serve(ctx context.Context, dev *os.File) error {
 	if len(s.cfg.Init.Reply) == 0 {
-		in, err := Negotiate(dev, s.cfg.Compat, HasBacking(s.cfg))
+		in, err := MountOptions{}.For(s.cfg).Negotiate(dev, s.cfg.Compat)
 		if err != nil {
 			return err
 		}

@@ -257,6 +257,9 @@ func (s *Server) loadWarm(u *unit) error {
 		s.stats.warmBad.Add(1)
 		if s.logged.first("warm") {
 			s.log.Warn("cached startup data is corrupt; reading the affected parts from the layers", "error", err)
+			if s.cfg.DropWarm != nil {
+				s.cfg.DropWarm()
+			}
 		}
 		return errRotten
 	}

@@ -326,7 +326,7 @@ func (p *parent) mount(e event) error {
 	if p.st.Conn, err = lazyfs.Mounted(p.start.Dir); err != nil {
 		return err
 	}
-	if p.st.Init, err = lazyfs.Negotiate(p.kit.dev, compat, e.message.Mount.Passthrough); err != nil {
+	if p.st.Init, err = e.message.Mount.Negotiate(p.kit.dev, compat); err != nil {
 		return err
 	}
 	if err := p.st.Conn.SetReadahead(p.start.Ahead); err != nil && !errors.Is(err, fs.ErrPermission) && !errors.Is(err, fs.ErrNotExist) {
@@ -399,7 +399,7 @@ func (p *parent) serverDied(cause error) error {
 		cause = errors.New("killed or crashed; any crash output is above")
 	}
 	if p.client != nil {
-		return fmt.Errorf("the server died before the mount was ready: %w", cause)
+		return fmt.Errorf("%s: %w", serverDied, cause)
 	}
 	wait, err := p.kit.mourn(roleServer)
 	if err != nil {

@@ -152,7 +152,7 @@ func (p *serverProcess) run(ctx context.Context, build Builder, r Request, code 
 		defer src.Close()
 	}
 	if !p.start.Again {
-		src.Mount.Passthrough = lazyfs.HasBacking(src.Config)
+		src.Mount = src.Mount.For(src.Config)
 	}
 	m, files := message{Kind: kindBuilt, Mount: src.Mount, State: src.State}, []*os.File(nil)
 	if src.Table != nil {

@@ -175,7 +175,17 @@ func (p *Prepared) Start(ctx context.Context, o Options) (*Mount, error) {
 	if e := (*Error)(nil); errors.As(err, &e) {
 		return nil, err
 	}
-	return nil, fmt.Errorf("the mount's process exited unexpectedly (see mount.log in the cache directory): %w", err)
+	return nil, fmt.Errorf("%w (see mount.log in the cache directory): %w", errParentDied, err)
+}
+
+const serverDied = "the server died before the mount was ready"
+
+var errParentDied = errors.New("the mount's process exited unexpectedly")
+
+// Died reports whether Start failed because one of the mount's processes was killed or crashed.
+func Died(err error) bool {
+	e, told := errors.AsType[*Error](err)
+	return errors.Is(err, errParentDied) || told && strings.Contains(e.Text, serverDied)
 }
 
 // Unmount is Unmount of the mount's directory.

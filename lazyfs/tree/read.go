@@ -248,6 +248,17 @@ func (t *Table) AnyXattrs(p Presentation) bool {
 	return false
 }
 
+// AnyACLs reports whether an inode has a POSIX ACL, or a directory a default ACL.
+func (t *Table) AnyACLs() bool {
+	for x := t.extAttrs; len(x) > 0; x = x[xattrSize:] {
+		n := uint64(le.Uint32(x[xattrName:]))
+		if bytes.HasPrefix(t.pool[n:n+uint64(le.Uint32(x[xattrNameLen:]))], []byte("system.posix_acl_")) {
+			return true
+		}
+	}
+	return false
+}
+
 // Getxattr is the value of extended attribute name of r, false when it has none (ENODATA). Bytes of the
 // table, but for user.rootlesscontainers under a user's presentation, which is allocated.
 func (t *Table) Getxattr(r Row, name []byte, p Presentation) ([]byte, bool) {
