@@ -216,6 +216,7 @@ func (a *Agent) close() {
 	for _, j := range a.allJobs() {
 		j.release()
 	}
+	_ = os.Remove(a.recordDirs()[0]) // succeeds if no job is left
 }
 
 // Addr is where other agents find this one, once Run has called ready.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 
 	"golang.org/x/sys/unix"
@@ -102,15 +103,17 @@ func (h *handover) remove(id string) {
 	h.removeIf(func(file string) bool { return filepath.Base(file) == recordName(id) })
 }
 
-// sweep removes the credentials of jobs that have no record in a directory, for example because the cache was deleted.
-func (h *handover) sweep(records string) {
+// sweep removes the credentials of jobs that have no record in any of the directories.
+func (h *handover) sweep(records []string) {
 	h.removeIf(func(file string) bool {
 		var r secretRecord
 		if statefile.Read(file, &r) == nil && r.Socket != "" && r.Socket != h.socket {
 			return false
 		}
-		_, err := os.Stat(filepath.Join(records, filepath.Base(file)))
-		return errors.Is(err, os.ErrNotExist)
+		return !slices.ContainsFunc(records, func(dir string) bool {
+			_, err := os.Stat(filepath.Join(dir, filepath.Base(file)))
+			return !errors.Is(err, os.ErrNotExist)
+		})
 	})
 }
 

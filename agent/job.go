@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/agent/internal/transfer"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -39,8 +40,9 @@ type job struct {
 
 	progress    *progress.Tracker
 	resolution  *resolve.Resolution
-	session     *transfer.Session // set under Agent.mu, before resolution has a plan
-	indexes     *indexer.Set      // likewise
+	session     *transfer.Session  // set under Agent.mu, before resolution has a plan
+	indexes     *indexer.Set       // likewise
+	reserved    *store.Reservation // set by run
 	mount       *mounts.Mount
 	image       atomic.Pointer[origin.Image] // with all its layers; set by loadImage
 	mountFailed atomic.Bool
@@ -58,7 +60,9 @@ func (a *Agent) newJob(id string, q resolve.Request) *job {
 	}
 	j.ctx, j.cancel = context.WithCancelCause(a.ctx)
 	j.release = sync.OnceFunc(func() {
-		if <-j.finished; j.session != nil {
+		<-j.finished
+		j.reserved.Release()
+		if j.session != nil {
 			j.session.Close()
 			j.indexes.Close()
 		}
@@ -121,6 +125,19 @@ func (j *job) resolved() (manifest ztoc.Digest, plan string) {
 		return p.Spec.Manifest, p.ID
 	}
 	return "", ""
+}
+
+// currentState is the job's state with what is cached now: data can be lost after the image was complete.
+func (j *job) currentState() control.HostState {
+	s := j.progress.State()
+	if j.resolution.Plan() == nil {
+		return s
+	}
+	s.Present = j.session.Present()
+	if s.Ready == control.Complete && s.Present < s.Total {
+		s.Ready = control.Mounted
+	}
+	return s
 }
 
 // summary is the job's history record as of now.

@@ -2,7 +2,6 @@ package agent
 
 import (
 	"cmp"
-	"os"
 	"path/filepath"
 	"regexp"
 
@@ -26,17 +25,25 @@ type record struct {
 	Accepted bool `json:"accepted"`
 }
 
-func (a *Agent) recordsDir() string { return filepath.Join(a.o.Store.Dir(), "state", "jobs") }
+// recordDirs are the directories with the jobs' records, the preferred one first. The copy beside the socket keeps a
+// running job alive when the cache is damaged or deleted; earlier versions know only the one in the cache.
+func (a *Agent) recordDirs() []string {
+	inCache := filepath.Join(a.o.Store.Dir(), "state", "jobs")
+	if a.o.Socket == "" {
+		return []string{inCache}
+	}
+	return []string{a.o.Socket + ".jobs", inCache}
+}
 
 func recordName(id string) string { return store.Key(id)[:16] + ".json" }
 
 // recordFile matches recordName, and the temporary files that statefile derives from it.
 var recordFile = regexp.MustCompile(`^[0-9a-f]{16}\.json`)
 
-func (a *Agent) recordPath(id string) string { return filepath.Join(a.recordsDir(), recordName(id)) }
-
 func (a *Agent) removeRecord(id string) {
-	statefile.Remove[record](a.recordPath(id))
+	for _, dir := range a.recordDirs() {
+		statefile.Remove[record](filepath.Join(dir, recordName(id)))
+	}
 	a.handover.remove(id)
 }
 
@@ -50,9 +57,32 @@ func (j *job) record() record {
 
 func (j *job) saveRecord() {
 	j.saveSecret()
-	if err := statefile.Write(j.a.recordPath(j.id), j.record()); err != nil {
-		j.a.log.Warn("cannot save a job's record; a restarted agent will not know its mount", "job", j.id, "cause", err)
+	r := j.record()
+	for _, dir := range j.a.recordDirs() {
+		if err := statefile.Write(filepath.Join(dir, recordName(j.id)), r); err != nil {
+			j.a.log.Warn("cannot save a job's record; a restarted agent may not know its mount", "job", j.id, "cause", err)
+		}
 	}
+}
+
+// readRecords returns one record for each job.
+func (a *Agent) readRecords() (list []record) {
+	found := map[string]bool{}
+	for _, dir := range a.recordDirs() {
+		files, _ := filepath.Glob(filepath.Join(dir, "*.json"))
+		for _, file := range files {
+			if found[filepath.Base(file)] {
+				continue
+			}
+			var r record
+			if err := statefile.Read(file, &r); err != nil || r.ID == "" {
+				a.log.Warn("skipping an unreadable job record; the file is kept", "file", file, "cause", err)
+				continue
+			}
+			list, found[filepath.Base(file)] = append(list, r), true
+		}
+	}
+	return list
 }
 
 // resume makes a new job continue with a record's mount and image.
@@ -66,18 +96,12 @@ func (j *job) resume(r record) {
 // restore turns the previous agent's live mounts into jobs again, and cleans up after the others.
 func (a *Agent) restore() {
 	defer a.mounts.Sweep()
-	defer a.handover.sweep(a.recordsDir())
-	files, _ := filepath.Glob(filepath.Join(a.recordsDir(), "*.json"))
-	for _, file := range files {
-		var r record
-		if err := statefile.Read(file, &r); err != nil || r.ID == "" {
-			a.log.Warn("skipping an unreadable job record; the file is kept", "file", file, "cause", err)
-			continue
-		}
+	defer a.handover.sweep(a.recordDirs())
+	for _, r := range a.readRecords() {
 		r.Identity = cmp.Or(r.Identity, mounts.Identity{Home: r.ID, Job: r.ID})
 		if !a.mounts.Recover(r.ID, r.Identity, r.Mount) {
 			a.log.Info("a job's mount is gone", "job", r.ID, "mount", r.Mount)
-			_ = os.Remove(file)
+			a.removeRecord(r.ID)
 			continue
 		}
 		r.Request.Secret = a.handover.load(r.ID)

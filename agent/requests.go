@@ -48,14 +48,13 @@ func (a *Agent) Status(ctx context.Context, c control.Caller, q control.StatusRe
 		s.Peers = append(s.Peers, control.Peer{Host: m.Name, Address: m.Addr, State: "alive"})
 	}
 	for _, j := range a.allJobs() {
-		r, state := j.request(), j.progress.State()
+		r := j.request()
 		if !a.mayActForOthers(c) && r.UID != c.UID || q.Job != "" && r.Job != q.Job {
 			continue
 		}
+		state := j.currentState()
 		js := control.JobStatus{Job: r.Job, Image: r.Image, UID: int64(r.UID), Hosts: r.Names(), Began: j.progress.Began, State: state}
-		if js.Digest, js.Plan = j.resolved(); js.Plan != "" && state.Ready != control.Complete {
-			js.State.Present = j.session.Present()
-		}
+		js.Digest, js.Plan = j.resolved()
 		s.Jobs, s.Bytes, s.Sent = append(s.Jobs, js), s.Bytes.Add(state.Bytes), s.Sent+state.Sent
 	}
 	slices.SortFunc(s.Jobs, func(x, y control.JobStatus) int { return x.Began.Compare(y.Began) })

@@ -60,6 +60,8 @@ func TestRestartWithAnotherPlannerVersion(t *testing.T) {
 	delete(record, "version")
 	b, err = json.Marshal(record)
 	check(errors.Join(err, os.WriteFile(files[0], b, 0o600)))
+	copies, _ := filepath.Glob(filepath.Join(w.dir, "*", "*.jobs", "*.json")) // which that version did not write
+	check(os.Remove(copies[0]))
 
 	n = w.start("n0", mounts)
 	if got := sums(t, first.Hosts[0].Mount); len(want) == 0 || !maps.Equal(got, want) {

@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/blob"
@@ -25,6 +26,10 @@ import (
 func (j *job) stage(ctx context.Context) error {
 	j.progress.Phase("resolve")
 	defer j.mount.Unprepare()
+	defer j.releaseUnlessMounted()
+	if err := j.a.o.Store.Repair(); err != nil {
+		return err
+	}
 	if j.request().Job == resolve.ContainerdJob && j.wantsMount() { // it never reuses an idle mount
 		j.mount.Prepare()
 	}
@@ -37,10 +42,8 @@ func (j *job) stage(ctx context.Context) error {
 		return err
 	}
 	j.progress.Event(control.PointResolved, 0)
-	if p, st := j.session.Plan, j.a.o.Store; p.Size > st.Quota() { // it would evict its own pieces forever
-		return fmt.Errorf("image %s: its layers have %d bytes, but the cache %s on node %s has room for %d: %w; "+
-			"raise store.quota, or use 'muster run', which needs less",
-			p.Spec.Image, p.Size, st.Dir(), j.a.o.Name, st.Quota(), store.ErrNoSpace)
+	if err := j.reserve(); err != nil {
+		return err
 	}
 
 	go func() {
@@ -64,6 +67,7 @@ func (j *job) stage(ctx context.Context) error {
 	if q := j.request(); q.NoMount && q.Layers == 0 {
 		j.a.catalog.List(*j.image.Load())
 	}
+	j.releaseUnlessMounted() // before the caller goes on to its next image
 	j.reached(control.Complete)
 	j.a.removeSecret(j.id)
 	j.a.node.AnnounceSoon()
@@ -111,6 +115,9 @@ func (j *job) indexAndMount(ctx context.Context) error {
 	}
 	if err == nil {
 		err = j.authorize(ctx)
+	}
+	if err == nil {
+		err = j.reserve() // if it has been claimed only now
 	}
 	if err == nil && j.wantsMount() {
 		err = j.mountImage(ctx, img)
@@ -205,7 +212,8 @@ func (j *job) mountImage(ctx context.Context, img origin.Image) error {
 	began, spec := time.Now(), j.mountSpec(img)
 	if resumed := j.progress.State().Mount != ""; resumed || !j.mount.Claim(ctx, spec, j.saveRecord) {
 		if err := j.mount.Start(ctx, spec); err != nil {
-			if j.mountFailed.Store(ctx.Err() == nil); !resumed {
+			j.mountFailed.Store(ctx.Err() == nil)
+			if !resumed {
 				j.a.removeRecord(j.id)
 			}
 			return err
@@ -238,6 +246,9 @@ func (j *job) run() {
 	}
 	if c := context.Cause(ctx); c != nil && !errors.Is(err, c) {
 		err = c
+	}
+	if errors.Is(err, fetch.ErrNotKept) || errors.Is(err, store.ErrNoSpace) {
+		err = j.explainFull(err)
 	}
 	if j.session != nil {
 		j.session.Abandon()

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"log/slog"
 	"os"
 	"runtime"
@@ -93,6 +94,7 @@ type Image struct {
 	config   lazyfs.Config
 	start    string
 	startKey string
+	reserved *store.Reservation // nil if the image does not fit
 }
 
 // opener is Open under way.
@@ -167,6 +169,7 @@ func Open(ctx context.Context, opts Options) (_ *Image, err error) {
 	im.startKey = startKey(o.img, views)
 	o.keepIndexProfile(im.startKey)
 	o.index = nil // it may hold megabytes of tables, which are in the store now
+	im.reserve(views)
 	im.record(views)
 	im.configure(views)
 	o.Progress.phase("ready")
@@ -274,12 +277,12 @@ func (im *Image) keptTable(key string, build func(io.Writer) error) (*tree.Table
 		_ = f.Close()
 		im.o.Log.Warn("rebuilding the file system metadata", "cause", err)
 	}
-	put := im.o.Store.Put(store.KindTable, key, build)
-	if put == nil {
-		f, err := im.o.Store.Get(store.KindTable, key)
-		if err != nil {
-			return nil, nil, err
-		}
+	var f *os.File
+	err := im.o.Store.Put(store.KindTable, key, build)
+	if err == nil {
+		f, err = im.o.Store.Get(store.KindTable, key)
+	}
+	if err == nil {
 		t, err := im.mapTable(f)
 		if err != nil {
 			_ = f.Close()
@@ -287,8 +290,8 @@ func (im *Image) keptTable(key string, build func(io.Writer) error) (*tree.Table
 		}
 		return t, f, nil
 	}
-	if !errors.Is(put, store.ErrNoSpace) {
-		return nil, nil, put
+	if !errors.Is(err, store.ErrNoSpace) && !errors.Is(err, fs.ErrNotExist) { // evicted at once, or the cache was deleted
+		return nil, nil, err
 	}
 	// The mount works from memory; only the next one has to build again.
 	var buf memory
@@ -323,6 +326,18 @@ func tableKey(views []*view) string {
 		s += " " + v.id()
 	}
 	return store.Key(s)
+}
+
+// reserve protects the image's cached data from eviction. An image that does not fit into the cache can still be read.
+func (im *Image) reserve(views []*view) {
+	var blobs []ztoc.BlobRef
+	for _, v := range views {
+		blobs = append(blobs, v.blob())
+	}
+	var err error
+	if im.reserved, err = im.o.Store.Reserve(blobs); err != nil {
+		im.o.Log.Debug("the image's cached data may be evicted while it is mounted", "cause", err)
+	}
 }
 
 // record tells the store what belongs to the image, for cache ls, gc and rm.
@@ -375,6 +390,7 @@ func (im *Image) configure(views []*view) {
 		Presentation: im.o.Presentation,
 		Log:          im.o.Log,
 		OnProfile:    im.keepProfile,
+		DropWarm:     im.dropWarm,
 		KeepWarm: func(write func(io.Writer) error) (*os.File, error) {
 			key := im.o.scoped(im.startKey)
 			if err := im.o.Store.Put(store.KindWarm, key, write); errors.Is(err, store.ErrNoSpace) {
@@ -425,6 +441,7 @@ func (im *Image) Close() error {
 		im.config.Warm.Close()
 	}
 	im.o.maps.close()
+	im.reserved.Release()
 	if im.file != nil {
 		_ = im.file.Close()
 	}

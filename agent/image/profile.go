@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"io/fs"
 	"log/slog"
 
 	"github.com/muster-hpc/muster/agent/origin"
@@ -59,10 +58,15 @@ func (im *Image) openWarm() bool {
 	}
 	_ = w.Close()
 	im.o.Log.Warn("ignoring the cached startup data", "cause", err)
-	if err := im.o.Store.Delete(store.KindWarm, im.o.scoped(im.startKey)); err != nil {
-		im.o.Log.Debug("cannot remove unusable startup data", "cause", err)
-	}
+	im.dropWarm()
 	return false
+}
+
+// dropWarm removes the kept warm file. The next mount writes a new one.
+func (im *Image) dropWarm() {
+	if err := im.o.Store.Delete(store.KindWarm, im.o.scoped(im.startKey)); err != nil {
+		im.o.Log.Debug("cannot remove the cached startup data", "cause", err)
+	}
 }
 
 // keptProfile is the encoded profile of the image, or nothing.
@@ -128,10 +132,7 @@ func (im *Image) keepProfile(p lazyfs.Profile) {
 		if p.Bytes() <= before+before/20 {
 			return
 		}
-		// The warm file lacks what is new. The next mount makes it again.
-		if err := im.o.Store.Delete(store.KindWarm, im.o.scoped(im.startKey)); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			im.o.Log.Debug("cannot remove outdated startup data", "cause", err)
-		}
+		im.dropWarm() // it lacks what is new
 	}
 	if err := im.o.Store.PutBytes(store.KindProfile, im.startKey, p.Encode()); err != nil {
 		im.o.notKept("cannot cache the startup profile", err)

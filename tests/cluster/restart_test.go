@@ -109,8 +109,10 @@ func TestF3DamagedRecord(t *testing.T) {
 		t.Error(err)
 	}
 	for r := range ofA {
-		if err := os.WriteFile(r, []byte(`{"id": "a/`), 0o600); err != nil {
-			t.Fatal(err)
+		for _, file := range []string{r, filepath.Join(h.Socket()+".jobs", filepath.Base(r))} {
+			if err := os.WriteFile(file, []byte(`{"id": "a/`), 0o600); err != nil {
+				t.Fatal(err)
+			}
 		}
 	}
 	if err := c.OriginCut(); err != nil {

@@ -3,7 +3,9 @@
 package blob
 
 import (
+	"errors"
 	"io"
+	"io/fs"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -45,6 +47,9 @@ func (c *Cache) Open(ref ztoc.BlobRef) (*Handle, error) {
 		}
 	}
 	b, err := c.Store.Blob(ref)
+	if errors.Is(err, fs.ErrNotExist) && c.Store.Repair() == nil { // the cache was deleted
+		b, err = c.Store.Blob(ref)
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -74,11 +74,16 @@ func (h *Handle) Drop(r ztoc.Range) {
 // Drops counts the calls of Drop.
 func (h *Handle) Drops() int64 { return h.drops.Load() }
 
-// MarkVerified records that the blob matched its digest. The next write cancels that.
-func (h *Handle) MarkVerified() { h.cache.verified.Put(h.Ref, true, verifiedTTL) }
+// MarkVerified records that the blob matched its digest. The next write, by any program, cancels that.
+func (h *Handle) MarkVerified() {
+	h.MarkUnmodified()
+	h.cache.verified.Put(h.Ref, true, verifiedTTL)
+}
 
 // Verified reports whether the blob is complete and recently matched its digest.
-func (h *Handle) Verified() bool { return h.cache.verified.Has(h.Ref) && h.Complete() }
+func (h *Handle) Verified() bool {
+	return h.cache.verified.Has(h.Ref) && h.Unmodified() && h.Complete()
+}
 
 // Watch calls f for each range that arrives, or will not arrive after all, until stop is called.
 func (h *Handle) Watch(f func(ztoc.Range)) (stop func()) {

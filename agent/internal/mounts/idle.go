@@ -39,8 +39,8 @@ type Idle struct {
 }
 
 // An idleMount waits for the next job with the same user, image and layer indexes, which then starts no processes and
-// finds a warm page cache. Nobody can enter it meanwhile. It is removed after IdleTTL, beyond maxIdle, when memory is
-// low, when its last job is unstaged, and with the agent, however that exits.
+// finds a warm page cache. Nobody can enter it meanwhile. It is removed after IdleTTL, beyond maxIdle, when memory or cache
+// space is low, when its last job is unstaged, and with the agent, however that exits.
 type idleMount struct {
 	Idle
 	identity Identity
@@ -75,6 +75,15 @@ func (t *Table) RemoveIdle(job string, uid int64) bool {
 	return t.evict(func(m *idleMount) bool { return m.Job == job && (uid < 0 || int64(m.UID) == uid) })
 }
 
+// RemoveOldestIdle frees the cache space that an idle mount has reserved, and reports whether there was one.
+func (t *Table) RemoveOldestIdle() bool {
+	m := t.takeIdle(func(*idleMount) bool { return true })
+	if m != nil {
+		t.destroy(m)
+	}
+	return m != nil
+}
+
 func (t *Table) evict(match func(*idleMount) bool) (found bool) {
 	for m := t.takeIdle(match); m != nil; m = t.takeIdle(match) {
 		t.destroy(m)
@@ -97,6 +106,9 @@ func (m *Mount) reuseKey(s Spec) string {
 	for _, l := range s.Image.Layers {
 		index, _ := image.TableOf(m.t.Store, l, m.job) // none for a derived blob, which is always the same
 		b = append(b, " "+string(index.Digest)...)
+	}
+	if damage := m.t.Store.LastDamage(); damage != 0 { // an older mount may have the damaged file mapped
+		b = fmt.Appendf(b, " damage %d", damage)
 	}
 	return store.Key(string(b))
 }

@@ -18,6 +18,8 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
+const startAttempts = 3
+
 // An Identity stays with a mount when it passes to another job.
 type Identity struct {
 	Home string `json:"home"` // names its directory
@@ -143,17 +145,13 @@ func (m *Mount) start(ctx context.Context, s Spec, dir string, squashfs bool) er
 		return GrantAccess(filepath.Dir(dir), s.UID)
 	}
 	q := m.request(s)
-	q.Job, q.Squashfs = m.job, squashfs
+	q.Job, q.Squashfs, q.Resolved = m.job, squashfs, packImage(s.Image)
 	encoded, err := json.Marshal(q)
 	if err == nil {
 		err = makeDir(dir, s)
 	}
 	if err == nil {
-		start := mountd.Start
-		if p := m.prepared.Load(); p != nil && p.On(dir) && m.prepared.CompareAndSwap(p, nil) {
-			start = p.Start
-		}
-		_, err = start(ctx, mountd.Options{Dir: dir, Request: encoded, Log: m.t.Config.Log})
+		err = m.launch(ctx, mountd.Options{Dir: dir, Request: encoded, Log: m.t.Config.Log})
 	}
 	if err != nil {
 		RemoveDir(dir)
@@ -162,10 +160,26 @@ func (m *Mount) start(ctx context.Context, s Spec, dir string, squashfs bool) er
 		}
 		return fmt.Errorf("mount %s: %w", s.Image.Ref, err)
 	}
-	if m.t.supervise(ctx, dir); !squashfs {
+	m.t.supervise(ctx, dir)
+	if !squashfs {
 		m.t.Log.Mounts.Inc()
 	}
 	return nil
+}
+
+// launch starts a mount's processes, and again if they die before the mount is ready.
+func (m *Mount) launch(ctx context.Context, o mountd.Options) (err error) {
+	for range startAttempts {
+		start := mountd.Start
+		if p := m.prepared.Load(); p != nil && p.On(o.Dir) && m.prepared.CompareAndSwap(p, nil) {
+			start = p.Start
+		}
+		if _, err = start(ctx, o); !mountd.Died(err) {
+			break
+		}
+		m.t.Log.Warn("a mount's process died while it started", "mount", o.Dir, "cause", err)
+	}
+	return err
 }
 
 // Remove unmounts everything, and reports whether a process was still inside. With keep, the root file system stays as

@@ -46,6 +46,7 @@ type request struct {
 	Presentation tree.Presentation `json:"presentation"`
 	Squashfs     bool              `json:"squashfs,omitempty"`
 	RuntimeFiles bool              `json:"runtime_files,omitempty"`
+	Resolved     []byte            `json:"resolved,omitempty"` // see packImage
 	Config
 }
 
@@ -76,7 +77,7 @@ func Build(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 	}
 	release := func() { _, _ = c.Close(), st.Close() }
 	img, err := image.Open(ctx, image.Options{
-		Repo: agentRepo{c, ref, q.Job}, Store: st, Platform: q.Platform, Layers: q.Layers, Job: q.Job,
+		Repo: agentRepo{c, ref, q.Job, q.Resolved}, Store: st, Platform: q.Platform, Layers: q.Layers, Job: q.Job,
 		Presentation: q.Presentation, Squashfs: q.Squashfs, Table: r.Table, Alone: q.Alone, Unclaimed: true,
 		RuntimeFiles: q.RuntimeFiles, AnyCommand: true, Patience: agentTimeout, PatientPrefetch: true, Log: slog.Default(),
 		Temporary: func(err error) bool { // no answer at all: the agent may be restarting
@@ -126,6 +127,7 @@ type agentRepo struct {
 	client *control.Client
 	ref    origin.Reference
 	job    string
+	packed []byte // the resolved image
 }
 
 var errNotCached = errors.New("not in the cache, and a staged mount does not contact registries")
@@ -159,8 +161,12 @@ func (agentRepo) BlobSize(context.Context, ztoc.Digest) (int64, error) { return 
 
 func (agentRepo) Tags(context.Context) ([]string, error) { return nil, errNotCached }
 
-func (a agentRepo) Resolve(context.Context, string) (origin.Image, error) {
-	return origin.Image{}, fmt.Errorf("image %s: %w", a.ref, errNotCached)
+func (a agentRepo) Resolve(_ context.Context, platform string) (origin.Image, error) {
+	img, err := unpackImage(a.packed, a.ref, platform)
+	if err != nil {
+		return img, fmt.Errorf("image %s: %w", a.ref, errNotCached)
+	}
+	return img, nil
 }
 
 func (agentRepo) Manifest(context.Context, string) (origin.Manifest, error) {

@@ -38,15 +38,18 @@ func (l Listing) Print(w io.Writer) {
 			here = 100 * float64(i.Present) / float64(i.Size)
 		}
 		fmt.Fprintf(tw, "%s\t%.12s\t%s\t%.0f%%\t%s\t%s\t%s\n",
-			i.Reference, i.Key, render.Bytes(i.Size), here, render.Bytes(i.Alloc), ago(time.Since(i.Used)), strings.Join(flags, ", "))
+			i.Reference, i.Key, render.Bytes(i.Size), here, render.Bytes(i.Alloc), ago(i.Used), strings.Join(flags, ", "))
 	}
 	_ = tw.Flush()
 	fmt.Fprintf(w, "%s: %s used of %s, %s free on the disk\n", l.Dir, render.Bytes(l.Usage.Used), render.Bytes(l.Usage.Quota), render.Bytes(l.Usage.Free))
 }
 
-// ago formats an age.
-func ago(d time.Duration) string {
+// ago formats a time of use. An image of which everything has been evicted has none.
+func ago(t time.Time) string {
+	d := time.Since(t)
 	switch {
+	case t.IsZero():
+		return "-"
 	case d < time.Minute:
 		return "now"
 	case d < 2*time.Hour:

@@ -40,7 +40,7 @@ func Status(w io.Writer, s control.Status) {
 	}
 	_ = tw.Flush()
 	for _, j := range s.Jobs {
-		if at, ok := j.State.At(control.PointReady + string(control.Complete)); ok {
+		if at, ok := j.State.At(control.PointReady + string(control.Complete)); ok && j.State.Ready == control.Complete {
 			fmt.Fprintf(w, "job %s: %s was complete after %.1f s and no longer needs the registry\n", j.Job, j.Image, at.Seconds())
 		}
 	}

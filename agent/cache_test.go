@@ -1,0 +1,151 @@
+package agent_test
+
+import (
+	"errors"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/store"
+)
+
+// mountingNode starts an agent that mounts images. Exit code 7 stands for a full cache.
+func (w *world) mountingNode(quota int64, idle time.Duration) *node {
+	st, err := store.Open(filepath.Join(w.dir, "n0", "store"), store.Options{Quota: quota})
+	if err != nil {
+		w.t.Fatal(err)
+	}
+	w.t.Cleanup(func() { st.Close() })
+	return w.start("n0", func(o *agent.Options) {
+		o.Store, o.Mounts, o.Spare, o.MountConf.Quota = st, filepath.Join(w.dir, "mounts"), idle, quota
+		o.ExitCode = func(err error) int {
+			if errors.Is(err, store.ErrNoSpace) {
+				return 7
+			}
+			return 1
+		}
+	})
+}
+
+func (w *world) mountAs(n *node, job, image string) control.HostState {
+	w.t.Helper()
+	return w.stage(n, 1, func(q *control.StageRequest) { q.Job, q.Image, q.NoMount = job, image, false }).Hosts[0]
+}
+
+func (w *world) keepIdle(n *node, job string) {
+	w.t.Helper()
+	if _, err := n.client.Unstage(w.t.Context(), control.UnstageRequest{Job: job, Here: true, Spare: true}); err != nil {
+		w.t.Fatal(err)
+	}
+}
+
+func TestRunningJobKeepsItsImage(t *testing.T) {
+	w, other := newWorld(t, 8<<20), newWorld(t, 1<<20, 8<<20)
+	n := w.mountingNode(w.size+other.size-1<<20, time.Hour)
+	running := w.mountAs(n, "running", w.image)
+	refused := w.mountAs(n, "refused", other.image)
+	if refused.Code != 7 || !strings.Contains(refused.Error, "running jobs") || !strings.Contains(refused.Error, "store.quota") {
+		t.Errorf("the image that does not fit: exit code %d: %s", refused.Code, refused.Error)
+	}
+	w.unstage(n, "refused")
+	w.proxy.ResetLog()
+	if len(sums(t, running.Mount)) < 100 || w.layerBytes() != 0 {
+		t.Errorf("the running job needed %d bytes from the registry", w.layerBytes())
+	}
+	w.keepIdle(n, "running")
+	if later := w.mountAs(n, "later", other.image); later.Ready != control.Complete {
+		t.Errorf("an idle mount kept a job from starting: %s", later.Error)
+	}
+	w.unstage(n, "later")
+}
+
+func TestStatusShowsLostData(t *testing.T) {
+	w := newWorld(t, 2<<20)
+	n := w.mountingNode(1<<30, 0)
+	w.mountAs(n, "job", w.image)
+	defer w.unstage(n, "job")
+	blobs, _ := filepath.Glob(filepath.Join(n.store.Dir(), "blobs", w.layers[0].Digest.Hex()+"-*"))
+	if err := os.Truncate(blobs[0], 1000); err != nil {
+		t.Fatal(err)
+	}
+	if s := w.jobs(n)[0].State; s.Ready != control.Mounted || s.Present >= s.Total {
+		t.Errorf("%s with %d of %d bytes", s.Ready, s.Present, s.Total)
+	}
+}
+
+func TestDeletedCacheIsRecreated(t *testing.T) {
+	w := newWorld(t, 1<<20)
+	n := w.mountingNode(1<<30, 0)
+	want := sums(t, w.mountAs(n, "before", w.image).Mount)
+	w.unstage(n, "before")
+	if err := os.RemoveAll(n.store.Dir()); err != nil {
+		t.Fatal(err)
+	}
+	after := w.mountAs(n, "after", w.image)
+	defer w.unstage(n, "after")
+	if after.Error != "" || !maps.Equal(sums(t, after.Mount), want) {
+		t.Errorf("other files, or an error: %s", after.Error)
+	}
+}
+
+func TestRunningJobSurvivesDeletedCacheAndRestarts(t *testing.T) {
+	w := newWorld(t, 2<<20)
+	n := w.mountingNode(1<<30, 0)
+	want := sums(t, w.mountAs(n, "reference", w.image).Mount)
+	w.unstage(n, "reference")
+	mount := w.mountAs(n, "job", w.image).Mount
+	n.stop()
+	if err := os.RemoveAll(n.store.Dir()); err != nil {
+		t.Fatal(err)
+	}
+	n = w.mountingNode(1<<30, 0)
+	defer w.unstage(n, "job")
+	killProcesses(t, mount)
+	if !maps.Equal(sums(t, mount), want) {
+		t.Error("the files differ")
+	}
+}
+
+// The earlier job leaves an idle mount, which has some of the damaged files mapped.
+func TestDamageIsNotServedToLaterJob(t *testing.T) {
+	for _, dir := range []string{"blobs", "files/ztoc", "files/table", "files/ref", "images", "state"} {
+		t.Run(dir, func(t *testing.T) {
+			w := newWorld(t, 2<<20)
+			n := w.mountingNode(1<<30, time.Hour)
+			earlier := w.mountAs(n, "earlier", w.image).Mount
+			want := sums(t, earlier)
+			w.keepIdle(n, "earlier")
+			damaged := 0
+			filepath.WalkDir(filepath.Join(n.store.Dir(), dir), func(path string, d fs.DirEntry, _ error) error {
+				f, err := os.OpenFile(path, os.O_WRONLY, 0)
+				if err != nil {
+					return nil
+				}
+				defer f.Close()
+				st, _ := f.Stat()
+				if n, _ := f.WriteAt([]byte(strings.Repeat("x", int(min(st.Size()/4, 4096)))), st.Size()/2); n > 0 {
+					damaged++
+				}
+				return nil
+			})
+			later := w.mountAs(n, "later", w.image)
+			defer w.unstage(n, "later")
+			if damaged == 0 || later.Error != "" {
+				t.Fatalf("%d files were damaged: %s", damaged, later.Error)
+			}
+			w.verify(n)
+			if mapped := dir == "files/ztoc" || dir == "files/table"; mapped && later.Mount == earlier {
+				t.Error("the idle mount was reused")
+			}
+			if !maps.Equal(sums(t, later.Mount), want) {
+				t.Error("the files differ")
+			}
+		})
+	}
+}

@@ -1,0 +1,58 @@
+package agent
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// reserve makes sure that the whole image fits into the cache, and protects it there until the job ends. A job that is
+// only announced gets no reservation, so that it keeps no other job from starting.
+func (j *job) reserve() error {
+	p, st := j.session.Plan, j.a.o.Store
+	if p.Size > st.Quota() { // it would evict its own pieces forever
+		return fmt.Errorf("image %s: its layers have %d bytes, but the cache %s on node %s has room for %d: %w; "+
+			"raise store.quota, or use 'muster run', which needs less",
+			p.Spec.Image, p.Size, st.Dir(), j.a.o.Name, st.Quota(), store.ErrNoSpace)
+	}
+	if j.reserved != nil || !await.Closed(j.claimed) {
+		return nil
+	}
+	var blobs []ztoc.BlobRef
+	for _, b := range p.Spec.Blobs {
+		blobs = append(blobs, b.BlobRef)
+	}
+	var err error
+	j.reserved, err = st.Reserve(blobs)
+	for errors.Is(err, store.ErrNoSpace) && j.a.mounts.RemoveOldestIdle() {
+		j.reserved, err = st.Reserve(blobs)
+	}
+	if j.progress.State().Mount != "" { // it is running already
+		return nil
+	}
+	return err
+}
+
+// releaseUnlessMounted ends the reservation of a job that has failed, or has only filled the cache.
+func (j *job) releaseUnlessMounted() {
+	if j.progress.State().Mount == "" {
+		j.reserved.Release()
+	}
+}
+
+// explainFull gives an error about cache space the exit code of ErrNoSpace, and a remedy unless it has one.
+func (j *job) explainFull(err error) error {
+	switch {
+	case errors.As(err, new(*store.FullError)):
+		return fmt.Errorf("%w; submit the job again when others have ended, or ask an administrator to raise store.quota", err)
+	case errors.Is(err, store.ErrNoSpace) && strings.Contains(err.Error(), "; "):
+		return err
+	}
+	j.a.log.Warn("the cache is full", "job", j.id, "cause", err)
+	return fmt.Errorf("%w %s: its disk or its quota is full; ask an administrator to free space on node %s",
+		store.ErrNoSpace, j.a.o.Store.Dir(), j.a.o.Name)
+}
