@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 
 	"golang.org/x/sys/unix"
@@ -28,15 +29,15 @@ type handover struct {
 type secretRecord struct {
 	statefile.Header
 	Secret map[string]string `json:"secret"`
-	Socket string            `json:"socket,omitempty"` // agents may share a directory
 }
 
 func (h *handover) besideSocket() string { return filepath.Join(filepath.Dir(h.socket), "credentials") }
 
 // sharedPrefix is followed by a random suffix, so that no other user can take the name first.
-func (h *handover) sharedPrefix() string {
-	return "muster-credentials-" + store.Key(h.socket)[:16] + "-"
-}
+func (h *handover) sharedPrefix() string { return "muster-credentials-" + h.prefix() }
+
+// prefix begins the names of this agent's files, since agents may share a directory. Earlier versions wrote none.
+func (h *handover) prefix() string { return store.Key(h.socket)[:16] + "-" }
 
 // dirs lists the handover directories that exist and are safe to use.
 func (h *handover) dirs() (dirs []string) {
@@ -84,47 +85,46 @@ func (h *handover) save(ctx context.Context, id string, current func() map[strin
 	if err != nil {
 		return err
 	}
-	r := secretRecord{statefile.Header{Version: statefile.Version}, secret, h.socket}
-	return statefile.Write(filepath.Join(dir, recordName(id)), r)
+	r := secretRecord{statefile.Header{Version: statefile.Version}, secret}
+	return statefile.Write(filepath.Join(dir, h.prefix()+recordName(id)), r)
 }
 
 // load returns a job's saved credentials, or nil.
 func (h *handover) load(id string) map[string]string {
 	for _, dir := range h.dirs() {
-		var r secretRecord
-		if statefile.Read(filepath.Join(dir, recordName(id)), &r) == nil {
-			return r.Secret
+		for _, prefix := range []string{h.prefix(), ""} {
+			var r secretRecord
+			if statefile.Read(filepath.Join(dir, prefix+recordName(id)), &r) == nil {
+				return r.Secret
+			}
 		}
 	}
 	return nil
 }
 
 func (h *handover) remove(id string) {
-	h.removeIf(func(file string) bool { return filepath.Base(file) == recordName(id) })
+	h.removeIf(func(name string) bool { return name == recordName(id) })
 }
 
 // sweep removes the credentials of jobs that have no record in any of the directories.
 func (h *handover) sweep(records []string) {
-	h.removeIf(func(file string) bool {
-		var r secretRecord
-		if statefile.Read(file, &r) == nil && r.Socket != "" && r.Socket != h.socket {
-			return false
-		}
+	h.removeIf(func(name string) bool {
 		return !slices.ContainsFunc(records, func(dir string) bool {
-			_, err := os.Stat(filepath.Join(dir, filepath.Base(file)))
+			_, err := os.Stat(filepath.Join(dir, name))
 			return !errors.Is(err, os.ErrNotExist)
 		})
 	})
 }
 
-func (h *handover) removeIf(match func(file string) bool) {
+// removeIf removes the files of this agent whose record name matches.
+func (h *handover) removeIf(match func(name string) bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, dir := range h.dirs() {
 		entries, _ := os.ReadDir(dir)
 		for _, e := range entries {
-			if file := filepath.Join(dir, e.Name()); recordFile.MatchString(e.Name()) && match(file) {
-				_ = os.Remove(file)
+			if name := strings.TrimPrefix(e.Name(), h.prefix()); recordFile.MatchString(name) && match(name) {
+				_ = os.Remove(filepath.Join(dir, e.Name()))
 			}
 		}
 		if dir != h.besideSocket() {
