@@ -8,6 +8,7 @@ const (
 	CodeUsage        = 2
 	CodeNotFound     = 3
 	CodeUnauthorized = 4
+	CodeUnreachable  = 5
 	CodeUnsupported  = 9
 )
 

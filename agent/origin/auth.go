@@ -33,9 +33,19 @@ type authorization struct {
 	header     string // empty until the endpoint demands one
 	generation int
 	renewAt    time.Time // zero: when it is refused
+	overdue    bool      // its renewal failed, so any refusal probably means that it has expired
 	cred       Credential
 	challenges []challenge
 	problem    string // why better credentials were not used, as a suffix for error messages
+	timedOut   bool   // that problem is a lookup that took too long
+}
+
+// explain adds to a denial why better credentials were not used. After a timeout, the user may well have access.
+func (a authorization) explain(denial *Error) {
+	denial.Message += a.problem
+	if a.timedOut {
+		denial.Err, denial.Next = ErrUnreachable, "check the credential helper, and try again"
+	}
 }
 
 func (a authorization) bearerToken() string {
@@ -61,10 +71,39 @@ func (a *authorizer) fresh(ctx context.Context) authorization {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if err != nil && ctx.Err() == nil && a.state.generation == old.generation {
-		a.state.renewAt = time.Time{}
+		a.state.renewAt, a.state.overdue = time.Time{}, true
 		a.state.generation++ // requests queued for the same renewal do not repeat it
 	}
 	return a.state
+}
+
+// discard forgets a refused header, unless another request has replaced it. The next request is sent without one, as a
+// new client's would be.
+func (a *authorizer) discard(refused authorization) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if refused.header != "" && a.state.generation == refused.generation {
+		a.state = authorization{generation: refused.generation + 1, challenges: refused.challenges}
+	}
+}
+
+// otherRealm reports whether a response names another token server than the one that issued a's token.
+func (a authorization) otherRealm(h http.Header) bool {
+	realm := func(list []challenge) string {
+		if i := slices.IndexFunc(list, func(c challenge) bool { return c.scheme == "bearer" }); i >= 0 {
+			return list[i].params["realm"]
+		}
+		return ""
+	}
+	named := realm(challengesOf(h))
+	return a.bearerToken() != "" && named != "" && named != realm(a.challenges)
+}
+
+func challengesOf(h http.Header) (list []challenge) {
+	for _, v := range h.Values("Www-Authenticate") {
+		list = append(list, parseChallenges(v)...)
+	}
+	return list
 }
 
 func (a *authorizer) worked(sent authorization) {
@@ -115,10 +154,7 @@ func (a *authorizer) renew(ctx context.Context, old authorization, h http.Header
 	if a.current().generation != old.generation {
 		return nil
 	}
-	var challenges []challenge
-	for _, v := range h.Values("Www-Authenticate") {
-		challenges = append(challenges, parseChallenges(v)...)
-	}
+	challenges := challengesOf(h)
 	if len(challenges) == 0 {
 		challenges = old.challenges // ECR sends none for an expired token
 	}
@@ -157,6 +193,7 @@ func (a *authorizer) login(ctx context.Context, challenges []challenge) (authori
 		}
 		if broken != nil {
 			next.problem += " (finding credentials: " + clean(broken.Error()) + ")"
+			next.timedOut = errors.Is(broken, context.DeadlineExceeded)
 		}
 		err := a.respond(ctx, &next)
 		var denied *Error
@@ -164,7 +201,7 @@ func (a *authorizer) login(ctx context.Context, challenges []challenge) (authori
 			return next, err
 		}
 		if cred.Empty() || denied.Status == 0 {
-			denied.Message += next.problem
+			next.explain(denied)
 			return next, denied
 		}
 		rejected = append(rejected, cred)

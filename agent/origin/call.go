@@ -37,6 +37,7 @@ type call struct {
 	digest ztoc.Digest
 	rng    ztoc.Range // of a blob; zero: all
 	status []int      // what is an answer, besides 200
+	probe  bool       // a HEAD request that some registries refuse although they allow the GET
 	tried  int
 	slow   chan<- struct{} // signalled when the endpoint is slow to respond; may be nil
 }

@@ -51,6 +51,7 @@ const (
 	mirrorBackoff    = 30 * time.Second // doubled with each consecutive failure
 	maxMirrorBackoff = 5 * time.Minute
 	missLife         = time.Minute
+	maxPause         = time.Minute // jobs share a client; a host that wants a longer pause says so again
 	wrongLife        = 10 * time.Minute
 )
 
@@ -126,11 +127,11 @@ func (e *endpoint) sleeps(now time.Time) time.Duration {
 	return e.paused.Sub(now)
 }
 
-// quiet pauses all requests to e for d.
+// quiet pauses all requests to e for d, up to maxPause.
 func (e *endpoint) quiet(d time.Duration) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if t := time.Now().Add(d); t.After(e.paused) {
+	if t := time.Now().Add(min(d, maxPause)); t.After(e.paused) {
 		e.paused = t
 	}
 }

@@ -29,6 +29,7 @@ type exchange struct {
 
 	hops, expired, renewals int
 	refusals                map[refusalKey]int
+	restarted               bool // a refused token was discarded
 }
 
 type refusalKey struct {
@@ -84,6 +85,8 @@ func (x *exchange) step(ctx context.Context) (*answer, error) {
 		return a, nil
 	case isRedirect(status):
 		return nil, x.follow(a)
+	case x.c.probe && (auth == nil || sent.header != "") && status != http.StatusNotFound:
+		// The caller asks again with GET, so neither the token nor a signed URL is suspected.
 	case auth != nil && x.needsToken(status, auth, sent):
 		return nil, x.authenticate(ctx, a, auth, sent)
 	case auth == nil && x.c.kind == KindBlob && !later(status) && status != http.StatusRequestedRangeNotSatisfiable:
@@ -148,6 +151,9 @@ func (x *exchange) renewSignedURL(ctx context.Context, a *answer) error {
 
 // needsToken reports whether a status calls for authentication. ECR Public reports an expired token with 400.
 func (x *exchange) needsToken(status int, auth *authorizer, sent authorization) bool {
+	if status == http.StatusNotFound { // some registries hide private repositories
+		return x.renewals == 0 && sent.overdue
+	}
 	if status == http.StatusBadRequest {
 		return x.renewals == 0 && sent.bearerToken() != "" && auth.everWorked() && x.c.kind != KindReferrers && x.c.kind != KindUpload
 	}
@@ -157,6 +163,12 @@ func (x *exchange) needsToken(status int, auth *authorizer, sent authorization) 
 // authenticate obtains a new Authorization header after sent was refused.
 func (x *exchange) authenticate(ctx context.Context, a *answer, auth *authorizer, sent authorization) error {
 	no := a.refuse(x.r, x.c, elsewhere, ErrUnauthorized, "", auth.e.loginHint())
+	if !x.restarted && auth.everWorked() && sent.otherRealm(a.Header) {
+		// nvcr.io answers an expired token with a token server that refuses anonymous users.
+		x.restarted = true
+		auth.discard(sent)
+		return nil
+	}
 	key := refusalKey{auth, sent.cred}
 	if sent.header != "" {
 		x.refusals[key]++
@@ -168,7 +180,7 @@ func (x *exchange) authenticate(ctx context.Context, a *answer, auth *authorizer
 	n := x.refusals[key]
 	if x.renewals++; x.renewals > maxRenewals || n >= limit && !auth.reject(sent.cred) {
 		auth.forgetRejected()
-		no.err.Message += sent.problem
+		sent.explain(no.err)
 		return no
 	}
 	if n > 2 {
@@ -193,7 +205,8 @@ func (x *exchange) authenticate(ctx context.Context, a *answer, auth *authorizer
 		failure.Next = auth.e.loginHint()
 	}
 	if Unavailable(failure.Err) {
-		return &refusal{verdict: again, err: &failure}
+		return &refusal{verdict: again, after: failure.RetryAfter, err: &failure}
 	}
+	auth.discard(sent) // later calls start over
 	return &refusal{verdict: elsewhere, err: &failure}
 }

@@ -1,10 +1,12 @@
 package origin
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"strings"
 	"time"
 )
@@ -130,7 +132,7 @@ func (f *failover) lost(at *attempt) bool {
 	if f.newest == at {
 		f.newest = nil
 	}
-	if no.err.Err != ErrNotFound && !f.optional {
+	if no.err.Err != ErrNotFound && !f.optional && (!f.c.probe || no.verdict == again) {
 		at.e.failed(at.began)
 	}
 	if no.verdict == elsewhere {
@@ -194,10 +196,13 @@ func (f *failover) registryRefusal() *refusal {
 	return nil
 }
 
-// failure is the error of the last endpoint, normally the registry, followed by those of the mirrors.
+// failure is the error of the registry, followed by those of the mirrors. If only mirrors were asked, one that is
+// unavailable comes first: it may have what the others lack.
 func (f *failover) failure() error {
 	var errs []*Error
+	first := -1
 	for _, e := range f.r.up.endpoints {
+		before := len(errs)
 		switch pause := e.sleeps(time.Now()); {
 		case f.refused[e] != nil:
 			errs = append(errs, f.refused[e].err)
@@ -209,15 +214,22 @@ func (f *failover) failure() error {
 		case pause > 0:
 			errs = append(errs, &Error{Host: e.host, Message: "retry after " + pause.Round(time.Second).String(), Err: ErrTooMany, RetryAfter: pause})
 		}
+		if len(errs) > before && !e.mirror {
+			first = before
+		}
 	}
 	if len(errs) == 0 {
 		errs = append(errs, &Error{Message: "no configured host has this capability", Next: "check capabilities in certs.d", Err: ErrUnsupported})
 	}
-	err := *errs[len(errs)-1]
-	if err.Image = f.r.ref.String(); err.Op == "" {
-		err.Op = f.c.op
+	if first < 0 {
+		first = slices.IndexFunc(errs, func(e *Error) bool { return Unavailable(e) })
 	}
-	for _, other := range errs[:len(errs)-1] {
+	if first < 0 {
+		first = len(errs) - 1
+	}
+	err := *errs[first]
+	err.Image, err.Op = f.r.ref.String(), cmp.Or(err.Op, f.c.op)
+	for _, other := range slices.Delete(errs, first, first+1) {
 		err.Message = strings.TrimSpace(err.Message + " (mirror: " + brief(other) + ")")
 	}
 	return &err

@@ -44,34 +44,52 @@ func (r *remote) BlobSize(ctx context.Context, d ztoc.Digest) (int64, error) {
 	if _, err := ztoc.ParseDigest(string(d)); err != nil {
 		return 0, usage(string(d), "not a digest", "")
 	}
-	c := &call{kind: KindBlob, op: "blob " + string(d), method: http.MethodHead, path: "blobs/" + string(d), need: needPull, digest: d}
-	a, err := r.do(ctx, c, newPatience(r.c.o.ResolveWait))
+	size, host, err := r.blobSize(ctx, d, needPull)
+	if err == nil && size < 0 {
+		return 0, &Error{Op: "blob " + string(d), Image: r.ref.String(), Host: host, Message: "the response does not give the blob's size", Err: ErrProtocol}
+	}
+	return size, err
+}
+
+// blobSize returns a blob's size, or -1 if the host that has it does not say. If HEAD is refused, as by ECR Public, a
+// request for one byte decides.
+func (r *remote) blobSize(ctx context.Context, d ztoc.Digest, whom need) (size int64, host string, err error) {
+	get := call{kind: KindBlob, op: "blob " + string(d), path: "blobs/" + string(d), need: whom, digest: d}
+	head := get
+	head.method, head.probe = http.MethodHead, true
+	a, err := r.do(ctx, &head, newPatience(r.c.o.ResolveWait))
+	if errors.Is(err, ErrUnauthorized) || errors.Is(err, ErrProtocol) {
+		get.rng, get.header = ztoc.Range{End: 1}, http.Header{"Range": {"bytes=0-0"}}
+		get.status = []int{http.StatusPartialContent, http.StatusRequestedRangeNotSatisfiable}
+		a, err = r.do(ctx, &get, newPatience(r.c.o.ResolveWait))
+	}
 	if err != nil {
-		return 0, err
+		return 0, "", err
 	}
 	a.drop(nil)
-	if a.ContentLength < 0 {
-		return 0, &Error{Op: c.op, Image: r.ref.String(), Host: a.rec.Host, Message: "the response does not give the blob's size", Err: ErrProtocol}
+	switch cr, ok := parseContentRange(a.Header.Get("Content-Range")); {
+	case a.StatusCode == http.StatusOK:
+		size = a.ContentLength
+	case a.StatusCode == http.StatusRequestedRangeNotSatisfiable: // it has no first byte
+	case ok:
+		size = cr.size
+	default:
+		size = -1
 	}
-	return a.ContentLength, nil
+	return size, a.rec.Host, nil
 }
 
 // hasBlob asks the registry itself, not a mirror, whether a blob is there in its full size.
 func (r *remote) hasBlob(ctx context.Context, ref ztoc.BlobRef) (bool, error) {
-	c := &call{
-		kind: KindBlob, op: "blob " + string(ref.Digest), method: http.MethodHead, path: "blobs/" + string(ref.Digest),
-		need: needPush, digest: ref.Digest,
-	}
-	a, err := r.do(ctx, c, newPatience(r.c.o.ResolveWait))
+	size, host, err := r.blobSize(ctx, ref.Digest, needPush)
 	if errors.Is(err, ErrNotFound) {
 		return false, nil
 	}
 	if err != nil {
 		return false, err
 	}
-	a.drop(nil)
-	if a.ContentLength >= 0 && a.ContentLength != ref.Size {
-		return false, &Error{Op: c.op, Image: r.ref.String(), Host: a.rec.Host, Message: fmt.Sprintf("it has %d bytes there, not %d", a.ContentLength, ref.Size), Err: ErrDigest}
+	if size >= 0 && size != ref.Size {
+		return false, &Error{Op: "blob " + string(ref.Digest), Image: r.ref.String(), Host: host, Message: fmt.Sprintf("it has %d bytes there, not %d", size, ref.Size), Err: ErrDigest}
 	}
 	return true, nil
 }

@@ -60,7 +60,11 @@ func (a *authorizer) fetchToken(ctx context.Context, ch challenge, cred Credenti
 	var failure *Error
 	wrongForm := []int{http.StatusBadRequest, http.StatusNotFound, http.StatusMethodNotAllowed}
 	if !cred.Empty() && errors.As(err, &failure) && slices.Contains(wrongForm, failure.Status) {
-		return e.requestToken(ctx, second)
+		t, err = e.requestToken(ctx, second)
+	}
+	denials := []int{0, http.StatusBadRequest, http.StatusUnauthorized, http.StatusForbidden}
+	if a.everWorked() && errors.As(err, &failure) && !Unavailable(err) && !slices.Contains(denials, failure.Status) {
+		failure.Err = ErrUnreachable // it has issued tokens before: this is a proxy's answer for a server that is down
 	}
 	return t, err
 }
@@ -109,12 +113,14 @@ func (e *endpoint) requestToken(ctx context.Context, q tokenRequest) (accessToke
 			}
 			q.url = *next
 			continue
-		case later(status):
-			if failure.Err = ErrUnreachable; status == http.StatusTooManyRequests {
+		case later(status) || status >= http.StatusInternalServerError:
+			failure.Err = ErrUnreachable
+			if status == http.StatusTooManyRequests {
 				failure.Err = ErrTooMany
 			}
 			if !isOptional(ctx) {
-				e.quiet(retryAfter(resp.Header, time.Now()))
+				failure.RetryAfter = retryAfter(resp.Header, time.Now())
+				e.quiet(failure.RetryAfter)
 			}
 		}
 		return accessToken{}, failure

@@ -161,10 +161,18 @@ func (z *Authorizer) MayUseIndex(ctx context.Context, layer ztoc.BlobRef, regist
 
 // MayServe decides whether a peer may read a blob. j is the job that both nodes belong to, or nil.
 func (z *Authorizer) MayServe(ctx context.Context, to peer.Asker, j *Job, b ztoc.BlobRef) error {
-	if j != nil && j.mayServe(ctx, to.Name, b.Digest) || z.IsPublic(b.Digest) {
+	var allowed bool
+	var undecided error
+	if j != nil {
+		allowed, undecided = j.mayServe(ctx, to.Name, b.Digest)
+	}
+	if allowed || z.IsPublic(b.Digest) {
 		return nil
 	}
 	err := z.CheckToken(to.Name, to.Grant, b)
+	if err != nil && undecided != nil {
+		return ForPeer(undecided)
+	}
 	if err != nil {
 		z.node.Log.Denied.Inc()
 		if !z.denied.Has(to.Name) {

@@ -3,6 +3,7 @@ package authz
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"math/rand/v2"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -23,12 +25,33 @@ const (
 	fullChallenge = 8
 )
 
+// errIncomplete postpones a challenge: samples of a partial blob prove too little.
+var errIncomplete = errors.New("still incomplete")
+
+// Refused reports whether a failed access check is the registry's decision. Anything else, such as an outage or a
+// timeout, says nothing about the user's access and must not be reported or remembered as a denial.
+func Refused(err error) bool {
+	decisions := []error{ztoc.ErrMismatch, origin.ErrUnauthorized, origin.ErrNotFound, origin.ErrDigest}
+	return slices.ContainsFunc(decisions, func(decision error) bool { return errors.Is(err, decision) })
+}
+
+// denies reports whether a peer is denied after a failed challenge.
+func denies(err error) bool { return Refused(err) || errors.Is(err, errIncomplete) }
+
+// ForPeer converts a failed access check into the answer for a peer, which then tries its other sources.
+func ForPeer(err error) error {
+	if denies(err) {
+		return fmt.Errorf("%w: %w", peer.ErrDenied, err)
+	}
+	return fmt.Errorf("%w: cannot check access now: %v", peer.ErrNotHere, err)
+}
+
 // challenge compares random samples of the cached bytes with what a registry returns.
 func (z *Authorizer) challenge(ctx context.Context, h *blob.Handle, registry string, from fetch.Origin) error {
 	samples := 1
 	if !z.sources.has(h.Ref, registry) {
 		if samples = fullChallenge; !h.Complete() || z.sources.has(h.Ref, mixed) {
-			return fmt.Errorf("%w: %s is from another registry and still incomplete", peer.ErrDenied, h.Ref.Digest)
+			return fmt.Errorf("%w: %s is from another registry and %w", peer.ErrDenied, h.Ref.Digest, errIncomplete)
 		}
 	}
 	g, ctx := errgroup.WithContext(ctx)

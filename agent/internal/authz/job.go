@@ -2,17 +2,20 @@ package authz
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"sync"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/memo"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// retryChallenge is how long a job's failed challenge is remembered. A passed one lasts for the job.
+// retryChallenge is how long a job's denial is remembered. A passed challenge lasts for the job.
 const retryChallenge = 10 * time.Second
 
 // A Job is the authorization state of one staging operation. Blobs are numbered as in its spec.
@@ -97,34 +100,49 @@ func (j *Job) isLayer(n int) bool { return j.spec.Blobs[n].Kind == planner.Layer
 
 func (j *Job) owns(n int) bool { return j.accepted || j.leases[n].sole.Load() }
 
-func (j *Job) mayServe(ctx context.Context, to string, d ztoc.Digest) bool {
+// mayServe decides about a node of the job. An error means that the registry could not be asked.
+func (j *Job) mayServe(ctx context.Context, to string, d ztoc.Digest) (bool, error) {
 	subject, ok := j.subjects.Load(d)
 	if !ok {
-		return false
+		return false, nil
 	}
 	n := subject.(int)
 	l := j.leases[n]
 	signed := j.Signer != "" && j.Signer != to && (!j.isLayer(n) || j.z.sources.has(l.blob.Ref, l.registry))
-	return signed || j.owns(n) || j.z.IsPublic(l.blob.Ref.Digest) || j.isLayer(n) && j.passes(ctx, n)
+	if allowed := signed || j.owns(n) || j.z.IsPublic(l.blob.Ref.Digest); allowed || !j.isLayer(n) {
+		return allowed, nil
+	}
+	return j.passes(ctx, n)
 }
 
-func (j *Job) passes(ctx context.Context, n int) bool {
-	ok, _ := j.challenges.Do(ctx, n, func() (bool, time.Duration, error) {
-		if err := j.leases[n].challenge(j.ctx, j.client()); err != nil {
-			j.z.node.Log.Info("access check failed", "job", j.spec.Job, "layer", j.spec.Blobs[n].Digest, "cause", err)
+// passes makes a quick challenge. An error means that it was not decided.
+func (j *Job) passes(ctx context.Context, n int) (bool, error) {
+	return j.challenges.Do(ctx, n, func() (bool, time.Duration, error) {
+		ctx, cancel := context.WithTimeout(j.ctx, j.z.node.Timeout)
+		defer cancel()
+		err := j.leases[n].challenge(ctx, j.client())
+		if err == nil {
+			return true, memo.Forever, nil
+		}
+		j.z.node.Log.Info("access check failed", "job", j.spec.Job, "layer", j.spec.Blobs[n].Digest, "cause", err)
+		if denies(err) {
 			return false, retryChallenge, nil
 		}
-		return true, memo.Forever, nil
+		return false, 0, err
 	})
-	return ok
 }
 
 // MayRead decides whether the job's user may read all its layers. A layer that was cached from another registry must
-// be complete before the challenge; verify waits for that.
+// be complete before the challenge; verify waits for that. The last challenge waits for the registry as long as the
+// job's client does.
 func (j *Job) MayRead(ctx context.Context, uid uint32, verify func(ctx context.Context, n int) error) error {
 	for n, l := range j.leases {
 		covered := func() bool { return j.owns(n) || j.z.covers(l.registry, l.blob.Ref) }
-		if !j.isLayer(n) || !j.foreign[n] && (covered() || j.passes(ctx, n)) {
+		passes := func() bool {
+			ok, _ := j.passes(ctx, n) // otherwise the challenge below decides
+			return ok
+		}
+		if !j.isLayer(n) || !j.foreign[n] && (covered() || passes()) {
 			continue
 		}
 		if err := verify(ctx, n); err != nil {
@@ -133,12 +151,25 @@ func (j *Job) MayRead(ctx context.Context, uid uint32, verify func(ctx context.C
 		if covered() {
 			continue
 		}
-		if err := l.challenge(j.ctx, j.client()); err != nil {
-			d, node := l.blob.Ref.Digest, j.z.node
-			node.Log.Audit("refused", "job", j.spec.Job, "image", j.spec.Image, "uid", uid, "layer", d, "cause", err.Error())
-			return control.Errorf(control.CodeUnauthorized,
-				"image %s: layer %s was cached on node %s for another image: %v", j.spec.Image, d, node.Name, err)
+		if err := l.challenge(ctx, j.client()); err != nil {
+			return j.failure(uid, n, err)
 		}
 	}
 	return nil
+}
+
+// failure describes a failed challenge to the job's user.
+func (j *Job) failure(uid uint32, n int, err error) error {
+	d, node := j.leases[n].blob.Ref.Digest, j.z.node
+	if !Refused(err) {
+		if cause, ok := errors.AsType[*origin.Error](err); ok {
+			return cause
+		}
+		node.Log.Warn("cannot check access to a cached layer", "job", j.spec.Job, "layer", d, "cause", err)
+		return fmt.Errorf("image %s: %w: cannot check access to layer %s; try again later", j.spec.Image, origin.ErrUnreachable, d)
+	}
+	node.Log.Audit("refused", "job", j.spec.Job, "image", j.spec.Image, "uid", uid, "layer", d, "cause", err.Error())
+	return control.Errorf(control.CodeUnauthorized,
+		"image %s: the registry failed to return samples of layer %s, which node %s has cached for another image; "+
+			"check that you can pull the image, or push it again", j.spec.Image, d, node.Name)
 }

@@ -126,6 +126,8 @@ func (l *Lease) Admit(ctx context.Context, c Client) error {
 	if l.Admitted(c) {
 		return nil
 	}
+	ctx, cancel := context.WithTimeout(ctx, l.z.node.Timeout)
+	defer cancel()
 	err := l.challenge(ctx, c)
 	if err == nil {
 		l.z.admitted.Put(admission{c.ID, l.blob.Ref.Digest}, true, admissionTTL)
@@ -134,8 +136,6 @@ func (l *Lease) Admit(ctx context.Context, c Client) error {
 }
 
 func (l *Lease) challenge(ctx context.Context, c Client) error {
-	ctx, cancel := context.WithTimeout(ctx, l.z.node.Timeout)
-	defer cancel()
 	err := l.z.challenge(ctx, l.blob, l.registry, c)
 	if err == nil && c.Anonymous && slices.Contains(l.z.sources.of(l.blob.Ref), l.registry) {
 		l.z.MarkPublic(l.blob.Ref.Digest)

@@ -6,7 +6,6 @@ import (
 	"crypto/pbkdf2"
 	"crypto/sha256"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -106,8 +105,10 @@ func (c *Catalog) handleAuthorize(ctx context.Context, from string, q authorizeR
 	if err != nil {
 		return nil, err
 	}
-	if ok, err := origin.Revalidate(ctx, repo, img, q.Platform); !ok {
-		return nil, errors.Join(peer.ErrDenied, err)
+	if ok, err := origin.Revalidate(ctx, repo, img, q.Platform); err != nil {
+		return nil, authz.ForPeer(err)
+	} else if !ok {
+		return nil, peer.ErrDenied
 	}
 	spec := &planner.JobSpec{Image: q.Ref, Hosts: []planner.Host{{Name: from}}}
 	for _, l := range img.Layers {

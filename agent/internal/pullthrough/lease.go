@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/authz"
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/mirror"
 	"github.com/muster-hpc/muster/peer"
@@ -125,7 +126,7 @@ func (s *Source) handleLease(ctx context.Context, from string, q leaseRequest) (
 	}
 	if !l.hasToken && p.blob.Present() > 0 {
 		if err := p.admit(ctx); err != nil {
-			return granted, fmt.Errorf("%w: %w", peer.ErrDenied, err)
+			return granted, authz.ForPeer(err)
 		}
 		granted.Token = s.Authz.SignBlob(from, q.From.Name(), q.Blob)
 	}

@@ -31,8 +31,11 @@ const (
 	fileTimeout     = 15 * time.Minute
 )
 
-// finalPrefix marks a response that holds a permanent error instead of a spec, so that all nodes report the same.
-const finalPrefix = "final "
+// These mark a response that holds an error instead of a spec, so that all nodes report the same cause and exit code.
+const (
+	finalPrefix  = "final "  // the registry would give other resolvers the same answer
+	failedPrefix = "failed " // another resolver might succeed
+)
 
 // A Resolution obtains the Plan of one job.
 type Resolution struct {
@@ -40,6 +43,7 @@ type Resolution struct {
 	job     string
 	offered chan []byte
 	gaveUp  chan struct{} // closed when this node has failed as a resolver
+	failure error         // why; set before that
 
 	done chan struct{} // closed when plan or err is set
 	plan *Plan
@@ -85,42 +89,61 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 	if len(x.offered) > 0 {
 		return accept(result{encoded: <-x.offered}, nil)
 	}
-	var errs error
 	node, resolvers := x.r.Node, x.r.resolvers(x.job, q)
-	if err := accept(x.askRelays(ctx, q, resolvers)); err == nil {
-		return nil
-	} else if errors.As(err, new(finalError)) {
-		errs, resolvers = err, nil
+	err := accept(x.askRelays(ctx, q, resolvers))
+	if err == nil || errors.As(err, new(finalError)) {
+		return named(q, err)
 	}
+	var cause error // the first that explains more than a node's silence
+	otherPlanner := false
 	for _, name := range resolvers {
-		err := accept(x.ask(ctx, q, name))
-		if err == nil {
+		res, err := x.ask(ctx, q, name)
+		answered := err == nil || name == node.Name || errors.As(err, new(*control.Error))
+		if err = accept(res, err); err == nil {
 			return nil
 		}
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
-		errs = errors.Join(errs, err)
 		if errors.As(err, new(finalError)) || name == node.Name && x.r.final(err) != nil {
-			break // the registry would give other resolvers the same answer
+			return named(q, err)
 		}
 		if name == node.Name && !await.Closed(x.gaveUp) {
+			x.failure = err
 			close(x.gaveUp) // the next resolver may be waiting for this one
 		}
+		if (answered || errors.Is(err, peer.ErrDenied)) && !x.r.isOutage(cause) {
+			cause = err
+		}
+		otherPlanner = otherPlanner || errors.Is(err, planner.ErrVersion)
 		node.Log.Warn("failing over to the next resolver", "job", x.job, "host", name, "cause", err)
 	}
-	if errors.Is(errs, planner.ErrVersion) {
-		node.Log.Warn("the resolvers use another planner version; planning locally", "job", x.job, "cause", errs)
-		err := accept(x.r.resolve(ctx, q))
-		if err == nil {
-			return nil
-		}
-		errs = errors.Join(errs, err)
+	if otherPlanner {
+		node.Log.Warn("the resolvers use another planner version; planning locally", "job", x.job)
+		return named(q, accept(x.r.resolve(ctx, q)))
 	}
-	if strings.HasPrefix(errs.Error(), q.Image) { // as registry errors do
-		return fmt.Errorf("image %w", errs)
+	if cause == nil {
+		cause = control.Errorf(control.CodeUnreachable, "none of the nodes %s could ask the registry; try again, or ask the administrator "+
+			"to check their agents", strings.Join(resolvers, ", "))
 	}
-	return fmt.Errorf("image %s: %w", q.Image, errs)
+	return named(q, cause)
+}
+
+// named makes an error begin with the request's image, once. It returns nil for nil.
+func named(q Request, err error) error {
+	if err == nil {
+		return nil
+	}
+	if cause, ok := errors.AsType[*origin.Error](err); ok && cause.Image != "" {
+		return fmt.Errorf("image %w", cause) // its wrappers only repeat it
+	}
+	if strings.HasPrefix(err.Error(), "image ") {
+		return err
+	}
+	if strings.HasPrefix(err.Error(), q.Image) { // a registry error from another node
+		return fmt.Errorf("image %w", err)
+	}
+	return fmt.Errorf("image %s: %w", q.Image, err)
 }
 
 // ask gets the spec from one node, or from an offer that arrives meanwhile.
@@ -152,6 +175,8 @@ func (x *Resolution) ask(ctx context.Context, q Request, name string) (result, e
 		var e control.Error
 		if text, ok := bytes.CutPrefix(response, []byte(finalPrefix)); ok && json.Unmarshal(text, &e) == nil {
 			err = finalError{&e}
+		} else if text, ok := bytes.CutPrefix(response, []byte(failedPrefix)); ok && json.Unmarshal(text, &e) == nil {
+			err = &e
 		}
 		return result{encoded: response}, err
 	}
@@ -162,21 +187,34 @@ type finalError struct{ error }
 
 func (e finalError) Unwrap() error { return e.error }
 
+// code returns the exit code of an error of this node or another.
+func (r *Resolver) code(err error) int {
+	if e, ok := errors.AsType[*control.Error](err); ok {
+		return e.Code
+	}
+	return r.ExitCode(err)
+}
+
+func (r *Resolver) isOutage(err error) bool {
+	return err != nil && r.code(err) == control.CodeUnreachable
+}
+
 // final encodes a permanent error. It returns nil if a retry or another resolver might succeed.
 func (r *Resolver) final(err error) []byte {
-	e, ok := errors.AsType[*control.Error](err)
-	if !ok {
-		e = &control.Error{Text: err.Error(), Code: r.ExitCode(err)}
-		if cause, ok := errors.AsType[*origin.Error](err); ok {
-			e.Text = cause.Error()
-		}
-	}
 	permanent := []int{control.CodeUsage, control.CodeNotFound, control.CodeUnauthorized, control.CodeUnsupported}
-	if slices.Contains(permanent, e.Code) || errors.Is(err, origin.ErrFileChanged) {
-		b, _ := json.Marshal(e) // a string and an int
-		return append([]byte(finalPrefix), b...)
+	if slices.Contains(permanent, r.code(err)) || errors.Is(err, origin.ErrFileChanged) {
+		return r.encode(finalPrefix, err)
 	}
 	return nil
+}
+
+func (r *Resolver) encode(prefix string, err error) []byte {
+	e := control.Error{Text: err.Error(), Code: r.code(err)}
+	if cause, ok := errors.AsType[*origin.Error](err); ok && cause.Image != "" {
+		e.Text = cause.Error()
+	}
+	b, _ := json.Marshal(e) // a string and an int
+	return append([]byte(prefix), b...)
 }
 
 // Fail ends a Resolution that has no plan.
@@ -213,7 +251,7 @@ func (x *Resolution) Respond(ctx context.Context) ([]byte, error) {
 		return nil, context.Cause(ctx)
 	}
 	if x.GaveUp() { // do not wait: the caller may be the next resolver
-		return nil, fmt.Errorf("%w: node %s cannot resolve the image", peer.ErrNotHere, x.r.Node.Name)
+		return x.r.encode(failedPrefix, x.failure), nil
 	}
 	if x.err == nil {
 		return x.plan.Encoded, nil
@@ -221,7 +259,7 @@ func (x *Resolution) Respond(ctx context.Context) ([]byte, error) {
 	if b := x.r.final(x.err); b != nil {
 		return b, nil
 	}
-	return nil, x.err
+	return x.r.encode(failedPrefix, x.err), nil
 }
 
 // Regenerate rebuilds a generated blob that was lost with its resolver. It returns nil if the inputs have changed.

@@ -202,22 +202,39 @@ type sampleRequest struct {
 	Range ztoc.Range `json:"range"`
 }
 
-// sample reads from the registry itself, directly or through a seed, and never from a cache.
+// sample reads from the registry itself, directly or through a seed, and never from a cache. It waits out an outage like
+// any other read, and repeats the same range so that a registry cannot choose its samples.
 func (g *registry) sample(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+	for deadline := time.Now().Add(g.s.svc.RetryFor); ; {
+		p, err := g.sampleOnce(ctx, d, r)
+		if err == nil {
+			return io.NopCloser(bytes.NewReader(p)), nil
+		}
+		if authz.Refused(err) || time.Now().After(deadline) || await.Sleep(ctx, time.Second) != nil {
+			return nil, err
+		}
+	}
+}
+
+func (g *registry) sampleOnce(ctx context.Context, d ztoc.Digest, r ztoc.Range) (p []byte, err error) {
 	s := g.s
 	if s.node.IsSeed() {
-		return g.get(ctx, d, r)
+		return authz.ReadSample(origin.OnQuiet(ctx, g.rateLimited), originFunc(g.get), d, r)
 	}
 	q, err := sampleRequest{s.Plan.ID, s.Plan.Number(d), r}, peer.ErrNotHere
 	for _, i := range s.usable(s.Plan.Seeds()) {
-		var p []byte
-		if p, err = peer.Ask(ctx, s.node.Client, s.Plan.Nodes[i], sampleRPC, q); err == nil {
-			return io.NopCloser(bytes.NewReader(p)), nil
+		if p, err = peer.Ask(ctx, s.node.Client, s.Plan.Nodes[i], sampleRPC, q); err != nil {
+			continue
 		}
+		if int64(len(p)) == r.Len() {
+			return p, nil
+		}
+		return nil, fmt.Errorf("%w: the registry refused node %s", origin.ErrUnauthorized, s.Plan.Nodes[i].Name)
 	}
 	return nil, err
 }
 
+// handleSample answers with no bytes if the registry refuses, and with an error if it cannot be asked.
 func (v *Service) handleSample(ctx context.Context, from string, q sampleRequest) ([]byte, error) {
 	s, _ := v.find(q.Plan)
 	if s == nil || !v.Node.IsSeed() {
@@ -226,5 +243,9 @@ func (v *Service) handleSample(ctx context.Context, from string, q sampleRequest
 	if s.Plan.Host(from) < 0 || !s.mayProxy(q.Blob, q.Range) {
 		return nil, peer.ErrDenied
 	}
-	return authz.ReadSample(ctx, originFunc(s.registry.get), s.Blobs[q.Blob].Ref.Digest, q.Range)
+	p, err := s.registry.sampleOnce(ctx, s.Blobs[q.Blob].Ref.Digest, q.Range)
+	if authz.Refused(err) {
+		return nil, nil
+	}
+	return p, err
 }

@@ -1,0 +1,92 @@
+package agent_test
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/tests/registry"
+)
+
+func registryExitCode(err error) int {
+	switch {
+	case errors.Is(err, origin.ErrUnauthorized):
+		return control.CodeUnauthorized
+	case errors.Is(err, origin.ErrNotFound):
+		return control.CodeNotFound
+	case origin.Unavailable(err):
+		return control.CodeUnreachable
+	}
+	return control.CodeOther
+}
+
+// An image shares its layer with a cached private one, so its registry must return samples. n1 has to ask through n0.
+func TestOutageDuringAccessCheck(t *testing.T) {
+	faults := map[string]struct {
+		registry.Action
+		code int
+	}{
+		"503":     {registry.Answer(http.StatusServiceUnavailable, ""), control.CodeUnreachable},
+		"429":     {registry.TooMany(time.Second), control.CodeUnreachable},
+		"reset":   {registry.Reset(), control.CodeUnreachable},
+		"refusal": {registry.Answer(http.StatusForbidden, ""), control.CodeUnauthorized},
+	}
+	for name, fault := range faults {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			w := newWorld(t, 6<<20)
+			public, ref := w.elsewhere()
+			secret := w.requirePassword("secret")
+			nodes := w.swarm(2, func(_ int, o *agent.Options) {
+				w.withSecrets(o)
+				o.ExitCode, o.Patience, o.Trust = registryExitCode, 3*time.Second, agent.TrustBuilder
+				o.Seed = func(name string) bool { return name == "n0" }
+			})
+			if r := w.stage(nodes[0], 2, func(q *control.StageRequest) { q.Job, q.Secret = "private", secret }); r.Failed > 0 {
+				t.Fatal("not staged")
+			}
+			w.unstage(nodes[0], "private")
+			stage := func(job string) *control.Report {
+				return w.stage(nodes[0], 2, func(q *control.StageRequest) { q.Image, q.Job, q.UID, q.GID = ref, job, 4711, 4711 })
+			}
+			layer := registry.Match{Ref: string(w.layers[0].Digest)}
+			public.Inject(layer, 0, fault.Action)
+			for _, h := range stage("during").Hosts {
+				if h.Code != fault.code {
+					t.Errorf("%s: code %d, want %d: %s", h.Host, h.Code, fault.code, h.Error)
+				}
+			}
+			public.Clear()
+			if fault.code == control.CodeUnreachable { // a short outage only delays the job
+				public.Inject(layer, 2, fault.Action)
+			}
+			if r := stage("after"); r.Failed > 0 {
+				t.Errorf("the next job: %+v", r.Hosts)
+			}
+		})
+	}
+}
+
+// Nodes that are not resolvers, and those that hear of a resolver's failure, report the registry's error too.
+func TestOutageHasOneErrorOnAllNodes(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 1<<20)
+	const size = 5
+	nodes := w.swarm(size, func(_ int, o *agent.Options) { o.ExitCode = registryExitCode })
+	w.proxy.Inject(registry.Match{}, 0, registry.Answer(http.StatusServiceUnavailable, ""))
+	for _, h := range w.stage(nodes[0], size, nil).Hosts {
+		if h.Code != control.CodeUnreachable || strings.Count(h.Error, "HTTP 503") != 1 || !strings.HasPrefix(h.Error, fmt.Sprintf("image %s: ", w.image)) {
+			t.Errorf("%s: code %d: %s", h.Host, h.Code, h.Error)
+		}
+	}
+	w.proxy.Clear()
+	if r := w.stage(nodes[0], size, nil); r.Failed > 0 {
+		t.Errorf("after the outage: %+v", r.Hosts)
+	}
+}
