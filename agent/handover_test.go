@@ -11,6 +11,8 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -138,7 +140,7 @@ func TestCredentialsOfVanishedMountAreRemoved(t *testing.T) {
 	r := w.stage(n, 1, func(q *control.StageRequest) { q.Job, q.NoMount, q.Secret = "job", false, secret })
 	n.stop()
 	killProcesses(t, r.Hosts[0].Mount)
-	if err := os.RemoveAll(filepath.Join(n.store.Dir(), "state")); err != nil {
+	if err := unix.Unmount(r.Hosts[0].Mount, unix.MNT_DETACH); err != nil {
 		t.Fatal(err)
 	}
 	w.start("n0", options)
