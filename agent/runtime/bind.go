@@ -103,12 +103,12 @@ func beneath(root, path string, missing missing) (*os.File, error) {
 		if err != nil {
 			return nil, &os.PathError{Op: "open in the image", Path: path, Err: err}
 		}
-		var st unix.Stat_t
-		if err := unix.Fstat(int(f.Fd()), &st); err != nil {
+		kind, err := fileType(int(f.Fd()), "")
+		if err != nil {
 			_ = f.Close()
 			return nil, &os.PathError{Op: "stat in the image", Path: path, Err: err}
 		}
-		if st.Mode&unix.S_IFMT != unix.S_IFLNK {
+		if kind != unix.S_IFLNK {
 			stack = append(stack, f)
 			continue
 		}
@@ -148,6 +148,14 @@ func openPath(at int, name string, flags int) (*os.File, error) {
 		return nil, err
 	}
 	return os.NewFile(uintptr(fd), name), nil
+}
+
+// fileType returns the S_IFMT bits of name in the directory at, or of at itself if name is empty. It uses cached
+// attributes, so that a network file system whose server is down blocks only the programs that use it.
+func fileType(at int, name string) (uint16, error) {
+	var st unix.Statx_t
+	err := unix.Statx(at, name, unix.AT_EMPTY_PATH|unix.AT_NO_AUTOMOUNT|unix.AT_STATX_DONT_SYNC, unix.STATX_TYPE, &st)
+	return st.Mode & unix.S_IFMT, err
 }
 
 func makeFile(at int, name string) error {
@@ -268,12 +276,12 @@ func bindInto(root string, src *os.File, target string, l limits) error {
 }
 
 func bindWith(root string, src *os.File, target string, flags uintptr, l limits) error {
-	st, err := os.Stat(proc(src))
+	source, err := fileType(int(src.Fd()), "")
 	if err != nil {
-		return err
+		return &os.PathError{Op: "stat", Path: src.Name(), Err: err}
 	}
 	kind := missingFile
-	if st.IsDir() {
+	if source == unix.S_IFDIR {
 		kind = missingDir
 	}
 	at, err := beneath(root, target, kind)
