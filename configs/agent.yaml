@@ -150,7 +150,7 @@ hooks:
 entry:
   # Named sets of host files (docs/gpus-mpi.md). All but slurm are enabled by default.
   profiles: [accounts, cvmfs, hugepages, infiniband, kfd, munge, nvidia, pmix, shm]
-  # Additional bind mounts: SRC[:DST[:ro]], such as /scratch.
+  # Additional bind mounts: SRC[:DST[:ro]], such as /scratch. 'muster setup' adds the node's shared file systems.
   binds: []
   # Environment variables that override the image's: NAME=VALUE, or a name or pattern to pass through.
   env: []

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -26,7 +27,8 @@ type Holding struct {
 	process *os.Process
 	wire    *wire
 	done    chan error
-	layer   *share // nil without HoldOptions.Layer
+	layer   *share   // nil without HoldOptions.Layer
+	upper   *os.File // the overlay's upper directory; nil if it could not be opened
 }
 
 // HoldOptions say what the root is made of, besides the host's /dev, /proc and /sys.
@@ -96,7 +98,8 @@ func (h *Holding) setup(ctx context.Context, o HoldOptions) (err error) {
 		}
 		defer overlay.Close()
 	}
-	_, err = h.wire.call(ctx, message{Hold: &holdSetup{o, callerAccount(ctx)}}, overlay)
+	m, err := h.wire.call(ctx, message{Hold: &holdSetup{o, callerAccount(ctx)}}, overlay)
+	h.upper = m.file(0)
 	if disconnected(err) {
 		return fmt.Errorf("the process that holds the root file system exited: %w", err)
 	}
@@ -115,10 +118,20 @@ func joinLayer(ctx context.Context, dir string) (*share, *os.File, error) {
 	return rendezvousFor("layer", fmt.Sprint(st.Dev, st.Ino)).join(ctx)
 }
 
+// Written returns a directory with the files that were written to the root outside its binds, or "" if that is not
+// known. The path is valid in this process until Close.
+func (h *Holding) Written() string {
+	if h.upper == nil {
+		return ""
+	}
+	return proc(h.upper)
+}
+
 // Close ends the process that holds. Whoever has joined stays.
 func (h *Holding) Close() {
 	defer h.layer.Close()
 	_ = h.wire.Close()
+	_ = h.upper.Close()
 	_ = h.process.Kill() // it may hang in a directory of the host's that does not answer
 	select {
 	case <-h.done:
@@ -148,7 +161,7 @@ func (s *stage) serveHold() error {
 	if err := cmp.Or(s.seal(), s.pivot()); err != nil {
 		return err
 	}
-	if err := s.wire.send(message{Mounted: true}); err != nil {
+	if err := s.wire.send(message{Mounted: true}, s.upper); err != nil {
 		return err
 	}
 	serveClones(s.wire, "/")
@@ -162,7 +175,10 @@ func hostBinds(optional []string) (binds []Bind) {
 	slices.SortStableFunc(paths, func(a, b string) int { return strings.Count(a, "/") - strings.Count(b, "/") })
 	var mounted []string
 	for _, p := range paths {
-		if _, err := os.Stat(p); err == nil && !covered(p, mounted) {
+		if covered(p, mounted) {
+			continue
+		}
+		if _, err := fileType(unix.AT_FDCWD, p); err == nil {
 			mounted = append(mounted, p)
 			binds = append(binds, Bind{Source: p, Target: p, Optional: strings.HasPrefix(p, "/etc/")})
 		}
@@ -204,6 +220,7 @@ func (s *stage) mountRoot(o HoldOptions, overlay *os.File) error {
 	if err != nil {
 		return err
 	}
+	s.upper, _ = openPath(unix.AT_FDCWD, filepath.Join(layer, "upper"), unix.O_DIRECTORY) // only for warnings
 	// This also makes the clone of a read-only root writable. It is denied where the root is the image's own mount.
 	err = unix.Mount("", s.root, "", unix.MS_REMOUNT|unix.MS_BIND|unix.MS_NODEV|unix.MS_NOSUID, "")
 	if errors.Is(err, unix.EPERM) {

@@ -66,6 +66,7 @@ type stage struct {
 	tree   string     // the image, in dir
 	root   string     // the container's root file system, in dir
 	hidden *os.File   // the directory of the host that dir covers
+	upper  *os.File   // of a Holding's overlay
 	binds  []*os.File // the sources of o.Binds; nil where there is none
 	self   []*os.File // see openSelf
 }

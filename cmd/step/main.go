@@ -14,11 +14,13 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"os/signal"
 	"path/filepath"
 	"syscall"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 )
 
 // patience bounds the making of a root. Directories of the host that do not answer are muster's to complain of.
@@ -29,19 +31,28 @@ func main() {
 		fmt.Fprintln(os.Stderr, "usage: step FILE MUSTER hook slurm step")
 		os.Exit(2)
 	}
-	h, env, err := prepared(os.Args[1])
+	h, s, err := prepared(os.Args[1])
 	if err != nil {
 		err = syscall.Exec(os.Args[2], os.Args[2:], os.Environ())
 		fmt.Printf("fail %s: %v\n", os.Args[2], err)
 		os.Exit(1)
 	}
 	defer h.Close()
-	if h.Tell(os.Stdout, env) == nil {
+	watcher := sharedfs.Watch(h, s.Hold, "--image-bind")
+	if watcher != nil {
+		signal.Ignore(syscall.SIGHUP, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM) // they are meant for the tasks
+		fmt.Println("watch ")
+	}
+	switch err := h.Tell(os.Stdout, s.Env); {
+	case err != nil:
+	case watcher != nil:
+		watcher.Report(os.Stdin)
+	default:
 		_, _ = io.Copy(io.Discard, os.Stdin) // until the plug-in has opened the namespaces
 	}
 }
 
-func prepared(file string) (*runtime.Holding, []string, error) {
+func prepared(file string) (*runtime.Holding, *runtime.Step, error) {
 	s, err := runtime.ReadStep(file)
 	if err != nil {
 		return nil, nil, err
@@ -62,5 +73,5 @@ func prepared(file string) (*runtime.Holding, []string, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
 	h, err := runtime.Hold(ctx, s.Hold)
-	return h, s.Env, err
+	return h, &s, err
 }

@@ -5,6 +5,7 @@
 //     opens the namespaces and lets muster exit, unless it asks to stay until the step ends.
 //  2. enter_join joins the namespaces in a task, between fork and exec. A task that cannot join exits there: it never
 //     runs outside its image.
+//  3. enter_finish passes on what muster has to say when the node's last task has ended.
 //
 // User input is passed on verbatim, never to a shell.
 
@@ -31,6 +32,7 @@
 #define ENTER_LINE (1 << 20)        // size limit of one line from muster
 #define ENTER_SAID (8 << 20)        // size limit of all lines
 #define ENTER_WAIT (60 * 60 * 1000) // ms; muster's own timeout is shorter
+#define ENTER_FINISH_WAIT (5 * 1000) // ms
 
 // enter_said handles a line that needs the scheduler's API. kind is its first word, text the rest.
 typedef void enter_said(void *to, const char *kind, char *text);
@@ -42,6 +44,7 @@ struct enter {
 	int user_ns, mount_ns; // of the container, or -1
 	int host;              // the step runs on the host
 	int stays, held;       // muster keeps running until held is closed
+	int watches;           // muster wants to know when the tasks have ended
 	char *cwd;             // working directory in the container; NULL: the task's own
 	char *save;            // socket on which muster saves the container, or NULL
 	int fakeroot;          // the user is mapped to root
@@ -95,8 +98,9 @@ static int enter_line(struct enter *e, char *l, enter_said *said, void *to)
 			said(to, "fail", "the image's namespaces cannot be opened");
 		return 1;
 	}
-	if (!strcmp(l, "stay")) {
+	if (!strcmp(l, "stay") || !strcmp(l, "watch")) {
 		e->stays = 1;
+		e->watches |= !strcmp(l, "watch");
 		return 0;
 	}
 	if (!strcmp(l, "cwd"))
@@ -109,8 +113,8 @@ static int enter_line(struct enter *e, char *l, enter_said *said, void *to)
 	return e->host || !strcmp(l, "fail");
 }
 
-// enter_listen does what muster says, until its last line. It returns 0 when there was none.
-static int enter_listen(struct enter *e, int fd, enter_said *said, void *to)
+// enter_listen does what muster says, until its last line. It returns 0 if there was none, or after timeout ms of silence.
+static int enter_listen(struct enter *e, int fd, int timeout, enter_said *said, void *to)
 {
 	size_t have = 0, all = 0, size = 1 << 16;
 	char *buf = malloc(size), *end;
@@ -125,7 +129,7 @@ static int enter_listen(struct enter *e, int fd, enter_said *said, void *to)
 			buf = more;
 			size *= 2;
 		}
-		if (poll(&p, 1, ENTER_WAIT) < 0 && errno == EINTR)
+		if (poll(&p, 1, timeout) < 0 && errno == EINTR)
 			continue;
 		n = p.revents ? read(fd, buf + have, size - have - 1) : 0;
 		if (n < 0 && errno == EINTR)
@@ -177,7 +181,7 @@ static inline int enter_ask(struct enter *e, char **env, const char *input, ente
 		}
 	}
 	if (pid > 0)
-		said_all = enter_listen(e, out[0], said, to);
+		said_all = enter_listen(e, out[0], ENTER_WAIT, said, to);
 	else
 		said(to, "fail", strerror(errno));
 	close(out[0]);
@@ -220,6 +224,15 @@ static void enter_join(const struct enter *e, const char *image, void (*arrange)
 	}
 	if (e->save)
 		save_supervise(e->save, e->relay);
+}
+
+// enter_finish tells a muster that watches that the tasks have ended, and passes on its messages. held is its socket.
+static inline void enter_finish(int held, enter_said *said)
+{
+	struct enter unused = { .user_ns = -1, .mount_ns = -1 };
+
+	if (send(held, "", 1, MSG_NOSIGNAL | MSG_DONTWAIT) == 1)
+		enter_listen(&unused, held, ENTER_FINISH_WAIT, said, NULL);
 }
 
 static inline void enter_close(struct enter *e)

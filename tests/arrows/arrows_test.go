@@ -67,12 +67,13 @@ var allowed = map[string]struct {
 	"agent/runtime":            {nil, "running a command over a root is about namespaces, not about images"},
 	"peer":                     {[]string{"jobhooks/hostlist", "ztoc"}, "the swarm carries bytes and asks through interfaces that it owns: it knows no plan, no store and no agent"},
 	"peer/peertest":            {[]string{"peer", "ztoc"}, "a conformance suite knows the interface it is about and nothing more"},
-	"cmd/step":                 {[]string{"agent/runtime"}, "it is there to start sooner than muster does"},
+	"cmd/step":                 {[]string{"agent/runtime", "cmd/internal/sharedfs"}, "it is there to start sooner than muster does"},
+	"cmd":                      {[]string{"agent/runtime"}, "cmd/internal is linked into cmd/step, which has to start quickly"},
 	"cmd/muster": {
 		[]string{
 			"agent/origin", "agent/store", "agent/fetch", "agent/image", "agent/runtime", "agent/runtime/cdi",
 			"agent", "agent/control", "agent/mirror", "peer", "planner", "jobhooks", "jobhooks/flux", "jobhooks/hostlist", "jobhooks/slurm", "configs", "configs/runtimes",
-			"lazyfs", "lazyfs/tree", "lazyfs/mountd", "ztoc", "costmodel", "report", "chart", "tests/registry",
+			"lazyfs", "lazyfs/tree", "lazyfs/mountd", "ztoc", "costmodel", "report", "chart", "tests/registry", "cmd/internal/sharedfs",
 		},
 		"the command puts packages together; the demo alone uses the test registry",
 	},

@@ -3,8 +3,9 @@
 //  1. shell.init (as the user, once per job and node) sends the shell's job information to "muster hook flux step". That
 //     answers with environment variables and namespaces (../../enter/enter.h), or says that the job runs on the host.
 //  2. task.exec (in each task, between fork and exec) joins the namespaces.
+//  3. task.exit (after the last task) prints muster's warnings about discarded files.
 //
-// If either fails, no task runs. All decisions are made in muster. lua.d/muster.lua loads the plug-in:
+// If 1 or 2 fails, no task runs. All decisions are made in muster. lua.d/muster.lua loads the plug-in:
 //
 //	plugin.load { file = "/usr/lib/muster/flux_muster.so", conf = { muster = "/usr/bin/muster", config = "/etc/muster/agent.yaml" } }
 
@@ -17,6 +18,7 @@
 
 static struct enter root = { .muster = "/usr/bin/muster", .scheduler = "flux", .user_ns = -1, .mount_ns = -1 };
 static char *why; // muster's error message
+static int running; // tasks on this node
 
 // Variables that each task sets to the value of another.
 static struct {
@@ -69,6 +71,7 @@ static int shell_init(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *ar
 		shell_die(1, "%s", why ? why : "out of memory");
 		return -1;
 	}
+	running = local;
 	if (root.cwd)
 		flux_shell_setenvf(shell, 1, "PWD", "%s", root.cwd);
 	return 0;
@@ -110,6 +113,13 @@ static int task_exec(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *arg
 	return 0;
 }
 
+static int task_exit(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *args, void *data)
+{
+	if (root.watches && --running == 0)
+		enter_finish(root.held, said);
+	return 0;
+}
+
 static int shell_exit(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *args, void *data)
 {
 	enter_close(&root);
@@ -120,6 +130,7 @@ static const struct flux_plugin_handler handlers[] = {
 	{ "shell.init", shell_init, NULL },
 	{ "task.init", task_init, NULL },
 	{ "task.exec", task_exec, NULL },
+	{ "task.exit", task_exit, NULL },
 	{ "shell.exit", shell_exit, NULL },
 	{ 0 },
 };

@@ -6,6 +6,7 @@
 //  2. user_init (as the user, once per step) has muster create the container, and opens its namespaces.
 //  3. task_init_privileged (root, in each task) copies the mounts that job_container/tmpfs gives only to tasks.
 //  4. task_init (as the user, in each task) writes the task's plan, and hands it to the launcher or carries it out.
+//  5. task_exit (root, after the last task) prints muster's warnings about discarded files.
 //
 // No callback returns an error on a node: Slurm would ignore it if the plug-in is optional, and might drain the node if
 // it is required. A task that cannot enter its container exits instead. All other decisions are made in muster.
@@ -149,7 +150,7 @@ static void said(void *to, const char *kind, char *text)
 		slurm_spank_log("muster: %s", text);
 	else if (!strcmp(kind, "fail"))
 		slurm_error("muster: %s", text);
-	else
+	else if (to)
 		fprintf(to, "%s %s\n", kind, text);
 }
 
@@ -309,6 +310,21 @@ int slurm_spank_task_init(spank_t sp, int ac, char **av)
 	task_setenv("MUSTER_JOB", name);
 	if (!use_launcher(plan))
 		task_enter(plan);
+	return 0;
+}
+
+int slurm_spank_task_exit(spank_t sp, int ac, char **av)
+{
+	static uint32_t ended;
+	uint32_t tasks = 0;
+	int fds[FDS_MAX] = { -1, -1, -1 };
+
+	spank_get_item(sp, S_JOB_LOCAL_TASK_COUNT, &tasks);
+	if (!root.watches || ++ended < tasks || fds_peek(mailbox[0], fds))
+		return 0;
+	enter_finish(fds[2], said);
+	for (int i = 0; i < FDS_MAX; i++)
+		close(fds[i]);
 	return 0;
 }
 

@@ -85,7 +85,7 @@ static void task_enter(int plan)
 	// slurmstepd, so cancelling the job at that moment would drain the node.
 	prctl(PR_SET_NAME, "muster-task", 0, 0, 0);
 	lseek(plan, 0, SEEK_SET);
-	enter_listen(&e, plan, task_directive, &e);
+	enter_listen(&e, plan, ENTER_WAIT, task_directive, &e);
 	close(plan);
 	enter_join(&e, "of the step", attach_private_dirs);
 	if (!stat(".", &actual) && getcwd(cwd, sizeof cwd) &&

@@ -8,12 +8,18 @@ import (
 	"testing"
 
 	"github.com/muster-hpc/muster/tests/cluster/slurm"
+	"github.com/muster-hpc/muster/tests/internal/site"
 )
 
 // TestSite is about a node's settings and file systems.
 func TestSite(t *testing.T) {
-	onEachSlurm(t, slurm.Options{Nodes: 1, Set: map[string]string{"entry.env": "[VERSION=first]"}}, func(c *cluster) {
-		ref := c.shell("site")
+	settings := map[string]string{"entry.env": "[VERSION=first]", "entry.binds": "[/srv/bound]"}
+	onEachSlurm(t, slurm.Options{Nodes: 1, Set: settings}, func(c *cluster) {
+		ref := c.pushWith("site", nil, "/bin/dash", "/bin/mkdir")
+		if out, err := c.Shell(c.Nodes[0], site.DeadFileSystem("bound")+site.DeadFileSystem("unbound")); err != nil {
+			c.t.Fatal(err, out)
+		}
+		c.run("discarded results", func() { c.discardedResults(ref) })
 		c.run("all steps use the agent's settings", func() { c.oneVersionOfSettings(ref) })
 	})
 }
@@ -53,4 +59,29 @@ func (c *cluster) oneVersionOfSettings(ref string) {
 	reload(edited, "reloaded the")
 	round("3")
 	c.same(c.finished(id, out), "1 first", "1 first", "2 first", "2 first", "3 second", "3 second")
+}
+
+// discardedResults also shows that a file system that does not respond stops no step, whether or not it is bound.
+func (c *cluster) discardedResults(ref string) {
+	const write = "mkdir -p /srv/unbound/run && echo x >/srv/unbound/run/out"
+	for _, x := range []struct {
+		options, script string
+		warnings        int
+	}{
+		{"-n2", `[ $SLURM_PROCID = 0 ] || { ` + write + `; }`, 1},
+		{"--image-ready=warm --image-env=X", write, 1},
+		{"--image-name=kept", write, 1},
+		{"--image-save=saved.sqsh", write, 0},
+		{"--image-bind=.:/srv/unbound", write, 0},
+		{"--image-bind=/etc/hosts:/srv/unbound/hosts", "mkdir /srv/unbound/empty; echo x >/elsewhere", 0},
+	} {
+		r := c.Run(c.Users[0], "srun", append(strings.Fields(x.options), "--image="+ref, "sh", "-c", x.script)...)
+		if got := strings.Count(r.Err, `"/srv/unbound/run/out" is discarded`); r.Code != 0 || got != x.warnings || strings.Count(r.Err, "muster:") != got {
+			c.t.Errorf("srun %s: want %d warnings, got %+v", x.options, x.warnings, r)
+		}
+	}
+	text, _ := c.Muster(c.Nodes[0], "doctor")
+	if !strings.Contains(text, "add /srv/unbound to entry.binds") || strings.Contains(text, "/srv/bound") {
+		c.t.Errorf("doctor:\n%s", text)
+	}
 }

@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/jobhooks"
 )
@@ -85,6 +86,9 @@ func Run(ctx context.Context, o Options) Report {
 	}
 	d.slurm(ctx)
 	d.flux(ctx)
+	if d.submit != nil || d.expectsAgent() {
+		d.sharedFileSystems(sharedfs.Mounted())
+	}
 	d.containerd(ctx)
 	for _, image := range o.Images {
 		d.registry(ctx, image)

@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 	"github.com/muster-hpc/muster/lazyfs"
@@ -156,5 +157,21 @@ func (d *doctor) cache() {
 		d.add(warn, "store", moreSpace, "%s: only %s free: images will be evicted often", dir, render.Bytes(free))
 	default:
 		d.ok("store", "%s: %s free", dir, render.Bytes(free))
+	}
+}
+
+// sharedFileSystems checks that jobs can write their results where they would without a container.
+func (d *doctor) sharedFileSystems(mounts []sharedfs.Mount) {
+	unbound := d.Config.Entry.Unbound(mounts)
+	for _, m := range unbound {
+		level, remedy := warn, "add "+m.Path+" to entry.binds, and reload the agent"
+		if m.HidesImage() {
+			level, remedy = note, "if jobs need it, "+remedy+"; it then hides the images' own "+m.Path
+		}
+		d.add(level, "binds", remedy, "containers do not get the shared file system %s (%s): "+
+			"what jobs write there, outside their home and working directories, is discarded", m.Path, m.Type)
+	}
+	if len(mounts) > 0 && len(unbound) == 0 {
+		d.ok("binds", "containers get the shared file systems: %s", strings.Join(sharedfs.Paths(mounts), ", "))
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 )
 
 // Config is the "entry" section of the configuration.
@@ -67,6 +68,19 @@ func (c Config) Check() error {
 		return fmt.Errorf("entry.env: %w", err)
 	}
 	return nil
+}
+
+// Unbound returns the shared file systems that containers do not get.
+func (c Config) Unbound(mounts []sharedfs.Mount) []sharedfs.Mount {
+	bound := []string{"/tmp", "/var/tmp"}
+	for _, name := range c.Profiles {
+		bound = append(bound, profiles[name].paths...)
+	}
+	for _, s := range c.Binds {
+		source, _, _ := strings.Cut(s, ":")
+		bound = append(bound, source)
+	}
+	return sharedfs.Outside(mounts, bound)
 }
 
 // Resolve finds what c names on this node. Patterns in c.Env select from environ.

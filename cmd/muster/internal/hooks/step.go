@@ -10,7 +10,10 @@ import (
 	"slices"
 	"strings"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/jobopts"
 	"github.com/muster-hpc/muster/jobhooks"
 )
@@ -76,6 +79,7 @@ func (s *step) getenv(name string) string {
 //	fakeroot        the user is mapped to root
 //	save ADDRESS    each task reports to this socket when it ends
 //	stay            keep standard input open until the step ends
+//	watch           send a byte when the last task has ended, and read more "say" lines from that socket
 //
 // The last line is one of:
 //
@@ -139,8 +143,16 @@ func (r *Runner) holdContainer(ctx context.Context, s *step) error {
 		}
 		defer stop()
 	}
-	if s.Release || s.Options.Name != "" || s.Options.Save != "" || s.Options.Entrypoint {
+	stay := s.Release || s.Options.Name != "" || s.Options.Save != "" || s.Options.Entrypoint
+	if stay {
 		r.tellPlugin("stay", "")
+	}
+	var watcher *sharedfs.Watcher
+	if s.Options.Save == "" {
+		watcher = sharedfs.Watch(h, c.root, s.bindOption())
+	}
+	if watcher != nil {
+		r.tellPlugin("watch", "")
 	}
 	if dir := cmp.Or(s.workdir(), c.workdir); dir != "" {
 		r.tellPlugin("cwd", dir)
@@ -149,8 +161,26 @@ func (r *Runner) holdContainer(ctx context.Context, s *step) error {
 	if err := h.Tell(r.Out, slices.Concat(c.env, s.Env)); err != nil {
 		return err
 	}
+	if watcher != nil {
+		watcher.Report(os.Stdin)
+		if !stay {
+			return nil
+		}
+		_ = unix.Shutdown(unix.Stdin, unix.SHUT_WR)
+	}
 	_, _ = io.Copy(io.Discard, os.Stdin)
 	return nil
+}
+
+// bindOption is the option with which the step's user would add a bind mount.
+func (s *step) bindOption() string {
+	switch {
+	case s.Scheduler == "flux":
+		return "-o muster.bind"
+	case s.Options.Pyxis:
+		return "--container-mounts"
+	}
+	return "--image-bind"
 }
 
 // RefuseStep tells a plug-in why its step hook cannot run. Plug-ins do not read the hook's standard error.

@@ -14,6 +14,9 @@ import (
 // sections are values of agent.yaml, by section and key.
 type sections map[string]map[string]any
 
+// additions are items to append to a list, whether or not it is empty.
+type additions []string
+
 // addSettings sets those keys of a configuration file that are missing or empty. It keeps other keys, and comments.
 func addSettings(c *install.Change, path string, settings sections) error {
 	text, err := install.ReadOptional(path)
@@ -30,12 +33,16 @@ func addSettings(c *install.Change, path string, settings sections) error {
 	changed := false
 	for _, section := range slices.Sorted(maps.Keys(settings)) {
 		for _, key := range slices.Sorted(maps.Keys(settings[section])) {
-			if n := child(child(doc.Content[0], section), key); n.Tag == "!!null" || n.Value == "" && len(n.Content) == 0 {
-				if err := n.Encode(settings[section][key]); err != nil {
-					return err
-				}
-				changed = true
+			n, value := setting(doc.Content[0], section, key), settings[section][key]
+			isEmpty := n.Tag == "!!null" || n.Value == "" && len(n.Content) == 0
+			if more, ok := value.(additions); ok && !isEmpty {
+				appendItems(n, more)
+			} else if !isEmpty {
+				continue
+			} else if err := n.Encode(value); err != nil {
+				return err
 			}
+			changed = true
 		}
 	}
 	if !changed {
@@ -48,6 +55,30 @@ func addSettings(c *install.Change, path string, settings sections) error {
 		return err
 	}
 	return c.Edit(path, out.String())
+}
+
+// appendItems extends a list, which may be written as one string with commas, or be an alias of another.
+func appendItems(n *yaml.Node, items []string) {
+	if n.Kind == yaml.AliasNode {
+		*n = yaml.Node{Kind: n.Alias.Kind, Value: n.Alias.Value, Content: slices.Clone(n.Alias.Content)}
+	}
+	if n.Kind == yaml.ScalarNode {
+		n.Value = strings.Join(append([]string{strings.TrimSpace(n.Value)}, items...), ",")
+		return
+	}
+	for _, item := range items {
+		n.Content = append(n.Content, &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!str", Value: item})
+	}
+}
+
+// setting returns the value of a setting, which the file may have as section.key. It adds an empty one if needed.
+func setting(root *yaml.Node, section, key string) *yaml.Node {
+	for i := 0; i+1 < len(root.Content); i += 2 {
+		if strings.EqualFold(root.Content[i].Value, section+"."+key) {
+			return root.Content[i+1]
+		}
+	}
+	return child(child(root, section), key)
 }
 
 // child returns the value of a key in a mapping, adding an empty one if needed. n may be null.

@@ -1,7 +1,7 @@
 // Package setup takes a node from an installed muster to one that runs jobs:
 //
 //  1. Install the scheduler's plug-in and hooks (package install).
-//  2. Point agent.yaml at the controller.
+//  2. Point agent.yaml at the controller, and list the shared file systems in it.
 //  3. On the controller, create the cluster's CA and start the issuer.
 //  4. Enroll with MUNGE (package enroll) and start the agent. A drop-in enrolls again whenever the agent starts without
 //     a valid certificate, as on a diskless node.
@@ -18,9 +18,12 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
 
+	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/enroll"
+	"github.com/muster-hpc/muster/cmd/muster/internal/entry"
 	"github.com/muster-hpc/muster/cmd/muster/internal/install"
 	"github.com/muster-hpc/muster/peer"
 )
@@ -55,6 +58,9 @@ func (o Options) Run(ctx context.Context, c *install.Change) error {
 	installErr := s.install(ctx, c)
 	if installErr != nil && !errors.Is(installErr, install.ErrNodesFirst) {
 		return installErr
+	}
+	if binds := sharedBinds(c, o.Config.Entry, sharedfs.Configured()); len(binds) > 0 {
+		settings["entry"] = map[string]any{"binds": additions(binds)}
 	}
 	if err := addSettings(c, config.DefaultFile, settings); err != nil {
 		return err
@@ -104,6 +110,22 @@ func (o Options) settings(ctx context.Context, s scheduler) (sections, error) {
 		settings["hooks"] = map[string]any{"slurm-user": s.user}
 	}
 	return settings, nil
+}
+
+// sharedBinds returns the shared file systems to add to entry.binds.
+func sharedBinds(c *install.Change, e entry.Config, mounts []sharedfs.Mount) (binds []string) {
+	for _, m := range e.Unbound(mounts) {
+		switch {
+		case m.HidesImage():
+			c.Note("containers do not get %s (%s), which could hide an image's own files: add it to entry.binds if jobs need it", m.Path, m.Type)
+		case strings.ContainsAny(m.Path, ":,") || (entry.Config{Binds: []string{m.Path}}).Check() != nil:
+			c.Note("containers do not get %q (%s): add a parent directory to entry.binds", m.Path, m.Type)
+		default:
+			binds = append(binds, m.Path)
+			c.Note("containers get the shared file system %s (%s): see entry.binds", m.Path, m.Type)
+		}
+	}
+	return binds
 }
 
 func (o Options) start(ctx context.Context, c *install.Change, issuer string) error {

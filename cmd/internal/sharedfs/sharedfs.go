@@ -1,0 +1,126 @@
+// Package sharedfs finds a node's shared file systems, and notices when a container writes below one that it does not
+// have. It reads only mount tables and the links in /, so a server that does not respond cannot block it.
+package sharedfs
+
+import (
+	"cmp"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/moby/sys/mountinfo"
+)
+
+// A Mount is the path of a shared file system, or a link to it.
+type Mount struct {
+	Path string
+	Type string // as in /proc/mounts
+}
+
+var (
+	sharedTypes = []string{
+		"9p", "afs", "autofs", "beegfs", "ceph", "cifs", "dvs", "efs", "fhgfs", "gfs2", "glusterfs", "gpfs", "lustre", "nfs",
+		"nfs4", "ocfs2", "panfs", "pvfs2", "smb3", "virtiofs", "wekafs", "yrfs",
+	}
+	// localFUSE are the subtypes and sources of FUSE mounts that hold no users' data.
+	localFUSE = []string{
+		"cvmfs2", "fuse-overlayfs", "gvfsd-fuse", "lxcfs", "muster", "portal", "rawBridge", "snapfuse", "squashfuse", "stargz",
+	}
+	// systemTrees are never a place for results, even on a diskless node that has them on NFS.
+	systemTrees = []string{
+		"/bin", "/boot", "/dev", "/efi", "/etc", "/lib", "/lib64", "/proc", "/root", "/run", "/sbin", "/sys", "/usr/bin",
+		"/usr/include", "/usr/lib", "/usr/lib64", "/usr/libexec", "/usr/sbin", "/usr/share", "/usr/src", "/var/cache",
+		"/var/lib", "/var/log", "/var/mail", "/var/run", "/var/spool",
+	}
+	systemParents = []string{"/", "/opt", "/usr", "/usr/local", "/var"}
+)
+
+func isShared(fsType, source, options string) bool {
+	subtype, isFUSE := strings.CutPrefix(fsType+".", "fuse.")
+	if !isFUSE {
+		return slices.Contains(sharedTypes, fsType)
+	}
+	isLocal := func(name string) bool { return strings.HasPrefix(cmp.Or(subtype, source), name) }
+	private := strings.Contains(options, "user_id=") && !strings.Contains(options, "allow_other")
+	return !private && !slices.ContainsFunc(localFUSE, isLocal)
+}
+
+func within(path, dir string) bool { return path == dir || strings.HasPrefix(path, dir+"/") }
+
+func withinAny(path string, dirs []string) bool {
+	return slices.ContainsFunc(dirs, func(dir string) bool { return within(path, filepath.Clean(dir)) })
+}
+
+// Mounted returns the shared file systems that are mounted now.
+func Mounted() []Mount { return withLinks(mounted(), "/") }
+
+// Configured also returns those in /etc/fstab, which a node image has not mounted.
+func Configured() []Mount {
+	fstab, _ := os.ReadFile("/etc/fstab") // optional
+	return withLinks(append(mounted(), parseFstab(string(fstab))...), "/")
+}
+
+func mounted() (all []Mount) {
+	mounts, _ := mountinfo.GetMounts(nil) // without /proc, nothing is known
+	for _, m := range mounts {
+		if isShared(m.FSType, m.Source, m.VFSOptions) {
+			all = append(all, Mount{m.Mountpoint, m.FSType})
+		}
+	}
+	return all
+}
+
+func parseFstab(text string) (all []Mount) {
+	for line := range strings.Lines(text) {
+		f := strings.Fields(line)
+		if len(f) >= 3 && !strings.HasPrefix(f[0], "#") && filepath.IsAbs(f[1]) && isShared(f[2], f[0], "") {
+			all = append(all, Mount{filepath.Clean(strings.ReplaceAll(f[1], `\040`, " ")), f[2]})
+		}
+	}
+	return all
+}
+
+// withLinks adds the links in root that lead into one of the mounts, such as /scratch to /lustre/scratch. It leaves out
+// system directories and mounts inside others, and sorts by path.
+func withLinks(mounts []Mount, root string) (all []Mount) {
+	isSystem := func(m Mount) bool { return slices.Contains(systemParents, m.Path) || withinAny(m.Path, systemTrees) }
+	if mounts = slices.DeleteFunc(mounts, isSystem); len(mounts) == 0 {
+		return nil
+	}
+	entries, _ := os.ReadDir(root)
+	for _, e := range entries {
+		if e.Type() != os.ModeSymlink {
+			continue
+		}
+		target, _ := os.Readlink(filepath.Join(root, e.Name()))
+		if i := slices.IndexFunc(mounts, func(m Mount) bool { return within(filepath.Join("/", target), m.Path) }); i >= 0 {
+			mounts = append(mounts, Mount{"/" + e.Name(), mounts[i].Type})
+		}
+	}
+	slices.SortStableFunc(mounts, func(a, b Mount) int { return cmp.Compare(a.Path, b.Path) })
+	for _, m := range mounts {
+		if !isSystem(m) && !withinAny(m.Path, Paths(all)) {
+			all = append(all, m)
+		}
+	}
+	return all
+}
+
+// Paths returns the path of each mount.
+func Paths(mounts []Mount) (paths []string) {
+	for _, m := range mounts {
+		paths = append(paths, m.Path)
+	}
+	return paths
+}
+
+// Outside returns the mounts that are in none of dirs.
+func Outside(mounts []Mount, dirs []string) []Mount {
+	return slices.DeleteFunc(slices.Clone(mounts), func(m Mount) bool { return withinAny(m.Path, dirs) })
+}
+
+// HidesImage reports whether images keep their own software where m is, so that binding it could replace that.
+func (m Mount) HidesImage() bool {
+	return m.Path == "/home" || withinAny(m.Path, []string{"/opt", "/usr/local"})
+}

@@ -1,0 +1,84 @@
+package sharedfs
+
+import (
+	"bytes"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+)
+
+const fstab = `# <file system> <mount point> <type>
+UUID=1 / ext4 defaults 0 1
+head:/root /usr nfs ro
+head:/log /var/log/slurm nfs rw
+#old:/x /old nfs rw
+nfs:/home /home nfs4 rw
+10.0.0.1@o2ib:/fs /lustre/ lustre flock
+nfs:/inner /lustre/inner nfs rw
+gpfs0 /gpfs/fs0 gpfs rw
+beegfs_nodev /mnt/beegfs beegfs rw
+mon:/ /ceph ceph name=x
+backend/default /weka wekafs rw
+auto.proj /proj autofs rw
+none /fuse\040fs fuse.ceph-fuse allow_other
+cvmfs2 /cvmfs/sft.cern.ch fuse ro
+muster#x /mnt/image fuse.muster ro
+/dev/sdb1 /media/usb fuseblk rw
+/dev/nvme0n1 /local xfs defaults
+`
+
+func TestSharedFileSystems(t *testing.T) {
+	root := t.TempDir()
+	for link, target := range map[string]string{"scratch": "lustre/scratch", "work": "/gpfs/fs0", "bin": "usr/bin", "fast": "/local"} {
+		if err := os.Symlink(target, filepath.Join(root, link)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	mounts := withLinks(parseFstab(fstab), root)
+	want := []string{"/ceph", "/fuse fs", "/gpfs/fs0", "/home", "/lustre", "/mnt/beegfs", "/proj", "/scratch", "/weka", "/work"}
+	if got := Paths(mounts); !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+	bound := []string{"/ceph/", "/fuse fs", "/gpfs", "/home/ada", "/lus", "/mnt", "/proj", "/scratch", "/weka", "/work"}
+	if got := Paths(Outside(mounts, bound)); !slices.Equal(got, []string{"/home", "/lustre"}) {
+		t.Errorf("not bound: %q", got)
+	}
+	if isShared("fuse.sshfs", "ada@host:", "rw,user_id=1000,group_id=1000") {
+		t.Error("a user's private mount counts as the site's")
+	}
+}
+
+func TestReportNamesNewFiles(t *testing.T) {
+	layer := t.TempDir()
+	create := func(paths ...string) {
+		for _, path := range paths {
+			if err := os.MkdirAll(filepath.Dir(layer+path), 0o755); err != nil {
+				t.Fatal(err)
+			}
+			if err := os.WriteFile(layer+path, nil, 0o644); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	create("/a/earlier", "/b/earlier")
+	w := watch(layer, []Mount{{"/a", "nfs"}, {"/b", "nfs"}, {"/c", "nfs"}}, "--bind")
+	create("/b/x\npid 2", "/b/y", "/elsewhere")
+	plugin := bytes.NewBufferString("\x00")
+	w.Report(plugin)
+	if got := plugin.String(); strings.Count(got, "\n") != 1 || !strings.HasPrefix(got, `say "/b/x\npid 2" and other files are discarded`) {
+		t.Errorf("got %q", got)
+	}
+}
+
+func FuzzFstab(f *testing.F) {
+	f.Add(fstab)
+	f.Fuzz(func(t *testing.T, text string) {
+		for _, m := range withLinks(parseFstab(text), os.DevNull) {
+			if !filepath.IsAbs(m.Path) || m.Path == "/" || within(m.Path, "/etc") {
+				t.Errorf("%q would be bound", m.Path)
+			}
+		}
+	})
+}
