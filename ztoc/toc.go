@@ -234,7 +234,8 @@ func (b *tocBuilder) chunk(j *tocEntry) error {
 	default:
 		return fmt.Errorf("%w: chunk of type %.20q", ErrUnsupported, j.ChunkType)
 	}
-	if j.Offset <= 0 || j.Offset >= b.payload || j.InnerOffset < 0 || j.EndOffset < 0 {
+	// The first member begins with a tar header, so only a chunk that shares it can have offset 0.
+	if j.Offset < 0 || j.Offset == 0 && j.InnerOffset == 0 || j.Offset >= b.payload || j.InnerOffset < 0 || j.EndOffset < 0 {
 		return bad("offset")
 	}
 	if size+j.InnerOffset > maxSpan || j.InnerOffset > maxSpan {

@@ -118,6 +118,9 @@ func checkContents(t *testing.T, z *Ztoc, blob []byte, contents map[string][]byt
 	}
 }
 
+// With these options, prioritized files share the member at offset 0 with their headers.
+var firstMemberHasFiles = []estargz.Option{estargz.WithPrioritizedFiles([]string{"usr/lib/file-0007", "big"}), estargz.WithMinChunkSize(128 << 10)}
+
 func TestEStargz(t *testing.T) {
 	layer, _ := tocLayer(t)
 	for _, opts := range [][]estargz.Option{
@@ -125,6 +128,8 @@ func TestEStargz(t *testing.T) {
 		{estargz.WithChunkSize(64 << 10)},
 		{estargz.WithChunkSize(64 << 10), estargz.WithMinChunkSize(128 << 10)},
 		{estargz.WithPrioritizedFiles([]string{"big", "usr/lib/file-0007"})},
+		firstMemberHasFiles,
+		{estargz.WithPrioritizedFiles([]string{"big"}), estargz.WithChunkSize(16 << 10), estargz.WithMinChunkSize(128 << 10)},
 	} {
 		b, err := estargz.Build(io.NewSectionReader(bytes.NewReader(layer), 0, int64(len(layer))), opts...)
 		if err != nil {
@@ -185,7 +190,7 @@ type zstdChunkedCompression struct {
 
 func TestZstdChunkedStargz(t *testing.T) {
 	layer, _ := tocLayer(t)
-	for _, opts := range [][]estargz.Option{nil, {estargz.WithChunkSize(64 << 10), estargz.WithMinChunkSize(128 << 10)}} {
+	for _, opts := range [][]estargz.Option{nil, {estargz.WithChunkSize(64 << 10), estargz.WithMinChunkSize(128 << 10)}, firstMemberHasFiles} {
 		annotations := make(map[string]string)
 		c := zstdChunkedCompression{
 			&zstdchunked.Compressor{CompressionLevel: zstd.SpeedDefault, Metadata: annotations}, &zstdchunked.Decompressor{},
