@@ -27,10 +27,10 @@ const (
 // and the start-up profile. They are further layers of the index manifest, under types of their own, which
 // SOCI passes over.
 const (
-	packedZtoc   = "application/vnd.muster.ztoc.v1"
-	startProfile = "application/vnd.muster.profile.v1"
-	packedLayer  = "hpc.muster.layer-digest"
-	packedLayers = "hpc.muster.layer-digests" // of a blob with several tables, one behind the other: digest=bytes,digest=bytes,…
+	packedZtoc   = origin.MediaTypePacked
+	startProfile = origin.MediaTypeProfile
+	packedLayer  = origin.AnnotationPackedLayer
+	packedLayers = origin.AnnotationPackedLayers
 )
 
 // maxTogether is how many bytes of tables lie in one blob: most images need one request for all of them then, and none fetches much that it has.

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -38,6 +39,8 @@ type Index struct {
 	Profile  int64        `json:"profileBytes"` // 0: none
 	Manifest []byte       `json:"-"`
 	blobs    map[ztoc.Digest][]byte
+	image    origin.Image
+	manifest ociManifest // without a generation
 }
 
 // An IndexLayer says what an index has of one layer.
@@ -152,12 +155,43 @@ func (im *Image) MakeIndex(ctx context.Context, o IndexOptions) (*Index, error) 
 	if len(m.Layers) == 0 {
 		return nil, fmt.Errorf("image %s: %w: no layer needs an index (%s)", im.Resolved.Ref, ErrNoIndexNeeded, reasons(x.Layers))
 	}
-	var err error
-	if x.Manifest, err = json.Marshal(m); err != nil {
+	x.image, x.manifest = im.Resolved, m
+	if err := x.encode(0); err != nil {
 		return nil, err
 	}
-	x.Digest = ztoc.DigestOf(x.Manifest)
 	return x, nil
+}
+
+// encode sets Manifest and Digest.
+func (x *Index) encode(generation int) (err error) {
+	m := x.manifest
+	if generation > 0 {
+		m.Annotations = maps.Clone(m.Annotations)
+		m.Annotations[origin.AnnotationGeneration] = strconv.Itoa(generation)
+	}
+	x.Manifest, err = json.Marshal(m)
+	x.Digest = ztoc.DigestOf(x.Manifest)
+	return err
+}
+
+// supersede makes x newer than the image's other indexes. It uses a counter instead of the time, so that pushing the
+// same content again changes nothing.
+func (x *Index) supersede(ctx context.Context, repo origin.Repository) error {
+	found, _, err := origin.ListIndexes(ctx, repo, x.image)
+	if err != nil {
+		return err
+	}
+	newest := 0
+	for _, f := range found {
+		newest = max(newest, f.Generation)
+	}
+	if err := x.encode(newest); err != nil {
+		return err
+	}
+	if slices.ContainsFunc(found, func(f origin.Found) bool { return f.Version == 1 && f.Generation == newest && f.Digest != x.Digest }) {
+		return x.encode(newest + 1)
+	}
+	return nil
 }
 
 // ErrNoIndexNeeded says that an index of the image would be empty.
@@ -187,8 +221,14 @@ func (x *Index) blob(mediaType string, b []byte, annotations map[string]string) 
 }
 
 // Push uploads the index beside the image: its blobs, then its manifest, entered as a referrer of the
-// image (by the registry, or in the fallback tag where it cannot).
+// image (by the registry, or in the fallback tag where it cannot). If the image has other indexes, Manifest and Digest
+// change to mark this one as the newest.
 func (x *Index) Push(ctx context.Context, repo origin.Repository) error {
+	if x.image.Digest != "" { // made by MakeIndex
+		if err := x.supersede(ctx, repo); err != nil {
+			return err
+		}
+	}
 	for d, b := range x.blobs {
 		err := repo.PushBlob(ctx, ztoc.BlobRef{Digest: d, Size: int64(len(b))}, func() (io.ReadCloser, error) {
 			return io.NopCloser(bytes.NewReader(b)), nil

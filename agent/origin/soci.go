@@ -24,6 +24,17 @@ const (
 	annImageDigest = "com.amazon.soci.image-manifest-digest"
 )
 
+// What muster adds to a SOCI index, which SOCI ignores: packed layer indexes and the startup profile as further layers,
+// and the order of pushes.
+const (
+	MediaTypePacked  = "application/vnd.muster.ztoc.v1"
+	MediaTypeProfile = "application/vnd.muster.profile.v1"
+
+	AnnotationPackedLayer  = "hpc.muster.layer-digest"
+	AnnotationPackedLayers = "hpc.muster.layer-digests" // of a blob with several, in order: digest=bytes,digest=bytes,…
+	AnnotationGeneration   = "hpc.muster.generation"    // greater than that of every index that the image had before
+)
+
 // An Index is a SOCI index found beside an image: the tables of contents of some or all of its layers.
 type Index struct {
 	Version  int // 1: found by referrers or tag; 2: named by the image or its index
@@ -33,6 +44,39 @@ type Index struct {
 	Others   []Descriptor               // layers of other types, in order: what tools beside SOCI put there
 	Ztocs    map[ztoc.Digest]Descriptor // by layer digest; layers without one are not an error
 	Prefetch map[ztoc.Digest]Descriptor // SOCI's lists of spans to fetch first, by layer digest
+
+	Generation int // see AnnotationGeneration; 0 without it
+}
+
+func generation(annotations map[string]string) int {
+	if n, ok := number(annotations[AnnotationGeneration]); ok && n < 1<<30 {
+		return int(n)
+	}
+	return 0
+}
+
+// merit ranks the indexes of an image, since SOCI leaves open which of several is meant. Compare with slices.Compare.
+func (x Index) merit(img Image) []int64 {
+	var covered, packed, profile int64
+	for _, l := range img.Layers {
+		isPacked := slices.ContainsFunc(x.Others, func(d Descriptor) bool {
+			named := d.Annotations[AnnotationPackedLayer] + d.Annotations[AnnotationPackedLayers]
+			return d.MediaType == MediaTypePacked && strings.Contains(named, string(l.Digest))
+		})
+		if isPacked {
+			packed += l.Size
+		}
+		if _, ok := x.Ztocs[l.Digest]; ok || isPacked {
+			covered += l.Size
+		}
+	}
+	for _, d := range x.Others {
+		if d.MediaType == MediaTypeProfile {
+			profile = d.Size
+		}
+	}
+	// Earlier versions wrote no generation. Their profiles grow with every run.
+	return []int64{covered, min(profile, 1), packed, int64(x.Generation), profile}
 }
 
 // Size is the bytes of all ztocs of the index.
@@ -53,14 +97,11 @@ type Found struct {
 	Reason string
 }
 
-// FindIndex looks for a SOCI index of img: the one that the image names (version 2), else the one that
-// refers to it (version 1) and covers most of its layers' bytes. None, a dangling name or a broken index is
-// no error: the Index is empty and reason tells people why. The error is the end of ctx only.
+// FindIndex looks for a SOCI index of img: the one that the image names (version 2), else the best that
+// refers to it (version 1): by the bytes of layers covered, then with a startup profile, then packed, then the newest.
+// None, a dangling name or a broken index is no error: the Index is empty and reason tells people why. The error is the
+// end of ctx only.
 func FindIndex(ctx context.Context, repo Repository, img Image) (x Index, reason string, err error) {
-	size := map[ztoc.Digest]int64{}
-	for _, l := range img.Layers {
-		size[l.Digest] = l.Size
-	}
 	var reasons []string
 	if name := indexName(img); name != "" {
 		f := readNamed(ctx, repo, img, name)
@@ -70,19 +111,14 @@ func FindIndex(ctx context.Context, repo Repository, img Image) (x Index, reason
 		reasons = append(reasons, f.Reason)
 	}
 	list, why, err := referringIndexes(ctx, repo, img)
-	covered := int64(-1)
+	var best []int64
 	for _, f := range list {
 		if f.Reason != "" {
 			reasons = append(reasons, f.Reason)
 			continue
 		}
-		// SOCI leaves open which of several is meant.
-		var n int64
-		for l := range f.Ztocs {
-			n += size[l]
-		}
-		if n > covered {
-			x, covered = f.Index, n
+		if merit := f.merit(img); slices.Compare(merit, best) > 0 {
+			x, best = f.Index, merit
 		}
 	}
 	if err != nil || !x.Empty() {
@@ -95,8 +131,8 @@ func FindIndex(ctx context.Context, repo Repository, img Image) (x Index, reason
 }
 
 // ListIndexes looks for all SOCI indexes of img, the one that it names first, then those that refer to it by
-// digest, so that all hosts of a job see the same order. why says why there are no more; the error is the end
-// of ctx only.
+// generation, newest first, and digest, so that all hosts of a job see the same order. why says why there are no more;
+// the error is the end of ctx only.
 func ListIndexes(ctx context.Context, repo Repository, img Image) (list []Found, why string, err error) {
 	if name := indexName(img); name != "" {
 		list = append(list, readNamed(ctx, repo, img, name))
@@ -119,7 +155,9 @@ func referringIndexes(ctx context.Context, repo Repository, img Image) (list []F
 	case len(refs.Manifests) == 0:
 		return list, refs.Reason, nil
 	}
-	slices.SortFunc(refs.Manifests, func(a, b Descriptor) int { return cmp.Compare(a.Digest, b.Digest) })
+	slices.SortFunc(refs.Manifests, func(a, b Descriptor) int {
+		return cmp.Or(cmp.Compare(generation(b.Annotations), generation(a.Annotations)), cmp.Compare(a.Digest, b.Digest))
+	})
 	list = make([]Found, min(len(refs.Manifests), maxIndexes))
 	var wg sync.WaitGroup
 	for i, d := range refs.Manifests[:len(list)] {
@@ -201,6 +239,7 @@ func readIndex(ctx context.Context, repo Repository, img Image, d ztoc.Digest, v
 		layers[l.Digest] = true
 	}
 	x := Index{Version: version, Digest: d, Bytes: int64(len(doc.Body)), Tool: clean(m.annotations[annTool]), Ztocs: map[ztoc.Digest]Descriptor{}, Prefetch: map[ztoc.Digest]Descriptor{}}
+	x.Generation = generation(m.annotations)
 	for _, z := range m.layers {
 		if z.Size <= 0 || z.Size > maxZtoc {
 			continue

@@ -1,0 +1,41 @@
+package image
+
+import (
+	"testing"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/lazyfs"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// A new node uses the latest index with a profile, also when there are more than it looks at.
+func TestNewestIndexIsUsed(t *testing.T) {
+	w := worldWithLayer(t, zeroLayer(t, 5, 1<<20))
+	im := w.open(newStore(t))
+	push := func(o IndexOptions) ztoc.Digest {
+		x, err := im.MakeIndex(t.Context(), o)
+		check(t, err)
+		check(t, x.Push(t.Context(), w.repo()))
+		return x.Digest
+	}
+	expect := func(what string, want ztoc.Digest) {
+		t.Helper()
+		if got, why, err := origin.FindIndex(t.Context(), w.repo(), im.Resolved); got.Digest != want {
+			t.Errorf("%s: index %s, want %s (%s, %v)", what, got.Digest, want, why, err)
+		}
+	}
+	expect("the first push", push(IndexOptions{}))
+	var last ztoc.Digest
+	for n := range int64(9) {
+		profile := lazyfs.Profile{Ranges: []lazyfs.ProfileRange{{Start: n << 16, End: n<<16 + 4096}}}
+		check(t, im.o.Store.PutBytes(store.KindProfile, im.startKey, profile.Encode()))
+		last = push(IndexOptions{})
+		expect("a new profile", last)
+	}
+	if again := push(IndexOptions{}); again != last {
+		t.Errorf("the same content was pushed as %s and %s", last, again)
+	}
+	push(IndexOptions{PlainSOCI: true})
+	expect("after an index without a profile", last)
+}
