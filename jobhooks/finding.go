@@ -1,10 +1,6 @@
 package jobhooks
 
-import (
-	"bytes"
-	"fmt"
-	"slices"
-)
+import "fmt"
 
 // A Finding is something about a scheduler's configuration that an administrator should know. Level is Fail where jobs with images do not work,
 // Warn where they work worse than they could.
@@ -22,9 +18,4 @@ type Findings []Finding
 // Add adds one.
 func (f *Findings) Add(level, remedy, format string, args ...any) {
 	*f = append(*f, Finding{level, fmt.Sprintf(format, args...), remedy})
-}
-
-// Calls says whether a site's own hook may call ours: it names muster, or runs whatever is in a directory.
-func Calls(script []byte) bool {
-	return slices.ContainsFunc([]string{"muster", "prolog.d", "epilog.d", "run-parts", "flux-prolog@", "flux-epilog@"}, func(sign string) bool { return bytes.Contains(script, []byte(sign)) })
 }

@@ -1,7 +1,6 @@
 package slurm
 
 import (
-	"cmp"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -55,6 +54,7 @@ func (k *checker) hook(key, level, without, broken string) {
 		return
 	}
 	var foreign []string
+	best := jobhooks.Absent
 	for _, path := range programs {
 		if strings.ContainsAny(path, "*?[") {
 			continue
@@ -64,13 +64,19 @@ func (k *checker) hook(key, level, without, broken string) {
 			continue
 		}
 		text, err := k.read(path)
-		if err == nil && !jobhooks.Calls(text) {
-			foreign = append(foreign, path)
+		if reach := jobhooks.ReachesHook(text); err == nil && reach != jobhooks.Reached {
+			foreign, best = append(foreign, path), max(best, reach)
 		}
 	}
-	if len(foreign) == len(programs) {
-		k.Add(level, "call muster's at its end: 'muster install slurm --dry-run' prints the line",
-			"%s=%s does not call muster's: %s", key, strings.Join(foreign, ","), without)
+	switch line := key + "=" + strings.Join(foreign, ","); {
+	case len(foreign) < len(programs):
+	case best == jobhooks.Absent:
+		k.Add(level, "call muster's at its end: 'muster install slurm --dry-run' prints the line", "%s does not call muster's: %s", line, without)
+	case best == jobhooks.Unreachable:
+		k.Add(level, "move the call before the script's 'exit' or 'exec'", "%s never reaches its call of muster's: %s", line, without)
+	case level == jobhooks.Fail:
+		k.Add(jobhooks.Warn, "call muster's before every 'exit 0', and outside of conditions",
+			"%s can succeed without calling muster's: then, %s", line, without)
 	}
 }
 
@@ -124,20 +130,19 @@ var reShared = regexp.MustCompile(`(?im)^[^#\n]*\bshared\s*[:=]\s*["']?(true|yes
 
 // namespaces checks that a per-job mount namespace receives the images that are mounted after it was created.
 func (k *checker) namespaces() {
-	kind := cmp.Or(k.Get("NamespaceType"), k.Get("JobContainerType"))
-	file, setting := "job_container.conf", "Shared=true"
-	switch filepath.Base(kind) {
-	case "linux":
-		file, setting = "namespace.yaml", "shared: true"
-	case "tmpfs":
-	default:
+	kind, file := k.namespaceFile()
+	if file == "" {
 		return
 	}
-	text, _ := k.read(k.Path(file))
+	setting := "Shared=true"
+	if filepath.Ext(file) == ".yaml" {
+		setting = "shared: true"
+	}
+	text, _ := k.read(file)
 	pluginInside := k.Version >= release2511 || k.Get("NamespaceType") != "" ||
 		hasFlag(k.Get("SlurmdParameters"), "contain_spank") || hasFlag("true,yes,1", Setting(text, "EntireStepInNS"))
 	if pluginInside && !reShared.Match(text) {
-		k.Add(jobhooks.Fail, "set '"+setting+"' in "+k.Path(file), "%s hides images that are mounted after a job has started", kind)
+		k.Add(jobhooks.Fail, "set '"+setting+"' in "+file, "%s hides images that are mounted after a job has started", kind)
 	}
 }
 
