@@ -13,6 +13,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/slurm"
 )
 
@@ -117,13 +118,14 @@ func (s Slurm) configure(ctx context.Context, c *Change, conf slurmConf) error {
 
 // callsHook reports whether the site runs a hook by its own means.
 func (conf slurmConf) callsHook(k slurm.Key) bool {
-	call := regexp.MustCompile(`(?m)^[^#\n]*` + regexp.QuoteMeta(k.Value) + `([^-\w]|$)`)
+	call := regexp.MustCompile(regexp.QuoteMeta(k.Value) + `([^-\w]|$)`)
 	for _, pattern := range conf.site.Programs(k.Name) {
 		paths, _ := filepath.Glob(pattern)
 		for _, path := range paths {
 			target, _ := filepath.EvalSymlinks(path)
 			text, _ := ReadOptional(path)
-			if target == k.Value || call.MatchString(text) && !strings.Contains(text, "Written by 'muster install") {
+			calls := jobhooks.Reaches([]byte(text), call) >= jobhooks.Conditional
+			if target == k.Value || calls && !strings.Contains(text, "Written by 'muster install") {
 				return true
 			}
 		}
@@ -143,22 +145,39 @@ func (conf slurmConf) mayAddAlloc(ctx context.Context) bool {
 	if !IsController(conf.site) {
 		return false
 	}
-	jobs, err := conf.submitTimes(ctx)
-	return err == nil && len(jobs) == 0
+	jobs, err := conf.queue(ctx)
+	return err == nil && !slices.ContainsFunc(jobs, func(j queuedJob) bool { return j.started })
 }
 
-// submitTimes returns the Unix time at which each unfinished job was submitted.
-func (conf slurmConf) submitTimes(ctx context.Context) (times []int64, err error) {
+// A queuedJob is a job that has not finished.
+type queuedJob struct {
+	id        string // of an array, the whole array's
+	submitted int64  // Unix time
+	started   bool
+}
+
+func (conf slurmConf) queue(ctx context.Context) (jobs []queuedJob, err error) {
 	if conf.running == "" {
 		return nil, nil
 	}
-	out, err := conf.in.Run(ctx, "squeue", "--all", "--noheader", "--states=PD,R,S,CF,CG", "--format=%V")
-	for _, field := range strings.Fields(out) {
-		t, _ := strconv.ParseInt(field, 10, 64) // unknown counts as old
-		times = append(times, t)
+	out, err := conf.in.Run(ctx, "squeue", "--all", "--noheader", "--states=PD,R,S,CF,CG", "--format=%F %t %V")
+	for line := range strings.Lines(out) {
+		if f := strings.Fields(line); len(f) == 3 {
+			submitted, _ := strconv.ParseInt(f[2], 10, 64) // unknown counts as old
+			jobs = append(jobs, queuedJob{f[0], submitted, f[1] != "PD"})
+		}
 	}
-	return times, err
+	return jobs, err
 }
+
+// needsHooks reports whether a job may have an image. Only a batch job that has not started is known to have none: the
+// controller keeps its environment, in which the plug-in's options travel.
+func (conf slurmConf) needsHooks(j queuedJob) bool {
+	environment, err := os.ReadFile(slurm.SavedEnvironment([]byte(conf.site.Conf), j.id))
+	return j.started || err != nil || reImageRequest.Match(environment)
+}
+
+var reImageRequest = regexp.MustCompile(`(SLURM_SPANK_MUSTER|PYXIS_CONTAINER)_\w+=`)
 
 // keptFor starts the block that undo leaves for unfinished jobs.
 const keptFor = "# Kept for jobs submitted until Unix time %d\n"
@@ -166,14 +185,20 @@ const keptFor = "# Kept for jobs submitted until Unix time %d\n"
 // undo removes the blocks. While jobs remain that may have asked for an image, it keeps the TaskProlog that stops them
 // from running on the host, and the Epilog that releases their mounts.
 func (conf slurmConf) undo(ctx context.Context, c *Change) error {
-	jobs, err := conf.submitTimes(ctx)
+	jobs, err := conf.queue(ctx)
 	if err != nil {
 		return err
 	}
 	until := time.Now().Unix()
 	_, _ = fmt.Sscanf(conf.block, keptFor, &until)
+	var waitFor []string
+	for _, j := range jobs {
+		if j.submitted <= until && conf.needsHooks(j) {
+			waitFor = append(waitFor, j.id)
+		}
+	}
 	keep := ""
-	if len(jobs) > 0 && slices.Min(jobs) <= until {
+	if len(waitFor) > 0 {
 		for line := range strings.Lines(conf.block) {
 			if strings.HasPrefix(line, "TaskProlog=") || strings.HasPrefix(line, "Epilog=") {
 				keep += line
@@ -185,7 +210,8 @@ func (conf slurmConf) undo(ctx context.Context, c *Change) error {
 	}
 	if keep != "" {
 		keep = fmt.Sprintf(keptFor, until) + keep
-		c.Note("TaskProlog and Epilog stay for the jobs that are already queued: repeat --undo when those have finished")
+		c.Note("TaskProlog and Epilog stay for jobs that are running or may have asked for an image (%.200s): "+
+			"repeat --undo on the controller when those have finished or been cancelled", strings.Join(slices.Compact(waitFor), ","))
 	}
 	if err := setBlock(c, plugstackPath(conf.site), ""); err != nil {
 		return err
