@@ -47,6 +47,7 @@ struct enter {
 	int watches;           // muster wants to know when the tasks have ended
 	char *cwd;             // working directory in the container; NULL: the task's own
 	char *save;            // socket on which muster saves the container, or NULL
+	char *save_in;         // the file's directory, if only a task can open it
 	int fakeroot;          // the user is mapped to root
 	int relay;             // the scheduler signals only a task's first process
 };
@@ -107,6 +108,8 @@ static int enter_line(struct enter *e, char *l, enter_said *said, void *to)
 		return !(e->cwd = strdup(rest));
 	if (!strcmp(l, "save"))
 		return !(e->save = strdup(rest));
+	if (!strcmp(l, "save-in") && !(e->save_in = strdup(rest)))
+		return 1;
 	e->fakeroot |= !strcmp(l, "fakeroot");
 	said(to, l, rest);
 	e->host = !strcmp(l, "host");
@@ -223,7 +226,7 @@ static void enter_join(const struct enter *e, const char *image, void (*arrange)
 		_exit(1);
 	}
 	if (e->save)
-		save_supervise(e->save, e->relay);
+		save_supervise(e->save, e->save_in, e->relay);
 }
 
 // enter_finish tells a muster that watches that the tasks have ended, and passes on its messages. held is its socket.

@@ -14,16 +14,18 @@
 
 #include "fds.h"
 
-// save_request sends muster the container's root without the mounts on it, and waits for the answer: "ok" or an error.
-static inline int save_request(const char *name)
+// save_request sends muster the container's root without the mounts on it, and dir unless that is NULL. It waits for the
+// answer: "ok" or an error.
+static inline int save_request(const char *name, const char *dir)
 {
 	struct sockaddr_un to = { .sun_family = AF_UNIX };
 	int length = snprintf(to.sun_path + 1, sizeof to.sun_path - 1, "%.100s", name); // an abstract address
-	int sock = socket(AF_UNIX, SOCK_STREAM, 0), tree = syscall(OPEN_TREE, AT_FDCWD, "/", 1); // OPEN_TREE_CLONE
+	int sock = socket(AF_UNIX, SOCK_STREAM, 0);
+	int fds[] = { syscall(OPEN_TREE, AT_FDCWD, "/", 1), dir ? open(dir, O_PATH | O_DIRECTORY) : 0 }; // OPEN_TREE_CLONE
 	char answer[1024] = "";
 
-	if (sock < 0 || tree < 0 || connect(sock, (struct sockaddr *)&to, offsetof(struct sockaddr_un, sun_path) + 1 + length) ||
-	    fds_send(sock, &tree, 1) || recv(sock, answer, sizeof answer - 1, MSG_WAITALL) < 0)
+	if (sock < 0 || fds[0] < 0 || fds[1] < 0 || connect(sock, (struct sockaddr *)&to, offsetof(struct sockaddr_un, sun_path) + 1 + length) ||
+	    fds_send(sock, fds, dir ? 2 : 1) || recv(sock, answer, sizeof answer - 1, MSG_WAITALL) < 0)
 		snprintf(answer, sizeof answer, "%m");
 	if (!strcmp(answer, "ok"))
 		return 0;
@@ -32,12 +34,16 @@ static inline int save_request(const char *name)
 }
 
 // save_supervise forks and returns in the child. The parent exits as the child does, or with 1 if saving fails.
-static inline void save_supervise(const char *name, int relay)
+static inline void save_supervise(const char *name, const char *dir, int relay)
 {
 	sigset_t all, before;
 	int status = 0, failed;
 	pid_t child;
 
+	if (dir && access(dir, W_OK)) {
+		dprintf(2, "muster: cannot save the container in %s: %m\n", dir);
+		_exit(1);
+	}
 	sigfillset(&all);
 	sigprocmask(SIG_SETMASK, &all, &before);
 	signal(SIGCHLD, SIG_DFL);
@@ -56,7 +62,7 @@ static inline void save_supervise(const char *name, int relay)
 		if (relay && sig > 0 && sig != SIGCHLD)
 			kill(child, sig);
 	}
-	failed = save_request(name);
+	failed = save_request(name, dir);
 	if (WIFSIGNALED(status)) {
 		prctl(PR_SET_DUMPABLE, 0, 0, 0, 0); // keep the task's own core file
 		signal(WTERMSIG(status), SIG_DFL);

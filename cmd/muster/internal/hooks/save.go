@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"io/fs"
 	"net"
 	"os"
 	"os/exec"
@@ -22,28 +23,40 @@ import (
 
 const saveTimeout = 4 * time.Hour
 
+// attachedDirs are the private directories that a job's containers get (jobhooks/slurm/spank/task.h).
+var attachedDirs = []string{"/tmp", "/var/tmp", "/dev/shm"}
+
 // A saver writes a container to a squashfs file when the step's last task on this node has ended. That task waits for
 // the result and fails if saving does (jobhooks/enter/save.h).
 type saver struct {
-	name     string // of the abstract socket
-	path     string
-	tree     string // the mounted image
-	listener *net.UnixListener
-	cancel   context.CancelFunc
-	done     chan struct{}
+	name string // of the abstract socket
+	path string
+	// inContainer says that path is in a directory that is private to the job, so that a task has to open it.
+	inContainer bool
+	tree        string // the mounted image
+	listener    *net.UnixListener
+	cancel      context.CancelFunc
+	done        chan struct{}
 }
 
 // startSaver checks what can be checked before the tasks run, and starts waiting for them.
 func startSaver(s *step, tree string) (*saver, error) {
-	v := &saver{name: "muster-save-" + rand.Text(), path: s.Options.Save, tree: tree, done: make(chan struct{})}
+	v := &saver{name: "muster-save-" + rand.Text(), path: filepath.Clean(s.Options.Save), tree: tree, done: make(chan struct{})}
 	if !filepath.IsAbs(v.path) {
 		v.path = filepath.Join(s.Dir, v.path)
 	}
-	if st, err := os.Stat(v.path); err == nil && !st.Mode().IsRegular() {
-		return nil, errors.New("it exists and is not a regular file")
-	}
-	if err := unix.Access(filepath.Dir(v.path), unix.W_OK); err != nil {
-		return nil, fmt.Errorf("directory %s: %w", filepath.Dir(v.path), err)
+	if private := s.privateDir(v.path); private != "" {
+		if !slices.Contains(attachedDirs, private) {
+			return nil, fmt.Errorf("%s is private to this job, and muster cannot write there; choose another directory", private)
+		}
+		v.inContainer = true // the tasks check the directory
+	} else {
+		if st, err := os.Stat(v.path); err == nil && !st.Mode().IsRegular() {
+			return nil, errors.New("it exists and is not a regular file")
+		}
+		if err := unix.Access(filepath.Dir(v.path), unix.W_OK); err != nil {
+			return nil, fmt.Errorf("directory %s: %w", filepath.Dir(v.path), err)
+		}
 	}
 	_, err := exec.LookPath("mksquashfs")
 	if err != nil {
@@ -67,12 +80,12 @@ func (v *saver) serve(ctx context.Context, running int) {
 		if err != nil {
 			return
 		}
-		root, err := receiveRoot(c)
+		task, err := receiveTask(c)
 		if err == nil {
 			if running--; running <= 0 {
-				err = v.save(ctx, root)
+				err = v.save(ctx, task)
 			}
-			_ = root.Close()
+			_, _ = task.root.Close(), task.dir.Close()
 		}
 		answer := "ok"
 		if err != nil {
@@ -83,35 +96,67 @@ func (v *saver) serve(ctx context.Context, running int) {
 	}
 }
 
-func receiveRoot(c *net.UnixConn) (*os.File, error) {
-	if who, err := control.AtOtherEnd(c); err != nil || int(who.UID) != os.Geteuid() {
-		return nil, os.ErrPermission
+// An endedTask is what saving needs of a task.
+type endedTask struct {
+	root, dir *os.File // dir is nil unless it was asked for
+	umask     fs.FileMode
+}
+
+func receiveTask(c *net.UnixConn) (t endedTask, err error) {
+	who, err := control.AtOtherEnd(c)
+	if err != nil || int(who.UID) != os.Geteuid() {
+		return t, os.ErrPermission
 	}
 	_ = c.SetReadDeadline(time.Now().Add(time.Minute))
-	oob := make([]byte, unix.CmsgSpace(4))
+	oob := make([]byte, unix.CmsgSpace(2*4))
 	_, n, _, _, err := c.ReadMsgUnix(make([]byte, 1), oob)
 	if err != nil {
-		return nil, err
+		return t, err
 	}
+	var fds []int
 	if messages, _ := unix.ParseSocketControlMessage(oob[:n]); len(messages) == 1 {
-		if fds, _ := unix.ParseUnixRights(&messages[0]); len(fds) == 1 {
-			return os.NewFile(uintptr(fds[0]), "root"), nil
-		}
+		fds, _ = unix.ParseUnixRights(&messages[0])
 	}
-	return nil, errors.New("the task sent no root directory")
+	if len(fds) == 0 {
+		return t, errors.New("the task sent no root directory")
+	}
+	t = endedTask{root: os.NewFile(uintptr(fds[0]), "root"), umask: umaskOf(who.PID)}
+	if len(fds) > 1 {
+		t.dir = os.NewFile(uintptr(fds[1]), "directory")
+	}
+	return t, nil
+}
+
+// umaskOf returns the umask of a process, or the strictest if it is unknown. A hook's own is the scheduler's.
+func umaskOf(pid int32) fs.FileMode {
+	umask := fs.FileMode(0o077)
+	_, line, _ := strings.Cut(string(readOr(fmt.Sprintf("/proc/%d/status", pid))), "\nUmask:")
+	_, _ = fmt.Sscanf(line, "%o", &umask)
+	return umask
 }
 
 // save replaces the file atomically: it may be the step's own image, and other nodes may write it too.
-func (v *saver) save(ctx context.Context, root *os.File) error {
+func (v *saver) save(ctx context.Context, t endedTask) error {
 	ctx, cancel := context.WithTimeout(ctx, saveTimeout)
 	defer cancel()
-	tmp := filepath.Join(filepath.Dir(v.path), "."+v.name)
-	defer os.Remove(tmp)
-	cmd := exec.CommandContext(ctx, "mksquashfs", "/proc/self/fd/3/.", tmp,
+	dir := filepath.Dir(v.path)
+	if v.inContainer {
+		if t.dir == nil {
+			return errors.New("this node's plug-in is too old to save in the job's private directory; choose another")
+		}
+		dir = fmt.Sprintf("/proc/self/fd/%d", t.dir.Fd())
+	}
+	f, err := os.OpenFile(dir+"/."+v.name, os.O_RDWR|os.O_CREATE|os.O_EXCL, 0o600)
+	if err != nil {
+		return fmt.Errorf("%s: %w", v.path, errors.Unwrap(err))
+	}
+	defer os.Remove(f.Name())
+	defer f.Close()
+	cmd := exec.CommandContext(ctx, "mksquashfs", "/proc/self/fd/3/.", "/proc/self/fd/4",
 		"-noappend", "-no-progress", "-all-root", "-exit-on-error", "-mem", "256M", "-comp", "gzip", "-Xcompression-level", "1")
-	cmd.ExtraFiles, cmd.WaitDelay = []*os.File{root}, time.Second
+	cmd.ExtraFiles, cmd.WaitDelay = []*os.File{t.root, f}, time.Second
 	cmd.SysProcAttr = newUserNamespace(true) // to read the container's files whatever their mode
-	if err := addEnrootConfig(cmd, v.tree, fmt.Sprintf("/proc/self/fd/%d", root.Fd())); err != nil {
+	if err := addEnrootConfig(cmd, v.tree, fmt.Sprintf("/proc/self/fd/%d", t.root.Fd())); err != nil {
 		return err
 	}
 	stderr := limited{left: 600}
@@ -119,14 +164,10 @@ func (v *saver) save(ctx context.Context, root *os.File) error {
 	if err := cmd.Run(); err != nil {
 		return fmt.Errorf("%s: mksquashfs: %w: %s", v.path, err, stderr.b.String())
 	}
-	f, err := os.Open(tmp)
-	if err != nil {
+	if err := errors.Join(f.Chmod(0o666&^t.umask), f.Sync()); err != nil {
 		return err
 	}
-	if err := errors.Join(f.Sync(), f.Close()); err != nil {
-		return err
-	}
-	return os.Rename(tmp, v.path)
+	return os.Rename(f.Name(), dir+"/"+filepath.Base(v.path))
 }
 
 // addEnrootConfig has mksquashfs store the configuration of the image at tree as enroot does. root is the container being

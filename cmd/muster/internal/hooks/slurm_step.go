@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/jobopts"
 	"github.com/muster-hpc/muster/jobhooks"
@@ -62,11 +63,36 @@ func (r *Runner) readSlurmStep(ctx context.Context) (s step, err error) {
 	if err := r.placeSlurmStep(ctx, &s); err != nil {
 		return s, err
 	}
-	s.HostPaths = slurmHostPaths(r.slurmSettings(), s.Here)
+	conf := r.slurmSettings()
+	s.HostPaths = slurmHostPaths(conf, s.Here)
+	s.PrivateDirs = slurm.Cluster{Conf: string(conf), Dir: filepath.Dir(r.SlurmConf())}.PrivateDirs(readOr)
+	if err := s.checkImageFiles(record); err != nil {
+		return s, err
+	}
 	if program := r.getenv("MUSTER_STEP_PROGRAM"); program != "" { // a site's TaskProlog calls the guard beside it
 		s.HostPaths = append(s.HostPaths, filepath.Dir(program))
 	}
 	return s, nil
+}
+
+// checkImageFiles refuses a file in one of the job's private directories: the agent would open the node's file of that
+// name. The job's own image was named before those directories existed.
+func (s *step) checkImageFiles(record jobRecord) error {
+	var images []string
+	if s.Image != record.Image || s.Reread {
+		images = append(images, s.Image)
+	}
+	for _, m := range s.Options.Mounts {
+		images = append(images, m.Image)
+	}
+	for _, image := range images {
+		ref, _ := origin.ParseReference(image)
+		if dir := s.privateDir(ref.File); dir != "" {
+			return fmt.Errorf("image %s is in %s, which is private to this job, so muster cannot read it; "+
+				"use the file on a shared file system, from which muster distributes it without sbcast", ref.File, dir)
+		}
+	}
+	return nil
 }
 
 // slurmStepSettings combines the options of the site, the job and the step.

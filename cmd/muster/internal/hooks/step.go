@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -25,6 +26,7 @@ type step struct {
 	Dir            string   // working directory on the host
 	Environ        []string // the job's environment
 	HostPaths      []string // what the scheduler needs in the container; missing paths are skipped
+	PrivateDirs    []string // of which the job has its own, which the agent and this process may not see
 	Env            []string // for the tasks; overrides the image's
 	Tasks          tasks
 	InheritedImage bool // the image is the job's; the step named none
@@ -62,6 +64,16 @@ func (s *step) configure(settings []jobopts.Setting) (err error) {
 	return err
 }
 
+// privateDir returns the one of the job's private directories that contains path, or "".
+func (s *step) privateDir(path string) string {
+	for _, dir := range s.PrivateDirs {
+		if dir = filepath.Clean(dir); strings.HasPrefix(filepath.Clean(path), dir+"/") {
+			return dir
+		}
+	}
+	return ""
+}
+
 func (s *step) getenv(name string) string {
 	v, _ := lookupEnv(s.Environ, name)
 	return v
@@ -78,6 +90,7 @@ func (s *step) getenv(name string) string {
 //	uses PATH       one of the user's mounts has this source or target
 //	fakeroot        the user is mapped to root
 //	save ADDRESS    each task reports to this socket when it ends
+//	save-in DIR     and sends this directory of the container, for the file
 //	stay            keep standard input open until the step ends
 //	watch           send a byte when the last task has ended, and read more "say" lines from that socket
 //
@@ -118,6 +131,9 @@ func (r *Runner) holdContainer(ctx context.Context, s *step) error {
 		}
 		defer saver.Close()
 		r.tellPlugin("save", saver.name)
+		if saver.inContainer {
+			r.tellPlugin("save-in", filepath.Dir(saver.path))
+		}
 	}
 	c, err := r.describeContainer(s, tree)
 	if err != nil {
