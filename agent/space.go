@@ -10,6 +10,14 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
+// prepareCache repairs the cache, and makes sure that idle mounts leave room for a new job's metadata.
+func (a *Agent) prepareCache() error {
+	for a.mounts.AnyIdle() && a.o.Store.Room() < 0 {
+		a.mounts.RemoveOldestIdle()
+	}
+	return a.o.Store.Repair()
+}
+
 // reserve makes sure that the whole image fits into the cache, and protects it there until the job ends. A job that is
 // only announced gets no reservation, so that it keeps no other job from starting.
 func (j *job) reserve() error {

@@ -27,7 +27,7 @@ func (j *job) stage(ctx context.Context) error {
 	j.progress.Phase("resolve")
 	defer j.mount.Unprepare()
 	defer j.releaseUnlessMounted()
-	if err := j.a.o.Store.Repair(); err != nil {
+	if err := j.a.prepareCache(); err != nil {
 		return err
 	}
 	if j.request().Job == resolve.ContainerdJob && j.wantsMount() { // it never reuses an idle mount

@@ -256,7 +256,7 @@ func (s *Server) loadWarm(u *unit) error {
 		s.unreserve(buf)
 		s.stats.warmBad.Add(1)
 		if s.logged.first("warm") {
-			s.log.Warn("cached startup data is corrupt; reading the affected parts from the layers", "error", err)
+			s.log.Warn("cached startup data is corrupt or was evicted; reading the affected parts from the layers", "error", err)
 			if s.cfg.DropWarm != nil {
 				s.cfg.DropWarm()
 			}

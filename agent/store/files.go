@@ -7,6 +7,7 @@ import (
 	"hash"
 	"io"
 	"io/fs"
+	"math"
 	"os"
 	"strings"
 	"time"
@@ -95,16 +96,20 @@ func (s *Store) Put(kind Kind, key string, write func(io.Writer) error) error {
 	if err := os.Mkdir(s.path(filesDir, string(kind)), 0o700); err != nil && !errors.Is(err, os.ErrExist) {
 		return s.spaceError(err)
 	}
-	return s.putFile(path, write)
+	limit := int64(math.MaxInt64)
+	if kind == KindWarm { // it only saves time, and cannot be evicted while it is written
+		limit = s.Room() / 2
+	}
+	return s.putFile(path, limit, write)
 }
 
-func (s *Store) putFile(path string, write func(io.Writer) error) error {
+func (s *Store) putFile(path string, limit int64, write func(io.Writer) error) error {
 	t, err := s.newTemp()
 	if err != nil {
 		return s.spaceError(err)
 	}
 	defer t.discard()
-	w := &chargedWriter{s: s, f: t.f, sum: newSum()}
+	w := &chargedWriter{s: s, f: t.f, sum: newSum(), limit: limit}
 	if err := write(w); err != nil {
 		s.used().Add(-w.charged)
 		if w.err != nil {
@@ -136,12 +141,16 @@ type chargedWriter struct {
 	s       *Store
 	f       *os.File
 	sum     hash.Hash32
+	limit   int64
 	charged int64
 	written int64
 	err     error
 }
 
 func (w *chargedWriter) Write(p []byte) (n int, err error) {
+	if w.written+int64(len(p)) > w.limit {
+		w.err = fmt.Errorf("%w: %s", ErrNoSpace, w.s.dir)
+	}
 	for n < len(p) && w.err == nil {
 		part := p[n:min(len(p), n+writeChunk)]
 		if need := w.written + int64(len(part)) - w.charged; need > 0 {
@@ -169,7 +178,7 @@ func (w *chargedWriter) Write(p []byte) (n int, err error) {
 }
 
 // Get opens a small file for reading, and verifies it; fs.ErrNotExist if there is none, or it was damaged. It is not
-// evicted while it is open or mapped.
+// evicted while it is open or mapped, except that a warm file may be truncated.
 func (s *Store) Get(kind Kind, key string) (*os.File, error) {
 	f, err := s.openSmall(kind, key)
 	if err != nil {

@@ -158,8 +158,8 @@ func firstKind(k Kind) int {
 	return 0
 }
 
-// evict brings usage down to target, as far as removing what nobody has open goes. If it is still above limit, ranges
-// of open blobs follow, and then the last kinds. Pinned and reserved blobs stay. The caller holds the store's lock.
+// evict brings usage down to target, as far as removing what nobody has open goes. If it is still above limit, open warm
+// files and ranges of open blobs follow, and then the last kinds. Pinned and reserved blobs stay. The caller holds the store's lock.
 func (s *Store) evict(target, limit int64) {
 	c := s.recount()
 	if s.used().Load() <= target {
@@ -193,6 +193,13 @@ func (s *Store) evict(target, limit int64) {
 	}
 	if s.used().Load() <= limit {
 		return
+	}
+	// Warm files that are in use: their readers fall back on the blobs.
+	for _, it := range busy {
+		if it.kind == KindWarm && !enough() && os.Truncate(it.path, 0) == nil && os.Remove(it.path) == nil {
+			s.used().Add(-it.alloc)
+			s.countEviction(it.alloc)
+		}
 	}
 	// Ranges of blobs that are in use.
 	for _, it := range busy {

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"slices"
 
 	"golang.org/x/sys/unix"
 
@@ -115,7 +114,14 @@ func (b *Blob) reserved() bool {
 // fullSize is the space that a complete blob takes.
 func fullSize(ref ztoc.BlobRef) int64 { return blocks(ref.Size)*BlockSize + mapLen(ref.Size) }
 
-// unevictable returns the space of pinned items, small files in use, and reserved blobs other than except.
+// Room returns how much more could be stored, comfortably below the quota, if everything possible were evicted. It is
+// negative when running jobs and pins fill the cache.
+func (s *Store) Room() int64 {
+	taken, _ := s.unevictable(nil) // what cannot be listed cannot be evicted either, and writes will tell
+	return s.lowWater() - taken
+}
+
+// unevictable returns the space of pinned items, mapped files, and reserved blobs other than except.
 func (s *Store) unevictable(except map[ztoc.BlobRef]bool) (total int64, err error) {
 	keep, err := s.pinned()
 	if err != nil {
@@ -126,15 +132,12 @@ func (s *Store) unevictable(except map[ztoc.BlobRef]bool) (total int64, err erro
 		case it.kind == "" && except[it.ref]:
 		case it.kind == "" && it.test(isReserved):
 			total += fullSize(it.ref)
-		case keep.has(it), slices.Contains(heldKinds, it.kind) && it.test(isInUse):
+		case keep.has(it), (it.kind == KindZtoc || it.kind == KindTable) && it.test(isInUse):
 			total += it.alloc
 		}
 	}
 	return total, nil
 }
-
-// heldKinds are the small files that mounts keep open.
-var heldKinds = []Kind{KindZtoc, KindTable, KindWarm}
 
 // isInUse reports whether another descriptor than f has the file locked. Otherwise f holds the lock until it is closed.
 func isInUse(f *os.File) bool { return errors.Is(tryFlock(f, unix.LOCK_EX), errBusy) }

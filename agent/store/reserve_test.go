@@ -70,8 +70,8 @@ func TestReservedBlobCompletesInFullCache(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer r.Release()
-	put(t, s, KindWarm, "of-a-running-job", content(2, 4<<20))
-	f, err := s.Get(KindWarm, "of-a-running-job")
+	put(t, s, KindTable, "of-a-running-job", content(2, 4<<20))
+	f, err := s.Get(KindTable, "of-a-running-job")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -82,5 +82,29 @@ func TestReservedBlobCompletesInFullCache(t *testing.T) {
 	}
 	if err := s.PutBytes(KindRef, "a", []byte("more")); !errors.Is(err, ErrNoSpace) {
 		t.Errorf("a write beyond the quota that is not reserved: %v", err)
+	}
+}
+
+func TestWarmFilesYieldToImages(t *testing.T) {
+	s, data := openStore(t, t.TempDir(), Options{Quota: 10 << 20}), content(1, 8<<20)
+	if err := s.PutBytes(KindWarm, "large", content(2, 5<<20)); !errors.Is(err, ErrNoSpace) {
+		t.Errorf("a warm file of more than half the room: %v", err)
+	}
+	put(t, s, KindWarm, "in-use", content(2, 4<<20))
+	f, err := s.Get(KindWarm, "in-use")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer f.Close()
+	r, err := s.Reserve([]ztoc.BlobRef{refOf(data)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer r.Release()
+	if err := openBlob(t, s, refOf(data)).WriteAt(data, 0); err != nil {
+		t.Fatal(err)
+	}
+	if st, _ := f.Stat(); st.Size() != 0 || s.survey().total > s.Quota() {
+		t.Errorf("the warm file still has %d bytes, the cache %d", st.Size(), s.survey().total)
 	}
 }

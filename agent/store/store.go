@@ -217,7 +217,7 @@ func (s *Store) checkFormat() error {
 	v, ok := strings.CutPrefix(strings.TrimSpace(string(b)), formatLine)
 	n, err := strconv.Atoi(v)
 	if !ok || err != nil || n < 1 {
-		if _, err := os.Lstat(s.path("usage")); err != nil {
+		if _, err := os.Lstat(s.path(blobsDir)); err != nil {
 			return fmt.Errorf("%s is not a version file of muster: the directory belongs to something else, or is damaged (then remove it)", name)
 		}
 		s.log.Warn("muster: replacing a damaged file in the cache", "path", name)

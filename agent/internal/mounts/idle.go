@@ -75,6 +75,13 @@ func (t *Table) RemoveIdle(job string, uid int64) bool {
 	return t.evict(func(m *idleMount) bool { return m.Job == job && (uid < 0 || int64(m.UID) == uid) })
 }
 
+// AnyIdle reports whether there is an idle mount.
+func (t *Table) AnyIdle() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return len(t.idle) > 0
+}
+
 // RemoveOldestIdle frees the cache space that an idle mount has reserved, and reports whether there was one.
 func (t *Table) RemoveOldestIdle() bool {
 	m := t.takeIdle(func(*idleMount) bool { return true })
