@@ -6,6 +6,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"net"
 	"slices"
 	"sync"
 	"time"
@@ -163,7 +164,7 @@ func (g *gathering) follow(ctx context.Context, i int, start bool) {
 			silent = time.Now()
 			_ = await.Sleep(ctx, stateEvery)
 		case err != nil && g.over(i, time.Since(silent), gone):
-			fail(fmt.Errorf("node %s: no response for %v: %w", h.Name, time.Since(silent).Round(time.Second), err))
+			fail(fmt.Errorf("node %s: %w", h.Name, g.unresponsive(h, time.Since(silent), err)))
 			return
 		case errors.Is(err, peer.ErrNotHere) && !here: // its agent was started again in the middle
 			if err := g.beginAt(ctx, h); err != nil {
@@ -219,11 +220,23 @@ func (g *gathering) over(i int, silent time.Duration, gone bool) bool {
 func (g *gathering) beginAt(ctx context.Context, h peer.Host) error {
 	for began := time.Now(); ; {
 		_, err := cluster.Ask(ctx, g.a.node, h, stageRPC, g.o)
-		if err == nil || ctx.Err() != nil || errors.Is(err, peer.ErrDenied) || time.Since(began) > g.a.o.Absent {
+		switch absent := time.Since(began); {
+		case err == nil || ctx.Err() != nil || errors.Is(err, peer.ErrDenied):
+			return err
+		case absent > g.a.o.Absent && errors.As(err, new(*net.OpError)):
+			return g.unresponsive(h, absent, err)
+		case absent > g.a.o.Absent:
 			return err
 		}
 		_ = await.Sleep(ctx, stateEvery)
 	}
+}
+
+// unresponsive logs why a node's agent gave no response, and returns the error for the user.
+func (g *gathering) unresponsive(h peer.Host, waited time.Duration, cause error) error {
+	g.a.log.Warn("a node's agent is not responding", "job", g.o.ID(), "host", h.Name, "cause", cause)
+	return control.Errorf(control.CodeNoAgent, "no response for %v from its agent at %s; try again, or ask an administrator to run 'muster doctor' there",
+		waited.Round(time.Second), h.Addr)
 }
 
 // show tells what changes until all hosts are done.

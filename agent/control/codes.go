@@ -9,6 +9,7 @@ const (
 	CodeNotFound     = 3
 	CodeUnauthorized = 4
 	CodeUnreachable  = 5
+	CodeNoAgent      = 8
 	CodeUnsupported  = 9
 )
 
