@@ -9,6 +9,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"runtime/debug"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -23,6 +24,7 @@ import (
 	"github.com/containerd/containerd/v2/plugins/snapshots/overlay"
 	"github.com/containerd/errdefs"
 	bolt "go.etcd.io/bbolt"
+	bolterrors "go.etcd.io/bbolt/errors"
 	"google.golang.org/grpc"
 )
 
@@ -98,12 +100,35 @@ var (
 // lockWait is how long another process may still have the database: an agent that is just ending.
 const lockWait = 30 * time.Second
 
-// New opens the snapshots in a directory, which it makes, and clears up after an agent that was killed.
+// New opens the snapshots in a directory, which it makes, and clears up after an agent that was killed. A damaged
+// database is replaced if there are no snapshots; otherwise it is an error, because they may hold containers' writes.
 func New(ctx context.Context, o Options) (*Snapshotter, error) {
+	s, err := open(ctx, o)
+	if err == nil || errors.Is(err, bolterrors.ErrTimeout) {
+		return s, err
+	}
+	left, listErr := os.ReadDir(filepath.Join(o.Dir, "snapshots"))
+	if listErr != nil || len(left) > 0 || os.Remove(filepath.Join(o.Dir, databaseName)) != nil {
+		return nil, err
+	}
+	o.Log.Warn("replacing the snapshotter's damaged database", "cause", err)
+	return open(ctx, o)
+}
+
+const databaseName = "metadata.db"
+
+func open(ctx context.Context, o Options) (_ *Snapshotter, err error) {
+	// bbolt maps its file and panics on damage, which must not keep the agent from starting.
+	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
+	defer func() {
+		if cause := recover(); cause != nil {
+			err = fmt.Errorf("%s is damaged: %v", filepath.Join(o.Dir, databaseName), cause)
+		}
+	}()
 	if err := os.MkdirAll(o.Dir, 0o700); err != nil {
 		return nil, err
 	}
-	db, err := storage.NewMetaStore(filepath.Join(o.Dir, "metadata.db"), func(b *bolt.Options) error { b.Timeout = lockWait; return nil })
+	db, err := storage.NewMetaStore(filepath.Join(o.Dir, databaseName), func(b *bolt.Options) error { b.Timeout = lockWait; return nil })
 	if err != nil {
 		return nil, err
 	}
