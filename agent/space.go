@@ -3,8 +3,10 @@ package agent
 import (
 	"errors"
 	"fmt"
+	"io/fs"
 	"strings"
 
+	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"
@@ -52,15 +54,21 @@ func (j *job) releaseUnlessMounted() {
 	}
 }
 
-// explainFull gives an error about cache space the exit code of ErrNoSpace, and a remedy unless it has one.
-func (j *job) explainFull(err error) error {
-	switch {
+// explainCacheError gives an error of the cache the exit code of ErrNoSpace, and a remedy unless it has one. Other
+// errors are returned as they are.
+func (j *job) explainCacheError(err error) error {
+	dir, node := j.a.o.Store.Dir(), j.a.o.Name
+	switch full := errors.Is(err, store.ErrNoSpace); {
 	case errors.As(err, new(*store.FullError)):
 		return fmt.Errorf("%w; submit the job again when others have ended, or ask an administrator to raise store.quota", err)
-	case errors.Is(err, store.ErrNoSpace) && strings.Contains(err.Error(), "; "):
+	case full && strings.Contains(err.Error(), "; "):
 		return err
+	case full || errors.Is(err, fetch.ErrNotKept):
+		j.a.log.Warn("the cache is full", "job", j.id, "cause", err)
+		return fmt.Errorf("%w %s: its disk or its quota is full; ask an administrator to free space on node %s", store.ErrNoSpace, dir, node)
+	case errors.Is(err, fs.ErrNotExist) && strings.Contains(err.Error(), dir):
+		j.a.log.Warn("the cache was deleted during staging", "job", j.id, "cause", err)
+		return fmt.Errorf("%w %s: it was deleted on node %s while the image was being staged; try again", store.ErrNoSpace, dir, node)
 	}
-	j.a.log.Warn("the cache is full", "job", j.id, "cause", err)
-	return fmt.Errorf("%w %s: its disk or its quota is full; ask an administrator to free space on node %s",
-		store.ErrNoSpace, j.a.o.Store.Dir(), j.a.o.Name)
+	return err
 }

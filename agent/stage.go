@@ -10,7 +10,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/blob"
@@ -18,7 +17,6 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/agent/internal/transfer"
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -247,9 +245,7 @@ func (j *job) run() {
 	if c := context.Cause(ctx); c != nil && !errors.Is(err, c) {
 		err = c
 	}
-	if errors.Is(err, fetch.ErrNotKept) || errors.Is(err, store.ErrNoSpace) {
-		err = j.explainFull(err)
-	}
+	err = j.explainCacheError(err)
 	if j.session != nil {
 		j.session.Abandon()
 	} else {
