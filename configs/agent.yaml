@@ -16,7 +16,8 @@ store:
   allow-network-fs: false
 
 origin:
-  # Maximum connections per registry. 0: automatic. Too many can trigger rate limits.
+  # Concurrent requests per registry host, for all jobs together. A quarter is reserved for cache misses.
+  # 0: agent.requests in the agent, 8 in other commands. Too many can trigger rate limits.
   connections: 0
   # How long to retry an unresponsive registry. 0: 5m, or 1m in the agent. If it is too short, a registry restart causes
   # read errors in jobs.
@@ -84,7 +85,8 @@ agent:
   registry-networks: [10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, "fc00::/7"]
   # How long to wait for staging in progress after SIGTERM.
   drain: 20s
-  # Concurrent registry requests per staging operation on this node, at most. Fewer are used for a nearby registry.
+  # Concurrent registry requests per staging operation on this node, within origin.connections.
+  # Fewer are used for a nearby registry.
   requests: 16
   # How long to keep an idle mount for the same user's next job. 0: disabled. It is unmounted earlier if memory runs
   # low.

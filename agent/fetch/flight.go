@@ -7,6 +7,7 @@ import (
 	"sort"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/slots"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -83,6 +84,7 @@ type flight struct {
 	soon     bool          // is stored in parts of ztoc.SmallPiece
 	later    int           // how much more than a chunk has to have come until it wakes up; see phases
 	moved    chan struct{} // capacity 1: the stream's reader has moved, or somebody waits
+	work     *slots.Work   // its standing among the origin's requests; nil unless it runs in the background
 	cancel   context.CancelFunc
 	ctx      context.Context
 }
@@ -194,6 +196,13 @@ func (b *blob) hurried(r ztoc.Range) bool {
 		}
 	}
 	return false
+}
+
+// reprioritize makes the request of a background flight urgent while a reader waits for it.
+func (f *flight) reprioritize() {
+	if f.work != nil {
+		f.work.SetAwaited(f.b.hurried(f.toCome()))
+	}
 }
 
 // toCome is what the flight has still to fetch.

@@ -121,6 +121,7 @@ func (c *Chain) room(f *flight) ([]byte, error) {
 			c.mu.Unlock()
 			return nil, nil
 		}
+		f.reprioritize()
 		awaited := f.b.awaited(f.toCome())
 		if (f.stream != nil && f.want.gone || f.sweep && f.unstored) && !awaited {
 			f.end = f.pos // the stream was closed, or the sweep is not stored; others only needed it to come this far

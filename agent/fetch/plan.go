@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/muster-hpc/muster/agent/internal/slots"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -172,6 +173,7 @@ func (c *Chain) carve(f *flight, r ztoc.Range) {
 
 // poke tells a flight that waits for its stream's reader, or sleeps until much has come, to look again.
 func (f *flight) poke() {
+	f.reprioritize()
 	if f.body != nil {
 		f.body.WakeAt(1)
 	}
@@ -184,6 +186,7 @@ func (f *flight) poke() {
 // abandon cancels flights in r that nobody wants any more, unless they are nearly done.
 func (c *Chain) abandon(b *blob, r ztoc.Range) {
 	for _, f := range slices.Clone(b.flights) {
+		f.reprioritize()
 		left := f.toCome()
 		if left.Intersect(r).Empty() || b.awaited(left) || f.want != nil && !f.want.gone {
 			continue
@@ -217,6 +220,10 @@ func (c *Chain) pump() {
 			pri = ztoc.Prefetch
 		}
 		f.ctx, f.cancel = context.WithCancel(context.WithValue(c.ctx, priorityKey{}, pri))
+		if f.class != demand {
+			f.ctx, f.work = slots.Background(f.ctx)
+			f.reprioritize()
+		}
 		c.running[f.class]++
 		c.stats.OriginRequests++
 		c.wg.Add(1)

@@ -164,6 +164,11 @@ func (b *body) broke(err error) {
 		b.finish(b.err)
 		return
 	}
+	if b.a.preempted() {
+		b.finish(errClosed)
+		b.p.progress()
+		return
+	}
 	if err == io.EOF {
 		err = io.ErrUnexpectedEOF
 	}
@@ -208,6 +213,9 @@ func (b *body) open() error {
 			b.a, b.w = a, &watched{a: a, left: a.ContentLength, min: b.r.c.o.MinRate, window: b.r.c.o.RateWindow, waker: &b.waker}
 			b.waker.use(a.conn)
 			b.unwanted = skip
+			if b.ignored { // resuming would download everything again
+				a.slot.Pin()
+			}
 			return nil
 		}
 		sentinel := ErrProtocol

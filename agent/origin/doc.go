@@ -25,8 +25,8 @@
 // what lies beside an image, by the API or the fallback tag; a registry that answers oddly has nothing there.
 // [FindIndex] tells from that which layers have a SOCI ztoc.
 //
-// Requests of all repositories of a [Client] run concurrently and share connections (at most
-// Options.MaxConns per host), tokens and what was learned about hosts. The package starts no goroutines
+// Requests of all repositories of a [Client] run concurrently and share request slots (Options.MaxConns per
+// host; see package slots), tokens and what was learned about hosts. The package starts no goroutines
 // that outlive a call, except a credential helper that hangs.
 //
 // Not promised: that the bytes of a blob are right. A range has no digest of its own; whoever reads it has

@@ -72,6 +72,9 @@ func (x *exchange) step(ctx context.Context) (*answer, error) {
 		sent = auth.fresh(ctx)
 	}
 	a, err := x.r.send(ctx, x.e, x.c, x.next, sameOrigin(x.next, &x.root), sent.header)
+	if err == errPreempted {
+		return nil, nil
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -14,6 +14,7 @@ import (
 
 	lru "github.com/hashicorp/golang-lru/v2"
 
+	"github.com/muster-hpc/muster/agent/internal/slots"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -81,9 +82,12 @@ type Options struct {
 	// ResolveWait is the same for manifests, tokens and lists, where a person waits and may have
 	// mistyped. 0 is 20 seconds. A host name that does not exist is given 3 seconds at most.
 	ResolveWait time.Duration
-	// MaxConns bounds connections per host. More than the registry's bandwidth needs makes it slower
-	// (every connection gets less, and trickles are mistaken for faults). 0 is 8.
+	// MaxConns bounds the requests in flight per host, each of which takes a connection. More than the registry's
+	// bandwidth needs makes it slower (every connection gets less, and trickles are mistaken for faults). 0 is 8.
+	// The prefetch of a fetch.Chain leaves a quarter of them free, and is interrupted if other requests need more.
 	MaxConns int
+	// SharesLimit, if set, is a client whose MaxConns applies to the requests of both together.
+	SharesLimit *Client
 	// Idle abandons a connection that has sent nothing for so long while somebody waited. 0 is 10 s.
 	Idle time.Duration
 	// MirrorIdle is Idle for mirrors, and how long a request waits before the next endpoint is tried too. 0 is 2 s.
@@ -160,6 +164,7 @@ type Stats struct {
 // what it learned about hosts.
 type Client struct {
 	o      Options
+	slots  *slots.Pool
 	certs  *certsDir
 	warned *lru.Cache[string, bool] // by message
 
@@ -180,8 +185,12 @@ func New(o Options) (*Client, error) {
 	if o.MaxConns < 1 || o.MaxWait < 0 || o.ResolveWait < 0 || o.Idle < 0 || o.MinRate < 0 {
 		return nil, &Error{Message: "negative limits", Err: ErrUsage}
 	}
+	pool := slots.NewPool(o.MaxConns)
+	if o.SharesLimit != nil {
+		pool = o.SharesLimit.slots
+	}
 	return &Client{
-		o: o, certs: &certsDir{dir: o.CertsDir}, warned: newCache[string, bool](),
+		o: o, slots: pool, certs: &certsDir{dir: o.CertsDir}, warned: newCache[string, bool](),
 		upstreams: newCache[string, *upstream](), clients: map[string]*http.Client{}, fallbackPause: 200 * time.Millisecond,
 	}, nil
 }

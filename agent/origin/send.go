@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/slots"
 )
 
 // An answer is a response with a status the call accepts; the caller closes it.
@@ -28,34 +29,44 @@ type answer struct {
 	stop   context.CancelCauseFunc
 	t0     time.Time
 	conn   net.Conn // that it came over
+	slot   *slots.Slot
+	ctx    context.Context // of the request
 
 	optional bool // see call.optional
 }
 
 // send sends one request; header is the Authorization for u's host. On success the caller owns the answer's body.
 func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, same bool, header string) (*answer, error) {
+	resume := watchdogOf(ctx).suspend()
+	defer resume()
 	own, stop := context.WithCancelCause(ctx)
-	a := &answer{e: e, optional: c.optional(ctx), stop: stop, t0: time.Now(), rec: Request{
+	var preempt func()
+	if c.download() { // it can resume
+		preempt = func() { stop(errPreempted) }
+	}
+	slot, err := r.c.slots.Acquire(ctx, u.Host, preempt)
+	if err != nil {
+		stop(nil)
+		return nil, err
+	}
+	context.AfterFunc(own, slot.Release) // also if the caller abandons the answer
+	a := &answer{slot: slot, ctx: own, e: e, optional: c.optional(ctx), stop: stop, t0: time.Now(), rec: Request{
 		Kind: c.kind, Method: cmp.Or(c.method, http.MethodGet), Host: u.Host, Digest: c.digest, Range: c.rng, Mirror: e.mirror, Signed: !same, Attempt: c.tried,
 	}}
 	var body io.ReadCloser
 	if c.body != nil {
-		var err error
 		if body, err = c.body(); err != nil {
 			stop(nil)
 			return nil, fmt.Errorf("reading the data to push: %w", err)
 		}
 	}
-	// The wait for an answer begins when the request has been written: before that it may wait for one of
-	// the connections allowed, and that is no fault of the server.
+	// The wait for an answer begins when the request has been written: an upload takes its time.
 	wait := &silence{after: e.headerWait(c), do: func() { stop(errSilent) }}
 	hedge := &silence{after: r.c.o.MirrorIdle, do: func() { await.Poke(c.slow) }}
 	defer hedge.end()
 	if watchdogOf(ctx) != nil {
 		hedge.after = min(hedge.after, stallHedge)
 	}
-	resume := watchdogOf(ctx).suspend()
-	defer resume()
 	dequeued := sync.OnceFunc(func() {
 		resume()
 		hedge.begin()
@@ -96,7 +107,7 @@ func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, sam
 	}
 	resp, err := client.Do(req)
 	wait.end()
-	silent := context.Cause(own) == errSilent
+	silent, preempted := context.Cause(own) == errSilent, a.preempted()
 	if err != nil {
 		cause := bare(err)
 		switch {
@@ -104,10 +115,12 @@ func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, sam
 			cause = context.Cause(ctx)
 		case silent:
 			cause = errSilent
+		case preempted:
+			cause = errPreempted
 		}
 		a.rec.Err = cause
 		a.done()
-		if ctx.Err() != nil {
+		if ctx.Err() != nil || preempted {
 			return nil, cause
 		}
 		return nil, r.broken(e, c, u.Host, cause)
@@ -153,7 +166,13 @@ func (s *silence) end() {
 	}
 }
 
-var errSilent = errors.New("no answer")
+var (
+	errSilent    = errors.New("no answer")
+	errPreempted = errors.New("interrupted for an urgent request")
+)
+
+// preempted reports whether the request has lost its slot. That is no failure: it is simply made again.
+func (a *answer) preempted() bool { return context.Cause(a.ctx) == errPreempted }
 
 // headerWait is how long a request's answer is waited for. Each try waits longer: a pull-through cache
 // may need minutes until it has a large blob, and asking it again does not make it faster.
@@ -189,6 +208,7 @@ func (a *answer) done() {
 	}
 	a.stop(nil)
 	a.stop = nil
+	a.slot.Release()
 	a.rec.Duration = time.Since(a.t0)
 	a.e.c.record(a.rec)
 }

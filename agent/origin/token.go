@@ -12,6 +12,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/muster-hpc/muster/agent/internal/slots"
 )
 
 const (
@@ -128,6 +130,11 @@ func (e *endpoint) requestToken(ctx context.Context, q tokenRequest) (accessToke
 }
 
 func (e *endpoint) sendTokenRequest(ctx context.Context, q tokenRequest) (resp *http.Response, body []byte, err error) {
+	slot, err := e.c.slots.Acquire(slots.Urgent(ctx), q.url.Host, nil) // all requests of the scope wait for the token
+	if err != nil {
+		return nil, nil, err
+	}
+	defer slot.Release()
 	ctx, cancel := context.WithTimeout(ctx, e.idle()) // a response is a few hundred bytes
 	defer cancel()
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, q.url.String(), strings.NewReader(q.form.Encode()))

@@ -29,8 +29,8 @@ func loopback(hostport string) bool {
 	return host == "localhost" || strings.HasSuffix(host, ".localhost") || net.ParseIP(host).IsLoopback()
 }
 
-// httpClient is the client for hosts configured as h. Endpoints with the same certificates share one, so
-// that the limit on connections is one per host, not one per registry that the host mirrors. It follows no
+// httpClient is the client for hosts configured as h. Endpoints with the same certificates share one, and
+// with it their idle connections. Requests queue in Client.slots, by priority. It follows no
 // redirects: ask does, and knows what must not follow. The caller holds Client.mu.
 func (c *Client) httpClient(h hostConfig, dial time.Duration) *http.Client {
 	guarded := c.o.Networks != nil && !h.named
@@ -61,8 +61,8 @@ func (c *Client) httpClient(h hostConfig, dial time.Duration) *http.Client {
 			TLSClientConfig:        t,
 			TLSHandshakeTimeout:    dial,
 			IdleConnTimeout:        90 * time.Second,
-			MaxConnsPerHost:        c.o.MaxConns,
-			MaxIdleConnsPerHost:    c.o.MaxConns,
+			MaxConnsPerHost:        c.slots.Limit(), // only prevents surplus dials: a request with a slot gets a connection
+			MaxIdleConnsPerHost:    c.slots.Limit(),
 			DisableCompression:     true, // blobs are compared byte by byte
 			ReadBufferSize:         64 << 10,
 			MaxResponseHeaderBytes: 64 << 10,

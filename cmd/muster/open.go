@@ -107,6 +107,9 @@ func (a *app) openWith(ctx context.Context, ref string, o image.Options) (*opene
 	o.Repo, o.Store, o.Alone = repo, st, true
 	o.SpanSize, o.NoIndex = int64(a.cfg.Index.SpanSize), !a.cfg.Index.Use
 	o.Tool, o.Requests, o.Log = "muster "+version, a.cfg.Origin.Connections, slog.Default()
+	if o.Requests == 1 { // a miss must reach the client, which interrupts the prefetch for it
+		o.Requests = 2
+	}
 	img, err := image.Open(ctx, o)
 	if err != nil {
 		_ = st.Close()

@@ -97,7 +97,8 @@ func (v *Service) NewSession(ctx context.Context, j Job, generated resolve.Gener
 	})
 	s.follower, s.guest, s.pullID = newFollower(s), newGuest(s), pullPrefix+rand.Text()
 	o := fetch.Options{
-		Store: v.Cache, Origin: chainOrigin{s}, Requests: v.Requests, Patience: v.RetryFor,
+		Store: v.Cache, Origin: chainOrigin{s}, Patience: v.RetryFor,
+		Requests:    max(2, v.Requests),     // one is reserved for misses
 		MaxPrefetch: 2 * planner.DefaultRun, // a run is one request, and may be longer than average
 		Temporary: func(err error) bool {
 			return !errors.Is(err, origin.ErrUnauthorized) && !errors.Is(err, origin.ErrNotFound) &&

@@ -1,6 +1,7 @@
 package daemon
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -20,7 +21,7 @@ const (
 )
 
 // registries holds the daemon's registry clients for one version of the configuration. A client caches tokens, so
-// different credentials never share one.
+// different credentials never share one. All share the request slots of each host.
 type registries struct {
 	cfg       config.Config
 	base      origin.Options
@@ -39,7 +40,7 @@ func newRegistries(cfg config.Config, version string, count func(origin.Request)
 		Version:   version,
 		CertsDir:  cfg.Origin.CertsDir,
 		PlainHTTP: cfg.Origin.PlainHTTP,
-		MaxConns:  cfg.Origin.Connections,
+		MaxConns:  cmp.Or(cfg.Origin.Connections, cfg.Agent.Requests),
 		Except:    []string{cfg.Mirror.Listen},
 		Networks:  RegistryNetworks(&cfg),
 	}}
@@ -48,6 +49,7 @@ func newRegistries(cfg config.Config, version string, count func(origin.Request)
 		return nil, err
 	}
 	r.anonymous, err = r.jobClient(nil)
+	r.base.SharesLimit = r.anonymous
 	return r, err
 }
 
