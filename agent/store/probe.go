@@ -3,6 +3,7 @@ package store
 import (
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 
 	"github.com/moby/sys/mountinfo"
@@ -32,42 +33,62 @@ func probeType(dir string) (FS, error) {
 	if err := unix.Stat(dir, &st); err != nil {
 		return FS{}, fmt.Errorf("%s: %w", dir, err)
 	}
-	typ, err := mountType(dir, st.Dev)
+	m, err := mountOf(dir, st.Dev)
 	if err != nil {
 		return FS{}, err
 	}
-	return FS{Type: typ, Memory: typ == "tmpfs" || typ == "ramfs", Network: !localTypes[typ]}, nil
+	return FS{Type: m.FSType, Memory: inMemory(m), Network: !localTypes[m.FSType]}, nil
 }
 
-// mountType finds the type in /proc/self/mountinfo, which names what statfs only numbers (all FUSE file
+// inMemory reports whether a mount's files take memory. Those of an overlay do if its upper directory's do, as on many
+// diskless nodes.
+func inMemory(m *mountinfo.Info) bool {
+	return m.FSType == "tmpfs" || m.FSType == "ramfs" || m.FSType == "overlay" && overTmpfs(m.Mountpoint)
+}
+
+// overTmpfs reports whether an overlay has exactly the capacity of a tmpfs. It reports that of its upper directory,
+// whose path is of no use: it may be relative, or from before the root was switched.
+func overTmpfs(overlay string) bool {
+	var own unix.Statfs_t
+	if unix.Statfs(overlay, &own) != nil {
+		return false
+	}
+	mounts, _ := mountinfo.GetMounts(mountinfo.FSTypeFilter("tmpfs"))
+	return slices.ContainsFunc(mounts, func(m *mountinfo.Info) bool {
+		var st unix.Statfs_t
+		return unix.Statfs(m.Mountpoint, &st) == nil && st.Blocks == own.Blocks && st.Files == own.Files
+	})
+}
+
+// mountOf finds the mount in /proc/self/mountinfo, which names what statfs only numbers (all FUSE file
 // systems have one number): the entry with dir's device number; where one file system has several (btrfs gives
 // its subvolumes numbers that are in no entry), the longest mount point that dir is below.
-func mountType(dir string, dev uint64) (string, error) {
+func mountOf(dir string, dev uint64) (*mountinfo.Info, error) {
 	mounts, err := mountinfo.GetMounts(nil)
 	if err != nil {
-		return "", err
+		return nil, err
 	}
 	real, err := realPath(dir)
 	if err != nil {
-		return "", err
+		return nil, err
 	}
-	var byPath, byDev string
+	var byPath, byDev *mountinfo.Info
 	longest := -1
 	for _, m := range mounts {
 		if unix.Mkdev(uint32(m.Major), uint32(m.Minor)) == dev {
-			byDev = m.FSType
+			byDev = m
 		}
 		if below(real, m.Mountpoint) && len(m.Mountpoint) >= longest { // later mounts hide earlier ones
-			longest, byPath = len(m.Mountpoint), m.FSType
+			longest, byPath = len(m.Mountpoint), m
 		}
 	}
-	if byDev != "" {
+	if byDev != nil {
 		return byDev, nil
 	}
-	if byPath != "" {
+	if byPath != nil {
 		return byPath, nil
 	}
-	return "", fmt.Errorf("cannot find the mount of %s in /proc/self/mountinfo", dir)
+	return nil, fmt.Errorf("cannot find the mount of %s in /proc/self/mountinfo", dir)
 }
 
 // realPath is dir without symbolic links, as mountinfo has it.
