@@ -31,6 +31,7 @@ const (
 	KindBacking  Kind = "backing"  // plain copy of a large file of an image, the first to be evicted
 
 	kindStamp Kind = "stamp" // the verified version of the copy with the same key
+	kindSeal  Kind = "seal"  // of the file with this inode number; see setSeal
 )
 
 var kinds = []Kind{KindZtoc, KindTable, KindManifest, KindProfile, KindWarm, KindRef, KindBacking, kindStamp}
@@ -121,7 +122,7 @@ func (s *Store) putFile(path string, limit int64, write func(io.Writer) error) e
 		s.used().Add(-w.charged)
 		return w.err
 	}
-	setSeal(t.f, seal(s.me.Boot, w.written, w.sum.Sum32()))
+	s.setSeal(t.f, seal(s.me.Boot, w.written, w.sum.Sum32()))
 	setTimes(t.f, time.Now().UnixNano()) // finer than the kernel's clock, so that an immediate write changes it
 	var st, old unix.Stat_t
 	unix.Fstat(int(t.f.Fd()), &st) //nolint:errcheck // an open file

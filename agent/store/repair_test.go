@@ -55,16 +55,19 @@ func TestDamagedSmallFileIsRemovedWhileInUse(t *testing.T) {
 	}
 }
 
-func TestSealInTrustedAttribute(t *testing.T) {
-	if os.Geteuid() != 0 {
-		t.Skip("trusted attributes need root")
+func TestSealWithoutExtendedAttributes(t *testing.T) {
+	dir := t.TempDir()
+	if err := unix.Mount("ramfs", dir, "ramfs", 0, ""); err != nil {
+		t.Skipf("cannot mount a ramfs: %v", err)
 	}
-	defer func(all []string) { sealAttrs = all }(sealAttrs)
-	sealAttrs = []string{"unsupported.muster.seal", sealAttrs[1]}
-	s := openStore(t, t.TempDir(), Options{})
-	put(t, s, KindTable, "a", content(1, 5000))
+	t.Cleanup(func() { unix.Unmount(dir, unix.MNT_DETACH) })
+	s := openStore(t, dir+"/s", Options{})
+	put(t, s, KindTable, "first", content(1, 5000))
+	if err := s.Rename(KindTable, "first", "a"); err != nil || !has(s, KindTable, "a") {
+		t.Fatalf("an intact file was not opened: %v", err)
+	}
 	flipBit(t, s.path(filesDir, "table", "a"), 10)
-	if has(s, KindTable, "a") {
+	if has(openStore(t, s.Dir(), Options{}), KindTable, "a") {
 		t.Error("a damaged file was opened")
 	}
 }

@@ -9,6 +9,8 @@ import (
 	"io"
 	"io/fs"
 	"os"
+	"path/filepath"
+	"strconv"
 	"sync"
 	"time"
 
@@ -29,9 +31,6 @@ const (
 	maxVerified = 4096 // files that a process remembers as verified
 )
 
-// sealAttrs are tried in order. Before Linux 6.6, tmpfs has only trusted attributes, which need root.
-var sealAttrs = []string{sealAttr, "trusted.muster.seal"}
-
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // newSum is the checksum of a seal.
@@ -44,24 +43,37 @@ func seal(boot string, size int64, sum uint32) []byte {
 	return binary.LittleEndian.AppendUint32(b, sum)
 }
 
-// setSeal seals f. Where there are no extended attributes a file has no seal.
-func setSeal(f *os.File, b []byte) {
-	for _, name := range sealAttrs {
-		if unix.Fsetxattr(int(f.Fd()), name, b, 0) != unix.EOPNOTSUPP {
-			return
+// setSeal seals f. Without extended attributes, as on tmpfs before Linux 6.6, the seal goes into a file of its own.
+// That is named by the inode, so that it follows renames and links, and is evicted like any other file.
+func (s *Store) setSeal(f *os.File, b []byte) {
+	if unix.Fsetxattr(int(f.Fd()), sealAttr, b, 0) == unix.EOPNOTSUPP {
+		path := s.sealPath(f)
+		_ = os.Mkdir(filepath.Dir(path), 0o700)
+		if os.WriteFile(path, b, 0o600) == nil {
+			s.used().Add(BlockSize)
 		}
 	}
 }
 
+func (s *Store) sealPath(f *os.File) string {
+	v, _ := versionOf(f)
+	return s.path(filesDir, string(kindSeal), strconv.FormatUint(v.ino, 10))
+}
+
 // sealOf returns nil for a file without a seal, or with that of a later version.
-func sealOf(f *os.File) []byte {
+func (s *Store) sealOf(f *os.File) []byte {
 	b := make([]byte, sealLen+1)
-	for _, name := range sealAttrs {
-		if n, err := unix.Fgetxattr(int(f.Fd()), name, b); err == nil && n == sealLen && b[0] == 1 {
-			return b[:n]
-		}
+	n, err := unix.Fgetxattr(int(f.Fd()), sealAttr, b)
+	if err == unix.EOPNOTSUPP {
+		path, now := s.sealPath(f), time.Now()
+		_ = os.Chtimes(path, now, now)
+		b, err = os.ReadFile(path)
+		n = len(b)
 	}
-	return nil
+	if err != nil || n != sealLen || b[0] != 1 {
+		return nil
+	}
+	return b[:n]
 }
 
 // errTorn says that a file is not what was written.
@@ -116,7 +128,7 @@ func (s *Store) discard(f *os.File, cause error) {
 }
 
 func (s *Store) checkSeal(f *os.File, kind Kind) error {
-	sealed := sealOf(f)
+	sealed := s.sealOf(f)
 	if sealed == nil {
 		return nil
 	}
@@ -143,7 +155,7 @@ func (s *Store) checkSeal(f *os.File, kind Kind) error {
 	}
 	s.verified.add(version)
 	if !thisBoot && kind != KindBacking { // that would outdate a copy's stamp
-		setSeal(f, current)
+		s.setSeal(f, current)
 	}
 	return nil
 }

@@ -149,7 +149,7 @@ func (s *Store) Check(kind Kind, key string) error {
 	}
 	defer f.Close()
 	stamp := s.stampOf(f) // first, so that a write during the check outdates it
-	if sealOf(f) == nil {
+	if s.sealOf(f) == nil {
 		s.discard(f, errors.New("it has no checksum"))
 		return nil
 	}
