@@ -52,7 +52,7 @@ func (p *pipe) close() {
 
 // holds says whether a reply with n bytes of a file fits into p: a page of it holds the header, another is cut in two when the bytes do
 // not begin at a page.
-func (p *pipe) holds(n int64) bool { return p.open() == nil && n+2*4096 <= p.size }
+func (p *pipe) holds(n int64) bool { return p.open() == nil && n+2*int64(os.Getpagesize()) <= p.size }
 
 // fill puts the reply to unique into w's pipe, n bytes from off of f. It waits for the disk. After an error the pipe is empty.
 func (w *scratch) fill(unique uint64, f syscall.RawConn, off, n int64) (err error) {

@@ -203,6 +203,7 @@ type book struct {
 const (
 	bookSize    = 16 << 10
 	modesOffset = lazyfs.SlotsSize + bookSize // of lazyfs.Config.Modes
+	largestPage = 64 << 10                    // of any supported kernel
 )
 
 func (k *kit) readBook() (b book) {

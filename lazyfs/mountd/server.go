@@ -313,9 +313,10 @@ func mapModes(f *os.File) ([]byte, error) {
 	if st, err := f.Stat(); err != nil || st.Size() < modesOffset+lazyfs.ModesSize {
 		return nil, err
 	}
-	mem, err := unix.Mmap(int(f.Fd()), modesOffset, lazyfs.ModesSize, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	const skip = modesOffset % largestPage // modesOffset is part of the format, and a mapping must start on a page
+	mem, err := unix.Mmap(int(f.Fd()), modesOffset-skip, skip+lazyfs.ModesSize, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {
 		return nil, fmt.Errorf("map the table of open modes: %w", err)
 	}
-	return mem, nil
+	return mem[skip:], nil
 }
