@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"net"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -223,13 +224,18 @@ func (g *gathering) beginAt(ctx context.Context, h peer.Host) error {
 		switch absent := time.Since(began); {
 		case err == nil || ctx.Err() != nil || errors.Is(err, peer.ErrDenied):
 			return err
-		case absent > g.a.o.Absent && errors.As(err, new(*net.OpError)):
+		case absent > g.a.o.Absent && agentIsDown(err):
 			return g.unresponsive(h, absent, err)
 		case absent > g.a.o.Absent:
 			return err
 		}
 		_ = await.Sleep(ctx, stateEvery)
 	}
+}
+
+// agentIsDown reports whether an RPC failed because its agent is not running, or is shutting down.
+func agentIsDown(err error) bool {
+	return errors.As(err, new(*net.OpError)) || errors.Is(err, peer.ErrTruncated) || strings.Contains(err.Error(), errStopped.Error())
 }
 
 // unresponsive logs why a node's agent gave no response, and returns the error for the user.

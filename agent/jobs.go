@@ -159,7 +159,7 @@ func (a *Agent) enter(q resolve.Request, from string) (*job, error) {
 		}
 	}
 	if a.draining.Load() || a.ctx.Err() != nil {
-		return nil, fmt.Errorf("node %s: %w", a.o.Name, errStopped)
+		return nil, control.Errorf(control.CodeNoAgent, "%v; try again in a moment", errStopped)
 	}
 	if err := a.makeRoom(q.UID, old); err != nil {
 		return nil, err
