@@ -14,7 +14,7 @@ export GOFLAGS += -trimpath
 PLUGIN  := build
 SPANK   := jobhooks/slurm/spank
 
-.PHONY: build image manifest plugin plugin-flux demo test setup lint unit e2e e2e-long e2e-kubernetes race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-estimate sim sim-trees clean
+.PHONY: build image manifest plugin plugin-flux demo test setup lint unit e2e e2e-long e2e-kubernetes soak race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-estimate sim sim-trees clean
 
 build:
 	$(GO) build -trimpath -ldflags "-s -w -X main.version=$(VERSION)" -o $(BIN) ./cmd/muster
@@ -70,6 +70,12 @@ e2e-kubernetes:
 	tests/setup kubernetes
 	tests/setup-tools kubernetes
 	MUSTER_KUBERNETES=1 $(GO) run ./tests/gate -timeout 40m ./tests/kubernetes
+
+# Jobs on real agents under seeded faults. 'make test' runs 100 of them.
+FAULTS ?= 1200
+SEED   ?= 1
+soak: setup
+	MUSTER_SOAK_FAULTS=$(FAULTS) MUSTER_SOAK_SEED=$(SEED) $(GO) run ./tests/gate -timeout 60m ./tests/cluster/soak
 
 lint:
 	@out=$$($(GO) tool gofumpt -l .); if [ -n "$$out" ]; then echo "not formatted by gofumpt:"; echo "$$out"; exit 1; fi

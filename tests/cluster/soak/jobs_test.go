@@ -1,0 +1,160 @@
+package soak
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/tests/cluster/lab"
+)
+
+const (
+	exitNotFound     = 3
+	exitUnauthorized = 4
+	exitUnreachable  = 5
+	exitNoSpace      = 7
+	exitNoAgent      = 8
+)
+
+// temporary are the exit codes after which a scheduler tries again.
+var temporary = []int{exitUnreachable, exitNoSpace, exitNoAgent}
+
+type job struct {
+	name      string
+	user      *user
+	image     *image
+	hosts     []*lab.Host
+	ready     string
+	length    time.Duration
+	mustStart bool
+}
+
+func (j job) denied() bool { return j.image.owner != nil && j.image.owner != j.user }
+
+func (s *site) randomJob(r *rand.Rand, name string, length time.Duration) job {
+	j := job{name: name, user: users[r.IntN(len(users))], image: catalog[r.IntN(len(catalog))], length: length}
+	if j.denied() && r.IntN(4) > 0 {
+		j.user = j.image.owner
+	}
+	for _, i := range r.Perm(nodes)[:1+r.IntN(nodes)] {
+		j.hosts = append(j.hosts, s.Hosts[i])
+	}
+	j.ready = []string{"mounted", "mounted", "mounted", "complete"}[r.IntN(4)]
+	return j
+}
+
+// wait runs a command, and fails the test if it hangs.
+func (s *site) wait(cmd *exec.Cmd) (stdout, stderr string, code int) {
+	var out, errs bytes.Buffer
+	cmd.Stdout, cmd.Stderr, cmd.WaitDelay = &out, &errs, time.Second
+	if err := cmd.Start(); err != nil {
+		s.t.Error(err)
+		return "", "", -1
+	}
+	watchdog := time.AfterFunc(hang, func() {
+		s.t.Errorf("hung: %v", cmd.Args)
+		cmd.Process.Kill()
+	})
+	defer watchdog.Stop()
+	cmd.Wait()
+	return out.String(), strings.TrimSpace(errs.String()), cmd.ProcessState.ExitCode()
+}
+
+// muster runs a command as a user.
+func (s *site) muster(h *lab.Host, u *user, args ...string) (stdout, stderr string, code int) {
+	id := strconv.Itoa(u.uid)
+	cmd := h.Command("setpriv", append([]string{"--reuid", id, "--regid", id, "--clear-groups", s.binaries[0], "--quiet"}, args...)...)
+	cmd.Env = append(os.Environ(), "HOME="+s.home(u), "MUSTER_AGENT_SOCKET="+h.Socket(), "MUSTER_ORIGIN_PLAIN_HTTP="+lab.OriginAddr)
+	return s.wait(cmd)
+}
+
+// run stages a job's image, runs its tasks if that succeeds, and releases it.
+func (s *site) run(j job) {
+	began := time.Now()
+	defer s.unstage(j)
+	stdout, stderr, code := s.muster(j.hosts[0], j.user,
+		"stage", s.Ref(j.image.name), "--json", "--job", j.name, "--hosts", s.Names(j.hosts...), "--ready", j.ready)
+	s.logf("%s: %s of %s on %s, %s: exit %d %s", j.name, j.image.name, j.user.name, s.Names(j.hosts...), j.ready, code, stderr)
+	var report control.Report
+	switch {
+	case j.denied() && code == exitUnauthorized:
+		s.count("jobs denied", 1)
+		return
+	case slices.Contains(temporary, code) && !j.mustStart:
+		s.count(fmt.Sprint("jobs deferred with exit ", code), 1)
+		time.Sleep(time.Second)
+		return
+	case code != 0 || j.denied() || json.Unmarshal([]byte(stdout), &report) != nil || len(report.Hosts) != len(j.hosts):
+		s.t.Errorf("%s: stage exited with %d: %s", j.name, code, stderr)
+		return
+	}
+	s.count("jobs started", 1)
+	var tasks sync.WaitGroup
+	for _, state := range report.Hosts {
+		h := j.hosts[slices.IndexFunc(j.hosts, func(h *lab.Host) bool { return h.Name == state.Host })]
+		tasks.Go(func() { s.task(j, h, state.Mount, began) })
+	}
+	tasks.Wait()
+}
+
+func (s *site) task(j job, h *lab.Host, mount string, began time.Time) {
+	request, _ := json.Marshal(readRequest{Mount: mount, Image: j.image.name, UID: j.user.uid, Length: j.length})
+	self, _ := os.Executable()
+	cmd := h.Command(self)
+	cmd.Env = append(os.Environ(), readerVariable+"="+string(request))
+	stdout, stderr, code := s.wait(cmd)
+	verified, _ := strconv.Atoi(strings.TrimSpace(stdout))
+	switch {
+	case code == 0 && verified > 0:
+		s.count("MiB verified", verified>>20)
+	case s.exposed.harmed(j, mount, began):
+		s.count("tasks harmed through a mapped file", 1)
+	default:
+		s.t.Errorf("%s: %s on %s: exit %d: %s", time.Now().UTC().Format("15:04:05.000"), j.name, h.Name, code, stderr)
+	}
+}
+
+// unstage does what the job's epilogs do, until each node's agent has answered.
+func (s *site) unstage(j job) {
+	for _, h := range j.hosts {
+		for end := time.Now().Add(hang); ; time.Sleep(300 * time.Millisecond) {
+			err := epilog(h, j)
+			if err == nil {
+				break
+			}
+			if time.Now().After(end) {
+				s.t.Errorf("%s: cannot unstage on %s: %v", j.name, h.Name, err)
+				break
+			}
+		}
+	}
+}
+
+func epilog(h *lab.Host, j job) error {
+	agent, err := control.Dial(h.Socket())
+	if err != nil {
+		return err
+	}
+	defer agent.Close()
+	ctx, cancel := context.WithTimeout(context.Background(), hang)
+	defer cancel()
+	reply, err := agent.Unstage(ctx, control.UnstageRequest{Job: j.name, Here: true, Spare: true})
+	if e, ok := errors.AsType[*control.Error](err); ok && e.Code == exitNotFound {
+		return nil
+	}
+	if err == nil && reply.Hosts[0].Error != "" {
+		err = errors.New(reply.Hosts[0].Error)
+	}
+	return err
+}
