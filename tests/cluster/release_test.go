@@ -20,9 +20,11 @@ func (c *cluster) restart(h *lab.Host, o lab.StartOptions) {
 }
 
 // Agents of both versions share one pull, whichever is asked. The job name decides which one resolves the image.
-func TestReleaseAsPeer(t *testing.T) {
+func TestReleaseAsPeer(t *testing.T) { release.Each(t, releaseAsPeer) }
+
+func releaseAsPeer(t *testing.T, rel release.Release) {
 	c := newCluster(t, 4, 0)
-	c.start(lab.StartOptions{Binary: release.Binary(t)}, c.Hosts[:2]...)
+	c.start(lab.StartOptions{Binary: rel.Binary(t)}, c.Hosts[:2]...)
 	c.start(lab.StartOptions{}, c.Hosts[2:]...)
 	for n, at := range c.Hosts {
 		name := fmt.Sprint("mixed", n)
@@ -39,8 +41,10 @@ func TestReleaseAsPeer(t *testing.T) {
 }
 
 // The cache, indexes and history that one version wrote serve the other.
-func TestReleaseStateOpens(t *testing.T) {
-	old, current := lab.StartOptions{Binary: release.Binary(t)}, lab.StartOptions{}
+func TestReleaseStateOpens(t *testing.T) { release.Each(t, releaseStateOpens) }
+
+func releaseStateOpens(t *testing.T, rel release.Release) {
+	old, current := lab.StartOptions{Binary: rel.Binary(t)}, lab.StartOptions{}
 	for name, versions := range map[string][2]lab.StartOptions{"upgrade": {old, current}, "rollback": {current, old}} {
 		t.Run(name, func(t *testing.T) {
 			c := newCluster(t, 2, 0)
@@ -75,14 +79,16 @@ func TestReleaseStateOpens(t *testing.T) {
 }
 
 // A mount of the release keeps working when this agent takes over while most of the image is still missing.
-func TestReleaseReplacedUnderJob(t *testing.T) {
+func TestReleaseReplacedUnderJob(t *testing.T) { release.Each(t, releaseReplacedUnderJob) }
+
+func releaseReplacedUnderJob(t *testing.T, rel release.Release) {
 	c := newCluster(t, 2, 0)
 	i, sum := c.made("running", 48)
 	c.index("running")
 	if err := c.OriginRate(8); err != nil {
 		t.Fatal(err)
 	}
-	c.start(lab.StartOptions{Binary: release.Binary(t), Set: map[string]string{"agent.drain": "100ms"}})
+	c.start(lab.StartOptions{Binary: rel.Binary(t), Set: map[string]string{"agent.drain": "100ms"}})
 	r := c.stage(c.Hosts[0], 0, i, "--hosts", c.Names(), "--ready", "mounted", "--job", "running")
 	reader := c.read(c.Hosts[1], mountOf(t, r, c.Hosts[1]))
 	for _, h := range c.Hosts {

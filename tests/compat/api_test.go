@@ -1,4 +1,4 @@
-// Package compat compares this tree's Go API and command line with the release's. The tests that need running agents
+// Package compat compares this tree's Go API and command line with those of each release. The tests that need running agents
 // of both versions are the TestRelease tests of tests/cluster.
 package compat
 
@@ -42,12 +42,15 @@ func api(t *testing.T, dir string) *apidiff.Module {
 }
 
 func TestGoAPI(t *testing.T) {
-	for _, c := range apidiff.ModuleChanges(api(t, release.Source(t)), api(t, "../..")).Changes {
-		switch {
-		case !c.Compatible:
-			t.Error(c.Message)
-		case strings.HasPrefix(c.Message, "package "):
-			t.Errorf("%s: new packages go under internal/", c.Message)
+	current := api(t, "../..")
+	release.Each(t, func(t *testing.T, r release.Release) {
+		for _, c := range apidiff.ModuleChanges(api(t, r.Source(t)), current).Changes {
+			switch {
+			case !c.Compatible:
+				t.Error(c.Message)
+			case strings.HasPrefix(c.Message, "package "):
+				t.Errorf("%s: new packages go under internal/", c.Message)
+			}
 		}
-	}
+	})
 }

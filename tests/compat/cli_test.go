@@ -67,10 +67,15 @@ func fields(path string, v any) []string {
 }
 
 func TestCommandLine(t *testing.T) {
-	old, current := release.Binary(t), filepath.Join(t.TempDir(), "muster")
+	current := filepath.Join(t.TempDir(), "muster")
 	if err := lab.Build(current); err != nil {
 		t.Fatal(err)
 	}
+	release.Each(t, func(t *testing.T, r release.Release) { compareCommandLines(t, r, current) })
+}
+
+func compareCommandLines(t *testing.T, r release.Release, current string) {
+	old := r.Binary(t)
 	// kept checks that everything listed for the release is also listed for this tree.
 	kept := func(name string, atLeast int, list func(t *testing.T, binary string) []string) {
 		t.Run(name, func(t *testing.T) {
@@ -99,7 +104,7 @@ func TestCommandLine(t *testing.T) {
 			return fields("", v)
 		}
 	}
-	source := release.Source(t)
+	source := r.Source(t)
 	model := filepath.Join(t.TempDir(), "model.json")
 	events, _ := filepath.Glob(source + "/costmodel/*/pull_events.csv")
 	output(t, old, slices.Concat([]string{"estimate", "fit", "-o", model}, events)...)

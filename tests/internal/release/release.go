@@ -1,4 +1,4 @@
-// Package release provides the source and the binary of the released commit, for compatibility tests.
+// Package release provides the source and the binary of the released commits, for compatibility tests.
 package release
 
 import (
@@ -10,23 +10,43 @@ import (
 	"time"
 )
 
-// Commit is the release that every later version must stay compatible with.
-const Commit = "cfd17072fb02ee7be214a6af44e409d3c8c1d64c"
+// A Release is the commit of a version that every later one must stay compatible with.
+type Release string
+
+// The releases.
+const (
+	Oldest Release = "cfd17072fb02ee7be214a6af44e409d3c8c1d64c"
+	Latest Release = "23c6fa947a3908aa7aeb989761d005b1c76eb5f5"
+)
+
+// Each runs a subtest for every release.
+func Each(t *testing.T, test func(t *testing.T, r Release)) {
+	for _, r := range []Release{Oldest, Latest} {
+		t.Run(string(r[:7]), func(t *testing.T) { test(t, r) })
+	}
+}
+
+// Source is Oldest.Source, for tests that can afford only one release.
+func Source(t testing.TB) string { return Oldest.Source(t) }
+
+// Binary is Oldest.Binary, for tests that can afford only one release.
+func Binary(t testing.TB) string { return Oldest.Binary(t) }
 
 // Source returns a directory with the released source tree and its binary. It is built once from the repository's
 // history and kept in the user's cache directory. The test is skipped in a checkout without that history.
-func Source(t testing.TB) string {
+func (r Release) Source(t testing.TB) string {
 	t.Helper()
+	commit := string(r)
 	cache, err := os.UserCacheDir()
 	if err != nil {
 		t.Fatal(err)
 	}
-	dir := filepath.Join(cache, "muster-release-"+Commit[:7])
+	dir := filepath.Join(cache, "muster-release-"+commit[:7])
 	if _, err := os.Stat(dir); err == nil {
 		return dir
 	}
-	if exec.Command("git", "cat-file", "-e", Commit).Run() != nil {
-		t.Skipf("the released commit %.7s is not in this checkout: run git fetch --unshallow", Commit)
+	if exec.Command("git", "cat-file", "-e", commit).Run() != nil {
+		t.Skipf("the released commit %.7s is not in this checkout: run git fetch --unshallow", commit)
 	}
 	if err := os.MkdirAll(cache, 0o755); err != nil {
 		t.Fatal(err)
@@ -42,7 +62,7 @@ func Source(t testing.TB) string {
 		git -C "$(git rev-parse --show-toplevel)" archive "$1" | tar -x -C "$2"
 		cd "$2"
 		CGO_ENABLED=0 go build -trimpath -buildvcs=false -ldflags "-s -X main.version=${1:0:7}" -o muster ./cmd/muster`,
-		"release", Commit, tmp)
+		"release", commit, tmp)
 	cmd.WaitDelay = 10 * time.Second
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Fatalf("building the release: %v\n%s", err, out)
@@ -54,7 +74,7 @@ func Source(t testing.TB) string {
 }
 
 // Binary returns the path of the released muster.
-func Binary(t testing.TB) string {
+func (r Release) Binary(t testing.TB) string {
 	t.Helper()
-	return filepath.Join(Source(t), "muster")
+	return filepath.Join(r.Source(t), "muster")
 }
