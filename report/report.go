@@ -45,9 +45,10 @@ type Report struct {
 	Prologs float64 `json:"prologNodeSeconds,omitempty"`
 	Money   *Money  `json:"money,omitempty"` // nil: no price was given
 
-	Bytes Sources `json:"bytes"`
-	Hosts []Host  `json:"hosts"` // in the job's order
-	Slow  []Slow  `json:"slow"`  // slowest first
+	Bytes  Sources `json:"bytes"`
+	Hosts  []Host  `json:"hosts"`            // in the job's order
+	Slow   []Slow  `json:"slow"`             // slowest first
+	Delays []Delay `json:"delays,omitempty"` // why the start as a whole was slow, if it was
 
 	Instance string   `json:"instance,omitempty"` // the hosts' instance type, if the scheduler knows it and all have the same
 	Notes    []string `json:"notes,omitempty"`    // what is missing or assumed
@@ -148,7 +149,10 @@ func Of(stage control.Record, answers []control.HostRecords, price float64) (*Re
 			}
 		}
 	}
+	builtIndex := false
 	for _, c := range records {
+		_, built := c.State.Part("index")
+		builtIndex = builtIndex || built
 		if level(c.Asked) > level(r.Asked) {
 			r.Asked = c.Asked
 		}
@@ -176,7 +180,7 @@ func Of(stage control.Record, answers []control.HostRecords, price float64) (*Re
 		r.add(c, factors[name])
 	}
 	r.sum(price)
-	r.Slow = slowHosts(r)
+	r.Slow, r.Delays = slowHosts(r), delays(r, builtIndex)
 	return r, nil
 }
 

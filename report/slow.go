@@ -35,6 +35,7 @@ type Slow struct {
 	More   float64 `json:"more"`   // seconds than the median host
 	Cause  Cause   `json:"cause"`
 	Why    string  `json:"why"` // with numbers, for people
+	Remedy string  `json:"remedy,omitempty"`
 	Always bool    `json:"always"`
 }
 
@@ -71,6 +72,7 @@ func slowHosts(r *Report) []Slow {
 		if s.Cause, s.Why = why(h, mid, more); s.Cause == CauseUnknown {
 			s.Why += lostIn(h, all)
 		}
+		s.Remedy = remedies[s.Cause]
 		out = append(out, s)
 	}
 	slices.SortFunc(out, func(a, b Slow) int { return cmp.Or(-cmp.Compare(a.Factor, b.Factor), cmp.Compare(a.Host, b.Host)) })

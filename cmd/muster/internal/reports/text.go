@@ -52,6 +52,9 @@ func printRecords(w io.Writer, r *report.Report, quiet bool) {
 	}
 	fmt.Fprintf(w, "  last host began %s after the first; median host took %s, slowest ÷ median %.2f; %s\n",
 		units.ExactSeconds(r.StartSkew), units.ExactSeconds(r.Median), r.Ratio, clocks(r))
+	for _, d := range r.Delays {
+		fmt.Fprintf(w, "  slow start: %s because %s\n    remedy: %s\n", units.ExactSeconds(d.Seconds), d.Cause, d.Remedy)
+	}
 	share := 0.0
 	if r.Size > 0 {
 		share = float64(r.Bytes.Origin) / float64(r.Size)
@@ -114,7 +117,8 @@ func printRecords(w io.Writer, r *report.Report, quiet bool) {
 	printSome(w, lines)
 	lines = nil
 	for _, s := range r.Slow {
-		lines = append(lines, fmt.Sprintf("slow: %s, %.2f times the median, %s more: %s: %s%s", s.Host, s.Factor, units.ExactSeconds(s.More), s.Cause, s.Why, before(r, s)))
+		lines = append(lines, fmt.Sprintf("slow: %s, %.2f times the median, %s more: %s: %s%s\n    remedy: %s",
+			s.Host, s.Factor, units.ExactSeconds(s.More), s.Cause, s.Why, before(r, s), s.Remedy))
 	}
 	printSome(w, lines)
 	printSome(w, r.Notes)

@@ -1,0 +1,85 @@
+package report
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/muster-hpc/muster/agent/control"
+)
+
+const (
+	slowStart  = 2.0  // seconds of makespan from which a start is explained
+	delayShare = 0.25 // of the makespan, from which a phase counts as a cause
+)
+
+// A Delay is a phase that made a whole start slow.
+type Delay struct {
+	Phase   string  `json:"phase"`   // start, resolve, index, mount or download
+	Seconds float64 `json:"seconds"` // on the node that was ready last
+	Cause   string  `json:"cause"`
+	Remedy  string  `json:"remedy"`
+}
+
+// delays explains a slow start by the phases of the node that was ready last, longest first. builtIndex says that a node
+// of the job had to build a layer index.
+func delays(r *Report, builtIndex bool) (all []Delay) {
+	if r.Makespan < slowStart {
+		return nil
+	}
+	last := slices.MaxFunc(r.done(), func(a, b Host) int { return cmp.Compare(a.end(), b.end()) })
+	prestage := fmt.Sprintf("have an administrator run 'muster prestage %s' on the nodes beforehand", r.Image)
+	at := 0.0
+	phase := func(name string, end float64, cause, remedy string) {
+		if end = min(end, last.end()); end-at >= delayShare*r.Makespan {
+			all = append(all, Delay{name, end - at, cause, remedy})
+		}
+		at = max(at, end)
+	}
+	phase("start", last.Start, fmt.Sprintf("node %s began later than the others", last.Host),
+		"ask the administrator whether it was booting or in another prolog; Slurm starts all nodes together only with PrologFlags=Alloc")
+	if isFile(r.Image) {
+		phase("resolve", last.Phases["resolved"], "the image file was slow to read", "keep it on a faster file system, or use a registry")
+	} else {
+		phase("resolve", last.Phases["resolved"], "the registry was slow to resolve the image, unreachable or limiting requests",
+			"log in to raise its rate limit, or use a registry or mirror near the cluster")
+	}
+	switch downloaded := builtIndex || r.Size > 0 && last.Work.Written > r.Size/2; {
+	case downloaded && !isFile(r.Image):
+		phase("index", last.Phases["indexed"], "the image has no usable layer index, so its layers had to be downloaded before it could be mounted"+
+			fromRegistry(r), fmt.Sprintf("run 'muster index push %s' once, so that jobs start before the download ends; without push access, %s",
+			r.Image, prestage))
+	default:
+		phase("index", last.Phases["indexed"], "the image's file lists had to be fetched", prestage)
+	}
+	phase("mount", last.Phases["mounted"], fmt.Sprintf("node %s was slow to mount the image, which has many files or met a busy node", last.Host),
+		"remove files that the job does not need from the image, or ask the administrator for agent.spare, which keeps mounts between jobs")
+	if level(r.Asked) > 0 {
+		phase("download", last.end(), fmt.Sprintf("the job asked to wait until the image was %s%s", r.Asked, fromRegistry(r)),
+			"request the readiness '"+string(control.Mounted)+"', the default, or "+prestage)
+	}
+	slices.SortStableFunc(all, func(a, b Delay) int { return cmp.Compare(b.Seconds, a.Seconds) })
+	return all
+}
+
+// isFile reports whether an image's canonical name is a path.
+func isFile(image string) bool { return strings.HasPrefix(image, "/") || strings.Contains(image, ":/") }
+
+// fromRegistry says how much the registry delivered, if anything.
+func fromRegistry(r *Report) string {
+	if r.Bytes.Origin == 0 {
+		return ""
+	}
+	return fmt.Sprintf(" (%.0f MB came from the registry)", float64(r.Bytes.Origin)/1e6)
+}
+
+// remedies say what to do about a slow node.
+var remedies = map[Cause]string{
+	CauseParent:  "ask the administrator to check the node that it waited for",
+	CauseDisk:    "ask the administrator to check the disk of its cache (store.dir)",
+	CauseOrigin:  "use a registry or mirror near the cluster",
+	CauseLink:    "exclude the node, and ask the administrator to check its network link",
+	CauseCPU:     "request whole nodes, or ask the administrator what else ran there",
+	CauseUnknown: "if it recurs, exclude the node and tell the administrator",
+}

@@ -1,0 +1,57 @@
+package report_test
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/report"
+)
+
+func TestSlowStartHasCauseAndRemedy(t *testing.T) {
+	for _, x := range []struct {
+		asked                             control.Ready
+		late, resolved, indexed, mounted  time.Duration // of one node, in seconds
+		took                              time.Duration
+		builtIndex                        bool
+		phase, wordOfCause, wordsOfRemedy string
+	}{
+		{control.Mounted, 0, 1, 79, 80, 80, true, "index", "no usable layer index", "muster index push registry/app:1"},
+		{control.Mounted, 0, 1, 9, 10, 10, false, "index", "file lists", "muster prestage registry/app:1"},
+		{control.Mounted, 0, 30, 31, 32, 32, false, "resolve", "registry", "mirror"},
+		{control.Mounted, 0, 0, 1, 9, 9, false, "mount", "node0001", "agent.spare"},
+		{control.Mounted, 40, 0, 1, 1, 1, false, "start", "node0001", "PrologFlags=Alloc"},
+		{control.Complete, 0, 0, 1, 1, 60, false, "download", "complete", "'mounted'"},
+		{control.Mounted, 0, 0, 1, 1, 1, true, "", "", ""},
+	} {
+		stage, hosts := stageOf(2)
+		stage.Asked = x.asked
+		fast, slow := &hosts[0].Records[0], &hosts[1].Records[0]
+		fast.State.Took, fast.State.Phases = second/2, nil
+		if x.builtIndex {
+			fast.State.Phases = []control.Phase{{Name: "index", End: second / 2}}
+		}
+		slow.Began, slow.State.Took, slow.Work = began.Add(x.late*second), x.took*second, control.Work{}
+		slow.State.Phases = []control.Phase{
+			{Name: control.PointResolved, End: x.resolved * second},
+			{Name: control.PointIndexed, End: x.indexed * second},
+			{Name: "ready mounted", End: x.mounted * second},
+		}
+		r, err := report.Of(stage, hosts, 0)
+		if err != nil || len(r.Delays) != min(1, len(x.phase)) {
+			t.Errorf("%+v: %v, %+v", x, err, r.Delays)
+			continue
+		}
+		for _, d := range r.Delays {
+			if d.Phase != x.phase || !strings.Contains(d.Cause, x.wordOfCause) || !strings.Contains(d.Remedy, x.wordsOfRemedy) {
+				t.Errorf("%+v: %+v", x, d)
+			}
+		}
+		for _, s := range r.Slow {
+			if s.Remedy == "" {
+				t.Errorf("no remedy for %+v", s)
+			}
+		}
+	}
+}
