@@ -28,7 +28,7 @@ type Config struct {
 		AllowNetworkFS bool   `mapstructure:"allow-network-fs" help:"allow the cache on a network file system"`
 	} `mapstructure:"store"`
 	Origin struct {
-		Connections     int           `mapstructure:"connections" help:"maximum connections per registry; 0: automatic"`
+		Connections     int           `mapstructure:"connections" help:"concurrent requests per registry host, for all jobs together; 0: agent.requests in the agent, otherwise 8"`
 		Patience        time.Duration `mapstructure:"patience" help:"how long to retry an unresponsive registry; 0: 5m, or 1m in the agent"`
 		ResolvePatience time.Duration `mapstructure:"resolve-patience" help:"timeout for manifest and token requests, including retries; 0: 20s"`
 		PlainHTTP       []string      `mapstructure:"plain-http" help:"registries (host or host:port) to contact without TLS, in addition to localhost"`
