@@ -166,6 +166,7 @@ func (a *Agent) Run(ctx context.Context, ready func()) error {
 			a.log.Warn("gossip is disabled; jobs use only their own node lists", "cause", err)
 		} else {
 			a.monitor.Watch(a.node.Gossip().Roster)
+			g.Go(func() error { a.history.Track(ctx, a.node.Gossip().Roster); return nil })
 		}
 	}
 	g.Go(func() error { a.node.Announce(ctx, a.holdings); return nil })

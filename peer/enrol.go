@@ -119,10 +119,15 @@ type Issuer struct {
 	Log  *slog.Logger
 	// Tokens, if not nil, serves TokenPath: it gives tokens to nodes that authenticate by other means.
 	Tokens http.Handler
+	// Reports, if not nil, serves ReportsPath: it gives users the records of their jobs.
+	Reports http.Handler
 }
 
-// TokenPath is the route of Issuer.Tokens.
-const TokenPath = "/token"
+// The routes of Issuer.Tokens and Issuer.Reports.
+const (
+	TokenPath   = "/token"
+	ReportsPath = "/reports"
+)
 
 // Serve answers on l until ctx ends.
 func (i *Issuer) Serve(ctx context.Context, l net.Listener) error {
@@ -167,6 +172,10 @@ func (i *Issuer) tls() (*tls.Config, error) {
 func (i *Issuer) answer(w http.ResponseWriter, r *http.Request) {
 	if i.Tokens != nil && r.URL.Path == TokenPath {
 		i.Tokens.ServeHTTP(w, r)
+		return
+	}
+	if i.Reports != nil && r.URL.Path == ReportsPath {
+		i.Reports.ServeHTTP(w, r)
 		return
 	}
 	a, name, err := i.enrol(r)

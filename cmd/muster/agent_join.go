@@ -13,6 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/muster-hpc/muster/cmd/muster/internal/reports"
 	"github.com/muster-hpc/muster/cmd/muster/internal/setup"
 	"github.com/muster-hpc/muster/peer"
 )
@@ -76,12 +77,13 @@ func (a *app) agentIssue() *cobra.Command {
 			slog.Info("certificates are issued", "address", l.Addr().String(), "life", life)
 			issuer := &peer.Issuer{Dir: dir, Life: life, Log: slog.Default()}
 			if munge {
-				issuer.Tokens = setup.SiteMunge(cmd.Context()).Handler(dir, issuer.Log)
+				site := setup.SiteMunge(cmd.Context())
+				issuer.Tokens, issuer.Reports = site.Handler(dir, issuer.Log), reports.Handler(site, a.control, a.cfg.Agent.Admins)
 			}
 			return issuer.Serve(cmd.Context(), l)
 		},
 	}
-	c.Flags().BoolVar(&munge, "munge", false, "also enroll nodes whose root has this site's MUNGE key")
+	c.Flags().BoolVar(&munge, "munge", false, "also enroll nodes whose root has this site's MUNGE key, and serve users' reports")
 	c.Flags().StringVar(&listen, "listen", ":7465", "address to listen on")
 	c.Flags().DurationVar(&life, "life", 30*24*time.Hour, "how long certificates are valid")
 	return c

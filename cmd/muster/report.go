@@ -4,16 +4,22 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
+	"fmt"
 	"io"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/cmd/muster/internal/estimate"
+	"github.com/muster-hpc/muster/cmd/muster/internal/install"
 	"github.com/muster-hpc/muster/cmd/muster/internal/kubejob"
 	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/reports"
+	"github.com/muster-hpc/muster/cmd/muster/internal/setup"
 )
 
 type reportFlags struct {
@@ -30,14 +36,14 @@ func (a *app) reportCommand() *cobra.Command {
 		Use:   "report [JOB... | --since PERIOD]",
 		Short: "show how long jobs waited for images, what that cost, and which nodes were slow",
 		Long: `With JOB, shows each node's phases, where the bytes came from, what the wait cost, and which
-nodes were slow and why. JOB is a Slurm or Flux job ID, or the name given to 'muster stage'.
+nodes were slow and why. JOB is a Slurm or Flux job ID, such as 4711, 4711_2 or 4711+1, or the
+name given to 'muster stage'. A login node gets the records from the controller.
 
 For Kubernetes, JOB is job/NAME or minicluster/NAME. That needs kubectl and no local agent, and
 the price defaults to that of the nodes' instance type label.
 
 With --since, summarizes the cluster: node-hours and money spent waiting, registry bytes saved,
-the costliest images, nodes that are repeatedly slow, and what to pre-stage. Run it on a node
-in cluster.schedulers; other nodes only learn of jobs that they took part in.
+the costliest images, nodes that are repeatedly slow, and what to pre-stage.
 
 With neither, lists the jobs recorded on this node. Users see their own jobs; root sees all.
 
@@ -54,6 +60,7 @@ With neither, lists the jobs recorded on this node. Users see their own jobs; ro
 				return err
 			}
 			defer q.Client.Close()
+			q.Controller, q.Slurm = sync.OnceValue(func() reports.Source { return a.reportService(cmd.Context()) }), slurmClient()
 			if !a.quiet && render.IsTerminal(a.err) {
 				q.Progress = a.err
 			}
@@ -90,6 +97,39 @@ With neither, lists the jobs recorded on this node. Users see their own jobs; ro
 	addPriceFlags(c, &f.pricing)
 	a.jsonFlag(c)
 	return c
+}
+
+// reportService returns the controller's report service, or nil if this node knows no controller.
+func (a *app) reportService(ctx context.Context) reports.Source {
+	addr := setup.IssuerAddr(ctx, &a.cfg)
+	if addr == "" {
+		return nil
+	}
+	return reports.Service{Addr: addr, Munge: setup.SiteMunge(ctx)}
+}
+
+// slurmClient finds Slurm when it is first needed.
+func slurmClient() reports.SlurmClient {
+	var in *install.SlurmInstallation
+	return func(ctx context.Context, client string, args ...string) (string, error) {
+		if in == nil {
+			in = new(install.FindSlurm(ctx, "", ""))
+		}
+		if in.Conf == "" {
+			return "", errors.New("slurm.conf not found")
+		}
+		return in.Run(ctx, client, args...)
+	}
+}
+
+// withoutHint prints an error about a job, for which the usual advice about images and agents would be wrong.
+func (a *app) withoutHint(err error) error {
+	e, ok := errors.AsType[*control.Error](err)
+	if !ok || e.Code != exitNoImage && e.Code != exitNoAgent {
+		return err
+	}
+	fmt.Fprintf(plainWriter{a.err}, "muster: %v\n", err)
+	return &coded{e.Code, errSaid}
 }
 
 // query validates the flags.
@@ -130,7 +170,7 @@ func (a *app) reportPeriod(ctx context.Context, q reports.Query, since time.Time
 func (a *app) reportJobs(ctx context.Context, q reports.Query, jobs []string, f reportFlags) error {
 	all, err := q.Jobs(ctx, jobs...)
 	if err != nil {
-		return err
+		return a.withoutHint(err)
 	}
 	if err := writeIfNamed(f.html, func(w io.Writer) error { return reports.Page(w, all) }); err != nil {
 		return err

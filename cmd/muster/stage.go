@@ -111,7 +111,7 @@ func (a *app) unstageCommand() *cobra.Command {
 			}
 			r, err := a.control.Unstage(cmd.Context(), control.UnstageRequest{Job: args[0], Hosts: list, Here: here})
 			if err != nil {
-				return err
+				return a.withoutHint(err)
 			}
 			err = a.result(r, func(io.Writer) {
 				for _, h := range r.Hosts {

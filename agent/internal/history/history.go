@@ -25,6 +25,7 @@ type History struct {
 	Files
 	node    *cluster.Node
 	running func() []control.Record
+	seen    lastSeen
 }
 
 var recordsRPC = peer.Question[query, response]{Name: "Records", MaxAnswer: 16 << 20, Timeout: 10 * time.Second}
@@ -92,7 +93,7 @@ func (h *History) local(from string, q query) (r response) {
 		}
 		r.Records, users[c.UID] = append(r.Records, c), true
 	}
-	slices.SortFunc(r.Records, func(x, y control.Record) int { return cmp.Or(x.Began.Compare(y.Began), cmp.Compare(x.ID, y.ID)) })
+	slices.SortFunc(r.Records, byStart)
 	for c := range h.newest() {
 		if len(r.Records) == 0 || len(r.Earlier) >= min(q.Earlier, maxEarlier) {
 			break
@@ -113,23 +114,11 @@ func (h *History) Collect(ctx context.Context, uid int64, req control.RecordsReq
 		return h.collectPeriod(ctx, q, req.Hosts, send)
 	}
 	stages := h.local(h.node.Name, q).Records
-	for _, name := range req.Hosts {
-		host, err := h.node.Lookup(ctx, name)
-		if err != nil {
+	if len(stages) == 0 && (q.Job != "" || len(req.Hosts) > 0) {
+		var err error
+		if stages, err = h.search(ctx, q, req.Hosts); err != nil && q.Job != "" {
 			return err
 		}
-		if len(stages) > 0 || host.Name == h.node.Name {
-			break
-		}
-		r, err := cluster.Ask(ctx, h.node, host, recordsRPC, q)
-		if err != nil {
-			h.Log.Info("cannot get a node's records", "host", host.Name, "cause", err)
-		}
-		stages = r.Records
-	}
-	if q.Job != "" && len(stages) == 0 {
-		return control.Errorf(control.CodeNotFound, "job %s: node %s has recorded no stage of it by this user; "+
-			"run this on a node of the job, or with --hosts on the scheduler's node", q.Job, h.node.Name)
 	}
 	if err := send(control.RecordsEvent{Stages: stages}); err != nil || q.Job == "" {
 		return err

@@ -41,7 +41,7 @@ func (h *History) localPeriod(from string, q query) response {
 	return r
 }
 
-// knownNodes returns this node, the gossip members and the nodes of recent local jobs, in the form that Lookup takes.
+// knownNodes returns this node, the current and departed gossip members and the nodes of recent local jobs, in the form that Lookup takes.
 func (h *History) knownNodes(q query) []string {
 	nodes := map[string]string{}
 	for c := range h.newest() {
@@ -52,6 +52,9 @@ func (h *History) knownNodes(q query) []string {
 			name := control.HostName(entry)
 			nodes[name] = cmp.Or(nodes[name], strings.TrimSuffix(entry, "="))
 		}
+	}
+	for name := range h.seen.since(q.Since) {
+		nodes[name] = cmp.Or(nodes[name], name)
 	}
 	for _, member := range h.node.Members() {
 		nodes[member.Name] = member.Name

@@ -18,4 +18,10 @@ func TestFluxSite(t *testing.T) {
 			grep -o 'is discarded with the container on node h.' warnings`,
 			"is discarded with the container on node h1", "is discarded with the container on node h2")
 	})
+	in.part("report by the printed ID", func(in *instance) {
+		in.lines(`id=$(flux submit -N2 -o muster.image=$I true); flux job status $id
+			for id in $id $(flux job id --to=dec $id) $(FLUX_F58_FORCE_ASCII=1 flux job id --to=f58 $id); do
+				muster report -q $id | grep -o 'on 2 of 2'
+			done`, "on 2 of 2", "on 2 of 2", "on 2 of 2")
+	})
 }

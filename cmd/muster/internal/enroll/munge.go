@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"os/exec"
 	"regexp"
+	"strconv"
 	"time"
 
 	"github.com/muster-hpc/muster/peer"
@@ -46,30 +47,58 @@ func (m Munge) encode(ctx context.Context, msg message) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+	return m.Encode(ctx, payload)
+}
+
+// Encode returns a credential of the calling user that only root can decode.
+func (m Munge) Encode(ctx context.Context, payload []byte) ([]byte, error) {
 	return m.run(ctx, payload, "munge", "--restrict-uid=0", "--cipher=aes128")
 }
 
-func (m Munge) decode(ctx context.Context, credential []byte, kind string) (message, error) {
+func (m Munge) unmunge(ctx context.Context, credential []byte) ([]byte, error) {
 	out, err := m.run(ctx, credential, "unmunge", "--keys=UID")
 	var exit *exec.ExitError
 	if errors.As(err, &exit) && exit.ExitCode() >= firstCredentialError {
 		err = fmt.Errorf("%w: %w; check that MUNGE keys and clocks agree", peer.ErrDenied, err)
 	}
+	return out, err
+}
+
+// Decode verifies a credential, and returns the user who made it.
+func (m Munge) Decode(ctx context.Context, credential []byte) (uid uint32, payload []byte, err error) {
+	out, err := m.unmunge(ctx, credential)
+	if err != nil {
+		return 0, nil, err
+	}
+	return splitDecoded(out)
+}
+
+func (m Munge) decode(ctx context.Context, credential []byte, kind string) (message, error) {
+	out, err := m.unmunge(ctx, credential)
 	if err != nil {
 		return message{}, err
 	}
 	return parseDecoded(out, kind)
 }
 
-// fromRoot matches the header that unmunge prints for a credential of root's.
-var fromRoot = regexp.MustCompile(`\AUID: +\S+ \(0\)\n\n`)
+// uidHeader is what unmunge prints before the payload.
+var uidHeader = regexp.MustCompile(`\AUID: +[^\n]* \((0|[1-9]\d*)\)\n\n`)
+
+func splitDecoded(out []byte) (uid uint32, payload []byte, err error) {
+	header := uidHeader.FindSubmatch(out)
+	if header == nil {
+		return 0, nil, fmt.Errorf("%w: the MUNGE credential names no user", peer.ErrDenied)
+	}
+	id, err := strconv.ParseUint(string(header[1]), 10, 32)
+	return uint32(id), out[len(header[0]):], err
+}
 
 func parseDecoded(out []byte, kind string) (msg message, err error) {
-	header := fromRoot.Find(out)
-	if header == nil {
+	uid, payload, err := splitDecoded(out)
+	if err != nil || uid != 0 {
 		return message{}, fmt.Errorf("%w: the MUNGE credential is not root's", peer.ErrDenied)
 	}
-	if json.Unmarshal(out[len(header):], &msg) != nil || msg.Kind != kind {
+	if json.Unmarshal(payload, &msg) != nil || msg.Kind != kind {
 		return message{}, fmt.Errorf("%w: the MUNGE credential was made for another purpose", peer.ErrDenied)
 	}
 	return msg, nil

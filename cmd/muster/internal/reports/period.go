@@ -52,7 +52,7 @@ func conclusion(p *report.Period) []string {
 	for _, s := range p.Silent {
 		silent = append(silent, s.Host)
 	}
-	gap(silent, "did not answer")
+	gap(silent, "did not answer, so jobs that ran there are missing")
 	gap(p.Restricted, "reported only jobs shared with this host; run the report on a host in cluster.schedulers")
 	gap(p.Truncated, "may have discarded the oldest records of this period")
 	if p.Incomplete > 0 {

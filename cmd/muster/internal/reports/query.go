@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -17,24 +16,31 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/kubejob"
 	"github.com/muster-hpc/muster/cmd/muster/internal/units"
 	"github.com/muster-hpc/muster/costmodel"
-	"github.com/muster-hpc/muster/jobhooks/flux"
 	"github.com/muster-hpc/muster/report"
 )
 
-// A Query asks the local agent, which asks the others.
+// A Source has the records of a cluster's nodes.
+type Source interface {
+	Records(context.Context, control.RecordsRequest, func(control.RecordsEvent)) error
+}
+
+// A Query asks the local agent, which asks the others, or else the controller.
 type Query struct {
-	Client   *control.Client
-	Hosts    []string
-	Earlier  int
-	Price    float64   // dollars per node-hour, or 0
-	Progress io.Writer // a terminal, or nil
+	Client *control.Client
+	// Controller returns the issuer's Service, or nil if there is none. It is called only when needed, and may be nil.
+	Controller func() Source
+	Slurm      SlurmClient // nil without Slurm
+	Hosts      []string
+	Earlier    int
+	Price      float64   // dollars per node-hour, or 0
+	Progress   io.Writer // a terminal, or nil
 
 	Kubernetes kubejob.Query
 }
 
-func (q Query) records(ctx context.Context, r control.RecordsRequest, each func(control.HostRecords)) ([]control.Record, error) {
+func (q Query) records(ctx context.Context, from Source, r control.RecordsRequest, each func(control.HostRecords)) ([]control.Record, error) {
 	stages, answered := []control.Record{}, 0
-	err := q.Client.Records(ctx, r, func(e control.RecordsEvent) {
+	err := from.Records(ctx, r, func(e control.RecordsEvent) {
 		stages = append(stages, e.Stages...)
 		for _, h := range e.Hosts {
 			each(h)
@@ -51,38 +57,91 @@ func (q Query) records(ctx context.Context, r control.RecordsRequest, each func(
 
 // List returns the stages that the local agent has recorded.
 func (q Query) List(ctx context.Context) ([]control.Record, error) {
-	return q.records(ctx, control.RecordsRequest{}, func(control.HostRecords) {})
+	return q.records(ctx, q.Client, control.RecordsRequest{}, func(control.HostRecords) {})
 }
 
-// jobNames are the names that a job may have been staged under: hooks prefix the scheduler's job ID.
-func jobNames(job string) []string {
-	names := []string{job}
-	if strings.Trim(job, "0123456789.") == "" {
-		names = append(names, "slurm-"+job)
+func (q Query) controller() Source {
+	if q.Controller == nil {
+		return nil
 	}
-	if id, err := flux.ParseID(job); err == nil {
-		names = append(names, "flux-"+id.String())
-	}
-	return names
+	return q.Controller()
 }
 
-func (q Query) find(ctx context.Context, job string) (stages []control.Record, hosts []control.HostRecords, err error) {
-	var notFound error
-	for _, name := range jobNames(job) {
-		request := control.RecordsRequest{Job: name, Hosts: q.Hosts, Earlier: q.Earlier}
-		stages, err = q.records(ctx, request, func(h control.HostRecords) { hosts = append(hosts, h) })
-		if e, ok := errors.AsType[*control.Error](err); !ok || e.Code != control.CodeNotFound {
-			return stages, hosts, err
+func isNotFound(err error) bool {
+	e, ok := errors.AsType[*control.Error](err)
+	return ok && e.Code == control.CodeNotFound
+}
+
+// A recordedJob is the stages of one job, and what its nodes have recorded of them.
+type recordedJob struct {
+	stages []control.Record
+	hosts  []control.HostRecords
+}
+
+// find looks for a job at the local agent, and then at the controller.
+func (q Query) find(ctx context.Context, job string) ([]recordedJob, error) {
+	meanings := q.meanings(ctx, job)
+	local, err := q.findAt(ctx, q.Client, meanings)
+	_, isKubernetes := kubejob.ParseName(job)
+	noAgent := errors.Is(err, control.ErrNoAgent)
+	if isKubernetes || !noAgent && !isNotFound(err) {
+		return local, err
+	}
+	var remote []recordedJob
+	cause := errors.New("this node has no running agent")
+	if controller := q.controller(); controller != nil {
+		remote, cause = q.findAt(ctx, controller, meanings)
+	}
+	switch {
+	case len(remote) > 0:
+		return remote, nil
+	case len(local) > 0:
+		return local, nil
+	case isArrayTask(job) && len(meanings) == 1:
+		return nil, control.Errorf(control.CodeNotFound, "job %s: Slurm does not know this array task, or no longer does; "+
+			"give the task's own ID, which its script has in $SLURM_JOB_ID", job)
+	case isNotFound(cause):
+		return nil, cause
+	case noAgent:
+		return nil, control.Errorf(control.CodeNoAgent, "job %s: %v; run this on one of the job's nodes or on the controller", job, cause)
+	}
+	return nil, err
+}
+
+// findAt returns the jobs of the first meaning that has any, and an error unless it found all of them.
+func (q Query) findAt(ctx context.Context, source Source, meanings [][]stagedJob) (found []recordedJob, notFound error) {
+	for _, jobs := range meanings {
+		for _, job := range jobs {
+			request := control.RecordsRequest{Job: job.name, Hosts: job.nodes, Earlier: q.Earlier}
+			if len(q.Hosts) > 0 {
+				request.Hosts = q.Hosts
+			}
+			var j recordedJob
+			var err error
+			j.stages, err = q.records(ctx, source, request, func(h control.HostRecords) { j.hosts = append(j.hosts, h) })
+			switch {
+			case err == nil:
+				found = append(found, j)
+			case isNotFound(err):
+				notFound = cmp.Or(notFound, err)
+			default:
+				return nil, err
+			}
 		}
-		notFound = cmp.Or(notFound, err)
+		if len(found) == len(jobs) {
+			return found, nil
+		}
+		if len(found) > 0 {
+			break
+		}
 	}
-	return nil, nil, notFound
+	return found, notFound
 }
 
 // Jobs returns a report for each stage of the jobs.
 func (q Query) Jobs(ctx context.Context, jobs ...string) (all []*report.Report, err error) {
 	for _, job := range jobs {
-		stages, hosts, err := q.find(ctx, job)
+		found, err := q.find(ctx, job)
 		if name, ok := kubejob.ParseName(job); ok && err != nil { // a stage can have such a name too
 			r, err := q.Kubernetes.Report(ctx, name)
 			if err != nil {
@@ -94,12 +153,14 @@ func (q Query) Jobs(ctx context.Context, jobs ...string) (all []*report.Report, 
 		if err != nil {
 			return nil, err
 		}
-		for _, s := range stages {
-			r, err := report.Of(s, hosts, q.Price)
-			if err != nil {
-				return nil, fmt.Errorf("job %s: %w", job, err)
+		for _, j := range found {
+			for _, s := range j.stages {
+				r, err := report.Of(s, j.hosts, q.Price)
+				if err != nil {
+					return nil, fmt.Errorf("job %s: %w", job, err)
+				}
+				all = append(all, r)
 			}
-			all = append(all, r)
 		}
 	}
 	return all, nil
@@ -110,7 +171,7 @@ func (q Query) Records(ctx context.Context, repositories []string) (found contro
 	if len(q.Hosts) != 1 {
 		return found, input.Errorf("--records needs one node in --hosts")
 	}
-	_, err = q.records(ctx, control.RecordsRequest{Since: time.Unix(1, 0), Hosts: q.Hosts}, func(h control.HostRecords) { found = h })
+	_, err = q.records(ctx, q.Client, control.RecordsRequest{Since: time.Unix(1, 0), Hosts: q.Hosts}, func(h control.HostRecords) { found = h })
 	if err == nil && found.Error != "" {
 		err = errors.New(found.Error)
 	}
@@ -122,8 +183,20 @@ func (q Query) Records(ctx context.Context, repositories []string) (found contro
 
 // Period sums up all stages that began at or after since.
 func (q Query) Period(ctx context.Context, since time.Time) (*report.Period, error) {
+	p, err := q.periodAt(ctx, q.Client, since)
+	if errors.Is(err, control.ErrNoAgent) || err == nil && len(p.Restricted) > 0 {
+		if controller := q.controller(); controller != nil {
+			if whole, err := q.periodAt(ctx, controller, since); err == nil {
+				return whole, nil
+			}
+		}
+	}
+	return p, err // it says what is missing
+}
+
+func (q Query) periodAt(ctx context.Context, source Source, since time.Time) (*report.Period, error) {
 	c := report.NewCollector(since)
-	if _, err := q.records(ctx, control.RecordsRequest{Since: since, Hosts: q.Hosts}, c.Add); err != nil {
+	if _, err := q.records(ctx, source, control.RecordsRequest{Since: since, Hosts: q.Hosts}, c.Add); err != nil {
 		return nil, err
 	}
 	switch p := c.Period(q.Price); {

@@ -74,3 +74,15 @@ func SiteMunge(ctx context.Context) enroll.Munge {
 	cluster, _ := install.FindSlurm(ctx, "", "").Cluster()
 	return enroll.Munge{Socket: cluster.MungeSocket()}
 }
+
+// IssuerAddr returns where the issuer should be: at cluster.issuer, or else on the scheduler's controller. It returns ""
+// if neither is known.
+func IssuerAddr(ctx context.Context, cfg *config.Config) string {
+	if cfg.Cluster.Issuer != "" {
+		return enroll.Addr(cfg.Cluster.Issuer)
+	}
+	if s, _ := (Options{}).findScheduler(ctx); len(s.addrs) > 0 {
+		return enroll.Addr(s.addrs[0])
+	}
+	return ""
+}
