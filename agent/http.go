@@ -44,14 +44,19 @@ func (a *Agent) mirrorServer() *http.Server {
 func (a *Agent) metricsServer() *http.Server {
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", a.log.Metrics())
-	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) {
-		if a.draining.Load() {
-			http.Error(w, "draining", http.StatusServiceUnavailable)
-			return
-		}
-		_, _ = w.Write([]byte("ok\n"))
-	})
+	mux.Handle("GET /healthz", http.TimeoutHandler(http.HandlerFunc(a.serveHealth), healthTimeout, "the cache does not respond\n"))
 	return &http.Server{Handler: mux, ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 10 * time.Second, WriteTimeout: time.Minute}
+}
+
+// healthTimeout is how long /healthz waits for a cache whose disk hangs.
+const healthTimeout = 4 * time.Second
+
+func (a *Agent) serveHealth(w http.ResponseWriter, _ *http.Request) {
+	if fault := a.fault(); fault != nil {
+		http.Error(w, fault.Text, http.StatusServiceUnavailable)
+		return
+	}
+	_, _ = w.Write([]byte("ok\n"))
 }
 
 func (a *Agent) registerGauges() {

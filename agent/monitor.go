@@ -4,10 +4,11 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/monitor"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/lazyfs"
 )
 
 func (a *Agent) newMonitor() *monitor.Monitor {
-	cfg := monitor.Config{Node: a.node, Version: a.o.Version, Store: a.o.Store, Load: func() monitor.Load {
+	cfg := monitor.Config{Node: a.node, Version: a.o.Version, Store: a.o.Store, Fault: a.fault, Load: func() monitor.Load {
 		jobs, failed := map[string]bool{}, map[string]bool{} // by name: a job may have several images
 		for _, j := range a.allJobs() {
 			name := j.request().Job
@@ -22,6 +23,21 @@ func (a *Agent) newMonitor() *monitor.Monitor {
 		cfg.Certificate = a.o.Identity
 	}
 	return monitor.New(cfg)
+}
+
+// fault returns why this node cannot stage any image now, or nil. A registry outage is not the node's fault.
+func (a *Agent) fault() *control.Error {
+	if a.draining.Load() {
+		return &control.Error{Text: "draining", Code: a.o.ExitCode(control.ErrNoAgent)}
+	}
+	err := a.o.Store.Health()
+	if err == nil && a.o.Mounts != "" {
+		err = lazyfs.CheckFUSE()
+	}
+	if err != nil {
+		return &control.Error{Text: err.Error(), Code: a.o.ExitCode(err)}
+	}
+	return nil
 }
 
 // CountRequest adds a registry request to the metrics. Use it as origin.Options.OnRequest.

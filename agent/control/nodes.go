@@ -21,6 +21,7 @@ type NodeStatus struct {
 	Failed   int           `json:"failed"`        // jobs among Jobs whose staging failed
 	Time     time.Time     `json:"time,omitzero"` // the node's clock
 	Problems []string      `json:"problems,omitempty"`
+	Fault    *Error        `json:"fault,omitempty"` // why the node cannot stage any image now
 
 	// Bytes moved since the agent started, for jobs and for the mirror.
 	FromRegistries int64 `json:"fromRegistries"`

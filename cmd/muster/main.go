@@ -126,6 +126,7 @@ Flags override MUSTER_* environment variables, which override /etc/muster/agent.
 		a.unstageCommand(),
 		a.prestageCommand(),
 		a.statusCommand(),
+		a.healthCommand(),
 		a.hookCommand(),
 		a.importerCommand(),
 		a.setupCommand(),

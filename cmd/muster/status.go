@@ -1,6 +1,7 @@
 package main
 
 import (
+	"fmt"
 	"io"
 	"strings"
 
@@ -8,6 +9,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/cmd/muster/internal/render"
+	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
 
 func (a *app) statusCommand() *cobra.Command {
@@ -19,7 +21,8 @@ func (a *app) statusCommand() *cobra.Command {
 		Long: `Shows the state of this node's agent and your jobs. Root and agent.admins see all jobs.
 
 With --cluster they get one row per node, with its version, cache, jobs and problems. It lists the current and recent
-members of the gossip group, or the nodes given with --hosts.`,
+members of the gossip group, or the nodes given with --hosts. The exit code is 1 if one of them is unreachable or cannot
+stage images, except with --json, whose reader checks each node's state and fault.`,
 		Args: arguments(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			nodes, err := expandHosts(hosts)
@@ -40,7 +43,10 @@ members of the gossip group, or the nodes given with --hosts.`,
 			if len(s.Nodes) == 0 {
 				return unsupported("the running agent (%s) is too old for --cluster; restart it", s.Version)
 			}
-			return a.result(s, func(w io.Writer) { render.Cluster(w, s.Nodes) })
+			if err := a.result(s, func(w io.Writer) { render.Cluster(w, s.Nodes) }); err != nil || a.json {
+				return err
+			}
+			return brokenNodes(s.Nodes)
 		},
 	}
 	c.Flags().StringVar(&q.Job, "job", "", "only this job")
@@ -48,4 +54,18 @@ members of the gossip group, or the nodes given with --hosts.`,
 	c.Flags().StringVar(&hosts, "hosts", "", "list these nodes, such as node[001-016]; implies --cluster")
 	a.jsonFlag(c)
 	return c
+}
+
+// brokenNodes returns an error that names the nodes on which a job could not get its image.
+func brokenNodes(nodes []control.NodeStatus) error {
+	var names []string
+	for _, n := range nodes {
+		if n.State == control.NodeUnreachable || n.State == control.NodeDraining || n.Fault != nil {
+			names = append(names, n.Host)
+		}
+	}
+	if len(names) == 0 {
+		return nil
+	}
+	return fmt.Errorf("%d of %d nodes cannot stage images: %s; run 'muster doctor' there", len(names), len(nodes), hostlist.Fold(names))
 }

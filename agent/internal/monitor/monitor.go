@@ -38,6 +38,7 @@ type Config struct {
 	Store       *store.Store
 	Certificate Certificate // nil: none
 	Load        func() Load
+	Fault       func() *control.Error // why the node cannot stage any image now; nil: not checked
 }
 
 // A Monitor is safe for concurrent use.
@@ -104,7 +105,13 @@ func (m *Monitor) Local() control.NodeStatus {
 	if load.Draining {
 		s.State = control.NodeDraining
 	}
-	if err != nil {
+	if m.cfg.Fault != nil {
+		s.Fault = m.cfg.Fault()
+	}
+	switch {
+	case s.Fault != nil && !load.Draining: // the state says so
+		s.Problems = append(s.Problems, s.Fault.Text)
+	case err != nil:
 		s.Problems = append(s.Problems, "cannot read the cache")
 	}
 	ifRecent := func(what string, at time.Time) {

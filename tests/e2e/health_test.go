@@ -1,0 +1,45 @@
+package e2e
+
+import (
+	"net/http"
+	"os"
+	"strings"
+	"syscall"
+	"testing"
+)
+
+// TestHealth breaks a node, and asks 'muster health', /healthz and 'muster status --cluster' about it.
+func TestHealth(t *testing.T) {
+	admin := newHost(t, 0)
+	admin.must("agent", "init", admin.dir+"/keys", "--hosts", "n3")
+	n := startMonitored(t, admin.dir+"/keys", 3)
+	check := func(state string, code int, cause string) {
+		t.Helper()
+		if r := n.muster("health"); r.code != code || !strings.Contains(r.stdout, cause) || strings.Count(r.stdout+r.stderr, "\n") != 1 {
+			t.Errorf("%s: health: %+v", state, r)
+		}
+		if code == 8 {
+			return
+		}
+		response, err := http.Get("http://" + n.ip + ":9464/healthz")
+		noError(t, err)
+		noError(t, response.Body.Close())
+		if (response.StatusCode == http.StatusOK) != (code == 0) {
+			t.Errorf("%s: /healthz: %s", state, response.Status)
+		}
+		if r := n.muster("status", "--hosts", "n3"); r.code != min(code, 1) || code != 0 && !strings.Contains(r.stdout, cause) {
+			t.Errorf("%s: status: %+v", state, r)
+		}
+	}
+	check("working", 0, "ok")
+	noError(t, os.RemoveAll(n.store+"/tmp"))
+	noError(t, os.WriteFile(n.store+"/tmp", nil, 0o600))
+	check("unusable cache", 1, "not a directory")
+	noError(t, os.RemoveAll(n.store))
+	check("deleted cache", 0, "ok")
+	noError(t, n.agent.Process.Signal(syscall.SIGSTOP))
+	check("frozen agent", 8, "no agent answers")
+	noError(t, n.agent.Process.Signal(syscall.SIGCONT))
+	n.stop()
+	check("stopped agent", 8, "no agent answers")
+}
