@@ -132,12 +132,12 @@ cluster:
 hooks:
   # Directory for the hooks' job state. Use a tmpfs, so that a reboot clears it.
   jobs: /run/muster/jobs
-  # How long a prolog waits for an image. It is capped at three quarters of Slurm's prolog timeout. After that, staging
-  # continues and the job's first step waits.
+  # How long a prolog waits for an image. After that, staging continues and the job's first step waits. Under Slurm, it
+  # waits up to a minute for the registry's first answer, but never beyond three quarters of Slurm's prolog timeout.
   deadline: 10s
-  # How long a job step waits for its image.
+  # How long a job step waits for its image, also through a registry outage. Slurm then requeues a batch job.
   patience: 15m0s
-  # How often a job is requeued after a transient failure before it is held.
+  # How often in a row a job is requeued after a transient failure before it is held. It waits 2, 8, 32, then 60 minutes.
   retries: 3
   # Where named containers (--image-name) keep their writes until the job ends: local, and writable by all users.
   containers: /var/tmp

@@ -8,7 +8,7 @@
 //     for, which is the end. What the user wrote (option, comment, attribute) is hostile: it is an image's reference by the
 //     caller's parser, printable and bounded, or the Job is refused.
 //  2. The caller asks the agent to stage the image, until the Job's deadline at most, and gets an Outcome.
-//  3. Judge makes a Verdict of it, and the scheduler's package says it: a job is held with a message, queued again, or goes on. Only
+//  3. Judge makes a Verdict of it, and the scheduler's package says it: a job is held with a message, requeued, or goes on. Only
 //     Broken, when the node itself is to blame, may cost the node its place.
 //
 // A job that asked for an image runs no task outside of it, whatever the verdict: that is for the scheduler's plug-in, which

@@ -95,6 +95,10 @@ func CommentImage(comment string) string {
 	return ""
 }
 
+// ResolveTimeout is how long a registry may leave a prolog without an answer before that counts as an outage. It outlasts
+// the default origin.resolve-patience twice, so that the job can fall back on a cached image or on another resolver.
+const ResolveTimeout = time.Minute
+
 // An Outcome is how staging went on this node.
 type Outcome struct {
 	Mount string        // where the tree answers; empty: it does not
@@ -117,6 +121,8 @@ const (
 	Hold   Verdict = "hold"    // the image, or what was asked, is wrong: the job is held until its owner has had a look
 	Broken Verdict = "broken"  // this node cannot mount anything
 	Leave  Verdict = "nothing" // another node of the job says what is wrong, or the job is over
+
+	Elsewhere Verdict = "elsewhere" // this node is at fault: the job is requeued and avoids it
 )
 
 // A Policy bounds patience.
@@ -125,24 +131,20 @@ type Policy struct {
 	Retries int
 	// NodeCannot says whether this node can mount anything at all, when it is known that it cannot.
 	NodeCannot bool
+	// NodeFaulty says that this node cannot stage any image for now: its agent is down, or its cache is unusable.
+	NodeFaulty bool
 }
 
 // The exit codes of muster that package control does not name.
 const (
-	codeUnreachable = 5
-	codeIntegrity   = 6
-	codeNoSpace     = 7
-	codeNoAgent     = 8
+	codeIntegrity = 6
+	CodeNoSpace   = 7
+	CodeNoAgent   = 8
 )
 
-// next is what the owner of a job can do about a failure with an exit code.
-var next = map[int]string{
-	control.CodeNotFound:     "check name and tag",
-	control.CodeUnauthorized: "log in with 'docker login' or 'podman login' and submit again, or ask the image's owner for access",
-	codeUnreachable:          "try again later; if it persists, ask whether the node can reach the registry",
-	codeIntegrity:            "try again; if it persists, the registry serves corrupt data",
-	codeNoSpace:              "ask for more space in the node's image cache",
-	codeNoAgent:              "ask for muster's agent to be started on the node ('muster doctor' there has details)",
+// permanent reports whether an exit code blames the request or the image, so that a retry would fail again.
+func permanent(code int) bool {
+	return code == control.CodeUsage || code == control.CodeNotFound || code == control.CodeUnauthorized || code == control.CodeUnsupported
 }
 
 // Judge makes a verdict of an outcome.
@@ -156,7 +158,9 @@ func Judge(j Job, o Outcome, p Policy) Verdict {
 		return Wait
 	case o.Code == control.CodeUnsupported && p.NodeCannot:
 		return Broken
-	case o.Code == control.CodeUsage || o.Code == control.CodeNotFound || o.Code == control.CodeUnauthorized || o.Code == control.CodeUnsupported:
+	case p.NodeFaulty:
+		return Elsewhere
+	case permanent(o.Code):
 		// All nodes hear the same from the same registry: one of them says so.
 		if !j.Speaks() {
 			return Leave
@@ -166,41 +170,4 @@ func Judge(j Job, o Outcome, p Policy) Verdict {
 		return Hold
 	}
 	return Retry
-}
-
-// maxMessage bounds what is put into a scheduler's records, bytes.
-const maxMessage = 600
-
-// Message is what the job's owner reads: the image, the cause, the node, the next step. It is one line of printable ASCII.
-func Message(j Job, o Outcome) string {
-	text := o.Text
-	if !strings.Contains(text, j.Image) {
-		text = "image " + j.Image + ": " + text
-	}
-	s := "muster: " + text
-	if j.Here != "" {
-		s += " (node " + j.Here + ")"
-	}
-	if n := next[o.Code]; n != "" && !strings.Contains(text, "; ") { // most say it themselves: "cause; next step"
-		s += "; " + n
-	}
-	return Printable(s, maxMessage)
-}
-
-// Printable is text as one line of printable ASCII of at most limit bytes: what others have said is not to move anybody's cursor.
-func Printable(text string, limit int) string {
-	var b strings.Builder
-	for _, r := range text {
-		switch {
-		case r == '\n' || r == '\t' || r == '\r':
-			r = ' '
-		case r < ' ' || r > '~':
-			r = '?'
-		}
-		if b.Len() == limit {
-			break
-		}
-		b.WriteRune(r)
-	}
-	return strings.TrimSpace(b.String())
 }

@@ -17,7 +17,7 @@ func (a *app) hookCommand() *cobra.Command {
 		Long: `Only schedulers call these commands; 'muster install slurm' and 'muster install flux' set that up.
 They read the job's details from the environment that the scheduler provides.`,
 	}
-	c.AddCommand(a.slurmHooks(), a.fluxHooks(), a.secretCommand())
+	c.AddCommand(a.slurmHooks(), a.fluxHooks(), a.secretCommand(), a.usesHelperCommand())
 	return c
 }
 
@@ -82,6 +82,21 @@ func (a *app) secretCommand() *cobra.Command {
 				return err
 			}
 			return json.NewEncoder(a.out).Encode(secret)
+		},
+	}
+}
+
+// usesHelperCommand prints whether a program supplies the calling user's credentials for an image's registry. The prolog
+// runs it as the job's user before it holds a job that was denied access.
+func (a *app) usesHelperCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "uses-helper IMAGE", Hidden: true, Args: arguments(cobra.ExactArgs(1)),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			ref, err := origin.ParseReference(args[0])
+			if err != nil {
+				return err
+			}
+			return json.NewEncoder(a.out).Encode(origin.UsesHelper(cmd.Context(), ref))
 		},
 	}
 }

@@ -29,7 +29,7 @@ import (
 func TestSlurmHooks(t *testing.T) {
 	c := newCLI(t, 0, images.RunConfig{})
 	told := filepath.Join(c.dir, "told")
-	script := "#!/bin/sh\n[ \"$1\" = show ] && { echo \"   JobState=$(cat " + c.dir + "/state) Reason=Prolog\"; exit; }\necho \"$*\" >>" + told + "\n"
+	script := "#!/bin/sh\n[ \"$1\" = show ] && { echo \"   JobState=$(cat " + c.dir + "/state)\"; exit; }\necho \"$*\" >>" + told + "\n"
 	if err := os.WriteFile(filepath.Join(c.dir, "scontrol"), []byte(script), 0o755); err != nil {
 		t.Fatal(err)
 	}
@@ -46,7 +46,12 @@ func TestSlurmHooks(t *testing.T) {
 		want       []string // what Slurm is told, each by its beginning
 	}{
 		{"no agent", "prolog", []string{image}, "RUNNING", []string{"requeue 3", "update JobId=3 AdminComment=muster: image reg.example/app:1: "}},
-		{"no agent, for the fourth time", "prolog", []string{image, "SLURM_JOB_RESTART_COUNT=3"}, "RUNNING", []string{"requeuehold 3", "update JobId=3 "}},
+		{"no agent, after three preemptions", "prolog", []string{image, "SLURM_JOB_RESTART_COUNT=3"}, "RUNNING Restarts=3", []string{"requeue 3", "update JobId=3 AdminComment="}},
+		{"no agent, for the second time", "prolog", []string{image}, "RUNNING Restarts=1\nAdminComment=muster: x [retry 1, restart 1]", []string{"requeue 3", "update JobId=3 StartTime=now+480", "update JobId=3 AdminComment="}},
+		{"no agent, for the fourth time", "prolog", []string{image}, "RUNNING Restarts=3\nAdminComment=muster: x [retry 3, restart 3]", []string{"requeue 3", "uhold 3", "update JobId=3 "}},
+		{"no agent, and another node has requeued the job", "prolog", []string{image}, "COMPLETING", nil},
+		{"no agent, and a comment that merely has image=", "prolog", []string{"SLURM_JOB_COMMENT=segmentation; image=scans/0042"}, "RUNNING", nil},
+		{"a comment that merely has image=", "prolog-ctld", []string{"SLURM_JOB_COMMENT=segmentation; image=Scans/42"}, "CONFIGURING", nil},
 		{"no agent, and the job was cancelled", "prolog", []string{image}, "CANCELLED", []string{"update JobId=3 "}},
 		{"an agent that hangs", "prolog", []string{image, "MUSTER_AGENT_SOCKET=" + c.dir + "/hangs.sock", "MUSTER_HOOKS_DEADLINE=1s"}, "RUNNING", nil},
 		{"no image's name", "prolog", []string{"SPANK_MUSTER_IMAGE=$(reboot)", "SLURMD_NODENAME=node1"}, "RUNNING", []string{"requeuehold 3", "update JobId=3 "}},
@@ -77,7 +82,7 @@ func TestSlurmHooks(t *testing.T) {
 				}
 			}
 			cmd.Env = append(cmd.Env, "PATH="+c.dir+":/usr/bin:/bin", "MUSTER_HOOKS_JOBS="+filepath.Join(c.dir, "jobs"), "MUSTER_AGENT_SOCKET="+filepath.Join(c.dir, "none.sock"))
-			cmd.Env = append(cmd.Env, x.env...)
+			cmd.Env = append(append(cmd.Env, "MUSTER_HOOKS_DEADLINE=3s"), x.env...)
 			out, err := cmd.CombinedOutput()
 			if err != nil {
 				t.Errorf("%v: %s", err, out)

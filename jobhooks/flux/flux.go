@@ -52,6 +52,16 @@ type Spec struct {
 	} `json:"attributes"`
 }
 
+// Environ returns the job's environment as NAME=VALUE.
+func (s *Spec) Environ() (environ []string) {
+	for name, raw := range s.Attributes.System.Environment {
+		var value string
+		_ = json.Unmarshal(raw, &value) // anything but a string is empty
+		environ = append(environ, name+"="+value)
+	}
+	return environ
+}
+
 // Ask is what the jobspec asks for, unchecked. Users write it: what is of another form is ErrImage.
 func (s *Spec) Ask() (a Ask, err error) {
 	for _, raw := range []json.RawMessage{s.Attributes.System.Muster, s.Attributes.System.Shell.Options.Muster} {

@@ -60,7 +60,17 @@ func Prolog(env func(string) string, parse func(string) error) (jobhooks.Job, er
 	if j.Ready, err = control.ParseReady(env("SPANK_" + VarReady)); err != nil {
 		return j, fmt.Errorf("%w: %w", jobhooks.ErrImage, err)
 	}
-	return j, jobhooks.CheckImageOrFile(j.Image, parse)
+	if err = jobhooks.CheckImageOrFile(j.Image, parse); err != nil && Incidental(env) {
+		return j, jobhooks.ErrNoImage
+	}
+	return j, err
+}
+
+// Incidental reports whether a job's image is only one word of a longer comment. That word may mean something else, so
+// the image is mounted if possible, and the job runs in any case.
+func Incidental(env func(string) string) bool {
+	comment := strings.TrimSpace(env("SLURM_JOB_COMMENT"))
+	return env("SPANK_"+VarImage) == "" && comment != "image="+jobhooks.CommentImage(comment)
 }
 
 // A Command is what to run for a verdict: an argument list, never a shell's line.
@@ -72,7 +82,7 @@ func Tell(j jobhooks.Job, v jobhooks.Verdict, message string) (run []Command, fa
 	switch v {
 	case jobhooks.Hold:
 		return []Command{{"scontrol", "requeuehold", j.Whole}, note}, 0
-	case jobhooks.Retry:
+	case jobhooks.Retry, jobhooks.Elsewhere:
 		return []Command{{"scontrol", "requeue", j.Whole}, note}, 0
 	case jobhooks.Broken:
 		return []Command{note}, 1
@@ -82,8 +92,7 @@ func Tell(j jobhooks.Job, v jobhooks.Verdict, message string) (run []Command, fa
 
 // Goes reports whether what `scontrol show job` says is of a job that may be queued again: one that was cancelled meanwhile would come back.
 func Goes(shown string) bool {
-	_, state, _ := strings.Cut(shown, "JobState=")
-	state, _, _ = strings.Cut(state, " ")
+	state := Record(shown).field("JobState")
 	return state == "RUNNING" || state == "CONFIGURING" || state == "PENDING"
 }
 
@@ -118,4 +127,14 @@ func Deadline(configured time.Duration, conf []byte) time.Duration {
 		return min(configured, limit*3/4)
 	}
 	return configured
+}
+
+// ResolveDeadline returns how long a prolog may wait while the registry has not answered. That is longer than Deadline:
+// a job that starts before an outage is known spends its time limit waiting, instead of being requeued. Without
+// PrologFlags=Alloc, srun would give up on such a prolog.
+func ResolveDeadline(configured time.Duration, conf []byte) time.Duration {
+	if len(lacks(Setting(conf, "PrologFlags"), "Alloc")) == 0 {
+		configured = max(configured, jobhooks.ResolveTimeout)
+	}
+	return Deadline(configured, conf)
 }

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <ctype.h>
+#include <pwd.h>
 
 #include "request.h"
 
@@ -130,7 +131,10 @@ static int has_auth_env(const char *list)
 {
 	static const char *suffixes[] = { "DOCKER_CONFIG=", "_AUTH_FILE=", "DOCKER_AUTH_CONFIG=", "_DOCKER_PASSWORD=", "_CONFIGDIR=",
 					  "ENROOT_CONFIG_PATH=", "ENROOT_SYSCONF_PATH=", "XDG_CONFIG_HOME=" };
+	const struct passwd *account = getpwuid(getuid());
 
+	if (account && getenv("HOME") && strcmp(getenv("HOME"), account->pw_dir))
+		return 1;
 	for (char **e = environ; *e; e++)
 		for (size_t i = 0; i < sizeof suffixes / sizeof *suffixes; i++)
 			if (strstr(*e, suffixes[i]))

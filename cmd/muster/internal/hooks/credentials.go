@@ -28,9 +28,9 @@ const (
 	maxCredentials     = 64 << 10         // bytes
 )
 
-// credentialsOf returns the job user's credentials for the image's registry, or nil. They are read by a process of that
-// user, which is abandoned if it hangs in the home directory.
-func (r *Runner) credentialsOf(ctx context.Context, j jobhooks.Job) map[string]string {
+// credentialsOf returns the job user's credentials for the image's registry, or nil. environ is the job's environment,
+// or nil if it is unknown.
+func (r *Runner) credentialsOf(ctx context.Context, j jobhooks.Job, environ []string) map[string]string {
 	ctx, cancel := context.WithTimeout(ctx, credentialsTimeout)
 	defer cancel()
 	who, ok := accountOf(ctx, j.UID)
@@ -38,29 +38,55 @@ func (r *Runner) credentialsOf(ctx context.Context, j jobhooks.Job) map[string]s
 		return nil
 	}
 	// Most users have no credentials, and starting a process is slow.
-	if !mayFindAny(ctx, j.UID, j.GID, origin.CredentialFiles(who.home, j.UID)...) {
+	if environ == nil && !mayFindAny(ctx, j.UID, j.GID, origin.CredentialFiles(who.home, j.UID)...) {
 		return nil
 	}
+	var secret map[string]string
+	out, err := r.hookAsUser(ctx, j, who, environ, "secret")
+	if err != nil || json.Unmarshal(out, &secret) != nil {
+		return nil
+	}
+	return secret
+}
+
+// credentialsMayDiffer reports whether the job's own processes may find credentials that credentialsOf has not: the user
+// has a credential helper for the registry, which may depend on any variable, or their home directory does not respond.
+func (r *Runner) credentialsMayDiffer(ctx context.Context, j jobhooks.Job) bool {
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	who, ok := accountOf(ctx, j.UID)
+	if !ok || !filepath.IsAbs(who.home) || !mayFindAny(ctx, j.UID, j.GID, origin.CredentialFiles(who.home, j.UID)...) {
+		return ctx.Err() != nil
+	}
+	out, err := r.hookAsUser(ctx, j, who, nil, "uses-helper")
+	return err != nil || strings.TrimSpace(string(out)) != "false"
+}
+
+// hookAsUser returns the output of 'muster hook NAME IMAGE', run as the job's user with all their groups. The process is
+// abandoned if it hangs in the home directory.
+func (r *Runner) hookAsUser(ctx context.Context, j jobhooks.Job, who account, environ []string, name string) ([]byte, error) {
 	exe, _ := os.Executable() // without one, the command does not start
-	cmd := exec.CommandContext(ctx, cmp.Or(r.program, exe), "--config", os.DevNull, "hook", "secret", j.Image)
+	cmd := exec.CommandContext(ctx, cmp.Or(r.program, exe), "--config", os.DevNull, "hook", name, j.Image)
 	cmd.Dir = "/"
-	cmd.Env = []string{"HOME=" + who.home, "PATH=/usr/local/bin:/usr/bin:/bin", "USER=" + j.User}
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Credential: &syscall.Credential{Uid: j.UID, Gid: j.GID}}
+	path := "PATH=" + who.home + "/.local/bin:" + who.home + "/bin:/usr/local/bin:/usr/bin:/bin"
+	cmd.Env = append([]string{"HOME=" + who.home, path, "USER=" + who.name}, environ...)
+	cmd.Env = slices.DeleteFunc(cmd.Env, func(e string) bool { return strings.HasPrefix(e, "MUSTER_") }) // a job does not configure hooks
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	if uid := os.Geteuid(); uid == 0 || uid != int(j.UID) {
+		cmd.SysProcAttr.Credential = &syscall.Credential{Uid: j.UID, Gid: j.GID, Groups: groupsOf(ctx, who.name)}
+	}
 	cmd.Cancel = func() error { return unix.Kill(-cmd.Process.Pid, unix.SIGKILL) }
 	out := limited{left: maxCredentials}
 	cmd.Stdout = &out
 	cmd.WaitDelay = time.Second
 	done := make(chan error, 1)
 	go func() { done <- cmd.Run() }()
-	var secret map[string]string
 	select {
 	case err := <-done:
-		if err != nil || json.Unmarshal(out.b.Bytes(), &secret) != nil {
-			return nil
-		}
+		return out.b.Bytes(), err
 	case <-ctx.Done():
+		return nil, ctx.Err()
 	}
-	return secret
 }
 
 // mayFindAny reports whether one of the files may exist for a user. It looks with the user's file system IDs, and counts
@@ -142,4 +168,19 @@ func accountIn(passwd []byte, uid string) (who account, ok bool) {
 		}
 	}
 	return account{gid: noGroup}, false
+}
+
+// groupsOf returns a user's groups through NSS, or none if the lookup fails.
+func groupsOf(ctx context.Context, name string) (groups []uint32) {
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, "/usr/bin/id", "-G", "--", name)
+	cmd.Env, cmd.WaitDelay = []string{"PATH=/usr/bin:/bin"}, time.Second
+	out, _ := cmd.Output()
+	for word := range strings.FieldsSeq(string(out)) {
+		if gid, err := strconv.ParseUint(word, 10, 32); err == nil {
+			groups = append(groups, uint32(gid))
+		}
+	}
+	return groups
 }

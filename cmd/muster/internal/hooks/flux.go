@@ -58,13 +58,27 @@ func (r *Runner) FluxProlog(ctx context.Context) error {
 	}
 	who, _ := accountOf(ctx, j.UID)
 	s.User, s.GID = who.name, who.gid
+	p := prolog{Job: s.Job, invalid: invalid, deadline: r.Hooks.Deadline, limit: r.Hooks.Deadline}
 	var mounts sync.WaitGroup
 	if invalid == nil {
-		mounts.Go(func() { r.stageMounts(ctx, s.Job, s.Options.Mounts, r.Hooks.Deadline) })
+		mounts.Go(func() { r.stageMounts(ctx, p, s.Options.Mounts) })
 	}
-	v, message := r.mountFor(ctx, s.Job, invalid, r.Hooks.Deadline)
+	v, o := r.mountFor(ctx, p)
 	mounts.Wait()
-	return r.tellFlux(ctx, s.Job, v, message)
+	if v == jobhooks.Hold && o.Code == control.CodeUnauthorized && r.shellsMayBeAuthorized(ctx, s.Job) {
+		return nil
+	}
+	return r.tellFlux(ctx, s.Job, v, jobhooks.Message(s.Job, o))
+}
+
+// shellsMayBeAuthorized reports whether the job's environment, in which its shells try again, yields other credentials
+// than the prolog had. Only the jobspec as submitted has that environment.
+func (r *Runner) shellsMayBeAuthorized(ctx context.Context, j jobhooks.Job) bool {
+	var spec flux.Spec
+	if r.credentialsMayDiffer(ctx, j) || askFlux(ctx, &spec, "job", "info", "--original", j.ID, "jobspec") != nil {
+		return true
+	}
+	return !maps.Equal(r.credentialsOf(ctx, j, spec.Environ()), r.credentialsOf(ctx, j, nil))
 }
 
 // configureFlux applies the inherited settings and then the jobspec's, and returns both. Errors match ErrNoImage or

@@ -75,9 +75,7 @@ func (r *Runner) readFluxStep(shell *fluxShell) (s step, settings []jobopts.Sett
 		Total: shell.Tasks, Local: shell.LocalTasks, FirstHost: s.Hosts[0], JobNumber: uint64(shell.Job),
 		RankVar: "FLUX_TASK_RANK", LocalRankVar: "FLUX_TASK_LOCAL_ID",
 	}
-	for name := range shell.Spec.Attributes.System.Environment {
-		s.Environ = append(s.Environ, name+"="+shell.Env(name))
-	}
+	s.Environ = shell.Spec.Environ()
 	s.HostPaths = []string{shell.Env("FLUX_JOB_TMPDIR")}
 	if socket, ok := strings.CutPrefix(r.getenv("FLUX_URI"), "local://"); ok {
 		s.HostPaths = slices.Insert(s.HostPaths, 0, filepath.Dir(socket))

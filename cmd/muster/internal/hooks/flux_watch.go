@@ -54,7 +54,7 @@ func (r *Runner) fluxSubmitted(ctx context.Context, line []byte, prefetched map[
 	maps.DeleteFunc(prefetched, func(_ string, at time.Time) bool { return time.Since(at) > prefetchInterval })
 	switch _, err := s.configureFlux(&job.Spec, nil); {
 	case errors.Is(err, jobhooks.ErrImage):
-		message := jobhooks.Message(s.Job, jobhooks.Outcome{Text: err.Error()})
+		message := jobhooks.Message(s.Job, jobhooks.Outcome{Code: control.CodeUsage, Text: err.Error()})
 		r.logf("job %s: %s", s.ID, message)
 		_ = r.tellFlux(ctx, s.Job, jobhooks.Hold, message) // only Broken is an error
 	case err == nil && s.Image != "" && !isImageFile(s.Image) && prefetched[s.Image].IsZero():

@@ -89,11 +89,16 @@ func (r *Runner) stagedSquashfs(ctx context.Context, step importerStep, ref orig
 	if q.Secret, err = r.Credentials(ctx, ref); err != nil {
 		r.logf("image %s: continuing without credentials: %v", ref, err)
 	}
-	report, err := r.Client.Stage(ctx, q, nil)
+	waiting, cancel := context.WithTimeout(ctx, r.Hooks.Patience)
+	defer cancel()
+	retryOutage(waiting, func() bool {
+		var report *control.Report
+		if report, err = r.Client.Stage(ctx, q, nil); err == nil {
+			err = stageFailure(report)
+		}
+		return r.ExitCode(err) == control.CodeUnreachable
+	})
 	if err != nil {
-		return "", err
-	}
-	if err := stageFailure(report); err != nil {
 		return "", err
 	}
 	file, err = r.Client.Squashfs(ctx, control.SquashfsRequest{Job: q.Job, Image: ref.String()})

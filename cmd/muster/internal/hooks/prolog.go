@@ -14,35 +14,43 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/jobhooks"
+	"github.com/muster-hpc/muster/lazyfs"
 )
 
-// mountFor is the prolog of every scheduler: it waits at most deadline for the job's image to be mounted, writes the
-// job's record and returns a verdict. invalid is the error in the job's request, if any.
-func (r *Runner) mountFor(ctx context.Context, j jobhooks.Job, invalid error, deadline time.Duration) (v jobhooks.Verdict, message string) {
-	began := time.Now()
-	var o jobhooks.Outcome
+// A prolog is what a scheduler's hook asks of mountFor.
+type prolog struct {
+	jobhooks.Job
+	invalid  error         // in the job's request
+	deadline time.Duration // for the image, not counting the wait for the registry's answer
+	limit    time.Duration // for everything
+}
+
+// mountFor is the prolog of every scheduler: it waits for the job's image to be mounted, writes the job's record and
+// returns a verdict.
+func (r *Runner) mountFor(ctx context.Context, p prolog) (v jobhooks.Verdict, o jobhooks.Outcome) {
+	j := p.Job
 	// Should this process be killed, the epilog knows that there may be something to release.
 	record := jobRecord{Job: j.Stage(), Image: j.Image, UID: j.UID}
-	if invalid != nil {
+	if p.invalid != nil {
 		record.Image = jobhooks.Printable(j.Image, jobhooks.MaxReference)
 	}
 	if err := r.writeRecord(j, record); err != nil {
 		r.logf("%v", err) // the step finds no mount, and waits or ends
 	}
-	if invalid != nil {
-		o.Code, o.Text = control.CodeUsage, invalid.Error()
+	if p.invalid != nil {
+		o.Code, o.Text = control.CodeUsage, p.invalid.Error()
+	} else if err := lazyfs.CheckFUSE(); err != nil { // staging would find out only after fetching
+		o.Code, o.Text = control.CodeUnsupported, err.Error()+"; use another node"
 	} else {
-		lookup, cancel := context.WithTimeout(ctx, deadline)
-		secret := r.credentialsOf(lookup, j)
-		cancel()
-		o = r.stageJob(ctx, j, secret, deadline-time.Since(began), nil)
+		o = r.stageInProlog(ctx, p)
 	}
-	v = jobhooks.Judge(j, o, jobhooks.Policy{Retries: r.Hooks.Retries, NodeCannot: cannotMount()})
+	v = r.judge(ctx, j, o)
+	var message string
 	if o.Code != 0 {
 		message = jobhooks.Message(j, o)
 	}
 	record.Rootfs, record.Code = o.Mount, o.Code
-	if v != jobhooks.Retry { // steps retry transient failures
+	if v != jobhooks.Retry && v != jobhooks.Elsewhere { // steps retry transient failures
 		record.Error = message
 	}
 	if err := r.writeRecord(j, record); err != nil {
@@ -54,7 +62,33 @@ func (r *Runner) mountFor(ctx context.Context, j jobhooks.Job, invalid error, de
 			r.logf("job %s: %v", j.ID, err)
 		}
 	}
-	return v, message
+	return v, o
+}
+
+// stageInProlog stages the job's image with its owner's credentials, within the prolog's two time limits.
+func (r *Runner) stageInProlog(ctx context.Context, p prolog) jobhooks.Outcome {
+	began := time.Now()
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	lookup, cancel := context.WithTimeout(ctx, p.limit)
+	secret := r.credentialsOf(lookup, p.Job, nil)
+	cancel()
+	late := time.AfterFunc(p.deadline, stop)
+	defer late.Stop()
+	fromRegistry, resolving := !isImageFile(p.Image), false
+	o := r.stageJob(ctx, p.Job, secret, p.limit-time.Since(began), func(h control.HostState) {
+		was := resolving
+		resolving = fromRegistry && h.Phase == "resolve"
+		if resolving {
+			late.Stop()
+		} else if was {
+			late.Reset(p.deadline)
+		}
+	})
+	if o.Late && resolving && ctx.Err() == nil && p.limit >= jobhooks.ResolveTimeout {
+		o.Late, o.Code, o.Text = false, control.CodeUnreachable, fmt.Sprintf("the registry has not answered within %v", jobhooks.ResolveTimeout)
+	}
+	return o
 }
 
 // logOutcome is the prolog's last line.
@@ -78,16 +112,6 @@ func (r *Runner) logOutcome(j jobhooks.Job, o jobhooks.Outcome, v jobhooks.Verdi
 		return
 	}
 	r.logf("job %s: %s", j.ID, text)
-}
-
-// cannotMount reports whether this node lacks FUSE.
-func cannotMount() bool {
-	f, err := os.OpenFile("/dev/fuse", os.O_RDWR, 0)
-	if err != nil {
-		return true
-	}
-	_ = f.Close()
-	return false
 }
 
 const (

@@ -82,7 +82,7 @@ func TestUnreadableRecordIsKept(t *testing.T) {
 func TestStepGetsTheImagePathAsItIs(t *testing.T) {
 	const path = "/home/müller/app.sif"
 	r, _ := newRunner(t, "SLURM_JOB_ID=3", "SLURM_NODEID=0", "MUSTER_HOSTS=n1", "MUSTER_WORKDIR=/", "MUSTER_JOB_OPTIONS=image="+path)
-	r.mountFor(t.Context(), jobhooks.Job{Scheduler: "slurm", ID: "3", UID: uint32(os.Geteuid()), Image: path}, nil, 0)
+	r.mountFor(t.Context(), prolog{Job: jobhooks.Job{Scheduler: "slurm", ID: "3", UID: uint32(os.Geteuid()), Image: path}})
 	record, err := readRecord(r.recordPath("slurm-3"))
 	s, stepErr := r.readSlurmStep(t.Context())
 	if err := errors.Join(err, stepErr); err != nil || record.Image != path || s.Image != path {

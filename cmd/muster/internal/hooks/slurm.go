@@ -9,7 +9,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"strings"
 	"sync"
 	"time"
 
@@ -18,9 +17,6 @@ import (
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/slurm"
 )
-
-// scontrolTimeout limits all commands that report one verdict.
-const scontrolTimeout = 20 * time.Second
 
 // SlurmProlog mounts the job's image. It fails, which drains the node, only if the node cannot mount anything.
 func (r *Runner) SlurmProlog(ctx context.Context) error {
@@ -72,6 +68,9 @@ func (r *Runner) slurmJob() (s step, options string, err error) {
 	if err == nil { // the image may come from the job's comment
 		err = s.configure(append(settings, jobopts.Setting{Name: "image", Value: s.Image}))
 	}
+	if err != nil && options == "" && slurm.Incidental(r.getenv) {
+		return s, options, jobhooks.ErrNoImage
+	}
 	if err != nil {
 		err = invalidRequest{err}
 	}
@@ -103,20 +102,28 @@ func (r *Runner) slurmProlog(ctx context.Context) error {
 	r.removeContainers(j)
 
 	conf := r.slurmSettings()
-	timeout := min(r.Hooks.Deadline, slurm.Deadline(math.MaxInt64, conf)-r.age())
+	left := slurm.Deadline(math.MaxInt64, conf) - r.age()
+	p := prolog{Job: j, invalid: invalid, deadline: min(r.Hooks.Deadline, left), limit: min(slurm.ResolveDeadline(r.Hooks.Deadline, conf), left)}
+	incidental := invalid == nil && slurm.Incidental(r.getenv)
+	if incidental {
+		p.limit = p.deadline
+	}
 	var mounts sync.WaitGroup
 	if invalid == nil {
-		mounts.Go(func() { r.stageMounts(ctx, j, s.Options.Mounts, timeout) })
+		mounts.Go(func() { r.stageMounts(ctx, p, s.Options.Mounts) })
 	}
-	v, message := r.mountFor(ctx, j, invalid, timeout)
+	v, o := r.mountFor(ctx, p)
 	mounts.Wait()
-	if r.getenv("SPANK_MUSTER_AUTH_ENV") != "" { // the steps may find credentials that a prolog cannot
-		if record, _ := readRecord(r.recordPath(j.Stage())); record.Code == control.CodeUnauthorized {
-			return nil
-		}
+	if v == jobhooks.Hold && o.Code == control.CodeUnauthorized && r.stepsMayBeAuthorized(ctx, j) {
+		r.logf("job %s is not held: its steps may find credentials that a prolog cannot", j.ID)
+		return nil
+	}
+	if v != jobhooks.Go && incidental {
+		r.logf("job %s runs without the image: its comment may mean something else", j.ID)
+		return nil
 	}
 	if v != jobhooks.Go {
-		return r.applyVerdict(ctx, j, v, message)
+		return r.applyVerdict(ctx, j, v, o)
 	}
 	if err := r.prepareSteps(j, options, conf); err != nil {
 		r.logf("job %s: its steps will start more slowly: %v", j.ID, err)
@@ -129,13 +136,19 @@ func (r *Runner) slurmProlog(ctx context.Context) error {
 	return nil
 }
 
+// stepsMayBeAuthorized reports whether the job's environment, which only its steps have, may yield other credentials.
+// The steps of a job with a comment instead of --image stage nothing.
+func (r *Runner) stepsMayBeAuthorized(ctx context.Context, j jobhooks.Job) bool {
+	return r.getenv("SPANK_MUSTER_AUTH_ENV") != "" || r.getenv("SPANK_"+slurm.VarImage) != "" && r.credentialsMayDiffer(ctx, j)
+}
+
 // stageMounts stages a job's additional mounts ahead of its steps, which report any failure.
-func (r *Runner) stageMounts(ctx context.Context, j jobhooks.Job, mounts []jobopts.Mount, timeout time.Duration) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+func (r *Runner) stageMounts(ctx context.Context, p prolog, mounts []jobopts.Mount) {
+	ctx, cancel := context.WithTimeout(ctx, p.deadline)
 	defer cancel()
 	for _, m := range mounts {
-		j.Image = m.Image
-		r.stageJob(ctx, j, r.credentialsOf(ctx, j), timeout, nil)
+		p.Image = m.Image
+		r.stageJob(ctx, p.Job, r.credentialsOf(ctx, p.Job, nil), p.deadline, nil)
 	}
 }
 
@@ -145,30 +158,6 @@ func (r *Runner) saveComponentOptions(j jobhooks.Job, options string) error {
 		return err
 	}
 	return writeFileFor(r.recordPath(j.Stage())+optionsSuffix, []byte(options), j.UID)
-}
-
-// applyVerdict requeues or holds a job. Interactive jobs cannot be requeued; their steps fail with the same message.
-func (r *Runner) applyVerdict(ctx context.Context, j jobhooks.Job, v jobhooks.Verdict, message string) error {
-	commands, fail := slurm.Tell(j, v, message)
-	if len(commands) == 0 {
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, scontrolTimeout)
-	defer cancel()
-	shown, err := r.slurmCommand(ctx, "scontrol", "show", "job", j.Whole)
-	j.Whole, shown = slurm.Select(j.Whole, shown)
-	commands, _ = slurm.Tell(j, v, message)
-	for _, c := range commands {
-		if strings.HasPrefix(c[1], "requeue") && !slurm.Goes(shown) {
-			r.logf("job %s is not requeued: %v", j.ID, cmp.Or(err, errors.New("it has already ended")))
-		} else if _, err := r.slurmCommand(ctx, c...); err != nil {
-			r.logf("%v", err)
-		}
-	}
-	if fail != 0 {
-		return &control.Error{Code: fail, Text: strings.TrimPrefix(message, "muster: ")}
-	}
-	return nil
 }
 
 // slurmCommand runs one of Slurm's client commands.

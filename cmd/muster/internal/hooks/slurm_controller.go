@@ -8,6 +8,7 @@ import (
 	"os"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/jobhooks"
 )
 
@@ -25,9 +26,9 @@ func (r *Runner) SlurmPrologCtld(ctx context.Context) error {
 	return r.withinSlurmTimeout(ctx, "Prolog", func(ctx context.Context) error {
 		s, _, err := r.slurmJob()
 		if errors.Is(err, jobhooks.ErrImage) {
-			message := jobhooks.Message(s.Job, jobhooks.Outcome{Text: err.Error()})
-			r.logf("job %s: %s", s.ID, message)
-			return r.applyVerdict(ctx, s.Job, jobhooks.Hold, message)
+			o := jobhooks.Outcome{Code: control.CodeUsage, Text: err.Error()}
+			r.logf("job %s: %s", s.ID, jobhooks.Message(s.Job, o))
+			return r.applyVerdict(ctx, s.Job, jobhooks.Hold, o)
 		}
 		if err == nil {
 			r.notifyFromController(ctx, notice{Event: jobAllocated, Job: s.Job})

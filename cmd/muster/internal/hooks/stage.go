@@ -3,6 +3,7 @@ package hooks
 import (
 	"context"
 	"errors"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -10,6 +11,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/jobhooks"
+	"github.com/muster-hpc/muster/lazyfs"
 )
 
 // parsesAsReference is the parser that jobhooks.CheckImage takes.
@@ -18,13 +20,42 @@ func parsesAsReference(s string) error {
 	return err
 }
 
+// agentRestartTimeout is how long a hook waits for an agent that is being restarted or upgraded.
+const agentRestartTimeout = 10 * time.Second
+
 // stageJob has the agent stage a job's image on this node. It returns when the image is as ready as requested, on
 // failure, or at the deadline, after which staging continues.
 func (r *Runner) stageJob(ctx context.Context, j jobhooks.Job, secret map[string]string, deadline time.Duration, each func(control.HostState)) jobhooks.Outcome {
-	began := time.Now()
-	var o jobhooks.Outcome
 	ctx, cancel := context.WithTimeout(ctx, deadline)
 	defer cancel()
+	began := time.Now()
+	heard := began // from the agent
+	var o jobhooks.Outcome
+	for {
+		answered := false
+		now := r.requestStage(ctx, j, secret, func(h control.HostState) {
+			answered = true
+			if each != nil {
+				each(h)
+			}
+		})
+		if answered {
+			heard = time.Now()
+		}
+		if stillDown := now.Late && o.Code == jobhooks.CodeNoAgent && !answered; !stillDown {
+			o = now
+		}
+		o.Took = time.Since(began)
+		if o.Code != jobhooks.CodeNoAgent || ctx.Err() != nil || time.Since(heard) > min(agentRestartTimeout, deadline/2) {
+			return o
+		}
+		time.Sleep(agentRestartTimeout / 20)
+	}
+}
+
+// requestStage makes one request to the agent.
+func (r *Runner) requestStage(ctx context.Context, j jobhooks.Job, secret map[string]string, each func(control.HostState)) jobhooks.Outcome {
+	var o jobhooks.Outcome
 	q := control.StageRequest{
 		Job: j.Stage(), Image: j.Image, Hosts: j.Hosts, Ready: j.Ready, UID: int64(j.UID), GID: int64(j.GID),
 		Here: true, Secret: secret, Revision: j.Revision,
@@ -32,12 +63,9 @@ func (r *Runner) stageJob(ctx context.Context, j jobhooks.Job, secret map[string
 	report, err := r.Client.Stage(ctx, q, func(e control.StageEvent) {
 		for _, h := range e.Hosts {
 			o.Mount, o.Ready = h.Mount, h.Ready
-			if each != nil {
-				each(h)
-			}
+			each(h)
 		}
 	})
-	o.Took = time.Since(began)
 	o.Late = err != nil && (ctx.Err() != nil || errors.Is(err, context.DeadlineExceeded)) // staging continues
 	if err == nil && report != nil {
 		o.Over = slices.ContainsFunc(report.Hosts, func(h control.HostState) bool { return h.Over })
@@ -47,6 +75,23 @@ func (r *Runner) stageJob(ctx context.Context, j jobhooks.Job, secret map[string
 		o.Code, o.Text = r.ExitCode(err), err.Error()
 	}
 	return o
+}
+
+// judge returns the verdict on an outcome, however often the job has been requeued.
+func (r *Runner) judge(ctx context.Context, j jobhooks.Job, o jobhooks.Outcome) jobhooks.Verdict {
+	p := jobhooks.Policy{Retries: math.MaxInt}
+	switch o.Code {
+	case 0, control.CodeUsage, control.CodeNotFound, control.CodeUnauthorized, control.CodeUnreachable:
+	case jobhooks.CodeNoAgent:
+		p.NodeFaulty = true
+	default:
+		ctx, cancel := context.WithTimeout(ctx, tasksTimeout)
+		defer cancel()
+		s, err := r.Client.Status(ctx, control.StatusRequest{Job: j.Stage()})
+		p.NodeFaulty = errors.Is(err, control.ErrNoAgent) || s.Node != nil && s.Node.Fault != nil
+		p.NodeCannot = lazyfs.CheckFUSE() != nil
+	}
+	return jobhooks.Judge(j, o, p)
 }
 
 // stageFailure returns the error of the first node that has failed.

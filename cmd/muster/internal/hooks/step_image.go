@@ -7,16 +7,12 @@ import (
 	"os"
 	"strings"
 	"syscall"
-	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/lazyfs"
 )
-
-// agentRestartTimeout is how long a step waits for an agent that is being restarted or upgraded.
-const agentRestartTimeout = 10 * time.Second
 
 // resolveImage validates what a user asked for, and makes the path of an image file absolute.
 func resolveImage(image, dir string) (string, error) {
@@ -103,35 +99,4 @@ func checkMounted(tree, node string) error {
 			"namespace, it needs 'shared: true' in namespace.yaml or Shared=true in job_container.conf", node, err)
 	}
 	return nil
-}
-
-func (r *Runner) stageAsUser(ctx context.Context, j jobhooks.Job, environ []string) (string, error) {
-	ref, err := origin.ParseReference(j.Image)
-	if err != nil {
-		return "", err
-	}
-	var secret map[string]string
-	withEnv(environ, func() { secret, err = r.Credentials(ctx, ref) }) // credential files and helpers may use any variable
-	if err != nil {
-		r.tellUser("image %s: continuing without credentials: %v", j.Image, err)
-	}
-	reported, giveUp := time.Now(), time.Now().Add(min(agentRestartTimeout, r.Hooks.Patience/2))
-	progress := func(h control.HostState) {
-		if time.Since(reported) > 5*time.Second && j.Speaks() {
-			reported = time.Now()
-			r.tellUser("image %s: %s, %d of %d MB", j.Image, h.Phase, h.Present/1e6, h.Total/1e6)
-		}
-	}
-	o := r.stageJob(ctx, j, secret, r.Hooks.Patience, progress)
-	for o.Code == r.ExitCode(control.ErrNoAgent) && time.Now().Before(giveUp) {
-		time.Sleep(agentRestartTimeout / 20)
-		o = r.stageJob(ctx, j, secret, r.Hooks.Patience, progress)
-	}
-	if o.Code != 0 {
-		return "", errors.New(strings.TrimPrefix(jobhooks.Message(j, o), "muster: "))
-	}
-	if o.Mount == "" {
-		return "", fmt.Errorf("image %s: not mounted on node %s after %v", j.Image, j.Here, o.Took.Round(time.Second))
-	}
-	return o.Mount, nil
 }
