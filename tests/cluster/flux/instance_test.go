@@ -14,7 +14,7 @@ import (
 	"github.com/muster-hpc/muster/tests/internal/site"
 )
 
-// An instance is a real Flux with a broker on each host of a lab: rank 0 on h0, and jobs on h1 and h2. It has no IMP, so
+// An instance is a real Flux with a broker on each host of a lab: rank 0 on h0, and jobs on the others. It has no IMP, so
 // an ordinary user, ada, owns it and runs the hooks. muster is installed with 'make install', but not set up.
 type instance struct {
 	*lab.Lab
@@ -23,21 +23,23 @@ type instance struct {
 }
 
 const systemConf = `[bootstrap]
-curve_cert = "%s/home/curve.cert"
+curve_cert = "%[1]s/home/curve.cert"
 default_port = 8050
 default_bind = "tcp://eth0:%%p"
 default_connect = "tcp://%%h:%%p"
-hosts = [ { host = "h[0-2]" } ]
+hosts = [ { host = "h[0-%[2]d]" } ]
 [access]
 allow-guest-user = true
 allow-root-owner = true
 [resource]
 noverify = true
 exclude = "0"
-config = [ { hosts = "h[0-2]", cores = "0-1" } ]
+config = [ { hosts = "h[0-%[2]d]", cores = "0-15" } ]
 `
 
-func newInstance(t *testing.T) *instance {
+func newInstance(t *testing.T) *instance { return newInstanceOf(t, 2) }
+
+func newInstanceOf(t *testing.T, nodes int) *instance {
 	program, err := exec.LookPath("flux")
 	if err != nil {
 		t.Skip("flux is not on PATH")
@@ -46,7 +48,7 @@ func newInstance(t *testing.T) *instance {
 	conf, err := site.Output(exec.Command(program, "config", "builtin", "confdir"))
 	in.must(err)
 	conf = strings.TrimSpace(conf)
-	in.Lab, err = lab.New(t.Context(), lab.Options{Hosts: 3})
+	in.Lab, err = lab.New(t.Context(), lab.Options{Hosts: 1 + nodes})
 	in.must(err)
 	t.Cleanup(func() {
 		logs, _ := filepath.Glob(in.Dir + "/h?/*.log")
@@ -70,7 +72,7 @@ func newInstance(t *testing.T) *instance {
 		in.must(site.Isolate(h, "", conf))
 	}
 	in.must(os.WriteFile(in.Dir+"/hosts", []byte(hosts), 0o644))
-	in.must(os.WriteFile(in.Dir+"/system.toml", fmt.Appendf(nil, systemConf, in.Dir), 0o644))
+	in.must(os.WriteFile(in.Dir+"/system.toml", fmt.Appendf(nil, systemConf, in.Dir, nodes), 0o644))
 	in.root(`cd $LAB; chmod 755 .; cp -a usr /; install -m 644 hosts /etc
 		rm -rf `+conf+`/system; install -D -m 644 -t `+conf+`/system/conf.d system.toml
 		echo ada:x:4711:4711::$LAB/home:/bin/sh >>/etc/passwd; echo ada:x:4711: >>/etc/group
@@ -83,7 +85,7 @@ func newInstance(t *testing.T) *instance {
 		in.root(asAda+"env -u FLUX_URI flux broker --config-path="+conf+"/system/conf.d -Srundir=/run/flux "+
 			"-Slocal-uri=$FLUX_URI -Sbroker.rc2_none=1 >"+h.Dir+"/broker.log 2>&1 &", h)
 	}
-	in.lines(`until [ "$(flux getattr size 2>/dev/null)" ] && [ "$(flux resource list -s free -no '{nnodes}' 2>/dev/null)" = 2 ]; do sleep 1; done`)
+	in.lines(`until [ "$(flux getattr size 2>/dev/null)" ] && [ "$(flux resource list -s free -no '{nnodes}' 2>/dev/null)" = ` + fmt.Sprint(nodes) + ` ]; do sleep 1; done`)
 	return in
 }
 

@@ -11,6 +11,7 @@ import (
 // TestRealFlux sets up a running Flux as the manual says, runs jobs as an ordinary user, and removes muster again.
 func TestRealFlux(t *testing.T) {
 	in := newInstance(t)
+	t.Parallel() // only now: newInstance runs make
 	controller, node, job := site.QuickStart(t, "flux.md", in.image)
 	in.root(controller, in.Hosts[0])
 	in.refuses("-N2 -o muster.image=$I", "not installed on node")

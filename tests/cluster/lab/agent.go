@@ -107,7 +107,7 @@ func (h *Host) Start(ctx context.Context, o StartOptions) error {
 		return err
 	}
 	cmd := h.Command(binary, "agent", "--config", config)
-	cmd.Env = h.env()
+	cmd.Env = slices.DeleteFunc(h.env(), func(e string) bool { return strings.HasPrefix(e, "MUSTER_ORIGIN_PLAIN_HTTP=") }) // the file sets it
 	cmd.Stdout, cmd.Stderr = log, log
 	// Tests stop agents. The test's own process group may be orphaned, where stopped processes get SIGHUP and SIGCONT.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}

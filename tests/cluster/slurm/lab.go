@@ -16,6 +16,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -296,6 +297,11 @@ func (c *Cluster) Jobs() string { return filepath.Join(c.here, "jobs") }
 
 // StartAgents starts the agents of some hosts with the cluster's settings.
 func (c *Cluster) StartAgents(ctx context.Context, hosts ...*lab.Host) error {
+	return c.StartAgentsWith(ctx, nil, hosts...)
+}
+
+// StartAgentsWith is StartAgents with more settings.
+func (c *Cluster) StartAgentsWith(ctx context.Context, more map[string]string, hosts ...*lab.Host) error {
 	set := map[string]string{
 		"hooks.jobs": strconv.Quote(c.Jobs()), "cluster.schedulers": "[" + c.Ctl.Name + "]",
 		"agent.spare": "2s", // so that tests see both: a mount that goes to the next job, and one that goes away
@@ -303,6 +309,7 @@ func (c *Cluster) StartAgents(ctx context.Context, hosts ...*lab.Host) error {
 	for k, v := range c.set {
 		set[k] = strings.ReplaceAll(v, "@DIR@", c.Dir)
 	}
+	maps.Copy(set, more)
 	return c.Start(ctx, lab.StartOptions{Set: set}, hosts...)
 }
 
@@ -361,7 +368,7 @@ func (c *Cluster) startDaemons(ctx context.Context, o Options) error {
 		}
 	}
 	return c.Await(ctx, 2*time.Minute, "idle nodes", func() bool {
-		out, err := c.Slurm("sinfo", "-h", "-N", "-o", "%N %T")
+		out, err := c.Slurm("sinfo", "-h", "-N", "-p", "batch", "-o", "%N %T")
 		return err == nil && strings.Count(out, " idle\n") == len(up) // a node that is off is "idle~"
 	})
 }
@@ -431,7 +438,7 @@ func (c *Cluster) Run(u User, name string, args ...string) Result {
 	cmd := c.As(u, name, args...)
 	var out, errs bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &errs
-	cmd.WaitDelay = time.Second
+	cmd.WaitDelay = 10 * time.Second // the test itself may be short of CPU
 	err := cmd.Start()
 	if err == nil {
 		// Ended by SIGTERM, nsenter's child would go on.

@@ -255,12 +255,17 @@ func (c *cluster) script(lines ...string) []string {
 func (c *cluster) until(id string, want ...string) string {
 	c.t.Helper()
 	var out string
+	began := time.Now()
 	if err := c.Await(c.t.Context(), bound, fmt.Sprintf("job with %q", want), func() bool {
 		out, _ = c.Slurm("scontrol", "show", "job", id)
 		if slices.Contains(want, "JobState=COMPLETED") && strings.Contains(out, "JobState=FAILED") {
 			c.t.Fatalf("the job failed: %s", out)
 		}
-		return !slices.ContainsFunc(want, func(w string) bool { return !strings.Contains(out, w) })
+		lacks := slices.ContainsFunc(want, func(w string) bool { return !strings.Contains(out, w) })
+		if lacks {
+			time.Sleep(min(time.Since(began)/10, poll))
+		}
+		return !lacks
 	}); err != nil {
 		c.t.Fatalf("%v: %s", err, out)
 	}
@@ -280,7 +285,8 @@ func (c *cluster) finished(id, out string) []string {
 }
 
 // progress matches the lines that a step prints only if it has to wait several seconds.
-var progress = regexp.MustCompile(`muster: image \S+: \w+, \d+ of \d+ MB$|^srun: .*([Ss]tep creation|Step created)`)
+var progress = regexp.MustCompile(`muster: image \S+: (fetching, \d+ of \d+ MB|waiting for the registry|reading the file|fetched; indexing and verifying the layers)$|` +
+	`muster: image .*; retrying for up to \w+$|^srun: .*([Ss]tep creation|Step created)`)
 
 // cancel ends a job.
 func (c *cluster) cancel(id string) {
