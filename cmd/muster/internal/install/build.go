@@ -22,15 +22,21 @@ func compile(ctx context.Context, source string, flags ...string) (string, error
 		return "", err
 	}
 	out := filepath.Join(dir, "out")
-	command := slices.Concat(
-		strings.Fields(cmp.Or(strings.TrimSpace(os.Getenv("CC")), "cc")),
-		// Without the directory's name in it, a rebuild gives the same file.
-		[]string{"-D_GNU_SOURCE", "-O2", "-s", "-ffile-prefix-map=" + dir + "=jobhooks"},
-		strings.Fields(os.Getenv("CPPFLAGS")+" "+os.Getenv("CFLAGS")+" "+os.Getenv("LDFLAGS")),
-		flags, []string{"-o", out, filepath.Join(dir, source)},
-	)
-	if _, err := Run(ctx, nil, command[0], command[1:]...); err != nil {
-		return "", err
+	run := func(extra ...string) error {
+		command := slices.Concat(
+			strings.Fields(cmp.Or(strings.TrimSpace(os.Getenv("CC")), "cc")),
+			[]string{"-D_GNU_SOURCE", "-O2", "-s"}, extra,
+			strings.Fields(os.Getenv("CPPFLAGS")+" "+os.Getenv("CFLAGS")+" "+os.Getenv("LDFLAGS")),
+			flags, []string{"-o", out, filepath.Join(dir, source)},
+		)
+		_, err := Run(ctx, nil, command[0], command[1:]...)
+		return err
+	}
+	// Without the directory's name in it, a rebuild gives the same file. GCC has this option from version 8.
+	if run("-ffile-prefix-map="+dir+"=jobhooks") != nil {
+		if err := run(); err != nil {
+			return "", err
+		}
 	}
 	return ReadOptional(out)
 }
