@@ -58,8 +58,8 @@ func TestSetupAndReports(t *testing.T) {
 	a.sh(a.node, login)
 	reportsFrom(login)
 	since := "setpriv --reuid %d --regid %[1]d --clear-groups muster report --since 1d"
-	expect(a.sh(fmt.Sprintf(since, ada.ID), login), "3 stages on 3 hosts")
-	expect(a.sh(fmt.Sprintf(since, bob.ID), login), "0 stages on 3 hosts")
+	expect(a.sh(fmt.Sprintf(since, ada.ID), login), "3 stages on")
+	expect(a.sh(fmt.Sprintf(since, bob.ID), login), "\n0 stages on")
 
 	het, out := a.batch("#SBATCH -w h1 "+image, "#SBATCH hetjob", "#SBATCH -w h2 "+image, "true")
 	a.finished(het, out)

@@ -184,7 +184,7 @@ func (q Query) Records(ctx context.Context, repositories []string) (found contro
 // Period sums up all stages that began at or after since.
 func (q Query) Period(ctx context.Context, since time.Time) (*report.Period, error) {
 	p, err := q.periodAt(ctx, q.Client, since)
-	if errors.Is(err, control.ErrNoAgent) || err == nil && len(p.Restricted) > 0 {
+	if errors.Is(err, control.ErrNoAgent) || err == nil && (len(p.Restricted) > 0 || p.Hosts == 1) {
 		if controller := q.controller(); controller != nil {
 			if whole, err := q.periodAt(ctx, controller, since); err == nil {
 				return whole, nil
