@@ -118,7 +118,7 @@ func (r *Runner) tellFlux(ctx context.Context, j jobhooks.Job, v jobhooks.Verdic
 		}
 	}
 	if fail != 0 {
-		return &control.Error{Code: fail, Text: message}
+		return &control.Error{Code: fail, Text: strings.TrimPrefix(message, "muster: ")}
 	}
 	return nil
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/signal"
 	"strings"
 	"time"
 
@@ -35,20 +36,17 @@ func (r *Runner) stageAsUser(ctx context.Context, j jobhooks.Job, environ []stri
 	}
 	ctx, abandon := context.WithCancelCause(ctx)
 	defer abandon(nil)
+	go r.watchPlugin(ctx, abandon)
 	if j.Scheduler == "slurm" {
 		go r.watchSlurmJob(ctx, j, abandon)
 	}
 	progress := progressLines{since: time.Now(), file: ref.File != "", tell: func(text string) {
-		if j.Speaks() && !r.pluginGone() {
+		if j.Speaks() {
 			r.tellUser("image %s: %s", j.Image, text)
 		}
 	}}
 	var o jobhooks.Outcome
 	retryOutage(ctx, func() bool {
-		if r.pluginGone() { // the epilog may be over, and nothing would release another attempt
-			abandon(errAbandoned)
-			return false
-		}
 		var secret map[string]string
 		withEnv(environ, func() { secret, err = r.Credentials(ctx, ref) }) // credential files and helpers may use any variable
 		if err != nil && o.Code == 0 {
@@ -109,15 +107,20 @@ func (r *Runner) watchSlurmJob(ctx context.Context, j jobhooks.Job, abandon cont
 	}
 }
 
-// pluginGone reports whether the process that reads the step hook's answer has exited.
-func (r *Runner) pluginGone() bool {
+// watchPlugin calls abandon when the process that reads the step hook's answer exits, as the shell of a cancelled Flux
+// job does. The epilog follows, and nothing would release a later attempt.
+func (r *Runner) watchPlugin(ctx context.Context, abandon context.CancelCauseFunc) {
 	out, ok := r.Out.(*os.File)
 	if !ok {
-		return false
+		return
 	}
+	signal.Notify(make(chan os.Signal, 1), unix.SIGPIPE) // a step that no epilog follows must live to release its image
 	fds := []unix.PollFd{{Fd: int32(out.Fd())}}
-	n, err := unix.Poll(fds, 0)
-	return err == nil && n > 0 && fds[0].Revents&unix.POLLERR != 0
+	for ctx.Err() == nil {
+		if n, _ := unix.Poll(fds, 1000); n > 0 { // a pipe without a reader; no other event was asked for
+			abandon(errAbandoned)
+		}
+	}
 }
 
 // progressLines tells a user what a step is waiting for. It never repeats a line.
