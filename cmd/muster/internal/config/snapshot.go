@@ -59,6 +59,9 @@ func Publish(c Config, file string) (Snapshot, error) {
 	return Snapshot{path, text}, nil
 }
 
+// Unpublish removes an earlier agent's snapshot, if there is one.
+func Unpublish(c Config) { _ = os.Remove(snapshotPath(c.Agent.Socket)) }
+
 func replaceFile(path string, text []byte, mode fs.FileMode) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err

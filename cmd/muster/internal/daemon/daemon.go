@@ -67,7 +67,12 @@ func New(o Options) (*Daemon, error) {
 		_ = c.Close()
 		d.o.Publish = false // the snapshot is another agent's, and Run will fail
 	}
-	return d, d.publish(o.Config)
+	if err := d.publish(o.Config); err != nil { // a full disk must not keep the agent from serving running jobs
+		slog.Error("hooks and steps will read the configuration file themselves", "cause", err)
+		config.Unpublish(o.Config)
+		d.snapshot.Store(&published{config: o.Config})
+	}
+	return d, nil
 }
 
 func (d *Daemon) countRequest(r origin.Request) { d.agent.CountRequest(r) }
