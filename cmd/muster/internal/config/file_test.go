@@ -24,6 +24,14 @@ func loadText(t testing.TB, text string) (Config, error) {
 	return Load(writeFile(t, filepath.Join(t.TempDir(), "agent.yaml"), text), nil)
 }
 
+func TestRelativePathStartsAtWorkingDirectory(t *testing.T) {
+	dir := t.TempDir()
+	t.Chdir(dir)
+	if c, err := loadText(t, "store: {dir: cache}\n"); err != nil || c.Store.Dir != filepath.Join(dir, "cache") {
+		t.Errorf("store.dir is %q: %v", c.Store.Dir, err)
+	}
+}
+
 func TestRefused(t *testing.T) {
 	for text, want := range map[string]string{
 		"store:\n  quota: 20GiB\n---\nagent:\n  registries: [a.org]\n": "line 3: a second YAML document",
@@ -42,11 +50,10 @@ func TestRefused(t *testing.T) {
 		"store: {dir: {a: b}}\n":                                       "not keys",
 		"store: {dir: !env /HOME}\n":                                   "YAML tag",
 		"store: {dir: ~/cache}\n":                                      "not an absolute path",
-		"store: {dir: cache}\n":                                        "not an absolute path",
 		"store: {dir: /scratch/$USER}\n":                               "variables",
-		"agent: {auth-file: auth.json}\n":                              "not an absolute path",
-		"containerd: {trees: [/a, b]}\n":                               "not an absolute path",
-		"cluster: {join: ['file:nodes']}\n":                            "not an absolute path",
+		"agent: {auth-file: ~/auth.json}\n":                            "not an absolute path",
+		"containerd: {trees: [/a, ~/b]}\n":                             "not an absolute path",
+		"cluster: {join: ['file:$HOME/nodes']}\n":                      "not an absolute path",
 		"cluster: {groups: ['file:~/topology.conf']}\n":                "not an absolute path",
 		"prestage: [./app.sif]\n":                                      "not an absolute path",
 		"prestage: ['ghcr.io/A B']\n":                                  "not an image",

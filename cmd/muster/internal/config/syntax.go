@@ -63,13 +63,13 @@ func (s Setting) validate(text string, resolve func(string) (string, error)) (st
 
 var variable = regexp.MustCompile(`\$[A-Za-z_{(]`)
 
-// literalPath is for paths in the file. It is read by several users and in several directories, so a path that depends
-// on either would not be the same for all.
+// literalPath is for paths in the file. Several users read it, so ~ and variables would not be the same for all. A
+// relative path starts at the working directory; the agent passes the result on with its settings.
 func literalPath(p string) (string, error) {
-	if !filepath.IsAbs(p) || variable.MatchString(p) {
+	if strings.HasPrefix(p, "~") || variable.MatchString(p) {
 		return "", errors.New("is not an absolute path; write it in full, without ~ or variables")
 	}
-	return p, nil
+	return filepath.Abs(p)
 }
 
 // absolutePath is for paths in flags and variables. Shells do not expand the ~ in --store-dir=~/cache.
