@@ -409,7 +409,7 @@ func fromStatus(err error, dial *error) error {
 	if s.Message() == known.Error() {
 		return known
 	}
-	return fmt.Errorf("%w: %s", known, s.Message())
+	return fmt.Errorf("%w: %s", known, strings.TrimPrefix(s.Message(), known.Error()+": "))
 }
 
 var statuses = map[codes.Code]error{

@@ -120,7 +120,7 @@ func Ask[Q, A any](ctx context.Context, c *Client, to Host, q Question[Q, A], qu
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	if b, err = c.ask.ask(ctx, to, q.Name, b, maxAnswer); err != nil {
-		return answer, fmt.Errorf("%s: %s: %w", to, q.Name, err)
+		return answer, fmt.Errorf("%s: %w", to, err)
 	}
 	return decode[A](b)
 }

@@ -40,9 +40,20 @@ type Error struct {
 	Cause   error  // what lies below, for errors.Is and As; may be nil
 
 	RetryAfter time.Duration // how long the host wants to be left alone; 0: it has not said
+
+	jobNext string // replaces Next for the user of a job; see Explain
+	retries string // how often the request was repeated, for the log
 }
 
 func (e *Error) Error() string {
+	if next := cmp.Or(e.Next, usualNext[e.Err]); next != "" {
+		return e.details() + "; " + next
+	}
+	return e.details()
+}
+
+// details is the error without what to try next.
+func (e *Error) details() string {
 	var b strings.Builder
 	if e.Image != "" {
 		b.WriteString(e.Image + ": ")
@@ -60,8 +71,8 @@ func (e *Error) Error() string {
 	if e.Message != "" {
 		b.WriteString(": " + e.Message)
 	}
-	if next := cmp.Or(e.Next, usualNext[e.Err]); next != "" {
-		b.WriteString("; " + next)
+	if e.retries != "" {
+		b.WriteString(" (" + e.retries + ")")
 	}
 	return b.String()
 }
@@ -70,7 +81,7 @@ func (e *Error) Error() string {
 var usualNext = map[error]string{
 	ErrUnreachable: "try again later",
 	ErrTooMany:     "try again later",
-	ErrDigest:      "try again; if the error persists, the registry, a mirror or a proxy is serving corrupt data",
+	ErrDigest:      "try again, and tell the registry's administrator if the data is still corrupt",
 	ErrProtocol:    "check that this is a registry, and what proxies are in between",
 }
 

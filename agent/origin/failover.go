@@ -241,7 +241,7 @@ func exhausted(last *refusal, p *patience) *Error {
 	if e.RetryAfter = last.after; last.after > 0 {
 		e.Message = strings.TrimPrefix(fmt.Sprintf("%s, retry after %s", e.Message, last.after.Round(time.Second)), ", ")
 	} else {
-		e.Message = fmt.Sprintf("%s (tried %d times in %s)", e.Message, p.tries, time.Since(p.since).Round(100*time.Millisecond))
+		e.retries = fmt.Sprintf("tried %d times in %s", p.tries, time.Since(p.since).Round(100*time.Millisecond))
 	}
 	return &e
 }

@@ -101,5 +101,6 @@ func platformError(want platform, have []string) error {
 	return &Error{
 		Message: message,
 		Next:    "choose one with --platform", Err: ErrPlatform,
+		jobNext: "use an image that is built for " + want.String(),
 	}
 }

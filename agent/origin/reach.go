@@ -36,7 +36,7 @@ var (
 // errReach says that an address is not for images. It is final: nobody else is asked, and it is not asked again.
 var errReach = errors.New("address not allowed")
 
-const reachNext = "to allow it, add its network to agent.registry-networks on all nodes"
+const reachNext = "ask an administrator to add its network to agent.registry-networks on all nodes"
 
 // mayReach is nil when a connection may be made to ip: it is a public address, or in one of the networks listed.
 func mayReach(ip netip.Addr, listed []netip.Prefix) error {

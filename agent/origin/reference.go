@@ -50,7 +50,11 @@ func ParseReferenceIn(s, dir string) (Reference, error) {
 	}
 	bare := strings.TrimPrefix(strings.TrimPrefix(s, "docker://"), "oras://")
 	if u, err := url.Parse(bare); err == nil && (u.Scheme == "http" || u.Scheme == "https") && u.Host != "" {
-		return Reference{}, usage(s, "an image name has no "+u.Scheme+"://", "write "+u.Host+u.Path+"; for a registry without TLS use --origin-plain-http "+u.Host)
+		next := "write " + u.Host + u.Path
+		if u.Scheme == "http" {
+			next += " (without TLS, jobs need the site's origin.plain-http, and 'muster run' needs --origin-plain-http " + u.Host + ")"
+		}
+		return Reference{}, usage(s, "an image name has no "+u.Scheme+"://", next)
 	}
 	bare, registry := fromEnroot(bare)
 	base, dig, hasDigest := strings.Cut(bare, "@")

@@ -99,8 +99,8 @@ func brief(err error) string {
 		return clean(err.Error())
 	}
 	cp := *e
-	cp.Image, cp.Next, cp.Op = "", "", ""
-	return cp.Error()
+	cp.Image, cp.Op, cp.retries = "", "", ""
+	return cp.details()
 }
 
 // referrersWait bounds how long the API is asked. An index saves seconds: waiting longer for it than it saves, on a

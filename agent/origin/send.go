@@ -3,7 +3,6 @@ package origin
 import (
 	"cmp"
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -273,7 +272,7 @@ func (r *remote) status(e *endpoint, c *call, a *answer) *refusal {
 		if tell, ok := a.Request.Context().Value(quietKey{}).(func(time.Duration)); ok {
 			tell(after)
 		}
-		f := a.refuse(r, c, again, ErrTooMany, "", "try again later, or log in: anonymous users have lower rate limits")
+		f := a.refuse(r, c, again, ErrTooMany, "", "try again later, or log in if you have not: anonymous users have lower rate limits")
 		f.after = after
 		return f
 	case later(s):
@@ -289,7 +288,7 @@ func (r *remote) status(e *endpoint, c *call, a *answer) *refusal {
 		}
 		next := "check name and tag"
 		if c.kind == KindBlob {
-			next = "the image is not complete in the registry: push it again"
+			next = "push the image again, or ask its owner to"
 		}
 		return a.refuse(r, c, elsewhere, ErrNotFound, "", next)
 	case s == http.StatusRequestedRangeNotSatisfiable:
@@ -299,7 +298,9 @@ func (r *remote) status(e *endpoint, c *call, a *answer) *refusal {
 		f.err.Cause = errNeedsTLS
 		return f
 	case s == http.StatusProxyAuthRequired:
-		return a.refuse(r, c, elsewhere, ErrUnauthorized, "the proxy requires authentication", "put user and password into HTTPS_PROXY")
+		f := a.refuse(r, c, elsewhere, ErrUnauthorized, "the proxy requires authentication", "put user and password into HTTPS_PROXY")
+		f.err.jobNext = "ask an administrator to put the proxy's user and password into the agent's HTTPS_PROXY"
+		return f
 	}
 	f := a.refuse(r, c, elsewhere, ErrProtocol, "", "")
 	if c.kind == KindUpload && strings.Contains(f.err.Message, "DIGEST_INVALID") {
@@ -325,24 +326,10 @@ func (e *endpoint) needsTLS(a *answer) bool {
 
 // broken turns a failure below HTTP into a refusal: what time cannot heal is final.
 func (r *remote) broken(e *endpoint, c *call, host string, cause error) *refusal {
-	f := &refusal{verdict: again, err: &Error{
-		Op: c.op, Image: r.ref.String(), Host: host, Message: clean(cause.Error()), Err: ErrUnreachable, Cause: cause,
-		Next: "check the network, the proxy settings and that the registry is running",
-	}}
-	var dns *net.DNSError
-	switch {
-	case errors.Is(cause, errReach):
-		f.verdict = elsewhere
-		f.err.Err = ErrUnauthorized
-		f.err.Next = reachNext
-	case errors.As(cause, new(*tls.CertificateVerificationError)):
-		f.verdict = elsewhere
-		f.err.Next = "put its CA into " + r.c.o.CertsDir + "/" + r.up.registry + "/hosts.toml (ca = \"file\")"
-	case errors.As(cause, new(tls.RecordHeaderError)), strings.Contains(cause.Error(), "server gave HTTP response to HTTPS client"):
-		f.verdict = elsewhere
-		f.err.Next = "if it really has no TLS: --origin-plain-http HOST"
-	case errors.As(cause, &dns) && dns.IsNotFound:
-		f.err.Next = "check the spelling of the registry's name"
+	err, permanent := r.c.transportError(r.up.registry, host, cause)
+	err.Op, err.Image = c.op, r.ref.String()
+	if permanent {
+		return &refusal{verdict: elsewhere, err: err}
 	}
-	return f
+	return &refusal{verdict: again, err: err}
 }

@@ -90,11 +90,8 @@ func (e *endpoint) requestToken(ctx context.Context, q tokenRequest) (accessToke
 			return accessToken{}, context.Cause(ctx)
 		}
 		if err != nil {
-			if failure.Message, failure.Cause = clean(err.Error()), err; errors.Is(err, errReach) {
-				failure.Next = reachNext
-			} else {
-				failure.Err = ErrUnreachable
-			}
+			failure, _ = e.c.transportError(e.loginHost(), q.url.Host, err)
+			failure.Op = "token"
 			return accessToken{}, failure
 		}
 		failure.Status, failure.Message = resp.StatusCode, registryMessage(resp.Header.Get("Content-Type"), body)

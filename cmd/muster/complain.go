@@ -1,9 +1,11 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
+	"strings"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
@@ -13,21 +15,27 @@ import (
 
 // complain prints an error and, where one is known, what to try next.
 func (a *app) complain(err error) {
-	text, next := err.Error(), ""
-	// A registry error already names the image, host and cause; its wrappers only repeat them.
-	var o *origin.Error
-	if errors.As(err, &o) {
-		said := *o
-		next, said.Next = o.Next, ""
-		text = said.Error()
+	cause, remedy := explain(err)
+	fmt.Fprintf(a.err, "muster: %s\n", render.Sanitize([]byte(cause)))
+	if remedy != "" {
+		fmt.Fprintf(a.err, "try: %s\n", render.Sanitize([]byte(remedy)))
 	}
-	fmt.Fprintf(a.err, "muster: %s\n", render.Sanitize([]byte(text)))
-	if next == "" {
-		next = nextStep(err)
+}
+
+// explain returns an error's cause and one remedy: its own, or else the usual one for its exit code.
+func explain(err error) (cause, remedy string) {
+	usual := nextStep(err)
+	if o, ok := errors.AsType[*origin.Error](err); ok { // its wrappers only repeat the image and the request
+		cause, remedy = o.Summary()
+		if o.Image != "" {
+			cause = o.Image + ": " + cause
+		}
+		return cause, cmp.Or(remedy, usual)
 	}
-	if next != "" {
-		fmt.Fprintf(a.err, "try: %s\n", next)
+	if cause, remedy, ok := strings.Cut(err.Error(), "; "); ok && usual != "" {
+		return cause, remedy
 	}
+	return err.Error(), usual
 }
 
 // A plainWriter sanitizes text on its way to a terminal.
@@ -48,10 +56,20 @@ func nextStep(err error) string {
 	if code == exitRunFailed && errors.As(err, &c) {
 		code = exitCode(c.err) // the reason beneath says more than that muster failed
 	}
+	if next, ok := agentRemedies[code]; ok && errors.As(err, new(*control.Error)) {
+		return next
+	}
 	for _, e := range exitCodes {
 		if e.code == code {
 			return e.next
 		}
 	}
 	return ""
+}
+
+// agentRemedies replace the usual ones for errors of an agent, which the caller's flags and files do not affect.
+var agentRemedies = map[int]string{
+	exitUnreachable: "try again later",
+	exitIntegrity:   "try again, and tell an administrator if the error persists",
+	exitNoSpace:     "ask an administrator to make room in the node's cache",
 }

@@ -86,7 +86,8 @@ func (a *app) stage(ctx context.Context, q control.StageRequest) error {
 	}
 	for _, h := range report.Hosts {
 		if h.Phase == control.PhaseFailed {
-			return &coded{max(h.Code, 1), fmt.Errorf("%d of %d nodes failed, first %s: %s", report.Failed, len(report.Hosts), h.Host, h.Error)}
+			return control.Errorf(max(h.Code, 1), "%d of %d nodes failed, first %s: %s",
+				report.Failed, len(report.Hosts), h.Host, strings.TrimPrefix(h.Error, "node "+h.Host+": "))
 		}
 	}
 	return nil

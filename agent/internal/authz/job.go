@@ -3,7 +3,6 @@ package authz
 import (
 	"context"
 	"errors"
-	"fmt"
 	"sync"
 	"time"
 
@@ -162,11 +161,11 @@ func (j *Job) MayRead(ctx context.Context, uid uint32, verify func(ctx context.C
 func (j *Job) failure(uid uint32, n int, err error) error {
 	d, node := j.leases[n].blob.Ref.Digest, j.z.node
 	if !Refused(err) {
-		if cause, ok := errors.AsType[*origin.Error](err); ok {
-			return cause
-		}
 		node.Log.Warn("cannot check access to a cached layer", "job", j.spec.Job, "layer", d, "cause", err)
-		return fmt.Errorf("image %s: %w: cannot check access to layer %s; try again later", j.spec.Image, origin.ErrUnreachable, d)
+		if !errors.As(err, new(*origin.Error)) {
+			err = &origin.Error{Message: "cannot check access to layer " + string(d), Err: origin.ErrUnreachable}
+		}
+		return origin.Explain(j.spec.Image, err)
 	}
 	node.Log.Audit("refused", "job", j.spec.Job, "image", j.spec.Image, "uid", uid, "layer", d, "cause", err.Error())
 	return control.Errorf(control.CodeUnauthorized,

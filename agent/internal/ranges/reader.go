@@ -19,6 +19,9 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
+// ErrNoSource says that every peer has failed or lacks a range, and that the registry was not among the sources.
+var ErrNoSource = errors.New("no peer has it")
+
 // A Source is a peer or the registry.
 type Source struct {
 	Peer string // empty for the registry
@@ -122,7 +125,7 @@ func (r *reader) next() error {
 		}
 		cause = err
 	}
-	return errors.Join(r.failure, fmt.Errorf("%s %v: tried %d peers: %w", r.q.Digest, r.q.Range, len(sources), cause))
+	return cmp.Or(r.failure, fmt.Errorf("%s %v: %w (%d tried): %w", r.q.Digest, r.q.Range, ErrNoSource, len(sources), cause))
 }
 
 func (r *reader) failed(source string, err error) {

@@ -109,7 +109,7 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 			return named(q, err)
 		}
 		if name == node.Name && !await.Closed(x.gaveUp) {
-			x.failure = err
+			x.failure = named(q, err)
 			close(x.gaveUp) // the next resolver may be waiting for this one
 		}
 		if (answered || errors.Is(err, peer.ErrDenied)) && !x.r.isOutage(cause) {
@@ -134,13 +134,11 @@ func named(q Request, err error) error {
 	if err == nil {
 		return nil
 	}
-	if cause, ok := errors.AsType[*origin.Error](err); ok && cause.Image != "" {
-		return fmt.Errorf("image %w", cause) // its wrappers only repeat it
-	}
+	err = origin.Explain(q.Image, err)
 	if strings.HasPrefix(err.Error(), "image ") {
 		return err
 	}
-	if strings.HasPrefix(err.Error(), q.Image) { // a registry error from another node
+	if strings.HasPrefix(err.Error(), q.Image) { // a registry error from an older agent
 		return fmt.Errorf("image %w", err)
 	}
 	return fmt.Errorf("image %s: %w", q.Image, err)
@@ -210,9 +208,6 @@ func (r *Resolver) final(err error) []byte {
 
 func (r *Resolver) encode(prefix string, err error) []byte {
 	e := control.Error{Text: err.Error(), Code: r.code(err)}
-	if cause, ok := errors.AsType[*origin.Error](err); ok && cause.Image != "" {
-		e.Text = cause.Error()
-	}
 	b, _ := json.Marshal(e) // a string and an int
 	return append([]byte(prefix), b...)
 }

@@ -165,7 +165,7 @@ func (r *Resolver) authorize(q Request, ref string, found *image.Surveyed) (acce
 		return accepted, nil
 	}
 	r.Node.Log.Audit("refused", "job", q.Job, "image", q.Image, "uid", q.UID, "cause", "the registry is unreachable")
-	return false, fmt.Errorf("image %s: %w: cannot check whether uid %d has access", q.Image, origin.ErrUnreachable, q.UID)
+	return false, fmt.Errorf("image %s: %w: cannot check whether uid %d has access; try again later", q.Image, origin.ErrUnreachable, q.UID)
 }
 
 // Promote caches the indexes that had a quorum for all later jobs, so that they outlive their first holders. The plan's

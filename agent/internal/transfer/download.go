@@ -15,7 +15,10 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/ranges"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -123,10 +126,27 @@ func (d *download) admit(ctx context.Context, n int, r ztoc.Range) {
 }
 
 func (d *download) fetch(ctx context.Context, n int, r ztoc.Range) error {
-	if err := d.s.chain.Ensure(ctx, d.s.Blobs[n].Ref, r, ztoc.Prefetch); err != nil {
-		return fmt.Errorf("image %s: %w", d.s.Plan.Spec.Image, err)
+	err := d.s.chain.Ensure(ctx, d.s.Blobs[n].Ref, r, ztoc.Prefetch)
+	if err == nil {
+		return nil
 	}
-	return nil
+	if ctx.Err() == nil {
+		d.s.log.Info("a download failed", "cause", err) // with the details that explain leaves out
+	}
+	return d.s.explain(err)
+}
+
+// explain words a failed download for the job's user.
+func (s *Session) explain(err error) error {
+	image := s.Request().Image
+	switch {
+	case errors.As(err, new(*origin.Error)):
+	case errors.Is(err, ranges.ErrNoSource) && !errors.Is(err, ztoc.ErrMismatch) && !errors.Is(err, peer.ErrWrong):
+		err = &origin.Error{Message: "none of the job's nodes has delivered the data", Err: origin.ErrUnreachable}
+	default:
+		return fmt.Errorf("image %s: %w", image, err)
+	}
+	return origin.Explain(image, err)
 }
 
 // missing returns the uncached ranges of a tree, by blob, merged.

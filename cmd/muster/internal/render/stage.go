@@ -11,7 +11,8 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 )
 
-// StageReport prints the outcome of staging: one line if quiet, otherwise also a row per node.
+// StageReport prints the outcome of staging: one line if quiet, otherwise also a row per node. The first failed
+// node's error is left to the caller, and no other is repeated.
 func StageReport(w io.Writer, r *control.Report, quiet bool) {
 	fmt.Fprintf(w, "%s is %s on %d of %d hosts after %.2f s (job %s)\n",
 		r.Image, r.Ready, len(r.Hosts)-r.Failed, len(r.Hosts), r.Makespan.Seconds(), r.Job)
@@ -20,15 +21,25 @@ func StageReport(w io.Writer, r *control.Report, quiet bool) {
 	}
 	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
 	fmt.Fprintln(tw, "  HOST\tTIME\tORIGIN\tPEER\tSTORE\tFORWARDED\tMOUNT")
+	firstWith := map[string]string{} // node by error
 	for _, h := range r.Hosts {
 		where := h.Mount
-		if h.Error != "" {
-			where = h.Error
+		switch first, seen := firstWith[h.Error]; {
+		case h.Error == "":
+		case seen:
+			where = "failed, like " + first
+		case len(firstWith) == 0:
+			where, firstWith[h.Error] = "failed", h.Host
+		default:
+			where, firstWith[h.Error] = "failed: "+h.Error, h.Host
 		}
 		fmt.Fprintf(tw, "  %s\t%.2f s\t%s\t%s\t%s\t%s\t%s\n", h.Host, h.Took.Seconds(),
 			Bytes(h.Bytes.Origin), Bytes(h.Bytes.Peer), Bytes(h.Bytes.Store), Bytes(h.Sent), where)
 	}
 	_ = tw.Flush()
+	if r.Size == 0 { // the image was not resolved
+		return
+	}
 	share := 0.0
 	if r.Size > 0 {
 		share = float64(r.Bytes.Origin) / float64(r.Size)
