@@ -1,6 +1,7 @@
 package slurm_test
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -50,7 +51,8 @@ const poll = 500 * time.Millisecond
 
 // TestFailures runs the rows with muster's default timeouts, and without the lab's nohold_on_prolog_fail.
 func TestFailures(t *testing.T) {
-	conf := "SchedulerParameters=sched_interval=1,bf_interval=1,batch_sched_delay=0\n" +
+	conf := "SchedulerType=sched/builtin\n" + // backfill may ignore the nodes' weights
+		"SchedulerParameters=sched_interval=1,batch_sched_delay=0\n" +
 		fmt.Sprintf("PartitionName=good Nodes=h[1-%d] OverSubscribe=FORCE:32 MaxTime=60\n", goodNodes)
 	for n := goodNodes + 1; n <= allNodes; n++ {
 		conf += fmt.Sprintf("PartitionName=p%d Nodes=h1,h%[1]d OverSubscribe=FORCE:32 MaxTime=60\n", n)
@@ -437,6 +439,40 @@ func (c *cluster) incidentalComment() {
 		c.same(c.finished(id, out), "plain")
 		c.until(id, "Restarts=0 ")
 	}
+}
+
+// TestComponentAvoidsNode has a cluster to itself: Slurm starts a heterogeneous job only on nodes that backfill has reserved.
+func TestComponentAvoidsNode(t *testing.T) {
+	onEachSlurm(t, slurm.Options{Nodes: 4}, func(c *cluster) {
+		c.must(errors.Join(c.Nodes[0].Stop(), c.Nodes[1].Stop())) // Slurm may choose either
+		id, out := c.batch("#SBATCH -x h[3-4] --image="+c.shell("component"), "#SBATCH hetjob", "#SBATCH -x h[1-2]", whichStep)
+		other := c.Nodes[0]
+		if strings.Contains(c.requeued(id+"+0", 1, "will run on other nodes"), "ExcNodeList=h[1,3-4]") {
+			other = c.Nodes[1]
+		}
+		c.start(other)
+		c.requeued(id+"+1", 1, "ExcNodeList=h[1-2]")
+		c.hurry(id)
+		c.ranIn(id+"+0", out, "component", 1)
+	})
+}
+
+// TestImporterOutlastsOutage calls the importer as pyxis does.
+func TestImporterOutlastsOutage(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, slurm.Options{Nodes: 1, Set: map[string]string{"origin.plain-http": `["*"]`}})
+	r, ref := c.ownImage("imported")
+	failures.Outages["503"](r)
+	importer, done := c.Dir+"/etc/hooks/importer", make(chan slurm.Result, 1)
+	go func() {
+		done <- c.Run(c.Users[0], "srun", "sh", "-c", `head -c4 "$("$0" get "$1")"; "$0" release`, importer, "docker://"+strings.Replace(ref, "/", "#", 1))
+	}()
+	c.prints(c.Nodes[0].Log(), "stage-failed")
+	r.Repair()
+	if got := <-done; got.Code != 0 || got.Out != "hsqs" {
+		t.Errorf("%+v", got)
+	}
+	c.clean()
 }
 
 // TestHealthCheckProgram runs the script that the manual gives.
