@@ -26,7 +26,7 @@ var failureRows = map[string]func(*cluster){
 	"Registry outage: no connection or answer, HTTP 429 or 5xx":     (*cluster).outages,
 	"The outage outlasts `hooks.retries` (3) requeues":              (*cluster).longOutage,
 	"Not mounted within `hooks.deadline` (10 s), or a later outage": (*cluster).lateOutage,
-	"Not mounted within `hooks.patience` (15 min)":                  (*cluster).patienceEnds,
+	"Not mounted within `hooks.patience` (9 min)":                   (*cluster).patienceEnds,
 	"Agent down":                         (*cluster).agentDown,
 	"Cache full or unusable":             (*cluster).cacheFull,
 	"The node breaks while a step waits": (*cluster).breaksLate,
@@ -225,7 +225,7 @@ func (c *cluster) outages() {
 			go func() {
 				done <- c.Run(c.Users[0], "env", "OUT="+out, "sh", "-c", command, which, "-pgood", "--image="+ref)
 			}()
-			c.prints(out, "; retrying for up to 15m0s")
+			c.prints(out, "; retrying for up to 9m0s")
 			r.Repair()
 			if got := <-done; got.Code != 0 {
 				c.t.Errorf("%+v", got)
@@ -277,16 +277,16 @@ func (c *cluster) lateOutage() {
 	id, out := c.submit("-N2 --image="+ref, whichStep)
 	c.prints(out, "fetching, ")
 	failures.Outages["refused"](r)
-	c.prints(out, "; retrying for up to 15m0s")
+	c.prints(out, "; retrying for up to 9m0s")
 	r.SetRate(0)
 	r.Repair()
 	c.ranIn(id, out, "late", 2)
 	c.until(id, "Restarts=0 ")
 }
 
-// patienceEnds takes a quarter of an hour with the default, so only 'make e2e-long' uses that.
+// patienceEnds takes nine minutes with the default, so only 'make e2e-long' uses that.
 func (c *cluster) patienceEnds() {
-	h, patience := c.Hosts[5], 15*time.Minute
+	h, patience := c.Hosts[5], 9*time.Minute
 	if os.Getenv("MUSTER_LONG") == "" {
 		patience = 20 * time.Second
 		c.must(h.Stop())

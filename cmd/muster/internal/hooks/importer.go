@@ -19,6 +19,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/input"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
+	"github.com/muster-hpc/muster/jobhooks/slurm"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 )
@@ -89,7 +90,7 @@ func (r *Runner) stagedSquashfs(ctx context.Context, step importerStep, ref orig
 	if q.Secret, err = r.Credentials(ctx, ref); err != nil {
 		r.logf("image %s: continuing without credentials: %v", ref, err)
 	}
-	waiting, cancel := context.WithTimeout(ctx, r.Hooks.Patience)
+	waiting, cancel := context.WithTimeout(ctx, slurm.Patience(r.Hooks.Patience))
 	defer cancel()
 	retryOutage(waiting, func() bool {
 		var report *control.Report

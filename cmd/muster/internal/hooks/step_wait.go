@@ -14,6 +14,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/jobhooks"
+	"github.com/muster-hpc/muster/jobhooks/slurm"
 )
 
 const (
@@ -27,13 +28,19 @@ const (
 
 var errAbandoned = errors.New("the job has ended")
 
-// stageAsUser stages an image for a step. It outlasts a registry outage until ctx ends, and then requeues a Slurm batch
+// stageAsUser stages an image for a step. It outlasts a registry outage until hooks.patience ends, and then requeues a Slurm batch
 // job, as it does at once on a node that cannot stage.
 func (r *Runner) stageAsUser(ctx context.Context, j jobhooks.Job, environ []string) (string, error) {
 	ref, err := origin.ParseReference(j.Image)
 	if err != nil {
 		return "", err
 	}
+	patience := r.Hooks.Patience
+	if j.Scheduler == "slurm" {
+		patience = slurm.Patience(patience)
+	}
+	ctx, cancel := context.WithTimeout(ctx, patience-r.age()) // a step may have several images
+	defer cancel()
 	ctx, abandon := context.WithCancelCause(ctx)
 	defer abandon(nil)
 	go r.watchPlugin(ctx, abandon)
@@ -52,12 +59,12 @@ func (r *Runner) stageAsUser(ctx context.Context, j jobhooks.Job, environ []stri
 		if err != nil && o.Code == 0 {
 			r.tellUser("image %s: continuing without credentials: %v", j.Image, err)
 		}
-		now := r.stageJob(ctx, j, secret, r.Hooks.Patience, progress.update)
+		now := r.stageJob(ctx, j, secret, patience, progress.update)
 		if now.Late && now.Mount == "" && o.Code != 0 { // the last failure says more
 			return false
 		}
 		if now.Code == control.CodeUnreachable && o.Code == 0 && j.Speaks() {
-			r.tellUser("%s; retrying for up to %v", jobhooks.Printable(jobhooks.Cause(j, now), 250), r.Hooks.Patience)
+			r.tellUser("%s; retrying for up to %v", jobhooks.Printable(jobhooks.Cause(j, now), 250), patience)
 		}
 		o = now
 		return o.Code == control.CodeUnreachable
@@ -68,7 +75,7 @@ func (r *Runner) stageAsUser(ctx context.Context, j jobhooks.Job, environ []stri
 	case o.Over || errors.Is(context.Cause(ctx), errAbandoned) || errors.Is(ctx.Err(), context.Canceled):
 		return "", fmt.Errorf("image %s: the job was ended before the image was mounted", j.Image)
 	case o.Code == 0:
-		o.Code, o.Text = control.CodeUnreachable, fmt.Sprintf("not mounted within %v", r.Hooks.Patience)
+		o.Code, o.Text = control.CodeUnreachable, fmt.Sprintf("not mounted within %v", patience)
 	}
 	message := jobhooks.Message(j, o)
 	v := r.judge(context.WithoutCancel(ctx), j, o)

@@ -46,7 +46,8 @@ func TestDefaultTimeoutsAgree(t *testing.T) {
 		{"Slurm's timeout lets a prolog call silence an outage", jobhooks.ResolveTimeout, prolog},
 		{"a prolog has time left to requeue", prolog + tasksTimeout + scontrolTimeout, slurm.Timeout(conf, "Prolog") * 9 / 10},
 		{"a prolog waits for an agent that restarts", agentRestartTimeout, c.Hooks.Deadline},
-		{"a step makes several attempts", 3 * (3*resolve + fetch + outagePause), c.Hooks.Patience},
+		{"a step makes several attempts", 3 * (3*resolve + fetch + outagePause), slurm.Patience(c.Hooks.Patience)},
+		{"a step requeues its job before srun gives up", slurm.Patience(c.Hooks.Patience) + tasksTimeout + scontrolTimeout, slurm.LaunchTimeout},
 		{"a step gives up before Flux's other shells do", c.Hooks.Patience, fluxBarrier},
 		{"the retries outlast an outage of half an hour", 30 * time.Minute, queued},
 	} {
