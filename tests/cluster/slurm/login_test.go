@@ -2,6 +2,7 @@ package slurm_test
 
 import (
 	"fmt"
+	"os"
 	"strings"
 	"testing"
 
@@ -77,5 +78,5 @@ func TestSetupAndReports(t *testing.T) {
 	expect(report(h1, ada.ID, plain), "run this on one of the job's nodes or on the controller")
 
 	a.idle()
-	a.sh("muster install slurm --undo; ! grep muster $SLURM_CONF", a.Ctl)
+	a.sh("muster install slurm --undo; ! sed 's|"+os.TempDir()+"||g' $SLURM_CONF | grep muster", a.Ctl)
 }
