@@ -41,6 +41,10 @@ func (j *job) reserve() error {
 	for errors.Is(err, store.ErrNoSpace) && j.a.mounts.RemoveOldestIdle() {
 		j.reserved, err = st.Reserve(blobs)
 	}
+	// A layer without seek points needs as much again for its seekable blob.
+	for idle := j.a.mounts; idle.AnyIdle() && !idle.HasIdle(j.request().UID, p.Digests) && st.Room() < p.Size; {
+		idle.RemoveOldestIdle()
+	}
 	if j.progress.State().Mount != "" { // it is running already
 		return nil
 	}

@@ -2,6 +2,7 @@ package store
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"hash"
@@ -97,30 +98,26 @@ func (s *Store) Put(kind Kind, key string, write func(io.Writer) error) error {
 	if err := os.Mkdir(s.path(filesDir, string(kind)), 0o700); err != nil && !errors.Is(err, os.ErrExist) {
 		return s.spaceError(err)
 	}
-	limit := int64(math.MaxInt64)
-	if kind == KindWarm { // it only saves time, and cannot be evicted while it is written
-		limit = s.Room() / 2
+	if kind == KindWarm { // it only saves time
+		return s.putFile(path, warmTemp, s.Room()/2, write)
 	}
-	return s.putFile(path, limit, write)
+	return s.putFile(path, "", math.MaxInt64, write)
 }
 
-func (s *Store) putFile(path string, limit int64, write func(io.Writer) error) error {
-	t, err := s.newTemp()
+func (s *Store) putFile(path, tempPrefix string, limit int64, write func(io.Writer) error) error {
+	t, err := s.newNamedTemp(tempPrefix)
 	if err != nil {
 		return s.spaceError(err)
 	}
 	defer t.discard()
 	w := &chargedWriter{s: s, f: t.f, sum: newSum(), limit: limit}
-	if err := write(w); err != nil {
-		s.used().Add(-w.charged)
-		if w.err != nil {
-			return w.err
-		}
-		return err
+	err = write(w)
+	if tempPrefix == warmTemp && !hasItsName(t.f) { // the evictor has corrected the counter
+		return fmt.Errorf("%w: %s", ErrNoSpace, s.dir)
 	}
-	if w.err != nil { // write overlooked it
+	if err = cmp.Or(w.err, err); err != nil { // write may have overlooked or wrapped w.err
 		s.used().Add(-w.charged)
-		return w.err
+		return err
 	}
 	s.setSeal(t.f, seal(s.me.Boot, w.written, w.sum.Sum32()))
 	setTimes(t.f, time.Now().UnixNano()) // finer than the kernel's clock, so that an immediate write changes it

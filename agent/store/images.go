@@ -123,7 +123,7 @@ func (s *Store) putRecord(dir, key string, v any) error {
 	if err != nil {
 		return err
 	}
-	return s.putFile(s.path(dir, key), maxRecord, func(w io.Writer) error {
+	return s.putFile(s.path(dir, key), "", maxRecord, func(w io.Writer) error {
 		_, err := w.Write(b)
 		return err
 	})

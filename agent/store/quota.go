@@ -8,6 +8,7 @@ import (
 	"math"
 	"os"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -137,7 +138,10 @@ func (s *Store) survey() census {
 	}
 	for _, d := range []string{imagesDir, pinsDir, tmpDir} {
 		for _, n := range list(d) {
-			add(d, n.Name())
+			if it, ok := add(d, n.Name()); ok && d == tmpDir && strings.HasPrefix(n.Name(), warmTemp) {
+				it.kind = KindWarm
+				c.items = append(c.items, it)
+			}
 		}
 	}
 	for _, n := range []string{"", "format", "host", "lock", "usage"} {

@@ -2,6 +2,7 @@ package store
 
 import (
 	"errors"
+	"io"
 	"testing"
 
 	"github.com/muster-hpc/muster/ztoc"
@@ -106,5 +107,17 @@ func TestWarmFilesYieldToImages(t *testing.T) {
 	}
 	if st, _ := f.Stat(); st.Size() != 0 || s.survey().total > s.Quota() {
 		t.Errorf("the warm file still has %d bytes, the cache %d", st.Size(), s.survey().total)
+	}
+}
+
+func TestUnfinishedWarmFileYieldsToImages(t *testing.T) {
+	s, data := openStore(t, t.TempDir(), Options{Quota: 10 << 20}), content(1, 8<<20)
+	b := openBlob(t, s, refOf(data))
+	err := s.Put(KindWarm, "starting", func(w io.Writer) error {
+		w.Write(content(2, 4<<20))
+		return b.WriteAt(data, 0)
+	})
+	if !errors.Is(err, ErrNoSpace) || s.Has(KindWarm, "starting") || !b.Complete() {
+		t.Errorf("%d bytes of the blob were kept; the warm file: %v", b.Present(), err)
 	}
 }

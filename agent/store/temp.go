@@ -18,9 +18,15 @@ type temp struct {
 }
 
 // newTemp makes a temporary file. discard must be called.
-func (s *Store) newTemp() (*temp, error) {
+func (s *Store) newTemp() (*temp, error) { return s.newNamedTemp("") }
+
+// warmTemp begins the name of a warm file that is being written. That lasts as long as a program starts, so it can be
+// evicted meanwhile, and then is not kept.
+const warmTemp = "warm-"
+
+func (s *Store) newNamedTemp(prefix string) (*temp, error) {
 	for range 100 {
-		name := s.path(tmpDir, fmt.Sprintf("%d-%d", os.Getpid(), s.seq.Add(1)))
+		name := s.path(tmpDir, fmt.Sprintf("%s%d-%d", prefix, os.Getpid(), s.seq.Add(1)))
 		f, err := os.OpenFile(name, os.O_RDWR|os.O_CREATE|os.O_EXCL|unix.O_NOFOLLOW, 0o600)
 		if errors.Is(err, fs.ErrExist) {
 			continue // of a dead process with our number, or of one in another pid namespace
