@@ -191,7 +191,7 @@ func (c *cluster) prologCredentials() {
 		echo '{"credsStore": "site"}' >.docker/config.json
 		printf '#!/bin/sh\ncat ~/login\n' >.local/bin/docker-credential-site; chmod +x .local/bin/*
 		echo '{"Username": "eve", "Secret": "secret"}' >login; chown -R eve .
-		HOME=$PWD setpriv --reuid eve --regid 4713 --init-groups sbatch --parsable -pgood -oout --comment=image=%[2]s --wrap 'cat $MUSTER_ROOTFS/which'`, home, ref))
+		HOME=$PWD TMPDIR=/tmp setpriv --reuid eve --regid 4713 --init-groups sbatch --parsable -pgood -oout --comment=image=%[2]s --wrap 'cat $MUSTER_ROOTFS/which'`, home, ref))
 	c.must(err)
 	c.same(c.finished(strings.TrimSpace(id), home+"/out"), "groups")
 }

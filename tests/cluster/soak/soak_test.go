@@ -191,7 +191,7 @@ func (s *site) leftovers(h *lab.Host) (left []string) {
 	for _, p := range mountProcesses(h) {
 		left = append(left, fmt.Sprint("process ", p))
 	}
-	for _, pattern := range []string{"mounts/*", "store/state/jobs/*.json", "agent.sock*"} {
+	for _, pattern := range []string{"mounts/*", "store/state/jobs/*.json", "agent.sock", "agent.sock.jobs"} {
 		files, _ := filepath.Glob(filepath.Join(h.Dir, pattern))
 		left = append(left, files...)
 	}
