@@ -442,6 +442,17 @@ func TestPrepared(t *testing.T) {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		t.Fatal(err)
 	}
+	for _, role := range []string{"server", "parent"} {
+		for len(processes("server", dir)) == 0 {
+			time.Sleep(10 * time.Millisecond)
+		}
+		kill(t, role, dir)
+		if _, err := p.Start(t.Context(), mountd.Options{Request: req}); !mountd.Died(err) {
+			t.Fatalf("with its %s killed: %v", role, err)
+		}
+		gone(t, dir, soon)
+		p = prepare()
+	}
 	m, err := p.Start(t.Context(), mountd.Options{Request: req})
 	if err != nil {
 		t.Fatal(err)

@@ -111,6 +111,9 @@ func runParent(client *pipe, log *slog.Logger, code func(error) int) error {
 	}
 	p.clearUp()
 	if err != nil && p.client != nil {
+		if errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET) { // its death was noticed by a write
+			err = fmt.Errorf("%s: %w", serverDied, err)
+		}
 		m := message{Kind: kindFailed, Error: err.Error(), Code: code(err)}
 		if e := (*Error)(nil); errors.As(err, &e) {
 			m.Code = e.Code
@@ -385,7 +388,7 @@ func (p *parent) serverDied(cause error) error {
 	p.server = nil
 	switch {
 	case !p.live:
-		return fmt.Errorf("the server exited before it was ready: %w", cause)
+		return fmt.Errorf("%s: %w", serverDied, cause)
 	case p.standby != nil:
 		return fmt.Errorf("its server exited before it was ready: %w", cause)
 	case p.upgrade != nil && p.upgrade.over:
