@@ -138,6 +138,7 @@ func (d *doctor) cache() {
 		d.add(fail, "store", moreSpace, "%s: the disk is full (%s and %d files left): no new image can be mounted", dir, render.Bytes(free), st.Ffree)
 		return
 	}
+	inMemory := st.Type == unix.TMPFS_MAGIC
 	if _, err := os.Stat(dir); err == nil {
 		s, err := d.Config.OpenStore()
 		if errors.Is(err, fs.ErrPermission) {
@@ -148,10 +149,11 @@ func (d *doctor) cache() {
 			d.add(fail, "store", localDisk, "%v", err)
 			return
 		}
+		inMemory = s.FS().Memory // also below an overlay
 		_ = s.Close()
 	}
 	switch {
-	case st.Type == unix.TMPFS_MAGIC:
+	case inMemory:
 		d.add(warn, "store", localDisk+", or limit store.quota", "%s is on tmpfs: the cache takes memory from jobs", dir)
 	case free < lowSpace:
 		d.add(warn, "store", moreSpace, "%s: only %s free: images will be evicted often", dir, render.Bytes(free))
