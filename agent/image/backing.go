@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/ztoc"
@@ -26,11 +27,11 @@ type backing struct {
 	todo    []string        // of these, to be checked, the first just now
 }
 
-func newBacking(o *opener, views []*view) *backing {
-	b := &backing{store: o.Store, checked: map[string]bool{}}
-	for _, v := range views {
-		b.digests = append(b.digests, v.report.Digest)
-		b.layers = append(b.layers, o.scoped(string(v.report.Digest)+" "+v.form()))
+func newBacking(st *store.Store, img rootfs.Image) *backing {
+	b := &backing{store: st, checked: map[string]bool{}}
+	for _, l := range img.Layers {
+		b.digests = append(b.digests, l.Digest)
+		b.layers = append(b.layers, img.Scoped(string(l.Digest)+" "+l.Form()))
 	}
 	return b
 }

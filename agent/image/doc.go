@@ -1,41 +1,32 @@
-// Package image turns a reference into something that can be mounted: it is the one place that tells
-// how an image is opened.
+// Package image turns a reference into something that can be mounted.
 //
 // # The algorithm
 //
-// Open does, in this order:
+// Open takes four steps, each of which hands the next a value:
 //
-//  1. Resolve the reference at its origin: manifest and config, both checked against their digests.
-//     A reference that was opened here before costs one HEAD request; if that fails or takes 2 s, the
-//     cached manifest is used with a warning. From here on only digests travel.
-//  2. Find each layer's view (a ztoc and the blob it describes), the cheapest first:
-//     a ztoc kept from an earlier time; the layer's own table of contents (eStargz, zstd:chunked),
-//     when the manifest's annotations give its digest; an index beside the image (SOCI v2 by the
-//     manifest's annotation, SOCI v1 by referrers). An index that dangles, stalls or does not decode is a
-//     reason in the report, never an error.
-//  3. Pull the layers that have no view yet, several at once, the largest first: a layer streams
-//     from the origin into the store and through ztoc.Build in one pass, which checks its digest.
-//     A layer without useful restart points is re-framed into a derived blob by ztoc.Derive. The
-//     views are kept for the next time.
-//  4. Build the table of the merged tree, or take the one kept for the same manifest and the same
-//     views. An image with more entries than the limit or the available memory allows is refused.
-//  5. Map table and ztocs, and hand out a lazyfs.Config whose Blobs is the chain store → origin, with
-//     the start-up profile of an earlier run, or else with a guess made from the command, its
-//     interpreter, the libraries it is linked with and what a Python program imports. Imports wait for a program that
-//     runs where only the image says which that will be.
+//  1. Resolve the reference to a manifest and a config, both verified (resolve.go). A reference that was opened here
+//     before costs one HEAD request; if the registry is down, the cached result is used with a warning.
+//  2. Find an index for each layer, the cheapest first (find.go): a cached one, the layer's own table of contents, or
+//     one that is attached to the image. An attached index that is missing, stalls or does not decode is a reason in the
+//     report, never an error. The remaining layers are pulled, the largest first, and indexed on the way (pull.go). The
+//     result is a rootfs.Image.
+//  3. Assemble the file system from the indexes, or take the cached one (package rootfs). An image with more entries than
+//     the limit or the available memory allows is refused.
+//  4. Hand out a lazyfs.Config that reads through the cache (blobs.go), with the startup profile of an earlier run, or
+//     else a guess from the command, its libraries and its Python imports (profile.go, guess.go).
 //
-// Step 3 is what makes an image without any index work: its first mount costs one pull that does not
-// unpack, and every later one costs nothing.
+// A job splits these steps. Its resolver calls Survey, which is step 1 and what step 2 can do without a pull. Each
+// node's mount process then calls OpenResolved, which starts at step 2 and normally finds every index cached.
 //
 // # What runs concurrently
 //
-// The views of all layers are looked for at once, and 4 to 16 layers are pulled at a time, depending on the cores.
+// The indexes of all layers are looked for at once, and 4 to 16 layers are pulled at a time, depending on the cores.
 // Everything ends when the context given to Open ends; after Open returned, only the chain and the
 // lazyfs server have goroutines, and Image.Close ends those of the chain.
 //
 // # What is not promised
 //
-// Bytes in the store are hints (see package store): a view that was kept is trusted because its own
+// Bytes in the store are hints (see package store): a cached index is trusted because its own
 // checksum matches, a span's bytes only when their digest does, at each read. A derived blob that was
 // evicted under a live mount is made again from the layer, at the cost of reading that layer from its
 // beginning.

@@ -34,22 +34,42 @@ func ImportLayer(ctx context.Context, st *store.Store, key string, layer *io.Sec
 	return d, err
 }
 
-// cacheFile connects the repository of an image file to the store.
-func (o *opener) cacheFile() {
-	if file, ok := o.Repo.(*origin.File); ok && !file.Configured() {
-		o.Repo = origin.OpenFile(file.Reference(), origin.FileOptions{
-			Import: func(ctx context.Context, key string, layer *io.SectionReader) (ztoc.Digest, error) {
-				return ImportLayer(ctx, o.Store, key, layer)
-			},
-			Resolved: func(context.Context) (origin.Image, error) { return o.img, nil },
-		})
+// An imageFile is the repository of an image file that this package has opened. Its methods do nothing for nil.
+type imageFile struct {
+	*origin.File
+	img origin.Image
+}
+
+// cacheFile replaces the plain repository of an image file by one that uses the store. It returns nil for any other.
+func (o *Options) cacheFile() *imageFile {
+	plain, ok := o.Repo.(*origin.File)
+	if !ok || plain.Configured() {
+		return nil
+	}
+	f, st := &imageFile{}, o.Store
+	f.File = origin.OpenFile(plain.Reference(), origin.FileOptions{
+		Import: func(ctx context.Context, key string, layer *io.SectionReader) (ztoc.Digest, error) {
+			return ImportLayer(ctx, st, key, layer)
+		},
+		Resolved: func(context.Context) (origin.Image, error) { return f.img, nil },
+	})
+	o.Repo = f.File
+	return f
+}
+
+// resolved says which version of the file is read, for an image that came from the cache.
+func (f *imageFile) resolved(img origin.Image) {
+	if f != nil {
+		f.img = img
 	}
 }
 
+func (f *imageFile) close() {}
+
 // originBytes returns what the image has cost its origin so far.
-func (o *opener) originBytes(fetched int64) int64 {
-	if file, ok := o.Repo.(*origin.File); ok {
+func (im *Image) originBytes(layers int64) int64 {
+	if file, ok := im.o.Repo.(*origin.File); ok {
 		return file.BytesRead()
 	}
-	return o.documents + fetched
+	return im.fetched + layers
 }

@@ -2,13 +2,12 @@ package image
 
 import (
 	"context"
-	"fmt"
 	"slices"
 
 	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
 	"github.com/muster-hpc/muster/agent/image/internal/runtimefiles"
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/tree"
 	"github.com/muster-hpc/muster/ztoc"
@@ -19,34 +18,26 @@ import (
 // whichever version wrote it.
 
 // extraFiles returns the files to add to the image.
-func (o *opener) extraFiles() []tree.ExtraFile {
+func (o Options) extraFiles(img origin.Image) []tree.ExtraFile {
 	if !o.RuntimeFiles {
 		return nil
 	}
-	return runtimefiles.For(o.img.ConfigFile, o.Squashfs)
-}
-
-// tableKeyWith is the cache key of a table with extra files.
-func tableKeyWith(views []*view, extra []tree.ExtraFile) string {
-	if len(extra) == 0 {
-		return tableKey(views)
-	}
-	return store.Key(fmt.Sprintf("%s %#v", tableKey(views), extra))
+	return runtimefiles.For(img.ConfigFile, o.Squashfs)
 }
 
 // tableKeys returns the keys of all root file system tables that mounts of img may have cached.
-func tableKeys(img origin.Image, views []*view) []string {
+func tableKeys(img rootfs.Image) []string {
 	return slices.Compact([]string{
-		tableKey(views),
-		tableKeyWith(views, runtimefiles.For(img.ConfigFile, false)),
-		tableKeyWith(views, runtimefiles.For(img.ConfigFile, true)),
+		img.TableKey(nil),
+		img.TableKey(runtimefiles.For(img.Resolved.ConfigFile, false)),
+		img.TableKey(runtimefiles.For(img.Resolved.ConfigFile, true)),
 	})
 }
 
 // configureGenerated adds the layers that are stored in the served table.
 func (im *Image) configureGenerated() {
-	refs, meta := im.served.Layers(), im.served.Meta()
-	blobs := withTable{im.o.chain, map[ztoc.BlobRef]tableBytes{}}
+	refs, meta := im.tree.Served.Layers(), im.tree.Served.Meta()
+	blobs := withTable{im.blobs.chain, map[ztoc.BlobRef]tableBytes{}}
 	for i := len(im.config.Layers); i < len(refs) && refs[i].Size <= int64(len(meta)); i++ {
 		ref, content := refs[i].Blob, tableBytes(meta[:refs[i].Size])
 		blobs.stored[ref], meta = content, meta[len(content):]

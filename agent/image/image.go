@@ -1,20 +1,18 @@
 package image
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"log/slog"
 	"os"
-	"runtime"
-	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
+	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
@@ -67,7 +65,7 @@ type Options struct {
 	Unclaimed bool
 	// Alone says that no other host brings parts of the image for this one: then a request may bring more than was asked for.
 	Alone bool
-	// Job names a job whose tables (KeepTable) are used where the store has none that is believed.
+	// Job names a job whose layer indexes (KeepTable) are used where the store has no trusted one.
 	Job string
 	// PeerIndexes returns the packed index, or nil, of each layer that has none in the store. Only Survey calls it, before
 	// it looks in the registry. May be nil.
@@ -79,6 +77,21 @@ type Options struct {
 	Log             *slog.Logger
 }
 
+func (o Options) withDefaults() Options {
+	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
+	o.Progress = cmp.Or(o.Progress, new(Progress))
+	return o
+}
+
+// notCached logs that something did not get into the cache. A full cache has already logged a warning of its own.
+func (o Options) notCached(what string, err error, more ...any) {
+	level := slog.LevelWarn
+	if errors.Is(err, store.ErrNoSpace) {
+		level = slog.LevelDebug
+	}
+	o.Log.Log(context.Background(), level, what, append(more, "cause", err)...)
+}
+
 // An Image is an opened image: everything a mount needs. Close it after the mount has ended.
 type Image struct {
 	Resolved origin.Image
@@ -87,252 +100,116 @@ type Image struct {
 	Tree     tree.Totals
 	Notes    []string // entries that are not in the tree, and why
 
-	o        *opener
-	table    *tree.Table // the image's tree; in a successor what is served
-	served   *tree.Table // what the mount shows: the same, or the table of a squashfs file
-	file     *os.File    // that served lies in; nil when it lies in memory
+	o        Options
+	indexed  rootfs.Image
+	loader   *layerindex.Loader // has the indexes mapped
+	tree     *rootfs.Tree
+	blobs    *blobs
+	file     *imageFile // nil unless the image is one
+	fetched  int64      // bytes of manifests and attached indexes
 	config   lazyfs.Config
 	start    string
 	startKey string
 	reserved *store.Reservation // nil if the image does not fit
 }
 
-// opener is Open under way.
-type opener struct {
-	Options
-	img     origin.Image
-	chain   *fetch.Chain
-	derived derivedOrigin
-	maps    mappings
-	budget  entryBudget
-	// documents is the bytes of manifests, indexes and their tables that came from the origin. Open adds to it
-	// from one goroutine at a time.
-	documents int64
-	index     *foundIndex // set by findViews when an index was needed and found
-	surveying bool        // nothing is pulled
-
-	borrowing sync.Mutex
-	borrowed  string // what tables are used that are not believed; set before views are opened
+// Open opens an image; see the package comment. It may pull whole layers, and ends with ctx.
+func Open(ctx context.Context, opts Options) (*Image, error) {
+	o := opts.withDefaults()
+	file := o.cacheFile()
+	o.Progress.phase("resolve")
+	r, err := o.resolve(ctx)
+	if err != nil {
+		file.close()
+		return nil, err
+	}
+	file.resolved(r.Image)
+	im, err := OpenResolved(ctx, r.Image, o.Repo, o)
+	if err != nil {
+		file.close()
+		return nil, err
+	}
+	im.Offline, im.file = r.offline, file
+	im.fetched += r.fetched
+	return im, nil
 }
 
-// Open opens an image; see the package comment. It may pull whole layers, and ends with ctx.
-func Open(ctx context.Context, opts Options) (_ *Image, err error) {
-	o := &opener{Options: opts}
-	if o.Log == nil {
-		o.Log = slog.New(slog.DiscardHandler)
-	}
-	if o.Progress == nil {
-		o.Progress = new(Progress)
-	}
-	im := &Image{o: o}
-	defer func() {
-		if err != nil {
-			im.Close()
-		}
-	}()
-	o.Progress.phase("resolve")
-	if im.Offline, err = o.resolve(ctx); err != nil {
-		return nil, err
-	}
-	o.img = o.img.Lowest(o.Layers)
-	im.Resolved = o.img
-	o.derived = derivedOrigin{o: o, from: map[ztoc.Digest]origin.Descriptor{}}
-	o.chain = o.newChain(&o.derived)
-	o.Progress.watch(o.chain)
-
+// OpenResolved is Open for an image that has been resolved already. It reads the layers from upstream. Options.Repo is
+// only asked for an attached index, and may be nil.
+func OpenResolved(ctx context.Context, img origin.Image, upstream fetch.Origin, opts Options) (*Image, error) {
+	o := opts.withDefaults()
+	im := &Image{Resolved: img.Lowest(o.Layers), o: o, loader: layerindex.In(o.Store).Loader(), blobs: newBlobs(o, upstream)}
+	o.Progress.watch(im.blobs.chain)
 	o.Progress.phase("index")
-	views, err := o.findViews(ctx)
-	if err != nil {
-		return nil, err
-	}
-	if o.RequireLazy {
-		if why := fetchedWhole(views); why != "" {
-			return nil, notLazy(o.img.Ref, why)
-		}
-	}
-	o.Progress.phase("pull")
-	if err := o.pullMissing(ctx, views); err != nil {
-		return nil, err
-	}
-	o.Progress.phase("table")
-	err = im.openTable(views)
-	if errors.Is(err, tree.ErrEntries) || errors.Is(err, ztoc.ErrInvalid) {
-		// A table somebody else made has entries that cannot be true. Ours will not.
-		o.Log.Warn("ignoring the indexes that were found", "image", o.img.Ref, "cause", err)
-		if err = o.pullAgain(ctx, views, err); err == nil {
-			err = im.openTable(views)
-		}
+	f := newFinder(o, im.Resolved, im.blobs, im.loader)
+	err := f.findAll(ctx)
+	if err == nil {
+		o.Progress.phase("table")
+		im.tree, err = f.assemble(ctx)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("image %s: %w", o.img.Ref, err)
+		_ = im.Close()
+		return nil, err
 	}
-	im.startKey = startKey(o.img, views)
-	o.keepIndexProfile(im.startKey)
-	o.index = nil // it may hold megabytes of tables, which are in the store now
-	im.reserve(views)
-	im.record(views)
-	im.configure(views)
+	f.cacheProfile()
+	im.indexed, im.Layers, im.fetched, im.startKey = f.img, f.reports, f.fetched, f.img.StartKey()
+	im.Tree, im.Notes = im.tree.Root.Totals(), im.tree.Notes
+	im.reserve()
+	im.record()
+	im.configure()
 	o.Progress.phase("ready")
 	return im, nil
 }
 
-// newChain makes a chain store → from.
-func (o *opener) newChain(from fetch.Origin) *fetch.Chain {
-	unit, maxUnit := int64(store.BlockSize), int64(0) // others bring what lies around, and whoever waits would wait for that too
-	if o.Alone {
-		unit, maxUnit = 0, 4*ztoc.PieceSize
+// findAll gives every layer an index, the cheapest that there is.
+func (f *finder) findAll(ctx context.Context) error {
+	// With a new index the file system is probably not cached either, so its entries are decoded while others arrive.
+	f.acquired = func(l rootfs.Layer) { f.budget.Preload(l, len(f.reports)) }
+	if err := f.findPublished(ctx, func(*foundIndex) bool { return true }); err != nil {
+		return err
 	}
-	var window int64
-	if o.Alone && !o.Unclaimed { // an agent hides the latency for its mounts
-		window = min(maxWindow, o.Store.Quota()/int64(4*parallelPulls()))
+	if err := f.checkLazy(); err != nil {
+		return err
 	}
-	return fetch.New(fetch.Options{
-		Store: fetch.StoreFunc(func(ref ztoc.BlobRef) (fetch.Blob, error) {
-			b, err := o.Store.Blob(ref)
-			if err == nil && o.Unclaimed {
-				return unclaimed{b}, nil
-			}
-			return b, err
-		}),
-		Origin:    from,
-		Requests:  o.Requests,
-		Unit:      unit,
-		MaxUnit:   maxUnit,
-		Window:    window,
-		Temporary: o.Temporary,
-		Patience:  o.Patience,
-		OnEvent:   o.OnFetch,
-
-		PatientPrefetch: o.PatientPrefetch,
-	})
+	f.o.Progress.phase("pull")
+	return f.pullMissing(ctx)
 }
 
-// closeChains ends what is being fetched.
-func (o *opener) closeChains() error {
-	if o.chain == nil {
+// assemble returns the file system of the indexed image. If an index from elsewhere has impossible entries, it builds
+// its own.
+func (f *finder) assemble(ctx context.Context) (*rootfs.Tree, error) {
+	o, img := f.o, f.img.Resolved
+	if o.Table != nil {
+		t, err := rootfs.Resume(o.Table)
+		return t, named(img.Ref, err)
+	}
+	how := rootfs.Options{Cache: o.Store, Extra: o.extraFiles(img), Presentation: o.Presentation, Budget: f.budget, Log: o.Log}
+	if o.Squashfs {
+		how.Squashfs = SquashfsName
+	}
+	t, err := rootfs.Assemble(f.img, how)
+	if errors.Is(err, tree.ErrEntries) || errors.Is(err, ztoc.ErrInvalid) {
+		o.Log.Warn("ignoring the indexes that were found", "image", img.Ref, "cause", err)
+		if err := f.rebuild(ctx, err); err != nil {
+			return nil, err
+		}
+		t, err = rootfs.Assemble(f.img, how)
+	}
+	return t, named(img.Ref, err)
+}
+
+func named(ref origin.Reference, err error) error {
+	if err == nil {
 		return nil
 	}
-	return errors.Join(o.chain.Close(), o.derived.Close())
-}
-
-// An unclaimed blob is one that no fetch.Claimer can be seen in.
-type unclaimed struct{ fetch.Blob }
-
-// openTable opens the table of what the mount shows.
-func (im *Image) openTable(views []*view) (err error) {
-	if im.o.Table != nil {
-		im.served, err = im.mapTable(im.o.Table)
-		im.table, im.file = im.served, im.o.Table
-		return err
-	}
-	key := im.o.scoped(tableKeyWith(views, im.o.extraFiles()))
-	im.table, im.file, err = im.keptTable(key, func(w io.Writer) error { return im.buildTable(w, views) })
-	im.served = im.table
-	if err == nil && im.o.Squashfs {
-		err = im.openSquashfs(views)
-	}
-	return err
-}
-
-// buildTable merges the layers.
-func (im *Image) buildTable(w io.Writer, views []*view) error {
-	if err := im.o.budget.admit(views); err != nil {
-		return err
-	}
-	layers := make([]tree.Layer, len(views))
-	var g errgroup.Group
-	g.SetLimit(runtime.GOMAXPROCS(0))
-	for i, v := range views {
-		g.Go(func() error { // what was kept is decoded only now
-			entries, err := v.entries()
-			if err != nil {
-				return fmt.Errorf("layer %s: %w", v.report.Digest, err)
-			}
-			layers[i] = tree.Layer{
-				LayerRef: tree.LayerRef{Blob: v.blob(), Ztoc: v.report.Digest.Hex(), Size: v.ztoc.InflatedSize},
-				Entries:  entries,
-			}
-			return nil
-		})
-	}
-	if err := g.Wait(); err != nil {
-		return err
-	}
-	stats, err := tree.BuildWithExtra(w, layers, im.o.extraFiles(), tree.Options{})
-	im.Notes = nil
-	for _, n := range stats.Notes {
-		im.Notes = append(im.Notes, fmt.Sprintf("layer %d, %q: %s", n.Layer, n.Name, n.Reason))
-	}
-	return err
-}
-
-// keptTable is the table that the store has under key, or the one that build writes, and the file that it lies in: nil when there was no
-// room for it.
-func (im *Image) keptTable(key string, build func(io.Writer) error) (*tree.Table, *os.File, error) {
-	if f, err := im.o.Store.Get(store.KindTable, key); err == nil {
-		t, err := im.mapTable(f)
-		if err == nil {
-			return t, f, nil
-		}
-		_ = f.Close()
-		im.o.Log.Warn("rebuilding the file system metadata", "cause", err)
-	}
-	var f *os.File
-	err := im.o.Store.Put(store.KindTable, key, build)
-	if err == nil {
-		f, err = im.o.Store.Get(store.KindTable, key)
-	}
-	if err == nil {
-		t, err := im.mapTable(f)
-		if err != nil {
-			_ = f.Close()
-			return nil, nil, err
-		}
-		return t, f, nil
-	}
-	if !errors.Is(err, store.ErrNoSpace) && !errors.Is(err, fs.ErrNotExist) { // evicted at once, or the cache was deleted
-		return nil, nil, err
-	}
-	// The mount works from memory; only the next one has to build again.
-	var buf memory
-	if err := build(&buf); err != nil {
-		return nil, nil, err
-	}
-	t, err := tree.Open(buf)
-	return t, nil, err
-}
-
-// mapTable opens the table that f holds.
-func (im *Image) mapTable(f *os.File) (*tree.Table, error) {
-	b, err := im.o.maps.add(f)
-	if err != nil {
-		return nil, err
-	}
-	return tree.Open(b)
-}
-
-// scoped is the key of what is made from tables. What borrowed ones have gone into, nobody finds who does not use the same.
-func (o *opener) scoped(key string) string {
-	if o.borrowed == "" {
-		return key
-	}
-	return store.Key(key + " borrowed" + o.borrowed)
-}
-
-// tableKey names a table by everything it depends on: which spans the offsets in it count from.
-func tableKey(views []*view) string {
-	s := "table 1"
-	for _, v := range views {
-		s += " " + v.id()
-	}
-	return store.Key(s)
+	return fmt.Errorf("image %s: %w", ref, err)
 }
 
 // reserve protects the image's cached data from eviction. An image that does not fit into the cache can still be read.
-func (im *Image) reserve(views []*view) {
+func (im *Image) reserve() {
 	var blobs []ztoc.BlobRef
-	for _, v := range views {
-		blobs = append(blobs, v.blob())
+	for _, l := range im.indexed.Layers {
+		blobs = append(blobs, l.Blob())
 	}
 	var err error
 	if im.reserved, err = im.o.Store.Reserve(blobs); err != nil {
@@ -341,40 +218,36 @@ func (im *Image) reserve(views []*view) {
 }
 
 // record tells the store what belongs to the image, for cache ls, gc and rm.
-func (im *Image) record(views []*view) {
-	key := im.Resolved.Digest.Hex()
+func (im *Image) record() {
+	img := im.Resolved
+	rec := store.Image{Key: img.Digest.Hex(), Reference: img.Ref.String()}
 	if im.o.Layers > 0 { // not the image, but what others have in common with it
-		key = store.Key(fmt.Sprintf("%s lowest %d", key, im.o.Layers))
+		rec.Key = store.Key(fmt.Sprintf("%s lowest %d", rec.Key, im.o.Layers))
 	}
-	rec := store.Image{
-		Key:       key,
-		Reference: im.Resolved.Ref.String(),
-		Files: []store.File{
-			{Kind: store.KindProfile, Key: im.startKey},
-			{Kind: store.KindWarm, Key: im.o.scoped(im.startKey)},
-		},
+	add := func(kind store.Kind, key string) { rec.Files = append(rec.Files, store.File{Kind: kind, Key: key}) }
+	add(store.KindProfile, im.startKey)
+	add(store.KindWarm, im.warmKey())
+	for _, key := range refKeys(img, img.Ref, im.o.Platform) {
+		add(store.KindRef, key)
 	}
-	for _, ref := range im.o.aliases(im.Resolved.Ref) {
-		rec.Files = append(rec.Files, store.File{Kind: store.KindRef, Key: im.o.refKey(ref)})
+	scopes := []layerindex.Scope{layerindex.Trusted}
+	if !im.indexed.Trusted() {
+		scopes = im.o.scopes(img.Ref)
 	}
-	for i, v := range views {
-		rec.Blobs = append(rec.Blobs, im.Resolved.Layers[i].Ref())
-		if v.blob().Digest != v.report.Digest {
-			rec.Blobs = append(rec.Blobs, v.blob())
+	for _, l := range im.indexed.Layers {
+		rec.Blobs = append(rec.Blobs, l.Ref())
+		if l.Derived() {
+			rec.Blobs = append(rec.Blobs, l.Blob())
 		}
-		rec.Files = append(rec.Files, store.File{Kind: store.KindZtoc, Key: v.report.Digest.Hex()})
-		for _, of := range []string{im.o.Job, im.o.beside()} {
-			if im.o.borrowed != "" && of != "" {
-				rec.Files = append(rec.Files, store.File{Kind: store.KindZtoc, Key: ztocKey(v.report.Digest, of)})
-			}
+		for _, scope := range scopes {
+			rec.Files = append(rec.Files, scope.File(l.Digest))
 		}
-		im.Layers = append(im.Layers, v.report)
 	}
-	for _, key := range tableKeys(im.Resolved, views) {
-		rec.Files = append(rec.Files, store.File{Kind: store.KindTable, Key: im.o.scoped(key)})
+	for _, key := range tableKeys(im.indexed) {
+		add(store.KindTable, im.indexed.Scoped(key))
 	}
 	if im.o.Squashfs {
-		rec.Files = append(rec.Files, store.File{Kind: store.KindTable, Key: im.squashfsKey(views)})
+		add(store.KindTable, im.indexed.SquashfsKey(im.o.extraFiles(img), im.o.Presentation))
 	}
 	if err := im.o.Store.PutImage(rec); err != nil {
 		im.o.Log.Debug("cannot record the image in the cache", "cause", err)
@@ -382,17 +255,16 @@ func (im *Image) record(views []*view) {
 }
 
 // configure fills the lazyfs configuration.
-func (im *Image) configure(views []*view) {
-	im.Tree = im.table.Totals()
+func (im *Image) configure() {
 	im.config = lazyfs.Config{
-		Table:        im.served,
-		Blobs:        im.o.chain,
+		Table:        im.tree.Served,
+		Blobs:        im.blobs.chain,
 		Presentation: im.o.Presentation,
 		Log:          im.o.Log,
 		OnProfile:    im.keepProfile,
 		DropWarm:     im.dropWarm,
 		KeepWarm: func(write func(io.Writer) error) (*os.File, error) {
-			key := im.o.scoped(im.startKey)
+			key := im.warmKey()
 			if err := im.o.Store.Put(store.KindWarm, key, write); errors.Is(err, store.ErrNoSpace) {
 				return nil, nil // the store has said so
 			} else if err != nil {
@@ -401,9 +273,9 @@ func (im *Image) configure(views []*view) {
 			return im.o.Store.Get(store.KindWarm, key)
 		},
 	}
-	im.config.Backing = newBacking(im.o, views)
-	for _, v := range views {
-		im.config.Layers = append(im.config.Layers, lazyfs.Layer{Ref: v.blob(), Ztoc: v.ztoc})
+	im.config.Backing = newBacking(im.o.Store, im.indexed)
+	for _, l := range im.indexed.Layers {
+		im.config.Layers = append(im.config.Layers, lazyfs.Layer{Ref: l.Blob(), Ztoc: l.Index.Ztoc})
 	}
 	im.configureGenerated()
 	if im.o.Squashfs {
@@ -417,33 +289,29 @@ func (im *Image) configure(views []*view) {
 func (im *Image) Config() lazyfs.Config { return im.config }
 
 // Table is the image's tree.
-func (im *Image) Table() *tree.Table { return im.table }
+func (im *Image) Table() *tree.Table { return im.tree.Root }
 
 // TableFile is the file that the table lies in, nil when it lies in memory. It stays open until Close.
-func (im *Image) TableFile() *os.File { return im.file }
+func (im *Image) TableFile() *os.File { return im.tree.File }
 
 // Start says what the mount fetches ahead by: "warm", "profile", "guess" or "nothing".
 func (im *Image) Start() string { return im.start }
 
 // Fetched is what the image has cost so far.
-func (im *Image) Fetched() fetch.Stats {
-	if im.o.chain == nil {
-		return fetch.Stats{}
-	}
-	return im.o.chain.Stats()
-}
+func (im *Image) Fetched() fetch.Stats { return im.blobs.chain.Stats() }
 
 // Close ends what is still being fetched and releases the mappings. No server may use the image any
 // more.
 func (im *Image) Close() error {
-	err := im.o.closeChains()
+	err := im.blobs.Close()
 	if im.config.Warm != nil {
 		im.config.Warm.Close()
 	}
-	im.o.maps.close()
+	im.loader.Close()
+	im.file.close()
 	im.reserved.Release()
-	if im.file != nil {
-		_ = im.file.Close()
+	if im.tree != nil {
+		im.tree.Close()
 	}
 	return err
 }
@@ -471,16 +339,8 @@ func (im *Image) Summary() Summary {
 		Image: im.Resolved.Ref.String(), Digest: im.Resolved.Digest, Platform: im.Resolved.Platform,
 		Offline: im.Offline, Start: im.start, Layers: im.Layers, Inodes: im.Tree.Inodes, Notes: im.Notes,
 		Took: im.o.Progress.Phases(), Fetched: fetched,
-		Bytes: im.o.originBytes(fetched.OriginBytes),
+		Bytes: im.originBytes(fetched.OriginBytes),
 	}
-}
-
-// memory is a growing byte slice that can be written to.
-type memory []byte
-
-func (m *memory) Write(p []byte) (int, error) {
-	*m = append(*m, p...)
-	return len(p), nil
 }
 
 // A Phase is a step of opening an image and how long it took.

@@ -332,7 +332,7 @@ func TestDerivedInPart(t *testing.T) {
 		_, _ = io.ReadFull(pr, make([]byte, 1000))
 		pr.Close()
 	}()
-	if err := im.o.derived.remake(pw, ztoc.Range{End: im.Config().Layers[i].Ref.Size}, src, layer); err != nil {
+	if err := im.blobs.remake(pw, ztoc.Range{End: im.Config().Layers[i].Ref.Size}, src, layer); err != nil {
 		t.Error(err)
 	}
 }

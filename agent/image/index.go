@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 
 	"github.com/muster-hpc/muster/agent/image/internal/memlimit"
+	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -36,15 +37,11 @@ const (
 // maxTogether is how many bytes of tables lie in one blob: most images need one request for all of them then, and none fetches much that it has.
 const maxTogether = 4 << 20
 
-// maxIndexBlob bounds one table of an index: 180,000 files and 3,000 spans need 81 MB.
-const maxIndexBlob = 1 << 30
-
 // A foundIndex is an index beside an image, with what only muster reads in it.
 type foundIndex struct {
 	origin.Index
 	packed  map[ztoc.Digest]packedTable // by layer
 	profile *origin.Descriptor
-	startup []byte // the profile's content; set by findViews
 
 	required bool                  // the caller cannot do without it, so the usual timeouts apply
 	stalled  atomic.Pointer[error] // set when a download timed out; no others are tried
@@ -87,7 +84,7 @@ type tables struct {
 
 func (t *tables) read(ctx context.Context, ix *foundIndex, repo origin.Repository) ([]byte, error) {
 	if !t.several {
-		return ix.download(ctx, repo, t.Descriptor, maxIndexBlob)
+		return ix.download(ctx, repo, t.Descriptor, layerindex.MaxSize)
 	}
 	t.once.Do(func() { t.b, t.err = ix.download(ctx, repo, t.Descriptor, maxTogether) })
 	return t.b, t.err
@@ -181,7 +178,7 @@ func (ix *foundIndex) ztocOf(ctx context.Context, repo origin.Repository, layer 
 			b = b[t.at.Start:t.at.End:t.at.End]
 		}
 	} else if d, ok := ix.Ztocs[layer.Digest]; ok {
-		b, err = ix.download(ctx, repo, d, maxIndexBlob)
+		b, err = ix.download(ctx, repo, d, layerindex.MaxSize)
 	} else {
 		return nil, 0, errNoEntry
 	}

@@ -202,12 +202,9 @@ func (im *Image) forSOCI(ctx context.Context, l origin.Descriptor, z *ztoc.Ztoc,
 	if z.SpanSize == span || z.Format != ztoc.FormatGzip {
 		return ztoc.EncodeSOCI(z)
 	}
-	opts := im.o.buildOptions(l)
-	opts.SpanSize = span
-	z, err := im.o.streamed(ctx, l, func(r io.Reader) (*ztoc.Ztoc, error) {
-		z, _, err := ztoc.Build(r, opts)
-		return z, err
-	})
+	b := im.o.builder(0)
+	b.SpanSize = span
+	z, err := b.Index(ctx, l, im.blobs.source(ctx, l))
 	if err != nil {
 		return nil, err
 	}

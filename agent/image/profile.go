@@ -2,11 +2,9 @@ package image
 
 import (
 	"context"
-	"errors"
 	"io"
-	"log/slog"
 
-	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/tree"
@@ -16,14 +14,8 @@ import (
 // maxProfile bounds an encoded profile that comes with an index, bytes.
 const maxProfile = 1 << 20
 
-// startKey names the profile and the warm file of an image. Both speak of offsets in inflated layers.
-func startKey(img origin.Image, views []*view) string {
-	s := "start 1 " + string(img.Digest)
-	for _, v := range views {
-		s += " " + v.form()
-	}
-	return store.Key(s)
-}
+// warmKey names the decompressed startup working set.
+func (im *Image) warmKey() string { return im.indexed.Scoped(im.startKey) }
 
 // loadProfile gives the mount what is known of the image's start, and says what that is.
 func (im *Image) loadProfile() string {
@@ -46,7 +38,7 @@ func (im *Image) loadProfile() string {
 // openWarm gives the mount the kept warm file. One that is damaged, or of other layers (a derived blob that was made
 // again), would keep the server from starting: it is deleted, and made again by this mount.
 func (im *Image) openWarm() bool {
-	w, err := im.o.Store.Get(store.KindWarm, im.o.scoped(im.startKey))
+	w, err := im.o.Store.Get(store.KindWarm, im.warmKey())
 	if err != nil {
 		return false
 	}
@@ -64,7 +56,7 @@ func (im *Image) openWarm() bool {
 
 // dropWarm removes the kept warm file. The next mount writes a new one.
 func (im *Image) dropWarm() {
-	if err := im.o.Store.Delete(store.KindWarm, im.o.scoped(im.startKey)); err != nil {
+	if err := im.o.Store.Delete(store.KindWarm, im.warmKey()); err != nil {
 		im.o.Log.Debug("cannot remove the cached startup data", "cause", err)
 	}
 }
@@ -101,41 +93,45 @@ func MergeProfiles(all [][]byte) []byte {
 }
 
 // fetchProfile returns the profile that came with an index, or nil if it is unusable.
-func (o *opener) fetchProfile(ctx context.Context, ix *foundIndex) []byte {
-	b, err := ix.download(ctx, o.Repo, *ix.profile, maxProfile)
+func (f *finder) fetchProfile(ctx context.Context, ix *foundIndex) []byte {
+	b, err := ix.download(ctx, f.o.Repo, *ix.profile, maxProfile)
 	if err == nil {
 		_, err = lazyfs.DecodeProfile(b)
 	}
 	if err != nil {
-		o.Log.Info("ignoring the index's startup profile", "cause", err)
+		f.o.Log.Info("ignoring the index's startup profile", "cause", err)
 		return nil
 	}
 	return b
 }
 
-// keepIndexProfile caches the profile that came with the index, unless this node has one.
-func (o *opener) keepIndexProfile(key string) {
-	if o.index == nil || o.index.startup == nil || KeptProfile(o.Store, key) != nil {
+// cacheProfile caches the profile that came with the attached index, unless this node has one.
+func (f *finder) cacheProfile() {
+	key := f.img.StartKey()
+	if f.profile == nil || KeptProfile(f.o.Store, key) != nil {
 		return
 	}
-	if err := o.Store.PutBytes(store.KindProfile, key, o.index.startup); err != nil {
-		o.notKept("cannot cache the startup profile", err)
+	if err := f.o.Store.PutBytes(store.KindProfile, key, f.profile); err != nil {
+		f.o.notCached("cannot cache the startup profile", err)
 	}
 }
 
-// keepProfile merges what a mount recorded into the kept profile.
-func (im *Image) keepProfile(p lazyfs.Profile) {
-	if old, err := lazyfs.DecodeProfile(im.keptProfile()); err == nil {
+// keepProfile merges what a mount recorded into the cached profile.
+func (im *Image) keepProfile(p lazyfs.Profile) { im.o.mergeProfile(im.indexed, im.startKey, p) }
+
+// mergeProfile adds p to the profile of img that is cached under key.
+func (o Options) mergeProfile(img rootfs.Image, key string, p lazyfs.Profile) {
+	if old, err := lazyfs.DecodeProfile(KeptProfile(o.Store, key)); err == nil {
 		before := old.Bytes()
 		p = old.Merge(p)
 		// A few pages more or less are chance, and not worth a new warm file.
 		if p.Bytes() <= before+before/20 {
 			return
 		}
-		im.dropWarm() // it lacks what is new
+		_ = o.Store.Delete(store.KindWarm, img.Scoped(key)) // it lacks what is new, but is not wrong
 	}
-	if err := im.o.Store.PutBytes(store.KindProfile, im.startKey, p.Encode()); err != nil {
-		im.o.notKept("cannot cache the startup profile", err)
+	if err := o.Store.PutBytes(store.KindProfile, key, p.Encode()); err != nil {
+		o.notCached("cannot cache the startup profile", err)
 	}
 }
 
@@ -168,7 +164,7 @@ func (im *Image) Guess(ctx context.Context, s Server) {
 
 func (im *Image) guesser(ctx context.Context, s Server) *guesser {
 	return &guesser{
-		table:   im.table,
+		table:   im.tree.Root,
 		env:     im.Resolved.ConfigFile.Env,
 		workdir: im.Resolved.ConfigFile.WorkingDir,
 		seen:    map[tree.Row]bool{},
@@ -188,9 +184,9 @@ func (im *Image) guesser(ctx context.Context, s Server) *guesser {
 func (im *Image) fileProfile(row tree.Row, parts []ztoc.Range) (p lazyfs.Profile) {
 	left := int64(guessFile)
 	for _, part := range parts {
-		end := min(part.End, im.table.Size(row))
+		end := min(part.End, im.tree.Root.Size(row))
 		for off := max(part.Start, 0); off < end && left > 0; {
-			e := im.table.Extent(row, off)
+			e := im.tree.Root.Extent(row, off)
 			if e.Len <= 0 {
 				break
 			}
@@ -208,12 +204,3 @@ func (im *Image) fileProfile(row tree.Row, parts []ztoc.Range) (p lazyfs.Profile
 type readerAt func(p []byte, off int64) (int, error)
 
 func (f readerAt) ReadAt(p []byte, off int64) (int, error) { return f(p, off) }
-
-// notKept tells that something did not get into the store. Of a full one the store has warned already, once.
-func (o *opener) notKept(what string, err error, more ...any) {
-	level := slog.LevelWarn
-	if errors.Is(err, store.ErrNoSpace) {
-		level = slog.LevelDebug
-	}
-	o.Log.Log(context.Background(), level, what, append(more, "cause", err)...)
-}

@@ -66,7 +66,7 @@ func TestBelieve(t *testing.T) {
 	var tables [][]byte
 	for _, l := range img.Layers {
 		packed := KeptTable(s, l, "")
-		if err := errors.Join(KeepTable(s, l, packed, "job"), s.Delete(store.KindZtoc, ztocKey(l.Digest, ""))); err != nil {
+		if err := errors.Join(KeepTable(s, l, packed, "job"), ForgetTable(s, l.Digest, "")); err != nil {
 			t.Fatal(err)
 		}
 		tables = append(tables, packed)

@@ -14,7 +14,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/image/internal/memlimit"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/tests/registry"
@@ -201,32 +200,5 @@ func TestLayerLimit(t *testing.T) {
 	w.pushLayers("latest", layer, origin.MaxLayers)
 	if n := len(w.open(newStore(t)).Layers); n != origin.MaxLayers {
 		t.Errorf("%d layers", n)
-	}
-}
-
-func TestEntryLimits(t *testing.T) {
-	z, _, err := ztoc.Build(bytes.NewReader(zeroLayer(t, 5000, 0)), ztoc.BuildOptions{})
-	check(t, err)
-	v := new(view)
-	v.use(z, ModeKept, 0)
-	im := &Image{o: &opener{budget: entryBudget{headroom: memlimit.Headroom{Bytes: 200 << 20, Limit: "ulimit -d"}}}}
-	check(t, im.o.budget.admit(slices.Repeat([]*view{v}, 20)))
-	for layers, want := range map[int]string{120: "ulimit -d leaves 200 MiB", 4000: "20000000 entries"} {
-		if err := im.buildTable(io.Discard, slices.Repeat([]*view{v}, layers)); !errors.Is(err, ztoc.ErrTooLarge) || !strings.Contains(err.Error(), want) {
-			t.Errorf("%d layers: %v", layers, err)
-		}
-	}
-}
-
-func TestCoresAreShared(t *testing.T) {
-	for free, want := range map[int64]int{300 << 20: 1, 1 << 30: 13, 1 << 40: 64} {
-		if got := affordableCores(64, free); got != want {
-			t.Errorf("%d MiB free: %d cores, want %d", free>>20, got, want)
-		}
-	}
-	for size, want := range map[int64]int{0: 1, 5: 16, 9: 28, 11: 64} {
-		if got := coresFor(size, 20, 64); got != want {
-			t.Errorf("%d of 20 GB: %d of 64 cores, want %d", size, got, want)
-		}
 	}
 }

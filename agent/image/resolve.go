@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"fmt"
 	"io"
 	"log/slog"
 
@@ -14,52 +15,60 @@ import (
 
 // Resolve does only the first step of Open.
 func Resolve(ctx context.Context, opts Options) (origin.Image, error) {
-	o := &opener{Options: opts}
-	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
-	_, err := o.resolve(ctx)
-	return o.img, err
+	o := opts.withDefaults()
+	file := o.cacheFile()
+	defer file.close()
+	r, err := o.resolve(ctx)
+	return r.Image, err
 }
 
-// resolve fills o.img. A cached result is revalidated with a HEAD request, and used as it is if the registry is down.
-func (o *opener) resolve(ctx context.Context) (offline bool, err error) {
-	o.cacheFile()
+// A resolution is a resolved image and how it was obtained.
+type resolution struct {
+	origin.Image
+	offline bool  // from the cache, because the registry is unavailable
+	fetched int64 // bytes
+}
+
+// resolve revalidates a cached result with a HEAD request, and uses it as it is if the registry is down.
+func (o Options) resolve(ctx context.Context) (resolution, error) {
 	ref := o.Repo.Reference()
-	cached, cacheErr := o.keptImage(ref)
+	cached, cacheErr := Cached(o.Store, ref, o.Platform)
 	recorded := cacheErr == nil
 	if o.LastDigest != "" && o.LastDigest != cached.Digest && ref.Digest == "" {
-		if last, err := o.keptImage(ref.WithDigest(o.LastDigest)); err == nil {
+		if last, err := Cached(o.Store, ref.WithDigest(o.LastDigest), o.Platform); err == nil {
 			last.Ref = ref
 			cached, cacheErr, recorded = last, nil, false
 		}
 	}
+	var err error
 	if cacheErr == nil {
 		current := ref.Digest != "" && !o.AskAlways // a digest never changes its meaning
 		if !current && !ref.IsLocal() {
 			current, err = o.revalidate(ctx, cached)
 		}
+		if current && !recorded {
+			o.cacheImage(cached, ref)
+		}
 		if current {
-			if o.img = cached; !recorded {
-				o.keepImage(ref)
-			}
-			return false, nil
+			return resolution{Image: cached}, nil
 		}
 	}
 	if !origin.Unavailable(err) { // includes registries that refuse HEAD
-		if o.img, err = o.Repo.Resolve(ctx, o.Platform); err == nil {
-			o.documents += int64(len(o.img.Manifest) + len(o.img.Config) + len(o.img.IndexManifest))
-			o.keepImage(ref)
-			return false, nil
+		var img origin.Image
+		img, err = o.Repo.Resolve(ctx, o.Platform)
+		if err == nil {
+			o.cacheImage(img, ref)
+			return resolution{Image: img, fetched: int64(len(img.Manifest) + len(img.Config) + len(img.IndexManifest))}, nil
 		}
 	}
 	if cacheErr != nil || !origin.Unavailable(err) {
-		return false, err
+		return resolution{}, err
 	}
-	o.img = cached
 	o.Log.Warn("the registry is unavailable; using the image as it was resolved before", "image", ref, "digest", cached.Digest, "cause", err)
-	return true, nil
+	return resolution{Image: cached, offline: true}, nil
 }
 
-func (o *opener) revalidate(ctx context.Context, cached origin.Image) (bool, error) {
+func (o Options) revalidate(ctx context.Context, cached origin.Image) (bool, error) {
 	if o.UsableOffline == nil || o.UsableOffline(cached) {
 		var cancel context.CancelFunc
 		ctx, cancel = origin.FailFast(ctx)
@@ -68,44 +77,77 @@ func (o *opener) revalidate(ctx context.Context, cached origin.Image) (bool, err
 	return origin.Revalidate(ctx, o.Repo, cached, o.Platform)
 }
 
-// aliases lists the references under which the image is cached: ref, and the digests that ref resolved to.
-func (o *opener) aliases(ref origin.Reference) []origin.Reference {
-	refs := []origin.Reference{ref, ref.WithDigest(o.img.Digest)}
-	if o.img.IndexDigest != "" && o.img.IndexDigest == ztoc.DigestOf(o.img.IndexManifest) {
-		refs = append(refs, ref.WithDigest(o.img.IndexDigest))
+// refKeys lists the keys under which an image is cached: those of ref, and of the digests that ref resolved to.
+func refKeys(img origin.Image, ref origin.Reference, platform string) []string {
+	keys := []string{refKey(ref, platform), refKey(ref.WithDigest(img.Digest), platform)}
+	if img.IndexDigest != "" && img.IndexDigest == ztoc.DigestOf(img.IndexManifest) {
+		keys = append(keys, refKey(ref.WithDigest(img.IndexDigest), platform))
 	}
-	return refs
+	return keys
 }
 
-func (o *opener) refKey(ref origin.Reference) string {
+func refKey(ref origin.Reference, platform string) string {
 	if ref.Digest != "" {
-		ref.Tag = "" // says nothing beside a digest: name@digest is found under what name:tag came to
+		ref.Tag = "" // so that name@digest finds what name:tag resolved to
 	}
-	return store.Key(ref.String() + " " + cmp.Or(o.Platform, origin.DefaultPlatform()))
+	return store.Key(ref.String() + " " + cmp.Or(platform, origin.DefaultPlatform()))
 }
 
-func (o *opener) keptImage(ref origin.Reference) (origin.Image, error) {
-	var img origin.Image
-	f, err := o.Store.Get(store.KindRef, o.refKey(ref))
+// Cached returns what a reference last resolved to on this node, without asking whether that is still true.
+func Cached(st *store.Store, ref origin.Reference, platform string) (origin.Image, error) {
+	f, err := st.Get(store.KindRef, refKey(ref, platform))
 	if err != nil {
-		return img, err
+		return origin.Image{}, err
 	}
 	defer f.Close()
 	b, err := io.ReadAll(io.LimitReader(f, MaxResolved))
 	if err != nil {
-		return img, err
+		return origin.Image{}, err
 	}
-	return DecodeImage(b, ref, o.Platform)
+	return DecodeImage(b, ref, platform)
 }
 
-func (o *opener) keepImage(ref origin.Reference) {
-	b, err := json.Marshal(o.img)
-	for _, r := range o.aliases(ref) {
+func (o Options) cacheImage(img origin.Image, ref origin.Reference) {
+	b, err := json.Marshal(img)
+	for _, key := range refKeys(img, ref, o.Platform) {
 		if err == nil {
-			err = o.Store.PutBytes(store.KindRef, o.refKey(r), b)
-		}
-		if err != nil {
-			o.Log.Debug("cannot cache a resolved reference", "image", r, "cause", err)
+			err = o.Store.PutBytes(store.KindRef, key, b)
 		}
 	}
+	if err != nil {
+		o.Log.Debug("cannot cache a resolved reference", "image", ref, "cause", err)
+	}
+}
+
+// Keep caches an image that another node has resolved, under its digests only: that node is trusted for what a tag
+// means only within its own job.
+func Keep(st *store.Store, img origin.Image, platform string) {
+	o := Options{Store: st, Platform: platform, Log: slog.Default()}
+	o.cacheImage(img, img.Ref.WithDigest(cmp.Or(img.Ref.Digest, img.Digest)))
+}
+
+// MaxResolved bounds an encoded image, bytes.
+const MaxResolved = 4 * origin.MaxDocument
+
+// EncodeImage writes a resolved image so that DecodeImage of another host reads it.
+func EncodeImage(img origin.Image) ([]byte, error) {
+	b, err := json.Marshal(img)
+	if err == nil && len(b) > MaxResolved {
+		err = fmt.Errorf("image %s: %w: its manifest, config and indexes take %d bytes, at most %d", img.Ref, origin.ErrUnsupported, len(b), MaxResolved)
+	}
+	return b, err
+}
+
+// DecodeImage reads what EncodeImage wrote, and checks that it is what ref means for a platform, as far as ref says so (origin.Image.Reread).
+func DecodeImage(b []byte, ref origin.Reference, platform string) (img origin.Image, err error) {
+	if err = json.Unmarshal(b, &img); err == nil {
+		img, err = img.Reread(ref, platform)
+	}
+	if err == nil && len(img.Layers) == 0 {
+		err = fmt.Errorf("%w: it has no layers", ztoc.ErrMismatch)
+	}
+	if err != nil {
+		return img, fmt.Errorf("image %s: %w", ref, err)
+	}
+	return img, nil
 }

@@ -2,46 +2,16 @@ package image
 
 import (
 	"context"
-	"fmt"
 	"io"
-	"slices"
 
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
-	"github.com/muster-hpc/muster/lazyfs/squash"
 	"github.com/muster-hpc/muster/lazyfs/tree"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
 // SquashfsName is the one file of a mount with Options.Squashfs.
-//
-// Its table is one of a tree with a single file, whose runs are the image's layers and, behind the last layer, what squash.New made. That
-// lies in the table itself, so the servers of a mount that follow each other have the same.
 const SquashfsName = "image.sqsh"
-
-func (im *Image) squashfsKey(views []*view) string {
-	return store.Key(fmt.Sprintf("squashfs 1 %s %+v", im.o.scoped(tableKeyWith(views, im.o.extraFiles())), im.o.Presentation))
-}
-
-// openSquashfs has the mount show the squashfs file of im.table.
-func (im *Image) openSquashfs(views []*view) error {
-	if im.file != nil {
-		_ = im.file.Close() // it stays mapped
-	}
-	var err error
-	im.served, im.file, err = im.keptTable(im.squashfsKey(views), func(w io.Writer) error {
-		s, err := squash.New(im.table, im.o.Presentation)
-		if err != nil {
-			return err
-		}
-		meta := ztoc.BlobRef{Digest: ztoc.DigestOf(s.Meta), Size: int64(len(s.Meta))}
-		return tree.WriteFile(w, tree.File{
-			Name: SquashfsName, Size: s.Size, Runs: s.Runs, Meta: slices.Concat(im.table.Meta(), s.Meta),
-			Layers: append(append([]tree.LayerRef(nil), im.table.Layers()...), tree.LayerRef{Blob: meta, Size: meta.Size}),
-		})
-	})
-	return err
-}
 
 // configureSquashfs completes the configuration for a squashfs file.
 func (im *Image) configureSquashfs() {
@@ -54,7 +24,7 @@ func (im *Image) configureSquashfs() {
 	im.startKey = store.Key("squashfs " + im.startKey)
 	if len(known) > 0 && len(im.keptProfile()) == 0 {
 		if err := im.o.Store.PutBytes(store.KindProfile, im.startKey, known); err != nil {
-			im.o.notKept("cannot cache the startup profile", err)
+			im.o.notCached("cannot cache the startup profile", err)
 		}
 	}
 }
@@ -68,10 +38,10 @@ type throughFile struct {
 }
 
 func (im *Image) throughFile(s Server) throughFile {
-	t := throughFile{Server: s, im: im, layers: make([]int64, len(im.table.Layers()))}
-	t.file, _ = im.served.Lookup(tree.Root, []byte(SquashfsName))
-	for at := int64(0); at < im.served.Size(t.file); {
-		e := im.served.Extent(t.file, at)
+	t := throughFile{Server: s, im: im, layers: make([]int64, len(im.tree.Root.Layers()))}
+	t.file, _ = im.tree.Served.Lookup(tree.Root, []byte(SquashfsName))
+	for at := int64(0); at < im.tree.Served.Size(t.file); {
+		e := im.tree.Served.Extent(t.file, at)
 		if e.Layer >= 0 && e.Layer < len(t.layers) && t.layers[e.Layer] == 0 { // later ones are of files with holes
 			t.layers[e.Layer] = at
 		}
@@ -82,7 +52,7 @@ func (im *Image) throughFile(s Server) throughFile {
 
 func (t throughFile) ReadFile(ctx context.Context, row tree.Row, p []byte, off int64) (n int, err error) {
 	for n < len(p) {
-		e := t.im.table.Extent(row, off+int64(n))
+		e := t.im.tree.Root.Extent(row, off+int64(n))
 		if e.Len <= 0 {
 			return n, io.EOF
 		}

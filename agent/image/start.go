@@ -1,74 +1,73 @@
 package image
 
 import (
-	"bytes"
 	"errors"
 	"io/fs"
 	"log/slog"
 	"slices"
 
+	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
+	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// kept is the opener and the views of an image whose tables are all in the store; false when one is missing.
-func kept(st *store.Store, img origin.Image, job string) (*opener, []*view, bool) {
-	o := &opener{Options: Options{Store: st, Job: job, Log: slog.New(slog.DiscardHandler)}, img: img}
-	var views []*view
+// withCachedIndexes returns img with its indexes from some scopes, or false if one is missing.
+func withCachedIndexes(loader *layerindex.Loader, img origin.Image, scopes ...layerindex.Scope) (rootfs.Image, bool) {
+	indexed := rootfs.Image{Resolved: img}
 	for _, l := range img.Layers {
-		z, err := o.findZtoc(l.Digest)
+		ix, err := loader.Peek(l.Digest, scopes...)
 		if err != nil {
-			o.maps.close()
-			return nil, nil, false
+			return rootfs.Image{}, false
 		}
-		views = append(views, &view{ztoc: z, content: l.Content, report: LayerReport{Digest: l.Digest}})
+		indexed.Layers = append(indexed.Layers, rootfs.NewLayer(l, ix))
 	}
-	return o, views, true
+	return indexed, true
 }
 
-// Believe gives later mounts what a job's mount has made of tables that were good for that job only: the merged table, and what programs touch first,
-// inflated. These tables are believed by now; where one is another than the job's, nothing is given.
+// Believe gives later mounts the metadata file and the warm file that a job's mount derived from indexes that were valid
+// for that job only. It does nothing unless the same indexes are trusted by now.
 func Believe(st *store.Store, img origin.Image, job string) {
-	o, views, ok := kept(st, img, "")
+	indexes := layerindex.In(st)
+	loader := indexes.Loader()
+	defer loader.Close()
+	used, ok := withCachedIndexes(loader, img, layerindex.Job(job), layerindex.Trusted)
 	if !ok {
 		return
 	}
-	defer o.maps.close()
-	for _, l := range img.Layers {
-		_, packed, err := o.mapZtoc(ztocKey(l.Digest, job))
-		if err != nil { // this one was believed when the job began
+	for _, l := range used.Layers {
+		if l.Index.Scope == layerindex.Trusted { // since before the job began
 			continue
 		}
-		if _, now, err := o.mapZtoc(ztocKey(l.Digest, "")); err != nil || !bytes.Equal(now, packed) {
+		trusted, ok := indexes.Stat(l.Descriptor, layerindex.Trusted)
+		if !ok || l.Index.Scope != layerindex.Content(trusted.Digest) {
 			return
 		}
-		o.borrow(string(ztoc.DigestOf(packed)))
 	}
-	kinds := map[string]store.Kind{startKey(img, views): store.KindWarm}
-	for _, key := range tableKeys(img, views) {
+	kinds := map[string]store.Kind{used.StartKey(): store.KindWarm}
+	for _, key := range tableKeys(used) {
 		kinds[key] = store.KindTable
 	}
 	for key, kind := range kinds {
-		if err := st.Rename(kind, o.scoped(key), key); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		if err := st.Rename(kind, used.Scoped(key), key); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			slog.Debug("the next mount will regenerate a file", "kind", kind, "cause", err)
 		}
 	}
 }
 
-// KeepProfile has the store know a start-up profile of an image whose tables it has, beside what it knows already. Mounts use it.
+// KeepProfile adds a startup profile to the cached one of an image, provided that its indexes are cached.
 func KeepProfile(st *store.Store, img origin.Image, job string, profile []byte) error {
 	p, err := lazyfs.DecodeProfile(profile)
 	if err != nil {
 		return err
 	}
-	o, views, ok := kept(st, img, job)
-	if !ok {
-		return nil
+	loader := layerindex.In(st).Loader()
+	defer loader.Close()
+	if indexed, ok := withCachedIndexes(loader, img, scopesOf(job)...); ok {
+		Options{Store: st}.withDefaults().mergeProfile(indexed, indexed.StartKey(), p)
 	}
-	defer o.maps.close()
-	(&Image{o: o, startKey: startKey(img, views)}).keepProfile(p)
 	return nil
 }
 

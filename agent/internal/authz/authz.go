@@ -20,9 +20,9 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/fetch"
-	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -141,7 +141,7 @@ func (z *Authorizer) covers(registry string, b ztoc.BlobRef) bool {
 // foreignIndex reports whether a layer's cached index, which reveals its contents, came from another registry's image.
 func (z *Authorizer) foreignIndex(registry string, b ztoc.BlobRef) (foreign bool) {
 	if !z.covers(registry, b) {
-		_, foreign = image.TableOf(z.cache.Store, origin.Descriptor{Digest: b.Digest, Size: b.Size}, "")
+		_, foreign = layerindex.In(z.cache.Store).Stat(origin.Descriptor{Digest: b.Digest, Size: b.Size}, layerindex.Trusted)
 	}
 	return foreign
 }

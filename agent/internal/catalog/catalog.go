@@ -16,10 +16,10 @@ import (
 
 	lru "github.com/hashicorp/golang-lru/v2"
 
-	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/authz"
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -90,7 +90,7 @@ func (c *Catalog) List(img origin.Image) {
 		return
 	}
 	for _, l := range img.Layers {
-		r.Blobs, r.Files = append(r.Blobs, l.Ref()), append(r.Files, store.File{Kind: store.KindZtoc, Key: l.Digest.Hex()})
+		r.Blobs, r.Files = append(r.Blobs, l.Ref()), append(r.Files, layerindex.Trusted.File(l.Digest))
 	}
 	if err := st.PutImage(r); err != nil {
 		c.Node.Log.Info("cannot list an image in the cache", "image", r.Reference, "cause", err)
@@ -122,7 +122,7 @@ func (c *Catalog) Keys(layers []ztoc.BlobRef) (keys []ztoc.Digest) {
 		}
 	}
 	for _, l := range layers {
-		if image.HasIndex(st, l.Digest) {
+		if layerindex.In(st).Has(l.Digest, layerindex.Trusted) {
 			keys = append(keys, indexKey(l.Digest))
 		}
 	}

@@ -3,8 +3,8 @@ package catalog
 import (
 	"context"
 
-	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
@@ -51,8 +51,9 @@ func (s *Search) index(ctx context.Context, l origin.Descriptor) []byte {
 	if len(holders) == 0 || ref.Size > min(planner.MaxSmall, l.Size+16<<20) {
 		return nil
 	}
-	if packed := image.KeptTable(s.c.Cache.Store, l, string(ref.Digest)); ztoc.DigestOf(packed) == ref.Digest {
-		return packed // from an earlier job on this node
+	cached := layerindex.In(s.c.Cache.Store).Get(l, layerindex.Trusted, layerindex.Content(ref.Digest))
+	if ztoc.DigestOf(cached) == ref.Digest {
+		return cached // from an earlier job on this node
 	}
 	for _, h := range holders[:min(len(holders), perKey)] {
 		packed, err := s.download(ctx, h, l.Ref(), ref)

@@ -9,6 +9,8 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/progress"
+	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
@@ -98,7 +100,7 @@ func (s *Search) Image(ctx context.Context, ref origin.Reference) (origin.Image,
 		return img.Image, !ref.IsLocal()
 	}
 	for _, a := range poll(ctx, s, s.holders(ctx, 2, key), nil, imageRPC, key) {
-		img, err := image.DecodeImage(s.blob(ctx, a.from, a.value, image.MaxResolved), ref, s.job.Platform)
+		img, err := image.DecodeImage(s.blob(ctx, a.value, image.MaxResolved, a.from), ref, s.job.Platform)
 		if err == nil {
 			return img, true
 		}
@@ -106,12 +108,18 @@ func (s *Search) Image(ctx context.Context, ref origin.Reference) (origin.Image,
 	return origin.Image{}, false
 }
 
-// blob returns the verified content of a small blob, or nil.
-func (s *Search) blob(ctx context.Context, from peer.Host, ref ztoc.BlobRef, limit int64) []byte {
+// blob returns the verified content of a small blob from the first peer that delivers it, or nil.
+func (s *Search) blob(ctx context.Context, ref ztoc.BlobRef, limit int64, from ...peer.Host) []byte {
 	ctx, cancel := context.WithTimeout(ctx, s.c.Node.Timeout/3)
 	defer cancel()
-	b, _ := s.c.Node.Client.Blob(ctx, from, peer.Hello{Grant: s.token}, ref, limit)
+	b, _ := s.reader(s.token).Blob(ctx, ref, limit, from...)
 	return b
+}
+
+// reader returns a range reader that presents an access token. No job accounts for its bytes: there is none yet.
+func (s *Search) reader(token []byte) *ranges.Client {
+	hello := peer.Hello{Grant: token, Priority: ztoc.Prefetch}
+	return &ranges.Client{Node: s.c.Node, Hello: hello, Health: s.silent, Progress: new(progress.Tracker)}
 }
 
 // Locate asks who has the image's layers and indexes. Only the first call has an effect.
@@ -152,12 +160,16 @@ func (s *Search) IsSlow(node string) bool {
 // SmallLayer returns a holder's copy of a layer that the resolver would pull whole, or nil.
 func (s *Search) SmallLayer(ctx context.Context, d ztoc.Digest) []byte {
 	i := slices.IndexFunc(s.layers, func(l ztoc.BlobRef) bool { return l.Digest == d && l.Size < image.WholeBelow })
+	if i < 0 {
+		return nil
+	}
+	var holders []peer.Host
 	for _, a := range s.answers {
-		if i >= 0 && slices.Contains(a.value.Complete, d) {
-			return s.blob(ctx, a.from, s.layers[i], image.WholeBelow)
+		if slices.Contains(a.value.Complete, d) {
+			holders = append(holders, a.from)
 		}
 	}
-	return nil
+	return s.blob(ctx, s.layers[i], image.WholeBelow, holders...)
 }
 
 // Profile merges the local startup profile with those of nodes that have mounted the image.

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
@@ -58,7 +59,7 @@ func (c *Catalog) handleInventory(_ context.Context, from string, q inventoryReq
 		if _, err := ztoc.ParseDigest(string(l.Digest)); err != nil {
 			return r, fmt.Errorf("%w: %w", peer.ErrProtocol, err)
 		}
-		index, indexed := image.TableOf(c.Cache.Store, origin.Descriptor{Digest: l.Digest, Size: l.Size}, "")
+		index, indexed := layerindex.In(c.Cache.Store).Stat(origin.Descriptor{Digest: l.Digest, Size: l.Size}, layerindex.Trusted)
 		complete := c.complete(l)
 		if (indexed || complete) && !c.Authz.IsPublic(l.Digest) && c.Authz.CheckToken(from, q.Token, l) != nil {
 			r.Withheld = true
@@ -86,12 +87,13 @@ func (c *Catalog) handleReadIndex(ctx context.Context, from string, q indexReque
 	if err := c.Authz.MayServe(ctx, peer.Asker{Name: from, Hello: peer.Hello{Grant: q.Token}}, nil, q.Layer); err != nil {
 		return nil, err
 	}
-	index, ok := image.TableOf(c.Cache.Store, l, "")
+	indexes := layerindex.In(c.Cache.Store)
+	index, ok := indexes.Stat(l, layerindex.Trusted)
 	if !ok || q.Offset < 0 || q.Offset >= index.Size {
 		return nil, peer.ErrNotHere
 	}
 	p := make([]byte, min(indexChunk, index.Size-q.Offset))
-	return p, image.ReadIndexAt(c.Cache.Store, l, p, q.Offset)
+	return p, indexes.ReadAt(l.Digest, layerindex.Trusted, p, q.Offset)
 }
 
 func (c *Catalog) handleProfile(_ context.Context, _, key string) ([]byte, error) {

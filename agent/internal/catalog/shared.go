@@ -74,13 +74,14 @@ func (s *Search) fromEarlier(ctx context.Context, d *download, pulls []cluster.P
 		q.Proof = s.c.proof(n.Name, d.image, d.secret)
 	}
 	for _, p := range pulls {
-		if q.Pull = p.ID; s.silent.Is(p.Node.Name, cluster.Unresponsive) {
+		if s.silent.Is(p.Node.Name, cluster.Unresponsive) {
 			continue
 		}
+		q.Pull = p.ID
 		token, err := cluster.Ask(ctx, n, p.Node, awaitBlobRPC, q)
 		if err == nil {
 			var b []byte
-			if b, err = n.Client.Blob(ctx, p.Node, peer.Hello{Grant: token}, d.blob, d.blob.Size); err == nil {
+			if b, err = s.reader(token).Blob(ctx, d.blob, d.blob.Size, p.Node); err == nil {
 				return b
 			}
 		}

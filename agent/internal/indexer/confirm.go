@@ -11,6 +11,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
@@ -43,7 +44,7 @@ func (s *Set) Confirm(ctx context.Context, img origin.Image) error {
 		return nil
 	}
 	for i, packed := range confirmed { // the job's own copies stay, because its mount uses them
-		if err := image.KeepTable(s.x.Cache.Store, img.Layers[i], packed, ""); err != nil {
+		if err := s.x.store.Put(img.Layers[i], layerindex.Trusted, packed); err != nil {
 			s.log.Debug("cannot cache a layer index", "layer", img.Layers[i].Digest, "cause", err)
 		}
 	}
@@ -62,7 +63,8 @@ func (s *Set) Promote() {
 func (s *Set) check(ctx context.Context, n int, l origin.Descriptor, diffID ztoc.Digest) ([]byte, error) {
 	used := s.used[n]
 	second, err := s.secondBuild(ctx, n, l)
-	if s.second[n].set(second, false, err); err != nil {
+	s.second[n].set(second, false, err)
+	if err != nil {
 		s.log.Info("layer index is unconfirmed and valid for this job only", "layer", l.Digest, "builder", used.Builder, "cause", err)
 		return nil, nil
 	}
@@ -99,12 +101,7 @@ func (s *Set) secondBuild(ctx context.Context, n int, l origin.Descriptor) (a pe
 			continue
 		}
 		if builder == s.plan.Me {
-			release, err := s.x.Reserve(ctx, 1)
-			if err == nil {
-				a, _, err = s.x.build(ctx, s.session.Blobs[n], l, 1) // nobody is waiting, so one core is enough
-				release()
-			}
-			return a, err
+			return s.rebuild(ctx, n, l)
 		}
 		err = s.askRelays(ctx, n, builder, confirmGrace, func(ctx context.Context, i int) (err error) {
 			if a, err = s.ask(ctx, i, l.Digest, first); err != nil || a.Builder == first {
@@ -119,12 +116,27 @@ func (s *Set) secondBuild(ctx context.Context, n int, l origin.Descriptor) (a pe
 	return a, err
 }
 
+// rebuild is this node's second build of layer n. Nobody is waiting for it, so one core is enough.
+func (s *Set) rebuild(ctx context.Context, n int, l origin.Descriptor) (peer.ZtocAnswer, error) {
+	release, err := s.x.Reserve(ctx, 1)
+	if err != nil {
+		return peer.ZtocAnswer{}, err
+	}
+	defer release()
+	z, err := s.x.builder(1).Index(ctx, l, arriving(ctx, s.session.Blobs[n]))
+	if err != nil {
+		return peer.ZtocAnswer{}, err
+	}
+	a, _, err := s.x.publish(z)
+	return a, err
+}
+
 func (s *Set) quarantine(builder string, layer ztoc.Digest, cause error) error {
 	node, job := s.x.Node, s.plan.Spec.Job
 	node.Health.Mark(builder, cluster.Quarantined)
 	node.Log.Audit("quarantine", "of", builder, "job", job, "layer", layer, "cause", cause.Error())
 	node.Log.BadIndexes.Inc()
-	if err := image.ForgetTable(s.x.Cache.Store, layer, job); err != nil {
+	if err := s.x.store.Delete(layer, s.scope); err != nil {
 		s.log.Error("cannot remove a wrong layer index", "layer", layer, "cause", err)
 	}
 	return fmt.Errorf("%w: node %s built a wrong index of layer %s, which this job's mount uses: %v; stage the image again",

@@ -9,6 +9,7 @@ package indexer
 
 import (
 	"context"
+	"io"
 	"runtime"
 	"sync"
 
@@ -17,8 +18,8 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/transfer"
-	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -44,13 +45,14 @@ type Options struct {
 // An Indexer builds and serves layer indexes within the node's CPU budget.
 type Indexer struct {
 	Options
+	store layerindex.Store
 	slots *semaphore.Weighted
 	sets  sync.Map // *transfer.Session → *Set
 }
 
 // New registers the index RPC.
 func New(o Options) *Indexer {
-	x := &Indexer{Options: o, slots: semaphore.NewWeighted(int64(Workers()))}
+	x := &Indexer{Options: o, store: layerindex.In(o.Cache.Store), slots: semaphore.NewWeighted(int64(Workers()))}
 	peer.Handle(o.Node.Server, indexRPC, x.handleIndex)
 	return x
 }
@@ -82,12 +84,25 @@ func (x *Indexer) sign(layer ztoc.Digest, index ztoc.BlobRef) (peer.ZtocAnswer, 
 	return peer.ZtocAnswer{Ref: index, Builder: x.Node.Name, Signature: signature}, err
 }
 
-// build indexes a layer as it arrives. The caller has reserved a slot.
-func (x *Indexer) build(ctx context.Context, h *blob.Handle, l origin.Descriptor, cores int) (peer.ZtocAnswer, []byte, error) {
-	packed, err := image.BuildTable(h.Reader(ctx), l, x.Image, cores)
+// builder returns the index builder with this node's settings.
+func (x *Indexer) builder(cores int) layerindex.Builder {
+	return layerindex.Builder{Cache: x.Cache.Store, SpanSize: x.Image.SpanSize, Tool: x.Image.Tool, Cores: cores, Log: x.Node.Log.Logger}
+}
+
+// arriving returns a layer that a session is transferring as the input of a builder.
+func arriving(ctx context.Context, h *blob.Handle) layerindex.Source {
+	return layerindex.Source{
+		Open: func(ctx context.Context) (io.ReadCloser, error) { return io.NopCloser(h.Reader(ctx)), nil },
+		At:   h.Reader(ctx).(io.ReaderAt),
+	}
+}
+
+// publish packs an index that this node has built, and signs it.
+func (x *Indexer) publish(z *ztoc.Ztoc) (peer.ZtocAnswer, []byte, error) {
+	packed, err := ztoc.Pack(z)
 	if err != nil {
 		return peer.ZtocAnswer{}, nil, err
 	}
-	a, err := x.sign(l.Digest, ztoc.BlobRef{Digest: ztoc.DigestOf(packed), Size: int64(len(packed))})
+	a, err := x.sign(z.Blob, ztoc.BlobRef{Digest: ztoc.DigestOf(packed), Size: int64(len(packed))})
 	return a, packed, err
 }

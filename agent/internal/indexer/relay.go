@@ -8,9 +8,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
@@ -110,17 +110,16 @@ func (s *Set) fetch(ctx context.Context, node, n int, l origin.Descriptor) error
 	if err := s.checkSignature(l.Digest, a); err != nil {
 		return err
 	}
-	job := s.plan.Spec.Job
+	scope := s.scope
 	if s.x.Trust == trustBuilder {
-		job = ""
+		scope = layerindex.Trusted
 	}
-	err = s.adopt(l, a.Ref.Digest, job, func() ([]byte, error) {
-		s.session.Progress.PeerRequests.Add(1)
-		limit := min(1<<30, l.Size+16<<20) // an index is usually 1 % of its layer, but a peer can claim any size
-		return s.x.Node.Client.Blob(ctx, s.plan.Nodes[node], s.session.Hello, a.Ref, limit)
+	err = s.adopt(l, a.Ref.Digest, scope, func() ([]byte, error) {
+		limit := min(layerindex.MaxSize, l.Size+16<<20) // an index is usually 1 % of its layer, but a peer can claim any size
+		return s.reader.Blob(ctx, a.Ref, limit, s.plan.Nodes[node])
 	})
 	if err == nil {
-		err = s.share(n, a.Ref, func() []byte { return image.KeptTable(s.x.Cache.Store, l, job) })
+		err = s.share(n, a.Ref, func() []byte { return s.x.store.Get(l, layerindex.Trusted, scope) })
 	}
 	if err == nil {
 		s.used[n].set(a, false, nil)
@@ -143,11 +142,11 @@ func (x *Indexer) handleIndex(ctx context.Context, _ string, q peer.ZtocAsk) (no
 		return a, err
 	}
 	l := s.plan.Descriptor(n) // the index was already cached, so this node signs it
-	ref, ok := image.TableOf(x.Cache.Store, l, "")
+	ref, ok := x.store.Stat(l, layerindex.Trusted)
 	if !ok {
 		return none, peer.ErrNotHere
 	}
-	if err := s.share(n, ref, func() []byte { return image.KeptTable(x.Cache.Store, l, "") }); err != nil {
+	if err := s.share(n, ref, func() []byte { return x.store.Get(l, layerindex.Trusted) }); err != nil {
 		return none, err
 	}
 	return x.sign(q.Layer, ref)

@@ -1,7 +1,6 @@
 package indexer
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,9 +10,10 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/internal/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/agent/internal/transfer"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -24,14 +24,13 @@ import (
 // builders is how many nodes are asked for an index before this node builds it.
 const builders = 2
 
-// bytesPerCore is how much of a layer it takes to make another core's buffers worthwhile.
-const bytesPerCore = 8 << 20
-
 // A Set holds the layer indexes of one job. Layers are numbered as in the plan.
 type Set struct {
 	x            *Indexer
 	session      *transfer.Session
+	reader       *ranges.Client
 	plan         *resolve.Plan
+	scope        layerindex.Scope // of indexes that are valid for this job only
 	log          *slog.Logger
 	finished     <-chan struct{}
 	used, second []*result     // by layer: the index in use, and a second node's
@@ -62,8 +61,9 @@ func (r *result) set(a peer.ZtocAnswer, built bool, err error) {
 func (x *Indexer) NewSet(session *transfer.Session, finished <-chan struct{}) *Set {
 	s := &Set{
 		x: x, session: session, plan: session.Plan, log: x.Node.Log.With("job", session.Plan.Spec.Job),
-		finished: finished, shared: map[ztoc.BlobRef]*blob.Handle{},
+		scope: layerindex.Job(session.Plan.Spec.Job), finished: finished, shared: map[ztoc.BlobRef]*blob.Handle{},
 	}
+	s.reader = &ranges.Client{Node: x.Node, Hello: session.Hello, Health: x.Node.Health.Scope(), Progress: session.Progress}
 	for range session.Blobs {
 		s.used = append(s.used, &result{done: make(chan struct{})})
 		s.second = append(s.second, &result{done: make(chan struct{})})
@@ -93,9 +93,9 @@ func (s *Set) Ensure(ctx context.Context, img origin.Image) error {
 	g, ctx := errgroup.WithContext(ctx)
 	for _, l := range img.Layers {
 		n := s.plan.Number(l.Digest)
-		if _, ok := image.TableOf(s.x.Cache.Store, l, ""); ok {
+		if _, ok := s.x.store.Stat(l, layerindex.Trusted); ok {
 			s.used[n].set(peer.ZtocAnswer{}, false, nil)
-		} else if _, ok := image.TableOf(s.x.Cache.Store, l, s.plan.Spec.Job); ok {
+		} else if _, ok := s.x.store.Stat(l, s.scope); ok {
 			s.used[n].set(peer.ZtocAnswer{}, false, peer.ErrNotHere) // from before a restart: usable, but not relayed
 		} else {
 			g.Go(func() error { return s.obtain(ctx, n, l) })
@@ -109,7 +109,7 @@ func (s *Set) obtain(ctx context.Context, n int, l origin.Descriptor) error {
 		return s.build(ctx, n, l)
 	}
 	if d := s.plan.Spec.Blobs[n].Ztoc; d != "" {
-		return s.adopt(l, d, s.plan.Spec.Job, func() ([]byte, error) { return s.session.Metadata(ctx, s.plan.Number(d)) })
+		return s.adopt(l, d, s.scope, func() ([]byte, error) { return s.session.Metadata(ctx, s.plan.Number(d)) })
 	}
 	for _, builder := range s.plan.Indexers(n, builders) {
 		if builder == s.plan.Me {
@@ -126,46 +126,60 @@ func (s *Set) obtain(ctx context.Context, n int, l origin.Descriptor) error {
 
 // cores divides the workers among the layers that this node indexes, by size.
 func (s *Set) cores(n int) int {
-	blobs, total := s.plan.Spec.Blobs, int64(1)
+	blobs, total := s.plan.Spec.Blobs, int64(0)
 	for _, k := range s.plan.Layers {
 		if k == n || s.x.Trust == trustSelf || blobs[k].Ztoc == "" && s.plan.Indexer(k) == s.plan.Me {
 			total += blobs[k].Size
 		}
 	}
-	return 1 + int(min(int64(Workers())*blobs[n].Size/total, blobs[n].Size/bytesPerCore))
+	return layerindex.Cores(blobs[n].Size, total, Workers())
 }
 
+// build indexes layer n on this node.
 func (s *Set) build(ctx context.Context, n int, l origin.Descriptor) (err error) {
 	defer func() { s.used[n].set(peer.ZtocAnswer{}, false, err) }() // unless already set
-	began, cores := time.Now(), s.cores(n)
-	release, err := s.x.Reserve(ctx, 1)
+	began := time.Now()
+	z, err := s.buildArriving(ctx, n, l)
+	switch {
+	case errors.Is(err, ztoc.ErrNoRestart):
+		return s.derive(ctx, n, l, s.x.Node.Name)
+	case err != nil && ctx.Err() != nil:
+		return context.Cause(ctx)
+	case err != nil:
+		return fmt.Errorf("layer %s: %w", l.Digest, err)
+	}
+	a, packed, err := s.x.publish(z)
 	if err != nil {
 		return err
 	}
-	release = sync.OnceFunc(release)
-	defer release()
-	for try := 0; ; try++ {
-		a, packed, err := s.x.build(ctx, s.session.Blobs[n], l, cores)
-		switch {
-		case errors.Is(err, image.ErrDerive):
-			release()
-			return s.derive(ctx, n, l, s.x.Node.Name)
-		case err != nil && ctx.Err() != nil:
-			return context.Cause(ctx)
-		case (errors.Is(err, ztoc.ErrMismatch) || errors.Is(err, ztoc.ErrInvalid)) && try < transfer.MaxRepairs:
-			if err = s.session.Repair(ctx, n); err == nil {
-				continue
-			}
-		case err == nil:
-			err = cmp.Or(s.share(n, a.Ref, func() []byte { return packed }), image.KeepTable(s.x.Cache.Store, l, packed, ""))
-		}
-		if err == nil {
-			s.used[n].set(a, true, nil)
-			s.session.Progress.Event("index", time.Since(began))
-			s.x.Node.Log.Indexed.Inc()
-		}
+	if err := s.share(n, a.Ref, func() []byte { return packed }); err != nil {
 		return err
 	}
+	if err := s.x.store.Put(l, layerindex.Trusted, packed); err != nil {
+		return err
+	}
+	s.used[n].set(a, true, nil)
+	s.session.Progress.Event("index", time.Since(began))
+	s.x.Node.Log.Indexed.Inc()
+	return nil
+}
+
+// buildArriving runs the builder on layer n, and repairs corrupt data. It derives no blob: other nodes are waiting to
+// learn that they must do so themselves.
+func (s *Set) buildArriving(ctx context.Context, n int, l origin.Descriptor) (*ztoc.Ztoc, error) {
+	release, err := s.x.Reserve(ctx, 1)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	src := arriving(ctx, s.session.Blobs[n])
+	src.Repair = func(ctx context.Context, try int, cause error) error {
+		if try > transfer.MaxRepairs {
+			return cause
+		}
+		return s.session.Repair(ctx, n)
+	}
+	return s.x.builder(s.cores(n)).Index(ctx, l, src)
 }
 
 // derive waits for a layer without seek points, and meanwhile makes the seekable blob that a mount needs. If that fails,
@@ -178,29 +192,29 @@ func (s *Set) derive(ctx context.Context, n int, l origin.Descriptor, builder st
 		if err != nil {
 			return err
 		}
-		err = image.Derive(h.Reader(ctx), l, s.x.Image, s.cores(n))
-		if release(); err != nil && ctx.Err() == nil {
-			s.log.Info("cannot derive a seekable blob during the download", "cause", err)
+		err = s.x.builder(s.cores(n)).Prepare(l, h.Reader(ctx))
+		release()
+		if err != nil && ctx.Err() == nil {
+			s.log.Info("cannot derive a seekable blob during the download", "layer", l.Digest, "cause", err)
 		}
 	}
 	return h.Wait(ctx, h.Whole())
 }
 
-// adopt caches another node's index for one job or, with an empty name, for all. get is not called if an earlier job
-// left an index with this digest.
-func (s *Set) adopt(l origin.Descriptor, index ztoc.Digest, job string, get func() ([]byte, error)) error {
-	st := s.x.Cache.Store
-	if image.LinkTable(st, l.Digest, string(index), job) {
+// adopt caches another node's index. get is not called if an earlier job left an index with this digest.
+func (s *Set) adopt(l origin.Descriptor, index ztoc.Digest, scope layerindex.Scope, get func() ([]byte, error)) error {
+	if s.x.store.Promote(l.Digest, layerindex.Content(index), scope) {
 		return nil
 	}
 	packed, err := get()
-	if err == nil {
-		err = image.KeepTable(st, l, packed, job)
+	if err != nil {
+		return err
 	}
-	if err == nil {
-		image.LinkTable(st, l.Digest, job, string(index))
+	if err := s.x.store.Put(l, scope, packed); err != nil {
+		return err
 	}
-	return err
+	s.x.store.Promote(l.Digest, scope, layerindex.Content(index))
+	return nil
 }
 
 // share makes the index of layer n available to peers as a blob, until Close.

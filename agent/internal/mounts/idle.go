@@ -15,7 +15,7 @@ import (
 	"github.com/prometheus/procfs"
 	"golang.org/x/sys/unix"
 
-	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
@@ -111,7 +111,8 @@ func (m *Mount) reuseKey(s Spec) string {
 	}
 	b, _ := json.Marshal(m.request(s))
 	for _, l := range s.Image.Layers {
-		index, _ := image.TableOf(m.t.Store, l, m.job) // none for a derived blob, which is always the same
+		// A derived blob has none here, but is always the same.
+		index, _ := layerindex.In(m.t.Store).Stat(l, layerindex.Trusted, layerindex.Job(m.job))
 		b = append(b, " "+string(index.Digest)...)
 	}
 	if damage := m.t.Store.LastDamage(); damage != 0 { // an older mount may have the damaged file mapped

@@ -15,7 +15,6 @@ import (
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/await"
-	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
@@ -62,12 +61,13 @@ func Build(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 	if err := json.Unmarshal(r.Request, &q); err != nil {
 		return nil, fmt.Errorf("request: %w", err)
 	}
-	ref, err := origin.ParseReference(q.Image)
+	st, err := store.Open(q.Store, store.Options{Quota: q.Quota, AllowNetwork: q.AllowNetwork})
 	if err != nil {
 		return nil, err
 	}
-	st, err := store.Open(q.Store, store.Options{Quota: q.Quota, AllowNetwork: q.AllowNetwork})
+	resolved, err := q.image(st)
 	if err != nil {
+		_ = st.Close()
 		return nil, err
 	}
 	c, err := control.Dial(q.Agent)
@@ -76,8 +76,8 @@ func Build(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 		return nil, err
 	}
 	release := func() { _, _ = c.Close(), st.Close() }
-	img, err := image.Open(ctx, image.Options{
-		Repo: agentRepo{c, ref, q.Job, q.Resolved}, Store: st, Platform: q.Platform, Layers: q.Layers, Job: q.Job,
+	img, err := image.OpenResolved(ctx, resolved, agentBlobs{c, q.Image, q.Job}, image.Options{
+		Store: st, Platform: q.Platform, Layers: q.Layers, Job: q.Job,
 		Presentation: q.Presentation, Squashfs: q.Squashfs, Table: r.Table, Alone: q.Alone, Unclaimed: true,
 		RuntimeFiles: q.RuntimeFiles, AnyCommand: true, Patience: agentTimeout, PatientPrefetch: true, Log: slog.Default(),
 		Temporary: func(err error) bool { // no answer at all: the agent may be restarting
@@ -122,69 +122,27 @@ func reportFirstRead(ctx context.Context, c *control.Client, job string, s *lazy
 	}
 }
 
-// An agentRepo is an origin.Repository that only reads blobs, through the agent.
-type agentRepo struct {
-	client *control.Client
-	ref    origin.Reference
-	job    string
-	packed []byte // the resolved image
+// agentBlobs is the fetch.Origin of a staged mount, which contacts no registry.
+type agentBlobs struct {
+	client     *control.Client
+	image, job string
 }
 
-var errNotCached = errors.New("not in the cache, and a staged mount does not contact registries")
-
-func (a agentRepo) read(d ztoc.Digest, r ztoc.Range) control.ReadRequest {
-	return control.ReadRequest{Job: a.job, Image: a.ref.String(), Blob: ztoc.BlobRef{Digest: d}, Range: r}
+func (a agentBlobs) read(d ztoc.Digest, r ztoc.Range) control.ReadRequest {
+	return control.ReadRequest{Job: a.job, Image: a.image, Blob: ztoc.BlobRef{Digest: d}, Range: r}
 }
 
-func (a agentRepo) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+func (a agentBlobs) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
 	q := a.read(d, r)
 	q.Ahead = fetch.Priority(ctx) == ztoc.Prefetch
 	return a.client.Read(ctx, q)
 }
 
 // Reject implements fetch.Rejecter.
-func (a agentRepo) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
+func (a agentBlobs) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
 	q := a.read(d, r)
 	q.Wrong = cause.Error()
 	_ = a.client.Reject(ctx, q)
-}
-
-func (a agentRepo) Reference() origin.Reference { return a.ref }
-
-func (agentRepo) RangesIgnored() bool { return false }
-
-func (agentRepo) Digest(context.Context, string) (ztoc.Digest, error) { return "", errNotCached }
-
-func (agentRepo) BlobSize(context.Context, ztoc.Digest) (int64, error) { return 0, errNotCached }
-
-func (agentRepo) Tags(context.Context) ([]string, error) { return nil, errNotCached }
-
-func (a agentRepo) Resolve(_ context.Context, platform string) (origin.Image, error) {
-	img, err := unpackImage(a.packed, a.ref, platform)
-	if err != nil {
-		return img, fmt.Errorf("image %s: %w", a.ref, errNotCached)
-	}
-	return img, nil
-}
-
-func (agentRepo) Manifest(context.Context, string) (origin.Manifest, error) {
-	return origin.Manifest{}, errNotCached
-}
-
-func (agentRepo) PullToken(context.Context, ztoc.Digest) (origin.Credential, error) {
-	return origin.Credential{}, errNotCached
-}
-
-func (agentRepo) Referrers(context.Context, ztoc.Digest, string) (origin.Referrers, error) {
-	return origin.Referrers{Reason: errNotCached.Error()}, nil
-}
-
-func (agentRepo) PushBlob(context.Context, ztoc.BlobRef, func() (io.ReadCloser, error)) error {
-	return errNotCached
-}
-
-func (agentRepo) PushManifest(context.Context, string, []byte, string) (ztoc.Digest, error) {
-	return "", errNotCached
 }

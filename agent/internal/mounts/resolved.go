@@ -3,10 +3,12 @@ package mounts
 import (
 	"bytes"
 	"compress/gzip"
+	"fmt"
 	"io"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
 )
 
 // maxPacked is what fits into a mount's request, in bytes before base64.
@@ -27,6 +29,23 @@ func packImage(img origin.Image) []byte {
 		return nil
 	}
 	return packed.Bytes()
+}
+
+// image returns what a request is for. One from an older agent, or for an image with very large metadata, has only the
+// digest, under which the agent has cached the image.
+func (q request) image(st *store.Store) (origin.Image, error) {
+	ref, err := origin.ParseReference(q.Image)
+	if err != nil {
+		return origin.Image{}, err
+	}
+	if q.Resolved != nil {
+		return unpackImage(q.Resolved, ref, q.Platform)
+	}
+	img, err := image.Cached(st, ref, q.Platform)
+	if err != nil {
+		return img, fmt.Errorf("image %s: not in the cache, and a staged mount does not contact registries: %w", ref, err)
+	}
+	return img, nil
 }
 
 func unpackImage(packed []byte, ref origin.Reference, platform string) (origin.Image, error) {

@@ -10,8 +10,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/telemetry"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
@@ -131,7 +131,7 @@ func (t *Table) dropIndexes(job string, layers []ztoc.Digest) {
 	t.mu.Unlock()
 	for _, l := range layers {
 		if !used {
-			_ = image.ForgetTable(t.Store, l, job) // otherwise it is evicted later
+			_ = layerindex.In(t.Store).Delete(l, layerindex.Job(job)) // otherwise it is evicted later
 		}
 	}
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/authz"
 	"github.com/muster-hpc/muster/agent/internal/catalog"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
@@ -173,7 +174,7 @@ func (r *Resolver) authorize(q Request, ref string, found *image.Surveyed) (acce
 func (r *Resolver) Promote(p *Plan) {
 	for _, b := range p.Spec.Blobs {
 		if slices.Contains(p.confirmed, b.Ztoc) {
-			image.LinkTable(r.Image.Store, b.Digest, string(b.Ztoc), "")
+			layerindex.In(r.Image.Store).Promote(b.Digest, layerindex.Content(b.Ztoc), layerindex.Trusted)
 		}
 	}
 }

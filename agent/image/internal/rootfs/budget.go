@@ -1,4 +1,4 @@
-package image
+package rootfs
 
 import (
 	"fmt"
@@ -17,13 +17,14 @@ const (
 	minHeadroom = 16 << 20
 )
 
-// An entryBudget decides whether the entries of an image's layers can be decoded and merged.
-type entryBudget struct {
+// A Budget decides whether the entries of an image's layers can be decoded and merged in the available memory. The zero
+// Budget is ready for use.
+type Budget struct {
 	mu       sync.Mutex
 	headroom memlimit.Headroom // measured on first use, before anything is decoded
 }
 
-func (b *entryBudget) available() memlimit.Headroom {
+func (b *Budget) available() memlimit.Headroom {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.headroom.Bytes == 0 {
@@ -33,18 +34,18 @@ func (b *entryBudget) available() memlimit.Headroom {
 	return b.headroom
 }
 
-// admit returns ztoc.ErrTooLarge if merging views would exceed a limit.
-func (b *entryBudget) admit(views []*view) error {
+// admit returns ztoc.ErrTooLarge if merging layers would exceed a limit.
+func (b *Budget) admit(layers []Layer) error {
 	var entries, need int64
-	for _, v := range views {
-		entries += int64(v.ztoc.NumEntries())
+	for _, l := range layers {
+		entries += int64(l.Index.NumEntries())
 	}
 	if entries > maxEntries {
 		return fmt.Errorf("%w: its layers have %d entries; the limit is %d", ztoc.ErrTooLarge, entries, maxEntries)
 	}
 	free := b.available()
-	for _, v := range views {
-		need += v.ztoc.EntriesMemory(free.Bytes) + int64(v.ztoc.NumEntries())*mergeBytes
+	for _, l := range layers {
+		need += l.Index.EntriesMemory(free.Bytes) + int64(l.Index.NumEntries())*mergeBytes
 	}
 	if need > free.Bytes {
 		return fmt.Errorf("%w: listing its %d files takes about %d MiB of memory, but %s leaves %d MiB; allow more memory for the first start",
@@ -53,15 +54,18 @@ func (b *entryBudget) admit(views []*view) error {
 	return nil
 }
 
-// ample reports whether one of so many layers may be decoded before the others are known.
-func (b *entryBudget) ample(z *ztoc.Ztoc, layers int) bool {
+// Preload decodes the entries of one of so many layers ahead of Assemble, if that leaves ample memory for the others.
+// Assemble reports any error.
+func (b *Budget) Preload(l Layer, layers int) {
 	share := b.available().Bytes / int64(4*layers)
-	return z.NumEntries() <= maxEntries/layers && z.EntriesMemory(share) <= share
+	if l.Index.NumEntries() <= maxEntries/layers && l.Index.EntriesMemory(share) <= share {
+		_, _ = l.entries()
+	}
 }
 
-// affordableCores reduces the cores that decompress a layer to what free bytes of memory allow. Parallel decompression
-// buffers the output of every core and of three more chunks; a single core needs next to nothing.
-func affordableCores(cores int, free int64) int {
+// Cores reduces the cores that decompress each of so many concurrent layers to what the memory allows. Parallel
+// decompression buffers the output of every core and of three more chunks; a single core needs next to nothing.
+func (b *Budget) Cores(cores, layers int) int {
 	const perChunk = 64 << 20 // including garbage
-	return int(max(1, min(int64(cores), free/perChunk-3)))
+	return int(max(1, min(int64(cores), b.available().Bytes/int64(layers)/perChunk-3)))
 }

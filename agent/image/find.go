@@ -1,0 +1,274 @@
+package image
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"slices"
+	"strings"
+	"sync"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
+	"github.com/muster-hpc/muster/agent/internal/layerindex"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// A Mode is how a layer got its index, and so whether it can be mounted before it was pulled.
+type Mode string
+
+// The modes of a layer.
+const (
+	ModeKept    Mode = "kept"    // its index was cached
+	ModeIndex   Mode = "index"   // a SOCI index that is attached to the image covers it
+	ModeTOC     Mode = "toc"     // eStargz or zstd:chunked: it has its own table of contents
+	ModePulled  Mode = "pulled"  // fetched whole; its index was built on the way
+	ModeDerived Mode = "derived" // fetched whole and re-framed, for want of seek points
+)
+
+// Lazy reports whether a layer in this mode was mounted without being fetched.
+func (m Mode) Lazy() bool { return m == ModeKept || m == ModeIndex || m == ModeTOC }
+
+// A LayerReport says how one layer was opened.
+type LayerReport struct {
+	Digest    ztoc.Digest `json:"digest"`
+	Size      int64       `json:"size"` // of the blob, bytes
+	MediaType string      `json:"mediaType"`
+	Format    string      `json:"format"`
+	Mode      Mode        `json:"mode"`
+	Reason    string      `json:"reason,omitempty"` // why it is not lazier
+	Index     int64       `json:"indexBytes"`       // fetched for its index
+	Spans     int         `json:"spans"`
+	Inflated  int64       `json:"inflatedBytes"`
+}
+
+// WholeBelow is the size under which a layer is fetched whole, unless an index is needed for another layer and covers
+// it too: a round trip costs more than its bytes.
+const WholeBelow = 4 << 20
+
+// A finder gives each layer of a resolved image an index. Concurrent steps each work on a layer of their own.
+type finder struct {
+	o       Options
+	img     rootfs.Image // layers without an index are zero
+	reports []LayerReport
+	blobs   *blobs
+	loader  *layerindex.Loader
+	budget  *rootfs.Budget
+	// acquired, if not nil, is called with each layer whose index was not cached.
+	acquired func(rootfs.Layer)
+
+	fetched int64  // bytes of the attached index
+	profile []byte // that came with it
+}
+
+// newFinder starts with the cached indexes. All indexes are valid until the loader is closed.
+func newFinder(o Options, img origin.Image, b *blobs, loader *layerindex.Loader) *finder {
+	f := &finder{o: o, blobs: b, loader: loader, budget: new(rootfs.Budget)}
+	f.img = rootfs.Image{Resolved: img, Layers: make([]rootfs.Layer, len(img.Layers))}
+	for i, l := range img.Layers {
+		f.reports = append(f.reports, LayerReport{Digest: l.Digest, Size: l.Size, MediaType: l.MediaType})
+		ix, err := loader.Load(l, o.scopes(img.Ref)...)
+		if err == nil {
+			f.use(i, ix, ModeKept)
+		} else if !errors.Is(err, fs.ErrNotExist) {
+			o.Log.Warn("discarding a cached layer index", "layer", l.Digest, "cause", err)
+		}
+	}
+	return f
+}
+
+// scopes lists where the indexes of an image are looked for, the most trusted first.
+func (o Options) scopes(ref origin.Reference) []layerindex.Scope {
+	return append(scopesOf(o.Job), layerindex.Repository(ref))
+}
+
+func (f *finder) layer(i int) origin.Descriptor { return f.img.Resolved.Layers[i] }
+
+func (f *finder) use(i int, ix layerindex.Index, mode Mode) {
+	l, r := rootfs.NewLayer(f.layer(i), ix), &f.reports[i]
+	f.img.Layers[i] = l
+	r.Mode, r.Format, r.Spans, r.Inflated = mode, ix.Format.String(), ix.NumSpans(), ix.InflatedSize
+	if l.Derived() {
+		f.blobs.addDerived(l.Blob().Digest, l.Descriptor)
+	}
+}
+
+// save uses a new index and caches it. Failing to cache it is not an error: this mount has it.
+func (f *finder) save(i int, scope layerindex.Scope, z *ztoc.Ztoc, mode Mode) {
+	ix, err := f.loader.Save(f.layer(i), scope, z)
+	if err != nil {
+		f.o.notCached("cannot cache a layer index", err, "layer", f.layer(i).Digest)
+	}
+	f.use(i, ix, mode)
+	if f.acquired != nil {
+		f.acquired(f.img.Layers[i])
+	}
+}
+
+// missing lists the layers without an index.
+func (f *finder) missing() (list []int) {
+	for i, l := range f.img.Layers {
+		if !l.Indexed() {
+			list = append(list, i)
+		}
+	}
+	return list
+}
+
+// wanted is missing without the repetitions of a blob.
+func (f *finder) wanted() []int {
+	return slices.DeleteFunc(f.missing(), func(i int) bool { return duplicateOf(f.img.Resolved.Layers, i) >= 0 })
+}
+
+// duplicateOf returns the first layer with the same blob as layer i, or -1 if i is the first.
+func duplicateOf(layers []origin.Descriptor, i int) int {
+	return slices.IndexFunc(layers[:i], func(l origin.Descriptor) bool {
+		return l.Digest == layers[i].Digest && l.Content.Format == layers[i].Content.Format
+	})
+}
+
+// findPublished takes the indexes that need no pull: a layer's own table of contents, or else the image's attached
+// index. Layers that remain without one get a reason. A small one among them is pulled at once, beside the downloads of
+// the other indexes, if pullSmall says so; its argument is nil without an attached index.
+func (f *finder) findPublished(ctx context.Context, pullSmall func(*foundIndex) bool) error {
+	var profile sync.WaitGroup
+	defer profile.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	g, layerCtx := errgroup.WithContext(ctx)
+	g.SetLimit(2 * minPulls)
+
+	var found *foundIndex
+	needed := f.fetchedWhole() != ""
+	attached := sync.OnceValues(func() (_ *foundIndex, why string) {
+		switch {
+		case !needed || f.o.Repo == nil:
+			return nil, ""
+		case f.o.NoIndex:
+			return nil, "index.use is false"
+		}
+		found, why = findIndex(layerCtx, f.o.Repo, f.img.Resolved, f.o.RequireLazy)
+		if found != nil && found.profile != nil {
+			profile.Go(func() { f.profile = f.fetchProfile(ctx, found) })
+		}
+		return found, why
+	})
+	for _, i := range f.wanted() {
+		g.Go(func() error {
+			f.reports[i].Reason = f.findLayer(layerCtx, i, attached)
+			l := f.layer(i)
+			if f.img.Layers[i].Indexed() {
+				return nil
+			}
+			if l.Size >= WholeBelow || layerCtx.Err() != nil {
+				return layerCtx.Err()
+			}
+			if ix, _ := attached(); !pullSmall(ix) {
+				return nil
+			}
+			f.o.Progress.expect(l.Digest, l.Size)
+			return f.pull(layerCtx, i, 1)
+		})
+	}
+	if err := g.Wait(); err != nil {
+		return err
+	}
+	profile.Wait()
+	if found != nil {
+		f.fetched = found.Bytes + int64(len(f.profile))
+	}
+	for _, r := range f.reports {
+		if r.Mode == ModeIndex {
+			f.fetched += r.Index
+		}
+	}
+	return nil
+}
+
+// findLayer gives layer i a published index, or says why there is none.
+func (f *finder) findLayer(ctx context.Context, i int, attached func() (*foundIndex, string)) (reason string) {
+	if f.o.Repo != nil && f.o.Repo.RangesIgnored() {
+		return "the registry ignores ranges, so a layer can only be fetched whole"
+	}
+	l, scope := f.layer(i), layerindex.Repository(f.img.Resolved.Ref)
+	blob := &blobReader{ctx: ctx, chain: f.blobs.chain, ref: l.Ref()}
+	z, err := ownTOC(l, blob)
+	if err == nil {
+		f.reports[i].Index = blob.n
+		f.save(i, scope, z, ModeTOC)
+		return ""
+	}
+	if !errors.Is(err, errNoTOC) {
+		reason = fmt.Sprintf("its own table of contents cannot be used: %v; ", err)
+	}
+	ix, why := attached()
+	if l.Size < WholeBelow && (ix == nil || !ix.has(l.Digest)) {
+		return reason + "small layers are fetched whole"
+	}
+	if ix == nil {
+		return reason + why
+	}
+	z, n, err := ix.ztocOf(ctx, f.o.Repo, l)
+	if err == nil && !layerindex.Interprets(z, l) {
+		err = errNoEntry
+	}
+	if err != nil {
+		return reason + fmt.Sprintf("index %.19s: %v", ix.Digest, err)
+	}
+	f.reports[i].Index = n
+	f.save(i, scope, z, ModeIndex)
+	return ""
+}
+
+// errNoTOC says that a layer does not claim to have its own table of contents.
+var errNoTOC = errors.New("no table of contents")
+
+// ownTOC reads the table of contents of an eStargz or zstd:chunked layer. Only one whose digest is in the manifest is
+// used; without that, such a layer is gzip or zstd like any other.
+func ownTOC(l origin.Descriptor, blob *blobReader) (z *ztoc.Ztoc, err error) {
+	switch digest := l.Annotations[ztoc.EStargzDigestAnnotation]; {
+	case l.Content.Format != 0:
+		return nil, errNoTOC
+	case strings.HasSuffix(l.MediaType, "zstd"):
+		z, err = ztoc.ParseZstdChunked(blob, l.Size, l.Annotations)
+		if errors.Is(err, ztoc.ErrUnsupported) && blob.n == 0 {
+			return nil, errNoTOC
+		}
+	case digest != "":
+		var d ztoc.Digest
+		if d, err = ztoc.ParseDigest(digest); err == nil {
+			z, err = ztoc.ParseEStargz(blob, l.Size, d)
+		}
+	default:
+		return nil, errNoTOC
+	}
+	if err != nil {
+		return nil, err
+	}
+	z.Blob = l.Digest
+	return z, nil
+}
+
+// fetchedWhole names the layers that have to be fetched before the image can be mounted, and why. It is empty if none has.
+func (f *finder) fetchedWhole() string {
+	var why []string
+	for _, i := range f.missing() {
+		if r := f.reports[i]; r.Size >= WholeBelow {
+			why = append(why, fmt.Sprintf("%.19s (%.1f MB): %s", r.Digest, float64(r.Size)/1e6, r.Reason))
+		}
+	}
+	return strings.Join(why, "; ")
+}
+
+// checkLazy enforces Options.RequireLazy.
+func (f *finder) checkLazy() error {
+	why := f.fetchedWhole()
+	if why == "" || !f.o.RequireLazy {
+		return nil
+	}
+	return fmt.Errorf("image %s: %w: %s; push an index with `muster index push`, or allow a first pull",
+		f.img.Resolved.Ref, ErrNotLazy, why)
+}
