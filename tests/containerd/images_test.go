@@ -167,8 +167,9 @@ func TestChanges(t *testing.T) {
 			t.Errorf("what has changed is %q, without %q", out, want)
 		}
 	}
-	h.ctr("containers", "rm", "--keep-snapshot", "changes")
+	// In this order: containerd's garbage collector removes a snapshot that no container refers to.
 	h.ctr("snapshots", "--snapshotter", "muster", "commit", "made", "changes")
+	h.ctr("containers", "rm", "--keep-snapshot", "changes")
 	h.ctr("snapshots", "--snapshotter", "muster", "prepare", "again", "made")
 	dir := filepath.Join(h.Lab.Dir, "made")
 	if err := os.Mkdir(dir, 0o755); err != nil {
