@@ -78,7 +78,7 @@ func isHostAccounts(b Bind) bool {
 	return b.Source == b.Target && slices.Contains([]string{passwdFile, groupFile, nsswitchFile}, b.Target)
 }
 
-func (s *stage) hasHostAccounts() bool { return slices.ContainsFunc(s.o.Binds, isHostAccounts) }
+func (s *stage) hasHostAccounts() bool { return slices.ContainsFunc(s.spec.Binds, isHostAccounts) }
 
 // readDatabase reads an account file of a root file system. A missing file is empty.
 func readDatabase(root, file string) ([]byte, error) {
@@ -185,6 +185,9 @@ func (s *stage) callerIdentity(who string, p *process) (home string, err error) 
 
 // identity sets who p runs as, and returns the home directory.
 func (s *stage) identity(who string, p *process) (home string, err error) {
+	if s.spec.RemapRoot {
+		return "/root", nil // the image's own account
+	}
 	if s.user {
 		return s.callerIdentity(who, p)
 	}

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"path/filepath"
 	"strings"
 
 	"golang.org/x/sys/unix"
@@ -21,37 +20,6 @@ type Bind struct {
 	NoExec       bool
 	NonRecursive bool // without the mounts below Source
 	Tmpfs        bool // an empty tmpfs; there is no Source
-}
-
-// ParseBind reads SRC[:DST[:ro|rw]]. A relative SRC is taken from the working directory; DST is SRC
-// when left out.
-func ParseBind(s string) (Bind, error) {
-	parts := strings.Split(s, ":")
-	var b Bind
-	if len(parts) > 3 || parts[0] == "" {
-		return b, fmt.Errorf("bind %q is not SRC[:DST[:ro]]", s)
-	}
-	src, err := filepath.Abs(parts[0])
-	if err != nil {
-		return b, err
-	}
-	b.Source, b.Target = src, src
-	if len(parts) > 1 {
-		b.Target = parts[1]
-	}
-	if len(parts) > 2 {
-		switch parts[2] {
-		case "ro":
-			b.ReadOnly = true
-		case "rw", "":
-		default:
-			return b, fmt.Errorf("bind %q: %q is neither ro nor rw", s, parts[2])
-		}
-	}
-	if !filepath.IsAbs(b.Target) || filepath.Clean(b.Target) == "/" {
-		return b, fmt.Errorf("bind %q: the target must be an absolute path beneath /", s)
-	}
-	return b, nil
 }
 
 func (b Bind) String() string {
@@ -223,14 +191,14 @@ func (s *stage) limits(b Bind) (l limits) {
 	return l
 }
 
-// showBinds shows the binds of the options, which separate has opened.
+// showBinds makes the bind mounts, whose sources openSources has opened.
 func (s *stage) showBinds() error {
 	// While it is unbindable, the private tmpfs does not come along with a bind mount of the host's /tmp.
 	if err := unix.Mount("", s.dir, "", unix.MS_UNBINDABLE, ""); err != nil {
 		return os.NewSyscallError("mount", err)
 	}
-	for i, b := range s.o.Binds {
-		err := s.mountBind(b, s.binds[i])
+	for _, b := range s.spec.Binds {
+		err := s.mountBind(b, s.sources[b.Source])
 		if b.Optional && noMountPoint(err) {
 			continue // an image where that place cannot be made goes without
 		}

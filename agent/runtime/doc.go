@@ -1,6 +1,8 @@
 // Package runtime runs a command on a FUSE file system that the caller serves, in namespaces that leave nothing behind
 // however either side exits.
 //
+// A Spec describes a container. Whoever runs in it, one function builds its root file system: buildRoot in root.go.
+//
 // # Running a command
 //
 // Two processes of the same program talk over a socket pair: the front, which called Start, and the stage.
@@ -9,7 +11,7 @@
 //     only their own IDs.
 //  2. The stage mounts /proc, a private tmpfs and the FUSE file system, and sends the FUSE descriptor to the front.
 //     Start returns, and the front serves the descriptor from then on.
-//  3. Run sends the command. The stage assembles the root file system: an overlay that writes to the tmpfs, /dev, /proc,
+//  3. RunSpec sends the Spec. The stage assembles the root file system: an overlay that writes to the tmpfs, /dev, /proc,
 //     /sys, resolv.conf, hosts and the bind mounts, with every target resolved inside the new root. It runs the device
 //     hooks, looks up the user and the program, and starts the chosen runtime.
 //  4. The stage forwards signals, reaps children and reports the exit code. When it exits, the kernel removes every

@@ -35,10 +35,10 @@ const (
 
 // installDrivers completes the root file system once the drivers' files are mounted.
 func (s *stage) installDrivers() error {
-	if err := s.registerLibraries(s.o.Drivers.Libraries); err != nil {
+	if err := s.registerLibraries(s.spec.Drivers.Libraries); err != nil {
 		return fmt.Errorf("adding driver libraries to %s: %w", linkerCache, err)
 	}
-	if len(s.o.Drivers.Hooks) == 0 {
+	if len(s.spec.Drivers.Hooks) == 0 {
 		return nil
 	}
 	bundle, err := s.writeBundle(specs.Spec{
@@ -48,7 +48,7 @@ func (s *stage) installDrivers() error {
 		return err
 	}
 	state := specs.State{Version: ociVersion, ID: "muster", Status: specs.StateCreating, Pid: os.Getpid(), Bundle: bundle}
-	for _, h := range s.o.Drivers.Hooks {
+	for _, h := range s.spec.Drivers.Hooks {
 		s.reveal(append([]string{h.Path}, h.Args...)...)
 		if err := runHook(h, state); err != nil {
 			return fmt.Errorf("device hook %s: %w", h.Path, err)

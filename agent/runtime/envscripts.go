@@ -2,30 +2,81 @@ package runtime
 
 import (
 	"fmt"
+	"regexp"
 	"slices"
+	"strings"
 )
 
+// ScriptsVariable names the directory of shell scripts with which an Apptainer image defines its environment.
+const ScriptsVariable = "MUSTER_ENV_SCRIPTS"
+
+// A Startup is what runs inside a container before its command: first the scripts in $MUSTER_ENV_SCRIPTS, if that is
+// set, and then Entrypoint. Variables are NAME=VALUE.
+type Startup struct {
+	Defaults   []string `json:",omitempty"` // hidden from the scripts, and set unless they set them
+	Overrides  []string `json:",omitempty"` // set whatever the scripts do
+	Entrypoint []string `json:",omitempty"` // gets the command as its arguments
+}
+
 // WithEnvScripts returns c wrapped so that it first sources DIR/*.sh inside the container, if its environment has
-// MUSTER_ENV_SCRIPTS=DIR. That is how Apptainer images define their environment. overrides are NAME=VALUE pairs that
-// take precedence over the scripts.
+// MUSTER_ENV_SCRIPTS=DIR. overrides are NAME=VALUE pairs that take precedence over the scripts.
 func (c Command) WithEnvScripts(overrides []string) Command {
-	if lookupEnv(c.Env, "MUSTER_ENV_SCRIPTS") == "" || len(c.Args) == 0 {
+	if Getenv(c.Env, ScriptsVariable) == "" {
 		return c
 	}
-	// The function hides the command's arguments from the scripts. The directory of the host's drivers is hidden as
-	// well, because an image converted from Docker sets LD_LIBRARY_PATH only if it is empty.
-	script := `_muster() { for _script in "$MUSTER_ENV_SCRIPTS"/*.sh; do [ ! -f "$_script" ] || . "$_script"; done; }
-_drivers=$LD_LIBRARY_PATH; unset LD_LIBRARY_PATH
-_muster </dev/null; set +eu; unset MUSTER_ENV_SCRIPTS
-[ -z "$_drivers" ] || export LD_LIBRARY_PATH="$_drivers${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
-`
-	c.Env = slices.Clone(c.Env)
-	for i, kv := range overrides { // passed in the environment, because other users can see arguments
-		c.Env = append(c.Env, fmt.Sprintf("MUSTER_OVERRIDE_%d=%s", i, kv))
-		script += fmt.Sprintf("command export \"$MUSTER_OVERRIDE_%[1]d\" 2>/dev/null; unset MUSTER_OVERRIDE_%[1]d\n", i)
+	return (&Startup{Overrides: overrides}).Wrap(c)
+}
+
+// chooseShell runs the script in $0. Apptainer evaluates environment scripts with bash's syntax, so bash is preferred.
+const chooseShell = `for sh in /bin/bash /bin/sh; do [ -x $sh ] && exec $sh -c "$0" muster "$@"; done`
+
+// loader sources the scripts and executes its arguments. Values reach it in numbered variables, because other users
+// can see arguments. Functions hide the command's arguments from the scripts. The directory of the host's drivers is
+// hidden as well, because an image converted from Docker sets LD_LIBRARY_PATH only if it is empty.
+const loader = `[ -n "$BASH_VERSION" ] || source() { _muster_file=$1; shift; command . "$_muster_file"; }
+_muster_each() {
+	_muster_n=0
+	while eval "_muster_kv=\${$1$_muster_n-}"; [ -n "$_muster_kv" ]; do
+		"$2" "${_muster_kv%%=*}" "$_muster_kv" "$1$_muster_n" 2>/dev/null; _muster_n=$((_muster_n + 1))
+	done
+}
+_muster_hide() { command unset -v "$1"; }
+_muster_default() { eval "[ -n \"\${$1+set}\" ]" || command export "$2"; unset "$3"; }
+_muster_override() { command export "$2"; unset "$3"; }
+_muster_scripts() {
+	for _muster_script in "$MUSTER_ENV_SCRIPTS"/*.sh; do [ ! -f "$_muster_script" ] || . "$_muster_script"; done
+}
+_muster_each MUSTER_DEFAULT_ _muster_hide
+_muster_drivers=$LD_LIBRARY_PATH; unset LD_LIBRARY_PATH
+[ -z "$MUSTER_ENV_SCRIPTS" ] || { _muster_scripts </dev/null; }
+set +aeu; unset MUSTER_ENV_SCRIPTS
+[ -z "$_muster_drivers" ] || export LD_LIBRARY_PATH="$_muster_drivers${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
+_muster_each MUSTER_DEFAULT_ _muster_default
+_muster_each MUSTER_OVERRIDE_ _muster_override
+exec "$@"`
+
+// Wrap returns a command that performs s and then executes c. It needs /bin/sh in the container, unless s is nil.
+func (s *Startup) Wrap(c Command) Command {
+	if s == nil || len(c.Args) == 0 {
+		return c
 	}
-	// Apptainer evaluates the scripts with bash syntax, so bash is preferred.
-	const chooseShell = `for sh in /bin/bash /bin/sh; do [ -x $sh ] && exec $sh -c "$0" muster "$@"; done`
-	c.Args = slices.Concat([]string{"/bin/sh", "-c", chooseShell, script + `exec "$@"`}, c.Args)
+	shellName := regexp.MustCompile(`^[A-Za-z_]\w*$`)
+	var plain, numbered []string
+	for _, kv := range s.Defaults {
+		name, _, _ := strings.Cut(kv, "=")
+		if _, set := LookupEnv(c.Env, name); set {
+			continue
+		}
+		if shellName.MatchString(name) { // the loader evaluates the name
+			numbered = append(numbered, fmt.Sprintf("MUSTER_DEFAULT_%d=%s", len(numbered), kv))
+		} else {
+			plain = append(plain, kv) // no script can set it
+		}
+	}
+	for i, kv := range s.Overrides {
+		numbered = append(numbered, fmt.Sprintf("MUSTER_OVERRIDE_%d=%s", i, kv))
+	}
+	c.Env = slices.Concat(plain, c.Env, numbered)
+	c.Args = slices.Concat([]string{"/bin/sh", "-c", chooseShell, loader}, s.Entrypoint, c.Args)
 	return c
 }

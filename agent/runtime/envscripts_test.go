@@ -30,3 +30,29 @@ func TestWithEnvScripts(t *testing.T) {
 		t.Errorf("printed %q, %v", out, err)
 	}
 }
+
+func TestStartupPrecedence(t *testing.T) {
+	dir := t.TempDir()
+	script := `source "$MUSTER_ENV_SCRIPTS/more" converted; export FIXED=image USER_SET=image`
+	for name, text := range map[string]string{"10.sh": script, "more": `export CONVERTED="${CONVERTED:-$1}"`} {
+		if err := os.WriteFile(dir+"/"+name, []byte(text), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	startup := &Startup{
+		Defaults:  []string{"CONVERTED=host", "FIXED=host", "OWN=a 'b'\n$(c)", "TERM=xterm", "EMPTY=", "x;exit 3=1"},
+		Overrides: []string{"USER_SET=user"},
+	}
+	c := startup.Wrap(Command{
+		Args: []string{"/bin/sh", "-c", `echo "$CONVERTED|$FIXED|$OWN|$TERM|${EMPTY-unset}|$USER_SET|$MUSTER_DEFAULT_0"`},
+		Env:  []string{"MUSTER_ENV_SCRIPTS=" + dir},
+	})
+	withoutBash := append([]string{"/bin/sh", "-c", loader, "muster"}, c.Args[4:]...)
+	for _, args := range [][]string{c.Args, withoutBash} {
+		cmd := exec.CommandContext(t.Context(), args[0], args[1:]...)
+		cmd.Env = c.Env
+		if out, err := cmd.CombinedOutput(); err != nil || string(out) != "converted|image|a 'b'\n$(c)|xterm||user|\n" {
+			t.Errorf("printed %q, %v", out, err)
+		}
+	}
+}

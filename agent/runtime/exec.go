@@ -138,7 +138,7 @@ func (p *process) execute() error {
 	for _, fd := range p.Private {
 		unix.CloseOnExec(fd)
 	}
-	unix.Umask(defaultUmask)
+	unix.Umask(p.Umask)
 	resetSignals()
 	err := syscall.Exec(p.Path, p.Args, p.Env)
 	text := fmt.Sprintf("%s cannot be executed: %v", filepath.Clean(p.Path), err)

@@ -3,7 +3,6 @@ package runtime
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -149,29 +148,42 @@ func (s *stage) serveHold() error {
 	if o.RemapRoot { // package managers need the image's own accounts, and add to them
 		o.Binds = slices.DeleteFunc(o.Binds, func(b Bind) bool { return b.Optional && isHostAccounts(b) })
 	}
-	s.user, s.caller = true, m.Hold.Caller
-	s.o = Options{ReadOnly: o.ReadOnly, WritableSize: o.WritableSize, Drivers: o.Drivers}
-	s.o.Binds = append(hostBinds(o.Optional), o.Binds...)
-	if err := s.mountRoot(o, m.file(0)); err != nil {
+	o.Binds = append(hostBinds(slices.Concat(kernelAndResolver, o.Optional)), o.Binds...)
+	s.role, s.user, s.caller, s.spec = holder, true, m.Hold.Caller, o
+	s.o = Options{Binds: o.Binds, WritableSize: o.WritableSize}
+	layer := privateDir
+	if o.Layer != "" {
+		dir, err := os.Open(o.Layer) // it may be below the directory that the private tmpfs is about to cover
+		if err != nil {
+			return err
+		}
+		defer dir.Close()
+		layer = proc(dir)
+	}
+	if err := s.adoptTree(o.Tree); err != nil {
 		return err
 	}
-	if err := s.populate(o.Workdir); err != nil {
+	if _, _, err := s.buildRoot(layer, m.file(0), ""); err != nil {
 		return err
 	}
-	if err := cmp.Or(s.seal(), s.pivot()); err != nil {
+	upper, _ := openPath(unix.AT_FDCWD, filepath.Join(layer, "upper"), unix.O_DIRECTORY) // only for warnings
+	if err := s.pivot(); err != nil {
 		return err
 	}
-	if err := s.wire.send(message{Mounted: true}, s.upper); err != nil {
+	if err := s.wire.send(message{Mounted: true}, upper); err != nil {
 		return err
 	}
 	serveClones(s.wire, "/")
 	return nil
 }
 
-// hostBinds mounts the host's kernel file systems, resolver files and the given paths, as far as this user can reach
-// them. A path inside another comes with it.
-func hostBinds(optional []string) (binds []Bind) {
-	paths := append([]string{"/dev", "/proc", "/sys", "/etc/resolv.conf", "/etc/hosts"}, optional...)
+// kernelAndResolver is what every job step has of the host.
+var kernelAndResolver = []string{"/dev", "/proc", "/sys", "/etc/resolv.conf", "/etc/hosts"}
+
+// hostBinds mounts paths of the host at the same place, as far as this user can reach them. A path inside another comes
+// with it.
+func hostBinds(paths []string) (binds []Bind) {
+	paths = slices.Clone(paths)
 	slices.SortStableFunc(paths, func(a, b string) int { return strings.Count(a, "/") - strings.Count(b, "/") })
 	var mounted []string
 	for _, p := range paths {
@@ -186,23 +198,13 @@ func hostBinds(optional []string) (binds []Bind) {
 	return binds
 }
 
-// mountRoot mounts the writable image on s.root: the given overlay, or a new one.
-func (s *stage) mountRoot(o HoldOptions, overlay *os.File) error {
-	// Both may be below the directory that the private tmpfs is about to cover.
-	tree, err := openPath(unix.AT_FDCWD, o.Tree, unix.O_DIRECTORY)
+// adoptTree separates the stage's mounts from the host's, and puts an image that is already mounted on s.tree.
+func (s *stage) adoptTree(path string) error {
+	tree, err := openPath(unix.AT_FDCWD, path, unix.O_DIRECTORY) // before the private tmpfs can cover it
 	if err != nil {
-		return &os.PathError{Op: "open the image", Path: o.Tree, Err: err}
+		return &os.PathError{Op: "open the image", Path: path, Err: err}
 	}
 	defer tree.Close()
-	layer := privateDir
-	if o.Layer != "" {
-		dir, err := os.Open(o.Layer)
-		if err != nil {
-			return err
-		}
-		defer dir.Close()
-		layer = proc(dir)
-	}
 	if err := s.separate(); err != nil {
 		return err
 	}
@@ -212,33 +214,5 @@ func (s *stage) mountRoot(o HoldOptions, overlay *os.File) error {
 	if err := unix.Mount(proc(tree), s.tree, "", unix.MS_BIND, ""); err != nil {
 		return fmt.Errorf("bind mount of the image: %w", err)
 	}
-	if overlay != nil {
-		err = attachClone(overlay, s.root)
-	} else {
-		err = s.overlay(layer)
-	}
-	if err != nil {
-		return err
-	}
-	s.upper, _ = openPath(unix.AT_FDCWD, filepath.Join(layer, "upper"), unix.O_DIRECTORY) // only for warnings
-	// This also makes the clone of a read-only root writable. It is denied where the root is the image's own mount.
-	err = unix.Mount("", s.root, "", unix.MS_REMOUNT|unix.MS_BIND|unix.MS_NODEV|unix.MS_NOSUID, "")
-	if errors.Is(err, unix.EPERM) {
-		return nil
-	}
-	return os.NewSyscallError("remount", err)
-}
-
-// populate adds the host's files, the drivers, the caller's account and the working directory to a step's root.
-func (s *stage) populate(workdir string) error {
-	steps := []func() error{s.showBinds, s.tmp, s.installDrivers}
-	if s.uid != 0 {
-		steps = append(steps, s.addCaller)
-	}
-	for _, step := range steps {
-		if err := step(); err != nil {
-			return err
-		}
-	}
-	return s.makeWorkdir(workdir)
+	return nil
 }

@@ -44,6 +44,7 @@ const (
 	standalone role = iota // mounts the image and runs a command, as process 1 of a PID namespace
 	mountOnly              // mounts the image for the ranks on a node
 	rank                   // runs a command on that mount, in the host's PID namespace
+	holder                 // keeps a root for a scheduler's tasks to enter
 )
 
 // setup is the first message to a stage.
@@ -56,7 +57,8 @@ type setup struct {
 // A stage is the process that owns a container's mount namespace.
 type stage struct {
 	wire     *wire
-	o        Options
+	o        Options     // what is known before the image is
+	spec     HoldOptions // what buildRoot makes
 	role     role
 	user     bool // in a user namespace
 	uid, gid int
@@ -66,9 +68,9 @@ type stage struct {
 	tree   string     // the image, in dir
 	root   string     // the container's root file system, in dir
 	hidden *os.File   // the directory of the host that dir covers
-	upper  *os.File   // of a Holding's overlay
-	binds  []*os.File // the sources of o.Binds; nil where there is none
 	self   []*os.File // see openSelf
+
+	sources map[string]*os.File // of bind mounts, by path; optional ones may be missing
 }
 
 // privateDir is covered by the private tmpfs, in the stage's mount namespace only.
@@ -133,16 +135,17 @@ func (s *stage) runCommand() error {
 	if err != nil {
 		return err // the front went away
 	}
-	if m.Command == nil {
+	if m.Spec == nil {
 		return errors.New("no command from the parent process")
 	}
 	// From here on files of the image are read, and they may never come.
 	var pid atomic.Int64
 	go s.passSignals(&pid)
-	if err := s.assemble(); err != nil {
+	s.spec = m.Spec.Root
+	if err := s.openSources(s.spec.Binds); err != nil {
 		return err
 	}
-	p, err := s.resolve(*m.Command)
+	p, err := s.resolve(m.Spec.Command)
 	if err != nil {
 		return err
 	}
@@ -203,17 +206,34 @@ func (s *stage) separate() error {
 		return fmt.Errorf("%w: mount namespace: %w", ErrUnsupported, err)
 	}
 	// Open before anything is mounted over anything: paths mean what they mean to the caller.
-	for _, b := range s.o.Binds {
-		f, err := os.OpenFile(b.Source, unix.O_PATH|unix.O_CLOEXEC, 0)
-		if err != nil && (b.Optional || b.Tmpfs) {
-			f, err = nil, nil
+	return s.openSources(s.o.Binds)
+}
+
+// openSources opens the sources of binds that are not open yet.
+func (s *stage) openSources(binds []Bind) error {
+	if s.sources == nil {
+		s.sources = map[string]*os.File{}
+	}
+	for _, b := range binds {
+		if b.Tmpfs || s.sources[b.Source] != nil {
+			continue
 		}
-		if err != nil {
+		f, err := s.openOnHost(b.Source)
+		if err == nil {
+			s.sources[b.Source] = f
+		} else if !b.Optional {
 			return fmt.Errorf("bind %s: %w", b, err)
 		}
-		s.binds = append(s.binds, f)
 	}
 	return nil
+}
+
+// openOnHost opens a path of the host, even one that the private tmpfs covers.
+func (s *stage) openOnHost(path string) (*os.File, error) {
+	if s.hidden != nil && covered(path, []string{s.dir}) {
+		return openPath(int(s.hidden.Fd()), "."+strings.TrimPrefix(path, s.dir), 0)
+	}
+	return os.OpenFile(path, unix.O_PATH|unix.O_CLOEXEC, 0)
 }
 
 // private mounts the private tmpfs.

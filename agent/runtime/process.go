@@ -17,6 +17,7 @@ type process struct {
 	Env          []string // no name twice
 	Dir          string
 	UID, GID     int
+	Umask        int
 	Groups       []int
 	Unprivileged bool  // started by an ordinary user
 	Private      []int // descriptors that the command must not inherit
@@ -25,27 +26,22 @@ type process struct {
 // DefaultPath is docker's, for images that say none.
 const DefaultPath = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
-// resolve looks up user, home, working directory and program, and then closes the root for writing if
-// it has to be read-only.
-func (s *stage) resolve(c Command) (p process, err error) {
+// resolve builds the root, and looks up the user and the program in it.
+func (s *stage) resolve(c Command) (process, error) {
 	if len(c.Args) == 0 || c.Args[0] == "" {
-		return p, &CommandError{127, "the image names no command and none was given"}
+		return process{}, &CommandError{127, "the image names no command and none was given"}
 	}
-	p.Args = c.Args
-	home, err := s.identity(c.User, &p)
+	s.spec.Workdir = filepath.Clean("/" + c.Dir)
+	p, home, err := s.buildRoot(s.dir, nil, c.User)
 	if err != nil {
 		return p, err
 	}
-	p.Groups = append(p.Groups, s.o.Drivers.Groups...)
-	p.Env = environment(c.Env, home)
-	p.Dir = filepath.Clean("/" + c.Dir)
-	if err := s.makeWorkdir(p.Dir); err != nil {
-		return p, err
+	p.Args, p.Env, p.Dir, p.Umask = c.Args, environment(c.Env, home), s.spec.Workdir, defaultUmask
+	if c.Umask != nil {
+		p.Umask = *c.Umask
 	}
-	if err := s.seal(); err != nil {
-		return p, err
-	}
-	p.Path, err = s.find(p.Args[0], p.Dir, lookupEnv(p.Env, "PATH"))
+	p.Groups = append(p.Groups, s.spec.Drivers.Groups...)
+	p.Path, err = s.find(p.Args[0], p.Dir, Getenv(p.Env, "PATH"))
 	return p, err
 }
 
@@ -77,16 +73,6 @@ func environment(given []string, home string) (env []string) {
 		env = append(env, kv)
 	}
 	return env
-}
-
-// lookupEnv returns the last value of a variable.
-func lookupEnv(env []string, name string) string {
-	for _, kv := range slices.Backward(env) {
-		if v, ok := strings.CutPrefix(kv, name+"="); ok {
-			return v
-		}
-	}
-	return ""
 }
 
 // find is the program that name means in the image: docker's rules and exit codes.

@@ -9,21 +9,50 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// assemble makes the command's root from the tree: overlay, /dev, /proc, /sys, host files, binds.
-func (s *stage) assemble() error {
-	if err := s.overlay(s.dir); err != nil {
-		return err
+// buildRoot makes s.spec on s.root, from the image on s.tree. It returns the identity and the home directory of who.
+// layer keeps what is written, unless shared is an overlay that another container has mounted already.
+func (s *stage) buildRoot(layer string, shared *os.File, who string) (p process, home string, err error) {
+	if err := s.mountWritable(layer, shared); err != nil {
+		return p, "", err
 	}
-	steps := []func() error{s.tmp, s.dev, s.proc, s.sys, s.hostFiles}
+	steps := []func() error{s.tmp}
+	if s.role != holder { // a job step has the host's among its binds
+		steps = append(steps, s.dev, s.proc, s.sys, s.hostFiles)
+	}
 	for _, step := range steps {
 		if err := step(); err != nil {
-			return fmt.Errorf("preparing the root: %w", err)
+			return p, "", fmt.Errorf("preparing the root: %w", err)
 		}
 	}
 	if err := s.showBinds(); err != nil {
+		return p, "", err
+	}
+	if err := s.installDrivers(); err != nil {
+		return p, "", err
+	}
+	if home, err = s.identity(who, &p); err != nil {
+		return p, "", err
+	}
+	if err := s.makeWorkdir(s.spec.Workdir); err != nil {
+		return p, "", err
+	}
+	return p, home, s.seal()
+}
+
+// mountWritable mounts the image on s.root, under a writable layer.
+func (s *stage) mountWritable(layer string, shared *os.File) error {
+	if shared == nil {
+		return s.overlay(layer)
+	}
+	if err := attachClone(shared, s.root); err != nil {
 		return err
 	}
-	return s.installDrivers()
+	// The other container's root may be read-only.
+	err := unix.Mount("", s.root, "", unix.MS_REMOUNT|unix.MS_BIND|unix.MS_NODEV|unix.MS_NOSUID, "")
+	if errors.Is(err, unix.EPERM) {
+		return nil
+	}
+	return os.NewSyscallError("remount", err)
 }
 
 // overlay puts a writable layer, kept in the directory layer, over the tree.
@@ -49,9 +78,12 @@ func (s *stage) overlay(layer string) error {
 	if err == nil {
 		source += fmt.Sprintf("-%d", unix.Minor(st.Dev))
 	}
+	flags := uintptr(unix.MS_NODEV) // devices come from /dev, never from the image
+	if s.role == holder {
+		flags |= unix.MS_NOSUID
+	}
 	for _, v := range variants {
-		// nodev: devices come from /dev, never from the image.
-		if err = unix.Mount(source, s.root, "overlay", unix.MS_NODEV, base+v); err == nil {
+		if err = unix.Mount(source, s.root, "overlay", flags, base+v); err == nil {
 			return nil
 		}
 		if !errors.Is(err, unix.EINVAL) && !errors.Is(err, unix.EPERM) && !errors.Is(err, unix.ENODEV) {
@@ -65,13 +97,13 @@ func (s *stage) overlay(layer string) error {
 	if err := unix.Mount(s.tree, s.root, "", unix.MS_BIND, ""); err != nil {
 		return fmt.Errorf("bind mount of the image: %w", err)
 	}
-	s.o.ReadOnly = true
+	s.spec.ReadOnly = true
 	return nil
 }
 
 // seal makes the root read-only, once everything has its place in it. Mounts below stay as they are.
 func (s *stage) seal() error {
-	if !s.o.ReadOnly {
+	if !s.spec.ReadOnly {
 		return nil
 	}
 	flags := uintptr(unix.MS_REMOUNT | unix.MS_BIND | unix.MS_RDONLY | unix.MS_NODEV)

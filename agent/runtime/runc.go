@@ -48,20 +48,20 @@ var containerCapabilities = map[int]string{
 	unix.CAP_AUDIT_WRITE: "CAP_AUDIT_WRITE", unix.CAP_SETFCAP: "CAP_SETFCAP",
 }
 
-// spec is the config.json for p. The root is complete: no mount is left to the runtime but one of /dev
+// ociSpec is the config.json for p. The root is complete: no mount is left to the runtime but one of /dev
 // on itself, which tells it not to make devices. There is no PID namespace: the stage's is used, so
 // that a signal ends a command that does not handle it, as outside, which it would not do to process 1.
-func (s *stage) spec(p process) specs.Spec {
+func (s *stage) ociSpec(p process) specs.Spec {
 	spec := specs.Spec{
 		Version: ociVersion,
 		Process: &specs.Process{
 			Terminal: s.o.Terminal,
-			User:     specs.User{UID: uint32(p.UID), GID: uint32(p.GID)},
+			User:     specs.User{UID: uint32(p.UID), GID: uint32(p.GID), Umask: new(uint32(p.Umask))},
 			Args:     p.Args,
 			Env:      p.Env,
 			Cwd:      p.Dir,
 		},
-		Root:   &specs.Root{Path: s.root, Readonly: s.o.ReadOnly},
+		Root:   &specs.Root{Path: s.root, Readonly: s.spec.ReadOnly},
 		Mounts: []specs.Mount{ociBind(filepath.Join(s.root, "dev"), "/dev")},
 		Linux: &specs.Linux{
 			Namespaces:    []specs.LinuxNamespace{{Type: specs.MountNamespace}},
@@ -80,7 +80,7 @@ func (s *stage) spec(p process) specs.Spec {
 		spec.Linux.Namespaces = append(spec.Linux.Namespaces, specs.LinuxNamespace{Type: specs.UserNamespace})
 		spec.Linux.UIDMappings = mapToRoot(s.uid)
 		spec.Linux.GIDMappings = mapToRoot(s.gid)
-		spec.Process.User = specs.User{}
+		spec.Process.User.UID, spec.Process.User.GID = 0, 0
 		spec.Process.NoNewPrivileges = true
 		spec.Process.Capabilities = &specs.LinuxCapabilities{}
 		return spec
@@ -115,7 +115,7 @@ func (s *stage) startOCI(binary string, p process, global ...string) (r running,
 	if err := hideCgroups(); err != nil {
 		return r, err
 	}
-	bundle, err := s.writeBundle(s.spec(p))
+	bundle, err := s.writeBundle(s.ociSpec(p))
 	if err != nil {
 		return r, err
 	}

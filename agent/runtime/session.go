@@ -6,7 +6,9 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"runtime"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -48,18 +50,20 @@ type Command struct {
 	Env  []string // KEY=VALUE, later ones win; HOME and PATH are added when missing
 	Dir  string   // "" is /; made when missing
 	User string   // "" is root for root; names are looked up in the image. For others only themselves
+
+	Umask *int `json:",omitempty"` // nil is 022
 }
 
 // A Session is one stage. It serves one command.
 type Session struct {
-	wire   *wire
-	device *os.File
-	term   bool
-	signal int           // that killed the command
-	pid    int           // of the stage
-	share  *share        // of its user namespace, if other image servers may join it
-	done   chan struct{} // closed when the stage has ended
-	status error         // of the stage, once done is closed
+	wire    *wire
+	device  *os.File
+	options Options
+	signal  int           // that killed the command
+	pid     int           // of the stage
+	share   *share        // of its user namespace, if other image servers may join it
+	done    chan struct{} // closed when the stage has ended
+	status  error         // of the stage, once done is closed
 }
 
 // The names of the stage (its os.Args[0]) and of the process that executes the command.
@@ -83,7 +87,7 @@ func start(ctx context.Context, first setup, userNS, tree *os.File) (*Session, e
 	if err != nil {
 		return nil, err
 	}
-	s := &Session{wire: front, term: first.Options.Terminal, done: make(chan struct{})}
+	s := &Session{wire: front, options: first.Options, done: make(chan struct{})}
 	err = s.supervise(func() (*os.Process, error) {
 		if userNS != nil {
 			return forkStageInto(userNS, socket)
@@ -139,9 +143,31 @@ func (s *Session) Device() *os.File { return s.device }
 // on; with a terminal SIGWINCH sets its size. ctx bounds only the time until the command runs; then started is called, so that
 // the caller can send to signals from there on what has cancelled ctx until then.
 func (s *Session) Run(ctx context.Context, c Command, signals <-chan os.Signal, started func()) (int, error) {
+	root := HoldOptions{Binds: s.options.Binds, ReadOnly: s.options.ReadOnly, Drivers: s.options.Drivers}
+	return s.RunSpec(ctx, Spec{Root: root, Command: c}, signals, started)
+}
+
+// resolve prepares spec for the stage, whose view of the host has changed since it opened the binds of the options.
+func (s *Session) resolve(spec Spec) Spec {
+	root := spec.ResolveRoot()
+	root.Binds = append(hostBinds(root.Optional), root.Binds...)
+	for i, b := range root.Binds {
+		if b.Tmpfs || slices.Contains(s.options.Binds, b) {
+			continue
+		}
+		if source, err := filepath.EvalSymlinks(b.Source); err == nil { // the stage reports a missing one
+			root.Binds[i].Source = source
+		}
+	}
+	return Spec{Root: root, Command: spec.Startup.Wrap(spec.Command)}
+}
+
+// RunSpec is like Run, for a container that depends on the image. spec replaces the Binds, ReadOnly and Drivers of the
+// session's options.
+func (s *Session) RunSpec(ctx context.Context, spec Spec, signals <-chan os.Signal, started func()) (int, error) {
 	stop := context.AfterFunc(ctx, func() { _ = s.wire.conn.Close() })
 	defer stop()
-	if err := s.wire.send(message{Command: &c}); err != nil {
+	if err := s.wire.send(message{Spec: new(s.resolve(spec))}); err != nil {
 		return 0, s.lost(err)
 	}
 	m, err := s.wire.receive()
@@ -159,7 +185,7 @@ func (s *Session) Run(ctx context.Context, c Command, signals <-chan os.Signal, 
 		return 0, errors.New("the container's helper did not start the command")
 	}
 	var t *terminal
-	if s.term && master != nil {
+	if s.options.Terminal && master != nil {
 		if t, err = joinTerminal(master, os.Stdin, os.Stdout); err != nil {
 			return 0, err
 		}

@@ -42,16 +42,15 @@ func (o *HoldOptions) Show(dirs []string, binds string) error {
 			o.Optional = append(o.Optional, filepath.Clean(d))
 		}
 	}
-	for b := range strings.SplitSeq(binds, ",") {
-		if b == "" {
-			continue
-		}
-		bind, err := ParseBind(b)
-		if err != nil {
-			return err
-		}
-		o.Binds = append(o.Binds, bind)
+	if binds == "" {
+		return nil
 	}
+	dir, _ := os.Getwd() // without one, a relative source is reported as invalid or missing
+	list, err := BindSyntax{Dir: dir}.ParseList(binds)
+	if err != nil {
+		return fmt.Errorf("bind %q: %w", binds, err)
+	}
+	o.Binds = append(o.Binds, list...)
 	return nil
 }
 

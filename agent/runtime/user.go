@@ -29,7 +29,7 @@ func (s *stage) startChRun(binary string, p process) (running, error) {
 		return running{}, err
 	}
 	args := []string{binary, "--no-passwd"}
-	if !s.o.ReadOnly {
+	if !s.spec.ReadOnly {
 		args = append(args, "--write")
 	}
 	return s.startThrough(append(args, s.root, "--"), []string{"TMPDIR=" + filepath.Join(s.root, "tmp")}, p)
@@ -59,7 +59,7 @@ func (s *stage) startApptainer(binary string, p process) (running, error) {
 		binary, "--silent", "exec", "--userns", "--cleanenv", "--no-home", "--pwd", "/",
 		"--no-mount", "home,cwd,tmp,hostfs,bind-paths,dev,proc,sys,devpts",
 	}
-	if !s.o.ReadOnly {
+	if !s.spec.ReadOnly {
 		args = append(args, "--writable")
 	}
 	csv := func(field string) string { return `"` + strings.ReplaceAll(field, `"`, `""`) + `"` }

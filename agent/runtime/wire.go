@@ -17,11 +17,11 @@ import (
 // and paths are arbitrary bytes, which JSON would alter.
 type message struct {
 	// To a stage.
-	Setup   *setup
-	Hold    *holdSetup
-	Command *Command
-	Signal  int
-	Clone   bool // asks for a clone of the mount that the stage shares
+	Setup  *setup
+	Hold   *holdSetup
+	Spec   *Spec
+	Signal int
+	Clone  bool // asks for a clone of the mount that the stage shares
 
 	// From a stage.
 	Mounted bool     // carries the FUSE descriptor or the clone, if any

@@ -32,6 +32,10 @@ The command sees the image, a minimal /dev, its own processes, and the host's ne
 in memory and discarded. Use --bind for home and scratch directories. Open file
 descriptors, signals and the terminal size are passed on.
 
+An image that Apptainer has built runs as under "apptainer run", or with a COMMAND as under
+"apptainer exec": in your working directory, with your home directory, /tmp, /var/tmp and
+environment variables. --dialect chooses either behavior for any image.
+
 For root, the image's USER and file owners apply. Other users run the command as
 themselves, own every file and gain no privileges.
 
@@ -54,11 +58,13 @@ By default the runtime is the first one installed of
 	c.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return failedRun(usage(err)) })
 	f.add(c)
 	fl := c.Flags()
-	fl.StringArrayVarP(&r.Binds, "bind", "b", nil, "bind-mount a host file or directory: SRC[:DST[:ro]]")
+	fl.StringArrayVarP(&r.Binds, "bind", "b", nil, "bind-mount host files or directories: SRC[:DST[:FLAGS]],…")
 	fl.StringArrayVarP(&r.Env, "env", "e", nil, "set an environment variable: NAME=VALUE, or NAME or a pattern like 'APP_*' to pass yours")
 	fl.StringVarP(&r.Workdir, "workdir", "w", "", "working directory in the container")
 	fl.StringVarP(&r.User, "user", "u", "", "USER[:GROUP] to run as, by name or ID (root only)")
 	fl.StringVar(&r.Entrypoint, "entrypoint", "", "override the image's entrypoint; an empty value removes it")
+	fl.StringVar(&r.App, "app", "", "use this application of a SIF: its environment and its runscript")
+	fl.StringVar(&r.Dialect, "dialect", "", "docker or apptainer: whose conventions to follow; by default apptainer for a SIF")
 	fl.BoolVar(&r.UseEntry, "entry", false, "add the host mounts and devices that jobs get ('entry' in the configuration)")
 	fl.StringVar(&r.GPUs, "gpus", "", "GPUs to add: all, a count, or device=ID[,ID…] with indexes, UUIDs or CDI names")
 	fl.BoolVar(&r.NoRank, "no-rank", false, "run in isolation even under mpiexec, srun or flux run (not for MPI programs)")

@@ -68,8 +68,10 @@ func prepared(file string) (*runtime.Holding, *runtime.Step, error) {
 	if err := errors.Join(syscall.Stat(s.Hold.Tree, &tree), syscall.Stat(filepath.Dir(s.Hold.Tree), &beside)); err != nil || tree.Dev == beside.Dev {
 		return nil, nil, fmt.Errorf("%s: nothing is mounted (%v)", s.Hold.Tree, err)
 	}
-	s.Hold.ShowJobDirs(os.Getenv("HOME"), os.Getenv("JOB_TMPDIR"), filepath.Dir(os.Getenv("MUSTER_STEP_PROGRAM")))
-	s.Hold.ShowWorkdir(os.Getenv("MUSTER_WORKDIR"), os.Getenv("JOB_PWD"))
+	s.Hold.ShowJobDirs(filepath.Dir(os.Getenv("MUSTER_STEP_PROGRAM")))
+	s.Hold = runtime.Spec{Root: s.Hold, JobDirs: runtime.JobDirs{
+		Home: os.Getenv("HOME"), Tmp: os.Getenv("JOB_TMPDIR"), Workdir: os.Getenv("MUSTER_WORKDIR"), PWD: os.Getenv("JOB_PWD"),
+	}}.ResolveRoot()
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
 	h, err := runtime.Hold(ctx, s.Hold)

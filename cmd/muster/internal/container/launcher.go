@@ -9,6 +9,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/entry"
 )
 
@@ -43,14 +44,7 @@ const firstSpecialStep = 0xfffffff0
 // An environment is a list of NAME=VALUE.
 type environment []string
 
-func (e environment) get(name string) string {
-	for _, kv := range e {
-		if value, ok := strings.CutPrefix(kv, name+"="); ok {
-			return value
-		}
-	}
-	return ""
-}
+func (e environment) get(name string) string { return runtime.Getenv(e, name) }
 
 func (e environment) matching(patterns ...string) environment {
 	found, _ := entry.ExpandEnv(patterns, e) // the patterns are constants

@@ -3,17 +3,21 @@ package container
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"io"
 	"os"
+	"os/user"
 	"path"
 	"slices"
 	"strings"
 
+	"golang.org/x/sys/unix"
 	"golang.org/x/term"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/dialect"
 	"github.com/muster-hpc/muster/cmd/muster/internal/entry"
 	"github.com/muster-hpc/muster/cmd/muster/internal/input"
 )
@@ -25,7 +29,9 @@ type Request struct {
 	Binds, Env    []string
 	Workdir, User string
 	Entrypoint    string
-	HasEntrypoint bool // Entrypoint was given, even if it is empty
+	HasEntrypoint bool   // Entrypoint was given, even if it is empty
+	Dialect       string // docker or apptainer; by default that of the program that built the image
+	App           string
 	GPUs          string
 	TTY           string
 	Report        string
@@ -47,71 +53,87 @@ type Request struct {
 // A plan is a validated request: all that is known before the image is opened.
 type plan struct {
 	Request
-	options     runtime.Options
-	host        entry.Entry
-	rank        bool // shares namespaces and the mount with other ranks
-	launcherEnv []string
-	userEnv     []string
+	options  runtime.Options
+	run      dialect.Run
+	warnings []string
+	rank     bool // shares namespaces and the mount with other ranks
 }
 
 func newPlan(r Request, environ []string) (p plan, err error) {
-	p.Request = r
-	p.options = runtime.Options{
-		Name: r.Image, ReadOnly: r.ReadOnly, Runtime: r.Runtime, WritableSize: r.WritableSize, Context: r.SELinux,
-	}
-	if names := runtime.Names(os.Geteuid() == 0); r.Runtime != "" && !slices.Contains(names, r.Runtime) {
+	switch names := runtime.Names(os.Geteuid() == 0); {
+	case r.Runtime != "" && !slices.Contains(names, r.Runtime):
 		return p, input.Errorf("--runtime is %q: it must be one of %s", r.Runtime, strings.Join(names, ", "))
-	}
-	if r.Workdir != "" && !path.IsAbs(r.Workdir) {
+	case r.Workdir != "" && !path.IsAbs(r.Workdir):
 		return p, input.Errorf("--workdir %q is not absolute", r.Workdir)
+	case !slices.Contains([]string{"", "docker", "apptainer"}, r.Dialect):
+		return p, input.Errorf("--dialect is %q: it must be docker or apptainer", r.Dialect)
 	}
-	if p.userEnv, err = entry.ExpandEnv(r.Env, environ); err != nil {
+	p.Request = r
+	p.run = dialect.Run{
+		Args: r.Args, Unset: r.Env, Workdir: r.Workdir, User: r.User, App: r.App, ReadOnly: r.ReadOnly,
+		WritableSize: r.WritableSize, Image: r.Image, Caller: currentCaller(environ),
+	}
+	if ref, err := origin.ParseReference(r.Image); err == nil && ref.File != "" {
+		p.run.Image = ref.File
+	}
+	if r.HasEntrypoint {
+		p.run.Entrypoint = &r.Entrypoint
+	}
+	if p.run.Env, err = entry.ExpandEnv(r.Env, environ); err != nil {
 		return p, input.Errorf("--env %v", err)
 	}
-	if p.options.Terminal, err = wantsTerminal(r.TTY); err != nil {
+	if p.run.Terminal, err = wantsTerminal(r.TTY); err != nil {
 		return p, err
 	}
-	if err := cmp.Or(p.addLauncher(environ), p.addHost(environ)); err != nil {
+	if err := cmp.Or(p.addLauncher(environ), p.addSite(environ), p.addBinds()); err != nil {
 		return p, err
 	}
-	for _, s := range r.Binds {
-		b, err := runtime.ParseBind(s)
-		if err != nil {
-			return p, input.Errorf("%v", err)
-		}
-		p.options.Binds = append(p.options.Binds, b)
+	p.options = runtime.Options{
+		Name: r.Image, Binds: p.run.Mounts(), WritableSize: r.WritableSize, Terminal: p.run.Terminal, Runtime: r.Runtime,
+		Context: r.SELinux,
 	}
-	// As in Docker, a mount does not hide one below it, whatever their order.
-	depth := func(b runtime.Bind) int { return strings.Count(path.Clean(b.Target), "/") }
-	slices.SortStableFunc(p.options.Binds, func(a, b runtime.Bind) int { return depth(a) - depth(b) })
 	return p, nil
+}
+
+// currentCaller describes this process, without accessing any of its directories.
+func currentCaller(environ []string) dialect.Caller {
+	c := dialect.Caller{Root: os.Geteuid() == 0, Environ: environ, Home: runtime.Getenv(environ, "HOME"), Umask: 0o022}
+	c.Dir, _ = unix.Getwd() // it may have been deleted
+	// umask(2) would have to change it, under other threads.
+	status, _ := os.ReadFile("/proc/self/status")
+	if _, rest, ok := strings.Cut(string(status), "\nUmask:"); ok {
+		_, _ = fmt.Sscanf(rest, "%o", &c.Umask)
+	}
+	return c
 }
 
 func (p *plan) addLauncher(env environment) error {
 	if p.NoRank || !env.isTask() {
 		return nil
 	}
-	p.rank, p.launcherEnv = !env.isOnlyTask(), env.launcherVariables(p.GPUs == "")
-	for _, dir := range env.launcherDirs() {
-		p.options.Binds = append(p.options.Binds, runtime.Bind{Source: dir, Target: dir, Optional: true})
-	}
+	p.rank = !env.isOnlyTask()
+	p.run.LauncherEnv, p.run.LauncherDirs = env.launcherVariables(p.GPUs == ""), env.launcherDirs()
 	if err := runtime.CheckRank(p.Runtime); p.rank && err != nil {
 		return input.Errorf("%v: use --runtime builtin, or --no-rank if the tasks do not communicate", err)
 	}
 	return nil
 }
 
-func (p *plan) addHost(environ []string) error {
+func (p *plan) addSite(environ []string) error {
 	gpus, err := entry.ParseGPUs(p.GPUs)
 	if err != nil {
 		return input.Errorf("--gpus %v", err)
+	}
+	if p.GPUs != "" { // the container numbers its GPUs from 0; for "all", the site's variables have the caller's
+		p.run.Environ = slices.DeleteFunc(slices.Clone(environ), func(kv string) bool {
+			return len(environment{kv}.matching(entry.GPUVariables...)) > 0
+		})
 	}
 	config := entry.Config{CDIDirs: p.Entry.CDIDirs}
 	if p.UseEntry {
 		config = p.Entry
 	}
-	p.host, err = config.ResolveWithGPUs(environ, gpus)
-	p.options.Binds, p.options.Drivers = append(p.options.Binds, p.host.Binds...), p.host.Drivers
+	p.run.Site, err = config.ResolveWithGPUs(environ, gpus)
 	return err
 }
 
@@ -126,31 +148,20 @@ func wantsTerminal(flag string) (bool, error) {
 	return have && flag != "false", nil
 }
 
-// command combines the image's configuration and the user's overrides by Docker's rules.
-func (p *plan) command(c origin.Config) runtime.Command {
-	if p.HasEntrypoint {
-		c.Entrypoint, c.Cmd = []string{p.Entrypoint}, nil
+// spec applies the dialect that the user or the image asks for.
+func (p *plan) spec(image origin.Config) (runtime.Spec, error) {
+	isSIF := dialect.IsApptainer(image)
+	switch {
+	case p.App != "" && !isSIF:
+		return runtime.Spec{}, input.Errorf("--app needs an image that Apptainer has built")
+	case p.Dialect == "docker" || p.Dialect == "" && !isSIF:
+		return dialect.Docker(p.run, image), nil
 	}
-	if slices.Equal(c.Entrypoint, []string{""}) {
-		c.Entrypoint = nil
+	run := p.run
+	if run.Home == "" { // as under "env -"
+		if me, err := user.Current(); err == nil {
+			run.Home = me.HomeDir
+		}
 	}
-	if len(p.Args) > 0 {
-		c.Cmd = p.Args
-	}
-	if os.Geteuid() != 0 {
-		c.User = "" // ordinary users are themselves in every image
-	}
-	// Unlike a job step, this container inherits no LD_LIBRARY_PATH that setting one could overwrite.
-	env := slices.Concat(c.Env, p.host.Env(append([]string{"LD_LIBRARY_PATH="}, c.Env...)), p.launcherEnv)
-	if t := os.Getenv("TERM"); p.options.Terminal && t != "" {
-		env = append(env, "TERM="+t)
-	}
-	env = slices.DeleteFunc(env, func(kv string) bool { // --env NAME unsets what the caller has not set
-		name, _, _ := strings.Cut(kv, "=")
-		return slices.Contains(p.Env, name)
-	})
-	return runtime.Command{
-		Args: slices.Concat(c.Entrypoint, c.Cmd), Env: append(env, p.userEnv...),
-		Dir: cmp.Or(p.Workdir, c.WorkingDir), User: cmp.Or(p.User, c.User),
-	}.WithEnvScripts(p.userEnv)
+	return dialect.Apptainer(run, image)
 }

@@ -2,6 +2,7 @@ package container
 
 import (
 	"fmt"
+	"os"
 	"strings"
 	"testing"
 
@@ -25,7 +26,8 @@ func TestLaunchers(t *testing.T) {
 		{"torchrun", "TORCHELASTIC_RUN_ID=none RANK=1 WORLD_SIZE=2", "", true},
 	} {
 		p, err := newPlan(Request{TTY: "false"}, strings.Fields(c.forwarded+" "+c.dropped))
-		if got := strings.Join(p.command(origin.Config{}).Env, " "); err != nil || got != c.forwarded || p.rank != c.rank {
+		spec, specErr := p.spec(origin.Config{})
+		if got := strings.Join(spec.Command.Env, " "); err != nil || specErr != nil || got != c.forwarded || p.rank != c.rank {
 			t.Errorf("%s: rank %v with %q, %v", c.name, p.rank, got, err)
 		}
 	}
@@ -42,8 +44,28 @@ func TestOverrides(t *testing.T) {
 	} {
 		r.TTY = "false"
 		p, err := newPlan(r, []string{"B=2"})
-		if c := p.command(image); err != nil || fmt.Sprintf("%v %v %v", c.Args, c.Env, c.Dir) != want {
+		spec, specErr := p.spec(image)
+		if c := spec.Command; err != nil || specErr != nil || fmt.Sprintf("%v %v %v", c.Args, c.Env, c.Dir) != want {
 			t.Errorf("%+v, %v; want %s", c, err, want)
+		}
+	}
+}
+
+func TestBindListsAndNamesWithCommas(t *testing.T) {
+	dir := t.TempDir()
+	if err := os.Mkdir(dir+"/a,b", 0o755); err != nil {
+		t.Fatal(err)
+	}
+	t.Chdir(dir)
+	for flag, want := range map[string]string{
+		"/in:/a,b":      "[/in:/a,b]",
+		"/in:/a,./b:/b": "[/in:/a " + dir + "/b:/b]",
+		"/out:/o,/data": "[/out:/o /data:/data]",
+		dir + "/a,b:/x": "[" + dir + "/a,b:/x]",
+	} {
+		p, err := newPlan(Request{TTY: "false", Binds: []string{flag}}, nil)
+		if got := fmt.Sprint(p.options.Binds); err != nil || got != want {
+			t.Errorf("--bind %s gives %s, %v", flag, got, err)
 		}
 	}
 }

@@ -35,6 +35,9 @@ func Run(ctx context.Context, r Request) (int, error) {
 	if err != nil {
 		return 0, err
 	}
+	for _, text := range p.warnings {
+		fmt.Fprintln(os.Stderr, "muster:", text)
+	}
 	create := p.createStandalone
 	if p.rank {
 		create = p.createRank
@@ -48,7 +51,11 @@ func Run(ctx context.Context, r Request) (int, error) {
 
 	signals := make(chan os.Signal, 16)
 	runtime.Notify(signals)
-	code, err := c.session.Run(ctx, p.command(c.config), signals, func() { r.HandOver(signals) })
+	code := 0
+	spec, err := p.spec(c.config)
+	if err == nil {
+		code, err = c.session.RunSpec(ctx, spec, signals, func() { r.HandOver(signals) })
+	}
 	info, closeErr := c.close()
 	err = cmp.Or(closeErr, err) // a failed server explains the rest
 	if r.Report != "" {

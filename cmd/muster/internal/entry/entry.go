@@ -111,36 +111,40 @@ func (c Config) ResolveWithGPUs(environ []string, gpus GPUs) (e Entry, err error
 // Env returns the variables that override those of the image. Driver libraries are found through the linker cache,
 // so LD_LIBRARY_PATH only changes if the image sets it: its directories, which may hold stubs, are searched first.
 func (e Entry) Env(image []string) []string {
-	for _, kv := range slices.Backward(image) {
-		dirs, ok := strings.CutPrefix(kv, "LD_LIBRARY_PATH=")
-		if !ok {
-			continue
-		}
-		if len(e.Drivers.Libraries) == 0 || slices.Contains(strings.Split(dirs, ":"), hostLibraries) {
-			break
-		}
-		return append([]string{"LD_LIBRARY_PATH=" + strings.TrimSuffix(hostLibraries+":"+dirs, ":")}, e.env...)
+	dirs, set := runtime.LookupEnv(image, "LD_LIBRARY_PATH")
+	if !set || len(e.Drivers.Libraries) == 0 || slices.Contains(strings.Split(dirs, ":"), hostLibraries) {
+		return slices.Clone(e.env)
 	}
-	return slices.Clone(e.env)
+	return append([]string{"LD_LIBRARY_PATH=" + strings.TrimSuffix(hostLibraries+":"+dirs, ":")}, e.env...)
 }
 
 // Apply adds e to the root file system of a job step.
-func (e Entry) Apply(o *runtime.HoldOptions) error {
+func (e Entry) Apply(o *runtime.HoldOptions) {
 	o.Drivers = e.Drivers
 	for _, b := range e.Binds {
-		plain := b == runtime.Bind{Source: b.Source, Target: b.Source, Optional: b.Optional}
 		switch {
-		case plain && b.Optional:
+		case b == runtime.Bind{Source: b.Source, Target: b.Source, Optional: true}:
 			o.Optional = append(o.Optional, b.Source) // not mounted again if a parent directory is
-		case plain && strings.HasPrefix(b.Source, "/dev/"): // a step has the host's /dev
-			if _, err := os.Stat(b.Source); err != nil {
-				return err
-			}
-		default:
+		case !isRequiredDevice(b): // a step has the host's /dev
 			o.Binds = append(o.Binds, b)
 		}
 	}
+}
+
+// CheckDevices fails if the node lacks a device that Apply leaves to the host's /dev.
+func (e Entry) CheckDevices() error {
+	for _, b := range e.Binds {
+		if isRequiredDevice(b) {
+			if _, err := os.Stat(b.Source); err != nil {
+				return err
+			}
+		}
+	}
 	return nil
+}
+
+func isRequiredDevice(b runtime.Bind) bool {
+	return b == runtime.Bind{Source: b.Source, Target: b.Source} && strings.HasPrefix(b.Source, "/dev/")
 }
 
 // ExpandEnv turns settings into variables. Each is NAME=VALUE, or a name or glob pattern that selects from environ.

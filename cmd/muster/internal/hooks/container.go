@@ -1,6 +1,7 @@
 package hooks
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -8,21 +9,12 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/dialect"
 )
-
-// A container is what a step's options, its image and the site's settings amount to.
-type container struct {
-	root       runtime.HoldOptions
-	env        []string // overrides the job's environment
-	workdir    string   // the default; empty: the job's working directory
-	startup    []string // command prefix that prepares env and workdir, if any (see runStartup)
-	directives string   // more lines for the plug-in
-}
 
 // readImageConfig reads the configuration that the agent stores beside a mount. PATH is never the host's.
 func readImageConfig(tree string) (origin.Config, error) {
@@ -38,11 +30,12 @@ func readImageConfig(tree string) (origin.Config, error) {
 	return file.Config, nil
 }
 
-// describeContainer works out the container of a step whose image is mounted at tree. It changes nothing.
-func (r *Runner) describeContainer(s *step, tree string) (*container, error) {
+// describeContainer reads what a step's container depends on, and applies the step's dialect. The image is mounted at
+// tree; layer and images are as in dialect.Step. It changes nothing.
+func (r *Runner) describeContainer(s *step, tree, layer string, images []runtime.Bind) (runtime.Spec, error) {
 	image, err := readImageConfig(tree)
 	if err != nil {
-		return nil, err
+		return runtime.Spec{}, err
 	}
 	config := r.Entry
 	if s.Options.RemapRoot { // package managers need the image's own accounts, writable
@@ -50,79 +43,33 @@ func (r *Runner) describeContainer(s *step, tree string) (*container, error) {
 	}
 	site, err := config.Resolve(s.Environ)
 	if err != nil {
-		return nil, err
+		return runtime.Spec{}, err
 	}
-	o := s.Options
-	c := &container{
-		root: runtime.HoldOptions{
-			Tree: tree, WritableSize: int64(r.Run.WritableSize), ReadOnly: o.ReadOnly, RemapRoot: o.RemapRoot,
-			Optional: []string{"/tmp", "/var/tmp"},
-		},
-		env:     slices.Concat(image.Env, site.Env(image.Env)),
-		startup: startupCommand(image, o.Entrypoint),
+	describe := dialect.Job
+	if s.Options.Pyxis {
+		describe = dialect.Pyxis
 	}
-	if err := errors.Join(site.Apply(&c.root), c.root.Show(s.HostPaths, "")); err != nil {
-		return nil, err
-	}
-	c.root.ShowJobDirs(s.getenv("TMPDIR"))
-	if o.Pyxis {
-		c.workdir = filepath.Join("/", image.WorkingDir)
-		c.root.Workdir = c.workdir
-	} else {
-		c.root.ShowWorkdir(s.Dir, s.getenv("PWD"))
-	}
-	if o.RemapRoot {
-		c.directives += directive("fakeroot", "")
-	}
-	c.mountHome(s)
-	for _, b := range o.Binds {
-		c.addBind(b)
-		if b.Source != b.Target && !b.Tmpfs {
-			c.directives += directive("uses", b.Source)
-		}
-	}
-	c.adjustEnv(s)
-	return c, nil
+	return describe(dialect.Step{
+		Options: s.Options, Dir: s.Dir, Environ: s.Environ, HostPaths: s.HostPaths, Nodes: len(s.Hosts), Tasks: s.Tasks,
+		Tree: tree, Layer: layer, Images: images, Site: site, WritableSize: int64(r.Run.WritableSize),
+	}, image), site.CheckDevices()
 }
 
-func (c *container) mountHome(s *step) {
-	home := s.getenv("HOME")
-	if _, ok := lookupEnv(c.env, "HOME"); home != "" && (!ok || s.Options.Pyxis && !s.Options.HideHome) {
-		c.env = append(c.env, "HOME="+home)
+// tellTaskSetup tells the plug-in what spec asks of it, apart from setting variables.
+func (r *Runner) tellTaskSetup(spec runtime.Spec) {
+	if dir := cmp.Or(spec.Command.Dir, spec.Root.Workdir); dir != "" {
+		r.tellPlugin("cwd", dir)
 	}
-	if s.Options.RemapRoot {
-		c.env = append(c.env, "HOME=/root")
+	if spec.Root.RemapRoot {
+		r.tellPlugin("fakeroot", "")
 	}
-	if s.Options.HideHome || !filepath.IsAbs(home) {
-		return
+	for _, path := range spec.Tasks.Uses {
+		r.tellPlugin("uses", path)
 	}
-	c.root.ShowJobDirs(home)
-	if s.Options.RemapRoot {
-		c.root.Binds = append(c.root.Binds, runtime.Bind{Source: home, Target: "/root", Optional: true})
+	for _, name := range spec.Tasks.Unset {
+		r.tellPlugin("unset", name)
 	}
-}
-
-// addBind adds one of the user's mounts. It goes before any mount below its target, which it would otherwise hide.
-func (c *container) addBind(b runtime.Bind) {
-	binds := slices.DeleteFunc(c.root.Binds, func(old runtime.Bind) bool { return old.Target == b.Target })
-	at := slices.IndexFunc(binds, func(old runtime.Bind) bool { return strings.HasPrefix(old.Target, b.Target+"/") })
-	if at < 0 {
-		at = len(binds)
-	}
-	c.root.Binds = slices.Insert(binds, at, b)
-	if b.Source != b.Target || b.ReadOnly {
-		c.directives += directive("uses", b.Target)
-	}
-}
-
-// workdir returns the working directory that the user asked for, or "".
-func (s *step) workdir() string {
-	switch dir := s.Options.Workdir; {
-	case dir == "" || filepath.IsAbs(dir):
-		return dir
-	case s.Options.Pyxis:
-		return filepath.Join("/", dir)
-	default:
-		return filepath.Join(s.Dir, dir)
+	for _, pair := range spec.Tasks.Copy {
+		r.tellPlugin("copy", pair)
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/dialect"
 	"github.com/muster-hpc/muster/cmd/muster/internal/jobopts"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/flux"
@@ -71,7 +72,7 @@ func (r *Runner) readFluxStep(shell *fluxShell) (s step, settings []jobopts.Sett
 		return s, nil, err
 	}
 	s.UID, s.GID = uint32(os.Geteuid()), uint32(os.Getegid())
-	s.Tasks = tasks{
+	s.Tasks = dialect.Tasks{
 		Total: shell.Tasks, Local: shell.LocalTasks, FirstHost: s.Hosts[0], JobNumber: uint64(shell.Job),
 		RankVar: "FLUX_TASK_RANK", LocalRankVar: "FLUX_TASK_LOCAL_ID",
 	}

@@ -20,6 +20,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 )
 
@@ -72,8 +73,7 @@ func (r *Runner) environment() []string {
 }
 
 func (r *Runner) getenv(name string) string {
-	v, _ := lookupEnv(r.environment(), name)
-	return v
+	return runtime.Getenv(r.environment(), name)
 }
 
 // readOr returns a file's contents, or nil if it cannot be read.

@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/dialect"
 	"github.com/muster-hpc/muster/cmd/muster/internal/jobopts"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
@@ -154,7 +155,7 @@ func (r *Runner) slurmComponents(s *step) (lists []string) {
 
 // placeSlurmStep finds the step's nodes and tasks, and which node this is.
 func (r *Runner) placeSlurmStep(ctx context.Context, s *step) (err error) {
-	s.Tasks = tasks{RankVar: "SLURM_PROCID", LocalRankVar: "SLURM_LOCALID"}
+	s.Tasks = dialect.Tasks{RankVar: "SLURM_PROCID", LocalRankVar: "SLURM_LOCALID"}
 	s.Tasks.Local, _ = strconv.Atoi(r.getenv("MUSTER_TASKS"))
 	s.Tasks.JobNumber, _ = strconv.ParseUint(s.getenv("SLURM_JOB_ID"), 10, 32)
 	list := s.getenv("SLURM_NODELIST")
@@ -217,12 +218,13 @@ func (r *Runner) prepareSteps(j jobhooks.Job, options string, conf []byte) error
 	if err != nil {
 		return err
 	}
-	c, err := r.describeContainer(&step{Job: j, HostPaths: slurmHostPaths(conf, j.Here)}, record.Rootfs)
-	if err != nil || len(c.startup) > 0 {
+	spec, err := r.describeContainer(&step{Job: j, HostPaths: slurmHostPaths(conf, j.Here)}, record.Rootfs, "", nil)
+	if err != nil || spec.Startup != nil {
 		return err
 	}
 	b, err := json.Marshal(runtime.Step{
-		Image: j.Image, Options: options, Hold: c.root, Env: c.env, SettingsFile: r.Snapshot.Path, Settings: r.Snapshot.Text,
+		Image: j.Image, Options: options, Hold: spec.Root, Env: spec.Command.Env,
+		SettingsFile: r.Snapshot.Path, Settings: r.Snapshot.Text,
 	})
 	if err != nil {
 		return err

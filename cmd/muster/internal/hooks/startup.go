@@ -16,38 +16,19 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/runtime"
 )
 
 const (
-	// sourceScripts loads the environment of a SIF image, which is a directory of shell scripts.
-	sourceScripts = `for f in "$MUSTER_ENV_SCRIPTS"/*.sh; do if [ -f "$f" ]; then . "$f"; fi; done; `
-	// preferBash runs the script in $0. Environment scripts often use bash's syntax.
-	preferBash = `if [ -x /bin/bash ]; then exec /bin/bash -c "$0" bash "$@"; fi; eval "$0"`
 	// probe reports its PID and directory, and stays alive so that its environment can be read.
 	probe = `printf '%s %s\n' "$$" "$(pwd)" >&3; read _ <&3`
 
 	maxStartupLog = 16 << 10 // bytes shown
 )
 
-// startupCommand returns what has to run in the container before the tasks, as a prefix for another command.
-func startupCommand(image origin.Config, entrypoint bool) []string {
-	script := ""
-	if dir, _ := lookupEnv(image.Env, "MUSTER_ENV_SCRIPTS"); dir != "" {
-		script = sourceScripts
-	}
-	if !entrypoint || slices.Equal(image.Entrypoint, []string{""}) { // how a Dockerfile removes its base's
-		image.Entrypoint = nil
-	}
-	if script == "" && len(image.Entrypoint) == 0 {
-		return nil
-	}
-	return append([]string{"/bin/sh", "-c", preferBash, script + `exec "$@"`}, image.Entrypoint...)
-}
-
-// runStartup runs c.startup once in the root of the process holder, with a probe as its command, and gives the tasks
+// runStartup runs spec.Startup once in the root of the process holder, with a probe as its command, and gives the tasks
 // the environment that the probe received. stop kills whatever the entrypoint started.
-func (r *Runner) runStartup(ctx context.Context, s *step, c *container, holder int) (stop func(), err error) {
+func (r *Runner) runStartup(ctx context.Context, s *step, spec *runtime.Spec, holder int) (stop func(), err error) {
 	root, err := os.Open(fmt.Sprintf("/proc/%d/root", holder))
 	if err != nil {
 		return nil, err
@@ -65,11 +46,12 @@ func (r *Runner) runStartup(ctx context.Context, s *step, c *container, holder i
 	}
 	ours, theirs := os.NewFile(uintptr(pair[0]), "probe"), os.NewFile(uintptr(pair[1]), "probe")
 
-	cmd := exec.Command(c.startup[0], slices.Concat(c.startup[1:], []string{"/bin/sh", "-c", probe})...)
 	scheduler := slices.DeleteFunc(slices.Clone(s.Environ), func(e string) bool {
 		return !strings.HasPrefix(e, strings.ToUpper(s.Scheduler)+"_")
 	})
-	cmd.Env, cmd.Dir = slices.Concat(scheduler, c.env), cmp.Or(c.workdir, s.Dir, "/")
+	c := spec.Startup.Wrap(runtime.Command{Args: []string{"/bin/sh", "-c", probe}, Env: slices.Concat(scheduler, spec.Command.Env)})
+	cmd := exec.Command(c.Args[0], c.Args[1:]...)
+	cmd.Env, cmd.Dir = c.Env, cmp.Or(spec.Root.Workdir, s.Dir, "/")
 	cmd.Stdout, cmd.Stderr, cmd.ExtraFiles = log, log, []*os.File{theirs}
 	// A Go program has threads and so cannot join a user namespace, but its child can create one and change its root.
 	cmd.SysProcAttr = newUserNamespace(s.Options.RemapRoot)
@@ -93,12 +75,12 @@ func (r *Runner) runStartup(ctx context.Context, s *step, c *container, holder i
 		stop()
 		return nil, fmt.Errorf("the image's entrypoint did not run its arguments as a command: %w", err)
 	}
-	c.env = append(slices.DeleteFunc(env, func(e string) bool {
+	spec.Command.Env = append(slices.DeleteFunc(env, func(e string) bool {
 		name, _, _ := strings.Cut(e, "=")
 		return slices.Contains(scheduler, e) || slices.Contains([]string{"", "_", "PWD", "OLDPWD", "SHLVL"}, name)
-	}), s.keptEnv()...)
-	if c.workdir != "" {
-		c.workdir = dir
+	}), spec.Startup.Overrides...) // the entrypoint may have changed them
+	if spec.Root.Workdir != "" {
+		spec.Root.Workdir = dir
 	}
 	return stop, nil
 }

@@ -1,7 +1,6 @@
 package hooks
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,6 +14,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
+	"github.com/muster-hpc/muster/cmd/muster/internal/dialect"
 	"github.com/muster-hpc/muster/cmd/muster/internal/jobopts"
 	"github.com/muster-hpc/muster/jobhooks"
 )
@@ -28,18 +28,10 @@ type step struct {
 	HostPaths      []string // what the scheduler needs in the container; missing paths are skipped
 	PrivateDirs    []string // of which the job has its own, which the agent and this process may not see
 	Env            []string // for the tasks; overrides the image's
-	Tasks          tasks
+	Tasks          dialect.Tasks
 	InheritedImage bool // the image is the job's; the step named none
 	Reread         bool // use the image file as it is now, even if the prolog staged it
 	Release        bool // no epilog will run, so the step releases what it staged
-}
-
-// tasks describes a step's tasks in the scheduler's terms.
-type tasks struct {
-	Total, Local          int    // in the step and on this node; 0 if unknown
-	FirstHost             string // where task 0 runs
-	JobNumber             uint64 // the same on all nodes
-	RankVar, LocalRankVar string // the variables in which a task finds its ranks
 }
 
 // configure sets the step's options and image. Dir must be set.
@@ -75,8 +67,7 @@ func (s *step) privateDir(path string) string {
 }
 
 func (s *step) getenv(name string) string {
-	v, _ := lookupEnv(s.Environ, name)
-	return v
+	return runtime.Getenv(s.Environ, name)
 }
 
 // enterStep creates a step's container, as the user, and holds it until the plug-in closes standard input. If invalid
@@ -135,25 +126,26 @@ func (r *Runner) holdContainer(ctx context.Context, s *step) error {
 			r.tellPlugin("save-in", filepath.Dir(saver.path))
 		}
 	}
-	c, err := r.describeContainer(s, tree)
-	if err != nil {
-		return err
-	}
-	c.root.Layer = named.layer
+	var images []runtime.Bind
 	for _, m := range s.Options.Mounts {
 		source, err := r.mountedImage(ctx, s, m.Image)
 		if err != nil {
 			return err
 		}
-		c.addBind(runtime.Bind{Source: source, Target: m.Target, ReadOnly: true})
+		images = append(images, runtime.Bind{Source: source, Target: m.Target, ReadOnly: true})
 	}
-	h, err := runtime.Hold(ctx, c.root)
+	spec, err := r.describeContainer(s, tree, named.layer, images)
+	if err != nil {
+		return err
+	}
+	root := spec.ResolveRoot()
+	h, err := runtime.Hold(ctx, root)
 	if err != nil {
 		return err
 	}
 	defer h.Close()
-	if len(c.startup) > 0 {
-		stop, err := r.runStartup(ctx, s, c, h.Pid)
+	if spec.Startup != nil {
+		stop, err := r.runStartup(ctx, s, &spec, h.Pid)
 		if err != nil {
 			return err
 		}
@@ -165,16 +157,13 @@ func (r *Runner) holdContainer(ctx context.Context, s *step) error {
 	}
 	var watcher *sharedfs.Watcher
 	if s.Options.Save == "" {
-		watcher = sharedfs.Watch(h, c.root, s.bindOption())
+		watcher = sharedfs.Watch(h, root, s.bindOption())
 	}
 	if watcher != nil {
 		r.tellPlugin("watch", "")
 	}
-	if dir := cmp.Or(s.workdir(), c.workdir); dir != "" {
-		r.tellPlugin("cwd", dir)
-	}
-	fmt.Fprint(r.Out, c.directives)
-	if err := h.Tell(r.Out, slices.Concat(c.env, s.Env)); err != nil {
+	r.tellTaskSetup(spec)
+	if err := h.Tell(r.Out, slices.Concat(spec.Command.Env, s.Env)); err != nil {
 		return err
 	}
 	if watcher != nil {

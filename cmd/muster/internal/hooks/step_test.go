@@ -39,12 +39,6 @@ func TestUnknownUserIsNotInRootsGroup(t *testing.T) {
 	}
 }
 
-func TestEmptyEntrypointIsNone(t *testing.T) {
-	if command := startupCommand(origin.Config{Entrypoint: []string{""}}, true); command != nil {
-		t.Errorf("%q", command)
-	}
-}
-
 func TestEnrootReference(t *testing.T) {
 	for uri, want := range map[string]string{
 		"docker://debian":                      "docker.io/library/debian:latest",

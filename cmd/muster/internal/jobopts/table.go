@@ -28,7 +28,7 @@ var table = []option{
 	},
 	{
 		key: "bind", pyxis: "container-mounts", arg: "SRC[:DST[:FLAGS]],...",
-		help: "bind-mount host paths; flags are joined by '+'", set: list((*Options).addBind),
+		help: "bind-mount host paths; flags are joined by '+'", set: (*Options).addBinds,
 	},
 	{
 		key: "mount", arg: "IMAGE:/PATH,...",

@@ -1,0 +1,53 @@
+package container
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+
+	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/input"
+)
+
+func (p *plan) addBinds() error {
+	for _, s := range p.Binds {
+		binds, err := p.parseBinds(s)
+		if err != nil {
+			return input.Errorf("%v", err)
+		}
+		p.run.Binds = append(p.run.Binds, binds...)
+	}
+	return nil
+}
+
+// parseBinds reads one --bind. That is a list, unless the files show that a comma or a keyword is part of a name.
+func (p *plan) parseBinds(s string) ([]runtime.Bind, error) {
+	source, rest, _ := strings.Cut(s, ":")
+	oddSource := (strings.Contains(source, ",") || isKeyword(source)) && exists(source)
+	_, next, _ := strings.Cut(rest, ",")
+	next, _, _ = strings.Cut(strings.ReplaceAll(next, ",", ":"), ":")
+	oddTarget := next != "" && next[0] != '/' && next[0] != '.' && !isKeyword(next) && !exists(next)
+	if oddSource || oddTarget {
+		b, err := runtime.ParseBind(s)
+		if err == nil && !oddSource {
+			p.warnings = append(p.warnings, fmt.Sprintf("--bind: there is no file %q, so the one target is %q", next, b.Target))
+		}
+		return []runtime.Bind{b}, err
+	}
+	binds, err := runtime.BindSyntax{Dir: p.run.Dir}.ParseList(s)
+	if err == nil && len(binds) == 0 {
+		err = errors.New("names no path")
+	}
+	if err != nil {
+		return nil, fmt.Errorf("bind %q: %w", s, err)
+	}
+	return binds, nil
+}
+
+func isKeyword(source string) bool { return source == "tmpfs" || source == "umount" }
+
+func exists(path string) bool {
+	_, err := os.Lstat(path)
+	return err == nil
+}

@@ -1,0 +1,114 @@
+package dialect
+
+import (
+	"cmp"
+	"fmt"
+	"path"
+	"slices"
+	"strings"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/runtime"
+)
+
+const runscript = "/.singularity.d/runscript"
+
+// prefixes begin the names of Apptainer's variables. The later one takes precedence.
+var prefixes = []string{"SINGULARITY", "APPTAINER"}
+
+// IsApptainer reports whether Apptainer or Singularity has built an image.
+func IsApptainer(image origin.Config) bool {
+	return runtime.Getenv(image.Env, runtime.ScriptsVariable) != ""
+}
+
+// Apptainer follows "apptainer run", or "apptainer exec" if there are arguments, with Apptainer's default configuration.
+// Later sources of variables win: the caller, the image, APPTAINERENV_NAME, the user's options.
+func Apptainer(r Run, image origin.Config) (runtime.Spec, error) {
+	binds, err := inheritedBinds(r.Caller)
+	if err != nil {
+		return runtime.Spec{}, err
+	}
+	r.Binds = append(binds, r.Binds...)
+	r.Env = append(without(injectedEnv(r.Environ), r.Unset...), r.Env...)
+	r.App = cmp.Or(selectedApp(r), setting(r.Environ, "APPNAME"), setting(r.Environ, "APP"))
+	r.LauncherEnv = nil // part of the caller's environment
+	if r.User != "" {
+		r.Home = "" // that user has another
+	}
+	pwd := runtime.Getenv(r.Environ, "PWD")
+	r.Workdir = cmp.Or(r.Workdir, r.Dir, r.Home)
+	image.Env = slices.Concat(image.Env, containerEnv(r))
+
+	spec := Docker(r, image)
+	spec.Root.Optional = []string{"/tmp", "/var/tmp", "/etc/localtime"}
+	spec.JobDirs = runtime.JobDirs{Home: r.Home, Workdir: r.Dir, PWD: pwd}
+	spec.Command.Umask = &r.Umask
+	inherited := without(inheritedEnv(r.Environ), r.Unset...)
+	if spec.Startup != nil {
+		spec.Startup.Defaults = inherited
+	} else {
+		spec.Command.Env = append(inherited, spec.Command.Env...)
+	}
+	return spec, nil
+}
+
+// setting returns APPTAINER_NAME, or else SINGULARITY_NAME.
+func setting(env []string, name string) string {
+	return cmp.Or(runtime.Getenv(env, "APPTAINER_"+name), runtime.Getenv(env, "SINGULARITY_"+name))
+}
+
+// selectedApp returns the application that the user's options name, or "".
+func selectedApp(r Run) string { return cmp.Or(r.App, setting(r.Env, "APPNAME")) }
+
+func inheritedBinds(c Caller) (binds []runtime.Bind, err error) {
+	for _, name := range []string{"BIND", "BINDPATH"} {
+		more, err := runtime.BindSyntax{Dir: c.Dir}.ParseList(setting(c.Environ, name))
+		if err != nil {
+			return nil, fmt.Errorf("APPTAINER_%s or SINGULARITY_%[1]s: %w", name, err)
+		}
+		binds = append(binds, more...)
+	}
+	return binds, nil
+}
+
+// injectedEnv returns the variables that the caller sets as APPTAINERENV_NAME.
+func injectedEnv(environ []string) (env []string) {
+	// The image's 99-runtimevars.sh applies these, under another name.
+	renamed := map[string]string{
+		"PREPEND_PATH": "SING_USER_DEFINED_PREPEND_PATH", "APPEND_PATH": "SING_USER_DEFINED_APPEND_PATH",
+	}
+	for _, prefix := range prefixes {
+		for _, kv := range environ {
+			variable, ok := strings.CutPrefix(kv, prefix+"ENV_")
+			name, value, _ := strings.Cut(variable, "=")
+			if name == "LD_LIBRARY_PATH" {
+				value += ":/.singularity.d/libs"
+			}
+			if ok && name != "" && name != "HOME" {
+				env = append(env, cmp.Or(renamed[name], name)+"="+value)
+			}
+		}
+	}
+	return env
+}
+
+// inheritedEnv returns the caller's variables, except for Apptainer's own and those that would mislead the image.
+func inheritedEnv(environ []string) []string {
+	env := without(environ, "HOME", "PATH", "LD_LIBRARY_PATH", "PWD", "OLDPWD", "_", runtime.ScriptsVariable)
+	return slices.DeleteFunc(env, func(kv string) bool {
+		return slices.ContainsFunc(prefixes, func(prefix string) bool {
+			return strings.HasPrefix(kv, prefix+"_") || strings.HasPrefix(kv, prefix+"ENV_")
+		})
+	})
+}
+
+// containerEnv returns the variables by which programs know that they are in a container, and in which.
+func containerEnv(r Run) (env []string) {
+	for _, prefix := range prefixes {
+		env = append(env, prefix+"_CONTAINER="+r.Image, prefix+"_NAME="+path.Base(r.Image))
+	}
+	if r.Home != "" {
+		env = append(env, "HOME="+r.Home)
+	}
+	return env
+}

@@ -1,0 +1,29 @@
+Command:
+    Args:
+        - /scif/apps/one/scif/runscript
+    Dir: /lustre/u
+    Env:
+        - PATH=/bin
+        - MUSTER_ENV_SCRIPTS=/.singularity.d/env
+        - SINGULARITY_CONTAINER=/images/app.sif
+        - SINGULARITY_NAME=app.sif
+        - APPTAINER_CONTAINER=/images/app.sif
+        - APPTAINER_NAME=app.sif
+        - HOME=/home/u
+        - APPTAINER_APPNAME=one
+        - SINGULARITY_APPNAME=one
+    Umask: 63
+JobDirs:
+    Home: /home/u
+    PWD: /scratch/u
+    Workdir: /lustre/u
+Root:
+    Optional:
+        - /tmp
+        - /var/tmp
+        - /etc/localtime
+Startup:
+    Defaults:
+        - TMPDIR=/local
+        - MODE=host
+        - TERM=xterm

@@ -1,0 +1,28 @@
+Command:
+    Args:
+        - /.singularity.d/runscript
+    Dir: /lustre/u
+    Env:
+        - PATH=/bin
+        - MUSTER_ENV_SCRIPTS=/.singularity.d/env
+        - SINGULARITY_CONTAINER=/images/app.sif
+        - SINGULARITY_NAME=app.sif
+        - APPTAINER_CONTAINER=/images/app.sif
+        - APPTAINER_NAME=app.sif
+        - HOME=/home/u
+    Umask: 63
+JobDirs:
+    Home: /home/u
+    PWD: /scratch/u
+    Workdir: /lustre/u
+Root:
+    Optional:
+        - /tmp
+        - /var/tmp
+        - /etc/localtime
+Startup:
+    Defaults:
+        - TMPDIR=/local
+        - MODE=host
+        - TERM=xterm
+        - SLURM_ARRAY_TASK_ID=7

@@ -1,0 +1,26 @@
+Command:
+    Args:
+        - /.singularity.d/runscript
+    Dir: /lustre/u
+    Env:
+        - TMPDIR=/local
+        - MODE=host
+        - TERM=xterm
+        - PATH=/bin
+        - MUSTER_ENV_SCRIPTS=/.singularity.d/env
+        - SINGULARITY_CONTAINER=/images/app.sif
+        - SINGULARITY_NAME=app.sif
+        - APPTAINER_CONTAINER=/images/app.sif
+        - APPTAINER_NAME=app.sif
+        - HOME=/home/u
+        - MUSTER_ENV_SCRIPTS=
+    Umask: 63
+JobDirs:
+    Home: /home/u
+    PWD: /scratch/u
+    Workdir: /lustre/u
+Root:
+    Optional:
+        - /tmp
+        - /var/tmp
+        - /etc/localtime

@@ -1,0 +1,46 @@
+Command:
+    Args:
+        - env
+    Dir: /w
+    Env:
+        - PATH=/bin
+        - MUSTER_ENV_SCRIPTS=/.singularity.d/env
+        - SINGULARITY_CONTAINER=/images/app.sif
+        - SINGULARITY_NAME=app.sif
+        - APPTAINER_CONTAINER=/images/app.sif
+        - APPTAINER_NAME=app.sif
+        - HOME=/home/u
+        - A=old
+        - B=1
+        - A=new
+        - SING_USER_DEFINED_PREPEND_PATH=/first
+        - B=2
+        - APPTAINER_APPNAME=two
+        - SINGULARITY_APPNAME=two
+    Umask: 63
+JobDirs:
+    Home: /home/u
+    PWD: /scratch/u
+    Workdir: /lustre/u
+Root:
+    Binds:
+        - ReadOnly: true
+          Source: /lustre/u/in
+          Target: /in
+        - Source: /out
+          Target: /out
+    Optional:
+        - /tmp
+        - /var/tmp
+        - /etc/localtime
+Startup:
+    Defaults:
+        - TMPDIR=/local
+        - MODE=host
+        - TERM=xterm
+    Overrides:
+        - A=old
+        - B=1
+        - A=new
+        - SING_USER_DEFINED_PREPEND_PATH=/first
+        - B=2

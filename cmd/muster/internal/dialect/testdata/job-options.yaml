@@ -1,0 +1,54 @@
+Command:
+    Dir: /lustre/u/sub
+    Env:
+        - PATH=/opt/bin
+        - HOME=/home/app
+        - MODE=image
+        - PYTORCH_VERSION=2
+        - SITE=1
+        - HOME=/root
+        - MASTER_ADDR=n1
+        - WORLD_SIZE=4
+        - OMP_NUM_THREADS=1
+JobDirs:
+    Home: /home/u
+    PWD: /scratch/u
+    Tmp: /local
+    Workdir: /lustre/u
+Root:
+    Binds:
+        - Optional: true
+          Source: /home/u
+          Target: /root
+        - ReadOnly: true
+          Source: /lustre/u/in
+          Target: /data
+        - Target: /t
+          Tmpfs: true
+        - Source: /same
+          Target: /same
+        - Optional: true
+          ReadOnly: true
+          Source: /sw/site
+          Target: /data/site
+        - ReadOnly: true
+          Source: /mnt/model
+          Target: /data/model
+    Layer: /named/layer
+    Optional:
+        - /tmp
+        - /var/tmp
+        - /projects
+        - /var/spool/slurmd
+    ReadOnly: true
+    RemapRoot: true
+    Tree: /mnt/rootfs
+Tasks:
+    Copy:
+        - RANK=SLURM_PROCID
+        - LOCAL_RANK=SLURM_LOCALID
+    Uses:
+        - /data
+        - /lustre/u/in
+        - /t
+        - /data/model

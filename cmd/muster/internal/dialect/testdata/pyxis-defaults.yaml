@@ -1,0 +1,35 @@
+Command:
+    Env:
+        - PATH=/opt/bin
+        - HOME=/home/app
+        - MODE=image
+        - PYTORCH_VERSION=2
+        - SITE=1
+        - HOME=/home/u
+        - MASTER_ADDR=n1
+        - WORLD_SIZE=4
+        - OMP_NUM_THREADS=1
+JobDirs:
+    Home: /home/u
+    Tmp: /local
+Root:
+    Binds:
+        - Optional: true
+          ReadOnly: true
+          Source: /sw/site
+          Target: /data/site
+    Optional:
+        - /tmp
+        - /var/tmp
+        - /projects
+        - /var/spool/slurmd
+    Tree: /mnt/rootfs
+    Workdir: /workspace
+Tasks:
+    Copy:
+        - RANK=SLURM_PROCID
+        - LOCAL_RANK=SLURM_LOCALID
+    Unset:
+        - LANG
+        - LANGUAGE
+        - LC_ALL

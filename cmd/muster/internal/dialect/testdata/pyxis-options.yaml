@@ -1,0 +1,39 @@
+Command:
+    Dir: /sub
+    Env:
+        - PATH=/opt/bin
+        - HOME=/home/app
+        - MODE=image
+        - PYTORCH_VERSION=2
+        - SITE=1
+        - MODE=host
+JobDirs:
+    Tmp: /local
+Root:
+    Binds:
+        - Source: /lustre/u/in
+          Target: /in
+        - Optional: true
+          ReadOnly: true
+          Source: /sw/site
+          Target: /data/site
+    Optional:
+        - /tmp
+        - /var/tmp
+        - /projects
+        - /var/spool/slurmd
+    Tree: /mnt/rootfs
+    Workdir: /workspace
+Startup:
+    Entrypoint:
+        - /init
+    Overrides:
+        - MODE=host
+Tasks:
+    Unset:
+        - LANG
+        - LANGUAGE
+        - LC_ALL
+    Uses:
+        - /in
+        - /lustre/u/in
