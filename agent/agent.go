@@ -6,116 +6,42 @@ import (
 	"fmt"
 	"net"
 	"os"
-	"path/filepath"
 	"slices"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/image"
-	"github.com/muster-hpc/muster/agent/internal/authz"
-	"github.com/muster-hpc/muster/agent/internal/backoff"
-	"github.com/muster-hpc/muster/agent/internal/blob"
-	"github.com/muster-hpc/muster/agent/internal/catalog"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
-	"github.com/muster-hpc/muster/agent/internal/history"
-	"github.com/muster-hpc/muster/agent/internal/indexer"
-	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/internal/monitor"
-	"github.com/muster-hpc/muster/agent/internal/mounts"
 	"github.com/muster-hpc/muster/agent/internal/pullthrough"
-	"github.com/muster-hpc/muster/agent/internal/resolve"
-	"github.com/muster-hpc/muster/agent/internal/telemetry"
-	"github.com/muster-hpc/muster/agent/internal/transfer"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// An Agent is the daemon. New makes it, Run runs it.
+// An Agent is the daemon: a swarm with a control socket, mounts, gossip, a registry mirror and metrics. New makes it,
+// Run runs it.
 type Agent struct {
-	o          Options
-	log        *telemetry.Log
+	*swarm
 	began      time.Time
 	mirrorAddr string // set by Run
-
-	node      *cluster.Node
-	cache     *blob.Cache
-	authz     *authz.Authorizer
-	catalog   *catalog.Catalog
-	resolver  *resolve.Resolver
-	transfers *transfer.Service
-	indexer   *indexer.Indexer
-	mounts    *mounts.Table
-	mirror    *pullthrough.Source
-	history   *history.History
-	monitor   *monitor.Monitor
-	tasks     *tasks
-	handover  *handover
-	prestaged memo.Map[string, map[string]string] // credentials by repository, so that later nodes can prove theirs
-
-	ctx      context.Context // of all jobs
-	cancel   context.CancelCauseFunc
-	jobsWG   sync.WaitGroup
-	draining atomic.Bool
-
-	mu     sync.Mutex
-	jobs   map[string]*job        // by request ID
-	coming map[string]*announced  // jobs that this node has announced
-	ended  memo.Map[string, bool] // jobs that the scheduler has recently ended
+	mirror     *pullthrough.Source
+	monitor    *monitor.Monitor
 }
-
-// errStopped ends jobs when the agent does.
-var errStopped = errors.New("the agent is being stopped")
 
 // New makes an agent. Nothing listens yet.
 func New(o Options) (*Agent, error) {
-	o = o.withDefaults()
-	if o.Name == "" || o.Store == nil || o.Repository == nil || o.Network == nil {
-		return nil, errors.New("agent: a name, a store, repositories and a network are needed")
+	a := &Agent{began: time.Now()}
+	var err error
+	if a.swarm, err = newSwarm(o, a); err != nil {
+		return nil, err
 	}
-	a := &Agent{
-		o: o, log: telemetry.New(o.Name, o.Log, o.Audit), began: time.Now(), cache: blob.NewCache(o.Store),
-		jobs: map[string]*job{}, coming: map[string]*announced{},
-		tasks: newTasks(o), handover: &handover{socket: o.Socket},
-	}
-	a.ctx, a.cancel = context.WithCancelCause(context.Background())
-	pauses := new(backoff.Table)
-	settings := image.Options{Store: o.Store, SpanSize: o.SpanSize, NoIndex: o.NoIndex, Tool: o.Tool, Log: o.Log}
-	a.node = cluster.New(cluster.Options{
-		Name: o.Name, Client: peer.NewClient(o.Network, o.Peer), Server: peer.NewServer(o.Network, a, o.Serve),
-		Log: a.log, Timeout: o.Ask, Port: o.Port, Networks: o.Data, Seed: o.Seed, Scheduler: o.Scheduler,
-	})
-	a.authz = authz.New(a.node, a.cache)
-	a.catalog = catalog.New(catalog.Options{
-		Node: a.node, Cache: a.cache, Authz: a.authz, Repository: o.Repository, Allowed: o.Images, Secrets: a.secretsFor,
-		Quorum: map[Trust]int{TrustBuilder: 1, TrustTwo: 2}[o.Trust],
-	})
-	a.resolver = resolve.New(a.ctx, resolve.Options{
-		Node: a.node, Authz: a.authz, Catalog: a.catalog, Image: settings, Repository: o.Repository,
-		Allowed: o.Images, Group: o.Group, ExitCode: o.ExitCode,
-	})
-	a.transfers = transfer.New(transfer.Options{
-		Node: a.node, Cache: a.cache, Authz: a.authz, Backoff: pauses, Repository: o.Repository,
-		Serves: a.tasks.serves, Requests: o.Requests, RetryFor: o.Patience, PlanWait: o.Introduce,
-		Busy: a.tasks.busy, Budget: a.tasks.budget,
-	})
-	a.indexer = indexer.New(indexer.Options{
-		Node: a.node, Cache: a.cache, Transfers: a.transfers, Trust: indexer.Trust(o.Trust), Image: settings,
-	})
 	a.mirror = pullthrough.New(a.ctx, pullthrough.Options{
-		Node: a.node, Cache: a.cache, Authz: a.authz, Backoff: pauses, Repository: o.Mirror.Repository,
-		Allowed: o.Images, Serves: a.tasks.servesMirror, Requests: o.Requests,
+		Node: a.node, Cache: a.cache, Authz: a.authz, Backoff: a.backoff, Repository: a.o.Mirror.Repository,
+		Allowed: a.o.Images, Serves: a.tasks.servesMirror, Requests: a.o.Requests,
 	})
-	a.mounts = mounts.NewTable(a.ctx, mounts.Options{
-		Root: o.Mounts, Socket: o.Socket, Store: o.Store, Config: mounts.Config(o.MountConf), IdleTTL: o.Spare, Log: a.log,
-	})
-	a.history = history.New(a.node, filepath.Join(o.Store.Dir(), "state", "history"), a.summaries)
 	a.registerGauges()
 	a.monitor = a.newMonitor()
-	a.handle()
 	return a, nil
 }
 
@@ -124,10 +50,8 @@ func New(o Options) (*Agent, error) {
 func (a *Agent) Run(ctx context.Context, ready func()) error {
 	defer a.close()
 	a.mounts.Resume() // first: readers may be waiting for it, and nothing that can fail below matters to them
-	for _, addr := range a.o.Listen {
-		if err := a.node.Listen(addr); err != nil {
-			return fmt.Errorf("listen for other agents: %w", err)
-		}
+	if err := a.listen(); err != nil {
+		return err
 	}
 	a.restore()
 	g, ctx := errgroup.WithContext(ctx)
@@ -208,15 +132,9 @@ func (a *Agent) drain() {
 
 // close ends everything but the jobs' mounts.
 func (a *Agent) close() {
-	a.cancel(errStopped)
-	a.jobsWG.Wait()
-	a.resolver.Close()
+	a.stopJobs()
 	a.mirror.Close()
-	a.mounts.Close()
-	a.node.Close()
-	for _, j := range a.allJobs() {
-		j.release()
-	}
+	a.disconnect()
 	_ = os.Remove(a.recordDirs()[0]) // succeeds if no job is left
 }
 

@@ -57,7 +57,7 @@ func TestSameID(t *testing.T) {
 	real := resolve.Request{Job: "1", Image: "a@" + string(ztoc.DigestOf(nil)), Hosts: []peer.Host{{Name: "here"}, {Name: "there"}}}
 	evil := real
 	evil.Image = "b"
-	a := &Agent{o: Options{Name: "here"}.withDefaults(), jobs: map[string]*job{}}
+	a := &swarm{o: Options{Name: "here"}.withDefaults(), jobs: map[string]*job{}}
 	j := &job{a: a, id: real.ID(), ctx: t.Context(), startedBy: "there", req: evil, progress: new(progress.Tracker), claimed: make(chan struct{})}
 	close(j.claimed)
 	a.jobs[j.id] = j

@@ -35,7 +35,7 @@ type announced struct {
 }
 
 // announceJob returns when every node has been tried once, and retries in the background.
-func (a *Agent) announceJob(ctx context.Context, q resolve.Request) {
+func (a *swarm) announceJob(ctx context.Context, q resolve.Request) {
 	sending, cancel := context.WithTimeout(a.ctx, announceFor)
 	a.mu.Lock()
 	if before := a.coming[q.Job]; before != nil {
@@ -68,7 +68,7 @@ func (a *Agent) announceJob(ctx context.Context, q resolve.Request) {
 }
 
 // withdraw ends an announced job where it is unclaimed. over says that the scheduler has ended it.
-func (a *Agent) withdraw(ctx context.Context, job string, over bool) control.UnstageReply {
+func (a *swarm) withdraw(ctx context.Context, job string, over bool) control.UnstageReply {
 	a.mu.Lock()
 	c := a.coming[job]
 	delete(a.coming, job)
@@ -81,7 +81,7 @@ func (a *Agent) withdraw(ctx context.Context, job string, over bool) control.Uns
 	return control.UnstageReply{Hosts: a.unstageAt(ctx, c.hosts, u, a.o.Ask)}
 }
 
-func (a *Agent) handleAnnounce(_ context.Context, from string, q resolve.Request) (struct{}, error) {
+func (a *swarm) handleAnnounce(_ context.Context, from string, q resolve.Request) (struct{}, error) {
 	if !a.o.Scheduler(from) || !q.Has(a.o.Name) {
 		return struct{}{}, fmt.Errorf("%w: %s announces a job on %s", peer.ErrDenied, from, a.o.Name)
 	}
@@ -91,7 +91,7 @@ func (a *Agent) handleAnnounce(_ context.Context, from string, q resolve.Request
 }
 
 // drop ends a job if it is unclaimed, and so has no mount.
-func (a *Agent) drop(j *job) (dropped bool) {
+func (a *swarm) drop(j *job) (dropped bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if dropped = !await.Closed(j.claimed) && a.jobs[j.id] == j; dropped {

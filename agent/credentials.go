@@ -29,7 +29,7 @@ func (j *job) saveSecret() {
 }
 
 // removeSecret is called when a job's image is complete. See saveSecret.
-func (a *Agent) removeSecret(id string) {
+func (a *swarm) removeSecret(id string) {
 	if j := a.job(id); j != nil && j.request().FromContainerd() {
 		a.handover.remove(id)
 	}
@@ -89,7 +89,7 @@ func (j *job) loadedImage(ctx context.Context) *origin.Image {
 }
 
 // secretsFor returns the credentials with which this node has staged or prestaged an image (name@digest).
-func (a *Agent) secretsFor(ctx context.Context, ref origin.Reference) (list []map[string]string) {
+func (a *swarm) secretsFor(ctx context.Context, ref origin.Reference) (list []map[string]string) {
 	add := func(secret map[string]string) {
 		if len(secret) > 0 && !slices.ContainsFunc(list, func(s map[string]string) bool { return maps.Equal(s, secret) }) {
 			list = append(list, secret)

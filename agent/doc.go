@@ -1,6 +1,7 @@
-// Package agent is the per-node daemon. It stages images together with the agents on a job's other nodes, keeps their
-// mounts, and serves cached blobs to peers. This package holds the job lifecycle and the wiring; the packages under
-// internal do the work, and docs/design.md describes them.
+// Package agent stages images together with a job's other nodes, and serves cached blobs to them. Any process can take
+// part with Join. The per-node daemon, Agent, is built on the same core (swarm.go), and adds a control socket, mounts,
+// gossip and a registry mirror. This package holds the job lifecycle and the wiring; the packages under internal do the
+// work, and docs/design.md describes them.
 //
 // # Staging (stage.go)
 //
@@ -16,7 +17,7 @@
 // # Concurrency
 //
 // Each job has a goroutine, with download, indexing and verification in a group below it. Unstage and shutdown wait
-// for it. Locks are taken in the order job.ending, Agent.mu, job.mu, and then those of the internal packages.
+// for it. Locks are taken in the order job.ending, swarm.mu, job.mu, and then those of the internal packages.
 //
 // Mounts outlive the agent; reads that need it wait for up to two minutes. If two requests have the same name but
 // different nodes, the first one wins.

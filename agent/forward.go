@@ -21,7 +21,7 @@ var (
 	unstageTree = cluster.Tree[unstageRequest, control.UnstagedHost]{Name: "UnstageTree", MaxAsk: 2 << 20, MaxAnswer: 4 << 20, Timeout: time.Minute}
 )
 
-func (a *Agent) handleTrees() {
+func (a *swarm) handleTrees() {
 	stageTree.Handle(a.node, a.admitStage)
 	stateTree.Handle(a.node, func(ctx context.Context, from string, q stateRequest) ([]peer.Host, func() (stateResponse, error), error) {
 		hosts, err := hostsFor(from, a.jobsOf(q.ID, -1))
@@ -46,7 +46,7 @@ func hostsFor(from string, jobs []*job) ([]peer.Host, error) {
 	return jobs[0].request().Hosts, nil
 }
 
-func (a *Agent) admitStage(ctx context.Context, from string, encoded json.RawMessage) (_ []peer.Host, _ func() (struct{}, error), err error) {
+func (a *swarm) admitStage(ctx context.Context, from string, encoded json.RawMessage) (_ []peer.Host, _ func() (struct{}, error), err error) {
 	var q resolve.Request
 	switch {
 	case json.Unmarshal(encoded, &q) != nil:
@@ -60,7 +60,7 @@ func (a *Agent) admitStage(ctx context.Context, from string, encoded json.RawMes
 }
 
 // broadcast starts a large job. It returns the nodes that the caller still has to contact itself.
-func (a *Agent) broadcast(ctx context.Context, q resolve.Request) (left []peer.Host) {
+func (a *swarm) broadcast(ctx context.Context, q resolve.Request) (left []peer.Host) {
 	encoded, err := json.Marshal(q)
 	if err != nil || len(q.Hosts) <= cluster.TreeAbove {
 		return q.Hosts

@@ -22,7 +22,7 @@ import (
 
 // Stage starts a request on its nodes and reports their progress until each is ready or has failed. Staging continues if
 // the client disconnects.
-func (a *Agent) Stage(ctx context.Context, c control.Caller, q control.StageRequest, tell func(control.StageEvent) error) error {
+func (a *swarm) Stage(ctx context.Context, c control.Caller, q control.StageRequest, tell func(control.StageEvent) error) error {
 	began := time.Now()
 	o, err := a.requestOf(ctx, c, q)
 	if err != nil {
@@ -77,7 +77,7 @@ func (a *Agent) Stage(ctx context.Context, c control.Caller, q control.StageRequ
 
 // A gathering collects the progress of a request from its nodes.
 type gathering struct {
-	a     *Agent
+	a     *swarm
 	o     resolve.Request
 	hosts []peer.Host // those that are watched
 	began time.Time

@@ -22,14 +22,14 @@ import (
 
 // A job is a staging request on this node: running, or done and kept until it is unstaged.
 type job struct {
-	a        *Agent
+	a        *swarm
 	id       string
 	clock    history.Clock // at the start
 	restored bool          // after a restart, with its history record already written
 	accepted bool          // see record.Accepted
 
-	startedBy string // a peer, until a local user requests the job; guarded by Agent.mu
-	evicted   bool   // by makeRoom; guarded by Agent.mu
+	startedBy string // a peer, until a local user requests the job; guarded by swarm.mu
+	evicted   bool   // by makeRoom; guarded by swarm.mu
 
 	ctx      context.Context // ended by Unstage and by shutdown
 	cancel   context.CancelCauseFunc
@@ -40,7 +40,7 @@ type job struct {
 
 	progress    *progress.Tracker
 	resolution  *resolve.Resolution
-	session     *transfer.Session  // set under Agent.mu, before resolution has a plan
+	session     *transfer.Session  // set under swarm.mu, before resolution has a plan
 	indexes     *indexer.Set       // likewise
 	reserved    *store.Reservation // set by run
 	mount       *mounts.Mount
@@ -52,7 +52,7 @@ type job struct {
 	timeout *time.Timer
 }
 
-func (a *Agent) newJob(id string, q resolve.Request) *job {
+func (a *swarm) newJob(id string, q resolve.Request) *job {
 	j := &job{
 		a: a, id: id, req: q, claimed: make(chan struct{}), finished: make(chan struct{}), timeout: time.NewTimer(q.Limit()),
 		clock: history.Now(), progress: progress.New(a.o.Name, a.cache.Written),

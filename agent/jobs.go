@@ -18,27 +18,27 @@ import (
 // maxPerUser limits one user's images on a node. Each takes processes and memory outside that user's cgroup.
 const maxPerUser = 256
 
-func (a *Agent) job(id string) *job {
+func (a *swarm) job(id string) *job {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.jobs[id]
 }
 
-func (a *Agent) allJobs() []*job {
+func (a *swarm) allJobs() []*job {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return slices.Collect(maps.Values(a.jobs))
 }
 
 // jobsOf lists the jobs with a name or ID that belong to a user (-1: any).
-func (a *Agent) jobsOf(name string, uid int64) []*job {
+func (a *swarm) jobsOf(name string, uid int64) []*job {
 	return slices.DeleteFunc(a.allJobs(), func(j *job) bool {
 		q := j.request()
 		return q.Job != name && j.id != name || uid >= 0 && int64(q.UID) != uid
 	})
 }
 
-func (a *Agent) summaries() (list []control.Record) {
+func (a *swarm) summaries() (list []control.Record) {
 	for _, j := range a.allJobs() {
 		if !j.restored {
 			list = append(list, j.summary())
@@ -51,7 +51,7 @@ func (a *Agent) summaries() (list []control.Record) {
 //
 // IDs can be guessed, so a peer may have started a job under this one with an image of its choice. If that peer is not
 // a node of the request, or asked for something else, its job is ended first.
-func (a *Agent) begin(q resolve.Request) (*job, error) {
+func (a *swarm) begin(q resolve.Request) (*job, error) {
 	if err := a.clearStale(q.ID()); err != nil {
 		return nil, err
 	}
@@ -73,7 +73,7 @@ func (a *Agent) begin(q resolve.Request) (*job, error) {
 
 // beginFor is begin for a peer's request. Both that peer and whoever started the job here must be nodes of the job;
 // otherwise one node could make all others run anything in any user's name.
-func (a *Agent) beginFor(from string, q resolve.Request) (*job, error) {
+func (a *swarm) beginFor(from string, q resolve.Request) (*job, error) {
 	if err := a.checkPeerRequest(from, q); err != nil {
 		return nil, err
 	}
@@ -88,7 +88,7 @@ func (a *Agent) beginFor(from string, q resolve.Request) (*job, error) {
 	return a.enter(q, from)
 }
 
-func (a *Agent) checkPeerRequest(from string, q resolve.Request) error {
+func (a *swarm) checkPeerRequest(from string, q resolve.Request) error {
 	if !q.Has(from) || !q.Has(a.o.Name) {
 		return fmt.Errorf("%w: not a job of %s and %s", peer.ErrDenied, from, a.o.Name)
 	}
@@ -100,7 +100,7 @@ func (a *Agent) checkPeerRequest(from string, q resolve.Request) error {
 
 // clearStale keeps a new request from seeing an outdated result. It lets a failed job finish, and removes one that was
 // cancelled or has lost its mount.
-func (a *Agent) clearStale(id string) error {
+func (a *swarm) clearStale(id string) error {
 	j := a.job(id)
 	if j == nil {
 		return nil
@@ -137,7 +137,7 @@ func (j *job) deny(from string) error {
 }
 
 // enter joins, retries or starts the job of a request from a peer or, with no name, from here. The caller holds a.mu.
-func (a *Agent) enter(q resolve.Request, from string) (*job, error) {
+func (a *swarm) enter(q resolve.Request, from string) (*job, error) {
 	if q.Announced {
 		a.ended.Put(q.Job, false, 0) // it was requeued
 	}
@@ -184,7 +184,7 @@ func (a *Agent) enter(q resolve.Request, from string) (*job, error) {
 }
 
 // makeRoom enforces maxPerUser, by ending one of the user's failed jobs if possible. The caller holds a.mu.
-func (a *Agent) makeRoom(uid uint32, replaced *job) error {
+func (a *swarm) makeRoom(uid uint32, replaced *job) error {
 	n := 0
 	var failed *job
 	for _, j := range a.jobs {
@@ -206,13 +206,13 @@ func (a *Agent) makeRoom(uid uint32, replaced *job) error {
 }
 
 // start lists a job and runs it. The caller holds a.mu.
-func (a *Agent) start(j *job, from string) {
+func (a *swarm) start(j *job, from string) {
 	a.jobs[j.id], j.startedBy = j, from
 	a.jobsWG.Go(j.run)
 }
 
 // forget unlists a job. The caller holds a.mu.
-func (a *Agent) forget(j *job) {
+func (a *swarm) forget(j *job) {
 	if a.jobs[j.id] == j {
 		delete(a.jobs, j.id)
 	}
@@ -223,7 +223,7 @@ func (a *Agent) forget(j *job) {
 }
 
 // discard ends a job without touching its mount. The caller holds a.mu.
-func (a *Agent) discard(j *job) {
+func (a *swarm) discard(j *job) {
 	a.forget(j)
 	j.cancel(errUnstaged)
 	a.jobsWG.Go(j.release)

@@ -27,7 +27,7 @@ type record struct {
 
 // recordDirs are the directories with the jobs' records, the preferred one first. The copy beside the socket keeps a
 // running job alive when the cache is damaged or deleted; earlier versions know only the one in the cache.
-func (a *Agent) recordDirs() []string {
+func (a *swarm) recordDirs() []string {
 	inCache := filepath.Join(a.o.Store.Dir(), "state", "jobs")
 	if a.o.Socket == "" {
 		return []string{inCache}
@@ -40,7 +40,7 @@ func recordName(id string) string { return store.Key(id)[:16] + ".json" }
 // recordFile matches recordName, and the temporary files that statefile derives from it.
 var recordFile = regexp.MustCompile(`^[0-9a-f]{16}\.json`)
 
-func (a *Agent) removeRecord(id string) {
+func (a *swarm) removeRecord(id string) {
 	for _, dir := range a.recordDirs() {
 		statefile.Remove[record](filepath.Join(dir, recordName(id)))
 	}

@@ -15,12 +15,12 @@ import (
 )
 
 // mayActForOthers reports whether a caller may stage, unstage and inspect other users' jobs.
-func (a *Agent) mayActForOthers(c control.Caller) bool {
+func (a *swarm) mayActForOthers(c control.Caller) bool {
 	return c.Root() || slices.Contains(a.o.Admins, c.UID)
 }
 
 // scope returns the user whose jobs a caller may see, or -1 for all.
-func (a *Agent) scope(c control.Caller) int64 {
+func (a *swarm) scope(c control.Caller) int64 {
 	if a.mayActForOthers(c) {
 		return -1
 	}
@@ -77,14 +77,23 @@ func (a *Agent) Read(ctx context.Context, c control.Caller, q control.ReadReques
 	if err != nil {
 		return err
 	}
-	n := j.session.Plan.Number(q.Blob.Digest)
-	if n < 0 || q.Range.Start < 0 || q.Range.End < q.Range.Start || q.Range.End > j.session.Blobs[n].Ref.Size {
-		return control.Errorf(control.CodeOther, "blob %s %v is not part of job %s", q.Blob.Digest, q.Range, q.Job)
+	n, err := j.blobNumber(q.Blob.Digest, q.Range)
+	if err != nil {
+		return err
 	}
 	if q.Wrong != "" {
 		return j.session.Reject(ctx, n, q.Range, q.Wrong)
 	}
 	return j.session.Read(ctx, n, q.Range, q.Ahead, send)
+}
+
+// blobNumber returns the position in the job's plan of the blob that has a range.
+func (j *job) blobNumber(d ztoc.Digest, r ztoc.Range) (int, error) {
+	n := j.session.Plan.Number(d)
+	if n < 0 || r.Start < 0 || r.End < r.Start || r.End > j.session.Blobs[n].Ref.Size {
+		return 0, control.Errorf(control.CodeOther, "blob %s %v is not part of job %s", d, r, j.id)
+	}
+	return n, nil
 }
 
 // mountOwner finds the job behind a mount's request. A reused mount still gives the ID of its first job.

@@ -49,7 +49,7 @@ const (
 	planTimeout = 2 * time.Second        // of handlePlan; well within that of peer.Begin
 )
 
-func (a *Agent) handle() {
+func (a *swarm) handle() {
 	s := a.node.Server
 	peer.Handle(s, peer.Begin, a.handlePlan)
 	peer.Handle(s, announceRPC, a.handleAnnounce)
@@ -71,7 +71,7 @@ func (a *Agent) handle() {
 
 // handlePlan takes a spec from a peer that already follows it, so that nobody waits for this node's own prolog. It
 // answers once the peer's next request will find the plan.
-func (a *Agent) handlePlan(ctx context.Context, from string, encoded []byte) (struct{}, error) {
+func (a *swarm) handlePlan(ctx context.Context, from string, encoded []byte) (struct{}, error) {
 	j, err := a.offerPlan(from, encoded)
 	if j != nil {
 		ctx, cancel := context.WithTimeout(ctx, planTimeout)
@@ -82,7 +82,7 @@ func (a *Agent) handlePlan(ctx context.Context, from string, encoded []byte) (st
 }
 
 // offerPlan returns the job that takes a peer's spec, if any.
-func (a *Agent) offerPlan(from string, encoded []byte) (*job, error) {
+func (a *swarm) offerPlan(from string, encoded []byte) (*job, error) {
 	spec, err := planner.DecodeJobSpec(encoded)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", peer.ErrProtocol, err)
@@ -119,7 +119,7 @@ func (a *Agent) offerPlan(from string, encoded []byte) (*job, error) {
 	return j, nil
 }
 
-func (a *Agent) handleState(ctx context.Context, from string, q stateRequest) (r stateResponse, _ error) {
+func (a *swarm) handleState(ctx context.Context, from string, q stateRequest) (r stateResponse, _ error) {
 	j := a.job(q.ID)
 	if j == nil {
 		return r, peer.ErrNotHere
@@ -138,7 +138,7 @@ func (a *Agent) handleState(ctx context.Context, from string, q stateRequest) (r
 	}
 }
 
-func (a *Agent) handleUnstage(ctx context.Context, from string, q unstageRequest) (control.UnstagedHost, error) {
+func (a *swarm) handleUnstage(ctx context.Context, from string, q unstageRequest) (control.UnstagedHost, error) {
 	jobs, scheduler := a.jobsOf(q.Job, q.UID), a.o.Scheduler(from)
 	for _, j := range jobs {
 		if !scheduler && !j.request().Has(from) {

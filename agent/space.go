@@ -13,7 +13,7 @@ import (
 )
 
 // prepareCache repairs the cache, and makes sure that idle mounts leave room for a new job's metadata.
-func (a *Agent) prepareCache() error {
+func (a *swarm) prepareCache() error {
 	for a.mounts.AnyIdle() && a.o.Store.Room() < 0 {
 		a.mounts.RemoveOldestIdle()
 	}

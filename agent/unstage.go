@@ -26,7 +26,7 @@ const (
 )
 
 // Unstage ends a job here and on its other nodes: it unmounts and stops fetching. Cached data stays.
-func (a *Agent) Unstage(ctx context.Context, c control.Caller, q control.UnstageRequest) (r control.UnstageReply, _ error) {
+func (a *swarm) Unstage(ctx context.Context, c control.Caller, q control.UnstageRequest) (r control.UnstageReply, _ error) {
 	if q.Announced {
 		if !a.mayActForOthers(c) {
 			return r, fmt.Errorf("%w: only root announces jobs", control.ErrRefused)
@@ -68,7 +68,7 @@ func (a *Agent) Unstage(ctx context.Context, c control.Caller, q control.Unstage
 	return r, nil
 }
 
-func (a *Agent) unstageAt(ctx context.Context, hosts []peer.Host, u unstageRequest, timeout time.Duration) []control.UnstagedHost {
+func (a *swarm) unstageAt(ctx context.Context, hosts []peer.Host, u unstageRequest, timeout time.Duration) []control.UnstagedHost {
 	return cluster.FanOut(hosts, unstageFanOut, func(h peer.Host) control.UnstagedHost {
 		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
@@ -80,7 +80,7 @@ func (a *Agent) unstageAt(ctx context.Context, hosts []peer.Host, u unstageReque
 	})
 }
 
-func (a *Agent) unstageHere(ctx context.Context, u unstageRequest, jobs []*job) control.UnstagedHost {
+func (a *swarm) unstageHere(ctx context.Context, u unstageRequest, jobs []*job) control.UnstagedHost {
 	r := control.UnstagedHost{Host: a.o.Name}
 	if u.Over { // a step may be just about to ask for its image
 		a.ended.Put(u.Job, true, endedTTL)
@@ -102,7 +102,7 @@ func (a *Agent) unstageHere(ctx context.Context, u unstageRequest, jobs []*job) 
 }
 
 // end removes a job on the agent's own initiative.
-func (a *Agent) end(j *job) error {
+func (a *swarm) end(j *job) error {
 	ctx, cancel := context.WithTimeout(a.ctx, mounts.UnmountTimeout)
 	defer cancel()
 	_, err := a.remove(ctx, j, false)
@@ -110,7 +110,7 @@ func (a *Agent) end(j *job) error {
 }
 
 // remove stops a job's work and releases its mount, record and blobs. With keepIdle, the mount may stay for reuse.
-func (a *Agent) remove(ctx context.Context, j *job, keepIdle bool) (busy bool, err error) {
+func (a *swarm) remove(ctx context.Context, j *job, keepIdle bool) (busy bool, err error) {
 	j.cancel(errUnstaged)
 	if err := await.Chan(ctx, j.finished); err != nil {
 		return false, err

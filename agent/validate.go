@@ -16,7 +16,7 @@ import (
 )
 
 // requestOf checks a caller's request and converts it to the form that nodes exchange.
-func (a *Agent) requestOf(ctx context.Context, c control.Caller, q control.StageRequest) (resolve.Request, error) {
+func (a *swarm) requestOf(ctx context.Context, c control.Caller, q control.StageRequest) (resolve.Request, error) {
 	o := resolve.Request{Job: q.Job, Image: q.Image, Platform: q.Platform, UID: c.UID, GID: c.GID, NoMount: q.NoMount, Timeout: q.Timeout, Secret: q.Secret, Array: q.Array, Revision: q.Revision}
 	if q.UID >= 0 && uint32(q.UID) != c.UID {
 		if !a.mayActForOthers(c) {
@@ -68,7 +68,7 @@ const maxLookups = 64
 
 // hostsOf returns a request's nodes. An unknown name is an error only in a list that a person wrote: a scheduler's job
 // goes on without that node.
-func (a *Agent) hostsOf(ctx context.Context, q control.StageRequest) (hosts []peer.Host, err error) {
+func (a *swarm) hostsOf(ctx context.Context, q control.StageRequest) (hosts []peer.Host, err error) {
 	names := q.Hosts
 	if len(names) == 0 {
 		names = []string{a.o.Name}

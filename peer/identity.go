@@ -27,7 +27,7 @@ const (
 // its place (the key first), and a CA by adding the new one to ca.pem everywhere, then the certificates, then taking the old one out. Open connections go on
 // until the certificate that they began with expires.
 type Identity struct {
-	dir string
+	dir string // empty for a derived identity
 
 	mu     sync.Mutex
 	looked time.Time
@@ -97,6 +97,9 @@ func (id *Identity) load() error {
 }
 
 func (id *Identity) stat() (stamp [3]fileStamp, err error) {
+	if id.dir == "" {
+		return stamp, errors.New("a derived identity has no files")
+	}
 	for i, name := range []string{HostFile, KeyFile, CAFile} {
 		fi, err := os.Stat(filepath.Join(id.dir, name))
 		if err != nil {
