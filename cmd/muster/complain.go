@@ -22,6 +22,8 @@ func (a *app) complain(err error) {
 	}
 }
 
+func (a *app) warn(text string) { fmt.Fprintf(a.err, "muster: %s\n", render.Sanitize([]byte(text))) }
+
 // explain returns an error's cause and one remedy: its own, or else the usual one for its exit code.
 func explain(err error) (cause, remedy string) {
 	usual := nextStep(err)

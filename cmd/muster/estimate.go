@@ -19,8 +19,9 @@ func (a *app) estimateCommand() *cobra.Command {
 		Long: `Estimates how long a job's nodes wait for their images and what that costs, with plain pulls,
 with muster and with other strategies. Only manifests are fetched.
 
-JOBFILE is an sbatch script, a Flux jobspec, a Kubernetes Job or JobSet, or a MiniCluster. It
-gives the images, node count and time limit; flags and further arguments override it.
+JOBFILE is an sbatch script, a Flux jobspec, a Kubernetes Job or JobSet, a MiniCluster, or a
+job of Kubeflow or Volcano. It gives the images, node count and time limit; flags and further
+arguments override it. Notes name what may start containers but was not followed.
 SIZES are compressed layers in place of an image: 20GB, 16x12MB, NAME=30MB@base+900MB. Layers
 with the same label after @ are shared. Images are pulled in order, and nodes cache layers.
 

@@ -9,7 +9,7 @@ import (
 )
 
 func (a *app) preflightCommand() *cobra.Command {
-	o := preflight.Options{Link: 1000, Config: &a.cfg, Open: a.repository}
+	o := preflight.Options{Link: 1000, Config: &a.cfg, Open: a.repository, Warn: a.warn}
 	c := &cobra.Command{
 		Use:   "preflight JOBFILE|IMAGE",
 		Short: "check an image for problems before fetching it",

@@ -143,7 +143,7 @@ func (a *app) prestageCommand() *cobra.Command {
 		Long: `Fetches images into this node's cache; by default, those in the 'prestage' setting. A boot script can use --wait
 to keep the node out of service until they are complete. A job file, as for 'muster estimate', stands for its images.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			args, err := jobspec.Expand(args)
+			args, err := jobspec.Expand(args, a.warn)
 			if err != nil {
 				return err
 			}

@@ -14,42 +14,87 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// parseDocuments finds the one job among YAML or JSON documents. Other objects, such as a Service, are skipped.
+// parseDocuments finds the one job among YAML or JSON documents. Other objects are skipped, with a note if they
+// have containers.
 func parseDocuments(text string) (*Job, error) {
 	var value any
 	if json.Unmarshal([]byte(text), &value) == nil && strings.Contains(text, `\`) { // YAML lacks some escapes of JSON
 		plain, _ := json.Marshal(value)
 		text = string(plain)
 	}
-	var jobs []*Job
+	docs, err := decodeDocuments(text)
+	if err != nil {
+		return nil, err
+	}
+	var job *Job
+	var jobs, others []string
+	for _, doc := range docs {
+		j, err := doc.job()
+		switch {
+		case err != nil:
+			return nil, err
+		case j != nil:
+			job, jobs = j, append(jobs, doc.name())
+		case hasContainers(&doc.Spec):
+			others = append(others, doc.name())
+		}
+	}
+	switch {
+	case len(jobs) > 1:
+		return nil, fmt.Errorf("found %d jobs (%.200s); give each a file of its own", len(jobs), strings.Join(jobs, ", "))
+	case job == nil && len(others) > 0:
+		return nil, fmt.Errorf("found 0 jobs, only %.200s; expected %s", strings.Join(others, ", "), jobKinds)
+	case job == nil:
+		return nil, errors.New("found 0 jobs; expected " + jobKinds)
+	}
+	for _, name := range others {
+		job.skip("The containers of %.120s are not counted.", name)
+	}
+	return job, nil
+}
+
+const jobKinds = "one batch script, Flux jobspec, Kubernetes Job, JobSet, MiniCluster, or job of Kubeflow or Volcano"
+
+// decodeDocuments returns the documents of a file, and the items of those that are lists.
+func decodeDocuments(text string) (docs []document, err error) {
 	for d := yaml.NewDecoder(strings.NewReader(text)); ; {
+		var node yaml.Node
 		var doc document
-		if err := d.Decode(&doc); errors.Is(err, io.EOF) {
-			break
-		} else if err != nil {
+		err := d.Decode(&node)
+		if errors.Is(err, io.EOF) {
+			return docs, nil
+		}
+		if err == nil && len(node.Content) == 1 && node.Content[0].ShortTag() == "!!str" {
+			return nil, errors.New("neither a batch script nor a job spec; lists of images are not read, so name each as an argument")
+		}
+		if err == nil {
+			err = node.Decode(&doc)
+		}
+		if err != nil {
 			return nil, fmt.Errorf("neither a batch script nor a valid job spec: %w", err)
 		}
-		for _, doc := range append(doc.Items, doc) {
-			j, err := doc.job()
-			if err != nil {
-				return nil, err
-			}
-			if j != nil {
-				jobs = append(jobs, j)
-			}
+		docs = append(append(docs, doc.Items...), doc)
+	}
+}
+
+// hasContainers reports whether a key at any depth names containers or an image.
+func hasContainers(n *yaml.Node) bool {
+	for i, child := range n.Content {
+		isKey := n.Kind == yaml.MappingNode && i%2 == 0
+		if isKey && (child.Value == "containers" || child.Value == "image") || hasContainers(child) {
+			return true
 		}
 	}
-	if len(jobs) != 1 {
-		return nil, fmt.Errorf("found %d jobs; expected one batch script, Flux jobspec, Kubernetes Job, JobSet or MiniCluster", len(jobs))
-	}
-	return jobs[0], nil
+	return false
 }
 
 // A document is a Kubernetes object or a Flux jobspec.
 type document struct {
-	Kind  string
-	Spec  yaml.Node
-	Items []document
+	APIVersion string `yaml:"apiVersion"`
+	Kind       string
+	Metadata   struct{ Name string }
+	Spec       yaml.Node
+	Items      []document
 
 	Resources  []fluxResource
 	Attributes struct {
@@ -59,6 +104,15 @@ type document struct {
 			Shell    struct{ Options struct{ Muster container } }
 		}
 	}
+}
+
+// name is how messages refer to d.
+func (d *document) name() string {
+	name := strings.TrimSpace(cmp.Or(d.Kind, "Flux jobspec") + " " + d.Metadata.Name)
+	if d.APIVersion != "" {
+		name += " of " + d.APIVersion
+	}
+	return name
 }
 
 type container struct{ Image string }
@@ -92,13 +146,19 @@ func (c *count) or(fallback int) int {
 func (d *document) job() (*Job, error) {
 	j := &Job{Kind: strings.TrimSpace(d.Kind)}
 	var spec interface{ addTo(*Job) }
-	switch j.Kind {
-	case "Job":
+	switch group, _, _ := strings.Cut(strings.TrimSpace(d.APIVersion), "/"); {
+	case j.Kind == "Job" && (group == "batch" || group == "" || group == "v1"):
 		spec = new(kubeJob)
-	case "JobSet":
+	case j.Kind == "Job" && group == "batch.volcano.sh":
+		j.Kind, spec = "Volcano Job", new(volcanoJob)
+	case j.Kind == "JobSet":
 		spec = new(jobSet)
-	case "MiniCluster":
+	case j.Kind == "MiniCluster":
 		spec = new(miniCluster)
+	case j.Kind == "TrainJob":
+		spec = new(trainJob)
+	case strings.HasSuffix(j.Kind, "Job") && strings.HasSuffix(group, "kubeflow.org"):
+		spec = new(trainingJob)
 	default:
 		if len(d.Resources) == 0 {
 			return nil, nil
@@ -133,9 +193,12 @@ func fluxNodes(resources []fluxResource) (nodes int) {
 	return nodes
 }
 
+const podsNote = "Each pod is assumed to run on a node of its own; otherwise give --hosts."
+
 type pod struct {
 	Containers     []container
-	InitContainers []container       `yaml:"initContainers"`
+	InitContainers []container `yaml:"initContainers"`
+	Volumes        []struct{ Image struct{ Reference string } }
 	NodeSelector   map[string]string `yaml:"nodeSelector"`
 	Deadline       count             `yaml:"activeDeadlineSeconds"`
 }
@@ -148,6 +211,9 @@ func (p pod) add(j *Job, replicas int) {
 	for _, c := range slices.Concat(p.InitContainers, p.Containers) {
 		refs = append(refs, c.Image)
 	}
+	for _, v := range p.Volumes {
+		refs = append(refs, v.Image.Reference)
+	}
 	if t := cmp.Or(p.NodeSelector["node.kubernetes.io/instance-type"], p.NodeSelector["beta.kubernetes.io/instance-type"]); t != "" {
 		if j.Instance != "" && j.Instance != t {
 			j.note("The job selects several instance types; all nodes are priced as one.")
@@ -158,7 +224,7 @@ func (p pod) add(j *Job, replicas int) {
 	}
 	j.TimeLimit = max(j.TimeLimit, float64(p.Deadline))
 	j.addGroup(min(replicas, maxNodes+1), refs...)
-	j.note("Each pod is assumed to run on a node of its own; otherwise give --hosts.")
+	j.note(podsNote)
 }
 
 type kubeJob struct {

@@ -1,5 +1,6 @@
 // Package jobspec reads the images, node count and time limit of a job from the file that it is submitted with: a
-// Slurm or Flux batch script, a Flux jobspec, a Kubernetes Job or JobSet, or a MiniCluster. Nothing is executed.
+// Slurm or Flux batch script, a Flux jobspec, a Kubernetes Job or JobSet, a MiniCluster, or a job of Kubeflow or
+// Volcano. Nothing is executed. Whatever may start a container but cannot be followed is an error or a note.
 package jobspec
 
 import (
@@ -24,9 +25,10 @@ type Job struct {
 	Nodes     int      `json:"nodes,omitempty"`
 	TimeLimit float64  `json:"time_limit_s,omitempty"`
 	Instance  string   `json:"instance,omitempty"`
-	Notes     []string `json:"notes,omitempty"` // assumptions made while reading
+	Notes     []string `json:"notes,omitempty"` // assumptions made while reading, and what was skipped
 
-	unresolved error // an image whose name is only known at run time
+	unresolved error    // an image that cannot be determined or read
+	skipped    []string // the notes on what may start containers but was not followed
 }
 
 // An Image is an image and the number of nodes that need it; 0 means all.
@@ -38,6 +40,7 @@ type Image struct {
 const (
 	maxNodes  = 10_000_000
 	maxImages = 1000
+	maxNotes  = 20
 )
 
 // Read reads a job file.
@@ -46,12 +49,21 @@ func Read(file string) (*Job, error) {
 	if err != nil {
 		return nil, input.Errorf("%v", err)
 	}
-	j, err := parse(string(text), os.Getenv)
+	j, err := parse(string(text), getenv)
 	if err != nil {
 		return nil, input.Errorf("%s: %v", file, err)
 	}
 	j.File = file
 	return j, nil
+}
+
+// getenv is os.Getenv, except that PWD is right even if no shell has set it.
+func getenv(name string) string {
+	if name != "PWD" {
+		return os.Getenv(name)
+	}
+	dir, _ := os.Getwd() // without one, paths that depend on it are unknown
+	return dir
 }
 
 func parse(text string, getenv func(string) string) (j *Job, err error) {
@@ -98,9 +110,22 @@ func (j *Job) addGroup(nodes int, refs ...string) {
 	}
 }
 
-func (j *Job) note(text string) {
-	if !slices.Contains(j.Notes, text) {
-		j.Notes = append(j.Notes, text)
+// note adds a note, and reports whether it is new. One last note stands for all that exceed the limit.
+func (j *Job) note(text string) bool {
+	if len(j.Notes) >= maxNotes && !slices.Contains(j.Notes, text) {
+		text = "There are more notes than are shown; further containers may not be counted."
+	}
+	if slices.Contains(j.Notes, text) {
+		return false
+	}
+	j.Notes = append(j.Notes, text)
+	return true
+}
+
+// skip notes a part of the file that was not followed.
+func (j *Job) skip(format string, args ...any) {
+	if j.note(fmt.Sprintf(format, args...)) {
+		j.skipped = append(j.skipped, j.Notes[len(j.Notes)-1])
 	}
 }
 
@@ -113,14 +138,14 @@ func (j *Job) Refs() (refs []string, err error) {
 		refs = append(refs, i.Ref)
 	}
 	if len(refs) == 0 {
-		return nil, input.Errorf("%s: the %s names no container image", j.File, j.Kind)
+		return nil, input.Errorf("%s: the %s names no container image%s", j.File, j.Kind, strings.Join(append([]string{""}, j.skipped...), "\n"))
 	}
 	return refs, nil
 }
 
 // IsFile reports whether a command-line argument is a job file and not an image.
 func IsFile(arg string) bool {
-	extension := slices.Contains([]string{".sbatch", ".slurm", ".sh", ".yaml", ".yml", ".json"}, strings.ToLower(filepath.Ext(arg)))
+	extension := slices.Contains([]string{".sbatch", ".slurm", ".sh", ".yaml", ".yml", ".json", ".txt", ".pbs", ".lsf"}, strings.ToLower(filepath.Ext(arg)))
 	isPath := strings.IndexAny(arg, "./") == 0
 	st, err := os.Stat(arg)
 	switch {
@@ -135,12 +160,12 @@ func IsFile(arg string) bool {
 	if err != nil || isPath {
 		return err == nil // an image file is binary
 	}
-	j, err := parse(string(text), os.Getenv) // the file may merely share its name with an image
+	j, err := parse(string(text), getenv) // the file may merely share its name with an image
 	return err == nil && (len(j.Images) > 0 || j.Nodes > 1)
 }
 
-// Expand replaces the job files among args by their images.
-func Expand(args []string) (refs []string, err error) {
+// Expand replaces the job files among args by their images. It calls warn for each part of a file that it skips.
+func Expand(args []string, warn func(string)) (refs []string, err error) {
 	for _, arg := range args {
 		more := []string{arg}
 		if IsFile(arg) {
@@ -150,6 +175,9 @@ func Expand(args []string) (refs []string, err error) {
 			}
 			if more, err = j.Refs(); err != nil {
 				return nil, err
+			}
+			for _, text := range j.skipped {
+				warn(arg + ": " + text)
 			}
 		}
 		refs = append(refs, more...)

@@ -16,7 +16,10 @@ import (
 // options are the options of a directive or launcher, by long name.
 type options map[string]string
 
-var longNames = map[byte]string{'N': "nodes", 'n': "ntasks", 't': "time", 'w': "nodelist", 'a': "array"}
+var longNames = map[byte]string{'N': "nodes", 'n': "ntasks", 't': "time", 'w': "nodelist", 'a': "array", 'D': "chdir"}
+
+// unknownOption is the key of a variable without a known value that stands among the options.
+const unknownOption = "$"
 
 // switches are the long options of srun, sbatch, pyxis and flux whose value, if any, is not in the next word.
 // The same holds for all that begin with "no-".
@@ -35,10 +38,17 @@ func (o options) read(words []string) []string {
 		if word == "--" {
 			break
 		}
+		if word[0] == '$' {
+			if !isUnknown(word) { // a path, and so the command
+				return append([]string{word}, words...)
+			}
+			o[unknownOption] = word
+			continue
+		}
 		name, value, complete := strings.Cut(word[2:], "=")
 		if word[1] != '-' {
 			short := strings.TrimLeft(word[1:], shortSwitches)
-			if short == "" || word[0] == '$' || short[0] <= '9' {
+			if short == "" || short[0] <= '9' {
 				continue
 			}
 			name, value, complete = longNames[short[0]], short[1:], len(short) > 1

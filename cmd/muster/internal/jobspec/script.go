@@ -3,14 +3,16 @@ package jobspec
 import (
 	"cmp"
 	"fmt"
-	"path"
 	"regexp"
-	"slices"
 	"strings"
 )
 
+// otherDirective matches the directives of PBS, LSF, Cobalt, OAR and Grid Engine.
+var otherDirective = regexp.MustCompile(`(?m)^#(PBS|BSUB|COBALT|OAR|\$) +-`)
+
 func isScript(text string) bool {
-	return strings.HasPrefix(strings.TrimSpace(text), "#!") || strings.Contains("\n"+text, "\n#SBATCH")
+	return strings.HasPrefix(strings.TrimSpace(text), "#!") || strings.Contains("\n"+text, "\n#SBATCH") ||
+		otherDirective.MatchString(text)
 }
 
 func parseScript(text string, getenv func(string) string) (*Job, error) {
@@ -35,14 +37,17 @@ func parseScript(text string, getenv func(string) string) (*Job, error) {
 	}
 	if !counted {
 		j.Nodes = 0
+		if m := otherDirective.FindStringSubmatch(text); m != nil {
+			j.note("#" + m[1] + " directives are not read; give --hosts and --time.")
+		}
 	}
 	if first, _, _ := strings.Cut(strings.TrimSpace(text), "\n"); strings.HasPrefix(first, "#!") &&
 		(!strings.Contains(first, "sh") || strings.Contains(first, "csh")) {
-		j.note("The script is not for a POSIX shell; only its directives were read.")
+		j.skip("The script is not for a POSIX shell; only its directives were read.")
 		return j, nil
 	}
-	sh := shell{getenv, map[string][]string{}}
-	return j, sh.commands(text, j.command)
+	r := scriptReader{job: j, shell: newShell(getenv, components[0]["chdir"]), pulled: map[string]string{}}
+	return j, r.read(text)
 }
 
 // directives returns the options of each component of a job. Like sbatch, it stops at the first command.
@@ -83,40 +88,4 @@ func (j *Job) directives(text string) ([]options, error) {
 		}
 	}
 	return components, nil
-}
-
-// command adds the images that one command of the script starts.
-func (j *Job) command(line uint, words []string) {
-	nodes := maxNodes // all, unless a launcher says otherwise
-	use := func(ref string) {
-		if strings.Contains(ref, "$") {
-			j.unresolved = fmt.Errorf("line %d: the image %.80q is only known when the script runs; "+
-				"set the variable in the environment or name the image on the command line", line, ref)
-			return
-		}
-		image := j.image(ref)
-		image.Nodes = max(image.Nodes, nodes)
-	}
-	if len(words) == 0 || words[0] == "echo" || words[0] == "printf" {
-		return
-	}
-	for launched := false; len(words) > 1; {
-		program := path.Base(words[0])
-		words = words[1:]
-		switch {
-		case program == "flux" && (words[0] == "run" || words[0] == "submit"):
-			words = words[1:]
-			fallthrough
-		case program == "srun", program == ":" && launched:
-			o := options{}
-			words, launched = o.read(words), true
-			n, _ := o.nodes() // such as $SLURM_NNODES
-			nodes = cmp.Or(n, maxNodes)
-			use(o.image())
-		case program == "apptainer", program == "singularity":
-			if i := slices.IndexFunc(words, func(w string) bool { return strings.HasPrefix(w, "docker://") || strings.HasSuffix(w, ".sif") }); i >= 0 {
-				use(normalizeRef(words[i]))
-			}
-		}
-	}
 }

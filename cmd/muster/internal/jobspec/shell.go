@@ -1,7 +1,10 @@
 package jobspec
 
 import (
+	"cmp"
 	"fmt"
+	"maps"
+	"path"
 	"slices"
 	"strings"
 
@@ -14,15 +17,39 @@ const (
 	maxScript = 1 << 20
 )
 
-// A shell follows a script's plain variable assignments without running anything.
+// A shell follows a script's plain variable assignments and its working directory, without running anything.
 type shell struct {
 	getenv func(string) string
 	vars   map[string][]string // a scalar has one element
+	unused map[string]string   // what was assigned to variables that have not been expanded since; shared with children
+	dir    string              // absolute, or relative to where the job is submitted
+	budget *int                // bytes left to parse, shared with children: quoted commands can expand without end
 }
 
-// commands calls visit with the expanded words of each simple command.
-func (sh *shell) commands(text string, visit func(line uint, words []string)) error {
-	if len(text) > maxScript {
+// A command is a simple command with its words expanded.
+type command struct {
+	line  uint
+	words []string
+	input string // its here-documents
+}
+
+func newShell(getenv func(string) string, dir string) *shell {
+	return &shell{getenv: getenv, vars: map[string][]string{}, unused: map[string]string{}, dir: dir, budget: new(2 * maxScript)}
+}
+
+// child returns a shell whose changes do not affect sh.
+func (sh *shell) child() *shell {
+	*sh.budget -= maxWord + len(sh.vars)
+	if *sh.budget < 0 { // it will parse nothing
+		return sh
+	}
+	return &shell{getenv: sh.getenv, vars: maps.Clone(sh.vars), unused: sh.unused, dir: sh.dir, budget: sh.budget}
+}
+
+// commands calls visit with each simple command.
+func (sh *shell) commands(text string, visit func(command)) error {
+	*sh.budget -= len(text)
+	if len(text) > maxScript || *sh.budget < 0 {
 		return fmt.Errorf("the script is larger than %d MiB", maxScript>>20)
 	}
 	file, err := syntax.NewParser().Parse(strings.NewReader(strings.ToValidUTF8(text, "?")), "")
@@ -30,27 +57,99 @@ func (sh *shell) commands(text string, visit func(line uint, words []string)) er
 		return fmt.Errorf("line %w", err)
 	}
 	var branchEnd uint // assignments before this offset may or may not run
+	var leave []func() // what to do at the end of each node that is being walked
 	syntax.Walk(file, func(node syntax.Node) bool {
 		var assigns []*syntax.Assign
+		atEnd := func() {}
 		switch n := node.(type) {
-		case *syntax.IfClause, *syntax.CaseClause, *syntax.BinaryCmd, *syntax.Subshell, *syntax.FuncDecl:
+		case nil:
+			leave[len(leave)-1]()
+			leave = leave[:len(leave)-1]
+			return true
+		case *syntax.IfClause, *syntax.CaseClause, *syntax.BinaryCmd:
 			branchEnd = max(branchEnd, n.End().Offset())
+		case *syntax.Subshell, *syntax.FuncDecl, *syntax.CmdSubst:
+			branchEnd = max(branchEnd, n.End().Offset())
+			dir := sh.dir
+			atEnd = func() { sh.dir = dir }
 		case *syntax.WordIter:
 			sh.vars[n.Name.Value] = []string{unknown}
 		case *syntax.DeclClause:
 			assigns = n.Args
+		case *syntax.Redirect:
+			if n.Hdoc != nil {
+				visit(command{line: n.Pos().Line(), input: literalText(n.Hdoc)})
+			}
 		case *syntax.CallExpr:
 			if len(n.Args) == 0 {
 				assigns = n.Assigns
 			}
-			visit(n.Pos().Line(), sh.fields(n.Args...))
+			words := sh.fields(n.Args...)
+			visit(command{line: n.Pos().Line(), words: words})
+			sh.changeDir(words)
 		}
 		for _, a := range assigns {
 			sh.assign(a, a.Pos().Offset() < branchEnd)
 		}
+		leave = append(leave, atEnd)
 		return true
 	})
 	return nil
+}
+
+// literalText returns a word without its expansions.
+func literalText(w *syntax.Word) string {
+	var text strings.Builder
+	for _, part := range w.Parts {
+		if lit, ok := part.(*syntax.Lit); ok {
+			text.WriteString(lit.Value)
+		}
+	}
+	return text.String()
+}
+
+// changeDir follows a command if it is cd, pushd or popd.
+func (sh *shell) changeDir(words []string) {
+	switch {
+	case len(words) == 0 || !slices.Contains([]string{"cd", "pushd", "popd"}, words[0]):
+	case len(words) != 2 || strings.HasPrefix(words[1], "-") || len(sh.dir) > maxWord:
+		sh.dir = unknown
+	case strings.IndexAny(words[1], "/~$") == 0:
+		sh.dir = words[1]
+	case !strings.Contains(sh.dir, "$"):
+		sh.dir = path.Join(sh.dir, words[1])
+	}
+}
+
+// pwd returns the working directory, if the job is submitted in ours.
+func (sh *shell) pwd() string {
+	if strings.IndexAny(sh.dir, "/~$") == 0 {
+		return sh.dir
+	}
+	return path.Join(sh.submitDir(), sh.dir)
+}
+
+func (sh *shell) submitDir() string { return cmp.Or(sh.getenv("PWD"), "$PWD") }
+
+// substitution returns the output of $(pwd). That of any other command is unknown.
+func (sh *shell) substitution(s *syntax.CmdSubst) string {
+	if len(s.Stmts) == 1 {
+		if call, ok := s.Stmts[0].Cmd.(*syntax.CallExpr); ok && len(call.Args) > 0 && call.Args[0].Lit() == "pwd" {
+			return sh.pwd()
+		}
+	}
+	return unknown
+}
+
+// inherited returns a variable that the script has not set.
+func (sh *shell) inherited(name string) string {
+	switch name {
+	case "PWD":
+		return sh.pwd()
+	case "SLURM_SUBMIT_DIR", "PBS_O_WORKDIR", "LS_SUBCWD":
+		return cmp.Or(sh.getenv(name), sh.submitDir())
+	}
+	return sh.getenv(name)
 }
 
 func (sh *shell) assign(a *syntax.Assign, conditional bool) {
@@ -69,6 +168,9 @@ func (sh *shell) assign(a *syntax.Assign, conditional bool) {
 		}
 	case a.Value != nil:
 		value = []string{strings.Join(value, " ") + sh.expand(a.Value.Parts)}
+	}
+	if len(value) <= maxWord {
+		sh.unused[a.Name.Value] = strings.Join(value, " ")
 	}
 	if a.Index != nil || len(value) > maxWord || conditional && !a.Append && old != nil && !slices.Equal(old, value) {
 		value = []string{unknown}
@@ -107,6 +209,8 @@ func (sh *shell) expand(parts []syntax.WordPart) (text string) {
 			text += sh.expand(p.Parts)
 		case *syntax.ParamExp:
 			text += sh.parameter(p)
+		case *syntax.CmdSubst:
+			text += sh.substitution(p)
 		default:
 			text += unknown
 		}
@@ -124,10 +228,11 @@ func (sh *shell) parameter(p *syntax.ParamExp) string {
 		return unknown
 	}
 	name := p.Param.Value
+	delete(sh.unused, name)
 	elements, set := sh.vars[name]
 	value := strings.Join(elements, " ")
 	if !set {
-		value = sh.getenv(name)
+		value = sh.inherited(name)
 	}
 	if p.Exp != nil {
 		switch op := strings.TrimPrefix(p.Exp.Op.String(), ":"); {

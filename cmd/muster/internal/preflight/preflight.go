@@ -113,6 +113,7 @@ type Options struct {
 
 	Config *config.Config
 	Open   func(ref string) (origin.Repository, error)
+	Warn   func(string) // told of each part of a job file that is skipped
 }
 
 // Run checks an image, or each image of a job file. An image that cannot be used has both a result and an error.
@@ -120,7 +121,7 @@ func Run(ctx context.Context, args []string, o Options) (results []*Result, err 
 	if o.Link <= 0 {
 		return nil, input.Errorf("--link must be more than 0 Mbit/s")
 	}
-	refs, err := jobspec.Expand(args)
+	refs, err := jobspec.Expand(args, o.Warn)
 	for _, ref := range refs {
 		p, failed := o.check(ctx, ref)
 		if err = errors.Join(err, failed); p != nil {
