@@ -87,7 +87,7 @@ func (a *swarm) offerPlan(from string, encoded []byte) (*job, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", peer.ErrProtocol, err)
 	}
-	if spec.Planner != planner.Version {
+	if !resolve.CanFollow(spec) {
 		a.transfers.Ignore(spec.ID().String())
 		return nil, fmt.Errorf("%w: node %s uses planner version %d, not %d", peer.ErrNotHere, a.o.Name, planner.Version, spec.Planner)
 	}

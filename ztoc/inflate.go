@@ -23,14 +23,18 @@ func (z *Ztoc) Inflate(dst []byte, i int, blob []byte) error {
 	if z.Format.Chunked() {
 		return z.inflateChunks(dst, i, &r, blob)
 	}
-	if sha256.Sum256(blob) != r.digest {
+	if !z.Blob.IsIdentity() && sha256.Sum256(blob) != r.digest {
 		return fmt.Errorf("%w: span %d", ErrMismatch, i)
 	}
 	switch z.Format {
 	case FormatTar, FormatRaw:
 		copy(dst, blob)
 	case FormatSquashfs:
-		if err := r.codec.Decompress(dst, blob); err != nil {
+		err := r.codec.Decompress(dst, blob)
+		if err != nil && z.Blob.IsIdentity() { // no digest has vouched for the bytes
+			return fmt.Errorf("%w: span %d: %w", ErrMismatch, i, err)
+		}
+		if err != nil {
 			return fmt.Errorf("%w: span %d: %w", ErrIndex, i, err)
 		}
 	case FormatGzip:

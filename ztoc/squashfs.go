@@ -52,8 +52,16 @@ func (s *Squashfs) ReadFile(name string, limit int64) ([]byte, error) {
 	return b, squashfsError(err)
 }
 
+// Metadata returns the part of the blob that holds the inodes, directories and lookup tables.
+func (s *Squashfs) Metadata() Range {
+	start, end := s.fs.Tables()
+	return Range{s.offset + start, s.offset + end}
+}
+
 // Build builds the index of the blob, all of which it reads from stream. No file data is decompressed. The inflated
 // layer is defined as the decompressed blocks in blob order. The options are those of BuildRaw.
+//
+// If o.Want is an identity digest, only the Metadata is read, and stream may be nil.
 func (s *Squashfs) Build(stream io.Reader, o BuildOptions) (*Ztoc, error) {
 	z, err := newIndex(FormatSquashfs, s.size, o)
 	if err != nil {
@@ -71,7 +79,15 @@ func (s *Squashfs) Build(stream io.Reader, o BuildOptions) (*Ztoc, error) {
 	if z.toc, err = s.entries(offsets); err != nil {
 		return nil, squashfsError(err)
 	}
-	return z, z.hashSpans(stream, rows, o)
+	if !o.Want.IsIdentity() {
+		return z, z.hashSpans(stream, rows, o)
+	}
+	z.Blob = o.Want
+	for _, r := range rows {
+		z.rows = r.append(z.rows)
+		z.InflatedSize += int64(r.outLen)
+	}
+	return z, z.check()
 }
 
 // blockLengths returns, for each block, how many decompressed bytes files use.

@@ -13,7 +13,7 @@ import (
 // slowImportRate, in bytes per second, bounds the wait for another process that imports the same layer.
 const slowImportRate = 20 << 20
 
-// ImportLayer implements origin.FileOptions.Import. It copies a layer of an image file into the store while hashing
+// ImportLayer implements origin.FileOptions.Import. It copies a layer of an image archive into the store while hashing
 // it and remembers the digest, so that a node reads an unchanged file only once.
 func ImportLayer(ctx context.Context, st *store.Store, key string, layer *io.SectionReader) (ztoc.Digest, error) {
 	key = store.Key("digest of " + key)
@@ -48,6 +48,7 @@ func (o *Options) cacheFile() *imageFile {
 	}
 	f, st := &imageFile{}, o.Store
 	f.File = origin.OpenFile(plain.Reference(), origin.FileOptions{
+		Identify: true,
 		Import: func(ctx context.Context, key string, layer *io.SectionReader) (ztoc.Digest, error) {
 			return ImportLayer(ctx, st, key, layer)
 		},
@@ -64,7 +65,11 @@ func (f *imageFile) resolved(img origin.Image) {
 	}
 }
 
-func (f *imageFile) close() {}
+func (f *imageFile) close() {
+	if f != nil {
+		_ = f.Close()
+	}
+}
 
 // originBytes returns what the image has cost its origin so far.
 func (im *Image) originBytes(layers int64) int64 {

@@ -21,6 +21,7 @@ import (
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs/tree"
 	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/tests/registry"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -124,6 +125,46 @@ func TestImageFileIsReadOnce(t *testing.T) {
 	if u, err := st.Usage(); err != nil || u.Used > 20<<20 {
 		t.Errorf("importing the same content again left %d bytes in use: %v", u.Used, err)
 	}
+}
+
+func TestImageFileStartsBeforeItIsRead(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "app.sqsh")
+	data := writeSquashfs(t, file, 1)
+	content, err := os.ReadFile(file)
+	noErrors(t, err, os.WriteFile(file+".simg", append([]byte("#!/usr/bin/env run-singularity\n"), content...), 0o644))
+	for _, name := range []string{file, file + ".simg"} {
+		repo := origin.OpenFile(origin.Reference{File: name}, origin.FileOptions{})
+		im, err := Open(t.Context(), Options{Repo: repo, Store: newStore(t), RequireLazy: true, Alone: true})
+		noErrors(t, err)
+		defer im.Close()
+		if read := im.Summary().Bytes; read > int64(len(data))/20 {
+			t.Errorf("%s: opening it read %d bytes", name, read)
+		}
+		noErrors(t, os.Remove(name)) // as 'apptainer pull --force' does
+		wantFile(t, im, "data", data)
+	}
+}
+
+func TestSIFInARegistryIsLazyWithAnIndex(t *testing.T) {
+	file, layout := filepath.Join(t.TempDir(), "app.sqsh"), t.TempDir()
+	data := writeSquashfs(t, file, 1)
+	content, err := os.ReadFile(file)
+	noErrors(t, err, images.WriteArtifact(layout, artifactLayer("application/vnd.sylabs.sif.config.v1+json", []byte("{}")),
+		artifactLayer("application/vnd.sylabs.sif.layer.v1.sif", content)))
+	w := worldWithLayer(t, zeroLayer(t, 1, 0))
+	_, err = registry.Push(t.Context(), w.ref, layout, "")
+	noErrors(t, err)
+	w.ref = "oras://" + w.ref
+	lazy := func(o *Options) { o.RequireLazy = true }
+	if _, err := w.try(newStore(t), lazy); !errors.Is(err, ErrNotLazy) {
+		t.Errorf("without an index, nothing verifies a part of it: %v", err)
+	}
+	w.pushIndex()
+	im := w.open(newStore(t), lazy)
+	if read := w.proxy.Bytes(registry.Match{Kind: registry.Blob}); read > int64(len(data))/20 {
+		t.Errorf("opening it read %d bytes", read)
+	}
+	wantFile(t, im, "data", data)
 }
 
 func TestImageFileChanges(t *testing.T) {

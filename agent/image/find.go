@@ -24,7 +24,7 @@ type Mode string
 const (
 	ModeKept    Mode = "kept"    // its index was cached
 	ModeIndex   Mode = "index"   // a SOCI index that is attached to the image covers it
-	ModeTOC     Mode = "toc"     // eStargz or zstd:chunked: it has its own table of contents
+	ModeTOC     Mode = "toc"     // eStargz, zstd:chunked or an image file: it has its own table of contents
 	ModePulled  Mode = "pulled"  // fetched whole; its index was built on the way
 	ModeDerived Mode = "derived" // fetched whole and re-framed, for want of seek points
 )
@@ -128,6 +128,23 @@ func duplicateOf(layers []origin.Descriptor, i int) int {
 	return slices.IndexFunc(layers[:i], func(l origin.Descriptor) bool {
 		return l.Digest == layers[i].Digest && l.Content.Format == layers[i].Content.Format
 	})
+}
+
+// indexFiles builds the missing indexes of the layers that are image files, from their metadata alone.
+func (f *finder) indexFiles(ctx context.Context) error {
+	for _, i := range f.missing() {
+		l := f.layer(i)
+		if !l.Digest.IsIdentity() {
+			continue
+		}
+		metadata := &blobReader{ctx: ctx, chain: f.blobs.chain, ref: l.Ref()}
+		z, err := f.o.builder(1).Index(ctx, l, layerindex.Source{At: metadata})
+		if err != nil {
+			return named(f.img.Resolved.Ref, err)
+		}
+		f.save(i, layerindex.Trusted, z, ModeTOC)
+	}
+	return nil
 }
 
 // findPublished takes the indexes that need no pull: a layer's own table of contents, or else the image's attached

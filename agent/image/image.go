@@ -165,6 +165,9 @@ func OpenResolved(ctx context.Context, img origin.Image, upstream fetch.Origin, 
 func (f *finder) findAll(ctx context.Context) error {
 	// With a new index the file system is probably not cached either, so its entries are decoded while others arrive.
 	f.acquired = func(l rootfs.Layer) { f.budget.Preload(l, len(f.reports)) }
+	if err := f.indexFiles(ctx); err != nil {
+		return err
+	}
 	if err := f.findPublished(ctx, func(*foundIndex) bool { return true }); err != nil {
 		return err
 	}

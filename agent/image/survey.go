@@ -43,6 +43,9 @@ func Survey(ctx context.Context, opts Options) (*Surveyed, error) {
 	defer blobs.Close()
 
 	f := newFinder(o, img, blobs, loader)
+	if err := f.indexFiles(ctx); err != nil {
+		return nil, err
+	}
 	f.askPeers(ctx)
 	if err := f.findPublished(ctx, func(ix *foundIndex) bool { return coversAllButSmall(ix, img.Layers) }); err != nil {
 		return nil, err
@@ -51,7 +54,7 @@ func Survey(ctx context.Context, opts Options) (*Surveyed, error) {
 		return nil, err
 	}
 	s := &Surveyed{Image: r.Image, Offline: r.offline, Whole: f.fetchedWhole()}
-	if f.onlySmallMissing() || img.File != nil { // resolving a file has cached its layers
+	if f.onlySmallMissing() || img.File != nil { // resolving an archive has cached its layers
 		if err := f.pullMissing(ctx); err != nil {
 			return nil, err
 		}

@@ -17,7 +17,12 @@ func (r *remote) Blob(ctx context.Context, d ztoc.Digest, rng ztoc.Range) (io.Re
 	if err := checkRange(d, rng); err != nil {
 		return nil, err
 	}
-	b := &body{r: r, d: d, next: rng.Start, end: rng.End, size: -1, p: newPatience(r.c.o.MaxWait), no: map[*endpoint]*refusal{}}
+	return r.openBody(ctx, d, rng, nil)
+}
+
+// openBody opens a range of blob d or, unless that is nil, of a file on the host.
+func (r *remote) openBody(ctx context.Context, d ztoc.Digest, rng ztoc.Range, file *webFile) (io.ReadCloser, error) {
+	b := &body{r: r, d: d, file: file, next: rng.Start, end: rng.End, size: -1, p: newPatience(r.c.o.MaxWait), no: map[*endpoint]*refusal{}}
 	b.ctx, b.cancel = context.WithCancelCause(ctx)
 	if rng == (ztoc.Range{}) {
 		b.end = -1
@@ -33,6 +38,9 @@ func (r *remote) Blob(ctx context.Context, d ztoc.Digest, rng ztoc.Range) (io.Re
 func checkRange(d ztoc.Digest, r ztoc.Range) error {
 	if _, err := ztoc.ParseDigest(string(d)); err != nil {
 		return usage(string(d), "not a digest", "")
+	}
+	if d.IsIdentity() {
+		return &Error{Op: "blob " + string(d), Message: "this digest is reserved for image files", Err: ErrNotFound}
 	}
 	if r.Start < 0 || r != (ztoc.Range{}) && r.Empty() {
 		return usage(r.String(), "not a range of a blob", "")
@@ -53,6 +61,7 @@ type body struct {
 	ctx    context.Context // ends with Close
 	cancel context.CancelCauseFunc
 	d      ztoc.Digest
+	file   *webFile // nil for a blob
 
 	mu   sync.Mutex // held by Read, and by Close once it has ended what Read waits for
 	next int64
@@ -193,6 +202,9 @@ func (b *body) open() error {
 		kind: KindBlob, op: "blob " + string(b.d), path: "blobs/" + string(b.d), need: needPull, digest: b.d,
 		tried: b.p.tries,
 	}
+	if b.file != nil {
+		c.op, c.abs = "file", b.file.url
+	}
 	if b.next > 0 || b.end >= 0 {
 		c.rng = ztoc.Range{Start: b.next, End: b.end}
 		last := ""
@@ -206,6 +218,10 @@ func (b *body) open() error {
 		a, err := b.r.doExcept(b.ctx, c, b.p, b.no)
 		if err != nil {
 			return err
+		}
+		if b.file != nil && !b.file.sent(a) {
+			a.drop(ErrFileChanged)
+			return ErrFileChanged
 		}
 		skip, err := b.accept(c, a)
 		if err == nil {

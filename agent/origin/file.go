@@ -7,6 +7,7 @@ import (
 	"io"
 	"io/fs"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"syscall"
 
@@ -26,32 +27,91 @@ type FileOptions struct {
 	Import func(ctx context.Context, key string, layer *io.SectionReader) (ztoc.Digest, error)
 	// Resolved supplies the image to Blob if another process or node has resolved it.
 	Resolved func(context.Context) (Image, error)
+	// Identify makes Resolve read only the headers of a squashfs or SIF. Its layer then has an identity digest
+	// (ztoc.IdentityOf), made of the user and the file's path, inode, size and times. Blob keeps the file open, so that it
+	// can be renamed or replaced meanwhile, and the caller must call Close.
+	Identify bool
 }
 
 // A FileSource records which version of a file an image was resolved from, and where in it the layers are.
 type FileSource struct {
 	Version userfile.Version
 	Layers  map[ztoc.Digest]ztoc.Range
+	// For a layer with an identity digest, these are all that tells the file from another of the same Version.
+	Inode *userfile.Inode `json:",omitempty"`
+	Head  ztoc.Digest     `json:",omitempty"` // of the first headSize bytes
 }
+
+// headSize covers the superblock of a squashfs and the header of a SIF, with their creation time or UUID.
+const headSize = 512
+
+// A fileHandle reads one version of an image file, and fails with ErrFileChanged rather than return bytes of another.
+type fileHandle interface {
+	Read(ctx context.Context, p []byte, off int64) (int, error)
+	open(ctx context.Context, r ztoc.Range) (io.ReadCloser, error)
+	source() FileSource // without Layers and Head
+	identity() string
+	Close() error
+}
+
+type readerAt struct {
+	ctx  context.Context
+	file fileHandle
+}
+
+func (r readerAt) ReadAt(p []byte, off int64) (int, error) { return r.file.Read(r.ctx, p, off) }
 
 // A File is the read-only Repository of a squashfs, a SIF or an image archive.
 //
-// Resolve computes the digest of every layer from the file's bytes and trusts none that an archive states. So, unlike
-// a registry, a file cannot name a cached layer that its user does not already have.
+// Resolve computes the digest of every layer from the file's bytes or from its identity, and trusts none that an archive
+// states. So, unlike a registry, a file cannot name a cached layer that its user does not already have.
 type File struct {
 	ref      Reference
 	o        FileOptions
+	identify bool
+	connect  func(context.Context) (fileHandle, error)
 	resolved atomic.Pointer[Image]
 	read     atomic.Int64
+
+	mu     sync.Mutex
+	held   fileHandle // with identify, the resolved version once it has been opened
+	closed bool
 }
 
 var _ Repository = (*File)(nil)
 
-// OpenFile returns the repository of ref.File. The file is opened anew by each call that reads it.
-func OpenFile(ref Reference, o FileOptions) *File { return &File{ref: ref, o: o} }
+// OpenFile returns the repository of ref.File. Unless o.Identify is set, each call that reads the file opens it anew.
+func OpenFile(ref Reference, o FileOptions) *File {
+	connect := func(ctx context.Context) (fileHandle, error) { return openLocalFile(ctx, ref.File, o.User) }
+	return &File{ref: ref, o: o, identify: o.Identify, connect: connect}
+}
 
-// Configured reports whether the repository was opened with any options.
-func (f *File) Configured() bool { return f.o.User != nil || f.o.Import != nil || f.o.Resolved != nil }
+// Configured reports whether the repository was opened with any options, or is on a web server.
+func (f *File) Configured() bool {
+	return f.o.User != nil || f.o.Import != nil || f.o.Resolved != nil || f.identify
+}
+
+// Close closes the file if it is kept open.
+func (f *File) Close() error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.closed = true
+	if f.held == nil {
+		return nil
+	}
+	return f.held.Close()
+}
+
+// hold keeps a handle of the resolved version for later reads, and reports whether it has taken it.
+func (f *File) hold(h fileHandle) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if !f.identify || f.closed || f.held != nil {
+		return false
+	}
+	f.held = h
+	return true
+}
 
 func (f *File) digestOf(ctx context.Context, key string, layer *io.SectionReader) (ztoc.Digest, error) {
 	if f.o.Import != nil {
@@ -62,33 +122,95 @@ func (f *File) digestOf(ctx context.Context, key string, layer *io.SectionReader
 	return h.digest(), err
 }
 
-// BytesRead returns how many bytes have been read from the file system.
+// BytesRead returns how many bytes of the file have been read.
 func (f *File) BytesRead() int64 { return f.read.Load() }
 
-// An openedFile counts what is read, and returns this package's errors.
-type openedFile struct {
-	*userfile.File
+// whole returns a reader of a file that counts what is read, and returns this package's errors.
+func (f *File) whole(ctx context.Context, h fileHandle) *io.SectionReader {
+	return io.NewSectionReader(countedReaderAt{readerAt{ctx, h}, f}, 0, h.source().Version.Size)
+}
+
+type countedReaderAt struct {
+	io.ReaderAt
 	repo *File
 }
 
-func (o openedFile) ReadAt(p []byte, off int64) (int, error) {
-	n, err := o.File.ReadAt(p, off)
-	o.repo.read.Add(int64(n))
-	return n, o.repo.classify(err)
+func (c countedReaderAt) ReadAt(p []byte, off int64) (int, error) {
+	return c.repo.count(c.ReaderAt.ReadAt(p, off))
 }
 
-func (f *File) open(ctx context.Context) (openedFile, error) {
-	file, err := userfile.Open(ctx, f.ref.File, f.o.User)
-	return openedFile{file, f}, f.classify(err)
+// A countedBody is the same for a range. Closing it releases the file.
+type countedBody struct {
+	io.ReadCloser
+	repo    *File
+	release func() error
 }
 
-// classify adds the image's name and a sentinel to err. It never uses ErrUnreachable, which would make callers fall
-// back on a cached version of a file that could not be checked.
+func (b countedBody) Read(p []byte) (int, error) { return b.repo.count(b.ReadCloser.Read(p)) }
+
+func (b countedBody) Close() error { return errors.Join(b.ReadCloser.Close(), b.release()) }
+
+func (f *File) count(n int, err error) (int, error) {
+	f.read.Add(int64(n))
+	return n, f.classify(err)
+}
+
+func headOf(file *io.SectionReader) (ztoc.Digest, error) {
+	head := make([]byte, min(headSize, file.Size()))
+	_, err := io.ReadFull(io.NewSectionReader(file, 0, headSize), head)
+	return ztoc.DigestOf(head), err
+}
+
+// handle returns the version of the file that was resolved as want, and a function that releases it.
+func (f *File) handle(ctx context.Context, want *FileSource) (_ fileHandle, release func() error, _ error) {
+	keep := func() error { return nil }
+	f.mu.Lock()
+	h := f.held
+	f.mu.Unlock()
+	if h != nil {
+		return h, keep, nil
+	}
+	h, err := f.connect(ctx)
+	if err != nil {
+		return nil, nil, f.classify(err)
+	}
+	if err := f.checkVersion(ctx, h, want); err != nil {
+		_ = h.Close()
+		return nil, nil, f.classify(err)
+	}
+	if f.hold(h) {
+		return h, keep, nil
+	}
+	return h, h.Close, nil
+}
+
+// checkVersion returns ErrFileChanged unless h is the file that was resolved. Another inode number is no change: nodes
+// may have copies of their own, and not every shared file system gives a file the same number on all of them.
+func (f *File) checkVersion(ctx context.Context, h fileHandle, want *FileSource) error {
+	got := h.source()
+	if got.Version != want.Version {
+		return ErrFileChanged
+	}
+	if want.Inode != nil && got.Inode != nil && got.Inode.Number == want.Inode.Number && *got.Inode != *want.Inode {
+		return ErrFileChanged
+	}
+	if want.Head == "" {
+		return nil
+	}
+	head, err := headOf(f.whole(ctx, h))
+	if err == nil && head != want.Head {
+		return ErrFileChanged
+	}
+	return err
+}
+
+// classify adds the image's name and a sentinel to err. For a file system it never uses ErrUnreachable, which would
+// make callers fall back on a cached version of a file that could not be checked.
 func (f *File) classify(err error) error {
 	if err == nil {
 		return nil
 	}
-	if e, ok := errors.AsType[*Error](err); ok && e.Err != ErrProtocol && e.Err != ErrUnreachable {
+	if e, ok := errors.AsType[*Error](err); ok && (f.ref.URL != "" || e.Err != ErrProtocol && e.Err != ErrUnreachable) {
 		return imageError(f.ref, "", e)
 	} else if ok {
 		err = fmt.Errorf("%w: %s", ztoc.ErrInvalid, e.Message)
@@ -131,22 +253,22 @@ func (f *File) image(ctx context.Context) (Image, error) {
 	return img, err
 }
 
-func (f *File) locate(ctx context.Context, d ztoc.Digest) (ztoc.Range, userfile.Version, error) {
+func (f *File) locate(ctx context.Context, d ztoc.Digest) (ztoc.Range, *FileSource, error) {
 	img, err := f.image(ctx)
-	if err == nil && img.File != nil {
+	if err != nil {
+		return ztoc.Range{}, nil, err
+	}
+	if img.File != nil {
 		if at, ok := img.File.Layers[d]; ok {
-			return at, img.File.Version, nil
+			return at, img.File, nil
 		}
 	}
-	if err == nil {
-		err = &Error{Op: "blob " + string(d), Image: f.ref.String(), Err: ErrNotFound}
-	}
-	return ztoc.Range{}, userfile.Version{}, err
+	return ztoc.Range{}, nil, &Error{Op: "blob " + string(d), Image: f.ref.String(), Err: ErrNotFound}
 }
 
 // Blob reads a range of a layer. It fails with ErrFileChanged unless the file is the version that was resolved.
 func (f *File) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
-	at, version, err := f.locate(ctx, d)
+	at, source, err := f.locate(ctx, d)
 	if err != nil {
 		return nil, err
 	}
@@ -156,15 +278,16 @@ func (f *File) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCl
 	if r.Start < 0 || r.End < r.Start || r.End > at.Len() {
 		return nil, usage(r.String(), "not a range of a blob", "")
 	}
-	file, err := f.open(ctx)
+	h, release, err := f.handle(ctx, source)
 	if err != nil {
 		return nil, err
 	}
-	if file.Version() != version {
-		file.Close()
-		return nil, f.classify(ErrFileChanged)
+	body, err := h.open(ctx, ztoc.Range{Start: at.Start + r.Start, End: at.Start + r.End})
+	if err != nil {
+		_ = release()
+		return nil, f.classify(err)
 	}
-	return section{io.NewSectionReader(file, at.Start+r.Start, r.Len()), file}, nil
+	return countedBody{body, f, release}, nil
 }
 
 // BlobSize returns the size of a layer.
@@ -190,7 +313,7 @@ func (f *File) RangesIgnored() bool { return false }
 
 // Referrers is always empty.
 func (f *File) Referrers(context.Context, ztoc.Digest, string) (Referrers, error) {
-	return Referrers{Reason: "an image file is read whole on first use"}, nil
+	return Referrers{Reason: "an image archive is read whole on first use"}, nil
 }
 
 // Tags is always empty.

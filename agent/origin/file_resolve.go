@@ -3,6 +3,7 @@ package origin
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -12,32 +13,47 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// Resolve reads the file and describes it as an OCI image.
+// Resolve describes the file as an OCI image. It reads all of it, except for a squashfs or SIF with Identify.
 func (f *File) Resolve(ctx context.Context, platform string) (Image, error) {
-	file, err := f.open(ctx)
-	if err != nil {
-		return Image{Ref: f.ref}, err
-	}
-	defer file.Close()
-	r := fileResolver{file, platform, &FileSource{file.Version(), map[ztoc.Digest]ztoc.Range{}}}
-	img, err := r.resolve(ctx)
+	h, err := f.connect(ctx)
 	if err != nil {
 		return Image{Ref: f.ref}, f.classify(err)
 	}
+	source := h.source()
+	r := fileResolver{f, h, platform, &FileSource{Version: source.Version, Layers: map[ztoc.Digest]ztoc.Range{}}}
+	img, err := r.resolve(ctx)
+	if err != nil {
+		_ = h.Close()
+		return Image{Ref: f.ref}, f.classify(err)
+	}
 	img.File = r.source
-	f.resolved.Store(&img)
+	f.replace(img, h)
 	return img, nil
+}
+
+// replace makes img, which was resolved from h, the image that is read from now on.
+func (f *File) replace(img Image, h fileHandle) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.resolved.Store(&img)
+	if f.identify && !f.closed && (f.held == nil || f.held.identity() != h.identity()) {
+		f.held, h = h, f.held
+	}
+	if h != nil {
+		_ = h.Close()
+	}
 }
 
 // A fileResolver holds the state of one call of File.Resolve.
 type fileResolver struct {
-	openedFile
+	repo     *File
+	file     fileHandle
 	platform string
 	source   *FileSource
 }
 
 func (r fileResolver) resolve(ctx context.Context) (Image, error) {
-	ref, whole := r.repo.ref, io.NewSectionReader(r.openedFile, 0, r.Version().Size)
+	ref, whole := r.repo.ref, r.repo.whole(ctx, r.file)
 	format, err := imagefile.Detect(whole)
 	switch {
 	case err != nil:
@@ -46,6 +62,8 @@ func (r fileResolver) resolve(ctx context.Context) (Image, error) {
 		return Image{}, usage(ref.String(), "a squashfs or SIF, not an archive", "leave out "+ref.Archive)
 	case format != imagefile.Tar:
 		return r.squashfs(ctx, whole, format)
+	case ref.URL != "":
+		return Image{}, &Error{Message: "an archive is not read from a web server", Next: "download it, and give its path", Err: ErrUnsupported}
 	}
 	archive, err := imagefile.OpenArchive(whole)
 	if err != nil {
@@ -68,7 +86,7 @@ func (r fileResolver) resolve(ctx context.Context) (Image, error) {
 func (r fileResolver) importLayer(ctx context.Context, layer *io.SectionReader, want ztoc.Digest) (Descriptor, error) {
 	_, offset, size := layer.Outer()
 	at := ztoc.Range{Start: offset, End: offset + size}
-	key := fmt.Sprint(r.Identity(), at)
+	key := fmt.Sprint(r.file.(localFile).Identity(), at)
 	if user := r.repo.o.User; user != nil {
 		key += fmt.Sprint(" uid ", user.UID)
 	}
@@ -91,20 +109,44 @@ func (r fileResolver) squashfs(ctx context.Context, file *io.SectionReader, form
 	if err != nil {
 		return Image{}, err
 	}
+	describe := func(layer Descriptor) (Image, error) {
+		layer.MediaType = mediaType
+		config := map[string]any{"config": run, "rootfs": map[string]any{"type": "layers", "diff_ids": []ztoc.Digest{layer.Digest}}}
+		if arch != "" {
+			config["os"], config["architecture"] = "linux", arch
+		}
+		encoded, err := json.Marshal(config)
+		if err != nil {
+			return Image{}, err
+		}
+		return r.assemble(ctx, encoded, []jsonDescriptor{layer.json()})
+	}
+	if r.repo.identify {
+		img, err := r.byIdentity(file, describe)
+		// A reference that is pinned to another digest may be pinned to the file's content.
+		if !errors.Is(err, errOtherDigest) || r.repo.ref.URL != "" {
+			return img, err
+		}
+	}
 	layer, err := r.importLayer(ctx, file, "")
 	if err != nil {
 		return Image{}, err
 	}
-	layer.MediaType = mediaType
-	config := map[string]any{"config": run, "rootfs": map[string]any{"type": "layers", "diff_ids": []ztoc.Digest{layer.Digest}}}
-	if arch != "" {
-		config["os"], config["architecture"] = "linux", arch
-	}
-	encoded, err := json.Marshal(config)
+	return describe(layer)
+}
+
+// byIdentity describes the file as one layer with an identity digest.
+func (r fileResolver) byIdentity(file *io.SectionReader, describe func(Descriptor) (Image, error)) (Image, error) {
+	head, err := headOf(file)
 	if err != nil {
 		return Image{}, err
 	}
-	return r.assemble(ctx, encoded, []jsonDescriptor{layer.json()})
+	d := ztoc.IdentityOf(fmt.Sprint("file ", r.file.identity(), " ", head))
+	img, err := describe(Descriptor{Digest: d, Size: file.Size()})
+	if err == nil {
+		r.source.Layers[d], r.source.Inode, r.source.Head = ztoc.Range{End: file.Size()}, r.file.source().Inode, head
+	}
+	return img, err
 }
 
 func (r fileResolver) ociArchive(ctx context.Context, l *layout) (Image, error) {
@@ -206,6 +248,8 @@ func selectSavedImage(l *layout) (savedImage, error) {
 	return savedImage{}, e
 }
 
+var errOtherDigest = fmt.Errorf("%w: its manifest digest is now", ErrFileChanged)
+
 // assemble generates the manifest of a file that has none, and resolves it with the checks that every image gets.
 func (r fileResolver) assemble(ctx context.Context, config []byte, layers []jsonDescriptor) (Image, error) {
 	body, err := json.Marshal(map[string]any{
@@ -217,7 +261,7 @@ func (r fileResolver) assemble(ctx context.Context, config []byte, layers []json
 	}
 	ref, d := r.repo.ref, ztoc.DigestOf(body)
 	if ref.Digest != "" && ref.Digest != d {
-		return Image{}, fmt.Errorf("%w: its manifest digest is now %s", ErrFileChanged, d)
+		return Image{}, fmt.Errorf("%w %s", errOtherDigest, d)
 	}
 	return resolve(ctx, replayed{r.repo, Image{MediaType: MediaTypeManifest, Manifest: body, Config: config}}, ref, string(d), r.platform)
 }

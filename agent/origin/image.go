@@ -78,6 +78,9 @@ type Image struct {
 func (i *Image) read(m manifest) (err error) {
 	i.Layers, i.Annotations = m.layers, m.annotations
 	for n, l := range i.Layers {
+		if l.Digest.IsIdentity() && !i.Ref.IsFile() { // it would show, or overwrite, the cached bytes of somebody's file
+			return fmt.Errorf("%w: the digest of layer %d is reserved for image files", ErrUnsupported, n+1)
+		}
 		i.Layers[n].Content = m.contentOf(l)
 	}
 	if m.isArtifact() {

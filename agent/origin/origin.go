@@ -201,6 +201,9 @@ func (c *Client) Repository(ref Reference) (Repository, error) {
 		// Callers use OpenFile, so that a daemon never opens a user's path with its own permissions by accident.
 		return nil, usage(ref.String(), "an image file cannot be used here", "name an image in a registry")
 	}
+	if ref.URL != "" {
+		return c.webRepository(ref)
+	}
 	if ref.Layout != "" {
 		return openLayout(ref)
 	}

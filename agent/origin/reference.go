@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/url"
 	"path/filepath"
+	"regexp"
 	"strings"
 
 	"github.com/google/go-containerregistry/pkg/name"
@@ -12,7 +13,7 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A Reference names an image: in a registry, in an OCI layout directory or in a file.
+// A Reference names an image: in a registry, in an OCI layout directory, in a file or on a web server.
 //
 // Exactly one of Registry, Layout and File is set. Tag and Digest may both be given; then the digest is what
 // is fetched and the tag is only for people. The zero Reference names nothing.
@@ -24,6 +25,7 @@ type Reference struct {
 	Digest     ztoc.Digest // of the manifest or index
 	File       string      // absolute path of a squashfs, a SIF or an archive
 	Archive    string      // "docker-archive:" or "oci-archive:"; empty: the content of File decides
+	URL        string      // web address of a squashfs or SIF; Registry is then its host
 }
 
 const (
@@ -35,7 +37,8 @@ const (
 // ParseReference understands docker-like names ("debian", "ghcr.io/org/name:tag", "host:5000/name@sha256:…",
 // also with a leading "docker://" or "oras://"), enroot's names ("[USER@]nvcr.io#nvidia/cuda"),
 // OCI layouts ("oci:/path", "oci:/path:tag", "oci:/path@sha256:…")
-// and image files ("./app.sif", "app.sqsh", "docker-archive:app.tar[:name:tag]", "oci-archive:app.tar[:tag]").
+// and image files ("./app.sif", "app.sqsh", "docker-archive:app.tar[:name:tag]", "oci-archive:app.tar[:tag]",
+// "https://host/app.sif").
 // A relative path is taken from the working directory. Errors are ErrUsage.
 func ParseReference(s string) (Reference, error) { return ParseReferenceIn(s, "") }
 
@@ -44,6 +47,9 @@ func ParseReference(s string) (Reference, error) { return ParseReferenceIn(s, ""
 func ParseReferenceIn(s, dir string) (Reference, error) {
 	if rest, ok := strings.CutPrefix(s, layoutPrefix); ok {
 		return parseLayoutReference(s, rest)
+	}
+	if strings.HasPrefix(s, "https://") || strings.HasPrefix(s, "http://") {
+		return parseWebReference(s)
 	}
 	if isFileReference(s) {
 		return parseFileReference(s, dir)
@@ -93,15 +99,17 @@ func ParseReferenceIn(s, dir string) (Reference, error) {
 	return ref, nil
 }
 
-func parseLayoutReference(whole, s string) (Reference, error) {
+// layoutDigest matches the digest at the end of a layout's reference. Any other @ is part of the path.
+var layoutDigest = regexp.MustCompile(`@sha\d+:[^/]*$`)
+
+func parseLayoutReference(whole, path string) (Reference, error) {
 	var ref Reference
-	path, dig, ok := strings.Cut(s, "@")
-	if ok {
-		d, err := ztoc.ParseDigest(dig)
+	if at := layoutDigest.FindStringIndex(path); at != nil {
+		d, err := ztoc.ParseDigest(path[at[0]+1:])
 		if err != nil {
 			return Reference{}, usage(whole, "the part after @ is not a sha256 digest", "write oci:/path@sha256:<64 hex digits>")
 		}
-		ref.Digest = d
+		path, ref.Digest = path[:at[0]], d
 	}
 	// The last colon starts a tag unless a slash follows: oci:/scratch/a:b/c is a path.
 	if i := strings.LastIndexByte(path, ':'); i >= 0 && !strings.Contains(path[i:], "/") {
@@ -113,6 +121,9 @@ func parseLayoutReference(whole, s string) (Reference, error) {
 	abs, err := filepath.Abs(path)
 	if err != nil {
 		return Reference{}, usage(whole, err.Error(), "give an absolute path")
+	}
+	if layoutDigest.MatchString(abs + ":") {
+		return Reference{}, usage(whole, "the directory's name would be taken for a digest", "rename it")
 	}
 	ref.Layout = abs
 	return ref, nil
@@ -132,6 +143,9 @@ func (r Reference) String() string {
 
 // Name is the reference without tag and digest.
 func (r Reference) Name() string {
+	if r.URL != "" {
+		return r.URL
+	}
 	if r.Layout != "" {
 		return layoutPrefix + r.Layout
 	}

@@ -1,6 +1,9 @@
 package origin
 
 import (
+	"errors"
+	"io"
+	"net/url"
 	"os"
 	"path/filepath"
 	"slices"
@@ -8,6 +11,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
+	"github.com/muster-hpc/muster/agent/internal/imagefile"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -20,7 +24,7 @@ const (
 // maxFileReference is PATH_MAX.
 const maxFileReference = 4096
 
-var imageExtensions = []string{".sqsh", ".squashfs", ".sqfs", ".sif", ".simg", ".tar", ".tar.gz", ".tgz"}
+var imageExtensions = []string{".sqsh", ".squashfs", ".sqfs", ".sif", ".simg", ".img", ".tar", ".tar.gz", ".tgz"}
 
 // HasImageExtension reports whether a name ends like that of an image file, such as .sif or .sqsh.
 func HasImageExtension(s string) bool {
@@ -29,6 +33,33 @@ func HasImageExtension(s string) bool {
 
 // IsLocal reports whether the image is on a file system and not in a registry.
 func (r Reference) IsLocal() bool { return r.Layout != "" || r.File != "" }
+
+// IsFile reports whether the image is a single file, on a file system or a web server.
+func (r Reference) IsFile() bool { return r.File != "" || r.URL != "" }
+
+// PreferFile returns a name that a user has typed, with "./" before it if it is an image file in dir, or in the working
+// directory if dir is empty. ParseReference would look up "containers/tool" in a registry. A readable file in no
+// image format does not count, because images and programs often have the same name.
+func PreferFile(name, dir string) string {
+	if isFileReference(name) || strings.HasPrefix(name, layoutPrefix) || strings.Contains(name, "://") {
+		return name
+	}
+	path, _, _ := strings.Cut(name, "@sha256:")
+	path = filepath.Join(dir, path)
+	info, err := os.Stat(path)
+	if err != nil || !info.Mode().IsRegular() {
+		return name
+	}
+	f, err := os.Open(path)
+	if err == nil {
+		defer f.Close()
+		_, err = imagefile.Detect(io.NewSectionReader(f, 0, info.Size()))
+	}
+	if errors.Is(err, ztoc.ErrUnsupported) {
+		return name
+	}
+	return "./" + name
+}
 
 // isFileReference decides by spelling alone, so that a name means the same on every node and a mistyped path is
 // never sent to a registry.
@@ -72,6 +103,24 @@ func parseFileReference(s, dir string) (ref Reference, err error) {
 	case strings.Contains(filepath.Base(ref.File), ":") && !HasImageExtension(ref.File):
 		return Reference{}, usage(s, "an image file has no tag", "an OCI layout directory is written oci:"+path)
 	}
+	return ref, nil
+}
+
+func parseWebReference(s string) (ref Reference, err error) {
+	address, hex, pinned := strings.Cut(s, "@sha256:")
+	u, err := url.Parse(address)
+	switch {
+	case err != nil || u.Hostname() == "" || len(s) > maxFileReference || !utf8.ValidString(s) || strings.ContainsFunc(s, unicode.IsSpace):
+		return Reference{}, usage(s, "not a web address", "write https://host/path/app.sif")
+	case u.User != nil || u.RawQuery != "": // names appear in logs, reports and mount tables
+		u.User, u.RawQuery = nil, ""
+		return Reference{}, usage(u.String(), "a web address cannot have credentials or a query", "download the file, and give its path")
+	case pinned:
+		if ref.Digest, err = ztoc.ParseDigest("sha256:" + hex); err != nil {
+			return Reference{}, usage(s, "the part after @ is not a sha256 digest", "write sha256: and 64 hex digits")
+		}
+	}
+	ref.Registry, ref.URL = u.Host, address
 	return ref, nil
 }
 

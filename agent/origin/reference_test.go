@@ -38,6 +38,9 @@ func TestParseReference(t *testing.T) {
 		{"oras://ghcr.io/a/b:t", "ghcr.io/a/b:t"},
 		{"ghcr.io/a/b.sif", "ghcr.io/a/b.sif:latest"},
 		{"docker://a/b:v1.sif", "docker.io/a/b:v1.sif"},
+		{"https://depot.example/singularity/fastqc:0.11--0@" + dig, "https://depot.example/singularity/fastqc:0.11--0@" + dig},
+		{"oci:/home/me@site.example/img:1@" + dig, "oci:/home/me@site.example/img:1@" + dig},
+		{"oci:/home/me@site:1", "oci:/home/me@site:1"},
 		{"app.sif", wd + "/app.sif"},
 		{"images/nvidia+pytorch:25.sqsh", wd + "/images/nvidia+pytorch:25.sqsh"},
 		{"./my image", wd + "/my image"},
@@ -57,18 +60,20 @@ func TestParseReference(t *testing.T) {
 		}
 	}
 	for in, hint := range map[string]string{
-		"":                         "names look like",
-		"UPPER/case":               "lower case",
-		"a b":                      "names look like",
-		"https://ghcr.io/a/b":      "ghcr.io/a/b",
-		"http://localhost:5000/a":  "--origin-plain-http localhost:5000",
-		"a@sha256:123":             "64 hex",
-		"a@sha512:" + dig[7:]:      "sha256",
-		"ghcr.io/a:":               "names look like",
-		"oci:":                     "oci:/path",
-		"/tmp/layout:1":            "oci:/tmp/layout:1",
-		"oci:/x@sha256:zz":         "64 hex",
-		strings.Repeat("x/", 2000): "names look like",
+		"":                                 "names look like",
+		"UPPER/case":                       "lower case",
+		"a b":                              "names look like",
+		"docker://https://ghcr.io/a/b":     "ghcr.io/a/b",
+		"docker://http://localhost:5000/a": "--origin-plain-http localhost:5000",
+		"https://u:secret@h/a.sif":         "download",
+		"https:///a.sif":                   "not a web address",
+		"a@sha256:123":                     "64 hex",
+		"a@sha512:" + dig[7:]:              "sha256",
+		"ghcr.io/a:":                       "names look like",
+		"oci:":                             "oci:/path",
+		"/tmp/layout:1":                    "oci:/tmp/layout:1",
+		"oci:/x@sha256:zz":                 "64 hex",
+		strings.Repeat("x/", 2000):         "names look like",
 	} {
 		_, err := ParseReference(in)
 		wantError(t, err, ErrUsage, hint)
@@ -80,6 +85,8 @@ func FuzzParseReference(f *testing.F) {
 	f.Add("oci:/a:b/c:d")
 	f.Add("docker-archive:a.tar:b:c")
 	f.Add("../a.sif")
+	f.Add("https://h/a:1.sif")
+	f.Add("oci:/a@b/c@sha256/:d")
 	f.Fuzz(func(t *testing.T, s string) {
 		ref, err := ParseReference(s)
 		if err != nil {

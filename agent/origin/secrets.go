@@ -32,7 +32,7 @@ func secretKey(host string, n int) string {
 // Secrets collects the client's credentials for ref's registry and mirrors, without a request. Broken sources are
 // logged and skipped, since the image may be public.
 func (c *Client) Secrets(ctx context.Context, ref Reference) Secrets {
-	if ref.IsLocal() {
+	if ref.IsLocal() || ref.URL != "" {
 		return nil
 	}
 	up, err := c.upstream(ref)

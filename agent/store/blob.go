@@ -50,6 +50,7 @@ type file struct {
 	mu    sync.RWMutex
 	m     []byte // mapping of header and words; nil after the last handle was closed; guarded by mu
 	table presence
+	sums  checksums
 }
 
 // blobName is the file name of a blob. The size is part of it: a manifest that lies about it must not spoil
@@ -76,7 +77,10 @@ func parseBlobName(name string) (ztoc.BlobRef, bool) {
 }
 
 func mapOffset(size int64) int64 { return (size + mapAlign - 1) / mapAlign * mapAlign }
-func mapLen(size int64) int64    { return mapHeader + (wordsFor(size)*8+4095)/4096*4096 }
+
+func mapLen(ref ztoc.BlobRef) int64 {
+	return mapHeader + (wordsFor(ref.Size)*8+4095)/4096*4096 + checksumsLen(ref)
+}
 
 // Blob opens the stored part of a blob, and makes an empty one if there is none. ErrNoSpace when even that does
 // not fit.
@@ -150,7 +154,7 @@ func (s *Store) mapFile(f *os.File, name string, ref ztoc.BlobRef) (*file, error
 	if st.Nlink == 0 {
 		return nil, errStale
 	}
-	off, n := mapOffset(ref.Size), mapLen(ref.Size)
+	off, n := mapOffset(ref.Size), mapLen(ref)
 	m, err := unix.Mmap(int(f.Fd()), off, int(n), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {
 		return nil, fmt.Errorf("%s: mmap: %w", f.Name(), err)
@@ -159,7 +163,7 @@ func (s *Store) mapFile(f *os.File, name string, ref ztoc.BlobRef) (*file, error
 	if ref.Size > 0 {
 		words = unsafe.Slice((*uint64)(unsafe.Pointer(&m[mapHeader])), wordsFor(ref.Size))
 	}
-	out := &file{s: s, ref: ref, name: name, f: f, m: m, table: presence{words: words, size: ref.Size}}
+	out := &file{s: s, ref: ref, name: name, f: f, m: m, table: presence{words: words, size: ref.Size}, sums: mapChecksums(m, ref)}
 	if err := out.restore(); err != nil {
 		_ = unix.Munmap(m)
 		return nil, err
@@ -185,7 +189,7 @@ func headerOK(b []byte, ref ztoc.BlobRef) bool {
 // ever sees half of one. The table's blocks are allocated now: a hole below a mapping would kill the process
 // that stores to it when the disk is full.
 func (s *Store) createFile(path string, ref ztoc.BlobRef) error {
-	n := mapLen(ref.Size)
+	n := mapLen(ref)
 	charge := n
 	if !s.fs.Holes {
 		charge += mapOffset(ref.Size) // such a file system allocates everything at once
@@ -334,10 +338,20 @@ func (b *Blob) ReadAt(p []byte, off int64) error {
 			return
 		}
 		_, err := b.file.f.ReadAt(p, off)
+		var damaged []int64
+		if err == nil {
+			damaged, err = b.file.damagedBlocks(p, off)
+		}
 		if !b.file.table.unchanged(snap, lo, hi) {
 			rerr = ErrAbsent
-		} else if err != nil {
+			return
+		}
+		if err != nil {
 			rerr = fmt.Errorf("%s: %w", b.file.f.Name(), err)
+		}
+		for _, block := range damaged {
+			b.file.table.drop(block, block+1)
+			rerr = ErrAbsent
 		}
 	})
 	if err != nil {
@@ -408,6 +422,7 @@ func (b *Blob) writeBlocks(p []byte, r ztoc.Range) error {
 			return
 		}
 		if werr = f.pwrite(p, r.Start); werr == nil {
+			f.sums.set(p, r.Start)
 			fresh = f.table.mark(snap, lo, hi)
 		}
 	})
@@ -456,7 +471,8 @@ func (b *Blob) Drop(r ztoc.Range) {
 }
 
 // Verify hashes a complete blob: nil when it matches its digest, ErrCorrupt when it does not, ErrAbsent when
-// it is not complete. It changes nothing: dropping is the caller's decision.
+// it is not complete. It changes nothing: dropping is the caller's decision. A blob with an identity digest is only
+// read, which checks its blocks.
 func (b *Blob) Verify(ctx context.Context) error {
 	h := sha256.New()
 	buf := make([]byte, 1<<20)
@@ -471,7 +487,7 @@ func (b *Blob) Verify(ctx context.Context) error {
 		h.Write(buf[:n])
 		off += n
 	}
-	if got := ztoc.DigestFromSum([sha256.Size]byte(h.Sum(nil))); got != b.file.ref.Digest {
+	if got := ztoc.DigestFromSum([sha256.Size]byte(h.Sum(nil))); got != b.file.ref.Digest && !b.file.ref.Digest.IsIdentity() {
 		return fmt.Errorf("%w: blob %s in %s hashes to %s", ErrCorrupt, b.file.ref.Digest, b.file.f.Name(), got)
 	}
 	return nil

@@ -12,7 +12,8 @@
 //  3. Presence is a hint and the digest is the truth: nothing is ever synced to disk, and whoever
 //     reads hashes. Power loss, torn writes, bit rot and wrong bytes from the network are one
 //     case: the reader calls Drop and fetches again. Small files, which nobody hashes, carry a checksum
-//     that Get verifies. Damaged or deleted control files are restored (repair.go).
+//     that Get verifies, and so does each block of a blob with an identity digest (checksum.go).
+//     Damaged or deleted control files are restored (repair.go).
 //  4. All processes add what they are about to write to one shared counter. Whoever takes it over the
 //     quota holds the store's lock, counts the blocks that are really allocated, and evicts: first
 //     whole blobs and files that nobody has open, least recently used first, by unlinking; then

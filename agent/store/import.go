@@ -99,7 +99,7 @@ func (b *Blob) moveTo(ref ztoc.BlobRef) error {
 // discard closes a provisional blob and removes it, unless it was renamed.
 func (b *Blob) discard() {
 	if s := b.file.s; os.Remove(s.path(blobsDir, b.file.name)) == nil {
-		s.used().Add(-b.Present() - mapLen(b.file.ref.Size))
+		s.used().Add(-b.Present() - mapLen(b.file.ref))
 	}
 	b.Close()
 }

@@ -108,7 +108,7 @@ func hasItsName(f *os.File) bool {
 // restore makes a truncated or overwritten blob file valid and empty. It works in place, because other processes may
 // have the file mapped. An intact file is left alone.
 func (f *file) restore() error {
-	off, n := mapOffset(f.ref.Size), mapLen(f.ref.Size)
+	off, n := mapOffset(f.ref.Size), mapLen(f.ref)
 	st, err := f.f.Stat()
 	if err != nil {
 		return err

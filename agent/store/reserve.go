@@ -112,7 +112,7 @@ func (b *Blob) reserved() bool {
 }
 
 // fullSize is the space that a complete blob takes.
-func fullSize(ref ztoc.BlobRef) int64 { return blocks(ref.Size)*BlockSize + mapLen(ref.Size) }
+func fullSize(ref ztoc.BlobRef) int64 { return blocks(ref.Size)*BlockSize + mapLen(ref) }
 
 // Room returns how much more could be stored, comfortably below the quota, if everything possible were evicted. It is
 // negative when running jobs and pins fill the cache.

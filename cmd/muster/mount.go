@@ -95,7 +95,7 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 	if cfg.Store.Dir, err = cfg.StoreDir(); err != nil {
 		return m, err
 	}
-	if r, err := origin.ParseReference(ref); err != nil {
+	if r, err := origin.ParseReference(origin.PreferFile(ref, "")); err != nil {
 		return m, err
 	} else if r.IsLocal() {
 		ref = r.String()

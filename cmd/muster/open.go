@@ -47,7 +47,7 @@ func (a *app) originOptions() origin.Options {
 
 // repository opens the repository of an image as people write it.
 func (a *app) repository(ref string) (origin.Repository, error) {
-	r, err := origin.ParseReference(ref)
+	r, err := origin.ParseReference(origin.PreferFile(ref, ""))
 	if err != nil {
 		return nil, err
 	}

@@ -64,7 +64,7 @@ LIST is a host list such as node[01-16],login1. If names do not resolve, add add
 }
 
 func (a *app) stage(ctx context.Context, q control.StageRequest) error {
-	ref, err := origin.ParseReference(q.Image)
+	ref, err := origin.ParseReference(origin.PreferFile(q.Image, ""))
 	if err != nil {
 		return err
 	}
@@ -153,6 +153,9 @@ to keep the node out of service until they are complete. A job file, as for 'mus
 				known = a.cfg.Prestage
 			}
 			for i, image := range known {
+				if len(args) > 0 {
+					image = origin.PreferFile(image, "")
+				}
 				ref, err := origin.ParseReference(image)
 				if err != nil {
 					return err

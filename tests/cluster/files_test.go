@@ -15,8 +15,10 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/tests/cluster/lab"
 	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/tests/internal/release"
 	"github.com/muster-hpc/muster/tests/internal/tools"
 )
 
@@ -155,6 +157,30 @@ func TestSIFOnFourNodes(t *testing.T) {
 	for _, ref := range []string{sif.ref, pushed.ref} {
 		muster("hello "+sum, "run", "--runtime=builtin", ref)
 		muster("it's mine\n", "run", "--runtime=builtin", "-e", "GREETING=it's mine", ref, "sh", "-c", "echo $GREETING")
+	}
+}
+
+// Older agents verify every layer, so they must not follow a plan that names a file by its identity.
+func TestReleaseAsPeerForAnImageFile(t *testing.T) {
+	c, root := newCluster(t, 2, 0), t.TempDir()
+	data, _ := io.ReadAll(payload(1 << 20))
+	if err := os.WriteFile(root+"/data", data, 0o644); err != nil {
+		t.Fatal(err)
+	}
+	c.start(lab.StartOptions{Binary: release.Latest.Binary(t)}, c.Hosts[0])
+	c.start(lab.StartOptions{}, c.Hosts[1])
+	for _, resolver := range c.Hosts {
+		var file image
+		for n := 0; file.ref == "" || planner.Resolver(file.ref, []string{c.Hosts[0].Name, c.Hosts[1].Name})[0] != resolver.Name; n++ {
+			file.ref = fmt.Sprintf("%s-%d.sqsh", root, n)
+		}
+		outputOf(t, exec.Command("mksquashfs", root, file.ref, "-noD", "-mem", "64M"))
+		r := c.stageEverywhere("by-"+resolver.Name, 0, 0, file)
+		for i, h := range c.Hosts {
+			if got := outputOf(t, h.Command("sha256sum", r.Hosts[i].Mount+"/data")); !strings.HasPrefix(got, payloadSum(1<<20)) {
+				t.Errorf("resolved by %s, on %s: %s", resolver.Name, h.Name, got)
+			}
+		}
 	}
 }
 

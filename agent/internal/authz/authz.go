@@ -59,7 +59,7 @@ func New(node *cluster.Node, cache *blob.Cache) *Authorizer {
 func RegistryOf(ref string) string {
 	r, err := origin.ParseReference(ref)
 	if r.File != "" {
-		return "/file" // one for all: a file's digests are computed from its bytes, so it cannot claim another's
+		return "/file" // one for all: a file's digests follow from its bytes or its identity, so it cannot claim another's
 	}
 	if err != nil || r.Registry == "" {
 		return "oci-layout" // only the agent's own user may name one

@@ -72,6 +72,9 @@ func (p *provenance) save() {
 
 // has reports whether a registry supplied all cached bytes, or is known to have the whole blob.
 func (p *provenance) has(b ztoc.BlobRef, registry string) bool {
+	if b.Digest.IsIdentity() { // only the file itself, opened by its user, yields such a digest or its bytes
+		return registry != mixed
+	}
 	list := p.of(b)
 	return slices.Contains(list, registry) || slices.Contains(list, sole+registry)
 }

@@ -22,28 +22,36 @@ const (
 
 // Detect determines the format from the first bytes of a file.
 func Detect(r *io.SectionReader) (Format, error) {
+	format, _, err := detect(r)
+	return format, err
+}
+
+// detect also returns the offset of a bare squashfs, before which Singularity 2.4 to 2.6 put a "#!" line.
+func detect(r *io.SectionReader) (Format, int64, error) {
 	head := make([]byte, 512)
 	if _, err := r.ReadAt(head, 0); err != nil && err != io.EOF {
-		return 0, err
+		return 0, 0, err
 	}
 	has := func(offset int, magic string) bool { return bytes.HasPrefix(head[offset:], []byte(magic)) }
+	secondLine := bytes.IndexByte(head, '\n') + 1
 	switch {
 	case has(0, "hsqs"):
-		return Squashfs, nil
+		return Squashfs, 0, nil
+	case has(0, "#!") && has(secondLine, "hsqs"):
+		return Squashfs, int64(secondLine), nil
 	case has(32, "SIF_MAGIC"):
-		return SIF, nil
+		return SIF, 0, nil
 	case has(257, "ustar"):
-		return Tar, nil
+		return Tar, 0, nil
 	case has(0, "\x1f\x8b"), has(0, "\x28\xb5\x2f\xfd"), has(0, "\xfd7zXZ"), has(0, "BZh"):
-		return 0, unsupported("the file is compressed as a whole; decompress it first")
+		return 0, 0, unsupported("the file is compressed as a whole; decompress it first")
 	}
-	return 0, unsupported("not a squashfs, a SIF or an image archive")
+	return 0, 0, unsupported("not a squashfs, a SIF or an image archive")
 }
 
 // OpenRoot opens the root file system of a squashfs or SIF file. arch is empty if the file does not state it.
 func OpenRoot(r *io.SectionReader) (root *ztoc.Squashfs, arch string, err error) {
-	var offset int64
-	format, err := Detect(r)
+	format, offset, err := detect(r)
 	if format == SIF {
 		offset, arch, err = systemPartition(r)
 	}

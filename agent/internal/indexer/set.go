@@ -243,8 +243,25 @@ func (s *Set) share(n int, index ztoc.BlobRef, content func() []byte) (err error
 	return err
 }
 
+// readLayer waits for a layer that has no content digest. Reading it makes the cache check its blocks, and the session
+// fetch damaged ones again.
+func (s *Set) readLayer(ctx context.Context, n int) error {
+	h := s.session.Blobs[n]
+	if h.Verified() {
+		return nil
+	}
+	if _, err := h.Hash(ctx); err != nil { // the result means nothing
+		return err
+	}
+	s.session.Access.Verified(n)
+	return nil
+}
+
 // VerifyLayer checks the digest of layer n. Where this node builds the index, that pass does it.
 func (s *Set) VerifyLayer(ctx context.Context, n int) error {
+	if s.session.Blobs[n].Ref.Digest.IsIdentity() {
+		return s.readLayer(ctx, n)
+	}
 	if s.x.Trust == trustSelf || s.plan.Indexer(n) == s.plan.Me {
 		if err := await.Chan(ctx, s.used[n].done); err != nil {
 			return err

@@ -58,14 +58,20 @@ type Builder struct {
 }
 
 // Index indexes a layer in one pass, which also verifies its digest. A layer without seek points is ztoc.ErrNoRestart,
-// possibly before all of it was read.
+// possibly before all of it was read. Of a squashfs with an identity digest, only the metadata is read.
 func (b Builder) Index(ctx context.Context, l origin.Descriptor, src Source) (*ztoc.Ztoc, error) {
+	if l.Digest.IsIdentity() {
+		return b.index(l, nil, src.At)
+	}
 	return src.read(ctx, func(stream io.Reader) (*ztoc.Ztoc, error) { return b.index(l, stream, src.At) })
 }
 
 // Build is Index, but caches a seekable blob for a layer without seek points, and returns the index of that. Its Blob
 // is then not the layer's digest.
 func (b Builder) Build(ctx context.Context, l origin.Descriptor, src Source) (*ztoc.Ztoc, error) {
+	if l.Digest.IsIdentity() {
+		return b.Index(ctx, l, src)
+	}
 	var drain sync.WaitGroup
 	defer drain.Wait()
 	return src.read(ctx, func(stream io.Reader) (*ztoc.Ztoc, error) {
@@ -114,6 +120,9 @@ func (b Builder) options(l origin.Descriptor) ztoc.BuildOptions {
 }
 
 func (b Builder) index(l origin.Descriptor, stream io.Reader, at io.ReaderAt) (*ztoc.Ztoc, error) {
+	if l.Digest.IsIdentity() && l.Content.Format != ztoc.FormatSquashfs {
+		return nil, fmt.Errorf("%w: a layer with an identity digest that is no squashfs", ztoc.ErrUnsupported)
+	}
 	switch l.Content.Format {
 	case ztoc.FormatRaw:
 		return ztoc.BuildRaw(stream, l.Size, b.options(l))
@@ -125,6 +134,11 @@ func (b Builder) index(l origin.Descriptor, stream io.Reader, at io.ReaderAt) (*
 		if err != nil {
 			return nil, err
 		}
+		// The parser's many small reads would each be a request.
+		tables := root.Metadata()
+		if err := fetchAll(io.NewSectionReader(at, tables.Start, tables.Len())); err != nil {
+			return nil, err
+		}
 		return root.Build(stream, b.options(l))
 	}
 	z, _, err := ztoc.Build(stream, b.options(l))
@@ -132,6 +146,17 @@ func (b Builder) index(l origin.Descriptor, stream io.Reader, at io.ReaderAt) (*
 		z.Blob = l.Digest
 	}
 	return z, err
+}
+
+func fetchAll(r *io.SectionReader) error {
+	buf := make([]byte, min(r.Size(), 4<<20))
+	for {
+		if _, err := r.Read(buf); err == io.EOF {
+			return nil
+		} else if err != nil {
+			return err
+		}
+	}
 }
 
 // Reframe writes the seekable blob of a layer without seek points to w, and returns its index. The same layer always

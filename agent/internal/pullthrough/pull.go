@@ -59,6 +59,9 @@ type pull struct {
 
 // openPull starts or joins a pull. The caller releases it.
 func (s *Source) openPull(from mirror.Request, ref ztoc.BlobRef) (p *pull, err error) {
+	if ref.Digest.IsIdentity() { // an image file, which no registry has
+		return nil, fmt.Errorf("blob %s: %w", ref.Digest, origin.ErrNotFound)
+	}
 	key := pullKey{clientID(from), ref.Digest}
 	s.mu.Lock()
 	defer s.mu.Unlock()

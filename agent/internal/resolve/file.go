@@ -23,18 +23,18 @@ func (q Request) File() string {
 // Anonymous reports whether whatever this request can read is public. A file is always read as a particular user.
 func (q Request) Anonymous() bool { return len(q.Secret) == 0 && q.File() == "" }
 
-// OpenFile opens the request's image file with the permissions of its user.
-func (q Request) OpenFile(o origin.FileOptions) (origin.Repository, error) {
+// OpenFile opens the request's image file with the permissions of its user. The caller closes it.
+func (q Request) OpenFile(o origin.FileOptions) (*origin.File, error) {
 	if q.Job == "" { // from RequestOf, whose zero UID must not be taken for root
 		return nil, errors.New("the job's user is not known on this node yet")
 	}
 	ref, err := origin.ParseReference(q.Image)
-	o.User = &userfile.User{UID: q.UID, GID: q.GID}
+	o.User, o.Identify = &userfile.User{UID: q.UID, GID: q.GID}, true
 	return origin.OpenFile(ref, o), err
 }
 
 // resolvers lists the nodes that resolve a job's image. For a file they depend on its path instead of the job, so
-// that the next job asks the node that already knows the digest.
+// that the next job asks the node that already has its index.
 func (r *Resolver) resolvers(job string, q Request) []string {
 	if file := q.File(); file != "" {
 		job = file

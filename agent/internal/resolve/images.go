@@ -84,6 +84,9 @@ func (c *cachingRepository) Referrers(ctx context.Context, subject ztoc.Digest, 
 }
 
 func (c *cachingRepository) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+	if d.IsIdentity() { // a peer's copy could not be verified
+		return c.Repository.Blob(ctx, d, r)
+	}
 	b := c.search.SmallLayer(ctx, d)
 	if b == nil && c.readsWhole(d, r) {
 		b, err := c.search.Shared(ctx, *c.resolved, ztoc.BlobRef{Digest: d, Size: r.End}, func() ([]byte, error) {

@@ -48,7 +48,11 @@ func (r *Resolver) NewPlan(job string, encoded []byte) (*Plan, error) {
 	}
 	q := RequestOf(spec)
 	p := &Plan{Spec: spec, Encoded: encoded, Nodes: q.Hosts, Candidates: r.candidates(q), numbers: map[ztoc.Digest]int{}}
-	if p.Plan, err = planner.New(spec); err != nil {
+	plain := *spec
+	if CanFollow(spec) {
+		plain.Planner = planner.Version
+	}
+	if p.Plan, err = planner.New(&plain); err != nil {
 		return nil, err
 	}
 	if p.Me = p.Host(r.Node.Name); p.Me < 0 {
@@ -64,11 +68,26 @@ func (r *Resolver) NewPlan(job string, encoded []byte) (*Plan, error) {
 	return p, nil
 }
 
+// identityFlag is added to the planner version of a spec with an identity digest. Agents that would try to verify such a
+// layer then take it for another planner's, and resolve the file themselves.
+const identityFlag = 1 << 16
+
+// plannerVersion returns the version that this node gives a spec.
+func plannerVersion(spec *planner.JobSpec) uint32 {
+	if slices.ContainsFunc(spec.Blobs, func(b planner.Blob) bool { return b.Digest.IsIdentity() }) {
+		return planner.Version | identityFlag
+	}
+	return planner.Version
+}
+
+// CanFollow reports whether a spec is for this node's planner.
+func CanFollow(spec *planner.JobSpec) bool { return spec.Planner == plannerVersion(spec) }
+
 // Replan adapts a stored spec to this planner version. The blobs and nodes stay, so the tag is not resolved again and
 // all upgraded nodes of the job arrive at the same plan.
 func Replan(encoded []byte) []byte {
 	if spec, err := planner.DecodeJobSpec(encoded); err == nil {
-		spec.Planner = planner.Version
+		spec.Planner = plannerVersion(spec)
 		if b, err := spec.Encode(); err == nil {
 			return b
 		}

@@ -25,7 +25,7 @@ var SpecRPC = peer.Question[Request, []byte]{
 	Name: peer.Spec.Name, MaxAsk: peer.Spec.MaxAsk, MaxAnswer: peer.Spec.MaxAnswer, Timeout: fileTimeout,
 }
 
-// How long a resolver may take before the next one is asked. Resolving a file includes reading all of it.
+// How long a resolver may take before the next one is asked. Resolving an archive includes reading all of it.
 const (
 	registryTimeout = 2 * time.Minute
 	fileTimeout     = 15 * time.Minute

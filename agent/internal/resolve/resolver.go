@@ -98,6 +98,10 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 	if err != nil {
 		return res, err
 	}
+	file, isFile := repo.(*origin.File)
+	if isFile {
+		defer file.Close()
+	}
 	registry, o := authz.RegistryOf(ref), r.imageOptions(q)
 	accepted := ref != q.Image && r.Authz.ImagePublic(ref)
 	search := r.search(q)
@@ -127,14 +131,15 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 	found.Profile = search.Profile(ctx, found)
 	located.Wait()
 	res.notLazy, res.token, res.confirmed = found.Whole, search.Token(), search.Confirmed()
-	if file, ok := repo.(*origin.File); ok {
+	if isFile {
 		res.fileBytes = file.BytesRead()
 	}
 
-	spec := &planner.JobSpec{Planner: planner.Version, Job: q.ID(), Image: pinned(found.Image), Manifest: found.Image.Digest}
+	spec := &planner.JobSpec{Job: q.ID(), Image: pinned(found.Image), Manifest: found.Image.Digest}
 	if spec.Blobs, res.generated, err = Blobs(found); err != nil {
 		return res, err
 	}
+	spec.Planner = plannerVersion(spec)
 	if repo.RangesIgnored() {
 		spec.Params.Seeds = 1 // every seed would download each layer whole
 	}

@@ -8,9 +8,17 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 )
 
-// openFile opens the version of the job's image file that the resolver read.
+// openRepository opens the job's image, which is pinned to the resolver's digest.
+func (s *Session) openRepository(q resolve.Request) (origin.Repository, error) {
+	if q.File() != "" {
+		return s.openFile(q)
+	}
+	return s.svc.Repository(s.Plan.Spec.Image, q.Secret)
+}
+
+// openFile opens the version of the job's image file that the resolver read, until the session ends.
 func (s *Session) openFile(q resolve.Request) (origin.Repository, error) {
-	return q.OpenFile(origin.FileOptions{Resolved: func(ctx context.Context) (origin.Image, error) {
+	file, err := q.OpenFile(origin.FileOptions{Resolved: func(ctx context.Context) (origin.Image, error) {
 		// The caller may occupy the request slot that the metadata is waiting for.
 		ctx, cancel := context.WithTimeout(ctx, s.node.Timeout)
 		defer cancel()
@@ -24,4 +32,9 @@ func (s *Session) openFile(q resolve.Request) (origin.Repository, error) {
 		}
 		return image.DecodeImage(b, ref, q.Platform)
 	}})
+	if err != nil {
+		return nil, err
+	}
+	context.AfterFunc(s.ctx, func() { _ = file.Close() })
+	return file, nil
 }

@@ -38,6 +38,7 @@ type registry struct {
 	mu     sync.Mutex
 	repo   origin.Repository
 	secret map[string]string // that repo was opened with
+	gid    uint32            // likewise; an announcement may not know it
 }
 
 // link returns the estimate for a registry, which jobs share for an hour.
@@ -56,17 +57,14 @@ func (s *Session) Repository() (origin.Repository, error) {
 	if !resolve.Pins(pinned, q.Image) {
 		return nil, fmt.Errorf("image %s: %w: the job's resolver reported %s", q.Image, ztoc.ErrMismatch, pinned)
 	}
-	if q.File() != "" {
-		return s.openFile(q)
-	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.repo == nil || !maps.Equal(g.secret, q.Secret) {
-		repo, err := s.svc.Repository(pinned, q.Secret)
+	if g.repo == nil || !maps.Equal(g.secret, q.Secret) || g.gid != q.GID {
+		repo, err := s.openRepository(q)
 		if err != nil {
 			return nil, err
 		}
-		g.repo, g.secret = repo, q.Secret
+		g.repo, g.secret, g.gid = repo, q.Secret, q.GID
 	}
 	return g.repo, nil
 }

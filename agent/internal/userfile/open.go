@@ -48,8 +48,7 @@ func (u User) groups(ctx context.Context) []int {
 }
 
 // impersonate gives the calling goroutine the user's file permissions for the rest of its life.
-func (u User) impersonate(ctx context.Context) error {
-	groups := u.groups(ctx)
+func (u User) impersonate(groups []int) error {
 	runtime.LockOSThread() // never unlocked, so the thread exits with the goroutine
 	// Unlike those of package syscall, these calls affect one thread.
 	err := errors.Join(unix.Setgroups(groups), unix.Setfsgid(groups[0]), unix.Setfsuid(int(u.UID)))

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"sync"
 	"testing"
 )
 
@@ -47,7 +48,11 @@ func TestPermissionsAreTheUsers(t *testing.T) {
 		{fmt.Sprint("/proc/self/fd/", hidden.Fd()), user, os.ErrPermission},
 		{hidden.Name(), User{}, nil},
 	} {
-		if _, err := Open(t.Context(), tt.path, &tt.user); !errors.Is(err, tt.want) {
+		f, err := Open(t.Context(), tt.path, &tt.user)
+		if err == nil {
+			f.Close()
+		}
+		if !errors.Is(err, tt.want) {
 			t.Errorf("%s as %v: %v, want %v", tt.path, tt.user, err, tt.want)
 		}
 	}
@@ -60,11 +65,43 @@ func TestChangeIsDetected(t *testing.T) {
 	check(t, err)
 	defer f.Close()
 	b := make([]byte, 3)
-	if _, err := f.ReadAt(b, 0); err != nil || string(b) != "one" {
+	if _, err := f.Read(t.Context(), b, 0); err != nil || string(b) != "one" {
 		t.Fatalf("read %q, %v", b, err)
 	}
 	check(t, os.WriteFile(path, []byte("two"), 0o644))
-	if n, err := f.ReadAt(b, 0); n != 0 || !errors.Is(err, ErrChanged) {
+	if n, err := f.Read(t.Context(), b, 0); n != 0 || !errors.Is(err, ErrChanged) {
 		t.Errorf("read %d bytes, %v", n, err)
+	}
+}
+
+func TestOnlyAWriteIsAChange(t *testing.T) {
+	for name, tt := range map[string]struct {
+		do   func(path string, was os.FileInfo) error
+		want error
+	}{
+		"chmod":  {func(path string, _ os.FileInfo) error { return os.Chmod(path, 0o400) }, nil},
+		"link":   {func(path string, _ os.FileInfo) error { return os.Link(path, path+"2") }, nil},
+		"rename": {func(path string, _ os.FileInfo) error { return os.Rename(path, path+"2") }, nil},
+		"remove": {func(path string, _ os.FileInfo) error { return os.Remove(path) }, nil},
+		"cp -p": {func(path string, was os.FileInfo) error {
+			return errors.Join(os.WriteFile(path, []byte("two"), 0o644), os.Chtimes(path, was.ModTime(), was.ModTime()))
+		}, ErrChanged},
+	} {
+		path := filepath.Join(t.TempDir(), "file")
+		check(t, os.WriteFile(path, []byte("one"), 0o644))
+		f, err := Open(t.Context(), path, nil)
+		check(t, err)
+		check(t, tt.do(path, f.info))
+		var readers sync.WaitGroup
+		for range 2 * maxWorkers {
+			readers.Go(func() {
+				b := make([]byte, 3)
+				if _, err := f.Read(t.Context(), b, 0); !errors.Is(err, tt.want) || err == nil && string(b) != "one" {
+					t.Errorf("after %s: read %q, %v", name, b, err)
+				}
+			})
+		}
+		readers.Wait()
+		f.Close()
 	}
 }

@@ -81,6 +81,11 @@ func Open(r io.ReaderAt, size int64) (*FS, error) {
 	return f, f.err
 }
 
+// Tables returns where the metadata starts and ends. It follows the file data.
+func (f *FS) Tables() (start, end int64) {
+	return min(max(f.super.InodeTable, 0), f.super.Size), f.super.Size
+}
+
 func (f *FS) fail(err error) {
 	if f.err == nil {
 		f.err = err

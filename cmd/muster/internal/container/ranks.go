@@ -27,7 +27,7 @@ func serverOf(arg0 string) (launcher int, ok bool) {
 }
 
 func (p *plan) createRank(ctx context.Context) (container, error) {
-	ref, err := origin.ParseReference(p.Image) // makes a path absolute
+	ref, err := origin.ParseReference(origin.PreferFile(p.Image, "")) // makes a path absolute
 	if err != nil {
 		return container{}, err
 	}

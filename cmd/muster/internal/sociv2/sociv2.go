@@ -104,7 +104,7 @@ func targetOf(ref origin.Reference, tag string) (origin.Reference, error) {
 		return ref, &origin.Error{Image: ref.String(), Message: message, Next: next, Err: origin.ErrUsage}
 	}
 	switch {
-	case ref.File != "":
+	case ref.IsFile():
 		return invalid("an image file cannot be published", "name an image in a registry")
 	case ref.Tag == "" && ref.Digest == "":
 		return invalid("the source needs a tag or a digest", "write "+ref.Name()+":TAG")

@@ -1,0 +1,128 @@
+package agent_test
+
+import (
+	"bytes"
+	"errors"
+	"io"
+	"math/rand/v2"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/resolve"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// imageFile makes a squashfs of incompressible data the world's image, and returns its content.
+func (w *world) imageFile(size int) []byte {
+	if testing.Short() {
+		w.t.Skip("needs mksquashfs")
+	}
+	data, root := make([]byte, size), w.t.TempDir()
+	_, _ = rand.NewChaCha8([32]byte{}).Read(data)
+	w.image = filepath.Join(w.dir, "app.sqsh")
+	err := os.WriteFile(root+"/data", data, 0o644)
+	if err == nil {
+		err = exec.CommandContext(w.t.Context(), "mksquashfs", root, w.image, "-noD", "-mem", "64M").Run()
+	}
+	content, readErr := os.ReadFile(w.image)
+	if err := errors.Join(err, readErr); err != nil {
+		w.t.Fatal(err)
+	}
+	return content
+}
+
+// fileLayer returns the layer of the image file that a node has staged.
+func (w *world) fileLayer(n *node, r *control.Report) ztoc.BlobRef {
+	ref, _ := origin.ParseReference(w.image)
+	img, err := image.Cached(n.store, ref.WithDigest(r.Digest), "")
+	if err != nil || r.Failed > 0 {
+		w.t.Fatalf("%d nodes failed: %v", r.Failed, err)
+	}
+	return img.Layers[0].Ref()
+}
+
+func (w *world) readLayer(n *node, r *control.Report, layer ztoc.BlobRef) ([]byte, error) {
+	id := resolve.Request{Job: r.Job, Image: w.image, UID: uint32(os.Geteuid())}.ID()
+	body, err := n.client.Read(w.t.Context(), control.ReadRequest{Job: id, Blob: layer, Range: ztoc.Range{End: layer.Size}})
+	if err != nil {
+		return nil, err
+	}
+	defer body.Close()
+	return io.ReadAll(body)
+}
+
+func TestSeedsReadTheirSharesOfAnImageFile(t *testing.T) {
+	for _, where := range []string{"file system", "web server"} {
+		t.Run(where, func(t *testing.T) {
+			w := newWorld(t)
+			content := w.imageFile(40 << 20)
+			if where == "web server" {
+				server := httptest.NewServer(http.FileServer(http.Dir(w.dir)))
+				t.Cleanup(server.Close)
+				w.image = server.URL + "/app.sqsh"
+			}
+			nodes := w.swarm(4, patient)
+			r := w.stage(nodes[0], 4, func(q *control.StageRequest) { q.Job = "first" })
+			layer, size := w.fileLayer(nodes[0], r), int64(len(content))
+			if builtIndex([]control.Report{*r}) {
+				t.Error("the mounts would have waited for a node to read the file")
+			}
+			if r.Bytes.Origin < size || r.Bytes.Origin > size*11/10 {
+				t.Errorf("the job read %d bytes of a file of %d", r.Bytes.Origin, size)
+			}
+			for i, n := range nodes {
+				if r.Hosts[i].Bytes.Origin > size*3/4 {
+					t.Errorf("%s read %d of the %d bytes", n.name, r.Hosts[i].Bytes.Origin, size)
+				}
+				if got, err := w.readLayer(n, r, layer); err != nil || !bytes.Equal(got, content) {
+					t.Errorf("%s has other bytes than the file: %v", n.name, err)
+				}
+			}
+			if r := w.stage(nodes[0], 4, func(q *control.StageRequest) { q.Job = "second" }); r.Failed > 0 || r.Bytes.Origin > size/100 {
+				t.Errorf("the second job read %d bytes, and failed on %d nodes", r.Bytes.Origin, r.Failed)
+			}
+		})
+	}
+}
+
+func TestJobNeverMixesVersionsOfAnImageFile(t *testing.T) {
+	for name, wantError := range map[string]bool{"replaced": false, "overwritten": true} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t)
+			content := w.imageFile(1 << 20)
+			n := w.swarm(1, nil)[0]
+			r := w.stage(n, 1, nil)
+			layer := w.fileLayer(n, r)
+
+			was, _ := os.Stat(w.image)
+			other := bytes.Clone(content)
+			other[len(other)/2]++
+			if name == "replaced" {
+				_ = os.Remove(w.image)
+			}
+			cached, err := n.store.Blob(layer)
+			if err := errors.Join(err, os.WriteFile(w.image, other, 0o644), os.Chtimes(w.image, was.ModTime(), was.ModTime())); err != nil {
+				t.Fatal(err)
+			}
+			defer cached.Close()
+			cached.Drop(ztoc.Range{End: layer.Size})
+
+			got, err := w.readLayer(n, r, layer)
+			if wantError && (err == nil || !strings.Contains(err.Error(), "changed")) || !wantError && !bytes.Equal(got, content) {
+				t.Errorf("read %d bytes: %v", len(got), err)
+			}
+			next := w.stage(n, 1, func(q *control.StageRequest) { q.Job = "next" })
+			if got, err := w.readLayer(n, next, w.fileLayer(n, next)); !bytes.Equal(got, other) {
+				t.Errorf("the next job did not get the new version: %v", err)
+			}
+		})
+	}
+}
