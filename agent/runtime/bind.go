@@ -202,6 +202,9 @@ func (s *stage) showBinds() error {
 		if b.Optional && noMountPoint(err) {
 			continue // an image where that place cannot be made goes without
 		}
+		if s.noOverlay && errors.Is(err, unix.EROFS) {
+			err = s.mountInNewRoom(b)
+		}
 		if err != nil {
 			return fmt.Errorf("bind %s: %w", b, err)
 		}

@@ -70,7 +70,9 @@ type stage struct {
 	hidden *os.File   // the directory of the host that dir covers
 	self   []*os.File // see openSelf
 
-	sources map[string]*os.File // of bind mounts, by path; optional ones may be missing
+	sources   map[string]*os.File // of bind mounts, by path; optional ones may be missing
+	noOverlay bool                // the root is the image's own mount
+	covers    []*os.File          // the file systems of makeRoom
 }
 
 // privateDir is covered by the private tmpfs, in the stage's mount namespace only.

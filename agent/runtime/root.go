@@ -97,7 +97,7 @@ func (s *stage) overlay(layer string) error {
 	if err := unix.Mount(s.tree, s.root, "", unix.MS_BIND, ""); err != nil {
 		return fmt.Errorf("bind mount of the image: %w", err)
 	}
-	s.spec.ReadOnly = true
+	s.spec.ReadOnly, s.noOverlay = true, true
 	return nil
 }
 
@@ -105,6 +105,12 @@ func (s *stage) overlay(layer string) error {
 func (s *stage) seal() error {
 	if !s.spec.ReadOnly {
 		return nil
+	}
+	for _, cover := range s.covers { // the file system and not the mount, of which there may be copies
+		err := unix.Mount("", proc(cover), "", unix.MS_REMOUNT|unix.MS_RDONLY|unix.MS_NOSUID|unix.MS_NODEV, "")
+		if err := errors.Join(err, cover.Close()); err != nil {
+			return fmt.Errorf("making the root read-only: %w", err)
+		}
 	}
 	flags := uintptr(unix.MS_REMOUNT | unix.MS_BIND | unix.MS_RDONLY | unix.MS_NODEV)
 	if s.user {

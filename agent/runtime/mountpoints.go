@@ -1,0 +1,70 @@
+package runtime
+
+import (
+	"errors"
+	"io/fs"
+	"os"
+	"path"
+
+	"golang.org/x/sys/unix"
+)
+
+// mountInNewRoom mounts b where the image, which cannot be written, has no mount point.
+func (s *stage) mountInNewRoom(b Bind) error {
+	cover, err := makeRoom(s.root, b.Target)
+	if err != nil {
+		return err
+	}
+	s.covers = append(s.covers, cover)
+	return s.mountBind(b, s.sources[b.Source])
+}
+
+// makeRoom allows a mount point to be created in a root that has no overlay. It covers the nearest directory above
+// target with a tmpfs that has the same entries, and returns that tmpfs.
+func makeRoom(root, target string) (*os.File, error) {
+	dir := path.Dir(target)
+	below, err := beneath(root, dir, missingFails)
+	for errors.Is(err, fs.ErrNotExist) && dir != "/" {
+		dir = path.Dir(dir)
+		below, err = beneath(root, dir, missingFails)
+	}
+	if err != nil {
+		return nil, err
+	}
+	defer below.Close()
+	entries, err := os.ReadDir(proc(below))
+	if err != nil {
+		return nil, err
+	}
+	if err := unix.Mount("muster-dir", proc(below), "tmpfs", unix.MS_NOSUID|unix.MS_NODEV, "mode=0755"); err != nil {
+		return nil, &os.PathError{Op: "mount tmpfs on", Path: dir, Err: err}
+	}
+	for _, e := range entries {
+		if err := restoreEntry(root, dir, below, e); err != nil {
+			return nil, err
+		}
+	}
+	return beneath(root, dir, missingFails)
+}
+
+// restoreEntry makes an entry of a covered directory visible again in dir, which covers it.
+func restoreEntry(root, dir string, below *os.File, e fs.DirEntry) error {
+	if e.Type() != fs.ModeSymlink {
+		src, err := openPath(int(below.Fd()), e.Name(), unix.O_NOFOLLOW)
+		if err != nil {
+			return err
+		}
+		defer src.Close()
+		return bindInto(root, src, path.Join(dir, e.Name()), 0)
+	}
+	link, err := os.Readlink(proc(below) + "/" + e.Name())
+	if err != nil {
+		return err
+	}
+	cover, err := beneath(root, dir, missingFails)
+	if err != nil {
+		return err
+	}
+	defer cover.Close()
+	return os.Symlink(link, proc(cover)+"/"+e.Name())
+}
