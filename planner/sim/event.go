@@ -196,13 +196,8 @@ type run struct {
 	count int
 }
 
-// How agents look for what no ancestor brings (agent/internal/transfer).
-const (
-	scrapeHosts = 16
-	scrapeTries = 6
-	scrapeEvery = 0.5
-	asideTries  = 400
-)
+// asideTries is how often a host that has stopped seeding polls for its share before it asks the origin again.
+const asideTries = 400
 
 // requestsAtOnce is how many runs a seed has under way: one where there are fewRoots or more (agent/internal/transfer).
 const (
@@ -215,7 +210,7 @@ var errStuck = errors.New("hosts are left without what they wait for")
 
 // Simulate lets a plan's pieces travel over a cluster. A piece passes through all links on its way at once and is passed on when it has been written.
 // Each disk and processor does one piece at a time, in the order in which they come; what a host sends to several others takes turns. Parents are judged
-// by the planner's own referee, and passed over as agents do it: next comes the parent's parent, and so on to the root and its deputies; then
+// by the planner's own referee, and passed over as agents do it: next comes Plan.NextParent, up to the root and its deputies; then
 // whoever has some of the bytes; at last the origin. A layer without a table has it built by its indexer.
 //
 // It takes about a microsecond per piece and host.
@@ -393,7 +388,11 @@ func (s *sim) look(i int32) {
 			running, all = append(running, f), append(all, &f.Feed)
 		}
 	}
-	for k, why := range h.referee.Judge(time.Unix(0, int64(s.now*1e9)), h.received, all) {
+	view := planner.View{Now: time.Unix(0, int64(s.now*1e9)), Received: h.received}
+	if len(h.open) > 0 { // only a seed has measured the origin
+		view.RegistryRate = s.c.Origin.Rate / float64(len(s.p.Seeds()))
+	}
+	for k, why := range h.referee.Review(view, all) {
 		if why != "" {
 			s.passOver(i, running[k].peer)
 			s.tellSlow(running[k].peer)

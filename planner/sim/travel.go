@@ -13,6 +13,9 @@ func (s *sim) wants(t int, i, from int32) {
 	k := s.conn(from, i)
 	q.kids[t] = append(q.kids[t], k)
 	f := q.conns[k].feed
+	if depth := s.p.Depth(t, int(from)); f.Wanted == 0 || depth < f.Depth {
+		f.Depth = depth
+	}
 	for _, x := range s.byTree[t] {
 		if !s.has(i, x) {
 			f.Wanted += int64(s.sizes[x])
@@ -228,18 +231,14 @@ func (s *sim) tellSlow(i int32) {
 	}
 }
 
-// assign gives a tree to the nearest ancestor that is not passed over. Where there is none the host looks for whoever has some of it, or, as a
-// deputy of the root, asks the origin.
+// assign gives a tree to the plan's next parent. Without one, the host polls the top of the tree or asks the origin.
 func (s *sim) assign(t int, i int32) {
 	h := &s.hosts[i]
 	if !s.missing(i, t) {
 		return
 	}
-	for _, a := range s.p.Ancestors(t, int(i)) {
-		q := int32(a)
-		if h.late[q] || s.hosts[q].aside {
-			continue
-		}
+	if next, ok := s.p.NextParent(t, int(i), func(q int) bool { return h.late[int32(q)] || s.hosts[q].aside }); ok {
+		q := int32(next)
 		s.parent[t][i] = q
 		if s.hosts[q].dead {
 			s.push(event{at: s.now + s.c.Silence, kind: evNotice, host: i, peer: q})
@@ -247,10 +246,6 @@ func (s *sim) assign(t int, i int32) {
 		}
 		s.wants(t, i, q)
 		s.ask(q, i, s.byTree[t])
-		return
-	}
-	if !h.aside && (s.p.Root(t) == int(i) || slices.Contains(s.p.Deputies(t), int(i))) {
-		s.fetch(t, i)
 		return
 	}
 	s.parent[t][i] = nobody
@@ -277,14 +272,16 @@ func (s *sim) scrape(i int32, tree planner.Piece) {
 	if !s.missing(i, t) {
 		return
 	}
-	if at.tries++; at.tries > scrapeTries && (!s.hosts[i].aside || at.tries > asideTries) {
+	at.tries++
+	if at.tries > s.p.Polls(t, int(i)) && (!s.hosts[i].aside || at.tries > asideTries) {
 		s.fetch(t, i)
 		return
 	}
-	for _, q := range s.foremost(t) {
+	for _, node := range s.p.Upstream(t, func(q int) bool { return q == int(i) || s.hosts[i].late[int32(q)] }) {
+		q := int32(node)
 		var list []planner.Piece
 		for _, x := range s.byTree[t] {
-			if !at.asked[x] && q != i && !s.hosts[q].dead && s.has(q, x) && !s.has(i, x) {
+			if !at.asked[x] && !s.hosts[q].dead && s.has(q, x) && !s.has(i, x) {
 				at.asked[x] = true
 				list = append(list, x)
 			}
@@ -293,18 +290,7 @@ func (s *sim) scrape(i int32, tree planner.Piece) {
 			s.ask(q, i, list)
 		}
 	}
-	s.push(event{at: s.now + scrapeEvery, kind: evScrape, host: i, piece: tree})
-}
-
-// foremost are the first hosts of a tree's order.
-func (s *sim) foremost(t int) []int32 {
-	list := make([]int32, min(scrapeHosts+1, len(s.hosts)))
-	for h := range s.hosts {
-		if r := s.p.Rank(t, h); r < len(list) {
-			list[r] = int32(h)
-		}
-	}
-	return list
+	s.push(event{at: s.now + planner.PollEvery.Seconds(), kind: evScrape, host: i, piece: tree})
 }
 
 // fetch has host i ask the origin for what it misses of a tree.
