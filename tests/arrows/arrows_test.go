@@ -81,7 +81,7 @@ var allowed = map[string]struct {
 
 // agentLayers orders the packages under agent/internal. Each may import those of earlier layers only.
 var agentLayers = [][]string{
-	{"await", "imagefile", "mmap", "slots", "statefile", "telemetry", "userfile", "wiretest"},
+	{"await", "imagefile", "mmap", "policy", "slots", "statefile", "telemetry", "userfile", "wiretest"},
 	{"budget", "memo", "progress"},
 	{"layerindex"},
 	{"backoff", "blob", "cluster", "mounts"},

@@ -9,50 +9,41 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/planner"
 )
 
 // Ask makes an RPC and repeats it while the peer is busy, within the RPC's timeout. Use it where no other peer will do.
-func Ask[Q, A any](ctx context.Context, n *Node, to peer.Host, rpc peer.Question[Q, A], q Q) (A, error) {
+func Ask[Q, A any](ctx context.Context, n *Node, to peer.Host, rpc peer.Question[Q, A], q Q) (a A, err error) {
 	ctx, cancel := context.WithTimeout(ctx, cmp.Or(rpc.Timeout, 10*n.Timeout))
 	defer cancel()
 	to, unknown := n.dialable(ctx, to)
 	if unknown != nil {
-		return *new(A), unknown
+		return a, unknown
 	}
-	for pause := 10 * time.Millisecond; ; pause = min(2*pause, time.Second) {
-		a, err := peer.Ask(ctx, n.Client, to, rpc, q)
+	for pause := range policy.BusyPauses() {
+		a, err = peer.Ask(ctx, n.Client, to, rpc, q)
 		if !errors.Is(err, peer.ErrBusy) || await.Sleep(ctx, pause/2+rand.N(pause)) != nil {
-			return a, err
+			break
 		}
 	}
+	return a, err
 }
 
 // pingRPC has no handler: agents of every version reject it at once, however busy they are.
 var pingRPC = peer.Question[struct{}, struct{}]{Name: "Ping", Timeout: time.Minute}
 
-const (
-	graceRounds = 4 // of its own round trips, which a node adds to a timeout in Grace
-	pingTimeout = 15 * time.Second
-)
-
-func (n *Node) ping(ctx context.Context, h peer.Host) bool {
-	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
-	defer cancel()
-	_, err := Ask(ctx, n, h, pingRPC, struct{}{})
-	return errors.Is(err, peer.ErrUnknown)
-}
-
-// Grace waits for d, and longer if this node is starved of CPU: a peer's silence may then be this node's own fault.
-// Timers do not show that, because they fire on time while network events queue up, so the node pings itself.
+// Grace waits for d, and longer while this node is starved: a peer's silence may then be this node's own fault.
 func (n *Node) Grace(ctx context.Context, d time.Duration) error {
-	for range graceRounds {
-		if err := await.Sleep(ctx, d/graceRounds); err != nil {
+	limit := time.Now().Add(d + policy.MaxGrace)
+	for {
+		starved, err := n.Measured.Sleep(ctx, d)
+		if err != nil || !starved || time.Now().After(limit) {
 			return err
 		}
-		n.ping(ctx, n.Self())
+		d = planner.LookEvery
 	}
-	return context.Cause(ctx)
 }
 
 // Responds reports whether a peer's agent answers within the Grace of a timeout.
@@ -62,5 +53,6 @@ func (n *Node) Responds(ctx context.Context, h peer.Host, timeout time.Duration)
 	defer grace.Wait()
 	defer cancel()
 	grace.Go(func() { _ = n.Grace(ctx, timeout); cancel() })
-	return n.ping(ctx, h)
+	_, err := Ask(ctx, n, h, pingRPC, struct{}{})
+	return errors.Is(err, peer.ErrUnknown)
 }

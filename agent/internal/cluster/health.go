@@ -3,6 +3,8 @@ package cluster
 import (
 	"sync"
 	"time"
+
+	"github.com/muster-hpc/muster/agent/internal/policy"
 )
 
 // A Reason says why a peer is avoided.
@@ -14,13 +16,16 @@ const (
 	Excluded                   // job: it is slow or unreachable, or sent corrupt data
 	Unresponsive               // job or mirror: a range request failed
 	NoToken                    // job: it was asked for an access token in vain
+	NoPrefetch                 // job: as a holder or an earlier pull, it was too busy for a download
+	NoUrgent                   // job: as a holder, it was too busy even for an urgent read
 	Declined                   // one tree of a download: it is healthy but will not send these pieces
 	slow                       // node, about itself: see MarkSlow
 )
 
 // lifetimes has the reasons that expire before their scope ends.
 var lifetimes = map[Reason]time.Duration{
-	Quarantined: 24 * time.Hour, Unresponsive: 30 * time.Second, NoToken: 30 * time.Second, slow: time.Hour,
+	Quarantined: policy.QuarantineFor, slow: policy.SlowFor,
+	Unresponsive: policy.AvoidFor, NoToken: policy.AvoidFor, NoPrefetch: policy.AvoidFor, NoUrgent: policy.AvoidFor,
 }
 
 // Health is one scope of the peer-health table. A scope sees its own entries and those of the enclosing scopes, so

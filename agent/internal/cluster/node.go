@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/muster-hpc/muster/agent/internal/memo"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/telemetry"
 	"github.com/muster-hpc/muster/peer"
 )
@@ -33,7 +34,8 @@ type Options struct {
 // A Node is the local member of the cluster.
 type Node struct {
 	Options
-	Health Health // the node-wide scope
+	Health   Health // the node-wide scope
+	Measured Measurements
 
 	dns      memo.Flight[string, string]
 	lookupIP func(ctx context.Context, network, host string) ([]netip.Addr, error)
@@ -74,6 +76,9 @@ func (n *Node) Self() peer.Host {
 	defer n.mu.Unlock()
 	return peer.Host{Name: n.Name, Addr: n.addr}
 }
+
+// Timeouts returns the timeouts that follow from Options.Timeout.
+func (n *Node) Timeouts() policy.Timeouts { return policy.Timeouts(n.Timeout) }
 
 // IsSeed reports whether this node can reach registries.
 func (n *Node) IsSeed() bool { return n.Seed(n.Name) }

@@ -7,19 +7,17 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/authz"
 	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/mirror"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-const (
-	leaseTTL  = time.Minute
-	maxLeases = 4096 // per peer: 32 GiB a minute
-)
+// maxLeases is the limit per peer: 32 GiB within policy.LeaseTTL.
+const maxLeases = 4096
 
 // leaseRPC asks for permission to stream part of a segment. Success means that the bytes are cached or on their way.
 var leaseRPC = peer.Question[leaseRequest, leaseResponse]{Name: "Lend"}
@@ -139,7 +137,7 @@ func (s *Source) handleLease(ctx context.Context, from string, q leaseRequest) (
 // run fetches the range and returns when the lease expires.
 func (l *lease) run() {
 	p := l.pull
-	ctx, cancel := context.WithTimeout(p.s.ctx, leaseTTL)
+	ctx, cancel := context.WithTimeout(p.s.ctx, policy.LeaseTTL)
 	defer cancel()
 	if err := p.chain.Ensure(ctx, p.blob.Ref, l.r, ztoc.Prefetch); err != nil {
 		p.s.Node.Log.Debug("cannot fetch a leased range", "blob", p.key.blob, "range", l.r, "cause", err)

@@ -12,15 +12,13 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/backoff"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/internal/memo"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/mirror"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
-
-// tagTTL is long enough for nodes that pull together, and too short for anyone to notice.
-const tagTTL = 5 * time.Second
 
 // manifestRPC makes a peer fetch a manifest.
 var manifestRPC = peer.Question[manifestRequest, manifestResponse]{Name: "Manifest", MaxAnswer: 2 * origin.MaxDocument}
@@ -66,13 +64,13 @@ func (s *Source) handleManifest(ctx context.Context, _ string, q manifestRequest
 
 func (s *Source) sharedFetch(ctx context.Context, r mirror.Request, ref string) (origin.Manifest, error) {
 	return s.manifests.Do(ctx, clientID(r)+" "+ref, func() (origin.Manifest, time.Duration, error) {
-		ctx, cancel := context.WithTimeout(s.ctx, 2*s.Node.Timeout)
+		ctx, cancel := context.WithTimeout(s.ctx, s.Node.Timeouts().Manifest())
 		defer cancel()
 		doc, err := s.fetchManifest(ctx, r, ref)
 		if err != nil && !errors.Is(err, origin.ErrUnauthorized) {
 			return doc, 0, err
 		}
-		return doc, tagTTL, err
+		return doc, policy.TagTTL, err
 	})
 }
 

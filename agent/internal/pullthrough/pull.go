@@ -9,13 +9,13 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/authz"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/agent/mirror"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -26,9 +26,8 @@ import (
 
 const (
 	segmentSize   = 8 << 20
-	segmentOwners = 3 // asked to fetch a segment
-	maxHolders    = 2 // asked for a cached copy
-	suspectTTL    = 10 * time.Minute
+	segmentOwners = 3        // asked to fetch a segment
+	maxHolders    = 2        // asked for a cached copy
 	admitBytes    = 64 << 10 // of another pull's data are enough for an access check
 )
 
@@ -135,7 +134,9 @@ func (p *pull) mayShare(ctx context.Context, part ztoc.Range) bool {
 }
 
 // Reject implements fetch.Rejecter.
-func (p *pull) Reject(d ztoc.Digest, _ ztoc.Range, _ error) { p.s.suspect.Put(d, true, suspectTTL) }
+func (p *pull) Reject(d ztoc.Digest, _ ztoc.Range, _ error) {
+	p.s.suspect.Put(d, true, policy.SuspectTTL)
+}
 
 // Blob implements fetch.Origin.
 func (p *pull) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -20,10 +21,8 @@ import (
 // MaxUrgent is the most bytes that a proxy or a holder is asked for in one on-demand request.
 const MaxUrgent = 1 << 20
 
-const (
-	chunkSize    = 256 << 10        // of one on-demand request; what follows is streamed
-	stallTimeout = 10 * time.Second // for a stream whose sender is itself waiting for data
-)
+// chunkSize is the size of one on-demand request; what follows is streamed.
+const chunkSize = 256 << 10
 
 // Cached returns a source for what each peer already has. A short request finds out whether it has the first bytes,
 // and a stream takes the rest. A peer that refuses streams is read chunk by chunk.
@@ -55,6 +54,22 @@ func (c *Client) Holder(h peer.Host, urgent bool) Source {
 			return nil, err
 		}
 		return c.stream(ctx, h, (*peer.Stream).Want, d, r, false)
+	}}
+}
+
+// Probe returns a source for the first bytes of what a peer has, which does not wait long for a silent one.
+func (c *Client) Probe(h peer.Host) Source {
+	read := func(ctx context.Context, h peer.Host, hello peer.Hello, d ztoc.Digest, p []byte, off int64) error {
+		ctx, cancel := context.WithTimeout(ctx, c.Node.Timeouts().Probe())
+		defer cancel()
+		err := c.Node.Client.Read(ctx, h, hello, d, p, off)
+		if err != nil && !errors.Is(err, peer.ErrBusy) {
+			return peer.ErrNotHere // so short a wait says nothing about its health
+		}
+		return err
+	}
+	return Source{h.Name, func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+		return c.chunk(ctx, h, d, r, c.retrying(read), chunkSize, c.Node.Timeout)
 	}}
 }
 
@@ -103,7 +118,8 @@ func (c *Client) stream(
 	}
 	b := &peerBody{stream: s, left: r, promised: promised, early: map[int64][]byte{}}
 	if err := b.receive(); err != nil {
-		if s.release(false); s.reused && errors.Is(err, peer.ErrTruncated) { // it ended while idle
+		s.release(false)
+		if s.reused && errors.Is(err, peer.ErrTruncated) { // it ended while idle
 			return c.stream(ctx, h, want, d, r, promised)
 		}
 		return nil, err
@@ -113,15 +129,17 @@ func (c *Client) stream(
 
 type readFunc func(context.Context, peer.Host, peer.Hello, ztoc.Digest, []byte, int64) error
 
-// retrying repeats a read briefly while the peer is busy, which usually means that it is still checking access.
+// retrying repeats a read briefly while the peer is busy. A starved node goes on until the read's timeout.
 func (c *Client) retrying(read readFunc) readFunc {
-	return func(ctx context.Context, h peer.Host, hello peer.Hello, d ztoc.Digest, p []byte, off int64) error {
-		for pause := 5 * time.Millisecond; ; pause *= 2 {
-			err := read(ctx, h, hello, d, p, off)
-			if !errors.Is(err, peer.ErrBusy) || pause > c.Node.Timeout/6 || await.Sleep(ctx, pause) != nil {
-				return err
+	return func(ctx context.Context, h peer.Host, hello peer.Hello, d ztoc.Digest, p []byte, off int64) (err error) {
+		limit := time.Now().Add(c.Node.Timeouts().Busy())
+		for pause := range policy.BusyPauses() {
+			err = read(ctx, h, hello, d, p, off)
+			if !errors.Is(err, peer.ErrBusy) || time.Now().After(limit) && !c.Node.Measured.Starved() || await.Sleep(ctx, pause) != nil {
+				break
 			}
 		}
+		return err
 	}
 }
 
@@ -168,8 +186,8 @@ func (b *peerBody) receive() error {
 		case err != nil:
 			return err
 		case e.Kind == peer.Waiting:
-			if time.Since(last) > stallTimeout {
-				return fmt.Errorf("%s: %w: no data for %v", b.stream.Host(), peer.ErrSlow, stallTimeout)
+			if time.Since(last) > policy.ForwardTimeout {
+				return fmt.Errorf("%s: %w: no data for %v", b.stream.Host(), peer.ErrSlow, policy.ForwardTimeout)
 			}
 		case e.Want != b.stream.want: // the end of the previous range
 		case e.Kind == peer.Bytes && e.Range.Start == b.left.Start:

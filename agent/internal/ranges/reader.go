@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"os"
 	"sync"
 
 	"github.com/muster-hpc/muster/agent/fetch"
@@ -107,7 +108,7 @@ func (r *reader) next() error {
 	}
 	sources, cause := r.q.Sources(r.q.Range), peer.ErrNotHere
 	for _, s := range sources {
-		body, err := s.Open(r.ctx, r.q.Digest, r.q.Range)
+		body, err := r.open(s)
 		switch {
 		case err == nil:
 			r.from, r.start, r.failure = s.Peer, r.q.Range.Start, nil
@@ -126,6 +127,25 @@ func (r *reader) next() error {
 		cause = err
 	}
 	return cmp.Or(r.failure, fmt.Errorf("%s %v: %w (%d tried): %w", r.q.Digest, r.q.Range, ErrNoSource, len(sources), cause))
+}
+
+// open opens a source, and once more if a peer timed out while this node was starved.
+func (r *reader) open(s Source) (io.ReadCloser, error) {
+	body, err := s.Open(r.ctx, r.q.Digest, r.q.Range)
+	if s.Peer != "" && r.ctx.Err() == nil && r.c.Excuses(err) {
+		return s.Open(r.ctx, r.q.Digest, r.q.Range)
+	}
+	return body, err
+}
+
+// Excuses reports whether a peer's error may be this node's own fault: it was late, and this node is starved.
+func (c *Client) Excuses(err error) bool {
+	return (IsTimeout(err) || errors.Is(err, peer.ErrSlow)) && c.Node.Measured.Starved()
+}
+
+// IsTimeout reports whether a peer was silent for too long.
+func IsTimeout(err error) bool {
+	return errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, context.DeadlineExceeded)
 }
 
 func (r *reader) failed(source string, err error) {
@@ -175,7 +195,7 @@ func (r *reader) Read(p []byte) (int, error) {
 		if left.Start == r.start && (err == io.EOF || r.from != "") { // the same source would be picked forever
 			return 0, fmt.Errorf("%s %v: %w", r.q.Digest, *left, io.ErrNoProgress)
 		}
-		if err != io.EOF {
+		if err != io.EOF && (r.from == "" || !r.c.Excuses(err)) {
 			r.failed(r.from, err)
 		}
 		if n > 0 {

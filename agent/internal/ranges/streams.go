@@ -5,12 +5,10 @@ import (
 	"sync"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
-
-// idleTimeout is how long a stream is kept for the next range, which saves a TLS handshake.
-const idleTimeout = time.Second
 
 // A stream is a connection that carries one range after another.
 type stream struct {
@@ -53,7 +51,7 @@ func (s *stream) release(drained bool) {
 	if p.idle == nil {
 		p.idle = map[*stream]*time.Timer{}
 	}
-	p.idle[s] = time.AfterFunc(idleTimeout, func() {
+	p.idle[s] = time.AfterFunc(policy.StreamIdle, func() {
 		s.close()
 		p.mu.Lock()
 		defer p.mu.Unlock()

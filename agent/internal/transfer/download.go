@@ -12,8 +12,10 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/internal/budget"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -23,12 +25,8 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-const (
-	maxEvictions = 4 // downloads after which the cache had lost part of the image
-
-	pollRounds   = 6
-	pollInterval = 500 * time.Millisecond
-)
+// maxEvictions is the number of downloads after which the cache may have lost part of the image.
+const maxEvictions = 4
 
 var errComplete = errors.New("all pieces are cached")
 
@@ -64,8 +62,15 @@ func (s *Session) Fill(ctx context.Context, verified <-chan struct{}, download f
 
 // A download is one pass over the plan's missing pieces.
 type download struct {
-	s      *Session
-	ctx    context.Context
+	*members
+	blobs    []*blob.Handle
+	chain    *fetch.Chain
+	router   *router
+	sources  *pieceSources
+	budget   *budget.Budget
+	requests int // see Options
+
+	ctx    context.Context // of this pass
 	group  *errgroup.Group
 	pieces [][]planner.Piece // by tree
 	health []*cluster.Health // by tree
@@ -73,18 +78,22 @@ type download struct {
 
 	mu       sync.Mutex
 	parents  map[int]*parent // running streams, by node
-	checked  time.Time       // by the straggler detector
+	checked  time.Time       // by the last review
 	received int64           // at that time
 }
 
 // Download returns when every piece has been cached once.
 func (s *Session) Download(ctx context.Context) error {
-	s.downloading.Store(true)
-	defer s.downloading.Store(false)
+	s.misses.downloading.Store(true)
+	defer s.misses.downloading.Store(false)
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	p := s.Plan
-	d := &download{s: s, parents: map[int]*parent{}, checked: time.Now(), received: s.Progress.Received()}
+	d := &download{
+		members: s.members, blobs: s.Blobs, chain: s.chain, router: s.router, sources: s.pieces,
+		budget: s.svc.Budget, requests: s.svc.Requests,
+		parents: map[int]*parent{}, checked: time.Now(), received: s.Progress.Received(),
+	}
 	d.group, d.ctx = errgroup.WithContext(ctx)
 	for range p.Trees() {
 		d.pieces, d.health = append(d.pieces, nil), append(d.health, s.client.Health.Scope())
@@ -101,7 +110,7 @@ func (s *Session) Download(ctx context.Context) error {
 	}
 	var watchers sync.WaitGroup
 	watchers.Go(func() { d.warm.Store(s.AwaitStartupSet(d.ctx) == nil) })
-	watchers.Go(d.detectStragglers)
+	watchers.Go(d.reviewParents)
 	watchers.Go(func() { // pieces also arrive in other ways
 		if !slices.ContainsFunc(s.Blobs, func(h *blob.Handle) bool { return h.Wait(d.ctx, h.Whole()) != nil }) {
 			cancel(errComplete)
@@ -116,29 +125,28 @@ func (s *Session) Download(ctx context.Context) error {
 }
 
 // budgeted reports whether the download is subject to the node's budget now.
-func (d *download) budgeted() bool { return d.warm.Load() && d.s.Background() }
+func (d *download) budgeted() bool { return d.warm.Load() && d.router.idle() }
 
 // admit waits until the budget allows fetching r. Responses are not slowed down, because a reader may join them.
 func (d *download) admit(ctx context.Context, n int, r ztoc.Range) {
-	for _, gap := range d.s.Blobs[n].Missing(r) {
-		d.s.svc.Budget.Wait(ctx, gap.Len(), d.budgeted)
+	for _, gap := range d.blobs[n].Missing(r) {
+		d.budget.Wait(ctx, gap.Len(), d.budgeted)
 	}
 }
 
 func (d *download) fetch(ctx context.Context, n int, r ztoc.Range) error {
-	err := d.s.chain.Ensure(ctx, d.s.Blobs[n].Ref, r, ztoc.Prefetch)
+	err := d.chain.Ensure(ctx, d.blobs[n].Ref, r, ztoc.Prefetch)
 	if err == nil {
 		return nil
 	}
 	if ctx.Err() == nil {
-		d.s.log.Info("a download failed", "cause", err) // with the details that explain leaves out
+		d.log.Info("a download failed", "cause", err) // with the details that explain leaves out
 	}
-	return d.s.explain(err)
+	return explain(d.router.request().Image, err)
 }
 
 // explain words a failed download for the job's user.
-func (s *Session) explain(err error) error {
-	image := s.Request().Image
+func explain(image string, err error) error {
 	switch {
 	case errors.As(err, new(*origin.Error)):
 	case errors.Is(err, ranges.ErrNoSource) && !errors.Is(err, ztoc.ErrMismatch) && !errors.Is(err, peer.ErrWrong):
@@ -153,8 +161,8 @@ func (s *Session) explain(err error) error {
 func (d *download) missing(tree int) map[int][]ztoc.Range {
 	out := map[int][]ztoc.Range{}
 	for _, x := range d.pieces[tree] {
-		n, piece := d.s.Plan.Range(x)
-		for _, gap := range d.s.Blobs[n].Missing(piece) {
+		n, piece := d.Plan.Range(x)
+		for _, gap := range d.blobs[n].Missing(piece) {
 			gap = piece.Intersect(gap)
 			if last := len(out[n]) - 1; last >= 0 && out[n][last].End == gap.Start {
 				out[n][last].End = gap.End
@@ -170,24 +178,23 @@ func (d *download) missing(tree int) map[int][]ztoc.Range {
 func (d *download) missingStartup(tree int) map[int][]ztoc.Range {
 	out := map[int][]ztoc.Range{}
 	for n, gaps := range d.missing(tree) {
-		if in, _ := split(gaps, d.s.Plan.Spec.Blobs[n].First); len(in) > 0 {
+		if in, _ := split(gaps, d.Plan.Spec.Blobs[n].First); len(in) > 0 {
 			out[n] = in
 		}
 	}
 	return out
 }
 
-// assign requests a tree from its nearest usable ancestor or, if there is none, through the chain.
+// assign requests a tree from its next parent or, if there is none, through the chain.
 func (d *download) assign(tree int) {
-	p := d.s.Plan
+	p := d.Plan
 	if d.ctx.Err() != nil || len(d.missing(tree)) == 0 {
 		return
 	}
-	for _, i := range p.Ancestors(tree, p.Me) {
-		if !d.health[tree].Is(p.Nodes[i].Name, cluster.Declined, cluster.Excluded) {
-			d.subscribe(i, tree)
-			return
-		}
+	avoid := func(i int) bool { return d.health[tree].Is(p.Nodes[i].Name, cluster.Declined, cluster.Excluded) }
+	if i, ok := p.NextParent(tree, p.Me, avoid); ok {
+		d.subscribe(i, tree)
+		return
 	}
 	d.group.Go(func() error {
 		d.pollUpstream(tree, d.missing)
@@ -203,7 +210,7 @@ func (d *download) assign(tree int) {
 	})
 }
 
-// failOver moves a tree to the next ancestor. The startup working set bypasses that node's queue.
+// failOver moves a tree to the next parent. The startup working set bypasses that node's queue.
 func (d *download) failOver(tree int) {
 	d.assign(tree)
 	if len(d.missingStartup(tree)) > 0 {
@@ -211,29 +218,24 @@ func (d *download) failOver(tree int) {
 	}
 }
 
-// pollUpstream collects pieces from the top of a tree for a few seconds. A node that has excluded all its ancestors
-// is probably mistaken, and the pieces will turn up there. Backup seeds skip this: it is their job to fetch them.
+// pollUpstream collects pieces from the top of a tree, for as many rounds as the plan says.
 func (d *download) pollUpstream(tree int, missing func(tree int) map[int][]ztoc.Range) {
-	s := d.s
-	if s.Plan.Root(tree) == s.Plan.Me || slices.Contains(s.Plan.Deputies(tree), s.Plan.Me) {
-		return
-	}
-	sources := s.cached(s.upstream(tree)...)
-	for round := 1; ; round++ {
+	sources := d.cached(d.upstream(tree)...)
+	for left := d.Plan.Polls(tree, d.Plan.Me); left > 0; left-- {
 		for n, gaps := range missing(tree) {
 			for _, gap := range gaps {
-				for _, x := range s.Plan.PiecesIn(n, gap) {
-					_, r := s.Plan.Range(x)
+				for _, x := range d.Plan.PiecesIn(n, gap) {
+					_, r := d.Plan.Range(x)
 					r = r.Intersect(gap)
-					if p := make([]byte, r.Len()); s.readFrom(d.ctx, sources, n, p, r.Start) == nil {
-						_ = s.chain.Give(s.Blobs[n].Ref, p, r.Start) // otherwise it stays missing
+					if p := make([]byte, r.Len()); d.readFrom(d.ctx, sources, n, p, r.Start) == nil {
+						_ = d.chain.Give(d.blobs[n].Ref, p, r.Start) // otherwise it stays missing
 					} else if d.ctx.Err() != nil {
 						return
 					}
 				}
 			}
 		}
-		if len(missing(tree)) == 0 || round == pollRounds || await.Sleep(d.ctx, pollInterval) != nil {
+		if len(missing(tree)) == 0 || left == 1 || await.Sleep(d.ctx, planner.PollEvery) != nil {
 			return
 		}
 	}

@@ -19,7 +19,10 @@ import (
 // A guest reads from holders and earlier pulls, which are outside the job. They ignore an access token that its bearer
 // has signed, so the job's resolver gets another one when it first needs it.
 type guest struct {
-	s           *Session
+	*members
+	getToken     func(context.Context, peer.Host) []byte // see Job.Authorize
+	registryDown *atomic.Bool
+
 	authorizing sync.Mutex
 	token       atomic.Pointer[[]byte] // signed by another node
 	clients     sync.Map               // visit → *ranges.Client
@@ -32,9 +35,9 @@ type visit struct {
 	withToken bool
 }
 
-func newGuest(s *Session) *guest {
-	g, p := &guest{s: s}, s.Plan
-	if own := s.resolver() == s.node.Name && bytes.Equal(p.Token, authz.TokenFor(p.Spec, p.Me)); p.Token != nil && !own {
+func newGuest(m *members, resolver string, getToken func(context.Context, peer.Host) []byte, registryDown *atomic.Bool) *guest {
+	g, p := &guest{members: m, getToken: getToken, registryDown: registryDown}, m.Plan
+	if own := resolver == m.node.Name && bytes.Equal(p.Token, authz.TokenFor(p.Spec, p.Me)); p.Token != nil && !own {
 		g.token.Store(&p.Token)
 	}
 	return g
@@ -42,26 +45,23 @@ func newGuest(s *Session) *guest {
 
 // holder returns the source that open makes for a holder. Public layers need no token, so it is obtained on denial.
 func (g *guest) holder(h peer.Host, open func(*ranges.Client) ranges.Source) ranges.Source {
-	if g.s.Plan.Host(h.Name) >= 0 {
-		return open(g.s.client)
+	if g.Plan.Host(h.Name) >= 0 {
+		return open(g.client)
 	}
 	return ranges.Source{Peer: h.Name, Open: func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
 		v := visit{withToken: g.token.Load() != nil}
-		body, err := open(g.client(v)).Open(ctx, d, r)
-		if errors.Is(err, peer.ErrDenied) && !v.withToken && !g.s.registry.down.Load() && g.authorize(h) {
+		body, err := open(g.clientFor(v)).Open(ctx, d, r)
+		if errors.Is(err, peer.ErrDenied) && !v.withToken && !g.registryDown.Load() && g.authorize(h) {
 			v.withToken = true
-			return open(g.client(v)).Open(ctx, d, r)
+			return open(g.clientFor(v)).Open(ctx, d, r)
 		}
 		return body, err
 	}}
 }
 
-// cached is ranges.Client.Cached for holders.
-func (g *guest) cached(holders ...peer.Host) (list []ranges.Source) {
-	for _, h := range holders {
-		list = append(list, g.holder(h, func(c *ranges.Client) ranges.Source { return c.Cached(h)[0] }))
-	}
-	return list
+// cached is ranges.Client.Cached for a holder.
+func (g *guest) cached(h peer.Host) ranges.Source {
+	return g.holder(h, func(c *ranges.Client) ranges.Source { return c.Cached(h)[0] })
 }
 
 // pull returns a source for an earlier pull. Its layers are not verified yet, so they are never public.
@@ -75,9 +75,9 @@ func (g *guest) pull(p cluster.Pull, background bool) ranges.Source {
 		case !g.authorize(p.Node):
 			return nil, peer.ErrDenied
 		case fetch.Priority(ctx) == ztoc.Demand:
-			return g.client(v).Proxy(p.Node, proxyTimeouts*g.s.node.Timeout).Open(ctx, d, r)
+			return g.clientFor(v).Proxy(p.Node, g.node.Timeouts().Proxy(0)).Open(ctx, d, r)
 		}
-		return g.client(v).ProxyStream(ctx, p.Node, d, r)
+		return g.clientFor(v).ProxyStream(ctx, p.Node, d, r)
 	}}
 }
 
@@ -85,24 +85,22 @@ func (g *guest) pull(p cluster.Pull, background bool) ranges.Source {
 func (g *guest) authorize(h peer.Host) bool {
 	g.authorizing.Lock()
 	defer g.authorizing.Unlock()
-	s := g.s
-	if g.token.Load() == nil && !s.client.Health.Is(h.Name, cluster.NoToken) {
-		if token := s.Authorize(s.ctx, h); token != nil {
+	if g.token.Load() == nil && !g.client.Health.Is(h.Name, cluster.NoToken) {
+		if token := g.getToken(g.ctx, h); token != nil {
 			g.token.Store(&token)
 		} else {
-			s.client.Health.Mark(h.Name, cluster.NoToken)
-			s.log.Info("cannot read from a node outside the job without an access token", "host", h.Name)
+			g.client.Health.Mark(h.Name, cluster.NoToken)
+			g.log.Info("cannot read from a node outside the job without an access token", "host", h.Name)
 		}
 	}
 	return g.token.Load() != nil
 }
 
-func (g *guest) client(v visit) *ranges.Client {
-	s := g.s
+func (g *guest) clientFor(v visit) *ranges.Client {
 	hello := peer.Hello{Plan: v.pull, Rank: v.rank, Priority: ztoc.Prefetch}
 	if v.withToken {
 		hello.Grant = *g.token.Load()
 	}
-	c, _ := g.clients.LoadOrStore(v, &ranges.Client{Node: s.node, Hello: hello, Health: s.client.Health, Progress: s.Progress})
+	c, _ := g.clients.LoadOrStore(v, &ranges.Client{Node: g.node, Hello: hello, Health: g.client.Health, Progress: g.Progress})
 	return c.(*ranges.Client)
 }

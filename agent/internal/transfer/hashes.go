@@ -7,7 +7,6 @@ import (
 	"crypto/sha256"
 	"math/rand/v2"
 	"slices"
-	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/store"
@@ -17,7 +16,6 @@ import (
 
 const (
 	hashFanOut    = 16
-	minHashRate   = 200 << 20 // bytes per second
 	spotCheckSize = 4 << 10
 )
 
@@ -61,14 +59,14 @@ func (v *Service) handleHashes(ctx context.Context, from string, q hashesRequest
 		return r.verifiedHashes()
 	case q.FirstHand:
 		return r.localHashes(true).sums, nil
-	case s.forwards():
+	case s.seeding.forwards():
 		return nil, peer.ErrBusy // it will be verified later
 	}
 	return nil, peer.ErrNotHere
 }
 
 func (r *repair) hash(x planner.Piece) (sum pieceHash) {
-	_, piece := r.s.Plan.Range(x)
+	_, piece := r.Plan.Range(x)
 	if p, err := r.blob.Bytes(piece); err == nil {
 		sum = sha256.Sum256(p)
 	}
@@ -76,11 +74,11 @@ func (r *repair) hash(x planner.Piece) (sum pieceHash) {
 }
 
 func (r *repair) localHashes(firstHandOnly bool) hashes {
-	h := hashes{node: r.s.Plan.Me}
-	h.first, _ = r.s.Plan.BlobPieces(r.n)
+	h := hashes{node: r.Plan.Me}
+	h.first, _ = r.Plan.BlobPieces(r.n)
 	for _, x := range r.pieces() {
 		var sum pieceHash
-		if !firstHandOnly || r.s.pieces.source(x) == registrySource {
+		if !firstHandOnly || r.sources.source(x) == registrySource {
 			sum = r.hash(x)
 		}
 		h.sums = append(h.sums, sum[:]...)
@@ -101,16 +99,11 @@ func (r *repair) verifiedHashes() ([]byte, error) {
 	return r.verified.sums, nil
 }
 
-func (r *repair) hashTime() time.Duration {
-	return time.Duration(r.blob.Ref.Size/minHashRate) * time.Second
-}
-
 func (r *repair) askHashes(ctx context.Context, node int, firstHand bool) (hashes, error) {
-	s := r.s
-	ctx, cancel := context.WithTimeout(ctx, s.node.Timeout+r.hashTime())
+	ctx, cancel := context.WithTimeout(ctx, r.node.Timeouts().Hashes(r.blob.Ref.Size))
 	defer cancel()
-	first, end := s.Plan.BlobPieces(r.n)
-	sums, err := peer.Ask(ctx, s.node.Client, s.Plan.Nodes[node], hashesRPC, hashesRequest{s.Plan.ID, r.n, firstHand})
+	first, end := r.Plan.BlobPieces(r.n)
+	sums, err := peer.Ask(ctx, r.node.Client, r.Plan.Nodes[node], hashesRPC, hashesRequest{r.Plan.ID, r.n, firstHand})
 	if err != nil || len(sums) != int(end-first)*sha256.Size {
 		return hashes{}, cmp.Or(err, peer.ErrProtocol)
 	}
@@ -120,7 +113,7 @@ func (r *repair) askHashes(ctx context.Context, node int, firstHand bool) (hashe
 // firstHandClaims collects the hashes of first-hand pieces from all seeds and backup seeds, this node's first. The
 // registry settles conflicts. With spotCheck, each claim must also agree with the registry at a random place.
 func (r *repair) firstHandClaims(ctx context.Context, spotCheck bool) ([]hashes, error) {
-	p := r.s.Plan
+	p := r.Plan
 	nodes := p.Seeds()
 	for t := range p.Trees() {
 		nodes = append(nodes, p.Deputies(t)...)
@@ -136,7 +129,7 @@ func (r *repair) firstHandClaims(ctx context.Context, spotCheck bool) ([]hashes,
 	discard := func(judge int, wrong func(hashes) bool) {
 		for _, c := range claims {
 			if wrong(c) && judge == registrySource && c.node != p.Me {
-				r.s.exclude(c.node, sentBadHashes, 0)
+				r.exclude(c.node, sentBadHashes, 0)
 			}
 		}
 		claims = slices.DeleteFunc(claims, wrong)

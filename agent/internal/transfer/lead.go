@@ -5,6 +5,7 @@ import (
 	"io"
 
 	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
@@ -29,7 +30,7 @@ func (v *Service) leader(id string, d ztoc.Digest) (*Session, int) {
 	v.mu.Lock()
 	s := v.pulls[id]
 	v.mu.Unlock()
-	if s == nil || s.ctx.Err() != nil || s.abandoned.Load() || !s.Plan.IsLayer(s.Plan.Number(d)) {
+	if s == nil || s.ctx.Err() != nil || s.seeding.abandoned.Load() || !s.Plan.IsLayer(s.Plan.Number(d)) {
 		return nil, -1
 	}
 	return s, s.Plan.Number(d)
@@ -43,11 +44,11 @@ func (v *Service) declines(from peer.Asker, b ztoc.BlobRef) bool {
 // fetchForFollower caches a range of layer n.
 func (s *Session) fetchForFollower(ctx context.Context, n int, r ztoc.Range, priority ztoc.Priority) error {
 	if priority == ztoc.Prefetch && len(s.Plan.Nodes) > 1 { // the trees are about to deliver it in fewer requests
-		wait, cancel := context.WithTimeout(ctx, startupSlack)
+		wait, cancel := context.WithTimeout(ctx, policy.StartupSlack)
 		s.awaitDownload(wait, n, r)
 		cancel()
 	}
-	return s.fetchMiss(ctx, n, r, priority)
+	return s.misses.fetchMiss(ctx, n, r, priority)
 }
 
 // localPull returns a source for an earlier pull on this node. It needs no token: both jobs share the cache, and

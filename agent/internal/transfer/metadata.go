@@ -36,7 +36,7 @@ func (s *Session) openMetadata(ctx context.Context, n int, r ztoc.Range) (io.Rea
 // waiting for, so zeros take its place; the digest tells them from the real one.
 func (s *Session) regenerate(ctx context.Context, n int, r ztoc.Range, cause error) ([]byte, error) {
 	s.log.Warn("regenerating the resolver's metadata", "cause", cause)
-	switch b, err := s.Regenerate(ctx, s.Request(), s.Blobs[n].Ref.Digest); {
+	switch b, err := s.job.Regenerate(ctx, s.Request(), s.Blobs[n].Ref.Digest); {
 	case err == nil && b == nil && s.Plan.IsProfile(n):
 		return make([]byte, r.Len()), nil
 	case err != nil || int64(len(b)) < r.End:
@@ -66,15 +66,12 @@ func (s *Session) Metadata(ctx context.Context, n int) ([]byte, error) {
 	}
 	h.Drop(h.Whole())
 	for _, i := range s.metadataNodes(n, 0) {
-		call, cancel := context.WithTimeout(ctx, s.node.Timeout)
-		b, err = s.node.Client.Blob(call, s.Plan.Nodes[i], s.Hello, h.Ref, h.Ref.Size)
-		cancel()
-		switch {
-		case err == nil:
+		switch err := s.readFrom(ctx, s.cached(i), n, b, 0); {
+		case err == nil && ztoc.DigestOf(b) == d:
 			return b, h.WriteAt(b, 0)
 		case ctx.Err() != nil:
 			return nil, context.Cause(ctx)
-		case errors.Is(err, peer.ErrWrong) && !s.Plan.IsProfile(n):
+		case err == nil && !s.Plan.IsProfile(n):
 			s.blame(i, "blob", d)
 		}
 	}

@@ -5,12 +5,12 @@ import (
 	"io"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/await"
-	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
@@ -26,6 +26,28 @@ const (
 	maxMisses = 6 // requests to ancestors at once, for each priority of this node's own reads
 )
 
+// misses fetches what a reader on this node or on a descendant needs ahead of the plan.
+type misses struct {
+	*members
+	blobs  []*blob.Handle
+	chain  *fetch.Chain
+	router *router
+	slots  [2]chan struct{} // for requests to ancestors, by priority
+
+	downloading atomic.Bool // a download of the whole plan is running
+
+	mu      sync.Mutex
+	running map[segment]chan struct{}
+}
+
+func newMisses(m *members, blobs []*blob.Handle, chain *fetch.Chain, r *router) *misses {
+	return &misses{
+		members: m, blobs: blobs, chain: chain, router: r,
+		slots:   [2]chan struct{}{make(chan struct{}, maxMisses), make(chan struct{}, maxMisses)},
+		running: map[segment]chan struct{}{},
+	}
+}
+
 // A segment is the part of a miss that is one request to an ancestor.
 type segment struct {
 	ztoc.Range
@@ -34,15 +56,15 @@ type segment struct {
 
 // segmentAt returns the first segment of r. Adjacent pieces with the same root in one cell of a grid all use the first
 // one's tree, so every node routes any part of them the same way.
-func (s *Session) segmentAt(n int, r ztoc.Range) segment {
-	cell := ztoc.Range{Start: r.Start, End: r.Start + 1}.Widen(ranges.MaxUrgent, s.Blobs[n].Ref.Size)
-	all := s.sameRoot(n, r.Start, cell)
-	return segment{r.Intersect(all), n, s.Plan.TreeAt(n, all.Start)}
+func (m *misses) segmentAt(n int, r ztoc.Range) segment {
+	cell := ztoc.Range{Start: r.Start, End: r.Start + 1}.Widen(ranges.MaxUrgent, m.blobs[n].Ref.Size)
+	all := m.sameRoot(n, r.Start, cell)
+	return segment{r.Intersect(all), n, m.Plan.TreeAt(n, all.Start)}
 }
 
 // sameRoot returns the range around off, within limit, whose pieces have one root.
-func (s *Session) sameRoot(n int, off int64, limit ztoc.Range) ztoc.Range {
-	p := s.Plan
+func (m *misses) sameRoot(n int, off int64, limit ztoc.Range) ztoc.Range {
+	p := m.Plan
 	root := p.Root(p.TreeAt(n, off))
 	for _, x := range p.PiecesIn(n, limit) {
 		switch _, piece := p.Range(x); {
@@ -57,24 +79,24 @@ func (s *Session) sameRoot(n int, off int64, limit ztoc.Range) ztoc.Range {
 }
 
 // fetchMiss caches r for a local reader, all segments at once.
-func (s *Session) fetchMiss(ctx context.Context, n int, r ztoc.Range, priority ztoc.Priority) error {
+func (m *misses) fetchMiss(ctx context.Context, n int, r ztoc.Range, priority ztoc.Priority) error {
 	g, running := errgroup.WithContext(ctx)
 	g.SetLimit(maxMisses)
 	for !r.Empty() && running.Err() == nil {
-		seg := s.segmentAt(n, r)
-		if s.Plan.Root(seg.tree) == s.Plan.Me {
-			seg.Range = s.sameRoot(n, r.Start, r)
-			g.Go(func() error { return s.fetchDirect(running, n, seg.Range, priority) })
+		seg := m.segmentAt(n, r)
+		if m.Plan.Root(seg.tree) == m.Plan.Me {
+			seg.Range = m.sameRoot(n, r.Start, r)
+			g.Go(func() error { return m.fetchDirect(running, n, seg.Range, priority) })
 		} else {
 			g.Go(func() error {
 				select {
-				case s.misses.slots[priority] <- struct{}{}:
+				case m.slots[priority] <- struct{}{}:
 				case <-running.Done():
 					return context.Cause(running)
 				}
-				s.askAncestors(running, seg)
-				<-s.misses.slots[priority]
-				return s.fetchDirect(running, n, seg.Range, priority)
+				m.askAncestors(running, seg)
+				<-m.slots[priority]
+				return m.fetchDirect(running, n, seg.Range, priority)
 			})
 		}
 		r.Start = seg.End
@@ -83,50 +105,35 @@ func (s *Session) fetchMiss(ctx context.Context, n int, r ztoc.Range, priority z
 }
 
 // fetchFor caches r for a peer. Requests only ever travel towards the root, so waits cannot form a cycle.
-func (s *Session) fetchFor(ctx context.Context, node, n int, r ztoc.Range) error {
-	if seg := s.segmentAt(n, r); s.Plan.Before(seg.tree, s.Plan.Me, node) {
-		s.askAncestors(ctx, seg)
+func (m *misses) fetchFor(ctx context.Context, node, n int, r ztoc.Range) error {
+	if seg := m.segmentAt(n, r); m.Plan.Before(seg.tree, m.Plan.Me, node) {
+		m.askAncestors(ctx, seg)
 	}
-	return s.fetchDirect(ctx, n, r, ztoc.Demand)
+	return m.fetchDirect(ctx, n, r, ztoc.Demand)
 }
 
 // fetchDirect caches what is missing of r from layerSources.
-func (s *Session) fetchDirect(ctx context.Context, n int, r ztoc.Range, priority ztoc.Priority) error {
-	if priority == ztoc.Demand && !s.Blobs[n].Have(r) {
-		s.readAround(n, r)
+func (m *misses) fetchDirect(ctx context.Context, n int, r ztoc.Range, priority ztoc.Priority) error {
+	if priority == ztoc.Demand && !m.blobs[n].Have(r) {
+		m.readAround(n, r)
 	}
-	return s.chain.Ensure(ctx, s.Blobs[n].Ref, r, priority)
+	return m.chain.Ensure(ctx, m.blobs[n].Ref, r, priority)
 }
 
 // readAround moves the surroundings of a miss to the front of the download if the registry is distant. It stays within
 // this node's share, so nothing is fetched twice.
-func (s *Session) readAround(n int, miss ztoc.Range) {
-	h, reach := s.Blobs[n], s.registry.link.RoundTrip()
-	if reach < ztoc.PieceSize || !s.downloading.Load() || s.Plan.Root(s.Plan.TreeAt(n, miss.Start)) != s.Plan.Me {
+func (m *misses) readAround(n int, miss ztoc.Range) {
+	h, link := m.blobs[n], m.router.registry.measured()
+	if !link.Distant() || !m.downloading.Load() || m.Plan.Root(m.Plan.TreeAt(n, miss.Start)) != m.Plan.Me {
 		return
 	}
 	miss = miss.Widen(sharedUnit, h.Ref.Size)
-	near := ztoc.Range{Start: max(0, miss.Start-reach/2), End: min(miss.End+reach, h.Ref.Size)}
-	near = s.sameRoot(n, miss.Start, near.Widen(ranges.MaxUrgent, h.Ref.Size))
+	near := ztoc.Range{Start: max(0, miss.Start-link.RoundTrip/2), End: min(miss.End+link.RoundTrip, h.Ref.Size)}
+	near = m.sameRoot(n, miss.Start, near.Widen(ranges.MaxUrgent, h.Ref.Size))
 	for _, r := range []ztoc.Range{{Start: miss.End, End: near.End}, {Start: near.Start, End: miss.Start}} {
 		if r.Start < r.End {
-			s.background.Go(func() { _ = s.chain.Ensure(s.ctx, h.Ref, r, ztoc.Prefetch) })
+			m.background.Go(func() { _ = m.chain.Ensure(m.ctx, h.Ref, r, ztoc.Prefetch) })
 		}
-	}
-}
-
-// misses are a session's requests to ancestors.
-type misses struct {
-	slots [2]chan struct{} // by priority
-
-	mu      sync.Mutex
-	running map[segment]chan struct{}
-}
-
-func newMisses() *misses {
-	return &misses{
-		slots:   [2]chan struct{}{make(chan struct{}, maxMisses), make(chan struct{}, maxMisses)},
-		running: map[segment]chan struct{}{},
 	}
 }
 
@@ -151,45 +158,30 @@ func (m *misses) end(seg segment) {
 }
 
 // askAncestors tries to cache a segment, with one request for this node and all its descendants.
-func (s *Session) askAncestors(ctx context.Context, seg segment) {
-	for other := s.misses.begin(seg); other != nil; other = s.misses.begin(seg) {
+func (m *misses) askAncestors(ctx context.Context, seg segment) {
+	for other := m.begin(seg); other != nil; other = m.begin(seg) {
 		if await.Chan(ctx, other) != nil {
 			return
 		}
 	}
-	defer s.misses.end(seg)
-	h, sources := s.Blobs[seg.blob], s.ancestorSources(seg.tree)
+	defer m.end(seg)
+	h, sources := m.blobs[seg.blob], m.router.ancestors(ctx, seg.tree)
 	if gaps := h.Missing(seg.Range); len(gaps) > 0 && len(sources) > 0 {
 		off := gaps[0].Start
-		if p := make([]byte, gaps[len(gaps)-1].End-off); s.readFrom(ctx, sources, seg.blob, p, off) == nil {
-			_ = s.chain.Give(h.Ref, p, off) // otherwise it stays missing
+		if p := make([]byte, gaps[len(gaps)-1].End-off); m.readFrom(ctx, sources, seg.blob, p, off) == nil {
+			_ = m.chain.Give(h.Ref, p, off) // otherwise it stays missing
 		}
 	}
 }
 
-// ancestorSources lists where to get a range that a reader is waiting for: the parent and the nodes above it, which
-// fetch it if necessary, and then the caches of the backup seeds.
-func (s *Session) ancestorSources(tree int) (list []ranges.Source) {
-	depth := s.Plan.Depth(tree, s.Plan.Me)
-	for _, i := range s.Plan.Ancestors(tree, s.Plan.Me) {
-		depth--
-		timeout := time.Duration(proxyTimeouts+depth) * s.node.Timeout // the node next to a fault gives up first
-		switch {
-		case s.abandoned.Load() || s.Is(i, cluster.Excluded, cluster.Unresponsive):
-		case depth > 0:
-			list = append(list, s.svc.relay(s.client.Proxy(s.Plan.Nodes[i], timeout)))
-		case depth == 0:
-			list = append(list, s.client.Proxy(s.Plan.Nodes[i], timeout))
-		default:
-			list = append(list, s.cached(i)...)
-		}
-	}
-	return list
+// relays counts a node's requests to each peer that wait for a further one.
+type relays struct {
+	counts sync.Map // peer name → *atomic.Int32
 }
 
-// relay applies maxRelayed to a proxy.
-func (v *Service) relay(proxy ranges.Source) ranges.Source {
-	entry, _ := v.relayed.LoadOrStore(proxy.Peer, new(atomic.Int32))
+// limit applies maxRelayed to a proxy.
+func (l *relays) limit(proxy ranges.Source) ranges.Source {
+	entry, _ := l.counts.LoadOrStore(proxy.Peer, new(atomic.Int32))
 	count := entry.(*atomic.Int32)
 	return ranges.Source{Peer: proxy.Peer, Open: func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
 		defer count.Add(-1)

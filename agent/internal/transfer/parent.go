@@ -6,12 +6,14 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"os"
+	"math"
 	"slices"
 	"sync/atomic"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/policy"
+	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
@@ -24,28 +26,26 @@ var (
 	errNotCached = errors.New("cannot write to the cache")
 )
 
-const (
-	maxIdleReconnects = 2 // in a row
-	maxTimeouts       = 2 // that a parent is forgiven
-)
+// maxIdleReconnects is the number of streams in a row that may end without data.
+const maxIdleReconnects = 2
 
 // A parent is the stream of pieces from one ancestor.
 type parent struct {
 	d                   *download
 	node                int
 	name                string
-	began               time.Time
 	received, requested atomic.Int64 // bytes
 
 	// Guarded by download.mu.
-	trees    map[int]bool
-	pending  []int        // trees not yet requested
-	stream   *peer.Stream // nil until connected
-	abort    context.CancelCauseFunc
-	pace     planner.Feed
-	waited   time.Duration // see chargeWait
-	advanced time.Time     // when a check last found more
-	checked  int64         // received at the last check
+	trees   map[int]bool
+	pending []int        // trees not yet requested
+	stream  *peer.Stream // nil unless connected
+	abort   context.CancelCauseFunc
+	feed    planner.Feed
+	before  int64         // received on earlier streams
+	depth   int           // see planner.Feed
+	waited  time.Duration // see chargeWait
+	checked int64         // received at the last review
 
 	// Used only by run.
 	open     int // unanswered requests
@@ -59,17 +59,17 @@ func (d *download) subscribe(node, tree int) {
 	defer d.mu.Unlock()
 	p := d.parents[node]
 	if p == nil {
-		p = &parent{d: d, node: node, name: d.s.Plan.Nodes[node].Name, began: time.Now(), trees: map[int]bool{}}
+		p = &parent{d: d, node: node, name: d.Plan.Nodes[node].Name, depth: math.MaxInt, trees: map[int]bool{}}
 		d.parents[node] = p
 		d.group.Go(p.run)
 	}
-	p.trees[tree] = true
+	p.trees[tree], p.depth = true, min(p.depth, d.Plan.Depth(tree, node))
 	p.pending = append(p.pending, tree) // requested after the next frame, which comes within peer.Beat
 }
 
 // run receives until every request is answered. If the parent fails, its trees fail over and the download continues.
 func (p *parent) run() error {
-	d, s := p.d, p.d.s
+	d := p.d
 	err := p.receiveAll()
 	declined := errors.Is(err, peer.ErrBusy) || errors.Is(err, errDeclined)
 	d.mu.Lock()
@@ -87,10 +87,10 @@ func (p *parent) run() error {
 	case errors.Is(err, errNotCached):
 		return err
 	case declined:
-		s.log.Info("a parent declined; trying other sources", "host", p.name, "cause", err)
+		d.log.Info("a parent declined; trying other sources", "host", p.name, "cause", err)
 	case err != nil:
-		if s.exclude(p.node, err.Error(), p.waited) && errors.Is(err, peer.ErrSlow) {
-			s.notify(peer.Note{Kind: peer.NoteSlow}, p.node)
+		if d.exclude(p.node, err.Error(), p.waited) && errors.Is(err, peer.ErrSlow) {
+			d.notify(peer.Note{Kind: peer.NoteSlow}, p.node)
 		}
 	}
 	for _, t := range trees {
@@ -104,7 +104,8 @@ func (p *parent) receiveAll() error {
 	for idle := 0; ; p.requestAgain() {
 		got := p.received.Load()
 		err := p.receive()
-		if idle++; p.received.Load() > got {
+		idle++
+		if p.received.Load() > got {
 			idle = 0
 		}
 		if idle > maxIdleReconnects || p.d.ctx.Err() != nil || !p.worthRetrying(err) {
@@ -115,30 +116,36 @@ func (p *parent) receiveAll() error {
 
 // worthRetrying reports whether a new stream is likely to succeed.
 func (p *parent) worthRetrying(err error) bool {
-	if s := p.d.s; errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, context.DeadlineExceeded) {
+	switch {
+	case errors.Is(err, errLeft):
+		return false
+	case p.d.client.Excuses(err):
+	case ranges.IsTimeout(err) && p.timeouts < policy.MaxTimeouts:
 		p.timeouts++
-		return p.timeouts <= maxTimeouts && s.node.Responds(p.d.ctx, s.Plan.Nodes[p.node], s.node.Timeout/6)
+	default: // even a healthy stream is cut when its certificate expires
+		return errors.Is(err, errPlanSent) || errors.Is(err, peer.ErrTruncated)
 	}
-	return errors.Is(err, errPlanSent) || errors.Is(err, peer.ErrTruncated) // even a healthy one is cut when its certificate expires
+	return p.d.node.Responds(p.d.ctx, p.d.Plan.Nodes[p.node], p.d.node.Timeouts().Ping())
 }
 
 func (p *parent) receive() error {
-	d, s := p.d, p.d.s
+	d := p.d
 	ctx, cancel := context.WithCancelCause(d.ctx)
 	defer cancel(nil)
-	stream, err := s.node.Client.Open(ctx, s.Plan.Nodes[p.node], s.Hello)
+	stream, err := d.node.Client.Open(ctx, d.Plan.Nodes[p.node], d.client.Hello)
 	if err != nil {
 		return err
 	}
 	defer func() {
 		paced, waited := stream.Pace()
-		s.Progress.Paced.Add(paced)
-		s.Progress.PeerWait.Add(int64(waited))
+		d.Progress.Paced.Add(paced)
+		d.Progress.PeerWait.Add(int64(waited))
 		_ = stream.Close()
 	}()
-	s.Progress.PeerRequests.Add(1)
+	d.Progress.PeerRequests.Add(1)
 	d.mu.Lock()
-	p.stream, p.abort, p.pace, p.open, p.advanced = stream, cancel, planner.Feed{}, 0, time.Now()
+	p.stream, p.abort, p.feed, p.open = stream, cancel, planner.Feed{}, 0
+	p.before = p.received.Load()
 	d.mu.Unlock()
 	for err == nil {
 		if err := p.request(stream); err != nil || p.open == 0 {
@@ -149,9 +156,9 @@ func (p *parent) receive() error {
 		case err != nil:
 		case e.Kind == peer.Bytes:
 			err = p.write(e)
-			s.svc.Budget.Wait(ctx, e.Range.Len(), d.budgeted)
+			d.budget.Wait(ctx, e.Range.Len(), d.budgeted)
 		case e.Kind == peer.Missing:
-			p.withdrawn(s.Plan.Number(e.Digest), e.Ranges)
+			p.withdrawn(d.Plan.Number(e.Digest), e.Ranges)
 		case e.Kind == peer.Done:
 			p.open--
 		case e.Kind == peer.Refused:
@@ -172,7 +179,7 @@ func (p *parent) request(stream *peer.Stream) error {
 		return nil
 	}
 	const metadata, startup, rest = 0, 1, 2
-	blobs, classes := p.d.s.Plan.Spec.Blobs, [3]map[int][]ztoc.Range{{}, {}, {}}
+	blobs, classes := p.d.Plan.Spec.Blobs, [3]map[int][]ztoc.Range{{}, {}, {}}
 	for _, t := range pending {
 		for n, gaps := range p.d.missing(t) {
 			if blobs[n].Kind != planner.Layer {
@@ -211,16 +218,16 @@ func (p *parent) requestAgain() {
 }
 
 func (p *parent) write(e peer.Event) error {
-	s := p.d.s
-	n := s.Plan.Number(e.Digest)
+	d := p.d
+	n := d.Plan.Number(e.Digest)
 	if n < 0 {
 		return fmt.Errorf("%w: data for an unknown blob", peer.ErrProtocol)
 	}
-	if err := s.chain.Give(s.Blobs[n].Ref, e.Data, e.Range.Start); err != nil {
+	if err := d.chain.Give(d.blobs[n].Ref, e.Data, e.Range.Start); err != nil {
 		return fmt.Errorf("%w: %w", errNotCached, err)
 	}
-	s.pieces.fromPeer(p.node, s.Plan.PiecesIn(n, e.Range))
-	s.client.Count(p.name, len(e.Data))
+	d.sources.fromPeer(p.node, d.Plan.PiecesIn(n, e.Range))
+	d.client.Count(p.name, len(e.Data))
 	p.received.Add(e.Range.Len())
 	return nil
 }
@@ -232,8 +239,8 @@ func (p *parent) withdrawn(n int, list []ztoc.Range) {
 	}
 	d := p.d
 	for _, r := range list {
-		for _, x := range d.s.Plan.PiecesIn(n, r) {
-			t := d.s.Plan.Tree(x)
+		for _, x := range d.Plan.PiecesIn(n, r) {
+			t := d.Plan.Tree(x)
 			d.health[t].Mark(p.name, cluster.Declined)
 			d.mu.Lock()
 			subscribed := p.trees[t]
@@ -255,7 +262,7 @@ func (p *parent) refused(err error) error {
 		return err
 	}
 	p.sentPlan = true
-	if err = p.d.s.SendPlan(p.d.ctx, p.node); errors.Is(err, peer.ErrNotHere) { // for example, an unsigned plan
+	if err = p.d.SendPlan(p.d.ctx, p.node); errors.Is(err, peer.ErrNotHere) { // for example, an unsigned plan
 		return fmt.Errorf("%w: %w", errDeclined, err)
 	}
 	return cmp.Or(err, errPlanSent)

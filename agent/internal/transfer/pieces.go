@@ -19,6 +19,10 @@ type pieceSources struct {
 	partial map[planner.Piece]int64 // bytes from the registry, while they are fewer than the piece has
 }
 
+func newPieceSources() *pieceSources {
+	return &pieceSources{from: map[planner.Piece]int{}, partial: map[planner.Piece]int64{}}
+}
+
 func (p *pieceSources) source(x planner.Piece) int {
 	p.mu.Lock()
 	defer p.mu.Unlock()

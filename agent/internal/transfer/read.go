@@ -8,13 +8,12 @@ import (
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-const (
-	readStep         = 256 << 10 // bytes of a mount's read that are in memory at once
-	readAheadTimeout = time.Minute
-)
+// readStep is the bytes of a mount's read that are in memory at once.
+const readStep = 256 << 10
 
 // Read sends a mount a range of blob n, step by step. ahead marks read-ahead, which no program is waiting for.
 func (s *Session) Read(ctx context.Context, n int, r ztoc.Range, ahead bool, send func([]byte) error) error {
@@ -28,7 +27,7 @@ func (s *Session) Read(ctx context.Context, n int, r ztoc.Range, ahead bool, sen
 			priority = ztoc.Prefetch
 			s.awaitDownload(fetching, n, r)
 		}
-		stop(s.fetchMiss(fetching, n, r, priority))
+		stop(s.misses.fetchMiss(fetching, n, r, priority))
 	})
 	buf := make([]byte, min(readStep, r.Len()))
 	for off := r.Start; off < r.End; off += readStep {
@@ -53,7 +52,7 @@ func (s *Session) readAt(ctx context.Context, n int, p []byte, off int64) error 
 	if h.ReadAt(p, off) == nil {
 		return nil
 	}
-	if s.readFrom(ctx, s.ancestorSources(s.segmentAt(n, blob.Extent(p, off)).tree), n, p, off) == nil {
+	if s.readFrom(ctx, s.router.ancestors(ctx, s.misses.segmentAt(n, blob.Extent(p, off)).tree), n, p, off) == nil {
 		_ = s.chain.Give(h.Ref, p, off) // the reader has its bytes even if the cache is full
 		return nil
 	}
@@ -63,8 +62,8 @@ func (s *Session) readAt(ctx context.Context, n int, p []byte, off int64) error 
 // awaitDownload gives a running download time to deliver r. Fetching it separately would cost requests on every node.
 // In the background, only the startup working set arrives soon enough.
 func (s *Session) awaitDownload(ctx context.Context, n int, r ztoc.Range) {
-	for began := time.Now(); s.downloading.Load() && time.Since(began) < readAheadTimeout && ctx.Err() == nil; {
-		if s.Background() && !s.inStartupSet(n, r) {
+	for began := time.Now(); s.misses.downloading.Load() && time.Since(began) < policy.ReadAheadTimeout && ctx.Err() == nil; {
+		if s.job.Background() && !inStartupSet(s.Plan.Spec.Blobs[n], r) {
 			return
 		}
 		turn, cancel := context.WithTimeout(ctx, blob.PollInterval)

@@ -5,7 +5,6 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"math/bits"
 	"math/rand/v2"
 	"slices"
 	"sync"
@@ -13,9 +12,11 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
@@ -23,8 +24,6 @@ import (
 )
 
 const (
-	repairTurn    = 10 * time.Second
-	repairPoll    = 300 * time.Millisecond
 	repairPeers   = 5       // asked per poll: the two leaders, and random others
 	repairFetches = 4       // concurrent piece requests
 	repairBatch   = 2 << 20 // approximate size of a registry request
@@ -36,9 +35,13 @@ const (
 // got from the registry itself. The others wait for any node with a verified layer and copy the pieces whose hashes
 // differ. In the end only the layer's digest is trusted.
 type repair struct {
-	s    *Session
-	n    int
-	blob *blob.Handle
+	*members
+	n        int
+	blob     *blob.Handle
+	chain    *fetch.Chain
+	router   *router
+	sources  *pieceSources
+	badSpans func(n int, r ztoc.Range) (*ztoc.Ztoc, []int)
 
 	running  sync.Mutex // guards rebuilds
 	rebuilds int
@@ -77,26 +80,26 @@ func (s *Session) Repair(ctx context.Context, n int) error {
 // awaitCopy copies from a node with a verified layer, until it is this node's turn to rebuild. The number of nodes
 // doubles with each turn, so the registry is not flooded when the leaders fail.
 func (r *repair) awaitCopy(ctx context.Context) (node int, copied bool) {
-	s, p := r.s, r.s.Plan
+	p := r.Plan
 	// All versions must hash the same key.
 	leaders := planner.Rendezvous("mend "+string(r.blob.Ref.Digest), p.Candidates, len(p.Candidates))
-	rank := slices.Index(append(leaders, s.node.Name), s.node.Name)
-	turn := time.Now().Add((repairTurn + 3*r.hashTime()) * time.Duration(bits.Len(uint(rank))))
+	rank := slices.Index(append(leaders, r.node.Name), r.node.Name)
+	turn := time.Now().Add(policy.RepairWait(r.blob.Ref.Size, rank))
 	for time.Now().Before(turn) && ctx.Err() == nil {
-		nodes := append(s.named(leaders[:min(2, len(leaders))]), s.usable(rand.Perm(len(p.Nodes)))...)
+		nodes := append(r.named(leaders[:min(2, len(leaders))]), r.usable(rand.Perm(len(p.Nodes)))...)
 		for k, i := range nodes[:min(len(nodes), repairPeers)] {
 			err := r.copyFrom(ctx, i)
 			if leaderGone := k == 0 && rank == 1 && !errors.Is(err, peer.ErrBusy); err == nil || leaderGone {
 				return i, err == nil
 			}
 		}
-		_ = await.Sleep(ctx, repairPoll)
+		_ = await.Sleep(ctx, policy.RepairPoll)
 	}
 	return -1, false
 }
 
 func (r *repair) copyFrom(ctx context.Context, node int) error {
-	if r.s.Is(node, cluster.Excluded) {
+	if r.Is(node, cluster.Excluded) {
 		return peer.ErrNotHere
 	}
 	theirs, err := r.askHashes(ctx, node, false)
@@ -106,11 +109,11 @@ func (r *repair) copyFrom(ctx context.Context, node int) error {
 	var found findings
 	var differ []planner.Piece
 	for _, x := range r.pieces() {
-		switch source := r.s.pieces.source(x); {
+		switch source := r.sources.source(x); {
 		case theirs.matches(x, r.hash(x)):
 			found.add(source, false)
 		case source == registrySource: // other nodes rely on these pieces
-			r.s.exclude(node, sentBadHashes, 0)
+			r.exclude(node, sentBadHashes, 0)
 			return ztoc.ErrMismatch
 		default:
 			differ = append(differ, x)
@@ -129,13 +132,13 @@ func (r *repair) copyFrom(ctx context.Context, node int) error {
 
 // copyPiece replaces a piece by that of a node that has stated its hash.
 func (r *repair) copyPiece(ctx context.Context, found *findings, x planner.Piece, from hashes) error {
-	_, piece := r.s.Plan.Range(x)
+	_, piece := r.Plan.Range(x)
 	p := make([]byte, piece.Len())
-	if err := r.s.readFrom(ctx, r.s.cached(from.node), r.n, p, piece.Start); err != nil {
+	if err := r.readFrom(ctx, r.cached(from.node), r.n, p, piece.Start); err != nil {
 		return err
 	}
 	if !from.matches(x, sha256.Sum256(p)) {
-		r.s.exclude(from.node, sentCorrupt, 0)
+		r.exclude(from.node, sentCorrupt, 0)
 		return ztoc.ErrMismatch
 	}
 	return r.replace(found, p, piece.Start, from.node)
@@ -155,14 +158,14 @@ func (r *repair) rebuild(ctx context.Context) (err error) {
 	for _, x := range r.suspects() {
 		if i := slices.IndexFunc(claims, func(c hashes) bool { return c.has(x) }); i >= 0 {
 			if claims[i].matches(x, r.hash(x)) {
-				found.add(r.s.pieces.source(x), false)
+				found.add(r.sources.source(x), false)
 				continue
 			}
 			if r.copyPiece(ctx, &found, x, claims[i]) == nil {
 				continue
 			}
 		}
-		_, piece := r.s.Plan.Range(x)
+		_, piece := r.Plan.Range(x)
 		if last := len(refetch) - 1; last >= 0 && refetch[last].End == piece.Start && refetch[last].Len() < repairBatch {
 			refetch[last].End = piece.End
 		} else {
@@ -182,16 +185,16 @@ func (r *repair) rebuild(ctx context.Context) (err error) {
 	return nil
 }
 
-func (r *repair) pieces() []planner.Piece { return r.s.Plan.PiecesIn(r.n, r.blob.Whole()) }
+func (r *repair) pieces() []planner.Piece { return r.Plan.PiecesIn(r.n, r.blob.Whole()) }
 
 // suspects lists the pieces of corrupt spans if an index shows any, and otherwise all.
 func (r *repair) suspects() (list []planner.Piece) {
-	z, bad := r.s.badSpans(r.n, r.blob.Whole())
+	z, bad := r.badSpans(r.n, r.blob.Whole())
 	if len(bad) == 0 {
 		return r.pieces()
 	}
 	for _, i := range bad {
-		list = append(list, r.s.Plan.PiecesIn(r.n, z.Span(i).Blob)...)
+		list = append(list, r.Plan.PiecesIn(r.n, z.Span(i).Blob)...)
 	}
 	slices.Sort(list)
 	return slices.Compact(list)
@@ -200,12 +203,12 @@ func (r *repair) suspects() (list []planner.Piece) {
 // reference reads a range from the registry, and from peers only if that is impossible.
 func (r *repair) reference(ctx context.Context, want ztoc.Range) (p []byte, source int, err error) {
 	q := ranges.Request{Digest: r.blob.Ref.Digest, Range: want}
-	q.Sources = func(left ztoc.Range) []ranges.Source { return r.s.anyPeer(r.n, left) }
-	if r.s.node.IsSeed() {
-		q.Sources, q.Fallback = ranges.Fixed(r.s.registry.source(nil)), q.Sources
+	q.Sources = func(left ztoc.Range) []ranges.Source { return r.router.anyPeer(ctx, r.n, left) }
+	if r.node.IsSeed() {
+		q.Sources, q.Fallback = ranges.Fixed(r.router.registry.source(nil)), q.Sources
 	}
 	p = make([]byte, want.Len())
-	firstHand, err := r.s.client.ReadFull(ctx, q, p)
+	firstHand, err := r.client.ReadFull(ctx, q, p)
 	if firstHand {
 		return p, registrySource, err
 	}
@@ -214,16 +217,16 @@ func (r *repair) reference(ctx context.Context, want ztoc.Range) (p []byte, sour
 
 // replace overwrites whole pieces.
 func (r *repair) replace(found *findings, p []byte, off int64, source int) error {
-	s, pieces := r.s, r.s.Plan.PiecesIn(r.n, blob.Extent(p, off))
+	pieces := r.Plan.PiecesIn(r.n, blob.Extent(p, off))
 	for _, x := range pieces {
-		_, piece := s.Plan.Range(x)
-		found.add(s.pieces.source(x), r.hash(x) != sha256.Sum256(p[piece.Start-off:piece.End-off]))
+		_, piece := r.Plan.Range(x)
+		found.add(r.sources.source(x), r.hash(x) != sha256.Sum256(p[piece.Start-off:piece.End-off]))
 	}
-	s.pieces.set(unknownSource, pieces...)
+	r.sources.set(unknownSource, pieces...)
 	r.blob.Drop(blob.Extent(p, off))
-	err := s.chain.Give(r.blob.Ref, p, off)
+	err := r.chain.Give(r.blob.Ref, p, off)
 	if err == nil {
-		s.pieces.set(source, pieces...)
+		r.sources.set(source, pieces...)
 	}
 	return err
 }
@@ -247,18 +250,17 @@ func (f *findings) add(source int, corrupt bool) {
 
 // report logs the sources of corrupt pieces. One that also sent valid pieces probably just forwarded them.
 func (r *repair) report(f *findings) {
-	s := r.s
 	for source, n := range f.corrupt {
 		name := map[int]string{registrySource: "the registry", unknownSource: "unknown"}[source]
 		if source >= 0 {
-			name = s.Plan.Nodes[source].Name
+			name = r.Plan.Nodes[source].Name
 		}
-		attrs := []any{"job", s.Plan.Spec.Job, "layer", r.blob.Ref.Digest, "source", name, "pieces", n, "of", f.checked[source]}
-		s.node.Log.Error("replaced corrupt pieces of a layer", attrs...)
-		s.node.Log.Audit("wrong-bytes", attrs...)
-		s.node.Log.CorruptBytes.Add(float64(int64(n) * s.Plan.PieceSize()))
+		attrs := []any{"job", r.Plan.Spec.Job, "layer", r.blob.Ref.Digest, "source", name, "pieces", n, "of", f.checked[source]}
+		r.node.Log.Error("replaced corrupt pieces of a layer", attrs...)
+		r.node.Log.Audit("wrong-bytes", attrs...)
+		r.node.Log.CorruptBytes.Add(float64(int64(n) * r.Plan.PieceSize()))
 		if source >= 0 && n == f.checked[source] && n >= faultyPieces {
-			s.exclude(source, sentCorrupt, 0)
+			r.exclude(source, sentCorrupt, 0)
 		}
 	}
 }

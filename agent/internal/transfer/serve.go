@@ -107,7 +107,7 @@ func (b *upload) Promised(r ztoc.Range) bool {
 	if b.fetching.Load() {
 		return true
 	}
-	if !b.prefetch || b.n < 0 || !b.s.forwards() {
+	if !b.prefetch || b.n < 0 || !b.s.seeding.forwards() {
 		return false
 	}
 	p := b.s.Plan
@@ -134,7 +134,7 @@ func (b *upload) Bring(r ztoc.Range) {
 	case s.registry.down.Load() && s.Plan.Root(s.Plan.TreeAt(b.n, r.Start)) != s.Plan.Me:
 		// Two nodes without a registry would ask each other, so only the tree's root still tries.
 	default:
-		b.fetch(s.ctx, r, func(ctx context.Context) error { return s.fetchFor(ctx, b.to, b.n, r) })
+		b.fetch(s.ctx, r, func(ctx context.Context) error { return s.misses.fetchFor(ctx, b.to, b.n, r) })
 	}
 }
 

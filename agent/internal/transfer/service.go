@@ -2,14 +2,14 @@
 //
 //  1. The root of each distribution tree fetches its pieces in long range requests; every other node has one stream
 //     per parent (seed.go, parent.go). What arrives is cached and forwarded at once (serve.go).
-//  2. A slow, unreachable or faulty parent is excluded for the rest of the job. The next ancestor takes over, and in
+//  2. A slow, unreachable or faulty parent is excluded for the rest of the job. The next parent takes over, and in
 //     the end the registry. A node that enough children find slow stops seeding (seeding.go).
 //  3. A mount's cache miss travels up a tree at once, ahead of the plan (read.go, miss.go).
 //  4. Each layer is hashed as it arrives. Corrupt pieces are traced to their source and replaced (repair.go).
 //  5. Separate jobs that need a layer at the same time fetch it through the earliest one (follow.go, lead.go).
 //
-// sources.go says where a range is looked for when no parent stream delivers it. A byte may leave the registry more
-// than once: an excluded seed may already have fetched what its backup fetches again.
+// This package measures and acts; packages policy and planner decide (sources.go, stragglers.go). A byte may leave the
+// registry more than once: an excluded seed may already have fetched what its backup fetches again.
 package transfer
 
 import (
@@ -17,7 +17,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/authz"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/backoff"
@@ -49,9 +48,8 @@ type Options struct {
 // A Service holds a node's sessions and answers its peers.
 type Service struct {
 	Options
-	ignored memo.Map[string, bool]        // IDs of plans that this node will never follow
-	links   memo.Map[string, *fetch.Link] // by registry
-	relayed sync.Map                      // peer name → *atomic.Int32: see relay
+	ignored memo.Map[string, bool] // IDs of plans that this node will never follow
+	relays  relays
 
 	mu       sync.Mutex
 	sessions map[string]*Session // by plan ID
@@ -112,7 +110,7 @@ func (v *Service) handleNote(ctx context.Context, from string, n peer.Note) (str
 		case peer.NoteReader:
 			s.registry.throttle.hold(n.For)
 		case peer.NoteSlow:
-			s.reportedSlow(s.Plan.Host(from))
+			s.seeding.reportedSlow(s.Plan.Host(from))
 		}
 	}
 	return struct{}{}, nil

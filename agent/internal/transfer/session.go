@@ -5,22 +5,17 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"fmt"
 	"io"
-	"log/slog"
+	"maps"
 	"slices"
 	"sync"
-	"sync/atomic"
-	"time"
 
-	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/authz"
-	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/blob"
-	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/internal/progress"
-	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
@@ -44,58 +39,70 @@ type Job struct {
 
 // A Session transfers the blobs of one plan. Nodes and blobs are numbered as in the plan.
 type Session struct {
-	Job
-	Blobs  []*blob.Handle
-	Access *authz.Job
-	Hello  peer.Hello // identifies this node and the job to peers
+	*members                        // with the Plan and Progress of the Job
+	Request  func() resolve.Request // see Job
+	Blobs    []*blob.Handle
+	Access   *authz.Job
+	Hello    peer.Hello // identifies this node and the job to peers
 
-	svc        *Service
-	node       *cluster.Node
-	log        *slog.Logger
-	ctx        context.Context
-	background await.Group
+	job    Job
+	svc    *Service
+	chain  *fetch.Chain // merges, prioritizes and retries requests; reads through router
+	pullID string
 
-	chain    *fetch.Chain // merges, prioritizes and retries requests; reads through client
-	client   *ranges.Client
+	pieces   *pieceSources
+	seeding  *seeding
 	registry *registry
-	holders  func() map[ztoc.Digest][]peer.Host // looked up once
-	pieces   pieceSources
-	repairs  []*repair // by blob
-	seeding  seeding
-	misses   *misses
 	follower *follower
-	guest    *guest
-	pullID   string
-	suspect  sync.Map // digests of layers that had corrupt data, and no longer come from outside the job
+	router   *router
+	misses   *misses
+	repairs  []*repair // by blob
 
-	holderRates sync.Map // route → *rateMeter
-	holderTurn  atomic.Uint32
-
-	downloading atomic.Bool
-	startedLate atomic.Bool // backup seeds have already fetched part of this node's share
-	abandoned   atomic.Bool
+	opening sync.Mutex // guards the rest
+	repo    origin.Repository
+	secret  map[string]string // that repo was opened with
+	gid     uint32            // likewise; an announcement may not know it
 }
 
 // NewSession opens a plan's blobs and stores those that this node generated. The session's work ends with ctx.
 func (v *Service) NewSession(ctx context.Context, j Job, generated resolve.Generated) (*Session, error) {
 	p := j.Plan
-	s := &Session{Job: j, svc: v, node: v.Node, log: v.Node.Log.With("job", p.Spec.Job), ctx: ctx}
+	s := &Session{members: newMembers(ctx, v.Node, p, j.Progress), Request: j.Request, job: j, svc: v, pullID: pullPrefix + rand.Text()}
 	for n, b := range p.Spec.Blobs {
 		if err := s.openBlob(n, generated[b.Digest]); err != nil {
 			s.closeBlobs()
 			return nil, err
 		}
 	}
-	s.Hello = peer.Hello{Plan: p.ID, Rank: p.Me, Priority: ztoc.Prefetch, Grant: p.Token}
-	s.client = &ranges.Client{Node: v.Node, Hello: s.Hello, Health: v.Node.Health.Scope(), Progress: j.Progress}
-	s.registry, s.misses = &registry{s: s, link: v.link(authz.RegistryOf(p.Spec.Image))}, newMisses()
-	s.holders = sync.OnceValue(func() map[ztoc.Digest][]peer.Host { return v.Node.Holders(ctx, p.Digests...) })
-	s.pieces = pieceSources{from: map[planner.Piece]int{}, partial: map[planner.Piece]int64{}}
-	s.seeding = seeding{stopped: make(chan struct{}), reports: map[int]bool{}}
+	s.Hello = s.client.Hello
+	s.chain = s.newChain()
+	s.pieces = newPieceSources()
+	s.seeding = newSeeding(s.members, s.Blobs)
+	s.registry = &registry{
+		members: s.members, open: s.Repository, request: j.Request, backoff: v.Backoff, retryFor: v.RetryFor,
+		seeding: s.seeding, pieces: s.pieces, link: v.Node.Measured.Link(authz.RegistryOf(p.Spec.Image)),
+	}
 	s.Access = v.Authz.NewJob(ctx, p.Spec, s.Blobs, j.Accepted, func() authz.Client {
 		return authz.Client{Origin: originFunc(s.registry.sample), Anonymous: j.Request().Anonymous()}
 	})
-	s.follower, s.guest, s.pullID = newFollower(s), newGuest(s), pullPrefix+rand.Text()
+	s.follower = newFollower(s.members, s.Blobs, s.resolver(), s.pullID)
+	s.router = &router{
+		members: s.members, registry: s.registry, seeding: s.seeding, request: j.Request, idle: j.Background,
+		guest:    newGuest(s.members, s.resolver(), j.Authorize, &s.registry.down),
+		ancestry: s.follower.ancestry, local: v.localPull, relays: &v.relays,
+		holders: sync.OnceValue(func() map[ztoc.Digest][]peer.Host { return v.Node.Holders(ctx, p.Digests...) }),
+	}
+	s.misses = newMisses(s.members, s.Blobs, s.chain, s.router)
+	for n, h := range s.Blobs {
+		s.repairs = append(s.repairs, &repair{
+			members: s.members, n: n, blob: h, chain: s.chain, router: s.router, sources: s.pieces, badSpans: s.badSpans,
+		})
+	}
+	return s, nil
+}
+
+func (s *Session) newChain() *fetch.Chain {
+	v := s.svc
 	o := fetch.Options{
 		Store: v.Cache, Origin: chainOrigin{s}, Patience: v.RetryFor,
 		Requests:    max(2, v.Requests),     // one is reserved for misses
@@ -105,11 +112,29 @@ func (v *Service) NewSession(ctx context.Context, j Job, generated resolve.Gener
 				!errors.Is(err, origin.ErrFileChanged)
 		},
 	}
-	if len(p.Nodes) > 1 {
+	if len(s.Plan.Nodes) > 1 {
 		o.Shared, o.Unit = true, sharedUnit
 	}
-	s.chain = fetch.New(o)
-	return s, nil
+	return fetch.New(o)
+}
+
+// A chainOrigin is the chain's way to a range that is not cached.
+type chainOrigin struct{ s *Session }
+
+// Reject implements fetch.Rejecter. Data from outside the job cannot be traced, and asking the same node again would
+// turn its fault into a read error here.
+func (o chainOrigin) Reject(d ztoc.Digest, _ ztoc.Range, _ error) { o.s.router.suspect.Store(d, true) }
+
+// Blob implements fetch.Origin.
+func (o chainOrigin) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+	switch n := o.s.Plan.Number(d); {
+	case n < 0:
+		return nil, fmt.Errorf("blob %s is not part of image %s", d, o.s.Plan.Spec.Image)
+	case o.s.Plan.IsLayer(n):
+		return o.s.router.openLayer(ctx, n, r)
+	default:
+		return o.s.openMetadata(ctx, n, r)
+	}
 }
 
 type originFunc func(context.Context, ztoc.Digest, ztoc.Range) (io.ReadCloser, error)
@@ -124,7 +149,7 @@ func (s *Session) openBlob(n int, content []byte) error {
 	if err != nil {
 		return err
 	}
-	s.Blobs, s.repairs = append(s.Blobs, h), append(s.repairs, &repair{s: s, n: n, blob: h})
+	s.Blobs = append(s.Blobs, h)
 	if b.Kind == planner.Meta && b.Size <= image.MaxResolved {
 		if cached, err := h.Bytes(h.Whole()); err == nil && ztoc.DigestOf(cached) != b.Digest {
 			h.Drop(h.Whole()) // probably an earlier job's placeholder for a lost profile: see regenerate
@@ -190,21 +215,15 @@ func (s *Session) Present() (bytes int64) {
 	return bytes
 }
 
-// inStartupSet reports whether most of r belongs to the startup working set.
-func (s *Session) inStartupSet(n int, r ztoc.Range) bool {
-	in, _ := split([]ztoc.Range{r}, s.Plan.Spec.Blobs[n].First)
-	var bytes int64
-	for _, part := range in {
-		bytes += part.Len()
-	}
-	return 2*bytes > r.Len()
-}
-
 // AwaitStartupSet waits until the startup working set is cached.
 func (s *Session) AwaitStartupSet(ctx context.Context) error {
-	for n, b := range s.Plan.Spec.Blobs {
+	return awaitStartupSet(ctx, s.Plan.Spec, s.Blobs)
+}
+
+func awaitStartupSet(ctx context.Context, spec *planner.JobSpec, blobs []*blob.Handle) error {
+	for n, b := range spec.Blobs {
 		for _, r := range b.First {
-			if err := s.Blobs[n].Wait(ctx, r); err != nil {
+			if err := blobs[n].Wait(ctx, r); err != nil {
 				return err
 			}
 		}
@@ -212,44 +231,28 @@ func (s *Session) AwaitStartupSet(ctx context.Context) error {
 	return nil
 }
 
-// SendPlan starts the job on a node that does not know it yet.
-func (s *Session) SendPlan(ctx context.Context, node int) error {
-	_, err := cluster.Ask(ctx, s.node, s.Plan.Nodes[node], peer.Begin, s.Plan.Encoded)
-	return err
-}
-
 func (s *Session) resolver() string { return cmp.Or(s.Access.Signer, s.Plan.Resolvers[0]) }
 
-// Is reports whether a node is avoided for any of the reasons.
-func (s *Session) Is(node int, reasons ...cluster.Reason) bool {
-	return s.client.Health.Is(s.Plan.Nodes[node].Name, reasons...)
-}
+// StoppedSeeding is closed when other nodes have taken over this node's work.
+func (s *Session) StoppedSeeding() <-chan struct{} { return s.seeding.stopped }
 
-// usable filters out this node and the excluded ones.
-func (s *Session) usable(nodes []int) []int {
-	return slices.DeleteFunc(nodes, func(i int) bool { return i == s.Plan.Me || s.Is(i, cluster.Excluded) })
-}
+// Abandon tells waiting peers that no more pieces will come from this node.
+func (s *Session) Abandon() { s.seeding.abandon() }
 
-// exclude stops waiting for a node for the rest of the job, and reports whether that is new.
-func (s *Session) exclude(node int, why string, waited time.Duration) bool {
-	name := s.Plan.Nodes[node].Name
-	if !s.client.Health.Mark(name, cluster.Excluded) {
-		return false
+// Repository opens the job's repository with the user's current credentials.
+func (s *Session) Repository() (origin.Repository, error) {
+	q, pinned := s.Request(), s.Plan.Spec.Image
+	if !resolve.Pins(pinned, q.Image) {
+		return nil, fmt.Errorf("image %s: %w: the job's resolver reported %s", q.Image, ztoc.ErrMismatch, pinned)
 	}
-	s.log.Warn("excluding a peer for the rest of the job", "host", name, "why", why, "waited", waited)
-	s.node.Log.Excluded.Inc()
-	s.Progress.Update(func(st *control.HostState) {
-		st.Late = append(st.Late, control.LatePeer{Host: name, Why: why, Waited: waited})
-	})
-	return true
-}
-
-// notify sends a notification without waiting for responses.
-func (s *Session) notify(n peer.Note, nodes ...int) {
-	n.Plan = s.Plan.ID
-	for _, i := range nodes {
-		if i != s.Plan.Me {
-			s.background.Go(func() { _, _ = cluster.Call(s.ctx, s.node, s.Plan.Nodes[i], peer.Tell, n) })
+	s.opening.Lock()
+	defer s.opening.Unlock()
+	if s.repo == nil || !maps.Equal(s.secret, q.Secret) || s.gid != q.GID {
+		repo, err := s.openRepository(q)
+		if err != nil {
+			return nil, err
 		}
+		s.repo, s.secret, s.gid = repo, q.Secret, q.GID
 	}
+	return s.repo, nil
 }

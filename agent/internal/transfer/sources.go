@@ -2,62 +2,40 @@ package transfer
 
 import (
 	"context"
-	"fmt"
 	"io"
+	"math"
 	"math/rand/v2"
-	"slices"
+	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
-	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/ranges"
+	"github.com/muster-hpc/muster/agent/internal/resolve"
+	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-const (
-	maxUpstream   = 16 // nodes at the top of a tree that are asked for a missing piece
-	maxSampled    = 16 // further nodes, different ones at each attempt
-	maxProxies    = 3  // seeds that are asked to fetch what this node cannot
-	proxyTimeouts = 3  // a reader waits this many short timeouts for a root that fetches on its behalf
-)
+// A router carries out the policy's choice of sources for what no parent stream delivers. It describes the node's
+// state to the policy, and turns the answers into sources for the range reader.
+type router struct {
+	*members
+	registry *registry
+	seeding  *seeding
+	guest    *guest
+	ancestry func() map[int]cluster.Ancestry    // the earlier pulls, by layer
+	holders  func() map[ztoc.Digest][]peer.Host // looked up once
+	local    func(pull string) ranges.Source    // an earlier pull on this node
+	relays   *relays
+	request  func() resolve.Request
+	idle     func() bool // see Job.Background
 
-// A chainOrigin is the chain's way to a range that is not cached.
-type chainOrigin struct{ s *Session }
-
-// Reject implements fetch.Rejecter. Data from outside the job cannot be traced, and asking the same node again would
-// turn its fault into a read error here.
-func (o chainOrigin) Reject(d ztoc.Digest, _ ztoc.Range, _ error) { o.s.suspect.Store(d, true) }
-
-// Blob implements fetch.Origin.
-func (o chainOrigin) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
-	s := o.s
-	n := s.Plan.Number(d)
-	if n < 0 {
-		return nil, fmt.Errorf("blob %s is not part of image %s", d, s.Plan.Spec.Image)
-	}
-	if !s.Plan.IsLayer(n) {
-		return s.openMetadata(ctx, n, r)
-	}
-	f := &flight{}
-	body, err := s.client.Open(ctx, ranges.Request{
-		Digest: d, Range: r,
-		Sources: func(r ztoc.Range) []ranges.Source { return s.layerSources(ctx, n, r, f) },
-		Fallback: func(r ztoc.Range) []ranges.Source {
-			if s.seeding.delegates(ctx) {
-				return s.cached(s.upstream(s.Plan.TreeAt(n, r.Start))...)
-			}
-			return append(s.guest.cached(s.holders()[d]...), s.anyPeer(n, r)...)
-		},
-	})
-	if err != nil {
-		return nil, err
-	}
-	if f.ReadCloser = body; s.seeding.delegates(ctx) {
-		s.seeding.advance()
-	}
-	return f, nil
+	suspect     sync.Map // digests of layers that had corrupt data, and no longer come from outside the job
+	turn        atomic.Uint32
+	startedLate atomic.Bool // backup seeds have already fetched part of this node's share
 }
 
 // A flight is one request of the chain.
@@ -73,100 +51,110 @@ func (f *flight) RangeIgnored() bool { return fetch.RangeIgnored(f.ReadCloser) }
 // connection, and those bytes would still arrive while prefetch is throttled.
 func (f *flight) WakeAt(n int) { f.urgent.Store(n == 1) }
 
+// openLayer opens a range of layer n for the chain.
+func (t *router) openLayer(ctx context.Context, n int, r ztoc.Range) (io.ReadCloser, error) {
+	f, d := &flight{}, t.Plan.Spec.Blobs[n].Digest
+	body, err := t.client.Open(ctx, ranges.Request{
+		Digest: d, Range: r,
+		Sources: func(r ztoc.Range) []ranges.Source { return t.layerSources(ctx, n, r, f) },
+		Fallback: func(r ztoc.Range) []ranges.Source {
+			o := outside{holders: t.holders()[d]}
+			return t.sources(t.view(ctx).Fallback(t.Plan.TreeAt(n, r.Start), len(o.holders)), o)
+		},
+	})
+	if err != nil {
+		return nil, err
+	}
+	f.ReadCloser = body
+	if t.seeding.delegates(ctx) {
+		t.seeding.advance()
+	}
+	return f, nil
+}
+
+// view describes this node to the policy, for a request with ctx's priority.
+func (t *router) view(ctx context.Context) policy.Node {
+	return policy.Node{
+		Plan: t.Plan.Plan, Me: t.Plan.Me, Excluded: t.excluded, Random: rand.Int(),
+		Seed: t.node.IsSeed(), RegistryDown: t.registry.down.Load(), StartedLate: t.startedLate.Load(),
+		Delegating: t.seeding.delegates(ctx), Overdue: t.seeding.overdue(),
+	}
+}
+
+// outside has what choices refer to, apart from the plan's nodes.
+type outside struct {
+	holders []peer.Host
+	pulls   []cluster.Pull
+	need    policy.Need
+	flight  *flight
+}
+
 // layerSources lists where to get a range of layer n.
-func (s *Session) layerSources(ctx context.Context, n int, r ztoc.Range, f *flight) (list []ranges.Source) {
-	b, tree := s.Plan.Spec.Blobs[n], s.Plan.TreeAt(n, r.Start)
-	if s.seeding.delegates(ctx) {
-		if list = s.cached(s.upstream(tree)...); !s.seeding.overdue() {
-			return list
-		}
+func (t *router) layerSources(ctx context.Context, n int, r ztoc.Range, f *flight) []ranges.Source {
+	b, ancestry := t.Plan.Spec.Blobs[n], t.ancestry()[n]
+	o := outside{holders: t.holders()[b.Digest], pulls: ancestry.Earlier, flight: f, need: policy.Need{
+		Bytes: r.Len(), Demand: fetch.Priority(ctx) == ztoc.Demand, Startup: inStartupSet(b, r),
+	}}
+	l := policy.Layer{Position: ancestry.Position, Turn: t.Plan.Me + int(t.turn.Add(1)%math.MaxInt16)}
+	_, l.Suspect = t.suspect.Load(b.Digest)
+	for _, h := range o.holders {
+		l.Holders = append(l.Holders, t.holderState(h, o.need))
 	}
-	fast, slow := s.outsideSources(ctx, n, r)
-	if list = append(list, fast...); !s.node.IsSeed() || s.registry.down.Load() {
-		list = append(list, slow...)
+	for _, p := range o.pulls {
+		l.Pulls = append(l.Pulls, t.pullState(p, o))
 	}
-	if s.Request().File() != "" { // the resolver has read all of it
-		list = append(list, s.cached(s.named(s.Plan.Resolvers)...)...)
+	if t.request().File() != "" { // the resolver has read all of it
+		l.Resolvers = t.named(t.Plan.Resolvers)
 	} else if b.Size < image.WholeBelow && b.Ztoc != "" { // the resolver pulled it, unless the image came with an index
-		list = append(list, s.cached(s.named(s.Plan.Resolvers[:1])...)...)
+		l.Resolvers = t.named(t.Plan.Resolvers[:1])
 	}
-	switch {
-	case !s.node.IsSeed():
-		return append(list, s.anyPeer(n, r)...)
-	case s.registry.down.Load() || s.startedLate.Load():
-		list = append(list, s.anyPeer(n, r)...)
-	case s.Plan.Root(tree) != s.Plan.Me: // standing in for the root: others may have it by now
-		list = append(list, s.cached(s.upstream(tree)...)...)
-	}
-	return append(list, s.registry.source(f))
+	return t.sources(t.view(ctx).Sources(time.Now(), t.Plan.TreeAt(n, r.Start), l, t.current(o.need)), o)
 }
 
-// outsideSources lists the holders and earlier pulls of layer n: those to prefer to the registry, and the rest.
-func (s *Session) outsideSources(ctx context.Context, n int, r ztoc.Range) (fast, slow []ranges.Source) {
-	fast, slow = s.holderSources(ctx, n, r)
-	if _, suspect := s.suspect.Load(s.Blobs[n].Ref.Digest); suspect {
-		return nil, append(fast, slow...)
-	}
-	pulls, preferred := s.follower.sources(ctx, n, r)
-	if preferred {
-		return append(pulls, fast...), slow
-	}
-	return append(fast, pulls...), slow
+// current fills in the parts of a need that change during a response.
+func (t *router) current(need policy.Need) policy.Need {
+	need.Background, need.RegistryRate = t.idle(), t.registry.link.Rate(need.Bytes)
+	return need
 }
 
-// anyPeer lists the top of the tree and a sample of other nodes, the excluded ones last. If the registry fails here,
-// other seeds are then asked to fetch the range: a restarted agent, for example, has lost the user's credentials.
-func (s *Session) anyPeer(n int, r ztoc.Range) []ranges.Source {
-	nodes := s.upstream(s.Plan.TreeAt(n, r.Start))
-	size, first := len(s.Plan.Nodes), rand.IntN(len(s.Plan.Nodes))
-	var excluded []int
-	for k := range min(size, maxSampled) {
-		if i := (first + k) % size; s.Is(i, cluster.Excluded) {
-			excluded = append(excluded, i)
-		} else if i != s.Plan.Me && !slices.Contains(nodes, i) {
-			nodes = append(nodes, i)
-		}
+// anyPeer lists the job's nodes that may have a range of layer n.
+func (t *router) anyPeer(ctx context.Context, n int, r ztoc.Range) []ranges.Source {
+	return t.sources(t.view(ctx).AnyPeer(t.Plan.TreeAt(n, r.Start)), outside{})
+}
+
+// ancestors lists where to get a range that a reader is waiting for.
+func (t *router) ancestors(ctx context.Context, tree int) []ranges.Source {
+	if t.seeding.abandoned.Load() {
+		return nil
 	}
-	list := s.cached(append(nodes, excluded...)...)
-	if s.registry.down.Load() {
-		seeds := s.usable(append(s.Plan.Seeds(), s.Plan.Deputies(s.Plan.TreeAt(n, r.Start))...))
-		for _, i := range seeds[:min(len(seeds), maxProxies)] {
-			list = append(list, s.client.Proxy(s.Plan.Nodes[i], s.node.Timeout))
-		}
+	return t.sources(t.view(ctx).Ancestors(tree, func(i int) bool { return t.Is(i, cluster.Unresponsive) }), outside{})
+}
+
+func (t *router) sources(choices []policy.Choice, o outside) (list []ranges.Source) {
+	for _, c := range choices {
+		list = append(list, t.source(c, o))
 	}
 	return list
 }
 
-// upstream lists the usable nodes that receive a tree's pieces first.
-func (s *Session) upstream(tree int) []int {
-	nodes := make([]int, len(s.Plan.Nodes))
-	for i := range nodes {
-		nodes[s.Plan.Rank(tree, i)] = i
-	}
-	nodes = s.usable(nodes)
-	return nodes[:min(len(nodes), maxUpstream)]
-}
-
-// named returns the numbers of some nodes, without this one.
-func (s *Session) named(names []string) (nodes []int) {
-	for _, name := range names {
-		if i := s.Plan.Host(name); i != s.Plan.Me {
-			nodes = append(nodes, i)
+func (t *router) source(c policy.Choice, o outside) ranges.Source {
+	switch c.Kind {
+	case policy.Cached:
+		return t.cached(c.Index)[0]
+	case policy.Seed:
+		return t.client.Proxy(t.Plan.Nodes[c.Index], t.node.Timeout)
+	case policy.Ancestor:
+		proxy := t.client.Proxy(t.Plan.Nodes[c.Index], t.node.Timeouts().Proxy(c.Hops))
+		if c.Hops == 0 {
+			return proxy
 		}
+		return t.relays.limit(proxy)
+	case policy.Holder:
+		return t.holder(o.holders[c.Index], o.need)
+	case policy.CachedHolder:
+		return t.guest.cached(o.holders[c.Index])
+	case policy.Pull:
+		return t.pull(o.pulls[c.Index], o.need)
 	}
-	return nodes
-}
-
-func (s *Session) cached(nodes ...int) (list []ranges.Source) {
-	for _, i := range nodes {
-		list = append(list, s.client.Cached(s.Plan.Nodes[i])...)
-	}
-	return list
-}
-
-// readFrom fills p from blob n at the given sources, bypassing the chain and the cache.
-func (s *Session) readFrom(ctx context.Context, sources []ranges.Source, n int, p []byte, off int64) error {
-	q := ranges.Request{Digest: s.Blobs[n].Ref.Digest, Range: blob.Extent(p, off), Sources: ranges.Fixed(sources...)}
-	_, err := s.client.ReadFull(ctx, q, p)
-	return err
+	return t.registry.source(o.flight)
 }

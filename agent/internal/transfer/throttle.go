@@ -5,12 +5,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
-)
 
-const (
-	throttleTTL  = 500 * time.Millisecond // of one notification
-	maxThrottle  = 2 * time.Second        // in a row; the same time must pass before it is available again
-	throttlePoll = 5 * time.Millisecond
+	"github.com/muster-hpc/muster/agent/internal/policy"
 )
 
 // A throttle pauses prefetch from the registry during an on-demand read on any seed. All seeds share the registry's
@@ -20,7 +16,7 @@ type throttle struct {
 	readers      int                // on-demand requests of this node
 	cancel       context.CancelFunc // called when the last one ends
 	since, until time.Time          // the latest pause
-	used         time.Duration      // of maxThrottle, when it began
+	used         time.Duration      // of policy.MaxThrottle, when it began
 }
 
 // request registers an on-demand request. The first one calls start with a context that ends with the last one.
@@ -49,7 +45,7 @@ func (t *throttle) hold(d time.Duration) {
 		t.used = max(0, t.used+t.until.Sub(t.since)-now.Sub(t.until))
 		t.since = now
 	}
-	t.until = now.Add(max(0, min(d, throttleTTL, maxThrottle-t.used-now.Sub(t.since))))
+	t.until = now.Add(max(0, min(d, policy.ThrottleTTL, policy.MaxThrottle-t.used-now.Sub(t.since))))
 }
 
 // wait blocks until the pause ends or a reader needs these bytes.
@@ -61,6 +57,6 @@ func (t *throttle) wait(ctx context.Context, urgent *atomic.Bool) {
 		if left <= 0 {
 			return
 		}
-		time.Sleep(min(left, throttlePoll)) // it may end sooner
+		time.Sleep(min(left, policy.ThrottlePoll)) // it may end sooner
 	}
 }

@@ -8,7 +8,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/progress"
 	"github.com/muster-hpc/muster/agent/internal/wiretest"
 )
@@ -20,7 +21,7 @@ func TestThrottleLeavesHalfOfTheTime(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		go func() {
-			for tick := time.NewTicker(throttleTTL / 3); ctx.Err() == nil; {
+			for tick := time.NewTicker(policy.ThrottleTTL / 3); ctx.Err() == nil; {
 				w.hold(time.Hour)
 				select {
 				case <-tick.C:
@@ -37,7 +38,7 @@ func TestThrottleLeavesHalfOfTheTime(t *testing.T) {
 			began = time.Now()
 		}
 		synctest.Wait()
-		if free < 25*time.Second || longest > maxThrottle+throttlePoll {
+		if free < 25*time.Second || longest > policy.MaxThrottle+policy.ThrottlePoll {
 			t.Errorf("in a minute bytes were taken for %v, and once not for %v", free, longest)
 		}
 	})
@@ -48,10 +49,10 @@ func TestThrottleEndsEarly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var w throttle
 		began := time.Now()
-		w.hold(throttleTTL)
-		time.AfterFunc(throttleTTL/10, func() { w.hold(0) })
+		w.hold(policy.ThrottleTTL)
+		time.AfterFunc(policy.ThrottleTTL/10, func() { w.hold(0) })
 		w.wait(t.Context(), new(atomic.Bool))
-		if took := time.Since(began); took < throttleTTL/10 || took > throttleTTL/10+throttlePoll {
+		if took := time.Since(began); took < policy.ThrottleTTL/10 || took > policy.ThrottleTTL/10+policy.ThrottlePoll {
 			t.Errorf("waited for %v", took)
 		}
 	})
@@ -61,7 +62,7 @@ func TestThrottleEndsEarly(t *testing.T) {
 func TestWait(t *testing.T) {
 	begin := time.Now()
 	slow, quick := &parent{}, &parent{}
-	d := &download{s: &Session{Job: Job{Progress: &progress.Tracker{Began: begin}}}, checked: begin, parents: map[int]*parent{0: slow, 1: quick}}
+	d := &download{members: &members{Progress: &progress.Tracker{Began: begin}}, checked: begin, parents: map[int]*parent{0: slow, 1: quick}}
 	for i := range 20 {
 		if i < 10 || i >= 15 {
 			quick.received.Add(1000)
@@ -79,34 +80,6 @@ func TestWire(t *testing.T) {
 	wiretest.RPC(t, ancestryRPC)
 }
 
-func TestWindow(t *testing.T) {
-	const far = 50 * time.Millisecond
-	for name, tc := range map[string]struct {
-		latency               time.Duration
-		rate, run             int64
-		seeds, requests, want int
-	}{
-		"nearby":       {time.Millisecond, 500e6, 8 << 20, 2, 8, 2},
-		"distant":      {far, 60e6, 8 << 20, 2, 8, 6},
-		"slow link":    {far, 2e6, 8 << 20, 2, 8, 2},
-		"short runs":   {far, 2e6, 64 << 10, 2, 8, 6},
-		"many seeds":   {far, 60e6, 8 << 20, 16, 8, 4},
-		"few requests": {far, 60e6, 8 << 20, 2, 4, 3},
-	} {
-		var link fetch.Link
-		for range 3 {
-			link.Responded(tc.latency)
-			link.Transferred(tc.rate, time.Second)
-		}
-		if got := window(&link, tc.run, tc.seeds, tc.requests); got != tc.want {
-			t.Errorf("%s: %d requests in flight, want %d", name, got, tc.want)
-		}
-	}
-	if got := window(new(fetch.Link), 64<<10, 2, 8); got != 6 {
-		t.Errorf("short runs on an unmeasured link: %d requests in flight, want 6", got)
-	}
-}
-
 // A steadyBody delivers so many bytes per second.
 type steadyBody time.Duration
 
@@ -119,24 +92,15 @@ func TestSlowHolderIsLeft(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		registry := func() float64 { return 2e6 }
 		for rate, slow := range map[steadyBody]bool{1e6: true, 3e6: false} {
-			b := &meteredBody{ReadCloser: io.NopCloser(rate), meter: new(rateMeter), needed: registry}
-			if n, _ := io.CopyN(io.Discard, b, 30e6); slow && n > 4e6 || !slow && n != 30e6 || b.meter.below(registry) != slow {
+			b := &meteredBody{ReadCloser: io.NopCloser(rate), table: new(cluster.Measurements), needed: registry}
+			below := func() bool { return b.table.Rate(b.route).Below(time.Now(), registry()) }
+			if n, _ := io.CopyN(io.Discard, b, 30e6); slow && n > 4e6 || !slow && n != 30e6 || below() != slow {
 				t.Errorf("took %d bytes from a holder with %d bytes/s", n, rate)
 			}
-			if time.Sleep(rateTTL); b.meter.below(registry) {
+			time.Sleep(policy.AvoidFor)
+			if below() {
 				t.Error("the holder gets no second chance")
 			}
 		}
 	})
-}
-
-func TestKeepsUp(t *testing.T) {
-	now := time.Now()
-	p := &parent{began: now.Add(-10 * time.Second), advanced: now}
-	p.received.Store(100e6)
-	for registry, want := range map[float64]bool{0: false, 15e6: true, 60e6: false} {
-		if p.keepsUp(now, registry) != want || p.keepsUp(now.Add(recently), registry/2) {
-			t.Errorf("10 MB/s against a registry with %v bytes/s: want %v, and false once stalled", registry, want)
-		}
-	}
 }

@@ -1,0 +1,69 @@
+package policy
+
+import (
+	"iter"
+	"math/bits"
+	"time"
+
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+const (
+	minRuns  = 2 // in flight per seed: one being received, one being requested
+	fewSeeds = 4 // with fewer, both are received at once: one connection rarely fills the link
+
+	maxJobRuns       = 64        // in flight on all seeds together
+	bytesPerExtraRun = 512 << 10 // of one response's bandwidth-delay product
+	shortRun         = 1 << 20   // bytes of a run that costs mostly latency
+	runOverlap       = 1 << 20   // bytes left of a run when the next is requested, to hide the registry's latency
+)
+
+// A Link is what a node has measured of a registry.
+type Link struct {
+	Near      bool  // its latency is known, and not worth hiding
+	RoundTrip int64 // the bandwidth-delay product of one response in bytes; 0 if it is near or unmeasured
+}
+
+// Distant reports whether a miss costs mostly latency. An idle link then does not shorten it, but fetching its
+// surroundings saves later ones.
+func (l Link) Distant() bool { return l.RoundTrip >= ztoc.PieceSize }
+
+// Window is how many runs of a length a seed requests at once, of the job's limit. A nearby registry or a slow link
+// needs few, and layers then arrive in the order in which they are decompressed and hashed. More requests lower the
+// rate of each once the link is full, which shrinks the window again.
+func (l Link) Window(run int64, seeds, requests int) int {
+	most := max(minRuns, min(requests-requests/4, maxJobRuns/seeds)) // a quarter is reserved for misses
+	if run <= shortRun && !l.Near {
+		return most
+	}
+	return min(most, minRuns+int(l.RoundTrip/bytesPerExtraRun))
+}
+
+// Lead returns the part of a run that must have arrived before the next one is requested. It may be empty.
+func Lead(run ztoc.Range, seeds, window int) ztoc.Range {
+	if seeds < fewSeeds || window > minRuns {
+		return ztoc.Range{}
+	}
+	return ztoc.Range{Start: run.Start, End: max(run.Start, run.End-runOverlap)}
+}
+
+// StartupWait is how long a seed leaves the links to the others after its own share of the startup working set. Their
+// shares are equal, but the registry may serve them in turn.
+func StartupWait(took time.Duration, seeds int) time.Duration {
+	return min(took*time.Duration(seeds)+StartupSlack, maxStartupWait)
+}
+
+// RepairWait is how long a node waits for a verified copy of a layer before it rebuilds the layer itself. The number of
+// nodes doubles with each turn, so the registry is not flooded when those of a lower rank fail.
+func RepairWait(size int64, rank int) time.Duration {
+	return (repairTurn + 3*hashTime(size)) * time.Duration(bits.Len(uint(rank)))
+}
+
+// BusyPauses yields the pauses between requests to a busy peer, without end.
+func BusyPauses() iter.Seq[time.Duration] {
+	return func(yield func(time.Duration) bool) {
+		for pause := MinBusyPause; yield(pause); {
+			pause = min(2*pause, MaxBusyPause)
+		}
+	}
+}

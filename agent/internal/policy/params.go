@@ -1,0 +1,99 @@
+package policy
+
+import (
+	"time"
+
+	"github.com/muster-hpc/muster/planner"
+)
+
+// The durations and rates of the transfer path. Those that the simulator needs too are in planner/timing.go.
+// TestRelations states how they depend on each other and on the protocol's.
+
+// Starvation. A node measures how late it reacts to a timer and to I/O.
+const (
+	StarvedLag = 100 * time.Millisecond // from this delay on, it is starved
+	StarvedFor = 4 * time.Second        // and remains so for this long
+	MaxGrace   = 8 * time.Second        // the most that it then adds to the timeout of a peer
+)
+
+// Peers.
+const (
+	ForwardTimeout = 10 * time.Second // without data, from a peer that is waiting for that data itself
+	StreamIdle     = time.Second      // a finished stream is kept for the next range, which saves a TLS handshake
+	MaxTimeouts    = 2                // that a peer is forgiven
+
+	// The pause before a request to a busy peer is repeated doubles from the first value to the second.
+	MinBusyPause = 5 * time.Millisecond
+	MaxBusyPause = time.Second
+
+	AvoidFor      = 30 * time.Second // a peer that failed, refused or was slow then gets another chance
+	SlowFor       = time.Hour        // a node that had to stop seeding is a leaf in new plans
+	QuarantineFor = 24 * time.Hour   // a node that built a wrong index may not resolve or index
+)
+
+// Holders and earlier pulls. Rates are bytes per second and request.
+const (
+	rateWindow          = 3 * time.Second // of waiting, summed over requests, per measurement
+	assumedRegistryRate = 20 << 20        // until it is measured
+	minBackgroundRate   = 256 << 10       // enough while nobody is waiting
+)
+
+// The registry.
+const (
+	LinkTTL      = time.Hour       // of its measured latency and rate
+	DefaultPause = 2 * time.Second // after a 429 without Retry-After
+	SampleRetry  = time.Second     // between attempts of an access check during an outage
+
+	// DelegateTimeout is how long a node that has stopped seeding waits for others to have any of its share.
+	DelegateTimeout = 15 * time.Second
+)
+
+// Prefetch yields to readers.
+const (
+	ThrottleTTL  = 500 * time.Millisecond // of one notification that a reader waits for the registry
+	MaxThrottle  = 2 * time.Second        // in a row; the same time must pass before it is available again
+	ThrottlePoll = 5 * time.Millisecond
+
+	StartupSlack   = 2 * time.Second // how much longer than expected a piece that is on its way is waited for
+	maxStartupWait = 20 * time.Second
+
+	ReadAheadTimeout = planner.BackgroundStallTimeout // read-ahead waits this long for the download to deliver it
+)
+
+// Repair.
+const (
+	RepairPoll  = 300 * time.Millisecond
+	repairTurn  = 10 * time.Second
+	minHashRate = 200 << 20 // bytes per second
+)
+
+// The mirror.
+const (
+	LeaseTTL   = time.Minute
+	TagTTL     = 5 * time.Second  // long enough for nodes that pull together, and too short for anyone to notice
+	SuspectTTL = 10 * time.Minute // a blob that arrived corrupt comes from the registry only
+)
+
+// Timeouts derives the other timeouts from that of a short RPC, which is a setting.
+type Timeouts time.Duration
+
+// Probe is for a request that only saves work, and that the download waits for.
+func (t Timeouts) Probe() time.Duration { return time.Duration(t) / 15 }
+
+// Ping is how long a peer whose stream has timed out has to answer.
+func (t Timeouts) Ping() time.Duration { return time.Duration(t) / 6 }
+
+// Busy is how long a read is repeated while the peer is busy, which usually means that it is still checking access.
+func (t Timeouts) Busy() time.Duration { return time.Duration(t) / 4 }
+
+// Manifest is for the mirror's fetch of a manifest, from a peer and then from the registry.
+func (t Timeouts) Manifest() time.Duration { return 2 * time.Duration(t) }
+
+// Proxy is for a peer that fetches on a reader's behalf, through so many further nodes. The one next to a fault gives
+// up first.
+func (t Timeouts) Proxy(hops int) time.Duration { return time.Duration(3+hops) * time.Duration(t) }
+
+// Hashes is for a peer that hashes a layer.
+func (t Timeouts) Hashes(size int64) time.Duration { return time.Duration(t) + hashTime(size) }
+
+func hashTime(size int64) time.Duration { return time.Duration(size/minHashRate) * time.Second }

@@ -1,0 +1,186 @@
+// Package policy makes the decisions of the transfer path. It does no I/O, reads no clock and takes no lock: callers
+// measure (cluster.Measurements), describe their state in plain values, and carry out the answers.
+//
+//   - sources.go: where a range is looked for when no parent stream delivers it.
+//   - rate.go: when a peer outside the job's trees is too slow.
+//   - pacing.go: how much is requested at once, and how long it waits.
+//   - params.go: every duration and rate.
+//
+// The decisions about parent streams are planner.Referee and planner.Plan.NextParent, where the simulator can use them.
+package policy
+
+import (
+	"slices"
+	"time"
+
+	"github.com/muster-hpc/muster/planner"
+)
+
+const (
+	maxSampled = 16 // nodes besides the top of a tree that are asked for a piece, different ones at each attempt
+	maxProxies = 3  // seeds that are asked to fetch what this node cannot
+
+	// crowd is the position among concurrent pulls from which a pull prefers its ancestors to holders, which would
+	// otherwise serve every node of a large batch themselves.
+	crowd = 16
+)
+
+// A Kind is a way to get a range.
+type Kind int
+
+// The kinds of Choice, with what their Index refers to.
+const (
+	Registry     Kind = iota
+	Cached            // a node of the plan sends what it has
+	Seed              // a node of the plan fetches it from the registry
+	Ancestor          // a node of the plan fetches it through its own ancestors
+	Holder            // one of Layer.Holders streams it, for as long as it is fast enough
+	CachedHolder      // one of Layer.Holders sends it, however slowly
+	Pull              // one of Layer.Pulls fetches it
+)
+
+// A Choice is one source of a range.
+type Choice struct {
+	Kind  Kind
+	Index int
+	Hops  int // from an Ancestor to the root
+}
+
+// A Node is one node's state within a job.
+type Node struct {
+	Plan     *planner.Plan
+	Me       int
+	Excluded func(node int) bool
+	Random   int // chooses among equal sources; not negative
+
+	Seed         bool // it can reach the registry
+	RegistryDown bool // a request failed, and nothing has arrived since
+	StartedLate  bool // backup seeds have already fetched part of its share
+	Delegating   bool // it has stopped seeding, and leaves this range to the backup seeds
+	Overdue      bool // they are taking too long
+}
+
+// A Layer says who has a layer, apart from the job's trees.
+type Layer struct {
+	Resolvers []int     // those that have read it while they resolved the image
+	Holders   []Outside // nodes with a complete copy
+	Turn      int       // the holder to begin with, modulo their number
+	Pulls     []Outside // other jobs that began to pull it earlier, nearest first
+	Position  int       // of this job among them
+	Suspect   bool      // it has had corrupt data, which cannot be traced outside the job
+}
+
+// An Outside is the state of a holder or an earlier pull.
+type Outside struct {
+	Rate  Rate
+	Avoid bool // it has failed or refused recently
+}
+
+// Sources lists where to get a range of a layer that belongs to a tree, best first.
+func (n Node) Sources(now time.Time, tree int, l Layer, need Need) (list []Choice) {
+	if n.Delegating {
+		list = n.Upstream(tree)
+		if !n.Overdue {
+			return list
+		}
+	}
+	fast, slow := l.outside(now, need)
+	list = append(list, fast...)
+	if !n.Seed || n.RegistryDown {
+		list = append(list, slow...)
+	}
+	list = append(list, choices(Cached, l.Resolvers)...)
+	switch {
+	case !n.Seed:
+		return append(list, n.AnyPeer(tree)...)
+	case n.RegistryDown || n.StartedLate:
+		list = append(list, n.AnyPeer(tree)...)
+	case n.Plan.Root(tree) != n.Me: // standing in for the root: others may have it by now
+		list = append(list, n.Upstream(tree)...)
+	}
+	return append(list, Choice{Kind: Registry})
+}
+
+// Fallback replaces Sources once the registry has failed.
+func (n Node) Fallback(tree, holders int) (list []Choice) {
+	if n.Delegating {
+		return n.Upstream(tree)
+	}
+	for i := range holders {
+		list = append(list, Choice{Kind: CachedHolder, Index: i})
+	}
+	return append(list, n.AnyPeer(tree)...)
+}
+
+// outside divides the holders and earlier pulls into those to prefer to the registry, and the rest.
+func (l Layer) outside(now time.Time, need Need) (fast, slow []Choice) {
+	for k := range l.Holders {
+		i := (l.Turn + k) % len(l.Holders)
+		if h := l.Holders[i]; h.Avoid || h.Rate.Below(now, need.OfHolder()) {
+			slow = append(slow, Choice{Kind: CachedHolder, Index: i})
+		} else {
+			fast = append(fast, Choice{Kind: Holder, Index: i})
+		}
+	}
+	if l.Suspect {
+		return nil, append(fast, slow...)
+	}
+	var pulls []Choice
+	for i, p := range l.Pulls {
+		if !p.Avoid && !p.Rate.Below(now, need.OfPull()) {
+			pulls = append(pulls, Choice{Kind: Pull, Index: i})
+		}
+	}
+	if l.Position >= crowd {
+		return append(pulls, fast...), slow
+	}
+	return append(fast, pulls...), slow
+}
+
+// Upstream lists the caches of the nodes that receive a tree's pieces first.
+func (n Node) Upstream(tree int) []Choice { return choices(Cached, n.Plan.Upstream(tree, n.avoids)) }
+
+// AnyPeer lists the top of the tree and a sample of other nodes, the excluded ones last. If the registry fails here,
+// other seeds are then asked to fetch the range: a restarted agent, for example, has lost the user's credentials.
+func (n Node) AnyPeer(tree int) []Choice {
+	nodes, size := n.Plan.Upstream(tree, n.avoids), len(n.Plan.Spec().Hosts)
+	var excluded []int
+	for k := range min(size, maxSampled) {
+		if i := (n.Random%size + k) % size; n.Excluded(i) {
+			excluded = append(excluded, i)
+		} else if i != n.Me && !slices.Contains(nodes, i) {
+			nodes = append(nodes, i)
+		}
+	}
+	list := choices(Cached, append(nodes, excluded...))
+	if n.RegistryDown {
+		seeds := slices.DeleteFunc(append(n.Plan.Seeds(), n.Plan.Deputies(tree)...), n.avoids)
+		list = append(list, choices(Seed, seeds[:min(len(seeds), maxProxies)])...)
+	}
+	return list
+}
+
+// Ancestors lists where to get a range that a reader is waiting for: the parent and the nodes above it, which fetch it
+// if necessary, and then the caches of the backup seeds.
+func (n Node) Ancestors(tree int, unresponsive func(node int) bool) (list []Choice) {
+	depth := n.Plan.Depth(tree, n.Me)
+	for k, i := range n.Plan.Ancestors(tree, n.Me) {
+		switch hops := depth - 1 - k; {
+		case n.Excluded(i) || unresponsive(i):
+		case hops >= 0:
+			list = append(list, Choice{Kind: Ancestor, Index: i, Hops: hops})
+		default:
+			list = append(list, Choice{Kind: Cached, Index: i})
+		}
+	}
+	return list
+}
+
+func (n Node) avoids(node int) bool { return node == n.Me || n.Excluded(node) }
+
+func choices(kind Kind, indexes []int) (list []Choice) {
+	for _, i := range indexes {
+		list = append(list, Choice{Kind: kind, Index: i})
+	}
+	return list
+}
