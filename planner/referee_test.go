@@ -187,3 +187,55 @@ func TestSmallShare(t *testing.T) {
 		})
 	}
 }
+
+// leftAfter returns when a parent with a rate is left beside four with 100 MB/s, or 0 if it stays for two minutes.
+func leftAfter(v View, rate float64, depth int) time.Duration {
+	var r Referee
+	feeds := []*Feed{{Wanted: 4e9, Depth: depth}, {Wanted: 4e9}, {Wanted: 4e9}, {Wanted: 4e9}, {Wanted: 4e9}}
+	for at := LookEvery; at < 2*time.Minute; at += LookEvery {
+		for _, f := range feeds {
+			f.Got = min(f.Wanted, int64(100e6*at.Seconds()))
+		}
+		feeds[0].Got, v.Now = int64(rate*at.Seconds()), time.Unix(0, 0).Add(at)
+		if r.Review(v, feeds)[0] != "" {
+			return at
+		}
+	}
+	return 0
+}
+
+func TestReviewDependsOnView(t *testing.T) {
+	for name, c := range map[string]struct {
+		view        View
+		rate        float64
+		depth       int
+		after, most time.Duration // 0: never
+	}{
+		"slow":                     {View{}, 10e6, 0, maxLag, maxLag + time.Second},
+		"slow, far from the root":  {View{}, 10e6, 4, 2 * maxLag, 2*maxLag + time.Second},
+		"slower than the registry": {View{RegistryRate: 60e6}, 10e6, 0, maxLag, maxLag + time.Second},
+		"keeps up with it":         {View{RegistryRate: 15e6}, 10e6, 0, 0, 0},
+		"silent, slow registry":    {View{RegistryRate: 1e5}, 0, 0, maxLag, maxLag + time.Second},
+		"starved":                  {View{Starved: true}, 1e3, 0, 0, 0},
+		"starved, silent":          {View{Starved: true}, 0, 0, StallTimeout, StallTimeout + time.Second},
+		"background":               {View{Background: true}, 1e3, 0, 0, 0},
+		"background, silent":       {View{Background: true}, 0, 0, BackgroundStallTimeout, BackgroundStallTimeout + time.Second},
+	} {
+		if got := leftAfter(c.view, c.rate, c.depth); got < c.after || got > c.most {
+			t.Errorf("%s: left after %v, want between %v and %v", name, got, c.after, c.most)
+		}
+	}
+}
+
+func TestSilentOnlyParentIsLeftWhileOtherDataArrives(t *testing.T) {
+	for elsewhere, want := range map[int64]bool{0: false, 10e6: true} {
+		var r Referee
+		feeds, left := []*Feed{{Wanted: 1e6}}, false
+		for at := LookEvery; at < StallTimeout && !left; at += LookEvery {
+			left = r.Judge(time.Unix(0, 0).Add(at), elsewhere, feeds)[0] != ""
+		}
+		if left != want {
+			t.Errorf("with %d bytes from elsewhere: left %v", elsewhere, left)
+		}
+	}
+}
