@@ -13,6 +13,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/resolve"
@@ -90,6 +91,15 @@ func TestSeedsReadTheirSharesOfAnImageFile(t *testing.T) {
 				t.Errorf("the second job read %d bytes, and failed on %d nodes", r.Bytes.Origin, r.Failed)
 			}
 		})
+	}
+}
+
+func TestImageFileIsHashedIfPeersAreNotTrusted(t *testing.T) {
+	w := newWorld(t)
+	content := w.imageFile(1 << 20)
+	n := w.swarm(2, func(_ int, o *agent.Options) { o.Trust = agent.TrustSelf })[0]
+	if layer := w.fileLayer(n, w.stage(n, 2, nil)); layer.Digest != ztoc.DigestOf(content) {
+		t.Errorf("its layer is %s", layer.Digest)
 	}
 }
 

@@ -82,7 +82,7 @@ func newSwarm(o Options, blobs peer.Source) (*swarm, error) {
 	})
 	a.resolver = resolve.New(a.ctx, resolve.Options{
 		Node: a.node, Authz: a.authz, Catalog: a.catalog, Image: settings, Repository: o.Repository,
-		Allowed: o.Images, Group: o.Group, ExitCode: o.ExitCode,
+		Allowed: o.Images, Group: o.Group, ExitCode: o.ExitCode, HashFiles: o.Trust == TrustSelf,
 	})
 	a.transfers = transfer.New(transfer.Options{
 		Node: a.node, Cache: a.cache, Authz: a.authz, Backoff: a.backoff, Repository: o.Repository,

@@ -86,7 +86,7 @@ var agentLayers = [][]string{
 	{"layerindex"},
 	{"backoff", "blob", "cluster", "mounts"},
 	{"authz", "history", "monitor", "ranges"},
-	{"catalog"},
+	{"catalog", "nodetest"},
 	{"pullthrough", "resolve"},
 	{"transfer"},
 	{"indexer"},

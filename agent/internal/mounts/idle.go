@@ -45,8 +45,15 @@ type idleMount struct {
 	Idle
 	identity Identity
 	key      string
-	tie      *mountd.Tie
+	tie      tie
 	taken    chan struct{} // closed when it leaves the table
+}
+
+// A tie makes a mount end with the agent. It is a *mountd.Tie.
+type tie interface {
+	Free(context.Context) error
+	Gone() <-chan struct{}
+	Close()
 }
 
 // takeIdle removes the oldest match from the table and makes the caller responsible for it.

@@ -23,13 +23,13 @@ func (q Request) File() string {
 // Anonymous reports whether whatever this request can read is public. A file is always read as a particular user.
 func (q Request) Anonymous() bool { return len(q.Secret) == 0 && q.File() == "" }
 
-// OpenFile opens the request's image file with the permissions of its user. The caller closes it.
+// OpenFile opens the request's image file with the permissions of its user.
 func (q Request) OpenFile(o origin.FileOptions) (*origin.File, error) {
 	if q.Job == "" { // from RequestOf, whose zero UID must not be taken for root
 		return nil, errors.New("the job's user is not known on this node yet")
 	}
 	ref, err := origin.ParseReference(q.Image)
-	o.User, o.Identify = &userfile.User{UID: q.UID, GID: q.GID}, true
+	o.User = &userfile.User{UID: q.UID, GID: q.GID}
 	return origin.OpenFile(ref, o), err
 }
 
@@ -45,7 +45,7 @@ func (r *Resolver) resolvers(job string, q Request) []string {
 // open opens the repository of ref, which is the request's image or a pinned form of it.
 func (r *Resolver) open(ref string, q Request) (origin.Repository, error) {
 	if q.File() != "" {
-		return q.OpenFile(origin.FileOptions{Import: r.importLayer})
+		return q.OpenFile(origin.FileOptions{Import: r.importLayer, Identify: !r.HashFiles})
 	}
 	return r.Repository(ref, q.Secret)
 }

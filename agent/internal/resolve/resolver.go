@@ -37,6 +37,7 @@ type Options struct {
 	Allowed    func(ref string) error // the site's image policy
 	Group      func(node string) string
 	ExitCode   func(error) int
+	HashFiles  bool // read an image file first, so that every node can verify what peers send of it
 }
 
 // A Resolver holds what a node remembers about images between jobs.

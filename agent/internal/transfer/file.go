@@ -18,7 +18,7 @@ func (s *Session) openRepository(q resolve.Request) (origin.Repository, error) {
 
 // openFile opens the version of the job's image file that the resolver read, until the session ends.
 func (s *Session) openFile(q resolve.Request) (origin.Repository, error) {
-	file, err := q.OpenFile(origin.FileOptions{Resolved: func(ctx context.Context) (origin.Image, error) {
+	file, err := q.OpenFile(origin.FileOptions{Identify: true, Resolved: func(ctx context.Context) (origin.Image, error) {
 		// The caller may occupy the request slot that the metadata is waiting for.
 		ctx, cancel := context.WithTimeout(ctx, s.node.Timeout)
 		defer cancel()
