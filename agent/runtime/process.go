@@ -37,8 +37,8 @@ func (s *stage) resolve(c Command) (process, error) {
 		return p, err
 	}
 	p.Args, p.Env, p.Dir, p.Umask = c.Args, environment(c.Env, home), s.spec.Workdir, defaultUmask
-	if c.Umask != nil {
-		p.Umask = *c.Umask
+	if c.HasUmask {
+		p.Umask = c.Umask
 	}
 	p.Groups = append(p.Groups, s.spec.Drivers.Groups...)
 	p.Path, err = s.find(p.Args[0], p.Dir, Getenv(p.Env, "PATH"))

@@ -51,7 +51,8 @@ type Command struct {
 	Dir  string   // "" is /; made when missing
 	User string   // "" is root for root; names are looked up in the image. For others only themselves
 
-	Umask *int `json:",omitempty"` // nil is 022
+	Umask    int // with HasUmask; otherwise 022
+	HasUmask bool
 }
 
 // A Session is one stage. It serves one command.

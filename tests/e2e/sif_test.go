@@ -47,7 +47,7 @@ func TestRunSIFLikeApptainer(t *testing.T) {
 	outcome := func(env string, args ...string) string {
 		t.Helper()
 		cmd := h.command()
-		cmd.Path, cmd.Args = "/bin/sh", slices.Concat([]string{"sh", "-c", `umask 027; exec "$@"`, "sh"}, args)
+		cmd.Path, cmd.Args = "/bin/sh", slices.Concat([]string{"sh", "-c", `umask "${MASK-027}"; exec "$@"`, "sh"}, args)
 		cmd.Dir, cmd.Env = work, append(cmd.Env, strings.Fields(env)...)
 		r := h.finish(cmd)
 		if r.code != 0 {
@@ -67,7 +67,7 @@ func TestRunSIFLikeApptainer(t *testing.T) {
 		{"run", "", ""},
 		{"run", "--app one", ""},
 		{"run", "", "APPTAINER_APPNAME=one"},
-		{"exec", "", "OWN=host FIXED=host CONVERTED=host LD_LIBRARY_PATH=/host"},
+		{"exec", "", "MASK=000 OWN=host FIXED=host CONVERTED=host LD_LIBRARY_PATH=/host"},
 		{"exec", "--app one --env OWN=flag", "APPTAINERENV_OWN=a APPTAINERENV_FIXED=b SINGULARITYENV_CONVERTED=c"},
 		{"exec", "", "APPTAINERENV_PREPEND_PATH=/first APPTAINERENV_APPEND_PATH=/last APPTAINER_BIND=" + data + ":/data"},
 		{"exec", "--bind " + images + "," + data + ":/data", "APPTAINERENV_PATH=/only APPTAINERENV_LD_LIBRARY_PATH=/mine"},

@@ -42,7 +42,7 @@ func Apptainer(r Run, image origin.Config) (runtime.Spec, error) {
 	spec := Docker(r, image)
 	spec.Root.Optional = []string{"/tmp", "/var/tmp", "/etc/localtime"}
 	spec.JobDirs = runtime.JobDirs{Home: r.Home, Workdir: r.Dir, PWD: pwd}
-	spec.Command.Umask = &r.Umask
+	spec.Command.Umask, spec.Command.HasUmask = r.Umask, true
 	inherited := without(inheritedEnv(r.Environ), r.Unset...)
 	if spec.Startup != nil {
 		spec.Startup.Defaults = inherited

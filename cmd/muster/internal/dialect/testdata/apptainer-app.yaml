@@ -12,6 +12,7 @@ Command:
         - HOME=/home/u
         - APPTAINER_APPNAME=one
         - SINGULARITY_APPNAME=one
+    HasUmask: true
     Umask: 63
 JobDirs:
     Home: /home/u

@@ -10,6 +10,7 @@ Command:
         - APPTAINER_CONTAINER=/images/app.sif
         - APPTAINER_NAME=app.sif
         - HOME=/home/u
+    HasUmask: true
     Umask: 63
 JobDirs:
     Home: /home/u

@@ -14,6 +14,7 @@ Command:
         - APPTAINER_NAME=app.sif
         - HOME=/home/u
         - MUSTER_ENV_SCRIPTS=
+    HasUmask: true
     Umask: 63
 JobDirs:
     Home: /home/u

@@ -17,6 +17,7 @@ Command:
         - B=2
         - APPTAINER_APPNAME=two
         - SINGULARITY_APPNAME=two
+    HasUmask: true
     Umask: 63
 JobDirs:
     Home: /home/u
