@@ -12,6 +12,9 @@ import (
 
 // TestBundle runs runc as a user, as Slurm does, over a tree in which nothing can be made.
 func TestBundle(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root and runc")
+	}
 	const uid = 65534
 	root, dir := userTree(t), filepath.Dir(shared(t))
 	home, bundle := filepath.Join(dir, "home"), filepath.Join(dir, "bundle")

@@ -19,6 +19,9 @@ import (
 
 // rerunAsVisitor runs the calling test again as an ordinary user, and reports whether it did.
 func rerunAsVisitor(t *testing.T) bool {
+	if testing.Short() {
+		t.Skip("needs root")
+	}
 	if os.Geteuid() != 0 {
 		return false
 	}

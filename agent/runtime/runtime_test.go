@@ -136,6 +136,9 @@ type trial struct {
 
 func (r trial) command(t *testing.T, args ...string) *exec.Cmd {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("needs root")
+	}
 	if os.Getuid() != 0 {
 		t.Fatal("these tests run as root: they make containers, and give up privileges where a test is about users")
 	}

@@ -443,6 +443,9 @@ func TestCheck(t *testing.T) {
 
 // TestMissingPlugin runs the file that the shell reads on a node where the plug-in is not.
 func TestMissingPlugin(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs Lua")
+	}
 	rc := filepath.Join(t.TempDir(), "muster.lua")
 	text := flux.Site{Muster: "/usr/bin/muster", Plugin: "/nosuch.so"}.Rc()
 	if err := os.WriteFile(rc, []byte(text), 0o644); err != nil {

@@ -164,6 +164,9 @@ func TestDeadline(t *testing.T) {
 
 // TestTaskProlog: a step that asked for an image and is not in it ends, and nothing else does.
 func TestTaskProlog(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs a C compiler")
+	}
 	bin := filepath.Join(t.TempDir(), "task-prolog")
 	if out, err := exec.Command("cc", "-D_GNU_SOURCE", "-static", "-o", bin, "spank/task-prolog.c").CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)

@@ -10,6 +10,9 @@ import (
 )
 
 func TestAgainstLdconfig(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs ldconfig")
+	}
 	host, err := os.ReadFile("/etc/ld.so.cache")
 	if err != nil {
 		t.Skipf("this machine has no glibc cache: %v", err)

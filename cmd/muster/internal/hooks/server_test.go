@@ -15,6 +15,9 @@ import (
 
 // TestServedHooks has the agent run what it can, and the caller everything else.
 func TestServedHooks(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs a C compiler")
+	}
 	dir := t.TempDir()
 	ask, itself, config := filepath.Join(dir, "ask"), filepath.Join(dir, "muster"), filepath.Join(dir, "agent.yaml")
 	if out, err := exec.Command("cc", "-D_GNU_SOURCE", "-DSILENCE=1", "-static", "-o", ask, "../../../../jobhooks/slurm/spank/ask.c").CombinedOutput(); err != nil {

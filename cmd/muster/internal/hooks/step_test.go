@@ -59,6 +59,9 @@ func TestEnrootReference(t *testing.T) {
 }
 
 func TestSavedContainerKeepsItsConfig(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs mksquashfs")
+	}
 	want := origin.Config{Env: []string{"A=it's $b"}, Entrypoint: []string{"/entry", "it's"}, Cmd: []string{"serve", "-v"}, WorkingDir: "/w"}
 	dir := t.TempDir()
 	tree, root, saved := dir+"/rootfs", dir+"/container", dir+"/saved.sqsh"
