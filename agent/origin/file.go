@@ -313,6 +313,9 @@ func (f *File) RangesIgnored() bool { return false }
 
 // Referrers is always empty.
 func (f *File) Referrers(context.Context, ztoc.Digest, string) (Referrers, error) {
+	if img := f.resolved.Load(); img != nil && img.File != nil && img.File.Head != "" {
+		return Referrers{Reason: "a SIF or squashfs needs no index"}, nil
+	}
 	return Referrers{Reason: "an image archive is read whole on first use"}, nil
 }
 

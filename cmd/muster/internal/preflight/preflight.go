@@ -136,6 +136,11 @@ func (o Options) check(ctx context.Context, ref string) (*Result, error) {
 	if err != nil {
 		return nil, err
 	}
+	if r := repo.Reference(); r.File != "" { // as a mount opens it: a SIF is not read whole
+		file := origin.OpenFile(r, origin.FileOptions{Identify: true})
+		defer file.Close()
+		repo = file
+	}
 	p := &Result{Image: ref, Link: float64(o.Link), Layers: []layer{}}
 	img, err := repo.Resolve(ctx, o.Platform)
 	switch {
@@ -229,6 +234,8 @@ func (p *Result) layers(img origin.Image, index image.ListedIndex) (err error) {
 			row.First = firstRefused
 			p.add(levelFail, "layer %s has the media type %s, which muster does not handle", units.Digest(l.Digest), l.MediaType)
 			err = input.Unsupportedf("%s: layer %s has the media type %s", p.Image, l.Digest, l.MediaType)
+		case l.Digest.IsIdentity():
+			row.First = firstTOC
 		case l.Size < image.WholeBelow:
 			row.First = firstWhole
 		case row.Kind == ztoc.FormatEStargz.String() || row.Kind == ztoc.FormatZstdChunked.String():
@@ -297,6 +304,8 @@ func (p *Result) cost() {
 	switch {
 	case p.FirstPull == 0 && p.IndexSize > 0:
 		p.add(levelNote, "it has an index: the first start fetches %s of layer indexes, then what the program reads", units.Bytes(p.IndexSize+small))
+	case len(p.Layers) == 1 && p.Layers[0].Digest.IsIdentity():
+		p.add(levelNote, "it can be mounted at once: only what programs touch is read from the file")
 	case p.FirstPull == 0:
 		p.add(levelNote, "it can be mounted at once: only small layers are fetched whole")
 	default:
