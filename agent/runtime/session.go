@@ -59,7 +59,7 @@ type Command struct {
 type Session struct {
 	wire    *wire
 	device  *os.File
-	options Options
+	options *Options
 	signal  int           // that killed the command
 	pid     int           // of the stage
 	share   *share        // of its user namespace, if other image servers may join it
@@ -88,7 +88,7 @@ func start(ctx context.Context, first setup, userNS, tree *os.File) (*Session, e
 	if err != nil {
 		return nil, err
 	}
-	s := &Session{wire: front, options: first.Options, done: make(chan struct{})}
+	s := &Session{wire: front, options: &first.Options, done: make(chan struct{})}
 	err = s.supervise(func() (*os.Process, error) {
 		if userNS != nil {
 			return forkStageInto(userNS, socket)
