@@ -17,14 +17,15 @@
 //
 // New costs O(trees · hosts · log hosts + pieces). Everything else looks things up.
 //
-// Which parents a host passes over meanwhile is arithmetic too, and so is here: Referee.
+// The decisions about parents during a transfer are pure too, and are here so that agents and the simulator share them: when to leave a parent
+// (Referee), and which node comes next (Plan.NextParent). timing.go has their durations and rates.
 //
 // # Why no wait can cycle
 //
 // Each tree has an order of all hosts (Rank) in which a parent stands before its children. A host lets a request wait only when the asker has
 // the same PlanID and stands behind it in the order of the piece's tree (Before); else it answers at once from what it has. So for each
 // PlanID and piece, whoever waits has a higher rank than whom it waits for; and a host with another PlanID waits for nobody.
-// Requests of one host do not wait for each other. What Ancestors lists keeps to that order.
+// Requests of one host do not wait for each other. What Ancestors and NextParent list keeps to that order.
 //
 // # What is not promised
 //

@@ -3,7 +3,8 @@ package planner
 import "slices"
 
 // NextParent returns the node from which host requests a tree: the first candidate that it has no reason to avoid.
-// The candidates are its Ancestors, and all precede it in the tree's order, so waits cannot form a cycle.
+// The candidates are its Ancestors and, in large jobs, alternates. All precede it in the tree's order, so waits
+// cannot form a cycle.
 func (p *Plan) NextParent(tree, host int, avoid func(node int) bool) (node int, ok bool) {
 	list := p.Ancestors(tree, host)
 	if len(list) > 0 {

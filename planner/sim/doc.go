@@ -11,5 +11,6 @@
 //
 // Neither knows packets: no slow start, no loss, no processor that has other things to do. In Run a host that is late is late for ever, nobody passes it
 // over; its work grows with pieces · hosts², so it is for some hundred hosts at most. Simulate's grows with pieces · hosts: seven million
-// pieces on 16,384 hosts take a minute. Hosts judge their parents with the planner's Referee, as agents do, by whole pieces.
+// pieces on 16,384 hosts take a minute. Hosts leave and choose parents with the planner's Referee and NextParent, as agents do, but measure by whole pieces.
+// There are no holders, earlier pulls or cache misses.
 package sim

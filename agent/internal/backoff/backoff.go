@@ -13,17 +13,8 @@ import (
 
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/memo"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/origin"
-)
-
-const (
-	maxPause       = 10 * time.Minute
-	maxWait        = time.Minute // of a job for one pause; a registry that wants more says so again
-	jitter         = 500 * time.Millisecond
-	unreachableTTL = 10 * time.Second
-	// Reports from peers pause requests for at most reportBudget in each maxPause, so a faulty peer cannot cut this
-	// node off. Ignoring a true report costs the registry one request.
-	reportBudget = time.Minute
 )
 
 // A Key names a registry and the credentials used with it, because registries limit each user separately.
@@ -57,16 +48,16 @@ func RetryAfter(err error) time.Duration {
 		return 0
 	}
 	if e, ok := errors.AsType[*origin.Error](err); ok {
-		return max(time.Second, min(e.RetryAfter, maxPause))
+		return max(policy.MinPause, min(e.RetryAfter, policy.MaxPause))
 	}
-	return time.Second
+	return policy.MinPause
 }
 
 // Observe records the outcome of a request. It never extends a running pause, because err may come from Check.
 func (t *Table) Observe(k Key, err error) {
 	if errors.Is(err, origin.ErrUnreachable) {
 		if !t.unreachable.Has(k.registry) {
-			t.unreachable.Put(k.registry, err, unreachableTTL)
+			t.unreachable.Put(k.registry, err, policy.UnreachableTTL)
 		}
 	} else if d := RetryAfter(err); d > 0 && time.Now().After(t.Until(k)) {
 		cause, _ := errors.AsType[*origin.Error](err)
@@ -77,12 +68,12 @@ func (t *Table) Observe(k Key, err error) {
 // Pause records a 429 that this node received, and reports whether it is worth notifying peers: concurrent requests
 // often get the same answer.
 func (t *Table) Pause(k Key, d time.Duration) bool {
-	return t.extend(k, min(d, maxWait), origin.Error{}, false) > jitter
+	return t.extend(k, min(d, policy.MaxPauseWait), origin.Error{}, false) > policy.PauseJitter
 }
 
 // Report records a 429 that a peer received.
 func (t *Table) Report(k Key, peer string, d time.Duration) {
-	t.extend(k, min(d, maxWait), origin.Error{Message: "reported by " + peer}, true)
+	t.extend(k, min(d, policy.MaxPauseWait), origin.Error{Message: "reported by " + peer}, true)
 }
 
 // extend makes the pause last for d from now, and returns how far its end has moved.
@@ -95,7 +86,7 @@ func (t *Table) extend(k Key, d time.Duration, cause origin.Error, reported bool
 	added := max(0, d) - left
 	if reported {
 		if !now.Before(p.refill) {
-			p.budget, p.refill = reportBudget, now.Add(maxPause)
+			p.budget, p.refill = policy.MaxReportedPause, now.Add(policy.MaxPause)
 		}
 		added = min(added, p.budget)
 		p.budget -= added
@@ -105,7 +96,7 @@ func (t *Table) extend(k Key, d time.Duration, cause origin.Error, reported bool
 	}
 	before := p.until
 	p.since, p.until, p.cause = now, now.Add(left+added), cause
-	t.pauses.Put(k, p, maxPause)
+	t.pauses.Put(k, p, policy.MaxPause)
 	return p.until.Sub(before)
 }
 
@@ -129,11 +120,11 @@ func (t *Table) Check(k Key, image string) error {
 	return &e
 }
 
-// Wait blocks during a pause, with jitter so that nodes do not all resume together.
+// Wait blocks during a pause, with policy.PauseJitter so that nodes do not all resume together.
 func (t *Table) Wait(ctx context.Context, k Key) error {
 	p, _ := t.pauses.Get(k)
-	if left := min(time.Until(p.until), time.Until(p.since.Add(maxWait))); left > 0 {
-		return await.Sleep(ctx, left+rand.N(jitter))
+	if left := min(time.Until(p.until), time.Until(p.since.Add(policy.MaxPauseWait))); left > 0 {
+		return await.Sleep(ctx, left+rand.N(policy.PauseJitter))
 	}
 	return nil
 }

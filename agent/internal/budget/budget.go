@@ -12,20 +12,15 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 )
 
 const (
-	step    = 256 << 10              // bytes admitted at once
-	minRate = 4 << 20                // bytes per second that pass in any case, so that images always complete
-	maxWait = 500 * time.Millisecond // in the queue, per step; peers take a longer silence for a failure
+	step = 256 << 10 // bytes admitted at once
 
-	sampleInterval = 50 * time.Millisecond
-	idleGain       = 4 // the agent settles at idleGain/(idleGain+1) of the spare CPU time, or at what it needs
+	idleGain = 4 // the agent settles at idleGain/(idleGain+1) of the spare CPU time, or at what it needs
 	// Less idle time than this is a job's own synchronization, which the agent would disturb.
 	minIdleCores, minIdleShare = 0.25, 0.05
-
-	burst   = 250 * time.Millisecond // of all cores, and of the bandwidth
-	maxDebt = 10 * time.Second       // of the share; foreground work is charged too, and should soon be forgotten
 )
 
 // A Budget paces background work. Waiters take turns.
@@ -46,7 +41,7 @@ type Budget struct {
 func New(share float64, bandwidth int64) *Budget { return newBudget(share, bandwidth, systemMeter()) }
 
 func newBudget(share float64, bandwidth int64, cpu meter) *Budget {
-	return &Budget{share: share, bandwidth: max(bandwidth, minRate), cpu: cpu, turn: make(chan struct{}, 1)}
+	return &Budget{share: share, bandwidth: max(bandwidth, policy.MinBudgetRate), cpu: cpu, turn: make(chan struct{}, 1)}
 }
 
 // Wait delays work on n bytes. It returns early when ctx ends or the budget no longer applies.
@@ -58,7 +53,7 @@ func (b *Budget) Wait(ctx context.Context, n int64, applies func() bool) {
 				_ = await.Sleep(ctx, d)
 			}
 			<-b.turn
-		case <-time.After(maxWait):
+		case <-time.After(policy.MaxBudgetWait):
 		case <-ctx.Done():
 		}
 	}
@@ -66,9 +61,9 @@ func (b *Budget) Wait(ctx context.Context, n int64, applies func() bool) {
 
 func (b *Budget) delay(n int64) time.Duration {
 	if b.Exhausted() {
-		return time.Duration(n) * time.Second / minRate
+		return time.Duration(n) * time.Second / policy.MinBudgetRate
 	}
-	if earliest := time.Now().Add(-burst); b.due.Before(earliest) {
+	if earliest := time.Now().Add(-policy.BudgetBurst); b.due.Before(earliest) {
 		b.due = earliest
 	}
 	b.due = b.due.Add(time.Duration(n) * time.Second / time.Duration(b.bandwidth))
@@ -81,16 +76,16 @@ func (b *Budget) Exhausted() bool {
 	defer b.mu.Unlock()
 	used, cores := b.cpu.used(), b.cpu.cores
 	b.credit, b.used = b.credit-(used-b.used), used
-	if elapsed := time.Since(b.sampled); elapsed >= sampleInterval {
+	if elapsed := time.Since(b.sampled); elapsed >= policy.BudgetSample {
 		idle := b.cpu.idle()
 		b.credit += b.share * cores * elapsed.Seconds()
 		if spare := idle - b.idle; spare > max(minIdleCores, minIdleShare*cores)*elapsed.Seconds() {
 			b.credit += idleGain * spare
 		}
-		if elapsed > maxDebt { // the last readings say nothing about the present
+		if elapsed > policy.MaxBudgetDebt { // the last readings say nothing about the present
 			b.credit = 0
 		}
-		b.credit = min(max(b.credit, -b.share*cores*maxDebt.Seconds()), cores*burst.Seconds())
+		b.credit = min(max(b.credit, -b.share*cores*policy.MaxBudgetDebt.Seconds()), cores*policy.BudgetBurst.Seconds())
 		b.idle, b.sampled = idle, time.Now()
 	}
 	return b.credit < 0

@@ -5,6 +5,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/muster-hpc/muster/agent/internal/policy"
 )
 
 func always() bool { return true }
@@ -46,13 +48,13 @@ func TestRate(t *testing.T) {
 
 func TestWaitsAreBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, began := New(0.01, minRate), time.Now()
+		b, began := New(0.01, policy.MinBudgetRate), time.Now()
 		var wg sync.WaitGroup
 		for range 200 {
 			wg.Go(func() { b.Wait(t.Context(), step, always) })
 		}
-		wg.Go(func() { b.Wait(t.Context(), 1<<40, func() bool { return time.Since(began) < maxWait/2 }) })
-		if wg.Wait(); time.Since(began) > 2*maxWait {
+		wg.Go(func() { b.Wait(t.Context(), 1<<40, func() bool { return time.Since(began) < policy.MaxBudgetWait/2 }) })
+		if wg.Wait(); time.Since(began) > 2*policy.MaxBudgetWait {
 			t.Errorf("waited %v", time.Since(began))
 		}
 	})

@@ -7,14 +7,9 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
-)
-
-const (
-	holderTTL     = 3 * time.Minute // of an announcement; it is repeated three times as often
-	holderTimeout = 500 * time.Millisecond
-	maxRest       = time.Hour
 )
 
 // EnoughHolders is how many nodes announce one key. The others stay silent, or the few nodes that keep a popular blob's
@@ -26,7 +21,7 @@ func (n *Node) directory() *peer.Directory {
 	if len(n.Members()) < 2 {
 		return nil
 	}
-	return &peer.Directory{Client: n.Client, Self: n.Self(), Table: n.holders, TTL: holderTTL, Hosts: n.Members}
+	return &peer.Directory{Client: n.Client, Self: n.Self(), Table: n.holders, TTL: policy.HolderTTL, Hosts: n.Members}
 }
 
 // Holders returns peers that have announced each key: for a blob's digest, a complete copy. The result is only a hint.
@@ -35,7 +30,7 @@ func (n *Node) Holders(ctx context.Context, keys ...ztoc.Digest) map[ztoc.Digest
 	if d == nil || len(keys) == 0 {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, max(holderTimeout, n.Timeout/6))
+	ctx, cancel := context.WithTimeout(ctx, n.Timeouts().Holders())
 	defer cancel()
 	return d.Find(ctx, keys)
 }
@@ -48,7 +43,7 @@ func (n *Node) Announce(ctx context.Context, list func() (keys []ztoc.Digest, cr
 	}
 	n.AwaitMembers(ctx)
 	s := schedule{self: n.Name, find: func(keys []ztoc.Digest) map[ztoc.Digest][]peer.Host { return n.Holders(ctx, keys...) }}
-	for tick := time.Tick(holderTTL / 3); ctx.Err() == nil; {
+	for tick := time.Tick(policy.HolderTTL / 3); ctx.Err() == nil; {
 		if d := n.directory(); d != nil {
 			keys, crowded := list()
 			keys = s.due(keys, crowded, len(n.Members()))
@@ -82,7 +77,7 @@ type schedule struct {
 func (s *schedule) due(keys []ztoc.Digest, crowded bool, members int) (due []ztoc.Digest) {
 	now, before := time.Now(), s.next
 	rest := func() time.Time {
-		return now.Add(rand.N(min(maxRest, time.Duration(members)*2*time.Minute/EnoughHolders)))
+		return now.Add(rand.N(min(policy.MaxHolderRest, time.Duration(members)*2*time.Minute/EnoughHolders)))
 	}
 	s.next = make(map[ztoc.Digest]time.Time, len(keys))
 	for _, key := range slices.Compact(slices.Sorted(slices.Values(keys))) {
@@ -90,7 +85,7 @@ func (s *schedule) due(keys []ztoc.Digest, crowded bool, members int) (due []zto
 		if !known && crowded {
 			at = rest()
 		} else if !at.After(now) {
-			at, due = now.Add(holderTTL/6), append(due, key)
+			at, due = now.Add(policy.HolderTTL/6), append(due, key)
 		}
 		s.next[key] = at
 	}

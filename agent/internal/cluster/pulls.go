@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/memo"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
@@ -26,11 +27,7 @@ import (
 var joinRPC = peer.Question[joinRequest, map[ztoc.Digest]Ancestry]{Name: "JoinPulls", MaxAsk: 1 << 20, MaxAnswer: 8 << 20}
 
 const (
-	pullFanOut = 2
-	// batchWindow is how long arrivals are added to one tree. Pulls do not report their end, so a new tree starts
-	// afterwards, and only its root finds out whether the previous one is still there.
-	batchWindow = time.Minute
-	pullTTL     = time.Hour // since a key's last arrival
+	pullFanOut  = 2
 	maxPullKeys = 1 << 14
 )
 
@@ -111,7 +108,7 @@ func (n *Node) joinAt(ctx context.Context, h peer.Host, q joinRequest) (map[ztoc
 	if h.Name == n.Name {
 		return n.handleJoin(ctx, n.Name, q)
 	}
-	ctx, cancel := context.WithTimeout(ctx, n.Timeout/3)
+	ctx, cancel := context.WithTimeout(ctx, n.Timeouts().Pulls())
 	defer cancel()
 	return Ask(ctx, n, h, joinRPC, q)
 }
@@ -151,12 +148,12 @@ func (t *pullTable) join(key ztoc.Digest, p Pull, alive func(node string) bool) 
 		a.Position = len(b.pulls)
 		a.Earlier = b.ancestors(a.Position)
 	}
-	if b == nil || time.Since(b.began) > batchWindow || len(b.pulls) >= planner.MaxHosts {
+	if b == nil || time.Since(b.began) > policy.PullBatch || len(b.pulls) >= planner.MaxHosts {
 		b, a.Position = &batch{began: time.Now()}, 0
 		a.Earlier = slices.DeleteFunc(a.Earlier, func(old Pull) bool { return !alive(old.Node.Name) })
 	}
 	b.pulls = append(b.pulls, p)
-	t.batches.Put(key, b, pullTTL)
+	t.batches.Put(key, b, policy.PullTTL)
 	return a
 }
 

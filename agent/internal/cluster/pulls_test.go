@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/telemetry"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
@@ -48,14 +49,14 @@ func TestPullBatches(t *testing.T) {
 		}
 		join(0)
 		join(1)
-		time.Sleep(2 * batchWindow)
+		time.Sleep(2 * policy.PullBatch)
 		if got := join(2); !slices.Equal(got, []Pull{pullOf(1)}) {
 			t.Errorf("a new root follows %v, want the live node of the previous batch", got)
 		}
 		if got := join(3); !slices.Equal(got, []Pull{pullOf(2)}) {
 			t.Errorf("its child follows %v", got)
 		}
-		time.Sleep(2 * pullTTL)
+		time.Sleep(2 * policy.PullTTL)
 		if got := join(4); got != nil {
 			t.Errorf("after hours: %v", got)
 		}

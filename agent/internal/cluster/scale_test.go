@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -31,7 +32,7 @@ func TestAnnouncementsAreBounded(t *testing.T) {
 				s := &nodes[i]
 				s.self, s.find = fmt.Sprint("n", i), find
 				due := s.due(keys, i >= EnoughHolders, len(nodes))
-				if _, err := table.Announce(t.Context(), s.self, peer.Announcement{Digests: due, TTL: holderTTL}); err != nil {
+				if _, err := table.Announce(t.Context(), s.self, peer.Announcement{Digests: due, TTL: policy.HolderTTL}); err != nil {
 					t.Fatal(err)
 				}
 			}

@@ -6,7 +6,8 @@ import (
 	"github.com/muster-hpc/muster/planner"
 )
 
-// The durations and rates of the transfer path. Those that the simulator needs too are in planner/timing.go.
+// The durations and rates of the transfer path. Those that the simulator needs too are in planner/timing.go, and the
+// libraries peer and fetch have the defaults of their own options.
 // TestRelations states how they depend on each other and on the protocol's.
 
 // Starvation. A node measures how late it reacts to a timer and to I/O.
@@ -48,6 +49,39 @@ const (
 	DelegateTimeout = 15 * time.Second
 )
 
+// Rate limits of registries.
+const (
+	MinPause       = time.Second
+	MaxPause       = 10 * time.Minute
+	MaxPauseWait   = time.Minute // of a job for one pause; a registry that wants more says so again
+	PauseJitter    = 500 * time.Millisecond
+	UnreachableTTL = 10 * time.Second
+	// Reports from peers pause requests for at most MaxReportedPause in each MaxPause, so a faulty peer cannot cut this
+	// node off. Ignoring a true report costs the registry one request.
+	MaxReportedPause = time.Minute
+)
+
+// The holder and pull directories.
+const (
+	HolderTTL       = 3 * time.Minute // of an announcement; it is repeated three times as often
+	MaxHolderRest   = time.Hour       // until a node checks again whether enough others announce a key
+	minHolderLookup = 500 * time.Millisecond
+
+	// PullBatch is how long arrivals are added to one tree. Pulls do not report their end, so a new tree starts
+	// afterwards, and only its root finds out whether the previous one is still there.
+	PullBatch = time.Minute
+	PullTTL   = time.Hour // since a key's last arrival
+)
+
+// The budget for background work.
+const (
+	MinBudgetRate = 4 << 20                // bytes per second that pass in any case, so that images always complete
+	MaxBudgetWait = 500 * time.Millisecond // in the queue, per step
+	BudgetSample  = 50 * time.Millisecond
+	BudgetBurst   = 250 * time.Millisecond // of all cores, and of the bandwidth
+	MaxBudgetDebt = 10 * time.Second       // of the share; foreground work is charged too, and should soon be forgotten
+)
+
 // Prefetch yields to readers.
 const (
 	ThrottleTTL  = 500 * time.Millisecond // of one notification that a reader waits for the registry
@@ -82,6 +116,12 @@ func (t Timeouts) Probe() time.Duration { return time.Duration(t) / 15 }
 
 // Ping is how long a peer whose stream has timed out has to answer.
 func (t Timeouts) Ping() time.Duration { return time.Duration(t) / 6 }
+
+// Holders is for a look-up in the holder directory, which a download waits for.
+func (t Timeouts) Holders() time.Duration { return max(minHolderLookup, time.Duration(t)/6) }
+
+// Pulls is for joining the pull directory. A job's seeds wait for that within one RPC to their resolver.
+func (t Timeouts) Pulls() time.Duration { return time.Duration(t) / 3 }
 
 // Busy is how long a read is repeated while the peer is busy, which usually means that it is still checking access.
 func (t Timeouts) Busy() time.Duration { return time.Duration(t) / 4 }

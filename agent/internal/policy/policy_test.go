@@ -42,11 +42,20 @@ func TestRelations(t *testing.T) {
 		{rpc.Proxy(0) + stall, rpc.Proxy(1), "a node gives up before its parent has failed over"},
 		{rpc.Hashes(1<<30) + RepairPoll, RepairWait(1<<30, 1), "a second node rebuilds a layer while the first is hashing it"},
 		{RepairWait(0, 1), RepairWait(0, 2), "all nodes rebuild a layer at once"},
+		{MaxBudgetWait + peer.Beat, stall, "a holder that waits for its budget looks silent"},
+		{BudgetSample, MaxBudgetWait, "a wait ends before the budget has been refilled"},
+		{2 * rpc.Pulls(), time.Duration(rpc), "seeds give up on a resolver that asks the pull directory twice"},
+		{PullBatch, PullTTL, "a batch cannot follow the previous one"},
+		{MaxReportedPause, MaxPause, "a faulty peer can pause this node all the time"},
+		{DefaultPause, MaxPauseWait, "a job does not wait out the default pause"},
 		{ForwardTimeout, LeaseTTL, "a lease expires while its holder may still wait"},
 	} {
 		if r.short >= r.long {
 			t.Errorf("%v is not shorter than %v: %s", r.short, r.long, r.otherwise)
 		}
+	}
+	if minBackgroundRate >= MinBudgetRate {
+		t.Error("a holder is left in the background for keeping to its budget")
 	}
 	if minBackgroundRate >= planner.KeepUpRate || planner.KeepUpRate >= assumedRegistryRate {
 		t.Error("the rates needed in the background, of a pull and of a holder are not in ascending order")
