@@ -159,6 +159,9 @@ func TestBuildGzip(t *testing.T) {
 
 // Any number of cores gives the same table.
 func TestBuildCores(t *testing.T) {
+	if testing.Short() {
+		t.Skip("takes long")
+	}
 	var layer []byte
 	fs := someFiles(45)
 	for i := range 12 {

@@ -20,6 +20,9 @@ import (
 // tool is the path of a program that the tests need.
 func tool(t testing.TB, name, pkg string) string {
 	t.Helper()
+	if testing.Short() {
+		t.Skipf("needs %s", name)
+	}
 	p, err := exec.LookPath(name)
 	if err != nil {
 		t.Fatalf("%s is missing: apt-get install %s", name, pkg)

@@ -15,6 +15,9 @@ import (
 // One case for each row of the table in the package's documentation: the format, what a digest covers,
 // how much is needed before a mount, and whose bytes are shared.
 func TestKindsOfLayer(t *testing.T) {
+	if testing.Short() {
+		t.Skip("takes long")
+	}
 	fs := someFiles(60)
 	layer := tarOf(t, fs...)
 	build := func(blob []byte) (*Ztoc, []byte) {
@@ -174,6 +177,9 @@ func TestSpansOf(t *testing.T) {
 
 // A table costs no heap when it is unpacked, whatever it holds.
 func TestUnpackCost(t *testing.T) {
+	if testing.Short() {
+		t.Skip("takes long")
+	}
 	var fs []file
 	for i := range 50000 {
 		fs = append(fs, file{hdr: tar.Header{Typeflag: tar.TypeReg, Name: fmt.Sprintf("usr/lib/python3/dist-packages/pkg%d/mod%d.py", i/50, i), Mode: 0o644}})

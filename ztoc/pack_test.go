@@ -52,6 +52,9 @@ func TestPackedVersion1(t *testing.T) {
 
 // Every bit of a packed table is proven by the time it is used.
 func TestPackedBitsAreProven(t *testing.T) {
+	if testing.Short() {
+		t.Skip("takes long")
+	}
 	layer := tarOf(t, someFiles(30)...)
 	blob := gz(t, layer)
 	z, _, err := Build(bytes.NewReader(blob), BuildOptions{SpanSize: 4 << 10, Tool: "a tool"})

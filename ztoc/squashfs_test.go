@@ -26,6 +26,9 @@ func noError(t testing.TB, errs ...error) {
 
 func mksquashfs(t testing.TB, dir string, options ...string) []byte {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("needs mksquashfs")
+	}
 	if _, err := exec.LookPath("mksquashfs"); err != nil {
 		t.Skip("mksquashfs is not installed")
 	}

@@ -34,6 +34,9 @@ func noErrors(t *testing.T, errs ...error) {
 
 func runTool(t *testing.T, name string, args ...string) {
 	t.Helper()
+	if testing.Short() {
+		t.Skipf("needs %s", name)
+	}
 	if _, err := exec.LookPath(name); err != nil {
 		t.Skipf("%s is not installed", name)
 	}

@@ -37,6 +37,9 @@ type world struct {
 
 func newWorld(t *testing.T, name string) *world {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("needs a built test image")
+	}
 	layout, err := images.Get(name)
 	if err != nil {
 		t.Fatal(err)

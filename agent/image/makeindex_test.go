@@ -11,6 +11,9 @@ import (
 
 // A new node uses the latest index with a profile, also when there are more than it looks at.
 func TestNewestIndexIsUsed(t *testing.T) {
+	if testing.Short() {
+		t.Skip("takes long")
+	}
 	w := worldWithLayer(t, zeroLayer(t, 5, 1<<20))
 	im := w.open(newStore(t))
 	push := func(o IndexOptions) ztoc.Digest {

@@ -191,6 +191,9 @@ func TestFirstPullUsesRanges(t *testing.T) {
 }
 
 func TestLayerLimit(t *testing.T) {
+	if testing.Short() {
+		t.Skip("takes long")
+	}
 	layer := zeroLayer(t, 1, 1)
 	w := worldWithLayer(t, layer)
 	w.pushLayers("latest", layer, origin.MaxLayers+1)

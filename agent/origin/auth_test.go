@@ -95,6 +95,9 @@ func TestNothingExpiresForTheReader(t *testing.T) {
 }
 
 func TestSignedURLIsKept(t *testing.T) {
+	if testing.Short() {
+		t.Skip("takes long")
+	}
 	w := newWorld(t, registry.Options{})
 	store, err := w.RedirectBlobs(registry.RedirectOptions{})
 	if err != nil {

@@ -103,6 +103,9 @@ func TestNetworkRefused(t *testing.T) {
 }
 
 func TestDefaultDir(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root")
+	}
 	uid := os.Geteuid()
 	base := t.TempDir()
 	cache, tmp, tmp2 := base+"/cache", base+"/tmp", base+"/tmp2"

@@ -341,6 +341,9 @@ func TestHandles(t *testing.T) {
 
 // TestRealFileSystems runs a blob's life on every local file system that can be made here.
 func TestRealFileSystems(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root")
+	}
 	for _, typ := range []string{"ext4", "xfs", "btrfs", "vfat"} {
 		mkfs, err := exec.LookPath("mkfs." + typ)
 		if err != nil {

@@ -174,6 +174,9 @@ func TestQuotaPinnedFull(t *testing.T) {
 
 // TestDiskFull is F12, on a real full file system: first ours is evicted, then nothing is stored.
 func TestDiskFull(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root")
+	}
 	if os.Geteuid() != 0 {
 		t.Fatal("this test mounts a file system: run it as root")
 	}

@@ -174,6 +174,9 @@ func tortureStep(s *Store, rnd *rand.Rand) error {
 }
 
 func TestTorture(t *testing.T) {
+	if testing.Short() {
+		t.Skip("takes long")
+	}
 	phase := 4 * time.Second
 	if v := os.Getenv("MUSTER_TEST_LONG"); v != "" {
 		phase = 60 * time.Second

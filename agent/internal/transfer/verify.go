@@ -5,7 +5,7 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -73,7 +73,8 @@ func (s *Session) Reject(ctx context.Context, n int, r ztoc.Range, cause string)
 // badSpans checks the spans of layer n that r touches, and lists the missing and corrupt ones. The index is nil if
 // nothing could be checked.
 func (s *Session) badSpans(n int, r ztoc.Range) (index *ztoc.Ztoc, bad []int) {
-	z, err := ztoc.Unpack(image.KeptTable(s.svc.Cache.Store, s.Plan.Descriptor(n), s.Plan.Spec.Job))
+	packed := layerindex.In(s.svc.Cache.Store).Get(s.Plan.Descriptor(n), layerindex.Trusted, layerindex.Job(s.Plan.Spec.Job))
+	z, err := ztoc.Unpack(packed)
 	if err != nil || z.BlobSize != s.Blobs[n].Ref.Size { // a peer may have built it
 		return nil, nil
 	}
