@@ -13,7 +13,8 @@ import (
 //
 // ErrMismatch says that blob is wrong: fetch it again. ErrIndex says that blob is right, as far as
 // its digest tells, and that z does not describe it. Formats with digests over inflated bytes cannot
-// tell the two apart and say ErrMismatch.
+// tell the two apart and say ErrMismatch. So does the index of a blob with an identity digest, which has
+// no span digests: it finds only what the decompressor does.
 func (z *Ztoc) Inflate(dst []byte, i int, blob []byte) error {
 	r := z.row(i)
 	if len(dst) != int(r.outLen) || len(blob) != int(r.blobLen) {

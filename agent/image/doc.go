@@ -7,10 +7,9 @@
 //  1. Resolve the reference to a manifest and a config, both verified (resolve.go). A reference that was opened here
 //     before costs one HEAD request; if the registry is down, the cached result is used with a warning.
 //  2. Find an index for each layer, the cheapest first (find.go): a cached one, the layer's own table of contents (of
-//     an image file, its metadata), or one that is attached to the image.
-//     An attached index that is missing, stalls or does not decode is a reason in the
-//     report, never an error. The remaining layers are pulled, the largest first, and indexed on the way (pull.go). The
-//     result is a rootfs.Image.
+//     an image file, its metadata), or one that is attached to the image. An attached index that is missing, stalls or
+//     does not decode is a reason in the report, never an error. The remaining layers are pulled, the largest first, and
+//     indexed on the way (pull.go). The result is a rootfs.Image.
 //  3. Assemble the file system from the indexes, or take the cached one (package rootfs). An image with more entries than
 //     the limit or the available memory allows is refused.
 //  4. Hand out a lazyfs.Config that reads through the cache (blobs.go), with the startup profile of an earlier run, or

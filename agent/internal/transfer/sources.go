@@ -103,7 +103,7 @@ func (t *router) layerSources(ctx context.Context, n int, r ztoc.Range, f *fligh
 	for _, p := range o.pulls {
 		l.Pulls = append(l.Pulls, t.pullState(p, o))
 	}
-	if t.request().File() != "" { // the resolver has read all of it
+	if t.request().File() != "" { // the resolver has read the metadata of a squashfs, and all of an archive
 		l.Resolvers = t.named(t.Plan.Resolvers)
 	} else if b.Size < image.WholeBelow && b.Ztoc != "" { // the resolver pulled it, unless the image came with an index
 		l.Resolvers = t.named(t.Plan.Resolvers[:1])
