@@ -84,7 +84,7 @@ func (r *Referee) Review(v View, feeds []*Feed) []string {
 		case idle > timeout || f.lag >= maxLag && idle > silentAfter:
 			why[i] = fmt.Sprintf("nothing for %.0f s", idle.Seconds())
 		case f.lag >= maxLag && r.left < max(1, few(r.parents)):
-			why[i] = fmt.Sprintf("%.2f MB/s and %.1f MB remaining, while most peers need %.0f s or less", f.rate/1e6, f.remaining()/1e6, others)
+			why[i] = fmt.Sprintf("%.2f MB/s with %.1f MB remaining, far behind the other sources", f.rate/1e6, f.remaining()/1e6)
 			r.left++
 		}
 	}
