@@ -19,9 +19,10 @@ const (
 
 // Peers.
 const (
-	ForwardTimeout = 10 * time.Second // without data, from a peer that is waiting for that data itself
-	StreamIdle     = time.Second      // a finished stream is kept for the next range, which saves a TLS handshake
-	MaxTimeouts    = 2                // that a peer is forgiven
+	ForwardTimeout     = 10 * time.Second // without data, from a peer that is waiting for that data itself
+	StreamIdle         = time.Second      // a finished stream is kept for the next range, which saves a TLS handshake
+	MaxTimeouts        = 2                // that a parent is forgiven
+	MaxStarvedTimeouts = 8                // while this node is starved
 
 	// The pause before a request to a busy peer is repeated doubles from the first value to the second.
 	MinBusyPause = 5 * time.Millisecond

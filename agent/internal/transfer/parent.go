@@ -119,8 +119,7 @@ func (p *parent) worthRetrying(err error) bool {
 	switch {
 	case errors.Is(err, errLeft):
 		return false
-	case p.d.client.Excuses(err):
-	case ranges.IsTimeout(err) && p.timeouts < policy.MaxTimeouts:
+	case ranges.IsTimeout(err) && p.timeouts < policy.MaxTimeouts, p.timeouts < policy.MaxStarvedTimeouts && p.d.client.Excuses(err):
 		p.timeouts++
 	default: // even a healthy stream is cut when its certificate expires
 		return errors.Is(err, errPlanSent) || errors.Is(err, peer.ErrTruncated)
