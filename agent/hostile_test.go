@@ -343,6 +343,9 @@ func TestSpecOfAnotherHost(t *testing.T) {
 
 // The directory that a job's user is let into stays root's.
 func TestMountDirectory(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root and FUSE")
+	}
 	if os.Geteuid() != 0 {
 		t.Fatal("the tests run as root")
 	}

@@ -12,6 +12,9 @@ import (
 
 // TestAtMost fills a listener's places: who comes then is sent away at once, and who leaves makes room.
 func TestAtMost(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root, whose connections have no per-user limit")
+	}
 	below, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -54,6 +57,9 @@ func TestAtMost(t *testing.T) {
 
 // TestShares has one user take all that he can get: there is room for others.
 func TestShares(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root")
+	}
 	for _, addr := range []string{"127.0.0.1:0", "[::1]:0"} {
 		below, err := net.Listen("tcp", addr)
 		if err != nil {

@@ -75,6 +75,9 @@ type world struct {
 
 func newWorld(t testing.TB, layers ...int) *world {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("starts whole agents, which takes seconds")
+	}
 	dir, err := os.MkdirTemp("", "w") // a test's own directory may be too long for a socket's path
 	if err != nil {
 		t.Fatal(err)

@@ -77,6 +77,9 @@ func TestStudyModel(t *testing.T) {
 
 // TestBetterThanBaselines: on runs that it has not seen the model is clearly better than the baselines, on every key.
 func TestBetterThanBaselines(t *testing.T) {
+	if testing.Short() {
+		t.Skip("takes several seconds")
+	}
 	events := studyEvents(t)
 	c, err := CrossValidate(events, ByRun, 4, 1)
 	if err != nil {

@@ -192,6 +192,9 @@ func TestModeNeverChanges(t *testing.T) {
 
 // A server that takes over knows how files were opened, also when their copies are gone or new.
 func TestSuccessorKnowsModes(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root and FUSE")
+	}
 	img := twoLarge(t)
 	c := &copies{dir: diskDir(t)}
 	m := mount(t, img, "", backed(c, img))

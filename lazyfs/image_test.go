@@ -247,6 +247,9 @@ func (l *logged) String() string {
 // mount serves img until the test ends. with may change the configuration.
 func mount(t testing.TB, img *image, compat lazyfs.Compat, with func(*lazyfs.Config)) *mounted {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("needs root and FUSE")
+	}
 	m := &mounted{dir: t.TempDir(), blobs: &memory{blobs: img.blobs}, done: make(chan error, 1), log: &logged{}}
 	cfg := lazyfs.Config{
 		Table: img.table, Layers: img.layers, Blobs: m.blobs, Compat: compat,

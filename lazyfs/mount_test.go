@@ -95,6 +95,9 @@ func TestTreeThroughTheMount(t *testing.T) {
 
 // fusermount3 mounts for those who may not do it themselves.
 func TestMountByHelper(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs FUSE")
+	}
 	if _, err := exec.LookPath("fusermount3"); err != nil {
 		t.Fatal("this test needs fusermount3 (package fuse3)")
 	}
@@ -132,6 +135,9 @@ func TestMountByHelper(t *testing.T) {
 }
 
 func TestMountFails(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root and FUSE")
+	}
 	f := filepath.Join(t.TempDir(), "file")
 	if err := os.WriteFile(f, nil, 0o644); err != nil {
 		t.Fatal(err)

@@ -538,6 +538,9 @@ func TestNoXattrs(t *testing.T) {
 
 // A program runs from the mount: exec, the loader's mmap, page faults.
 func TestProgramRuns(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root and FUSE")
+	}
 	exe, err := exec.LookPath("sha256sum")
 	if err != nil {
 		t.Fatal("this test needs sha256sum (package coreutils)")

@@ -13,6 +13,9 @@ import (
 
 // F21: the context that files get where SELinux is enforced reaches the kernel, which takes it there and refuses it elsewhere.
 func TestContext(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root and FUSE")
+	}
 	if os.Geteuid() != 0 {
 		t.Skip("the helper that mounts for users has opinions of its own")
 	}

@@ -262,6 +262,9 @@ func TestGossip(t *testing.T) {
 // TestGossipCost counts what a host sends when all hosts are started at once, at rest, and when half of them fail at once and
 // come back together. 2,000 hosts take minutes of processor time, so there are 64 unless MUSTER_LONG is set (make e2e-long).
 func TestGossipCost(t *testing.T) {
+	if testing.Short() {
+		t.Skip("takes several seconds")
+	}
 	hosts := 64
 	if os.Getenv("MUSTER_LONG") != "" {
 		hosts = 2000

@@ -47,6 +47,9 @@ func dialAs(uid int, socket string) (conn net.Conn, err error) {
 
 // One user cannot take the agent's memory by calls that he does not end, nor keep others from it.
 func TestCallsOfAUser(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root")
+	}
 	socket := fmt.Sprintf("@muster-control-test-%d", os.Getpid())
 	l, err := net.Listen("unix", socket)
 	if err != nil {

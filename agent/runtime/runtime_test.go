@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"flag"
 	"fmt"
 	"os"
 	"os/exec"
@@ -36,6 +37,10 @@ func TestMain(m *testing.M) {
 	Inside(testMount)
 	if os.Getenv(frontEnv) != "" {
 		os.Exit(testFront(os.Args[1:]))
+	}
+	flag.Parse()
+	if testing.Short() { // testTree needs ldd and the host's programs
+		os.Exit(m.Run())
 	}
 	dir, err := testTree()
 	if err != nil {
@@ -156,6 +161,9 @@ func (r trial) command(t *testing.T, args ...string) *exec.Cmd {
 // userTree is the tree as an unprivileged user's presentation shows it: all his own.
 func userTree(t *testing.T) string {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("needs root")
+	}
 	dir := tree + "-user"
 	if _, err := os.Stat(dir); err == nil {
 		return dir

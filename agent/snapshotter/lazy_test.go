@@ -111,6 +111,9 @@ type puller struct {
 
 func newPuller(t *testing.T, change func(*snapshotter.Options)) *puller {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("needs root")
+	}
 	dir := t.TempDir()
 	a := &album{dir: filepath.Join(dir, "trees"), images: map[string]snapshotter.Staged{}}
 	p := &puller{t: t, album: a, o: snapshotter.Options{Dir: filepath.Join(dir, "root"), Images: a, Log: slog.New(slog.NewTextHandler(t.Output(), nil))}}

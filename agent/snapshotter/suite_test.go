@@ -18,6 +18,9 @@ import (
 // TestContainerdSuite has containerd's own tests of snapshotters ask the way containerd does: by gRPC on the agent's socket. The name that they are given
 // tells them that directories of lower layers cannot be renamed, which is so with overlayfs.
 func TestContainerdSuite(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root")
+	}
 	testsuite.SnapshotterSuite(t, "overlayfs", func(ctx context.Context, root string) (snapshots.Snapshotter, func() error, error) {
 		return serve(ctx, snapshotter.Options{Dir: root, Images: nothing{}, Log: slog.New(slog.DiscardHandler)})
 	})

@@ -16,6 +16,9 @@ import (
 // treeDir makes a directory with files where a tree has what is called so.
 func treeDir(t *testing.T, tree, kind, name, beneath string, files ...string) string {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("needs root")
+	}
 	hex := digest.FromString(name).Encoded()
 	dir := filepath.Join(tree, kind, hex[:2], hex, beneath)
 	if err := os.MkdirAll(dir, 0o755); err != nil {

@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"errors"
+	"flag"
 	"fmt"
 	"os"
 	"os/exec"
@@ -32,8 +33,12 @@ func TestMain(m *testing.M) {
 	if os.Getenv(mainEnv) != "" || os.Args[0] != "" && strings.HasPrefix(os.Args[0], "muster-") {
 		main()
 	}
+	flag.Parse()
+	if testing.Short() {
+		os.Exit(m.Run())
+	}
 	if os.Geteuid() != 0 {
-		fmt.Fprintln(os.Stderr, "the tests of the command line mount and make namespaces: run them as root")
+		fmt.Fprintln(os.Stderr, "the tests of the command line mount and make namespaces: run them as root, or with -short")
 		os.Exit(1)
 	}
 	// Real hosts let everybody open it.
@@ -113,6 +118,9 @@ const setuidCapability = "\x01\x00\x00\x02\x80\x00\x00\x00\x00\x00\x00\x00\x00\x
 // newCLI makes a small image, and a cli for root or for a user.
 func newCLI(t *testing.T, uid int, config images.RunConfig) *cli {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("needs root and FUSE")
+	}
 	layer, err := programs()
 	if err != nil {
 		t.Fatal(err)
@@ -295,6 +303,9 @@ func TestRunReportsModes(t *testing.T) {
 
 // A layer that has to be fetched whole is refused when that was asked for, with the reason.
 func TestRequireLazy(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root, FUSE and a test image")
+	}
 	dir, err := images.Get("gzip")
 	if err != nil {
 		t.Fatal(err)

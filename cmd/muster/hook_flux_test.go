@@ -248,6 +248,9 @@ func TestFluxWatch(t *testing.T) {
 // TestFluxShell runs tasks as flux-shell does, with the plug-in, in an image that a prolog has mounted; and finds in it, as in muster run, a device that
 // a CDI specification tells of.
 func TestFluxShell(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root and a C compiler")
+	}
 	n := newFluxNode(t)
 	for _, cmd := range []*exec.Cmd{
 		exec.Command("make", "-C", "../..", "plugin-flux", "PLUGIN="+n.dir, "FLUX_CFLAGS=-Ijobhooks/flux/testdata/standin"),

@@ -20,6 +20,9 @@ const (
 // defaultConfig is what Debian's containerd writes as its default configuration.
 func defaultConfig(t *testing.T) string {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("needs containerd")
+	}
 	out, err := exec.Command("containerd", "config", "default").Output()
 	if err != nil {
 		t.Fatalf("%v: tests/setup installs containerd", err)

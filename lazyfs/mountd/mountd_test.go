@@ -197,6 +197,9 @@ var pictures = map[string]drawn{}
 // returns where it is and the file's hash. What is in more are files of this host that it has too.
 func picture(t *testing.T, size, empty int, more ...string) (dir string, sum [32]byte) {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("needs root and FUSE")
+	}
 	key := fmt.Sprint(size, empty, more)
 	if p, ok := pictures[key]; ok {
 		return p.dir, p.sum
@@ -271,6 +274,9 @@ func picture(t *testing.T, size, empty int, more ...string) (dir string, sum [32
 
 func start(t *testing.T, o order, with func(*mountd.Options)) (*mountd.Mount, error) {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("needs root and FUSE")
+	}
 	req, err := json.Marshal(o)
 	if err != nil {
 		t.Fatal(err)

@@ -62,6 +62,9 @@ func runErrand(arg string) error {
 func TestMountAsUser(t *testing.T) { eachMode(t, mountAsUser) }
 
 func mountAsUser(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root and FUSE")
+	}
 	if _, err := exec.LookPath("fusermount3"); err != nil {
 		t.Fatal("this test needs fusermount3 (package fuse3)")
 	}

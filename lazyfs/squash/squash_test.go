@@ -122,6 +122,9 @@ func TestReaders(t *testing.T) {
 
 func run(t testing.TB, name string, args ...string) {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("needs squashfs-tools")
+	}
 	if out, err := exec.CommandContext(context.WithoutCancel(t.Context()), name, args...).CombinedOutput(); err != nil {
 		t.Fatalf("%s %v (tests/setup installs squashfs-tools): %v: %s", name, args, err, out)
 	}

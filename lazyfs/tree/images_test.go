@@ -19,6 +19,9 @@ import (
 // load reads the layers of a test image, with entries as ztoc finds them, and what they inflate to.
 func load(t testing.TB, name string) (dir string, ls []tree.Layer, archives [][]byte) {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("needs a test image")
+	}
 	dir, err := images.Get(name)
 	if err != nil {
 		t.Fatal(err)

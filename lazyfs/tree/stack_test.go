@@ -255,6 +255,9 @@ func unpack(t testing.TB, archives [][]byte, rootless bool) (compare.Listing, ti
 // unpackLayout has umoci unpack the latest image of a layout and lists the result.
 func unpackLayout(t testing.TB, image string, rootless bool) (compare.Listing, time.Time, error) {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("needs root and umoci")
+	}
 	if _, err := exec.LookPath("umoci"); err != nil {
 		t.Fatal("umoci is missing: apt-get install umoci")
 	}

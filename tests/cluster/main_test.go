@@ -7,6 +7,7 @@ package cluster
 
 import (
 	"context"
+	"flag"
 	"fmt"
 	"net/http"
 	"os"
@@ -39,6 +40,11 @@ var binary string
 func TestMain(m *testing.M) { os.Exit(run(m)) }
 
 func run(m *testing.M) int {
+	flag.Parse()
+	if testing.Short() {
+		fmt.Println("skipped: needs root")
+		return 0
+	}
 	dir, err := os.MkdirTemp("", "muster-cluster-")
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)

@@ -42,6 +42,9 @@ func api(t *testing.T, dir string) *apidiff.Module {
 }
 
 func TestGoAPI(t *testing.T) {
+	if testing.Short() {
+		t.Skip("builds earlier releases from git history")
+	}
 	current := api(t, "../..")
 	release.Each(t, func(t *testing.T, r release.Release) {
 		for _, c := range apidiff.ModuleChanges(api(t, r.Source(t)), current).Changes {

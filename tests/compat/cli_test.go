@@ -67,6 +67,9 @@ func fields(path string, v any) []string {
 }
 
 func TestCommandLine(t *testing.T) {
+	if testing.Short() {
+		t.Skip("builds earlier releases from git history")
+	}
 	current := filepath.Join(t.TempDir(), "muster")
 	if err := lab.Build(current); err != nil {
 		t.Fatal(err)

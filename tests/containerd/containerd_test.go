@@ -3,6 +3,7 @@ package containerd
 
 import (
 	"context"
+	"flag"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -27,6 +28,11 @@ func TestMain(m *testing.M) { os.Exit(run(m)) }
 var long = os.Getenv("MUSTER_LONG") != ""
 
 func run(m *testing.M) int {
+	flag.Parse()
+	if testing.Short() {
+		fmt.Println("skipped: needs root and containerd")
+		return 0
+	}
 	dir, err := os.MkdirTemp("", "muster-containerd-")
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)

@@ -62,6 +62,9 @@ func TestSkipped(t *testing.T) { t.Log("looking"); t.Skip("flux is not on PATH")
 
 // TestGateCatchesLeaks runs the gate over tests that all pass: with a leak it fails and names it, without it passes.
 func TestGateCatchesLeaks(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root")
+	}
 	dir := t.TempDir()
 	for name, text := range map[string]string{"go.mod": "module leaky\n\ngo 1.26\n", "leaky_test.go": leaky} {
 		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o644); err != nil {
@@ -101,6 +104,9 @@ func TestGateCatchesLeaks(t *testing.T) {
 
 // A call into a FUSE mount that nobody serves returns once the watchdog fires.
 func TestWatchdogAbortsMounts(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root and FUSE")
+	}
 	dir := t.TempDir()
 	dev, err := syscall.Open("/dev/fuse", syscall.O_RDWR|syscall.O_CLOEXEC, 0)
 	if err != nil {

@@ -28,6 +28,9 @@ import (
 // mustGet builds or finds an image or ends the test.
 func mustGet(t *testing.T, name string) string {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("needs a test image")
+	}
 	dir, err := Get(name)
 	if err != nil {
 		t.Fatal(err)
@@ -38,6 +41,9 @@ func mustGet(t *testing.T, name string) string {
 // tool is a program of the Debian package pkg, or the end of the test.
 func tool(t *testing.T, name, pkg string) string {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("needs " + name)
+	}
 	path, err := exec.LookPath(name)
 	if err != nil {
 		t.Fatalf("%s is missing: apt-get install %s (or run tests/setup test)", name, pkg)
@@ -392,6 +398,9 @@ func TestPodmanTable(t *testing.T) {
 
 // TestProgram runs the program of the small images as root and as somebody else.
 func TestProgram(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs root")
+	}
 	if os.Geteuid() != 0 {
 		t.Fatal("this test changes user: it runs as root")
 	}

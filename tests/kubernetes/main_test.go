@@ -6,6 +6,7 @@ package kubernetes
 import (
 	"context"
 	"crypto/rand"
+	"flag"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -25,6 +26,11 @@ var (
 )
 
 func TestMain(m *testing.M) {
+	flag.Parse()
+	if testing.Short() {
+		fmt.Println("skipped: needs root and Kubernetes")
+		return
+	}
 	var err error
 	if scratch, err = os.MkdirTemp("", "muster-kube-"); err != nil {
 		fmt.Fprintln(os.Stderr, err)

@@ -80,6 +80,9 @@ func large(size int) []byte {
 
 // TestCores compares one core and several in everything that can be seen.
 func TestCores(t *testing.T) {
+	if testing.Short() {
+		t.Skip("takes several seconds")
+	}
 	data := large(8 << 20)
 	one := compress(t, data, 6, gzip.Header{Name: "one"})
 	var small, members, mixed []byte

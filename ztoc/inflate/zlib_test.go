@@ -39,6 +39,9 @@ func TestZlib(t *testing.T) {
 }
 
 func compareZlib(t *testing.T, count, seed int) {
+	if testing.Short() {
+		t.Skip("needs Python")
+	}
 	cmd := exec.Command("python3", "testdata/streams.py", strconv.Itoa(count), strconv.Itoa(seed))
 	pipe, err := cmd.StdoutPipe()
 	if err != nil {

@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"flag"
 	"fmt"
 	"net"
 	"os"
@@ -31,6 +32,11 @@ func TestMain(m *testing.M) { os.Exit(run(m)) }
 var long = os.Getenv("MUSTER_LONG") != ""
 
 func run(m *testing.M) int {
+	flag.Parse()
+	if testing.Short() {
+		fmt.Println("skipped: needs root and Flux")
+		return 0
+	}
 	if _, err := exec.LookPath("flux"); err != nil && !long {
 		return m.Run()
 	}

@@ -25,6 +25,11 @@ var binary, plugin string
 func TestMain(m *testing.M) { os.Exit(run(m)) }
 
 func run(m *testing.M) int {
+	flag.Parse()
+	if testing.Short() {
+		fmt.Println("skipped: needs root and Slurm")
+		return 0
+	}
 	dir, err := os.MkdirTemp("/var/tmp", "muster-slurm-") // not in /tmp, which Slurm may give to each job anew
 	if err == nil {
 		err = os.Chmod(dir, 0o755) // users run what is in it

@@ -13,6 +13,7 @@ package soak
 
 import (
 	"context"
+	"flag"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -37,6 +38,11 @@ const (
 func TestMain(m *testing.M) {
 	if request := os.Getenv(readerVariable); request != "" {
 		runReader(request)
+		return
+	}
+	flag.Parse()
+	if testing.Short() {
+		fmt.Println("skipped: needs root and FUSE")
 		return
 	}
 	os.Exit(m.Run())

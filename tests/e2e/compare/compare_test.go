@@ -14,6 +14,9 @@ import (
 // plant makes a tree with one of everything.
 func plant(t *testing.T) string {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("needs root")
+	}
 	dir := t.TempDir()
 	must := func(err error) {
 		t.Helper()

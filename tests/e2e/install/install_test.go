@@ -35,6 +35,9 @@ func run(t *testing.T, dir string, env []string, command ...string) string {
 
 // TestGoInstall installs a tagged release of the checkout's HEAD from a local git URL, without a network.
 func TestGoInstall(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs git and builds the module")
+	}
 	if !long {
 		t.Skip("only with MUSTER_LONG=1")
 	}
@@ -65,6 +68,9 @@ func TestGoInstall(t *testing.T) {
 
 // TestARM64 runs the tests of the packages that use assembly on amd64, and portable code elsewhere.
 func TestARM64(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs QEMU and builds the module")
+	}
 	if runtime.GOARCH == "arm64" {
 		t.Skip("these tests run natively here")
 	}

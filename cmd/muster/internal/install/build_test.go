@@ -8,6 +8,9 @@ import (
 )
 
 func TestCompileWithGCC7(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs a C compiler")
+	}
 	cc := filepath.Join(t.TempDir(), "cc")
 	const script = `#!/bin/sh
 case "$*" in *-ffile-prefix-map=*) echo "unrecognized command line option" >&2; exit 1;; esac

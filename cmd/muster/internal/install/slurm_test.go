@@ -95,6 +95,9 @@ func TestPyxisOptionStays(t *testing.T) {
 }
 
 func TestWrongHeadersChangeNothing(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs a C compiler")
+	}
 	if !exists("/usr/include/slurm/spank.h") {
 		t.Skip("libslurm-dev is not installed")
 	}
