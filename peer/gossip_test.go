@@ -149,6 +149,9 @@ func count(g *Gossip) int { return len(g.Members()) }
 
 // TestGossip plays a small cluster in time that is not real.
 func TestGossip(t *testing.T) {
+	if testing.Short() {
+		t.Skip("takes ten seconds")
+	}
 	synctest.Test(t, func(t *testing.T) {
 		n := newMemNet()
 		seeds := SeedList(memberAt(0).Control.String(), memberAt(1).Control.Addr().String()) // the second with the usual port

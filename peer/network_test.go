@@ -43,6 +43,9 @@ func issue(t testing.TB, ca, name string, life time.Duration, dir string) {
 }
 
 func TestNetworks(t *testing.T) {
+	if testing.Short() {
+		t.Skip("takes ten seconds")
+	}
 	t.Run("memory", func(t *testing.T) {
 		peertest.TestNetwork(t, func(*testing.T) peertest.Pair {
 			m := peer.NewMemory()

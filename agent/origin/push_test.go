@@ -91,6 +91,9 @@ func TestPushBlob(t *testing.T) {
 		}
 	})
 	t.Run("debian's registry, with a token", func(t *testing.T) {
+		if testing.Short() {
+			t.Skip("needs docker-registry")
+		}
 		s, err := registry.StartDebian(t.TempDir())
 		if err != nil {
 			t.Fatal(err)

@@ -110,6 +110,9 @@ func pushArtifact(t testing.TB, repo Repository, img Image, i int) ztoc.Digest {
 
 // What is pushed beside an image is found again, on every kind of origin.
 func TestReferrersThereAndBack(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs docker-registry")
+	}
 	t.Parallel()
 	debian, err := registry.StartDebian(t.TempDir())
 	if err != nil {

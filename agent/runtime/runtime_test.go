@@ -215,6 +215,9 @@ const visitor = 4242
 // everywhere runs f with each runtime that the test machine has, as root and as a user.
 func everywhere(t *testing.T, f func(t *testing.T, r trial)) {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("needs root and container runtimes")
+	}
 	for _, need := range []struct{ name, debian string }{{"runc", "runc"}, {"crun", "crun"}, {"bwrap", "bubblewrap"}, {"ch-run", "charliecloud-runtime"}} {
 		if Installed(need.name) == "" {
 			t.Fatalf("%s is needed: apt-get install %s", need.name, need.debian)

@@ -90,6 +90,9 @@ func TestServersTakeAndGiveImages(t *testing.T) {
 	}
 	for kind, start := range starts {
 		t.Run(kind, func(t *testing.T) {
+			if kind == "debian" && testing.Short() {
+				t.Skip("needs docker-registry")
+			}
 			s, err := start()
 			if err != nil {
 				t.Fatal(err)

@@ -154,6 +154,9 @@ func TestCertificateFollowsIssuer(t *testing.T) {
 }
 
 func TestReadyFollowsContainerd(t *testing.T) {
+	if testing.Short() {
+		t.Skip("takes 15 seconds")
+	}
 	f := newFixture(t)
 	f.startIssuer(time.Hour)
 	f.startPod(Prestage{})
