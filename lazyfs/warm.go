@@ -183,6 +183,12 @@ type inflater struct {
 	spans  []inflated // last used last
 }
 
+// LayerReader returns a function that reads and verifies decompressed layers without a server. It keeps the last span, and
+// is for one goroutine.
+func (c Config) LayerReader() func(ctx context.Context, layer int, off int64, p []byte) error {
+	return (&inflater{layers: c.Layers, blobs: c.Blobs}).read
+}
+
 type inflated struct {
 	id  unitID
 	buf []byte

@@ -19,6 +19,9 @@ import (
 
 // extraFiles returns the files to add to the image.
 func (o Options) extraFiles(img origin.Image) []tree.ExtraFile {
+	if o.Apptainer {
+		return runtimefiles.ForSIF(img.ConfigFile)
+	}
 	if !o.RuntimeFiles {
 		return nil
 	}
@@ -31,6 +34,7 @@ func tableKeys(img rootfs.Image) []string {
 		img.TableKey(nil),
 		img.TableKey(runtimefiles.For(img.Resolved.ConfigFile, false)),
 		img.TableKey(runtimefiles.For(img.Resolved.ConfigFile, true)),
+		img.TableKey(runtimefiles.ForSIF(img.Resolved.ConfigFile)),
 	})
 }
 

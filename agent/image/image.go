@@ -43,6 +43,8 @@ type Options struct {
 	Squashfs bool
 	// RuntimeFiles adds the files from which Apptainer, Charliecloud and enroot read the image's configuration.
 	RuntimeFiles bool
+	// Apptainer adds what Apptainer adds when it converts an image to a SIF. It overrides RuntimeFiles.
+	Apptainer bool
 	// NoIndex passes over indexes beside the image, as if there were none.
 	NoIndex bool
 	// Table is the table file of a mount that is alive, for the successor of its server: it is used as it is, and

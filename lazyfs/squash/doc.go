@@ -18,5 +18,7 @@
 // Who reads it sees the tree as a mount under the same tree.Presentation shows it, but for what squashfs cannot say: times are whole seconds
 // of 1970 to 2106, and there are no xattrs but user.*, trusted.* and security.*. Equal tables give equal bytes.
 //
-// The package only calculates. Bytes of layers are read, and proven, by whoever serves the file.
+// Write makes an ordinary, self-contained file instead, with the same tables and zlib-compressed data.
+//
+// The package reads no layer itself: its callers read and verify them.
 package squash

@@ -14,7 +14,8 @@ const (
 	noNumber  = uint32(1<<32 - 1) // no fragment, no xattrs
 
 	// Nothing is compressed (inodes, data, fragments, xattrs, owners), and there are no fragments.
-	plain = 1<<0 | 1<<1 | 1<<3 | 1<<4 | 1<<8 | 1<<11
+	plainData = 1 << 1
+	plain     = 1<<0 | plainData | 1<<3 | 1<<4 | 1<<8 | 1<<11
 )
 
 // Types of inodes. In the inode table they are the extended forms, extended higher: these have room for everything.

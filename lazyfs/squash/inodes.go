@@ -89,6 +89,10 @@ func (e *encoder) regular(r tree.Row, a tree.Attr, xattrs uint32) error {
 	if int64(len(e.inodes))+4*blocks > maxMeta {
 		return fmt.Errorf("%w: %d bytes, which is too much for its tables", ErrImpossible, a.Size)
 	}
+	if e.packed != nil {
+		e.packedFile(r, a, xattrs)
+		return nil
+	}
 	start, holes := int64(0), int64(0)
 	x := e.t.Extent(r, 0)
 	apart := a.Size > 0 && (x.Layer < 0 || x.Len < a.Size)
@@ -112,15 +116,19 @@ func (e *encoder) regular(r tree.Row, a tree.Attr, xattrs uint32) error {
 		}
 		e.inodes = le.AppendUint32(e.inodes, uint32(n)|whole)
 	}
-	b := e.inodes[head:head]
+	appendFileHead(e.inodes[head:head], a, start, holes, xattrs)
+	return nil
+}
+
+// appendFileHead appends the 40 bytes of a regular file's inode that precede its block sizes.
+func appendFileHead(b []byte, a tree.Attr, start, holes int64, xattrs uint32) []byte {
 	b = le.AppendUint64(b, uint64(start))
 	b = le.AppendUint64(b, uint64(a.Size))
 	b = le.AppendUint64(b, uint64(holes))
 	b = le.AppendUint32(b, a.Nlink)
 	b = le.AppendUint32(b, noNumber) // fragment
 	b = le.AppendUint32(b, 0)
-	le.AppendUint32(b, xattrs)
-	return nil
+	return le.AppendUint32(b, xattrs)
 }
 
 // copyBlock places the n bytes from off of r behind what is there already; false when they are all in a hole.

@@ -32,12 +32,7 @@ const (
 
 // New lays the tree of t, as p shows it, out as a squashfs file.
 func New(t *tree.Table, p tree.Presentation) (*Image, error) {
-	e := &encoder{
-		t: t, look: p, at: make([]int64, t.Len()), owners: map[uint32]uint16{}, sets: map[string]uint32{}, im: &Image{Size: align},
-	}
-	for i := range e.at {
-		e.at[i] = unwritten
-	}
+	e := newEncoder(t, p)
 	for i, l := range t.Layers() {
 		if l.Size > maxData-e.im.Size {
 			return nil, fmt.Errorf("%w: layers of %d bytes", ErrImpossible, l.Size)
@@ -46,6 +41,21 @@ func New(t *tree.Table, p tree.Presentation) (*Image, error) {
 		e.place(tree.Extent{Layer: i, Len: l.Size})
 		e.im.Size = up(e.im.Size)
 	}
+	return e.tables()
+}
+
+func newEncoder(t *tree.Table, p tree.Presentation) *encoder {
+	e := &encoder{
+		t: t, look: p, at: make([]int64, t.Len()), owners: map[uint32]uint16{}, sets: map[string]uint32{}, im: &Image{Size: align},
+	}
+	for i := range e.at {
+		e.at[i] = unwritten
+	}
+	return e
+}
+
+// tables encodes everything but the files' data.
+func (e *encoder) tables() (*Image, error) {
 	if err := e.files(); err != nil {
 		return nil, err
 	}
@@ -65,8 +75,9 @@ const unwritten = -1
 type encoder struct {
 	t      *tree.Table
 	look   tree.Presentation
-	im     *Image  // its Size is where the next bytes go
-	layers []int64 // where each begins in the file
+	im     *Image       // its Size is where the next bytes go
+	layers []int64      // where each begins in the file
+	packed []packedFile // by row; nil unless the data is compressed
 
 	at         []int64 // by row: where its inode is in inodes
 	inodes     stream
@@ -137,6 +148,10 @@ func (e *encoder) finish() (*Image, error) {
 		return nil, fmt.Errorf("%w: its tables would have %d MB", ErrImpossible, len(meta)>>20)
 	}
 
+	flags := uint16(plain)
+	if e.packed != nil {
+		flags &^= plainData
+	}
 	s := append(meta[:0], "hsqs"...)
 	s = le.AppendUint32(s, uint32(e.t.Len()))
 	s = le.AppendUint32(s, 0) // time of making: the same for all
@@ -144,7 +159,7 @@ func (e *encoder) finish() (*Image, error) {
 	s = le.AppendUint32(s, 0) // fragments
 	s = le.AppendUint16(s, 1) // compressed by zlib, if anything were: every kernel has it
 	s = le.AppendUint16(s, blockLog)
-	s = le.AppendUint16(s, plain)
+	s = le.AppendUint16(s, flags)
 	s = le.AppendUint16(s, uint16(len(e.owners)))
 	s = le.AppendUint16(s, 4) // version 4.0
 	s = le.AppendUint16(s, 0)

@@ -13,6 +13,7 @@ type ExtraFile struct {
 	Mode    int64 // permission bits
 	Content string
 	Dir     bool
+	Link    string // makes it a symbolic link to this target
 	Replace bool // replaces what the image has at Path; by default the image wins
 }
 
@@ -27,6 +28,9 @@ func (m *merge) addExtra(layer int, files []ExtraFile) (content []byte, err erro
 		e := &ztoc.Entry{Name: f.Path, Type: ztoc.TypeReg, Mode: f.Mode, Offset: int64(len(content)), Size: int64(len(f.Content))}
 		if f.Dir {
 			e.Type = ztoc.TypeDir
+		}
+		if f.Link != "" {
+			e.Type, e.Linkname = ztoc.TypeSymlink, f.Link
 		}
 		if content = append(content, f.Content...); len(content) > maxExtra {
 			return nil, fmt.Errorf("the files generated from the image's configuration exceed %d MiB", maxExtra>>20)

@@ -114,7 +114,7 @@ var owners = []struct {
 }{
 	{"github.com/hanwen/go-fuse", []string{"lazyfs"}, false, "the FUSE protocol is lazyfs' subject alone"},
 	{"github.com/google/go-containerregistry", []string{"agent/origin"}, true, "only origin talks to registries, so only origin has to get tokens and redirects right"},
-	{"github.com/klauspost/compress", []string{"ztoc"}, true, "how layers are compressed is ztoc's subject alone"},
+	{"github.com/klauspost/compress", []string{"ztoc", "lazyfs/squash"}, true, "ztoc decompresses layers, and squash compresses its own blocks"},
 	{"github.com/google/flatbuffers", []string{"ztoc"}, false, "SOCI's file format is ztoc's subject alone"},
 	{"github.com/hashicorp/memberlist", []string{"peer"}, false, "membership is one file of peer; nothing else needs gossip to be up"},
 	{"google.golang.org/grpc", []string{"peer", "cmd/muster/internal/containerd", "agent/control", "agent/snapshotter", "agent/snapshotter/snapshottertest", "tests/containerd/node"}, false, "gRPC carries questions: between hosts, on the local socket, and containerd's"},

@@ -5,7 +5,8 @@ import "slices"
 // generated are the paths that a mount adds to an image for Apptainer and Charliecloud.
 var generated = []string{
 	"/.singularity.d", "/.singularity.d/env", "/.singularity.d/env/10-docker2singularity.sh",
-	"/.singularity.d/env/99-base.sh", "/.singularity.d/libs", "/.singularity.d/runscript", "/ch", "/ch/environment",
+	"/.singularity.d/env/99-base.sh", "/.singularity.d/labels.json", "/.singularity.d/libs", "/.singularity.d/runscript",
+	"/.singularity.d/startscript", "/ch", "/ch/environment",
 }
 
 // withoutGenerated returns got as it would be without the generated files, if it has all of them and want has none.

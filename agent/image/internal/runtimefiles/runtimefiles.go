@@ -20,21 +20,11 @@ const defaultPath = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bi
 // For returns the files for a mount. Only a squashfs gets those of enroot, which replace files of the image. There are
 // none if c is empty, as for an artifact, or if it refers to such files of the image's own, as for a SIF.
 func For(c origin.Config, squashfs bool) []tree.ExtraFile {
-	command := slices.Concat(c.Entrypoint, c.Cmd)
-	if len(c.Env)+len(command) == 0 && c.WorkingDir == "" || slices.Contains(command, "/etc/rc") ||
-		slices.Contains(command, "/.singularity.d/runscript") {
+	if len(c.Env)+len(c.Entrypoint)+len(c.Cmd) == 0 && c.WorkingDir == "" || isConverted(c) {
 		return nil
 	}
 	env := variables(c.Env)
-	files := []tree.ExtraFile{
-		{Path: "/.singularity.d/libs", Mode: 0o755, Dir: true},
-		{Path: "/.singularity.d/env/10-docker2singularity.sh", Mode: 0o755, Content: exports(env)},
-		// Apptainer applies --env after a script of this name, and mounts the libraries of --nv in that directory.
-		{Path: "/.singularity.d/env/99-base.sh", Mode: 0o755, Content: "#!/bin/sh\n" +
-			`export LD_LIBRARY_PATH="${LD_LIBRARY_PATH:+$LD_LIBRARY_PATH:}/.singularity.d/libs"` + "\n"},
-		{Path: "/.singularity.d/runscript", Mode: 0o755, Content: "#!/bin/sh\n" + execCommand(c)},
-		{Path: "/ch/environment", Mode: 0o644, Content: assignments(env)},
-	}
+	files := append(apptainerFiles(c, ""), tree.ExtraFile{Path: "/ch/environment", Mode: 0o644, Content: assignments(env)})
 	if !squashfs {
 		return files
 	}
@@ -46,6 +36,12 @@ func For(c origin.Config, squashfs bool) []tree.ExtraFile {
 		// enroot would run and mount what a distribution has put in these for booting.
 		tree.ExtraFile{Path: "/etc/rc.local", Mode: 0o644, Replace: true},
 		tree.ExtraFile{Path: "/etc/fstab", Mode: 0o644, Replace: true})
+}
+
+// isConverted reports whether the image's command is a script that enroot or Apptainer has generated.
+func isConverted(c origin.Config) bool {
+	command := slices.Concat(c.Entrypoint, c.Cmd)
+	return slices.Contains(command, "/etc/rc") || slices.Contains(command, "/.singularity.d/runscript")
 }
 
 type variable struct{ name, value string }

@@ -1,0 +1,31 @@
+package image
+
+import (
+	"context"
+	"io"
+	"runtime"
+
+	"github.com/muster-hpc/muster/lazyfs/squash"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// PrefetchAll starts to fetch all that is not cached, at low priority, until ctx ends.
+func (im *Image) PrefetchAll(ctx context.Context) {
+	for _, l := range im.indexed.Layers {
+		im.blobs.chain.Prefetch(ctx, l.Blob(), []ztoc.Range{{End: l.Blob().Size}})
+	}
+}
+
+// WriteSquashfs writes the image as a compressed squashfs, on all cores. The caller stores the returned superblock over
+// the first bytes. The image must have been opened without Options.Squashfs.
+func (im *Image) WriteSquashfs(ctx context.Context, w io.Writer) (superblock []byte, err error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	im.PrefetchAll(ctx)
+	readers := make([]squash.LayerReader, runtime.GOMAXPROCS(0))
+	for i := range readers {
+		readers[i] = im.config.LayerReader()
+	}
+	return squash.Write(ctx, w, im.Table(), im.o.Presentation, readers)
+}
+
