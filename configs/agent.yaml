@@ -50,6 +50,9 @@ run:
   runtime: ""
   # Memory limit of the container's writable layer. 0: half of the memory.
   writable-size: 0
+  # The tasks of a job share one pull of an image, for 'muster run' and 'muster activate'. Each node listens on a TCP
+  # port between 20000 and 31999 while they run.
+  share: true
 
 log:
   # debug, info, warn or error

@@ -32,6 +32,11 @@
 //     files. The stage is a subreaper and kills what the command leaves running.
 //  4. The server exits when the last rank disconnects.
 //
+// # Views
+//
+// A View is a copy of the host's mounts with the image added, in which another container program runs. An image server
+// keeps it open while the processes that attached to it live. The mount itself ends with its last user.
+//
 // # Job steps
 //
 // Hold assembles a root file system from an existing mount, for a scheduler's plug-in to enter.

@@ -45,6 +45,7 @@ const (
 	mountOnly              // mounts the image for the ranks on a node
 	rank                   // runs a command on that mount, in the host's PID namespace
 	holder                 // keeps a root for a scheduler's tasks to enter
+	viewer                 // mounts the image among the host's files, for other programs to join
 )
 
 // setup is the first message to a stage.
@@ -52,6 +53,7 @@ type setup struct {
 	Options Options
 	Role    role
 	Caller  account
+	Dir     string // the mount point of a viewer
 }
 
 // A stage is the process that owns a container's mount namespace.
@@ -107,6 +109,9 @@ func (s *stage) serve(mount Mount) error {
 		return fmt.Errorf("no setup from the parent process: %v", err)
 	}
 	s.o, s.role, s.caller = m.Setup.Options, m.Setup.Role, m.Setup.Caller
+	if s.role == viewer {
+		return s.serveView(mount, m.Setup.Dir)
+	}
 	if err := s.prepare(); err != nil {
 		return err
 	}

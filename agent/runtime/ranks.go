@@ -189,7 +189,10 @@ func (r *Ranks) add(w *wire) {
 	r.clients[w] = true
 	r.greetLocked(w)
 	go func() {
-		_, _ = w.receive() // Release, or the rank's death
+		m, _ := w.receive() // Release, Exec, or the rank's death
+		if m.Follow {
+			awaitExit(int(w.peer().Pid))
+		}
 		r.remove(w)
 	}()
 }

@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"math"
 	"net"
 	"os"
 	"time"
@@ -75,14 +76,19 @@ func (r rendezvous) dial(ctx context.Context) (*wire, error) {
 	return w, nil
 }
 
-func (w *wire) sameUser() (same bool) {
+func (w *wire) sameUser() bool { return int(w.peer().Uid) == os.Geteuid() }
+
+// peer returns the credentials of the other side, or an invalid UID if they are unknown.
+func (w *wire) peer() unix.Ucred {
+	peer := unix.Ucred{Uid: math.MaxUint32}
 	if raw, err := w.conn.SyscallConn(); err == nil {
 		_ = raw.Control(func(fd uintptr) {
-			peer, err := unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
-			same = err == nil && int(peer.Uid) == os.Geteuid()
+			if c, err := unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED); err == nil {
+				peer = *c
+			}
 		})
 	}
-	return same
+	return peer
 }
 
 // acceptEach calls handle for every connection of this user until l is closed.

@@ -100,7 +100,7 @@ func start(ctx context.Context, first setup, userNS, tree *os.File) (*Session, e
 		_ = front.Close()
 		return nil, namespaceError(err)
 	}
-	if first.Role != mountOnly {
+	if first.Role != mountOnly && first.Role != viewer {
 		first.Caller = callerAccount(ctx)
 	}
 	m, err := front.call(ctx, message{Setup: &first}, tree)

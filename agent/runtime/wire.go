@@ -31,6 +31,8 @@ type message struct {
 
 	Exec *process // to the process that executes the command
 
+	Follow bool // to an image server: the lease lasts as long as the sender's process
+
 	// From an image server.
 	Info []byte
 	Last bool // the server is about to exit

@@ -91,7 +91,7 @@ original, give the image's own tag; its digest then changes, so sign it again.
 }
 
 func (a *app) buildIndex(ctx context.Context, ref string, f indexFlags) (*image.Index, error) {
-	img, err := a.openImage(ctx, ref, f.imageFlags, nil, nil)
+	img, err := a.openImage(ctx, a.openWith, ref, f.imageFlags, nil)
 	if err != nil {
 		return nil, err
 	}

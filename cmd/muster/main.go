@@ -17,6 +17,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/overlayprobe"
 	"github.com/muster-hpc/muster/cmd/muster/internal/units"
@@ -25,6 +26,7 @@ import (
 )
 
 func main() {
+	apptainer.Main()
 	// The process inside a run's namespaces is this same program; it never comes back from here.
 	runtime.Inside(func(ctx context.Context, dir string, o runtime.Options) (*os.File, error) {
 		m := mountOptions(o.Name, o.Context)
@@ -113,38 +115,22 @@ Flags override MUSTER_* environment variables, which override /etc/muster/agent.
 	})
 	root.CompletionOptions.HiddenDefaultCmd = true
 	a.flags(root)
-	root.AddCommand(
-		a.runCommand(),
-		a.mountCommand(),
-		a.umountCommand(),
-		a.upgradeMountsCommand(),
-		a.ztocCommand(),
-		a.indexCommand(),
-		a.agentCommand(),
-		a.stageCommand(),
-		a.planCommand(),
-		a.unstageCommand(),
-		a.prestageCommand(),
-		a.statusCommand(),
-		a.healthCommand(),
-		a.hookCommand(),
-		a.importerCommand(),
-		a.setupCommand(),
-		a.kubernetesCommand(),
-		a.installCommand(),
-		a.doctorCommand(),
-		a.cacheCommand(),
-		a.preflightCommand(),
-		a.reportCommand(),
-		a.studyCommand(),
-		a.estimateCommand(),
-		a.similarityCommand(),
-		a.demoCommand(),
-		a.versionCommand(),
-		manCommand(),
-		exitCodesTopic(),
-		configTopic(),
-	)
+	group := func(title string, commands ...*cobra.Command) {
+		root.AddGroup(&cobra.Group{ID: title, Title: title + ":"})
+		for _, c := range commands {
+			c.GroupID = title
+		}
+		root.AddCommand(commands...)
+	}
+	group("Run containers", a.activateCommand(), a.runCommand(), a.pullCommand(), a.mountCommand(), a.umountCommand(),
+		a.indexCommand(), a.cacheCommand(), a.demoCommand())
+	group("Use a cluster's agents", a.stageCommand(), a.unstageCommand(), a.prestageCommand(), a.statusCommand())
+	group("Analyze", a.preflightCommand(), a.planCommand(), a.estimateCommand(), a.reportCommand(), a.studyCommand(),
+		a.similarityCommand(), a.ztocCommand())
+	group("Administer", a.setupCommand(), a.installCommand(), a.agentCommand(), a.doctorCommand(), a.healthCommand(),
+		a.upgradeMountsCommand())
+	group("Called by other programs", a.hookCommand(), a.importerCommand(), a.kubernetesCommand(), a.serveViewCommand())
+	root.AddCommand(a.versionCommand(), manCommand(), exitCodesTopic(), configTopic())
 	units.ExtendDurationFlags(root)
 	return root
 }

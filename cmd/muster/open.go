@@ -10,10 +10,13 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/daemon"
+	"github.com/muster-hpc/muster/cmd/muster/internal/jobswarm"
 	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/tree"
@@ -73,22 +76,82 @@ func presentation(copies bool) tree.Presentation {
 // An opened is an image with what it was opened by. Close closes all.
 type opened struct {
 	*image.Image
-	store *store.Store
+	store  *store.Store
+	member *agent.Member // nil unless the job's nodes share the image
 }
 
 func (o *opened) Close() error {
 	err := o.Image.Close()
+	if o.member != nil {
+		o.member.Close()
+	}
 	_ = o.store.Close()
 	return err
 }
 
+// An opener is openWith or openInJob.
+type opener func(ctx context.Context, ref string, o image.Options) (*opened, error)
+
 // openImage opens ref and shows how far it is. What fails names the image.
-func (a *app) openImage(ctx context.Context, ref string, f imageFlags, command []string, onFetch func(fetch.Event)) (*opened, error) {
+func (a *app) openImage(ctx context.Context, open opener, ref string, f imageFlags, command []string) (*opened, error) {
 	progress := new(image.Progress)
 	defer render.Opening(a.notes(), ref, progress.Snapshot)()
-	return a.openWith(ctx, ref, image.Options{
-		Platform: f.platform, RequireLazy: f.requireLazy, Command: command, OnFetch: onFetch, Progress: progress, Presentation: presentation(false),
+	return open(ctx, ref, image.Options{
+		Platform: f.platform, RequireLazy: f.requireLazy, Command: command, Progress: progress, Presentation: presentation(false),
 	})
+}
+
+// openInJob is openWith for a command that may be running on all nodes of a job. They then share one pull. If that
+// fails, each pulls for itself.
+func (a *app) openInJob(ctx context.Context, ref string, o image.Options) (*opened, error) {
+	if !a.cfg.Run.Share || o.RequireLazy {
+		return a.openWith(ctx, ref, o)
+	}
+	if launch := jobswarm.Detect(os.Environ()); launch != nil {
+		img, err := a.openShared(ctx, launch, ref, o)
+		if err == nil || ctx.Err() != nil {
+			return img, err
+		}
+		slog.Info("not sharing the image with the job's other nodes", "image", ref, "cause", err)
+	}
+	return a.openWith(ctx, ref, o)
+}
+
+func (a *app) openShared(ctx context.Context, launch *jobswarm.Launch, name string, o image.Options) (*opened, error) {
+	ref, err := origin.ParseReference(origin.PreferFile(name, ""))
+	if err != nil {
+		return nil, err
+	}
+	q := control.StageRequest{Image: ref.String(), Platform: o.Platform}
+	if q.Secret, err = a.userSecret(ctx, ref); err != nil {
+		return nil, err
+	}
+	repositories, err := daemon.Repositories(a.cfg, version)
+	if err != nil {
+		return nil, err
+	}
+	st, err := a.cfg.OpenStore()
+	if err != nil {
+		return nil, err
+	}
+	o.Tool, o.Log = "muster "+version, slog.Default()
+	img, member, err := launch.Open(ctx, agent.MemberOptions{
+		Store: st, Repository: repositories, SpanSize: int64(a.cfg.Index.SpanSize), NoIndex: !a.cfg.Index.Use,
+		Tool: o.Tool, ExitCode: exitCode, Log: debugOnly(o.Log),
+	}, q, o)
+	if err != nil {
+		_ = st.Close()
+		return nil, err
+	}
+	return &opened{img, st, member}, nil
+}
+
+// debugOnly returns log if it is at debug level. What a swarm has to say does not belong in a job's output.
+func debugOnly(log *slog.Logger) *slog.Logger {
+	if log.Enabled(context.Background(), slog.LevelDebug) {
+		return log
+	}
+	return slog.New(slog.DiscardHandler)
 }
 
 // openWith opens ref as o and the configuration say.
@@ -118,7 +181,7 @@ func (a *app) openWith(ctx context.Context, ref string, o image.Options) (*opene
 		}
 		return nil, err
 	}
-	return &opened{img, st}, nil
+	return &opened{Image: img, store: st}, nil
 }
 
 // mountOptions are those of every mount that muster makes.

@@ -99,7 +99,7 @@ func (a *app) run(ctx context.Context, r container.Request, f imageFlags) error 
 	r.HandOver = a.handOver
 	r.OpenSettings = fmt.Sprint(f, a.cfg.Store.Dir)
 	r.Open = func(ctx context.Context) (*image.Image, io.Closer, error) {
-		img, err := a.openImage(ctx, r.Image, f, r.Args, nil)
+		img, err := a.openImage(ctx, a.openInJob, r.Image, f, r.Args)
 		if err != nil {
 			return nil, nil, err
 		}

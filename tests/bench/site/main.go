@@ -9,9 +9,11 @@ import (
 	"context"
 	"flag"
 	"fmt"
+	"maps"
 	"os"
 	"os/signal"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -33,6 +35,7 @@ var (
 	rounds  = flag.Int("rounds", 3, "rounds; the medians are reported")
 	only    = flag.String("only", "profile,index,nothing,second,complete,run,cpu,interference,containerd,size,prolog", "scenarios to run")
 	set     = flag.String("set", "", "agent settings, as KEY=VALUE separated by spaces")
+	name    = flag.String("name", "site", "name of the results in build/bench")
 	verbose = flag.Bool("v", false, "print each node's phases and each round's figures")
 )
 
@@ -48,6 +51,7 @@ var scenarios = map[string]func(*site) error{
 	"containerd":   (*site).containerd,
 	"size":         (*site).tenfold,
 	"prolog":       (*site).prolog,
+	"apptainer":    (*site).apptainer,
 }
 
 func main() {
@@ -79,7 +83,7 @@ func run(ctx context.Context) (err error) {
 			}
 		}
 	}
-	_, err = report.Write(os.Stdout, "site", res.medians())
+	_, err = report.Write(os.Stdout, *name, res.medians())
 	return err
 }
 
@@ -87,9 +91,9 @@ func run(ctx context.Context) (err error) {
 func measure(ctx context.Context, name string, img *image, res *results) error {
 	scenario := scenarios[name]
 	if scenario == nil {
-		return fmt.Errorf("no such scenario; choose from %s", flag.Lookup("only").DefValue)
+		return fmt.Errorf("no such scenario; choose from %v", slices.Sorted(maps.Keys(scenarios)))
 	}
-	ctx, cancel := context.WithTimeout(ctx, 10*time.Minute)
+	ctx, cancel := context.WithTimeout(ctx, 20*time.Minute)
 	defer cancel()
 	l, err := lab.New(ctx, lab.Options{Hosts: 4, Binary: *binary, Upstream: distant(img.registry)})
 	if err != nil {

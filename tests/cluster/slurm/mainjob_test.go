@@ -29,8 +29,11 @@ func TestMainJob(t *testing.T) {
 	})
 }
 
-// ring runs ring.c with two ranks on each of two nodes.
-func (c *cluster) ring(mpi, pmi string) {
+// labMPI tells MPI libraries that the lab's nodes, which share a kernel, do not share memory.
+const labMPI = "UCX_TLS=tcp,self UCX_NET_DEVICES=eth0 OMPI_MCA_pml=ob1 OMPI_MCA_btl_tcp_if_include=eth0 OMPI_MCA_mpi_yield_when_idle=1"
+
+// pushRing pushes an image with a shell and ring.c, built with an MPI library.
+func (c *cluster) pushRing(mpi string, more ...images.Entry) string {
 	prefix, program := tools.Dir(c.t, mpi), filepath.Join(c.t.TempDir(), "ring")
 	ctx, cancel := context.WithTimeout(c.t.Context(), bound)
 	defer cancel()
@@ -43,15 +46,18 @@ func (c *cluster) ring(mpi, pmi string) {
 	c.must(err)
 	libraries, err := filepath.Glob(prefix + "/lib/libmpi.so.[0-9][0-9]")
 	c.must(err)
-	ref := c.pushWith(mpi, []images.Entry{images.File("ring", string(ring)).With(0o755, 0, 0)}, libraries...)
+	return c.pushWith(mpi, append(more, images.File("ring", string(ring)).With(0o755, 0, 0)), append(libraries, "/bin/dash")...)
+}
+
+// ring runs ring.c with two ranks on each of two nodes.
+func (c *cluster) ring(mpi, pmi string) {
+	ref := c.pushRing(mpi)
 	jobs, rounds := 1, 2
 	if os.Getenv("MUSTER_LONG") != "" {
 		jobs, rounds = 5, 10
 	}
 	for range jobs {
-		// The lab's nodes share a kernel, so UCX has to be told that they do not share memory.
-		lines := c.script("#SBATCH -N2 --ntasks-per-node=2 --image="+ref,
-			"export UCX_TLS=tcp,self UCX_NET_DEVICES=eth0 OMPI_MCA_pml=ob1 OMPI_MCA_btl_tcp_if_include=eth0 OMPI_MCA_mpi_yield_when_idle=1",
+		lines := c.script("#SBATCH -N2 --ntasks-per-node=2 --image="+ref, "export "+labMPI,
 			fmt.Sprintf("for i in {1..%d}; do srun --mpi=%s /ring; done", rounds, pmi))
 		c.same(lines, slices.Repeat([]string{"rank 0/4 got 4", "rank 1/4 got 1", "rank 2/4 got 2", "rank 3/4 got 3"}, rounds)...)
 	}

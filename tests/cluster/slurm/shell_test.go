@@ -1,10 +1,7 @@
 package slurm_test
 
 import (
-	"os"
-	"os/exec"
-	"path/filepath"
-	"strings"
+	"slices"
 
 	"github.com/muster-hpc/muster/tests/images"
 )
@@ -27,15 +24,8 @@ func (c *cluster) pushWith(name string, more []images.Entry, files ...string) st
 // pushConfigured is pushWith with another image configuration.
 func (c *cluster) pushConfigured(name string, config images.RunConfig, more []images.Entry, files ...string) string {
 	c.t.Helper()
-	out, err := exec.Command("ldd", files...).Output()
-	if err != nil {
-		c.t.Fatalf("ldd: %v", err)
-	}
-	for f := range strings.FieldsSeq(string(out)) {
-		if strings.HasPrefix(f, "/") && !strings.HasSuffix(f, ":") {
-			files = append(files, filepath.Clean(f))
-		}
-	}
+	programs, err := images.Programs(files...)
+	c.must(err)
 	entries := []images.Entry{images.File("which", name+"\n"), images.Symlink("bin/sh", "dash")}
 	for _, d := range []string{"dev", "proc", "sys"} {
 		entries = append(entries, images.Dir(d))
@@ -43,19 +33,7 @@ func (c *cluster) pushConfigured(name string, config images.RunConfig, more []im
 	for _, d := range []string{"tmp", "var/tmp"} {
 		entries = append(entries, images.Dir(d).With(0o1777, 0, 0))
 	}
-	entries = append(entries, more...)
-	seen := map[string]bool{}
-	for _, f := range files {
-		if seen[f] {
-			continue
-		}
-		seen[f] = true
-		b, err := os.ReadFile(f)
-		if err != nil {
-			c.t.Fatal(err)
-		}
-		entries = append(entries, images.File(strings.TrimPrefix(f, "/"), string(b)).With(0o755, 0, 0))
-	}
+	entries = slices.Concat(entries, more, programs)
 	dir := c.t.TempDir()
 	archive := images.Tar(entries...)
 	layer := images.NewLayer("application/vnd.oci.image.layer.v1.tar+gzip", images.GzipStored(archive), archive)

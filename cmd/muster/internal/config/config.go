@@ -44,6 +44,7 @@ type Config struct {
 	Run   struct {
 		Runtime      string `mapstructure:"runtime" help:"container runtime: runc, crun, bwrap, ch-run, apptainer or builtin"`
 		WritableSize Size   `mapstructure:"writable-size" help:"memory limit of the container's writable layer; 0: half of the memory"`
+		Share        bool   `mapstructure:"share" help:"let a job's tasks share one pull over TCP, without agents"`
 	} `mapstructure:"run"`
 	Log struct {
 		// Level is debug, info, warn or error.
@@ -117,6 +118,7 @@ func Default() Config {
 	var c Config
 	c.Origin.CertsDir = "/etc/containerd/certs.d"
 	c.Index.Use = true
+	c.Run.Share = true
 	c.Index.Trust = string(agent.TrustTwo)
 	c.Agent.Socket = control.DefaultSocket
 	c.Agent.Mounts = "/run/muster/mounts"

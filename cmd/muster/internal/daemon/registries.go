@@ -53,6 +53,16 @@ func newRegistries(cfg config.Config, version string, count func(origin.Request)
 	return r, err
 }
 
+// Repositories returns how a swarm in a user's own process opens repositories. It may reach whatever the user can.
+func Repositories(cfg config.Config, version string) (func(string, map[string]string) (origin.Repository, error), error) {
+	cfg.Agent.RegistryNetworks = []string{"0.0.0.0/0", "::/0"}
+	r, err := newRegistries(cfg, version, nil)
+	if err != nil {
+		return nil, err
+	}
+	return r.forJob, nil
+}
+
 // closeIdle closes idle connections. Repositories that are already open keep working.
 func (r *registries) closeIdle() {
 	_ = r.anonymous.Close()

@@ -1,0 +1,54 @@
+package apptainer
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+)
+
+// marker is a file that identifies a directory of links to muster.
+const marker = ".muster-links"
+
+var programNames = []string{"apptainer", "singularity"}
+
+// pathWithoutLinks removes the directories of links from a PATH. There may be two: the site's and the user's.
+func pathWithoutLinks(path string) string {
+	return strings.Join(slices.DeleteFunc(strings.Split(path, ":"), func(dir string) bool {
+		_, err := os.Stat(filepath.Join(dir, marker))
+		return err == nil
+	}), ":")
+}
+
+func withPath(env []string, path string) []string {
+	env = slices.Clone(env)
+	for i, kv := range env {
+		if strings.HasPrefix(kv, "PATH=") {
+			env[i] = "PATH=" + path
+		}
+	}
+	return env
+}
+
+// findProgram returns the real program. If it exists only under its other name, that one serves: because of the links,
+// a workflow engine may have chosen a name that the site does not have.
+func findProgram(name, path string) (string, bool) {
+	self, _ := os.Stat("/proc/self/exe")
+	for _, name := range append([]string{name}, programNames...) {
+		for _, dir := range filepath.SplitList(path) {
+			file, err := filepath.Abs(filepath.Join(dir, name))
+			if err != nil {
+				continue
+			}
+			info, err := os.Stat(file)
+			if err != nil || os.SameFile(info, self) {
+				continue
+			}
+			if _, err := exec.LookPath(file); err == nil {
+				return file, true
+			}
+		}
+	}
+	return "", false
+}

@@ -1,0 +1,82 @@
+package apptainer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/google/renameio/v2"
+	"github.com/sylabs/sif/v2/pkg/sif"
+
+	"github.com/muster-hpc/muster/agent/image"
+)
+
+// WriteSIF writes an image that was opened with Options.Apptainer to a file. The file appears whole or not at all.
+func WriteSIF(ctx context.Context, img *image.Image, file string) error {
+	f, err := renameio.NewPendingFile(file, renameio.WithTempDir(filepath.Dir(file)), renameio.WithPermissions(0o755))
+	if err != nil {
+		return fmt.Errorf("%s: %w", file, errors.Unwrap(err))
+	}
+	defer f.Cleanup()
+	if err := writeSIF(ctx, img, f.File); err != nil {
+		return fmt.Errorf("%s: %w", file, err)
+	}
+	return f.CloseAtomicallyReplace()
+}
+
+func writeSIF(ctx context.Context, img *image.Image, f *os.File) error {
+	definition, err := sif.NewDescriptorInput(sif.DataDeffile, strings.NewReader(fmt.Sprintf("bootstrap: docker\nfrom: %s\n", img.Resolved.Ref)))
+	if err != nil {
+		return err
+	}
+	r, w := io.Pipe()
+	root, err := sif.NewDescriptorInput(sif.DataPartition, r, sif.OptPartitionMetadata(sif.FsSquash, sif.PartPrimSys, img.Resolved.ConfigFile.Architecture))
+	if err != nil {
+		return err
+	}
+	superblock := make(chan []byte, 1)
+	go func() {
+		b, err := img.WriteSquashfs(ctx, w)
+		w.CloseWithError(err)
+		superblock <- b
+	}()
+	container, err := sif.CreateContainer(f, sif.OptCreateWithDescriptors(definition, root),
+		sif.OptCreateWithLaunchScript("#!/usr/bin/env run-singularity\n"))
+	_ = r.Close()
+	first := <-superblock
+	if err != nil {
+		return err
+	}
+	written, err := container.GetDescriptor(sif.WithPartitionType(sif.PartPrimSys))
+	if err != nil {
+		return err
+	}
+	_, err = f.WriteAt(first, written.Offset())
+	return err
+}
+
+// checkPlainSIF returns an error unless a mount can stand for the file: a SIF with one unencrypted squashfs, and no
+// overlay or data partition.
+func checkPlainSIF(file string) error {
+	if info, err := os.Stat(file); err != nil || !info.Mode().IsRegular() {
+		return errors.New("the image is not a regular file")
+	}
+	container, err := sif.LoadContainerFromPath(file, sif.OptLoadWithFlag(os.O_RDONLY))
+	if err != nil {
+		return err
+	}
+	defer func() { _ = container.UnloadContainer() }()
+	only, err := container.GetDescriptor(sif.WithDataType(sif.DataPartition))
+	if err != nil {
+		return fmt.Errorf("the SIF's partition: %w", err)
+	}
+	format, role, _, err := only.PartitionMetadata()
+	if err != nil || format != sif.FsSquash || role != sif.PartPrimSys {
+		return errors.New("the SIF's partition is not a plain squashfs")
+	}
+	return nil
+}

@@ -1,0 +1,75 @@
+package container
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"os"
+	"os/signal"
+	"strconv"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/agent/runtime"
+)
+
+// startupGrace is how long a program has the network to itself before the rest of its image is fetched.
+const startupGrace = 5 * time.Second
+
+// AttachView returns a view of an image, for another container program. The tasks of one launch on this node share it if
+// their args are equal. The first one starts this program with args, which must lead to ServeView.
+func AttachView(ctx context.Context, args []string) (view runtime.View, _ *runtime.Lease, _ error) {
+	env := environment(os.Environ())
+	// Only the tasks of one launch are certain to want the same image for a tag, and to end with the same job.
+	owner := os.Getpid()
+	if env.isTask() {
+		owner = launcherPID()
+	}
+	mounts, _ := os.Readlink("/proc/self/ns/mnt")
+	name := fmt.Sprintln(env.launchID(owner), mounts, args, env.matching("MUSTER_*"))
+	lease, err := runtime.Attach(ctx, name, append([]string{serverPrefix + strconv.Itoa(owner)}, args...))
+	if err != nil {
+		return view, nil, err
+	}
+	if err := json.Unmarshal(lease.Info, &view); err != nil {
+		_, _ = lease.Release()
+		return view, nil, err
+	}
+	return view, lease, nil
+}
+
+// ServeView is the image server of AttachView. It mounts the image as a directory called name, and returns when no
+// process uses that any more, which for an instance is long after the command that started it.
+func ServeView(r Request, name string) error {
+	signal.Notify(make(chan os.Signal, 1), unix.SIGQUIT, unix.SIGPIPE)
+	clients, ctx, err := runtime.AcceptRanks()
+	if err != nil {
+		return err
+	}
+	if launcher, ok := serverOf(os.Args[0]); ok && environment(os.Environ()).isTask() {
+		useCPUsOf(launcher)
+	}
+	var view runtime.View
+	m, err := openMount(ctx, r, func(ctx context.Context) (s *runtime.Session, err error) {
+		s, view, err = runtime.StartView(ctx, runtime.Options{Name: r.Image}, name)
+		return s, err
+	})
+	if err != nil {
+		clients.Fail(err)
+		return nil
+	}
+	// Apptainer would have the whole image, so a long job must not depend on the registry.
+	fetching, stop := context.WithCancel(context.Background())
+	defer stop()
+	prefetch := time.AfterFunc(startupGrace, func() { m.image.PrefetchAll(fetching) })
+	info, _ := json.Marshal(view) // a string and a number
+	clients.Share(info)
+	_ = m.session.Close()
+	err = <-m.served
+	m.served <- err
+	prefetch.Stop()
+	stop()
+	_, err = m.close()
+	return r.named(err)
+}

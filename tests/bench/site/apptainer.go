@@ -1,0 +1,75 @@
+package main
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"time"
+
+	benchlab "github.com/muster-hpc/muster/tests/bench/lab"
+	"github.com/muster-hpc/muster/tests/internal/tools"
+)
+
+// nobody is the user of the Apptainer scenario.
+const nobody = 65534
+
+// apptainer compares an ordinary user's commands on one node with and without 'muster activate'. Apptainer's cold exec
+// is a pull followed by a start, so it is taken as their sum.
+func (s *site) apptainer() error {
+	prefix, ok := tools.Find("apptainer")
+	if !ok {
+		return errors.New("run tests/setup-tools apptainer")
+	}
+	home, err := os.MkdirTemp("/var/tmp", "muster-bench-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(home)
+	if err := errors.Join(os.Chown(home, nobody, nobody), os.Chmod("/dev/fuse", 0o666), execute(s.ctx, "cp", *binary, home+"/muster")); err != nil {
+		return err
+	}
+	// timed runs a command line with an empty cache, unless cache names one that was used before.
+	var failed error
+	timed := func(wrapper bool, cache, line string) time.Duration {
+		path := prefix + "/bin:/usr/bin:/bin"
+		if wrapper {
+			path = home + "/links:" + path
+		}
+		cmd := s.Hosts[0].Command("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "env", "-i", "-C", home,
+			"PATH="+path, "HOME="+home, "APPTAINER_HOME="+home, "APPTAINER_CONFIGDIR="+home, "APPTAINER_TMPDIR="+home, "APPTAINER_NOHTTPS=1",
+			"APPTAINER_CACHEDIR="+filepath.Join(home, cache), "MUSTER_STORE_DIR="+filepath.Join(home, cache), "COMMAND="+*command,
+			"sh", "-c", line)
+		first, _, err := benchlab.FirstOutput(cmd)
+		failed = errors.Join(failed, err)
+		return first
+	}
+	start := func(image string) string { return "apptainer exec " + image + ` sh -c "$COMMAND"` }
+	timed(false, "none", "./muster activate --dir links")
+
+	pull := timed(false, "plain", "apptainer pull plain.sif docker://"+s.Ref(bare))
+	fromSIF := timed(false, "plain", start("plain.sif"))
+	cold := pull + fromSIF
+	s.add("Apptainer: pull", pull.Seconds(), "s", 0)
+	s.add("Apptainer: first output from its SIF", fromSIF.Seconds(), "s", 0)
+	compare := func(name string, took, plain time.Duration, limit float64) {
+		s.add(name, took.Seconds(), "s", 0)
+		s.add(name+" / Apptainer's", float64(took)/float64(plain), "", limit)
+	}
+	compare("exec docker://, no index", timed(true, "bare", start("docker://"+s.Ref(bare))), cold, 0.06)
+	compare("exec docker://, index and profile", timed(true, "profiled", start("docker://"+s.Ref(profiled))), cold, 0.03)
+	compare("exec docker://, again", timed(true, "bare", start("docker://"+s.Ref(bare))), fromSIF, 0)
+	compare("pull", timed(true, "pulled", "apptainer pull muster.sif docker://"+s.Ref(bare)), pull, 0.1)
+	compare("Apptainer on the pulled SIF", timed(false, "plain", start("muster.sif")), fromSIF, 0)
+	compare("muster run of a SIF, first", timed(true, "run", `./muster run plain.sif sh -c "$COMMAND"`), fromSIF, 1)
+	compare("muster run of a SIF, again", timed(true, "run", `./muster run plain.sif sh -c "$COMMAND"`), fromSIF, 0.75)
+	const twenty = "for i in $(seq 20); do apptainer exec plain.sif true; done"
+	compare("20 calls that are passed through", timed(true, "none", twenty), timed(false, "none", twenty), 1.1)
+
+	ours, err1 := os.Stat(home + "/muster.sif")
+	theirs, err2 := os.Stat(home + "/plain.sif")
+	if err := errors.Join(failed, err1, err2); err != nil {
+		return err
+	}
+	s.add("pull: size / Apptainer's", float64(ours.Size())/float64(theirs.Size()), "", 1.2)
+	return nil
+}
