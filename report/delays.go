@@ -32,7 +32,8 @@ func delays(r *Report, builtIndex bool) (all []Delay) {
 	prestage := fmt.Sprintf("have an administrator run 'muster prestage %s' on the nodes beforehand", r.Image)
 	at := 0.0
 	phase := func(name string, end float64, cause, remedy string) {
-		if end = min(end, last.end()); end-at >= delayShare*r.Makespan {
+		end = min(end, last.end())
+		if end-at >= delayShare*r.Makespan {
 			all = append(all, Delay{name, end - at, cause, remedy})
 		}
 		at = max(at, end)

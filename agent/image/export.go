@@ -28,4 +28,3 @@ func (im *Image) WriteSquashfs(ctx context.Context, w io.Writer) (superblock []b
 	}
 	return squash.Write(ctx, w, im.Table(), im.o.Presentation, readers)
 }
-

@@ -57,7 +57,8 @@ func Explain(image string, err error) error {
 	}
 	cause, remedy := e.Summary()
 	text := "image " + image + ": " + cause
-	if remedy = cmp.Or(e.jobNext, remedy); remedy != "" {
+	remedy = cmp.Or(e.jobNext, remedy)
+	if remedy != "" {
 		text += "; " + remedy
 	}
 	return &explained{text, err}

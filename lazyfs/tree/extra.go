@@ -14,7 +14,7 @@ type ExtraFile struct {
 	Content string
 	Dir     bool
 	Link    string // makes it a symbolic link to this target
-	Replace bool // replaces what the image has at Path; by default the image wins
+	Replace bool   // replaces what the image has at Path; by default the image wins
 }
 
 // maxExtra bounds the content of all extra files, in bytes.

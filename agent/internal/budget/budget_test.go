@@ -54,7 +54,8 @@ func TestWaitsAreBounded(t *testing.T) {
 			wg.Go(func() { b.Wait(t.Context(), step, always) })
 		}
 		wg.Go(func() { b.Wait(t.Context(), 1<<40, func() bool { return time.Since(began) < policy.MaxBudgetWait/2 }) })
-		if wg.Wait(); time.Since(began) > 2*policy.MaxBudgetWait {
+		wg.Wait()
+		if time.Since(began) > 2*policy.MaxBudgetWait {
 			t.Errorf("waited %v", time.Since(began))
 		}
 	})

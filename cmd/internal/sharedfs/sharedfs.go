@@ -85,7 +85,8 @@ func parseFstab(text string) (all []Mount) {
 // system directories and mounts inside others, and sorts by path.
 func withLinks(mounts []Mount, root string) (all []Mount) {
 	isSystem := func(m Mount) bool { return slices.Contains(systemParents, m.Path) || withinAny(m.Path, systemTrees) }
-	if mounts = slices.DeleteFunc(mounts, isSystem); len(mounts) == 0 {
+	mounts = slices.DeleteFunc(mounts, isSystem)
+	if len(mounts) == 0 {
 		return nil
 	}
 	entries, _ := os.ReadDir(root)

@@ -171,7 +171,8 @@ func (s *site) checkNothingLeft() {
 		s.must(h.Stop())
 		var left []string
 		for end := time.Now().Add(30 * time.Second); time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
-			if left = s.leftovers(h); len(left) == 0 {
+			left = s.leftovers(h)
+			if len(left) == 0 {
 				break
 			}
 		}

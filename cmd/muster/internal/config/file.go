@@ -156,7 +156,8 @@ func plainValue(n *yaml.Node) (any, error) {
 	}
 	items := []string{}
 	for _, item := range n.Content {
-		if item = resolveAlias(item); item.Kind == yaml.SequenceNode {
+		item = resolveAlias(item)
+		if item.Kind == yaml.SequenceNode {
 			return nil, errors.New("a list cannot contain a list; put values with [ in quotes")
 		}
 		value, err := plainValue(item)

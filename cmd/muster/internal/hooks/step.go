@@ -59,7 +59,8 @@ func (s *step) configure(settings []jobopts.Setting) (err error) {
 // privateDir returns the one of the job's private directories that contains path, or "".
 func (s *step) privateDir(path string) string {
 	for _, dir := range s.PrivateDirs {
-		if dir = filepath.Clean(dir); strings.HasPrefix(filepath.Clean(path), dir+"/") {
+		dir = filepath.Clean(dir)
+		if strings.HasPrefix(filepath.Clean(path), dir+"/") {
 			return dir
 		}
 	}

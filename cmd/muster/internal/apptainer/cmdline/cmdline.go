@@ -40,7 +40,8 @@ func Parse(args []string) (Command, error) {
 	if err != nil {
 		return Command{}, err
 	}
-	switch p.Verb = verb; verb {
+	p.Verb = verb
+	switch verb {
 	case "exec", "run", "shell", "test", "instance start", "instance run":
 		p.Image, err = p.operand(actionFlags) // the rest belongs to the container
 	case "pull":
