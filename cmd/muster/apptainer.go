@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
 	"github.com/muster-hpc/muster/cmd/muster/internal/jobswarm"
@@ -121,6 +122,9 @@ func (a *app) pull(ctx context.Context, ref, file, platform string) error {
 		return err
 	}
 	defer img.Close()
+	if img.Offline { // a file outlives the outage, and nothing in it would show that its tag was not checked
+		return fmt.Errorf("%s: %w, and the cached image may be outdated", ref, origin.ErrUnreachable)
+	}
 	if err := apptainer.WriteSIF(ctx, img.Image, file); err != nil {
 		return fmt.Errorf("%s: %w", ref, err)
 	}

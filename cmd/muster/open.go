@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container"
 	"github.com/muster-hpc/muster/cmd/muster/internal/daemon"
 	"github.com/muster-hpc/muster/cmd/muster/internal/jobswarm"
 	"github.com/muster-hpc/muster/cmd/muster/internal/render"
@@ -135,7 +136,7 @@ func (a *app) openShared(ctx context.Context, launch *jobswarm.Launch, name stri
 		return nil, err
 	}
 	o.Tool, o.Log = "muster "+version, slog.Default()
-	img, member, err := launch.Open(ctx, agent.MemberOptions{
+	img, member, err := launch.Open(ctx, container.LaunchID(), agent.MemberOptions{
 		Store: st, Repository: repositories, SpanSize: int64(a.cfg.Index.SpanSize), NoIndex: !a.cfg.Index.Use,
 		Tool: o.Tool, ExitCode: exitCode, Log: debugOnly(o.Log),
 	}, q, o)

@@ -315,3 +315,16 @@ func TestTutorial(t *testing.T) {
 		t.Errorf("the output does not match %s:\n%s", shown, r.stdout)
 	}
 }
+
+func TestPullRefusesUnconfirmedTag(t *testing.T) {
+	h, proxy := newHost(t, somebody), front(t)
+	ref := through(proxy, coreutilsImage(t))
+	h.must("pull", ref, h.dir+"/a.sif")
+	if err := proxy.Down(); err != nil {
+		t.Fatal(err)
+	}
+	r := h.muster("--origin-resolve-patience=100ms", "pull", ref, h.dir+"/b.sif")
+	if files, _ := filepath.Glob(h.dir + "/*b.sif*"); r.code == 0 || len(files) > 0 {
+		t.Errorf("exit code %d, files %q: %s", r.code, files, r.stderr)
+	}
+}

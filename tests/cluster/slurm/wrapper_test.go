@@ -52,7 +52,8 @@ func TestApptainerJobWithoutInstallation(t *testing.T) {
 		}
 	}
 	job(`srun --mpi=pmi2 singularity exec app.sif /ring`, ranks...)
-	job(`srun singularity exec app.sif sh -c 'echo $APPTAINER_NAME'`, slices.Repeat([]string{"app.sif"}, 8)...)
+	job(`srun --ntasks-per-node=1 -n4 sh -c 'for i in 1 2; do singularity exec app.sif sh -c "echo \$APPTAINER_NAME"; done 2>&1 | grep -Ec "^app.sif$|is mounted"'`,
+		"4", "4", "4", "4")
 
 	// Without a common secret, the nodes cannot talk to each other.
 	alone := `srun sh -c 'XDG_CONFIG_HOME=$MUSTER_STORE_DIR.config exec singularity exec docker://` + ref + ` /bin/sh -c "echo ran"'`

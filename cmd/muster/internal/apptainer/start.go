@@ -6,9 +6,11 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
 	"github.com/muster-hpc/muster/cmd/muster/internal/jobswarm"
 )
@@ -70,11 +72,21 @@ func mountable(image string) (ref, name string, err error) {
 	if jobswarm.Detect(os.Environ()) == nil {
 		return "", "", errors.New("a single node gains nothing on a local image")
 	}
-	if err := checkPlainSIF(image); err != nil {
+	if ref, err = filepath.Abs(image); err != nil {
 		return "", "", err
 	}
-	ref, err = filepath.Abs(image)
-	return ref, filepath.Base(image), err
+	if !isShared(ref) {
+		return "", "", errors.New("the image is on the node's own disk")
+	}
+	return ref, filepath.Base(ref), checkPlainSIF(ref)
+}
+
+// isShared reports whether a file is on a shared file system, or in the home directory.
+func isShared(file string) bool {
+	home, _ := os.UserHomeDir()
+	return slices.ContainsFunc(append(sharedfs.Paths(sharedfs.Mounted()), home), func(dir string) bool {
+		return dir != "" && strings.HasPrefix(file, filepath.Clean(dir)+"/")
+	})
 }
 
 func (c *call) checkSite(ctx context.Context) error {

@@ -26,6 +26,15 @@ func serverOf(arg0 string) (launcher int, ok bool) {
 	return launcher, ok && err == nil
 }
 
+// LaunchID is equal for the tasks of one launch on this node, and for their image servers.
+func LaunchID() string {
+	launcher, isServer := serverOf(os.Args[0])
+	if !isServer {
+		launcher = launcherPID()
+	}
+	return environment(os.Environ()).launchID(launcher)
+}
+
 func (p *plan) createRank(ctx context.Context) (container, error) {
 	ref, err := origin.ParseReference(origin.PreferFile(p.Image, "")) // makes a path absolute
 	if err != nil {

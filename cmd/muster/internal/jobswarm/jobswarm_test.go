@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/agent/store"
 )
 
 func TestDetectsLaunch(t *testing.T) {
@@ -64,5 +65,16 @@ func TestConcurrentTasksGetOneSecret(t *testing.T) {
 	}
 	if _, err := Secret(); err == nil {
 		t.Error("a secret that others can read is used")
+	}
+}
+
+func TestLaunchJoinsOnlyOnce(t *testing.T) {
+	cache, err := store.Open(t.TempDir(), store.Options{AllowNetwork: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer cache.Close()
+	if !firstUse(cache, "step 1") || firstUse(cache, "step 1") || !firstUse(cache, "step 2") {
+		t.Error("want one use of each step")
 	}
 }

@@ -16,6 +16,8 @@ import (
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/peer"
 )
 
@@ -32,12 +34,26 @@ const (
 
 // Open opens an image together with the launch's other nodes, which make the same call. It sets the name, address and
 // network of member, and the job and nodes of q. Close the image before the Member.
-func (l *Launch) Open(ctx context.Context, member agent.MemberOptions, q control.StageRequest, o image.Options) (*image.Image, *agent.Member, error) {
+//
+// instance tells this launch from others on this node. Only its first call for an image succeeds.
+func (l *Launch) Open(
+	ctx context.Context, instance string, member agent.MemberOptions, q control.StageRequest, o image.Options,
+) (*image.Image, *agent.Member, error) {
 	secret, err := Secret()
 	if err != nil {
 		return nil, nil, err
 	}
 	group := fmt.Sprintf("%d %q %q %q %q", os.Geteuid(), l.Job, l.Step, q.Image, q.Platform)
+	if ref, err := origin.ParseReference(q.Image); err == nil && ref.File != "" {
+		info, err := os.Stat(ref.File)
+		if err != nil {
+			return nil, nil, err
+		}
+		group += fmt.Sprint(" ", info.Size(), " ", info.ModTime().Unix()) // nodes may see different files at one path
+	}
+	if !firstUse(member.Store, group+" "+instance) {
+		return nil, nil, errors.New("the launch has opened it on this node before")
+	}
 	id, err := peer.DeriveIdentity(secret, group, l.Self)
 	if err != nil {
 		return nil, nil, err
@@ -65,6 +81,17 @@ func (l *Launch) Open(ctx context.Context, member agent.MemberOptions, q control
 		return nil, nil, err
 	}
 	return img, m, nil
+}
+
+// firstUse reports whether the cache has no record of key yet, and adds one. Tasks that start containers in a loop do so at
+// different times, and must not wait for each other every time.
+func firstUse(cache *store.Store, key string) bool {
+	key = store.Key("job swarm " + key)
+	if cache.Has(store.KindRef, key) {
+		return false
+	}
+	_ = cache.PutBytes(store.KindRef, key, []byte("joined")) // without it, the next use waits again
+	return true
 }
 
 // port differs between nodes, because several may be one machine.

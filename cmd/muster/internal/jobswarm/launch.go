@@ -1,5 +1,5 @@
 // Package jobswarm lets the tasks of one job share a pull without any daemon. Each node derives the same ports and keys
-// from the job's node list and a secret in the user's home directory, so nothing is written for the job.
+// from the job's node list and a secret in the user's home directory, so they need no shared file for the job.
 package jobswarm
 
 import (
