@@ -27,9 +27,10 @@ func output(t *testing.T, binary string, args ...string) string {
 }
 
 var (
-	flagName = regexp.MustCompile(`(?m)^ {2,6}((?:-\w, )?--[\w-]+)`)
-	setting  = regexp.MustCompile(`(?m)^  ([a-z][\w.-]*)$|(--[\w-]+ +MUSTER_\w+)`)
-	exitCode = regexp.MustCompile(`(?m)^ +\d+  `)
+	flagName   = regexp.MustCompile(`(?m)^ {2,6}((?:-\w, )?--[\w-]+)`)
+	subcommand = regexp.MustCompile(`(?m)^  ([a-z][\w-]*) +\S`)
+	setting    = regexp.MustCompile(`(?m)^  ([a-z][\w.-]*)$|(--[\w-]+ +MUSTER_\w+)`)
+	exitCode   = regexp.MustCompile(`(?m)^ +\d+  `)
 )
 
 // surface lists a command's flags, and its subcommands with theirs.
@@ -42,10 +43,10 @@ func surface(t *testing.T, binary string, command ...string) []string {
 			found = append(found, name+" "+flag)
 		}
 	}
-	_, list, _ := strings.Cut(usage, "Available Commands:\n")
-	list, _, _ = strings.Cut(list, "\n\n")
-	for line := range strings.Lines(list) {
-		found = append(found, surface(t, binary, append(slices.Clone(command), strings.Fields(line)[0])...)...)
+	_, groups, _ := strings.Cut(usage, "\n\n")
+	groups, _, _ = strings.Cut(groups, "Flags:\n")
+	for _, m := range subcommand.FindAllStringSubmatch(groups, -1) {
+		found = append(found, surface(t, binary, append(slices.Clone(command), m[1])...)...)
 	}
 	return found
 }
