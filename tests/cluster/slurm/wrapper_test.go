@@ -46,8 +46,14 @@ func TestApptainerJobWithoutInstallation(t *testing.T) {
 		ranks = append(ranks, fmt.Sprintf("rank %d/8 got %d", i, (i+7)%8+1))
 	}
 	oneCopy := job("singularity pull app.sif docker://"+ref+"; echo pulled", "pulled")
-	for _, step := range []string{"singularity exec docker://" + ref, binary + " run " + ref} {
-		if sent := job("srun --mpi=pmi2 "+step+" /ring", ranks...); sent < oneCopy || float64(sent) > 1.1*float64(oneCopy) {
+	for _, step := range []string{
+		"srun --mpi=pmi2 singularity exec docker://" + ref,
+		tools.Dir(t, "mpich") + "/bin/mpirun -iface eth0 singularity exec docker://" + ref,
+		"srun --mpi=pmi2 " + binary + " run " + ref,
+	} {
+		sent := job(step+" /ring", ranks...)
+		t.Logf("%s: %.3f copies", step, float64(sent)/float64(oneCopy))
+		if sent < oneCopy || float64(sent) > 1.1*float64(oneCopy) {
 			t.Errorf("%s: the registry sent %d bytes, and one copy has %d", step, sent, oneCopy)
 		}
 	}
