@@ -134,16 +134,50 @@ func (m *Mount) request(s Spec) request {
 	return q
 }
 
-func (m *Mount) start(ctx context.Context, s Spec, dir string, squashfs bool) error {
+// errDead says that a mount lost all its processes before the supervisor had its descriptors.
+var errDead = errors.New("its processes exited unexpectedly")
+
+// start mounts the image on dir, and again if the mount's processes die before it is ready and supervised.
+func (m *Mount) start(ctx context.Context, s Spec, dir string, squashfs bool) (err error) {
+	for range startAttempts {
+		err = m.startOnce(ctx, s, dir, squashfs)
+		if !mountd.Died(err) && !errors.Is(err, errDead) {
+			break
+		}
+		m.t.Log.Warn("a mount's process died while it started", "mount", dir, "cause", err)
+	}
+	if e, ok := errors.AsType[*mountd.Error](err); ok {
+		return control.Errorf(e.Code, "mount %s: %s", s.Image.Ref, e.Text)
+	}
+	if err != nil {
+		return fmt.Errorf("mount %s: %w", s.Image.Ref, err)
+	}
+	return nil
+}
+
+func (m *Mount) startOnce(ctx context.Context, s Spec, dir string, squashfs bool) (err error) {
 	if lazyfs.Dead(dir) {
 		if _, err := unmount(ctx, dir); err != nil {
 			return err
 		}
 	}
 	if IsMounted(dir) {
-		m.t.supervise(ctx, dir)
-		return GrantAccess(filepath.Dir(dir), s.UID)
+		err = GrantAccess(filepath.Dir(dir), s.UID)
+	} else {
+		err = m.launch(ctx, s, dir, squashfs)
 	}
+	if err != nil {
+		return err
+	}
+	if !m.t.supervise(ctx, dir) && lazyfs.Dead(dir) {
+		_, _ = unmount(ctx, dir) // the next attempt, or the end of the job, tries again
+		return errDead
+	}
+	return nil
+}
+
+// launch starts a mount's processes.
+func (m *Mount) launch(ctx context.Context, s Spec, dir string, squashfs bool) error {
 	q := m.request(s)
 	q.Job, q.Squashfs, q.Resolved = m.job, squashfs, packImage(s.Image)
 	encoded, err := json.Marshal(q)
@@ -151,35 +185,20 @@ func (m *Mount) start(ctx context.Context, s Spec, dir string, squashfs bool) er
 		err = makeDir(dir, s)
 	}
 	if err == nil {
-		err = m.launch(ctx, mountd.Options{Dir: dir, Request: encoded, Log: m.t.Config.Log})
+		start := mountd.Start
+		if p := m.prepared.Load(); p != nil && p.On(dir) && m.prepared.CompareAndSwap(p, nil) {
+			start = p.Start
+		}
+		_, err = start(ctx, mountd.Options{Dir: dir, Request: encoded, Log: m.t.Config.Log})
 	}
 	if err != nil {
 		RemoveDir(dir)
-		if e, ok := errors.AsType[*mountd.Error](err); ok {
-			return control.Errorf(e.Code, "mount %s: %s", s.Image.Ref, e.Text)
-		}
-		return fmt.Errorf("mount %s: %w", s.Image.Ref, err)
+		return err
 	}
-	m.t.supervise(ctx, dir)
 	if !squashfs {
 		m.t.Log.Mounts.Inc()
 	}
 	return nil
-}
-
-// launch starts a mount's processes, and again if they die before the mount is ready.
-func (m *Mount) launch(ctx context.Context, o mountd.Options) (err error) {
-	for range startAttempts {
-		start := mountd.Start
-		if p := m.prepared.Load(); p != nil && p.On(o.Dir) && m.prepared.CompareAndSwap(p, nil) {
-			start = p.Start
-		}
-		if _, err = start(ctx, o); !mountd.Died(err) {
-			break
-		}
-		m.t.Log.Warn("a mount's process died while it started", "mount", o.Dir, "cause", err)
-	}
-	return err
 }
 
 // Remove unmounts everything, and reports whether a process was still inside. With keep, the root file system stays as

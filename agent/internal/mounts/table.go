@@ -61,10 +61,13 @@ func (t *Table) dir(name string) string { return filepath.Join(t.Root, store.Key
 
 func (t *Table) squashfsDir(job string) string { return t.dir("squashfs " + job) }
 
-func (t *Table) supervise(ctx context.Context, dir string) {
-	if err := t.supervisor.Keep(ctx, dir); err != nil {
+// supervise reports whether the supervisor has taken the mount on dir.
+func (t *Table) supervise(ctx context.Context, dir string) bool {
+	err := t.supervisor.Keep(ctx, dir)
+	if err != nil {
 		t.Log.Warn("cannot supervise a mount: it would not survive the loss of all its processes", "mount", dir, "cause", err)
 	}
+	return err == nil
 }
 
 // Recover supervises the mounts that a previous agent recorded for a job, and reports whether they still exist.
