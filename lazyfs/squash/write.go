@@ -16,8 +16,8 @@ import (
 const (
 	// batchSize is how much data a worker compresses at a time. Each batch decompresses part of a span twice.
 	batchSize = 8 << 20
-	// level trades a few percent of size for several times the speed of mksquashfs.
-	level = 5
+	// level trades some size for several times the speed of mksquashfs.
+	level = 3
 )
 
 // A LayerReader fills p from an offset in a decompressed layer. One goroutine calls it, mostly with rising offsets.
