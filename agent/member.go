@@ -91,6 +91,9 @@ func (m *Member) Open(ctx context.Context, q control.StageRequest, o image.Optio
 	return image.OpenResolved(ctx, img, jobBlobs{j}, o)
 }
 
+// Records describes the member's jobs as of now.
+func (m *Member) Records() []control.Record { return m.swarm.summaries() }
+
 // Close stops all transfers and leaves the swarm. Peers fetch elsewhere what they still lack.
 func (m *Member) Close() {
 	a := m.swarm

@@ -14,7 +14,6 @@ import (
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/tests/registry"
-	"github.com/muster-hpc/muster/ztoc"
 )
 
 // join starts a member on a loopback port, with keys derived from a one-letter secret.
@@ -70,11 +69,8 @@ func (w *world) readTogether(secrets string) float64 {
 				return
 			}
 			defer img.Close()
-			for _, l := range w.layers {
-				b := make([]byte, l.Size)
-				if err := img.Config().Blobs.ReadAt(w.t.Context(), l, b, 0, ztoc.Demand); err != nil || ztoc.DigestOf(b) != l.Digest {
-					w.t.Errorf("n%d: layer %s is wrong: %v", i, l.Digest, err)
-				}
+			if err := w.readLayers(img); err != nil {
+				w.t.Errorf("n%d: %v", i, err)
 			}
 		})
 	}

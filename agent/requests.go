@@ -77,6 +77,9 @@ func (a *Agent) Read(ctx context.Context, c control.Caller, q control.ReadReques
 	if err != nil {
 		return err
 	}
+	if q.Index {
+		return j.sendIndex(ctx, q.Blob.Digest, send)
+	}
 	n, err := j.blobNumber(q.Blob.Digest, q.Range)
 	if err != nil {
 		return err

@@ -51,9 +51,10 @@ func (j *job) reserve() error {
 	return err
 }
 
-// releaseUnlessMounted ends the reservation of a job that has failed, or has only filled the cache.
+// releaseUnlessMounted ends the reservation of a job that has failed, or has only filled the cache. That of a lease ends
+// with the job.
 func (j *job) releaseUnlessMounted() {
-	if j.progress.State().Mount == "" {
+	if j.progress.State().Mount == "" && !j.request().Leased {
 		j.reserved.Release()
 	}
 }

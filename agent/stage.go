@@ -270,7 +270,7 @@ func (j *job) run() {
 // confirmIndexes checks the indexes that peers built. A mount with a wrong one is removed, so that programs get errors
 // instead of wrong files.
 func (j *job) confirmIndexes(ctx context.Context) {
-	if j.wantsMount() && await.Sleep(ctx, startupGrace) != nil {
+	if (j.wantsMount() || j.request().Leased) && await.Sleep(ctx, startupGrace) != nil {
 		return
 	}
 	if err := j.indexes.Confirm(ctx, *j.image.Load()); err != nil {

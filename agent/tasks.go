@@ -148,7 +148,7 @@ func (j *job) awaitPause(ctx context.Context, want bool) error {
 		busy, tasksChanged := j.a.tasks.paused()
 		s, _, changed := j.progress.Watch()
 		q := j.request()
-		if awaited := await.Closed(j.claimed) && !q.NoMount && !s.Done(); want == (busy && !awaited && !q.FromContainerd()) {
+		if awaited := await.Closed(j.claimed) && q.Served() && !s.Done(); want == (busy && !awaited && !q.FromContainerd()) {
 			return nil
 		}
 		select {

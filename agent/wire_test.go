@@ -56,6 +56,7 @@ func TestWireControl(t *testing.T) {
 	wiretest.Message[control.PrestageRequest](t, "control-PrestageRequest")
 	wiretest.Message[control.PrestageEvent](t, "control-PrestageEvent")
 	wiretest.Message[control.ReadRequest](t, "control-ReadRequest")
+	wiretest.Message[control.LeaseEvent](t, "control-LeaseEvent")
 	wiretest.Message[control.TasksRequest](t, "control-TasksRequest")
 	wiretest.Message[control.RecordsRequest](t, "control-RecordsRequest")
 	wiretest.Message[control.RecordsEvent](t, "control-RecordsEvent")

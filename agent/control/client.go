@@ -22,11 +22,13 @@ type Client struct {
 }
 
 // Dial makes a client of the agent that listens on socket; empty: DefaultSocket. Nothing is asked yet.
-func Dial(socket string) (*Client, error) {
+func Dial(socket string) (*Client, error) { return dial(socket) }
+
+func dial(socket string, more ...grpc.DialOption) (*Client, error) {
 	if socket == "" {
 		socket = DefaultSocket
 	}
-	conn, err := grpc.NewClient("passthrough:///muster",
+	conn, err := grpc.NewClient("passthrough:///muster", append(more,
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
 			var d net.Dialer
 			return d.DialContext(ctx, "unix", socket)
@@ -38,7 +40,7 @@ func Dial(socket string) (*Client, error) {
 			Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.5, Jitter: 0.2, MaxDelay: time.Second},
 			MinConnectTimeout: 2 * time.Second,
 		}),
-	)
+	)...)
 	if err != nil {
 		return nil, err
 	}

@@ -272,6 +272,8 @@ type ReadRequest struct {
 	Ahead bool `json:"ahead,omitempty"`
 	// Wrong reports that Range of Blob did not match its digest, with the cause: drop it and fetch elsewhere from now on.
 	Wrong string `json:"wrong,omitempty"`
+	// Index asks for the layer's whole packed index instead. Range is that of the index.
+	Index bool `json:"index,omitempty"`
 }
 
 // A TasksRequest tells that a job's tasks begin, or have none now, on this host.

@@ -138,6 +138,7 @@ var description = grpc.ServiceDesc{
 		{StreamName: "Stage", ServerStreams: true, Handler: streaming(func(s *Server, ctx context.Context, c Caller, q StageRequest, send func(StageEvent) error) error {
 			return s.Agent.Stage(ctx, c, q, send)
 		})},
+		{StreamName: "Lease", ServerStreams: true, Handler: streaming(serveLease)},
 		{StreamName: "Prestage", ServerStreams: true, Handler: streaming(func(s *Server, ctx context.Context, c Caller, q PrestageRequest, send func(PrestageEvent) error) error {
 			return s.Agent.Prestage(ctx, c, q, send)
 		})},

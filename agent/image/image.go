@@ -305,6 +305,12 @@ func (im *Image) Start() string { return im.start }
 // Fetched is what the image has cost so far.
 func (im *Image) Fetched() fetch.Stats { return im.blobs.chain.Stats() }
 
+// Job is Options.Job. Opening the image again with it finds the same indexes.
+func (im *Image) Job() string { return im.o.Job }
+
+// Abort makes all further reads of the layers fail. The image must still be closed.
+func (im *Image) Abort() { _ = im.blobs.Close() }
+
 // Close ends what is still being fetched and releases the mappings. No server may use the image any
 // more.
 func (im *Image) Close() error {

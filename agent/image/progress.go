@@ -16,6 +16,7 @@ type Progress struct {
 	layers map[ztoc.Digest]int64 // bytes of the blob that went through its builder
 	total  int64                 // bytes of the layers being pulled
 	chain  *fetch.Chain
+	staged Snapshot // shown until the first phase
 }
 
 // A Snapshot is how far Open has come.
@@ -31,11 +32,10 @@ type Snapshot struct {
 func (p *Progress) Snapshot() Snapshot {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	var s Snapshot
-	if n := len(p.phases); n > 0 {
-		s.Phase = p.phases[n-1].Name
-		s.PhaseAlready = time.Since(p.since)
+	if len(p.phases) == 0 {
+		return p.staged
 	}
+	s := Snapshot{Phase: p.phases[len(p.phases)-1].Name, PhaseAlready: time.Since(p.since)}
 	for _, n := range p.layers {
 		s.Pulled += n
 	}
@@ -51,6 +51,19 @@ func (p *Progress) Phases() []Phase {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return append([]Phase(nil), p.phases...)
+}
+
+// Staging shows how far another process has fetched the image. p may be nil.
+func (p *Progress) Staging(present, total int64) {
+	if p == nil {
+		return
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.staged = Snapshot{Phase: "resolve", Pulled: present, PullTotal: total}
+	if present > 0 {
+		p.staged.Phase = "pull"
+	}
 }
 
 func (p *Progress) phase(name string) {

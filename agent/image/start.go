@@ -71,6 +71,17 @@ func KeepProfile(st *store.Store, img origin.Image, job string, profile []byte) 
 	return nil
 }
 
+// ProfileOf returns the cached startup profile of an image whose indexes are cached, or nil.
+func ProfileOf(st *store.Store, img origin.Image, job string) []byte {
+	loader := layerindex.In(st).Loader()
+	defer loader.Close()
+	indexed, ok := withCachedIndexes(loader, img, scopesOf(job)...)
+	if !ok {
+		return nil
+	}
+	return KeptProfile(st, indexed.StartKey())
+}
+
 // StartRanges is what of the layers' blobs programs need first, in order. It is whole blocks of the store, and what lies between near ones, for which nobody should ask
 // twice. Nil: that is not known. Layers without a table here are left out: they are fetched whole before the image can be mounted.
 func (s *Surveyed) StartRanges() map[ztoc.Digest][]ztoc.Range {

@@ -22,6 +22,7 @@ import (
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/jobswarm"
 	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
@@ -36,10 +37,14 @@ type mountRequest struct {
 	Squashfs    bool
 	Raw         bool
 	Config      Config
+	Launch      jobswarm.Launch
 }
 
 // A mountState is what a successor of a mount's server needs besides.
-type mountState struct{ Image string }
+type mountState struct {
+	Image string
+	Job   string `json:",omitempty"` // the scope of its indexes
+}
 
 // A mountEvent is what the process of a mount tells while it opens the image. One field is set.
 type mountEvent struct {
@@ -105,7 +110,7 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 			return m, usagef("%s is mounted on %s already; unmount it with 'muster umount'", strings.TrimPrefix(c.Source, "muster#"), dir)
 		}
 	}
-	request, err := json.Marshal(mountRequest{ref, f.platform, f.requireLazy, o.selinux, o.squashfs, o.raw, cfg})
+	request, err := json.Marshal(mountRequest{ref, f.platform, f.requireLazy, o.selinux, o.squashfs, o.raw, cfg, currentLaunch()})
 	if err != nil {
 		return m, err
 	}
@@ -224,14 +229,14 @@ func buildMount(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 	if err := a.openLog(); err != nil {
 		return nil, err
 	}
-	ref := q.Image
+	s := mountState{Image: q.Image}
 	if r.State != nil {
 		// A digest, which is kept: nobody has to be asked.
-		var s mountState
 		if err := json.Unmarshal(r.State, &s); err != nil {
 			return nil, fmt.Errorf("state: %w", err)
 		}
-		ref = s.Image
+		q.Launch = jobswarm.Launch{Job: q.Launch.Job} // the other nodes are not starting now
+		a.cfg.Run.Share = s.Job != ""                 // an agent may not know an image that was pulled without it
 	}
 	tell := func(e mountEvent) {
 		if b, err := json.Marshal(e); err == nil {
@@ -255,9 +260,9 @@ func buildMount(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 			}
 		}
 	}()
-	img, err := a.openWith(ctx, ref, image.Options{
+	img, err := a.openInLaunch(ctx, q.Launch, s.Image, image.Options{
 		Platform: q.Platform, RequireLazy: q.RequireLazy, Squashfs: q.Squashfs, Progress: progress, Table: r.Table, Presentation: presentation(true), AnyCommand: true,
-		RuntimeFiles: !q.Raw,
+		RuntimeFiles: !q.Raw, Job: s.Job,
 	})
 	opened()
 	<-told
@@ -266,7 +271,7 @@ func buildMount(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 	}
 	summary := img.Summary()
 	tell(mountEvent{Opened: &summary})
-	state, err := json.Marshal(mountState{img.Resolved.Ref.WithDigest(img.Resolved.Digest).String()})
+	state, err := json.Marshal(mountState{img.Resolved.Ref.WithDigest(img.Resolved.Digest).String(), img.Job()})
 	if err != nil {
 		_ = img.Close()
 		return nil, err

@@ -21,7 +21,7 @@ func TestMountEncodings(t *testing.T) {
 		len(c.Origin.PlainHTTP) != 1 || c.Origin.CertsDir != "/c" || c.Log.Level != "info" || c.Log.Format != "json" {
 		t.Errorf("%+v, %v", q, err)
 	}
-	if state, err := json.Marshal(mountState{"app"}); err != nil || string(state) != `{"Image":"app"}` {
+	if state, err := json.Marshal(mountState{Image: "app"}); err != nil || string(state) != `{"Image":"app"}` {
 		t.Errorf("%s, %v", state, err)
 	}
 }

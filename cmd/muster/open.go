@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"os"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -78,16 +80,15 @@ func presentation(copies bool) tree.Presentation {
 type opened struct {
 	*image.Image
 	store  *store.Store
-	member *agent.Member // nil unless the job's nodes share the image
+	shared *jobswarm.Shared // nil if this process pulls by itself
 }
 
 func (o *opened) Close() error {
-	err := o.Image.Close()
-	if o.member != nil {
-		o.member.Close()
+	defer o.store.Close()
+	if o.shared != nil {
+		return o.shared.Close()
 	}
-	_ = o.store.Close()
-	return err
+	return o.Image.Close()
 }
 
 // An opener is openWith or openInJob.
@@ -102,26 +103,44 @@ func (a *app) openImage(ctx context.Context, open opener, ref string, f imageFla
 	})
 }
 
-// openInJob is openWith for a command that may be running on all nodes of a job. They then share one pull. If that
-// fails, each pulls for itself.
+// currentLaunch returns the launch that this process belongs to.
+func currentLaunch() jobswarm.Launch {
+	launch := jobswarm.Detect(os.Environ())
+	launch.Instance = container.LaunchID()
+	return launch
+}
+
+// openInJob is openInLaunch for this process's own launch.
 func (a *app) openInJob(ctx context.Context, ref string, o image.Options) (*opened, error) {
-	if !a.cfg.Run.Share || o.RequireLazy {
-		return a.openWith(ctx, ref, o)
-	}
-	if launch := jobswarm.Detect(os.Environ()); launch != nil {
+	return a.openInLaunch(ctx, currentLaunch(), ref, o)
+}
+
+// openInLaunch is openWith for a command that may be running on all nodes of a job, or beside an agent. If sharing the
+// pull fails, this process pulls for itself.
+func (a *app) openInLaunch(ctx context.Context, launch jobswarm.Launch, ref string, o image.Options) (*opened, error) {
+	if a.cfg.Run.Share && !o.RequireLazy {
 		img, err := a.openShared(ctx, launch, ref, o)
 		if err == nil || ctx.Err() != nil {
 			return img, err
 		}
-		slog.Info("not sharing the image with the job's other nodes", "image", ref, "cause", err)
+		if !errors.Is(err, jobswarm.ErrAlone) {
+			slog.Debug("not sharing the pull", "image", ref, "cause", err)
+		}
 	}
 	return a.openWith(ctx, ref, o)
 }
 
-func (a *app) openShared(ctx context.Context, launch *jobswarm.Launch, name string, o image.Options) (*opened, error) {
+func (a *app) openShared(ctx context.Context, launch jobswarm.Launch, name string, o image.Options) (*opened, error) {
 	ref, err := origin.ParseReference(origin.PreferFile(name, ""))
 	if err != nil {
 		return nil, err
+	}
+	share := jobswarm.Options{Agent: agent.LeaseOptions{Direct: a.directSource}}
+	if a.cfg.Index.Use { // the agent would use attached indexes
+		share.Agent.Socket = a.cfg.Agent.Socket
+	}
+	if !launch.CanShare(ref, share) {
+		return nil, jobswarm.ErrAlone
 	}
 	q := control.StageRequest{Image: ref.String(), Platform: o.Platform}
 	if q.Secret, err = a.userSecret(ctx, ref); err != nil {
@@ -131,20 +150,27 @@ func (a *app) openShared(ctx context.Context, launch *jobswarm.Launch, name stri
 	if err != nil {
 		return nil, err
 	}
-	st, err := a.cfg.OpenStore()
-	if err != nil {
+	if o, err = a.withSettings(o); err != nil {
 		return nil, err
 	}
-	o.Tool, o.Log = "muster "+version, slog.Default()
-	img, member, err := launch.Open(ctx, container.LaunchID(), agent.MemberOptions{
-		Store: st, Repository: repositories, SpanSize: int64(a.cfg.Index.SpanSize), NoIndex: !a.cfg.Index.Use,
-		Tool: o.Tool, ExitCode: exitCode, Log: debugOnly(o.Log),
-	}, q, o)
+	share.Member = agent.MemberOptions{
+		Store: o.Store, Repository: repositories, SpanSize: o.SpanSize, NoIndex: o.NoIndex, Tool: o.Tool, ExitCode: exitCode, Log: debugOnly(o.Log),
+	}
+	shared, err := launch.Open(ctx, share, q, o)
 	if err != nil {
-		_ = st.Close()
+		_ = o.Store.Close()
 		return nil, err
 	}
-	return &opened{img, st, member}, nil
+	return &opened{shared.Image, o.Store, shared}, nil
+}
+
+// directSource returns where this user reads the layers of an image that an agent has resolved.
+func (a *app) directSource(img origin.Image) (fetch.Origin, error) {
+	if img.Ref.File == "" {
+		return a.repository(img.Ref.String())
+	}
+	resolved := func(context.Context) (origin.Image, error) { return img, nil }
+	return origin.OpenFile(img.Ref, origin.FileOptions{Identify: true, Resolved: resolved}), nil
 }
 
 // debugOnly returns log if it is at debug level. What a swarm has to say does not belong in a job's output.
@@ -155,34 +181,39 @@ func debugOnly(log *slog.Logger) *slog.Logger {
 	return slog.New(slog.DiscardHandler)
 }
 
-// openWith opens ref as o and the configuration say.
-func (a *app) openWith(ctx context.Context, ref string, o image.Options) (*opened, error) {
+// withSettings adds what the configuration says to o, and opens its store. It also applies the limit on cores.
+func (a *app) withSettings(o image.Options) (_ image.Options, err error) {
 	if n := a.cfg.Cores; n > 0 {
 		goruntime.GOMAXPROCS(n)
 	}
-	repo, err := a.repository(ref)
-	if err != nil {
-		return nil, err
-	}
-	st, err := a.cfg.OpenStore()
-	if err != nil {
-		return nil, err
-	}
-	o.Repo, o.Store, o.Alone = repo, st, true
 	o.SpanSize, o.NoIndex = int64(a.cfg.Index.SpanSize), !a.cfg.Index.Use
 	o.Tool, o.Requests, o.Log = "muster "+version, a.cfg.Origin.Connections, slog.Default()
 	if o.Requests == 1 { // a miss must reach the client, which interrupts the prefetch for it
 		o.Requests = 2
 	}
+	o.Store, err = a.cfg.OpenStore()
+	return o, err
+}
+
+// openWith opens ref as o and the configuration say.
+func (a *app) openWith(ctx context.Context, ref string, o image.Options) (*opened, error) {
+	repo, err := a.repository(ref)
+	if err != nil {
+		return nil, err
+	}
+	if o, err = a.withSettings(o); err != nil {
+		return nil, err
+	}
+	o.Repo, o.Alone = repo, true
 	img, err := image.Open(ctx, o)
 	if err != nil {
-		_ = st.Close()
+		_ = o.Store.Close()
 		if !strings.Contains(err.Error(), ref) {
 			err = fmt.Errorf("%s: %w", ref, err)
 		}
 		return nil, err
 	}
-	return &opened{Image: img, store: st}, nil
+	return &opened{Image: img, store: o.Store}, nil
 }
 
 // mountOptions are those of every mount that muster makes.

@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/cmd/muster/internal/estimate"
 	"github.com/muster-hpc/muster/cmd/muster/internal/install"
+	"github.com/muster-hpc/muster/cmd/muster/internal/jobswarm"
 	"github.com/muster-hpc/muster/cmd/muster/internal/kubejob"
 	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/reports"
@@ -37,7 +38,8 @@ func (a *app) reportCommand() *cobra.Command {
 		Short: "show how long jobs waited for images, what that cost, and which nodes were slow",
 		Long: `With JOB, shows each node's phases, where the bytes came from, what the wait cost, and which
 nodes were slow and why. JOB is a Slurm or Flux job ID, such as 4711, 4711_2 or 4711+1, or the
-name given to 'muster stage'. A login node gets the records from the controller.
+name given to 'muster stage'. A login node gets the records from the controller. Jobs that shared
+a pull without agents have theirs in your home directory.
 
 For Kubernetes, JOB is job/NAME or minicluster/NAME. That needs kubectl and no local agent, and
 the price defaults to that of the nodes' instance type label.
@@ -61,6 +63,7 @@ With neither, lists the jobs recorded on this node. Users see their own jobs; ro
 			}
 			defer q.Client.Close()
 			q.Controller, q.Slurm = sync.OnceValue(func() reports.Source { return a.reportService(cmd.Context()) }), slurmClient()
+			q.Own = jobswarm.History{}
 			if !a.quiet && render.IsTerminal(a.err) {
 				q.Progress = a.err
 			}

@@ -76,7 +76,7 @@ func Build(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 		return nil, err
 	}
 	release := func() { _, _ = c.Close(), st.Close() }
-	img, err := image.OpenResolved(ctx, resolved, agentBlobs{c, q.Image, q.Job}, image.Options{
+	img, err := image.OpenResolved(ctx, resolved, AgentBlobs{c, q.Image, q.Job}, image.Options{
 		Store: st, Platform: q.Platform, Layers: q.Layers, Job: q.Job,
 		Presentation: q.Presentation, Squashfs: q.Squashfs, Table: r.Table, Alone: q.Alone, Unclaimed: true,
 		RuntimeFiles: q.RuntimeFiles, AnyCommand: true, Patience: agentTimeout, PatientPrefetch: true, Log: slog.Default(),
@@ -122,27 +122,28 @@ func reportFirstRead(ctx context.Context, c *control.Client, job string, s *lazy
 	}
 }
 
-// agentBlobs is the fetch.Origin of a staged mount, which contacts no registry.
-type agentBlobs struct {
-	client     *control.Client
-	image, job string
+// AgentBlobs is a fetch.Origin that reads a job's layers through the agent.
+type AgentBlobs struct {
+	Client     *control.Client
+	Image, Job string
 }
 
-func (a agentBlobs) read(d ztoc.Digest, r ztoc.Range) control.ReadRequest {
-	return control.ReadRequest{Job: a.job, Image: a.image, Blob: ztoc.BlobRef{Digest: d}, Range: r}
+func (a AgentBlobs) read(d ztoc.Digest, r ztoc.Range) control.ReadRequest {
+	return control.ReadRequest{Job: a.Job, Image: a.Image, Blob: ztoc.BlobRef{Digest: d}, Range: r}
 }
 
-func (a agentBlobs) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+// Blob implements fetch.Origin.
+func (a AgentBlobs) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
 	q := a.read(d, r)
 	q.Ahead = fetch.Priority(ctx) == ztoc.Prefetch
-	return a.client.Read(ctx, q)
+	return a.Client.Read(ctx, q)
 }
 
 // Reject implements fetch.Rejecter.
-func (a agentBlobs) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
+func (a AgentBlobs) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
 	q := a.read(d, r)
 	q.Wrong = cause.Error()
-	_ = a.client.Reject(ctx, q)
+	_ = a.Client.Reject(ctx, q)
 }

@@ -39,6 +39,8 @@ type Request struct {
 	// Pulled marks an image that containerd has mounted on this node before. Like any image that containerd has, it needs
 	// neither the registry nor another access check. Its spec is not signed, so it gains no access to peers.
 	Pulled bool `json:"pulled,omitempty"`
+	// Leased marks a request of a process that mounts the image by itself. It is not sent to other nodes.
+	Leased bool `json:"-"`
 	// Secret maps registry hosts to "user:password". It travels between agents over TLS and is never written to a disk.
 	Secret map[string]string `json:"secret,omitempty"`
 }
@@ -60,6 +62,9 @@ func (q Request) Identity() string {
 	}
 	return s
 }
+
+// Served reports whether programs will read the image, as opposed to a request that only fills the cache.
+func (q Request) Served() bool { return !q.NoMount || q.Leased }
 
 // Names lists the node names.
 func (q Request) Names() []string {

@@ -69,7 +69,7 @@ func mountable(image string) (ref, name string, err error) {
 	if strings.Contains(image, ":") {
 		return "", "", errors.New("the image is not from a registry")
 	}
-	if jobswarm.Detect(os.Environ()) == nil {
+	if !jobswarm.IsParallel(os.Environ()) {
 		return "", "", errors.New("a single node gains nothing on a local image")
 	}
 	if ref, err = filepath.Abs(image); err != nil {

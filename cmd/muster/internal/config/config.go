@@ -44,7 +44,7 @@ type Config struct {
 	Run   struct {
 		Runtime      string `mapstructure:"runtime" help:"container runtime: runc, crun, bwrap, ch-run, apptainer or builtin"`
 		WritableSize Size   `mapstructure:"writable-size" help:"memory limit of the container's writable layer; 0: half of the memory"`
-		Share        bool   `mapstructure:"share" help:"let a job's tasks share one pull over TCP, without agents"`
+		Share        bool   `mapstructure:"share" help:"share pulls through the node's agent or, without one, between a job's tasks over TCP"`
 	} `mapstructure:"run"`
 	Log struct {
 		// Level is debug, info, warn or error.

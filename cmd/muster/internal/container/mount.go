@@ -32,8 +32,10 @@ type mount struct {
 	closer  io.Closer // of image
 	server  *lazyfs.Server
 	stop    context.CancelFunc
-	served  chan error
+	served  chan struct{} // closed when the server has returned serveErr
 	guessed chan struct{}
+
+	serveErr error
 }
 
 // mountInfo is what a run needs to know about its mount, which may be in another process.
@@ -82,14 +84,14 @@ func (m *mount) serve() (err error) {
 		return err
 	}
 	ctx, stop := context.WithCancel(context.Background())
-	m.stop, m.served, m.guessed = stop, make(chan error, 1), make(chan struct{})
+	m.stop, m.served, m.guessed = stop, make(chan struct{}), make(chan struct{})
 	go func() {
-		err := m.server.Serve(ctx, m.session.Device())
-		if err != nil { // reads would wait forever
+		defer close(m.served)
+		m.serveErr = m.server.Serve(ctx, m.session.Device())
+		if m.serveErr != nil { // reads would wait forever
 			_ = m.session.Device().Close()
 			_ = m.session.Close()
 		}
-		m.served <- err
 	}()
 	go func() {
 		defer close(m.guessed)
@@ -107,9 +109,9 @@ func (m *mount) close() (mountInfo, error) {
 	defer m.closer.Close()
 	err := m.session.Close()
 	select {
-	case serveErr := <-m.served:
-		if serveErr != nil {
-			err = fmt.Errorf("serving the image: %w", serveErr)
+	case <-m.served:
+		if m.serveErr != nil {
+			err = fmt.Errorf("serving the image: %w", m.serveErr)
 		}
 	case <-time.After(unmountTimeout):
 	}

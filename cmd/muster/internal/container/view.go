@@ -59,15 +59,14 @@ func ServeView(r Request, name string) error {
 		clients.Fail(err)
 		return nil
 	}
-	// Apptainer would have the whole image, so a long job must not depend on the registry.
 	fetching, stop := context.WithCancel(context.Background())
 	defer stop()
+	// Apptainer would have the whole image, so a long job must not depend on the registry.
 	prefetch := time.AfterFunc(startupGrace, func() { m.image.PrefetchAll(fetching) })
 	info, _ := json.Marshal(view) // a string and a number
 	clients.Share(info)
 	_ = m.session.Close()
-	err = <-m.served
-	m.served <- err
+	<-m.served
 	prefetch.Stop()
 	stop()
 	_, err = m.close()

@@ -9,7 +9,6 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/agent/store"
 )
 
@@ -19,24 +18,25 @@ func TestDetectsLaunch(t *testing.T) {
 		t.Fatal(err)
 	}
 	const (
+		alone   = "{slurm-7  []  }"
 		batch   = "SLURM_JOB_ID=7 SLURM_JOB_NODELIST=n[1-3] "
 		openMPI = "OMPI_COMM_WORLD_SIZE=6 OMPI_COMM_WORLD_LOCAL_SIZE=2 "
 	)
 	for env, want := range map[string]string{
-		"":    "<nil>",
-		batch: "<nil>",
-		batch + "SLURM_STEP_ID=0 SLURM_STEP_NODELIST=n[1-2] PMI_SIZE=4":                       "&{7 0 [n1 n2] n2}",
-		batch + "SLURM_STEP_ID=0 SLURM_STEP_NODELIST=n2":                                      "<nil>",
-		batch + "SLURM_STEP_ID=0 SLURM_STEP_NODELIST=a,b SLURMD_NODENAME=b":                   "&{7 0 [a b] b}",
-		batch + "SLURM_STEP_ID=0 SLURM_STEP_NODELIST=a,b":                                     "<nil>",
-		batch + openMPI + "SLURM_STEP_ID=0 SLURM_STEP_NODELIST=n[2-3] SLURMD_NODENAME=n1":     "&{7  [n1 n2 n3] n2}",
-		batch + "PMI_SIZE=2 MPI_LOCALNRANKS=2":                                                "<nil>",
-		batch + "SLURM_STEP_ID=0 SLURM_STEP_NODELIST=n[1-3] FLUX_JOB_ID=f1 FLUX_JOB_NNODES=1": "<nil>",
-		openMPI + "PBS_JOBID=9.pbs PBS_NODEFILE=" + nodeFile:                                  "&{9.pbs  [n1.site n2.site] n2.site}",
-		openMPI + "PBS_JOBID=9.pbs PBS_NODEFILE=/no/such/file":                                "<nil>",
-		"PBS_JOBID=9.pbs PBS_NODEFILE=" + nodeFile:                                            "<nil>",
+		"":    "{  []  }",
+		batch: alone,
+		batch + "SLURM_STEP_ID=0 SLURM_STEP_NODELIST=n[1-2] PMI_SIZE=4":                       "{slurm-7 0 [n1 n2] n2 }",
+		batch + "SLURM_STEP_ID=0 SLURM_STEP_NODELIST=n2":                                      alone,
+		batch + "SLURM_STEP_ID=0 SLURM_STEP_NODELIST=a,b SLURMD_NODENAME=b":                   "{slurm-7 0 [a b] b }",
+		batch + "SLURM_STEP_ID=0 SLURM_STEP_NODELIST=a,b":                                     alone,
+		batch + openMPI + "SLURM_STEP_ID=0 SLURM_STEP_NODELIST=n[2-3] SLURMD_NODENAME=n1":     "{slurm-7  [n1 n2 n3] n2 }",
+		batch + "PMI_SIZE=2 MPI_LOCALNRANKS=2":                                                alone,
+		batch + "SLURM_STEP_ID=0 SLURM_STEP_NODELIST=n[1-3] FLUX_JOB_ID=f1 FLUX_JOB_NNODES=1": "{flux-f1  []  }",
+		openMPI + "PBS_JOBID=9.pbs PBS_NODEFILE=" + nodeFile:                                  "{9.pbs  [n1.site n2.site] n2.site }",
+		openMPI + "PBS_JOBID=9.pbs PBS_NODEFILE=/no/such/file":                                "{9.pbs  []  }",
+		"PBS_JOBID=9.pbs PBS_NODEFILE=" + nodeFile:                                            "{9.pbs  []  }",
 	} {
-		got := detect(func(name string) string { return runtime.Getenv(strings.Fields(env), name) }, "n2.fabric")
+		got := detect(strings.Fields(env), "n2.fabric")
 		if fmt.Sprint(got) != want {
 			t.Errorf("%s: %v, want %s", env, got, want)
 		}

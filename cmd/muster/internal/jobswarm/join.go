@@ -5,9 +5,7 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"errors"
-	"fmt"
 	"net"
-	"os"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -16,8 +14,6 @@ import (
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
-	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/peer"
 )
 
@@ -32,39 +28,23 @@ const (
 	dialInterval = 25 * time.Millisecond
 )
 
-// Open opens an image together with the launch's other nodes, which make the same call. It sets the name, address and
-// network of member, and the job and nodes of q. Close the image before the Member.
-//
-// instance tells this launch from others on this node. Only its first call for an image succeeds.
-func (l *Launch) Open(
-	ctx context.Context, instance string, member agent.MemberOptions, q control.StageRequest, o image.Options,
-) (*image.Image, *agent.Member, error) {
+// join opens an image together with the launch's other nodes, without agents.
+func (l Launch) join(ctx context.Context, group string, member agent.MemberOptions, q control.StageRequest, o image.Options) (*Shared, error) {
 	secret, err := Secret()
 	if err != nil {
-		return nil, nil, err
-	}
-	group := fmt.Sprintf("%d %q %q %q %q", os.Geteuid(), l.Job, l.Step, q.Image, q.Platform)
-	if ref, err := origin.ParseReference(q.Image); err == nil && ref.File != "" {
-		info, err := os.Stat(ref.File)
-		if err != nil {
-			return nil, nil, err
-		}
-		group += fmt.Sprint(" ", info.Size(), " ", info.ModTime().Unix()) // nodes may see different files at one path
-	}
-	if !firstUse(member.Store, group+" "+instance) {
-		return nil, nil, errors.New("the launch has opened it on this node before")
+		return nil, err
 	}
 	id, err := peer.DeriveIdentity(secret, group, l.Self)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	member.Name, member.Listen, member.Network = l.Self, ":"+port(group, l.Self), peer.NewTCP(id, peer.TCPOptions{})
 	m, err := agent.Join(member)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	var others []string
-	q.Job, q.Ready = l.Job, control.Mounted
+	q.Ready = control.Mounted
 	for _, node := range l.Nodes {
 		addr := net.JoinHostPort(node, port(group, node))
 		q.Hosts = append(q.Hosts, node+"="+addr)
@@ -78,20 +58,15 @@ func (l *Launch) Open(
 	}
 	if err != nil {
 		m.Close()
-		return nil, nil, err
+		return nil, err
 	}
-	return img, m, nil
-}
-
-// firstUse reports whether the cache has no record of key yet, and adds one. Tasks that start containers in a loop do so at
-// different times, and must not wait for each other every time.
-func firstUse(cache *store.Store, key string) bool {
-	key = store.Key("job swarm " + key)
-	if cache.Has(store.KindRef, key) {
-		return false
-	}
-	_ = cache.PutBytes(store.KindRef, key, []byte("joined")) // without it, the next use waits again
-	return true
+	var saving sync.WaitGroup
+	saving.Go(func() { l.saveRecords(m.Records()) }) // the scheduler may kill this process before it is closed
+	return &Shared{Image: img, leave: func() {
+		saving.Wait()
+		l.saveRecords(m.Records())
+		m.Close()
+	}}, nil
 }
 
 // port differs between nodes, because several may be one machine.

@@ -1,5 +1,6 @@
-// Package jobswarm lets the tasks of one job share a pull without any daemon. Each node derives the same ports and keys
-// from the job's node list and a secret in the user's home directory, so they need no shared file for the job.
+// Package jobswarm lets the tasks of one job share a pull: through the site's agents, or else without any daemon. Each
+// node then derives the same ports and keys from the job's node list and a secret in the user's home directory, so they
+// need no shared file for the job.
 package jobswarm
 
 import (
@@ -14,59 +15,89 @@ import (
 
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/input"
+	"github.com/muster-hpc/muster/jobhooks"
+	"github.com/muster-hpc/muster/jobhooks/flux"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
 
-// A Launch is a parallel start of a command on several nodes.
+// A Launch is a start of a command, on one node or in parallel on several.
 type Launch struct {
-	Job   string // the scheduler's ID
-	Step  string // empty if the launcher has none
-	Nodes []string
+	Job   string   // the name that hooks and reports use for the scheduler's job; empty outside one
+	Step  string   // empty if the launcher has none
+	Nodes []string // empty unless there are several
 	Self  string
+	// Instance tells the launch from others on this node.
+	Instance string
 }
 
 // fluxTimeout bounds the question to the node's Flux broker.
 const fluxTimeout = 5 * time.Second
 
-// Detect returns the launch that this process is a task of, or nil if there is none or it has one node.
-func Detect(environ []string) *Launch {
+// Detect returns the launch that this process is a task of. The caller sets Instance.
+func Detect(environ []string) Launch {
 	hostname, _ := os.Hostname()
-	return detect(func(name string) string { return runtime.Getenv(environ, name) }, hostname)
+	return detect(environment(environ), hostname)
 }
 
-func detect(env func(string) string, hostname string) *Launch {
+// IsParallel reports whether this process is a task of a launch on several nodes. Unlike Detect, it runs no program.
+func IsParallel(environ []string) bool {
+	return environment(environ).isFluxParallel() || len(Detect(environ).Nodes) > 0
+}
+
+type environment []string
+
+func (e environment) get(name string) string { return runtime.Getenv(e, name) }
+
+// mpirun reports whether the process is a rank of mpirun, and whether other nodes have ranks too.
+func (e environment) mpirun() (isRank, parallel bool) {
+	ranks := cmp.Or(e.get("OMPI_COMM_WORLD_SIZE"), e.get("PMI_SIZE"))
+	here := cmp.Or(e.get("OMPI_COMM_WORLD_LOCAL_SIZE"), e.get("MPI_LOCALNRANKS"))
+	isRank = ranks != "" && here != ""
+	return isRank, isRank && ranks != here
+}
+
+func (e environment) isFluxParallel() bool {
+	mpirun, _ := e.mpirun()
+	nodes, _ := strconv.Atoi(e.get("FLUX_JOB_NNODES"))
+	return e.get("FLUX_JOB_ID") != "" && !mpirun && nodes > 1
+}
+
+func (e environment) jobName() string {
+	if id, err := flux.ParseID(e.get("FLUX_JOB_ID")); err == nil {
+		return jobhooks.Job{Scheduler: "flux", ID: id.String()}.Stage()
+	}
+	if id := e.get("SLURM_JOB_ID"); id != "" {
+		return jobhooks.Job{Scheduler: "slurm", ID: id}.Stage()
+	}
+	return e.get("PBS_JOBID")
+}
+
+// nodes returns the launch's nodes, if it knows them.
+func (e environment) nodes() (nodes []string, step string, err error) {
 	// mpirun's helpers may be job steps on only some of its nodes, so its ranks go by the whole allocation.
-	ranks, here := cmp.Or(env("OMPI_COMM_WORLD_SIZE"), env("PMI_SIZE")), cmp.Or(env("OMPI_COMM_WORLD_LOCAL_SIZE"), env("MPI_LOCALNRANKS"))
-	mpirun := ranks != "" && here != ""
-	if mpirun && ranks == here {
-		return nil
+	switch mpirun, parallel := e.mpirun(); {
+	case mpirun && !parallel:
+	case e.isFluxParallel():
+		nodes, err = fluxNodes(e.get("FLUX_JOB_ID"))
+	case e.get("FLUX_JOB_ID") != "" && !mpirun:
+	case e.get("SLURM_STEP_NODELIST") != "" && !mpirun:
+		step = e.get("SLURM_STEP_ID")
+		nodes, err = hostlist.Expand(e.get("SLURM_STEP_NODELIST"))
+	case e.get("SLURM_JOB_NODELIST") != "" && mpirun:
+		nodes, err = hostlist.Expand(e.get("SLURM_JOB_NODELIST"))
+	case e.get("PBS_NODEFILE") != "" && (mpirun || e.get("PALS_RANKID") != ""):
+		nodes, err = fileNodes(e.get("PBS_NODEFILE"))
 	}
-	var l Launch
-	var err error
-	switch {
-	case env("FLUX_JOB_ID") != "" && !mpirun:
-		if n, _ := strconv.Atoi(env("FLUX_JOB_NNODES")); n > 1 {
-			l.Job = env("FLUX_JOB_ID")
-			l.Nodes, err = fluxNodes(l.Job)
-		}
-	case env("SLURM_STEP_NODELIST") != "" && !mpirun:
-		l.Job, l.Step = env("SLURM_JOB_ID"), env("SLURM_STEP_ID")
-		l.Nodes, err = hostlist.Expand(env("SLURM_STEP_NODELIST"))
-	case env("SLURM_JOB_NODELIST") != "" && mpirun:
-		l.Job = env("SLURM_JOB_ID")
-		l.Nodes, err = hostlist.Expand(env("SLURM_JOB_NODELIST"))
-	case env("PBS_NODEFILE") != "" && (mpirun || env("PALS_RANKID") != ""):
-		l.Job = env("PBS_JOBID")
-		l.Nodes, err = fileNodes(env("PBS_NODEFILE"))
+	return nodes, step, err
+}
+
+func detect(env environment, hostname string) Launch {
+	nodes, step, err := env.nodes()
+	self := selfAmong(nodes, hostname, env.get("SLURMD_NODENAME"))
+	if err != nil || len(nodes) < 2 || self == "" {
+		return Launch{Job: env.jobName()}
 	}
-	if err != nil || len(l.Nodes) < 2 {
-		return nil
-	}
-	l.Self = selfAmong(l.Nodes, hostname, env("SLURMD_NODENAME"))
-	if l.Self == "" {
-		return nil
-	}
-	return &l
+	return Launch{Job: env.jobName(), Step: step, Nodes: nodes, Self: self}
 }
 
 // selfAmong returns this node's entry in nodes. The host name comes first: mpirun may pass on another node's variables.

@@ -29,6 +29,7 @@ type Query struct {
 	Client *control.Client
 	// Controller returns the issuer's Service, or nil if there is none. It is called only when needed, and may be nil.
 	Controller func() Source
+	Own        Source      // the user's jobs that ran without agents; may be nil
 	Slurm      SlurmClient // nil without Slurm
 	Hosts      []string
 	Earlier    int
@@ -55,9 +56,19 @@ func (q Query) records(ctx context.Context, from Source, r control.RecordsReques
 	return stages, err
 }
 
-// List returns the stages that the local agent has recorded.
+// List returns the stages that the local agent has recorded, and the user's own.
 func (q Query) List(ctx context.Context) ([]control.Record, error) {
-	return q.records(ctx, q.Client, control.RecordsRequest{}, func(control.HostRecords) {})
+	stages, err := q.records(ctx, q.Client, control.RecordsRequest{}, func(control.HostRecords) {})
+	if q.Own == nil || err != nil && !errors.Is(err, control.ErrNoAgent) {
+		return stages, err
+	}
+	own, ownErr := q.records(ctx, q.Own, control.RecordsRequest{}, func(control.HostRecords) {})
+	if len(own) == 0 {
+		return stages, cmp.Or(err, ownErr)
+	}
+	stages = append(stages, own...)
+	slices.SortStableFunc(stages, func(a, b control.Record) int { return a.Began.Compare(b.Began) })
+	return stages, nil
 }
 
 func (q Query) controller() Source {
@@ -78,7 +89,7 @@ type recordedJob struct {
 	hosts  []control.HostRecords
 }
 
-// find looks for a job at the local agent, and then at the controller.
+// find looks for a job at the local agent, in the user's own records, and then at the controller.
 func (q Query) find(ctx context.Context, job string) ([]recordedJob, error) {
 	meanings := q.meanings(ctx, job)
 	local, err := q.findAt(ctx, q.Client, meanings)
@@ -86,6 +97,11 @@ func (q Query) find(ctx context.Context, job string) ([]recordedJob, error) {
 	noAgent := errors.Is(err, control.ErrNoAgent)
 	if isKubernetes || !noAgent && !isNotFound(err) {
 		return local, err
+	}
+	if q.Own != nil {
+		if own, _ := q.findAt(ctx, q.Own, meanings); len(own) > len(local) {
+			return own, nil
+		}
 	}
 	var remote []recordedJob
 	cause := errors.New("this node has no running agent")

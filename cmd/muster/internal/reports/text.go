@@ -140,6 +140,9 @@ func clocks(r *report.Report) string {
 	if r.Asked == kubejob.Running {
 		return "pod times are whole seconds, and clocks are not aligned"
 	}
+	if r.ClockUnknown == len(r.Hosts) {
+		return "clocks are not aligned"
+	}
 	s := fmt.Sprintf("clocks aligned within %.1f ms", 1000*r.ClockBound)
 	if r.ClockUnknown > 0 {
 		s += fmt.Sprintf(" (%d hosts have rebooted since, so their clocks are not aligned)", r.ClockUnknown)

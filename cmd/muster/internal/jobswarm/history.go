@@ -1,0 +1,149 @@
+package jobswarm
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"io/fs"
+	"log/slog"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/store"
+)
+
+const (
+	recordVersion = 1
+	// keptRecords bounds the files in the home directory. The latest job's are kept even if it has more.
+	keptRecords = 1000
+	// listingNodes is how many nodes record the job's node list, which is long in a large job.
+	listingNodes = 4
+)
+
+// History reads the records of the user's jobs that shared a pull without agents. They are in the home directory, where a
+// login node sees them: a directory for each job, with a file for each node and stage.
+type History struct{}
+
+type storedRecord struct {
+	Version int `json:"version"`
+	control.Record
+}
+
+func historyDir() (string, error) {
+	home, err := os.UserHomeDir()
+	if err != nil {
+		return "", err
+	}
+	return filepath.Join(cmp.Or(os.Getenv("XDG_STATE_HOME"), filepath.Join(home, ".local", "state")), "muster", "jobs"), nil
+}
+
+func shortKey(s string) string { return store.Key(s)[:16] }
+
+// saveRecords writes this node's records. A failure only costs the report.
+func (l Launch) saveRecords(records []control.Record) {
+	for _, r := range records {
+		if err := l.saveRecord(r); err != nil {
+			slog.Debug("the job will be missing from reports", "cause", err)
+		}
+	}
+}
+
+func (l Launch) saveRecord(r control.Record) error {
+	root, err := historyDir()
+	if err != nil {
+		return err
+	}
+	position := slices.Index(l.Nodes, l.Self)
+	r.Bound = -1 // nobody compares the nodes' clocks
+	if position >= listingNodes {
+		r.Hosts = nil
+	}
+	b, err := json.Marshal(storedRecord{recordVersion, r})
+	if err != nil {
+		return err
+	}
+	dir := filepath.Join(root, shortKey(l.Job))
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return err
+	}
+	file := filepath.Join(dir, shortKey(r.ID+" "+l.Self)+".json")
+	if err := os.WriteFile(file+".new", b, 0o600); err != nil {
+		return errors.Join(err, os.Remove(file+".new"))
+	}
+	if position == 0 {
+		defer prune(root, dir)
+	}
+	return os.Rename(file+".new", file)
+}
+
+// prune removes the oldest jobs other than current, until the rest have at most keptRecords files.
+func prune(root, current string) {
+	var jobs []fs.FileInfo
+	entries, _ := os.ReadDir(root)
+	for _, e := range entries {
+		if info, err := e.Info(); err == nil && info.IsDir() {
+			jobs = append(jobs, info)
+		}
+	}
+	slices.SortFunc(jobs, func(a, b fs.FileInfo) int { return b.ModTime().Compare(a.ModTime()) })
+	count := 0
+	for _, job := range jobs {
+		dir := filepath.Join(root, job.Name())
+		files, _ := os.ReadDir(dir)
+		count += max(len(files), 1)
+		if count > keptRecords && dir != current {
+			_ = os.RemoveAll(dir)
+		}
+	}
+}
+
+// readRecords returns the readable records in the directories of root that match a pattern.
+func readRecords(root, pattern string) (records []control.Record) {
+	dir := os.DirFS(root)
+	files, _ := fs.Glob(dir, pattern+"/*.json")
+	for _, file := range files {
+		var r storedRecord
+		b, err := fs.ReadFile(dir, file)
+		if err == nil {
+			err = json.Unmarshal(b, &r)
+		}
+		if err != nil || r.Version != recordVersion || r.ID == "" {
+			slog.Warn("skipping an unreadable job record", "file", filepath.Join(root, file), "cause", err)
+			continue
+		}
+		records = append(records, r.Record)
+	}
+	return records
+}
+
+// Records answers like an agent: with the stages of q.Job and their nodes' records, or without a job with all stages.
+func (History) Records(_ context.Context, q control.RecordsRequest, each func(control.RecordsEvent)) error {
+	root, err := historyDir()
+	if err != nil {
+		return err
+	}
+	pattern := "*"
+	if q.Job != "" {
+		pattern = shortKey(q.Job)
+	}
+	var e control.RecordsEvent
+	stages := map[string]control.Record{}
+	for _, r := range readRecords(root, pattern) {
+		if len(r.Hosts) > 0 && !stages[r.ID].Began.After(r.Began) {
+			stages[r.ID] = r
+		}
+		if q.Job != "" {
+			e.Hosts = append(e.Hosts, control.HostRecords{Host: r.State.Host, Records: []control.Record{r}})
+		}
+	}
+	if len(stages) == 0 && q.Job != "" {
+		return control.Errorf(control.CodeNotFound, "job %s: no record in %s", q.Job, root)
+	}
+	e.Stages = slices.SortedFunc(maps.Values(stages), func(a, b control.Record) int { return a.Began.Compare(b.Began) })
+	each(e)
+	return nil
+}

@@ -1,0 +1,68 @@
+package jobswarm
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/report"
+)
+
+// runJob saves the records of a job's nodes, except for the first few.
+func runJob(job string, nodes, silent int) {
+	l := Launch{Job: job}
+	for i := range nodes {
+		l.Nodes = append(l.Nodes, fmt.Sprint("n", i))
+	}
+	for _, l.Self = range l.Nodes[silent:] {
+		l.saveRecords([]control.Record{{
+			ID: job + "/stage", Job: job, Hosts: l.Nodes, Began: time.Now(), Asked: control.Mounted,
+			State: control.HostState{Host: l.Self, Phase: control.PhaseDone, Ready: control.Mounted, Took: time.Second},
+		}})
+	}
+}
+
+func recordsOf(t *testing.T, job string) (e control.RecordsEvent, err error) {
+	err = History{}.Records(t.Context(), control.RecordsRequest{Job: job}, func(got control.RecordsEvent) { e = got })
+	return e, err
+}
+
+func TestHistoryReportsNodesWithoutRecord(t *testing.T) {
+	t.Setenv("XDG_STATE_HOME", filepath.Join(t.TempDir(), "[state]"))
+	runJob("../slurm-7", 8, 1)
+	runJob("slurm-8", 2, 0)
+	e, err := recordsOf(t, "../slurm-7")
+	if err != nil || len(e.Stages) != 1 {
+		t.Fatalf("%+v, %v", e, err)
+	}
+	r, err := report.Of(e.Stages[0], e.Hosts, 0)
+	if err != nil || r.Nodes != 8 || len(r.Hosts) != 7 || len(r.Silent) != 1 || r.Silent[0].Host != "n0" {
+		t.Errorf("%+v, %v", r, err)
+	}
+	if all, err := recordsOf(t, ""); err != nil || len(all.Stages) != 2 || all.Stages[1].Job != "slurm-8" {
+		t.Errorf("%+v, %v", all.Stages, err)
+	}
+	if _, err := recordsOf(t, "slurm-9"); err == nil {
+		t.Error("an unknown job has records")
+	}
+}
+
+func TestHistoryDropsOldestJobs(t *testing.T) {
+	t.Setenv("XDG_STATE_HOME", t.TempDir())
+	root, _ := historyDir()
+	for i, job := range []string{"old", "middle", "new"} {
+		runJob(job, keptRecords*6/10, 0)
+		when := time.Now().Add(time.Duration(i-10) * time.Minute)
+		if err := os.Chtimes(filepath.Join(root, shortKey(job)), when, when); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for job, kept := range map[string]bool{"old": false, "middle": true, "new": true} {
+		if _, err := recordsOf(t, job); (err == nil) != kept {
+			t.Errorf("%s: %v", job, err)
+		}
+	}
+}
