@@ -57,7 +57,7 @@ func (j *job) renewSecret(q resolve.Request) {
 // awaitRenewal waits until the job has other credentials than the refused ones, or a request needs the download's
 // result. Repeating a refused password could lock the account.
 func (j *job) awaitRenewal(ctx context.Context, refused map[string]string) {
-	for maps.Equal(j.request().Secret, refused) && j.progress.State().Done() && !j.session.Complete() {
+	for maps.Equal(j.request().Secret, refused) && j.retriesDownload() && !j.session.Complete() {
 		if await.Sleep(ctx, time.Second) != nil {
 			return
 		}

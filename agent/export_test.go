@@ -2,6 +2,8 @@ package agent
 
 import (
 	"context"
+	"slices"
+	"strings"
 
 	"github.com/muster-hpc/muster/agent/internal/authz"
 	"github.com/muster-hpc/muster/agent/internal/backoff"
@@ -66,4 +68,14 @@ type SumsAsk struct {
 // Authorize asks another node for an access token, as a single-node job does.
 func (a *Agent) Authorize(ctx context.Context, img origin.Image, secret map[string]string, at peer.Host) []byte {
 	return a.resolver.Authorize(ctx, resolve.Request{Hosts: []peer.Host{a.node.Self()}, Secret: secret}, img, at)
+}
+
+// CheckSeeds has the seeds resolve an image.
+func (a *Agent) CheckSeeds(ctx context.Context, image string) []resolve.SeedCheck {
+	return a.resolver.CheckSeeds(ctx, resolve.Request{Image: image})
+}
+
+// DelegatedWithinBudget reports whether this node works for another node's job, and within its budget.
+func (a *Agent) DelegatedWithinBudget(id string) bool {
+	return slices.ContainsFunc(a.allJobs(), func(j *job) bool { return strings.HasPrefix(j.id, id+"@") && j.background() })
 }

@@ -47,6 +47,9 @@ type job struct {
 	image       atomic.Pointer[origin.Image] // with all its layers; set by loadImage
 	mountFailed atomic.Bool
 
+	leases     *leases  // nil unless this node is a seed outside the job
+	seedErrors sync.Map // outside seed → what was wrong with it at the last renewal, or ""
+
 	mu      sync.Mutex
 	req     resolve.Request
 	timeout *time.Timer
@@ -57,6 +60,9 @@ func (a *swarm) newJob(id string, q resolve.Request) *job {
 		a: a, id: id, req: q, claimed: make(chan struct{}), finished: make(chan struct{}), timeout: time.NewTimer(q.Limit()),
 		clock: history.Now(), progress: progress.New(a.o.Name, a.cache.Written),
 		resolution: a.resolver.Begin(id), mount: a.mounts.Add(id),
+	}
+	if q.Delegation != "" {
+		j.leases = newLeases()
 	}
 	j.ctx, j.cancel = context.WithCancelCause(a.ctx)
 	j.release = sync.OnceFunc(func() {
@@ -157,7 +163,7 @@ func (j *job) summary() control.Record {
 }
 
 func (j *job) saveHistory() {
-	if j.restored {
+	if j.restored || j.isDelegated() {
 		return
 	}
 	if err := j.a.history.Save(j.summary()); err != nil {

@@ -34,13 +34,13 @@ func (a *swarm) allJobs() []*job {
 func (a *swarm) jobsOf(name string, uid int64) []*job {
 	return slices.DeleteFunc(a.allJobs(), func(j *job) bool {
 		q := j.request()
-		return q.Job != name && j.id != name || uid >= 0 && int64(q.UID) != uid
+		return j.isDelegated() || q.Job != name && j.id != name || uid >= 0 && int64(q.UID) != uid
 	})
 }
 
 func (a *swarm) summaries() (list []control.Record) {
 	for _, j := range a.allJobs() {
-		if !j.restored {
+		if !j.restored && !j.isDelegated() {
 			list = append(list, j.summary())
 		}
 	}
@@ -95,6 +95,9 @@ func (a *swarm) checkPeerRequest(from string, q resolve.Request) error {
 	if err := a.o.Images(q.Image); err != nil {
 		return fmt.Errorf("%w: %w", peer.ErrDenied, err)
 	}
+	if q.Delegation != "" {
+		return a.resolver.CheckDelegation(q)
+	}
 	return nil
 }
 
@@ -147,7 +150,7 @@ func (a *swarm) enter(q resolve.Request, from string) (*job, error) {
 			old.startedBy = ""
 		}
 		switch finished, s := await.Closed(old.finished), old.progress.State(); {
-		case q.Announced && s.Mount != "":
+		case q.Announced && s.Mount != "", old.isDelegated():
 			return old, nil
 		case !q.Announced && !await.Closed(old.claimed) && old.resolution.GaveUp(): // retry with the user's credentials
 		case s.Phase == control.PhaseFailed && (!finished || q.Try != "" && q.Try == old.request().Try):
@@ -161,8 +164,10 @@ func (a *swarm) enter(q resolve.Request, from string) (*job, error) {
 	if a.draining.Load() || a.ctx.Err() != nil {
 		return nil, control.Errorf(control.CodeNoAgent, "%v; try again in a moment", errStopped)
 	}
-	if err := a.makeRoom(q.UID, old); err != nil {
-		return nil, err
+	if q.Delegation == "" { // a delegated job has no processes, and counts on its own nodes
+		if err := a.makeRoom(q.UID, old); err != nil {
+			return nil, err
+		}
 	}
 	j := a.newJob(q.ID(), q)
 	if !q.Announced {
@@ -188,7 +193,7 @@ func (a *swarm) makeRoom(uid uint32, replaced *job) error {
 	n := 0
 	var failed *job
 	for _, j := range a.jobs {
-		if j.request().UID == uid && j != replaced {
+		if j.request().UID == uid && j != replaced && !j.isDelegated() {
 			if n++; !j.evicted && await.Closed(j.finished) && j.failed() {
 				failed = j
 			}
@@ -209,6 +214,11 @@ func (a *swarm) makeRoom(uid uint32, replaced *job) error {
 func (a *swarm) start(j *job, from string) {
 	a.jobs[j.id], j.startedBy = j, from
 	a.jobsWG.Go(j.run)
+	if j.isDelegated() {
+		a.jobsWG.Go(j.endWhenReleased)
+	} else {
+		a.jobsWG.Go(j.holdSeeds)
+	}
 }
 
 // forget unlists a job. The caller holds a.mu.

@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"sync"
 	"testing"
+	"unicode"
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
@@ -16,7 +17,8 @@ import (
 	"github.com/muster-hpc/muster/tests/registry"
 )
 
-// join starts a member on a loopback port, with keys derived from a one-letter secret.
+// join starts a member on a loopback port, with keys derived from a one-letter secret. With an upper-case
+// letter, which stands for the same secret, it has no route to the registry.
 func (w *world) join(name string, secret byte) *agent.Member {
 	w.t.Helper()
 	st, err := store.Open(filepath.Join(w.dir, name), store.Options{Quota: 1 << 30})
@@ -29,11 +31,11 @@ func (w *world) join(name string, secret byte) *agent.Member {
 		w.t.Fatal(err)
 	}
 	w.t.Cleanup(func() { c.Close() })
-	id, err := peer.DeriveIdentity(bytes.Repeat([]byte{secret}, 32), "job", name)
+	id, err := peer.DeriveIdentity(bytes.Repeat(bytes.ToLower([]byte{secret}), 32), "job", name)
 	if err != nil {
 		w.t.Fatal(err)
 	}
-	m, err := agent.Join(agent.MemberOptions{
+	o := agent.MemberOptions{
 		Name: name, Listen: "127.0.0.1:0", Network: peer.NewTCP(id, peer.TCPOptions{}), Store: st,
 		Repository: func(ref string, _ map[string]string) (origin.Repository, error) {
 			r, err := origin.ParseReference(ref)
@@ -42,7 +44,11 @@ func (w *world) join(name string, secret byte) *agent.Member {
 			}
 			return c.Repository(r)
 		},
-	})
+	}
+	if unicode.IsUpper(rune(secret)) {
+		o.Repository = withoutRoute(o.Repository)
+	}
+	m, err := agent.Join(o)
 	if err != nil {
 		w.t.Fatal(err)
 	}
@@ -81,6 +87,18 @@ func (w *world) readTogether(secrets string) float64 {
 func TestMembersShareOnePull(t *testing.T) {
 	if copies := newWorld(t, 6<<20, 1<<20).readTogether("aaaa"); copies < 1 || copies > 1.1 {
 		t.Errorf("the registry sent %.2f copies", copies)
+	}
+}
+
+// One of the three resolvers must have a route.
+func TestMembersWithoutARouteToTheRegistry(t *testing.T) {
+	for _, members := range []string{"aAA", "AaA", "AAa", "aaaaAA"} {
+		t.Run(members, func(t *testing.T) {
+			t.Parallel()
+			if copies := newWorld(t, 6<<20, 1<<20).readTogether(members); copies < 1 || copies > 1.1 {
+				t.Errorf("the registry sent %.2f copies", copies)
+			}
+		})
 	}
 }
 

@@ -53,6 +53,7 @@ func (a *swarm) handle() {
 	s := a.node.Server
 	peer.Handle(s, peer.Begin, a.handlePlan)
 	peer.Handle(s, announceRPC, a.handleAnnounce)
+	peer.Handle(s, seedLeaseRPC, a.handleSeedLease)
 	a.handleTrees()
 	peer.Handle(s, stateRPC, a.handleState)
 	peer.Handle(s, unstageRPC, a.handleUnstage)
@@ -95,7 +96,8 @@ func (a *swarm) offerPlan(from string, encoded []byte) (*job, error) {
 	if err := a.checkPeerRequest(from, q); err != nil {
 		return nil, err
 	}
-	j, known := a.job(spec.Job), q
+	id := resolve.JobOn(spec, a.o.Name)
+	j, known := a.job(id), q
 	if j != nil {
 		known = j.request()
 	}
@@ -107,8 +109,10 @@ func (a *swarm) offerPlan(from string, encoded []byte) (*job, error) {
 		return nil, j.deny(from)
 	case j != nil && unsigned == nil:
 		j.resolution.Offer(encoded)
-	case a.jobs[spec.Job] != nil: // it keeps asking the resolvers
+	case a.jobs[id] != nil: // it keeps asking the resolvers
 		return nil, nil
+	case id != spec.Job: // an outside seed needs the request and a lease
+		return nil, peer.ErrNotHere
 	case unsigned != nil || a.draining.Load() || a.ctx.Err() != nil:
 		return nil, cmp.Or(unsigned, peer.ErrNotHere)
 	default:

@@ -21,7 +21,7 @@ func (a *swarm) prepareCache() error {
 }
 
 // reserve makes sure that the whole image fits into the cache, and protects it there until the job ends. A job that is
-// only announced gets no reservation, so that it keeps no other job from starting.
+// only announced gets no reservation, nor does a delegated one, so that they keep no other job from starting.
 func (j *job) reserve() error {
 	p, st := j.session.Plan, j.a.o.Store
 	if p.Size > st.Quota() { // it would evict its own pieces forever
@@ -29,7 +29,7 @@ func (j *job) reserve() error {
 			"raise store.quota, or use 'muster run', which needs less",
 			p.Spec.Image, p.Size, st.Dir(), j.a.o.Name, st.Quota(), store.ErrNoSpace)
 	}
-	if j.reserved != nil || !await.Closed(j.claimed) {
+	if j.reserved != nil || !await.Closed(j.claimed) || j.isDelegated() {
 		return nil
 	}
 	var blobs []ztoc.BlobRef

@@ -230,7 +230,7 @@ func (j *job) run() {
 	defer cancel(nil)
 	go func() {
 		for await.Chan(ctx, j.timeout.C) == nil {
-			if !j.progress.State().Done() { // work beyond the requested readiness has no time limit
+			if !j.retriesDownload() { // work beyond the requested readiness has no time limit
 				cancel(fmt.Errorf("not staged within %v: %w", j.request().Limit(), context.DeadlineExceeded))
 			}
 		}
@@ -245,7 +245,7 @@ func (j *job) run() {
 	if c := context.Cause(ctx); c != nil && !errors.Is(err, c) {
 		err = c
 	}
-	err = j.explainCacheError(err)
+	err = j.explainSeedError(j.explainCacheError(err))
 	if j.session != nil {
 		j.session.Abandon()
 	} else {
@@ -260,6 +260,9 @@ func (j *job) run() {
 			}
 		})
 	case j.a.drop(j):
+	case j.isDelegated(): // the job's own nodes report it
+		j.a.log.Warn("cannot get an image for another node's job", "job", j.id, "image", j.request().Image, "cause", err)
+		j.progress.Fail(err, j.a.o.ExitCode(err))
 	case j.progress.State().Done(): // as ready as requested; reads fetch what is missing
 		j.a.log.Warn("an image is not complete", "job", j.id, "image", j.request().Image, "cause", err)
 	default:

@@ -108,7 +108,11 @@ func (a *Agent) endLost() {
 }
 
 // background reports whether the budget applies to the job: tasks run on this node, and no request is waiting for it.
+// A seed outside the job always has other users.
 func (j *job) background() bool {
+	if j.isDelegated() {
+		return !j.leases.awaited()
+	}
 	return j.a.tasks.busy() && (!await.Closed(j.claimed) || j.request().Job == prestageJob || j.progress.State().Done())
 }
 
@@ -128,10 +132,10 @@ func (j *job) download(ctx context.Context) error {
 		switch stop(nil); {
 		case err != nil && errors.Is(context.Cause(running), errPaused):
 			j.a.log.Info("pausing staging while tasks run on this node", "job", j.id)
-		case origin.Unavailable(err) && j.progress.State().Done(): // the job may outlast the outage
+		case origin.Unavailable(err) && j.retriesDownload(): // the job may outlast the outage
 			j.a.log.Warn("the background download failed and will be retried", "job", j.id, "cause", err)
 			_ = await.Sleep(ctx, time.Second)
-		case errors.Is(err, origin.ErrUnauthorized) && j.progress.State().Done():
+		case errors.Is(err, origin.ErrUnauthorized) && j.retriesDownload():
 			j.a.log.Warn("the registry refuses a running job's credentials; the download resumes when they are renewed",
 				"job", j.id, "cause", err)
 			j.awaitRenewal(ctx, secret)
@@ -142,13 +146,14 @@ func (j *job) download(ctx context.Context) error {
 	return context.Cause(ctx)
 }
 
-// awaitPause waits until the download should pause, or should not. containerd's pulls never pause.
+// awaitPause waits until the download should pause, or should not. containerd's pulls and delegated jobs never pause.
 func (j *job) awaitPause(ctx context.Context, want bool) error {
 	for {
 		busy, tasksChanged := j.a.tasks.paused()
 		s, _, changed := j.progress.Watch()
 		q := j.request()
-		if awaited := await.Closed(j.claimed) && q.Served() && !s.Done(); want == (busy && !awaited && !q.FromContainerd()) {
+		awaited := await.Closed(j.claimed) && q.Served() && !s.Done() || j.isDelegated()
+		if want == (busy && !awaited && !q.FromContainerd()) {
 			return nil
 		}
 		select {

@@ -55,7 +55,7 @@ func (s *Set) Confirm(ctx context.Context, img origin.Image) error {
 // Promote hands what the job's mount derived from confirmed indexes on to later jobs. The job must have finished.
 func (s *Set) Promote() {
 	if s.confirmed != nil {
-		image.Believe(s.x.Cache.Store, *s.confirmed, s.plan.Spec.Job)
+		image.Believe(s.x.Cache.Store, *s.confirmed, s.plan.Job)
 	}
 }
 

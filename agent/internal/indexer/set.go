@@ -24,6 +24,9 @@ import (
 // builders is how many nodes are asked for an index before this node builds it.
 const builders = 2
 
+// outsideShare is the part of the workers that a seed uses for a job that it is not in: one in so many.
+const outsideShare = 4
+
 // A Set holds the layer indexes of one job. Layers are numbered as in the plan.
 type Set struct {
 	x            *Indexer
@@ -61,7 +64,7 @@ func (r *result) set(a peer.ZtocAnswer, built bool, err error) {
 func (x *Indexer) NewSet(session *transfer.Session, finished <-chan struct{}) *Set {
 	s := &Set{
 		x: x, session: session, plan: session.Plan, log: x.Node.Log.With("job", session.Plan.Spec.Job),
-		scope: layerindex.Job(session.Plan.Spec.Job), finished: finished, shared: map[ztoc.BlobRef]*blob.Handle{},
+		scope: layerindex.Job(session.Plan.Job), finished: finished, shared: map[ztoc.BlobRef]*blob.Handle{},
 	}
 	s.reader = &ranges.Client{Node: x.Node, Hello: session.Hello, Health: x.Node.Health.Scope(), Progress: session.Progress}
 	for range session.Blobs {
@@ -132,7 +135,11 @@ func (s *Set) cores(n int) int {
 			total += blobs[k].Size
 		}
 	}
-	return layerindex.Cores(blobs[n].Size, total, Workers())
+	workers := Workers()
+	if s.plan.IsOutside() { // the node's cores are not the job's
+		workers = max(1, workers/outsideShare)
+	}
+	return layerindex.Cores(blobs[n].Size, total, workers)
 }
 
 // build indexes layer n on this node.

@@ -12,6 +12,8 @@ const (
 	minRuns  = 2 // in flight per seed: one being received, one being requested
 	fewSeeds = 4 // with fewer, both are received at once: one connection rarely fills the link
 
+	leaseHolders = 8 // see SeedRenewals
+
 	maxJobRuns       = 64        // in flight on all seeds together
 	bytesPerExtraRun = 512 << 10 // of one response's bandwidth-delay product
 	shortRun         = 1 << 20   // bytes of a run that costs mostly latency
@@ -57,6 +59,16 @@ func StartupWait(took time.Duration, seeds int) time.Duration {
 // nodes doubles with each turn, so the registry is not flooded when those of a lower rank fail.
 func RepairWait(size int64, rank int) time.Duration {
 	return (repairTurn + 3*hashTime(size)) * time.Duration(bits.Len(uint(rank)))
+}
+
+// SeedRenewals returns when a node first renews its lease on a seed outside the job, and at what interval. The first few
+// nodes keep the lease alive; the others renew in turn, and matter only if those have finished or failed.
+func SeedRenewals(node, nodes int) (first, every time.Duration) {
+	if node < leaseHolders {
+		return 0, SeedLeaseRenewal
+	}
+	every = max(SeedLeaseRenewal, time.Duration(nodes)*time.Second/seedLeaseRate)
+	return every * time.Duration(node) / time.Duration(nodes), every
 }
 
 // BusyPauses yields the pauses between requests to a busy peer, without end.

@@ -50,6 +50,14 @@ const (
 	DelegateTimeout = 15 * time.Second
 )
 
+// Seeds outside a job.
+const (
+	SeedRetry        = 500 * time.Millisecond // between attempts to find one
+	SeedLeaseRenewal = 2 * time.Second        // also the time within which a restarted seed resumes its work
+	SeedLeaseTTL     = 30 * time.Second
+	seedLeaseRate    = 200 // renewals per second from all nodes of a large job
+)
+
 // Rate limits of registries.
 const (
 	MinPause       = time.Second
@@ -133,6 +141,9 @@ func (t Timeouts) Manifest() time.Duration { return 2 * time.Duration(t) }
 // Proxy is for a peer that fetches on a reader's behalf, through so many further nodes. The one next to a fault gives
 // up first.
 func (t Timeouts) Proxy(hops int) time.Duration { return time.Duration(3+hops) * time.Duration(t) }
+
+// Seeds is how long a job's resolver looks for a seed outside the job.
+func (t Timeouts) Seeds() time.Duration { return 3 * time.Duration(t) }
 
 // Hashes is for a peer that hashes a layer.
 func (t Timeouts) Hashes(size int64) time.Duration { return time.Duration(t) + hashTime(size) }

@@ -48,6 +48,8 @@ func TestRelations(t *testing.T) {
 		{PullBatch, PullTTL, "a batch cannot follow the previous one"},
 		{MaxReportedPause, MaxPause, "a faulty peer can pause this node all the time"},
 		{DefaultPause, MaxPauseWait, "a job does not wait out the default pause"},
+		{3 * (SeedLeaseRenewal + time.Duration(rpc)), SeedLeaseTTL, "two lost renewals end a job on its seed"},
+		{SeedRetry + time.Duration(rpc), rpc.Seeds(), "a silent seed is not tried again"},
 		{ForwardTimeout, LeaseTTL, "a lease expires while its holder may still wait"},
 	} {
 		if r.short >= r.long {
@@ -136,8 +138,8 @@ func TestSources(t *testing.T) {
 	}{
 		"root":                  {node: Node{Seed: true}, want: "registry"},
 		"backup seed":           {rank: 1, node: Node{Seed: true}, want: "cached0 cached2 registry"},
-		"no route":              {rank: 2, layer: Layer{Holders: []Outside{slow}}, want: "slow0 cached0 cached1"},
-		"excluded comes last":   {excluded: 1, want: "cached2 cached1"},
+		"no route":              {rank: 2, layer: Layer{Holders: []Outside{slow}}, want: "slow0 cached0 cached1 seed0 seed1"},
+		"excluded comes last":   {excluded: 1, want: "cached2 cached1 seed1"},
 		"late root":             {node: Node{Seed: true, StartedLate: true}, want: "cached1 cached2 registry"},
 		"stopped seeding":       {node: Node{Seed: true, Delegating: true}, layer: Layer{Holders: one}, want: "cached1 cached2"},
 		"backups are overdue":   {node: Node{Seed: true, Delegating: true, Overdue: true}, want: "cached1 cached2 registry"},

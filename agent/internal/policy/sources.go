@@ -140,8 +140,8 @@ func (l Layer) outside(now time.Time, need Need) (fast, slow []Choice) {
 // Upstream lists the caches of the nodes that receive a tree's pieces first.
 func (n Node) Upstream(tree int) []Choice { return choices(Cached, n.Plan.Upstream(tree, n.avoids)) }
 
-// AnyPeer lists the top of the tree and a sample of other nodes, the excluded ones last. If the registry fails here,
-// other seeds are then asked to fetch the range: a restarted agent, for example, has lost the user's credentials.
+// AnyPeer lists the top of the tree and a sample of other nodes, the excluded ones last. If this node cannot use
+// the registry, seeds are asked to fetch the range: a restarted agent, for example, has lost the user's credentials.
 func (n Node) AnyPeer(tree int) []Choice {
 	nodes, size := n.Plan.Upstream(tree, n.avoids), len(n.Plan.Spec().Hosts)
 	var excluded []int
@@ -152,12 +152,28 @@ func (n Node) AnyPeer(tree int) []Choice {
 			nodes = append(nodes, i)
 		}
 	}
-	list := choices(Cached, append(nodes, excluded...))
-	if n.RegistryDown {
-		seeds := slices.DeleteFunc(append(n.Plan.Seeds(), n.Plan.Deputies(tree)...), n.avoids)
-		list = append(list, choices(Seed, seeds[:min(len(seeds), maxProxies)])...)
+	seeds, excludedSeeds := n.Seeds(tree)
+	switch {
+	case !n.Seed && n.Plan.FromOrigin(): // an excluded seed may have come back, and be the only one
+		return slices.Concat(choices(Cached, nodes), choices(Seed, seeds), choices(Cached, excluded), choices(Seed, excludedSeeds))
+	case n.RegistryDown:
+		return append(choices(Cached, append(nodes, excluded...)), choices(Seed, seeds)...)
 	}
-	return list
+	return choices(Cached, append(nodes, excluded...))
+}
+
+// Seeds lists a few other nodes that can fetch from the registry for this one.
+func (n Node) Seeds(tree int) (usable, excluded []int) {
+	for _, i := range append(n.Plan.Seeds(), n.Plan.Deputies(tree)...) {
+		list := &usable
+		if n.Excluded(i) {
+			list = &excluded
+		}
+		if i != n.Me && len(*list) < maxProxies && !slices.Contains(*list, i) {
+			*list = append(*list, i)
+		}
+	}
+	return usable, excluded
 }
 
 // Ancestors lists where to get a range that a reader is waiting for: the parent and the nodes above it, which fetch it

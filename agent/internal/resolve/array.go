@@ -42,6 +42,9 @@ func (r *Resolver) arrayImage(ctx context.Context, q Request) (ref string) {
 	n, ask := r.Node, arrayRequest{q.Array, q.Image, q.Platform, q.UID}
 	// A controller may have no route to the registry.
 	owner := n.Owners(q.Array+" "+q.Image, 1, func(name string) bool { return n.Seed(name) && !n.Scheduler(name) })
+	if len(owner) == 0 && q.Delegation != "" { // head nodes are the only seeds
+		owner = n.Owners(q.Array+" "+q.Image, 1, n.Seed)
+	}
 	if len(owner) == 0 || owner[0].Name == n.Name {
 		ref, err = r.handleArray(ctx, n.Name, ask)
 	} else {

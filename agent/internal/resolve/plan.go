@@ -20,7 +20,9 @@ type Plan struct {
 	Spec       *planner.JobSpec
 	Encoded    []byte // Spec
 	ID         string
+	Job        string // the job's ID on this node; see JobOn
 	Me         int
+	IsSeed     bool   // this node can read the image's registry or file
 	Token      []byte // the access token that this node presents
 	Nodes      []peer.Host
 	Candidates []string      // nodes that can reach the registry; all, if none is known to
@@ -41,7 +43,7 @@ func (r *Resolver) NewPlan(job string, encoded []byte) (*Plan, error) {
 	switch {
 	case err != nil:
 		return nil, err
-	case spec.Job != job:
+	case JobOn(spec, r.Node.Name) != job:
 		return nil, fmt.Errorf("%w: it is for job %s, not %s", planner.ErrInvalid, spec.Job, job)
 	case len(spec.Blobs) == 0 || spec.Blobs[0].Kind != planner.Meta || spec.Blobs[0].Size > image.MaxResolved:
 		return nil, fmt.Errorf("%w: it does not begin with the resolved image", planner.ErrInvalid)
@@ -58,7 +60,8 @@ func (r *Resolver) NewPlan(job string, encoded []byte) (*Plan, error) {
 	if p.Me = p.Host(r.Node.Name); p.Me < 0 {
 		return nil, fmt.Errorf("%w: it does not include this node, %s", planner.ErrInvalid, r.Node.Name)
 	}
-	p.ID, p.Resolvers = p.Plan.ID().String(), r.resolvers(job, q)
+	p.ID, p.Job, p.Resolvers = p.Plan.ID().String(), job, r.resolvers(spec.Job, q)
+	p.IsSeed = r.Node.IsSeed() || !isRemote(spec.Image) && spec.Hosts[p.Me].Seed
 	p.Token = authz.TokenFor(spec, p.Me)
 	for n, b := range spec.Blobs {
 		if p.numbers[b.Digest] = n; b.Kind == planner.Layer {

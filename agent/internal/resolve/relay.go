@@ -36,6 +36,9 @@ func relays(self string, names, resolvers []string) (path []string) {
 // askRelays returns a spec, a finalError, or another error if the resolvers have to be asked.
 func (x *Resolution) askRelays(ctx context.Context, q Request, resolvers []string) (res result, err error) {
 	node, err := x.r.Node, peer.ErrNotHere
+	if q.Delegation != "" { // the job's nodes are waiting for this one
+		return res, err
+	}
 	for _, name := range relays(node.Name, q.Names(), resolvers) {
 		call, cancel := context.WithCancel(ctx)
 		go func() { // a relay may wait long for the resolver, but must not hang itself
@@ -53,7 +56,7 @@ func (x *Resolution) askRelays(ctx context.Context, q Request, resolvers []strin
 		case err == nil:
 			spec, err := planner.DecodeJobSpec(res.encoded)
 			if err == nil {
-				err = x.r.checkSigner(spec, resolvers)
+				err = x.r.CheckSigner(spec, q)
 			}
 			return res, err
 		case ctx.Err() != nil, errors.As(err, new(finalError)):

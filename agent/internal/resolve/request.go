@@ -41,6 +41,9 @@ type Request struct {
 	Pulled bool `json:"pulled,omitempty"`
 	// Leased marks a request of a process that mounts the image by itself. It is not sent to other nodes.
 	Leased bool `json:"-"`
+	// Delegation is set in the request that seeds outside a job run for it (outside.go). It is random, because many nodes
+	// may delegate requests with one ID, such as those of prestaging.
+	Delegation string `json:"delegation,omitempty"`
 	// Secret maps registry hosts to "user:password". It travels between agents over TLS and is never written to a disk.
 	Secret map[string]string `json:"secret,omitempty"`
 }
@@ -49,7 +52,15 @@ type Request struct {
 func (q Request) Limit() time.Duration { return cmp.Or(max(q.Timeout, 0), time.Hour) }
 
 // ID names the staging operation on every node. It is short enough for deliberate collisions: compare Identity too.
-func (q Request) ID() string { return q.Job + "/" + store.Key(q.Identity())[:12] }
+func (q Request) ID() string {
+	if q.Delegation != "" {
+		return delegatedID(q.specJob(), q.Delegation)
+	}
+	return q.specJob()
+}
+
+// specJob is the Job of the request's spec: the ID that it has on the job's own nodes.
+func (q Request) specJob() string { return q.Job + "/" + store.Key(q.Identity())[:12] }
 
 // Identity is what distinguishes staging operations: job, image and user.
 func (q Request) Identity() string {

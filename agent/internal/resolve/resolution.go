@@ -89,7 +89,7 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 	if len(x.offered) > 0 {
 		return accept(result{encoded: <-x.offered}, nil)
 	}
-	node, resolvers := x.r.Node, x.r.resolvers(x.job, q)
+	node, resolvers := x.r.Node, x.r.resolvers(q.specJob(), q)
 	err := accept(x.askRelays(ctx, q, resolvers))
 	if err == nil || errors.As(err, new(finalError)) {
 		return named(q, err)
@@ -120,7 +120,7 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 	}
 	if otherPlanner {
 		node.Log.Warn("the resolvers use another planner version; planning locally", "job", x.job)
-		return named(q, accept(x.r.resolve(ctx, q)))
+		return named(q, accept(x.resolveOrDelegate(ctx, q)))
 	}
 	if cause == nil {
 		cause = control.Errorf(control.CodeUnreachable, "none of the nodes %s could ask the registry; try again, or ask the administrator "+
@@ -151,7 +151,7 @@ func (x *Resolution) ask(ctx context.Context, q Request, name string) (result, e
 		return result{}, fmt.Errorf("node %s is in quarantine", name)
 	}
 	if name == node.Name {
-		return x.r.resolve(ctx, q)
+		return x.resolveOrDelegate(ctx, q)
 	}
 	timeout := registryTimeout
 	if q.File() != "" {

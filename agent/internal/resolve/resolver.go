@@ -6,6 +6,8 @@
 //  3. The other nodes ask for the spec along a tree (relay.go), or are offered it by a peer (Resolution).
 //  4. Every node computes the same Plan from the spec.
 //
+// If none of the job's nodes can reach the registry, seeds outside it take step 2 and join the plan (outside.go).
+//
 // The resolver is trusted for what a tag means. What a digest means is checked by every node.
 package resolve
 
@@ -52,6 +54,7 @@ type Resolver struct {
 func New(ctx context.Context, o Options) *Resolver {
 	r := &Resolver{Options: o, ctx: ctx}
 	peer.Handle(o.Node.Server, arrayRPC, r.handleArray)
+	peer.Handle(o.Node.Server, probeRPC, r.handleProbe)
 	return r
 }
 
@@ -65,14 +68,12 @@ func (r *Resolver) candidates(q Request) []string {
 	return q.Names()
 }
 
-// CheckSigner checks that a spec, which any peer can offer, was made by one of the job's resolvers.
+// CheckSigner checks that a spec, which any peer can offer, was made by one of the job's resolvers, or by a seed
+// if the job has none.
 func (r *Resolver) CheckSigner(spec *planner.JobSpec, q Request) error {
-	return r.checkSigner(spec, r.resolvers(spec.Job, q))
-}
-
-func (r *Resolver) checkSigner(spec *planner.JobSpec, resolvers []string) error {
 	by, _ := r.Authz.SignerOf(spec)
-	if !slices.Contains(resolvers, by) || r.Node.Health.Is(by, cluster.Quarantined) {
+	delegated := JobOn(spec, by) != spec.Job && r.Node.Seed(by) && r.lacksSeed(q)
+	if !delegated && !slices.Contains(r.resolvers(spec.Job, q), by) || r.Node.Health.Is(by, cluster.Quarantined) {
 		return fmt.Errorf("%w: %q is not a resolver of job %s", peer.ErrNotHere, by, spec.Job)
 	}
 	return nil
@@ -136,7 +137,7 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 		res.fileBytes = file.BytesRead()
 	}
 
-	spec := &planner.JobSpec{Job: q.ID(), Image: pinned(found.Image), Manifest: found.Image.Digest}
+	spec := &planner.JobSpec{Job: q.specJob(), Image: pinned(found.Image), Manifest: found.Image.Digest}
 	if spec.Blobs, res.generated, err = Blobs(found); err != nil {
 		return res, err
 	}
@@ -188,9 +189,12 @@ func (r *Resolver) Promote(p *Plan) {
 // hosts describes a job's nodes to the planner.
 func (r *Resolver) hosts(q Request, isSlow func(node string) bool) []planner.Host {
 	hosts, slow := make([]planner.Host, len(q.Hosts)), 0
+	allSeed := !isRemote(q.Image) && r.lacksSeed(q) // a file needs no route to a registry
 	for i, h := range q.Hosts {
-		hosts[i] = planner.Host{Name: h.Name, Addr: h.Addr, Seed: r.Node.Seed(h.Name), Group: r.Group(h.Name)}
-		if slow < len(hosts)/2 && isSlow(h.Name) { // more leaves would overload the rest
+		hosts[i] = planner.Host{Name: h.Name, Addr: h.Addr, Seed: allSeed || r.Node.Seed(h.Name), Group: r.Group(h.Name)}
+		if q.Delegation != "" && hosts[i].Seed {
+			hosts[i].Group = outsideGroup + q.Delegation
+		} else if slow < len(hosts)/2 && isSlow(h.Name) { // more leaves would overload the rest
 			hosts[i].Slow = true
 			slow++
 		}
@@ -206,7 +210,7 @@ func (r *Resolver) Authorize(ctx context.Context, q Request, img origin.Image, o
 
 func (r *Resolver) search(q Request) *catalog.Search {
 	j := catalog.Job{Hosts: q.Hosts, Platform: q.Platform, Secret: q.Secret}
-	for _, name := range r.resolvers(q.ID(), q) {
+	for _, name := range r.resolvers(q.specJob(), q) {
 		j.Resolvers = append(j.Resolvers, q.host(name))
 	}
 	return r.Catalog.Search(j)

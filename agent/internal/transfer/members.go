@@ -78,8 +78,11 @@ func (m *members) readFrom(ctx context.Context, sources []ranges.Source, n int, 
 	return err
 }
 
-// SendPlan starts the job on a node that does not know it yet.
+// SendPlan starts the job on a node that does not know it yet. Only the job's own nodes may.
 func (m *members) SendPlan(ctx context.Context, node int) error {
+	if m.Plan.IsOutside() {
+		return peer.ErrNotHere
+	}
 	_, err := cluster.Ask(ctx, m.node, m.Plan.Nodes[node], peer.Begin, m.Plan.Encoded)
 	return err
 }

@@ -25,7 +25,7 @@ func (s *Session) openMetadata(ctx context.Context, n int, r ztoc.Range) (io.Rea
 		sources = append(sources, s.client.Holder(s.Plan.Nodes[i], true)) // asks again while it is busy
 	}
 	body, err := s.client.Open(ctx, ranges.Request{Digest: s.Blobs[n].Ref.Digest, Range: r, Sources: ranges.Fixed(sources...)})
-	if err == nil || !s.node.IsSeed() {
+	if err == nil || !s.Plan.IsSeed {
 		return body, err
 	}
 	b, err := s.regenerate(ctx, n, r, err)

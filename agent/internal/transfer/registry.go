@@ -193,11 +193,12 @@ func (g *registry) sample(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.
 }
 
 func (g *registry) sampleOnce(ctx context.Context, d ztoc.Digest, r ztoc.Range) (p []byte, err error) {
-	if g.node.IsSeed() {
+	if g.Plan.IsSeed {
 		return authz.ReadSample(origin.OnQuiet(ctx, g.rateLimited), originFunc(g.get), d, r)
 	}
 	q, err := sampleRequest{g.Plan.ID, g.Plan.Number(d), r}, peer.ErrNotHere
-	for _, i := range g.usable(g.Plan.Seeds()) {
+	usable, excluded := policy.Node{Plan: g.Plan.Plan, Me: g.Plan.Me, Excluded: g.excluded}.Seeds(0)
+	for _, i := range append(usable, excluded...) {
 		if p, err = peer.Ask(ctx, g.node.Client, g.Plan.Nodes[i], sampleRPC, q); err != nil {
 			continue
 		}
@@ -212,7 +213,7 @@ func (g *registry) sampleOnce(ctx context.Context, d ztoc.Digest, r ztoc.Range) 
 // handleSample answers with no bytes if the registry refuses, and with an error if it cannot be asked.
 func (v *Service) handleSample(ctx context.Context, from string, q sampleRequest) ([]byte, error) {
 	s, _ := v.find(q.Plan)
-	if s == nil || !v.Node.IsSeed() {
+	if s == nil || !s.Plan.IsSeed {
 		return nil, peer.ErrNotHere
 	}
 	if s.Plan.Host(from) < 0 || !s.mayProxy(q.Blob, q.Range) {

@@ -204,7 +204,7 @@ func (r *repair) suspects() (list []planner.Piece) {
 func (r *repair) reference(ctx context.Context, want ztoc.Range) (p []byte, source int, err error) {
 	q := ranges.Request{Digest: r.blob.Ref.Digest, Range: want}
 	q.Sources = func(left ztoc.Range) []ranges.Source { return r.router.anyPeer(ctx, r.n, left) }
-	if r.node.IsSeed() {
+	if r.Plan.IsSeed {
 		q.Sources, q.Fallback = ranges.Fixed(r.router.registry.source(nil)), q.Sources
 	}
 	p = make([]byte, want.Len())

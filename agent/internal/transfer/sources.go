@@ -76,7 +76,7 @@ func (t *router) openLayer(ctx context.Context, n int, r ztoc.Range) (io.ReadClo
 func (t *router) view(ctx context.Context) policy.Node {
 	return policy.Node{
 		Plan: t.Plan.Plan, Me: t.Plan.Me, Excluded: t.excluded, Random: rand.Int(),
-		Seed: t.node.IsSeed(), RegistryDown: t.registry.down.Load(), StartedLate: t.startedLate.Load(),
+		Seed: t.Plan.IsSeed, RegistryDown: t.registry.down.Load(), StartedLate: t.startedLate.Load(),
 		Delegating: t.seeding.delegates(ctx), Overdue: t.seeding.overdue(),
 	}
 }
@@ -142,6 +142,9 @@ func (t *router) source(c policy.Choice, o outside) ranges.Source {
 	case policy.Cached:
 		return t.cached(c.Index)[0]
 	case policy.Seed:
+		if !t.Plan.IsSeed { // there is no other source to turn to
+			return t.client.Proxy(t.Plan.Nodes[c.Index], t.node.Timeouts().Proxy(0))
+		}
 		return t.client.Proxy(t.Plan.Nodes[c.Index], t.node.Timeout)
 	case policy.Ancestor:
 		proxy := t.client.Proxy(t.Plan.Nodes[c.Index], t.node.Timeouts().Proxy(c.Hops))
