@@ -113,6 +113,10 @@ func (k *checker) plugstack() {
 	if _, err := k.read(path); err != nil {
 		k.Add(jobhooks.Fail, reinstall, "the plug-in: %v", err)
 	}
+	if k.HasShifter() {
+		k.Add(jobhooks.Fail, "remove Shifter from plugstack.conf, or run 'muster install slurm --undo'",
+			"both Shifter and muster register --image, and Slurm gives it to only one")
+	}
 	switch {
 	case !k.HasPyxis():
 	case args["pyxis"] == "1":

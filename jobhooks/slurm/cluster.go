@@ -136,6 +136,9 @@ func (c Cluster) Plugin() (path string, args map[string]string) {
 // HasPyxis reports whether pyxis is loaded.
 func (c Cluster) HasPyxis() bool { return c.plugin("pyxis") != nil }
 
+// HasShifter reports whether Shifter's plug-in is loaded. It registers --image too, and Slurm disables the later one.
+func (c Cluster) HasShifter() bool { return c.plugin("shifter") != nil }
+
 // taskPrologBreaksPyxis is true for the versions that run TaskProlog by executing slurmstepd again, which cannot work
 // once pyxis has entered a container.
 func (c Cluster) taskPrologBreaksPyxis() bool {

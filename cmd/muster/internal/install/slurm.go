@@ -53,6 +53,9 @@ func (s Slurm) Apply(ctx context.Context, c *Change) error {
 		return nil
 	case c.Undo:
 		return conf.undo(ctx, c)
+	case conf.site.HasShifter():
+		return errors.New("the plug-in of Shifter is loaded and owns --image, so jobs could run outside their images: " +
+			"remove it from plugstack.conf, or use 'muster run' and 'muster activate', which need no plug-in")
 	}
 	if err := s.installFiles(ctx, c, in); err != nil || s.Configless {
 		return err
