@@ -119,7 +119,7 @@ func (n *memNet) start(t *testing.T, o GossipOptions) *Gossip {
 	if o.Keys == nil {
 		o.Keys = [][]byte{key1}
 	}
-	o.transport = n.at(o.Self.Control.String())
+	o.listen = func(addr string) memberlist.NodeAwareTransport { return n.at(addr) }
 	g, err := StartGossip(o)
 	if err != nil {
 		t.Fatal(err)
@@ -138,7 +138,7 @@ func (homeless) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
 func TestGossipDoesNotStart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // fails when goroutines are left
 		o := GossipOptions{Self: memberAt(0), Keys: [][]byte{key1}}
-		o.transport = homeless{newMemNet().at(o.Self.Control.String())}
+		o.listen = func(addr string) memberlist.NodeAwareTransport { return homeless{newMemNet().at(addr)} }
 		if _, err := StartGossip(o); err == nil {
 			t.Error("started without an address")
 		}
