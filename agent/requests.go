@@ -41,6 +41,12 @@ func (a *Agent) Status(ctx context.Context, c control.Caller, q control.StatusRe
 	if q.Cluster {
 		s.Nodes = a.monitor.Cluster(ctx, strings.Fields(q.Nodes))
 	}
+	if q.Check != nil {
+		var err error
+		if s.Check, err = a.check(ctx, c, *q.Check); err != nil {
+			return control.Status{}, err
+		}
+	}
 	if q.Clocks {
 		s.Clocks = a.history.Skew(ctx)
 	}

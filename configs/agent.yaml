@@ -28,6 +28,12 @@ origin:
   plain-http: []
   # Directory of containerd's hosts.toml files: mirrors, CAs and client certificates.
   certs-dir: /etc/containerd/certs.d
+  # Proxy for registries, such as http://squid:3128; empty: HTTPS_PROXY and HTTP_PROXY. All users can read this file, so
+  # put a proxy with a password into the agent's environment instead.
+  proxy: ""
+  # Hosts, domains and networks to contact without the proxy, in addition to NO_PROXY. A network matches only registries
+  # that are named by address. Example: [registry.local, .example.org, 10.0.0.0/8].
+  no-proxy: []
 
 index:
   # Uncompressed bytes between seek points in new layer indexes. 0: 512KiB. The range is 64KiB to 64MiB. Smaller spans
@@ -102,10 +108,10 @@ agent:
   busy-bandwidth: 1GB
 
 network:
-  # Address, network (CIDR) or interface for gossip. Default: that of the default route.
+  # Address, network (CIDR) or interface for gossip; default: the one that leads to cluster.join. See docs/agent.md.
   control: ""
-  # Networks (CIDR) or interfaces for image data. Empty: unrestricted. The agent listens on the first, or on the control
-  # address if there is none. It never falls back to another network.
+  # Networks (CIDR) or interfaces for image data. Empty: unrestricted. A node advertises its address on the first that
+  # it has. Image data never falls back to another network. A node without any, such as the controller, still makes RPCs.
   data: []
   # TCP port for peers; must be the same on all nodes.
   port: 7464
@@ -128,7 +134,8 @@ cluster:
   groups: []
   # Scheduler nodes that may announce jobs, as host lists or glob patterns. Without any, fetching begins in the prolog.
   schedulers: []
-  # Approximate cluster size, for tuning gossip. 0: the number of nodes in cluster.join.
+  # Approximate cluster size, for tuning gossip. 0: the number of nodes in slurm.conf. Cloud and future nodes do not
+  # count. Set it in a cluster of more than 500 nodes that has no slurm.conf when the agents start.
   hosts: 0
 
 # Scheduler prologs, epilogs and job steps.

@@ -146,6 +146,16 @@ func (s *Server) Listen(addr string) (string, error) {
 	return l.Addr().String(), nil
 }
 
+// StopListening stops accepting connections at an address that Listen returned. Existing connections stay.
+func (s *Server) StopListening(addr string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if i := slices.IndexFunc(s.listeners, func(l net.Listener) bool { return l.Addr().String() == addr }); i >= 0 {
+		s.listeners[i].Close()
+		s.listeners = slices.Delete(s.listeners, i, i+1)
+	}
+}
+
 // Close ends all connections and waits for everything that was started.
 func (s *Server) Close() error {
 	s.mu.Lock()

@@ -16,12 +16,22 @@ type TCPOptions struct {
 	// Data is the networks on which ranges and questions may move. Empty: all. A dial to an address outside fails, so that
 	// nothing falls back to the management network unless it is listed here.
 	Data []netip.Prefix
+	// Site, if set, replaces Data. It also lets RPCs, but never ranges, use the control network.
+	Site Site
 	// Dial bounds setting up a connection, the handshake included. Too short and a busy host seems dead, too long and
 	// a dead one costs its children time. Default 3 s.
 	Dial time.Duration
 	// Connect bounds the TCP connection alone. The peer's kernel accepts it, so it can be short even if the peer is
 	// busy. The default is Dial.
 	Connect time.Duration
+}
+
+// A Site is what a node currently knows of its networks.
+type Site interface {
+	// Data returns the networks for ranges (empty: all), and whether this node has an address on one of them.
+	Data() (networks []netip.Prefix, attached bool)
+	// Control returns the address of a host's Server on the control network, or "" if it is not known.
+	Control(Host) string
 }
 
 // readBatch is how much of what a parent sends is read from the socket at once.
@@ -41,44 +51,84 @@ func NewTCP(id *Identity, o TCPOptions) Network {
 }
 
 func (t *tcp) listen(addr string) (net.Listener, error) {
-	if err := t.allowed(addr); err != nil {
-		return nil, err
+	if t.o.Site == nil {
+		if err := inNetworks(addr, t.o.Data); err != nil {
+			return nil, err
+		}
 	}
 	return net.Listen("tcp", addr)
 }
 
-// allowed refuses addresses outside the data networks. Names are refused where there is a list: what they mean may
+// inNetworks refuses addresses outside the data networks. Names are refused where there is a list: what they mean may
 // change between looking and dialling.
-func (t *tcp) allowed(addr string) error {
-	if len(t.o.Data) == 0 {
+func inNetworks(addr string, data []netip.Prefix) error {
+	if len(data) == 0 {
 		return nil
 	}
 	a, err := netip.ParseAddrPort(addr)
 	if err != nil {
 		return fmt.Errorf("%w: %s is not an address and port, and network.data is limited", ErrDenied, addr)
 	}
-	for _, p := range t.o.Data {
+	for _, p := range data {
 		if p.Contains(a.Addr().Unmap().WithZone("")) {
 			return nil
 		}
 	}
-	return fmt.Errorf("%w: %s is not in network.data %v", ErrDenied, addr, t.o.Data)
+	return fmt.Errorf("%w: %s is not in network.data %v", ErrDenied, addr, data)
+}
+
+// routes returns the addresses at which to try a host, in order. Between two nodes on the data network, everything
+// uses that network. If either is not on it, RPCs use the control network.
+func (t *tcp) routes(to Host, proto string) ([]string, error) {
+	if t.o.Site == nil {
+		return []string{to.Addr}, inNetworks(to.Addr, t.o.Data)
+	}
+	data, attached := t.o.Site.Data()
+	outside := inNetworks(to.Addr, data)
+	if proto == protoRanges || attached && outside == nil {
+		return []string{to.Addr}, outside
+	}
+	switch control := t.o.Site.Control(to); {
+	case attached && control == "":
+		return nil, outside
+	case attached:
+		return []string{control}, nil
+	case control == "" || control == to.Addr:
+		return []string{to.Addr}, nil
+	default: // agents of earlier releases listen only on their data address
+		return []string{control, to.Addr}, nil
+	}
 }
 
 func (t *tcp) greet(ctx context.Context, conn net.Conn) (*session, error) {
 	lively(conn)
 	below := &batchConn{Conn: conn}
-	return t.shake(ctx, tls.Server(below, t.id.server()), below)
+	s, err := t.shake(ctx, tls.Server(below, t.id.server()), below)
+	if err != nil || s.proto != protoRanges || t.o.Site == nil {
+		return s, err
+	}
+	data, _ := t.o.Site.Data()
+	if err := inNetworks(conn.LocalAddr().String(), data); err != nil {
+		conn.Close()
+		return nil, err
+	}
+	return s, nil
 }
 
 func (t *tcp) dial(ctx context.Context, to Host, proto string) (*session, error) {
-	if err := t.allowed(to.Addr); err != nil {
+	addrs, err := t.routes(to, proto)
+	if err != nil {
 		return nil, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, t.o.Dial)
 	defer cancel()
 	d := net.Dialer{Timeout: t.o.Connect}
-	conn, err := d.DialContext(ctx, "tcp", to.Addr)
+	conn, err := d.DialContext(ctx, "tcp", addrs[0])
+	if err != nil && len(addrs) > 1 {
+		if second, failure := d.DialContext(ctx, "tcp", addrs[1]); failure == nil {
+			conn, err = second, nil
+		}
+	}
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", to, err)
 	}

@@ -197,6 +197,8 @@ type StatusRequest struct {
 	// Cluster requests Status.Nodes: of the space-separated Nodes, or by default of all known nodes.
 	Cluster bool   `json:"cluster,omitempty"`
 	Nodes   string `json:"nodes,omitempty"`
+
+	Check *CheckRequest `json:"check,omitempty"` // requests Status.Check
 }
 
 // A Status is an agent as a user may see it.
@@ -214,6 +216,7 @@ type Status struct {
 
 	Node  *NodeStatus  `json:"node,omitempty"`  // this node, over all users; nil from older agents
 	Nodes []NodeStatus `json:"nodes,omitempty"` // see StatusRequest.Cluster
+	Check *Check       `json:"check,omitempty"` // nil from older agents
 }
 
 // A Clock is how far another host's clock is ahead of this one's, right within some milliseconds.

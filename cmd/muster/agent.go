@@ -13,6 +13,8 @@ import (
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/daemon"
 	"github.com/muster-hpc/muster/cmd/muster/internal/enroll"
+	"github.com/muster-hpc/muster/cmd/muster/internal/install"
+	"github.com/muster-hpc/muster/cmd/muster/internal/setup"
 	"github.com/muster-hpc/muster/cmd/muster/internal/topology"
 	"github.com/muster-hpc/muster/peer"
 )
@@ -44,11 +46,12 @@ func (a *app) agent(cmd *cobra.Command) (err error) {
 		Config: a.cfg, File: a.configFile, Publish: true, Version: version, ExitCode: exitCode, Level: &a.level,
 		Load:  func() (Config, error) { return load(a.configFile, cmd.Flags()) },
 		Audit: slog.New(slog.NewJSONHandler(a.err, nil)),
+		Nodes: install.SlurmNodes(),
 	}
 	if o.Identity, err = peer.LoadIdentity(a.cfg.Cluster.Keys); err != nil {
 		return fmt.Errorf("cannot load this node's keys: %w; run 'muster agent init' or 'muster agent join'", err)
 	}
-	if o.Group, err = topology.Groups(a.cfg.Cluster.Groups); err != nil {
+	if o.Group, err = topology.Groups(a.cfg.Cluster.Groups, install.SlurmConf); err != nil {
 		return usagef("cluster.groups: %w", err)
 	}
 	if o.Store, err = a.cfg.OpenStore(); err != nil {
@@ -67,7 +70,7 @@ func (a *app) agent(cmd *cobra.Command) (err error) {
 	ctx, stop := context.WithCancel(cmd.Context())
 	defer stop()
 	if a.cfg.Cluster.Issuer != "" {
-		go enroll.KeepRenewed(ctx, a.cfg.Cluster.Issuer, a.cfg.Cluster.Keys, o.Identity, d.ReloadKeys)
+		go enroll.KeepRenewed(ctx, a.cfg.Cluster.Issuer, a.cfg.Cluster.Keys, o.Identity, setup.SiteMunge, d.ReloadKeys)
 	}
 	hooks := a.hookRunner()
 	hooks.Settings = d.Settings

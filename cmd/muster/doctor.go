@@ -12,7 +12,8 @@ func (a *app) doctorCommand() *cobra.Command {
 		Use:   "doctor [IMAGE…] [--job [-- SCHEDULER OPTION…]]",
 		Short: "check this node's setup, and suggest a fix for each problem",
 		Long: `Checks the kernel, FUSE, the clock, the cache, the certificate, the agent, and the configuration of Slurm, Flux and
-containerd where present. For each IMAGE it fetches the manifest as this user, under the agent's network policy.
+containerd where present. The agent contacts some of its peers. For each IMAGE it fetches the manifest, or has its seeds
+do so, with this user's credentials. Without an agent, this command fetches it.
 
 With --job it also submits a one-task job for each IMAGE and verifies that the task ran inside it. Arguments after --
 go to srun or flux submit:

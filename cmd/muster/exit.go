@@ -54,7 +54,7 @@ var exitCodes = []struct {
 	{exitUsage, "invalid flag, argument or configuration", ""},
 	{exitNoImage, "no such image, tag or platform", "check the name"},
 	{exitUnauthorized, "not authorized", "log in with 'docker login' or 'podman login' as this user, or ask the image's owner for access"},
-	{exitUnreachable, "the registry is unreachable or timed out", "check the network, proxies (HTTPS_PROXY) and mirrors in /etc/containerd/certs.d, or raise --origin-patience"},
+	{exitUnreachable, "the registry is unreachable or timed out", "check the network, proxies (HTTPS_PROXY, origin.proxy) and mirrors in /etc/containerd/certs.d, or raise --origin-patience"},
 	{exitIntegrity, "digest mismatch", "remove the image with 'muster cache rm' and retry, and tell the registry's administrator if the error persists"},
 	{exitNoSpace, "no space left in the cache", "free space, run 'muster cache gc', or choose another directory with --store-dir"},
 	{exitNoAgent, "the agent is not responding", "start the agent ('systemctl start muster-agent'), or use 'muster run', which needs none"},

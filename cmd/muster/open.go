@@ -45,6 +45,7 @@ func (a *app) originOptions() origin.Options {
 		Credentials: origin.Docker(),
 		CertsDir:    a.cfg.Origin.CertsDir,
 		PlainHTTP:   a.cfg.Origin.PlainHTTP,
+		Proxy:       a.cfg.Proxy(),
 		MaxWait:     a.cfg.Origin.Patience,
 		ResolveWait: a.cfg.Origin.ResolvePatience,
 		MaxConns:    a.cfg.Origin.Connections,

@@ -5,6 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/install"
 	"github.com/muster-hpc/muster/cmd/muster/internal/setup"
 )
@@ -32,6 +33,7 @@ For diskless nodes, run it once inside the node image with --no-start. Each node
 func (a *app) setupRole(o setup.Options, c *cobra.Command) *cobra.Command {
 	complete := a.slurmFlags(c, &o.Install)
 	c.Flags().StringVar(&o.Scheduler, "scheduler", "", "slurm or flux (default: detected)")
+	seeds := c.Flags().String("seeds", "", "the nodes that can reach registries, if not all can; the same on every node")
 	c.Flags().BoolVar(&o.NoStart, "no-start", false, "only write files and enable the units, for a node image")
 	a.changesFiles(c, func(ctx context.Context, change *install.Change) error {
 		if o.Scheduler != "" && o.Scheduler != "slurm" && o.Scheduler != "flux" {
@@ -42,6 +44,10 @@ func (a *app) setupRole(o setup.Options, c *cobra.Command) *cobra.Command {
 		}
 		if err := complete(); err != nil {
 			return err
+		}
+		var err error
+		if o.Seeds, err = config.ParseSeeds(*seeds); err != nil {
+			return usagef("--seeds: %v", err)
 		}
 		o.Config, o.Controller = &a.cfg, c.Flags().Arg(0)
 		return o.Run(ctx, change)

@@ -38,6 +38,11 @@ func releaseAsPeer(t *testing.T, rel release.Release) {
 			c.read(h, mountOf(t, r, h)).is(sum)
 		}
 	}
+	c.meet()
+	old, current := c.Hosts[0], c.Hosts[2]
+	c.doctorSays(current, "network", "ok the agent listens on "+current.Addr()+"; it reached 3 of 3 peers, 1 called back, and 3")
+	c.doctorSays(old, "network", "note the agent (muster ")
+	c.doctorSays(old, "registry", "warn the agent (muster ", c.Ref("mixed0"))
 }
 
 // The cache, indexes and history that one version wrote serve the other.

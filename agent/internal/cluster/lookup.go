@@ -75,7 +75,7 @@ func (n *Node) Locate(ctx context.Context, h peer.Host) (peer.Host, error) {
 // peer's final refusal; but a node without an address may only be booting.
 func (n *Node) dialable(ctx context.Context, h peer.Host) (peer.Host, error) {
 	h, err := n.Locate(ctx, h)
-	if err != nil && len(n.Networks) > 0 {
+	if err != nil && len(n.networks()) > 0 {
 		return h, fmt.Errorf("no address yet: %v", err) // not wrapped: it is no usage error here
 	}
 	return h, nil
@@ -107,11 +107,12 @@ func (n *Node) lookupDNS(name string) (addr string, ttl time.Duration, _ error) 
 	if err != nil {
 		return "", dnsFailureTTL, err
 	}
+	networks := n.networks()
 	for _, ip := range ips {
 		ip = ip.Unmap()
-		if len(n.Networks) == 0 || slices.ContainsFunc(n.Networks, func(p netip.Prefix) bool { return p.Contains(ip) }) {
+		if len(networks) == 0 || slices.ContainsFunc(networks, func(p netip.Prefix) bool { return p.Contains(ip) }) {
 			return n.withPort(ip.String()), dnsTTL, nil
 		}
 	}
-	return "", dnsFailureTTL, fmt.Errorf("none of its addresses %v is in the data networks %v", ips, n.Networks)
+	return "", dnsFailureTTL, fmt.Errorf("none of its addresses %v is in the data networks %v", ips, networks)
 }

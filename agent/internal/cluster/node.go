@@ -26,7 +26,7 @@ type Options struct {
 	Log       *telemetry.Log
 	Timeout   time.Duration          // of a short RPC
 	Port      int                    // of peers that are found by DNS
-	Networks  []netip.Prefix         // acceptable results of DNS look-ups; empty: all
+	Networks  []netip.Prefix         // acceptable results of DNS look-ups; empty: all. Move changes it
 	Seed      func(name string) bool // which nodes can reach registries
 	Scheduler func(name string) bool // which nodes run the scheduler's controller
 }
@@ -44,7 +44,8 @@ type Node struct {
 	announce chan struct{} // pending request for an early announcement
 
 	mu      sync.Mutex
-	addr    string
+	addr    string       // the advertised one
+	listens []string     // all of them
 	gossip  *peer.Gossip // nil: none
 	members []peer.Host  // cached; nil after a change
 	first   peer.Member  // of members, the one whose agent started first
@@ -66,7 +67,9 @@ func (n *Node) Listen(addr string) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	at, err := n.Server.Listen(addr)
-	n.addr = cmp.Or(n.addr, at)
+	if err == nil {
+		n.addr, n.listens = cmp.Or(n.addr, at), append(n.listens, at)
+	}
 	return err
 }
 

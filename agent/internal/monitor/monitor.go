@@ -56,6 +56,7 @@ type events struct {
 	requests, rateLimited int64
 	lastRateLimited       time.Time
 	configProblem         string
+	networkProblem        string
 }
 
 // New registers the metrics and the status RPC, so it must be called before the server listens.
@@ -64,6 +65,7 @@ func New(cfg Config) *Monitor {
 	peer.Handle(cfg.Node.Server, statusRPC, func(context.Context, string, struct{}) (control.NodeStatus, error) {
 		return m.Local(), nil
 	})
+	peer.Handle(cfg.Node.Server, callBackRPC, m.handleCallBack)
 	cfg.Node.Log.Register(m)
 	return m
 }
@@ -84,6 +86,23 @@ func (m *Monitor) SetConfigProblem(text string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.events.configProblem = text
+}
+
+// SetNetworkProblem records why the node lacks an address that it needs. An empty text clears it.
+func (m *Monitor) SetNetworkProblem(text string) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.events.networkProblem = text
+}
+
+// joinProblem says why the node knows no other agent, if it has tried to join one.
+func (m *Monitor) joinProblem() string {
+	if g := m.cfg.Node.Gossip(); g != nil {
+		if err := g.JoinError(); err != nil {
+			return "cannot join the cluster: " + err.Error()
+		}
+	}
+	return ""
 }
 
 func (m *Monitor) snapshot() events {
@@ -122,7 +141,7 @@ func (m *Monitor) Local() control.NodeStatus {
 	ifRecent("read error", activity.LastReadError)
 	ifRecent("cache full", activity.LastFull)
 	ifRecent("HTTP 429 from a registry", events.lastRateLimited)
-	for _, problem := range []string{certificateProblem(m.cfg.Certificate), events.configProblem} {
+	for _, problem := range []string{certificateProblem(m.cfg.Certificate), events.configProblem, events.networkProblem, m.joinProblem()} {
 		if problem != "" {
 			s.Problems = append(s.Problems, problem)
 		}

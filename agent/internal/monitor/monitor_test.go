@@ -17,7 +17,10 @@ import (
 	"github.com/muster-hpc/muster/peer"
 )
 
-func TestWire(t *testing.T) { wiretest.RPC(t, statusRPC) }
+func TestWire(t *testing.T) {
+	wiretest.RPC(t, statusRPC)
+	wiretest.RPC(t, callBackRPC)
+}
 
 func TestCluster(t *testing.T) {
 	st, err := store.Open(t.TempDir()+"/s", store.Options{})

@@ -213,6 +213,9 @@ func (h *Host) env() []string {
 // Agent is a client of the host's agent.
 func (h *Host) Agent() *control.Client { return h.node.client }
 
+// AgentPID is the process of the host's agent, as seen from outside.
+func (h *Host) AgentPID() int { return h.node.pid }
+
 // Running reports whether the agent's process is there.
 func (h *Host) Running() bool {
 	if h.node.cmd == nil {

@@ -33,6 +33,8 @@ type Config struct {
 		ResolvePatience time.Duration `mapstructure:"resolve-patience" help:"timeout for manifest and token requests, including retries; 0: 20s"`
 		PlainHTTP       []string      `mapstructure:"plain-http" help:"registries (host or host:port) to contact without TLS, in addition to localhost"`
 		CertsDir        string        `mapstructure:"certs-dir" help:"directory of containerd's hosts.toml files: mirrors, CAs and client certificates"`
+		Proxy           string        `mapstructure:"proxy" help:"proxy for registries, such as http://squid:3128; empty: HTTPS_PROXY and HTTP_PROXY"`
+		NoProxy         []string      `mapstructure:"no-proxy" help:"hosts, domains and networks to contact without the proxy, in addition to NO_PROXY"`
 	} `mapstructure:"origin"`
 	Index struct {
 		SpanSize Size   `mapstructure:"span-size" help:"uncompressed bytes between seek points in new layer indexes; 0: 512KiB"`
@@ -74,7 +76,7 @@ type Config struct {
 		BusyBandwidth Size `mapstructure:"busy-bandwidth" help:"disk and network bytes per second for background work while tasks run"`
 	} `mapstructure:"agent"`
 	Network struct {
-		Control    string   `mapstructure:"control" help:"address, network (CIDR) or interface for gossip; default: that of the default route"`
+		Control    string   `mapstructure:"control" help:"address, network (CIDR) or interface for gossip; default: the one that leads to cluster.join"`
 		Data       []string `mapstructure:"data" help:"networks (CIDR) or interfaces for image data; empty: unrestricted"`
 		Port       int      `mapstructure:"port" help:"TCP port for peers; must be the same on all nodes"`
 		GossipPort int      `mapstructure:"gossip-port" help:"TCP and UDP port for gossip, and the default port in cluster.join"`
@@ -86,7 +88,7 @@ type Config struct {
 		Seeds      []string `mapstructure:"seeds" help:"nodes that can reach registries, as host lists or glob patterns; empty: all"`
 		Groups     []string `mapstructure:"groups" help:"nodes that share an uplink: a host list per group, or file:/path; empty: Slurm's topology"`
 		Schedulers []string `mapstructure:"schedulers" help:"scheduler nodes that may announce jobs, as host lists or glob patterns"`
-		Hosts      int      `mapstructure:"hosts" help:"approximate cluster size, for tuning gossip; 0: the number of nodes in cluster.join"`
+		Hosts      int      `mapstructure:"hosts" help:"approximate cluster size, for tuning gossip; 0: the number of nodes in slurm.conf"`
 	} `mapstructure:"cluster"`
 	Hooks struct {
 		Jobs     string        `mapstructure:"jobs" help:"directory for the hooks' job state"`

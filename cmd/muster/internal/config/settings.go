@@ -39,6 +39,13 @@ func Settings(c *Config) (all []Setting) {
 	return all
 }
 
+// ParseSeeds reads a value of cluster.seeds.
+func ParseSeeds(text string) ([]string, error) {
+	var seeds []string
+	err := Setting{Key: "cluster.seeds", Value: reflect.ValueOf(&seeds).Elem()}.set(text, absolutePath)
+	return seeds, err
+}
+
 // common are the settings that every command's help shows; 'muster help config' shows the others.
 var common = []string{"store.dir", "log.level"}
 

@@ -29,6 +29,8 @@ var pathItems = []string{"cluster.join", "cluster.groups"}
 // syntax checks a setting's value, or each of its items. It refuses what could never have an effect.
 var syntax = map[string]func(string) error{
 	"origin.plain-http":    checkPlainHTTP,
+	"origin.proxy":         checkProxy,
+	"origin.no-proxy":      CheckNoProxy,
 	"agent.registries":     checkRegistryPattern,
 	"agent.metrics":        checkListenAddress,
 	"cluster.issuer":       checkAddress,

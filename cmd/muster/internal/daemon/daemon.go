@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"net"
 	"os"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -16,6 +17,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/jobhooks/slurm"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 	"github.com/muster-hpc/muster/peer"
 )
@@ -33,6 +35,7 @@ type Options struct {
 	Identity *peer.Identity
 	Store    *store.Store
 	Group    func(node string) string // the node's rack or leaf switch
+	Nodes    []slurm.Node             // the scheduler's nodes that are normally up, if known
 	ExitCode func(error) int
 
 	Level    *slog.LevelVar // of the default logger
@@ -46,6 +49,8 @@ type Daemon struct {
 	agent      *agent.Agent
 	registries atomic.Pointer[registries] // replaced by a reload
 	snapshot   atomic.Pointer[published]
+	locator    locator
+	placement  atomic.Pointer[placement] // replaced when the node's addresses change
 }
 
 // New creates the agent. Nothing listens until Run.
@@ -86,10 +91,16 @@ func (d *Daemon) Run(ctx context.Context, signals <-chan os.Signal) error {
 		}
 		defer profiler.Close()
 	}
+	var follower sync.WaitGroup
+	defer follower.Wait()
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
+	ready := func() {
+		follower.Go(func() { d.followNetwork(ctx) })
+		_ = mountd.Notify("READY=1")
+	}
 	done := make(chan error, 1)
-	go func() { done <- d.agent.Run(ctx, func() { _ = mountd.Notify("READY=1") }) }()
+	go func() { done <- d.agent.Run(ctx, ready) }()
 	for {
 		select {
 		case err := <-done:

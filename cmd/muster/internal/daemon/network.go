@@ -1,60 +1,149 @@
 package daemon
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net"
 	"net/netip"
-	"slices"
+	"os"
+	"reflect"
 	"strconv"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
+	"github.com/muster-hpc/muster/jobhooks/slurm"
 	"github.com/muster-hpc/muster/peer"
 )
 
-// connectTimeout bounds the TCP connection to a peer, without the TLS handshake. A node that is powered off delays its
-// children by this much, once.
-const connectTimeout = time.Second
+const (
+	// connectTimeout bounds the TCP connection to a peer, without the TLS handshake. A node that is powered off delays
+	// its children by this much, once.
+	connectTimeout = time.Second
+	// settleTime lets an interface get its addresses and routes, which come as separate events.
+	settleTime = 250 * time.Millisecond
+	// nodesPerSeed is how many joins memberlist accepts at once.
+	nodesPerSeed = 128
+)
 
 // setNetwork fills in the peer transport and gossip.
 func (d *Daemon) setNetwork(o *agent.Options) error {
 	cfg := &d.o.Config
-	controlAddr, _, err := LocalAddr(cfg.Network.Control)
+	join, err := gossipSeeds(cfg.Cluster.Join, cfg.Network.GossipPort)
 	if err != nil {
-		return fmt.Errorf("%w: network.control: %w", ErrConfig, err)
+		return fmt.Errorf("%w: cluster.join: %w", ErrConfig, err)
 	}
-	dataAddr := controlAddr
-	for i, s := range cfg.Network.Data {
-		addr, networks, err := LocalAddr(s)
-		if err != nil {
-			return fmt.Errorf("%w: network.data: %w", ErrConfig, err)
-		}
-		if i == 0 {
-			dataAddr = addr
-		}
-		o.Data = append(o.Data, networks...)
+	d.locator = locator{cfg: cfg, name: o.Name, join: join}
+	for _, n := range d.o.Nodes {
+		d.locator.nodes = append(d.locator.nodes, n.Addr)
 	}
-	o.Port = cfg.Network.Port
-	o.Listen = []string{netip.AddrPortFrom(dataAddr, uint16(o.Port)).String()}
-	o.Network = peer.NewTCP(d.o.Identity, peer.TCPOptions{Data: o.Data, Connect: connectTimeout})
+	p := d.locator.place(context.Background(), readInterfaces(), placement{})
+	d.placement.Store(&p)
+	for _, addr := range p.Listen {
+		o.Listen = append(o.Listen, addr.String())
+	}
+	o.Port, o.Data = cfg.Network.Port, p.Data
+	o.Network = peer.NewTCP(d.o.Identity, peer.TCPOptions{Site: site{d}, Connect: connectTimeout})
 
 	keys, err := d.gossipKeys()
 	if err != nil || keys == nil {
 		return err
 	}
-	seeds, err := gossipSeeds(cfg.Cluster.Join, cfg.Network.GossipPort)
-	if err != nil {
-		return fmt.Errorf("%w: cluster.join: %w", ErrConfig, err)
+	if helpers := joinHelpers(d.o.Nodes, o.Name, cfg.Network.GossipPort); join != nil && helpers != nil {
+		join = peer.AllSeeds(join, peer.SeedList(helpers...))
 	}
 	o.Gossip = &peer.GossipOptions{
-		Self: peer.Member{Control: netip.AddrPortFrom(controlAddr, uint16(cfg.Network.GossipPort))},
-		Keys: keys, Seeds: seeds, Hosts: cfg.Cluster.Hosts, Log: slog.Default(),
+		Self: peer.Member{Control: p.Gossip}, Aliases: p.Aliases,
+		Keys: keys, Seeds: join, Hosts: cmp.Or(cfg.Cluster.Hosts, len(d.o.Nodes)), Log: slog.Default(),
 	}
 	return nil
+}
+
+// joinHelpers returns the nodes that share the joins of a large cluster with cluster.join. They join only cluster.join
+// themselves, so that no group of them stays apart.
+func joinHelpers(nodes []slurm.Node, self string, port int) (addrs []string) {
+	for i := nodesPerSeed; i < len(nodes); i += nodesPerSeed {
+		if nodes[i].Name == self {
+			return nil
+		}
+		addrs = append(addrs, net.JoinHostPort(nodes[i].Addr, strconv.Itoa(port)))
+	}
+	return addrs
+}
+
+// site implements peer.Site.
+type site struct{ d *Daemon }
+
+func (s site) Control(h peer.Host) string { return s.d.agent.ControlAddr(h) }
+
+func (s site) Data() ([]netip.Prefix, bool) {
+	p := s.d.placement.Load()
+	return p.ranges, p.attached
+}
+
+// followNetwork moves the running agent whenever the node's addresses change, until ctx ends. While the choice is in
+// doubt it also looks again by itself, because a name server that comes up causes no event.
+func (d *Daemon) followNetwork(ctx context.Context) {
+	events, err := subscribe()
+	if err != nil {
+		slog.Warn("changes of this node's addresses will need a restart", "cause", err)
+		return
+	}
+	defer events.Close()
+	defer context.AfterFunc(ctx, func() { events.Close() })()
+	applied, logged := d.placement.Load().Addresses, ""
+	for retry := time.Second; ctx.Err() == nil; retry = min(2*retry, time.Minute) {
+		p := d.locator.place(ctx, readInterfaces(), *d.placement.Load())
+		if ctx.Err() != nil {
+			return
+		}
+		d.placement.Store(&p)
+		var moveErr error
+		if !reflect.DeepEqual(p.Addresses, applied) {
+			slog.Warn("this node's addresses have changed", "gossip", p.Gossip, "peers", p.Listen)
+			applied = p.Addresses
+			if moveErr = d.agent.SetAddresses(p.Addresses); moveErr != nil {
+				applied = agent.Addresses{}
+			}
+		}
+		problem := ""
+		if err := cmp.Or(moveErr, p.problem); err != nil {
+			problem = err.Error()
+		}
+		if problem != logged && problem != "" {
+			slog.Warn("waiting for the network; work on this node alone continues", "cause", problem)
+		}
+		logged = problem
+		d.agent.SetNetworkProblem(problem)
+
+		var deadline time.Time
+		if moveErr != nil || d.locator.join != nil && (!p.located || d.agent.IsAlone()) {
+			deadline = time.Now().Add(retry)
+		}
+		if awaitEvent(events, deadline) {
+			retry = time.Second / 2
+		}
+	}
+}
+
+// awaitEvent waits until the deadline, if there is one, for a change of the network, and then until that has settled.
+func awaitEvent(events *os.File, deadline time.Time) (changed bool) {
+	var message [1]byte // the rest is discarded
+	for {
+		_ = events.SetReadDeadline(deadline)
+		// ENOBUFS means that events were lost, which is an event too.
+		if _, err := events.Read(message[:]); err != nil && !errors.Is(err, syscall.ENOBUFS) {
+			return changed
+		}
+		if !changed {
+			changed, deadline = true, time.Now().Add(settleTime)
+		}
+	}
 }
 
 // gossipSeeds interprets cluster.join. Entries without a port, including those from files and DNS, use port.
@@ -87,68 +176,4 @@ func gossipSeeds(join []string, port int) (peer.Seeds, error) {
 		}
 		return seeds, err
 	}, nil
-}
-
-// LocalAddr resolves an address, a network (CIDR) or an interface name to an address of this node and the networks that
-// s denotes. An empty s selects the address of the default route.
-func LocalAddr(s string) (netip.Addr, []netip.Prefix, error) {
-	if s == "" {
-		s = defaultAddr().String()
-	}
-	if a, err := netip.ParseAddr(s); err == nil {
-		return a, []netip.Prefix{netip.PrefixFrom(a, a.BitLen())}, nil
-	}
-	network, netErr := netip.ParsePrefix(s)
-	all, err := net.Interfaces()
-	if err != nil {
-		return netip.Addr{}, nil, err
-	}
-	var first netip.Addr
-	var networks []netip.Prefix
-	for _, i := range all {
-		addrs, err := i.Addrs()
-		if err != nil {
-			continue
-		}
-		for _, a := range addrs {
-			p, err := netip.ParsePrefix(a.String())
-			if err != nil || p.Addr().IsLinkLocalUnicast() {
-				continue
-			}
-			if netErr == nil && network.Contains(p.Addr()) {
-				return p.Addr(), []netip.Prefix{network.Masked()}, nil
-			}
-			if netErr != nil && i.Name == s {
-				if networks == nil {
-					first = p.Addr()
-				}
-				networks = append(networks, p.Masked())
-			}
-		}
-	}
-	if networks != nil {
-		return first, networks, nil
-	}
-	return netip.Addr{}, nil, fmt.Errorf("%q is not an address, interface or network of this node", s)
-}
-
-// defaultAddr is the source address of the default route, else the node's only global address, else loopback.
-func defaultAddr() netip.Addr {
-	for _, to := range []string{"192.0.2.1:9", "[2001:db8::1]:9"} { // a route lookup: no packet is sent
-		if c, err := net.Dial("udp", to); err == nil {
-			defer c.Close()
-			return c.LocalAddr().(*net.UDPAddr).AddrPort().Addr().Unmap()
-		}
-	}
-	all, _ := net.InterfaceAddrs()
-	all = slices.DeleteFunc(all, func(a net.Addr) bool {
-		ip, ok := a.(*net.IPNet)
-		return !ok || !ip.IP.IsGlobalUnicast()
-	})
-	if len(all) == 1 {
-		if p, err := netip.ParsePrefix(all[0].String()); err == nil {
-			return p.Addr()
-		}
-	}
-	return netip.AddrFrom4([4]byte{127, 0, 0, 1})
 }

@@ -40,6 +40,7 @@ func newRegistries(cfg config.Config, version string, count func(origin.Request)
 		Version:   version,
 		CertsDir:  cfg.Origin.CertsDir,
 		PlainHTTP: cfg.Origin.PlainHTTP,
+		Proxy:     cfg.Proxy(),
 		MaxConns:  cmp.Or(cfg.Origin.Connections, cfg.Agent.Requests),
 		Except:    []string{cfg.Mirror.Listen},
 		Networks:  RegistryNetworks(&cfg),

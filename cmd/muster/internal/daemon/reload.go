@@ -18,7 +18,7 @@ import (
 // Reloadable lists the settings that SIGHUP applies. A change to any other is reported as needing a restart.
 var Reloadable = []string{
 	"log.level", "origin.plain-http", "origin.certs-dir", "origin.connections", "origin.resolve-patience",
-	"agent.registries", "agent.registry-networks",
+	"origin.proxy", "origin.no-proxy", "agent.registries", "agent.registry-networks",
 	"hooks.deadline", "hooks.patience", "hooks.retries", "hooks.slurm-user", "hooks.pyxis-defaults", "run.writable-size",
 	"entry.profiles", "entry.binds", "entry.env", "entry.cdi", "entry.cdi-dirs",
 }

@@ -65,22 +65,6 @@ func (d *doctor) certificate() {
 	}
 }
 
-func (d *doctor) network() {
-	const remedy = "set network.control and network.data to a network or interface that connects the nodes ('ip addr')"
-	for _, s := range append([]string{d.Config.Network.Control}, d.Config.Network.Data...) {
-		switch addr, _, err := daemon.LocalAddr(s); {
-		case err != nil:
-			d.add(fail, "network", remedy, "%v: the agent cannot start", err)
-			return
-		case addr.IsLoopback():
-			d.add(fail, "network", remedy, "the agent listens on %s, which other nodes cannot reach", addr)
-			return
-		}
-	}
-	addr, _, _ := daemon.LocalAddr(d.Config.Network.Control)
-	d.ok("network", "other agents reach this one at %s", addr)
-}
-
 func (d *doctor) backgroundWork() {
 	const remedy = "remove the setting; agent.busy-cpu and agent.busy-bandwidth protect running jobs"
 	if !d.Config.Agent.FetchOn {
@@ -100,16 +84,20 @@ func (d *doctor) agent(ctx context.Context) {
 		d.add(fail, "agent", start, "%v", err)
 		return
 	}
-	defer c.Close()
 	s, err := c.Status(ctx, control.StatusRequest{Clocks: true})
-	switch {
-	case err != nil:
+	if err != nil {
+		_ = c.Close()
 		d.add(fail, "agent", start, "%v", err)
 		return
+	}
+	d.client = c
+	switch {
 	case s.Draining:
 		d.add(warn, "agent", start, "the agent is shutting down")
+	case s.Node != nil && s.Node.Fault != nil:
+		d.add(fail, "agent", "see 'muster health' and 'journalctl -u muster-agent'", "the agent cannot stage images: %s", s.Node.Fault.Text)
 	case s.Version != d.Version:
-		d.add(warn, "agent", "restart the agent; mounts are kept", "the agent is muster %s, but this is %s", s.Version, d.Version)
+		d.add(warn, "agent", restartAgent, "the agent is muster %s, but this is %s", s.Version, d.Version)
 	case d.node != "" && s.Host != d.node:
 		d.add(fail, "agent", "restart the agent", "the agent runs as %s, but the certificate is for %s", s.Host, d.node)
 	default:
@@ -186,7 +174,7 @@ func (d *doctor) userAccess() {
 			return
 		}
 	}
-	d.ok("socket", "users can access %s and their jobs' mounts", socket)
+	d.ok("socket", "the permissions of %s admit all users, and jobs' directories support ACLs", socket)
 }
 
 func (d *doctor) openFileLimit() {

@@ -2,7 +2,6 @@ package doctor
 
 import (
 	"context"
-	"strings"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/install"
 )
@@ -13,9 +12,12 @@ func (d *doctor) containerd(ctx context.Context) {
 		File: install.ContainerdConfig, Mirror: d.Config.Mirror.Listen, Socket: d.Config.Agent.Socket, Store: d.Config.Store.Dir,
 	}
 	for _, f := range r.ContainerdFindings(ctx) {
-		if f.Harmless {
-			d.ok("containerd", "%s", strings.TrimSuffix(f.Text+"; "+f.Remedy, "; "))
-		} else {
+		switch {
+		case f.Harmless && f.Remedy == "":
+			d.ok("containerd", "%s", f.Text)
+		case f.Harmless:
+			d.add(note, "containerd", f.Remedy, "%s", f.Text)
+		default:
 			d.add(warn, "containerd", f.Remedy, "%s", f.Text)
 		}
 	}

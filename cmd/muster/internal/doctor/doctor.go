@@ -1,5 +1,6 @@
 // Package doctor checks whether jobs can start in images on this node. Where it can, it tries what a job needs instead
-// of inspecting settings: it mounts a file system, calls the agent and the registry, and on request submits a job.
+// of inspecting settings: it mounts a file system, has the agent call its peers and the registry, and on request submits
+// a job. What it has not tried is a note, never ok.
 package doctor
 
 import (
@@ -8,6 +9,7 @@ import (
 	"io"
 	"slices"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
@@ -61,8 +63,9 @@ func (r Report) Print(w io.Writer) {
 
 type doctor struct {
 	Options
-	node   string    // the name in the certificate, once it is read
-	submit submitter // of the first scheduler found
+	node   string          // the name in the certificate, once it is read
+	submit submitter       // of the first scheduler found
+	client *control.Client // nil unless the agent answers
 	report Report
 }
 
@@ -76,9 +79,9 @@ func Run(ctx context.Context, o Options) Report {
 	d.cache()
 	if d.expectsAgent() {
 		d.certificate()
-		d.network()
 		d.backgroundWork()
 		d.agent(ctx)
+		d.network(ctx)
 		d.settingsInEffect()
 	} else {
 		d.add(note, "agent", "run 'muster setup node' if jobs are to use images here",
@@ -98,6 +101,9 @@ func Run(ctx context.Context, o Options) Report {
 	}
 	if len(o.Images) == 0 {
 		d.add(note, "registry", "muster doctor IMAGE", "no image was given, so no registry was checked")
+	}
+	if d.client != nil {
+		_ = d.client.Close()
 	}
 	return d.report
 }

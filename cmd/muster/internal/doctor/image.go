@@ -1,35 +1,96 @@
 package doctor
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"os"
 	"slices"
 	"strings"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/daemon"
 	"github.com/muster-hpc/muster/cmd/muster/internal/install"
 )
 
-const registryTimeout = 5 * time.Second
+const (
+	registryTimeout = 5 * time.Second  // of doctor's own attempt
+	checkTimeout    = 45 * time.Second // of the agent's, which has limits of its own
+)
 
-// registry resolves an image under the agent's policy.
+// registry has the agent resolve an image, with this user's credentials.
 func (d *doctor) registry(ctx context.Context, image string) {
-	if d.node != "" && !daemon.IsSeed(d.Config, d.node) {
-		d.ok("registry", "%s: not checked, because this node gets images from the nodes in cluster.seeds", image)
-		return
-	}
+	const checkPolicy = "check the reference, and agent.registries on all nodes"
 	if err := daemon.AllowImage(d.Config, image); err != nil {
-		d.add(fail, "registry", "check the reference, and agent.registries on all nodes", "%v", err)
+		d.add(fail, "registry", checkPolicy, "%v", err)
 		return
 	}
+	ref, _ := origin.ParseReference(image) // AllowImage has checked it
+	if d.client == nil || ref.IsLocal() {
+		d.registryWithoutAgent(ctx, image)
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
+	defer cancel()
+	var s control.Status
+	secret, err := daemon.Secret(ctx, d.Config, ref, d.Origin.Credentials)
+	if err == nil {
+		s, err = d.client.Status(ctx, control.StatusRequest{Check: &control.CheckRequest{Image: image, Secret: secret}})
+	}
+	switch {
+	case errors.Is(err, control.ErrRefused):
+		d.add(fail, "registry", checkPolicy, "%v", err)
+	case err != nil:
+		d.add(fail, "registry", "see 'journalctl -u muster-agent'", "%s: %v", image, err)
+	case s.Check == nil:
+		result := "answers this command"
+		if err := d.resolve(ctx, image); err != nil {
+			result = "does not answer this command: " + err.Error()
+		}
+		d.add(warn, "registry", restartAgent+"; or try 'muster prestage --wait IMAGE'",
+			"the agent (muster %s) cannot test registries, and may have another proxy; %s %s", s.Version, image, result)
+	default:
+		d.registryAttempts(ctx, image, s.Check.Registries)
+	}
+}
+
+// registryAttempts reports the attempts of this node's agent, or of its seeds.
+func (d *doctor) registryAttempts(ctx context.Context, image string, attempts []control.RegistryCheck) {
+	if len(attempts) == 0 {
+		d.add(fail, "registry", "run doctor on the nodes in cluster.seeds", "%s: this node is not in cluster.seeds, and knows no seed", image)
+	}
+	level := fail
+	if slices.ContainsFunc(attempts, func(a control.RegistryCheck) bool { return a.Error == nil }) {
+		level = warn
+	}
+	for _, a := range attempts {
+		switch {
+		case a.Error == nil:
+			d.ok("registry", "%s answers the agent on %s", image, a.Host)
+		case a.Error.Code == control.CodeNoAgent:
+			d.add(level, "registry", "run doctor on "+a.Host, "the seed %s has not tried %s: %v", a.Host, image, a.Error)
+		case a.Error.Code != control.CodeUnreachable:
+			d.add(level, "registry", cmp.Or(d.Remedy(a.Error), "check the reference and the credentials"), "the agent on %s: %v", a.Host, a.Error)
+		case a.Host == d.node && d.resolve(ctx, image) == nil:
+			d.add(level, "registry", "if this shell has a proxy, set it as origin.proxy in agent.yaml, and reload the agent",
+				"the registry answers this command, but not the agent: %v", a.Error)
+		default:
+			d.add(level, "registry", "set origin.proxy, or list only the nodes that can reach registries in cluster.seeds",
+				"the agent on %s: %v", a.Host, a.Error)
+		}
+	}
+}
+
+// registryWithoutAgent resolves an image in this process, under the agent's policy.
+func (d *doctor) registryWithoutAgent(ctx context.Context, image string) {
 	began := time.Now()
 	if err := d.resolve(ctx, image); err != nil {
 		d.add(fail, "registry", d.Remedy(err), "%v", err)
 		return
 	}
-	d.ok("registry", "%s answers in %.2f s", image, time.Since(began).Seconds())
+	d.ok("registry", "%s answers this command in %.2f s; no agent was asked", image, time.Since(began).Seconds())
 }
 
 func (d *doctor) resolve(ctx context.Context, image string) error {

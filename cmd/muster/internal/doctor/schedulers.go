@@ -21,7 +21,7 @@ func (d *doctor) slurm(ctx context.Context) {
 	in := install.FindSlurm(ctx, "", "")
 	switch {
 	case in.Conf == "" && in.Prefix == "":
-		d.ok("slurm", "neither scontrol nor slurm.conf was found: not a Slurm node")
+		d.add(note, "slurm", "if this node runs Slurm, put scontrol on PATH or set SLURM_CONF", "neither scontrol nor slurm.conf was found: not a Slurm node")
 		return
 	case in.Conf == "":
 		d.add(warn, "slurm", "set SLURM_CONF", "Slurm is installed in %s, but slurm.conf was not found", in.Prefix)
@@ -106,7 +106,7 @@ func slurmRunning(ctx context.Context, in install.SlurmInstallation, c slurm.Clu
 func (d *doctor) flux(ctx context.Context) {
 	in := install.FindFlux(ctx, "", "")
 	if in.Conf == "" {
-		d.ok("flux", "neither flux nor /etc/flux was found: not a Flux node")
+		d.add(note, "flux", "if this node runs Flux, put flux on PATH", "neither flux nor /etc/flux was found: not a Flux node")
 		return
 	}
 	if d.submit == nil || os.Getenv("FLUX_URI") != "" {
@@ -129,7 +129,7 @@ func (d *doctor) findings(scheduler string, all jobhooks.Findings, conf string) 
 		d.add(f.Level, scheduler, f.Remedy, "%s", f.Text)
 	}
 	if len(all) == 0 {
-		d.ok(scheduler, "%s, the hooks and the plug-in are set up", conf)
+		d.ok(scheduler, "%s names the hooks and the plug-in, and they are installed; --job tries them", conf)
 	}
 }
 

@@ -37,9 +37,11 @@ func startMunge(t *testing.T) Munge {
 }
 
 // startIssuer runs an issuer with a new CA. It accepts MUNGE if m is not nil.
-func startIssuer(t *testing.T, m *Munge) string {
+func startIssuer(t *testing.T, m *Munge) string { return startIssuerIn(t, m, t.TempDir()) }
+
+func startIssuerIn(t *testing.T, m *Munge, dir string) string {
 	t.Helper()
-	issuer := &peer.Issuer{Dir: t.TempDir(), Life: time.Hour, Log: slog.New(slog.DiscardHandler)}
+	issuer := &peer.Issuer{Dir: dir, Life: time.Hour, Log: slog.New(slog.DiscardHandler)}
 	if m != nil {
 		issuer.Tokens = m.Handler(issuer.Dir, issuer.Log)
 	}
@@ -96,6 +98,33 @@ func TestJoin(t *testing.T) {
 	}
 	_, err = post(ctx, addr, credential, unverified) // a credential is valid once
 	refused(err, "unmunge")
+}
+
+func TestExpiredCertificateEnrollsAgain(t *testing.T) {
+	site, ca, keys := startMunge(t), t.TempDir(), t.TempDir()
+	addr := startIssuerIn(t, &site, ca)
+	issued, err := peer.Issue(ca, "node1", nil, 2*time.Second)
+	if err == nil {
+		err = issued.Write(keys)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	id, err := peer.LoadIdentity(keys)
+	if err != nil {
+		t.Fatal(err)
+	}
+	time.Sleep(time.Until(id.Expires()))
+	munge := func(context.Context) Munge { return site }
+	if err := renew(t.Context(), startIssuer(t, &site), keys, id, munge); !errors.Is(err, peer.ErrDenied) || Enrolled(keys, "node1") {
+		t.Errorf("with another CA: %v", err)
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	KeepRenewed(ctx, addr, keys, id, munge, func() error { defer cancel(); return id.Reload() })
+	if !Enrolled(keys, "node1") || time.Until(id.Expires()) < time.Minute {
+		t.Errorf("the certificate in use expires at %v", id.Expires())
+	}
 }
 
 func FuzzParseDecoded(f *testing.F) {

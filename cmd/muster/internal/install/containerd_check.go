@@ -98,7 +98,7 @@ func (r Runtime) ContainerdFindings(ctx context.Context) []runtimes.Finding {
 		return append(list, runtimes.Finding{Text: "the mirror is missing from " + strings.Join(bypassed, ", "), Remedy: remedy})
 	}
 	if os.Geteuid() != 0 {
-		return append(list, runtimes.Finding{Text: "only root can check the running containerd", Harmless: true})
+		return append(list, runtimes.Finding{Text: "only root can check the running containerd", Remedy: "run doctor as root", Harmless: true})
 	}
 	if err := r.ContainerdCheck()(ctx); err != nil {
 		return append(list, runtimes.Finding{Text: err.Error(), Remedy: remedy})

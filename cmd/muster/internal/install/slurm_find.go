@@ -19,6 +19,10 @@ import (
 // configlessConf is where slurmd keeps the configuration that it got from the controller.
 const configlessConf = "/run/slurm/conf/slurm.conf"
 
+// clusterManager is where Bright and NVIDIA Base Command Manager install Slurm, with a directory for each cluster's
+// configuration.
+const clusterManager = "/cm/shared/apps/slurm"
+
 // A SlurmInstallation is the Slurm of this node. Fields are zero for what was not found.
 type SlurmInstallation struct {
 	Prefix  string
@@ -28,22 +32,7 @@ type SlurmInstallation struct {
 
 // FindSlurm locates Slurm. prefix and conf (slurm.conf or its directory), if not empty, override the detection.
 func FindSlurm(ctx context.Context, prefix, conf string) SlurmInstallation {
-	var last Slurm
-	_, _ = readRecord(SlurmHooks, &last) // only a hint
-	in := SlurmInstallation{Prefix: prefix, Conf: cmp.Or(conf, os.Getenv("SLURM_CONF"), last.Conf)}
-	if st, err := os.Stat(in.Conf); in.Conf != "" && (err != nil && filepath.Ext(in.Conf) != ".conf" || err == nil && st.IsDir()) {
-		in.Conf = filepath.Join(in.Conf, "slurm.conf")
-	}
-	if in.Prefix == "" {
-		besideConf := strings.TrimSuffix(in.Conf, "/etc/slurm.conf")
-		in.Prefix = findPrefix("scontrol", filepath.Dir(last.Site.Bin), besideConf, "/usr", "/usr/local", "/opt/slurm", "/opt/slurm/current")
-	}
-	etc := filepath.Join(cmp.Or(in.Prefix, "/usr"), "etc")
-	for _, path := range []string{etc + "/slurm.conf", etc + "/slurm/slurm.conf", "/etc/slurm/slurm.conf", configlessConf} {
-		if in.Conf == "" && exists(path) {
-			in.Conf = path
-		}
-	}
+	in := findSlurmFiles(prefix, conf)
 	// The daemons print their version without reading the configuration; a login node has only the clients.
 	for _, program := range []string{"sbin/slurmd", "sbin/slurmctld", "bin/scontrol"} {
 		if in.Version == 0 && in.Prefix != "" && (program != "bin/scontrol" || in.Conf == "" || exists(in.Conf)) {
@@ -52,6 +41,51 @@ func FindSlurm(ctx context.Context, prefix, conf string) SlurmInstallation {
 		}
 	}
 	return in
+}
+
+// SlurmConf returns the path of a slurm.conf that exists, or "". It runs none of Slurm's programs, and so suits the
+// agent, which starts before slurmd: on a configless node it also finds the copy that an earlier slurmd has left.
+func SlurmConf() string {
+	return firstExisting(findSlurmFiles("", "").Conf, configlessConf, "/var/spool/slurmd/conf-cache/slurm.conf")
+}
+
+// firstExisting returns the first of the paths that exists, or "". A pattern counts if it has exactly one match.
+func firstExisting(paths ...string) string {
+	for _, path := range paths {
+		if exists(path) {
+			return path
+		}
+		if matches, _ := filepath.Glob(path); len(matches) == 1 {
+			return matches[0]
+		}
+	}
+	return ""
+}
+
+func findSlurmFiles(prefix, conf string) SlurmInstallation {
+	var last Slurm
+	_, _ = readRecord(SlurmHooks, &last) // only a hint
+	in := SlurmInstallation{Prefix: prefix, Conf: cmp.Or(conf, os.Getenv("SLURM_CONF"), last.Conf)}
+	if st, err := os.Stat(in.Conf); in.Conf != "" && (err != nil && filepath.Ext(in.Conf) != ".conf" || err == nil && st.IsDir()) {
+		in.Conf = filepath.Join(in.Conf, "slurm.conf")
+	}
+	if in.Prefix == "" {
+		besideConf := strings.TrimSuffix(in.Conf, "/etc/slurm.conf")
+		in.Prefix = findPrefix("scontrol", filepath.Dir(last.Site.Bin), besideConf,
+			"/usr", "/usr/local", "/opt/slurm", "/opt/slurm/current", clusterManager+"/current")
+	}
+	etc := filepath.Join(cmp.Or(in.Prefix, "/usr"), "etc")
+	if in.Conf == "" {
+		in.Conf = firstExisting(etc+"/slurm.conf", etc+"/slurm/slurm.conf", "/etc/slurm/slurm.conf", configlessConf,
+			clusterManager+"/etc/*/slurm.conf", clusterManager+"/var/etc/*/slurm.conf")
+	}
+	return in
+}
+
+// SlurmNodes returns the nodes of this cluster that are normally up, or nil without a readable slurm.conf.
+func SlurmNodes() []slurm.Node {
+	conf, _ := slurm.Whole(SlurmConf(), os.ReadFile)
+	return slurm.Cluster{Conf: string(conf)}.Nodes()
 }
 
 // Env returns the environment variables for Slurm's programs.

@@ -1,6 +1,7 @@
 package install
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -91,6 +92,33 @@ func TestPyxisOptionStays(t *testing.T) {
 		if _, args := configure(t, s).Plugin(); (args["pyxis"] == "1") != (i < 2) {
 			t.Errorf("run %d: %v", i, args)
 		}
+	}
+}
+
+func TestShifterOwnsImageOption(t *testing.T) {
+	s := newSlurm(t, "24.11.5", "ClusterName=x\n")
+	write(t, s.Prefix+"/etc/plugstack.conf", "include "+s.Prefix+"/etc/stack.d/*.conf\n")
+	configure(t, s)
+	write(t, s.Prefix+"/etc/stack.d/s.conf", "required /usr/lib64/shifter/shifter_slurm.so shifter_config=/etc/shifter/udiRoot.conf\n")
+	if err := s.Apply(t.Context(), &Change{}); err == nil || !strings.Contains(err.Error(), "Shifter") || exists(s.Site.Hooks) {
+		t.Errorf("install: %v", err)
+	}
+	c, err := FindSlurm(t.Context(), s.Prefix, "").Cluster()
+	if found := fmt.Sprint(c.Check(func(string) error { return nil }, os.ReadFile)); err != nil || !strings.Contains(found, "both Shifter and muster") {
+		t.Errorf("check: %v, %s", err, found)
+	}
+	if err := s.Apply(t.Context(), &Change{Undo: true}); err != nil {
+		t.Errorf("undo: %v", err)
+	}
+}
+
+func TestConfPatternMustBeUnambiguous(t *testing.T) {
+	dir := t.TempDir()
+	write(t, dir+"/one/a/slurm.conf", "")
+	write(t, dir+"/two/a/slurm.conf", "")
+	write(t, dir+"/two/b/slurm.conf", "")
+	if got := firstExisting("", dir+"/none", dir+"/two/*/slurm.conf", dir+"/one/*/slurm.conf"); got != dir+"/one/a/slurm.conf" {
+		t.Errorf("found %q", got)
 	}
 }
 

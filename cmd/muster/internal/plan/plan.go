@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/estimate"
 	"github.com/muster-hpc/muster/cmd/muster/internal/input"
+	"github.com/muster-hpc/muster/cmd/muster/internal/install"
 	"github.com/muster-hpc/muster/cmd/muster/internal/topology"
 	"github.com/muster-hpc/muster/cmd/muster/internal/units"
 	"github.com/muster-hpc/muster/costmodel"
@@ -150,7 +151,7 @@ func (f Options) hosts(r *estimate.Request) ([]planner.Host, error) {
 			names = append(names, name)
 		}
 	}
-	group, err := topology.Groups(f.Config.Cluster.Groups)
+	group, err := topology.Groups(f.Config.Cluster.Groups, install.SlurmConf)
 	if err != nil {
 		return nil, input.Errorf("cluster.groups: %v", err)
 	}

@@ -1,7 +1,7 @@
 // Package setup takes a node from an installed muster to one that runs jobs:
 //
 //  1. Install the scheduler's plug-in and hooks (package install).
-//  2. Point agent.yaml at the controller, and list the shared file systems in it.
+//  2. Point agent.yaml at the controller, and list the shared file systems and the way to registries in it.
 //  3. On the controller, create the cluster's CA and start the issuer.
 //  4. Enroll with MUNGE (package enroll) and start the agent. A drop-in enrolls again whenever the agent starts without
 //     a valid certificate, as on a diskless node.
@@ -18,6 +18,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
@@ -37,8 +38,9 @@ type Options struct {
 	Install      install.Slurm // under Flux, only the paths and Build apply
 	Scheduler    string        // "slurm" or "flux"; empty: detect
 	IsController bool
-	Controller   string // its host name; empty: from the scheduler's configuration
-	NoStart      bool   // prepare a node image: enroll and start at boot
+	Controller   string   // its host name; empty: from the scheduler's configuration
+	Seeds        []string // for cluster.seeds
+	NoStart      bool     // prepare a node image: enroll and start at boot
 }
 
 // Run sets up this node.
@@ -59,6 +61,7 @@ func (o Options) Run(ctx context.Context, c *install.Change) error {
 	if installErr != nil && !errors.Is(installErr, install.ErrNodesFirst) {
 		return installErr
 	}
+	o.egress(c, settings)
 	if binds := sharedBinds(c, o.Config.Entry, sharedfs.Configured()); len(binds) > 0 {
 		settings["entry"] = map[string]any{"binds": additions(binds)}
 	}
@@ -89,6 +92,9 @@ func (o Options) check(c *install.Change) error {
 	if _, err := peer.LoadIdentity(o.Config.Cluster.Keys); err == nil && o.IsController && noCA != nil {
 		return fmt.Errorf("this node already belongs to a cluster: move that cluster's CA to %s, or delete %s to start a new one",
 			caDir, o.Config.Cluster.Keys)
+	}
+	if have := o.Config.Cluster.Seeds; len(o.Seeds) > 0 && len(have) > 0 && !slices.Equal(have, o.Seeds) {
+		return fmt.Errorf("cluster.seeds is already %s: change it in %s", strings.Join(have, ","), config.DefaultFile)
 	}
 	return enroll.Available()
 }

@@ -20,7 +20,7 @@ After=munge.service muster-issuer.service
 
 [Service]
 ExecStartPre=%s agent join --munge --if-needed
-# Keeps restarts below systemd's rate limit while enrollment is refused.
+# Spares the issuer while it refuses enrollment.
 RestartSec=3
 `
 )

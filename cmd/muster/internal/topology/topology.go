@@ -10,6 +10,8 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
+	"time"
 
 	"go.yaml.in/yaml/v3"
 
@@ -19,11 +21,11 @@ import (
 )
 
 // Groups returns the group of each host. Items are the values of cluster.groups: a host list for each group, or
-// file:PATH of a topology.conf or topology.yaml. Without items, Slurm's own file is read if there is one.
-// Hosts that are not listed share the group "".
-func Groups(items []string) (func(host string) string, error) {
+// file:PATH of a topology.conf or topology.yaml. Without items, the file beside the slurm.conf that slurmConf finds
+// is read, if there is one. Hosts that are not listed share the group "".
+func Groups(items []string, slurmConf func() string) (func(host string) string, error) {
 	if len(items) == 0 {
-		return slurmGroups(filepath.Dir(cmp.Or(os.Getenv("SLURM_CONF"), "/etc/slurm/slurm.conf")))
+		return (&slurmTopology{findConf: slurmConf}).group, nil
 	}
 	var lists []string
 	for _, item := range items {
@@ -42,22 +44,42 @@ func Groups(items []string) (func(host string) string, error) {
 	return index(lists)
 }
 
+// slurmTopology reads Slurm's file when a job needs it, and again once that is a minute ago. The agent starts before a
+// configless node has the file, and perhaps before the file system with it is mounted.
+type slurmTopology struct {
+	findConf func() string
+
+	mu     sync.Mutex
+	groups func(string) string
+	readAt time.Time
+}
+
+func (t *slurmTopology) group(host string) string {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if time.Since(t.readAt) > time.Minute {
+		t.groups = slurmGroups(t.findConf())
+		t.readAt = time.Now()
+	}
+	return t.groups(host)
+}
+
 // slurmGroups reads the file that Slurm would. Nobody has asked for it, so one that cannot be read only costs a warning.
-func slurmGroups(dir string) (func(string) string, error) {
+func slurmGroups(conf string) func(string) string {
 	for _, name := range []string{"topology.yaml", "topology.conf"} {
-		file := filepath.Join(dir, name)
-		if _, err := os.Stat(file); err != nil {
+		file := filepath.Join(filepath.Dir(conf), name)
+		if _, err := os.Stat(file); err != nil || conf == "" {
 			continue
 		}
 		lists, readErr := read(file)
 		group, err := index(lists)
 		if err = cmp.Or(readErr, err); err == nil {
-			return group, nil
+			return group
 		}
 		slog.Warn("Slurm's topology is ignored; set cluster.groups", "file", file, "cause", err)
 		break
 	}
-	return index(nil)
+	return func(string) string { return "" }
 }
 
 func index(lists []string) (func(string) string, error) {
