@@ -3,7 +3,8 @@
 
 GO      ?= go
 BIN     := build/muster
-VERSION := $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
+RELEASE := $(shell cat cmd/muster/VERSION)
+VERSION := $(RELEASE)$(addprefix +g,$(shell git describe --always --dirty --exclude '*' 2>/dev/null))
 
 export CGO_ENABLED := 0
 # The binary, the linters and the tests then share compiled packages, also between checkouts.

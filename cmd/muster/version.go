@@ -1,6 +1,7 @@
 package main
 
 import (
+	_ "embed"
 	"encoding/json"
 	"io"
 	"runtime/debug"
@@ -11,15 +12,19 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/doctor"
 )
 
-// version is set by the Makefile. Without it, as after 'go install', it is the module's version.
+//go:embed VERSION
+var release string
+
+// version is set by the Makefile, which adds the commit to the release. After 'go install' it is the module's version, if
+// that comes from a tag.
 var version string
 
 func init() {
 	if version != "" {
 		return
 	}
-	version = "unknown"
-	if info, ok := debug.ReadBuildInfo(); ok && strings.HasPrefix(info.Main.Version, "v") {
+	version = strings.TrimSpace(release)
+	if info, ok := debug.ReadBuildInfo(); ok && strings.HasPrefix(info.Main.Version, "v") && !strings.HasPrefix(info.Main.Version, "v0.0.0-") {
 		version = info.Main.Version
 	}
 }

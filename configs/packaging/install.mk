@@ -7,8 +7,8 @@ ARCHES   ?= amd64 arm64
 NFPM     ?= $(or $(shell command -v nfpm),$(GO) run github.com/goreleaser/nfpm/v2/cmd/nfpm@v2.41.3)
 # A muster that runs on this machine, to generate man pages and completions.
 HOST_BIN ?= $(BIN)
-# Package versions must start with a digit and increase: the last tag, the number of commits, and the commit.
-PACKAGE_VERSION ?= $(shell (git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/dev/null || echo v0.0.0) | sed 's/^v//; s/-/~/g')$(shell \
+# Package versions must increase, so they have the number of commits too.
+PACKAGE_VERSION ?= $(RELEASE)$(shell \
 	n=$$(git rev-list --count HEAD 2>/dev/null) && echo "+$$n.g$$(git rev-parse --short HEAD)")
 
 dest = $(DESTDIR)$(PREFIX)
