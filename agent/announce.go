@@ -90,12 +90,15 @@ func (a *swarm) handleAnnounce(_ context.Context, from string, q resolve.Request
 	return struct{}{}, err
 }
 
-// drop ends a job if it is unclaimed, and so has no mount.
+// drop ends a job that nobody on this node holds, and which therefore has no mount: it is unclaimed, or only other nodes
+// have a lease.
 func (a *swarm) drop(j *job) (dropped bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if dropped = !await.Closed(j.claimed) && a.jobs[j.id] == j; dropped {
-		a.discard(j)
+	held := await.Closed(j.claimed) && (!j.request().Leased || j.startedBy == "")
+	if held || a.jobs[j.id] != j {
+		return false
 	}
-	return dropped
+	a.discard(j)
+	return true
 }

@@ -85,7 +85,11 @@ func (a *swarm) beginFor(from string, q resolve.Request) (*job, error) {
 	if j := a.jobs[q.ID()]; j != nil && (!j.admits(from, q) || j.collides(q)) {
 		return nil, j.deny(from)
 	}
-	return a.enter(q, from)
+	j, err := a.enter(q, from)
+	if err == nil && q.Leased {
+		a.jobsWG.Go(j.expireUnlessLeased)
+	}
+	return j, err
 }
 
 func (a *swarm) checkPeerRequest(from string, q resolve.Request) error {

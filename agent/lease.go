@@ -8,6 +8,8 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
@@ -35,7 +37,20 @@ func (a *Agent) Lease(ctx context.Context, c control.Caller, q control.StageRequ
 	if a.ctx.Err() != nil {
 		return control.Errorf(control.CodeNoAgent, "%v", errStopped)
 	}
-	return errors.Join(err, a.end(j))
+	err = errors.Join(err, a.end(j))
+	// This node may have started the job on nodes that have no task, or none any more. In a large job it expires there.
+	if len(request.Hosts) <= cluster.TreeAbove {
+		unheld := unstageRequest{Job: j.id, UID: int64(request.UID), Unclaimed: true}
+		a.jobsWG.Go(func() { a.unstageAt(a.ctx, a.node.Others(request.Hosts), unheld, a.o.Ask) })
+	}
+	return err
+}
+
+// expireUnlessLeased ends a job that another node's lease has started, unless this node takes one in time.
+func (j *job) expireUnlessLeased() {
+	if await.Sleep(j.ctx, j.request().Limit()) == nil {
+		j.a.drop(j)
+	}
 }
 
 // lend reports the job's progress and then its image. It returns when ctx or the job ends.

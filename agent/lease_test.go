@@ -6,6 +6,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"testing"
 
@@ -101,6 +102,24 @@ func TestLeasesShareOnePullAndLeaveNoJob(t *testing.T) {
 		leaves[i]()
 		w.until(func() bool { return len(w.jobs(n)) == 0 })
 	}
+}
+
+// mpirun may start ranks on only some nodes of an allocation. The others still resolve and seed.
+func TestLeaseLeavesNoJobOnNodesWithoutTask(t *testing.T) {
+	w := newWorld(t, 6<<20)
+	nodes := w.swarm(4, nil)
+	for _, n := range nodes {
+		img, leave, err := w.lease(n, control.StageRequest{Job: "job", Image: w.image, Hosts: hosts(4)}, noRoute{})
+		if err == nil {
+			err = w.readLayers(img)
+		}
+		if err != nil {
+			t.Fatalf("%s: %v", n.name, err)
+		}
+		leave()
+		w.until(func() bool { return !slices.ContainsFunc(nodes, func(n *node) bool { return len(w.jobs(n)) > 0 }) })
+	}
+	w.originBytes(1.1)
 }
 
 func TestLeaseReadsRegistryWithoutAgent(t *testing.T) {

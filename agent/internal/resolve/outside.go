@@ -209,7 +209,7 @@ func (x *Resolution) delegate(ctx context.Context, q Request, seeds []peer.Host)
 // delegated returns the request that seeds outside the job run for q.
 func (q Request) delegated(id string, seeds []peer.Host) Request {
 	q.Delegation, q.Hosts = id, slices.Concat(q.Hosts, seeds)
-	q.Ready, q.NoMount, q.Announced = control.Complete, true, false
+	q.Ready, q.NoMount, q.Announced, q.Leased = control.Complete, true, false, false
 	return q
 }
 

@@ -39,8 +39,8 @@ type Request struct {
 	// Pulled marks an image that containerd has mounted on this node before. Like any image that containerd has, it needs
 	// neither the registry nor another access check. Its spec is not signed, so it gains no access to peers.
 	Pulled bool `json:"pulled,omitempty"`
-	// Leased marks a request of a process that mounts the image by itself. It is not sent to other nodes.
-	Leased bool `json:"-"`
+	// Leased marks a request of a process that mounts the image by itself.
+	Leased bool `json:"leased,omitempty"`
 	// Delegation is set in the request that seeds outside a job run for it (outside.go). It is random, because many nodes
 	// may delegate requests with one ID, such as those of prestaging.
 	Delegation string `json:"delegation,omitempty"`
