@@ -83,14 +83,9 @@ func (in *instance) together(tests map[string]func(*instance)) {
 // ownImage pushes an image that no node has, and returns a registry for it alone. /which in it holds its name.
 func (in *instance) ownImage(name string, more ...images.Entry) (*failures.Registry, string) {
 	in.t.Helper()
-	linked, err := exec.Command("ldd", "/bin/dash").Output()
+	entries, err := images.Programs("/bin/dash")
 	in.must(err)
-	entries := []images.Entry{images.File("which", name+"\n"), images.Symlink("bin/sh", "dash"), images.Dir("dev"), images.Dir("proc"), images.Dir("sys")}
-	for _, path := range append(regexp.MustCompile(`/\S+`).FindAllString(string(linked), -1), "/bin/dash") {
-		b, err := os.ReadFile(path)
-		in.must(err)
-		entries = append(entries, images.File(path[1:], string(b)).With(0o755, 0, 0))
-	}
+	entries = append(entries, images.File("which", name+"\n"), images.Symlink("bin/sh", "dash"), images.Dir("dev"), images.Dir("proc"), images.Dir("sys"))
 	archive, dir := images.Tar(append(entries, more...)...), in.t.TempDir()
 	layer := images.NewLayer("application/vnd.oci.image.layer.v1.tar+gzip", images.GzipStored(archive), archive)
 	in.must(images.WriteImage(dir, images.Image{Config: images.RunConfig{Env: []string{images.PathEnv}}, Layers: []images.Blob{layer}}))

@@ -1,69 +1,160 @@
 package slurm_test
 
 import (
+	"encoding/json"
 	"fmt"
 	"math/rand/v2"
 	"os"
 	"slices"
 	"testing"
 
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/report"
 	"github.com/muster-hpc/muster/tests/cluster/slurm"
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/internal/tools"
 	"github.com/muster-hpc/muster/tests/registry"
 )
 
-// TestApptainerJobWithoutInstallation runs a user's unchanged script on four nodes that have nothing of muster.
-func TestApptainerJobWithoutInstallation(t *testing.T) {
+// An apptainerSite is four nodes on which a user runs an unchanged script with an MPI application.
+type apptainerSite struct {
+	*cluster
+	lmod  string
+	ref   string
+	ranks []string // the application's output
+	jobs  int
+}
+
+func newApptainerSite(t *testing.T, o slurm.Options) *apptainerSite {
 	apptainer, lmod := tools.Dir(t, "apptainer"), tools.Dir(t, "lmod")
 	if err := os.Chmod("/dev/fuse", 0o666); err != nil { // as on real nodes
 		t.Fatal(err)
 	}
-	c := newCluster(t, slurm.Options{Nodes: 4, Bare: true})
-	c.must(os.Mkdir(c.Dir+"/modules", 0o755))
-	c.must(os.WriteFile(c.Dir+"/modules/singularity", []byte("#%Module\nprepend-path PATH "+apptainer+"/bin\n"), 0o644))
+	o.Nodes = 4
+	s := &apptainerSite{cluster: newCluster(t, o), lmod: lmod}
+	s.must(os.Mkdir(s.Dir+"/modules", 0o755))
+	s.must(os.WriteFile(s.Dir+"/modules/singularity", []byte("#%Module\nprepend-path PATH "+apptainer+"/bin\n"), 0o644))
 	data := make([]byte, 8<<20)
 	_, _ = rand.NewChaCha8([32]byte{}).Read(data)
-	ref := c.pushRing("mpich", images.File("data", string(data)))
-
-	// job runs a step with an empty cache on each node, and returns the bytes that the registry has sent.
-	jobs := 0
-	job := func(step string, want ...string) int64 {
-		t.Helper()
-		jobs++
-		c.Origin.ResetLog()
-		c.same(c.script("#SBATCH -N4 --ntasks-per-node=2",
-			fmt.Sprintf(`export MUSTER_STORE_DIR=%s/here/containers/%d; eval "$(%s activate)"`, c.Dir, jobs, binary),
-			"export APPTAINER_NOHTTPS=1 MUSTER_APPTAINER=verbose "+labMPI,
-			"export APPTAINER_CACHEDIR=/proc/none APPTAINER_TMPDIR=/proc/none", // so that Apptainer cannot convert the image itself
-			"export MPIR_CVAR_CH4_CMA_ENABLE=0",                                // without setuid, Apptainer gives each rank its own user namespace
-			"source "+lmod+"/lmod/lmod/init/bash; module use "+c.Dir+"/modules; module purge; module load singularity",
-			step), want...)
-		return c.Origin.Bytes(registry.Match{Kind: registry.Blob})
-	}
-	var ranks []string
+	program, err := os.ReadFile("/usr/bin/cat") // its libraries are the shell's
+	s.must(err)
+	cat := images.File("usr/bin/cat", string(program)).With(0o755, 0, 0)
+	s.ref = s.pushRing("mpich", cat, images.File("data", string(data)))
 	for i := range 8 {
-		ranks = append(ranks, fmt.Sprintf("rank %d/8 got %d", i, (i+7)%8+1))
+		s.ranks = append(s.ranks, fmt.Sprintf("rank %d/8 got %d", i, (i+7)%8+1))
 	}
-	oneCopy := job("singularity pull app.sif docker://"+ref+"; echo pulled", "pulled")
+	return s
+}
+
+// socket is a command that names the agents' socket, which real nodes have at the default path.
+func (s *apptainerSite) socket() string {
+	return "export MUSTER_AGENT_SOCKET=" + s.Dir + "/here/agent.sock"
+}
+
+// job runs a step with an empty user's cache on each node, and returns the bytes that the registry has sent.
+func (s *apptainerSite) job(step string, want ...string) int64 {
+	s.t.Helper()
+	s.jobs++
+	s.Origin.ResetLog()
+	s.same(s.script("#SBATCH -N4 --ntasks-per-node=2", "echo $SLURM_JOB_ID >job-id", s.socket(),
+		fmt.Sprintf(`export MUSTER_STORE_DIR=%s/here/containers/%d; eval "$(%s activate)"`, s.Dir, s.jobs, binary),
+		"export APPTAINER_NOHTTPS=1 MUSTER_APPTAINER=verbose "+labMPI,
+		"export APPTAINER_CACHEDIR=/proc/none APPTAINER_TMPDIR=/proc/none", // so that Apptainer cannot convert the image itself
+		"export MPIR_CVAR_CH4_CMA_ENABLE=0",                                // without setuid, Apptainer gives each rank its own user namespace
+		"source "+s.lmod+"/lmod/lmod/init/bash; module use "+s.Dir+"/modules; module purge; module load singularity",
+		step), want...)
+	return s.Origin.Bytes(registry.Match{Kind: registry.Blob})
+}
+
+// pull writes app.sif, and returns the size of one copy of the image.
+func (s *apptainerSite) pull() int64 {
+	return s.job("singularity pull app.sif docker://"+s.ref+"; echo pulled", "pulled")
+}
+
+// reportsOneCopy checks the login node's report of the last job: one stage on all nodes, which read their source once.
+func (s *apptainerSite) reportsOneCopy() {
+	s.t.Helper()
+	var all []report.Report
+	s.must(json.Unmarshal([]byte(s.ok("sh", "-c", s.socket()+"; "+binary+` report --json $(cat job-id) | tr -d '\n'`)[0]), &all))
+	if len(all) != 1 || all[0].Nodes != 4 || all[0].Ready != 4 {
+		s.t.Fatalf("the report is %+v", all)
+	}
+	copies := float64(all[0].Bytes.Origin) / float64(all[0].Size)
+	s.t.Logf("%s: %.3f copies reported", all[0].Image, copies)
+	if copies < 0.5 || copies > 1.1 { // a job may end before it has the whole image
+		s.t.Errorf("%s: %.3f copies reported", all[0].Image, copies)
+	}
+}
+
+func (s *apptainerSite) oneCopy(what string, got, size int64) {
+	s.t.Helper()
+	s.t.Logf("%s: %.3f copies", what, float64(got)/float64(size))
+	if got < size || float64(got) > 1.1*float64(size) {
+		s.t.Errorf("%s: %d bytes, and one copy has %d", what, got, size)
+	}
+}
+
+// runSIF runs the application from app.sif, after each task has read the image's data.
+func (s *apptainerSite) runSIF() {
+	s.t.Helper()
+	s.job(`srun --mpi=pmi2 singularity exec app.sif sh -c '/usr/bin/cat /data >/dev/null; exec /ring'`, s.ranks...)
+	s.reportsOneCopy()
+}
+
+func TestApptainerJobWithoutInstallation(t *testing.T) {
+	s := newApptainerSite(t, slurm.Options{Bare: true})
+	size := s.pull()
 	for _, step := range []string{
-		"srun --mpi=pmi2 singularity exec docker://" + ref,
-		tools.Dir(t, "mpich") + "/bin/mpirun -iface eth0 singularity exec docker://" + ref,
-		"srun --mpi=pmi2 " + binary + " run " + ref,
+		"srun --mpi=pmi2 singularity exec docker://" + s.ref,
+		tools.Dir(t, "mpich") + "/bin/mpirun -iface eth0 singularity exec docker://" + s.ref,
+		"srun --mpi=pmi2 " + binary + " run " + s.ref,
 	} {
-		sent := job(step+" /ring", ranks...)
-		t.Logf("%s: %.3f copies", step, float64(sent)/float64(oneCopy))
-		if sent < oneCopy || float64(sent) > 1.1*float64(oneCopy) {
-			t.Errorf("%s: the registry sent %d bytes, and one copy has %d", step, sent, oneCopy)
-		}
+		s.oneCopy(step, s.job(step+" /ring", s.ranks...), size)
+		s.reportsOneCopy()
 	}
-	job(`srun --mpi=pmi2 singularity exec app.sif /ring`, ranks...)
-	job(`srun --ntasks-per-node=1 -n4 sh -c 'for i in 1 2; do singularity exec app.sif sh -c "echo \$APPTAINER_NAME"; done 2>&1 | grep -Ec "^app.sif$|is mounted"'`,
+	mount := `srun --ntasks-per-node=1 -n4 sh -c 'D=$MUSTER_STORE_DIR.tree; export MUSTER_ORIGIN_PLAIN_HTTP="*"; ` +
+		binary + " mount " + s.ref + " $D >&2; wc -c <$D/data; " + binary + " umount $D'"
+	s.oneCopy("muster mount", s.job(mount, slices.Repeat([]string{"8388608"}, 4)...), size)
+	s.runSIF()
+	s.job(`srun --ntasks-per-node=1 -n4 sh -c 'for i in 1 2; do singularity exec app.sif sh -c "echo \$APPTAINER_NAME"; done 2>&1 | grep -Ec "^app.sif$|is mounted"'`,
 		"4", "4", "4", "4")
 
 	// Without a common secret, the nodes cannot talk to each other.
-	alone := `srun sh -c 'XDG_CONFIG_HOME=$MUSTER_STORE_DIR.config exec singularity exec docker://` + ref + ` /bin/sh -c "echo ran"'`
-	if sent := job(alone, slices.Repeat([]string{"ran"}, 8)...); sent < 4*oneCopy {
-		t.Errorf("the registry sent %d bytes, and one copy has %d", sent, oneCopy)
+	alone := `srun sh -c 'XDG_CONFIG_HOME=$MUSTER_STORE_DIR.config exec singularity exec docker://` + s.ref + ` /bin/sh -c "echo ran"'`
+	if sent := s.job(alone, slices.Repeat([]string{"ran"}, 8)...); sent < 4*size {
+		t.Errorf("the registry sent %d bytes, and one copy has %d", sent, size)
+	}
+}
+
+func TestApptainerJobWithAgents(t *testing.T) {
+	s := newApptainerSite(t, slurm.Options{})
+	size := s.pull()
+	s.oneCopy("the first job", s.job("srun --mpi=pmi2 singularity exec docker://"+s.ref+" /ring", s.ranks...), size)
+	s.reportsOneCopy()
+	for _, later := range []struct {
+		step string
+		want []string
+	}{
+		{"srun --mpi=pmi2 " + binary + " run " + s.ref + " /ring", s.ranks},
+		{"singularity exec docker://" + s.ref + " sh -c 'echo alone'", []string{"alone"}},
+	} {
+		if sent := s.job(later.step, later.want...); sent > size/100 {
+			t.Errorf("%s: the registry sent %d bytes again", later.step, sent)
+		}
+	}
+	s.runSIF()
+	if _, err := os.Stat(s.Users[0].Home + "/.local/state/muster"); err == nil {
+		t.Error("a job shared its pull without the agents")
+	}
+	for _, h := range s.Nodes {
+		var text string
+		err := s.Await(t.Context(), bound, "end of the leases", func() bool {
+			var status control.Status
+			text, _ = s.Muster(h, "status", "--json")
+			return json.Unmarshal([]byte(text), &status) == nil && len(status.Jobs) == 0
+		})
+		if err != nil {
+			t.Fatalf("%s: %v: %s", h.Name, err, text)
+		}
 	}
 }
