@@ -61,8 +61,8 @@ const wanted uint64 = fuse.CAP_ASYNC_READ |
 	fuse.CAP_ALLOW_IDMAP
 
 const (
-	maxPages      = 256  // of 4 KiB in one read: 1 MiB
-	maxBackground = 4096 // reads ahead that the kernel may have waiting; those beyond would hold back reads of what is at hand
+	maxReadSize   = 1 << 20 // bytes in one read, whatever the page size
+	maxBackground = 4096    // reads ahead that the kernel may have waiting; those beyond would hold back reads of what is at hand
 )
 
 // Negotiate reads the kernel's INIT from a fresh connection and answers it. It is the first thing that
@@ -121,7 +121,7 @@ func (o MountOptions) Negotiate(dev *os.File, compat Compat) (Init, error) {
 	flags := compat.mask(offered) & want
 	out.Flags, out.Flags2 = uint32(flags), uint32(flags>>32)
 	if flags&fuse.CAP_MAX_PAGES != 0 {
-		out.MaxPages = maxPages
+		out.MaxPages = uint16(maxReadSize / os.Getpagesize())
 	}
 	head := fuse.OutHeader{Length: uint32(outHeaderSize + initOutSize), Unique: in.Unique}
 	reply := slices.Concat(bytesOf(&head), bytesOf(&out))

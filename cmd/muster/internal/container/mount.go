@@ -78,7 +78,8 @@ func (m *mount) serve() (err error) {
 	if config.Compat, err = lazyfs.ParseCompat(os.Getenv(lazyfs.CompatVariable)); err != nil {
 		return input.Errorf("%v", err)
 	}
-	config.Inflaters, config.Memory = goruntime.GOMAXPROCS(0), max(cacheSize, lazyfs.DefaultMemory(goruntime.GOMAXPROCS(0)))
+	config.Inflaters = lazyfs.DefaultInflaters()
+	config.Memory = max(cacheSize, lazyfs.DefaultMemory(config.Inflaters))
 	goruntime.GOMAXPROCS(lazyfs.Threads(config.Inflaters))
 	if m.server, err = lazyfs.New(config); err != nil {
 		return err
