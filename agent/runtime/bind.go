@@ -146,8 +146,8 @@ func split(path string) (names []string) {
 // proc is the name of an open file that any call taking a path understands.
 func proc(f *os.File) string { return fmt.Sprintf("/proc/self/fd/%d", f.Fd()) }
 
-// readBeneath reads at most limit bytes of a regular file of the image.
-func readBeneath(root, path string, limit int64) ([]byte, error) {
+// openBeneath opens a regular file of the image for reading.
+func openBeneath(root, path string) (*os.File, error) {
 	at, err := beneath(root, path, missingFails)
 	if err != nil {
 		return nil, err
@@ -156,7 +156,12 @@ func readBeneath(root, path string, limit int64) ([]byte, error) {
 	if st, err := at.Stat(); err != nil || !st.Mode().IsRegular() {
 		return nil, &os.PathError{Op: "read in the image", Path: path, Err: unix.EINVAL}
 	}
-	f, err := os.Open(proc(at))
+	return os.Open(proc(at))
+}
+
+// readBeneath reads at most limit bytes of a regular file of the image.
+func readBeneath(root, path string, limit int64) ([]byte, error) {
+	f, err := openBeneath(root, path)
 	if err != nil {
 		return nil, err
 	}
@@ -198,12 +203,9 @@ func (s *stage) showBinds() error {
 		return os.NewSyscallError("mount", err)
 	}
 	for _, b := range s.spec.Binds {
-		err := s.mountBind(b, s.sources[b.Source])
+		err := s.placeBind(b, s.sources[b.Source])
 		if b.Optional && noMountPoint(err) {
 			continue // an image where that place cannot be made goes without
-		}
-		if s.noOverlay && errors.Is(err, unix.EROFS) {
-			err = s.mountInNewRoom(b)
 		}
 		if err != nil {
 			return fmt.Errorf("bind %s: %w", b, err)
@@ -216,6 +218,8 @@ func noMountPoint(err error) bool {
 	return errors.Is(err, unix.EROFS) || errors.Is(err, unix.EACCES) || errors.Is(err, unix.ENOTDIR) || errors.Is(err, unix.ELOOP)
 }
 
+const localtime = "/etc/localtime"
+
 func (s *stage) mountBind(b Bind, src *os.File) error {
 	switch {
 	case b.Tmpfs:
@@ -225,6 +229,13 @@ func (s *stage) mountBind(b Bind, src *os.File) error {
 		return limitAt(s.root, b.Target, s.limits(b))
 	case src == nil:
 		return nil
+	case b == Bind{Source: localtime, Target: localtime, Optional: true}:
+		// The image's is a link, so a mount would change the zone that it points to, usually UTC.
+		zone, err := os.ReadFile(proc(src))
+		if err != nil {
+			return err
+		}
+		return s.replaceFile(localtime, zone)
 	case b.NonRecursive:
 		return bindWith(s.root, src, b.Target, unix.MS_BIND, s.limits(b))
 	}

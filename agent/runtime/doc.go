@@ -17,8 +17,10 @@
 //  4. The stage forwards signals, reaps children and reports the exit code. When it exits, the kernel removes every
 //     process and mount in its namespaces. It also exits when the front dies.
 //
-// No file is created outside the tmpfs, the host sees no mount, and the command stays in the caller's cgroup, where the
-// scheduler's limits apply. runc and crun see the cgroup file systems read-only, so that they create no cgroup.
+// Before Linux 6.6, an ordinary user's overlay writes to a temporary directory on disk instead: see scratch.
+//
+// No other file is created outside the tmpfs, the host sees no mount, and the command stays in the caller's cgroup,
+// where the scheduler's limits apply. runc and crun see the cgroup file systems read-only, so that they create no cgroup.
 //
 // # Ranks
 //

@@ -25,6 +25,7 @@ type Drivers struct {
 	Libraries []string     // paths in the container to add to the dynamic linker's cache
 	Hooks     []specs.Hook // host programs that run once all mounts are in place, as OCI createContainer hooks do
 	Groups    []int        // supplementary groups; only root can grant them
+	NVIDIA    *NVIDIA      `json:",omitempty"`
 }
 
 const (
@@ -35,7 +36,11 @@ const (
 
 // installDrivers completes the root file system once the drivers' files are mounted.
 func (s *stage) installDrivers() error {
-	if err := s.registerLibraries(s.spec.Drivers.Libraries); err != nil {
+	compat, err := s.matchNVIDIA(s.spec.Drivers.NVIDIA)
+	if err != nil {
+		return err
+	}
+	if err := s.registerLibraries(slices.Concat(s.spec.Drivers.Libraries, compat)); err != nil {
 		return fmt.Errorf("adding driver libraries to %s: %w", linkerCache, err)
 	}
 	if len(s.spec.Drivers.Hooks) == 0 {
@@ -96,14 +101,16 @@ func (s *stage) registerLibraries(libraries []string) error {
 	}
 	var dirs []string
 	for _, l := range libraries {
-		dirs = append(dirs, filepath.Dir(l)+"\n")
+		if line := filepath.Dir(l) + "\n"; !slices.Contains(dirs, line) {
+			dirs = append(dirs, line)
+		}
 	}
 	err = s.replaceFile(linkerCache, ldcache.Add(cache, libraries))
 	if err == nil {
-		err = s.replaceFile("/etc/ld.so.conf.d/00-muster.conf", []byte(strings.Join(slices.Compact(dirs), "")))
+		err = s.replaceFile("/etc/ld.so.conf.d/00-muster.conf", []byte(strings.Join(dirs, "")))
 	}
 	if errors.Is(err, syscall.EROFS) {
-		return nil // a kernel without unprivileged overlays: the libraries had no mount points either
+		return nil // a kernel without unprivileged overlays, where ldconfig cannot write either
 	}
 	return err
 }

@@ -13,6 +13,7 @@ const ScriptsVariable = "MUSTER_ENV_SCRIPTS"
 // A Startup is what runs inside a container before its command: first the scripts in $MUSTER_ENV_SCRIPTS, if that is
 // set, and then Entrypoint. Variables are NAME=VALUE.
 type Startup struct {
+	Login      bool     `json:",omitempty"` // before all that, a login shell reads its profiles
 	Defaults   []string `json:",omitempty"` // hidden from the scripts, and set unless they set them
 	Overrides  []string `json:",omitempty"` // set whatever the scripts do
 	Entrypoint []string `json:",omitempty"` // gets the command as its arguments
@@ -29,6 +30,23 @@ func (c Command) WithEnvScripts(overrides []string) Command {
 
 // chooseShell runs the script in $0. Apptainer evaluates environment scripts with bash's syntax, so bash is preferred.
 const chooseShell = `for sh in /bin/bash /bin/sh; do [ -x $sh ] && exec $sh -c "$0" muster "$@"; done`
+
+// chooseLoginShell is chooseShell for Startup.Login.
+const chooseLoginShell = `export MUSTER_START_DIR="$PWD" MUSTER_START_PATH="$PATH"
+for sh in /bin/bash /bin/sh; do [ -x $sh ] && exec $sh -l -c "$0" muster "$@"; done`
+
+// afterLogin precedes the loader in a login shell. It returns to the working directory, and restores the image's
+// directories to PATH, which Debian's and SUSE's profiles reset: the standard ones at the end, all others at the front.
+const afterLogin = `set +eu -f; cd "$MUSTER_START_DIR"; IFS=:; _muster_front=
+for _muster_dir in $MUSTER_START_PATH; do
+	case :$PATH: in *:"$_muster_dir":*) continue ;; esac
+	case :` + DefaultPath + `: in
+	*:"$_muster_dir":*) PATH=$PATH:$_muster_dir ;;
+	*) _muster_front=$_muster_front$_muster_dir: ;;
+	esac
+done
+export PATH="$_muster_front$PATH"; set +af; unset IFS MUSTER_START_DIR MUSTER_START_PATH _muster_dir _muster_front
+`
 
 // loader sources the scripts and executes its arguments. Values reach it in numbered variables, because other users
 // can see arguments. Functions hide the command's arguments from the scripts. The directory of the host's drivers is
@@ -77,6 +95,10 @@ func (s *Startup) Wrap(c Command) Command {
 		numbered = append(numbered, fmt.Sprintf("MUSTER_OVERRIDE_%d=%s", i, kv))
 	}
 	c.Env = slices.Concat(plain, c.Env, numbered)
-	c.Args = slices.Concat([]string{"/bin/sh", "-c", chooseShell, loader}, s.Entrypoint, c.Args)
+	shell, script := chooseShell, loader
+	if s.Login {
+		shell, script = chooseLoginShell, afterLogin+loader
+	}
+	c.Args = slices.Concat([]string{"/bin/sh", "-c", shell, script}, s.Entrypoint, c.Args)
 	return c
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"os"
 	"os/exec"
+	"strings"
 	"testing"
 	"time"
 )
@@ -54,5 +55,25 @@ func TestStartupPrecedence(t *testing.T) {
 		if out, err := cmd.CombinedOutput(); err != nil || string(out) != "converted|image|a 'b'\n$(c)|xterm||user|\n" {
 			t.Errorf("printed %q, %v", out, err)
 		}
+	}
+}
+
+func TestLoginShellKeepsTheImagesPathAndDirectory(t *testing.T) {
+	home, dir := t.TempDir(), t.TempDir()
+	const profile = `set -eu; cd /; export APP=profile KEPT=profile PATH=/added:/usr/bin:/bin`
+	if err := os.WriteFile(home+"/.profile", []byte(profile), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	c := (&Startup{Login: true, Overrides: []string{"KEPT=user"}}).Wrap(Command{
+		Args: []string{"/bin/sh", "-c", `echo "$APP|$KEPT|$PATH|$(pwd)|$MUSTER_START_PATH"`},
+		Env:  []string{"HOME=" + home, "PATH=/opt/conda/bin:/my tools/*:/usr/sbin:/usr/bin"},
+	})
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, c.Args[0], c.Args[1:]...)
+	cmd.Env, cmd.Dir, cmd.WaitDelay = c.Env, dir, time.Second
+	want := "profile|user|/opt/conda/bin:/my tools/*:/added:/usr/bin:/bin:/usr/sbin|" + dir + "|\n"
+	if out, err := cmd.Output(); err != nil || !strings.HasSuffix(string(out), want) { // /etc/profile may print
+		t.Errorf("printed %q, %v; want %q", out, err, want)
 	}
 }

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -28,6 +27,8 @@ type Holding struct {
 	done    chan error
 	layer   *share   // nil without HoldOptions.Layer
 	upper   *os.File // the overlay's upper directory; nil if it could not be opened
+	scratch *scratch // nil if the layer is not in one
+	limit   Limit
 }
 
 // HoldOptions say what the root is made of, besides the host's /dev, /proc and /sys.
@@ -43,16 +44,23 @@ type HoldOptions struct {
 	// Layer is a node-local directory that keeps what is written, in place of memory. Holdings that are open at the
 	// same time share it, so each must stay open for as long as processes use its root.
 	Layer string
+	// Scratch is a directory for a temporary layer, on kernels that need one on disk; /tmp is the second choice. The
+	// caller must then obey MustStay.
+	Scratch string `json:",omitempty"`
 }
 
 // Hold makes a Holding for the calling user, who is not root. It sees the host's processes, network and devices; what is written outside of
 // binds goes into memory. ctx bounds Hold only.
 func Hold(ctx context.Context, o HoldOptions) (*Holding, error) {
-	h, err := startHolder(o.RemapRoot)
+	return hold(ctx, holdSetup{Options: o})
+}
+
+func hold(ctx context.Context, setup holdSetup) (*Holding, error) {
+	h, err := startHolder(setup.Options.RemapRoot)
 	if err != nil {
 		return nil, err
 	}
-	if err := h.setup(ctx, o); err != nil {
+	if err := h.setup(ctx, setup); err != nil {
 		h.Close()
 		return nil, err
 	}
@@ -87,9 +95,14 @@ func startHolder(remapRoot bool) (*Holding, error) {
 type holdSetup struct {
 	Options HoldOptions
 	Caller  account
+	Sample  bool // use sampleTree in place of Options.Tree
 }
 
-func (h *Holding) setup(ctx context.Context, o HoldOptions) (err error) {
+func (h *Holding) setup(ctx context.Context, setup holdSetup) (err error) {
+	o := setup.Options
+	if o.Scratch != "" {
+		h.scratch = newScratch(o, o.Scratch, privateDir)
+	}
 	var overlay *os.File
 	if o.Layer != "" {
 		if h.layer, overlay, err = joinLayer(ctx, o.Layer); err != nil {
@@ -97,8 +110,13 @@ func (h *Holding) setup(ctx context.Context, o HoldOptions) (err error) {
 		}
 		defer overlay.Close()
 	}
-	m, err := h.wire.call(ctx, message{Hold: &holdSetup{o, callerAccount(ctx)}}, overlay)
-	h.upper = m.file(0)
+	setup.Caller = callerAccount(ctx)
+	m, err := h.wire.call(ctx, message{Hold: &setup, Scratch: h.scratch.path()}, overlay)
+	h.upper, h.limit = m.file(0), m.Limit
+	if h.limit != NoLimit { // the kernel has refused the scratch directory
+		h.scratch.Close()
+		h.scratch = nil
+	}
 	if disconnected(err) {
 		return fmt.Errorf("the process that holds the root file system exited: %w", err)
 	}
@@ -126,8 +144,15 @@ func (h *Holding) Written() string {
 	return proc(h.upper)
 }
 
+// MustStay reports whether Close removes the writable layer, so that it must wait until no process uses the root.
+func (h *Holding) MustStay() bool { return h.scratch != nil }
+
+// Limit returns what the root cannot do on this kernel.
+func (h *Holding) Limit() Limit { return h.limit }
+
 // Close ends the process that holds. Whoever has joined stays.
 func (h *Holding) Close() {
+	defer h.scratch.Close()
 	defer h.layer.Close()
 	_ = h.wire.Close()
 	_ = h.upper.Close()
@@ -151,7 +176,7 @@ func (s *stage) serveHold() error {
 	o.Binds = append(hostBinds(slices.Concat(kernelAndResolver, o.Optional)), o.Binds...)
 	s.role, s.user, s.caller, s.spec = holder, true, m.Hold.Caller, o
 	s.o = Options{Binds: o.Binds, WritableSize: o.WritableSize}
-	layer := privateDir
+	layer := ""
 	if o.Layer != "" {
 		dir, err := os.Open(o.Layer) // it may be below the directory that the private tmpfs is about to cover
 		if err != nil {
@@ -160,17 +185,23 @@ func (s *stage) serveHold() error {
 		defer dir.Close()
 		layer = proc(dir)
 	}
-	if err := s.adoptTree(o.Tree); err != nil {
+	if m.Hold.Sample {
+		err = s.sampleTree()
+	} else {
+		err = s.adoptTree(o.Tree)
+	}
+	if err != nil {
 		return err
 	}
+	s.openScratch(m.Scratch)
 	if _, _, err := s.buildRoot(layer, m.file(0), ""); err != nil {
 		return err
 	}
-	upper, _ := openPath(unix.AT_FDCWD, filepath.Join(layer, "upper"), unix.O_DIRECTORY) // only for warnings
+	upper, _ := openPath(unix.AT_FDCWD, s.upper, unix.O_DIRECTORY) // only for warnings
 	if err := s.pivot(); err != nil {
 		return err
 	}
-	if err := s.wire.send(message{Mounted: true}, upper); err != nil {
+	if err := s.wire.send(message{Mounted: true, Limit: s.limit}, upper); err != nil {
 		return err
 	}
 	serveClones(s.wire, "/")

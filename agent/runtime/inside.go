@@ -29,6 +29,12 @@ func init() {
 	switch {
 	case os.Args[0] == holdName:
 		stageMain((*stage).serveHold)
+	case os.Args[0] == probeName:
+		if err := probeMain(); err != nil {
+			fmt.Fprintln(os.Stderr, "muster:", err)
+			os.Exit(1)
+		}
+		os.Exit(0)
 	case len(os.Args) == 3 && os.Args[1] == execFlag:
 		if err := execMain(); err != nil {
 			fmt.Fprintln(os.Stderr, "muster:", err)
@@ -75,6 +81,9 @@ type stage struct {
 	sources   map[string]*os.File // of bind mounts, by path; optional ones may be missing
 	noOverlay bool                // the root is the image's own mount
 	covers    []*os.File          // the file systems of makeRoom
+	scratch   *os.File            // the front's directory for the writable layer, if any
+	upper     string              // the overlay's upper directory
+	limit     Limit
 }
 
 // privateDir is covered by the private tmpfs, in the stage's mount namespace only.
@@ -97,7 +106,7 @@ func stageMain(serve func(*stage) error) {
 	unix.Umask(defaultUmask)
 	s := &stage{wire: w, uid: os.Geteuid(), gid: os.Getegid(), user: os.Geteuid() != 0}
 	if err := serve(s); err != nil {
-		_ = w.send(message{Failed: asFailure(err)})
+		_ = w.send(message{Failed: asFailure(blameAppArmor(err))})
 		s.exit(1)
 	}
 	s.exit(0)
@@ -152,9 +161,13 @@ func (s *stage) runCommand() error {
 	if err := s.openSources(s.spec.Binds); err != nil {
 		return err
 	}
+	s.openScratch(m.Scratch)
 	p, err := s.resolve(m.Spec.Command)
 	if err != nil {
 		return err
+	}
+	if s.limit != NoLimit && s.o.Terminal { // scripts and ranks would repeat it in every log
+		fmt.Fprintln(os.Stderr, "muster: note:", s.limit)
 	}
 	r, err := s.launch(p)
 	if err != nil {
@@ -212,6 +225,9 @@ func (s *stage) separate() error {
 	if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_SLAVE, ""); err != nil {
 		return fmt.Errorf("%w: mount namespace: %w", ErrUnsupported, err)
 	}
+	if err := leaveInitramfs(); err != nil {
+		return err
+	}
 	// Open before anything is mounted over anything: paths mean what they mean to the caller.
 	return s.openSources(s.o.Binds)
 }
@@ -233,6 +249,13 @@ func (s *stage) openSources(binds []Bind) error {
 		}
 	}
 	return nil
+}
+
+// openScratch opens the front's scratch directory. Without it, the layer is in memory.
+func (s *stage) openScratch(path string) {
+	if path != "" {
+		s.scratch, _ = s.openOnHost(path)
+	}
 }
 
 // openOnHost opens a path of the host, even one that the private tmpfs covers.

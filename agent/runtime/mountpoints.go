@@ -9,14 +9,19 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// mountInNewRoom mounts b where the image, which cannot be written, has no mount point.
-func (s *stage) mountInNewRoom(b Bind) error {
+// placeBind mounts b, even where the image cannot be written and has no mount point. Optional files of /etc are not worth
+// that.
+func (s *stage) placeBind(b Bind, src *os.File) error {
+	err := s.mountBind(b, src)
+	if !s.noOverlay || !errors.Is(err, unix.EROFS) || b.Optional && covered(b.Target, []string{"/etc"}) {
+		return err
+	}
 	cover, err := makeRoom(s.root, b.Target)
 	if err != nil {
 		return err
 	}
 	s.covers = append(s.covers, cover)
-	return s.mountBind(b, s.sources[b.Source])
+	return s.mountBind(b, src)
 }
 
 // makeRoom allows a mount point to be created in a root that has no overlay. It covers the nearest directory above

@@ -34,8 +34,8 @@ func withUserNamespace(a *syscall.SysProcAttr, uid, gid int) {
 func namespaceError(err error) error {
 	for _, denied := range []error{unix.EPERM, unix.ENOSPC, unix.EINVAL, unix.EACCES} {
 		if errors.Is(err, denied) {
-			return fmt.Errorf("%w: creating namespaces: %w (user namespaces may be disabled: "+
-				"see sysctl user.max_user_namespaces and kernel.unprivileged_userns_clone)", ErrUnsupported, err)
+			return blameAppArmor(fmt.Errorf("%w: creating namespaces: %w (user namespaces may be disabled: "+
+				"see sysctl user.max_user_namespaces and kernel.unprivileged_userns_clone)", ErrUnsupported, err))
 		}
 	}
 	return err

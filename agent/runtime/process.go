@@ -32,7 +32,7 @@ func (s *stage) resolve(c Command) (process, error) {
 		return process{}, &CommandError{127, "the image names no command and none was given"}
 	}
 	s.spec.Workdir = filepath.Clean("/" + c.Dir)
-	p, home, err := s.buildRoot(s.dir, nil, c.User)
+	p, home, err := s.buildRoot("", nil, c.User)
 	if err != nil {
 		return p, err
 	}

@@ -10,7 +10,7 @@ import (
 )
 
 // buildRoot makes s.spec on s.root, from the image on s.tree. It returns the identity and the home directory of who.
-// layer keeps what is written, unless shared is an overlay that another container has mounted already.
+// layer is as in overlay, unless shared is an overlay that another container has mounted already.
 func (s *stage) buildRoot(layer string, shared *os.File, who string) (p process, home string, err error) {
 	if err := s.mountWritable(layer, shared); err != nil {
 		return p, "", err
@@ -47,6 +47,7 @@ func (s *stage) mountWritable(layer string, shared *os.File) error {
 	if err := attachClone(shared, s.root); err != nil {
 		return err
 	}
+	s.upper = filepath.Join(layer, "upper")
 	// The other container's root may be read-only.
 	err := unix.Mount("", s.root, "", unix.MS_REMOUNT|unix.MS_BIND|unix.MS_NODEV|unix.MS_NOSUID, "")
 	if errors.Is(err, unix.EPERM) {
@@ -55,20 +56,47 @@ func (s *stage) mountWritable(layer string, shared *os.File) error {
 	return os.NewSyscallError("remount", err)
 }
 
-// overlay puts a writable layer, kept in the directory layer, over the tree.
-// Which options work is found out by trying: kernels
-// differ, and so do vendors' kernels of the same version. A FUSE lower has no UUID, which makes index
-// and xino impossible; saying so keeps the kernel's log clean.
+// overlay mounts the image on s.root, under a writable layer that is kept in the directory layer. Without one, it uses
+// the scratch directory or the private tmpfs.
 func (s *stage) overlay(layer string) error {
+	if layer != "" {
+		if err := s.mountOverlay(layer); err != nil {
+			return fmt.Errorf("%w: %w", ErrLayer, err)
+		}
+		return nil
+	}
+	// volatile: what is about to be discarded need not be synced, least of all the whole disk on unmounting.
+	if s.scratch != nil && s.mountOverlay(proc(s.scratch), ",userxattr,volatile,index=off,xino=off") == nil {
+		return nil
+	}
+	err := s.mountOverlay(s.dir)
+	if err == nil && s.user && !s.spec.ReadOnly && !tmpfsHasUserAttributes() {
+		s.limit = LimitRemoval
+	}
+	if !s.user || !(errors.Is(err, unix.EPERM) || errors.Is(err, unix.ENODEV)) {
+		return err
+	}
+	// Before 5.11 user namespaces have no overlay: then the tree itself, which nobody can write.
+	if err := unix.Mount(s.tree, s.root, "", unix.MS_BIND, ""); err != nil {
+		return fmt.Errorf("bind mount of the image: %w", err)
+	}
+	if !s.spec.ReadOnly {
+		s.limit = LimitReadOnly
+	}
+	s.spec.ReadOnly, s.noOverlay = true, true
+	return nil
+}
+
+// mountOverlay tries the preferred options and then the usual ones, since vendors' kernels differ even within a version.
+// A FUSE lower layer has no UUID, which rules out index and xino; saying so keeps the kernel's log clean.
+func (s *stage) mountOverlay(layer string, preferred ...string) error {
 	upper, work := filepath.Join(layer, "upper"), filepath.Join(layer, "work")
 	if err := errors.Join(os.MkdirAll(upper, 0o755), os.MkdirAll(work, 0o755)); err != nil {
 		return err
 	}
 	base := fmt.Sprintf("lowerdir=%s,upperdir=%s,workdir=%s", s.tree, upper, work)
 	variants := []string{",index=off,xino=off", ""}
-	if s.user {
-		// trusted.* attributes are not for user namespaces; user.* on tmpfs exist since 6.6. Without them
-		// a directory of the image cannot be removed and made again.
+	if s.user { // which cannot set trusted.* attributes
 		variants = []string{",userxattr,index=off,xino=off", ",userxattr", ",index=off,xino=off", ""}
 	}
 	// The name tells from outside which mount is the root's: a look into the namespace's table of mounts finds nothing else of it.
@@ -82,23 +110,16 @@ func (s *stage) overlay(layer string) error {
 	if s.role == holder {
 		flags |= unix.MS_NOSUID
 	}
-	for _, v := range variants {
+	for _, v := range append(preferred, variants...) {
 		if err = unix.Mount(source, s.root, "overlay", flags, base+v); err == nil {
+			s.upper = upper
 			return nil
 		}
 		if !errors.Is(err, unix.EINVAL) && !errors.Is(err, unix.EPERM) && !errors.Is(err, unix.ENODEV) {
 			break
 		}
 	}
-	if !s.user || layer != s.dir || !(errors.Is(err, unix.EPERM) || errors.Is(err, unix.ENODEV)) {
-		return fmt.Errorf("overlay over the image: %w", err)
-	}
-	// Before 5.11 user namespaces have no overlay: then the tree itself, which nobody can write.
-	if err := unix.Mount(s.tree, s.root, "", unix.MS_BIND, ""); err != nil {
-		return fmt.Errorf("bind mount of the image: %w", err)
-	}
-	s.spec.ReadOnly, s.noOverlay = true, true
-	return nil
+	return fmt.Errorf("overlay over the image: %w", err)
 }
 
 // seal makes the root read-only, once everything has its place in it. Mounts below stay as they are.
@@ -269,6 +290,20 @@ func writeTemp(dir string, content []byte) (name string, err error) {
 		_ = os.Remove(f.Name())
 	}
 	return f.Name(), err
+}
+
+// leaveInitramfs lets the stage and the runtimes change their root on a diskless node. pivot_root refuses to while the
+// current root is the initramfs, which is not mounted on anything. So a copy that is mounted on it becomes the root.
+func leaveInitramfs() error {
+	var st unix.Statfs_t
+	if unix.Statfs("/", &st) != nil || uint32(st.Type) != unix.TMPFS_MAGIC && uint32(st.Type) != unix.RAMFS_MAGIC {
+		return nil
+	}
+	if err := unix.Mount("/", "/", "", unix.MS_BIND|unix.MS_REC, ""); err != nil {
+		return os.NewSyscallError("bind mount of the root", err)
+	}
+	// "/" is still the covered mount, whereas ".." follows what is mounted on it.
+	return errors.Join(os.NewSyscallError("chroot", unix.Chroot("/..")), os.Chdir("/"))
 }
 
 // pivot makes the assembled root the root of the stage's mount namespace.

@@ -10,6 +10,7 @@ import (
 	"runtime"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -22,6 +23,8 @@ var (
 	ErrUnsupported = errors.New("not supported on this host")
 	// ErrNoSpace says that the private tmpfs is full.
 	ErrNoSpace = errors.New("the container's writable layer is full; a larger --run-writable-size may help")
+	// ErrLayer says that the kernel has refused HoldOptions.Layer.
+	ErrLayer = errors.New("the directory cannot hold a writable layer")
 )
 
 // A CommandError says that the command is to blame, with the exit code that docker gives.
@@ -60,11 +63,12 @@ type Session struct {
 	wire    *wire
 	device  *os.File
 	options *Options
-	signal  int           // that killed the command
-	pid     int           // of the stage
-	share   *share        // of its user namespace, if other image servers may join it
-	done    chan struct{} // closed when the stage has ended
-	status  error         // of the stage, once done is closed
+	signal  int                     // that killed the command
+	pid     int                     // of the stage
+	share   *share                  // of its user namespace, if other image servers may join it
+	scratch atomic.Pointer[scratch] // removed by Close
+	done    chan struct{}           // closed when the stage has ended
+	status  error                   // of the stage, once done is closed
 }
 
 // The names of the stage (its os.Args[0]) and of the process that executes the command.
@@ -168,7 +172,11 @@ func (s *Session) resolve(spec Spec) Spec {
 func (s *Session) RunSpec(ctx context.Context, spec Spec, signals <-chan os.Signal, started func()) (int, error) {
 	stop := context.AfterFunc(ctx, func() { _ = s.wire.conn.Close() })
 	defer stop()
-	if err := s.wire.send(message{Spec: new(s.resolve(spec))}); err != nil {
+	spec = s.resolve(spec)
+	spec.Root.WritableSize = s.options.WritableSize
+	layer := newScratch(spec.Root, "/var/tmp", privateDir, os.Getenv("TMPDIR"))
+	s.scratch.Store(layer)
+	if err := s.wire.send(message{Spec: &spec, Scratch: layer.path()}); err != nil {
 		return 0, s.lost(err)
 	}
 	m, err := s.wire.receive()
@@ -248,6 +256,7 @@ func (s *Session) Close() error {
 	_ = s.wire.Close()
 	select {
 	case <-s.done:
+		s.scratch.Swap(nil).Close()
 		return nil
 	case <-time.After(closeWait):
 		return fmt.Errorf("the container's processes did not end within %s", closeWait)
@@ -260,6 +269,8 @@ func (f *failure) asError() error {
 		return &CommandError{f.Code, f.Text}
 	case f.Unsupported:
 		return fmt.Errorf("%w: %s", ErrUnsupported, strings.TrimPrefix(f.Text, ErrUnsupported.Error()+": "))
+	case f.Layer:
+		return fmt.Errorf("%w: %s", ErrLayer, strings.TrimPrefix(f.Text, ErrLayer.Error()+": "))
 	case f.NoSpace:
 		return fmt.Errorf("%w: %s", ErrNoSpace, f.Text)
 	}
@@ -268,6 +279,7 @@ func (f *failure) asError() error {
 
 func asFailure(err error) *failure {
 	f := &failure{Text: err.Error(), Unsupported: errors.Is(err, ErrUnsupported), NoSpace: errors.Is(err, unix.ENOSPC)}
+	f.Layer = errors.Is(err, ErrLayer)
 	if c, ok := errors.AsType[*CommandError](err); ok {
 		f.Code = c.Code
 	}

@@ -17,14 +17,16 @@ import (
 // and paths are arbitrary bytes, which JSON would alter.
 type message struct {
 	// To a stage.
-	Setup  *setup
-	Hold   *holdSetup
-	Spec   *Spec
-	Signal int
-	Clone  bool // asks for a clone of the mount that the stage shares
+	Setup   *setup
+	Hold    *holdSetup
+	Spec    *Spec
+	Scratch string // with Hold or Spec: a directory for the writable layer
+	Signal  int
+	Clone   bool // asks for a clone of the mount that the stage shares
 
 	// From a stage.
 	Mounted bool     // carries the FUSE descriptor or the clone, if any
+	Limit   Limit    // with Mounted, from a holder
 	Started *started // carries the terminal's master, if any
 	Exited  *exited
 	Failed  *failure
@@ -51,6 +53,7 @@ type failure struct {
 	Text        string
 	Unsupported bool
 	NoSpace     bool
+	Layer       bool
 }
 
 // file returns descriptor i of m, or nil.

@@ -48,6 +48,16 @@ func Add(cache []byte, files []string) []byte {
 	return encode(entries)
 }
 
+// Files returns the paths of the libraries in cache that are for this architecture.
+func Files(cache []byte) (files []string) {
+	for _, e := range decode(cache) {
+		if e.flags == nativeFlags {
+			files = append(files, e.path)
+		}
+	}
+	return files
+}
+
 func decode(cache []byte) (entries []entry) {
 	start := bytes.Index(cache, []byte(magic))
 	if start < 0 || len(cache)-start < headerSize {
