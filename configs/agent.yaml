@@ -54,7 +54,7 @@ cores: 0
 run:
   # Container runtime: runc, crun, bwrap, ch-run, apptainer or builtin. Empty: automatic; see 'muster run --help'.
   runtime: ""
-  # Memory limit of the container's writable layer. 0: half of the memory.
+  # Memory limit of the container's writable layer. 0: half of the memory; before Linux 6.6, a local disk in its place.
   writable-size: 0
   # The tasks of a job share one pull of an image, for 'muster run' and 'muster activate'. Each node listens on a TCP
   # port between 20000 and 31999 while they run.
@@ -151,6 +151,7 @@ hooks:
   # How often in a row a job is requeued after a transient failure before it is held. It waits 2, 8, 32, then 60 minutes.
   retries: 3
   # Where named containers (--image-name) keep their writes until the job ends: local, and writable by all users.
+  # Before Linux 6.6, other job steps keep theirs here too.
   containers: /var/tmp
   # Slurm's SlurmUser. On the controller, this account may announce jobs to their nodes.
   slurm-user: slurm
@@ -158,13 +159,15 @@ hooks:
   pyxis-defaults: [container-writable, container-mount-home]
 
 # Host mounts and devices for job steps and 'muster run --entry'. Job steps also get the host's /dev, /proc, /sys, /tmp,
-# /var/tmp, and the home and working directories; 'muster run' needs --bind for the last four. Whatever a node lacks is
-# skipped, so one file suits all nodes.
+# /var/tmp, and the home and working directories; 'muster run' needs --bind for /tmp and /var/tmp. Whatever a node lacks
+# is skipped, so one file suits all nodes.
 entry:
   # Named sets of host files (docs/gpus-mpi.md). All but slurm are enabled by default.
   profiles: [accounts, cvmfs, hugepages, infiniband, kfd, munge, nvidia, pmix, shm]
   # Additional bind mounts: SRC[:DST[:ro]], such as /scratch. 'muster setup' adds the node's shared file systems.
   binds: []
+  # Host libraries that containers load, such as NCCL and libfabric plug-ins: directories, files or glob patterns.
+  libraries: []
   # Environment variables that override the image's: NAME=VALUE, or a name or pattern to pass through.
   env: []
   # CDI devices: vendor.com/class=name, or =all. Their hooks run as the user.

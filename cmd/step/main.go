@@ -39,17 +39,26 @@ func main() {
 	}
 	defer h.Close()
 	watcher := sharedfs.Watch(h, s.Hold, "--image-bind")
-	if watcher != nil {
+	if watcher != nil || h.MustStay() {
 		signal.Ignore(syscall.SIGHUP, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM) // they are meant for the tasks
+	}
+	if watcher != nil {
 		fmt.Println("watch ")
 	}
-	switch err := h.Tell(os.Stdout, s.Env); {
-	case err != nil:
-	case watcher != nil:
-		watcher.Report(os.Stdin)
-	default:
-		_, _ = io.Copy(io.Discard, os.Stdin) // until the plug-in has opened the namespaces
+	if h.MustStay() {
+		fmt.Println("stay ")
 	}
+	if err := h.Tell(os.Stdout, s.Env); err != nil {
+		return
+	}
+	if watcher != nil {
+		watcher.Report(os.Stdin)
+		if !h.MustStay() {
+			return
+		}
+		_ = syscall.Shutdown(syscall.Stdin, syscall.SHUT_WR)
+	}
+	_, _ = io.Copy(io.Discard, os.Stdin) // until the plug-in has opened the namespaces, or with "stay" until the step ends
 }
 
 func prepared(file string) (*runtime.Holding, *runtime.Step, error) {

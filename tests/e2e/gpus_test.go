@@ -1,7 +1,9 @@
 package e2e
 
 import (
+	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
 	"testing"
 
@@ -21,19 +23,72 @@ func (h *host) mockDriver() {
 	}
 }
 
+// installDriver runs its arguments on a node that has the mock driver. It needs a mount namespace of its own.
+const installDriver = `mount -t overlay -o lowerdir=$HOME/usr:/usr none /usr; mount -t tmpfs none /run
+	mkdir /run/nvidia-persistenced; : >/run/nvidia-persistenced/socket; exec "$@"`
+
 func TestGPUsWithoutCDI(t *testing.T) {
 	ref := toolbox(t, "gpus-profile", images.RunConfig{})
 	h := newHost(t, 0)
 	h.mockDriver()
 	h.env = []string{"CUDA_VISIBLE_DEVICES=3", "MUSTER_ENTRY_CDI_DIRS=" + h.newDir()}
-	const install = `mount -t overlay -o lowerdir=$HOME/usr:/usr none /usr; mount -t tmpfs none /run
-		mkdir /run/nvidia-persistenced; : >/run/nvidia-persistenced/socket; exec "$@"`
 	for flag, want := range map[string]string{"--entry": "GPU 0\n/mine\n", "--gpus=all": "GPU 0\n/mine 3\n"} {
-		h.program("unshare", "--mount", "--propagation", "private", "sh", "-ec", install, "sh",
+		h.program("unshare", "--mount", "--propagation", "private", "sh", "-ec", installDriver, "sh",
 			binary, "run", flag, "--read-only", "-e", "LD_LIBRARY_PATH=/mine", ref,
 			"sh", "-c", "nvidia-smi; echo $LD_LIBRARY_PATH $CUDA_VISIBLE_DEVICES").expect(t, want)
 	}
 	h.muster("run", "--gpus", "device=1", ref, "id").expectFailure(t, 125, "CDI specification")
+}
+
+func TestCUDAForwardCompatibility(t *testing.T) {
+	h := newHost(t, 0)
+	h.mockDriver()
+	h.executable("compat.c", `const char *name(void) { return "compat"; }`)
+	h.program("sh", "-ec", `cd; umask 022; mv usr/lib/libcuda.so.1 usr/lib/libcuda.so.535.183.01
+		ln -s libcuda.so.535.183.01 usr/lib/libcuda.so.1
+		cc -shared -fPIC -Wl,-soname,libcuda.so.1 -o compat.so compat.c`).expect(t, "")
+	compat, err := os.ReadFile(h.dir + "/compat.so")
+	base, baseErr := toolboxLayer()
+	if err := errors.Join(err, baseErr); err != nil {
+		t.Fatal(err)
+	}
+	image := func(cuda, driver string) string {
+		return made(t, "cuda-"+cuda+"-"+driver, images.Image{
+			Config: images.RunConfig{Env: []string{"NVIDIA_REQUIRE_CUDA=cuda>=" + cuda}},
+			Layers: []images.Blob{base, images.Layer(
+				images.Symlink("usr/local/cuda", "/usr/local/cuda-x"),
+				images.File("usr/local/cuda-x/compat/libcuda.so."+driver, string(compat)),
+				images.Symlink("usr/local/cuda-x/compat/libcuda.so.1", "libcuda.so."+driver),
+			)},
+		})
+	}
+	h.env = []string{"MUSTER_ENTRY_CDI_DIRS=" + h.newDir()}
+	run := func(args ...string) result {
+		return h.program("unshare", append([]string{
+			"--mount", "--propagation", "private", "sh", "-ec", installDriver, "sh", binary, "run", "--gpus", "all",
+		}, args...)...)
+	}
+	newer, impossible := image("13.0", "580.65.06"), image("13.0", "525.60.13")
+	run(newer, "sh", "-c", "nvidia-smi; LD_LIBRARY_PATH= nvidia-smi").expect(t, "compat\ncompat\n")
+	run("--dialect", "apptainer", newer, "nvidia-smi").expect(t, "GPU 0\n")
+	run(image("12.0", "525.60.13"), "nvidia-smi").expect(t, "GPU 0\n")
+	run(impossible, "nvidia-smi").expectFailure(t, 125, "requires cuda>=13.0 (NVIDIA_REQUIRE_CUDA), but this node has NVIDIA driver 535.183.01")
+	run("-e", "NVIDIA_DISABLE_REQUIRE=1", impossible, "nvidia-smi").expect(t, "GPU 0\n")
+}
+
+func TestEntryAddsLibrariesFabricsAndHome(t *testing.T) {
+	ref := toolbox(t, "entry-libraries", images.RunConfig{})
+	h := newHost(t, 0)
+	h.mockDriver()
+	for _, libraries := range []string{"/usr/lib", "/usr/lib/libcuda.so*"} {
+		h.muster("run", "--entry", "--entry-libraries", h.dir+libraries, "-e", "LD_LIBRARY_PATH=", ref, h.dir+"/usr/bin/nvidia-smi").
+			expect(t, "GPU 0\n") // the program is in the home directory
+	}
+	const devices = "/dev/cxi0 /dev/gdrdrv /dev/hfi1_0 /dev/knem /dev/xpmem"
+	const fabric = `cd; mkdir dev; mount -t tmpfs none dev; cp -a /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/tty /dev/fuse dev
+		mount --move dev /dev; for d in ` + devices + `; do cp -a /dev/null $d; done; exec "$@"`
+	h.program("unshare", "--mount", "--propagation", "private", "sh", "-ec", fabric, "sh",
+		binary, "run", "--entry", ref, "sh", "-c", "echo /dev/cx* /dev/gd* /dev/hf* /dev/kn* /dev/xp*").expect(t, devices+"\n")
 }
 
 // mockSpec has the structure of what nvidia-ctk generates.

@@ -21,7 +21,11 @@ func TestContainerOptions(t *testing.T) {
 		const entry = "#!/bin/sh\necho hello; echo once >>/ran; export ENTRY=$COLOR; [ -z \"$FAIL\" ] && exec \"$@\"\n"
 		ref := c.pushConfigured("app", images.RunConfig{
 			Env: []string{images.PathEnv, "COLOR=red", "PYTORCH_VERSION=2"}, WorkingDir: "/workspace", Entrypoint: []string{"/entry"},
-		}, []images.Entry{images.File("entry", entry).With(0o755, 0, 0)}, "/bin/dash", "/bin/cat", "/bin/chown", "/bin/rm", "/bin/id")
+		}, []images.Entry{
+			images.File("entry", entry).With(0o755, 0, 0),
+			images.File("etc/profile", `export PROFILE=read; [ -z "$LEAVE" ] || exit`),
+			images.File("usr/share/zoneinfo/UTC", "utc\n"), images.Symlink("etc/localtime", "/usr/share/zoneinfo/UTC"),
+		}, "/bin/dash", "/bin/cat", "/bin/chown", "/bin/rm", "/bin/id")
 		image := "--container-image=" + strings.Replace(ref, "/", "#", 1)
 		srun := "srun " + image + " "
 		c.fails([]string{"unrecognized option"}, "srun", image, "true")
@@ -38,6 +42,15 @@ func TestContainerOptions(t *testing.T) {
 				"PYXIS_CONTAINER_IMAGE="+ref+" PYXIS_CONTAINER_WORKDIR=/bin srun sh -c 'echo variables $PWD'"),
 				"default /workspace red unset unset 4711", "entry blue once", "entry blue once", "text", "writable /t",
 				"root 0 /root text", "no home", "variables /bin")
+		})
+
+		c.run("a login shell's environment", func() {
+			c.same(c.ok("srun", image, "sh", "-c", "echo $PROFILE $PWD $(cat /usr/share/zoneinfo/UTC)"), "read /workspace utc")
+			c.same(c.ok("srun", "--image="+ref, "sh", "-c", "echo ${PROFILE-unset}"), "unset")
+			out := strings.Join(c.script("#SBATCH -N1", "LEAVE=1 "+srun+`--container-env=LEAVE sh -c 'echo runs $COLOR' 2>&1`), "\n")
+			if !strings.Contains(out, "the login shell exited") || !strings.Contains(out, "runs red") {
+				c.t.Errorf("with a profile that exits: %s", out)
+			}
 		})
 
 		c.run("PyTorch's variables", func() {

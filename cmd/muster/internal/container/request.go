@@ -71,7 +71,7 @@ func newPlan(r Request, environ []string) (p plan, err error) {
 	p.Request = r
 	p.run = dialect.Run{
 		Args: r.Args, Unset: r.Env, Workdir: r.Workdir, User: r.User, App: r.App, ReadOnly: r.ReadOnly,
-		WritableSize: r.WritableSize, Image: r.Image, Caller: currentCaller(environ),
+		WritableSize: r.WritableSize, Image: r.Image, JobDirs: r.UseEntry, Caller: currentCaller(environ),
 	}
 	if ref, err := origin.ParseReference(r.Image); err == nil && ref.File != "" {
 		p.run.Image = ref.File

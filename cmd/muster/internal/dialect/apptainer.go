@@ -40,6 +40,7 @@ func Apptainer(r Run, image origin.Config) (runtime.Spec, error) {
 	image.Env = slices.Concat(image.Env, containerEnv(r))
 
 	spec := Docker(r, image)
+	spec.Root.Drivers.NVIDIA = nil // Apptainer uses the node's driver, whatever the image has or requires
 	spec.Root.Optional = []string{"/tmp", "/var/tmp", "/etc/localtime"}
 	spec.JobDirs = runtime.JobDirs{Home: r.Home, Workdir: r.Dir, PWD: pwd}
 	spec.Command.Umask, spec.Command.HasUmask = r.Umask, true

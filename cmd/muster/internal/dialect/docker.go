@@ -23,6 +23,7 @@ type Run struct {
 	Terminal      bool
 
 	Site         entry.Entry
+	JobDirs      bool     // mount the caller's home and working directories, as for a job
 	LauncherEnv  []string // the variables of a parallel launcher
 	LauncherDirs []string // where it keeps sockets and shared memory
 
@@ -73,12 +74,16 @@ func Docker(r Run, image origin.Config) runtime.Spec {
 	}
 	spec := runtime.Spec{
 		Root: runtime.HoldOptions{
-			Binds: r.Mounts(), ReadOnly: r.ReadOnly, WritableSize: r.WritableSize, Drivers: r.Site.Drivers,
+			Binds: r.Mounts(), ReadOnly: r.ReadOnly, WritableSize: r.WritableSize,
+			Drivers: r.Site.DriversFor(env, r.Environ),
 		},
 		Command: runtime.Command{
 			Args: slices.Concat(entrypoint(image.Entrypoint), image.Cmd), Env: env,
 			Dir: cmp.Or(r.Workdir, image.WorkingDir), User: cmp.Or(r.User, image.User),
 		},
+	}
+	if r.JobDirs {
+		spec.JobDirs = runtime.JobDirs{Home: r.Home, Workdir: r.Dir, PWD: runtime.Getenv(r.Environ, "PWD")}
 	}
 	if runtime.Getenv(env, runtime.ScriptsVariable) != "" {
 		spec.Startup = &runtime.Startup{Overrides: r.Env}

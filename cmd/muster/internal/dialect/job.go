@@ -22,6 +22,7 @@ type Step struct {
 
 	Tree         string         // where the image is mounted
 	Layer        string         // of a named container
+	Scratch      string         // see runtime.HoldOptions
 	Images       []runtime.Bind // Options.Mounts, once they are mounted
 	Site         entry.Entry
 	WritableSize int64
@@ -51,6 +52,7 @@ func Job(s Step, image origin.Config) runtime.Spec {
 func Pyxis(s Step, image origin.Config) runtime.Spec {
 	spec := s.container(image, !s.Options.HideHome)
 	spec.Root.Workdir = path.Join("/", image.WorkingDir)
+	spec.Root.Optional = append(spec.Root.Optional, "/etc/hostname", "/etc/localtime", "/etc/machine-id")
 	spec.Command.Dir = s.workdir("/")
 	spec.Tasks.Unset = []string{"LANG", "LANGUAGE", "LC_ALL"} // the image may lack the host's locale
 	_, pytorch := runtime.LookupEnv(slices.Concat(s.Environ, spec.Command.Env), "PYTORCH_VERSION")
@@ -68,8 +70,8 @@ func (s Step) container(image origin.Config, preferJobHome bool) runtime.Spec {
 	o := s.Options
 	spec := runtime.Spec{
 		Root: runtime.HoldOptions{
-			Tree: s.Tree, Layer: s.Layer, WritableSize: s.WritableSize, ReadOnly: o.ReadOnly, RemapRoot: o.RemapRoot,
-			Optional: []string{"/tmp", "/var/tmp"},
+			Tree: s.Tree, Layer: s.Layer, Scratch: s.Scratch, WritableSize: s.WritableSize, ReadOnly: o.ReadOnly,
+			RemapRoot: o.RemapRoot, Optional: []string{"/tmp", "/var/tmp"},
 		},
 		JobDirs: runtime.JobDirs{Tmp: runtime.Getenv(s.Environ, "TMPDIR")},
 		Tasks:   runtime.TaskSetup{Uses: s.usedPaths()},
@@ -100,12 +102,13 @@ func (s Step) container(image origin.Config, preferJobHome bool) runtime.Spec {
 		}
 	}
 	spec.Command.Env = append(env, kept...)
+	spec.Root.Drivers = s.Site.DriversFor(spec.Command.Env, s.Environ)
 
-	startup := runtime.Startup{Overrides: kept}
+	startup := runtime.Startup{Login: o.Pyxis, Overrides: kept} // enroot starts a login shell
 	if o.Entrypoint {
 		startup.Entrypoint = entrypoint(image.Entrypoint)
 	}
-	if IsApptainer(image) || len(startup.Entrypoint) > 0 {
+	if startup.Login || IsApptainer(image) || len(startup.Entrypoint) > 0 {
 		spec.Startup = &startup
 	}
 	return spec

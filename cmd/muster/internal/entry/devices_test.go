@@ -25,11 +25,11 @@ func FuzzParseGPUs(f *testing.F) {
 
 func TestLibraryPath(t *testing.T) {
 	var e Entry
-	e.Drivers.Libraries = []string{hostLibraries + "/libcuda.so.1"}
+	e.Drivers.Libraries = []string{nvidiaLibraries + "/libcuda.so.1"}
 	for image, want := range map[string]string{
-		"A=1":                                 "", // the job's own value stays
-		"LD_LIBRARY_PATH=/stubs":              "LD_LIBRARY_PATH=" + hostLibraries + ":/stubs",
-		"LD_LIBRARY_PATH=/a:" + hostLibraries: "",
+		"A=1":                                   "", // the job's own value stays
+		"LD_LIBRARY_PATH=/stubs":                "LD_LIBRARY_PATH=" + nvidiaLibraries + ":/stubs",
+		"LD_LIBRARY_PATH=/a:" + nvidiaLibraries: "",
 	} {
 		if got := strings.Join(e.Env([]string{image}), " "); got != want {
 			t.Errorf("%s: %q, want %q", image, got, want)

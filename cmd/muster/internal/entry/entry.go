@@ -17,11 +17,12 @@ import (
 
 // Config is the "entry" section of the configuration.
 type Config struct {
-	Profiles []string `mapstructure:"profiles" help:"named sets of host mounts and devices for containers"`
-	Binds    []string `mapstructure:"binds" help:"host paths to bind-mount, as SRC[:DST[:ro]]; missing ones are skipped"`
-	Env      []string `mapstructure:"env" help:"container environment: NAME=VALUE, or a name or pattern to pass through"`
-	CDI      []string `mapstructure:"cdi" help:"CDI devices for containers: vendor.com/class=name or vendor.com/class=all"`
-	CDIDirs  []string `mapstructure:"cdi-dirs" help:"directories of CDI specifications; later ones take precedence"`
+	Profiles  []string `mapstructure:"profiles" help:"named sets of host mounts and devices for containers"`
+	Binds     []string `mapstructure:"binds" help:"host paths to bind-mount, as SRC[:DST[:ro]]; missing ones are skipped"`
+	Libraries []string `mapstructure:"libraries" help:"host libraries for containers to load: directories, files or patterns"`
+	Env       []string `mapstructure:"env" help:"container environment: NAME=VALUE, or a name or pattern to pass through"`
+	CDI       []string `mapstructure:"cdi" help:"CDI devices for containers: vendor.com/class=name or vendor.com/class=all"`
+	CDIDirs   []string `mapstructure:"cdi-dirs" help:"directories of CDI specifications; later ones take precedence"`
 }
 
 // An Entry is a Config resolved on this node.
@@ -49,6 +50,11 @@ func (c Config) Check() error {
 		}
 		if notOnePath.MatchString(s) { // it would be skipped as missing
 			return fmt.Errorf("entry.binds has %q: list each path on its own, without wildcards or variables", s)
+		}
+	}
+	for _, s := range c.Libraries {
+		if err := checkLibrary(s); err != nil {
+			return err
 		}
 	}
 	for _, s := range c.Env {
@@ -101,6 +107,9 @@ func (c Config) ResolveWithGPUs(environ []string, gpus GPUs) (e Entry, err error
 		b.Optional = true
 		e.Binds = append(e.Binds, b)
 	}
+	for _, pattern := range c.Libraries {
+		e.addLibraries(pattern)
+	}
 	if e.env, err = ExpandEnv(c.Env, environ); err != nil {
 		return e, fmt.Errorf("entry.env: %w", err)
 	}
@@ -108,14 +117,12 @@ func (c Config) ResolveWithGPUs(environ []string, gpus GPUs) (e Entry, err error
 	return e, err
 }
 
-// Env returns the variables that override those of the image. Driver libraries are found through the linker cache,
-// so LD_LIBRARY_PATH only changes if the image sets it: its directories, which may hold stubs, are searched first.
+// Env returns the variables that override those of the image. LD_LIBRARY_PATH only changes if the image sets it.
 func (e Entry) Env(image []string) []string {
-	dirs, set := runtime.LookupEnv(image, "LD_LIBRARY_PATH")
-	if !set || len(e.Drivers.Libraries) == 0 || slices.Contains(strings.Split(dirs, ":"), hostLibraries) {
-		return slices.Clone(e.env)
+	if dirs := e.libraryPath(image); dirs != "" {
+		return append([]string{"LD_LIBRARY_PATH=" + dirs}, e.env...)
 	}
-	return append([]string{"LD_LIBRARY_PATH=" + strings.TrimSuffix(hostLibraries+":"+dirs, ":")}, e.env...)
+	return slices.Clone(e.env)
 }
 
 // Apply adds e to the root file system of a job step.

@@ -51,7 +51,8 @@ func (r *Runner) describeContainer(s *step, tree, layer string, images []runtime
 	}
 	return describe(dialect.Step{
 		Options: s.Options, Dir: s.Dir, Environ: s.Environ, HostPaths: s.HostPaths, Nodes: len(s.Hosts), Tasks: s.Tasks,
-		Tree: tree, Layer: layer, Images: images, Site: site, WritableSize: int64(r.Run.WritableSize),
+		Tree: tree, Layer: layer, Scratch: r.Hooks.Containers, Images: images, Site: site,
+		WritableSize: int64(r.Run.WritableSize),
 	}, image), site.CheckDevices()
 }
 

@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/jobhooks"
 )
 
@@ -25,10 +26,22 @@ type namedContainer struct {
 	running *os.File
 }
 
+// memoryDir is a tmpfs that all users can write to.
+const memoryDir = "/dev/shm"
+
+// NamedLayers returns the directory that holds named containers, given hooks.containers. That is memory where the setting
+// names a part of a diskless node's root that overlayfs cannot write to.
+func NamedLayers(setting string) string {
+	if runtime.CanHoldLayer(setting) {
+		return setting
+	}
+	return memoryDir
+}
+
 // containersDir holds a job's named containers. It includes the host name in case several nodes share its parent.
 func (r *Runner) containersDir(j jobhooks.Job) string {
 	host, _ := os.Hostname()
-	return filepath.Join(r.Hooks.Containers, fmt.Sprintf("muster-%s-%d-%s", host, j.UID, j.Stage()))
+	return filepath.Join(NamedLayers(r.Hooks.Containers), fmt.Sprintf("muster-%s-%d-%s", host, j.UID, j.Stage()))
 }
 
 // open returns the mounted image of the step's named container, calling mount if the container is new.
@@ -107,21 +120,14 @@ func ownedDir(path string, uid uint32) bool {
 	return unix.Lstat(path, &st) == nil && st.Mode&unix.S_IFMT == unix.S_IFDIR && st.Uid == uid
 }
 
-// removeContainers deletes a job's named containers.
+// removeContainers deletes a job's named containers, and the temporary layers of steps that were killed.
 func (r *Runner) removeContainers(j jobhooks.Job) {
+	runtime.SweepScratch(r.Hooks.Containers, int(j.UID))
 	dir := r.containersDir(j)
 	if !ownedDir(dir, j.UID) {
 		return
 	}
-	if os.Geteuid() != 0 { // overlayfs and images have directories that their owner may not write to
-		_ = filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
-			if err == nil && d.IsDir() {
-				_ = os.Chmod(path, 0o700)
-			}
-			return nil
-		})
-	}
-	if err := os.RemoveAll(dir); err != nil {
+	if err := runtime.RemoveLayer(dir); err != nil {
 		r.logf("job %s: %v", j.ID, err)
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"io"
 	"os"
 	"os/exec"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -26,9 +27,33 @@ const (
 	maxStartupLog = 16 << 10 // bytes shown
 )
 
-// runStartup runs spec.Startup once in the root of the process holder, with a probe as its command, and gives the tasks
-// the environment that the probe received. stop kills whatever the entrypoint started.
+// runStartup performs spec.Startup in the root of the process holder, and gives the tasks the resulting environment. stop
+// kills whatever it has started. Only the login shell is optional: an image need not have one.
 func (r *Runner) runStartup(ctx context.Context, s *step, spec *runtime.Spec, holder int) (stop func(), err error) {
+	stop, err = r.probeStartup(ctx, s, spec, holder)
+	if err == nil || ctx.Err() != nil || !spec.Startup.Login {
+		return stop, err
+	}
+	hasShell := !errors.Is(err, errNoShell)
+	spec.Startup.Login = false
+	stop = func() {}
+	if len(spec.Startup.Entrypoint) > 0 || runtime.Getenv(spec.Command.Env, runtime.ScriptsVariable) != "" {
+		if stop, err = r.probeStartup(ctx, s, spec, holder); err != nil {
+			return nil, err
+		}
+	}
+	if hasShell {
+		r.tellUser("the login shell exited while it read /etc/profile or ~/.profile, so tasks lack the variables that those set")
+	}
+	return stop, nil
+}
+
+var shellVariable = regexp.MustCompile(`^[A-Za-z_]\w*=`)
+
+var errNoShell = errors.New("the image's entrypoint and environment scripts need /bin/sh")
+
+// probeStartup runs spec.Startup once, with a probe as its command, and copies what the probe has received to spec.
+func (r *Runner) probeStartup(ctx context.Context, s *step, spec *runtime.Spec, holder int) (stop func(), err error) {
 	root, err := os.Open(fmt.Sprintf("/proc/%d/root", holder))
 	if err != nil {
 		return nil, err
@@ -47,7 +72,8 @@ func (r *Runner) runStartup(ctx context.Context, s *step, spec *runtime.Spec, ho
 	ours, theirs := os.NewFile(uintptr(pair[0]), "probe"), os.NewFile(uintptr(pair[1]), "probe")
 
 	scheduler := slices.DeleteFunc(slices.Clone(s.Environ), func(e string) bool {
-		return !strings.HasPrefix(e, strings.ToUpper(s.Scheduler)+"_")
+		name, _, _ := strings.Cut(e, "=")
+		return !strings.HasPrefix(name, strings.ToUpper(s.Scheduler)+"_") && name != "USER" && name != "LOGNAME"
 	})
 	c := spec.Startup.Wrap(runtime.Command{Args: []string{"/bin/sh", "-c", probe}, Env: slices.Concat(scheduler, spec.Command.Env)})
 	cmd := exec.Command(c.Args[0], c.Args[1:]...)
@@ -58,7 +84,7 @@ func (r *Runner) runStartup(ctx context.Context, s *step, spec *runtime.Spec, ho
 	cmd.SysProcAttr.Chroot = fmt.Sprintf("/proc/self/fd/%d", root.Fd())
 	if err := errors.Join(cmd.Start(), theirs.Close()); err != nil {
 		_ = ours.Close()
-		return nil, fmt.Errorf("the image's entrypoint and environment scripts need /bin/sh: %w", err)
+		return nil, fmt.Errorf("%w: %w", errNoShell, err)
 	}
 	stop = func() {
 		_ = unix.Kill(-cmd.Process.Pid, unix.SIGKILL) // never reaped, so the ID is still its own
@@ -75,6 +101,7 @@ func (r *Runner) runStartup(ctx context.Context, s *step, spec *runtime.Spec, ho
 		stop()
 		return nil, fmt.Errorf("the image's entrypoint did not run its arguments as a command: %w", err)
 	}
+	env = append(slices.DeleteFunc(slices.Clone(spec.Command.Env), shellVariable.MatchString), env...) // dash drops others
 	spec.Command.Env = append(slices.DeleteFunc(env, func(e string) bool {
 		name, _, _ := strings.Cut(e, "=")
 		return slices.Contains(scheduler, e) || slices.Contains([]string{"", "_", "PWD", "OLDPWD", "SHLVL"}, name)

@@ -141,10 +141,17 @@ func (r *Runner) holdContainer(ctx context.Context, s *step) error {
 	}
 	root := spec.ResolveRoot()
 	h, err := runtime.Hold(ctx, root)
+	if errors.Is(err, runtime.ErrLayer) {
+		return fmt.Errorf("container %q: %w; that needs Linux 5.11, and hooks.containers (%s) on a local file system",
+			s.Options.Name, err, r.Hooks.Containers)
+	}
 	if err != nil {
 		return err
 	}
 	defer h.Close()
+	if h.Limit() != runtime.NoLimit && (s.Options.RemapRoot || s.Options.Save != "") { // it is meant to change the image
+		r.tellUser("on node %s, %s", s.Here, h.Limit())
+	}
 	if spec.Startup != nil {
 		stop, err := r.runStartup(ctx, s, &spec, h.Pid)
 		if err != nil {
@@ -152,7 +159,7 @@ func (r *Runner) holdContainer(ctx context.Context, s *step) error {
 		}
 		defer stop()
 	}
-	stay := s.Release || s.Options.Name != "" || s.Options.Save != "" || s.Options.Entrypoint
+	stay := h.MustStay() || s.Release || s.Options.Name != "" || s.Options.Save != "" || s.Options.Entrypoint
 	if stay {
 		r.tellPlugin("stay", "")
 	}

@@ -23,8 +23,13 @@ Root:
         - /var/tmp
         - /projects
         - /var/spool/slurmd
+        - /etc/hostname
+        - /etc/localtime
+        - /etc/machine-id
     Tree: /mnt/rootfs
     Workdir: /workspace
+Startup:
+    Login: true
 Tasks:
     Copy:
         - RANK=SLURM_PROCID

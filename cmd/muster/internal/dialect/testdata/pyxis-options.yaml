@@ -22,11 +22,15 @@ Root:
         - /var/tmp
         - /projects
         - /var/spool/slurmd
+        - /etc/hostname
+        - /etc/localtime
+        - /etc/machine-id
     Tree: /mnt/rootfs
     Workdir: /workspace
 Startup:
     Entrypoint:
         - /init
+    Login: true
     Overrides:
         - MODE=host
 Tasks:
