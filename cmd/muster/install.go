@@ -23,7 +23,8 @@ scheduler's cluster-wide configuration.`,
 		Args: arguments(cobra.NoArgs),
 	}
 	a.changesFiles(refresh, install.Refresh)
-	c.AddCommand(a.installSlurm(), a.installFlux(), refresh, a.installContainerd(), a.installPodman(), a.installDocker())
+	c.AddCommand(a.installSlurm(), a.installFlux(), refresh, a.installContainerd(), a.installPodman(), a.installDocker(),
+		a.installAppArmor())
 	return c
 }
 
@@ -60,6 +61,25 @@ func (a *app) installsScheduler(cmd *cobra.Command, reload string, apply func(co
 	})
 	cmd.Flags().BoolVar(&change.Undo, "undo", false, "remove muster from the scheduler's configuration")
 	cmd.Flags().BoolVar(&change.Purge, "purge", false, "after --undo and a reload: delete the hooks and the plug-in")
+}
+
+func (a *app) installAppArmor() *cobra.Command {
+	c := &cobra.Command{
+		Use:   "apparmor",
+		Short: "let muster create user namespaces where AppArmor restricts them",
+		Long: `Writes and loads /etc/apparmor.d/muster, which Ubuntu 24.04 and later need for ordinary users' containers. The
+packages and 'muster setup' do this on nodes that have the restriction. Run it again if muster moves to another path.`,
+		Args: arguments(cobra.NoArgs),
+	}
+	change := a.changesFiles(c, func(ctx context.Context, change *install.Change) error {
+		muster, err := os.Executable()
+		if err != nil {
+			return err
+		}
+		return install.AppArmor{Muster: muster, Hooks: install.SlurmHooks}.Apply(ctx, change)
+	})
+	c.Flags().BoolVar(&change.Undo, "undo", false, "unload and remove the profile")
+	return c
 }
 
 func buildFlags(cmd *cobra.Command, b *install.Build) {

@@ -8,6 +8,9 @@ if ! /usr/bin/muster version --nothing; then
     exit 0
 fi
 /usr/bin/muster install refresh >/dev/null || warn "the plug-in was not rebuilt: run 'muster install refresh'"
+if [ "$(cat /proc/sys/kernel/apparmor_restrict_unprivileged_userns 2>/dev/null)" = 1 ]; then
+    /usr/bin/muster install apparmor >/dev/null || warn "users cannot create containers: run 'muster install apparmor'"
+fi
 
 [ -d /run/systemd/system ] || exit 0
 systemctl daemon-reload

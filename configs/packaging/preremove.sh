@@ -4,6 +4,7 @@
 # The hooks in /usr/lib/muster are not part of the package and stay, because the scheduler's configuration may still
 # name them. Without muster they let plain jobs run and fail jobs that ask for an image.
 case "$1" in remove | 0) ;; *) exit 0 ;; esac
+[ ! -e /etc/apparmor.d/muster ] || /usr/bin/muster --config /dev/null install apparmor --undo >/dev/null
 command -v systemctl >/dev/null || exit 0
 for unit in flux-watch slurm-watch agent issuer; do
     systemctl disable "muster-$unit.service"

@@ -73,10 +73,11 @@ type doctor struct {
 func Run(ctx context.Context, o Options) Report {
 	d := doctor{Options: o}
 	f := Probe(ctx, o.Version)
-	d.kernel(f)
+	d.kernel(ctx, f)
 	d.fuse(f)
 	d.clock()
 	d.cache()
+	d.gpus()
 	if d.expectsAgent() {
 		d.certificate()
 		d.backgroundWork()

@@ -1,6 +1,7 @@
 package doctor
 
 import (
+	"context"
 	"errors"
 	"io/fs"
 	"os"
@@ -25,24 +26,8 @@ func sysctl(name string) string {
 	return strings.TrimSpace(string(b))
 }
 
-func (d *doctor) kernel(f Features) {
-	if f.Overlay {
-		d.ok("overlay", "the kernel (%s) has overlayfs", f.Kernel)
-	} else {
-		d.add(warn, "overlay", "modprobe overlay", "no overlayfs: programs cannot write into their images")
-	}
-	const effect = ": tasks cannot enter an image"
-	switch limit := sysctl("user.max_user_namespaces"); {
-	case sysctl("kernel.unprivileged_userns_clone") == "0":
-		d.add(fail, "userns", "sysctl -w kernel.unprivileged_userns_clone=1", "ordinary users may not create user namespaces"+effect)
-	case sysctl("kernel.apparmor_restrict_unprivileged_userns") == "1":
-		d.add(fail, "userns", "sysctl -w kernel.apparmor_restrict_unprivileged_userns=0, or add a profile for muster",
-			"AppArmor restricts user namespaces"+effect)
-	case limit == "0" || !f.UserNS:
-		d.add(fail, "userns", "sysctl -w user.max_user_namespaces=100000", "user namespaces are disabled"+effect)
-	default:
-		d.ok("userns", "up to %s user namespaces can be created", limit)
-	}
+func (d *doctor) kernel(ctx context.Context, f Features) {
+	d.containers(ctx, f.Kernel)
 	if _, err := os.Stat("/etc/mtab"); err != nil { // fusermount3 reads it
 		d.add(warn, "umount", "ln -s ../proc/self/mounts /etc/mtab", "%v: users cannot unmount their images", err)
 	}
@@ -142,7 +127,7 @@ func (d *doctor) cache() {
 	if _, err := os.Stat(dir); err == nil {
 		s, err := d.Config.OpenStore()
 		if errors.Is(err, fs.ErrPermission) {
-			d.ok("store", "%s belongs to another user", dir)
+			d.add(note, "store", asRoot, "%s belongs to another user, so it was not opened", dir)
 			return
 		}
 		if err != nil {

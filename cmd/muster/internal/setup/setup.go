@@ -21,6 +21,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/enroll"
@@ -67,6 +68,11 @@ func (o Options) Run(ctx context.Context, c *install.Change) error {
 	}
 	if err := addSettings(c, config.DefaultFile, settings); err != nil {
 		return err
+	}
+	if runtime.AppArmorRestricts() {
+		if err := (install.AppArmor{Muster: o.Install.Site.Muster, Hooks: o.Install.Site.Hooks}).Apply(ctx, c); err != nil {
+			return err
+		}
 	}
 	if err := writeUnits(c, o.Install.Site.Muster); err != nil {
 		return err
