@@ -15,7 +15,7 @@ export GOFLAGS += -trimpath
 PLUGIN  := build
 SPANK   := jobhooks/slurm/spank
 
-.PHONY: build image manifest plugin plugin-flux demo test setup lint unit e2e e2e-long e2e-kubernetes soak race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-apptainer bench-estimate sim sim-trees clean
+.PHONY: build image manifest plugin plugin-flux demo test setup lint unit e2e e2e-long e2e-kubernetes e2e-kernels soak race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-apptainer bench-estimate sim sim-trees clean
 
 build:
 	$(GO) build -trimpath -ldflags "-s -w -X main.version=$(VERSION)" -o $(BIN) ./cmd/muster
@@ -71,6 +71,12 @@ e2e-kubernetes:
 	tests/setup kubernetes
 	tests/setup-tools kubernetes
 	MUSTER_KUBERNETES=1 $(GO) run ./tests/gate -timeout 40m ./tests/kubernetes
+
+# Debian's kernels under qemu's software emulation.
+e2e-kernels:
+	tests/setup kernels
+	tests/setup-tools linux-5.10 linux-6.1 linux-6.12 linux-arm64-16k
+	MUSTER_KERNELS=1 $(GO) run ./tests/gate -timeout 40m ./tests/kernels
 
 # Jobs on real agents under seeded faults. 'make test' runs 100 of them.
 FAULTS ?= 1200
