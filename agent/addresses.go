@@ -1,8 +1,8 @@
 package agent
 
 import (
+	"cmp"
 	"errors"
-	"fmt"
 	"net/netip"
 
 	"github.com/muster-hpc/muster/peer"
@@ -17,7 +17,7 @@ type Addresses struct {
 }
 
 // SetAddresses moves an agent to other addresses, once Run has called ready. Jobs and
-// existing connections continue. It can be repeated after an error.
+// existing connections continue. After an error it has done what it could; a repeated call tries only the rest.
 func (a *Agent) SetAddresses(to Addresses) error {
 	if len(to.Listen) == 0 {
 		return errors.New("agent: an address to listen on is needed")
@@ -26,13 +26,11 @@ func (a *Agent) SetAddresses(to Addresses) error {
 	for _, addr := range to.Listen {
 		listen = append(listen, addr.String())
 	}
-	if err := a.node.Move(listen, to.Data); err != nil {
-		return fmt.Errorf("listen for other agents: %w", err)
-	}
+	err := a.node.Move(listen, to.Data)
 	if g := a.node.Gossip(); g != nil {
-		return g.Move(to.Gossip, to.Aliases, to.Listen[0])
+		err = cmp.Or(err, g.Move(to.Gossip, to.Aliases, to.Listen[0]))
 	}
-	return nil
+	return err
 }
 
 // ControlAddr returns where a peer accepts RPCs on the control network, or "". Use it for peer.Site.

@@ -59,9 +59,10 @@ func TestAddressesFollowInterfaces(t *testing.T) {
 		"origin.resolve-patience": "2s",
 	}})
 	c.knows(head, a, a.IP())
-	c.doctorSays(b, "network", "fail this node has no address besides loopback")
+	const waiting = "fail the agent is waiting for its network, and may share no images meanwhile: "
+	c.doctorSays(b, "network", waiting+"this node has no address besides loopback")
 	c.doctorSays(b, "registry", "fail the agent on h2", i.ref)
-	c.doctorSays(a, "network", `fail network.data: "ib0"`)
+	c.doctorSays(a, "network", waiting+`network.data: "ib0"`)
 	small, _ := c.made("local", 1)
 	c.stage(a, 0, small, "--ready", "complete")
 

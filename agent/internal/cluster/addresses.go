@@ -1,21 +1,20 @@
 package cluster
 
 import (
+	"cmp"
 	"net/netip"
 	"slices"
 
 	"github.com/muster-hpc/muster/peer"
 )
 
-// Move replaces the addresses at which peers are accepted, of which the first is advertised, and Options.Networks.
-// After an error, the advertised address is unchanged.
+// Move replaces the addresses at which peers are accepted, of which the first is advertised, and Options.Networks. It
+// does so even if it cannot listen on all of them, and can then be repeated.
 func (n *Node) Move(listen []string, networks []netip.Prefix) error {
+	var first error
 	for _, addr := range listen {
-		if slices.Contains(n.Listening(), addr) {
-			continue
-		}
-		if err := n.Listen(addr); err != nil {
-			return err
+		if !slices.Contains(n.Listening(), addr) {
+			first = cmp.Or(first, n.Listen(addr))
 		}
 	}
 	n.mu.Lock()
@@ -25,8 +24,9 @@ func (n *Node) Move(listen []string, networks []netip.Prefix) error {
 			n.Server.StopListening(addr)
 		}
 	}
-	n.addr, n.listens, n.Networks = listen[0], slices.Clone(listen), networks
-	return nil
+	n.listens = slices.DeleteFunc(slices.Clone(listen), func(addr string) bool { return !slices.Contains(n.listens, addr) })
+	n.addr, n.Networks = listen[0], networks
+	return first
 }
 
 // Listening returns the addresses at which peers are accepted.

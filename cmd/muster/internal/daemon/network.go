@@ -9,7 +9,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
-	"reflect"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -44,9 +44,7 @@ func (d *Daemon) setNetwork(o *agent.Options) error {
 	}
 	p := d.locator.place(context.Background(), readInterfaces(), placement{})
 	d.placement.Store(&p)
-	for _, addr := range p.Listen {
-		o.Listen = append(o.Listen, addr.String())
-	}
+	o.Listen = []string{p.Listen[0].String()} // followNetwork adds the others, without which the agent can run
 	o.Port, o.Data = cfg.Network.Port, p.Data
 	o.Network = peer.NewTCP(d.o.Identity, peer.TCPOptions{Site: site{d}, Connect: connectTimeout})
 
@@ -89,6 +87,7 @@ func (s site) Data() ([]netip.Prefix, bool) {
 // followNetwork moves the running agent whenever the node's addresses change, until ctx ends. While the choice is in
 // doubt it also looks again by itself, because a name server that comes up causes no event.
 func (d *Daemon) followNetwork(ctx context.Context) {
+	problem, _ := d.applyPlacement("")
 	events, err := subscribe()
 	if err != nil {
 		slog.Warn("changes of this node's addresses will need a restart", "cause", err)
@@ -96,39 +95,40 @@ func (d *Daemon) followNetwork(ctx context.Context) {
 	}
 	defer events.Close()
 	defer context.AfterFunc(ctx, func() { events.Close() })()
-	applied, logged := d.placement.Load().Addresses, ""
-	for retry := time.Second; ctx.Err() == nil; retry = min(2*retry, time.Minute) {
-		p := d.locator.place(ctx, readInterfaces(), *d.placement.Load())
+	for retry := time.Second; ; retry = min(2*retry, time.Minute) {
+		last := d.placement.Load()
+		p := d.locator.place(ctx, readInterfaces(), *last)
 		if ctx.Err() != nil {
 			return
 		}
-		d.placement.Store(&p)
-		var moveErr error
-		if !reflect.DeepEqual(p.Addresses, applied) {
+		if p.Gossip != last.Gossip || !slices.Equal(p.Listen, last.Listen) {
 			slog.Warn("this node's addresses have changed", "gossip", p.Gossip, "peers", p.Listen)
-			applied = p.Addresses
-			if moveErr = d.agent.SetAddresses(p.Addresses); moveErr != nil {
-				applied = agent.Addresses{}
-			}
 		}
-		problem := ""
-		if err := cmp.Or(moveErr, p.problem); err != nil {
-			problem = err.Error()
-		}
-		if problem != logged && problem != "" {
-			slog.Warn("waiting for the network; work on this node alone continues", "cause", problem)
-		}
-		logged = problem
-		d.agent.SetNetworkProblem(problem)
-
+		d.placement.Store(&p)
+		var applied bool
+		problem, applied = d.applyPlacement(problem)
 		var deadline time.Time
-		if moveErr != nil || d.locator.join != nil && (!p.located || d.agent.IsAlone()) {
+		if !applied || d.locator.join != nil && (!p.located || d.agent.IsAlone()) {
 			deadline = time.Now().Add(retry)
 		}
 		if awaitEvent(events, deadline) {
 			retry = time.Second / 2
 		}
 	}
+}
+
+// applyPlacement moves the agent to the current placement. It reports any problem, and logs one that is new.
+func (d *Daemon) applyPlacement(previous string) (problem string, applied bool) {
+	p := d.placement.Load()
+	moveErr := d.agent.SetAddresses(p.Addresses)
+	if err := cmp.Or(p.problem, moveErr); err != nil {
+		problem = err.Error()
+	}
+	if problem != "" && problem != previous {
+		slog.Warn("waiting for the network; work on this node continues", "cause", problem)
+	}
+	d.agent.SetNetworkProblem(problem)
+	return problem, moveErr == nil
 }
 
 // awaitEvent waits until the deadline, if there is one, for a change of the network, and then until that has settled.

@@ -66,7 +66,7 @@ func (d *doctor) networkOf(s control.Status) {
 
 func (d *doctor) addresses(c *control.Check) {
 	if c.Waiting != "" {
-		d.add(fail, "network", chooseNetwork, "%s: the agent is waiting for it, and shares no images meanwhile", c.Waiting)
+		d.add(fail, "network", chooseNetwork, "the agent is waiting for its network, and may share no images meanwhile: %s", c.Waiting)
 		return
 	}
 	for _, listen := range c.Listen {

@@ -43,10 +43,14 @@ func FindSlurm(ctx context.Context, prefix, conf string) SlurmInstallation {
 	return in
 }
 
-// SlurmConf returns the path of a slurm.conf that exists, or "". It runs none of Slurm's programs, and so suits the
+// SlurmConf returns the path of slurm.conf, which may not exist. It runs none of Slurm's programs, and so suits the
 // agent, which starts before slurmd: on a configless node it also finds the copy that an earlier slurmd has left.
 func SlurmConf() string {
-	return firstExisting(findSlurmFiles("", "").Conf, configlessConf, "/var/spool/slurmd/conf-cache/slurm.conf")
+	conf := findSlurmFiles("", "").Conf
+	if conf != "" && conf != configlessConf {
+		return conf
+	}
+	return cmp.Or(firstExisting(configlessConf, "/var/spool/slurmd/conf-cache/slurm.conf"), "/etc/slurm/slurm.conf")
 }
 
 // firstExisting returns the first of the paths that exists, or "". A pattern counts if it has exactly one match.
@@ -82,10 +86,20 @@ func findSlurmFiles(prefix, conf string) SlurmInstallation {
 	return in
 }
 
-// SlurmNodes returns the nodes of this cluster that are normally up, or nil without a readable slurm.conf.
+// SlurmNodes returns the nodes of this cluster that are normally up. It returns nil without a readable slurm.conf, also
+// if that is on a shared file system that does not respond.
 func SlurmNodes() []slurm.Node {
-	conf, _ := slurm.Whole(SlurmConf(), os.ReadFile)
-	return slurm.Cluster{Conf: string(conf)}.Nodes()
+	read := make(chan []byte, 1)
+	go func() {
+		conf, _ := slurm.Whole(SlurmConf(), os.ReadFile)
+		read <- conf
+	}()
+	select {
+	case conf := <-read:
+		return slurm.Cluster{Conf: string(conf)}.Nodes()
+	case <-time.After(2 * time.Second):
+		return nil
+	}
 }
 
 // Env returns the environment variables for Slurm's programs.

@@ -112,6 +112,19 @@ func TestShifterOwnsImageOption(t *testing.T) {
 	}
 }
 
+func TestSlurmIsFoundByItsPrefix(t *testing.T) {
+	if exists(SlurmHooks) {
+		t.Skip("muster is installed here, and remembers its slurm.conf")
+	}
+	s := newSlurm(t, "24.11.5", "Include nodes.conf\n")
+	write(t, s.Prefix+"/etc/nodes.conf", "NodeName=n[1-600]\n")
+	write(t, s.Prefix+"/bin/scontrol", "#!/bin/sh\n")
+	t.Setenv("PATH", s.Prefix+"/bin")
+	if conf, nodes := SlurmConf(), SlurmNodes(); conf != s.Prefix+"/etc/slurm.conf" || len(nodes) != 600 {
+		t.Errorf("%s, with %d nodes", conf, len(nodes))
+	}
+}
+
 func TestConfPatternMustBeUnambiguous(t *testing.T) {
 	dir := t.TempDir()
 	write(t, dir+"/one/a/slurm.conf", "")

@@ -25,7 +25,7 @@ import (
 // is read, if there is one. Hosts that are not listed share the group "".
 func Groups(items []string, slurmConf func() string) (func(host string) string, error) {
 	if len(items) == 0 {
-		return (&slurmTopology{findConf: slurmConf}).group, nil
+		return (&slurmTopology{findConf: slurmConf, groups: noGroup}).group, nil
 	}
 	var lists []string
 	for _, item := range items {
@@ -49,26 +49,42 @@ func Groups(items []string, slurmConf func() string) (func(host string) string, 
 type slurmTopology struct {
 	findConf func() string
 
-	mu     sync.Mutex
-	groups func(string) string
-	readAt time.Time
+	mu      sync.Mutex
+	groups  func(string) string
+	readAt  time.Time
+	pending chan func(string) string // of a read that has not returned
 }
 
 func (t *slurmTopology) group(host string) string {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if time.Since(t.readAt) > time.Minute {
-		t.groups = slurmGroups(t.findConf())
+		t.refresh()
 		t.readAt = time.Now()
 	}
 	return t.groups(host)
+}
+
+// refresh keeps the previous groups if a shared file system does not respond.
+func (t *slurmTopology) refresh() {
+	if t.pending == nil {
+		result := make(chan func(string) string, 1)
+		go func() { result <- slurmGroups(t.findConf()) }()
+		t.pending = result
+	}
+	select {
+	case t.groups = <-t.pending:
+		t.pending = nil
+	case <-time.After(2 * time.Second):
+		slog.Warn("the file system with Slurm's topology is not responding")
+	}
 }
 
 // slurmGroups reads the file that Slurm would. Nobody has asked for it, so one that cannot be read only costs a warning.
 func slurmGroups(conf string) func(string) string {
 	for _, name := range []string{"topology.yaml", "topology.conf"} {
 		file := filepath.Join(filepath.Dir(conf), name)
-		if _, err := os.Stat(file); err != nil || conf == "" {
+		if _, err := os.Stat(file); err != nil {
 			continue
 		}
 		lists, readErr := read(file)
@@ -79,8 +95,10 @@ func slurmGroups(conf string) func(string) string {
 		slog.Warn("Slurm's topology is ignored; set cluster.groups", "file", file, "cause", err)
 		break
 	}
-	return func(string) string { return "" }
+	return noGroup
 }
+
+func noGroup(string) string { return "" }
 
 func index(lists []string) (func(string) string, error) {
 	group := map[string]string{}
