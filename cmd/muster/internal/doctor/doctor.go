@@ -63,10 +63,11 @@ func (r Report) Print(w io.Writer) {
 
 type doctor struct {
 	Options
-	node   string          // the name in the certificate, once it is read
-	submit submitter       // of the first scheduler found
-	client *control.Client // nil unless the agent answers
-	report Report
+	node     string          // the name in the certificate, once it is read
+	submit   submitter       // of the first scheduler found
+	client   *control.Client // nil unless the agent answers
+	badSeeds []string        // those that cannot serve this node
+	report   Report
 }
 
 // Run runs all checks.

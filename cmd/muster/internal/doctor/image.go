@@ -62,13 +62,16 @@ func (d *doctor) registryAttempts(ctx context.Context, image string, attempts []
 		d.add(fail, "registry", "run doctor on the nodes in cluster.seeds", "%s: this node is not in cluster.seeds, and knows no seed", image)
 	}
 	level := fail
-	if slices.ContainsFunc(attempts, func(a control.RegistryCheck) bool { return a.Error == nil }) {
+	works := func(a control.RegistryCheck) bool { return a.Error == nil && !slices.Contains(d.badSeeds, a.Host) }
+	if slices.ContainsFunc(attempts, works) {
 		level = warn
 	}
 	for _, a := range attempts {
 		switch {
-		case a.Error == nil:
+		case works(a):
 			d.ok("registry", "%s answers the agent on %s", image, a.Host)
+		case a.Error == nil:
+			d.add(level, "registry", "see the check of the seeds", "%s answers the seed %s, which cannot send it to this node", image, a.Host)
 		case a.Error.Code == control.CodeNoAgent:
 			d.add(level, "registry", "run doctor on "+a.Host, "the seed %s has not tried %s: %v", a.Host, image, a.Error)
 		case a.Error.Code != control.CodeUnreachable:

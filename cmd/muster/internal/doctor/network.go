@@ -107,7 +107,7 @@ func (d *doctor) seeds(s control.Status, checked []control.PeerCheck) {
 	}
 	for _, p := range checked {
 		if problem := peerProblem(p); p.Seed && problem != "" {
-			broken = append(broken, problem)
+			broken, d.badSeeds = append(broken, problem), append(d.badSeeds, p.Host)
 		} else if p.Seed {
 			working = append(working, p.Host)
 		}

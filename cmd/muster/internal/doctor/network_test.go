@@ -72,11 +72,12 @@ func TestRegistryFindings(t *testing.T) {
 		want     []string
 	}{
 		"no seed":        {nil, []string{"fail registry: knows no seed"}},
+		"no data path":   {[]control.RegistryCheck{{Host: "s3"}}, []string{"fail registry: s3, which cannot send"}},
 		"no route":       {[]control.RegistryCheck{failed(control.CodeUnreachable)}, []string{"fail registry: s2: cause"}},
 		"no credentials": {[]control.RegistryCheck{failed(control.CodeUnauthorized)}, []string{"fail registry: s2: cause"}},
 		"one of two":     {[]control.RegistryCheck{good, failed(control.CodeNoAgent)}, []string{"ok registry: on s1", "warn registry: s2 has not tried"}},
 	} {
-		d := doctor{Options: Options{Remedy: func(error) string { return "" }}}
+		d := doctor{Options: Options{Remedy: func(error) string { return "" }}, badSeeds: []string{"s3"}}
 		d.registryAttempts(t.Context(), "image", x.attempts)
 		expect(t, name, d.report, x.want...)
 	}
