@@ -13,7 +13,7 @@ import (
 
 const (
 	maxInflaters = 32 // as for the agent's mounts
-	// memoryPerInflater is the cgroup memory that justifies one decompressor. Its caches take a twelfth of that.
+	// memoryPerInflater is the cgroup memory that justifies one decompressor, whose caches take 20 MiB.
 	memoryPerInflater = 256 << 20
 )
 

@@ -78,8 +78,8 @@ type Config struct {
 	Compressed int64
 	// Fetches bounds how many spans wait for Blobs at the same time, default 64.
 	Fetches int
-	// Inflaters bounds how many spans are inflated at the same time, default one per processor. GOMAXPROCS
-	// should be Threads of it.
+	// Inflaters bounds how many spans are inflated at the same time, by default one per CPU, within the limits
+	// of DefaultInflaters. GOMAXPROCS should be Threads of it.
 	Inflaters int
 	// Loops is how many threads answer requests as they come, at least 2. The default is 4, and more from 8 Inflaters on.
 	// One of them waits at the device, and all others may wait for the disk (copies.go).
@@ -226,7 +226,9 @@ func (c *Config) setDefaults() {
 		}
 	}
 	or(&c.Fetches, 64)
-	or(&c.Inflaters, runtime.NumCPU())
+	if c.Inflaters <= 0 {
+		c.Inflaters = inflatersFor(os.DirFS("/"), runtime.NumCPU())
+	}
 	or(&c.Loops, defaultLoops(c.Inflaters))
 	c.Loops = max(c.Loops, 2)
 	if c.Memory <= 0 {
