@@ -153,11 +153,14 @@ func (e *Entry) addNVIDIA(n node) {
 func isForeignConfig(name string) bool { return strings.Contains(name, ".i686.") }
 
 // DriversFor returns e.Drivers with the requirements that NVIDIA_REQUIRE_* variables in a container's environment make.
-// NVIDIA_DISABLE_REQUIRE there or in the caller's environment drops them.
+// NVIDIA_DISABLE_REQUIRE drops them, there or in the caller's environment. So does NVIDIA_VISIBLE_DEVICES=void, with which
+// enroot's users run a CUDA image without GPUs.
 func (e Entry) DriversFor(container, caller []string) runtime.Drivers {
 	drivers := e.Drivers
 	disable := strings.ToLower(cmp.Or(runtime.Getenv(container, disableRequire), runtime.Getenv(caller, disableRequire)))
-	if drivers.NVIDIA == nil || !slices.Contains([]string{"", "0", "false"}, disable) {
+	const visible = "NVIDIA_VISIBLE_DEVICES"
+	noGPUs := runtime.Getenv(container, visible) == "void" || runtime.Getenv(caller, visible) == "void"
+	if drivers.NVIDIA == nil || noGPUs || !slices.Contains([]string{"", "0", "false"}, disable) {
 		return drivers
 	}
 	drivers.NVIDIA = new(*drivers.NVIDIA)

@@ -97,6 +97,7 @@ func TestRequirementsCanBeOverridden(t *testing.T) {
 		{"NVIDIA_REQUIRE_CUDA=cuda>=12.0", "", "NVIDIA_REQUIRE_CUDA=cuda>=12.0"},
 		{"NVIDIA_DISABLE_REQUIRE=true", "", ""},
 		{"", "NVIDIA_DISABLE_REQUIRE=1", ""},
+		{"NVIDIA_VISIBLE_DEVICES=all", "NVIDIA_VISIBLE_DEVICES=void", ""},
 		{"", "NVIDIA_DISABLE_REQUIRE=false", "NVIDIA_REQUIRE_CUDA=cuda>=13.0"},
 	} {
 		got := e.DriversFor(strings.Fields(image+c.container), strings.Fields(c.caller)).NVIDIA.Require
