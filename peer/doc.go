@@ -4,10 +4,10 @@
 //
 // # One listener, two kinds of connection
 //
-//  1. A Server listens on the host's data address, and for RPCs also on its control address (Site; tcp.go).
-//     Both sides of a connection present a certificate that the
-//     cluster's CA has issued; the name in it, the scheduler's node name, is who they are. The address proves
-//     nothing, and a connection without such a certificate ends in the handshake. (Identity; identity.go)
+//  1. A Server listens on the host's data address, and for RPCs also on its control address (Site; tcp.go). Both
+//     sides of a connection present a certificate that the cluster's CA has issued; the name in it, the scheduler's node
+//     name, is who they are. The address proves nothing, and a connection without such a certificate ends in the
+//     handshake. (Identity; identity.go)
 //  2. ALPN says what the connection is for: "h2" is gRPC, for questions (Ask, Handle; question.go), "muster-range/1"
 //     is for ranges, with frames of our own (frame.go), because a byte that moves should be copied and
 //     encrypted once and touched by nothing else.

@@ -53,7 +53,7 @@ func AgentConfig(chart []byte, nodeIP netip.Addr) (string, error) {
 }
 
 // stableName returns a value of network.control that selects ip. It prefers an interface or a network to the address
-// itself: an agent that cannot start after the address has changed would keep its own pod from starting.
+// itself: the agent then follows a change of the address.
 func stableName(ip netip.Addr) string {
 	interfaces, _ := net.Interfaces()
 	for _, i := range interfaces {
@@ -71,5 +71,5 @@ func stableName(ip netip.Addr) string {
 			return ip.String()
 		}
 	}
-	return "" // translated on the way to this node: use the default route
+	return "" // translated on the way to this node: let the agent choose
 }
