@@ -31,19 +31,19 @@ type ClientOptions struct {
 
 func (o ClientOptions) withDefaults() ClientOptions {
 	if o.Stall <= 0 {
-		o.Stall = 2 * time.Second
+		o.Stall = DefaultStall
 	}
 	if o.MinRate <= 0 {
-		o.MinRate = 64 << 10
+		o.MinRate = DefaultMinRate
 	}
 	if o.Window <= 0 {
-		o.Window = 2 * time.Second
+		o.Window = DefaultStall
 	}
 	if o.Demand <= 0 {
 		o.Demand = 4
 	}
 	if o.Keep <= 0 {
-		o.Keep = 30 * time.Second
+		o.Keep = defaultKeep
 	}
 	if o.Idle <= 0 {
 		o.Idle = 64
@@ -61,6 +61,8 @@ type Client struct {
 	ask    *asker
 	ctx    context.Context
 	cancel context.CancelFunc
+
+	starved func(due time.Time) bool // see UseStarvation
 
 	mu      sync.Mutex
 	closed  bool
@@ -97,8 +99,16 @@ func NewClient(n Network, o ClientOptions) *Client {
 	c := &Client{net: n, o: o.withDefaults(), streams: map[*Stream]struct{}{}, readers: map[Host]*readers{}}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.ask = newAsker(n, c.o.Hosts)
+	c.starved = func(due time.Time) bool { return time.Since(due) > c.o.Stall/4 }
 	return c
 }
+
+// UseStarvation supplies the node's signal for being short of CPU time. A stream consults it before it ends with ErrSlow, and
+// goes on if the fault may be this node's own, at most MaxExcused times in one read. due is when the stream should have
+// noticed. By default a node counts as starved only if it is later than that by a quarter of Stall.
+//
+// Call it before the client is used.
+func (c *Client) UseStarvation(starved func(due time.Time) bool) { c.starved = starved }
 
 // Close ends all streams and questions.
 func (c *Client) Close() error {

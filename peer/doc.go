@@ -31,7 +31,7 @@
 //     everything that it did not bring was told as missing. A connection that ends before that is an error, never a short
 //     success.
 //  6. The child reads with Next, into one buffer. Silence for Stall, or fewer than its part of MinRate bytes a second over Window while a piece
-//     is under way, is ErrSlow: a parent that waits itself is not slow, one that trickles is.
+//     is under way, is ErrSlow: a parent that waits itself is not slow, one that trickles is. A starved child waits longer (UseStarvation).
 //
 // Read is the same for one reader who waits: a connection of its own out of a few that are kept, ranges that the parent has now
 // or has not, nothing promised. Bring is a Read of a host that may fetch what it has not: one trip, where asking, having it fetched and asking again

@@ -120,7 +120,7 @@ func newAnswerer(places int, counts *serverCounts) *answerer {
 		grpc.ReadBufferSize(8<<10), grpc.WriteBufferSize(8<<10),
 		// What comes before it is a question's turn is in memory too. Left alone, gRPC lets a busy connection send 16 MiB of each.
 		grpc.StaticStreamWindowSize(64<<10), grpc.StaticConnWindowSize(1<<20),
-		grpc.ConnectionTimeout(5*time.Second), grpc.WaitForHandlers(true),
+		grpc.ConnectionTimeout(greetTimeout), grpc.WaitForHandlers(true),
 	)
 	go func() { // ended by close
 		defer close(a.done)
@@ -198,9 +198,6 @@ func (a *answerer) leave(from, name string) {
 		delete(a.asking, from)
 	}
 }
-
-// tellWithin is how long a host may take to send a question.
-const tellWithin = 30 * time.Second
 
 // hear reads a question when it is its turn.
 func (host *asking) hear(stream grpc.ServerStream) ([]byte, error) {
@@ -340,10 +337,10 @@ func (a *asker) line(to Host) (*line, error) {
 		grpc.WithTransportCredentials(greeting{}), grpc.WithNoProxy(), grpc.WithDisableServiceConfig(), grpc.WithDisableRetry(),
 		grpc.WithDefaultCallOptions(grpc.ForceCodecV2(raw{}), grpc.MaxCallSendMsgSize(maxQuestion)),
 		grpc.WithReadBufferSize(8<<10), grpc.WithWriteBufferSize(8<<10),
-		grpc.WithIdleTimeout(time.Minute),
+		grpc.WithIdleTimeout(rpcIdle),
 		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 2 * time.Second},
-			MinConnectTimeout: 3 * time.Second,
+			Backoff:           backoff.Config{BaseDelay: minReconnect, Multiplier: 1.6, Jitter: 0.2, MaxDelay: maxReconnect},
+			MinConnectTimeout: rpcConnect,
 		}),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
 			s, err := a.net.dial(ctx, to, protoAsk)

@@ -61,9 +61,6 @@ func NewHolderTable(max int) *HolderTable {
 	return &HolderTable{blobs: map[ztoc.Digest][]holder{}, max: max, nowFunc: time.Now}
 }
 
-// maxTTL bounds what an announcement may promise.
-const maxTTL = time.Hour
-
 // Announce takes in what a host says of itself. It fits Handle.
 func (t *HolderTable) Announce(_ context.Context, from string, a Announcement) (struct{}, error) {
 	if a.TTL < 0 || len(a.Addr) > MaxName {
@@ -128,9 +125,9 @@ func (t *HolderTable) remove(d ztoc.Digest, name string) {
 	t.blobs[d] = list
 }
 
-// sweep forgets what ran out, at most every ten seconds.
+// sweep forgets what ran out, at most every sweepEvery.
 func (t *HolderTable) sweep(now time.Time) {
-	if now.Sub(t.swept) < 10*time.Second {
+	if now.Sub(t.swept) < sweepEvery {
 		return
 	}
 	t.swept = now
@@ -212,7 +209,7 @@ func (d *Directory) keepers(digests []ztoc.Digest) (by map[Host][]ztoc.Digest) {
 // Announce tells the directory hosts that this host has all of some blobs (gone: and has not others any more). To be called again before
 // a third of the TTL is over. Hosts that cannot be reached are left out; the error is of one of them, when none was reached.
 func (d *Directory) Announce(ctx context.Context, have, gone []ztoc.Digest) error {
-	ttl := cmp.Or(d.TTL, 5*time.Minute)
+	ttl := cmp.Or(d.TTL, defaultTTL)
 	calls := map[Host]*Announcement{}
 	call := func(h Host) *Announcement {
 		if calls[h] == nil {

@@ -2,7 +2,6 @@ package peer
 
 import (
 	"errors"
-	"time"
 
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -62,16 +61,3 @@ type Asker struct {
 	Name string // from its certificate
 	Hello
 }
-
-// Times of the protocol.
-const (
-	// Beat is how often a parent that has nothing to send says that it lives.
-	Beat = 500 * time.Millisecond
-	// HoldBack is the longest that one frame of prefetch is held back for demand, by the parent before it writes and by the
-	// child before it reads. Without a limit a stream of demand would starve the stage. On a fast link the delay is shorter.
-	HoldBack = 10 * time.Millisecond
-	// decide is how long a Source may think about a demand request before the answer is ErrBusy: whoever can wait asks again.
-	decide = 40 * time.Millisecond
-	// opening is how long a Source may think about a Want with Prefetch priority (it may have to learn of the plan first).
-	opening = 30 * time.Second
-)

@@ -21,7 +21,6 @@ type Question[Q, A any] struct {
 
 const (
 	defaultQuestion = 64 << 10
-	defaultTimeout  = 5 * time.Second
 	maxQuestion     = 16 << 20 // bytes, whatever a question says
 )
 

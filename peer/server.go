@@ -50,7 +50,7 @@ func (o ServerOptions) withDefaults() ServerOptions {
 		o.Pieces = 4 << 20
 	}
 	if o.Accept <= 0 {
-		o.Accept = 10 * time.Second
+		o.Accept = defaultAccept
 	}
 	if o.Log == nil {
 		o.Log = slog.New(slog.DiscardHandler)
@@ -196,7 +196,7 @@ func (s *Server) accept(l net.Listener) {
 			// Out of descriptors, most likely: they come back when connections end.
 			s.o.Log.Warn("accept", "err", err)
 			select {
-			case <-time.After(50 * time.Millisecond):
+			case <-time.After(acceptRetry):
 			case <-s.ctx.Done():
 				return
 			}
@@ -307,7 +307,7 @@ func (s *Server) dismissRPC(host string) {
 
 // serve is the life of one connection.
 func (s *Server) serve(conn net.Conn) {
-	ctx, cancel := context.WithTimeout(s.ctx, 5*time.Second)
+	ctx, cancel := context.WithTimeout(s.ctx, greetTimeout)
 	ses, err := s.net.greet(ctx, conn)
 	cancel()
 	s.met(conn)
@@ -337,7 +337,7 @@ func (s *Server) serve(conn net.Conn) {
 // ranges answers one connection of a child.
 func (s *Server) ranges(ses *session) {
 	// The priority in the first hello decides which places the connection may take.
-	ses.SetReadDeadline(time.Now().Add(5 * time.Second))
+	ses.SetReadDeadline(time.Now().Add(greetTimeout))
 	hello, err := readHello(ses)
 	if err != nil {
 		return
@@ -346,7 +346,7 @@ func (s *Server) ranges(ses *session) {
 	has, err := s.admit(ses.peer, hello.Priority == ztoc.Prefetch)
 	if err != nil {
 		// The child may be sending a want: closing with that unread would take the refusal from it.
-		ses.SetDeadline(time.Now().Add(time.Second))
+		ses.SetDeadline(time.Now().Add(refusalTimeout))
 		var wg sync.WaitGroup
 		wg.Go(func() { io.Copy(io.Discard, io.LimitReader(ses, 2*maxMessage)) })
 		ses.Write(frame(header{kind: kindRefused, offset: refusal(err)}, nil))

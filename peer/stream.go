@@ -263,13 +263,10 @@ type readerFunc func(p []byte) (int, error)
 
 func (f readerFunc) Read(p []byte) (int, error) { return f(p) }
 
-// maxLate is how often in a row a deadline that was noticed late is given again.
-const maxLate = 3
-
-// read fills p. Bytes of a piece under way have to come at the minimum rate; anything has to come within Stall.
+// read fills p. Anything must arrive within Stall, and the bytes of a piece that is under way at the minimum rate.
 func (s *Stream) read(p []byte, underWay bool) error {
 	o := s.c.o
-	for n, late := 0, 0; n < len(p); {
+	for n, excused := 0, 0; n < len(p); {
 		start := time.Now()
 		if start.Sub(s.heard) > o.Stall/8 { // setting it costs as much as decrypting some KiB
 			s.conn.SetReadDeadline(start.Add(o.Stall))
@@ -278,19 +275,22 @@ func (s *Stream) read(p []byte, underWay bool) error {
 		s.conn.expect(len(p) - n)
 		k, err := s.conn.Read(p[n:])
 		n += k
-		if took := time.Since(start); took > o.Stall+o.Stall/4 && late < maxLate && (err == nil || errors.Is(err, os.ErrDeadlineExceeded)) {
-			late++ // this host was stopped, or so busy that it noticed late: that says nothing about the parent
-			continue
-		}
-		if underWay && s.rate.add(k, time.Since(start)) >= o.Window {
+		took := time.Since(start)
+		var slow error
+		if underWay && s.rate.add(k, took) >= o.Window {
 			if least := s.c.minRate(); s.rate.slow(least) {
-				return fmt.Errorf("%w: under %d bytes/s for %v", ErrSlow, least, o.Window)
+				slow = fmt.Errorf("%w: under %d bytes/s for %v", ErrSlow, least, o.Window)
 			}
 		}
-		if err != nil && n < len(p) {
-			if err == io.EOF {
-				err = io.ErrUnexpectedEOF
-			}
+		late := errors.Is(err, os.ErrDeadlineExceeded) || slow != nil && err == nil
+		switch {
+		case late && excused < MaxExcused && s.c.starved(start.Add(min(took, o.Stall))):
+			excused++
+		case slow != nil:
+			return slow
+		case err == io.EOF && n < len(p):
+			return io.ErrUnexpectedEOF
+		case err != nil && n < len(p):
 			return err
 		}
 	}

@@ -300,6 +300,23 @@ func TestStoppedHost(t *testing.T) {
 	})
 }
 
+func TestStarvedNodeWaitsLongerButNotForever(t *testing.T) {
+	const limit = (1 + MaxExcused) * DefaultStall
+	for silence, want := range map[time.Duration]error{limit - Beat: nil, limit + Beat: ErrSlow} {
+		synctest.Test(t, func(t *testing.T) {
+			c, s := talk(t, ClientOptions{}, func(conn net.Conn) {
+				time.Sleep(silence)
+				conn.Write(shortFrame(kindEnd, 1))
+			})
+			defer s.Close()
+			c.UseStarvation(func(time.Time) bool { return true })
+			if _, err := s.Next(); !errors.Is(err, want) {
+				t.Errorf("after %v of silence: %v, want %v", silence, err, want)
+			}
+		})
+	}
+}
+
 // stoppedConn is that of a process that does not run during its first Read, for longer than its deadline.
 type stoppedConn struct {
 	net.Conn

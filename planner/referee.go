@@ -53,6 +53,8 @@ type Referee struct {
 }
 
 // Judge is Review for a caller with no other sign of starvation than that it calls late. all is View.Received.
+//
+// Deprecated: Use Review, with the node's own signal for starvation.
 func (r *Referee) Judge(now time.Time, all int64, feeds []*Feed) []string {
 	return r.Review(View{Now: now, Received: all, Starved: !r.last.IsZero() && now.Sub(r.last) > 2*LookEvery}, feeds)
 }

@@ -54,6 +54,7 @@ type Node struct {
 // New registers the RPCs of the holder and pull directories.
 func New(o Options) *Node {
 	n := &Node{Options: o, holders: peer.NewHolderTable(0), announce: make(chan struct{}, 1)}
+	o.Client.UseStarvation(n.Measured.observe)
 	n.lookupIP = net.DefaultResolver.LookupNetIP
 	peer.Handle(o.Server, peer.Holders, n.holders.Find)
 	peer.Handle(o.Server, peer.Announce, n.holders.Announce)
