@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -160,10 +161,10 @@ func (o Options) withDefaults() Options {
 	set(&o.MaxPrefetch, 8<<20)
 	set(&o.Ahead, 16<<20)
 	if o.Yield <= 0 {
-		o.Yield = 10 * time.Second
+		o.Yield = policy.ClaimTimeout
 	}
 	if o.Patience <= 0 {
-		o.Patience = 5 * time.Minute
+		o.Patience = policy.DefaultPatience
 	}
 	return o
 }
@@ -363,10 +364,10 @@ func (c *Chain) read(ctx context.Context, b *blob, to reading, todo []ztoc.Range
 	}
 }
 
-// pause waits a little before a temporary error is tried again: half as long as it has lasted, between 0.1
-// and 5 s, with jitter so that hosts do not come back together.
+// pause waits a little before a temporary error is tried again: half as long as it has lasted, within
+// bounds and with jitter so that hosts do not come back together.
 func (c *Chain) pause(ctx context.Context, lasted time.Duration) error {
-	d := min(max(lasted/2, 100*time.Millisecond), 5*time.Second)
+	d := min(max(lasted/2, policy.MinRetryPause), policy.MaxRetryPause)
 	t := time.NewTimer(d/2 + rand.N(d))
 	defer t.Stop()
 	select {
@@ -492,7 +493,7 @@ func (c *Chain) join(b *blob, to reading, todo []ztoc.Range, cl class, s *stream
 func (c *Chain) wait(ctx context.Context, b *blob, w *waiter) error {
 	var still <-chan time.Time
 	if w.urgent && c.o.PatientPrefetch {
-		t := time.NewTicker(standstill)
+		t := time.NewTicker(policy.Standstill)
 		defer t.Stop()
 		still = t.C
 	}

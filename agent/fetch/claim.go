@@ -4,11 +4,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/ztoc"
 )
-
-// claimPoll is how often a flight that waits for another process looks whether its bytes are there.
-const claimPoll = 10 * time.Millisecond
 
 // claim announces a flight that is about to start to the other processes of the host. False when one of them is
 // fetching the same: then the flight is parked, and tried again when it may have changed.
@@ -46,7 +44,7 @@ func (c *Chain) claim(f *flight) bool {
 	c.stats.Yielded++
 	was := f.class
 	c.parked[was]++
-	time.AfterFunc(claimPoll, func() {
+	time.AfterFunc(policy.ClaimPoll, func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		c.parked[was]--

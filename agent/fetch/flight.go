@@ -7,6 +7,7 @@ import (
 	"sort"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/slots"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -47,14 +48,7 @@ const (
 
 	prefetchStart = 1 << 20 // bytes of the first requests of a Prefetch call
 
-	// streamStall is how long a stream may wait for its reader before it gives its place among the requests
-	// to others. Without that, readers that wait for each other's streams would wait for ever.
-	streamStall = 2 * time.Second
-
 	maxStream = 1 << 30 // bytes of one request of a Stream
-
-	// standstill is how long nothing may come of a patient prefetch until a demand read that waits for it goes past it.
-	standstill = 50 * time.Millisecond
 )
 
 // A flight is one fetch of a range, queued or running. All fields are guarded by Chain.mu, but for what is said.
@@ -230,7 +224,7 @@ func (f *flight) far(pos, roundTrip int64) bool {
 
 // waits reports whether nothing has come of a running prefetch, or nothing more.
 func (f *flight) waits() bool {
-	return f.class == prefetch && f.state == running && f.end > f.pos && (f.pos == f.start || time.Since(f.heard) > standstill)
+	return f.class == prefetch && f.state == running && f.end > f.pos && (f.pos == f.start || time.Since(f.heard) > policy.Standstill)
 }
 
 // at is the index of the first flight with a byte to come at or after pos.

@@ -6,6 +6,7 @@ import (
 	"io"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -150,10 +151,10 @@ func (c *Chain) room(f *flight) ([]byte, error) {
 		}
 		c.mu.Unlock()
 		if stall == nil {
-			stall = time.NewTimer(streamStall)
+			stall = time.NewTimer(policy.StreamStall)
 			defer stall.Stop()
 		} else {
-			stall.Reset(streamStall)
+			stall.Reset(policy.StreamStall)
 		}
 		select {
 		case <-f.moved:

@@ -3,6 +3,8 @@ package fetch
 import (
 	"sync"
 	"time"
+
+	"github.com/muster-hpc/muster/agent/internal/policy"
 )
 
 // A keeper is a blob's place in the store, once it could be opened.
@@ -28,9 +30,6 @@ func (k *keeper) close() error {
 	return b.Close()
 }
 
-// reopenEvery is how often a store that refused a blob is asked again.
-const reopenEvery = 5 * time.Second
-
 // openSoon has openStore done without waiting for it.
 func (c *Chain) openSoon(b *blob) {
 	c.mu.Lock()
@@ -51,7 +50,7 @@ func (c *Chain) openStore(b *blob) {
 	}
 	b.opening.Lock()
 	defer b.opening.Unlock()
-	if b.kept.get() != nil || time.Since(b.tried) < reopenEvery {
+	if b.kept.get() != nil || time.Since(b.tried) < policy.ReopenEvery {
 		return
 	}
 	b.tried = time.Now()

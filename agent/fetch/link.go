@@ -4,12 +4,11 @@ import (
 	"sync"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
 const (
-	// distantLatency is the latency from which fetching more than was requested pays off.
-	distantLatency = 10 * time.Millisecond
 	// minRateSample is the smallest response that says something about the rate.
 	minRateSample = 256 << 10
 
@@ -48,7 +47,7 @@ func (l *link) latency() time.Duration {
 // 0 for a nearby or unmeasured origin.
 func (l *link) roundTrip() int64 {
 	latency := l.latency()
-	if l.responses < 3 || l.bytes == 0 || latency < distantLatency {
+	if l.responses < 3 || l.bytes == 0 || latency < policy.DistantLatency {
 		return 0
 	}
 	return int64(min(l.bytes/l.seconds*latency.Seconds(), maxRoundTrip)) / blockSize * blockSize
@@ -118,7 +117,7 @@ func (l *Link) Transferred(bytes int64, took time.Duration) {
 func (l *Link) Near() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.link.responses > 0 && l.link.latency() < distantLatency
+	return l.link.responses > 0 && l.link.latency() < policy.DistantLatency
 }
 
 // RoundTrip is the bandwidth-delay product of one response in bytes, or 0 for a nearby or unmeasured origin.

@@ -4,13 +4,12 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-const (
-	rejectLimit  = 3                // wrong answers for one range after which it is given up
-	rejectForget = 30 * time.Second // after which a given-up range is tried again
-)
+// rejectLimit is the number of wrong answers for one range after which it is given up.
+const rejectLimit = 3
 
 // A reject is a range that came wrong. Guarded by Chain.mu.
 type reject struct {
@@ -48,7 +47,7 @@ func (c *Chain) Reject(ref ztoc.BlobRef, r ztoc.Range, cause error) error {
 		b.rejects = map[ztoc.Range]*reject{}
 	}
 	j := b.rejects[r]
-	if j == nil || j.count >= rejectLimit && time.Since(j.last) > rejectForget {
+	if j == nil || j.count >= rejectLimit && time.Since(j.last) > policy.RejectTTL {
 		if len(b.rejects) >= 4096 { // a blob that is wrong everywhere
 			b.rejects = map[ztoc.Range]*reject{}
 		}

@@ -30,7 +30,7 @@ var allowed = map[string]struct {
 	"lazyfs/mountd":         {[]string{"lazyfs", "lazyfs/tree", "ztoc", "agent/store"}, "a mount's process reads the store and links no registry client"},
 	"agent/origin":          {[]string{"agent/internal/await", "agent/internal/imagefile", "agent/internal/memo", "agent/internal/slots", "agent/internal/userfile", "ztoc"}, "origin knows how to ask registries, not what is done with the answers"},
 	"agent/store":           {[]string{"ztoc"}, "the store keeps ranges of blobs and knows nobody who fills or reads it"},
-	"agent/fetch":           {[]string{"agent/internal/slots", "ztoc"}, "the chain sees store and origin through interfaces that it owns"},
+	"agent/fetch":           {[]string{"agent/internal/policy", "agent/internal/slots", "ztoc"}, "the chain sees store and origin through interfaces that it owns"},
 	"agent/fetch/fetchtest": {[]string{"agent/fetch", "ztoc"}, "a conformance suite knows the interface it is about and nothing more"},
 	"agent/mirror":          {[]string{"agent/origin", "ztoc"}, "the mirror speaks the registry's protocol and says what went wrong in origin's words; who has the bytes is the agent's matter"},
 	"agent/control":         {[]string{"ztoc"}, "who asks the agent, hooks and mounts too, links the questions and the words, nothing else"},

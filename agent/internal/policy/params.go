@@ -6,8 +6,8 @@ import (
 	"github.com/muster-hpc/muster/planner"
 )
 
-// The durations and rates of the transfer path. Those that the simulator needs too are in planner/timing.go, and the
-// libraries peer and fetch have the defaults of their own options.
+// The durations and rates of the transfer path. The packages below the agent cannot import this one: those that the
+// simulator needs too are in planner/timing.go, and those of the protocol in peer/timing.go.
 // TestRelations states how they depend on each other and on the protocol's.
 
 // Starvation. A node measures how late it reacts to a timer and to I/O.
@@ -101,6 +101,28 @@ const (
 	maxStartupWait = 20 * time.Second
 
 	ReadAheadTimeout = planner.BackgroundStallTimeout // read-ahead waits this long for the download to deliver it
+)
+
+// The fetch chain.
+const (
+	DefaultPatience = 5 * time.Minute // see fetch.Options.Patience
+
+	// The pause before a temporary error is tried again is half as long as the error has lasted, within these bounds.
+	MinRetryPause = 100 * time.Millisecond
+	MaxRetryPause = 5 * time.Second
+
+	ClaimPoll    = 10 * time.Millisecond // while another process of the node fetches a range
+	ClaimTimeout = 10 * time.Second      // without data from that process; see fetch.Options.Yield
+
+	// StreamStall is how long a stream may wait for its reader before it gives up its request. Otherwise readers that
+	// wait for each other's streams would wait forever.
+	StreamStall = 2 * time.Second
+	// Standstill is how long a reader waits without data for a patient prefetch before it fetches the range itself.
+	Standstill = 50 * time.Millisecond
+
+	DistantLatency = 10 * time.Millisecond // from which fetching more than was requested pays off
+	ReopenEvery    = 5 * time.Second       // a cache that has refused a blob is asked again
+	RejectTTL      = 30 * time.Second      // a range that kept arriving corrupt is then tried again
 )
 
 // Repair.

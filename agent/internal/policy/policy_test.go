@@ -15,7 +15,7 @@ import (
 func TestRelations(t *testing.T) {
 	const (
 		rpc   = Timeouts(3 * time.Second) // the default of agent.Options.Ask
-		stall = 2 * time.Second           // the default of peer.ClientOptions.Stall
+		stall = peer.DefaultStall
 	)
 	for _, r := range []struct {
 		short, long time.Duration
@@ -26,6 +26,11 @@ func TestRelations(t *testing.T) {
 		{stall, StarvedFor, "starvation is forgotten before the timeout that it caused"},
 		{rateWindow, StarvedFor, "starvation is forgotten before the measurement that it spoiled"},
 		{StarvedFor, MaxGrace, "one late reaction uses up the whole grace"},
+		{peer.MaxExcused * stall, MaxGrace, "a starved node waits longer for a stream than for a ping"},
+		{(1 + peer.MaxExcused) * stall, planner.StallTimeout, "a starved node leaves a parent before it has tried a new stream"},
+		{Standstill, StreamStall, "a reader waits for a prefetch for longer than a stream keeps its request"},
+		{ClaimPoll, ClaimTimeout, "a process gives up on another's fetch before it has looked"},
+		{MaxRetryPause, RejectTTL, "a corrupt range is given up for less than one pause"},
 		{2 * peer.Beat, stall, "one late heartbeat ends a stream"},
 		{stall, ForwardTimeout, "a waiting peer is given up sooner than a silent one"},
 		{MaxThrottle + StartupSlack, ForwardTimeout, "a follower leaves a pull that only yields to a reader"},
@@ -55,6 +60,9 @@ func TestRelations(t *testing.T) {
 		if r.short >= r.long {
 			t.Errorf("%v is not shorter than %v: %s", r.short, r.long, r.otherwise)
 		}
+	}
+	if peer.DefaultMinRate >= minBackgroundRate {
+		t.Error("a stream ends as too slow at a rate that is enough in the background")
 	}
 	if minBackgroundRate >= MinBudgetRate {
 		t.Error("a holder is left in the background for keeping to its budget")
@@ -103,10 +111,10 @@ func TestRateOfStarvedNodeIsDiscarded(t *testing.T) {
 func describe(p *planner.Plan, list []Choice) string {
 	var words []string
 	for _, c := range list {
-		name := [...]string{"registry", "cached", "seed", "ancestor", "holder", "slow", "pull"}[c.Kind]
+		name := [...]string{"registry", "cached", "seed", "ancestor", "holder", "slow", "pull", "resolver"}[c.Kind]
 		switch c.Kind {
 		case Registry:
-		case Cached, Seed, Ancestor:
+		case Cached, Seed, Ancestor, Resolver:
 			name += strconv.Itoa(p.Rank(0, c.Index))
 		default:
 			name += strconv.Itoa(c.Index)
@@ -158,6 +166,12 @@ func TestSources(t *testing.T) {
 		n.Excluded = func(i int) bool { return tc.excluded > 0 && i == ranked[tc.excluded] }
 		if got := describe(p, n.Sources(now, 0, tc.layer, tc.need)); got != tc.want {
 			t.Errorf("%s: %s, want %s", name, got, tc.want)
+		}
+	}
+	for excluded, want := range map[int]string{-1: "cached1 cached0 cached1 resolver1", ranked[1]: "cached1 cached0"} {
+		n := Node{Plan: p, Me: ranked[2], Excluded: func(i int) bool { return i == excluded }}
+		if got := describe(p, n.Metadata(0, ranked[1:2], ranked[1])); got != want {
+			t.Errorf("metadata without node %d: %s, want %s", excluded, got, want)
 		}
 	}
 }

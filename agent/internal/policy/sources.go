@@ -37,6 +37,7 @@ const (
 	Holder            // one of Layer.Holders streams it, for as long as it is fast enough
 	CachedHolder      // one of Layer.Holders sends it, however slowly
 	Pull              // one of Layer.Pulls fetches it
+	Resolver          // a node of the plan that must have it, and is asked again while it is busy
 )
 
 // A Choice is one source of a range.
@@ -135,6 +136,15 @@ func (l Layer) outside(now time.Time, need Need) (fast, slow []Choice) {
 		return append(pulls, fast...), slow
 	}
 	return append(fast, pulls...), slow
+}
+
+// Metadata lists where to get a blob that a resolver has generated. author is that resolver, or -1 if it does not respond.
+func (n Node) Metadata(tree int, resolvers []int, author int) []Choice {
+	list := append(choices(Cached, resolvers), n.Upstream(tree)...)
+	if author >= 0 && !n.avoids(author) {
+		list = append(list, Choice{Kind: Resolver, Index: author})
+	}
+	return list
 }
 
 // Upstream lists the caches of the nodes that receive a tree's pieces first.

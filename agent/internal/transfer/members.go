@@ -101,6 +101,14 @@ func (m *members) exclude(node int, why string, waited time.Duration) bool {
 	return true
 }
 
+// blame excludes the source of corrupt data, if it is a peer.
+func (m *members) blame(source int, attrs ...any) {
+	if source >= 0 && source != m.Plan.Me {
+		m.exclude(source, sentCorrupt, 0)
+		m.node.Log.Audit("wrong-bytes", append(attrs, "job", m.Plan.Spec.Job, "source", m.Plan.Nodes[source].Name)...)
+	}
+}
+
 // notify sends a notification without waiting for responses.
 func (m *members) notify(n peer.Note, nodes ...int) {
 	n.Plan = m.Plan.ID

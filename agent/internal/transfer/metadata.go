@@ -8,36 +8,50 @@ import (
 	"fmt"
 	"io"
 
+	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// metadataNodes lists the nodes most likely to have a blob that the resolver generated.
-func (s *Session) metadataNodes(n int, off int64) []int {
-	return append(s.named(s.Plan.Resolvers), s.upstream(s.Plan.TreeAt(n, off))...)
+// metadata obtains the blobs that the job's resolver has generated. No registry has them.
+type metadata struct {
+	*members
+	blobs    []*blob.Handle
+	router   *router
+	sources  *pieceSources
+	resolver string
+	rebuild  func(context.Context, ztoc.Digest) ([]byte, error) // see Job.Regenerate
 }
 
-func (s *Session) openMetadata(ctx context.Context, n int, r ztoc.Range) (io.ReadCloser, error) {
-	sources := s.cached(s.metadataNodes(n, r.Start)...)
-	if i := s.Plan.Host(s.resolver()); i >= 0 && i != s.Plan.Me && !s.Is(i, cluster.Excluded, cluster.Unresponsive) {
-		sources = append(sources, s.client.Holder(s.Plan.Nodes[i], true)) // asks again while it is busy
+// choices lists where to get blob n from off on.
+func (m *metadata) choices(ctx context.Context, n int, off int64) []policy.Choice {
+	resolver := m.Plan.Host(m.resolver)
+	if resolver >= 0 && m.Is(resolver, cluster.Unresponsive) {
+		resolver = -1
 	}
-	body, err := s.client.Open(ctx, ranges.Request{Digest: s.Blobs[n].Ref.Digest, Range: r, Sources: ranges.Fixed(sources...)})
-	if err == nil || !s.Plan.IsSeed {
+	return m.router.view(ctx).Metadata(m.Plan.TreeAt(n, off), m.named(m.Plan.Resolvers), resolver)
+}
+
+// open opens a range of blob n for the chain.
+func (m *metadata) open(ctx context.Context, n int, r ztoc.Range) (io.ReadCloser, error) {
+	sources := m.router.sources(m.choices(ctx, n, r.Start), outside{})
+	body, err := m.client.Open(ctx, ranges.Request{Digest: m.blobs[n].Ref.Digest, Range: r, Sources: ranges.Fixed(sources...)})
+	if err == nil || !m.Plan.IsSeed {
 		return body, err
 	}
-	b, err := s.regenerate(ctx, n, r, err)
+	b, err := m.regenerate(ctx, n, r, err)
 	return io.NopCloser(bytes.NewReader(b)), err
 }
 
 // regenerate rebuilds a range of metadata that no peer has. A startup profile cannot be rebuilt and is not worth
 // waiting for, so zeros take its place; the digest tells them from the real one.
-func (s *Session) regenerate(ctx context.Context, n int, r ztoc.Range, cause error) ([]byte, error) {
-	s.log.Warn("regenerating the resolver's metadata", "cause", cause)
-	switch b, err := s.job.Regenerate(ctx, s.Request(), s.Blobs[n].Ref.Digest); {
-	case err == nil && b == nil && s.Plan.IsProfile(n):
+func (m *metadata) regenerate(ctx context.Context, n int, r ztoc.Range, cause error) ([]byte, error) {
+	m.log.Warn("regenerating the resolver's metadata", "cause", cause)
+	switch b, err := m.rebuild(ctx, m.blobs[n].Ref.Digest); {
+	case err == nil && b == nil && m.Plan.IsProfile(n):
 		return make([]byte, r.Len()), nil
 	case err != nil || int64(len(b)) < r.End:
 		return nil, errors.Join(cause, err)
@@ -46,10 +60,10 @@ func (s *Session) regenerate(ctx context.Context, n int, r ztoc.Range, cause err
 	}
 }
 
-// Metadata waits for a blob that is not a layer and returns its verified content. If it arrives corrupt, its senders
-// are excluded and it is fetched whole from one node after another.
-func (s *Session) Metadata(ctx context.Context, n int) ([]byte, error) {
-	h, d := s.Blobs[n], s.Blobs[n].Ref.Digest
+// content waits for blob n and verifies it. If it arrives corrupt, its senders are excluded and it is fetched whole from
+// one node after another.
+func (m *metadata) content(ctx context.Context, n int) ([]byte, error) {
+	h, d := m.blobs[n], m.blobs[n].Ref.Digest
 	if err := h.Wait(ctx, h.Whole()); err != nil {
 		return nil, err
 	}
@@ -57,26 +71,26 @@ func (s *Session) Metadata(ctx context.Context, n int) ([]byte, error) {
 	if err != nil || ztoc.DigestOf(b) == d {
 		return b, err
 	}
-	if s.Plan.IsProfile(n) && bytes.Equal(b, make([]byte, len(b))) {
-		return nil, fmt.Errorf("%s of image %s: %w: it was lost with the resolver", d, s.Plan.Spec.Image, peer.ErrNotHere)
+	if m.Plan.IsProfile(n) && bytes.Equal(b, make([]byte, len(b))) {
+		return nil, fmt.Errorf("%s of image %s: %w: it was lost with the resolver", d, m.Plan.Spec.Image, peer.ErrNotHere)
 	}
-	for _, x := range s.Plan.PiecesIn(n, h.Whole()) {
-		s.blame(s.pieces.source(x), "blob", d)
-		s.pieces.set(unknownSource, x)
+	for _, x := range m.Plan.PiecesIn(n, h.Whole()) {
+		m.blame(m.sources.source(x), "blob", d)
+		m.sources.set(unknownSource, x)
 	}
 	h.Drop(h.Whole())
-	for _, i := range s.metadataNodes(n, 0) {
-		switch err := s.readFrom(ctx, s.cached(i), n, b, 0); {
+	for _, c := range m.choices(ctx, n, 0) {
+		switch err := m.readFrom(ctx, []ranges.Source{m.router.source(c, outside{})}, n, b, 0); {
 		case err == nil && ztoc.DigestOf(b) == d:
 			return b, h.WriteAt(b, 0)
 		case ctx.Err() != nil:
 			return nil, context.Cause(ctx)
-		case err == nil && !s.Plan.IsProfile(n):
-			s.blame(i, "blob", d)
+		case err == nil && !m.Plan.IsProfile(n):
+			m.blame(c.Index, "blob", d)
 		}
 	}
-	mismatch := fmt.Errorf("%s of image %s: %w", d, s.Plan.Spec.Image, ztoc.ErrMismatch)
-	if b, err = s.regenerate(ctx, n, h.Whole(), mismatch); err == nil {
+	mismatch := fmt.Errorf("%s of image %s: %w", d, m.Plan.Spec.Image, ztoc.ErrMismatch)
+	if b, err = m.regenerate(ctx, n, h.Whole(), mismatch); err == nil {
 		err = h.WriteAt(b, 0)
 	}
 	if err != nil || ztoc.DigestOf(b) != d {

@@ -55,6 +55,7 @@ type Session struct {
 	registry *registry
 	follower *follower
 	router   *router
+	metadata *metadata
 	misses   *misses
 	repairs  []*repair // by blob
 
@@ -75,7 +76,6 @@ func (v *Service) NewSession(ctx context.Context, j Job, generated resolve.Gener
 		}
 	}
 	s.Hello = s.client.Hello
-	s.chain = s.newChain()
 	s.pieces = newPieceSources()
 	s.seeding = newSeeding(s.members, s.Blobs)
 	s.registry = &registry{
@@ -92,6 +92,11 @@ func (v *Service) NewSession(ctx context.Context, j Job, generated resolve.Gener
 		ancestry: s.follower.ancestry, local: v.localPull, relays: &v.relays,
 		holders: sync.OnceValue(func() map[ztoc.Digest][]peer.Host { return v.Node.Holders(ctx, p.Digests...) }),
 	}
+	s.metadata = &metadata{
+		members: s.members, blobs: s.Blobs, router: s.router, sources: s.pieces, resolver: s.resolver(),
+		rebuild: func(ctx context.Context, d ztoc.Digest) ([]byte, error) { return j.Regenerate(ctx, j.Request(), d) },
+	}
+	s.chain = v.newChain(p, chainOrigin{s.router, s.metadata})
 	s.misses = newMisses(s.members, s.Blobs, s.chain, s.router)
 	for n, h := range s.Blobs {
 		s.repairs = append(s.repairs, &repair{
@@ -101,10 +106,9 @@ func (v *Service) NewSession(ctx context.Context, j Job, generated resolve.Gener
 	return s, nil
 }
 
-func (s *Session) newChain() *fetch.Chain {
-	v := s.svc
+func (v *Service) newChain(p *resolve.Plan, from chainOrigin) *fetch.Chain {
 	o := fetch.Options{
-		Store: v.Cache, Origin: chainOrigin{s}, Patience: v.RetryFor,
+		Store: v.Cache, Origin: from, Patience: v.RetryFor,
 		Requests:    max(2, v.Requests),     // one is reserved for misses
 		MaxPrefetch: 2 * planner.DefaultRun, // a run is one request, and may be longer than average
 		Temporary: func(err error) bool {
@@ -112,28 +116,32 @@ func (s *Session) newChain() *fetch.Chain {
 				!errors.Is(err, origin.ErrFileChanged)
 		},
 	}
-	if len(s.Plan.Nodes) > 1 {
+	if len(p.Nodes) > 1 {
 		o.Shared, o.Unit = true, sharedUnit
 	}
 	return fetch.New(o)
 }
 
 // A chainOrigin is the chain's way to a range that is not cached.
-type chainOrigin struct{ s *Session }
+type chainOrigin struct {
+	layers   *router
+	metadata *metadata
+}
 
 // Reject implements fetch.Rejecter. Data from outside the job cannot be traced, and asking the same node again would
 // turn its fault into a read error here.
-func (o chainOrigin) Reject(d ztoc.Digest, _ ztoc.Range, _ error) { o.s.router.suspect.Store(d, true) }
+func (o chainOrigin) Reject(d ztoc.Digest, _ ztoc.Range, _ error) { o.layers.suspect.Store(d, true) }
 
 // Blob implements fetch.Origin.
 func (o chainOrigin) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
-	switch n := o.s.Plan.Number(d); {
+	p := o.layers.Plan
+	switch n := p.Number(d); {
 	case n < 0:
-		return nil, fmt.Errorf("blob %s is not part of image %s", d, o.s.Plan.Spec.Image)
-	case o.s.Plan.IsLayer(n):
-		return o.s.router.openLayer(ctx, n, r)
+		return nil, fmt.Errorf("blob %s is not part of image %s", d, p.Spec.Image)
+	case p.IsLayer(n):
+		return o.layers.openLayer(ctx, n, r)
 	default:
-		return o.s.openMetadata(ctx, n, r)
+		return o.metadata.open(ctx, n, r)
 	}
 }
 
@@ -200,6 +208,11 @@ func (s *Session) Close() {
 	s.Access.Close()
 	_ = s.chain.Close()
 	s.closeBlobs()
+}
+
+// Metadata waits for a blob that is not a layer and returns its verified content.
+func (s *Session) Metadata(ctx context.Context, n int) ([]byte, error) {
+	return s.metadata.content(ctx, n)
 }
 
 // Complete reports whether all layers are cached.

@@ -152,6 +152,8 @@ func (t *router) source(c policy.Choice, o outside) ranges.Source {
 			return proxy
 		}
 		return t.relays.limit(proxy)
+	case policy.Resolver:
+		return t.client.Holder(t.Plan.Nodes[c.Index], true)
 	case policy.Holder:
 		return t.holder(o.holders[c.Index], o.need)
 	case policy.CachedHolder:

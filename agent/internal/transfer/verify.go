@@ -73,7 +73,7 @@ func (s *Session) Reject(ctx context.Context, n int, r ztoc.Range, cause string)
 // badSpans checks the spans of layer n that r touches, and lists the missing and corrupt ones. The index is nil if
 // nothing could be checked.
 func (s *Session) badSpans(n int, r ztoc.Range) (index *ztoc.Ztoc, bad []int) {
-	packed := layerindex.In(s.svc.Cache.Store).Get(s.Plan.Descriptor(n), layerindex.Trusted, layerindex.Job(s.Plan.Spec.Job))
+	packed := layerindex.In(s.svc.Cache.Store).Get(s.Plan.Descriptor(n), layerindex.Trusted, layerindex.Job(s.Plan.Job))
 	z, err := ztoc.Unpack(packed)
 	if err != nil || z.BlobSize != s.Blobs[n].Ref.Size { // a peer may have built it
 		return nil, nil
@@ -91,12 +91,4 @@ func (s *Session) badSpans(n int, r ztoc.Range) (index *ztoc.Ztoc, bad []int) {
 
 func matches(z *ztoc.Ztoc, i int, in []byte) bool {
 	return z.Inflate(make([]byte, z.Span(i).Out.Len()), i, in) == nil
-}
-
-// blame excludes the source of corrupt data, if it is a peer.
-func (s *Session) blame(source int, attrs ...any) {
-	if source >= 0 && source != s.Plan.Me {
-		s.exclude(source, sentCorrupt, 0)
-		s.node.Log.Audit("wrong-bytes", append(attrs, "job", s.Plan.Spec.Job, "source", s.Plan.Nodes[source].Name)...)
-	}
 }
