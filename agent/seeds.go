@@ -50,10 +50,11 @@ func (j *job) retriesDownload() bool { return j.isDelegated() || j.progress.Stat
 
 // holdSeeds keeps this node's leases on the job's outside seeds, if it has any.
 func (j *job) holdSeeds() {
-	if j.resolution.Wait(j.ctx) != nil {
+	_ = j.resolution.Wait(j.ctx)
+	p := j.resolution.Plan() // a job that has already ended still releases its seeds
+	if p == nil {
 		return
 	}
-	p := j.resolution.Plan()
 	seeds, _ := p.OutsideSeeds(resolve.Request{})
 	first, every := policy.SeedRenewals(p.Me, len(p.Nodes))
 	for _, seed := range seeds {
@@ -104,11 +105,12 @@ func (h *leaseHolder) renew(waiting bool) {
 	if !maps.Equal(q.Secret, h.secret) {
 		withRequest()
 	}
-	status, err := cluster.Call(j.ctx, j.a.node, h.seed, seedLeaseRPC, lease)
+	ctx := j.a.ctx // a cancelled renewal could arrive after the release
+	status, err := cluster.Call(ctx, j.a.node, h.seed, seedLeaseRPC, lease)
 	if errors.Is(err, peer.ErrNotHere) && q.Job != "" { // a spec alone does not tell the request
 		withRequest()
 		lease.Spec = p.Encoded
-		status, err = cluster.Call(j.ctx, j.a.node, h.seed, seedLeaseRPC, lease)
+		status, err = cluster.Call(ctx, j.a.node, h.seed, seedLeaseRPC, lease)
 	}
 	h.held = true // even after an error the seed may have taken it
 	if err != nil {

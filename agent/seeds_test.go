@@ -136,7 +136,7 @@ func TestOutsideSeedsPullOnceAndKeepTheImage(t *testing.T) {
 	for name, c := range map[string]struct {
 		logins, nodes int
 		private       bool
-	}{"public": {2, 3, false}, "private": {2, 2, true}, "one node": {1, 1, false}} {
+	}{"public": {2, 3, false}, "private": {2, 2, true}, "one node": {1, 1, false}, "with relays": {2, 20, false}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s, q := newWorld(t, 10<<20, 100<<10).site(c.logins, c.nodes+1), wholeImage

@@ -113,6 +113,9 @@ func (s *Set) secondBuild(ctx context.Context, n int, l origin.Descriptor) (a pe
 			break
 		}
 	}
+	if err != nil && ctx.Err() == nil && s.plan.IsOutside() { // the others may have left, and later jobs rely on this node
+		return s.rebuild(ctx, n, l)
+	}
 	return a, err
 }
 

@@ -77,6 +77,9 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 			return err
 		}
 		p.NotLazy, p.FileBytes, p.confirmed = res.notLazy, res.fileBytes, res.confirmed
+		if n := p.LargestUnindexed(); n >= 0 && len(p.Nodes) > len(q.Hosts) { // only an outside seed knows the details
+			p.NotLazy = fmt.Sprintf("layer %s has no index", p.Spec.Blobs[n].Digest)
+		}
 		if res.token != nil {
 			p.Token = res.token
 		}
