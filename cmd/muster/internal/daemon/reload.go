@@ -20,7 +20,7 @@ var Reloadable = []string{
 	"log.level", "origin.plain-http", "origin.certs-dir", "origin.connections", "origin.resolve-patience",
 	"origin.proxy", "origin.no-proxy", "agent.registries", "agent.registry-networks",
 	"hooks.deadline", "hooks.patience", "hooks.retries", "hooks.slurm-user", "hooks.pyxis-defaults", "run.writable-size",
-	"entry.profiles", "entry.binds", "entry.env", "entry.cdi", "entry.cdi-dirs",
+	"entry.profiles", "entry.binds", "entry.libraries", "entry.env", "entry.cdi", "entry.cdi-dirs",
 }
 
 // published are the settings in effect, and their snapshot.
