@@ -35,6 +35,13 @@ type album struct {
 	layers []snapshotter.Layer // of every image, to unpack
 }
 
+// add may run while the snapshotter mounts an earlier image in the background.
+func (a *album) add(ref string, s snapshotter.Staged) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.images[ref+"@sha256:1"] = s
+}
+
 func (a *album) Layers(context.Context, string) ([]snapshotter.Layer, func(), error) {
 	return a.layers, func() {}, nil
 }
@@ -71,7 +78,9 @@ func (a *album) Mount(ctx context.Context, t snapshotter.Tree) (string, error) {
 	if a.lame != nil {
 		return "", a.lame
 	}
+	a.mu.Lock()
 	ids := a.images[t.Image].DiffIDs
+	a.mu.Unlock()
 	if t.Layers > 0 {
 		ids = ids[:t.Layers]
 	}
@@ -139,7 +148,7 @@ func (p *puller) image(ref, whole string, layers ...string) snapshotter.Staged {
 	for _, l := range layers {
 		s.DiffIDs = append(s.DiffIDs, digest.FromString(l).String())
 	}
-	p.album.images[ref+"@sha256:1"] = s
+	p.album.add(ref, s)
 	return s
 }
 
@@ -314,7 +323,9 @@ func TestWhy(t *testing.T) {
 		t.Error("the reason is not kept")
 	}
 	s := p.image("r/other", "", "3", "4")
+	p.album.mu.Lock()
 	delete(p.album.images, "r/other@sha256:1")
+	p.album.mu.Unlock()
 	asked := p.album.asked
 	parent := ""
 	for i := range s.DiffIDs {

@@ -117,7 +117,7 @@ func TestTreeLazy(t *testing.T) {
 	}
 	s = p.image("r/flat", "", "2", "3", "4")
 	s.Dir = flat
-	p.album.images["r/flat@sha256:1"] = s
+	p.album.add("r/flat", s)
 	top := p.pull("r/flat", s)
 	if got := p.names(p.Prepare(t.Context(), "ns/2/c", top)); got != "all it of" {
 		t.Errorf("a container has %q", got)

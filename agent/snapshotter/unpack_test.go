@@ -25,7 +25,7 @@ func (p *puller) unpacks(ref string, layers ...[]images.Entry) snapshotter.Stage
 		s.DiffIDs = append(s.DiffIDs, id)
 		p.album.layers = append(p.album.layers, snapshotter.Layer{DiffID: id, Open: func() io.Reader { return bytes.NewReader(images.Gzip(archive)) }})
 	}
-	p.album.images[ref+"@sha256:1"] = s
+	p.album.add(ref, s)
 	return s
 }
 
