@@ -88,6 +88,7 @@ lint:
 	@out=$$($(GO) tool gofumpt -l .); if [ -n "$$out" ]; then echo "not formatted by gofumpt:"; echo "$$out"; exit 1; fi
 	$(GO) vet ./...
 	$(GO) tool staticcheck ./...
+	shellcheck -x --severity=warning tests/setup tests/setup-tools tests/kernels/unpack tests/kernels/testdata/* configs/packaging/*.sh
 
 race: setup
 	$(GO) run ./tests/gate -race $$($(GO) list ./... | grep -v -e /tests/e2e -e /tests/cluster -e /tests/containerd)
