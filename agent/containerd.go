@@ -39,6 +39,7 @@ func (a *Agent) serveContainerd(s *control.Server) (closes func()) {
 	})
 	if err != nil {
 		a.log.Warn("the containerd snapshotter is unavailable", "cause", err)
+		snapshotter.RegisterUnavailable(s.Also(), err)
 		return func() {}
 	}
 	sn.Register(s.Also())
@@ -54,7 +55,11 @@ func (a *Agent) serveContainerd(s *control.Server) (closes func()) {
 	if a.o.DiskLimit > 0 {
 		limiter.Go(func() { limitDisk(ctx, a.o.Store, a.o.DiskLimit, a.o.Log) })
 	}
-	return func() { stop(); limiter.Wait(); _ = sn.Close() }
+	return func() {
+		stop()
+		limiter.Wait()
+		_ = sn.Close()
+	}
 }
 
 // containerdImages mounts images for the snapshotter.
@@ -140,7 +145,8 @@ func (c containerdImages) Layers(ctx context.Context, image string) (layers []sn
 	go func() { // whoever waits for a byte waits for the stage
 		s, err := j.until(reading, control.HostState.Done)
 		if s.Phase == control.PhaseFailed {
-			if err = (&control.Error{Text: s.Error, Code: s.Code}); s.Code == control.CodeNotFound || s.Code == control.CodeUnauthorized {
+			err = &control.Error{Text: s.Error, Code: s.Code}
+			if s.Code == control.CodeNotFound || s.Code == control.CodeUnauthorized {
 				err = fmt.Errorf("%w: %w", snapshotter.ErrUnavailable, err)
 			}
 		}

@@ -5,7 +5,10 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
+
+	"github.com/containerd/containerd/v2/core/mount"
 
 	"github.com/muster-hpc/muster/agent/snapshotter"
 )
@@ -40,5 +43,46 @@ func TestDamagedDatabase(t *testing.T) {
 				t.Errorf("%s, with a snapshot %v: %d snapshots are left: %v", name, inUse, len(kept), err)
 			}
 		}
+	}
+}
+
+func TestLostDatabaseSparesRunningContainers(t *testing.T) {
+	for name, lose := range map[string]func(db string, older []byte) error{
+		"deleted":    func(db string, _ []byte) error { return os.Remove(db) },
+		"emptied":    func(db string, _ []byte) error { return os.Truncate(db, 0) },
+		"older copy": func(db string, older []byte) error { return os.WriteFile(db, older, 0o600) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			p := newPuller(t, func(o *snapshotter.Options) { o.Dir += " with a space" })
+			db, root := filepath.Join(p.o.Dir, "metadata.db"), t.TempDir()
+			older, err := os.ReadFile(db)
+			p.must(err)
+			m, err := p.Prepare(t.Context(), "ns/1/c", p.pull("r/app", p.image("r/app", "", "base")))
+			p.must(err)
+			p.must(mount.All(m, root))
+			defer mount.UnmountAll(root, 0) //nolint:errcheck // only after a failure
+			p.must(os.WriteFile(filepath.Join(root, "written"), nil, 0o600))
+			p.must(p.end())
+			p.must(lose(db, older))
+
+			for range 2 { // the first start leaves a new database
+				s, err := snapshotter.New(t.Context(), p.o)
+				if err == nil {
+					s.Close()
+				}
+				if err == nil || !strings.Contains(err.Error(), "running containers") {
+					t.Errorf("the snapshotter starts with the error %v", err)
+				}
+				if files, err := os.ReadDir(root); len(files) != 2 || len(p.album.Staged()) == 0 {
+					t.Fatalf("the container has %v, and the mounted images are %v: %v", files, p.album.Staged(), err)
+				}
+			}
+
+			p.must(mount.UnmountAll(root, 0))
+			p.open()
+			if left, err := os.ReadDir(filepath.Join(p.o.Dir, "snapshots")); err != nil || len(left)+len(p.album.Staged()) > 0 {
+				t.Errorf("without the container, %v and %v are left: %v", left, p.album.Staged(), err)
+			}
+		})
 	}
 }

@@ -110,6 +110,7 @@ const lockWait = 30 * time.Second
 
 // New opens the snapshots in a directory, which it makes, and clears up after an agent that was killed. A damaged
 // database is replaced if there are no snapshots; otherwise it is an error, because they may hold containers' writes.
+// So is a database that lacks the snapshot of a running container.
 func New(ctx context.Context, o Options) (*Snapshotter, error) {
 	s, err := open(ctx, o)
 	if err == nil || errors.Is(err, bolterrors.ErrTimeout) {
@@ -155,6 +156,9 @@ func open(ctx context.Context, o Options) (_ *Snapshotter, err error) {
 
 // restore counts what uses images, and ends what nothing does.
 func (s *Snapshotter) restore(ctx context.Context) error {
+	if err := s.checkDatabase(ctx); err != nil {
+		return err
+	}
 	var halves []string
 	err := s.Snapshotter.Walk(ctx, func(_ context.Context, i snapshots.Info) error {
 		if strings.HasPrefix(i.Name, halfPrefix) {
@@ -388,7 +392,8 @@ func (s *Snapshotter) drop(image string, n int) {
 	u := s.usersOf(image)
 	u.Lock()
 	defer u.Unlock()
-	if u.n -= n; n > 0 && u.n == 0 {
+	u.n -= n
+	if n > 0 && u.n == 0 {
 		s.end(image)
 	}
 }
