@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"os"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -37,7 +38,8 @@ type Containerd interface {
 }
 
 type localContainerd struct {
-	wanted install.Runtime
+	wanted    install.Runtime
+	snapshots string // the snapshotter's directory
 
 	// Of the last Install.
 	limitation string
@@ -51,7 +53,9 @@ func (in Installation) runtime() install.Runtime {
 	}
 }
 
-func newContainerd(in Installation) Containerd { return &localContainerd{wanted: in.runtime()} }
+func newContainerd(in Installation) Containerd {
+	return &localContainerd{wanted: in.runtime(), snapshots: in.snapshots()}
+}
 
 // SandboxImage returns the image of the node's pod sandboxes, or "" if containerd's configuration cannot be read.
 func (in Installation) SandboxImage(ctx context.Context) string {
@@ -152,7 +156,7 @@ func (c *localContainerd) Undo(ctx context.Context, abandon bool) (int, error) {
 	}
 	// The caller deletes the snapshots next, so only containerd's own answer will do.
 	containers, err := r.Containers(ctx)
-	if r.MirrorsOnly {
+	if snapshots, _ := os.ReadDir(filepath.Join(c.snapshots, "snapshots")); r.MirrorsOnly && len(snapshots) == 0 {
 		err = nil // this node may have no containerd at that address
 	}
 	return len(containers), err
