@@ -160,12 +160,13 @@ func (s containerdSetup) undo(ctx context.Context) error {
 	inUse := running || containers != nil || s.files.registered() && s.hasSnapshots()
 	proxyOnly, err := s.files.proxyOnly(s.site)
 	if inUse {
-		if texts = proxyOnly; err == nil {
-			err = s.export(ctx)
-		}
 		if err != nil {
 			return err
 		}
+		if err := s.export(ctx); err != nil {
+			return err
+		}
+		texts = proxyOnly
 	}
 	if err := s.editHosts(s.c, certsDirs(s.files.Config)); err != nil {
 		return err

@@ -140,7 +140,8 @@ func (f containerdFiles) write(c *Change, texts []string) (changed bool, _ error
 		} else if st, e := os.Stat(path); e == nil && was != texts[i] {
 			err = c.Write(path, texts[i], st.Mode().Perm())
 		}
-		if changed = changed || was != texts[i]; err != nil {
+		changed = changed || was != texts[i]
+		if err != nil {
 			return changed, err
 		}
 	}

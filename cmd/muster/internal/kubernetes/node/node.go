@@ -78,7 +78,8 @@ func (p *Pod) Run(ctx context.Context, l net.Listener) error {
 
 	unlock, err := p.Host.Lock()
 	for ; errors.Is(err, host.ErrLocked); unlock, err = p.Host.Lock() {
-		if p.readiness.set(err); !sleep(ctx, tick) {
+		p.readiness.set(err)
+		if !sleep(ctx, tick) {
 			return nil
 		}
 	}
@@ -105,7 +106,8 @@ func (p *Pod) manage(ctx context.Context) {
 	defer wg.Wait()
 	wg.Go(func() { p.keepEnrolled(ctx) })
 	for !p.enrolled() {
-		if p.readiness.set(errors.New("waiting for a certificate from the muster-issuer pod")); !sleep(ctx, tick) {
+		p.readiness.set(errors.New("waiting for a certificate from the muster-issuer pod"))
+		if !sleep(ctx, tick) {
 			return
 		}
 	}
@@ -153,7 +155,8 @@ func (p *Pod) retry(ctx context.Context, limit time.Duration, step func() error)
 		if err == nil {
 			return true
 		}
-		if p.readiness.set(err); errors.Is(err, host.ErrRestored) {
+		p.readiness.set(err)
+		if errors.Is(err, host.ErrRestored) {
 			pause = limit // each attempt interrupts a working agent
 		}
 		sleep(ctx, pause)
