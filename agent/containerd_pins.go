@@ -132,6 +132,19 @@ func (p *containerdPins) sizeWith(img origin.Image) (size int64) {
 	return size
 }
 
+// donorSize returns the size of the layers of earlier versions that an image's pin may keep besides its own.
+func (p *containerdPins) donorSize(r pinRecord) (size int64) {
+	recorded, _ := p.store.Images() // without them, less is freed
+	for _, im := range recorded {
+		if im.Key == r.image.Digest.Hex() {
+			for _, donor := range im.Donors {
+				size += donor.Size
+			}
+		}
+	}
+	return size
+}
+
 // restore reports whether an image was mounted before, and then puts its manifest back into the cache.
 func (p *containerdPins) restore(name string) bool {
 	p.mu.Lock()
@@ -147,7 +160,7 @@ func (p *containerdPins) restore(name string) bool {
 func (p *containerdPins) remove(name string) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	before := p.sizeWith(origin.Image{})
+	before := p.sizeWith(origin.Image{}) + p.donorSize(p.byName[name])
 	delete(p.byName, name)
 	statefile.Remove[pinRecord](p.path(pinKey(name)))
 	if err := p.store.Unpin(pinKey(name)); err != nil {
@@ -164,7 +177,7 @@ func (p *containerdPins) trim(name string, layers int) error {
 	if !ok || r.Layers == layers {
 		return nil
 	}
-	before := p.sizeWith(origin.Image{})
+	before := p.sizeWith(origin.Image{}) + p.donorSize(r)
 	r.Layers = layers
 	if err := p.write(r); err != nil {
 		return err

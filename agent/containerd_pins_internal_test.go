@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"testing/synctest"
 
@@ -54,6 +55,15 @@ func TestUnpinFreesFullDisk(t *testing.T) {
 	rolled := origin.Image{Layers: []origin.Descriptor{pins.byName["kept"].image.Layers[0], {Digest: top, Size: size}}, DiffIDs: make([]ztoc.Digest, 2)}
 	expect(2, errors.Join(err, pins.add("rolled", rolled, true), pins.remove("kept")))
 	expect(1, pins.trim("rolled", 1))
+
+	// An image that reads files from a removed one frees that one's layer too.
+	_, e := st.Import(strings.NewReader("evicted first"), 13)
+	donor, err := st.Import(bytes.NewReader(make([]byte, size)), size)
+	own := ztoc.BlobRef{Digest: ztoc.DigestOf([]byte("not cached")), Size: 10}
+	rebuilt := origin.Image{Digest: ztoc.DigestOf(nil), Layers: []origin.Descriptor{{Digest: own.Digest, Size: own.Size}}}
+	record := store.Image{Key: rebuilt.Digest.Hex(), Blobs: []ztoc.BlobRef{own}, Donors: []ztoc.BlobRef{{Digest: donor, Size: size}}}
+	expect(2, errors.Join(err, e, st.PutImage(record), pins.add("rebuilt", rebuilt, true)))
+	expect(1, pins.remove("rebuilt"))
 
 	// What was unpinned while there was room goes when the disk fills up.
 	expect(1, errors.Join(os.Remove(filepath.Join(dir, "filler")), pins.remove("rolled")))
