@@ -54,7 +54,8 @@ spec:
 	check(t, err)
 	nodes := map[string]bool{}
 	for _, p := range pods {
-		if nodes[p.Spec.NodeName] = true; !p.Succeeded() {
+		nodes[p.Spec.NodeName] = true
+		if !p.Succeeded() {
 			t.Fatalf("pod %s failed: %s", p.Metadata.Name, kubectl(t, c, "logs", "-n", ns, p.Metadata.Name))
 		}
 	}

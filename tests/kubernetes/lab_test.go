@@ -12,7 +12,7 @@ import (
 
 // The other tests rely on a node being a machine of its own, which leaves the real one alone.
 func TestLabNode(t *testing.T) {
-	c, ctx := cluster(t), t.Context()
+	c, ctx := first.cluster(t), t.Context()
 	sysctls := func() (values string) {
 		for _, name := range []string{"vm/overcommit_memory", "kernel/panic", "kernel/panic_on_oops", "kernel/core_pattern", "fs/nr_open", "fs/file-max"} {
 			b, err := os.ReadFile("/proc/sys/" + name)
@@ -28,7 +28,8 @@ func TestLabNode(t *testing.T) {
 	version := kubectl(t, c, "get", "node", node.Name, "-o", "jsonpath={.status.nodeInfo.containerRuntimeVersion}")
 	onPath, err := exec.CommandContext(ctx, "containerd", "--version").Output()
 	check(t, err)
-	if t.Log(version); !strings.Contains(string(onPath), strings.TrimPrefix(version, "containerd://")) {
+	t.Log(version)
+	if !strings.Contains(string(onPath), strings.TrimPrefix(version, "containerd://")) {
 		t.Errorf("the node runs %s, but PATH has %s", version, onPath)
 	}
 

@@ -24,9 +24,8 @@ const (
 
 // TestLifecycle takes one installation from an upgrade to its removal, with a pod on node1 that runs throughout.
 func TestLifecycle(t *testing.T) {
-	c := cluster(t)
+	c := first.cluster(t)
 	s := site{t, c, namespace(t, c)}
-	installed = false // the values are not the defaults
 	image, _ := pushWorkload(t, c, lab.Public, 8<<20)
 	private, _ := pushWorkload(t, c, lab.Token, 4<<20)
 	check(t, c.Apply(t.Context(), "{apiVersion: v1, kind: Namespace, metadata: {name: "+lab.Namespace+"}}"))
@@ -238,9 +237,8 @@ func removal(s site, witness workload, image string, reboot ...string) {
 
 // TestLifecycleOfManifest applies the rendered manifest over the released one, and deletes it.
 func TestLifecycleOfManifest(t *testing.T) {
-	c := cluster(t)
+	c := first.cluster(t)
 	s := site{t, c, namespace(t, c)}
-	installed = false
 	_, err := c.Helm(t.Context(), "uninstall", lab.Release, "-n", lab.Namespace, "--ignore-not-found")
 	check(t, err)
 	s.kubectl("delete", "namespace", lab.Namespace, "--ignore-not-found")

@@ -1,6 +1,6 @@
-// Package kubernetes tests muster on a real Kubernetes cluster (see package lab). The tests share one cluster of three
-// nodes and run only with MUSTER_KUBERNETES=1, which "make e2e-kubernetes" sets. With MUSTER_KUBE_LAB=DIR they use the
-// cluster that "kubelab up" keeps in DIR.
+// Package kubernetes tests muster on a real Kubernetes cluster (see package lab). The tests share two clusters of three
+// nodes and run only with MUSTER_KUBERNETES=1, which "make e2e-kubernetes" sets. With MUSTER_KUBE_LAB=DIR they all use
+// the cluster that "kubelab up" keeps in DIR.
 package kubernetes
 
 import (
@@ -19,14 +19,15 @@ import (
 )
 
 var (
-	scratch string       // a directory that lasts for all tests
-	running *lab.Cluster // set by the first call of cluster
+	scratch string // a directory that lasts for all tests
 
-	installed bool // this run has installed the chart; an attached cluster may have an older build
+	// Tests that mostly wait for timeouts use the second cluster, while the others run.
+	first, second = &queue{dir: "lab"}, &queue{dir: "lab2"}
 )
 
 func TestMain(m *testing.M) {
 	flag.Parse()
+	_ = flag.Set("test.parallel", "100") // tests that wait in a queue count too
 	if testing.Short() {
 		fmt.Println("skipped: needs root and Kubernetes")
 		return
@@ -37,8 +38,11 @@ func TestMain(m *testing.M) {
 		os.Exit(1)
 	}
 	code := m.Run()
-	if running != nil {
-		if err := running.Close(); err != nil {
+	for _, q := range []*queue{first, second} {
+		if q.running == nil {
+			continue
+		}
+		if err := q.running.Close(); err != nil {
 			fmt.Fprintln(os.Stderr, err)
 			code = 1
 		}
@@ -47,32 +51,57 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-var startCluster = sync.OnceValue(func() (err error) {
-	if dir := os.Getenv("MUSTER_KUBE_LAB"); dir != "" {
-		running, err = lab.Attach(dir)
-	} else {
-		running, err = lab.Start(context.Background(), lab.Options{Nodes: 3, Dir: filepath.Join(scratch, "lab")})
-	}
-	return err
-})
+// A queue gives one cluster to one test at a time, in the order of the tests.
+type queue struct {
+	dir  string        // under scratch
+	last chan struct{} // closed when the last test in the queue has ended
 
-// cluster returns the shared cluster. A test leaves it with its three nodes. If the test fails, the nodes'
-// journals are logged.
-func cluster(t *testing.T) *lab.Cluster {
+	// Used only by the test whose turn it is.
+	running   *lab.Cluster
+	failure   error // of its start
+	installed bool  // it has this build's chart with default values; an attached cluster may have an older build
+}
+
+// join waits for the test's turn, and returns the queue that has its cluster. A test leaves that with its three nodes. If
+// the test fails, the nodes' journals are logged.
+func (q *queue) join(t *testing.T) *queue {
 	t.Helper()
-	if os.Getenv("MUSTER_KUBERNETES") == "" && os.Getenv("MUSTER_KUBE_LAB") == "" {
+	kept := os.Getenv("MUSTER_KUBE_LAB")
+	if kept != "" {
+		q = first
+	} else if os.Getenv("MUSTER_KUBERNETES") == "" {
 		t.Skip("needs a Kubernetes cluster: make e2e-kubernetes")
 	}
-	check(t, startCluster())
+	previous, ended := q.last, make(chan struct{})
+	q.last = ended
+	t.Cleanup(func() { close(ended) })
+	t.Parallel()
+	switch {
+	case previous != nil:
+		<-previous
+	case kept != "":
+		q.running, q.failure = lab.Attach(kept)
+	default:
+		q.running, q.failure = lab.Start(context.Background(), lab.Options{Nodes: 3, Dir: filepath.Join(scratch, q.dir)})
+	}
+	check(t, q.failure)
 	t.Cleanup(func() {
 		if !t.Failed() {
 			return
 		}
-		for _, n := range running.Nodes() {
+		for _, n := range q.running.Nodes() {
 			t.Logf("%s:\n%s", n.Name, n.Journal(25, "muster*", "containerd"))
 		}
 	})
-	return running
+	return q
+}
+
+// cluster returns a cluster whose installation the test may change.
+func (q *queue) cluster(t *testing.T) *lab.Cluster {
+	t.Helper()
+	q = q.join(t)
+	q.installed = false
+	return q.running
 }
 
 var buildMuster = sync.OnceValue(func() error { return hosts.Build(filepath.Join(scratch, "muster")) })
@@ -84,14 +113,15 @@ func musterBinary(t *testing.T) string {
 	return filepath.Join(scratch, "muster")
 }
 
-// withChart is like cluster, with the chart installed. Unless an earlier test has left it installed, it has default values.
+// withChart returns a cluster that has the chart, with default values.
 func withChart(t *testing.T) *lab.Cluster {
 	t.Helper()
-	c := cluster(t)
-	if !installed || c.Get("/apis/apps/v1/namespaces/"+lab.Namespace+"/daemonsets/muster", &struct{}{}) != nil {
+	q := first.join(t)
+	c := q.running
+	if !q.installed {
 		check(t, c.InstallChart(t.Context(), musterBinary(t)))
 		kubectl(t, c, "rollout", "status", "-n", lab.Namespace, "daemonset/muster", "--timeout=10m") // helm does not wait for all nodes
-		installed = true
+		q.installed = true
 	}
 	_, err := c.WaitPods(t.Context(), lab.Namespace, "app=muster", len(c.Nodes()), lab.Pod.Ready)
 	check(t, err)

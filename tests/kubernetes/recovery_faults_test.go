@@ -17,6 +17,7 @@ const (
 	stockConfig      = "/etc/stock.toml" // the node's configuration without muster
 	resetConfig      = "cp " + stockConfig + " " + containerdConfig
 	nvidiaConfig     = "/etc/containerd/conf.d/99-nvidia.toml"
+	database         = "/var/lib/muster/state/containerd/metadata.db"
 )
 
 // A victim is a node that faults happen to.
@@ -51,7 +52,7 @@ var (
 
 	storeEmptyAtBoot = fault{"store empty at boot", func(v victim) { v.reboot("rm -rf /var/lib/muster") }}
 
-	databaseLostAtBoot = fault{"database lost at boot", func(v victim) { v.reboot("rm /var/lib/muster/state/containerd/metadata.db") }}
+	databaseLostAtBoot = fault{"database lost at boot", func(v victim) { v.reboot("rm " + database) }}
 
 	keysLostAtBoot = fault{"keys lost at boot", func(v victim) { v.reboot("rm -r /etc/muster/kubernetes/keys") }}
 
@@ -107,15 +108,14 @@ var (
 		const dropIn = "/etc/systemd/system/muster-agent.service.d"
 		v.on(v.node, "mkdir "+dropIn+"; printf '[Service]\\nExecStartPre=/bin/false\\nRestartSec=5\\n' >"+dropIn+"/broken.conf\n"+
 			"systemctl daemon-reload; systemctl kill --signal KILL --kill-whom main muster-agent")
-		v.awaitStatus(`"fellBack":true`)
-		v.awaitEvent("FellBack", "the agent, which is not running")
-		if v.musterPod().Ready() {
-			v.Error("the pod is ready without the agent")
-		}
-		for _, image := range []string{v.cached, v.newImage()} {
-			v.kubectl("delete", "pod", "-n", v.ns, v.start(v.node, image, "overlayfs").name)
-		}
+		v.fallsBack("the agent, which is not running")
 		v.on(v.node, "rm -r "+dropIn+"; systemctl daemon-reload")
+	}}
+
+	databaseLost = fault{"database lost under running pods", func(v victim) {
+		v.on(v.node, "rm "+database+"; systemctl restart muster-agent")
+		v.fallsBack("has lost the snapshots of running containers")
+		v.reboot(":")
 	}}
 
 	imageRemoved = fault{"image removed", func(v victim) { v.removeImage(v.cached) }}
@@ -237,6 +237,20 @@ func (v victim) awaitEvent(reason, message string) {
 		}
 		return nil
 	})
+}
+
+// fallsBack checks that the node returns to containerd's own snapshotter and says why, and that the witness keeps running.
+func (v victim) fallsBack(cause string) {
+	v.Helper()
+	v.awaitStatus(`"fellBack":true`)
+	v.awaitEvent("FellBack", cause)
+	if v.musterPod().Ready() {
+		v.Error("the pod is ready without the snapshotter")
+	}
+	for _, image := range []string{v.cached, v.newImage()} {
+		v.kubectl("delete", "pod", "-n", v.ns, v.start(v.node, image, "overlayfs").name)
+	}
+	v.undisturbed(*v.witness)
 }
 
 // recovers checks that pods start at once, that the witness has kept its writes, and that muster is in use again.

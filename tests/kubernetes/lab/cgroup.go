@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"syscall"
 )
 
@@ -17,6 +18,9 @@ type cgroups []string
 
 // cgroupPrefix begins the name of a node's cgroup. The PID of the cluster's owner follows.
 const cgroupPrefix = "muster-kube-"
+
+// boots numbers the cgroups, because one process may own several clusters with the same node names.
+var boots atomic.Int64
 
 // ownCgroups returns the cgroup of this process.
 func ownCgroups() (cgroups, error) {
@@ -41,9 +45,10 @@ func ownCgroups() (cgroups, error) {
 
 // child creates the cgroup of a node.
 func (c cgroups) child(node string) (cgroups, error) {
+	name := fmt.Sprintf("%s%d-%d-%s", cgroupPrefix, os.Getpid(), boots.Add(1), node)
 	var dirs cgroups
 	for _, parent := range c {
-		dir := filepath.Join(parent, fmt.Sprintf("%s%d-%s", cgroupPrefix, os.Getpid(), node))
+		dir := filepath.Join(parent, name)
 		if err := os.Mkdir(dir, 0o755); err != nil {
 			return nil, errors.Join(err, dirs.remove())
 		}

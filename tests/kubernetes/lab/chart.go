@@ -23,13 +23,18 @@ func (c *Cluster) InstallChart(ctx context.Context, binary string, args ...strin
 	if err != nil {
 		return err
 	}
+	return c.InstallChartFrom(ctx, filepath.Join(configs, "chart"), binary, args...)
+}
+
+// InstallChartFrom is InstallChart for the chart in a directory.
+func (c *Cluster) InstallChartFrom(ctx context.Context, chart, binary string, args ...string) error {
 	ref, err := c.PushMuster(ctx, binary)
 	if err != nil {
 		return err
 	}
 	repository, tag, _ := strings.Cut(ref, ":")
 	_, err = c.Helm(ctx, append([]string{
-		"upgrade", "--install", Release, filepath.Join(configs, "chart"), "--namespace", Namespace, "--create-namespace",
+		"upgrade", "--install", Release, chart, "--namespace", Namespace, "--create-namespace",
 		"--set", "image.repository=" + repository, "--set-string", "image.tag=" + tag, "--wait",
 	}, args...)...)
 	return err
