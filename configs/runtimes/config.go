@@ -49,7 +49,10 @@ func (c Containerd) Read(texts []string) (config Config, err error) {
 		if err != nil {
 			return config, err
 		}
-		version, _ := m["version"].(int64)
+		version, isNumber := m["version"].(int64)
+		if !isNumber && m["version"] != nil {
+			return config, fmt.Errorf("version must be a whole number, not %s", literal(m["version"]))
+		}
 		if version < 0 || version >= int64(len(layouts)) {
 			return config, fmt.Errorf("configuration version %d is not supported; muster knows versions up to %d", version, len(layouts)-1)
 		}

@@ -145,3 +145,14 @@ func TestOtherProxy(t *testing.T) {
 		}
 	}
 }
+
+func TestInvalidConfigurationNamesTheCause(t *testing.T) {
+	for text, cause := range map[string]string{
+		"version = '2'\n":                `not "2"`,
+		"version = 2\nroot\u00a0= '/'\n": "line 2: ",
+	} {
+		if _, _, err := (Containerd{}).SetAll([]string{text}); err == nil || !strings.Contains(err.Error(), cause) {
+			t.Errorf("%q: %v, want %s", text, err, cause)
+		}
+	}
+}

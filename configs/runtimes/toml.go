@@ -74,7 +74,12 @@ func same(text string, want map[string]any) error {
 
 func parse(text string) (map[string]any, error) {
 	m := map[string]any{}
-	return m, toml.Unmarshal([]byte(strings.TrimPrefix(text, bom)), &m)
+	err := toml.Unmarshal([]byte(strings.TrimPrefix(text, bom)), &m)
+	if syntax, ok := errors.AsType[*toml.DecodeError](err); ok {
+		line, _ := syntax.Position()
+		err = fmt.Errorf("line %d: %w", line, err)
+	}
+	return m, err
 }
 
 // put sets a value in a parsed file; false if something else is in its place.
