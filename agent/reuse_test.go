@@ -466,13 +466,16 @@ func TestSquashfsLeaseGetsTheExactLayers(t *testing.T) {
 	w.until(func() bool { return w.state(nodes[0], "job").Ready == control.Complete })
 }
 
-// The old image is removed and the node reboots without its registry.
+// The old image is removed, the cache is reduced, and the node reboots without its registry.
 func TestContainerdKeepsDonors(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("containerd's snapshots need root")
 	}
 	t.Parallel() // the download yields to the container
+	const obsolete = 8 << 20
 	w, ctx := newRebuilt(t), t.Context()
+	w.series.Set("obsolete", strings.Repeat("1", obsolete))
+	w.push()
 	n := w.mountingNode(1<<30, 0)
 	s, closeClient, err := snapshottertest.Dial(filepath.Join(w.dir, "n0", "agent.sock"))
 	w.must(err)
@@ -492,6 +495,7 @@ func TestContainerdKeepsDonors(t *testing.T) {
 	w.must(err)
 	check(s.Prepare(ctx, "ns/2/old", top))
 
+	w.series.Set("obsolete", "")
 	w.addPackage()
 	i := w.pulled()
 	top, err = i.Pull(ctx, s)
@@ -507,6 +511,9 @@ func TestContainerdKeepsDonors(t *testing.T) {
 
 	_, err = n.store.GC(store.GCOptions{Target: 1})
 	w.must(err)
+	if freed := w.old.Size - n.store.Present(w.old); freed < obsolete/2 {
+		t.Errorf("%d bytes of the removed image were freed, although %d are in a file that no image has", freed, obsolete)
+	}
 	n.stop()
 	_, err = mountd.Unmount(ctx, dir)
 	w.must(err)

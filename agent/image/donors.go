@@ -108,8 +108,10 @@ func (d *donors) record(rec *store.Image, planName string) {
 		return
 	}
 	rec.Files = append(rec.Files, reuse.File(planName))
+	rec.DonorRanges = map[ztoc.Digest][]ztoc.Range{}
 	for _, donor := range d.plan.Donors {
 		rec.Donors = append(rec.Donors, donor.Blob)
+		rec.DonorRanges[donor.Blob.Digest] = donor.Ranges
 		rec.Files = append(rec.Files, layerindex.Content(donor.Index).File(donor.Blob.Digest))
 	}
 }

@@ -29,6 +29,8 @@ type Image struct {
 	Aliases []string `json:"aliases,omitempty"`
 	// Donors are layers of other images from which this one reads its unchanged files. They are kept with it.
 	Donors []ztoc.BlobRef `json:"donors,omitempty"`
+	// DonorRanges are the parts of each donor that hold those files.
+	DonorRanges map[ztoc.Digest][]ztoc.Range `json:"donorRanges,omitempty"`
 }
 
 // maxAliases bounds the earlier references that a record remembers.
@@ -58,7 +60,8 @@ type File struct {
 type Pin struct {
 	Key   string        `json:"key"`
 	Blobs []ztoc.Digest `json:"blobs"`
-	// Reusing is the key of a recorded image that is kept too while it has donors: its own blobs are then not enough.
+	// Reusing is the key of a recorded image. If it has donors and one of Blobs is incomplete, its small files and
+	// DonorRanges are kept too.
 	Reusing string `json:"reusing,omitempty"`
 }
 
@@ -189,9 +192,12 @@ func readRecords[T any](s *Store, dir string, key func(T) string) ([]T, error) {
 type set struct {
 	blobs map[ztoc.Digest]bool
 	files map[File]bool
+	parts map[ztoc.Digest][]ztoc.Range // of donors; has and uses ignore them
 }
 
-func newSet() set { return set{map[ztoc.Digest]bool{}, map[File]bool{}} }
+func newSet() set {
+	return set{map[ztoc.Digest]bool{}, map[File]bool{}, map[ztoc.Digest][]ztoc.Range{}}
+}
 
 func (t set) add(im Image) {
 	for _, b := range slices.Concat(im.Blobs, im.Donors) {
@@ -199,6 +205,18 @@ func (t set) add(im Image) {
 	}
 	for _, f := range im.Files {
 		t.files[f] = true
+	}
+}
+
+// addReused adds what an image needs, besides its own blobs, to read files from its donors.
+func (t set) addReused(im Image) {
+	t.add(Image{Files: im.Files})
+	for _, b := range im.Donors {
+		ranges := im.DonorRanges[b.Digest]
+		if ranges == nil {
+			ranges = []ztoc.Range{{End: b.Size}}
+		}
+		t.parts[b.Digest] = append(t.parts[b.Digest], ranges...)
 	}
 }
 
@@ -231,14 +249,21 @@ func (s *Store) pinned() (set, error) {
 				continue
 			}
 			switch im, err := s.image(key); {
-			case err == nil && (key == p.Key || len(im.Donors) > 0):
+			case err == nil && key == p.Key:
 				keep.add(im)
+			case err == nil && len(im.Donors) > 0 && s.lacksPinned(p, im):
+				keep.addReused(im)
 			case err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, errDamaged):
 				return keep, fmt.Errorf("list pinned images: %w", err)
 			}
 		}
 	}
 	return keep, nil
+}
+
+// lacksPinned reports whether one of an image's blobs is pinned and incomplete.
+func (s *Store) lacksPinned(p Pin, im Image) bool {
+	return slices.ContainsFunc(im.Blobs, func(b ztoc.BlobRef) bool { return slices.Contains(p.Blobs, b.Digest) && s.Present(b) < b.Size })
 }
 
 // Remove removes an image: its record, its pin, and what of its blobs and files no other image or pin refers

@@ -404,3 +404,30 @@ func TestRealFileSystems(t *testing.T) {
 		})
 	}
 }
+
+func TestPinKeepsOnlyNeededRangesOfDonors(t *testing.T) {
+	const step = punchStep
+	s := openStore(t, t.TempDir()+"/s", Options{})
+	if !s.fs.Punch {
+		t.Skip("needs a file system with holes")
+	}
+	base, donor, top := fill(t, s, content(1, 100), 0), fill(t, s, content(2, 5*step+100), 0), fill(t, s, content(3, 100), 0)
+	rebuilt := refOf(content(4, 100)) // not cached
+	expect := func(when string, pinned []ztoc.Digest, want int64) {
+		t.Helper()
+		err := s.PutPin(Pin{Key: "pin", Blobs: pinned, Reusing: "image"})
+		if err == nil {
+			_, err = s.GC(GCOptions{Target: 1})
+		}
+		if got := s.Present(donor); err != nil || got != want || !stored(s, base) || stored(s, top) {
+			t.Errorf("%s: %d bytes of the donor stay, want %d; base %v, top %v: %v", when, got, want, stored(s, base), stored(s, top), err)
+		}
+	}
+	ranges := map[ztoc.Digest][]ztoc.Range{donor.Digest: {{Start: 3*step - 1, End: 3*step + 1}, {Start: 10, End: 20}}}
+	err := s.PutImage(Image{Key: "image", Blobs: []ztoc.BlobRef{base, rebuilt, top}, Donors: []ztoc.BlobRef{donor}, DonorRanges: ranges})
+	if err != nil {
+		t.Fatal(err)
+	}
+	expect("with an incomplete layer", []ztoc.Digest{base.Digest, rebuilt.Digest}, 3*step)
+	expect("with complete layers", []ztoc.Digest{base.Digest}, 0)
+}

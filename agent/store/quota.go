@@ -202,6 +202,8 @@ func (s *Store) evict(target, limit int64) {
 		}
 		switch {
 		case keep.has(it):
+		case keep.parts[it.ref.Digest] != nil:
+			s.punchExcept(it, keep.parts[it.ref.Digest])
 		case lastKind(it.kind):
 			last = append(last, it)
 		case s.unlinkIdle(it):
@@ -294,6 +296,36 @@ func (s *Store) punch(it item, target int64) {
 		atomic.StoreUint64(f.hand(), uint64(end))
 	})
 	setTimes(f.tail, it.used.UnixNano()) // punching is not using
+}
+
+// punchExcept frees the steps of a blob that none of the ranges touches. A sealed or reserved blob is left alone.
+func (s *Store) punchExcept(it item, ranges []ztoc.Range) {
+	if !s.fs.Punch || it.test(isReserved) {
+		return
+	}
+	f, err := s.openFile(blobName(it.ref), it.ref, false)
+	if err != nil {
+		return
+	}
+	defer f.unmap() //nolint:errcheck // nothing was written through it
+	if f.sealed() {
+		return
+	}
+	slices.SortFunc(ranges, func(a, b ztoc.Range) int { return cmp.Compare(a.Start, b.Start) })
+	before := s.used().Load()
+	guard(func() { //nolint:errcheck // a blob that cannot be read is left alone
+		var at int64
+		for _, r := range ranges {
+			r = r.Widen(punchStep, it.ref.Size)
+			f.punchFrom(at, min(r.Start, it.ref.Size), math.MinInt64)
+			at = max(at, r.End)
+		}
+		f.punchFrom(at, it.ref.Size, math.MinInt64)
+	})
+	setTimes(f.tail, it.used.UnixNano()) // punching is not using
+	if freed := before - s.used().Load(); freed > 0 {
+		s.countEviction(freed)
+	}
 }
 
 // punchFrom punches allocated steps of [from, to) and returns where it stopped.

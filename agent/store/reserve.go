@@ -135,7 +135,7 @@ func (s *Store) unevictable(except map[ztoc.BlobRef]bool) (total int64, err erro
 		case it.kind == "" && except[it.ref]:
 		case it.kind == "" && it.test(isReserved):
 			total += fullSize(it.ref)
-		case keep.has(it), (it.kind == KindZtoc || it.kind == KindTable) && it.test(isInUse):
+		case keep.has(it), keep.parts[it.ref.Digest] != nil, (it.kind == KindZtoc || it.kind == KindTable) && it.test(isInUse):
 			total += it.alloc
 		}
 	}
