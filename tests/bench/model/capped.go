@@ -9,6 +9,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/tests/bench/report"
@@ -30,7 +31,8 @@ func capped(ctx context.Context, o options) (rows []report.Row, err error) {
 	}
 	defer os.RemoveAll(dir)
 	o.muster, o.bytes = filepath.Join(dir, "muster"), o.bytes/2
-	flag := fmt.Sprint("-X github.com/muster-hpc/muster/agent/internal/stagecap.rate=", stageRate)
+	limit := stageRate / o.slowdown
+	flag := fmt.Sprint("-X github.com/muster-hpc/muster/agent/internal/stagecap.rate=", limit)
 	if out, err := exec.CommandContext(ctx, "go", "build", "-ldflags", flag, "-o", o.muster, "./cmd/muster").CombinedOutput(); err != nil {
 		return nil, fmt.Errorf("%w: %s", err, out)
 	}
@@ -47,25 +49,27 @@ func capped(ctx context.Context, o options) (rows []report.Row, err error) {
 		{"one file in a registry", 1, true, o.bytes / 8, 0}, // its SHA-256 cannot be divided
 	} {
 		o.bytes = c.bytes
-		rate, err := cappedThroughput(ctx, o, c.files, c.registry)
+		rate, cores, err := cappedThroughput(ctx, o, c.files, c.registry)
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", c.name, err)
 		}
 		name := "throughput ÷ the cap of each stage: " + c.name
 		if c.least > 0 {
-			rows = append(rows, report.AtLeast(name, rate/stageRate, "×", c.least))
+			rows = append(rows, report.AtLeast(name, rate/limit, "×", c.least))
 		} else {
-			rows = append(rows, report.Figure(name, rate/stageRate, "×"))
+			rows = append(rows, report.Figure(name, rate/limit, "×"))
 		}
+		rows = append(rows, report.Figure("busy cores: "+c.name, 100*cores, "%"))
 	}
 	return rows, nil
 }
 
-// cappedThroughput returns the bytes per second at which a model becomes complete on all nodes.
-func cappedThroughput(ctx context.Context, o options, files int, registry bool) (float64, error) {
+// cappedThroughput returns the bytes per second at which a model becomes complete on all nodes, and how busy the
+// machine was.
+func cappedThroughput(ctx context.Context, o options, files int, registry bool) (rate, cores float64, _ error) {
 	s, err := withEnv("GOMAXPROCS", cappedCores, func() (*site, error) { return newSite(ctx, o, cappedNodes) })
 	if err != nil {
-		return 0, err
+		return 0, 0, err
 	}
 	defer s.Close()
 	model := filepath.Join(s.Dir, "model") // not on s.fs, whose FUSE server would take the two cores
@@ -75,13 +79,15 @@ func cappedThroughput(ctx context.Context, o options, files int, registry bool) 
 		err = writeModel(model, files, o.bytes)
 	}
 	if err != nil {
-		return 0, err
+		return 0, 0, err
 	}
+	syscall.Sync()
+	busy := startCPUMeter()
 	r, _, err := s.stage(ctx, model, "model", control.Complete)
 	if err != nil {
-		return 0, err
+		return 0, 0, err
 	}
-	return float64(o.bytes) / r.Makespan.Seconds(), nil
+	return float64(o.bytes) / r.Makespan.Seconds(), busy.share(), nil
 }
 
 // withEnv starts a site whose agents have a variable set.

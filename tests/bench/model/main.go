@@ -27,8 +27,9 @@ var scenarios = map[string]func(context.Context, options) ([]report.Row, error){
 
 // options are the flags that concern the scenarios.
 type options struct {
-	muster string // an absolute path
-	bytes  int64  // of the model
+	muster   string  // an absolute path
+	bytes    int64   // of the model
+	slowdown float64 // divides the rates of the stages and the file system
 }
 
 func main() {
@@ -36,17 +37,18 @@ func main() {
 	only := flag.String("only", names, "scenarios to run")
 	muster := flag.String("muster", "build/muster", "binary to measure")
 	megabytes := flag.Int64("size", 4000, "size of the model, MB")
+	slowdown := flag.Float64("slowdown", 1, "divides the rate limits, so that this machine's cores are not the bottleneck")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	if err := run(ctx, *only, *muster, *megabytes); err != nil {
+	if err := run(ctx, *only, options{*muster, *megabytes * 1e6, *slowdown}); err != nil {
 		fmt.Fprintln(os.Stderr, "bench-model:", err)
 		os.Exit(1)
 	}
 }
 
-func run(ctx context.Context, only, muster string, megabytes int64) error {
-	muster, err := filepath.Abs(muster)
+func run(ctx context.Context, only string, o options) (err error) {
+	o.muster, err = filepath.Abs(o.muster)
 	if err != nil {
 		return err
 	}
@@ -55,7 +57,7 @@ func run(ctx context.Context, only, muster string, megabytes int64) error {
 		if scenarios[name] == nil {
 			return fmt.Errorf("no scenario %q; see -help", name)
 		}
-		more, err := scenarios[name](ctx, options{muster, megabytes * 1e6})
+		more, err := scenarios[name](ctx, o)
 		if err != nil {
 			return fmt.Errorf("%s: %w", name, err)
 		}

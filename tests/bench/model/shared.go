@@ -18,11 +18,13 @@ func sharedFileSystem(ctx context.Context, o options) ([]report.Row, error) {
 		return nil, err
 	}
 	model := s.fs.Path + "/model"
-	s.fs.Limit(100e6)
+	s.fs.Limit(100e6 / o.slowdown)
+	busy := startCPUMeter()
 	first, err := s.job(ctx, "first", model, o.bytes)
 	if err != nil {
 		return nil, err
 	}
+	cores := busy.share()
 	read, _ := s.fs.Take()
 	var agents, mounts time.Duration
 	for _, h := range s.Hosts {
@@ -37,6 +39,7 @@ func sharedFileSystem(ctx context.Context, o options) ([]report.Row, error) {
 	return []report.Row{
 		report.Figure("four nodes read a model directly", direct.Seconds(), "s"),
 		report.Figure("four nodes read it through muster", first.Seconds(), "s"),
+		report.Figure("busy cores meanwhile", 100*cores, "%"),
 		report.Figure("CPU time of an agent", agents.Seconds()/received, "s/GB"),
 		report.Figure("CPU time of a mount", mounts.Seconds()/received, "s/GB"),
 		report.AtMost("through muster ÷ directly", first.Seconds()/direct.Seconds(), "×", 0.3),

@@ -40,9 +40,9 @@ var (
 )
 
 var scenarios = map[string]func(*site) error{
-	"profile":      func(s *site) error { return s.firstJob(profiled, 1.2) },
-	"index":        func(s *site) error { return s.firstJob(indexed, 2) },
-	"nothing":      func(s *site) error { return s.firstJob(bare, 3) },
+	"profile":      func(s *site) error { return s.firstJob(profiled, 1) },
+	"index":        func(s *site) error { return s.firstJob(indexed, 1.5) },
+	"nothing":      func(s *site) error { return s.firstJob(bare, 2.4) },
 	"second":       (*site).secondJob,
 	"rebuilt":      (*site).rebuiltJob,
 	"complete":     (*site).busyHolders,

@@ -9,10 +9,9 @@ import (
 	"strings"
 	"time"
 
+	benchlab "github.com/muster-hpc/muster/tests/bench/lab"
 	"github.com/muster-hpc/muster/tests/cluster/lab"
 )
-
-const tick = 10 * time.Millisecond // USER_HZ is 100 everywhere
 
 // A usage is CPU time by consumer, user and system together.
 type usage struct {
@@ -33,10 +32,7 @@ func (s *site) usage(nodes []*lab.Host) usage {
 	for _, h := range nodes {
 		u.mounts += h.Others()
 	}
-	b, _ := os.ReadFile("/proc/stat")
-	var user, nice, system, idle, wait, irq, softirq time.Duration
-	_, _ = fmt.Sscan(strings.TrimPrefix(string(b), "cpu"), &user, &nice, &system, &idle, &wait, &irq, &softirq)
-	u.busy, u.idle = (user+nice+system+irq+softirq)*tick, (idle+wait)*tick
+	u.busy, u.idle = benchlab.MachineCPU()
 	return u
 }
 
@@ -63,7 +59,7 @@ func treeCPU(pid int) (total time.Duration) {
 	if fields := strings.Fields(string(stat[strings.LastIndexByte(string(stat), ')')+1:])); len(fields) >= 15 {
 		for _, field := range fields[11:15] { // utime, stime, cutime, cstime
 			n, _ := strconv.Atoi(field)
-			total += time.Duration(n) * tick
+			total += time.Duration(n) * benchlab.Tick
 		}
 	}
 	lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", pid))
