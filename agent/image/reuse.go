@@ -139,7 +139,8 @@ func (f *finder) carryProfile() {
 		if err != nil {
 			continue
 		}
-		if p = reuse.TranslateProfile(p, indexesOf(earlier), indexesOf(f.img)); len(p.Ranges) > 0 {
+		p = reuse.TranslateProfile(p, indexesOf(earlier), indexesOf(f.img))
+		if len(p.Ranges) > 0 {
 			f.o.mergeProfile(f.img, key, p)
 		}
 		return

@@ -141,7 +141,8 @@ func (e *earlierSearch) donation(ctx context.Context, candidates []int) donation
 			d.token = v.search.Token()
 		}
 	}
-	if d.plan = reuse.Make(targets, donors, false); d.plan == nil {
+	d.plan = reuse.Make(targets, donors, false)
+	if d.plan == nil {
 		return donation{}
 	}
 	return d
@@ -301,7 +302,8 @@ func (e *earlierSearch) profile(ctx context.Context) []byte {
 	if err != nil {
 		return nil
 	}
-	if p = reuse.TranslateProfile(p, unpack(v.Tables), unpack(e.found.Tables)); len(p.Ranges) == 0 {
+	p = reuse.TranslateProfile(p, unpack(v.Tables), unpack(e.found.Tables))
+	if len(p.Ranges) == 0 {
 		return nil
 	}
 	return p.Encode()

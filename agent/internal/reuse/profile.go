@@ -69,7 +69,8 @@ func TranslateProfile(p lazyfs.Profile, earlier, image []*ztoc.Ztoc) lazyfs.Prof
 			if read.End == old.End { // it may have grown
 				moved.End = now.End
 			}
-			if moved = moved.Intersect(now.Range); !moved.Empty() {
+			moved = moved.Intersect(now.Range)
+			if !moved.Empty() {
 				add(now.layer, moved.Start, moved.End)
 			}
 		}
