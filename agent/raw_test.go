@@ -17,6 +17,9 @@ import (
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/lazyfs"
+	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/tests/registry"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // model writes a directory with two shards and a small file, and makes it the world's image.
@@ -118,5 +121,30 @@ func TestLargeNodesUseSeveralStreams(t *testing.T) {
 				t.Errorf("%s on %s differs: %v", file, h.Host, err)
 			}
 		}
+	}
+}
+
+func TestCorruptSegmentOfAModelIsRepaired(t *testing.T) {
+	w := &rebuilt{world: newWorld(t)}
+	content := make([]byte, 17<<20)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(content)
+	layout := filepath.Join(w.dir, "artifact")
+	w.must(images.WriteArtifact(layout,
+		images.ArtifactLayer{MediaType: "application/vnd.oci.empty.v1+json", Content: strings.NewReader("{}")},
+		images.ArtifactLayer{MediaType: "application/vnd.ollama.image.model", Content: bytes.NewReader(content)}))
+	_, err := registry.Push(t.Context(), w.direct, layout, "")
+	w.must(err)
+	w.attachIndex()
+	layer := ztoc.BlobRef{Digest: ztoc.DigestOf(content), Size: int64(len(content))}
+	nodes := w.swarm(2, nil)
+
+	w.proxy.Inject(registry.Match{Kind: registry.Blob, Ref: string(layer.Digest)}, 1, registry.FlipAt(1000))
+	if r := w.stage(nodes[0], 2, nil); r.Failed > 0 {
+		t.Fatalf("%+v", r.Hosts)
+	}
+	for _, n := range nodes {
+		b, err := n.store.Blob(layer)
+		w.must(err)
+		w.must(errors.Join(b.Verify(t.Context()), b.Close()))
 	}
 }

@@ -21,7 +21,7 @@ import (
 //	192  SHA-256 of tool [32]
 //	224  SHA-256 of bytes 0–223 [32]
 //	256  span table: 96 bytes a row (see row)
-//	     chunk table: 40 bytes a row, only for formats with digests over inflated chunks
+//	     chunk table: 40 bytes a row, for formats with digests over inflated chunks, and for segments
 //	     entries: one zstd frame (see entryTable)
 //	     tool, padded with zeros to a multiple of 8
 //	     windows

@@ -54,7 +54,7 @@ func newIndex(f Format, size int64, o BuildOptions) (*Ztoc, error) {
 }
 
 // hashSpans completes z with rows, which are in blob order and do not overlap. It reads the blob once to compute
-// their digests and its own, unless that is an identity digest.
+// their digests, its own and its segments, unless that is an identity digest.
 func (z *Ztoc) hashSpans(r io.Reader, rows []row, o BuildOptions) error {
 	if o.Want.IsIdentity() {
 		return z.identify(o.Want, rows)
@@ -64,12 +64,16 @@ func (z *Ztoc) hashSpans(r io.Reader, rows []row, o BuildOptions) error {
 	buf, at := make([]byte, bufferSize), int64(0)
 	hashUpTo := func(end int64) error {
 		for span.Reset(); at < end; {
-			n, err := io.ReadFull(r, buf[:min(bufferSize, end-at)])
+			if at > 0 && at%segmentSize == 0 {
+				z.endSegment(whole)
+			}
+			n, err := io.ReadFull(r, buf[:min(bufferSize, end-at, segmentSize-at%segmentSize)])
 			if err != nil {
 				return fmt.Errorf("reading the layer at %d: %w", at, err)
 			}
 			twosum.Write(whole, span, buf[:n], buf[:n])
-			if at += int64(n); o.Progress != nil {
+			at += int64(n)
+			if o.Progress != nil {
 				o.Progress(at, z.InflatedSize)
 			}
 		}

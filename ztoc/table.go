@@ -63,7 +63,7 @@ type Ztoc struct {
 
 	implied bool   // the first checkpoint is not written out in the SOCI form (its version 1)
 	rows    []byte // rowSize each, see row
-	chunks  []byte // chunkSize each, for formats with digests over inflated chunks
+	chunks  []byte // chunkSize each, for formats with digests over inflated chunks, and for Segments
 	windows []byte // frames that rows point to
 	toc     entryTable
 	digests FileDigests // computed by Build; not part of the packed form

@@ -1,15 +1,10 @@
 package blob
 
 import (
-	"cmp"
 	"context"
-	"crypto/sha256"
 	"errors"
 	"io"
-	"slices"
 	"sync"
-
-	"golang.org/x/sync/errgroup"
 
 	"github.com/muster-hpc/muster/agent/internal/stagecap"
 	"github.com/muster-hpc/muster/agent/store"
@@ -18,7 +13,7 @@ import (
 
 type paceKey struct{}
 
-// WithPace returns a context under which Reader, Hash and Check call pace before they read n bytes.
+// WithPace returns a context under which Reader and all verification call pace before they read n bytes.
 func WithPace(ctx context.Context, pace func(ctx context.Context, n int64)) context.Context {
 	return context.WithValue(ctx, paceKey{}, pace)
 }
@@ -98,67 +93,3 @@ func (s *section) Read(p []byte) (int, error) {
 }
 
 func (s *section) Close() error { return s.close() }
-
-// readBuffers are taken only once there is data, because a model has many blobs that are all waiting.
-var readBuffers = sync.Pool{New: func() any { return new([readStep]byte) }}
-
-// Hash computes the blob's digest as it arrives.
-func (h *Handle) Hash(ctx context.Context) (ztoc.Digest, error) {
-	if err := h.Wait(ctx, ztoc.Range{End: readStep}); err != nil {
-		return "", err
-	}
-	buf := readBuffers.Get().(*[readStep]byte)
-	defer readBuffers.Put(buf)
-	sum := sha256.New()
-	_, err := io.CopyBuffer(sum, h.Reader(ctx), buf[:])
-	return ztoc.DigestFromSum([sha256.Size]byte(sum.Sum(nil))), err
-}
-
-// Check reads a blob with an identity digest as it arrives, on up to so many cores. That makes the cache drop damaged
-// blocks. It finds all of them before it waits for any to arrive again.
-func (h *Handle) Check(ctx context.Context, cores int) error {
-	var parts []ztoc.Range
-	for off := int64(0); off < h.Ref.Size; off += scanStep {
-		parts = append(parts, ztoc.Range{Start: off, End: min(off+scanStep, h.Ref.Size)})
-	}
-	for len(parts) > 0 {
-		g, ctx := errgroup.WithContext(ctx)
-		g.SetLimit(cores)
-		for i, part := range parts {
-			if err := h.Wait(ctx, part); err != nil {
-				return cmp.Or(g.Wait(), err)
-			}
-			g.Go(func() error {
-				intact, err := h.scan(ctx, part)
-				if intact {
-					parts[i] = ztoc.Range{}
-				}
-				return err
-			})
-		}
-		if err := g.Wait(); err != nil {
-			return err
-		}
-		parts = slices.DeleteFunc(parts, ztoc.Range.Empty)
-	}
-	return nil
-}
-
-// scan reads a range, and reports whether all of it was there.
-func (h *Handle) scan(ctx context.Context, r ztoc.Range) (intact bool, _ error) {
-	buf := readBuffers.Get().(*[readStep]byte)
-	defer readBuffers.Put(buf)
-	h.WillNeed(r)
-	intact = true
-	for off := r.Start; off < r.End && ctx.Err() == nil; off += readStep {
-		p := buf[:min(readStep, r.End-off)]
-		pace(ctx, len(p))
-		if err := h.ReadAt(p, off); errors.Is(err, store.ErrAbsent) {
-			intact = false
-		} else if err != nil { // a disk error: the next reader fetches the range again
-			h.Drop(Extent(p, off))
-			return false, err
-		}
-	}
-	return intact, context.Cause(ctx)
-}

@@ -10,7 +10,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/ranges"
@@ -259,35 +258,4 @@ func (s *Set) share(n int, index ztoc.BlobRef, content func() []byte) (err error
 		s.session.Access.Attach(index.Digest, n)
 	}
 	return err
-}
-
-// readLayer waits for a layer that has no content digest. Reading it makes the cache check its blocks, and the session
-// fetch damaged ones again.
-func (s *Set) readLayer(ctx context.Context, n int) error {
-	h := s.session.Blobs[n]
-	if h.Verified() {
-		return nil
-	}
-	if err := h.Check(ctx, Workers()); err != nil {
-		return err
-	}
-	s.session.Access.Verified(n)
-	return nil
-}
-
-// VerifyLayer checks the digest of layer n. Where this node builds the index, that pass does it.
-func (s *Set) VerifyLayer(ctx context.Context, n int) error {
-	if s.session.Blobs[n].Ref.Digest.IsIdentity() {
-		return s.readLayer(ctx, n)
-	}
-	if s.x.Trust == trustSelf || s.plan.Indexer(n) == s.plan.Me {
-		if err := await.Chan(ctx, s.used[n].done); err != nil {
-			return err
-		}
-		if s.used[n].built {
-			s.session.Access.Verified(n)
-			return nil
-		}
-	}
-	return s.session.Verify(ctx, n)
 }

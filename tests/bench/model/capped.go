@@ -22,6 +22,15 @@ const (
 	cappedCores = "64"
 )
 
+type cappedCase struct {
+	name     string
+	files    int
+	registry bool
+	indexer  string // the binary that attaches an index, if any
+	bytes    int64
+	least    float64 // 0: no target
+}
+
 // capped stands in for large nodes: every stream, writer and hash of the agents is capped at one low rate, so their
 // throughput divided by that rate tells how many run at a time. It uses half of the model's size.
 func capped(ctx context.Context, o options) (rows []report.Row, err error) {
@@ -30,26 +39,21 @@ func capped(ctx context.Context, o options) (rows []report.Row, err error) {
 		return nil, err
 	}
 	defer os.RemoveAll(dir)
+	uncapped := o.muster
 	o.muster, o.bytes = filepath.Join(dir, "muster"), o.bytes/2
 	limit := stageRate / o.slowdown
 	flag := fmt.Sprint("-X github.com/muster-hpc/muster/agent/internal/stagecap.rate=", limit)
 	if out, err := exec.CommandContext(ctx, "go", "build", "-ldflags", flag, "-o", o.muster, "./cmd/muster").CombinedOutput(); err != nil {
 		return nil, fmt.Errorf("%w: %s", err, out)
 	}
-	for _, c := range []struct {
-		name     string
-		files    int
-		registry bool
-		bytes    int64
-		least    float64
-	}{
-		{"16 files in a registry", 16, true, o.bytes, 8},
-		{"16 files in a directory", 16, false, o.bytes, 8},
-		{"one file in a directory", 1, false, o.bytes, 4},
-		{"one file in a registry", 1, true, o.bytes / 8, 0}, // its SHA-256 cannot be divided
+	for _, c := range []cappedCase{
+		{name: "16 files in a registry", files: 16, registry: true, bytes: o.bytes, least: 8},
+		{name: "16 files in a directory", files: 16, bytes: o.bytes, least: 8},
+		{name: "one file in a directory", files: 1, bytes: o.bytes, least: 4},
+		{name: "one file in a registry, indexed", files: 1, registry: true, indexer: uncapped, bytes: o.bytes, least: 4},
+		{name: "one file in a registry", files: 1, registry: true, bytes: o.bytes / 16}, // its first SHA-256 cannot be divided
 	} {
-		o.bytes = c.bytes
-		rate, cores, err := cappedThroughput(ctx, o, c.files, c.registry)
+		rate, cores, err := cappedThroughput(ctx, o, c)
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", c.name, err)
 		}
@@ -66,17 +70,20 @@ func capped(ctx context.Context, o options) (rows []report.Row, err error) {
 
 // cappedThroughput returns the bytes per second at which a model becomes complete on all nodes, and how busy the
 // machine was.
-func cappedThroughput(ctx context.Context, o options, files int, registry bool) (rate, cores float64, _ error) {
+func cappedThroughput(ctx context.Context, o options, c cappedCase) (rate, cores float64, _ error) {
 	s, err := withEnv("GOMAXPROCS", cappedCores, func() (*site, error) { return newSite(ctx, o, cappedNodes) })
 	if err != nil {
 		return 0, 0, err
 	}
 	defer s.Close()
 	model := filepath.Join(s.Dir, "model") // not on s.fs, whose FUSE server would take the two cores
-	if registry {
-		model, err = s.pushModel(ctx, files, o.bytes)
+	if c.registry {
+		model, err = s.pushModel(ctx, c.files, c.bytes)
 	} else {
-		err = writeModel(model, files, o.bytes)
+		err = writeModel(model, c.files, c.bytes)
+	}
+	if err == nil && c.indexer != "" {
+		err = s.pushIndex(ctx, c.indexer)
 	}
 	if err != nil {
 		return 0, 0, err
@@ -87,7 +94,7 @@ func cappedThroughput(ctx context.Context, o options, files int, registry bool) 
 	if err != nil {
 		return 0, 0, err
 	}
-	return float64(o.bytes) / r.Makespan.Seconds(), busy.share(), nil
+	return float64(c.bytes) / r.Makespan.Seconds(), busy.share(), nil
 }
 
 // withEnv starts a site whose agents have a variable set.
@@ -115,4 +122,15 @@ func (s *site) pushModel(ctx context.Context, shards int, bytes int64) (ref stri
 		return "", err
 	}
 	return s.Push(ctx, "model", layout)
+}
+
+// pushIndex attaches an index to what pushModel has pushed.
+func (s *site) pushIndex(ctx context.Context, muster string) error {
+	store := filepath.Join(s.Dir, "indexing")
+	defer os.RemoveAll(store)
+	out, err := exec.CommandContext(ctx, muster, "--store-dir", store, "index", "push", s.Direct()+"/model").CombinedOutput()
+	if err != nil {
+		return fmt.Errorf("%w: %s", err, out)
+	}
+	return nil
 }

@@ -1,0 +1,64 @@
+package ztoc
+
+import (
+	"bytes"
+	"math/rand/v2"
+	"slices"
+	"testing"
+)
+
+func TestSegmentsVerifyTheDigest(t *testing.T) {
+	content := make([]byte, 2*segmentSize+1)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(content)
+	refOf := func(blob []byte) BlobRef { return BlobRef{Digest: DigestOf(blob), Size: int64(len(blob))} }
+	index := func(blob []byte) *Ztoc {
+		z, err := BuildRaw(bytes.NewReader(blob), int64(len(blob)), BuildOptions{SpanSize: 300001})
+		if err != nil {
+			t.Fatal(err)
+		}
+		packed, err := Pack(z)
+		if err == nil {
+			z, err = Unpack(packed)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		return z
+	}
+	matches := func(segments []Segment, blob []byte) (list []bool) {
+		for _, s := range segments {
+			ok, err := s.Matches(bytes.NewReader(blob[s.Start:]), nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			list = append(list, ok)
+		}
+		return list
+	}
+	for size, want := range map[int][]bool{0: nil, segmentSize: nil, 2 * segmentSize: {true, true}} {
+		blob := content[:size]
+		if got := matches(index(blob).Segments(refOf(blob)), blob); !slices.Equal(got, want) {
+			t.Errorf("%d bytes: %v, want %v", size, got, want)
+		}
+	}
+
+	forged := slices.Clone(content)
+	forged[segmentSize]++
+	ref, honest := refOf(content), index(content)
+	for _, c := range []struct {
+		name string
+		z    *Ztoc
+		blob []byte
+		want []bool
+	}{
+		{"intact", honest, content, []bool{true, true, true}},
+		{"corrupt", honest, forged, []bool{true, false, true}},
+		{"truncated", honest, content[:2*segmentSize], []bool{true, true, false}},
+		{"forged together with its index", index(forged), forged, []bool{true, true, false}},
+		{"the index of a shorter blob", index(content[:2*segmentSize]), content, nil},
+	} {
+		if got := matches(c.z.Segments(ref), c.blob); !slices.Equal(got, c.want) {
+			t.Errorf("%s: %v, want %v", c.name, got, c.want)
+		}
+	}
+}
