@@ -12,6 +12,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/ranges"
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -127,7 +128,7 @@ func (m *misses) readAround(n int, miss ztoc.Range) {
 	if !link.Distant() || !m.downloading.Load() || m.Plan.Root(m.Plan.TreeAt(n, miss.Start)) != m.Plan.Me {
 		return
 	}
-	miss = miss.Widen(sharedUnit, h.Ref.Size)
+	miss = miss.Widen(store.BlockSize, h.Ref.Size) // a gap beside it would cost the reader another round trip
 	near := ztoc.Range{Start: max(0, miss.Start-link.RoundTrip/2), End: min(miss.End+link.RoundTrip, h.Ref.Size)}
 	near = m.sameRoot(n, miss.Start, near.Widen(ranges.MaxUrgent, h.Ref.Size))
 	for _, r := range []ztoc.Range{{Start: miss.End, End: near.End}, {Start: near.Start, End: miss.Start}} {

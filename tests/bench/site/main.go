@@ -36,7 +36,7 @@ var (
 	only    = flag.String("only", "profile,index,nothing,second,rebuilt,complete,run,cpu,interference,containerd,size,prolog", "scenarios to run")
 	set     = flag.String("set", "", "agent settings, as KEY=VALUE separated by spaces")
 	name    = flag.String("name", "site", "name of the results in build/bench")
-	verbose = flag.Bool("v", false, "print each node's phases and each round's figures")
+	verbose = flag.Bool("v", false, "print each node's phases, the registry's requests and each round's figures")
 )
 
 var scenarios = map[string]func(*site) error{

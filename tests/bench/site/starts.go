@@ -36,12 +36,23 @@ func (s *site) overhead(name, repo string, nodes []*lab.Host, mountedLimit, limi
 	if at := time.Duration(began.Nano()); *verbose { // for a profile from perf record -k monotonic
 		fmt.Printf("  perf report --time %.3f,%.3f\n", at.Seconds(), (at + c.elapsed).Seconds())
 	}
+	if *verbose {
+		s.printRequests()
+	}
 	s.add(name+": mounted", s.inT(j.took), "T", mountedLimit)
 	s.add(name+": overhead", s.inT(c.elapsed-plain.elapsed), "T", limit)
 	s.breakdown(name, c, plain)
 	s.add(name+": registry requests", float64(s.Origin.Count(registry.Match{})), "", 0)
 	s.add(name+": from the registry", float64(s.Origin.Bytes(registry.Match{}))/float64(s.image.size), "images", 0)
 	return c.elapsed - plain.elapsed, nil
+}
+
+// printRequests lists the registry's requests, with their start, duration and size.
+func (s *site) printRequests() {
+	log := s.Origin.Log(registry.Match{})
+	for _, r := range log {
+		fmt.Printf("  request %.3f %.3f %8d %.14s %s\n", r.Time.Sub(log[0].Time).Seconds(), r.Duration.Seconds(), r.Bytes, r.Ref, r.Range)
+	}
 }
 
 // holders runs a first job on two nodes and leaves its tasks running, with the image complete.
