@@ -34,6 +34,12 @@ func (a *swarm) Unstage(ctx context.Context, c control.Caller, q control.Unstage
 		return a.withdraw(ctx, q.Job, q.Over), nil
 	}
 	u := unstageRequest{Job: q.Job, UID: a.scope(c), KeepIdle: q.Spare && q.Here}
+	if q.Revision != "" {
+		jobs := slices.DeleteFunc(a.jobsOf(u.Job, u.UID), func(j *job) bool { return j.request().Revision != q.Revision })
+		a.log.Audit("unstage", "job", q.Job, "revision", q.Revision, "caller", c.String())
+		r.Hosts = append(r.Hosts, a.unstageHere(ctx, u, jobs))
+		return r, nil
+	}
 	var hosts []peer.Host
 	for _, name := range q.Hosts {
 		h, err := a.node.Lookup(ctx, name)

@@ -178,6 +178,8 @@ type UnstageRequest struct {
 	Here  bool     `json:"here,omitempty"`  // only on this host
 	// Spare lets the agent keep this host's mount for the next job of the same user and image.
 	Spare bool `json:"spare,omitempty"`
+	// Revision ends only the job's stages that have it, and only on this host.
+	Revision string `json:"revision,omitempty"`
 	// Announced ends what was announced by this agent, and only where nobody has asked for it in earnest.
 	Announced bool `json:"announced,omitempty"`
 	// Over says beside it that the scheduler has ended the job: who still waits for its image need not.

@@ -43,7 +43,8 @@ func TestImageFiles(t *testing.T) {
 	}
 }
 
-// An ordinary user runs a sandbox with a model directory on two nodes. A later step sees a new version of the model.
+// An ordinary user runs a sandbox with a model directory on two nodes. Later steps see new versions of the model,
+// and leave no mounts behind.
 func TestDirectories(t *testing.T) {
 	c := newCluster(t, slurm.Options{Nodes: 2})
 	home := c.Users[0].Home
@@ -51,8 +52,11 @@ func TestDirectories(t *testing.T) {
 	tools.Apptainer(c.t, "build", "--sandbox", home+"/sandbox", home+"/app.def")
 	c.must(os.Chmod(home+"/sandbox", 0o755))
 	const step = `srun --image-mount=./model:/model sh -c 'read w </model/weights; echo $GREETING $w'`
+	status := binary + " --config " + c.Dir + "/here/agent.yaml status"
+	released := `srun --image=none -N1 sh -c '` + status + ` | grep -o -e /model -e /sandbox | uniq'`
 	c.same(c.script("#SBATCH -N2 --image=./sandbox",
 		`srun --image=none -N1 sh -c 'mkdir model; echo one >model/weights'`, step,
-		`srun --image=none -N1 sh -c 'echo two >model/new; mv model/new model/weights'`, step),
-		"hello one", "hello one", "hello two", "hello two")
+		`srun --image=none -N1 sh -c 'echo two >model/new; mv model/new model/weights'`, step,
+		`srun --image=none -N1 sh -c 'echo six >model/weights'`, step, released),
+		"hello one", "hello one", "hello two", "hello two", "hello six", "hello six", "/sandbox")
 }

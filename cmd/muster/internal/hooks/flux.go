@@ -93,7 +93,7 @@ func (s *step) configureFlux(spec *flux.Spec, inherited []jobopts.Setting) ([]jo
 		own = append(own, jobopts.Setting{Name: "muster." + key, Value: options[key]})
 	}
 	settings := jobopts.Inherit(inherited, own)
-	s.InheritedImage = !jobopts.Has(own, "image")
+	s.InheritedImage, s.RereadMounts = !jobopts.Has(own, "image"), jobopts.Has(own, "mount")
 	switch {
 	case len(settings) == 0:
 		err = jobhooks.ErrNoImage

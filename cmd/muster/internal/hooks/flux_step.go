@@ -62,6 +62,8 @@ func (r *Runner) FluxStep(ctx context.Context) error {
 		if inner := shell.Job.String(); s.ID != inner { // each job of an instance releases only its own
 			s.ID += "." + inner
 		}
+	} else if inner := shell.Job.String(); s.ID != inner {
+		s.Number = inner
 	}
 	s.Env = []string{flux.VarJob + "=" + s.Stage()}
 	return r.enterStep(ctx, s, nil)

@@ -162,6 +162,7 @@ func (r *Runner) placeSlurmStep(ctx context.Context, s *step) (err error) {
 	list := s.getenv("SLURM_NODELIST")
 	if r.getenv("MUSTER_SCRIPT") != "1" { // a script's SLURM_STEP_* are those of the step that submitted it
 		list = cmp.Or(r.getenv("MUSTER_HOSTS"), s.getenv("SLURM_STEP_NODELIST"), list)
+		s.Number = s.getenv("SLURM_STEP_ID")
 		s.Tasks.Total, _ = strconv.Atoi(cmp.Or(s.getenv("SLURM_STEP_NUM_TASKS"), s.getenv("SLURM_NTASKS")))
 	}
 	if s.Hosts, err = hostlist.ExpandAll(list); err != nil {

@@ -29,10 +29,13 @@ type step struct {
 	PrivateDirs    []string // of which the job has its own, which the agent and this process may not see
 	Env            []string // for the tasks; overrides the image's
 	Tasks          dialect.Tasks
-	InheritedImage bool // the image is the job's; the step named none
-	Reread         bool // use the image file as it is now, even if the prolog staged it
-	RereadMounts   bool // likewise for the files and directories of Options.Mounts
-	Release        bool // no epilog will run, so the step releases what it staged
+	InheritedImage bool   // the image is the job's; the step named none
+	Reread         bool   // use the image file as it is now, even if the prolog staged it
+	RereadMounts   bool   // likewise for the files and directories of Options.Mounts
+	Release        bool   // no epilog will run, so the step releases what it staged
+	Number         string // within the job, if that can have other steps
+
+	listed bool // directories were staged under listingRevision
 }
 
 // configure sets the step's options and image. Dir must be set.
@@ -96,6 +99,7 @@ func (r *Runner) enterStep(ctx context.Context, s step, invalid error) error {
 	if s.Release {
 		defer r.releaseJob(context.WithoutCancel(ctx), s.Job)
 	}
+	defer r.releaseListings(ctx, &s)
 	err := invalid
 	if err == nil {
 		err = r.holdContainer(ctx, &s)
@@ -168,6 +172,9 @@ func (r *Runner) holdContainer(ctx context.Context, s *step) error {
 	if s.Options.Save == "" {
 		watcher = sharedfs.Watch(h, root, s.bindOption())
 	}
+	if watcher == nil && s.listed {
+		watcher = new(sharedfs.Watcher) // only to learn when the tasks have ended
+	}
 	if watcher != nil {
 		r.tellPlugin("watch", "")
 	}
@@ -177,6 +184,7 @@ func (r *Runner) holdContainer(ctx context.Context, s *step) error {
 	}
 	if watcher != nil {
 		watcher.Report(os.Stdin)
+		r.releaseListings(ctx, s) // now, because Slurm kills this process once the plug-in has the report
 		if !stay {
 			return nil
 		}

@@ -31,10 +31,12 @@ func isImageFile(image string) bool {
 	return err == nil && ref.File != ""
 }
 
-// fileRevision identifies the current version of an image file, which an earlier step may have replaced. For a
-// directory it sees only changes to the list of its own entries: every node would have to examine the rest. It returns ""
-// for anything else, and leaves reporting errors to the agent.
-func fileRevision(image string) string {
+// revision names the version of an image file or directory that the step is to see: an earlier step may have changed it.
+// It returns "" for anything else, and leaves reporting errors to the agent.
+//
+// Only a listing shows whether a file in a directory was overwritten, and only one node should make it. So the step gets one
+// of its own, unless the directory is the root of a container that outlives the step.
+func (s *step) revision(image string) string {
 	ref, _ := origin.ParseReference(image)
 	f, err := os.OpenFile(ref.File, os.O_RDONLY|syscall.O_NONBLOCK, 0) // unlike stat, this revalidates NFS's cache
 	if err != nil {
@@ -45,7 +47,25 @@ func fileRevision(image string) string {
 	if err != nil {
 		return ""
 	}
+	if st.IsDir() && s.Number != "" && (image != s.Image || !s.InheritedImage && s.Options.Name == "") {
+		return s.listingRevision()
+	}
 	return fmt.Sprintf("%d-%d", st.Size(), st.ModTime().UnixNano())
+}
+
+func (s *step) listingRevision() string { return "step " + s.Number }
+
+// releaseListings unmounts the directories that were staged for this step alone. If that fails, the epilog does it.
+func (r *Runner) releaseListings(ctx context.Context, s *step) {
+	if !s.listed {
+		return
+	}
+	s.listed = false
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), epilogTimeout)
+	defer cancel()
+	if err := r.unstage(ctx, control.UnstageRequest{Job: s.Stage(), Revision: s.listingRevision(), Here: true, Spare: true}); err != nil {
+		r.logf("job %s: %v", s.ID, err)
+	}
 }
 
 // rootTree returns the mounted image of the step's container. If that has a name, it is opened as named.
@@ -75,7 +95,7 @@ func (r *Runner) mountedImage(ctx context.Context, s *step, image string) (strin
 	if record.Image != image || s.Reread && isImageFile(image) {
 		record = jobRecord{}
 		if image == s.Image || s.RereadMounts {
-			j.Revision = fileRevision(image)
+			j.Revision = s.revision(image)
 		}
 	}
 	if record.Error != "" && record.Code != control.CodeUnauthorized { // the job's environment may have other credentials
@@ -86,6 +106,7 @@ func (r *Runner) mountedImage(ctx context.Context, s *step, image string) (strin
 		if tree, err = r.stageAsUser(ctx, j, s.Environ); err != nil {
 			return "", err
 		}
+		s.listed = s.listed || j.Revision == s.listingRevision() // an agent without directories would release the whole job
 	}
 	if err := checkMounted(tree, s.Here); err != nil {
 		return "", fmt.Errorf("image %s: %w", image, err)
