@@ -89,8 +89,13 @@ func (q *queue) join(t *testing.T) *queue {
 		if !t.Failed() {
 			return
 		}
+		pods, _ := q.running.Kubectl(context.Background(), "get", "pods", "-o", "wide", "-n", lab.Namespace)
+		events, _ := q.running.Kubectl(context.Background(), "events", "--types=Warning", "-n", lab.Namespace)
+		t.Log("\n" + pods + events)
 		for _, n := range q.running.Nodes() {
-			t.Logf("%s:\n%s", n.Name, n.Journal(25, "muster*", "containerd"))
+			for _, unit := range []string{"muster-kubernetes", "muster-agent", "containerd"} { // each could crowd out the others
+				t.Logf("%s on %s:\n%s", unit, n.Name, n.Journal(20, unit))
+			}
 		}
 	})
 	return q
