@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/mounts"
 	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -150,14 +152,14 @@ func (c containerdImages) Layers(ctx context.Context, image string) (layers []sn
 				err = fmt.Errorf("%w: %w", snapshotter.ErrUnavailable, err)
 			}
 		}
-		if err != nil {
-			cancel(err)
+		for err == nil && j.session.Complete() { // from now on, nothing fetches what gets lost
+			err = await.Sleep(reading, blob.PollInterval)
 		}
+		cancel(cmp.Or(err, fmt.Errorf("image %s was evicted from the cache while it was being unpacked", image)))
 	}()
-	done = func() { cancel(nil) }
 	defer func() {
 		if err != nil {
-			done()
+			cancel(nil)
 		}
 	}()
 
@@ -178,7 +180,7 @@ func (c containerdImages) Layers(ctx context.Context, image string) (layers []sn
 			DiffID: string(img.DiffIDs[i]), Open: func() io.Reader { return j.session.Blobs[n].Reader(reading) },
 		})
 	}
-	return layers, done, nil
+	return layers, func() { cancel(nil) }, nil
 }
 
 func (c containerdImages) Mount(ctx context.Context, t snapshotter.Tree) (string, error) {

@@ -46,6 +46,7 @@ type job struct {
 	reserved    *store.Reservation // set by run
 	mount       *mounts.Mount
 	image       atomic.Pointer[origin.Image] // with all its layers; set by loadImage
+	encoded     atomic.Pointer[[]byte]       // likewise; once the job has finished, the cache may evict its copy
 	mountFailed atomic.Bool
 	rawFiles    atomic.Pointer[[]image.RawFile] // of the requested layers; set by loadImage
 	rawMiss     atomic.Pointer[time.Time]       // see noteMiss

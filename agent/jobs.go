@@ -153,7 +153,7 @@ func (a *swarm) enter(q resolve.Request, from string) (*job, error) {
 		if from == "" {
 			old.startedBy = ""
 		}
-		switch finished, s := await.Closed(old.finished), old.progress.State(); {
+		switch finished, s := await.Closed(old.finished), old.currentState(); {
 		case q.Announced && s.Mount != "", old.isDelegated():
 			return old, nil
 		case !q.Announced && !await.Closed(old.claimed) && old.resolution.GaveUp(): // retry with the user's credentials

@@ -45,13 +45,6 @@ func newRebuilt(t *testing.T) *rebuilt {
 	return w
 }
 
-func (w *rebuilt) must(err error) {
-	w.t.Helper()
-	if err != nil {
-		w.t.Fatal(err)
-	}
-}
-
 // push tags the next build.
 func (w *rebuilt) push() {
 	base, archive := w.series.Build()

@@ -153,11 +153,14 @@ func (j *job) loadImage(ctx context.Context) (origin.Image, error) {
 	if err := j.resolution.Wait(ctx); err != nil {
 		return origin.Image{}, err
 	}
-	b, err := j.session.Metadata(ctx, 0)
-	if err != nil {
-		return origin.Image{}, err
+	if j.encoded.Load() == nil {
+		b, err := j.session.Metadata(ctx, 0)
+		if err != nil {
+			return origin.Image{}, err
+		}
+		j.encoded.Store(&b)
 	}
-	img, err := j.a.resolver.DecodeImage(b, j.request(), j.session.Plan)
+	img, err := j.a.resolver.DecodeImage(*j.encoded.Load(), j.request(), j.session.Plan)
 	if err != nil {
 		return img, fmt.Errorf("as resolved by node %s: %w", cmp.Or(j.session.Access.Signer, "(not signed)"), err)
 	}

@@ -73,6 +73,13 @@ type world struct {
 	direct string // the registry, past the proxy
 }
 
+func (w *world) must(err error) {
+	w.t.Helper()
+	if err != nil {
+		w.t.Fatal(err)
+	}
+}
+
 func newWorld(t testing.TB, layers ...int) *world {
 	t.Helper()
 	if testing.Short() {
