@@ -123,7 +123,8 @@ func TestJobReport(t *testing.T) {
 	if warm := reportOf("job/warm", "--price", "3"); warm.Bytes.Store != 3*size || warm.Bytes.Origin+warm.Bytes.Peer != 0 || warm.Money.PerHour != 3 {
 		t.Errorf("second Job: %+v, %+v; want %d bytes cached at $3", warm.Bytes, warm.Money, 3*size)
 	}
-	if again := reportOf("job/cold"); again.Bytes.Sources != r.Bytes.Sources || again.Makespan != r.Makespan {
+	// Agents convert their records to the wall clock for each request, so times vary slightly.
+	if again := reportOf("job/cold"); again.Bytes.Sources != r.Bytes.Sources || math.Abs(again.Makespan-r.Makespan) > 0.1 {
 		t.Errorf("the first Job now has %+v in %.2f s; it had %+v in %.2f s", again.Bytes, again.Makespan, r.Bytes, r.Makespan)
 	}
 }

@@ -33,7 +33,7 @@ func TestLifecycle(t *testing.T) {
 	s.kubectl("create", "secret", "docker-registry", secret, "-n", lab.Namespace,
 		"--docker-server", lab.Token, "--docker-username", lab.User, "--docker-password", lab.Password)
 	values := []string{
-		"--reset-values", "--set", "prestage.images={" + image + "," + private + "},prestage.pullSecret=" + secret,
+		"--reset-values", "--set", keepCache, "--set", "prestage.images={" + image + "," + private + "},prestage.pullSecret=" + secret,
 		"--set", "uninstallAfter=20s,maxUnavailable=100%,env.EXAMPLE=a%20b $(NODE_IP)",
 	}
 	var witness workload
