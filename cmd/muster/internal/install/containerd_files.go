@@ -56,6 +56,9 @@ func (r Runtime) readContainerd(ctx context.Context) (f containerdFiles, err err
 		if err != nil {
 			return f, err
 		}
+		if text == "" && f.paths == nil && exists(path) {
+			text = "\n" // or undo would remove the file, without which containerd --config does not start
+		}
 		f.paths, f.texts = append(f.paths, path), append(f.texts, text)
 		if f.Config, err = f.settings.Read(f.texts); err != nil {
 			return f, fmt.Errorf("%s: %w", path, err)
