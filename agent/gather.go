@@ -155,7 +155,7 @@ func (g *gathering) follow(ctx context.Context, i int, start bool) {
 		} else {
 			ask, cancel := context.WithTimeout(ctx, g.every()+answerWait+time.Since(silent)) // it may just be slow
 			r, err = peer.Ask(ask, g.a.node.Client, h, stateRPC, stateRequest{id, version, g.every()})
-			gone = ask.Err() == nil
+			gone = ask.Err() == nil && !errors.Is(err, context.DeadlineExceeded) // the RPC has its own limit too
 			cancel()
 		}
 		switch {

@@ -119,6 +119,9 @@ func Ask[Q, A any](ctx context.Context, c *Client, to Host, q Question[Q, A], qu
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	if b, err = c.ask.ask(ctx, to, q.Name, b, maxAnswer); err != nil {
+		if deadline, _ := ctx.Deadline(); !time.Now().Before(deadline) {
+			<-ctx.Done() // gRPC can notice the deadline before the context does, and callers tell a timeout by the context
+		}
 		return answer, fmt.Errorf("%s: %w", to, err)
 	}
 	return decode[A](b)
