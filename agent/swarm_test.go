@@ -85,6 +85,13 @@ func newWorld(t testing.TB, layers ...int) *world {
 	if testing.Short() {
 		t.Skip("starts whole agents, which takes seconds")
 	}
+	total := 0
+	for _, size := range layers {
+		total += size
+	}
+	if total >= 8<<20 && os.Getenv("MUSTER_LIGHT") != "" {
+		t.Skip("runs once, without the race detector, because its image is large; 'make race' includes it")
+	}
 	dir, err := os.MkdirTemp("", "w") // a test's own directory may be too long for a socket's path
 	if err != nil {
 		t.Fatal(err)

@@ -32,11 +32,17 @@ const module = "github.com/muster-hpc/muster/"
 // raceFlags leave the compression libraries uninstrumented: their inner loops would take most of the time.
 var raceFlags = []string{"-race", "-gcflags=github.com/klauspost/compress/...=-race=false", "-gcflags=compress/...=-race=false"}
 
+// light is in the environment of the second run. Tests that move much data, which the race detector makes slow, skip it.
+const light = "MUSTER_LIGHT=1"
+
+// A testRun is one call of go test.
+type testRun struct{ args, env []string }
+
 func main() {
 	race := flag.Bool("race", false, "build the tests with the race detector")
 	timeout := flag.Duration("timeout", 15*time.Minute, "longest time for the tests of one package")
 	run := flag.String("run", "", "only tests that match this expression")
-	alsoRace := flag.String("also-race", "", "packages to test a second time, with the race detector")
+	alsoRace := flag.String("also-race", "", "packages to test a second time, with the race detector and "+light)
 	flag.Parse()
 	args := []string{"test", "-json", "-vet=off", "-timeout", timeout.String()}
 	if *race {
@@ -50,15 +56,15 @@ func main() {
 		fmt.Fprintln(os.Stderr, "gate:", err)
 		os.Exit(1)
 	}
-	var runs [][]string
+	var runs []testRun
 	if len(beside) > 0 {
-		runs = append(runs, append(slices.Clone(args), beside...))
+		runs = append(runs, testRun{args: slices.Concat(args, beside)})
 	}
 	if len(alone) > 0 {
-		runs = append(runs, append(append(slices.Clone(args), "-p", "1"), alone...))
+		runs = append(runs, testRun{args: slices.Concat(args, []string{"-p", "1"}, alone)})
 	}
 	if *alsoRace != "" {
-		runs = append(runs, slices.Concat(args, raceFlags, strings.Fields(*alsoRace)))
+		runs = append(runs, testRun{slices.Concat(args, raceFlags, strings.Fields(*alsoRace)), []string{light}})
 	}
 	os.Exit(gate(*timeout, runs...))
 }
@@ -78,7 +84,7 @@ func packages(patterns []string) (beside, alone []string, err error) {
 }
 
 // gate runs go test with each of runs, one after the other, and says how it went.
-func gate(timeout time.Duration, runs ...[]string) int {
+func gate(timeout time.Duration, runs ...testRun) int {
 	dir, err := os.MkdirTemp("", "muster-gate-")
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "gate:", err)
@@ -92,9 +98,9 @@ func gate(timeout time.Duration, runs ...[]string) int {
 	before, files := musterMounts(dir), elsewhere()
 
 	count := &tally{skipped: map[string][]string{}}
-	for _, args := range runs {
+	for _, run := range runs {
 		failed := count.failed
-		if err := goTest(dir, args, timeout, count); err != nil && count.failed == failed {
+		if err := goTest(dir, run, timeout, count); err != nil && count.failed == failed {
 			// The run itself broke: a package that does not build, a crash outside any test.
 			fmt.Println("FAIL go test:", err)
 			count.failed++
@@ -115,11 +121,11 @@ func gate(timeout time.Duration, runs ...[]string) int {
 	return 0
 }
 
-// goTest runs go with args, and with dir for temporary files.
-func goTest(dir string, args []string, timeout time.Duration, count *tally) error {
-	cmd := exec.Command("go", args...)
-	cmd.Env = append(os.Environ(), "TMPDIR="+dir, within+"=1")
-	if slices.Contains(args, "-race") {
+// goTest runs go test with dir for temporary files.
+func goTest(dir string, run testRun, timeout time.Duration, count *tally) error {
+	cmd := exec.Command("go", run.args...)
+	cmd.Env = slices.Concat(os.Environ(), run.env, []string{"TMPDIR=" + dir, within + "=1"})
+	if slices.Contains(run.args, "-race") {
 		cmd.Env = append(cmd.Env, "CGO_ENABLED=1")
 	}
 	cmd.Stderr = os.Stderr
