@@ -103,7 +103,11 @@ func TestInstallAndUndo(t *testing.T) {
 	}
 	imported.remove()
 	during.remove()
+	h.ctr("leases", "create", "--id", "muster-install-interrupted")
 	h.install(0, "--undo", "--restart", "--wait", "2m")
+	if leases := h.ctr("leases", "ls"); strings.Contains(leases, "muster") {
+		t.Errorf("leases that would keep snapshots:\n%s", leases)
+	}
 	h.until("nothing is mounted", func() error { return h.mountCount(0) })
 
 	if now, err := os.ReadFile(h.Config()); err != nil || string(now) != string(original) {

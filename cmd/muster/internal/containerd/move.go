@@ -133,7 +133,10 @@ func (m move) image(ctx context.Context, img *image) error {
 	return m.c.setRef(ctx, img.config.Digest, m.to, parent)
 }
 
-func tempKey() string { return "muster-install-" + rand.Text() }
+// tempPrefix begins the names of the leases and snapshots that last for one operation.
+const tempPrefix = "muster-install-"
+
+func tempKey() string { return tempPrefix + rand.Text() }
 
 // layer fills the new snapshot at mounts with layer i, which is the snapshot name in the source.
 func (m move) layer(ctx context.Context, img *image, i int, name string, mounts []mount.Mount) error {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	containersapi "github.com/containerd/containerd/api/services/containers/v1"
@@ -66,7 +67,7 @@ func (c *Client) eachNamespace(ctx context.Context, f func(ctx context.Context) 
 // withLease protects what f creates from garbage collection, and collects garbage afterwards.
 func (c *Client) withLease(ctx context.Context, f func(ctx context.Context) error) error {
 	m := leasesproxy.NewLeaseManager(leasesapi.NewLeasesClient(c.conn))
-	l, err := m.Create(ctx, leases.WithRandomID(), leases.WithExpiration(moveTimeout))
+	l, err := m.Create(ctx, leases.WithID(tempKey()), leases.WithExpiration(moveTimeout))
 	if err != nil {
 		return err
 	}
@@ -74,6 +75,19 @@ func (c *Client) withLease(ctx context.Context, f func(ctx context.Context) erro
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 10*callTimeout)
 	defer cancel()
 	return errors.Join(err, m.Delete(ctx, l, leases.SynchronousDelete))
+}
+
+// endLeases deletes the leases of runs that were interrupted, as by a restart of containerd. They would keep their
+// snapshots for hours.
+func (c *Client) endLeases(ctx context.Context) error {
+	m := leasesproxy.NewLeaseManager(leasesapi.NewLeasesClient(c.conn))
+	all, err := m.List(ctx)
+	for _, l := range all {
+		if strings.HasPrefix(l.ID, tempPrefix) {
+			err = errors.Join(err, ignoreNotFound(m.Delete(ctx, l, leases.SynchronousDelete)))
+		}
+	}
+	return err
 }
 
 // An image is one root file system, with all the names that containerd has for it.

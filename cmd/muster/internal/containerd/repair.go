@@ -85,6 +85,9 @@ func (c *Client) Audit(ctx context.Context) error {
 // images concerned are left in the previous snapshotter, from which Import takes them, or are removed.
 func (c *Client) Repair(ctx context.Context, previous string) (notes []string, _ error) {
 	err := c.eachNamespace(ctx, func(ctx context.Context) error {
+		if err := c.endLeases(ctx); err != nil {
+			return err
+		}
 		list, err := c.unpackedIn(ctx, muster)
 		if err != nil {
 			return err
@@ -111,6 +114,9 @@ func (c *Client) Repair(ctx context.Context, previous string) (notes []string, _
 // has not been exported is unpacked if containerd has its blobs, and is otherwise removed, so that it is pulled again.
 func (c *Client) Abandon(ctx context.Context, to string) (notes []string, _ error) {
 	err := c.eachNamespace(ctx, func(ctx context.Context) error {
+		if err := c.endLeases(ctx); err != nil {
+			return err
+		}
 		list, err := c.unpackedIn(ctx, muster)
 		if err != nil || len(list) == 0 {
 			return err
