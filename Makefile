@@ -130,7 +130,7 @@ bench-model: build
 	tests/setup bench
 	$(GO) run ./tests/bench/model $(ARGS)
 
-# Compares muster estimate with the last bench-site and bench-swarm.
+# Compares muster estimate with the last bench-site, bench-swarm and bench-model.
 bench-estimate: build
 	$(GO) run ./tests/bench/estimate $(ARGS)
 

@@ -5,6 +5,10 @@ import (
 	"slices"
 )
 
+// directoryCPU is the CPU seconds per GB, besides transfer-cpu, to hash files and to read them through a mount while they
+// arrive. It is fitted on 'make bench-model'.
+const directoryCPU = 4
+
 // A Directory says that an Image is a directory on the shared file system, such as a model. Its layers are not compressed.
 type Directory struct {
 	Files int `json:"files"`
@@ -42,7 +46,8 @@ func (s stage) readDirectory(strategy string) start {
 		if strategy != StrategyKnown {
 			network = max(s.swarm(missing, min(v[ParamSharedFS], float64(s.seeds())*v[ParamLink])), share*listing)
 		}
-		read = max(read, math.Hypot(network, s.local(missing, false)))
+		cpu := missing / 1e9 * (v[ParamTransferCPU] + directoryCPU)
+		read = max(read, math.Hypot(network, max(cpu/v[ParamCores], missing/v[ParamDisk])))
 	}
 	return start{seconds: listing + s.serial(v[ParamWarm]) + read}
 }

@@ -9,7 +9,7 @@ import (
 const (
 	transferCPU = 2.2   // CPU seconds per GB that a node receives, verifies, stores and forwards (transfer-cpu)
 	indexRate   = 220e6 // compressed bytes per second that one core inflates, hashes and indexes (inflate)
-	readCPU     = 20    // CPU seconds per compressed GB that a program reads through a mount (read-cpu)
+	readCPU     = 12    // CPU seconds per compressed GB that a program reads through a mount (read-cpu)
 	mountCPU    = 0.35  // CPU seconds per node to plan, connect and mount (warm-mount)
 
 	resolveRequests = 4     // sequential registry requests before the first layer byte

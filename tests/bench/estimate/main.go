@@ -1,5 +1,5 @@
-// Estimate compares what muster estimate prints with the results of bench-site and bench-swarm in build/bench, given
-// those benchmarks' default parameters.
+// Estimate compares what muster estimate prints with the results of bench-site, bench-swarm and bench-model in
+// build/bench, given those benchmarks' default parameters.
 package main
 
 import (
@@ -37,27 +37,28 @@ type comparison struct {
 	name, strategy string
 	seconds        float64
 	nodes          int
-	flags, layout  string
+	flags, source  string
 }
 
 func run() error {
 	site, siteErr := report.Read("site")
 	swarm, swarmErr := report.Read("swarm")
+	model, modelErr := report.Read("model")
 	small, imageErr := images.Get("debian-python")
 	cache, err := os.UserCacheDir()
-	if err := errors.Join(siteErr, swarmErr, imageErr, err); err != nil {
-		return fmt.Errorf("run make bench-site bench-swarm first: %w", err)
+	if err := errors.Join(siteErr, swarmErr, modelErr, imageErr, err); err != nil {
+		return fmt.Errorf("run make bench-site bench-swarm bench-model first: %w", err)
 	}
 	if *layout == "" {
 		*layout = cache + "/muster-bench-site/pytorch"
 	}
 	measured := map[string]float64{}
-	for _, r := range slices.Concat(site, swarm) {
+	for _, r := range slices.Concat(site, swarm, model) {
 		measured[r.Name] = r.Value
 	}
 	onSite := func(name, strategy, flags string) comparison {
 		flags += " --link 100Gbit/s --origin-rate 250MB/s --response-rate 60MB/s --origin-latency 50ms --touched " + *touched
-		return comparison{name, strategy, measured[name+": overhead"] * measured["T"], 2, flags, *layout}
+		return comparison{name, strategy, measured[name+": overhead"] * measured["T"], 2, flags, "oci:" + *layout}
 	}
 	all := []comparison{
 		onSite("nothing", "muster", ""),
@@ -68,8 +69,20 @@ func run() error {
 	for n := 1; n <= 16; n *= 2 {
 		name := fmt.Sprintf("N=%d complete", n)
 		const flags = "--link 95.6Mbit/s --origin-rate 95.6Mbit/s --origin-latency 1ms --touched 0" // 100 Mbit/s less headers
-		all = append(all, comparison{name, "muster", measured[name], n, flags, small})
+		all = append(all, comparison{name, "muster", measured[name], n, flags, "oci:" + small})
 	}
+	dir, err := os.MkdirTemp("", "muster-estimate-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir)
+	if err := errors.Join(os.WriteFile(dir+"/weights", nil, 0o600), os.Truncate(dir+"/weights", int64(measured["the model"]*1e6))); err != nil {
+		return err
+	}
+	flags := fmt.Sprintf("--link 100Gbit/s --shared-fs %gMB/s", measured["the file system"])
+	all = append(all,
+		comparison{"model, directly", "registry", measured["four nodes read a model directly"], 4, flags, dir},
+		comparison{"model", "muster", measured["four nodes read it through muster"], 4, flags, dir})
 	var rows []report.Row
 	for _, c := range slices.DeleteFunc(all, func(c comparison) bool { return c.seconds == 0 }) {
 		estimated, err := c.estimate()
@@ -86,7 +99,7 @@ func run() error {
 func (c comparison) estimate() (seconds float64, err error) {
 	args := fmt.Sprintf("estimate --json --price 1 --ramp 0 --slow-ratio 1 --hosts %d --node-cores %g %s",
 		c.nodes, float64(runtime.NumCPU())/float64(c.nodes), c.flags)
-	cmd := exec.Command(*binary, append(strings.Fields(args), "oci:"+c.layout)...)
+	cmd := exec.Command(*binary, append(strings.Fields(args), c.source)...)
 	cmd.Stderr = os.Stderr
 	out, err := cmd.Output()
 	if err != nil {

@@ -18,7 +18,8 @@ func sharedFileSystem(ctx context.Context, o options) ([]report.Row, error) {
 		return nil, err
 	}
 	model := s.fs.Path + "/model"
-	s.fs.Limit(100e6 / o.slowdown)
+	rate := 100e6 / o.slowdown
+	s.fs.Limit(rate)
 	busy := startCPUMeter()
 	first, err := s.job(ctx, "first", model, o.bytes)
 	if err != nil {
@@ -37,6 +38,8 @@ func sharedFileSystem(ctx context.Context, o options) ([]report.Row, error) {
 		return nil, err
 	}
 	return []report.Row{
+		report.Figure("the model", float64(o.bytes)/1e6, "MB"),
+		report.Figure("the file system", rate/1e6, "MB/s"),
 		report.Figure("four nodes read a model directly", direct.Seconds(), "s"),
 		report.Figure("four nodes read it through muster", first.Seconds(), "s"),
 		report.Figure("busy cores meanwhile", 100*cores, "%"),
