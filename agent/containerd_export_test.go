@@ -8,12 +8,7 @@ import (
 	"testing"
 	"time"
 
-	diffapi "github.com/containerd/containerd/api/services/diff/v1"
-	"github.com/containerd/containerd/api/types"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/status"
+	"github.com/containerd/errdefs"
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
@@ -28,16 +23,10 @@ func (w *world) export(t *testing.T, image snapshottertest.Image) (map[string]st
 	if os.Geteuid() != 0 {
 		t.Skip("containerd's snapshots need root")
 	}
-	conn, err := grpc.NewClient("unix:"+filepath.Join(w.dir, "n0", "agent.sock"), grpc.WithTransportCredentials(insecure.NewCredentials()))
-	w.must(err)
-	defer conn.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	dir := t.TempDir()
-	_, err = diffapi.NewDiffClient(conn).Apply(ctx, &diffapi.ApplyRequest{
-		Diff:   &types.Descriptor{Digest: image.DiffIDs[0], Annotations: map[string]string{"muster/image": image.Ref + "@" + image.Manifest}},
-		Mounts: []*types.Mount{{Type: "bind", Source: dir}},
-	})
+	err := image.ExportLowest(ctx, filepath.Join(w.dir, "n0", "agent.sock"), dir)
 	return sums(t, dir), err
 }
 
@@ -53,7 +42,7 @@ func TestContainerdExportsDeletedImage(t *testing.T) {
 	})
 	image := w.pulled()
 	image.Manifest = string(ztoc.DigestOf([]byte("deleted")))
-	if _, err := w.export(t, image); status.Code(err) != codes.NotFound {
+	if _, err := w.export(t, image); !errdefs.IsNotFound(err) {
 		t.Errorf("got %v, want NotFound", err)
 	}
 }

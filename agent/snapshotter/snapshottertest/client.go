@@ -6,26 +6,51 @@ import (
 	"fmt"
 	"net"
 
+	diffapi "github.com/containerd/containerd/api/services/diff/v1"
 	snapshotsapi "github.com/containerd/containerd/api/services/snapshots/v1"
+	"github.com/containerd/containerd/api/types"
 	"github.com/containerd/containerd/v2/core/snapshots"
 	"github.com/containerd/containerd/v2/core/snapshots/proxy"
 	"github.com/containerd/errdefs"
 	"github.com/opencontainers/go-digest"
 	"github.com/opencontainers/image-spec/identity"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 )
 
 // Dial gives containerd's own client of the snapshotter that answers on a socket.
 func Dial(socket string) (s snapshots.Snapshotter, closes func() error, err error) {
-	conn, err := grpc.NewClient("passthrough:///muster", grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
-			return new(net.Dialer).DialContext(ctx, "unix", socket)
-		}))
+	conn, err := dial(socket)
 	if err != nil {
 		return nil, nil, err
 	}
 	return proxy.NewSnapshotter(snapshotsapi.NewSnapshotsClient(conn), "muster"), conn.Close, nil
+}
+
+func dial(socket string) (*grpc.ClientConn, error) {
+	return grpc.NewClient("passthrough:///muster", grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, "unix", socket)
+		}))
+}
+
+// ExportLowest has the agent on a socket unpack an image's lowest layer into dir, as when containerd leaves the snapshotter.
+func (i Image) ExportLowest(ctx context.Context, socket, dir string) error {
+	conn, err := dial(socket)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	_, err = diffapi.NewDiffClient(conn).Apply(ctx, &diffapi.ApplyRequest{
+		Diff:   &types.Descriptor{Digest: i.DiffIDs[0], Annotations: map[string]string{"muster/image": i.Ref + "@" + i.Manifest}},
+		Mounts: []*types.Mount{{Type: "bind", Source: dir}},
+	})
+	if status.Code(err) == codes.NotFound {
+		return fmt.Errorf("%w: %w", errdefs.ErrNotFound, err)
+	}
+	return err
 }
 
 // An Image is one that a client pulls.
