@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/containerd/containerd/v2/core/mount"
 
@@ -419,17 +420,23 @@ func TestEarlierVersionNeedsTheRegistrysConsent(t *testing.T) {
 	}
 }
 
+// The holder checks access at the registry before it serves the job's resolver, and is busy until that has answered.
 func TestPrivateDonorComesFromTheJobsNodes(t *testing.T) {
-	w := newRebuilt(t)
-	change, secret := w.private()
-	nodes := w.swarm(3, change)
-	q := control.StageRequest{Job: "old", Ready: control.Complete, NoMount: true, UID: 1001, Secret: secret}
-	w.prologs(nodes[:1], q)
-	w.addPackage()
-	q.Job, q.Ready = "new", control.Mounted
-	w.prologs(nodes, q)
-	w.awaitLocal("new", nodes...)
-	w.checkRegistry()
+	for holder := range 3 { // at most one of them is the resolver
+		t.Run(fmt.Sprint(holder), func(t *testing.T) {
+			w := newRebuilt(t)
+			change, secret := w.private()
+			nodes := w.swarm(3, change)
+			q := control.StageRequest{Job: "old", Ready: control.Complete, NoMount: true, UID: 1001, Secret: secret}
+			w.prologs(nodes[holder:holder+1], q)
+			w.addPackage()
+			w.proxy.Inject(registry.Match{Kind: registry.Blob, Ref: string(w.old.Digest)}, -1, registry.Delay(200*time.Millisecond))
+			q.Job, q.Ready = "new", control.Mounted
+			w.prologs(nodes, q)
+			w.awaitLocal("new", nodes...)
+			w.checkRegistry()
+		})
+	}
 }
 
 func TestOutsideSeedsFetchOnlyChangedFiles(t *testing.T) {

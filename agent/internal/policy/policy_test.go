@@ -145,6 +145,7 @@ func TestSources(t *testing.T) {
 		want           string
 	}{
 		"root":                  {node: Node{Seed: true}, want: "registry"},
+		"resolver has read it":  {node: Node{Seed: true}, layer: Layer{Resolvers: ranked[1:2]}, want: "resolver1 registry"},
 		"backup seed":           {rank: 1, node: Node{Seed: true}, want: "cached0 cached2 registry"},
 		"no route":              {rank: 2, layer: Layer{Holders: []Outside{slow}}, want: "slow0 cached0 cached1 seed0 seed1"},
 		"excluded comes last":   {excluded: 1, want: "cached2 cached1 seed1"},

@@ -90,7 +90,7 @@ func (n Node) Sources(now time.Time, tree int, l Layer, need Need) (list []Choic
 	if !n.Seed || n.RegistryDown {
 		list = append(list, slow...)
 	}
-	list = append(list, choices(Cached, l.Resolvers)...)
+	list = append(list, choices(Resolver, l.Resolvers)...)
 	switch {
 	case !n.Seed:
 		return append(list, n.AnyPeer(tree)...)

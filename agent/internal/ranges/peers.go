@@ -28,16 +28,23 @@ const chunkSize = 256 << 10
 // and a stream takes the rest. A peer that refuses streams is read chunk by chunk.
 func (c *Client) Cached(hosts ...peer.Host) (sources []Source) {
 	for _, h := range hosts {
-		open := func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
-			b, err := c.chunk(ctx, h, d, r, c.Node.Client.Read, chunkSize, c.Node.Timeout)
-			if err == nil && b.left.Len() > chunkSize {
-				b.stream, _ = c.subscribe(ctx, h, (*peer.Stream).Want, d, b.left)
-			}
-			return b, err
-		}
-		sources = append(sources, Source{h.Name, open})
+		sources = append(sources, c.cached(h, c.Node.Client.Read))
 	}
 	return sources
+}
+
+// Known is Cached for a peer that is known to have the data. It asks again while the peer is busy, for example with an
+// access check at the registry.
+func (c *Client) Known(h peer.Host) Source { return c.cached(h, c.retrying(c.Node.Client.Read)) }
+
+func (c *Client) cached(h peer.Host, read readFunc) Source {
+	return Source{h.Name, func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+		b, err := c.chunk(ctx, h, d, r, read, chunkSize, c.Node.Timeout)
+		if err == nil && b.left.Len() > chunkSize {
+			b.stream, _ = c.subscribe(ctx, h, (*peer.Stream).Want, d, b.left)
+		}
+		return b, err
+	}}
 }
 
 // Holder returns a source for a peer that has the whole blob. It streams within its budget, or refuses to, unless the

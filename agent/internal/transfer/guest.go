@@ -59,9 +59,9 @@ func (g *guest) holder(h peer.Host, open func(*ranges.Client) ranges.Source) ran
 	}}
 }
 
-// cached is ranges.Client.Cached for a holder.
+// cached is ranges.Client.Known for a holder.
 func (g *guest) cached(h peer.Host) ranges.Source {
-	return g.holder(h, func(c *ranges.Client) ranges.Source { return c.Cached(h)[0] })
+	return g.holder(h, func(c *ranges.Client) ranges.Source { return c.Known(h) })
 }
 
 // pull returns a source for an earlier pull. Its layers are not verified yet, so they are never public.

@@ -71,6 +71,11 @@ func (m *members) cached(nodes ...int) (list []ranges.Source) {
 	return list
 }
 
+// known is cached for one node that has the data.
+func (m *members) known(node int) []ranges.Source {
+	return []ranges.Source{m.client.Known(m.Plan.Nodes[node])}
+}
+
 // readFrom fills p from blob n at the given sources, bypassing the chain and the cache.
 func (m *members) readFrom(ctx context.Context, sources []ranges.Source, n int, p []byte, off int64) error {
 	q := ranges.Request{Digest: m.Plan.Spec.Blobs[n].Digest, Range: blob.Extent(p, off), Sources: ranges.Fixed(sources...)}

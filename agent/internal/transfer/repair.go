@@ -134,7 +134,7 @@ func (r *repair) copyFrom(ctx context.Context, node int) error {
 func (r *repair) copyPiece(ctx context.Context, found *findings, x planner.Piece, from hashes) error {
 	_, piece := r.Plan.Range(x)
 	p := make([]byte, piece.Len())
-	if err := r.readFrom(ctx, r.cached(from.node), r.n, p, piece.Start); err != nil {
+	if err := r.readFrom(ctx, r.known(from.node), r.n, p, piece.Start); err != nil {
 		return err
 	}
 	if !from.matches(x, sha256.Sum256(p)) {

@@ -156,7 +156,7 @@ func (t *router) source(c policy.Choice, o outside) ranges.Source {
 		}
 		return t.relays.limit(proxy)
 	case policy.Resolver:
-		return t.client.Holder(t.Plan.Nodes[c.Index], true)
+		return t.known(c.Index)[0]
 	case policy.Holder:
 		return t.holder(o.holders[c.Index], o.need)
 	case policy.CachedHolder:

@@ -60,7 +60,7 @@ func (s *Session) Reject(ctx context.Context, n int, r ztoc.Range, cause string)
 			if node < 0 || blamed[node] || !s.Blobs[n].Have(span) {
 				continue
 			}
-			if p := make([]byte, span.Len()); s.readFrom(ctx, s.cached(node), n, p, span.Start) == nil && !matches(z, i, p) {
+			if p := make([]byte, span.Len()); s.readFrom(ctx, s.known(node), n, p, span.Start) == nil && !matches(z, i, p) {
 				blamed[node] = true
 				s.blame(node, "layer", ref.Digest, "cause", cause)
 			}
