@@ -153,13 +153,13 @@ func (a *swarm) enter(q resolve.Request, from string) (*job, error) {
 		if from == "" {
 			old.startedBy = ""
 		}
-		switch finished, s := await.Closed(old.finished), old.currentState(); {
+		switch finished, s := await.Closed(old.finished), old.progress.State(); {
 		case q.Announced && s.Mount != "", old.isDelegated():
 			return old, nil
 		case !q.Announced && !await.Closed(old.claimed) && old.resolution.GaveUp(): // retry with the user's credentials
 		case s.Phase == control.PhaseFailed && (!finished || q.Try != "" && q.Try == old.request().Try):
 			return old, nil
-		case s.Phase != control.PhaseFailed && (!finished || progress.Satisfies(s.Ready, q.Ready)):
+		case s.Phase != control.PhaseFailed && (!finished || progress.Satisfies(old.currentState().Ready, q.Ready)):
 			old.adopt(q)
 			old.renewSecret(q)
 			return old, nil
