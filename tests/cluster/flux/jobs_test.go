@@ -39,6 +39,7 @@ func TestRealFlux(t *testing.T) {
 		in.root("cd /usr/lib/muster; mv good flux_muster.so", in.Hosts[1])
 	})
 	in.part("options", testOptions)
+	in.part("directory", testDirectory)
 	in.part("nested", func(in *instance) {
 		in.lines(`flux alloc -N1 -o muster.image=$I -o muster.workdir=/etc sh -ec '
 			./where script; flux run pwd; flux run -o muster.image=none ./where none
@@ -74,6 +75,14 @@ func testMPI(in *instance) {
 	ring := []string{"rank 0/4 got 4", "rank 1/4 got 1", "rank 2/4 got 2", "rank 3/4 got 3"}
 	in.lines(run+"-N2 -n4 -o muster.image=$I -o muster.bind="+mpich+" ./ring", ring...)
 	in.lines(run+"-N2 -n4 muster --store-dir /run/scratch/store run -b "+mpich+" -b $HOME/ring:/ring $I /ring", ring...)
+}
+
+// Each job of an instance lists a directory anew, whether or not a prolog has mounted the instance's image.
+func testDirectory(in *instance) {
+	const read = "flux run -o muster.image=$I -o muster.mount=./model:/model cat /model/weights"
+	for _, options := range []string{"-o muster.image=$I", ""} {
+		in.lines(`mkdir -p model; flux alloc -N1 `+options+` sh -ec 'for w in one two; do echo $w >model/weights; `+read+`; done'`, "one", "two")
+	}
 }
 
 func testOptions(in *instance) {

@@ -59,10 +59,12 @@ func (r *Runner) FluxStep(ctx context.Context) error {
 				"give 'flux batch' or 'flux alloc' an image"))
 		}
 		s.Release = true
-		if inner := shell.Job.String(); s.ID != inner { // each job of an instance releases only its own
-			s.ID += "." + inner
-		}
-	} else if inner := shell.Job.String(); s.ID != inner {
+	}
+	switch inner := shell.Job.String(); {
+	case inner == s.ID:
+	case s.Release: // each job of an instance releases only its own
+		s.ID += "." + inner
+	default:
 		s.Number = inner
 	}
 	s.Env = []string{flux.VarJob + "=" + s.Stage()}
