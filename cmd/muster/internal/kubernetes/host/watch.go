@@ -113,7 +113,7 @@ func (w *watcher) leaveContainerd(ctx context.Context, in Installation) error {
 		return err
 	}
 	if inUse > 0 {
-		return fmt.Errorf("new pods do not use it, but %d containers still do", inUse)
+		return fmt.Errorf("new pods do not use it, but %d containers or snapshots still do", inUse)
 	}
 	in.Configured = false
 	return w.h.writeRecord(in)
