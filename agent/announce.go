@@ -55,7 +55,7 @@ func (a *swarm) announceJob(ctx context.Context, q resolve.Request) {
 		return nil
 	}
 	tried := make(chan struct{}, 1)
-	a.jobsWG.Go(func() {
+	a.work.Go(func() {
 		defer cancel()
 		for left := a.broadcast(sending, q); ; {
 			left = slices.Concat(cluster.FanOut(left, announceFanOut, send)...)

@@ -46,7 +46,7 @@ func (a *Agent) serveContainerd(s *control.Server) (closes func()) {
 	}
 	sn.Register(s.Also())
 	for _, j := range a.jobsOf(resolve.ContainerdJob, 0) { // an earlier version did not pin what it mounted
-		a.jobsWG.Go(func() {
+		a.work.Go(func() {
 			if s, err := j.until(a.ctx, control.HostState.Done); err == nil && s.Mount != "" {
 				images.mounted(j)
 			}

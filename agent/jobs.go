@@ -87,7 +87,7 @@ func (a *swarm) beginFor(from string, q resolve.Request) (*job, error) {
 	}
 	j, err := a.enter(q, from)
 	if err == nil && q.Leased {
-		a.jobsWG.Go(j.expireUnlessLeased)
+		a.work.Go(j.expireUnlessLeased)
 	}
 	return j, err
 }
@@ -210,18 +210,18 @@ func (a *swarm) makeRoom(uid uint32, replaced *job) error {
 		return control.Errorf(control.CodeOther, "uid %d already has %d images on node %s: 'muster unstage' some", uid, n, a.o.Name)
 	}
 	failed.evicted = true // it stays listed until its mount is gone, but makes room only once
-	a.jobsWG.Go(func() { _ = a.end(failed) })
+	a.work.Go(func() { _ = a.end(failed) })
 	return nil
 }
 
 // start lists a job and runs it. The caller holds a.mu.
 func (a *swarm) start(j *job, from string) {
 	a.jobs[j.id], j.startedBy = j, from
-	a.jobsWG.Go(j.run)
+	a.work.Go(j.run)
 	if j.isDelegated() {
-		a.jobsWG.Go(j.endWhenReleased)
+		a.work.Go(j.endWhenReleased)
 	} else {
-		a.jobsWG.Go(j.holdSeeds)
+		a.work.Go(j.holdSeeds)
 	}
 }
 
@@ -240,5 +240,5 @@ func (a *swarm) forget(j *job) {
 func (a *swarm) discard(j *job) {
 	a.forget(j)
 	j.cancel(errUnstaged)
-	a.jobsWG.Go(j.release)
+	a.work.Go(j.release)
 }

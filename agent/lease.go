@@ -41,7 +41,7 @@ func (a *Agent) Lease(ctx context.Context, c control.Caller, q control.StageRequ
 	// This node may have started the job on nodes that have no task, or none any more. In a large job it expires there.
 	if len(request.Hosts) <= cluster.TreeAbove {
 		unheld := unstageRequest{Job: j.id, UID: int64(request.UID), Unclaimed: true}
-		a.jobsWG.Go(func() { a.unstageAt(a.ctx, a.node.Others(request.Hosts), unheld, a.o.Ask) })
+		a.work.Go(func() { a.unstageAt(a.ctx, a.node.Others(request.Hosts), unheld, a.o.Ask) })
 	}
 	return err
 }

@@ -81,7 +81,7 @@ func (a *Agent) prestageOne(image string, secret map[string]string) (*job, error
 	if err != nil {
 		return nil, err
 	}
-	a.jobsWG.Go(func() {
+	a.work.Go(func() {
 		if await.Chan(a.ctx, j.finished) == nil && j.progress.State().Phase == control.PhaseDone {
 			_ = a.end(j)
 		}

@@ -59,7 +59,7 @@ func (j *job) holdSeeds() {
 	first, every := policy.SeedRenewals(p.Me, len(p.Nodes))
 	for _, seed := range seeds {
 		h := &leaseHolder{j: j, seed: seed, id: resolve.JobOn(p.Spec, seed.Name), held: first == 0}
-		j.a.jobsWG.Go(func() { h.run(first, every) })
+		j.a.work.Go(func() { h.run(first, every) })
 	}
 }
 

@@ -10,6 +10,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/authz"
+	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/backoff"
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/catalog"
@@ -46,7 +47,7 @@ type swarm struct {
 
 	ctx      context.Context // of all jobs
 	cancel   context.CancelCauseFunc
-	jobsWG   sync.WaitGroup
+	work     await.Group // of jobs; requests may arrive until the connections are closed
 	draining atomic.Bool
 
 	mu     sync.Mutex
@@ -111,8 +112,10 @@ func (a *swarm) listen() error {
 
 // stopJobs ends all jobs' work, and waits for it.
 func (a *swarm) stopJobs() {
+	a.mu.Lock() // a job that has found a.ctx alive must still get to run
 	a.cancel(errStopped)
-	a.jobsWG.Wait()
+	a.mu.Unlock()
+	a.work.Close()
 	a.resolver.Close()
 }
 

@@ -100,9 +100,7 @@ func (a *Agent) Tasks(_ context.Context, c control.Caller, q control.TasksReques
 		}
 	}
 	a.tasks.set(q.Job, q.Running)
-	if a.ctx.Err() == nil {
-		a.jobsWG.Go(a.endLost)
-	}
+	a.work.Go(a.endLost)
 	return nil
 }
 

@@ -111,7 +111,7 @@ func onlyRoot(ctx context.Context) error {
 	return err
 }
 
-// Stop ends all calls and waits for them.
+// Stop cancels all calls. It does not wait for them to return.
 func (s *Server) Stop() { s.grpc.Stop() }
 
 var description = grpc.ServiceDesc{

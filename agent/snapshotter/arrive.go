@@ -25,6 +25,13 @@ func (s *Snapshotter) arrive(image, whole string, layers []lazyLayer) {
 	before := u.coming // for others of its layers
 	u.coming = a
 	u.Unlock()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if err := s.ctx.Err(); err != nil { // a call can outlast Close
+		a.err = err
+		close(a.done)
+		return
+	}
 	s.arriving.Go(func() {
 		if before != nil {
 			<-before.done

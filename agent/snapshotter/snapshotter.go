@@ -193,7 +193,9 @@ func (s *Snapshotter) restore(ctx context.Context) error {
 
 // Close ends what is under way.
 func (s *Snapshotter) Close() error {
+	s.mu.Lock()
 	s.stop()
+	s.mu.Unlock()
 	s.arriving.Wait()
 	return s.Snapshotter.Close()
 }
