@@ -126,7 +126,8 @@ func goTest(dir string, run testRun, timeout time.Duration, count *tally) error 
 	cmd := exec.Command("go", run.args...)
 	cmd.Env = slices.Concat(os.Environ(), run.env, []string{"TMPDIR=" + dir, within + "=1"})
 	if slices.Contains(run.args, "-race") {
-		cmd.Env = append(cmd.Env, "CGO_ENABLED=1")
+		// Mount processes are test binaries too, and each would sleep for a second before it exits.
+		cmd.Env = append(cmd.Env, "CGO_ENABLED=1", "GORACE=atexit_sleep_ms=0 "+os.Getenv("GORACE"))
 	}
 	cmd.Stderr = os.Stderr
 	out, err := cmd.StdoutPipe()
