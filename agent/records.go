@@ -2,6 +2,7 @@ package agent
 
 import (
 	"cmp"
+	"os"
 	"path/filepath"
 	"regexp"
 
@@ -32,7 +33,23 @@ func (a *swarm) recordDirs() []string {
 	if a.o.Socket == "" {
 		return []string{inCache}
 	}
-	return []string{a.o.Socket + ".jobs", inCache}
+	return []string{recordsBeside(a.o.Socket), inCache}
+}
+
+func recordsBeside(socket string) string { return socket + ".jobs" }
+
+// MountsOf returns the mount points that the agent on socket has recorded for a job. It needs no running agent, but the
+// agent's permissions. Unreadable records are left out.
+func MountsOf(socket, job string) (dirs []string) {
+	dir := recordsBeside(cmp.Or(socket, control.DefaultSocket))
+	entries, _ := os.ReadDir(dir)
+	for _, e := range entries {
+		var r record
+		if filepath.Ext(e.Name()) == ".json" && statefile.Read(filepath.Join(dir, e.Name()), &r) == nil && r.Request.Job == job {
+			dirs = append(dirs, r.Mount)
+		}
+	}
+	return dirs
 }
 
 func recordName(id string) string { return store.Key(id)[:16] + ".json" }

@@ -1,6 +1,7 @@
 package slurm_test
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -106,5 +107,24 @@ func testEvents(c *cluster) {
 			lines := c.finished(id, out)
 			c.same(lines[len(lines)-2:], "h1 "+name, "h2 "+name)
 		})
+	}
+}
+
+// The prolog's record lists only the job's own image.
+func TestEpilogWithoutAgentReleasesMountsOfSteps(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, slurm.Options{Nodes: 1})
+	h, mark := c.Nodes[0], filepath.Join(c.Users[0].Home, "mark")
+	c.must(errors.Join(syscall.Mkfifo(mark+".go", 0o666), os.Chmod(mark+".go", 0o666)))
+	id, _ := c.batch("#SBATCH -N1 --image="+c.shell("job"),
+		"srun --image="+c.shell("step")+" --image-mount="+c.shell("data")+":/data sh -c 'echo >"+mark+"; read go <"+mark+".go'")
+	c.must(c.Await(t.Context(), bound, "task", func() bool { _, err := os.Stat(mark); return err == nil }))
+	h.Kill()
+	c.must(os.WriteFile(mark+".go", []byte("\n"), 0))
+	c.until(id, "JobState=COMPLETED")
+	c.clean()
+	c.start(h)
+	if status, err := c.Muster(h, "status"); err != nil || strings.Contains(status, "slurm-"+id) {
+		t.Errorf("the next agent has the job: %v\n%s", err, status)
 	}
 }

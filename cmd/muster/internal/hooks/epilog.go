@@ -2,6 +2,7 @@ package hooks
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"github.com/muster-hpc/muster/agent"
@@ -14,7 +15,7 @@ import (
 // epilogTimeout limits releasing a job. A mount that is still busy is detached long before.
 const epilogTimeout = 40 * time.Second
 
-// releaseJob removes everything that a job had on this node. If the agent is down, it unmounts the image itself.
+// releaseJob removes everything that a job had on this node. If the agent is down, it unmounts the images itself.
 func (r *Runner) releaseJob(ctx context.Context, j jobhooks.Job) {
 	ctx, cancel := context.WithTimeout(ctx, epilogTimeout)
 	defer cancel()
@@ -26,13 +27,27 @@ func (r *Runner) releaseJob(ctx context.Context, j jobhooks.Job) {
 	}
 	if err != nil {
 		r.logf("job %s: %v", j.ID, err)
-		if _, mounted := lazyfs.Mounted(n.Rootfs); n.Rootfs != "" && mounted == nil {
-			if _, err := mountd.Unmount(ctx, n.Rootfs); err != nil {
-				r.logf("job %s: %v", j.ID, err)
-				return // keep the record for a later attempt
-			}
-			agent.RemoveMountDir(n.Rootfs)
+		// Only the agent's records have what steps have mounted. Early agents keep none beside their socket.
+		if err := unmountAll(ctx, append(agent.MountsOf(r.Agent.Socket, j.Stage()), n.Rootfs)); err != nil {
+			r.logf("job %s: %v", j.ID, err)
+			return // keep the record for a later attempt
 		}
 	}
 	r.removeRecord(j.Stage())
+}
+
+// unmountAll removes those of an agent's mounts that still exist.
+func unmountAll(ctx context.Context, dirs []string) error {
+	var errs []error
+	for _, dir := range dirs {
+		if _, err := lazyfs.Mounted(dir); dir == "" || err != nil {
+			continue
+		}
+		if _, err := mountd.Unmount(ctx, dir); err != nil {
+			errs = append(errs, err)
+			continue
+		}
+		agent.RemoveMountDir(dir)
+	}
+	return errors.Join(errs...)
 }
