@@ -186,6 +186,7 @@ func TestChanges(t *testing.T) {
 
 // TestRemovedOnItsWay removes an image that is still on its way: nothing more of it is fetched.
 func TestRemovedOnItsWay(t *testing.T) {
+	t.Parallel()
 	h := newHost(t, nil)
 	ref := h.push("debian-python")
 	if _, errs, code, err := h.agent.Muster(t.Context(), "index", "push", ref); err != nil || code != 0 {
@@ -223,6 +224,7 @@ func TestRemovedOnItsWay(t *testing.T) {
 
 // TestLayers runs an image of more layers than overlayfs takes.
 func TestLayers(t *testing.T) {
+	t.Parallel()
 	h := newHost(t, nil)
 	dir, err := images.Get("debian-python")
 	if err != nil {
@@ -252,6 +254,7 @@ func TestLayers(t *testing.T) {
 
 // TestNoFUSE pulls where nothing can be mounted: the agent fetches and unpacks, and the files are the same.
 func TestNoFUSE(t *testing.T) {
+	t.Parallel()
 	h := newHost(t, nil)
 	if out, err := h.agent.Command("mount", "--bind", "/dev/null", "/dev/fuse").CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)

@@ -46,6 +46,7 @@ func TestImageFiles(t *testing.T) {
 // An ordinary user runs a sandbox with a model directory on two nodes. Later steps see new versions of the model,
 // and leave no mounts behind.
 func TestDirectories(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t, slurm.Options{Nodes: 2})
 	home := c.Users[0].Home
 	c.must(os.WriteFile(home+"/app.def", []byte(sifDefinition), 0o644))

@@ -307,6 +307,7 @@ const bound = 2 * time.Minute
 // inside prints where a task finds itself.
 const inside = `import os; print(os.uname().nodename, os.getuid(), os.path.exists("/etc/apt/sources.list.d"), os.environ.get("MUSTER_JOB"))`
 
+// TestSlurm cannot run in parallel: it removes the binary that all clusters use, and compares times closely.
 func TestSlurm(t *testing.T) {
 	c := newCluster(t, slurm.Options{Nodes: 4})
 	ref := c.push("debian-python")
