@@ -110,8 +110,8 @@ func testEvents(c *cluster) {
 	}
 }
 
-// The prolog's record lists only the job's own image.
-func TestEpilogWithoutAgentReleasesMountsOfSteps(t *testing.T) {
+// The epilog releases what steps have mounted, although the prolog's record lists only the job's own image.
+func TestEpilogWithoutAgent(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, slurm.Options{Nodes: 1})
 	h, mark := c.Nodes[0], filepath.Join(c.Users[0].Home, "mark")
