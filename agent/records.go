@@ -2,7 +2,6 @@ package agent
 
 import (
 	"cmp"
-	"os"
 	"path/filepath"
 	"regexp"
 
@@ -28,24 +27,21 @@ type record struct {
 
 // recordDirs are the directories with the jobs' records, the preferred one first. The copy beside the socket keeps a
 // running job alive when the cache is damaged or deleted; earlier versions know only the one in the cache.
-func (a *swarm) recordDirs() []string {
-	inCache := filepath.Join(a.o.Store.Dir(), "state", "jobs")
-	if a.o.Socket == "" {
+func recordDirs(socket, cache string) []string {
+	inCache := filepath.Join(cache, "state", "jobs")
+	if socket == "" {
 		return []string{inCache}
 	}
-	return []string{recordsBeside(a.o.Socket), inCache}
+	return []string{socket + ".jobs", inCache}
 }
 
-func recordsBeside(socket string) string { return socket + ".jobs" }
+func (a *swarm) recordDirs() []string { return recordDirs(a.o.Socket, a.o.Store.Dir()) }
 
-// MountsOf returns the mount points that the agent on socket has recorded for a job. It needs no running agent, but the
-// agent's permissions. Unreadable records are left out.
-func MountsOf(socket, job string) (dirs []string) {
-	dir := recordsBeside(cmp.Or(socket, control.DefaultSocket))
-	entries, _ := os.ReadDir(dir)
-	for _, e := range entries {
-		var r record
-		if filepath.Ext(e.Name()) == ".json" && statefile.Read(filepath.Join(dir, e.Name()), &r) == nil && r.Request.Job == job {
+// MountsOf returns the mount points that the agent with this socket and cache directory has recorded for a job. It needs
+// no running agent, but the agent's permissions. Unreadable records are left out.
+func MountsOf(socket, cache, job string) (dirs []string) {
+	for _, r := range readRecords(recordDirs(cmp.Or(socket, control.DefaultSocket), cache), func(string, error) {}) {
+		if r.Request.Job == job {
 			dirs = append(dirs, r.Mount)
 		}
 	}
@@ -83,9 +79,9 @@ func (j *job) saveRecord() {
 }
 
 // readRecords returns one record for each job.
-func (a *Agent) readRecords() (list []record) {
+func readRecords(dirs []string, unreadable func(file string, err error)) (list []record) {
 	found := map[string]bool{}
-	for _, dir := range a.recordDirs() {
+	for _, dir := range dirs {
 		files, _ := filepath.Glob(filepath.Join(dir, "*.json"))
 		for _, file := range files {
 			if found[filepath.Base(file)] {
@@ -93,7 +89,7 @@ func (a *Agent) readRecords() (list []record) {
 			}
 			var r record
 			if err := statefile.Read(file, &r); err != nil || r.ID == "" {
-				a.log.Warn("skipping an unreadable job record; the file is kept", "file", file, "cause", err)
+				unreadable(file, err)
 				continue
 			}
 			list, found[filepath.Base(file)] = append(list, r), true
@@ -114,7 +110,10 @@ func (j *job) resume(r record) {
 func (a *Agent) restore() {
 	defer a.mounts.Sweep()
 	defer a.handover.sweep(a.recordDirs())
-	for _, r := range a.readRecords() {
+	records := readRecords(a.recordDirs(), func(file string, err error) {
+		a.log.Warn("skipping an unreadable job record; the file is kept", "file", file, "cause", err)
+	})
+	for _, r := range records {
 		r.Identity = cmp.Or(r.Identity, mounts.Identity{Home: r.ID, Job: r.ID})
 		if !a.mounts.Recover(r.ID, r.Identity, r.Mount) {
 			a.log.Info("a job's mount is gone", "job", r.ID, "mount", r.Mount)

@@ -116,15 +116,20 @@ func TestEpilogWithoutAgent(t *testing.T) {
 	c := newCluster(t, slurm.Options{Nodes: 1})
 	h, mark := c.Nodes[0], filepath.Join(c.Users[0].Home, "mark")
 	c.must(errors.Join(syscall.Mkfifo(mark+".go", 0o666), os.Chmod(mark+".go", 0o666)))
-	id, _ := c.batch("#SBATCH -N1 --image="+c.shell("job"),
-		"srun --image="+c.shell("step")+" --image-mount="+c.shell("data")+":/data sh -c 'echo >"+mark+"; read go <"+mark+".go'")
-	c.must(c.Await(t.Context(), bound, "task", func() bool { _, err := os.Stat(mark); return err == nil }))
-	h.Kill()
-	c.must(os.WriteFile(mark+".go", []byte("\n"), 0))
-	c.until(id, "JobState=COMPLETED")
-	c.clean()
-	c.start(h)
-	if status, err := c.Muster(h, "status"); err != nil || strings.Contains(status, "slurm-"+id) {
-		t.Errorf("the next agent has the job: %v\n%s", err, status)
+	job, step, data := c.shell("job"), c.shell("step"), c.shell("data")
+	// Earlier releases keep their records only in the cache.
+	for _, lost := range []string{filepath.Join(h.Dir, "store", "state", "jobs"), h.Socket() + ".jobs"} {
+		id, _ := c.batch("#SBATCH -N1 --image="+job,
+			"srun --image="+step+" --image-mount="+data+":/data sh -c 'echo >"+mark+"; read go <"+mark+".go'")
+		c.must(c.Await(t.Context(), bound, "task", func() bool { return os.Remove(mark) == nil }))
+		h.Kill()
+		c.must(os.Rename(lost, lost+".lost"))
+		c.must(os.WriteFile(mark+".go", []byte("\n"), 0))
+		c.until(id, "JobState=COMPLETED")
+		c.clean()
+		c.start(h)
+		if status, err := c.Muster(h, "status"); err != nil || strings.Contains(status, "slurm-"+id) {
+			t.Errorf("without %s, the next agent has the job: %v\n%s", lost, err, status)
+		}
 	}
 }

@@ -27,13 +27,22 @@ func (r *Runner) releaseJob(ctx context.Context, j jobhooks.Job) {
 	}
 	if err != nil {
 		r.logf("job %s: %v", j.ID, err)
-		// Only the agent's records have what steps have mounted. Early agents keep none beside their socket.
-		if err := unmountAll(ctx, append(agent.MountsOf(r.Agent.Socket, j.Stage()), n.Rootfs)); err != nil {
+		if err := unmountAll(ctx, append(r.agentMounts(j), n.Rootfs)); err != nil {
 			r.logf("job %s: %v", j.ID, err)
 			return // keep the record for a later attempt
 		}
 	}
 	r.removeRecord(j.Stage())
+}
+
+// agentMounts returns the job's mounts from the agent's records, which alone have what steps have mounted.
+func (r *Runner) agentMounts(j jobhooks.Job) []string {
+	cache, err := r.StoreDir()
+	if err != nil {
+		r.logf("job %s: %v", j.ID, err)
+		return nil
+	}
+	return agent.MountsOf(r.Agent.Socket, cache, j.Stage())
 }
 
 // unmountAll removes those of an agent's mounts that still exist.
