@@ -60,7 +60,7 @@ func (n *tally) follow(r io.Reader, w io.Writer) {
 func (n *tally) record(w io.Writer, e event, name string, output []string) {
 	switch {
 	case e.Action == "fail":
-		fmt.Fprintf(w, "FAIL %-60s %6.1fs\n%s", name, e.Elapsed, strings.Join(output, ""))
+		fmt.Fprintf(w, "FAIL %-60s %6.1fs\n%s", name, e.Elapsed, strings.Join(verdictFirst(output), ""))
 	case e.Action == "pass" && e.Test == "":
 		fmt.Fprintf(w, "ok   %-60s %6.1fs\n", name, e.Elapsed)
 	case e.Action == "pass" && e.Elapsed >= slowTest:
@@ -78,6 +78,16 @@ func (n *tally) record(w io.Writer, e event, name string, output []string) {
 		reason := skipReason(output)
 		n.skipped[reason] = append(n.skipped[reason], name)
 	}
+}
+
+// verdictFirst orders a failed test's output like go test without -v, so that an excerpt that starts at the verdict has
+// the test's messages.
+func verdictFirst(output []string) []string {
+	i := slices.IndexFunc(output, func(line string) bool { return strings.HasPrefix(line, "--- FAIL: ") })
+	if i < 0 {
+		return output
+	}
+	return slices.Concat(output[i:i+1], output[:i], output[i+1:])
 }
 
 var logLine = regexp.MustCompile(`^\s+\S+\.go:\d+: (.+)`)
