@@ -272,9 +272,19 @@ func (c *cluster) until(id string, want ...string) string {
 		}
 		return !lacks
 	}); err != nil {
-		c.t.Fatalf("%v: %s", err, out)
+		c.t.Fatalf("%v:\n%s%s", err, c.processes(), out)
 	}
 	return out
+}
+
+// processes lists the first user's processes on each node, with what they are waiting for.
+func (c *cluster) processes() string {
+	var b strings.Builder
+	for _, h := range c.Nodes {
+		out, _ := h.Command("ps", "-u", fmt.Sprint(c.Users[0].ID), "-o", "stat=,time=,wchan:24=,args=", "--cols=120").CombinedOutput()
+		fmt.Fprintf(&b, "-- %s\n%s", h.Name, out)
+	}
+	return b.String()
 }
 
 // finished waits for the end of a job and gives the lines of its output.

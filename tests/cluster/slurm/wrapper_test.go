@@ -61,6 +61,7 @@ func (s *apptainerSite) job(step string, want ...string) int64 {
 		"export APPTAINER_NOHTTPS=1 MUSTER_APPTAINER=verbose "+labMPI,
 		"export APPTAINER_CACHEDIR=/proc/none APPTAINER_TMPDIR=/proc/none", // so that Apptainer cannot convert the image itself
 		"export MPIR_CVAR_CH4_CMA_ENABLE=0",                                // without setuid, Apptainer gives each rank its own user namespace
+		"export SLURM_KILL_BAD_EXIT=1",                                     // or the other ranks wait forever for one that failed to start
 		"source "+s.lmod+"/lmod/lmod/init/bash; module use "+s.Dir+"/modules; module purge; module load singularity",
 		step), want...)
 	return s.Origin.Bytes(registry.Match{Kind: registry.Blob})
