@@ -25,14 +25,7 @@ func (s *Snapshotter) arrive(image, whole string, layers []lazyLayer) {
 	before := u.coming // for others of its layers
 	u.coming = a
 	u.Unlock()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if err := s.ctx.Err(); err != nil { // a call can outlast Close
-		a.err = err
-		close(a.done)
-		return
-	}
-	s.arriving.Go(func() {
+	started := s.arriving.Go(func() {
 		if before != nil {
 			<-before.done
 		}
@@ -50,6 +43,10 @@ func (s *Snapshotter) arrive(image, whole string, layers []lazyLayer) {
 		}
 		close(a.done)
 	})
+	if !started { // a call can outlast Close
+		a.err = s.ctx.Err()
+		close(a.done)
+	}
 }
 
 func (s *Snapshotter) finish(image, whole string, layers []lazyLayer) error {

@@ -27,6 +27,8 @@ import (
 	bolt "go.etcd.io/bbolt"
 	bolterrors "go.etcd.io/bbolt/errors"
 	"google.golang.org/grpc"
+
+	"github.com/muster-hpc/muster/agent/internal/await"
 )
 
 // Images is how images are mounted: by the agent. Its methods are called at the same time.
@@ -85,7 +87,7 @@ type Snapshotter struct {
 	halves                atomic.Int64 // made so far
 	ctx                   context.Context
 	stop                  context.CancelFunc // ends arrivals
-	arriving              sync.WaitGroup
+	arriving              await.Group
 
 	mu    sync.Mutex
 	users map[string]*users // by image
@@ -193,10 +195,8 @@ func (s *Snapshotter) restore(ctx context.Context) error {
 
 // Close ends what is under way.
 func (s *Snapshotter) Close() error {
-	s.mu.Lock()
 	s.stop()
-	s.mu.Unlock()
-	s.arriving.Wait()
+	s.arriving.Close()
 	return s.Snapshotter.Close()
 }
 
