@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/internal/interval"
 	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/reuse"
 	"github.com/muster-hpc/muster/agent/store"
@@ -99,7 +100,7 @@ func (d *donors) missing(z *ztoc.Ztoc) []ztoc.Range {
 			}
 		}
 	}
-	return reuse.Union(append(reuse.BlobRanges(z, lost), planned.Ranges...))
+	return interval.Union(append(reuse.BlobRanges(z, lost), planned.Ranges...))
 }
 
 // record adds the donors to an image's record, so that they stay as long as the image does.

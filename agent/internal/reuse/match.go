@@ -1,11 +1,10 @@
 package reuse
 
 import (
-	"cmp"
 	"crypto/sha256"
 	"slices"
-	"sort"
 
+	"github.com/muster-hpc/muster/agent/internal/interval"
 	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"
@@ -215,38 +214,15 @@ func spanRanges(z *ztoc.Ztoc, content []ztoc.Range, keep func(ztoc.Range) bool) 
 			seen[i] = true
 		}
 	}
-	return Union(list)
-}
-
-// Union sorts ranges in place, and merges those that touch.
-func Union(list []ztoc.Range) (merged []ztoc.Range) {
-	slices.SortFunc(list, func(a, b ztoc.Range) int { return cmp.Compare(a.Start, b.Start) })
-	for _, r := range list {
-		if n := len(merged); n > 0 && r.Start <= merged[n-1].End {
-			merged[n-1].End = max(merged[n-1].End, r.End)
-		} else {
-			merged = append(merged, r)
-		}
-	}
-	return merged
+	return interval.Union(list)
 }
 
 // Split divides a range of the decompressed layer into the matches' parts of it and the rest.
 func (l *Layer) Split(r ztoc.Range) (matched []Match, rest []ztoc.Range) {
-	from := sort.Search(len(l.Matches), func(i int) bool { return l.Matches[i].End > r.Start })
-	for _, m := range l.Matches[from:] {
+	overlapping, rest := interval.Overlap(r, l.Matches, func(m Match) ztoc.Range { return m.Range })
+	for _, m := range overlapping {
 		both := m.Intersect(r)
-		if both.Empty() {
-			break
-		}
-		if r.Start < both.Start {
-			rest = append(rest, ztoc.Range{Start: r.Start, End: both.Start})
-		}
 		matched = append(matched, Match{both, m.Donor, m.InDonor(both).Start})
-		r.Start = both.End
-	}
-	if !r.Empty() {
-		rest = append(rest, r)
 	}
 	return matched, rest
 }

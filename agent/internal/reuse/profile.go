@@ -5,6 +5,7 @@ import (
 	"slices"
 	"sort"
 
+	"github.com/muster-hpc/muster/agent/internal/interval"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -143,7 +144,7 @@ func (p *Plan) Startup(profile lazyfs.Profile, layers, donors []*ztoc.Ztoc) map[
 	for _, part := range p.Parts() {
 		for z, list := range content {
 			if z.Blob == part.Blob.Digest {
-				startup[z.Blob] = Union(append(startup[z.Blob], spanRanges(z, list, part.Includes)...))
+				startup[z.Blob] = interval.Union(append(startup[z.Blob], spanRanges(z, list, part.Includes)...))
 			}
 		}
 	}

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"runtime"
-	"sort"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -17,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/budget"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/interval"
 	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -187,7 +187,7 @@ func (d *download) missingOf(pieces []planner.Piece) map[int][]ztoc.Range {
 func (d *download) missingStartup(tree int) map[int][]ztoc.Range {
 	out := map[int][]ztoc.Range{}
 	for n, gaps := range d.missing(tree) {
-		if in, _ := split(gaps, d.Plan.Spec.Blobs[n].First); len(in) > 0 {
+		if in, _ := interval.Split(gaps, d.Plan.Spec.Blobs[n].First); len(in) > 0 {
 			out[n] = in
 		}
 	}
@@ -248,26 +248,4 @@ func (d *download) pollUpstream(tree int, missing func(tree int) map[int][]ztoc.
 			return
 		}
 	}
-}
-
-// split divides list into the parts inside and outside of others, which are sorted and disjoint.
-func split(list, others []ztoc.Range) (in, out []ztoc.Range) {
-	for _, r := range list {
-		from := sort.Search(len(others), func(i int) bool { return others[i].End > r.Start })
-		for _, o := range others[from:] {
-			both := r.Intersect(o)
-			if both.Empty() {
-				break
-			}
-			if r.Start < both.Start {
-				out = append(out, ztoc.Range{Start: r.Start, End: both.Start})
-			}
-			in = append(in, both)
-			r.Start = both.End
-		}
-		if !r.Empty() {
-			out = append(out, r)
-		}
-	}
-	return in, out
 }

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"sync/atomic"
 
+	"github.com/muster-hpc/muster/agent/internal/interval"
 	"github.com/muster-hpc/muster/agent/internal/stagecap"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
@@ -102,7 +103,7 @@ func (l *lane) request(stream *peer.Stream) error {
 				classes[metadata][n] = append(classes[metadata][n], gaps...)
 				continue
 			}
-			in, out := split(gaps, blobs[n].First)
+			in, out := interval.Split(gaps, blobs[n].First)
 			classes[startup][n], classes[rest][n] = append(classes[startup][n], in...), append(classes[rest][n], out...)
 		}
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/interval"
 	"github.com/muster-hpc/muster/agent/internal/progress"
 	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/agent/internal/resolve"
@@ -126,7 +127,7 @@ func (m *members) notify(n peer.Note, nodes ...int) {
 
 // inStartupSet reports whether most of r belongs to the startup working set.
 func inStartupSet(b planner.Blob, r ztoc.Range) bool {
-	in, _ := split([]ztoc.Range{r}, b.First)
+	in, _ := interval.Split([]ztoc.Range{r}, b.First)
 	var bytes int64
 	for _, part := range in {
 		bytes += part.Len()

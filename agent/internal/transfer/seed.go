@@ -11,6 +11,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/interval"
 	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/planner"
@@ -31,7 +32,7 @@ func (d *download) seed() error {
 	if p.Spec.KnowsFirst() {
 		var startup []planner.Run
 		for _, run := range runs {
-			in, _ := split([]ztoc.Range{run.Range}, p.Spec.Blobs[run.Blob].First)
+			in, _ := interval.Split([]ztoc.Range{run.Range}, p.Spec.Blobs[run.Blob].First)
 			for _, r := range in {
 				startup = append(startup, planner.Run{Blob: run.Blob, Range: r})
 			}

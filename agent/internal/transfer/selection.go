@@ -8,6 +8,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/internal/interval"
 	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/agent/internal/reuse"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -32,7 +33,7 @@ type selection struct {
 // within returns the selected parts of ranges of blob n.
 func (s *selection) within(n int, list ...ztoc.Range) []ztoc.Range {
 	if selected, limited := s.ranges[n]; limited {
-		list, _ = split(list, selected)
+		list, _ = interval.Split(list, selected)
 	}
 	return list
 }
