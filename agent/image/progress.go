@@ -94,9 +94,9 @@ func (p *Progress) expect(layer ztoc.Digest, size int64) {
 	p.total += size
 }
 
-// layer is the progress function of a layer's builder.
-func (p *Progress) layer(layer ztoc.Digest) func(blob, inflated int64) {
-	return func(blob, _ int64) {
+// layer returns the function that records how many bytes of a layer have been pulled.
+func (p *Progress) layer(layer ztoc.Digest) func(blob int64) {
+	return func(blob int64) {
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		p.layers[layer] = blob

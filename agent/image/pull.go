@@ -69,10 +69,22 @@ func (f *finder) rebuild(ctx context.Context, cause error) error {
 	return f.pullMissing(ctx)
 }
 
-// pull streams layer i into the cache and through the builder.
+// pull streams layer i into the cache and through the builder, unless another process has done so meanwhile. The tasks of
+// a job array or a workflow often start together on one node.
 func (f *finder) pull(ctx context.Context, i, cores int) error {
 	l, b := f.layer(i), f.o.builder(cores)
-	b.Progress = f.o.Progress.layer(l.Digest)
+	show := f.o.Progress.layer(l.Digest)
+	task := f.o.Store.BeginTask(ctx, "index of "+string(l.Digest), show)
+	defer task.End()
+	if ix, err := f.loader.Load(l, layerindex.Trusted); err == nil {
+		show(l.Size)
+		f.use(i, ix, ModeKept)
+		return nil
+	}
+	b.Progress = func(blob, _ int64) {
+		show(blob)
+		task.Advance(blob)
+	}
 	z, err := b.Build(ctx, l, f.blobs.source(ctx, l))
 	if err != nil {
 		return fmt.Errorf("image %s: layer %s: %w", f.img.Resolved.Ref, l.Digest, err)

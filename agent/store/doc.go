@@ -43,7 +43,7 @@
 //	files/plain/HEX-SIZE    a plain blob's bytes, and in files/presence/HEX-SIZE the rest; its header also has the seal, from byte 16
 //	files/KIND/KEY      small files, each with a seal (seal.go)
 //	images/KEY pins/KEY JSON records
-//	tmp/                files being written
+//	tmp/                files being written, and the locks of tasks (task.go)
 //
 // A store is for one host: words and locks are shared by memory of one kernel. Open refuses file
 // systems that reach further, and a directory that another host has claimed.

@@ -1,13 +1,11 @@
 package store
 
 import (
-	"context"
 	"crypto/rand"
 	"crypto/sha256"
 	"errors"
 	"io"
 	"os"
-	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -102,21 +100,4 @@ func (b *Blob) discard() {
 		s.used().Add(-b.Present() - mapLen(b.file.ref))
 	}
 	b.Close()
-}
-
-// Lock waits for an advisory lock that keeps users of the store from doing the same work at the same time. If ctx
-// ends first, or the lock cannot be created, it returns without the lock. unlock must be called in any case.
-func (s *Store) Lock(ctx context.Context, name string) (unlock func()) {
-	path := s.path(tmpDir, "lock-"+Key(name))
-	f, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE|unix.O_NOFOLLOW, 0o600)
-	if err != nil {
-		return func() {}
-	}
-	for errors.Is(tryFlock(f, unix.LOCK_EX), errBusy) && ctx.Err() == nil {
-		time.Sleep(20 * time.Millisecond)
-	}
-	return func() {
-		os.Remove(path)
-		f.Close()
-	}
 }

@@ -1,0 +1,71 @@
+package store
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"os"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// A Task is an advisory lock on work whose result all users of the store share, such as a layer's index. It is a locked
+// file in tmp/ that contains the holder's progress. The zero Task holds no lock, and its methods do nothing.
+type Task struct{ f *os.File }
+
+// BeginTask waits while another user of the store does the named work, and passes that user's progress to follow. It stops
+// waiting when that progress has not changed for five seconds, or ctx ends. The caller then looks for the result, does the
+// work if there is none, and calls End in any case.
+//
+// If the holder is killed, one waiter takes over. If it fails, all waiters continue at once, and do not fail one by one.
+func (s *Store) BeginTask(ctx context.Context, name string, follow func(progress int64)) Task {
+	var last int64
+	changed := time.Now()
+	return s.lockTask(ctx, name, func(f *os.File) bool {
+		var b [8]byte
+		_, _ = f.ReadAt(b[:], 0) // empty until the first Advance
+		if progress := int64(binary.LittleEndian.Uint64(b[:])); progress != last {
+			last, changed = progress, time.Now()
+			follow(progress)
+		}
+		return time.Since(changed) < lockWait
+	})
+}
+
+// Lock is BeginTask for work that reports no progress, so only ctx bounds the wait. unlock must be called in any case.
+func (s *Store) Lock(ctx context.Context, name string) (unlock func()) {
+	return s.lockTask(ctx, name, func(*os.File) bool { return true }).End
+}
+
+func (s *Store) lockTask(ctx context.Context, name string, keepWaiting func(*os.File) bool) Task {
+	f, err := os.OpenFile(s.path(tmpDir, "lock-"+Key(name)), os.O_RDWR|os.O_CREATE|unix.O_NOFOLLOW, 0o600)
+	if err != nil {
+		return Task{}
+	}
+	err = tryFlock(f, unix.LOCK_EX)
+	for errors.Is(err, errBusy) && ctx.Err() == nil && keepWaiting(f) {
+		time.Sleep(20 * time.Millisecond)
+		err = tryFlock(f, unix.LOCK_EX)
+	}
+	if errors.Is(err, errBusy) || !hasItsName(f) {
+		f.Close()
+		return Task{}
+	}
+	return Task{f}
+}
+
+// Advance publishes the holder's progress, in any unit.
+func (t Task) Advance(progress int64) {
+	if t.f != nil {
+		_, _ = t.f.WriteAt(binary.LittleEndian.AppendUint64(nil, uint64(progress)), 0) // at worst others repeat the work
+	}
+}
+
+// End releases the lock.
+func (t Task) End() {
+	if t.f != nil {
+		os.Remove(t.f.Name())
+		t.f.Close()
+	}
+}
