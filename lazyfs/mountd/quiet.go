@@ -3,6 +3,7 @@ package mountd
 import (
 	"runtime"
 	"runtime/debug"
+	"runtime/metrics"
 
 	"github.com/muster-hpc/muster/lazyfs"
 )
@@ -18,15 +19,39 @@ import (
 // A server uses all cores of a node with up to fewThreads. On larger ones it leaves half to the programs that it serves.
 const fewThreads, maxThreads = 8, 32
 
-// heapLimit bounds the heap of a server with fewThreads, which inflated spans are not in, bytes. Garbage is collected when it is reached, and when readers have been quiet for
-// a while (lazyfs): not while a program starts, which would wait for the processor.
+// heapLimit is the memory, in bytes, at which a server with fewThreads collects garbage. It also does so when readers have
+// been quiet for a while (lazyfs), but not while a program starts, which would wait for the processor. Large decompressed
+// spans are outside the heap.
 const heapLimit = 56 << 20
 
 // beQuiet sets the limits of a server.
 func beQuiet() {
 	runtime.GOMAXPROCS(lazyfs.Threads(inflaters()))
-	debug.SetMemoryLimit(heapLimit * int64(max(inflaters(), fewThreads)) / fewThreads)
+	limitHeap(heapLimit * int64(max(inflaters(), fewThreads)) / fewThreads)
 	debug.SetGCPercent(-1)
+}
+
+// limitHeap sets the runtime's memory limit, now and after each collection, to floor or to a quarter more than is in use.
+// Small spans and large indexes can exceed a fixed limit, and the collector would then run continuously.
+func limitHeap(floor int64) {
+	debug.SetMemoryLimit(max(floor, memoryInUse()*5/4))
+	runtime.AddCleanup(new(*byte), limitHeap, floor)
+}
+
+// memoryInUse is what counts towards the memory limit, without garbage and free space in the heap.
+func memoryInUse() int64 {
+	s := []metrics.Sample{
+		{Name: "/memory/classes/total:bytes"},
+		{Name: "/memory/classes/heap/released:bytes"},
+		{Name: "/memory/classes/heap/free:bytes"},
+		{Name: "/memory/classes/heap/unused:bytes"},
+		{Name: "/memory/classes/heap/objects:bytes"},
+		{Name: "/gc/heap/live:bytes"},
+	}
+	metrics.Read(s)
+	total, released, free, unused := s[0].Value.Uint64(), s[1].Value.Uint64(), s[2].Value.Uint64(), s[3].Value.Uint64()
+	objects, live := s[4].Value.Uint64(), s[5].Value.Uint64()
+	return int64(total - released - free - unused - objects + live)
 }
 
 // inflaters is how many spans a server inflates at once.
