@@ -35,6 +35,7 @@ type job struct {
 	ctx      context.Context // ended by Unstage and by shutdown
 	cancel   context.CancelCauseFunc
 	claimed  chan struct{} // closed by the first real request; an announcement or a plan may come earlier
+	loaded   chan struct{} // closed when stage has loaded the image
 	finished chan struct{} // closed when run has returned
 	release  func()        // closes session and indexes, once
 	ending   sync.Mutex    // held while the mount is removed
@@ -62,7 +63,8 @@ type job struct {
 
 func (a *swarm) newJob(id string, q resolve.Request) *job {
 	j := &job{
-		a: a, id: id, req: q, claimed: make(chan struct{}), finished: make(chan struct{}), timeout: time.NewTimer(q.Limit()),
+		a: a, id: id, req: q, timeout: time.NewTimer(q.Limit()),
+		claimed: make(chan struct{}), loaded: make(chan struct{}), finished: make(chan struct{}),
 		clock: history.Now(), progress: progress.New(a.o.Name, a.cache.Written),
 		resolution: a.resolver.Begin(id), mount: a.mounts.Add(id),
 	}

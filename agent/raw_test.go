@@ -16,6 +16,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/registry"
@@ -102,6 +103,34 @@ func TestCompleteModelIsReadWithoutFUSE(t *testing.T) {
 	}
 }
 
+// Verification takes no time here, so it would finish before the blob has become a plain file.
+func TestModelVerifiedEarlierIsReadWithoutFUSE(t *testing.T) {
+	t.Setenv(lazyfs.CompatVariable, string(lazyfs.Compat514))
+	w := &rebuilt{world: newWorld(t)}
+	layer := w.pushModel(lazyfs.MinBacking)
+	n := w.start("n0", func(o *agent.Options) { o.Mounts = filepath.Join(w.dir, "mounts") })
+
+	other, err := store.Open(n.store.Dir(), store.Options{})
+	w.must(err)
+	defer other.Close()
+	held, err := other.Blob(layer) // which keeps it from becoming one
+	w.must(err)
+	if r := w.stage(n, 1, nil); r.Failed > 0 {
+		t.Fatal(r.Hosts[0].Error)
+	}
+	w.must(held.Close())
+
+	r := w.stage(n, 1, func(q *control.StageRequest) { q.Job, q.NoMount = "job", false })
+	defer w.unstage(n, "job")
+	files, _ := filepath.Glob(filepath.Join(r.Hosts[0].Mount, "*.gguf"))
+	if r.Failed > 0 || len(files) != 1 {
+		t.Fatalf("files %v: %s", files, r.Hosts[0].Error)
+	}
+	if throughFUSE(t, files[0]) {
+		t.Errorf("%s is read through FUSE", files[0])
+	}
+}
+
 func TestLargeNodesUseSeveralStreams(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(8))
 	w := newWorld(t)
@@ -124,18 +153,23 @@ func TestLargeNodesUseSeveralStreams(t *testing.T) {
 	}
 }
 
-func TestCorruptSegmentOfAModelIsRepaired(t *testing.T) {
-	w := &rebuilt{world: newWorld(t)}
-	content := make([]byte, 17<<20)
+// pushModel makes an artifact with one file the world's image, and returns its layer.
+func (w *rebuilt) pushModel(size int) ztoc.BlobRef {
+	content := make([]byte, size)
 	_, _ = rand.NewChaCha8([32]byte{}).Read(content)
 	layout := filepath.Join(w.dir, "artifact")
 	w.must(images.WriteArtifact(layout,
 		images.ArtifactLayer{MediaType: "application/vnd.oci.empty.v1+json", Content: strings.NewReader("{}")},
 		images.ArtifactLayer{MediaType: "application/vnd.ollama.image.model", Content: bytes.NewReader(content)}))
-	_, err := registry.Push(t.Context(), w.direct, layout, "")
+	_, err := registry.Push(w.t.Context(), w.direct, layout, "")
 	w.must(err)
+	return ztoc.BlobRef{Digest: ztoc.DigestOf(content), Size: int64(size)}
+}
+
+func TestCorruptSegmentOfAModelIsRepaired(t *testing.T) {
+	w := &rebuilt{world: newWorld(t)}
+	layer := w.pushModel(17 << 20)
 	w.attachIndex()
-	layer := ztoc.BlobRef{Digest: ztoc.DigestOf(content), Size: int64(len(content))}
 	nodes := w.swarm(2, nil)
 
 	w.proxy.Inject(registry.Match{Kind: registry.Blob, Ref: string(layer.Digest)}, 1, registry.FlipAt(1000))

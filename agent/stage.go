@@ -112,10 +112,11 @@ func (j *job) use(p *resolve.Plan, generated resolve.Generated) error {
 // indexAndMount takes the job to the readiness levels mounted and warm.
 func (j *job) indexAndMount(ctx context.Context) error {
 	img, err := j.loadImage(ctx)
-	if err == nil {
-		err = j.indexes.Ensure(ctx, img)
-	}
 	if err != nil {
+		return err
+	}
+	close(j.loaded)
+	if err := j.indexes.Ensure(ctx, img); err != nil {
 		return err
 	}
 	j.progress.Event(control.PointIndexed, 0)
@@ -200,6 +201,10 @@ func (j *job) fill(ctx context.Context) (withDonors bool, _ error) {
 	g.Go(func() error { return j.session.Fill(ctx, verified, j.download) })
 	g.Go(func() (err error) {
 		defer close(verified)
+		// Verification seals a raw blob only if loadImage has made it a plain file before.
+		if err := await.Chan(ctx, j.loaded); err != nil {
+			return err
+		}
 		if err := j.yieldToContainer(ctx); err != nil {
 			return err
 		}
