@@ -44,17 +44,12 @@ func (h hashes) has(x planner.Piece) bool { return h.of(x) != pieceHash{} }
 func (h hashes) matches(x planner.Piece, sum pieceHash) bool { return h.has(x) && h.of(x) == sum }
 
 func (v *Service) handleHashes(ctx context.Context, from string, q hashesRequest) ([]byte, error) {
-	s, _ := v.find(q.Plan)
-	if s == nil || q.Blob < 0 || q.Blob >= len(s.Blobs) {
-		return nil, peer.ErrNotHere
-	}
-	if s.Plan.Host(from) < 0 {
-		return nil, peer.ErrDenied
+	s, err := v.findFor(ctx, from, q.Plan, q.Blob)
+	if err != nil {
+		return nil, err
 	}
 	r := s.repairs[q.Blob]
-	switch err := v.Authz.MayServe(ctx, peer.Asker{Name: from}, s.Access, r.blob.Ref); {
-	case err != nil:
-		return nil, err
+	switch {
 	case r.blob.Verified():
 		return r.verifiedHashes()
 	case q.FirstHand:

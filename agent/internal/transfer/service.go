@@ -5,7 +5,8 @@
 //  2. A slow, unreachable or faulty parent is excluded for the rest of the job. The next parent takes over, and in
 //     the end the registry. A node that enough children find slow stops seeding (seeding.go).
 //  3. A mount's cache miss travels up a tree at once, ahead of the plan (read.go, miss.go).
-//  4. Each layer is hashed as it arrives. Corrupt pieces are traced to their source and replaced (repair.go).
+//  4. Each layer is hashed as it arrives. Corrupt pieces are traced to their source and replaced (repair.go). What
+//     a mount finds corrupt is dropped here and at the peers that would send it again (reject.go).
 //  5. Separate jobs that need a layer at the same time fetch it through the earliest one (follow.go, lead.go).
 //
 // This package measures and acts; packages policy and planner decide (sources.go, stragglers.go). A byte may leave the
@@ -63,6 +64,7 @@ func New(o Options) *Service {
 	peer.Handle(o.Node.Server, peer.Tell, v.handleNote)
 	peer.Handle(o.Node.Server, sampleRPC, v.handleSample)
 	peer.Handle(o.Node.Server, hashesRPC, v.handleHashes)
+	peer.Handle(o.Node.Server, recheckRPC, v.handleRecheck)
 	peer.Handle(o.Node.Server, ancestryRPC, v.handleAncestry)
 	return v
 }
@@ -71,6 +73,21 @@ func (v *Service) find(plan string) (*Session, <-chan struct{}) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	return v.sessions[plan], v.added.Next()
+}
+
+// findFor returns the session of a plan, if a peer is one of its nodes and may read its blob n.
+func (v *Service) findFor(ctx context.Context, from, plan string, n int) (*Session, error) {
+	s, _ := v.find(plan)
+	if s == nil || n < 0 || n >= len(s.Blobs) {
+		return nil, peer.ErrNotHere
+	}
+	if s.Plan.Host(from) < 0 {
+		return nil, peer.ErrDenied
+	}
+	if err := v.Authz.MayServe(ctx, peer.Asker{Name: from}, s.Access, s.Blobs[n].Ref); err != nil {
+		return nil, err
+	}
+	return s, nil
 }
 
 // Await returns the session of a plan, or nil. It waits briefly, because the job may be about to start here.

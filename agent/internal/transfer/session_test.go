@@ -8,6 +8,7 @@ import (
 	"io"
 	"log/slog"
 	"math/rand/v2"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -57,8 +58,17 @@ type testJob struct {
 }
 
 func newTestJob(t *testing.T, nodes int) *testJob {
-	j := &testJob{t: t, network: peer.NewMemory(), registry: &testRegistry{layer: make([]byte, 6<<20)}, metadata: []byte("image")}
-	_, _ = rand.NewChaCha8([32]byte{}).Read(j.registry.layer)
+	return newTestJobOf(t, nodes, randomContent())
+}
+
+func randomContent() []byte {
+	content := make([]byte, 6<<20)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(content)
+	return content
+}
+
+func newTestJobOf(t *testing.T, nodes int, layer []byte) *testJob {
+	j := &testJob{t: t, network: peer.NewMemory(), registry: &testRegistry{layer: layer}, metadata: []byte("image")}
 	ref := func(b []byte) ztoc.BlobRef { return ztoc.BlobRef{Digest: ztoc.DigestOf(b), Size: int64(len(b))} }
 	j.spec = &planner.JobSpec{
 		Planner: planner.Version, Job: "job", Manifest: ztoc.DigestOf(nil), Image: "registry.test/a@" + string(ztoc.DigestOf(nil)),
@@ -89,7 +99,10 @@ func (j *testJob) join(i int) *Session {
 	source, network := new(struct{ *Service }), j.network.Host(host.Name)
 	node := cluster.New(cluster.Options{
 		Name: host.Name, Client: peer.NewClient(network, peer.ClientOptions{}), Server: peer.NewServer(network, source, peer.ServerOptions{}),
-		Log: telemetry.New(host.Name, discard, discard), Timeout: 3 * time.Second, Seed: func(string) bool { return true },
+		Log: telemetry.New(host.Name, discard, discard), Timeout: 3 * time.Second,
+		Seed: func(name string) bool {
+			return slices.ContainsFunc(j.spec.Hosts, func(h planner.Host) bool { return h.Name == name && h.Seed })
+		},
 	})
 	cache, never := blob.NewCache(st), func() bool { return false }
 	source.Service = New(Options{

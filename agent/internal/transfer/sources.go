@@ -96,7 +96,7 @@ func (t *router) layerSources(ctx context.Context, n int, r ztoc.Range, f *fligh
 	o := outside{holders: t.holders()[b.Digest], pulls: ancestry.Earlier, flight: f, need: policy.Need{
 		Bytes: r.Len(), Demand: fetch.Priority(ctx) == ztoc.Demand, Startup: inStartupSet(b, r),
 	}}
-	l := policy.Layer{Position: ancestry.Position, Turn: t.Plan.Me + int(t.turn.Add(1)%math.MaxInt16)}
+	l := policy.Layer{Resolvers: t.resolvers(n), Position: ancestry.Position, Turn: t.Plan.Me + int(t.turn.Add(1)%math.MaxInt16)}
 	_, l.Suspect = t.suspect.Load(b.Digest)
 	for _, h := range o.holders {
 		l.Holders = append(l.Holders, t.holderState(h, o.need))
@@ -104,14 +104,20 @@ func (t *router) layerSources(ctx context.Context, n int, r ztoc.Range, f *fligh
 	for _, p := range o.pulls {
 		l.Pulls = append(l.Pulls, t.pullState(p, o))
 	}
-	if t.request().File() != "" { // the resolver has read the metadata of a squashfs, and all of an archive
-		l.Resolvers = t.named(t.Plan.Resolvers)
-	} else if t.Plan.Spec.IsDonor(n) {
-		l.Resolvers = t.selector.current().holders[n]
-	} else if b.Size < image.WholeBelow && b.Ztoc != "" { // the resolver pulled it, unless the image came with an index
-		l.Resolvers = t.named(t.Plan.Resolvers[:1])
-	}
 	return t.sources(t.view(ctx).Sources(time.Now(), t.Plan.TreeAt(n, r.Start), l, t.current(o.need)), o)
+}
+
+// resolvers lists the job's nodes that had data of layer n before the plan began.
+func (t *router) resolvers(n int) []int {
+	switch b := t.Plan.Spec.Blobs[n]; {
+	case t.request().File() != "": // the resolver has read the metadata of a squashfs, and all of an archive
+		return t.named(t.Plan.Resolvers)
+	case t.Plan.Spec.IsDonor(n):
+		return t.selector.current().holders[n]
+	case b.Size < image.WholeBelow && b.Ztoc != "": // the resolver pulled it, unless the image came with an index
+		return t.named(t.Plan.Resolvers[:1])
+	}
+	return nil
 }
 
 // current fills in the parts of a need that change during a response.

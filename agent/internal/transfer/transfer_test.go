@@ -77,6 +77,7 @@ func TestWait(t *testing.T) {
 func TestWire(t *testing.T) {
 	wiretest.RPC(t, sampleRPC)
 	wiretest.RPC(t, hashesRPC)
+	wiretest.RPC(t, recheckRPC)
 	wiretest.RPC(t, ancestryRPC)
 }
 

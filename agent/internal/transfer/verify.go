@@ -2,7 +2,6 @@ package transfer
 
 import (
 	"context"
-	"errors"
 	"fmt"
 
 	"github.com/muster-hpc/muster/agent/internal/layerindex"
@@ -38,36 +37,6 @@ func (s *Session) Verify(ctx context.Context, n int) error {
 			return err
 		}
 	}
-}
-
-// Reject drops a range that a mount found corrupt, unless the layer index shows that it is fine. Its sender is
-// excluded only if it sends corrupt data again: the fault may lie with the local disk or the mount.
-func (s *Session) Reject(ctx context.Context, n int, r ztoc.Range, cause string) error {
-	if r.Empty() {
-		return nil
-	}
-	ref := s.Blobs[n].Ref
-	z, bad := s.badSpans(n, r)
-	if z != nil && len(bad) == 0 {
-		s.log.Warn("a mount rejected valid data", "layer", ref.Digest, "range", r, "cause", cause)
-		return nil
-	}
-	blamed := map[int]bool{}
-	for _, i := range bad {
-		span := z.Span(i).Blob
-		for _, x := range s.Plan.PiecesIn(n, span) {
-			node := s.pieces.source(x)
-			if node < 0 || blamed[node] || !s.Blobs[n].Have(span) {
-				continue
-			}
-			if p := make([]byte, span.Len()); s.readFrom(ctx, s.known(node), n, p, span.Start) == nil && !matches(z, i, p) {
-				blamed[node] = true
-				s.blame(node, "layer", ref.Digest, "cause", cause)
-			}
-		}
-	}
-	s.pieces.set(unknownSource, s.Plan.PiecesIn(n, r)...)
-	return s.chain.Reject(ref, r, errors.New(cause))
 }
 
 // badSpans checks the spans of layer n that r touches, and lists the missing and corrupt ones. The index is nil if
