@@ -23,6 +23,7 @@ const (
 	rootName   = "rootfs"
 	ConfigName = "image.json"  // the image's environment and command
 	BundleName = "config.json" // a prolog may add it, to make the directory an OCI bundle
+	idleName   = "idle"        // an empty file, while the mount belongs to no job
 )
 
 const (
@@ -98,7 +99,15 @@ func RemoveDir(dir string) {
 	_ = os.Remove(dir)
 	_ = os.Remove(filepath.Join(filepath.Dir(dir), ConfigName))
 	_ = os.Remove(filepath.Join(filepath.Dir(dir), BundleName))
+	_ = os.Remove(idleMark(dir))
 	_ = os.Remove(filepath.Dir(dir))
+}
+
+func idleMark(dir string) string { return filepath.Join(filepath.Dir(dir), idleName) }
+
+func isMarkedIdle(dir string) bool {
+	_, err := os.Lstat(idleMark(dir))
+	return err == nil
 }
 
 // GrantAccess gives one user read access to path through an ACL. It stays owned by root: an owner could redirect

@@ -40,7 +40,8 @@ type Idle struct {
 
 // An idleMount waits for the next job with the same user, image and layer indexes, which then starts no processes and
 // finds a warm page cache. Nobody can enter it meanwhile. It is removed after IdleTTL, beyond maxIdle, when memory or cache
-// space is low, when its last job is unstaged, and with the agent, however that exits.
+// space is low, when its last job is unstaged, and with the agent, however that exits. If it has lost its tie by then,
+// the next agent knows it by a mark in its directory.
 type idleMount struct {
 	Idle
 	identity Identity
@@ -137,7 +138,10 @@ func (m *Mount) Claim(ctx context.Context, s Spec, persist func()) (reused bool)
 		m.Adopt(idle.identity, key)
 		persist()
 		dir := m.Dir()
-		err := GrantAccess(filepath.Dir(dir), idle.UID)
+		err := os.RemoveAll(idleMark(dir))
+		if err == nil {
+			err = GrantAccess(filepath.Dir(dir), idle.UID)
+		}
 		if err == nil {
 			err = idle.tie.Free(ctx)
 		}
@@ -167,6 +171,9 @@ func (m *Mount) keepIdle(ctx context.Context, last Idle) bool {
 	lazyfs.UnbindFiles(dir) // they would count as a use
 	if err == nil && inUse(dir, last.UID) {
 		err = errors.New("it is still in use")
+	}
+	if err == nil {
+		err = os.WriteFile(idleMark(dir), nil, 0o600)
 	}
 	if err == nil {
 		ctx, cancel := context.WithTimeout(ctx, 5*time.Second)

@@ -5,7 +5,9 @@ package mounts
 
 import (
 	"context"
+	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"sync"
 	"time"
@@ -59,6 +61,9 @@ func (t *Table) Close() {
 
 func (t *Table) dir(name string) string { return filepath.Join(t.Root, store.Key(name)[:16], rootName) }
 
+// homeName matches the names that dir gives to the entries of Root.
+var homeName = regexp.MustCompile(`^[0-9a-f]{16}$`)
+
 func (t *Table) squashfsDir(job string) string { return t.dir("squashfs " + job) }
 
 // supervise reports whether the supervisor has taken the mount on dir.
@@ -78,6 +83,7 @@ func (t *Table) Recover(job string, id Identity, dir string) bool {
 		t.discard(file)
 		return false
 	}
+	_ = os.Remove(idleMark(dir)) // if the mount was just passing from or to this job
 	t.supervise(t.ctx, dir)
 	if IsMounted(file) {
 		t.supervise(t.ctx, file)
@@ -85,7 +91,7 @@ func (t *Table) Recover(job string, id Identity, dir string) bool {
 	return true
 }
 
-// Sweep removes what is left of dead mounts. A live one stays even without a record, because a job may be using it.
+// Sweep removes what is left of dead and idle mounts. Any other stays even without a record, because a job may be using it.
 func (t *Table) Sweep() {
 	if t.Root == "" {
 		return
@@ -96,11 +102,12 @@ func (t *Table) Sweep() {
 		known[t.dir(m.identity.Home)], known[t.squashfsDir(m.job)] = true, true
 	}
 	t.mu.Unlock()
-	dirs, _ := filepath.Glob(filepath.Join(t.Root, "*", rootName))
-	for _, dir := range dirs {
+	homes, _ := os.ReadDir(t.Root) // one that was being created or removed may have no mount point
+	for _, home := range homes {
+		dir := filepath.Join(t.Root, home.Name(), rootName)
 		switch {
-		case known[dir]:
-		case IsAlive(dir):
+		case known[dir] || !home.IsDir() || !homeName.MatchString(home.Name()):
+		case !isMarkedIdle(dir) && IsAlive(dir):
 			t.Log.Warn("keeping a mount that has no record; remove it with 'muster umount'", "mount", dir)
 		default:
 			t.discard(dir)

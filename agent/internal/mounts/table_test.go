@@ -195,3 +195,15 @@ func TestDirectoriesWithoutAMountAreRemoved(t *testing.T) {
 		t.Error("a job that has ended got a new mount")
 	}
 }
+
+func TestSweepFinishesAnInterruptedRemoval(t *testing.T) {
+	table, _, spec := newTable(t)
+	nodetest.Check(t, makeDir(table.dir("removed"), spec))
+	nodetest.Check(t, os.Remove(table.dir("removed")))
+	nodetest.Check(t, os.Mkdir(filepath.Dir(table.dir("created")), 0o700))
+	nodetest.Check(t, os.Mkdir(filepath.Join(table.Root, "lost+found"), 0o700))
+	table.Sweep()
+	if left, _ := os.ReadDir(table.Root); len(left) != 1 || left[0].Name() != "lost+found" {
+		t.Errorf("after the sweep: %v", left)
+	}
+}
