@@ -10,7 +10,7 @@
 //     directory in its environment, a file in the directory, or one called muster… in /tmp, /var/tmp,
 //     /dev/shm or /run that was not there before. Each is a failure, named with what it takes to find
 //     the test that left it. Then clean up.
-//  4. List the skipped tests by reason, and print "N passed, N failed, N skipped" as the last line.
+//  4. List the skipped tests by reason, repeat the failures, and print "N passed, N failed, N skipped" as the last line.
 //
 // A process that clears its environment and is not in the directory's mounts is not found; every
 // process that muster starts on its own behalf keeps TMPDIR.

@@ -27,6 +27,7 @@ const slowTest = 20
 type tally struct {
 	passed, failed int
 	skipped        map[string][]string // test names by reason
+	recap          []string            // an excerpt of each failed test's output
 }
 
 // follow counts the events of go test -json. It prints the output of every test that fails or never finishes.
@@ -74,6 +75,7 @@ func (n *tally) record(w io.Writer, e event, name string, output []string) {
 		n.passed++
 	case "fail":
 		n.failed++
+		n.recap = append(n.recap, excerpt(verdictFirst(output))...)
 	case "skip":
 		reason := skipReason(output)
 		n.skipped[reason] = append(n.skipped[reason], name)
@@ -90,6 +92,16 @@ func verdictFirst(output []string) []string {
 	return slices.Concat(output[i:i+1], output[:i], output[i+1:])
 }
 
+// excerptLines are kept of both the start and the end of a failed test's output.
+const excerptLines = 10
+
+func excerpt(output []string) []string {
+	if len(output) <= 2*excerptLines {
+		return output
+	}
+	return slices.Concat(output[:excerptLines], []string{"    ...\n"}, output[len(output)-excerptLines:])
+}
+
 var logLine = regexp.MustCompile(`^\s+\S+\.go:\d+: (.+)`)
 
 // skipReason is the last message that a skipped test logged.
@@ -102,7 +114,7 @@ func skipReason(output []string) string {
 	return "no reason given"
 }
 
-// summarize prints the skipped tests by reason, then the totals.
+// summarize prints the skipped tests by reason, the failed ones again, and the totals.
 func (n *tally) summarize(w io.Writer) {
 	skipped := 0
 	for _, reason := range slices.Sorted(maps.Keys(n.skipped)) {
@@ -110,5 +122,6 @@ func (n *tally) summarize(w io.Writer) {
 		skipped += len(tests)
 		fmt.Fprintf(w, "skipped (%d): %s\n    %s\n", len(tests), reason, strings.Join(tests, "\n    "))
 	}
+	fmt.Fprint(w, strings.Join(n.recap, ""))
 	fmt.Fprintf(w, "%d passed, %d failed, %d skipped\n", n.passed, n.failed, skipped)
 }

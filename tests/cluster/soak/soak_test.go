@@ -19,6 +19,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strconv"
 	"strings"
 	"sync"
@@ -69,8 +70,9 @@ type site struct {
 	registry *registryAuth
 	exposed  exposures
 
-	mu     sync.Mutex
-	counts map[string]int
+	mu       sync.Mutex
+	counts   map[string]int
+	timeline []string
 }
 
 func (s *site) count(what string, n int) {
@@ -79,10 +81,28 @@ func (s *site) count(what string, n int) {
 	s.counts[what] += n
 }
 
-// logf adds a line to the timeline, which a failed test prints.
+// logf adds a line to the timeline, which a failed test prints after its errors.
 func (s *site) logf(format string, args ...any) {
-	s.t.Logf("%s %s", time.Now().UTC().Format("15:04:05.000"), fmt.Sprintf(format, args...))
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.timeline = append(s.timeline, time.Now().UTC().Format("15:04:05.000 ")+fmt.Sprintf(format, args...))
 }
+
+// explainFailure prints each node's last read error, and the timeline.
+func (s *site) explainFailure() {
+	if !s.t.Failed() {
+		return
+	}
+	for _, h := range s.Hosts {
+		log, _ := os.ReadFile(filepath.Join(h.Store(), "mount.log"))
+		if failed := readError.FindAll(log, -1); len(failed) > 0 {
+			s.t.Logf("%s: %s", h.Name, failed[len(failed)-1])
+		}
+	}
+	s.t.Logf("timeline:\n%s", strings.Join(s.timeline, "\n"))
+}
+
+var readError = regexp.MustCompile(`.*read failed.*`)
 
 func (s *site) must(err error) {
 	s.t.Helper()
@@ -105,6 +125,7 @@ func newSite(t *testing.T) *site {
 	s.Lab, err = lab.New(t.Context(), lab.Options{Hosts: nodes, OriginRate: 60, Binary: s.binaries[0], Dir: dir, Upstream: s.registry, Keep: keep})
 	s.must(err)
 	t.Cleanup(s.Close)
+	t.Cleanup(s.explainFailure)
 	if keep {
 		t.Log("the logs stay in", dir)
 	}
@@ -122,6 +143,7 @@ func (s *site) agentOptions(binary int) lab.StartOptions {
 }
 
 func TestSoak(t *testing.T) {
+	t.Parallel()
 	faults, seed := setting(t, "MUSTER_SOAK_FAULTS", 100), uint64(setting(t, "MUSTER_SOAK_SEED", 1))
 	s := newSite(t)
 
