@@ -15,7 +15,7 @@ export GOFLAGS += -trimpath
 PLUGIN  := build
 SPANK   := jobhooks/slurm/spank
 
-.PHONY: build image manifest plugin plugin-flux demo test setup lint unit e2e e2e-long e2e-kubernetes e2e-kernels soak race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-apptainer bench-model bench-estimate sim sim-trees clean
+.PHONY: build image manifest plugin plugin-flux demo test setup test-images lint lint-go lint-shell unit e2e e2e-long e2e-kubernetes e2e-kernels soak race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-apptainer bench-model bench-estimate sim sim-trees clean
 
 build:
 	$(GO) build -trimpath -ldflags "-s -w -X main.version=$(VERSION)" -o $(BIN) ./cmd/muster
@@ -50,10 +50,15 @@ setup:
 	tests/setup test
 	tests/setup-tools apptainer cwltool helm lmod modules mpich openmpi prometheus safetensors trixie
 
-# The test images are built once per machine, which takes minutes. tests/gate runs the test packages, lists skipped
-# tests, and fails if a test leaves a mount, a process or a temporary file behind.
-test: setup lint build
+# Built once per machine, which takes minutes.
+test-images: setup
 	$(GO) run ./tests/images/cmd/images test
+
+# Installing uses at most one core, so Go compiles meanwhile. tests/gate runs the test packages, lists skipped tests, and
+# fails if a test leaves a mount, a process or a temporary file behind.
+test:
+	$(MAKE) --no-print-directory -j2 test-images lint-go
+	$(MAKE) --no-print-directory lint-shell build
 	$(GO) run ./tests/gate -also-race './agent ./agent/internal/... ./peer/...' ./...
 
 unit: build
@@ -84,10 +89,14 @@ SEED   ?= 1
 soak: setup
 	MUSTER_SOAK_FAULTS=$(FAULTS) MUSTER_SOAK_SEED=$(SEED) $(GO) run ./tests/gate -timeout 60m ./tests/cluster/soak
 
-lint:
+lint: lint-go lint-shell
+
+lint-go:
 	@out=$$($(GO) tool gofumpt -l .); if [ -n "$$out" ]; then echo "not formatted by gofumpt:"; echo "$$out"; exit 1; fi
 	$(GO) vet ./...
 	$(GO) tool staticcheck ./...
+
+lint-shell:
 	shellcheck -x --severity=warning tests/setup tests/setup-tools tests/kernels/unpack tests/kernels/testdata/* configs/packaging/*.sh
 
 race: setup
