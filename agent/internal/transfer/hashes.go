@@ -113,8 +113,7 @@ func (r *repair) firstHandClaims(ctx context.Context, spotCheck bool) ([]hashes,
 	for t := range p.Trees() {
 		nodes = append(nodes, p.Deputies(t)...)
 	}
-	slices.Sort(nodes)
-	claims := cluster.FanOut(slices.Compact(nodes), hashFanOut, func(i int) (h hashes) {
+	claims := cluster.FanOut(distinct(nodes), hashFanOut, func(i int) (h hashes) {
 		if i != p.Me {
 			h, _ = r.askHashes(ctx, i, true)
 		}

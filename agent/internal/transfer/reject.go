@@ -37,12 +37,22 @@ func (s *Session) Reject(ctx context.Context, n int, r ztoc.Range, cause string)
 		return nil
 	}
 	corrupt := slices.DeleteFunc(bad, func(i int) bool { return !h.Have(z.Span(i).Blob) })
+	blamed := map[int]bool{}
+	blameIfCorrupt := func(nodes []int, i int) {
+		wrong := cluster.FanOut(nodes, repairFetches, func(node int) bool { return !blamed[node] && s.sendsCorrupt(ctx, node, n, z, i) })
+		for k, node := range nodes {
+			if wrong[k] {
+				blamed[node] = true
+				s.blame(node, "layer", h.Ref.Digest, "cause", cause)
+			}
+		}
+	}
 	for _, i := range corrupt {
-		s.blameIfCorrupt(ctx, s.senders(n, z.Span(i).Blob), n, z, i, cause)
+		blameIfCorrupt(s.senders(n, z.Span(i).Blob), i)
 	}
 	unable := s.recheckAt(ctx, s.suppliers(ctx, n, r), n, r)
 	for _, i := range corrupt {
-		s.blameIfCorrupt(ctx, unable, n, z, i, cause)
+		blameIfCorrupt(unable, i)
 	}
 	return s.drop(n, r, errors.New(cause))
 }
@@ -66,17 +76,12 @@ func (s *Session) recheckAt(ctx context.Context, nodes []int, n int, r ztoc.Rang
 	return unable
 }
 
-// blameIfCorrupt reads span i of layer n from the caches of some nodes, and excludes those that send a corrupt one.
-func (s *Session) blameIfCorrupt(ctx context.Context, nodes []int, n int, z *ztoc.Ztoc, i int, cause string) {
+// sendsCorrupt reports whether a node sends a corrupt span i of layer n from its cache.
+func (s *Session) sendsCorrupt(ctx context.Context, node, n int, z *ztoc.Ztoc, i int) bool {
 	span := z.Span(i).Blob
-	cluster.FanOut(nodes, repairFetches, func(node int) error {
-		p := make([]byte, span.Len())
-		err := s.readFrom(ctx, s.known(node), n, p, span.Start)
-		if err == nil && !matches(z, i, p) {
-			s.blame(node, "layer", s.Blobs[n].Ref.Digest, "cause", cause)
-		}
-		return err
-	})
+	p := make([]byte, span.Len())
+	err := s.readFrom(ctx, s.known(node), n, p, span.Start)
+	return err == nil && !matches(z, i, p)
 }
 
 // senders lists the parents whose streams have delivered a range.

@@ -110,6 +110,19 @@ func TestPeersThatKeepACorruptSpanAreExcluded(t *testing.T) {
 	}
 }
 
+func TestBlamedPeerIsNotReadAgain(t *testing.T) {
+	j := newIndexedJob(t, 2, 2)
+	two := ztoc.Range{Start: j.span.Start, End: j.span.End + j.span.Len()}
+	for _, s := range j.sessions {
+		j.corrupt(s.Blobs[layerBlob], two)
+	}
+	j.deleteIndex(j.peers())
+	j.check(j.reader.Reject(t.Context(), layerBlob, two, "it is corrupt"))
+	if got := j.reader.Progress.FromPeers.Load(); got != j.span.Len() {
+		t.Errorf("%d bytes from the peer, and one span has %d", got, j.span.Len())
+	}
+}
+
 func TestPeersKeepAValidSpan(t *testing.T) {
 	j := newIndexedJob(t, 3, 3)
 	j.corrupt(j.reader.Blobs[layerBlob], j.block)
