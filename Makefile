@@ -15,7 +15,7 @@ export GOFLAGS += -trimpath
 PLUGIN  := build
 SPANK   := jobhooks/slurm/spank
 
-.PHONY: build image manifest plugin plugin-flux demo test setup test-images lint lint-go lint-shell unit e2e e2e-long e2e-kubernetes e2e-kernels soak race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-apptainer bench-model bench-estimate sim sim-trees clean
+.PHONY: build image manifest plugin plugin-flux demo test test-full setup setup-short test-images lint lint-go lint-shell unit e2e e2e-long e2e-kubernetes e2e-kernels soak race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-apptainer bench-model bench-estimate sim sim-trees clean
 
 build:
 	$(GO) build -trimpath -ldflags "-s -w -X main.version=$(VERSION)" -o $(BIN) ./cmd/muster
@@ -54,11 +54,24 @@ setup:
 test-images: setup
 	$(GO) run ./tests/images/cmd/images test
 
-# Installing uses at most one core, so Go compiles meanwhile. tests/gate runs the test packages, lists skipped tests, and
-# fails if a test leaves a mount, a process or a temporary file behind.
+# What the short tier's real tests need. They run only as root.
+setup-short:
+ifeq ($(shell id -u),0)
+	tests/setup short
+	tests/setup-tools apptainer
+	$(GO) run ./tests/images/cmd/images debian-python
+endif
+
+# The short tier: linters, short tests, and one real test for each route. Installing uses at most one core, so Go compiles
+# meanwhile. tests/gate says what was skipped, and fails if a test leaves a mount, a process or a temporary file behind.
 test:
-	$(MAKE) --no-print-directory -j2 test-images lint-go
-	$(MAKE) --no-print-directory lint-shell build
+	$(MAKE) --no-print-directory -j2 setup-short lint-go
+	$(MAKE) --no-print-directory lint-shell
+	$(GO) run ./tests/gate -short ./...
+
+# Every test at its full size. CI runs this after 'make test'.
+test-full:
+	$(MAKE) --no-print-directory -j2 test-images build
 	$(GO) run ./tests/gate -also-race './agent ./agent/internal/... ./peer/...' ./...
 
 unit: build
@@ -83,7 +96,7 @@ e2e-kernels:
 	tests/setup-tools linux-5.10 linux-6.1 linux-6.12 linux-arm64-16k
 	MUSTER_KERNELS=1 $(GO) run ./tests/gate -timeout 40m ./tests/kernels
 
-# Jobs on real agents under seeded faults. 'make test' runs 100 of them.
+# Jobs on real agents under seeded faults. 'make test-full' runs 100 of them.
 FAULTS ?= 1200
 SEED   ?= 1
 soak: setup
@@ -96,8 +109,10 @@ lint-go:
 	$(GO) vet ./...
 	$(GO) tool staticcheck ./...
 
+SCRIPTS := .ci/run tests/setup tests/setup-tools tests/kernels/unpack tests/kernels/testdata/* configs/packaging/*.sh
 lint-shell:
-	shellcheck -x --severity=warning tests/setup tests/setup-tools tests/kernels/unpack tests/kernels/testdata/* configs/packaging/*.sh
+	@if command -v shellcheck >/dev/null || [ "$$(id -u)" = 0 ]; then shellcheck -x --severity=warning $(SCRIPTS); \
+	else echo "left out: shellcheck, which only root can install"; fi
 
 race: setup
 	$(GO) run ./tests/gate -race $$($(GO) list ./... | grep -v -e /tests/e2e -e /tests/cluster -e /tests/containerd)

@@ -1,6 +1,8 @@
 // Gate runs go test and answers for what the tests leave behind.
 //
-//	go run ./tests/gate [-race] [-also-race PACKAGES] [-timeout D] PACKAGES…
+//	go run ./tests/gate [-short] [-race] [-also-race PACKAGES] [-timeout D] PACKAGES…
+//
+// With -short it runs the short tier: the packages' short tests, and one real test for each route.
 //
 // The algorithm:
 //
@@ -36,9 +38,13 @@ var raceFlags = []string{"-race", "-gcflags=github.com/klauspost/compress/...=-r
 const light = "MUSTER_LIGHT=1"
 
 // A testRun is one call of go test.
-type testRun struct{ args, env []string }
+type testRun struct {
+	args, env   []string
+	expectSkips bool // count skipped tests, but do not list them
+}
 
 func main() {
+	short := flag.Bool("short", false, "run the short tier")
 	race := flag.Bool("race", false, "build the tests with the race detector")
 	timeout := flag.Duration("timeout", 15*time.Minute, "longest time for the tests of one package")
 	run := flag.String("run", "", "only tests that match this expression")
@@ -50,6 +56,10 @@ func main() {
 	}
 	if *run != "" {
 		args = append(args, "-run", *run)
+	}
+	if *short {
+		root := os.Geteuid() == 0
+		os.Exit(gate(*timeout, func(n *tally) { n.checkRoutes(os.Stdout, root) }, shortTier(args, flag.Args(), root)...))
 	}
 	beside, alone, err := packages(flag.Args())
 	if err != nil {
@@ -64,9 +74,9 @@ func main() {
 		runs = append(runs, testRun{args: slices.Concat(args, []string{"-p", "1"}, alone)})
 	}
 	if *alsoRace != "" {
-		runs = append(runs, testRun{slices.Concat(args, raceFlags, strings.Fields(*alsoRace)), []string{light}})
+		runs = append(runs, testRun{args: slices.Concat(args, raceFlags, strings.Fields(*alsoRace)), env: []string{light}})
 	}
-	os.Exit(gate(*timeout, runs...))
+	os.Exit(gate(*timeout, func(*tally) {}, runs...))
 }
 
 // packages is what patterns name: what may be tested at once, and what has to be alone. Real processes in namespaces of
@@ -83,8 +93,8 @@ func packages(patterns []string) (beside, alone []string, err error) {
 	return beside, alone, err
 }
 
-// gate runs go test with each of runs, one after the other, and says how it went.
-func gate(timeout time.Duration, runs ...testRun) int {
+// gate runs go test with each of runs, one after the other, and says how it went. check may add to the results.
+func gate(timeout time.Duration, check func(*tally), runs ...testRun) int {
 	dir, err := os.MkdirTemp("", "muster-gate-")
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "gate:", err)
@@ -97,15 +107,17 @@ func gate(timeout time.Duration, runs ...testRun) int {
 	}
 	before, files := musterMounts(dir), elsewhere()
 
-	count := &tally{skipped: map[string][]string{}}
+	count := newTally()
 	for _, run := range runs {
 		failed := count.failed
+		count.expectSkips = run.expectSkips
 		if err := goTest(dir, run, timeout, count); err != nil && count.failed == failed {
 			// The run itself broke: a package that does not build, a crash outside any test.
 			fmt.Println("FAIL go test:", err)
 			count.failed++
 		}
 	}
+	check(count)
 	for _, l := range leftovers(dir, before, files) {
 		fmt.Println("FAIL left behind:", l)
 		count.failed++
@@ -134,11 +146,15 @@ func goTest(dir string, run testRun, timeout time.Duration, count *tally) error 
 	if err != nil {
 		return err
 	}
+	began := time.Now()
 	if err := cmd.Start(); err != nil {
 		return err
 	}
 	w := newWatchdog(dir, timeout+timeout/10)
 	defer w.timer.Stop()
 	count.follow(io.TeeReader(out, w), os.Stdout)
-	return cmd.Wait()
+	err = cmd.Wait()
+	cpu := cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime()
+	fmt.Printf("go test took %v, with %v of CPU time\n", time.Since(began).Round(time.Second), cpu.Round(time.Second))
+	return err
 }

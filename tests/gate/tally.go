@@ -28,6 +28,13 @@ type tally struct {
 	passed, failed int
 	skipped        map[string][]string // test names by reason
 	recap          []string            // an excerpt of each failed test's output
+	outcomes       map[string]string   // pass, fail or skip, by test name
+	expectSkips    bool                // of the current run
+	expectedSkips  int
+}
+
+func newTally() *tally {
+	return &tally{skipped: map[string][]string{}, outcomes: map[string]string{}}
 }
 
 // follow counts the events of go test -json. It prints the output of every test that fails or never finishes.
@@ -70,6 +77,11 @@ func (n *tally) record(w io.Writer, e event, name string, output []string) {
 	if e.Test == "" {
 		return
 	}
+	if e.Action == "skip" && n.expectSkips {
+		n.expectedSkips++
+		return
+	}
+	n.outcomes[name] = e.Action
 	switch e.Action {
 	case "pass":
 		n.passed++
@@ -116,7 +128,10 @@ func skipReason(output []string) string {
 
 // summarize prints the skipped tests by reason, the failed ones again, and the totals.
 func (n *tally) summarize(w io.Writer) {
-	skipped := 0
+	skipped := n.expectedSkips
+	if skipped > 0 {
+		fmt.Fprintf(w, "skipped (%d): left to 'make test-full', as are the other end-to-end tests\n", skipped)
+	}
 	for _, reason := range slices.Sorted(maps.Keys(n.skipped)) {
 		tests := n.skipped[reason]
 		skipped += len(tests)

@@ -13,7 +13,7 @@ func TestMessagesFollowTheVerdict(t *testing.T) {
 {"Action":"fail","Package":"p","Test":"TestX","Elapsed":1}
 `
 	var out strings.Builder
-	new(tally).follow(strings.NewReader(events), &out)
+	newTally().follow(strings.NewReader(events), &out)
 	if !strings.HasSuffix(out.String(), "s\n--- FAIL: TestX (1.00s)\n    x_test.go:1: the cause\n") {
 		t.Error(out.String())
 	}
@@ -21,7 +21,7 @@ func TestMessagesFollowTheVerdict(t *testing.T) {
 
 func TestSummaryRepeatsFailures(t *testing.T) {
 	output := slices.Concat([]string{"the cause\n"}, slices.Repeat([]string{"detail\n"}, 500), []string{"the end\n", "--- FAIL: TestX\n"})
-	var count tally
+	count := newTally()
 	count.record(io.Discard, event{Action: "fail", Test: "TestX"}, "p TestX", output)
 	var out strings.Builder
 	count.summarize(&out)

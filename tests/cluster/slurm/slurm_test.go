@@ -53,7 +53,7 @@ func run(m *testing.M) int {
 	return m.Run()
 }
 
-// long leaves a test out of 'make test'; 'make e2e-long' runs it.
+// long leaves a test out of 'make test-full'; 'make e2e-long' runs it.
 func long(t *testing.T) {
 	if os.Getenv("MUSTER_LONG") == "" {
 		t.Skip("only with MUSTER_LONG=1")
