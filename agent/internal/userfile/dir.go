@@ -97,7 +97,8 @@ func (d *Dir) ReadDir(ctx context.Context, path string, limit int) (self Entry, 
 		if err != nil {
 			return err
 		}
-		context.AfterFunc(ctx, func() { _ = dir.Close() })
+		// Not before this call ends: unlike its other methods, os.File's ReadDir panics if the file is closed meanwhile.
+		defer context.AfterFunc(ctx, func() { _ = dir.Close() })
 		found, err = entryOf(dir)
 		if err != nil || fileSystemIs(dir, unix.PROC_SUPER_MAGIC, unix.SYSFS_MAGIC) {
 			return err

@@ -55,10 +55,20 @@ func (w *workers) work(first func()) {
 
 // call runs fn on an idle worker or a new one. After an error, fn may still be running.
 func (w *workers) call(ctx context.Context, fn func() error) error {
+	if ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
 	stalled := time.NewTimer(stallTimeout)
 	defer stalled.Stop()
 	done := make(chan error, 1)
-	job := func() { done <- fn() }
+	job := func() {
+		defer func() { // no request handler is on this stack to recover
+			if v := recover(); v != nil {
+				done <- fmt.Errorf("internal error: %v", v)
+			}
+		}()
+		done <- fn()
+	}
 	calls, started := w.calls, w.started
 	select {
 	case calls <- job:
