@@ -9,11 +9,10 @@ import (
 	"slices"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/internal/monitor"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/pullthrough"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
@@ -54,7 +53,7 @@ func (a *Agent) Run(ctx context.Context, ready func()) error {
 		return err
 	}
 	a.restore()
-	g, ctx := errgroup.WithContext(ctx)
+	g, ctx := panics.WithContext(ctx)
 	drained := make(chan struct{})
 	g.Go(func() error { <-ctx.Done(); a.drain(); close(drained); return nil })
 	if a.o.Socket != "" {
@@ -97,7 +96,7 @@ func (a *Agent) Run(ctx context.Context, ready func()) error {
 	if len(a.o.Prestage) > 0 {
 		g.Go(func() error {
 			a.awaitPeers(ctx)
-			_ = a.prestage(ctx, a.o.Prestage, nil, nil)
+			panics.Log(func() { _ = a.prestage(ctx, a.o.Prestage, nil, nil) })
 			return nil
 		})
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
@@ -45,8 +46,8 @@ func (a *swarm) Stage(ctx context.Context, c control.Caller, q control.StageRequ
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	var wg sync.WaitGroup
-	defer wg.Wait()
+	following, ctx := panics.WithContext(ctx)
+	defer following.Wait() //nolint:errcheck // an error cancels ctx, and show returns it
 	pending, unstarted := watched, map[peer.Host]bool{}
 	if !q.Here {
 		pending = a.broadcast(ctx, o)
@@ -57,7 +58,7 @@ func (a *swarm) Stage(ctx context.Context, c control.Caller, q control.StageRequ
 	for i, h := range watched {
 		g.states[i] = control.HostState{Host: h.Name, Phase: control.PhaseWaiting}
 	}
-	direct := func(i int) { wg.Go(func() { g.follow(ctx, i, unstarted[watched[i]]) }) }
+	direct := func(i int) { following.Go(func() error { g.follow(ctx, i, unstarted[watched[i]]); return nil }) }
 	var started []int
 	for i, h := range watched {
 		if unstarted[h] || h.Name == a.o.Name {
@@ -66,7 +67,7 @@ func (a *swarm) Stage(ctx context.Context, c control.Caller, q control.StageRequ
 			started = append(started, i)
 		}
 	}
-	wg.Go(func() { g.followTree(ctx, started, direct) })
+	following.Go(func() error { g.followTree(ctx, started, direct); return nil })
 	defer cancel()
 	if err := g.show(ctx, tell); err != nil {
 		return err

@@ -8,13 +8,12 @@ import (
 	"net/http"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/mirror"
 )
 
 // serveHTTP runs s until stop is closed, and then gives running requests a grace period.
-func serveHTTP(g *errgroup.Group, s *http.Server, l net.Listener, stop <-chan struct{}, grace time.Duration) {
+func serveHTTP(g panics.Group, s *http.Server, l net.Listener, stop <-chan struct{}, grace time.Duration) {
 	g.Go(func() error {
 		if err := s.Serve(l); !errors.Is(err, http.ErrServerClosed) {
 			return err

@@ -9,6 +9,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/peer"
@@ -115,10 +116,13 @@ func (b jobBlobs) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.Rea
 	}
 	body, w := io.Pipe()
 	go func() {
-		w.CloseWithError(b.j.session.Read(ctx, n, r, fetch.Priority(ctx) == ztoc.Prefetch, func(p []byte) error {
+		var err error
+		defer func() { w.CloseWithError(err) }()
+		defer panics.Recover(&err)
+		err = b.j.session.Read(ctx, n, r, fetch.Priority(ctx) == ztoc.Prefetch, func(p []byte) error {
 			_, err := w.Write(p)
 			return err
-		}))
+		})
 	}()
 	return body, nil
 }

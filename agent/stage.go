@@ -7,13 +7,12 @@ import (
 	"fmt"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/mounts"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/agent/internal/transfer"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -51,7 +50,7 @@ func (j *job) stage(ctx context.Context) error {
 	}()
 
 	j.progress.Phase("fetch")
-	g, first := errgroup.WithContext(ctx)
+	g, first := panics.WithContext(ctx)
 	var withDonors bool // see reuse.go
 	g.Go(func() error { j.selectRanges(first); return nil })
 	g.Go(func() (err error) { withDonors, err = j.fill(first); return err })
@@ -196,7 +195,7 @@ func (j *job) authorize(ctx context.Context) error {
 
 // fill downloads and verifies what is selected. withDonors says that this was not the exact layers.
 func (j *job) fill(ctx context.Context) (withDonors bool, _ error) {
-	g, ctx := errgroup.WithContext(ctx)
+	g, ctx := panics.WithContext(ctx)
 	verified := make(chan struct{})
 	g.Go(func() error { return j.session.Fill(ctx, verified, j.download) })
 	g.Go(func() (err error) {
@@ -219,7 +218,7 @@ func (j *job) fill(ctx context.Context) (withDonors bool, _ error) {
 }
 
 func (j *job) verify(ctx context.Context) error {
-	g, ctx := errgroup.WithContext(ctx)
+	g, ctx := panics.WithContext(ctx)
 	for _, n := range j.session.Plan.Layers {
 		g.Go(func() error { return j.indexes.VerifyLayer(ctx, n) })
 	}
@@ -278,7 +277,7 @@ func (j *job) run() {
 			}
 		}
 	}()
-	err := j.stage(ctx)
+	err := panics.Catch(func() error { return j.stage(ctx) })
 	if err == nil {
 		j.a.log.Info("staged", "job", j.id, "image", j.request().Image, "took", time.Since(j.progress.Began))
 		j.confirmIndexes(ctx)

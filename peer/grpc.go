@@ -253,7 +253,11 @@ func (a *answerer) answer(_ any, stream grpc.ServerStream) error {
 	if err != nil {
 		return err
 	}
-	answer, err := h(ctx, from, question)
+	var answer []byte
+	err = catch(func() (err error) {
+		answer, err = h(ctx, from, question)
+		return err
+	})
 	if err != nil {
 		return toStatus(err)
 	}

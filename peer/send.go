@@ -76,7 +76,7 @@ func (p *parent) listen(ctx context.Context) {
 		}
 		h, err := parseHeader(b[:])
 		if err == nil {
-			err = p.hear(ctx, h)
+			err = catch(func() error { return p.hear(ctx, h) })
 		}
 		if err != nil {
 			if ctx.Err() == nil {
@@ -186,7 +186,11 @@ func (p *parent) open(ctx context.Context, w *want) (Blob, error) {
 	c := make(chan answer, 1)
 	p.s.wg.Go(func() {
 		defer cancel()
-		blob, err := p.s.source.Open(ctx, w.asker, w.digest)
+		var blob Blob
+		err := catch(func() (err error) {
+			blob, err = p.s.source.Open(ctx, w.asker, w.digest)
+			return err
+		})
 		if ctx.Err() != nil {
 			// Whether the answer was still waited for or not, it came too late; and a no may only mean that there was no time to find out.
 			if err == nil {
@@ -278,7 +282,7 @@ func (p *parent) send(ctx context.Context) {
 			if demand {
 				p.s.demand.enter()
 			}
-			err := p.piece(ctx, it, beat.C)
+			err := catch(func() error { return p.piece(ctx, it, beat.C) })
 			if demand {
 				p.s.demand.leave()
 			}

@@ -362,8 +362,8 @@ func (s *Server) ranges(ses *session) {
 		defer cancel() // the child has gone, or talks nonsense
 		p.listen(ctx)
 	})
-	p.send(ctx)
-	ses.Close() // ends listen
+	_ = catch(func() error { p.send(ctx); return nil }) // after a panic, the child sees the connection close
+	ses.Close()                                         // ends listen
 	wg.Wait()
 }
 

@@ -184,6 +184,11 @@ func (l *layer) hashInflated() {
 
 func (l *layer) read(r io.Reader) {
 	defer close(l.in)
+	defer func() {
+		if cause := recover(); cause != nil { // the caller cannot recover from its reader's panic in this goroutine
+			l.readErr = fmt.Errorf("internal error: %v", cause)
+		}
+	}()
 	var off int64
 	for {
 		b := newBuffer()

@@ -15,6 +15,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
+
+	"github.com/muster-hpc/muster/agent/internal/panics"
 )
 
 // An Agent is what answers. Its methods are called at the same time; contexts end with the client.
@@ -81,13 +83,15 @@ func New(a Agent, exitCode func(error) int) *Server {
 		grpc.Creds(who), grpc.InTapHandle(who.tap), grpc.ForceServerCodecV2(codec{}), grpc.MaxRecvMsgSize(maxRequest), grpc.MaxSendMsgSize(maxMessage),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}),
 		// Our own methods look at the caller themselves and pass these over; see Also.
-		grpc.UnaryInterceptor(func(ctx context.Context, q any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		grpc.UnaryInterceptor(func(ctx context.Context, q any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (_ any, err error) {
+			defer panics.Recover(&err)
 			if err := onlyRoot(ctx); err != nil {
 				return nil, err
 			}
 			return next(ctx, q)
 		}),
-		grpc.StreamInterceptor(func(srv any, g grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+		grpc.StreamInterceptor(func(srv any, g grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) (err error) {
+			defer panics.Recover(&err)
 			if !strings.HasPrefix(info.FullMethod, "/"+service+"/") {
 				if err := onlyRoot(g.Context()); err != nil {
 					return err

@@ -19,6 +19,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/tap"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/muster-hpc/muster/agent/internal/panics"
 )
 
 const service = "muster.control.v1.Agent"
@@ -292,7 +294,11 @@ func unary[Q, A any](f func(s *Server, ctx context.Context, c Caller, q Q) (A, e
 		if err := dec(&q); err != nil {
 			return nil, err
 		}
-		a, err := f(s, ctx, c, q)
+		var a A
+		err = panics.Catch(func() (err error) {
+			a, err = f(s, ctx, c, q)
+			return err
+		})
 		if err != nil {
 			return nil, s.toStatus(ctx, err)
 		}
@@ -312,6 +318,7 @@ func streaming[Q, A any](f func(s *Server, ctx context.Context, c Caller, q Q, s
 		if err := g.RecvMsg(&q); err != nil {
 			return err
 		}
-		return s.toStatus(g.Context(), f(s, g.Context(), c, q, func(a A) error { return g.SendMsg(&a) }))
+		send := func(a A) error { return g.SendMsg(&a) }
+		return s.toStatus(g.Context(), panics.Catch(func() error { return f(s, g.Context(), c, q, send) }))
 	}
 }

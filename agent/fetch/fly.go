@@ -6,6 +6,7 @@ import (
 	"io"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -17,7 +18,7 @@ func (c *Chain) fly(f *flight) {
 	var responded time.Time
 	first := f.start
 	ask := ztoc.Range{Start: first, End: first}
-	err := func() error {
+	err := panics.Catch(func() error {
 		c.mu.Lock()
 		ask = f.toCome()
 		f.soon = c.o.Shared && f.class == prefetch && ask.Len() <= soonMost
@@ -47,7 +48,7 @@ func (c *Chain) fly(f *flight) {
 			c.mu.Unlock()
 		}
 		return c.receive(f, body)
-	}()
+	})
 	c.storeChunk(f)
 	c.mu.Lock()
 	f.cancel()

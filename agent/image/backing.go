@@ -9,6 +9,7 @@ import (
 	"sync"
 
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/ztoc"
@@ -96,7 +97,7 @@ func (b *backing) check(key string, check func()) {
 		for ; len(b.todo) > 0; b.todo = b.todo[1:] {
 			check := b.todo[0]
 			b.mu.Unlock()
-			lazyfs.AtIdle(check)
+			lazyfs.AtIdle(func() { panics.Log(check) })
 			b.mu.Lock()
 		}
 	}()

@@ -8,6 +8,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"
@@ -127,7 +128,7 @@ func (b *blobs) Blob(ctx context.Context, blob ztoc.Digest, r ztoc.Range) (io.Re
 	pr, pw := io.Pipe()
 	go func() {
 		defer src.Close()
-		err := b.remake(pw, r, src, layer)
+		err := panics.Catch(func() error { return b.remake(pw, r, src, layer) })
 		if err != nil && ctx.Err() == nil {
 			_ = layers.Reject(layer.Ref(), ztoc.Range{End: layer.Size}, err) // its cached bytes may be corrupt
 		}

@@ -5,10 +5,9 @@ import (
 	"slices"
 	"sync"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/reuse"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -50,14 +49,16 @@ func ReadContents(ctx context.Context, repo origin.Repository, img origin.Image)
 		return reuse.Source{Index: z, Digests: layerindex.DecodeDigests(z, encoded)}
 	}
 	c.layers = make([]reuse.Source, len(img.Layers))
-	var g errgroup.Group
+	g := panics.NewGroup()
 	g.SetLimit(minPulls)
 	for i, l := range img.Layers {
 		if l.Size >= layerindex.MinDigested && l.Content.Format == 0 && duplicateOf(img.Layers, i) < 0 {
 			g.Go(func() error { c.layers[i] = read(l); return nil })
 		}
 	}
-	_ = g.Wait()
+	if err := g.Wait(); err != nil {
+		panic(err) // continues the panic in the goroutine of the request
+	}
 	c.layers = slices.DeleteFunc(c.layers, func(s reuse.Source) bool { return len(s.Digests) == 0 })
 	return c
 }

@@ -13,6 +13,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/lazyfs/tree"
 )
 
@@ -158,7 +159,11 @@ func (p *python) follow(ctx context.Context, names []string) {
 		for ; len(queue) > 0 && running < pythonReaders; queue = queue[1:] {
 			running++
 			f := queue[0]
-			go func() { done <- p.load(ctx, f) }()
+			go func() {
+				var found []pythonFile
+				panics.Log(func() { found = p.load(ctx, f) })
+				done <- found
+			}()
 		}
 		queue = append(queue, <-done...) // bounded: a load reads one bounded file, with ctx
 		running--

@@ -7,10 +7,9 @@ import (
 	"runtime"
 	"slices"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
 	"github.com/muster-hpc/muster/agent/internal/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -35,7 +34,7 @@ func (f *finder) pullMissing(ctx context.Context) error {
 	}
 	// The largest layer decides when all are done, so it starts first.
 	slices.SortStableFunc(wanted, func(a, b int) int { return cmp.Compare(f.layer(b).Size, f.layer(a).Size) })
-	g, ctx := errgroup.WithContext(ctx)
+	g, ctx := panics.WithContext(ctx)
 	g.SetLimit(parallelPulls())
 	for _, i := range wanted {
 		cores := layerindex.Cores(f.layer(i).Size, total, runtime.GOMAXPROCS(0))

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/muster-hpc/muster/agent/internal/panics"
 )
 
 // A failover carries one call through a registry's endpoints. They are tried in order of rank. A slow request is not
@@ -105,8 +107,9 @@ func (f *failover) start(ctx context.Context, e *endpoint) {
 	f.c.tried++
 	f.running[e], f.newest = at, at
 	go func() {
+		defer func() { f.done <- at }()
+		defer panics.Recover(&at.err)
 		at.answer, at.err = f.r.ask(ctx, e, &c)
-		f.done <- at
 	}()
 }
 

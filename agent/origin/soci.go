@@ -6,8 +6,8 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
 
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -161,16 +161,19 @@ func referringIndexes(ctx context.Context, repo Repository, img Image) (list []F
 		return cmp.Or(cmp.Compare(generation(b.Annotations), generation(a.Annotations)), cmp.Compare(a.Digest, b.Digest))
 	})
 	list = make([]Found, min(len(refs.Manifests), maxIndexes))
-	var wg sync.WaitGroup
+	g := panics.NewGroup()
 	for i, d := range refs.Manifests[:len(list)] {
-		wg.Go(func() {
+		g.Go(func() error {
 			x, err := readIndex(ctx, repo, img, d.Digest, 1)
 			if list[i].Index = x; err != nil {
 				list[i] = Found{Index{Version: 1, Digest: d.Digest}, fmt.Sprintf("SOCI index %s: %s", d.Digest, brief(err))}
 			}
+			return nil
 		})
 	}
-	wg.Wait()
+	if err := g.Wait(); err != nil {
+		return nil, "", err
+	}
 	if ctx.Err() != nil {
 		return nil, "", context.Cause(ctx)
 	}

@@ -9,6 +9,8 @@ import (
 	"github.com/containerd/containerd/v2/core/snapshots"
 	"github.com/containerd/containerd/v2/core/snapshots/storage"
 	"github.com/containerd/errdefs"
+
+	"github.com/muster-hpc/muster/agent/internal/panics"
 )
 
 // An arrival is an image of which containerd has been told that its layers are there, before it can be run.
@@ -29,7 +31,7 @@ func (s *Snapshotter) arrive(image, whole string, layers []lazyLayer) {
 		if before != nil {
 			<-before.done
 		}
-		a.err = s.finish(image, whole, layers)
+		a.err = panics.Catch(func() error { return s.finish(image, whole, layers) })
 		u.Lock()
 		defer u.Unlock()
 		switch {

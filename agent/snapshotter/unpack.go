@@ -16,8 +16,9 @@ import (
 	"github.com/containerd/containerd/v2/pkg/archive"
 	"github.com/containerd/containerd/v2/pkg/archive/compression"
 	"github.com/containerd/errdefs"
-	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/agent/internal/panics"
 )
 
 // ErrNoMount says that an image is here, or on its way, but cannot be mounted: its bytes have to be unpacked.
@@ -49,7 +50,7 @@ func (s *Snapshotter) unpack(ctx context.Context, image, why string, told map[st
 		return err
 	}
 	defer os.RemoveAll(work)
-	g, ctx := errgroup.WithContext(ctx)
+	g, ctx := panics.WithContext(ctx)
 	limit := make(chan struct{}, unpacksAtOnce)
 	ready := make([]chan *unpacked, len(layers))
 	for i, l := range layers {

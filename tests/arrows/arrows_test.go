@@ -28,14 +28,14 @@ var allowed = map[string]struct {
 	"lazyfs/squash":         {[]string{"lazyfs/tree"}, "a file format is arithmetic over a table: it reads no layer and no file"},
 	"lazyfs":                {[]string{"lazyfs/tree", "ztoc"}, "the server reads through its own Blobs interface: it knows no store and no origin"},
 	"lazyfs/mountd":         {[]string{"lazyfs", "lazyfs/tree", "ztoc", "agent/store"}, "a mount's process reads the store and links no registry client"},
-	"agent/origin":          {[]string{"agent/internal/await", "agent/internal/dirimage", "agent/internal/imagefile", "agent/internal/memo", "agent/internal/slots", "agent/internal/userfile", "ztoc"}, "origin knows how to ask registries, not what is done with the answers"},
+	"agent/origin":          {[]string{"agent/internal/await", "agent/internal/dirimage", "agent/internal/imagefile", "agent/internal/memo", "agent/internal/panics", "agent/internal/slots", "agent/internal/userfile", "ztoc"}, "origin knows how to ask registries, not what is done with the answers"},
 	"agent/store":           {[]string{"agent/internal/stagecap", "ztoc"}, "the store keeps ranges of blobs and knows nobody who fills or reads it"},
-	"agent/fetch":           {[]string{"agent/internal/policy", "agent/internal/slots", "ztoc"}, "the chain sees store and origin through interfaces that it owns"},
+	"agent/fetch":           {[]string{"agent/internal/panics", "agent/internal/policy", "agent/internal/slots", "ztoc"}, "the chain sees store and origin through interfaces that it owns"},
 	"agent/fetch/fetchtest": {[]string{"agent/fetch", "ztoc"}, "a conformance suite knows the interface it is about and nothing more"},
 	"agent/mirror":          {[]string{"agent/origin", "ztoc"}, "the mirror speaks the registry's protocol and says what went wrong in origin's words; who has the bytes is the agent's matter"},
-	"agent/control":         {[]string{"ztoc"}, "who asks the agent, hooks and mounts too, links the questions and the words, nothing else"},
+	"agent/control":         {[]string{"agent/internal/panics", "ztoc"}, "who asks the agent, hooks and mounts too, links the questions and the words, nothing else"},
 	"agent/image": {
-		[]string{"agent/origin", "agent/store", "agent/fetch", "agent/internal/interval", "agent/internal/layerindex", "agent/internal/mmap", "agent/internal/reuse", "lazyfs", "lazyfs/squash", "lazyfs/tree", "ztoc"},
+		[]string{"agent/origin", "agent/store", "agent/fetch", "agent/internal/interval", "agent/internal/layerindex", "agent/internal/mmap", "agent/internal/panics", "agent/internal/reuse", "lazyfs", "lazyfs/squash", "lazyfs/tree", "ztoc"},
 		"image is the one place that puts an image together; mounting it is its caller's business",
 	},
 	"planner":           {[]string{"ztoc"}, "a plan is a pure function of a job spec: it knows digests and ranges, and nothing that two hosts could see differently"},
@@ -59,7 +59,7 @@ var allowed = map[string]struct {
 		nil,
 		"it asks as containerd does, and knows nothing of who answers",
 	},
-	"agent/snapshotter":        {[]string{"agent/internal/await"}, "containerd's snapshotter with one thing changed: how images are mounted it asks through an interface that it owns"},
+	"agent/snapshotter":        {[]string{"agent/internal/await", "agent/internal/panics"}, "containerd's snapshotter with one thing changed: how images are mounted it asks through an interface that it owns"},
 	"configs":                  {nil, "files for administrators, and nothing else"},
 	"configs/kubernetes/image": {[]string{"tests/images"}, "the image is written as test images are"},
 	"configs/runtimes":         {nil, "what is changed in a runtime's configuration is a function of text: files are the command's business"},
@@ -81,6 +81,7 @@ var allowed = map[string]struct {
 
 // agentLayers orders the packages under agent/internal. Each may import those of earlier layers only.
 var agentLayers = [][]string{
+	{"panics"},
 	{"await", "imagefile", "interval", "mmap", "policy", "slots", "stagecap", "statefile", "telemetry", "userfile", "wiretest"},
 	{"budget", "dirimage", "memo", "progress"},
 	{"layerindex"},

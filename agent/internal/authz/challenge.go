@@ -9,10 +9,9 @@ import (
 	"math/rand/v2"
 	"slices"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
@@ -54,7 +53,7 @@ func (z *Authorizer) challenge(ctx context.Context, h *blob.Handle, registry str
 			return fmt.Errorf("%w: %s is from another registry and %w", peer.ErrDenied, h.Ref.Digest, errIncomplete)
 		}
 	}
-	g, ctx := errgroup.WithContext(ctx)
+	g, ctx := panics.WithContext(ctx)
 	for range samples {
 		g.Go(func() error { return compareSample(ctx, h, from) })
 	}

@@ -5,6 +5,8 @@ import (
 	"context"
 	"sync"
 	"time"
+
+	"github.com/muster-hpc/muster/agent/internal/panics"
 )
 
 // Chan waits for a receive from c, or returns the cause of ctx ending.
@@ -64,12 +66,12 @@ type Group struct {
 	wg     sync.WaitGroup
 }
 
-// Go starts f, unless the group is closed.
+// Go starts f, unless the group is closed. A panic ends only f.
 func (g *Group) Go(f func()) (started bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if !g.closed {
-		g.wg.Go(f)
+		g.wg.Go(func() { panics.Log(f) })
 	}
 	return !g.closed
 }

@@ -9,8 +9,7 @@ import (
 	"slices"
 	"sync"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -73,7 +72,7 @@ func (h *Handle) Check(ctx context.Context, cores int) error {
 
 // onArrival calls f for each part once it is cached, in order, and for so many at a time.
 func (h *Handle) onArrival(ctx context.Context, parts []ztoc.Range, limit int, f func(ctx context.Context, i int) error) error {
-	g, ctx := errgroup.WithContext(ctx)
+	g, ctx := panics.WithContext(ctx)
 	g.SetLimit(limit)
 	for i, part := range parts {
 		if err := h.Wait(ctx, part); err != nil {

@@ -10,9 +10,8 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/muster-hpc/muster/agent/internal/memo"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/telemetry"
 	"github.com/muster-hpc/muster/peer"
@@ -111,11 +110,13 @@ func Call[Q, A any](ctx context.Context, n *Node, to peer.Host, rpc peer.Questio
 // FanOut calls f for every target, at most limit at a time, and returns the results in the targets' order.
 func FanOut[T, R any](targets []T, limit int, f func(T) R) []R {
 	results := make([]R, len(targets))
-	var g errgroup.Group
+	g := panics.NewGroup()
 	g.SetLimit(limit)
 	for i, t := range targets {
 		g.Go(func() error { results[i] = f(t); return nil })
 	}
-	_ = g.Wait()
+	if err := g.Wait(); err != nil {
+		panic(err) // continues the panic in the goroutine of the request
+	}
 	return results
 }

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/peer"
 )
 
@@ -77,13 +78,17 @@ func (t Tree[Q, A]) Handle(n *Node, admit func(ctx context.Context, from string,
 		for _, name := range q.To {
 			wanted[name] = name != n.Name
 		}
-		below := make(chan map[string]A, 1)
-		go func() {
+		var all map[string]A
+		below := panics.NewGroup()
+		below.Go(func() error {
 			hosts := slices.DeleteFunc(slices.Clone(members), func(h peer.Host) bool { return !wanted[h.Name] })
-			below <- t.Ask(ctx, n, hosts, q.Request, q.Wait)
-		}()
+			all = t.Ask(ctx, n, hosts, q.Request, q.Wait)
+			return nil
+		})
 		own, err := answer()
-		all := <-below
+		if err := below.Wait(); err != nil {
+			return nil, err
+		}
 		if err == nil {
 			all[n.Name] = own
 		}

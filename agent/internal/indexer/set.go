@@ -8,10 +8,9 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/agent/internal/transfer"
@@ -92,7 +91,7 @@ func (s *Set) Ensure(ctx context.Context, img origin.Image) error {
 			return fmt.Errorf("layer %s is not in the plan: %w", l.Digest, ztoc.ErrMismatch)
 		}
 	}
-	g, ctx := errgroup.WithContext(ctx)
+	g, ctx := panics.WithContext(ctx)
 	for _, l := range img.Layers {
 		n := s.plan.Number(l.Digest)
 		if _, ok := s.x.store.Stat(l, layerindex.Trusted); ok {

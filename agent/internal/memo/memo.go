@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/golang-lru/v2/simplelru"
 
 	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 )
 
 // Forever is the lifetime of an entry that only eviction removes.
@@ -89,7 +90,10 @@ func (g *Flight[K, V]) Do(ctx context.Context, k K, f func() (V, time.Duration, 
 		if !g.running.Go(func() {
 			defer close(c.done)
 			var ttl time.Duration
-			c.value, ttl, c.err = f()
+			c.err = panics.Catch(func() (err error) {
+				c.value, ttl, err = f()
+				return err
+			})
 			g.calls.Put(k, c, ttl)
 		}) {
 			c.err = context.Canceled

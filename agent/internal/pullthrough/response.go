@@ -10,6 +10,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -71,7 +72,10 @@ func (b *response) wait(ctx context.Context, r ztoc.Range) error {
 		if part := segment.Intersect(want); b.segments[segment.Start] == nil && !part.Empty() {
 			fetching, finish := context.WithCancelCause(b.ctx)
 			b.segments[segment.Start] = fetching
-			b.fetches.Go(func() { finish(cmp.Or(b.ensure(fetching, part), errFetched)) })
+			b.fetches.Go(func() {
+				err := panics.Catch(func() error { return b.ensure(fetching, part) })
+				finish(cmp.Or(err, errFetched))
+			})
 		}
 	}
 	waiting, cancel := context.WithCancelCause(b.segments[segmentAt(r.Start).Start])

@@ -13,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/catalog"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/internal/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/reuse"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/lazyfs"
@@ -55,7 +56,7 @@ func (r *Resolver) searchEarlier(ctx context.Context, q Request, found *image.Su
 	}
 	e.versions = sync.OnceValues(func() (reuse.Nodes, bool) { return search.Versions(ctx, found.Image.Ref, len(e.layers) > 0) })
 	if len(e.layers) > 0 {
-		go e.versions()
+		go panics.Log(func() { e.versions() })
 	}
 	return e
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
@@ -165,9 +166,10 @@ func (x *Resolution) ask(ctx context.Context, q Request, name string) (result, e
 	var response []byte
 	answered := make(chan error, 1)
 	go func() {
-		var err error
-		response, err = cluster.Ask(ctx, node, q.host(name), SpecRPC, q)
-		answered <- err
+		answered <- panics.Catch(func() (err error) {
+			response, err = cluster.Ask(ctx, node, q.host(name), SpecRPC, q)
+			return err
+		})
 	}()
 	select {
 	case b := <-x.offered:

@@ -15,7 +15,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"sync"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/authz"
@@ -23,6 +22,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/internal/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/memo"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
@@ -131,12 +131,14 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 		}
 	}
 	earlier := r.searchEarlier(ctx, q, found, search)
-	var located sync.WaitGroup
+	located := panics.NewGroup()
 	if !found.Offline {
-		located.Go(func() { search.Locate(ctx, found.Image, nil) })
+		located.Go(func() error { search.Locate(ctx, found.Image, nil); return nil })
 	}
 	found.Profile = search.Profile(ctx, found)
-	located.Wait()
+	if err := located.Wait(); err != nil {
+		return res, err
+	}
 	res.notLazy, res.token, res.confirmed = found.Whole, search.Token(), search.Confirmed()
 	donation := earlier.use(ctx)
 	if donation.token != nil { // it also covers the layers that both versions have

@@ -9,14 +9,13 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/budget"
 	"github.com/muster-hpc/muster/agent/internal/cluster"
 	"github.com/muster-hpc/muster/agent/internal/interval"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -75,7 +74,7 @@ type download struct {
 	streams  int // to each parent and, from a seed, to the registry
 
 	ctx    context.Context // of this pass
-	group  *errgroup.Group
+	group  panics.Group
 	pieces [][]planner.Piece // by tree
 	health []*cluster.Health // by tree
 	warm   atomic.Bool       // the startup working set is cached
@@ -98,7 +97,7 @@ func (s *Session) download(ctx context.Context, selected *selection) error {
 		budget: s.svc.Budget, requests: s.svc.Requests,
 		parents: map[int]*parent{}, checked: time.Now(), received: s.Progress.Received(),
 	}
-	d.group, d.ctx = errgroup.WithContext(ctx)
+	d.group, d.ctx = panics.WithContext(ctx)
 	sources := map[int]bool{} // -1 is the registry
 	for t := range p.Trees() {
 		d.pieces, d.health = append(d.pieces, nil), append(d.health, s.client.Health.Scope())
@@ -117,7 +116,7 @@ func (s *Session) download(ctx context.Context, selected *selection) error {
 	}
 	var watchers sync.WaitGroup
 	watchers.Go(func() { d.warm.Store(s.AwaitStartupSet(d.ctx) == nil) })
-	watchers.Go(d.reviewParents)
+	watchers.Go(func() { panics.Log(d.reviewParents) })
 	watchers.Go(func() { // pieces also arrive in other ways
 		if selected.wait(d.ctx, s.Blobs) == nil {
 			cancel(errComplete)

@@ -6,11 +6,10 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/peer"
@@ -81,7 +80,7 @@ func (m *misses) sameRoot(n int, off int64, limit ztoc.Range) ztoc.Range {
 
 // fetchMiss caches r for a local reader, all segments at once.
 func (m *misses) fetchMiss(ctx context.Context, n int, r ztoc.Range, priority ztoc.Priority) error {
-	g, running := errgroup.WithContext(ctx)
+	g, running := panics.WithContext(ctx)
 	g.SetLimit(maxMisses)
 	for !r.Empty() && running.Err() == nil {
 		seg := m.segmentAt(n, r)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -27,7 +28,7 @@ func (s *Session) Read(ctx context.Context, n int, r ztoc.Range, ahead bool, sen
 			priority = ztoc.Prefetch
 			s.awaitDownload(fetching, n, r)
 		}
-		stop(s.misses.fetchMiss(fetching, n, r, priority))
+		stop(panics.Catch(func() error { return s.misses.fetchMiss(fetching, n, r, priority) }))
 	})
 	buf := make([]byte, min(readStep, r.Len()))
 	for off := r.Start; off < r.End; off += readStep {

@@ -7,11 +7,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/interval"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/ranges"
 	"github.com/muster-hpc/muster/planner"
@@ -76,7 +75,7 @@ func (d *download) probeBackups(r planner.Run) {
 // fetchRuns requests runs in order, within the window and the budget.
 func (d *download) fetchRuns(runs []planner.Run) error {
 	seeds := len(d.Plan.Seeds())
-	g, ctx := errgroup.WithContext(d.ctx)
+	g, ctx := panics.WithContext(d.ctx)
 	var inFlight atomic.Int64
 	ended := make(chan struct{}, 1)
 	for _, run := range runs {

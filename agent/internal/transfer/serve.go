@@ -10,6 +10,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/internal/authz"
 	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
@@ -149,7 +150,7 @@ func (b *upload) fetch(ctx context.Context, r ztoc.Range, get func(context.Conte
 	b.fetching.Store(true)
 	go func() {
 		defer close(done)
-		_ = get(ctx) // the peer sees what is missing
+		_ = panics.Catch(func() error { return get(ctx) }) // the peer sees what is missing
 		b.fetching.Store(false)
 		b.Notify(r)
 	}()

@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/authz"
 	"github.com/muster-hpc/muster/agent/internal/blob"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/progress"
 	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -115,7 +116,7 @@ func (v *Service) newChain(p *resolve.Plan, from chainOrigin) *fetch.Chain {
 		MaxPrefetch: 2 * planner.DefaultRun, // a run is one request, and may be longer than average
 		Temporary: func(err error) bool {
 			return !errors.Is(err, origin.ErrUnauthorized) && !errors.Is(err, origin.ErrNotFound) &&
-				!errors.Is(err, origin.ErrFileChanged) && !errors.Is(err, errNoDonor)
+				!errors.Is(err, origin.ErrFileChanged) && !errors.Is(err, errNoDonor) && !errors.Is(err, panics.ErrPanic)
 		},
 	}
 	if len(p.Nodes) > 1 {

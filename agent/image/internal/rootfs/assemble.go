@@ -11,9 +11,8 @@ import (
 	"runtime"
 	"slices"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/muster-hpc/muster/agent/internal/mmap"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs/squash"
 	"github.com/muster-hpc/muster/lazyfs/tree"
@@ -132,7 +131,7 @@ func merge(w io.Writer, from []Layer, o Options) (notes []string, err error) {
 		return nil, err
 	}
 	layers := make([]tree.Layer, len(from))
-	var g errgroup.Group
+	g := panics.NewGroup()
 	g.SetLimit(runtime.GOMAXPROCS(0))
 	for i, l := range from {
 		g.Go(func() error {
