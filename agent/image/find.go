@@ -83,6 +83,9 @@ func newFinder(o Options, img origin.Image, b *blobs, loader *layerindex.Loader)
 
 // scopes lists where the indexes of an image are looked for, the most trusted first.
 func (o Options) scopes(ref origin.Reference) []layerindex.Scope {
+	if o.Verified {
+		return []layerindex.Scope{layerindex.Trusted}
+	}
 	return append(scopesOf(o.Job), layerindex.Repository(ref))
 }
 
@@ -230,7 +233,7 @@ func (f *finder) findLayer(ctx context.Context, i int, attached func() (*foundIn
 		return reason + why
 	}
 	digests := make(chan int64, 1)
-	go func() { digests <- f.fetchDigests(ctx, ix, l) }()
+	go func() { digests <- f.o.fetchDigests(ctx, ix, f.img.Resolved.Ref, l.Digest) }()
 	z, n, err := ix.ztocOf(ctx, f.o.Repo, l)
 	n += <-digests
 	if err == nil && !layerindex.Interprets(z, l) {

@@ -49,6 +49,9 @@ type Options struct {
 	Apptainer bool
 	// NoIndex passes over indexes beside the image, as if there were none.
 	NoIndex bool
+	// Verified is for writing the image to a file. Only layers whose digest has been verified are read, so all are fetched
+	// whole, no attached index is used even if it is cached, and no files come from earlier versions.
+	Verified bool
 	// Table is the table file of a mount that is alive, for the successor of its server: it is used as it is, and
 	// never built again. Nil: as usual.
 	Table    *os.File
@@ -82,6 +85,8 @@ type Options struct {
 	Patience        time.Duration
 	PatientPrefetch bool
 	Log             *slog.Logger
+
+	offline bool // resolving has found the registry unavailable
 }
 
 func (o Options) withDefaults() Options {
@@ -133,6 +138,7 @@ func Open(ctx context.Context, opts Options) (*Image, error) {
 		return nil, err
 	}
 	file.resolved(r.Image)
+	o.offline = r.offline
 	im, err := OpenResolved(ctx, r.Image, o.Repo, o)
 	if err != nil {
 		file.close()
@@ -163,7 +169,7 @@ func OpenResolved(ctx context.Context, img origin.Image, upstream fetch.Origin, 
 	}
 	f.cacheProfile()
 	f.carryProfile()
-	im.donors = f.openDonors(f.findPlan())
+	im.donors = f.openDonors(f.findPlan(ctx))
 	if plan := im.donors.plan; plan != nil {
 		f.img.Reuse = plan.Scope()
 	}
@@ -189,7 +195,13 @@ func (f *finder) findAll(ctx context.Context) error {
 	if err := f.indexFiles(ctx); err != nil {
 		return err
 	}
-	if err := f.findPublished(ctx, func(*foundIndex) bool { return true }); err != nil {
+	var err error
+	if f.o.Verified {
+		err = f.findOwnTOCs(ctx)
+	} else {
+		err = f.findPublished(ctx, func(*foundIndex) bool { return true })
+	}
+	if err != nil {
 		return err
 	}
 	if err := f.checkLazy(); err != nil {
@@ -267,7 +279,7 @@ func (im *Image) record() {
 			rec.Files = append(rec.Files, scope.File(l.Digest))
 		}
 		for _, scope := range im.o.digestScopes(img.Ref) {
-			rec.Files = append(rec.Files, scope.DigestsFile(l.Digest))
+			rec.Files = append(rec.Files, scope.DigestsFile(l.Digest), scope.DigestsSourceFile(l.Digest))
 		}
 	}
 	im.donors.record(&rec, im.o.planName(img))

@@ -2,7 +2,9 @@ package image
 
 import (
 	"cmp"
+	"context"
 	"slices"
+	"sync"
 
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
 	"github.com/muster-hpc/muster/agent/internal/layerindex"
@@ -39,33 +41,113 @@ func (o Options) chooseVersions(img origin.Image) []reuse.Version {
 	return o.earlierVersions(img).Choose(img.Digest, reuse.Blobs(img))
 }
 
-// findPlan returns the image's reuse plan, or nil. A plan is kept while its donors last, because the warm file belongs to it.
-func (f *finder) findPlan() *reuse.Plan {
+// findPlan returns the image's reuse plan, or nil. A plan is kept while its donors last and its file digests are current,
+// because the warm file belongs to it.
+func (f *finder) findPlan(ctx context.Context) *reuse.Plan {
 	st, name := f.o.Store, f.o.planName(f.img.Resolved)
 	incomplete := slices.DeleteFunc(slices.Clone(f.img.Layers), func(l rootfs.Layer) bool {
 		return l.Derived() || l.Content.Format != 0 || st.Present(l.Ref()) == l.Size
 	})
-	if f.o.Squashfs || len(incomplete) == 0 { // the kernel reads a squashfs across tar headers, which donors lack
+	// The kernel reads a squashfs across tar headers, which donors lack.
+	if f.o.Squashfs || f.o.Verified || len(incomplete) == 0 {
 		return nil
 	}
 	plan := reuse.Load(st, name)
-	evicted := func(d reuse.Donor) bool { return st.Present(d.Blob) == 0 }
-	if f.o.Job != "" || plan != nil && !slices.ContainsFunc(plan.Donors, evicted) {
+	if f.o.Job != "" || plan != nil && len(plan.Layers) == 0 {
 		return plan
 	}
-	plan = f.makePlan(incomplete)
+	plan = f.upgradePlan(plan)
+	versions := f.o.chooseVersions(f.img.Resolved)
+	if plan == nil && len(versions) == 0 {
+		return nil
+	}
+	if f.o.Table == nil { // a live mount keeps its files
+		f.updateAllDigests(ctx, versions)
+	}
+	if plan != nil && f.isCurrent(plan) {
+		return plan
+	}
+	plan = f.makePlan(incomplete, versions)
+	f.savePlan(plan)
+	return plan
+}
+
+// savePlan caches the image's plan. nil removes it.
+func (f *finder) savePlan(plan *reuse.Plan) {
+	var encoded []byte
 	if plan != nil {
-		if err := reuse.Save(st, name, plan.Encode()); err != nil {
-			f.o.notCached("cannot cache which files are reused", err)
+		encoded = plan.Encode()
+	}
+	if err := reuse.Save(f.o.Store, f.o.planName(f.img.Resolved), encoded); err != nil && plan != nil {
+		f.o.notCached("cannot cache which files are reused", err)
+	}
+}
+
+// upgradePlan adds the file digests that a plan of release 0.1.0 was made with. It returns nil if that plan reuses a file
+// that they do not name.
+func (f *finder) upgradePlan(plan *reuse.Plan) *reuse.Plan {
+	if plan == nil {
+		return nil
+	}
+	upgraded := false
+	for i, l := range plan.Layers {
+		if l.Chunked || l.DigestList != "" {
+			continue
 		}
+		s, ok := f.o.cachedSource(f.img.Resolved.Ref, l.Blob)
+		if !ok || !l.NamedBy(s) {
+			return nil
+		}
+		plan.Layers[i].DigestList, upgraded = s.DigestList, true
+	}
+	if upgraded {
+		for i, d := range plan.Donors {
+			plan.Donors[i].DigestList = f.cachedDigestList(d.Blob.Digest)
+		}
+		f.savePlan(plan)
 	}
 	return plan
 }
 
-// makePlan matches some layers with earlier versions. An empty plan records that none of them helps.
-func (f *finder) makePlan(layers []rootfs.Layer) *reuse.Plan {
+// updateAllDigests updates the attached file digests of the image and of its earlier versions.
+func (f *finder) updateAllDigests(ctx context.Context, versions []reuse.Version) {
+	var wg sync.WaitGroup
+	defer wg.Wait()
 	img := f.img.Resolved
-	versions := f.o.chooseVersions(img)
+	wg.Go(func() { f.o.updateDigests(ctx, img, f.unconfirmedDigests()) })
+	isOwn := func(layer ztoc.Digest) bool {
+		return slices.ContainsFunc(img.Layers, func(l origin.Descriptor) bool { return l.Digest == layer })
+	}
+	for _, v := range versions {
+		earlier, err := Cached(f.o.Store, img.Ref.WithDigest(v.Digest), f.o.Platform)
+		if err == nil {
+			wg.Go(func() { f.o.updateDigests(ctx, earlier, slices.DeleteFunc(f.o.withAttachedDigests(earlier), isOwn)) })
+		}
+	}
+}
+
+// isCurrent reports whether a plan's donors are still cached, and no file digests have changed since it was made.
+func (f *finder) isCurrent(plan *reuse.Plan) bool {
+	evicted := func(d reuse.Donor) bool { return f.o.Store.Present(d.Blob) == 0 }
+	changed := func(p reuse.Part) bool {
+		now := f.cachedDigestList(p.Blob.Digest)
+		return p.DigestList != "" && now != "" && now != p.DigestList
+	}
+	return !slices.ContainsFunc(plan.Donors, evicted) && !slices.ContainsFunc(plan.Parts(), changed)
+}
+
+// cachedDigestList returns reuse.Part.DigestList for the cached file digests of a layer, or "" without any.
+func (f *finder) cachedDigestList(layer ztoc.Digest) ztoc.Digest {
+	encoded := layerindex.In(f.o.Store).Digests(layer, f.o.digestScopes(f.img.Resolved.Ref)...)
+	if encoded == nil {
+		return ""
+	}
+	return ztoc.DigestOf(encoded)
+}
+
+// makePlan matches some layers with earlier versions. An empty plan records that none of them helps.
+func (f *finder) makePlan(layers []rootfs.Layer, versions []reuse.Version) *reuse.Plan {
+	img := f.img.Resolved
 	if len(versions) == 0 {
 		return nil
 	}

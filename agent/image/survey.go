@@ -21,6 +21,16 @@ type Surveyed struct {
 	Start   string // names the profile in a store (KeptProfile); empty: not all indexes are known
 	Offline bool   // as Image.Offline
 	Bytes   int64  // that came from the origin
+
+	updateDigests func(context.Context)
+}
+
+// UpdateDigests replaces the attached file digests that were cached before the survey by the registry's current ones. Call
+// it before matching them with another image's.
+func (s *Surveyed) UpdateDigests(ctx context.Context) {
+	if s.updateDigests != nil {
+		s.updateDigests(ctx)
+	}
 }
 
 // maxSurveyed bounds what Survey pulls. Beyond it, the nodes of a job build the indexes in less time than one alone.
@@ -38,6 +48,7 @@ func Survey(ctx context.Context, opts Options) (*Surveyed, error) {
 		return nil, err
 	}
 	file.resolved(r.Image)
+	o.offline = r.offline
 	img, loader, blobs := r.Lowest(o.Layers), layerindex.In(o.Store).Loader(), newBlobs(o, o.Repo)
 	defer loader.Close()
 	defer blobs.Close()
@@ -57,6 +68,8 @@ func Survey(ctx context.Context, opts Options) (*Surveyed, error) {
 		return nil, err
 	}
 	s := &Surveyed{Image: r.Image, Offline: r.offline, Whole: f.fetchedWhole()}
+	unconfirmed := f.unconfirmedDigests()
+	s.updateDigests = func(ctx context.Context) { o.updateDigests(ctx, img, unconfirmed) }
 	if !o.Compare && f.onlySmallMissing() || img.File != nil { // resolving an archive has cached its layers
 		if err := f.pullMissing(ctx); err != nil {
 			return nil, err

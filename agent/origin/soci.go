@@ -124,12 +124,28 @@ func FindIndex(ctx context.Context, repo Repository, img Image) (x Index, reason
 		}
 	}
 	if err != nil || !x.Empty() {
-		return x, "", err
+		return x.withNewestDigests(list), "", err
 	}
 	if why != "" {
 		reasons = append(reasons, why)
 	}
 	return x, strings.Join(reasons, "; "), nil
+}
+
+// withNewestDigests puts the packed layer indexes and file digests of the newest index that has file digests before x's own.
+// A push that corrects them must take effect even if an older index is preferred for its startup profile.
+func (x Index) withNewestDigests(newestFirst []Found) Index {
+	hasDigests := func(d Descriptor) bool {
+		return d.MediaType == MediaTypeDigests || d.Annotations[AnnotationFileDigests] != ""
+	}
+	for _, f := range newestFirst {
+		if f.Generation > x.Generation && slices.ContainsFunc(f.Others, hasDigests) {
+			newer := slices.DeleteFunc(slices.Clone(f.Others), func(d Descriptor) bool { return d.MediaType == MediaTypeProfile })
+			x.Others = append(newer, x.Others...)
+			break
+		}
+	}
+	return x
 }
 
 // ListIndexes looks for all SOCI indexes of img, the one that it names first, then those that refer to it by

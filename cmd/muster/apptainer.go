@@ -112,11 +112,11 @@ it, root owns all of its files.`,
 }
 
 func (a *app) pull(ctx context.Context, ref, file, platform string) error {
-	a.cfg.Index.Use = false // the whole image is needed, so its layers are verified against the manifest
 	progress := new(image.Progress)
 	defer render.Opening(a.notes(), ref, progress.Snapshot)()
 	img, err := a.openWith(ctx, ref, image.Options{
-		Platform: platform, Apptainer: true, Progress: progress, Presentation: tree.Presentation{User: os.Geteuid() != 0, NoOwners: true},
+		Platform: platform, Apptainer: true, Verified: true, Progress: progress,
+		Presentation: tree.Presentation{User: os.Geteuid() != 0, NoOwners: true},
 	})
 	if err != nil {
 		return err

@@ -17,6 +17,11 @@ func (s Scope) DigestsFile(layer ztoc.Digest) store.File {
 	return store.File{Kind: store.KindZtoc, Key: s.key(layer) + "-digests"}
 }
 
+// DigestsSourceFile names the record of the attached blob that a layer's file digests in this scope were read from.
+func (s Scope) DigestsSourceFile(layer ztoc.Digest) store.File {
+	return store.File{Kind: store.KindRef, Key: store.Key("source of " + s.DigestsFile(layer).Key)}
+}
+
 // DigestScopes lists where the file digests of an image's layers are looked for. With ownOnly, attached ones are ignored.
 func DigestScopes(ref origin.Reference, ownOnly bool) []Scope {
 	if ownOnly {

@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/internal/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/reuse"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
@@ -38,8 +39,10 @@ type Idle struct {
 	Layers []ztoc.Digest
 }
 
-// An idleMount waits for the next job with the same user, image and layer indexes, which then starts no processes and
-// finds a warm page cache. Nobody can enter it meanwhile. It is removed after IdleTTL, beyond maxIdle, when memory or cache
+// An idleMount waits for the next job with the same user, image, layer indexes and reuse plan, which then starts no
+// processes and finds a warm page cache.
+//
+// Nobody can enter it meanwhile. It is removed after IdleTTL, beyond maxIdle, when memory or cache
 // space is low, when its last job is unstaged, and with the agent, however that exits. If it has lost its tie by then,
 // the next agent knows it by a mark in its directory.
 type idleMount struct {
@@ -122,6 +125,9 @@ func (m *Mount) reuseKey(s Spec) string {
 		// A derived blob has none here, but is always the same.
 		index, _ := layerindex.In(m.t.Store).Stat(l, layerindex.Trusted, layerindex.Job(m.job))
 		b = append(b, " "+string(index.Digest)...)
+	}
+	if plan := reuse.Load(m.t.Store, m.job); plan != nil {
+		b = append(b, " reusing "+plan.Scope()...)
 	}
 	if damage := m.t.Store.LastDamage(); damage != 0 { // an older mount may have the damaged file mapped
 		b = fmt.Appendf(b, " damage %d", damage)

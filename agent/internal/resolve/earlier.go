@@ -115,6 +115,9 @@ func (e *earlierSearch) donation(ctx context.Context, candidates []int) donation
 		held := len(e.nodes.Holders(l)) > 0 || e.search.Holds(l.Digest)
 		return held && e.nodes.Copies(l) >= copies
 	})
+	if len(candidates) > 0 {
+		e.found.UpdateDigests(ctx)
+	}
 	targets := e.sources(ctx, e.found, e.search, candidates)
 	if len(targets) == 0 {
 		return donation{}

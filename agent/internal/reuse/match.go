@@ -24,6 +24,7 @@ type Source struct {
 	Packed      []byte      // Index
 	IndexDigest ztoc.Digest // of Packed
 	Digests     ztoc.FileDigests
+	DigestList  ztoc.Digest // of the encoded Digests; see Part
 	// Has reports whether a range of a donor's blob can be read without the registry. Nil: all of it can.
 	Has     func(ztoc.Range) bool
 	Holders []string // see Donor
@@ -41,6 +42,9 @@ func NewSource(packed, digests []byte) (Source, bool) {
 		return Source{}, false
 	}
 	s.IndexDigest = ztoc.DigestOf(packed)
+	if !z.Format.Chunked() {
+		s.DigestList = ztoc.DigestOf(digests)
+	}
 	return s, true
 }
 
@@ -145,20 +149,30 @@ func (d donorFiles) match(digests ztoc.FileDigests, chosen []choice, donor int) 
 	return gain
 }
 
-// plan turns choices into matches. A match also covers the headers before its files, which nobody reads, so that
-// consecutive files form one range and read-ahead stays in the donor.
+// plan turns choices into matches. A match also covers the bytes before its file if they belong to no file, so that
+// consecutive files form one range and read-ahead stays in the donor. All other content is read from the layer itself,
+// whether it has a digest or not.
 func (s Source) plan(chosen []choice) Layer {
-	l := Layer{Part: Part{Blob: s.Blob(), Index: s.IndexDigest}, Chunked: s.Index.Format.Chunked()}
-	var unmatched []ztoc.Range
-	var end int64 // of the previous file
+	l := Layer{Part: s.part(nil), Chunked: s.Index.Format.Chunked()}
+	if !slices.ContainsFunc(chosen, func(c choice) bool { return c.donor >= 0 }) {
+		return l
+	}
+	files, ok := fileRanges(s.Index)
+	if !ok {
+		return l
+	}
+	var end int64 // of the previous digest
 	for i, f := range s.Digests {
-		c, headers := chosen[i], f.Start-end
+		c, gap := chosen[i], ztoc.Range{Start: end, End: f.Start}
 		end = f.End
 		if c.donor < 0 {
-			unmatched = append(unmatched, f.Range)
 			continue
 		}
-		headers = min(headers, c.offset)
+		headers := min(gap.Len(), c.offset)
+		unnamed, _ := interval.Overlap(gap, files, func(r ztoc.Range) ztoc.Range { return r })
+		if len(unnamed) > 0 {
+			headers = 0
+		}
 		m := Match{ztoc.Range{Start: f.Start - headers, End: f.End}, c.donor, c.offset - headers}
 		if n := len(l.Matches); n > 0 && l.Matches[n-1].continuesWith(m) {
 			l.Matches[n-1].End = m.End
@@ -166,8 +180,13 @@ func (s Source) plan(chosen []choice) Layer {
 			l.Matches = append(l.Matches, m)
 		}
 	}
+	_, unmatched := interval.Split(files, l.matchedRanges())
 	l.Ranges = BlobRanges(s.Index, unmatched)
 	return l
+}
+
+func (s Source) part(ranges []ztoc.Range) Part {
+	return Part{Blob: s.Blob(), Index: s.IndexDigest, Ranges: ranges, DigestList: s.DigestList}
 }
 
 func (m Match) continuesWith(next Match) bool {
@@ -196,7 +215,7 @@ func (p *Plan) addDonors(sources []Source) {
 		}
 		// The headers before a file may reach into a span that a partial donor lacks.
 		ranges := spanRanges(s.Index, matched, s.Has)
-		p.Donors = append(p.Donors, Donor{Part{s.Blob(), s.IndexDigest, ranges}, s.Holders})
+		p.Donors = append(p.Donors, Donor{s.part(ranges), s.Holders})
 	}
 }
 

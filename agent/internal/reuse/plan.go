@@ -1,8 +1,8 @@
 // Package reuse plans which files of a rebuilt image are read from the layers of its earlier versions, the donors.
 //
 //  1. Earlier versions are images of the same repository that this node or its peers have (Choose).
-//  2. Files with equal digests are matched, whatever their paths (Make). The result also says which ranges of each blob
-//     make all files readable.
+//  2. Files with equal digests are matched, whatever their paths (Make). A file without a digest is never matched. The
+//     result also says which ranges of each blob make all files readable.
 //  3. A mount follows the matches, and a job downloads only those ranges.
 //
 // A file digest is a claim, and no read is checked against it. Callers must therefore supply only donors that the image's
@@ -41,6 +41,9 @@ type Part struct {
 	Blob   ztoc.BlobRef `json:"blob"`
 	Index  ztoc.Digest  `json:"index"`  // of the packed index that the plan was made with
 	Ranges []ztoc.Range `json:"ranges"` // of the blob, in whole blocks of the cache, in order and apart
+	// DigestList is the digest of the encoded file digests that the plan was made with. It is empty if the layer's index
+	// contains them, and in plans of release 0.1.0.
+	DigestList ztoc.Digest `json:"digestList,omitempty"`
 }
 
 // A Layer is one of the image's own. Its Ranges hold the files that no donor has.
@@ -114,8 +117,13 @@ func (p *Plan) Layer(blob ztoc.BlobRef) *Layer {
 
 // Scope names everything in p that decides which bytes a mount shows.
 func (p *Plan) Scope() string {
-	bare := Plan{Layers: p.Layers}
+	var bare Plan
+	for _, l := range p.Layers {
+		l.DigestList = ""
+		bare.Layers = append(bare.Layers, l)
+	}
 	for _, d := range p.Donors {
+		d.DigestList = ""
 		bare.Donors = append(bare.Donors, Donor{Part: d.Part})
 	}
 	b, _ := json.Marshal(bare) // strings and numbers

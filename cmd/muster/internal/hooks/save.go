@@ -33,15 +33,15 @@ type saver struct {
 	path string
 	// inContainer says that path is in a directory that is private to the job, so that a task has to open it.
 	inContainer bool
-	tree        string // the mounted image
+	image       savedImage
 	listener    *net.UnixListener
 	cancel      context.CancelFunc
 	done        chan struct{}
 }
 
 // startSaver checks what can be checked before the tasks run, and starts waiting for them.
-func startSaver(s *step, tree string) (*saver, error) {
-	v := &saver{name: "muster-save-" + rand.Text(), path: filepath.Clean(s.Options.Save), tree: tree, done: make(chan struct{})}
+func startSaver(s *step, from savedImage) (*saver, error) {
+	v := &saver{name: "muster-save-" + rand.Text(), path: filepath.Clean(s.Options.Save), image: from, done: make(chan struct{})}
 	if !filepath.IsAbs(v.path) {
 		v.path = filepath.Join(s.Dir, v.path)
 	}
@@ -139,6 +139,9 @@ func umaskOf(pid int32) fs.FileMode {
 func (v *saver) save(ctx context.Context, t endedTask) error {
 	ctx, cancel := context.WithTimeout(ctx, saveTimeout)
 	defer cancel()
+	if err := v.image.verify(ctx); err != nil {
+		return fmt.Errorf("%s: %w", v.path, err)
+	}
 	dir := filepath.Dir(v.path)
 	if v.inContainer {
 		if t.dir == nil {
@@ -156,7 +159,7 @@ func (v *saver) save(ctx context.Context, t endedTask) error {
 		"-noappend", "-no-progress", "-all-root", "-exit-on-error", "-mem", "256M", "-comp", "gzip", "-Xcompression-level", "1")
 	cmd.ExtraFiles, cmd.WaitDelay = []*os.File{t.root, f}, time.Second
 	cmd.SysProcAttr = newUserNamespace(true) // to read the container's files whatever their mode
-	if err := addEnrootConfig(cmd, v.tree, fmt.Sprintf("/proc/self/fd/%d", t.root.Fd())); err != nil {
+	if err := addEnrootConfig(cmd, v.image.tree, fmt.Sprintf("/proc/self/fd/%d", t.root.Fd())); err != nil {
 		return err
 	}
 	stderr := limited{left: 600}

@@ -122,7 +122,12 @@ func (r *Runner) holdContainer(ctx context.Context, s *step) error {
 		return err
 	}
 	if s.Options.Save != "" {
-		saver, err := startSaver(s, tree)
+		image, err := r.imageToSave(ctx, s, tree)
+		if err != nil {
+			return fmt.Errorf("cannot save the container as %s: %w", s.Options.Save, err)
+		}
+		tree = image.tree
+		saver, err := startSaver(s, image)
 		if err != nil {
 			return fmt.Errorf("cannot save the container as %s: %w", s.Options.Save, err)
 		}

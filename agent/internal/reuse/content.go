@@ -1,0 +1,57 @@
+package reuse
+
+import (
+	"slices"
+
+	"github.com/muster-hpc/muster/agent/internal/interval"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// maxEntriesMemory bounds the decoded entries of a layer that is matched, in bytes.
+const maxEntriesMemory = 1 << 30
+
+// fileRanges returns the ranges of a decompressed layer that hold file content, in order. They come from the index's entries,
+// as a mount's reads do, because a list of file digests may be incomplete.
+func fileRanges(z *ztoc.Ztoc) (_ []ztoc.Range, ok bool) {
+	if z.EntriesMemory(maxEntriesMemory) > maxEntriesMemory {
+		return nil, false
+	}
+	entries, err := z.Entries()
+	if err != nil {
+		return nil, false
+	}
+	var list []ztoc.Range
+	layer := ztoc.Range{End: z.InflatedSize}
+	for _, e := range entries {
+		if e.Type == ztoc.TypeReg && e.Sparse == nil {
+			list = append(list, layer.Intersect(ztoc.Range{Start: e.Offset, End: e.Offset + e.Size}))
+		}
+		for _, x := range e.Sparse {
+			list = append(list, layer.Intersect(ztoc.Range{Start: x.Offset, End: x.Offset + x.Len}))
+		}
+	}
+	return interval.Union(slices.DeleteFunc(list, ztoc.Range.Empty)), true
+}
+
+func (l Layer) matchedRanges() (list []ztoc.Range) {
+	for _, m := range l.Matches {
+		list = append(list, m.Range)
+	}
+	return list
+}
+
+// NamedBy reports whether s has a digest for all file content that l reads from donors. That is true of what Make returns
+// for s, but release 0.1.0 also matched files that had none.
+func (l Layer) NamedBy(s Source) bool {
+	files, ok := fileRanges(s.Index)
+	if !ok {
+		return false
+	}
+	var named []ztoc.Range
+	for _, f := range s.Digests {
+		named = append(named, f.Range)
+	}
+	reused, _ := interval.Split(files, l.matchedRanges())
+	_, unnamed := interval.Split(reused, named)
+	return len(unnamed) == 0
+}
