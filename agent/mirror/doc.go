@@ -20,5 +20,6 @@
 //
 // # What is not promised
 //
-// Bytes of a part of a blob are not proven, as they are not by any registry: clients check the digest of the whole. Nothing can be pushed.
+// This package cannot verify a part of a blob: clients check the digest of the whole, and the Source must find damage in its own copy.
+// Nothing can be pushed.
 package mirror

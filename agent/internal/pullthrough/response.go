@@ -30,6 +30,9 @@ type response struct {
 
 	direct io.ReadCloser // bypasses the cache, once that is full or may not be read
 	offset int64         // of direct
+
+	begun bool        // ReadAt was called
+	audit *rangeAudit // nil if the client reads the whole blob
 }
 
 func (b *response) Size() int64 { return b.blob.Ref.Size }
@@ -37,6 +40,12 @@ func (b *response) Size() int64 { return b.blob.Ref.Size }
 // ReadAt checks access after the bytes have arrived, because another writer may have joined meanwhile.
 func (b *response) ReadAt(ctx context.Context, p []byte, off int64) error {
 	r := blob.Extent(p, off)
+	if err := b.begin(ctx, off); err != nil {
+		return err
+	}
+	if b.audit != nil {
+		b.audit.sent.Add(r.Len())
+	}
 	if b.direct == nil {
 		for at := r.Start; at < r.End; at = segmentAt(at).End {
 			if err := b.wait(ctx, r.Intersect(segmentAt(at))); errors.Is(err, fetch.ErrNotKept) {
@@ -62,6 +71,17 @@ func (b *response) ReadAt(ctx context.Context, p []byte, off int64) error {
 	n, err := io.ReadFull(b.direct, p)
 	b.offset += int64(n)
 	return err
+}
+
+// begin acts on the first read, which shows whether the client takes only a part.
+func (b *response) begin(ctx context.Context, off int64) error {
+	first := !b.begun
+	b.begun = true
+	if !first || off == 0 && b.want.End == b.Size() {
+		return nil
+	}
+	b.audit = b.s.auditOf(b.blob.Ref)
+	return b.verifyIfDue(ctx, b.audit)
 }
 
 // wait fetches the segment that contains r and the next ones, and waits for r.

@@ -53,7 +53,8 @@ type Source struct {
 	manifests  memo.Flight[string, origin.Manifest]
 	sizes      memo.Map[pullKey, int64]
 	suspect    memo.Map[ztoc.Digest, bool] // blobs that arrived corrupt, and now come from the registry only
-	fetching   sync.Map                    // segment → channel that is closed when its fetch ends
+	audits     memo.Map[ztoc.BlobRef, *rangeAudit]
+	fetching   sync.Map // segment → channel that is closed when its fetch ends
 
 	mu    sync.Mutex
 	pulls map[pullKey]*pull
