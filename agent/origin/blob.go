@@ -223,6 +223,11 @@ func (b *body) open() error {
 			a.drop(ErrFileChanged)
 			return ErrFileChanged
 		}
+		if b.isUnlabeledPart(c, a) {
+			a.drop(nil)
+			c.header, c.status = nil, nil // the whole blob shows where the bytes belong
+			continue
+		}
 		skip, err := b.accept(c, a)
 		if err == nil {
 			b.r.up.lastSource.Add(b.d, a.e)
@@ -241,6 +246,14 @@ func (b *body) open() error {
 		b.no[a.e] = a.refuse(b.r, c, elsewhere, sentinel, strings.TrimPrefix(err.Error(), ErrDigest.Error()+": "), "tell the administrator of "+a.rec.Host)
 		a.failed()
 	}
+}
+
+// isUnlabeledPart reports whether a seems to hold the requested range, but lacks the Content-Range that would confirm it.
+func (b *body) isUnlabeledPart(c *call, a *answer) bool {
+	if c.header == nil || a.Header.Get("Content-Range") != "" {
+		return false
+	}
+	return a.StatusCode == http.StatusPartialContent || b.next > 0 && b.end >= 0 && a.ContentLength == b.end-b.next
 }
 
 // accept checks that a holds what was asked for, and says how many bytes come before it.

@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"net/url"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 	"unicode"
@@ -98,25 +99,45 @@ const (
 	maxMessage   = 300
 )
 
+// A registryError is an item of OCI's error list.
+type registryError struct {
+	Code, Message string
+	Detail        any
+}
+
+func (e registryError) String() string {
+	parts := []string{e.Code, e.Message}
+	if detail := e.detail(); !strings.Contains(e.Message, detail) {
+		parts = append(parts, detail)
+	}
+	return strings.Join(slices.DeleteFunc(parts, func(s string) bool { return s == "" }), ": ")
+}
+
+// detail often has the only reason for a refusal. A structured one is left out where it just repeats the request.
+func (e registryError) detail() string {
+	if text, ok := e.Detail.(string); ok || e.Detail == nil {
+		return text
+	}
+	repeats := e.Code == "UNAUTHORIZED" || strings.HasSuffix(e.Code, "_UNKNOWN")
+	text, _ := json.Marshal(e.Detail) // it was decoded from JSON
+	if repeats || len(text) <= len("{}") {
+		return ""
+	}
+	return string(text)
+}
+
 // registryMessage shortens the body of a refusal to what helps a reader: OCI's error list, S3's code and
 // message, or the first words of plain text. S3's other fields quote the signature, so they are left out.
 func registryMessage(contentType string, body []byte) string {
 	var list struct {
-		Errors []struct{ Code, Message string } `json:"errors"`
-		Msg    string                           `json:"message"`
-		Detail string                           `json:"details"` // docker's token server
+		Errors []registryError `json:"errors"`
+		Msg    string          `json:"message"`
+		Detail string          `json:"details"` // docker's token server
 	}
 	if json.Unmarshal(body, &list) == nil {
 		var parts []string
 		for _, e := range list.Errors[:min(len(list.Errors), 3)] {
-			switch {
-			case e.Code == "":
-				parts = append(parts, e.Message)
-			case e.Message == "":
-				parts = append(parts, e.Code)
-			default:
-				parts = append(parts, e.Code+": "+e.Message)
-			}
+			parts = append(parts, e.String())
 		}
 		if len(parts) == 0 {
 			parts = append(parts, list.Msg+list.Detail)

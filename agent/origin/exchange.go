@@ -79,6 +79,9 @@ func (x *exchange) step(ctx context.Context) (*answer, error) {
 		return nil, err
 	}
 	a.signed = x.signed
+	if x.c.header.Get("Range") != "" && isMislabeledPart(a.Response) {
+		a.StatusCode = http.StatusPartialContent
+	}
 	status := a.StatusCode
 	if auth != nil && (x.c.answers(status) || isRedirect(status)) {
 		auth.worked(sent)

@@ -237,6 +237,8 @@ func (f *File) classify(err error) error {
 	case errors.Is(err, ErrDigest):
 		e.Err, e.Next = ErrDigest, "save or copy the archive again"
 		e.Message = strings.TrimPrefix(e.Message, ErrDigest.Error()+": ")
+	case errors.Is(err, fs.ErrNotExist) && looksTagged(f.ref.File):
+		e.Err, e.Next = ErrUsage, "check the path; an image file has no tag, and an OCI layout directory is written oci:"+f.ref.File
 	case errors.Is(err, fs.ErrNotExist), errors.Is(err, syscall.ENOTDIR):
 		e.Err, e.Next = ErrNotFound, "check the path; a job needs the file on a file system that all its nodes share"
 	case errors.Is(err, fs.ErrPermission):

@@ -58,6 +58,14 @@ func parseContentRange(s string) (contentRange, bool) {
 	return contentRange{start, last + 1, size}, ok1 && ok2 && start <= last && (m[3] == "*" || ok3 && last < size)
 }
 
+// isMislabeledPart reports whether a response with status 200 holds only the part that its Content-Range describes, as
+// those of some proxies do.
+func isMislabeledPart(r *http.Response) bool {
+	cr, ok := parseContentRange(r.Header.Get("Content-Range"))
+	length := cr.end - cr.start
+	return ok && r.StatusCode == http.StatusOK && length != cr.size && (r.ContentLength < 0 || r.ContentLength == length)
+}
+
 // number reads a plain decimal below 2^62.
 func number(s string) (int64, bool) {
 	s = strings.TrimSpace(s)

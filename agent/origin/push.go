@@ -207,7 +207,7 @@ func (r *remote) addToFallback(ctx context.Context, subject ztoc.Digest, desc De
 			return err
 		}
 		if _, err := r.putManifest(ctx, tag, MediaTypeIndex, body, ztoc.DigestOf(body)); err != nil {
-			return err
+			return explainFallback(err)
 		}
 		survived := true
 		for range 2 {
@@ -227,6 +227,18 @@ func (r *remote) addToFallback(ctx context.Context, subject ztoc.Digest, desc De
 		}
 	}
 	return &Error{Op: "tag " + tag, Image: r.ref.String(), Host: r.up.registry, Message: fmt.Sprintf("others keep overwriting it (%d tries)", fallbackTries), Next: "push again later", Err: ErrUnreachable}
+}
+
+// explainFallback says why a tag that the user has not named was pushed, if the registry has refused it.
+func explainFallback(err error) error {
+	e, ok := errors.AsType[*Error](err)
+	if !ok || Unavailable(err) {
+		return err
+	}
+	explained := *e
+	explained.Next = "a registry without the referrers API lists attachments under this tag: let sha256-* tags be overwritten, " +
+		"or use --soci-v2-tag"
+	return &explained
 }
 
 // fallbackList is what the fallback tag lists; a tag that is missing or something else is an empty list.

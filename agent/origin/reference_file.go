@@ -101,19 +101,22 @@ func parseFileReference(s, dir string) (ref Reference, err error) {
 	if ref.File, err = absolute(path, dir); err != nil {
 		return Reference{}, usage(s, err.Error(), "give an absolute path")
 	}
-	tagged := strings.Contains(filepath.Base(ref.File), ":") && !HasImageExtension(ref.File)
-	if tagged && strings.HasSuffix(path, "/") { // the slash tells a directory's name from a tag
-		ref.File, tagged = ref.File+"/", false
+	if looksTagged(ref.File) && strings.HasSuffix(path, "/") { // agents of release 0.1.0 refuse the name without it
+		ref.File += "/"
 	}
 	switch full := ref.String(); {
 	case len(full) > maxFileReference || !utf8.ValidString(full) || strings.ContainsFunc(full, unicode.IsControl):
 		return Reference{}, usage(s, "a path must be printable UTF-8 of at most 4096 bytes", "")
 	case ref.Archive != "" && strings.Contains(ref.File, ":"):
 		return Reference{}, usage(s, "the path of an archive cannot contain a colon", "leave out "+ref.Archive)
-	case tagged:
-		return Reference{}, usage(s, "an image file has no tag", "end a directory's name with /; an OCI layout directory is written oci:"+path)
 	}
 	return ref, nil
+}
+
+// looksTagged reports whether a path ends like NAME:TAG. The colon is part of the file's name all the same.
+func looksTagged(path string) bool {
+	_, name := filepath.Split(path)
+	return strings.Contains(name, ":") && !HasImageExtension(name)
 }
 
 func parseWebReference(s string) (ref Reference, err error) {

@@ -71,7 +71,6 @@ func TestParseReference(t *testing.T) {
 		"a@sha512:" + dig[7:]:              "sha256",
 		"ghcr.io/a:":                       "names look like",
 		"oci:":                             "oci:/path",
-		"/tmp/layout:1":                    "oci:/tmp/layout:1",
 		"oci:/x@sha256:zz":                 "64 hex",
 		strings.Repeat("x/", 2000):         "names look like",
 	} {

@@ -305,6 +305,8 @@ func (r *remote) status(e *endpoint, c *call, a *answer) *refusal {
 	f := a.refuse(r, c, elsewhere, ErrProtocol, "", "")
 	if c.kind == KindUpload && strings.Contains(f.err.Message, "DIGEST_INVALID") {
 		f.err.Err = ErrDigest
+	} else if c.method == http.MethodPut { // it has answered earlier requests, so it is a registry
+		f.err.Next = "ask the registry's administrator whether it accepts this media type and tag"
 	}
 	return f
 }

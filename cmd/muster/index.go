@@ -127,6 +127,9 @@ func printSOCIv2(w io.Writer, r *sociv2.Result) {
 		case p.Layers != nil:
 			fmt.Fprintf(w, "%s: index %s\n", p.Platform, p.Index)
 			printIndexLayers(w, p.Layers)
+			if p.NotAttached != "" {
+				fmt.Fprintf(w, "%s: the original image gets no index: %s\n", p.Platform, p.NotAttached)
+			}
 		case p.Index != "":
 			fmt.Fprintf(w, "%s: keeps index %s\n", p.Platform, p.Index)
 		default:

@@ -4,6 +4,7 @@
 //
 //  1. The source is read once. A single manifest is treated as an image index with one entry.
 //  2. Each selected platform is indexed. Its index is attached to the source as version 1, which uploads the blobs.
+//     The registry may refuse the attachment, since version 2 does not need it.
 //  3. The same index is pushed as version 2, and then a copy of the platform's manifest that names it.
 //  4. An image index that lists both is pushed under the new tag. No earlier step changes that tag.
 //
@@ -11,6 +12,7 @@
 package sociv2
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -49,6 +51,8 @@ type Platform struct {
 	Index    ztoc.Digest        `json:"index,omitempty"`  // its version 2 index
 	Layers   []image.IndexLayer `json:"layers,omitempty"` // if it was indexed in this run
 	Reason   string             `json:"reason,omitempty"` // why it was not
+	// NotAttached is why the registry refused to attach the index to the source too.
+	NotAttached string `json:"notAttached,omitempty"`
 }
 
 type publisher struct {
@@ -186,7 +190,7 @@ func (p *publisher) convert(ctx context.Context, entry oci.Descriptor) (_ oci.De
 	}
 	if r.Reason = reason; built == nil {
 		index = p.earlierIndex(doc)
-	} else if index, err = p.pushIndex(ctx, built); err != nil {
+	} else if index, r.NotAttached, err = p.pushIndex(ctx, built); err != nil {
 		return entry, nil, r, err
 	} else {
 		r.Layers = built.Layers
@@ -227,20 +231,37 @@ func (p *publisher) build(ctx context.Context, entry oci.Descriptor) (_ *image.I
 	return x, "", nil
 }
 
-// pushIndex pushes x in both versions, and returns the descriptor of version 2.
-func (p *publisher) pushIndex(ctx context.Context, x *image.Index) (*oci.Descriptor, error) {
+// pushIndex pushes x in both versions, and returns the descriptor of version 2 and any reason why version 1 was refused.
+func (p *publisher) pushIndex(ctx context.Context, x *image.Index) (_ *oci.Descriptor, notAttached string, _ error) {
 	body, err := convertIndex(x.Manifest)
 	if err != nil {
-		return nil, err
+		return nil, "", err
 	}
-	if err := x.Push(ctx, p.repo); err != nil {
-		return nil, err
+	attaching := &optionalManifests{Repository: p.repo}
+	if err := x.Push(ctx, attaching); err != nil {
+		return nil, "", err
 	}
 	if _, err := p.repo.PushManifest(ctx, origin.MediaTypeManifest, body, ""); err != nil {
-		return nil, err
+		return nil, "", err
 	}
 	d := entryFor(oci.Descriptor{ArtifactType: origin.MediaTypeSOCIv2}, body)
-	return &d, nil
+	return &d, attaching.refusal, nil
+}
+
+// optionalManifests records the registry's refusal of a manifest instead of failing. Blobs and outages still fail.
+type optionalManifests struct {
+	origin.Repository
+	refusal string
+}
+
+func (r *optionalManifests) PushManifest(ctx context.Context, mediaType string, body []byte, tag string) (ztoc.Digest, error) {
+	d, err := r.Repository.PushManifest(ctx, mediaType, body, tag)
+	refusal, ok := errors.AsType[*origin.Error](err)
+	if !ok || origin.Unavailable(err) {
+		return d, err
+	}
+	r.refusal = refusal.Op + ": " + cmp.Or(refusal.Message, refusal.Err.Error())
+	return ztoc.DigestOf(body), nil
 }
 
 // earlierIndex is the index that an earlier run gave this very image, so that platforms can be indexed one at a time.
