@@ -29,11 +29,18 @@ func defaults() Config { return config.Default() }
 
 // load reads and validates the configuration. Any failure is a usage error.
 func load(file string, flags *pflag.FlagSet) (Config, error) {
-	c, err := config.Load(file, flags)
+	c, warnings, err := config.LoadTolerant(file, flags)
 	if err != nil {
 		return c, usage(err)
 	}
+	logMistakes(warnings)
 	return c, nil
+}
+
+func logMistakes(warnings []error) {
+	for _, mistake := range warnings {
+		slog.Warn("a setting may have no effect", "cause", mistake)
+	}
 }
 
 // flags gives root a flag for each setting.
@@ -55,10 +62,11 @@ func isAgentClient(cmd *cobra.Command) bool {
 // configure reads the configuration for cmd and sets up the log.
 func (a *app) configure(cmd *cobra.Command) (err error) {
 	file, _ := cmd.Flags().GetString("config")
+	var warnings []error
 	if isAgentClient(cmd) {
 		a.cfg, a.snapshot, err = config.LoadEffective(file, cmd.Flags())
 	} else {
-		a.cfg, err = config.Load(file, cmd.Flags())
+		a.cfg, warnings, err = config.LoadTolerant(file, cmd.Flags())
 	}
 	if err != nil {
 		if cmd.Name() == "step" {
@@ -74,7 +82,13 @@ func (a *app) configure(cmd *cobra.Command) (err error) {
 			return err
 		}
 	}
-	return a.openLog()
+	if err := a.openLog(); err != nil {
+		return err
+	}
+	if !a.quiet {
+		logMistakes(warnings)
+	}
+	return nil
 }
 
 // openLog makes slog write to the standard error as configured.

@@ -37,10 +37,6 @@ func (c *Config) check() error {
 			return fmt.Errorf("agent.registry-networks: %w", err)
 		}
 	}
-	runtimes := slices.Compact(slices.Sorted(slices.Values(append(runtime.Names(true), runtime.Names(false)...))))
-	if c.Run.Runtime != "" && !slices.Contains(runtimes, c.Run.Runtime) {
-		return fmt.Errorf("run.runtime is %q: it must be one of %s", c.Run.Runtime, strings.Join(runtimes, ", "))
-	}
 	if c.Agent.BusyCPU < 1 || c.Agent.BusyCPU > 100 || c.Agent.BusyBandwidth < 4<<20 {
 		return fmt.Errorf("agent.busy-cpu must be from 1 to 100, and agent.busy-bandwidth at least 4MiB")
 	}
@@ -69,6 +65,16 @@ func (c *Config) check() error {
 		return fmt.Errorf("index.span-size is %s: it must be between 64KiB and 64MiB", s)
 	}
 	return c.Entry.Check()
+}
+
+// mistakes lists the values that are wrong, but matter only where they are used.
+func (c *Config) mistakes() []error {
+	list := c.Entry.Mistakes()
+	runtimes := slices.Compact(slices.Sorted(slices.Values(append(runtime.Names(true), runtime.Names(false)...))))
+	if c.Run.Runtime != "" && !slices.Contains(runtimes, c.Run.Runtime) {
+		list = append(list, fmt.Errorf("run.runtime is %q: it must be one of %s", c.Run.Runtime, strings.Join(runtimes, ", ")))
+	}
+	return list
 }
 
 // ParseNetwork reads a network (10.1.0.0/16) or an address.

@@ -16,13 +16,13 @@ import (
 
 // parseFile returns the settings of a configuration file by key. A value is a string or a []string, exactly as it was
 // written: YAML's own types would turn the node name 007 into 7, and the user ID 0100 into 64.
-func parseFile(text []byte) (map[string]any, error) {
-	root, err := onlyDocument(text)
+func parseFile(text []byte, tolerate tolerance) (map[string]any, error) {
+	root, err := onlyDocument(text, tolerate)
 	if err != nil {
 		return nil, err
 	}
 	c := Default()
-	p := fileParser{known: Settings(&c), values: map[string]any{}, lines: map[string]int{}}
+	p := fileParser{known: Settings(&c), values: map[string]any{}, lines: map[string]int{}, tolerate: tolerate}
 	return p.values, p.section("", root)
 }
 
@@ -46,19 +46,21 @@ func withHint(err error, text []byte) error {
 }
 
 // onlyDocument parses text, in which nothing but empty documents may follow the first.
-func onlyDocument(text []byte) (*yaml.Node, error) {
+func onlyDocument(text []byte, tolerate tolerance) (*yaml.Node, error) {
 	var root *yaml.Node
 	for decoder := yaml.NewDecoder(bytes.NewReader(text)); ; {
 		var doc yaml.Node
 		switch err := decoder.Decode(&doc); {
 		case errors.Is(err, io.EOF):
 			return root, nil
-		case err != nil:
+		case err != nil && root == nil:
 			return nil, withHint(err, text)
+		case err != nil:
+			return root, tolerate(withHint(err, text))
 		case root == nil:
 			root = doc.Content[0]
 		case !isNull(doc.Content[0]):
-			return nil, fmt.Errorf("line %d: a second YAML document begins; remove the --- and merge its sections into the first", doc.Line)
+			return root, tolerate(fmt.Errorf("line %d: a second YAML document begins; remove the --- and merge its sections into the first", doc.Line))
 		}
 	}
 }
@@ -76,6 +78,8 @@ type fileParser struct {
 	known  []Setting
 	values map[string]any
 	lines  map[string]int // where each setting was given
+
+	tolerate tolerance
 }
 
 // section reads the keys below prefix, which is empty or ends with a dot. Keys may contain dots, and case is ignored.
@@ -97,11 +101,13 @@ func (p *fileParser) section(prefix string, n *yaml.Node) error {
 		return err
 	}
 	if i := slices.IndexFunc(n.Content, isNull); i >= 0 && i%2 == 0 { // decoding skips it
-		return fmt.Errorf("line %d: a value has no key", n.Content[i].Line)
+		if err := p.tolerate(fmt.Errorf("line %d: a value has no key", n.Content[i].Line)); err != nil {
+			return err
+		}
 	}
 	for _, name := range inFileOrder(children) {
 		child := children[name]
-		if err := p.entry(prefix+strings.ToLower(name), &child); err != nil {
+		if err := p.entry(prefix+strings.ToLower(name), &child, prefix == ""); err != nil {
 			return err
 		}
 	}
@@ -117,24 +123,32 @@ func inFileOrder(children map[string]yaml.Node) (names []string) {
 	return names
 }
 
-func (p *fileParser) entry(key string, n *yaml.Node) error {
+// entry reads one key. Of two for the same setting, the one at the top level wins, or else the first.
+func (p *fileParser) entry(key string, n *yaml.Node, topLevel bool) error {
 	if slices.ContainsFunc(p.known, func(s Setting) bool { return strings.HasPrefix(s.Key, key+".") }) {
 		return p.section(key+".", n)
 	}
 	i := slices.IndexFunc(p.known, func(s Setting) bool { return s.Key == key })
-	if i < 0 {
+	switch {
+	case i < 0 && isEmptyMapping(n):
+		return p.tolerate(p.unknown(key, n))
+	case i < 0:
 		return p.unknown(key, n)
 	}
 	if first, ok := p.lines[key]; ok {
-		return fmt.Errorf("line %d: %s is already set in line %d; remove one of them", n.Line, key, first)
+		err := p.tolerate(fmt.Errorf("line %d: %s is already set in line %d; remove one of them", n.Line, key, first))
+		if err != nil || !topLevel {
+			return err
+		}
 	}
 	p.lines[key] = n.Line
-	value, err := plainValue(resolveAlias(n))
+	named := func(err error) error { return fmt.Errorf("line %d: %s: %w", n.Line, key, err) }
+	value, err := plainValue(resolveAlias(n), p.tolerate.within(named))
 	if err == nil {
-		err = p.known[i].setFromFile(value)
+		err = p.known[i].setFromFile(value, p.tolerate.within(named))
 	}
 	if err != nil {
-		return fmt.Errorf("line %d: %s: %w", n.Line, key, err)
+		return named(err)
 	}
 	if value != nil {
 		p.values[key] = value
@@ -142,13 +156,17 @@ func (p *fileParser) entry(key string, n *yaml.Node) error {
 	return nil
 }
 
+func isEmptyMapping(n *yaml.Node) bool { return n.Kind == yaml.MappingNode && len(n.Content) == 0 }
+
 // plainValue returns nil, a string or a []string.
-func plainValue(n *yaml.Node) (any, error) {
+func plainValue(n *yaml.Node, tolerate tolerance) (any, error) {
 	switch {
 	case isNull(n):
 		return nil, nil
+	case isEmptyMapping(n):
+		return nil, tolerate(errors.New("it takes a value, not keys; remove the {}"))
 	case n.Kind == yaml.ScalarNode && n.Style&yaml.TaggedStyle != 0 && !strings.HasPrefix(n.Tag, "!!"):
-		return nil, fmt.Errorf("%.40q is a YAML tag, which has no effect here; remove it, or put the value in quotes", n.Tag)
+		return n.Value, tolerate(fmt.Errorf("%.40q is a YAML tag, which has no effect here; remove it, or put the value in quotes", n.Tag))
 	case n.Kind == yaml.ScalarNode:
 		return n.Value, nil
 	case n.Kind == yaml.MappingNode:
@@ -160,7 +178,7 @@ func plainValue(n *yaml.Node) (any, error) {
 		if item.Kind == yaml.SequenceNode {
 			return nil, errors.New("a list cannot contain a list; put values with [ in quotes")
 		}
-		value, err := plainValue(item)
+		value, err := plainValue(item, tolerate)
 		if err != nil {
 			return nil, err
 		}

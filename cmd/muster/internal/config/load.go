@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"reflect"
 
 	"github.com/spf13/pflag"
 	"github.com/spf13/viper"
@@ -13,23 +14,50 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/input"
 )
 
-// Load reads file (DefaultFile if empty and there), then variables, then flags.
-func Load(file string, flags *pflag.FlagSet) (Config, error) {
+// Load reads file (DefaultFile if empty and there), then variables, then flags. It refuses every mistake.
+func Load(file string, flags *pflag.FlagSet) (Config, error) { return load(file, flags, refuse) }
+
+// LoadTolerant is like Load, but returns as warnings the mistakes that only keep an entry from having an effect. A node's
+// file is read by every command, so such an entry must not stop any.
+func LoadTolerant(file string, flags *pflag.FlagSet) (c Config, warnings []error, err error) {
+	c, err = load(file, flags, func(mistake error) error {
+		warnings = append(warnings, mistake)
+		return nil
+	})
+	return c, warnings, err
+}
+
+func load(file string, flags *pflag.FlagSet, tolerate tolerance) (Config, error) {
 	path := cmp.Or(file, DefaultFile)
 	text, err := input.ReadText(path)
 	if err != nil && (file != "" || !errors.Is(err, fs.ErrNotExist)) {
 		return Default(), fmt.Errorf("configuration: %w", err)
 	}
-	values, err := parseFile(text)
+	inFile := func(err error) error { return fmt.Errorf("configuration %s: %w", path, err) }
+	values, err := parseFile(text, tolerate.within(inFile))
 	if err != nil {
-		return Default(), fmt.Errorf("configuration %s: %w", path, err)
+		return Default(), inFile(err)
 	}
-	return override(values, file == "", flags)
+	c, err := apply(values, file == "", flags, tolerate)
+	if err != nil {
+		return c, err
+	}
+	for _, mistake := range c.mistakes() {
+		if err := tolerate(mistake); err != nil {
+			return c, err
+		}
+	}
+	return c, nil
 }
 
-// override applies the values of a file to the defaults, then variables, then flags. If the file is the node's, users
-// keep their own cache.
+// override is apply for values that an agent has accepted.
 func override(values map[string]any, nodeFile bool, flags *pflag.FlagSet) (Config, error) {
+	return apply(values, nodeFile, flags, ignore)
+}
+
+// apply applies the values of a file to the defaults, then variables, then flags. If the file is the node's, users keep
+// their own cache.
+func apply(values map[string]any, nodeFile bool, flags *pflag.FlagSet, tolerate tolerance) (Config, error) {
 	c := Default()
 	v := viper.New()
 	err := v.MergeConfigMap(values)
@@ -50,8 +78,13 @@ func override(values map[string]any, nodeFile bool, flags *pflag.FlagSet) (Confi
 				v.Set(s.Key, list.GetSlice())
 			}
 		}
-		if err := s.set(v.Get(s.Key), absolutePath); err != nil {
-			return c, fmt.Errorf("configuration: %s: %w", s.Key, err)
+		named := func(err error) error { return fmt.Errorf("configuration: %s: %w", s.Key, err) }
+		value, check := v.Get(s.Key), tolerate.within(named)
+		if reflect.DeepEqual(value, values[s.Key]) { // parseFile has reported it, with its line
+			check = ignore
+		}
+		if err := s.set(value, check); err != nil {
+			return c, named(err)
 		}
 	}
 	return c, c.check()

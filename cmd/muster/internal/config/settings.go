@@ -42,7 +42,7 @@ func Settings(c *Config) (all []Setting) {
 // ParseSeeds reads a value of cluster.seeds.
 func ParseSeeds(text string) ([]string, error) {
 	var seeds []string
-	err := Setting{Key: "cluster.seeds", Value: reflect.ValueOf(&seeds).Elem()}.set(text, absolutePath)
+	err := Setting{Key: "cluster.seeds", Value: reflect.ValueOf(&seeds).Elem()}.set(text, refuse)
 	return seeds, err
 }
 

@@ -78,10 +78,10 @@ func replaceFile(path string, text []byte, mode fs.FileMode) error {
 	return os.Rename(f.Name(), path)
 }
 
-// LoadEffective is like Load, but if the node's agent was started with the same file, its snapshot takes the place of
+// LoadEffective is like LoadTolerant without its warnings, but if the node's agent was started with the same file, its snapshot takes the place of
 // that file. Otherwise the Snapshot is empty.
 func LoadEffective(file string, flags *pflag.FlagSet) (Config, Snapshot, error) {
-	c, invalid := Load(file, flags)
+	c, invalid := load(file, flags, ignore)
 	socket := c.Agent.Socket
 	if invalid != nil {
 		socket = guessSocket(file, flags)

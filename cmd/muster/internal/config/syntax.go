@@ -26,7 +26,7 @@ var paths = []string{
 // pathItems are the lists in which an item can be file:PATH.
 var pathItems = []string{"cluster.join", "cluster.groups"}
 
-// syntax checks a setting's value, or each of its items. It refuses what could never have an effect.
+// syntax checks a setting's value, or each of its items. It reports what could never have an effect.
 var syntax = map[string]func(string) error{
 	"origin.plain-http":    checkPlainHTTP,
 	"origin.proxy":         checkProxy,
@@ -43,39 +43,58 @@ var syntax = map[string]func(string) error{
 	"prestage":             checkImage,
 }
 
+// mustBeValid are the settings for which a mistake is never tolerated: requests would bypass the proxy.
+var mustBeValid = []string{"origin.proxy", "origin.no-proxy"}
+
+// A validator checks the values of one setting.
+type validator struct {
+	key      string
+	inFile   bool
+	tolerate tolerance
+}
+
 // validate returns a value of the setting, or an item of it, with its path resolved.
-func (s Setting) validate(text string, resolve func(string) (string, error)) (string, error) {
+func (v validator) validate(text string) (string, error) {
+	quoted := func(err error) error { return fmt.Errorf("%.200q %w", text, err) }
+	v.tolerate = v.tolerate.within(quoted)
 	var err error
 	resolved := text
 	file, isFile := strings.CutPrefix(text, "file:")
 	switch {
 	case text == "":
-	case slices.Contains(paths, s.Key):
-		resolved, err = resolve(text)
-	case isFile && slices.Contains(pathItems, s.Key):
-		resolved, err = resolve(file)
+	case slices.Contains(paths, v.key):
+		resolved, err = v.resolve(text)
+	case isFile && slices.Contains(pathItems, v.key):
+		resolved, err = v.resolve(file)
 		resolved = "file:" + resolved
-	case syntax[s.Key] != nil:
-		err = syntax[s.Key](text)
+	case syntax[v.key] != nil:
+		err = syntax[v.key](text)
+		if err != nil && !slices.Contains(mustBeValid, v.key) {
+			err = v.tolerate(err)
+		}
 	}
 	if err != nil {
-		return "", fmt.Errorf("%.200q %w", text, err)
+		return "", quoted(err)
 	}
 	return resolved, nil
 }
 
 var variable = regexp.MustCompile(`\$[A-Za-z_{(]`)
 
-// literalPath is for paths in the file. Several users read it, so ~ and variables would not be the same for all. A
-// relative path starts at the working directory; the agent passes the result on with its settings.
-func literalPath(p string) (string, error) {
-	if strings.HasPrefix(p, "~") || variable.MatchString(p) {
-		return "", errors.New("is not an absolute path; write it in full, without ~ or variables")
+// resolve makes a path absolute. A relative one starts at the working directory; the agent passes the result on with its
+// settings. Several users read the file, so there ~ and variables would not be the same for all.
+func (v validator) resolve(p string) (string, error) {
+	if v.inFile && (strings.HasPrefix(p, "~") || variable.MatchString(p)) {
+		return p, v.tolerate(errors.New("is not an absolute path; write it in full, without ~ or variables"))
 	}
-	return filepath.Abs(p)
+	resolved, err := absolutePath(p)
+	if err != nil && v.tolerate(err) == nil {
+		return filepath.Abs(p)
+	}
+	return resolved, err
 }
 
-// absolutePath is for paths in flags and variables. Shells do not expand the ~ in --store-dir=~/cache.
+// absolutePath also expands ~, since shells do not in --store-dir=~/cache.
 func absolutePath(p string) (string, error) {
 	switch {
 	case filepath.IsAbs(p):

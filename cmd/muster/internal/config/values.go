@@ -13,10 +13,17 @@ import (
 )
 
 // setFromFile is set for a value in the configuration file.
-func (s Setting) setFromFile(value any) error { return s.set(value, literalPath) }
+func (s Setting) setFromFile(value any, tolerate tolerance) error {
+	return s.store(value, validator{s.Key, true, tolerate})
+}
 
-// set validates and stores a string or a []string. Nil keeps the default. Paths go through resolve.
-func (s Setting) set(value any, resolve func(path string) (string, error)) error {
+// set is for a value that may come from a variable or a flag.
+func (s Setting) set(value any, tolerate tolerance) error {
+	return s.store(value, validator{s.Key, false, tolerate})
+}
+
+// store validates and stores a string or a []string. Nil keeps the default.
+func (s Setting) store(value any, v validator) error {
 	items, isList := value.([]string)
 	text, isText := value.(string)
 	text = strings.TrimSpace(text)
@@ -27,7 +34,7 @@ func (s Setting) set(value any, resolve func(path string) (string, error)) error
 	case !takesList && isList:
 		return errors.New("it takes one value, not a list")
 	case !takesList:
-		return s.setText(text, resolve)
+		return s.setText(text, v)
 	case isText:
 		items = strings.FieldsFunc(text, func(r rune) bool { return r == ',' || r == '\n' })
 	}
@@ -36,19 +43,20 @@ func (s Setting) set(value any, resolve func(path string) (string, error)) error
 		if item == "" {
 			continue
 		}
-		item, err := s.validate(item, resolve)
+		item, err := v.validate(item)
 		if err != nil {
 			return err
 		}
 		*list = append(*list, item)
 	}
 	if len(items) > 0 && len(*list) == 0 { // an empty list often means "all"
-		return errors.New("the list has only empty items; write [] for an empty list")
+		*list = []string{""}
+		return v.tolerate(errors.New("the list has only empty items; write [] for an empty list"))
 	}
 	return nil
 }
 
-func (s Setting) setText(text string, resolve func(string) (string, error)) (err error) {
+func (s Setting) setText(text string, v validator) (err error) {
 	switch field := s.Value.Addr().Interface().(type) {
 	case encoding.TextUnmarshaler:
 		return field.UnmarshalText([]byte(text))
@@ -59,15 +67,18 @@ func (s Setting) setText(text string, resolve func(string) (string, error)) (err
 	case *int:
 		*field, err = parseInt(text)
 	case *string:
-		*field, err = s.validate(text, resolve)
+		*field, err = v.validate(text)
 	}
 	return err
 }
 
-// parseInt reads a decimal number, also as YAML allows it to be written: 1_000, 16.0 or 1e3. Empty is 0.
+// parseInt reads a decimal number, also as YAML allows it to be written: 1_000, 16.0, 1e3 or 0x10. Empty is 0.
 func parseInt(text string) (int, error) {
 	if text == "" {
 		return 0, nil
+	}
+	if n, err := strconv.ParseInt(text, 0, 32); err == nil && strings.ContainsAny(text, "xob") {
+		return int(n), nil
 	}
 	f, err := strconv.ParseFloat(strings.ReplaceAll(text, "_", ""), 64)
 	if err != nil || f != math.Trunc(f) || math.Abs(f) > math.MaxInt32 {

@@ -112,7 +112,10 @@ func (d *doctor) agent(ctx context.Context) {
 
 // settingsInEffect compares the configuration file with what the agent, the hooks and the steps use.
 func (d *doctor) settingsInEffect() {
-	file, err := config.Load(d.ConfigFile, nil)
+	if _, err := config.Load(d.ConfigFile, nil); err != nil {
+		d.add(warn, "settings", "correct the entry", "%v", err)
+	}
+	file, _, err := config.LoadTolerant(d.ConfigFile, nil)
 	effective, _, err2 := config.LoadEffective(d.ConfigFile, nil)
 	changed := daemon.Changed(file, effective)
 	if err != nil || err2 != nil || len(changed) == 0 {

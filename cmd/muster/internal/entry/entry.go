@@ -48,32 +48,39 @@ func (c Config) Check() error {
 		if b, err := runtime.ParseBind(s); err != nil || !filepath.IsAbs(s) || b.Source == "/" {
 			return fmt.Errorf("entry.binds has %q: it must be SRC[:DST[:ro]] with absolute paths other than /", s)
 		}
-		if notOnePath.MatchString(s) { // it would be skipped as missing
-			return fmt.Errorf("entry.binds has %q: list each path on its own, without wildcards or variables", s)
-		}
 	}
 	for _, s := range c.Libraries {
 		if err := checkLibrary(s); err != nil {
 			return err
 		}
 	}
-	for _, s := range c.Env {
-		if name, _, _ := strings.Cut(s, "="); !envPattern.MatchString(name) {
-			return fmt.Errorf("entry.env has %q: it must be NAME=VALUE, a name or a pattern; quote a value with commas in a list", s)
-		}
-		if name, _, hasValue := strings.Cut(s, "="); hasValue && strings.ContainsAny(name, "*?[") {
-			return fmt.Errorf("entry.env has %q: a pattern cannot have a value", s)
-		}
-	}
-	for _, s := range c.CDI {
-		if !qualified(s) {
-			return fmt.Errorf("entry.cdi has %q: it must be vendor.com/class=name or vendor.com/class=all", s)
-		}
-	}
 	if _, err := ExpandEnv(c.Env, nil); err != nil {
 		return fmt.Errorf("entry.env: %w", err)
 	}
 	return nil
+}
+
+// Mistakes lists the items that pass Check, but cannot have the effect that was meant.
+func (c Config) Mistakes() (list []error) {
+	for _, s := range c.Binds {
+		if notOnePath.MatchString(s) { // it is skipped as missing
+			list = append(list, fmt.Errorf("entry.binds has %q: list each path on its own, without wildcards or variables", s))
+		}
+	}
+	for _, s := range c.Env {
+		switch name, _, hasValue := strings.Cut(s, "="); {
+		case !envPattern.MatchString(name):
+			list = append(list, fmt.Errorf("entry.env has %q: it must be NAME=VALUE, a name or a pattern; quote a value with commas in a list", s))
+		case hasValue && strings.ContainsAny(name, "*?["):
+			list = append(list, fmt.Errorf("entry.env has %q: a pattern cannot have a value", s))
+		}
+	}
+	for _, s := range c.CDI {
+		if !qualified(s) {
+			list = append(list, fmt.Errorf("entry.cdi has %q: it must be vendor.com/class=name or vendor.com/class=all", s))
+		}
+	}
+	return list
 }
 
 // Unbound returns the shared file systems that containers do not get.
