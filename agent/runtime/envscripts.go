@@ -50,7 +50,8 @@ export PATH="$_muster_front$PATH"; set +af; unset IFS MUSTER_START_DIR MUSTER_ST
 
 // loader sources the scripts and executes its arguments. Values reach it in numbered variables, because other users
 // can see arguments. Functions hide the command's arguments from the scripts. The directory of the host's drivers is
-// hidden as well, because an image converted from Docker sets LD_LIBRARY_PATH only if it is empty.
+// hidden as well, because an image converted from Docker sets LD_LIBRARY_PATH only if it is empty. As under Apptainer,
+// the standard directories that such an image's PATH lacks are appended to it.
 const loader = `[ -n "$BASH_VERSION" ] || source() { _muster_file=$1; shift; command . "$_muster_file"; }
 _muster_each() {
 	_muster_n=0
@@ -62,7 +63,17 @@ _muster_hide() { command unset -v "$1"; }
 _muster_default() { eval "[ -n \"\${$1+set}\" ]" || command export "$2"; unset "$3"; }
 _muster_override() { command export "$2"; unset "$3"; }
 _muster_scripts() {
-	for _muster_script in "$MUSTER_ENV_SCRIPTS"/*.sh; do [ ! -f "$_muster_script" ] || . "$_muster_script"; done
+	for _muster_script in "$MUSTER_ENV_SCRIPTS"/*.sh; do
+		[ ! -f "$_muster_script" ] || . "$_muster_script"
+		case $_muster_script in */10-docker.sh | */10-docker2singularity.sh) _muster_complete_path ;; esac
+	done
+}
+_muster_complete_path() {
+	_muster_rest=` + DefaultPath + `:
+	while [ -n "$_muster_rest" ]; do
+		_muster_dir=${_muster_rest%%:*}; _muster_rest=${_muster_rest#*:}
+		case :${PATH-}: in *:"$_muster_dir":*) ;; *) export PATH="${PATH:+$PATH:}$_muster_dir" ;; esac
+	done
 }
 _muster_each MUSTER_DEFAULT_ _muster_hide
 _muster_drivers=$LD_LIBRARY_PATH; unset LD_LIBRARY_PATH

@@ -77,3 +77,23 @@ func TestLoginShellKeepsTheImagesPathAndDirectory(t *testing.T) {
 		t.Errorf("printed %q, %v; want %q", out, err, want)
 	}
 }
+
+func TestConvertedImageGetsTheStandardPath(t *testing.T) {
+	for _, c := range []struct{ docker, own, want string }{
+		{"export PATH=/opt/tool/bin:/usr/bin", "", "/opt/tool/bin:/usr/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/sbin:/bin"},
+		{"set -u; export PATH=", `export PATH="$PATH:/last"`, DefaultPath + ":/last"},
+		{"export PATH=/opt/tool/bin", "export PATH=/only", "/only"},
+	} {
+		dir := t.TempDir()
+		for name, text := range map[string]string{"10-docker2singularity.sh": c.docker, "90-environment.sh": c.own} {
+			if err := os.WriteFile(dir+"/"+name, []byte(text), 0o644); err != nil {
+				t.Fatal(err)
+			}
+		}
+		cmd := exec.CommandContext(t.Context(), "/bin/sh", "-c", loader, "muster", "/bin/sh", "-c", "echo $PATH")
+		cmd.Env = []string{"MUSTER_ENV_SCRIPTS=" + dir}
+		if out, err := cmd.CombinedOutput(); err != nil || string(out) != c.want+"\n" {
+			t.Errorf("%+v: printed %q, %v", c, out, err)
+		}
+	}
+}

@@ -161,6 +161,7 @@ func (s *stage) runCommand() error {
 	if err := s.openSources(s.spec.Binds); err != nil {
 		return err
 	}
+	s.keepImageSoftware(m.JobDirs, m.Spec.Command)
 	s.openScratch(m.Scratch)
 	p, err := s.resolve(m.Spec.Command)
 	if err != nil {

@@ -19,6 +19,8 @@ type NVIDIA struct {
 	Dir     string   // of its libraries, in the container
 	Compat  bool     // its GPUs can use an image's forward-compatibility libraries
 	Require []string `json:",omitempty"` // the container's NVIDIA_REQUIRE_* variables, as NAME=VALUE
+	// Workstation says that a GPU is a workstation card. Only some of those support forward compatibility.
+	Workstation bool `json:",omitempty"`
 }
 
 // CUDA returns the newest CUDA version that the driver implements, or "" if it is not known.
@@ -41,7 +43,7 @@ func (s *stage) matchNVIDIA(n *NVIDIA) (libraries []string, err error) {
 	}
 	loaded := n.Version
 	if n.Compat {
-		compat, err := s.findCompat(n.Version)
+		compat, err := s.findCompat(n)
 		if err != nil {
 			return nil, fmt.Errorf("reading %s: %w", cuda.CompatDir, err)
 		}
@@ -72,9 +74,10 @@ type compatLibraries struct {
 	files   []string // in the container
 }
 
-// findCompat returns the image's libraries if they are to replace those of the driver.
-func (s *stage) findCompat(driver string) (compatLibraries, error) {
-	for _, dir := range []string{cuda.CompatDir, cuda.CompatDir + "/lib.real"} { // the second in NGC's images
+// findCompat returns the image's libraries if they are to replace those of the driver. NGC's images also run on the
+// driver's, so theirs are used only where they are known to work.
+func (s *stage) findCompat(n *NVIDIA) (compatLibraries, error) {
+	for _, dir := range []string{cuda.CompatDir, cuda.NGCCompatDir} {
 		files, err := listBeneath(s.root, dir)
 		if err != nil {
 			return compatLibraries{}, err
@@ -88,7 +91,10 @@ func (s *stage) findCompat(driver string) (compatLibraries, error) {
 			if err != nil {
 				return compatLibraries{}, err
 			}
-			prefer := cuda.PreferCompat(f, version, driver)
+			prefer := cuda.PreferCompat(f, version, n.Version)
+			if dir == cuda.NGCCompatDir {
+				prefer = prefer && !n.Workstation && cuda.ListsDriver(f, n.Version)
+			}
 			_ = f.Close()
 			if prefer {
 				return compatLibraries{version, files}, nil

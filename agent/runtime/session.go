@@ -172,11 +172,12 @@ func (s *Session) resolve(spec Spec) Spec {
 func (s *Session) RunSpec(ctx context.Context, spec Spec, signals <-chan os.Signal, started func()) (int, error) {
 	stop := context.AfterFunc(ctx, func() { _ = s.wire.conn.Close() })
 	defer stop()
+	jobDirs := Spec{JobDirs: spec.JobDirs}.ResolveRoot().Optional
 	spec = s.resolve(spec)
 	spec.Root.WritableSize = s.options.WritableSize
 	layer := newScratch(spec.Root, "/var/tmp", privateDir, os.Getenv("TMPDIR"))
 	s.scratch.Store(layer)
-	if err := s.wire.send(message{Spec: &spec, Scratch: layer.path()}); err != nil {
+	if err := s.wire.send(message{Spec: &spec, JobDirs: jobDirs, Scratch: layer.path()}); err != nil {
 		return 0, s.lost(err)
 	}
 	m, err := s.wire.receive()

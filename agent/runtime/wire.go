@@ -20,7 +20,8 @@ type message struct {
 	Setup   *setup
 	Hold    *holdSetup
 	Spec    *Spec
-	Scratch string // with Hold or Spec: a directory for the writable layer
+	JobDirs []string // with Spec: the targets of the binds that its JobDirs have become
+	Scratch string   // with Hold or Spec: a directory for the writable layer
 	Signal  int
 	Clone   bool // asks for a clone of the mount that the stage shares
 

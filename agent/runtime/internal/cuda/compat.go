@@ -11,6 +11,9 @@ import (
 // CompatDir is where CUDA images keep a libcuda that runs on the kernel modules of older drivers.
 const CompatDir = "/usr/local/cuda/compat"
 
+// NGCCompatDir is where NGC's images keep theirs, out of the loader's sight. They use it only after a test on the GPU.
+const NGCCompatDir = CompatDir + "/lib.real"
+
 // maxNote bounds the note that lists those drivers, in bytes.
 const maxNote = 64 << 10
 
@@ -26,6 +29,13 @@ func PreferCompat(library io.ReaderAt, version, driver string) bool {
 		return slices.Contains(supported, host[0])
 	}
 	return own[0] > host[0]
+}
+
+// ListsDriver reports whether a forward-compatibility libcuda names the branch of the node's driver as supported.
+func ListsDriver(library io.ReaderAt, driver string) bool {
+	host := ParseVersion(driver)
+	supported, _ := supportedBranches(library)
+	return host != nil && slices.Contains(supported, host[0])
 }
 
 func supportedBranches(library io.ReaderAt) (branches []int, listed bool) {

@@ -37,6 +37,9 @@ func Apptainer(r Run, image origin.Config) (runtime.Spec, error) {
 	}
 	pwd := runtime.Getenv(r.Environ, "PWD")
 	r.Workdir = cmp.Or(r.Workdir, r.Dir, r.Home)
+	if !IsApptainer(image) { // otherwise its scripts set PATH
+		image.Env = withStandardPath(image.Env)
+	}
 	image.Env = slices.Concat(image.Env, containerEnv(r))
 
 	spec := Docker(r, image)
@@ -51,6 +54,17 @@ func Apptainer(r Run, image origin.Config) (runtime.Spec, error) {
 		spec.Command.Env = append(inherited, spec.Command.Env...)
 	}
 	return spec, nil
+}
+
+// withStandardPath appends the standard directories that an image's PATH lacks, as Apptainer does for a Docker image.
+func withStandardPath(env []string) []string {
+	own := runtime.Getenv(env, "PATH")
+	dirs := strings.Split(own, ":")
+	missing := slices.DeleteFunc(strings.Split(runtime.DefaultPath, ":"), func(dir string) bool { return slices.Contains(dirs, dir) })
+	if own == "" || len(missing) == 0 {
+		return env
+	}
+	return append(without(env, "PATH"), "PATH="+strings.Join(append(dirs, missing...), ":"))
 }
 
 // setting returns APPTAINER_NAME, or else SINGULARITY_NAME.

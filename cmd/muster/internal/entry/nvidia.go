@@ -55,7 +55,11 @@ type NVIDIADriver struct {
 	Libraries []string // one file for each name
 	Rejected  []string // libraries of another version than Module
 	GeForce   bool     // such GPUs do not support forward compatibility
+	// Workstation is set for RTX, Quadro and TITAN cards, of which only some do.
+	Workstation bool
 }
+
+var workstationModel = regexp.MustCompile(`(?m)^Model:.*\b(RTX|Quadro|TITAN)\b`)
 
 // HasCUDA reports whether d includes the library that CUDA programs load.
 func (d NVIDIADriver) HasCUDA() bool {
@@ -96,6 +100,7 @@ func (n node) findNVIDIA() (d NVIDIADriver) {
 	for _, f := range n.glob([]string{"/proc/driver/nvidia/gpus"}, []string{"*/information"}) {
 		text, _ := os.ReadFile(f)
 		d.GeForce = d.GeForce || strings.Contains(string(text), "GeForce")
+		d.Workstation = d.Workstation || workstationModel.Match(text) && !strings.Contains(string(text), "Server Edition")
 	}
 	return d
 }
@@ -145,7 +150,7 @@ func (e *Entry) addNVIDIA(n node) {
 		e.addOptional(f, "/dev/gdrdrv", false)
 	}
 	if version := cmp.Or(d.Module, d.Version); version != "" && d.HasCUDA() {
-		e.Drivers.NVIDIA = &runtime.NVIDIA{Version: version, Dir: nvidiaLibraries, Compat: !d.GeForce}
+		e.Drivers.NVIDIA = &runtime.NVIDIA{Version: version, Dir: nvidiaLibraries, Compat: !d.GeForce, Workstation: d.Workstation}
 	}
 }
 

@@ -89,6 +89,17 @@ func TestGeForceHasNoForwardCompatibility(t *testing.T) {
 	}
 }
 
+func TestWorkstationCards(t *testing.T) {
+	for model, want := range map[string]bool{
+		"NVIDIA RTX A6000": true, "Quadro GV100": true, "NVIDIA H100 80GB HBM3": false, "NVIDIA RTX PRO 6000 Blackwell Server Edition": false,
+	} {
+		n := node{makeFiles(t, map[string]string{"proc/driver/nvidia/gpus/0000:01:00/information": "Model: \t " + model}), func() []string { return nil }}
+		if got := n.findNVIDIA().Workstation; got != want {
+			t.Errorf("%s: %v", model, got)
+		}
+	}
+}
+
 func TestRequirementsCanBeOverridden(t *testing.T) {
 	e := Entry{Drivers: runtime.Drivers{NVIDIA: &runtime.NVIDIA{Version: "535.1"}}}
 	const image = "NVIDIA_REQUIRE_CUDA=cuda>=13.0 NVIDIA_REQUIRE_JETPACK_HOST_MOUNTS=base "

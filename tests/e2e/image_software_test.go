@@ -1,0 +1,69 @@
+package e2e
+
+import (
+	"errors"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/muster-hpc/muster/tests/images"
+)
+
+func TestHomeDoesNotHideTheImagesSoftware(t *testing.T) {
+	h := newHost(t, 0)
+	base, err := toolboxLayer()
+	if err := errors.Join(err, os.WriteFile(h.dir+"/input", []byte("mine\n"), 0o644)); err != nil {
+		t.Fatal(err)
+	}
+	image := func(name, file string) string {
+		script := images.File(h.dir[1:]+"/"+file, "#!/bin/sh\necho image\n")
+		if strings.Contains(file, "bin/") {
+			script.Mode = 0o755
+		}
+		return made(t, "home-"+name+strings.ToLower(strings.ReplaceAll(h.dir, "/", "-")), images.Image{Layers: []images.Blob{base, images.Layer(script)}})
+	}
+	run := func(ref, script string, flags ...string) result {
+		return h.muster(append(append([]string{"run", "--entry", "-e", "HOME=" + h.dir}, flags...), ref, "sh", "-ec", script)...)
+	}
+	conda := image("conda", "miniconda3/bin/tool")
+	for ref, script := range map[string]string{
+		conda:                            "~/miniconda3/bin/tool",
+		image("script", "app/start.txt"): "sh " + h.dir + "/app/start.txt",
+	} {
+		if r := run(ref, script+"; cat ~/input"); r.code != 0 || r.stdout != "image\nmine\n" || !strings.Contains(r.stderr, "not kept") {
+			t.Errorf("%s: %+v", script, r)
+		}
+	}
+
+	run(image("cache", ".cache/pip/x"), "echo 1 >~/first").expect(t, "")
+	run(conda, "echo 2 >~/second", "--bind", h.dir).expect(t, "")
+	h.program("cat", h.dir+"/first", h.dir+"/second").expect(t, "1\n2\n")
+}
+
+func TestNGCLibrariesNeedAListedDriver(t *testing.T) {
+	h := newHost(t, 0)
+	h.mockDriver()
+	h.executable("compat.c", `const char *name(void) { return "compat"; }
+#ifdef BRANCH
+__attribute__((section(".note.cuda.fwd_compatibility"), used))
+static const char note[] = "NVIDIA Corporation\0{\"Driver\": [" BRANCH "]}";
+#endif`)
+	h.program("sh", "-ec", `cd; umask 022; mv usr/lib/libcuda.so.1 usr/lib/libcuda.so.545.23.08
+		ln -s libcuda.so.545.23.08 usr/lib/libcuda.so.1
+		build() { cc -shared -fPIC -Wl,-soname,libcuda.so.1 compat.c "$@" 2>/dev/null; }
+		build -o none.so; build -o 535.so -DBRANCH='"535"'; build -o 545.so -DBRANCH='"545"'`).expect(t, "")
+	h.env = []string{"MUSTER_ENTRY_CDI_DIRS=" + h.newDir()}
+	for listed, want := range map[string]string{"none": "GPU 0\n", "535": "GPU 0\n", "545": "compat\n"} {
+		library, err := os.ReadFile(h.dir + "/" + listed + ".so")
+		base, baseErr := toolboxLayer()
+		if err := errors.Join(err, baseErr); err != nil {
+			t.Fatal(err)
+		}
+		ref := made(t, "ngc-"+listed, images.Image{Layers: []images.Blob{base, images.Layer(
+			images.File("usr/local/cuda/compat/lib.real/libcuda.so.560.35.03", string(library)),
+			images.Symlink("usr/local/cuda/compat/lib.real/libcuda.so.1", "libcuda.so.560.35.03"),
+		)}})
+		h.program("unshare", "--mount", "--propagation", "private", "sh", "-ec", installDriver, "sh",
+			binary, "run", "--gpus", "all", ref, "nvidia-smi").expect(t, want)
+	}
+}
