@@ -5,6 +5,7 @@
 //  1. A file is written before the configuration that names it, and always replaced by a rename.
 //  2. Cluster-wide configuration names a launcher that travels with it and tolerates nodes without muster.
 //  3. Undo edits the configuration and keeps the hooks. Purge deletes them, once the scheduler has reloaded.
+//  4. The site's edits of muster's lines are kept. If a step fails, or Slurm rejects the result, the configuration is restored.
 //
 // The text of each file comes from jobhooks/slurm, jobhooks/flux and configs/runtimes.
 package install
@@ -41,6 +42,8 @@ type File struct {
 	Action string `json:"does"`
 	Backup string `json:"backup,omitempty"`
 	Diff   string `json:"text,omitempty"` // in a dry run
+
+	revision *revision // of a configuration file that was changed
 }
 
 // The values of File.Action.
@@ -106,6 +109,11 @@ func (c *Change) replace(path, text string, mode fs.FileMode, backup bool) error
 	default:
 		if target, err := filepath.EvalSymlinks(path); err == nil {
 			path = target
+		}
+		if backup {
+			if done.revision, err = revisionOf(path, text); err != nil {
+				return err
+			}
 		}
 		uid, gid := -1, -1
 		if exists && backup {

@@ -111,10 +111,17 @@ func (f Flux) Apply(ctx context.Context, c *Change) error {
 	case c.Purge:
 		return f.purge(c)
 	case c.Undo:
+		if err := f.checkRemovable(fluxSystem); err != nil {
+			return err
+		}
 		// The lua.d file stays: without the plug-in it fails jobs with an image, which would otherwise run on the host.
 		return c.Remove(f.path(fluxSystem), f.path("system/prolog.d/muster"), f.Site.Plugin, filepath.Join(f.Site.Hooks, recordFile))
 	}
-	return f.install(ctx, c, true)
+	first := len(c.Files)
+	if err := f.install(ctx, c, true); err != nil {
+		return Restore(c.Files[first:], err)
+	}
+	return nil
 }
 
 func (f Flux) path(name string) string { return filepath.Join(f.Site.Flux, name) }
@@ -142,10 +149,10 @@ func (f Flux) install(ctx context.Context, c *Change, configure bool) error {
 		for _, name := range names {
 			switch text, isTOML := files[name], strings.HasSuffix(name, ".toml"); {
 			case err != nil, isTOML && !configure:
+			case isTOML:
+				err = f.writeTOML(c, name, text)
 			case text == "":
 				err = c.Remove(f.path(name))
-			case isTOML:
-				err = c.Edit(f.path(name), text)
 			case name == fluxRc, name == fluxCLI:
 				err = c.Write(f.path(name), text, 0o644)
 			default:
@@ -180,6 +187,9 @@ func (f Flux) purge(c *Change) error {
 		if !slices.Contains(flux.Ours, name) && strings.Contains(text, f.Site.Hooks+"/") {
 			return fmt.Errorf("%s still names a hook in %s: remove that first", f.path(name), f.Site.Hooks)
 		}
+	}
+	if err := f.checkRemovable(fluxIMP); err != nil {
+		return err
 	}
 	if err := removeHooks(c, f.Site.Hooks, f.Site.Scripts()); err != nil {
 		return err

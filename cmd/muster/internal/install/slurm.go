@@ -44,6 +44,7 @@ func (s Slurm) Apply(ctx context.Context, c *Change) error {
 		c.Note("this node gets its configuration from the controller: run the same command there")
 	}
 	conf, err := s.readConf(ctx, in)
+	check := func() error { return in.check(ctx) }
 	switch {
 	case err != nil:
 		return err
@@ -52,7 +53,7 @@ func (s Slurm) Apply(ctx context.Context, c *Change) error {
 	case c.Undo && s.Configless:
 		return nil
 	case c.Undo:
-		return conf.undo(ctx, c)
+		return c.checked(check, func() error { return conf.undo(ctx, c) })
 	case conf.site.HasShifter():
 		return errors.New("the plug-in of Shifter is loaded and owns --image, so jobs could run outside their images: " +
 			"remove it from plugstack.conf, or use 'muster run' and 'muster activate', which need no plug-in")
@@ -60,7 +61,7 @@ func (s Slurm) Apply(ctx context.Context, c *Change) error {
 	if err := s.installFiles(ctx, c, in); err != nil || s.Configless {
 		return err
 	}
-	return s.configure(ctx, c, conf)
+	return c.checked(check, func() error { return s.configure(ctx, c, conf) })
 }
 
 // installFiles installs the files of this node. It builds everything first, so a failed build changes nothing.

@@ -24,6 +24,7 @@ var ErrNodesFirst = errors.New("slurm.conf was not changed: with this Slurm conf
 // A slurmConf is the state of a cluster's configuration before a change.
 type slurmConf struct {
 	in                 SlurmInstallation
+	owner              blockOwner
 	site               slurm.Cluster // without muster's blocks
 	block, pluginBlock string        // of slurm.conf and plugstack.conf
 	running            string        // the controller's configuration; empty if it is down
@@ -34,13 +35,18 @@ func (s Slurm) readConf(ctx context.Context, in SlurmInstallation) (conf slurmCo
 	if s.Configless && !exists(in.Conf) {
 		return conf, nil
 	}
-	if conf.site, err = in.siteCluster(); err != nil {
+	conf.owner.site = s.Site
+	whole, _ := in.Cluster() // siteCluster reports errors
+	if m := reHooksDir.FindStringSubmatch(whole.Plugstack); m != nil {
+		conf.owner.earlierHooks = m[1]
+	}
+	if conf.site, err = in.siteCluster(conf.owner); err != nil {
 		return conf, fmt.Errorf("read Slurm's configuration (--conf): %w", err)
 	}
-	if _, conf.block, err = readBlock(in.Conf); err != nil {
+	if _, conf.block, err = conf.owner.read(in.Conf); err != nil {
 		return conf, err
 	}
-	if _, conf.pluginBlock, err = readBlock(plugstackPath(conf.site)); err != nil {
+	if _, conf.pluginBlock, err = conf.owner.read(plugstackPath(conf.site)); err != nil {
 		return conf, err
 	}
 	if conf.running, err = in.Running(ctx, conf.site); err != nil && !IsController(conf.site) && (s.Configless || conf.block != "") {
@@ -90,6 +96,9 @@ func (s Slurm) configure(ctx context.Context, c *Change, conf slurmConf) error {
 	})
 	plan := s.Site.Plan(conf.site, keys)
 	c.Notes = append(c.Notes, plan.Notes...)
+	if conf.siteRequiresPlugin() {
+		plan.Plugstack = strings.Replace(plan.Plugstack, "optional ", "required ", 1)
+	}
 	if plan.NodesFirst && s.Site.Launchers != "" && conf.running != "" && conf.pluginBlock == "" && !s.NodesReady {
 		return ErrNodesFirst
 	}
@@ -110,10 +119,15 @@ func (s Slurm) configure(ctx context.Context, c *Change, conf slurmConf) error {
 			return err
 		}
 	}
-	if err := setBlock(c, conf.in.Conf, plan.Conf); err != nil {
+	if err := conf.owner.set(c, conf.in.Conf, plan.Conf); err != nil {
 		return err
 	}
-	return setBlock(c, plugstackPath(conf.site), plan.Plugstack)
+	return conf.owner.set(c, plugstackPath(conf.site), plan.Plugstack)
+}
+
+// siteRequiresPlugin reports whether the site has made the plug-in 'required'. muster does so only in place of a TaskProlog.
+func (conf slurmConf) siteRequiresPlugin() bool {
+	return strings.HasPrefix(conf.pluginBlock, "required") && slurm.Setting([]byte(conf.site.Conf+"\n"+conf.block), "TaskProlog") != ""
 }
 
 // callsHook reports whether the site runs a hook by its own means.
@@ -125,7 +139,7 @@ func (conf slurmConf) callsHook(k slurm.Key) bool {
 			target, _ := filepath.EvalSymlinks(path)
 			text, _ := ReadOptional(path)
 			calls := jobhooks.Reaches([]byte(text), call) >= jobhooks.Conditional
-			if target == k.Value || calls && !strings.Contains(text, "Written by 'muster install") {
+			if target == k.Value || calls && !strings.Contains(text, writtenByInstall) {
 				return true
 			}
 		}
@@ -179,15 +193,30 @@ func (conf slurmConf) needsHooks(j queuedJob) bool {
 
 var reImageRequest = regexp.MustCompile(`(SLURM_SPANK_MUSTER|PYXIS_CONTAINER)_\w+=`)
 
+// controllerRunsHooks reports whether the running controller has one of muster's hooks, or a program of this node's block.
+func (conf slurmConf) controllerRunsHooks() bool {
+	return slices.ContainsFunc(strings.Fields(conf.running), func(word string) bool {
+		return conf.owner.isHook(word) || filepath.IsAbs(word) && strings.Contains(conf.block, "="+word+"\n")
+	})
+}
+
 // keptFor starts the block that undo leaves for unfinished jobs.
 const keptFor = "# Kept for jobs submitted until Unix time %d\n"
 
 // undo removes the blocks. While jobs remain that may have asked for an image, it keeps the TaskProlog that stops them
-// from running on the host, and the Epilog that releases their mounts.
+// from running on the host, and the Epilog that releases their mounts. Only the controller can tell that a queued job
+// has no image, so a node with its own slurm.conf keeps them no longer than the controller does.
 func (conf slurmConf) undo(ctx context.Context, c *Change) error {
 	jobs, err := conf.queue(ctx)
 	if err != nil {
 		return err
+	}
+	next := "repeat --undo when those have finished or been cancelled"
+	if !IsController(conf.site) {
+		next = "only the controller can tell which have; finish --undo there, run 'scontrol reconfigure', and repeat --undo here"
+		if !conf.controllerRunsHooks() {
+			jobs = nil
+		}
 	}
 	until := time.Now().Unix()
 	_, _ = fmt.Sscanf(conf.block, keptFor, &until)
@@ -210,53 +239,11 @@ func (conf slurmConf) undo(ctx context.Context, c *Change) error {
 	}
 	if keep != "" {
 		keep = fmt.Sprintf(keptFor, until) + keep
-		c.Note("TaskProlog and Epilog stay for jobs that are running or may have asked for an image (%.200s): "+
-			"repeat --undo on the controller when those have finished or been cancelled", strings.Join(slices.Compact(waitFor), ","))
+		c.Note("TaskProlog and Epilog stay for jobs that are running or may have asked for an image (%.200s): %s",
+			strings.Join(slices.Compact(waitFor), ","), next)
 	}
-	if err := setBlock(c, plugstackPath(conf.site), ""); err != nil {
+	if err := conf.owner.set(c, plugstackPath(conf.site), ""); err != nil {
 		return err
 	}
-	return setBlock(c, conf.in.Conf, keep)
-}
-
-// readBlock returns the site's part of a file and muster's.
-func readBlock(path string) (site, block string, err error) {
-	text, err := ReadOptional(path)
-	if err != nil {
-		return "", "", err
-	}
-	if strings.ContainsRune(text, 0) {
-		return "", "", fmt.Errorf("%s is not UTF-8 text", path)
-	}
-	if site, block, err = slurm.Split(text); err != nil {
-		err = fmt.Errorf("%s: %w", path, err)
-	}
-	return site, block, err
-}
-
-// setBlock replaces muster's block in a file. A file that muster created is removed with its block.
-func setBlock(c *Change, path, block string) error {
-	site, was, err := readBlock(path)
-	switch {
-	case err != nil:
-		return err
-	case block == was:
-		c.Files = append(c.Files, File{Path: path, Action: unchanged})
-		return nil
-	case site+block == "" && !wasEmpty(path):
-		return c.Remove(path)
-	}
-	return c.Edit(path, slurm.AddLines(site, block))
-}
-
-// wasEmpty reports whether a backup shows that the site had the file, with nothing in it.
-func wasEmpty(path string) bool {
-	if target, err := filepath.EvalSymlinks(path); err == nil {
-		path = target
-	}
-	backups, _ := filepath.Glob(path + backupInfix + "*")
-	return slices.ContainsFunc(backups, func(b string) bool {
-		st, err := os.Stat(b)
-		return err == nil && st.Size() == 0
-	})
+	return conf.owner.set(c, conf.in.Conf, keep)
 }

@@ -123,12 +123,12 @@ func (in SlurmInstallation) Run(ctx context.Context, client string, args ...stri
 func (in SlurmInstallation) Cluster() (slurm.Cluster, error) { return in.read(os.ReadFile) }
 
 // siteCluster reads the configuration without muster's blocks.
-func (in SlurmInstallation) siteCluster() (slurm.Cluster, error) {
+func (in SlurmInstallation) siteCluster(owner blockOwner) (slurm.Cluster, error) {
 	return in.read(func(path string) ([]byte, error) {
 		if _, err := os.Stat(path); err != nil {
 			return nil, err
 		}
-		site, _, err := readBlock(path)
+		site, _, err := owner.read(path)
 		return []byte(site), err
 	})
 }
@@ -154,6 +154,15 @@ func (in SlurmInstallation) read(read func(string) ([]byte, error)) (slurm.Clust
 
 func plugstackPath(c slurm.Cluster) string {
 	return c.Path(cmp.Or(c.Get("PlugStackConfig"), "plugstack.conf"))
+}
+
+// check has Slurm parse slurm.conf and load plugstack.conf, for which it needs no daemon.
+func (in SlurmInstallation) check(ctx context.Context) error {
+	if !exists(filepath.Join(in.Bin(), "srun")) {
+		return nil
+	}
+	_, err := in.Run(ctx, "srun", "--usage")
+	return err
 }
 
 // Running returns the output of 'scontrol show config', or "" if no controller is listening.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/install"
 	"github.com/muster-hpc/muster/jobhooks/flux"
@@ -14,6 +15,20 @@ type scheduler struct {
 	names, addrs    []string // of the controllers, the primary first
 	user            string   // SlurmUser
 	install, reload func(context.Context, *install.Change) error
+}
+
+// activate has the scheduler load the installed files. If it refuses, it gets its previous configuration back.
+func (s scheduler) activate(ctx context.Context, c *install.Change, installed []install.File) error {
+	err := s.reload(ctx, c)
+	if err == nil {
+		return nil
+	}
+	edited := &install.Change{Files: slices.Clone(c.Files)}
+	err = install.Restore(installed, err)
+	if again := s.reload(context.WithoutCancel(ctx), edited); again != nil { // some daemons may have taken the new files
+		return fmt.Errorf("%w; reloading fails with the previous configuration too", err)
+	}
+	return err
 }
 
 func (o Options) findScheduler(ctx context.Context) (scheduler, error) {
@@ -69,10 +84,12 @@ func (o Options) flux(in install.FluxInstallation) (scheduler, error) {
 		if !o.IsController {
 			return nil
 		}
-		if err := in.Reload(ctx); err != nil {
+		// Only the owner of a running instance can list plug-ins, and reload.
+		if _, err := in.Run(ctx, "jobtap", "list"); err != nil {
 			c.Note("Flux has not reloaded (%v): as the instance owner, run 'flux config reload' and 'flux jobtap load perilog.so'", err)
+			return nil
 		}
-		return nil
+		return in.Reload(ctx)
 	}
 	return s, err
 }

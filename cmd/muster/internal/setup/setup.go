@@ -7,7 +7,7 @@
 //     a valid certificate, as on a diskless node.
 //  5. Have the scheduler reload.
 //
-// Every step can be repeated.
+// Every step can be repeated. If one fails, the scheduler's configuration files are restored.
 package setup
 
 import (
@@ -62,6 +62,20 @@ func (o Options) Run(ctx context.Context, c *install.Change) error {
 	if installErr != nil && !errors.Is(installErr, install.ErrNodesFirst) {
 		return installErr
 	}
+	installed := len(c.Files)
+	if err := o.setUpAgent(ctx, c, settings); err != nil {
+		return install.Restore(c.Files[:installed], err)
+	}
+	if installErr != nil {
+		c.Note("%v", installErr)
+	} else if !c.DryRun && !o.NoStart {
+		return s.activate(ctx, c, c.Files[:installed])
+	}
+	return nil
+}
+
+// setUpAgent configures, enrolls and starts the agent, and on the controller the issuer.
+func (o Options) setUpAgent(ctx context.Context, c *install.Change, settings sections) error {
 	o.egress(c, settings)
 	if binds := sharedBinds(c, o.Config.Entry, sharedfs.Configured()); len(binds) > 0 {
 		settings["entry"] = map[string]any{"binds": additions(binds)}
@@ -77,17 +91,10 @@ func (o Options) Run(ctx context.Context, c *install.Change) error {
 	if err := writeUnits(c, o.Install.Site.Muster); err != nil {
 		return err
 	}
-	if !c.DryRun {
-		if err := o.start(ctx, c, cmp.Or(o.Config.Cluster.Issuer, settings["cluster"]["issuer"].(string))); err != nil {
-			return err
-		}
+	if c.DryRun {
+		return nil
 	}
-	if installErr != nil {
-		c.Note("%v", installErr)
-	} else if !c.DryRun && !o.NoStart {
-		return s.reload(ctx, c)
-	}
-	return nil
+	return o.start(ctx, c, cmp.Or(o.Config.Cluster.Issuer, settings["cluster"]["issuer"].(string)))
 }
 
 func (o Options) check(c *install.Change) error {
