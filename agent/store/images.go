@@ -395,7 +395,7 @@ func (s *Store) GC(o GCOptions) (GCReport, error) {
 type ImageInfo struct {
 	Image
 	Pinned  bool      `json:"pinned"`
-	InUse   bool      `json:"in_use"`   // some process has one of its blobs open
+	InUse   bool      `json:"in_use"`   // some process has it open, and not just layers that it shares
 	Size    int64     `json:"size"`     // of its blobs when complete, bytes
 	Present int64     `json:"present"`  // of Size, bytes that are here
 	Alloc   int64     `json:"alloc"`    // bytes of disk taken by its blobs and files, shared ones too
@@ -459,7 +459,7 @@ func (s *Store) List() ([]ImageInfo, error) {
 		sets[i] = newSet()
 		sets[i].add(im)
 	}
-	out := make([]ImageInfo, len(images))
+	out, open := make([]ImageInfo, len(images)), make([]openItems, len(images))
 	for i, im := range images {
 		info := ImageInfo{Image: im, Pinned: slices.ContainsFunc(pins, func(p Pin) bool { return p.Key == im.Key })}
 		for _, b := range im.Blobs {
@@ -473,10 +473,16 @@ func (s *Store) List() ([]ImageInfo, error) {
 			if it.used.After(info.Used) {
 				info.Used = it.used
 			}
-			if it.kind == "" && !slices.Contains(im.Donors, it.ref) {
-				present, inUse := s.inspect(it)
-				info.Present += present
-				info.InUse = info.InUse || inUse
+			inUse := it.kind == KindTable && it.test(isInUse)
+			if it.kind == "" {
+				var present int64
+				present, inUse = s.inspect(it)
+				if !slices.Contains(im.Donors, it.ref) {
+					info.Present += present
+				}
+			}
+			if inUse {
+				open[i] = append(open[i], it.path)
 			}
 			shared := false
 			for j := range sets {
@@ -487,6 +493,9 @@ func (s *Store) List() ([]ImageInfo, error) {
 			}
 		}
 		out[i] = info
+	}
+	for i := range out {
+		out[i].InUse = open[i].inUse(open)
 	}
 	slices.SortStableFunc(out, func(a, b ImageInfo) int {
 		if c := a.Used.Compare(b.Used); c != 0 {
