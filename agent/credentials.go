@@ -28,6 +28,18 @@ func (j *job) saveSecret() {
 	}
 }
 
+// recoverSecret looks up the owner's credentials for an adopted job that was handed none, as by versions that saved
+// only containerd's. Reads wait meanwhile, because the job has no plan yet.
+func (j *job) recoverSecret(ctx context.Context) {
+	q := j.request()
+	if !j.adopted || len(q.Secret) > 0 || q.File() != "" || j.a.o.OwnerCredentials == nil {
+		return
+	}
+	if q.Secret = j.a.o.OwnerCredentials(ctx, q.Job, q.Image, q.UID, q.GID); len(q.Secret) > 0 {
+		j.renewSecret(q)
+	}
+}
+
 // removeSecret is called when a job has all of its image's files. See saveSecret.
 func (a *swarm) removeSecret(id string) {
 	if j := a.job(id); j != nil && j.request().FromContainerd() {

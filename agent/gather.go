@@ -234,9 +234,10 @@ func (g *gathering) beginAt(ctx context.Context, h peer.Host) error {
 	}
 }
 
-// agentIsDown reports whether an RPC failed because its agent is not running, or is shutting down.
+// agentIsDown reports whether an RPC failed because its agent is not running, is shutting down or is frozen.
 func agentIsDown(err error) bool {
-	return errors.As(err, new(*net.OpError)) || errors.Is(err, peer.ErrTruncated) || strings.Contains(err.Error(), errStopped.Error())
+	return errors.As(err, new(*net.OpError)) || errors.Is(err, peer.ErrTruncated) || errors.Is(err, context.DeadlineExceeded) ||
+		strings.Contains(err.Error(), errStopped.Error())
 }
 
 // unresponsive logs why a node's agent gave no response, and returns the error for the user.

@@ -27,6 +27,7 @@ type job struct {
 	id       string
 	clock    history.Clock // at the start
 	restored bool          // after a restart, with its history record already written
+	adopted  bool          // from an earlier agent
 	accepted bool          // see record.Accepted
 
 	startedBy string // a peer, until a local user requests the job; guarded by swarm.mu
@@ -70,6 +71,9 @@ func (a *swarm) newJob(id string, q resolve.Request) *job {
 	}
 	if q.Delegation != "" {
 		j.leases = newLeases()
+	}
+	j.resolution.OnFailover = func(cause error) {
+		j.progress.Update(func(s *control.HostState) { s.Retrying = cause.Error() })
 	}
 	j.ctx, j.cancel = context.WithCancelCause(a.ctx)
 	j.release = sync.OnceFunc(func() {

@@ -51,6 +51,8 @@ type Options struct {
 	MountConf MountConf
 	Prestage  []string               // images to fetch at startup
 	Images    func(ref string) error // the site's image policy; nil allows all
+	// OwnerCredentials, if not nil, returns a user's credentials for an image of a job that the previous agent left without any.
+	OwnerCredentials func(ctx context.Context, job, image string, uid, gid uint32) map[string]string
 	// PrestageLogin returns the credentials for an image of Prestage. Nil: none.
 	PrestageLogin func(ctx context.Context, image string) (map[string]string, error)
 	RequireLazy   bool              // fail containerd's pulls that cannot be mounted lazily

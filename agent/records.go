@@ -100,7 +100,7 @@ func readRecords(dirs []string, unreadable func(file string, err error)) (list [
 
 // resume makes a new job continue with a record's mount and image.
 func (j *job) resume(r record) {
-	j.accepted = r.Accepted
+	j.adopted, j.accepted = true, r.Accepted
 	j.mount.Adopt(r.Identity, r.ReuseKey)
 	j.resolution.Offer(resolve.Replan(r.Spec))
 	j.progress.Update(func(s *control.HostState) { s.Mount = r.Mount })

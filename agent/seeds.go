@@ -38,7 +38,8 @@ type seedLease struct {
 }
 
 type seedStatus struct {
-	Error string `json:"error,omitempty"` // why the delegated job has failed
+	Error string          `json:"error,omitempty"` // why the delegated job has failed
+	Bytes control.Sources `json:"bytes,omitzero"`  // what the seed has fetched for it
 }
 
 // isDelegated reports whether this node runs the job as a seed outside it.
@@ -122,6 +123,19 @@ func (h *leaseHolder) renew(waiting bool) {
 		h.secret = q.Secret
 	}
 	j.seedErrors.Store(h.seed.Name, status.Error)
+	h.record(status.Bytes)
+}
+
+// record keeps what the seed has fetched for reports, since the seed does not.
+func (h *leaseHolder) record(fetched control.Sources) {
+	if fetched.Origin <= h.j.progress.State().Seeds[h.seed.Name].Origin {
+		return
+	}
+	h.j.progress.Update(func(s *control.HostState) {
+		seeds := map[string]control.Sources{} // copies of the state share the map
+		maps.Copy(seeds, s.Seeds)
+		seeds[h.seed.Name], s.Seeds = fetched, seeds
+	})
 }
 
 // release gives up the lease, unless the agent is stopping: its successor continues the job.
@@ -132,7 +146,11 @@ func (h *leaseHolder) release() {
 	}
 	h.held = false
 	lease := seedLease{ID: h.id, Release: true, Complete: j.progress.State().Ready == control.Complete}
-	_, _ = cluster.Call(j.a.ctx, j.a.node, h.seed, seedLeaseRPC, lease) // otherwise it expires
+	status, _ := cluster.Call(j.a.ctx, j.a.node, h.seed, seedLeaseRPC, lease) // otherwise it expires
+	h.record(status.Bytes)
+	if s := j.progress.State(); s.Done() && s.Seeds != nil {
+		j.saveHistory()
+	}
 }
 
 // explainSeedError adds what is known of the outside seeds to the error of a download.
@@ -167,7 +185,8 @@ func (a *swarm) handleSeedLease(_ context.Context, from string, q seedLease) (se
 		j.renewSecret(*q.Request)
 	}
 	j.leases.update(from, q)
-	return seedStatus{Error: j.progress.State().Error}, nil
+	s := j.progress.State()
+	return seedStatus{Error: s.Error, Bytes: s.Bytes}, nil
 }
 
 // resumeDelegated starts a delegated job with the spec that it had before, unless it is running.

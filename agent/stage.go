@@ -30,6 +30,7 @@ func (j *job) stage(ctx context.Context) error {
 	if j.request().Job == resolve.ContainerdJob && j.wantsMount() { // it never reuses an idle mount
 		j.mount.Prepare()
 	}
+	j.recoverSecret(ctx)
 	claimed := await.Closed(j.claimed)
 	err := j.resolution.Run(ctx, j.request(), j.use)
 	if err != nil && !claimed && await.Chan(ctx, j.claimed) == nil { // retry with the user's request
@@ -94,6 +95,7 @@ func (j *job) use(p *resolve.Plan, generated resolve.Generated) error {
 		return err
 	}
 	j.progress.Update(func(s *control.HostState) {
+		s.Retrying = ""
 		if s.Total = p.Size; p.Spec.KnowsFirst() {
 			s.Start = control.StartProfile
 		}

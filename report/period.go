@@ -71,6 +71,7 @@ type visit struct {
 	level, nodes       int
 	size, origin, peer int64
 	cold, failed       bool
+	seeds              map[string]control.Sources
 }
 
 // NewCollector returns a collector of the stages that began at or after since.
@@ -106,6 +107,7 @@ func (c *Collector) Add(h control.HostRecords) {
 		v := visit{
 			host: h.Host, start: r.Began.Sub(p.Since).Seconds(), level: level(r.Asked), nodes: max(r.Nodes, len(r.Hosts)),
 			size: s.Total, origin: s.Bytes.Origin, peer: s.Bytes.Peer, cold: s.Bytes.Store < s.Total, failed: s.Phase == control.PhaseFailed,
+			seeds: s.Seeds,
 		}
 		for i, ready := range levels {
 			v.took[i] = timeUntil(s, ready)
@@ -136,13 +138,17 @@ func askedLevel(attempt []visit) int {
 func (t *Totals) add(attempt []visit, waited bool, price float64) {
 	var makespan float64
 	var cold, failed bool
-	asked := askedLevel(attempt)
+	var fromPeers int64
+	asked, seeds := askedLevel(attempt), seedBytes{}
 	for _, v := range attempt {
 		makespan = max(makespan, v.start+v.took[asked]-attempt[0].start)
 		cold, failed = cold || v.cold, failed || v.failed
 		t.RegistryBytes += v.origin
-		t.SavedBytes += v.peer
+		fromPeers += v.peer
+		seeds.merge(v.seeds)
 	}
+	t.RegistryBytes += seeds.fromRegistry().Origin
+	t.SavedBytes += max(0, fromPeers-seeds.fromRegistry().Origin)
 	if !waited {
 		return
 	}

@@ -50,6 +50,9 @@ type Report struct {
 	Slow   []Slow  `json:"slow"`             // slowest first
 	Delays []Delay `json:"delays,omitempty"` // why the start as a whole was slow, if it was
 
+	// SeedBytes is the part of Bytes.Origin that seeds outside the job fetched. Its hosts got that from them, as from peers.
+	SeedBytes int64 `json:"seedBytes,omitempty"`
+
 	Reuse *Reuse `json:"reuse,omitempty"` // nil: no host read files from an earlier version
 
 	Instance string   `json:"instance,omitempty"` // the hosts' instance type, if the scheduler knows it and all have the same
@@ -165,8 +168,9 @@ func Of(stage control.Record, answers []control.HostRecords, price float64) (*Re
 			}
 		}
 	}
-	builtIndex := false
+	builtIndex, seeds := false, seedBytes{}
 	for _, c := range records {
+		seeds.merge(c.State.Seeds)
 		_, built := c.State.Part("index")
 		builtIndex = builtIndex || built
 		if level(c.Asked) > level(r.Asked) {
@@ -195,6 +199,7 @@ func Of(stage control.Record, answers []control.HostRecords, price float64) (*Re
 		}
 		r.add(c, factors[name])
 	}
+	r.Bytes.Sources, r.SeedBytes = r.Bytes.Add(seeds.fromRegistry()), seeds.fromRegistry().Origin
 	r.sum(price)
 	r.Slow, r.Delays = slowHosts(r), delays(r, builtIndex)
 	return r, nil

@@ -64,12 +64,12 @@ func (c *Client) told(err error) error {
 	if !errors.Is(err, ErrNoAgent) {
 		return err
 	}
-	conn, why := net.Dial("unix", c.socket)
+	conn, why := net.DialTimeout("unix", c.socket, time.Second)
 	if why != nil {
 		return fmt.Errorf("%w: %v", ErrNoAgent, why)
 	}
-	_ = conn.Close() // it went away, or came back, just now
-	return fmt.Errorf("socket %s: %w", c.socket, err)
+	_ = conn.Close()
+	return fmt.Errorf("%w on socket %s: it is restarting, stopped or stuck", ErrNoAgent, c.socket)
 }
 
 func ask[A, Q any](ctx context.Context, c *Client, method string, q Q) (a A, err error) {

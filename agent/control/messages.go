@@ -85,6 +85,10 @@ type HostState struct {
 	// Local says that, with those layers, every file is cached and matches its index. The job then needs no registry,
 	// although Ready is not Complete.
 	Local bool `json:"local,omitempty"`
+	// Retrying is why a resolver has failed, while the next one is being tried.
+	Retrying string `json:"retrying,omitempty"`
+	// Seeds is what each seed outside the job had fetched for it when this node last heard from that seed.
+	Seeds map[string]Sources `json:"seeds,omitempty"`
 }
 
 // Done reports whether the host will not change any more.

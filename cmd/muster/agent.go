@@ -62,6 +62,8 @@ func (a *app) agent(cmd *cobra.Command) (err error) {
 		return err
 	}
 	defer o.MountLog.Close()
+	hooks := a.hookRunner()
+	o.OwnerCredentials = hooks.OwnerCredentials
 	d, err := daemon.New(o)
 	if err != nil {
 		return err
@@ -72,7 +74,6 @@ func (a *app) agent(cmd *cobra.Command) (err error) {
 	if a.cfg.Cluster.Issuer != "" {
 		go enroll.KeepRenewed(ctx, a.cfg.Cluster.Issuer, a.cfg.Cluster.Keys, o.Identity, setup.SiteMunge, d.ReloadKeys)
 	}
-	hooks := a.hookRunner()
 	hooks.Settings = d.Settings
 	go hooks.Serve(ctx)
 	return d.Run(ctx, signals)

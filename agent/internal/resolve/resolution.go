@@ -40,6 +40,9 @@ const (
 
 // A Resolution obtains the Plan of one job.
 type Resolution struct {
+	// OnFailover, if set before Run, is told the best explanation so far whenever a resolver has failed.
+	OnFailover func(cause error)
+
 	r       *Resolver
 	job     string
 	offered chan []byte
@@ -118,6 +121,9 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 		}
 		if (answered || errors.Is(err, peer.ErrDenied)) && !x.r.isOutage(cause) {
 			cause = err
+		}
+		if cause != nil && x.OnFailover != nil {
+			x.OnFailover(named(q, cause))
 		}
 		otherPlanner = otherPlanner || errors.Is(err, planner.ErrVersion)
 		node.Log.Warn("failing over to the next resolver", "job", x.job, "host", name, "cause", err)

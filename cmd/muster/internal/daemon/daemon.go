@@ -37,6 +37,8 @@ type Options struct {
 	Group    func(node string) string // the node's rack or leaf switch
 	Nodes    []slurm.Node             // the scheduler's nodes that are normally up, if known
 	ExitCode func(error) int
+	// OwnerCredentials is that of agent.Options.
+	OwnerCredentials func(ctx context.Context, job, image string, uid, gid uint32) map[string]string
 
 	Level    *slog.LevelVar // of the default logger
 	Audit    *slog.Logger   // not subject to Level

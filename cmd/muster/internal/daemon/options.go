@@ -36,6 +36,8 @@ func (d *Daemon) agentOptions() (agent.Options, error) {
 		Patience:    cfg.Origin.Patience,
 		Prestage:    cfg.Prestage,
 
+		OwnerCredentials: d.o.OwnerCredentials,
+
 		BusyCPU:       cfg.Agent.BusyCPU,
 		BusyBandwidth: int64(cfg.Agent.BusyBandwidth),
 

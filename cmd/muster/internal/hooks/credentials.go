@@ -49,6 +49,14 @@ func (r *Runner) credentialsOf(ctx context.Context, j jobhooks.Job, environ []st
 	return secret
 }
 
+// OwnerCredentials looks up a user's credentials as the job's prolog did. It returns nil unless the job is a scheduler's.
+func (r *Runner) OwnerCredentials(ctx context.Context, job, image string, uid, gid uint32) map[string]string {
+	if !strings.HasPrefix(job, "slurm-") && !strings.HasPrefix(job, "flux-") {
+		return nil
+	}
+	return r.credentialsOf(ctx, jobhooks.Job{Image: image, UID: uid, GID: gid}, nil)
+}
+
 // credentialsMayDiffer reports whether the job's own processes may find credentials that credentialsOf has not: the user
 // has a credential helper for the registry, which may depend on any variable, or their home directory does not respond.
 func (r *Runner) credentialsMayDiffer(ctx context.Context, j jobhooks.Job) bool {

@@ -2,6 +2,7 @@ package hooks
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"os"
@@ -76,7 +77,9 @@ func (r *Runner) stageInProlog(ctx context.Context, p prolog) jobhooks.Outcome {
 	late := time.AfterFunc(p.deadline, stop)
 	defer late.Stop()
 	fromRegistry, resolving := !isImageFile(p.Image), false
+	cause := fmt.Sprintf("the registry has not resolved the image within %v", jobhooks.ResolveTimeout)
 	o := r.stageJob(ctx, p.Job, secret, p.limit-time.Since(began), func(h control.HostState) {
+		cause = cmp.Or(h.Retrying, cause)
 		was := resolving
 		resolving = fromRegistry && h.Phase == "resolve"
 		if resolving {
@@ -86,7 +89,7 @@ func (r *Runner) stageInProlog(ctx context.Context, p prolog) jobhooks.Outcome {
 		}
 	})
 	if o.Late && resolving && ctx.Err() == nil && p.limit >= jobhooks.ResolveTimeout {
-		o.Late, o.Code, o.Text = false, control.CodeUnreachable, fmt.Sprintf("the registry has not answered within %v", jobhooks.ResolveTimeout)
+		o.Late, o.Code, o.Text = false, control.CodeUnreachable, cause
 	}
 	return o
 }

@@ -63,6 +63,9 @@ func printRecords(w io.Writer, r *report.Report, quiet bool) {
 		fmt.Fprintf(w, "  image %s in %d layers, for each host; %.2f times from the registry in %d requests, %s from other hosts, %s cached\n",
 			units.Bytes(r.Size), r.Layers, share, r.Bytes.OriginRequests, units.Bytes(r.Bytes.Peer), units.Bytes(r.Bytes.Store))
 	}
+	if r.SeedBytes > 0 {
+		fmt.Fprintf(w, "  seeds outside the job fetched %s from the registry; the table counts that under PEERS\n", units.Bytes(r.SeedBytes))
+	}
 	if r.Reuse != nil {
 		fmt.Fprintf(w, "  %s\n", reuseNote(r))
 	}
