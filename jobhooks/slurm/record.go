@@ -6,6 +6,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/muster-hpc/muster/jobhooks"
 )
 
 // A Record is one job as `scontrol show job` prints it.
@@ -62,6 +64,22 @@ func (r Record) Nodes() []string {
 
 // Requeueable is false for an interactive job, and for one with --no-requeue.
 func (r Record) Requeueable() bool { return r.field("BatchFlag") != "0" && r.field("Requeue") != "0" }
+
+// AwaitsProlog reports whether none of the job's work can have begun, because it waits for the prolog that runs for j.
+// Only PrologFlags=DeferBatch makes a script wait for other nodes than its own, and then only for those of the first
+// component. Without Alloc, their prologs run as late as their first step. conf is slurm.conf.
+func (r Record) AwaitsProlog(j jobhooks.Job, conf []byte) bool {
+	inProlog := r.field("Reason") == "Prolog" // only with Alloc
+	switch {
+	case j.Here == "": // PrologSlurmctld
+		return true
+	case r.field("BatchFlag") == "0":
+		return inProlog
+	case r.Leader() != "" && r.Leader() != j.ID:
+		return false
+	}
+	return r.field("BatchHost") == j.Here || inProlog && hasFlag(Setting(conf, "PrologFlags"), "DeferBatch")
+}
 
 // Stopped reports whether the job has been cancelled or requeued, or has ended.
 func (r Record) Stopped() bool {

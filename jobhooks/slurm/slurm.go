@@ -142,8 +142,8 @@ func ResolveDeadline(configured time.Duration, conf []byte) time.Duration {
 // LaunchTimeout is how long srun waits for a step's tasks to start. It is not configurable, and srun may then exit with 0.
 const LaunchTimeout = 10 * time.Minute
 
-// Patience returns how long a step may wait for its images: as configured, but with time left to requeue its job before
-// srun gives up.
+// Patience returns how long a step may wait for its images: as configured, but with time left to report the failure
+// before srun gives up.
 func Patience(configured time.Duration) time.Duration {
 	return min(configured, LaunchTimeout-time.Minute)
 }

@@ -190,6 +190,7 @@ static void write_hook_environment(FILE *f)
 	PUT("MUSTER_JOB_OPTIONS=%s", job_options);
 	PUT("MUSTER_STEP_OPTIONS=%s", step_options);
 	PUT("MUSTER_SCRIPT=%d", is_script());
+	PUT("MUSTER_BATCH=%d", step_id == SLURM_BATCH_SCRIPT);
 	PUT("MUSTER_TASKS=%u", tasks);
 	PUT("MUSTER_WORKDIR=%s", cwd);
 	PUT("SLURM_JOB_ID=%u", job_id);

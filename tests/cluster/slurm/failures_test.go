@@ -27,13 +27,14 @@ var failureRows = map[string]func(*cluster){
 	"The outage outlasts `hooks.retries` (3) requeues":              (*cluster).longOutage,
 	"Not mounted within `hooks.deadline` (10 s), or a later outage": (*cluster).lateOutage,
 	"Not mounted within `hooks.patience` (9 min)":                   (*cluster).patienceEnds,
-	"Agent down":                         (*cluster).agentDown,
-	"Cache full or unusable":             (*cluster).cacheFull,
-	"The node breaks while a step waits": (*cluster).breaksLate,
-	"No /dev/fuse":                       (*cluster).noFUSE,
-	"Cancelled while fetching":           (*cluster).cancelled,
-	"Plug-in missing or stale on a node": (*cluster).noPlugin,
-	"Agent killed while the job runs":    (*cluster).agentKilled,
+	"Agent down":                                                     (*cluster).agentDown,
+	"Cache full or unusable":                                         (*cluster).cacheFull,
+	"The node breaks while a step waits":                             (*cluster).breaksLate,
+	"A step's own image fails, for any reason":                       (*cluster).optionalStep,
+	"No /dev/fuse":                                                   (*cluster).noFUSE,
+	"Cancelled while fetching":                                       (*cluster).cancelled,
+	"Plug-in missing or stale on a node":                             (*cluster).noPlugin,
+	"Agent killed while the job runs":                                (*cluster).agentKilled,
 	"Any of these, if `image=` is only part of a longer `--comment`": (*cluster).incidentalComment,
 }
 
@@ -43,7 +44,7 @@ func TestFailureTable(t *testing.T) { failures.CheckTable(t, "slurm.md", failure
 // partition pN, Slurm prefers hN to h1.
 const (
 	goodNodes = 4
-	allNodes  = 12
+	allNodes  = 13
 )
 
 // poll is the pause between two questions to slurmctld, which all rows ask at once.
@@ -203,11 +204,14 @@ func (c *cluster) outages() {
 			r, ref := c.ownImage("outage-" + name)
 			begin(r)
 			nodes := 1
-			if name == "503" { // more than there are resolvers
+			if name == "503" || name == "429" { // more than there are resolvers
 				nodes = goodNodes
 			}
 			id, out := c.submit(fmt.Sprintf("-N%d --image=%s", nodes, ref), "echo script", whichStep)
-			c.requeued(id, 1, "AdminComment=muster: image "+ref, "; the job is requeued and will try again", "ExcNodeList=(null)")
+			record := c.requeued(id, 1, "AdminComment=muster: image "+ref, "; the job is requeued and will try again", "ExcNodeList=(null)")
+			if name == "429" && !strings.Contains(record, "too many requests") {
+				c.t.Errorf("the rate limit is not named: %s", record)
+			}
 			if b, _ := os.ReadFile(out); len(b) > 0 {
 				c.t.Errorf("the script has started: %s", b)
 			}
@@ -300,8 +304,8 @@ func (c *cluster) patienceEnds() {
 		time.Sleep(time.Second)
 		return !strings.Contains(c.admin("scontrol", "show", "job", id), "JobState=RUNNING")
 	}))
-	c.requeued(id, 1)
-	c.cancel(id)
+	c.until(id, "JobState=FAILED", "Restarts=0 ")
+	c.prints(out, "try again later")
 	if os.Getenv("MUSTER_LONG") == "" {
 		c.fails([]string{ref, "try again later"}, "srun", "-pp5", "-wh5", "--image="+ref, "sh", "-c", which)
 	}
@@ -350,14 +354,29 @@ func (c *cluster) cacheFull() {
 func (c *cluster) breaksLate() {
 	h := c.Hosts[8]
 	r, ref := c.slowImage("breaks")
-	id, out := c.submit("-p p8 --image="+ref, whichStep)
-	c.prints(out, "fetching, ")
+	id, out := c.submit("-p p8 --image="+ref, "echo script", whichStep+" 2>err.breaks || echo failed")
+	c.prints(filepath.Join(c.Users[0].Home, "err.breaks"), "fetching, ")
 	h.Kill()
-	c.requeued(id, 1, "ExcNodeList=h8")
+	c.same(c.finished(id, out), "script", "failed")
+	c.until(id, "Restarts=0 ")
+	c.prints(filepath.Join(c.Users[0].Home, "err.breaks"), "no agent answers")
 	r.SetRate(0)
-	c.hurry(id)
-	c.ranIn(id, out, "breaks", 1)
 	c.start(h)
+}
+
+// optionalStep has a healthy step beside those that fail. It uses a node whose agent gives up soon.
+func (c *cluster) optionalStep() {
+	h := c.Hosts[13]
+	c.must(h.Stop())
+	c.must(c.StartAgentsWith(c.t.Context(), map[string]string{"hooks.patience": "20s"}, h))
+	r, down := c.ownImage("optional")
+	failures.Outages["refused"](r)
+	optional := "srun --overlap --image=%s true 2>/dev/null || echo failed"
+	id, out := c.submit("-p p13 -w h13", "echo script; mkfifo optional",
+		"srun --overlap --image="+c.shell("healthy")+" sh -c 'read _ <optional; "+which+"' 2>/dev/null &",
+		fmt.Sprintf(optional, down), fmt.Sprintf(optional, c.Ref("missing")), "echo >optional; wait")
+	c.same(c.finished(id, out), "script", "failed", "failed", "h13 healthy")
+	c.until(id, "Restarts=0 ")
 }
 
 func (c *cluster) noFUSE() {
@@ -497,5 +516,8 @@ func TestHealthCheckProgram(t *testing.T) {
 		drained(`^h1 muster: no agent answers.*\nh2 fan\n$`)
 		c.must(c.StartAgents(c.t.Context(), c.Nodes...))
 		drained(`^h2 fan\n$`)
+		c.admin("scontrol", "update", "NodeName=h1", "Reason=muster: left from before") // Slurm may keep one on a resumed node
+		c.must(c.Nodes[0].Stop())
+		drained(`^h1 muster: no agent answers.*\nh2 fan\n$`)
 	})
 }

@@ -31,8 +31,9 @@ func (r *Runner) showJob(ctx context.Context, j jobhooks.Job) (queuedJob, error)
 	return q, err
 }
 
-// applyVerdict requeues or holds a job for a prolog, and gives the reason in AdminComment. A job that cannot be requeued
-// goes on: its steps wait for the image, or fail with the same reason. The error drains the node.
+// applyVerdict requeues or holds a job for a prolog, and gives the reason in AdminComment. A job that cannot be requeued,
+// or whose work may have begun, goes on: its steps wait for the image, or fail with the same reason. The error drains
+// the node.
 func (r *Runner) applyVerdict(ctx context.Context, j jobhooks.Job, v jobhooks.Verdict, o jobhooks.Outcome) error {
 	message := jobhooks.Message(j, o)
 	commands, fail := slurm.Tell(j, v, message)
@@ -42,12 +43,21 @@ func (r *Runner) applyVerdict(ctx context.Context, j jobhooks.Job, v jobhooks.Ve
 	ctx, cancel := context.WithTimeout(ctx, scontrolTimeout)
 	defer cancel()
 	q, err := r.showJob(ctx, j)
+	mayHaveStarted := !q.Requeued() && !q.AwaitsProlog(j, r.slurmSettings())
 	var comment string
-	if err == nil {
+	switch {
+	case err != nil:
+	case mayHaveStarted:
+		comment = message
+	default:
 		comment, err = r.requeue(ctx, q, v, o, q.Retries())
 	}
 	if comment != "" {
 		err = errors.Join(err, r.updateJob(ctx, q.Whole, "AdminComment="+comment))
+	}
+	if fail != 0 && mayHaveStarted { // Slurm would kill the job if this prolog failed
+		_, drainErr := r.slurmCommand(ctx, "scontrol", "update", "NodeName="+j.Here, "State=drain", "Reason="+message)
+		err, fail = errors.Join(err, drainErr), 0
 	}
 	if err != nil {
 		r.logf("job %s: %v", j.ID, err)
@@ -58,15 +68,20 @@ func (r *Runner) applyVerdict(ctx context.Context, j jobhooks.Job, v jobhooks.Ve
 	return nil
 }
 
-// requeueFromStep requeues the batch job of a step that cannot get its image, and returns the message for the user. The
-// step runs as that user, who may not write AdminComment, so every restart counts as a retry.
-func (r *Runner) requeueFromStep(ctx context.Context, j jobhooks.Job, v jobhooks.Verdict, o jobhooks.Outcome) string {
+// requeueScript requeues a batch job whose script cannot get its container because of the node or the registry, and
+// returns the message for the user. It runs as that user, who may not write AdminComment, so every restart counts as
+// a retry.
+func (r *Runner) requeueScript(ctx context.Context, j jobhooks.Job, o jobhooks.Outcome) string {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), scontrolTimeout) // the step's own time may be up
 	defer cancel()
+	v := r.judge(ctx, j, o)
+	if v != jobhooks.Elsewhere && v != jobhooks.Broken && o.Code != control.CodeUnreachable && o.Code != jobhooks.CodeNoSpace {
+		return jobhooks.Message(j, o)
+	}
 	q, err := r.showJob(ctx, j)
 	var message string
 	if err == nil {
-		q.Hosts = q.Nodes() // the step may have fewer
+		q.Hosts = q.Nodes() // the script has only the first
 		message, err = r.requeue(ctx, q, v, o, q.RestartCount())
 	}
 	if err != nil {

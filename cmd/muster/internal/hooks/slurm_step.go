@@ -160,6 +160,7 @@ func (r *Runner) placeSlurmStep(ctx context.Context, s *step) (err error) {
 	s.Tasks.Local, _ = strconv.Atoi(r.getenv("MUSTER_TASKS"))
 	s.Tasks.JobNumber, _ = strconv.ParseUint(s.getenv("SLURM_JOB_ID"), 10, 32)
 	list := s.getenv("SLURM_NODELIST")
+	s.IsScript = r.getenv("MUSTER_BATCH") == "1"
 	if r.getenv("MUSTER_SCRIPT") != "1" { // a script's SLURM_STEP_* are those of the step that submitted it
 		list = cmp.Or(r.getenv("MUSTER_HOSTS"), s.getenv("SLURM_STEP_NODELIST"), list)
 		s.Number = s.getenv("SLURM_STEP_ID")

@@ -33,6 +33,7 @@ type step struct {
 	Reread         bool   // use the image file as it is now, even if the prolog staged it
 	RereadMounts   bool   // likewise for the files and directories of Options.Mounts
 	Release        bool   // no epilog will run, so the step releases what it staged
+	IsScript       bool   // the container is for a Slurm job's batch script, which has therefore not started
 	Number         string // within the job, if that can have other steps
 
 	listed bool // directories were staged under listingRevision

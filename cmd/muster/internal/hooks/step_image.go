@@ -103,7 +103,7 @@ func (r *Runner) mountedImage(ctx context.Context, s *step, image string) (strin
 	}
 	tree := record.Rootfs
 	if tree == "" {
-		if tree, err = r.stageAsUser(ctx, j, s.Environ); err != nil {
+		if tree, err = r.stageAsUser(ctx, s, j); err != nil {
 			return "", err
 		}
 		s.listed = s.listed || j.Revision == s.listingRevision() // an agent without directories would release the whole job

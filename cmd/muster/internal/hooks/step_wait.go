@@ -28,9 +28,9 @@ const (
 
 var errAbandoned = errors.New("the job has ended")
 
-// stageAsUser stages an image for a step. It outlasts a registry outage until hooks.patience ends, and then requeues a Slurm batch
-// job, as it does at once on a node that cannot stage.
-func (r *Runner) stageAsUser(ctx context.Context, j jobhooks.Job, environ []string) (string, error) {
+// stageAsUser stages j.Image for a step. It outlasts a registry outage until hooks.patience ends. A step that fails leaves its
+// job running; only a batch script that is still waiting for its own container is requeued.
+func (r *Runner) stageAsUser(ctx context.Context, s *step, j jobhooks.Job) (string, error) {
 	ref, err := origin.ParseReference(j.Image)
 	if err != nil {
 		return "", err
@@ -55,7 +55,7 @@ func (r *Runner) stageAsUser(ctx context.Context, j jobhooks.Job, environ []stri
 	var o jobhooks.Outcome
 	retryOutage(ctx, func() bool {
 		var secret map[string]string
-		withEnv(environ, func() { secret, err = r.Credentials(ctx, ref) }) // credential files and helpers may use any variable
+		withEnv(s.Environ, func() { secret, err = r.Credentials(ctx, ref) }) // credential files and helpers may use any variable
 		if err != nil && o.Code == 0 {
 			r.tellUser("image %s: continuing without credentials: %v", j.Image, err)
 		}
@@ -78,10 +78,8 @@ func (r *Runner) stageAsUser(ctx context.Context, j jobhooks.Job, environ []stri
 		o.Code, o.Text = control.CodeUnreachable, fmt.Sprintf("not mounted within %v", patience)
 	}
 	message := jobhooks.Message(j, o)
-	v := r.judge(context.WithoutCancel(ctx), j, o)
-	notTheJob := v == jobhooks.Elsewhere || v == jobhooks.Broken || o.Code == control.CodeUnreachable || o.Code == jobhooks.CodeNoSpace
-	if j.Scheduler == "slurm" && notTheJob {
-		message = r.requeueFromStep(ctx, j, v, o)
+	if s.IsScript {
+		message = r.requeueScript(ctx, j, o)
 	}
 	return "", errors.New(strings.TrimPrefix(message, "muster: "))
 }
@@ -145,6 +143,8 @@ func (p *progressLines) update(h control.HostState) {
 		return
 	case h.Total == 0 && p.file:
 		text = "reading the file"
+	case h.Total == 0 && h.Retrying != "":
+		text = "waiting for the registry, after this error: " + h.Retrying
 	case h.Total == 0:
 		text = "waiting for the registry"
 	case h.Present < h.Total:

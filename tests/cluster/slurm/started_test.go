@@ -1,0 +1,49 @@
+package slurm_test
+
+import (
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/muster-hpc/muster/tests/cluster/slurm"
+)
+
+// TestLatePrologKeepsJob has no PrologFlags=Alloc, as after a setup among running jobs. The prolog of any node but the
+// first then runs when the script has long begun.
+func TestLatePrologKeepsJob(t *testing.T) {
+	onEachSlurm(t, slurm.Options{Nodes: 3, Conf: "PrologFlags=Serial\n"}, func(c *cluster) {
+		h2, h3 := c.Nodes[1], c.Nodes[2]
+		c.must(h2.Stop())
+		c.root(h3, "touch "+h3.Dir+"/no-fuse; mount --bind "+h3.Dir+"/no-fuse /dev/fuse; mount -o remount,ro,bind /dev/fuse")
+		step := func(node string) string {
+			return "srun -N1 -w" + node + " sh -c '" + which + "' 2>/dev/null || echo failed on " + node
+		}
+		id, out := c.batch("#SBATCH -N3 --open-mode=append --image="+c.shell("late"), "echo script", step("h2"), step("h3"), step("h1"))
+		c.same(c.finished(id, out), "script", "failed on h2", "failed on h3", "h1 late")
+		c.until(id, "Restarts=0 ")
+		if drained := c.admin("sinfo", "-hN", "-tdrain", "-o%N %E"); !strings.HasPrefix(drained, "h3 muster: ") || !strings.Contains(drained, "/dev/fuse") {
+			c.t.Errorf("drained: %s", drained)
+		}
+	})
+}
+
+// TestScriptAwaitingContainerIsRequeued has pyxis's kind of batch job, whose script cannot start before its image is mounted.
+func TestScriptAwaitingContainerIsRequeued(t *testing.T) {
+	o := slurm.Options{Nodes: 2, Set: map[string]string{"origin.plain-http": `["*"]`, "hooks.deadline": "2s"}}
+	onEachSlurm(t, o, func(c *cluster) {
+		c.enablePyxis()
+		c.admin("scontrol", "update", "NodeName=h2", "Weight=100")
+		r, ref := c.slowImage("script")
+		out := c.Users[0].Home + "/out"
+		id := c.ok("sbatch", "--parsable", "--open-mode=append", "-o", out, "--container-image="+ref, "--wrap", which)[0]
+		c.prints(out, "fetching, ")
+		c.Nodes[0].Kill()
+		c.requeued(id, 1, "ExcNodeList=h1")
+		if b, _ := os.ReadFile(out); strings.Contains(string(b), "h1 script") {
+			c.t.Errorf("the script has started: %s", b)
+		}
+		r.SetRate(0)
+		c.hurry(id)
+		c.ranIn(id, out, "script", 1)
+	})
+}
