@@ -186,6 +186,7 @@ func (s *stage) callerIdentity(who string, p *process) (home string, err error) 
 // identity sets who p runs as, and returns the home directory.
 func (s *stage) identity(who string, p *process) (home string, err error) {
 	if s.spec.RemapRoot {
+		s.configureApt()
 		return "/root", nil // the image's own account
 	}
 	if s.user {

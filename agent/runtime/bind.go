@@ -20,6 +20,8 @@ type Bind struct {
 	NoExec       bool
 	NonRecursive bool // without the mounts below Source
 	Tmpfs        bool // an empty tmpfs; there is no Source
+	// TmpfsOptions are mount options such as size=1g, each followed by a comma.
+	TmpfsOptions string `json:",omitempty"`
 }
 
 func (b Bind) String() string {
@@ -223,7 +225,7 @@ const localtime = "/etc/localtime"
 func (s *stage) mountBind(b Bind, src *os.File) error {
 	switch {
 	case b.Tmpfs:
-		if err := s.at(b.Target, "tmpfs", "tmpfs", 0, ""); err != nil {
+		if err := s.at(b.Target, "tmpfs", "tmpfs", 0, b.TmpfsOptions); err != nil {
 			return err
 		}
 		return limitAt(s.root, b.Target, s.limits(b))

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"path"
 	"path/filepath"
+	"regexp"
 	"strings"
 )
 
@@ -87,7 +88,13 @@ func (x BindSyntax) parse(source string, rest []string) (b Bind, err error) {
 	return b, nil
 }
 
+var tmpfsOption = regexp.MustCompile(`^(size|nr_inodes|mode|huge)=[\w%]+$`)
+
 func (x BindSyntax) setFlag(b *Bind, flag string) error {
+	if b.Tmpfs && tmpfsOption.MatchString(flag) { // the kernel checks the value
+		b.TmpfsOptions += flag + ","
+		return nil
+	}
 	switch flag {
 	case "ro", "rw":
 		b.ReadOnly = flag == "ro"

@@ -47,6 +47,8 @@ type HoldOptions struct {
 	// Scratch is a directory for a temporary layer, on kernels that need one on disk; /tmp is the second choice. The
 	// caller must then obey MustStay.
 	Scratch string `json:",omitempty"`
+	// Home is created if it is missing and the root allows that.
+	Home string `json:",omitempty"`
 }
 
 // Hold makes a Holding for the calling user, who is not root. It sees the host's processes, network and devices; what is written outside of

@@ -30,6 +30,9 @@ func (s *stage) buildRoot(layer string, shared *os.File, who string) (p process,
 	if err := s.installDrivers(); err != nil {
 		return p, "", err
 	}
+	if s.spec.Home != "" {
+		_ = s.makeWorkdir(s.spec.Home) // most programs run without one
+	}
 	if home, err = s.identity(who, &p); err != nil {
 		return p, "", err
 	}

@@ -52,6 +52,9 @@ func Job(s Step, image origin.Config) runtime.Spec {
 func Pyxis(s Step, image origin.Config) runtime.Spec {
 	spec := s.container(image, !s.Options.HideHome)
 	spec.Root.Workdir = path.Join("/", image.WorkingDir)
+	if home := runtime.Getenv(spec.Command.Env, "HOME"); s.Options.HideHome && path.IsAbs(home) {
+		spec.Root.Home = home
+	}
 	spec.Root.Optional = append(spec.Root.Optional, "/etc/hostname", "/etc/localtime", "/etc/machine-id")
 	spec.Command.Dir = s.workdir("/")
 	spec.Tasks.Unset = []string{"LANG", "LANGUAGE", "LC_ALL"} // the image may lack the host's locale

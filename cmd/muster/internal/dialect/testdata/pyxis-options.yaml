@@ -17,6 +17,7 @@ Root:
           ReadOnly: true
           Source: /sw/site
           Target: /data/site
+    Home: /home/app
     Optional:
         - /tmp
         - /var/tmp
