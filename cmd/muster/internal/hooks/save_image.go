@@ -38,7 +38,7 @@ func (r *Runner) imageToSave(ctx context.Context, s *step, tree string) (savedIm
 	j.Image, j.Ready = staged.Image, control.Complete
 	if staged.State.Reused > 0 {
 		j.Image, j.Revision = ref.WithDigest(staged.Digest).String(), exactRevision // the tag may have moved
-		if tree, err = r.stageAsUser(ctx, j, s.Environ); err != nil {
+		if tree, err = r.stageAsUser(ctx, s, j); err != nil {
 			return savedImage{}, err
 		}
 	}
