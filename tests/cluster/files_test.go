@@ -167,7 +167,7 @@ func TestReleaseAsPeerForAnImageFile(t *testing.T) {
 	if err := os.WriteFile(root+"/data", data, 0o644); err != nil {
 		t.Fatal(err)
 	}
-	c.start(lab.StartOptions{Binary: release.Latest.Binary(t)}, c.Hosts[0])
+	c.start(lab.StartOptions{Binary: release.Second.Binary(t)}, c.Hosts[0])
 	c.start(lab.StartOptions{}, c.Hosts[1])
 	for _, resolver := range c.Hosts {
 		var file image

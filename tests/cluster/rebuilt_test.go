@@ -246,7 +246,7 @@ func (c *cluster) pushBuild(name string, s *images.Series) image {
 
 // An older agent reads an index with file digests, and a job with one still shares one pull. Without it, the same nodes
 // reuse files, and say so.
-func TestReleaseInJobWithRebuiltImage(t *testing.T) { release.Each(t, releaseInJobWithRebuiltImage) }
+func TestReleaseInJobWithRebuiltImage(t *testing.T) { withEachRelease(t, releaseInJobWithRebuiltImage) }
 
 func releaseInJobWithRebuiltImage(t *testing.T, rel release.Release) {
 	c := newCluster(t, 3, 0)
@@ -265,7 +265,11 @@ func releaseInJobWithRebuiltImage(t *testing.T, rel release.Release) {
 		return i
 	}
 	for _, job := range []string{"a", "b", "c"} { // the name decides which node resolves
-		c.atMost(stage(job, c.Hosts), 1.1)
+		limit := 1.1
+		if job != "a" && !rel.Before(release.Latest) { // it reuses files too
+			limit = 0.2
+		}
+		c.atMost(stage(job, c.Hosts), limit)
 	}
 	c.atMost(stage("upgraded", current), 0.2)
 	c.awaitLocal(current[0], "upgraded")

@@ -10,6 +10,13 @@ import (
 	"github.com/muster-hpc/muster/tests/internal/release"
 )
 
+// withEachRelease runs beside the other release tests, after the tests that measure time. Each has a lab of its own, and
+// mostly waits.
+func withEachRelease(t *testing.T, test func(*testing.T, release.Release)) {
+	t.Parallel()
+	release.Each(t, test)
+}
+
 // restart replaces a node's agent, as a package upgrade or rollback does.
 func (c *cluster) restart(h *lab.Host, o lab.StartOptions) {
 	c.t.Helper()
@@ -20,7 +27,7 @@ func (c *cluster) restart(h *lab.Host, o lab.StartOptions) {
 }
 
 // Agents of both versions share one pull, whichever is asked. The job name decides which one resolves the image.
-func TestReleaseAsPeer(t *testing.T) { release.Each(t, releaseAsPeer) }
+func TestReleaseAsPeer(t *testing.T) { withEachRelease(t, releaseAsPeer) }
 
 func releaseAsPeer(t *testing.T, rel release.Release) {
 	c := newCluster(t, 4, 0)
@@ -40,18 +47,25 @@ func releaseAsPeer(t *testing.T, rel release.Release) {
 	}
 	c.meet()
 	old, current := c.Hosts[0], c.Hosts[2]
-	c.doctorSays(current, "network", "ok the agent listens on "+current.Addr()+"; it reached 3 of 3 peers, 1 called back, and 3")
-	c.doctorSays(old, "network", "note the agent (muster ")
-	c.doctorSays(old, "registry", "warn the agent (muster ", c.Ref("mixed0"))
+	if rel.Before(release.Latest) { // it cannot run doctor's checks
+		c.doctorSays(current, "network", "ok the agent listens on "+current.Addr()+"; it reached 3 of 3 peers, 1 called back, and 3")
+		c.doctorSays(old, "network", "note the agent (muster ")
+		c.doctorSays(old, "registry", "warn the agent (muster ", c.Ref("mixed0"))
+	} else {
+		for _, h := range []*lab.Host{old, current} {
+			c.doctorSays(h, "network", "ok the agent listens on "+h.Addr()+"; it reached 3 of 3 peers, 3 called back, and 3")
+		}
+	}
 }
 
 // The cache, indexes and history that one version wrote serve the other.
-func TestReleaseStateOpens(t *testing.T) { release.Each(t, releaseStateOpens) }
+func TestReleaseStateOpens(t *testing.T) { withEachRelease(t, releaseStateOpens) }
 
 func releaseStateOpens(t *testing.T, rel release.Release) {
 	old, current := lab.StartOptions{Binary: rel.Binary(t)}, lab.StartOptions{}
 	for name, versions := range map[string][2]lab.StartOptions{"upgrade": {old, current}, "rollback": {current, old}} {
 		t.Run(name, func(t *testing.T) {
+			t.Parallel()
 			c := newCluster(t, 2, 0)
 			i, sum := c.made("stored", 9)
 			muster := func(args ...string) string {
@@ -84,7 +98,7 @@ func releaseStateOpens(t *testing.T, rel release.Release) {
 }
 
 // A mount of the release keeps working when this agent takes over while most of the image is still missing.
-func TestReleaseReplacedUnderJob(t *testing.T) { release.Each(t, releaseReplacedUnderJob) }
+func TestReleaseReplacedUnderJob(t *testing.T) { withEachRelease(t, releaseReplacedUnderJob) }
 
 func releaseReplacedUnderJob(t *testing.T, rel release.Release) {
 	c := newCluster(t, 2, 0)

@@ -1,10 +1,11 @@
-// Package compat compares this tree's Go API and command line with those of each release. The tests that need running agents
-// of both versions are the TestRelease tests of tests/cluster.
+// Package compat compares this tree's Go API, its command line and what its commands do with those of each release. The
+// tests that need running agents of both versions are the TestRelease tests of tests/cluster.
 package compat
 
 import (
 	"go/types"
 	"strings"
+	"sync"
 	"testing"
 
 	"golang.org/x/exp/apidiff"
@@ -46,8 +47,12 @@ func TestGoAPI(t *testing.T) {
 		t.Skip("builds earlier releases from git history")
 	}
 	current := api(t, "../..")
+	var comparing sync.Mutex // go/types computes parts of current lazily
 	release.Each(t, func(t *testing.T, r release.Release) {
-		for _, c := range apidiff.ModuleChanges(api(t, r.Source(t)), current).Changes {
+		old := api(t, r.Source(t))
+		comparing.Lock()
+		defer comparing.Unlock()
+		for _, c := range apidiff.ModuleChanges(old, current).Changes {
 			switch {
 			case !c.Compatible:
 				t.Error(c.Message)

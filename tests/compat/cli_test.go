@@ -10,7 +10,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/muster-hpc/muster/tests/cluster/lab"
 	"github.com/muster-hpc/muster/tests/internal/release"
 )
 
@@ -68,13 +67,7 @@ func fields(path string, v any) []string {
 }
 
 func TestCommandLine(t *testing.T) {
-	if testing.Short() {
-		t.Skip("builds earlier releases from git history")
-	}
-	current := filepath.Join(t.TempDir(), "muster")
-	if err := lab.Build(current); err != nil {
-		t.Fatal(err)
-	}
+	current := currentBinary(t)
 	release.Each(t, func(t *testing.T, r release.Release) { compareCommandLines(t, r, current) })
 }
 

@@ -164,8 +164,8 @@ func TestRecoveryFromFailingAgent(t *testing.T) {
 // The release recognized its settings only by their comments, which nvidia-ctk removes on one node.
 func TestUpgradeFromRelease(t *testing.T) {
 	f := prepareFleet(t, first)
-	chart := filepath.Join(release.Latest.Source(t), "configs/kubernetes/chart")
-	check(t, f.c.InstallChartFrom(t.Context(), chart, release.Latest.Binary(t), "--reset-values"))
+	chart := filepath.Join(release.Second.Source(t), "configs/kubernetes/chart")
+	check(t, f.c.InstallChartFrom(t.Context(), chart, release.Second.Binary(t), "--reset-values"))
 	f.rolledOut()
 	f.startWitnesses()
 	f.run([]fault{nvidiaToolkit}, func(victim) {})

@@ -6,8 +6,11 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 // A Release is the commit of a version that every later one must stay compatible with.
@@ -16,13 +19,22 @@ type Release string
 // The releases.
 const (
 	Oldest Release = "cfd17072fb02ee7be214a6af44e409d3c8c1d64c"
-	Latest Release = "23c6fa947a3908aa7aeb989761d005b1c76eb5f5"
+	Second Release = "23c6fa947a3908aa7aeb989761d005b1c76eb5f5"
+	Latest Release = "fab0ead7663bc916aea5ef4897d6cee7569c88e4" // 0.1.0
 )
 
-// Each runs a subtest for every release.
+var all = []Release{Oldest, Second, Latest}
+
+// Before reports whether r is older than other. Nothing is older than the zero Release.
+func (r Release) Before(other Release) bool { return slices.Index(all, r) < slices.Index(all, other) }
+
+// Each runs a subtest for every release, side by side. They end after the calling test's function has returned.
 func Each(t *testing.T, test func(t *testing.T, r Release)) {
-	for _, r := range []Release{Oldest, Latest} {
-		t.Run(string(r[:7]), func(t *testing.T) { test(t, r) })
+	for _, r := range all {
+		t.Run(string(r[:7]), func(t *testing.T) {
+			t.Parallel()
+			test(t, r)
+		})
 	}
 }
 
@@ -51,6 +63,10 @@ func (r Release) Source(t testing.TB) string {
 	if err := os.MkdirAll(cache, 0o755); err != nil {
 		t.Fatal(err)
 	}
+	defer lockBuilds(t, cache).Close()
+	if _, err := os.Stat(dir); err == nil { // another test has built it meanwhile
+		return dir
+	}
 	tmp, err := os.MkdirTemp(cache, "muster-release-")
 	if err != nil {
 		t.Fatal(err)
@@ -67,10 +83,23 @@ func (r Release) Source(t testing.TB) string {
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Fatalf("building the release: %v\n%s", err, out)
 	}
-	if err := os.Rename(tmp, dir); err != nil && !os.IsExist(err) { // another package's test may have been faster
+	if err := os.Rename(tmp, dir); err != nil {
 		t.Fatal(err)
 	}
 	return dir
+}
+
+// lockBuilds makes the tests of all packages build one release at a time, each once. Closing the file unlocks.
+func lockBuilds(t testing.TB, cache string) *os.File {
+	t.Helper()
+	f, err := os.OpenFile(filepath.Join(cache, "muster-release.lock"), os.O_RDWR|os.O_CREATE, 0o644)
+	if err == nil {
+		err = unix.Flock(int(f.Fd()), unix.LOCK_EX)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return f
 }
 
 // Binary returns the path of the released muster.

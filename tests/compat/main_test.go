@@ -1,0 +1,38 @@
+package compat
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"sync"
+	"testing"
+
+	"github.com/muster-hpc/muster/tests/cluster/lab"
+)
+
+// shared is a directory that lasts as long as the tests.
+var shared string
+
+func TestMain(m *testing.M) {
+	var err error
+	if shared, err = os.MkdirTemp("", "compat-"); err != nil {
+		fmt.Fprintln(os.Stderr, err)
+		os.Exit(1)
+	}
+	defer os.RemoveAll(shared)
+	m.Run()
+}
+
+var build = sync.OnceValue(func() error { return lab.Build(filepath.Join(shared, "muster")) })
+
+// currentBinary returns this tree's muster, for a test that compares it with the releases.
+func currentBinary(t *testing.T) string {
+	t.Helper()
+	if testing.Short() {
+		t.Skip("builds earlier releases from git history")
+	}
+	if err := build(); err != nil {
+		t.Fatal(err)
+	}
+	return filepath.Join(shared, "muster")
+}

@@ -1,0 +1,188 @@
+package compat
+
+import (
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/muster-hpc/muster/tests/internal/release"
+	"github.com/muster-hpc/muster/tests/registry"
+)
+
+// A script is shell lines that users of a release may have written. A line that ends in "# fails" must do so under the
+// release, and all others must succeed, so that no line passes by being wrong under both binaries. With "# varies", the
+// JSON's values depend on the version, and only their types are compared.
+type script struct {
+	name       string
+	since      release.Release // the first that can run it
+	notOn      release.Release // one that broke it
+	needsMount bool
+	lines      string
+}
+
+var scripts = []script{
+	{name: "exit codes", lines: `
+		muster no-such-command # fails
+		muster cache ls --no-such-flag # fails
+		muster index list # fails
+		muster index list $REG/missing:1 # fails
+		muster index list UPPER/case # fails
+		muster index create $APP --platform linux/s390x # fails
+		muster preflight oci:/nonexistent # fails
+		muster --config /nonexistent cache ls # fails
+		muster --log-level loud cache ls # fails
+		muster status # fails
+		muster stage $APP # fails
+		muster unstage job # fails
+		muster cache rm $APP # fails
+		muster umount /nonexistent # fails
+		muster ztoc show /dev/null # fails`},
+	{name: "indexes", lines: `
+		muster index list $APP --json
+		muster index create $APP --json # varies
+		muster index push $APP --plain-soci --json # varies
+		muster index list $APP --json # varies
+		muster index create oci:$LAYOUT --json # varies`},
+	{name: "cache", lines: `
+		muster cache ls --json
+		muster index create $APP >/dev/null
+		muster cache ls --json
+		muster cache gc --json
+		muster cache rm $APP --json
+		muster cache ls --json`},
+	{name: "ztoc files", lines: `
+		cp $LAYOUT/blobs/sha256/$(ls -S $LAYOUT/blobs/sha256 | head -1) layer
+		muster ztoc build layer -o layer.ztoc --json
+		muster ztoc show layer.ztoc --json
+		muster ztoc verify layer.ztoc layer --json
+		muster ztoc cat layer.ztoc layer data/last | sha256sum
+		muster ztoc cat layer.ztoc layer missing # fails`},
+	{name: "reports on images", lines: `
+		muster preflight $APP --json
+		muster similarity $APP $V1 $V2 --json
+		muster plan $APP --hosts a,b,c,d --json # varies
+		muster estimate $APP --hosts 4 --price 3 >/dev/null`},
+	{name: "keys", lines: `
+		muster agent init keys --hosts 'node[1-2]' >/dev/null
+		find keys -printf '%p %m\n' | sort
+		muster --config keys/agent.yaml cache ls --json`},
+	{name: "settings", lines: `
+		printf 'store: {quota: 1GiB}\norigin: {patience: 90s, connections: 16}\nIndex: {use: false}\n' >a.yaml; muster --config a.yaml cache ls --json
+		MUSTER_STORE_QUOTA=2GB muster cache ls --json
+		muster --store-dir relative cache ls >/dev/null; ls -d relative`},
+	{name: "settings without effect", notOn: release.Latest, lines: `
+		echo 'agent: {registries: [host.org/team/*], metrics: 9464}' >a.yaml; muster --config a.yaml cache ls --json
+		echo 'entry: {binds: ["/scratch*"], env: ["A = 1"]}' >a.yaml; muster --config a.yaml cache ls --json
+		printf 'cores: 1\n---\ncores: 2\n' >a.yaml; muster --config a.yaml cache ls --json
+		MUSTER_ORIGIN_PLAIN_HTTP=http://reg:5000 muster index list $APP --json`},
+	{name: "mount", needsMount: true, lines: `
+		mkdir m; muster mount $APP m --json
+		find m -printf '%p %y %m %U %G %l\n' | grep -Ev '^m/(.singularity.d|ch)' | sort
+		cat m/data/* | sha256sum
+		touch m/new # fails
+		muster mount $APP m # fails
+		muster umount m
+		muster umount m # fails
+		muster mount oci:$LAYOUT m && cat m/data/changed && umount m
+		muster mount $V1 m --require-lazy # fails
+		muster mount $APP missing/m; muster umount missing/m 2>/dev/null; true`},
+	{name: "squashfs", needsMount: true, since: release.Second, lines: `
+		mkdir m; muster mount $APP m --raw >/dev/null; find m | sort; muster umount m
+		muster mount $APP m --squashfs >/dev/null; ls m; unsquashfs -l m/image.sqsh | grep -v /.singularity.d/; cp m/image.sqsh app.sqsh; muster umount m
+		muster run ./app.sqsh sh -c 'echo $FROM; pwd'
+		muster run app.sqsh
+		muster run ./missing.sqsh # fails
+		muster index list ./layout:1 # fails`},
+	{name: "run", needsMount: true, lines: `
+		muster run $APP
+		muster run $APP sh -c 'pwd; id; umask; ls -A /; ls /dev'
+		CALLER=1 muster run $APP env | sort
+		CALLER=1 muster run -e CALLER -e FROM=flag -e EMPTY= $APP sh -c 'echo $CALLER $FROM ${EMPTY-unset}'
+		muster run -u app -w /tmp $APP sh -c 'id; pwd; echo $HOME'
+		echo input | muster run $APP cat
+		mkdir d; muster run -b $PWD/d:/out $APP sh -c 'echo result >/out/f; echo lost >/f'; cat d/f
+		muster run -b $PWD/d:/out:ro $APP sh -c 'echo x >/out/f' # fails
+		mkdir a,b; muster run -b $PWD/a,b:/out $APP ls -d /out
+		muster run -b d:/out $APP cat /out/f
+		muster run -b /nonexistent:/out $APP # fails
+		muster run --read-only $APP sh -c 'echo x >/f' # fails
+		muster run $APP sh -c 'exit 7' # fails
+		muster run $APP sh -c 'kill -TERM $$' # fails
+		muster run $APP missing # fails
+		muster run $APP /etc/passwd # fails
+		muster run $REG/missing:1 # fails
+		muster run --report report.json $APP >/dev/null; cat report.json`},
+	{name: "run with the site's entries", needsMount: true, since: release.Second, notOn: release.Latest, lines: `
+		HOME=/root muster run --entry $APP tool
+		cd /root && muster run --entry $APP sh -c 'pwd; /root/miniconda3/bin/tool'
+		echo 'entry: {binds: ["/scratch*"], env: [SITE=a]}' >a.yaml; muster --config a.yaml run --entry $APP sh -c 'echo $SITE'
+		muster run --entry $APP env | sort`},
+	{name: "SIF", needsMount: true, since: release.Latest, lines: `
+		muster pull $APP app.sif; stat -c %a app.sif
+		muster pull $APP app.sif # fails
+		muster run app.sif
+		CALLER=1 muster run app.sif sh -c 'echo $CALLER $FROM; pwd; echo result >f'; cat f
+		muster run --entry $APP sh -c "echo kept >$HOME/g"; cat g
+		mkdir m; muster mount ./app.sif m >/dev/null; find m -printf '%p %y %m %U\n' | sort; cat m/data/* | sha256sum; muster umount m`},
+}
+
+// A script does the same with this tree as with each release that could run it.
+func TestScripts(t *testing.T) {
+	current := currentBinary(t)
+	for _, s := range scripts {
+		t.Run(s.name, func(t *testing.T) {
+			t.Parallel()
+			if s.needsMount && os.Geteuid() != 0 {
+				t.Skip("needs root")
+			}
+			now := newSession(t).run(current, s.lines)
+			release.Each(t, func(t *testing.T, r release.Release) {
+				if r.Before(s.since) || r == s.notOn {
+					t.Skip("this release cannot run it")
+				}
+				for i, before := range newSession(t).run(r.Binary(t), s.lines) {
+					checkExitCode(t, before)
+					for _, d := range differences(before, now[i]) {
+						t.Errorf("%s: %s", before.line, d)
+					}
+				}
+			})
+		})
+	}
+}
+
+func checkExitCode(t *testing.T, o outcome) {
+	t.Helper()
+	if strings.HasSuffix(o.line, "# fails") != (o.code != 0) {
+		t.Errorf("%s: unexpected exit code %d: %s", o.line, o.code, o.stderr)
+	}
+}
+
+// A rebuilt image whose changed parts one version has cached opens whole with the other, without the registry.
+func TestReusedFilesAfterUpgradeAndRollback(t *testing.T) {
+	current, old := currentBinary(t), release.Latest.Binary(t)
+	if os.Geteuid() != 0 {
+		t.Skip("needs root")
+	}
+	const read = `muster mount $V2 m >/dev/null; cat m/data/changed; cat m/data/* | sha256sum; muster umount m`
+	for name, binaries := range map[string][2]string{"upgrade": {old, current}, "rollback": {current, old}} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newSession(t)
+			for _, o := range s.run(binaries[0], `
+				muster --store-dir ../builder index push $V2
+				mkdir m; muster mount $V1 m && muster umount m`) {
+				checkExitCode(t, o)
+			}
+			s.registry.ResetLog()
+			before := s.run(binaries[0], read)[0]
+			if n := s.registry.Bytes(registry.Match{Kind: registry.Blob}); n > 3<<20 || !strings.HasPrefix(before.stdout, "other build") {
+				t.Fatalf("fetched %d bytes: %+v", n, before)
+			}
+			must(0, s.registry.Down())
+			for _, d := range differences(before, s.run(binaries[1], read)[0]) {
+				t.Error(d)
+			}
+		})
+	}
+}
