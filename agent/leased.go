@@ -27,7 +27,7 @@ const renewInterval = time.Second
 // LeaseOptions configure OpenLeased.
 type LeaseOptions struct {
 	Socket string
-	// Direct returns where to read the layers while there is no agent.
+	// Direct returns where to read the layers while there is no agent. It is not called for a file or directory.
 	Direct func(origin.Image) (fetch.Origin, error)
 }
 
@@ -101,7 +101,7 @@ func (l *Lease) open(ctx context.Context, g grant, lo LeaseOptions, o image.Opti
 		return nil, g.err
 	}
 	var err error
-	if l.direct, err = lo.Direct(g.resolved); err != nil {
+	if l.direct, err = directSource(g.resolved, lo, o.Store); err != nil {
 		return nil, err
 	}
 	// The scope is named after the indexes, so that a later lease finds them again, and no other image uses them.

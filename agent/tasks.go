@@ -160,6 +160,9 @@ func (j *job) download(ctx context.Context) error {
 			j.a.log.Warn("the registry refuses a running job's credentials; the download resumes when they are renewed",
 				"job", j.id, "cause", err)
 			j.awaitRenewal(ctx, secret)
+		case errors.Is(err, origin.ErrFileChanged):
+			j.awaitDirectoryMount(ctx)
+			return err
 		default:
 			return err
 		}

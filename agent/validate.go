@@ -61,6 +61,10 @@ func (a *swarm) requestOf(ctx context.Context, c control.Caller, q control.Stage
 	if o.Job == "" {
 		o.Job = "muster-" + store.Key(fmt.Sprint(o.UID) + " " + o.Image + " " + strings.Join(o.Names(), " "))[:10]
 	}
+	// A job with a name of its own keeps its version, and nodes that are asked one by one could disagree.
+	if ref.File != "" && q.Job == "" && q.Revision == "" && !q.Here && !q.Announce {
+		o.Revision = a.currentRevision(ctx, o)
+	}
 	return o, nil
 }
 

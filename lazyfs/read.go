@@ -311,7 +311,9 @@ func (s *Server) resume(w *scratch, m *miss, err error) {
 		err = s.plan(w, m.row, m.off, m.n) // again: the warm file or a donor may have failed
 	}
 	if err != nil {
-		s.fail(w, m.unique, err)
+		if !s.answerExactly(w, m) {
+			s.fail(w, m.unique, err)
+		}
 		s.finish(m)
 		return
 	}

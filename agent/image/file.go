@@ -5,6 +5,7 @@ import (
 	"io"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/filecache"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"
@@ -48,7 +49,7 @@ func (o *Options) cacheFile() *imageFile {
 	}
 	f, st := &imageFile{}, o.Store
 	f.File = origin.OpenFile(plain.Reference(), origin.FileOptions{
-		Identify: true,
+		Identify: true, History: filecache.Cache{Store: st, Private: true},
 		Import: func(ctx context.Context, key string, layer *io.SectionReader) (ztoc.Digest, error) {
 			return ImportLayer(ctx, st, key, layer)
 		},

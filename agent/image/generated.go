@@ -49,6 +49,9 @@ func (im *Image) configureGenerated() {
 		im.config.Layers = append(im.config.Layers, lazyfs.Layer{Ref: ref, Ztoc: content, Generated: !im.o.Squashfs})
 		im.config.Blobs = blobs
 	}
+	if im.Resolved.IsDirectory() {
+		im.config.Blobs = directoryBlobs{blobs, im.blobs.upstream}
+	}
 }
 
 // withTable is a fetch chain that also has the blobs stored in a table.

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"os"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -31,6 +32,9 @@ type FileOptions struct {
 	// (ztoc.IdentityOf), made of the user and the file's path, inode, size and times. Blob keeps the file open, so that it
 	// can be renamed or replaced meanwhile, and the caller must call Close. Likewise, a directory is only listed.
 	Identify bool
+	// History knows what others have read of layers with identity digests. It decides whether a file has changed when
+	// nothing but its change time has. Without it, only this File's own reads count.
+	History userfile.History
 }
 
 // A FileSource records which version of a file an image was resolved from, and where in it the layers are.
@@ -40,6 +44,8 @@ type FileSource struct {
 	// For a layer with an identity digest, these are all that tells the file from another of the same Version.
 	Inode *userfile.Inode `json:",omitempty"`
 	Head  ztoc.Digest     `json:",omitempty"` // of the first headSize bytes
+	// State is the digest of the metadata that the image was resolved from. See Unchanged.
+	State ztoc.Digest `json:",omitempty"`
 	// Listing is the encoded listing of a directory. Layers then refers to its layers as if they were one file.
 	Listing  []byte `json:",omitempty"`
 	Entries  int    `json:",omitempty"` // in Listing
@@ -92,7 +98,7 @@ func OpenFile(ref Reference, o FileOptions) *File {
 
 // Configured reports whether the repository was opened with any options, or is on a web server.
 func (f *File) Configured() bool {
-	return f.o.User != nil || f.o.Import != nil || f.o.Resolved != nil || f.identify
+	return f.o.User != nil || f.o.Import != nil || f.o.Resolved != nil || f.o.History != nil || f.identify
 }
 
 // Close closes the file if it is kept open.
@@ -104,6 +110,14 @@ func (f *File) Close() error {
 		return nil
 	}
 	return f.held.Close()
+}
+
+// uid returns whose permissions apply.
+func (f *File) uid() int {
+	if f.o.User == nil {
+		return os.Geteuid()
+	}
+	return int(f.o.User.UID)
 }
 
 // hold keeps a handle of the resolved version for later reads, and reports whether it has taken it.
@@ -181,12 +195,22 @@ func (f *File) handle(ctx context.Context, img Image) (_ fileHandle, release fun
 	if f.hold(h) {
 		return h, keep, nil
 	}
+	f.mu.Lock()
+	held := f.held
+	f.mu.Unlock()
+	if held != nil { // another call was faster, and one handle must see all reads
+		return held, keep, h.Close()
+	}
 	return h, h.Close, nil
 }
 
 func (f *File) reopen(ctx context.Context, img Image) (fileHandle, error) {
 	if img.IsDirectory() { // each of its files is checked when it is read
-		return openDirectory(ctx, img, f.o.User)
+		h, err := openDirectory(ctx, img, f.o.User)
+		if err == nil {
+			f.watch(h, img)
+		}
+		return h, err
 	}
 	h, err := f.connect(ctx)
 	if err != nil {
@@ -195,6 +219,11 @@ func (f *File) reopen(ctx context.Context, img Image) (fileHandle, error) {
 	if err := f.checkVersion(ctx, h, img.File); err != nil {
 		_ = h.Close()
 		return nil, err
+	}
+	f.watch(h, img)
+	local, isLocal := h.(localFile)
+	if was := img.File.Inode; isLocal && was != nil && was.Number == local.Inode().Number {
+		local.Resume(*was)
 	}
 	return h, nil
 }
@@ -206,7 +235,8 @@ func (f *File) checkVersion(ctx context.Context, h fileHandle, want *FileSource)
 	if got.Version != want.Version {
 		return ErrFileChanged
 	}
-	if want.Inode != nil && got.Inode != nil && got.Inode.Number == want.Inode.Number && *got.Inode != *want.Inode {
+	restamped := want.Inode != nil && got.Inode != nil && got.Inode.Number == want.Inode.Number && *got.Inode != *want.Inode
+	if restamped && f.o.History == nil { // nothing tells what others have read
 		return ErrFileChanged
 	}
 	if want.Head == "" {
@@ -218,6 +248,24 @@ func (f *File) checkVersion(ctx context.Context, h fileHandle, want *FileSource)
 	}
 	return err
 }
+
+// Unchanged reports whether the metadata of the file or directory is what img was resolved from.
+func (f *File) Unchanged(ctx context.Context, img Image) bool {
+	if img.File == nil {
+		return false
+	}
+	if img.IsDirectory() {
+		return directoryState(ctx, f.ref.File, f.o.User) == img.File.State && img.File.State != ""
+	}
+	h, err := f.connect(ctx)
+	if err != nil {
+		return false
+	}
+	defer h.Close()
+	return stateOf(h) == img.File.State
+}
+
+func stateOf(h fileHandle) ztoc.Digest { return ztoc.DigestOf([]byte(h.identity())) }
 
 // classify adds the image's name and a sentinel to err. For a file system it never uses ErrUnreachable, which would
 // make callers fall back on a cached version of a file that could not be checked.
@@ -232,6 +280,9 @@ func (f *File) classify(err error) error {
 	}
 	e := &Error{Image: f.ref.String(), Message: strings.TrimPrefix(clean(err.Error()), ErrUnsupported.Error()+": ")}
 	switch {
+	case errors.Is(err, errOtherDigest):
+		e.Err, e.Cause, e.Next = ErrDigest, err, "the digest that muster prints pins one version at one path; "+
+			"to pin a SIF or squashfs and all its copies, use sha256: and the output of sha256sum"
 	case errors.Is(err, ErrFileChanged):
 		e.Err, e.Cause, e.Next = ErrDigest, err, "start again when the file is no longer being written"
 	case errors.Is(err, ErrDigest):

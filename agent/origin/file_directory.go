@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"os"
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/internal/dirimage"
@@ -31,11 +30,12 @@ const (
 type directory struct {
 	*dirimage.Reader
 	digest ztoc.Digest // of the listing
+	state  ztoc.Digest // likewise; empty if another process made that
 }
 
 func (d directory) source() FileSource { return FileSource{Version: userfile.Version{Size: d.Size()}} }
 
-func (d directory) identity() string { return string(d.digest) }
+func (d directory) identity() string { return string(d.digest + d.state) }
 
 func (d directory) open(ctx context.Context, r ztoc.Range) (io.ReadCloser, error) {
 	section := io.NewSectionReader(readerAt{ctx, d}, r.Start, r.Len())
@@ -68,7 +68,7 @@ func openDirectory(ctx context.Context, img Image, user *userfile.User) (fileHan
 	if err != nil {
 		return nil, err
 	}
-	return directory{dirimage.NewReader(dir, listing), encoded.Digest}, nil
+	return directory{dirimage.NewReader(dir, listing), encoded.Digest, ""}, nil
 }
 
 // resolveDirectory is Resolve for a directory.
@@ -98,7 +98,7 @@ func (f *File) listDirectory(ctx context.Context, dir *userfile.Dir, platform st
 	if err != nil {
 		return Image{}, nil, err
 	}
-	h := directory{dirimage.NewReader(dir, listing), digest}
+	h := directory{dirimage.NewReader(dir, listing), digest, listing.State()}
 	r := fileResolver{f, h, platform, &FileSource{Version: h.source().Version, Layers: map[ztoc.Digest]ztoc.Range{}, Listing: encoded}}
 	var run imagefile.Config
 	if kind == dirimage.RootFS {
@@ -115,34 +115,61 @@ func (f *File) listDirectory(ctx context.Context, dir *userfile.Dir, platform st
 	}
 	img.File = r.source
 	img.File.Entries, img.File.Software = listing.Len(), kind != dirimage.Data
+	img.File.State = h.state
 	img.readListing()
 	return img, h, nil
 }
 
 // directory presents a listing as an image.
 func (r fileResolver) directory(ctx context.Context, h directory, listing *dirimage.Listing, run imagefile.Config) (Image, error) {
-	uid := os.Geteuid()
-	if user := r.repo.o.User; user != nil {
-		uid = int(user.UID)
-	}
-	var layers []jsonDescriptor
-	var digests []ztoc.Digest
+	var layers []userfile.Layer
 	for i := range listing.Layers {
-		at, d := h.Layer(i), ztoc.IdentityOf(listing.Identity(i, uid))
-		if !r.repo.identify {
-			var err error
-			d, err = r.repo.digestOf(ctx, fmt.Sprint(d), io.NewSectionReader(r.repo.whole(ctx, h), at.Start, at.Len()))
-			if err != nil {
-				return Image{}, err
-			}
+		at := h.Layer(i)
+		key, public := listing.Key(i)
+		layers = append(layers, userfile.Layer{
+			BlobRef: ztoc.BlobRef{Digest: ztoc.IdentityOf(listing.Identity(i, r.repo.uid())), Size: at.Len()},
+			Key:     ztoc.DigestOf([]byte(key)), Public: public, Content: io.NewSectionReader(r.repo.whole(ctx, h), at.Start, at.Len()),
+		})
+	}
+	describe := func(names []ztoc.Digest) (Image, error) { return r.describeDirectory(ctx, h, names, run) }
+	if r.repo.identify {
+		return r.byCachedNames(ctx, listing.Root, layers, describe)
+	}
+	var digests []ztoc.Digest
+	for _, l := range layers {
+		d, err := r.repo.digestOf(ctx, fmt.Sprint(l.Digest), io.NewSectionReader(l.Content, 0, l.Size))
+		if err != nil {
+			return Image{}, err
 		}
-		r.source.Layers[d] = at
-		layers = append(layers, Descriptor{MediaType: MediaTypeDirectory, Digest: d, Size: at.Len()}.json())
 		digests = append(digests, d)
+	}
+	return describe(digests)
+}
+
+func (r fileResolver) describeDirectory(ctx context.Context, h directory, digests []ztoc.Digest, run imagefile.Config) (Image, error) {
+	var layers []jsonDescriptor
+	clear(r.source.Layers)
+	for i, d := range digests {
+		r.source.Layers[d] = h.Layer(i)
+		layers = append(layers, Descriptor{MediaType: MediaTypeDirectory, Digest: d, Size: h.Layer(i).Len()}.json())
 	}
 	config, err := json.Marshal(map[string]any{"config": run, "rootfs": map[string]any{"type": "layers", "diff_ids": digests}})
 	if err != nil {
 		return Image{}, err
 	}
 	return r.assemble(ctx, config, layers, map[string]string{listingAnnotation: string(h.digest)})
+}
+
+// directoryState lists a directory and returns its FileSource.State, or "" after an error.
+func directoryState(ctx context.Context, path string, user *userfile.User) ztoc.Digest {
+	dir, err := userfile.OpenDir(ctx, path, user)
+	if err != nil {
+		return ""
+	}
+	defer dir.Close()
+	listing, _, err := dirimage.List(ctx, dir)
+	if err != nil {
+		return ""
+	}
+	return listing.State()
 }

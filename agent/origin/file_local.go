@@ -34,6 +34,12 @@ func (f localFile) source() FileSource {
 
 func (f localFile) identity() string { return fmt.Sprint(f.Identity(), " uid ", f.uid) }
 
+func (f localFile) SetWitness(of func(ztoc.Range) userfile.Witness) {
+	f.File.SetWitness(of(ztoc.Range{End: f.Version().Size}))
+}
+
+func (f localFile) Compare(ctx context.Context, _ int64) error { return f.File.Compare(ctx) }
+
 func (f localFile) open(ctx context.Context, r ztoc.Range) (io.ReadCloser, error) {
 	return io.NopCloser(io.NewSectionReader(readerAt{ctx, f}, r.Start, r.Len())), nil
 }

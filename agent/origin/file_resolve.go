@@ -26,7 +26,7 @@ func (f *File) Resolve(ctx context.Context, platform string) (Image, error) {
 		return Image{Ref: f.ref}, f.classify(err)
 	}
 	source := h.source()
-	r := fileResolver{f, h, platform, &FileSource{Version: source.Version, Layers: map[ztoc.Digest]ztoc.Range{}}}
+	r := fileResolver{f, h, platform, &FileSource{Version: source.Version, State: stateOf(h), Layers: map[ztoc.Digest]ztoc.Range{}}}
 	img, err := r.resolve(ctx)
 	if err != nil {
 		_ = h.Close()
@@ -39,6 +39,7 @@ func (f *File) Resolve(ctx context.Context, platform string) (Image, error) {
 
 // replace makes img, which was resolved from h, the image that is read from now on.
 func (f *File) replace(img Image, h fileHandle) {
+	f.watch(h, img)
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.resolved.Store(&img)
@@ -128,7 +129,7 @@ func (r fileResolver) squashfs(ctx context.Context, file *io.SectionReader, form
 		return r.assemble(ctx, encoded, []jsonDescriptor{layer.json()}, nil)
 	}
 	if r.repo.identify {
-		img, err := r.byIdentity(file, describe)
+		img, err := r.byIdentity(ctx, file, describe)
 		// A reference that is pinned to another digest may be pinned to the file's content.
 		if !errors.Is(err, errOtherDigest) || r.repo.ref.URL != "" {
 			return img, err
@@ -142,17 +143,22 @@ func (r fileResolver) squashfs(ctx context.Context, file *io.SectionReader, form
 }
 
 // byIdentity describes the file as one layer with an identity digest.
-func (r fileResolver) byIdentity(file *io.SectionReader, describe func(Descriptor) (Image, error)) (Image, error) {
+func (r fileResolver) byIdentity(ctx context.Context, file *io.SectionReader, describe func(Descriptor) (Image, error)) (Image, error) {
 	head, err := headOf(file)
 	if err != nil {
 		return Image{}, err
 	}
-	d := ztoc.IdentityOf(fmt.Sprint("file ", r.file.identity(), " ", head))
-	img, err := describe(Descriptor{Digest: d, Size: file.Size()})
-	if err == nil {
-		r.source.Layers[d], r.source.Inode, r.source.Head = ztoc.Range{End: file.Size()}, r.file.source().Inode, head
+	layer := userfile.Layer{
+		BlobRef: ztoc.BlobRef{Digest: ztoc.IdentityOf(fmt.Sprint("file ", r.file.identity(), " ", head)), Size: file.Size()},
+		Key:     ztoc.DigestOf(fmt.Append(nil, r.source.Version, head)), Content: file,
 	}
-	return img, err
+	return r.byCachedNames(ctx, r.repo.ref.File, []userfile.Layer{layer}, func(names []ztoc.Digest) (Image, error) {
+		img, err := describe(Descriptor{Digest: names[0], Size: file.Size()})
+		if err == nil {
+			r.source.Layers[names[0]], r.source.Inode, r.source.Head = ztoc.Range{End: file.Size()}, r.file.source().Inode, head
+		}
+		return img, err
+	})
 }
 
 func (r fileResolver) ociArchive(ctx context.Context, l *layout) (Image, error) {
@@ -254,7 +260,20 @@ func selectSavedImage(l *layout) (savedImage, error) {
 	return savedImage{}, e
 }
 
-var errOtherDigest = fmt.Errorf("%w: its manifest digest is now", ErrFileChanged)
+// errOtherDigest is also ErrFileChanged, but the file may as well be a copy.
+var errOtherDigest error = otherDigestError{}
+
+type otherDigestError struct{}
+
+func (otherDigestError) Error() string { return "not what the digest pins: its manifest digest is" }
+
+func (otherDigestError) Unwrap() error { return ErrFileChanged }
+
+// pinsContent reports whether d is the SHA-256 of the SIF or squashfs file that the image is.
+func (i Image) pinsContent(d ztoc.Digest) bool {
+	return i.Ref.File != "" && len(i.Layers) == 1 && i.Layers[0].Content.Format == ztoc.FormatSquashfs &&
+		i.Layers[0].Digest == d && !d.IsIdentity()
+}
 
 // assemble generates the manifest of a file that has none, and resolves it with the checks that every image gets.
 func (r fileResolver) assemble(ctx context.Context, config []byte, layers []jsonDescriptor, annotations map[string]string) (Image, error) {
@@ -270,8 +289,11 @@ func (r fileResolver) assemble(ctx context.Context, config []byte, layers []json
 		return Image{}, err
 	}
 	ref, d := r.repo.ref, ztoc.DigestOf(body)
-	if ref.Digest != "" && ref.Digest != d {
+	documents := replayed{r.repo, Image{MediaType: MediaTypeManifest, Manifest: body, Config: config}}
+	img, err := resolve(ctx, documents, ref.WithDigest(d), string(d), r.platform)
+	img.Ref = ref
+	if err == nil && ref.Digest != "" && ref.Digest != d && !img.pinsContent(ref.Digest) {
 		return Image{}, fmt.Errorf("%w %s", errOtherDigest, d)
 	}
-	return resolve(ctx, replayed{r.repo, Image{MediaType: MediaTypeManifest, Manifest: body, Config: config}}, ref, string(d), r.platform)
+	return img, err
 }

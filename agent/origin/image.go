@@ -108,7 +108,7 @@ func (i Image) Reread(ref Reference, wish string) (Image, error) {
 	if err == nil {
 		err = i.read(m)
 	}
-	if err == nil && ref.Digest != "" {
+	if err == nil && ref.Digest != "" && !i.pinsContent(ref.Digest) {
 		err = i.follows(ref.Digest, wish)
 	}
 	return i, err

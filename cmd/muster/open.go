@@ -167,11 +167,7 @@ func (a *app) openShared(ctx context.Context, launch jobswarm.Launch, name strin
 
 // directSource returns where this user reads the layers of an image that an agent has resolved.
 func (a *app) directSource(img origin.Image) (fetch.Origin, error) {
-	if img.Ref.File == "" {
-		return a.repository(img.Ref.String())
-	}
-	resolved := func(context.Context) (origin.Image, error) { return img, nil }
-	return origin.OpenFile(img.Ref, origin.FileOptions{Identify: true, Resolved: resolved}), nil
+	return a.repository(img.Ref.String())
 }
 
 // debugOnly returns log if it is at debug level. What a swarm has to say does not belong in a job's output.

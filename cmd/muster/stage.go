@@ -76,6 +76,9 @@ func (a *app) stage(ctx context.Context, q control.StageRequest) error {
 	if q.Secret, err = a.userSecret(ctx, ref); err != nil {
 		return err
 	}
+	if ref.File != "" && q.Job != "" {
+		a.noteEarlierVersion(ctx, q)
+	}
 	show := render.NewStageProgress(a.notes(), q.Image)
 	report, err := a.control.Stage(ctx, q, show.Observe)
 	show.Clear()
@@ -92,6 +95,15 @@ func (a *app) stage(ctx context.Context, q control.StageRequest) error {
 		}
 	}
 	return nil
+}
+
+// noteEarlierVersion tells the user if a job has a file or directory already, because it then keeps that version.
+func (a *app) noteEarlierVersion(ctx context.Context, q control.StageRequest) {
+	status, _ := a.control.Status(ctx, control.StatusRequest{Job: q.Job}) // staging reports errors
+	if !a.quiet && slices.ContainsFunc(status.Jobs, func(j control.JobStatus) bool { return j.Image == q.Image && j.Digest != "" }) {
+		fmt.Fprintf(a.err, "muster: job %s keeps %s as it was first staged; for later changes, use another name or 'muster unstage %[1]s'\n",
+			q.Job, q.Image)
+	}
 }
 
 // userSecret returns the calling user's credentials for an image.

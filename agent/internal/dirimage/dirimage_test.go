@@ -195,9 +195,13 @@ func TestChangedFileIsAnError(t *testing.T) {
 		l := transmitted(t, top)
 		was, err := os.Stat(top + "/sub/file")
 		check(t, err)
+		r, b := NewReader(openDir(t, top, nil), l), make([]byte, 3)
+		if name == "cp -p" { // only the bytes tell it from chmod
+			_, err = r.Read(t.Context(), b[:1], 0)
+			check(t, err)
+		}
 		check(t, tt.do(top+"/sub/file", was))
-		b := make([]byte, 3)
-		_, err = NewReader(openDir(t, top, nil), l).Read(t.Context(), b, 0)
+		_, err = r.Read(t.Context(), b, 0)
 		if !errors.Is(err, tt.want) || err == nil && string(b) != "one" || err != nil && !strings.Contains(err.Error(), "sub/file") {
 			t.Errorf("%s: read %q, %v", name, b, err)
 		}
@@ -263,7 +267,7 @@ func TestUsersShareOnlyFilesThatAllMayRead(t *testing.T) {
 
 func file(name string, size int64, changed time.Duration) Entry {
 	e := Entry{Name: name}
-	e.Mode, e.Size, e.ChangeTime = syscall.S_IFREG|0o644, size, int64(changed)
+	e.Mode, e.Size, e.ModTime, e.ChangeTime = syscall.S_IFREG|0o644, size, int64(changed), int64(changed)
 	return e
 }
 
@@ -297,12 +301,12 @@ func TestAChangeAffectsFewPacks(t *testing.T) {
 			compiled, compiledBytes = append(compiled, file(e.Name+"c", e.Size, time.Hour)), compiledBytes+e.Size
 		}
 		if pkg == 40 {
-			e.ChangeTime, upgradedBytes = int64(time.Hour), upgradedBytes+e.Size
+			e.ModTime, e.ChangeTime, upgradedBytes = int64(time.Hour), int64(time.Hour), upgradedBytes+e.Size
 		}
 		upgraded = append(upgraded, e)
 	}
 	edited := append([]Entry{}, env...)
-	edited[777].ChangeTime = int64(time.Hour)
+	edited[777].ModTime, edited[777].ChangeTime = int64(time.Hour), int64(time.Hour)
 	for name, tt := range map[string]struct {
 		after   []Entry
 		changed int64
@@ -353,6 +357,9 @@ func TestListingMustMatchItsManifest(t *testing.T) {
 
 func FuzzDecode(f *testing.F) {
 	f.Add(transmitted(f, create(f, [2]string{"a/b", "one"}, [2]string{"a/c", "-> b"}, [2]string{"d", "=> a/b"})).encode())
+	sparse := file("sparse", 100, 0)
+	sparse.Holes = []ztoc.Range{{End: 10}, {Start: 50, End: 100}}
+	f.Add((&Listing{Root: "/", Layers: [][]Entry{{sparse}}}).encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		l, ok := decode(b)
 		if !ok {
@@ -363,8 +370,13 @@ func FuzzDecode(f *testing.F) {
 		}
 		for i := range l.Layers {
 			for _, e := range l.Entries(i) {
-				if e.Offset+e.Size > l.LayerSize(i) {
+				if e.Sparse == nil && e.Offset+e.Size > l.LayerSize(i) {
 					t.Fatalf("%+v is outside its layer", e)
+				}
+				for _, x := range e.Sparse {
+					if x.Len <= 0 || x.Offset+x.Len > l.LayerSize(i) || x.FileOff+x.Len > e.Size {
+						t.Fatalf("%+v of %+v is outside its layer or file", x, e)
+					}
 				}
 			}
 		}

@@ -11,6 +11,7 @@ import (
 	"sync"
 	"syscall"
 
+	"github.com/muster-hpc/muster/agent/internal/userfile"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -20,7 +21,10 @@ import (
 //
 // An entry is its name, link and source, then its size, modification time, inode number, change time, mode, UID, GID,
 // link count and device number. Each is relative to the same field of the previous entry: a string is the length of the
-// shared prefix, the length of the remainder and the remainder, and a number is the difference.
+// shared prefix, the length of the remainder and the remainder, and a number is the difference. If the mode has
+// sparseBit, the number of holes follows, and for each its distance from the previous one and its length.
+
+const sparseBit = 1 << 16
 
 // Encode returns the compressed listing, and the digest of the uncompressed one.
 func (l *Listing) Encode() ([]byte, ztoc.Digest, error) {
@@ -33,6 +37,17 @@ func (l *Listing) Encode() ([]byte, ztoc.Digest, error) {
 		return nil, "", fmt.Errorf("%w: the list of its files takes more than %d MiB", ztoc.ErrTooLarge, maxEncoded>>20)
 	}
 	return packed.Bytes(), ztoc.DigestOf(b), nil
+}
+
+// State returns a digest of the listing that also covers what Encode leaves out: the mounts of its files.
+func (l *Listing) State() ztoc.Digest {
+	b, mount := l.encode(), ""
+	for _, files := range l.Layers {
+		for i := range files {
+			b, mount = appendString(b, files[i].Mount, mount), files[i].Mount
+		}
+	}
+	return ztoc.DigestOf(b)
 }
 
 func (l *Listing) encode() []byte {
@@ -53,14 +68,18 @@ func (l *Listing) encode() []byte {
 }
 
 func (e *Entry) numbers() [9]int64 {
+	mode := int64(e.Mode)
+	if len(e.Holes) > 0 {
+		mode |= sparseBit
+	}
 	return [...]int64{
-		e.Size, e.ModTime, int64(e.Number), e.ChangeTime, int64(e.Mode), int64(e.UID), int64(e.GID), int64(e.Links), int64(e.Rdev),
+		e.Size, e.ModTime, int64(e.Number), e.ChangeTime, mode, int64(e.UID), int64(e.GID), int64(e.Links), int64(e.Rdev),
 	}
 }
 
 func (e *Entry) setNumbers(n [9]int64) {
 	e.Size, e.ModTime, e.Number, e.ChangeTime = n[0], n[1], uint64(n[2]), n[3]
-	e.Mode, e.UID, e.GID, e.Links, e.Rdev = uint32(n[4]), uint32(n[5]), uint32(n[6]), uint32(n[7]), uint64(n[8])
+	e.Mode, e.UID, e.GID, e.Links, e.Rdev = uint32(n[4])&^sparseBit, uint32(n[5]), uint32(n[6]), uint32(n[7]), uint64(n[8])
 }
 
 func appendEntry(b []byte, e, prev *Entry) []byte {
@@ -70,6 +89,14 @@ func appendEntry(b []byte, e, prev *Entry) []byte {
 	before := prev.numbers()
 	for i, n := range e.numbers() {
 		b = binary.AppendVarint(b, n-before[i])
+	}
+	if len(e.Holes) > 0 {
+		b = binary.AppendUvarint(b, uint64(len(e.Holes)))
+	}
+	var at int64
+	for _, hole := range e.Holes {
+		b = binary.AppendUvarint(binary.AppendUvarint(b, uint64(hole.Start-at)), uint64(hole.Len()))
+		at = hole.End
 	}
 	return b
 }
@@ -115,7 +142,7 @@ type decoder struct {
 	failed  bool
 	prev    Entry
 	entries int
-	strings int // bytes
+	strings int // bytes, with the holes
 	size    int64
 }
 
@@ -164,9 +191,9 @@ func (d *decoder) list(withData bool) (entries []Entry) {
 	for ; n > 0 && !d.failed; n-- {
 		e := d.entry()
 		_, known := entryTypes[e.Type()]
-		d.require(known && e.hasData() == withData && e.Size >= 0 && e.Size <= MaxSize-d.size)
+		d.require(known && e.hasData() == withData && e.Size >= 0 && e.dataSize() <= MaxSize-d.size)
 		d.require(isClean(e.Name) && (e.Source == "" || path.IsAbs(e.Source) && e.Type() == syscall.S_IFREG))
-		entries, d.prev, d.size = append(entries, e), e, d.size+e.Size
+		entries, d.prev, d.size = append(entries, e), e, d.size+e.dataSize()
 	}
 	return entries
 }
@@ -183,7 +210,23 @@ func (d *decoder) entry() (e Entry) {
 		numbers[i], d.b = numbers[i]+v, d.b[n:]
 	}
 	e.setNumbers(numbers)
+	if numbers[4]&sparseBit != 0 {
+		d.require(e.Type() == syscall.S_IFREG && e.Link == "" && e.Size > 0)
+		e.Holes = d.holes(int(e.Size))
+	}
 	return e
+}
+
+func (d *decoder) holes(size int) (holes []ztoc.Range) {
+	n, at := d.count(userfile.MaxHoles), 0
+	d.strings += 16 * n
+	d.require(n > 0 && d.strings <= maxDecoded)
+	for ; n > 0 && !d.failed; n-- {
+		start := at + d.count(size-at)
+		at = start + d.count(size-start)
+		holes = append(holes, ztoc.Range{Start: int64(start), End: int64(at)})
+	}
+	return holes
 }
 
 // isClean is fs.ValidPath without the demand for UTF-8.

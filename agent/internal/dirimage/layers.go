@@ -30,16 +30,16 @@ func arrange(root string, entries []Entry) (*Listing, error) {
 			l.Rest = append(l.Rest, e)
 			continue
 		}
-		if e.Size > MaxSize-total {
+		if e.dataSize() > MaxSize-total {
 			return nil, fmt.Errorf("%w: a directory may hold at most %d TiB", ztoc.ErrTooLarge, MaxSize>>40)
 		}
-		files, total = append(files, e), total+e.Size
+		files, total = append(files, e), total+e.dataSize()
 	}
 	for alone := int64(minAlone); ; alone *= 2 {
 		var small []Entry
 		l.Layers = nil
 		for i, e := range files {
-			if e.Size >= alone {
+			if e.dataSize() >= alone {
 				l.Layers = append(l.Layers, files[i:i+1])
 			} else {
 				small = append(small, e)
@@ -56,11 +56,11 @@ func arrange(root string, entries []Entry) (*Listing, error) {
 	return l, nil
 }
 
-// pack groups small files so that a change affects few packs. Files are ordered by the second of their last change, so
-// new ones go to the end, and those that were installed together stay together. Whether a pack ends after a file depends
-// on nothing but that file's name and size.
+// pack groups small files so that a change affects few packs. Files are ordered by the second of their last write, so
+// new ones go to the end, those that were made together stay together, and chmod moves none. Whether a pack ends after a
+// file depends on nothing but that file's name and size.
 func pack(files []Entry) [][]Entry {
-	second := func(e Entry) int64 { return e.ChangeTime / int64(time.Second) }
+	second := func(e Entry) int64 { return e.ModTime / int64(time.Second) }
 	slices.SortFunc(files, func(a, b Entry) int {
 		return cmp.Or(cmp.Compare(second(a), second(b)), strings.Compare(a.Name, b.Name))
 	})
@@ -73,7 +73,7 @@ func pack(files []Entry) [][]Entry {
 		var packs [][]Entry
 		first := 0
 		for i, e := range files {
-			if hashes[i]%average < uint64(e.Size) || i == len(files)-1 {
+			if hashes[i]%average < uint64(e.dataSize()) || i == len(files)-1 {
 				packs, first = append(packs, files[first:i+1]), i+1
 			}
 		}

@@ -3,7 +3,7 @@
 //  1. One node lists the tree as its user (walk.go). That is also the permission check.
 //  2. The files are dealt to layers, which are their contents without any headers: a large file alone, and small ones
 //     in packs (layers.go). A layer is named by the paths, inodes, sizes and times of its files, so an unchanged one
-//     is found in the cache.
+//     is found in the cache. The holes of sparse files are left out (sparse.go).
 //  3. The Listing travels with the resolved image (encoding.go). Mounts take their file system from it, and seeds read
 //     any range of a layer from the files that it names (reader.go).
 //
@@ -41,10 +41,14 @@ type Entry struct {
 	Link string
 	// Source is the real path of a file that was reached through a link out of the tree.
 	Source string
+	// Holes are the ranges of a sparse file that its layer leaves out, in order.
+	Holes []ztoc.Range
 }
 
 // hasData reports whether the entry takes room in a layer.
-func (e *Entry) hasData() bool { return e.Type() == syscall.S_IFREG && e.Link == "" && e.Size > 0 }
+func (e *Entry) hasData() bool {
+	return e.Type() == syscall.S_IFREG && e.Link == "" && e.dataSize() > 0
+}
 
 // path is where the file is read, for a userfile.Dir of the root.
 func (e *Entry) path() string { return cmp.Or(e.Source, e.Name) }
@@ -69,7 +73,7 @@ func (l *Listing) Len() int {
 func (l *Listing) LayerSize(layer int) int64 {
 	var size int64
 	for i := range l.Layers[layer] {
-		size += l.Layers[layer][i].Size
+		size += l.Layers[layer][i].dataSize()
 	}
 	return max(size, 1)
 }
@@ -80,11 +84,24 @@ func (l *Listing) Identity(layer int, uid int) string {
 	b := []byte("directory")
 	for _, e := range l.Layers[layer] {
 		b = fmt.Append(b, "\n", e.Identity(cmp.Or(e.Source, l.Root+"/"+e.Name)))
-		if e.Mode&syscall.S_IROTH == 0 {
+		if len(e.Holes) > 0 {
+			b = fmt.Append(b, " holes ", e.Holes)
+		}
+		if !e.isShared() {
 			b = fmt.Append(b, " uid ", uid)
 		}
 	}
 	return string(b)
+}
+
+// Key is Identity without what a change of metadata affects. public says that users share the layer.
+func (l *Listing) Key(layer int) (key string, public bool) {
+	b, public := []byte("directory"), true
+	for _, e := range l.Layers[layer] {
+		b = fmt.Appendf(b, "\n%q %v %v", e.path(), e.Version, e.Holes)
+		public = public && e.isShared()
+	}
+	return string(b), public
 }
 
 // Entries returns what a layer adds to the file system. The last one also has all entries without data.
@@ -93,7 +110,7 @@ func (l *Listing) Entries(layer int) []ztoc.Entry {
 	var offset int64
 	for _, e := range l.Layers[layer] {
 		entries = append(entries, e.at(offset))
-		offset += e.Size
+		offset += e.dataSize()
 	}
 	if layer == len(l.Layers)-1 {
 		for _, e := range l.Rest {
@@ -110,14 +127,18 @@ var entryTypes = map[uint32]ztoc.EntryType{
 
 func (e *Entry) at(offset int64) ztoc.Entry {
 	z := ztoc.Entry{
-		Name: e.Name, Type: entryTypes[e.Type()], Linkname: e.Link, Mode: int64(e.Mode &^ syscall.S_IFMT),
+		Name: e.Name, Type: entryTypes[e.Type()], Linkname: e.Link, Mode: int64(e.Mode & 0o7777),
 		UID: int(e.UID), GID: int(e.GID), ModTime: time.Unix(0, e.ModTime),
 		Devmajor: int64(unix.Major(e.Rdev)), Devminor: int64(unix.Minor(e.Rdev)),
 	}
-	if e.hasData() {
-		z.Offset, z.Size = offset, e.Size
-	} else if z.Type == ztoc.TypeReg && e.Link != "" {
+	switch {
+	case z.Type != ztoc.TypeReg:
+	case e.Link != "":
 		z.Type = ztoc.TypeHardlink
+	case len(e.Holes) > 0:
+		z.Offset, z.Size, z.Sparse = offset, e.Size, e.extents(offset)
+	case e.Size > 0:
+		z.Offset, z.Size = offset, e.Size
 	}
 	return z
 }

@@ -37,24 +37,30 @@ const (
 	Layout
 )
 
-func kindOf(top []userfile.Entry) Kind {
+// rootMarkers are files that a root file system has some of, and a data set with directories of the same names does not.
+var rootMarkers = []string{"bin/sh", "usr/bin/sh", "etc/passwd", "etc/os-release", "usr/lib/os-release"}
+
+func (w *walk) kindOf(ctx context.Context, top []userfile.Entry) (Kind, error) {
 	has := func(name string) bool {
 		return slices.ContainsFunc(top, func(e userfile.Entry) bool { return e.Name == name })
 	}
 	switch {
 	case has("oci-layout") && has("index.json"):
-		return Layout
+		return Layout, nil
 	case has(".singularity.d"):
-		return RootFS
+		return RootFS, nil
 	case has("conda-meta") || has("pyvenv.cfg"):
-		return Environment
+		return Environment, nil
 	case has("etc") && has("bin") && (has("usr") || has("dev")):
-		return RootFS
+		marked, err := w.dir.Has(ctx, rootMarkers...)
+		if marked || err != nil {
+			return RootFS, err
+		}
 	}
-	return Data
+	return Data, nil
 }
 
-// List lists a tree. Except for a RootFS, it fails unless the user may read all of it. Sockets are left out.
+// List lists a tree. It fails unless the user may read all of it, apart from what mayOmit allows. Sockets are left out.
 func List(ctx context.Context, dir *userfile.Dir) (*Listing, Kind, error) {
 	return list(ctx, dir, MaxEntries)
 }
@@ -109,9 +115,10 @@ type found struct {
 }
 
 func newFound(name, path string, e userfile.Entry) found {
-	f := found{Entry{Name: name, Stat: e.Stat, Rdev: e.Rdev, Link: e.Target}, e.Device}
+	f := found{Entry{Name: name, Stat: e.Stat, Rdev: e.Rdev, Link: e.Target, Holes: e.Holes}, e.Device}
+	f.Mode = restrict(e)
 	if e.Type() != syscall.S_IFREG { // these would only make the listing larger, and differ more often
-		f.Size, f.Inode, f.Links = 0, userfile.Inode{}, 0
+		f.Size, f.Inode, f.Links, f.Mount = 0, userfile.Inode{}, 0, ""
 	} else if path != name {
 		f.Source = path
 	}
@@ -121,18 +128,21 @@ func newFound(name, path string, e userfile.Entry) found {
 // visit returns a directory with its files, and its subdirectories.
 func (w *walk) visit(ctx context.Context, f folder) (files []found, below []folder, err error) {
 	self, entries, err := w.read(ctx, f.path)
-	if w.kind == RootFS && errors.Is(err, fs.ErrPermission) { // it may be needed as a mount point
+	if errors.Is(err, fs.ErrPermission) && w.mayOmit(f.name) { // it may be needed as a mount point
 		self, err = userfile.Entry{Stat: userfile.Stat{Mode: syscall.S_IFDIR | 0o700}}, nil
+	}
+	if err == nil && f.name == "." {
+		w.kind, err = w.kindOf(ctx, entries)
+	}
+	if err == nil && f.depth == 0 {
+		err = w.confine(ctx, w.dir.Abs(f.path), &self)
 	}
 	if err != nil {
 		return nil, nil, err
 	}
-	if f.name == "." {
-		w.kind = kindOf(entries)
-	}
 	files = append(files, newFound(f.name, f.path, self))
 	for _, e := range entries {
-		if e.Denied != nil && w.kind == RootFS {
+		if e.Denied != nil && w.mayOmit(e.Name) {
 			continue
 		}
 		if e.Denied != nil {
@@ -197,7 +207,10 @@ func (w *walk) resolve(ctx context.Context, at folder, link userfile.Entry) (fol
 	case isWithin(target, root):
 		link.Target, err = filepath.Rel(path.Join(root, path.Dir(at.name)), target)
 	case keep:
-	case e.Type() == syscall.S_IFREG, e.Type() == syscall.S_IFDIR && !loops:
+	case e.Type() == syscall.S_IFREG:
+		err = w.confine(ctx, target, &e)
+		return folder{name: at.name, path: target, via: via}, e, err
+	case e.Type() == syscall.S_IFDIR && !loops:
 		return folder{name: at.name, path: target, via: via}, e, nil
 	default:
 		link.Target = target

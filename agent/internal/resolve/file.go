@@ -7,6 +7,7 @@ import (
 	"io"
 
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/filecache"
 	"github.com/muster-hpc/muster/agent/internal/userfile"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -33,6 +34,15 @@ func (q Request) OpenFile(o origin.FileOptions) (*origin.File, error) {
 	return origin.OpenFile(ref, o), err
 }
 
+// hasHoles reports whether an image is a directory with sparse files.
+func hasHoles(img origin.Image) bool {
+	if !img.IsDirectory() {
+		return false
+	}
+	listing, err := img.Layers[0].Content.Listing.Decode()
+	return err == nil && listing.HasHoles()
+}
+
 // resolvers lists the nodes that resolve a job's image. For a file they depend on its path instead of the job, so
 // that the next job asks the node that already has its index.
 func (r *Resolver) resolvers(job string, q Request) []string {
@@ -45,7 +55,7 @@ func (r *Resolver) resolvers(job string, q Request) []string {
 // open opens the repository of ref, which is the request's image or a pinned form of it.
 func (r *Resolver) open(ref string, q Request) (origin.Repository, error) {
 	if q.File() != "" {
-		return q.OpenFile(origin.FileOptions{Import: r.importLayer, Identify: !r.HashFiles})
+		return q.OpenFile(origin.FileOptions{Import: r.importLayer, Identify: !r.HashFiles, History: filecache.Cache{Store: r.Image.Store}})
 	}
 	return r.Repository(ref, q.Secret)
 }

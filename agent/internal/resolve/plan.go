@@ -80,9 +80,12 @@ func (r *Resolver) NewPlan(job string, encoded []byte) (*Plan, error) {
 // layer then take it for another planner's, and resolve the file themselves.
 const identityFlag = 1 << 16
 
+// sparseFlag is the same for a directory with sparse files, whose listing earlier agents cannot decode.
+const sparseFlag = 1 << 15
+
 // plannerVersion returns the version that this node gives a spec.
 func plannerVersion(spec *planner.JobSpec) uint32 {
-	own := planner.JobSpec{Planner: planner.Version}
+	own := planner.JobSpec{Planner: planner.Version | spec.Planner&sparseFlag}
 	if slices.ContainsFunc(spec.Blobs, func(b planner.Blob) bool { return b.Digest.IsIdentity() }) {
 		own.Planner |= identityFlag
 	}

@@ -153,6 +153,9 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 		return res, err
 	}
 	donation.addTo(spec, res.generated, found)
+	if hasHoles(found.Image) {
+		spec.Planner |= sparseFlag
+	}
 	spec.Planner = plannerVersion(spec)
 	if repo.RangesIgnored() {
 		spec.Params.Seeds = 1 // every seed would download each layer whole

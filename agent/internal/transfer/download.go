@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/blob"
@@ -148,7 +149,12 @@ func (d *download) fetch(ctx context.Context, n int, r ztoc.Range) error {
 	if ctx.Err() == nil {
 		d.log.Info("a download failed", "cause", err) // with the details that explain leaves out
 	}
-	return explain(d.router.request().Image, err)
+	q := d.router.request()
+	if errors.Is(err, origin.ErrFileChanged) && q.Ready == control.Mounted {
+		d.failAfterEarlierLayers(n, explain(q.Image, err))
+		return nil
+	}
+	return explain(q.Image, err)
 }
 
 // explain words a failed download for the job's user.

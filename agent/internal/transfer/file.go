@@ -2,10 +2,13 @@ package transfer
 
 import (
 	"context"
+	"io"
 
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/filecache"
 	"github.com/muster-hpc/muster/agent/internal/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // openRepository opens the job's image, which is pinned to the resolver's digest.
@@ -18,7 +21,8 @@ func (s *Session) openRepository(q resolve.Request) (origin.Repository, error) {
 
 // openFile opens the version of the job's image file that the resolver read, until the session ends.
 func (s *Session) openFile(q resolve.Request) (origin.Repository, error) {
-	file, err := q.OpenFile(origin.FileOptions{Identify: true, Resolved: func(ctx context.Context) (origin.Image, error) {
+	history := &jobHistory{Cache: filecache.Cache{Store: s.svc.Cache.Store}, members: s.members, router: s.router}
+	file, err := q.OpenFile(origin.FileOptions{Identify: true, History: history, Resolved: func(ctx context.Context) (origin.Image, error) {
 		// The caller may occupy the request slot that the metadata is waiting for.
 		ctx, cancel := context.WithTimeout(ctx, s.node.Timeout)
 		defer cancel()
@@ -37,4 +41,29 @@ func (s *Session) openFile(q resolve.Request) (origin.Repository, error) {
 	}
 	context.AfterFunc(s.ctx, func() { _ = file.Close() })
 	return file, nil
+}
+
+// readExact reads a range of blob n from the job's files themselves. The cache is filled in larger ranges, which fail if
+// any file in them has changed.
+func (s *Session) readExact(ctx context.Context, n int, p []byte, off int64) error {
+	body, err := s.registry.get(ctx, s.Blobs[n].Ref.Digest, ztoc.Range{Start: off, End: off + int64(len(p))})
+	if err != nil {
+		return err
+	}
+	defer body.Close()
+	_, err = io.ReadFull(body, p)
+	return err
+}
+
+// failAfterEarlierLayers ends the download with err, a change of a file in layer n, once the layers before that are
+// cached. So a log, which is in the last pack, does not keep the nodes from sharing the rest.
+func (d *download) failAfterEarlierLayers(n int, err error) {
+	d.group.Go(func() error {
+		for _, earlier := range d.Plan.Layers {
+			if h := d.blobs[earlier]; earlier < n && h.Wait(d.ctx, h.Whole()) != nil {
+				break
+			}
+		}
+		return err
+	})
 }

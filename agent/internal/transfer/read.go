@@ -10,6 +10,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/policy"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -36,6 +37,9 @@ func (s *Session) Read(ctx context.Context, n int, r ztoc.Range, ahead bool, sen
 		err := s.Blobs[n].Wait(fetching, blob.Extent(p, off))
 		if err == nil || errors.Is(err, context.Canceled) || errors.Is(err, fetch.ErrNotKept) {
 			err = s.readAt(ctx, n, p, off)
+		}
+		if errors.Is(err, origin.ErrFileChanged) {
+			err = s.readExact(ctx, n, p, off)
 		}
 		if err == nil {
 			err = send(p)

@@ -65,6 +65,7 @@ func New(o Options) *Service {
 	peer.Handle(o.Node.Server, sampleRPC, v.handleSample)
 	peer.Handle(o.Node.Server, hashesRPC, v.handleHashes)
 	peer.Handle(o.Node.Server, recheckRPC, v.handleRecheck)
+	peer.Handle(o.Node.Server, compareRPC, v.handleCompare)
 	peer.Handle(o.Node.Server, ancestryRPC, v.handleAncestry)
 	return v
 }

@@ -78,6 +78,7 @@ func TestWire(t *testing.T) {
 	wiretest.RPC(t, sampleRPC)
 	wiretest.RPC(t, hashesRPC)
 	wiretest.RPC(t, recheckRPC)
+	wiretest.RPC(t, compareRPC)
 	wiretest.RPC(t, ancestryRPC)
 }
 

@@ -9,11 +9,12 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"syscall"
 
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // ErrTooMany says that a directory has more entries than ReadDir was asked to list.
@@ -29,16 +30,15 @@ const statBatch = 32
 type Dir struct {
 	workers *workers
 	root    *os.File
-
-	mu   sync.Mutex
-	kept map[string]*version // by path
+	public  bool // see Public
 }
 
 // OpenDir is Open for a directory.
 func OpenDir(ctx context.Context, path string, user *User) (*Dir, error) {
-	d := &Dir{workers: newWorkers(ctx, user), kept: map[string]*version{}}
+	d := &Dir{workers: newWorkers(ctx, user)}
+	d.public = user != nil && user.UID == 0 || user == nil && os.Geteuid() == 0
 	err := d.workers.call(ctx, func() error {
-		path, err := filepath.EvalSymlinks(path)
+		path, err := realPath(path)
 		if err != nil {
 			return err
 		}
@@ -78,10 +78,15 @@ func (d *Dir) Abs(path string) string {
 type Entry struct {
 	Name string
 	Stat
-	Device uint64 // of its file system, on this node
-	Rdev   uint64 // of a device file
-	Target string // of a symbolic link
-	Denied error  // set, with nothing but the Name, if the user may not read it
+	Holes  []ztoc.Range // the large ones of a regular file, in order
+	Device uint64       // of its file system, on this node
+	Rdev   uint64       // of a device file
+	Target string       // of a symbolic link
+	Denied error        // set, with nothing but the Name, if the user may not read it
+	// Withheld are the bits of the mode that would give somebody more than its ACL does. They are set if the Dir is Public.
+	Withheld uint32
+
+	allocated int64 // bytes
 }
 
 // ReadDir returns a directory itself and at most limit entries, sorted by name. Those of /proc and /sys are left out.
@@ -98,8 +103,8 @@ func (d *Dir) ReadDir(ctx context.Context, path string, limit int) (self Entry, 
 			return err
 		}
 		// Not before this call ends: unlike its other methods, os.File's ReadDir panics if the file is closed meanwhile.
-		defer context.AfterFunc(ctx, func() { _ = dir.Close() })
-		found, err = entryOf(dir)
+		defer func() { context.AfterFunc(ctx, func() { _ = dir.Close() }) }()
+		found, err = d.describe(dir)
 		if err != nil || fileSystemIs(dir, unix.PROC_SUPER_MAGIC, unix.SYSFS_MAGIC) {
 			return err
 		}
@@ -113,7 +118,7 @@ func (d *Dir) ReadDir(ctx context.Context, path string, limit int) (self Entry, 
 		err = ErrTooMany
 	}
 	if err != nil {
-		return self, nil, d.pathError(path, err)
+		return self, nil, d.PathError(path, err)
 	}
 	entries, err = d.examineAll(ctx, dir, names)
 	return found, entries, err
@@ -128,11 +133,11 @@ func (d *Dir) examineAll(ctx context.Context, dir *os.File, names []os.DirEntry)
 		g.Go(func() error {
 			return d.workers.call(ctx, func() (err error) {
 				for i := first; i < min(first+statBatch, len(names)); i++ {
-					entries[i], err = examine(dir, names[i].Name(), names[i].Type())
+					entries[i], err = d.examine(dir, names[i].Name(), names[i].Type())
 					if err == nil {
 						continue
 					}
-					err = d.pathError(filepath.Join(dir.Name(), names[i].Name()), err)
+					err = d.PathError(filepath.Join(dir.Name(), names[i].Name()), err)
 					if !errors.Is(err, fs.ErrPermission) {
 						return err
 					}
@@ -150,7 +155,7 @@ func (d *Dir) examineAll(ctx context.Context, dir *os.File, names []os.DirEntry)
 
 // examine describes a file that was seen to have some type. It opens a regular one: unlike stat, that checks the user's
 // permission and revalidates NFS's attribute cache.
-func examine(dir *os.File, path string, typ fs.FileMode) (Entry, error) {
+func (d *Dir) examine(dir *os.File, path string, typ fs.FileMode) (Entry, error) {
 	if typ.IsDir() { // the rest is known when it is read
 		return Entry{Name: filepath.Base(path), Stat: Stat{Mode: syscall.S_IFDIR}}, nil
 	}
@@ -163,7 +168,7 @@ func examine(dir *os.File, path string, typ fs.FileMode) (Entry, error) {
 		return Entry{}, err
 	}
 	defer f.Close()
-	e, err := entryOf(f)
+	e, err := d.describe(f)
 	switch {
 	case err != nil:
 		return e, err
@@ -171,17 +176,59 @@ func examine(dir *os.File, path string, typ fs.FileMode) (Entry, error) {
 		return e, ErrChanged
 	case e.Type() == syscall.S_IFLNK:
 		e.Target, err = readlink(f)
+	case e.Type() == syscall.S_IFREG:
+		exposeMappedWrites(f)
+		e.Holes = holesOf(f, e)
 	}
 	return e, err
 }
 
-func entryOf(f *os.File) (Entry, error) {
-	info, err := f.Stat()
-	if err != nil {
-		return Entry{}, err
+func (d *Dir) describe(f *os.File) (Entry, error) {
+	e, err := d.workers.stat(f)
+	if d.public && e.Mode&0o077 != 0 && (e.Type() == syscall.S_IFREG || e.Type() == syscall.S_IFDIR) {
+		e.Withheld = deniedAtFile(f)
 	}
-	st := info.Sys().(*syscall.Stat_t)
-	return Entry{Name: info.Name(), Stat: statOf(info), Device: st.Dev, Rdev: st.Rdev}, nil
+	return e, err
+}
+
+// Public reports whether the directory's user is root, whose mounts other users can enter.
+func (d *Dir) Public() bool { return d.public }
+
+// Ancestors returns the owners and modes of the directories above a real path.
+func (d *Dir) Ancestors(ctx context.Context, path string) ([]Stat, error) {
+	var above []Stat
+	err := d.workers.call(ctx, func() error {
+		for dir := path; dir != "/"; {
+			dir = filepath.Dir(dir)
+			var st unix.Stat_t
+			if err := unix.Lstat(dir, &st); err != nil {
+				return err
+			}
+			denied := deniedByACL(func(name string, dest []byte) (int, error) { return unix.Lgetxattr(dir, name, dest) })
+			above = append(above, Stat{Mode: st.Mode &^ denied, UID: st.Uid, GID: st.Gid})
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, d.PathError(path, err)
+	}
+	return above, nil
+}
+
+// Has reports whether the user can see one of some paths.
+func (d *Dir) Has(ctx context.Context, paths ...string) (bool, error) {
+	var found bool
+	err := d.workers.call(ctx, func() error {
+		found = slices.ContainsFunc(paths, func(path string) bool {
+			f, err := openReal(d.root, path, unix.O_PATH)
+			if err == nil {
+				_ = f.Close()
+			}
+			return err == nil
+		})
+		return nil
+	})
+	return err == nil && found, err
 }
 
 func readlink(link *os.File) (string, error) {
@@ -212,11 +259,11 @@ func (d *Dir) Follow(ctx context.Context, link string) (string, Entry, error) {
 			return err
 		}
 		target = real
-		e, err = examine(nil, real, info.Mode().Type())
+		e, err = d.examine(nil, real, info.Mode().Type())
 		return err
 	})
 	if err != nil {
-		return "", Entry{}, d.pathError(link, err)
+		return "", Entry{}, d.PathError(link, err)
 	}
 	return target, e, nil
 }
@@ -226,8 +273,8 @@ func leadsNowhere(err error) bool {
 		errors.Is(err, syscall.ENAMETOOLONG)
 }
 
-// pathError names the file. Each path has been seen before, so one that leads nowhere is a change.
-func (d *Dir) pathError(path string, err error) error {
+// PathError names the file. Each path has been seen before, so one that leads nowhere is a change.
+func (d *Dir) PathError(path string, err error) error {
 	if e, ok := errors.AsType[*fs.PathError](err); ok {
 		err = e.Err
 	}
@@ -235,48 +282,4 @@ func (d *Dir) pathError(path string, err error) error {
 		err = ErrChanged
 	}
 	return &fs.PathError{Op: "read", Path: d.Abs(path), Err: err}
-}
-
-// Read fills p from a file that ReadDir or Follow described as want, on any node. It returns ErrChanged if the file is
-// different now. With keep, the file stays open for later reads.
-func (d *Dir) Read(ctx context.Context, path string, want Stat, keep bool, p []byte, off int64) error {
-	_, err := d.workers.read(ctx, p, func(buf []byte) (int, error) {
-		v, release, err := d.open(path, want, keep)
-		if err != nil {
-			return 0, err
-		}
-		defer release()
-		return v.readAt(buf, off)
-	})
-	if err == io.EOF {
-		err = ErrChanged
-	}
-	if err != nil {
-		return d.pathError(path, err)
-	}
-	return nil
-}
-
-func (d *Dir) open(path string, want Stat, keep bool) (_ *version, release func(), _ error) {
-	d.mu.Lock()
-	v := d.kept[path]
-	d.mu.Unlock()
-	if v != nil {
-		return v, func() {}, nil
-	}
-	f, err := openReal(d.root, path, readFlags)
-	if err != nil {
-		return nil, nil, err
-	}
-	// The kernel's read-ahead would run into the ranges that other nodes read.
-	_ = control(f, func(fd int) { _ = unix.Fadvise(fd, 0, 0, unix.FADV_RANDOM) })
-	v = newVersion(f, want)
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if !keep || d.kept[path] != nil {
-		return v, func() { _ = f.Close() }, nil
-	}
-	d.kept[path] = v
-	d.closeLater(f)
-	return v, func() {}, nil
 }

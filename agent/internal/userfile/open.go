@@ -63,9 +63,31 @@ func (u User) impersonate(groups []int) error {
 	return nil
 }
 
+// realPath is filepath.EvalSymlinks for an absolute path, with the names that the file servers have now.
+func realPath(path string) (string, error) {
+	revalidate(path)
+	real, err := filepath.EvalSymlinks(path)
+	if err != nil || real == path {
+		return real, err
+	}
+	revalidate(real)
+	return filepath.EvalSymlinks(path)
+}
+
+// revalidate fetches the attributes of the directories above a path. NFS trusts the names that it has cached until it
+// sees their directory change.
+func revalidate(path string) {
+	var st unix.Statx_t
+	for i, c := range path {
+		if c == '/' {
+			_ = unix.Statx(unix.AT_FDCWD, path[:i+1], unix.AT_STATX_FORCE_SYNC, unix.STATX_BASIC_STATS, &st) // opening reports errors
+		}
+	}
+}
+
 // openRegular opens a regular file by its real path.
 func openRegular(path string) (*os.File, error) {
-	path, err := filepath.EvalSymlinks(path)
+	path, err := realPath(path)
 	if err != nil {
 		return nil, err
 	}

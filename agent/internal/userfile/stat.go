@@ -1,9 +1,13 @@
 package userfile
 
 import (
+	"fmt"
 	"os"
+	"path/filepath"
 	"syscall"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 // A Version describes the content of a file in terms that its copies can share.
@@ -26,14 +30,72 @@ type Stat struct {
 	Mode     uint32 // with the type bits of stat(2)
 	UID, GID uint32
 	Links    uint32
+	// Mount tells file systems apart whose files could otherwise be equal in all of the above. It is valid on this node
+	// only, and empty for most.
+	Mount string
 }
 
 // Type returns the type bits of the mode, such as syscall.S_IFREG.
 func (s Stat) Type() uint32 { return s.Mode & syscall.S_IFMT }
 
-func statOf(info os.FileInfo) Stat {
-	st := info.Sys().(*syscall.Stat_t)
-	return Stat{Version{st.Size, st.Mtim.Nano()}, Inode{st.Ino, st.Ctim.Nano()}, st.Mode, st.Uid, st.Gid, uint32(st.Nlink)}
+// Identity describes the version of the file at a real path.
+func (s Stat) Identity(path string) string {
+	id := fmt.Sprintf("%q %d %d %v", path, s.Number, s.ChangeTime, s.Version)
+	if s.Mount != "" {
+		id += " on " + s.Mount
+	}
+	return id
+}
+
+func (s Stat) stamp() stamp { return stamp{s.ChangeTime, s.Mount} }
+
+// stat describes an open file as its server has it now. With fstat, NFS and FUSE would answer from their caches.
+func (w *workers) stat(f *os.File) (Entry, error) {
+	var st unix.Statx_t
+	var err error
+	if closed := control(f, func(fd int) { err = statx(fd, &st) }); closed != nil {
+		return Entry{}, closed
+	}
+	if err != nil {
+		return Entry{}, &os.PathError{Op: "stat", Path: f.Name(), Err: err}
+	}
+	nanoseconds := func(t unix.StatxTimestamp) int64 { return t.Sec*int64(time.Second) + int64(t.Nsec) }
+	return Entry{
+		Name: filepath.Base(f.Name()), Device: unix.Mkdev(st.Dev_major, st.Dev_minor), Rdev: unix.Mkdev(st.Rdev_major, st.Rdev_minor),
+		allocated: int64(st.Blocks) * 512,
+		Stat: Stat{
+			Version: Version{int64(st.Size), nanoseconds(st.Mtime)}, Inode: Inode{st.Ino, nanoseconds(st.Ctime)},
+			Mode: uint32(st.Mode), UID: st.Uid, GID: st.Gid, Links: st.Nlink, Mount: w.mountOf(f, &st),
+		},
+	}, nil
+}
+
+func statx(fd int, st *unix.Statx_t) error {
+	var err error = unix.EINTR
+	for err == unix.EINTR {
+		err = unix.Statx(fd, "", unix.AT_EMPTY_PATH|unix.AT_STATX_FORCE_SYNC, unix.STATX_BASIC_STATS|unix.STATX_MNT_ID_UNIQUE, st)
+	}
+	if err != unix.ENOSYS && err != unix.EPERM { // as from a seccomp filter
+		return err
+	}
+	var old unix.Stat_t
+	err = unix.Fstat(fd, &old)
+	*st = unix.Statx_t{
+		Ino: old.Ino, Size: uint64(old.Size), Blocks: uint64(old.Blocks), Nlink: uint32(old.Nlink),
+		Mode: uint16(old.Mode), Uid: old.Uid, Gid: old.Gid,
+		Mtime:     unix.StatxTimestamp{Sec: old.Mtim.Sec, Nsec: uint32(old.Mtim.Nsec)},
+		Ctime:     unix.StatxTimestamp{Sec: old.Ctim.Sec, Nsec: uint32(old.Ctim.Nsec)},
+		Dev_major: unix.Major(old.Dev), Dev_minor: unix.Minor(old.Dev), Rdev_major: unix.Major(old.Rdev), Rdev_minor: unix.Minor(old.Rdev),
+	}
+	return err
+}
+
+// exposeMappedWrites makes the next write through a shared mapping update the file's times, which only a write to a clean
+// page does. Call it after stat.
+func exposeMappedWrites(f *os.File) {
+	_ = control(f, func(fd int) {
+		_ = unix.SyncFileRange(fd, 0, 0, unix.SYNC_FILE_RANGE_WAIT_BEFORE|unix.SYNC_FILE_RANGE_WRITE)
+	})
 }
 
 // AwaitClockTick waits until a further write to a new file would change its timestamps. Lustre keeps whole seconds.

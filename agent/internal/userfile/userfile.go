@@ -1,15 +1,22 @@
 // Package userfile reads a file or a directory tree on a shared file system on behalf of a user.
 //
 // All system calls are made by worker goroutines whose threads have the user's file permissions. So root
-// squashing does not interfere, and callers can stop waiting for a file system that hangs. After every read the file's
-// size and times are checked, so that a reader never mixes two versions. Renaming, replacing or removing an open file
-// does not change it.
+// squashing does not interfere, and callers can stop waiting for a file system that hangs.
+//
+// A reader never mixes two versions of a file. After every read, the file's attributes are fetched from its server:
+//
+//  1. Another size, modification time or inode is a change.
+//  2. Another change time alone may stem from chmod, or from a write after which the modification time was restored.
+//     The file is then compared with all that has been read of it, here and by others (compare.go).
+//
+// Renaming, replacing or removing an open file does not change it.
 package userfile
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"sync"
 	"syscall"
@@ -23,60 +30,101 @@ var (
 	ErrDirectory = fmt.Errorf("%w: it is a directory", ErrNotRegular)
 )
 
-// A File is an open file. It is safe for concurrent use.
+// readTries is how often in a row the attributes of a file may change while one range is read.
+const readTries = 16
+
+// A File reads one version of a file. It is safe for concurrent use.
 type File struct {
 	workers *workers
-	opened  *version
+	source  source
+	want    Stat
+	guard   guard
+}
+
+// A source gives workers a descriptor of a file.
+type source interface {
+	open() (_ *os.File, release func(), _ error)
+	path() string
+}
+
+type openFile struct{ *os.File }
+
+func (f openFile) open() (*os.File, func(), error) { return f.File, func() {}, nil }
+
+func (f openFile) path() string { return f.Name() }
+
+func newFile(w *workers, s source, want Stat) *File {
+	return &File{workers: w, source: s, want: want, guard: guard{valid: want.stamp(), compared: want.stamp()}}
 }
 
 // Open opens an absolute path as user, or as the process if user is nil. The file stays open until Close; ctx only
 // bounds the wait for it.
 func Open(ctx context.Context, path string, user *User) (*File, error) {
-	f := &File{workers: newWorkers(ctx, user)}
-	err := f.workers.call(ctx, func() error {
+	w := newWorkers(ctx, user)
+	var f *File
+	err := w.call(ctx, func() error {
 		file, err := openRegular(path)
 		if err != nil {
 			return err
 		}
-		context.AfterFunc(f.workers.ctx, func() { _ = file.Close() })
-		info, err := file.Stat()
+		context.AfterFunc(w.ctx, func() { _ = file.Close() })
+		st, err := w.stat(file)
 		if err != nil {
 			return err
 		}
-		if !info.Mode().IsRegular() {
+		if st.Type() != syscall.S_IFREG {
 			return ErrNotRegular
 		}
-		f.opened = newVersion(file, statOf(info))
+		exposeMappedWrites(file)
+		f = newFile(w, openFile{file}, st.Stat)
 		return nil
 	})
 	if err != nil {
-		f.Close()
+		w.stop()
 		return nil, err
 	}
 	f.Inode().AwaitClockTick()
 	return f, nil
 }
 
+// Path returns the file's real path.
+func (f *File) Path() string { return f.source.path() }
+
 // Version returns the version that was opened.
-func (f *File) Version() Version { return f.opened.want.Version }
+func (f *File) Version() Version { return f.want.Version }
 
 // Inode returns the inode as it was opened.
-func (f *File) Inode() Inode { return f.opened.want.Inode }
+func (f *File) Inode() Inode { return f.want.Inode }
 
 // Identity describes the opened version by its real path, inode, size and times.
-func (f *File) Identity() string { return f.opened.want.Identity(f.opened.file.Name()) }
+func (f *File) Identity() string { return f.want.Identity(f.Path()) }
 
-// Identity describes the version of the file at a real path.
-func (s Stat) Identity(path string) string {
-	return fmt.Sprintf("%q %d %d %v", path, s.Number, s.ChangeTime, s.Version)
-}
-
-// Read is io.ReaderAt's ReadAt with a context. It returns ErrChanged if the file was modified since it was opened.
+// Read is io.ReaderAt's ReadAt with a context. It returns ErrChanged rather than bytes of another version.
 func (f *File) Read(ctx context.Context, p []byte, off int64) (int, error) {
-	return f.workers.read(ctx, p, func(buf []byte) (int, error) { return f.opened.readAt(buf, off) })
+	for range readTries {
+		before, err := f.guard.current()
+		if err != nil {
+			return 0, err
+		}
+		n, after, err := f.readAt(ctx, p, off)
+		if err != nil {
+			return 0, err
+		}
+		valid := f.guard.record(before, after, p[:n], off)
+		if valid && n < len(p) {
+			return n, io.EOF
+		}
+		if valid {
+			return n, nil
+		}
+		if err := f.confirm(ctx, after); err != nil && !errors.Is(err, errRestamped) {
+			return 0, err
+		}
+	}
+	return 0, errRestless
 }
 
-// Close releases the file without waiting for the file system.
+// Close releases a file from Open without waiting for the file system.
 func (f *File) Close() error {
 	f.workers.stop()
 	return nil
@@ -84,84 +132,49 @@ func (f *File) Close() error {
 
 var buffers = sync.Pool{New: func() any { return new([]byte) }}
 
-// read runs fill on a worker, and copies the result to p: a read that was abandoned must not write to the caller's memory.
-func (w *workers) read(ctx context.Context, p []byte, fill func([]byte) (int, error)) (int, error) {
-	buf := buffers.Get().(*[]byte)
+// readAt reads up to the end of the file, and returns the stamp that it has afterwards.
+func (f *File) readAt(ctx context.Context, p []byte, off int64) (int, stamp, error) {
+	buf := buffers.Get().(*[]byte) // a read that was abandoned must not write to the caller's memory
 	if len(*buf) < len(p) {
 		*buf = make([]byte, len(p))
 	}
 	var n int
-	var readErr error
-	err := w.call(ctx, func() error {
-		n, readErr = fill((*buf)[:len(p)])
-		return nil
+	var after stamp
+	err := f.workers.call(ctx, func() error {
+		file, release, err := f.source.open()
+		if err != nil {
+			return err
+		}
+		defer release()
+		var readErr error
+		n, readErr = file.ReadAt((*buf)[:len(p)], off)
+		after, err = f.check(file)
+		if err != nil || readErr == io.EOF {
+			return err
+		}
+		return readErr
 	})
+	if errors.Is(err, syscall.ESTALE) {
+		err = ErrChanged
+	}
 	if err != nil {
-		return 0, err
+		return 0, stamp{}, err
 	}
 	defer buffers.Put(buf)
-	return copy(p, (*buf)[:n]), readErr
+	return copy(p, (*buf)[:n]), after, nil
 }
 
-// A version is an open file that is read only while it has the wanted content. Only workers call its methods.
-type version struct {
-	file *os.File
-	want Stat
-
-	mu      sync.Mutex // held during a check, so that each sees a later state than the one before
-	checked Stat       // the latest state that was found to have the wanted content
-	changed bool
-}
-
-func newVersion(file *os.File, want Stat) *version {
-	return &version{file: file, want: want, checked: want}
-}
-
-func (v *version) readAt(p []byte, off int64) (int, error) {
-	n, readErr := v.file.ReadAt(p, off)
-	err := v.checkUnchanged()
-	if errors.Is(errors.Join(err, readErr), syscall.ESTALE) {
-		return 0, ErrChanged
-	}
+// check returns the stamp of file, or ErrChanged if its attributes show that it is not the wanted version.
+func (f *File) check(file *os.File) (stamp, error) {
+	now, err := f.workers.stat(file)
 	if err != nil {
-		return 0, err
+		return stamp{}, err
 	}
-	return n, readErr
-}
-
-func (v *version) checkUnchanged() error {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	if v.changed { // also if the modification time has been restored since
-		return ErrChanged
+	if now.Type() != syscall.S_IFREG || now.Number != f.want.Number && !hasLocalInodeNumbers(file) {
+		return stamp{}, ErrChanged
 	}
-	info, err := v.file.Stat()
-	if err != nil {
-		return err
+	if now.Version != f.want.Version {
+		return stamp{}, f.guard.reject()
 	}
-	now := statOf(info)
-	switch {
-	case now.Version != v.want.Version:
-		v.changed = true
-	case now.Number != v.checked.Number: // another file, or the same one as this node numbers it
-		v.changed = now.ChangeTime != v.checked.ChangeTime || !hasLocalInodeNumbers(v.file)
-	case now.ChangeTime != v.checked.ChangeTime:
-		v.changed = !v.explains(info)
-	}
-	if v.changed {
-		return ErrChanged
-	}
-	v.checked = now
-	return nil
-}
-
-// explains reports whether something other than a write accounts for a new change time: another mode, owner, link count
-// or name. Otherwise the file was overwritten and its modification time restored, as by "cp -p".
-func (v *version) explains(now os.FileInfo) bool {
-	was, is := v.checked, statOf(now)
-	if is.Mode != was.Mode || is.UID != was.UID || is.GID != was.GID || is.Links != was.Links {
-		return true
-	}
-	named, err := os.Lstat(v.file.Name())
-	return err != nil || !os.SameFile(named, now)
+	return now.stamp(), nil
 }

@@ -93,7 +93,8 @@ func TestOnlyAWriteIsAChange(t *testing.T) {
 		check(t, err)
 		was, err := os.Stat(path)
 		check(t, err)
-		check(t, tt.do(path, was))
+		_, err = f.Read(t.Context(), make([]byte, 1), 0)
+		check(t, err, tt.do(path, was))
 		var readers sync.WaitGroup
 		for range 2 * MaxCalls {
 			readers.Go(func() {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"sync"
 	"time"
 )
 
@@ -21,6 +22,7 @@ type workers struct {
 	become  func() error // gives a worker the user's permissions
 	calls   chan func()
 	started chan struct{} // has an element for each worker
+	mounts  sync.Map      // the results of mountOf
 }
 
 // newWorkers returns the workers of user, or of the process if user is nil.

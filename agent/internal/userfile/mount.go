@@ -1,0 +1,62 @@
+package userfile
+
+import (
+	"crypto/rand"
+	"fmt"
+	"os"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+)
+
+// The file systems that keep real change times, but only in seconds.
+const (
+	lustreMagic = 0x0bd00bd0
+	beegfsMagic = 0x19830326
+)
+
+const loopMajor = 7
+
+// mountOf returns Stat.Mount. Users cannot set a change time, except in a file system image such as a squashfs, whose next
+// release may then have the same paths, inode numbers, sizes and times. Such times are whole seconds.
+func (w *workers) mountOf(f *os.File, st *unix.Statx_t) string {
+	if st.Ctime.Nsec != 0 {
+		return ""
+	}
+	key := [3]uint64{uint64(st.Dev_major), uint64(st.Dev_minor), st.Mnt_id}
+	id, known := w.mounts.Load(key)
+	if known {
+		return id.(string)
+	}
+	id = ""
+	if !fileSystemIs(f, lustreMagic, beegfsMagic) {
+		id = identifyMount(st)
+	}
+	id, _ = w.mounts.LoadOrStore(key, id)
+	return id.(string)
+}
+
+// identifyMount returns a name that no other mount has had, on any node. Device numbers and ordinary mount IDs are reused.
+func identifyMount(st *unix.Statx_t) string {
+	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	if err != nil {
+		return rand.Text()
+	}
+	if st.Mask&unix.STATX_MNT_ID_UNIQUE != 0 { // since Linux 6.8
+		return fmt.Sprintf("%.36s mount %d", boot, st.Mnt_id)
+	}
+	device := fmt.Sprint(st.Dev_major, ":", st.Dev_minor)
+	switch st.Dev_major {
+	case 0: // FUSE and NFS have this entry for as long as they are mounted, and sysfs does not reuse inode numbers
+		info, err := os.Lstat("/sys/class/bdi/" + device)
+		if err == nil {
+			return fmt.Sprintf("%.36s bdi %d", boot, info.Sys().(*syscall.Stat_t).Ino)
+		}
+	case loopMajor:
+		sequence, err := os.ReadFile("/sys/dev/block/" + device + "/diskseq")
+		if err == nil {
+			return fmt.Sprintf("%.36s disk %q", boot, sequence)
+		}
+	}
+	return rand.Text()
+}
