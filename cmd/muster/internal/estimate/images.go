@@ -54,9 +54,26 @@ func (open Opener) resolve(ctx context.Context, ref, platform string) (costmodel
 		if l.Size <= 0 {
 			return img, input.Errorf("%s: the manifest gives no size for layer %.19s; give sizes instead, such as 30MB+900MB", ref, l.Digest)
 		}
-		img.Layers = append(img.Layers, costmodel.Layer{Name: string(l.Digest), Bytes: float64(l.Size)})
+		img.Layers = append(img.Layers, costmodel.Layer{Name: string(l.Digest), Bytes: apparentSize(l)})
 	}
 	return img, nil
+}
+
+// apparentSize returns the size of a layer, with the holes of a directory's sparse files: such a file may be a placeholder
+// for a model that has not been downloaded yet.
+func apparentSize(l origin.Descriptor) float64 {
+	if l.Content.Listing == nil {
+		return float64(l.Size)
+	}
+	listing, err := l.Content.Listing.Decode()
+	if err != nil {
+		return float64(l.Size)
+	}
+	var size float64
+	for _, e := range listing.Entries(l.Content.Layer) {
+		size += float64(e.Size)
+	}
+	return max(size, float64(l.Size))
 }
 
 // DirectoryOf describes an image that is a directory, and returns nil for any other.
