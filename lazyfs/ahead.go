@@ -7,65 +7,65 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A stream is somebody who reads a layer in order: a large file, or, as readdir order is layer order, a tree
-// file by file. Two readers of the same stretch are one stream.
+// A stream tracks sequential reads of a layer: either one large file, or a directory tree read file by file, since
+// readdir order is layer order. Two readers of the same range count as one stream.
 type stream struct {
-	layer  int
-	from   int64    // offset in the inflated layer where it began
-	next   int64    // offset behind what was read
-	done   int64    // bytes read in order so far
-	jumped int64    // bytes before next that were not read yet: they may have been overtaken
-	row    tree.Row // the file read last
-	files  int      // how many files it went through, as far as it matters: 1 or 2
-	ahead  int64    // up to here spans are at hand or on their way
-	fetch  int64    // up to here Blobs was told
-	used   uint64   // clock
-	bulk   *stretch // what the recorder was told to leave out; nil: nothing
+	layer        int
+	from         int64       // starting offset in the decompressed layer
+	next         int64       // offset just past the furthest read
+	bytesRead    int64       // bytes read sequentially so far
+	skipped      int64       // unread bytes before next, whose requests may arrive out of order
+	row          tree.Row    // the file read last
+	files        int         // number of files read, capped at 2
+	loadedTo     int64       // spans up to this offset are cached or being loaded
+	prefetchedTo int64       // Blobs has been asked to prefetch up to this offset
+	lastUsed     uint64      // cache.clock at the last read
+	bulk         *layerRange // the range excluded from the profile, or nil
 }
 
 const (
-	streamStart = 1 << 20   // bytes read in order until a reader counts as a stream: more than one page fault reads
-	streamSure  = 8 << 20   // and until it is likely to go on
-	streamSlack = 256 << 10 // gap that a stream may jump: files that are in the page cache already, headers
-	overtaken   = 4         // and how many requests of the size of this one: they overtake each other on their way
-	streamBack  = 2 << 20   // how far back it may come, for the same reason
-	fetchAhead  = 64 << 20  // inflated bytes that Blobs is told of ahead of a stream
-	fetchStep   = 4 << 20   // and not oftener than this
+	streamStart     = 1 << 20   // sequential bytes after which read-ahead starts; more than one page fault reads
+	streamConfirmed = 8 << 20   // sequential bytes after which a stream is likely to continue
+	streamSlack     = 256 << 10 // gap that a stream may skip, for tar headers and files already in the page cache
+	reorderDepth    = 4         // requests arrive out of order, so a gap of this many request sizes is allowed too
+	streamBack      = 2 << 20   // distance that a stream may move backwards, also because of reordering
+	fetchAhead      = 64 << 20  // maximum prefetch distance, in decompressed bytes
+	fetchStep       = 4 << 20   // prefetches are batched to at least this size
 )
 
-// streamBudget bounds the inflated bytes ahead of all streams, replayBudget those ahead of the profile.
+// streamBudget limits the decompressed bytes loaded ahead of all streams. replayBudget does the same for the profile.
 func (c *cache) streamBudget() int64 { return c.limit * 3 / 8 }
 func (c *cache) replayBudget() int64 { return c.limit * 3 / 8 }
 
-// follow looks at what is being read, and has what comes next loaded. left is how many bytes of the file there
-// are from the beginning of the read on; moved, whether the read reached something that nobody had read before.
+// readAhead updates the streams with a read and queues the data that is likely to be read next. left is the number of
+// bytes from the start of the read to the end of the file. newData is scratch.newData.
 //
-// The answer says whether this is a long read in order, which no program starts with.
-func (s *Server) follow(where []stretch, row tree.Row, left int64, moved bool) (long bool) {
-	for _, x := range where {
+// It reports whether the read is part of a long sequential read of one file, which is not typical of program startup.
+func (s *Server) readAhead(ranges []layerRange, row tree.Row, left int64, newData bool) (long bool) {
+	for _, x := range ranges {
 		st := s.streamAt(x, row)
-		st.used = s.clock
+		st.lastUsed = s.clock
 		s.clock++
 		if gain := x.off + x.n - st.next; gain > 0 {
 			read := min(gain, x.n)
-			st.done += read
-			st.jumped += gain - read
+			st.bytesRead += read
+			st.skipped += gain - read
 			st.next += gain
-		} else if late := min(st.jumped, x.n); late > 0 {
-			st.done += late
-			st.jumped -= late
+		} else if late := min(st.skipped, x.n); late > 0 {
+			st.bytesRead += late
+			st.skipped -= late
 		}
 		if st.row != row {
 			st.row, st.files = row, 2
 		}
-		if st.done > bulk {
+		if st.bytesRead > bulkRead {
 			s.capture.abandon()
-			st.bulk = s.recorder.leaveOut(st.bulk, st.layer, st.from, st.next)
+			st.bulk = s.recorder.excludeBulk(st.bulk, st.layer, st.from, st.next)
 		}
-		long = long || st.done > longRead && st.files == 1
-		if st.done < streamStart {
-			if moved {
-				s.neighbour(x)
+		long = long || st.bytesRead > longRead && st.files == 1
+		if st.bytesRead < streamStart {
+			if newData {
+				s.loadNeighbor(x)
 			}
 			continue
 		}
@@ -73,88 +73,88 @@ func (s *Server) follow(where []stretch, row tree.Row, left int64, moved bool) (
 		if st.files == 1 {
 			limit = min(limit, x.off+left)
 		}
-		s.extend(st, limit)
+		s.extendStream(st, limit)
 	}
 	return long
 }
 
-func (s *Server) streamAt(x stretch, row tree.Row) *stream {
-	slack, back := max(streamSlack, overtaken*x.n), max(streamBack, overtaken*x.n)
+func (s *Server) streamAt(x layerRange, row tree.Row) *stream {
+	slack, back := max(streamSlack, reorderDepth*x.n), max(streamBack, reorderDepth*x.n)
 	oldest := &s.streams[0]
 	for i := range s.streams {
 		st := &s.streams[i]
-		if st.done > 0 && st.layer == x.layer && x.off >= st.next-back && x.off <= st.next+slack {
+		if st.bytesRead > 0 && st.layer == x.layer && x.off >= st.next-back && x.off <= st.next+slack {
 			return st
 		}
-		if st.used < oldest.used {
+		if st.lastUsed < oldest.lastUsed {
 			oldest = st
 		}
 	}
-	*oldest = stream{layer: x.layer, from: x.off, next: x.off, row: row, files: 1, ahead: x.off, fetch: x.off}
+	*oldest = stream{layer: x.layer, from: x.off, next: x.off, row: row, files: 1, loadedTo: x.off, prefetchedTo: x.off}
 	return oldest
 }
 
-// extend loads ahead of st: a quarter of what it has read, within the budget, but the next span at least. A starting
-// program has many short streams, so these skip what is probably in the page cache, and leave the profile's spans to it.
-func (s *Server) extend(st *stream, limit int64) {
-	if here, _ := s.unitAt(st.layer, st.next-1); s.profiled[here] && st.done < longRead {
+// extendStream loads a quarter of what st has read ahead of it, and at least the next span, within the budget. A
+// starting program has many short streams, so short streams skip spans that are probably in the page cache, and leave
+// the profile's spans to the replay.
+func (s *Server) extendStream(st *stream, limit int64) {
+	if here, _ := s.unitAt(st.layer, st.next-1); s.profiled[here] && st.bytesRead < longRead {
 		return
 	}
-	window := min(st.done/4, s.streamBudget())
-	at := max(st.ahead, st.next)
+	window := min(st.bytesRead/4, s.streamBudget())
+	at := max(st.loadedTo, st.next)
 	warm := s.inWarm(st.layer, st.next-1)
 	for at < limit && s.aheadOfStreams < s.streamBudget() {
 		id, end := s.unitAt(st.layer, at)
-		if id == zeroUnit || (warm && id.source() != warmSource) || (at >= st.next+window && st.ahead > st.next) {
+		if id == zeroUnit || (warm && id.source() != warmSource) || (at >= st.next+window && st.loadedTo > st.next) {
 			break
 		}
-		if st.done >= streamSure || !s.wasRead(id) {
+		if st.bytesRead >= streamConfirmed || !s.wasRead(id) {
 			s.loadAhead(id, &s.aheadOfStreams)
 		}
 		at = end
-		st.ahead = end
+		st.loadedTo = end
 	}
-	if s.spans.list[st.layer].ahead == nil || warm || st.files == 1 && limit-st.next < fetchStep {
+	if s.spans.list[st.layer].prefetcher == nil || warm || st.files == 1 && limit-st.next < fetchStep {
 		return
 	}
-	to := min(limit, st.next+min(4*st.done, fetchAhead))
-	if from := max(st.fetch, at); to >= from+fetchStep || (to == limit && to > from) {
-		st.fetch = to
-		layer := st.layer // the stream belongs to the lock
-		if !s.closed {    // it reads the indexes, which are unmapped after Serve
+	to := min(limit, st.next+min(4*st.bytesRead, fetchAhead))
+	if from := max(st.prefetchedTo, at); to >= from+fetchStep || (to == limit && to > from) {
+		st.prefetchedTo = to
+		layer := st.layer // st may only be accessed under s.mu
+		if !s.closed {    // the goroutine reads the layer indexes, which are unmapped after Serve
 			s.working.Go(func() { s.fetchAhead(s.spans.unitsIn(layer, ztoc.Range{Start: from, End: to})) })
 		}
 	}
 }
 
-// inWarm reports whether a byte of a layer is in the warm file: what lies behind it and is not was not read the last
-// time, and will hardly be this time.
+// inWarm reports whether a byte of a layer is in the warm file. If so, read-ahead stops where the warm data ends: the
+// previous run did not read further, so this one probably will not either.
 func (s *Server) inWarm(layer int, off int64) bool {
 	piece, _, _ := s.warm.Load().find(layer, off)
 	return piece >= 0
 }
 
 const (
-	missBudget  = 6 << 20 // inflated bytes behind misses that nobody has read yet
-	warmAhead   = 2 << 20 // bytes of the warm file loaded behind a piece that is read
-	guessMemory = 64      // neighbours after which half of the score is forgotten
+	missBudget      = 6 << 20 // limit on unread decompressed bytes loaded speculatively after misses
+	warmAhead       = 2 << 20 // read-ahead distance in the warm file
+	neighborHistory = 64      // neighbor loads after which the hit statistics are halved
 )
 
-// neighbour has the span behind x loaded, if that costs neither the network nor a processor that somebody waits for:
-// what a program reads next often lies next to what it reads, and it reads one thing at a time. It stops
-// while fewer than one in three are read.
-func (s *Server) neighbour(x stretch) {
+// loadNeighbor speculatively loads the span after x, if that span is local and a CPU is free. Programs issue one read
+// at a time, and the next is often adjacent. Speculation pauses while fewer than one in three such spans get read.
+func (s *Server) loadNeighbor(x layerRange) {
 	here, end := s.unitAt(x.layer, x.off+x.n-1)
 	if here.source() == warmSource {
-		s.along(here.index())
+		s.readAheadWarm(here.index())
 		return
 	}
-	if s.cpu == 0 || s.profiled[here] || s.aheadOfMisses >= missBudget {
+	if s.freeCPUs == 0 || s.profiled[here] || s.aheadOfMisses >= missBudget {
 		return
 	}
-	if s.guessed >= guessMemory/4 && s.guessedRight*3 < s.guessed {
-		if s.guessed++; s.guessed >= guessMemory { // it may be worth trying again
-			s.guessed, s.guessedRight = guessMemory/8, guessMemory/24
+	if s.neighborLoads >= neighborHistory/4 && s.neighborHits*3 < s.neighborLoads {
+		if s.neighborLoads++; s.neighborLoads >= neighborHistory { // it may be worth trying again
+			s.neighborLoads, s.neighborHits = neighborHistory/8, neighborHistory/24
 		}
 		return
 	}
@@ -163,25 +163,25 @@ func (s *Server) neighbour(x stretch) {
 		return
 	}
 	s.loadAhead(id, &s.aheadOfMisses)
-	if s.guessed++; s.guessed >= guessMemory {
-		s.guessed, s.guessedRight = s.guessed/2, s.guessedRight/2
+	if s.neighborLoads++; s.neighborLoads >= neighborHistory {
+		s.neighborLoads, s.neighborHits = s.neighborLoads/2, s.neighborHits/2
 	}
 }
 
-// along has the pieces of the warm file loaded that lie behind one that was read: they lie there in the order in which a program wanted them.
-func (s *Server) along(piece int) {
+// readAheadWarm loads the pieces that follow piece in the warm file, which stores them in the order of first access.
+func (s *Server) readAheadWarm(piece int) {
 	w := s.warm.Load()
 	for n := int64(0); n < warmAhead && s.aheadOfMisses < missBudget; n += w.size(piece) {
 		if piece++; piece >= w.len() {
 			return
 		}
-		if !w.rotten[piece].Load() {
+		if !w.corrupt[piece].Load() {
 			s.loadAhead(unitOf(warmSource, piece), &s.aheadOfMisses)
 		}
 	}
 }
 
-// appendRange appends x, joined with the last of r if they touch.
+// appendRange appends x to r, or merges it into the last range if they touch.
 func appendRange(r []ztoc.Range, x ztoc.Range) []ztoc.Range {
 	if n := len(r); n > 0 && x.Start <= r[n-1].End && x.Start >= r[n-1].Start {
 		r[n-1].End = max(r[n-1].End, x.End)
@@ -198,7 +198,8 @@ func inflatedSize(l Layer) int64 {
 	return 0
 }
 
-// unitAt is the unit that supplies byte off of a layer, and up to where it does; zeroUnit when there is none.
+// unitAt returns the unit that supplies byte off of a layer, and the offset up to which it does. It returns zeroUnit if
+// there is none.
 func (s *Server) unitAt(layer int, off int64) (unitID, int64) {
 	if piece, _, have := s.warm.Load().find(layer, off); piece >= 0 {
 		return unitOf(warmSource, piece), off + have
@@ -213,7 +214,7 @@ type replay struct {
 	at    int
 }
 
-// startReplay has the spans of the configured profile loaded.
+// startReplay starts loading the spans of the configured profile.
 func (s *Server) startReplay() {
 	s.warm.Load().advise()
 	units := s.unitsOf(s.cfg.Profile)
@@ -221,13 +222,12 @@ func (s *Server) startReplay() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.replay.units = units
-	s.start()
+	s.startLoads()
 }
 
-// Ahead has what p names fetched before readers ask for it, in its order and behind what earlier calls named. Only the
-// beginning of all that is inflated too, as much as the cache holds for it: a guessed order is too vague for more, and
-// spans would be evicted before they are read. It may be called before Serve runs, and waits for that then; otherwise it
-// returns at once.
+// Ahead prefetches the ranges of p in order, after those of earlier calls. Only the first spans are also decompressed,
+// up to the replay budget: a predicted order is imprecise, so further spans would be evicted before they are read.
+// Ahead waits until Serve runs, but does not wait for the data.
 func (s *Server) Ahead(ctx context.Context, p Profile) {
 	if s.waitServing(ctx) != nil {
 		return
@@ -237,12 +237,12 @@ func (s *Server) Ahead(ctx context.Context, p Profile) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, id := range units {
-		if s.guessedBytes < s.replayBudget() && s.units[id] == nil && !s.wasRead(id) {
+		if s.predictedBytes < s.replayBudget() && s.units[id] == nil && !s.wasRead(id) {
 			s.loadAhead(id, &s.aheadOfReplay)
-			s.guessedBytes += s.units[id].size
+			s.predictedBytes += s.units[id].size
 		}
 	}
-	s.start()
+	s.startLoads()
 }
 
 // waitServing waits until Serve runs.
@@ -255,11 +255,12 @@ func (s *Server) waitServing(ctx context.Context) error {
 	}
 }
 
-// sliver is what a profile may have beyond the warm file without a span being loaded ahead for it: recording rounds to
-// pages and closes small gaps, the warm file has exactly what was read.
-const sliver = 64 << 10
+// minReplayGap is the smallest part of a profile, missing from the warm file, for which a span is loaded ahead. Smaller
+// parts are expected: a profile is rounded to pages and has small gaps closed, while the warm file holds exactly what
+// was read.
+const minReplayGap = 64 << 10
 
-// unitsOf is the units that hold the ranges of p, each once, in p's order.
+// unitsOf returns the units that hold the ranges of p, in order and without duplicates.
 func (s *Server) unitsOf(p Profile) (units []unitID) {
 	seen := map[unitID]bool{}
 	for _, r := range p.Ranges {
@@ -275,7 +276,7 @@ func (s *Server) unitsOf(p Profile) (units []unitID) {
 			if w := s.warm.Load(); w != nil && id.source() != warmSource {
 				_, _, gap := w.find(r.Layer, at)
 				next = min(next, at+gap)
-				if next-at < sliver {
+				if next-at < minReplayGap {
 					at = next
 					continue
 				}
@@ -290,30 +291,30 @@ func (s *Server) unitsOf(p Profile) (units []unitID) {
 	return units
 }
 
-// fetchAhead tells Blobs which compressed bytes units need.
+// fetchAhead asks Blobs to prefetch the compressed bytes of units.
 func (s *Server) fetchAhead(units []unitID) {
 	var ranges []ztoc.Range
 	for i, id := range units {
-		if id.source() == warmSource || s.spans.of(id).ahead == nil {
+		if id.source() == warmSource || s.spans.of(id).prefetcher == nil {
 			continue
 		}
 		from := s.spans.of(id)
 		ranges = appendRange(ranges, from.ztoc.Span(id.index()).Blob)
 		if i == len(units)-1 || units[i+1].source() != id.source() {
-			from.ahead.Prefetch(s.ctx, from.ref, ranges)
+			from.prefetcher.Prefetch(s.ctx, from.ref, ranges)
 			ranges = nil
 		}
 	}
 }
 
-// wasRead reports whether a unit is a span of which a reader has had some.
+// wasRead reports whether id is a span of which any part has been requested by a reader.
 func (c *cache) wasRead(id unitID) bool {
 	return id.source() != warmSource && c.touched[id.source()].has(id.index())
 }
 
-// pump goes on with the replay as far as its budget goes: what was inflated ahead and not read yet counts. Spans
-// that readers have reached by themselves are passed over.
-func (s *Server) pump() {
+// advanceReplay queues more of the profile until the unread units fill the replay budget. It skips spans that readers
+// have already reached.
+func (s *Server) advanceReplay() {
 	r := &s.replay
 	for r.at < len(r.units) && s.aheadOfReplay < s.replayBudget() {
 		id := r.units[r.at]

@@ -9,11 +9,11 @@ func TestStreamsOfOvertakingRequests(t *testing.T) {
 	for _, size := range []int64{128 << 10, 512 << 10, 1 << 20} {
 		s := &Server{}
 		at := func(off int64) *stream {
-			st := s.streamAt(stretch{off: off, n: size}, 7)
+			st := s.streamAt(layerRange{off: off, n: size}, 7)
 			s.clock++
-			st.used = s.clock
+			st.lastUsed = s.clock
 			if gain := off + size - st.next; gain > 0 {
-				st.done += min(gain, size)
+				st.bytesRead += min(gain, size)
 				st.next += gain
 			}
 			return st
@@ -38,7 +38,7 @@ func TestMakeRoomSparesWhatIsToBeRead(t *testing.T) {
 	add := func(i int, ahead bool) *unit {
 		u := &unit{id: unitOf(0, i), size: bufferGrain, state: ready, buf: make([]byte, bufferGrain)}
 		if ahead {
-			u.ahead = &budget
+			u.budget = &budget
 			budget += u.size
 		}
 		c.units[u.id] = u
@@ -63,7 +63,7 @@ func TestMakeRoomSparesWhatIsToBeRead(t *testing.T) {
 
 func TestProfileWithout(t *testing.T) {
 	p := Profile{Ranges: []ProfileRange{{0, 0, 40960}, {1, 8192, 12288}, {1, 0, 4096}, {1, 4096, 8192}}}
-	got := p.without(stretch{1, 5000, 4000}).without(stretch{0, 8192, 8192})
+	got := p.without(layerRange{1, 5000, 4000}).without(layerRange{0, 8192, 8192})
 	want := "muster profile 1\n0 0 8192\n0 16384 40960\n1 0 4096\n"
 	// [5000, 9000) is the pages [4096, 12288).
 	if string(got.Encode()) != want {

@@ -19,62 +19,61 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// Passthrough: the kernel reads a file of the mount from a plain copy of it, its backing file, without asking anybody.
+// With FUSE passthrough, the kernel reads a file from a decompressed copy, its backing file, and bypasses the server.
 //
-//   - Which files: regular ones of at least MinBacking bytes, without holes, of which much has been read and all of whose
-//     bytes are local. The copy is made when readers have been quiet for a while, from spans that were verified when they were
-//     inflated, and shared by all images that have the same bytes of the same layer. The kernel reads it in the
-//     mounts that are made after it; in this one, and where it reads none, the server does (copies.go).
-//   - Opening: without passthrough no open reaches the server. With it each does, so the kernel is asked for passthrough only
-//     when backing files make up much of the image as it is mounted (HasBacking).
-//   - A file's mode, cached or passed through, is decided when it is opened for the first time in the mount, and holds as long as the
-//     mount does: the kernel fails opens of a file in two modes at once, and the server does not know how long the kernel goes
-//     on using an open. What was opened cached stays so although a copy was made since; what was passed through stays so
-//     although the copy was evicted since: the kernel holds the file it was given.
-//   - Backing IDs belong to the connection, not to a process. Each is noted in Modes before the kernel is told to use it,
-//     so a server that takes over answers the next open of the file with the same one. A server that is killed between getting an ID and
-//     noting it leaves an ID that nobody uses, until the mount ends.
+//   - A regular file gets a copy if it has at least MinBacking bytes and no holes, much of it has been read, and all
+//     its data is local. The copy is written from verified spans while the mount is idle. It is shared by all images
+//     that contain the same range of the same layer. Passthrough applies to later mounts. In the current mount, and
+//     where passthrough is unavailable, the server reads the copy (copies.go).
+//   - Without passthrough, opens do not reach the server. With it, every open does. Passthrough is therefore negotiated
+//     only if backing files make up much of the image at mount time (HasBacking).
+//   - A file's mode, cached or passthrough, is fixed at its first open for the lifetime of the mount. The kernel
+//     refuses to have a file open in both modes, and the server cannot tell how long an open file stays in use. A
+//     cached file stays cached even if a copy appears later. A passthrough file keeps working after its copy is
+//     evicted, because the kernel holds a reference to the copy.
+//   - Backing IDs belong to the connection, not to a process. Each is recorded in Config.Modes before it is sent in a
+//     reply, so a replacement server answers the next open with the same ID. A server that is killed between
+//     registering and recording an ID leaks it until unmount.
 //
-// Not promised: that the disk space of a copy is free as soon as it is evicted; a mount that reads it
-// holds it.
+// Evicting a copy does not free its disk space while a mount still uses it.
 
-// Backing keeps plain copies of files, named by the bytes of inflated layers that they are made of.
+// Backing is a cache of decompressed files, keyed by the ranges of decompressed layers that make up their content.
 type Backing interface {
-	// Any says whether there are copies of anything at all: a mount looks no further when there are none.
+	// Any reports whether the cache holds any copies. If not, a new mount skips its search for them.
 	Any() bool
-	// Open is the copy of content, opened for reading, and nil when there is none that is known to be what was written. It is
-	// called by those who answer the kernel and so must not wait, not for reading the file either.
+	// Open opens the copy of content for reading, or returns nil if there is none that is known to be intact. It is called
+	// while serving kernel requests, so it must not block, not even to read the file.
 	Open(content []ProfileRange) *os.File
-	// Make keeps what write writes, size bytes, as the copy of content, when there is room that nothing else wants.
+	// Make stores the size bytes that write produces as the copy of content, if there is spare space.
 	Make(content []ProfileRange, size int64, write func(io.Writer) error) error
 }
 
 const (
-	// MinBacking is how large a file must be to get a backing file, in bytes: below, the page cache and the spans at hand do as
-	// well, and each copy costs an open file in the kernel.
+	// MinBacking is the minimum size in bytes of a file that gets a backing file. The page cache and the span cache serve
+	// smaller files equally well, and each copy costs an open file in the kernel.
 	MinBacking = 8 << 20
-	// ModesSize is the size of Config.Modes in bytes: room for 4096 files. Those beyond are never passed through.
+	// ModesSize is the size of Config.Modes in bytes. It holds 4096 files; further files never use passthrough.
 	ModesSize = 64 << 10
 
-	modeEntry  = 16 // node uint64, backing ID uint32 (0: cached), 4 bytes unused; in the order of this machine. Node 0: free
-	maxContent = 64 // extents of a file with a backing file
-	reallyRead = 64 << 20
+	modeEntry     = 16 // node uint64 (0: free), backing ID uint32 (0: cached), 4 unused bytes; native byte order
+	maxContent    = 64 // maximum number of extents in a file with a backing file
+	copyThreshold = 64 << 20
 
 	passBytesPerInode = 1 << 20 // see HasBacking
 )
 
-// pass is what a server knows of the files opened in this mount that could be passed through.
-type pass struct {
+// passthroughState records the mode of each passthrough candidate that has been opened in this mount.
+type passthroughState struct {
 	mem []byte
 
-	mu    sync.Mutex
-	modes map[tree.Row]int32 // as in mem: backing ID, 0 cached
-	used  int                // entries of mem
-	ids   int                // files that are passed through
-	off   error              // why no more are
+	mu       sync.Mutex
+	modes    map[tree.Row]int32 // mirrors mem: the backing ID, or 0 for a cached file
+	used     int                // entries used in mem
+	ids      int                // number of passthrough files
+	disabled error              // if set, the reason why no further file can use passthrough
 }
 
-// initBacking readies passthrough as far as the connection has it.
+// initBacking sets up the copier and, if passthrough was negotiated, loads the modes that earlier servers recorded.
 func (s *Server) initBacking() error {
 	if s.cfg.Backing != nil {
 		s.copier = &copier{read: map[tree.Row]int64{}, copies: map[tree.Row]*fileCopy{}, wake: make(chan struct{}, 1)}
@@ -82,7 +81,7 @@ func (s *Server) initBacking() error {
 	if !s.cfg.Init.passthrough() {
 		return nil
 	}
-	p := &pass{mem: s.cfg.Modes, modes: map[tree.Row]int32{}}
+	p := &passthroughState{mem: s.cfg.Modes, modes: map[tree.Row]int32{}}
 	if p.mem == nil {
 		p.mem = make([]byte, ModesSize)
 	}
@@ -103,13 +102,13 @@ func (s *Server) initBacking() error {
 			}
 		}
 	}
-	s.pass = p
+	s.passthrough = p
 	return nil
 }
 
-// decide notes the mode of a file for good; the ID goes first, so that whoever finds the node finds it too. False when there is
-// no room. Called with mu held.
-func (p *pass) decide(row tree.Row, id int32) bool {
+// setMode permanently records the mode of a file, or returns false if mem is full. It writes the ID before the node, so
+// that an entry with a node is always complete. The caller holds mu.
+func (p *passthroughState) setMode(row tree.Row, id int32) bool {
 	if p.used == ModesSize/modeEntry {
 		return false
 	}
@@ -137,7 +136,7 @@ func (s *Server) openOrRelease(w *scratch, h *fuse.InHeader) {
 	}
 	id, need := s.mode(row)
 	if !need {
-		s.send(w, h.Unique, syscall.ENOSYS) // the kernel asks no more
+		s.send(w, h.Unique, syscall.ENOSYS) // the kernel stops sending OPEN
 		return
 	}
 	out := fuse.OpenOut{OpenFlags: fuse.FOPEN_KEEP_CACHE | fuse.FOPEN_NOFLUSH}
@@ -148,35 +147,36 @@ func (s *Server) openOrRelease(w *scratch, h *fuse.InHeader) {
 	s.reply(w, h.Unique, bytesOf(&out))
 }
 
-// mode is the backing ID of a file, 0 when it is read through the server; need is false when no open has to be answered any more.
+// mode returns the backing ID of a file, or 0 if the server serves its reads. need is false if the server no longer
+// needs to receive OPEN requests.
 func (s *Server) mode(row tree.Row) (id int32, need bool) {
-	p := s.pass
+	p := s.passthrough
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.off != nil && p.ids == 0 {
+	if p.disabled != nil && p.ids == 0 {
 		return 0, false
 	}
 	if id, ok := p.modes[row]; ok {
 		return id, true
 	}
-	if p.off != nil || s.cfg.Backing == nil || p.used == ModesSize/modeEntry {
+	if p.disabled != nil || s.cfg.Backing == nil || p.used == ModesSize/modeEntry {
 		return 0, true
 	}
 	content := s.contentOf(row)
 	if content == nil {
-		return 0, true // follows from the table, so it will always be so
+		return 0, true // this depends only on the table, so it need not be recorded
 	}
 	f := s.cfg.Backing.Open(content)
 	if f != nil {
 		defer f.Close()
 		var err error
 		if id, err = s.register(f, s.table.Size(row)); err != nil {
-			p.off, id = err, 0
+			p.disabled, id = err, 0
 			s.log.Warn("FUSE passthrough is unavailable; muster serves decompressed files itself", "cause", err)
 		}
 	}
-	p.decide(row, id)
-	return id, p.off == nil || p.ids > 0
+	p.setMode(row, id)
+	return id, p.disabled == nil || p.ids > 0
 }
 
 // A backingMap is the argument of FUSE_DEV_IOC_BACKING_OPEN, struct fuse_backing_map.
@@ -186,12 +186,12 @@ type backingMap struct {
 	padding uint64
 }
 
-// ErrStacked says why the kernel reads no copies by itself although it could.
+// ErrStacked means that the kernel supports passthrough, but not from the cache's file system.
 var ErrStacked = errors.New("the cache is on a stacked file system (overlay, ecryptfs), which does not support FUSE passthrough")
 
 const iocBackingOpen = 1<<30 | 16<<16 | 229<<8 | 1 // _IOW(229, 1, struct fuse_backing_map)
 
-// register gives the kernel f, and is the ID that it gives it.
+// register checks the size of f, registers it as a backing file and returns its backing ID.
 func (s *Server) register(f *os.File, size int64) (int32, error) {
 	st, err := f.Stat()
 	if err != nil {
@@ -200,11 +200,11 @@ func (s *Server) register(f *os.File, size int64) (int32, error) {
 	if st.Size() != size {
 		return 0, fmt.Errorf("%s has %d bytes, not %d", f.Name(), st.Size(), size)
 	}
-	return passBy(s.conn.fd, f)
+	return registerBacking(s.conn.fd, f)
 }
 
-// passBy gives a connection's kernel f as a backing file, and is the ID that it gives it.
-func passBy(conn int, f *os.File) (int32, error) {
+// registerBacking registers f as a backing file of a FUSE connection and returns the ID that the kernel assigns.
+func registerBacking(conn int, f *os.File) (int32, error) {
 	m := backingMap{fd: int32(f.Fd())}
 	id, _, errno := syscall.Syscall(syscall.SYS_IOCTL, uintptr(conn), iocBackingOpen, uintptr(unsafe.Pointer(&m)))
 	switch {
@@ -216,7 +216,7 @@ func passBy(conn int, f *os.File) (int32, error) {
 	return int32(id), nil
 }
 
-// contentOf is what a file is made of, nil when it is no candidate for a backing file.
+// contentOf returns the layer ranges that make up a file, or nil if it is not eligible for a backing file.
 func (s *Server) contentOf(row tree.Row) []ProfileRange { return contentOf(s.table, row) }
 
 func contentOf(t *tree.Table, row tree.Row) (c []ProfileRange) {
@@ -236,7 +236,7 @@ func contentOf(t *tree.Table, row tree.Row) (c []ProfileRange) {
 	return c
 }
 
-// eachLarge calls f for the files that may have copies, until it says false.
+// eachLarge calls f for each file that is eligible for a copy, until f returns false.
 func eachLarge(t *tree.Table, f func(row tree.Row, content []ProfileRange) bool) {
 	for node := uint64(1); ; node++ {
 		row, ok := t.Row(node)
@@ -252,7 +252,7 @@ func eachLarge(t *tree.Table, f func(row tree.Row, content []ProfileRange) bool)
 // HasBacking reports whether passthrough is worth its two requests per open: this process may use it, and the backing
 // files are large in relation to the number of inodes, as those of a model are.
 func HasBacking(c Config) bool {
-	if c.Backing == nil || c.Table == nil || !mayPass() || !c.Backing.Any() {
+	if c.Backing == nil || c.Table == nil || !mayPassthrough() || !c.Backing.Any() {
 		return false
 	}
 	missing := c.Table.Totals().Inodes * passBytesPerInode
@@ -266,21 +266,21 @@ func HasBacking(c Config) bool {
 	return missing <= 0
 }
 
-// mayPass says whether the kernel takes backing files from this process, if it takes any.
-func mayPass() bool { return os.Geteuid() == 0 && mayMount() }
+// mayPassthrough reports whether this process has the privileges to register backing files.
+func mayPassthrough() bool { return os.Geteuid() == 0 && mayMount() }
 
-// A copier knows of which large files there are copies, and which are worth one. A nil copier does nothing.
+// A copier tracks which large files have copies and which should get one. It is nil without Config.Backing.
 type copier struct {
-	wake chan struct{} // has room for one
+	wake chan struct{} // capacity 1
 
 	mu     sync.Mutex
-	read   map[tree.Row]int64     // bytes of each large file that readers got from spans; -1: done with
-	copies map[tree.Row]*fileCopy // of files that were read; nil: none
+	read   map[tree.Row]int64     // bytes of each large file read from spans; -1 once it has been queued
+	copies map[tree.Row]*fileCopy // open copies of files that were read; nil for a file without one
 	todo   []tree.Row
 }
 
-// note counts what is read of large files.
-func (c *copier) note(row tree.Row, size, n int64) {
+// countRead counts n bytes read from a large file, and queues the file for copying once enough has been read.
+func (c *copier) countRead(row tree.Row, size, n int64) {
 	if c == nil || size < MinBacking {
 		return
 	}
@@ -290,7 +290,7 @@ func (c *copier) note(row tree.Row, size, n int64) {
 	if had < 0 || !ok && len(c.read) == ModesSize/modeEntry {
 		return
 	}
-	if c.read[row] = had + n; c.read[row] < min(size/2, reallyRead) {
+	if c.read[row] = had + n; c.read[row] < min(size/2, copyThreshold) {
 		return
 	}
 	c.read[row] = -1
@@ -311,8 +311,8 @@ func (c *copier) next() (row tree.Row, ok bool) {
 	return row, true
 }
 
-// makeBacking makes the backing files of what was really read, one at a time, while nobody reads. It sleeps without waking up
-// while there is nothing to do.
+// makeBacking writes the backing files of queued files, one at a time, while the mount is idle. It does not poll while
+// the queue is empty.
 func (s *Server) makeBacking(ctx context.Context) {
 	if s.copier == nil {
 		return
@@ -349,33 +349,33 @@ func (s *Server) makeBacking(ctx context.Context) {
 	}
 }
 
-// waitQuiet waits until readers have been quiet.
+// waitQuiet waits until there has been no read for Config.Quiet.
 func (s *Server) waitQuiet(ctx context.Context) error {
-	for s.recorder.silence() < s.cfg.Quiet {
+	for s.recorder.idleTime() < s.cfg.Quiet {
 		select {
 		case <-ctx.Done():
 			return context.Cause(ctx)
-		case <-time.After(max(s.cfg.Quiet-s.recorder.silence(), time.Millisecond)):
+		case <-time.After(max(s.cfg.Quiet-s.recorder.idleTime(), time.Millisecond)):
 		}
 	}
 	return ctx.Err()
 }
 
-// A polite writer waits before each write until readers have been quiet.
-type polite struct {
+// A yieldingWriter gives priority to the mount's readers by calling waitQuiet before each write.
+type yieldingWriter struct {
 	ctx context.Context
 	s   *Server
 	w   io.Writer
 }
 
-func (p polite) Write(b []byte) (int, error) {
+func (p yieldingWriter) Write(b []byte) (int, error) {
 	if err := p.s.waitQuiet(p.ctx); err != nil {
 		return 0, err
 	}
 	return p.w.Write(b)
 }
 
-// allLocal says whether content can be read without the network.
+// allLocal reports whether content can be read without the network.
 func (s *Server) allLocal(content []ProfileRange) bool {
 	for _, c := range content {
 		for _, id := range s.spans.unitsIn(c.Layer, ztoc.Range{Start: c.Start, End: c.End}) {
@@ -387,11 +387,11 @@ func (s *Server) allLocal(content []ProfileRange) bool {
 	return true
 }
 
-// copyContent writes content to w: of spans only, each of which is verified as it is inflated. It pauses while readers are
-// busy, and uses nothing that they wait for.
+// copyContent writes content to w. It reads only from spans, which are verified during decompression. It pauses while
+// readers are active, and uses none of their workers or buffers.
 func (s *Server) copyContent(ctx context.Context, content []ProfileRange, w io.Writer) (err error) {
 	AtIdle(func() {
-		in, w := &inflater{from: s.spans}, polite{ctx, s, w}
+		in, w := &layerReader{from: s.spans}, yieldingWriter{ctx, s, w}
 		buf := make([]byte, 0, WarmPiece)
 		for _, c := range content {
 			for at := c.Start; at < c.End && err == nil; at += int64(len(buf)) {

@@ -10,15 +10,15 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A file of a mount that exists as a plain file on a local disk can be covered with a read-only bind mount of that. Its
-// readers then bypass FUSE on any kernel. Whoever does not see the bind mount, such as an overlay, reads the same bytes
+// If a file of the image also exists as a plain file on a local disk, that file can be bind-mounted read-only over it.
+// Readers then bypass FUSE on any kernel. Those that do not see the bind mount, such as overlayfs, get the same bytes
 // from the server.
 
 // MayBindFiles reports whether BindFiles can work in this process.
-func MayBindFiles() bool { return mayPass() }
+func MayBindFiles() bool { return mayPassthrough() }
 
-// BindFiles covers files of the mount on dir, by their paths in it, with open files that are all in one directory. Files
-// that are covered already are skipped.
+// BindFiles bind-mounts open files, which must all be in one directory, over files of the mount on dir. The keys are
+// paths relative to dir. Paths that already have a bind mount are skipped.
 func BindFiles(dir string, files map[string]*os.File) error {
 	var from string
 	for _, f := range files {
@@ -111,5 +111,5 @@ func UnbindFiles(dir string) (n int) {
 	return n
 }
 
-// boundFrom is in the source of every such mount, and tells them from what others have mounted there.
+// boundFrom is part of the source path of every mount that BindFiles makes, and distinguishes them from other mounts.
 const boundFrom = "/files/plain/"

@@ -8,27 +8,27 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// pool hands out big buffers from memory that the garbage collector does not see: their number is decided
-// by budgets, not by when a collection happens to run, and what is given back beyond the keep goes back to
-// the system at once.
+// A pool allocates large buffers outside the Go heap, so that memory use follows the budgets and not the timing of
+// garbage collections. Free buffers beyond maxFree are unmapped immediately.
 type pool struct {
-	keep int // bytes of free buffers to hold on to
+	maxFree int // bytes of free buffers to hold on to
 
-	mu   sync.Mutex
-	free map[int][][]byte // by capacity
-	held int              // bytes in free
-	out  int              // bytes handed out
+	mu        sync.Mutex
+	free      map[int][][]byte // by capacity
+	freeBytes int              // bytes in free
+	usedBytes int              // bytes handed out
 }
 
-// Capacities are multiples of this below 16 times it, then an eighth of their power of two. What is smaller comes from the
-// collected heap after all: a mapping of its own for each would cost more than it saves.
+// Capacities up to 16*bufferGrain are multiples of bufferGrain. Above that, there are eight size classes per power of
+// two. Buffers smaller than bufferGrain come from the Go heap, because a mapping for each would cost more than it
+// saves.
 const (
 	bufferGrain = 64 << 10
 	smallGrain  = 4 << 10
 )
 
-// class is the capacity of a buffer for n bytes: at most an eighth above n once n is past a few grains.
-func class(n int) int {
+// sizeClass returns the capacity of a buffer for n bytes. Beyond a few grains, it exceeds n by at most an eighth.
+func sizeClass(n int) int {
 	if n <= bufferGrain-smallGrain {
 		return (n + smallGrain - 1) &^ (smallGrain - 1)
 	}
@@ -39,14 +39,14 @@ func class(n int) int {
 	return (n + grain - 1) &^ (grain - 1)
 }
 
-func newPool(keep int) *pool { return &pool{keep: keep, free: map[int][][]byte{}} }
+func newPool(keep int) *pool { return &pool{maxFree: keep, free: map[int][][]byte{}} }
 
-// get is a buffer of n > 0 bytes with any content. Its capacity is class(n), or up to a quarter more.
+// get returns an uninitialized buffer of n > 0 bytes. Its capacity is sizeClass(n), or up to a quarter more.
 func (p *pool) get(n int) ([]byte, error) {
-	c := class(n)
+	c := sizeClass(n)
 	if c < bufferGrain {
 		p.mu.Lock()
-		p.out += c
+		p.usedBytes += c
 		p.mu.Unlock()
 		return make([]byte, n, c), nil
 	}
@@ -65,14 +65,13 @@ func (p *pool) get(n int) ([]byte, error) {
 		}
 	}
 	p.mu.Lock()
-	p.out += len(b)
+	p.usedBytes += len(b)
 	p.mu.Unlock()
 	return b[:n], nil
 }
 
-// takeFree is the free buffer whose capacity is the nearest to c, nil without. The spans of a layer differ in size, and new
-// memory costs a fault for each page, so one of another size is made to fit: that moves its pages and makes only the few
-// that it lacks.
+// takeFree removes and returns the free buffer whose capacity is closest to c, or nil if there is none. Spans differ in
+// size, and new memory costs a fault per page, so get resizes a buffer with mremap: only the added pages then fault.
 func (p *pool) takeFree(c int) []byte {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -88,27 +87,27 @@ func (p *pool) takeFree(c int) []byte {
 	l := p.free[best]
 	b := l[len(l)-1]
 	p.free[best] = l[:len(l)-1]
-	p.held -= best
+	p.freeBytes -= best
 	return b
 }
 
 func abs(n int) int { return max(n, -n) }
 
-// put gives back a buffer from get, which nobody may use any more.
+// put returns a buffer to the pool. It must not be used afterwards.
 func (p *pool) put(b []byte) {
 	if b == nil {
 		return
 	}
 	b = b[:cap(b)]
 	p.mu.Lock()
-	p.out -= len(b)
+	p.usedBytes -= len(b)
 	if len(b) < bufferGrain {
 		p.mu.Unlock()
 		return
 	}
-	if p.held+len(b) <= p.keep {
+	if p.freeBytes+len(b) <= p.maxFree {
 		p.free[len(b)] = append(p.free[len(b)], b)
-		p.held += len(b)
+		p.freeBytes += len(b)
 		p.mu.Unlock()
 		return
 	}
@@ -120,7 +119,7 @@ func (p *pool) put(b []byte) {
 func (p *pool) trim() {
 	p.mu.Lock()
 	free := p.free
-	p.free, p.held = map[int][][]byte{}, 0
+	p.free, p.freeBytes = map[int][][]byte{}, 0
 	p.mu.Unlock()
 	for _, l := range free {
 		for _, b := range l {
@@ -129,8 +128,9 @@ func (p *pool) trim() {
 	}
 }
 
-// zeros is memory that reads as zeros. It was written to: the kernel's zero page, which memory that was not stands for, is
-// found the slow way, which fails in a process that is being killed, and its readers would get EIO.
+// zeros returns a zero-filled buffer whose pages have been written to. Untouched memory maps the kernel's zero page,
+// which the kernel resolves on a slow path. That path fails in a process that is being killed, and readers would get
+// EIO.
 var zeros = sync.OnceValue(func() []byte {
 	b := make([]byte, 64<<10)
 	for i := range b {
@@ -140,9 +140,9 @@ var zeros = sync.OnceValue(func() []byte {
 	return b
 })
 
-// bytes is what p holds from the system.
+// bytes returns the total size of p's buffers, both free and in use.
 func (p *pool) bytes() int64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return int64(p.held + p.out)
+	return int64(p.freeBytes + p.usedBytes)
 }

@@ -4,8 +4,8 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A unitID names what is verified and inflated as a whole: a span of a layer, or a piece of the warm file.
-// Source (or warmSource) in the upper half, index in the lower.
+// A unitID identifies data that is verified and loaded as a whole: a span of a layer, or a piece of the warm file. The
+// upper 32 bits are the source (or warmSource), and the lower 32 bits are the index within it.
 type unitID uint64
 
 const (
@@ -26,26 +26,26 @@ const (
 	ready                    // inflated, in the LRU list
 )
 
-// A unit is a span or piece that is at hand or on its way. All fields are guarded by Server.mu, except that
-// buf is read without it by whoever holds a reference.
+// A unit is a cache entry for a span or a warm file piece. Server.mu guards all fields, except that the holder of a
+// reference may read buf without it.
 type unit struct {
-	id       unitID
-	size     int64 // inflated bytes
-	packed   int64 // compressed bytes, 0 for the warm file's
-	state    unitState
-	queue    *queue // while queued
-	lane     *lane  // while loading: whose limits it counts against
-	demand   bool   // somebody waits for it
-	fetching bool   // Blobs has been asked
-	poked    bool   // with the priority of demand, from the start or later
-	again    func() // ends the fetch that was begun ahead, if it still goes on: it is asked for once more
-	ahead    *int64 // budget it counts against until somebody reads it; nil: read, or asked for
-	spared   bool   // was not evicted once, because it had not been read
-	refs     int    // users of buf
-	read     int64  // bytes of it that readers got, some perhaps twice
-	buf      []byte
+	id             unitID
+	size           int64 // decompressed bytes
+	compressedSize int64 // 0 for a piece of the warm file
+	state          unitState
+	queue          *queue     // while queued
+	class          *loadClass // the class whose limits it counts against while loading
+	demand         bool       // a reader has asked for it
+	fetching       bool       // the read from Blobs has started
+	promoted       bool       // the fetch has demand priority, from the start or through promote
+	cancelPrefetch func()     // cancels a running prefetch, which fetch then retries with demand priority
+	budget         *int64     // the read-ahead budget that it is charged to; nil once it is read or demanded
+	secondChance   bool       // eviction has skipped it once because it was still unread
+	refs           int        // users of buf
+	read           int64      // bytes served to readers, including repeated reads
+	buf            []byte
 
-	first, last *miss // reads that wait for it, first come first
+	first, last *miss // FIFO list of the reads that wait for it
 	prev, next  *unit // LRU list
 }
 
@@ -83,64 +83,63 @@ func (q *queue) drop() {
 	q.back = q.back[1:]
 }
 
-// A lane is a class of loads with limits of its own, so that one class never holds up another.
-type lane struct {
+// A loadClass is a queue of loads with its own limits, so that one class never blocks another.
+type loadClass struct {
 	q        queue
-	workers  int   // now
-	limit    int   // most workers
-	bytes    int64 // compressed, in their hands
-	maxBytes int64 // of these; a single load may exceed it
+	workers  int   // running workers
+	limit    int   // maximum number of workers
+	bytes    int64 // compressed bytes that the workers hold
+	maxBytes int64 // limit on bytes; a single load may exceed it
 	pri      ztoc.Priority
 }
 
-func (l *lane) take() *unit {
+func (l *loadClass) take() *unit {
 	if l.workers >= l.limit {
 		return nil
 	}
 	u := l.q.peek()
-	if u == nil || (l.workers > 0 && l.bytes+u.packed > l.maxBytes) {
+	if u == nil || (l.workers > 0 && l.bytes+u.compressedSize > l.maxBytes) {
 		return nil
 	}
 	l.q.drop()
 	l.workers++
-	l.bytes += u.packed
-	u.state, u.queue, u.lane = loading, nil, l
+	l.bytes += u.compressedSize
+	u.state, u.queue, u.class = loading, nil, l
 	return u
 }
 
-// cache is what a Server has at hand and what it is about to have. Everything is guarded by Server.mu,
-// which is never held while waiting for anything.
+// cache holds a Server's loaded units and pending loads. Server.mu guards all fields and is never held while blocking.
 type cache struct {
-	units  map[unitID]*unit
-	lru    unit  // head of the ring; next is the most recently used
-	bytes  int64 // of buffers of ready units and of those being inflated
-	limit  int64
-	parked map[uint64]*miss // by the request's unique
-	held   int64            // bytes of units kept by reads that wait for more (see Server.resume)
+	units         map[unitID]*unit
+	lru           unit  // head of the ring; next is the most recently used
+	bytes         int64 // of buffers of ready units and of those being inflated
+	limit         int64
+	parked        map[uint64]*miss // waiting reads, by FUSE request ID
+	retainedBytes int64            // size of the units pinned by reads that wait for further units (see Server.resume)
 
-	near lane // demanded and local
-	far  lane // demanded, maybe from the network
-	idle lane // ahead of demand
+	local    loadClass // demand loads of local data
+	remote   loadClass // demand loads that may need the network
+	prefetch loadClass // loads ahead of demand
 
-	cpu     int     // inflaters that may start
-	cpuWait []*unit // loads that wait for one, with their wake-up
-	wake    map[*unit]chan struct{}
+	freeCPUs int     // number of further decompressions that may start
+	cpuWait  []*unit // loads that wait for a CPU, each on its channel in wake
+	wake     map[*unit]chan struct{}
 
-	atDisk int     // loops that wait for the disk
-	disk   []*miss // what waits until one of them is done
+	diskReaders int     // number of loops that are reading file copies
+	diskQueue   []*miss // reads that wait for one of those loops
 
-	touched []bitmap // by source: spans that somebody has read
+	touched []bitmap // for each source, the spans that readers have requested
 	streams [64]stream
-	clock   uint64 // orders the streams' use
+	clock   uint64 // logical time, for LRU replacement of streams
 	replay  replay
 	closed  bool
 
-	profiled     map[unitID]bool // spans of Config.Profile
-	guessedBytes int64           // inflated for Ahead so far
+	profiled       map[unitID]bool // spans of Config.Profile
+	predictedBytes int64           // decompressed bytes that Ahead has queued so far
 
-	// Bytes of units loaded or being loaded ahead and not read yet, by the reason.
+	// The read-ahead budgets count the bytes of units that were queued ahead of demand and are still unread.
 	aheadOfStreams, aheadOfReplay, aheadOfMisses int64
-	guessed, guessedRight                        int // of the last neighbours loaded, see neighbour
+	neighborLoads, neighborHits                  int // recent statistics of loadNeighbor
 }
 
 func (c *cache) init(cfg Config) {
@@ -148,10 +147,10 @@ func (c *cache) init(cfg Config) {
 	c.lru.next, c.lru.prev = &c.lru, &c.lru
 	c.limit = cfg.Memory
 	c.parked = map[uint64]*miss{}
-	c.near = lane{limit: 2 * cfg.Inflaters, maxBytes: cfg.Compressed / 3, pri: ztoc.Demand}
-	c.far = lane{limit: cfg.Fetches, maxBytes: cfg.Compressed / 3, pri: ztoc.Demand}
-	c.idle = lane{limit: max(4*cfg.Inflaters, 8), maxBytes: cfg.Compressed / 3, pri: ztoc.Prefetch}
-	c.cpu = cfg.Inflaters
+	c.local = loadClass{limit: 2 * cfg.Inflaters, maxBytes: cfg.Compressed / 3, pri: ztoc.Demand}
+	c.remote = loadClass{limit: cfg.Fetches, maxBytes: cfg.Compressed / 3, pri: ztoc.Demand}
+	c.prefetch = loadClass{limit: max(4*cfg.Inflaters, 8), maxBytes: cfg.Compressed / 3, pri: ztoc.Prefetch}
+	c.freeCPUs = cfg.Inflaters
 	c.wake = map[*unit]chan struct{}{}
 	c.touched = make([]bitmap, len(cfg.Layers))
 	if cfg.Reuse != nil {
@@ -164,8 +163,8 @@ func (c *cache) touch(u *unit) {
 	c.link(u)
 }
 
-// sink makes u the least recently used.
-func (c *cache) sink(u *unit) {
+// demote makes u the least recently used unit.
+func (c *cache) demote(u *unit) {
 	u.prev.next, u.next.prev = u.next, u.prev
 	u.prev, u.next = c.lru.prev, &c.lru
 	u.prev.next, c.lru.prev = u, u
@@ -176,17 +175,16 @@ func (c *cache) link(u *unit) {
 	u.next.prev, c.lru.next = u, u
 }
 
-// makeRoom drops units that nobody uses, least recently used first, until need more bytes fit, and returns
-// their buffers. What was loaded ahead and not read yet is passed over once: its reader is on the way, or has given up, and
-// then it must not hold its budget for ever. What is in use stays, even beyond the limit: it is bounded by what is being
-// answered.
+// makeRoom evicts unreferenced units in LRU order until need more bytes fit, and returns their buffers. An unread
+// read-ahead unit is skipped once, because its reader may still arrive. It is evicted the second time, so that it
+// cannot occupy its budget forever. Referenced units stay even above the limit; the reads in progress bound their size.
 func (c *cache) makeRoom(need int64) (free [][]byte) {
 	for u := c.lru.prev; u != &c.lru && c.bytes+need > c.limit; {
 		prev := u.prev
 		switch {
 		case u.refs > 0:
-		case u.ahead != nil && !u.spared && c.limit > 0:
-			u.spared = true
+		case u.budget != nil && !u.secondChance && c.limit > 0:
+			u.secondChance = true
 			c.touch(u)
 			if prev == &c.lru { // all others have been looked at, so this one is next
 				prev = u
@@ -203,27 +201,27 @@ func (c *cache) evict(u *unit) []byte {
 	u.prev.next, u.next.prev = u.next, u.prev
 	delete(c.units, u.id)
 	c.bytes -= int64(cap(u.buf))
-	c.settle(u)
+	c.uncharge(u)
 	buf := u.buf
 	u.buf = nil
 	return buf
 }
 
-// used is settle because somebody reads u.
-func (c *cache) used(u *unit) bool {
-	if u.ahead == &c.aheadOfMisses {
-		c.guessedRight++
+// markRead uncharges u because a reader has reached it, and reports whether it was loaded ahead.
+func (c *cache) markRead(u *unit) bool {
+	if u.budget == &c.aheadOfMisses {
+		c.neighborHits++
 	}
-	return c.settle(u)
+	return c.uncharge(u)
 }
 
-// settle ends u's counting as work done ahead.
-func (c *cache) settle(u *unit) (was bool) {
-	if u.ahead == nil {
+// uncharge removes u from its read-ahead budget, and reports whether it was charged to one.
+func (c *cache) uncharge(u *unit) (was bool) {
+	if u.budget == nil {
 		return false
 	}
-	*u.ahead -= u.size
-	u.ahead = nil
+	*u.budget -= u.size
+	u.budget = nil
 	return true
 }
 

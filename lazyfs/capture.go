@@ -9,25 +9,26 @@ import (
 	"sync/atomic"
 )
 
-// A capture makes the warm file while the program starts: what readers get is at hand just then, so it costs a copy and a
-// checksum instead of inflating it again. After that it notes what programs that start later read beyond it (growWarm). A nil capture does nothing.
+// A capture writes the warm file while the program starts. The data is in memory when it is served, so this costs a
+// copy and a checksum instead of a second decompression. Afterwards the capture records the ranges that later programs
+// read outside the warm file, for growWarm. A nil capture does nothing.
 type capture struct {
 	keep   func(write func(io.Writer) error) (*os.File, error)
 	layers []Layer
 
-	over   atomic.Bool // takes nothing more, but notes
-	spoilt atomic.Bool // not even that until readers are quiet: no program starts like this
+	stopped   atomic.Bool // data is no longer captured, but ranges are still recorded in later
+	abandoned atomic.Bool // a bulk read was detected; nothing is recorded until the mount is idle
 
-	mu     sync.Mutex
-	seen   coverage   // what was taken, each byte once
-	pieces chan piece // nil until the first; sent to and closed under mu
-	ended  chan kept  // outcome of keep
-	worth  bool       // what came may be kept; false once it was too much
-	more   coverage   // what was read since, and not from the warm file
-	news   bool       // there is more in it than when beyond looked last
+	mu           sync.Mutex
+	seen         coverage           // the captured ranges
+	pieces       chan piece         // nil until the first piece; sent to and closed under mu
+	result       chan captureResult // outcome of keep
+	commit       bool               // whether to keep the file; false if too much was read
+	later        coverage           // ranges read after the capture stopped, and not served by the warm file
+	laterChanged bool               // reads were recorded since the last call of laterReads
 }
 
-type kept struct {
+type captureResult struct {
 	f   *os.File
 	err error
 }
@@ -41,27 +42,27 @@ type piece struct {
 var pieceBuffers = sync.Pool{New: func() any { return new([WarmPiece]byte) }}
 
 const (
-	capturePending = 64       // pieces between readers and the file; when the file is slower, pieces are left out
-	longRead       = 32 << 20 // bytes of one file read in order from which on the rest of it is not taken: inflating ahead of such a reader is enough
-	bulk           = 96 << 20 // bytes that one reader reads in order: no program starts like that
+	capturePending = 64       // pieces queued for the file; further pieces are dropped if writing falls behind
+	longRead       = 32 << 20 // sequential bytes after which the rest of a file is not captured, since read-ahead suffices
+	bulkRead       = 96 << 20 // sequential bytes after which a stream is considered a bulk read and not program startup
 )
 
 // errNotKept ends the writing of a warm file that is not wanted.
 var errNotKept = errors.New("nothing worth keeping was read")
 
-// take notes what was just answered: the bytes of w.plan, from the units in w.pins.
-func (c *capture) take(w *scratch) {
-	if c == nil || c.spoilt.Load() {
+// record captures the read that was just answered: the bytes of w.plan, from the units in w.pins.
+func (c *capture) record(w *scratch) {
+	if c == nil || c.abandoned.Load() {
 		return
 	}
-	if c.over.Load() {
-		c.note(w)
+	if c.stopped.Load() {
+		c.recordLater(w)
 		return
 	}
-	at, done := 0, int64(0) // position in w.where
+	at, done := 0, int64(0) // position in w.ranges
 	w.eachPiece(func(b []byte, hole bool) {
 		for len(b) > 0 && !hole {
-			x := w.where[at]
+			x := w.ranges[at]
 			n := min(int64(len(b)), x.n-done)
 			c.add(x.layer, x.off+done, b[:n])
 			b, done = b[n:], done+n
@@ -75,14 +76,14 @@ func (c *capture) take(w *scratch) {
 func (c *capture) add(layer int, off int64, b []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.over.Load() || c.layers[layer].Generated {
+	if c.stopped.Load() || c.layers[layer].Generated {
 		return
 	}
 	if c.pieces == nil {
-		c.pieces, c.ended, c.worth = make(chan piece, capturePending), make(chan kept, 1), true
+		c.pieces, c.result, c.commit = make(chan piece, capturePending), make(chan captureResult, 1), true
 		go func() { // finish waits for it
 			f, err := c.keep(c.write)
-			c.ended <- kept{f, err}
+			c.result <- captureResult{f, err}
 		}()
 	}
 	before, tail := len(c.seen.ranges), int64(0)
@@ -94,7 +95,7 @@ func (c *capture) add(layer int, off int64, b []byte) {
 		c.stop(false)
 		return
 	}
-	// New are the ranges that were appended, and what the last of before grew by.
+	// The new data is in the appended ranges and in any extension of the range that was last before.
 	for i := max(before-1, 0); i < len(c.seen.ranges); i++ {
 		r := c.seen.ranges[i]
 		if i == before-1 {
@@ -110,34 +111,35 @@ func (c *capture) add(layer int, off int64, b []byte) {
 	}
 }
 
-// note remembers where the bytes of w.plan lie, unless the warm file has them all.
-func (c *capture) note(w *scratch) {
-	if !slices.ContainsFunc(w.plan, func(r run) bool { return r.id != zeroUnit && r.id.source() != warmSource }) {
+// recordLater records the layer ranges of a read, unless the warm file served all of it.
+func (c *capture) recordLater(w *scratch) {
+	if !slices.ContainsFunc(w.plan, func(r segment) bool { return r.id != zeroUnit && r.id.source() != warmSource }) {
 		return
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, x := range w.where {
+	for _, x := range w.ranges {
 		if !c.layers[x.layer].Generated {
-			c.more.add(x.layer, x.off, x.off+x.n)
-			c.news = true
+			c.later.add(x.layer, x.off, x.off+x.n)
+			c.laterChanged = true
 		}
 	}
 }
 
-// beyond is what was noted, when there is news. Readers are quiet.
-func (c *capture) beyond() (p Profile) {
+// laterReads returns the ranges from recordLater, or an empty profile if it recorded nothing since the last call. It is
+// called when the mount is idle.
+func (c *capture) laterReads() (p Profile) {
 	if c == nil {
 		return p
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.spoilt.CompareAndSwap(true, false) || c.more.full {
-		c.more = coverage{}
-	} else if c.news {
-		p.Ranges = slices.Clone(c.more.ranges)
+	if c.abandoned.CompareAndSwap(true, false) || c.later.full {
+		c.later = coverage{}
+	} else if c.laterChanged {
+		p.Ranges = slices.Clone(c.later.ranges)
 	}
-	c.news = false
+	c.laterChanged = false
 	return p
 }
 
@@ -154,7 +156,7 @@ func (c *capture) write(w io.Writer) error {
 		return err
 	}
 	c.mu.Lock()
-	worth := c.worth
+	worth := c.commit
 	c.mu.Unlock()
 	if !worth {
 		return errNotKept
@@ -162,17 +164,17 @@ func (c *capture) write(w io.Writer) error {
 	return out.end(c.layers)
 }
 
-// stop takes no more; called with mu held.
-func (c *capture) stop(worth bool) {
-	if c.over.CompareAndSwap(false, true) && c.pieces != nil {
-		c.worth = worth
+// stop stops capturing data. The file is kept only if commit is true. The caller holds mu.
+func (c *capture) stop(commit bool) {
+	if c.stopped.CompareAndSwap(false, true) && c.pieces != nil {
+		c.commit = commit
 		close(c.pieces)
 	}
 }
 
-// abandon gives up: what is being read is not the start of a program.
+// abandon discards the capture, because the current reads are not a program's startup.
 func (c *capture) abandon() {
-	if c == nil || !c.spoilt.CompareAndSwap(false, true) {
+	if c == nil || !c.abandoned.CompareAndSwap(false, true) {
 		return
 	}
 	c.mu.Lock()
@@ -180,14 +182,14 @@ func (c *capture) abandon() {
 	c.mu.Unlock()
 }
 
-// finish ends the file, waits until it is kept, and gives it; nil: there is none.
+// finish completes the warm file, waits until it is stored and returns it. It returns nil if there is none.
 func (c *capture) finish() (*os.File, error) {
 	if c == nil {
 		return nil, nil
 	}
 	c.mu.Lock()
 	c.stop(true)
-	ended := c.ended
+	ended := c.result
 	c.mu.Unlock()
 	if ended == nil {
 		return nil, nil

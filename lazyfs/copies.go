@@ -12,20 +12,20 @@ import (
 	"github.com/muster-hpc/muster/lazyfs/tree"
 )
 
-// Copies that the server reads. Where the kernel does not read a large file by itself (before 6.9, for users, in a mount that opened it
-// before it had a copy) the server answers from the copy, which costs neither inflating nor hashing: Backing gives it out only when it is
-// known to be what was written, and each read checks that it has not been modified since.
+// The server reads a large file from its decompressed copy when passthrough is unavailable: before Linux 6.9, in
+// unprivileged mounts, and if the file was opened before it had a copy. This needs neither decompression nor hashing.
+// Backing returns only copies that are known to be intact, and each read checks that the copy has not been modified.
 //
-// The kernel reads ahead for those who read the mount, and again for those who read the copy, as on any disk: so the disk is ahead of both.
-// A loop waits for it itself, instead of waking somebody who does, and lets another one to the device meanwhile if anybody asks. One loop is
-// always left for that: what is too much for the others waits until they are done.
+// The kernel reads ahead both in the mount and in the copy, so the disk stays ahead of the reader and the server. A
+// request loop reads the copy itself, to avoid waking a worker, and lets another loop take over the device if other
+// requests arrive. One loop is always reserved for the device: reads are queued when all the others are busy.
 
 const (
-	maxCopies = 256      // that a mount has open
-	smallRead = 32 << 10 // bytes that are copied sooner than sent through a pipe
+	maxCopies = 256      // maximum number of open copies per mount
+	smallRead = 32 << 10 // up to this size, copying is faster than splicing through a pipe
 )
 
-// A fileCopy is the copy of a file. Its descriptor is closed when nobody refers to it any more.
+// A fileCopy is an open decompressed copy of a file. The garbage collector closes its descriptor.
 type fileCopy struct {
 	f      *os.File
 	raw    syscall.RawConn // of f
@@ -48,7 +48,7 @@ func (c *fileCopy) check() error {
 	return nil
 }
 
-// newFileCopy is f, which must have size bytes.
+// newFileCopy wraps f, which must have size bytes.
 func newFileCopy(f *os.File, size int64) (*fileCopy, error) {
 	var st unix.Stat_t
 	err := unix.Fstat(int(f.Fd()), &st)
@@ -58,43 +58,43 @@ func newFileCopy(f *os.File, size int64) (*fileCopy, error) {
 	if err != nil {
 		return nil, err
 	}
-	_ = unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_SEQUENTIAL) // reads twice as far ahead; who reads here and there sees none of that
+	_ = unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_SEQUENTIAL) // doubles read-ahead, and does not affect random reads
 	raw, err := f.SyscallConn()
 	return &fileCopy{f: f, raw: raw, opened: st}, err
 }
 
-// readCopy answers the read m, whose slot is parked if it says so, from m.copy.
+// readCopy answers m from m.copy, or queues it. It takes ownership of m's slot, so it always returns true.
 func (s *Server) readCopy(w *scratch, m *miss) (parked bool) {
-	s.recorder.note(nil) // as with what the kernel reads by itself, no start-up profile needs it
+	s.recorder.begin(nil) // like passthrough reads, these are not needed in the startup profile
 	s.stats.copyReads.Add(1)
 	s.mu.Lock()
 	if s.closed {
 		s.mu.Unlock()
-		return true // it stays in its slot, for a successor
+		return true // the request stays in its slot for the next server
 	}
 	s.parked[m.unique] = m
-	if s.atDisk == s.cfg.Loops-1 {
-		s.disk = append(s.disk, m)
+	if s.diskReaders == s.cfg.Loops-1 {
+		s.diskQueue = append(s.diskQueue, m)
 		s.mu.Unlock()
 		return true
 	}
-	s.atDisk++
+	s.diskReaders++
 	s.working.Add(1)
 	s.mu.Unlock()
 	defer s.working.Done()
-	if s.stay(w, m) {
-		defer s.stayed(w)
+	if s.beginLockedRead(w, m) {
+		defer s.endLockedRead(w)
 	} else {
-		s.back(w)
-		s.leaveDoor(w)
+		s.endCopy(w)
+		s.unlockDevice(w)
 	}
 	for m != nil {
 		s.readDisk(w, m)
 		s.mu.Lock()
-		if m = nil; len(s.disk) > 0 && !s.closed {
-			m, s.disk = s.disk[0], s.disk[1:]
+		if m = nil; len(s.diskQueue) > 0 && !s.closed {
+			m, s.diskQueue = s.diskQueue[0], s.diskQueue[1:]
 		} else {
-			s.atDisk--
+			s.diskReaders--
 		}
 		s.mu.Unlock()
 	}
@@ -109,13 +109,13 @@ func (s *Server) readDisk(w *scratch, m *miss) {
 	piped := m.n > smallRead && w.pipe.holds(m.n)
 	if piped {
 		err = w.fill(m.unique, m.copy.raw, m.off, m.n)
-	} else if buf, err = s.borrow(w, int(m.n)); err == nil {
+	} else if buf, err = s.getBuffer(w, int(m.n)); err == nil {
 		_, err = m.copy.f.ReadAt(buf, m.off)
 	}
 	if err == nil {
 		err = m.copy.check()
 	}
-	s.door.quick.Store(time.Since(began) < quickDisk)
+	s.devLock.diskFast.Store(time.Since(began) < fastDiskRead)
 	s.mu.Lock()
 	waits := s.parked[m.unique] == m
 	if waits {
@@ -141,24 +141,24 @@ func (s *Server) readDisk(w *scratch, m *miss) {
 		s.send(w, m.unique, 0)
 		s.finish(m)
 	}
-	s.giveBack(buf)
+	s.putBuffer(buf)
 }
 
-// borrow is room for n bytes until giveBack, or until w is used for something else.
-func (s *Server) borrow(w *scratch, n int) ([]byte, error) {
+// getBuffer returns a buffer of n bytes, which is valid until putBuffer or the next use of w.buf.
+func (s *Server) getBuffer(w *scratch, n int) ([]byte, error) {
 	if n < bufferGrain {
 		return w.grow(n), nil
 	}
 	return s.inflated.get(n)
 }
 
-func (s *Server) giveBack(b []byte) {
+func (s *Server) putBuffer(b []byte) {
 	if len(b) >= bufferGrain {
 		s.inflated.put(b)
 	}
 }
 
-// copyOf is the copy that a file is read from, nil when there is none.
+// copyOf returns the copy from which a file is read, or nil if there is none.
 func (s *Server) copyOf(row tree.Row) *fileCopy {
 	if s.copier == nil || s.table.Size(row) < MinBacking {
 		return nil
@@ -173,7 +173,7 @@ func (s *Server) copyOf(row tree.Row) *fileCopy {
 	return c
 }
 
-// openCopy opens the copy of a file, nil when there is none.
+// openCopy opens the copy of a file, or returns nil if there is none.
 func (s *Server) openCopy(row tree.Row) *fileCopy {
 	content := s.contentOf(row)
 	if content == nil {
@@ -192,7 +192,7 @@ func (s *Server) openCopy(row tree.Row) *fileCopy {
 	return c
 }
 
-// use has a file read from a copy from now on; nil: from spans, for ever.
+// use directs further reads of a file to the given copy, or to spans if from is nil.
 func (c *copier) use(row tree.Row, from *fileCopy) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

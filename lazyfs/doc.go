@@ -1,46 +1,54 @@
-// Package lazyfs serves a mounted image: a FUSE server over a table, whose files are inflated when they are read.
+// Package lazyfs is the FUSE server for a mounted image. It serves metadata from a memory-mapped table (package tree)
+// and decompresses file content on demand. The unit of decompression is a span: the part of a layer between two seek
+// points of its index.
 //
 // How a request is answered:
 //
-//  1. Few threads (Config.Loops), one at a time, read requests from /dev/fuse into slots and answer them where they are. At the
-//     device they wait for nothing else. Names and attributes are arithmetic on the mapped table.
-//  2. A READ is planned: inode and offset give extents of layers, these give spans. That too is arithmetic.
-//  3. If all its spans are at hand, inflated, the reply is sent from where the bytes lie. They are referenced meanwhile.
-//  4. Otherwise the read is parked: a record of a few words that waits at its first missing span, and a slot. Five hundred
-//     of them cost next to nothing, whatever they wait for.
-//  5. A missing span is put into a lane: near (what Local says is here), far (maybe the network), idle (ahead of demand). Each
-//     lane has its own bound on workers and on compressed bytes in their hands, so none holds up another. A worker takes
-//     the bytes from Blobs, waits for a processor, inflates, which proves them, and answers who waited. Bytes that
-//     do not match are rejected and fetched again; when Blobs gives up the reader gets EIO, and the log one line per cause.
-//  6. Inflated spans stay in memory within Config.Memory: what was read to its end goes first, then what was used least
-//     recently. The page cache is the real cache.
+//  1. A few request loops (Config.Loops) take turns reading requests from /dev/fuse into buffers called slots, and
+//     answer them on the same thread. They never wait for a fetch or for decompression. Names and attributes come
+//     directly from the table.
+//  2. A READ is planned: the inode and offset map to extents of layers, and the extents map to spans. This needs no
+//     I/O.
+//  3. If all its spans are in the cache, they are pinned and the reply is sent directly from their buffers.
+//  4. Otherwise the read is parked: a small record (miss) is queued on its first missing span, and the request keeps
+//     its slot. Hundreds of parked reads therefore cost almost nothing.
+//  5. A missing span is queued in a load class: local (according to Local), remote (may need the network) or prefetch
+//     (ahead of demand). Each class has its own limits on workers and compressed bytes, so none blocks another. A
+//     worker reads the bytes from Blobs, waits for a CPU, verifies and decompresses them, and answers the parked reads.
+//     After a digest mismatch the bytes are rejected and fetched again. If Blobs gives up, the reader gets EIO, and
+//     each cause is logged once.
+//  6. Decompressed spans are cached up to Config.Memory. Fully read spans are evicted first, then the least recently
+//     used. The kernel's page cache is the main cache.
 //
 // With Config.Reuse, step 2 may pick the span of a donor, another layer with the same file (sources.go). If that span fails,
 // the read is planned again.
 //
-// What runs ahead of readers, at low priority and within budgets:
+// Read-ahead runs at low priority and within memory budgets:
 //
-//   - Whoever reads a layer in order (a large file, or a tree in readdir order) has the next spans inflated on all
-//     processors, and tells Blobs of the compressed bytes further on.
-//   - A start-up profile of an earlier run is replayed in its order. Within it, nothing else is guessed.
-//   - The span behind one that was missing is inflated too when it is local and a processor is free, as long as that
-//     proves right often enough.
-//   - A warm file, the inflated bytes that an earlier start read, replaces spans where it has them. Each piece is checked
-//     when it is read, and those behind it are read ahead. It is made from what readers get while the program starts
-//     (Config.KeepWarm), or by WriteWarm; a mount that lives on reads from it too, and has it grow by what later programs read.
+//   - For a sequential reader of a layer (a large file, or a directory tree in readdir order), the next spans are
+//     decompressed on all CPUs, and Blobs prefetches the compressed bytes beyond them.
+//   - The startup profile of an earlier run is replayed in order. Reads within it trigger no other speculation.
+//   - After a miss, the next span is decompressed too if it is local and a CPU is free, as long as enough of these
+//     spans get read.
+//   - The warm file holds the decompressed bytes that an earlier startup read, and is preferred to spans. Each piece is
+//     checked when it is read, and the following pieces are read ahead. The file is captured from the replies during
+//     startup (Config.KeepWarm), or written by WriteWarm. The mount that captured it uses it too, and extends it with
+//     the data that later programs read.
 //
-// Large files that are really read get copies, which the kernel reads by itself in later mounts (backing.go) or, where it does not, the
-// server (copies.go).
+// Large files of which much is read get decompressed copies. In later mounts the kernel reads these through FUSE
+// passthrough (backing.go). Otherwise the server reads them (copies.go).
 //
-// Readers that are killed are let go at once; a signal that does not kill does not disturb a read (see interrupt.go).
+// A waiting read is aborted at once if its process is killed. Non-fatal signals do not interrupt it (interrupt.go).
 //
-// The server keeps nothing about inodes, except how large files were opened first, and counts no references: a node ID is a row of the table plus one, a directory's
-// offset a position in it, for ever. What the kernel agreed on in INIT is kept (Init), requests lie in memory that can be shared
-// with a parent (Slots). So another process can go on where this one died: package mountd does that.
+// The server has no reference counts and no essential per-inode state, except the mode in which each large file was
+// first opened. A node ID is always a table row plus one, and a directory offset is a position in the table. The result
+// of the INIT handshake is saved (Init), and requests are held in memory that can be shared with a parent (Slots).
+// Another process can therefore take over when the server dies. Package mountd arranges that.
 //
-// Locks: Server.mu guards what is at hand and on its way, and is never held while waiting. The recorder and the pools have
-// locks of their own, which are taken last and alone.
+// Server.mu guards the cache and the pending loads, and is never held while blocking. The recorder and the pools have
+// their own locks, under which no other lock is taken.
 //
-// What is not promised: reading the mount from the very process that serves it. The Go runtime makes some system calls
-// (epoll_ctl on opening a file, vfork) during which it cannot stop the world, and a reply may need it to go on.
+// A process must not read the mount that it serves. The Go runtime cannot stop the world during some system calls
+// (epoll_ctl when opening a file, vfork). If such a call waits for a reply that in turn waits for the runtime, the
+// process deadlocks.
 package lazyfs

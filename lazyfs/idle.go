@@ -6,16 +6,16 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// AtIdle runs f with the lowest priority that a disk knows: what f reads is read when nobody else wants the disk. It is for what
-// nobody waits for, and nothing that somebody may come to wait for.
+// AtIdle runs f in the idle I/O scheduling class, so that f uses the disk only when nothing else does. Use it only for
+// work that nothing will ever wait for.
 //
-// The processor's priority stays: Go stops all threads together now and then, and one that waits for a busy processor would hold up all.
+// The CPU priority is unchanged, because a thread that is starved of CPU would prolong every stop-the-world pause.
 func AtIdle(f func()) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		runtime.LockOSThread() // for good: the thread ends with this goroutine
-		// Where the kernel or the disk's scheduler knows no priorities f runs like anything else.
+		runtime.LockOSThread() // never unlocked, so that the thread exits with this goroutine
+		// If the kernel or the I/O scheduler does not support priorities, f runs normally.
 		_, _, _ = unix.RawSyscall(unix.SYS_IOPRIO_SET, ioprioThread, 0, ioprioIdle)
 		f()
 	}()

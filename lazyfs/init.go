@@ -11,26 +11,25 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 )
 
-// An Init is the first exchange over a FUSE connection: what the kernel asked and what it was answered,
-// byte for byte. The kernel asks once in the life of a mount. Whoever serves the mount after that, also a
-// newer program, takes every limit from here and not from what it would have answered itself.
+// An Init holds the raw INIT request and reply of a FUSE connection. The kernel sends INIT only once per mount, so
+// every later server, even a newer version, must take its limits from here and not from its own defaults.
 type Init struct {
 	Request []byte `json:"request"`
 	Reply   []byte `json:"reply"` // with its header
 }
 
-// Compat names a set of kernel features to do without, so that what runs on old kernels can be tested
-// on new ones. Features are otherwise taken when the kernel offers them; no version is looked at.
+// Compat names a set of kernel features to disable, so that the behavior on old kernels can be tested on new ones.
+// Otherwise features are used whenever the kernel offers them, regardless of its version.
 type Compat string
 
-// Compat514 does without what the kernels of RHEL 8 and 9 lack: everything in the second word of
-// flags (passthrough, …) and requests of more than 128 KiB.
+// Compat514 disables what the kernels of RHEL 8 and 9 lack: all features in the second word of flags, such as
+// passthrough, and requests of more than 128 KiB.
 const Compat514 Compat = "5.14"
 
 // CompatVariable is the environment variable that mount processes and tests take a Compat from.
 const CompatVariable = "MUSTER_FUSE_COMPAT"
 
-// ParseCompat checks s, the value of a flag or of CompatVariable; empty asks for everything there is.
+// ParseCompat validates the value of a flag or of CompatVariable. The empty string disables nothing.
 func ParseCompat(s string) (Compat, error) {
 	switch c := Compat(s); c {
 	case "", Compat514:
@@ -39,7 +38,7 @@ func ParseCompat(s string) (Compat, error) {
 	return "", fmt.Errorf("%s=%q: the only supported value is %q", CompatVariable, s, Compat514)
 }
 
-// mask is what c takes away from the flags that a kernel offers.
+// mask returns flags without the features that c disables.
 func (c Compat) mask(flags uint64) uint64 {
 	if c == Compat514 {
 		return flags & (1<<30 - 1) &^ fuse.CAP_MAX_PAGES
@@ -47,27 +46,27 @@ func (c Compat) mask(flags uint64) uint64 {
 	return flags
 }
 
-// What we take of what the kernel offers.
+// wanted is the set of features that the server enables if the kernel offers them.
 const wanted uint64 = fuse.CAP_ASYNC_READ |
 	fuse.CAP_EXPORT_SUPPORT | // node IDs are rows: "." and ".." of any of them can be looked up at any time
-	fuse.CAP_READDIRPLUS | // and never AUTO: a walk that stats is what image trees get
+	fuse.CAP_READDIRPLUS | // without READDIRPLUS_AUTO, because walks of an image usually stat each entry
 	fuse.CAP_NO_OPEN_SUPPORT | // opening costs no request at all; implies keeping the page cache
 	fuse.CAP_NO_OPENDIR_SUPPORT |
 	fuse.CAP_PARALLEL_DIROPS |
 	fuse.CAP_MAX_PAGES |
 	fuse.CAP_CACHE_SYMLINKS |
-	fuse.CAP_EXPLICIT_INVAL_DATA | // and never AUTO_INVAL: mtimes do not change
+	fuse.CAP_EXPLICIT_INVAL_DATA | // instead of AUTO_INVAL_DATA, because mtimes do not change
 	fuse.CAP_INIT_EXT |
 	fuse.CAP_ALLOW_IDMAP
 
 const (
 	maxReadSize   = 1 << 20 // bytes in one read, whatever the page size
-	maxBackground = 4096    // reads ahead that the kernel may have waiting; those beyond would hold back reads of what is at hand
+	maxBackground = 4096    // outstanding kernel read-ahead requests; reaching the limit would also delay cache hits
 )
 
-// Negotiate reads the kernel's INIT from a fresh connection and answers it. It is the first thing that
-// must happen after mounting, and is bounded: the kernel sends INIT with the mount. With passthrough, that is taken too when
-// the kernel offers it: from then on opening a file costs a request (see backing.go).
+// Negotiate reads and answers the INIT request of a new connection. It must be the first step after mounting. It does
+// not block for long, because the kernel queues INIT during the mount. If passthrough is true and the kernel offers it,
+// it is enabled, and every open then costs a request (see backing.go).
 func Negotiate(dev *os.File, compat Compat, passthrough bool) (Init, error) {
 	return MountOptions{Passthrough: passthrough}.Negotiate(dev, compat)
 }
@@ -75,7 +74,7 @@ func Negotiate(dev *os.File, compat Compat, passthrough bool) (Init, error) {
 // For returns o with the kernel features that the image of c needs.
 func (o MountOptions) For(c Config) MountOptions {
 	o.Passthrough = HasBacking(c)
-	// A user owns every file of its presentation, and the IDs in an ACL may be invalid in its user namespace.
+	// In a user presentation the user owns every file, and the IDs in an ACL may be invalid in the user namespace.
 	o.ACL = !c.Presentation.User && c.Table != nil && c.Table.AnyACLs()
 	return o
 }
@@ -116,7 +115,7 @@ func (o MountOptions) Negotiate(dev *os.File, compat Compat) (Init, error) {
 	}
 	if o.Passthrough {
 		want |= fuse.CAP_PASSTHROUGH
-		out.MaxStackDepth = 1 // one file system below ours, none below that; an overlay over ours still works
+		out.MaxStackDepth = 1 // backing files cannot be on a stacked file system, but an overlay on this mount works
 	}
 	flags := compat.mask(offered) & want
 	out.Flags, out.Flags2 = uint32(flags), uint32(flags>>32)
@@ -133,7 +132,7 @@ func (o MountOptions) Negotiate(dev *os.File, compat Compat) (Init, error) {
 
 func parseInit(req []byte) (*fuse.InitIn, error) {
 	if len(req) >= inHeaderSize && len(req) < int(initInSize) {
-		// Before 7.36 the request ended behind the first word of flags.
+		// Before protocol 7.36, the request ended after the first word of flags.
 		req = append(slices.Clone(req), make([]byte, int(initInSize)-len(req))...)
 	}
 	in := as[fuse.InitIn](req)
@@ -148,11 +147,11 @@ func parseInit(req []byte) (*fuse.InitIn, error) {
 
 const initInSize = uintptr(inHeaderSize + 64)
 
-// limits are what an Init agreed on, as far as a server needs it.
+// limits holds the negotiated values that a server needs.
 type limits struct {
 	flags   uint64
 	minor   uint32
-	request int // bytes that the longest request may have
+	request int // maximum request size in bytes
 }
 
 func (i Init) limits() (limits, error) {
@@ -167,13 +166,13 @@ func (i Init) limits() (limits, error) {
 	}, nil
 }
 
-// passthrough says whether files can be passed through over this connection.
+// passthrough reports whether passthrough was negotiated.
 func (i Init) passthrough() bool {
 	l, err := i.limits()
 	return err == nil && l.flags&fuse.CAP_PASSTHROUGH != 0
 }
 
-// String tells what was agreed, for logs.
+// String describes the negotiated features, for logs.
 func (i Init) String() string {
 	l, err := i.limits()
 	if err != nil {

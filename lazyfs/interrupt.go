@@ -11,24 +11,23 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// interrupt handles the kernel's INTERRUPT for a request: somebody who waits for it got a signal.
+// interrupt handles INTERRUPT, which the kernel sends when a process that waits for request target gets a signal.
 //
-// A reader that is being killed is let go at once. One that merely got a signal it handles is not: a file
-// system on a disk does not fail reads because of a timer or a SIGCHLD, and a page fault that failed so would
-// kill the program with SIGBUS. As the kernel says nothing when such a reader is killed later, we look from time to time as
-// long as it waits.
+// The read is aborted only if the signal is fatal. A disk file system does not fail reads because of a timer or
+// SIGCHLD, and a page fault that failed this way would kill the program with SIGBUS. The kernel sends no second
+// INTERRUPT if the process is killed later, so the server polls the process for as long as the read waits.
 func (s *Server) interrupt(w *scratch, unique, target uint64) {
 	s.mu.Lock()
 	m := s.parked[target]
 	s.mu.Unlock()
 	if m == nil {
-		// Being answered, or just being parked by another loop: let the kernel ask again. It does not when
-		// the request is answered.
+		// Another goroutine is answering or parking the read. EAGAIN makes the kernel resend the INTERRUPT, unless the read
+		// has been answered.
 		s.send(w, unique, syscall.EAGAIN)
 		return
 	}
 	if dying(m.pid) {
-		s.giveUp(w, m)
+		s.abortRead(w, m)
 		return
 	}
 	s.mu.Lock()
@@ -39,8 +38,8 @@ func (s *Server) interrupt(w *scratch, unique, target uint64) {
 	}
 }
 
-// watchParked watches the readers of all that is parked: of requests that a server before this one had, that server
-// knew whether the kernel had sent an INTERRUPT, and the kernel sends none twice.
+// watchParked polls the processes of all parked reads after a takeover. The previous server may have consumed an
+// INTERRUPT for any of them, and the kernel does not send it twice.
 func (s *Server) watchParked() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -52,7 +51,7 @@ func (s *Server) watchParked() {
 
 const watchEvery = 50 * time.Millisecond
 
-// watch gives m up when its reader is being killed. It ends with m or with Serve.
+// watch aborts m if its process is being killed. It returns when m is answered or Serve ends.
 func (s *Server) watch(m *miss) {
 	defer s.working.Done()
 	tick := time.NewTicker(watchEvery)
@@ -70,21 +69,21 @@ func (s *Server) watch(m *miss) {
 			return
 		}
 		if dying(m.pid) {
-			s.giveUp(newScratch(), m)
+			s.abortRead(newScratch(), m)
 			return
 		}
 	}
 }
 
-// answered reports whether m has left its slot.
+// answered reports whether m has been answered.
 func (s *Server) answered(m *miss) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return m.over
+	return m.done
 }
 
-// giveUp answers m with EINTR if it still waits.
-func (s *Server) giveUp(w *scratch, m *miss) {
+// abortRead answers m with EINTR if it is still parked.
+func (s *Server) abortRead(w *scratch, m *miss) {
 	s.mu.Lock()
 	if s.parked[m.unique] != m {
 		s.mu.Unlock()
@@ -97,8 +96,8 @@ func (s *Server) giveUp(w *scratch, m *miss) {
 	s.finish(m)
 }
 
-// dying reports whether the task has a signal that ends it. A task that cannot be seen from here (another
-// PID namespace, gone) counts as dying: better a reader that sees EINTR than one that cannot be killed.
+// dying reports whether the task has a fatal signal pending. A task that has exited or is in another PID namespace
+// counts as dying, because a spurious EINTR is better than an unkillable process.
 func dying(pid uint32) bool {
 	if pid == 0 {
 		return true
@@ -107,11 +106,11 @@ func dying(pid uint32) bool {
 	if err != nil {
 		return true
 	}
-	return fatal(b)
+	return fatalSignalPending(b)
 }
 
-// deadly are the signals whose default is to end a process.
-var deadly = func() (set uint64) {
+// fatalSignals is the set of signals whose default action terminates a process.
+var fatalSignals = func() (set uint64) {
 	set = 1<<64 - 1
 	for _, sig := range []unix.Signal{unix.SIGCHLD, unix.SIGCONT, unix.SIGSTOP, unix.SIGTSTP, unix.SIGTTIN, unix.SIGTTOU, unix.SIGURG, unix.SIGWINCH} {
 		set &^= 1 << (sig - 1)
@@ -119,9 +118,9 @@ var deadly = func() (set uint64) {
 	return set
 }()
 
-// fatal reads /proc/PID/status: is a signal pending that will end the task? The kernel marks all threads of
-// a process that is being killed with SIGKILL.
-func fatal(status []byte) bool {
+// fatalSignalPending reports whether the content of /proc/PID/status shows a pending signal that will terminate the
+// task. The kernel marks all threads of a process that is being killed with SIGKILL.
+func fatalSignalPending(status []byte) bool {
 	mask := func(key string) (m uint64) {
 		_, after, ok := bytes.Cut(status, []byte("\n"+key+":\t"))
 		if ok && len(after) >= 16 {
@@ -133,5 +132,5 @@ func fatal(status []byte) bool {
 	if pending&(1<<(unix.SIGKILL-1)) != 0 {
 		return true
 	}
-	return pending&deadly&^mask("SigBlk")&^mask("SigIgn")&^mask("SigCgt") != 0
+	return pending&fatalSignals&^mask("SigBlk")&^mask("SigIgn")&^mask("SigCgt") != 0
 }

@@ -30,7 +30,7 @@ func TestFatalSignals(t *testing.T) {
 	} {
 		status := fmt.Sprintf("Name:\tx\nThreads:\t1\nSigQ:\t0/1\nSigPnd:\t%016x\nShdPnd:\t%016x\nSigBlk:\t%016x\nSigIgn:\t%016x\nSigCgt:\t%016x\nCapInh:\t0\n",
 			x.pending, x.shared, x.blocked, x.ignored, x.caught)
-		if got := fatal([]byte(status)); got != x.want {
+		if got := fatalSignalPending([]byte(status)); got != x.want {
 			t.Errorf("%s: %v", x.name, got)
 		}
 	}
@@ -56,8 +56,8 @@ func TestMountinfo(t *testing.T) {
 
 func TestBufferClasses(t *testing.T) {
 	for n := 1; n < 40<<20; n = n*5/4 + 1 {
-		c := class(n)
-		if c < n || c > n+max(n/7, bufferGrain) || class(c) != c || c%4096 != 0 {
+		c := sizeClass(n)
+		if c < n || c > n+max(n/7, bufferGrain) || sizeClass(c) != c || c%4096 != 0 {
 			t.Errorf("%d bytes get %d", n, c)
 		}
 	}

@@ -16,14 +16,13 @@ import (
 	"github.com/muster-hpc/muster/lazyfs/tree"
 )
 
-// conn is the device. Its reads block in the kernel, so a loop that waits for a request costs a thread;
-// there are few.
+// conn is an open /dev/fuse. Reads block in the kernel and occupy a thread, which is acceptable with so few loops.
 type conn struct {
 	fd  int
-	dev *os.File // keeps fd open: an *os.File that nobody refers to closes itself
+	dev *os.File // keeps the garbage collector from closing fd
 }
 
-// read takes the next request; io.EOF is spelled errUnmounted.
+// read reads the next request. It returns errUnmounted when the connection has ended.
 func (c conn) read(p []byte) (int, error) {
 	for {
 		n, err := syscall.Read(c.fd, p)
@@ -33,7 +32,7 @@ func (c conn) read(p []byte) (int, error) {
 		case errors.Is(err, syscall.ENODEV):
 			return 0, errUnmounted
 		case errors.Is(err, syscall.EINTR), errors.Is(err, syscall.EAGAIN), errors.Is(err, syscall.ENOENT):
-			// ENOENT: the request was taken back while we read it.
+			// ENOENT means that the request was canceled while it was being read.
 		default:
 			return 0, fmt.Errorf("read from /dev/fuse: %w", err)
 		}
@@ -42,19 +41,19 @@ func (c conn) read(p []byte) (int, error) {
 
 var errUnmounted = errors.New("unmounted")
 
-// scratch is what one goroutine needs to answer requests, kept so that answering allocates nothing.
+// scratch is one goroutine's state for answering requests. It is reused to avoid allocations.
 type scratch struct {
-	head  fuse.OutHeader
-	iov   []unix.Iovec
-	buf   []byte // replies that are made up, not read
-	plan  []run  // of the read at hand: see Server.plan
-	where []stretch
-	pins  []*unit
-	pipe  pipe
-	moved bool // the read reached a unit that nobody had read before
+	head    fuse.OutHeader
+	iov     []unix.Iovec
+	buf     []byte    // for replies that are not sent directly from the cache
+	plan    []segment // segments of the current read (see Server.plan)
+	ranges  []layerRange
+	pins    []*unit
+	pipe    pipe
+	newData bool // the read missed, or was the first to reach a unit that was loaded ahead
 
-	door bool // it is this loop that is at the device
-	away bool // this loop counts in door.away
+	holdsDevice bool // this loop holds Server.devLock
+	copying     bool // this loop is counted in deviceLock.copying
 }
 
 func newScratch() *scratch {
@@ -72,8 +71,8 @@ func (w *scratch) add(p []byte) {
 	}
 }
 
-// send writes the reply to unique: the pieces added since start, or an error. The kernel refuses it with
-// ENOENT when the request was given up meanwhile; that and ENODEV concern nobody.
+// send writes the reply to request unique: the pieces added since start, or an error. It ignores ENOENT, which means
+// that the request was canceled, and ENODEV, which means that the connection has ended.
 func (s *Server) send(w *scratch, unique uint64, errno syscall.Errno) {
 	if errno != 0 {
 		w.start()
@@ -88,20 +87,20 @@ func (s *Server) send(w *scratch, unique uint64, errno syscall.Errno) {
 	for {
 		_, _, e := syscall.Syscall(unix.SYS_WRITEV, uintptr(s.conn.fd), uintptr(unsafe.Pointer(unsafe.SliceData(w.iov))), uintptr(len(w.iov)))
 		if e != syscall.EINTR {
-			s.sent(w, unique, n, e, errno)
+			s.finishSend(w, unique, n, e, errno)
 			return
 		}
 	}
 }
 
-// sent ends sending a reply of n bytes that says errno: what the kernel said to it is e.
-func (s *Server) sent(w *scratch, unique uint64, n int, e, errno syscall.Errno) {
+// finishSend handles the result e of writing a reply of n bytes whose status was errno.
+func (s *Server) finishSend(w *scratch, unique uint64, n int, e, errno syscall.Errno) {
 	switch e {
 	case 0:
 		s.slots.answered.Add(1)
 	case syscall.ENOENT, syscall.ENODEV:
 	default:
-		// The kernel did not take it: without any answer the caller would wait for ever.
+		// The kernel rejected the reply. Send EIO instead, or the caller would wait forever.
 		if errno == 0 {
 			s.log.Error("reply refused by the kernel", "error", e, "bytes", n)
 			s.send(w, unique, syscall.EIO)
@@ -115,26 +114,27 @@ func (s *Server) reply(w *scratch, unique uint64, body []byte) {
 	s.send(w, unique, 0)
 }
 
-// loop takes requests and answers them until the mount is gone. At the device nothing waits for anything else:
-// a read whose bytes are not at hand is parked, or takes the loop away from there (copies.go).
+// loop reads and answers requests until the file system is unmounted. Slow reads do not block the device: a cache miss
+// is parked, and a slow disk read releases the device to another loop (copies.go).
 //
-// Of all loops one is at the device (Server.door). It stays there as long as it answers faster than requests come; when
-// another request is waiting already as it begins a read, which means copying, it lets the next loop in.
+// Only the loop that holds Server.devLock reads the device. It keeps the lock as long as it answers faster than
+// requests arrive. If another request is already waiting when it starts on a READ, which involves copying, it releases
+// the lock.
 func (s *Server) loop() error {
 	w := newScratch()
 	sl := s.slots.take()
 	defer func() { s.slots.put(sl) }()
-	defer s.leaveDoor(w)
+	defer s.unlockDevice(w)
 	defer w.pipe.close()
 	for {
-		if !w.door {
-			s.door.Lock()
-			w.door = true
+		if !w.holdsDevice {
+			s.devLock.Lock()
+			w.holdsDevice = true
 		}
 		if err := s.ctx.Err(); err != nil {
-			return err // Serve has returned: the descriptor may be closed by now, and its number another mount's
+			return err // Serve has returned, so the descriptor may have been closed and reused by another mount
 		}
-		s.door.linger(s.conn)
+		s.devLock.spin(s.conn)
 		n, err := s.conn.read(sl.buf)
 		if err != nil {
 			return err
@@ -147,136 +147,138 @@ func (s *Server) loop() error {
 		} else {
 			sl.clear()
 		}
-		s.back(w)
+		s.endCopy(w)
 	}
 }
 
-// share lets the next loop in while this one copies, if another request is waiting already.
-func (s *Server) share(w *scratch) {
-	if w.door && int(s.door.away.Load()) < copiers(s.cfg.Inflaters) && s.conn.ready() {
-		s.door.away.Add(1)
-		w.away = true
-		s.leaveDoor(w)
+// beginCopy releases the device to another loop while this one copies a reply, if another request is already waiting.
+func (s *Server) beginCopy(w *scratch) {
+	if w.holdsDevice && int(s.devLock.copying.Load()) < maxCopyingLoops(s.cfg.Inflaters) && s.conn.ready() {
+		s.devLock.copying.Add(1)
+		w.copying = true
+		s.unlockDevice(w)
 	}
 }
 
-// back says that this loop does not copy any more.
-func (s *Server) back(w *scratch) {
-	if w.away {
-		w.away = false
-		s.door.away.Add(-1)
+// endCopy removes this loop from the count of copying loops.
+func (s *Server) endCopy(w *scratch) {
+	if w.copying {
+		w.copying = false
+		s.devLock.copying.Add(-1)
 	}
 }
 
-// leaveDoor lets the next loop in, if this one is at the device.
-func (s *Server) leaveDoor(w *scratch) {
-	if w.door {
-		w.door = false
-		s.door.Unlock()
+// unlockDevice releases the device lock if this loop holds it.
+func (s *Server) unlockDevice(w *scratch) {
+	if w.holdsDevice {
+		w.holdsDevice = false
+		s.devLock.Unlock()
 	}
 }
 
-// stay says that w may wait for the disk without leaving the device: the disk is quick, and waking the next loop would take as long as it does. That
-// holds when nobody else asks, and when the read goes on where the last one ended: then it is the same reader who asks for what comes next, and the disk
-// is ahead of him. When it takes long all the same the next loop is let in. stayed ends it.
-func (s *Server) stay(w *scratch, m *miss) bool {
-	d := &s.door
-	if !w.door {
+// beginLockedRead reports whether the loop may keep the device lock while it reads m from disk. With a fast disk,
+// waking another loop would take as long as the read. The lock is kept if no other request is waiting, or if m
+// continues the previous read: the waiting request is then probably from the same sequential reader, and disk
+// read-ahead has the data ready. If the read is slow after all, the watchdog releases the lock. After a true result,
+// the caller must call endLockedRead.
+func (s *Server) beginLockedRead(w *scratch, m *miss) bool {
+	d := &s.devLock
+	if !w.holdsDevice {
 		return false
 	}
-	goesOn := d.row == m.row && d.next == m.off
+	sequential := d.row == m.row && d.next == m.off
 	d.row, d.next = m.row, m.off+m.n
-	if !d.quick.Load() || !goesOn && s.conn.ready() {
+	if !d.diskFast.Load() || !sequential && s.conn.ready() {
 		return false
 	}
-	d.stays.Add(1)
-	d.inside.Store(w)
-	if d.watched.CompareAndSwap(false, true) {
-		d.late.Reset(longDisk)
+	d.lockedReads.Add(1)
+	d.lockedReader.Store(w)
+	if d.armed.CompareAndSwap(false, true) {
+		d.watchdog.Reset(watchdogInterval)
 	}
 	return true
 }
 
-func (s *Server) stayed(w *scratch) {
-	if !s.door.inside.CompareAndSwap(w, nil) {
-		w.door = false // the next one was let in
+func (s *Server) endLockedRead(w *scratch) {
+	if !s.devLock.lockedReader.CompareAndSwap(w, nil) {
+		w.holdsDevice = false // the watchdog has released the lock
 	}
 }
 
-// letIn lets the next loop to the device if the one there has been waiting for the disk since the last call. It calls itself again while loops come and go
-// there: if each of them set the timer, each would wake a thread for it.
-func (s *Server) letIn() {
-	d := &s.door
-	n := d.stays.Load()
+// preemptLockedRead is the watchdog. It releases the device lock if its holder has been in the same disk read since the
+// previous call. It rearms itself while reads keep starting, because setting the timer for each read would wake a
+// thread each time.
+func (s *Server) preemptLockedRead() {
+	d := &s.devLock
+	n := d.lockedReads.Load()
 	if n != d.seen {
 		d.seen = n
-		d.late.Reset(longDisk)
+		d.watchdog.Reset(watchdogInterval)
 		return
 	}
-	if w := d.inside.Load(); w != nil && d.inside.CompareAndSwap(w, nil) {
+	if w := d.lockedReader.Load(); w != nil && d.lockedReader.CompareAndSwap(w, nil) {
 		d.Unlock()
 	}
-	d.watched.Store(false)
-	if d.stays.Load() != n && d.watched.CompareAndSwap(false, true) { // one came before it could know that
-		d.late.Reset(longDisk)
+	d.armed.Store(false)
+	if d.lockedReads.Load() != n && d.armed.CompareAndSwap(false, true) { // a read began before armed was cleared
+		d.watchdog.Reset(watchdogInterval)
 	}
 }
 
-// A door lets one loop wait at the device, and knows whether it is worth to stay awake there.
+// A deviceLock lets one loop at a time read the device, and decides whether that loop spins before it blocks.
 //
-// Waking a thread that sleeps in the kernel, on a processor that sleeps too, takes longer than most answers, above all in a
-// virtual machine. Programs that walk a tree come back within microseconds, so after an answer the loop looks for the next
-// request for a moment before it sleeps. When that was in vain the next chances are left out, twice as many each time: a mount
-// that is asked now and then does not take a processor from anybody, and one that nobody asks sleeps.
-type door struct {
+// Waking a blocked thread on an idle CPU takes longer than most replies, especially in a virtual machine. A program
+// that walks a directory tree sends its next request within microseconds, so the loop polls briefly after each reply.
+// Unsuccessful spins back off exponentially. A rarely used mount therefore wastes little CPU, and an unused one sleeps.
+type deviceLock struct {
 	sync.Mutex
-	away       atomic.Int32 // loops that copy meanwhile
-	vain, skip int          // chances left out after the last time in vain, and how many of them are left
+	copying       atomic.Int32 // loops that released the lock to copy a reply
+	backoff, skip int          // spins to skip after the last unsuccessful one, and how many of those remain
 
-	row  tree.Row // the copy that the loop at the device read last,
-	next int64    // and where that ended
+	row  tree.Row // the file whose copy the lock holder read last
+	next int64    // the offset at which that read ended
 
-	quick   atomic.Bool             // the disk was, the last time
-	inside  atomic.Pointer[scratch] // of the loop that waits for the disk at the device
-	stays   atomic.Uint64           // loops that ever did
-	seen    uint64                  // of them, by the last letIn
-	watched atomic.Bool             // letIn will be called
-	late    *time.Timer             // calls it
+	diskFast     atomic.Bool             // the last disk read took less than fastDiskRead
+	lockedReader atomic.Pointer[scratch] // the loop that is reading from disk with the lock held
+	lockedReads  atomic.Uint64           // number of such reads so far
+	seen         uint64                  // lockedReads at the watchdog's last run
+	armed        atomic.Bool             // the watchdog is scheduled
+	watchdog     *time.Timer             // calls preemptLockedRead
 }
 
 const (
-	lingerTime = 200 * time.Microsecond
-	mostVain   = 127
+	spinTime       = 200 * time.Microsecond
+	maxSpinBackoff = 127
 
-	quickDisk = time.Millisecond      // from asking a disk until the bytes are there, if it is quick
-	longDisk  = 10 * time.Millisecond // that others wait for a disk which was
+	fastDiskRead     = time.Millisecond      // read latency below which the disk counts as fast
+	watchdogInterval = 10 * time.Millisecond // a slow disk read loses the device lock after one to two intervals
 )
 
-// linger returns when there is a request, or when it is time to sleep.
-func (d *door) linger(c conn) {
+// spin polls until a request is ready or spinTime has passed. During back-off it returns at once.
+func (d *deviceLock) spin(c conn) {
 	if d.skip > 0 {
 		d.skip--
 		return
 	}
-	for began := time.Now(); time.Since(began) < lingerTime; {
+	for began := time.Now(); time.Since(began) < spinTime; {
 		if c.ready() {
-			d.vain = 0
+			d.backoff = 0
 			return
 		}
-		// Whoever else wants this processor goes first.
+		// Let other runnable threads use this CPU.
 		_, _, _ = syscall.RawSyscall(unix.SYS_SCHED_YIELD, 0, 0, 0)
 	}
-	d.vain = min(2*d.vain+1, mostVain)
-	d.skip = d.vain
+	d.backoff = min(2*d.backoff+1, maxSpinBackoff)
+	d.skip = d.backoff
 }
 
-// ready says, without waiting, that read will not wait. It may, when the request is taken back in between.
+// ready reports whether a request is waiting. A following read can still block if the request is canceled first.
 func (c conn) ready() bool {
 	n, err := unix.Poll([]unix.PollFd{{Fd: int32(c.fd), Events: unix.POLLIN}}, 0)
 	return n > 0 && err == nil
 }
 
-// dispatch answers the request in sl, or parks it with its slot and says so.
+// dispatch answers or parks the request in sl. If it returns true, the caller no longer owns the slot.
 func (s *Server) dispatch(w *scratch, sl slot) (parked bool) {
 	h := as[fuse.InHeader](sl.buf)
 	req := sl.buf[:min(int(h.Length), len(sl.buf))]
@@ -299,14 +301,14 @@ func (s *Server) dispatch(w *scratch, sl slot) (parked bool) {
 		s.reply(w, unique, nil)
 		return false
 	case opInit:
-		s.send(w, unique, syscall.EIO) // was answered long ago
+		s.send(w, unique, syscall.EIO) // Negotiate has already answered the only valid INIT
 		return false
 	}
-	if s.pass != nil && (h.Opcode == opOpen || h.Opcode == opRelease) {
+	if s.passthrough != nil && (h.Opcode == opOpen || h.Opcode == opRelease) {
 		s.openOrRelease(w, h)
 		return false
 	}
-	if errno := refusal(h.Opcode); errno != 0 {
+	if errno := unsupportedErrno(h.Opcode); errno != 0 {
 		s.send(w, unique, errno)
 		return false
 	}
@@ -321,8 +323,8 @@ func (s *Server) dispatch(w *scratch, sl slot) (parked bool) {
 		return false
 	}
 	if len(body) > 0 && unsafe.SliceData(body) != unsafe.SliceData(w.buf) {
-		// Out of the mapped table: a page that is not there would have to be found while the kernel copies the reply. That
-		// fails in a process that is being killed, and the kernel would make it an EIO.
+		// Copy the body out of the mapped table. Otherwise the kernel might have to fault in a page while it copies the
+		// reply. That fails in a process that is being killed, and the reader would get EIO.
 		body = append(w.buf[:0], body...)
 		w.buf = body
 	}
@@ -330,10 +332,10 @@ func (s *Server) dispatch(w *scratch, sl slot) (parked bool) {
 	return false
 }
 
-// refusal is how operations end that a read-only tree without state has no answer to. ENOSYS makes the
-// kernel do without them from then on: for OPEN, OPENDIR and what belongs to them this is the quick way,
-// for the rest it means the default.
-func refusal(op uint32) syscall.Errno {
+// unsupportedErrno returns the error for an operation that a stateless, read-only file system does not implement, or 0
+// if meta handles it. After ENOSYS the kernel stops sending the operation. For OPEN, OPENDIR and related operations
+// that is the fast path; for the others the kernel uses its default behavior.
+func unsupportedErrno(op uint32) syscall.Errno {
 	switch op {
 	case opLookup, opGetattr, opReadlink, opStatfs, opGetxattr, opListxattr, opReaddir, opReaddirplus, opLseek, opAccess:
 		return 0
@@ -364,7 +366,7 @@ func (s *Server) meta(w *scratch, op uint32, row tree.Row, req []byte) ([]byte, 
 		return s.readdir(w, row, in.Offset, int(in.Size), op == opReaddirplus)
 	case opGetxattr, opListxattr:
 		if !s.xattrs && op == opGetxattr {
-			return nil, syscall.ENOSYS // the kernel asks no more; of a list it would say that there cannot be one, and tar warns of each file
+			return nil, syscall.ENOSYS // stops further GETXATTRs; for LISTXATTR, it would make tar warn about every file
 		}
 		in := as[fuse.GetXAttrIn](req)
 		if in == nil {

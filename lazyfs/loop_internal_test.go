@@ -9,37 +9,37 @@ import (
 // to the next.
 func TestLetIn(t *testing.T) {
 	s := &Server{}
-	d := &s.door
-	d.late = time.AfterFunc(time.Hour, func() {})
-	defer d.late.Stop()
-	d.quick.Store(true)
+	d := &s.devLock
+	d.watchdog = time.AfterFunc(time.Hour, func() {})
+	defer d.watchdog.Stop()
+	d.diskFast.Store(true)
 	d.Lock()
-	w := &scratch{door: true}
+	w := &scratch{holdsDevice: true}
 	read := &miss{n: 128 << 10}
 	stay := func() {
 		t.Helper()
-		if !s.stay(w, read) {
+		if !s.beginLockedRead(w, read) {
 			t.Fatalf("a read at %d, where the last one ended, leaves the device", read.off)
 		}
 		read.off += read.n
 	}
 	for range 3 {
 		stay()
-		s.letIn()
-		s.stayed(w)
-		if !w.door {
+		s.preemptLockedRead()
+		s.endLockedRead(w)
+		if !w.holdsDevice {
 			t.Fatal("the next loop was let in although none had to wait long")
 		}
 	}
 	stay()
-	s.letIn()
-	s.letIn()
-	if s.stayed(w); w.door || !d.TryLock() {
+	s.preemptLockedRead()
+	s.preemptLockedRead()
+	if s.endLockedRead(w); w.holdsDevice || !d.TryLock() {
 		t.Fatal("the next loop is not let in while this one waits")
 	}
-	w.door = true
+	w.holdsDevice = true
 	stay() // it is watched again
-	if !d.watched.Load() {
+	if !d.armed.Load() {
 		t.Error("nobody looks whether this one waits long")
 	}
 }

@@ -11,10 +11,10 @@ import (
 	"github.com/muster-hpc/muster/lazyfs/tree"
 )
 
-// Everything here is arithmetic on the mapped table: no lock, no wait, no allocation.
+// Metadata requests only read the mapped table. They take no locks and do not wait for layer data.
 
 func (s *Server) attr(a *fuse.Attr, row tree.Row) {
-	t := s.table.Attr(row, s.look)
+	t := s.table.Attr(row, s.presentation)
 	*a = fuse.Attr{
 		Ino:  row.Node(),
 		Size: uint64(t.Size), Blocks: uint64(t.Blocks),
@@ -34,7 +34,7 @@ func (s *Server) entry(e *fuse.EntryOut, row tree.Row) {
 	s.attr(&e.Attr, row)
 }
 
-// grow is room for n bytes in w.buf.
+// grow resizes w.buf to n bytes and returns it. The content is not preserved.
 func (w *scratch) grow(n int) []byte {
 	if cap(w.buf) < n {
 		w.buf = make([]byte, n)
@@ -65,7 +65,7 @@ func (s *Server) lookup(w *scratch, dir tree.Row, name []byte) ([]byte, syscall.
 	if !s.table.IsDir(dir) {
 		return nil, syscall.ENOTDIR
 	}
-	*e = fuse.EntryOut{EntryValid: forever} // node 0: the kernel may remember that there is none
+	*e = fuse.EntryOut{EntryValid: forever} // node 0 lets the kernel cache the negative lookup
 	return b, 0
 }
 
@@ -77,8 +77,8 @@ func (s *Server) getattr(w *scratch, row tree.Row) ([]byte, syscall.Errno) {
 	return b, 0
 }
 
-// readdir fills size bytes with names from offset off on. Offset 0 is ".", 1 "..", 2+i the name at
-// position i of the table, so an offset is good for ever, with any server of this table.
+// readdir returns up to size bytes of entries, starting at off. Offset 0 is ".", 1 is "..", and 2+i is the directory's
+// entry i in the table, so an offset stays valid with any server of this table.
 func (s *Server) readdir(w *scratch, dir tree.Row, off uint64, size int, plus bool) ([]byte, syscall.Errno) {
 	if !s.table.IsDir(dir) {
 		return nil, syscall.ENOTDIR
@@ -101,7 +101,7 @@ func (s *Server) readdir(w *scratch, dir tree.Row, off uint64, size int, plus bo
 		case 1:
 			d = tree.Dirent{Name: dotdot, Row: s.table.Parent(dir), Mode: unix.S_IFDIR}
 		default:
-			d = s.table.Dirent(dir, int(off-2), s.look)
+			d = s.table.Dirent(dir, int(off-2), s.presentation)
 		}
 		if len(b)+head+direntLen(d.Name) > size {
 			break
@@ -122,7 +122,7 @@ func (s *Server) readdir(w *scratch, dir tree.Row, off uint64, size int, plus bo
 var dot, dotdot = []byte("."), []byte("..")
 
 func (s *Server) getxattr(w *scratch, row tree.Row, name []byte, size int) ([]byte, syscall.Errno) {
-	v, ok := s.table.Getxattr(row, name, s.look)
+	v, ok := s.table.Getxattr(row, name, s.presentation)
 	if !ok {
 		return nil, syscall.ENODATA
 	}
@@ -130,10 +130,10 @@ func (s *Server) getxattr(w *scratch, row tree.Row, name []byte, size int) ([]by
 }
 
 func (s *Server) listxattr(w *scratch, row tree.Row, size int) ([]byte, syscall.Errno) {
-	return w.sized(s.table.AppendXattrNames(nil, row, s.look), size)
+	return w.sized(s.table.AppendXattrNames(nil, row, s.presentation), size)
 }
 
-// sized answers an xattr request: the length alone when the caller has no room yet, or the bytes.
+// sized builds the reply to an xattr request: the length of v if size is 0, and otherwise v itself.
 func (w *scratch) sized(v []byte, size int) ([]byte, syscall.Errno) {
 	switch {
 	case size == 0:

@@ -18,35 +18,35 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Subtype is how the file systems of muster are called in /proc/mounts: "fuse.muster".
+// Subtype is the FUSE subtype of muster's mounts, which /proc/mounts shows as "fuse.muster".
 const Subtype = "muster"
 
-// MountOptions say how a tree is mounted. Every mount is read-only, nosuid, nodev, and checks
-// permissions in the kernel (default_permissions), whoever mounts.
+// MountOptions configure a mount. Every mount, privileged or not, is read-only, nosuid and nodev, and the kernel checks
+// permissions (default_permissions).
 type MountOptions struct {
 	// Name is shown as "muster#Name" in the first column of /proc/mounts; usually the image's reference.
 	Name string
-	// AllowOther lets other users than the one who mounts in. Root wants it; fusermount3 allows it to
+	// AllowOther gives other users access to the mount, as root's mounts need. fusermount3 allows it for unprivileged
 	// users only with user_allow_other in /etc/fuse.conf.
 	AllowOther bool
 	// Context is an SELinux context for every file, passed to the kernel as it is; empty for none.
 	Context string
 	// Passthrough asks the kernel for passthrough of files (HasBacking says when that is worth it).
 	Passthrough bool
-	// ACL has the kernel enforce POSIX ACLs, which costs a request for each inode that another than its owner uses.
+	// ACL makes the kernel enforce POSIX ACLs, which costs a request for each inode that a non-owner accesses.
 	ACL bool `json:",omitempty"`
 	// Helper forces mounting by fusermount3 also where mount(2) would do.
 	Helper bool
 }
 
-// ErrNoFUSE says that this host cannot mount FUSE file systems as it is.
+// ErrNoFUSE means that this node cannot mount FUSE file systems in its current configuration.
 var ErrNoFUSE = errors.New("FUSE is not usable here")
 
 const helperTimeout = 20 * time.Second
 
-// Mount mounts an empty connection on dir and returns its descriptor, on which Negotiate has to be
-// called next. Whoever may mount in his user namespace (CAP_SYS_ADMIN), as root may, does it by mount(2);
-// for others fusermount3 does it. The descriptor is in blocking mode and close-on-exec.
+// Mount mounts a new FUSE connection on dir and returns its descriptor, on which Negotiate must be called next. A
+// process with CAP_SYS_ADMIN in its user namespace uses mount(2); others use fusermount3. The descriptor is in blocking
+// mode and close-on-exec.
 func Mount(ctx context.Context, dir string, o MountOptions) (*os.File, error) {
 	abs, err := filepath.Abs(dir)
 	if err != nil {
@@ -138,12 +138,12 @@ func mountHelper(ctx context.Context, dir string, o MountOptions) (*os.File, err
 	cmd := exec.CommandContext(ctx, bin, "-o", opts, "--", dir)
 	cmd.Env = []string{"_FUSE_COMMFD=3", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL=C"}
 	cmd.ExtraFiles = []*os.File{theirs}
-	var said bytes.Buffer
-	cmd.Stderr = &said
+	var stderr bytes.Buffer
+	cmd.Stderr = &stderr
 	err = cmd.Run()
 	theirs.Close()
 	if err != nil {
-		return nil, fmt.Errorf("%w: mount %s: %s: %w", ErrNoFUSE, dir, strings.TrimSpace(said.String()), err)
+		return nil, fmt.Errorf("%w: mount %s: %s: %w", ErrNoFUSE, dir, strings.TrimSpace(stderr.String()), err)
 	}
 	buf, oob := make([]byte, 4), make([]byte, unix.CmsgSpace(4))
 	_, n, _, _, err := unix.Recvmsg(int(ours.Fd()), buf, oob, unix.MSG_CMSG_CLOEXEC)
@@ -165,7 +165,8 @@ func mountHelper(ctx context.Context, dir string, o MountOptions) (*os.File, err
 	return os.NewFile(uintptr(fds[0]), "/dev/fuse"), nil
 }
 
-// mayMountOn says what fusermount3 has against a directory, which it does not tell from what keeps it from mounting at all.
+// mayMountOn applies fusermount3's checks of the mount point in advance, because a failure of fusermount3 does not
+// distinguish a bad directory from unusable FUSE.
 func mayMountOn(dir string) error {
 	var st unix.Stat_t
 	err := unix.Stat(dir, &st)
@@ -190,8 +191,8 @@ func helper() (string, error) {
 	return "", fmt.Errorf("%w: mounting requires root or fusermount3 (package fuse3)", ErrNoFUSE)
 }
 
-// Unmount takes the mount on dir away. When something inside is still in use it is detached instead:
-// nobody new finds it, and it ends with its last user; busy says so.
+// Unmount unmounts dir. If the mount is still in use, Unmount detaches it and reports busy: the mount disappears from
+// the namespace, and ends when its last user is done.
 func Unmount(ctx context.Context, dir string) (busy bool, err error) {
 	abs, err := filepath.Abs(dir)
 	if err != nil {
@@ -242,17 +243,17 @@ func wrapPath(op, path string, err error) error {
 type Connection struct {
 	Major, Minor uint32 // the device number of its files; Minor also names /sys/fs/fuse/connections/Minor
 	Source       string // the first column of /proc/mounts
-	User         uint32 // who mounted it, and runs its processes
+	User         uint32 // the UID that mounted it and runs its processes
 }
 
-// Dead reports whether a mount of ours is on dir whose processes are all gone, and nobody kept it.
+// Dead reports whether dir is a muster mount whose connection no process holds open any more.
 func Dead(dir string) bool {
 	_, err := Mounted(dir)
 	return err == nil && errors.Is(unix.Statfs(dir, new(unix.Statfs_t)), unix.ENOTCONN)
 }
 
-// Mounted finds the mount on dir in this process's mount namespace without touching it: also when its server is
-// dead. It is fs.ErrNotExist when nothing of ours is mounted there.
+// Mounted looks up the mount on dir in this process's mount namespace. It does not access the mount, so it works even
+// if the server is dead. The error matches fs.ErrNotExist if dir is not a muster mount.
 func Mounted(dir string) (Connection, error) {
 	abs, err := filepath.Abs(dir)
 	if err != nil {
@@ -273,7 +274,7 @@ func Mounted(dir string) (Connection, error) {
 	return found, err
 }
 
-// notMounted says that a directory is none of our mounts.
+// notMounted is the error for a directory that is not a muster mount.
 type notMounted string
 
 func (dir notMounted) Error() string        { return "no muster mount at " + string(dir) }
@@ -303,14 +304,13 @@ func parseMountinfo(line string) (c Connection, dir string, ok bool) {
 	return c, m.Mountpoint, true
 }
 
-// SetReadahead tells the kernel how many bytes to read ahead in files of c. The protocol can only lower it from
-// 128 KiB. Only root of the host may; for others nothing changes.
+// SetReadahead sets the kernel's read-ahead size for c through sysfs, because the FUSE protocol can only lower it from
+// 128 KiB. It requires root in the initial user namespace.
 func (c Connection) SetReadahead(bytes int) error {
 	return os.WriteFile(fmt.Sprintf("/sys/class/bdi/%d:%d/read_ahead_kb", c.Major, c.Minor), []byte(strconv.Itoa(bytes>>10)), 0)
 }
 
-// Abort ends the connection of the mount on dir at once: whoever waits for it gets an error, and so does whoever uses
-// it later. It is detached as well.
+// Abort aborts the connection of the mount on dir and detaches the mount. Pending and later operations on it fail.
 func Abort(dir string) error {
 	return wrapPath("umount", dir, unix.Unmount(dir, unix.MNT_FORCE|unix.MNT_DETACH|unix.UMOUNT_NOFOLLOW))
 }

@@ -10,15 +10,15 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A pipe takes bytes of a file to the device without a copy in this process: it holds references to pages of the page cache, and the
-// kernel copies them once, into the pages that wait for them. Each loop has its own. When its process is killed the reply is gone with
-// it, and the request is still in its slot.
+// A pipe splices file data to the device without copying it through this process. It holds references to page cache
+// pages, which the kernel copies once, into the request's pages. Each loop has its own pipe. If the process is killed,
+// the reply is lost with the pipe, but the request is still in its slot.
 type pipe struct {
 	r, w int
-	size int64 // bytes that it holds; 0: it is not open
+	size int64 // capacity in bytes; 0 if the pipe is not open
 }
 
-// pipeSize is what the kernel allows everybody (fs.pipe-max-size), bytes. Who has many pipes gets smaller ones.
+// pipeSize is the default limit for unprivileged users (fs.pipe-max-size). A user with many pipes gets smaller ones.
 const pipeSize = 1 << 20
 
 func (p *pipe) open() error {
@@ -42,7 +42,7 @@ func (p *pipe) open() error {
 	return nil
 }
 
-// close throws away what is in p, too.
+// close closes p and discards its content.
 func (p *pipe) close() {
 	if p.size > 0 {
 		_, _ = unix.Close(p.r), unix.Close(p.w)
@@ -50,8 +50,8 @@ func (p *pipe) close() {
 	}
 }
 
-// holds says whether a reply with n bytes of a file fits into p: a page of it holds the header, another is cut in two when the bytes do
-// not begin at a page.
+// holds opens p if needed and reports whether a reply with n bytes of data fits. The header takes one extra page, and
+// unaligned data takes another.
 func (p *pipe) holds(n int64) bool { return p.open() == nil && n+2*int64(os.Getpagesize()) <= p.size }
 
 // fill puts the reply to unique into w's pipe, n bytes from off of f. It waits for the disk. After an error the pipe is empty.
@@ -91,7 +91,7 @@ func (s *Server) sendPipe(w *scratch, unique uint64, n int64) {
 		if errno != 0 {
 			w.pipe.close()
 		}
-		s.sent(w, unique, outHeaderSize+int(n), errno, 0)
+		s.finishSend(w, unique, outHeaderSize+int(n), errno, 0)
 		return
 	}
 }

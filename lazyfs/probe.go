@@ -9,29 +9,30 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// ErrNoPassthrough says that this kernel reads no copies by itself.
+// ErrNoPassthrough means that the kernel does not offer FUSE passthrough.
 var ErrNoPassthrough = errors.New("this kernel does not support FUSE passthrough")
 
-// Probe tries what mounts of this process will meet, on an empty one that nobody else sees and that ends with the call, however that ends: mounts is why none can be
-// made or answered; passes why the kernel would not read copies of large files in dir by itself (ErrNoPassthrough, ErrStacked).
-func Probe(dir string, compat Compat) (mounts, passes error) {
+// Probe tests FUSE support with an empty mount in a private mount namespace, so nothing is left behind even if the
+// process dies. mountErr is the reason why mounting or negotiation failed. passthroughErr is the reason why files in
+// dir cannot be backing files, such as ErrNoPassthrough or ErrStacked.
+func Probe(dir string, compat Compat) (mountErr, passthroughErr error) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		runtime.LockOSThread() // for good: the thread's mount namespace ends with it
-		if mounts = os.NewSyscallError("unshare", unix.Unshare(unix.CLONE_NEWNS)); mounts == nil {
-			mounts = os.NewSyscallError("mount", unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, ""))
+		runtime.LockOSThread() // never unlocked, so that the thread and its mount namespace end with this goroutine
+		if mountErr = os.NewSyscallError("unshare", unix.Unshare(unix.CLONE_NEWNS)); mountErr == nil {
+			mountErr = os.NewSyscallError("mount", unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, ""))
 		}
-		if mounts == nil {
-			mounts, passes = probe(dir, compat)
+		if mountErr == nil {
+			mountErr, passthroughErr = probe(dir, compat)
 		}
 	}()
 	<-done
-	return mounts, passes
+	return mountErr, passthroughErr
 }
 
-func probe(dir string, compat Compat) (mounts, passes error) {
-	fd, notThere := unix.Open(dir, unix.O_TMPFILE|unix.O_RDWR|unix.O_CLOEXEC, 0o600) // before dir is hidden
+func probe(dir string, compat Compat) (mountErr, passthroughErr error) {
+	fd, createErr := unix.Open(dir, unix.O_TMPFILE|unix.O_RDWR|unix.O_CLOEXEC, 0o600) // before dir is hidden
 	dev, err := mountDirect(dir, MountOptions{Name: "probe"})
 	if err != nil {
 		return err, nil
@@ -41,14 +42,14 @@ func probe(dir string, compat Compat) (mounts, passes error) {
 	if err != nil {
 		return err, nil
 	}
-	if notThere != nil {
-		return nil, fmt.Errorf("cannot create a file in %s: %w", dir, notThere)
+	if createErr != nil {
+		return nil, fmt.Errorf("cannot create a file in %s: %w", dir, createErr)
 	}
 	f := os.NewFile(uintptr(fd), dir)
 	defer f.Close()
 	if !in.passthrough() {
 		return nil, ErrNoPassthrough
 	}
-	_, err = passBy(int(dev.Fd()), f)
+	_, err = registerBacking(int(dev.Fd()), f)
 	return nil, err
 }

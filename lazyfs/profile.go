@@ -10,8 +10,8 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A Profile is what the programs of an image touched first: ranges of inflated layers, in the order in which they
-// were wanted. It does not depend on spans, so it outlives a change of index.
+// A Profile is the startup working set of an image: ranges of decompressed layers, in the order of first access. It
+// does not refer to spans, so it stays valid if the layer index changes.
 type Profile struct {
 	Ranges []ProfileRange
 }
@@ -27,8 +27,8 @@ const (
 	MaxProfileRanges = 16 << 10
 	MaxProfileBytes  = 512 << 20
 
-	profilePage = 4 << 10   // recording is that precise
-	profileGap  = 32 << 10  // holes up to this are closed: reading them costs less than a range
+	profilePage = 4 << 10   // granularity of recording
+	profileGap  = 32 << 10  // gaps up to this size are merged, because reading them costs less than another range
 	maxLayers   = 1 << 16   // as in the table
 	maxInflated = 1 << 56   // bytes of a layer
 	maxEncoded  = 1<<20 | 1 // 16k ranges take about 400 KiB
@@ -39,7 +39,7 @@ var ErrProfile = errors.New("not a profile")
 
 const profileHeader = "muster profile 1\n"
 
-// Bytes is how many bytes the ranges of p have.
+// Bytes returns the total length of p's ranges.
 func (p Profile) Bytes() (n int64) {
 	for _, r := range p.Ranges {
 		n += r.End - r.Start
@@ -100,7 +100,7 @@ func DecodeProfile(b []byte) (Profile, error) {
 	return p, nil
 }
 
-// Merge is the union of p and others: p's ranges in p's order, then what the others have beyond it, in theirs.
+// Merge returns the union of p and others. Each byte keeps the position of its first occurrence, starting with p.
 func (p Profile) Merge(others ...Profile) Profile {
 	var m coverage
 	for _, o := range append([]Profile{p}, others...) {
@@ -113,8 +113,8 @@ func (p Profile) Merge(others ...Profile) Profile {
 	return Profile{Ranges: m.ranges}
 }
 
-// without is p with the pages of x cut out.
-func (p Profile) without(x stretch) (out Profile) {
+// without returns p with the pages of x removed.
+func (p Profile) without(x layerRange) (out Profile) {
 	lo, hi := x.off&^(profilePage-1), (x.off+x.n+profilePage-1)&^(profilePage-1)
 	for _, r := range p.Ranges {
 		if r.Layer != x.layer || r.End <= lo || r.Start >= hi {
@@ -136,10 +136,10 @@ type coverage struct {
 	ranges []ProfileRange
 	bytes  int64
 	full   bool
-	layers map[int][]ztoc.Range // sorted, apart from each other
+	layers map[int][]ztoc.Range // sorted and disjoint
 }
 
-// add appends what of [start, end) is not there yet.
+// add appends the parts of [start, end) that are not yet covered.
 func (c *coverage) add(layer int, start, end int64) {
 	if c.layers == nil {
 		c.layers = map[int][]ztoc.Range{}
@@ -151,7 +151,7 @@ func (c *coverage) add(layer int, start, end int64) {
 		}
 		return 1
 	})
-	// have[i] is the first that ends at or behind start. Append the gaps, then join all that is touched.
+	// have[i] is the first range that ends at or after start. Append the gaps, then merge all ranges that touch.
 	at, j := start, i
 	for ; j < len(have) && have[j].Start <= end; j++ {
 		if at < have[j].Start {
@@ -172,7 +172,7 @@ func (c *coverage) add(layer int, start, end int64) {
 	c.layers[layer] = slices.Replace(have, i, j, joined)
 }
 
-// append appends a range none of which is there, or makes the last one longer; false when there is no room.
+// append appends an uncovered range, extending the last one if they are adjacent. It returns false if c is full.
 func (c *coverage) append(layer int, start, end int64) bool {
 	if n := len(c.ranges); n > 0 {
 		if l := &c.ranges[n-1]; l.Layer == layer && l.End == start && c.bytes+end-start <= MaxProfileBytes {
@@ -190,7 +190,7 @@ func (c *coverage) append(layer int, start, end int64) bool {
 	return true
 }
 
-// last is the range appended last.
+// last returns the most recently appended range.
 func (c *coverage) last() (ProfileRange, bool) {
 	if len(c.ranges) == 0 {
 		return ProfileRange{}, false

@@ -12,14 +12,14 @@ import (
 	"github.com/muster-hpc/muster/lazyfs/tree"
 )
 
-// A run is a part of a read: n bytes from lo of a unit, or of zeros.
-type run struct {
+// A segment is a part of a read: n bytes at offset lo of a unit, or n zeros if id is zeroUnit.
+type segment struct {
 	id    unitID
 	lo, n int64
 }
 
-// A miss is a read that waits: a small record, whatever it asked for. Fields are guarded by Server.mu
-// while it is in Server.parked, and belong to whoever took it out otherwise.
+// A miss is a waiting read. It holds no reply buffer, so it is small whatever the size of the read. Server.mu guards
+// its fields while it is in Server.parked. Otherwise the goroutine that removed it owns it.
 type miss struct {
 	slot   slot
 	unique uint64
@@ -28,20 +28,20 @@ type miss struct {
 	off, n int64
 	since  time.Time // when it began to wait for a unit
 
-	on    *unit     // waits for it
-	next  *miss     // of the same unit
-	keeps []*unit   // at hand already, and referenced so that they stay
-	over  bool      // answered; guarded by Server.mu
-	long  bool      // of a long read in order
-	copy  *fileCopy // it waits for the disk that this is on, and for no unit
+	on       *unit     // the unit that it waits for
+	next     *miss     // the next waiter on the same unit
+	retained []*unit   // units that are already loaded, pinned against eviction
+	done     bool      // answered; guarded by Server.mu
+	long     bool      // part of a long sequential read
+	copy     *fileCopy // if set, the read is served from this copy and not from units
 
-	inner chan error // of one of our own waiters instead of a reader: gets the outcome, and a reference with nil
+	internal chan error // set for in-process reads (see acquire); receives the load's error, and nil carries a reference
 }
 
 // Limits of a read.
 const (
 	maxRead   = 16 << 20 // bytes; the kernel asks for 1 MiB at most
-	maxPieces = 512      // of a reply that is sent from where its bytes lie; one in more pieces is copied together
+	maxPieces = 512      // a reply with more segments is copied into one buffer before it is sent
 )
 
 // read answers the READ in sl, or parks it together with its slot.
@@ -63,28 +63,28 @@ func (s *Server) read(w *scratch, sl slot, in *fuse.ReadIn) (parked bool) {
 	}
 	s.stats.reads.Add(1)
 	s.stats.readBytes.Add(n)
-	s.lookout.Load().note(row, in.Pid)
+	s.watcher.Load().notify(row, in.Pid)
 	if c := s.copyOf(row); c != nil {
 		return s.readCopy(w, &miss{slot: sl, unique: in.Unique, pid: in.Pid, row: row, off: off, n: n, copy: c})
 	}
-	s.share(w)
+	s.beginCopy(w)
 	if err := s.plan(w, row, off, n); err != nil {
 		s.fail(w, in.Unique, err)
 		return false
 	}
-	s.recorder.note(w.where)
-	s.copier.note(row, s.table.Size(row), n)
+	s.recorder.begin(w.ranges)
+	s.copier.countRead(row, s.table.Size(row), n)
 
 	s.mu.Lock()
 	on := s.pin(w)
-	long := s.follow(w.where, row, s.table.Size(row)-off, w.moved)
-	s.start()
+	long := s.readAhead(w.ranges, row, s.table.Size(row)-off, w.newData)
+	s.startLoads()
 	if on == nil {
 		s.mu.Unlock()
 		s.stats.hits.Add(1)
 		s.answer(w, in.Unique, n)
 		if !long {
-			s.capture.take(w)
+			s.capture.record(w)
 		}
 		s.unpin(w.pins)
 		s.recorder.done()
@@ -97,16 +97,16 @@ func (s *Server) read(w *scratch, sl slot, in *fuse.ReadIn) (parked bool) {
 	return true
 }
 
-// A stretch is bytes [off, off+n) of an inflated layer.
-type stretch struct {
+// A layerRange is bytes [off, off+n) of a decompressed layer.
+type layerRange struct {
 	layer  int
 	off, n int64
 }
 
-// plan says in w.plan in which units the n bytes from off of row lie, and in w.where in which layers. It only
-// calculates.
+// plan maps n bytes at offset off of a file to segments of units (w.plan) and to layer ranges (w.ranges). It loads
+// nothing.
 func (s *Server) plan(w *scratch, row tree.Row, off, n int64) error {
-	w.plan, w.where = w.plan[:0], w.where[:0]
+	w.plan, w.ranges = w.plan[:0], w.ranges[:0]
 	for n > 0 {
 		e := s.table.Extent(row, off)
 		k := min(n, e.Len)
@@ -114,7 +114,7 @@ func (s *Server) plan(w *scratch, row tree.Row, off, n int64) error {
 			return fmt.Errorf("inode %d: no extent at %d", row.Node(), off)
 		}
 		if e.Layer < 0 {
-			w.plan = append(w.plan, run{id: zeroUnit, n: k})
+			w.plan = append(w.plan, segment{id: zeroUnit, n: k})
 		} else if err := s.planLayer(w, e.Layer, e.Offset, k); err != nil {
 			return err
 		}
@@ -124,14 +124,14 @@ func (s *Server) plan(w *scratch, row tree.Row, off, n int64) error {
 }
 
 func (s *Server) planLayer(w *scratch, layer int, off, n int64) error {
-	w.where = append(w.where, stretch{layer, off, n})
+	w.ranges = append(w.ranges, layerRange{layer, off, n})
 	for n > 0 {
 		id, lo, have := s.locate(layer, off)
 		if id == zeroUnit {
 			return fmt.Errorf("layer %d, %s: no span holds byte %d of the decompressed layer", layer, s.layers[layer].Ref.Digest, off)
 		}
 		k := min(n, have)
-		w.plan = append(w.plan, run{id, lo, k})
+		w.plan = append(w.plan, segment{id, lo, k})
 		off, n = off+k, n-k
 	}
 	return nil
@@ -147,10 +147,10 @@ func (s *Server) locate(layer int, off int64) (id unitID, lo, n int64) {
 	return id, lo, min(n, have)
 }
 
-// pin takes references to the units of w.plan that are at hand, in w.pins, and has the others loaded. It
-// returns the first of these, nil when there is none.
+// pin takes references to the cached units of w.plan, lists them in w.pins, and queues the other units for loading. It
+// returns the first missing unit, or nil if all are cached.
 func (s *Server) pin(w *scratch) (missing *unit) {
-	w.pins, w.moved = w.pins[:0], false
+	w.pins, w.newData = w.pins[:0], false
 	last := zeroUnit
 	for _, r := range w.plan {
 		if r.id == zeroUnit || r.id == last {
@@ -164,9 +164,9 @@ func (s *Server) pin(w *scratch) (missing *unit) {
 		} else if u.state != ready {
 			s.demand(u, false)
 		}
-		if s.used(u) {
+		if s.markRead(u) {
 			s.stats.aheadUsed.Add(1)
-			w.moved = true
+			w.newData = true
 		}
 		if r.id.source() != warmSource {
 			s.touched[r.id.source()].set(r.id.index())
@@ -179,15 +179,15 @@ func (s *Server) pin(w *scratch) (missing *unit) {
 			missing = u
 		}
 	}
-	w.moved = w.moved || missing != nil
+	w.newData = w.newData || missing != nil
 	if missing == nil {
 		s.count(w)
 	}
 	return missing
 }
 
-// count notes how much of the units of w.plan has been read. What was read to its end is in the page cache now, so it is
-// the first to go, before what somebody will come back to.
+// count adds w.plan to the read counts of its units. A fully read unit is now in the page cache, so it is evicted
+// before units that readers may return to.
 func (s *Server) count(w *scratch) {
 	at, last := -1, zeroUnit
 	for _, r := range w.plan {
@@ -199,7 +199,7 @@ func (s *Server) count(w *scratch) {
 		}
 		u := w.pins[at]
 		if u.read += r.n; u.read >= u.size {
-			s.sink(u)
+			s.demote(u)
 		}
 	}
 }
@@ -216,7 +216,7 @@ func (s *Server) unpin(pins []*unit) {
 	s.mu.Unlock()
 }
 
-// answer sends the n bytes of w.plan, all of whose units are in w.pins, from where they lie.
+// answer sends the n bytes of w.plan from the cache buffers. All its units must be in w.pins.
 func (s *Server) answer(w *scratch, unique uint64, n int64) {
 	w.start()
 	if len(w.plan) > maxPieces {
@@ -229,7 +229,7 @@ func (s *Server) answer(w *scratch, unique uint64, n int64) {
 	s.send(w, unique, 0)
 }
 
-// eachPiece goes through the bytes of w.plan, in order, and says which are of a hole.
+// eachPiece calls f with the bytes of w.plan in order. hole is true for the zeros of a sparse file.
 func (w *scratch) eachPiece(f func(b []byte, hole bool)) {
 	at := -1
 	last := zeroUnit
@@ -259,7 +259,7 @@ func (s *Server) park(m *miss, u *unit) {
 	s.parked[m.unique] = m
 }
 
-// wait appends m to those who wait for u.
+// wait appends m to the waiters of u.
 func (u *unit) wait(m *miss) {
 	m.next = nil
 	if u.last != nil {
@@ -295,17 +295,17 @@ func (s *Server) unpark(m *miss) {
 	m.on, m.next = nil, nil
 }
 
-// maxHeld bounds the bytes of units that reads keep while they wait for more; one read may always keep.
-const maxHeld = 16 << 20
+// maxRetained limits the bytes that parked reads keep pinned. A single read may exceed it.
+const maxRetained = 16 << 20
 
-// resume goes on with a read whose unit has arrived, or failed with err.
+// resume continues a read whose unit has been loaded, or has failed with err.
 //
-// A read may need several units, and a thousand reads may wait at once, so that the first unit of a read can
-// be pushed out by others before its second arrives, for ever. So a read that was woken and still lacks
-// something keeps what it has (as far as maxHeld goes, and one read always) and goes to the front.
+// A read may need several units. With a thousand reads waiting, its first unit could be evicted before the second
+// arrives, again and again. To guarantee progress, a resumed read that still lacks a unit keeps the others pinned,
+// within maxRetained, and the missing unit moves to the front of its queue.
 func (s *Server) resume(w *scratch, m *miss, err error) {
 	if s.ctx.Err() != nil {
-		return // Serve is ending: the request stays in its slot, for a successor
+		return // Serve is ending; the request stays in its slot for the next server
 	}
 	if err == nil || errors.Is(err, errReplan) {
 		err = s.plan(w, m.row, m.off, m.n) // again: the warm file or a donor may have failed
@@ -325,34 +325,34 @@ func (s *Server) resume(w *scratch, m *miss, err error) {
 		for _, u := range w.pins {
 			size += u.size
 		}
-		if s.held == 0 || s.held+size <= maxHeld {
-			m.keeps = append(m.keeps[:0], w.pins...)
-			s.held += size
+		if s.retainedBytes == 0 || s.retainedBytes+size <= maxRetained {
+			m.retained = append(m.retained[:0], w.pins...)
+			s.retainedBytes += size
 		} else {
 			s.unpinLocked(w.pins)
 		}
 		s.demand(on, true)
 		s.park(m, on)
-		s.start()
+		s.startLoads()
 		s.mu.Unlock()
 		return
 	}
 	s.mu.Unlock()
 	s.answer(w, m.unique, m.n)
 	if !m.long {
-		s.capture.take(w)
+		s.capture.record(w)
 	}
 	s.unpin(w.pins)
 	s.finish(m)
 }
 
-// release lets go of what m kept.
+// release unpins the units that m retained.
 func (s *Server) release(m *miss) {
-	for _, u := range m.keeps {
+	for _, u := range m.retained {
 		u.refs--
-		s.held -= u.size
+		s.retainedBytes -= u.size
 	}
-	m.keeps = m.keeps[:0]
+	m.retained = m.retained[:0]
 }
 
 // finish ends a miss that was answered and is not parked.
@@ -362,7 +362,7 @@ func (s *Server) finish(m *miss) {
 	}
 	s.mu.Lock()
 	s.release(m)
-	m.over = true
+	m.done = true
 	s.mu.Unlock()
 	s.slots.put(m.slot)
 	s.recorder.done()
@@ -380,14 +380,14 @@ func (s *Server) fail(w *scratch, unique uint64, err error) {
 	s.send(w, unique, syscall.EIO)
 }
 
-// causes remembers what was logged, so that ten thousand failing reads are one line. Beyond its bound
-// everything counts as said.
-type causes struct {
+// loggedCauses deduplicates log messages, so that ten thousand failing reads produce one line. Once it is full, new
+// causes are suppressed too.
+type loggedCauses struct {
 	mu   sync.Mutex
 	seen map[string]bool
 }
 
-func (c *causes) first(cause string) bool {
+func (c *loggedCauses) first(cause string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.seen[cause] || len(c.seen) >= 100 {

@@ -6,32 +6,33 @@ import (
 	"github.com/muster-hpc/muster/lazyfs/tree"
 )
 
-// A lookout tells who reads some files.
-type lookout struct {
-	rows map[tree.Row]bool
-	seen chan readBy
+// A readWatcher reports which processes read a set of files.
+type readWatcher struct {
+	rows   map[tree.Row]bool
+	events chan readEvent
 }
 
-type readBy struct {
+type readEvent struct {
 	row tree.Row
 	pid uint32
 }
 
-// lookoutRoom is how many reads a lookout remembers that nobody has been told of yet. More of them are left out.
-const lookoutRoom = 64
+// maxReadEvents is the number of undelivered events that a readWatcher buffers. Further events are dropped.
+const maxReadEvents = 64
 
-// Readers calls f with each read of some files, and the ID of the process behind it, until f returns false or ctx ends: the kernel reads a program's file when the
-// program is started. One at a time: a second call takes the place of the first. An ID of 0 is a process that cannot be seen from here.
+// Readers calls f with the process ID for each read of the given files, until f returns false or ctx ends. This detects
+// programs as they start, because the kernel then reads their executables. A second call replaces the first. The ID is
+// 0 for a process that is not visible in this PID namespace.
 func (s *Server) Readers(ctx context.Context, rows []tree.Row, f func(row tree.Row, pid uint32) bool) {
-	l := &lookout{rows: map[tree.Row]bool{}, seen: make(chan readBy, lookoutRoom)}
+	l := &readWatcher{rows: map[tree.Row]bool{}, events: make(chan readEvent, maxReadEvents)}
 	for _, r := range rows {
 		l.rows[r] = true
 	}
-	s.lookout.Store(l)
-	defer s.lookout.CompareAndSwap(l, nil)
+	s.watcher.Store(l)
+	defer s.watcher.CompareAndSwap(l, nil)
 	for {
 		select {
-		case r := <-l.seen:
+		case r := <-l.events:
 			if !f(r.row, r.pid) {
 				return
 			}
@@ -41,13 +42,13 @@ func (s *Server) Readers(ctx context.Context, rows []tree.Row, f func(row tree.R
 	}
 }
 
-// note takes down that a process reads a file.
-func (l *lookout) note(row tree.Row, pid uint32) {
+// notify queues an event if the file is being watched.
+func (l *readWatcher) notify(row tree.Row, pid uint32) {
 	if l == nil || !l.rows[row] {
 		return
 	}
 	select {
-	case l.seen <- readBy{row, pid}:
+	case l.events <- readEvent{row, pid}:
 	default:
 	}
 }

@@ -7,10 +7,9 @@ import (
 	"github.com/muster-hpc/muster/lazyfs/tree"
 )
 
-// ReadFile reads from off of a regular file's content as a reader of the mount would see it, for whoever wants to
-// look into the image from within the process (the guess of what a program touches first). Like io.ReaderAt it
-// fills p or returns an error, io.EOF at the end of the file. It waits until Serve runs; what it reads
-// counts for nobody's profile.
+// ReadFile reads a regular file at offset off without going through the mount. It lets the serving process inspect the
+// image, for example to predict the startup working set. Like io.ReaderAt, it fills p or returns an error, which is
+// io.EOF at the end of the file. It waits until Serve runs. Its reads are not recorded in the profile.
 func (s *Server) ReadFile(ctx context.Context, row tree.Row, p []byte, off int64) (int, error) {
 	if err := s.waitServing(ctx); err != nil {
 		return 0, err

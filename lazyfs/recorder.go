@@ -8,22 +8,22 @@ import (
 	"time"
 )
 
-const maxBulk = 64 // readers in bulk that are told from a start
+const maxBulk = 64 // maximum number of bulk reads that are excluded from the profile
 
-// recorder notes what is read, in order, until the program has started.
+// A recorder builds the startup profile from the first reads, and tracks when the mount is idle.
 type recorder struct {
 	layers []Layer
 	sizes  []int64 // of the inflated layers
 
 	pending atomic.Int64  // reads not answered yet
-	last    atomic.Int64  // when a read came or was answered last, Unix nanoseconds
+	last    atomic.Int64  // when a read last arrived or was answered, in Unix nanoseconds
 	stopped atomic.Bool   // no more to record
-	asleep  atomic.Bool   // the housekeeper waits on wake
-	wake    chan struct{} // the first read after a silence
+	asleep  atomic.Bool   // housekeeping is waiting on wake
+	wake    chan struct{} // signals the first read after an idle period
 
 	mu   sync.Mutex
 	seen coverage
-	bulk []*stretch // what was read in order for too long to belong to a start
+	bulk []*layerRange // sequential reads too long to be part of startup
 	once sync.Once
 }
 
@@ -36,19 +36,19 @@ func (r *recorder) init(layers []Layer) {
 	}
 }
 
-// note is called for each read, before it is answered or parked; done when it was answered.
-func (r *recorder) note(where []stretch) {
+// begin records a read before it is answered or parked. done must be called once it has been answered.
+func (r *recorder) begin(ranges []layerRange) {
 	r.pending.Add(1)
 	r.last.Store(time.Now().UnixNano())
 	if r.asleep.Load() && r.asleep.CompareAndSwap(true, false) {
-		r.wake <- struct{}{} // has room: only whoever set asleep to false sends
+		r.wake <- struct{}{} // cannot block: only the goroutine that cleared asleep sends
 	}
 	if r.stopped.Load() {
 		return
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for _, x := range where {
+	for _, x := range ranges {
 		if r.isBulk(x) || r.layers[x.layer].Generated {
 			continue
 		}
@@ -69,16 +69,16 @@ func (r *recorder) done() {
 	r.last.Store(time.Now().UnixNano())
 }
 
-// leaveOut says that [from, end) of a layer belongs to a reader in bulk, and what comes behind it probably too. b is what
-// it returned for the same reader before.
-func (r *recorder) leaveOut(b *stretch, layer int, from, end int64) *stretch {
+// excludeBulk excludes [from, end) of a layer from the profile as a bulk read, which will probably continue past end. b
+// is the previous result for the same stream, or nil.
+func (r *recorder) excludeBulk(b *layerRange, layer int, from, end int64) *layerRange {
 	if r.stopped.Load() {
 		return b
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if b == nil {
-		b = &stretch{layer: layer, off: from}
+		b = &layerRange{layer: layer, off: from}
 		if len(r.bulk) < maxBulk {
 			r.bulk = append(r.bulk, b)
 		}
@@ -87,8 +87,8 @@ func (r *recorder) leaveOut(b *stretch, layer int, from, end int64) *stretch {
 	return b
 }
 
-// isBulk says whether x goes on where a reader in bulk is. Called with mu held.
-func (r *recorder) isBulk(x stretch) bool {
+// isBulk reports whether x is within a bulk read or continues one. The caller holds mu.
+func (r *recorder) isBulk(x layerRange) bool {
 	for _, b := range r.bulk {
 		if x.layer == b.layer && x.off >= b.off && x.off <= b.off+b.n+streamBack {
 			return true
@@ -97,7 +97,7 @@ func (r *recorder) isBulk(x stretch) bool {
 	return false
 }
 
-// profile is what was recorded, without what was read in bulk. Called with mu held.
+// profile returns the recorded ranges without the bulk reads. The caller holds mu.
 func (r *recorder) profile() Profile {
 	p := Profile{Ranges: r.seen.ranges}
 	for _, b := range r.bulk {
@@ -106,17 +106,17 @@ func (r *recorder) profile() Profile {
 	return p
 }
 
-// silence is how long no read has come nor waited.
-func (r *recorder) silence() time.Duration {
+// idleTime returns the time since the last read was answered, or 0 while a read is pending.
+func (r *recorder) idleTime() time.Duration {
 	if r.pending.Load() > 0 {
 		return 0
 	}
 	return time.Duration(time.Now().UnixNano() - r.last.Load())
 }
 
-// keepHouse delivers the profile once readers have been quiet, and gives memory back when they have been quiet for
-// longer. While nothing is read it sleeps without waking up.
-func (s *Server) keepHouse(ctx context.Context) {
+// housekeeping delivers the profile after Config.Quiet without reads, and frees memory after Config.Idle. It then
+// sleeps, without polling, until the next read.
+func (s *Server) housekeeping(ctx context.Context) {
 	r := &s.recorder
 	idle := time.NewTimer(s.cfg.Idle)
 	defer idle.Stop()
@@ -125,8 +125,8 @@ func (s *Server) keepHouse(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-idle.C:
-			// Nobody has come to read what was loaded ahead.
-			s.forget()
+			// No read has arrived since Serve began, so drop the data that was loaded ahead.
+			s.dropCache()
 			debug.FreeOSMemory()
 			continue
 		case <-r.wake:
@@ -140,7 +140,7 @@ func (s *Server) keepHouse(ctx context.Context) {
 				return
 			case <-tick.C:
 			}
-			silence := r.silence()
+			silence := r.idleTime()
 			if silence >= s.cfg.Quiet {
 				s.deliverProfile()
 				s.growWarm(ctx)
@@ -148,16 +148,17 @@ func (s *Server) keepHouse(ctx context.Context) {
 			busy = silence < max(s.cfg.Idle, s.cfg.Quiet)
 		}
 		tick.Stop()
-		s.forget()
+		s.dropCache()
 		debug.FreeOSMemory()
 		r.asleep.Store(true)
-		if r.silence() < s.cfg.Idle && r.asleep.CompareAndSwap(true, false) {
-			r.wake <- struct{}{} // a read came between the last look and falling asleep
+		if r.idleTime() < s.cfg.Idle && r.asleep.CompareAndSwap(true, false) {
+			r.wake <- struct{}{} // a read arrived between the last check and setting asleep
 		}
 	}
 }
 
-// deliverProfile hands over what was recorded, once.
+// deliverProfile stops recording, calls Config.OnProfile and completes the warm file. Only the first call has an
+// effect.
 func (s *Server) deliverProfile() {
 	r := &s.recorder
 	r.once.Do(func() {

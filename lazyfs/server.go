@@ -17,23 +17,23 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// Blobs is where compressed bytes come from: a store, peers, the origin.
+// Blobs supplies compressed bytes from the local cache, peers or the upstream registry.
 type Blobs interface {
-	// ReadAt fills p from off of blob or fails. It waits as long as its own rules let it, and at most until
-	// ctx ends. The bytes are not proven; the server checks them against the span's digest.
+	// ReadAt fills p from offset off of blob, or fails. It blocks until its own timeout or the end of ctx at most. The
+	// bytes are unverified; the server checks them against the span's digest.
 	ReadAt(ctx context.Context, blob ztoc.BlobRef, p []byte, off int64, pri ztoc.Priority) error
 	// Reject drops r of blob, which did not match its digest, so that it will be fetched again, from
 	// elsewhere. It returns an error when it is time to give up.
 	Reject(blob ztoc.BlobRef, r ztoc.Range, cause error) error
 }
 
-// Prefetcher is what Blobs may also be: told what compressed bytes will be wanted, in order, further ahead than
-// the server inflates. Prefetch returns at once; what it started is dropped when ctx ends.
+// Prefetcher is an optional interface of Blobs. It receives, in order, the compressed ranges that will be needed beyond
+// those that the server is decompressing. Prefetch returns at once, and its fetches are canceled when ctx ends.
 type Prefetcher interface {
 	Prefetch(ctx context.Context, blob ztoc.BlobRef, r []ztoc.Range)
 }
 
-// Local is what Blobs may also be: able to say, without waiting, that all of r can be read without the
+// Local is an optional interface of Blobs. It reports, without blocking, whether all of r can be read without the
 // network. Such reads never queue behind those that wait for the network.
 type Local interface {
 	Local(blob ztoc.BlobRef, r ztoc.Range) bool
@@ -47,7 +47,7 @@ type Ztoc interface {
 	Inflate(dst []byte, i int, blob []byte) error
 }
 
-// A Layer is where the bytes of a layer of the table come from.
+// A Layer is the blob and the index of one of the table's layers.
 type Layer struct {
 	Ref  ztoc.BlobRef
 	Ztoc Ztoc
@@ -56,7 +56,7 @@ type Layer struct {
 	Generated bool
 }
 
-// Config is what a Server serves and with what means. Zero means the default.
+// Config describes the image that a Server serves and the resources that it may use. Zero values select the defaults.
 type Config struct {
 	Table        *tree.Table // must stay mapped as long as Serve runs
 	Layers       []Layer     // in the order of Table.Layers()
@@ -64,53 +64,55 @@ type Config struct {
 	Presentation tree.Presentation
 	Reuse        *Reuse // nil: every byte comes from its own layer
 
-	// Profile is what programs of this image touched first the last time: its spans are fetched and
-	// inflated ahead, in its order.
+	// Profile is the startup working set of an earlier run. Its spans are fetched and decompressed ahead, in order.
 	Profile Profile
-	// Warm holds the inflated bytes of a profile (WriteWarm); what it has is read from there. A file that is
-	// not whole or belongs to other layers is refused by New (ErrWarm): try again without it.
+	// Warm holds the decompressed bytes of a profile (see WriteWarm), and is preferred to spans. New returns ErrWarm if
+	// the file is incomplete or belongs to other layers; the caller should then retry without it.
 	Warm *os.File
 
-	// Memory bounds the inflated bytes kept, see DefaultMemory. Below four spans, sequential reads inflate one
-	// span at a time; above, it only helps readers who come back to a span that the page cache has lost.
+	// Memory limits the cache of decompressed data (see DefaultMemory). With room for fewer than four spans, sequential
+	// reads decompress one span at a time. Beyond what read-ahead uses, more only helps readers that return to a span that
+	// the page cache has evicted.
 	Memory int64
-	// Compressed bounds the compressed bytes in flight between Blobs and inflating, 24 MiB or more by default. It is what
-	// limits the number of spans waiting for the network, beside Fetches.
+	// Compressed limits the compressed bytes that are being fetched or decompressed. The default is at least 24 MiB.
+	// Together with Fetches, it limits the number of spans that wait for the network.
 	Compressed int64
 	// Fetches bounds how many spans wait for Blobs at the same time, default 64.
 	Fetches int
-	// Inflaters bounds how many spans are inflated at the same time, by default one per CPU, within the limits
-	// of DefaultInflaters. GOMAXPROCS should be Threads of it.
+	// Inflaters limits the number of spans decompressed concurrently. The default is one per CPU, within the limits of
+	// DefaultInflaters. GOMAXPROCS should be Threads(Inflaters).
 	Inflaters int
 	// Loops is how many threads answer requests as they come, at least 2. The default is 4, and more from 8 Inflaters on.
 	// One of them waits at the device, and all others may wait for the disk (copies.go).
 	Loops int
-	// Quiet is how long readers must have been quiet, in time during which no read was waiting, until what was
-	// read counts as the start-up of a program and the profile is done. Default 2 s.
+	// Quiet is the time without a new or pending read after which startup is considered over and the profile is complete.
+	// The default is 2 s.
 	Quiet time.Duration
-	// Idle is how long there must have been no read until memory is given back. Default 10 s.
+	// Idle is the time without reads after which cache memory is freed. The default is 10 s.
 	Idle time.Duration
 
-	// Init is the first exchange with the kernel when somebody else had it; zero: Serve has it.
+	// Init is the result of an earlier INIT handshake. If it is zero, Serve performs the handshake.
 	Init   Init
 	Compat Compat
 	// Slots is the memory for requests when it is shared with a parent; nil: private.
 	Slots *Slots
 
-	// OnProfile gets what was read, once: when readers have been quiet, or when Serve ends before. It is not
-	// called when nothing was read. It may take its time.
+	// OnProfile receives the recorded profile once: after Quiet, or when Serve ends if that is earlier. It is not called
+	// if nothing was read. It may block.
 	OnProfile func(Profile)
-	// KeepWarm keeps a warm file, for this mount and the next, and gives it, opened for reading, or nil when there is no room for it. It calls write with
-	// where the file goes. Without one in Warm it is called on a goroutine of its own at the first read, and write takes what is read as it is read, and
-	// returns when the profile is done: nil, or an error when what came was not worth keeping. Later it is called when programs have read much that the
-	// file lacks: then write writes a larger one.
+	// KeepWarm stores a warm file for this mount and later ones. It calls write with the destination, and returns the file
+	// opened for reading, or nil if there is no space.
+	//
+	// If Warm is nil, KeepWarm is called in its own goroutine at the first read. write then streams the data as it is
+	// read, and returns when the profile is complete, with an error if the file should be discarded. KeepWarm is also
+	// called to write a larger file when programs have read much data that the current one lacks.
 	KeepWarm func(write func(io.Writer) error) (*os.File, error)
 	// DropWarm removes the kept warm file, once a piece of it has turned out corrupt, so that the next mount writes a new one.
 	DropWarm func()
-	// Backing keeps plain copies of large files that are really read, for passthrough; nil: none.
+	// Backing, if not nil, stores decompressed copies of large files of which much is read, for passthrough.
 	Backing Backing
-	// Modes is memory of ModesSize bytes, zero at first, that all servers of a mount share, aligned to a page: how
-	// files were opened the first time. nil: private.
+	// Modes records the mode in which each file was first opened. It is ModesSize bytes of page-aligned, initially zero
+	// memory that all servers of a mount share. If it is nil, private memory is used.
 	Modes []byte
 	Log   *slog.Logger
 	// Counter receives slow and failed reads; nil: none.
@@ -130,37 +132,37 @@ type ReadCounter interface {
 
 // A Server serves one mounted image. It keeps nothing about inodes: node IDs are rows of the table.
 type Server struct {
-	table  *tree.Table
-	look   tree.Presentation
-	xattrs bool // some inode may have one
-	layers []Layer
-	spans  *sources
-	log    *slog.Logger
-	cfg    Config
+	table        *tree.Table
+	presentation tree.Presentation
+	xattrs       bool // some inode may have extended attributes
+	layers       []Layer
+	spans        *sources
+	log          *slog.Logger
+	cfg          Config
 
 	conn    conn
-	door    door // of conn
+	devLock deviceLock // serializes reads of conn
 	slots   *Slots
-	ctx     context.Context // of Serve; ends the fetches
+	ctx     context.Context // Serve's context, which cancels the fetches
 	serving chan struct{}   // closed when ctx and conn are set
 	stats   counters
 
-	inflated   *pool
-	compressed *pool
-	warm       atomic.Pointer[warm] // nil without; one that takes its place begins with the same pieces
-	capture    *capture             // nil without
-	pass       *pass                // nil unless passthrough was agreed on
-	copier     *copier              // nil unless copies of large files are made
-	recorder   recorder
-	lookout    atomic.Pointer[lookout] // nil: nobody asks who reads what
-	logged     causes
-	working    sync.WaitGroup // workers; added to under mu while not closed
+	inflated    *pool
+	compressed  *pool
+	warm        atomic.Pointer[warm] // nil without a warm file; a replacement begins with the same pieces
+	capture     *capture             // nil without Config.KeepWarm
+	passthrough *passthroughState    // nil unless passthrough was negotiated
+	copier      *copier              // nil unless copies of large files are made
+	recorder    recorder
+	watcher     atomic.Pointer[readWatcher] // nil unless Readers is running
+	logged      loggedCauses
+	working     sync.WaitGroup // workers; added to under mu while not closed
 
 	mu sync.Mutex // for everything in cache
 	cache
 }
 
-// New checks that the parts of c belong together.
+// New checks that c is consistent and returns a Server for it.
 func New(c Config) (*Server, error) {
 	if c.Table == nil || c.Blobs == nil {
 		return nil, errors.New("lazyfs: no table or no blobs")
@@ -179,7 +181,7 @@ func New(c Config) (*Server, error) {
 	}
 	c.setDefaults()
 	s := &Server{
-		table: c.Table, look: c.Presentation, xattrs: c.AlwaysXattrs || c.Table.AnyXattrs(c.Presentation), layers: c.Layers, log: c.Log, cfg: c, slots: c.Slots, serving: make(chan struct{}),
+		table: c.Table, presentation: c.Presentation, xattrs: c.AlwaysXattrs || c.Table.AnyXattrs(c.Presentation), layers: c.Layers, log: c.Log, cfg: c, slots: c.Slots, serving: make(chan struct{}),
 		inflated: newPool(4 << 20), compressed: newPool(4 << 20), spans: newSources(c.Layers, c.Blobs, c.Reuse),
 	}
 	s.recorder.init(c.Layers)
@@ -197,18 +199,19 @@ func New(c Config) (*Server, error) {
 	}
 	if c.KeepWarm != nil {
 		s.capture = &capture{keep: c.KeepWarm, layers: c.Layers}
-		s.capture.over.Store(c.Warm != nil)
+		s.capture.stopped.Store(c.Warm != nil)
 	}
 	return s, nil
 }
 
-// copiers is how many loops may copy replies beside the one at the device. One copies about as fast as four threads inflate.
-func copiers(inflaters int) int { return max(1, inflaters/4) }
+// maxCopyingLoops returns how many loops may copy replies in addition to the one that reads the device. One loop copies
+// about as fast as four threads decompress.
+func maxCopyingLoops(inflaters int) int { return max(1, inflaters/4) }
 
-func defaultLoops(inflaters int) int { return 3 + copiers(inflaters) }
+func defaultLoops(inflaters int) int { return 3 + maxCopyingLoops(inflaters) }
 
-// Threads is the GOMAXPROCS of a process whose server inflates so many spans at once: requests that need no inflating must not wait for
-// those that do, nor for those that wait for the disk.
+// Threads returns the GOMAXPROCS for a server with the given number of decompressors. It includes a thread for each
+// loop, so that cheap requests never wait behind decompression or disk reads.
 func Threads(inflaters int) int { return inflaters + defaultLoops(inflaters) }
 
 // DefaultMemory is the size of the decompressed cache: 14 MiB for each decompressor, within 1/128 of the node's RAM,
@@ -248,9 +251,9 @@ func (c *Config) setDefaults() {
 	}
 }
 
-// Serve answers the requests that come over dev until the file system is unmounted, which is its ordinary
-// end (nil), or until ctx ends. In the latter case what had not been answered stays in the slots; the threads
-// that wait for requests end with the mount or the process. Serve is called once. It does not close dev.
+// Serve answers requests from dev until the file system is unmounted, when it returns nil, or until ctx ends. In the
+// latter case, unanswered requests stay in their slots, and threads that are blocked on the device remain until the
+// mount or the process ends. Serve may be called only once. It does not close dev.
 func (s *Server) Serve(ctx context.Context, dev *os.File) error {
 	if len(s.cfg.Init.Reply) == 0 {
 		in, err := MountOptions{}.For(s.cfg).Negotiate(dev, s.cfg.Compat)
@@ -278,18 +281,18 @@ func (s *Server) Serve(ctx context.Context, dev *os.File) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	s.ctx = ctx
-	s.door.late = time.AfterFunc(longDisk, s.letIn)
-	defer s.door.late.Stop()
+	s.devLock.watchdog = time.AfterFunc(watchdogInterval, s.preemptLockedRead)
+	defer s.devLock.watchdog.Stop()
 	close(s.serving)
 	s.log.Debug("serving", "init", s.cfg.Init.String(), "inodes", s.table.Len(), "layers", len(s.layers))
 
-	left := s.slots.left()
+	unanswered := s.slots.unanswered()
 	s.working.Add(1)
-	go func() { // beside the loops: some may wait for the disk
+	go func() { // runs concurrently with the loops, because these requests may wait for the disk
 		defer s.working.Done()
 		w := newScratch()
 		defer w.pipe.close()
-		for _, sl := range left {
+		for _, sl := range unanswered {
 			if !s.dispatch(w, sl) {
 				s.slots.put(sl)
 			}
@@ -298,20 +301,20 @@ func (s *Server) Serve(ctx context.Context, dev *os.File) error {
 	}()
 	s.startReplay()
 	defer s.deliverProfile()
-	kept := make(chan struct{})
-	go func() { defer close(kept); s.keepHouse(ctx) }()
-	grown := make(chan struct{})
-	go func() { defer close(grown); s.makeBacking(ctx) }()
+	housekeepingDone := make(chan struct{})
+	go func() { defer close(housekeepingDone); s.housekeeping(ctx) }()
+	backingDone := make(chan struct{})
+	go func() { defer close(backingDone); s.makeBacking(ctx) }()
 
 	ends := make(chan error, s.cfg.Loops)
 	for range s.cfg.Loops {
 		go func() { ends <- s.loop() }()
 	}
-	ended := false // all loops
+	ended := false // whether all loops have returned
 	defer func() {
 		cancel()
-		<-kept
-		<-grown
+		<-housekeepingDone
+		<-backingDone
 		s.drain()
 		if ended {
 			s.slots.unmap()
@@ -331,7 +334,7 @@ func (s *Server) Serve(ctx context.Context, dev *os.File) error {
 	return nil
 }
 
-// counters are the Stats while they are counted.
+// counters holds the live values behind Stats.
 type counters struct {
 	requests, reads, readBytes, hits, misses, interrupted  atomic.Int64
 	inflated, inflatedBytes, fetchedBytes, inflateTime     atomic.Int64
@@ -339,27 +342,27 @@ type counters struct {
 	warmBad, copyReads, passed, backed                     atomic.Int64
 }
 
-// Stats is what a Server did since New.
+// Stats describes a Server's activity since New.
 type Stats struct {
 	Requests      int64         `json:"requests"`       // other than reads
 	Reads         int64         `json:"reads"`          // answered or waiting
-	ReadBytes     int64         `json:"read_bytes"`     // asked for by them
+	ReadBytes     int64         `json:"read_bytes"`     // bytes requested by reads
 	Hits          int64         `json:"hits"`           // reads answered from inflated bytes
 	Misses        int64         `json:"misses"`         // reads that had to wait
 	Interrupted   int64         `json:"interrupted"`    // waiting reads given up because the reader was killed
 	Failed        int64         `json:"failed"`         // reads answered with EIO
-	Inflated      int64         `json:"inflated"`       // spans
-	InflatedBytes int64         `json:"inflated_bytes"` // out of them
+	Inflated      int64         `json:"inflated"`       // spans and warm file pieces loaded
+	InflatedBytes int64         `json:"inflated_bytes"` // their decompressed size
 	FetchedBytes  int64         `json:"fetched_bytes"`  // compressed, from Blobs
 	InflateTime   time.Duration `json:"inflate_time"`   // processor time of hashing and inflating
-	AheadInflated int64         `json:"ahead_inflated"` // spans inflated before anybody asked
+	AheadInflated int64         `json:"ahead_inflated"` // spans decompressed ahead of demand
 	AheadUsed     int64         `json:"ahead_used"`     // of these, read later
 	Rejected      int64         `json:"rejected"`       // spans whose bytes did not match their digest
 	WarmPieces    int64         `json:"warm_pieces"`    // pieces read from the warm file
-	WarmBad       int64         `json:"warm_bad"`       // of these, rotten, so that spans were used instead
+	WarmBad       int64         `json:"warm_bad"`       // corrupt pieces, for which spans were used instead
 	CopyReads     int64         `json:"copy_reads"`     // reads answered from copies of files
-	Passed        int64         `json:"passed"`         // opens of files that the kernel reads by itself
-	Backed        int64         `json:"backed"`         // files of which a plain copy was made
+	Passed        int64         `json:"passed"`         // opens that use passthrough
+	Backed        int64         `json:"backed"`         // files of which a decompressed copy was made
 	Waiting       int           `json:"waiting"`        // reads parked now
 	Memory        int64         `json:"memory"`         // bytes of buffers held now
 }

@@ -11,41 +11,40 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Slots is the memory that requests are read into from the device, straight, and stay in until they are
-// answered. When it is shared with another process (NewSharedSlots), a server that dies leaves the
-// requests it had taken from the kernel there, and its successor answers them: nothing depends on the
-// kernel sending them again.
+// Slots is the memory into which requests are read from the device, and where they stay until they are answered. If it
+// is shared with another process (NewSharedSlots), the requests survive the death of a server, and the next server
+// answers them. Recovery does not depend on the kernel resending requests.
 //
-// A slot needs no state besides the request: its header's length is zero unless a request that has not
-// been answered is in it. A server that died between answering and clearing leads to a second answer,
-// which the kernel refuses (ENOENT) because uniques are never used twice.
+// A slot has no state besides the request: the length in its header is nonzero only while the request is unanswered. If
+// a server dies between replying and clearing the slot, the next one replies again. The kernel rejects that reply with
+// ENOENT, because request IDs are never reused.
 type Slots struct {
-	mem      []byte
-	size     int
-	private  bool
-	answered *atomic.Uint64 // replies that the kernel took, of all servers
-	taken    *atomic.Uint64 // slots from here on have never been used
+	mem       []byte
+	size      int
+	private   bool
+	answered  *atomic.Uint64 // replies that the kernel accepted, from all servers of the mount
+	highWater *atomic.Uint64 // slots from here on have never been used
 
 	mu   sync.Mutex
 	free []uint32 // last in, first out, so that few pages are ever touched
 }
 
-// SlotCount is how many requests a connection can have taken and not answered for a successor to find; those beyond are held in
-// private memory. Should their server die, who waits for one of them waits until the mount ends.
+// SlotCount is the number of unanswered requests that can survive a server's death. Further requests are held in
+// private memory; if the server dies, their callers block until the mount ends.
 const SlotCount = 8192
 
-// SlotsSize is the size in bytes of the memory that NewSharedSlots wants. Pages of it that no request
-// was ever in cost nothing. The slots come first, then a page of two words of eight bytes in the order of this machine: how many
-// requests have been answered, and how many slots were ever in use.
+// SlotsSize is the size in bytes of the memory that NewSharedSlots needs. Pages that never held a request cost nothing.
+// The slots are followed by a page with two uint64 values in native byte order: the number of answered requests, and
+// the number of slots ever used.
 const SlotsSize = slotsBytes + 4096
 
 // SlotsVersion changes with the layout of that memory. A server must not use memory of another version.
 const SlotsVersion = 1
 
 const (
-	slotsBytes   = SlotCount * minReadBuffer
-	answeredWord = slotsBytes
-	takenWord    = slotsBytes + 8
+	slotsBytes    = SlotCount * minReadBuffer
+	answeredWord  = slotsBytes
+	highWaterWord = slotsBytes + 8
 )
 
 // NewSharedSlots uses mem, which must be shared by all servers that a mount ever has: zero at first, of
@@ -56,7 +55,7 @@ func NewSharedSlots(mem []byte) (*Slots, error) {
 	}
 	s := &Slots{
 		mem: mem, size: minReadBuffer,
-		answered: (*atomic.Uint64)(unsafe.Pointer(&mem[answeredWord])), taken: (*atomic.Uint64)(unsafe.Pointer(&mem[takenWord])),
+		answered: (*atomic.Uint64)(unsafe.Pointer(&mem[answeredWord])), highWater: (*atomic.Uint64)(unsafe.Pointer(&mem[highWaterWord])),
 	}
 	used := s.used()
 	for i := uint32(SlotCount); i > 0; i-- {
@@ -67,10 +66,10 @@ func NewSharedSlots(mem []byte) (*Slots, error) {
 	return s, nil
 }
 
-// used is how many slots have ever been in use: looking at others would only cost their pages.
-func (s *Slots) used() uint32 { return uint32(min(s.taken.Load(), SlotCount)) }
+// used returns the number of slots ever used. Scanning the others would needlessly allocate their pages.
+func (s *Slots) used() uint32 { return uint32(min(s.highWater.Load(), SlotCount)) }
 
-// AnsweredIn is how many requests have been answered by all servers that shared the slots in memory, so far.
+// AnsweredIn returns the number of requests answered by all servers that have shared the slots in memory.
 func AnsweredIn(memory io.ReaderAt) (uint64, error) {
 	var b [8]byte
 	if _, err := memory.ReadAt(b[:], answeredWord); err != nil {
@@ -91,7 +90,7 @@ func newPrivateSlots() (*Slots, error) {
 	return s, err
 }
 
-// unmap ends private slots, which nobody may use any more.
+// unmap frees the memory of private slots, which must not be used afterwards.
 func (s *Slots) unmap() {
 	if s.private {
 		_ = unix.Munmap(s.mem)
@@ -117,7 +116,7 @@ func (s *Slots) length(i uint32) uint32 {
 	return uint32(b[0]) | uint32(b[1])<<8 | uint32(b[2])<<16 | uint32(b[3])<<24
 }
 
-// take is a free slot whose header is zero.
+// take returns a free slot whose header is zero.
 func (s *Slots) take() slot {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -127,12 +126,12 @@ func (s *Slots) take() slot {
 	}
 	i := s.free[n-1]
 	s.free = s.free[:n-1]
-	if s.taken.Load() <= uint64(i) {
-		s.taken.Store(uint64(i) + 1)
+	if s.highWater.Load() <= uint64(i) {
+		s.highWater.Store(uint64(i) + 1)
 	}
 	sl := s.at(i)
-	// Its page must be there when the kernel copies a request into it: finding one then would fail in a process that is
-	// being killed, and the kernel would answer the request with EIO.
+	// Touch the page before the kernel copies a request into it. A page fault during that copy fails in a process that is
+	// being killed, and the kernel would fail the request with EIO.
 	sl.clear()
 	return sl
 }
@@ -151,8 +150,8 @@ func (s *Slots) put(sl slot) {
 	s.mu.Unlock()
 }
 
-// left are the slots in which a server that died left requests. Called once, before any take.
-func (s *Slots) left() []slot {
+// unanswered returns the slots that hold requests from a previous server. It is called once, before any take.
+func (s *Slots) unanswered() []slot {
 	var l []slot
 	for i := range s.used() {
 		if s.length(i) != 0 {

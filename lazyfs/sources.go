@@ -9,8 +9,8 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// Reuse lets the files of an image be read from donors: other layers with the same content. The caller vouches for
-// that. A donor's span that is missing or corrupt costs only a read from the image's own layer.
+// Reuse lets the files of an image be read from donors: other layers with the same content. The caller guarantees that
+// the content is equal. If a donor's span is missing or corrupt, the read falls back to the image's own layer.
 type Reuse struct {
 	Donors []Donor
 	// Matches has, for each of the image's layers, ranges in order and without overlap. It may be shorter than the list of
@@ -23,7 +23,7 @@ type Donor struct {
 	Ref   ztoc.BlobRef
 	Ztoc  Ztoc
 	Blobs Blobs // must be Local
-	// Remote has spans that are not local read from Blobs too, unless the image's own are local.
+	// Remote allows fetching the donor's spans over the network, unless the image's own span is local.
 	Remote bool
 }
 
@@ -35,15 +35,15 @@ type Match struct {
 	Offset int64
 }
 
-// A source is a layer or a donor, with the way to its blob.
+// A source is a layer or a donor, with the Blobs that supplies it.
 type source struct {
-	ref    ztoc.BlobRef
-	ztoc   Ztoc
-	blobs  Blobs
-	ahead  Prefetcher // blobs, or nil
-	local  Local      // likewise
-	donor  bool
-	remote bool
+	ref        ztoc.BlobRef
+	ztoc       Ztoc
+	blobs      Blobs
+	prefetcher Prefetcher // blobs, or nil
+	local      Local      // likewise
+	donor      bool
+	remote     bool
 }
 
 func (s *source) has(span int) bool {
@@ -72,7 +72,7 @@ type sources struct {
 func newSources(layers []Layer, blobs Blobs, reuse *Reuse) *sources {
 	ss := &sources{layers: len(layers)}
 	add := func(s source) {
-		s.ahead, _ = s.blobs.(Prefetcher)
+		s.prefetcher, _ = s.blobs.(Prefetcher)
 		s.local, _ = s.blobs.(Local)
 		ss.list = append(ss.list, s)
 	}

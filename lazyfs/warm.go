@@ -20,18 +20,18 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// The warm file holds the inflated bytes of a profile, in its order, so that the next start of the same
-// program reads them from a disk in one sweep instead of inflating. Little endian:
+// The warm file holds the decompressed bytes of a profile in order, so that the next start of the same program reads
+// them sequentially from disk instead of decompressing spans. The format is little endian:
 //
 //	header   "\x89mwarm\r\n", version uint32, zeros up to 4096 bytes
-//	data     the pieces, one behind the other
+//	data     the pieces, concatenated
 //	index    of each piece: layer uint32, length uint32, offset in the inflated layer uint64, 32 bytes of checksum
 //	footer   number of pieces uint64, SHA-256 over the digests of the image's layers, SHA-256 of the index and the
 //	         footer before this field, "\x89mwarm\r\n"
 //
-// A piece has at most WarmPiece bytes. It is checked each time it is read, so the file needs no care: a rotten piece costs
-// the inflating it would have saved. The checksum is a CRC-32C followed by zeros; in version 1 it is a SHA-256. It lies
-// beside the data, so either detects only accidents.
+// A piece has at most WarmPiece bytes. It is checked on every read, so the file needs no other protection: a corrupt
+// piece only costs the decompression that it would have saved. The checksum is a CRC-32C followed by zeros, or a
+// SHA-256 in version 1. It is stored with the data, so either kind detects only accidental damage.
 const (
 	warmMagic   = "\x89mwarm\r\n"
 	warmVersion = 2
@@ -39,10 +39,10 @@ const (
 	warmEntry   = 16 + sha256.Size
 	warmFooter  = 8 + 2*sha256.Size + len(warmMagic)
 
-	// WarmPiece is the most bytes of a piece: what the kernel asks for at once when a file is read in order.
+	// WarmPiece is the maximum size of a piece. It equals the kernel's request size for sequential reads.
 	WarmPiece = 128 << 10
 
-	warmGrowth = 1 << 20 // bytes that a warm file grows by at least
+	warmGrowth = 1 << 20 // minimum number of new bytes for which a warm file is rewritten
 
 	maxWarmPieces = MaxProfileRanges + MaxProfileBytes/WarmPiece
 )
@@ -63,7 +63,7 @@ type warm struct {
 	version uint32
 	pieces  []warmPiece
 	byLayer [][]int // sorted by offset
-	rotten  []atomic.Bool
+	corrupt []atomic.Bool
 	end     int64 // of the data
 }
 
@@ -78,7 +78,7 @@ func pieceSum(version uint32, b []byte) (sum [sha256.Size]byte) {
 	return sum
 }
 
-// layersSum is what a warm file belongs to.
+// layersSum returns the hash that ties a warm file to an image's layers.
 func layersSum(layers []Layer) [sha256.Size]byte {
 	h := sha256.New()
 	for _, l := range layers {
@@ -89,16 +89,15 @@ func layersSum(layers []Layer) [sha256.Size]byte {
 	return [sha256.Size]byte(h.Sum(nil))
 }
 
-// WriteWarm writes the warm file of p to w. It needs no server: bytes come from blobs with the priority of a prefetch and
-// are inflated one span after the other, in the calling goroutine; a few spans are remembered, because profiles come
-// back to them.
+// WriteWarm writes the warm file of p to w. It needs no server: it reads from blobs at prefetch priority and
+// decompresses one span at a time in the calling goroutine. It caches a few spans, because profiles revisit them.
 func WriteWarm(ctx context.Context, w io.Writer, layers []Layer, blobs Blobs, p Profile) error {
 	return writeWarm(ctx, w, layers, newSources(layers, blobs, nil), nil, p)
 }
 
-// writeWarm writes what old has, each piece with its number, and behind that what p has beyond it.
+// writeWarm writes the pieces of old, which keep their indexes, followed by the parts of p that old lacks.
 func writeWarm(ctx context.Context, w io.Writer, layers []Layer, from *sources, old *warm, p Profile) error {
-	in := &inflater{from: from, budget: 16 << 20}
+	in := &layerReader{from: from, budget: 16 << 20}
 	out, err := newWarmWriter(w)
 	if err != nil {
 		return err
@@ -114,14 +113,14 @@ func writeWarm(ctx context.Context, w io.Writer, layers []Layer, from *sources, 
 			return err
 		}
 	}
-	var there Profile
+	var valid Profile
 	for _, r := range p.Ranges {
 		if r.Layer >= 0 && r.Layer < len(layers) && !layers[r.Layer].Generated {
 			r.End = min(r.End, inflatedSize(layers[r.Layer]))
-			there.Ranges = append(there.Ranges, r)
+			valid.Ranges = append(valid.Ranges, r)
 		}
 	}
-	for _, r := range old.without((Profile{}).Merge(there)).Ranges { // no byte twice
+	for _, r := range old.without((Profile{}).Merge(valid)).Ranges { // Merge removes overlaps
 		for at := r.Start; at < r.End; at += int64(len(buf)) {
 			buf = buf[:min(r.End-at, WarmPiece)]
 			if err := in.read(ctx, r.Layer, at, buf); err != nil {
@@ -149,7 +148,7 @@ func newWarmWriter(w io.Writer) (*warmWriter, error) {
 	return &warmWriter{w: w}, err
 }
 
-// add appends a piece of at most WarmPiece bytes. Beyond what a warm file may hold it does nothing.
+// add appends a piece of at most WarmPiece bytes. It does nothing if the file is full.
 func (x *warmWriter) add(layer int, off int64, b []byte) error {
 	if len(x.index) >= maxWarmPieces*warmEntry {
 		return nil
@@ -166,35 +165,35 @@ func (x *warmWriter) add(layer int, off int64, b []byte) error {
 }
 
 func (x *warmWriter) end(layers []Layer) error {
-	belongs := layersSum(layers)
+	imageSum := layersSum(layers)
 	tail := binary.LittleEndian.AppendUint64(x.index, uint64(len(x.index)/warmEntry))
-	tail = append(tail, belongs[:]...)
+	tail = append(tail, imageSum[:]...)
 	sum := sha256.Sum256(tail)
 	tail = append(append(tail, sum[:]...), warmMagic...)
 	_, err := x.w.Write(tail)
 	return err
 }
 
-// An inflater reads inflated layers, with the spans it needed last at hand.
-type inflater struct {
+// A layerReader reads decompressed layers through a small LRU cache of spans.
+type layerReader struct {
 	from   *sources
-	budget int        // bytes of spans
-	held   int        // of it
-	spans  []inflated // last used last
+	budget int          // limit on held
+	held   int          // bytes in spans
+	spans  []cachedSpan // least recently used first
 }
 
 // LayerReader returns a function that reads and verifies decompressed layers without a server. It keeps the last span, and
 // is for one goroutine.
 func (c Config) LayerReader() func(ctx context.Context, layer int, off int64, p []byte) error {
-	return (&inflater{from: newSources(c.Layers, c.Blobs, c.Reuse)}).read
+	return (&layerReader{from: newSources(c.Layers, c.Blobs, c.Reuse)}).read
 }
 
-type inflated struct {
+type cachedSpan struct {
 	id  unitID
 	buf []byte
 }
 
-func (in *inflater) read(ctx context.Context, layer int, off int64, p []byte) error {
+func (in *layerReader) read(ctx context.Context, layer int, off int64, p []byte) error {
 	for len(p) > 0 {
 		id, lo, have := in.from.locate(layer, off)
 		if id == zeroUnit {
@@ -214,8 +213,8 @@ func (in *inflater) read(ctx context.Context, layer int, off int64, p []byte) er
 	return nil
 }
 
-func (in *inflater) span(ctx context.Context, id unitID) ([]byte, error) {
-	if at := slices.IndexFunc(in.spans, func(s inflated) bool { return s.id == id }); at >= 0 {
+func (in *layerReader) span(ctx context.Context, id unitID) ([]byte, error) {
+	if at := slices.IndexFunc(in.spans, func(s cachedSpan) bool { return s.id == id }); at >= 0 {
 		s := in.spans[at]
 		in.spans = append(slices.Delete(in.spans, at, at+1), s)
 		return s.buf, nil
@@ -239,7 +238,7 @@ func (in *inflater) span(ctx context.Context, id unitID) ([]byte, error) {
 			return nil, errors.Join(e, err)
 		}
 	}
-	in.spans = append(in.spans, inflated{id, buf})
+	in.spans = append(in.spans, cachedSpan{id, buf})
 	for in.held += len(buf); in.held > in.budget && len(in.spans) > 1; {
 		in.held -= len(in.spans[0].buf)
 		in.spans = slices.Delete(in.spans, 0, 1)
@@ -278,7 +277,7 @@ func openWarm(f *os.File, layers []Layer) (*warm, error) {
 	if n > maxWarmPieces || int64(n)*warmEntry > size-int64(warmHeader+warmFooter) {
 		return nil, bad(fmt.Sprintf("%d pieces", n))
 	}
-	w := &warm{f: f, version: version, pieces: make([]warmPiece, n), byLayer: make([][]int, len(layers)), rotten: make([]atomic.Bool, n)}
+	w := &warm{f: f, version: version, pieces: make([]warmPiece, n), byLayer: make([][]int, len(layers)), corrupt: make([]atomic.Bool, n)}
 	index := make([]byte, int64(n)*warmEntry, int(n)*warmEntry+warmFooter)
 	if _, err := f.ReadAt(index, size-int64(warmFooter)-int64(len(index))); err != nil && len(index) > 0 {
 		return nil, err
@@ -318,8 +317,8 @@ func openWarm(f *os.File, layers []Layer) (*warm, error) {
 	return w, nil
 }
 
-// find is the piece that has byte off of a layer, how far into it that is and how many bytes it has from there on; or
-// -1 and how many bytes from off on are in no piece.
+// find returns the piece that holds byte off of a layer, the byte's offset in it, and the number of bytes from there to
+// its end. If no intact piece holds the byte, piece is -1 and have is the length of the gap.
 func (w *warm) find(layer int, off int64) (piece int, lo, have int64) {
 	if w == nil {
 		return -1, 0, math.MaxInt64 - off
@@ -338,7 +337,7 @@ func (w *warm) find(layer int, off int64) (piece int, lo, have int64) {
 	switch {
 	case p.off > off:
 		return -1, 0, p.off - off
-	case w.rotten[l[i]].Load():
+	case w.corrupt[l[i]].Load():
 		return -1, 0, p.off + int64(p.n) - off
 	}
 	return l[i], off - p.off, p.off + int64(p.n) - off
@@ -346,7 +345,7 @@ func (w *warm) find(layer int, off int64) (piece int, lo, have int64) {
 
 func (w *warm) size(piece int) int64 { return int64(w.pieces[piece].n) }
 
-// bytes is how many bytes the pieces have.
+// bytes returns the total size of the pieces.
 func (w *warm) bytes() int64 {
 	if w == nil {
 		return 0
@@ -361,7 +360,7 @@ func (w *warm) len() int {
 	return len(w.pieces)
 }
 
-// without is what of p is in no piece.
+// without returns the parts of p that w does not hold.
 func (w *warm) without(p Profile) (out Profile) {
 	for _, r := range p.Ranges {
 		for at := r.Start; at < r.End; {
@@ -376,7 +375,7 @@ func (w *warm) without(p Profile) (out Profile) {
 	return out
 }
 
-// read reads a piece and checks it. A piece that is not what was written is not offered again.
+// read reads and verifies a piece. On failure it marks the piece corrupt, so that find no longer returns it.
 func (w *warm) read(p []byte, piece int) error {
 	m := &w.pieces[piece]
 	_, err := w.f.ReadAt(p, m.at)
@@ -384,7 +383,7 @@ func (w *warm) read(p []byte, piece int) error {
 		err = errors.New("it does not match its checksum")
 	}
 	if err != nil {
-		w.rotten[piece].Store(true)
+		w.corrupt[piece].Store(true)
 		return fmt.Errorf("piece %d at %d: %w", piece, m.at, err)
 	}
 	return nil
@@ -401,12 +400,12 @@ func (w *warm) advise() {
 	}
 }
 
-// useWarm has what the new warm file f has read from there from now on. nil: there is none.
+// useWarm switches reads to the new warm file f. If f is nil or invalid, it logs any unexpected error.
 func (s *Server) useWarm(f *os.File, err error) {
 	if f != nil {
 		var w *warm
 		if w, err = openWarm(f, s.layers); err == nil {
-			s.warm.Store(w) // the old one's file is closed when nobody refers to it any more
+			s.warm.Store(w) // the garbage collector closes the old file
 			return
 		}
 		_ = f.Close()
@@ -416,24 +415,25 @@ func (s *Server) useWarm(f *os.File, err error) {
 	}
 }
 
-// growWarm writes a larger warm file when programs that started later have read much that it lacks: containers of one image share a mount.
+// growWarm writes a larger warm file if later programs have read much data that it lacks. This happens because all
+// containers of an image share one mount.
 func (s *Server) growWarm(ctx context.Context) {
 	old := s.warm.Load()
-	p := old.without(s.capture.beyond())
+	p := old.without(s.capture.laterReads())
 	if n := p.Bytes(); n < max(warmGrowth, old.bytes()/8) || s.stats.warmBad.Load() > 0 || !s.allLocal(p.Ranges) {
 		return
 	}
 	AtIdle(func() {
 		f, err := s.cfg.KeepWarm(func(w io.Writer) error {
-			return writeWarm(ctx, polite{ctx, s, w}, s.layers, s.spans, old, p)
+			return writeWarm(ctx, yieldingWriter{ctx, s, w}, s.layers, s.spans, old, p)
 		})
-		if err == nil || ctx.Err() == nil { // else the mount ends
+		if err == nil || ctx.Err() == nil { // an error during shutdown is not logged
 			s.useWarm(f, err)
 		}
 	})
 }
 
-// readLayer fills p from off of an inflated layer, loading what is not at hand ahead of nobody.
+// readLayer fills p from offset off of a decompressed layer. It loads missing units at the lowest priority.
 func (s *Server) readLayer(ctx context.Context, layer int, off int64, p []byte) error {
 	for len(p) > 0 {
 		id, lo, have := s.locate(layer, off)
@@ -442,7 +442,7 @@ func (s *Server) readLayer(ctx context.Context, layer int, off int64, p []byte) 
 		}
 		u, err := s.acquire(ctx, id)
 		if errors.Is(err, errReplan) {
-			continue // it is not offered again
+			continue // locate does not return the failed unit again
 		}
 		if err != nil {
 			return err
@@ -462,7 +462,7 @@ func (s *Server) acquire(ctx context.Context, id unitID) (*unit, error) {
 	created := s.loadAhead(id, &none)
 	u := s.units[id]
 	if created {
-		s.settle(u)
+		s.uncharge(u)
 	}
 	if u.state == ready {
 		u.refs++
@@ -470,13 +470,13 @@ func (s *Server) acquire(ctx context.Context, id unitID) (*unit, error) {
 		s.mu.Unlock()
 		return u, nil
 	}
-	m := &miss{inner: make(chan error, 1)}
+	m := &miss{internal: make(chan error, 1)}
 	u.wait(m)
-	s.start()
+	s.startLoads()
 	s.mu.Unlock()
 	var err error
 	select {
-	case err = <-m.inner:
+	case err = <-m.internal:
 		return u, err
 	case <-ctx.Done():
 		err = context.Cause(ctx)
@@ -485,9 +485,9 @@ func (s *Server) acquire(ctx context.Context, id unitID) (*unit, error) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	m.over = true
+	m.done = true
 	select {
-	case e := <-m.inner:
+	case e := <-m.internal:
 		if e == nil {
 			u.refs--
 		}

@@ -58,13 +58,13 @@ const (
 	direntSize     = 24                                   // struct fuse_dirent without its name
 	initOutSize    = int(unsafe.Sizeof(fuse.InitOut{}))   // 64
 	minReadBuffer  = 8192                                 // FUSE_MIN_READ_BUFFER
-	forever        = 10 * 365 * 24 * 3600                 // seconds a kernel may keep what we said: an image never changes
+	forever        = 10 * 365 * 24 * 3600                 // kernel cache timeout in seconds; an image never changes
 	protocolMajor  = 7
 	protocolMinor  = 41 // the newest we speak
 	oldestProtocol = 26 // Linux 4.9; RHEL 8's 4.18 speaks 7.27 or later
 )
 
-// as reads the fixed part of a request; nil when the request is too short for it.
+// as casts the fixed part of a request to T, or returns nil if the request is too short.
 func as[T any](req []byte) *T {
 	var t T
 	if uintptr(len(req)) < unsafe.Sizeof(t) {
@@ -73,12 +73,12 @@ func as[T any](req []byte) *T {
 	return (*T)(unsafe.Pointer(unsafe.SliceData(req)))
 }
 
-// bytesOf is v as it goes over the wire.
+// bytesOf returns the memory of v, which is its wire format.
 func bytesOf[T any](v *T) []byte {
 	return unsafe.Slice((*byte)(unsafe.Pointer(v)), unsafe.Sizeof(*v))
 }
 
-// cstring is the bytes of b before its first NUL, or all of them.
+// cstring returns b up to its first NUL, or all of b if there is none.
 func cstring(b []byte) []byte {
 	for i, c := range b {
 		if c == 0 {
@@ -88,8 +88,7 @@ func cstring(b []byte) []byte {
 	return b
 }
 
-// appendDirent appends one struct fuse_dirent: its inode, the offset that continues behind it, its
-// type and name, padded to 8 bytes.
+// appendDirent appends one struct fuse_dirent, padded to 8 bytes. off is the offset of the next entry.
 func appendDirent(b []byte, ino, off uint64, mode uint32, name []byte) []byte {
 	le := binary.NativeEndian
 	b = le.AppendUint64(b, ino)

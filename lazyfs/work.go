@@ -10,31 +10,31 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// newUnit is unit id, not at hand, in no queue yet.
+// newUnit adds a cache entry for id, which is neither loaded nor queued yet.
 func (s *Server) newUnit(id unitID) *unit {
 	u := &unit{id: id}
 	if id.source() == warmSource {
 		u.size = s.warm.Load().size(id.index())
 	} else {
 		span := s.spans.of(id).ztoc.Span(id.index())
-		u.size, u.packed = span.Out.Len(), span.Blob.Len()
+		u.size, u.compressedSize = span.Out.Len(), span.Blob.Len()
 	}
 	s.units[id] = u
 	return u
 }
 
-// isLocal says whether a unit can be loaded without the network.
+// isLocal reports whether a unit can be loaded without the network.
 func (s *Server) isLocal(id unitID) bool {
 	return id.source() == warmSource || s.spans.of(id).has(id.index())
 }
 
-// demand has u, which is not ready, loaded because somebody waits for it; urgent puts it before all others
-// that wait.
+// demand queues u, which is not ready, for a waiting reader, or raises its priority if it is already loading. urgent
+// puts it at the front of the queue.
 func (s *Server) demand(u *unit, urgent bool) {
 	if u.state == loading {
-		if u.fetching && !u.poked {
-			u.poked = true
-			go s.poke(u)
+		if u.fetching && !u.promoted {
+			u.promoted = true
+			go s.promote(u)
 		}
 		u.demand = true
 		return
@@ -43,9 +43,9 @@ func (s *Server) demand(u *unit, urgent bool) {
 		return
 	}
 	u.demand = true
-	l := &s.far
+	l := &s.remote
 	if s.isLocal(u.id) {
-		l = &s.near
+		l = &s.local
 	}
 	if urgent {
 		l.q.pushFront(u)
@@ -54,22 +54,23 @@ func (s *Server) demand(u *unit, urgent bool) {
 	}
 }
 
-// loadAhead has the unit loaded before anybody asks, against a budget; false when it is at hand or on its way.
+// loadAhead queues a unit for read-ahead and charges it to budget. It returns false if the unit is already cached,
+// queued or loading.
 func (s *Server) loadAhead(id unitID, budget *int64) bool {
 	if s.units[id] != nil {
 		return false
 	}
 	u := s.newUnit(id)
-	u.ahead = budget
+	u.budget = budget
 	*budget += u.size
-	s.idle.q.push(u)
+	s.prefetch.q.push(u)
 	return true
 }
 
-// poke raises a fetch that was begun ahead: reading the same range on demand joins it. What it reads is not
-// used, so little memory is enough. The bytes may have come another way, for another process of the host: then the fetch may still wait for what it was joined with,
-// and is begun anew.
-func (s *Server) poke(u *unit) {
+// promote raises a running prefetch to demand priority by reading the same range, which Blobs merges with it. The data
+// is discarded, so a small buffer is enough. If another process on the node fetched the bytes meanwhile, the prefetch
+// may still be waiting for the request that it joined, so promote cancels it afterwards and fetch retries.
+func (s *Server) promote(u *unit) {
 	from := s.spans.of(u.id)
 	r := from.ztoc.Span(u.id.index()).Blob
 	buf := make([]byte, min(r.Len(), 64<<10))
@@ -82,17 +83,17 @@ func (s *Server) poke(u *unit) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	u.again()
+	u.cancelPrefetch()
 }
 
-// start begins as many loads as the lanes allow. A worker lives as long as there is work.
-func (s *Server) start() {
+// startLoads starts as many workers as the load classes allow. A worker exits when there is no more work.
+func (s *Server) startLoads() {
 	if s.closed {
 		return
 	}
-	s.pump()
+	s.advanceReplay()
 	for {
-		u := s.next()
+		u := s.nextLoad()
 		if u == nil {
 			return
 		}
@@ -101,12 +102,12 @@ func (s *Server) start() {
 	}
 }
 
-// next is the load that comes next: what is local, what is waited for, what is ahead.
-func (s *Server) next() *unit {
+// nextLoad dequeues the next unit to load, trying local demand, remote demand and prefetch in that order.
+func (s *Server) nextLoad() *unit {
 	if s.closed {
 		return nil
 	}
-	for _, l := range [...]*lane{&s.near, &s.far, &s.idle} {
+	for _, l := range [...]*loadClass{&s.local, &s.remote, &s.prefetch} {
 		if u := l.take(); u != nil {
 			return u
 		}
@@ -116,7 +117,7 @@ func (s *Server) next() *unit {
 
 var scratches = sync.Pool{New: func() any { return newScratch() }}
 
-// work loads u, wakes who waits for it, and goes on with the next.
+// work loads u, resumes the reads that wait for it, and continues with the next unit.
 func (s *Server) work(u *unit) {
 	defer s.working.Done()
 	w := scratches.Get().(*scratch)
@@ -130,16 +131,16 @@ func (s *Server) work(u *unit) {
 		for m := waiting; m != nil; m = m.next {
 			m.on = nil
 			delete(s.parked, m.unique)
-			if m.inner != nil && !m.over {
+			if m.internal != nil && !m.done {
 				if err == nil {
 					u.refs++
 				}
-				m.inner <- err
+				m.internal <- err
 			}
 		}
-		u.lane.workers--
-		u.lane.bytes -= u.packed
-		u.lane = nil
+		u.class.workers--
+		u.class.bytes -= u.compressedSize
+		u.class = nil
 		if err == nil {
 			u.state = ready
 			u.refs++
@@ -151,14 +152,14 @@ func (s *Server) work(u *unit) {
 			}
 		} else {
 			delete(s.units, u.id)
-			s.settle(u)
+			s.uncharge(u)
 		}
-		s.start()
+		s.startLoads()
 		s.mu.Unlock()
 
 		for m := waiting; m != nil; {
 			next := m.next
-			if m.inner == nil {
+			if m.internal == nil {
 				s.resume(w, m, err)
 			}
 			m = next
@@ -168,7 +169,7 @@ func (s *Server) work(u *unit) {
 		if err == nil {
 			u.refs--
 		}
-		u = s.next()
+		u = s.nextLoad()
 		s.mu.Unlock()
 	}
 }
@@ -177,10 +178,10 @@ func (s *Server) work(u *unit) {
 // to the layer's own spans.
 var errReplan = errors.New("a cached copy is unusable")
 
-// maxRejects bounds how often one load takes bytes that turn out wrong, whatever Blobs says.
+// maxRejects limits the retries of one load after digest mismatches, even if Blobs would allow more.
 const maxRejects = 8
 
-// load fetches u's compressed bytes, inflates them, which proves them, and leaves the result in u.buf.
+// load fetches, verifies and decompresses u, and leaves the result in u.buf.
 func (s *Server) load(u *unit) error {
 	if u.id.source() == warmSource {
 		return s.loadWarm(u)
@@ -209,16 +210,16 @@ func (s *Server) loadSpan(u *unit, from *source) error {
 			return fmt.Errorf("layer %s: %w", from.ref.Digest, err)
 		}
 		s.stats.fetchedBytes.Add(int64(len(packed)))
-		s.inflater(u)
+		s.acquireCPU(u)
 		buf, err := s.reserve(u)
 		if err != nil {
-			s.leave()
+			s.releaseCPU()
 			return err
 		}
 		began := time.Now()
 		err = from.ztoc.Inflate(buf, u.id.index(), packed)
 		s.stats.inflateTime.Add(int64(time.Since(began)))
-		s.leave()
+		s.releaseCPU()
 		if err == nil {
 			u.buf = buf
 			return nil
@@ -234,28 +235,27 @@ func (s *Server) loadSpan(u *unit, from *source) error {
 	}
 }
 
-// fetch reads u's compressed bytes, with the priority of who waits for it.
+// fetch reads u's compressed bytes, at demand priority if a reader waits for it and at prefetch priority otherwise.
 func (s *Server) fetch(u *unit, from *source, p []byte, off int64) error {
 	s.mu.Lock()
 	u.fetching = true
 	if u.demand {
-		u.poked = true // need not be raised
+		u.promoted = true // it starts at demand priority
 		s.mu.Unlock()
 		return from.blobs.ReadAt(s.ctx, from.ref, p, off, ztoc.Demand)
 	}
 	ctx, cancel := context.WithCancel(s.ctx)
 	defer cancel()
-	u.again = cancel
+	u.cancelPrefetch = cancel
 	s.mu.Unlock()
 	err := from.blobs.ReadAt(ctx, from.ref, p, off, ztoc.Prefetch)
-	if err != nil && ctx.Err() != nil && s.ctx.Err() == nil { // see poke
+	if err != nil && ctx.Err() != nil && s.ctx.Err() == nil { // canceled by promote
 		return from.blobs.ReadAt(s.ctx, from.ref, p, off, ztoc.Demand)
 	}
 	return err
 }
 
-// loadWarm reads a piece of the warm file and checks it. A rotten piece is not read again: whoever wants its
-// bytes plans anew and finds spans.
+// loadWarm reads and verifies a piece of the warm file. If the piece is corrupt, its readers plan again and use spans.
 func (s *Server) loadWarm(u *unit) error {
 	buf, err := s.reserve(u)
 	if err != nil {
@@ -277,11 +277,11 @@ func (s *Server) loadWarm(u *unit) error {
 	return nil
 }
 
-// inflater waits until u may use a processor. Loads that somebody waits for go first.
-func (s *Server) inflater(u *unit) {
+// acquireCPU waits until u may be decompressed. Demand loads go first.
+func (s *Server) acquireCPU(u *unit) {
 	s.mu.Lock()
-	if s.cpu > 0 {
-		s.cpu--
+	if s.freeCPUs > 0 {
+		s.freeCPUs--
 		s.mu.Unlock()
 		return
 	}
@@ -289,15 +289,15 @@ func (s *Server) inflater(u *unit) {
 	s.wake[u] = wake
 	s.cpuWait = append(s.cpuWait, u)
 	s.mu.Unlock()
-	<-wake // bounded: who inflates waits for nothing
+	<-wake // the wait is bounded, because decompression never blocks
 }
 
-// leave ends what inflater began; the next may start.
-func (s *Server) leave() {
+// releaseCPU passes the CPU from acquireCPU to the next waiting load, if any.
+func (s *Server) releaseCPU() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(s.cpuWait) == 0 {
-		s.cpu++
+		s.freeCPUs++
 		return
 	}
 	at := 0
@@ -313,9 +313,9 @@ func (s *Server) leave() {
 	delete(s.wake, c)
 }
 
-// reserve is a buffer for u, for which others are dropped if need be.
+// reserve allocates a buffer for u, evicting other units if necessary.
 func (s *Server) reserve(u *unit) ([]byte, error) {
-	size := int64(class(int(u.size)))
+	size := int64(sizeClass(int(u.size)))
 	s.mu.Lock()
 	free := s.makeRoom(size)
 	s.bytes += size
@@ -343,11 +343,11 @@ func (s *Server) drain() {
 	s.closed = true
 	s.mu.Unlock()
 	s.working.Wait()
-	s.forget()
+	s.dropCache()
 }
 
-// forget drops everything at hand that is not in use.
-func (s *Server) forget() {
+// dropCache evicts all unreferenced units and returns free buffers to the system.
+func (s *Server) dropCache() {
 	s.mu.Lock()
 	limit := s.limit
 	s.limit = 0
