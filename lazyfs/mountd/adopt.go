@@ -9,8 +9,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// startParent starts a parent of exe (empty: this program) for the mount on dir and gives it the mount with m.
-func startParent(exe, dir string, log *os.File, k *kit, m message) (*pipe, *os.Process, error) {
+// startParent starts exe, or this executable if exe is empty, as a parent for the mount on dir. It sends m with the
+// mount's descriptors.
+func startParent(exe, dir string, log *os.File, k *fdSet, m message) (*pipe, *os.Process, error) {
 	ours, theirs, err := newPipe()
 	if err != nil {
 		return nil, nil, err
@@ -22,7 +23,7 @@ func startParent(exe, dir string, log *os.File, k *kit, m message) (*pipe, *os.P
 		ours.Close()
 		return nil, nil, fmt.Errorf("start a parent: %w", err)
 	}
-	go cmd.Wait() //nolint:errcheck // it tells how it ended, or does not
+	go cmd.Wait() //nolint:errcheck // the outcome arrives over the socket, as a message or EOF
 	var files []*os.File
 	m.Files, files = k.pack(false)
 	if err := ours.write(m, files...); err != nil {
@@ -32,13 +33,13 @@ func startParent(exe, dir string, log *os.File, k *kit, m message) (*pipe, *os.P
 	return ours, cmd.Process, nil
 }
 
-// replaceParent is startParent that waits until the new one has taken over.
-func replaceParent(exe, dir string, log *os.File, k *kit, m message, within time.Duration) (*pipe, error) {
+// replaceParent calls startParent and waits until the new parent has taken over.
+func replaceParent(exe, dir string, log *os.File, k *fdSet, m message, within time.Duration) (*pipe, error) {
 	conn, proc, err := startParent(exe, dir, log, k, m)
 	if err != nil {
 		return nil, err
 	}
-	conn.wait(within)
+	conn.setTimeout(within)
 	got, files, err := conn.read()
 	closeAll(files)
 	switch {
@@ -54,36 +55,36 @@ func replaceParent(exe, dir string, log *os.File, k *kit, m message, within time
 		conn.Close()
 		return nil, err
 	}
-	conn.wait(0)
+	conn.setTimeout(0)
 	return conn, nil
 }
 
-// A standby is what a parent knows of those that it is to replace.
+// A standby holds a new parent's handles to the processes that it will replace in an upgrade.
 type standby struct {
-	before *pipe
-	server int // pidfd or, where the kernel has none, -1
-	pid    int
+	predecessor *pipe
+	server      int // pidfd of the old server, or -1 if the kernel has no pidfds
+	pid         int
 }
 
-// adopt makes p the parent of a mount that there is.
+// adopt makes p the parent of an existing mount.
 func (p *parent) adopt(conn *pipe, m message, files []*os.File) (err error) {
 	if m.Standby {
-		p.standby = &standby{before: conn, server: -1, pid: m.PID}
+		p.standby = &standby{predecessor: conn, server: -1, pid: m.PID}
 		if fd, err := unix.PidfdOpen(m.PID, 0); err == nil {
 			p.standby.server = fd
 		}
 	}
-	if p.kit, err = unpack(m, files); err != nil {
+	if p.fds, err = unpack(m, files); err != nil {
 		return err
 	}
-	if p.st, err = p.kit.standing(); err != nil {
+	if p.st, err = p.fds.readState(); err != nil {
 		if !m.Standby {
 			_ = conn.write(message{Kind: kindFailed, Error: err.Error()})
 		}
 		return err
 	}
 	p.start, p.live = p.st.Start, true
-	_ = p.st.Group.join() // a keeper's child is not in it yet
+	_ = p.st.Group.join() // a parent that a Keeper started is not in the cgroup yet
 	switch {
 	case m.Standby:
 		go func() {
@@ -93,64 +94,65 @@ func (p *parent) adopt(conn *pipe, m message, files []*os.File) (err error) {
 				if err != nil {
 					m = message{}
 				}
-				p.events <- event{before: &m}
+				p.events <- event{predecessor: &m}
 				if err != nil {
 					return
 				}
 			}
 		}()
-		return p.again(true)
+		return p.restartServer(true)
 	case m.PID != 0:
 		proc, err := os.FindProcess(m.PID)
 		if err != nil {
 			return err
 		}
 		p.watch(&server{pipe: conn, proc: proc})
-		_ = conn.write(message{Kind: kindHere, PID: os.Getpid()}) // if it has died the goroutine that reads tells
+		_ = conn.write(message{Kind: kindHere, PID: os.Getpid()}) // watch reports it if the server has died
 	default:
-		if err := p.again(false); err != nil {
+		if err := p.restartServer(false); err != nil {
 			return err
 		}
 		_ = conn.write(message{Kind: kindHere, PID: os.Getpid()})
 		conn.Close()
 	}
-	return p.settle()
+	return p.supervise()
 }
 
-// settle begins what the parent of a live mount does beside its server.
-func (p *parent) settle() error {
+// supervise opens the control socket of an adopted mount and starts watching the mount table.
+func (p *parent) supervise() error {
 	p.listen()
 	err := p.watchMounts()
-	if err == nil && !p.kit.mounted(p.st) {
+	if err == nil && !p.fds.mounted(p.st) {
 		p.linger()
 	}
 	return err
 }
 
-// beforeSaid goes on when the parent that this one replaces says so, or has died after its server.
-func (p *parent) beforeSaid(m message) error {
+// handlePredecessor handles a message from the old parent during an upgrade. This parent takes over when it is told to,
+// or when both the old parent and the old server have died.
+func (p *parent) handlePredecessor(m message) error {
 	switch {
 	case p.standby == nil:
 		return nil
 	case m.Kind == kindServe:
 	case m.Kind == "" && p.standby.serverEnded():
 	case m.Kind == "":
-		return errors.New("it was not needed") // the old server makes a parent of its own version
+		return errors.New("it was not needed") // the old server starts a parent of its own version
 	default:
 		return nil
 	}
-	before := p.standby.before
+	predecessor := p.standby.predecessor
 	p.standby = nil
 	err := p.server.pipe.write(message{Kind: kindServe})
 	if err == nil {
-		_ = before.write(message{Kind: kindServing, PID: os.Getpid()})
-	} // else it is dead, and will be replaced
-	before.Close()
-	return p.settle()
+		_ = predecessor.write(message{Kind: kindServing, PID: os.Getpid()})
+	} // otherwise the new server has died, and will be restarted
+	predecessor.Close()
+	return p.supervise()
 }
 
-// serverEnded says whether the old server is dead. Its parent may have died just when it had killed it, so it may take
-// a moment.
+// serverEnded reports whether the old server has exited. It waits up to a second, because the old parent may have died
+// just after killing it.
 func (s *standby) serverEnded() bool {
 	for end := time.Now().Add(time.Second); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
 		if s.server >= 0 {
@@ -166,29 +168,30 @@ func (s *standby) serverEnded() bool {
 	return false
 }
 
-// step is how a parent that was not needed, or is not able, ends: the mount is others'.
-func (p *parent) step(why error) {
+// abortStandby reports why this standby parent will not take over, and kills its server. The old processes keep the
+// mount.
+func (p *parent) abortStandby(why error) {
 	if why == nil {
 		why = errors.New("it was ended")
 	}
-	_ = p.standby.before.write(message{Kind: kindFailed, Error: why.Error()})
+	_ = p.standby.predecessor.write(message{Kind: kindFailed, Error: why.Error()})
 	if p.server != nil {
 		_ = p.server.proc.Kill()
 	}
 }
 
-// An upgrade is an attempt to have another program's processes take over.
+// An upgrade is the old parent's state while it hands the mount over to another executable.
 type upgrade struct {
-	asker *asker
-	pipe  *pipe // to the new parent
-	proc  *os.Process
-	limit *time.Timer
-	over  bool // ours is over: the server was killed, and will not be replaced by us
-	given bool // the new ones were told to go on
+	request      *controlRequest
+	pipe         *pipe // to the new parent
+	proc         *os.Process
+	timeout      *time.Timer
+	serverKilled bool // the old server has been killed, and this parent must not restart it
+	handedOver   bool // the new parent has been told to take over
 }
 
-// beginUpgrade starts an upgrade to the program that a brought along.
-func (p *parent) beginUpgrade(a *asker) error {
+// beginUpgrade starts an upgrade to the executable that is attached to the request.
+func (p *parent) beginUpgrade(a *controlRequest) error {
 	switch {
 	case p.upgrade != nil:
 		return errors.New("another upgrade is in progress")
@@ -201,13 +204,13 @@ func (p *parent) beginUpgrade(a *asker) error {
 	if err != nil {
 		return err
 	}
-	u := &upgrade{asker: a}
-	u.pipe, u.proc, err = startParent(exe, p.start.Dir, os.Stderr, p.kit, message{Kind: kindAdopt, Standby: true, PID: p.server.proc.Pid})
+	u := &upgrade{request: a}
+	u.pipe, u.proc, err = startParent(exe, p.start.Dir, os.Stderr, p.fds, message{Kind: kindAdopt, Standby: true, PID: p.server.proc.Pid})
 	if err != nil {
 		return err
 	}
 	p.upgrade = u
-	u.limit = time.AfterFunc(upgradeWait, func() { _ = u.proc.Kill() })
+	u.timeout = time.AfterFunc(upgradeWait, func() { _ = u.proc.Kill() })
 	go func() {
 		for {
 			m, files, err := u.pipe.read()
@@ -224,70 +227,70 @@ func (p *parent) beginUpgrade(a *asker) error {
 	return nil
 }
 
-// errHandedOver ends a parent whose mount is another's now.
+// errHandedOver makes the parent exit without unmounting, because another parent has taken over.
 var errHandedOver = errors.New("handed over")
 
-func (p *parent) successorSaid(u *upgrade, m message) error {
+func (p *parent) handleSuccessor(u *upgrade, m message) error {
 	if u != p.upgrade {
 		return nil
 	}
 	switch {
-	case m.Kind == kindBuilt && !u.over:
-		// The old server is killed like any that dies: what it has not answered lies in the slots.
-		u.limit.Stop()
-		u.over = true
+	case m.Kind == kindBuilt && !u.serverKilled:
+		// Killing the old server is safe: as after a crash, its unanswered requests stay in the slots.
+		u.timeout.Stop()
+		u.serverKilled = true
 		if p.server == nil {
 			return p.handOver()
 		}
 		if err := p.server.proc.Kill(); err != nil && !errors.Is(err, os.ErrProcessDone) {
-			u.over = false
-			return p.giveUp(u, err)
+			u.serverKilled = false
+			return p.abortUpgrade(u, err)
 		}
-	case m.Kind == kindServing && u.given:
-		u.asker.reply(message{Kind: kindReady, PID: m.PID})
+	case m.Kind == kindServing && u.handedOver:
+		u.request.reply(message{Kind: kindReady, PID: m.PID})
 		return errHandedOver
-	case m.Kind == kindFailed && !u.over:
-		return p.giveUp(u, errors.New(m.Error))
-	case m.Kind == "" && !u.over:
-		return p.giveUp(u, errors.New("the new executable exited; check that it is a muster version that supports upgrades"))
+	case m.Kind == kindFailed && !u.serverKilled:
+		return p.abortUpgrade(u, errors.New(m.Error))
+	case m.Kind == "" && !u.serverKilled:
+		return p.abortUpgrade(u, errors.New("the new executable exited; check that it is a muster version that supports upgrades"))
 	case m.Kind == "":
-		// The new parent died in between. If it had told its server to serve, that one starts another.
+		// The new parent died during the handover. If it had already activated its server, that server starts another parent.
 		time.Sleep(time.Second)
 		if fds := processesOf(p.start.Dir, roleServer, uint32(os.Geteuid())); len(fds) > 0 {
 			closeFDs(fds)
-			u.asker.reply(message{Kind: kindReady})
+			u.request.reply(message{Kind: kindReady})
 			return errHandedOver
 		}
-		u.over = false
-		err := p.giveUp(u, errors.New("the new program's parent died"))
+		u.serverKilled = false
+		err := p.abortUpgrade(u, errors.New("the new program's parent died"))
 		if p.server == nil {
-			err = errors.Join(err, p.again(false))
+			err = errors.Join(err, p.restartServer(false))
 		}
 		return err
 	}
 	return nil
 }
 
-// giveUp goes on without u, and says why.
-func (p *parent) giveUp(u *upgrade, why error) error {
+// abortUpgrade kills the new parent and reports the reason to the client that requested the upgrade.
+func (p *parent) abortUpgrade(u *upgrade, why error) error {
 	p.log.Warn("not upgraded", "error", why)
-	u.limit.Stop()
+	u.timeout.Stop()
 	_ = u.proc.Kill()
 	u.pipe.Close()
-	u.asker.reply(message{Kind: kindRefused, Error: why.Error()})
+	u.request.reply(message{Kind: kindRefused, Error: why.Error()})
 	p.upgrade = nil
 	return nil
 }
 
-// handOver tells the new parent to go on: the old server is dead.
+// handOver tells the new parent to take over. The old server must have exited.
 func (p *parent) handOver() error {
 	u := p.upgrade
-	u.given = true
+	u.handedOver = true
 	if p.control != nil {
-		p.control.Close() // the name is the new one's now
+		p.control.Close() // clients must reach the new parent from now on
 	}
 	if err := u.pipe.write(message{Kind: kindServe}); err != nil {
-		p.log.Warn("the new parent is gone", "error", err) // what reads from it says so too
+		p.log.Warn("the new parent is gone", "error", err) // the goroutine that reads u.pipe reports this too
 	}
 	return nil
 }

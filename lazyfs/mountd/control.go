@@ -15,22 +15,24 @@ import (
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
-// The control socket of a mount is held by its parent: an abstract one, so that it ends with its holder. Its name begins with
-// the device number of the mount, which no other mount of this kernel has, and ends at random: any user may take a name that he
-// can tell beforehand. Whoever asks finds it among the kernel's sockets. Root and the mount's own user may ask:
+// The parent listens on the mount's control socket, which is abstract so that it disappears with the process. Its name
+// starts with the mount's device number, which is unique on the node. It ends with a random suffix, because any user
+// could bind a predictable name first. Clients find it in /proc/net/unix. Root and the mount's owner may send these
+// requests:
 //
-//	upgrade   with a descriptor of a program: answered by ready, or by refused and why
-//	keep      answered by kit, with the mount's descriptors but life, and its program
-//	tie       answered by ready; from then on the mount ends when the connection does, unless free was said on it (tie.go)
+//   - "upgrade" carries the descriptor of an executable. The reply is "ready", or "refused" with a reason.
+//   - "keep" asks for the mount's descriptors. The reply, "kit", includes the executable and omits livenessW.
+//   - "tie" makes the parent unmount when the connection closes, unless the client first sends "free" (tie.go). The
+//     reply is "ready".
 //
-// Who asks sends one packet and gets one.
+// Each request and each reply is one packet.
 
-// controlName is how the name of a mount's control socket begins, as package net writes abstract ones.
+// controlName returns the prefix of a mount's control socket name, in package net's notation for abstract sockets.
 func controlName(c lazyfs.Connection) string {
 	return fmt.Sprintf("@muster-mount-%d-%d", c.Major, c.Minor)
 }
 
-// controlNames are the sockets that may be a mount's: its own, and those of users who pretend to be it.
+// controlNames lists the candidates for a mount's control socket. They may include sockets of impostors.
 func controlNames(c lazyfs.Connection) (names []string, err error) {
 	b, err := os.ReadFile("/proc/net/unix")
 	if err != nil {
@@ -38,26 +40,26 @@ func controlNames(c lazyfs.Connection) (names []string, err error) {
 	}
 	for line := range strings.Lines(string(b)) {
 		_, rest, ok := strings.Cut(strings.TrimSpace(line), controlName(c))
-		if ok && (rest == "" || rest[0] == '-') { // without a random part: of a muster before they had one
+		if ok && (rest == "" || rest[0] == '-') { // older versions of muster add no random suffix
 			names = append(names, controlName(c)+rest)
 		}
 	}
 	return names, nil
 }
 
-// askWait bounds how long somebody who connects may take to ask, and to take the answer.
-const askWait = 5 * time.Second
+// controlTimeout limits how long a client may take to send its request, and to receive the reply.
+const controlTimeout = 5 * time.Second
 
-// An asker is somebody who asked at the control socket, and what he asked.
-type asker struct {
+// A controlRequest is a request from the control socket, with the connection for the reply.
+type controlRequest struct {
 	conn  *pipe
 	m     message
 	files []*os.File
 }
 
-// reply answers, once.
-func (a *asker) reply(m message, files ...*os.File) {
-	a.conn.wait(askWait)
+// reply sends the reply, and closes the connection and the request's files.
+func (a *controlRequest) reply(m message, files ...*os.File) {
+	a.conn.setTimeout(controlTimeout)
 	_ = a.conn.write(m, files...)
 	a.conn.Close()
 	closeAll(a.files)
@@ -78,25 +80,25 @@ func (p *parent) listen() {
 				return // closed
 			}
 			go func() {
-				if a := ask(c); a != nil {
-					p.events <- event{ask: a}
+				if a := readControlRequest(c); a != nil {
+					p.events <- event{control: a}
 				}
 			}()
 		}
 	}()
 }
 
-// ask reads what somebody who may ask wants; nil when it is nothing.
-func ask(c *net.UnixConn) *asker {
-	a := &asker{conn: &pipe{f: c}}
-	uid, err := peer(a.conn)
+// readControlRequest authorizes the client and reads its request. On failure it closes c and returns nil.
+func readControlRequest(c *net.UnixConn) *controlRequest {
+	a := &controlRequest{conn: &pipe{f: c}}
+	uid, err := peerUID(a.conn)
 	if err == nil && uid != 0 && uid != uint32(os.Geteuid()) {
 		err = unix.EPERM
 	}
 	if err == nil {
-		a.conn.wait(askWait)
+		a.conn.setTimeout(controlTimeout)
 		a.m, a.files, err = a.conn.read()
-		a.conn.wait(0)
+		a.conn.setTimeout(0)
 	}
 	if err != nil {
 		c.Close()
@@ -105,8 +107,8 @@ func ask(c *net.UnixConn) *asker {
 	return a
 }
 
-// peer is the user at the other end.
-func peer(p *pipe) (uid uint32, err error) {
+// peerUID returns the UID of the process at the other end of p.
+func peerUID(p *pipe) (uid uint32, err error) {
 	c, err := p.f.SyscallConn()
 	if err != nil {
 		return 0, err
@@ -121,15 +123,15 @@ func peer(p *pipe) (uid uint32, err error) {
 	return cred.Uid, nil
 }
 
-func (p *parent) answer(a *asker) {
+func (p *parent) handleControl(a *controlRequest) {
 	switch a.m.Kind {
 	case kindKeep:
-		exe, err := program()
+		exe, err := openExecutable()
 		if err != nil {
 			a.reply(message{Kind: kindRefused, Error: err.Error()})
 			return
 		}
-		k := *p.kit
+		k := *p.fds
 		k.exe = exe
 		m := message{Kind: kindKit}
 		var files []*os.File
@@ -148,7 +150,7 @@ func (p *parent) answer(a *asker) {
 	}
 }
 
-// request asks the parent of the mount on dir.
+// request sends a control request to the parent of the mount on dir and returns the reply.
 func request(ctx context.Context, dir string, m message, files ...*os.File) (got message, with []*os.File, err error) {
 	p, err := connect(ctx, dir)
 	if err != nil {
@@ -171,7 +173,7 @@ func connect(ctx context.Context, dir string) (*pipe, error) {
 	return &pipe{f: c}, nil
 }
 
-// request sends one packet to the parent of the mount on dir and gives its answer.
+// request sends one packet to the parent of the mount on dir and returns the reply.
 func (p *pipe) request(ctx context.Context, dir string, m message, files ...*os.File) (got message, with []*os.File, err error) {
 	stop := context.AfterFunc(ctx, func() { _ = p.f.SetDeadline(time.Unix(1, 0)) })
 	defer stop()
@@ -191,7 +193,7 @@ func (p *pipe) request(ctx context.Context, dir string, m message, files ...*os.
 	return got, with, nil
 }
 
-// dial connects to a mount's parent, and to nobody who pretends to be it.
+// dial connects to a mount's control socket. To exclude impostors, it accepts only sockets of root or the current user.
 func dial(ctx context.Context, conn lazyfs.Connection) (*net.UnixConn, error) {
 	for end := time.Now().Add(2 * time.Second); ; {
 		names, err := controlNames(conn)
@@ -208,7 +210,7 @@ func dial(ctx context.Context, conn lazyfs.Connection) (*net.UnixConn, error) {
 				continue
 			}
 			var uid uint32
-			if uid, err = peer(&pipe{f: c}); err == nil && (uid == 0 || uid == uint32(os.Geteuid())) {
+			if uid, err = peerUID(&pipe{f: c}); err == nil && (uid == 0 || uid == uint32(os.Geteuid())) {
 				return c, nil
 			}
 			err = errors.Join(err, fmt.Errorf("its control socket belongs to another user (UID %d)", uid))
@@ -218,21 +220,21 @@ func dial(ctx context.Context, conn lazyfs.Connection) (*net.UnixConn, error) {
 			return nil, err
 		}
 		select {
-		case <-time.After(20 * time.Millisecond): // its parent may be just being replaced
+		case <-time.After(20 * time.Millisecond): // the parent may be restarting
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		}
 	}
 }
 
-// Upgrade has the processes of the mount on dir replaced by processes of this program, while it is in use. When this
-// program cannot read what the mount is made of it stays as it is, and the error says why.
+// Upgrade replaces the processes of the mount on dir with processes of this executable, while the mount is in use. If
+// this version cannot read the mount's state, the old processes keep running and the error gives the reason.
 func Upgrade(ctx context.Context, dir string) error {
 	dir, err := resolve(dir)
 	if err != nil {
 		return err
 	}
-	exe, err := program()
+	exe, err := openExecutable()
 	if err != nil {
 		return err
 	}

@@ -1,66 +1,66 @@
-// Package mountd is the processes of one mount.
+// Package mountd runs and supervises the processes that serve a mount.
 //
-// A mount outlives the command that asked for it, so it has processes of its own, started by running this
-// executable again:
+// A mount outlives the command that created it, so it has two processes of its own, which run this same executable:
 //
-//	parent   tiny. It mounts, watches the mount and the server, and starts another server when that one dies.
-//	server   finds the image (the caller's Builder), inflates and answers. It starts another parent when that one dies.
+//   - The parent is small. It mounts, watches the mount and the server, and restarts the server if it dies.
+//   - The server opens the image through the caller's Builder and answers FUSE requests. It restarts the parent if that
+//     dies.
 //
-// Both hold everything that the mount is (kit): the descriptor of /dev/fuse, the table file, the memory that requests are
-// read into, and what was agreed when it began (standing: the kernel's INIT and its answer, what the Builder was asked and
-// said). A Keeper in another process may hold it too.
+// Both hold the mount's descriptor set (fdSet): /dev/fuse, the table file, the shared memory for requests
+// (lazyfs.Slots), and the mount state. The state (mountState) records the INIT handshake and the Builder's input and
+// output. A Keeper, which is a supervisor in another process, may hold the descriptors too.
 //
-// How a mount comes to be (Start):
+// Start creates a mount in four steps:
 //
-//  1. The command starts the parent in a session of its own, and the parent the server. Who knows early that there will be a mount does that before he
-//     knows of what (Prepare).
-//  2. The command hands the parent the request over a socket, who passes it on. The server builds: whatever takes long or can fail happens
-//     before anything is mounted.
-//  3. The server says "built" and sends the table file's descriptor. The parent mounts, answers the kernel's INIT, and sends
-//     the kit. The server serves.
-//  4. The parent looks at the root directory through the mount. Only when that works Start returns. Any failure
-//     before unmounts again and comes back as Start's error, with the exit code that the Builder's process gave it.
+//  1. The command starts the parent in a new session, and the parent starts the server. Prepare does this early, before
+//     the image is known.
+//  2. The command sends the request over a socket to the parent, which forwards it. The server runs the Builder, so
+//     slow or fallible work happens before anything is mounted.
+//  3. The server sends "built" with the table file's descriptor. The parent mounts, answers the kernel's INIT and sends
+//     the descriptor set. The server starts serving.
+//  4. The parent stats the root directory through the mount, and Start returns once that succeeds. After any earlier
+//     failure the parent unmounts, and Start returns the error with the exit code that the failing process chose.
 //
-// How it ends:
+// A mount ends in one of these ways:
 //
-//   - Somebody unmounts. The device says so, the server ends, then the parent. If processes were still inside (lazy
-//     detach), they are served on for Options.Linger, then the connection is aborted: nothing of ours stays behind.
-//   - The parent gets SIGTERM: it unmounts.
-//   - Somebody who has tied it to himself (Tie) ends, however he does: it unmounts.
-//   - The command goes away before the mount is ready: its socket ends, the parent unmounts and ends.
-//   - Its processes die too often (see deaths.go): whoever is left aborts the connection, so that all who wait get an
-//     error, unmounts, and says why in the log.
+//   - It is unmounted. The device reports that, the server exits, and then the parent. After a lazy unmount, remaining
+//     users are served for Options.Linger. Then the connection is aborted, so that no process is left behind.
+//   - The parent receives SIGTERM and unmounts.
+//   - The process that holds a Tie exits for any reason, and the parent unmounts.
+//   - The command exits before the mount is ready. The parent sees its socket close, unmounts and exits.
+//   - The processes are in a crash loop (crashloop.go). The survivor aborts the connection so that waiting readers get
+//     an error, unmounts, and logs the reason.
 //
-// Which deaths it survives, once it is ready:
+// Once the mount is ready, it recovers from failures as follows:
 //
-//	the server             The parent starts another. It gets the kit and answers the requests that it finds in the slots, so
-//	                       that none is lost on any kernel. It takes all limits from the stored INIT, not from its version.
-//	the parent             The server serves on and starts another.
-//	both at once           A keeper that has the kit starts a parent, which starts a server. Without one the last descriptor of
-//	                       the device is gone: the kernel ends the connection at once, and a dead mount stays, which muster
-//	                       umount takes away.
-//	the keeper             Nobody needs it for anything else. The next one asks the mounts that there are.
-//	all three              Where systemd runs the keeper it holds the descriptors too, and the next keeper goes on (fdstore.go).
-//	no parent to be had    The server tries for adoptWait (30 s), then unmounts and serves who is inside for Options.Linger.
-//	no server to be had    Five tries, about a second, then the mount is aborted.
-//	keeper in vain         The same.
+//   - If the server dies, the parent starts another. That one receives the descriptor set and answers the requests left
+//     in the slots, so none is lost on any kernel. It takes all limits from the stored INIT, not from its own defaults.
+//   - If the parent dies, the server keeps serving and starts another.
+//   - If both die at once, a Keeper starts a parent, which starts a server. Without a Keeper, the last descriptor of
+//     the device is closed and the kernel ends the connection. A dead mount remains, which "muster umount" removes.
+//   - If the Keeper dies, the mount is unaffected. The next Keeper requests the descriptors again.
+//   - If all three die and systemd runs the Keeper, systemd passes the descriptors to the next Keeper (fdstore.go).
+//   - If no parent can be started, the server retries for adoptWait (30 s). It then unmounts and serves remaining users
+//     for Options.Linger.
+//   - If no working server can be started, by the parent or through a Keeper, the mount is aborted after five attempts,
+//     which take about a second.
 //
-// How it gets another program under it (Upgrade):
+// Upgrade replaces the executable of a running mount:
 //
-//  1. Somebody asks at the mount's control socket and brings the program's file along.
-//  2. The parent starts it as a standby parent with the kit; that one starts a standby server, which builds from the same
-//     table. Both must be able to read what they are given. If they cannot, they end and the asker is told why: the old
-//     processes have noticed nothing.
-//  3. The parent kills its server, like any that dies, and when it is dead tells the new parent to go on, whose server then
-//     answers what lies in the slots. The old parent ends.
+//  1. A client sends the new executable's descriptor to the mount's control socket.
+//  2. The parent starts it as a standby parent, with the descriptor set. That starts a standby server, which builds
+//     from the same table. If either cannot read the mount's state, both exit and the client gets the reason. The old
+//     processes are unaffected.
+//  3. The old parent kills its server, waits for it to exit, and tells the new parent to take over. As after a crash,
+//     the new server answers the requests in the slots. The old parent exits.
 //
-// Whoever dies in between, one side goes on: the new parent when the old server is dead, the old server (which starts a
-// parent of its own program) when it is not.
+// If a process dies during an upgrade, one side continues. That is the new parent if the old server is dead. Otherwise
+// it is the old server, which restarts a parent of its own version if needed.
 //
-// Concurrently run: in the parent one goroutine that decides, and others that only wait (for the server, the mount table,
-// askers) and send it events; in the server the goroutines of package lazyfs and one that listens to the parent. At rest all
-// wait in the kernel, without a timer.
+// The parent has one goroutine that makes all decisions. The others wait for the server, the mount table or control
+// clients, and send it events. The server runs the goroutines of package lazyfs and one that listens to the parent.
+// When the mount is idle, all of them block in the kernel without a timer.
 //
-// What is not promised: that a server's profile and warm file survive its being killed; that a mount in a network
-// namespace can be asked from another one; anything when the muster that is run lies on a mount of muster.
+// A server's profile and warm file may be lost if it is killed. The control socket cannot be reached from another
+// network namespace. Running the muster executable from a muster mount is not supported.
 package mountd

@@ -12,15 +12,16 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Systemd's store of descriptors (FileDescriptorStoreMax= of a unit): what a service puts there systemd holds, and gives to the
-// service's next process. So the descriptors of a mount outlive all of its processes and the keeper together, and readers wait
-// for the next keeper instead of getting errors.
+// systemd's file descriptor store (FileDescriptorStoreMax=) holds descriptors for a service and passes them to its next
+// process. A mount's descriptors thus survive the death of all its processes and the Keeper, and readers wait for the
+// next Keeper instead of getting errors.
 //
-// Each descriptor has a name, "muster-MINOR-PART", MINOR being that of the mount's device. Systemd lets go of the device by itself
-// when the mount ends. The pipe by which keepers see that processes die is not there: systemd would take its end for the end of its use.
+// Each descriptor is named "muster-MINOR-PART", where MINOR is the mount's minor device number. systemd drops /dev/fuse
+// by itself when the mount ends. The liveness pipe is not stored, because systemd would take its hangup to mean that it
+// is no longer needed.
 
-// Notify tells systemd something about the service that this process is (sd_notify(3)), with descriptors. It does nothing for
-// other processes.
+// Notify sends a state string and optional descriptors to systemd, like sd_notify(3). It does nothing if NOTIFY_SOCKET
+// is not set.
 func Notify(state string, files ...*os.File) error {
 	socket := os.Getenv("NOTIFY_SOCKET")
 	if socket == "" {
@@ -41,17 +42,18 @@ func Notify(state string, files ...*os.File) error {
 	return nil
 }
 
-// stored is what of k systemd gets, by name.
-func (k *kit) stored() map[string]**os.File {
+// stored returns the descriptors of k that belong in systemd's store, by name.
+func (k *fdSet) stored() map[string]**os.File {
 	parts := k.parts()
 	delete(parts, "alive")
 	delete(parts, "life")
 	return parts
 }
 
-// store puts k into the store. What an earlier keeper put there is the same and stays, so that at no moment it is missing; only the program
-// was opened anew, and can be done without. Without a store systemd refuses, silently.
-func (k *kit) store(minor uint32) {
+// store adds k to systemd's store. Descriptors from an earlier Keeper are identical and stay in place, so they are
+// never missing. Only the executable is replaced: it has been reopened, and recovery works without it. If the unit has
+// no store, systemd silently discards them.
+func (k *fdSet) store(minor uint32) {
 	_ = Notify(fmt.Sprintf("FDSTOREREMOVE=1\nFDNAME=muster-%d-exe", minor))
 	for part, f := range k.stored() {
 		if *f == nil {
@@ -65,16 +67,16 @@ func (k *kit) store(minor uint32) {
 	}
 }
 
-// unstore takes out what store put there.
+// unstore removes a mount's descriptors from systemd's store.
 func unstore(minor uint32) {
-	for part := range (&kit{}).stored() {
+	for part := range (&fdSet{}).stored() {
 		_ = Notify(fmt.Sprintf("FDSTOREREMOVE=1\nFDNAME=muster-%d-%s", minor, part))
 	}
 }
 
-// inheritedKits are the mounts in what systemd gave this process from the store, by minor (sd_listen_fds_with_names(3)). The
-// descriptors are taken once, and are not for children.
-func inheritedKits() map[uint32]*kit {
+// inheritedFDSets returns the descriptor sets that systemd passed to this process, by minor device number (see
+// sd_listen_fds_with_names(3)). Only the first call returns them, and child processes do not inherit them.
+func inheritedFDSets() map[uint32]*fdSet {
 	defer func() {
 		for _, name := range []string{"LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES"} {
 			_ = os.Unsetenv(name)
@@ -85,18 +87,18 @@ func inheritedKits() map[uint32]*kit {
 		return nil
 	}
 	names := strings.Split(os.Getenv("LISTEN_FDNAMES"), ":")
-	all := map[uint32]*kit{}
+	all := map[uint32]*fdSet{}
 	for i := range min(n, len(names)) {
 		const first = 3 // SD_LISTEN_FDS_START
 		unix.CloseOnExec(first + i)
 		var minor uint32
 		var part string
 		if _, err := fmt.Sscanf(strings.ReplaceAll(names[i], "-", " "), "muster %d %s", &minor, &part); err != nil {
-			continue // somebody else's
+			continue // not a mount's descriptor
 		}
 		f := os.NewFile(uintptr(first+i), part)
 		if all[minor] == nil {
-			all[minor] = &kit{}
+			all[minor] = &fdSet{}
 		}
 		if to := all[minor].stored()[part]; to != nil && *to == nil {
 			*to = f
@@ -107,12 +109,12 @@ func inheritedKits() map[uint32]*kit {
 	return all
 }
 
-// Resume goes on with the mounts whose descriptors systemd has kept since the last keeper: those that nobody serves any more are
-// served again. It is called once, before Keep.
+// Resume supervises the mounts whose descriptors systemd kept from the previous Keeper, and restarts those whose
+// processes have died. Call it once, before Keep.
 func (k *Keeper) Resume() {
-	for minor, got := range inheritedKits() {
-		if err := k.resume(got); err != nil {
-			got.Close()
+	for minor, fds := range inheritedFDSets() {
+		if err := k.resume(fds); err != nil {
+			fds.Close()
 			unstore(minor)
 			if !errors.Is(err, fs.ErrNotExist) {
 				k.log.Warn("cannot recover a mount from systemd's file descriptor store", "cause", err)
@@ -121,50 +123,51 @@ func (k *Keeper) Resume() {
 	}
 }
 
-func (k *Keeper) resume(got *kit) error {
-	if got.dev == nil || got.slots == nil || got.state == nil {
-		return fs.ErrNotExist // systemd has let go of the device because the mount had ended
+func (k *Keeper) resume(fds *fdSet) error {
+	if fds.dev == nil || fds.slots == nil || fds.state == nil {
+		return fs.ErrNotExist // systemd dropped the device because the mount had ended
 	}
-	st, err := got.standing()
+	st, err := fds.readState()
 	if err != nil {
 		return err
 	}
-	if !got.mounted(st) {
+	if !fds.mounted(st) {
 		return fs.ErrNotExist
 	}
-	if got.exe == nil {
-		if got.exe, err = program(); err != nil {
+	if fds.exe == nil {
+		if fds.exe, err = openExecutable(); err != nil {
 			return err
 		}
 	}
 	k.wg.Go(func() {
-		// Two servers would take each other's requests: as long as a process of the mount lives it is asked, however long it takes to answer.
+		// Two servers would take each other's requests. So while any process of the mount is alive, retry Keep instead of
+		// restarting the mount, however long that takes.
 		for served(st.Start.Dir) {
 			if k.Keep(k.ctx, st.Start.Dir) == nil {
-				got.Close() // it has its own
+				fds.Close() // Keep has received its own descriptors
 				return
 			}
 			select {
 			case <-k.ctx.Done():
-				got.Close()
+				fds.Close()
 				return
 			case <-time.After(time.Second):
 			}
 		}
-		// Nobody has the other end of this pipe, so it is as if they died now.
-		if err := got.renew(); err != nil {
+		// A liveness pipe without a writer makes watch act as if the processes had just died.
+		if err := fds.newLivenessPipe(); err != nil {
 			k.log.Error("cannot recover a mount from systemd's file descriptor store", "dir", st.Start.Dir, "cause", err)
-			got.Close()
+			fds.Close()
 			return
 		}
-		_ = got.life.Close()
-		got.life = nil
-		_ = k.take(got, st) // else the keeper is closed, and systemd still has it
+		_ = fds.livenessW.Close()
+		fds.livenessW = nil
+		_ = k.supervise(fds, st) // fails only if the Keeper is closed, and then systemd still has the descriptors
 	})
 	return nil
 }
 
-// served says whether a process of a mount on dir lives.
+// served reports whether any process of a mount on dir is running.
 func served(dir string) (is bool) {
 	eachProcess(func(_ int, _, d string) { is = is || d == dir })
 	return is

@@ -17,8 +17,8 @@ func TestEncodings(t *testing.T) {
 	for golden, into := range map[string]any{
 		start: new(message),
 		`{"version":1,"slots":2,"start":` + start + `,"state":"Aw==","init":{"request":"BA==","reply":"BQ=="},` +
-			`"conn":{"Major":6,"Minor":7,"Source":"s","User":8},"group":{"dir":"/g","home":"/h"}}`: new(standing),
-		`{"answered":1,"deaths":{"server":["2001-09-09T01:46:40Z"]}}`: new(book),
+			`"conn":{"Major":6,"Minor":7,"Source":"s","User":8},"group":{"dir":"/g","home":"/h"}}`: new(mountState),
+		`{"answered":1,"deaths":{"server":["2001-09-09T01:46:40Z"]}}`: new(crashLog),
 	} {
 		var want, got any
 		decoder := json.NewDecoder(strings.NewReader(golden))

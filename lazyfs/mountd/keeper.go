@@ -12,37 +12,40 @@ import (
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
-// A Keeper holds the descriptors of mounts, so that one whose processes are all killed at once goes on: it starts a
-// parent, which starts a server. It is for a process that lives as long as the host, such as the agent.
+// A Keeper supervises mounts. It holds their descriptors, and if all processes of a mount die at once, it starts a
+// parent, which starts a server. It belongs in a daemon such as the agent.
 //
-// It starts the program that the mount had when it was asked, which may be of another version than the keeper's.
+// It starts the executable that the mount was running when Keep was called, which may be a different version from its
+// own.
 //
-// Keep asks a mount once. From then on the keeper sleeps until no process of the mount is left; the mount's processes know
-// nothing of it. When a keeper starts it should Keep what Mounts lists: so it may be restarted at any time. Where systemd keeps
-// descriptors for it (fdstore.go), a mount whose processes die while there is no keeper waits for the next one: Resume.
+// Keep contacts a mount only once. The Keeper then sleeps until all the mount's processes have exited; they keep no
+// state about it. A Keeper can be restarted at any time, if the new one calls Keep for everything that Mounts lists.
+// With systemd's descriptor store (fdstore.go), a mount whose processes die while no Keeper runs waits until the next
+// one calls Resume.
 type Keeper struct {
-	log     *slog.Logger
-	program *os.File // log of mounts' processes
-	ctx     context.Context
-	cancel  context.CancelFunc // by Close
+	log      *slog.Logger
+	mountLog *os.File // output of the restarted processes
+	ctx      context.Context
+	cancel   context.CancelFunc // called by Close
 
 	mu   sync.Mutex
-	kept map[uint32]*kit // by device minor
+	kept map[uint32]*fdSet // by device minor
 	done bool
 	wg   sync.WaitGroup
 }
 
-// NewKeeper makes a keeper. Processes that it starts write what goes wrong to log; nil: nowhere.
+// NewKeeper returns a Keeper. The processes that it starts write their errors to mountLog. Either argument may be nil
+// to discard the output.
 func NewKeeper(log *slog.Logger, mountLog *os.File) *Keeper {
 	if log == nil {
 		log = slog.New(slog.DiscardHandler)
 	}
-	k := &Keeper{log: log, program: mountLog, kept: map[uint32]*kit{}}
+	k := &Keeper{log: log, mountLog: mountLog, kept: map[uint32]*fdSet{}}
 	k.ctx, k.cancel = context.WithCancel(context.Background())
 	return k
 }
 
-// Keep takes the mount on dir into its care, until it is gone. Doing so again is harmless.
+// Keep supervises the mount on dir until it is unmounted. It is idempotent.
 func (k *Keeper) Keep(ctx context.Context, dir string) error {
 	dir, err := resolve(dir)
 	if err != nil {
@@ -54,47 +57,47 @@ func (k *Keeper) Keep(ctx context.Context, dir string) error {
 	if err != nil {
 		return err
 	}
-	got, err := unpack(m, files)
+	fds, err := unpack(m, files)
 	if err != nil {
 		return err
 	}
-	st, err := got.standing()
-	if err == nil && got.exe == nil {
+	st, err := fds.readState()
+	if err == nil && fds.exe == nil {
 		err = errors.New("the mount did not send its executable")
 	}
 	if err != nil {
-		got.Close()
+		fds.Close()
 		return err
 	}
-	return k.take(got, st)
+	return k.supervise(fds, st)
 }
 
-// take watches a mount from now on.
-func (k *Keeper) take(got *kit, st standing) error {
+// supervise starts watching a mount. It takes ownership of fds.
+func (k *Keeper) supervise(fds *fdSet, st mountState) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.done || k.kept[st.Conn.Minor] != nil {
-		got.Close()
+		fds.Close()
 		if k.done {
 			return errors.New("the mount supervisor is closed")
 		}
 		return nil
 	}
-	k.kept[st.Conn.Minor] = got
+	k.kept[st.Conn.Minor] = fds
 	k.wg.Go(func() {
-		got.store(st.Conn.Minor)
-		k.watch(got, st)
+		fds.store(st.Conn.Minor)
+		k.watch(fds, st)
 	})
 	return nil
 }
 
-// Close lets go of all mounts, which go on without a keeper.
+// Close stops supervising. The mounts keep running.
 func (k *Keeper) Close() {
 	k.cancel()
 	k.mu.Lock()
 	k.done = true
-	for _, got := range k.kept {
-		_ = got.alive.Close()
+	for _, fds := range k.kept {
+		_ = fds.livenessR.Close()
 	}
 	k.mu.Unlock()
 	k.wg.Wait()
@@ -106,45 +109,45 @@ func (k *Keeper) closing() bool {
 	return k.done
 }
 
-// watch revives the mount whenever its processes are gone and it is not.
-func (k *Keeper) watch(got *kit, st standing) {
+// watch restarts the mount's processes whenever they have all exited while it is still mounted.
+func (k *Keeper) watch(fds *fdSet, st mountState) {
 	defer func() {
 		k.mu.Lock()
 		delete(k.kept, st.Conn.Minor)
 		k.mu.Unlock()
-		got.Close()
+		fds.Close()
 	}()
 	for {
-		_, err := got.alive.Read(make([]byte, 1)) // nothing is written: it returns at the end
+		_, err := fds.livenessR.Read(make([]byte, 1)) // nothing is ever written, so this blocks until EOF
 		if errors.Is(err, os.ErrClosed) || k.closing() {
 			return
 		}
-		if !got.mounted(st) {
-			unstore(st.Conn.Minor) // it has ended as it should
+		if !fds.mounted(st) {
+			unstore(st.Conn.Minor) // it was unmounted normally
 			return
 		}
-		if err := k.revive(got, st); err != nil {
+		if err := k.revive(fds, st); err != nil {
 			if done := k.closing(); done {
 				return
 			}
 			k.log.Error("aborting a mount whose processes died", "dir", st.Start.Dir, "error", err)
 			_ = lazyfs.Abort(st.Start.Dir)
-			_ = got.release(st)
-			removeGroup(st.Group.Dir)
+			_ = fds.unmount(st)
+			removeCgroup(st.Group.Dir)
 			unstore(st.Conn.Minor)
 			return
 		}
 	}
 }
 
-// revive starts a parent for the mount. Should it fail, it tries again as long as deaths in vain are allowed.
-func (k *Keeper) revive(got *kit, st standing) error {
-	exe, err := pathOf(got.exe)
+// revive starts a parent for the mount. It retries until the crash loop limit is reached.
+func (k *Keeper) revive(fds *fdSet, st mountState) error {
+	exe, err := pathOf(fds.exe)
 	if err != nil {
 		return err
 	}
 	for {
-		wait, err := got.mourn(roleServer)
+		wait, err := fds.recordDeath(roleServer)
 		if err != nil {
 			return err
 		}
@@ -155,14 +158,14 @@ func (k *Keeper) revive(got *kit, st standing) error {
 			k.mu.Unlock()
 			return errors.New("the mount supervisor is shutting down")
 		}
-		err = got.renew()
+		err = fds.newLivenessPipe()
 		k.mu.Unlock()
 		if err != nil {
 			return err
 		}
-		conn, err := replaceParent(exe, st.Start.Dir, k.program, got, message{Kind: kindAdopt}, adoptWait)
-		_ = got.life.Close() // theirs alone
-		got.life = nil
+		conn, err := replaceParent(exe, st.Start.Dir, k.mountLog, fds, message{Kind: kindAdopt}, adoptWait)
+		_ = fds.livenessW.Close() // only the mount's processes may hold the write end
+		fds.livenessW = nil
 		if err == nil {
 			return conn.Close()
 		}

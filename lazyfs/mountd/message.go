@@ -15,8 +15,8 @@ import (
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
-// A message goes between processes, one packet each, with descriptors beside it. A program of another version may be at
-// the other end: fields may be added, and what is there keeps its meaning.
+// A message is one packet between processes, optionally with descriptors attached. The peer may be a different version,
+// so fields may be added, but existing ones must keep their meaning.
 type message struct {
 	Kind kind `json:"kind"`
 
@@ -26,20 +26,20 @@ type message struct {
 	Linger  time.Duration `json:"linger,omitempty"`
 	Ahead   int           `json:"ahead,omitempty"`
 
-	State   []byte `json:"state,omitempty"`   // of start again and of built
-	Again   bool   `json:"again,omitempty"`   // a predecessor built State; the mount's kit comes along
-	Standby bool   `json:"standby,omitempty"` // of start again and adopt: get ready, and go on only when told to: another still does
+	State   []byte `json:"state,omitempty"`   // in built, and in start with Again
+	Again   bool   `json:"again,omitempty"`   // a restart: State is from an earlier server, and the fdSet is attached
+	Standby bool   `json:"standby,omitempty"` // in start and adopt: prepare, but wait for serve, because the old server still runs
 
 	Mount lazyfs.MountOptions `json:"mount,omitzero"` // built: server → parent
 
-	PID int `json:"pid,omitempty"` // adopt: the server's that serves; ready, here: the parent's
+	PID int `json:"pid,omitempty"` // in adopt, the running server; in ready and here, the parent
 
 	Event []byte `json:"event,omitempty"` // event: server → parent → command
 
 	Error string `json:"error,omitempty"` // failed, ended, refused
 	Code  int    `json:"code,omitempty"`
 
-	Files []string `json:"files,omitempty"` // what the descriptors are, in their order
+	Files []string `json:"files,omitempty"` // the names of the attached descriptors, in order
 }
 
 type kind string
@@ -48,20 +48,20 @@ const (
 	kindSoon    kind = "soon"    // command → parent: start will follow
 	kindStart   kind = "start"   // build and, when Again, serve
 	kindBuilt   kind = "built"   // server → parent
-	kindServe   kind = "serve"   // parent → server, with the kit; and between parents: it is yours
+	kindServe   kind = "serve"   // parent → server, with the fdSet; old parent → new parent: take over
 	kindServing kind = "serving" // server → parent; and between parents
 	kindReady   kind = "ready"   // parent → command and server: the root answers
 	kindEvent   kind = "event"
 	kindFailed  kind = "failed"
 	kindEnd     kind = "end"   // parent → server: the mount is over
-	kindEnded   kind = "ended" // server → parent, its last word
+	kindEnded   kind = "ended" // server → parent, just before it exits
 
-	kindAdopt kind = "adopt" // server, keeper or parent → new parent, with the kit
-	kindHere  kind = "here"  // new parent → server or keeper
+	kindAdopt kind = "adopt" // server, Keeper or parent → new parent, with the fdSet
+	kindHere  kind = "here"  // new parent → server or Keeper: the mount is adopted
 
 	// Over a mount's control socket.
 	kindUpgrade kind = "upgrade" // with the new program
-	kindKeep    kind = "keep"    // asks for the kit
+	kindKeep    kind = "keep"    // requests the fdSet, which kindKit returns
 	kindKit     kind = "kit"
 	kindTie     kind = "tie"
 	kindFree    kind = "free"
@@ -74,7 +74,7 @@ const maxMessage = 96 << 10
 // maxFiles bounds the descriptors of a packet.
 const maxFiles = 16
 
-// pipe is one end of a socket that keeps packets apart.
+// A pipe is one end of a SOCK_SEQPACKET connection.
 type pipe struct {
 	f interface { // *os.File or *net.UnixConn
 		syscall.Conn
@@ -98,7 +98,7 @@ func newPipe() (ours *pipe, theirs *os.File, err error) {
 	return &pipe{f: os.NewFile(uintptr(fd[0]), "mountd")}, os.NewFile(uintptr(fd[1]), "mountd"), nil
 }
 
-// inherited is the end that this process was started with.
+// inherited wraps the socket that this process was started with.
 func inherited(fd uintptr) (*pipe, error) {
 	unix.CloseOnExec(int(fd))
 	if err := unix.SetNonblock(int(fd), true); err != nil {
@@ -126,11 +126,11 @@ func (p *pipe) write(m message, files ...*os.File) error {
 	})
 }
 
-// rights is what goes beside a packet to hand files over.
+// rights returns the SCM_RIGHTS control message that passes files.
 func rights(files []*os.File) (oob []byte, err error) {
 	var fds []int
 	for _, f := range files {
-		c, err := f.SyscallConn() // not Fd, which would make it blocking for everybody who has it
+		c, err := f.SyscallConn() // Fd would set blocking mode for every process that shares the file
 		if err == nil {
 			err = c.Control(func(fd uintptr) { fds = append(fds, int(fd)) })
 		}
@@ -144,7 +144,7 @@ func rights(files []*os.File) (oob []byte, err error) {
 	return unix.UnixRights(fds...), nil
 }
 
-// read is the next packet; io.EOF when the other end is gone. The files are the caller's to close.
+// read returns the next packet, or io.EOF if the peer has closed the socket. The caller must close the files.
 func (p *pipe) read() (m message, files []*os.File, err error) {
 	buf, oob := make([]byte, maxMessage+1), make([]byte, unix.CmsgSpace(maxFiles*4))
 	var n, on int
@@ -203,8 +203,8 @@ func (p *pipe) do(write bool, f func(fd int) error) error {
 	return errors.Join(err, got)
 }
 
-// wait bounds what is read and written from now on; zero: no bound.
-func (p *pipe) wait(d time.Duration) {
+// setTimeout sets the deadline for reads and writes to d from now. Zero removes the deadline.
+func (p *pipe) setTimeout(d time.Duration) {
 	if d <= 0 {
 		_ = p.f.SetDeadline(time.Time{})
 		return

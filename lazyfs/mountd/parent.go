@@ -20,66 +20,66 @@ import (
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
-// Limits of patience.
+// Timeouts.
 const (
-	firstAnswer = 30 * time.Second // from mounting until the root directory answers
-	serverWait  = 3 * time.Second  // for a server to end by itself when the mount does
-	unmountWait = 20 * time.Second
-	adoptWait   = 30 * time.Second // for a new parent to take over
-	upgradeWait = time.Minute      // for the processes of a new program to get ready
-	keepWait    = 30 * time.Second // for a parent to say what its mount is
+	probeTimeout = 30 * time.Second // from mounting until the root directory answers
+	serverWait   = 3 * time.Second  // for a server to end by itself when the mount does
+	unmountWait  = 20 * time.Second
+	adoptWait    = 30 * time.Second // for a new parent to take over
+	upgradeWait  = time.Minute      // for the processes of a new program to get ready
+	keepWait     = 30 * time.Second // for a parent to send its descriptors to a Keeper
 )
 
-// parent is the process that holds a mount together. Everything is used by its main goroutine only, except what
-// says otherwise.
+// parent is the state of the process that supervises a mount. Its main goroutine owns the fields; other goroutines
+// report to it through events.
 type parent struct {
 	log    *slog.Logger
 	client *pipe // the command, until the mount is ready
 	start  message
 
-	kit  *kit // before there is a mount, the slots only
-	st   standing
-	live bool // there is a mount: kit and st are whole
+	fds  *fdSet // holds only the slots until the mount exists
+	st   mountState
+	live bool // the mount exists, and fds and st describe it
 
 	events  chan event
 	server  *server
 	control net.Listener // nil where there is none
-	upgrade *upgrade     // nil but while one is tried
-	standby *standby     // nil but in a parent that another gets ready to be replaced by
-	tied    *pipe        // with whom the mount ends; nil: nobody
+	upgrade *upgrade     // set in the old parent during an upgrade
+	standby *standby     // set in the new parent until it takes over
+	tied    *pipe        // connection to the holder of the Tie, or nil
 }
 
-// An event is something that happens to the parent; sent by goroutines that live as long as what they watch.
+// An event is an input to the parent's main loop. Each source has a goroutine that runs as long as the source exists.
 type event struct {
-	from    *server // of a server, which may have been replaced since
-	message message
-	files   []*os.File
-	died    error // the server's process has ended
-	client  bool  // the command is gone
-	mounts  bool  // the mount table changed
-	signal  bool  // somebody wants us to end
-	linger  bool  // the time of those who stayed inside is over
-	respawn bool  // time to start a server
-	ready   error // outcome of looking at the root
-	looked  bool
-	ask     *asker // somebody at the control socket
-	tied    *pipe  // who has tied the mount to himself is gone
-	free    bool   // or lets it go
+	from       *server // the server that it concerns, which may have been replaced since
+	message    message
+	files      []*os.File
+	died       error // the server's process has ended
+	clientGone bool  // the command is gone
+	mounts     bool  // the mount table changed
+	signal     bool  // SIGTERM was received
+	linger     bool  // the grace period after a lazy unmount has expired
+	respawn    bool  // time to start a server
+	probeErr   error // the result of probeRoot, if probed is set
+	probed     bool
+	control    *controlRequest // a request arrived on the control socket
+	tied       *pipe           // the Tie on this connection has ended
+	free       bool            // it ended through Free, so the mount stays
 
-	before    *message // of the parent that this one is to replace; of no kind: it is gone
-	successor *message // of the parent that is to replace this one; of no kind: it is gone
-	up        *upgrade // to whom successor belongs
+	predecessor *message // from the old parent in an upgrade; an empty Kind means that it has exited
+	successor   *message // from the new parent in an upgrade; an empty Kind means that it has exited
+	up          *upgrade // the upgrade that successor belongs to
 }
 
-// A server is the process that serves, as its parent sees it: its child, or one that it found when it took over.
+// A server is the parent's handle to the serving process, which it has either started or adopted.
 type server struct {
 	pipe *pipe
 	proc *os.Process
-	last *message // kindEnded or kindFailed, when it has said that
+	last *message // its kindEnded or kindFailed message, if any
 }
 
 func runParent(client *pipe, log *slog.Logger, code func(error) int) error {
-	runtime.GOMAXPROCS(2) // it waits, mostly
+	runtime.GOMAXPROCS(2) // the parent is mostly idle
 	p := &parent{log: log, events: make(chan event, 16)}
 	m, files, err := client.read()
 	if err != nil {
@@ -106,12 +106,12 @@ func runParent(client *pipe, log *slog.Logger, code func(error) int) error {
 	case errors.Is(err, errHandedOver):
 		return nil
 	case p.standby != nil:
-		p.step(err)
+		p.abortStandby(err)
 		return nil
 	}
-	p.clearUp()
+	p.cleanUp()
 	if err != nil && p.client != nil {
-		if errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET) { // its death was noticed by a write
+		if errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET) { // a write to the server failed because it had died
 			err = fmt.Errorf("%s: %w", serverDied, err)
 		}
 		m := message{Kind: kindFailed, Error: err.Error(), Code: code(err)}
@@ -124,23 +124,23 @@ func runParent(client *pipe, log *slog.Logger, code func(error) int) error {
 	return err
 }
 
-// begin starts what will be a mount: the server, which waits like this process until the command says what to mount.
+// begin starts the server of a new mount, waits for the command's start message and forwards it.
 func (p *parent) begin(client *pipe, m message) error {
-	p.client, p.start, p.kit = client, m, &kit{}
-	p.st.Group = newGroup()
+	p.client, p.start, p.fds = client, m, &fdSet{}
+	p.st.Group = newCgroup()
 	var err error
-	if p.kit.slots, err = newSlots(); err != nil {
+	if p.fds.slots, err = newSlots(); err != nil {
 		return err
 	}
 	if err := p.fork(); err != nil {
 		return err
 	}
 	if p.start, _, err = client.read(); err != nil {
-		return err // nobody wants it any more
+		return err // the command no longer needs the mount
 	}
 	go func() {
-		_, _, _ = client.read() // says nothing more; ends when the command does or the socket is closed
-		p.events <- event{client: true}
+		_, _, _ = client.read() // no more messages follow; this returns when the socket is closed
+		p.events <- event{clientGone: true}
 	}()
 	return p.server.pipe.write(p.start)
 }
@@ -158,19 +158,19 @@ func (p *parent) fork() error {
 		ours.Close()
 		return fmt.Errorf("start a server: %w", err)
 	}
-	go cmd.Wait() //nolint:errcheck // it tells how it ended, or does not
+	go cmd.Wait() //nolint:errcheck // the outcome arrives over the socket, as a message or EOF
 	p.watch(&server{pipe: ours, proc: cmd.Process})
 	return nil
 }
 
-// watch makes s the server.
+// watch makes s the current server, and turns its messages and its exit into events.
 func (p *parent) watch(s *server) {
 	p.server = s
 	go func() {
 		for {
 			m, f, err := s.pipe.read()
 			if err != nil {
-				// All its threads are gone, or in the kernel on their way out: nothing of it touches the slots any more.
+				// The socket closes only when all the server's threads are exiting, so it no longer touches the slots.
 				p.events <- event{from: s, died: err}
 				return
 			}
@@ -179,19 +179,19 @@ func (p *parent) watch(s *server) {
 	}()
 }
 
-// again starts another server of a live mount.
-func (p *parent) again(standby bool) error {
+// restartServer starts a new server for an existing mount.
+func (p *parent) restartServer(standby bool) error {
 	m := p.st.Start
 	m.Kind, m.Again, m.State, m.Standby = kindStart, true, p.st.State, standby
 	var files []*os.File
-	m.Files, files = p.kit.pack(false)
+	m.Files, files = p.fds.pack(false)
 	if err := p.fork(); err != nil {
 		return err
 	}
 	return p.server.pipe.write(m, files...)
 }
 
-// errGone ends the parent in the ordinary way.
+// errGone makes the parent shut down normally.
 var errGone = errors.New("unmounted")
 
 func (p *parent) run() error {
@@ -211,22 +211,22 @@ func (p *parent) handle(e event) error {
 	switch {
 	case e.from != nil && e.from != p.server:
 		closeAll(e.files)
-		return nil // last words of one that was replaced
+		return nil // a late event from a server that has been replaced
 	case e.died != nil:
 		return p.serverDied(e.died)
 	case e.from != nil:
-		return p.serverSaid(e)
-	case e.client:
+		return p.handleServer(e)
+	case e.clientGone:
 		if p.client != nil {
 			return errors.New("the command exited before the mount was ready")
 		}
-	case e.looked:
-		if e.ready != nil {
-			return fmt.Errorf("mount %s: the root directory is not responding: %w", p.start.Dir, e.ready)
+	case e.probed:
+		if e.probeErr != nil {
+			return fmt.Errorf("mount %s: the root directory is not responding: %w", p.start.Dir, e.probeErr)
 		}
 		return p.ready()
 	case e.mounts:
-		if p.live && !p.kit.mounted(p.st) {
+		if p.live && !p.fds.mounted(p.st) {
 			p.linger()
 		}
 	case e.linger:
@@ -235,17 +235,17 @@ func (p *parent) handle(e event) error {
 	case e.signal:
 		return errGone
 	case e.respawn:
-		if p.server == nil && (p.upgrade == nil || !p.upgrade.over) {
-			return p.again(false)
+		if p.server == nil && (p.upgrade == nil || !p.upgrade.serverKilled) {
+			return p.restartServer(false)
 		}
-	case e.ask != nil:
-		p.answer(e.ask)
+	case e.control != nil:
+		p.handleControl(e.control)
 	case e.tied != nil:
 		return p.untie(e.tied, e.free)
-	case e.before != nil:
-		return p.beforeSaid(*e.before)
+	case e.predecessor != nil:
+		return p.handlePredecessor(*e.predecessor)
 	case e.successor != nil:
-		return p.successorSaid(e.up, *e.successor)
+		return p.handleSuccessor(e.up, *e.successor)
 	}
 	return nil
 }
@@ -255,7 +255,7 @@ func (p *parent) linger() {
 }
 
 func (p *parent) ready() error {
-	// The server first: from now on it does not end with its parent, as nobody waits for Start any more.
+	// Notify the server first: once Start has returned, the server must survive the death of its parent.
 	if err := p.server.pipe.write(message{Kind: kindReady}); err != nil {
 		return err
 	}
@@ -265,7 +265,7 @@ func (p *parent) ready() error {
 	return err
 }
 
-func (p *parent) serverSaid(e event) error {
+func (p *parent) handleServer(e event) error {
 	m := e.message
 	if m.Kind != kindBuilt || p.live {
 		closeAll(e.files)
@@ -281,7 +281,7 @@ func (p *parent) serverSaid(e event) error {
 		}
 		p.server.last = &m
 		if p.standby != nil {
-			return errors.New(m.Error) // it cannot read what is there
+			return errors.New(m.Error) // the new server cannot read the mount's state
 		}
 	case kindEnded:
 		if p.server.last == nil {
@@ -290,20 +290,20 @@ func (p *parent) serverSaid(e event) error {
 	case kindBuilt:
 		switch {
 		case p.standby != nil:
-			return p.standby.before.write(message{Kind: kindBuilt})
-		case p.live: // it serves by itself
+			return p.standby.predecessor.write(message{Kind: kindBuilt})
+		case p.live: // a restarted server does not wait for kindServe
 		default:
 			if err := p.mount(e); err != nil {
 				return err
 			}
 			m := message{Kind: kindServe}
 			var files []*os.File
-			m.Files, files = p.kit.pack(false)
+			m.Files, files = p.fds.pack(false)
 			return p.server.pipe.write(m, files...)
 		}
 	case kindServing:
 		if p.client != nil {
-			go p.look()
+			go p.probeRoot()
 		}
 	}
 	return nil
@@ -312,38 +312,38 @@ func (p *parent) serverSaid(e event) error {
 // mount mounts what the first server has built.
 func (p *parent) mount(e event) error {
 	if len(e.files) > 0 {
-		p.kit.table = e.files[0]
+		p.fds.table = e.files[0]
 	}
 	compat, err := lazyfs.ParseCompat(os.Getenv(lazyfs.CompatVariable))
 	if err != nil {
 		return err
 	}
-	if err := p.kit.renew(); err != nil {
+	if err := p.fds.newLivenessPipe(); err != nil {
 		return err
 	}
-	if p.kit.dev, err = lazyfs.Mount(context.Background(), p.start.Dir, e.message.Mount); err != nil {
+	if p.fds.dev, err = lazyfs.Mount(context.Background(), p.start.Dir, e.message.Mount); err != nil {
 		return err
 	}
-	p.st = standing{Version: standingVersion, Slots: lazyfs.SlotsVersion, Start: p.start, State: e.message.State, Group: p.st.Group}
+	p.st = mountState{Version: stateVersion, Slots: lazyfs.SlotsVersion, Start: p.start, State: e.message.State, Group: p.st.Group}
 	p.live = true
 	if p.st.Conn, err = lazyfs.Mounted(p.start.Dir); err != nil {
 		return err
 	}
-	if p.st.Init, err = e.message.Mount.Negotiate(p.kit.dev, compat); err != nil {
+	if p.st.Init, err = e.message.Mount.Negotiate(p.fds.dev, compat); err != nil {
 		return err
 	}
 	if err := p.st.Conn.SetReadahead(p.start.Ahead); err != nil && !errors.Is(err, fs.ErrPermission) && !errors.Is(err, fs.ErrNotExist) {
 		p.log.Debug("cannot set readahead", "error", err)
 	}
-	if err := p.kit.keep(p.st); err != nil {
+	if err := p.fds.writeState(p.st); err != nil {
 		return err
 	}
 	p.listen()
 	return p.watchMounts()
 }
 
-// look reports whether the tree answers.
-func (p *parent) look() {
+// probeRoot stats the mount's root directory and sends the result as an event.
+func (p *parent) probeRoot() {
 	done := make(chan error, 1)
 	go func() {
 		_, err := os.Stat(p.start.Dir)
@@ -352,13 +352,13 @@ func (p *parent) look() {
 	var err error
 	select {
 	case err = <-done:
-	case <-time.After(firstAnswer):
+	case <-time.After(probeTimeout):
 		err = context.DeadlineExceeded
 	}
-	p.events <- event{looked: true, ready: err}
+	p.events <- event{probed: true, probeErr: err}
 }
 
-// watchMounts has changes of the mount table told. In between the goroutine sleeps in the kernel.
+// watchMounts starts a goroutine that blocks in poll(2) and sends an event whenever the mount table changes.
 func (p *parent) watchMounts() error {
 	// Not an *os.File: the runtime would poll it too, and each change shows to one poller only.
 	fd, err := unix.Open("/proc/self/mountinfo", unix.O_RDONLY|unix.O_CLOEXEC, 0)
@@ -381,7 +381,7 @@ func (p *parent) watchMounts() error {
 	return nil
 }
 
-// serverDied starts another under a live mount.
+// serverDied handles the exit of the server, and restarts it if the mount still needs one.
 func (p *parent) serverDied(cause error) error {
 	s := p.server
 	s.pipe.Close()
@@ -391,10 +391,10 @@ func (p *parent) serverDied(cause error) error {
 		return fmt.Errorf("%s: %w", serverDied, cause)
 	case p.standby != nil:
 		return fmt.Errorf("its server exited before it was ready: %w", cause)
-	case p.upgrade != nil && p.upgrade.over:
+	case p.upgrade != nil && p.upgrade.serverKilled:
 		return p.handOver()
 	case s.last != nil && s.last.Error == "":
-		return errGone // it ended by itself, because the mount did
+		return errGone // the server exited normally after an unmount
 	case s.last != nil:
 		cause = errors.New(s.last.Error)
 	}
@@ -404,7 +404,7 @@ func (p *parent) serverDied(cause error) error {
 	if p.client != nil {
 		return fmt.Errorf("%s: %w", serverDied, cause)
 	}
-	wait, err := p.kit.mourn(roleServer)
+	wait, err := p.fds.recordDeath(roleServer)
 	if err != nil {
 		return fmt.Errorf("%w, last: %w", err, cause)
 	}
@@ -413,25 +413,25 @@ func (p *parent) serverDied(cause error) error {
 		time.AfterFunc(wait, func() { p.events <- event{respawn: true} })
 		return nil
 	}
-	return p.again(false)
+	return p.restartServer(false)
 }
 
-// clearUp leaves nothing behind.
-func (p *parent) clearUp() {
+// cleanUp unmounts, stops the server, and releases the descriptors and the cgroup.
+func (p *parent) cleanUp() {
 	if p.control != nil {
 		p.control.Close()
 	}
-	if p.live && p.kit.mounted(p.st) {
+	if p.live && p.fds.mounted(p.st) {
 		if p.server == nil {
-			// Nobody answers and nobody will: who waits gets an error, and so it can be unmounted.
+			// No server will answer any more. Fail the waiting requests, so that the unmount can succeed.
 			_ = lazyfs.Abort(p.start.Dir)
 		}
-		if err := p.kit.release(p.st); err != nil {
+		if err := p.fds.unmount(p.st); err != nil {
 			p.log.Error("unmount", "error", err)
 		}
 	}
 	if p.server != nil {
-		// It takes its temporary files along.
+		// Ask the server to exit before killing it, so that it removes its temporary files.
 		_ = p.server.pipe.write(message{Kind: kindEnd})
 		kill := time.After(serverWait)
 		for gone := time.After(serverWait + 5*time.Second); p.server != nil; {
@@ -442,18 +442,19 @@ func (p *parent) clearUp() {
 				}
 			case <-kill:
 				_ = p.server.proc.Kill()
-			case <-gone: // it hangs in the kernel; it will die when it can
+			case <-gone: // it is blocked in the kernel, and will die when it wakes
 				p.server = nil
 			}
 		}
 	}
-	if p.kit != nil {
-		p.kit.Close() // with the server dead and without a keeper this was the last: the kernel ends whatever still waits
+	if p.fds != nil {
+		p.fds.Close() // without a Keeper this closes the device for the last time, which fails any waiting requests
 	}
-	p.st.Group.end()
+	p.st.Group.remove()
 }
 
-// process is this executable, or exe, as one of the processes of a mount; conn becomes its descriptor 3.
+// process returns the command that runs exe, or this executable if exe is empty, in a role. conn becomes its descriptor
+// 3.
 func process(role, dir, exe string, log, conn *os.File) *exec.Cmd {
 	if exe == "" {
 		exe = "/proc/self/exe"

@@ -17,38 +17,41 @@ import (
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
-// A Builder finds what a request asks for, in the serving process. It runs before anything is mounted the first
-// time, and again in each server that replaces a dead one.
+// A Builder opens the image that a request describes. It runs in the server process: once before mounting, and again in
+// each replacement server.
 type Builder func(ctx context.Context, r Request) (*Source, error)
 
-// A Request is what a Builder gets.
+// A Request is the input of a Builder.
 type Request struct {
 	// Request is Options.Request.
 	Request []byte
-	// State is Source.State of the server before this one, nil in the first. When it is set a mount is alive and
-	// its users wait: build from State and Table alone, and quickly. The one before may have been of another version of
-	// the program: what cannot be read is an error, which leaves the one before running if it lives.
+	// State is the first server's Source.State, or nil in the first server. If it is set, the mount exists and readers are
+	// waiting, so the Builder should be quick and use only State and Table. State may come from another version of the
+	// program. If the Builder cannot read it, it must return an error; during an upgrade, the old server then keeps
+	// running.
 	State []byte
-	// Table is Source.Table of the server before this one, nil in the first. Its offset is nobody's.
+	// Table is the first server's Source.Table, or nil in the first server. Its file offset is shared with other processes
+	// and must not be relied on.
 	Table *os.File
 	// Report sends progress to Options.OnEvent. It does nothing once the mount is ready.
 	Report func([]byte)
 }
 
-// A Source is what is to be served.
+// A Source is the result of a Builder: the image to serve.
 type Source struct {
-	// Config as lazyfs wants it. Init, Slots, Modes and Compat are filled in; so is Log when nil.
+	// Config configures the FUSE server. This package sets Init (which reflects Compat), Slots and Modes, and also Log if
+	// it is nil.
 	Config lazyfs.Config
-	// Mount says how the tree is mounted. Only the first server's counts. Passthrough is filled in.
+	// Mount holds the mount options. Only those of the first server are used. This package sets Passthrough and ACL.
 	Mount lazyfs.MountOptions
-	// Table is the file that Config.Table lies in. The parent keeps it for successors.
+	// Table is the file that backs Config.Table. The parent keeps it for replacement servers.
 	Table *os.File
-	// State is what a successor needs to build the same: at most 32 KiB.
+	// State is the data, at most 32 KiB, from which a replacement server can build the same Source.
 	State []byte
-	// Serving is called in a goroutine of its own when the first server of a mount serves, not in its successors. Its context ends with
-	// serving, and Close waits until it has returned. nil: nothing to do.
+	// Serving, if not nil, is called in its own goroutine when the first server starts serving, but not in replacement
+	// servers. Its context is canceled when serving ends, and Close is called only after it has returned.
 	Serving func(ctx context.Context, s *lazyfs.Server)
-	// Close is called when serving has ended; nil: nothing to do.
+	// Close, if not nil, is called when serving has ended.
 	Close func() error
 }
 
@@ -78,75 +81,76 @@ func Main(build Builder, code func(error) int) {
 	os.Exit(0)
 }
 
-// A serverProcess answers the kernel, and has all that its mount is, so that it can start another parent when the one
-// it has dies.
+// serverProcess is the state of the process that answers the kernel. It holds the mount's descriptors, so that it can
+// restart the parent.
 type serverProcess struct {
 	log   *slog.Logger
 	start message
 
 	mu     sync.Mutex
-	parent *pipe // the present one
+	parent *pipe // connection to the current parent
 
 	// Used by the goroutine that listens to the parent only.
-	kit  *kit // nil until there is a mount
-	sure bool // the mount was ready once: from then on it outlives its parent
+	fds         *fdSet // nil until there is a mount
+	established bool   // the mount has become ready, so this server survives its parent
 
-	serve chan *kit // gets the kit when it is time to serve
+	serve chan *fdSet // receives the descriptors when it is time to serve
 	end   context.CancelCauseFunc
 }
 
 var (
-	errOrphan = errors.New("the parent is gone")
-	errTold   = errors.New("the parent shut the mount down")
+	errOrphan   = errors.New("the parent is gone")
+	errShutdown = errors.New("the parent shut the mount down")
 )
 
 func runServer(conn *pipe, log *slog.Logger, build Builder, code func(error) int) error {
-	signal.Ignore(syscall.SIGTERM) // the parent decides
-	beQuiet()
+	signal.Ignore(syscall.SIGTERM) // the parent handles shutdown
+	setRuntimeLimits()
 	start, files, err := conn.read()
 	if errors.Is(err, io.EOF) || start.Kind == kindEnd {
-		return nil // nobody wants the mount any more
+		return nil // the command no longer needs the mount
 	}
 	if err != nil {
 		return err
 	}
 	ctx, cancel := context.WithCancelCause(context.Background())
 	defer cancel(nil)
-	p := &serverProcess{log: log, start: start, parent: conn, serve: make(chan *kit, 1), end: cancel}
-	r := Request{Request: start.Request, Report: func(b []byte) { _ = p.say(message{Kind: kindEvent, Event: b}) }}
+	p := &serverProcess{log: log, start: start, parent: conn, serve: make(chan *fdSet, 1), end: cancel}
+	r := Request{Request: start.Request, Report: func(b []byte) { _ = p.send(message{Kind: kindEvent, Event: b}) }}
 	if start.Again {
-		if p.kit, err = unpack(start, files); err != nil {
+		if p.fds, err = unpack(start, files); err != nil {
 			return err
 		}
-		r.State, r.Table = start.State, p.kit.table
-		p.sure = !start.Standby
-		if p.sure {
-			p.serve <- p.kit
+		r.State, r.Table = start.State, p.fds.table
+		p.established = !start.Standby
+		if p.established {
+			p.serve <- p.fds
 		}
 	}
 	go p.listen()
 	err = p.run(ctx, build, r, code)
 	m := message{Kind: kindEnded}
-	if err != nil && !errors.Is(err, errTold) {
+	if err != nil && !errors.Is(err, errShutdown) {
 		m.Error = err.Error()
 	}
-	_ = p.say(m)
+	_ = p.send(m)
 	return err
 }
 
-// say writes to the present parent. A message that nobody gets is lost: a new parent is told what it needs to know.
-func (p *serverProcess) say(m message, files ...*os.File) error {
+// send sends a message to the current parent. If that has died, the message is lost; a new parent gets all that it
+// needs when it adopts the mount.
+func (p *serverProcess) send(m message, files ...*os.File) error {
 	p.mu.Lock()
 	c := p.parent
 	p.mu.Unlock()
 	return c.write(m, files...)
 }
 
-// run builds and serves. It returns when the mount is gone, or nil when it was said that building failed.
+// run builds the source and serves it until the mount ends. A build failure is sent to the parent and not returned.
 func (p *serverProcess) run(ctx context.Context, build Builder, r Request, code func(error) int) error {
 	src, err := build(ctx, r)
 	if err != nil {
-		return p.say(message{Kind: kindFailed, Error: err.Error(), Code: code(err)})
+		return p.send(message{Kind: kindFailed, Error: err.Error(), Code: code(err)})
 	}
 	if src.Close != nil {
 		defer src.Close()
@@ -158,16 +162,16 @@ func (p *serverProcess) run(ctx context.Context, build Builder, r Request, code 
 	if src.Table != nil {
 		m.Files, files = []string{"table"}, []*os.File{src.Table}
 	}
-	if err := p.say(m, files...); err != nil && !p.start.Again {
+	if err := p.send(m, files...); err != nil && !p.start.Again {
 		return err
 	}
-	var k *kit
+	var k *fdSet
 	select {
 	case k = <-p.serve:
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
-	st, err := k.standing()
+	st, err := k.readState()
 	if err != nil {
 		return err
 	}
@@ -187,21 +191,21 @@ func (p *serverProcess) run(ctx context.Context, build Builder, r Request, code 
 	}
 	s, err := lazyfs.New(cfg)
 	if err != nil {
-		return p.say(message{Kind: kindFailed, Error: err.Error(), Code: code(err)})
+		return p.send(message{Kind: kindFailed, Error: err.Error(), Code: code(err)})
 	}
-	_ = p.say(message{Kind: kindServing})
+	_ = p.send(message{Kind: kindServing})
 	if src.Serving != nil && !p.start.Again {
 		done := make(chan struct{})
 		serving, stop := context.WithCancel(ctx)
 		go func() { defer close(done); src.Serving(serving, s) }()
-		defer func() { stop(); <-done }() // before Close, which was deferred before
+		defer func() { stop(); <-done }() // runs before the deferred src.Close
 	}
 	return p.serveUntilOrphan(ctx, s, k, st)
 }
 
-// serveUntilOrphan serves until the mount is gone or over. When no parent can be had it unmounts, and serves those who
-// are still inside as long as they may linger.
-func (p *serverProcess) serveUntilOrphan(ctx context.Context, s *lazyfs.Server, k *kit, st standing) error {
+// serveUntilOrphan serves until the file system is unmounted or the parent shuts it down. If the parent cannot be
+// restarted, it unmounts and serves the remaining users for Options.Linger.
+func (p *serverProcess) serveUntilOrphan(ctx context.Context, s *lazyfs.Server, k *fdSet, st mountState) error {
 	ended := make(chan error, 1)
 	go func() { ended <- s.Serve(context.WithoutCancel(ctx), k.dev) }()
 	select {
@@ -209,11 +213,11 @@ func (p *serverProcess) serveUntilOrphan(ctx context.Context, s *lazyfs.Server, 
 		return err
 	case <-ctx.Done():
 	}
-	if errors.Is(context.Cause(ctx), errTold) {
+	if errors.Is(context.Cause(ctx), errShutdown) {
 		return nil // the connection ends with this process
 	}
 	p.log.Error("unmounting", "cause", context.Cause(ctx))
-	if err := k.release(st); err != nil {
+	if err := k.unmount(st); err != nil {
 		return err
 	}
 	select {
@@ -224,8 +228,8 @@ func (p *serverProcess) serveUntilOrphan(ctx context.Context, s *lazyfs.Server, 
 	}
 }
 
-// release unmounts what nobody will look after any more, unless that was done.
-func (k *kit) release(st standing) error {
+// unmount unmounts the file system if it is still mounted.
+func (k *fdSet) unmount(st mountState) error {
 	if !k.mounted(st) {
 		return nil
 	}
@@ -235,18 +239,18 @@ func (k *kit) release(st standing) error {
 	return err
 }
 
-// listen does what the parent says, and sees to it that there is one.
+// listen handles messages from the parent, and restarts the parent if it dies.
 func (p *serverProcess) listen() {
 	conn := p.parent
 	for {
 		m, files, err := conn.read()
 		if err != nil {
 			_ = conn.Close()
-			if p.kit == nil || !p.sure {
+			if p.fds == nil || !p.established {
 				p.end(errOrphan)
 				return
 			}
-			if conn, err = p.another(); err != nil {
+			if conn, err = p.restartParent(); err != nil {
 				p.end(fmt.Errorf("%w: %w", errOrphan, err))
 				return
 			}
@@ -254,37 +258,37 @@ func (p *serverProcess) listen() {
 		}
 		switch m.Kind {
 		case kindServe:
-			if p.kit == nil {
-				if p.kit, err = unpack(m, files); err != nil {
+			if p.fds == nil {
+				if p.fds, err = unpack(m, files); err != nil {
 					p.end(err)
 					return
 				}
 			} else {
 				closeAll(files)
-				p.sure = true
+				p.established = true
 			}
-			p.serve <- p.kit
+			p.serve <- p.fds
 		case kindReady:
-			p.sure = true
+			p.established = true
 		case kindEnd:
-			p.end(errTold)
+			p.end(errShutdown)
 			return
-		case kindHere: // of a parent that this server started
+		case kindHere: // from a parent that this server started
 		default:
 			closeAll(files)
 		}
 	}
 }
 
-// another starts a parent in place of one that died, and returns when it has taken over. The mount answers meanwhile.
-func (p *serverProcess) another() (*pipe, error) {
-	give, wait := time.Now().Add(adoptWait), 100*time.Millisecond
+// restartParent replaces a dead parent, and returns when the new one has taken over. Serving continues meanwhile.
+func (p *serverProcess) restartParent() (*pipe, error) {
+	deadline, wait := time.Now().Add(adoptWait), 100*time.Millisecond
 	for {
-		if _, err := p.kit.mourn(roleParent); err != nil {
+		if _, err := p.fds.recordDeath(roleParent); err != nil {
 			return nil, err
 		}
 		p.log.Warn("the parent died, starting another")
-		conn, err := replaceParent("", p.start.Dir, os.Stderr, p.kit, message{Kind: kindAdopt, PID: os.Getpid()}, time.Until(give))
+		conn, err := replaceParent("", p.start.Dir, os.Stderr, p.fds, message{Kind: kindAdopt, PID: os.Getpid()}, time.Until(deadline))
 		if err == nil {
 			p.mu.Lock()
 			p.parent = conn
@@ -292,7 +296,7 @@ func (p *serverProcess) another() (*pipe, error) {
 			return conn, nil
 		}
 		p.log.Error("start a parent", "error", err)
-		if time.Now().Add(wait).After(give) {
+		if time.Now().Add(wait).After(deadline) {
 			return nil, fmt.Errorf("restart failed for %v: %w", adoptWait, err)
 		}
 		time.Sleep(wait)
@@ -308,7 +312,8 @@ func mapSlots(f *os.File) (*lazyfs.Slots, error) {
 	return lazyfs.NewSharedSlots(mem)
 }
 
-// mapModes maps how files were opened. A mount that a program without passthrough made has no such memory, and needs none.
+// mapModes maps the memory for lazyfs.Config.Modes. A mount created by a version without passthrough neither has nor
+// needs it.
 func mapModes(f *os.File) ([]byte, error) {
 	if st, err := f.Stat(); err != nil || st.Size() < modesOffset+lazyfs.ModesSize {
 		return nil, err

@@ -20,14 +20,14 @@ import (
 type Options struct {
 	// Dir is an existing directory.
 	Dir string
-	// Request is what the Builder gets: whatever it needs to know, at most 64 KiB. It goes over a socket and
-	// is in no environment, argument or file, so it may hold credentials.
+	// Request is the Builder's input, at most 64 KiB. It is sent over a socket and never appears in the environment, the
+	// arguments or a file on disk, so it may contain credentials.
 	Request []byte
-	// Log is where the mount's processes write what goes wrong; nil: nowhere.
+	// Log receives the error output of the mount's processes. If it is nil, the output is discarded.
 	Log *os.File
-	// Linger is how long processes that were inside at the time of unmounting are served on. Zero: DefaultLinger.
+	// Linger is how long remaining users are served after a lazy unmount. Zero means DefaultLinger.
 	Linger time.Duration
-	// Readahead is how far the kernel reads ahead in files, in bytes, where it may be set (root). Zero: DefaultReadahead.
+	// Readahead is the kernel's read-ahead size in bytes, which only root can set. Zero means DefaultReadahead.
 	Readahead int
 	// OnEvent gets what the Builder reports while it builds, in the goroutine of Start.
 	OnEvent func([]byte)
@@ -39,7 +39,7 @@ const (
 	DefaultReadahead = 512 << 10
 )
 
-// An Error is why a mount failed, as the Builder's process told it.
+// An Error is a failure that one of the mount's processes reported.
 type Error struct {
 	Text string
 	Code int // exit code for the command, from Main's function
@@ -47,16 +47,17 @@ type Error struct {
 
 func (e *Error) Error() string { return e.Text }
 
-// A Mount is a running mount, as its maker sees it.
+// A Mount is the creator's handle to a running mount.
 type Mount struct {
 	Dir    string // absolute
-	Parent int    // process id of the first
+	Parent int    // PID of the first parent
 }
 
-// processName is argv[0] of the processes of a mount, by which they know themselves.
+// processName is argv[0] of a mount's processes, by which Main recognizes them.
 const processName = "muster-mountd"
 
-// A Prepared is the processes of a mount that have not heard yet what to serve. Start or Close has to be called.
+// Prepared holds mount processes that have been started and are waiting for a request. The caller must call Start or
+// Close.
 type Prepared struct {
 	dir   string // as the mount table will have it
 	pipe  *pipe
@@ -64,14 +65,14 @@ type Prepared struct {
 	ended chan error
 }
 
-// Prepare starts the processes of a mount on dir, which need not be there yet. Starting them takes longer than mounting: so who knows that there will be
-// something to mount does it before. They end with this process.
+// Prepare starts the processes for a mount on dir, which need not exist yet. Starting them takes longer than mounting,
+// so callers do it as soon as they expect a mount. Until Start succeeds, they exit when this process does.
 func Prepare(dir string, log *os.File) (*Prepared, error) {
 	dir, err := filepath.Abs(dir)
 	if err != nil {
 		return nil, err
 	}
-	dir = real(dir)
+	dir = realPath(dir)
 	ours, theirs, err := newPipe()
 	if err != nil {
 		return nil, err
@@ -91,8 +92,8 @@ func Prepare(dir string, log *os.File) (*Prepared, error) {
 	return p, nil
 }
 
-// real is dir without symbolic links, as far as it is there.
-func real(dir string) string {
+// realPath resolves symbolic links in the part of dir that exists.
+func realPath(dir string) string {
 	if r, err := filepath.EvalSymlinks(dir); err == nil {
 		return r
 	}
@@ -100,11 +101,11 @@ func real(dir string) string {
 	if above == dir {
 		return dir
 	}
-	return filepath.Join(real(above), filepath.Base(dir))
+	return filepath.Join(realPath(above), filepath.Base(dir))
 }
 
 // On reports whether the processes are for a mount on dir.
-func (p *Prepared) On(dir string) bool { return real(dir) == p.dir }
+func (p *Prepared) On(dir string) bool { return realPath(dir) == p.dir }
 
 // Close ends the processes.
 func (p *Prepared) Close() {
@@ -112,7 +113,7 @@ func (p *Prepared) Close() {
 	<-p.ended
 }
 
-// Start mounts, and returns when the tree answers. When ctx ends before, nothing is left of it.
+// Start mounts, and returns when the root directory responds. If ctx ends first, no mount or process is left behind.
 func Start(ctx context.Context, o Options) (*Mount, error) {
 	p, err := Prepare(o.Dir, o.Log)
 	if err != nil {
@@ -121,7 +122,7 @@ func Start(ctx context.Context, o Options) (*Mount, error) {
 	return p.Start(ctx, o)
 }
 
-// Start is Start with the processes that wait for it. They have their directory and log already.
+// Start is like the function Start, but uses the prepared processes. It ignores o.Dir and o.Log, which Prepare has set.
 func (p *Prepared) Start(ctx context.Context, o Options) (*Mount, error) {
 	dir, ours := p.dir, p.pipe
 	now, err := filepath.EvalSymlinks(dir)
@@ -161,10 +162,10 @@ func (p *Prepared) Start(ctx context.Context, o Options) (*Mount, error) {
 			}
 		}
 	}
-	ours.Close() // the parent sees it and clears up
+	ours.Close() // the parent sees EOF and cleans up
 	<-p.ended
 	if now, e := lazyfs.Mounted(dir); e == nil && now.Minor != before.Minor {
-		// The parent was killed when it had mounted, and its server too or before it knew.
+		// The parent was killed after mounting, and the server was killed too or had not yet received the mount.
 		un, cancel := context.WithTimeout(context.WithoutCancel(ctx), unmountWait)
 		_, _ = Unmount(un, dir)
 		cancel()
@@ -184,16 +185,15 @@ var errParentDied = errors.New("the mount's process exited unexpectedly")
 
 // Died reports whether Start failed because one of the mount's processes was killed or crashed.
 func Died(err error) bool {
-	e, told := errors.AsType[*Error](err)
-	return errors.Is(err, errParentDied) || told && strings.Contains(e.Text, serverDied)
+	e, reported := errors.AsType[*Error](err)
+	return errors.Is(err, errParentDied) || reported && strings.Contains(e.Text, serverDied)
 }
 
-// Unmount is Unmount of the mount's directory.
+// Unmount calls the function Unmount on m.Dir.
 func (m *Mount) Unmount(ctx context.Context) (busy bool, err error) { return Unmount(ctx, m.Dir) }
 
-// Unmount unmounts dir and waits until the processes of the mount have ended, so that nothing is left when it
-// returns. busy says that something was still inside: then it is detached and ends by itself. A mount that is not ours
-// is refused.
+// Unmount unmounts dir and waits for the mount's processes to exit. If the mount is still in use, Unmount detaches it
+// and reports busy; the processes then exit later. It refuses a directory that is not a muster mount.
 func Unmount(ctx context.Context, dir string) (busy bool, err error) {
 	if dir, err = resolve(dir); err != nil {
 		return false, err
@@ -204,7 +204,7 @@ func Unmount(ctx context.Context, dir string) (busy bool, err error) {
 	}
 	fds := processesOf(dir, "", conn.User)
 	defer func() { closeFDs(fds) }()
-	defer removeOldGroups() // should its processes have been killed, nobody did
+	defer removeStaleCgroups() // killed processes cannot have removed their cgroup
 	if busy, err = lazyfs.Unmount(ctx, dir); err != nil || busy {
 		return busy, err
 	}
@@ -220,7 +220,7 @@ func Unmount(ctx context.Context, dir string) (busy bool, err error) {
 	return false, context.Cause(ctx)
 }
 
-// resolve is dir as the mount table has it, without touching what is mounted there: its server may be dead.
+// resolve returns dir as it appears in the mount table. It does not access the mount, whose server may be dead.
 func resolve(dir string) (string, error) {
 	dir, err := filepath.Abs(dir)
 	if err != nil {
@@ -232,8 +232,8 @@ func resolve(dir string) (string, error) {
 	return dir, nil
 }
 
-// processesOf are pidfds of the processes of the mount on dir, of one role or, when that is empty, of all. They are the processes of who has mounted it:
-// others may be called the same, so that somebody waits for them.
+// processesOf returns pidfds for the processes of the mount on dir that have the given role, or any role if it is
+// empty. Only processes of user count, because another user could imitate their command line to make the caller wait.
 func processesOf(dir, role string, user uint32) (fds []int) {
 	eachProcess(func(pid int, r, d string) {
 		if d != dir || role != "" && r != role {
@@ -259,8 +259,8 @@ func closeFDs(fds []int) {
 	}
 }
 
-// Mounts are the directories on which there are mounts of this user (of everybody for root) whose processes can be seen
-// from here, sorted.
+// Mounts returns the sorted directories of the current user's mounts, or of all mounts for root. It finds only mounts
+// whose processes are visible.
 func Mounts() []string {
 	var dirs []string
 	eachProcess(func(pid int, _, dir string) {
@@ -276,8 +276,8 @@ func Mounts() []string {
 	return slices.Compact(dirs)
 }
 
-// eachProcess calls f for every process of a mount in this mount namespace that can be seen: the same directory in a container is
-// another.
+// eachProcess calls f for every visible mount process in this mount namespace. In another namespace, such as a
+// container's, the same path is a different directory.
 func eachProcess(f func(pid int, role, dir string)) {
 	all, err := os.ReadDir("/proc")
 	if err != nil {
@@ -289,7 +289,7 @@ func eachProcess(f func(pid int, role, dir string)) {
 		if err != nil {
 			continue
 		}
-		// Whose namespace cannot be told (another user's) counts as here.
+		// If the namespace is unreadable, as for another user's process, assume that it is this one.
 		if ns, err := os.Readlink("/proc/" + e.Name() + "/ns/mnt"); err == nil && hereErr == nil && ns != here {
 			continue
 		}

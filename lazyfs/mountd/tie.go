@@ -7,14 +7,16 @@ import (
 	"sync"
 )
 
-// A Tie has a mount end with this process, however that ends: the mount's parent unmounts when the connection between them is gone.
+// A Tie binds a mount to the lifetime of this process. The mount's parent unmounts when their connection closes, which
+// happens even if this process is killed.
 type Tie struct {
 	dir  string
 	conn *pipe
-	// gone is closed when the mount does not hold to the tie any more: it has ended, or its parent was replaced by one that knows nothing of it.
-	gone chan struct{}
-	said chan message // the answer to Free
-	once sync.Once
+	// gone is closed when the tie no longer applies: it was freed, the mount has ended, or the parent was replaced by one
+	// that does not know about it.
+	gone  chan struct{}
+	reply chan message // the answer to Free
+	once  sync.Once
 }
 
 // TieTo ties the mount on dir to this process until Free is called. A second tie takes the place of the first.
@@ -36,21 +38,21 @@ func TieTo(ctx context.Context, dir string) (*Tie, error) {
 		conn.Close()
 		return nil, err
 	}
-	t := &Tie{dir: dir, conn: conn, gone: make(chan struct{}), said: make(chan message, 1)}
+	t := &Tie{dir: dir, conn: conn, gone: make(chan struct{}), reply: make(chan message, 1)}
 	go func() {
 		defer close(t.gone)
 		if m, files, err := conn.read(); err == nil {
 			closeAll(files)
-			t.said <- m
+			t.reply <- m
 		}
 	}()
 	return t, nil
 }
 
-// Gone is closed when the tie does not hold any more.
+// Gone returns a channel that is closed when the tie no longer applies.
 func (t *Tie) Gone() <-chan struct{} { return t.gone }
 
-// Free lets the mount go on by itself. After an error it may be ending.
+// Free releases the tie, so that the mount outlives this process. After an error the mount may be shutting down.
 func (t *Tie) Free(ctx context.Context) error {
 	defer t.Close()
 	if err := t.conn.write(message{Kind: kindFree}); err != nil {
@@ -62,7 +64,7 @@ func (t *Tie) Free(ctx context.Context) error {
 		return context.Cause(ctx)
 	}
 	select {
-	case m := <-t.said:
+	case m := <-t.reply:
 		if m.Kind == kindReady {
 			return nil
 		}
@@ -71,10 +73,10 @@ func (t *Tie) Free(ctx context.Context) error {
 	return errors.New(t.dir + ": the mount is shutting down")
 }
 
-// Close ends the mount, unless it was set free.
+// Close makes the parent unmount, unless Free has succeeded.
 func (t *Tie) Close() { t.once.Do(func() { _ = t.conn.Close() }) }
 
-// tieTo has the mount end with who is at the other end of conn.
+// tieTo binds the mount to the lifetime of conn, replacing any earlier tie.
 func (p *parent) tieTo(conn *pipe) {
 	if conn.write(message{Kind: kindReady}) != nil {
 		conn.Close()
@@ -91,7 +93,7 @@ func (p *parent) tieTo(conn *pipe) {
 	}()
 }
 
-// untie ends the mount, or lets it go on by itself.
+// untie handles the end of a tie. It shuts the mount down unless the tie was freed or replaced.
 func (p *parent) untie(from *pipe, free bool) error {
 	defer from.Close()
 	if from != p.tied {

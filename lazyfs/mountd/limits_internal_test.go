@@ -31,7 +31,7 @@ func TestHeapBeyondItsLimit(t *testing.T) {
 			}
 		}
 	}
-	beQuiet()
+	setRuntimeLimits()
 	floor := limit()
 	live := make([][]byte, floor/piece)
 	for i := range live {

@@ -31,13 +31,13 @@ func TestDeaths(t *testing.T) {
 		{"the clock was set back", []death{{0, true}, {1, true}, {1, true}, {1, true}, {-time.Hour, true}, {1, true}}, 0},
 	} {
 		t.Run(x.name, func(t *testing.T) {
-			b := book{Deaths: map[string][]time.Time{}}
+			b := crashLog{Deaths: map[string][]time.Time{}}
 			now := time.Unix(1e9, 0)
 			at := 0
 			var slept time.Duration
 			for i, d := range x.deaths {
 				now = now.Add(d.after)
-				wait, err := b.bury(roleServer, d.vain, now)
+				wait, err := b.record(roleServer, d.vain, now)
 				slept += wait
 				if err != nil {
 					at = i + 1
@@ -50,7 +50,7 @@ func TestDeaths(t *testing.T) {
 			if at == 5 && slept != 700*time.Millisecond {
 				t.Errorf("waited %v before giving up", slept)
 			}
-			if j, err := json.Marshal(b); err != nil || len(j) > bookSize {
+			if j, err := json.Marshal(b); err != nil || len(j) > crashLogSize {
 				t.Errorf("a book of %d bytes, %v", len(j), err)
 			}
 		})

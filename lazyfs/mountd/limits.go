@@ -8,13 +8,13 @@ import (
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
-// What keeps a server out of the way of the programs that it serves: it does what it is asked for and little ahead of that, on
-// few threads, with little memory, and sleeps in the kernel otherwise, without a timer.
+// A server must disturb the programs that it serves as little as possible. It limits its read-ahead, threads and
+// memory, and blocks in the kernel without a timer when it is idle.
 //
-// No thread of it has a lower priority than another. Go's runtime stops all threads together now and then, and each has to reach
-// a place for that: one at idle priority on a busy processor gets three thousandths of it, and would hold up every answer for up
-// to a second. What nobody waits for, such as completing an image, belongs to a process that answers nobody, or into a control
-// group, which bounds whole processes (group.go, configs/systemd). Reading to make copies is last at the disk (lazyfs.AtIdle).
+// All its threads have the same CPU priority. A stop-the-world pause waits for every thread to reach a safe point. A
+// thread at idle priority gets 0.3% of a busy CPU, so it would delay all replies by up to a second. Background work,
+// such as fetching the rest of an image, belongs in a process that serves no requests, or in a cgroup, which limits
+// whole processes (cgroup.go, configs/systemd). Reads for file copies use idle I/O priority (lazyfs.AtIdle).
 
 // A server uses all cores of a node with up to fewThreads. On larger ones it leaves half to the programs that it serves.
 const fewThreads, maxThreads = 8, 32
@@ -24,8 +24,8 @@ const fewThreads, maxThreads = 8, 32
 // spans are outside the heap.
 const heapLimit = 56 << 20
 
-// beQuiet sets the limits of a server.
-func beQuiet() {
+// setRuntimeLimits configures a server's GOMAXPROCS and garbage collector.
+func setRuntimeLimits() {
 	runtime.GOMAXPROCS(lazyfs.Threads(inflaters()))
 	limitHeap(heapLimit * int64(max(inflaters(), fewThreads)) / fewThreads)
 	debug.SetGCPercent(-1)
@@ -54,5 +54,5 @@ func memoryInUse() int64 {
 	return int64(total - released - free - unused - objects + live)
 }
 
-// inflaters is how many spans a server inflates at once.
+// inflaters returns the number of spans that a server decompresses concurrently.
 func inflaters() int { return min(runtime.NumCPU(), max(fewThreads, runtime.NumCPU()/2), maxThreads) }

@@ -21,7 +21,7 @@ func TestProcessorGroup(t *testing.T) {
 		{"not mounted", "3:cpu:/\n0::/\n", hybrid, "", false},
 		{"none", "", v2, "", false},
 	} {
-		if dir, v2 := processorGroup(x.cgroups, x.mounts); dir != x.dir || v2 != x.v2 {
+		if dir, v2 := cpuCgroup(x.cgroups, x.mounts); dir != x.dir || v2 != x.v2 {
 			t.Errorf("%s: %q, version 2: %v", x.name, dir, v2)
 		}
 	}
