@@ -3,14 +3,14 @@ package inflate
 import "sync"
 
 const (
-	chunkSize = 2 << 20   // compressed bytes of a chunk, but in some tests: markers take up less of a large one
-	pieceSize = 1 << 20   // inflated bytes of a piece, about
-	maxPieces = 16        // a chunk that inflates to more is left to one core
-	wideSize  = 2 << 20   // inflated bytes of a chunk until its window must be known
-	stepSize  = 128 << 10 // inflated bytes until a worker looks about
+	chunkSize = 2 << 20   // compressed bytes per chunk, except in tests; in a large chunk, less of the output needs markers
+	pieceSize = 1 << 20   // approximate decompressed bytes per piece
+	maxPieces = 16        // pieces per chunk, on average, above which decoding falls back to one core
+	wideSize  = 2 << 20   // bytes that a worker may decode with markers before it must wait for the window
+	stepSize  = 128 << 10 // bytes that a worker decodes between checks of the shared state
 )
 
-// A piece is inflated data with the window before it: buf[windowSize:][:n].
+// A piece is a buffer of decompressed data, buf[windowSize:][:n], preceded by its window.
 type piece struct {
 	buf [windowSize + pieceSize + maxMatch + slack]byte
 	n   int
@@ -19,61 +19,61 @@ type piece struct {
 
 var pieces = sync.Pool{New: func() any { return new(piece) }}
 
-// newPiece is an empty piece; free gives it back.
-func (w *crew) newPiece() *piece {
+// newPiece returns an empty piece, which free releases.
+func (w *workerPool) newPiece() *piece {
 	w.pieces.Add(1)
 	p := pieces.Get().(*piece)
 	p.n, p.crc = 0, 0
 	return p
 }
 
-func (w *crew) free(p *piece) {
+func (w *workerPool) free(p *piece) {
 	w.pieces.Add(-1)
 	pieces.Put(p)
 }
 
-// A window is the up to 32 KiB before a place: the last n bytes of b.
+// A window holds up to 32 KiB of output that precede a position, in the last n bytes of b.
 type window struct {
 	b [windowSize]byte
 	n int
 }
 
-// A mark is a place where inflating can be taken up again.
-type mark struct {
+// A seekPoint is a position in a chunk from which decompression can resume.
+type seekPoint struct {
 	bit  int64 // offset in the file of the next bit
 	out  int64 // inflated offset in the chunk
-	ends int   // members of the chunk that end before
+	ends int   // number of gzip members that end in the chunk before this point
 }
 
 // A memberEnd is where a member ends.
 type memberEnd struct {
 	out       int64  // inflated offset in the chunk
-	crc, size uint32 // as its trailer has them
+	crc, size uint32 // from its trailer
 }
 
-// A chunk is a part of the file that one worker inflates: from the end of the chunk before to the first
-// end of a block behind its own end.
+// A chunk is the part of the file that one worker decompresses. Decoding runs from where the previous chunk's decoding
+// ended to the first block boundary at or after end.
 type chunk struct {
 	index int
 	begin int64 // offset in the file of its first byte
-	end   int64 // offset in the file of the next chunk; far for the last
+	end   int64 // offset in the file of the next chunk; effectively infinite for the last
 	next  *chunk
 
-	// Guarded by crew.mu.
-	from  int64 // bit where the chunk before ends as far as is known, -1 if it is not
-	guess int64 // bit where a block was found and decoding began, -1 if none
+	// Guarded by workerPool.mu.
+	from  int64 // bit offset at which the previous chunk ends, or -1; tentative until known is closed
+	guess int64 // bit offset at which speculative decoding began, or -1
 
 	window window        // at from; set before known is closed
 	known  chan struct{} // closed when from and window are final
 
 	// The outcome, set before done is closed.
-	done   chan struct{}
-	ok     bool // all that follows is right; else it is for one core to find what is wrong
-	pieces []*piece
-	marks  []mark
-	ends   []memberEnd
-	finish int64 // bit at which the chunk ends
-	ended  bool  // behind a trailer that no member's header follows
+	done       chan struct{}
+	ok         bool // the fields below are valid; if false, the Reader decodes the chunk sequentially
+	pieces     []*piece
+	seekPoints []seekPoint
+	ends       []memberEnd
+	finish     int64 // bit at which the chunk ends
+	ended      bool  // the chunk ends after a trailer that is not followed by a valid header
 }
 
 func newChunk(index int, begin, size int64) *chunk {
@@ -84,7 +84,7 @@ func newChunk(index int, begin, size int64) *chunk {
 }
 
 // freeAll gives c's pieces back.
-func (w *crew) freeAll(c *chunk) {
+func (w *workerPool) freeAll(c *chunk) {
 	for _, p := range c.pieces {
 		w.free(p)
 	}

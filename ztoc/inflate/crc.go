@@ -1,21 +1,21 @@
 package inflate
 
-// combine is the CRC-32 of a followed by b, from those of a and of b, which has n bytes: the sum of a,
-// as a polynomial, times x to the 8n, plus that of b.
-func combine(a, b uint32, n int64) uint32 {
+// crcCombine returns the CRC-32 of two concatenated byte strings, given their CRCs a and b and the length n of the
+// second. As a polynomial, the result is a·x^(8n) + b.
+func crcCombine(a, b uint32, n int64) uint32 {
 	power := uint32(1) << 31  // 1: in CRC-32 the highest bit belongs to the lowest power
 	square := uint32(1) << 23 // x^8
 	for ; n > 0; n >>= 1 {
 		if n&1 != 0 {
-			power = times(power, square)
+			power = crcMultiply(power, square)
 		}
-		square = times(square, square)
+		square = crcMultiply(square, square)
 	}
-	return times(a, power) ^ b
+	return crcMultiply(a, power) ^ b
 }
 
-// times is a·b modulo CRC-32's polynomial.
-func times(a, b uint32) uint32 {
+// crcMultiply returns a·b modulo the CRC-32 polynomial.
+func crcMultiply(a, b uint32) uint32 {
 	var p uint32
 	for m := uint32(1) << 31; m != 0; m >>= 1 {
 		if a&m != 0 {

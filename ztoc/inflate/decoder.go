@@ -31,39 +31,39 @@ const (
 	inCodes
 )
 
-// A decoder inflates raw deflate data block by block. It stops and goes on anywhere: every step is
-// done whole or, when its input is not all there, not at all.
+// A decoder decompresses raw deflate data block by block. It can be suspended between any two steps, because a step
+// whose input is incomplete consumes nothing.
 type decoder struct {
 	in  []byte
 	pos int    // next byte of in
-	bb  uint64 // bits taken from in but not used: the next one lowest, zero above nb
+	bb  uint64 // bit buffer with nb unused bits; the next bit is the lowest, and bits above nb are zero
 	nb  uint
 
 	out  []byte
-	wide []uint16 // instead of out when what comes before is not known: see marker
+	wide []uint16 // replaces out while the window is unknown (see marker)
 	wp   int      // next element of out to write
-	end  int      // decode up to here; out goes on for at least maxMatch+slack more, unless this is its end
-	// What is below windowSize of out is still so far up, 0 if not: it was not needed yet.
-	away int
+	end  int      // output limit; out either ends here or has at least maxMatch+slack more elements
+	// pendingSlide is the distance by which the window must still be moved down in out, or 0. See Reader.slide.
+	pendingSlide int
 
-	lo int // matches reach back to here and not beyond
+	lo int // lowest output index that a match may refer to
 
-	plain  bool // never in assembly: tests compare
+	noAsm  bool // forces the Go loop, so that tests can compare it with the assembly
 	stage  stage
 	last   bool // the current block is the last one
-	left   int  // of a stored block, bytes
+	left   int  // bytes remaining in a stored block
 	cause  Cause
 	codes  *codes // of the current block: &own or &fixed
 	own    codes
 	paired bool           // codes.lit has pairs of literals
-	lens   [maxLens]uint8 // of own's codes
+	lens   [maxLens]uint8 // the code lengths from which own was built
 	clen   [1 << 7]uint8  // code length code: symbol<<3 | bits
 }
 
-// restart makes d new but for its tables, with this output.
+// restart resets everything in d except its tables, and sets the output buffer.
 func (d *decoder) restart(out []byte, end int) {
 	d.in, d.pos, d.bb, d.nb = nil, 0, 0, 0
-	d.out, d.wide, d.wp, d.end, d.lo, d.away = out, nil, 0, end, 0, 0
+	d.out, d.wide, d.wp, d.end, d.lo, d.pendingSlide = out, nil, 0, end, 0, 0
 	d.reset()
 }
 
@@ -124,7 +124,7 @@ func (d *decoder) run() status {
 				return s
 			}
 			if d.stage == inCodes {
-				d.fetchWindow()
+				d.completeSlide()
 			}
 		case inStored:
 			from := d.in[d.pos:min(len(d.in), d.pos+d.left)]
@@ -157,15 +157,15 @@ func (d *decoder) run() status {
 	}
 }
 
-// fetchWindow moves the window to where it belongs if it is away.
-func (d *decoder) fetchWindow() {
-	if d.away == 0 {
+// completeSlide moves the window to the start of d.out, if Reader.slide deferred that.
+func (d *decoder) completeSlide() {
+	if d.pendingSlide == 0 {
 		return
 	}
 	if lo := d.wp - windowSize; lo < windowSize {
-		copy(d.out[lo:windowSize], d.out[d.away+lo:])
+		copy(d.out[lo:windowSize], d.out[d.pendingSlide+lo:])
 	}
-	d.away = 0
+	d.pendingSlide = 0
 }
 
 // closeBlock ends the current block.
@@ -177,8 +177,8 @@ func (d *decoder) closeBlock() status {
 	return blockEnd
 }
 
-// header reads a block's header. It returns isFull, which it has no other use for, when all is well;
-// with needInput nothing was consumed.
+// header reads a block header. It writes no output, so it uses isFull to mean success. If it returns needInput, it has
+// consumed nothing.
 func (d *decoder) header() status {
 	pos, bb, nb := d.pos, d.bb, d.nb
 	s := d.readHeader()
@@ -227,7 +227,7 @@ func (d *decoder) readHeader() status {
 // clenOrder is the order in which the lengths of the code length code are sent.
 var clenOrder = [19]uint8{16, 17, 18, 0, 8, 7, 9, 6, 10, 5, 11, 4, 12, 3, 13, 2, 14, 1, 15}
 
-// readCodes reads the header of a block with codes of its own and makes its tables.
+// readCodes reads the header of a dynamic Huffman block and builds its tables.
 func (d *decoder) readCodes() status {
 	d.refill()
 	if d.nb < 14 {
@@ -304,8 +304,8 @@ func (d *decoder) readCodes() status {
 	return isFull
 }
 
-// codeLengthCode makes d.clen of the lengths of the code length code. As with zlib, one without any
-// code makes every bit stand for length 0.
+// codeLengthCode builds d.clen from the lengths of the code length code. As in zlib, an empty code decodes every bit as
+// length 0.
 func (d *decoder) codeLengthCode(clens *[19]uint8) bool {
 	var count [8]int
 	for _, n := range clens {
@@ -342,7 +342,7 @@ func (d *decoder) codeLengthCode(clens *[19]uint8) bool {
 	return true
 }
 
-// reverse7 is every number of seven bits with its bits in the other order.
+// reverse7 maps each 7-bit number to its bit reversal.
 var reverse7 = func() (t [128]uint8) {
 	for i := range t {
 		for b := range 7 {

@@ -1,59 +1,55 @@
-// Package inflate reads gzip files (RFC 1951, RFC 1952) at the speed of the machine, can take up inflating
-// in the middle of one, and can use several cores on one file.
+// Package inflate is a fast gzip decompressor (RFC 1951, RFC 1952). It can resume decompression in the middle of a
+// file, and can use several cores on one file.
 //
 // # One core
 //
-// A Reader holds 128 KiB of input and 256 KiB of output with the window in it; what is inflated is
-// summed, handed out and then slid away. The work is in blocks with codes:
+// A Reader has a 128 KiB input buffer and a 256 KiB output buffer, which includes the window. Output is checksummed and
+// returned, and then the window slides. Most of the time is spent in Huffman-coded blocks:
 //
-//  1. The code lengths in the block's header become two tables. The next 11 bits of the stream find an
-//     entry of the literal/length table: one literal, two literals if both their codes fit, a length,
-//     the end, or the way to a second table. The next 9 bits find an entry of the distance table.
-//     The table for codes of up to n+1 bits is that for up to n bits written twice.
-//  2. The fast loop (fastBMI2 in assembly, fastGo in Go, chosen by the CPU) decodes while there are 16
-//     bytes of input and room for 6 literals and a match, so that nothing is checked in between. It loads
-//     eight bytes at a time into a bit buffer of 64 bits, writes two bytes for every literal, and copies 32
-//     bytes for every match and then 16 at a time, for a distance below 16 a pattern made by one shuffle.
-//     What it writes too much is overwritten later, or is in the slack behind the output.
-//  3. The careful loop takes up every symbol by itself: at the ends of input and output, and where
-//     something is wrong with the stream, which it then says.
+//  1. Two lookup tables are built from the code lengths in the block header. The next 11 bits of the stream index the
+//     literal/length table. An entry holds one literal, two literals if both codes fit, a length, the end of the block,
+//     or a link to a second-level table. The distance table is indexed by 9 bits. The table for codes of up to n+1 bits
+//     starts as two copies of the table for n bits.
+//  2. The fast loop (fastBMI2 in assembly or fastGo in Go, depending on the CPU) runs while there are 16 bytes of input
+//     and room for 6 literals and a match, so an iteration needs no bounds checks. It refills a 64-bit buffer eight
+//     bytes at a time, and always writes two bytes for a literal entry. For a match, the assembly copies 32 bytes and
+//     then 16 at a time. For a distance below 16 it builds the repeating pattern with one shuffle. Excess bytes are
+//     overwritten later, or land in the slack after the output.
+//  3. The slow loop (decodeSlow) decodes one symbol at a time with all checks. It runs near the ends of the buffers,
+//     and diagnoses malformed input.
 //
-// Nothing is done by halves: a symbol, a stored length or a block's header for which not all the input is
-// there is taken up again from its start when there is more. So a Reader never waits for more input than
-// it takes to go on.
+// If the input ends within a symbol, a stored length or a block header, that item is decoded again from its start when
+// more input arrives. A Reader therefore never waits for more input than it needs to make progress.
 //
-// A Checkpoint is reported at ends of blocks and starts of members; Span inflates from there, given the
-// window. It does the first 32 KiB of a span in a buffer behind the window, and the rest in place.
+// Checkpoints are reported at the ends of blocks and the starts of gzip members. Span resumes from a Checkpoint, given
+// the window. It decodes the first 32 KiB into a buffer after a copy of the window, and the rest directly into the
+// destination.
 //
 // # Several cores
 //
-// With Options.Cores above 1 the file is dealt out to a crew of workers in chunks of 2 MiB:
+// With Options.Cores above 1, a pool of workers decodes the file in chunks of 2 MiB:
 //
-//  1. The Reader's goroutine, within Read and WriteTo, reads input some chunks ahead and gives each chunk to
-//     a worker.
-//  2. A worker looks for the start of a block in its chunk: every bit where a header with codes is right in
-//     all respects. There it begins, not knowing the window: into elements of 16 bits, in which markers stand
-//     for the 32 Ki unknown bytes and are copied like bytes. Where the last 32 Ki elements have no markers, or
-//     the window becomes known, it goes on in bytes.
-//  3. It ends at the first end of a block behind its chunk, or, if the next chunk's worker began further on,
-//     there. When its own start is certain, because the chunk before ended there, it tells the next chunk its
-//     window; then the markers are looked up. A worker that began in the wrong place begins anew.
-//  4. The Reader takes the chunks in order, adds up their checksums, reports the checkpoints and hands out
-//     the data.
+//  1. Within Read and WriteTo, the Reader's goroutine reads several chunks ahead and gives each to a worker.
+//  2. The worker searches its chunk for a bit offset with a fully valid dynamic Huffman header, and decodes
+//     speculatively from there. The window is unknown, so the output has 16-bit elements. Markers stand for the 32 Ki
+//     unknown bytes, and matches copy them like bytes. The worker switches to byte output once the last 32 Ki elements
+//     contain no marker or the window becomes known.
+//  3. The worker stops at the first block boundary after its chunk, or continues to where the next worker began if that
+//     is later. Its own start is confirmed when the previous chunk ends there. It then passes its final window to the
+//     next chunk and replaces its markers with bytes. A worker that guessed wrong starts over.
+//  4. The Reader takes the chunks in order, combines their checksums, reports the checkpoints and returns the data.
 //
-// A worker that waits, for the chunk before or for input, lets another take its place: there is one more than
-// Cores.
+// There are Cores+1 workers, so that another can run while one waits for the previous chunk or for input.
 //
-// Whatever is odd (malformed data, a checksum that is wrong, chunks that inflate to more than 16 MiB on average,
-// blocks that cannot be found, as stored ones, the end of the file) ends the crew's work at the start
-// of the chunk, and one core goes on from there; after some MiB without trouble it hires again. So
-// data, checkpoints and errors are those of one core. At most Cores+3 chunks are held.
+// Anything unusual ends the parallel phase: malformed data, a checksum mismatch, chunks that expand to more than 16 MiB
+// on average, blocks that the search cannot find (such as stored blocks), or the end of the file. The Reader continues
+// sequentially from the end of the last accepted chunk, and starts the workers again after several MiB. Data,
+// checkpoints and errors are therefore the same as with one core. At most Cores+3 chunks are in memory.
 //
-// # What is not promised
+// # Limitations
 //
-// The checksums of a span are not checked: its digest is to cover that. A span that began in the middle
-// of a member does not know how far back the member's data went, if the window it is given reaches further.
-// Malformed input costs time in proportion to its size and an Error that names the position, to the byte
-// where decoding could not go on, which may be behind the byte that is wrong. Fields of gzip headers are
-// checked and passed over.
+// Span does not verify gzip checksums; the caller must verify the span's digest. If the window given to Span extends
+// before the start of the member, references into that part are not detected. Malformed input takes time proportional
+// to its size. Its Error gives the offset at which decoding could not continue, which may be after the corrupt byte.
+// The fields of gzip headers are validated and skipped.
 package inflate

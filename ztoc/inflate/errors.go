@@ -18,8 +18,8 @@ func (e *Error) Error() string {
 // Unwrap returns the cause.
 func (e *Error) Unwrap() error { return e.Err }
 
-// A Cause is what is wrong with a malformed stream. Errors that carry none come from the reader
-// below and say nothing about the bytes.
+// A Cause describes how a stream is malformed. An Error without a Cause comes from the underlying reader, and does not
+// imply that the data is corrupt.
 type Cause string
 
 // What can be wrong with a stream.
@@ -45,5 +45,5 @@ const (
 
 func (c Cause) Error() string { return string(c) }
 
-// Is makes a truncated stream an io.ErrUnexpectedEOF to those who ask for that.
+// Is makes Truncated match io.ErrUnexpectedEOF.
 func (c Cause) Is(target error) bool { return c == Truncated && target == io.ErrUnexpectedEOF }

@@ -5,13 +5,13 @@ import (
 	"unsafe"
 )
 
-// fastGo is fast in Go, the twin of the assembly: the same steps in the same order.
+// fastGo is the portable implementation of decoder.fast. It follows the same steps as the assembly.
 //
-// Indices stay in bounds because the caller promises room behind inEnd and outEnd, a pass takes at
-// most 14 bytes of input and makes at most 6 literals and a match, no distance passes d.lo, and the
-// tables' entries lead into the tables.
-func fastGo[T byte | uint16](d *decoder, out []T, inEnd, outEnd int) (how int) {
-	size := int(unsafe.Sizeof(T(0))) // known where this is compiled for T
+// All accesses stay in bounds: the caller guarantees room after inEnd and outEnd, an iteration consumes at most 14
+// bytes and produces at most 6 literals and a match, distances are checked against d.lo, and links to second-level
+// tables stay within the tables.
+func fastGo[T byte | uint16](d *decoder, out []T, inEnd, outEnd int) (result int) {
+	size := int(unsafe.Sizeof(T(0))) // a constant in each instantiation
 	lit, dist := &d.codes.lit, &d.codes.dist
 	inp, outp := unsafe.Pointer(unsafe.SliceData(d.in)), unsafe.Pointer(unsafe.SliceData(out))
 	pos, wp, lo := d.pos, d.wp*size, d.lo*size // in bytes
@@ -47,7 +47,7 @@ func fastGo[T byte | uint16](d *decoder, out []T, inEnd, outEnd int) (how int) {
 			pos += int(63-nb) >> 3
 			nb |= 56
 		}
-		wrong, wrongBits := bb, nb // in case something is wrong: left to the careful loop
+		savedBB, savedNB := bb, nb // restored on an error, which decodeSlow then diagnoses
 		if e&isOther != 0 {
 			if e&isSub == isSub {
 				bb >>= litBits
@@ -65,9 +65,9 @@ func fastGo[T byte | uint16](d *decoder, out []T, inEnd, outEnd int) (how int) {
 				if e&isEnd == isEnd {
 					bb >>= e & 63
 					nb -= uint64(e & 63)
-					how = fastEnd
+					result = fastEnd
 				} else {
-					bb, nb = wrong, wrongBits
+					bb, nb = savedBB, savedNB
 				}
 				break
 			}
@@ -83,7 +83,7 @@ func fastGo[T byte | uint16](d *decoder, out []T, inEnd, outEnd int) (how int) {
 				e = dist[uint64(e>>16)+bb&(1<<(e>>8&15)-1)]
 			}
 			if e&isOther != 0 {
-				bb, nb = wrong, wrongBits
+				bb, nb = savedBB, savedNB
 				break
 			}
 		}
@@ -92,7 +92,7 @@ func fastGo[T byte | uint16](d *decoder, out []T, inEnd, outEnd int) (how int) {
 		nb -= uint64(e & 63)
 		length, back = length*size, back*size
 		if back > wp-lo {
-			bb, nb = wrong, wrongBits
+			bb, nb = savedBB, savedNB
 			break
 		}
 		end := wp + length
@@ -101,12 +101,12 @@ func fastGo[T byte | uint16](d *decoder, out []T, inEnd, outEnd int) (how int) {
 			for from := wp - back; wp < end; wp, from = wp+8, from+8 {
 				store64(outp, wp, load64(outp, from))
 			}
-		case back == 1: // never with size 2, where the pattern below does as well
+		case back == 1: // not reached with size 2, where the default case handles runs equally well
 			v := uint64(*(*byte)(unsafe.Add(outp, wp-1))) * 0x0101010101010101
 			for ; wp < end; wp += 8 {
 				store64(outp, wp, v)
 			}
-		default: // the first 8 bytes one by one, then copies from a distance that is a multiple
+		default: // build an 8-byte pattern, then repeat it at multiples of the distance
 			from := wp - back
 			for i := range 8 {
 				*(*byte)(unsafe.Add(outp, wp+i)) = *(*byte)(unsafe.Add(outp, from+i))
@@ -120,7 +120,7 @@ func fastGo[T byte | uint16](d *decoder, out []T, inEnd, outEnd int) (how int) {
 	}
 	d.pos, d.wp = pos, wp/size
 	d.bb, d.nb = bb&(1<<nb-1), uint(nb)
-	return how
+	return result
 }
 
 func load64(p unsafe.Pointer, i int) uint64 {
@@ -131,7 +131,7 @@ func store64(p unsafe.Pointer, i int, v uint64) {
 	binary.LittleEndian.PutUint64((*[8]byte)(unsafe.Add(p, i))[:], v)
 }
 
-// store writes the literals of e, room for two, in size bytes each.
+// store writes the literals of entry e as elements of size bytes. It always writes two elements.
 func store(p unsafe.Pointer, i, size int, e uint32) {
 	if size == 1 {
 		binary.LittleEndian.PutUint16((*[2]byte)(unsafe.Add(p, i))[:], uint16(e>>8))

@@ -8,7 +8,7 @@ var useBMI2 = cpu.X86.HasBMI2 && cpu.X86.HasSSSE3
 // fast decodes symbols of the block while d.pos is at most inEnd and d.wp below outEnd, with at least
 // fastIn bytes of input from inEnd on and maxMatch+slack elements of output from outEnd on.
 func (d *decoder) fast(inEnd, outEnd int) int {
-	switch bmi2 := useBMI2 && !d.plain; {
+	switch bmi2 := useBMI2 && !d.noAsm; {
 	case bmi2 && d.wide != nil:
 		return fastWideBMI2(d, d.codes, inEnd, outEnd)
 	case bmi2:
@@ -19,8 +19,8 @@ func (d *decoder) fast(inEnd, outEnd int) int {
 	return fastGo(d, d.out, inEnd, outEnd)
 }
 
-// repeats are shuffles that repeat the first n bytes of 16, n from 1 on, and steps how many of those
-// 16 are whole repeats.
+// repeats[n] is the shuffle mask that fills 16 bytes by repeating the first n, for n >= 1. steps[n] is the largest
+// multiple of n that fits in 16.
 var (
 	repeats [16][16]byte
 	steps   [16]uint64

@@ -5,20 +5,20 @@ import (
 	"unsafe"
 )
 
-// headerRoom is more than the header of a block with codes of its own takes: 14 bits, 19 lengths of 3
-// bits and 316 lengths of at most 14 bits, bytes.
+// headerRoom is an upper bound in bytes on a dynamic Huffman header, which has 14 bits of counts, 19 lengths of 3 bits
+// and 316 lengths of at most 14 bits.
 const headerRoom = 600
 
-// findBlock looks in d.in from bit at on for what can be the start of a block with codes of its own
-// that is not the last: its header is right in all respects. It returns the bit, or -1 and the bit from
-// which to look on with more input. Of the code lengths' own codes at least 12 must be given, which all but
-// the smallest blocks do: that leaves half as many places to try. About one false one in a billion bits of noise is to be expected.
+// findBlock searches d.in from bit offset at for a fully valid header of a non-final dynamic Huffman block. It returns
+// the header's bit offset, or -1 and the offset at which to continue with more input. It requires at least 12 lengths
+// for the code length code, which halves the candidates and excludes only the smallest blocks. Random data yields about
+// one false positive per billion bits.
 func (d *decoder) findBlock(at int) (found, next int) {
 	end := (len(d.in) - headerRoom) * 8
-	in := unsafe.Pointer(unsafe.SliceData(d.in)) // what is loaded begins well before end
+	in := unsafe.Pointer(unsafe.SliceData(d.in)) // headerRoom keeps all loads in bounds
 	for at < end {
-		// The bits of a header: 0, 0, 1 and then 5 bits of each of two counts, which are below 30:
-		// their upper four bits are not all set. Then 4 bits of a third count.
+		// A header starts with the bits 0, 0, 1. The 5-bit counts HLIT and HDIST follow, which are below 30, so their upper
+		// four bits are not all set. Then comes the 4-bit count HCLEN, whose top bit must be set here.
 		x := load64(in, at>>3) >> (at & 7)
 		m := ^x & ^(x >> 1) & (x >> 2) & (x >> 16)
 		m &^= x >> 4 & (x >> 5) & (x >> 6) & (x >> 7)
@@ -44,10 +44,10 @@ func (d *decoder) findBlock(at int) (found, next int) {
 	return -1, at
 }
 
-// findStep is how many positions are tried at a time: of at least 57 bits at hand 17 are looked at.
+// findStep is the number of offsets tested per load. A load yields at least 57 bits, and each test needs 17.
 const findStep = 40
 
-// kraft has for four code lengths of 3 bits how much of all codes of 7 bits they take.
+// kraft maps four 3-bit code lengths to their Kraft sum, scaled so that a complete code sums to 1<<7.
 var kraft = func() (t [1 << 12]uint16) {
 	for i := range t {
 		for j := i; j != 0; j >>= 3 {

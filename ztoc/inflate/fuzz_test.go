@@ -55,7 +55,7 @@ func FuzzReader(f *testing.F) {
 		})
 		got, err := io.ReadAll(io.LimitReader(z, fuzzLimit))
 		twin := new(Reader)
-		twin.d.plain = true
+		twin.d.noAsm = true
 		twin.Reset(bytes.NewReader(gz), Options{})
 		plain, plainErr := io.ReadAll(io.LimitReader(twin, fuzzLimit))
 		if !bytes.Equal(got, plain) || fmt.Sprint(err) != fmt.Sprint(plainErr) {

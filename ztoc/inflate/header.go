@@ -14,7 +14,7 @@ const (
 	flagReserved  = 7 << 5
 )
 
-// peek is the next byte of input without taking it, false at the end of the file or when z.err is set.
+// peek returns the next input byte without consuming it. It returns false at the end of the file or after an error.
 func (z *Reader) peek() (byte, bool) {
 	for z.d.pos == len(z.d.in) {
 		if z.eof || z.err != nil {
@@ -25,7 +25,7 @@ func (z *Reader) peek() (byte, bool) {
 	return z.d.in[z.d.pos], true
 }
 
-// next takes a byte of input, false where peek is.
+// next is like peek, but consumes the byte.
 func (z *Reader) next() (byte, bool) {
 	c, ok := z.peek()
 	if ok {
@@ -34,8 +34,8 @@ func (z *Reader) next() (byte, bool) {
 	return c, ok
 }
 
-// readMember reads a member's header from next, which is false at the end of the data, and says what
-// is wrong with it, "" if nothing.
+// readMember reads a gzip member header from next, which returns false at the end of the data. It returns "" if the
+// header is valid.
 func readMember(next func() (byte, bool)) Cause {
 	crc, ended := uint32(0), false
 	var b [1]byte
@@ -67,7 +67,7 @@ func readMember(next func() (byte, bool)) Cause {
 		}
 	}
 	for _, f := range []int{flagName, flagComment} {
-		for flags&f != 0 && take() != 0 { // also at the end of the data
+		for flags&f != 0 && take() != 0 { // take also returns 0 at the end of the data
 		}
 	}
 	want := int(crc & 0xffff)
@@ -82,20 +82,20 @@ func readMember(next func() (byte, bool)) Cause {
 
 // trailer reads a member's trailer and checks the data against it. On failure z.err is set.
 func (z *Reader) trailer() {
-	size := uint32(z.zero + int64(z.d.wp) - z.start)
+	size := uint32(z.outBase + int64(z.d.wp) - z.start)
 	if z.expect(z.crc, BadCRC) && z.expect(size, BadLength) {
 		z.phase = atNext
 	}
 }
 
-// expect takes four bytes, which should be v, the lowest byte first.
+// expect reads a little-endian uint32, and fails with the given cause unless it equals v.
 func (z *Reader) expect(v uint32, otherwise Cause) bool {
 	at := z.InputOffset()
 	var b [4]byte
 	for i := range b {
 		c, ok := z.next()
 		if !ok {
-			z.fail(Truncated) // unless reading failed
+			z.fail(Truncated) // an earlier read error takes precedence
 			return false
 		}
 		b[i] = c

@@ -1,14 +1,17 @@
-// The body of fastBMI2 and fastWideBMI2, which define OUTPUT, the output's field in decoder, SCALE and
-// UNSCALE, from elements of it to bytes and back, LITERAL, which writes an entry's literals, and ATONCE, how many
-// bytes are copied for any match, of which MORE copies those behind the first 32.
+// This is the shared body of fastBMI2 and fastWideBMI2, each of which defines these macros:
+//
+//   - OUTPUT is the decoder field that holds the output.
+//   - SCALE and UNSCALE convert output elements to bytes and back.
+//   - LITERAL writes an entry's literals.
+//   - ATONCE is the number of bytes copied for every match, and MORE copies those after the first 32.
 //
 // Registers:
 //
-//	AX entry of the next literal or length   BX bit buffer   CX bits in it (low byte; the rest is rubbish)
+//	AX entry of the next literal or length   BX bit buffer   CX bits in it (low byte; the rest is undefined)
 //	SI input   DI output   R8 literal table   R9 distance table   R10, R11 limits of SI, DI   R15 lowest match
-//	DX, R12, R13, R14 free   X2, X3 BX, CX before the length or whatever it is
+//	DX, R12, R13, R14 free   X2, X3 copies of BX, CX from before the current non-literal symbol
 
-// REFILL loads bytes so that 56 to 63 bits count and all 64 are right.
+// REFILL loads input so that CX counts 56 to 63 bits. All 64 bits of BX are then valid.
 #define REFILL \
 	MOVQ    (SI), DX; \
 	SHLXQ   CX, DX, DX; \
@@ -19,7 +22,7 @@
 	ADDQ    DX, SI; \
 	ORL     $56, CX
 
-// LENGTH drops a length and leaves it in R12.
+// LENGTH consumes a length code with its extra bits, and leaves the length in R12.
 #define LENGTH \
 	BZHIQ AX, BX, R12; \
 	SHRXQ AX, BX, BX; \
@@ -80,7 +83,7 @@ later:
 	REFILL
 
 length:
-	MOVQ  BX, X2              // for the case that something is wrong
+	MOVQ  BX, X2              // saved in case the symbol is invalid
 	MOVQ  CX, X3
 	TESTL $const_isOther, AX
 	JNE   other
@@ -156,7 +159,7 @@ nearStep:
 	JMP   nearStep
 
 other:
-	// AX is the end of the block, a second-level table or nothing. There are at least 56 bits.
+	// AX is the end of the block, a link to a second-level table or an invalid code. BX has at least 56 bits.
 	BTL   $13, AX
 	JCC   final
 	SHRXQ AX, BX, BX
@@ -202,7 +205,7 @@ otherDistance:
 	TESTL $const_isOther, DX
 	JEQ   haveDistance
 
-	// Something is wrong: leave the symbol to the careful loop, which says what.
+	// The symbol is invalid. Restore the bit buffer, so that decodeSlow can diagnose it.
 bad:
 	MOVQ X2, BX
 	MOVQ X3, CX

@@ -7,33 +7,33 @@ import (
 	"math"
 )
 
-// readSize is how much input is asked for at a time while a crew is at work, bytes.
+// readSize is the size in bytes of input reads during a parallel phase.
 const readSize = 256 << 10
 
-// littleEndian is what resolve counts on.
+// littleEndian must be true for parallel decoding, because resolve depends on that byte order.
 var littleEndian = binary.NativeEndian.Uint16([]byte{1, 0}) == 1
 
-// A shift is the time that a crew works for a Reader. All of it belongs to the Reader's goroutine.
-type shift struct {
-	crew *crew
-	head *chunk // the next one to hand out
-	tail *chunk // the next one to give to a worker, nil behind the last
-	err  error  // of the reader below, io.EOF at its end: there is no more input
+// A parallelPhase is a Reader's state while a worker pool decodes for it. Only the Reader's goroutine accesses it.
+type parallelPhase struct {
+	pool *workerPool
+	head *chunk // the next chunk to return
+	tail *chunk // the next chunk to give to a worker; nil after the last
+	err  error  // the underlying reader's error or io.EOF; if set, there is no more input
 
-	now   *chunk // being handed out, nil if none is
-	done  int64  // inflated offset in now of the next piece
-	first int64  // inflated offset in the data of now's start
-	start int64  // and of the start of the member there
-	mark  int    // next of now's marks
-	last  *piece // handed out last: is d.out
+	current   *chunk // the chunk being returned, or nil
+	done      int64  // decompressed offset of the next piece within current
+	first     int64  // decompressed offset of current within the file
+	start     int64  // decompressed offset of the member in which current starts
+	nextPoint int    // index into current.seekPoints
+	last      *piece // the piece returned last, which backs d.out
 }
 
-// hire has a crew go on from here, the start of a block, with all data before it handed out, if the file
-// is long enough.
-func (z *Reader) hire() {
+// startParallel starts a worker pool at the current position, if enough input remains. The decoder must be at the start
+// of a block, and all earlier output must have been returned.
+func (z *Reader) startParallel() {
 	d := &z.d
-	z.hiring = false
-	d.fetchWindow()
+	z.wantParallel = false
+	d.completeSlide()
 	d.unread()
 	begin := z.InputOffset()
 	rest := d.in[d.pos:]
@@ -53,29 +53,29 @@ func (z *Reader) hire() {
 	head.window.n = min(windowSize, d.wp-d.lo)
 	copy(head.window.b[windowSize-head.window.n:], d.out[d.wp-head.window.n:d.wp])
 	close(head.known)
-	s := &shift{crew: newCrew(begin, size, z.o.Cores), head: head, tail: head, err: z.late}
-	z.shift, z.late = s, nil
+	s := &parallelPhase{pool: newWorkerPool(begin, size, z.o.Cores), head: head, tail: head, err: z.pendingErr}
+	z.parallel, z.pendingErr = s, nil
 	for len(rest) > 0 {
-		n := copy(s.crew.room(), rest)
-		s.crew.add(n, false)
+		n := copy(s.pool.inputSpace(), rest)
+		s.pool.addInput(n, false)
 		rest = rest[n:]
 	}
-	for s.crew.have < begin+2*size && s.err == nil {
-		z.pull()
+	for s.pool.inputEnd < begin+2*size && s.err == nil {
+		z.readAhead()
 	}
-	if s.err != nil && s.crew.have < begin+2*size {
-		z.leave(bit, &head.window, inData)
-		z.hireAt = math.MaxInt64
+	if s.err != nil && s.pool.inputEnd < begin+2*size {
+		z.stopParallel(bit, &head.window, inData)
+		z.parallelAt = math.MaxInt64
 		return
 	}
-	s.crew.start()
+	s.pool.start()
 	s.dispatch()
 }
 
-// pull reads more input.
-func (z *Reader) pull() {
-	s := z.shift
-	room := s.crew.room()
+// readAhead reads more input into the pool's buffers.
+func (z *Reader) readAhead() {
+	s := z.parallel
+	room := s.pool.inputSpace()
 	room = room[:min(len(room), readSize)]
 	n := 0
 	for i := 0; n == 0 && s.err == nil; i++ {
@@ -85,61 +85,61 @@ func (z *Reader) pull() {
 		}
 		n, s.err = z.r.Read(room)
 	}
-	s.crew.add(n, s.err != nil)
+	s.pool.addInput(n, s.err != nil)
 }
 
-// dispatch gives the workers the chunks whose input is there, as far ahead as they may be.
-func (s *shift) dispatch() {
-	for s.tail != nil && s.tail.index < s.head.index+s.crew.ahead {
+// dispatch gives the workers each chunk whose input is complete, up to the read-ahead limit.
+func (s *parallelPhase) dispatch() {
+	for s.tail != nil && s.tail.index < s.head.index+s.pool.ahead {
 		c := s.tail
 		switch {
-		case s.err != nil && s.crew.have <= c.end:
-			c.end = math.MaxInt64 / 16 // in bits it must not overflow either
+		case s.err != nil && s.pool.inputEnd <= c.end:
+			c.end = math.MaxInt64 / 16 // must not overflow when converted to bits
 			s.tail = nil
-		case s.crew.have >= c.end:
-			c.next = newChunk(c.index+1, c.end, s.crew.size)
+		case s.pool.inputEnd >= c.end:
+			c.next = newChunk(c.index+1, c.end, s.pool.size)
 			s.tail = c.next
 		default:
 			return
 		}
-		s.crew.tasks <- c // has room for so many
+		s.pool.tasks <- c // cannot block: the capacity exceeds the read-ahead limit
 	}
 }
 
-// pump makes the next piece the output, or goes back to one core.
-func (z *Reader) pump() {
-	s := z.shift
+// advanceParallel makes the next piece the Reader's output, or falls back to sequential decoding.
+func (z *Reader) advanceParallel() {
+	s := z.parallel
 	for {
-		if s.now != nil && z.handOut() {
+		if s.current != nil && z.nextPiece() {
 			if z.err != nil {
-				s.crew.end()
-				z.shift = nil
+				s.pool.shutdown()
+				z.parallel = nil
 			}
 			return
 		}
-		if c := s.now; c != nil {
-			s.now = nil
+		if c := s.current; c != nil {
+			s.current = nil
 			if c.ended {
-				z.leave(c.finish, new(window), atNext)
+				z.stopParallel(c.finish, new(window), atNext)
 				return
 			}
-			s.crew.drop()
-			if s.crew.useless() {
-				z.leave(s.head.from, &s.head.window, inData)
-				z.hireAt = z.base + 32*s.crew.size
+			s.pool.dropInput()
+			if s.pool.searchFailing() {
+				z.stopParallel(s.head.from, &s.head.window, inData)
+				z.parallelAt = z.base + 32*s.pool.size
 				return
 			}
 		}
 		select {
 		case <-s.head.done:
-			if !z.take(s.head) {
+			if !z.acceptChunk(s.head) {
 				return
 			}
 			continue
 		default:
 		}
-		if s.err == nil && s.crew.have < s.crew.begin+int64(s.head.index+s.crew.ahead)*s.crew.size {
-			z.pull()
+		if s.err == nil && s.pool.inputEnd < s.pool.begin+int64(s.head.index+s.pool.ahead)*s.pool.size {
+			z.readAhead()
 			s.dispatch()
 			continue
 		}
@@ -147,29 +147,29 @@ func (z *Reader) pump() {
 	}
 }
 
-// take makes c, which is done, the chunk to hand out. If it did not come out right it is left to one
-// core, and false returned.
-func (z *Reader) take(c *chunk) bool {
-	s := z.shift
+// acceptChunk makes the finished chunk c the current one. If c failed or has a checksum mismatch, it falls back to
+// sequential decoding at the start of c and returns false.
+func (z *Reader) acceptChunk(c *chunk) bool {
+	s := z.parallel
 	s.start = z.start
-	s.first = z.zero + int64(z.d.wp)
+	s.first = z.outBase + int64(z.d.wp)
 	if !c.ok || !z.check(c) {
-		z.leave(c.from, &c.window, inData)
-		z.hireAt = z.base + 4*s.crew.size
+		z.stopParallel(c.from, &c.window, inData)
+		z.parallelAt = z.base + 4*s.pool.size
 		return false
 	}
-	s.now, s.head = c, c.next
-	s.done, s.mark = 0, 0
+	s.current, s.head = c, c.next
+	s.done, s.nextPoint = 0, 0
 	if s.head != nil {
 		s.dispatch()
 	}
 	return true
 }
 
-// check takes c's data into the member's checksum and compares where members end.
+// check adds c's data to the running checksum, and verifies the trailer of each member that ends in c.
 func (z *Reader) check(c *chunk) bool {
 	crc, start, at := z.crc, z.start, int64(0)
-	first := z.zero + int64(z.d.wp)
+	first := z.outBase + int64(z.d.wp)
 	for _, e := range c.ends {
 		crc = c.sum(crc, at, e.out)
 		if crc != e.crc || e.size != uint32(first+e.out-start) {
@@ -181,14 +181,14 @@ func (z *Reader) check(c *chunk) bool {
 	return true
 }
 
-// sum is crc with c's data from one inflated offset to another added.
+// sum returns crc updated with bytes [from, to) of c's decompressed data.
 func (c *chunk) sum(crc uint32, from, to int64) uint32 {
 	at := int64(0)
 	for _, p := range c.pieces {
 		lo, hi := max(from-at, 0), min(to-at, int64(p.n))
 		switch {
 		case lo == 0 && hi == int64(p.n):
-			crc = combine(crc, p.crc, hi)
+			crc = crcCombine(crc, p.crc, hi)
 		case lo < hi:
 			crc = crc32.Update(crc, crc32.IEEETable, p.buf[windowSize+lo:windowSize+hi])
 		}
@@ -197,23 +197,24 @@ func (c *chunk) sum(crc uint32, from, to int64) uint32 {
 	return crc
 }
 
-// handOut makes the next piece of the chunk the output. It returns false when there is none left.
-func (z *Reader) handOut() bool {
-	s, d := z.shift, &z.d
-	c := s.now
+// nextPiece makes the next piece of the current chunk the output, and reports its checkpoints. It returns false if no
+// piece is left.
+func (z *Reader) nextPiece() bool {
+	s, d := z.parallel, &z.d
+	c := s.current
 	if len(c.pieces) == 0 {
 		return false
 	}
 	p := c.pieces[0]
 	c.pieces = c.pieces[1:]
 	if s.last != nil {
-		s.crew.free(s.last)
+		s.pool.free(s.last)
 	}
 	s.last = p
-	z.zero = s.first + s.done - windowSize
+	z.outBase = s.first + s.done - windowSize
 	d.out, z.rp, z.sp = p.buf[:], windowSize, windowSize+p.n
-	for ; s.mark < len(c.marks) && z.err == nil; s.mark++ {
-		m := c.marks[s.mark]
+	for ; s.nextPoint < len(c.seekPoints) && z.err == nil; s.nextPoint++ {
+		m := c.seekPoints[s.nextPoint]
 		if m.out > s.done+int64(p.n) {
 			break
 		}
@@ -222,9 +223,9 @@ func (z *Reader) handOut() bool {
 			start = s.first + c.ends[m.ends-1].out
 		}
 		d.wp = windowSize + int(m.out-s.done)
-		d.lo = int(max(0, start-z.zero))
+		d.lo = int(max(0, start-z.outBase))
 		z.base = (m.bit + 7) / 8
-		z.restart(Checkpoint{In: z.base, Out: s.first + m.out, Bits: uint8(-m.bit & 7)})
+		z.recordSeekPoint(Checkpoint{In: z.base, Out: s.first + m.out, Bits: uint8(-m.bit & 7)})
 	}
 	if z.err == nil {
 		d.wp = windowSize + p.n
@@ -233,26 +234,26 @@ func (z *Reader) handOut() bool {
 	return true
 }
 
-// leave ends the shift: one core goes on from bit, with this window.
-func (z *Reader) leave(bit int64, before *window, p phase) {
-	s, d := z.shift, &z.d
-	z.shift = nil
-	s.crew.end()
+// stopParallel ends the parallel phase. Sequential decoding resumes at the given bit offset, window and phase.
+func (z *Reader) stopParallel(bit int64, before *window, p phase) {
+	s, d := z.parallel, &z.d
+	z.parallel = nil
+	s.pool.shutdown()
 	for c := s.head; c != nil; c = c.next {
-		s.crew.freeAll(c)
+		s.pool.freeAll(c)
 	}
-	out := z.zero + int64(d.wp)
+	out := z.outBase + int64(d.wp)
 	d.restart(z.out[:], outSize)
 	copy(d.out, before.b[:])
 	d.wp, d.lo = windowSize, windowSize-before.n
 	z.rp, z.sp = d.wp, d.wp
-	z.zero = out - windowSize
+	z.outBase = out - windowSize
 	if s.last != nil {
-		s.crew.free(s.last)
+		s.pool.free(s.last)
 	}
 	z.phase = p
 	z.base = bit >> 3
-	z.r = s.crew.rest(z.base, z.r, s.err)
+	z.r = s.pool.remainingInput(z.base, z.r, s.err)
 	d.in = z.buf[:0]
 	if n := bit & 7; n != 0 {
 		if z.fill(); z.err == nil {
@@ -264,9 +265,9 @@ func (z *Reader) leave(bit int64, before *window, p phase) {
 // Close ends the workers of a Reader with more than one core. It is not needed once Read or WriteTo
 // returned an error or io.EOF.
 func (z *Reader) Close() {
-	if z.shift != nil {
-		z.shift.crew.end()
-		z.shift = nil
+	if z.parallel != nil {
+		z.parallel.pool.shutdown()
+		z.parallel = nil
 		z.rp, z.d.wp = 0, 0
 		z.end(io.ErrClosedPipe)
 	}

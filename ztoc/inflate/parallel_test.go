@@ -196,7 +196,7 @@ func TestCoresRuns(t *testing.T) {
 		if want := int64(2*len(data) + c.zeros); n != want || err != nil {
 			t.Fatalf("%d bytes of %d, %v", n, want, err)
 		}
-		if left := z.hireAt > 0; left != c.left {
+		if left := z.parallelAt > 0; left != c.left {
 			t.Errorf("%d MiB of zeros left to one core: %v", c.zeros>>20, left)
 		}
 	}
@@ -268,7 +268,7 @@ func TestWide(t *testing.T) {
 			markWindow(wide)
 			d := new(decoder)
 			d.restart(nil, windowSize+size)
-			d.plain, d.wide, d.wp, d.in, d.pos = plain, wide, windowSize, gz, int(p.In)
+			d.noAsm, d.wide, d.wp, d.in, d.pos = plain, wide, windowSize, gz, int(p.In)
 			if d.nb = uint(p.Bits); d.nb > 0 {
 				d.bb = uint64(gz[p.In-1] >> (8 - d.nb))
 			}
@@ -293,7 +293,7 @@ func TestCombine(t *testing.T) {
 	data := samples()["mixed"]
 	for _, n := range []int{0, 1, 7, 100, 65_536, len(data)} {
 		a, b := data[:n], data[n:]
-		if got, want := combine(crc32.ChecksumIEEE(a), crc32.ChecksumIEEE(b), int64(len(b))), crc32.ChecksumIEEE(data); got != want {
+		if got, want := crcCombine(crc32.ChecksumIEEE(a), crc32.ChecksumIEEE(b), int64(len(b))), crc32.ChecksumIEEE(data); got != want {
 			t.Errorf("%d bytes and %d: %08x, want %08x", len(a), len(b), got, want)
 		}
 	}

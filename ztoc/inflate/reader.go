@@ -13,30 +13,29 @@ const (
 // shortRead is how much is read where a block's header is expected between stored blocks, bytes.
 const shortRead = 512
 
-// A Checkpoint is a place in a gzip file where inflating can be taken up again, given the window:
-// the end of a deflate block that is not the last of its member, or the start of a member's data.
+// A Checkpoint is a position in a gzip file from which decompression can resume, given the window. It is either the end
+// of a non-final deflate block or the start of a member's data.
 type Checkpoint struct {
 	In   int64 // offset in the file of the first byte of which no bit was read
 	Out  int64 // offset in the inflated data
-	Bits uint8 // 0 to 7: so many bits of byte In-1, its highest, are still to be read
+	Bits uint8 // number of high bits of byte In-1 that are still unread, 0 to 7
 }
 
 // Options say what a Reader does besides inflating.
 type Options struct {
-	// Interval asks for a checkpoint at the first place at least this many inflated bytes after the
-	// last one. 0: none at all.
+	// Interval is the minimum distance between checkpoints, in decompressed bytes. Each is placed at the first possible
+	// position after that. Zero disables checkpoints.
 	Interval int64
 
-	// OnCheckpoint is called for every checkpoint in order, from within Read or WriteTo, before the
-	// data after it is handed out but not always after the data before it was. The first one is the
-	// start of the first member's data. window is what the data that follows may refer to: the last
-	// up to 32 KiB before c.Out, none at a member's start; it is valid during the call. An error
-	// ends reading with that error.
+	// OnCheckpoint is called for each checkpoint in order, from within Read or WriteTo. The data after the checkpoint has
+	// not been returned yet, and some data before it may not have been either. The first checkpoint is the start of the
+	// first member's data. window holds up to 32 KiB before c.Out, to which later data may refer. It is empty at the start
+	// of a member, and valid only during the call. If OnCheckpoint returns an error, reading fails with it.
 	OnCheckpoint func(c Checkpoint, window []byte) error
 
-	// Cores is how many cores may inflate at once, 0 meaning 1. With more, and a file of some MiB, data
-	// and checkpoints are the same; up to Cores+3 chunks of 2 MiB of input are read ahead and a few times as much is
-	// held, and Close must be called unless the Reader is read to its end.
+	// Cores is the number of cores that may decompress concurrently; 0 means 1. It affects only files of several MiB, and
+	// does not change the data or the checkpoints. With more than one core, the Reader reads up to Cores+3 chunks of 2 MiB
+	// ahead and holds a few times as much memory, and Close must be called unless it is read to the end.
 	Cores int
 }
 
@@ -47,32 +46,32 @@ type Reader struct {
 	buf [inSize]byte
 	out [outSize + maxMatch + slack]byte
 
-	chunk int64 // of a crew, bytes; 0: chunkSize. Tests have it smaller
+	chunk int64 // overrides chunkSize if nonzero, for tests
 	state
 }
 
-// state is what a Reader starts anew with.
+// state is the part of a Reader that Reset clears.
 type state struct {
-	r    io.Reader
-	o    Options
-	base int64 // offset in the file of d.in[0]
-	zero int64 // offset in the inflated data of d.out[0]
-	eof  bool  // r has ended
-	err  error
+	r       io.Reader
+	o       Options
+	base    int64 // offset in the file of d.in[0]
+	outBase int64 // offset in the inflated data of d.out[0]
+	eof     bool  // r has ended
+	err     error
 
-	late   error // came with the last input, for the next read
-	phase  phase
-	stored bool   // the last input was read to where it belongs
-	rp     int    // next byte of d.out to hand out
-	sp     int    // next byte of d.out to sum
-	start  int64  // offset in the inflated data of the current member
-	crc    uint32 // of the current member up to sp
-	due    int64  // inflated offset from which on a checkpoint is due
-	place  int64  // inflated offset of the last place where a checkpoint was possible
-	block  int64  // see MaxBlock
-	hiring bool   // a crew should go on from here
-	hireAt int64  // not before this offset in the file
-	shift  *shift // not nil while a crew is at work
+	pendingErr    error // error that r returned together with data; the next read reports it
+	phase         phase
+	stored        bool           // the last read put stored data directly into the output buffer
+	rp            int            // next byte of d.out to hand out
+	sp            int            // next byte of d.out to add to crc
+	start         int64          // offset in the inflated data of the current member
+	crc           uint32         // of the current member up to sp
+	due           int64          // decompressed offset at which the next checkpoint is due
+	lastSeekPoint int64          // inflated offset of the last place where a checkpoint was possible
+	maxBlock      int64          // see MaxBlock
+	wantParallel  bool           // a parallel phase should start at the current position
+	parallelAt    int64          // minimum file offset for the next parallel phase
+	parallel      *parallelPhase // nil while decoding sequentially
 }
 
 // A phase is what part of the file comes next.
@@ -83,7 +82,7 @@ const (
 	inData
 	atTrailer
 	atNext  // another header, zeros or the end
-	inZeros // to the end
+	inZeros // zero padding up to the end of the file
 )
 
 // NewReader makes a Reader of the gzip file that r reads. It reads ahead and holds less than 1 MiB.
@@ -93,7 +92,7 @@ func NewReader(r io.Reader, o Options) *Reader {
 	return z
 }
 
-// Reset makes z as NewReader would, but in the same memory.
+// Reset reinitializes z like NewReader, reusing its memory.
 func (z *Reader) Reset(r io.Reader, o Options) {
 	z.Close()
 	z.d.restart(z.out[:], outSize)
@@ -111,7 +110,7 @@ func (z *Reader) Read(p []byte) (int, error) {
 		if z.err != nil {
 			return 0, z.err
 		}
-		z.more(false)
+		z.decodeMore(false)
 	}
 	n := copy(p, z.d.out[z.rp:z.d.wp])
 	z.rp += n
@@ -125,7 +124,7 @@ func (z *Reader) Next() ([]byte, error) {
 		if z.err != nil {
 			return nil, z.err
 		}
-		z.more(true)
+		z.decodeMore(true)
 	}
 	b := z.d.out[z.rp:z.d.wp]
 	z.rp = z.d.wp
@@ -158,31 +157,31 @@ func (z *Reader) WriteTo(w io.Writer) (int64, error) {
 
 // MaxBlock is the largest number of inflated bytes between two neighbouring places where a
 // checkpoint was possible, so far. What follows the last one counts as well.
-func (z *Reader) MaxBlock() int64 { return max(z.block, z.zero+int64(z.d.wp)-z.place) }
+func (z *Reader) MaxBlock() int64 { return max(z.maxBlock, z.outBase+int64(z.d.wp)-z.lastSeekPoint) }
 
 // InputOffset is the offset in the file of the first byte of which no bit was used yet.
 func (z *Reader) InputOffset() int64 { return z.base + int64(z.d.consumed()) }
 
-// more decodes until the output buffer is full or, unless wait, until there is data to hand out and
-// going on would take a read. Everything before was handed out.
-func (z *Reader) more(wait bool) {
+// decodeMore decodes until the output buffer is full. If wait is false, it stops early when it has output and would
+// have to read more input. All earlier output must have been returned.
+func (z *Reader) decodeMore(wait bool) {
 	d := &z.d
-	if z.hiring {
-		z.hire()
+	if z.wantParallel {
+		z.startParallel()
 	}
-	if z.shift != nil {
-		z.pump()
+	if z.parallel != nil {
+		z.advanceParallel()
 		return
 	}
 	if d.wp >= d.end {
 		z.slide()
 	}
-	for z.err == nil && d.wp < d.end && !z.hiring {
+	for z.err == nil && d.wp < d.end && !z.wantParallel {
 		if z.phase != inData {
 			if !wait && z.rp < d.wp {
 				break
 			}
-			z.outside()
+			z.readFraming()
 			continue
 		}
 		switch d.run() {
@@ -197,7 +196,7 @@ func (z *Reader) more(wait bool) {
 				z.fill()
 			}
 		case blockEnd:
-			z.arrive()
+			z.atSeekPoint()
 		case lastEnd:
 			d.align()
 			z.phase = atTrailer
@@ -209,8 +208,8 @@ func (z *Reader) more(wait bool) {
 	z.sum()
 }
 
-// outside does what is to be done between the deflate data of members.
-func (z *Reader) outside() {
+// readFraming reads the next item outside the deflate data: a gzip header, a trailer or zero padding.
+func (z *Reader) readFraming() {
 	switch z.phase {
 	case atHeader:
 		at := z.InputOffset()
@@ -218,15 +217,15 @@ func (z *Reader) outside() {
 			if c != Truncated {
 				z.end(&Error{Offset: at, Err: c})
 			}
-			z.fail(c) // unless reading failed
+			z.fail(c) // an earlier error takes precedence
 			return
 		}
 		d := &z.d
 		d.reset()
 		z.phase = inData
 		z.crc, z.sp, d.lo = 0, d.wp, d.wp
-		z.start = z.zero + int64(d.wp)
-		z.arrive()
+		z.start = z.outBase + int64(d.wp)
+		z.atSeekPoint()
 	case atTrailer:
 		z.sum()
 		z.trailer()
@@ -256,29 +255,30 @@ func (z *Reader) outside() {
 	}
 }
 
-// arrive is called where inflating can be taken up again.
-func (z *Reader) arrive() {
+// atSeekPoint is called when sequential decoding reaches a position from which decompression can resume.
+func (z *Reader) atSeekPoint() {
 	in := z.InputOffset()
-	z.restart(Checkpoint{In: in, Out: z.zero + int64(z.d.wp), Bits: uint8(z.d.nb & 7)})
-	z.hiring = z.o.Cores > 1 && littleEndian && in >= z.hireAt
+	z.recordSeekPoint(Checkpoint{In: in, Out: z.outBase + int64(z.d.wp), Bits: uint8(z.d.nb & 7)})
+	z.wantParallel = z.o.Cores > 1 && littleEndian && in >= z.parallelAt
 }
 
-// restart notes that inflating can be taken up again at c, the end of d.out.
-func (z *Reader) restart(c Checkpoint) {
+// recordSeekPoint records that decompression can resume at c, which corresponds to d.wp, and calls OnCheckpoint if a
+// checkpoint is due.
+func (z *Reader) recordSeekPoint(c Checkpoint) {
 	d := &z.d
-	z.block = max(z.block, c.Out-z.place)
-	z.place = c.Out
+	z.maxBlock = max(z.maxBlock, c.Out-z.lastSeekPoint)
+	z.lastSeekPoint = c.Out
 	if z.o.Interval <= 0 || z.o.OnCheckpoint == nil || c.Out < z.due {
 		return
 	}
 	z.due = c.Out + z.o.Interval
-	d.fetchWindow()
+	d.completeSlide()
 	if err := z.o.OnCheckpoint(c, d.out[max(d.lo, d.wp-windowSize):d.wp]); err != nil {
 		z.err = err
 	}
 }
 
-// sum takes the data since the last time into the member's checksum.
+// sum adds the output since the last call to the member's checksum.
 func (z *Reader) sum() {
 	z.crc = crc32.Update(z.crc, crc32.IEEETable, z.d.out[z.sp:z.d.wp])
 	z.sp = z.d.wp
@@ -293,10 +293,10 @@ func (z *Reader) end(err error) {
 	}
 }
 
-// fill reads more input behind what is left of it.
+// fill moves the unconsumed input to the start of the buffer and reads more.
 func (z *Reader) fill() {
 	d := &z.d
-	d.unread() // they might have to be given back later, when they no longer are in the buffer
+	d.unread() // the bytes in the bit buffer must stay in d.in, in case they are unread later
 	n := copy(z.buf[:], d.in[d.pos:])
 	z.base += int64(d.pos)
 	d.pos, d.in = 0, z.buf[:n]
@@ -309,18 +309,18 @@ func (z *Reader) fill() {
 		d.wp += m
 		d.left -= m
 		z.stored = true
-		z.sum() // while it is near
+		z.sum() // while the data is still in the CPU cache
 		return
 	case z.stored && d.stage != inCodes:
-		size = max(shortRead, n+1) // what follows may well be stored as well
+		size = max(shortRead, n+1) // the next block is probably stored too
 	}
 	z.stored = false
 	d.in = z.buf[:n+z.read(z.buf[n:size])]
 }
 
-// read reads from below at least one byte, unless that has ended or failed: then z.eof or z.err is set.
+// read reads at least one byte from the underlying reader, or sets z.eof or z.err.
 func (z *Reader) read(p []byte) int {
-	err := z.late
+	err := z.pendingErr
 	for i := 0; err == nil; i++ {
 		if i == 100 {
 			err = io.ErrNoProgress
@@ -329,7 +329,7 @@ func (z *Reader) read(p []byte) int {
 		var n int
 		n, err = z.r.Read(p)
 		if n > 0 {
-			z.late = err
+			z.pendingErr = err
 			return n
 		}
 	}
@@ -341,8 +341,8 @@ func (z *Reader) read(p []byte) int {
 	return 0
 }
 
-// slide makes room in the output buffer: it moves the window to its start. In stored data it leaves
-// that to be done once the window is needed, if it ever is.
+// slide makes room in the output buffer by moving the window to its start. In a stored block it defers the move to
+// completeSlide, because the window may never be needed.
 func (z *Reader) slide() {
 	d := &z.d
 	shift := d.wp - windowSize
@@ -350,11 +350,11 @@ func (z *Reader) slide() {
 	d.lo = max(0, d.lo-shift)
 	z.rp -= shift
 	z.sp -= shift
-	z.zero += int64(shift)
-	d.away = shift
+	z.outBase += int64(shift)
+	d.pendingSlide = shift
 	d.end = outSize / 2
 	if d.stage != inStored {
 		d.end = outSize
-		d.fetchWindow()
+		d.completeSlide()
 	}
 }

@@ -165,7 +165,7 @@ func TestReader(t *testing.T) {
 					checkSpans(t, gz, data, points)
 				}
 				twin := new(Reader)
-				twin.d.plain = true
+				twin.d.noAsm = true
 				twin.Reset(bytes.NewReader(gz), Options{})
 				if got, err := io.ReadAll(twin); err != nil || !bytes.Equal(got, data) {
 					t.Fatalf("without assembly: %d bytes of %d, %v", len(got), len(data), err)

@@ -5,8 +5,8 @@ import (
 	"sync"
 )
 
-// A scratch is what inflating a span takes: 12 KiB of tables, and room for the window and the first
-// 32 KiB of the span in one piece, so that matches into the window are like any other.
+// A scratch is the working memory of Span: the decoder's tables, and one buffer for the window and the first 32 KiB of
+// output, so that matches into the window need no special case.
 type scratch struct {
 	d   decoder
 	buf [2*windowSize + maxMatch + slack]byte
@@ -14,11 +14,11 @@ type scratch struct {
 
 var scratches = sync.Pool{New: func() any { return new(scratch) }}
 
-// Span inflates from a checkpoint until dst is full: src is the compressed data, from byte In on, or
-// from byte In-1 when bits, the checkpoint's, is not 0; window is what comes before dst in the inflated
-// data, as much as is there, of which only the last 32 KiB matter. A span may go on in the next gzip
-// member: trailer and header between them are in src. Checksums are not checked and src may end
-// anywhere once dst is full. An *Error has offsets in src.
+// Span decompresses from a Checkpoint until dst is full. bits is the checkpoint's Bits. src is the compressed data from
+// byte In, or from byte In-1 if bits is not 0. window is the decompressed data before dst, of which only the last 32
+// KiB matter. A span may continue into the next gzip member, in which case src includes the trailer and header between
+// them. Checksums are not verified, and src need only be long enough to fill dst. The offset in an *Error is relative
+// to src.
 //
 // It never writes outside dst; after an error dst may hold anything. Any number of goroutines may call it.
 func Span(dst, src []byte, bits uint8, window []byte) error {
@@ -31,7 +31,7 @@ func Span(dst, src []byte, bits uint8, window []byte) error {
 	}
 	defer func() { d.in, d.out = nil, nil }()
 
-	// The first 32 KiB behind the window, whatever comes after in place.
+	// Decode the first 32 KiB into s.buf after the window, and the rest directly into dst.
 	d.out = s.buf[:windowSize+min(len(dst), windowSize+maxMatch+slack)]
 	copy(d.out[windowSize-len(window):], window)
 	d.wp, d.lo, d.end = windowSize, windowSize-len(window), windowSize+min(len(dst), windowSize)
@@ -48,7 +48,7 @@ func Span(dst, src []byte, bits uint8, window []byte) error {
 // Member inflates the start of the gzip member that src begins with until dst is full, as Span would.
 func Member(dst, src []byte) error {
 	pos := 0
-	if c := readMember(from(src, &pos)); c != "" {
+	if c := readMember(byteReader(src, &pos)); c != "" {
 		return &Error{Offset: int64(pos), Err: c}
 	}
 	err := Span(dst, src[pos:], 0, nil)
@@ -58,26 +58,26 @@ func Member(dst, src []byte) error {
 	return err
 }
 
-// A trial is what SpanUse takes.
-type trial struct {
+// A useScratch is the working memory of SpanUse.
+type useScratch struct {
 	d    decoder
 	wide [2*windowSize + maxMatch + slack]uint16
-	seen [1 << 16]byte // by element of wide: 1 if there is such a one
+	seen [1 << 16]byte // seen[v] is 1 if the value v occurs in the output
 }
 
-var trials = sync.Pool{New: func() any {
-	t := new(trial)
-	markWindow(t.wide[:]) // for good: what is decoded stands behind it
+var useScratches = sync.Pool{New: func() any {
+	t := new(useScratch)
+	markWindow(t.wide[:]) // needed only once, because decoding writes after the window
 	return t
 }}
 
-// SpanUse finds out which of the 32 KiB before a span of n inflated bytes are referred to, for which it need
-// not know them: used[i] is 1 for such a byte i of them, and else 0. src and bits are as for Span, and so are errors, but for
-// what is wrong only with the bytes behind the first 32 KiB or with references to before the start of the
-// data.
+// SpanUse determines which bytes of its 32 KiB window a span of n decompressed bytes refers to, without needing their
+// values. It sets used[i] to 1 if byte i is referenced, and to 0 otherwise. src, bits and errors are as for Span,
+// except that SpanUse detects neither corruption after the first 32 KiB of output nor references before the start of
+// the data.
 func SpanUse(used *[32 << 10]byte, n int64, src []byte, bits uint8) error {
-	t := trials.Get().(*trial)
-	defer trials.Put(t)
+	t := useScratches.Get().(*useScratch)
+	defer useScratches.Put(t)
 	d := &t.d
 	if err := d.openSpan(src, bits); err != nil {
 		return err
@@ -88,11 +88,11 @@ func SpanUse(used *[32 << 10]byte, n int64, src []byte, bits uint8) error {
 		return err
 	}
 	clear(t.seen[marker:])
-	for rest := t.wide[windowSize:d.end]; len(rest) > 0; { // a match may go on behind d.end
+	for rest := t.wide[windowSize:d.end]; len(rest) > 0; { // the last match may extend past d.end
 		some := rest[:min(len(rest), 16)]
-		if len(some) < 16 || marked(some) {
+		if len(some) < 16 || hasMarker(some) {
 			for _, v := range some {
-				t.seen[v] = 1 // bytes as well: there is nothing to decide
+				t.seen[v] = 1 // recording plain bytes too avoids a branch
 			}
 		}
 		rest = rest[len(some):]
@@ -135,17 +135,17 @@ func (d *decoder) fillSpan() error {
 	return nil
 }
 
-// nextMember takes, from the byte after a member's data, its trailer and the next one's header.
+// nextMember skips the trailer at the current position and reads the next member's header.
 func (d *decoder) nextMember() Cause {
 	d.pos = min(len(d.in), d.pos+8)
-	c := readMember(from(d.in, &d.pos))
+	c := readMember(byteReader(d.in, &d.pos))
 	d.reset()
 	d.lo = d.wp
 	return c
 }
 
-// from is the bytes of b one after the other from *pos on.
-func from(b []byte, pos *int) func() (byte, bool) {
+// byteReader returns a function that yields the bytes of b from *pos on, advancing *pos.
+func byteReader(b []byte, pos *int) func() (byte, bool) {
 	return func() (byte, bool) {
 		if *pos == len(b) {
 			return 0, false

@@ -3,7 +3,7 @@ package inflate
 // pairAfter is how many bytes a block inflates to before it is worth pairing the literals in its table.
 const pairAfter = 2 << 10
 
-// symbols decodes the symbols of a block with codes. blockEnd says that the end code was read.
+// symbols decodes the symbols of a Huffman-coded block. It returns blockEnd after the end-of-block code.
 func (d *decoder) symbols() status {
 	inEnd, outEnd := len(d.in)-fastIn, min(d.end, max(len(d.out), len(d.wide))-maxMatch-slack)
 	if !d.paired && d.pos <= inEnd && d.wp < outEnd {
@@ -22,23 +22,23 @@ func (d *decoder) symbols() status {
 		}
 	}
 	if d.wide != nil {
-		return careful(d, d.wide)
+		return decodeSlow(d, d.wide)
 	}
-	return careful(d, d.out)
+	return decodeSlow(d, d.out)
 }
 
 // fastIn is how much input beyond the current byte the fast loop may load at a time.
 const fastIn = 16
 
-// What the fast loop says.
+// Results of the fast loop.
 const (
 	fastStop = iota // input or output came to the limit, or something is wrong with the next symbol
 	fastEnd         // the end of the block was read
 )
 
-// careful decodes up to the last bit of the input and the last byte of the output, one symbol at a
-// time. A match that goes beyond the end of out is cut there.
-func careful[T byte | uint16](d *decoder, out []T) status {
+// decodeSlow decodes one symbol at a time with all checks, so it can run to the last bit of the input and the last byte
+// of the output. It truncates a match that extends past the end of out.
+func decodeSlow[T byte | uint16](d *decoder, out []T) status {
 	lit, dist := &d.codes.lit, &d.codes.dist
 	for d.wp < d.end {
 		if d.nb < 48 {

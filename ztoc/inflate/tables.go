@@ -2,8 +2,8 @@ package inflate
 
 import "math/bits"
 
-// The decoding tables are indexed by the next bits of the stream, as many as the longest code that
-// needs one look only; longer codes lead to a second table.
+// The decoding tables are indexed by the next bits of the stream. A code that fits in the index needs one lookup, and a
+// longer one continues in a second-level table.
 const (
 	litBits  = 11 // index bits of the literal/length table
 	distBits = 9  // index bits of the distance table
@@ -32,8 +32,8 @@ const (
 //
 //	0-7 bits to drop, code and extra bits · 8-13 code bits alone · 16-30 base to add the extra bits to
 //
-// Everything else has bit 15 set: the end of the block, an invalid code, or the way to a second-level
-// table (8-11 its index bits, 16-30 its first entry).
+// All other entries have bit 15 set: the end of the block, an invalid code, or a link to a second-level table (8-11 its
+// index bits, 16-30 its first entry).
 const (
 	isLiteral = 1 << 30
 	isOther   = 1 << 15
@@ -46,13 +46,13 @@ type litTable [litSize]uint32
 
 type distTable [distSize]uint32
 
-// codes is what a block's symbols are decoded with.
+// codes holds the decoding tables of a block.
 type codes struct {
 	lit  litTable
 	dist distTable
 }
 
-// litProto and distProto are the entries of the symbols but for their code's length.
+// litProto and distProto hold each symbol's table entry without its code length.
 var (
 	litProto  [288]uint32
 	distProto [32]uint32
@@ -111,10 +111,9 @@ func (t *litTable) build(lens []uint8) bool {
 	return construct(t[:], litBits, lens, litProto[:], 256)
 }
 
-// pair lets an entry yield two literals where both their codes fit in the index. It goes downwards
-// so that the entry of what follows a literal, which has a lower index, still is that of one symbol.
-// Which entries are literals cannot be foreseen, so there are no branches on it. It takes as long as
-// decoding some hundred symbols.
+// pair makes an entry yield two literals where both codes fit in the index. It iterates downwards, so that the entry
+// for the second symbol, which has a lower index, is still unpaired. The loop is branch-free because the positions of
+// literals are unpredictable. It costs as much as decoding a few hundred symbols.
 func (t *litTable) pair(lens *[maxLens]uint8) {
 	shortest := uint8(maxCode)
 	for _, n := range lens[:256] {
@@ -127,7 +126,7 @@ func (t *litTable) pair(lens *[maxLens]uint8) {
 		e := t[i]
 		f := t[i>>(e&15)&litMask]
 		second := f>>8&0xff<<16 + f&15 + isLiteral
-		// The sign says no: e or f is no literal, or there are too many bits.
+		// The sign bit is set if e or f is not a literal, or if their codes together are too long.
 		no := int32(e-isLiteral) | int32(f-isLiteral) | int32(litBits-e&15-f&15)
 		t[i] = e + second&^uint32(no>>31)
 	}
@@ -138,9 +137,9 @@ func (t *distTable) build(lens []uint8) bool {
 	return construct(t[:], distBits, lens, distProto[:], 0)
 }
 
-// construct fills t, with 2^tb entries at the first level, for the canonical prefix code with these
-// lengths. It reports whether they make one: complete, or else a single code of one bit or none, both
-// of which leave invalid entries. The first symbols, so many of them, are literals.
+// construct fills t, whose first level has 2^tb entries, with the canonical prefix code for lens. It reports whether
+// the code is valid: complete, a single one-bit code, or empty. The last two cases leave invalid entries in t. Symbols
+// whose number is less than literals are literals.
 func construct(t []uint32, tb uint, lens []uint8, proto []uint32, literals uint16) bool {
 	var count [maxCode + 1]uint16
 	for _, n := range lens {
@@ -183,9 +182,8 @@ func construct(t []uint32, tb uint, lens []uint8, proto []uint32, literals uint1
 		}
 	}
 
-	// Codes come in order of length, as their bits appear in the stream: the first bit lowest. A
-	// table of 2^n entries that is right for all codes of up to n bits becomes one of 2^(n+1) by
-	// being written twice.
+	// Codes are assigned in order of length, and bit-reversed as in the stream. Duplicating a table of 2^n entries gives a
+	// table of 2^(n+1) entries that is still correct for all codes of up to n bits.
 	k, code := 0, uint(0)
 	top := min(longest, tb)
 	size := uint(1)
@@ -195,7 +193,7 @@ func construct(t []uint32, tb uint, lens []uint8, proto []uint32, literals uint1
 		for c := count[n]; c > 0; c-- {
 			s := sorted[k]
 			k++
-			t[code] = proto[s] + uint32(n)*per(s < literals)
+			t[code] = proto[s] + uint32(n)*codeBitIncrement(s < literals)
 			code = successor(code, n)
 		}
 	}
@@ -215,8 +213,7 @@ func construct(t []uint32, tb uint, lens []uint8, proto []uint32, literals uint1
 			s := sorted[k]
 			k++
 			if low := code & (1<<tb - 1); low != prefix {
-				// The second-level table is as large as it takes for the codes that follow
-				// to fill it.
+				// Size the second-level table so that the following codes fill it exactly.
 				prefix, start, sb = low, end, n-tb
 				for left := 1<<sb - int(count[n]); left > 0; {
 					sb++
@@ -225,7 +222,7 @@ func construct(t []uint32, tb uint, lens []uint8, proto []uint32, literals uint1
 				end += 1 << sb
 				t[low] = uint32(start)<<16 | isSub | uint32(sb)<<8 | uint32(tb)
 			}
-			e := proto[s] + uint32(n-tb)*per(s < literals)
+			e := proto[s] + uint32(n-tb)*codeBitIncrement(s < literals)
 			for i := code >> tb; i < 1<<sb; i += 1 << (n - tb) {
 				t[start+i] = e
 			}
@@ -235,16 +232,16 @@ func construct(t []uint32, tb uint, lens []uint8, proto []uint32, literals uint1
 	return true
 }
 
-// per is what each bit of a symbol's code, or of what the first-level index left of it, adds to its
-// entry: one bit to drop, and one in the field for the code's bits.
-func per(literal bool) uint32 {
+// codeBitIncrement returns the amount that each bit of a code adds to its entry: one in the field of bits to drop, and
+// one in the code length field. In a second-level table, only the bits after the first-level index count.
+func codeBitIncrement(literal bool) uint32 {
 	if literal {
 		return 1 | 1<<24
 	}
 	return 1 | 1<<8
 }
 
-// successor is the code after c among those of n bits, both with the first bit lowest.
+// successor returns the n-bit code that follows c. Both are bit-reversed.
 func successor(c, n uint) uint {
 	free := c ^ (1<<n - 1)
 	if free == 0 {

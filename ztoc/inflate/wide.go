@@ -5,8 +5,8 @@ import (
 	"unsafe"
 )
 
-// marker, plus i, stands for byte i of the 32 KiB before a chunk, which are not known yet. Elements
-// below it are bytes.
+// In 16-bit output, marker+i stands for byte i of the still unknown 32 KiB window before a chunk. Values below marker
+// are plain bytes.
 const marker = 1 << 15
 
 // markWindow makes the first 32 Ki elements of wide stand for the unknown window.
@@ -16,8 +16,8 @@ func markWindow(wide []uint16) {
 	}
 }
 
-// marked reports whether there is a marker in wide, whose length is a multiple of 16.
-func marked(wide []uint16) bool {
+// hasMarker reports whether there is a marker in wide, whose length is a multiple of 16.
+func hasMarker(wide []uint16) bool {
 	for i := 0; i+16 <= len(wide); i += 16 {
 		p := (*[4]uint64)(unsafe.Pointer(&wide[i]))
 		if (p[0]|p[1]|p[2]|p[3])&0x8000800080008000 != 0 {
@@ -27,10 +27,10 @@ func marked(wide []uint16) bool {
 	return false
 }
 
-// resolution is what every element of 16 bits comes to.
+// A resolution maps each 16-bit element, whether a byte or a marker, to its final byte.
 type resolution [1 << 16]byte
 
-// set is for what has this window before it.
+// set maps the markers to the bytes of the given window.
 func (r *resolution) set(before *window) {
 	if r[255] == 0 {
 		for i := range 256 {
@@ -40,20 +40,20 @@ func (r *resolution) set(before *window) {
 	copy(r[marker:], before.b[:])
 }
 
-// resolve writes to dst the bytes that wide comes to; dst is as long.
+// resolve converts wide to bytes in dst, which has the same length.
 func (r *resolution) resolve(dst []byte, wide []uint16) {
 	n := len(wide) &^ 31
 	r.resolve32(dst[:n], wide[:n])
 	r.resolveGo(dst[n:], wide[n:])
 }
 
-// resolveGo is resolve in Go. It looks for markers in 32 elements at a time, since a mistaken branch costs
-// as much as looking up a dozen.
+// resolveGo is the portable implementation of resolve. It tests 32 elements at a time for markers, because a
+// mispredicted branch costs as much as a dozen lookups.
 func (r *resolution) resolveGo(dst []byte, wide []uint16) {
 	for len(wide) >= 32 {
 		v, to := (*[8]uint64)(unsafe.Pointer(unsafe.SliceData(wide))), (*[32]byte)(dst)
 		if (v[0]|v[1]|v[2]|v[3]|v[4]|v[5]|v[6]|v[7])&0x8000800080008000 == 0 {
-			for i := 0; i < 8; i += 2 { // four bytes in 16 bits each to four bytes, twice
+			for i := 0; i < 8; i += 2 { // pack eight 16-bit elements into eight bytes
 				a, b := v[i], v[i+1]
 				a = (a | a>>8) & 0x0000ffff0000ffff
 				b = (b | b>>8) & 0x0000ffff0000ffff
@@ -75,8 +75,8 @@ func (r *resolution) resolveGo(dst []byte, wide []uint16) {
 	}
 }
 
-// reaches reports whether wide has a marker for a byte before the last n of the window.
-func reaches(wide []uint16, n int) bool {
+// reachesBeforeWindow reports whether wide has a marker for a byte before the last n of the window.
+func reachesBeforeWindow(wide []uint16, n int) bool {
 	for _, v := range wide {
 		if v >= marker && int(v-marker) < windowSize-n {
 			return true

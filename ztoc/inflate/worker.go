@@ -7,50 +7,50 @@ import (
 
 // A worker inflates one chunk after the other.
 type worker struct {
-	crew *crew
+	pool *workerPool
 	d    decoder
-	in   [inSize]byte // input that is copied together, see fill
+	in   [inSize]byte // contiguous copy of input that crosses a chunk boundary (see fill)
 	base int64        // offset in the file of d.in[0]
 
-	// The chunk at work. Its output is first in wide, which has nwide elements behind the window once
-	// that is over, then in c.pieces, then in cur.
-	c     *chunk
-	start int64 // bit where decoding began
-	wide  []uint16
-	nwide int
-	cur   *piece
-	sp    int // next byte of cur.buf to sum
-	to    resolution
-	zero  int64 // inflated offset in the chunk of element windowSize of the output
+	// c is the current chunk. Its output is, in order, the elements of wide after the window, c.pieces, and cur. nwide is
+	// the number of those elements once the worker has switched to bytes.
+	c        *chunk
+	start    int64 // bit where decoding began
+	wide     []uint16
+	nwide    int
+	cur      *piece
+	sp       int // next byte of cur.buf to add to cur.crc
+	resolver resolution
+	outBase  int64 // inflated offset in the chunk of element windowSize of the output
 }
 
-var wides = sync.Pool{New: func() any {
+var wideBuffers = sync.Pool{New: func() any {
 	b := make([]uint16, windowSize+wideSize+maxMatch+slack)
-	markWindow(b) // for good: what is decoded stands behind it
+	markWindow(b) // needed only once, because decoding writes after the window
 	return &b
 }}
 
-// inflate does chunk c and closes c.done.
+// inflate decompresses chunk c and closes c.done.
 func (w *worker) inflate(c *chunk) {
 	defer close(c.done)
 	w.c = c
-	c.ok = (w.speculate() || w.knowing()) && w.settle()
+	c.ok = (w.speculate() || w.decodeWithWindow()) && w.finishChunk()
 	if w.cur != nil {
-		w.crew.free(w.cur)
+		w.pool.free(w.cur)
 		w.cur = nil
 	}
 	if !c.ok {
-		w.crew.freeAll(c)
+		w.pool.freeAll(c)
 	}
 }
 
-// speculate decodes from where a block seems to begin, without the window as long as that is not known,
-// to the end of the chunk. It returns false when that came to nothing.
+// speculate decodes the chunk from a probable block start, using markers while the window is unknown. It reports
+// whether it decoded the whole chunk from the correct start.
 func (w *worker) speculate() bool {
 	c := w.c
 	tried := c.begin * 8
-	for !c.isKnown() && !w.crew.stopping() {
-		from := w.crew.fromOf(c)
+	for !c.isKnown() && !w.pool.stopping() {
+		from := w.pool.fromOf(c)
 		start := from
 		if start < 0 {
 			if start = w.find(tried); start < 0 {
@@ -62,33 +62,34 @@ func (w *worker) speculate() bool {
 			return false
 		}
 		w.widen()
-		if w.guesswork() {
-			return w.crew.await(c) && !w.astray()
+		if w.decodeSpeculative() {
+			return w.pool.await(c) && !w.mispredicted()
 		}
 		if start == from {
-			return false // not the fault of the guess
+			return false // the start was not a guess, so another attempt would fail too
 		}
 	}
 	return false
 }
 
-// knowing decodes the chunk with the window, once that is known.
-func (w *worker) knowing() bool {
+// decodeWithWindow waits until the chunk's start and window are known, and then decodes it.
+func (w *worker) decodeWithWindow() bool {
 	c := w.c
-	if !w.crew.await(c) || !w.begin(c.from) {
+	if !w.pool.await(c) || !w.begin(c.from) {
 		return false
 	}
 	w.newPiece(&c.window.b)
 	w.d.lo = windowSize - c.window.n
-	if c.from >= c.end*8 && w.crew.hand(c, c.from) {
-		c.finish = c.from // the chunk before took all of this one
+	if c.from >= c.end*8 && w.pool.tryEndChunk(c, c.from) {
+		c.finish = c.from // the previous chunk's decoding covered all of this one
 		return true
 	}
-	return w.bytes()
+	return w.decodeBytes()
 }
 
-// settle makes the outcome, all being known and decoding come to the chunk's end, and tells the next chunk its window.
-func (w *worker) settle() bool {
+// finishChunk passes the final window to the next chunk and resolves this chunk's markers. The chunk must be fully
+// decoded, and its start and window must be known.
+func (w *worker) finishChunk() bool {
 	c, d := w.c, &w.d
 	if d.wide != nil {
 		w.narrow()
@@ -97,23 +98,23 @@ func (w *worker) settle() bool {
 		n := &c.next.window
 		copy(n.b[:], d.out[d.wp-windowSize:d.wp])
 		n.n = min(windowSize, d.wp-d.lo)
-		w.crew.settled(c)
+		w.pool.publishEnd(c)
 	}
 	w.endPiece()
 	return w.resolveWide()
 }
 
-// begin starts decoding at bit with nothing inflated yet.
+// begin discards the chunk's output and positions the decoder at the given bit offset.
 func (w *worker) begin(bit int64) bool {
 	c := w.c
-	w.crew.tell(c, -1)
-	w.crew.freeAll(c)
+	w.pool.setGuess(c, -1)
+	w.pool.freeAll(c)
 	if w.cur != nil {
-		w.crew.free(w.cur)
+		w.pool.free(w.cur)
 		w.cur = nil
 	}
-	c.marks, c.ends, c.ended = c.marks[:0], c.ends[:0], false
-	w.start, w.zero, w.nwide = bit, 0, 0
+	c.seekPoints, c.ends, c.ended = c.seekPoints[:0], c.ends[:0], false
+	w.start, w.outBase, w.nwide = bit, 0, 0
 	d := &w.d
 	d.restart(nil, 0)
 	d.in = w.in[:0]
@@ -127,18 +128,18 @@ func (w *worker) begin(bit int64) bool {
 	return true
 }
 
-// find looks for the start of a block from bit on. It returns where the chunk before ends if that is
-// known meanwhile, and -1 when there is none.
+// find returns the first probable block start at or after bit, or -1 if there is none. If the end of the previous chunk
+// becomes known during the search, it returns that instead.
 func (w *worker) find(bit int64) int64 {
 	c, d := w.c, &w.d
-	for bit < c.end*8 && !w.crew.stopping() {
-		if from := w.crew.fromOf(c); from >= 0 {
+	for bit < c.end*8 && !w.pool.stopping() {
+		if from := w.pool.fromOf(c); from >= 0 {
 			return from
 		}
 		w.base = bit >> 3
 		n := 0
 		for n < inSize {
-			m := w.crew.read(c, w.base+int64(n), w.in[n:])
+			m := w.pool.read(c, w.base+int64(n), w.in[n:])
 			if m == 0 {
 				break
 			}
@@ -147,7 +148,7 @@ func (w *worker) find(bit int64) int64 {
 		d.in = w.in[:n]
 		found, next := d.findBlock(int(bit & 7))
 		if found >= 0 {
-			w.crew.search(true)
+			w.pool.recordSearch(true)
 			return w.base*8 + int64(found)
 		}
 		if n < inSize {
@@ -155,35 +156,35 @@ func (w *worker) find(bit int64) int64 {
 		}
 		bit = w.base*8 + int64(next)
 	}
-	w.crew.search(false)
+	w.pool.recordSearch(false)
 	return -1
 }
 
-// widen makes the output elements of 16 bits behind a window of markers.
+// widen switches to 16-bit output, preceded by a window of markers.
 func (w *worker) widen() {
 	if w.wide == nil {
-		w.wide = *wides.Get().(*[]uint16)
+		w.wide = *wideBuffers.Get().(*[]uint16)
 	}
 	d := &w.d
 	d.wide, d.wp, d.lo, d.end = w.wide, windowSize, 0, windowSize+stepSize
 }
 
-// guesswork decodes to the end of the chunk, in bytes from where the last 32 KiB are known to be such.
-// It returns false when the guess was wrong.
-func (w *worker) guesswork() bool {
+// decodeSpeculative decodes to the end of the chunk. It switches to byte output once the window is known or the last 32
+// Ki elements contain no marker. It returns false if the start was wrong or decoding failed.
+func (w *worker) decodeSpeculative() bool {
 	c, d := w.c, &w.d
-	told := false
+	published := false
 	for {
-		how := w.decode()
-		if how == broken || w.astray() {
+		result := w.decode()
+		if result == broken || w.mispredicted() {
 			return false
 		}
-		if how == complete {
+		if result == complete {
 			return true
 		}
-		if how == blockDone && !told {
-			w.crew.tell(c, w.start)
-			told = true
+		if result == blockDone && !published {
+			w.pool.setGuess(c, w.start)
+			published = true
 		}
 		if c.isKnown() {
 			break
@@ -191,79 +192,79 @@ func (w *worker) guesswork() bool {
 		if d.wp < d.end {
 			continue
 		}
-		if !marked(d.wide[d.wp-windowSize : d.wp]) {
+		if !hasMarker(d.wide[d.wp-windowSize : d.wp]) {
 			break
 		}
 		if d.end = min(d.wp+stepSize, windowSize+wideSize); d.wp >= d.end {
-			if !w.crew.await(c) || c.from != w.start {
+			if !w.pool.await(c) || c.from != w.start {
 				return false
 			}
 			break
 		}
 	}
 	w.narrow()
-	return w.bytes()
+	return w.decodeBytes()
 }
 
-// astray reports that the chunk before ends somewhere else than where this was begun.
-func (w *worker) astray() bool {
-	from := w.crew.fromOf(w.c)
+// mispredicted reports whether the previous chunk ends somewhere other than where this worker started.
+func (w *worker) mispredicted() bool {
+	from := w.pool.fromOf(w.c)
 	return from >= 0 && from != w.start
 }
 
-// narrow ends decoding in 16 bits and goes on in bytes: either the window is known or the last 32 KiB are
-// bytes.
+// narrow switches from 16-bit output to bytes. Either the window must be known, or the last 32 Ki elements must contain
+// no marker.
 func (w *worker) narrow() {
 	d := &w.d
 	w.nwide = d.wp - windowSize
-	w.zero = int64(w.nwide)
+	w.outBase = int64(w.nwide)
 	var front, blank window
 	before := &blank
 	if w.c.isKnown() {
 		before = &w.c.window
 		d.lo = max(d.lo, windowSize-before.n)
 	}
-	w.to.set(before)
-	w.to.resolve(front.b[:], d.wide[w.nwide:d.wp])
+	w.resolver.set(before)
+	w.resolver.resolve(front.b[:], d.wide[w.nwide:d.wp])
 	d.wide = nil
 	d.lo = max(0, d.lo-w.nwide)
 	w.newPiece(&front.b)
 }
 
-// bytes decodes to the end of the chunk with a window of bytes.
-func (w *worker) bytes() bool {
+// decodeBytes decodes the rest of the chunk with byte output.
+func (w *worker) decodeBytes() bool {
 	d := &w.d
 	for {
-		how := w.decode()
+		result := w.decode()
 		w.cur.crc = crc32.Update(w.cur.crc, crc32.IEEETable, d.out[w.sp:d.wp])
 		w.sp = d.wp
-		if how == broken || how == complete {
-			return how == complete
+		if result == broken || result == complete {
+			return result == complete
 		}
 		if d.wp < d.end {
 			continue
 		}
-		if w.crew.stopping() || w.astray() {
+		if w.pool.stopping() || w.mispredicted() {
 			return false
 		}
 		if d.end = d.wp + stepSize; d.end <= windowSize+pieceSize {
 			continue
 		}
-		if w.crew.pieces.Load() >= w.crew.most {
+		if w.pool.pieces.Load() >= w.pool.pieceLimit {
 			return false
 		}
 		n := d.wp - windowSize
 		front := (*[windowSize]byte)(d.out[n:d.wp])
 		w.endPiece()
-		w.zero += int64(n)
+		w.outBase += int64(n)
 		d.lo = max(0, d.lo-n)
 		w.newPiece(front)
 	}
 }
 
-// newPiece makes cur a piece behind this window, and the output.
+// newPiece directs the output to a new piece, w.cur, whose window is front.
 func (w *worker) newPiece(front *[windowSize]byte) {
-	w.cur = w.crew.newPiece()
+	w.cur = w.pool.newPiece()
 	copy(w.cur.buf[:], front[:])
 	w.sp = windowSize
 	d := &w.d
@@ -279,43 +280,43 @@ func (w *worker) endPiece() {
 	w.cur = nil
 }
 
-// resolveWide makes pieces of what was decoded without the window. It reports whether that refers to
-// nothing before the window.
+// resolveWide converts the 16-bit output to pieces and prepends them to the chunk's. It returns false if a marker
+// refers to a byte before the valid part of the window.
 func (w *worker) resolveWide() bool {
 	c := w.c
-	w.to.set(&c.window)
+	w.resolver.set(&c.window)
 	var done []*piece
 	for at := 0; at < w.nwide; at += pieceSize {
-		p := w.crew.newPiece()
+		p := w.pool.newPiece()
 		p.n = min(pieceSize, w.nwide-at)
 		if at == 0 {
 			copy(p.buf[:], c.window.b[:])
 		} else {
 			copy(p.buf[:windowSize], done[len(done)-1].buf[pieceSize:])
 		}
-		for i := 0; i < p.n; i += stepSize { // and sum it while it is near
+		for i := 0; i < p.n; i += stepSize { // checksum each step while it is in the CPU cache
 			n := min(stepSize, p.n-i)
 			to := p.buf[windowSize+i:][:n]
-			w.to.resolve(to, w.wide[windowSize+at+i:][:n])
+			w.resolver.resolve(to, w.wide[windowSize+at+i:][:n])
 			p.crc = crc32.Update(p.crc, crc32.IEEETable, to)
 		}
 		done = append(done, p)
 	}
 	c.pieces = append(done, c.pieces...)
-	return w.nwide == 0 || c.window.n == windowSize || !reaches(w.wide[windowSize:][:w.nwide], c.window.n)
+	return w.nwide == 0 || c.window.n == windowSize || !reachesBeforeWindow(w.wide[windowSize:][:w.nwide], c.window.n)
 }
 
-// outcome is what became of a stretch of decoding.
+// An outcome is the reason why worker.decode returned.
 type outcome uint8
 
 const (
-	goOn      outcome = iota // as far as there is room
-	blockDone                // at the end of a block
-	complete                 // the chunk is done
-	broken                   // malformed, out of input, or stopped
+	outputFull outcome = iota // the output limit was reached
+	blockDone                 // at the end of a block
+	complete                  // the chunk is done
+	broken                    // malformed, out of input, or stopped
 )
 
-// decode goes on to the end of a block or of the room there is.
+// decode decodes until a block ends or the output limit is reached.
 func (w *worker) decode() outcome {
 	c, d := w.c, &w.d
 	for {
@@ -325,12 +326,12 @@ func (w *worker) decode() outcome {
 				return broken
 			}
 		case isFull:
-			return goOn
+			return outputFull
 		case isBad:
 			return broken
 		case blockEnd:
-			w.mark()
-			if w.bit() >= c.end*8 && w.crew.hand(c, w.bit()) {
+			w.addSeekPoint()
+			if w.bit() >= c.end*8 && w.pool.tryEndChunk(c, w.bit()) {
 				c.finish = w.bit()
 				return complete
 			}
@@ -342,21 +343,20 @@ func (w *worker) decode() outcome {
 			if c.ended {
 				return complete
 			}
-			w.mark()
+			w.addSeekPoint()
 		}
 	}
 }
 
-// mark notes that inflating can be taken up again here. The first of several such places without
-// anything in between is enough.
-func (w *worker) mark() {
+// addSeekPoint records the current position as a seek point, unless there has been no output since the previous one.
+func (w *worker) addSeekPoint() {
 	c, at := w.c, w.at()
-	if n := len(c.marks); n == 0 || c.marks[n-1].out != at {
-		c.marks = append(c.marks, mark{bit: w.bit(), out: at, ends: len(c.ends)})
+	if n := len(c.seekPoints); n == 0 || c.seekPoints[n-1].out != at {
+		c.seekPoints = append(c.seekPoints, seekPoint{bit: w.bit(), out: at, ends: len(c.ends)})
 	}
 }
 
-// member takes a trailer and, if there is one, the next header.
+// member reads a gzip trailer and the next member's header, if there is one.
 func (w *worker) member() bool {
 	c, d := w.c, &w.d
 	d.align()
@@ -375,7 +375,7 @@ func (w *worker) member() bool {
 	c.ends = append(c.ends, e)
 	c.finish = w.bit()
 	if readMember(w.next) != "" {
-		c.ended = true // whatever there is, it is for one core to look at
+		c.ended = true // the sequential decoder handles whatever follows
 		return true
 	}
 	d.reset()
@@ -383,13 +383,13 @@ func (w *worker) member() bool {
 	return true
 }
 
-// at is the inflated offset in the chunk.
-func (w *worker) at() int64 { return w.zero + int64(w.d.wp) - windowSize }
+// at returns the current decompressed offset in the chunk.
+func (w *worker) at() int64 { return w.outBase + int64(w.d.wp) - windowSize }
 
-// bit is the offset in the file of the next bit.
+// bit returns the bit offset of the next input in the file.
 func (w *worker) bit() int64 { return (w.base+int64(w.d.pos))*8 - int64(w.d.nb) }
 
-// next takes a byte of input; false as fill.
+// next consumes a byte of input, or returns false if there is none.
 func (w *worker) next() (byte, bool) {
 	d := &w.d
 	if d.pos == len(d.in) && !w.fill() {
@@ -399,23 +399,24 @@ func (w *worker) next() (byte, bool) {
 	return d.in[d.pos-1], true
 }
 
-// fill brings more input; false when there is none. It is looked at where it is, but copied together where
-// one chunk's ends and the next one's begins.
+// fill provides more input, or returns false if there is none. The decoder reads the pool's buffers in place, except at
+// a boundary between two chunks, where the input is copied to w.in.
 func (w *worker) fill() bool {
 	d := &w.d
 	d.unread()
 	w.base += int64(d.pos)
 	rest := len(d.in) - d.pos
-	s := w.crew.input(w.c, w.base)
-	if len(s) > max(rest, bridge) {
+	s := w.pool.input(w.c, w.base)
+	if len(s) > max(rest, boundaryCopy) {
 		d.pos, d.in = 0, s
 		return true
 	}
 	n := copy(w.in[:], d.in[d.pos:])
-	m := copy(w.in[n:n+bridge], w.crew.input(w.c, w.base+int64(n)))
+	m := copy(w.in[n:n+boundaryCopy], w.pool.input(w.c, w.base+int64(n)))
 	d.pos, d.in = 0, w.in[:n+m]
 	return m > 0
 }
 
-// bridge is how much is copied at a time around the end of a chunk's input: more than what is read whole.
-const bridge = 4 << 10
+// boundaryCopy is the number of bytes that fill copies at a time near a chunk boundary. It exceeds the largest item
+// that the decoder must read in one step, which is a block header.
+const boundaryCopy = 4 << 10

@@ -109,7 +109,7 @@ func agree(t *testing.T, z *Reader, b, want []byte, verdict byte, spans bool) {
 		r    io.Reader
 	}{
 		{"at once", bytes.NewReader(b)},                        // by the fast loop
-		{"by bytes", iotest.OneByteReader(bytes.NewReader(b))}, // by the careful loop
+		{"by bytes", iotest.OneByteReader(bytes.NewReader(b))}, // by decodeSlow
 	} {
 		points = nil
 		z.Reset(how.r, Options{
