@@ -183,7 +183,7 @@ func (k *fdSet) Close() {
 }
 
 // openExecutable opens this process's executable, for a later exec. It opens it for reading, because systemd does not
-// store O_PATH descriptors.
+// store it otherwise.
 func openExecutable() (*os.File, error) { return os.Open("/proc/self/exe") }
 
 // pathOf returns a path by which a child of this process can execute f.

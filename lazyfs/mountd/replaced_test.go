@@ -262,7 +262,7 @@ func TestReplacedUnderLoad(t *testing.T) {
 				}
 				for _, at := range random.Perm(len(ways)) {
 					w := ways[at]
-					// Not so soon that a hundred servers die within deathsWithin: then the mount is ended, as it should be.
+					// Not so soon that a hundred servers die within deathWindow: then the mount is ended, as it should be.
 					time.Sleep(time.Duration(100+random.IntN(200)) * time.Millisecond)
 					began := time.Now()
 					w.by(t, m.Dir)
