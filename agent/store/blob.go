@@ -14,14 +14,14 @@ import (
 )
 
 const (
-	// MaxBlob is the largest blob the store takes, in bytes; its presence table takes 64 MiB.
+	// MaxBlob is the size of the largest blob that the store accepts, in bytes. Its presence table takes 64 MiB.
 	MaxBlob = 1 << 40
 
 	mapAlign   = 64 << 10 // the largest page size in use, so that a store can be read by any kernel
 	mapHeader  = 4 << 10
 	blobMagic  = "MUSTERB\x01"
-	handOffset = 48 // of the eviction hand in the header
-	markOffset = 56 // of the modification time that markUnmodified has set
+	handOffset = 48 // header offset of the position where the next eviction starts
+	markOffset = 56 // header offset of the modification time that markUnmodified set
 	touchEvery = int64(time.Second)
 )
 
@@ -38,11 +38,11 @@ type file struct {
 	ref   ztoc.BlobRef
 	name  string
 	f     *os.File // shared flock held until closed; guarded by mu, like the fields after it
-	tail  *os.File // has the header and the words: f, unless the blob is plain
+	tail  *os.File // holds the header and presence table; the same as f unless the blob is plain
 	used  atomic.Int64
 	refs  int // guarded by s.mu
 	mu    sync.RWMutex
-	m     []byte // mapping of header and words; nil after the last handle was closed; guarded by mu
+	m     []byte // mapped header and presence table; nil after the last handle is closed; guarded by mu
 	table presence
 	sums  checksums
 
@@ -50,8 +50,8 @@ type file struct {
 	drops   atomic.Int64
 }
 
-// Blob opens the stored part of a blob, and makes an empty one if there is none. ErrNoSpace when even that does
-// not fit.
+// Blob opens the cached part of a blob, and creates an empty blob if there is none. It returns ErrNoSpace if even that
+// does not fit.
 func (s *Store) Blob(ref ztoc.BlobRef) (*Blob, error) {
 	if err := checkRef(ref); err != nil {
 		return nil, err
@@ -82,8 +82,8 @@ func checkRef(ref ztoc.BlobRef) error {
 	return err
 }
 
-// enter keeps the mapping in place until exit; false when the handle or the file was closed.
-func (b *Blob) enter() bool {
+// acquireMapping keeps the mapping valid until releaseMapping. It returns false if the handle or the file is closed.
+func (b *Blob) acquireMapping() bool {
 	if b.closed.Load() {
 		return false
 	}
@@ -95,7 +95,7 @@ func (b *Blob) enter() bool {
 	return true
 }
 
-func (b *Blob) exit() { b.file.mu.RUnlock() }
+func (b *Blob) releaseMapping() { b.file.mu.RUnlock() }
 
 // Ref is the blob's digest and size.
 func (b *Blob) Ref() ztoc.BlobRef { return b.file.ref }
@@ -103,23 +103,23 @@ func (b *Blob) Ref() ztoc.BlobRef { return b.file.ref }
 // whole is the range of the whole blob.
 func (b *Blob) whole() ztoc.Range { return ztoc.Range{End: b.file.ref.Size} }
 
-// clip cuts r to the blob.
+// clip limits r to the bounds of the blob.
 func (b *Blob) clip(r ztoc.Range) ztoc.Range {
 	return b.whole().Intersect(r)
 }
 
-// Missing is what has to be fetched before ReadAt can give r: ranges of whole blocks (or up to the
-// blob's end), merged, in order. Nil when all is here.
+// Missing returns the ranges that must be fetched before ReadAt can read r, or nil if all of r is cached. They are
+// sorted, merged, and aligned to blocks or to the end of the blob.
 func (b *Blob) Missing(r ztoc.Range) []ztoc.Range {
 	r = b.clip(r)
 	if r.Empty() {
 		return nil
 	}
 	all := []ztoc.Range{r.Widen(BlockSize, b.file.ref.Size)}
-	if !b.enter() {
+	if !b.acquireMapping() {
 		return all
 	}
-	defer b.exit()
+	defer b.releaseMapping()
 	var out []ztoc.Range
 	if b.file.access(func() { out = b.file.table.missing(r) }) != nil {
 		return all
@@ -127,10 +127,10 @@ func (b *Blob) Missing(r ztoc.Range) []ztoc.Range {
 	return out
 }
 
-// Complete reports whether every block is here. It does not say that they are right: see Verify.
+// Complete reports whether every block is present. It does not check their content; Verify does.
 func (b *Blob) Complete() bool { return len(b.Missing(b.whole())) == 0 }
 
-// Present is the number of bytes that are here.
+// Present returns the number of cached bytes.
 func (b *Blob) Present() int64 {
 	n := b.file.ref.Size
 	for _, r := range b.Missing(b.whole()) {
@@ -139,8 +139,8 @@ func (b *Blob) Present() int64 {
 	return n
 }
 
-// ReadAt fills p from off, or fails with ErrAbsent when any of it was not here before or after reading. The
-// bytes are what was stored, if nothing happened to them: hash them.
+// ReadAt fills p from offset off. It returns ErrAbsent unless the whole range is present throughout the read. The data
+// may have been corrupted since it was stored, so the caller must verify it.
 func (b *Blob) ReadAt(p []byte, off int64) error {
 	r := ztoc.Range{Start: off, End: off + int64(len(p))}
 	if off < 0 || r.End > b.file.ref.Size || r.End < off {
@@ -149,11 +149,11 @@ func (b *Blob) ReadAt(p []byte, off int64) error {
 	if len(p) == 0 {
 		return nil
 	}
-	if !b.enter() {
+	if !b.acquireMapping() {
 		return ErrClosed
 	}
-	defer b.exit()
-	var buf [40]uint64 // words of a read of 4 MiB, and a few
+	defer b.releaseMapping()
+	var buf [40]uint64 // enough presence words for a read of a little over 4 MiB
 	var rerr error
 	err := b.file.access(func() {
 		lo, hi := b.file.table.outer(r)
@@ -192,10 +192,9 @@ func (b *Blob) ReadAt(p []byte, off int64) error {
 	return rerr
 }
 
-// WriteAt stores p at off: those blocks that p covers wholly and that are absent. What is here already is
-// not written again, so that wrong bytes cannot replace right ones; Drop it first. ErrNoSpace when the
-// store does not keep it (some of p may have been kept). A write that meets an eviction may be forgotten
-// without error.
+// WriteAt stores the absent blocks that p, at offset off, covers completely. It skips present blocks, so that corrupt
+// data cannot replace good data; call Drop first to overwrite them. After ErrNoSpace, part of p may have been stored. A
+// write that races with an eviction may be lost without an error.
 func (b *Blob) WriteAt(p []byte, off int64) error {
 	r := ztoc.Range{Start: off, End: off + int64(len(p))}
 	if off < 0 || r.End > b.file.ref.Size || r.End < off {
@@ -211,7 +210,7 @@ func (b *Blob) WriteAt(p []byte, off int64) error {
 			part := ztoc.Range{Start: at, End: min(at+writeChunk, miss.End)}
 			err := b.writeBlocks(p[part.Start-off:part.End-off], part)
 			if err == errReplaced {
-				return b.writeAnew(p, off)
+				return b.replaceAndWrite(p, off)
 			}
 			if err != nil {
 				return err
@@ -221,15 +220,15 @@ func (b *Blob) WriteAt(p []byte, off int64) error {
 	return nil
 }
 
-// writeAnew is WriteAt to an empty file, which takes the place of a sealed one.
-func (b *Blob) writeAnew(p []byte, off int64) error {
+// replaceAndWrite replaces a sealed file with an empty one and repeats the write.
+func (b *Blob) replaceAndWrite(p []byte, off int64) error {
 	if err := b.file.replace(); err != nil {
 		return err
 	}
 	return b.WriteAt(p, off)
 }
 
-// writeBlocks writes and marks one chunk: whole blocks that were absent a moment ago.
+// writeBlocks writes one chunk of whole blocks, which the caller found absent, and marks them present.
 func (b *Blob) writeBlocks(p []byte, r ztoc.Range) error {
 	f, s := b.file, b.file.s
 	if s.diskFull.active() {
@@ -239,7 +238,7 @@ func (b *Blob) writeBlocks(p []byte, r ztoc.Range) error {
 	if !s.fs.Holes {
 		charge = 0 // charged when the file was made
 	}
-	s.slots <- struct{}{} // held for one pwrite, and for an eviction if the quota asks for one
+	s.slots <- struct{}{} // held for one pwrite, and for any eviction that it requires
 	defer func() { <-s.slots }()
 	if err := s.charge(charge); err != nil {
 		if !b.reserved() {
@@ -247,11 +246,11 @@ func (b *Blob) writeBlocks(p []byte, r ztoc.Range) error {
 		}
 		s.used().Add(charge) // files that were written after the reservation have taken its room
 	}
-	if !b.enter() {
+	if !b.acquireMapping() {
 		s.used().Add(-charge)
 		return ErrClosed
 	}
-	defer b.exit()
+	defer b.releaseMapping()
 	var buf [4]uint64
 	var fresh int64
 	var werr error
@@ -259,7 +258,7 @@ func (b *Blob) writeBlocks(p []byte, r ztoc.Range) error {
 	err := f.access(func() {
 		lo, hi := f.table.inner(r)
 		snap := f.table.snapshot(buf[:0], lo, hi)
-		if held = seized(snap); held {
+		if held = anyLocked(snap); held {
 			return
 		}
 		if werr = f.write(p, r.Start); werr == nil {
@@ -273,7 +272,7 @@ func (b *Blob) writeBlocks(p []byte, r ztoc.Range) error {
 	case err != nil:
 		return err
 	case held:
-		f.releaseSeized()
+		f.clearStaleLocks()
 	case werr != nil:
 		return s.spaceError(werr)
 	}
@@ -281,34 +280,34 @@ func (b *Blob) writeBlocks(p []byte, r ztoc.Range) error {
 	return nil
 }
 
-// releaseSeized releases words that an evictor left seized when it was killed. If the lock is taken, one is at work.
-func (f *file) releaseSeized() {
+// clearStaleLocks unlocks presence words that a killed evictor left locked. It does nothing while the store's lock is
+// held, because an evictor may then still be running.
+func (f *file) clearStaleLocks() {
 	if !f.s.lock.try() {
 		return
 	}
 	defer f.s.lock.unlock()
-	guard(func() { f.table.release(0, int64(len(f.table.words))) }) //nolint:errcheck // nothing to release where nothing can be read
+	catchFault(func() { f.table.unlockWords(0, int64(len(f.table.words))) }) //nolint:errcheck // an unreadable table cannot be unlocked
 }
 
-// Drop forgets the blocks that r touches, because they were found to be wrong. They are written again by the
-// next WriteAt.
+// Drop marks the blocks that overlap r as absent, after the caller found them corrupt. The next WriteAt rewrites them.
 func (b *Blob) Drop(r ztoc.Range) {
 	r = b.clip(r)
-	if r.Empty() || !b.enter() {
+	if r.Empty() || !b.acquireMapping() {
 		return
 	}
-	defer b.exit()
+	defer b.releaseMapping()
 	b.file.drops.Add(1)
 	lo, hi := b.file.table.outer(r)
-	b.file.access(func() { b.file.table.drop(lo, hi) }) //nolint:errcheck // what cannot be read counts as absent
+	b.file.access(func() { b.file.table.drop(lo, hi) }) //nolint:errcheck // unreadable blocks count as absent
 }
 
-// Drops counts how often this process has found blocks to be wrong, as opposed to evicted.
+// Drops returns how often this process has dropped corrupt blocks. Evictions are not counted.
 func (b *Blob) Drops() int64 { return b.file.drops.Load() }
 
-// Verify hashes a complete blob: nil when it matches its digest, ErrCorrupt when it does not, ErrAbsent when
-// it is not complete. It changes nothing: dropping is the caller's decision. A blob with an identity digest is only
-// read, which checks its blocks.
+// Verify hashes the blob. It returns ErrCorrupt on a digest mismatch, and ErrAbsent if the blob is incomplete. It
+// changes nothing: dropping is the caller's decision. A blob with an identity digest is only read, which checks its
+// blocks.
 func (b *Blob) Verify(ctx context.Context) error {
 	h := sha256.New()
 	buf := make([]byte, 1<<20)
@@ -345,7 +344,7 @@ func (b *Blob) Close() error {
 	if !last {
 		return nil
 	}
-	err := f.unmap() // waits for those who are using it
+	err := f.unmap() // waits for calls that are using the mapping
 	f.s.mu.Lock()
 	defer f.s.mu.Unlock()
 	f.s.unmapUsage()

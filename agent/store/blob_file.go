@@ -81,7 +81,7 @@ func (s *Store) mapFile(f *os.File, name string, ref ztoc.BlobRef) (*file, error
 	if err := waitFlock(f, unix.LOCK_SH); err != nil {
 		return nil, err
 	}
-	if !hasItsName(f) {
+	if !stillAtPath(f) {
 		return nil, errStale
 	}
 	out := &file{s: s, ref: ref, name: name, f: f, tail: f}

@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// touch notes the time of use, at most once a second.
+// touch records the time of last use, at most once a second.
 func (f *file) touch() {
 	now := time.Now().UnixNano()
 	last := f.used.Load()
@@ -24,8 +24,8 @@ func (f *file) touch() {
 
 // MarkUnmodified makes Unmodified true, for all processes. It seals a plain blob, which must have been verified.
 func (b *Blob) MarkUnmodified() {
-	if b.enter() {
-		defer b.exit()
+	if b.acquireMapping() {
+		defer b.releaseMapping()
 		b.file.markUnmodified()
 	}
 }
@@ -33,10 +33,10 @@ func (b *Blob) MarkUnmodified() {
 // Unmodified reports whether nothing, not even another program, has written to the blob's file since MarkUnmodified.
 // It can be false without a write, but does not detect corruption by the disk.
 func (b *Blob) Unmodified() bool {
-	if !b.enter() {
+	if !b.acquireMapping() {
 		return false
 	}
-	defer b.exit()
+	defer b.releaseMapping()
 	return b.file.unmodified()
 }
 
@@ -47,7 +47,7 @@ func (f *file) markUnmodified() {
 		return
 	}
 	now := time.Now().Truncate(time.Microsecond).UnixNano()
-	if guard(func() { atomic.StoreUint64(f.field(markOffset), uint64(now)) }) == nil { // first, because it is a write
+	if catchFault(func() { atomic.StoreUint64(f.field(markOffset), uint64(now)) }) == nil { // before setTimes, because this store changes the modification time
 		setTimes(f.f, now)
 	}
 }
@@ -58,12 +58,12 @@ func (f *file) unmodified() (is bool) {
 	}
 	var st unix.Stat_t
 	if unix.Fstat(int(f.f.Fd()), &st) == nil {
-		_ = guard(func() { is = atomic.LoadUint64(f.field(markOffset)) == uint64(st.Mtim.Nano()) })
+		_ = catchFault(func() { is = atomic.LoadUint64(f.field(markOffset)) == uint64(st.Mtim.Nano()) })
 	}
 	return is
 }
 
-// setTimes sets the modification time, by which eviction orders, to now.
+// setTimes sets the modification time, which determines the eviction order, to now.
 func setTimes(f *os.File, now int64) {
 	tv := unix.NsecToTimeval(now)
 	unix.Futimes(int(f.Fd()), []unix.Timeval{tv, tv}) //nolint:errcheck // only the order of eviction depends on it

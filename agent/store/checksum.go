@@ -14,7 +14,7 @@ import (
 // checksums are the mapped checksums of a blob. They are nil for one that has a content digest.
 type checksums []uint32
 
-// checksumsLen is their size in the blob's file, in whole pages.
+// checksumsLen returns the size of a blob's checksums in bytes, rounded up to whole pages.
 func checksumsLen(ref ztoc.BlobRef) int64 {
 	if !ref.Digest.IsIdentity() {
 		return 0
@@ -40,7 +40,7 @@ func (c checksums) set(p []byte, off int64) {
 	}
 }
 
-// damagedBlocks returns the blocks that do not match their checksum, among those that p at off was just read from.
+// damagedBlocks checks p, which was just read from offset off, and returns the blocks that fail their checksum.
 func (f *file) damagedBlocks(p []byte, off int64) (damaged []int64, err error) {
 	if f.sums == nil {
 		return nil, nil
@@ -50,7 +50,7 @@ func (f *file) damagedBlocks(p []byte, off int64) (damaged []int64, err error) {
 		r := ztoc.Range{Start: block * BlockSize, End: min((block+1)*BlockSize, f.ref.Size)}
 		part := r.Intersect(read)
 		content := p[part.Start-off : part.End-off]
-		if part != r { // the rest of the block counts too
+		if part != r { // the checksum covers the whole block
 			whole := make([]byte, r.Len())
 			if _, err := f.f.ReadAt(whole, r.Start); err != nil {
 				return nil, err

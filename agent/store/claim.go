@@ -6,16 +6,15 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// Claim announces to other processes that this one fetches r. If one of them has announced some of r
-// already, nothing is announced and by is the first such range. Claims are advice and bind nobody. They are
-// locks on ranges of the file, so the kernel ends those of a killed process. All handles in a process are
-// one claimant.
+// Claim tells other processes that this one is fetching r. If another process has claimed part of r, Claim claims
+// nothing and returns the conflicting range as by. Claims are advisory byte-range locks on the file, so the kernel
+// releases those of a killed process. All handles of one Store share their claims.
 func (b *Blob) Claim(r ztoc.Range) (by ztoc.Range, ok bool) {
 	r = b.clip(r)
-	if r.Empty() || !b.enter() {
+	if r.Empty() || !b.acquireMapping() {
 		return ztoc.Range{}, true
 	}
-	defer b.exit()
+	defer b.releaseMapping()
 	fd := b.file.f.Fd()
 	for range 10 {
 		lk := unix.Flock_t{Type: unix.F_WRLCK, Start: r.Start, Len: r.Len()}
@@ -24,7 +23,7 @@ func (b *Blob) Claim(r ztoc.Range) (by ztoc.Range, ok bool) {
 			continue
 		}
 		if err != unix.EAGAIN && err != unix.EACCES {
-			return ztoc.Range{}, true // done, or such locks do not work here
+			return ztoc.Range{}, true // locked, or the file system does not support these locks
 		}
 		lk = unix.Flock_t{Type: unix.F_WRLCK, Start: r.Start, Len: r.Len()}
 		if unix.FcntlFlock(fd, unix.F_OFD_GETLK, &lk) != nil {
@@ -40,10 +39,10 @@ func (b *Blob) Claim(r ztoc.Range) (by ztoc.Range, ok bool) {
 // Release ends a claim on r.
 func (b *Blob) Release(r ztoc.Range) {
 	r = b.clip(r)
-	if r.Empty() || !b.enter() {
+	if r.Empty() || !b.acquireMapping() {
 		return
 	}
-	defer b.exit()
+	defer b.releaseMapping()
 	lk := unix.Flock_t{Type: unix.F_UNLCK, Start: r.Start, Len: r.Len()}
 	unix.FcntlFlock(b.file.f.Fd(), unix.F_OFD_SETLK, &lk) //nolint:errcheck // at worst others wait a little longer
 }
@@ -51,9 +50,9 @@ func (b *Blob) Release(r ztoc.Range) {
 // WillNeed starts to read r into the page cache.
 func (b *Blob) WillNeed(r ztoc.Range) {
 	r = b.clip(r)
-	if r.Empty() || !b.enter() {
+	if r.Empty() || !b.acquireMapping() {
 		return
 	}
-	defer b.exit()
+	defer b.releaseMapping()
 	unix.Fadvise(int(b.file.f.Fd()), r.Start, r.Len(), unix.FADV_WILLNEED) //nolint:errcheck // a hint
 }

@@ -11,10 +11,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// DefaultDir is where this user's store lies when nothing else is said: /var/lib/muster for root; for others
-// $XDG_CACHE_HOME/muster or ~/.cache/muster if that is on a local disk (homes of clusters seldom are), else
-// /var/tmp/muster-UID or /tmp/muster-UID. It is never a directory that belongs to somebody else. The
-// directory may not exist yet.
+// DefaultDir returns the default directory of this user's store. For root it is /var/lib/muster. For other users it is
+// $XDG_CACHE_HOME/muster or ~/.cache/muster if that is on a local disk, which is rare on clusters, and otherwise
+// /var/tmp/muster-UID or /tmp/muster-UID. Directories that another user owns are skipped. The directory may not exist
+// yet.
 func DefaultDir() (string, error) {
 	uid := os.Geteuid()
 	if uid == 0 {
@@ -27,7 +27,7 @@ func DefaultDir() (string, error) {
 	return defaultDir(uid, cache, "/var/tmp", "/tmp")
 }
 
-// defaultDir is DefaultDir of user uid. cache may be empty; the tmps are directories that everybody may write to.
+// defaultDir implements DefaultDir for user uid. cache may be empty, and tmps are world-writable directories.
 func defaultDir(uid int, cache string, tmps ...string) (string, error) {
 	var why []string
 	if filepath.IsAbs(cache) {
@@ -55,7 +55,7 @@ func defaultDir(uid int, cache string, tmps ...string) (string, error) {
 	return "", fmt.Errorf("no usable cache directory; specify one with --store-dir DIR: %s", strings.Join(why, "; "))
 }
 
-// checkLocal says what is wrong with the file system that dir is, or would be, on.
+// checkLocal returns an error unless dir, or its nearest existing ancestor, is writable and on a local file system.
 func checkLocal(dir string) error {
 	for at := dir; ; at = filepath.Dir(at) {
 		f, err := probeType(at)
@@ -75,7 +75,7 @@ func checkLocal(dir string) error {
 	}
 }
 
-// checkDir says what is wrong with an existing dir as a store of user uid. One that does not exist is right.
+// checkDir returns an error if dir exists but is not safe as a store for user uid.
 func checkDir(dir string, uid int) error {
 	var st unix.Stat_t
 	err := unix.Lstat(dir, &st)
@@ -94,8 +94,8 @@ func checkDir(dir string, uid int) error {
 	return nil
 }
 
-// makeDir makes dir, private to this user, and its parents, and checks it if it exists. A symbolic link given by
-// the user himself is followed to a directory of his own; nobody else's is.
+// makeDir creates dir, private to this user, and its parents, or checks dir if it exists. dir may be a symbolic link
+// only if this user or root owns the link, and this user owns its target.
 func makeDir(dir string) error {
 	if real, err := filepath.EvalSymlinks(dir); err == nil && real != dir {
 		var st unix.Stat_t
@@ -110,7 +110,7 @@ func makeDir(dir string) error {
 	if err := os.MkdirAll(filepath.Dir(dir), 0o755); err != nil {
 		return err
 	}
-	// Mkdir does not follow a link somebody puts there in between, and the check below sees it.
+	// If another user has created a symbolic link here meanwhile, Mkdir does not follow it and checkDir rejects it.
 	if err := os.Mkdir(dir, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
 	}

@@ -1,50 +1,49 @@
-// Package store keeps ranges of blobs, and small files about them, on a local disk. Several processes
-// of one host share a store without a daemon.
+// Package store caches ranges of blobs, and small metadata files, on a local disk. The processes of one node share a
+// store without a daemon.
 //
 // How it works:
 //
-//  1. Each blob is one sparse file: its bytes at offset 0, and after them its presence: a table of
-//     64-bit words that every process maps shared. A word stands for 32 blocks of 4 KiB: the low half
-//     says which of them are here, the high half counts how often the word was emptied.
-//  2. A writer notes the words, writes the bytes, and then sets its bits by compare-and-swap against the
-//     counts it noted. A reader notes the words, reads, and looks at them again. So bytes that were
-//     evicted in between are neither marked by one nor believed by the other.
-//  3. Presence is a hint and the digest is the truth: nothing is ever synced to disk, and whoever
-//     reads hashes. Power loss, torn writes, bit rot and wrong bytes from the network are one
-//     case: the reader calls Drop and fetches again. Small files, which nobody hashes, carry a checksum
-//     that Get verifies, and so does each block of a blob with an identity digest (checksum.go).
-//     Damaged or deleted control files are restored (repair.go).
-//  4. All processes add what they are about to write to one shared counter. Whoever takes it over the
-//     quota holds the store's lock, counts the blocks that are really allocated, and evicts: first
-//     whole blobs and files that nobody has open, least recently used first, by unlinking; then
-//     ranges of open blobs: their words are emptied (odd count: nobody may mark), the hole is
-//     punched, the words are released (even count). What is pinned or reserved (reserve.go) stays.
-//  5. An open handle holds a shared flock on the blob's file, so the kernel itself forgets who uses a blob
-//     when a process is killed. The same goes for temporary files: one that can be locked
-//     belongs to nobody and is swept.
-//  6. Plain copies of large files (spare.go) are made from free room only, and go before all else, also while they are open.
-//  7. A blob that is a large file by itself can be made plain (plain.go): programs then read it directly, and need no copy.
-//  8. When the disk is full or the quota cannot be met, writes give ErrNoSpace, one warning names the
-//     directory, and every few seconds a write is tried again. Reads go on.
+//  1. Each blob is one sparse file. Its data starts at offset 0 and is followed by the presence table, an array of
+//     64-bit words that every process maps shared. A word covers 32 blocks of 4 KiB. Its low half is a bitmap of the
+//     present blocks, and its high half is a generation that increases whenever blocks are removed.
+//  2. The words work like sequence locks. A writer takes a snapshot of them, writes the data, and sets its bits by
+//     compare-and-swap if the generations are unchanged. A reader takes a snapshot, reads, and checks the words again.
+//     Data that was evicted in between is therefore neither marked present nor returned.
+//  3. Presence is only a hint: nothing is synced to disk, and readers verify data against digests. Power loss, torn
+//     writes, bit rot and corrupt downloads are all handled alike: the reader calls Drop and fetches again. Readers do
+//     not hash small files, so these carry a checksum that Get verifies. Each block of a blob with an identity digest
+//     has a checksum too (checksum.go). Damaged or deleted control files are restored (repair.go).
+//  4. Before a write, each process adds its size to a shared usage counter. A process that exceeds the quota takes the
+//     store's lock, recounts the allocated blocks, and evicts. It first unlinks blobs and files that are not open,
+//     least recently used first. It then evicts ranges of open blobs: it clears and locks their words (an odd
+//     generation keeps writers from setting bits), punches a hole, and unlocks the words. Pinned and reserved blobs
+//     (reserve.go) are not evicted.
+//  5. An open handle holds a shared flock on the blob's file, so a blob stops counting as in use when its process is
+//     killed. Temporary files work the same way: one that can be locked is orphaned, and is removed.
+//  6. Decompressed copies of large files (spare.go) use only free space. They are evicted first, even while open.
+//  7. A blob that is itself one large file can be made plain (plain.go), which moves its presence table to a second
+//     file. Programs then read the blob directly, and need no copy.
+//  8. When the disk is full or the quota cannot be met, writes return ErrNoSpace and one warning names the directory.
+//     Writes are attempted again every few seconds. Reads are not affected.
 //
-// Not promised: that what was written can be read later; that the order of eviction is exact
-// (times of use are noted once a second); that processes which open one store with different quotas agree: the
-// smallest holds. The quota may be exceeded by what is being written at one moment, at most
-// 1 MiB for each process, and by the small files of running jobs while reserved blobs are completed.
+// The store does not guarantee that written data can be read later. The eviction order is approximate, because the time
+// of use is recorded once a second. If processes open one store with different quotas, the smallest takes effect. Usage
+// may exceed the quota by the writes in progress (1 to 8 MiB per process; see writeSlots), and by the small files of
+// running jobs while reserved blobs are completed.
 //
-// On disk, all in one directory that only its owner may enter:
+// The store is one directory, accessible only to its owner:
 //
 //	format              "muster store 1"
 //	host                JSON: boot ID, machine ID and node name of the host that has claimed the store
-//	lock                flock of whoever evicts or collects
+//	lock                locked with flock during eviction and garbage collection
 //	usage               one page; at byte 64 the counter of allocated bytes, at 256 those of Activity, in the host's byte order
 //	blobs/HEX-SIZE      a blob: its bytes; at the next multiple of 64 KiB a header of 4 KiB (magic "MUSTERB\x01", size,
 //	                    at byte 48 where the next punch starts, at 56 the mark of Unmodified, at 64 the digest) and the words, in the host's byte order
 //	files/plain/HEX-SIZE    a plain blob's bytes, and in files/presence/HEX-SIZE the rest; its header also has the seal, from byte 16
-//	files/KIND/KEY      small files, each with a seal (seal.go)
+//	files/KIND/KEY      small files, each with a checksum record (seal.go)
 //	images/KEY pins/KEY JSON records
 //	tmp/                files being written, and the locks of tasks (task.go)
 //
-// A store is for one host: words and locks are shared by memory of one kernel. Open refuses file
-// systems that reach further, and a directory that another host has claimed.
+// A store belongs to one node, because shared mappings and locks rely on a single kernel. Open rejects file systems
+// that other nodes may share, and a directory that another node has claimed.
 package store

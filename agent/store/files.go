@@ -18,32 +18,33 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A Kind is what a small file is; each kind has its own folder and names.
+// A Kind is a category of small files. Each kind has its own directory and key space.
 type Kind string
 
 // The kinds of small files.
 const (
-	KindZtoc     Kind = "ztoc"     // index of a layer; key: digest of the layer, and what else tells indexes apart
-	KindTable    Kind = "table"    // file system table of an image
+	KindZtoc     Kind = "ztoc"     // layer index, keyed by the layer's digest and whatever else distinguishes its indexes
+	KindTable    Kind = "table"    // file system metadata of an image
 	KindManifest Kind = "manifest" // manifest or config, by its digest
 	KindProfile  Kind = "profile"  // start-up profile of an image
-	KindWarm     Kind = "warm"     // what is inflated ahead
-	KindRef      Kind = "ref"      // what a reference resolved to
-	KindBacking  Kind = "backing"  // plain copy of a large file of an image, the first to be evicted
+	KindWarm     Kind = "warm"     // data that was decompressed ahead of use
+	KindRef      Kind = "ref"      // result of resolving a reference
+	KindBacking  Kind = "backing"  // decompressed copy of a large file of an image, the first to be evicted
 
 	kindStamp Kind = "stamp" // the verified version of the copy with the same key
-	kindSeal  Kind = "seal"  // of the file with this inode number; see setSeal
+	kindSeal  Kind = "seal"  // checksum record, keyed by the file's inode number; see setSeal
 )
 
 var kinds = []Kind{KindZtoc, KindTable, KindManifest, KindProfile, KindWarm, KindRef, KindBacking, kindStamp}
 
-// ErrKey says that a kind or key cannot name a file of the store.
+// ErrKey means that a kind or key cannot name a file of the store.
 var ErrKey = errors.New("not a valid key")
 
-// Key makes a valid key of any text, such as a reference: the hex digits of its SHA-256.
+// Key turns any text, such as a reference, into a valid key: its SHA-256 in hexadecimal.
 func Key(text string) string { return ztoc.DigestOf([]byte(text)).Hex() }
 
-// checkKey allows up to 200 of the characters of digests, numbers and plain names; none leads out of a folder.
+// checkKey accepts up to 200 characters of the kind used in digests, numbers and simple names. A valid key cannot
+// escape its directory.
 func checkKey(key string) error {
 	if key == "" || len(key) > 200 || key[0] == '.' {
 		return fmt.Errorf("%w: %.220q", ErrKey, key)
@@ -58,7 +59,7 @@ func checkKey(key string) error {
 	return nil
 }
 
-// filePath is where the file of kind and key lies.
+// filePath validates kind and key, and returns the file's path.
 func (s *Store) filePath(kind Kind, key string) (string, error) {
 	if err := checkKey(key); err != nil {
 		return "", err
@@ -71,7 +72,8 @@ func (s *Store) filePath(kind Kind, key string) (string, error) {
 	return "", fmt.Errorf("%w: kind %q", ErrKey, kind)
 }
 
-// PutBytes is Put of bytes at hand. Where they are there already it writes nothing: while a file system commits what was written before, each write may wait for it.
+// PutBytes is like Put for a byte slice. It skips the write if the file already has this content, because any write may
+// block while the file system commits earlier ones.
 func (s *Store) PutBytes(kind Kind, key string, b []byte) error {
 	if f, err := s.Get(kind, key); err == nil {
 		defer f.Close()
@@ -87,9 +89,8 @@ func (s *Store) PutBytes(kind Kind, key string, b []byte) error {
 	})
 }
 
-// Put writes a small file: under a temporary name, then renamed, so that readers find all of it or none. An
-// existing file is replaced; whoever has it open keeps the old one. An error of write is returned as it is,
-// ErrNoSpace when the file does not fit.
+// Put writes a small file atomically, by renaming a temporary file. It replaces an existing file, whose current readers
+// keep the old content. It returns an error from write unchanged, and ErrNoSpace if the file does not fit.
 func (s *Store) Put(kind Kind, key string, write func(io.Writer) error) error {
 	path, err := s.filePath(kind, key)
 	if err != nil {
@@ -98,7 +99,7 @@ func (s *Store) Put(kind Kind, key string, write func(io.Writer) error) error {
 	if err := os.Mkdir(s.path(filesDir, string(kind)), 0o700); err != nil && !errors.Is(err, os.ErrExist) {
 		return s.spaceError(err)
 	}
-	if kind == KindWarm { // it only saves time
+	if kind == KindWarm { // only an optimization, so it may use half of the available space
 		return s.putFile(path, warmTemp, s.Room()/2, write)
 	}
 	return s.putFile(path, "", math.MaxInt64, write)
@@ -112,14 +113,14 @@ func (s *Store) putFile(path, tempPrefix string, limit int64, write func(io.Writ
 	defer t.discard()
 	w := &chargedWriter{s: s, f: t.f, sum: newSum(), limit: limit}
 	err = write(w)
-	if tempPrefix == warmTemp && !hasItsName(t.f) { // the evictor has corrected the counter
+	if tempPrefix == warmTemp && !stillAtPath(t.f) { // evicted meanwhile; the evictor has corrected the counter
 		return fmt.Errorf("%w: %s", ErrNoSpace, s.dir)
 	}
 	if err = cmp.Or(w.err, err); err != nil { // write may have overlooked or wrapped w.err
 		s.used().Add(-w.charged)
 		return err
 	}
-	s.setSeal(t.f, seal(s.me.Boot, w.written, w.sum.Sum32()))
+	s.setSeal(t.f, seal(s.self.Boot, w.written, w.sum.Sum32()))
 	setTimes(t.f, time.Now().UnixNano()) // finer than the kernel's clock, so that an immediate write changes it
 	var st, old unix.Stat_t
 	unix.Fstat(int(t.f.Fd()), &st) //nolint:errcheck // an open file
@@ -134,7 +135,7 @@ func (s *Store) putFile(path, tempPrefix string, limit int64, write func(io.Writ
 	return nil
 }
 
-// A chargedWriter charges what it writes to the quota before it does.
+// A chargedWriter charges data to the quota before writing it.
 type chargedWriter struct {
 	s       *Store
 	f       *os.File
@@ -175,8 +176,8 @@ func (w *chargedWriter) Write(p []byte) (n int, err error) {
 	return n, w.err
 }
 
-// Get opens a small file for reading, and verifies it; fs.ErrNotExist if there is none, or it was damaged. It is not
-// evicted while it is open or mapped, except that a warm file may be truncated.
+// Get opens a small file for reading, and verifies it. It returns fs.ErrNotExist if the file is missing or damaged. The
+// file is not evicted while it is open or mapped, except that a warm file may be truncated.
 func (s *Store) Get(kind Kind, key string) (*os.File, error) {
 	f, err := s.openSmall(kind, key)
 	if err != nil {
@@ -199,14 +200,14 @@ func (s *Store) openSmall(kind Kind, key string) (*os.File, error) {
 	return os.OpenFile(path, os.O_RDONLY|unix.O_NOFOLLOW, 0)
 }
 
-// touchFile notes the time of use, at most once a second.
+// touchFile records the time of last use, at most once a second.
 func touchFile(f *os.File) {
 	if st, err := f.Stat(); err == nil && time.Since(st.ModTime()) > time.Second {
 		setTimes(f, time.Now().UnixNano())
 	}
 }
 
-// Rename gives a small file another key, unless there is one of that name. fs.ErrNotExist if there is none.
+// Rename changes the key of a small file. It does nothing if to exists, and returns fs.ErrNotExist if from does not.
 func (s *Store) Rename(kind Kind, from, to string) error {
 	old, err := s.filePath(kind, from)
 	if err != nil {
@@ -222,7 +223,8 @@ func (s *Store) Rename(kind Kind, from, to string) error {
 	return nil
 }
 
-// Link gives a small file one more key, unless there is one of that name. fs.ErrNotExist if there is none. It counts as two.
+// Link adds a second key to a small file. It does nothing if to exists, and returns fs.ErrNotExist if from does not.
+// The file then counts twice against the quota.
 func (s *Store) Link(kind Kind, from, to string) error {
 	old, err := s.filePath(kind, from)
 	if err != nil {
@@ -253,7 +255,7 @@ func (s *Store) Link(kind Kind, from, to string) error {
 	return nil
 }
 
-// Delete removes a small file; none is not an error.
+// Delete removes a small file. A missing file is not an error.
 func (s *Store) Delete(kind Kind, key string) error {
 	path, err := s.filePath(kind, key)
 	if err != nil {
@@ -263,7 +265,7 @@ func (s *Store) Delete(kind Kind, key string) error {
 	return err
 }
 
-// removeCounted removes a file and takes its blocks off the counter.
+// removeCounted removes a file and subtracts its blocks from the usage counter.
 func (s *Store) removeCounted(path string) (freed int64, err error) {
 	var st unix.Stat_t
 	if err := unix.Lstat(path, &st); err != nil {

@@ -11,12 +11,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A hostID says which kernel, and which host, a process runs on.
+// A hostID identifies the running kernel and the node of a process.
 //
-// What processes of a store share is memory and locks of one kernel, and /proc's boot ID names exactly
-// that: it is one for all containers of a host, however their machine-id files look, and differs between
-// hosts that were cloned from one image. But it changes with each boot, so machine ID and node name say
-// whether a claim left by another kernel is this host's own from before.
+// The processes of a store share the memory and locks of one kernel, which is exactly what the boot ID identifies. It
+// is the same in all containers of a node, whatever their machine-id files contain, and differs between nodes cloned
+// from one image. Because it changes at each boot, the machine ID and node name determine whether a claim with another
+// boot ID was made by this node.
 type hostID struct {
 	Boot    string `json:"boot"`
 	Machine string `json:"machine"`
@@ -39,19 +39,17 @@ func thisHost() (hostID, error) {
 	return id, err
 }
 
-// claim makes the store this host's, or gives ErrHost if it is another's. Every open store holds a shared
-// flock on the claim.
+// claim records this node as the store's owner, or returns ErrHost if another node owns it. Every open store holds a
+// shared flock on the host file. An existing claim is handled as follows:
 //
-//   - Same boot ID: same kernel, nothing to do.
-//   - Another one, but machine ID and node name are ours: we have been booted since.
-//   - Another host's claim on a local file system: the disk was moved or the host installed anew
-//     (diskless nodes get a new machine ID at each boot). Nobody can be at work on it, which
-//     the flock confirms, and the claim becomes ours.
-//   - Another host's claim on a file system that may reach further (AllowNetwork): flocks prove
-//     nothing there, so it is refused.
+//   - With the same boot ID, it comes from this kernel and is accepted.
+//   - With another boot ID but the same machine ID and node name, this node has rebooted, and the claim is updated.
+//   - Another node's claim on a local file system means that the disk was moved or the node reinstalled (diskless nodes
+//     get a new machine ID at each boot). This node takes over once the flock confirms that the store is unused.
+//   - Another node's claim on a file system that may be shared (AllowNetwork) is an error, because flocks are unreliable there.
 func (s *Store) claim() error {
-	me := s.me
-	// One process at a time looks and writes.
+	self := s.self
+	// Only one process at a time may read and update the claim.
 	if err := s.lock.lock(); err != nil {
 		return err
 	}
@@ -64,18 +62,18 @@ func (s *Store) claim() error {
 	var was hostID
 	b, err := os.ReadFile(name)
 	if err == nil && len(b) > 0 {
-		// What cannot be read (power was lost) says nothing about anybody.
+		// A claim that cannot be parsed, as after a power loss, counts as no claim.
 		json.Unmarshal(b, &was) //nolint:errcheck // see above
 	}
 	switch {
-	case was == me:
-	case was.Boot == "" || was.Boot == me.Boot || was.Machine == me.Machine && was.Node == me.Node:
-		err = writeClaim(f, me)
+	case was == self:
+	case was.Boot == "" || was.Boot == self.Boot || was.Machine == self.Machine && was.Node == self.Node:
+		err = writeClaim(f, self)
 	case s.fs.Network || tryFlock(f, unix.LOCK_EX) != nil:
 		err = fmt.Errorf("%w: %s (machine %s) has claimed it and this is %s (machine %s): use a separate directory on each node; if %s no longer exists, remove %s",
-			ErrHost, was.Node, was.Machine, me.Node, me.Machine, was.Node, name)
+			ErrHost, was.Node, was.Machine, self.Node, self.Machine, was.Node, name)
 	default:
-		err = writeClaim(f, me)
+		err = writeClaim(f, self)
 	}
 	if err == nil {
 		err = tryFlock(f, unix.LOCK_SH)

@@ -20,10 +20,10 @@ import (
 // An Image is the record of what belongs to an image, so that it can be listed, pinned and removed as one.
 type Image struct {
 	Key       string         `json:"key"`       // the digest of its manifest
-	Reference string         `json:"reference"` // as it was last asked for
+	Reference string         `json:"reference"` // the most recently requested reference
 	Blobs     []ztoc.BlobRef `json:"blobs"`     // its layers, derived ones too
 	Files     []File         `json:"files"`     // its small files
-	Created   time.Time      `json:"created"`   // first put; filled in by PutImage
+	Created   time.Time      `json:"created"`   // time of the first PutImage, which fills it in
 
 	// Aliases are the other references that the image was opened by, most recent first. PutImage fills them in.
 	Aliases []string `json:"aliases,omitempty"`
@@ -92,7 +92,7 @@ func (s *Store) PutImage(im Image) error {
 	return s.putRecord(imagesDir, im.Key, im)
 }
 
-// Images is the recorded images, by key.
+// Images returns the recorded images, sorted by key.
 func (s *Store) Images() ([]Image, error) {
 	return readRecords(s, imagesDir, func(im Image) string { return im.Key })
 }
@@ -103,7 +103,7 @@ func (s *Store) Pin(key string, blobs []ztoc.Digest) error {
 	return s.PutPin(Pin{Key: key, Blobs: blobs})
 }
 
-// PutPin is Pin with all fields.
+// PutPin is like Pin, but takes a complete record.
 func (s *Store) PutPin(p Pin) error {
 	if err := checkKey(p.Key); err != nil {
 		return err
@@ -116,7 +116,7 @@ func (s *Store) PutPin(p Pin) error {
 	return s.putRecord(pinsDir, p.Key, p)
 }
 
-// Unpin ends a pin; none is not an error.
+// Unpin removes a pin. A missing pin is not an error.
 func (s *Store) Unpin(key string) error {
 	if err := checkKey(key); err != nil {
 		return err
@@ -125,7 +125,7 @@ func (s *Store) Unpin(key string) error {
 	return err
 }
 
-// Pins is what is pinned, by key.
+// Pins returns all pins, sorted by key.
 func (s *Store) Pins() ([]Pin, error) {
 	return readRecords(s, pinsDir, func(p Pin) string { return p.Key })
 }
@@ -161,11 +161,12 @@ func readRecord[T any](path string) (v T, err error) {
 	return v, nil
 }
 
-// errDamaged says that what lies in the place of a record is none.
+// errDamaged means that a record's file cannot be parsed.
 var errDamaged = errors.New("damaged")
 
-// readRecords reads every record of a folder. One that is none (power was lost while it was written) is removed: it must not
-// stand in the way of the others. One that cannot be read now is an error, because what it refers to would look unused.
+// readRecords reads every record in a directory. It removes damaged records, which a power loss can leave behind, so
+// that they do not block the others. A failed read is an error, because the blobs and files that the record refers to
+// would otherwise look unused.
 func readRecords[T any](s *Store, dir string, key func(T) string) ([]T, error) {
 	names, err := os.ReadDir(s.path(dir))
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -188,18 +189,18 @@ func readRecords[T any](s *Store, dir string, key func(T) string) ([]T, error) {
 	return out, nil
 }
 
-// A set is blobs and small files.
-type set struct {
+// An itemSet is a set of blobs and small files.
+type itemSet struct {
 	blobs map[ztoc.Digest]bool
 	files map[File]bool
-	parts map[ztoc.Digest][]ztoc.Range // of donors; has and uses ignore them
+	parts map[ztoc.Digest][]ztoc.Range // ranges of donor layers; ignored by the methods has and uses
 }
 
-func newSet() set {
-	return set{map[ztoc.Digest]bool{}, map[File]bool{}, map[ztoc.Digest][]ztoc.Range{}}
+func newItemSet() itemSet {
+	return itemSet{map[ztoc.Digest]bool{}, map[File]bool{}, map[ztoc.Digest][]ztoc.Range{}}
 }
 
-func (t set) add(im Image) {
+func (t itemSet) add(im Image) {
 	for _, b := range slices.Concat(im.Blobs, im.Donors) {
 		t.blobs[b.Digest] = true
 	}
@@ -209,7 +210,7 @@ func (t set) add(im Image) {
 }
 
 // addReused adds what an image needs, besides its own blobs, to read files from its donors.
-func (t set) addReused(im Image) {
+func (t itemSet) addReused(im Image) {
 	t.add(Image{Files: im.Files})
 	for _, b := range im.Donors {
 		ranges := im.DonorRanges[b.Digest]
@@ -220,22 +221,22 @@ func (t set) addReused(im Image) {
 	}
 }
 
-func (t set) has(it item) bool {
+func (t itemSet) has(it item) bool {
 	if it.kind == "" {
 		return t.blobs[it.ref.Digest]
 	}
 	return t.files[File{it.kind, it.key}]
 }
 
-// uses reports whether t has the item, or what it is a copy of (BackingKey).
-func (t set) uses(it item) bool {
+// uses reports whether t contains the item, or the blob that the item was copied from (see BackingKey).
+func (t itemSet) uses(it item) bool {
 	of, _, ok := strings.Cut(it.key, "-")
 	return t.has(it) || ok && (it.kind == KindBacking || it.kind == kindStamp) && t.blobs[ztoc.Digest("sha256:"+of)]
 }
 
-// pinned is everything that pins keep.
-func (s *Store) pinned() (set, error) {
-	keep := newSet()
+// pinned returns everything that pins protect from eviction.
+func (s *Store) pinned() (itemSet, error) {
+	keep := newItemSet()
 	pins, err := s.Pins()
 	if err != nil {
 		return keep, fmt.Errorf("list pinned images: %w", err)
@@ -266,9 +267,10 @@ func (s *Store) lacksPinned(p Pin, im Image) bool {
 	return slices.ContainsFunc(im.Blobs, func(b ztoc.BlobRef) bool { return slices.Contains(p.Blobs, b.Digest) && s.Present(b) < b.Size })
 }
 
-// Remove removes an image: its record, its pin, and what of its blobs and files no other image or pin refers
-// to. Blobs that a live mount has open lose their bytes at once and their file later; plain ones the other way round.
-// Freed is in bytes. An image that is not recorded is fs.ErrNotExist.
+// Remove deletes an image's record, its pin, and those of its blobs and files that no other image or pin refers to. If
+// a mount has a blob open, its data is freed at once and its file is removed later. An open plain blob is instead
+// unlinked at once, and its space is freed on close. Remove returns the number of bytes freed, or fs.ErrNotExist if the
+// image is not recorded.
 func (s *Store) Remove(key string) (freed int64, err error) {
 	if err := checkKey(key); err != nil {
 		return 0, err
@@ -287,22 +289,22 @@ func (s *Store) Remove(key string) (freed int64, err error) {
 	if freed, err = s.removeCounted(s.path(imagesDir, key)); err != nil {
 		return freed, err
 	}
-	gone := newSet()
+	gone := newItemSet()
 	gone.add(im)
-	keep, err := s.referred()
+	keep, err := s.referenced()
 	if err != nil {
 		return freed, err
 	}
 	for _, it := range s.recount().items {
 		if gone.uses(it) && !keep.uses(it) {
-			freed += s.take(it)
+			freed += s.forceRemove(it)
 		}
 	}
 	return freed, nil
 }
 
-// referred is everything that images and pins refer to.
-func (s *Store) referred() (set, error) {
+// referenced returns everything that images and pins refer to.
+func (s *Store) referenced() (itemSet, error) {
 	keep, err := s.pinned()
 	if err != nil {
 		return keep, err
@@ -317,8 +319,8 @@ func (s *Store) referred() (set, error) {
 	return keep, nil
 }
 
-// take frees an item whether or not it is in use. The caller holds the store's lock.
-func (s *Store) take(it item) int64 {
+// forceRemove frees an item whether or not it is in use. The caller holds the store's lock.
+func (s *Store) forceRemove(it item) int64 {
 	before := s.used().Load()
 	if !s.unlinkIdle(it) {
 		if it.kind == "" && !it.plain {
@@ -330,21 +332,21 @@ func (s *Store) take(it item) int64 {
 	return max(0, before-s.used().Load())
 }
 
-// GCOptions say what GC removes.
+// GCOptions control what GC removes.
 type GCOptions struct {
-	// Grace is how long what no image refers to may lie unused. Too short and it takes away what a pull
-	// that is under way has not recorded yet.
+	// Grace is how long unreferenced blobs and files are kept after their last use. If it is too short, GC removes data
+	// that a running pull has not recorded yet.
 	Grace time.Duration
-	// Target brings usage down to so many bytes, evicting recorded images too. Zero means the quota.
+	// Target is the usage to reach, in bytes, if necessary by evicting recorded images. Zero means the quota.
 	Target int64
 }
 
-// DefaultGrace is the grace of GC when none is given.
+// DefaultGrace is the default for GCOptions.Grace.
 const DefaultGrace = time.Hour
 
-// graceOfNotes is the grace of references and profiles, which are a few KB, and worth having when
-// the image comes back.
-const graceOfNotes = 90 * 24 * time.Hour
+// refAndProfileGrace is the minimum grace period for references and profiles. They take only a few KB, and are useful
+// if the image is pulled again.
+const refAndProfileGrace = 90 * 24 * time.Hour
 
 // GCReport is what GC did.
 type GCReport struct {
@@ -354,8 +356,8 @@ type GCReport struct {
 	Used  int64 // bytes in use afterwards
 }
 
-// GC sweeps what dead processes left, removes what no image or pin refers to and nobody has used for the
-// grace, and brings usage down to the target. The zero GCOptions are the usual ones.
+// GC removes the temporary files of dead processes, and unreferenced blobs and files whose grace period has expired. It
+// then evicts down to the target. The zero GCOptions select the defaults.
 func (s *Store) GC(o GCOptions) (GCReport, error) {
 	var r GCReport
 	if o.Grace == 0 {
@@ -368,16 +370,16 @@ func (s *Store) GC(o GCOptions) (GCReport, error) {
 		return r, err
 	}
 	defer s.lock.unlock()
-	start := s.survey()
+	start := s.scan()
 	r.Temp = s.sweepTemp()
-	keep, err := s.referred()
+	keep, err := s.referenced()
 	if err != nil {
 		return r, err
 	}
 	for _, it := range s.recount().items {
 		grace := o.Grace
 		if it.kind == KindRef || it.kind == KindProfile {
-			grace = max(grace, graceOfNotes)
+			grace = max(grace, refAndProfileGrace)
 		}
 		if !keep.uses(it) && time.Since(it.used) > grace {
 			s.unlinkIdle(it)
@@ -396,32 +398,32 @@ type ImageInfo struct {
 	Image
 	Pinned  bool      `json:"pinned"`
 	InUse   bool      `json:"in_use"`   // some process has it open, and not just layers that it shares
-	Size    int64     `json:"size"`     // of its blobs when complete, bytes
-	Present int64     `json:"present"`  // of Size, bytes that are here
+	Size    int64     `json:"size"`     // full size of its blobs, in bytes
+	Present int64     `json:"present"`  // the part of Size that is cached
 	Alloc   int64     `json:"alloc"`    // bytes of disk taken by its blobs and files, shared ones too
-	Unique  int64     `json:"unique"`   // of Alloc, what Remove would free
-	Used    time.Time `json:"last_use"` // of any of its blobs or files
+	Unique  int64     `json:"unique"`   // the part of Alloc that Remove would free
+	Used    time.Time `json:"last_use"` // latest use of any of its blobs or files
 }
 
 // Usage is how full a store is, in bytes.
 type Usage struct {
 	Used  int64 `json:"used"` // allocated blocks of everything
 	Quota int64 `json:"quota"`
-	Free  int64 `json:"free"` // of the file system below
-	// Type is the file system below; with Memory what is stored takes the host's memory.
+	Free  int64 `json:"free"` // free space on the underlying file system
+	// Type is the type of the underlying file system. Memory is true if it keeps files in RAM.
 	Type   string `json:"type"`
 	Memory bool   `json:"memory"`
 	Blobs  int    `json:"blobs"`
 	Files  int    `json:"files"`
-	// Loose is bytes of blobs and files that no recorded image refers to.
+	// Loose is the size of the blobs and files that no recorded image refers to.
 	Loose int64 `json:"loose"`
 }
 
-// Usage counts the store.
+// Usage scans the store and returns its space usage.
 func (s *Store) Usage() (Usage, error) {
-	c := s.survey()
+	c := s.scan()
 	u := Usage{Used: c.total, Quota: s.quota, Type: s.fs.Type, Memory: s.fs.Memory}
-	keep, err := s.referred()
+	keep, err := s.referenced()
 	if err != nil {
 		return u, err
 	}
@@ -443,7 +445,7 @@ func (s *Store) Usage() (Usage, error) {
 	return u, nil
 }
 
-// List is the recorded images with what they take, least recently used first.
+// List returns the recorded images and their space usage, least recently used first.
 func (s *Store) List() ([]ImageInfo, error) {
 	images, err := s.Images()
 	if err != nil {
@@ -453,10 +455,10 @@ func (s *Store) List() ([]ImageInfo, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := s.survey()
-	sets := make([]set, len(images))
+	c := s.scan()
+	sets := make([]itemSet, len(images))
 	for i, im := range images {
-		sets[i] = newSet()
+		sets[i] = newItemSet()
 		sets[i].add(im)
 	}
 	out, open := make([]ImageInfo, len(images)), make([]openItems, len(images))
@@ -515,7 +517,7 @@ func (s *Store) Present(ref ztoc.BlobRef) int64 {
 	return present
 }
 
-// inspect says how much of a stored blob is here and whether somebody has it open.
+// inspect returns the number of cached bytes of a blob, and whether any process has it open or reserved.
 func (s *Store) inspect(it item) (present int64, inUse bool) {
 	g, err := os.OpenFile(it.path, os.O_RDONLY|unix.O_NOFOLLOW, 0)
 	if err != nil {
@@ -533,8 +535,8 @@ func (s *Store) inspect(it item) (present int64, inUse bool) {
 	return present, inUse
 }
 
-// Find is the blob with this digest that the store has something of, false if there is none. Manifests lie about sizes, so there may be
-// several: it is the one of which most is here.
+// Find looks up a cached blob, which may be incomplete, by its digest. A manifest can state a wrong size, so several
+// blobs may share a digest. Find then returns the one with the most cached data.
 func (s *Store) Find(d ztoc.Digest) (found ztoc.BlobRef, ok bool) {
 	if _, err := ztoc.ParseDigest(string(d)); err != nil {
 		return found, false

@@ -395,7 +395,7 @@ func TestRealFileSystems(t *testing.T) {
 					t.Error(err)
 				}
 				b.Close()
-				if u := s.survey().total; u > 17<<20 {
+				if u := s.scan().total; u > 17<<20 {
 					t.Errorf("%d bytes are used", u)
 				}
 			}

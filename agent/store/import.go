@@ -68,7 +68,8 @@ func hashAndWrite(r io.Reader, size int64, write func([]byte, int64) error) (zto
 	return <-digest, err
 }
 
-// moveTo makes the data of b that of ref. If ref has a file already, others may have it open, so it is filled in.
+// moveTo renames b to ref. If ref already has a file, other processes may have it open, so moveTo copies the missing
+// ranges into that file instead.
 func (b *Blob) moveTo(ref ztoc.BlobRef) error {
 	s := b.file.s
 	if _, err := b.file.f.WriteAt(header(ref), mapOffset(ref.Size)); err != nil {

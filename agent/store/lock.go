@@ -46,7 +46,7 @@ func waitFlock(f *os.File, how int) error {
 	}
 }
 
-// A dirLock is the store's lock: held by one goroutine of one process at a time.
+// A dirLock is the store's lock. It excludes both other goroutines and other processes.
 type dirLock struct {
 	mu sync.Mutex
 	f  atomic.Pointer[os.File] // changed with mu held
@@ -66,8 +66,8 @@ func (l *dirLock) open(name string) error {
 	return nil
 }
 
-// current reports whether the lock's file still has its name.
-func (l *dirLock) current() bool { return hasItsName(l.f.Load()) }
+// current reports whether the lock file has been neither deleted nor replaced.
+func (l *dirLock) current() bool { return stillAtPath(l.f.Load()) }
 
 // try takes the lock if nobody has it.
 func (l *dirLock) try() bool {

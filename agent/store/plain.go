@@ -17,9 +17,9 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A plain blob has its header, presence table and checksums in a second file, so the first is exactly its content. Once it
-// is verified, it is sealed until the node reboots, and programs may read it directly. The store never changes a sealed
-// file: it is evicted whole, and replaced if it turns out to be wrong.
+// A plain blob has its header, presence table and checksums in a second file, so the first is exactly its content. Once
+// it is verified, it is sealed until the node reboots, and programs may read it directly. The store never changes a
+// sealed file: it is evicted whole, and replaced if it turns out to be corrupt.
 //
 // Both files are under filesDir, where earlier releases count and evict them.
 const (
@@ -31,7 +31,7 @@ const (
 	changeOffset  = 32 // the change time after that
 )
 
-// errReplaced says that a sealed file differs from the bytes that were to be written to it.
+// errReplaced means that a sealed file differs from the bytes that were to be written to it.
 var errReplaced = errors.New("the sealed file differs")
 
 // MakePlain turns a blob into a plain one, whose sealed file has the given modification time. It does nothing while
@@ -56,7 +56,7 @@ func (s *Store) MakePlain(ref ztoc.BlobRef, executable bool, modTime time.Time) 
 		return err
 	}
 	defer s.lock.unlock()
-	if f.m == nil || f.plain() || !hasItsName(f.f) {
+	if f.m == nil || f.plain() || !stillAtPath(f.f) {
 		return nil
 	}
 	// Another process would have the end of the file mapped. A failed upgrade releases the shared lock too.
@@ -68,17 +68,17 @@ func (s *Store) MakePlain(ref ztoc.BlobRef, executable bool, modTime time.Time) 
 }
 
 func (b *Blob) isPlain() bool {
-	if !b.enter() {
+	if !b.acquireMapping() {
 		return false
 	}
-	defer b.exit()
+	defer b.releaseMapping()
 	return b.file.plain()
 }
 
 func (f *file) plain() bool { return f.tail != f.f }
 
-// moveTable copies the end of the file into a file of its own, and cuts it off. The caller holds f.mu and the exclusive
-// flock. After a crash in between, restore finds the wrong size.
+// moveTable copies the header, presence table and checksums into a separate file, and truncates the data file. The
+// caller holds f.mu and the exclusive flock. After a crash in between, restore finds the wrong size.
 func (f *file) moveTable(mode fs.FileMode, modTime time.Time) error {
 	s := f.s
 	for _, dir := range []string{plainDir, presenceDir} {
@@ -143,7 +143,7 @@ func (s *Store) isPlainPath(path string) bool { return filepath.Dir(path) == s.p
 
 func (s *Store) bootMark() uint64 {
 	h := fnv.New64a()
-	_, _ = h.Write([]byte(s.me.Boot))
+	_, _ = h.Write([]byte(s.self.Boot))
 	return h.Sum64()
 }
 
@@ -152,24 +152,24 @@ func (f *file) sealed() (is bool) {
 	if !f.plain() {
 		return false
 	}
-	_ = guard(func() {
+	_ = catchFault(func() {
 		var st unix.Stat_t
 		if atomic.LoadUint64(f.field(bootOffset)) != f.s.bootMark() || unix.Fstat(int(f.f.Fd()), &st) != nil {
 			return
 		}
-		removed := st.Nlink == 0 // which is a change, but programs may still be reading it
+		removed := st.Nlink == 0 // unlinking changes ctime, but programs may still be reading the file
 		is = st.Size == f.ref.Size && uint64(st.Mtim.Nano()) == atomic.LoadUint64(f.field(markOffset)) &&
 			(removed || uint64(st.Ctim.Nano()) == atomic.LoadUint64(f.field(changeOffset)))
 	})
 	return is
 }
 
-// seal marks a verified blob. The mark is the time that the file has got, which the file system may have rounded.
+// seal marks a blob as verified. It reads the modification time back, because the file system may have rounded it.
 func (f *file) seal() {
 	if f.sealed() {
-		return // new times would look like a write to those who read it
+		return // new timestamps would look like a write to the file's readers
 	}
-	_ = guard(func() {
+	_ = catchFault(func() {
 		t := unix.NsecToTimespec(int64(atomic.LoadUint64(f.field(modTimeOffset))))
 		var st unix.Stat_t
 		if unix.UtimesNano(fmt.Sprint("/proc/self/fd/", f.f.Fd()), []unix.Timespec{t, t}) == nil && unix.Fstat(int(f.f.Fd()), &st) == nil {
@@ -180,8 +180,8 @@ func (f *file) seal() {
 	})
 }
 
-// compare stands in for a write to a sealed file, whose blocks a reader has dropped. That reader may be mistaken, and so
-// may the source of p.
+// compare replaces a write to a sealed file after a reader has dropped its blocks. It returns errReplaced if p differs
+// from the file. The file is never overwritten, because either that reader or the source of p may be at fault.
 func (f *file) compare(p []byte, off int64) error {
 	has := make([]byte, len(p))
 	if _, err := f.f.ReadAt(has, off); err != nil || !bytes.Equal(has, p) {
@@ -190,7 +190,7 @@ func (f *file) compare(p []byte, off int64) error {
 	return nil
 }
 
-// replace continues with an empty file in place of a sealed one, which stays as it is for those who have it open.
+// replace switches from a sealed file to a new, empty one. Processes that have the old file open can still read it.
 func (f *file) replace() error {
 	s := f.s
 	f.mu.RLock()
@@ -224,10 +224,10 @@ func (s *Store) OpenPlain(ref ztoc.BlobRef) (*os.File, error) {
 		return nil, err
 	}
 	defer b.Close()
-	if !b.Complete() || !b.enter() {
+	if !b.Complete() || !b.acquireMapping() {
 		return nil, ErrAbsent
 	}
-	defer b.exit()
+	defer b.releaseMapping()
 	f := b.file
 	if !f.plain() {
 		return nil, ErrAbsent
@@ -239,7 +239,7 @@ func (s *Store) OpenPlain(ref ztoc.BlobRef) (*os.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	if !hasItsName(f.f) {
+	if !stillAtPath(f.f) {
 		direct.Close()
 		return nil, ErrAbsent
 	}
@@ -247,7 +247,7 @@ func (s *Store) OpenPlain(ref ztoc.BlobRef) (*os.File, error) {
 	return direct, nil
 }
 
-// joinTables counts the second file of each plain blob as part of it. That file has the time of use.
+// joinTables merges the presence file of each plain blob into the blob's item. The presence file has the time of last use.
 func joinTables(items, tables []item) []item {
 	byRef := map[ztoc.BlobRef]int{}
 	for i, it := range items {

@@ -140,7 +140,7 @@ func TestSealEnds(t *testing.T) {
 	data := content(1, 1<<20)
 	ref := refOf(data)
 	for name, event := range map[string]func(t *testing.T, s *Store, data, table string){
-		"reboot":          func(_ *testing.T, s *Store, _, _ string) { s.me.Boot = "next" },
+		"reboot":          func(_ *testing.T, s *Store, _, _ string) { s.self.Boot = "next" },
 		"overwritten":     func(t *testing.T, _ *Store, data, _ string) { must(t, os.WriteFile(data, content(2, 1<<20), 0)) },
 		"truncated":       func(t *testing.T, _ *Store, data, _ string) { must(t, os.Truncate(data, 5)) },
 		"extended":        func(t *testing.T, _ *Store, data, _ string) { must(t, os.Truncate(data, 2<<20)) },

@@ -11,18 +11,19 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// BlockSize is the unit of presence, in bytes. The last block of a blob is cut at the blob's end.
+// BlockSize is the granularity at which presence is tracked, in bytes. The last block of a blob may be shorter.
 const BlockSize = 4 << 10
 
 const (
-	wordBlocks = 32                     // blocks of one word
+	wordBlocks = 32                     // blocks per word
 	wordBytes  = wordBlocks * BlockSize // 128 KiB of a blob
 )
 
-// presence is the table of words of one blob, in memory that all processes share.
+// presence is the table of a blob's cached blocks, in memory that all processes share.
 //
-// A word is gen<<32 | bits. gen is even in rest; it is odd, and bits are zero, while an evictor takes
-// away the bytes below. An evictor that is killed leaves it odd, which release puts right.
+// Each word is generation<<32 | bitmap. The generation is normally even. While an evictor frees a word's blocks, the
+// word is locked: its generation is odd and its bitmap is zero. A killed evictor leaves it locked until unlockWords is
+// called.
 type presence struct {
 	words []uint64
 	size  int64 // of the blob
@@ -34,7 +35,7 @@ func wordsFor(size int64) int64 { return (size + wordBytes - 1) / wordBytes }
 // blocks is the number of blocks of a blob of size bytes.
 func blocks(size int64) int64 { return (size + BlockSize - 1) / BlockSize }
 
-// inner is the blocks [lo, hi) that r covers wholly.
+// inner returns the blocks [lo, hi) that r covers completely.
 func (m presence) inner(r ztoc.Range) (lo, hi int64) {
 	lo = (r.Start + BlockSize - 1) / BlockSize
 	hi = r.End / BlockSize
@@ -44,14 +45,14 @@ func (m presence) inner(r ztoc.Range) (lo, hi int64) {
 	return lo, max(lo, hi)
 }
 
-// outer is the blocks [lo, hi) that r touches.
+// outer returns the blocks [lo, hi) that overlap r.
 func (m presence) outer(r ztoc.Range) (lo, hi int64) {
 	lo = r.Start / BlockSize
 	hi = blocks(min(r.End, m.size))
 	return lo, max(lo, hi)
 }
 
-// mask is the bits of word w that stand for blocks [lo, hi).
+// mask returns the bits of word w that represent blocks [lo, hi).
 func mask(w, lo, hi int64) uint32 {
 	a := max(lo-w*wordBlocks, 0)
 	b := min(hi-w*wordBlocks, wordBlocks)
@@ -61,14 +62,14 @@ func mask(w, lo, hi int64) uint32 {
 	return uint32((uint64(1)<<b - 1) &^ (uint64(1)<<a - 1))
 }
 
-// load is word w at this moment.
+// load reads word w atomically.
 func (m presence) load(w int64) uint64 { return atomic.LoadUint64(&m.words[w]) }
 
-// missing is the ranges of absent blocks among those that r touches, merged, cut at the blob's end.
+// missing returns the absent blocks that overlap r, as merged byte ranges within the blob.
 func (m presence) missing(r ztoc.Range) []ztoc.Range {
 	lo, hi := m.outer(r)
 	var out []ztoc.Range
-	add := func(a, b int64) { // blocks
+	add := func(a, b int64) { // a and b are block numbers
 		ra := ztoc.Range{Start: a * BlockSize, End: min(b*BlockSize, m.size)}
 		if n := len(out); n > 0 && out[n-1].End == ra.Start {
 			out[n-1].End = ra.End
@@ -94,7 +95,7 @@ func (m presence) missing(r ztoc.Range) []ztoc.Range {
 	return out
 }
 
-// snapshot appends the words under blocks [lo, hi) to buf.
+// snapshot appends the words that cover blocks [lo, hi) to buf.
 func (m presence) snapshot(buf []uint64, lo, hi int64) []uint64 {
 	for w := lo / wordBlocks; w*wordBlocks < hi; w++ {
 		buf = append(buf, m.load(w))
@@ -102,7 +103,7 @@ func (m presence) snapshot(buf []uint64, lo, hi int64) []uint64 {
 	return buf
 }
 
-// allPresent reports whether snapshot snap of blocks [lo, hi) has all of them.
+// allPresent reports whether all blocks [lo, hi) are present in their snapshot snap.
 func allPresent(snap []uint64, lo, hi int64) bool {
 	w := lo / wordBlocks
 	for i, v := range snap {
@@ -114,10 +115,10 @@ func allPresent(snap []uint64, lo, hi int64) bool {
 	return true
 }
 
-// unchanged reports whether blocks [lo, hi) are still present and were so ever since snap was taken.
+// unchanged reports whether blocks [lo, hi) have been present continuously since snap was taken.
 //
-// Without the counts: a reader sees the bit, an evictor clears it and punches, the reader reads zeros, a
-// writer writes and sets the bit again, the reader sees the bit.
+// The generations prevent an ABA race: a reader sees the bit, an evictor clears it and punches a hole, the reader reads
+// zeros, and a writer sets the bit again before the reader rechecks it.
 func (m presence) unchanged(snap []uint64, lo, hi int64) bool {
 	w := lo / wordBlocks
 	for i, v := range snap {
@@ -130,8 +131,8 @@ func (m presence) unchanged(snap []uint64, lo, hi int64) bool {
 	return true
 }
 
-// mark sets blocks [lo, hi) whose words still have the counts of snap, and returns how many were not set before.
-// An odd count is never marked: the bytes are being taken away.
+// mark marks blocks [lo, hi) as present, and returns how many were absent before. It skips words whose generation has
+// changed since snap, and locked words, whose blocks are being evicted.
 func (m presence) mark(snap []uint64, lo, hi int64) (fresh int64) {
 	w := lo / wordBlocks
 	for i, v := range snap {
@@ -150,8 +151,8 @@ func (m presence) mark(snap []uint64, lo, hi int64) (fresh int64) {
 	return fresh
 }
 
-// drop clears blocks [lo, hi). The count moves on too (by two, so that it stays even or odd): a writer that is
-// at work now must not mark bytes which this call was to forget.
+// drop marks blocks [lo, hi) as absent. It also advances the generation, so that a concurrent writer cannot mark the
+// dropped data as present. Advancing it by two preserves the lock state.
 func (m presence) drop(lo, hi int64) {
 	for w := lo / wordBlocks; w*wordBlocks < hi; w++ {
 		for {
@@ -164,9 +165,8 @@ func (m presence) drop(lo, hi int64) {
 	}
 }
 
-// seize empties words [lo, hi) and keeps anybody from marking them until release. Only the holder of
-// the store's lock may call it.
-func (m presence) seize(lo, hi int64) {
+// lockWords clears words [lo, hi) and keeps writers from marking them until unlockWords. The caller holds the store's lock.
+func (m presence) lockWords(lo, hi int64) {
 	for w := lo; w < hi; w++ {
 		for {
 			now := m.load(w)
@@ -177,8 +177,8 @@ func (m presence) seize(lo, hi int64) {
 	}
 }
 
-// release ends seize, also that of an evictor that was killed. Only the holder of the store's lock may call it.
-func (m presence) release(lo, hi int64) {
+// unlockWords unlocks words [lo, hi), including any that a killed evictor left locked. The caller holds the store's lock.
+func (m presence) unlockWords(lo, hi int64) {
 	for w := lo; w < hi; w++ {
 		for {
 			now := m.load(w)
@@ -192,8 +192,8 @@ func (m presence) release(lo, hi int64) {
 	}
 }
 
-// seized reports whether a word of snap is held by an evictor.
-func seized(snap []uint64) bool {
+// anyLocked reports whether an evictor has locked any word in snap.
+func anyLocked(snap []uint64) bool {
 	for _, v := range snap {
 		if v>>32&1 == 1 {
 			return true
@@ -204,9 +204,9 @@ func seized(snap []uint64) bool {
 
 var errMap = errors.New("cannot read the map of cached ranges")
 
-// guard runs f, which touches mapped memory, and turns a fault into an error: the kernel raises one where the disk
-// fails below a mapping or somebody cut the file short. Without it the process would die.
-func guard(f func()) (err error) {
+// catchFault runs f, which accesses mapped memory, and returns a memory fault as an error instead of crashing. The
+// kernel raises such a fault if the disk fails or the mapped file has been truncated.
+func catchFault(f func()) (err error) {
 	old := debug.SetPanicOnFault(true)
 	defer func() {
 		debug.SetPanicOnFault(old)

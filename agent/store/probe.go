@@ -10,17 +10,17 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// FS is what was found out about a file system.
+// FS describes the detected properties of a file system.
 type FS struct {
 	Type    string // as the kernel calls it in mountinfo, such as "ext4"
 	Memory  bool   // its files take memory: tmpfs, ramfs
-	Network bool   // other hosts may see its files, or nobody knows: network, cluster, FUSE and unknown file systems
+	Network bool   // other nodes may share it: network, cluster, FUSE and unknown file systems
 	Holes   bool   // a sparse file takes only what was written
 	Punch   bool   // holes can be punched into files in use
 }
 
-// localTypes are the file systems that belong to one kernel. What is not listed is treated like a network
-// file system: a store on one wrongly taken as local gives wrong bytes, refetched for ever, on two hosts.
+// localTypes lists the file systems that only one kernel accesses. All others are treated as network file systems,
+// because two nodes that shared a store by mistake would read corrupt data and refetch it forever.
 var localTypes = map[string]bool{
 	"ext2": true, "ext3": true, "ext4": true, "xfs": true, "btrfs": true, "f2fs": true, "zfs": true, "jfs": true,
 	"reiserfs": true, "nilfs2": true, "bcachefs": true, "overlay": true, "aufs": true, "tmpfs": true, "ramfs": true,
@@ -40,14 +40,14 @@ func probeType(dir string) (FS, error) {
 	return FS{Type: m.FSType, Memory: inMemory(m), Network: !localTypes[m.FSType]}, nil
 }
 
-// inMemory reports whether a mount's files take memory. Those of an overlay do if its upper directory's do, as on many
+// inMemory reports whether a mount keeps its files in RAM. An overlay does if its upper directory does, as on many
 // diskless nodes.
 func inMemory(m *mountinfo.Info) bool {
 	return m.FSType == "tmpfs" || m.FSType == "ramfs" || m.FSType == "overlay" && overTmpfs(m.Mountpoint)
 }
 
-// overTmpfs reports whether an overlay has exactly the capacity of a tmpfs. It reports that of its upper directory,
-// whose path is of no use: it may be relative, or from before the root was switched.
+// overTmpfs reports whether an overlay has exactly the capacity of a tmpfs. An overlay has the capacity of its upper
+// directory. That directory's path cannot be used: it may be relative, or from before the root was switched.
 func overTmpfs(overlay string) bool {
 	var own unix.Statfs_t
 	if unix.Statfs(overlay, &own) != nil {
@@ -60,9 +60,9 @@ func overTmpfs(overlay string) bool {
 	})
 }
 
-// mountOf finds the mount in /proc/self/mountinfo, which names what statfs only numbers (all FUSE file
-// systems have one number): the entry with dir's device number; where one file system has several (btrfs gives
-// its subvolumes numbers that are in no entry), the longest mount point that dir is below.
+// mountOf finds dir's mount in /proc/self/mountinfo. statfs is not enough, because it reports one magic number for all
+// FUSE file systems. mountOf prefers the entry with dir's device number. If there is none, as for a btrfs subvolume, it
+// returns the longest mount point that contains dir.
 func mountOf(dir string, dev uint64) (*mountinfo.Info, error) {
 	mounts, err := mountinfo.GetMounts(nil)
 	if err != nil {
@@ -91,7 +91,7 @@ func mountOf(dir string, dev uint64) (*mountinfo.Info, error) {
 	return nil, fmt.Errorf("cannot find the mount of %s in /proc/self/mountinfo", dir)
 }
 
-// realPath is dir without symbolic links, as mountinfo has it.
+// realPath resolves the symbolic links in dir, so that it can be compared with the paths in mountinfo.
 func realPath(dir string) (string, error) {
 	f, err := os.Open(dir)
 	if err != nil {
@@ -105,11 +105,11 @@ func below(path, dir string) bool {
 	return dir == "/" || path == dir || strings.HasPrefix(path, dir+"/")
 }
 
-// probeHoles tries whether sparse files and hole punching work.
+// probeHoles tests whether sparse files and hole punching work.
 func (s *Store) probeHoles() (holes, punch bool) {
 	t, err := s.newTemp()
 	if err != nil {
-		return true, true // nothing can be written at all; it will show
+		return true, true // the store is not writable, which later writes will report
 	}
 	defer t.discard()
 	const size = 1 << 20
@@ -125,7 +125,7 @@ func (s *Store) probeHoles() (holes, punch bool) {
 	return holes, punchHole(fd, 0, 64<<10) == nil
 }
 
-// punchHole gives the blocks of [off, off+n) back; they read as zeros.
+// punchHole deallocates [off, off+n), which then reads as zeros.
 func punchHole(fd int, off, n int64) error {
 	for {
 		err := unix.Fallocate(fd, unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, off, n)
@@ -135,9 +135,9 @@ func punchHole(fd int, off, n int64) error {
 	}
 }
 
-// DefaultQuota is the quota of a store in dir that was given none, in bytes: half of what is free or taken by
-// the store already; where files take memory a quarter of that, at most an eighth of
-// the host's memory.
+// DefaultQuota returns the default quota for a store in dir, in bytes. It is half of the available space, including
+// what the store already uses. On an in-memory file system it is a quarter of that space, and at most an eighth of the
+// node's memory.
 func DefaultQuota(dir string, f FS, used int64) int64 {
 	const least = 64 << 20
 	var st unix.Statfs_t

@@ -34,7 +34,7 @@ func (s *Store) charge(n int64) error {
 	if s.used().Add(n) <= s.quota {
 		return nil
 	}
-	s.used().Add(-n) // or the recount would take it for a byte that is not there
+	s.used().Add(-n) // undo the charge, because the recount only sees allocated blocks
 	if s.quotaFull.active() {
 		return fmt.Errorf("%w: %s", ErrNoSpace, s.dir)
 	}
@@ -42,7 +42,7 @@ func (s *Store) charge(n int64) error {
 		return fmt.Errorf("%w: %w", ErrNoSpace, err)
 	}
 	defer s.lock.unlock()
-	if s.used().Load()+n > s.quota { // else another evicted while we waited
+	if s.used().Load()+n > s.quota { // another process may have evicted while we waited
 		s.evict(s.lowWater()-n, s.quota-n)
 	}
 	if s.used().Add(n) <= s.quota {
@@ -52,13 +52,13 @@ func (s *Store) charge(n int64) error {
 	return s.degrade(&s.quotaFull, fmt.Sprintf("the quota of %d bytes is used up by running jobs, pinned images and files in use", s.quota))
 }
 
-// lowWater is what eviction brings usage down to: some way below the quota, so that it runs seldom.
+// lowWater returns the usage at which eviction stops. It is somewhat below the quota, so that eviction runs rarely.
 func (s *Store) lowWater() int64 {
 	return s.quota - min(max(s.quota/20, 1<<20), 256<<20, s.quota/2)
 }
 
-// evictSome frees some n bytes of a full disk, as far as blobs and files that nobody has open go: to take
-// from those in use would only move the shortage to their readers.
+// evictSome tries to free about n bytes on a full disk, and reports whether it freed any. It spares open blobs and
+// files, because evicting those would only move the shortage to their readers.
 func (s *Store) evictSome(n int64) bool {
 	if s.lock.lock() != nil {
 		return false
@@ -69,42 +69,42 @@ func (s *Store) evictSome(n int64) bool {
 	return s.used().Load() < before
 }
 
-// An item is one file of the store as a recount found it.
+// An item describes one file that a scan of the store found.
 type item struct {
 	path  string
 	kind  Kind         // empty for a blob
-	key   string       // of a small file
-	ref   ztoc.BlobRef // of a blob
+	key   string       // set for a small file
+	ref   ztoc.BlobRef // set for a blob
 	plain bool         // see plain.go
 	alloc int64        // bytes of allocated blocks
 	size  int64
 	used  time.Time
 }
 
-// census is what a recount found.
-type census struct {
+// A scanResult lists the contents of the store.
+type scanResult struct {
 	items []item // blobs and small files
 	total int64  // allocated bytes of everything in the directory
 }
 
-// recount stats every file and sets the shared counter right. The caller holds the store's lock.
-func (s *Store) recount() census {
+// recount stats every file and corrects the shared usage counter. The caller holds the store's lock.
+func (s *Store) recount() scanResult {
 	before := s.used().Load()
-	c := s.survey()
-	// What others charged since then stays charged: it may or may not be in the count, so the counter errs
-	// upwards. What they charged before and write only now is missed: writeSlots * writeChunk at most.
+	c := s.scan()
+	// Charges made during the scan are kept. The scan may have counted them too, so the counter can be too high. Data
+	// charged before the scan but written after it is missed: at most writeSlots * writeChunk bytes per process.
 	s.used().Add(c.total - before)
 	return c
 }
 
-// survey stats every file.
-func (s *Store) survey() census {
-	var c census
+// scan stats every file.
+func (s *Store) scan() scanResult {
+	var c scanResult
 	add := func(dir, name string) (item, bool) {
 		path := s.path(dir, name)
 		var st unix.Stat_t
 		if unix.Lstat(path, &st) != nil {
-			return item{}, false // evicted by another
+			return item{}, false // evicted by another process
 		}
 		it := item{path: path, alloc: st.Blocks * 512, size: st.Size, used: time.Unix(st.Mtim.Sec, st.Mtim.Nsec)}
 		c.total += it.alloc
@@ -166,19 +166,21 @@ func (s *Store) survey() census {
 	return c
 }
 
-// lastKinds are small, dear to make again, and so evicted only when nothing else is left.
-func lastKind(k Kind) bool { return k == KindProfile || k == KindRef || k == KindManifest }
+// evictedLast reports whether files of kind k are evicted only as a last resort, being small and expensive to recreate.
+func evictedLast(k Kind) bool { return k == KindProfile || k == KindRef || k == KindManifest }
 
-// firstKind is 1 for what only saves time and can be made from what else is here.
-func firstKind(k Kind) int {
+// evictionPriority returns 1 for files that are evicted first, because they only save time and can be rebuilt from
+// other cached data. It returns 0 for all others.
+func evictionPriority(k Kind) int {
 	if k == KindBacking {
 		return 1
 	}
 	return 0
 }
 
-// evict brings usage down to target, as far as removing what nobody has open goes. If it is still above limit, open warm
-// files and ranges of open blobs follow, and then the last kinds. Pinned and reserved blobs stay. The caller holds the store's lock.
+// evict removes blobs and files that are not open until usage reaches target. If usage still exceeds limit, it evicts
+// open warm files, then ranges of open blobs, and finally the evictedLast kinds. Pinned and reserved blobs stay. The
+// caller holds the store's lock.
 func (s *Store) evict(target, limit int64) {
 	c := s.recount()
 	if s.used().Load() <= target {
@@ -190,11 +192,11 @@ func (s *Store) evict(target, limit int64) {
 		return
 	}
 	slices.SortFunc(c.items, func(a, b item) int {
-		return cmp.Or(-cmp.Compare(firstKind(a.kind), firstKind(b.kind)), a.used.Compare(b.used), cmp.Compare(a.path, b.path))
+		return cmp.Or(-cmp.Compare(evictionPriority(a.kind), evictionPriority(b.kind)), a.used.Compare(b.used), cmp.Compare(a.path, b.path))
 	})
 	enough := func() bool { return s.used().Load() <= target }
 
-	// Whole blobs and files that nobody has open.
+	// Evict whole blobs and files that are not open.
 	var busy, last []item
 	for _, it := range c.items {
 		if enough() {
@@ -204,7 +206,7 @@ func (s *Store) evict(target, limit int64) {
 		case keep.has(it):
 		case keep.parts[it.ref.Digest] != nil:
 			s.punchExcept(it, keep.parts[it.ref.Digest])
-		case lastKind(it.kind):
+		case evictedLast(it.kind):
 			last = append(last, it)
 		case s.unlinkIdle(it):
 			s.countEviction(it.alloc)
@@ -215,14 +217,14 @@ func (s *Store) evict(target, limit int64) {
 	if s.used().Load() <= limit {
 		return
 	}
-	// Warm files that are in use: their readers fall back on the blobs.
+	// Evict warm files that are in use. Their readers fall back on the blobs.
 	for _, it := range busy {
 		if it.kind == KindWarm && !enough() && os.Truncate(it.path, 0) == nil && os.Remove(it.path) == nil {
 			s.used().Add(-it.alloc)
 			s.countEviction(it.alloc)
 		}
 	}
-	// Ranges of blobs that are in use.
+	// Evict ranges of blobs that are in use.
 	for _, it := range busy {
 		if enough() {
 			break
@@ -243,27 +245,27 @@ func (s *Store) evict(target, limit int64) {
 	}
 }
 
-// unlinkIdle removes the file unless somebody has it open, and says whether it is gone.
+// unlinkIdle removes the file unless it is open or reserved, and reports whether it is gone.
 func (s *Store) unlinkIdle(it item) bool {
 	f, err := os.OpenFile(it.path, os.O_RDONLY|unix.O_NOFOLLOW, 0)
 	if err != nil {
 		return errors.Is(err, fs.ErrNotExist)
 	}
 	defer f.Close()
-	// Whoever opens it from now on waits for this lock, and then finds a file without a name (mapFile).
+	// isInUse takes the exclusive flock. A concurrent mapFile waits for it, and then finds that the file was unlinked.
 	if isInUse(f) || it.kind == "" && isReserved(f) {
 		return false
 	}
 	return s.unlinkOpen(f)
 }
 
-// unlinkOpen removes an open file unless it has been replaced, and says whether it did.
+// unlinkOpen removes an open file unless it has been replaced, and reports whether it did.
 func (s *Store) unlinkOpen(f *os.File) bool {
 	var st unix.Stat_t
-	if unix.Fstat(int(f.Fd()), &st) != nil || !hasItsName(f) {
+	if unix.Fstat(int(f.Fd()), &st) != nil || !stillAtPath(f) {
 		return false
 	}
-	if s.isPlainPath(f.Name()) { // first, or it could be that of a successor
+	if s.isPlainPath(f.Name()) { // remove the presence file first; later it could belong to a new copy of the blob
 		_, _ = s.removeCounted(s.path(presenceDir, filepath.Base(f.Name())))
 	}
 	if os.Remove(f.Name()) != nil {
@@ -273,8 +275,8 @@ func (s *Store) unlinkOpen(f *os.File) bool {
 	return true
 }
 
-// punch takes ranges away from a blob that is in use, from where the last punch ended, until usage is down to
-// target or the blob is empty. A sealed blob is left alone.
+// punch evicts ranges of an open blob, starting where the last punch ended, until usage reaches target or the blob is
+// empty. It skips a sealed blob.
 func (s *Store) punch(it item, target int64) {
 	if !s.fs.Punch {
 		return
@@ -287,7 +289,7 @@ func (s *Store) punch(it item, target int64) {
 	if f.sealed() {
 		return
 	}
-	guard(func() { //nolint:errcheck // a blob that cannot be read is left alone
+	catchFault(func() { //nolint:errcheck // a blob that cannot be read is left alone
 		hand := int64(min(atomic.LoadUint64(f.hand())/punchStep*punchStep, uint64(it.ref.Size)))
 		end := f.punchFrom(hand, it.ref.Size, target)
 		if end >= it.ref.Size && s.used().Load() > target {
@@ -295,10 +297,11 @@ func (s *Store) punch(it item, target int64) {
 		}
 		atomic.StoreUint64(f.hand(), uint64(end))
 	})
-	setTimes(f.tail, it.used.UnixNano()) // punching is not using
+	setTimes(f.tail, it.used.UnixNano()) // eviction does not count as a use
 }
 
-// punchExcept frees the steps of a blob that none of the ranges touches. A sealed or reserved blob is left alone.
+// punchExcept evicts all of a blob except the given ranges, aligned outwards to punchStep. It skips a sealed or
+// reserved blob.
 func (s *Store) punchExcept(it item, ranges []ztoc.Range) {
 	if !s.fs.Punch || it.test(isReserved) {
 		return
@@ -313,7 +316,7 @@ func (s *Store) punchExcept(it item, ranges []ztoc.Range) {
 	}
 	slices.SortFunc(ranges, func(a, b ztoc.Range) int { return cmp.Compare(a.Start, b.Start) })
 	before := s.used().Load()
-	guard(func() { //nolint:errcheck // a blob that cannot be read is left alone
+	catchFault(func() { //nolint:errcheck // a blob that cannot be read is left alone
 		var at int64
 		for _, r := range ranges {
 			r = r.Widen(punchStep, it.ref.Size)
@@ -322,13 +325,13 @@ func (s *Store) punchExcept(it item, ranges []ztoc.Range) {
 		}
 		f.punchFrom(at, it.ref.Size, math.MinInt64)
 	})
-	setTimes(f.tail, it.used.UnixNano()) // punching is not using
+	setTimes(f.tail, it.used.UnixNano()) // eviction does not count as a use
 	if freed := before - s.used().Load(); freed > 0 {
 		s.countEviction(freed)
 	}
 }
 
-// punchFrom punches allocated steps of [from, to) and returns where it stopped.
+// punchFrom evicts [from, to) in units of punchStep until usage reaches target, and returns the offset where it stopped.
 func (f *file) punchFrom(from, to, target int64) int64 {
 	s, fd := f.s, int(f.f.Fd())
 	for at := from; at < to; at += punchStep {
@@ -349,16 +352,16 @@ func (f *file) punchFrom(from, to, target int64) int64 {
 	return to
 }
 
-// punchRange empties the words of r, which starts at a multiple of punchStep, and gives its blocks back.
+// punchRange marks r as absent and deallocates its blocks. r starts at a multiple of punchStep.
 func (f *file) punchRange(r ztoc.Range) {
 	var before, after unix.Stat_t
 	lo, hi := r.Start/wordBytes, wordsFor(r.End)
 	fd := int(f.f.Fd())
-	f.table.seize(lo, hi)
+	f.table.lockWords(lo, hi)
 	unix.Fstat(fd, &before)                                           //nolint:errcheck // an open file
 	punchHole(fd, r.Start, (r.Len()+BlockSize-1)/BlockSize*BlockSize) //nolint:errcheck // what is not freed is not counted as freed
 	unix.Fstat(fd, &after)                                            //nolint:errcheck // an open file
-	f.table.release(lo, hi)
-	// Another writer may have allocated blocks elsewhere in this file between the two looks; it has charged them.
+	f.table.unlockWords(lo, hi)
+	// Another writer may have allocated blocks elsewhere in this file between the two Fstat calls; it has charged them.
 	f.s.used().Add(-max(0, (before.Blocks-after.Blocks)*512))
 }

@@ -43,7 +43,7 @@ func stored(s *Store, ref ztoc.BlobRef) bool {
 // system's own tables.
 func checkUsed(t *testing.T, s *Store) {
 	t.Helper()
-	if used, real := s.used().Load(), s.survey().total; used < real-64<<10 || used > real+128<<10 {
+	if used, real := s.used().Load(), s.scan().total; used < real-64<<10 || used > real+128<<10 {
 		t.Errorf("the counter says %d bytes, the disk %d", used, real)
 	}
 }
@@ -85,7 +85,7 @@ func TestEvictInUse(t *testing.T) {
 	if len(gone) == 0 || b.Present() == 0 || !b2.Complete() {
 		t.Errorf("missing of the older blob %v, of the newer %v", gone, b2.Missing(ztoc.Range{End: 5 << 20}))
 	}
-	if u := s.survey().total; u > 8<<20 {
+	if u := s.scan().total; u > 8<<20 {
 		t.Errorf("%d bytes are used", u)
 	}
 	checkUsed(t, s)
@@ -119,7 +119,7 @@ func TestBlobLargerThanQuota(t *testing.T) {
 		if err := b.ReadAt(p, off); err != nil || !bytes.Equal(p, data[off:off+int64(len(p))]) {
 			t.Fatalf("at %d: %v", off, err)
 		}
-		if u := s.survey().total; u > 4<<20 {
+		if u := s.scan().total; u > 4<<20 {
 			t.Fatalf("%d bytes are used", u)
 		}
 	}
@@ -158,7 +158,7 @@ func TestQuotaPinnedFull(t *testing.T) {
 	}); !errors.Is(err, ErrNoSpace) {
 		t.Errorf("a small file beyond the quota: %v", err)
 	}
-	if u := s.survey().total; u > 4<<20 {
+	if u := s.scan().total; u > 4<<20 {
 		t.Errorf("%d bytes are used", u)
 	}
 	// Once there is room, it is used again.
@@ -290,7 +290,7 @@ func TestKilledEvictor(t *testing.T) {
 	if err := b.WriteAt(data, 0); err != nil {
 		t.Fatal(err)
 	}
-	b.file.table.seize(2, 5)
+	b.file.table.lockWords(2, 5)
 	if m := b.Missing(ztoc.Range{End: 1 << 20}); len(m) != 1 || m[0] != (ztoc.Range{Start: 256 << 10, End: 640 << 10}) {
 		t.Fatalf("missing %v", m)
 	}
@@ -350,8 +350,8 @@ func TestInterleavings(t *testing.T) {
 	lo, hi := int64(0), int64(4*wordBlocks)
 	t.Run("writer, evictor, mark", func(t *testing.T) {
 		snap := m.snapshot(nil, lo, hi)
-		m.seize(1, 2)
-		m.release(1, 2)
+		m.lockWords(1, 2)
+		m.unlockWords(1, 2)
 		if n := m.mark(snap, lo, hi); n != 3*wordBlocks {
 			t.Errorf("%d blocks marked", n)
 		}
@@ -362,8 +362,8 @@ func TestInterleavings(t *testing.T) {
 	t.Run("reader, evictor, writer", func(t *testing.T) {
 		m.mark(m.snapshot(nil, lo, hi), lo, hi)
 		snap := m.snapshot(nil, lo, hi)
-		m.seize(1, 2)
-		m.release(1, 2)
+		m.lockWords(1, 2)
+		m.unlockWords(1, 2)
 		m.mark(m.snapshot(nil, lo, hi), lo, hi)
 		if !allPresent(m.snapshot(nil, lo, hi), lo, hi) {
 			t.Fatal("not all present")
@@ -381,12 +381,12 @@ func TestInterleavings(t *testing.T) {
 		}
 	})
 	t.Run("seized is not marked", func(t *testing.T) {
-		m.seize(0, 4)
+		m.lockWords(0, 4)
 		m.mark(m.snapshot(nil, lo, hi), lo, hi)
 		if got := m.missing(ztoc.Range{End: m.size}); len(got) != 1 || got[0].Len() != m.size {
 			t.Errorf("missing %v", got)
 		}
-		m.release(0, 4)
+		m.unlockWords(0, 4)
 	})
 }
 

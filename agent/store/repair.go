@@ -26,7 +26,7 @@ func (s *Store) Repair() error {
 	if err == nil {
 		err = s.makeLayout()
 	}
-	if err == nil && !(s.usage.current() && s.lock.current() && hasItsName(s.host)) {
+	if err == nil && !(s.usage.current() && s.lock.current() && stillAtPath(s.host)) {
 		s.log.Warn("muster: recreating the deleted cache", "dir", s.dir)
 		err = s.attach()
 		s.tryRecount()
@@ -98,8 +98,8 @@ func (s *Store) tryRecount() {
 	}
 }
 
-// hasItsName reports whether f is still the file at the path by which it was opened.
-func hasItsName(f *os.File) bool {
+// stillAtPath reports whether f is still the file at the path by which it was opened.
+func stillAtPath(f *os.File) bool {
 	var open, named unix.Stat_t
 	return unix.Fstat(int(f.Fd()), &open) == nil && unix.Lstat(f.Name(), &named) == nil &&
 		open.Dev == named.Dev && open.Ino == named.Ino
@@ -122,7 +122,7 @@ func (f *file) restore() error {
 	if err := allocate(f.tail, off, n); err != nil {
 		return f.s.spaceError(err)
 	}
-	if err := guard(func() { f.table.drop(0, blocks(f.ref.Size)) }); err != nil {
+	if err := catchFault(func() { f.table.drop(0, blocks(f.ref.Size)) }); err != nil {
 		return err
 	}
 	if !dataOK {
@@ -141,8 +141,8 @@ func hasSize(f *os.File, size int64) bool {
 
 // access runs do, which uses the file's mapping. If that faults, the file is restored and do runs again.
 func (f *file) access(do func()) error {
-	if err := guard(do); err == nil || f.restore() != nil {
+	if err := catchFault(do); err == nil || f.restore() != nil {
 		return err
 	}
-	return guard(do)
+	return catchFault(do)
 }

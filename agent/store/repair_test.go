@@ -209,8 +209,8 @@ func TestRepairControlFiles(t *testing.T) {
 			b.Close()
 		}
 		put(t, s, KindRef, "a", []byte("text"))
-		if used := other.used().Load(); used != s.used().Load() || used < 4<<20 || s.survey().total > 8<<20 {
-			t.Errorf("%q: the counters are %d and %d, with %d bytes stored", tc.name, used, s.used().Load(), s.survey().total)
+		if used := other.used().Load(); used != s.used().Load() || used < 4<<20 || s.scan().total > 8<<20 {
+			t.Errorf("%q: the counters are %d and %d, with %d bytes stored", tc.name, used, s.used().Load(), s.scan().total)
 		}
 		s.lock.lock()
 		if other.lock.try() {

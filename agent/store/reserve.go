@@ -17,7 +17,7 @@ const reservedOffset = 2 * MaxBlob
 // therefore never refuses a write to them. It consists of file locks, so it ends with its process.
 type Reservation struct{ files []*os.File }
 
-// A FullError is the ErrNoSpace of Reserve. Sizes are in bytes.
+// A FullError is returned by Reserve if the blobs do not fit. It wraps ErrNoSpace. Sizes are in bytes.
 type FullError struct {
 	Dir   string
 	Need  int64 // for the blobs that were not reserved yet
@@ -92,7 +92,8 @@ func (s *Store) openReserved(ref ztoc.BlobRef) (*os.File, error) {
 		return nil, fmt.Errorf("cache %s: blob %s: %w", s.dir, ref.Digest, err)
 	}
 	lock := unix.Flock_t{Type: unix.F_RDLCK, Start: reservedOffset, Len: 1}
-	// The flock would keep the blob from being made plain. Without such locks it stays, and the blob is evicted last.
+	// Release the flock, which would block MakePlain. If byte-range locks are unsupported, keep it, so that the blob is
+	// at least evicted last.
 	if unix.FcntlFlock(blob.f.Fd(), unix.F_OFD_SETLK, &lock) == nil {
 		_ = tryFlock(blob.f, unix.LOCK_UN)
 	}
@@ -107,10 +108,10 @@ func isReserved(f *os.File) bool {
 }
 
 func (b *Blob) reserved() bool {
-	if !b.enter() {
+	if !b.acquireMapping() {
 		return false
 	}
-	defer b.exit()
+	defer b.releaseMapping()
 	return isReserved(b.file.f)
 }
 
@@ -120,7 +121,7 @@ func fullSize(ref ztoc.BlobRef) int64 { return blocks(ref.Size)*BlockSize + mapL
 // Room returns how much more could be stored, comfortably below the quota, if everything possible were evicted. It is
 // negative when running jobs and pins fill the cache.
 func (s *Store) Room() int64 {
-	taken, _ := s.unevictable(nil) // what cannot be listed cannot be evicted either, and writes will tell
+	taken, _ := s.unevictable(nil) // after an error eviction fails too, which writes will report
 	return s.lowWater() - taken
 }
 
@@ -130,7 +131,7 @@ func (s *Store) unevictable(except map[ztoc.BlobRef]bool) (total int64, err erro
 	if err != nil {
 		return 0, err
 	}
-	for _, it := range s.survey().items {
+	for _, it := range s.scan().items {
 		switch {
 		case it.kind == "" && except[it.ref]:
 		case it.kind == "" && it.test(isReserved):
@@ -145,7 +146,7 @@ func (s *Store) unevictable(except map[ztoc.BlobRef]bool) (total int64, err erro
 // isInUse reports whether another descriptor than f has the file locked. Otherwise f holds the lock until it is closed.
 func isInUse(f *os.File) bool { return errors.Is(tryFlock(f, unix.LOCK_EX), errBusy) }
 
-// test opens the item's file for a test of its locks.
+// test opens the item's file and returns is(file), or false if it cannot be opened.
 func (it item) test(is func(*os.File) bool) bool {
 	f, err := os.OpenFile(it.path, os.O_RDONLY|unix.O_NOFOLLOW, 0)
 	if err != nil {

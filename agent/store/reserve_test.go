@@ -105,8 +105,8 @@ func TestWarmFilesYieldToImages(t *testing.T) {
 	if err := openBlob(t, s, refOf(data)).WriteAt(data, 0); err != nil {
 		t.Fatal(err)
 	}
-	if st, _ := f.Stat(); st.Size() != 0 || s.survey().total > s.Quota() {
-		t.Errorf("the warm file still has %d bytes, the cache %d", st.Size(), s.survey().total)
+	if st, _ := f.Stat(); st.Size() != 0 || s.scan().total > s.Quota() {
+		t.Errorf("the warm file still has %d bytes, the cache %d", st.Size(), s.scan().total)
 	}
 }
 

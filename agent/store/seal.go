@@ -33,7 +33,7 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// newSum is the checksum of a seal.
+// newSum returns the hash that seals use.
 func newSum() hash.Hash32 { return crc32.New(castagnoli) }
 
 func seal(boot string, size int64, sum uint32) []byte {
@@ -60,7 +60,7 @@ func (s *Store) sealPath(f *os.File) string {
 	return s.path(filesDir, string(kindSeal), strconv.FormatUint(v.ino, 10))
 }
 
-// sealOf returns nil for a file without a seal, or with that of a later version.
+// sealOf returns the seal of f, or nil if it has none or the seal has a newer format.
 func (s *Store) sealOf(f *os.File) []byte {
 	b := make([]byte, sealLen+1)
 	n, err := unix.Fgetxattr(int(f.Fd()), sealAttr, b)
@@ -76,8 +76,8 @@ func (s *Store) sealOf(f *os.File) []byte {
 	return b[:n]
 }
 
-// errTorn says that a file is not what was written.
-var errTorn = errors.New("it does not match its checksum")
+// errChecksum means that a file's size or content differs from its seal.
+var errChecksum = errors.New("it does not match its checksum")
 
 // A fileVersion changes whenever a file is written to, replaced or touched.
 type fileVersion struct {
@@ -138,11 +138,11 @@ func (s *Store) checkSeal(f *os.File, kind Kind) error {
 		return err
 	}
 	if version.size != size {
-		return errTorn
+		return errChecksum
 	}
-	current := seal(s.me.Boot, size, sum)
+	current := seal(s.self.Boot, size, sum)
 	thisBoot := string(current) == string(sealed)
-	// Warm files are large, a start waits for them, and their readers verify each piece.
+	// Warm files are checked only once per boot: they are large, startup waits for them, and their readers verify each piece.
 	if thisBoot && (kind == KindWarm || s.verified.has(version)) {
 		return nil
 	}
@@ -151,10 +151,10 @@ func (s *Store) checkSeal(f *os.File, kind Kind) error {
 		return err
 	}
 	if h.Sum32() != sum {
-		return errTorn
+		return errChecksum
 	}
 	s.verified.add(version)
-	if !thisBoot && kind != KindBacking { // that would outdate a copy's stamp
+	if !thisBoot && kind != KindBacking { // resealing a copy would change its ctime and invalidate its stamp
 		s.setSeal(f, current)
 	}
 	return nil

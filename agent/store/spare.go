@@ -14,19 +14,20 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// Spare files are plain copies of what else is in the store (KindBacking). They are made only from room that is free, are
-// evicted before everything else, also while the kernel reads one (whoever has a file open keeps it), and are given out only
-// when they are known to be what was written.
+// Spare files (KindBacking) are decompressed copies of other data in the store. They use only free space and are
+// evicted first, even while the kernel reads them, since an open file survives unlinking. They are returned only if
+// they are known to be intact.
 //
 // A copy is too large to verify at each use. Its stamp, a small file with the same key, therefore records the boot and
-// the fileVersion in which it was written or verified. Copies are never touched: the stamp has their time of use.
+// the fileVersion in which it was written or verified. A copy's timestamps must not change, so the stamp also carries
+// its time of last use.
 
-// BackingKey is the key of a copy of what text describes, which is a part of a blob (the first, where it is of several): when images
-// with the blob are removed and no other has it, so is the copy.
+// BackingKey returns the key for a copy of the part of blob that text describes. For a copy that spans several blobs,
+// pass the first. The copy is removed with the last image that contains the blob.
 func BackingKey(blob ztoc.Digest, text string) string { return blob.Hex() + "-" + Key(text) }
 
-// PutSpare is Put of size bytes if there is room for them below the quota and on the disk without evicting anything; ErrNoSpace
-// otherwise. A file that is there stays.
+// PutSpare is like Put for a file of the given size, but returns ErrNoSpace unless the file fits in the quota and on
+// the disk without eviction. It does not replace an existing file.
 func (s *Store) PutSpare(kind Kind, key string, size int64, write func(io.Writer) error) error {
 	path, err := s.filePath(kind, key)
 	if err != nil {
@@ -68,7 +69,7 @@ func (s *Store) PutSpare(kind Kind, key string, size int64, write func(io.Writer
 
 func (s *Store) stampOf(f *os.File) []byte {
 	v, _ := versionOf(f)
-	return fmt.Appendf(nil, "%s %d %d %d %d\n", s.me.Boot, v.ino, v.size, v.mtime, v.ctime)
+	return fmt.Appendf(nil, "%s %d %d %d %d\n", s.self.Boot, v.ino, v.size, v.mtime, v.ctime)
 }
 
 // stamped reports whether a copy is unchanged since it was last verified, in this boot.
@@ -82,7 +83,7 @@ func (s *Store) stamped(f *os.File, key string) bool {
 	return err == nil && bytes.Equal(b, s.stampOf(f))
 }
 
-// applyStamps gives copies the time of use of their stamps.
+// applyStamps sets each copy's time of last use to that of its stamp.
 func applyStamps(items []item) {
 	used := map[string]time.Time{}
 	for _, it := range items {
@@ -108,11 +109,12 @@ func (c *countingWriter) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// ErrUnchecked says that a spare file may have changed, or was written before this node booted: Check reads it.
+// ErrUnchecked means that a spare file may have changed, or was written before this node booted. Check verifies it.
 var ErrUnchecked = errors.New("not verified since it was last modified or this node booted")
 
-// Spare opens a file that is unchanged since it was written or checked in this boot; ErrUnchecked, or fs.ErrNotExist
-// when there is none. It does not read the file, so it does not wait for a disk. The file may be evicted while it is open.
+// Spare opens a file that is unchanged since it was written or checked in this boot. It returns ErrUnchecked for any
+// other file, and fs.ErrNotExist for a missing one. It does not read the file, so it does not wait for a disk. The file
+// may be evicted while it is open.
 func (s *Store) Spare(kind Kind, key string) (*os.File, error) {
 	f, err := s.openSmall(kind, key)
 	if err != nil {
@@ -127,7 +129,7 @@ func (s *Store) Spare(kind Kind, key string) (*os.File, error) {
 	return f, nil
 }
 
-// Any says whether there is any file of a kind.
+// Any reports whether the store has any file of the given kind.
 func (s *Store) Any(kind Kind) bool {
 	d, err := os.Open(s.path(filesDir, string(kind)))
 	if err != nil {
@@ -138,7 +140,7 @@ func (s *Store) Any(kind Kind) bool {
 	return len(names) > 0
 }
 
-// Check reads a spare file as a whole, and removes it if it is damaged or has no seal. From then on Spare opens it.
+// Check verifies a whole spare file, so that Spare can open it. It removes a file that is damaged or has no seal.
 func (s *Store) Check(kind Kind, key string) error {
 	f, err := s.openSmall(kind, key)
 	if errors.Is(err, fs.ErrNotExist) {

@@ -70,7 +70,7 @@ func TestSpareOfAnEarlierBoot(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	s.me.Boot = "after"
+	s.self.Boot = "after"
 	if err := os.WriteFile(filepath.Join(dir, "files/backing/bad"), []byte("hellO"), 0o600); err != nil {
 		t.Fatal(err)
 	}

@@ -17,39 +17,38 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Errors that callers decide on.
+// Errors that callers can test for with errors.Is.
 var (
-	// ErrAbsent says that some of the bytes asked for are not in the store.
+	// ErrAbsent means that some of the requested bytes are not in the store.
 	ErrAbsent = errors.New("not in the cache")
-	// ErrNoSpace says that bytes were not kept: the disk is full or the quota cannot be met. It is not
-	// fatal to whoever has the bytes in hand.
+	// ErrNoSpace means that data was not stored, because the disk is full or the quota cannot be met. The caller can
+	// continue with the data that it has in memory.
 	ErrNoSpace = errors.New("no space in the cache")
-	// ErrCorrupt says that a blob whose blocks are all here does not match its digest.
+	// ErrCorrupt means that a complete blob does not match its digest.
 	ErrCorrupt = errors.New("stored bytes do not match their digest")
-	// ErrNetwork says that a store was asked for on a file system that other hosts may share.
+	// ErrNetwork means that the directory is on a file system that other nodes may share.
 	ErrNetwork = errors.New("not a local file system")
-	// ErrHost says that a store belongs to another host.
+	// ErrHost means that a store belongs to another node.
 	ErrHost = errors.New("the cache belongs to another node")
-	// ErrVersion says that a store was written by a newer muster.
+	// ErrVersion means that a store was written by a newer muster.
 	ErrVersion = errors.New("the cache has a newer format")
-	// ErrClosed says that a handle or the store was closed.
+	// ErrClosed means that a handle or the store was closed.
 	ErrClosed = errors.New("store is closed")
 )
 
-// Options say how a store is opened. The zero value is right for most.
+// Options configure Open. The zero value suits most callers.
 type Options struct {
-	// Quota is the most the store may take, in bytes of allocated blocks, everything counted. Too small and
-	// blobs are fetched again and again; too large and jobs find their scratch disk full. Zero
-	// means DefaultQuota.
+	// Quota limits the total space that the store allocates, in bytes. If it is too small, blobs are fetched
+	// repeatedly. If it is too large, jobs find their scratch disk full. Zero means DefaultQuota.
 	Quota int64
-	// AllowNetwork opens a store on a network or unknown file system all the same. Only right where
-	// no other host uses the directory.
+	// AllowNetwork permits a store on a network or unknown file system. This is safe only if no other node uses the
+	// directory.
 	AllowNetwork bool
 	// Logger gets the store's few warnings. Nil means slog.Default().
 	Logger *slog.Logger
 
-	host *hostID // in tests: who we claim to be
-	fs   *FS     // in tests: what the probe is to have found
+	host *hostID // overrides the node's identity in tests
+	fs   *FS     // overrides the file system probe in tests
 }
 
 // A Store is an open store. Its methods may be called at the same time from several goroutines, and from
@@ -60,10 +59,10 @@ type Store struct {
 	fs    FS
 	log   *slog.Logger
 
-	me    hostID
+	self  hostID
 	lock  dirLock       // one evictor or collector at a time, over all processes
 	usage usagePage     // mapped until the store is closed and has no handles
-	slots chan struct{} // bounds what is being written at once
+	slots chan struct{} // semaphore that limits concurrent writes
 
 	mapsWrites bool // see write.go
 
@@ -73,9 +72,9 @@ type Store struct {
 	reserving sync.Mutex
 	verified  verifiedFiles
 
-	diskFull, quotaFull pause // while they last, writes and evictions are not tried
+	diskFull, quotaFull backoff // while active, writes and evictions are not attempted
 	warned              atomic.Bool
-	seq                 atomic.Int64 // names of temporary files
+	seq                 atomic.Int64 // sequence number for temporary file names
 
 	mu     sync.Mutex
 	open   map[string]*file // by file name; an entry has at least one handle
@@ -103,8 +102,8 @@ const (
 	tmpDir    = "tmp"
 )
 
-// Open opens the store in dir, and makes it if need be. Errors name dir and what to do: ErrNetwork,
-// ErrHost, ErrVersion.
+// Open opens the store in dir, and creates it if necessary. Its errors, which include ErrNetwork, ErrHost and
+// ErrVersion, name the directory and a remedy.
 func Open(dir string, o Options) (*Store, error) {
 	dir, err := filepath.Abs(dir)
 	if err != nil {
@@ -131,19 +130,19 @@ func Open(dir string, o Options) (*Store, error) {
 	if s.log == nil {
 		s.log = slog.Default()
 	}
-	if err := s.openParts(o); err != nil {
+	if err := s.initialize(o); err != nil {
 		s.Close()
 		return nil, fmt.Errorf("store %s: %w", dir, err)
 	}
 	return s, nil
 }
 
-// openParts does what Open does after the directory is known to be fit.
-func (s *Store) openParts(o Options) error {
+// initialize completes Open after the directory has passed its checks.
+func (s *Store) initialize(o Options) error {
 	var err error
 	if o.host != nil {
-		s.me = *o.host
-	} else if s.me, err = thisHost(); err != nil {
+		s.self = *o.host
+	} else if s.self, err = thisHost(); err != nil {
 		return fmt.Errorf("cannot identify this node: %w", err)
 	}
 	if err := s.makeLayout(); err != nil {
@@ -186,7 +185,7 @@ func (s *Store) Close() error {
 	return nil
 }
 
-// unmapUsage lets go of the shared counter once nobody needs it. The caller holds s.mu.
+// unmapUsage unmaps the usage page once the store and all its blobs are closed. The caller holds s.mu.
 func (s *Store) unmapUsage() {
 	if s.closed && len(s.open) == 0 {
 		s.usage.close()
@@ -196,10 +195,10 @@ func (s *Store) unmapUsage() {
 // Dir is the directory of the store.
 func (s *Store) Dir() string { return s.dir }
 
-// FS is what was found out about the file system below.
+// FS returns the properties of the underlying file system.
 func (s *Store) FS() FS { return s.fs }
 
-// Quota is the most the store may take, in bytes.
+// Quota returns the store's size limit in bytes.
 func (s *Store) Quota() int64 { return s.quota }
 
 func (s *Store) path(elem ...string) string {
@@ -270,23 +269,23 @@ func (s *Store) warnOnce(why string) {
 	}
 }
 
-// A pause is the time, in Unix nanoseconds, until which something that has failed is not tried again.
-type pause struct{ until atomic.Int64 }
+// A backoff holds the time, in Unix nanoseconds, before which a failed operation is not retried.
+type backoff struct{ until atomic.Int64 }
 
-func (p *pause) active() bool {
+func (p *backoff) active() bool {
 	t := p.until.Load()
 	return t != 0 && time.Now().UnixNano() < t
 }
 
-// degrade notes that writes fail and says so once.
-func (s *Store) degrade(p *pause, why string) error {
+// degrade records a write that failed for lack of space. It starts the backoff p, warns once, and returns ErrNoSpace.
+func (s *Store) degrade(p *backoff, why string) error {
 	s.countFull()
 	p.until.Store(time.Now().Add(retryFull).UnixNano())
 	s.warnOnce(why)
 	return fmt.Errorf("%w: %s: %s", ErrNoSpace, s.dir, why)
 }
 
-// isFull reports whether err is a file system's way to say that there is no room.
+// isFull reports whether err means that the file system cannot accept more data.
 func isFull(err error) bool {
 	return errors.Is(err, unix.ENOSPC) || errors.Is(err, unix.EDQUOT) || errors.Is(err, unix.EROFS)
 }

@@ -48,7 +48,7 @@ func (s *Store) lockTask(ctx context.Context, name string, keepWaiting func(*os.
 		time.Sleep(20 * time.Millisecond)
 		err = tryFlock(f, unix.LOCK_EX)
 	}
-	if errors.Is(err, errBusy) || !hasItsName(f) {
+	if errors.Is(err, errBusy) || !stillAtPath(f) {
 		f.Close()
 		return Task{}
 	}

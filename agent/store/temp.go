@@ -9,8 +9,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A temp is a file being written under a temporary name. Its writer holds an exclusive flock on it, by which
-// everybody can tell whether the writer lives.
+// A temp is a file being written under a temporary name. Its writer holds an exclusive flock on it, so other processes
+// can tell whether the writer is still running.
 type temp struct {
 	s    *Store
 	f    *os.File
@@ -20,8 +20,8 @@ type temp struct {
 // newTemp makes a temporary file. discard must be called.
 func (s *Store) newTemp() (*temp, error) { return s.newNamedTemp("") }
 
-// warmTemp begins the name of a warm file that is being written. That lasts as long as a program starts, so it can be
-// evicted meanwhile, and then is not kept.
+// warmTemp is the name prefix of a warm file that is being written. Writing lasts for a program's whole startup, so the
+// file may be evicted before it is complete, and is then discarded.
 const warmTemp = "warm-"
 
 func (s *Store) newNamedTemp(prefix string) (*temp, error) {
@@ -29,12 +29,12 @@ func (s *Store) newNamedTemp(prefix string) (*temp, error) {
 		name := s.path(tmpDir, fmt.Sprintf("%s%d-%d", prefix, os.Getpid(), s.seq.Add(1)))
 		f, err := os.OpenFile(name, os.O_RDWR|os.O_CREATE|os.O_EXCL|unix.O_NOFOLLOW, 0o600)
 		if errors.Is(err, fs.ErrExist) {
-			continue // of a dead process with our number, or of one in another pid namespace
+			continue // created by a dead process with the same PID, or in another PID namespace
 		}
 		if err != nil {
 			return nil, err
 		}
-		// A sweeper may lock and remove it between the two calls.
+		// sweepTemp in another process may lock and remove the file before we lock it.
 		var st unix.Stat_t
 		if tryFlock(f, unix.LOCK_EX) == nil && unix.Fstat(int(f.Fd()), &st) == nil && st.Nlink > 0 {
 			return &temp{s: s, f: f, name: name}, nil
@@ -44,7 +44,7 @@ func (s *Store) newNamedTemp(prefix string) (*temp, error) {
 	return nil, errors.New("cannot create a temporary file")
 }
 
-// rename gives the file its final name, replacing what has it.
+// rename gives the file its final name, replacing any existing file.
 func (t *temp) rename(path string) error {
 	if err := os.Rename(t.name, path); err != nil {
 		return err
@@ -53,11 +53,11 @@ func (t *temp) rename(path string) error {
 	return nil
 }
 
-// link gives the file its final name, fs.ErrExist if it is taken.
+// link gives the file its final name, or returns fs.ErrExist if that name is taken.
 func (t *temp) link(path string) error {
 	err := os.Link(t.name, path)
 	if errors.Is(err, unix.EPERM) || errors.Is(err, unix.EOPNOTSUPP) || errors.Is(err, unix.ENOSYS) {
-		// No hard links here. rename is right too unless it replaces a file that is in use.
+		// The file system has no hard links. A rename works too, provided that it does not replace a file in use.
 		err = unix.Renameat2(unix.AT_FDCWD, t.name, unix.AT_FDCWD, path, unix.RENAME_NOREPLACE)
 		if err == nil {
 			t.name = ""

@@ -230,7 +230,7 @@ func TestTorture(t *testing.T) {
 				return
 			case <-time.After(10 * time.Millisecond):
 			}
-			most = max(most, s.survey().total)
+			most = max(most, s.scan().total)
 			if zero {
 				tortureZero(t, s, rnd)
 			}
@@ -260,7 +260,7 @@ func TestTorture(t *testing.T) {
 	if left, _ := os.ReadDir(s.path(tmpDir)); len(left) > 0 {
 		t.Errorf("%d temporary files of dead processes are left", len(left))
 	}
-	if used, real := s.used().Load(), s.survey().total; used != real || used > tortureQuota {
+	if used, real := s.used().Load(), s.scan().total; used != real || used > tortureQuota {
 		t.Errorf("the counter says %d bytes, the disk %d, the quota is %d", used, real, tortureQuota)
 	}
 }

@@ -102,19 +102,19 @@ func (u *usagePage) replace(f *os.File, m []byte) {
 	u.f, u.m = f, m
 }
 
-// current reports whether the mapped file still has its name.
+// current reports whether the mapped file has been neither deleted nor replaced.
 func (u *usagePage) current() bool {
 	u.mu.RLock()
 	defer u.mu.RUnlock()
-	return u.f != nil && hasItsName(u.f)
+	return u.f != nil && stillAtPath(u.f)
 }
 
 // access calls f with the mapping. A truncated file or a failing disk raises a fault, which must not kill the process.
 func (u *usagePage) access(f func(page []byte)) {
 	u.mu.RLock()
 	defer u.mu.RUnlock()
-	if u.m != nil && guard(func() { f(u.m) }) != nil && restoreUsage(u.f) == nil {
-		_ = guard(func() { f(u.m) })
+	if u.m != nil && catchFault(func() { f(u.m) }) != nil && restoreUsage(u.f) == nil {
+		_ = catchFault(func() { f(u.m) })
 	}
 }
 

@@ -12,8 +12,8 @@ import (
 // would have to wait goes through a mapping instead, which takes more CPU time but no such lock.
 const mappingCores = 16
 
-// mapsWrites reports whether to do so. The file system must keep mapped pages in the ordinary page cache, and reserve their
-// blocks at the fault.
+// mapsWrites reports whether contended writes should go through a mapping. The file system must keep mapped pages in
+// the ordinary page cache, and reserve their blocks at the fault.
 func mapsWrites(f FS, cores int) bool {
 	return cores >= mappingCores && (f.Type == "ext4" || f.Type == "xfs" || f.Type == "tmpfs")
 }
@@ -43,15 +43,15 @@ func (f *file) writeOnce(p []byte, off int64) error {
 	return err
 }
 
-// writeMapped writes within the size of f. A full disk is an error like any other.
+// writeMapped writes p through a temporary mapping, and cannot extend f. A full disk causes an error, not a crash.
 func writeMapped(f *os.File, p []byte, off int64) error {
 	skip := off % int64(os.Getpagesize())
 	m, err := unix.Mmap(int(f.Fd()), off-skip, int(skip)+len(p), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {
 		return err
 	}
-	defer unix.Munmap(m) //nolint:errcheck // it is a mapping
+	defer unix.Munmap(m) //nolint:errcheck // cannot fail on a valid mapping
 	stagecap.Work(len(p))
 	_ = unix.Madvise(m, unix.MADV_POPULATE_WRITE) // since Linux 5.14; saves a fault for each page
-	return guard(func() { copy(m[skip:], p) })
+	return catchFault(func() { copy(m[skip:], p) })
 }
