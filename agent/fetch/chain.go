@@ -14,63 +14,64 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A Store keeps blobs. See agent/store.
+// A Store caches blobs. See agent/store.
 type Store interface {
-	// Blob opens the stored part of a blob. An error means that nothing of it is kept.
+	// Blob opens the cached part of a blob. After an error, the blob is fetched without caching.
 	Blob(ref ztoc.BlobRef) (Blob, error)
 }
 
-// StoreFunc makes a Store of a function, for stores whose Blob method returns a type of its own.
+// StoreFunc adapts a function to Store, for stores whose Blob method returns a concrete type.
 type StoreFunc func(ref ztoc.BlobRef) (Blob, error)
 
 // Blob calls f.
 func (f StoreFunc) Blob(ref ztoc.BlobRef) (Blob, error) { return f(ref) }
 
-// A Blob is the stored part of one blob. Its methods may be called at the same time.
+// A Blob is the stored part of one blob. Its methods may be called concurrently.
 type Blob interface {
-	// Missing is the ranges of whole blocks (4 KiB, the last one cut at the blob's end) that r touches and that are
-	// absent: merged, in order.
+	// Missing returns the absent blocks that overlap r, as sorted and merged ranges. Blocks are 4 KiB, except that the
+	// last one may be shorter.
 	Missing(r ztoc.Range) []ztoc.Range
 	// ReadAt fills p from off, or fails when any of it is absent.
 	ReadAt(p []byte, off int64) error
-	// WriteAt keeps the blocks that p covers wholly. An error means that they were not kept.
+	// WriteAt stores the blocks that p covers completely. An error means that they were not stored.
 	WriteAt(p []byte, off int64) error
-	// Drop forgets the blocks that r touches.
+	// Drop marks the blocks that overlap r as absent.
 	Drop(r ztoc.Range)
 	Close() error
 }
 
-// A Claimer is a Blob that other processes fetch into as well. Claims are advice: they keep the processes
-// of a host from fetching the same range at the same moment.
+// A Claimer is a Blob that other processes fetch into as well. Claims are advisory: they keep the processes of a node
+// from fetching the same range at the same moment.
 type Claimer interface {
-	// Claim announces that this process fetches r. When another process has announced some of it, nothing
-	// is announced, and by is the first such range. A claim ends with its process.
+	// Claim tells other processes that this one is fetching r. If another process has claimed part of r, Claim claims
+	// nothing and returns the conflicting range as by. A claim is released when its process exits.
 	Claim(r ztoc.Range) (by ztoc.Range, ok bool)
-	// Release ends what Claim announced.
+	// Release releases the claim on r.
 	Release(r ztoc.Range)
 }
 
-// A Warmer is a Blob that can be told what will be read soon, so that it is in memory by then.
+// A Warmer is a Blob that accepts read-ahead hints, so that data is in memory by the time it is read.
 type Warmer interface {
 	WillNeed(r ztoc.Range)
 }
 
-// An Origin has every byte of every blob.
+// An Origin is the upstream source, which can serve any range of any blob.
 type Origin interface {
-	// Blob is a body of exactly r.Len() bytes; reading it fails if it is cut short. It ends when ctx does.
+	// Blob returns a body of exactly r.Len() bytes. Reads fail if the body is truncated or ctx is done.
 	Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error)
 }
 
-// A Sleeper is a body of an Origin whose reader can sleep until much of it has come.
+// A Sleeper is a response body with a low-water mark: its reader can sleep until enough data has arrived.
 type Sleeper interface {
-	// WakeAt says how many bytes are worth waking up for; 1: any. It may be called while another goroutine reads.
+	// WakeAt sets how many bytes must arrive before the reader wakes up; 1 wakes it for any data. It may be called
+	// while another goroutine reads.
 	WakeAt(n int)
 }
 
-// priorityKey is where the context of Origin.Blob has the flight's priority.
+// priorityKey is the context key that passes a request's priority to Origin.Blob.
 type priorityKey struct{}
 
-// Priority is that of the flight for which Origin.Blob was called.
+// Priority returns the request's priority from the context passed to Origin.Blob. The default is ztoc.Demand.
 func Priority(ctx context.Context) ztoc.Priority {
 	if p, ok := ctx.Value(priorityKey{}).(ztoc.Priority); ok {
 		return p
@@ -78,37 +79,39 @@ func Priority(ctx context.Context) ztoc.Priority {
 	return ztoc.Demand
 }
 
-// A Rejecter is an Origin that can go elsewhere (another mirror) after wrong bytes.
+// A Rejecter is an Origin that can fail over to another source, such as a mirror, after a digest mismatch.
 type Rejecter interface {
 	Reject(d ztoc.Digest, r ztoc.Range, cause error)
 }
 
-// Errors that callers decide on.
+// Errors that callers can test for with errors.Is.
 var (
-	// ErrWrong says that a range came wrong so often that there is no use in asking again.
+	// ErrWrong means that a range has failed verification too often to be worth fetching again.
 	ErrWrong = errors.New("wrong bytes")
-	// ErrClosed says that the chain was closed.
+	// ErrClosed means that the chain was closed.
 	ErrClosed = errors.New("fetch: closed")
 )
 
-// Options say what a chain is made of and its limits. Zero values give the defaults.
+// Options configure a chain's sources and limits. Zero values select the defaults.
 type Options struct {
-	Store  Store  // nil: nothing is kept
+	Store  Store  // nil disables caching
 	Origin Origin // must be set
 
-	// Requests is the most requests to the origin at once. Too few and latency is not hidden; too many and a slow
-	// registry becomes slower. Default 8.
+	// Requests limits concurrent requests to the origin. Too few do not hide latency, and too many overload a slow
+	// registry. Default 8.
 	Requests int
-	// Reserved of them serve demand only, so that a reader never waits for a prefetch to end. Default a quarter,
-	// at least 1.
+	// Reserved is how many of those requests are reserved for demand reads, so that a reader never waits for a prefetch
+	// to finish. The default is a quarter, and at least 1.
 	Reserved int
-	// Unit is what a smaller read is widened to, aligned. Too small and each read pays a round trip; too large and
-	// it waits for, and pays, bytes nobody asked for. A multiple of 4 KiB. Default 256 KiB.
+	// Unit is the aligned size to which smaller reads are widened, a multiple of 4 KiB. If it is too small, each read
+	// costs a round trip. If it is too large, reads download and wait for unneeded data. Default 256 KiB.
 	Unit int64
-	// MaxUnit is what Unit grows to, for a blob of which as much has come: who reads in many places of it will read in more, and a request costs more than the
-	// bytes between two that are wanted. Default Unit: it stays.
+	// MaxUnit is the limit up to which the unit grows with the number of bytes fetched from a blob. A program that has
+	// read many parts of a blob will probably read more, and another request costs more than the gap between two reads.
+	// The default is Unit, for no growth.
 	MaxUnit int64
-	// Shared says that others take what is fetched ahead as it comes: what is not long is stored in smaller parts.
+	// Shared means that other readers consume prefetched data as it arrives, so short prefetches are stored in smaller
+	// pieces.
 	Shared bool
 	// Whole is the size up to which any read fetches the whole blob. Default 1 MiB.
 	Whole int64
@@ -122,22 +125,22 @@ type Options struct {
 	// fit the store's quota several times. Default 0: requests have fixed sizes, and a Stream uses one at a time.
 	Window int64
 
-	// Yield is how long a flight waits while another process of the host fetches the same range and nothing
-	// of it arrives. Too short and slow registries are asked twice, too long and a stopped process holds up
-	// others. Default 10 s.
+	// Yield is how long a request waits for another process that is fetching the same range but making no progress. If
+	// it is too short, slow registries get duplicate requests. If it is too long, a stopped process delays the others.
+	// Default 10 s.
 	Yield time.Duration
 
-	// PatientPrefetch says that the origin may let a prefetch wait, for bytes that are on their way to it: a demand read does not join one of which
-	// nothing comes, and leaves it when nothing more does.
+	// PatientPrefetch means that the origin may delay a prefetch until it has received the data itself. A demand read
+	// then does not join a prefetch that has received nothing, and bypasses one that stalls.
 	PatientPrefetch bool
 
-	// Temporary says whether an error of the origin may go away by itself. Nil: none does.
+	// Temporary reports whether an error from the origin is transient. If it is nil, no error is retried.
 	Temporary func(error) bool
-	// Patience is how long a read goes on asking after temporary errors before it gives up. Too short and
-	// an outage becomes EIO in a job, too long and a job hangs on a dead registry. Default 5 minutes.
+	// Patience is how long a read retries after temporary errors. If it is too short, an outage causes EIO in a job. If
+	// it is too long, a job hangs on a dead registry. Default 5 minutes.
 	Patience time.Duration
 
-	// OnEvent is told of each request to the origin when it starts and when it ends. It is called from several
+	// OnEvent is called when a request to the origin starts, receives a chunk, or ends. It is called from several
 	// goroutines and must not block. May be nil.
 	OnEvent func(Event)
 }
@@ -169,48 +172,48 @@ func (o Options) withDefaults() Options {
 	return o
 }
 
-// A Chain gets ranges of blobs. Its methods may be called at the same time.
+// A Chain reads ranges of blobs from the store, and fetches misses from the origin. It is safe for concurrent use.
 type Chain struct {
 	o      Options
-	ctx    context.Context // of all flights
+	ctx    context.Context // parent of all request contexts
 	cancel context.CancelFunc
-	wg     sync.WaitGroup // running flights
+	wg     sync.WaitGroup // running requests
 
 	blobs sync.Map // ztoc.BlobRef → *blob
 
-	storeBytes, storeReads atomic.Int64 // of Stats; reads that the store serves take no lock
+	storeBytes, storeReads atomic.Int64 // for Stats; atomic so that cache hits do not take mu
 
 	mu      sync.Mutex
-	queue   [classes][]*flight // queued; an entry that is not queued any more is skipped
+	queue   [classes][]*request // stale entries are skipped by next
 	running [classes]int
-	parked  [classes]int // queued flights that wait for another process; they are in no queue
+	parked  [classes]int // queued requests that wait for another process; they are in no queue
 	closed  bool
 	stats   Stats
 	link    link
 
-	sleepers int // flights so far that had a Sleeper
+	sleepers int // requests so far whose body was a Sleeper
 }
 
-// A blob is what a chain knows about one blob.
+// A blob holds a chain's state for one blob.
 type blob struct {
 	ref ztoc.BlobRef
 
-	opening sync.Mutex  // held while the store is asked
-	tried   time.Time   // when the store was asked last; guarded by opening
-	soon    atomic.Bool // openSoon is at it
-	kept    keeper
+	opening     sync.Mutex  // held during Store.Blob
+	lastOpen    time.Time   // time of the last Store.Blob call; guarded by opening
+	openPending atomic.Bool // openStoreAsync is in progress
+	cache       storeHandle
 
 	scattered atomic.Bool // see Chain.Scattered
 
 	// Guarded by Chain.mu.
-	flights []*flight // queued and running, by end; [pos, end) never overlap
-	waiters map[*waiter]struct{}
-	rejects map[ztoc.Range]*reject
-	came    int64 // bytes that flights have brought
+	requests     []*request // queued and running, sorted by end; their ranges [pos, end) never overlap
+	waiters      map[*waiter]struct{}
+	rejects      map[ztoc.Range]*reject
+	fetchedBytes int64 // bytes received from the origin
 
-	unstored bool // the store did not keep the latest chunk
-	noRanges bool // the origin has ignored a range
-	sweeps   int
+	unstored      bool // the store did not keep the latest chunk
+	noRanges      bool // the origin has ignored a range
+	fullDownloads int
 }
 
 // New makes a chain. Close must be called.
@@ -230,25 +233,25 @@ func (c *Chain) Close() error {
 		for w := range b.waiters {
 			b.finish(w, ErrClosed)
 		}
-		for _, f := range b.flights {
+		for _, f := range b.requests {
 			f.dead = true
 		}
-		b.flights = nil
+		b.requests = nil
 		return true
 	})
-	c.queue = [classes][]*flight{}
+	c.queue = [classes][]*request{}
 	c.mu.Unlock()
 	c.wg.Wait()
 	var errs []error
 	c.blobs.Range(func(_, v any) bool {
-		errs = append(errs, v.(*blob).kept.close())
+		errs = append(errs, v.(*blob).cache.close())
 		return true
 	})
 	return errors.Join(errs...)
 }
 
-// ReadAt fills p from off of the blob. It returns when the bytes are there, when ctx ends, or with the
-// origin's error. The bytes are not proven.
+// ReadAt fills p from offset off of the blob. It blocks until the data has arrived, ctx is done, or the origin fails.
+// It does not verify the data.
 func (c *Chain) ReadAt(ctx context.Context, ref ztoc.BlobRef, p []byte, off int64, pri ztoc.Priority) error {
 	cl := demand
 	if pri == ztoc.Prefetch {
@@ -258,15 +261,15 @@ func (c *Chain) ReadAt(ctx context.Context, ref ztoc.BlobRef, p []byte, off int6
 	if err != nil || len(p) == 0 {
 		return err
 	}
-	return c.read(ctx, b, reading{p: p, off: off}, []ztoc.Range{{Start: off, End: off + int64(len(p))}}, cl, nil)
+	return c.read(ctx, b, readTarget{p: p, off: off}, []ztoc.Range{{Start: off, End: off + int64(len(p))}}, cl, nil)
 }
 
-// ErrNotKept says that bytes came and the store did not keep them.
+// ErrNotKept means that data could not be written to the store.
 var ErrNotKept = errors.New("not kept in the cache")
 
-// Ensure brings r of the blob into the store. It returns when all of it is there, when ctx ends, or with the origin's
-// error; ErrNotKept when the store does not take it. What was asked for with one call goes out in few, long
-// requests (Options.MaxPrefetch for a prefetch).
+// Ensure fetches r into the store. It blocks until all of r is stored, ctx is done, or the origin fails. It returns
+// ErrNotKept if the store rejects the data. The range is fetched in a few large requests, of up to Options.MaxPrefetch
+// for a prefetch.
 func (c *Chain) Ensure(ctx context.Context, ref ztoc.BlobRef, r ztoc.Range, pri ztoc.Priority) error {
 	cl := demand
 	if pri == ztoc.Prefetch {
@@ -276,49 +279,51 @@ func (c *Chain) Ensure(ctx context.Context, ref ztoc.BlobRef, r ztoc.Range, pri 
 	if err != nil || r.Empty() {
 		return err
 	}
-	if b.kept.get() == nil {
+	if b.cache.get() == nil {
 		return fmt.Errorf("blob %s: %w", ref.Digest, ErrNotKept)
 	}
-	return c.read(ctx, b, reading{off: r.Start}, []ztoc.Range{r}, cl, nil)
+	return c.read(ctx, b, readTarget{off: r.Start}, []ztoc.Range{r}, cl, nil)
 }
 
-// Give stores bytes that came another way, and hands them to whoever waits for them. An error says that the store did
-// not keep them.
+// Give stores data that the caller obtained elsewhere, and delivers it to waiting readers. An error means that the data
+// was not stored.
 func (c *Chain) Give(ref ztoc.BlobRef, p []byte, off int64) error {
 	b, err := c.blob(ref, ztoc.Range{Start: off, End: off + int64(len(p))})
 	if err != nil {
 		return err
 	}
 	kept := error(ErrNotKept)
-	if st := b.kept.get(); st != nil {
+	if st := b.cache.get(); st != nil {
 		kept = st.WriteAt(p, off)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for w := range b.waiters {
-		if w.stored && kept != nil {
+		if w.storeOnly && kept != nil {
 			continue
 		}
-		if w.take(off, p) {
+		if w.deliver(off, p) {
 			b.finish(w, nil)
 		}
 	}
 	return kept
 }
 
-// A reading is where the bytes of a read go: into p, which lies at off of the blob, or, with p nil, only into the store.
-type reading struct {
+// A readTarget is the destination of a read. p receives the blob's data from offset off. If p is nil, the data is only
+// stored.
+type readTarget struct {
 	p   []byte
 	off int64
 }
 
-// storeTries is how often a read believes the store's presence before it goes past it: presence may say yes
-// and reading fail for ever, on a disk that breaks.
+// storeTries is how often a read tries the store before bypassing it. On a failing disk, blocks can be marked present
+// although every read of them fails.
 const storeTries = 8
 
-// read is ReadAt and Ensure for all classes: store, join a flight, look again, origin.
-func (c *Chain) read(ctx context.Context, b *blob, to reading, todo []ztoc.Range, cl class, s *stream) error {
-	var failing time.Time // when the first of a row of temporary errors came
+// read implements ReadAt, Ensure and stream reads. It reads what is cached, waits for requests to fetch the rest, and
+// retries temporary errors.
+func (c *Chain) read(ctx context.Context, b *blob, to readTarget, todo []ztoc.Range, cl class, s *stream) error {
+	var failing time.Time // start of the current series of temporary errors
 	for try := 0; ; try++ {
 		trust := try < storeTries
 		if trust {
@@ -335,7 +340,7 @@ func (c *Chain) read(ctx context.Context, b *blob, to reading, todo []ztoc.Range
 		if err != nil {
 			return err
 		}
-		if w == nil { // the store has more now than a moment ago
+		if w == nil { // some of the data has been stored meanwhile
 			continue
 		}
 		err = c.wait(ctx, b, w)
@@ -358,7 +363,7 @@ func (c *Chain) read(ctx context.Context, b *blob, to reading, todo []ztoc.Range
 			if time.Since(failing) > c.o.Patience {
 				return fmt.Errorf("blob %s %v: gave up after %v: %w", b.ref.Digest, todo[0], c.o.Patience, err)
 			}
-			if err := c.pause(ctx, time.Since(failing)); err != nil {
+			if err := c.backOff(ctx, time.Since(failing)); err != nil {
 				return err
 			}
 			try = 0
@@ -366,9 +371,9 @@ func (c *Chain) read(ctx context.Context, b *blob, to reading, todo []ztoc.Range
 	}
 }
 
-// pause waits a little before a temporary error is tried again: half as long as it has lasted, within
-// bounds and with jitter so that hosts do not come back together.
-func (c *Chain) pause(ctx context.Context, lasted time.Duration) error {
+// backOff sleeps before a retry, for half as long as the errors have lasted, within bounds. Jitter keeps nodes from
+// retrying in step.
+func (c *Chain) backOff(ctx context.Context, lasted time.Duration) error {
 	d := min(max(lasted/2, policy.MinRetryPause), policy.MaxRetryPause)
 	t := time.NewTimer(d/2 + rand.N(d))
 	defer t.Stop()
@@ -382,9 +387,9 @@ func (c *Chain) pause(ctx context.Context, lasted time.Duration) error {
 	}
 }
 
-// fromStore reads what the store has of todo and returns the rest.
-func (c *Chain) fromStore(b *blob, to reading, todo []ztoc.Range) (rest []ztoc.Range) {
-	st := b.kept.get()
+// fromStore reads the cached parts of todo and returns the remaining ranges.
+func (c *Chain) fromStore(b *blob, to readTarget, todo []ztoc.Range) (rest []ztoc.Range) {
+	st := b.cache.get()
 	if st == nil {
 		return todo
 	}
@@ -444,27 +449,27 @@ func addRange(rs []ztoc.Range, r ztoc.Range) []ztoc.Range {
 	return append(rs, r)
 }
 
-// join makes a waiter for todo and sees to it that every byte of it is on its way. Nil when the store has
-// some of it by now:
+// join registers a waiter for todo and ensures that requests cover all of it. It returns nil if part of todo has been
+// stored meanwhile. Without that check under the lock, this race would fetch data twice:
 //
-//	reader A: the store has it not      reader B: flight ends, bytes are in the store, flight is forgotten
-//	reader A: no flight to join, so it would fetch it again
-func (c *Chain) join(b *blob, to reading, todo []ztoc.Range, cl class, s *stream, trust bool) (*waiter, error) {
+//	reader A: misses in the store       reader B: its request stores the data and is removed
+//	reader A: finds no request to join, and starts another
+func (c *Chain) join(b *blob, to readTarget, todo []ztoc.Range, cl class, s *stream, trust bool) (*waiter, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.closed {
 		return nil, ErrClosed
 	}
-	if st := b.kept.get(); st != nil && trust {
+	if st := b.cache.get(); st != nil && trust {
 		for _, r := range todo {
 			if m := st.Missing(r); len(m) != 1 || !m[0].Contains(r) {
 				return nil, nil
 			}
 		}
 	}
-	w := &waiter{p: to.p, off: to.off, stored: to.p == nil, urgent: cl != prefetch, need: todo, done: make(chan struct{})}
-	for _, f := range b.flights {
-		if !w.stored && f.holds(todo) && w.take(f.base, f.buf) {
+	w := &waiter{p: to.p, off: to.off, storeOnly: to.p == nil, urgent: cl != prefetch, need: todo, done: make(chan struct{})}
+	for _, f := range b.requests {
+		if !w.storeOnly && f.bufferUsable(todo) && w.deliver(f.base, f.buf) {
 			c.stats.Joined++
 			close(w.done)
 			return w, nil
@@ -472,9 +477,9 @@ func (c *Chain) join(b *blob, to reading, todo []ztoc.Range, cl class, s *stream
 	}
 	b.waiters[w] = struct{}{}
 	joined := true
-	o := coverOptions{stream: s, force: !trust, stored: w.stored}
+	o := coverOptions{stream: s, force: !trust, storeOnly: w.storeOnly}
 	if s != nil {
-		o.want = s.want
+		o.group = s.group
 	}
 	for _, r := range w.need {
 		if c.cover(b, r, cl, o) {
@@ -487,24 +492,24 @@ func (c *Chain) join(b *blob, to reading, todo []ztoc.Range, cl class, s *stream
 	if cl == demand && trust {
 		c.readAhead(b, ztoc.Range{Start: w.need[0].Start, End: w.need[len(w.need)-1].End})
 	}
-	c.pump()
+	c.dispatch()
 	return w, nil
 }
 
 // wait waits for w to be served, or for ctx.
 func (c *Chain) wait(ctx context.Context, b *blob, w *waiter) error {
-	var still <-chan time.Time
+	var stallCheck <-chan time.Time
 	if w.urgent && c.o.PatientPrefetch {
 		t := time.NewTicker(policy.Standstill)
 		defer t.Stop()
-		still = t.C
+		stallCheck = t.C
 	}
 	for waiting := true; waiting; {
 		select {
 		case <-w.done:
 			return w.err
-		case <-still:
-			c.goPast(b, w)
+		case <-stallCheck:
+			c.bypassStalled(b, w)
 		case <-ctx.Done():
 			waiting = false
 		}
@@ -515,41 +520,41 @@ func (c *Chain) wait(ctx context.Context, b *blob, w *waiter) error {
 		<-w.done // closed under the lock already
 		return w.err
 	}
-	delete(b.waiters, w) // from here on no flight touches w.p
+	delete(b.waiters, w) // from here on no request touches w.p
 	for _, r := range w.need {
 		c.abandon(b, r)
 	}
-	c.pump()
+	c.dispatch()
 	return ctx.Err()
 }
 
-// goPast has what a demand read waits for be fetched by itself where the prefetch that was to bring it has come to a standstill.
-func (c *Chain) goPast(b *blob, w *waiter) {
+// bypassStalled issues demand requests for the ranges that w expects from a stalled prefetch.
+func (c *Chain) bypassStalled(b *blob, w *waiter) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if _, waiting := b.waiters[w]; !waiting {
 		return
 	}
 	for _, r := range w.need {
-		c.cover(b, r, demand, coverOptions{stored: w.stored})
+		c.cover(b, r, demand, coverOptions{storeOnly: w.storeOnly})
 	}
-	c.pump()
+	c.dispatch()
 }
 
-// blob is the state of a blob; r is what is asked of it.
+// blob checks that r is in bounds and returns the blob's state. It tries to open the blob in the store if necessary.
 func (c *Chain) blob(ref ztoc.BlobRef, r ztoc.Range) (*blob, error) {
 	if r.Start < 0 || r.End < r.Start || r.End > ref.Size {
 		return nil, fmt.Errorf("blob %s: %v is beyond its size %d", ref.Digest, r, ref.Size)
 	}
-	b := c.known(ref)
-	if b.kept.get() == nil {
+	b := c.blobState(ref)
+	if b.cache.get() == nil {
 		c.openStore(b)
 	}
 	return b, nil
 }
 
-// known is what this chain knows about a blob, which may be nothing yet.
-func (c *Chain) known(ref ztoc.BlobRef) *blob {
+// blobState returns the state of a blob, and creates it on first use.
+func (c *Chain) blobState(ref ztoc.BlobRef) *blob {
 	v, ok := c.blobs.Load(ref)
 	if !ok {
 		v, _ = c.blobs.LoadOrStore(ref, &blob{ref: ref, waiters: map[*waiter]struct{}{}})
@@ -557,28 +562,28 @@ func (c *Chain) known(ref ztoc.BlobRef) *blob {
 	return v.(*blob)
 }
 
-// Scattered says that most of a blob will never be read, so that requests are neither widened nor followed by others.
-func (c *Chain) Scattered(ref ztoc.BlobRef) { c.known(ref).scattered.Store(true) }
+// Scattered declares that most of a blob will never be read, which disables widening and read-ahead for it.
+func (c *Chain) Scattered(ref ztoc.BlobRef) { c.blobState(ref).scattered.Store(true) }
 
 // Local reports whether the store is known to have all of r, so that ReadAt would wait neither for the origin nor for the
 // store to open the blob. It does not wait itself.
 func (c *Chain) Local(ref ztoc.BlobRef, r ztoc.Range) bool {
-	b := c.known(ref)
-	if st := b.kept.get(); st != nil {
+	b := c.blobState(ref)
+	if st := b.cache.get(); st != nil {
 		return len(st.Missing(r)) == 0
 	}
-	c.openSoon(b)
+	c.openStoreAsync(b)
 	return false
 }
 
-// Prefetch asks for ranges that somebody may read soon, in this order, and returns at once. What has not
-// arrived when ctx ends is dropped. Errors are not reported: a later read will meet them.
+// Prefetch queues ranges that may be read soon, in the given order, and returns at once. Unfinished requests are
+// abandoned when ctx is done. Errors are not reported, since a later read will encounter them.
 func (c *Chain) Prefetch(ctx context.Context, ref ztoc.BlobRef, ranges []ztoc.Range) {
 	b, err := c.blob(ref, ztoc.Range{})
-	if err != nil || b.kept.get() == nil { // fetched for nothing if it is not kept
+	if err != nil || b.cache.get() == nil { // prefetching is useless without a cache
 		return
 	}
-	if st, ok := b.kept.get().(interface {
+	if st, ok := b.cache.get().(interface {
 		Blob
 		Warmer
 	}); ok {
@@ -593,7 +598,7 @@ func (c *Chain) Prefetch(ctx context.Context, ref ztoc.BlobRef, ranges []ztoc.Ra
 	if c.closed || ctx.Err() != nil {
 		return
 	}
-	want := &want{}
+	group := &requestGroup{}
 	whole := ztoc.Range{End: ref.Size}
 	gap := max(prefetchGap, c.roundTrip()/4)
 	if b.scattered.Load() {
@@ -609,20 +614,20 @@ func (c *Chain) Prefetch(ctx context.Context, ref ztoc.BlobRef, ranges []ztoc.Ra
 		wanted = addRange(wanted, r)
 	}
 	for _, r := range wanted {
-		for _, m := range b.kept.get().Missing(r) {
-			c.cover(b, m, prefetch, coverOptions{want: want, stored: true})
+		for _, m := range b.cache.get().Missing(r) {
+			c.cover(b, m, prefetch, coverOptions{group: group, storeOnly: true})
 		}
 	}
-	c.pump()
-	if ctx.Done() == nil || want.flights == 0 {
+	c.dispatch()
+	if ctx.Done() == nil || group.requests == 0 {
 		return
 	}
-	want.stop = context.AfterFunc(ctx, func() {
+	group.stop = context.AfterFunc(ctx, func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		want.gone = true
+		group.cancelled = true
 		c.abandon(b, whole)
-		c.pump()
+		c.dispatch()
 	})
 }
 

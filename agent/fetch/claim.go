@@ -8,26 +8,26 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// claim announces a flight that is about to start to the other processes of the host. False when one of them is
-// fetching the same: then the flight is parked, and tried again when it may have changed.
+// claim claims the range of a request that is about to start, so that other processes on the node do not fetch it too.
+// If another process holds the claim, it returns false and parks the request for policy.ClaimPoll.
 //
-// A process shows progress by releasing what it has stored. A flight waits as long as it sees progress, and
-// Options.Yield beyond. A demand read does not wait for a claim that begins far before it.
-func (c *Chain) claim(f *flight) bool {
-	cl, ok := f.b.kept.get().(Claimer)
+// A process shows progress by releasing the ranges that it has stored. A request stops waiting after Options.Yield
+// without progress. A demand read does not wait for a claim that begins far before its own range.
+func (c *Chain) claim(f *request) bool {
+	cl, ok := f.b.cache.get().(Claimer)
 	if !ok || f.force {
 		return true
 	}
-	all := f.toCome()
+	all := f.remaining()
 	by, ok := cl.Claim(all)
 	if !ok && by.Start > all.Start {
-		// The first part is free. The rest waits by itself.
+		// The first part is unclaimed. Split off the rest, which waits as a separate request.
 		rest := ztoc.Range{Start: by.Start, End: f.end}
 		f.end = by.Start
 		if f.stream == nil || f.b.awaited(rest) {
-			c.enqueue(&flight{b: f.b, class: f.class, start: rest.Start, base: rest.Start, pos: rest.Start, end: rest.End, want: f.want, stream: f.stream}, true)
+			c.enqueue(&request{b: f.b, class: f.class, start: rest.Start, base: rest.Start, pos: rest.Start, end: rest.End, group: f.group, stream: f.stream}, true)
 		}
-		all = f.toCome()
+		all = f.remaining()
 		by, ok = cl.Claim(all)
 	}
 	if ok {
@@ -35,11 +35,11 @@ func (c *Chain) claim(f *flight) bool {
 		return true
 	}
 	now := time.Now()
-	if f.since.IsZero() || by != f.blocker {
-		f.blocker, f.since = by, now
+	if f.blockedSince.IsZero() || by != f.blocker {
+		f.blocker, f.blockedSince = by, now
 	}
-	if now.Sub(f.since) > c.o.Yield || f.class == demand && f.pos-by.Start > demandAhead {
-		return true // beside the other, and without a claim
+	if now.Sub(f.blockedSince) > c.o.Yield || f.class == demand && f.pos-by.Start > demandAhead {
+		return true // fetch without a claim, in parallel with the other process
 	}
 	c.stats.Yielded++
 	was := f.class
@@ -51,18 +51,18 @@ func (c *Chain) claim(f *flight) bool {
 		if !f.dead && f.class == was {
 			c.queue[was] = slices.Insert(c.queue[was], 0, f)
 		}
-		c.pump()
+		c.dispatch()
 	})
 	return false
 }
 
 // release ends the claim on r, which is at the beginning or the end of what is claimed.
-func (f *flight) release(r ztoc.Range) {
+func (f *request) release(r ztoc.Range) {
 	r = f.claimed.Intersect(r)
 	if r.Empty() {
 		return
 	}
-	if cl, ok := f.b.kept.get().(Claimer); ok {
+	if cl, ok := f.b.cache.get().(Claimer); ok {
 		cl.Release(r)
 	}
 	if r.Start == f.claimed.Start {

@@ -1,49 +1,47 @@
-// Package fetch gets ranges of blobs from the nearest place that has them: the store on this host, else
-// the origin. It is the chain below every read of a lazily mounted image.
+// Package fetch reads ranges of blobs from the node's store, and fetches cache misses from the origin. Every read of a
+// lazily mounted image depends on it.
 //
-// How a read goes (Chain.ReadAt):
+// Chain.ReadAt works as follows:
 //
-//  1. What the store has is read from there.
-//  2. For the rest the reader becomes a waiter and joins the flights that will bring it. A flight is one request
-//     to the origin in progress or queued; the flights of a blob never overlap, so no byte is fetched
-//     twice at once. Before it makes a flight of its own it looks into the store again.
-//  3. A flight copies bytes to its waiters the moment they arrive, and stores them in chunks. A reader is
-//     served when its own bytes are there, not when the flight ends. A prefetch that nobody else waits for sleeps until a
-//     chunk has come (Sleeper): each time it wakes up costs the program beside it.
+//  1. It reads the cached parts from the store.
+//  2. For the rest, the reader registers as a waiter and joins the queued or running requests that cover its range. The
+//     requests of a blob never overlap, so no byte is fetched twice concurrently. The reader checks the store again
+//     before it creates a request of its own.
+//  3. A request copies data to its waiters as it arrives, and stores it in chunks. A reader returns as soon as it has
+//     its own bytes, even if the request continues. A prefetch that no reader waits for sleeps until a whole chunk has
+//     arrived (Sleeper), because each wakeup takes CPU time from the running program.
 //
-// What a flight fetches: a small read is widened to the aligned unit around it (256 KiB) as far as blocks are
-// absent, and by four units more when the block before it is present, since files that are used together
-// lie together. The unit may grow with what has come of the blob (Options.MaxUnit). Neighbours that still wait in the queue are merged into one request when it starts. Present
-// blocks are never fetched again.
+// A small read is widened to the absent blocks of the aligned unit around it (256 KiB). If the preceding block is
+// present, it is extended by four more units, because files that are used together tend to be adjacent. The unit may
+// grow with the amount fetched from the blob (Options.MaxUnit). When a request starts, adjacent queued requests are
+// merged into it. Present blocks are not fetched again.
 //
-// Who goes first: demand before streams before prefetch, and some requests are reserved for demand. A
-// demand read of what is queued, or far ahead in a running prefetch or stream, is cut out of it and becomes a
-// flight of its own.
+// Demand reads have priority over streams, and streams over prefetches. Some request slots are reserved for demand
+// reads. If a demand read needs a range of a prefetch or stream that is still queued or far from reaching it, that
+// range is split off into a request of its own.
 //
-// When it ends: a reader whose context ends leaves at once; a flight that nobody wants any more is
-// cancelled unless it is nearly done; Close cancels all and waits.
+// A reader returns as soon as its context is done. A request that is no longer needed is cancelled unless it is nearly
+// complete. Close cancels all requests and waits for them.
 //
-// Several processes of a host may have a chain each on one store. A flight claims its range in the store
-// when it starts; another's flight for the same range waits, looking into the store every 10 ms, as long as
-// bytes arrive there. Claims are advice and end with their process; a flight that waits in vain goes ahead.
+// Several processes on a node may each have a chain on the same store. A request claims its range in the store when it
+// starts. Another process that needs the range polls the store every 10 ms for as long as data keeps arriving. Claims
+// are advisory and are released when their process exits. A request that sees no progress proceeds without a claim.
 //
-// Stream gives a whole blob in order, for the first pull. It is a reader with a flight that runs ahead
-// of it, by a bounded distance; other readers join it.
+// Stream reads a whole blob sequentially, for the first pull. Its request runs a bounded distance ahead of the reader,
+// and other readers can join it.
 //
 // With Options.Window the chain hides latency (link.go). It measures the bandwidth-delay product of the origin's
 // responses and derives from it the segments of a stream, which it fetches in parallel, the unit of a miss, the gaps
 // that a prefetch bridges, and the read-ahead of sequential misses. If the origin ignores a range, one request for the
-// whole blob replaces all others (sweep.go).
+// whole blob replaces all others (full_download.go).
 //
-// Memory: a flight holds what has arrived and is not in the store yet: one chunk. When the store keeps
-// nothing (no space) it holds up to 3 MiB, so that late joiners are served; with 8 flights that is 24
-// MiB, however many readers wait.
+// A request buffers the data that it has received but not stored, normally one chunk. If the store is full, it buffers
+// up to 3 MiB to serve readers that join late. With 8 requests that is 24 MiB, however many readers wait.
 //
-// One lock guards flights, queues and waiters; reads of the store and of the network, and writes to the store,
-// happen outside it. What is running: one goroutine for each flight in progress, at most Options.Requests.
+// One mutex guards requests, queues and waiters. It is not held while data is read from the network, or read from or
+// written to the store. Each running request has one goroutine, up to Options.Requests.
 //
-// Not promised: that the bytes are right. Callers hash them, and call Reject when they are not; after three
-// wrong answers for one range Reject gives the error to give up with. Also not promised: that a byte is
-// fetched only once whatever happens. Evicted ones come again, and so may up to a chunk where a flight is
-// cut or cancelled.
+// The chain does not verify data. Callers hash it and call Reject on a mismatch; Reject returns an error after three
+// corrupt responses for one range. A byte may be fetched more than once: evicted data is fetched again, and up to a
+// chunk may be when a request is split or cancelled.
 package fetch

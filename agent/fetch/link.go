@@ -9,7 +9,7 @@ import (
 )
 
 const (
-	// minRateSample is the smallest response that says something about the rate.
+	// minRateSample is the smallest response that gives a useful sample of the transfer rate.
 	minRateSample = 256 << 10
 
 	maxRoundTrip = 4 << 20 // bounds link.roundTrip
@@ -18,9 +18,9 @@ const (
 
 // A link estimates the connection to the origin from recent requests. It is guarded by Chain.mu.
 type link struct {
-	latencies      [8]time.Duration // ring
+	latencies      [8]time.Duration // ring buffer
 	responses      int
-	bytes, seconds float64 // of response bodies; both decay
+	bytes, seconds float64 // exponentially decaying totals of response bodies
 }
 
 func (l *link) responded(latency time.Duration) {
@@ -34,7 +34,7 @@ func (l *link) transferred(bytes int64, took time.Duration) {
 	}
 }
 
-// latency is the lowest recent one, since handshakes and queues inflate the rest.
+// latency returns the lowest recent latency, since handshakes and queues inflate the rest.
 func (l *link) latency() time.Duration {
 	latency := l.latencies[0]
 	for _, d := range l.latencies[:min(l.responses, len(l.latencies))] {
@@ -56,26 +56,27 @@ func (l *link) roundTrip() int64 {
 // roundTrip is link.roundTrip, within what Options.Window allows.
 func (c *Chain) roundTrip() int64 { return min(c.link.roundTrip(), c.o.Window/8/blockSize*blockSize) }
 
-// segment is the request size of a parallel stream: a connection waits for about a fifth of its time.
+// segment returns the request size of a parallel stream, chosen so that a connection is idle for at most about a fifth
+// of the time.
 func (c *Chain) segment() int64 { return max(minSegment, 4*c.roundTrip()) }
 
-// readAhead prefetches behind a miss that continues a sequential read. It fetches at most as much as the reader has
-// covered so far, which bounds the waste when the reader stops.
+// readAhead prefetches the data after a miss that continues a sequential read. It fetches at most as much as the reader
+// has covered so far, which bounds the waste when the reader stops.
 func (c *Chain) readAhead(b *blob, miss ztoc.Range) {
-	st, most := b.kept.get(), 8*c.roundTrip()
+	st, most := b.cache.get(), 8*c.roundTrip()
 	if st == nil || most == 0 || b.unstored || b.scattered.Load() {
 		return
 	}
 	end := miss.Start / blockSize * blockSize
-	if i := b.at(miss.Start); i < len(b.flights) {
-		end = min(end, b.flights[i].start) // its bytes may not be stored yet
+	if i := b.at(miss.Start); i < len(b.requests) {
+		end = min(end, b.requests[i].start) // its bytes may not be stored yet
 	}
 	run := ztoc.Range{Start: max(0, end-most), End: end}
 	if run.Empty() {
 		return
 	}
 	for _, gap := range st.Missing(run) {
-		if i := b.at(gap.Start); i == len(b.flights) || b.flights[i].start > gap.Start {
+		if i := b.at(gap.Start); i == len(b.requests) || b.requests[i].start > gap.Start {
 			run.Start = gap.End
 		}
 	}
@@ -88,7 +89,7 @@ func (c *Chain) readAhead(b *blob, miss ztoc.Range) {
 		return
 	}
 	for _, gap := range st.Missing(ahead) {
-		c.cover(b, gap, prefetch, coverOptions{stored: true})
+		c.cover(b, gap, prefetch, coverOptions{storeOnly: true})
 	}
 }
 

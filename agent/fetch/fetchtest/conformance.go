@@ -11,7 +11,7 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// Conformance is what every fetch.Store must do. open makes an empty one.
+// Conformance tests the behavior required of every fetch.Store. open must return an empty store.
 func Conformance(t *testing.T, open func(t *testing.T) fetch.Store) {
 	blob := func(t *testing.T, s fetch.Store, ref ztoc.BlobRef) fetch.Blob {
 		t.Helper()

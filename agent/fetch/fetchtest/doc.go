@@ -1,3 +1,3 @@
-// Package fetchtest has what tests of agent/fetch, and of stores that it may use, need: a store in memory,
-// an origin with faults and a log, and the suite that every store must pass.
+// Package fetchtest supports tests of agent/fetch and its stores. It provides an in-memory store, an origin with fault
+// injection and a request log, and a conformance suite for stores.
 package fetchtest

@@ -16,14 +16,13 @@ import (
 // An Origin is a fetch.Origin in memory with a log, and with limits and faults that a test may set before its first
 // request.
 type Origin struct {
-	// Latency passes before a body begins.
+	// Latency is the delay before each response.
 	Latency time.Duration
-	// Rate is bytes a second of each body; 0 is without limit.
+	// Rate limits each body, in bytes per second. Zero means no limit.
 	Rate int
-	// Fault may replace a request's answer: an error, or a body that it makes of the right one. N counts
-	// requests from 1.
+	// Fault receives the correct body, and returns the body or error to respond with. n numbers the requests from 1.
 	Fault func(n int, d ztoc.Digest, r ztoc.Range, body []byte) ([]byte, error)
-	// Gate, if not nil, is received from before each Read of a body goes on.
+	// Gate, if not nil, blocks each Read of a body until a value is received from it.
 	Gate chan struct{}
 
 	mu    sync.Mutex
@@ -63,7 +62,7 @@ func Content(seed uint64, n int) []byte {
 // Ref is the reference of a blob.
 func Ref(b []byte) ztoc.BlobRef { return ztoc.BlobRef{Digest: ztoc.DigestOf(b), Size: int64(len(b))} }
 
-// Blob is fetch.Origin's.
+// Blob implements fetch.Origin.
 func (o *Origin) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
 	o.mu.Lock()
 	o.log = append(o.log, Request{d, r})
@@ -107,7 +106,7 @@ func (o *Origin) Sent() int64 {
 	return o.sent
 }
 
-// Most is the most requests that were in progress at one time; Open is those in progress now.
+// Most returns the peak number of concurrent requests.
 func (o *Origin) Most() int {
 	o.mu.Lock()
 	defer o.mu.Unlock()

@@ -13,10 +13,10 @@ import (
 // BlockSize is the unit of presence of every store, in bytes.
 const BlockSize = 4096
 
-// ErrAbsent is what MemoryStore's blobs say when they have not all of what is read.
+// ErrAbsent is returned by ReadAt if part of the range is missing.
 var ErrAbsent = errors.New("absent")
 
-// ErrFull is what they say when they are told to keep nothing.
+// ErrFull is returned by WriteAt after SetFull(true).
 var ErrFull = errors.New("full")
 
 // A MemoryStore is a fetch.Store in memory.
@@ -29,7 +29,7 @@ type MemoryStore struct {
 // NewStore makes an empty store.
 func NewStore() *MemoryStore { return &MemoryStore{blobs: map[ztoc.BlobRef]*MemoryBlob{}} }
 
-// SetFull makes the store refuse everything from now on, or not.
+// SetFull sets whether the store rejects all writes.
 func (s *MemoryStore) SetFull(full bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -39,7 +39,7 @@ func (s *MemoryStore) SetFull(full bool) {
 // Blob opens a blob.
 func (s *MemoryStore) Blob(ref ztoc.BlobRef) (fetch.Blob, error) { return s.Open(ref) }
 
-// Open is Blob with its own type.
+// Open is like Blob, but returns the concrete type.
 func (s *MemoryStore) Open(ref ztoc.BlobRef) (*MemoryBlob, error) {
 	if ref.Size < 0 || ref.Size > 1<<30 {
 		return nil, fmt.Errorf("blob of %d bytes", ref.Size)
@@ -63,7 +63,7 @@ type MemoryBlob struct {
 
 func (b *MemoryBlob) size() int64 { return int64(len(b.data)) }
 
-// Missing is fetch.Blob's.
+// Missing implements fetch.Blob.
 func (b *MemoryBlob) Missing(r ztoc.Range) (out []ztoc.Range) {
 	b.s.mu.Lock()
 	defer b.s.mu.Unlock()
@@ -85,7 +85,7 @@ func (b *MemoryBlob) Missing(r ztoc.Range) (out []ztoc.Range) {
 	return out
 }
 
-// ReadAt is fetch.Blob's.
+// ReadAt implements fetch.Blob.
 func (b *MemoryBlob) ReadAt(p []byte, off int64) error {
 	r := ztoc.Range{Start: off, End: off + int64(len(p))}
 	if off < 0 || r.End > b.size() {
@@ -100,7 +100,7 @@ func (b *MemoryBlob) ReadAt(p []byte, off int64) error {
 	return nil
 }
 
-// WriteAt is fetch.Blob's.
+// WriteAt implements fetch.Blob.
 func (b *MemoryBlob) WriteAt(p []byte, off int64) error {
 	b.s.mu.Lock()
 	defer b.s.mu.Unlock()
@@ -124,7 +124,7 @@ func (b *MemoryBlob) WriteAt(p []byte, off int64) error {
 	return nil
 }
 
-// Drop is fetch.Blob's.
+// Drop implements fetch.Blob.
 func (b *MemoryBlob) Drop(r ztoc.Range) {
 	b.s.mu.Lock()
 	defer b.s.mu.Unlock()
@@ -134,7 +134,7 @@ func (b *MemoryBlob) Drop(r ztoc.Range) {
 	}
 }
 
-// Evict forgets everything.
+// Evict drops all cached data.
 func (s *MemoryStore) Evict() {
 	s.mu.Lock()
 	blobs := make([]*MemoryBlob, 0, len(s.blobs))
@@ -147,5 +147,5 @@ func (s *MemoryStore) Evict() {
 	}
 }
 
-// Close is fetch.Blob's.
+// Close implements fetch.Blob.
 func (b *MemoryBlob) Close() error { return nil }

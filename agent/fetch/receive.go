@@ -11,39 +11,39 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// fly runs a flight.
-func (c *Chain) fly(f *flight) {
+// runRequest sends a request to the origin, receives the response, and then starts queued requests.
+func (c *Chain) runRequest(f *request) {
 	defer c.wg.Done()
 	began := time.Now()
 	var responded time.Time
 	first := f.start
-	ask := ztoc.Range{Start: first, End: first}
+	requested := ztoc.Range{Start: first, End: first}
 	err := panics.Catch(func() error {
 		c.mu.Lock()
-		ask = f.toCome()
-		f.soon = c.o.Shared && f.class == prefetch && ask.Len() <= soonMost
+		requested = f.remaining()
+		f.smallPieces = c.o.Shared && f.class == prefetch && requested.Len() <= maxSmallPiecePrefetch
 		c.mu.Unlock()
-		if ask.Empty() {
+		if requested.Empty() {
 			return nil
 		}
-		c.event(Event{Kind: Started, Blob: f.b.ref, Range: ask, Class: f.class.String(), At: began})
-		body, err := c.o.Origin.Blob(f.ctx, f.b.ref.Digest, ask)
+		c.event(Event{Kind: Started, Blob: f.b.ref, Range: requested, Class: f.class.String(), At: began})
+		body, err := c.o.Origin.Blob(f.ctx, f.b.ref.Digest, requested)
 		if err != nil {
 			return err
 		}
-		stop := context.AfterFunc(f.ctx, func() { body.Close() }) // also frees a Read that does not heed the context
+		stop := context.AfterFunc(f.ctx, func() { body.Close() }) // also unblocks a Read that ignores the context
 		defer func() {
 			stop()
 			body.Close()
 		}()
-		if c.sweepInstead(f, body) {
+		if c.switchToFullDownload(f, body) {
 			return nil
 		}
 		responded = time.Now()
 		c.responded(f, responded.Sub(began))
 		if s, ok := body.(Sleeper); ok {
 			c.mu.Lock()
-			f.body, f.later = s, c.sleepers%phases*(chunkSize/phases)
+			f.body, f.wakeOffset = s, c.sleepers%wakePhases*(chunkSize/wakePhases)
 			c.sleepers++
 			c.mu.Unlock()
 		}
@@ -56,28 +56,28 @@ func (c *Chain) fly(f *flight) {
 	c.running[f.class]--
 	got := ztoc.Range{Start: first, End: f.pos}
 	c.link.transferred(got.Len(), time.Since(responded))
-	left := f.toCome()
+	left := f.remaining()
 	dead := f.dead
 	f.remove()
 	f.buf = nil
 	if f.unstored {
-		f.b.notKept(got)
+		f.b.failStoreWaiters(got)
 	}
 	if err != nil && !dead {
 		f.b.wake(left, err)
 	}
-	c.pump()
+	c.dispatch()
 	c.mu.Unlock()
 	if dead {
 		err = errors.Join(err, context.Canceled)
 	}
-	if !ask.Empty() {
+	if !requested.Empty() {
 		c.event(Event{Kind: Ended, Blob: f.b.ref, Range: got, Class: f.class.String(), At: time.Now(), Took: time.Since(began), Err: err})
 	}
 }
 
 // responded notes that f's response has begun. Its stream may fan out now, since the origin honours ranges.
-func (c *Chain) responded(f *flight, latency time.Duration) {
+func (c *Chain) responded(f *request, latency time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.link.responded(latency)
@@ -87,10 +87,10 @@ func (c *Chain) responded(f *flight, latency time.Duration) {
 	}
 }
 
-// receive reads the body until the flight's end, which may come nearer meanwhile.
-func (c *Chain) receive(f *flight, body io.Reader) error {
+// receive reads the body up to f.end, which may decrease meanwhile.
+func (c *Chain) receive(f *request, body io.Reader) error {
 	for {
-		room, err := c.room(f)
+		room, err := c.nextBuffer(f)
 		if err != nil || room == nil {
 			return err
 		}
@@ -100,7 +100,7 @@ func (c *Chain) receive(f *flight, body io.Reader) error {
 		}
 		if err != nil {
 			c.mu.Lock()
-			left := f.toCome()
+			left := f.remaining()
 			c.mu.Unlock()
 			if left.Empty() {
 				return nil
@@ -113,8 +113,9 @@ func (c *Chain) receive(f *flight, body io.Reader) error {
 	}
 }
 
-// room is where the next bytes go; nil at the flight's end. It waits while a stream is too far ahead of its reader.
-func (c *Chain) room(f *flight) ([]byte, error) {
+// nextBuffer returns the buffer for the next read of the body, or nil if the request is complete. It blocks while a
+// stream's request is too far ahead of its reader.
+func (c *Chain) nextBuffer(f *request) ([]byte, error) {
 	var stall *time.Timer
 	for {
 		c.mu.Lock()
@@ -124,9 +125,9 @@ func (c *Chain) room(f *flight) ([]byte, error) {
 			return nil, nil
 		}
 		f.reprioritize()
-		awaited := f.b.awaited(f.toCome())
-		if (f.stream != nil && f.want.gone || f.sweep && f.unstored) && !awaited {
-			f.end = f.pos // the stream was closed, or the sweep is not stored; others only needed it to come this far
+		awaited := f.b.awaited(f.remaining())
+		if (f.stream != nil && f.group.cancelled || f.fullDownload && f.unstored) && !awaited {
+			f.end = f.pos // the stream was closed or the full download cannot be stored, and no reader needs the rest
 			c.mu.Unlock()
 			return nil, nil
 		}
@@ -136,13 +137,13 @@ func (c *Chain) room(f *flight) ([]byte, error) {
 			}
 			room := f.buf[len(f.buf):cap(f.buf)]
 			room = room[:min(int64(len(room)), left)]
-			if f.soon {
+			if f.smallPieces {
 				room = room[:min(int64(len(room)), ztoc.SmallPiece-f.pos%ztoc.SmallPiece)]
 			}
 			if f.body != nil && f.class == prefetch {
-				// Less than a chunk is of use to those only who wait for it.
-				wake := len(room) + f.later
-				if awaited && f.b.hurried(f.toCome()) {
+				// Waking up for less than a chunk only helps if a reader is waiting.
+				wake := len(room) + f.wakeOffset
+				if awaited && f.b.awaitedUrgently(f.remaining()) {
 					wake = 1
 				}
 				f.body.WakeAt(wake)
@@ -163,18 +164,18 @@ func (c *Chain) room(f *flight) ([]byte, error) {
 			return nil, f.ctx.Err()
 		case <-stall.C:
 			c.mu.Lock()
-			if !f.b.awaited(f.toCome()) {
-				f.end = f.pos // the stream's next read that finds nothing makes another flight
+			if !f.b.awaited(f.remaining()) {
+				f.end = f.pos // the stream's next cache miss starts a new request
 			}
 			c.mu.Unlock()
 		}
 	}
 }
 
-// ahead is how far a stream's flight may run ahead: less when only its own buffer holds the bytes.
-func (c *Chain) ahead(f *flight) int64 {
+// ahead returns how far a stream's request may run ahead of the reader. The limit is lower if the data cannot be stored.
+func (c *Chain) ahead(f *request) int64 {
 	if f.unstored {
-		return keepOther / 2
+		return maxBackgroundBuffer / 2
 	}
 	if c.parallel(f.b) {
 		return max(c.o.Ahead, c.o.Window)
@@ -182,12 +183,12 @@ func (c *Chain) ahead(f *flight) int64 {
 	return c.o.Ahead
 }
 
-// grow makes room in a full buffer: the first one, or, when the store keeps nothing, a longer one up to
-// a limit, from where the oldest chunk is forgotten.
-func (f *flight) grow() {
-	most := keepOther
+// grow makes room in a full buffer. It allocates the first chunk, and adds more if the data cannot be stored. At the
+// size limit it discards the oldest chunk instead.
+func (f *request) grow() {
+	most := maxBackgroundBuffer
 	if f.class == demand {
-		most = keepDemand
+		most = maxDemandBuffer
 	}
 	if cap(f.buf) < most {
 		longer := make([]byte, len(f.buf), int64(cap(f.buf))+min(chunkSize, f.end-f.pos))
@@ -200,28 +201,28 @@ func (f *flight) grow() {
 	f.base += chunkSize
 }
 
-// arrived hands n new bytes to their waiters, and says whether a chunk is full.
-func (c *Chain) arrived(f *flight, n int) bool {
+// arrived delivers n new bytes to the waiters, and reports whether the buffer should be stored now.
+func (c *Chain) arrived(f *request, n int) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	old := len(f.buf)
 	f.buf = f.buf[:old+n]
 	for w := range f.b.waiters {
-		if !w.stored && w.take(f.pos, f.buf[old:]) {
+		if !w.storeOnly && w.deliver(f.pos, f.buf[old:]) {
 			f.b.finish(w, nil)
 		}
 	}
 	f.b.refetched(ztoc.Range{Start: f.pos, End: f.pos + int64(n)})
 	f.pos += int64(n)
-	f.b.came += int64(n)
-	f.heard = time.Now()
+	f.b.fetchedBytes += int64(n)
+	f.lastReceived = time.Now()
 	c.stats.OriginBytes += int64(n)
-	return !f.unstored && (len(f.buf) == cap(f.buf) || f.soon && f.pos%ztoc.SmallPiece == 0 || f.pos >= f.end)
+	return !f.unstored && (len(f.buf) == cap(f.buf) || f.smallPieces && f.pos%ztoc.SmallPiece == 0 || f.pos >= f.end)
 }
 
-// storeChunk stores what has arrived. Joiners read the buffer until it is in the store.
-func (c *Chain) storeChunk(f *flight) {
-	st := f.b.kept.get()
+// storeChunk writes the buffer to the store. Until that is done, joining readers copy from the buffer.
+func (c *Chain) storeChunk(f *request) {
+	st := f.b.cache.get()
 	c.mu.Lock()
 	buf, base, skip := f.buf, f.base, f.unstored || len(f.buf) == 0
 	valid := without(ztoc.Range{Start: base, End: base + int64(len(buf))}, f.rejected)
@@ -244,20 +245,20 @@ func (c *Chain) storeChunk(f *flight) {
 	f.b.unstored = !kept
 	if kept {
 		for w := range f.b.waiters {
-			if w.stored && w.take(base, buf) {
+			if w.storeOnly && w.deliver(base, buf) {
 				f.b.finish(w, nil)
 			}
 		}
-		f.base, f.buf, f.rejected = f.pos, f.buf[:0], nil // what comes for them later is not this flight's
+		f.base, f.buf, f.rejected = f.pos, f.buf[:0], nil // another request will refetch the rejected ranges
 		f.release(ztoc.Range{Start: f.claimed.Start, End: f.base / blockSize * blockSize})
 		return
 	}
 	f.unstored = true
-	f.b.notKept(ztoc.Range{Start: base, End: base + int64(len(buf))})
-	f.release(f.claimed) // nobody gains by waiting for it
+	f.b.failStoreWaiters(ztoc.Range{Start: base, End: base + int64(len(buf))})
+	f.release(f.claimed) // other processes would wait for data that is never stored
 	c.stats.UnstoredBytes += int64(len(buf))
-	if f.class == prefetch && !f.dead && !f.b.awaited(f.toCome()) {
-		f.remove() // fetched for nothing
+	if f.class == prefetch && !f.dead && !f.b.awaited(f.remaining()) {
+		f.remove() // prefetching is useless without a cache
 		f.cancel()
 	}
 }
@@ -276,10 +277,10 @@ func without(r ztoc.Range, holes []ztoc.Range) []ztoc.Range {
 	return parts
 }
 
-// notKept ends the wait of those who want r in the store.
-func (b *blob) notKept(r ztoc.Range) {
+// failStoreWaiters returns ErrNotKept to the waiters that need part of r to be stored.
+func (b *blob) failStoreWaiters(r ztoc.Range) {
 	for w := range b.waiters {
-		if w.stored && w.needs(r) {
+		if w.storeOnly && w.needs(r) {
 			b.finish(w, ErrNotKept)
 		}
 	}

@@ -8,41 +8,41 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// coverOptions are what cover passes on to the flights it makes.
+// coverOptions are the options for the requests that cover creates.
 type coverOptions struct {
-	want   *want
-	stream *stream
-	force  bool
-	stored bool // who asks wants the bytes in the store: what a flight holds is on its way there
+	group     *requestGroup
+	stream    *stream
+	force     bool
+	storeOnly bool // the caller only needs the data stored, so data in a request's buffer counts as covered
 }
 
-// cover sees to it that every byte of need will arrive, in flights of class cl or better, and says whether it
-// had to make one.
+// cover ensures that a request will fetch every byte of need, soon enough for class cl. It reports whether it had to
+// create one for an uncovered range.
 func (c *Chain) cover(b *blob, need ztoc.Range, cl class, o coverOptions) (launched bool) {
 	for pos := need.Start; pos < need.End; {
 		i := b.at(pos)
-		if i < len(b.flights) && b.flights[i].pos <= pos {
-			f := b.flights[i]
-			if cl == demand && (f.far(pos, c.roundTrip()) || c.o.PatientPrefetch && f.waits()) {
-				c.carve(f, ztoc.Range{Start: pos, End: min(need.End, f.end)})
+		if i < len(b.requests) && b.requests[i].pos <= pos {
+			f := b.requests[i]
+			if cl == demand && (f.tooFarBehind(pos, c.roundTrip()) || c.o.PatientPrefetch && f.stalled()) {
+				c.splitForDemand(f, ztoc.Range{Start: pos, End: min(need.End, f.end)})
 				continue
 			}
 			if cl == streaming && f.class == prefetch && f.state == queued {
 				f.class = streaming // its old place in the queue is skipped
 				c.queue[streaming] = append(c.queue[streaming], f)
 			}
-			f.poke()
+			f.notify()
 			pos = f.end
 			continue
 		}
 		end := need.End
-		if i < len(b.flights) {
-			if f := b.flights[i]; o.stored && !f.unstored && f.base <= pos {
+		if i < len(b.requests) {
+			if f := b.requests[i]; o.storeOnly && !f.unstored && f.base <= pos {
 				pos = f.pos
 				continue
 			}
-			end = min(end, b.flights[i].pos)
-			if f := b.flights[i]; o.stored && !f.unstored {
+			end = min(end, b.requests[i].pos)
+			if f := b.requests[i]; o.storeOnly && !f.unstored {
 				end = min(end, f.base)
 			}
 		}
@@ -52,8 +52,8 @@ func (c *Chain) cover(b *blob, need ztoc.Range, cl class, o coverOptions) (launc
 	return launched
 }
 
-// launch queues a flight that starts at or before r.Start and ends at or before r.End, or later if r is small. It
-// returns the flight's end.
+// launch queues a request that includes r.Start, and returns the request's end. A small r is widened, and a large one
+// may be covered only in part.
 func (c *Chain) launch(b *blob, r ztoc.Range, cl class, o coverOptions) int64 {
 	most := c.o.MaxDemand
 	wide := r
@@ -74,12 +74,12 @@ func (c *Chain) launch(b *blob, r ztoc.Range, cl class, o coverOptions) int64 {
 		most = min(prefetchStart, c.o.MaxPrefetch) // merged again when they start
 	}
 	out := r
-	if st := b.kept.get(); st != nil && cl == demand && wide != r && wide.Start > 0 &&
+	if st := b.cache.get(); st != nil && cl == demand && wide != r && wide.Start > 0 &&
 		len(st.Missing(ztoc.Range{Start: wide.Start - 1, End: wide.Start})) == 0 {
-		// What lies before it was wanted too, so what lies behind it probably will be.
+		// The preceding data was needed too, so the following data probably will be.
 		wide.End = min(wide.End+followUnits*c.o.Unit, b.ref.Size)
 	}
-	if st := b.kept.get(); st != nil && !o.force {
+	if st := b.cache.get(); st != nil && !o.force {
 		wide.End = max(wide.End, min((r.End+blockSize-1)/blockSize*blockSize, b.ref.Size))
 		for _, m := range st.Missing(wide) {
 			if m.Start <= r.Start && r.Start < m.End {
@@ -89,14 +89,14 @@ func (c *Chain) launch(b *blob, r ztoc.Range, cl class, o coverOptions) int64 {
 	} else if cl == streaming {
 		out = wide
 	}
-	// Not into what others bring or have just brought.
-	for _, g := range b.flights {
+	// Exclude the ranges that other requests are fetching or have buffered.
+	for _, g := range b.requests {
 		switch {
 		case g.end <= r.Start:
 			out.Start = max(out.Start, g.end)
 		case g.base > r.Start:
 			out.End = min(out.End, g.base)
-		default: // it brought these bytes once, and they were dropped
+		default: // g has already fetched these bytes, but they were dropped
 			out.Start = max(out.Start, r.Start/blockSize*blockSize)
 			out.End = min(out.End, g.pos)
 		}
@@ -105,25 +105,25 @@ func (c *Chain) launch(b *blob, r ztoc.Range, cl class, o coverOptions) int64 {
 		out = r
 	}
 	out.End = min(out.End, max(out.Start+most, r.Start+1))
-	f := &flight{b: b, class: cl, force: o.force, start: out.Start, base: out.Start, pos: out.Start, end: out.End, want: o.want, stream: o.stream}
+	f := &request{b: b, class: cl, force: o.force, start: out.Start, base: out.Start, pos: out.Start, end: out.End, group: o.group, stream: o.stream}
 	c.enqueue(f, false)
 	return f.end
 }
 
-// unit is what a small read of b is widened to.
+// unit returns the size to which a small read of b is widened.
 func (c *Chain) unit(b *blob) int64 {
 	u := c.o.Unit
-	for 2*u <= min(b.came, max(c.o.MaxUnit, c.roundTrip()/2)) {
+	for 2*u <= min(b.fetchedBytes, max(c.o.MaxUnit, c.roundTrip()/2)) {
 		u *= 2
 	}
 	return u
 }
 
-// enqueue puts a flight on its blob's list and into its queue.
-func (c *Chain) enqueue(f *flight, first bool) {
+// enqueue puts a request on its blob's list and into its queue.
+func (c *Chain) enqueue(f *request, first bool) {
 	f.moved = make(chan struct{}, 1)
-	f.want.hold()
-	f.b.flights = slices.Insert(f.b.flights, f.b.at(f.pos), f)
+	f.group.addRef()
+	f.b.requests = slices.Insert(f.b.requests, f.b.at(f.pos), f)
 	if first {
 		c.queue[f.class] = slices.Insert(c.queue[f.class], 0, f)
 	} else {
@@ -131,19 +131,19 @@ func (c *Chain) enqueue(f *flight, first bool) {
 	}
 }
 
-// remove takes a flight off its blob's list.
-func (f *flight) remove() {
+// remove takes a request off its blob's list.
+func (f *request) remove() {
 	if f.dead {
 		return
 	}
 	f.dead = true
-	f.want.let()
-	f.b.flights = slices.DeleteFunc(f.b.flights, func(g *flight) bool { return g == f })
+	f.group.dropRef()
+	f.b.requests = slices.DeleteFunc(f.b.requests, func(g *request) bool { return g == f })
 }
 
-// carve cuts the unit around r out of f, which is queued or has it far ahead, and makes it a demand flight.
-// What comes after it is queued as it was.
-func (c *Chain) carve(f *flight, r ztoc.Range) {
+// splitForDemand moves the unit around r from f, which is queued, stalled or far behind, into a new demand request. The
+// part of f after that unit is queued again in f's class.
+func (c *Chain) splitForDemand(f *request, r ztoc.Range) {
 	u := r
 	if r.Len() < c.o.Unit {
 		u = r.Widen(c.o.Unit, f.b.ref.Size)
@@ -151,28 +151,28 @@ func (c *Chain) carve(f *flight, r ztoc.Range) {
 		u.Start = r.Start / blockSize * blockSize
 		u.End = min((r.End+blockSize-1)/blockSize*blockSize, u.Start+c.o.MaxDemand)
 	}
-	u = f.toCome().Intersect(u)
+	u = f.remaining().Intersect(u)
 	end := f.end
-	f.want.hold() // until its parts are queued
-	defer f.want.let()
+	f.group.addRef() // keep the group alive until the parts are queued
+	defer f.group.dropRef()
 	f.end = u.Start
 	if f.end <= f.pos && f.state == queued {
 		f.remove()
 	}
-	f.poke()
+	f.notify()
 	f.release(ztoc.Range{Start: u.Start, End: f.claimed.End})
-	c.enqueue(&flight{b: f.b, class: demand, force: f.force, start: u.Start, base: u.Start, pos: u.Start, end: u.End, want: f.want}, false)
+	c.enqueue(&request{b: f.b, class: demand, force: f.force, start: u.Start, base: u.Start, pos: u.Start, end: u.End, group: f.group}, false)
 	tail := ztoc.Range{Start: u.End, End: end}
 	if f.stream != nil && !f.b.awaited(tail) {
 		return // the stream asks again when its reader gets there
 	}
 	if !tail.Empty() {
-		c.enqueue(&flight{b: f.b, class: f.class, force: f.force, start: tail.Start, base: tail.Start, pos: tail.Start, end: tail.End, want: f.want, stream: f.stream}, true)
+		c.enqueue(&request{b: f.b, class: f.class, force: f.force, start: tail.Start, base: tail.Start, pos: tail.Start, end: tail.End, group: f.group, stream: f.stream}, true)
 	}
 }
 
-// poke tells a flight that waits for its stream's reader, or sleeps until much has come, to look again.
-func (f *flight) poke() {
+// notify wakes a request that is waiting for its stream's reader or its low-water mark, so that it rechecks its state.
+func (f *request) notify() {
 	f.reprioritize()
 	if f.body != nil {
 		f.body.WakeAt(1)
@@ -183,12 +183,12 @@ func (f *flight) poke() {
 	}
 }
 
-// abandon cancels flights in r that nobody wants any more, unless they are nearly done.
+// abandon cancels the requests that overlap r and are no longer needed, unless they are nearly done.
 func (c *Chain) abandon(b *blob, r ztoc.Range) {
-	for _, f := range slices.Clone(b.flights) {
+	for _, f := range slices.Clone(b.requests) {
 		f.reprioritize()
-		left := f.toCome()
-		if left.Intersect(r).Empty() || b.awaited(left) || f.want != nil && !f.want.gone {
+		left := f.remaining()
+		if left.Intersect(r).Empty() || b.awaited(left) || f.group != nil && !f.group.cancelled {
 			continue
 		}
 		if f.state == running && (left.Len() <= nearlyDone/16 || left.Len() <= nearlyDone && f.pos > f.start) {
@@ -201,22 +201,22 @@ func (c *Chain) abandon(b *blob, r ztoc.Range) {
 	}
 }
 
-// pump starts queued flights as far as the limits allow.
-func (c *Chain) pump() {
+// dispatch starts queued requests as far as the limits allow.
+func (c *Chain) dispatch() {
 	for !c.closed {
 		f := c.next()
 		if f == nil {
 			return
 		}
-		if !c.ready(f) || !c.claim(f) {
+		if !c.prepare(f) || !c.claim(f) {
 			continue
 		}
-		if f.want != nil {
-			f.want.begun++
+		if f.group != nil {
+			f.group.begun++
 		}
 		f.state = running
 		pri := ztoc.Demand
-		if f.class == prefetch || f.sweep {
+		if f.class == prefetch || f.fullDownload {
 			pri = ztoc.Prefetch
 		}
 		f.ctx, f.cancel = context.WithCancel(context.WithValue(c.ctx, priorityKey{}, pri))
@@ -227,12 +227,12 @@ func (c *Chain) pump() {
 		c.running[f.class]++
 		c.stats.OriginRequests++
 		c.wg.Add(1)
-		go c.fly(f)
+		go c.runRequest(f)
 	}
 }
 
-// next takes the first flight off the queues that may start now.
-func (c *Chain) next() *flight {
+// next dequeues the first request that may start now, or returns nil.
+func (c *Chain) next() *request {
 	total := c.running[demand] + c.running[streaming] + c.running[prefetch]
 	for cl := range classes {
 		q := c.queue[cl]
@@ -252,18 +252,18 @@ func (c *Chain) next() *flight {
 	return nil
 }
 
-// ready prepares a queued flight for its start: what has become present since is left out, queued
-// neighbours are merged. False when nothing is left to fetch.
-func (c *Chain) ready(f *flight) bool {
+// prepare merges adjacent queued requests into f before it starts. If part of f has been cached meanwhile, it instead
+// replaces f with requests for the missing ranges and returns false.
+func (c *Chain) prepare(f *request) bool {
 	b := f.b
-	if st := b.kept.get(); st != nil && !f.force {
-		all := f.toCome()
+	if st := b.cache.get(); st != nil && !f.force {
+		all := f.remaining()
 		miss := st.Missing(all)
 		if len(miss) != 1 || !miss[0].Contains(all) {
-			// Other processes, or flights that were cut, have stored some of it.
+			// Other processes, or requests that were split, have stored some of it.
 			b.wake(all, errAgain)
-			f.want.hold() // until its parts are queued
-			defer f.want.let()
+			f.group.addRef() // keep the group alive until the parts are queued
+			defer f.group.dropRef()
 			f.remove()
 			for i := len(miss) - 1; i >= 0; i-- {
 				m := all.Intersect(miss[i])
@@ -276,20 +276,20 @@ func (c *Chain) ready(f *flight) bool {
 	}
 	most := c.o.MaxDemand
 	if f.class == prefetch {
-		most = c.prefetchSize(f.want)
+		most = c.prefetchSize(f.group)
 	}
-	merges := func(g *flight) bool {
-		return g.state == queued && g.class == f.class && g.want == f.want && g.force == f.force && f.class != streaming &&
+	merges := func(g *request) bool {
+		return g.state == queued && g.class == f.class && g.group == f.group && g.force == f.force && f.class != streaming &&
 			f.end-f.pos+g.end-g.pos <= most
 	}
-	i := slices.Index(b.flights, f)
-	for i+1 < len(b.flights) && b.flights[i+1].pos == f.end && merges(b.flights[i+1]) {
-		g := b.flights[i+1]
+	i := slices.Index(b.requests, f)
+	for i+1 < len(b.requests) && b.requests[i+1].pos == f.end && merges(b.requests[i+1]) {
+		g := b.requests[i+1]
 		f.end = g.end
 		g.remove()
 	}
-	for i > 0 && b.flights[i-1].end == f.pos && merges(b.flights[i-1]) {
-		g := b.flights[i-1]
+	for i > 0 && b.requests[i-1].end == f.pos && merges(b.requests[i-1]) {
+		g := b.requests[i-1]
 		f.start, f.base, f.pos = g.pos, g.pos, g.pos
 		g.remove()
 		i--
@@ -297,9 +297,9 @@ func (c *Chain) ready(f *flight) bool {
 	return true
 }
 
-// prefetchSize bounds the next request of a Prefetch call. What was asked for first is wanted first, but
-// requests that run at once share the link: so the first ones are small, and each round doubles.
-func (c *Chain) prefetchSize(w *want) int64 {
+// prefetchSize limits the next request of a Prefetch call. The first ranges are needed first, but concurrent requests
+// share the bandwidth. The first requests are therefore small, and the size doubles with each round.
+func (c *Chain) prefetchSize(w *requestGroup) int64 {
 	if w == nil && c.roundTrip() > 0 { // read-ahead, spread over several connections
 		return min(max(prefetchStart, c.roundTrip()), c.o.MaxPrefetch)
 	}
