@@ -27,15 +27,16 @@ const (
 // Content says how a layer's blob becomes files. The zero value is a tar archive, compressed or not.
 type Content struct {
 	Format ztoc.Format // ztoc.FormatRaw, ztoc.FormatSquashfs or zero
-	Name   string      // path of the file that a raw blob is
+	Name   string      // path at which a raw blob appears as a file
 	Mode   int64       // its permission bits
 
-	// In place of Name and Mode, a raw blob of a directory has the entries of one Layer of a Listing.
+	// For a raw blob of a directory image, Listing and Layer replace Name and Mode. The blob holds the entries of that
+	// layer of the listing.
 	Listing *dirimage.Encoded
 	Layer   int
 }
 
-// FileName returns the path of the one file that a raw blob is, or "" if it is anything else.
+// FileName returns the file's path if the blob is a single raw file, and "" otherwise.
 func (c Content) FileName() string {
 	if c.Listing == nil {
 		return c.Name

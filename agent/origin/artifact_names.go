@@ -11,8 +11,8 @@ const (
 	ollamaType      = "application/vnd.ollama.image."
 )
 
-// namesByType names the files of models whose layers have only a media type. For Docker's, they are the names that its
-// Model Runner unpacks them to, which gives the license none. Ollama never names them.
+// namesByType names the files of models whose layers have only a media type. Docker's types get the names that its
+// Model Runner uses, which has none for the license. Ollama defines no file names.
 var namesByType = map[string]string{
 	dockerModelType + "gguf.v3":             "model.gguf",
 	dockerModelType + "gguf.v3.lora":        "adapter.gguf",

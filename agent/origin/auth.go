@@ -32,7 +32,7 @@ type authorizer struct {
 type authorization struct {
 	header     string // empty until the endpoint demands one
 	generation int
-	renewAt    time.Time // zero: when it is refused
+	renewAt    time.Time // zero means renew only after a refusal
 	overdue    bool      // its renewal failed, so any refusal probably means that it has expired
 	cred       Credential
 	challenges []challenge
@@ -61,7 +61,8 @@ func (a *authorizer) current() authorization {
 	return a.state
 }
 
-// fresh is current, after renewing a token that is about to expire. If that fails, the old token is worth a try.
+// fresh returns the current authorization, after renewing a token that is about to expire. If renewal fails, it returns
+// the old token, which may still work.
 func (a *authorizer) fresh(ctx context.Context) authorization {
 	old := a.current()
 	if old.renewAt.IsZero() || time.Now().Before(old.renewAt) {
@@ -106,7 +107,7 @@ func challengesOf(h http.Header) (list []challenge) {
 	return list
 }
 
-func (a *authorizer) worked(sent authorization) {
+func (a *authorizer) recordSuccess(sent authorization) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.accepted = a.accepted || sent.header != ""
@@ -238,10 +239,10 @@ func basic(c Credential) string {
 
 func (r *remote) PullToken(ctx context.Context, d ztoc.Digest) (Credential, error) {
 	e := r.up.endpoints[slices.IndexFunc(r.up.endpoints, func(e *endpoint) bool { return !e.mirror })]
-	no := &Error{Op: "token", Image: r.ref.String(), Host: e.host, Message: "it issues no tokens, or the token in use may cover other repositories", Err: ErrUnsupported}
+	unsupported := &Error{Op: "token", Image: r.ref.String(), Host: e.host, Message: "it issues no tokens, or the token in use may cover other repositories", Err: ErrUnsupported}
 	auth := e.auth(e.repository(r.ref), false)
 	if cred, _ := r.c.credential(ctx, e, auth.repository, nil); cred.RegistryToken != "" {
-		return Credential{}, no
+		return Credential{}, unsupported
 	}
 	if auth.current().header == "" { // no challenge yet
 		if _, err := r.BlobSize(ctx, d); err != nil {
@@ -250,7 +251,7 @@ func (r *remote) PullToken(ctx context.Context, d ztoc.Digest) (Credential, erro
 	}
 	state := auth.fresh(ctx)
 	if state.cred.RegistryToken != "" || state.header != "" && state.bearerToken() == "" {
-		return Credential{}, no
+		return Credential{}, unsupported
 	}
 	return Credential{RegistryToken: state.bearerToken()}, nil
 }

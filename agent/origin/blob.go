@@ -20,9 +20,9 @@ func (r *remote) Blob(ctx context.Context, d ztoc.Digest, rng ztoc.Range) (io.Re
 	return r.openBody(ctx, d, rng, nil)
 }
 
-// openBody opens a range of blob d or, unless that is nil, of a file on the host.
+// openBody opens a range of blob d, or of a file on a web server if file is not nil.
 func (r *remote) openBody(ctx context.Context, d ztoc.Digest, rng ztoc.Range, file *webFile) (io.ReadCloser, error) {
-	b := &body{r: r, d: d, file: file, next: rng.Start, end: rng.End, size: -1, p: newPatience(r.c.o.MaxWait), no: map[*endpoint]*refusal{}}
+	b := &body{r: r, d: d, file: file, next: rng.Start, end: rng.End, size: -1, p: newRetryBudget(r.c.o.MaxWait), excluded: map[*endpoint]*endpointError{}}
 	b.ctx, b.cancel = context.WithCancelCause(ctx)
 	if rng == (ztoc.Range{}) {
 		b.end = -1
@@ -48,7 +48,7 @@ func checkRange(d ztoc.Digest, r ztoc.Range) error {
 	return nil
 }
 
-// Reject has the blob asked for elsewhere from now on, where there is an elsewhere: what the last one gave of it was wrong.
+// Reject reports corrupt data in blob d. For a while, the endpoint that last served the blob becomes the last choice for it.
 func (r *remote) Reject(d ztoc.Digest, _ ztoc.Range, _ error) {
 	if e, ok := r.up.lastSource.Get(d); ok {
 		e.reject(d)
@@ -58,25 +58,25 @@ func (r *remote) Reject(d ztoc.Digest, _ ztoc.Range, _ error) {
 // body reads [next, end) of a blob, over as many responses as it takes.
 type body struct {
 	r      *remote
-	ctx    context.Context // ends with Close
+	ctx    context.Context // cancelled by Close
 	cancel context.CancelCauseFunc
 	d      ztoc.Digest
 	file   *webFile // nil for a blob
 
-	mu   sync.Mutex // held by Read, and by Close once it has ended what Read waits for
-	next int64
-	end  int64 // -1: the blob's size, not known yet
-	size int64 // of the blob as answers tell it; -1: not told
-	p    *patience
-	no   map[*endpoint]*refusal // said something impossible: not asked again
-	a    *answer                // positioned at next; nil between two responses
-	w    *watched
-	err  error // sticky
+	mu       sync.Mutex // held by Read, and by Close after it has interrupted Read
+	next     int64
+	end      int64 // -1 means the end of the blob, whose size is not known yet
+	size     int64 // blob size according to the responses; -1 if unknown
+	p        *retryBudget
+	excluded map[*endpoint]*endpointError // endpoints that refused or sent an invalid response, and are not retried
+	a        *response                    // positioned at next; nil between two responses
+	w        *monitoredReader
+	err      error // sticky
 
 	unwanted int64 // bytes of a that precede next
 	ignored  bool  // a holds the whole blob, although a part was requested
 
-	waker waker
+	lowWaterMark lowWaterMark
 }
 
 // RangeIgnored reports whether the server is sending the whole blob for this part of it. Nothing is downloaded and
@@ -87,11 +87,12 @@ func (b *body) RangeIgnored() bool {
 	return b.ignored
 }
 
-// WakeAt says how many bytes are worth waking up for to whoever reads the body; 1: any. It may be called while another goroutine reads.
-func (b *body) WakeAt(n int) { b.waker.at(n) }
+// WakeAt sets how many bytes must arrive before the reader wakes up; 1 wakes it for any data. It may be called while
+// another goroutine reads.
+func (b *body) WakeAt(n int) { b.lowWaterMark.setWanted(n) }
 
-// Read gives the next bytes. A response that breaks, stalls or trickles is given up and the rest asked
-// for again, perhaps elsewhere; io.EOF comes only after the last byte asked for.
+// Read implements io.Reader. If a response fails, stalls or is too slow, Read requests the rest again, possibly from
+// another endpoint. It returns io.EOF only after the last requested byte.
 func (b *body) Read(p []byte) (int, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -110,7 +111,7 @@ func (b *body) Read(p []byte) (int, error) {
 			continue
 		}
 		if err := b.skip(); err != nil {
-			b.broke(err)
+			b.handleReadError(err)
 			continue
 		}
 		n, err := b.w.Read(p[:min(int64(len(p)), b.end-b.next)])
@@ -119,7 +120,7 @@ func (b *body) Read(p []byte) (int, error) {
 			b.p.progress()
 			watchdogOf(b.ctx).credit(time.Duration(n) * time.Second / stallRate)
 			if err != nil && b.next < b.end {
-				b.broke(err)
+				b.handleReadError(err)
 			}
 			if b.next == b.end {
 				b.finish(nil)
@@ -127,13 +128,13 @@ func (b *body) Read(p []byte) (int, error) {
 			return n, nil
 		}
 		if err != nil {
-			b.broke(err)
+			b.handleReadError(err)
 		}
 	}
 	return 0, b.err
 }
 
-// Close ends the request under way. It may be called while another goroutine reads, which then gets an error.
+// Close cancels the current request. It may be called while another goroutine reads, which then gets an error.
 func (b *body) Close() error {
 	b.cancel(errClosed)
 	b.mu.Lock()
@@ -147,14 +148,14 @@ func (b *body) Close() error {
 
 var errClosed = errors.New("closed by the reader")
 
-// finish gives up the response; without an error its connection is used again if it has ended.
+// finish closes the current response. If err is nil and little of the body is left, the connection can be reused.
 func (b *body) finish(err error) {
 	if b.a == nil {
 		return
 	}
-	b.waker.use(nil)
+	b.lowWaterMark.use(nil)
 	if err == nil && (b.a.ContentLength < 0 || b.w.left > 4<<10) {
-		err = errClosed // an unknown or long rest is not read: the connection is cheaper than that
+		err = errClosed // reconnecting is cheaper than draining a long or unknown remainder
 	}
 	b.a.rec.Bytes = b.w.n
 	if err == errClosed { // not a failure of the request
@@ -166,8 +167,8 @@ func (b *body) finish(err error) {
 	b.a, b.w = nil, nil
 }
 
-// broke notes that a response ended before its time.
-func (b *body) broke(err error) {
+// handleReadError closes a response that ended early, so that Read resumes it unless the context is done.
+func (b *body) handleReadError(err error) {
 	if b.ctx.Err() != nil {
 		b.err = context.Cause(b.ctx)
 		b.finish(b.err)
@@ -184,13 +185,13 @@ func (b *body) broke(err error) {
 	b.r.c.n.resumed.Add(1)
 	b.a.e.dropSigned(b.d, b.a.signed)
 	b.a.failed()
-	b.finish(bare(err))
+	b.finish(unwrapURLError(err))
 	b.p.tries++
 }
 
-// open asks for what is left.
+// open requests the remaining range.
 func (b *body) open() error {
-	if b.p.tries > 1 { // a first break is resumed at once
+	if b.p.tries > 1 { // the first interruption is retried without a delay
 		if time.Since(b.p.since) > b.p.max {
 			return &Error{Op: "blob " + string(b.d), Image: b.r.ref.String(), Host: b.r.up.registry, Message: fmt.Sprintf("connections fail before any data arrives (tried %d times)", b.p.tries), Err: ErrUnreachable}
 		}
@@ -215,7 +216,7 @@ func (b *body) open() error {
 		c.status = []int{http.StatusPartialContent}
 	}
 	for {
-		a, err := b.r.doExcept(b.ctx, c, b.p, b.no)
+		a, err := b.r.doExcept(b.ctx, c, b.p, b.excluded)
 		if err != nil {
 			return err
 		}
@@ -225,14 +226,14 @@ func (b *body) open() error {
 		}
 		if b.isUnlabeledPart(c, a) {
 			a.drop(nil)
-			c.header, c.status = nil, nil // the whole blob shows where the bytes belong
+			c.header, c.status = nil, nil // request the whole blob, whose offsets are unambiguous
 			continue
 		}
 		skip, err := b.accept(c, a)
 		if err == nil {
 			b.r.up.lastSource.Add(b.d, a.e)
-			b.a, b.w = a, &watched{a: a, left: a.ContentLength, min: b.r.c.o.MinRate, window: b.r.c.o.RateWindow, waker: &b.waker}
-			b.waker.use(a.conn)
+			b.a, b.w = a, &monitoredReader{a: a, left: a.ContentLength, min: b.r.c.o.MinRate, window: b.r.c.o.RateWindow, lowWaterMark: &b.lowWaterMark}
+			b.lowWaterMark.use(a.conn)
 			b.unwanted = skip
 			if b.ignored { // resuming would download everything again
 				a.slot.Pin()
@@ -243,21 +244,21 @@ func (b *body) open() error {
 		if errors.Is(err, ErrDigest) {
 			sentinel = ErrDigest
 		}
-		b.no[a.e] = a.refuse(b.r, c, elsewhere, sentinel, strings.TrimPrefix(err.Error(), ErrDigest.Error()+": "), "tell the administrator of "+a.rec.Host)
+		b.excluded[a.e] = a.closeWithError(b.r, c, tryOtherEndpoint, sentinel, strings.TrimPrefix(err.Error(), ErrDigest.Error()+": "), "tell the administrator of "+a.rec.Host)
 		a.failed()
 	}
 }
 
 // isUnlabeledPart reports whether a seems to hold the requested range, but lacks the Content-Range that would confirm it.
-func (b *body) isUnlabeledPart(c *call, a *answer) bool {
+func (b *body) isUnlabeledPart(c *call, a *response) bool {
 	if c.header == nil || a.Header.Get("Content-Range") != "" {
 		return false
 	}
 	return a.StatusCode == http.StatusPartialContent || b.next > 0 && b.end >= 0 && a.ContentLength == b.end-b.next
 }
 
-// accept checks that a holds what was asked for, and says how many bytes come before it.
-func (b *body) accept(c *call, a *answer) (skip int64, err error) {
+// accept checks that a contains the requested range, and returns the number of bytes that precede it.
+func (b *body) accept(c *call, a *response) (skip int64, err error) {
 	if enc := a.Header.Get("Content-Encoding"); enc != "" && enc != "identity" {
 		return 0, fmt.Errorf("it re-encodes blobs as %.20q", enc)
 	}
@@ -305,7 +306,7 @@ func (b *body) accept(c *call, a *answer) (skip int64, err error) {
 	return skip, nil
 }
 
-// skip reads and drops what a server sends that ignores Range.
+// skip discards the leading bytes from a server that ignored the Range header.
 func (b *body) skip() error {
 	if b.unwanted == 0 {
 		return nil
@@ -316,50 +317,50 @@ func (b *body) skip() error {
 	return err
 }
 
-// watched reads a response's body and gives up on one that stalls or trickles while somebody waits.
-// Time in which nobody reads does not count: a slow reader is not a slow server.
-type watched struct {
-	a      *answer
-	n      int64 // read
-	left   int64 // by Content-Length; negative: not told
-	min    int64 // bytes per second; 0: any rate will do
-	window time.Duration
-	timer  *time.Timer // runs only while a Read waits
-	waker  *waker
+// A monitoredReader reads a response body, and fails if the body stalls or arrives too slowly. Only time spent in Read
+// counts, so that a slow reader is not mistaken for a slow server.
+type monitoredReader struct {
+	a            *response
+	n            int64 // bytes read so far
+	left         int64 // bytes remaining according to Content-Length; negative if unknown
+	min          int64 // minimum rate in bytes per second; 0 disables the check
+	window       time.Duration
+	timer        *time.Timer // runs only while a Read waits
+	lowWaterMark *lowWaterMark
 
-	busy  time.Duration // spent waiting in this window
-	got   int64         // bytes in this window
-	moved int64         // the whole host's count at the window's start
-	began time.Time     // of the window
+	busy          time.Duration // spent waiting in this window
+	got           int64         // bytes in this window
+	bytesReceived int64         // the endpoint's byte count at the start of the window
+	began         time.Time     // start of the window
 }
 
 var (
-	errStalled  = errors.New("the server stopped sending")
-	errTrickles = errors.New("the server sends too slowly")
+	errStalled = errors.New("the server stopped sending")
+	errTooSlow = errors.New("the server sends too slowly")
 )
 
-func (w *watched) Read(p []byte) (int, error) {
+func (w *monitoredReader) Read(p []byte) (int, error) {
 	e := w.a.e
 	t0 := time.Now()
 	stop := w.a.stop
 	if w.timer == nil {
 		w.timer = time.AfterFunc(time.Hour, func() {
-			// Something may have come, only not as much as was worth waking up for.
-			if !w.waker.rouse(func() { w.timer.Reset(e.idle()) }) {
+			// Data may have arrived without reaching the low-water mark.
+			if !w.lowWaterMark.wakeReader(func() { w.timer.Reset(e.idle()) }) {
 				stop(errStalled)
 			}
 		})
 	}
 	w.timer.Reset(e.idle())
-	w.waker.begin(w.left)
+	w.lowWaterMark.begin(w.left)
 	e.active.Add(1)
 	n, err := w.a.Body.Read(p)
 	active := e.active.Add(-1) + 1
-	w.waker.end()
+	w.lowWaterMark.end()
 	stalled := !w.timer.Stop()
 	w.n += int64(n)
 	w.left -= int64(n)
-	e.moved.Add(int64(n))
+	e.bytesReceived.Add(int64(n))
 	if err != nil && err != io.EOF {
 		if stalled {
 			err = errStalled
@@ -370,23 +371,24 @@ func (w *watched) Read(p []byte) (int, error) {
 		return n, err
 	}
 	if w.began.IsZero() {
-		w.began, w.moved = t0, e.moved.Load()-int64(n)
+		w.began, w.bytesReceived = t0, e.bytesReceived.Load()-int64(n)
 	}
 	w.busy += time.Since(t0)
 	w.got += int64(n)
 	if w.busy >= w.window {
-		if w.trickles(active) {
-			return n, errTrickles
+		if w.tooSlow(active) {
+			return n, errTooSlow
 		}
 		w.busy, w.got, w.began = 0, 0, time.Time{}
 	}
 	return n, err
 }
 
-// trickles judges a window. A connection is slow if it is below the floor and either alone in that (the
-// others of this host get four times as much), or the whole host is below it. In the latter case
-// reconnecting may not help, so the floor sinks: a registry that is slow as a whole is put up with.
-func (w *watched) trickles(active int64) bool {
+// tooSlow reports whether to abandon the connection at the end of a measurement window. Its rate must be below the
+// endpoint's floor. In addition, either the host's connections average four times that rate, or the whole host is below
+// the floor. Reconnecting may not help in the latter case, so each abandoned connection lowers a registry's floor until
+// its rate is tolerated. A mirror's floor is never lowered.
+func (w *monitoredReader) tooSlow(active int64) bool {
 	e := w.a.e
 	floor := float64(e.floor.Load())
 	rate := float64(w.got) / w.busy.Seconds()
@@ -396,7 +398,7 @@ func (w *watched) trickles(active int64) bool {
 		}
 		return false
 	}
-	whole := float64(e.moved.Load()-w.moved) / time.Since(w.began).Seconds()
+	whole := float64(e.bytesReceived.Load()-w.bytesReceived) / time.Since(w.began).Seconds()
 	if active > 1 && whole >= floor && rate > whole/float64(active)/4 {
 		return false
 	}

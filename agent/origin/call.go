@@ -13,19 +13,19 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// What an endpoint must be capable of to be asked.
-type need int
+// A capability is what an endpoint must support to receive a call.
+type capability int
 
 const (
-	needPull need = iota
+	needPull capability = iota
 	needResolve
 	needPush
 )
 
-// A call is one question to a registry, whichever of its endpoints answers.
+// A call is one registry API operation, which any capable endpoint may serve.
 type call struct {
 	kind   Kind
-	op     string // for people
+	op     string // description for error messages
 	method string // "" is GET
 	path   string // below the repository: "manifests/latest"
 	abs    *url.URL
@@ -33,10 +33,10 @@ type call struct {
 	header http.Header
 	body   func() (io.ReadCloser, error) // nil: none
 	size   int64
-	need   need
+	need   capability
 	digest ztoc.Digest
-	rng    ztoc.Range // of a blob; zero: all
-	status []int      // what is an answer, besides 200
+	rng    ztoc.Range // range of a blob; zero means the whole blob
+	status []int      // accepted status codes besides 200
 	probe  bool       // a HEAD request that some registries refuse although they allow the GET
 	tried  int
 	slow   chan<- struct{} // signalled when the endpoint is slow to respond; may be nil
@@ -45,47 +45,47 @@ type call struct {
 // download reports whether c fetches bytes of a blob.
 func (c *call) download() bool { return c.kind == KindBlob && c.method == "" }
 
-// optional reports whether a failure of c leaves the endpoint's standing unchanged.
+// optional reports whether a failure of c should not put the endpoint in back-off.
 func (c *call) optional(ctx context.Context) bool { return c.kind == KindReferrers || isOptional(ctx) }
 
-func (c *call) answers(status int) bool {
+func (c *call) acceptsStatus(status int) bool {
 	return status == http.StatusOK || slices.Contains(c.status, status)
 }
 
-// patience is how long one operation has got nothing useful.
-type patience struct {
+// A retryBudget limits how long an operation is retried without making progress.
+type retryBudget struct {
 	max   time.Duration
 	since time.Time
-	tries int // failures since then
+	tries int // failures since the last progress
 }
 
-func newPatience(d time.Duration) *patience { return &patience{max: d, since: time.Now()} }
+func newRetryBudget(d time.Duration) *retryBudget { return &retryBudget{max: d, since: time.Now()} }
 
-// progress starts the patience afresh.
-func (p *patience) progress() { p.since, p.tries = time.Now(), 0 }
+// progress resets the budget.
+func (p *retryBudget) progress() { p.since, p.tries = time.Now(), 0 }
 
-// A verdict is what a failure of one endpoint means for the call.
-type verdict int
+// A retryPolicy says how a call continues after one endpoint has failed.
+type retryPolicy int
 
 const (
-	elsewhere verdict = iota // this endpoint has said no; another may say yes
-	again                    // nobody has said no: ask again, here or elsewhere
+	tryOtherEndpoint retryPolicy = iota // final for this endpoint, but another may succeed
+	retryLater                          // temporary: retry this endpoint or another
 )
 
-// A refusal is one endpoint's failure to answer.
-type refusal struct {
-	verdict verdict
-	after   time.Duration // not before this; 0: as the back-off says
-	err     *Error
+// An endpointError is the failure of a call at one endpoint.
+type endpointError struct {
+	retryPolicy retryPolicy
+	after       time.Duration // minimum delay before a retry; 0 means the normal back-off
+	err         *Error
 }
 
-func (r *refusal) Error() string { return r.err.Error() }
-func (r *refusal) Unwrap() error { return r.err }
+func (r *endpointError) Error() string { return r.err.Error() }
+func (r *endpointError) Unwrap() error { return r.err }
 
 // path is the path of a call below an endpoint's root.
 func (r *remote) path(c *call) string { return r.ref.Repository + "/" + c.path }
 
-// url is where a call goes at an endpoint whose root is root.
+// url returns the URL of a call under the API root of e.
 func (e *endpoint) url(root *url.URL, ref Reference, c *call) *url.URL {
 	q := url.Values{}
 	maps.Copy(q, c.query)
@@ -98,7 +98,7 @@ func (e *endpoint) url(root *url.URL, ref Reference, c *call) *url.URL {
 	}
 	u := root.JoinPath(e.repository(ref), path)
 	if c.abs != nil {
-		cp := *c.abs // its query is kept to the letter: it may be signed
+		cp := *c.abs // keep the query verbatim, because it may be signed
 		u = &cp
 	}
 	if extra := q.Encode(); extra != "" {

@@ -11,18 +11,18 @@ import (
 	"github.com/muster-hpc/muster/agent/origin/internal/credentials"
 )
 
-// A Credential is what a host is shown. At most one of its three forms is used: a registry token as it
-// is, an identity token (OAuth2 refresh token), or user and password. The zero Credential is anonymous.
+// A Credential authenticates requests to a host. At most one of its three forms is used: a registry token as it is, an
+// identity token (OAuth2 refresh token), or user and password. The zero Credential is anonymous.
 type Credential struct {
 	Username, Password string
 	IdentityToken      string
 	RegistryToken      string
 }
 
-// Empty reports whether there is nothing to show.
+// Empty reports whether c is anonymous.
 func (c Credential) Empty() bool { return c == Credential{} }
 
-// String hides everything: credentials end in logs by accident.
+// String omits all secrets, because credentials can end up in logs by accident.
 func (c Credential) String() string {
 	if c.Empty() {
 		return "anonymous"
@@ -30,14 +30,14 @@ func (c Credential) String() string {
 	return "credential of " + clean(cmp.Or(c.Username, "a token holder"))
 }
 
-// GoString hides everything too.
+// GoString omits all secrets too.
 func (c Credential) GoString() string { return c.String() }
 
-// Credentials finds the credential for a repository ("group/name") of a host ("docker.io", "ghcr.io",
-// "mirror:5000"). Mirrors are asked for under their own host, so that nothing leaks from one to the other.
+// Credentials finds the credential for a repository ("group/name") of a host ("docker.io", "ghcr.io", "mirror:5000"). A
+// mirror's credential is looked up under the mirror's own host, so that credentials do not leak between hosts.
 type Credentials func(ctx context.Context, host, repository string) (Credential, error)
 
-// Static is the same credential for one host and none for others.
+// Static returns a lookup that yields c for one host, and no credential for others.
 func Static(host string, c Credential) Credentials {
 	return func(_ context.Context, h, _ string) (Credential, error) {
 		if h == host {
@@ -67,8 +67,8 @@ func Docker() Credentials {
 	}
 }
 
-// CredentialFiles lists paths of which one exists if Docker can find anything for a user whose environment has
-// only HOME and PATH. It lets a privileged caller avoid starting a process as that user.
+// CredentialFiles lists paths of which at least one must exist for [Docker] to find credentials for a user whose
+// environment has only HOME and PATH. It lets a privileged caller avoid starting a process as that user.
 func CredentialFiles(home string, uid uint32) []string {
 	files := append(credentials.DefaultFiles(home, int(uid)), home+"/.config/containers")
 	if conf, _ := loadRegistriesConf(); len(conf.CredentialHelpers) > 0 {
@@ -89,7 +89,7 @@ func AuthFile(path string) Credentials {
 	}
 }
 
-// A search narrows a lookup. It travels in the context, for Credentials that have several candidates.
+// A search restricts a credential lookup. It is passed in the context, for Credentials that have several candidates.
 type search struct {
 	rejected []Credential
 	indirect bool // the host is a mirror or a redirect target

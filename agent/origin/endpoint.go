@@ -26,20 +26,20 @@ type endpoint struct {
 	other  *http.Client           // for hosts it redirects to: no client certificates, no headers of hosts.toml
 	scheme atomic.Pointer[string] // overrides cfg.base.Scheme; see switchScheme
 
-	schemeKnown atomic.Bool  // it has responded over the current scheme
-	answered    atomic.Bool  // it has served a request
-	noRange     atomic.Bool  // it ignored the latest Range header
-	fullStatus  atomic.Bool  // its latest response to a range was 200, which is legitimate if the range is the whole blob
-	lastResort  atomic.Bool  // a mirror that had to be used while in back-off: it gets the registry's timeouts
-	floor       atomic.Int64 // minimum rate; sinks while everything here is slow
-	active      atomic.Int64 // bodies being waited for
-	moved       atomic.Int64 // bytes received, for the rate of the whole host
+	schemeKnown   atomic.Bool  // it has responded over the current scheme
+	answered      atomic.Bool  // it has served a request
+	noRange       atomic.Bool  // it ignored the latest Range header
+	fullStatus    atomic.Bool  // its latest response to a range was 200, which is legitimate if the range is the whole blob
+	lastResort    atomic.Bool  // a mirror that had to be used while in back-off: it gets the registry's timeouts
+	floor         atomic.Int64 // minimum rate in bytes per second; lowered while the whole endpoint is slow
+	active        atomic.Int64 // number of body reads in progress
+	bytesReceived atomic.Int64 // bytes received, for the rate of the whole host
 
-	misses  memo.Map[string, bool]      // paths for which a mirror's 404 is trusted
-	wrong   memo.Map[ztoc.Digest, bool] // blobs for which it is the last choice
-	signed  memo.Map[ztoc.Digest, *url.URL]
-	auths   *lru.Cache[string, *authorizer] // by scope
-	targets *lru.Cache[url.URL, *endpoint]  // registries that it redirects to
+	misses       memo.Map[string, bool]      // paths for which a mirror's 404 is trusted
+	corruptBlobs memo.Map[ztoc.Digest, bool] // blobs that it has served corrupt, and for which it is the last choice
+	signed       memo.Map[ztoc.Digest, *url.URL]
+	auths        *lru.Cache[string, *authorizer] // by scope
+	targets      *lru.Cache[url.URL, *endpoint]  // registries that it redirects to
 
 	mu      sync.Mutex
 	paused  time.Time // no request before then, at the endpoint's demand
@@ -50,9 +50,9 @@ type endpoint struct {
 const (
 	mirrorBackoff    = 30 * time.Second // doubled with each consecutive failure
 	maxMirrorBackoff = 5 * time.Minute
-	missLife         = time.Minute
-	maxPause         = time.Minute // jobs share a client; a host that wants a longer pause says so again
-	wrongLife        = 10 * time.Minute
+	missTTL          = time.Minute
+	maxPause         = time.Minute // limited because jobs share a client; a host that needs longer sends Retry-After again
+	corruptTTL       = 10 * time.Minute
 )
 
 // endpoint makes the endpoint of a configured host. The caller holds Client.mu.
@@ -70,7 +70,7 @@ func (c *Client) newEndpoint(h hostConfig) *endpoint {
 		c: c, host: h.base.Host, mirror: h.mirror, cfg: h,
 		auths: newCache[string, *authorizer](), targets: newCache[url.URL, *endpoint](),
 	}
-	e.misses.Size, e.wrong.Size, e.signed.Size = cacheEntries, cacheEntries, cacheEntries
+	e.misses.Size, e.corruptBlobs.Size, e.signed.Size = cacheEntries, cacheEntries, cacheEntries
 	e.floor.Store(c.o.MinRate)
 	return e
 }
@@ -100,7 +100,7 @@ func (e *endpoint) idle() time.Duration {
 	return e.c.o.Idle
 }
 
-// baseURL is the API's root as it is spoken to now.
+// baseURL returns the API root, with the scheme currently in use.
 func (e *endpoint) baseURL() url.URL {
 	u := e.cfg.base
 	if s := e.scheme.Load(); s != nil {
@@ -120,15 +120,15 @@ func (e *endpoint) can(c *call) bool {
 	}
 }
 
-// sleeps is how much longer requests to e are paused.
-func (e *endpoint) sleeps(now time.Time) time.Duration {
+// pauseRemaining returns how much longer requests to e are paused.
+func (e *endpoint) pauseRemaining(now time.Time) time.Duration {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	return e.paused.Sub(now)
 }
 
-// quiet pauses all requests to e for d, up to maxPause.
-func (e *endpoint) quiet(d time.Duration) {
+// pauseFor pauses all requests to e for d, up to maxPause.
+func (e *endpoint) pauseFor(d time.Duration) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if t := time.Now().Add(min(d, maxPause)); t.After(e.paused) {
@@ -147,8 +147,8 @@ func (e *endpoint) failed(started time.Time) {
 	e.fails++
 }
 
-// worked notes a success. It ends the back-off if the request was sent in spite of it.
-func (e *endpoint) worked(despiteBackoff bool) {
+// recordSuccess records a successful request. It ends the back-off if the request was sent in spite of it.
+func (e *endpoint) recordSuccess(despiteBackoff bool) {
 	e.answered.Store(true)
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -171,7 +171,7 @@ func (e *endpoint) rank(c *call) (n int) {
 	if e.demoted() {
 		n += 2
 	}
-	if e.wrong.Has(c.digest) {
+	if e.corruptBlobs.Has(c.digest) {
 		n += 4
 	}
 	return n
@@ -179,7 +179,7 @@ func (e *endpoint) rank(c *call) (n int) {
 
 // reject makes e the last choice for a blob for a while.
 func (e *endpoint) reject(d ztoc.Digest) {
-	e.wrong.Put(d, true, wrongLife)
+	e.corruptBlobs.Put(d, true, corruptTTL)
 	e.signed.Put(d, nil, 0) // the redirect target may be at fault
 }
 
@@ -206,8 +206,8 @@ func (e *endpoint) auth(repository string, push bool) *authorizer {
 	return a
 }
 
-// expiry is until when a signed URL is used again: what it says itself in the ways S3, Google and Azure
-// do, less a margin; else a guess that a refusal corrects.
+// expiry returns the time until which a signed URL is reused. It reads the expiration parameters of S3, Google and
+// Azure, and subtracts a margin. Without them it guesses, which is safe because a refused URL is renewed.
 func expiry(u *url.URL, now time.Time) time.Time {
 	const guess, margin = 5 * time.Minute, 10 * time.Second
 	q := u.Query()
@@ -230,7 +230,7 @@ func expiry(u *url.URL, now time.Time) time.Time {
 	return end.Add(-min(margin, max(0, end.Sub(now)/4)))
 }
 
-// jitter is a random duration up to the nth step of an exponential: 0.2 s doubled up to 10 s.
+// jitter returns a random delay for retry n. Its upper bound starts at 0.2 s and doubles up to 10 s.
 func jitter(n int) time.Duration {
 	return time.Duration(rand.Int64N(int64(min(200*time.Millisecond<<min(n, 10), 10*time.Second)))) + time.Millisecond
 }

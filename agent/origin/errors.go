@@ -15,45 +15,45 @@ import (
 	"unicode"
 )
 
-// What callers decide on. Every error of this package that is not the end of a context wraps one of them.
+// Errors that callers can test for with errors.Is. Except for context errors, every error of this package wraps one of them.
 var (
-	ErrUsage        = errors.New("wrong usage")                   // a name or option that cannot be right
-	ErrNotFound     = errors.New("not found")                     // the origin answers, and has no such thing
+	ErrUsage        = errors.New("wrong usage")                   // an invalid name or option
+	ErrNotFound     = errors.New("not found")                     // the origin responded that the object does not exist
 	ErrUnauthorized = errors.New("not authorised")                // no credentials, or they were refused
-	ErrUnreachable  = errors.New("registry unreachable")          // no useful answer within the patience allowed
-	ErrTooMany      = errors.New("too many requests")             // the registry limits us for longer than the patience allowed
-	ErrDigest       = errors.New("content does not match digest") // bytes or sizes that are not what was named
-	ErrProtocol     = errors.New("unusable answer")               // answers that no registry may give, after asking everywhere
+	ErrUnreachable  = errors.New("registry unreachable")          // no usable response before the timeout
+	ErrTooMany      = errors.New("too many requests")             // rate limiting lasts beyond the timeout
+	ErrDigest       = errors.New("content does not match digest") // the content or size differs from its descriptor
+	ErrProtocol     = errors.New("unusable answer")               // an invalid response, and no other endpoint succeeded
 	ErrPlatform     = errors.New("no such platform")              // the image exists, not for this platform
 	ErrUnsupported  = errors.New("not supported")                 // a format muster does not handle: schema 1, foreign layers, artifacts
 )
 
-// An Error says what was asked, of whom, what came back and what to try next. It never holds
-// credentials nor the query of a URL, which may be a signature.
+// An Error describes a failed operation: the request, the host, the response and a remedy. It never contains
+// credentials or the query of a URL, which may be a signature.
 type Error struct {
-	Op      string // what was asked for: "manifest latest", "blob sha256:…"
-	Image   string // the image as people write it
-	Host    string // who answered, or did not
+	Op      string // the operation: "manifest latest", "blob sha256:…"
+	Image   string // the image reference
+	Host    string // the host that was contacted
 	Status  int    // HTTP status; 0 if there was none
-	Message string // the registry's own words, shortened, or the cause below HTTP
-	Next    string // what to try; may be empty
+	Message string // the registry's message, shortened, or the transport error
+	Next    string // suggested remedy; may be empty
 	Err     error  // one of the sentinels
-	Cause   error  // what lies below, for errors.Is and As; may be nil
+	Cause   error  // underlying error, for errors.Is and As; may be nil
 
-	RetryAfter time.Duration // how long the host wants to be left alone; 0: it has not said
+	RetryAfter time.Duration // the delay that the host requested; 0 if none
 
-	jobNext string // replaces Next for the user of a job; see Explain
-	retries string // how often the request was repeated, for the log
+	jobRemedy string // replaces Next for the user of a job; see Explain
+	retries   string // how often the request was repeated, for the log
 }
 
 func (e *Error) Error() string {
-	if next := cmp.Or(e.Next, usualNext[e.Err]); next != "" {
+	if next := cmp.Or(e.Next, defaultRemedy[e.Err]); next != "" {
 		return e.details() + "; " + next
 	}
 	return e.details()
 }
 
-// details is the error without what to try next.
+// details returns the error text without the remedy.
 func (e *Error) details() string {
 	var b strings.Builder
 	if e.Image != "" {
@@ -78,8 +78,8 @@ func (e *Error) details() string {
 	return b.String()
 }
 
-// usualNext is what to try where nothing better is known.
-var usualNext = map[error]string{
+// defaultRemedy holds the remedies for errors whose Next is empty.
+var defaultRemedy = map[error]string{
 	ErrUnreachable: "try again later",
 	ErrTooMany:     "try again later",
 	ErrDigest:      "try again, and tell the registry's administrator if the data is still corrupt",
@@ -113,7 +113,8 @@ func (e registryError) String() string {
 	return strings.Join(slices.DeleteFunc(parts, func(s string) bool { return s == "" }), ": ")
 }
 
-// detail often has the only reason for a refusal. A structured one is left out where it just repeats the request.
+// detail returns the error's detail field, which is often the only explanation of a refusal. A structured detail is
+// omitted if it just repeats the request.
 func (e registryError) detail() string {
 	if text, ok := e.Detail.(string); ok || e.Detail == nil {
 		return text
@@ -160,7 +161,7 @@ func registryMessage(contentType string, body []byte) string {
 
 var reQuery = regexp.MustCompile(`\?[^\s"'<>]+`)
 
-// clean makes foreign text fit for one line of a terminal or log.
+// clean sanitizes untrusted text for one line of a terminal or log, and removes URL queries.
 func clean(s string) string {
 	s = reQuery.ReplaceAllString(s, "?…")
 	s = strings.Map(func(r rune) rune {
@@ -179,8 +180,8 @@ func clean(s string) string {
 	return s
 }
 
-// bare strips what net/http wraps around a cause: its text has the whole URL, signed query included.
-func bare(err error) error {
+// unwrapURLError strips the url.Error wrappers from err, because their text contains the whole URL with its signed query.
+func unwrapURLError(err error) error {
 	for {
 		var u *url.Error
 		if !errors.As(err, &u) {

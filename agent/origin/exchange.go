@@ -25,7 +25,7 @@ type exchange struct {
 	root   url.URL
 	start  *url.URL // at the endpoint itself
 	next   *url.URL
-	signed *url.URL // the cached redirect for this blob, by the pointer it is cached as
+	signed *url.URL // the cached redirect for this blob; dropSigned compares it by pointer
 
 	hops, expired, renewals int
 	refusals                map[refusalKey]int
@@ -37,8 +37,9 @@ type refusalKey struct {
 	cred Credential
 }
 
-// ask sends a call to one endpoint. The error is a *refusal or the end of ctx.
-func (r *remote) ask(ctx context.Context, e *endpoint, c *call) (*answer, error) {
+// callEndpoint sends a call to one endpoint. If the endpoint fails, the error is an *endpointError. If ctx is done, it
+// is the context's cause.
+func (r *remote) callEndpoint(ctx context.Context, e *endpoint, c *call) (*response, error) {
 	root := e.baseURL()
 	a, err := r.exchange(ctx, e, c, root)
 	if err != nil && ctx.Err() == nil && e.switchScheme(root.Scheme, err) {
@@ -47,7 +48,7 @@ func (r *remote) ask(ctx context.Context, e *endpoint, c *call) (*answer, error)
 	return a, err
 }
 
-func (r *remote) exchange(ctx context.Context, e *endpoint, c *call, root url.URL) (*answer, error) {
+func (r *remote) exchange(ctx context.Context, e *endpoint, c *call, root url.URL) (*response, error) {
 	x := &exchange{r: r, e: e, c: c, root: root, start: e.url(&root, r.ref, c), refusals: map[refusalKey]int{}}
 	x.next = x.start
 	if signed, ok := e.signed.Get(c.digest); ok && c.download() {
@@ -56,7 +57,7 @@ func (r *remote) exchange(ctx context.Context, e *endpoint, c *call, root url.UR
 	for {
 		a, err := x.step(ctx)
 		if err != nil {
-			e.dropSigned(c.digest, x.signed) // the registry may know another host
+			e.dropSigned(c.digest, x.signed) // the registry may redirect to another host next time
 		}
 		if a != nil || err != nil {
 			return a, err
@@ -65,7 +66,7 @@ func (r *remote) exchange(ctx context.Context, e *endpoint, c *call, root url.UR
 }
 
 // step sends one request. It returns neither a response nor an error when another must follow.
-func (x *exchange) step(ctx context.Context) (*answer, error) {
+func (x *exchange) step(ctx context.Context) (*response, error) {
 	auth := x.authorizer()
 	var sent authorization
 	if auth != nil {
@@ -83,11 +84,11 @@ func (x *exchange) step(ctx context.Context) (*answer, error) {
 		a.StatusCode = http.StatusPartialContent
 	}
 	status := a.StatusCode
-	if auth != nil && (x.c.answers(status) || isRedirect(status)) {
-		auth.worked(sent)
+	if auth != nil && (x.c.acceptsStatus(status) || isRedirect(status)) {
+		auth.recordSuccess(sent)
 	}
 	switch {
-	case x.c.answers(status):
+	case x.c.acceptsStatus(status):
 		return a, nil
 	case isRedirect(status):
 		return nil, x.follow(a)
@@ -95,7 +96,7 @@ func (x *exchange) step(ctx context.Context) (*answer, error) {
 		// The caller asks again with GET, so neither the token nor a signed URL is suspected.
 	case auth != nil && x.needsToken(status, auth, sent):
 		return nil, x.authenticate(ctx, a, auth, sent)
-	case auth == nil && x.c.kind == KindBlob && !later(status) && status != http.StatusRequestedRangeNotSatisfiable:
+	case auth == nil && x.c.kind == KindBlob && !retryableStatus(status) && status != http.StatusRequestedRangeNotSatisfiable:
 		return nil, x.renewSignedURL(ctx, a)
 	}
 	return nil, x.r.status(x.e, x.c, a)
@@ -123,14 +124,14 @@ func (x *exchange) authorizer() *authorizer {
 	return x.e.redirectTarget(x.next).auth(m[1], false)
 }
 
-func (x *exchange) follow(a *answer) error {
+func (x *exchange) follow(a *response) error {
 	next, err := a.Location()
 	a.drop(nil)
 	if x.hops++; err != nil || x.hops > maxHops || next.Host == "" || next.Scheme != "http" && next.Scheme != "https" {
-		return a.refuse(x.r, x.c, elsewhere, ErrProtocol, "an invalid or endless redirect", "")
+		return a.closeWithError(x.r, x.c, tryOtherEndpoint, ErrProtocol, "an invalid or endless redirect", "")
 	}
 	if x.c.kind == KindUpload {
-		return a.refuse(x.r, x.c, elsewhere, ErrProtocol, "it redirects an upload to "+next.Host, "")
+		return a.closeWithError(x.r, x.c, tryOtherEndpoint, ErrProtocol, "it redirects an upload to "+next.Host, "")
 	}
 	next.User = nil
 	if x.c.download() && !sameOrigin(next, &x.root) {
@@ -142,10 +143,10 @@ func (x *exchange) follow(a *answer) error {
 }
 
 // renewSignedURL starts over at the registry: the URL has expired, or the storage does not have the blob yet.
-func (x *exchange) renewSignedURL(ctx context.Context, a *answer) error {
+func (x *exchange) renewSignedURL(ctx context.Context, a *response) error {
 	x.e.dropSigned(x.c.digest, x.signed)
 	if x.expired++; x.expired > maxExpired {
-		return a.refuse(x.r, x.c, elsewhere, ErrNotFound, "the storage that "+x.e.host+" redirects to refuses", "tell the registry's administrator")
+		return a.closeWithError(x.r, x.c, tryOtherEndpoint, ErrNotFound, "the storage that "+x.e.host+" redirects to refuses", "tell the registry's administrator")
 	}
 	a.drop(nil)
 	x.next, x.signed, x.hops = x.start, nil, 0
@@ -167,8 +168,8 @@ func (x *exchange) needsToken(status int, auth *authorizer, sent authorization) 
 }
 
 // authenticate obtains a new Authorization header after sent was refused.
-func (x *exchange) authenticate(ctx context.Context, a *answer, auth *authorizer, sent authorization) error {
-	no := a.refuse(x.r, x.c, elsewhere, ErrUnauthorized, "", auth.e.loginHint())
+func (x *exchange) authenticate(ctx context.Context, a *response, auth *authorizer, sent authorization) error {
+	epErr := a.closeWithError(x.r, x.c, tryOtherEndpoint, ErrUnauthorized, "", auth.e.loginHint())
 	if !x.restarted && auth.everWorked() && sent.otherRealm(a.Header) {
 		// nvcr.io answers an expired token with a token server that refuses anonymous users.
 		x.restarted = true
@@ -181,13 +182,13 @@ func (x *exchange) authenticate(ctx context.Context, a *answer, auth *authorizer
 	}
 	limit := 2
 	if auth.everWorked() && !x.c.optional(ctx) {
-		limit = 7 // this is expiry, and a fast rotation can win a race
+		limit = 7 // the token has expired; with fast rotation, its replacement may expire before use too
 	}
 	n := x.refusals[key]
 	if x.renewals++; x.renewals > maxRenewals || n >= limit && !auth.reject(sent.cred) {
 		auth.forgetRejected()
-		sent.explain(no.err)
-		return no
+		sent.explain(epErr.err)
+		return epErr
 	}
 	if n > 2 {
 		if err := sleep(ctx, jitter(n-3)); err != nil {
@@ -196,7 +197,7 @@ func (x *exchange) authenticate(ctx context.Context, a *answer, auth *authorizer
 	}
 	err := auth.renew(ctx, sent, a.Header)
 	if errors.Is(err, errNoChallenge) {
-		return no
+		return epErr
 	}
 	var cause *Error
 	if !errors.As(err, &cause) {
@@ -211,8 +212,8 @@ func (x *exchange) authenticate(ctx context.Context, a *answer, auth *authorizer
 		failure.Next = auth.e.loginHint()
 	}
 	if Unavailable(failure.Err) {
-		return &refusal{verdict: again, after: failure.RetryAfter, err: &failure}
+		return &endpointError{retryPolicy: retryLater, after: failure.RetryAfter, err: &failure}
 	}
 	auth.discard(sent) // later calls start over
-	return &refusal{verdict: elsewhere, err: &failure}
+	return &endpointError{retryPolicy: tryOtherEndpoint, err: &failure}
 }

@@ -13,8 +13,8 @@ import (
 	"syscall"
 )
 
-// Summary is the error for a user: one sentence of cause, without the image, and one of remedy, which may be empty.
-// Error has the details for a log.
+// Summary describes the error for a user: a cause without the image's name, and a remedy, which may be empty. The Error
+// method returns the details for a log.
 func (e *Error) Summary() (cause, remedy string) {
 	cause = e.Err.Error()
 	if e.Op != "" && (e.Host == "" || !strings.HasPrefix(e.Op, "manifest ")) { // the image says which manifest
@@ -26,16 +26,16 @@ func (e *Error) Summary() (cause, remedy string) {
 	if e.Status != 0 {
 		cause += fmt.Sprint(": HTTP ", e.Status)
 	}
-	if message := e.news(); message != "" {
+	if message := e.informativeMessage(); message != "" {
 		cause += ": " + message
 	}
-	return strings.ReplaceAll(cause, "; ", ", "), cmp.Or(e.Next, usualNext[e.Err])
+	return strings.ReplaceAll(cause, "; ", ", "), cmp.Or(e.Next, defaultRemedy[e.Err])
 }
 
 var errorCode = regexp.MustCompile(`^([A-Z][A-Z_]{3,})(?:: |$)`)
 
-// news is the message without OCI's error code, or nothing if it only repeats that code or the status.
-func (e *Error) news() string {
+// informativeMessage returns the message without its OCI error code, or "" if it only repeats that code or the status.
+func (e *Error) informativeMessage() string {
 	message, code := e.Message, ""
 	if m := errorCode.FindStringSubmatch(message); m != nil && e.Status != 0 {
 		message, code = message[len(m[0]):], strings.ReplaceAll(m[1], "_", " ")
@@ -57,7 +57,7 @@ func Explain(image string, err error) error {
 	}
 	cause, remedy := e.Summary()
 	text := "image " + image + ": " + cause
-	remedy = cmp.Or(e.jobNext, remedy)
+	remedy = cmp.Or(e.jobRemedy, remedy)
 	if remedy != "" {
 		text += "; " + remedy
 	}
@@ -77,36 +77,36 @@ func (e *explained) Unwrap() error { return e.err }
 func (c *Client) transportError(registry, host string, cause error) (_ *Error, permanent bool) {
 	e := &Error{
 		Host: host, Message: clean(cause.Error()), Err: ErrUnreachable, Cause: cause,
-		Next:    "check the network, the proxy settings and that the registry is running",
-		jobNext: "try again later, or ask an administrator whether the nodes can reach the registry",
+		Next:      "check the network, the proxy settings and that the registry is running",
+		jobRemedy: "try again later, or ask an administrator whether the nodes can reach the registry",
 	}
 	var dns *net.DNSError
 	var op *net.OpError
 	var errno syscall.Errno
 	var certificate *tls.CertificateVerificationError
 	switch {
-	case errors.Is(cause, errReach):
-		e.Err, e.Next, e.jobNext = ErrUnauthorized, reachNext, ""
+	case errors.Is(cause, errAddressDenied):
+		e.Err, e.Next, e.jobRemedy = ErrUnauthorized, addressDeniedRemedy, ""
 		return e, true
 	case errors.As(cause, new(x509.UnknownAuthorityError)):
 		e.Message = "its TLS certificate is from an unknown authority"
 		e.Next = "copy the authority's certificate to ~/.config/containers/certs.d/" + registry + "/ca.crt, or name it in that registry's hosts.toml"
-		e.jobNext = "ask an administrator to add the authority's certificate to " + c.o.CertsDir + "/" + registry + " on the nodes"
+		e.jobRemedy = "ask an administrator to add the authority's certificate to " + c.o.CertsDir + "/" + registry + " on the nodes"
 		return e, true
 	case errors.As(cause, &certificate):
 		e.Message = "its TLS certificate is not valid (" + clean(strings.TrimPrefix(certificate.Err.Error(), "x509: ")) + ")"
-		e.Next, e.jobNext = "check the registry's name, or tell its administrator", ""
+		e.Next, e.jobRemedy = "check the registry's name, or tell its administrator", ""
 		return e, true
 	case errors.As(cause, new(tls.RecordHeaderError)), strings.Contains(cause.Error(), "server gave HTTP response to HTTPS client"):
 		e.Message = "it does not use TLS"
 		e.Next = "if that is intended, add --origin-plain-http " + host
-		e.jobNext = "if that is intended, ask an administrator to add " + host + " to origin.plain-http"
+		e.jobRemedy = "if that is intended, ask an administrator to add " + host + " to origin.plain-http"
 		return e, true
 	case errors.As(cause, &op) && op.Op == "proxyconnect":
 		e.Message = "cannot connect to the proxy: " + clean(op.Err.Error())
 	case errors.As(cause, &dns) && dns.IsNotFound:
 		e.Message = "DNS does not know " + clean(dns.Name)
-		e.Next, e.jobNext = "check the spelling of the registry's name", ""
+		e.Next, e.jobRemedy = "check the spelling of the registry's name", ""
 	case errors.As(cause, &dns):
 		e.Message = "the DNS lookup of " + clean(dns.Name) + " failed"
 	case errors.As(cause, &errno):

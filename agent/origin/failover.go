@@ -14,17 +14,17 @@ import (
 )
 
 // A failover carries one call through a registry's endpoints. They are tried in order of rank. A slow request is not
-// aborted but hedged with the next endpoint, and the first response wins: a slow mirror may be the only way out.
-// Only the calling goroutine uses its fields.
+// aborted but hedged with the next endpoint, and the first response wins: a slow mirror may be the only reachable
+// source. Only the calling goroutine uses its fields.
 type failover struct {
 	r        *remote
 	c        *call
-	p        *patience
+	p        *retryBudget
 	timeout  time.Duration // for retries, counted from p.since
 	optional bool
 
-	refused map[*endpoint]*refusal // final responses
-	failed  map[*endpoint]*refusal // temporary failures
+	refused map[*endpoint]*endpointError // final responses
+	failed  map[*endpoint]*endpointError // temporary failures
 	retryAt map[*endpoint]time.Time
 	running map[*endpoint]*attempt
 	newest  *attempt // holds back further attempts until it is slow or fails; may be nil
@@ -39,19 +39,19 @@ type attempt struct {
 	cancel  context.CancelCauseFunc
 	slow    chan struct{}
 
-	answer *answer // set before the attempt is sent on failover.done
-	err    error
+	response *response // set before the attempt is sent on failover.done
+	err      error
 }
 
 // do tries the endpoints until one responds, all have refused or the timeout expires.
-func (r *remote) do(ctx context.Context, c *call, p *patience) (*answer, error) {
-	return r.doExcept(ctx, c, p, map[*endpoint]*refusal{})
+func (r *remote) do(ctx context.Context, c *call, p *retryBudget) (*response, error) {
+	return r.doExcept(ctx, c, p, map[*endpoint]*endpointError{})
 }
 
-// doExcept is do without the endpoints in refused, to which it adds.
-func (r *remote) doExcept(ctx context.Context, c *call, p *patience, refused map[*endpoint]*refusal) (*answer, error) {
+// doExcept is like do, but skips the endpoints in refused. It adds those that fail permanently.
+func (r *remote) doExcept(ctx context.Context, c *call, p *retryBudget, refused map[*endpoint]*endpointError) (*response, error) {
 	f := &failover{
-		r: r, c: c, p: p, timeout: p.max, optional: c.optional(ctx), refused: refused, failed: map[*endpoint]*refusal{},
+		r: r, c: c, p: p, timeout: p.max, optional: c.optional(ctx), refused: refused, failed: map[*endpoint]*endpointError{},
 		retryAt: map[*endpoint]time.Time{}, running: map[*endpoint]*attempt{}, done: make(chan *attempt),
 	}
 	if w := watchdogOf(ctx); w != nil {
@@ -71,7 +71,7 @@ func (r *remote) doExcept(ctx context.Context, c *call, p *patience, refused map
 			f.start(ctx, e)
 			continue
 		case e != nil:
-			due = time.After(wait + jitter(0)/2) // calls that share a pause do not end it together
+			due = time.After(wait + jitter(0)/2) // jitter keeps paused calls from resuming all at once
 		case len(f.running) == 0:
 			return nil, f.failure()
 		}
@@ -109,42 +109,42 @@ func (f *failover) start(ctx context.Context, e *endpoint) {
 	go func() {
 		defer func() { f.done <- at }()
 		defer panics.Recover(&at.err)
-		at.answer, at.err = f.r.ask(ctx, e, &c)
+		at.response, at.err = f.r.callEndpoint(ctx, e, &c)
 	}()
 }
 
 // won demotes the mirrors that at has overtaken and ties its context to its response.
-func (f *failover) won(at *attempt) *answer {
-	at.e.worked(at.demoted)
+func (f *failover) won(at *attempt) *response {
+	at.e.recordSuccess(at.demoted)
 	for e, other := range f.running {
 		if e.mirror && other.began.Before(at.began) && !f.optional {
 			e.failed(other.began)
 			e.lastResort.Store(false)
 		}
 	}
-	at.answer.stop = at.cancel // the parent of the request's own context
-	return at.answer
+	at.response.stop = at.cancel // the parent of the request's own context
+	return at.response
 }
 
 // lost records a failed attempt. It returns false if the error is not the endpoint's.
 func (f *failover) lost(at *attempt) bool {
-	var no *refusal
-	if !errors.As(at.err, &no) {
+	var epErr *endpointError
+	if !errors.As(at.err, &epErr) {
 		return false
 	}
 	if f.newest == at {
 		f.newest = nil
 	}
-	if no.err.Err != ErrNotFound && !f.optional && (!f.c.probe || no.verdict == again) {
+	if epErr.err.Err != ErrNotFound && !f.optional && (!f.c.probe || epErr.retryPolicy == retryLater) {
 		at.e.failed(at.began)
 	}
-	if no.verdict == elsewhere {
-		f.refused[at.e] = no
+	if epErr.retryPolicy == tryOtherEndpoint {
+		f.refused[at.e] = epErr
 		delete(f.failed, at.e)
 		return true
 	}
-	f.failed[at.e] = no
-	f.retryAt[at.e] = time.Now().Add(max(no.after, jitter(f.p.tries)))
+	f.failed[at.e] = epErr
+	f.retryAt[at.e] = time.Now().Add(max(epErr.after, jitter(f.p.tries)))
 	f.p.tries++
 	return true
 }
@@ -154,8 +154,8 @@ func (f *failover) cancelRunning() {
 		at.cancel(nil)
 	}
 	for range len(f.running) {
-		if at := <-f.done; at.answer != nil {
-			at.answer.drop(context.Canceled)
+		if at := <-f.done; at.response != nil {
+			at.response.drop(context.Canceled)
 		}
 	}
 }
@@ -167,13 +167,13 @@ func (f *failover) pick() (best *endpoint, wait time.Duration) {
 		if !e.can(f.c) || f.refused[e] != nil || f.running[e] != nil || e.misses.Has(f.r.path(f.c)) {
 			continue
 		}
-		d := max(0, e.sleeps(now), f.retryAt[e].Sub(now))
+		d := max(0, e.pauseRemaining(now), f.retryAt[e].Sub(now))
 		retry := d > 0 || f.failed[e] != nil
 		switch {
 		case retry && now.Add(d).After(f.deadline(e)):
 		case final != nil && (retry || final.err.Err == ErrNotFound && e.demoted()):
-			// The registry has decided, so a broken mirror is not waited for.
-		case len(f.running) > 0 && e.wrong.Has(f.c.digest):
+			// The registry's response is final, so do not wait for a failing mirror.
+		case len(f.running) > 0 && e.corruptBlobs.Has(f.c.digest):
 		case best == nil || d < wait || d == wait && e.rank(f.c) < best.rank(f.c):
 			best, wait = e, d
 		}
@@ -184,16 +184,16 @@ func (f *failover) pick() (best *endpoint, wait time.Duration) {
 // deadline is when retries of e end. A host name that has never resolved is probably mistyped.
 func (f *failover) deadline(e *endpoint) time.Time {
 	var dns *net.DNSError
-	if no := f.failed[e]; no != nil && !e.answered.Load() && errors.As(no.err, &dns) && dns.IsNotFound {
+	if epErr := f.failed[e]; epErr != nil && !e.answered.Load() && errors.As(epErr.err, &dns) && dns.IsNotFound {
 		return f.p.since.Add(min(f.timeout, 3*time.Second))
 	}
 	return f.p.since.Add(f.timeout)
 }
 
-func (f *failover) registryRefusal() *refusal {
+func (f *failover) registryRefusal() *endpointError {
 	for _, e := range f.r.up.endpoints {
-		if no := f.refused[e]; no != nil && !e.mirror {
-			return no
+		if epErr := f.refused[e]; epErr != nil && !e.mirror {
+			return epErr
 		}
 	}
 	return nil
@@ -206,7 +206,7 @@ func (f *failover) failure() error {
 	first := -1
 	for _, e := range f.r.up.endpoints {
 		before := len(errs)
-		switch pause := e.sleeps(time.Now()); {
+		switch pause := e.pauseRemaining(time.Now()); {
 		case f.refused[e] != nil:
 			errs = append(errs, f.refused[e].err)
 		case f.failed[e] != nil:
@@ -239,7 +239,7 @@ func (f *failover) failure() error {
 }
 
 // exhausted is the error after the last retry.
-func exhausted(last *refusal, p *patience) *Error {
+func exhausted(last *endpointError, p *retryBudget) *Error {
 	e := *last.err
 	if e.RetryAfter = last.after; last.after > 0 {
 		e.Message = strings.TrimPrefix(fmt.Sprintf("%s, retry after %s", e.Message, last.after.Round(time.Second)), ", ")

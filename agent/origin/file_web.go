@@ -62,10 +62,10 @@ func (w *webFile) probe(ctx context.Context) error {
 		kind: KindBlob, op: "file", abs: w.url, need: needPull, digest: w.key(), rng: ztoc.Range{End: 1},
 		header: http.Header{"Range": {"bytes=0-0"}}, status: []int{http.StatusPartialContent},
 	}
-	a, err := w.remote.do(ctx, c, newPatience(w.remote.c.o.ResolveWait))
+	a, err := w.remote.do(ctx, c, newRetryBudget(w.remote.c.o.ResolveWait))
 	if e, ok := errors.AsType[*Error](err); ok && !Unavailable(err) {
 		advised := *e
-		advised.Next, advised.jobNext = w.advice("check the address; if it needs credentials, download the file"), ""
+		advised.Next, advised.jobRemedy = w.advice("check the address; if it needs credentials, download the file"), ""
 		return &advised
 	} else if err != nil {
 		return err
@@ -108,7 +108,7 @@ func (w *webFile) open(ctx context.Context, r ztoc.Range) (io.ReadCloser, error)
 }
 
 // sent reports whether a response is from the version that was probed.
-func (w *webFile) sent(a *answer) bool {
+func (w *webFile) sent(a *response) bool {
 	size := a.ContentLength
 	if cr, ok := parseContentRange(a.Header.Get("Content-Range")); ok {
 		size = cr.size

@@ -14,7 +14,7 @@ type challenge struct {
 	params map[string]string // keys in lower case
 }
 
-// maxHeader bounds what is looked at in one header value; longer ones are cut, never an error.
+// maxHeader limits how much of a header value is parsed. A longer value is not an error.
 const maxHeader = 16 << 10
 
 // challengeItem matches a scheme, or a parameter with a quoted or a bare value.
@@ -39,7 +39,7 @@ func parseChallenges(s string) (out []challenge) {
 	}
 }
 
-// contentRange is what a 206 says it holds: bytes [start, end) of a blob of size, -1 if not told.
+// contentRange is a parsed Content-Range header: bytes [start, end) of a blob. size is -1 if unknown.
 type contentRange struct{ start, end, size int64 }
 
 var contentRangeValue = regexp.MustCompile(`^\s*bytes ([^-]*)-([^/]*)/(.*?)\s*$`)

@@ -31,11 +31,11 @@ type hostConfig struct {
 	ca         []string    // PEM files
 	clients    [][2]string // certificate and key files; the key may be in the certificate's file
 	header     http.Header
-	dial       time.Duration // 0: not told
-	named      bool          // by the administrator: it is reached wherever it is
+	dial       time.Duration // dial timeout; 0 means the default
+	named      bool          // configured by the administrator, and so exempt from Options.Networks
 
 	mirror          bool
-	ns              string // registry that a proxy is asked about
+	ns              string // value of the ns query parameter, which names the upstream registry to a proxy
 	repository, tag string // replace those of the reference, if set
 	eitherScheme    bool   // both HTTP and HTTPS may be tried
 	indirect        bool   // not the registry that the user named
@@ -84,8 +84,8 @@ func certsError(registry, file string, err error) error {
 	return &Error{Image: registry, Message: clean(file + ": " + err.Error()), Next: "correct the file (containerd's docs/hosts.md describes it)", Err: ErrUsage, Cause: err}
 }
 
-// certsDirNames is the order in which containerd looks: host_port_ (where a colon may not be in a
-// file's name), host:port, _default.
+// certsDirNames returns the directory names in containerd's search order: host_port_ (for systems that forbid colons in
+// file names), host:port, _default.
 func certsDirNames(registry string) []string {
 	var names []string
 	if i := strings.LastIndexByte(registry, ':'); i > 0 && !strings.HasSuffix(registry, "]") {
@@ -95,7 +95,7 @@ func certsDirNames(registry string) []string {
 	return slices.DeleteFunc(names, func(n string) bool { return strings.ContainsAny(n, `/\`) || n == "." || n == ".." })
 }
 
-// tomlHost is a host's table as it stands in the file.
+// tomlHost is a host's table as written in hosts.toml.
 type tomlHost struct {
 	Server       string         `toml:"server"`
 	Capabilities []string       `toml:"capabilities"`
@@ -136,8 +136,8 @@ func parseHosts(b []byte, dir string) (hostsFile, error) {
 	return f, nil
 }
 
-// hostOrder is the names of the host tables as they stand in the file: their order is the order in
-// which mirrors are tried, and a decoded map has lost it.
+// hostOrder returns the names of the host tables in file order. Mirrors are tried in that order, which the decoded map
+// does not preserve.
 func hostOrder(b []byte, hosts map[string]tomlHost) []string {
 	var order []string
 	p := unstable.Parser{}
@@ -156,7 +156,7 @@ func hostOrder(b []byte, hosts map[string]tomlHost) []string {
 			order = append(order, name)
 		}
 	}
-	// What was written in another way (an inline table) comes last, sorted.
+	// Hosts in another syntax, such as an inline table, come last, sorted by name.
 	rest := slices.DeleteFunc(slices.Sorted(maps.Keys(hosts)), func(name string) bool { return slices.Contains(order, name) })
 	return append(order, rest...)
 }
@@ -216,8 +216,8 @@ func (t tomlHost) config(server, dir string) (hostConfig, error) {
 	return c, nil
 }
 
-// hostURL reads a host of a hosts.toml as containerd does: https if it says no scheme, and /v2 is
-// appended unless the path is to be taken as it stands.
+// hostURL parses a host of a hosts.toml as containerd does. The scheme defaults to https, and /v2 is appended unless
+// override is set.
 func hostURL(s string, override bool) (url.URL, error) {
 	if !strings.HasPrefix(s, "http://") && !strings.HasPrefix(s, "https://") {
 		if strings.Contains(s, "://") {
@@ -299,7 +299,8 @@ func clientList(v any, dir string) ([][2]string, error) {
 	return out, nil
 }
 
-// dockerCerts reads a directory without hosts.toml as docker's: *.crt are CAs, X.cert and X.key a client's.
+// dockerCerts reads a certificate directory in Docker's layout, which has no hosts.toml. *.crt files are CAs, and
+// X.cert and X.key are a client certificate and its key.
 func dockerCerts(dir string) (hostsFile, error) {
 	var f hostsFile
 	f.server.pull, f.server.resolve, f.server.push = true, true, true

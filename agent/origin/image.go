@@ -14,7 +14,7 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// Media types that muster decides on.
+// Media types that muster recognizes.
 const (
 	MediaTypeManifest   = string(types.OCIManifestSchema1)
 	MediaTypeConfig     = string(types.OCIConfigJSON)
@@ -24,7 +24,7 @@ const (
 	MediaTypeDockerList = string(types.DockerManifestList)
 )
 
-// MaxDocument bounds manifests, indexes and configs, bytes. Docker's own limit is 4 MiB for manifests.
+// MaxDocument bounds manifests, indexes and configs, in bytes. Docker's own limit is 4 MiB for manifests.
 const MaxDocument = 8 << 20
 
 // maxListed bounds the layers of a manifest and the manifests of an index.
@@ -35,7 +35,7 @@ const MaxLayers = 4096
 
 var errSchema1 = fmt.Errorf("%w: an image of Docker's schema 1; push it again with a current docker or skopeo", ErrUnsupported)
 
-// maxBlob bounds what a descriptor may claim, bytes: sums of sizes must not overflow.
+// maxBlob limits the size in a descriptor, in bytes, so that sums of sizes cannot overflow.
 const maxBlob = 1 << 44
 
 // A Descriptor names a blob or manifest.
@@ -46,14 +46,14 @@ type Descriptor struct {
 	Annotations  map[string]string
 	ArtifactType string
 	Platform     string   // "linux/arm64/v8", for a manifest within an index
-	URLs         []string // where a foreign layer lies
+	URLs         []string // download locations of a foreign layer
 	Content      Content  `json:"-"` // set in Image.Layers
 }
 
-// Ref is the descriptor as ztoc says it.
+// Ref returns the descriptor's digest and size.
 func (d Descriptor) Ref() ztoc.BlobRef { return ztoc.BlobRef{Digest: d.Digest, Size: d.Size} }
 
-// An Image is a reference resolved for one platform. Only its digests travel from here on.
+// An Image is a reference resolved for one platform. Later operations identify its content only by digest.
 type Image struct {
 	Ref         Reference
 	Digest      ztoc.Digest // of Manifest
@@ -74,11 +74,11 @@ type Image struct {
 	File *FileSource `json:",omitempty"` // set if Ref names an image file
 }
 
-// read sets what follows from the image's manifest, which is m, and its config.
+// read fills in the fields that derive from the image's manifest m and its config.
 func (i *Image) read(m manifest) (err error) {
 	i.Layers, i.Annotations = m.layers, m.annotations
 	for n, c := range m.contents() {
-		if i.Layers[n].Digest.IsIdentity() && !i.Ref.IsFile() { // it would show, or overwrite, the cached bytes of somebody's file
+		if i.Layers[n].Digest.IsIdentity() && !i.Ref.IsFile() { // it could expose or overwrite the cached data of another user's file
 			return fmt.Errorf("%w: the digest of layer %d is reserved for image files", ErrUnsupported, n+1)
 		}
 		i.Layers[n].Content = c
@@ -94,9 +94,10 @@ func (i *Image) read(m manifest) (err error) {
 	return err
 }
 
-// Reread is an image that somebody else has resolved, as what ref means for a platform. Its manifest and config have to be what their digests name, and all
-// that follows from them is read from them again. A digest in ref has to lead to the manifest; what a tag means can only be believed.
-func (i Image) Reread(ref Reference, wish string) (Image, error) {
+// Reread validates an image that another process has resolved from ref for a platform. It verifies the manifest and
+// config against their digests, and parses them again to recompute the derived fields. A digest in ref must lead to the
+// manifest. The resolution of a tag cannot be verified, and is trusted.
+func (i Image) Reread(ref Reference, platformSpec string) (Image, error) {
 	i.Ref = ref
 	m, err := parseManifest(i.MediaType, i.Manifest)
 	if err == nil {
@@ -109,14 +110,15 @@ func (i Image) Reread(ref Reference, wish string) (Image, error) {
 		err = i.read(m)
 	}
 	if err == nil && ref.Digest != "" && !i.pinsContent(ref.Digest) {
-		err = i.follows(ref.Digest, wish)
+		err = i.checkResolvesFrom(ref.Digest, platformSpec)
 	}
 	return i, err
 }
 
-// follows checks that the image is what a digest means for a platform: that of its manifest, or of an index that leads there.
-func (i Image) follows(from ztoc.Digest, wish string) error {
-	want, err := parsePlatform(wish)
+// checkResolvesFrom checks that the digest from resolves to the image for a platform. It must be the digest of the
+// manifest, or of an index that leads to the manifest.
+func (i Image) checkResolvesFrom(from ztoc.Digest, platformSpec string) error {
+	want, err := parsePlatform(platformSpec)
 	if err != nil {
 		return err
 	}
@@ -141,7 +143,7 @@ func (i Image) follows(from ztoc.Digest, wish string) error {
 	return nil
 }
 
-// Size is the bytes of all layer blobs, each blob counted once.
+// Size returns the total size of all layer blobs, each blob counted once.
 func (i Image) Size() int64 {
 	var n int64
 	seen := map[ztoc.Digest]bool{}
@@ -154,7 +156,7 @@ func (i Image) Size() int64 {
 	return n
 }
 
-// Lowest is the image with only its n lowest layers; 0: with all. Manifest and config stay those of the whole.
+// Lowest returns the image with only its n lowest layers, or with all if n is 0. The manifest and config are unchanged.
 func (i Image) Lowest(n int) Image {
 	if n > 0 && n < len(i.Layers) {
 		i.Layers, i.DiffIDs = i.Layers[:n], i.DiffIDs[:n]
@@ -162,7 +164,7 @@ func (i Image) Lowest(n int) Image {
 	return i
 }
 
-// A Config is what muster uses of an image's config.
+// A Config holds the fields of an image's config that muster uses.
 type Config struct {
 	OS, Architecture, Variant string
 	Entrypoint, Cmd, Env      []string
@@ -180,7 +182,7 @@ type Manifest struct {
 	Body      []byte
 }
 
-// Blobs are the config and layers that a manifest names, nil for an index or what cannot be read.
+// Blobs returns the config and layers of a manifest, or nil for an index or an invalid document.
 func (m Manifest) Blobs() []Descriptor {
 	p, err := parseManifest(m.MediaType, m.Body)
 	if err != nil || p.index {
@@ -189,7 +191,7 @@ func (m Manifest) Blobs() []Descriptor {
 	return append([]Descriptor{p.config}, p.layers...)
 }
 
-// manifest is what a parsed manifest or index comes down to; one of its two lists is empty.
+// manifest is a parsed manifest or index. Either layers or manifests is empty.
 type manifest struct {
 	mediaType    string
 	index        bool
@@ -201,14 +203,13 @@ type manifest struct {
 	artifactType string
 }
 
-// parseManifest reads a manifest or an index of either dialect. contentType decides only where the
-// document does not say itself what it is.
+// parseManifest parses an OCI or Docker manifest or index. contentType is used only if the document has no mediaType.
 func parseManifest(contentType string, body []byte) (manifest, error) {
 	var m manifest
 	if len(body) > MaxDocument {
 		return m, fmt.Errorf("%w: the manifest has %d bytes; the limit is %d", ErrUnsupported, len(body), MaxDocument)
 	}
-	var probe struct { // whose lists take no memory: "{}" is two bytes, and a descriptor more than a hundred
+	var probe struct { // counts entries without allocating them: a two-byte "{}" would become a descriptor of over 100 bytes
 		SchemaVersion int64      `json:"schemaVersion"`
 		MediaType     string     `json:"mediaType"`
 		Manifests     []struct{} `json:"manifests"`
@@ -299,7 +300,7 @@ func descriptor(d v1.Descriptor) (Descriptor, error) {
 
 // parseConfig reads an image's config and checks it against the number of layers.
 func parseConfig(body []byte, layers int) (Config, []ztoc.Digest, error) {
-	// Of v1.ConfigFile only what is used: its history may take a hundred times the memory of its bytes.
+	// Decode only the needed fields of v1.ConfigFile. Its history could take a hundred times its encoded size in memory.
 	var cf struct {
 		Architecture string    `json:"architecture"`
 		OS           string    `json:"os"`
@@ -329,8 +330,8 @@ func parseConfig(body []byte, layers int) (Config, []ztoc.Digest, error) {
 	return c, ids, nil
 }
 
-// imageConfig reports whether a type of config, or an artifact type derived from it as go-containerregistry
-// does for every descriptor it writes, is that of a container image.
+// imageConfig reports whether t is the config media type of a container image. t may also be an artifact type, because
+// go-containerregistry copies the config's type into every descriptor that it writes.
 func imageConfig(t string) bool {
 	return t == "" || t == string(types.OCIConfigJSON) || t == string(types.DockerConfigJSON)
 }

@@ -61,7 +61,7 @@ func openLayout(ref Reference) (*layout, error) {
 func (l *layout) Reference() Reference { return l.ref }
 func (l *layout) RangesIgnored() bool  { return false }
 
-// fail puts names and a sentinel on a file system's error.
+// fail wraps a file system error in an Error with the operation, the image and a matching sentinel.
 func (l *layout) fail(op string, err error, next string) error {
 	var e *Error
 	if errors.As(err, &e) || errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
@@ -79,8 +79,8 @@ func (l *layout) fail(op string, err error, next string) error {
 	return &Error{Op: op, Image: l.ref.String(), Message: strings.TrimPrefix(clean(err.Error()), sentinel.Error()+": "), Next: next, Err: sentinel, Cause: err}
 }
 
-// open opens a regular file of the layout. Symbolic links may not lead out of it, and nothing that
-// blocks or has side effects when opened is waited for.
+// open opens a regular file of the layout. Symbolic links may not lead out of it, and O_NONBLOCK keeps a FIFO or device
+// from blocking the call.
 func (l *layout) open(name string) (*section, int64, error) {
 	if l.archive != nil {
 		member, err := l.archive.Open(name)
@@ -150,7 +150,7 @@ func (l *layout) Digest(ctx context.Context, tagOrDigest string) (ztoc.Digest, e
 	return m.Digest, err
 }
 
-// PullToken is nobody's: a layout is read by who may read its files.
+// PullToken returns ErrUnsupported, because file permissions control access to a layout.
 func (l *layout) PullToken(context.Context, ztoc.Digest) (Credential, error) {
 	return Credential{}, &Error{Op: "token", Image: l.ref.String(), Message: "a layout cannot issue tokens", Err: ErrUnsupported}
 }
@@ -189,7 +189,7 @@ func (b *fileBody) Read(p []byte) (int, error) {
 		return n, nil
 	}
 	if err == io.EOF {
-		err = io.ErrUnexpectedEOF // cut while we read
+		err = io.ErrUnexpectedEOF // the file was truncated during the read
 	}
 	return 0, b.l.fail(b.op, err, "")
 }
@@ -281,14 +281,14 @@ func (l *layout) Tags(context.Context) ([]string, error) {
 	return tagsOf(idx), err
 }
 
-func (l *layout) Resolve(ctx context.Context, wish string) (Image, error) {
+func (l *layout) Resolve(ctx context.Context, platformSpec string) (Image, error) {
 	target := l.ref.target()
 	if target == "" {
 		idx, err := l.index()
 		if err != nil {
 			return Image{Ref: l.ref}, err
 		}
-		want, err := parsePlatform(wish)
+		want, err := parsePlatform(platformSpec)
 		if err != nil {
 			return Image{Ref: l.ref}, err
 		}
@@ -307,7 +307,7 @@ func (l *layout) Resolve(ctx context.Context, wish string) (Image, error) {
 			return Image{Ref: l.ref}, &Error{Image: l.ref.String(), Message: "the layout has " + l.names(idx), Next: "say which: " + l.name() + ":TAG", Err: ErrUsage}
 		}
 	}
-	return resolve(ctx, l, l.ref, target, wish)
+	return resolve(ctx, l, l.ref, target, platformSpec)
 }
 
 // name is the layout's reference in a form that takes a tag.
@@ -318,7 +318,7 @@ func (l *layout) name() string {
 	return l.ref.Name()
 }
 
-// plainImages are the entries of index.json that are images: no referrers.
+// plainImages returns the entries of index.json that are images, and omits referrers.
 func plainImages(idx manifest) []Descriptor {
 	var out []Descriptor
 	for _, d := range idx.manifests {
@@ -329,7 +329,7 @@ func plainImages(idx manifest) []Descriptor {
 	return out
 }
 
-// Referrers reads every manifest that index.json lists and keeps those about subject.
+// Referrers reads every manifest that index.json lists and keeps those that refer to subject.
 func (l *layout) Referrers(ctx context.Context, subject ztoc.Digest, artifactType string) (Referrers, error) {
 	idx, err := l.index()
 	if err != nil {
@@ -361,8 +361,8 @@ func (l *layout) Referrers(ctx context.Context, subject ztoc.Digest, artifactTyp
 	return out, nil
 }
 
-// addReferrer enters d if it is about subject and of the type wished for. A manifest that cannot be read
-// is another image's trouble.
+// addReferrer adds d to out if it refers to subject and has the requested type. It ignores an unreadable manifest,
+// which may belong to another image.
 func (l *layout) addReferrer(ctx context.Context, out *Referrers, d Descriptor, subject ztoc.Digest, artifactType string) {
 	m, err := l.Manifest(ctx, string(d.Digest))
 	if err != nil {
@@ -398,7 +398,7 @@ func (l *layout) PushBlob(ctx context.Context, ref ztoc.BlobRef, open func() (io
 	return nil
 }
 
-// write makes a file of the layout, whole or not at all; with a digest in ref it is checked.
+// write creates a file of the layout atomically. It verifies the content if ref has a digest.
 func (l *layout) write(ctx context.Context, name string, src io.Reader, ref ztoc.BlobRef) error {
 	path := filepath.Join(l.dir, filepath.FromSlash(name))
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
@@ -440,12 +440,12 @@ func (l *layout) PushManifest(ctx context.Context, mediaType string, body []byte
 	if tag != "" {
 		desc.Annotations = map[string]string{refName: tag}
 	}
-	return d, l.enter(ctx, desc, tag)
+	return d, l.addToIndex(ctx, desc, tag)
 }
 
-// enter puts desc into index.json, in the place of what had its tag. Other muster processes are kept out
-// by a lock on the file oci-layout, which nobody replaces.
-func (l *layout) enter(ctx context.Context, desc Descriptor, tag string) error {
+// addToIndex adds desc to index.json, replacing any entry with the same tag. It excludes other muster processes by
+// locking the file oci-layout, which is never replaced.
+func (l *layout) addToIndex(ctx context.Context, desc Descriptor, tag string) error {
 	lock, err := os.Open(filepath.Join(l.dir, "oci-layout"))
 	if err != nil {
 		return l.fail("index.json", err, "")
@@ -463,7 +463,7 @@ func (l *layout) enter(ctx context.Context, desc Descriptor, tag string) error {
 			return err
 		}
 	}
-	// What is there is kept as it stands, unknown fields included.
+	// Preserve the existing entries, including their unknown fields.
 	b, err := l.file("index.json", MaxDocument)
 	if err != nil {
 		return l.fail("index.json", err, "")

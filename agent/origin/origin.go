@@ -28,23 +28,24 @@ type Repository interface {
 	Resolve(ctx context.Context, platform string) (Image, error)
 	// Manifest fetches a manifest or index by tag or digest; its digest is checked.
 	Manifest(ctx context.Context, tagOrDigest string) (Manifest, error)
-	// Digest asks what a tag or digest names, without fetching it: registries that count pulls do not count that.
+	// Digest returns the digest of a manifest without fetching it, which registries do not count as a pull.
 	Digest(ctx context.Context, tagOrDigest string) (ztoc.Digest, error)
-	// PullToken is what another host may show in place of this one's credentials, to read blob d: it is good for this repository, for reading, and for
-	// minutes. Empty where anybody may read; ErrUnsupported where the registry makes nothing of the kind.
+	// PullToken returns a token with which another node can read blob d without this node's credentials. The token is
+	// read-only, limited to this repository, and valid for minutes. It is empty if no authentication is needed. The
+	// error is ErrUnsupported if the registry issues no such tokens.
 	PullToken(ctx context.Context, d ztoc.Digest) (Credential, error)
-	// Blob opens bytes r of blob d. The zero Range means all of it. The body gives exactly the bytes
-	// asked for, then io.EOF: whatever breaks below is resumed inside, and what cannot be resumed is an
-	// error, never a short body. The bytes are not proven: the caller has the digests for that.
-	// The body belongs to one goroutine; ctx must live as long as it is read. Close it.
+	// Blob opens range r of blob d, or the whole blob for the zero Range. The body returns exactly the requested bytes,
+	// then io.EOF. Interrupted transfers are resumed transparently, and one that cannot be resumed causes an error,
+	// never a short body. The caller must verify the data, read the body from one goroutine, keep ctx alive while
+	// reading, and close the body.
 	Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error)
-	// BlobSize asks how many bytes a blob has, where no manifest says so.
+	// BlobSize returns the size of a blob, for callers that have no manifest with that size.
 	BlobSize(ctx context.Context, d ztoc.Digest) (int64, error)
-	// RangesIgnored says that the only sources answer ranged requests with whole blobs: reading a blob
-	// once from its start is then far cheaper than reading ranges of it.
+	// RangesIgnored reports whether all sources answer range requests with whole blobs: reading a blob once from its
+	// start is then far cheaper than reading ranges of it.
 	RangesIgnored() bool
-	// Referrers lists what refers to subject, of artifactType if that is not empty. A registry that
-	// cannot say is no error: the list is empty and Reason tells why.
+	// Referrers lists the manifests that refer to subject, filtered by artifactType unless that is empty. If the
+	// registry cannot list them, the result is empty and has a Reason, and the error is nil.
 	Referrers(ctx context.Context, subject ztoc.Digest, artifactType string) (Referrers, error)
 	// Tags lists the tags, sorted.
 	Tags(ctx context.Context) ([]string, error)
@@ -55,7 +56,7 @@ type Repository interface {
 	PushManifest(ctx context.Context, mediaType string, body []byte, tag string) (ztoc.Digest, error)
 }
 
-// Options are what a Client is made with. The zero value is usable: anonymous, system certificates.
+// Options configure a Client. The zero value is usable: anonymous, system certificates.
 type Options struct {
 	// Version goes into the User-Agent, "muster/VERSION".
 	Version string
@@ -65,30 +66,33 @@ type Options struct {
 	// CertsDir holds HOST/hosts.toml files in containerd's form; "" is /etc/containerd/certs.d. A
 	// directory that does not exist is an empty one.
 	CertsDir string
-	// Except lists hosts (host:port) that are never asked although a hosts.toml names them: a mirror must not ask itself.
+	// Except lists mirrors (host:port) that are skipped even if they are configured, so that a mirror does not send
+	// requests to itself.
 	Except []string
-	// PlainHTTP lists hosts (host or host:port, "*" for all) that are spoken to without TLS. Loopback
-	// hosts are anyway unless they answer with TLS.
+	// PlainHTTP lists hosts (host or host:port, "*" for all) that are contacted without TLS. Loopback hosts always are,
+	// unless they turn out to require TLS.
 	PlainHTTP []string
-	// Networks lists the loopback, private and link-local networks that may be reached; public addresses always may, and the hosts of CertsDir
-	// wherever they are. It is for a daemon, which reaches what its users do not. nil: every address.
+	// Networks lists the loopback, private and link-local networks that the client may connect to. Public addresses and
+	// the hosts configured in CertsDir are always allowed. It is meant for a daemon, which can reach addresses that its
+	// users cannot. Nil allows every address.
 	Networks []netip.Prefix
 	// Proxy chooses the proxy of a request; nil takes HTTP_PROXY, HTTPS_PROXY and NO_PROXY.
 	Proxy func(*http.Request) (*url.URL, error)
-	// MaxWait is how long a blob read goes on without a single byte before it gives up with
-	// ErrUnreachable; the request under way then may add Idle. Too short, and a rebooting switch kills
-	// jobs; too long, and a job burns its allocation waiting. 0 is 5 minutes.
+	// MaxWait is how long a blob read retries without receiving data before it fails with ErrUnreachable. The last
+	// request may add Idle to that. If it is too short, a rebooting switch kills jobs. If it is too long, a job wastes
+	// its allocation waiting. The default is 5 minutes.
 	MaxWait time.Duration
 	// ResolveWait is the same for manifests, tokens and lists, where a person waits and may have
 	// mistyped. 0 is 20 seconds. A host name that does not exist is given 3 seconds at most.
 	ResolveWait time.Duration
-	// MaxConns bounds the requests in flight per host, each of which takes a connection. More than the registry's
-	// bandwidth needs makes it slower (every connection gets less, and trickles are mistaken for faults). 0 is 8.
-	// The prefetch of a fetch.Chain leaves a quarter of them free, and is interrupted if other requests need more.
+	// MaxConns bounds the requests in flight per host, each of which takes a connection. Once the registry's bandwidth
+	// is saturated, more connections slow downloads: each gets less, and slow ones are mistaken for faults. The default
+	// is 8. The prefetch of a fetch.Chain leaves a quarter of them free, and is interrupted if other requests need
+	// more.
 	MaxConns int
 	// SharesLimit, if set, is a client whose MaxConns applies to the requests of both together.
 	SharesLimit *Client
-	// Idle abandons a connection that has sent nothing for so long while somebody waited. 0 is 10 s.
+	// Idle is how long a read waits for data before the connection is abandoned. The default is 10 s.
 	Idle time.Duration
 	// MirrorIdle is Idle for mirrors, and how long a request waits before the next endpoint is tried too. 0 is 2 s.
 	MirrorIdle time.Duration
@@ -121,16 +125,16 @@ func (o Options) withDefaults() Options {
 type Request struct {
 	Kind     Kind
 	Method   string
-	Host     string      // spoken to: registry, mirror, token server or the host of a signed URL
+	Host     string      // the registry, mirror, token server or host of a signed URL
 	Digest   ztoc.Digest // of the blob or manifest asked for by digest
-	Range    ztoc.Range  // asked for; zero for all
-	Status   int         // 0: no answer
-	Bytes    int64       // of body received
+	Range    ztoc.Range  // requested range; zero for the whole blob
+	Status   int         // 0 if there was no response
+	Bytes    int64       // body bytes received
 	Mirror   bool        // to a mirror or a host it redirected to
 	Signed   bool        // to a host that was redirected to
 	Attempt  int         // 0 for the first try of an operation
 	Waited   time.Duration
-	Duration time.Duration // Waited until the answer's header, Duration until the body's end
+	Duration time.Duration // time until the end of the body; Waited is the time until the response header
 	Err      error
 }
 
@@ -151,28 +155,28 @@ const (
 type Stats struct {
 	Requests  int64 // HTTP requests, tokens and redirected ones included
 	Bytes     int64 // of bodies received
-	Blobs     int64 // requests for bytes of blobs that were answered with bytes
+	Blobs     int64 // blob requests with status 200 or 206
 	BlobBytes int64
 	Skipped   int64 // bytes received and dropped because a server ignored Range
-	Failures  int64 // requests without a useful answer, 404 not among them
+	Failures  int64 // requests without a usable response, not counting 404
 	Resumed   int64 // bodies that broke and were resumed
-	Throttled int64 // answers 429
+	Throttled int64 // responses with status 429
 	Tokens    int64 // token fetches
 }
 
-// A Client speaks to registries for all repositories of a process. It keeps connections, tokens and
-// what it learned about hosts.
+// A Client accesses registries for all repositories of a process. It keeps connections, tokens and what it learned
+// about hosts.
 type Client struct {
 	o      Options
 	slots  *slots.Pool
 	certs  *certsDir
 	warned *lru.Cache[string, bool] // by message
 
-	fallbackPause time.Duration // between writing a fallback tag and looking whether it survived
+	fallbackPause time.Duration // delay between writing a fallback tag and checking that it was not overwritten
 
 	mu        sync.Mutex
 	upstreams *lru.Cache[string, *upstream] // by registry and settings
-	clients   map[string]*http.Client       // by what httpClient makes them from
+	clients   map[string]*http.Client       // keyed by TLS and dial settings; see httpClient
 
 	n struct {
 		requests, bytes, blobs, blobBytes, skipped, failures, resumed, throttled, tokens atomic.Int64
@@ -195,7 +199,7 @@ func New(o Options) (*Client, error) {
 	}, nil
 }
 
-// Repository opens the repository of ref. Only the configuration of its host is read: nothing is asked.
+// Repository opens the repository of ref. It reads the host's configuration, but sends no request.
 func (c *Client) Repository(ref Reference) (Repository, error) {
 	if ref.File != "" {
 		// Callers use OpenFile, so that a daemon never opens a user's path with its own permissions by accident.
@@ -217,7 +221,7 @@ func (c *Client) Repository(ref Reference) (Repository, error) {
 	return &remote{c: c, up: u, ref: ref}, nil
 }
 
-// Close drops idle connections. Bodies under way go on.
+// Close closes idle connections. Open bodies remain readable.
 func (c *Client) Close() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -259,8 +263,7 @@ func (c *Client) record(r Request) {
 	}
 }
 
-// ReadBlob fetches a whole small blob and checks its digest and size. Larger ones than limit are refused
-// before a byte is asked for.
+// ReadBlob fetches a whole small blob and checks its digest and size. A blob larger than limit is rejected without a request.
 func ReadBlob(ctx context.Context, repo Repository, d Descriptor, limit int64) ([]byte, error) {
 	if d.Size > limit {
 		return nil, &Error{

@@ -122,8 +122,8 @@ func TestSlowCredentialHelperIsNoDenial(t *testing.T) {
 func TestPauseEndsForLaterJobs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := new(endpoint)
-		e.quiet(24 * time.Hour)
-		if d := e.sleeps(time.Now()); d != time.Minute {
+		e.pauseFor(24 * time.Hour)
+		if d := e.pauseRemaining(time.Now()); d != time.Minute {
 			t.Errorf("paused for %v", d)
 		}
 	})

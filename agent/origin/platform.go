@@ -11,7 +11,7 @@ import (
 	"github.com/google/go-containerregistry/pkg/v1/types"
 )
 
-// DefaultPlatform is this machine's: "linux/amd64".
+// DefaultPlatform returns this machine's platform, such as "linux/amd64".
 func DefaultPlatform() string { return runtime.GOOS + "/" + runtime.GOARCH }
 
 type platform struct{ platforms.Platform }
@@ -19,7 +19,7 @@ type platform struct{ platforms.Platform }
 func parsePlatform(s string) (platform, error) {
 	parts := strings.Split(cmp.Or(s, DefaultPlatform()), "/")
 	if len(parts) == 1 {
-		parts = append([]string{"linux"}, parts...) // "arm64" as people write it
+		parts = append([]string{"linux"}, parts...) // accept an architecture alone, such as "arm64"
 	}
 	if len(parts) > 3 || slices.Contains(parts, "") {
 		return platform{}, usage(s, "not a platform", "platforms look like linux/amd64 or linux/arm64/v8")
@@ -101,6 +101,6 @@ func platformError(want platform, have []string) error {
 	return &Error{
 		Message: message,
 		Next:    "choose one with --platform", Err: ErrPlatform,
-		jobNext: "use an image that is built for " + want.String(),
+		jobRemedy: "use an image that is built for " + want.String(),
 	}
 }

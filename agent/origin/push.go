@@ -13,11 +13,11 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// pushTries bounds how often an upload is begun anew.
+// pushTries limits the attempts to upload a blob.
 const pushTries = 4
 
-// PushBlob uploads in one PUT: POST for an upload session, PUT with the digest. The registry checks the
-// digest; its answer is checked again.
+// PushBlob does a monolithic upload: a POST opens a session, and one PUT sends the data and digest. The registry
+// verifies the digest, and PushBlob checks the digest in its response.
 func (r *remote) PushBlob(ctx context.Context, ref ztoc.BlobRef, open func() (io.ReadCloser, error)) error {
 	if _, err := ztoc.ParseDigest(string(ref.Digest)); err != nil || ref.Size < 0 {
 		return usage(string(ref.Digest), "not a blob", "")
@@ -26,7 +26,7 @@ func (r *remote) PushBlob(ctx context.Context, ref ztoc.BlobRef, open func() (io
 	if err != nil || have {
 		return err
 	}
-	p := newPatience(r.c.o.MaxWait)
+	p := newRetryBudget(r.c.o.MaxWait)
 	for try := 0; ; try++ {
 		err := r.upload(ctx, ref, open, p)
 		var e *Error
@@ -53,15 +53,15 @@ func (r *remote) BlobSize(ctx context.Context, d ztoc.Digest) (int64, error) {
 
 // blobSize returns a blob's size, or -1 if the host that has it does not say. If HEAD is refused, as by ECR Public, a
 // request for one byte decides.
-func (r *remote) blobSize(ctx context.Context, d ztoc.Digest, whom need) (size int64, host string, err error) {
-	get := call{kind: KindBlob, op: "blob " + string(d), path: "blobs/" + string(d), need: whom, digest: d}
+func (r *remote) blobSize(ctx context.Context, d ztoc.Digest, required capability) (size int64, host string, err error) {
+	get := call{kind: KindBlob, op: "blob " + string(d), path: "blobs/" + string(d), need: required, digest: d}
 	head := get
 	head.method, head.probe = http.MethodHead, true
-	a, err := r.do(ctx, &head, newPatience(r.c.o.ResolveWait))
+	a, err := r.do(ctx, &head, newRetryBudget(r.c.o.ResolveWait))
 	if errors.Is(err, ErrUnauthorized) || errors.Is(err, ErrProtocol) {
 		get.rng, get.header = ztoc.Range{End: 1}, http.Header{"Range": {"bytes=0-0"}}
 		get.status = []int{http.StatusPartialContent, http.StatusRequestedRangeNotSatisfiable}
-		a, err = r.do(ctx, &get, newPatience(r.c.o.ResolveWait))
+		a, err = r.do(ctx, &get, newRetryBudget(r.c.o.ResolveWait))
 	}
 	if err != nil {
 		return 0, "", err
@@ -94,7 +94,7 @@ func (r *remote) hasBlob(ctx context.Context, ref ztoc.BlobRef) (bool, error) {
 	return true, nil
 }
 
-func (r *remote) upload(ctx context.Context, ref ztoc.BlobRef, open func() (io.ReadCloser, error), p *patience) error {
+func (r *remote) upload(ctx context.Context, ref ztoc.BlobRef, open func() (io.ReadCloser, error), p *retryBudget) error {
 	op := "upload of blob " + string(ref.Digest)
 	a, err := r.do(ctx, &call{
 		kind: KindUpload, op: op, method: http.MethodPost, path: "blobs/uploads/", need: needPush,
@@ -109,7 +109,7 @@ func (r *remote) upload(ctx context.Context, ref ztoc.BlobRef, open func() (io.R
 		return &Error{Op: op, Image: r.ref.String(), Host: a.rec.Host, Status: a.StatusCode, Message: "no usable upload location in its response", Err: ErrProtocol}
 	}
 	if at.Host == a.Request.URL.Host {
-		at.Scheme = a.Request.URL.Scheme // a registry behind a TLS proxy says http of itself
+		at.Scheme = a.Request.URL.Scheme // a registry behind a TLS proxy reports its own URL as http
 	}
 	// One try only: the body has been read, and a session may be used once.
 	put := &call{
@@ -118,9 +118,9 @@ func (r *remote) upload(ctx context.Context, ref ztoc.BlobRef, open func() (io.R
 		status: []int{http.StatusCreated, http.StatusAccepted, http.StatusNoContent},
 		body:   open, size: ref.Size,
 	}
-	a, err = r.ask(ctx, a.e, put)
+	a, err = r.callEndpoint(ctx, a.e, put)
 	if err != nil {
-		var f *refusal
+		var f *endpointError
 		if errors.As(err, &f) && ctx.Err() == nil {
 			return f.err
 		}
@@ -175,7 +175,7 @@ func (r *remote) putManifest(ctx context.Context, target, mediaType string, body
 		status: []int{http.StatusCreated, http.StatusAccepted, http.StatusNoContent},
 		body:   func() (io.ReadCloser, error) { return bytesBody(body), nil }, size: int64(len(body)),
 	}
-	a, err := r.do(ctx, c, newPatience(r.c.o.ResolveWait))
+	a, err := r.do(ctx, c, newRetryBudget(r.c.o.ResolveWait))
 	if err != nil {
 		return nil, err
 	}
@@ -186,12 +186,12 @@ func (r *remote) putManifest(ctx context.Context, target, mediaType string, body
 	return a.Header, nil
 }
 
-// fallbackTries bounds the attempts to get an entry into a fallback tag against other writers.
+// fallbackTries limits the attempts to update a fallback tag that other writers keep overwriting.
 const fallbackTries = 10
 
-// addToFallback enters desc into the list under subject's fallback tag. Registries have no
-// compare-and-swap, so: read, add, put, and read again after a pause in which another writer, who read
-// before our put, would have overwritten it; if the entry is gone, once more.
+// addToFallback adds desc to the list under subject's fallback tag. Registries have no compare-and-swap, so a
+// concurrent writer that read the old list can overwrite the update. addToFallback therefore rereads the list after a
+// pause, and starts over if the entry is gone.
 func (r *remote) addToFallback(ctx context.Context, subject ztoc.Digest, desc Descriptor) error {
 	tag := fallbackTag(subject)
 	for try := range fallbackTries {
@@ -241,7 +241,8 @@ func explainFallback(err error) error {
 	return &explained
 }
 
-// fallbackList is what the fallback tag lists; a tag that is missing or something else is an empty list.
+// fallbackList returns the entries of a fallback tag. A missing tag is an empty list, and a tag that is not an index is
+// an error.
 func (r *remote) fallbackList(ctx context.Context, tag string) ([]Descriptor, error) {
 	m, err := r.manifest(ctx, tag, needPush)
 	if errors.Is(err, ErrNotFound) {
@@ -257,7 +258,7 @@ func (r *remote) fallbackList(ctx context.Context, tag string) ([]Descriptor, er
 	return p.manifests, nil
 }
 
-// jsonDescriptor is a Descriptor as OCI writes it.
+// jsonDescriptor is the OCI JSON encoding of a Descriptor.
 type jsonDescriptor struct {
 	MediaType    string            `json:"mediaType"`
 	ArtifactType string            `json:"artifactType,omitempty"`

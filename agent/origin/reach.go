@@ -13,33 +13,35 @@ import (
 	"syscall"
 )
 
-// A daemon reaches what its users do not: services of its own host, the management network, the cloud's metadata service, which gives
-// credentials to whoever asks from here. So Options.Networks lists which special addresses images may come from. What is looked at is the address
-// that a connection is about to be made to, after names were looked up and redirects followed.
+// A daemon can reach addresses that its users cannot: services on its own node, the management network, and the cloud's
+// metadata service, which gives credentials to any local caller. Options.Networks therefore lists the non-public
+// addresses that images may come from. The check applies to the address being dialed, after DNS resolution and
+// redirects.
 
-// SiteNetworks are the networks that only a site itself uses, and where its own registries are.
+// SiteNetworks are the private address ranges, in which a site runs its own registries.
 var SiteNetworks = []netip.Prefix{
 	netip.MustParsePrefix("10.0.0.0/8"), netip.MustParsePrefix("172.16.0.0/12"), netip.MustParsePrefix("192.168.0.0/16"), netip.MustParsePrefix("fc00::/7"),
 }
 
-// metadata are the addresses where clouds give their machines credentials. A network that has one among others does not list it.
+// metadata lists the cloud metadata services, which hand out credentials. Each is allowed only if it is listed as a
+// single address, not as part of a larger network.
 var metadata = []netip.Addr{
 	netip.MustParseAddr("169.254.169.254"), netip.MustParseAddr("fd00:ec2::254"), netip.MustParseAddr("fd20:ce::254"),
 	netip.MustParseAddr("100.100.100.200"), netip.MustParseAddr("168.63.129.16"),
 }
 
 var (
-	shared = netip.MustParsePrefix("100.64.0.0/10") // a provider's own, RFC 6598
+	shared = netip.MustParsePrefix("100.64.0.0/10") // shared address space of providers, RFC 6598
 	nat64  = netip.MustParsePrefix("64:ff9b::/96")  // the last four bytes are an IPv4 address
 )
 
-// errReach says that an address is not for images. It is final: nobody else is asked, and it is not asked again.
-var errReach = errors.New("address not allowed")
+// errAddressDenied means that images may not be fetched from an address. The failure is permanent for that endpoint.
+var errAddressDenied = errors.New("address not allowed")
 
-const reachNext = "ask an administrator to add its network to agent.registry-networks on all nodes"
+const addressDeniedRemedy = "ask an administrator to add its network to agent.registry-networks on all nodes"
 
-// mayReach is nil when a connection may be made to ip: it is a public address, or in one of the networks listed.
-func mayReach(ip netip.Addr, listed []netip.Prefix) error {
+// checkAddress returns an error unless ip is a public address or is in one of the listed networks.
+func checkAddress(ip netip.Addr, listed []netip.Prefix) error {
 	ip = ip.Unmap().WithZone("")
 	if nat64.Contains(ip) {
 		b := ip.As16()
@@ -52,24 +54,26 @@ func mayReach(ip netip.Addr, listed []netip.Prefix) error {
 	if slices.ContainsFunc(listed, func(p netip.Prefix) bool { return p.Contains(ip) && (!secret || p.IsSingleIP()) }) {
 		return nil
 	}
-	return fmt.Errorf("%w: %s is neither a public address nor in an allowed network", errReach, ip)
+	return fmt.Errorf("%w: %s is neither a public address nor in an allowed network", errAddressDenied, ip)
 }
 
-// A guard refuses connections to addresses that are not listed. Proxies are the administrator's, and are reached wherever they are.
-type guard struct {
+// An addressFilter refuses connections that checkAddress does not allow. Proxies are exempt, because the administrator
+// configures them.
+type addressFilter struct {
 	listed  []netip.Prefix
 	choose  func(*http.Request) (*url.URL, error)
 	proxies sync.Map // host:port of a proxy → true
 }
 
-// proxy is http.Transport's. What a proxy looks up is the proxy's affair; an address that is named is looked at here.
-func (g *guard) proxy(req *http.Request) (*url.URL, error) {
+// proxy implements http.Transport.Proxy. It checks the target of a proxied request only if that is a literal IP
+// address, because the proxy resolves host names itself.
+func (g *addressFilter) proxy(req *http.Request) (*url.URL, error) {
 	u, err := g.choose(req)
 	if err != nil || u == nil {
 		return u, err
 	}
 	if ip, err := netip.ParseAddr(req.URL.Hostname()); err == nil {
-		if err := mayReach(ip, g.listed); err != nil {
+		if err := checkAddress(ip, g.listed); err != nil {
 			return nil, err
 		}
 	}
@@ -78,16 +82,16 @@ func (g *guard) proxy(req *http.Request) (*url.URL, error) {
 	return u, nil
 }
 
-// control is net.Dialer's for a connection to hostport: it sees the address itself.
-func (g *guard) control(hostport string) func(network, address string, c syscall.RawConn) error {
+// control returns the net.Dialer.Control function for a connection to hostport, which checks the resolved address.
+func (g *addressFilter) control(hostport string) func(network, address string, c syscall.RawConn) error {
 	if _, ok := g.proxies.Load(hostport); ok {
 		return nil
 	}
 	return func(_, address string, _ syscall.RawConn) error {
 		to, err := netip.ParseAddrPort(address)
 		if err != nil {
-			return fmt.Errorf("%w: %s", errReach, address)
+			return fmt.Errorf("%w: %s", errAddressDenied, address)
 		}
-		return mayReach(to.Addr(), g.listed)
+		return checkAddress(to.Addr(), g.listed)
 	}
 }

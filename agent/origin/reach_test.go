@@ -40,7 +40,7 @@ func TestMayReach(t *testing.T) {
 		{"168.63.129.16", all, false},
 		{"169.254.169.254", []netip.Prefix{netip.MustParsePrefix("169.254.169.254/32")}, true},
 	} {
-		if err := mayReach(netip.MustParseAddr(tt.ip), tt.listed); (err == nil) != tt.may {
+		if err := checkAddress(netip.MustParseAddr(tt.ip), tt.listed); (err == nil) != tt.may {
 			t.Errorf("%s with %v: %v", tt.ip, tt.listed, err)
 		}
 	}

@@ -15,13 +15,13 @@ import (
 
 // A Reference names an image: in a registry, in an OCI layout directory, in a file or on a web server.
 //
-// Exactly one of Registry, Layout and File is set. Tag and Digest may both be given; then the digest is what
-// is fetched and the tag is only for people. The zero Reference names nothing.
+// Exactly one of Registry, Layout and File is set. Tag and Digest may both be given; then the digest is what is fetched
+// and the tag is only informational. The zero Reference names nothing.
 type Reference struct {
-	Registry   string      // host or host:port as people write it: "docker.io", "localhost:5000"
+	Registry   string      // host or host:port as users write it: "docker.io", "localhost:5000"
 	Repository string      // "library/debian"; empty for a layout
 	Layout     string      // absolute, clean path of the layout's directory
-	Tag        string      // empty: see Digest; for a layout both may be empty: its only image
+	Tag        string      // may be empty if Digest is set; a layout with only one image needs neither
 	Digest     ztoc.Digest // of the manifest or index
 	File       string      // absolute path of a squashfs, a SIF or an archive
 	Archive    string      // "docker-archive:" or "oci-archive:"; empty: the content of File decides
@@ -29,8 +29,8 @@ type Reference struct {
 }
 
 const (
-	dockerHub    = "docker.io"            // as people, certs.d and ?ns= write it
-	dockerHubAPI = "registry-1.docker.io" // where its registry answers
+	dockerHub    = "docker.io"            // the name in references, certs.d and ?ns=
+	dockerHubAPI = "registry-1.docker.io" // the host of its registry API
 	layoutPrefix = "oci:"
 )
 
@@ -98,7 +98,7 @@ func ParseReferenceIn(s, dir string) (Reference, error) {
 			return Reference{}, usage(s, "the part after @ is not a sha256 digest", "write sha256: and 64 hex digits in lower case")
 		}
 	}
-	// References travel as text, and must not turn into a path on the way: docker://oci:/path.
+	// References are passed on as text, so one like docker://oci:/path must not turn into a path when it is parsed again.
 	if full := ref.String(); strings.HasPrefix(full, layoutPrefix) || isFileReference(full) {
 		return Reference{}, usage(s, "not an image name", "a path is written without docker:// or oras://")
 	}
@@ -144,10 +144,10 @@ func parseLayoutReference(whole, path string) (Reference, error) {
 	return ref, nil
 }
 
-// String is the reference in full, as ParseReference reads it back.
+// String returns the full reference, in a form that ParseReference accepts.
 func (r Reference) String() string {
 	s := r.Name()
-	if r.Tag != "" || strings.Contains(filepath.Base(r.Layout), ":") { // without a last colon the path's own would start a tag
+	if r.Tag != "" || strings.Contains(filepath.Base(r.Layout), ":") { // a trailing colon keeps a colon in the path from starting a tag
 		s += ":" + r.Tag
 	}
 	if r.Digest != "" {
@@ -179,7 +179,7 @@ func (r Reference) WithDigest(d ztoc.Digest) Reference {
 	return r
 }
 
-// target is what to ask for: the digest if there is one.
+// target returns the digest if there is one, and otherwise the tag.
 func (r Reference) target() string {
 	return cmp.Or(string(r.Digest), r.Tag)
 }

@@ -14,13 +14,13 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// Referrers is what refers to a manifest. With no Manifests, Reason says why, for people.
+// Referrers lists the manifests that refer to a manifest. If there are none, Reason explains why to the user.
 type Referrers struct {
 	Manifests []Descriptor
 	Reason    string
-	// Unsure says that nobody could be asked, or what answered was no list: there may be referrers.
+	// Unsure means that no endpoint returned a valid list, so referrers may exist.
 	Unsure bool
-	// Fallback says that the registry has no referrers API and the list is from the subject's tag.
+	// Fallback means that the registry has no referrers API and the list is from the subject's tag.
 	Fallback bool
 }
 
@@ -62,8 +62,8 @@ func (r *remote) Referrers(ctx context.Context, subject ztoc.Digest, artifactTyp
 		out.Unsure = false
 		return out, nil
 	}
-	// Also where the API answered with an empty list: registries that gained it later do not move the
-	// tags that clients pushed before.
+	// Check the fallback tag even if the API returned an empty list. Registries that added the API later do not migrate
+	// the tags that clients pushed before.
 	m, err := tagged()
 	switch {
 	case ctx.Err() != nil:
@@ -92,7 +92,7 @@ func (r *remote) Referrers(ctx context.Context, subject ztoc.Digest, artifactTyp
 	return out, nil
 }
 
-// brief is an error without the image's name, to be put behind other words.
+// brief returns the text of err without the image's name, for use within another message.
 func brief(err error) string {
 	var e *Error
 	if !errors.As(err, &e) {
@@ -103,17 +103,18 @@ func brief(err error) string {
 	return cp.details()
 }
 
-// referrersWait bounds how long the API is asked. An index saves seconds: waiting longer for it than it saves, on a
-// registry that answers the API with 500 (Harbor has), would be worse than going without.
+// referrersWait is the timeout for the referrers API. An index saves only seconds, so it is not worth retrying for
+// longer on a registry that responds with 500, as Harbor has done.
 const referrersWait = 4 * time.Second
 
-// What referrersAPI says when it is sure.
+// The reasons that referrersAPI returns for a definite result.
 const (
 	whyNoAPI   = "no referrers API"
 	whyNothing = "nothing refers to it"
 )
 
-// referrersAPI asks the API. Whatever it answers but the end of whole is no error: why says what it was.
+// referrersAPI queries the referrers API. It returns an error only if the context whole is done. All other outcomes are
+// described by why.
 func (r *remote) referrersAPI(whole context.Context, subject ztoc.Digest, artifactType string) (list []Descriptor, why string, err error) {
 	ctx, cancel := context.WithTimeout(whole, referrersWait)
 	defer cancel()
@@ -162,8 +163,8 @@ func (r *remote) referrersAPI(whole context.Context, subject ztoc.Digest, artifa
 // maxUntyped bounds how many manifests are fetched because a list does not tell their type.
 const maxUntyped = 8
 
-// ofType keeps the manifests of a type: registries may ignore the wish. Lists written before OCI 1.1 do not
-// tell types; the manifests do. The error is the end of ctx.
+// ofType filters list by artifact type, because registries may ignore the filter in the request. Lists written before
+// OCI 1.1 have no types, so it reads those from the manifests. It fails only if ctx is done.
 func (r *remote) ofType(ctx context.Context, list []Descriptor, artifactType string) ([]Descriptor, error) {
 	if artifactType == "" {
 		return list, nil

@@ -59,32 +59,32 @@ func (r *remote) probeRanges(ctx context.Context, img Image) {
 
 var acceptManifests = http.Header{"Accept": {strings.Join([]string{MediaTypeManifest, MediaTypeIndex, MediaTypeDocker, MediaTypeDockerList, "*/*;q=0.1"}, ", ")}}
 
-// document fetches a bounded body, asking again when it breaks on the way. check may refuse it; then
-// the next endpoint is asked.
+// document fetches a body of at most MaxDocument bytes, and retries interrupted transfers. If check rejects the body,
+// it tries the next endpoint.
 func (r *remote) document(ctx context.Context, c *call, check func(http.Header, []byte) error) ([]byte, http.Header, error) {
-	p := newPatience(r.c.o.ResolveWait)
-	no := map[*endpoint]*refusal{}
+	p := newRetryBudget(r.c.o.ResolveWait)
+	excluded := map[*endpoint]*endpointError{}
 	for {
-		a, err := r.doExcept(ctx, c, p, no)
+		a, err := r.doExcept(ctx, c, p, excluded)
 		if err != nil {
 			return nil, nil, err
 		}
-		tooLong := time.AfterFunc(p.max, func() { a.Body.Close() }) // a trickle never ends otherwise
+		tooLong := time.AfterFunc(p.max, func() { a.Body.Close() }) // otherwise a very slow response could last forever
 		b, err := a.read(MaxDocument)
 		tooLong.Stop()
-		f := (*refusal)(nil)
+		f := (*endpointError)(nil)
 		switch {
 		case ctx.Err() != nil:
 			return nil, nil, context.Cause(ctx)
 		case errors.Is(err, errTooLong):
-			f = a.refuse(r, c, elsewhere, ErrUnsupported, fmt.Sprintf("more than %d bytes", MaxDocument), "")
+			f = a.closeWithError(r, c, tryOtherEndpoint, ErrUnsupported, fmt.Sprintf("more than %d bytes", MaxDocument), "")
 		case err != nil:
-			f = r.broken(a.e, c, a.rec.Host, bare(err))
+			f = r.transportFailure(a.e, c, a.rec.Host, unwrapURLError(err))
 		default:
 			if err = check(a.Header, b); err == nil {
 				return b, a.Header, nil
 			}
-			f = a.refuse(r, c, elsewhere, ErrProtocol, clean(err.Error()), "")
+			f = a.closeWithError(r, c, tryOtherEndpoint, ErrProtocol, clean(err.Error()), "")
 			f.err.Cause = err
 			for _, s := range []error{ErrDigest, ErrUnsupported, ErrProtocol} {
 				if errors.Is(err, s) {
@@ -94,8 +94,8 @@ func (r *remote) document(ctx context.Context, c *call, check func(http.Header, 
 			}
 		}
 		a.failed()
-		if f.verdict == elsewhere {
-			no[a.e] = f
+		if f.retryPolicy == tryOtherEndpoint {
+			excluded[a.e] = f
 			continue
 		}
 		p.tries++
@@ -111,8 +111,8 @@ func (r *remote) document(ctx context.Context, c *call, check func(http.Header, 
 var errTooLong = errors.New("too long")
 
 // read reads the whole body, at most limit bytes.
-func (a *answer) read(limit int64) ([]byte, error) {
-	b, err := io.ReadAll(io.LimitReader(&watched{a: a, waker: new(waker)}, limit+1))
+func (a *response) read(limit int64) ([]byte, error) {
+	b, err := io.ReadAll(io.LimitReader(&monitoredReader{a: a, lowWaterMark: new(lowWaterMark)}, limit+1))
 	if err == nil && int64(len(b)) > limit {
 		err = errTooLong
 	}
@@ -127,9 +127,9 @@ func (r *remote) Manifest(ctx context.Context, tagOrDigest string) (Manifest, er
 	return r.manifest(ctx, tagOrDigest, needResolve)
 }
 
-// manifest is Manifest; with needPush the registry itself is asked, for mirrors may be behind.
-func (r *remote) manifest(ctx context.Context, tagOrDigest string, whom need) (Manifest, error) {
-	c, err := manifestCall(tagOrDigest, whom)
+// manifest implements Manifest. With needPush it bypasses mirrors, which may be out of date.
+func (r *remote) manifest(ctx context.Context, tagOrDigest string, required capability) (Manifest, error) {
+	c, err := manifestCall(tagOrDigest, required)
 	if err != nil {
 		return Manifest{}, err
 	}
@@ -137,7 +137,7 @@ func (r *remote) manifest(ctx context.Context, tagOrDigest string, whom need) (M
 	_, _, err = r.document(ctx, c, func(h http.Header, b []byte) error {
 		p, err := parseManifest(h.Get("Content-Type"), b)
 		got := ztoc.DigestOf(b)
-		want := cmp.Or(string(c.digest), h.Get("Docker-Content-Digest")) // a tag's only check; a lie here and in the body is consistent
+		want := cmp.Or(string(c.digest), h.Get("Docker-Content-Digest")) // the only check for a tag; it cannot detect a server that forges both header and body
 		// The digest of a signed schema 1 manifest leaves its signatures out.
 		if strings.HasPrefix(want, "sha256:") && want != string(got) && !errors.Is(err, errSchema1) {
 			return fmt.Errorf("%w: it hashes to %s", ErrDigest, got)
@@ -150,12 +150,12 @@ func (r *remote) manifest(ctx context.Context, tagOrDigest string, whom need) (M
 	return m, err
 }
 
-// manifestCall asks for a manifest. A digest needs no endpoint that may resolve tags.
-func manifestCall(tagOrDigest string, whom need) (*call, error) {
-	c := &call{kind: KindManifest, op: "manifest " + tagOrDigest, path: "manifests/" + tagOrDigest, header: acceptManifests, need: whom}
+// manifestCall builds the call for a manifest. Fetching by digest does not require the resolve capability.
+func manifestCall(tagOrDigest string, required capability) (*call, error) {
+	c := &call{kind: KindManifest, op: "manifest " + tagOrDigest, path: "manifests/" + tagOrDigest, header: acceptManifests, need: required}
 	if d, err := ztoc.ParseDigest(tagOrDigest); err == nil {
 		c.digest = d
-		if whom == needResolve {
+		if required == needResolve {
 			c.need = needPull
 		}
 	} else if !validTag(tagOrDigest) {
@@ -170,7 +170,7 @@ func (r *remote) Digest(ctx context.Context, tagOrDigest string) (ztoc.Digest, e
 		return "", err
 	}
 	c.method = http.MethodHead
-	a, err := r.do(ctx, c, newPatience(r.c.o.ResolveWait))
+	a, err := r.do(ctx, c, newRetryBudget(r.c.o.ResolveWait))
 	if err != nil {
 		return "", err
 	}
@@ -195,11 +195,10 @@ func (r *remote) Resolve(ctx context.Context, platform string) (Image, error) {
 // maxNesting bounds indexes within indexes.
 const maxNesting = 4
 
-// resolve goes from a tag or digest to a manifest for platform and its config; the same for both kinds
-// of repository.
-func resolve(ctx context.Context, repo Repository, ref Reference, target, wish string) (Image, error) {
+// resolve fetches a platform's manifest and config, starting from a tag or digest. It works with any Repository.
+func resolve(ctx context.Context, repo Repository, ref Reference, target, platformSpec string) (Image, error) {
 	img := Image{Ref: ref}
-	want, err := parsePlatform(wish)
+	want, err := parsePlatform(platformSpec)
 	if err != nil {
 		return img, err
 	}
@@ -240,14 +239,14 @@ func resolve(ctx context.Context, repo Repository, ref Reference, target, wish s
 	have := newPlatform(img.ConfigFile.OS, img.ConfigFile.Architecture, img.ConfigFile.Variant)
 	img.Platform = have.String()
 	if have.Architecture == "" {
-		img.Platform = want.String() // an image that says nothing runs where it runs
+		img.Platform = want.String() // assume that an image without a platform runs on the requested one
 	} else if !want.accepts(have) {
 		return img, imageError(ref, "", platformError(want, []string{img.Platform}))
 	}
 	return img, nil
 }
 
-// imageError puts the image's name on an error made where it was not known.
+// imageError adds the image's name to an error from code that did not know it.
 func imageError(ref Reference, op string, err error) error {
 	var e *Error
 	if errors.As(err, &e) {
@@ -263,7 +262,7 @@ func imageError(ref Reference, op string, err error) error {
 	return err
 }
 
-// maxTags and maxTagBytes bound a tag list: a registry may go on for ever.
+// maxTags and maxTagBytes limit a tag list, because a registry could return pages forever.
 const (
 	maxTags     = 100_000
 	maxTagBytes = 4 * MaxDocument
@@ -302,5 +301,5 @@ func (r *remote) Tags(ctx context.Context) ([]string, error) {
 // not count as a pull, and which also verifies the caller's access.
 func Revalidate(ctx context.Context, repo Repository, img Image, platform string) (bool, error) {
 	d, err := repo.Digest(ctx, repo.Reference().target())
-	return err == nil && img.follows(d, platform) == nil, err
+	return err == nil && img.checkResolvesFrom(d, platform) == nil, err
 }

@@ -19,23 +19,23 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/slots"
 )
 
-// An answer is a response with a status the call accepts; the caller closes it.
-type answer struct {
+// A response is an HTTP response with the state of its request. The caller must close it.
+type response struct {
 	*http.Response
 	e      *endpoint
-	signed *url.URL // the kept redirect that led here; nil if none did
+	signed *url.URL // the cached redirect that led here, or nil
 	rec    Request
 	stop   context.CancelCauseFunc
 	t0     time.Time
-	conn   net.Conn // that it came over
+	conn   net.Conn // the connection that carries it
 	slot   *slots.Slot
 	ctx    context.Context // of the request
 
 	optional bool // see call.optional
 }
 
-// send sends one request; header is the Authorization for u's host. On success the caller owns the answer's body.
-func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, same bool, header string) (*answer, error) {
+// send sends one request; header is the Authorization for u's host. On success the caller owns the response body.
+func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, same bool, header string) (*response, error) {
 	resume := watchdogOf(ctx).suspend()
 	defer resume()
 	own, stop := context.WithCancelCause(ctx)
@@ -48,8 +48,8 @@ func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, sam
 		stop(nil)
 		return nil, err
 	}
-	context.AfterFunc(own, slot.Release) // also if the caller abandons the answer
-	a := &answer{slot: slot, ctx: own, e: e, optional: c.optional(ctx), stop: stop, t0: time.Now(), rec: Request{
+	context.AfterFunc(own, slot.Release) // also if the caller abandons the response
+	a := &response{slot: slot, ctx: own, e: e, optional: c.optional(ctx), stop: stop, t0: time.Now(), rec: Request{
 		Kind: c.kind, Method: cmp.Or(c.method, http.MethodGet), Host: u.Host, Digest: c.digest, Range: c.rng, Mirror: e.mirror, Signed: !same, Attempt: c.tried,
 	}}
 	var body io.ReadCloser
@@ -59,9 +59,9 @@ func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, sam
 			return nil, fmt.Errorf("reading the data to push: %w", err)
 		}
 	}
-	// The wait for an answer begins when the request has been written: an upload takes its time.
-	wait := &silence{after: e.headerWait(c), do: func() { stop(errSilent) }}
-	hedge := &silence{after: r.c.o.MirrorIdle, do: func() { await.Poke(c.slow) }}
+	// The header timeout starts only once the request is written, because an upload can take long.
+	wait := &restartableTimer{after: e.headerWait(c), do: func() { stop(errHeaderTimeout) }}
+	hedge := &restartableTimer{after: r.c.o.MirrorIdle, do: func() { await.Poke(c.slow) }}
 	defer hedge.end()
 	if watchdogOf(ctx) != nil {
 		hedge.after = min(hedge.after, stallHedge)
@@ -82,7 +82,7 @@ func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, sam
 	req, err := http.NewRequestWithContext(trace, a.rec.Method, u.String(), nil)
 	if err != nil {
 		stop(nil)
-		return nil, a.refuse(r, c, elsewhere, ErrProtocol, "an address that cannot be used", "")
+		return nil, a.closeWithError(r, c, tryOtherEndpoint, ErrProtocol, "an address that cannot be used", "")
 	}
 	if body != nil {
 		req.Body, req.ContentLength = body, c.size
@@ -106,14 +106,14 @@ func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, sam
 	}
 	resp, err := client.Do(req)
 	wait.end()
-	silent, preempted := context.Cause(own) == errSilent, a.preempted()
+	silent, preempted := context.Cause(own) == errHeaderTimeout, a.preempted()
 	if err != nil {
-		cause := bare(err)
+		cause := unwrapURLError(err)
 		switch {
 		case ctx.Err() != nil:
 			cause = context.Cause(ctx)
 		case silent:
-			cause = errSilent
+			cause = errHeaderTimeout
 		case preempted:
 			cause = errPreempted
 		}
@@ -122,7 +122,7 @@ func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, sam
 		if ctx.Err() != nil || preempted {
 			return nil, cause
 		}
-		return nil, r.broken(e, c, u.Host, cause)
+		return nil, r.transportFailure(e, c, u.Host, cause)
 	}
 	a.Response = resp
 	if same && resp.StatusCode != http.StatusBadRequest {
@@ -132,10 +132,10 @@ func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, sam
 	return a, nil
 }
 
-// silence does something a while after it began, unless it ends. The transport begins it from a goroutine
-// of its own: perhaps twice (it sends again over a new connection when an idle one turns out dead), perhaps
-// after the answer has come (a server may answer before it has read all).
-type silence struct {
+// A restartableTimer calls do when the time after has passed since begin, unless end is called first. The transport
+// calls begin from its own goroutine. It may do so twice, when it resends a request because an idle connection was
+// dead. It may also do so after end, because a server can respond before it has read the whole request.
+type restartableTimer struct {
 	after time.Duration
 	do    func()
 
@@ -144,7 +144,7 @@ type silence struct {
 	ended bool
 }
 
-func (s *silence) begin() {
+func (s *restartableTimer) begin() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.ended {
@@ -156,7 +156,7 @@ func (s *silence) begin() {
 	s.timer = time.AfterFunc(s.after, s.do)
 }
 
-func (s *silence) end() {
+func (s *restartableTimer) end() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.ended = true
@@ -166,15 +166,15 @@ func (s *silence) end() {
 }
 
 var (
-	errSilent    = errors.New("no answer")
-	errPreempted = errors.New("interrupted for an urgent request")
+	errHeaderTimeout = errors.New("no answer")
+	errPreempted     = errors.New("interrupted for an urgent request")
 )
 
 // preempted reports whether the request has lost its slot. That is no failure: it is simply made again.
-func (a *answer) preempted() bool { return context.Cause(a.ctx) == errPreempted }
+func (a *response) preempted() bool { return context.Cause(a.ctx) == errPreempted }
 
-// headerWait is how long a request's answer is waited for. Each try waits longer: a pull-through cache
-// may need minutes until it has a large blob, and asking it again does not make it faster.
+// headerWait returns the timeout for the response header. It grows with each attempt, because a pull-through cache may
+// need minutes to fetch a large blob, and repeating the request does not speed that up.
 func (e *endpoint) headerWait(c *call) time.Duration {
 	const longest = 2 * time.Minute
 	idle := e.c.o.Idle
@@ -185,14 +185,14 @@ func (e *endpoint) headerWait(c *call) time.Duration {
 }
 
 // failed puts the endpoint in back-off after a response that turned out to be useless.
-func (a *answer) failed() {
+func (a *response) failed() {
 	if !a.optional {
 		a.e.failed(a.t0)
 	}
 }
 
 // readRest reads up to limit more bytes of the body, for a bounded time.
-func (a *answer) readRest(limit int64) []byte {
+func (a *response) readRest(limit int64) []byte {
 	stop := a.stop
 	defer time.AfterFunc(a.e.idle(), func() { stop(errStalled) }).Stop()
 	b, _ := io.ReadAll(io.LimitReader(a.Body, limit))
@@ -201,7 +201,7 @@ func (a *answer) readRest(limit int64) []byte {
 }
 
 // done ends the request and reports it, once.
-func (a *answer) done() {
+func (a *response) done() {
 	if a.stop == nil {
 		return
 	}
@@ -212,8 +212,8 @@ func (a *answer) done() {
 	a.e.c.record(a.rec)
 }
 
-// drop reads the little that may be left so that the connection can be used again, then ends.
-func (a *answer) drop(err error) {
+// drop closes the response. If err is nil, it first drains a short remainder so that the connection can be reused.
+func (a *response) drop(err error) {
 	if a.stop == nil {
 		return
 	}
@@ -227,8 +227,8 @@ func (a *answer) drop(err error) {
 	a.done()
 }
 
-// refuse ends the answer and makes a refusal of it.
-func (a *answer) refuse(r *remote, c *call, v verdict, sentinel error, message, next string) *refusal {
+// closeWithError closes the response and returns an endpointError that describes it.
+func (a *response) closeWithError(r *remote, c *call, v retryPolicy, sentinel error, message, next string) *endpointError {
 	err := &Error{Op: c.op, Image: r.ref.String(), Host: a.rec.Host, Status: a.rec.Status, Message: message, Next: next, Err: sentinel}
 	if a.Response != nil && a.stop != nil {
 		if message == "" {
@@ -236,11 +236,11 @@ func (a *answer) refuse(r *remote, c *call, v verdict, sentinel error, message, 
 		}
 		a.drop(nil)
 	}
-	return &refusal{verdict: v, err: err}
+	return &endpointError{retryPolicy: v, err: err}
 }
 
-// later reports whether a status is worth asking again.
-func later(status int) bool {
+// retryableStatus reports whether an HTTP status indicates a temporary failure.
+func retryableStatus(status int) bool {
 	switch status {
 	case http.StatusRequestTimeout, http.StatusTooEarly, http.StatusTooManyRequests,
 		http.StatusInternalServerError, http.StatusBadGateway, http.StatusServiceUnavailable, http.StatusGatewayTimeout:
@@ -249,60 +249,61 @@ func later(status int) bool {
 	return status > 504
 }
 
-type quietKey struct{}
+type rateLimitKey struct{}
 
-// OnQuiet has f told when a registry answers 429 to a request that is made with the context, and for how long it wants to be left alone (0: it did
-// not say): at once, so that others can leave it alone too, while the request goes on to be made again when that time is over. f must be quick.
+// OnQuiet returns a context whose requests call f when a registry responds with 429. f receives the Retry-After delay,
+// or 0 if there is none. It is called immediately, so that other clients can back off too, and must return quickly. The
+// request itself is retried after the delay.
 func OnQuiet(ctx context.Context, f func(time.Duration)) context.Context {
-	return context.WithValue(ctx, quietKey{}, f)
+	return context.WithValue(ctx, rateLimitKey{}, f)
 }
 
-// status turns a status that is no answer into a refusal.
-func (r *remote) status(e *endpoint, c *call, a *answer) *refusal {
+// status converts a response whose status the call does not accept into an endpointError.
+func (r *remote) status(e *endpoint, c *call, a *response) *endpointError {
 	s := a.StatusCode
 	after := retryAfter(a.Header, time.Now())
 	switch {
-	case a.optional && (s == http.StatusTooManyRequests || later(s) && after > 0):
-		return a.refuse(r, c, elsewhere, ErrTooMany, "", "")
+	case a.optional && (s == http.StatusTooManyRequests || retryableStatus(s) && after > 0):
+		return a.closeWithError(r, c, tryOtherEndpoint, ErrTooMany, "", "")
 	case s == http.StatusUnauthorized || s == http.StatusForbidden: // from a redirect target
-		return a.refuse(r, c, elsewhere, ErrUnauthorized, "", "")
+		return a.closeWithError(r, c, tryOtherEndpoint, ErrUnauthorized, "", "")
 	case s == http.StatusTooManyRequests:
-		// Everybody asks this host later, not only this call.
-		e.quiet(max(after, 100*time.Millisecond))
-		if tell, ok := a.Request.Context().Value(quietKey{}).(func(time.Duration)); ok {
-			tell(after)
+		// Pause all requests to this host, not only this call.
+		e.pauseFor(max(after, 100*time.Millisecond))
+		if notify, ok := a.Request.Context().Value(rateLimitKey{}).(func(time.Duration)); ok {
+			notify(after)
 		}
-		f := a.refuse(r, c, again, ErrTooMany, "", "try again later, or log in if you have not: anonymous users have lower rate limits")
+		f := a.closeWithError(r, c, retryLater, ErrTooMany, "", "try again later, or log in if you have not: anonymous users have lower rate limits")
 		f.after = after
 		return f
-	case later(s):
+	case retryableStatus(s):
 		if after > 0 {
-			e.quiet(after)
+			e.pauseFor(after)
 		}
-		f := a.refuse(r, c, again, ErrUnreachable, "", "try again later")
+		f := a.closeWithError(r, c, retryLater, ErrUnreachable, "", "try again later")
 		f.after = after
 		return f
 	case s == http.StatusNotFound:
 		if e.mirror {
-			e.misses.Put(r.path(c), true, missLife)
+			e.misses.Put(r.path(c), true, missTTL)
 		}
 		next := "check name and tag"
 		if c.kind == KindBlob {
 			next = "push the image again, or ask its owner to"
 		}
-		return a.refuse(r, c, elsewhere, ErrNotFound, "", next)
+		return a.closeWithError(r, c, tryOtherEndpoint, ErrNotFound, "", next)
 	case s == http.StatusRequestedRangeNotSatisfiable:
-		return a.refuse(r, c, elsewhere, ErrDigest, "the blob is shorter than its descriptor says", "")
+		return a.closeWithError(r, c, tryOtherEndpoint, ErrDigest, "the blob is shorter than its descriptor says", "")
 	case s == http.StatusBadRequest && e.needsTLS(a):
-		f := a.refuse(r, c, again, ErrUnreachable, "", "")
+		f := a.closeWithError(r, c, retryLater, ErrUnreachable, "", "")
 		f.err.Cause = errNeedsTLS
 		return f
 	case s == http.StatusProxyAuthRequired:
-		f := a.refuse(r, c, elsewhere, ErrUnauthorized, "the proxy requires authentication", "put user and password into HTTPS_PROXY")
-		f.err.jobNext = "ask an administrator to put the proxy's user and password into the agent's HTTPS_PROXY"
+		f := a.closeWithError(r, c, tryOtherEndpoint, ErrUnauthorized, "the proxy requires authentication", "put user and password into HTTPS_PROXY")
+		f.err.jobRemedy = "ask an administrator to put the proxy's user and password into the agent's HTTPS_PROXY"
 		return f
 	}
-	f := a.refuse(r, c, elsewhere, ErrProtocol, "", "")
+	f := a.closeWithError(r, c, tryOtherEndpoint, ErrProtocol, "", "")
 	if c.kind == KindUpload && strings.Contains(f.err.Message, "DIGEST_INVALID") {
 		f.err.Err = ErrDigest
 	} else if c.method == http.MethodPut { // it has answered earlier requests, so it is a registry
@@ -311,11 +312,11 @@ func (r *remote) status(e *endpoint, c *call, a *answer) *refusal {
 	return f
 }
 
-// errNeedsTLS says that a host we spoke plain HTTP to wants TLS.
+// errNeedsTLS means that a host received plain HTTP but requires TLS.
 var errNeedsTLS = errors.New("the host requires TLS")
 
-// needsTLS reports whether a 400 to plain HTTP is a TLS server's (the text is Go's and nginx's).
-func (e *endpoint) needsTLS(a *answer) bool {
+// needsTLS reports whether a 400 response to plain HTTP came from a TLS server. It recognizes the messages of Go and nginx.
+func (e *endpoint) needsTLS(a *response) bool {
 	if a.Request.URL.Scheme != "http" || a.rec.Signed || !loopback(e.host) && !e.cfg.eitherScheme {
 		return false
 	}
@@ -326,12 +327,12 @@ func (e *endpoint) needsTLS(a *answer) bool {
 	return strings.Contains(s, "to an https server") || strings.Contains(s, "to https port")
 }
 
-// broken turns a failure below HTTP into a refusal: what time cannot heal is final.
-func (r *remote) broken(e *endpoint, c *call, host string, cause error) *refusal {
+// transportFailure converts a failure below HTTP into an endpointError, which is final if a retry cannot help.
+func (r *remote) transportFailure(e *endpoint, c *call, host string, cause error) *endpointError {
 	err, permanent := r.c.transportError(r.up.registry, host, cause)
 	err.Op, err.Image = c.op, r.ref.String()
 	if permanent {
-		return &refusal{verdict: elsewhere, err: err}
+		return &endpointError{retryPolicy: tryOtherEndpoint, err: err}
 	}
-	return &refusal{verdict: again, err: err}
+	return &endpointError{retryPolicy: retryLater, err: err}
 }

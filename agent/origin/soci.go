@@ -24,26 +24,26 @@ const (
 	annImageDigest = "com.amazon.soci.image-manifest-digest"
 )
 
-// What muster adds to a SOCI index, which SOCI ignores: packed layer indexes, file digests and the startup profile as
-// further layers, and the order of pushes.
+// Media types and annotations that muster adds to a SOCI index, and that SOCI ignores. Additional layers hold packed
+// layer indexes, file digests and the startup profile. An annotation records the order of pushes.
 const (
 	MediaTypePacked  = "application/vnd.muster.ztoc.v1"
 	MediaTypeProfile = "application/vnd.muster.profile.v1"
 	MediaTypeDigests = "application/vnd.muster.file-digests.v1" // with the annotations of packed indexes
 
 	AnnotationPackedLayer  = "hpc.muster.layer-digest"
-	AnnotationPackedLayers = "hpc.muster.layer-digests" // of a blob with several, in order: digest=bytes,digest=bytes,…
+	AnnotationPackedLayers = "hpc.muster.layer-digests" // for a blob with several indexes, in order: digest=bytes,digest=bytes,…
 	AnnotationFileDigests  = "hpc.muster.file-digests"  // in the same form: file digests that follow those indexes in the blob
 	AnnotationGeneration   = "hpc.muster.generation"    // greater than that of every index that the image had before
 )
 
-// An Index is a SOCI index found beside an image: the tables of contents of some or all of its layers.
+// An Index is a SOCI index attached to an image: the tables of contents of some or all of its layers.
 type Index struct {
 	Version  int // 1: found by referrers or tag; 2: named by the image or its index
 	Digest   ztoc.Digest
-	Bytes    int64                      // of its manifest
-	Tool     string                     // who built it
-	Others   []Descriptor               // layers of other types, in order: what tools beside SOCI put there
+	Bytes    int64                      // size of its manifest
+	Tool     string                     // the tool that built it
+	Others   []Descriptor               // layers of other types, in order, added by tools other than SOCI
 	Ztocs    map[ztoc.Digest]Descriptor // by layer digest; layers without one are not an error
 	Prefetch map[ztoc.Digest]Descriptor // SOCI's lists of spans to fetch first, by layer digest
 
@@ -57,8 +57,8 @@ func generation(annotations map[string]string) int {
 	return 0
 }
 
-// merit ranks the indexes of an image, since SOCI leaves open which of several is meant. Compare with slices.Compare.
-func (x Index) merit(img Image) []int64 {
+// score ranks the indexes of an image, since SOCI leaves open which of several is meant. Compare with slices.Compare.
+func (x Index) score(img Image) []int64 {
 	var covered, packed, profile int64
 	for _, l := range img.Layers {
 		isPacked := slices.ContainsFunc(x.Others, func(d Descriptor) bool {
@@ -81,7 +81,7 @@ func (x Index) merit(img Image) []int64 {
 	return []int64{covered, min(profile, 1), packed, int64(x.Generation), profile}
 }
 
-// Size is the bytes of all ztocs of the index.
+// Size returns the total size of all ztocs of the index.
 func (x Index) Size() int64 {
 	var n int64
 	for _, d := range x.Ztocs {
@@ -93,16 +93,15 @@ func (x Index) Size() int64 {
 // Empty reports whether x has nothing that could be used.
 func (x Index) Empty() bool { return len(x.Ztocs) == 0 && len(x.Others) == 0 }
 
-// A Found is an index that lies beside an image, or would if Reason did not say why it cannot be used.
+// A Found is an index attached to an image. If it is unusable, Reason explains why.
 type Found struct {
 	Index
 	Reason string
 }
 
-// FindIndex looks for a SOCI index of img: the one that the image names (version 2), else the best that
-// refers to it (version 1): by the bytes of layers covered, then with a startup profile, then packed, then the newest.
-// None, a dangling name or a broken index is no error: the Index is empty and reason tells people why. The error is the
-// end of ctx only.
+// FindIndex returns the SOCI index that img names (version 2), or else the best one that refers to img (version 1). It
+// prefers indexes that cover more layer bytes, then those with a startup profile, then packed ones, then the newest. If
+// the index is missing, dangling or invalid, the result is empty and reason explains why. It fails only if ctx is done.
 func FindIndex(ctx context.Context, repo Repository, img Image) (x Index, reason string, err error) {
 	var reasons []string
 	if name := indexName(img); name != "" {
@@ -119,8 +118,8 @@ func FindIndex(ctx context.Context, repo Repository, img Image) (x Index, reason
 			reasons = append(reasons, f.Reason)
 			continue
 		}
-		if merit := f.merit(img); slices.Compare(merit, best) > 0 {
-			x, best = f.Index, merit
+		if score := f.score(img); slices.Compare(score, best) > 0 {
+			x, best = f.Index, score
 		}
 	}
 	if err != nil || !x.Empty() {
@@ -148,9 +147,9 @@ func (x Index) withNewestDigests(newestFirst []Found) Index {
 	return x
 }
 
-// ListIndexes looks for all SOCI indexes of img, the one that it names first, then those that refer to it by
-// generation, newest first, and digest, so that all hosts of a job see the same order. why says why there are no more;
-// the error is the end of ctx only.
+// ListIndexes returns all SOCI indexes of img. The one that img names comes first. Those that refer to img follow,
+// sorted by descending generation and then by digest, so that all nodes of a job see the same order. why explains why
+// there are no more. It fails only if ctx is done.
 func ListIndexes(ctx context.Context, repo Repository, img Image) (list []Found, why string, err error) {
 	if name := indexName(img); name != "" {
 		list = append(list, readNamed(ctx, repo, img, name))
@@ -199,8 +198,8 @@ func referringIndexes(ctx context.Context, repo Repository, img Image) (list []F
 // maxIndexes bounds how many referring indexes are looked at.
 const maxIndexes = 8
 
-// indexName is the digest of the index that an image names. A conversion leaves it on the manifest and its
-// descriptor; tools that copy one platform only keep it and drop the index.
+// indexName returns the digest of the SOCI index that an image names. SOCI's conversion annotates both the manifest and
+// its descriptor. Tools that copy a single platform keep the annotation but drop the index.
 func indexName(img Image) string {
 	name := cmp.Or(img.Annotations[annIndexDigest], img.IndexDescriptor.Annotations[annIndexDigest])
 	if name != "" || len(img.IndexManifest) == 0 {
@@ -233,7 +232,7 @@ func readNamed(ctx context.Context, repo Repository, img Image, name string) Fou
 	return f
 }
 
-// maxZtoc bounds what an index may claim of one ztoc, bytes.
+// maxZtoc limits the size that an index may state for one zTOC, in bytes.
 const maxZtoc = 1 << 30
 
 func readIndex(ctx context.Context, repo Repository, img Image, d ztoc.Digest, version int) (Index, error) {

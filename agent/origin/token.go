@@ -112,14 +112,14 @@ func (e *endpoint) requestToken(ctx context.Context, q tokenRequest) (accessToke
 			}
 			q.url = *next
 			continue
-		case later(status) || status >= http.StatusInternalServerError:
+		case retryableStatus(status) || status >= http.StatusInternalServerError:
 			failure.Err = ErrUnreachable
 			if status == http.StatusTooManyRequests {
 				failure.Err = ErrTooMany
 			}
 			if !isOptional(ctx) {
 				failure.RetryAfter = retryAfter(resp.Header, time.Now())
-				e.quiet(failure.RetryAfter)
+				e.pauseFor(failure.RetryAfter)
 			}
 		}
 		return accessToken{}, failure
@@ -136,7 +136,7 @@ func (e *endpoint) sendTokenRequest(ctx context.Context, q tokenRequest) (resp *
 	defer cancel()
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, q.url.String(), strings.NewReader(q.form.Encode()))
 	if err != nil {
-		return nil, nil, bare(err)
+		return nil, nil, unwrapURLError(err)
 	}
 	client := e.other
 	if q.url.Host == e.host {
@@ -156,12 +156,12 @@ func (e *endpoint) sendTokenRequest(ctx context.Context, q tokenRequest) (resp *
 		rec.Status, rec.Waited = resp.StatusCode, time.Since(begun)
 		body, err = io.ReadAll(io.LimitReader(resp.Body, maxToken+1))
 	}
-	rec.Bytes, rec.Duration, rec.Err = int64(len(body)), time.Since(begun), bare(err)
-	if err == nil && rec.Status >= 400 && !later(rec.Status) {
+	rec.Bytes, rec.Duration, rec.Err = int64(len(body)), time.Since(begun), unwrapURLError(err)
+	if err == nil && rec.Status >= 400 && !retryableStatus(rec.Status) {
 		rec.Err = ErrUnauthorized
 	}
 	e.c.record(rec)
-	return resp, body, bare(err)
+	return resp, body, unwrapURLError(err)
 }
 
 // parseToken reads a token response. The lifetime counts from now, not from issued_at: clocks differ.

@@ -18,7 +18,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin/internal/conffile"
 )
 
-// plain reports whether a registry is spoken to without TLS.
+// plain reports whether a registry is contacted without TLS.
 func (c *Client) plain(registry string) bool {
 	host := (&url.URL{Host: registry}).Hostname()
 	return loopback(registry) || slices.ContainsFunc(c.o.PlainHTTP, func(p string) bool { return p == "*" || p == registry || p == host })
@@ -29,9 +29,9 @@ func loopback(hostport string) bool {
 	return host == "localhost" || strings.HasSuffix(host, ".localhost") || net.ParseIP(host).IsLoopback()
 }
 
-// httpClient is the client for hosts configured as h. Endpoints with the same certificates share one, and
-// with it their idle connections. Requests queue in Client.slots, by priority. It follows no
-// redirects: ask does, and knows what must not follow. The caller holds Client.mu.
+// httpClient is the client for hosts configured as h. Endpoints with the same certificates share one, and with it their
+// idle connections. Requests queue in Client.slots, by priority. The client does not follow redirects; exchange does,
+// and keeps credentials from reaching other hosts. The caller holds Client.mu.
 func (c *Client) httpClient(h hostConfig, dial time.Duration) *http.Client {
 	guarded := c.o.Networks != nil && !h.named
 	key := fmt.Sprint(h.skipVerify, dial, guarded) + h.tlsStamp()
@@ -45,7 +45,7 @@ func (c *Client) httpClient(h hostConfig, dial time.Duration) *http.Client {
 	d := &net.Dialer{Timeout: dial, KeepAlive: 15 * time.Second}
 	proxy, connect := c.o.Proxy, d.DialContext
 	if guarded {
-		g := &guard{listed: c.o.Networks, choose: c.o.Proxy}
+		g := &addressFilter{listed: c.o.Networks, choose: c.o.Proxy}
 		proxy = g.proxy
 		connect = func(ctx context.Context, network, hostport string) (net.Conn, error) {
 			own := *d

@@ -9,7 +9,7 @@ import (
 )
 
 const (
-	// stallTimeout is how long a start waits for a response that it can do without.
+	// stallTimeout is how long container startup waits for a response that it can do without.
 	stallTimeout = 1800 * time.Millisecond
 	// stallRetries is how long such a request is retried after errors.
 	stallRetries = 500 * time.Millisecond
@@ -50,9 +50,9 @@ func withWatchdog(ctx context.Context, optional bool) (context.Context, context.
 	}
 }
 
-// Optional returns a context for requests that a start can do without, such as those for an index. It ends with
-// ErrUnreachable after less than 2 s of waiting for the registry; a blob that keeps arriving may take longer. Failures
-// under it neither demote a mirror nor pause other requests.
+// Optional returns a context for requests that container startup can do without, such as those for an index. It ends
+// with ErrUnreachable after less than 2 s of waiting for the registry; a blob that keeps arriving may take longer.
+// Failures under it neither demote a mirror nor pause other requests.
 func Optional(ctx context.Context) (context.Context, context.CancelFunc) {
 	return withWatchdog(ctx, true)
 }
