@@ -513,8 +513,12 @@ func (s *Store) Present(ref ztoc.BlobRef) int64 {
 	if checkRef(ref) != nil {
 		return 0
 	}
-	present, _ := s.inspect(item{path: s.path(blobsDir, blobName(ref)), ref: ref})
-	return present
+	f, err := s.openFile(blobName(ref), ref, false)
+	if err != nil {
+		return 0
+	}
+	defer f.unmap() //nolint:errcheck // nothing was written through it
+	return (&Blob{file: f}).Present()
 }
 
 // inspect returns the number of cached bytes of a blob, and whether any process has it open or reserved.
@@ -525,14 +529,7 @@ func (s *Store) inspect(it item) (present int64, inUse bool) {
 	}
 	inUse = isInUse(g) || isReserved(g)
 	g.Close()
-	f, err := s.openFile(blobName(it.ref), it.ref, false)
-	if err != nil {
-		return 0, inUse
-	}
-	b := &Blob{file: f}
-	present = b.Present()
-	f.unmap() //nolint:errcheck // nothing was written through it
-	return present, inUse
+	return s.Present(it.ref), inUse
 }
 
 // Find looks up a cached blob, which may be incomplete, by its digest. A manifest can state a wrong size, so several

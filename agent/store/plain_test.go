@@ -56,6 +56,9 @@ func TestPlainBlobIsItsContent(t *testing.T) {
 		must(t, err)
 		b, f := sealedBlob(t, s, ref, data)
 		wantContent(t, f, data)
+		if present := s.Present(ref); present != ref.Size {
+			t.Errorf("%d of %d bytes are present", present, ref.Size)
+		}
 		if st, _ := f.Stat(); !st.ModTime().Equal(fileTime) || st.Mode() != 0o644 {
 			t.Errorf("time %v, mode %v", st.ModTime(), st.Mode())
 		}
