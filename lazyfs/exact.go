@@ -13,21 +13,52 @@ type exactReader interface {
 	ReadExact(ctx context.Context, blob ztoc.BlobRef, p []byte, off int64) error
 }
 
-// answerExactly answers a read whose span has failed, and reports whether that was possible.
-func (s *Server) answerExactly(w *scratch, m *miss) bool {
+// retryExactly takes over a read whose span has failed, and reports whether that is possible. The read stays parked
+// meanwhile, so that its process can be killed.
+func (s *Server) retryExactly(m *miss, cause error) bool {
 	blobs, ok := s.cfg.Blobs.(exactReader)
 	if !ok {
 		return false
 	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.closed { // otherwise the request stays in its slot for the next server
+		s.parked[m.unique] = m
+		s.working.Go(func() { s.answerExactly(blobs, m, cause) })
+	}
+	return true
+}
+
+func (s *Server) answerExactly(blobs exactReader, m *miss, cause error) {
+	buf, ok := s.readExactly(blobs, m)
+	s.mu.Lock()
+	waits := s.parked[m.unique] == m && s.ctx.Err() == nil
+	if waits {
+		s.unpark(m)
+	}
+	s.mu.Unlock()
+	if !waits {
+		return
+	}
+	w := scratches.Get().(*scratch)
+	defer scratches.Put(w)
+	if ok {
+		s.reply(w, m.unique, buf)
+	} else {
+		s.fail(w, m.unique, cause)
+	}
+	s.finish(m)
+}
+
+func (s *Server) readExactly(blobs exactReader, m *miss) ([]byte, bool) {
 	buf := make([]byte, m.n)
 	for at := int64(0); at < m.n; {
 		e := s.table.Extent(m.row, m.off+at)
 		n := min(m.n-at, e.Len)
 		if n <= 0 || e.Layer >= 0 && blobs.ReadExact(s.ctx, s.layers[e.Layer].Ref, buf[at:at+n], e.Offset) != nil {
-			return false
+			return nil, false
 		}
 		at += n
 	}
-	s.reply(w, m.unique, buf)
-	return true
+	return buf, true
 }

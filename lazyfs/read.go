@@ -311,10 +311,10 @@ func (s *Server) resume(w *scratch, m *miss, err error) {
 		err = s.plan(w, m.row, m.off, m.n) // again: the warm file or a donor may have failed
 	}
 	if err != nil {
-		if !s.answerExactly(w, m) {
+		if !s.retryExactly(m, err) {
 			s.fail(w, m.unique, err)
+			s.finish(m)
 		}
-		s.finish(m)
 		return
 	}
 	s.mu.Lock()
