@@ -1,6 +1,7 @@
 package image
 
 import (
+	"bytes"
 	"context"
 	"log/slog"
 	"os"
@@ -65,9 +66,15 @@ func BindRawFiles(ctx context.Context, st *store.Store, dir string, files []RawF
 		if sealed[file.Name] != nil || len(sealed) == maxBound {
 			continue
 		}
-		if f, err := st.OpenPlain(file.Blob); err == nil {
-			sealed[file.Name] = f
+		f, err := st.OpenPlain(file.Blob)
+		if err != nil {
+			continue
 		}
+		if isProgram(f) { // the store has it open for writing, so execve would fail with ETXTBSY
+			_ = f.Close()
+			continue
+		}
+		sealed[file.Name] = f
 	}
 	done := make(chan error, 1)
 	go func() { // a server that does not answer would block it
@@ -88,6 +95,19 @@ func BindRawFiles(ctx context.Context, st *store.Store, dir string, files []RawF
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
+}
+
+// isProgram reports whether the kernel or a shell would run f. The mode alone does not tell, because weights are often
+// marked executable too. Shells run any file whose first line is text.
+func isProgram(f *os.File) bool {
+	info, err := f.Stat()
+	if err == nil && info.Mode()&0o100 == 0 {
+		return false
+	}
+	head := make([]byte, 80)
+	n, _ := f.ReadAt(head, 0) // an unreadable file is better left to the server too
+	line, _, _ := bytes.Cut(head[:n], []byte("\n"))
+	return bytes.HasPrefix(line, []byte("\x7fELF")) || !slices.Contains(line, 0)
 }
 
 func hasPrograms(dir string) bool {

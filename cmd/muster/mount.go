@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"log/slog"
 	"os"
 	"path/filepath"
 	goruntime "runtime"
@@ -52,9 +51,8 @@ type mountState struct {
 type mountEvent struct {
 	Progress *image.Snapshot `json:",omitempty"`
 	Opened   *image.Summary  `json:",omitempty"`
-	// Layers continue those of Opened, and each RawFile comes alone: the size of an event is limited.
-	Layers  []image.LayerReport `json:",omitempty"`
-	RawFile *image.RawFile      `json:",omitempty"`
+	// Layers continue those of Opened, because the size of an event is limited.
+	Layers []image.LayerReport `json:",omitempty"`
 }
 
 func (a *app) mountCommand() *cobra.Command {
@@ -143,7 +141,6 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 		sync.Mutex
 		progress image.Snapshot
 		opened   image.Summary
-		rawFiles []image.RawFile
 	}
 	stop := render.Opening(a.notes(), ref, func() image.Snapshot {
 		seen.Lock()
@@ -164,9 +161,6 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 			seen.opened = *e.Opened
 		}
 		seen.opened.Layers = append(seen.opened.Layers, e.Layers...)
-		if e.RawFile != nil && e.RawFile.Public { // all users can enter the mount
-			seen.rawFiles = append(seen.rawFiles, *e.RawFile)
-		}
 	}})
 	stop()
 	if err != nil {
@@ -178,9 +172,6 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 			return m, &coded{told.Code, err}
 		}
 		return m, fmt.Errorf("%s: %w", ref, err)
-	}
-	if err := image.BindRawFiles(ctx, st, started.Dir, seen.rawFiles); err != nil {
-		slog.Info("cannot bind-mount cached files; they are read through FUSE", "cause", err)
 	}
 	return mounted{seen.opened, started.Dir, started.Parent}, nil
 }
@@ -320,9 +311,6 @@ func buildMount(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 	tell(mountEvent{Opened: &summary})
 	for layers := range slices.Chunk(img.Layers, layersPerEvent) {
 		tell(mountEvent{Layers: layers})
-	}
-	for _, f := range img.RawFiles {
-		tell(mountEvent{RawFile: &f})
 	}
 	state, err := json.Marshal(mountState{img.Resolved.Ref.WithDigest(img.Resolved.Digest).String(), img.Job()})
 	if err != nil {
