@@ -1,15 +1,18 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"io"
 	"log/slog"
 	"os"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/panics"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/peer"
@@ -26,6 +29,8 @@ type MemberOptions struct {
 
 	SpanSize int64
 	NoIndex  bool
+	Trust    Trust
+	Patience time.Duration // 5 minutes by default, as for a process that pulls alone
 	Tool     string
 	ExitCode func(error) int
 	Log      *slog.Logger
@@ -42,6 +47,7 @@ func Join(o MemberOptions) (*Member, error) {
 	m.swarm, err = newSwarm(Options{
 		Name: o.Name, Listen: []string{o.Listen}, Network: o.Network, Store: o.Store, Repository: o.Repository,
 		SpanSize: o.SpanSize, NoIndex: o.NoIndex, Tool: o.Tool, ExitCode: o.ExitCode, Log: o.Log,
+		Trust: o.Trust, Patience: cmp.Or(o.Patience, policy.DefaultPatience),
 	}, memberBlobs{m})
 	if err != nil {
 		return nil, err

@@ -156,6 +156,7 @@ func (a *app) openShared(ctx context.Context, launch jobswarm.Launch, name strin
 	}
 	share.Member = agent.MemberOptions{
 		Store: o.Store, Repository: repositories, SpanSize: o.SpanSize, NoIndex: o.NoIndex, Tool: o.Tool, ExitCode: exitCode, Log: debugOnly(o.Log),
+		Trust: agent.Trust(a.cfg.Index.Trust), Patience: a.cfg.Origin.Patience,
 	}
 	shared, err := launch.Open(ctx, share, q, o)
 	if err != nil {
