@@ -27,7 +27,8 @@ const renewInterval = time.Second
 // LeaseOptions configure OpenLeased.
 type LeaseOptions struct {
 	Socket string
-	// Direct returns where to read the layers while there is no agent. It is not called for a file or directory.
+	// Direct returns where to read the layers while there is no agent. An origin.File without options is made to
+	// read the version that the agent has resolved.
 	Direct func(origin.Image) (fetch.Origin, error)
 }
 

@@ -22,7 +22,7 @@ import (
 
 // The test binary is also the process of the mounts that it makes.
 func TestMain(m *testing.M) {
-	mountd.Main(agent.BuildMount, func(error) int { return 1 })
+	mountd.Main(buildMount, func(error) int { return 1 })
 	os.Exit(m.Run())
 }
 

@@ -71,6 +71,7 @@ func (j *job) stage(ctx context.Context) error {
 	}
 	j.session.Access.Publish()
 	j.a.resolver.Promote(j.session.Plan)
+	j.a.resolver.RememberFile(*j.image.Load(), j.request().UID)
 	if q := j.request(); q.NoMount && q.Layers == 0 {
 		j.a.catalog.List(*j.image.Load())
 	}
@@ -95,7 +96,7 @@ func (j *job) use(p *resolve.Plan, generated resolve.Generated) error {
 		return err
 	}
 	j.progress.Update(func(s *control.HostState) {
-		s.Retrying = ""
+		s.Retrying, s.Incomplete = "", ""
 		if s.Total = p.Size; p.Spec.KnowsFirst() {
 			s.Start = control.StartProfile
 		}
@@ -309,6 +310,7 @@ func (j *job) run() {
 		j.progress.Fail(err, j.a.o.ExitCode(err))
 	case j.progress.State().Done(): // as ready as requested; reads fetch what is missing
 		j.a.log.Warn("an image is not complete", "job", j.id, "image", j.request().Image, "cause", err)
+		j.progress.Update(func(s *control.HostState) { s.Incomplete = err.Error() })
 	default:
 		j.fail(err)
 	}

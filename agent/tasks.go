@@ -156,13 +156,13 @@ func (j *job) download(ctx context.Context) error {
 		case origin.Unavailable(err) && j.retriesDownload(): // the job may outlast the outage
 			j.a.log.Warn("the background download failed and will be retried", "job", j.id, "cause", err)
 			_ = await.Sleep(ctx, time.Second)
+		case j.session.IsFileError(err):
+			j.awaitDirectoryMount(ctx)
+			return err
 		case errors.Is(err, origin.ErrUnauthorized) && j.retriesDownload():
 			j.a.log.Warn("the registry refuses a running job's credentials; the download resumes when they are renewed",
 				"job", j.id, "cause", err)
 			j.awaitRenewal(ctx, secret)
-		case errors.Is(err, origin.ErrFileChanged):
-			j.awaitDirectoryMount(ctx)
-			return err
 		default:
 			return err
 		}

@@ -63,7 +63,7 @@ func (a *swarm) requestOf(ctx context.Context, c control.Caller, q control.Stage
 	}
 	// A job with a name of its own keeps its version, and nodes that are asked one by one could disagree.
 	if ref.File != "" && q.Job == "" && q.Revision == "" && !q.Here && !q.Announce {
-		o.Revision = a.currentRevision(ctx, o)
+		o.Revision = o.FileRevision(ctx)
 	}
 	return o, nil
 }

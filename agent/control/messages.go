@@ -87,6 +87,8 @@ type HostState struct {
 	Local bool `json:"local,omitempty"`
 	// Retrying is why a resolver has failed, while the next one is being tried.
 	Retrying string `json:"retrying,omitempty"`
+	// Incomplete is why the download has stopped after the node was ready. Reads still fetch what they can.
+	Incomplete string `json:"incomplete,omitempty"`
 	// Seeds is what each seed outside the job had fetched for it when this node last heard from that seed.
 	Seeds map[string]Sources `json:"seeds,omitempty"`
 }

@@ -9,10 +9,9 @@ import (
 	"strings"
 	"sync"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
 	"github.com/muster-hpc/muster/agent/internal/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -159,7 +158,7 @@ func (f *finder) findPublished(ctx context.Context, pullSmall func(*foundIndex) 
 	defer profile.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	g, layerCtx := errgroup.WithContext(ctx)
+	g, layerCtx := panics.WithContext(ctx)
 	g.SetLimit(2 * minPulls)
 
 	var found *foundIndex
@@ -173,7 +172,7 @@ func (f *finder) findPublished(ctx context.Context, pullSmall func(*foundIndex) 
 		}
 		found, why = findIndex(layerCtx, f.o.Repo, f.img.Resolved, f.o.RequireLazy)
 		if found != nil && found.profile != nil {
-			profile.Go(func() { f.profile = f.fetchProfile(ctx, found) })
+			profile.Go(func() { panics.Log(func() { f.profile = f.fetchProfile(ctx, found) }) })
 		}
 		return found, why
 	})
@@ -233,7 +232,10 @@ func (f *finder) findLayer(ctx context.Context, i int, attached func() (*foundIn
 		return reason + why
 	}
 	digests := make(chan int64, 1)
-	go func() { digests <- f.o.fetchDigests(ctx, ix, f.img.Resolved.Ref, l.Digest) }()
+	go panics.Log(func() {
+		defer close(digests)
+		digests <- f.o.fetchDigests(ctx, ix, f.img.Resolved.Ref, l.Digest)
+	})
 	z, n, err := ix.ztocOf(ctx, f.o.Repo, l)
 	n += <-digests
 	if err == nil && !layerindex.Interprets(z, l) {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
 	"github.com/muster-hpc/muster/agent/internal/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/reuse"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -114,14 +115,15 @@ func (f *finder) updateAllDigests(ctx context.Context, versions []reuse.Version)
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	img := f.img.Resolved
-	wg.Go(func() { f.o.updateDigests(ctx, img, f.unconfirmedDigests()) })
+	start := func(update func()) { wg.Go(func() { panics.Log(update) }) }
+	start(func() { f.o.updateDigests(ctx, img, f.unconfirmedDigests()) })
 	isOwn := func(layer ztoc.Digest) bool {
 		return slices.ContainsFunc(img.Layers, func(l origin.Descriptor) bool { return l.Digest == layer })
 	}
 	for _, v := range versions {
 		earlier, err := Cached(f.o.Store, img.Ref.WithDigest(v.Digest), f.o.Platform)
 		if err == nil {
-			wg.Go(func() { f.o.updateDigests(ctx, earlier, slices.DeleteFunc(f.o.withAttachedDigests(earlier), isOwn)) })
+			start(func() { f.o.updateDigests(ctx, earlier, slices.DeleteFunc(f.o.withAttachedDigests(earlier), isOwn)) })
 		}
 	}
 }

@@ -6,9 +6,8 @@ import (
 	"fmt"
 	"io"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/muster-hpc/muster/agent/internal/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -16,7 +15,7 @@ import (
 // findOwnTOCs is findPublished for Options.Verified. The only published index that it takes is a layer's own table of
 // contents, whose digest is in the manifest, and only after it has verified that layer.
 func (f *finder) findOwnTOCs(ctx context.Context) error {
-	g, ctx := errgroup.WithContext(ctx)
+	g, ctx := panics.WithContext(ctx)
 	g.SetLimit(parallelPulls())
 	for _, i := range f.wanted() {
 		g.Go(func() error {

@@ -44,8 +44,6 @@ type FileSource struct {
 	// For a layer with an identity digest, these are all that tells the file from another of the same Version.
 	Inode *userfile.Inode `json:",omitempty"`
 	Head  ztoc.Digest     `json:",omitempty"` // of the first headSize bytes
-	// State is the digest of the metadata that the image was resolved from. See Unchanged.
-	State ztoc.Digest `json:",omitempty"`
 	// Listing is the encoded listing of a directory. Layers then refers to its layers as if they were one file.
 	Listing  []byte `json:",omitempty"`
 	Entries  int    `json:",omitempty"` // in Listing
@@ -248,24 +246,6 @@ func (f *File) checkVersion(ctx context.Context, h fileHandle, want *FileSource)
 	}
 	return err
 }
-
-// Unchanged reports whether the metadata of the file or directory is what img was resolved from.
-func (f *File) Unchanged(ctx context.Context, img Image) bool {
-	if img.File == nil {
-		return false
-	}
-	if img.IsDirectory() {
-		return directoryState(ctx, f.ref.File, f.o.User) == img.File.State && img.File.State != ""
-	}
-	h, err := f.connect(ctx)
-	if err != nil {
-		return false
-	}
-	defer h.Close()
-	return stateOf(h) == img.File.State
-}
-
-func stateOf(h fileHandle) ztoc.Digest { return ztoc.DigestOf([]byte(h.identity())) }
 
 // classify adds the image's name and a sentinel to err. For a file system it never uses ErrUnreachable, which would
 // make callers fall back on a cached version of a file that could not be checked.

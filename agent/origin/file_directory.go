@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"strings"
@@ -94,6 +95,23 @@ func (f *File) listDirectory(ctx context.Context, dir *userfile.Dir, platform st
 	if kind == dirimage.Layout {
 		return Image{}, nil, usage(f.ref.String(), "an OCI layout", "an OCI layout directory is written oci:"+f.ref.File)
 	}
+	img, h, err := f.resolveListing(ctx, dir, listing, kind, platform)
+	if !errors.Is(err, errOtherDigest) {
+		return img, h, err
+	}
+	earlier, earlierErr := listing.ByChangeTime()
+	if earlierErr == nil {
+		img, h, earlierErr = f.resolveListing(ctx, dir, earlier, kind, platform)
+	}
+	if earlierErr != nil {
+		return Image{}, nil, err
+	}
+	return img, h, nil
+}
+
+func (f *File) resolveListing(
+	ctx context.Context, dir *userfile.Dir, listing *dirimage.Listing, kind dirimage.Kind, platform string,
+) (Image, fileHandle, error) {
 	encoded, digest, err := listing.Encode()
 	if err != nil {
 		return Image{}, nil, err
@@ -115,7 +133,6 @@ func (f *File) listDirectory(ctx context.Context, dir *userfile.Dir, platform st
 	}
 	img.File = r.source
 	img.File.Entries, img.File.Software = listing.Len(), kind != dirimage.Data
-	img.File.State = h.state
 	img.readListing()
 	return img, h, nil
 }
@@ -124,15 +141,14 @@ func (f *File) listDirectory(ctx context.Context, dir *userfile.Dir, platform st
 func (r fileResolver) directory(ctx context.Context, h directory, listing *dirimage.Listing, run imagefile.Config) (Image, error) {
 	var layers []userfile.Layer
 	for i := range listing.Layers {
-		at := h.Layer(i)
-		key, public := listing.Key(i)
-		layers = append(layers, userfile.Layer{
-			BlobRef: ztoc.BlobRef{Digest: ztoc.IdentityOf(listing.Identity(i, r.repo.uid())), Size: at.Len()},
-			Key:     ztoc.DigestOf([]byte(key)), Public: public, Content: io.NewSectionReader(r.repo.whole(ctx, h), at.Start, at.Len()),
-		})
+		l := listing.Describe(i)
+		l.Digest = ztoc.IdentityOf(listing.Identity(i, r.repo.uid()))
+		l.Content = io.NewSectionReader(r.repo.whole(ctx, h), h.Layer(i).Start, l.Size)
+		layers = append(layers, l)
 	}
 	describe := func(names []ztoc.Digest) (Image, error) { return r.describeDirectory(ctx, h, names, run) }
-	if r.repo.identify {
+	ambiguous := r.repo.o.History != nil && r.repo.o.History.Shared() && listing.InImage()
+	if r.repo.identify && !ambiguous {
 		return r.byCachedNames(ctx, listing.Root, layers, describe)
 	}
 	var digests []ztoc.Digest
@@ -158,18 +174,4 @@ func (r fileResolver) describeDirectory(ctx context.Context, h directory, digest
 		return Image{}, err
 	}
 	return r.assemble(ctx, config, layers, map[string]string{listingAnnotation: string(h.digest)})
-}
-
-// directoryState lists a directory and returns its FileSource.State, or "" after an error.
-func directoryState(ctx context.Context, path string, user *userfile.User) ztoc.Digest {
-	dir, err := userfile.OpenDir(ctx, path, user)
-	if err != nil {
-		return ""
-	}
-	defer dir.Close()
-	listing, _, err := dirimage.List(ctx, dir)
-	if err != nil {
-		return ""
-	}
-	return listing.State()
 }

@@ -26,7 +26,7 @@ func (f *File) Resolve(ctx context.Context, platform string) (Image, error) {
 		return Image{Ref: f.ref}, f.classify(err)
 	}
 	source := h.source()
-	r := fileResolver{f, h, platform, &FileSource{Version: source.Version, State: stateOf(h), Layers: map[ztoc.Digest]ztoc.Range{}}}
+	r := fileResolver{f, h, platform, &FileSource{Version: source.Version, Layers: map[ztoc.Digest]ztoc.Range{}}}
 	img, err := r.resolve(ctx)
 	if err != nil {
 		_ = h.Close()
@@ -150,7 +150,10 @@ func (r fileResolver) byIdentity(ctx context.Context, file *io.SectionReader, de
 	}
 	layer := userfile.Layer{
 		BlobRef: ztoc.BlobRef{Digest: ztoc.IdentityOf(fmt.Sprint("file ", r.file.identity(), " ", head)), Size: file.Size()},
-		Key:     ztoc.DigestOf(fmt.Append(nil, r.source.Version, head)), Content: file,
+		Key:     userfile.FileKey(r.source.Version, head), Content: file,
+	}
+	if local, ok := r.file.(localFile); ok {
+		layer.Inodes = ztoc.DigestOf(fmt.Append(nil, local.Inode().Number, local.Mount()))
 	}
 	return r.byCachedNames(ctx, r.repo.ref.File, []userfile.Layer{layer}, func(names []ztoc.Digest) (Image, error) {
 		img, err := describe(Descriptor{Digest: names[0], Size: file.Size()})

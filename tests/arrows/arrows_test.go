@@ -122,6 +122,7 @@ var owners = []struct {
 	{"google.golang.org/grpc", []string{"peer", "cmd/muster/internal/containerd", "agent/control", "agent/snapshotter", "agent/snapshotter/snapshottertest", "tests/containerd/node"}, false, "gRPC carries questions: between hosts, on the local socket, and containerd's"},
 	{"github.com/containerd/containerd", []string{"cmd/muster/internal/containerd", "agent/snapshotter", "agent/snapshotter/snapshottertest"}, true, "only the snapshotter and its installer speak with containerd; tests pull as it does"},
 	{"go.etcd.io/bbolt", []string{"agent/snapshotter"}, false, "containerd's packages keep their snapshots in it, and nothing else needs a database"},
+	{"golang.org/x/sync/errgroup", []string{"agent/internal/panics", "cmd/muster", "lazyfs/squash", "peer"}, true, "in an agent, a goroutine's panic must fail only its request"},
 	{"github.com/prometheus", []string{"agent"}, false, "only the agent exports metrics"},
 	{"github.com/spf13/cobra", []string{"cmd/muster"}, false, "flags and commands live in cmd and nowhere else"},
 	{"github.com/spf13/pflag", []string{"cmd/muster"}, false, "flags and commands live in cmd and nowhere else"},

@@ -266,3 +266,30 @@ func TestSquashfsIsEvictedAndReplaced(t *testing.T) {
 	}
 	check(revised, file.size/2)
 }
+
+// Release 0.1.0 packs small files in another order, and cannot decode a listing with sparse files.
+func TestReleaseAsPeerForADirectory(t *testing.T) {
+	c := newCluster(t, 2, 0)
+	c.start(lab.StartOptions{Binary: release.Latest.Binary(t)}, c.Hosts[0])
+	c.start(lab.StartOptions{}, c.Hosts[1])
+	top, err := os.MkdirTemp("", "muster-directory-")
+	if err := errors.Join(err, os.Chmod(top, 0o755)); err != nil {
+		t.Fatal(err)
+	}
+	defer os.RemoveAll(top)
+	for _, resolver := range c.Hosts {
+		var dir image
+		for n := 0; dir.ref == "" || planner.Resolver(dir.ref, []string{c.Hosts[0].Name, c.Hosts[1].Name})[0] != resolver.Name; n++ {
+			dir.ref = fmt.Sprint(top, "/", n)
+		}
+		outputOf(t, exec.Command("sh", "-ec", `mkdir $0; cd $0; echo a >a; echo b >b; touch -d @1 b`, dir.ref))
+		pin := c.stage(c.Hosts[0], 0, dir, "--job", "old", "--no-mount").Digest
+		c.stage(c.Hosts[1], 0, image{ref: dir.ref + "@" + string(pin)}, "--job", "pinned", "--no-mount")
+		for i, change := range []string{"true", "truncate -s 4M $0/a"} {
+			outputOf(t, exec.Command("sh", "-c", change, dir.ref))
+			for k, h := range c.stageEverywhere(fmt.Sprint(resolver.Name, "-", i), 0, 0, dir).Hosts {
+				outputOf(t, c.Hosts[k].Command("diff", "-r", dir.ref, h.Mount))
+			}
+		}
+	}
+}

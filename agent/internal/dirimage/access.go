@@ -26,7 +26,7 @@ func restrict(e userfile.Entry) uint32 {
 func (e *Entry) isShared() bool { return e.Mode&(syscall.S_IROTH|sharedBit) != 0 }
 
 // bookkeeping matches the names of what file systems and tools keep for themselves, often as another user.
-var bookkeeping = []string{"lost+found", ".Trash-*", ".nfs*", ".locks", "*.lock", "*.incomplete"}
+var bookkeeping = []string{"lost+found", ".Trash-*", ".nfs*", ".locks", "*.incomplete"}
 
 // mayOmit reports whether a tree is of use without a file or directory that its user cannot read.
 func (w *walk) mayOmit(name string) bool {
@@ -36,11 +36,13 @@ func (w *walk) mayOmit(name string) bool {
 	})
 }
 
+// isLockFile tells a lock from the likes of poetry.lock, which has content.
+func isLockFile(e userfile.Entry) bool { return path.Ext(e.Name) == ".lock" && e.Size == 0 }
+
 // confine makes up for the directories above a real path, which a mount lacks: it takes from e the permissions of those who
-// may be unable to pass them. That matters only if others can enter the mount. The root of a container must stay
-// open to its users.
+// may be unable to pass them. That matters only if others can enter the mount.
 func (w *walk) confine(ctx context.Context, real string, e *userfile.Entry) error {
-	if !w.dir.Public() || w.kind == RootFS {
+	if !w.dir.Public() {
 		return nil
 	}
 	above, err := w.dir.Ancestors(ctx, real)

@@ -382,3 +382,16 @@ func FuzzDecode(f *testing.F) {
 		}
 	})
 }
+
+func TestOnlyBookkeepingMayBeUnreadable(t *testing.T) {
+	for unreadable, omitted := range map[string]bool{
+		"lost+found": true, ".locks": true, "blobs/1.lock": true, "poetry.lock": false, "etc/labels": false,
+	} {
+		top, user := createPublic(t, [2]string{"lost+found/1", "x"}, [2]string{".locks/1", ""}, [2]string{"blobs/1.lock", ""},
+			[2]string{"poetry.lock", "x"}, [2]string{"bin/1", "x"}, [2]string{"dev/1", "x"}, [2]string{"etc/labels", "x"})
+		makeUnreadable(t, top+"/"+unreadable)
+		if _, _, err := List(t.Context(), openDir(t, top, user)); omitted != (err == nil) {
+			t.Errorf("without permission for %s: %v", unreadable, err)
+		}
+	}
+}

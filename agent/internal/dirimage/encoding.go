@@ -44,7 +44,7 @@ func (l *Listing) State() ztoc.Digest {
 	b, mount := l.encode(), ""
 	for _, files := range l.Layers {
 		for i := range files {
-			b, mount = appendString(b, files[i].Mount, mount), files[i].Mount
+			b, mount = appendString(b, files[i].Mount.ID, mount), files[i].Mount.ID
 		}
 	}
 	return ztoc.DigestOf(b)

@@ -22,6 +22,17 @@ const (
 
 // arrange deals entries to layers. The large files come first, because an access token names only the first layers.
 func arrange(root string, entries []Entry) (*Listing, error) {
+	return arrangeBy(root, entries, func(e Entry) int64 { return e.ModTime })
+}
+
+// ByChangeTime returns the listing as release 0.1.0 arranged it, for references that are pinned to its digest.
+func (l *Listing) ByChangeTime() (*Listing, error) {
+	entries := append(slices.Concat(l.Layers...), l.Rest...)
+	slices.SortFunc(entries, func(a, b Entry) int { return strings.Compare(a.Name, b.Name) })
+	return arrangeBy(l.Root, entries, func(e Entry) int64 { return e.ChangeTime })
+}
+
+func arrangeBy(root string, entries []Entry, written func(Entry) int64) (*Listing, error) {
 	l := &Listing{Root: root}
 	var files []Entry
 	var total int64
@@ -46,7 +57,7 @@ func arrange(root string, entries []Entry) (*Listing, error) {
 			}
 		}
 		if len(l.Layers) <= maxAlone {
-			l.Layers = append(l.Layers, pack(small)...)
+			l.Layers = append(l.Layers, pack(small, written)...)
 			break
 		}
 	}
@@ -59,8 +70,8 @@ func arrange(root string, entries []Entry) (*Listing, error) {
 // pack groups small files so that a change affects few packs. Files are ordered by the second of their last write, so
 // new ones go to the end, those that were made together stay together, and chmod moves none. Whether a pack ends after a
 // file depends on nothing but that file's name and size.
-func pack(files []Entry) [][]Entry {
-	second := func(e Entry) int64 { return e.ModTime / int64(time.Second) }
+func pack(files []Entry, written func(Entry) int64) [][]Entry {
+	second := func(e Entry) int64 { return written(e) / int64(time.Second) }
 	slices.SortFunc(files, func(a, b Entry) int {
 		return cmp.Or(cmp.Compare(second(a), second(b)), strings.Compare(a.Name, b.Name))
 	})

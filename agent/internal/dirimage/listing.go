@@ -13,6 +13,7 @@ package dirimage
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"syscall"
 	"time"
 
@@ -94,14 +95,26 @@ func (l *Listing) Identity(layer int, uid int) string {
 	return string(b)
 }
 
-// Key is Identity without what a change of metadata affects. public says that users share the layer.
-func (l *Listing) Key(layer int) (key string, public bool) {
-	b, public := []byte("directory"), true
+// Describe returns a layer without its digest and content.
+func (l *Listing) Describe(layer int) userfile.Layer {
+	var key, inodes []byte
+	public := true
 	for _, e := range l.Layers[layer] {
-		b = fmt.Appendf(b, "\n%q %v %v", e.path(), e.Version, e.Holes)
+		key = fmt.Appendf(key, "%q %v %v\n", e.path(), e.Version, e.Holes)
+		inodes = fmt.Appendln(inodes, e.Number, e.Mount)
 		public = public && e.isShared()
 	}
-	return string(b), public
+	return userfile.Layer{
+		BlobRef: ztoc.BlobRef{Size: l.LayerSize(layer)}, Key: ztoc.DigestOf(key), Inodes: ztoc.DigestOf(inodes), Public: public,
+	}
+}
+
+// InImage reports whether some file is in a file system image. Another node may then have another release of it, with the
+// same attributes.
+func (l *Listing) InImage() bool {
+	return slices.ContainsFunc(l.Layers, func(files []Entry) bool {
+		return slices.ContainsFunc(files, func(e Entry) bool { return e.Mount.Image })
+	})
 }
 
 // Entries returns what a layer adds to the file system. The last one also has all entries without data.

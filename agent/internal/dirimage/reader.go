@@ -9,8 +9,7 @@ import (
 	"sync"
 	"syscall"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/userfile"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -92,7 +91,7 @@ func (r *Reader) Read(ctx context.Context, p []byte, off int64) (int, error) {
 	if len(r.files) == 0 {
 		clear(p)
 	}
-	g, ctx := errgroup.WithContext(ctx)
+	g, ctx := panics.WithContext(ctx)
 	g.SetLimit(userfile.MaxCalls)
 	for _, f := range r.from(off) {
 		part := want.Intersect(f.at)

@@ -13,8 +13,7 @@ import (
 	"sync/atomic"
 	"syscall"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/userfile"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -70,7 +69,7 @@ func list(ctx context.Context, dir *userfile.Dir, limit int) (*Listing, Kind, er
 	var all []found
 	for level := []folder{{name: ".", path: "."}}; len(level) > 0; {
 		files, below := make([][]found, len(level)), make([][]folder, len(level))
-		g, ctx := errgroup.WithContext(ctx)
+		g, ctx := panics.WithContext(ctx)
 		g.SetLimit(userfile.MaxCalls)
 		for i, f := range level {
 			g.Go(func() (err error) {
@@ -118,7 +117,7 @@ func newFound(name, path string, e userfile.Entry) found {
 	f := found{Entry{Name: name, Stat: e.Stat, Rdev: e.Rdev, Link: e.Target, Holes: e.Holes}, e.Device}
 	f.Mode = restrict(e)
 	if e.Type() != syscall.S_IFREG { // these would only make the listing larger, and differ more often
-		f.Size, f.Inode, f.Links, f.Mount = 0, userfile.Inode{}, 0, ""
+		f.Size, f.Inode, f.Links, f.Mount = 0, userfile.Inode{}, 0, userfile.Mount{}
 	} else if path != name {
 		f.Source = path
 	}
@@ -142,7 +141,7 @@ func (w *walk) visit(ctx context.Context, f folder) (files []found, below []fold
 	}
 	files = append(files, newFound(f.name, f.path, self))
 	for _, e := range entries {
-		if e.Denied != nil && w.mayOmit(e.Name) {
+		if e.Denied != nil && (w.mayOmit(e.Name) || isLockFile(e)) {
 			continue
 		}
 		if e.Denied != nil {

@@ -17,9 +17,8 @@ import (
 	"io"
 	"sync/atomic"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/muster-hpc/muster/agent/internal/interval"
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/userfile"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"
@@ -49,6 +48,9 @@ func (c Cache) CompareLocal(ctx context.Context, layer ztoc.BlobRef, r ztoc.Rang
 // CompareRemote implements userfile.History. It knows no other nodes.
 func (Cache) CompareRemote(context.Context, ztoc.Digest, int64) error { return nil }
 
+// Shared implements userfile.History.
+func (c Cache) Shared() bool { return !c.Private }
+
 // compare returns how many bytes of r are cached, or userfile.ErrChanged if they differ from current, which begins at r.
 func (c Cache) compare(ctx context.Context, layer ztoc.BlobRef, r ztoc.Range, current io.ReaderAt) (int64, error) {
 	blob, err := c.Store.Blob(layer)
@@ -60,7 +62,7 @@ func (c Cache) compare(ctx context.Context, layer ztoc.BlobRef, r ztoc.Range, cu
 	}
 	defer blob.Close()
 	var equal atomic.Int64
-	g, running := errgroup.WithContext(ctx)
+	g, running := panics.WithContext(ctx)
 	g.SetLimit(userfile.MaxCalls)
 	_, present := interval.Split([]ztoc.Range{r}, blob.Missing(r))
 	for _, part := range present {
@@ -92,6 +94,7 @@ func (c Cache) unconfirmed(layer ztoc.Digest) bool {
 	return c.Store.Has(store.KindRef, unconfirmedKey(layer))
 }
 
+// markUnconfirmed records that a layer may get bytes of a later version than its name says.
 func (c Cache) markUnconfirmed(layer ztoc.Digest) {
 	if !c.unconfirmed(layer) {
 		_ = c.Store.PutBytes(store.KindRef, unconfirmedKey(layer), []byte("1")) // a full cache cannot complete the layer either

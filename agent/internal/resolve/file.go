@@ -2,11 +2,13 @@ package resolve
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
 
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/dirimage"
 	"github.com/muster-hpc/muster/agent/internal/filecache"
 	"github.com/muster-hpc/muster/agent/internal/userfile"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -32,6 +34,61 @@ func (q Request) OpenFile(o origin.FileOptions) (*origin.File, error) {
 	ref, err := origin.ParseReference(q.Image)
 	o.User = &userfile.User{UID: q.UID, GID: q.GID}
 	return origin.OpenFile(ref, o), err
+}
+
+// FileRevision returns a Revision that changes with the request's image file or directory. It is random if this node cannot
+// read that; the resolver may, or else reports why not.
+func (q Request) FileRevision(ctx context.Context) string {
+	state, err := stateOf(ctx, q.File(), &userfile.User{UID: q.UID, GID: q.GID})
+	if err != nil {
+		return rand.Text()
+	}
+	return store.Key(state)
+}
+
+func stateOf(ctx context.Context, path string, user *userfile.User) (string, error) {
+	file, err := userfile.Open(ctx, path, user)
+	if err == nil {
+		defer file.Close()
+		return file.Identity(), nil
+	}
+	if !errors.Is(err, userfile.ErrDirectory) {
+		return "", err
+	}
+	dir, err := userfile.OpenDir(ctx, path, user)
+	if err != nil {
+		return "", err
+	}
+	defer dir.Close()
+	listing, _, err := dirimage.List(ctx, dir)
+	if err != nil {
+		return "", err
+	}
+	return string(listing.State()), nil
+}
+
+// RememberFile records under which names an image file or a directory is cached, so that this node finds it after a change
+// of metadata. It ignores other images.
+func (r *Resolver) RememberFile(img origin.Image, uid uint32) {
+	if img.Ref.File == "" || img.File == nil || len(img.Layers) == 0 || !img.Layers[0].Digest.IsIdentity() {
+		return
+	}
+	cache := filecache.Cache{Store: r.Image.Store}
+	if !img.IsDirectory() {
+		layer := userfile.Layer{BlobRef: img.Layers[0].Ref(), Key: userfile.FileKey(img.File.Version, img.File.Head)}
+		cache.Remember(img.Ref.File, int(uid), []userfile.Layer{layer})
+		return
+	}
+	listing, err := img.Layers[0].Content.Listing.Decode()
+	if err != nil { // a mount reports it
+		return
+	}
+	layers := make([]userfile.Layer, len(img.Layers))
+	for i, l := range img.Layers {
+		layers[i] = listing.Describe(i)
+		layers[i].Digest = l.Digest
+	}
+	cache.Remember(listing.Root, int(uid), layers)
 }
 
 // hasHoles reports whether an image is a directory with sparse files.

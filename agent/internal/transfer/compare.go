@@ -60,7 +60,8 @@ func (h *jobHistory) CompareLocal(ctx context.Context, layer ztoc.BlobRef, r zto
 }
 
 // CompareRemote implements userfile.History. The seeds and resolvers have seen all that was read. If one of them cannot
-// tell, its bytes may be on any node.
+// tell, its bytes may be on any node. Any node may also have some from an earlier job, so all are asked if that takes
+// only one round.
 func (h *jobHistory) CompareRemote(ctx context.Context, layer ztoc.Digest, off int64) error {
 	q := compareRequest{h.Plan.ID, h.Plan.Number(layer), off}
 	var readers, others []int
@@ -68,7 +69,7 @@ func (h *jobHistory) CompareRemote(ctx context.Context, layer ztoc.Digest, off i
 	for node := range h.Plan.Nodes {
 		switch {
 		case node == h.Plan.Me:
-		case slices.Contains(known, node):
+		case slices.Contains(known, node) || len(h.Plan.Nodes) <= compareFanOut:
 			readers = append(readers, node)
 		default:
 			others = append(others, node)

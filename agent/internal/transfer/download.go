@@ -150,7 +150,7 @@ func (d *download) fetch(ctx context.Context, n int, r ztoc.Range) error {
 		d.log.Info("a download failed", "cause", err) // with the details that explain leaves out
 	}
 	q := d.router.request()
-	if errors.Is(err, origin.ErrFileChanged) && q.Ready == control.Mounted {
+	if isFileError(q, err) && q.Ready == control.Mounted {
 		d.failAfterEarlierLayers(n, explain(q.Image, err))
 		return nil
 	}

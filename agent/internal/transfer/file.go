@@ -2,6 +2,7 @@ package transfer
 
 import (
 	"context"
+	"errors"
 	"io"
 
 	"github.com/muster-hpc/muster/agent/image"
@@ -41,6 +42,13 @@ func (s *Session) openFile(q resolve.Request) (origin.Repository, error) {
 	}
 	context.AfterFunc(s.ctx, func() { _ = file.Close() })
 	return file, nil
+}
+
+// IsFileError reports whether err concerns one of the job's files, which has changed or become unreadable since it was listed.
+func (s *Session) IsFileError(err error) bool { return isFileError(s.job.Request(), err) }
+
+func isFileError(q resolve.Request, err error) bool {
+	return errors.Is(err, origin.ErrFileChanged) || errors.Is(err, origin.ErrUnauthorized) && q.File() != ""
 }
 
 // readExact reads a range of blob n from the job's files themselves. The cache is filled in larger ranges, which fail if

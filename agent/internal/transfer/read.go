@@ -10,7 +10,6 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/blob"
 	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/policy"
-	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -38,7 +37,7 @@ func (s *Session) Read(ctx context.Context, n int, r ztoc.Range, ahead bool, sen
 		if err == nil || errors.Is(err, context.Canceled) || errors.Is(err, fetch.ErrNotKept) {
 			err = s.readAt(ctx, n, p, off)
 		}
-		if errors.Is(err, origin.ErrFileChanged) {
+		if s.IsFileError(err) {
 			err = s.readExact(ctx, n, p, off)
 		}
 		if err == nil {

@@ -1,14 +1,16 @@
 package userfile
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"hash/maphash"
 	"io"
 
-	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/agent/internal/panics"
 )
 
 var (
@@ -28,7 +30,7 @@ type Witness interface {
 func (f *File) SetWitness(w Witness) { f.guard.setWitness(w) }
 
 // Resume says that others have read the file when its inode was as given. Call it before Read.
-func (f *File) Resume(was Inode) { f.guard.reset(stamp{was.ChangeTime, f.want.Mount}) }
+func (f *File) Resume(was Inode) { f.guard.reset(stamp{was.ChangeTime, f.want.Mount.ID}) }
 
 // Compare returns ErrChanged unless the file has the bytes that this node has read of it.
 func (f *File) Compare(ctx context.Context) error {
@@ -56,7 +58,7 @@ func (f *File) confirm(ctx context.Context, now stamp) error {
 	if w := f.guard.getWitness(); w != nil { // without a lock, because those nodes may be asking this one
 		err = w.CompareRemote(ctx)
 	}
-	if errors.Is(err, ErrChanged) {
+	if errors.Is(err, ErrChanged) && ctx.Err() == nil {
 		return f.guard.reject()
 	}
 	if err == nil {
@@ -72,7 +74,7 @@ func (f *File) compareLocal(ctx context.Context, now stamp) error {
 		return err
 	}
 	err = f.compareReads(ctx, reads, stampedReader{ctx, f, now})
-	end(err)
+	end(cmp.Or(ctx.Err(), err)) // the cause of a cancellation may be another file's ErrChanged
 	return err
 }
 
@@ -84,7 +86,7 @@ func (f *File) compareReads(ctx context.Context, reads []read, current stampedRe
 	if _, err := current.ReadAt(nil, 0); err != nil {
 		return err
 	}
-	g, running := errgroup.WithContext(ctx)
+	g, running := panics.WithContext(ctx)
 	g.SetLimit(MaxCalls)
 	for _, r := range reads {
 		if running.Err() != nil {

@@ -11,9 +11,9 @@ import (
 	"strings"
 	"syscall"
 
-	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -82,7 +82,7 @@ type Entry struct {
 	Device uint64       // of its file system, on this node
 	Rdev   uint64       // of a device file
 	Target string       // of a symbolic link
-	Denied error        // set, with nothing but the Name, if the user may not read it
+	Denied error        // set, with nothing but the Name and Size, if the user may not read it
 	// Withheld are the bits of the mode that would give somebody more than its ACL does. They are set if the Dir is Public.
 	Withheld uint32
 
@@ -127,7 +127,7 @@ func (d *Dir) ReadDir(ctx context.Context, path string, limit int) (self Entry, 
 func (d *Dir) examineAll(ctx context.Context, dir *os.File, names []os.DirEntry) ([]Entry, error) {
 	slices.SortFunc(names, func(a, b os.DirEntry) int { return strings.Compare(a.Name(), b.Name()) })
 	entries := make([]Entry, len(names))
-	g, ctx := errgroup.WithContext(ctx)
+	g, ctx := panics.WithContext(ctx)
 	g.SetLimit(MaxCalls)
 	for first := 0; first < len(names); first += statBatch {
 		g.Go(func() error {
@@ -142,6 +142,7 @@ func (d *Dir) examineAll(ctx context.Context, dir *os.File, names []os.DirEntry)
 						return err
 					}
 					entries[i] = Entry{Name: names[i].Name(), Denied: err}
+					entries[i].Size = sizeAt(dir, names[i].Name())
 				}
 				return nil
 			})
@@ -151,6 +152,13 @@ func (d *Dir) examineAll(ctx context.Context, dir *os.File, names []os.DirEntry)
 		return nil, err
 	}
 	return entries, nil
+}
+
+// sizeAt returns the size of a file in dir, or -1.
+func sizeAt(dir *os.File, name string) int64 {
+	st := unix.Stat_t{Size: -1}
+	_ = control(dir, func(fd int) { _ = unix.Fstatat(fd, name, &st, unix.AT_SYMLINK_NOFOLLOW) })
+	return st.Size
 }
 
 // examine describes a file that was seen to have some type. It opens a regular one: unlike stat, that checks the user's

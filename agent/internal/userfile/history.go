@@ -2,6 +2,7 @@ package userfile
 
 import (
 	"context"
+	"fmt"
 	"io"
 
 	"github.com/muster-hpc/muster/ztoc"
@@ -17,12 +18,18 @@ type History interface {
 	// Names returns a digest for each layer of a user's file or directory: its own, or that of a cached layer with the
 	// same bytes.
 	Names(ctx context.Context, path string, uid int, layers []Layer) []ztoc.Digest
+	// Shared reports whether other nodes may read the files too, and exchange what they have read.
+	Shared() bool
 }
 
 // A Layer is the current content of one or more files.
 type Layer struct {
 	ztoc.BlobRef             // with its identity digest
 	Key          ztoc.Digest // describes it without what a change of metadata affects
+	Inodes       ztoc.Digest // tells its files from others with the same Key
 	Public       bool        // users share it
 	Content      io.ReaderAt
 }
+
+// FileKey returns the Layer.Key of an image file, given the digest of its first bytes.
+func FileKey(v Version, head ztoc.Digest) ztoc.Digest { return ztoc.DigestOf(fmt.Append(nil, v, head)) }

@@ -17,23 +17,28 @@ const (
 
 const loopMajor = 7
 
-// mountOf returns Stat.Mount. Users cannot set a change time, except in a file system image such as a squashfs, whose next
-// release may then have the same paths, inode numbers, sizes and times. Such times are whole seconds.
-func (w *workers) mountOf(f *os.File, st *unix.Statx_t) string {
+// A Mount tells file systems apart whose files could be equal in all their attributes. It is zero for most.
+type Mount struct {
+	ID    string // valid on this node only
+	Image bool   // the file system is an image, such as a squashfs
+}
+
+// mountOf returns Stat.Mount. Users cannot set a change time, except in a file system image, whose next release may then
+// have the same paths, inode numbers, sizes and times. Such times are whole seconds.
+func (w *workers) mountOf(f *os.File, st *unix.Statx_t) Mount {
 	if st.Ctime.Nsec != 0 {
-		return ""
+		return Mount{}
 	}
 	key := [3]uint64{uint64(st.Dev_major), uint64(st.Dev_minor), st.Mnt_id}
-	id, known := w.mounts.Load(key)
-	if known {
-		return id.(string)
+	if known, ok := w.mounts.Load(key); ok {
+		return known.(Mount)
 	}
-	id = ""
+	var m Mount
 	if !fileSystemIs(f, lustreMagic, beegfsMagic) {
-		id = identifyMount(st)
+		m = Mount{ID: identifyMount(st), Image: statfs(f).Bfree == 0 || st.Dev_major == loopMajor}
 	}
-	id, _ = w.mounts.LoadOrStore(key, id)
-	return id.(string)
+	first, _ := w.mounts.LoadOrStore(key, m)
+	return first.(Mount)
 }
 
 // identifyMount returns a name that no other mount has had, on any node. Device numbers and ordinary mount IDs are reused.

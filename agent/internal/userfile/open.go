@@ -163,9 +163,13 @@ func control(f *os.File, fn func(fd int)) error {
 
 // fileSystemIs reports whether f is on a file system with one of some magic numbers.
 func fileSystemIs(f *os.File, magic ...uint32) bool {
-	var fs unix.Statfs_t
+	return slices.Contains(magic, uint32(statfs(f).Type))
+}
+
+// statfs returns zeros after an error.
+func statfs(f *os.File) (fs unix.Statfs_t) {
 	_ = control(f, func(fd int) { _ = unix.Fstatfs(fd, &fs) })
-	return slices.Contains(magic, uint32(fs.Type))
+	return fs
 }
 
 // hasLocalInodeNumbers reports whether each node may number the files of f's file system in its own way.

@@ -30,9 +30,7 @@ type Stat struct {
 	Mode     uint32 // with the type bits of stat(2)
 	UID, GID uint32
 	Links    uint32
-	// Mount tells file systems apart whose files could otherwise be equal in all of the above. It is valid on this node
-	// only, and empty for most.
-	Mount string
+	Mount    Mount
 }
 
 // Type returns the type bits of the mode, such as syscall.S_IFREG.
@@ -41,13 +39,13 @@ func (s Stat) Type() uint32 { return s.Mode & syscall.S_IFMT }
 // Identity describes the version of the file at a real path.
 func (s Stat) Identity(path string) string {
 	id := fmt.Sprintf("%q %d %d %v", path, s.Number, s.ChangeTime, s.Version)
-	if s.Mount != "" {
-		id += " on " + s.Mount
+	if s.Mount.ID != "" {
+		id += " on " + s.Mount.ID
 	}
 	return id
 }
 
-func (s Stat) stamp() stamp { return stamp{s.ChangeTime, s.Mount} }
+func (s Stat) stamp() stamp { return stamp{s.ChangeTime, s.Mount.ID} }
 
 // stat describes an open file as its server has it now. With fstat, NFS and FUSE would answer from their caches.
 func (w *workers) stat(f *os.File) (Entry, error) {

@@ -96,6 +96,9 @@ func (f *File) Version() Version { return f.want.Version }
 // Inode returns the inode as it was opened.
 func (f *File) Inode() Inode { return f.want.Inode }
 
+// Mount returns the mount that the file was opened on.
+func (f *File) Mount() Mount { return f.want.Mount }
+
 // Identity describes the opened version by its real path, inode, size and times.
 func (f *File) Identity() string { return f.want.Identity(f.Path()) }
 

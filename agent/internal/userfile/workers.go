@@ -6,6 +6,8 @@ import (
 	"os"
 	"sync"
 	"time"
+
+	"github.com/muster-hpc/muster/agent/internal/panics"
 )
 
 const (
@@ -63,14 +65,7 @@ func (w *workers) call(ctx context.Context, fn func() error) error {
 	stalled := time.NewTimer(stallTimeout)
 	defer stalled.Stop()
 	done := make(chan error, 1)
-	job := func() {
-		defer func() { // no request handler is on this stack to recover
-			if v := recover(); v != nil {
-				done <- fmt.Errorf("internal error: %v", v)
-			}
-		}()
-		done <- fn()
-	}
+	job := func() { done <- panics.Catch(fn) }
 	calls, started := w.calls, w.started
 	select {
 	case calls <- job:

@@ -1,0 +1,99 @@
+package e2e
+
+import (
+	"bytes"
+	encoding "encoding/binary"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"golang.org/x/sys/unix"
+)
+
+// script runs shell commands in a new directory, and compares their output. Mounts on m and m2 are removed afterwards.
+func (h *host) script(commands, want string) {
+	h.t.Helper()
+	cmd := h.command()
+	cmd.Path, cmd.Dir = "/bin/bash", h.newDir()
+	cmd.Args = []string{"bash", "-euc", `
+		muster() { "$0" "$@" >/dev/null; }
+		random() { mkdir -p "$(dirname "$1")"; head -c "$2" /dev/urandom >"$1"; }
+		trap 'for m in m m2; do muster umount $m 2>/dev/null || true; done' EXIT
+		` + commands, cmd.Args[0]}
+	if r := h.finish(cmd); r.code != 0 || strings.TrimSpace(r.stdout) != want {
+		h.t.Errorf("exit code %d and output %q, want %q: %s", r.code, r.stdout, want, r.stderr)
+	}
+}
+
+func TestDirectoryVersions(t *testing.T) {
+	for name, tt := range map[string]struct{ commands, want string }{
+		"metadata changes under a mount": {`
+			random d/weights 20M; random d/small 1k; muster mount ./d m
+			i=0; for change in 'chmod -R g+rX d' 'chgrp -R 0 d' 'touch -a d/weights' 'setfattr -n user.a d/weights' 'ln d/weights l' 'rm l'; do
+				$change; cmp -i $((3 * i++))M -n 1 d/weights m/weights
+			done
+			diff -r d m; muster umount m; chmod -R g+rX d; muster mount ./d m; diff -r d m
+			echo $(($(du -sm $MUSTER_STORE_DIR | cut -f1) / 20))`, "1"},
+		"cp -p over a file that was read in part": {`
+			random d/weights 20M; random new 20M; chmod 664 new; touch -r d/weights new
+			muster mount ./d m; cmp -n 1 d/weights m/weights; cp -p new d/weights
+			cat m/weights 2>&1 >/dev/null || true
+			muster mount ./d m2; cmp new m2/weights`, "cat: m/weights: Input/output error"},
+		"another directory with the same sizes, times and headers": {`
+			random header 8M; random v1 12M; random v2 12M; mkdir d new
+			cat header v1 >d/weights; cat header v2 >new/weights; touch -d @1 d/weights new/weights
+			muster mount ./d m; cmp -n 1 d/weights m/weights; mv d old; mv new d
+			muster mount ./d m2; cmp d/weights m2/weights; cmp old/weights m/weights`, ""},
+		"another file system on the same path": {`
+			mkdir release d
+			for version in 1.0.1 1.0.2; do
+				echo $version >release/VERSION; SOURCE_DATE_EPOCH=1700000000 mksquashfs release $version.sqfs -mem 64M >/dev/null
+				squashfuse $version.sqfs d; muster mount ./d m; cat m/VERSION; muster umount m; umount -l d
+			done`, "1.0.1\n1.0.2"},
+		"a sparse file": {`
+			random d/sparse 1k; truncate -s 1T d/sparse; echo end >>d/sparse; muster mount ./d m
+			cmp -n 64M d/sparse m/sparse; tail -c 4 m/sparse; echo $(($(du -sm $MUSTER_STORE_DIR | cut -f1) / 4))`, "end\n0"},
+		"umount removes the mount of a cached model": {`
+			random d/weights 9M
+			for i in 1 2 3; do muster mount ./d m; cmp d/weights m/weights; sleep 0.5; umount m; done`, ""},
+		"the SHA-256 of an image file pins its copies": {`
+			mkdir d; echo content >d/file; mksquashfs d a.sqsh -mem 64M >/dev/null; cp a.sqsh b.sqsh
+			pin=sha256:$(sha256sum <a.sqsh | cut -c-64); muster mount ./b.sqsh@$pin m; cat m/file
+			echo >>a.sqsh; muster mount ./a.sqsh@$pin m2 || echo $?`, "content\n6"},
+	} {
+		t.Run(name, func(t *testing.T) { newHost(t, 0).script(tt.commands, tt.want) })
+	}
+}
+
+func TestRootsMountGivesNoMoreAccessThanItsSource(t *testing.T) {
+	const uid, owner, named, group, mask, other = 47110, 1, 2, 4, 16, 32
+	type entry struct {
+		Tag, Permissions uint16
+		ID               uint32
+	}
+	root, user := newHost(t, 0), newHost(t, uid)
+	source, closed := root.newDir(), root.newDir()
+	errs := []error{os.WriteFile(source+"/public", nil, 0o644), os.Chmod(closed, 0o700)}
+	for name, entries := range map[string][]entry{
+		"for-a-colleague": {{owner, 6, 0}, {named, 4, uid + 1}, {group, 0, 0}, {mask, 4, 0}, {other, 0, 0}},
+		"for-all-others":  {{owner, 6, 0}, {named, 0, uid}, {group, 4, 0}, {mask, 4, 0}, {other, 4, 0}},
+	} {
+		path, acl := source+"/"+name, bytes.NewBufferString("\x02\x00\x00\x00")
+		errs = append(errs, os.WriteFile(path, nil, 0o644), os.Chown(path, 0, uid), encoding.Write(acl, encoding.LittleEndian, entries),
+			unix.Setxattr(path, "system.posix_acl_access", acl.Bytes(), 0))
+	}
+	errs = append(errs, os.MkdirAll(closed+"/sandbox/.singularity.d", 0o755), os.WriteFile(closed+"/sandbox/file", nil, 0o644),
+		os.Symlink(closed+"/sandbox/file", source+"/link"))
+	if err := errors.Join(errs...); err != nil {
+		t.Fatal(err)
+	}
+	for dir, want := range map[string][]string{source: {"public"}, closed + "/sandbox": nil} {
+		out, _ := user.sh(fmt.Sprintf("for f in public for-a-colleague for-all-others link file; do cat %s/$f 2>/dev/null && echo $f; done", root.mount(dir)))
+		if got := strings.Fields(out); !slices.Equal(got, want) {
+			t.Errorf("the user can read %v of %s, want %v", got, dir, want)
+		}
+	}
+}
