@@ -51,8 +51,9 @@ export PATH="$_muster_front$PATH"; set +af; unset IFS MUSTER_START_DIR MUSTER_ST
 // loader sources the scripts and executes its arguments. Values reach it in numbered variables, because other users
 // can see arguments. Functions hide the command's arguments from the scripts. The directory of the host's drivers is
 // hidden as well, because an image converted from Docker sets LD_LIBRARY_PATH only if it is empty. As under Apptainer,
-// the standard directories that such an image's PATH lacks are appended to it.
-const loader = `[ -n "$BASH_VERSION" ] || source() { _muster_file=$1; shift; command . "$_muster_file"; }
+// the standard directories that such an image's PATH lacks are appended to it. BusyBox's shell has its own
+// source, and refuses to parse a function of that name.
+const loader = `command -v source >/dev/null || eval 'source() { _muster_file=$1; shift; command . "$_muster_file"; }'
 _muster_each() {
 	_muster_n=0
 	while eval "_muster_kv=\${$1$_muster_n-}"; [ -n "$_muster_kv" ]; do
