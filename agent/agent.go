@@ -10,10 +10,10 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/internal/cluster"
-	"github.com/muster-hpc/muster/agent/internal/monitor"
+	"github.com/muster-hpc/muster/agent/internal/daemon/monitor"
+	"github.com/muster-hpc/muster/agent/internal/daemon/pullthrough"
 	"github.com/muster-hpc/muster/agent/internal/panics"
-	"github.com/muster-hpc/muster/agent/internal/pullthrough"
+	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )

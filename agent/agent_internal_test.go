@@ -9,8 +9,8 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
-	"github.com/muster-hpc/muster/agent/internal/progress"
-	"github.com/muster-hpc/muster/agent/internal/resolve"
+	"github.com/muster-hpc/muster/agent/internal/swarm/progress"
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/peer"

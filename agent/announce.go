@@ -10,8 +10,8 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
-	"github.com/muster-hpc/muster/agent/internal/cluster"
-	"github.com/muster-hpc/muster/agent/internal/resolve"
+	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/peer"
 )
 

@@ -14,7 +14,7 @@ import (
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
-	"github.com/muster-hpc/muster/agent/internal/cluster"
+	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/tests/registry"

@@ -14,9 +14,9 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
-	"github.com/muster-hpc/muster/agent/internal/blob"
-	"github.com/muster-hpc/muster/agent/internal/mounts"
-	"github.com/muster-hpc/muster/agent/internal/resolve"
+	"github.com/muster-hpc/muster/agent/internal/daemon/mounts"
+	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/snapshotter"
 	"github.com/muster-hpc/muster/peer"

@@ -8,7 +8,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
-	"github.com/muster-hpc/muster/agent/internal/resolve"
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
 )

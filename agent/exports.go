@@ -4,8 +4,8 @@ import (
 	"context"
 
 	"github.com/muster-hpc/muster/agent/image"
-	"github.com/muster-hpc/muster/agent/internal/mounts"
-	"github.com/muster-hpc/muster/agent/internal/resolve"
+	"github.com/muster-hpc/muster/agent/internal/daemon/mounts"
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"

@@ -6,7 +6,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/await"
-	"github.com/muster-hpc/muster/agent/internal/filecache"
+	"github.com/muster-hpc/muster/agent/internal/source/filecache"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 )

@@ -9,9 +9,9 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
-	"github.com/muster-hpc/muster/agent/internal/mounts"
-	"github.com/muster-hpc/muster/agent/internal/progress"
-	"github.com/muster-hpc/muster/agent/internal/resolve"
+	"github.com/muster-hpc/muster/agent/internal/daemon/mounts"
+	"github.com/muster-hpc/muster/agent/internal/swarm/progress"
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/peer"
 )
 

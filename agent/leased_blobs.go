@@ -8,7 +8,7 @@ import (
 	"slices"
 
 	"github.com/muster-hpc/muster/agent/fetch"
-	"github.com/muster-hpc/muster/agent/internal/mounts"
+	"github.com/muster-hpc/muster/agent/internal/daemon/mounts"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

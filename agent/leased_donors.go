@@ -8,8 +8,8 @@ import (
 	"slices"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/internal/layerindex"
-	"github.com/muster-hpc/muster/agent/internal/reuse"
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/index/reuse"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"

@@ -2,7 +2,7 @@ package agent
 
 import (
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/internal/monitor"
+	"github.com/muster-hpc/muster/agent/internal/daemon/monitor"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/lazyfs"
 )

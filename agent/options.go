@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/internal/transfer"
+	"github.com/muster-hpc/muster/agent/internal/swarm/transfer"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/snapshotter"
 	"github.com/muster-hpc/muster/agent/store"

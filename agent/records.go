@@ -6,9 +6,9 @@ import (
 	"regexp"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/internal/mounts"
-	"github.com/muster-hpc/muster/agent/internal/resolve"
+	"github.com/muster-hpc/muster/agent/internal/daemon/mounts"
 	"github.com/muster-hpc/muster/agent/internal/statefile"
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/store"
 )
 

@@ -17,7 +17,7 @@ import (
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
-	"github.com/muster-hpc/muster/agent/internal/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/snapshotter/snapshottertest"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"

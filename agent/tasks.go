@@ -12,9 +12,9 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
-	"github.com/muster-hpc/muster/agent/internal/budget"
-	"github.com/muster-hpc/muster/agent/internal/mounts"
+	"github.com/muster-hpc/muster/agent/internal/daemon/mounts"
 	"github.com/muster-hpc/muster/agent/internal/policy"
+	"github.com/muster-hpc/muster/agent/internal/swarm/budget"
 	"github.com/muster-hpc/muster/agent/origin"
 )
 

@@ -5,9 +5,9 @@ import (
 	"testing"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/internal/authz"
-	"github.com/muster-hpc/muster/agent/internal/cluster"
-	"github.com/muster-hpc/muster/agent/internal/wiretest"
+	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
+	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+	"github.com/muster-hpc/muster/agent/internal/swarm/wiretest"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"

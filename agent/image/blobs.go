@@ -7,7 +7,7 @@ import (
 	"sync"
 
 	"github.com/muster-hpc/muster/agent/fetch"
-	"github.com/muster-hpc/muster/agent/internal/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"

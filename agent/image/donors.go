@@ -5,9 +5,9 @@ import (
 	"slices"
 
 	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/index/reuse"
 	"github.com/muster-hpc/muster/agent/internal/interval"
-	"github.com/muster-hpc/muster/agent/internal/layerindex"
-	"github.com/muster-hpc/muster/agent/internal/reuse"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/ztoc"

@@ -5,7 +5,7 @@ import (
 	"io"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/internal/filecache"
+	"github.com/muster-hpc/muster/agent/internal/source/filecache"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"

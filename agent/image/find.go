@@ -10,7 +10,7 @@ import (
 	"sync"
 
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
-	"github.com/muster-hpc/muster/agent/internal/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"

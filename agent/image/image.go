@@ -13,8 +13,8 @@ import (
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
-	"github.com/muster-hpc/muster/agent/internal/layerindex"
-	"github.com/muster-hpc/muster/agent/internal/reuse"
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/index/reuse"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"

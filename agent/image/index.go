@@ -11,7 +11,7 @@ import (
 	"sync/atomic"
 
 	"github.com/muster-hpc/muster/agent/image/internal/memlimit"
-	"github.com/muster-hpc/muster/agent/internal/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
 )

@@ -13,7 +13,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/muster-hpc/muster/agent/internal/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
 )

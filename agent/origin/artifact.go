@@ -10,8 +10,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/muster-hpc/muster/agent/internal/dirimage"
-	"github.com/muster-hpc/muster/agent/internal/imagefile"
+	"github.com/muster-hpc/muster/agent/internal/source/dirimage"
+	"github.com/muster-hpc/muster/agent/internal/source/imagefile"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

@@ -12,7 +12,7 @@ import (
 	"sync/atomic"
 	"syscall"
 
-	"github.com/muster-hpc/muster/agent/internal/userfile"
+	"github.com/muster-hpc/muster/agent/internal/source/userfile"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

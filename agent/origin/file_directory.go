@@ -9,9 +9,9 @@ import (
 	"io"
 	"strings"
 
-	"github.com/muster-hpc/muster/agent/internal/dirimage"
-	"github.com/muster-hpc/muster/agent/internal/imagefile"
-	"github.com/muster-hpc/muster/agent/internal/userfile"
+	"github.com/muster-hpc/muster/agent/internal/source/dirimage"
+	"github.com/muster-hpc/muster/agent/internal/source/imagefile"
+	"github.com/muster-hpc/muster/agent/internal/source/userfile"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"io"
 
-	"github.com/muster-hpc/muster/agent/internal/userfile"
+	"github.com/muster-hpc/muster/agent/internal/source/userfile"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

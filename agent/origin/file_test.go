@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/internal/userfile"
+	"github.com/muster-hpc/muster/agent/internal/source/userfile"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

@@ -10,7 +10,7 @@ import (
 	"net/url"
 	"strings"
 
-	"github.com/muster-hpc/muster/agent/internal/userfile"
+	"github.com/muster-hpc/muster/agent/internal/source/userfile"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

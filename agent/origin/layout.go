@@ -16,7 +16,7 @@ import (
 
 	"github.com/google/renameio/v2"
 
-	"github.com/muster-hpc/muster/agent/internal/imagefile"
+	"github.com/muster-hpc/muster/agent/internal/source/imagefile"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

@@ -11,7 +11,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	"github.com/muster-hpc/muster/agent/internal/imagefile"
+	"github.com/muster-hpc/muster/agent/internal/source/imagefile"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

@@ -199,7 +199,7 @@ type run struct {
 // asideTries is how often a host that has stopped seeding polls for its share before it asks the origin again.
 const asideTries = 400
 
-// requestsAtOnce is how many runs a seed has under way: one where there are fewRoots or more (agent/internal/transfer).
+// requestsAtOnce is how many runs a seed has under way: one where there are fewRoots or more (agent/internal/swarm/transfer).
 const (
 	requestsAtOnce = 2
 	fewRoots       = 4

@@ -9,7 +9,7 @@ import (
 // tableShare is how large a packed table is beside its layer (docs/performance.md).
 const tableShare = 0.01
 
-// tableFanout is to how many hosts one passes a table on (agent/internal/indexer).
+// tableFanout is to how many hosts one passes a table on (agent/internal/swarm/indexer).
 const tableFanout = 4
 
 // A table is a layer's table that is built on the way. It goes from its indexer along a tree of all hosts, in their order from the indexer on: each asks

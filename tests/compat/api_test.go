@@ -4,6 +4,7 @@ package compat
 
 import (
 	"go/types"
+	"regexp"
 	"strings"
 	"sync"
 	"testing"
@@ -42,6 +43,15 @@ func api(t *testing.T, dir string) *apidiff.Module {
 	return &apidiff.Module{Path: module, Packages: loaded}
 }
 
+var internalFolder = regexp.MustCompile(`/internal/(\w+/)*`)
+
+// onlyMoved reports whether a change is nothing but the folder of an internal package, which no other module can name.
+func onlyMoved(message string) bool {
+	_, change, _ := strings.Cut(message, ": changed from ")
+	from, to, _ := strings.Cut(change, " to ")
+	return from != to && internalFolder.ReplaceAllString(from, "/internal/") == internalFolder.ReplaceAllString(to, "/internal/")
+}
+
 func TestGoAPI(t *testing.T) {
 	if testing.Short() {
 		t.Skip("builds earlier releases from git history")
@@ -54,6 +64,7 @@ func TestGoAPI(t *testing.T) {
 		defer comparing.Unlock()
 		for _, c := range apidiff.ModuleChanges(old, current).Changes {
 			switch {
+			case onlyMoved(c.Message):
 			case !c.Compatible:
 				t.Error(c.Message)
 			case strings.HasPrefix(c.Message, "package "):

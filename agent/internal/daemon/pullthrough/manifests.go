@@ -1,0 +1,162 @@
+package pullthrough
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/internal/memo"
+	"github.com/muster-hpc/muster/agent/internal/policy"
+	"github.com/muster-hpc/muster/agent/internal/swarm/backoff"
+	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+	"github.com/muster-hpc/muster/agent/mirror"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// manifestRPC makes a peer fetch a manifest.
+var manifestRPC = peer.Question[manifestRequest, manifestResponse]{Name: "Manifest", MaxAnswer: 2 * origin.MaxDocument}
+
+type manifestRequest struct {
+	From mirror.Request `json:"from"` // may hold credentials; never stored
+	Ref  string         `json:"ref"`
+}
+
+type manifestResponse struct {
+	Manifest   origin.Manifest `json:"manifest"`
+	RetryAfter time.Duration   `json:"quiet,omitempty"` // set instead of Manifest after a 429
+}
+
+// Manifest serves a public digest from the cache. For anything else the registry decides about access.
+func (s *Source) Manifest(ctx context.Context, r mirror.Request, ref string) (doc origin.Manifest, err error) {
+	if err := s.allowed(r); err != nil {
+		return doc, err
+	}
+	d, _ := ztoc.ParseDigest(ref)
+	doc, ok := s.publicManifest(d)
+	if !ok {
+		if doc, err = s.sharedFetch(ctx, r, ref); err == nil {
+			s.Secrets.record(r, doc)
+		}
+	}
+	if err == nil {
+		s.recordImage(r, doc)
+	}
+	return doc, err
+}
+
+func (s *Source) handleManifest(ctx context.Context, _ string, q manifestRequest) (manifestResponse, error) {
+	if err := s.allowed(q.From); err != nil {
+		return manifestResponse{}, err
+	}
+	doc, err := s.sharedFetch(ctx, q.From, q.Ref)
+	if d := backoff.RetryAfter(err); d > 0 {
+		return manifestResponse{RetryAfter: d}, nil
+	}
+	return manifestResponse{Manifest: doc}, err
+}
+
+func (s *Source) sharedFetch(ctx context.Context, r mirror.Request, ref string) (origin.Manifest, error) {
+	return s.manifests.Do(ctx, clientID(r)+" "+ref, func() (origin.Manifest, time.Duration, error) {
+		ctx, cancel := context.WithTimeout(s.ctx, s.Node.Timeouts().Manifest())
+		defer cancel()
+		doc, err := s.fetchManifest(ctx, r, ref)
+		if err != nil && !errors.Is(err, origin.ErrUnauthorized) {
+			return doc, 0, err
+		}
+		return doc, policy.TagTTL, err
+	})
+}
+
+// fetchManifest spares the registry's quota, which counts manifest downloads. Each node resolves the tag itself with a
+// HEAD request, then takes a public manifest from the one node that fetches it for all. Only a node that cannot reach
+// the registry trusts a peer with the tag and the client's credentials.
+func (s *Source) fetchManifest(ctx context.Context, r mirror.Request, ref string) (doc origin.Manifest, _ error) {
+	repo, err := s.repository(r)
+	if err != nil {
+		return doc, err
+	}
+	d, _ := ztoc.ParseDigest(ref)
+	q := manifestRequest{r, ref}
+	if s.Node.IsSeed() {
+		if d == "" {
+			if d, err = repo.Digest(ctx, ref); err != nil {
+				return doc, s.observe(r, err)
+			}
+		}
+		q.From.Credential, q.Ref = origin.Credential{}, string(d)
+	}
+	if doc, ok := s.publicManifest(d); ok {
+		return doc, nil
+	}
+	for _, h := range s.owners(r.Name()+" "+q.Ref, 1) {
+		got, err := cluster.Call(ctx, s.Node, h, manifestRPC, q)
+		if err == nil && got.RetryAfter > 0 && q.From == r { // other credentials have another quota
+			s.Backoff.Report(backoffKey(r), h.Name, got.RetryAfter)
+			if err := s.paused(r); err != nil {
+				return doc, err
+			}
+		}
+		if m := got.Manifest; err == nil && m.Digest == ztoc.DigestOf(m.Body) && (d == "" || d == m.Digest) {
+			s.saveManifest(m)
+			return m, nil
+		}
+	}
+	if doc, err = repo.Manifest(ctx, cmp.Or(string(d), ref)); err != nil {
+		return doc, s.observe(r, err)
+	}
+	if r.Credential.Empty() {
+		s.Authz.MarkPublic(doc.Digest)
+	}
+	s.saveManifest(doc)
+	return doc, nil
+}
+
+// saveManifest stores a manifest after a line with its media type.
+func (s *Source) saveManifest(doc origin.Manifest) {
+	if strings.ContainsRune(doc.MediaType, '\n') {
+		return
+	}
+	content := append([]byte(doc.MediaType+"\n"), doc.Body...)
+	if err := s.Cache.Store.PutBytes(store.KindManifest, doc.Digest.Hex(), content); err != nil {
+		s.Node.Log.Debug("cannot cache a manifest", "cause", err)
+	}
+}
+
+// publicManifest never returns a private manifest: the registry that named its digest may be the client's own.
+func (s *Source) publicManifest(d ztoc.Digest) (origin.Manifest, bool) {
+	if d == "" || !s.Authz.IsPublic(d) {
+		return origin.Manifest{}, false
+	}
+	b, _ := s.Cache.ReadFile(store.KindManifest, d.Hex(), origin.MaxDocument+256)
+	mediaType, body, ok := bytes.Cut(b, []byte("\n"))
+	return origin.Manifest{MediaType: string(mediaType), Digest: d, Body: body}, ok && ztoc.DigestOf(body) == d
+}
+
+// recordImage remembers the sizes of a manifest's blobs, and tells the cache that they belong together.
+func (s *Source) recordImage(r mirror.Request, doc origin.Manifest) {
+	im := store.Image{
+		Key: doc.Digest.Hex(), Reference: r.Name() + "@" + string(doc.Digest),
+		Files: []store.File{{Kind: store.KindManifest, Key: doc.Digest.Hex()}},
+	}
+	for _, b := range doc.Blobs() {
+		s.sizes.Put(pullKey{clientID(r), b.Digest}, b.Size, memo.Forever)
+		im.Blobs = append(im.Blobs, b.Ref())
+	}
+	if len(im.Blobs) == 0 {
+		return
+	}
+	known, _ := s.Cache.Store.Images()
+	if slices.ContainsFunc(known, func(k store.Image) bool { return k.Key == im.Key }) {
+		return // a job's record says more
+	}
+	if err := s.Cache.Store.PutImage(im); err != nil {
+		s.Node.Log.Debug("cannot record the image in the cache", "image", im.Reference, "cause", err)
+	}
+}

@@ -1,0 +1,63 @@
+package dirimage
+
+import (
+	"context"
+	"path"
+	"slices"
+	"syscall"
+
+	"github.com/muster-hpc/muster/agent/internal/source/userfile"
+)
+
+// sharedBit in the Mode of an Entry stands for the read permission of others that restrict has taken. Their jobs can still
+// use the cached file, if they can list it.
+const sharedBit = 1 << 17
+
+// restrict returns the mode that a mount shows. It has no ACLs, so the mode must not give more than those do.
+func restrict(e userfile.Entry) uint32 {
+	mode := e.Mode &^ e.Withheld
+	if e.Mode&e.Withheld&syscall.S_IROTH != 0 {
+		mode |= sharedBit
+	}
+	return mode
+}
+
+// isShared reports whether all users have the same name for the file's layer.
+func (e *Entry) isShared() bool { return e.Mode&(syscall.S_IROTH|sharedBit) != 0 }
+
+// bookkeeping matches the names of what file systems and tools keep for themselves, often as another user.
+var bookkeeping = []string{"lost+found", ".Trash-*", ".nfs*", ".locks", "*.incomplete"}
+
+// mayOmit reports whether a tree is of use without a file or directory that its user cannot read.
+func (w *walk) mayOmit(name string) bool {
+	return w.kind == RootFS || name != "." && slices.ContainsFunc(bookkeeping, func(pattern string) bool {
+		matched, _ := path.Match(pattern, path.Base(name)) // the patterns are valid
+		return matched
+	})
+}
+
+// isLockFile tells a lock from the likes of poetry.lock, which has content.
+func isLockFile(e userfile.Entry) bool { return path.Ext(e.Name) == ".lock" && e.Size == 0 }
+
+// confine makes up for the directories above a real path, which a mount lacks: it takes from e the permissions of those who
+// may be unable to pass them. That matters only if others can enter the mount.
+func (w *walk) confine(ctx context.Context, real string, e *userfile.Entry) error {
+	if !w.dir.Public() {
+		return nil
+	}
+	above, err := w.dir.Ancestors(ctx, real)
+	for _, dir := range above {
+		if dir.Mode&0o011 == 0o011 {
+			continue
+		}
+		sameGroup := dir.GID == e.GID && dir.Mode&0o010 != 0
+		e.Withheld |= 0o007
+		if !sameGroup {
+			e.Withheld |= 0o070
+		}
+		if !sameGroup && dir.UID != e.UID {
+			e.UID = 0
+		}
+	}
+	return err
+}

@@ -1,0 +1,102 @@
+// Package filecache compares users' files with what the local cache has of them.
+//
+// The layers of an image file or a directory are named by identity digests, which cover change times. After chmod, those
+// no longer tell whether the cached bytes are current, so the bytes decide:
+//
+//   - A running job goes on reading a file if that equals what is cached of it (CompareLocal).
+//   - A new job keeps a layer's earlier name if the layer equals what is cached under it (names.go).
+//
+// A name that is kept although only a part could be compared is unconfirmed: nodes that took no part may have another
+// version under it. Later jobs of several nodes do not take it.
+package filecache
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"sync/atomic"
+
+	"github.com/muster-hpc/muster/agent/internal/interval"
+	"github.com/muster-hpc/muster/agent/internal/panics"
+	"github.com/muster-hpc/muster/agent/internal/source/userfile"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// chunkSize is how much is compared at once.
+const chunkSize = 1 << 20
+
+// A Cache is the userfile.History of one node.
+type Cache struct {
+	Store *store.Store
+	// Private says that layers come from their files alone, and never from other nodes.
+	Private bool
+}
+
+var _ userfile.History = Cache{}
+
+// CompareLocal implements userfile.History.
+func (c Cache) CompareLocal(ctx context.Context, layer ztoc.BlobRef, r ztoc.Range, current io.ReaderAt) error {
+	equal, err := c.compare(ctx, layer, r, current)
+	if err == nil && equal < r.Len() {
+		c.markUnconfirmed(layer.Digest)
+	}
+	return err
+}
+
+// CompareRemote implements userfile.History. It knows no other nodes.
+func (Cache) CompareRemote(context.Context, ztoc.Digest, int64) error { return nil }
+
+// Shared implements userfile.History.
+func (c Cache) Shared() bool { return !c.Private }
+
+// compare returns how many bytes of r are cached, or userfile.ErrChanged if they differ from current, which begins at r.
+func (c Cache) compare(ctx context.Context, layer ztoc.BlobRef, r ztoc.Range, current io.ReaderAt) (int64, error) {
+	blob, err := c.Store.Blob(layer)
+	if err != nil && c.Store.Present(layer) == 0 {
+		return 0, nil
+	}
+	if err != nil {
+		return 0, err
+	}
+	defer blob.Close()
+	var equal atomic.Int64
+	g, running := panics.WithContext(ctx)
+	g.SetLimit(userfile.MaxCalls)
+	_, present := interval.Split([]ztoc.Range{r}, blob.Missing(r))
+	for _, part := range present {
+		for off := part.Start; off < part.End && running.Err() == nil; off += chunkSize {
+			g.Go(func() error {
+				n := min(chunkSize, part.End-off)
+				cached, now := make([]byte, n), make([]byte, n)
+				if blob.ReadAt(cached, off) != nil { // evicted or damaged
+					return nil
+				}
+				if _, err := current.ReadAt(now, off-r.Start); err != nil {
+					return err
+				}
+				if !bytes.Equal(cached, now) {
+					return userfile.ErrChanged
+				}
+				equal.Add(n)
+				return nil
+			})
+		}
+	}
+	err = errors.Join(g.Wait(), context.Cause(ctx))
+	return equal.Load(), err
+}
+
+func unconfirmedKey(layer ztoc.Digest) string { return store.Key("unconfirmed " + string(layer)) }
+
+func (c Cache) unconfirmed(layer ztoc.Digest) bool {
+	return c.Store.Has(store.KindRef, unconfirmedKey(layer))
+}
+
+// markUnconfirmed records that a layer may get bytes of a later version than its name says.
+func (c Cache) markUnconfirmed(layer ztoc.Digest) {
+	if !c.unconfirmed(layer) {
+		_ = c.Store.PutBytes(store.KindRef, unconfirmedKey(layer), []byte("1")) // a full cache cannot complete the layer either
+	}
+}

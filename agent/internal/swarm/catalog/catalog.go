@@ -1,0 +1,148 @@
+// Package catalog lets a job use what earlier jobs left anywhere in the cluster: manifests, layer indexes, startup
+// profiles and earlier versions of its image.
+//
+//  1. Every node lists what it has in the holder directory (Keys), and answers for it (serve.go).
+//  2. A job's resolver looks there before it asks the registry (Search). The results travel with the job's plan.
+//
+// Nodes outside a job are not trusted. Manifests are checked against the registry's digest, and profiles are only hints.
+// No digest covers an index, so a quorum of nodes must have built or confirmed the same one.
+package catalog
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"sync"
+
+	lru "github.com/hashicorp/golang-lru/v2"
+
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/memo"
+	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
+	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
+	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+const maxImages = 300
+
+// Options configure a Catalog.
+type Options struct {
+	Node       *cluster.Node
+	Cache      *blob.Cache
+	Authz      *authz.Authorizer
+	Quorum     int // how many nodes must agree on an index; 0: use none
+	Repository func(ref string, secret map[string]string) (origin.Repository, error)
+	Allowed    func(ref string) error // the site's image policy
+	// Secrets returns the credentials that this node currently holds for an image (name@digest).
+	Secrets func(ctx context.Context, ref origin.Reference) []map[string]string
+}
+
+// A Catalog is one node's part of the cluster's memory.
+type Catalog struct {
+	Options
+	images    *lru.Cache[ztoc.Digest, recent] // by imageKey
+	downloads sync.Map                        // pull ID → *download
+	proofs    memo.Flight[ztoc.Digest, []byte]
+}
+
+// recent is the image that a job on this node got for a reference.
+type recent struct {
+	origin.Image
+	blob ztoc.BlobRef // its encoding
+}
+
+// New registers the catalog's RPCs.
+func New(o Options) *Catalog {
+	c := &Catalog{Options: o}
+	c.images, _ = lru.New[ztoc.Digest, recent](maxImages)
+	peer.Handle(o.Node.Server, imageRPC, c.handleImage)
+	peer.Handle(o.Node.Server, inventoryRPC, c.handleInventory)
+	peer.Handle(o.Node.Server, readIndexRPC, c.handleReadIndex)
+	peer.Handle(o.Node.Server, authorizeRPC, c.handleAuthorize)
+	peer.Handle(o.Node.Server, profileRPC, c.handleProfile)
+	peer.Handle(o.Node.Server, versionsRPC, c.handleVersions)
+	peer.Handle(o.Node.Server, awaitBlobRPC, c.handleAwaitBlob)
+	return c
+}
+
+// Directory keys have the form of digests, so that agents of any version can keep them.
+func indexKey(layer ztoc.Digest) ztoc.Digest { return ztoc.DigestOf([]byte("index " + layer)) }
+
+func profileKey(start string) ztoc.Digest { return ztoc.DigestOf([]byte("profile " + start)) }
+
+func imageKey(ref origin.Reference, platform string) ztoc.Digest {
+	return ztoc.DigestOf([]byte("image " + ref.String() + " " + cmp.Or(platform, origin.DefaultPlatform())))
+}
+
+// Add remembers a job's image, and the blob in which it arrived.
+func (c *Catalog) Add(img origin.Image, platform string, encoded ztoc.BlobRef) {
+	c.images.Add(imageKey(img.Ref, platform), recent{img, encoded})
+}
+
+// List records an image that was never mounted, so that the cache lists it and its layers are announced after a restart.
+// A mount's record knows more, and stays.
+func (c *Catalog) List(img origin.Image) {
+	st, r := c.Cache.Store, store.Image{Key: img.Digest.Hex(), Reference: img.Ref.String()}
+	if known, _ := st.Images(); slices.ContainsFunc(known, func(o store.Image) bool { return o.Key == r.Key }) {
+		return
+	}
+	for _, l := range img.Layers {
+		r.Blobs, r.Files = append(r.Blobs, l.Ref()), append(r.Files, layerindex.Trusted.File(l.Digest))
+		r.Files = append(r.Files, layerindex.Trusted.DigestsFile(l.Digest), layerindex.Repository(img.Ref).DigestsFile(l.Digest))
+	}
+	if err := st.PutImage(r); err != nil {
+		c.Node.Log.Info("cannot list an image in the cache", "image", r.Reference, "cause", err)
+	}
+}
+
+// Keys lists what this node announces in the holder directory. layers are those of its running jobs.
+func (c *Catalog) Keys(layers []ztoc.BlobRef) (keys []ztoc.Digest) {
+	st := c.Cache.Store
+	for _, key := range c.images.Keys() {
+		img, ok := c.images.Peek(key)
+		if ok && c.Authz.IsPublic(img.blob.Digest) {
+			keys = append(keys, key)
+		}
+		for _, l := range img.Layers {
+			if ref, _ := st.Find(l.Digest); ref == l.Ref() {
+				layers = append(layers, ref)
+			}
+		}
+	}
+	keys = append(keys, c.Cache.Complete(layers)...)
+	mounted, _ := st.Images()
+	for _, img := range mounted {
+		layers = append(layers, img.Blobs...)
+		keys = append(keys, repositoryKeys(append(img.Aliases, img.Reference)...)...)
+		for _, f := range img.Files {
+			if f.Kind == store.KindProfile { // even if it is missing: a running mount may record it at any moment
+				keys = append(keys, profileKey(f.Key))
+			}
+		}
+	}
+	for _, l := range layers {
+		if layerindex.In(st).Has(l.Digest, layerindex.Trusted) {
+			keys = append(keys, indexKey(l.Digest))
+		}
+		if layerindex.In(st).HasDigests(l.Digest, layerindex.Trusted) {
+			keys = append(keys, digestsKey(l.Digest))
+		}
+	}
+	return keys
+}
+
+func (c *Catalog) complete(layer ztoc.BlobRef) bool {
+	if ref, _ := c.Cache.Find(layer.Digest); ref != layer {
+		return false
+	}
+	h, err := c.Cache.Open(layer)
+	if err != nil {
+		return false
+	}
+	defer h.Close()
+	return h.Complete()
+}

@@ -1,0 +1,83 @@
+package history
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+)
+
+// current returns all records, newest first. Running operations replace their stored records, which lack what was
+// transferred after the readiness was reached.
+func (h *History) current() []control.Record {
+	running := h.running()
+	all := slices.DeleteFunc(slices.Collect(h.newest()), func(c control.Record) bool {
+		return slices.ContainsFunc(running, func(r control.Record) bool { return r.ID == c.ID && r.Began.Equal(c.Began) })
+	})
+	all = append(all, running...)
+	slices.SortStableFunc(all, func(x, y control.Record) int { return y.Began.Compare(x.Began) })
+	return all
+}
+
+// localPeriod returns every record since q.Since. Host lists are left out: all nodes together would send their square.
+func (h *History) localPeriod(from string, q query) response {
+	r := response{Restricted: !h.trusts(from)}
+	reachesBack := map[int64]bool{} // by user, as records are pruned by user
+	for _, c := range h.current() {
+		if q.UID >= 0 && c.UID != q.UID || r.Restricted && !tookPart(c, from) {
+			continue
+		}
+		if reachesBack[c.UID] = c.Began.Before(q.Since); !reachesBack[c.UID] {
+			c.Nodes, c.Hosts = len(c.Hosts), nil
+			r.Records = append(r.Records, c)
+		}
+	}
+	r.Truncated = slices.Contains(slices.Collect(maps.Values(reachesBack)), false) && h.full()
+	return r
+}
+
+// knownNodes returns this node, the current and departed gossip members and the nodes of recent local jobs, in the form that Lookup takes.
+func (h *History) knownNodes(q query) []string {
+	nodes := map[string]string{}
+	for c := range h.newest() {
+		if c.Began.Before(q.Since) || q.UID >= 0 && c.UID != q.UID {
+			continue
+		}
+		for _, entry := range c.Hosts {
+			name := control.HostName(entry)
+			nodes[name] = cmp.Or(nodes[name], strings.TrimSuffix(entry, "="))
+		}
+	}
+	for name := range h.seen.since(q.Since) {
+		nodes[name] = cmp.Or(nodes[name], name)
+	}
+	for _, member := range h.node.Members() {
+		nodes[member.Name] = member.Name
+	}
+	nodes[h.node.Name] = h.node.Name
+	return slices.Sorted(maps.Values(nodes))
+}
+
+// collectPeriod sends the records of the given nodes, or of all known ones.
+func (h *History) collectPeriod(ctx context.Context, q query, nodes []string, send func(control.RecordsEvent) error) error {
+	if len(nodes) == 0 {
+		nodes = h.knownNodes(q)
+	}
+	var sending sync.Mutex
+	return cmp.Or(cluster.FanOut(nodes, collectFanOut, func(node string) error {
+		var r control.HostRecords
+		if host, err := h.node.Lookup(ctx, node); err != nil {
+			r = control.HostRecords{Host: control.HostName(node), Error: err.Error()}
+		} else {
+			r = h.collectFrom(ctx, host, q)
+		}
+		sending.Lock()
+		defer sending.Unlock()
+		return send(control.RecordsEvent{Hosts: []control.HostRecords{r}})
+	})...)
+}

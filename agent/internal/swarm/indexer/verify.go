@@ -1,0 +1,64 @@
+package indexer
+
+import (
+	"context"
+
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// readLayer waits for a layer that has no content digest. Reading it makes the cache check its blocks, and the session
+// fetch damaged ones again.
+func (s *Set) readLayer(ctx context.Context, n int) error {
+	h := s.session.Blobs[n]
+	if h.Verified() {
+		return nil
+	}
+	if err := h.Check(ctx, Workers()); err != nil {
+		return err
+	}
+	s.session.Access.Verified(n)
+	return nil
+}
+
+// VerifyLayer checks the digest of layer n. Where this node builds the index, that pass does it.
+func (s *Set) VerifyLayer(ctx context.Context, n int) error {
+	if s.session.Blobs[n].Ref.Digest.IsIdentity() {
+		return s.readLayer(ctx, n)
+	}
+	if s.x.Trust == trustSelf || s.plan.Indexer(n) == s.plan.Me {
+		if err := await.Chan(ctx, s.used[n].done); err != nil {
+			return err
+		}
+		if s.used[n].built {
+			s.session.Access.Verified(n)
+			return nil
+		}
+	}
+	if s.matchesSegments(ctx, n) {
+		s.session.Access.Verified(n)
+		return nil
+	}
+	return s.session.Verify(ctx, n)
+}
+
+// matchesSegments verifies layer n on several cores, if the plan has an index that allows it. Only a pass over the whole layer
+// can tell a corrupt layer from a wrong index.
+func (s *Set) matchesSegments(ctx context.Context, n int) bool {
+	h, index := s.session.Blobs[n], s.plan.Spec.Blobs[n].Ztoc
+	cores := layerindex.Cores(h.Ref.Size, s.plan.Size, Workers())
+	if index == "" || cores == 1 || h.Verified() {
+		return false
+	}
+	packed, err := s.session.Metadata(ctx, s.plan.Number(index))
+	if err != nil {
+		return false
+	}
+	z, err := ztoc.Unpack(packed)
+	if err != nil {
+		return false
+	}
+	segments := z.Segments(h.Ref)
+	return len(segments) > 0 && h.HashSegments(ctx, segments, cores) == nil
+}

@@ -1,0 +1,111 @@
+package resolve
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/swarm/catalog"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+const unindexedTTL = time.Minute // an index may be pushed at any time
+
+// DecodeImage checks blob 0 of a plan against the request and caches the image, so that the next job's resolver needs
+// one registry request instead of four.
+func (r *Resolver) DecodeImage(b []byte, q Request, p *Plan) (img origin.Image, err error) {
+	ref, err := origin.ParseReference(q.Image)
+	if err != nil {
+		return img, err
+	}
+	if img, err = image.DecodeImage(b, ref, q.Platform); err != nil {
+		return img, err
+	}
+	if img.Digest != p.Spec.Manifest {
+		return img, fmt.Errorf("image %s: %w: manifest %s, the plan says %s", ref, ztoc.ErrMismatch, img.Digest, p.Spec.Manifest)
+	}
+	image.Keep(r.Image.Store, img, q.Platform)
+	r.recordUse(q, p, img)
+	r.Catalog.Add(img, q.Platform, p.Spec.Blobs[0].BlobRef)
+	if p.LargestUnindexed() >= 0 {
+		r.unindexed.Put(pinned(img), true, unindexedTTL)
+	}
+	return img, nil
+}
+
+// A cachingRepository answers from earlier jobs' images. It does not trust them: the registry still says which digest
+// a tag has and whether the user has access, and the cached documents must match that digest.
+type cachingRepository struct {
+	origin.Repository
+	r         *Resolver
+	search    *catalog.Search
+	registry  string
+	needIndex bool
+	resolved  *origin.Image // set by Resolve
+}
+
+func (c *cachingRepository) Resolve(ctx context.Context, platform string) (origin.Image, error) {
+	img, err := c.resolve(ctx, platform)
+	if err == nil {
+		c.resolved = &img
+	}
+	return img, err
+}
+
+func (c *cachingRepository) resolve(ctx context.Context, platform string) (origin.Image, error) {
+	ref := c.Reference()
+	if img, ok := c.search.Image(ctx, ref); ok {
+		d, err := c.Digest(ctx, cmp.Or(string(ref.Digest), ref.Tag))
+		if errors.Is(err, origin.ErrUnreachable) || errors.Is(err, origin.ErrTooMany) {
+			return origin.Image{}, err
+		}
+		if err == nil {
+			img, err = origin.Replay(ctx, c.Repository, d, platform, img)
+		}
+		if err == nil {
+			return img, nil
+		}
+	}
+	return c.Repository.Resolve(ctx, platform)
+}
+
+func (c *cachingRepository) Referrers(ctx context.Context, subject ztoc.Digest, kind string) (origin.Referrers, error) {
+	if !c.needIndex && c.r.unindexed.Has(c.Reference().WithDigest(subject).String()) {
+		return origin.Referrers{Reason: "none was found in a recent lookup"}, nil
+	}
+	return c.Repository.Referrers(ctx, subject, kind)
+}
+
+func (c *cachingRepository) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+	if d.IsIdentity() { // a peer's copy could not be verified
+		return c.Repository.Blob(ctx, d, r)
+	}
+	b := c.search.SmallLayer(ctx, d)
+	if b == nil && c.readsWhole(d, r) {
+		b, err := c.search.Shared(ctx, *c.resolved, ztoc.BlobRef{Digest: d, Size: r.End}, func() ([]byte, error) {
+			return origin.ReadBlob(ctx, c.Repository, origin.Descriptor{Digest: d, Size: r.End}, r.End)
+		})
+		c.r.Authz.NoteWrite(d, c.registry)
+		return io.NopCloser(bytes.NewReader(b)), err
+	}
+	if c.r.Authz.NoteWrite(d, c.registry); b != nil {
+		return io.NopCloser(io.NewSectionReader(bytes.NewReader(b), r.Start, r.Len())), nil
+	}
+	return c.Repository.Blob(ctx, d, r)
+}
+
+// readsWhole reports whether r is all of a small layer, or of a blob that is attached to a registry's image.
+func (c *cachingRepository) readsWhole(d ztoc.Digest, r ztoc.Range) bool {
+	if c.resolved == nil || c.resolved.Ref.IsLocal() || r.Start != 0 {
+		return false
+	}
+	i := slices.IndexFunc(c.resolved.Layers, func(l origin.Descriptor) bool { return l.Digest == d })
+	return i < 0 || r.End == c.resolved.Layers[i].Size && r.End < image.WholeBelow
+}

@@ -1,0 +1,232 @@
+// Package resolve turns a staging Request into the Plan that all nodes of a job share.
+//
+//  1. A hash of the job picks a resolver and two backups among the job's nodes that can reach the registry.
+//  2. The resolver looks up the manifest, layer indexes and startup profile, in the cluster before the registry, and
+//     signs a JobSpec. Earlier versions of the image may contribute files and a profile (earlier.go, donors.go).
+//  3. The other nodes ask for the spec along a tree (relay.go), or are offered it by a peer (Resolution).
+//  4. Every node computes the same Plan from the spec.
+//
+// If none of the job's nodes can reach the registry, seeds outside it take step 2 and join the plan (outside.go).
+//
+// The resolver is trusted for what a tag means. What a digest means is checked by every node.
+package resolve
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/memo"
+	"github.com/muster-hpc/muster/agent/internal/panics"
+	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
+	"github.com/muster-hpc/muster/agent/internal/swarm/catalog"
+	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/planner"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// Options configure a Resolver.
+type Options struct {
+	Node       *cluster.Node
+	Authz      *authz.Authorizer
+	Catalog    *catalog.Catalog
+	Image      image.Options // the node's store and index settings
+	Repository func(ref string, secret map[string]string) (origin.Repository, error)
+	Allowed    func(ref string) error // the site's image policy
+	Group      func(node string) string
+	ExitCode   func(error) int
+	HashFiles  bool // read an image file first, so that every node can verify what peers send of it
+}
+
+// A Resolver holds what a node remembers about images between jobs.
+type Resolver struct {
+	Options
+	ctx       context.Context
+	arrays    memo.Flight[arrayRequest, string]
+	indexing  memo.Flight[ztoc.BlobRef, error] // see indexCached
+	unindexed memo.Map[string, bool]           // by name@digest: the registry had no index attached
+}
+
+// New registers the resolver's RPCs. Background work ends with ctx.
+func New(ctx context.Context, o Options) *Resolver {
+	r := &Resolver{Options: o, ctx: ctx}
+	peer.Handle(o.Node.Server, arrayRPC, r.handleArray)
+	peer.Handle(o.Node.Server, probeRPC, r.handleProbe)
+	return r
+}
+
+// Close waits for background work.
+func (r *Resolver) Close() {
+	r.arrays.Close()
+	r.indexing.Close()
+}
+
+func (r *Resolver) candidates(q Request) []string {
+	if seeds := slices.DeleteFunc(q.Names(), func(name string) bool { return !r.Node.Seed(name) }); len(seeds) > 0 {
+		return seeds
+	}
+	return q.Names()
+}
+
+// CheckSigner checks that a spec, which any peer can offer, was made by one of the job's resolvers, or by a seed
+// if the job has none.
+func (r *Resolver) CheckSigner(spec *planner.JobSpec, q Request) error {
+	by, _ := r.Authz.SignerOf(spec)
+	delegated := JobOn(spec, by) != spec.Job && r.Node.Seed(by) && r.lacksSeed(q)
+	if !delegated && !slices.Contains(r.resolvers(spec.Job, q), by) || r.Node.Health.Is(by, cluster.Quarantined) {
+		return fmt.Errorf("%w: %q is not a resolver of job %s", peer.ErrNotHere, by, spec.Job)
+	}
+	return nil
+}
+
+// A result is an encoded spec and, on the resolver, its by-products.
+type result struct {
+	encoded   []byte
+	offered   bool
+	generated Generated
+	notLazy   string
+	fileBytes int64
+	token     []byte
+	confirmed []ztoc.Digest
+}
+
+// resolve makes the spec on this node.
+func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err error) {
+	if q.Hosts, err = r.Node.LocateAll(ctx, q.Hosts); err != nil {
+		r.Node.Log.Warn("cannot find the address of every node", "job", q.Job, "cause", err)
+	}
+	ref := r.arrayImage(ctx, q)
+	repo, err := r.open(ref, q)
+	if err != nil {
+		return res, err
+	}
+	file, isFile := repo.(*origin.File)
+	if isFile {
+		defer file.Close()
+	}
+	registry, o := authz.RegistryOf(ref), r.imageOptions(q)
+	accepted := ref != q.Image && r.Authz.ImagePublic(ref)
+	search := r.search(q)
+	o.Repo = &cachingRepository{Repository: repo, r: r, search: search, registry: registry, needIndex: q.Lazy}
+	o.PeerIndexes = search.Indexes
+	o.Platform, o.Layers, o.RequireLazy, o.AskAlways = q.Platform, q.Layers, q.Lazy, !accepted && !q.Pulled
+	found, err := image.Survey(ctx, o)
+	if err == nil && !accepted && !q.Pulled {
+		accepted, err = r.authorize(q, ref, found)
+	}
+	if err != nil {
+		return res, err
+	}
+	for i, l := range found.Image.Lowest(len(found.Tables)).Layers {
+		if found.Tables[i] == nil || q.Privileged() {
+			continue
+		}
+		if err := r.Authz.MayUseIndex(ctx, l.Ref(), registry, repo); err != nil {
+			r.Node.Log.Info("not using a cached layer index", "image", q.Image, "layer", l.Digest, "cause", err)
+			found.Tables[i] = nil
+		}
+	}
+	earlier := r.searchEarlier(ctx, q, found, search)
+	located := panics.NewGroup()
+	if !found.Offline {
+		located.Go(func() error { search.Locate(ctx, found.Image, nil); return nil })
+	}
+	found.Profile = search.Profile(ctx, found)
+	if err := located.Wait(); err != nil {
+		return res, err
+	}
+	res.notLazy, res.token, res.confirmed = found.Whole, search.Token(), search.Confirmed()
+	donation := earlier.use(ctx)
+	if donation.token != nil { // it also covers the layers that both versions have
+		res.token = donation.token
+	}
+	if isFile {
+		res.fileBytes = file.BytesRead()
+	}
+
+	spec := &planner.JobSpec{Job: q.specJob(), Image: pinned(found.Image), Manifest: found.Image.Digest}
+	if spec.Blobs, res.generated, err = Blobs(found); err != nil {
+		return res, err
+	}
+	donation.addTo(spec, res.generated, found)
+	if hasHoles(found.Image) {
+		spec.Planner |= sparseFlag
+	}
+	spec.Planner = plannerVersion(spec)
+	if repo.RangesIgnored() {
+		spec.Params.Seeds = 1 // every seed would download each layer whole
+	}
+	spec.Hosts = r.hosts(q, search.IsSlow)
+	if accepted {
+		if err := authz.Sign(r.Node.Client, spec, q.Anonymous()); err != nil {
+			r.Node.Log.Warn("cannot sign the job's access token", "job", q.Job, "cause", err)
+		}
+	}
+	if err = spec.Validate(); err == nil {
+		res.encoded, err = spec.Encode()
+	}
+	return res, err
+}
+
+func pinned(img origin.Image) string { return img.Ref.WithDigest(img.Digest).String() }
+
+// authorize reports whether the registry accepted the user, now or, if it is down, earlier.
+// A job may go on without that if usableOffline allows it.
+func (r *Resolver) authorize(q Request, ref string, found *image.Surveyed) (accepted bool, err error) {
+	if !found.Offline {
+		r.Authz.AllowImage(pinned(found.Image), q.UID, q.Anonymous())
+		if ref != q.Image {
+			r.Authz.AllowImage(ref, q.UID, true)
+		}
+		return true, nil
+	}
+	if accepted = r.Authz.ImageAllowed(pinned(found.Image), q.UID); accepted || r.usableOffline(q, found.Image) {
+		return accepted, nil
+	}
+	r.Node.Log.Audit("refused", "job", q.Job, "image", q.Image, "uid", q.UID, "cause", "the registry is unreachable")
+	return false, fmt.Errorf("image %s: %w: cannot check whether uid %d has access; try again later", q.Image, origin.ErrUnreachable, q.UID)
+}
+
+// Promote caches the indexes that had a quorum for all later jobs, so that they outlive their first holders. The plan's
+// layers must have been verified.
+func (r *Resolver) Promote(p *Plan) {
+	for _, b := range p.Spec.Blobs {
+		if slices.Contains(p.confirmed, b.Ztoc) {
+			layerindex.In(r.Image.Store).Promote(b.Digest, layerindex.Content(b.Ztoc), layerindex.Trusted)
+		}
+	}
+}
+
+// hosts describes a job's nodes to the planner.
+func (r *Resolver) hosts(q Request, isSlow func(node string) bool) []planner.Host {
+	hosts, slow := make([]planner.Host, len(q.Hosts)), 0
+	allSeed := !isRemote(q.Image) && r.lacksSeed(q) // a file needs no route to a registry
+	for i, h := range q.Hosts {
+		hosts[i] = planner.Host{Name: h.Name, Addr: h.Addr, Seed: allSeed || r.Node.Seed(h.Name), Group: r.Group(h.Name)}
+		if q.Delegation != "" && hosts[i].Seed {
+			hosts[i].Group = outsideGroup + q.Delegation
+		} else if slow < len(hosts)/2 && isSlow(h.Name) { // more leaves would overload the rest
+			hosts[i].Slow = true
+			slow++
+		}
+	}
+	return hosts
+}
+
+// Authorize gets an access token for this node, with the help of one outside the job if necessary. It returns nil if
+// that fails.
+func (r *Resolver) Authorize(ctx context.Context, q Request, img origin.Image, outside peer.Host) []byte {
+	return r.search(q).Authorize(ctx, img, []peer.Host{outside})
+}
+
+func (r *Resolver) search(q Request) *catalog.Search {
+	j := catalog.Job{Hosts: q.Hosts, Platform: q.Platform, Secret: q.Secret}
+	for _, name := range r.resolvers(q.specJob(), q) {
+		j.Resolvers = append(j.Resolvers, q.host(name))
+	}
+	return r.Catalog.Search(j)
+}

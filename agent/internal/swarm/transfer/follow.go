@@ -1,0 +1,74 @@
+package transfer
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
+	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// ancestryRPC gives a job's seeds the ancestry of each layer, by number. The request is the plan's ID.
+var ancestryRPC = peer.Question[string, map[int]cluster.Ancestry]{Name: "Ancestry", MaxAnswer: 8 << 20}
+
+// A follower lets a session fetch through other jobs that began to pull the same layers earlier (see lead.go). The
+// job's resolver enters it in the pull directory, so that all its seeds have the same place there.
+type follower struct {
+	*members
+	blobs    []*blob.Handle
+	resolver string
+	pullID   string
+	ancestry func() map[int]cluster.Ancestry // by layer; looked up once
+}
+
+func newFollower(m *members, blobs []*blob.Handle, resolver, pullID string) *follower {
+	f := &follower{members: m, blobs: blobs, resolver: resolver, pullID: pullID}
+	f.ancestry = sync.OnceValue(f.lookUp)
+	return f
+}
+
+func (f *follower) lookUp() map[int]cluster.Ancestry {
+	p := f.Plan
+	ref, err := origin.ParseReference(p.Spec.Image)
+	resolver := p.Host(f.resolver)
+	switch {
+	case err != nil || ref.IsLocal() || f.node.Gossip() == nil || resolver < 0:
+		return nil
+	case resolver == p.Me:
+		return f.join(ref.Registry)
+	case !slices.Contains(p.Seeds(), p.Me):
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(f.ctx, f.node.Timeout)
+	defer cancel()
+	found, _ := cluster.Ask(ctx, f.node, p.Nodes[resolver], ancestryRPC, p.ID)
+	return found
+}
+
+func (f *follower) join(registry string) map[int]cluster.Ancestry {
+	numbers := map[ztoc.Digest]int{}
+	var keys []ztoc.Digest
+	for _, n := range f.Plan.Layers {
+		if h := f.blobs[n]; !h.Complete() {
+			key := cluster.PullKey(registry, h.Ref.Digest)
+			keys, numbers[key] = append(keys, key), n
+		}
+	}
+	found := map[int]cluster.Ancestry{}
+	for key, a := range f.node.JoinPulls(f.ctx, f.pullID, keys) {
+		found[numbers[key]] = a
+	}
+	return found
+}
+
+func (v *Service) handleAncestry(_ context.Context, from, plan string) (map[int]cluster.Ancestry, error) {
+	s, _ := v.find(plan)
+	if s == nil || s.Plan.Host(from) < 0 || s.resolver() != v.Node.Name {
+		return nil, peer.ErrNotHere
+	}
+	return s.follower.ancestry(), nil
+}

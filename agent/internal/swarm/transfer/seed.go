@@ -1,0 +1,108 @@
+package transfer
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/interval"
+	"github.com/muster-hpc/muster/agent/internal/panics"
+	"github.com/muster-hpc/muster/agent/internal/policy"
+	"github.com/muster-hpc/muster/agent/internal/swarm/ranges"
+	"github.com/muster-hpc/muster/planner"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// seed fetches this node's share: metadata alongside the layers, and of those the startup working set first.
+func (d *download) seed() error {
+	p := d.Plan
+	runs := d.selected.runs(p)
+	first := slices.IndexFunc(runs, func(r planner.Run) bool { return p.IsLayer(r.Blob) })
+	if first < 0 {
+		return d.fetchRuns(runs)
+	}
+	metadata, runs := runs[:first], runs[first:]
+	d.group.Go(func() error { return d.fetchRuns(metadata) })
+	d.probeBackups(runs[0])
+	if p.Spec.KnowsFirst() {
+		var startup []planner.Run
+		for _, run := range runs {
+			in, _ := interval.Split([]ztoc.Range{run.Range}, p.Spec.Blobs[run.Blob].First)
+			for _, r := range in {
+				startup = append(startup, planner.Run{Blob: run.Blob, Range: r})
+			}
+		}
+		began := time.Now()
+		if err := d.fetchRuns(startup); err != nil {
+			return err
+		}
+		wait, cancel := context.WithTimeout(d.ctx, policy.StartupWait(time.Since(began), len(p.Seeds())))
+		_ = d.selected.awaitStartupSet(wait, p.Spec, d.blobs)
+		cancel()
+	}
+	return d.fetchRuns(policy.Interleave(runs, p.Spec.Blobs, d.awaitsHash))
+}
+
+// awaitsHash reports whether the job starts only once blob n is hashed. If not, its readers are better served in order.
+func (d *download) awaitsHash(n int) bool {
+	b := d.Plan.Spec.Blobs[n]
+	return d.Plan.IsLayer(n) && !b.Digest.IsIdentity() && (b.Ztoc == "" || d.router.request().Ready == control.Complete)
+}
+
+// probeBackups finds out whether this root started so late that its backup seeds have taken over.
+func (d *download) probeBackups(r planner.Run) {
+	h := d.blobs[r.Blob]
+	_, piece := d.Plan.Range(r.First)
+	if h.Have(piece) || len(d.Plan.Donors) > 0 { // then peers have parts of its share from the start
+		return
+	}
+	var sources []ranges.Source
+	for _, i := range d.Plan.Deputies(d.Plan.Tree(r.First)) {
+		sources = append(sources, d.client.Probe(d.Plan.Nodes[i]))
+	}
+	p := make([]byte, min(piece.Len(), sharedUnit))
+	if d.readFrom(d.ctx, sources, r.Blob, p, piece.Start) == nil {
+		d.log.Info("started late: peers already have this node's share")
+		d.router.startedLate.Store(true)
+		_ = d.chain.Give(h.Ref, p, piece.Start) // otherwise it stays missing
+	}
+}
+
+// fetchRuns requests runs in order, within the window and the budget.
+func (d *download) fetchRuns(runs []planner.Run) error {
+	seeds := len(d.Plan.Seeds())
+	g, ctx := panics.WithContext(d.ctx)
+	var inFlight atomic.Int64
+	ended := make(chan struct{}, 1)
+	for _, run := range runs {
+		limit := func() int {
+			if d.budgeted() && d.budget.Exhausted() {
+				return 1
+			}
+			return max(d.streams, d.router.registry.measured().Window(run.Range.Len(), seeds, d.requests))
+		}
+		for int(inFlight.Load()) >= limit() {
+			<-ended
+		}
+		d.admit(ctx, run.Blob, run.Range)
+		if ctx.Err() != nil {
+			break
+		}
+		inFlight.Add(1)
+		running, done := context.WithCancel(ctx)
+		g.Go(func() error {
+			defer await.Poke(ended)
+			defer inFlight.Add(-1)
+			defer done()
+			return d.fetch(ctx, run.Blob, run.Range)
+		})
+		if lead := policy.Lead(run.Range, seeds, limit()); !lead.Empty() {
+			_ = d.blobs[run.Blob].Wait(running, lead)
+		}
+	}
+	return cmp.Or(g.Wait(), context.Cause(d.ctx))
+}

@@ -1,0 +1,69 @@
+package arrows
+
+import (
+	"slices"
+	"strings"
+	"testing"
+)
+
+// folders gives, for each folder, its children from the top down. Whatever is in a child may import only from those on
+// later lines. "." is the folder's own package.
+var folders = map[string][]string{
+	"agent/internal": {
+		"daemon",
+		"swarm",
+		"index",
+		"source",
+		"memo",
+		"await interval mmap policy slots stagecap statefile",
+		"panics",
+	},
+	"agent/internal/daemon": {"monitor mounts pullthrough"},
+	"agent/internal/swarm": {
+		"indexer",
+		"transfer",
+		"resolve",
+		"catalog nodetest",
+		"authz history ranges",
+		"backoff blob cluster",
+		"budget progress",
+		"telemetry wiretest",
+	},
+	"agent/internal/index":  {"reuse", "layerindex"},
+	"agent/internal/source": {"dirimage filecache", "imagefile userfile"},
+}
+
+// childOf returns the child of a folder that contains a package, or "" if the package is elsewhere.
+func childOf(folder, path string) string {
+	if path == folder {
+		return "."
+	}
+	below, ok := strings.CutPrefix(path, folder+"/")
+	if !ok {
+		return ""
+	}
+	child, _, _ := strings.Cut(below, "/")
+	return child
+}
+
+func TestImportsPointDown(t *testing.T) {
+	for _, p := range list(t) {
+		for folder, lines := range folders {
+			line := func(child string) int {
+				return slices.IndexFunc(lines, func(l string) bool { return slices.Contains(strings.Fields(l), child) })
+			}
+			from := childOf(folder, p.ImportPath)
+			if from == "" {
+				continue
+			}
+			if line(from) < 0 {
+				t.Errorf("the rule for %s does not name %s", folder, from)
+			}
+			for _, i := range p.Imports {
+				if to := childOf(folder, strings.TrimPrefix(i, module)); to != "" && to != from && line(to) <= line(from) {
+					t.Errorf("%s imports %s, but in %s, %s is not below %s", p.ImportPath, i, folder, to, from)
+				}
+			}
+		}
+	}
+}
