@@ -26,18 +26,18 @@ func (a *Agent) SetAddresses(to Addresses) error {
 	for _, addr := range to.Listen {
 		listen = append(listen, addr.String())
 	}
-	err := a.node.Move(listen, to.Data)
-	if g := a.node.Gossip(); g != nil {
+	err := a.swarm.Node.Move(listen, to.Data)
+	if g := a.swarm.Node.Gossip(); g != nil {
 		err = cmp.Or(err, g.Move(to.Gossip, to.Aliases, to.Listen[0]))
 	}
 	return err
 }
 
 // ControlAddr returns where a peer accepts RPCs on the control network, or "". Use it for peer.Site.
-func (a *Agent) ControlAddr(h peer.Host) string { return a.node.ControlAddr(h) }
+func (a *Agent) ControlAddr(h peer.Host) string { return a.swarm.Node.ControlAddr(h) }
 
 // IsAlone reports whether gossip knows no other agent.
-func (a *Agent) IsAlone() bool { return len(a.node.Members()) < 2 }
+func (a *Agent) IsAlone() bool { return len(a.swarm.Node.Members()) < 2 }
 
 // SetNetworkProblem shows in the status why the node lacks an address that it needs. Empty text clears it.
 func (a *Agent) SetNetworkProblem(text string) { a.monitor.SetNetworkProblem(text) }

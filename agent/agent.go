@@ -6,14 +6,18 @@ import (
 	"fmt"
 	"net"
 	"os"
-	"slices"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/daemon/connlimit"
+	"github.com/muster-hpc/muster/agent/internal/daemon/containerd"
+	"github.com/muster-hpc/muster/agent/internal/daemon/jobmount"
 	"github.com/muster-hpc/muster/agent/internal/daemon/monitor"
+	"github.com/muster-hpc/muster/agent/internal/daemon/mounts"
 	"github.com/muster-hpc/muster/agent/internal/daemon/pullthrough"
 	"github.com/muster-hpc/muster/agent/internal/panics"
-	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+	"github.com/muster-hpc/muster/agent/internal/swarm"
+	"github.com/muster-hpc/muster/agent/internal/swarm/telemetry"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -21,7 +25,10 @@ import (
 // An Agent is the daemon: a swarm with a control socket, mounts, gossip, a registry mirror and metrics. New makes it,
 // Run runs it.
 type Agent struct {
-	*swarm
+	o          Options
+	log        *telemetry.Log
+	swarm      *swarm.Swarm
+	mounts     *jobmount.Table
 	began      time.Time
 	mirrorAddr string // set by Run
 	mirror     *pullthrough.Source
@@ -30,14 +37,19 @@ type Agent struct {
 
 // New makes an agent. Nothing listens yet.
 func New(o Options) (*Agent, error) {
-	a := &Agent{began: time.Now()}
+	a := &Agent{o: o.withDefaults(), began: time.Now()}
 	var err error
 	if a.swarm, err = newSwarm(o, a); err != nil {
 		return nil, err
 	}
-	a.mirror = pullthrough.New(a.ctx, pullthrough.Options{
-		Node: a.node, Cache: a.cache, Authz: a.authz, Backoff: a.backoff, Repository: a.o.Mirror.Repository,
-		Allowed: a.o.Images, Serves: a.tasks.servesMirror, Requests: a.o.Requests,
+	a.log = a.swarm.Log
+	a.mounts = jobmount.NewTable(a.swarm, mounts.Options{
+		Root: o.Mounts, Socket: o.Socket, Store: o.Store, Config: mounts.Config(o.MountConf), IdleTTL: o.Spare, Log: a.log,
+	}, o.OwnerCredentials)
+	a.swarm.Owner = a.mounts
+	a.mirror = pullthrough.New(a.swarm.Context(), pullthrough.Options{
+		Node: a.swarm.Node, Cache: a.swarm.Cache, Authz: a.swarm.Authz, Backoff: a.swarm.Backoff, Repository: a.o.Mirror.Repository,
+		Allowed: a.o.Images, Serves: a.swarm.Tasks.ServesMirror, Requests: a.o.Requests,
 	})
 	a.registerGauges()
 	a.monitor = a.newMonitor()
@@ -49,13 +61,13 @@ func New(o Options) (*Agent, error) {
 func (a *Agent) Run(ctx context.Context, ready func()) error {
 	defer a.close()
 	a.mounts.Resume() // first: readers may be waiting for it, and nothing that can fail below matters to them
-	if err := a.listen(); err != nil {
+	if err := a.swarm.Listen(); err != nil {
 		return err
 	}
-	a.restore()
+	a.mounts.Restore()
 	g, ctx := panics.WithContext(ctx)
 	drained := make(chan struct{})
-	g.Go(func() error { <-ctx.Done(); a.drain(); close(drained); return nil })
+	g.Go(func() error { <-ctx.Done(); a.swarm.Drain(); close(drained); return nil })
 	if a.o.Socket != "" {
 		l, err := control.Listen(a.o.Socket)
 		if err != nil {
@@ -63,7 +75,10 @@ func (a *Agent) Run(ctx context.Context, ready func()) error {
 		}
 		defer os.Remove(a.o.Socket)
 		s := control.New(a, a.o.ExitCode)
-		closeContainerd := a.serveContainerd(s)
+		closeContainerd := containerd.Serve(s, containerd.Options{
+			Swarm: a.swarm, Mirror: a.mirror, Allowed: a.o.Images, Store: a.o.Store, Log: a.o.Log,
+			Trees: a.o.Trees, RequireLazy: a.o.RequireLazy, Unpack: a.o.Unpack, DiskLimit: a.o.DiskLimit,
+		})
 		g.Go(func() error { return s.Serve(l) })
 		g.Go(func() error { <-drained; s.Stop(); closeContainerd(); return nil })
 	}
@@ -72,7 +87,7 @@ func (a *Agent) Run(ctx context.Context, ready func()) error {
 		if err != nil {
 			return fmt.Errorf("listen for metrics: %w", err)
 		}
-		serveHTTP(g, a.metricsServer(), atMost(l, metricConns), drained, 0)
+		serveHTTP(g, a.metricsServer(), connlimit.AtMost(l, metricConns), drained, 0)
 	}
 	if a.o.Mirror.Listen != "" {
 		l, err := net.Listen("tcp", a.o.Mirror.Listen)
@@ -80,19 +95,19 @@ func (a *Agent) Run(ctx context.Context, ready func()) error {
 			return fmt.Errorf("listen for the mirror's clients: %w", err)
 		}
 		a.mirrorAddr = l.Addr().String()
-		serveHTTP(g, a.mirrorServer(), atMost(l, mirrorConns), ctx.Done(), a.o.Drain)
+		serveHTTP(g, a.mirrorServer(), connlimit.AtMost(l, mirrorConns), ctx.Done(), a.o.Drain)
 	}
 	if a.o.Gossip != nil {
 		o := *a.o.Gossip
 		o.Self.Version, o.Self.Epoch = a.o.Version, uint64(a.began.UnixNano())
-		if err := a.node.Join(o); err != nil {
+		if err := a.swarm.Node.Join(o); err != nil {
 			a.log.Warn("gossip is disabled; jobs use only their own node lists", "cause", err)
 		} else {
-			a.monitor.Watch(a.node.Gossip().Roster)
-			g.Go(func() error { a.history.Track(ctx, a.node.Gossip().Roster); return nil })
+			a.monitor.Watch(a.swarm.Node.Gossip().Roster)
+			g.Go(func() error { a.swarm.History.Track(ctx, a.swarm.Node.Gossip().Roster); return nil })
 		}
 	}
-	g.Go(func() error { a.node.Announce(ctx, a.holdings); return nil })
+	g.Go(func() error { a.swarm.Node.Announce(ctx, a.swarm.Holdings); return nil })
 	if len(a.o.Prestage) > 0 {
 		g.Go(func() error {
 			a.awaitPeers(ctx)
@@ -107,45 +122,23 @@ func (a *Agent) Run(ctx context.Context, ready func()) error {
 	return g.Wait()
 }
 
-// holdings lists this node's keys for the holder directory. Of a large job, only the first nodes announce at once.
-func (a *Agent) holdings() (keys []ztoc.Digest, crowded bool) {
-	jobs := a.allJobs()
-	return a.catalog.Keys(a.transfers.Layers()), len(jobs) > 0 && !slices.ContainsFunc(jobs, func(j *job) bool {
-		p := j.resolution.Plan()
-		return p == nil || p.Me < cluster.EnoughHolders
-	})
-}
-
-func (a *Agent) drain() {
-	a.draining.Store(true)
-	running := slices.DeleteFunc(a.allJobs(), func(j *job) bool { return j.progress.State().Done() })
-	if len(running) > 0 {
-		a.log.Info("draining", "stages", len(running), "for", a.o.Drain)
-	}
-	ctx, cancel := context.WithTimeout(a.ctx, a.o.Drain)
-	defer cancel()
-	for _, j := range running {
-		_, _ = j.until(ctx, control.HostState.Done)
-	}
-}
-
 // close ends everything but the jobs' mounts.
 func (a *Agent) close() {
-	a.stopJobs()
+	a.swarm.Stop()
 	a.mirror.Close()
-	a.disconnect()
-	_ = os.Remove(a.recordDirs()[0]) // succeeds if no job is left
+	a.mounts.Close()
+	a.swarm.Close()
 }
 
 // Addr is where other agents find this one, once Run has called ready.
-func (a *Agent) Addr() string { return a.node.Self().Addr }
+func (a *Agent) Addr() string { return a.swarm.Node.Self().Addr }
 
 // MirrorAddr is where clients of the mirror find it, once Run has called ready; empty without one.
 func (a *Agent) MirrorAddr() string { return a.mirrorAddr }
 
 // SetGossipKeys changes the keys of a running agent: the first is for sending, all for receiving.
 func (a *Agent) SetGossipKeys(keys [][]byte) error {
-	if g := a.node.Gossip(); g != nil {
+	if g := a.swarm.Node.Gossip(); g != nil {
 		return g.SetKeys(keys)
 	}
 	return nil
@@ -158,5 +151,5 @@ func (a *Agent) Open(ctx context.Context, from peer.Asker, d ztoc.Digest) (peer.
 			return b, err
 		}
 	}
-	return a.transfers.Open(ctx, from, d)
+	return a.swarm.Transfers.Open(ctx, from, d)
 }

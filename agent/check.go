@@ -24,7 +24,7 @@ func (a *Agent) check(ctx context.Context, c control.Caller, q control.CheckRequ
 	if ref, err := origin.ParseReference(q.Image); err == nil && ref.IsLocal() {
 		return nil, fmt.Errorf("%w: %s is not in a registry", control.ErrRefused, q.Image)
 	}
-	request, err := a.requestOf(ctx, c, control.StageRequest{Image: q.Image, Secret: q.Secret, UID: -1})
+	request, err := a.swarm.RequestOf(ctx, c, control.StageRequest{Image: q.Image, Secret: q.Secret, UID: -1})
 	if err != nil {
 		return nil, err
 	}
@@ -39,7 +39,7 @@ func (a *Agent) check(ctx context.Context, c control.Caller, q control.CheckRequ
 }
 
 func (a *Agent) checkSeeds(ctx context.Context, q resolve.Request) (all []control.RegistryCheck) {
-	for _, s := range a.resolver.CheckSeeds(ctx, q) {
+	for _, s := range a.swarm.Resolver.CheckSeeds(ctx, q) {
 		c := control.RegistryCheck{Host: s.Seed}
 		if s.Err != nil && !errors.As(s.Err, &c.Error) {
 			c.Error = &control.Error{Text: s.Err.Error(), Code: control.CodeNoAgent}

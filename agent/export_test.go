@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/muster-hpc/muster/agent/internal/swarm"
 	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
 	"github.com/muster-hpc/muster/agent/internal/swarm/backoff"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
@@ -26,17 +27,17 @@ func Shown(spec *planner.JobSpec, host int) []byte { return authz.TokenFor(spec,
 func OrderID(job, image string) string { return resolve.Request{Job: job, Image: image}.ID() }
 
 // Quarantine has the agent take a host for a liar.
-func (a *Agent) Quarantine(host string) { a.node.Health.Mark(host, cluster.Quarantined) }
+func (a *Agent) Quarantine(host string) { a.swarm.Node.Health.Mark(host, cluster.Quarantined) }
 
 // NoInflating keeps the agent from building tables until it is ended.
 func (a *Agent) NoInflating(ctx context.Context) (end func(), err error) {
-	return a.indexer.Reserve(ctx, indexer.Workers())
+	return a.swarm.Indexer.Reserve(ctx, indexer.Workers())
 }
 
 // WasQuiet reports whether a job of the agent has left its origin alone for a while.
 func (a *Agent) WasQuiet() bool {
-	for _, j := range a.allJobs() {
-		if !a.transfers.Backoff.Until(backoff.KeyOf(authz.RegistryOf(j.request().Image), "")).IsZero() {
+	for _, j := range a.swarm.Jobs() {
+		if !a.swarm.Transfers.Backoff.Until(backoff.KeyOf(authz.RegistryOf(j.Request().Image), "")).IsZero() {
 			return true
 		}
 	}
@@ -45,14 +46,12 @@ func (a *Agent) WasQuiet() bool {
 
 // HasTasks reports whether the agent thinks that a job's tasks run on its host.
 func (a *Agent) HasTasks(job string) bool {
-	a.tasks.mu.Lock()
-	defer a.tasks.mu.Unlock()
-	return a.tasks.running[job]
+	return a.swarm.Tasks.Running(job)
 }
 
 // Holders is how many hosts the directory names that have all of a blob.
 func (a *Agent) Holders(ctx context.Context, d ztoc.Digest) int {
-	return len(a.node.Holders(ctx, d)[d])
+	return len(a.swarm.Node.Holders(ctx, d)[d])
 }
 
 // Sums is the question for what a host knows of a layer's pieces.
@@ -67,15 +66,28 @@ type SumsAsk struct {
 
 // Authorize asks another node for an access token, as a single-node job does.
 func (a *Agent) Authorize(ctx context.Context, img origin.Image, secret map[string]string, at peer.Host) []byte {
-	return a.resolver.Authorize(ctx, resolve.Request{Hosts: []peer.Host{a.node.Self()}, Secret: secret}, img, at)
+	return a.swarm.Resolver.Authorize(ctx, resolve.Request{Hosts: []peer.Host{a.swarm.Node.Self()}, Secret: secret}, img, at)
 }
 
 // CheckSeeds has the seeds resolve an image.
 func (a *Agent) CheckSeeds(ctx context.Context, image string) []resolve.SeedCheck {
-	return a.resolver.CheckSeeds(ctx, resolve.Request{Image: image})
+	return a.swarm.Resolver.CheckSeeds(ctx, resolve.Request{Image: image})
 }
 
 // DelegatedWithinBudget reports whether this node works for another node's job, and within its budget.
 func (a *Agent) DelegatedWithinBudget(id string) bool {
-	return slices.ContainsFunc(a.allJobs(), func(j *job) bool { return strings.HasPrefix(j.id, id+"@") && j.background() })
+	return slices.ContainsFunc(a.swarm.Jobs(), func(j *swarm.Job) bool { return strings.HasPrefix(j.ID, id+"@") && j.Background() })
+}
+
+// Node is the agent's view of the cluster.
+func (a *Agent) Node() *cluster.Node { return a.swarm.Node }
+
+// Plan returns the plan of a resolved job.
+func (a *Agent) Plan(id string) *resolve.Plan { return a.swarm.Job(id).Plan() }
+
+// Finds reports whether the holder directory lists another agent for all of its keys.
+func (a *Agent) Finds(ctx context.Context, holder *Agent) bool {
+	keys, _ := holder.swarm.Holdings()
+	found := a.swarm.Node.Holders(ctx, keys...)
+	return !slices.ContainsFunc(keys, func(key ztoc.Digest) bool { return !slices.Contains(found[key], holder.swarm.Node.Self()) })
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/daemon/jobmount"
 	"github.com/muster-hpc/muster/agent/internal/daemon/mounts"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
@@ -35,3 +36,7 @@ func BuildMount(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 func Blobs(found *image.Surveyed) (blobs []planner.Blob, content map[ztoc.Digest][]byte, err error) {
 	return resolve.Blobs(found)
 }
+
+// MountsOf returns the mount points that the agent with this socket and cache directory has recorded for a job. It needs
+// no running agent, but the agent's permissions. Unreadable records are left out.
+func MountsOf(socket, cache, job string) []string { return jobmount.MountsOf(socket, cache, job) }

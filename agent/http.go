@@ -12,6 +12,12 @@ import (
 	"github.com/muster-hpc/muster/agent/mirror"
 )
 
+// The limits on open connections.
+const (
+	mirrorConns = 1024
+	metricConns = 64
+)
+
 // serveHTTP runs s until stop is closed, and then gives running requests a grace period.
 func serveHTTP(g panics.Group, s *http.Server, l net.Listener, stop <-chan struct{}, grace time.Duration) {
 	g.Go(func() error {
@@ -60,9 +66,9 @@ func (a *Agent) serveHealth(w http.ResponseWriter, _ *http.Request) {
 
 func (a *Agent) registerGauges() {
 	gauge := a.log.Gauge
-	gauge("muster_jobs", "Jobs on this node.", func() float64 { return float64(len(a.allJobs())) })
-	gauge("muster_members", "Agents known to gossip.", func() float64 { return float64(len(a.node.Members())) })
-	gauge("muster_peer_connections", "Connections from peers.", func() float64 { return float64(a.node.Server.Stats().Conns) })
+	gauge("muster_jobs", "Jobs on this node.", func() float64 { return float64(len(a.swarm.Jobs())) })
+	gauge("muster_members", "Agents known to gossip.", func() float64 { return float64(len(a.swarm.Node.Members())) })
+	gauge("muster_peer_connections", "Connections from peers.", func() float64 { return float64(a.swarm.Node.Server.Stats().Conns) })
 	gauge("muster_store_quota_bytes", "Size limit of the cache.", func() float64 { return float64(a.o.Store.Quota()) })
 	gauge("muster_store_used_bytes", "Disk space used by the cache.", func() float64 {
 		u, _ := a.o.Store.Usage()

@@ -8,16 +8,16 @@ import (
 )
 
 func (a *Agent) newMonitor() *monitor.Monitor {
-	cfg := monitor.Config{Node: a.node, Version: a.o.Version, Store: a.o.Store, Fault: a.fault, Load: func() monitor.Load {
+	cfg := monitor.Config{Node: a.swarm.Node, Version: a.o.Version, Store: a.o.Store, Fault: a.fault, Load: func() monitor.Load {
 		jobs, failed := map[string]bool{}, map[string]bool{} // by name: a job may have several images
-		for _, j := range a.allJobs() {
-			name := j.request().Job
+		for _, j := range a.swarm.Jobs() {
+			name := j.Request().Job
 			jobs[name] = true
-			if j.progress.State().Phase == control.PhaseFailed {
+			if j.Progress.State().Phase == control.PhaseFailed {
 				failed[name] = true
 			}
 		}
-		return monitor.Load{Jobs: len(jobs), Failed: len(failed), Draining: a.draining.Load()}
+		return monitor.Load{Jobs: len(jobs), Failed: len(failed), Draining: a.swarm.Draining()}
 	}}
 	if a.o.Identity != nil {
 		cfg.Certificate = a.o.Identity
@@ -27,7 +27,7 @@ func (a *Agent) newMonitor() *monitor.Monitor {
 
 // fault returns why this node cannot stage any image now, or nil. A registry outage is not the node's fault.
 func (a *Agent) fault() *control.Error {
-	if a.draining.Load() {
+	if a.swarm.Draining() {
 		return &control.Error{Text: "draining", Code: a.o.ExitCode(control.ErrNoAgent)}
 	}
 	err := a.o.Store.Health()

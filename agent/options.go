@@ -3,12 +3,15 @@ package agent
 import (
 	"cmp"
 	"context"
+	"errors"
 	"log/slog"
 	"net/netip"
 	"os"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/swarm"
+	"github.com/muster-hpc/muster/agent/internal/swarm/indexer"
 	"github.com/muster-hpc/muster/agent/internal/swarm/transfer"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/snapshotter"
@@ -130,4 +133,21 @@ func orAlways[A, R any](f func(A) R, result R) func(A) R {
 		return func(A) R { return result }
 	}
 	return f
+}
+
+// newSwarm makes a swarm that answers peers' range requests from blobs. Nothing listens yet.
+func newSwarm(o Options, blobs peer.Source) (*swarm.Swarm, error) {
+	if o.Name == "" || o.Store == nil || o.Repository == nil || o.Network == nil {
+		return nil, errors.New("agent: a name, a store, repositories and a network are needed")
+	}
+	o = o.withDefaults()
+	return swarm.New(swarm.Options{
+		Name: o.Name, Store: o.Store, Repository: o.Repository, Images: o.Images, Admins: o.Admins,
+		Network: o.Network, Listen: o.Listen, Port: o.Port, Data: o.Data, Peer: o.Peer, Serve: o.Serve,
+		Seed: o.Seed, Scheduler: o.Scheduler, Group: o.Group,
+		SpanSize: o.SpanSize, NoIndex: o.NoIndex, Push: o.Push, Trust: indexer.Trust(o.Trust), Tool: o.Tool,
+		FetchOn: o.FetchOn, ServeOthers: o.ServeOthers, BusyCPU: o.BusyCPU, BusyBandwidth: o.BusyBandwidth,
+		Requests: o.Requests, Patience: o.Patience, Introduce: o.Introduce, Absent: o.Absent, Ask: o.Ask, Drain: o.Drain,
+		ExitCode: o.ExitCode, Log: o.Log, Audit: o.Audit,
+	}, blobs), nil
 }

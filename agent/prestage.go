@@ -10,21 +10,16 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
-	"github.com/muster-hpc/muster/agent/internal/memo"
-	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
+	"github.com/muster-hpc/muster/agent/internal/swarm"
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/peer"
 )
-
-// prestageJob names the orders that only bring bytes.
-const prestageJob = "prestage"
 
 // joinTimeout is how long after the agent's start prestaging waits for gossip to find a peer.
 const joinTimeout = 10 * time.Second
 
 // Prestage brings images to this host before a job asks for them.
 func (a *Agent) Prestage(ctx context.Context, c control.Caller, q control.PrestageRequest, tell func(control.PrestageEvent) error) error {
-	if !a.mayActForOthers(c) {
+	if !a.swarm.MayActForOthers(c) {
 		return fmt.Errorf("%w: only root and agent.admins may prestage images", control.ErrRefused)
 	}
 	images := q.Images
@@ -43,7 +38,7 @@ func (a *Agent) Prestage(ctx context.Context, c control.Caller, q control.Presta
 			if err != nil {
 				return err
 			}
-			if err := tell(control.PrestageEvent{Image: i, State: j.progress.State()}); err != nil {
+			if err := tell(control.PrestageEvent{Image: i, State: j.Progress.State()}); err != nil {
 				return err
 			}
 		}
@@ -57,36 +52,22 @@ func (a *Agent) awaitPeers(ctx context.Context) {
 	if a.o.Gossip != nil && a.o.Gossip.Seeds != nil {
 		ctx, cancel := context.WithDeadline(ctx, a.began.Add(joinTimeout))
 		defer cancel()
-		a.node.AwaitMembers(ctx)
+		a.swarm.Node.AwaitMembers(ctx)
 	}
 }
 
-// prestageOne begins to bring one image. Its work goes on without anybody watching; then the order ends and the bytes stay.
-func (a *Agent) prestageOne(image string, secret map[string]string) (*job, error) {
+// prestageOne starts to cache one image.
+func (a *Agent) prestageOne(image string, secret map[string]string) (*swarm.Job, error) {
 	ref, err := origin.ParseReference(image)
 	if err != nil {
 		return nil, err
 	}
 	if len(secret) == 0 && a.o.PrestageLogin != nil && slices.Contains(a.o.Prestage, image) {
-		if secret, err = a.o.PrestageLogin(a.ctx, image); err != nil {
+		if secret, err = a.o.PrestageLogin(a.swarm.Context(), image); err != nil {
 			return nil, fmt.Errorf("image %s: %w", image, err)
 		}
 	}
-	if len(secret) > 0 {
-		a.prestaged.Put(ref.Name(), secret, memo.Forever)
-	}
-	j, err := a.begin(resolve.Request{
-		Job: prestageJob, Image: ref.String(), Hosts: []peer.Host{a.node.Self()}, Ready: control.Complete, NoMount: true, Secret: secret,
-	})
-	if err != nil {
-		return nil, err
-	}
-	a.work.Go(func() {
-		if await.Chan(a.ctx, j.finished) == nil && j.progress.State().Phase == control.PhaseDone {
-			_ = a.end(j)
-		}
-	})
-	return j, nil
+	return a.swarm.Prestage(ref, secret)
 }
 
 // prestage brings images and tells how it goes, until all are here or have failed.
@@ -104,7 +85,7 @@ func (a *Agent) prestage(ctx context.Context, images []string, secret map[string
 		}
 		wg.Go(func() {
 			for {
-				s, _, changed := j.progress.Watch()
+				s, _, changed := j.Progress.Watch()
 				mu.Lock()
 				if tell != nil {
 					if err := tell(control.PrestageEvent{Image: i, State: s}); err != nil {

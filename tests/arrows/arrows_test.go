@@ -112,10 +112,11 @@ var owners = []struct {
 // What these packages must not import, even indirectly. Only cmd/step is a program of its own: a mount's process is the
 // whole muster binary, so for the others this limits dependencies, not memory.
 var notLinked = map[string][]string{
-	"lazyfs/mountd": {"github.com/google/go-containerregistry", "github.com/hashicorp/memberlist", "github.com/prometheus", "github.com/containerd/containerd/v2"},
-	"lazyfs":        {"net/http"},
-	"cmd/step":      {"net/http", "google.golang.org/grpc"},
-	"ztoc":          {"net", "net/http"},
+	"lazyfs/mountd":        {"github.com/google/go-containerregistry", "github.com/hashicorp/memberlist", "github.com/prometheus", "github.com/containerd/containerd/v2"},
+	"lazyfs":               {"net/http"},
+	"agent/internal/swarm": {module + "lazyfs/mountd", "github.com/containerd/containerd"},
+	"cmd/step":             {"net/http", "google.golang.org/grpc"},
+	"ztoc":                 {"net", "net/http"},
 }
 
 type pkg struct {
@@ -198,7 +199,7 @@ func TestNotLinked(t *testing.T) {
 		for _, d := range p.Deps {
 			for _, bad := range notLinked[p.ImportPath] {
 				if d == bad || (strings.Contains(bad, ".") && strings.HasPrefix(d, bad)) {
-					t.Errorf("%s links %s, which it must not: a mount needs no registry or cluster code, a step begins soon, and ztoc touches no network", p.ImportPath, d)
+					t.Errorf("%s links %s, which it must not: a mount needs no registry or cluster code, the swarm neither mounts nor containerd, a step begins soon, and ztoc touches no network", p.ImportPath, d)
 				}
 			}
 		}

@@ -11,15 +11,16 @@ import (
 var folders = map[string][]string{
 	"agent/internal": {
 		"daemon",
-		"swarm",
+		"client swarm",
 		"index",
 		"source",
 		"memo",
 		"await interval mmap policy slots stagecap statefile",
 		"panics",
 	},
-	"agent/internal/daemon": {"monitor mounts pullthrough"},
+	"agent/internal/daemon": {"containerd", "jobmount", "connlimit monitor mounts pullthrough"},
 	"agent/internal/swarm": {
+		".",
 		"indexer",
 		"transfer",
 		"resolve",

@@ -3,23 +3,20 @@ package mounts
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"os"
 	"sync"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/client"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 	"github.com/muster-hpc/muster/lazyfs/tree"
-	"github.com/muster-hpc/muster/ztoc"
 )
 
 // agentTimeout is how long a read waits for an unreachable agent: long enough for an upgrade.
@@ -76,13 +73,10 @@ func Build(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 		return nil, err
 	}
 	release := func() { _, _ = c.Close(), st.Close() }
-	img, err := image.OpenResolved(ctx, resolved, AgentBlobs{c, q.Image, q.Job}, image.Options{
+	img, err := client.Open(ctx, resolved, client.AgentBlobs{Client: c, Image: q.Image, Job: q.Job}, image.Options{
 		Store: st, Platform: q.Platform, Layers: q.Layers, Job: q.Job,
-		Presentation: q.Presentation, Squashfs: q.Squashfs, Table: r.Table, Alone: q.Alone, Unclaimed: true,
-		RuntimeFiles: q.RuntimeFiles, AnyCommand: true, Patience: agentTimeout, PatientPrefetch: true, Log: slog.Default(),
-		Temporary: func(err error) bool { // no answer at all: the agent may be restarting
-			return !errors.As(err, new(*control.Error)) && !errors.Is(err, control.ErrRefused)
-		},
+		Presentation: q.Presentation, Squashfs: q.Squashfs, Table: r.Table, Alone: q.Alone,
+		RuntimeFiles: q.RuntimeFiles, AnyCommand: true, Patience: agentTimeout, Log: slog.Default(),
 	})
 	if err != nil {
 		release()
@@ -120,30 +114,4 @@ func reportFirstRead(ctx context.Context, c *control.Client, job string, s *lazy
 			return
 		}
 	}
-}
-
-// AgentBlobs is a fetch.Origin that reads a job's layers through the agent.
-type AgentBlobs struct {
-	Client     *control.Client
-	Image, Job string
-}
-
-func (a AgentBlobs) read(d ztoc.Digest, r ztoc.Range) control.ReadRequest {
-	return control.ReadRequest{Job: a.Job, Image: a.Image, Blob: ztoc.BlobRef{Digest: d}, Range: r}
-}
-
-// Blob implements fetch.Origin.
-func (a AgentBlobs) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
-	q := a.read(d, r)
-	q.Ahead = fetch.Priority(ctx) == ztoc.Prefetch
-	return a.Client.Read(ctx, q)
-}
-
-// Reject implements fetch.Rejecter.
-func (a AgentBlobs) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
-	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
-	defer cancel()
-	q := a.read(d, r)
-	q.Wrong = cause.Error()
-	_ = a.Client.Reject(ctx, q)
 }

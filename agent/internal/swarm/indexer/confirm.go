@@ -22,7 +22,7 @@ import (
 //
 // An error means that the job's mount uses a wrong index. Its builder has then been quarantined.
 func (s *Set) Confirm(ctx context.Context, img origin.Image) error {
-	if s.x.Trust != trustTwo {
+	if s.x.Trust != TrustTwo {
 		return nil
 	}
 	all, confirmed := true, map[int][]byte{}

@@ -28,9 +28,9 @@ import (
 type Trust string
 
 const (
-	trustBuilder Trust = "builder"
-	trustTwo     Trust = "two"
-	trustSelf    Trust = "self"
+	TrustBuilder Trust = "builder"
+	TrustTwo     Trust = "two"
+	TrustSelf    Trust = "self"
 )
 
 // Options configure an Indexer.

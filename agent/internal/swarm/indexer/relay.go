@@ -111,7 +111,7 @@ func (s *Set) fetch(ctx context.Context, node, n int, l origin.Descriptor) error
 		return err
 	}
 	scope := s.scope
-	if s.x.Trust == trustBuilder {
+	if s.x.Trust == TrustBuilder {
 		scope = layerindex.Trusted
 	}
 	err = s.adopt(l, a.Ref.Digest, scope, func() ([]byte, error) {

@@ -117,7 +117,7 @@ func (s *Set) AdoptDonors(ctx context.Context) error {
 }
 
 func (s *Set) obtain(ctx context.Context, n int, l origin.Descriptor) error {
-	if s.x.Trust == trustSelf {
+	if s.x.Trust == TrustSelf {
 		return s.build(ctx, n, l)
 	}
 	if d := s.plan.Spec.Blobs[n].Ztoc; d != "" {
@@ -140,7 +140,7 @@ func (s *Set) obtain(ctx context.Context, n int, l origin.Descriptor) error {
 func (s *Set) cores(n int) int {
 	blobs, total := s.plan.Spec.Blobs, int64(0)
 	for _, k := range s.plan.Layers {
-		if k == n || s.x.Trust == trustSelf || blobs[k].Ztoc == "" && s.plan.Indexer(k) == s.plan.Me {
+		if k == n || s.x.Trust == TrustSelf || blobs[k].Ztoc == "" && s.plan.Indexer(k) == s.plan.Me {
 			total += blobs[k].Size
 		}
 	}

@@ -98,7 +98,7 @@ func (j *job) has(s *Set, scope layerindex.Scope) bool {
 
 func TestTrustDecidesWhoBuildsAndWhatIsKept(t *testing.T) {
 	for trust, want := range map[Trust]struct{ built, trustedAtOnce bool }{
-		trustBuilder: {false, true}, trustTwo: {false, false}, trustSelf: {true, true},
+		TrustBuilder: {false, true}, TrustTwo: {false, false}, TrustSelf: {true, true},
 	} {
 		t.Run(string(trust), func(t *testing.T) {
 			j := newJob(t, trust)
@@ -121,7 +121,7 @@ func TestTrustDecidesWhoBuildsAndWhatIsKept(t *testing.T) {
 }
 
 func TestCachedIndexIsRelayed(t *testing.T) {
-	j := newJob(t, trustTwo)
+	j := newJob(t, TrustTwo)
 	nodetest.Check(t, j.sets[0].x.store.Put(j.registry.Image.Layers[0], layerindex.Trusted, j.registry.Index))
 	nodetest.Check(t, j.each(j.sets, j.ensure))
 	for _, s := range j.sets {
@@ -132,7 +132,7 @@ func TestCachedIndexIsRelayed(t *testing.T) {
 }
 
 func TestBuilderOfAWrongIndexIsQuarantined(t *testing.T) {
-	j := newJob(t, trustTwo)
+	j := newJob(t, TrustTwo)
 	l, builder, second := j.registry.Image.Layers[0], j.sets[0], j.sets[1]
 	z, _, err := ztoc.Build(bytes.NewReader(bytes.ReplaceAll(j.registry.Layer, []byte("xxxx"), []byte("yyyy"))), ztoc.BuildOptions{})
 	nodetest.Check(t, err)

@@ -27,7 +27,7 @@ func (s *Set) VerifyLayer(ctx context.Context, n int) error {
 	if s.session.Blobs[n].Ref.Digest.IsIdentity() {
 		return s.readLayer(ctx, n)
 	}
-	if s.x.Trust == trustSelf || s.plan.Indexer(n) == s.plan.Me {
+	if s.x.Trust == TrustSelf || s.plan.Indexer(n) == s.plan.Me {
 		if err := await.Chan(ctx, s.used[n].done); err != nil {
 			return err
 		}

@@ -1,0 +1,25 @@
+// Package client opens a staged image in the process that serves it: a job's mount, the holder of a lease, or a member.
+package client
+
+import (
+	"context"
+
+	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
+)
+
+// A Source delivers the layers of an image that a swarm has staged.
+type Source interface {
+	fetch.Origin
+	fetch.Rejecter
+	// Temporary reports whether a read that has failed should be repeated.
+	Temporary(error) bool
+}
+
+// Open opens a staged image. The swarm has found its indexes, claims the ranges that it fetches, and lets read-ahead wait
+// for its download.
+func Open(ctx context.Context, img origin.Image, from Source, o image.Options) (*image.Image, error) {
+	o.Repo, o.Unclaimed, o.PatientPrefetch, o.Temporary = nil, true, true, from.Temporary
+	return image.OpenResolved(ctx, img, from, o)
+}

@@ -1,0 +1,96 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+
+	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// errSourceChanged makes the image repeat a read.
+var errSourceChanged = errors.New("the node's agent has failed or come back")
+
+// leasedBlobs is the Source of a leased image.
+type leasedBlobs struct{ l *Lease }
+
+func (b leasedBlobs) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+	if slices.Contains(b.l.donors, d) {
+		return b.donorBlob(ctx, d, r)
+	}
+	t := b.l.current()
+	return t.read(ctx, func(ctx context.Context) (io.ReadCloser, error) {
+		return b.source(t).Blob(ctx, d, r)
+	})
+}
+
+// Reject implements fetch.Rejecter.
+func (b leasedBlobs) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
+	if source, ok := b.source(b.l.current()).(fetch.Rejecter); ok {
+		source.Reject(d, r, cause)
+	}
+}
+
+func (leasedBlobs) Temporary(err error) bool { return errors.Is(err, errSourceChanged) }
+
+func (b leasedBlobs) source(t term) fetch.Origin {
+	if t.job == "" {
+		return b.l.direct
+	}
+	return AgentBlobs{Client: b.l.client, Job: t.job}
+}
+
+// A term is a period in which the layers come from one source.
+type term struct {
+	job string // at the agent; empty: there is none
+	ctx context.Context
+	end context.CancelCauseFunc
+}
+
+// read opens a body that ends with the term.
+func (t term) read(ctx context.Context, open func(context.Context) (io.ReadCloser, error)) (io.ReadCloser, error) {
+	request, cancel := context.WithCancel(ctx)
+	stop := context.AfterFunc(t.ctx, cancel)
+	b := &termBody{term: t, caller: ctx, release: func() { stop(); cancel() }}
+	var err error
+	if b.body, err = open(request); err != nil {
+		b.release()
+		return nil, b.classify(err)
+	}
+	return b, nil
+}
+
+type termBody struct {
+	term    term
+	caller  context.Context
+	body    io.ReadCloser
+	release func()
+}
+
+func (b *termBody) Read(p []byte) (int, error) {
+	n, err := b.body.Read(p)
+	return n, b.classify(err)
+}
+
+func (b *termBody) Close() error {
+	defer b.release()
+	return b.body.Close()
+}
+
+// classify returns errSourceChanged for an error after which another source can be tried. A failure of the agent ends its
+// term.
+func (b *termBody) classify(err error) error {
+	if err == nil || err == io.EOF || b.caller.Err() != nil {
+		return err
+	}
+	if b.term.job != "" {
+		b.term.end(err)
+	}
+	if b.term.ctx.Err() != nil {
+		return fmt.Errorf("%w: %v", errSourceChanged, err)
+	}
+	return err
+}

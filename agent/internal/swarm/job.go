@@ -1,0 +1,128 @@
+package swarm
+
+import (
+	"context"
+	"sync"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/swarm/history"
+	"github.com/muster-hpc/muster/agent/internal/swarm/indexer"
+	"github.com/muster-hpc/muster/agent/internal/swarm/progress"
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
+	"github.com/muster-hpc/muster/agent/internal/swarm/transfer"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// A Job is a staging request on this node: running, or done and kept until it is unstaged.
+type Job struct {
+	ID       string
+	Progress *progress.Tracker
+	Session  *transfer.Session // set under Swarm.mu, before the job has a Plan
+	Consumer Consumer
+
+	swarm    *Swarm
+	clock    history.Clock // at the start
+	restored bool          // after a restart, with its history record already written
+	accepted bool          // see Checkpoint.Accepted
+
+	startedBy string // a peer, until a local user requests the job; guarded by Swarm.mu
+	evicted   bool   // by makeRoom; guarded by Swarm.mu
+
+	ctx      context.Context // ended by Unstage and by shutdown
+	cancel   context.CancelCauseFunc
+	finished chan struct{} // closed when run has returned
+	release  func()        // closes Session and indexes, once
+	ending   sync.Mutex    // held while the consumer releases the image
+
+	request    *request
+	resolution *resolve.Resolution
+	indexes    *indexer.Set // set with Session
+	image      *resolvedImage
+	space      *space
+	pacer      *pacer
+	donors     *donors
+	seeds      *outsideSeeds
+	leases     *leases // nil unless this node is a seed outside the job
+}
+
+func (sw *Swarm) newJob(id string, q resolve.Request) *Job {
+	j := &Job{
+		ID: id, Progress: progress.New(sw.o.Name, sw.Cache.Written), swarm: sw, clock: history.Now(),
+		finished: make(chan struct{}), request: newRequest(q), resolution: sw.Resolver.Begin(id),
+	}
+	j.image = &resolvedImage{job: j, loaded: make(chan struct{})}
+	j.space, j.pacer, j.donors, j.seeds = &space{job: j}, &pacer{job: j}, &donors{job: j}, &outsideSeeds{job: j}
+	if q.Delegation != "" {
+		j.leases = newLeases()
+	}
+	j.resolution.OnFailover = func(cause error) {
+		j.Progress.Update(func(s *control.HostState) { s.Retrying = cause.Error() })
+	}
+	j.ctx, j.cancel = context.WithCancelCause(sw.ctx)
+	j.release = sync.OnceFunc(func() {
+		<-j.finished
+		j.space.release()
+		if j.Session != nil {
+			j.Session.Close()
+			j.indexes.Close()
+		}
+	})
+	j.Consumer = sw.Owner.Attach(j)
+	return j
+}
+
+// Request returns the job's request or, until it is claimed, as much of it as is known.
+func (j *Job) Request() resolve.Request { return j.request.get() }
+
+// Claimed reports whether a real request has arrived. An announcement or a peer's plan may start a job before that.
+func (j *Job) Claimed() bool { return await.Closed(j.request.claimed) }
+
+// Context ends when the job is unstaged or the swarm stops.
+func (j *Job) Context() context.Context { return j.ctx }
+
+// Finished is closed when staging has ended, with or without success.
+func (j *Job) Finished() <-chan struct{} { return j.finished }
+
+// Plan is nil until the image is resolved.
+func (j *Job) Plan() *resolve.Plan { return j.resolution.Plan() }
+
+// Background reports whether the job's work counts against the node's budget now.
+func (j *Job) Background() bool { return j.pacer.background() }
+
+// inUse reports whether the consumer has given the image to programs.
+func (j *Job) inUse() bool { return j.Progress.State().Mount != "" }
+
+// isDelegated reports whether this node runs the job as a seed outside it.
+func (j *Job) isDelegated() bool { return j.leases != nil }
+
+// retriesDownload reports whether a failed download is tried again instead of failing the job: the user already has the
+// image, or the job's own nodes decide how long to wait.
+func (j *Job) retriesDownload() bool { return j.isDelegated() || j.Progress.State().Done() }
+
+// Until waits for a state.
+func (j *Job) Until(ctx context.Context, is func(control.HostState) bool) (control.HostState, error) {
+	for {
+		s, _, changed := j.Progress.Watch()
+		if is(s) {
+			return s, nil
+		}
+		select {
+		case <-changed:
+		case <-j.ctx.Done():
+			return s, context.Cause(j.ctx)
+		case <-ctx.Done():
+			return s, context.Cause(ctx)
+		}
+	}
+}
+
+func (j *Job) failed() bool { return j.Progress.State().Phase == control.PhaseFailed }
+
+// resolved returns the manifest digest and the plan ID, once they are known.
+func (j *Job) resolved() (manifest ztoc.Digest, plan string) {
+	if p := j.Plan(); p != nil {
+		return p.Spec.Manifest, p.ID
+	}
+	return "", ""
+}

@@ -1,0 +1,107 @@
+package swarm
+
+import (
+	"cmp"
+	"context"
+	"errors"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// Lease stages an image for a process that opens it by itself. The job ends with the call, so a client that is killed
+// leaves nothing behind.
+func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageRequest, send func(control.LeaseEvent) error) error {
+	q.UID, q.Here, q.NoMount, q.Announce, q.Ready = -1, true, true, false, control.Mounted
+	q.Revision = "lease " + q.Revision // never the job of a hook, whose mount must outlast the lease
+	request, err := sw.RequestOf(ctx, c, q)
+	if err != nil {
+		sw.Log.Audit("refused", "image", q.Image, "caller", c.String(), "cause", err.Error())
+		return err
+	}
+	request.Leased = true
+	sw.Log.Audit("stage-asked", "job", request.Job, "image", request.Image, "uid", request.UID, "caller", c.String(), "hosts", len(request.Hosts))
+	j, err := sw.Begin(request)
+	if err != nil {
+		return err
+	}
+	err = serveLease(ctx, j, send)
+	if sw.ctx.Err() != nil {
+		return control.Errorf(control.CodeNoAgent, "%v", errStopped)
+	}
+	err = errors.Join(err, sw.End(j))
+	// This node may have started the job on nodes that have no task, or none any more. In a large job it expires there.
+	if len(request.Hosts) <= cluster.TreeAbove {
+		unheld := unstageRequest{Job: j.ID, UID: int64(request.UID), Unclaimed: true}
+		sw.Go(func() { sw.unstageAt(sw.ctx, sw.Node.Others(request.Hosts), unheld, sw.o.Ask) })
+	}
+	return err
+}
+
+// expireUnlessLeased ends a job that another node's lease has started, unless this node takes one in time.
+func (sw *Swarm) expireUnlessLeased(j *Job) {
+	if await.Sleep(j.ctx, j.Request().Limit()) == nil {
+		sw.drop(j)
+	}
+}
+
+// serveLease reports the job's progress and then its image. It returns when ctx or the job ends.
+func serveLease(ctx context.Context, j *Job, send func(control.LeaseEvent) error) error {
+	state, err := reportProgress(ctx, j, send)
+	if err != nil {
+		return err
+	}
+	if state.Phase == control.PhaseFailed {
+		return &control.Error{Text: state.Error, Code: state.Code}
+	}
+	leased, err := leasedImage(ctx, j)
+	if err != nil {
+		return err
+	}
+	if err := send(control.LeaseEvent{Job: j.ID, Image: leased}); err != nil {
+		return err
+	}
+	// A job that is ready fails only in confirmIndexes.
+	state, err = j.Until(ctx, func(s control.HostState) bool { return s.Phase == control.PhaseFailed })
+	if err != nil {
+		return err
+	}
+	return errors.Join(send(control.LeaseEvent{Job: j.ID, Revoked: true}), &control.Error{Text: state.Error, Code: state.Code})
+}
+
+// reportProgress returns when the job is ready or has failed. It sends at least one event.
+func reportProgress(ctx context.Context, j *Job, send func(control.LeaseEvent) error) (control.HostState, error) {
+	for {
+		s := j.Progress.State()
+		if err := send(control.LeaseEvent{Job: j.ID, Total: s.Total, Present: s.Present}); err != nil || s.Done() {
+			return s, err
+		}
+		poll, cancel := context.WithTimeout(ctx, stateEvery)
+		_, _ = j.Until(poll, control.HostState.Done)
+		cancel()
+		if err := cmp.Or(context.Cause(ctx), context.Cause(j.ctx)); err != nil {
+			return s, err
+		}
+	}
+}
+
+func leasedImage(ctx context.Context, j *Job) (*control.LeasedImage, error) {
+	img, err := j.LoadImage(ctx)
+	if err != nil {
+		return nil, err
+	}
+	st := j.swarm.o.Store
+	leased := &control.LeasedImage{Indexes: map[ztoc.Digest]ztoc.BlobRef{}, Profile: image.ProfileOf(st, img, j.ID)}
+	for _, l := range img.Layers {
+		if index, ok := layerindex.In(st).Stat(l, layerindex.Trusted, layerindex.Job(j.ID)); ok {
+			leased.Indexes[l.Digest] = index
+		}
+	}
+	j.donors.addTo(leased)
+	leased.Resolved, err = image.EncodeImage(img)
+	return leased, err
+}

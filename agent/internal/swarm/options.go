@@ -1,0 +1,45 @@
+package swarm
+
+import (
+	"log/slog"
+	"net/netip"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/internal/swarm/indexer"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/peer"
+)
+
+// Options configure a Swarm. They mean the same as in agent.Options, which also has their defaults.
+type Options struct {
+	Name       string
+	Store      *store.Store
+	Repository func(ref string, secret map[string]string) (origin.Repository, error)
+	Images     func(ref string) error
+	Admins     []uint32
+
+	Network         peer.Network
+	Listen          []string
+	Port            int
+	Data            []netip.Prefix
+	Seed, Scheduler func(host string) bool
+	Group           func(host string) string
+	Peer            peer.ClientOptions
+	Serve           peer.ServerOptions
+
+	SpanSize      int64
+	NoIndex, Push bool
+	Trust         indexer.Trust
+	Tool          string
+
+	FetchOn, ServeOthers bool
+	BusyCPU              int
+	BusyBandwidth        int64
+
+	Requests                                int
+	Patience, Introduce, Absent, Ask, Drain time.Duration
+
+	ExitCode   func(error) int
+	Log, Audit *slog.Logger
+}

@@ -1,0 +1,82 @@
+package swarm
+
+import (
+	"cmp"
+	"maps"
+	"sync"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/swarm/progress"
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
+	"github.com/muster-hpc/muster/agent/origin"
+)
+
+// A request is what is wanted of a job. Later requests with the same ID are merged into it.
+type request struct {
+	claimed chan struct{} // closed by the first real request
+	timeout *time.Timer
+
+	mu      sync.Mutex
+	current resolve.Request
+}
+
+func newRequest(q resolve.Request) *request {
+	return &request{claimed: make(chan struct{}), timeout: time.NewTimer(q.Limit()), current: q}
+}
+
+func (r *request) get() resolve.Request {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.current
+}
+
+// merge claims the job, or raises the readiness that is wanted.
+func (r *request) merge(q resolve.Request, state *progress.Tracker) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	switch {
+	case q.Announced:
+		return
+	case !await.Closed(r.claimed):
+		q.Array = cmp.Or(q.Array, r.current.Array) // a node's hooks may not know it
+		r.current = q
+		close(r.claimed)
+	case progress.Satisfies(r.current.Ready, q.Ready):
+		return
+	}
+	r.current.Ready, r.current.Timeout = q.Ready, q.Timeout
+	r.timeout.Reset(q.Limit())
+	state.Update(func(s *control.HostState) {
+		if s.Phase == control.PhaseDone && !progress.Satisfies(s.Ready, q.Ready) {
+			s.Phase = "fetch"
+		}
+	})
+}
+
+// reach records a readiness level, and reports whether that is the one wanted.
+func (r *request) reach(level control.Ready, state *progress.Tracker) (_ resolve.Request, done bool) {
+	r.mu.Lock() // merge may raise the wanted level
+	defer r.mu.Unlock()
+	return r.current, state.Reach(level, r.current.Ready)
+}
+
+func (r *request) setSecret(secret map[string]string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.current.Secret = secret
+}
+
+// addSecret reports whether the credentials are new.
+func (r *request) addSecret(later map[string]string) (changed bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	secret := origin.Secrets(r.current.Secret).Renewed(later)
+	if secretSize(secret) > maxSecret {
+		secret = later
+	}
+	changed = !maps.Equal(secret, r.current.Secret)
+	r.current.Secret = secret
+	return changed
+}

@@ -1,0 +1,91 @@
+package swarm
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"strings"
+
+	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// A space is a job's room in the cache.
+type space struct {
+	job      *Job
+	reserved *store.Reservation // set by run
+}
+
+// prepareCache repairs the cache, and makes sure that idle images leave room for a new job's metadata.
+func (sw *Swarm) prepareCache() error {
+	for sw.Owner.AnyIdle() && sw.o.Store.Room() < 0 {
+		sw.Owner.RemoveOldestIdle()
+	}
+	return sw.o.Store.Repair()
+}
+
+// reserve makes sure that the whole image fits into the cache, and protects it there until the job ends. A job that is
+// only announced gets no reservation, nor does a delegated one, so that they keep no other job from starting.
+func (s *space) reserve() error {
+	j := s.job
+	p, st := j.Session.Plan, j.swarm.o.Store
+	if p.Size > st.Quota() { // it would evict its own pieces forever
+		return fmt.Errorf("image %s: its layers have %d bytes, but the cache %s on node %s has room for %d: %w; "+
+			"raise store.quota, or use 'muster run', which needs less",
+			p.Spec.Image, p.Size, st.Dir(), j.swarm.o.Name, st.Quota(), store.ErrNoSpace)
+	}
+	if s.reserved != nil || !j.Claimed() || j.isDelegated() {
+		return nil
+	}
+	var blobs []ztoc.BlobRef
+	for n, b := range p.Spec.Blobs {
+		if !p.IsForReuse(n) {
+			blobs = append(blobs, b.BlobRef)
+		}
+	}
+	var err error
+	s.reserved, err = st.Reserve(blobs)
+	for errors.Is(err, store.ErrNoSpace) && j.swarm.Owner.RemoveOldestIdle() {
+		s.reserved, err = st.Reserve(blobs)
+	}
+	// A layer without seek points needs as much again for its seekable blob.
+	for idle := j.swarm.Owner; idle.AnyIdle() && !idle.HasIdle(j.Request().UID, p.Digests) && st.Room() < p.Size; {
+		idle.RemoveOldestIdle()
+	}
+	if j.inUse() { // it is running already
+		return nil
+	}
+	return err
+}
+
+// releaseUnused ends the reservation of a job that has failed, or has only filled the cache. That of a lease ends
+// with the job.
+func (s *space) releaseUnused() {
+	j := s.job
+	if !j.inUse() && !j.Request().Leased {
+		s.reserved.Release()
+	}
+}
+
+// explain gives an error of the cache the exit code of ErrNoSpace, and a remedy unless it has one. Other
+// errors are returned as they are.
+func (s *space) explain(err error) error {
+	j := s.job
+	dir, node := j.swarm.o.Store.Dir(), j.swarm.o.Name
+	switch full := errors.Is(err, store.ErrNoSpace); {
+	case errors.As(err, new(*store.FullError)):
+		return fmt.Errorf("%w; submit the job again when others have ended, or ask an administrator to raise store.quota", err)
+	case full && strings.Contains(err.Error(), "; "):
+		return err
+	case full || errors.Is(err, fetch.ErrNotKept):
+		j.swarm.Log.Warn("the cache is full", "job", j.ID, "cause", err)
+		return fmt.Errorf("%w %s: its disk or its quota is full; ask an administrator to free space on node %s", store.ErrNoSpace, dir, node)
+	case errors.Is(err, fs.ErrNotExist) && strings.Contains(err.Error(), dir):
+		j.swarm.Log.Warn("the cache was deleted during staging", "job", j.ID, "cause", err)
+		return fmt.Errorf("%w %s: it was deleted on node %s while the image was being staged; try again", store.ErrNoSpace, dir, node)
+	}
+	return err
+}
+
+func (s *space) release() { s.reserved.Release() }

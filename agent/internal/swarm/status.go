@@ -1,0 +1,136 @@
+package swarm
+
+import (
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/swarm/history"
+)
+
+func (j *Job) fail(err error) {
+	q, log, code := j.Request(), j.swarm.Log, j.swarm.o.ExitCode(err)
+	if e, ok := errors.AsType[*control.Error](err); ok {
+		code = e.Code
+	}
+	log.Error("a stage failed", "job", j.ID, "image", q.Image, "cause", err)
+	log.Audit("stage-failed", "job", j.ID, "image", q.Image, "uid", q.UID, "cause", err.Error())
+	log.Stages.WithLabelValues("failed").Inc()
+	j.Progress.Fail(err, code)
+	j.saveHistory()
+}
+
+// reached records a readiness level. The request is done at the one that it asked for.
+func (j *Job) reached(r control.Ready) {
+	q, done := j.request.reach(r, j.Progress)
+	if log, seconds := j.swarm.Log, time.Since(j.Progress.Began).Seconds(); done {
+		log.Stages.WithLabelValues("done").Inc()
+		log.StageSeconds.Observe(seconds)
+		log.Audit("stage", "job", j.ID, "image", q.Image, "digest", string(j.Session.Plan.Spec.Manifest), "uid", q.UID,
+			"ready", string(r), "seconds", seconds)
+	}
+	if done || r == control.Complete {
+		j.saveHistory()
+	}
+}
+
+// reachedLocal records the end of the first round.
+func (j *Job) reachedLocal() {
+	if q := j.Request(); q.NoMount && !j.isDelegated() {
+		j.swarm.Catalog.List(*j.Image())
+	}
+	j.space.releaseUnused()
+	j.Progress.Update(func(s *control.HostState) { s.Local = true })
+	j.Progress.Event(control.PointLocal, 0)
+	if j.Progress.State().Ready == control.Mounted {
+		j.reached(control.Warm)
+	}
+	j.Consumer.SyncCredentials()
+	j.saveHistory()
+	j.swarm.Node.AnnounceSoon()
+}
+
+// currentState is the job's state with what is cached now: data can be lost after the image was complete.
+func (j *Job) currentState() control.HostState {
+	s := j.Progress.State()
+	if j.Plan() == nil {
+		return s
+	}
+	s.Present = j.Session.Present()
+	s.Local = s.Local && j.donors.hasFiles()
+	if s.Ready == control.Complete && s.Present < s.Total {
+		s.Ready = control.Mounted
+	}
+	return s
+}
+
+// Status describes the job as of now.
+func (j *Job) Status() control.JobStatus {
+	q := j.Request()
+	s := control.JobStatus{Job: q.Job, Image: q.Image, UID: int64(q.UID), Hosts: q.Names(), Began: j.Progress.Began, State: j.currentState()}
+	s.Digest, s.Plan = j.resolved()
+	return s
+}
+
+// summary is the job's history record as of now.
+func (j *Job) summary() control.Record {
+	q := j.Request()
+	r := control.Record{
+		ID: j.ID, Job: q.Job, Image: q.Image, UID: int64(q.UID), Asked: q.Ready, Began: j.Progress.Began.Round(0),
+		Boot: j.clock.Boot, Up: j.clock.Up, State: j.Progress.State(), Work: j.Progress.Work(),
+	}
+	if p := j.Plan(); p != nil {
+		r.Digest, r.Plan, r.Layers = p.Spec.Manifest, p.ID, len(p.Layers)
+	}
+	for _, h := range q.Hosts {
+		r.Hosts = append(r.Hosts, h.Name+"="+h.Addr)
+	}
+	return r
+}
+
+func (j *Job) saveHistory() {
+	if j.restored || j.isDelegated() {
+		return
+	}
+	if err := j.swarm.History.Save(j.summary()); err != nil {
+		j.swarm.Log.Warn("cannot save a history record; the job will be missing from reports", "job", j.ID, "cause", err)
+	}
+}
+
+// Records returns the history records of the current jobs.
+func (sw *Swarm) Records() (list []control.Record) {
+	for _, j := range sw.Jobs() {
+		if !j.restored && !j.isDelegated() {
+			list = append(list, j.summary())
+		}
+	}
+	return list
+}
+
+// FirstRead records when a program first read from a job's image.
+func (sw *Swarm) FirstRead(c control.Caller, q control.FirstReadRequest) error {
+	now := history.Now()
+	add := func(s *control.HostState, began time.Duration) {
+		at := now.Up - max(q.Ago, 0) - began
+		if _, known := s.At(control.PointFirstExec); !known && at > 0 {
+			s.Phases = append(s.Phases, control.Phase{Name: control.PointFirstExec, Start: at, End: at})
+		}
+	}
+	if j := sw.Job(q.Job); j != nil && !j.restored && (c.Root() || c.UID == j.Request().UID) {
+		j.Progress.Update(func(s *control.HostState) { add(s, j.clock.Up) })
+		if j.Progress.State().Done() {
+			j.saveHistory()
+		}
+		return nil
+	}
+	return sw.History.Update(q.Job, func(r *control.Record) error {
+		if !c.Root() && int64(c.UID) != r.UID {
+			return fmt.Errorf("%w: stage %s is another user's", control.ErrRefused, q.Job)
+		}
+		if r.Boot == now.Boot {
+			add(&r.State, r.Up)
+		}
+		return nil
+	})
+}

@@ -1,0 +1,88 @@
+package swarm
+
+import (
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/policy"
+	"github.com/muster-hpc/muster/agent/internal/swarm/budget"
+)
+
+// startupGrace is how long a program that has just started has the network and CPUs to itself.
+const startupGrace = 5 * time.Second
+
+// Tasks tracks which jobs have tasks running on this node, and decides what the agent may do meanwhile.
+type Tasks struct {
+	log                  *slog.Logger
+	fetchOn, serveOthers bool
+	budget               *budget.Budget
+
+	mu      sync.Mutex
+	running map[string]bool
+	began   time.Time // of the latest job's tasks
+	changed await.Signal
+}
+
+// Set records that the tasks of a job have started or ended.
+func (t *Tasks) Set(job string, running bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if running && !t.running[job] {
+		t.running[job], t.began = true, time.Now()
+		t.budget.Starting(t.began.Add(startupGrace))
+	} else if !running {
+		delete(t.running, job)
+	}
+	t.changed.Notify()
+	t.log.Info("tasks", "job", job, "running", running, "jobs with tasks here", len(t.running))
+}
+
+// missed notes that a program has waited for data. If it began recently, it is still starting.
+func (t *Tasks) missed() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if time.Since(t.began) < policy.MaxStartup {
+		t.budget.Starting(time.Now().Add(startupGrace))
+	}
+}
+
+func newTasks(o Options) *Tasks {
+	return &Tasks{
+		log: o.Log, fetchOn: o.FetchOn, serveOthers: o.ServeOthers, running: map[string]bool{},
+		budget: budget.New(float64(o.BusyCPU)/100, o.BusyBandwidth),
+	}
+}
+
+// Running reports whether a job's tasks are running.
+func (t *Tasks) Running(job string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.running[job]
+}
+
+// busy reports whether any job's tasks are running.
+func (t *Tasks) busy() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return len(t.running) > 0
+}
+
+// paused reports whether prefetch should pause, with a channel that is closed when that may have changed.
+func (t *Tasks) paused() (bool, <-chan struct{}) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return len(t.running) > 0 && !t.fetchOn, t.changed.Next()
+}
+
+// serves reports whether to accept prefetch streams from the nodes of a job; "" is any that this node is not in.
+func (t *Tasks) serves(job string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return len(t.running) == 0 || t.serveOthers || t.fetchOn && job != "" || t.running[job]
+}
+
+// ServesMirror reports whether to serve other nodes' mirrors. Their clients are waiting, so a node over its budget
+// declines instead of slowing them down.
+func (t *Tasks) ServesMirror() bool { return !t.busy() || t.serveOthers && !t.budget.Exhausted() }

@@ -1,0 +1,143 @@
+package swarm
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+	"github.com/muster-hpc/muster/peer"
+)
+
+var (
+	errUnstaged = errors.New("the job was unstaged")
+	errOver     = errors.New("the scheduler has ended the job") // which it does not tell a waiting prolog
+)
+
+const (
+	endedTTL      = time.Minute      // Slurm waits two minutes before it starts, and announces, a requeued job
+	endTimeout    = 30 * time.Second // for a cancelled job's work to stop
+	unstageFanOut = 256
+)
+
+// Unstage ends a job here and on its other nodes: it releases the image and stops fetching. Cached data stays.
+func (sw *Swarm) Unstage(ctx context.Context, c control.Caller, q control.UnstageRequest) (r control.UnstageReply, _ error) {
+	if q.Announced {
+		if !sw.MayActForOthers(c) {
+			return r, fmt.Errorf("%w: only root announces jobs", control.ErrRefused)
+		}
+		return sw.withdraw(ctx, q.Job, q.Over), nil
+	}
+	u := unstageRequest{Job: q.Job, UID: sw.Scope(c), KeepIdle: q.Spare && q.Here}
+	if q.Revision != "" {
+		jobs := slices.DeleteFunc(sw.JobsOf(u.Job, u.UID), func(j *Job) bool { return j.Request().Revision != q.Revision })
+		sw.Log.Audit("unstage", "job", q.Job, "revision", q.Revision, "caller", c.String())
+		r.Hosts = append(r.Hosts, sw.unstageHere(ctx, u, jobs))
+		return r, nil
+	}
+	var hosts []peer.Host
+	for _, name := range q.Hosts {
+		h, err := sw.Node.Lookup(ctx, name)
+		if err != nil {
+			return r, err
+		}
+		hosts = append(hosts, h)
+	}
+	idle, jobs := !u.KeepIdle && sw.Owner.RemoveIdle(u.Job, u.UID), sw.JobsOf(u.Job, u.UID)
+	if !idle && len(jobs) == 0 && len(hosts) == 0 {
+		return r, control.Errorf(control.CodeNotFound, "job %s: not staged on node %s by this user", q.Job, sw.o.Name)
+	}
+	sw.Log.Audit("unstage", "job", q.Job, "caller", c.String())
+	if r.Hosts = append(r.Hosts, sw.unstageHere(ctx, u, jobs)); q.Here {
+		return r, nil
+	}
+	for _, j := range jobs {
+		hosts = append(hosts, j.Request().Hosts...)
+	}
+	slices.SortFunc(hosts, func(x, y peer.Host) int { return cmp.Or(cmp.Compare(x.Name, y.Name), cmp.Compare(x.Addr, y.Addr)) })
+	hosts = sw.Node.Others(slices.Compact(hosts))
+	if len(hosts) > cluster.TreeAbove {
+		answers := unstageTree.Ask(ctx, sw.Node, hosts, u, unstageRPC.Timeout/3)
+		for name, got := range answers {
+			got.Host = name
+			r.Hosts = append(r.Hosts, got)
+		}
+		hosts = unanswered(hosts, answers)
+	}
+	r.Hosts = append(r.Hosts, sw.unstageAt(ctx, hosts, u, unstageRPC.Timeout)...)
+	slices.SortStableFunc(r.Hosts[1:], func(x, y control.UnstagedHost) int { return cmp.Compare(x.Host, y.Host) })
+	return r, nil
+}
+
+func (sw *Swarm) unstageAt(ctx context.Context, hosts []peer.Host, u unstageRequest, timeout time.Duration) []control.UnstagedHost {
+	return cluster.FanOut(hosts, unstageFanOut, func(h peer.Host) control.UnstagedHost {
+		ctx, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		got, err := cluster.Ask(ctx, sw.Node, h, unstageRPC, u)
+		if got.Host = h.Name; err != nil {
+			got.Error = err.Error()
+		}
+		return got
+	})
+}
+
+func (sw *Swarm) unstageHere(ctx context.Context, u unstageRequest, jobs []*Job) control.UnstagedHost {
+	r := control.UnstagedHost{Host: sw.o.Name}
+	if u.Over { // a step may be just about to ask for its image
+		sw.ended.Put(u.Job, true, endedTTL)
+		jobs = sw.JobsOf(u.Job, u.UID)
+	}
+	for _, j := range jobs {
+		if u.Unclaimed {
+			if !sw.drop(j) && u.Over && !j.Progress.State().Done() {
+				j.cancel(errOver) // releases waiters; the epilog unstages the rest
+			}
+			continue
+		}
+		busy, err := sw.remove(ctx, j, u.KeepIdle)
+		if r.Busy = r.Busy || busy; err != nil {
+			r.Error = fmt.Sprintf("job %s: %v", j.ID, err)
+		}
+	}
+	return r
+}
+
+// End removes a job on the agent's own initiative.
+func (sw *Swarm) End(j *Job) error {
+	ctx, cancel := context.WithTimeout(sw.ctx, endTimeout)
+	defer cancel()
+	_, err := sw.remove(ctx, j, false)
+	return err
+}
+
+// remove stops a job's work and releases its image and blobs. With keepIdle, the image may stay for reuse.
+func (sw *Swarm) remove(ctx context.Context, j *Job, keepIdle bool) (busy bool, err error) {
+	j.cancel(errUnstaged)
+	if err := await.Chan(ctx, j.finished); err != nil {
+		return false, err
+	}
+	j.ending.Lock()
+	defer j.ending.Unlock()
+	if sw.Job(j.ID) != j { // its image may be another job's by now
+		return false, nil
+	}
+	if busy, err = j.Consumer.Release(keepIdle); err != nil {
+		return busy, err
+	}
+	sw.mu.Lock()
+	sw.forget(j)
+	sw.mu.Unlock()
+	if j.Session != nil {
+		j.indexes.Promote()
+		j.Consumer.DropIndexes(j.Session.Plan.DigestsWithDonors())
+		j.donors.forget()
+	}
+	j.saveHistory()
+	j.release()
+	return busy, nil
+}
