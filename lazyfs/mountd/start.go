@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"syscall"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -137,7 +138,12 @@ func (p *Prepared) Start(ctx context.Context, o Options) (*Mount, error) {
 	before, _ := lazyfs.Mounted(dir)
 	m := &Mount{Dir: dir, Parent: p.pid}
 
-	stop := context.AfterFunc(ctx, func() { ours.f.SetDeadline(time.Unix(1, 0)) })
+	// A parent that has sent "ready" no longer ends with the connection, so that message must stay readable.
+	stop := context.AfterFunc(ctx, func() {
+		if conn, err := ours.f.SyscallConn(); err == nil {
+			_ = conn.Control(func(fd uintptr) { _ = syscall.Shutdown(int(fd), syscall.SHUT_RDWR) })
+		}
+	})
 	defer stop()
 	if o.Linger <= 0 {
 		o.Linger = DefaultLinger
