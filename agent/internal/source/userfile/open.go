@@ -144,7 +144,20 @@ func openBeneath(dir int, path string, flags int) (int, error) {
 	return openat(dir, cmp.Or(parts[last], "."), flags)
 }
 
+// openat asks the file server before it reports a refusal, which NFS may have cached.
 func openat(dir int, name string, flags int) (int, error) {
+	fd, err := openOnce(dir, name, flags)
+	if err != unix.EACCES {
+		return fd, err
+	}
+	var st unix.Statx_t
+	for _, path := range []string{"", name} {
+		_ = unix.Statx(dir, path, unix.AT_EMPTY_PATH|unix.AT_SYMLINK_NOFOLLOW|unix.AT_STATX_FORCE_SYNC, unix.STATX_BASIC_STATS, &st)
+	}
+	return openOnce(dir, name, flags)
+}
+
+func openOnce(dir int, name string, flags int) (int, error) {
 	for {
 		if fd, err := unix.Openat(dir, name, flags|unix.O_CLOEXEC|unix.O_NOFOLLOW, 0); err != unix.EINTR {
 			return fd, err
