@@ -67,6 +67,44 @@ func TestChmodCausesNoSecondCopy(t *testing.T) {
 	}
 }
 
+// Each job begins while the earlier ones run.
+func TestNewTimeCausesNoSecondCopy(t *testing.T) {
+	t.Parallel()
+	for name, create := range map[string]func(*world) map[string][]byte{
+		"directory": func(w *world) map[string][]byte { return w.model(lazyfs.MinBacking) },
+		"squashfs": func(w *world) map[string][]byte {
+			w.imageFile(1 << 20)
+			data, err := exec.Command("unsquashfs", "-cat", w.image, "data").Output()
+			w.must(err)
+			return map[string][]byte{"data": data}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t)
+			files, nodes := create(w), w.swarm(2, w.withMounts)
+			first := w.mountAll(nodes, "first", control.Complete)
+			defer w.unstage(nodes[0], first.Job)
+			layer := w.fileLayer(nodes[0], first)
+			var last *control.Report
+			for i, change := range []string{`touch "$0"`, `cp "$0" "$0.new" && mv "$0.new" "$0"`} {
+				w.must(exec.Command("find", w.image, "-type", "f", "-exec", "sh", "-c", change, "{}", ";").Run())
+				last = w.mountAll(nodes, fmt.Sprint("job", i), control.Complete)
+				defer w.unstage(nodes[0], last.Job)
+				if got := w.fileLayer(nodes[0], last); got != layer {
+					t.Errorf("after %s, the layer %v is cached again as %v", change, layer, got)
+				}
+			}
+			for _, n := range nodes { // the earlier name must now lead to the new file
+				cached, err := n.store.Blob(layer)
+				w.must(err)
+				cached.Drop(ztoc.Range{End: layer.Size})
+				w.must(cached.Close())
+			}
+			w.expectFiles(last, files)
+		})
+	}
+}
+
 func TestStagingAgainShowsTheCurrentDirectory(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)

@@ -153,7 +153,7 @@ func (r fileResolver) byIdentity(ctx context.Context, file *io.SectionReader, de
 		Key:     userfile.FileKey(r.source.Version, head), Content: file,
 	}
 	if local, ok := r.file.(localFile); ok {
-		layer.Inodes = ztoc.DigestOf(fmt.Append(nil, local.Inode().Number, local.Mount()))
+		layer.Inodes = ztoc.DigestOf(fmt.Append(nil, local.Inode().Number, local.Mount(), local.Version().ModTime))
 	}
 	return r.byCachedNames(ctx, r.repo.ref.File, []userfile.Layer{layer}, func(names []ztoc.Digest) (Image, error) {
 		img, err := describe(Descriptor{Digest: names[0], Size: file.Size()})

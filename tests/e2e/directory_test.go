@@ -47,6 +47,11 @@ func TestDirectoryVersions(t *testing.T) {
 			cat header v1 >d/weights; cat header v2 >new/weights; touch -d @1 d/weights new/weights
 			muster mount ./d m; cmp -n 1 d/weights m/weights; mv d old; mv new d
 			muster mount ./d m2; cmp d/weights m2/weights; cmp old/weights m/weights`, ""},
+		"a write beyond the part that was read": {`
+			random d/weights 20M; muster mount ./d m; cmp -n 1 d/weights m/weights
+			echo changed | dd of=d/weights bs=1M seek=19 conv=notrunc
+			muster mount ./d m2; cmp d/weights m2/weights
+			cat m/weights 2>&1 >/dev/null || true`, "cat: m/weights: Input/output error"},
 		"another file system on the same path": {`
 			mkdir release d
 			for version in 1.0.1 1.0.2; do
@@ -87,10 +92,13 @@ func TestRootsMountGivesNoMoreAccessThanItsSource(t *testing.T) {
 	}
 	errs = append(errs, os.MkdirAll(closed+"/sandbox/.singularity.d", 0o755), os.WriteFile(closed+"/sandbox/file", nil, 0o644),
 		os.Symlink(closed+"/sandbox/file", source+"/link"))
+	project := root.newDir() // of a group that the user has left
+	errs = append(errs, os.Mkdir(project+"/own", 0o755), os.WriteFile(project+"/own/file", nil, 0o644),
+		os.Chown(project+"/own", uid, uid+1), os.Chown(project, 0, uid+1), os.Chmod(project, 0o770))
 	if err := errors.Join(errs...); err != nil {
 		t.Fatal(err)
 	}
-	for dir, want := range map[string][]string{source: {"public"}, closed + "/sandbox": nil} {
+	for dir, want := range map[string][]string{source: {"public"}, closed + "/sandbox": nil, project + "/own": nil} {
 		out, _ := user.sh(fmt.Sprintf("for f in public for-a-colleague for-all-others link file; do cat %s/$f 2>/dev/null && echo $f; done", root.mount(dir)))
 		if got := strings.Fields(out); !slices.Equal(got, want) {
 			t.Errorf("the user can read %v of %s, want %v", got, dir, want)

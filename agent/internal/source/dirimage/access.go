@@ -50,12 +50,11 @@ func (w *walk) confine(ctx context.Context, real string, e *userfile.Entry) erro
 		if dir.Mode&0o011 == 0o011 {
 			continue
 		}
-		sameGroup := dir.GID == e.GID && dir.Mode&0o010 != 0
 		e.Withheld |= 0o007
-		if !sameGroup {
+		if dir.GID != e.GID || dir.Mode&0o010 == 0 {
 			e.Withheld |= 0o070
 		}
-		if !sameGroup && dir.UID != e.UID {
+		if dir.UID != e.UID { // an owner need not be in the file's group
 			e.UID = 0
 		}
 	}

@@ -16,6 +16,8 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/muster-hpc/muster/agent/internal/source/userfile"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -393,5 +395,16 @@ func TestOnlyBookkeepingMayBeUnreadable(t *testing.T) {
 		if _, _, err := List(t.Context(), openDir(t, top, user)); omitted != (err == nil) {
 			t.Errorf("without permission for %s: %v", unreadable, err)
 		}
+	}
+}
+
+func TestDistantTimeStaysInTheFuture(t *testing.T) {
+	top := create(t, [2]string{"file", "x"})
+	distant := unix.Timespec{Sec: time.Date(2400, 1, 1, 0, 0, 0, 0, time.UTC).Unix()}
+	check(t, unix.UtimesNano(top+"/file", []unix.Timespec{distant, distant}))
+	info, err := os.Stat(top + "/file") // the file system may have a lower limit
+	check(t, err)
+	if got, want := transmitted(t, top).Entries(0)[0].ModTime.Year(), min(info.ModTime().Year(), 2262); got != want {
+		t.Errorf("the year is %d, want %d", got, want)
 	}
 }

@@ -100,8 +100,8 @@ func (l *Listing) Describe(layer int) userfile.Layer {
 	var key, inodes []byte
 	public := true
 	for _, e := range l.Layers[layer] {
-		key = fmt.Appendf(key, "%q %v %v\n", e.path(), e.Version, e.Holes)
-		inodes = fmt.Appendln(inodes, e.Number, e.Mount)
+		key = fmt.Appendf(key, "%q %v %v\n", e.path(), e.Size, e.Holes)
+		inodes = fmt.Appendln(inodes, e.Number, e.Mount, e.ModTime)
 		public = public && e.isShared()
 	}
 	return userfile.Layer{

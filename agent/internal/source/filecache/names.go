@@ -112,7 +112,7 @@ func (c Cache) earlierName(ctx context.Context, l userfile.Layer, earlier ...nam
 }
 
 // stillHas reports whether what is cached under an earlier name equals the layer. A part is enough only if nothing but
-// the same files can fill the rest: a mount of others, which have been moved away, may still be running.
+// the same files can fill the rest: a mount of others, which have been moved away or written to, may still be running.
 func (c Cache) stillHas(ctx context.Context, earlier naming, l userfile.Layer) bool {
 	cached, enough := ztoc.BlobRef{Digest: earlier.Name, Size: l.Size}, l.Size
 	if c.Private && earlier.Inodes == l.Inodes {

@@ -26,10 +26,12 @@ type History interface {
 type Layer struct {
 	ztoc.BlobRef             // with its identity digest
 	Key          ztoc.Digest // describes it without what a change of metadata affects
-	Inodes       ztoc.Digest // tells its files from others with the same Key
+	Inodes       ztoc.Digest // tells its files from others with the same Key, and covers their modification times
 	Public       bool        // users share it
 	Content      io.ReaderAt
 }
 
 // FileKey returns the Layer.Key of an image file, given the digest of its first bytes.
-func FileKey(v Version, head ztoc.Digest) ztoc.Digest { return ztoc.DigestOf(fmt.Append(nil, v, head)) }
+func FileKey(v Version, head ztoc.Digest) ztoc.Digest {
+	return ztoc.DigestOf(fmt.Append(nil, v.Size, head))
+}

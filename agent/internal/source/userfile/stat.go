@@ -2,6 +2,7 @@ package userfile
 
 import (
 	"fmt"
+	"math"
 	"os"
 	"path/filepath"
 	"syscall"
@@ -57,7 +58,6 @@ func (w *workers) stat(f *os.File) (Entry, error) {
 	if err != nil {
 		return Entry{}, &os.PathError{Op: "stat", Path: f.Name(), Err: err}
 	}
-	nanoseconds := func(t unix.StatxTimestamp) int64 { return t.Sec*int64(time.Second) + int64(t.Nsec) }
 	return Entry{
 		Name: filepath.Base(f.Name()), Device: unix.Mkdev(st.Dev_major, st.Dev_minor), Rdev: unix.Mkdev(st.Rdev_major, st.Rdev_minor),
 		allocated: int64(st.Blocks) * 512,
@@ -66,6 +66,12 @@ func (w *workers) stat(f *os.File) (Entry, error) {
 			Mode: uint32(st.Mode), UID: st.Uid, GID: st.Gid, Links: st.Nlink, Mount: w.mountOf(f, &st),
 		},
 	}, nil
+}
+
+// nanoseconds clamps a time to the years 1677 to 2262.
+func nanoseconds(t unix.StatxTimestamp) int64 {
+	const limit = math.MaxInt64/int64(time.Second) - 1
+	return min(max(t.Sec, -limit), limit)*int64(time.Second) + int64(t.Nsec)
 }
 
 func statx(fd int, st *unix.Statx_t) error {
