@@ -109,7 +109,7 @@ func TestJobNeverMixesVersionsOfAnImageFile(t *testing.T) {
 			w := newWorld(t)
 			content := w.imageFile(1 << 20)
 			n := w.swarm(1, nil)[0]
-			r := w.stage(n, 1, nil)
+			r := w.stage(n, 1, func(q *control.StageRequest) { q.Job = "first" })
 			layer := w.fileLayer(n, r)
 
 			was, _ := os.Stat(w.image)
