@@ -19,7 +19,8 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
-	"github.com/muster-hpc/muster/cmd/muster/internal/jobswarm"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 	"github.com/muster-hpc/muster/lazyfs/tree"
 )
@@ -114,7 +115,7 @@ it, root owns all of its files.`,
 func (a *app) pull(ctx context.Context, ref, file, platform string) error {
 	progress := new(image.Progress)
 	defer render.Opening(a.notes(), ref, progress.Snapshot)()
-	img, err := a.openWith(ctx, ref, image.Options{
+	img, err := a.opener().Open(ctx, nil, ref, image.Options{
 		Platform: platform, Apptainer: true, Verified: true, Progress: progress,
 		Presentation: tree.Presentation{User: os.Geteuid() != 0, NoOwners: true},
 	})
@@ -153,7 +154,7 @@ func (a *app) serveViewCommand() *cobra.Command {
 			ref := args[0]
 			a.logToCache()
 			return container.ServeView(container.Request{Image: ref, Open: func(ctx context.Context) (*image.Image, io.Closer, error) {
-				img, err := a.openInJob(ctx, ref, image.Options{
+				img, err := a.opener().Open(ctx, new(launch.Current()), ref, image.Options{
 					Apptainer: strings.HasPrefix(ref, "docker://"), AnyCommand: true, Presentation: presentation(false),
 				})
 				if err != nil {

@@ -3,6 +3,7 @@ package main
 import (
 	"github.com/spf13/cobra"
 
+	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/doctor"
 )
 
@@ -29,7 +30,7 @@ The exit code is 1 if a check fails, and 0 if there are only warnings.`,
 			if o.Job && len(o.Images) == 0 {
 				return usagef("--job needs an IMAGE")
 			}
-			o.Config, o.ConfigFile, o.Version, o.Origin, o.Remedy = &a.cfg, a.configFile, version, a.originOptions(), nextStep
+			o.Config, o.ConfigFile, o.Version, o.Origin, o.Remedy = &a.cfg, a.configFile, version, registries.ForUser(&a.cfg, version), nextStep
 			report := doctor.Run(cmd.Context(), o)
 			if err := a.result(report, report.Print); err != nil || !report.Failed() {
 				return err

@@ -10,6 +10,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/sociv2"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -91,7 +92,7 @@ original, give the image's own tag; its digest then changes, so sign it again.
 }
 
 func (a *app) buildIndex(ctx context.Context, ref string, f indexFlags) (*image.Index, error) {
-	img, err := a.openImage(ctx, a.openWith, ref, f.imageFlags, nil)
+	img, err := a.openImage(ctx, nil, ref, f.imageFlags, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -104,7 +105,7 @@ func (a *app) publishSOCIv2(ctx context.Context, name string, f indexFlags) erro
 	if err != nil {
 		return err
 	}
-	client, err := a.client()
+	client, err := origin.New(registries.ForUser(&a.cfg, version))
 	if err != nil {
 		return err
 	}

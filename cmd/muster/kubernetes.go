@@ -16,7 +16,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/cmd/muster/internal/daemon"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/install"
 	"github.com/muster-hpc/muster/cmd/muster/internal/kubernetes/api"
@@ -146,7 +146,7 @@ func (a *app) manageNode(ctx context.Context, p *node.Pod, o nodeFlags) error {
 		if err != nil || o.authFile == "" {
 			return nil, err
 		}
-		return daemon.Secret(ctx, &a.cfg, ref, origin.AuthFile(o.podRoot+o.authFile))
+		return registries.Secret(ctx, &a.cfg, ref, origin.AuthFile(o.podRoot+o.authFile))
 	}
 	program, err := os.Open("/proc/self/exe")
 	if err != nil {

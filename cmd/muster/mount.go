@@ -9,7 +9,6 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	goruntime "runtime"
 	"runtime/debug"
 	"slices"
 	"strings"
@@ -23,7 +22,7 @@ import (
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/cmd/muster/internal/jobswarm"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
@@ -38,7 +37,7 @@ type mountRequest struct {
 	Squashfs    bool
 	Raw         bool
 	Config      Config
-	Launch      jobswarm.Launch
+	Launch      launch.Launch
 }
 
 // A mountState is what a successor of a mount's server needs besides.
@@ -116,7 +115,7 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 			return m, usagef("%s is mounted on %s already; unmount it with 'muster umount'", strings.TrimPrefix(c.Source, "muster#"), dir)
 		}
 	}
-	request, err := json.Marshal(mountRequest{ref, f.platform, f.requireLazy, o.selinux, o.squashfs, o.raw, cfg, currentLaunch()})
+	request, err := json.Marshal(mountRequest{ref, f.platform, f.requireLazy, o.selinux, o.squashfs, o.raw, cfg, launch.Current()})
 	if err != nil {
 		return m, err
 	}
@@ -272,8 +271,8 @@ func buildMount(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 		if err := json.Unmarshal(r.State, &s); err != nil {
 			return nil, fmt.Errorf("state: %w", err)
 		}
-		q.Launch = jobswarm.Launch{Job: q.Launch.Job} // the other nodes are not starting now
-		a.cfg.Run.Share = s.Job != ""                 // an agent may not know an image that was pulled without it
+		q.Launch = launch.Launch{Job: q.Launch.Job} // the other nodes are not starting now
+		a.cfg.Run.Share = s.Job != ""               // an agent may not know an image that was pulled without it
 	}
 	tell := func(e mountEvent) {
 		if b, err := json.Marshal(e); err == nil {
@@ -297,7 +296,7 @@ func buildMount(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 			}
 		}
 	}()
-	img, err := a.openInLaunch(ctx, q.Launch, s.Image, image.Options{
+	img, err := a.opener().Open(ctx, &q.Launch, s.Image, image.Options{
 		Platform: q.Platform, RequireLazy: q.RequireLazy, Squashfs: q.Squashfs, Progress: progress, Table: r.Table, Presentation: presentation(true), AnyCommand: true,
 		RuntimeFiles: !q.Raw, Job: s.Job,
 	})
@@ -319,13 +318,9 @@ func buildMount(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 	}
 	// Opening took more memory than serving does; what it left goes back before the mount idles for days.
 	debug.FreeOSMemory()
-	serve := img.Config()
-	if n := q.Config.Cores; n > 0 {
-		serve.Inflaters = n
-		goruntime.GOMAXPROCS(lazyfs.Threads(n))
-	}
 	return &mountd.Source{
-		Config: serve, Mount: mountOptions(q.Image, q.SELinux), Table: img.TableFile(), State: state, Close: img.Close,
+		Config: img.ServerConfig(image.ServerOptions{Cores: q.Config.Cores}),
+		Mount:  mountOptions(q.Image, q.SELinux), Table: img.TableFile(), State: state, Close: img.Close,
 		Serving: func(ctx context.Context, s *lazyfs.Server) { img.Guess(ctx, s) },
 	}, nil
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 )
 
 func (a *app) runCommand() *cobra.Command {
@@ -99,7 +100,7 @@ func (a *app) run(ctx context.Context, r container.Request, f imageFlags) error 
 	r.HandOver = a.handOver
 	r.OpenSettings = fmt.Sprint(f, a.cfg.Store.Dir)
 	r.Open = func(ctx context.Context) (*image.Image, io.Closer, error) {
-		img, err := a.openImage(ctx, a.openInJob, r.Image, f, r.Args)
+		img, err := a.openImage(ctx, new(launch.Current()), r.Image, f, r.Args)
 		if err != nil {
 			return nil, nil, err
 		}

@@ -12,7 +12,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/cmd/muster/internal/daemon"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/jobspec"
 	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 )
@@ -108,7 +108,7 @@ func (a *app) noteEarlierVersion(ctx context.Context, q control.StageRequest) {
 
 // userSecret returns the calling user's credentials for an image.
 func (a *app) userSecret(ctx context.Context, ref origin.Reference) (map[string]string, error) {
-	return daemon.Secret(ctx, &a.cfg, ref, origin.Docker())
+	return registries.Secret(ctx, &a.cfg, ref, origin.Docker())
 }
 
 func (a *app) unstageCommand() *cobra.Command {

@@ -82,9 +82,7 @@ func Build(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 		release()
 		return nil, err
 	}
-	config := img.Config()
-	config.Counter = st
-	config.AlwaysXattrs = !q.RuntimeFiles // containerd's mounts
+	config := img.ServerConfig(image.ServerOptions{Metrics: true, AlwaysXattrs: !q.RuntimeFiles}) // containerd's mounts need the latter
 	return &mountd.Source{
 		Config: config, Table: img.TableFile(), State: []byte("{}"),
 		Mount: lazyfs.MountOptions{Name: q.Image, Context: q.SELinux, AllowOther: os.Geteuid() == 0},

@@ -12,7 +12,7 @@ import (
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
-	"github.com/muster-hpc/muster/cmd/muster/internal/jobswarm"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 )
 
 // ServeCommand is the muster command that serves an image to the wrappers of one job on a node.
@@ -69,7 +69,7 @@ func mountable(image string) (ref, name string, err error) {
 	if strings.Contains(image, ":") {
 		return "", "", errors.New("the image is not from a registry")
 	}
-	if !jobswarm.IsParallel(os.Environ()) {
+	if !launch.IsParallel() {
 		return "", "", errors.New("a single node gains nothing on a local image")
 	}
 	if ref, err = filepath.Abs(image); err != nil {

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	goruntime "runtime"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -17,13 +16,8 @@ import (
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
-const (
-	// cacheSize bounds the decompressed bytes in memory. It is larger than for other mounts, because a program is
-	// certain to start, and startups return to spans that they have read before. It is released when reading stops.
-	cacheSize = 96 << 20
-	// unmountTimeout is how long the server may take to notice that its mount is gone.
-	unmountTimeout = 5 * time.Second
-)
+// unmountTimeout is how long the server may take to notice that its mount is gone.
+const unmountTimeout = 5 * time.Second
 
 // A mount is an image that this process serves to a session.
 type mount struct {
@@ -74,13 +68,10 @@ func openMount(ctx context.Context, r Request, start func(context.Context) (*run
 }
 
 func (m *mount) serve() (err error) {
-	config := m.image.Config()
+	config := m.image.ServerConfig(image.ServerOptions{Command: true})
 	if config.Compat, err = lazyfs.ParseCompat(os.Getenv(lazyfs.CompatVariable)); err != nil {
 		return input.Errorf("%v", err)
 	}
-	config.Inflaters = lazyfs.DefaultInflaters()
-	config.Memory = max(cacheSize, lazyfs.DefaultMemory(config.Inflaters))
-	goruntime.GOMAXPROCS(lazyfs.Threads(config.Inflaters))
 	if m.server, err = lazyfs.New(config); err != nil {
 		return err
 	}

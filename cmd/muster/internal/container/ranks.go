@@ -9,40 +9,22 @@ import (
 	"os/signal"
 	goruntime "runtime"
 	"strconv"
-	"strings"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 )
-
-// serverPrefix, followed by the launcher's PID, is the os.Args[0] of an image server.
-const serverPrefix = "muster-image-server-"
-
-func serverOf(arg0 string) (launcher int, ok bool) {
-	pid, ok := strings.CutPrefix(arg0, serverPrefix)
-	launcher, err := strconv.Atoi(pid)
-	return launcher, ok && err == nil
-}
-
-// LaunchID is equal for the tasks of one launch on this node, and for their image servers.
-func LaunchID() string {
-	launcher, isServer := serverOf(os.Args[0])
-	if !isServer {
-		launcher = launcherPID()
-	}
-	return environment(os.Environ()).launchID(launcher)
-}
 
 func (p *plan) createRank(ctx context.Context) (container, error) {
 	ref, err := origin.ParseReference(origin.PreferFile(p.Image, "")) // makes a path absolute
 	if err != nil {
 		return container{}, err
 	}
-	launcher := launcherPID()
-	name := fmt.Sprintln(environment(os.Environ()).launchID(launcher), ref, p.OpenSettings, p.SELinux)
-	lease, err := runtime.Attach(ctx, name, append([]string{serverPrefix + strconv.Itoa(launcher)}, os.Args[1:]...))
+	launcher := launch.LauncherPID()
+	name := fmt.Sprintln(launch.Environment(os.Environ()).Instance(launcher), ref, p.OpenSettings, p.SELinux)
+	lease, err := runtime.Attach(ctx, name, append([]string{launch.ServerName(launcher)}, os.Args[1:]...))
 	if err != nil {
 		return container{}, err
 	}
@@ -74,7 +56,7 @@ func serveRanks(r Request, launcher int) error {
 	useCPUsOf(launcher)
 	m, err := openMount(ctx, r, func(ctx context.Context) (*runtime.Session, error) {
 		options := runtime.Options{Name: r.Image, Context: r.SELinux}
-		return runtime.StartShared(ctx, options, environment(os.Environ()).launchID(launcher))
+		return runtime.StartShared(ctx, options, launch.Environment(os.Environ()).Instance(launcher))
 	})
 	if err != nil {
 		ranks.Fail(err) // they print it

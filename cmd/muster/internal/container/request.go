@@ -20,6 +20,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/dialect"
 	"github.com/muster-hpc/muster/cmd/muster/internal/entry"
 	"github.com/muster-hpc/muster/cmd/muster/internal/input"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 )
 
 // A Request is the command line and configuration of muster run.
@@ -107,12 +108,12 @@ func currentCaller(environ []string) dialect.Caller {
 	return c
 }
 
-func (p *plan) addLauncher(env environment) error {
-	if p.NoRank || !env.isTask() {
+func (p *plan) addLauncher(env launch.Environment) error {
+	if p.NoRank || !env.IsTask() {
 		return nil
 	}
-	p.rank = !env.isOnlyTask()
-	p.run.LauncherEnv, p.run.LauncherDirs = env.launcherVariables(p.GPUs == ""), env.launcherDirs()
+	p.rank = !env.IsOnlyTask()
+	p.run.LauncherEnv, p.run.LauncherDirs = launcherVariables(env, p.GPUs == ""), launcherDirs(env)
 	if err := runtime.CheckRank(p.Runtime); p.rank && err != nil {
 		return input.Errorf("%v: use --runtime builtin, or --no-rank if the tasks do not communicate", err)
 	}
@@ -126,7 +127,7 @@ func (p *plan) addSite(environ []string) error {
 	}
 	if p.GPUs != "" { // the container numbers its GPUs from 0; for "all", the site's variables have the caller's
 		p.run.Environ = slices.DeleteFunc(slices.Clone(environ), func(kv string) bool {
-			return len(environment{kv}.matching(entry.GPUVariables...)) > 0
+			return len(launch.Environment{kv}.Matching(entry.GPUVariables...)) > 0
 		})
 	}
 	config := entry.Config{CDIDirs: p.Entry.CDIDirs}

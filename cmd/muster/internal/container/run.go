@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
@@ -28,7 +29,7 @@ type container struct {
 
 // Run runs the request and returns the command's exit code. A rank dies of the signal that killed its command.
 func Run(ctx context.Context, r Request) (int, error) {
-	if launcher, ok := serverOf(os.Args[0]); ok {
+	if launcher, ok := launch.ServerOf(os.Args[0]); ok {
 		return 0, serveRanks(r, launcher)
 	}
 	p, err := newPlan(r, os.Environ())

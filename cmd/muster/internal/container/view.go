@@ -6,12 +6,12 @@ import (
 	"fmt"
 	"os"
 	"os/signal"
-	"strconv"
 	"time"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 )
 
 // startupGrace is how long a program has the network to itself before the rest of its image is fetched.
@@ -20,15 +20,15 @@ const startupGrace = 5 * time.Second
 // AttachView returns a view of an image, for another container program. The tasks of one launch on this node share it if
 // their args are equal. The first one starts this program with args, which must lead to ServeView.
 func AttachView(ctx context.Context, args []string) (view runtime.View, _ *runtime.Lease, _ error) {
-	env := environment(os.Environ())
+	env := launch.Environment(os.Environ())
 	// Only the tasks of one launch are certain to want the same image for a tag, and to end with the same job.
 	owner := os.Getpid()
-	if env.isTask() {
-		owner = launcherPID()
+	if env.IsTask() {
+		owner = launch.LauncherPID()
 	}
 	mounts, _ := os.Readlink("/proc/self/ns/mnt")
-	name := fmt.Sprintln(env.launchID(owner), mounts, args, env.matching("MUSTER_*"))
-	lease, err := runtime.Attach(ctx, name, append([]string{serverPrefix + strconv.Itoa(owner)}, args...))
+	name := fmt.Sprintln(env.Instance(owner), mounts, args, env.Matching("MUSTER_*"))
+	lease, err := runtime.Attach(ctx, name, append([]string{launch.ServerName(owner)}, args...))
 	if err != nil {
 		return view, nil, err
 	}
@@ -47,7 +47,7 @@ func ServeView(r Request, name string) error {
 	if err != nil {
 		return err
 	}
-	if launcher, ok := serverOf(os.Args[0]); ok && environment(os.Environ()).isTask() {
+	if launcher, ok := launch.ServerOf(os.Args[0]); ok && launch.Environment(os.Environ()).IsTask() {
 		useCPUsOf(launcher)
 	}
 	var view runtime.View

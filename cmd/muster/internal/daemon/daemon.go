@@ -17,6 +17,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/jobhooks/slurm"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 	"github.com/muster-hpc/muster/peer"
@@ -49,7 +50,7 @@ type Options struct {
 type Daemon struct {
 	o          Options
 	agent      *agent.Agent
-	registries atomic.Pointer[registries] // replaced by a reload
+	registries atomic.Pointer[registries.Clients] // replaced by a reload
 	snapshot   atomic.Pointer[published]
 	locator    locator
 	placement  atomic.Pointer[placement] // replaced when the node's addresses change
@@ -58,7 +59,7 @@ type Daemon struct {
 // New creates the agent. Nothing listens until Run.
 func New(o Options) (*Daemon, error) {
 	d := &Daemon{o: o}
-	r, err := newRegistries(o.Config, o.Version, d.countRequest)
+	r, err := registries.New(o.Config, o.Version, d.countRequest)
 	if err != nil {
 		return nil, err
 	}

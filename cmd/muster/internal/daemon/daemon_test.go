@@ -64,7 +64,7 @@ func TestReloadAppliesOrReportsEverySetting(t *testing.T) {
 		}
 		restart, err := d.apply()
 		check(t, err)
-		applied := sameValue(s.Value, config.Settings(&d.registries.Load().cfg)[i].Value)
+		applied := sameValue(s.Value, config.Settings(&d.registries.Load().Config)[i].Value)
 		if reported := slices.Equal(restart, []string{s.Key}); applied == reported {
 			t.Errorf("%s: applied %v, restart needed for %v", s.Key, applied, restart)
 		}

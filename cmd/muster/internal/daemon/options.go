@@ -8,6 +8,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
 
@@ -53,15 +54,15 @@ func (d *Daemon) agentOptions() (agent.Options, error) {
 
 		Seed:      func(node string) bool { return IsSeed(cfg, node) },
 		Scheduler: func(node string) bool { return hostlist.Match(cfg.Cluster.Schedulers, node) },
-		Images:    func(ref string) error { return AllowImage(&d.registries.Load().cfg, ref) },
+		Images:    func(ref string) error { return AllowImage(&d.registries.Load().Config, ref) },
 		Repository: func(ref string, secret map[string]string) (origin.Repository, error) {
-			return d.registries.Load().forJob(ref, secret)
+			return d.registries.Load().ForJob(ref, secret)
 		},
 		Mirror: agent.MirrorOptions{
 			Listen:   cfg.Mirror.Listen,
 			Registry: cfg.Mirror.Registry,
 			Repository: func(ref string, cred origin.Credential) (origin.Repository, error) {
-				return d.registries.Load().forMirror(ref, cred)
+				return d.registries.Load().ForMirror(ref, cred)
 			},
 		},
 		MountConf: agent.MountConf{
@@ -82,7 +83,7 @@ func (d *Daemon) agentOptions() (agent.Options, error) {
 			if err != nil {
 				return nil, err
 			}
-			return Secret(ctx, &d.registries.Load().cfg, ref, credentials)
+			return registries.Secret(ctx, &d.registries.Load().Config, ref, credentials)
 		}
 	}
 	for _, s := range cfg.Agent.Admins {

@@ -2,7 +2,6 @@ package daemon
 
 import (
 	"fmt"
-	"net/netip"
 	"path"
 	"slices"
 
@@ -29,16 +28,6 @@ func AllowImage(cfg *config.Config, ref string) error {
 // IsSeed reports whether a node may contact registries.
 func IsSeed(cfg *config.Config, node string) bool {
 	return len(cfg.Cluster.Seeds) == 0 || hostlist.Match(cfg.Cluster.Seeds, node)
-}
-
-// RegistryNetworks returns the non-public networks that the daemon may connect to on behalf of users.
-func RegistryNetworks(cfg *config.Config) []netip.Prefix {
-	networks := []netip.Prefix{} // nil would allow every network
-	for _, s := range cfg.Agent.RegistryNetworks {
-		n, _ := config.ParseNetwork(s) // validated by config.Load
-		networks = append(networks, n)
-	}
-	return networks
 }
 
 // Matches reports whether name matches any of the glob patterns.

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 	"github.com/muster-hpc/muster/peer"
 )
@@ -78,7 +79,7 @@ func (d *Daemon) apply() (restart []string, err error) {
 			current[i].Value.Set(s.Value)
 		}
 	}
-	r, err := newRegistries(effective, d.o.Version, d.countRequest)
+	r, err := registries.New(effective, d.o.Version, d.countRequest)
 	if err != nil {
 		return nil, err
 	}
@@ -88,7 +89,7 @@ func (d *Daemon) apply() (restart []string, err error) {
 	if err := d.publish(effective); err != nil {
 		return nil, err
 	}
-	d.registries.Swap(r).closeIdle()
+	d.registries.Swap(r).CloseIdle()
 	return Changed(effective, loaded), d.o.Level.UnmarshalText([]byte(effective.Log.Level))
 }
 

@@ -11,6 +11,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/daemon"
 	"github.com/muster-hpc/muster/cmd/muster/internal/install"
 )
@@ -35,7 +36,7 @@ func (d *doctor) registry(ctx context.Context, image string) {
 	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	var s control.Status
-	secret, err := daemon.Secret(ctx, d.Config, ref, d.Origin.Credentials)
+	secret, err := registries.Secret(ctx, d.Config, ref, d.Origin.Credentials)
 	if err == nil {
 		s, err = d.client.Status(ctx, control.StatusRequest{Check: &control.CheckRequest{Image: image, Secret: secret}})
 	}
@@ -98,7 +99,7 @@ func (d *doctor) registryWithoutAgent(ctx context.Context, image string) {
 
 func (d *doctor) resolve(ctx context.Context, image string) error {
 	o := d.Origin
-	o.Networks, o.ResolveWait = daemon.RegistryNetworks(d.Config), registryTimeout
+	o.Networks, o.ResolveWait = registries.Networks(d.Config), registryTimeout
 	c, err := origin.New(o)
 	if err != nil {
 		return err

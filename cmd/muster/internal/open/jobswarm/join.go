@@ -1,3 +1,5 @@
+// Package jobswarm lets the tasks of one job share a pull without any daemon. Each node derives the same ports and keys
+// from the job's node list and a secret in the user's home directory, so they need no shared file for the job.
 package jobswarm
 
 import (
@@ -14,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/peer"
 )
 
@@ -28,20 +31,23 @@ const (
 	dialInterval = 25 * time.Millisecond
 )
 
-// join opens an image together with the launch's other nodes, without agents.
-func (l Launch) join(ctx context.Context, group string, member agent.MemberOptions, q control.StageRequest, o image.Options) (*Shared, error) {
+// Join opens an image together with the launch's other nodes, which make the same call with the same group. It sets the
+// member's name, address and network. Close the image before calling leave.
+func Join(
+	ctx context.Context, l launch.Launch, group string, member agent.MemberOptions, q control.StageRequest, o image.Options,
+) (img *image.Image, leave func(), _ error) {
 	secret, err := Secret()
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	id, err := peer.DeriveIdentity(secret, group, l.Self)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	member.Name, member.Listen, member.Network = l.Self, ":"+port(group, l.Self), peer.NewTCP(id, peer.TCPOptions{})
 	m, err := agent.Join(member)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	var others []string
 	q.Ready = control.Mounted
@@ -52,21 +58,20 @@ func (l Launch) join(ctx context.Context, group string, member agent.MemberOptio
 			others = append(others, addr)
 		}
 	}
-	var img *image.Image
 	if err = awaitPeers(ctx, others); err == nil {
 		img, err = m.Open(ctx, q, o)
 	}
 	if err != nil {
 		m.Close()
-		return nil, err
+		return nil, nil, err
 	}
 	var saving sync.WaitGroup
-	saving.Go(func() { l.saveRecords(m.Records()) }) // the scheduler may kill this process before it is closed
-	return &Shared{Image: img, leave: func() {
+	saving.Go(func() { saveRecords(l, m.Records()) }) // the scheduler may kill this process before it is closed
+	return img, func() {
 		saving.Wait()
-		l.saveRecords(m.Records())
+		saveRecords(l, m.Records())
 		m.Close()
-	}}, nil
+	}, nil
 }
 
 // port differs between nodes, because several may be one machine.

@@ -1,7 +1,5 @@
-// Package jobswarm lets the tasks of one job share a pull: through the site's agents, or else without any daemon. Each
-// node then derives the same ports and keys from the job's node list and a secret in the user's home directory, so they
-// need no shared file for the job.
-package jobswarm
+// Package launch knows which launcher started this process, with which nodes and ranks: Slurm, Flux, PBS or mpirun.
+package launch
 
 import (
 	"cmp"
@@ -13,7 +11,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/input"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/flux"
@@ -33,67 +30,71 @@ type Launch struct {
 // fluxTimeout bounds the question to the node's Flux broker.
 const fluxTimeout = 5 * time.Second
 
-// Detect returns the launch that this process is a task of. The caller sets Instance.
-func Detect(environ []string) Launch {
+// Current returns the launch that this process is a task of.
+func Current() Launch {
 	hostname, _ := os.Hostname()
-	return detect(environment(environ), hostname)
+	l := detect(os.Environ(), hostname)
+	launcher, isServer := ServerOf(os.Args[0])
+	if !isServer {
+		launcher = LauncherPID()
+	}
+	l.Instance = Environment(os.Environ()).Instance(launcher)
+	return l
 }
 
-// IsParallel reports whether this process is a task of a launch on several nodes. Unlike Detect, it runs no program.
-func IsParallel(environ []string) bool {
-	return environment(environ).isFluxParallel() || len(Detect(environ).Nodes) > 0
+// IsParallel reports whether this process is a task of a launch on several nodes. Unlike Current, it runs no program.
+func IsParallel() bool {
+	env := Environment(os.Environ())
+	hostname, _ := os.Hostname()
+	return env.isFluxParallel() || len(detect(env, hostname).Nodes) > 0
 }
-
-type environment []string
-
-func (e environment) get(name string) string { return runtime.Getenv(e, name) }
 
 // mpirun reports whether the process is a rank of mpirun, and whether other nodes have ranks too.
-func (e environment) mpirun() (isRank, parallel bool) {
-	ranks := cmp.Or(e.get("OMPI_COMM_WORLD_SIZE"), e.get("PMI_SIZE"))
-	here := cmp.Or(e.get("OMPI_COMM_WORLD_LOCAL_SIZE"), e.get("MPI_LOCALNRANKS"))
+func (e Environment) mpirun() (isRank, parallel bool) {
+	ranks := cmp.Or(e.Get("OMPI_COMM_WORLD_SIZE"), e.Get("PMI_SIZE"))
+	here := cmp.Or(e.Get("OMPI_COMM_WORLD_LOCAL_SIZE"), e.Get("MPI_LOCALNRANKS"))
 	isRank = ranks != "" && here != ""
 	return isRank, isRank && ranks != here
 }
 
-func (e environment) isFluxParallel() bool {
+func (e Environment) isFluxParallel() bool {
 	mpirun, _ := e.mpirun()
-	nodes, _ := strconv.Atoi(e.get("FLUX_JOB_NNODES"))
-	return e.get("FLUX_JOB_ID") != "" && !mpirun && nodes > 1
+	nodes, _ := strconv.Atoi(e.Get("FLUX_JOB_NNODES"))
+	return e.Get("FLUX_JOB_ID") != "" && !mpirun && nodes > 1
 }
 
-func (e environment) jobName() string {
-	if id, err := flux.ParseID(e.get("FLUX_JOB_ID")); err == nil {
+func (e Environment) jobName() string {
+	if id, err := flux.ParseID(e.Get("FLUX_JOB_ID")); err == nil {
 		return jobhooks.Job{Scheduler: "flux", ID: id.String()}.Stage()
 	}
-	if id := e.get("SLURM_JOB_ID"); id != "" {
+	if id := e.Get("SLURM_JOB_ID"); id != "" {
 		return jobhooks.Job{Scheduler: "slurm", ID: id}.Stage()
 	}
-	return e.get("PBS_JOBID")
+	return e.Get("PBS_JOBID")
 }
 
 // nodes returns the launch's nodes, if it knows them.
-func (e environment) nodes() (nodes []string, step string, err error) {
+func (e Environment) nodes() (nodes []string, step string, err error) {
 	// mpirun's helpers may be job steps on only some of its nodes, so its ranks go by the whole allocation.
 	switch mpirun, parallel := e.mpirun(); {
 	case mpirun && !parallel:
 	case e.isFluxParallel():
-		nodes, err = fluxNodes(e.get("FLUX_JOB_ID"))
-	case e.get("FLUX_JOB_ID") != "" && !mpirun:
-	case e.get("SLURM_STEP_NODELIST") != "" && !mpirun:
-		step = e.get("SLURM_STEP_ID")
-		nodes, err = hostlist.Expand(e.get("SLURM_STEP_NODELIST"))
-	case e.get("SLURM_JOB_NODELIST") != "" && mpirun:
-		nodes, err = hostlist.Expand(e.get("SLURM_JOB_NODELIST"))
-	case e.get("PBS_NODEFILE") != "" && (mpirun || e.get("PALS_RANKID") != ""):
-		nodes, err = fileNodes(e.get("PBS_NODEFILE"))
+		nodes, err = fluxNodes(e.Get("FLUX_JOB_ID"))
+	case e.Get("FLUX_JOB_ID") != "" && !mpirun:
+	case e.Get("SLURM_STEP_NODELIST") != "" && !mpirun:
+		step = e.Get("SLURM_STEP_ID")
+		nodes, err = hostlist.Expand(e.Get("SLURM_STEP_NODELIST"))
+	case e.Get("SLURM_JOB_NODELIST") != "" && mpirun:
+		nodes, err = hostlist.Expand(e.Get("SLURM_JOB_NODELIST"))
+	case e.Get("PBS_NODEFILE") != "" && (mpirun || e.Get("PALS_RANKID") != ""):
+		nodes, err = fileNodes(e.Get("PBS_NODEFILE"))
 	}
 	return nodes, step, err
 }
 
-func detect(env environment, hostname string) Launch {
+func detect(env Environment, hostname string) Launch {
 	nodes, step, err := env.nodes()
-	self := selfAmong(nodes, hostname, env.get("SLURMD_NODENAME"))
+	self := selfAmong(nodes, hostname, env.Get("SLURMD_NODENAME"))
 	if err != nil || len(nodes) < 2 || self == "" {
 		return Launch{Job: env.jobName()}
 	}

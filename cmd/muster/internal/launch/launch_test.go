@@ -1,15 +1,11 @@
-package jobswarm
+package launch
 
 import (
-	"bytes"
 	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
-	"sync"
 	"testing"
-
-	"github.com/muster-hpc/muster/agent/store"
 )
 
 func TestDetectsLaunch(t *testing.T) {
@@ -40,41 +36,5 @@ func TestDetectsLaunch(t *testing.T) {
 		if fmt.Sprint(got) != want {
 			t.Errorf("%s: %v, want %s", env, got, want)
 		}
-	}
-}
-
-func TestConcurrentTasksGetOneSecret(t *testing.T) {
-	dir := t.TempDir()
-	t.Setenv("XDG_CONFIG_HOME", dir)
-	secrets := make([][]byte, 16)
-	var wg sync.WaitGroup
-	for i := range secrets {
-		wg.Go(func() { secrets[i], _ = Secret() })
-	}
-	wg.Wait()
-	for _, s := range secrets {
-		if len(s) != secretSize || !bytes.Equal(s, secrets[0]) {
-			t.Fatalf("%x", secrets)
-		}
-	}
-	if files, _ := os.ReadDir(dir + "/muster"); len(files) != 1 {
-		t.Errorf("files: %v", files)
-	}
-	if err := os.Chmod(dir+"/muster/job-secret", 0o640); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := Secret(); err == nil {
-		t.Error("a secret that others can read is used")
-	}
-}
-
-func TestLaunchJoinsOnlyOnce(t *testing.T) {
-	cache, err := store.Open(t.TempDir(), store.Options{AllowNetwork: true})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer cache.Close()
-	if !firstUse(cache, "step 1") || firstUse(cache, "step 1") || !firstUse(cache, "step 2") {
-		t.Error("want one use of each step")
 	}
 }

@@ -1,4 +1,4 @@
-package daemon
+package registries
 
 import (
 	"bytes"
@@ -71,11 +71,11 @@ func TestMissesDoNotQueueBehindDownloads(t *testing.T) {
 			var cfg config.Config
 			cfg.Agent.Requests, cfg.Agent.RegistryNetworks = 16, []string{"127.0.0.1/32"}
 			cfg.Origin.Connections, cfg.Origin.CertsDir = connections, t.TempDir()
-			r, err := newRegistries(cfg, "test", func(origin.Request) {})
+			r, err := New(cfg, "test", func(origin.Request) {})
 			if err != nil {
 				t.Fatal(err)
 			}
-			defer r.closeIdle()
+			defer r.CloseIdle()
 			read := func(ctx context.Context, c *fetch.Chain, off, n int, priority ztoc.Priority) {
 				p := make([]byte, n)
 				if err := c.ReadAt(ctx, ref, p, int64(off), priority); err != nil || !bytes.Equal(p, blob[off:off+n]) {
@@ -86,7 +86,7 @@ func TestMissesDoNotQueueBehindDownloads(t *testing.T) {
 			var chains []*fetch.Chain
 			var downloads sync.WaitGroup
 			for i, secret := range []map[string]string{nil, {host: "a:1"}, {host: "b:2"}} {
-				repo, err := r.forJob(fmt.Sprintf("%s/image%d:1", host, i), secret)
+				repo, err := r.ForJob(fmt.Sprintf("%s/image%d:1", host, i), secret)
 				if err != nil {
 					t.Fatal(err)
 				}

@@ -8,17 +8,18 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/report"
 )
 
 // runJob saves the records of a job's nodes, except for the first few.
 func runJob(job string, nodes, silent int) {
-	l := Launch{Job: job}
+	l := launch.Launch{Job: job}
 	for i := range nodes {
 		l.Nodes = append(l.Nodes, fmt.Sprint("n", i))
 	}
 	for _, l.Self = range l.Nodes[silent:] {
-		l.saveRecords([]control.Record{{
+		saveRecords(l, []control.Record{{
 			ID: job + "/stage", Job: job, Hosts: l.Nodes, Began: time.Now(), Asked: control.Mounted,
 			State: control.HostState{Host: l.Self, Phase: control.PhaseDone, Ready: control.Mounted, Took: time.Second},
 		}})

@@ -14,6 +14,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 )
 
 const (
@@ -44,15 +45,15 @@ func historyDir() (string, error) {
 func shortKey(s string) string { return store.Key(s)[:16] }
 
 // saveRecords writes this node's records. A failure only costs the report.
-func (l Launch) saveRecords(records []control.Record) {
+func saveRecords(l launch.Launch, records []control.Record) {
 	for _, r := range records {
-		if err := l.saveRecord(r); err != nil {
+		if err := saveRecord(l, r); err != nil {
 			slog.Debug("the job will be missing from reports", "cause", err)
 		}
 	}
 }
 
-func (l Launch) saveRecord(r control.Record) error {
+func saveRecord(l launch.Launch, r control.Record) error {
 	root, err := historyDir()
 	if err != nil {
 		return err

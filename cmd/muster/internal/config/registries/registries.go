@@ -1,8 +1,10 @@
-package daemon
+// Package registries turns the settings of origin into registry clients: for a command, a member and the daemon.
+package registries
 
 import (
 	"cmp"
 	"context"
+	"net/netip"
 	"time"
 
 	lru "github.com/hashicorp/golang-lru/v2"
@@ -20,10 +22,39 @@ const (
 	maxMirrorClients = 1024
 )
 
-// registries holds the daemon's registry clients for one version of the configuration. A client caches tokens, so
+func options(cfg *config.Config, version string) origin.Options {
+	return origin.Options{
+		Version:     version,
+		CertsDir:    cfg.Origin.CertsDir,
+		PlainHTTP:   cfg.Origin.PlainHTTP,
+		Proxy:       cfg.Proxy(),
+		MaxWait:     cfg.Origin.Patience,
+		ResolveWait: cfg.Origin.ResolvePatience,
+		MaxConns:    cfg.Origin.Connections,
+	}
+}
+
+// ForUser returns the options of a client with the credentials of whoever runs muster.
+func ForUser(cfg *config.Config, version string) origin.Options {
+	o := options(cfg, version)
+	o.Credentials = origin.Docker()
+	return o
+}
+
+// Networks returns the non-public networks that the daemon may connect to on behalf of users.
+func Networks(cfg *config.Config) []netip.Prefix {
+	networks := []netip.Prefix{} // nil would allow every network
+	for _, s := range cfg.Agent.RegistryNetworks {
+		n, _ := config.ParseNetwork(s) // validated by config.Load
+		networks = append(networks, n)
+	}
+	return networks
+}
+
+// Clients holds the daemon's registry clients for one version of the configuration. A client caches tokens, so
 // different credentials never share one. All share the request slots of each host.
-type registries struct {
-	cfg       config.Config
+type Clients struct {
+	Config    config.Config
 	base      origin.Options
 	anonymous *origin.Client
 	mirror    *lru.Cache[mirrorUser, *origin.Client]
@@ -34,17 +65,11 @@ type mirrorUser struct {
 	credential origin.Credential
 }
 
-func newRegistries(cfg config.Config, version string, count func(origin.Request)) (r *registries, err error) {
-	r = &registries{cfg: cfg, base: origin.Options{
-		OnRequest: count,
-		Version:   version,
-		CertsDir:  cfg.Origin.CertsDir,
-		PlainHTTP: cfg.Origin.PlainHTTP,
-		Proxy:     cfg.Proxy(),
-		MaxConns:  cmp.Or(cfg.Origin.Connections, cfg.Agent.Requests),
-		Except:    []string{cfg.Mirror.Listen},
-		Networks:  RegistryNetworks(&cfg),
-	}}
+// New returns the clients of a configuration. count is told of each request, and may be nil.
+func New(cfg config.Config, version string, count func(origin.Request)) (r *Clients, err error) {
+	r = &Clients{Config: cfg, base: options(&cfg, version)}
+	r.base.OnRequest, r.base.Except, r.base.Networks = count, []string{cfg.Mirror.Listen}, Networks(&cfg)
+	r.base.MaxConns = cmp.Or(r.base.MaxConns, cfg.Agent.Requests)
 	r.mirror, err = lru.NewWithEvict(maxMirrorClients, func(_ mirrorUser, c *origin.Client) { _ = c.Close() })
 	if err != nil {
 		return nil, err
@@ -54,18 +79,18 @@ func newRegistries(cfg config.Config, version string, count func(origin.Request)
 	return r, err
 }
 
-// Repositories returns how a swarm in a user's own process opens repositories. It may reach whatever the user can.
-func Repositories(cfg config.Config, version string) (func(string, map[string]string) (origin.Repository, error), error) {
+// ForMember returns how a swarm in a user's own process opens repositories. It may reach whatever the user can.
+func ForMember(cfg config.Config, version string) (func(string, map[string]string) (origin.Repository, error), error) {
 	cfg.Agent.RegistryNetworks = []string{"0.0.0.0/0", "::/0"}
-	r, err := newRegistries(cfg, version, nil)
+	r, err := New(cfg, version, nil)
 	if err != nil {
 		return nil, err
 	}
-	return r.forJob, nil
+	return r.ForJob, nil
 }
 
-// closeIdle closes idle connections. Repositories that are already open keep working.
-func (r *registries) closeIdle() {
+// CloseIdle closes idle connections. Repositories that are already open keep working.
+func (r *Clients) CloseIdle() {
 	_ = r.anonymous.Close()
 	r.mirror.Purge()
 }
@@ -81,8 +106,8 @@ func Secret(
 	return c.Secrets(ctx, ref), nil
 }
 
-// forJob opens a repository with the secret of a staging request, or anonymously.
-func (r *registries) forJob(image string, secret map[string]string) (origin.Repository, error) {
+// ForJob opens a repository with the secret of a staging request, or anonymously.
+func (r *Clients) ForJob(image string, secret map[string]string) (origin.Repository, error) {
 	ref, err := origin.ParseReference(image)
 	if err != nil {
 		return nil, err
@@ -96,15 +121,15 @@ func (r *registries) forJob(image string, secret map[string]string) (origin.Repo
 	return c.Repository(ref)
 }
 
-func (r *registries) jobClient(secret map[string]string) (*origin.Client, error) {
+func (r *Clients) jobClient(secret map[string]string) (*origin.Client, error) {
 	o := r.base
-	o.MaxWait, o.ResolveWait = jobTimeout, r.cfg.Origin.ResolvePatience
+	o.MaxWait = jobTimeout
 	o.Credentials = origin.Secrets(secret).Credentials()
 	return origin.New(o)
 }
 
-// forMirror opens a repository with the credential that a client of the mirror sent.
-func (r *registries) forMirror(image string, cred origin.Credential) (origin.Repository, error) {
+// ForMirror opens a repository with the credential that a client of the mirror sent.
+func (r *Clients) ForMirror(image string, cred origin.Credential) (origin.Repository, error) {
 	ref, err := origin.ParseReference(image)
 	if err != nil {
 		return nil, err

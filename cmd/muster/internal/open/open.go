@@ -1,0 +1,125 @@
+// Package open is how every command gets an image. There are two ways, and Opener.Open chooses:
+//
+//   - Direct: this process reads the registry or the file.
+//   - Staged: a swarm does, which is the node's agent or else the job's own tasks (staged.go).
+package open
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"os"
+	"runtime"
+	"strings"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+)
+
+// An Opener opens images with a user's settings and credentials.
+type Opener struct {
+	Config   *config.Config
+	Version  string
+	ExitCode func(error) int
+}
+
+// An Image is an opened image with its cache and its source. Close closes all of them.
+type Image struct {
+	*image.Image
+	store *store.Store
+	leave func() // ends the staging; nil for an image that was opened directly
+}
+
+// Close implements io.Closer.
+func (i *Image) Close() error {
+	defer i.store.Close()
+	if i.leave != nil {
+		defer i.leave()
+	}
+	return i.Image.Close()
+}
+
+// Open opens an image as people name it. With a launch, it first tries to have it staged; if that fails, or l is nil, this
+// process pulls for itself. Of o, the fields that concern presentation apply. Open also applies the limit on cores.
+func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image.Options) (*Image, error) {
+	ref, err := parse(name)
+	if err != nil {
+		return nil, err
+	}
+	repo, err := p.repository(ref)
+	if err != nil {
+		return nil, err
+	}
+	if n := p.Config.Cores; n > 0 {
+		runtime.GOMAXPROCS(n)
+	}
+	o = p.withSettings(o)
+	o.Store, err = p.Config.OpenStore()
+	if err != nil {
+		return nil, err
+	}
+	opened := &Image{store: o.Store}
+	if l != nil && p.Config.Run.Share && !o.RequireLazy {
+		opened.Image, opened.leave, err = p.staged(ctx, *l, ref, o)
+		if err == nil {
+			return opened, nil
+		}
+		slog.Debug("not sharing the pull", "image", name, "cause", err)
+	}
+	if err == nil || ctx.Err() == nil {
+		opened.Image, err = direct(ctx, name, repo, o)
+	}
+	if err != nil {
+		_ = o.Store.Close()
+		return nil, err
+	}
+	return opened, nil
+}
+
+func direct(ctx context.Context, name string, repo origin.Repository, o image.Options) (*image.Image, error) {
+	o.Repo, o.Alone = repo, true
+	img, err := image.Open(ctx, o)
+	if err == nil {
+		return img, nil
+	}
+	if !strings.Contains(err.Error(), name) {
+		err = fmt.Errorf("%s: %w", name, err)
+	}
+	return nil, suggestDirectory(name, repo.Reference(), err)
+}
+
+// suggestDirectory extends the error of a name that was looked up in a registry, if a directory has that name.
+func suggestDirectory(name string, ref origin.Reference, err error) error {
+	if info, statErr := os.Stat(name); statErr != nil || !info.IsDir() || ref.IsLocal() {
+		return err
+	}
+	return fmt.Errorf("%w; if you meant the directory, write ./%s", err, name)
+}
+
+func parse(name string) (origin.Reference, error) {
+	return origin.ParseReference(origin.PreferFile(name, ""))
+}
+
+// Repository opens the repository of an image as people name it.
+func (p Opener) Repository(name string) (origin.Repository, error) {
+	ref, err := parse(name)
+	if err != nil {
+		return nil, err
+	}
+	return p.repository(ref)
+}
+
+func (p Opener) repository(ref origin.Reference) (origin.Repository, error) {
+	if ref.File != "" {
+		return origin.OpenFile(ref, origin.FileOptions{}), nil
+	}
+	c, err := origin.New(registries.ForUser(p.Config, p.Version))
+	if err != nil {
+		return nil, err
+	}
+	return c.Repository(ref)
+}

@@ -1,0 +1,36 @@
+package open
+
+import (
+	"context"
+	"log/slog"
+
+	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
+)
+
+func (p Opener) withSettings(o image.Options) image.Options {
+	o.SpanSize, o.NoIndex = int64(p.Config.Index.SpanSize), !p.Config.Index.Use
+	o.Tool, o.Requests, o.Log = "muster "+p.Version, p.Config.Origin.Connections, slog.Default()
+	if o.Requests == 1 { // a miss must reach the client, which interrupts the prefetch for it
+		o.Requests = 2
+	}
+	return o
+}
+
+// memberOptions configures a swarm in this process like a direct pull with o.
+func (p Opener) memberOptions(o image.Options) (agent.MemberOptions, error) {
+	repository, err := registries.ForMember(*p.Config, p.Version)
+	return agent.MemberOptions{
+		Store: o.Store, Repository: repository, SpanSize: o.SpanSize, NoIndex: o.NoIndex, Tool: o.Tool,
+		Trust: agent.Trust(p.Config.Index.Trust), Patience: p.Config.Origin.Patience, ExitCode: p.ExitCode, Log: debugOnly(o.Log),
+	}, err
+}
+
+// debugOnly returns log if it is at debug level. What a swarm has to say does not belong in a job's output.
+func debugOnly(log *slog.Logger) *slog.Logger {
+	if log.Enabled(context.Background(), slog.LevelDebug) {
+		return log
+	}
+	return slog.New(slog.DiscardHandler)
+}

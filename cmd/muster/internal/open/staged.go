@@ -1,0 +1,103 @@
+package open
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"syscall"
+
+	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
+)
+
+var errAlone = errors.New("no agent and no other node")
+
+// staged opens an image through the node's agent, or else together with the launch's other nodes, which make the same call.
+//
+// Only a launch's first call for an image involves its other nodes. Tasks that start containers in a loop do so at
+// different times, and must not wait for each other every time.
+func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Reference, o image.Options) (_ *image.Image, leave func(), _ error) {
+	group, err := groupOf(l, ref, o.Platform)
+	if err != nil {
+		return nil, nil, err
+	}
+	if len(l.Nodes) > 0 && !firstUse(o.Store, group+" "+l.Instance) {
+		l.Nodes = nil
+	}
+	useAgent := p.hasAgent() && p.Config.Index.Use         // the agent would use attached indexes
+	if len(l.Nodes) == 0 && (!useAgent || ref.IsLocal()) { // an agent gains a single node nothing on a local image
+		return nil, nil, errAlone
+	}
+	q := control.StageRequest{Job: l.Job, Image: ref.String(), Platform: o.Platform}
+	q.Secret, err = registries.Secret(ctx, p.Config, ref, origin.Docker())
+	if err != nil {
+		return nil, nil, err
+	}
+	if useAgent {
+		img, leave, err := p.lease(ctx, l, group, q, o)
+		if err == nil || len(l.Nodes) == 0 {
+			return img, leave, err
+		}
+		slog.Debug("not using the node's agent", "image", q.Image, "cause", err)
+	}
+	member, err := p.memberOptions(o)
+	if err != nil {
+		return nil, nil, err
+	}
+	q.Revision = l.Step // so that a report tells the steps apart
+	return jobswarm.Join(ctx, l, group, member, q, o)
+}
+
+func (p Opener) hasAgent() bool {
+	_, err := os.Stat(p.Config.Agent.Socket)
+	return err == nil
+}
+
+func (p Opener) lease(ctx context.Context, l launch.Launch, group string, q control.StageRequest, o image.Options) (*image.Image, func(), error) {
+	q.Hosts, q.Revision = l.Nodes, store.Key(group)
+	if len(l.Nodes) == 0 {
+		q.Revision = rand.Text() // another lease may hold what the tag meant earlier
+	}
+	fallback := func(img origin.Image) (fetch.Origin, error) { return p.repository(img.Ref) }
+	img, lease, err := agent.OpenLeased(ctx, agent.LeaseOptions{Socket: p.Config.Agent.Socket, Direct: fallback}, q, o)
+	if err != nil {
+		return nil, nil, err
+	}
+	return img, lease.Close, nil
+}
+
+// groupOf returns a name that is equal on the nodes that open the same image in the same launch.
+func groupOf(l launch.Launch, ref origin.Reference, platform string) (string, error) {
+	group := fmt.Sprintf("%d %q %q %q %q", os.Geteuid(), l.Job, l.Step, ref.String(), platform)
+	if ref.File == "" {
+		return group, nil
+	}
+	info, err := os.Stat(ref.File)
+	if err != nil {
+		return "", err
+	}
+	if info.IsDir() { // copies of a directory are different images, and only the change time tells them apart
+		group += fmt.Sprint(" ", info.Sys().(*syscall.Stat_t).Ctim.Sec)
+	}
+	return fmt.Sprint(group, " ", info.Size(), " ", info.ModTime().Unix()), nil // nodes may see different files at one path
+}
+
+// firstUse reports whether the cache has no record of key yet, and adds one.
+func firstUse(cache *store.Store, key string) bool {
+	key = store.Key("job swarm " + key)
+	if cache.Has(store.KindRef, key) {
+		return false
+	}
+	_ = cache.PutBytes(store.KindRef, key, []byte("joined")) // without it, the next use waits again
+	return true
+}
