@@ -25,7 +25,7 @@ import (
 // An Agent is the daemon: a swarm with a control socket, mounts, gossip, a registry mirror and metrics. New makes it,
 // Run runs it.
 type Agent struct {
-	o          Options
+	o          *Options
 	log        *telemetry.Log
 	swarm      *swarm.Swarm
 	mounts     *jobmount.Table
@@ -37,7 +37,7 @@ type Agent struct {
 
 // New makes an agent. Nothing listens yet.
 func New(o Options) (*Agent, error) {
-	a := &Agent{o: o.withDefaults(), began: time.Now()}
+	a := &Agent{o: new(o.withDefaults()), began: time.Now()}
 	var err error
 	if a.swarm, err = newSwarm(o, a); err != nil {
 		return nil, err
