@@ -121,7 +121,7 @@ func TestImageFileWithColonInItsName(t *testing.T) {
 		_, err = f.Resolve(t.Context(), "")
 		return err
 	}
-	for _, name := range []string{"tool:1.2--h0_0", "tool:latest", "a:b:c", "mulled-v2-ab:cd-0"} {
+	for _, name := range []string{"tool:1.2--h0_0", "tool:latest", "a:b:c", "mulled-v2-ab:cd-0", "t@" + string(ztoc.DigestOf(nil)) + ".sif"} {
 		if err := os.Link(path, filepath.Join(dir, name)); err != nil {
 			t.Fatal(err)
 		}
@@ -132,4 +132,18 @@ func TestImageFileWithColonInItsName(t *testing.T) {
 		}
 	}
 	wantError(t, resolve(dir+"/layout:1"), ErrUsage, "oci:"+dir+"/layout:1")
+}
+
+func TestRefusalInAnotherFormatShowsTheReason(t *testing.T) {
+	for status, body := range map[int]string{409: `{"errors":[{"status":409,"message":"not listed"}]}`, 415: "not listed"} {
+		w := newWorld(t, registry.Options{})
+		repo := w.open(quick())
+		m, err := repo.Manifest(t.Context(), "one")
+		if err != nil {
+			t.Fatal(err)
+		}
+		w.Inject(registry.Match{Method: http.MethodPut}, 0, registry.Answer(status, body))
+		_, err = repo.PushManifest(t.Context(), m.MediaType, m.Body, "new")
+		wantError(t, err, ErrProtocol, "not listed")
+	}
 }

@@ -45,7 +45,7 @@ func PreferFile(name, dir string) string {
 	if isFileReference(name) || strings.HasPrefix(name, layoutPrefix) || strings.Contains(name, "://") {
 		return name
 	}
-	path, _, _ := strings.Cut(name, "@sha256:")
+	path, _, _ := cutPin(name)
 	path = filepath.Join(dir, path)
 	info, err := os.Stat(path)
 	if err == nil && info.IsDir() && name != "" {
@@ -77,12 +77,28 @@ func isFileReference(s string) bool {
 	}
 	first, _, nested := strings.Cut(s, "/")
 	namesHost := nested && (first == "localhost" || strings.ContainsAny(first, ".:"))
-	path, _, _ := strings.Cut(s, "@sha256:")
+	path, _, _ := cutPin(s)
 	return !namesHost && HasImageExtension(path)
 }
 
+// cutPin splits off the digest that pins a file. One that an extension or a slash follows is part of the path: tools name
+// files after the references that they were pulled from.
+func cutPin(s string) (path, hex string, pinned bool) {
+	const separator = "@sha256:"
+	at := strings.LastIndex(s, separator)
+	if at < 0 || HasImageExtension(s) || strings.Contains(s[at:], "/") {
+		return s, "", false
+	}
+	return s[:at], s[at+len(separator):], true
+}
+
+func hasPin(s string) bool {
+	_, _, pinned := cutPin(s)
+	return pinned
+}
+
 func parseFileReference(s, dir string) (ref Reference, err error) {
-	path, hex, pinned := strings.Cut(s, "@sha256:")
+	path, hex, pinned := cutPin(s)
 	if pinned {
 		if ref.Digest, err = ztoc.ParseDigest("sha256:" + hex); err != nil {
 			return Reference{}, usage(s, "the part after @ is not a sha256 digest", "write sha256: and 64 hex digits")
@@ -107,6 +123,8 @@ func parseFileReference(s, dir string) (ref Reference, err error) {
 	switch full := ref.String(); {
 	case len(full) > maxFileReference || !utf8.ValidString(full) || strings.ContainsFunc(full, unicode.IsControl):
 		return Reference{}, usage(s, "a path must be printable UTF-8 of at most 4096 bytes", "")
+	case !pinned && hasPin(full): // it would mean something else when it is parsed again
+		return Reference{}, usage(s, "a path cannot end like a digest", "name it by a symbolic link")
 	case ref.Archive != "" && strings.Contains(ref.File, ":"):
 		return Reference{}, usage(s, "the path of an archive cannot contain a colon", "leave out "+ref.Archive)
 	}
@@ -120,7 +138,7 @@ func looksTagged(path string) bool {
 }
 
 func parseWebReference(s string) (ref Reference, err error) {
-	address, hex, pinned := strings.Cut(s, "@sha256:")
+	address, hex, pinned := cutPin(s)
 	u, err := url.Parse(address)
 	switch {
 	case err != nil || u.Hostname() == "" || len(s) > maxFileReference || !utf8.ValidString(s) || strings.ContainsFunc(s, unicode.IsSpace):
