@@ -204,8 +204,12 @@ func (s *stage) showBinds() error {
 	if err := unix.Mount("", s.dir, "", unix.MS_UNBINDABLE, ""); err != nil {
 		return os.NewSyscallError("mount", err)
 	}
-	for _, b := range s.spec.Binds {
+	software := s.hiddenSoftware()
+	for i, b := range s.spec.Binds {
 		err := s.placeBind(b, s.sources[b.Source])
+		if err == nil && software[i] != nil {
+			err = s.showSoftware(b, software[i])
+		}
 		if b.Optional && noMountPoint(err) {
 			continue // an image where that place cannot be made goes without
 		}

@@ -84,6 +84,11 @@ type stage struct {
 	scratch   *os.File            // the front's directory for the writable layer, if any
 	upper     string              // the overlay's upper directory
 	limit     Limit
+
+	// See hiddenSoftware. A job step has none of these.
+	jobDirs      []string
+	command      Command
+	placeholders []*placeholder
 }
 
 // privateDir is covered by the private tmpfs, in the stage's mount namespace only.
@@ -161,7 +166,8 @@ func (s *stage) runCommand() error {
 	if err := s.openSources(s.spec.Binds); err != nil {
 		return err
 	}
-	s.keepImageSoftware(m.JobDirs, m.Spec.Command)
+	s.jobDirs, s.command = m.JobDirs, m.Spec.Command
+	defer s.releasePlaceholders()
 	s.openScratch(m.Scratch)
 	p, err := s.resolve(m.Spec.Command)
 	if err != nil {
@@ -184,6 +190,7 @@ func (s *stage) runCommand() error {
 	if err != nil {
 		return err
 	}
+	s.releasePlaceholders() // the front may end this process once it has the status
 	return s.wire.send(message{Exited: &status})
 }
 

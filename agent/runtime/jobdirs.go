@@ -1,6 +1,7 @@
 package runtime
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"path"
@@ -11,49 +12,107 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// keepImageSoftware keeps the caller's home and working directories from hiding software that the image has at the same
-// path, such as conda in /root. Such a directory stays the image's, and the host's other entries are mounted into it.
-// The sources of s.spec.Binds must be open.
-func (s *stage) keepImageSoftware(dirs []string, c Command) {
-	var binds []Bind
-	for _, b := range s.spec.Binds {
-		var software []string
-		if slices.Contains(dirs, b.Target) && s.sources[b.Source] != nil {
-			software = s.softwareIn(b, c)
-		}
-		if len(software) == 0 {
-			binds = append(binds, b)
+// A hiddenEntry is a file or directory of the image that the caller's home or working directory would hide.
+type hiddenEntry struct {
+	path     string
+	source   *os.File
+	isDir    bool
+	readOnly bool // it may be a place for results, which must not be discarded
+}
+
+// hiddenSoftware opens what the caller's home and working directories would hide of the image's software, such as conda
+// in /root. The keys are indexes of s.spec.Binds, none of which may be mounted yet.
+func (s *stage) hiddenSoftware() map[int][]hiddenEntry {
+	hidden := map[int][]hiddenEntry{}
+	for i, b := range s.spec.Binds {
+		covers := func(later Bind) bool { return covered(b.Target, []string{later.Target}) }
+		if !slices.Contains(s.jobDirs, b.Target) || s.sources[b.Source] == nil || slices.Contains(s.o.Binds, b) ||
+			slices.ContainsFunc(s.spec.Binds[i+1:], covers) {
 			continue
 		}
-		binds = append(binds, s.entryBinds(b, software)...)
-		fmt.Fprintf(os.Stderr, "muster: %s is the image's, which has %s there: new files directly in it are not kept; "+
-			"--bind %[1]s mounts yours instead\n", b.Target, software[0])
+		hidden[i] = s.softwareIn(b)
 	}
-	s.spec.Binds = binds
+	return hidden
 }
 
-// softwareIn lists the image's entries under b's target that a command may need: programs, directories with a bin, and
-// whatever c names and only the image has.
-func (s *stage) softwareIn(b Bind, c Command) (names []string) {
-	if slices.ContainsFunc(s.o.Binds, func(own Bind) bool { return own.Target == b.Target }) {
-		return nil // the user's mount covers it anyway
-	}
+// softwareIn opens the image's entries under b's target that the command may need. If it evidently uses one, that may
+// depend on any other. Otherwise only programs and directories with a bin count.
+func (s *stage) softwareIn(b Bind) (entries []hiddenEntry) {
+	c, host := s.command, s.sources[b.Source]
+	hasPrograms := func(file string) bool { return path.Base(file) == "bin" || s.imageMode(file+"/bin").IsDir() }
 	files, _ := listBeneath(s.tree, b.Target) // an unreadable directory has nothing to use
+	files = slices.DeleteFunc(files, func(file string) bool {
+		return userHas(host, path.Base(file)) && !(hasPrograms(file) && c.searches(file)) ||
+			slices.ContainsFunc(s.spec.Binds, func(other Bind) bool { return other.Target == file })
+	})
+	used := slices.ContainsFunc(files, c.mentions)
+	if len(files) == 0 || !used && !canHavePlaceholders(host) {
+		return nil
+	}
 	for _, file := range files {
-		name := path.Base(file)
-		isProgram := s.imageMode(file).IsRegular() && s.imageMode(file)&0o111 != 0 && !strings.HasPrefix(name, ".")
-		hasPrograms := s.imageMode(file+"/bin").IsDir() || name == "bin"
-		switch own := onHost(s.sources[b.Source], name); {
-		case hasPrograms && (!own || c.searches(file)), !own && (isProgram || c.mentions(file)):
-			names = append(names, name)
+		mode, dotted := s.imageMode(file), strings.HasPrefix(path.Base(file), ".")
+		isSoftware := !dotted && (hasPrograms(file) || mode.IsRegular() && mode&0o111 != 0)
+		isDependency := used && (mode.IsDir() || !dotted) // an empty .bash_profile on the host would affect logins
+		if !isSoftware && !isDependency && !c.mentions(file) {
+			continue
+		}
+		source, err := beneath(s.root, file, missingFails)
+		if err != nil {
+			continue // a dangling link
+		}
+		if mode.IsDir() && !hasEntries(proc(source)) {
+			_ = source.Close()
+			continue
+		}
+		writable := mode.IsDir() && (dotted || hasPrograms(file) || covered(c.Dir, []string{file}))
+		entries = append(entries, hiddenEntry{file, source, mode.IsDir(), s.spec.ReadOnly || !writable})
+	}
+	return entries
+}
+
+// showSoftware mounts entries of the image into b. If the host's directory cannot have mount points, a read-only copy of
+// its listing covers it.
+func (s *stage) showSoftware(b Bind, entries []hiddenEntry) (err error) {
+	host := s.sources[b.Source]
+	var cover *os.File
+	for _, e := range entries {
+		defer e.source.Close()
+		var p *placeholder
+		switch name := path.Base(e.path); {
+		case cover != nil || userHas(host, name):
+		case canHavePlaceholders(host):
+			if p, err = lockPlaceholder(host, name, e.isDir); err != nil {
+				return err
+			}
+			s.placeholders = append(s.placeholders, p)
+		default:
+			if cover, err = makeRoom(s.root, e.path); err != nil {
+				return err
+			}
+			defer cover.Close()
+		}
+		if err := bindInto(s.root, e.source, e.path, s.limits(Bind{ReadOnly: e.readOnly})); err != nil {
+			return err
+		}
+		if p != nil {
+			p.mounted, _ = beneath(s.root, e.path, missingFails) // only for removing it
 		}
 	}
-	return names
+	effect := "changes to the image's files are not kept"
+	if cover != nil {
+		effect += ", and no file can be created beside them"
+		err = unix.Mount("", proc(cover), "", unix.MS_REMOUNT|unix.MS_RDONLY|unix.MS_NOSUID|unix.MS_NODEV, "")
+	}
+	fmt.Fprintf(os.Stderr, "muster: %s also has the image's software, such as %s: %s; --bind %[1]s mounts only yours\n",
+		b.Target, path.Base(entries[len(entries)-1].path), effect)
+	return err
 }
 
-func onHost(dir *os.File, name string) bool {
-	var st unix.Stat_t
-	return unix.Fstatat(int(dir.Fd()), name, &st, unix.AT_SYMLINK_NOFOLLOW) == nil
+func (s *stage) releasePlaceholders() {
+	for _, p := range s.placeholders {
+		p.release()
+	}
+	s.placeholders = nil
 }
 
 // imageMode returns the mode of a file of the image, or os.ModeIrregular if there is none.
@@ -80,31 +139,13 @@ func (c Command) mentions(file string) bool {
 	separates := func(r rune) bool { return unicode.IsSpace(r) || strings.ContainsRune(`:=;,&|<>()'"`, r) }
 	words := strings.FieldsFunc(strings.Join(c.Env, " "), separates)
 	for _, word := range strings.FieldsFunc(strings.Join(c.Args, " "), separates) {
+		if first, rest, _ := strings.Cut(word, "/"); first == "~" || first == "$HOME" || first == "${HOME}" {
+			word = path.Join(cmp.Or(Getenv(c.Env, "HOME"), path.Dir(file)), rest)
+		}
 		if !path.IsAbs(word) {
 			word = path.Join(c.Dir, word)
 		}
 		words = append(words, word)
 	}
 	return slices.ContainsFunc(append(words, c.Dir), func(word string) bool { return covered(path.Clean(word), []string{file}) })
-}
-
-// entryBinds opens the entries of b's source, except some, and returns a bind for each.
-func (s *stage) entryBinds(b Bind, except []string) (binds []Bind) {
-	dir := s.sources[b.Source]
-	entries, _ := os.ReadDir(proc(dir)) // the user could not list them in the container either
-	for _, e := range entries {
-		entry := Bind{Source: path.Join(b.Source, e.Name()), Target: path.Join(b.Target, e.Name()), Optional: true}
-		if slices.Contains(except, e.Name()) {
-			continue
-		}
-		if s.sources[entry.Source] == nil {
-			f, err := openPath(int(dir.Fd()), e.Name(), 0)
-			if err != nil {
-				continue // a dangling link
-			}
-			s.sources[entry.Source] = f
-		}
-		binds = append(binds, entry)
-	}
-	return binds
 }

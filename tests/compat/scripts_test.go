@@ -124,6 +124,16 @@ var scripts = []script{
 		CALLER=1 muster run app.sif sh -c 'echo $CALLER $FROM; pwd; echo result >f'; cat f
 		muster run --entry $APP sh -c "echo kept >$HOME/g"; cat g
 		mkdir m; muster mount ./app.sif m >/dev/null; find m -printf '%p %y %m %U\n' | sort; cat m/data/* | sha256sum; muster umount m`},
+	{name: "results beside the image's software", needsMount: true, since: release.Latest, lines: `
+		muster pull $APP app.sif; mkdir root; cp "$(command -v muster)" .
+		unshare -m sh -c 'mount --bind root /root; cd /root; ~/muster run ~/app.sif sh -c "echo result >f"'; cat root/f
+		unshare -m sh -c 'mount --bind root /root; HOME=/root ./muster run --entry $APP sh -c "echo result >/root/g"'; cat root/g
+		ls -A root`},
+	{name: "directory", needsMount: true, since: release.Latest, lines: `
+		mkdir -p m model/sub; seq 2000000 >model/weights; echo {} >model/sub/config.json
+		muster mount ./model m --json # varies
+		diff -r model m && muster umount m
+		muster mount ./model m >/dev/null && diff -r model m && muster umount m`},
 }
 
 // A script does the same with this tree as with each release that could run it.

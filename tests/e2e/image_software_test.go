@@ -40,6 +40,39 @@ func TestHomeDoesNotHideTheImagesSoftware(t *testing.T) {
 	h.program("cat", h.dir+"/first", h.dir+"/second").expect(t, "1\n2\n")
 }
 
+func TestResultsBesideTheImagesSoftwareAreKept(t *testing.T) {
+	for _, c := range []struct {
+		uid     uint32
+		runtime string
+	}{{0, "runc"}, {0, "builtin"}, {somebody, "bwrap"}, {somebody, "builtin"}} {
+		h := newHost(t, c.uid)
+		base, err := toolboxLayer()
+		if err != nil {
+			t.Fatal(err)
+		}
+		work := h.dir[1:] + "/work/"
+		ref := made(t, "results"+strings.ToLower(strings.ReplaceAll(h.dir, "/", "-")), images.Image{Layers: []images.Blob{base, images.Layer(
+			images.File(work+".cargo/bin/tool", "#!/bin/sh\ncat .rustup/version\n").With(0o755, 0, 0),
+			images.File(work+".rustup/version", "image\n"), images.File(work+"data/sample", "x"),
+			images.File(work+"start", "#!/bin/sh\n").With(0o755, 0, 0),
+		)}})
+		h.program("sh", "-ec", `mkdir ~/work; cd ~/work; mkfifo started go
+			run() { HOME=/ "$0" run --entry --runtime `+c.runtime+` -w "$PWD" `+ref+` sh -ec "$1" 2>/dev/null; }
+			run 'echo unused >first'
+			run 'echo >started; read go <go; .cargo/bin/tool >third' &
+			read started <started
+			run '.cargo/bin/tool >second; echo lost >data/out' || echo refused
+			echo >go; wait $!; rm started go
+			cat first second third; ls -A`, binary).expect(t, "refused\nunused\nimage\nimage\nfirst\nsecond\nthird\n")
+		if c.uid != 0 {
+			continue
+		}
+		h.program("unshare", "--mount", "--propagation", "private", "sh", "-ec", `mount --bind -o ro ~/work ~/work; cd ~/work
+			HOME=/ "$0" run --entry -w "$PWD" "$1" sh -c '.cargo/bin/tool; cat first; echo lost >new || echo refused' 2>/dev/null`,
+			binary, ref).expect(t, "image\nunused\nrefused\n")
+	}
+}
+
 func TestNGCLibrariesNeedAListedDriver(t *testing.T) {
 	h := newHost(t, 0)
 	h.mockDriver()
