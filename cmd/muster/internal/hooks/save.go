@@ -67,6 +67,7 @@ func startSaver(s *step, from savedImage) (*saver, error) {
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	v.cancel = cancel
+	go from.watch(ctx)
 	go v.serve(ctx, s.Tasks.Local)
 	return v, nil
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -18,6 +19,7 @@ const exactRevision = "exact"
 // so the mount reads only the image's own layers.
 type savedImage struct {
 	tree   string
+	watch  func(context.Context)       // notes when the image is complete, after which verify needs no agent
 	verify func(context.Context) error // returns when the digest of every layer has been verified
 }
 
@@ -33,7 +35,7 @@ func (r *Runner) imageToSave(ctx context.Context, s *step, tree string) (savedIm
 		return savedImage{}, err
 	}
 	if ref.IsFile() { // it has no digests, and reuses nothing
-		return savedImage{tree, func(context.Context) error { return nil }}, nil
+		return savedImage{tree, func(context.Context) {}, func(context.Context) error { return nil }}, nil
 	}
 	j.Image, j.Ready = staged.Image, control.Complete
 	if staged.State.Reused > 0 {
@@ -42,7 +44,25 @@ func (r *Runner) imageToSave(ctx context.Context, s *step, tree string) (savedIm
 			return savedImage{}, err
 		}
 	}
-	return savedImage{tree, func(ctx context.Context) error { return r.awaitComplete(ctx, j) }}, nil
+	var complete atomic.Bool
+	complete.Store(staged.State.Mount == tree && staged.State.Ready == control.Complete)
+	return savedImage{
+		tree: tree,
+		watch: func(ctx context.Context) {
+			retryOutage(ctx, func() bool {
+				if now, _ := r.stagedAt(ctx, j, tree); now.State.Ready == control.Complete {
+					complete.Store(true)
+				}
+				return !complete.Load()
+			})
+		},
+		verify: func(ctx context.Context) error {
+			if complete.Load() {
+				return nil
+			}
+			return r.awaitComplete(ctx, j)
+		},
+	}, nil
 }
 
 // stagedAt returns the job's staging operation that has a mount.
@@ -58,8 +78,14 @@ func (r *Runner) stagedAt(ctx context.Context, j jobhooks.Job, tree string) (con
 	return status.Jobs[i], nil
 }
 
+// awaitComplete outlasts outages of the agent and the registry, because the container's writes are lost if it fails.
 func (r *Runner) awaitComplete(ctx context.Context, j jobhooks.Job) error {
-	switch o := r.stageJob(ctx, j, nil, saveTimeout, nil); {
+	var o jobhooks.Outcome
+	retryOutage(ctx, func() bool {
+		o = r.stageJob(ctx, j, nil, saveTimeout, nil)
+		return o.Code == jobhooks.CodeNoAgent || o.Code == control.CodeUnreachable
+	})
+	switch {
 	case o.Code != 0:
 		return errors.New(o.Text)
 	case o.Ready != control.Complete:

@@ -1,0 +1,37 @@
+package slurm_test
+
+import (
+	"os"
+	"testing"
+	"time"
+
+	"github.com/muster-hpc/muster/tests/cluster/slurm"
+)
+
+// A container's writes are saved although the agent is down when its step ends.
+func TestSaveOutlastsAgent(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, slurm.Options{Nodes: 1, Set: map[string]string{"origin.plain-http": `["*"]`}})
+	endWithoutAgent := func(name, options string) (id, out string) {
+		id, out = c.batch("srun " + options + " --image-save=" + name + ".sqsh sh -c " +
+			"'echo " + name + " >/which; echo written; until [ -e " + name + " ]; do :; done'")
+		c.prints(out, "written")
+		c.Nodes[0].Kill()
+		c.must(os.WriteFile(c.Users[0].Home+"/"+name, nil, 0o644))
+		return id, out
+	}
+	c.finished(endWithoutAgent("complete", "--image-ready=complete --image="+c.shell("small")))
+	c.start(c.Nodes[0])
+
+	r, ref := c.slowImage("large")
+	c.index("large")
+	r.SetRate(512 << 10)
+	id, out := endWithoutAgent("partial", "--image="+ref)
+	time.Sleep(15 * time.Second) // longer than other hooks wait for an agent
+	r.SetRate(0)
+	c.start(c.Nodes[0])
+	c.finished(id, out)
+	for _, name := range []string{"complete", "partial"} {
+		c.same(c.ok("srun", "--image=./"+name+".sqsh", "sh", "-c", which), "h1 "+name)
+	}
+}
