@@ -64,7 +64,7 @@ func (r *Runner) Serve(ctx context.Context) {
 			go func() {
 				defer func() { <-slots }()
 				defer c.Close()
-				r.serveHook(ctx, c, &refusals)
+				logPanic(func() { r.serveHook(ctx, c, &refusals) })
 			}()
 		default:
 			_ = c.Close()
@@ -110,8 +110,7 @@ func (r *Runner) serveHook(ctx context.Context, c net.Conn, refusals *sync.Map) 
 		_, _ = c.Read(make([]byte, 1)) // returns when the caller disconnects
 		cancel()
 	}()
-	done := make(chan byte, 1)
-	go func() { done <- byte(h.finish(run(ctx))) }()
+	done := inBackground(func() byte { return byte(h.finish(run(ctx))) })
 	alive := time.NewTicker(heartbeatInterval)
 	defer alive.Stop()
 	for {

@@ -46,10 +46,8 @@ func (r *Runner) withinSlurmTimeout(ctx context.Context, kind string, hook func(
 	left := limit*9/10 - r.age()
 	ctx, cancel := context.WithTimeout(ctx, left)
 	defer cancel()
-	done := make(chan error, 1)
-	go func() { done <- hook(ctx) }()
 	select {
-	case err := <-done:
+	case err := <-inBackground(func() error { return hook(ctx) }):
 		return err
 	case <-time.After(left):
 		r.logf("giving up before Slurm's %s timeout of %v", kind, limit)
@@ -110,7 +108,7 @@ func (r *Runner) slurmProlog(ctx context.Context) error {
 	}
 	var mounts sync.WaitGroup
 	if invalid == nil {
-		mounts.Go(func() { r.stageMounts(ctx, p, s.Options.Mounts) })
+		mounts.Go(func() { logPanic(func() { r.stageMounts(ctx, p, s.Options.Mounts) }) })
 	}
 	v, o := r.mountFor(ctx, p)
 	mounts.Wait()
