@@ -605,6 +605,7 @@ devices: [{name: "0", containerEdits: {env: [FAKE_DEVICE=0], deviceNodes: [{path
 	})
 
 	run("the journal: a wrong image ends its job at once, others come early", func() {
+		n.write("answers/eventlog", `{"name":"submit"}`)
 		n.write("answers/journal", `{"jobid":1688375132160,"jobspec":{"attributes":{"system":{"muster":{"image":"a b"}}}}}
 {"jobid":7,"jobspec":{"attributes":{"system":{}}}}
 {"jobid":8,"jobspec":{"attributes":{"system":{"shell":{"options":{"muster":{"image":"`+n.reg.Addr+`/early:1"}}}}}}}

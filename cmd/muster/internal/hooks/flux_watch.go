@@ -2,6 +2,7 @@ package hooks
 
 import (
 	"bufio"
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -56,13 +57,22 @@ func (r *Runner) fluxSubmitted(ctx context.Context, line []byte, prefetched map[
 	case errors.Is(err, jobhooks.ErrImage):
 		message := jobhooks.Message(s.Job, jobhooks.Outcome{Code: control.CodeUsage, Text: err.Error()})
 		r.logf("job %s: %s", s.ID, message)
-		_ = r.tellFlux(ctx, s.Job, jobhooks.Hold, message) // only Broken is an error
+		if awaitsNodes(ctx, s.ID) {
+			_ = r.tellFlux(ctx, s.Job, jobhooks.Hold, message) // only Broken is an error
+		}
 	case err == nil && s.Image != "" && !isImageFile(s.Image) && prefetched[s.Image].IsZero():
 		prefetched[s.Image] = time.Now()
 		if err := r.prefetch(ctx, s.Image); err != nil { // the job's prolog tells the user
 			r.logf("job %s: image %s was not prefetched: %v", s.ID, s.Image, err)
 		}
 	}
+}
+
+// awaitsNodes reports whether a job is known to have no allocation yet. The watcher may lag behind the journal, and nodes
+// with a newer muster may have accepted and started the job.
+func awaitsNodes(ctx context.Context, id string) bool {
+	events, err := fluxCommand(ctx, "job", "info", id, "eventlog")
+	return err == nil && !bytes.Contains(events, []byte(`"alloc"`))
 }
 
 // prefetch has the agent fetch an image into this node's cache, without waiting for it.
