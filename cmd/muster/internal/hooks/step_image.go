@@ -4,12 +4,17 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"hash/fnv"
+	"io"
 	"os"
+	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/lazyfs"
 )
@@ -50,7 +55,27 @@ func (s *step) revision(image string) string {
 	if st.IsDir() && s.Number != "" && (image != s.Image || !s.InheritedImage && s.Options.Name == "") {
 		return s.listingRevision()
 	}
-	return fmt.Sprintf("%d-%d", st.Size(), st.ModTime().UnixNano())
+	revision := fmt.Sprintf("%d-%d", st.Size(), st.ModTime().UnixNano())
+	if st.IsDir() {
+		return revision
+	}
+	// Another build may have the same size and time. Its ctime tells, unless the nodes may have their own copies.
+	if len(s.Hosts) == 1 || onSharedFileSystem(ref.File) {
+		return fmt.Sprintf("%s-%d", revision, st.Sys().(*syscall.Stat_t).Ctim.Nano())
+	}
+	sum := fnv.New64a()
+	for _, at := range []int64{0, max(0, st.Size()-revisionSample)} {
+		_, _ = io.Copy(sum, io.NewSectionReader(f, at, revisionSample))
+	}
+	return fmt.Sprintf("%s-%x", revision, sum.Sum64())
+}
+
+// revisionSample is how many bytes at each end of an image file, where its headers and tables are, identify a local copy.
+const revisionSample = 64 << 10
+
+func onSharedFileSystem(file string) bool {
+	file, _ = filepath.EvalSymlinks(file)
+	return slices.ContainsFunc(sharedfs.Mounted(), func(m sharedfs.Mount) bool { return strings.HasPrefix(file, m.Path+"/") })
 }
 
 func (s *step) listingRevision() string { return "step " + s.Number }

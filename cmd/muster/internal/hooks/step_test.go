@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -84,5 +85,27 @@ func TestSavedContainerKeepsItsConfig(t *testing.T) {
 	if err != nil || !slices.Equal(got.Entrypoint, want.Entrypoint) || !slices.Equal(got.Cmd, want.Cmd) || got.WorkingDir != "/w" ||
 		!slices.Contains(got.Env, want.Env[0]) || !slices.Contains(got.Env, "ADDED=2") || slices.Contains(got.Env, "STALE=1") {
 		t.Errorf("%+v, %v", got, err)
+	}
+}
+
+func TestRevisionTellsBuildsOfEqualSizeAndTime(t *testing.T) {
+	dir := t.TempDir()
+	revision := func(name, content string, hosts ...string) string {
+		time.Sleep(20 * time.Millisecond) // a tick of the file system's clock
+		file := dir + "/" + name
+		if err := errors.Join(os.WriteFile(file, []byte(content), 0o644), os.Chtimes(file, time.Time{}, time.Unix(1, 0))); err != nil {
+			t.Fatal(err)
+		}
+		var s step
+		s.Hosts = hosts
+		return s.revision(file)
+	}
+	for _, hosts := range [][]string{{"n1"}, {"n1", "n2"}} {
+		if revision("a.sqsh", "old", hosts...) == revision("a.sqsh", "new", hosts...) {
+			t.Errorf("%v: a new build has the old revision", hosts)
+		}
+	}
+	if !onSharedFileSystem(dir) && revision("a.sqsh", "new", "n1", "n2") != revision("copy.sqsh", "new", "n1", "n2") {
+		t.Error("the nodes' own copies have different revisions")
 	}
 }
