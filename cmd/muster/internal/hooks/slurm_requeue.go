@@ -13,7 +13,7 @@ import (
 	"github.com/muster-hpc/muster/jobhooks/slurm"
 )
 
-// scontrolTimeout limits all commands that apply one verdict.
+// scontrolTimeout limits all commands that apply one verdict to a job.
 const scontrolTimeout = 20 * time.Second
 
 // A queuedJob is a job with what slurmctld says of it.
@@ -40,6 +40,8 @@ func (r *Runner) applyVerdict(ctx context.Context, j jobhooks.Job, v jobhooks.Ve
 	if len(commands) == 0 {
 		return nil
 	}
+	drainCtx, cancelDrain := context.WithTimeout(ctx, 2*scontrolTimeout) // the other commands may use up their time
+	defer cancelDrain()
 	ctx, cancel := context.WithTimeout(ctx, scontrolTimeout)
 	defer cancel()
 	q, err := r.showJob(ctx, j)
@@ -56,7 +58,7 @@ func (r *Runner) applyVerdict(ctx context.Context, j jobhooks.Job, v jobhooks.Ve
 		err = errors.Join(err, r.updateJob(ctx, q.Whole, "AdminComment="+comment))
 	}
 	if fail != 0 && mayHaveStarted { // Slurm would kill the job if this prolog failed
-		_, drainErr := r.slurmCommand(ctx, "scontrol", "update", "NodeName="+j.Here, "State=drain", "Reason="+message)
+		_, drainErr := r.slurmCommand(drainCtx, "scontrol", "update", "NodeName="+j.Here, "State=drain", "Reason="+message)
 		err, fail = errors.Join(err, drainErr), 0
 	}
 	if err != nil {
