@@ -147,7 +147,24 @@ func writeAtomic(path, text string, mode fs.FileMode, uid, gid int) error {
 	if err = errors.Join(err, f.Chown(uid, gid), f.Chmod(mode)); err != nil {
 		return err
 	}
+	if uid >= 0 { // the site's file
+		copyAttributes(path, f.Name())
+	}
 	return f.CloseAtomicallyReplace()
+}
+
+// copyAttributes copies a file's ACL, SELinux label and user attributes, as far as the file system has them.
+func copyAttributes(from, to string) {
+	buf := make([]byte, 64<<10) // Linux's limit for the list and for a value
+	n, _ := syscall.Listxattr(from, buf)
+	for name := range strings.SplitSeq(string(buf[:max(n, 0)]), "\x00") {
+		if name != "security.selinux" && !strings.HasPrefix(name, "system.") && !strings.HasPrefix(name, "user.") {
+			continue
+		}
+		if n, err := syscall.Getxattr(from, name, buf); err == nil {
+			_ = syscall.Setxattr(to, name, buf[:n], 0)
+		}
+	}
 }
 
 // mkdirPublic creates missing directories with mode 0755 whatever the umask: jobs load files from them.

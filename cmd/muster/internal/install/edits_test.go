@@ -6,6 +6,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/muster-hpc/muster/jobhooks/flux"
@@ -179,6 +180,8 @@ func TestEditsOfFluxFilesAreKept(t *testing.T) {
 	}{
 		{fluxSystem, `"5m"`, `"30m"`, true},
 		{fluxSystem, `"perilog.so" }`, `"perilog.so" }, { load = "mf_priority.so" }`, false},
+		{fluxSystem, `command = [ `, `command = [ "timeout", "60", `, true},
+		{fluxSystem, `"run", "prolog"`, `"run", "site-prolog"`, true},
 		{fluxIMP, `["flux"]`, `["flux", "ops"]`, true},
 		{fluxIMP, "[run.epilog]", "[run.site]\npath = \"/site/x\"\n[run.epilog]", false},
 	} {
@@ -197,5 +200,83 @@ func TestEditsOfFluxFilesAreKept(t *testing.T) {
 		if err := f.checkRemovable(e.name); (err == nil) != e.removable {
 			t.Errorf("%s: removing: %v", e.with, err)
 		}
+	}
+}
+
+func TestOutdatedFluxUsersAreReplaced(t *testing.T) {
+	f := Flux{Site: flux.Site{Flux: t.TempDir(), Hooks: FluxHooks}}
+	const want = "[run.prolog]\nallowed-users = [\"owner\"]\n"
+	for _, was := range []string{`["flux"]`, `[ "owner" ]`} {
+		write(t, f.path(fluxIMP), "[run.prolog]\nallowed-users = "+was+"\n")
+		err := f.writeTOML(&Change{}, fluxIMP, want)
+		if text, _ := ReadOptional(f.path(fluxIMP)); err != nil || text != want {
+			t.Errorf("%s: %v\n%s", was, err, text)
+		}
+	}
+}
+
+func TestEditsOfMustersLinesAreKept(t *testing.T) {
+	for _, e := range []struct{ file, old, with string }{
+		{"slurm.conf", "PrologEpilogTimeout=", "#PrologEpilogTimeout="},
+		{"slurm.conf", "PrologSlurmctld=", "# PrologSlurmctld="},
+		{"plugstack.conf", "optional ", "#optional "},
+		{"plugstack.conf", "\n# muster: end", " config=/etc/site.yaml\n# muster: end"},
+	} {
+		s := newSlurm(t, "24.11.5", "ClusterName=x\n")
+		configure(t, s)
+		path := s.Prefix + "/etc/" + e.file
+		replaceIn(t, path, e.old, e.with)
+		want, _ := ReadOptional(path)
+		configure(t, s)
+		if got, _ := ReadOptional(path); got != want {
+			t.Errorf("%q:\n%s", e.with, got)
+		}
+	}
+}
+
+func TestMovedLinesAreNotRepeated(t *testing.T) {
+	for _, markers := range []bool{true, false} {
+		s := newSlurm(t, "24.11.5", "ClusterName=x\n")
+		s.Site.Hooks = SlurmHooks // with launchers
+		configure(t, s)
+		etc := s.Prefix + "/etc/"
+		for _, name := range []string{"slurm.conf", "plugstack.conf"} {
+			text, _ := ReadOptional(etc + name)
+			site, block, _ := slurm.Split(text)
+			if markers {
+				block = slurm.AddLines("", block)
+			}
+			write(t, etc+"d/"+name, block)
+			write(t, etc+name, site+"include "+etc+"d/"+strings.Replace(name, "plugstack", "plug*", 1)+"\n")
+		}
+		in, undo := FindSlurm(t.Context(), s.Prefix, ""), &Change{Undo: true}
+		want, err := in.Cluster()
+		if got := configure(t, s); err != nil || got != want {
+			t.Errorf("markers %v: %v\n%+v", markers, err, got)
+		}
+		if err := s.Apply(t.Context(), undo); err != nil {
+			t.Fatal(err)
+		}
+		left, err := in.Cluster()
+		if removed := !strings.Contains(left.Conf+left.Plugstack, "muster"); err != nil || removed != markers || removed != (undo.Notes == nil) {
+			t.Errorf("markers %v, after undo: %v, %q\n%+v", markers, err, undo.Notes, left)
+		}
+		if err := s.Apply(t.Context(), &Change{Purge: true, DryRun: true}); (err == nil) != markers {
+			t.Errorf("markers %v: purge: %v", markers, err)
+		}
+	}
+}
+
+func TestEditKeepsAttributes(t *testing.T) {
+	path := t.TempDir() + "/slurm.conf"
+	write(t, path, "old")
+	if err := syscall.Setxattr(path, "user.site", []byte("1"), 0); err != nil {
+		t.Skip(err)
+	}
+	if err := new(Change).Edit(path, "new"); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := syscall.Getxattr(path, "user.site", nil); err != nil {
+		t.Error(err)
 	}
 }

@@ -156,6 +156,9 @@ func (s Slurm) purge(c *Change, conf slurmConf) error {
 	if strings.Contains(conf.site.Plugstack, s.Site.Hooks+"/") {
 		return fmt.Errorf("%s still names a file in %s: remove that first", plugstackPath(conf.site), s.Site.Hooks)
 	}
+	if left := conf.outsideBlocks(); left != nil {
+		return fmt.Errorf("the configuration still names %s: remove that first", strings.Join(left, ", "))
+	}
 	if err := c.Remove(append(launchers, s.Site.Plugin, s.Enroot)...); err != nil {
 		return err
 	}

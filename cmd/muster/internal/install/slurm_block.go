@@ -111,8 +111,35 @@ func (o blockOwner) read(path string) (site, ours string, err error) {
 	return site, ours, err
 }
 
+// A blockFile is the file for one of muster's blocks.
+type blockFile struct {
+	path     string
+	included bool // by another file, which needs it to exist
+}
+
+// locate finds muster's block in a file or, if the site has moved it, in one that it includes. It skips unreadable files.
+func (o blockOwner) locate(top string) (file blockFile, block string) {
+	file.path = top
+	_, _ = slurm.Whole(top, func(pattern string) (all []byte, _ error) {
+		paths, _ := filepath.Glob(pattern)
+		if exists(pattern) {
+			paths = []string{pattern}
+		}
+		for _, path := range paths {
+			site, ours, _ := o.read(path)
+			if block == "" && ours != "" {
+				file, block = blockFile{path, path != top}, ours
+			}
+			all = append(all, site+"\n"...)
+		}
+		return all, nil
+	})
+	return file, block
+}
+
 // set replaces muster's block in a file. A file that muster created is removed with its block.
-func (o blockOwner) set(c *Change, path, block string) error {
+func (o blockOwner) set(c *Change, file blockFile, block string) error {
+	path := file.path
 	site, was, err := o.read(path)
 	switch {
 	case err != nil:
@@ -120,7 +147,7 @@ func (o blockOwner) set(c *Change, path, block string) error {
 	case block == was:
 		c.Files = append(c.Files, File{Path: path, Action: unchanged})
 		return nil
-	case site+block == "" && !wasEmpty(path):
+	case site+block == "" && !file.included && !wasEmpty(path):
 		return c.removeConfig(path)
 	}
 	return c.Edit(path, slurm.AddLines(site, block))

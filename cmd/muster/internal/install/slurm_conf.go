@@ -27,6 +27,8 @@ type slurmConf struct {
 	owner              blockOwner
 	site               slurm.Cluster // without muster's blocks
 	block, pluginBlock string        // of slurm.conf and plugstack.conf
+	file, pluginFile   blockFile     // where they are, or go
+	earlierConfig      string        // --config of this node's last installation
 	running            string        // the controller's configuration; empty if it is down
 }
 
@@ -43,12 +45,11 @@ func (s Slurm) readConf(ctx context.Context, in SlurmInstallation) (conf slurmCo
 	if conf.site, err = in.siteCluster(conf.owner); err != nil {
 		return conf, fmt.Errorf("read Slurm's configuration (--conf): %w", err)
 	}
-	if _, conf.block, err = conf.owner.read(in.Conf); err != nil {
-		return conf, err
-	}
-	if _, conf.pluginBlock, err = conf.owner.read(plugstackPath(conf.site)); err != nil {
-		return conf, err
-	}
+	conf.file, conf.block = conf.owner.locate(in.Conf)
+	conf.pluginFile, conf.pluginBlock = conf.owner.locate(plugstackPath(conf.site))
+	var last Slurm
+	_, _ = readRecord(s.Site.Hooks, &last) // a new node has none
+	conf.earlierConfig = last.Site.Config
 	if conf.running, err = in.Running(ctx, conf.site); err != nil && !IsController(conf.site) && (s.Configless || conf.block != "") {
 		err = nil // a node image has no munged, and the controller has already made the decisions
 	}
@@ -94,11 +95,9 @@ func (s Slurm) configure(ctx context.Context, c *Change, conf slurmConf) error {
 		}
 		return filepath.IsAbs(k.Value) && conf.callsHook(k)
 	})
-	plan := s.Site.Plan(conf.site, keys)
+	plan := s.Site.Plan(conf.withoutLaunchers(), keys)
 	c.Notes = append(c.Notes, plan.Notes...)
-	if conf.siteRequiresPlugin() {
-		plan.Plugstack = strings.Replace(plan.Plugstack, "optional ", "required ", 1)
-	}
+	plan.Conf, plan.Plugstack = conf.editedSettings(c, plan.Conf), conf.editedPlugin(c, plan.Plugstack)
 	if plan.NodesFirst && s.Site.Launchers != "" && conf.running != "" && conf.pluginBlock == "" && !s.NodesReady {
 		return ErrNodesFirst
 	}
@@ -119,15 +118,10 @@ func (s Slurm) configure(ctx context.Context, c *Change, conf slurmConf) error {
 			return err
 		}
 	}
-	if err := conf.owner.set(c, conf.in.Conf, plan.Conf); err != nil {
+	if err := conf.owner.set(c, conf.file, plan.Conf); err != nil {
 		return err
 	}
-	return conf.owner.set(c, plugstackPath(conf.site), plan.Plugstack)
-}
-
-// siteRequiresPlugin reports whether the site has made the plug-in 'required'. muster does so only in place of a TaskProlog.
-func (conf slurmConf) siteRequiresPlugin() bool {
-	return strings.HasPrefix(conf.pluginBlock, "required") && slurm.Setting([]byte(conf.site.Conf+"\n"+conf.block), "TaskProlog") != ""
+	return conf.owner.set(c, conf.pluginFile, plan.Plugstack)
 }
 
 // callsHook reports whether the site runs a hook by its own means.
@@ -242,8 +236,11 @@ func (conf slurmConf) undo(ctx context.Context, c *Change) error {
 		c.Note("TaskProlog and Epilog stay for jobs that are running or may have asked for an image (%.200s): %s",
 			strings.Join(slices.Compact(waitFor), ","), next)
 	}
-	if err := conf.owner.set(c, plugstackPath(conf.site), ""); err != nil {
+	if left := conf.outsideBlocks(); left != nil {
+		c.Note("lines outside muster's blocks still name %s: remove them yourself", strings.Join(left, ", "))
+	}
+	if err := conf.owner.set(c, conf.pluginFile, ""); err != nil {
 		return err
 	}
-	return conf.owner.set(c, conf.in.Conf, keep)
+	return conf.owner.set(c, conf.file, keep)
 }

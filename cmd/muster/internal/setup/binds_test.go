@@ -13,7 +13,7 @@ import (
 
 func TestSharedFileSystemsAreBound(t *testing.T) {
 	var mounts []sharedfs.Mount
-	for _, path := range []string{"/a:b", "/apps", "/cvmfs", "/home", "/lustre", "/opt/intel"} {
+	for _, path := range []string{"/a:b", "/a*", "/apps", "/cvmfs", "/home", "/lustre", "/opt/intel"} {
 		mounts = append(mounts, sharedfs.Mount{Path: path, Type: "nfs"})
 	}
 	for text, want := range map[string][]string{

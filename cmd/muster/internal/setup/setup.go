@@ -134,10 +134,11 @@ func (o Options) settings(ctx context.Context, s scheduler) (sections, error) {
 // sharedBinds returns the shared file systems to add to entry.binds.
 func sharedBinds(c *install.Change, e entry.Config, mounts []sharedfs.Mount) (binds []string) {
 	for _, m := range e.Unbound(mounts) {
+		bound := entry.Config{Binds: []string{m.Path}}
 		switch {
 		case m.HidesImage():
 			c.Note("containers do not get %s (%s), which could hide an image's own files: add it to entry.binds if jobs need it", m.Path, m.Type)
-		case strings.ContainsAny(m.Path, ":,") || (entry.Config{Binds: []string{m.Path}}).Check() != nil:
+		case strings.ContainsAny(m.Path, ":,") || bound.Check() != nil || bound.Mistakes() != nil:
 			c.Note("containers do not get %q (%s): add a parent directory to entry.binds", m.Path, m.Type)
 		default:
 			binds = append(binds, m.Path)
