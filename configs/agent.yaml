@@ -146,7 +146,7 @@ hooks:
   # waits up to a minute for the registry's first answer, but never beyond three quarters of Slurm's prolog timeout.
   deadline: 10s
   # How long a job step waits for its image, also through a registry outage. Under Slurm it is capped at 9 minutes,
-  # after which a batch job is requeued.
+  # after which the step fails.
   patience: 15m0s
   # How often in a row a job is requeued after a transient failure before it is held. It waits 2, 8, 32, then 60 minutes.
   retries: 3
