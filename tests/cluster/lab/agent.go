@@ -240,8 +240,13 @@ func (h *Host) Stop() error {
 		h.node.ended()
 		return nil
 	case <-time.After(40 * time.Second):
+		_ = h.Signal(syscall.SIGQUIT)
+		select {
+		case <-h.node.done:
+		case <-time.After(5 * time.Second):
+		}
 		h.Kill()
-		return fmt.Errorf("host %s: its agent did not end within 40 s of SIGTERM", h.Name)
+		return fmt.Errorf("host %s: its agent did not end within 40 s of SIGTERM; its log has the stacks", h.Name)
 	}
 }
 

@@ -16,10 +16,18 @@ import (
 	"github.com/muster-hpc/muster/tests/cluster/lab"
 )
 
+// pickCache returns the agent's cache or, less often, a user's.
+func pickCache(h *lab.Host, r *rand.Rand) string {
+	if r.IntN(4) == 0 {
+		return userCache(h, users[r.IntN(len(users))])
+	}
+	return h.Store()
+}
+
 // pickFile chooses a directory of the cache first, so that every kind of file gets its share.
-func pickFile(h *lab.Host, r *rand.Rand) string {
+func pickFile(cache string, r *rand.Rand) string {
 	byDir := map[string][]string{}
-	filepath.WalkDir(h.Store(), func(path string, d fs.DirEntry, err error) error {
+	filepath.WalkDir(cache, func(path string, d fs.DirEntry, err error) error {
 		if err == nil && d.Type().IsRegular() {
 			byDir[filepath.Dir(path)] = append(byDir[filepath.Dir(path)], path)
 		}
@@ -29,7 +37,7 @@ func pickFile(h *lab.Host, r *rand.Rand) string {
 	if len(dirs) == 0 {
 		return ""
 	}
-	if blobs := filepath.Join(h.Store(), "blobs"); byDir[blobs] != nil {
+	if blobs := filepath.Join(cache, "blobs"); byDir[blobs] != nil {
 		dirs = append(dirs, blobs, blobs)
 	}
 	files := byDir[dirs[r.IntN(len(dirs))]]
@@ -37,7 +45,7 @@ func pickFile(h *lab.Host, r *rand.Rand) string {
 }
 
 func (in *injector) damageFile(h *lab.Host, r *rand.Rand) string {
-	path := pickFile(h, r)
+	path := pickFile(pickCache(h, r), r)
 	f, err := os.OpenFile(path, os.O_RDWR, 0)
 	if err != nil {
 		return ""
@@ -77,7 +85,7 @@ func (in *injector) deleteCache(h *lab.Host, r *rand.Rand) string {
 	return h.Name
 }
 
-// An exposure is the overwriting of a file that the kernel had mapped for a mount.
+// An exposure is the overwriting of a file that the kernel had mapped or bind-mounted for a mount.
 type exposure struct {
 	host  *lab.Host
 	mount string // empty for a copy, which the kernel holds for mounts of the model
@@ -96,6 +104,9 @@ func (e *exposures) add(h *lab.Host, f *os.File) {
 	if kind == "backing" {
 		e.list = append(e.list, exposure{h, "", time.Now()})
 	}
+	for _, target := range bindMounts(h, f.Name()) {
+		e.list = append(e.list, exposure{h, filepath.Dir(filepath.Dir(target)), time.Now()})
+	}
 	st, err := f.Stat()
 	if err != nil || kind != "table" && kind != "ztoc" && kind != "tmp" {
 		return
@@ -106,6 +117,17 @@ func (e *exposures) add(h *lab.Host, f *os.File) {
 			e.list = append(e.list, exposure{h, p.dir, time.Now()})
 		}
 	}
+}
+
+// bindMounts returns where a file of a host's cache is mounted.
+func bindMounts(h *lab.Host, path string) (targets []string) {
+	mounts, _ := os.ReadFile(fmt.Sprintf("/proc/%d/mountinfo", h.PID()))
+	for line := range strings.Lines(string(mounts)) {
+		if fields := strings.Fields(line); strings.HasSuffix(fields[3], strings.TrimPrefix(path, h.Dir)) {
+			targets = append(targets, fields[4])
+		}
+	}
+	return targets
 }
 
 // harmed reports whether a job's mount was exposed since the job began.

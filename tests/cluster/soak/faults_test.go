@@ -57,6 +57,7 @@ var faults = []fault{
 	{"cache damaged", 16, (*injector).damageFile},
 	{"cache deleted", 1, (*injector).deleteCache},
 	{"registry broken", 3, (*injector).breakRegistry},
+	{"metadata changed", 2, (*injector).changeMetadata},
 }
 
 func (in *injector) step() {
@@ -142,6 +143,10 @@ type mountProcess struct {
 	role, dir string
 }
 
+func (p mountProcess) belongsToAgent(h *lab.Host) bool {
+	return strings.HasPrefix(p.dir, h.Dir+"/mounts/")
+}
+
 func mountProcesses(h *lab.Host) (list []mountProcess) {
 	all, _ := filepath.Glob("/proc/[0-9]*/cmdline")
 	for _, name := range all {
@@ -154,9 +159,13 @@ func mountProcesses(h *lab.Host) (list []mountProcess) {
 	return list
 }
 
-// pickMount returns the processes of a mount that has both, in random order.
-func pickMount(h *lab.Host, r *rand.Rand) []mountProcess {
-	all := mountProcesses(h)
+// pickMount returns the processes of a mount that has both, in random order. It spares a user's mount while the command
+// that makes it still runs.
+func (s *site) pickMount(h *lab.Host, r *rand.Rand) []mountProcess {
+	all := slices.DeleteFunc(mountProcesses(h), func(p mountProcess) bool {
+		_, inUse := s.userMounts.Load(p.dir)
+		return !inUse && !p.belongsToAgent(h)
+	})
 	if len(all) == 0 {
 		return nil
 	}
@@ -171,11 +180,11 @@ func pickMount(h *lab.Host, r *rand.Rand) []mountProcess {
 
 // killMount kills one process of a mount or, if the agent can restart them, both.
 func (in *injector) killMount(h *lab.Host, r *rand.Rand) string {
-	victims := pickMount(h, r)
+	victims := in.pickMount(h, r)
 	if victims == nil || in.affected(mountOn(h)) {
 		return ""
 	}
-	if in.affected(agentOf(h)) || r.IntN(3) > 0 {
+	if in.affected(agentOf(h)) || r.IntN(3) > 0 || !victims[0].belongsToAgent(h) {
 		victims = victims[:1]
 	}
 	for _, signal := range []syscall.Signal{syscall.SIGSTOP, syscall.SIGKILL} {
@@ -187,7 +196,7 @@ func (in *injector) killMount(h *lab.Host, r *rand.Rand) string {
 }
 
 func (in *injector) freezeMount(h *lab.Host, r *rand.Rand) string {
-	victims := pickMount(h, r)
+	victims := in.pickMount(h, r)
 	if victims == nil || in.affected(mountOn(h)) {
 		return ""
 	}

@@ -1,6 +1,7 @@
 package soak
 
 import (
+	"cmp"
 	"encoding/base64"
 	"fmt"
 	"math/rand/v2"
@@ -8,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync/atomic"
 
@@ -35,14 +37,35 @@ func (s *site) addUsers() {
 	}
 }
 
-// An image has a layer of its own and, unless it is a model, the base layer.
+// An image has a layer of its own and, unless it is a model or a directory, the base layer.
 type image struct {
-	name     string
-	owner    *user // nil if it is public
-	indexed  bool
-	encoding string // of its own layer; gzip by default
-	small    int    // files of 256 KiB
-	large    int    // files of 9 MiB, which get decompressed copies
+	name      string
+	owner     *user // nil if it is public
+	indexed   bool
+	encoding  string // of its own layer; gzip by default
+	small     int    // files of 256 KiB
+	large     int    // files of 9 MiB, which get decompressed copies
+	directory bool   // on the shared file system, instead of in the registry
+	rebuilds  string // the image in whose repository this one is, and with which it shares most files
+}
+
+// path is the image's name in the registry.
+func (im *image) path() string {
+	if im.rebuilds != "" {
+		return im.rebuilds + ":" + im.name
+	}
+	return im.name + ":latest"
+}
+
+func (s *site) ref(im *image) string {
+	if im.directory {
+		return filepath.Join(s.Dir, "shared", im.name)
+	}
+	return lab.OriginAddr + "/" + im.path()
+}
+
+func imageNamed(name string) *image {
+	return catalog[slices.IndexFunc(catalog, func(im *image) bool { return im.name == name })]
 }
 
 // model has so few files that the kernel reads the copies itself.
@@ -58,18 +81,23 @@ var catalog = []*image{
 	{name: "alice-plain", owner: users[0], small: 50},
 	{name: "alice-indexed", owner: users[0], indexed: true, small: 100},
 	{name: "bob-indexed", owner: users[1], indexed: true, small: 90},
+	{name: "rebuilt", rebuilds: "large-file", indexed: true, small: 22, large: 1},
+	{name: "alice-2", rebuilds: "alice-plain", owner: users[0], indexed: true, small: 40},
+	{name: "data-set", directory: true, small: 30},
+	{name: "bob-data", directory: true, owner: users[1], small: 10, large: 1},
 }
 
-// A file's content follows from its path.
+// A file's content follows from its path and the build that last changed it.
 type file struct {
-	path string
-	size int
+	path  string
+	size  int
+	build string
 }
 
 // content compresses to about half.
 func (f file) content() []byte {
 	var seed [32]byte
-	copy(seed[:], f.path)
+	copy(seed[:], f.path+" "+f.build)
 	b := make([]byte, f.size)
 	rand.NewChaCha8(seed).Read(b)
 	for i := range b {
@@ -80,17 +108,20 @@ func (f file) content() []byte {
 
 func filesIn(dir string, small, large int) (files []file) {
 	for i := range small {
-		files = append(files, file{fmt.Sprintf("%s/%d", dir, i), 256 << 10})
+		files = append(files, file{path: fmt.Sprintf("%s/%d", dir, i), size: 256 << 10})
 	}
 	for i := range large {
-		files = append(files, file{fmt.Sprintf("%s/large%d", dir, i), 9 << 20})
+		files = append(files, file{path: fmt.Sprintf("%s/large%d", dir, i), size: 9 << 20})
 	}
 	return files
 }
 
 func (im *image) layers() [][]file {
-	own := filesIn(im.name, im.small, im.large)
-	if im == model {
+	own := filesIn(cmp.Or(im.rebuilds, im.name), im.small, im.large)
+	if im.rebuilds != "" {
+		own[3].build, own[len(own)/2].build = im.name, im.name
+	}
+	if im == model || im.directory {
 		return [][]file{own}
 	}
 	return [][]file{filesIn("base", 12, 0), own}
@@ -112,19 +143,23 @@ func (s *site) layer(files []file, encoding string) images.Blob {
 	return images.Layer(entries...)
 }
 
-func (s *site) pushImages() {
+func (s *site) publishImages() {
 	for _, im := range catalog {
+		if im.directory {
+			s.writeDirectory(im)
+			continue
+		}
 		layers, layout := im.layers(), s.t.TempDir()
 		blobs := []images.Blob{s.layer(layers[len(layers)-1], im.encoding)}
 		if len(layers) > 1 {
 			blobs = append([]images.Blob{s.layer(layers[0], "")}, blobs...)
 		}
 		s.must(images.WriteLayout(layout, blobs...))
-		_, err := s.Push(s.t.Context(), im.name, layout)
+		_, err := registry.Push(s.t.Context(), s.Direct()+"/"+im.path(), layout, "")
 		s.must(err)
 		if im.indexed {
 			out, err := exec.Command(s.binaries[0], "--store-dir", s.t.TempDir()+"/store", "--origin-plain-http", s.Direct(),
-				"index", "push", "--min-layer", "1", s.Direct()+"/"+im.name+":latest").CombinedOutput()
+				"index", "push", "--min-layer", "1", s.Direct()+"/"+im.path()).CombinedOutput()
 			if err != nil {
 				s.t.Fatalf("index push: %v: %s", err, out)
 			}

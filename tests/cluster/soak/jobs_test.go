@@ -38,6 +38,7 @@ type job struct {
 	ready     string
 	length    time.Duration
 	mustStart bool
+	agentless bool
 }
 
 func (j job) denied() bool { return j.image.owner != nil && j.image.owner != j.user }
@@ -51,6 +52,7 @@ func (s *site) randomJob(r *rand.Rand, name string, length time.Duration) job {
 		j.hosts = append(j.hosts, s.Hosts[i])
 	}
 	j.ready = []string{"mounted", "mounted", "mounted", "complete"}[r.IntN(4)]
+	j.agentless = r.IntN(4) == 0
 	return j
 }
 
@@ -71,44 +73,79 @@ func (s *site) wait(cmd *exec.Cmd) (stdout, stderr string, code int) {
 	return out.String(), strings.TrimSpace(errs.String()), cmd.ProcessState.ExitCode()
 }
 
-// muster runs a command as a user.
-func (s *site) muster(h *lab.Host, u *user, args ...string) (stdout, stderr string, code int) {
-	id := strconv.Itoa(u.uid)
+// muster runs a command as a job's user.
+func (s *site) muster(h *lab.Host, j job, args ...string) (stdout, stderr string, code int) {
+	id := strconv.Itoa(j.user.uid)
 	cmd := h.Command("setpriv", append([]string{"--reuid", id, "--regid", id, "--clear-groups", s.binaries[0], "--quiet"}, args...)...)
-	cmd.Env = append(os.Environ(), "HOME="+s.home(u), "MUSTER_AGENT_SOCKET="+h.Socket(), "MUSTER_ORIGIN_PLAIN_HTTP="+lab.OriginAddr)
+	cmd.Env = append(os.Environ(), "HOME="+s.home(j.user), "MUSTER_AGENT_SOCKET="+h.Socket(), "MUSTER_ORIGIN_PLAIN_HTTP="+lab.OriginAddr)
+	if j.agentless {
+		cmd.Env = append(cmd.Env, stepEnvironment(h, j)...)
+	}
 	return s.wait(cmd)
+}
+
+// runAfterEarlierBuild is run, except that a rebuilt image first gets files to reuse, on one of the job's nodes.
+func (s *site) runAfterEarlierBuild(j job) {
+	if j.image.rebuilds != "" {
+		earlier := j
+		earlier.name, earlier.image = j.name+"-earlier", imageNamed(j.image.rebuilds)
+		earlier.hosts, earlier.ready, earlier.length = j.hosts[:1], "complete", 0
+		s.run(earlier)
+	}
+	s.run(j)
 }
 
 // run stages a job's image, runs its tasks if that succeeds, and releases it.
 func (s *site) run(j job) {
+	if j.agentless {
+		s.runWithoutAgents(j)
+		return
+	}
 	began := time.Now()
 	defer s.unstage(j)
-	stdout, stderr, code := s.muster(j.hosts[0], j.user,
-		"stage", s.Ref(j.image.name), "--json", "--job", j.name, "--hosts", s.Names(j.hosts...), "--ready", j.ready)
+	stdout, stderr, code := s.muster(j.hosts[0], j,
+		"stage", s.ref(j.image), "--json", "--job", j.name, "--hosts", s.Names(j.hosts...), "--ready", j.ready)
 	s.logf("%s: %s of %s on %s, %s: exit %d %s", j.name, j.image.name, j.user.name, s.Names(j.hosts...), j.ready, code, stderr)
+	if !s.started(j, code, stderr) {
+		return
+	}
 	var report control.Report
-	switch {
-	case j.denied() && code == exitUnauthorized:
-		s.count("jobs denied", 1)
-		return
-	case slices.Contains(temporary, code) && !j.mustStart:
-		s.count(fmt.Sprint("jobs deferred with exit ", code), 1)
-		time.Sleep(time.Second)
-		return
-	case code != 0 || j.denied() || json.Unmarshal([]byte(stdout), &report) != nil || len(report.Hosts) != len(j.hosts):
-		s.t.Errorf("%s: stage exited with %d: %s", j.name, code, stderr)
+	if json.Unmarshal([]byte(stdout), &report) != nil || len(report.Hosts) != len(j.hosts) {
+		s.t.Errorf("%s: stage printed %s", j.name, stdout)
 		return
 	}
 	s.count("jobs started", 1)
 	var tasks sync.WaitGroup
 	for _, state := range report.Hosts {
 		h := j.hosts[slices.IndexFunc(j.hosts, func(h *lab.Host) bool { return h.Name == state.Host })]
+		if state.Reused > 0 {
+			s.count("tasks with reused files", 1)
+		}
 		tasks.Go(func() { s.task(j, h, state.Mount, began) })
 	}
 	tasks.Wait()
 }
 
+// started judges the exit code of the command that mounts a job's image.
+func (s *site) started(j job, code int, stderr string) bool {
+	switch {
+	case j.denied() && code == exitUnauthorized:
+		s.count("jobs denied", 1)
+	case slices.Contains(temporary, code) && !j.mustStart:
+		s.count(fmt.Sprint("jobs deferred with exit ", code), 1)
+		time.Sleep(time.Second)
+	case code != 0 || j.denied():
+		s.t.Errorf("%s: exit %d: %s", j.name, code, stderr)
+	default:
+		return true
+	}
+	return false
+}
+
 func (s *site) task(j job, h *lab.Host, mount string, began time.Time) {
+	if j.image.directory {
+		s.count("tasks with a directory", 1)
+	}
 	request, _ := json.Marshal(readRequest{Mount: mount, Image: j.image.name, UID: j.user.uid, Length: j.length})
 	self, _ := os.Executable()
 	cmd := h.Command(self)

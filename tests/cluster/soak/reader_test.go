@@ -44,8 +44,7 @@ func runReader(request string) {
 }
 
 func (q readRequest) read() (verified int, err error) {
-	im := catalog[slices.IndexFunc(catalog, func(im *image) bool { return im.name == q.Image })]
-	files := slices.Concat(im.layers()...)
+	files := slices.Concat(imageNamed(q.Image).layers()...)
 	for end := time.Now().Add(q.Length); time.Now().Before(end); time.Sleep(200 * time.Millisecond) {
 		f := files[rand.IntN(len(files))]
 		if err := q.compare(f); err != nil {

@@ -1,12 +1,13 @@
 // Package soak runs jobs on real agents while seeded faults hit agents, mounts, caches and the registry.
 //
-//  1. Two users keep long and short jobs running on three nodes. The caches cannot hold all images.
+//  1. Two users keep long and short jobs running on three nodes. The caches cannot hold all images, among which are
+//     rebuilt ones and directories. A quarter of the jobs use no agent (agentless_test.go).
 //  2. A job stages its image and then reads it as its user, comparing every byte (reader_test.go). Staging may fail
 //     with a temporary error. Once it has succeeded, no read may fail.
 //  3. Meanwhile one goroutine injects the faults (faults_test.go). The seed fixes their sequence, not their timing.
 //  4. Afterwards every image must work on every node, and nothing may be left behind.
 //
-// The only jobs that may be harmed are those whose mount had a cache file mapped when it was overwritten.
+// The only jobs that may be harmed are those whose mount had a cache file mapped or bind-mounted when it was overwritten.
 //
 // MUSTER_SOAK_FAULTS and MUSTER_SOAK_SEED set the length and the seed.
 package soak
@@ -64,11 +65,12 @@ func setting(t *testing.T, name string, byDefault int) int {
 // A site is the cluster under test.
 type site struct {
 	*lab.Lab
-	t        *testing.T
-	began    time.Time
-	binaries [2]string // the same program twice, so that an upgrade replaces the file that processes run
-	registry *registryAuth
-	exposed  exposures
+	t          *testing.T
+	began      time.Time
+	binaries   [2]string // the same program twice, so that an upgrade replaces the file that processes run
+	registry   *registryAuth
+	exposed    exposures
+	userMounts sync.Map // the mount points that tasks without agents are reading
 
 	mu       sync.Mutex
 	counts   map[string]int
@@ -88,9 +90,9 @@ func (s *site) logf(format string, args ...any) {
 	s.timeline = append(s.timeline, time.Now().UTC().Format("15:04:05.000 ")+fmt.Sprintf(format, args...))
 }
 
-// explainFailure prints each node's last read error, and the timeline.
+// explainFailure prints each node's last read error, and the timeline. So does a run that keeps its logs.
 func (s *site) explainFailure() {
-	if !s.t.Failed() {
+	if !s.t.Failed() && os.Getenv("MUSTER_SOAK_KEEP") == "" {
 		return
 	}
 	for _, h := range s.Hosts {
@@ -130,8 +132,9 @@ func newSite(t *testing.T) *site {
 		t.Log("the logs stay in", dir)
 	}
 	s.registry.forwardTo(s.Direct())
-	s.pushImages()
+	s.publishImages()
 	s.addUsers()
+	s.allowUserMounts()
 	for _, h := range s.Hosts {
 		s.must(h.Start(t.Context(), s.agentOptions(0)))
 	}
@@ -155,7 +158,7 @@ func TestSoak(t *testing.T) {
 		r := rand.New(rand.NewPCG(seed, uint64(i+1)))
 		jobs.Go(func() {
 			for n := 0; ctx.Err() == nil; n++ {
-				s.run(s.randomJob(r, fmt.Sprintf("job%d-%d", i, n), length))
+				s.runAfterEarlierBuild(s.randomJob(r, fmt.Sprintf("job%d-%d", i, n), length))
 			}
 		})
 	}
@@ -177,7 +180,7 @@ func TestSoak(t *testing.T) {
 	}
 }
 
-// checkHealed runs every image on all nodes, without faults.
+// checkHealed runs every image on all nodes, without faults, and one on each user's own caches.
 func (s *site) checkHealed() {
 	for _, im := range catalog {
 		j := job{name: "final-" + im.name, user: users[0], image: im, hosts: s.Hosts, ready: "complete", mustStart: true}
@@ -185,6 +188,9 @@ func (s *site) checkHealed() {
 			j.user = im.owner
 		}
 		s.run(j)
+	}
+	for i, name := range []string{"rebuilt", "bob-data"} {
+		s.run(job{name: "final-agentless", user: users[i], image: imageNamed(name), hosts: s.Hosts, agentless: true, mustStart: true})
 	}
 }
 
