@@ -93,7 +93,7 @@ e2e-kubernetes:
 # Debian's kernels under qemu's software emulation.
 e2e-kernels:
 	tests/setup kernels
-	tests/setup-tools linux-5.10 linux-6.1 linux-6.12 linux-arm64-16k
+	tests/setup-tools linux-5.10 linux-6.1 linux-6.12 linux-arm64-16k linux-nfs
 	MUSTER_KERNELS=1 $(GO) run ./tests/gate -timeout 40m ./tests/kernels
 
 # Jobs on real agents under seeded faults. 'make test-full' runs 100 of them.

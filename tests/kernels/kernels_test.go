@@ -1,5 +1,6 @@
 // Package kernels boots Debian's kernels under qemu's software emulation, and uses muster in them as an ordinary user.
-// 'make e2e-kernels' runs it. A guest has busybox, muster and a small image in its initramfs, and no network device.
+// 'make e2e-kernels' runs it. A guest has busybox, muster and a small image in its initramfs. Only those of the NFS
+// site have a network device, which leads to each other and nowhere else.
 package kernels
 
 import (
@@ -25,7 +26,7 @@ import (
 type guest struct {
 	name    string // in tests/setup-tools
 	arch    string
-	cmdline string // rootfs and cgroups are for testdata/init
+	cmdline string // rootfs, cgroups and role are for testdata/init
 	disk    bool   // has ext4 on /var/tmp
 	want    results
 }
@@ -61,10 +62,14 @@ var guests = []guest{
 	}},
 }
 
-func TestKernels(t *testing.T) {
+func needsQEMU(t *testing.T) {
 	if os.Getenv("MUSTER_KERNELS") == "" {
 		t.Skip("needs qemu and several minutes: run 'make e2e-kernels'")
 	}
+}
+
+func TestKernels(t *testing.T) {
+	needsQEMU(t)
 	data := make([]byte, 3<<20+12345) // ends within a page
 	_, _ = rand.NewChaCha8([32]byte{}).Read(data)
 	sum := fmt.Sprintf("%.8x", sha256.Sum256(data))
@@ -77,7 +82,7 @@ func TestKernels(t *testing.T) {
 				"step-named": "kept", "doctor": healthy, "leftovers": "",
 			}
 			maps.Copy(want, g.want)
-			console := g.boot(t, g.initramfs(t, data))
+			console := run(t, g.command(t, initramfs(t, g.root(t, data)))...)
 			got := results{}
 			for _, m := range regexp.MustCompile(`(?m)^RESULT (\S+):(.*)$`).FindAllStringSubmatch(console, -1) {
 				got[m[1]] = strings.TrimSpace(m[2])
@@ -94,8 +99,8 @@ func TestKernels(t *testing.T) {
 	}
 }
 
-// initramfs returns the guest's archive. Its image, an OCI layout and a squashfs file, has data in /data.
-func (g guest) initramfs(t *testing.T, data []byte) string {
+// root returns a directory with the guest's files. Its image, an OCI layout and a squashfs file, has data in /data.
+func (g guest) root(t *testing.T, data []byte) string {
 	dir := t.TempDir()
 	root := filepath.Join(dir, "root")
 	run(t, "cp", "-a", tools.Dir(t, g.name)+"/root", root)
@@ -124,19 +129,23 @@ func (g guest) initramfs(t *testing.T, data []byte) string {
 	if err := os.WriteFile(dir+"/image.tar", images.Tar(entries...), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	run(t, "sh", "-ec", `cp testdata/init "$0"; cp testdata/checks testdata/lib "$0/guest"; cd "$0"
+	run(t, "sh", "-ec", `cp testdata/* "$0/guest"; cd "$0"; mv guest/init .
 		mksquashfs - guest/image.sqsh -tar -quiet -no-progress -root-mode 755 <../image.tar
-		mkdir etc
+		mkdir -p etc
 		printf 'root:x:0:0::/run:/bin/sh\nuser:x:1000:1000::/home/user:/bin/sh\n' >etc/passwd
 		printf 'root:x:0:\nuser:x:1000:\n' >etc/group
-		echo '127.0.0.1 localhost guest' >etc/hosts
-		chmod -R a+rX .; chmod 755 init
-		find . | cpio --quiet -o -H newc -R 0:0 >../initramfs`, root)
-	return filepath.Join(dir, "initramfs")
+		echo '127.0.0.1 localhost guest' >etc/hosts`, root)
+	return root
 }
 
-// boot returns what the guest has printed when it powers off.
-func (g guest) boot(t *testing.T, initramfs string) string {
+func initramfs(t *testing.T, root string) string {
+	run(t, "sh", "-ec", `cd "$0"; chmod -R a+rX .; chmod 755 init
+		find . | cpio --quiet -o -H newc -R 0:0 >../initramfs`, root)
+	return filepath.Join(root, "../initramfs")
+}
+
+// command returns the command that boots the guest, with the console on its standard input and output.
+func (g guest) command(t *testing.T, initramfs string) []string {
 	qemu := map[string]string{
 		"amd64": "qemu-system-x86_64 -cpu qemu64",
 		"arm64": "qemu-system-aarch64 -machine virt -cpu neoverse-n1", // has 16 KiB pages
@@ -150,7 +159,7 @@ func (g guest) boot(t *testing.T, initramfs string) string {
 		run(t, "mkfs.ext4", "-q", disk, "2G")
 		args = append(args, "-drive", "if=none,id=disk,format=raw,cache=unsafe,file="+disk, "-device", "nvme,serial=1,drive=disk")
 	}
-	return run(t, args...)
+	return args
 }
 
 func run(t *testing.T, args ...string) string {
