@@ -37,13 +37,15 @@ func exitCode(err error) int {
 	return control.CodeUnreachable
 }
 
-func newWorld(t *testing.T, nodes int) *world {
+// newWorld starts nodes n0, n1 and so on. All are seeds unless some are named.
+func newWorld(t *testing.T, nodes int, seeds ...string) *world {
 	w := &world{t: t, registry: nodetest.NewRegistry(t, image.WholeBelow), network: peer.NewMemory(), resolvers: map[string]*Resolver{}}
 	var names []string
 	for i := range nodes {
 		names = append(names, fmt.Sprint("n", i))
 	}
 	w.hosts = nodetest.Start(t, w.network, func(n *nodetest.Node) {
+		n.Seed = func(name string) bool { return len(seeds) == 0 || slices.Contains(seeds, name) }
 		allowed := func(string) error { return nil }
 		r := New(t.Context(), Options{
 			Node: n.Node, Authz: n.Authz, Image: image.Options{Store: n.Cache.Store}, Repository: w.registry.Repository,
