@@ -65,8 +65,8 @@ func (a *app) mountCommand() *cobra.Command {
 IMAGE is an image or artifact in a registry (ghcr.io/org/model:1, oras://ghcr.io/org/app:1), an OCI layout
 (oci:DIR[:TAG]), an image file (app.sif, app.sqsh, docker-archive:app.tar, oci-archive:app.tar) or a directory (./model).
 
-The mount is read-only, nosuid and nodev. If root mounts it, files keep their owners and all users have access.
-Otherwise only the calling user has access, and owns every file.
+The mount is read-only, nosuid and nodev. If root mounts it, files keep their owners and all users have access, unless
+a source directory denies it. Otherwise only the calling user has access, and owns every file.
 
 With --squashfs, DIR contains only image.sqsh: the image as a squashfs, for runtimes that need a file.
 That file is generated on demand and takes no disk space.
@@ -318,9 +318,13 @@ func buildMount(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 	}
 	// Opening took more memory than serving does; what it left goes back before the mount idles for days.
 	debug.FreeOSMemory()
+	options := mountOptions(q.Image, q.SELinux)
+	if q.Squashfs && exposesDirectory(img.Image) {
+		options.AllowOther = false
+	}
 	return &mountd.Source{
 		Config: img.ServerConfig(image.ServerOptions{Cores: q.Config.Cores}),
-		Mount:  mountOptions(q.Image, q.SELinux), Table: img.TableFile(), State: state, Close: img.Close,
+		Mount:  options, Table: img.TableFile(), State: state, Close: img.Close,
 		Serving: func(ctx context.Context, s *lazyfs.Server) { img.Guess(ctx, s) },
 	}, nil
 }

@@ -105,3 +105,15 @@ func TestRootsMountGivesNoMoreAccessThanItsSource(t *testing.T) {
 		}
 	}
 }
+
+func TestRootsSquashfsOfAPrivateDirectoryIsPrivate(t *testing.T) {
+	newHost(t, 0).script(`
+		try() {
+			muster mount --squashfs ./d m; cat m/image.sqsh >/dev/null
+			setpriv --reuid 47110 --regid 47110 --clear-groups cat m/image.sqsh >/dev/null && echo -n 'read ' || echo -n 'denied '
+			muster umount m
+		}
+		umask 022; random d/file 1k; try
+		chmod 700 d; try
+		chmod 755 d; chmod 600 d/file; try`, "read denied denied")
+}
