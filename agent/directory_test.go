@@ -216,3 +216,19 @@ func TestDirectoryInASquashfsIsNamedByItsContent(t *testing.T) {
 		t.Errorf("its layer is %s", layer.Digest)
 	}
 }
+
+func TestCachedFileShowsItsCurrentTime(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	w.model(lazyfs.MinBacking)
+	nodes := w.swarm(1, w.withMounts)
+	for _, want := range []time.Time{time.Unix(1e9, 0), time.Unix(2e9, 0)} {
+		w.must(os.Chtimes(w.image+"/sub/c.bin", want, want))
+		info, err := os.Stat(w.mountAll(nodes, "job", control.Complete).Hosts[0].Mount + "/sub/c.bin")
+		w.unstage(nodes[0], "job")
+		w.must(err)
+		if !info.ModTime().Equal(want) {
+			t.Errorf("modified at %v, want %v", info.ModTime(), want)
+		}
+	}
+}

@@ -69,7 +69,7 @@ func bindFile(dir, name, source string, f *os.File) error {
 	}
 	const execute = 0o100
 	if fs.Type != unix.FUSE_SUPER_MAGIC || from.Ino != want.Ino || to.Mode&unix.S_IFMT != unix.S_IFREG ||
-		to.Size != from.Size || to.Mode&execute != from.Mode&execute {
+		to.Size != from.Size || to.Mtim.Sec != from.Mtim.Sec || to.Mode&execute != from.Mode&execute {
 		return nil
 	}
 	return unix.Mount(fmt.Sprint("/proc/self/fd/", src.Fd()), fmt.Sprint("/proc/self/fd/", dst), "", unix.MS_BIND, "")
