@@ -14,6 +14,8 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/daemon"
 	"github.com/muster-hpc/muster/cmd/muster/internal/enroll"
 	"github.com/muster-hpc/muster/cmd/muster/internal/install"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/prolog"
 	"github.com/muster-hpc/muster/cmd/muster/internal/setup"
 	"github.com/muster-hpc/muster/cmd/muster/internal/topology"
 	"github.com/muster-hpc/muster/peer"
@@ -62,8 +64,7 @@ func (a *app) agent(cmd *cobra.Command) (err error) {
 		return err
 	}
 	defer o.MountLog.Close()
-	hooks := a.hookRunner()
-	o.OwnerCredentials = hooks.OwnerCredentials
+	o.OwnerCredentials = job.Lookup{}.OwnerCredentials
 	d, err := daemon.New(o)
 	if err != nil {
 		return err
@@ -74,7 +75,7 @@ func (a *app) agent(cmd *cobra.Command) (err error) {
 	if a.cfg.Cluster.Issuer != "" {
 		go enroll.KeepRenewed(ctx, a.cfg.Cluster.Issuer, a.cfg.Cluster.Keys, o.Identity, setup.SiteMunge, d.ReloadKeys)
 	}
-	hooks.Settings = d.Settings
+	hooks := prolog.Server{Call: *a.hookCall(), Settings: d.Settings}
 	go hooks.Serve(ctx)
 	return d.Run(ctx, signals)
 }

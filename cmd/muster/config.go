@@ -12,8 +12,8 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
-	"github.com/muster-hpc/muster/cmd/muster/internal/hooks"
 	"github.com/muster-hpc/muster/cmd/muster/internal/render"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/step"
 )
 
 // Short names for what most commands use of the config package.
@@ -70,7 +70,7 @@ func (a *app) configure(cmd *cobra.Command) (err error) {
 	}
 	if err != nil {
 		if cmd.Name() == "step" {
-			hooks.RefuseStep(a.out, err)
+			step.RefuseStep(a.out, err)
 		}
 		return usage(err)
 	}

@@ -17,7 +17,7 @@ import (
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/daemon"
-	"github.com/muster-hpc/muster/cmd/muster/internal/hooks"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/step"
 	"github.com/muster-hpc/muster/costmodel"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/peer"
@@ -65,7 +65,7 @@ var exitCodes = []struct {
 }
 
 // errSaid is an error that was already told to the user: only its exit code is left.
-var errSaid = hooks.ErrReported
+var errSaid = step.ErrReported
 
 // A coded is an error whose exit code is known where it arises.
 type coded struct {

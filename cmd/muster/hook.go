@@ -7,7 +7,11 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/cmd/muster/internal/hooks"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/controller"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/importer"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/prolog"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/step"
 )
 
 func (a *app) hookCommand() *cobra.Command {
@@ -29,13 +33,13 @@ func (a *app) slurmHooks() *cobra.Command {
 or without the plug-in with --comment=image=REF.`,
 	}
 	c.AddCommand(
-		a.hook("prolog", "Prolog: mount the job's image on this node", (*hooks.Runner).SlurmProlog),
-		a.hook("epilog", "Epilog: release the job's images on this node", (*hooks.Runner).SlurmEpilog),
-		a.hook("prolog-ctld", "PrologSlurmctld: start prefetching, or hold a job with an invalid image", (*hooks.Runner).SlurmPrologCtld),
-		a.hook("epilog-ctld", "EpilogSlurmctld: cancel prefetching for a job that has ended", (*hooks.Runner).SlurmEpilogCtld),
-		a.hook("resume", "from ResumeProgram: start prefetching on nodes that boot for a job", (*hooks.Runner).SlurmResume),
-		a.hook("watch", "service on the controller: prefetch for jobs that are about to start", (*hooks.Runner).SlurmWatch),
-		a.hook("step", "for the plug-in: create a step's container", (*hooks.Runner).SlurmStep),
+		hookSubcommand(a, "prolog", "Prolog: mount the job's image on this node", prolog.New, (*prolog.Hooks).SlurmProlog),
+		hookSubcommand(a, "epilog", "Epilog: release the job's images on this node", prolog.New, (*prolog.Hooks).SlurmEpilog),
+		hookSubcommand(a, "prolog-ctld", "PrologSlurmctld: start prefetching, or hold a job with an invalid image", controller.New, (*controller.Hooks).SlurmPrologCtld),
+		hookSubcommand(a, "epilog-ctld", "EpilogSlurmctld: cancel prefetching for a job that has ended", controller.New, (*controller.Hooks).SlurmEpilogCtld),
+		hookSubcommand(a, "resume", "from ResumeProgram: start prefetching on nodes that boot for a job", controller.New, (*controller.Hooks).SlurmResume),
+		hookSubcommand(a, "watch", "service on the controller: prefetch for jobs that are about to start", controller.New, (*controller.Hooks).SlurmWatch),
+		hookSubcommand(a, "step", "for the plug-in: create a step's container", step.New, (*step.Hooks).SlurmStep),
 	)
 	return c
 }
@@ -48,21 +52,21 @@ func (a *app) fluxHooks() *cobra.Command {
 --setattr=system.muster.image=REF.`,
 	}
 	c.AddCommand(
-		a.hook("prolog", "job-manager.prolog: mount the job's image on this node", (*hooks.Runner).FluxProlog),
-		a.hook("epilog", "job-manager.epilog: release the job's images on this node", (*hooks.Runner).FluxEpilog),
-		a.hook("housekeeping", "job-manager.housekeeping: release what an epilog left, and trim the cache", (*hooks.Runner).FluxHousekeeping),
-		a.hook("step", "for the shell plug-in: create a job's container", (*hooks.Runner).FluxStep),
-		a.hook("watch", "service of the instance owner: prefetch for pending jobs, reject invalid images", (*hooks.Runner).FluxWatch),
+		hookSubcommand(a, "prolog", "job-manager.prolog: mount the job's image on this node", prolog.New, (*prolog.Hooks).FluxProlog),
+		hookSubcommand(a, "epilog", "job-manager.epilog: release the job's images on this node", prolog.New, (*prolog.Hooks).FluxEpilog),
+		hookSubcommand(a, "housekeeping", "job-manager.housekeeping: release what an epilog left, and trim the cache", prolog.New, (*prolog.Hooks).FluxHousekeeping),
+		hookSubcommand(a, "step", "for the shell plug-in: create a job's container", step.New, (*step.Hooks).FluxStep),
+		hookSubcommand(a, "watch", "service of the instance owner: prefetch for pending jobs, reject invalid images", controller.New, (*controller.Hooks).FluxWatch),
 	)
 	return c
 }
 
-// hook makes a command of a hook. Hooks take no arguments.
-func (a *app) hook(use, short string, run func(*hooks.Runner, context.Context) error) *cobra.Command {
+// hookSubcommand makes a command of a hook. Hooks take no arguments.
+func hookSubcommand[H any](a *app, use, short string, create func(*hook.Call) H, run func(H, context.Context) error) *cobra.Command {
 	return &cobra.Command{
 		Use: use, Short: short, Args: arguments(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return run(a.hookRunner(), cmd.Context())
+			return run(create(a.hookCall()), cmd.Context())
 		},
 	}
 }
@@ -118,21 +122,22 @@ If no agent is running, the image is mounted for the user alone.`,
 			Use: "get docker://[USER@][REGISTRY#]IMAGE[:TAG]", Short: "print the path of an image's squashfs file",
 			Args: arguments(cobra.ExactArgs(1)),
 			RunE: func(cmd *cobra.Command, args []string) error {
-				return a.hookRunner().ImporterGet(cmd.Context(), args[0])
+				hooks := importer.New(a.hookCall())
+				hooks.MountSquashfs = func(ctx context.Context, image, dir string) error {
+					_, err := a.mount(ctx, image, dir, imageFlags{}, mountFlags{squashfs: true})
+					return err
+				}
+				return hooks.Get(cmd.Context(), args[0])
 			},
 		},
-		a.hook("release", "release the image; safe to call at any time, and repeatedly", (*hooks.Runner).ImporterRelease),
+		hookSubcommand(a, "release", "release the image; safe to call at any time, and repeatedly", importer.New, (*importer.Hooks).Release),
 	)
 	return c
 }
 
-func (a *app) hookRunner() *hooks.Runner {
-	return &hooks.Runner{
+func (a *app) hookCall() *hook.Call {
+	return &hook.Call{
 		Config: a.cfg, ConfigFile: a.configFile, Snapshot: a.snapshot, Out: a.out, Err: a.err, Client: a.control,
 		Credentials: a.userSecret, ExitCode: exitCode,
-		MountSquashfs: func(ctx context.Context, image, dir string) error {
-			_, err := a.mount(ctx, image, dir, imageFlags{}, mountFlags{squashfs: true})
-			return err
-		},
 	}
 }

@@ -7,8 +7,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/hooks"
 	"github.com/muster-hpc/muster/cmd/muster/internal/install"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/jobhooks/slurm"
 )
 
@@ -100,7 +100,7 @@ func (a *app) slurmFlags(cmd *cobra.Command, s *install.Slurm) (complete func() 
 		if f.Changed("pyxis") {
 			s.Pyxis = pyxis
 		}
-		s.Site.Config, s.Site.Jobs, s.Site.Socket = a.configFile, a.cfg.Hooks.Jobs, hooks.Socket(a.cfg.Agent.Socket)
+		s.Site.Config, s.Site.Jobs, s.Site.Socket = a.configFile, a.cfg.Hooks.Jobs, hook.Socket(a.cfg.Agent.Socket)
 		s.Site.Muster, err = os.Executable()
 		return err
 	}

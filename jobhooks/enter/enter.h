@@ -1,7 +1,7 @@
 // How a scheduler's plug-in enters a container. Included by slurm/spank and flux/shell.
 //
 //  1. enter_ask runs "muster hook SCHEDULER step" as the user, once per step and node. That creates user and mount
-//     namespaces with the image as their root, and answers in lines (see cmd/muster/internal/hooks/step.go). enter_ask
+//     namespaces with the image as their root, and answers in lines (see cmd/muster/internal/scheduler/step/step.go). enter_ask
 //     opens the namespaces and lets muster exit, unless it asks to stay until the step ends.
 //  2. enter_join joins the namespaces in a task, between fork and exec. A task that cannot join exits there: it never
 //     runs outside its image.

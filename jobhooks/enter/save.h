@@ -1,6 +1,6 @@
 // Saving a container when its tasks have ended. Schedulers ignore failures of their exit hooks, so the only way to fail
 // the step is a task's exit status: each task of such a step gets a parent that reports to muster before it exits.
-// The other end is cmd/muster/internal/hooks/save.go.
+// The other end is cmd/muster/internal/scheduler/step/save.go.
 
 #pragma once
 

@@ -3,7 +3,7 @@
 //	ask SOCKET MUSTER [--config FILE] hook slurm NAME
 //
 // Starting muster takes longer than most hooks have to do, and a job waits for its nodes' prologs. So this hands the arguments and the environment to the
-// agent, which runs the hook within itself (cmd/muster/internal/hooks/server.go). Where no agent takes it, or one that has taken it falls silent, muster is run after all:
+// agent, which runs the hook within itself (cmd/muster/internal/scheduler/prolog/server.go). Where no agent takes it, or one that has taken it falls silent, muster is run after all:
 // hooks may be run twice.
 //
 // What the agent answers is for standard error, but for a zero and the byte behind it: "+", it is still at it, or the exit code's digit.

@@ -6,8 +6,8 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/runtime"
-	"github.com/muster-hpc/muster/cmd/muster/internal/hooks"
 	"github.com/muster-hpc/muster/cmd/muster/internal/install"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 )
 
 const installProfile = "run 'muster install apparmor' as root"
@@ -16,7 +16,7 @@ const installProfile = "run 'muster install apparmor' as root"
 func (d *doctor) containers(ctx context.Context, kernel string) {
 	o := runtime.ProbeOptions{
 		Scratch: d.Config.Hooks.Containers, WritableSize: int64(d.Config.Run.WritableSize),
-		Layers: hooks.NamedLayers(d.Config.Hooks.Containers),
+		Layers: job.NamedLayers(d.Config.Hooks.Containers),
 	}
 	s, err := runtime.Probe(ctx, "/proc/self/exe", o)
 	if err != nil {

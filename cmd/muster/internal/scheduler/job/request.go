@@ -1,0 +1,151 @@
+// Package job is what the hooks share about a job: its request, its record on a node, its user's credentials, and the
+// staging and release of its images.
+package job
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/dialect"
+	"github.com/muster-hpc/muster/cmd/muster/internal/jobopts"
+	"github.com/muster-hpc/muster/jobhooks"
+	"github.com/muster-hpc/muster/jobhooks/flux"
+	"github.com/muster-hpc/muster/jobhooks/slurm"
+)
+
+// A Request is what a job or one of its steps asks for.
+type Request struct {
+	jobhooks.Job   // Image, Ready and Hosts are the step's own
+	Options        jobopts.Options
+	Dir            string   // working directory on the host
+	Environ        []string // the job's environment
+	HostPaths      []string // what the scheduler needs in the container; missing paths are skipped
+	Tasks          dialect.Tasks
+	InheritedImage bool // the image is the job's; the step named none
+	RereadMounts   bool // use the files and directories of Options.Mounts as they are now
+}
+
+// EnsureHome supplies HOME to a job that exports none.
+func (s *Request) EnsureHome(ctx context.Context) {
+	if s.Getenv("HOME") != "" {
+		return
+	}
+	if who, ok := AccountOf(ctx, s.UID); ok {
+		s.Environ = append(s.Environ, "HOME="+who.Home)
+	}
+}
+
+// expandHome resolves the ~/ of an image file, which shells leave alone in --image=~/app.sif. The hook's own home
+// directory is not the user's.
+func (s *Request) expandHome(image string) string {
+	archive, path, ok := strings.Cut(image, "~/")
+	if !ok || archive != "" && !strings.HasSuffix(archive, "-archive:") {
+		return image
+	}
+	s.EnsureHome(context.Background())
+	return archive + cmp.Or(s.Getenv("HOME"), "./~") + "/" + path // the controller may not know the user
+}
+
+// ConfigureFlux applies the inherited settings and then the jobspec's, and returns both. Errors match ErrNoImage or
+// ErrImage.
+func (s *Request) ConfigureFlux(spec *flux.Spec, inherited []jobopts.Setting) ([]jobopts.Setting, error) {
+	options, err := spec.Options()
+	if err != nil {
+		return nil, err
+	}
+	var own []jobopts.Setting
+	for _, key := range slices.Sorted(maps.Keys(options)) {
+		own = append(own, jobopts.Setting{Name: "muster." + key, Value: options[key]})
+	}
+	settings := jobopts.Inherit(inherited, own)
+	s.InheritedImage, s.RereadMounts = !jobopts.Has(own, "image"), jobopts.Has(own, "mount")
+	switch {
+	case len(settings) == 0:
+		err = jobhooks.ErrNoImage
+	case jobopts.Has(own, "readonly") && jobopts.Has(own, "writable"): // a jobspec does not say which came last
+		err = errors.New("muster.readonly and muster.writable exclude each other")
+	default:
+		err = s.Configure(settings)
+	}
+	if err != nil && !errors.Is(err, jobhooks.ErrNoImage) {
+		err = invalidRequest{err}
+	}
+	return settings, err
+}
+
+// invalidRequest makes an error in a job's options count as an invalid image, which holds the job.
+type invalidRequest struct{ error }
+
+// Invalid marks an error as one in a job's options.
+func Invalid(err error) error { return invalidRequest{err} }
+
+func (invalidRequest) Is(target error) bool { return target == jobhooks.ErrImage }
+
+// SingleOptions encodes the options of an older plug-in, which passes each in a variable of its own. Nodes keep such a
+// plug-in until 'muster install slurm' runs again, and queued jobs keep what it set.
+func SingleOptions(getenv func(string) string, prefix string) string {
+	var settings []jobopts.Setting
+	for _, o := range [][2]string{{"image", slurm.VarImage}, {"image-ready", slurm.VarReady}, {"image-bind", "MUSTER_BIND"}} {
+		if v := getenv(prefix + o[1]); v != "" {
+			settings = append(settings, jobopts.Setting{Name: o[0], Value: v})
+		}
+	}
+	return jobopts.Encode(settings)
+}
+
+// ParsesAsReference is the parser that jobhooks.CheckImage takes.
+func ParsesAsReference(s string) error {
+	_, err := origin.ParseReference(strings.Replace(s, "~/", "/", 1)) // a prolog has no home directory; see expandHome
+	return err
+}
+
+// Configure sets the step's options and image. Dir must be set.
+func (s *Request) Configure(settings []jobopts.Setting) (err error) {
+	if s.Options, err = jobopts.Parse(settings, s.Dir); err != nil {
+		return err
+	}
+	for i, m := range s.Options.Mounts {
+		if s.Options.Mounts[i].Image, err = ResolveImage(s.expandHome(m.Image), s.Dir); err != nil {
+			return err
+		}
+	}
+	s.Image, s.Ready = s.Options.Image, s.Options.Ready
+	switch {
+	case s.Image == "none":
+		return jobhooks.ErrNoImage
+	case s.Image != "":
+		s.Image, err = ResolveImage(s.expandHome(s.Image), s.Dir)
+	case s.Options.Name == "":
+		err = errors.New("container options need an image, or the name of an existing container")
+	}
+	return err
+}
+
+// Getenv returns a variable of the job's environment.
+func (s *Request) Getenv(name string) string {
+	return runtime.Getenv(s.Environ, name)
+}
+
+// ResolveImage validates what a user asked for, and makes the path of an image file absolute.
+func ResolveImage(image, dir string) (string, error) {
+	err := jobhooks.CheckImageOrFile(image, func(s string) error {
+		ref, err := origin.ParseReferenceIn(s, dir)
+		if err == nil && (ref.File != "" || strings.Contains(s, "#")) {
+			image = ref.String()
+		}
+		return err
+	})
+	return image, err
+}
+
+// IsImageFile reports whether an image is a file or a directory.
+func IsImageFile(image string) bool {
+	ref, err := origin.ParseReferenceIn(image, "/")
+	return err == nil && ref.File != ""
+}

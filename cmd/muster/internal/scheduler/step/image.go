@@ -1,0 +1,132 @@
+package step
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"hash/fnv"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
+	"github.com/muster-hpc/muster/lazyfs"
+)
+
+// revision names the version of an image file or directory that the step is to see: an earlier step may have changed it.
+// It returns "" for anything else, and leaves reporting errors to the agent.
+//
+// Only a listing shows whether a file in a directory was overwritten, and only one node should make it. So the step gets one
+// of its own, unless the directory is the root of a container that outlives the step.
+func (s *step) revision(image string) string {
+	ref, _ := origin.ParseReference(image)
+	f, err := os.OpenFile(ref.File, os.O_RDONLY|syscall.O_NONBLOCK, 0) // unlike stat, this revalidates NFS's cache
+	if err != nil {
+		return ""
+	}
+	defer f.Close()
+	st, err := f.Stat()
+	if err != nil {
+		return ""
+	}
+	if st.IsDir() && s.Number != "" && (image != s.Image || !s.InheritedImage && s.Options.Name == "") {
+		return s.listingRevision()
+	}
+	revision := fmt.Sprintf("%d-%d", st.Size(), st.ModTime().UnixNano())
+	if st.IsDir() {
+		return revision
+	}
+	// Another build may have the same size and time. Its ctime tells, unless the nodes may have their own copies.
+	if len(s.Hosts) == 1 || onSharedFileSystem(ref.File) {
+		return fmt.Sprintf("%s-%d", revision, st.Sys().(*syscall.Stat_t).Ctim.Nano())
+	}
+	sum := fnv.New64a()
+	for _, at := range []int64{0, max(0, st.Size()-revisionSample)} {
+		_, _ = io.Copy(sum, io.NewSectionReader(f, at, revisionSample))
+	}
+	return fmt.Sprintf("%s-%x", revision, sum.Sum64())
+}
+
+// revisionSample is how many bytes at each end of an image file, where its headers and tables are, identify a local copy.
+const revisionSample = 64 << 10
+
+func onSharedFileSystem(file string) bool {
+	file, _ = filepath.EvalSymlinks(file)
+	return slices.ContainsFunc(sharedfs.Mounted(), func(m sharedfs.Mount) bool { return strings.HasPrefix(file, m.Path+"/") })
+}
+
+func (s *step) listingRevision() string { return "step " + s.Number }
+
+// releaseListings unmounts the directories that were staged for this step alone. If that fails, the epilog does it.
+func (r *Hooks) releaseListings(ctx context.Context, s *step) {
+	if !s.listed {
+		return
+	}
+	s.listed = false
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), job.ReleaseTimeout)
+	defer cancel()
+	if err := r.stager.Unstage(ctx, control.UnstageRequest{Job: s.Stage(), Revision: s.listingRevision(), Here: true, Spare: true}); err != nil {
+		r.Logf("job %s: %v", s.ID, err)
+	}
+}
+
+// rootTree returns the mounted image of the step's container. If that has a name, it is opened as named.
+func (r *Hooks) rootTree(ctx context.Context, s *step, named *namedContainer) (string, error) {
+	mount := func() (string, error) { return r.mountedImage(ctx, s, s.Image) }
+	if s.Options.Name == "" {
+		return mount()
+	}
+	tree, err := named.open(ctx, job.ContainersDir(r.Call, s.Job), s, mount)
+	if err == nil {
+		err = checkMounted(tree, s.Here)
+	}
+	if err != nil {
+		return "", fmt.Errorf("container %q on node %s: %w", s.Options.Name, s.Here, err)
+	}
+	return tree, nil
+}
+
+// mountedImage returns where an image is mounted for the step's job, staging it unless the prolog has.
+func (r *Hooks) mountedImage(ctx context.Context, s *step, image string) (string, error) {
+	record, err := job.ReadRecord(r.records.Path(s.Stage()) + job.UserSuffix)
+	if err != nil {
+		return "", fmt.Errorf("image %s: reading the prolog's record: %w", image, err)
+	}
+	j := s.Job
+	j.Image = image
+	if record.Image != image || s.Reread && job.IsImageFile(image) {
+		record = job.Record{}
+		if image == s.Image || s.RereadMounts {
+			j.Revision = s.revision(image)
+		}
+	}
+	if record.Error != "" && record.Code != control.CodeUnauthorized { // the job's environment may have other credentials
+		return "", errors.New(strings.TrimPrefix(record.Error, "muster: "))
+	}
+	tree := record.Rootfs
+	if tree == "" {
+		if tree, err = r.stageAsUser(ctx, s, j); err != nil {
+			return "", err
+		}
+		s.listed = s.listed || j.Revision == s.listingRevision() // an agent without directories would release the whole job
+	}
+	if err := checkMounted(tree, s.Here); err != nil {
+		return "", fmt.Errorf("image %s: %w", image, err)
+	}
+	return tree, nil
+}
+
+// checkMounted keeps a step from entering the empty directory under a mount that it cannot see.
+func checkMounted(tree, node string) error {
+	if _, err := lazyfs.Mounted(tree); err != nil {
+		return fmt.Errorf("its mount on node %s is gone or not visible to this job (%w); if Slurm gives jobs their own mount "+
+			"namespace, it needs 'shared: true' in namespace.yaml or Shared=true in job_container.conf", node, err)
+	}
+	return nil
+}

@@ -1,0 +1,97 @@
+package step
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
+)
+
+// A namedContainer is a step's use of a container that lasts until the job ends. Its directory holds:
+//
+//	image    the image and its mount, as a job.Record; locked while a step creates or inspects the container
+//	running  locked shared by each step that uses the container
+//	layer/   what the steps have written
+type namedContainer struct {
+	layer   string
+	running *os.File
+}
+
+// open returns the mounted image of the step's named container, calling mount if the container is new.
+func (n *namedContainer) open(ctx context.Context, parent string, s *step, mount func() (string, error)) (string, error) {
+	if err := os.Mkdir(parent, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
+		return "", fmt.Errorf("hooks.containers: %w", err)
+	}
+	if !job.OwnedDir(parent, s.UID) {
+		return "", fmt.Errorf("%s belongs to another user", parent)
+	}
+	dir := filepath.Join(parent, s.Options.Name)
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return "", err
+	}
+	file, err := openLocked(ctx, filepath.Join(dir, "image"))
+	if err != nil {
+		return "", err
+	}
+	defer file.Close()
+	record, err := job.ReadRecord(file.Name())
+	if err != nil {
+		return "", err
+	}
+	n.layer = filepath.Join(dir, "layer")
+	if n.running, err = os.OpenFile(filepath.Join(dir, "running"), os.O_RDWR|os.O_CREATE, 0o600); err != nil {
+		return "", err
+	}
+	idle := unix.Flock(int(n.running.Fd()), unix.LOCK_EX|unix.LOCK_NB) == nil
+	if err := unix.Flock(int(n.running.Fd()), unix.LOCK_SH|unix.LOCK_NB); err != nil {
+		return "", err
+	}
+	switch exists := record.Rootfs != ""; {
+	case exists && s.Options.NameMode == "create":
+		return "", errors.New("it already exists")
+	case idle && s.Options.NameMode == "exec":
+		return "", errors.New("it is not running")
+	case exists && s.Image != "" && s.Image != record.Image && !s.InheritedImage:
+		return "", fmt.Errorf("it already exists with image %s: omit the image or choose another name", record.Image)
+	case exists:
+		return record.Rootfs, nil
+	case s.Image == "":
+		return "", errors.New("it does not exist in this job, and no image was given")
+	}
+	tree, err := mount()
+	if err != nil {
+		return "", err
+	}
+	return tree, json.NewEncoder(file).Encode(job.Record{Version: job.RecordVersion, Image: s.Image, Rootfs: tree})
+}
+
+// Close ends the step's use. It accepts a container that was never opened.
+func (n *namedContainer) Close() {
+	if n.running != nil {
+		_ = n.running.Close()
+	}
+}
+
+func openLocked(ctx context.Context, path string) (*os.File, error) {
+	f, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o600)
+	if err != nil {
+		return nil, err
+	}
+	for {
+		if err = unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err == nil {
+			return f, nil
+		}
+		if !errors.Is(err, unix.EWOULDBLOCK) || ctx.Err() != nil {
+			return nil, errors.Join(&os.PathError{Op: "lock", Path: path, Err: err}, f.Close())
+		}
+		time.Sleep(20 * time.Millisecond)
+	}
+}

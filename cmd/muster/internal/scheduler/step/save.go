@@ -1,0 +1,211 @@
+package step
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
+	"github.com/muster-hpc/muster/jobhooks"
+)
+
+const saveTimeout = 4 * time.Hour
+
+// attachedDirs are the private directories that a job's containers get (jobhooks/slurm/spank/task.h).
+var attachedDirs = []string{"/tmp", "/var/tmp", "/dev/shm"}
+
+// A saver writes a container to a squashfs file when the step's last task on this node has ended. That task waits for
+// the result and fails if saving does (jobhooks/enter/save.h).
+type saver struct {
+	name string // of the abstract socket
+	path string
+	// inContainer says that path is in a directory that is private to the job, so that a task has to open it.
+	inContainer bool
+	image       savedImage
+	listener    *net.UnixListener
+	cancel      context.CancelFunc
+	done        chan struct{}
+}
+
+// startSaver checks what can be checked before the tasks run, and starts waiting for them.
+func startSaver(s *step, from savedImage) (*saver, error) {
+	v := &saver{name: "muster-save-" + rand.Text(), path: filepath.Clean(s.Options.Save), image: from, done: make(chan struct{})}
+	if !filepath.IsAbs(v.path) {
+		v.path = filepath.Join(s.Dir, v.path)
+	}
+	if private := s.privateDir(v.path); private != "" {
+		if !slices.Contains(attachedDirs, private) {
+			return nil, fmt.Errorf("%s is private to this job, and muster cannot write there; choose another directory", private)
+		}
+		v.inContainer = true // the tasks check the directory
+	} else {
+		if st, err := os.Stat(v.path); err == nil && !st.Mode().IsRegular() {
+			return nil, errors.New("it exists and is not a regular file")
+		}
+		if err := unix.Access(filepath.Dir(v.path), unix.W_OK); err != nil {
+			return nil, fmt.Errorf("directory %s: %w", filepath.Dir(v.path), err)
+		}
+	}
+	_, err := exec.LookPath("mksquashfs")
+	if err != nil {
+		return nil, fmt.Errorf("node %s needs squashfs-tools: %w", s.Here, err)
+	}
+	if v.listener, err = net.ListenUnix("unix", &net.UnixAddr{Name: "@" + v.name}); err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	v.cancel = cancel
+	go from.watch(ctx)
+	go v.serve(ctx, s.Tasks.Local)
+	return v, nil
+}
+
+// serve answers each task. If their number is unknown, it saves after every one.
+func (v *saver) serve(ctx context.Context, running int) {
+	defer close(v.done)
+	defer v.listener.Close()
+	for {
+		c, err := v.listener.AcceptUnix()
+		if err != nil {
+			return
+		}
+		task, err := receiveTask(c)
+		if err == nil {
+			if running--; running <= 0 {
+				err = v.save(ctx, task)
+			}
+			_, _ = task.root.Close(), task.dir.Close()
+		}
+		answer := "ok"
+		if err != nil {
+			answer = jobhooks.Printable(err.Error(), 900)
+		}
+		_, _ = c.Write([]byte(answer))
+		_ = c.Close()
+	}
+}
+
+// An endedTask is what saving needs of a task.
+type endedTask struct {
+	root, dir *os.File // dir is nil unless it was asked for
+	umask     fs.FileMode
+}
+
+func receiveTask(c *net.UnixConn) (t endedTask, err error) {
+	who, err := control.AtOtherEnd(c)
+	if err != nil || int(who.UID) != os.Geteuid() {
+		return t, os.ErrPermission
+	}
+	_ = c.SetReadDeadline(time.Now().Add(time.Minute))
+	oob := make([]byte, unix.CmsgSpace(2*4))
+	_, n, _, _, err := c.ReadMsgUnix(make([]byte, 1), oob)
+	if err != nil {
+		return t, err
+	}
+	var fds []int
+	if messages, _ := unix.ParseSocketControlMessage(oob[:n]); len(messages) == 1 {
+		fds, _ = unix.ParseUnixRights(&messages[0])
+	}
+	if len(fds) == 0 {
+		return t, errors.New("the task sent no root directory")
+	}
+	t = endedTask{root: os.NewFile(uintptr(fds[0]), "root"), umask: umaskOf(who.PID)}
+	if len(fds) > 1 {
+		t.dir = os.NewFile(uintptr(fds[1]), "directory")
+	}
+	return t, nil
+}
+
+// umaskOf returns the umask of a process, or the strictest if it is unknown. A hook's own is the scheduler's.
+func umaskOf(pid int32) fs.FileMode {
+	umask := fs.FileMode(0o077)
+	_, line, _ := strings.Cut(string(hook.ReadOr(fmt.Sprintf("/proc/%d/status", pid))), "\nUmask:")
+	_, _ = fmt.Sscanf(line, "%o", &umask)
+	return umask
+}
+
+// save replaces the file atomically: it may be the step's own image, and other nodes may write it too.
+func (v *saver) save(ctx context.Context, t endedTask) error {
+	ctx, cancel := context.WithTimeout(ctx, saveTimeout)
+	defer cancel()
+	if err := v.image.verify(ctx); err != nil {
+		return fmt.Errorf("%s: %w", v.path, err)
+	}
+	dir := filepath.Dir(v.path)
+	if v.inContainer {
+		if t.dir == nil {
+			return errors.New("this node's plug-in is too old to save in the job's private directory; choose another")
+		}
+		dir = fmt.Sprintf("/proc/self/fd/%d", t.dir.Fd())
+	}
+	f, err := os.OpenFile(dir+"/."+v.name, os.O_RDWR|os.O_CREATE|os.O_EXCL, 0o600)
+	if err != nil {
+		return fmt.Errorf("%s: %w", v.path, errors.Unwrap(err))
+	}
+	defer os.Remove(f.Name())
+	defer f.Close()
+	cmd := exec.CommandContext(ctx, "mksquashfs", "/proc/self/fd/3/.", "/proc/self/fd/4",
+		"-noappend", "-no-progress", "-all-root", "-exit-on-error", "-mem", "256M", "-comp", "gzip", "-Xcompression-level", "1")
+	cmd.ExtraFiles, cmd.WaitDelay = []*os.File{t.root, f}, time.Second
+	cmd.SysProcAttr = newUserNamespace(true) // to read the container's files whatever their mode
+	if err := addEnrootConfig(cmd, v.image.tree, fmt.Sprintf("/proc/self/fd/%d", t.root.Fd())); err != nil {
+		return err
+	}
+	stderr := hook.Limited{Left: 600}
+	cmd.Stderr = &stderr
+	if err := cmd.Run(); err != nil {
+		return fmt.Errorf("%s: mksquashfs: %w: %s", v.path, err, stderr.Kept.String())
+	}
+	if err := errors.Join(f.Chmod(0o666&^t.umask), f.Sync()); err != nil {
+		return err
+	}
+	return os.Rename(f.Name(), dir+"/"+filepath.Base(v.path))
+}
+
+// addEnrootConfig has mksquashfs store the configuration of the image at tree as enroot does. root is the container being
+// saved. An image from enroot or Apptainer already carries its configuration.
+func addEnrootConfig(mksquashfs *exec.Cmd, tree, root string) error {
+	config, err := job.ReadImageConfig(tree)
+	if st, missing := os.Lstat(filepath.Join(tree, "etc/rc")); err != nil || missing == nil && st.Mode().IsRegular() {
+		return err
+	}
+	var replaced []string
+	for i, f := range image.EnrootFiles(config) {
+		if f.Path == "/etc/environment" { // users of enroot define variables by appending to it
+			original := slices.Collect(strings.Lines(string(hook.ReadOr(tree + f.Path))))
+			for line := range strings.Lines(string(hook.ReadOr(root + f.Path))) {
+				if !slices.Contains(original, line) {
+					f.Content += line
+				}
+			}
+		}
+		mksquashfs.Env = append(mksquashfs.Env, fmt.Sprintf("FILE%d=%s", i, f.Content))
+		mksquashfs.Args = append(mksquashfs.Args, "-p", fmt.Sprintf(`%s f 644 0 0 printf %%s "$FILE%d"`, f.Path[1:], i))
+		replaced = append(replaced, f.Path[1:])
+	}
+	if replaced != nil {
+		mksquashfs.Args = slices.Concat(mksquashfs.Args, []string{"-wildcards", "-e"}, replaced)
+	}
+	return nil
+}
+
+// Close abandons a save in progress.
+func (v *saver) Close() {
+	v.cancel()
+	_ = v.listener.Close()
+	<-v.done
+}

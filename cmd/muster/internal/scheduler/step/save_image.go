@@ -1,0 +1,96 @@
+package step
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync/atomic"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
+	"github.com/muster-hpc/muster/jobhooks"
+)
+
+// exactRevision names the second mount of an image whose first one reuses files of an earlier version.
+const exactRevision = "exact"
+
+// A savedImage is the mounted image of a container that will be saved. A saved file outlives any correction of an index,
+// so the mount reads only the image's own layers.
+type savedImage struct {
+	tree   string
+	watch  func(context.Context)       // notes when the image is complete, after which verify needs no agent
+	verify func(context.Context) error // returns when the digest of every layer has been verified
+}
+
+// imageToSave returns the image that is mounted at tree, or a second mount of it if that one reuses files.
+func (r *Hooks) imageToSave(ctx context.Context, s *step, tree string) (savedImage, error) {
+	j := s.Job
+	staged, err := r.stagedAt(ctx, j, tree)
+	if err != nil {
+		return savedImage{}, err
+	}
+	ref, err := origin.ParseReference(staged.Image)
+	if err != nil {
+		return savedImage{}, err
+	}
+	if ref.IsFile() { // it has no digests, and reuses nothing
+		return savedImage{tree, func(context.Context) {}, func(context.Context) error { return nil }}, nil
+	}
+	j.Image, j.Ready = staged.Image, control.Complete
+	if staged.State.Reused > 0 {
+		j.Image, j.Revision = ref.WithDigest(staged.Digest).String(), exactRevision // the tag may have moved
+		if tree, err = r.stageAsUser(ctx, s, j); err != nil {
+			return savedImage{}, err
+		}
+	}
+	var complete atomic.Bool
+	complete.Store(staged.State.Mount == tree && staged.State.Ready == control.Complete)
+	return savedImage{
+		tree: tree,
+		watch: func(ctx context.Context) {
+			job.RetryOutage(ctx, func() bool {
+				if now, _ := r.stagedAt(ctx, j, tree); now.State.Ready == control.Complete {
+					complete.Store(true)
+				}
+				return !complete.Load()
+			})
+		},
+		verify: func(ctx context.Context) error {
+			if complete.Load() {
+				return nil
+			}
+			return r.awaitComplete(ctx, j)
+		},
+	}, nil
+}
+
+// stagedAt returns the job's staging operation that has a mount.
+func (r *Hooks) stagedAt(ctx context.Context, j jobhooks.Job, tree string) (control.JobStatus, error) {
+	status, err := r.Client.Status(ctx, control.StatusRequest{Job: j.Stage()})
+	if err != nil {
+		return control.JobStatus{}, err
+	}
+	i := slices.IndexFunc(status.Jobs, func(staged control.JobStatus) bool { return staged.State.Mount == tree })
+	if i < 0 {
+		return control.JobStatus{}, fmt.Errorf("the agent of node %s does not know the mount %s", j.Here, tree)
+	}
+	return status.Jobs[i], nil
+}
+
+// awaitComplete outlasts outages of the agent and the registry, because the container's writes are lost if it fails.
+func (r *Hooks) awaitComplete(ctx context.Context, j jobhooks.Job) error {
+	var o jobhooks.Outcome
+	job.RetryOutage(ctx, func() bool {
+		o = r.stager.Stage(ctx, j, nil, saveTimeout, nil)
+		return o.Code == jobhooks.CodeNoAgent || o.Code == control.CodeUnreachable
+	})
+	switch {
+	case o.Code != 0:
+		return errors.New(o.Text)
+	case o.Ready != control.Complete:
+		return fmt.Errorf("image %s was not downloaded completely", j.Image)
+	}
+	return nil
+}

@@ -1,0 +1,195 @@
+// Package step builds the namespaces of a step's container, which its tasks join. It runs as the job's user.
+package step
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/queue"
+	"github.com/muster-hpc/muster/jobhooks"
+)
+
+// A step is a plug-in's request for a container on this node.
+type step struct {
+	job.Request
+	PrivateDirs []string // of which the job has its own, which the agent and this process may not see
+	Env         []string // for the tasks; overrides the image's
+	Reread      bool     // use the image file as it is now, even if the prolog staged it
+	Release     bool     // no epilog will run, so the step releases what it staged
+	IsScript    bool     // the container is for a Slurm job's batch script, which has therefore not started
+	Number      string   // within the job, if that can have other steps
+
+	listed bool // directories were staged under listingRevision
+}
+
+// Hooks are those that the schedulers' plug-ins call.
+type Hooks struct {
+	*hook.Call
+	records job.Records
+	stager  job.Stager
+	slurm   queue.Slurm
+	plugin  plugin
+}
+
+// New returns the hooks for one call.
+func New(c *hook.Call) *Hooks {
+	return &Hooks{Call: c, records: job.RecordsOf(c), stager: job.StagerOf(c), slurm: queue.Slurm{Call: c}, plugin: plugin{c.Out}}
+}
+
+// privateDir returns the one of the job's private directories that contains path, or "".
+func (s *step) privateDir(path string) string {
+	for _, dir := range s.PrivateDirs {
+		dir = filepath.Clean(dir)
+		if strings.HasPrefix(filepath.Clean(path), dir+"/") {
+			return dir
+		}
+	}
+	return ""
+}
+
+// enterStep creates a step's container, as the user, and holds it until the plug-in closes standard input. If invalid
+// is not nil, it only reports that error. It answers the plug-in (jobhooks/enter/enter.h) in lines:
+//
+//	say TEXT        a message for the user
+//	unset NAME      remove a variable from the tasks' environment
+//	copy NAME=FROM  in each task, set a variable to the value of another
+//	env NAME=VALUE  set a variable
+//	cwd PATH        the tasks' working directory, if not the job's
+//	uses PATH       one of the user's mounts has this source or target
+//	fakeroot        the user is mapped to root
+//	save ADDRESS    each task reports to this socket when it ends
+//	save-in DIR     and sends this directory of the container, for the file
+//	stay            keep standard input open until the step ends
+//	watch           send a byte when the last task has ended, and read more "say" lines from that socket
+//
+// The last line is one of:
+//
+//	pid N           join the namespaces of this process
+//	host TEXT       run on the host
+//	fail TEXT       do not run
+func (r *Hooks) enterStep(ctx context.Context, s step, invalid error) error {
+	if s.Release {
+		defer job.Release(context.WithoutCancel(ctx), r.Call, s.Job)
+	}
+	defer r.releaseListings(ctx, &s)
+	err := invalid
+	if err == nil {
+		err = r.holdContainer(ctx, &s)
+	}
+	if err != nil {
+		r.plugin.tell("fail", jobhooks.Printable(err.Error(), 900))
+		return ErrReported
+	}
+	return nil
+}
+
+func (r *Hooks) holdContainer(ctx context.Context, s *step) error {
+	ctx, cancel := context.WithTimeout(ctx, r.Hooks.Patience)
+	defer cancel()
+	s.EnsureHome(ctx)
+	var named namedContainer
+	defer named.Close()
+	tree, err := r.rootTree(ctx, s, &named)
+	if err != nil {
+		return err
+	}
+	if s.Options.Save != "" {
+		image, err := r.imageToSave(ctx, s, tree)
+		if err != nil {
+			return fmt.Errorf("cannot save the container as %s: %w", s.Options.Save, err)
+		}
+		tree = image.tree
+		saver, err := startSaver(s, image)
+		if err != nil {
+			return fmt.Errorf("cannot save the container as %s: %w", s.Options.Save, err)
+		}
+		defer saver.Close()
+		r.plugin.tell("save", saver.name)
+		if saver.inContainer {
+			r.plugin.tell("save-in", filepath.Dir(saver.path))
+		}
+	}
+	var images []runtime.Bind
+	for _, m := range s.Options.Mounts {
+		source, err := r.mountedImage(ctx, s, m.Image)
+		if err != nil {
+			return err
+		}
+		images = append(images, runtime.Bind{Source: source, Target: m.Target, ReadOnly: true})
+	}
+	spec, err := job.DescribeContainer(r.Call, &s.Request, tree, named.layer, images)
+	if err != nil {
+		return err
+	}
+	root := spec.ResolveRoot()
+	h, err := runtime.Hold(ctx, root)
+	if errors.Is(err, runtime.ErrLayer) {
+		return fmt.Errorf("container %q: %w; that needs Linux 5.11, and hooks.containers (%s) on a local file system",
+			s.Options.Name, err, r.Hooks.Containers)
+	}
+	if err != nil {
+		return err
+	}
+	defer h.Close()
+	if h.Limit() != runtime.NoLimit && (s.Options.RemapRoot || s.Options.Save != "") { // it is meant to change the image
+		r.plugin.say("on node %s, %s", s.Here, h.Limit())
+	}
+	if spec.Startup != nil {
+		stop, err := r.runStartup(ctx, s, &spec, h.Pid)
+		if err != nil {
+			return err
+		}
+		defer stop()
+	}
+	stay := h.MustStay() || s.Release || s.Options.Name != "" || s.Options.Save != "" || s.Options.Entrypoint
+	if stay {
+		r.plugin.tell("stay", "")
+	}
+	var watcher *sharedfs.Watcher
+	if s.Options.Save == "" {
+		watcher = sharedfs.Watch(h, root, s.bindOption())
+	}
+	if watcher == nil && s.listed {
+		watcher = new(sharedfs.Watcher) // only to learn when the tasks have ended
+	}
+	if watcher != nil {
+		r.plugin.tell("watch", "")
+	}
+	r.plugin.tellTaskSetup(spec)
+	if err := h.Tell(r.Out, slices.Concat(spec.Command.Env, s.Env)); err != nil {
+		return err
+	}
+	if watcher != nil {
+		watcher.Report(os.Stdin)
+		r.releaseListings(ctx, s) // now, because Slurm kills this process once the plug-in has the report
+		if !stay {
+			return nil
+		}
+		_ = unix.Shutdown(unix.Stdin, unix.SHUT_WR)
+	}
+	_, _ = io.Copy(io.Discard, os.Stdin)
+	return nil
+}
+
+// bindOption is the option with which the step's user would add a bind mount.
+func (s *step) bindOption() string {
+	switch {
+	case s.Scheduler == "flux":
+		return "-o muster.bind"
+	case s.Options.Pyxis:
+		return "--container-mounts"
+	}
+	return "--image-bind"
+}

@@ -1,0 +1,101 @@
+package step
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook/hooktest"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/prolog"
+)
+
+// A step that starts before the mount stages the path in the prolog's record.
+func TestStepGetsTheImagePathAsItIs(t *testing.T) {
+	const path = "/home/müller/app.sif"
+	bin := t.TempDir()
+	if err := os.Symlink("/bin/false", bin+"/scontrol"); err != nil {
+		t.Fatal(err)
+	}
+	r, _ := hooktest.New(t, "SLURM_JOB_ID=3", "SLURM_NODEID=0", "MUSTER_HOSTS=n1", "MUSTER_WORKDIR=/", "MUSTER_JOB_OPTIONS=image="+path,
+		fmt.Sprint("SLURM_JOB_UID=", os.Geteuid()), "SLURM_JOB_GID=1", "SPANK_MUSTER_IMAGE="+path, "SLURM_CONF="+os.DevNull, "PATH="+bin)
+	_ = prolog.New(r).SlurmProlog(t.Context()) // it fails on a node without FUSE
+	record, err := job.ReadRecord(job.RecordsOf(r).Path("slurm-3"))
+	s, stepErr := New(r).readSlurmStep(t.Context())
+	if err := errors.Join(err, stepErr); err != nil || record.Image != path || s.Image != path {
+		t.Errorf("record %q, step %q, %v", record.Image, s.Image, err)
+	}
+}
+
+// TestOlderPlugin reads a step as a plug-in describes it that has not been reinstalled since muster was upgraded.
+func TestOlderPlugin(t *testing.T) {
+	r := &hook.Call{Environ: strings.Fields("HOME=/h MUSTER_IMAGE=a/b MUSTER_READY= MUSTER_BIND=/x:/y:ro " +
+		"MUSTER_HOSTS=n[1-2] MUSTER_COMPONENTS= MUSTER_STEP_OWN=0 MUSTER_WORKDIR=/w SLURM_JOB_ID=3 SLURM_NODEID=1")}
+	r.Hooks.Jobs = t.TempDir()
+	s, err := New(r).readSlurmStep(t.Context())
+	got := fmt.Sprintln(s.Image, s.Options.Binds, s.Hosts, s.Here, s.Dir, s.Getenv("HOME"))
+	if err != nil || got != "a/b [/x:/y:ro] [n1 n2] n2 /w /h\n" {
+		t.Errorf("%s, %v", got, err)
+	}
+}
+
+func TestSavedContainerKeepsItsConfig(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs mksquashfs")
+	}
+	want := origin.Config{Env: []string{"A=it's $b"}, Entrypoint: []string{"/entry", "it's"}, Cmd: []string{"serve", "-v"}, WorkingDir: "/w"}
+	dir := t.TempDir()
+	tree, root, saved := dir+"/rootfs", dir+"/container", dir+"/saved.sqsh"
+	config, err := json.Marshal(map[string]any{"config": want})
+	if err := errors.Join(err, os.MkdirAll(tree+"/etc", 0o755), os.MkdirAll(root+"/etc", 0o755),
+		os.WriteFile(filepath.Join(dir, agent.ConfigName), config, 0o644),
+		os.WriteFile(tree+"/etc/environment", []byte("STALE=1\n"), 0o644),
+		os.WriteFile(root+"/etc/environment", []byte("STALE=1\nADDED=2\n"), 0o644)); err != nil {
+		t.Fatal(err)
+	}
+	cmd := exec.Command("mksquashfs", root, saved, "-comp", "gzip")
+	if err := addEnrootConfig(cmd, tree, root); err != nil {
+		t.Fatal(err)
+	}
+	if out, err := cmd.CombinedOutput(); err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+	img, err := origin.OpenFile(origin.Reference{File: saved}, origin.FileOptions{}).Resolve(t.Context(), "")
+	got := img.ConfigFile
+	if err != nil || !slices.Equal(got.Entrypoint, want.Entrypoint) || !slices.Equal(got.Cmd, want.Cmd) || got.WorkingDir != "/w" ||
+		!slices.Contains(got.Env, want.Env[0]) || !slices.Contains(got.Env, "ADDED=2") || slices.Contains(got.Env, "STALE=1") {
+		t.Errorf("%+v, %v", got, err)
+	}
+}
+
+func TestRevisionTellsBuildsOfEqualSizeAndTime(t *testing.T) {
+	dir := t.TempDir()
+	revision := func(name, content string, hosts ...string) string {
+		time.Sleep(20 * time.Millisecond) // a tick of the file system's clock
+		file := dir + "/" + name
+		if err := errors.Join(os.WriteFile(file, []byte(content), 0o644), os.Chtimes(file, time.Time{}, time.Unix(1, 0))); err != nil {
+			t.Fatal(err)
+		}
+		var s step
+		s.Hosts = hosts
+		return s.revision(file)
+	}
+	for _, hosts := range [][]string{{"n1"}, {"n1", "n2"}} {
+		if revision("a.sqsh", "old", hosts...) == revision("a.sqsh", "new", hosts...) {
+			t.Errorf("%v: a new build has the old revision", hosts)
+		}
+	}
+	if !onSharedFileSystem(dir) && revision("a.sqsh", "new", "n1", "n2") != revision("copy.sqsh", "new", "n1", "n2") {
+		t.Error("the nodes' own copies have different revisions")
+	}
+}

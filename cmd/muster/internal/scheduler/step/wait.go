@@ -1,0 +1,168 @@
+package step
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/queue"
+	"github.com/muster-hpc/muster/jobhooks"
+	"github.com/muster-hpc/muster/jobhooks/slurm"
+)
+
+const (
+	progressInterval = 5 * time.Second
+	// A node of a waiting step asks slurmctld about its job every jobPoll. Large jobs ask less often, so that all their
+	// nodes together send one request every jobPollShare.
+	jobPoll      = 10 * time.Second
+	jobPollShare = 50 * time.Millisecond
+)
+
+// withEnv runs f with more variables in this process's environment.
+func withEnv(env []string, f func()) {
+	set := func(env []string) {
+		for _, e := range env {
+			name, value, _ := strings.Cut(e, "=")
+			_ = os.Setenv(name, value) // fails only for an empty name
+		}
+	}
+	own := os.Environ()
+	set(env)
+	f()
+	os.Clearenv()
+	set(own)
+}
+
+// requeueScript requeues a batch job whose script cannot get its container because of the node or the registry, and
+// returns the message for the user. It runs as that user, who may not write AdminComment, so every restart counts as
+// a retry.
+func (r *Hooks) requeueScript(ctx context.Context, j jobhooks.Job, o jobhooks.Outcome) string {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), queue.ScontrolTimeout) // the step's own time may be up
+	defer cancel()
+	v := r.stager.Judge(ctx, j, o)
+	if v != jobhooks.Elsewhere && v != jobhooks.Broken && o.Code != control.CodeUnreachable && o.Code != jobhooks.CodeNoSpace {
+		return jobhooks.Message(j, o)
+	}
+	q, err := r.slurm.ShowJob(ctx, j)
+	var message string
+	if err == nil {
+		q.Hosts = q.Nodes() // the script has only the first
+		message, err = r.slurm.Requeue(ctx, q, v, o, q.RestartCount())
+	}
+	if err != nil {
+		r.plugin.say("the job is not requeued: %v", err)
+	}
+	return cmp.Or(message, jobhooks.Message(j, o))
+}
+
+var errAbandoned = errors.New("the job has ended")
+
+// stageAsUser stages j.Image for a step. It outlasts a registry outage until hooks.patience ends. A step that fails leaves its
+// job running; only a batch script that is still waiting for its own container is requeued.
+func (r *Hooks) stageAsUser(ctx context.Context, s *step, j jobhooks.Job) (string, error) {
+	ref, err := origin.ParseReference(j.Image)
+	if err != nil {
+		return "", err
+	}
+	patience := r.Hooks.Patience
+	if j.Scheduler == "slurm" {
+		patience = slurm.Patience(patience)
+	}
+	ctx, cancel := context.WithTimeout(ctx, patience-r.Age()) // a step may have several images
+	defer cancel()
+	ctx, abandon := context.WithCancelCause(ctx)
+	defer abandon(nil)
+	go r.plugin.watch(ctx, abandon)
+	if j.Scheduler == "slurm" {
+		go r.watchSlurmJob(ctx, j, abandon)
+	}
+	progress := progressLines{since: time.Now(), file: ref.File != "", tell: func(text string) {
+		if j.Speaks() {
+			r.plugin.say("image %s: %s", j.Image, text)
+		}
+	}}
+	var o jobhooks.Outcome
+	job.RetryOutage(ctx, func() bool {
+		var secret map[string]string
+		withEnv(s.Environ, func() { secret, err = r.Credentials(ctx, ref) }) // credential files and helpers may use any variable
+		if err != nil && o.Code == 0 {
+			r.plugin.say("image %s: continuing without credentials: %v", j.Image, err)
+		}
+		now := r.stager.Stage(ctx, j, secret, patience, progress.update)
+		if now.Late && now.Mount == "" && o.Code != 0 { // the last failure says more
+			return false
+		}
+		if now.Code == control.CodeUnreachable && o.Code == 0 && j.Speaks() {
+			r.plugin.say("%s; retrying for up to %v", jobhooks.Printable(jobhooks.Cause(j, now), 250), patience)
+		}
+		o = now
+		return o.Code == control.CodeUnreachable
+	})
+	switch {
+	case o.Code == 0 && o.Mount != "":
+		return o.Mount, nil
+	case o.Over || errors.Is(context.Cause(ctx), errAbandoned) || errors.Is(ctx.Err(), context.Canceled):
+		return "", fmt.Errorf("image %s: the job was ended before the image was mounted", j.Image)
+	case o.Code == 0:
+		o.Code, o.Text = control.CodeUnreachable, fmt.Sprintf("not mounted within %v", patience)
+	}
+	message := jobhooks.Message(j, o)
+	if s.IsScript {
+		message = r.requeueScript(ctx, j, o)
+	}
+	return "", errors.New(strings.TrimPrefix(message, "muster: "))
+}
+
+// watchSlurmJob calls abandon when a job is cancelled or requeued. Slurm does not signal a step that has not started its
+// tasks, and keeps the node until it ends.
+func (r *Hooks) watchSlurmJob(ctx context.Context, j jobhooks.Job, abandon context.CancelCauseFunc) {
+	poll := time.NewTicker(max(jobPoll, time.Duration(len(j.Hosts))*jobPollShare))
+	defer poll.Stop()
+	for {
+		select {
+		case <-poll.C:
+		case <-ctx.Done():
+			return
+		}
+		if q, err := r.slurm.ShowJob(ctx, j); err == nil && q.Stopped() {
+			abandon(errAbandoned)
+		}
+	}
+}
+
+// progressLines tells a user what a step is waiting for. It never repeats a line.
+type progressLines struct {
+	tell  func(string)
+	file  bool      // the image is a file
+	since time.Time // of the last line
+	last  string
+}
+
+func (p *progressLines) update(h control.HostState) {
+	var text string
+	switch {
+	case h.Done() || time.Since(p.since) < progressInterval:
+		return
+	case h.Total == 0 && p.file:
+		text = "reading the file"
+	case h.Total == 0 && h.Retrying != "":
+		text = "waiting for the registry, after this error: " + h.Retrying
+	case h.Total == 0:
+		text = "waiting for the registry"
+	case h.Present < h.Total:
+		text = fmt.Sprintf("fetching, %d of %d MB", h.Present/1e6, (h.Total+1e6-1)/1e6)
+	default:
+		text = "fetched; indexing and verifying the layers"
+	}
+	if text != p.last {
+		p.since, p.last = time.Now(), text
+		p.tell(text)
+	}
+}
