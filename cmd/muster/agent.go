@@ -11,13 +11,13 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/daemon"
-	"github.com/muster-hpc/muster/cmd/muster/internal/enroll"
-	"github.com/muster-hpc/muster/cmd/muster/internal/install"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/enroll"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/install"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/service"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/setup"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/topology"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/prolog"
-	"github.com/muster-hpc/muster/cmd/muster/internal/setup"
-	"github.com/muster-hpc/muster/cmd/muster/internal/topology"
 	"github.com/muster-hpc/muster/peer"
 )
 
@@ -33,7 +33,7 @@ stay up, and the next agent adopts them.
 
 SIGHUP reloads certificates, gossip keys and the settings below. Other changes need a restart, and are reported.
 
-  ` + strings.Join(daemon.Reloadable, "\n  "),
+  ` + strings.Join(service.Reloadable, "\n  "),
 		Args: arguments(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error { return a.agent(cmd) },
 	}
@@ -44,7 +44,7 @@ SIGHUP reloads certificates, gossip keys and the settings below. Other changes n
 func (a *app) agent(cmd *cobra.Command) (err error) {
 	signals := make(chan os.Signal, 4)
 	a.handOver(signals)
-	o := daemon.Options{
+	o := service.Options{
 		Config: a.cfg, File: a.configFile, Publish: true, Version: version, ExitCode: exitCode, Level: &a.level,
 		Load:  func() (Config, error) { return load(a.configFile, cmd.Flags()) },
 		Audit: slog.New(slog.NewJSONHandler(a.err, nil)),
@@ -65,7 +65,7 @@ func (a *app) agent(cmd *cobra.Command) (err error) {
 	}
 	defer o.MountLog.Close()
 	o.OwnerCredentials = job.Lookup{}.OwnerCredentials
-	d, err := daemon.New(o)
+	d, err := service.New(o)
 	if err != nil {
 		return err
 	}
@@ -110,7 +110,7 @@ Run it again to add nodes or to renew their certificates. An existing CA and age
 			if life <= 0 {
 				return usagef("--life must be positive")
 			}
-			files, err := daemon.InitCluster(args[0], names, life)
+			files, err := service.InitCluster(args[0], names, life)
 			if err != nil {
 				return err
 			}

@@ -13,8 +13,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/reports"
-	"github.com/muster-hpc/muster/cmd/muster/internal/setup"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/setup"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/reports"
 	"github.com/muster-hpc/muster/peer"
 )
 

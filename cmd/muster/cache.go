@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/agent/store"
-	"github.com/muster-hpc/muster/cmd/muster/internal/cache"
+	"github.com/muster-hpc/muster/cmd/muster/internal/tools/cache"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

@@ -10,7 +10,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/cmd/muster/internal/render"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 )
 
 // complain prints an error and, where one is known, what to try next.

@@ -6,8 +6,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/demo"
-	"github.com/muster-hpc/muster/cmd/muster/internal/units"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
+	"github.com/muster-hpc/muster/cmd/muster/internal/tools/demo"
 )
 
 func (a *app) demoCommand() *cobra.Command {

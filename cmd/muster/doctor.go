@@ -3,8 +3,8 @@ package main
 import (
 	"github.com/spf13/cobra"
 
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/doctor"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
-	"github.com/muster-hpc/muster/cmd/muster/internal/doctor"
 )
 
 func (a *app) doctorCommand() *cobra.Command {

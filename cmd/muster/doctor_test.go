@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/doctor"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/doctor"
 	"github.com/muster-hpc/muster/tests/images"
 )
 

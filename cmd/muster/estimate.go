@@ -6,7 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/estimate"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/estimate"
 	"github.com/muster-hpc/muster/costmodel"
 )
 

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/similarity"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/similarity"
 	"github.com/muster-hpc/muster/costmodel"
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/registry"

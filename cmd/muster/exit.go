@@ -16,7 +16,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/agent/store"
-	"github.com/muster-hpc/muster/cmd/muster/internal/daemon"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/service"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/step"
 	"github.com/muster-hpc/muster/costmodel"
 	"github.com/muster-hpc/muster/lazyfs"
@@ -105,7 +105,7 @@ var sentinels = []struct {
 	{store.ErrCorrupt, exitIntegrity},
 	{fetch.ErrWrong, exitIntegrity},
 	{origin.ErrUsage, exitUsage},
-	{daemon.ErrConfig, exitUsage},
+	{service.ErrConfig, exitUsage},
 	{costmodel.ErrEvents, exitUsage},
 	{costmodel.ErrModel, exitUsage},
 	{costmodel.ErrScenario, exitUsage},

@@ -9,7 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/cmd/muster/internal/render"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 )
 
 // healthTimeout is below the five seconds that NHC gives a command by default.

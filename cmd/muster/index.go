@@ -11,7 +11,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
-	"github.com/muster-hpc/muster/cmd/muster/internal/sociv2"
+	"github.com/muster-hpc/muster/cmd/muster/internal/tools/sociv2"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

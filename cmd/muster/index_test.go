@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/sociv2"
+	"github.com/muster-hpc/muster/cmd/muster/internal/tools/sociv2"
 	"github.com/muster-hpc/muster/tests/images"
 )
 

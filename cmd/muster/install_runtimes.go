@@ -5,7 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/install"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/install"
 )
 
 type runtimeInstaller func(install.Runtime, context.Context, *install.Change) error

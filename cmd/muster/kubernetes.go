@@ -16,9 +16,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/install"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
-	"github.com/muster-hpc/muster/cmd/muster/internal/input"
-	"github.com/muster-hpc/muster/cmd/muster/internal/install"
 	"github.com/muster-hpc/muster/cmd/muster/internal/kubernetes/api"
 	"github.com/muster-hpc/muster/cmd/muster/internal/kubernetes/host"
 	"github.com/muster-hpc/muster/cmd/muster/internal/kubernetes/issuer"

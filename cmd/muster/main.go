@@ -17,10 +17,10 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/runtime"
-	"github.com/muster-hpc/muster/cmd/muster/internal/apptainer"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/preflight/overlayprobe"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
-	"github.com/muster-hpc/muster/cmd/muster/internal/overlayprobe"
-	"github.com/muster-hpc/muster/cmd/muster/internal/units"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 )

@@ -6,7 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/plan"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/plan"
 	"github.com/muster-hpc/muster/planner"
 )
 

@@ -5,7 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/preflight"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/preflight"
 )
 
 func (a *app) preflightCommand() *cobra.Command {

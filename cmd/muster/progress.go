@@ -3,7 +3,7 @@ package main
 import (
 	"io"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/render"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 )
 
 var megabytes = render.Bytes

@@ -14,13 +14,13 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/cmd/muster/internal/estimate"
-	"github.com/muster-hpc/muster/cmd/muster/internal/install"
-	"github.com/muster-hpc/muster/cmd/muster/internal/kubejob"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/install"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/setup"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/estimate"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/reports"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/reports/kubejob"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
-	"github.com/muster-hpc/muster/cmd/muster/internal/render"
-	"github.com/muster-hpc/muster/cmd/muster/internal/reports"
-	"github.com/muster-hpc/muster/cmd/muster/internal/setup"
 )
 
 type reportFlags struct {

@@ -5,9 +5,9 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/install"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/setup"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
-	"github.com/muster-hpc/muster/cmd/muster/internal/install"
-	"github.com/muster-hpc/muster/cmd/muster/internal/setup"
 )
 
 func (a *app) setupCommand() *cobra.Command {

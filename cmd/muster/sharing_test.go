@@ -5,9 +5,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/estimate"
-	"github.com/muster-hpc/muster/cmd/muster/internal/preflight"
-	"github.com/muster-hpc/muster/cmd/muster/internal/similarity"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/estimate"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/preflight"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/similarity"
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/registry"
 )

@@ -5,7 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/similarity"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/similarity"
 )
 
 func (a *app) similarityCommand() *cobra.Command {

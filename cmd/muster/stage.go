@@ -12,9 +12,9 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/jobspec"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
-	"github.com/muster-hpc/muster/cmd/muster/internal/jobspec"
-	"github.com/muster-hpc/muster/cmd/muster/internal/render"
 )
 
 // agentClient is a client of this host's agent.

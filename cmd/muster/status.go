@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/cmd/muster/internal/render"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
 

@@ -6,7 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/study"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/study"
 )
 
 func (a *app) studyCommand() *cobra.Command {

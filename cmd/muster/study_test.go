@@ -8,8 +8,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/estimate"
-	"github.com/muster-hpc/muster/cmd/muster/internal/study"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/estimate"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/study"
 	"github.com/muster-hpc/muster/costmodel"
 	"github.com/muster-hpc/muster/tests/images"
 )

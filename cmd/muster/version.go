@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/doctor"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/doctor"
 )
 
 //go:embed VERSION

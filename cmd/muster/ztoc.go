@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/ztocfile"
+	"github.com/muster-hpc/muster/cmd/muster/internal/tools/ztocfile"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

@@ -32,6 +32,15 @@ var folders = map[string][]string{
 	},
 	"agent/internal/index":  {"reuse", "layerindex"},
 	"agent/internal/source": {"dirimage filecache", "imagefile userfile"},
+
+	"cmd/muster/internal":            {"kubernetes tools", "analyze", "admin", "open scheduler", "config", "container", "launch", "cli"},
+	"cmd/muster/internal/tools":      {"cache demo sociv2 ztocfile"},
+	"cmd/muster/internal/kubernetes": {"node", "host issuer", "api"},
+	"cmd/muster/internal/analyze":    {"study", "plan preflight reports similarity", "estimate", "jobspec synthetic topology"},
+	"cmd/muster/internal/admin":      {"doctor setup", "install", "containerd enroll service"},
+	"cmd/muster/internal/scheduler":  {"importer prolog step", "controller", "queue", "job", "hook"},
+	"cmd/muster/internal/container":  {"apptainer", ".", "dialect", "entry jobopts"},
+	"cmd/muster/internal/cli":        {"units", "input render"},
 }
 
 // childOf returns the child of a folder that contains a package, or "" if the package is elsewhere.

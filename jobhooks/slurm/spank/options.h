@@ -1,4 +1,4 @@
-// Code generated from cmd/muster/internal/jobopts/table.go by its TestSlurmHeader. DO NOT EDIT.
+// Code generated from cmd/muster/internal/container/jobopts/table.go by its TestSlurmHeader. DO NOT EDIT.
 
 OPTION("image", "IMAGE", "run in this image: a registry reference or a file; 'none' runs on the host")
 OPTION("container-image", "IMAGE", "run in this image: a registry reference or a file; 'none' runs on the host")

@@ -1,7 +1,7 @@
 // How a job's container options reach its nodes. Shared by the plug-in and the guard, which must agree on which steps
 // asked for a container.
 //
-// Options travel as a list "NAME=VALUE&NAME=VALUE&" with percent-encoded values (cmd/muster/internal/jobopts). Slurm's
+// Options travel as a list "NAME=VALUE&NAME=VALUE&" with percent-encoded values (cmd/muster/internal/container/jobopts). Slurm's
 // own transport keeps only the last value of an option, and needs the plug-in on both sides. Variables that start
 // with SLURM_ also survive --export=NONE.
 

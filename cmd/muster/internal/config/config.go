@@ -12,7 +12,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
-	"github.com/muster-hpc/muster/cmd/muster/internal/entry"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/entry"
 )
 
 // DefaultFile is read when it exists and --config does not name another.

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"strconv"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/units"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
 )
 
 // A Size is a number of bytes, written like 20GiB, 512MiB, 1.5GB or 4096.

@@ -14,7 +14,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/cmd/muster/internal/input"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 )
 
 // A Snapshot is the settings that a node's agent has in effect. The agent keeps it beside its socket, where it outlasts

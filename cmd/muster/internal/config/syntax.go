@@ -13,7 +13,7 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/cmd/muster/internal/jobopts"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/jobopts"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
 

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/units"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
 )
 
 // setFromFile is set for a value in the configuration file.

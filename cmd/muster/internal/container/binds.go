@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/runtime"
-	"github.com/muster-hpc/muster/cmd/muster/internal/input"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 )
 
 func (p *plan) addBinds() error {

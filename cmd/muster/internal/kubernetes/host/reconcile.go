@@ -9,7 +9,7 @@ import (
 	"os"
 	"time"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/containerd"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/containerd"
 	"github.com/muster-hpc/muster/peer"
 )
 

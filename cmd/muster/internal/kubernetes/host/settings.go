@@ -10,7 +10,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/cmd/muster/internal/daemon"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/service"
 )
 
 // AgentConfig returns the node's agent.yaml: the chart's settings, and those that follow from the installation.
@@ -89,7 +89,7 @@ func stableName(ip netip.Addr) string {
 				continue
 			}
 			for _, name := range []string{i.Name, network.Masked().String()} {
-				if selected, _, _ := daemon.LocalAddr(name); selected == ip {
+				if selected, _, _ := service.LocalAddr(name); selected == ip {
 					return name
 				}
 			}

@@ -17,7 +17,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/enroll"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/enroll"
 	"github.com/muster-hpc/muster/cmd/muster/internal/kubernetes/api"
 	"github.com/muster-hpc/muster/peer"
 )

@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/enroll"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/enroll"
 	"github.com/muster-hpc/muster/cmd/muster/internal/kubernetes/api"
 	"github.com/muster-hpc/muster/cmd/muster/internal/kubernetes/api/apitest"
 	"github.com/muster-hpc/muster/peer"

@@ -8,7 +8,7 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/enroll"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/enroll"
 	"github.com/muster-hpc/muster/cmd/muster/internal/kubernetes/host"
 	"github.com/muster-hpc/muster/cmd/muster/internal/kubernetes/issuer"
 	"github.com/muster-hpc/muster/peer"

@@ -12,8 +12,8 @@ import (
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
-	"github.com/muster-hpc/muster/cmd/muster/internal/dialect"
-	"github.com/muster-hpc/muster/cmd/muster/internal/jobopts"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/dialect"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/jobopts"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/flux"
 	"github.com/muster-hpc/muster/jobhooks/slurm"

@@ -13,8 +13,8 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/runtime"
-	"github.com/muster-hpc/muster/cmd/muster/internal/dialect"
-	"github.com/muster-hpc/muster/cmd/muster/internal/jobopts"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/dialect"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/jobopts"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/flux"

@@ -1,0 +1,85 @@
+package estimate
+
+import (
+	"fmt"
+	"html/template"
+	"io"
+
+	"github.com/muster-hpc/muster/chart"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
+	"github.com/muster-hpc/muster/costmodel"
+)
+
+// Page writes an estimate as one HTML file with charts.
+func (r *Result) Page(w io.Writer) error {
+	return chart.Render(w, "muster estimate", pageBody, pageFuncs, r)
+}
+
+// withInterval labels a bar. The label follows the interval's line, so a lone value would be read as its upper end.
+func withInterval(q costmodel.Quantity, format string) string {
+	return fmt.Sprintf(format+" (%s to %s)", units.Figure(q.Mid), units.Figure(q.Low), units.Figure(q.High))
+}
+
+var pageFuncs = template.FuncMap{
+	"took": units.Seconds, "dollars": units.Dollars, "cents": units.Cents, "figure": units.Figure, "bytes": units.Bytes[float64],
+	"totalEgress": totalEgress, "amount": amount, "unit": shownUnit, "mega": func(v float64) string { return fmt.Sprintf("%.1f", v/1e6) },
+	"seconds": func(v float64) string { return fmt.Sprintf("%.1f", v) },
+	"times": func(all []costmodel.Outcome) template.HTML {
+		var bars []chart.Bar
+		for _, o := range all {
+			bars = append(bars, chart.Bar{
+				Label: o.Label, Value: o.Median.Mid, Further: o.Slowest.Mid, Low: o.Slowest.Low, High: o.Slowest.High,
+				Text: withInterval(o.Slowest, "%s s"), Hint: o.Label + ": " + o.How,
+			})
+		}
+		return chart.Bars(bars, 0.1, chart.Ticks("", " s", 1))
+	},
+	"costs": func(all []costmodel.Outcome) template.HTML {
+		var bars []chart.Bar
+		for _, o := range all {
+			bars = append(bars, chart.Bar{Label: o.Label, Value: o.Cost.Mid, Low: o.Cost.Low, High: o.Cost.High, Text: withInterval(o.Cost, "$%s"), Hint: fmt.Sprintf("%s: %s node-hours", o.Label, units.Figure(o.NodeHours.Mid))})
+		}
+		return chart.Bars(bars, 0.01, chart.Ticks("$", "", 1))
+	},
+	"egress": func(all []costmodel.Outcome) template.HTML {
+		var bars []chart.Bar
+		for _, o := range all {
+			bars = append(bars, chart.Bar{Label: o.Label, Value: totalEgress(o), Text: units.Bytes(totalEgress(o)), Hint: units.Dollars(o.EgressCost.Mid)})
+		}
+		return chart.Bars(bars, 1e6, chart.Ticks("", " GB", 1e9))
+	},
+}
+
+const pageBody = `<h1>{{.Headline}}</h1>
+<table>{{range $i, $row := .SummaryTable}}<tr>{{range $row}}{{if $i}}<td>{{.}}</td>{{else}}<th>{{.}}</th>{{end}}{{end}}</tr>
+{{end}}</table>
+<ul class="note">{{range .Caveats}}<li>{{.}}</li>{{end}}</ul>
+<p class="note">{{.Hosts}} host{{if ne .Hosts 1}}s{{end}}, {{.Pulls}}; hosts keep the layers they have. Fitted parameters: {{.Model}}.</p>
+<h2>Time to start</h2>
+<p class="note">Solid bars: median host. Faint bars and labels: slowest host. Lines: its interval over the ranges of the parameters.</p>
+{{times .Ranked}}
+<h2>Cost of the hosts while they wait</h2>
+<p class="note">A job starts when its last host does, so all hosts wait for the slowest.</p>
+{{costs .Ranked}}
+<h2>Bytes that leave the registry</h2>
+{{egress .Ranked}}
+<h2>The numbers</h2>
+<div class="wide"><table><tr><th>strategy</th><th>median host</th><th>slowest host</th><th>interval</th><th>main cause</th><th>node-hours</th><th>cost</th><th>interval</th><th>from the registry</th><th>its cost</th></tr>
+{{range .Ranked}}<tr><td>{{.Label}}{{with .Preparation}}<br><span class="note">before: {{.}}</span>{{end}}</td><td class="n">{{took .Median.Mid}}</td><td class="n">{{took .Slowest.Mid}}</td><td class="n">{{took .Slowest.Low}} to {{took .Slowest.High}}</td><td>{{.Slowest.Main}}</td><td class="n">{{figure .NodeHours.Mid}}</td><td class="n">{{dollars .Cost.Mid}}</td><td class="n">{{dollars .Cost.Low}} to {{dollars .Cost.High}}</td><td class="n">{{bytes (totalEgress .)}}</td><td class="n">{{dollars .EgressCost.Mid}}</td></tr>
+{{end}}</table></div>
+{{with .Sharing}}{{if gt .Images 1}}<h2>Sharing of layers</h2>
+<p>{{bytes .Shared}} per host, {{bytes .Unshared}} if nothing were shared, {{bytes .Best}} at best. Sharing saves {{seconds .SavedGiven.Low}} to {{seconds .SavedGiven.High}} s and {{cents .SavedCost.Low}} to {{cents .SavedCost.High}} at the rate given
+(all hosts: {{cents .HourlyPrice}} per hour), {{seconds .SavedStudy}} s and {{cents .StudyCost}} at the study's median of {{mega .StudyRate}} MB/s.</p>{{end}}{{end}}
+{{with .Files}}<h2>Sharing of files</h2>
+<p>{{.}}</p>
+{{end}}<h2>Images</h2>
+<div class="wide"><table><tr><th>image</th><th>size</th><th>layers</th><th>new to the hosts</th><th>in layers</th></tr>
+{{range .Images}}<tr><td>{{.Image}}</td><td class="n">{{bytes .Bytes}}</td><td class="n">{{.Layers}}</td><td class="n">{{bytes .NewBytes}}</td><td class="n">{{.NewLayer}}</td></tr>
+{{end}}</table></div>
+<h2>Parameters</h2>
+<div class="wide"><table><tr><th>parameter</th><th>low</th><th>middle</th><th>high</th><th>unit</th><th>origin</th><th></th></tr>
+{{range .Parameters}}<tr><td>{{.Name}}</td><td class="n">{{amount .Low .Unit}}</td><td class="n">{{amount .Mid .Unit}}</td><td class="n">{{amount .High .Unit}}</td><td>{{unit .Unit}}</td><td>{{.Origin}}</td><td class="note">{{.Note}}</td></tr>
+{{end}}</table></div>
+<h2>How each strategy is counted</h2>
+<table>{{range .Ranked}}<tr><td>{{.Label}}</td><td class="note">{{.How}}</td></tr>
+{{end}}</table>`

@@ -1,0 +1,67 @@
+package estimate
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"os"
+	"text/tabwriter"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
+	"github.com/muster-hpc/muster/costmodel"
+)
+
+// SiteCatalogue overrides the built-in instance catalogue if it exists.
+const SiteCatalogue = "/etc/muster/instances.csv"
+
+// Pricing holds the flags that say what a node costs.
+type Pricing struct{ Instance, Price, Catalogue string }
+
+// Instances returns the built-in catalogue with the site's file applied.
+func (p Pricing) Instances() (costmodel.Catalogue, error) {
+	builtin, file := costmodel.BuiltinCatalogue(), cmp.Or(p.Catalogue, SiteCatalogue)
+	if _, err := os.Stat(file); err != nil && p.Catalogue == "" {
+		return builtin, nil
+	}
+	return input.Parse(file, func(r io.Reader) (costmodel.Catalogue, error) { return builtin.Override(r, file) })
+}
+
+// Find returns the instance type that --instance names, or else fallback.
+func (p Pricing) Find(fallback string) (costmodel.Instance, error) {
+	all, err := p.Instances()
+	return all.Find(cmp.Or(p.Instance, fallback)), err
+}
+
+// Parameter returns --price, or else the price of the instance type.
+func (p Pricing) Parameter(instance costmodel.Instance) (none costmodel.Parameter, err error) {
+	switch {
+	case p.Price != "" && p.Instance != "" && instance.Price > 0:
+		return none, input.Errorf("--price and --instance both give a price: one is enough; --catalogue changes the price of a type")
+	case p.Price == "" && instance.Name == "":
+		return none, input.Errorf("no price: give --price in dollars per node-hour, or --instance with a type such as " +
+			"p5.48xlarge ('muster estimate instances' lists them)")
+	case p.Price == "":
+		return instance.PriceParameter()
+	}
+	r, err := parseRange(p.Price, "$/h")
+	if err != nil {
+		return none, input.Errorf("--price: %v", err)
+	}
+	return costmodel.Parameter{Name: costmodel.ParamPrice, Unit: "$/h", Range: r, Origin: costmodel.Given, Note: "--price " + p.Price}, nil
+}
+
+// PrintInstances writes a catalogue as a table.
+func PrintInstances(w io.Writer, all costmodel.Catalogue) {
+	known := func(v float64) string {
+		if v == 0 {
+			return "-"
+		}
+		return fmt.Sprint(v)
+	}
+	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
+	fmt.Fprintln(tw, "TYPE\tPROVIDER\tCORES\tGBIT/S\t$/HOUR\tDATE\tSOURCE")
+	for _, i := range all {
+		fmt.Fprintf(tw, "%s\t%s\t%s\t%s\t%s\t%s\t%s\n", i.Name, i.Provider, known(i.Cores), known(i.Network), known(i.Price), i.Date, i.Source)
+	}
+	_ = tw.Flush()
+}

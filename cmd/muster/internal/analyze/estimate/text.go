@@ -1,0 +1,138 @@
+package estimate
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"text/tabwriter"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
+	"github.com/muster-hpc/muster/costmodel"
+)
+
+// Headline states the conclusion.
+func (r *Result) Headline() string {
+	plain, first := r.Summary[0], r.Summary[1]
+	subject := "Starting on " + units.Count(r.Hosts, "host")
+	without, with := "with plain pulls", "with muster's first pull"
+	if r.onlyDirectories {
+		without, with = "without muster", "in the first job with it"
+	}
+	if plain.Cost == 0 {
+		return fmt.Sprintf("%s takes %s %s and %s %s.", subject, units.Seconds(plain.Seconds), without, units.Seconds(first.Seconds), with)
+	}
+	return fmt.Sprintf("%s costs %s %s and %s %s.", subject, units.Dollars(plain.Cost), without, units.Dollars(first.Cost), with)
+}
+
+// SummaryTable is the summary as rows of text, header first. Columns without data are left out.
+func (r *Result) SummaryTable() [][]string {
+	rows := [][]string{{"start", "wait", "cost", "share of run", "pull s per node-hour"}}
+	for _, s := range r.Summary {
+		share := fmt.Sprintf("%.2f %% of %s", 100*s.Share, units.Seconds(r.RunTime))
+		rows = append(rows, []string{r.Outcome(s.Strategy).Label, units.Seconds(s.Seconds), units.Dollars(s.Cost), share, units.Figure(s.PerNodeHour)})
+	}
+	for i := range rows {
+		if r.RunTime == 0 {
+			rows[i] = rows[i][:3]
+		}
+		if r.Summary[0].Cost == 0 {
+			rows[i] = slices.Delete(rows[i], 2, 3)
+		}
+	}
+	return rows
+}
+
+// Caveats are the error of the estimate and its notes.
+func (r *Result) Caveats() []string {
+	a, text := r.Accuracy, "The error of this estimate has not been measured."
+	if a.All.N > 0 {
+		text = fmt.Sprintf("Error of the plain pull's median host on %d held-out runs, as median (P90):", a.All.N)
+		names := []string{"images seen before", "images never seen", "from size and registry only", "slowest host"}
+		for i, s := range []costmodel.Score{a.Seen, a.Unseen, a.SizeOnly, a.Slowest} {
+			if s.N > 0 {
+				text += fmt.Sprintf(" %s %.0f %% (%.0f %%);", names[i], 100*s.MdAPE, 100*s.P90)
+			}
+		}
+		text = strings.TrimSuffix(text, ";") + "."
+	}
+	return append([]string{text}, r.Notes...)
+}
+
+// Ranked lists the plain pull, then the other strategies from slowest to fastest.
+func (r *Result) Ranked() []costmodel.Outcome {
+	all := slices.Clone(r.Strategies)
+	slices.SortStableFunc(all[1:], func(a, b costmodel.Outcome) int { return cmp.Compare(b.Slowest.Mid, a.Slowest.Mid) })
+	return all
+}
+
+func totalEgress(o costmodel.Outcome) float64 { return o.Egress.Mid + o.Background }
+
+// PrintSummary writes the conclusion and its caveats.
+func (r *Result) PrintSummary(w io.Writer) {
+	tw, rows := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0), r.SummaryTable()
+	fmt.Fprintf(tw, "%s\n\n  %s\n", r.Headline(), strings.ToUpper(strings.Join(rows[0], "\t")))
+	for _, row := range rows[1:] {
+		fmt.Fprintln(tw, "  "+strings.Join(row, "\t"))
+	}
+	_ = tw.Flush()
+	fmt.Fprintf(w, "\n%s\n\n", strings.Join(r.Caveats(), "\n"))
+}
+
+// Print writes the whole estimate as text.
+func (r *Result) Print(w io.Writer) {
+	r.PrintSummary(w)
+	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
+	fmt.Fprintf(w, "%s, %s\n\n", units.Count(r.Hosts, "host"), r.Pulls())
+	fmt.Fprintln(tw, "IMAGE\tSIZE\tLAYERS\tNEW BYTES\tNEW LAYERS")
+	for i, s := range r.Images {
+		if i == 12 && len(r.Images) > 14 {
+			fmt.Fprintf(tw, "and %d more\n", len(r.Images)-i)
+			break
+		}
+		fmt.Fprintf(tw, "%s\t%s\t%d\t%s\t%d\n", s.Image, units.Bytes(s.Bytes), s.Layers, units.Bytes(s.NewBytes), s.NewLayer)
+	}
+	_ = tw.Flush()
+	fmt.Fprintln(w)
+	fmt.Fprintln(tw, "STRATEGY\tMEDIAN HOST\tSLOWEST HOST\tINTERVAL\tMAIN CAUSE\tNODE-HOURS\tCOST\tINTERVAL\tFROM REGISTRY\tCOST")
+	for _, o := range r.Ranked() {
+		fmt.Fprintf(tw, "%s\t%s\t%s\t%s to %s\t%s\t%s\t%s\t%s to %s\t%s\t%s\n", o.Label, units.Seconds(o.Median.Mid), units.Seconds(o.Slowest.Mid), units.Seconds(o.Slowest.Low), units.Seconds(o.Slowest.High),
+			o.Slowest.Main, units.Figure(o.NodeHours.Mid), units.Dollars(o.Cost.Mid), units.Dollars(o.Cost.Low), units.Dollars(o.Cost.High), units.Bytes(totalEgress(o)), units.Dollars(o.EgressCost.Mid))
+	}
+	_ = tw.Flush()
+	fmt.Fprintln(w, "\nA job starts when its last host does: all hosts wait for the slowest. Preparation that is not counted:")
+	for _, o := range r.Ranked() {
+		if o.Preparation != "" {
+			fmt.Fprintf(w, "  %s: %s\n", o.Label, o.Preparation)
+		}
+	}
+	printSharing(w, r.Sharing)
+	if r.Files != nil {
+		fmt.Fprintln(w, r.Files)
+	}
+	fmt.Fprintln(w)
+	fmt.Fprintln(tw, "PARAMETER\tLOW\tMIDDLE\tHIGH\tUNIT\tORIGIN\tNOTE")
+	for _, p := range r.Parameters {
+		fmt.Fprintf(tw, "%s\t%s\t%s\t%s\t%s\t%s\t%s\n", p.Name, amount(p.Low, p.Unit), amount(p.Mid, p.Unit), amount(p.High, p.Unit), shownUnit(p.Unit), p.Origin, p.Note)
+	}
+	_ = tw.Flush()
+}
+
+func printSharing(w io.Writer, s costmodel.Sharing) {
+	if s.Images < 2 {
+		return
+	}
+	fmt.Fprintf(w, "\nSharing of layers between the %d pulls: %s per host, %s if nothing were shared, %s at best.\n",
+		s.Images, units.Bytes(s.Shared), units.Bytes(s.Unshared), units.Bytes(s.Best))
+	fmt.Fprintf(w, "It saves %.1f to %.1f s and %s to %s at the rate given (all hosts: %s per hour); %.1f s and %s at the study's median of %.1f MB/s.\n",
+		s.SavedGiven.Low, s.SavedGiven.High, units.Cents(s.SavedCost.Low), units.Cents(s.SavedCost.High), units.Cents(s.HourlyPrice), s.SavedStudy, units.Cents(s.StudyCost), s.StudyRate/1e6)
+}
+
+// Pulls says how many images the hosts pull.
+func (r *Result) Pulls() string {
+	if len(r.Images) == 1 {
+		return "1 pull"
+	}
+	return fmt.Sprintf("%d pulls one after another", len(r.Images))
+}

@@ -1,0 +1,119 @@
+package reports
+
+import (
+	"fmt"
+	"io"
+	"strconv"
+	"strings"
+	"text/tabwriter"
+
+	"github.com/muster-hpc/muster/chart"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
+	"github.com/muster-hpc/muster/jobhooks/hostlist"
+	"github.com/muster-hpc/muster/report"
+)
+
+// shownRows is the length of each list in a period's text and page. JSON has all rows.
+const shownRows = 15
+
+func top[T any](rows []T) []T { return rows[:min(len(rows), shownRows)] }
+
+// A section is one table of a period.
+type section struct {
+	Title  string
+	Header []string
+	Rows   [][]string
+}
+
+func waiting(t report.Totals) string {
+	text := units.Figure(t.NodeHours) + " node-hours"
+	if t.NodeHours < 0.1 {
+		text = units.Figure(t.NodeHours*3600) + " node-seconds"
+	}
+	if t.Cost > 0 {
+		text += " (" + units.Dollars(t.Cost) + ")"
+	}
+	return text
+}
+
+// conclusion is the headline, followed by further totals and by gaps in the data.
+func conclusion(p *report.Period) []string {
+	lines := []string{
+		fmt.Sprintf("Jobs waited %s for images since %s.", waiting(p.Totals), p.Since.Format("2006-01-02 15:04")),
+		fmt.Sprintf("%s on %s, %d failed. Registries sent %s; sharing between hosts saved %s.", units.Count(p.Stages, "stage"),
+			units.Count(p.Hosts, "host"), p.Failed, units.Bytes(p.RegistryBytes), units.Bytes(p.SavedBytes)),
+	}
+	gap := func(hosts []string, problem string) {
+		if len(hosts) > 0 {
+			lines = append(lines, fmt.Sprintf("Incomplete: %s (%.100s) %s.", units.Count(len(hosts), "host"), hostlist.Fold(hosts), problem))
+		}
+	}
+	var silent []string
+	for _, s := range p.Silent {
+		silent = append(silent, s.Host)
+	}
+	gap(silent, "did not answer, so jobs that ran there are missing")
+	gap(p.Restricted, "reported only jobs shared with this host; run the report on a host in cluster.schedulers")
+	gap(p.Truncated, "may have discarded the oldest records of this period")
+	if p.Incomplete > 0 {
+		lines = append(lines, fmt.Sprintf("Incomplete: some hosts' records are missing for %s.", units.Count(p.Incomplete, "stage")))
+	}
+	return lines
+}
+
+func sections(p *report.Period) []section {
+	images := section{Title: "Costliest images", Header: []string{"image", "size", "stages", "waiting", "from registry", "saved"}}
+	for _, i := range top(p.Images) {
+		images.Rows = append(images.Rows, []string{
+			i.Image, units.Bytes(i.Size), strconv.Itoa(i.Stages), waiting(i.Totals), units.Bytes(i.RegistryBytes), units.Bytes(i.SavedBytes),
+		})
+	}
+	slow := section{Title: "Hosts that are repeatedly slow", Header: []string{"host", "slow in", "× median"}}
+	for _, h := range top(p.SlowHosts) {
+		slow.Rows = append(slow.Rows, []string{h.Host, fmt.Sprintf("%d of %d stages", h.Slow, h.Stages), fmt.Sprintf("%.2f", h.Factor)})
+	}
+	prestage := section{Title: "Images to pre-stage", Header: []string{"image", "disk per host", "cold stages", "saves at most"}}
+	for _, i := range top(p.Prestage) {
+		saved := report.Totals{NodeHours: i.ColdNodeHours, Cost: i.Cost * i.ColdNodeHours / i.NodeHours}
+		prestage.Rows = append(prestage.Rows, []string{i.Image, units.Bytes(i.Size), strconv.Itoa(i.ColdStages), waiting(saved)})
+	}
+	return []section{images, slow, prestage}
+}
+
+// PrintPeriod writes a period as text.
+func PrintPeriod(w io.Writer, p *report.Period) {
+	fmt.Fprintln(w, strings.Join(conclusion(p), "\n"))
+	for _, s := range sections(p) {
+		if len(s.Rows) == 0 {
+			fmt.Fprintf(w, "\n%s: none\n", s.Title)
+			continue
+		}
+		tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
+		fmt.Fprintf(tw, "\n%s:\n  %s\n", s.Title, strings.ToUpper(strings.Join(s.Header, "\t")))
+		for _, row := range s.Rows {
+			fmt.Fprintln(tw, "  "+strings.Join(row, "\t"))
+		}
+		_ = tw.Flush()
+	}
+}
+
+// PeriodPage writes a period as one HTML file.
+func PeriodPage(w io.Writer, p *report.Period) error {
+	var bars []chart.Bar
+	for _, i := range top(p.Images) {
+		bars = append(bars, chart.Bar{Label: i.Image, Hint: i.Image, Value: i.NodeHours, Text: waiting(i.Totals)})
+	}
+	return chart.Render(w, "muster report", periodBody, nil, map[string]any{
+		"Lines": conclusion(p), "Sections": sections(p), "Chart": chart.Bars(bars, 0, chart.Ticks("", " h", 1)),
+	})
+}
+
+const periodBody = `<h1>{{index .Lines 0}}</h1>
+{{range slice .Lines 1}}<p>{{.}}</p>{{end}}
+<h2>Node-hours spent waiting, by image</h2>
+{{.Chart}}
+{{range .Sections}}<h2>{{.Title}}</h2>
+{{if .Rows}}<div class="wide"><table><tr>{{range .Header}}<th>{{.}}</th>{{end}}</tr>
+{{range .Rows}}<tr>{{range .}}<td>{{.}}</td>{{end}}</tr>
+{{end}}</table></div>{{else}}<p class="note">None.</p>{{end}}
+{{end}}`

@@ -1,0 +1,264 @@
+// Package reports fetches agents' records for 'muster report' and presents what package report computes from them.
+package reports
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/estimate"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/reports/kubejob"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
+	"github.com/muster-hpc/muster/costmodel"
+	"github.com/muster-hpc/muster/report"
+)
+
+// A Source has the records of a cluster's nodes.
+type Source interface {
+	Records(context.Context, control.RecordsRequest, func(control.RecordsEvent)) error
+}
+
+// A Query asks the local agent, which asks the others, or else the controller.
+type Query struct {
+	Client *control.Client
+	// Controller returns the issuer's Service, or nil if there is none. It is called only when needed, and may be nil.
+	Controller func() Source
+	Own        Source      // the user's jobs that ran without agents; may be nil
+	Slurm      SlurmClient // nil without Slurm
+	Hosts      []string
+	Earlier    int
+	Price      float64   // dollars per node-hour, or 0
+	Progress   io.Writer // a terminal, or nil
+
+	Kubernetes kubejob.Query
+}
+
+func (q Query) records(ctx context.Context, from Source, r control.RecordsRequest, each func(control.HostRecords)) ([]control.Record, error) {
+	stages, answered := []control.Record{}, 0
+	err := from.Records(ctx, r, func(e control.RecordsEvent) {
+		stages = append(stages, e.Stages...)
+		for _, h := range e.Hosts {
+			each(h)
+		}
+		if answered += len(e.Hosts); q.Progress != nil {
+			fmt.Fprintf(q.Progress, "\r%d nodes have responded", answered)
+		}
+	})
+	if q.Progress != nil {
+		fmt.Fprint(q.Progress, "\r\x1b[K")
+	}
+	return stages, err
+}
+
+// List returns the stages that the local agent has recorded, and the user's own.
+func (q Query) List(ctx context.Context) ([]control.Record, error) {
+	stages, err := q.records(ctx, q.Client, control.RecordsRequest{}, func(control.HostRecords) {})
+	if q.Own == nil || err != nil && !errors.Is(err, control.ErrNoAgent) {
+		return stages, err
+	}
+	own, ownErr := q.records(ctx, q.Own, control.RecordsRequest{}, func(control.HostRecords) {})
+	if len(own) == 0 {
+		return stages, cmp.Or(err, ownErr)
+	}
+	stages = append(stages, own...)
+	slices.SortStableFunc(stages, func(a, b control.Record) int { return a.Began.Compare(b.Began) })
+	return stages, nil
+}
+
+func (q Query) controller() Source {
+	if q.Controller == nil {
+		return nil
+	}
+	return q.Controller()
+}
+
+func isNotFound(err error) bool {
+	e, ok := errors.AsType[*control.Error](err)
+	return ok && e.Code == control.CodeNotFound
+}
+
+// A recordedJob is the stages of one job, and what its nodes have recorded of them.
+type recordedJob struct {
+	stages []control.Record
+	hosts  []control.HostRecords
+}
+
+// find looks for a job at the local agent, in the user's own records, and then at the controller.
+func (q Query) find(ctx context.Context, job string) ([]recordedJob, error) {
+	meanings := q.meanings(ctx, job)
+	local, err := q.findAt(ctx, q.Client, meanings)
+	_, isKubernetes := kubejob.ParseName(job)
+	noAgent := errors.Is(err, control.ErrNoAgent)
+	if isKubernetes || !noAgent && !isNotFound(err) {
+		return local, err
+	}
+	if q.Own != nil {
+		if own, _ := q.findAt(ctx, q.Own, meanings); len(own) > len(local) {
+			return own, nil
+		}
+	}
+	var remote []recordedJob
+	cause := errors.New("this node has no running agent")
+	if controller := q.controller(); controller != nil {
+		remote, cause = q.findAt(ctx, controller, meanings)
+	}
+	switch {
+	case len(remote) > 0:
+		return remote, nil
+	case len(local) > 0:
+		return local, nil
+	case isArrayTask(job) && len(meanings) == 1:
+		return nil, control.Errorf(control.CodeNotFound, "job %s: Slurm does not know this array task, or no longer does; "+
+			"give the task's own ID, which its script has in $SLURM_JOB_ID", job)
+	case isNotFound(cause):
+		return nil, cause
+	case noAgent:
+		return nil, control.Errorf(control.CodeNoAgent, "job %s: %v; run this on one of the job's nodes or on the controller", job, cause)
+	}
+	return nil, err
+}
+
+// findAt returns the jobs of the first meaning that has any, and an error unless it found all of them.
+func (q Query) findAt(ctx context.Context, source Source, meanings [][]stagedJob) (found []recordedJob, notFound error) {
+	for _, jobs := range meanings {
+		for _, job := range jobs {
+			request := control.RecordsRequest{Job: job.name, Hosts: job.nodes, Earlier: q.Earlier}
+			if len(q.Hosts) > 0 {
+				request.Hosts = q.Hosts
+			}
+			var j recordedJob
+			var err error
+			j.stages, err = q.records(ctx, source, request, func(h control.HostRecords) { j.hosts = append(j.hosts, h) })
+			switch {
+			case err == nil:
+				found = append(found, j)
+			case isNotFound(err):
+				notFound = cmp.Or(notFound, err)
+			default:
+				return nil, err
+			}
+		}
+		if len(found) == len(jobs) {
+			return found, nil
+		}
+		if len(found) > 0 {
+			break
+		}
+	}
+	return found, notFound
+}
+
+// Jobs returns a report for each stage of the jobs.
+func (q Query) Jobs(ctx context.Context, jobs ...string) (all []*report.Report, err error) {
+	for _, job := range jobs {
+		found, err := q.find(ctx, job)
+		if name, ok := kubejob.ParseName(job); ok && err != nil { // a stage can have such a name too
+			r, err := q.Kubernetes.Report(ctx, name)
+			if err != nil {
+				return nil, err
+			}
+			all = append(all, r)
+			continue
+		}
+		if err != nil {
+			return nil, err
+		}
+		for _, j := range found {
+			for _, s := range j.stages {
+				r, err := report.Of(s, j.hosts, q.Price)
+				if err != nil {
+					return nil, fmt.Errorf("job %s: %w", job, err)
+				}
+				all = append(all, r)
+			}
+		}
+	}
+	return all, nil
+}
+
+// Records returns all that the one host in q.Hosts has recorded of the images in some repositories.
+func (q Query) Records(ctx context.Context, repositories []string) (found control.HostRecords, err error) {
+	if len(q.Hosts) != 1 {
+		return found, input.Errorf("--records needs one node in --hosts")
+	}
+	_, err = q.records(ctx, q.Client, control.RecordsRequest{Since: time.Unix(1, 0), Hosts: q.Hosts}, func(h control.HostRecords) { found = h })
+	if err == nil && found.Error != "" {
+		err = errors.New(found.Error)
+	}
+	found.Records = slices.DeleteFunc(found.Records, func(r control.Record) bool {
+		return !slices.Contains(repositories, kubejob.Repository(r.Image))
+	})
+	return found, err
+}
+
+// Period sums up all stages that began at or after since.
+func (q Query) Period(ctx context.Context, since time.Time) (*report.Period, error) {
+	p, err := q.periodAt(ctx, q.Client, since)
+	if errors.Is(err, control.ErrNoAgent) || err == nil && (len(p.Restricted) > 0 || p.Hosts == 1) {
+		if controller := q.controller(); controller != nil {
+			if whole, err := q.periodAt(ctx, controller, since); err == nil {
+				return whole, nil
+			}
+		}
+	}
+	return p, err // it says what is missing
+}
+
+func (q Query) periodAt(ctx context.Context, source Source, since time.Time) (*report.Period, error) {
+	c := report.NewCollector(since)
+	if _, err := q.records(ctx, source, control.RecordsRequest{Since: since, Hosts: q.Hosts}, c.Add); err != nil {
+		return nil, err
+	}
+	switch p := c.Period(q.Price); {
+	case p.Hosts > 0:
+		return p, nil
+	case len(p.Silent) > 0:
+		return nil, fmt.Errorf("no node responded; %s: %s", p.Silent[0].Host, p.Silent[0].Why)
+	}
+	return nil, errors.New("the running agent is too old for --since; restart it with this version")
+}
+
+// ParseSince reads a duration before now, or a date in local time.
+func ParseSince(text string, now time.Time) (time.Time, error) {
+	if d, err := units.ParseDuration(text, 0); err == nil && d > 0 {
+		return now.Add(-d), nil
+	}
+	for _, layout := range []string{time.DateOnly, time.DateTime, "2006-01-02T15:04:05", time.RFC3339} {
+		if t, err := time.ParseInLocation(layout, text, now.Location()); err == nil && t.Before(now) && t.Unix() > 0 {
+			return t, nil
+		}
+	}
+	return time.Time{}, input.Errorf("--since is %.40q; write a duration such as 30d or 12h, or a past date such as 2026-01-31", text)
+}
+
+// Price returns dollars per node-hour, or 0 if none was given. For an export, any instance type will do as a label.
+func Price(p estimate.Pricing, export bool) (float64, error) {
+	instance, err := p.Find("")
+	if err != nil || p.Price == "" && (p.Instance == "" || export && instance.Price == 0) {
+		return 0, err
+	}
+	price, err := p.Parameter(instance)
+	if err == nil && price.Mid <= 0 {
+		err = input.Errorf("--price is %s; it must be more than 0 dollars per node-hour", p.Price)
+	}
+	return price.Mid, err
+}
+
+// WriteCSV writes the hosts' times in the columns that 'muster estimate fit' reads.
+func WriteCSV(w io.Writer, all []*report.Report, experiment, instance string) error {
+	var events []costmodel.Event
+	for _, r := range all {
+		site := report.Site{Experiment: experiment, Instance: cmp.Or(instance, r.Instance, "unknown")}
+		events = append(events, report.Events(r, site)...)
+	}
+	if len(events) == 0 {
+		return input.Errorf("no node became ready, so there is nothing to export")
+	}
+	return costmodel.WriteEvents(w, events)
+}

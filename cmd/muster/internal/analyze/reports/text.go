@@ -1,0 +1,208 @@
+package reports
+
+import (
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"text/tabwriter"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/reports/kubejob"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
+	"github.com/muster-hpc/muster/report"
+)
+
+// PrintList writes stages as a table, or with quiet only the names of their jobs.
+func PrintList(w io.Writer, stages []control.Record, quiet bool) {
+	var said []string
+	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
+	if !quiet {
+		fmt.Fprintln(tw, "BEGAN\tJOB\tIMAGE\tHOSTS\tUID\tSTATE\tREADY AFTER")
+	}
+	for _, s := range stages {
+		if quiet && !slices.Contains(said, s.Job) {
+			said = append(said, s.Job)
+			fmt.Fprintln(tw, s.Job)
+		} else if !quiet {
+			fmt.Fprintf(tw, "%s\t%s\t%s\t%d\t%d\t%s\t%.2f s\n", s.Began.Format(time.DateTime), s.Job, s.Image, len(s.Hosts), s.UID, s.State.Phase, s.State.Took.Seconds())
+		}
+	}
+	_ = tw.Flush()
+}
+
+// Print writes reports as text.
+func Print(w io.Writer, all []*report.Report, quiet bool) {
+	for i, r := range all {
+		if i > 0 {
+			fmt.Fprintln(w)
+		}
+		printRecords(w, r, quiet)
+	}
+}
+
+// shownHosts is how many hosts a report prints; of more, only so many that took longest.
+const shownHosts = 24
+
+func printRecords(w io.Writer, r *report.Report, quiet bool) {
+	fmt.Fprintf(w, "job %s: %s was %s on %d of %d hosts %s after the first began, %s\n", r.Job, r.Image, r.Asked, r.Ready, r.Nodes, units.ExactSeconds(r.Makespan), r.Began.Format(time.DateTime))
+	if quiet {
+		return
+	}
+	fmt.Fprintf(w, "  last host began %s after the first; median host took %s, slowest ÷ median %.2f; %s\n",
+		units.ExactSeconds(r.StartSkew), units.ExactSeconds(r.Median), r.Ratio, clocks(r))
+	for _, d := range r.Delays {
+		fmt.Fprintf(w, "  slow start: %s because %s\n    remedy: %s\n", units.ExactSeconds(d.Seconds), d.Cause, d.Remedy)
+	}
+	share := 0.0
+	if r.Size > 0 {
+		share = float64(r.Bytes.Origin) / float64(r.Size)
+	}
+	if hasBytes(r) {
+		fmt.Fprintf(w, "  image %s in %d layers, for each host; %.2f times from the registry in %d requests, %s from other hosts, %s cached\n",
+			units.Bytes(r.Size), r.Layers, share, r.Bytes.OriginRequests, units.Bytes(r.Bytes.Peer), units.Bytes(r.Bytes.Store))
+	}
+	if r.SeedBytes > 0 {
+		fmt.Fprintf(w, "  seeds outside the job fetched %s from the registry; the table counts that under PEERS\n", units.Bytes(r.SeedBytes))
+	}
+	if r.Reuse != nil {
+		fmt.Fprintf(w, "  %s\n", reuseNote(r))
+	}
+	fmt.Fprintf(w, "  until all were ready: %.1f node-seconds, of which %.1f ready hosts waited for others", r.NodeSeconds, r.Idle)
+	if m := r.Money; m != nil {
+		fmt.Fprintf(w, "; %s and %s at $%g per node-hour", units.Dollars(m.Total), units.Dollars(m.Idle), m.PerHour)
+	}
+	fmt.Fprintln(w)
+	if r.Prologs > 0 {
+		fmt.Fprintf(w, "  the job's prologs took %.1f node-seconds\n", r.Prologs)
+	}
+	hosts := r.Hosts
+	if len(hosts) > shownHosts {
+		hosts = r.SlowestHosts(shownHosts)
+		fmt.Fprintf(w, "\nThe %d hosts that took longest, of %d (--json and --html have all):\n", shownHosts, len(r.Hosts))
+	} else {
+		fmt.Fprintln(w)
+	}
+	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
+	prolog := ""
+	if r.Prologs > 0 {
+		prolog = "\tPROLOG"
+	}
+	fmt.Fprintf(tw, "  HOST%s\tSTART\t%s\tORIGIN\tPEERS\tCACHED\tSENT\n", prolog, strings.ToUpper(strings.Join(phases(r), "\t")))
+	for _, h := range hosts {
+		fmt.Fprintf(tw, "  %s", h.Host)
+		if h.Prolog != nil {
+			fmt.Fprintf(tw, "\t%.2f to %.2f", h.Prolog.Began, h.Prolog.Ended)
+		} else if prolog != "" {
+			fmt.Fprint(tw, "\t-")
+		}
+		fmt.Fprintf(tw, "\t%.2f", h.Start)
+		for _, p := range phases(r) {
+			if t, ok := reached(h, p); ok {
+				fmt.Fprintf(tw, "\t%.2f", t)
+			} else {
+				fmt.Fprint(tw, "\t-")
+			}
+		}
+		fmt.Fprintf(tw, "\t%s\n", strings.Join(sources(r, h), "\t"))
+	}
+	_ = tw.Flush()
+	fmt.Fprintln(w, "  (seconds after the first host began; - is not reached, or not seen)")
+	var lines []string
+	for _, h := range r.Hosts {
+		if h.Error != "" {
+			lines = append(lines, h.Host+": "+h.Error)
+		}
+	}
+	printSome(w, lines)
+	lines = nil
+	for _, s := range r.Silent {
+		lines = append(lines, s.Host+" did not report: "+s.Why)
+	}
+	printSome(w, lines)
+	lines = nil
+	for _, s := range r.Slow {
+		lines = append(lines, fmt.Sprintf("slow: %s, %.2f times the median, %s more: %s: %s%s\n    remedy: %s",
+			s.Host, s.Factor, units.ExactSeconds(s.More), s.Cause, s.Why, before(r, s), s.Remedy))
+	}
+	printSome(w, lines)
+	printSome(w, r.Notes)
+}
+
+// reuseNote says what a report's hosts took from earlier versions.
+func reuseNote(r *report.Report) string {
+	u := r.Reuse
+	s := fmt.Sprintf("%s of the image was reused from an earlier version, on %d of %d hosts", units.Bytes(u.Bytes/int64(u.Hosts)), u.Hosts, r.Nodes)
+	if u.Local > 0 {
+		s += fmt.Sprintf("; after %s every file was local on %d, which no longer needed the registry", units.ExactSeconds(u.After), u.Local)
+	}
+	return s
+}
+
+// hasBytes is false for a Kubernetes Job of which no agent has a record.
+func hasBytes(r *report.Report) bool { return r.Asked != kubejob.Running || r.Size > 0 }
+
+// sources are the byte columns of a host.
+func sources(r *report.Report, h report.Host) []string {
+	if r.Asked == kubejob.Running && h.Bytes == (report.Sources{}) {
+		return []string{"-", "-", "-", "-"}
+	}
+	return []string{units.Bytes(h.Bytes.Origin), units.Bytes(h.Bytes.Peer), units.Bytes(h.Bytes.Store), units.Bytes(h.Bytes.Sent)}
+}
+
+// clocks says how exactly the hosts' times compare.
+func clocks(r *report.Report) string {
+	if r.Asked == kubejob.Running {
+		return "pod times are whole seconds, and clocks are not aligned"
+	}
+	if r.ClockUnknown == len(r.Hosts) {
+		return "clocks are not aligned"
+	}
+	s := fmt.Sprintf("clocks aligned within %.1f ms", 1000*r.ClockBound)
+	if r.ClockUnknown > 0 {
+		s += fmt.Sprintf(" (%d hosts have rebooted since, so their clocks are not aligned)", r.ClockUnknown)
+	}
+	return s
+}
+
+// phases are the time columns of a report's table of hosts.
+func phases(r *report.Report) []string {
+	if r.Asked == kubejob.Running {
+		return append(slices.Clone(report.Phases), string(kubejob.Running))
+	}
+	if r.Reuse != nil {
+		return slices.Insert(slices.Clone(report.Phases), slices.Index(report.Phases, string(control.Complete)), report.PhaseLocal)
+	}
+	return report.Phases
+}
+
+// reached returns a host's value in such a column.
+func reached(h report.Host, phase string) (seconds float64, ok bool) {
+	if phase == string(kubejob.Running) {
+		return h.Start + h.Took, h.Error == ""
+	}
+	seconds, ok = h.Phases[phase]
+	return seconds, ok
+}
+
+// printSome prints as many lines as hosts are shown.
+func printSome(w io.Writer, lines []string) {
+	for i, l := range lines {
+		if i == shownHosts {
+			fmt.Fprintf(w, "  and %d more\n", len(lines)-i)
+			return
+		}
+		fmt.Fprintln(w, "  "+l)
+	}
+}
+
+// before says how a slow host was in earlier stages.
+func before(r *report.Report, s report.Slow) string {
+	for _, h := range r.Hosts {
+		if e := h.Earlier; h.Host == s.Host && e != nil {
+			return fmt.Sprintf("; slow in %d of %d earlier stages (median factor %.2f)", e.Slow, e.Stages, e.Factor)
+		}
+	}
+	return ""
+}

@@ -1,0 +1,100 @@
+package study
+
+import (
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"text/tabwriter"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
+	"github.com/muster-hpc/muster/costmodel"
+)
+
+// A Row sums up the pulls of images of one size by one strategy.
+type Row struct {
+	Strategy string  `json:"strategy"`
+	Bytes    float64 `json:"bytes"`
+	Layers   int     `json:"layers"`
+	Hosts    int     `json:"hosts"`
+	Pulls    int     `json:"pulls"` // events
+	Median   float64 `json:"median"`
+	Slowest  float64 `json:"slowest"`
+}
+
+func summarize(events []costmodel.Event) []Row {
+	type key struct {
+		strategy, image string
+		hosts           int
+	}
+	at := map[key]int{}
+	rows := []Row{}
+	times := map[int][]float64{}
+	for _, e := range events {
+		k := key{e.Strategy, e.Image, e.ClusterNodes}
+		i, ok := at[k]
+		if !ok {
+			i = len(rows)
+			at[k] = i
+			rows = append(rows, Row{Strategy: e.Strategy, Bytes: e.TotalBytes, Layers: int(e.Layers), Hosts: e.ClusterNodes})
+		}
+		rows[i].Pulls++
+		rows[i].Slowest = max(rows[i].Slowest, e.Pull)
+		times[i] = append(times[i], e.Pull)
+	}
+	for i := range rows {
+		rows[i].Median = costmodel.Quantile(times[i], 0.5)
+	}
+	return rows
+}
+
+// Print writes the results as text.
+func (s *Study) Print(w io.Writer) {
+	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
+	fmt.Fprintln(tw, "STRATEGY\tBYTES\tLAYERS\tHOSTS\tPULLS\tMEDIAN\tSLOWEST")
+	for _, r := range summarize(s.events) {
+		fmt.Fprintf(tw, "%s\t%s\t%d\t%d\t%d\t%s\t%s\n",
+			r.Strategy, units.Bytes(r.Bytes), r.Layers, r.Hosts, r.Pulls, units.ExactSeconds(r.Median), units.ExactSeconds(r.Slowest))
+	}
+	_ = tw.Flush()
+	fmt.Fprintf(w, "\n%s: %d events; charts: %s\n", s.eventsFile(), len(s.events), s.pageFile())
+}
+
+// A Preview is what a run would do.
+type Preview struct {
+	Images     []string `json:"images"`
+	Strategies []string `json:"strategies"`
+	Runs       int      `json:"runs"`
+	Finished   int      `json:"finished_runs"` // which are not repeated
+	Push       int64    `json:"push_bytes"`
+	Pull       int64    `json:"pull_bytes"` // from the registry
+}
+
+// Preview adds up the pending runs.
+func (s *Study) Preview() Preview {
+	p := Preview{Runs: len(s.pending), Finished: s.finished, Images: []string{}, Strategies: []string{}}
+	var listed, pushed *testImage
+	for _, r := range s.pending {
+		if r.image != listed {
+			listed, p.Images = r.image, append(p.Images, r.image.ref)
+		}
+		if !slices.Contains(p.Strategies, r.strategy) {
+			p.Strategies = append(p.Strategies, r.strategy)
+		}
+		if staged(r.strategy) { // a new image each time, which the registry sends once
+			p.Push, p.Pull = p.Push+r.image.Bytes, p.Pull+r.image.Bytes
+			continue
+		}
+		if p.Pull += r.image.Bytes * int64(r.hosts); r.image != pushed {
+			pushed, p.Push = r.image, p.Push+r.image.Bytes
+		}
+	}
+	return p
+}
+
+// Print writes the preview as text.
+func (p Preview) Print(w io.Writer) {
+	fmt.Fprintf(w, "%s would push %s and pull %s from the registry; %d are already done.\n",
+		units.Count(p.Runs, "run"), units.Bytes(p.Push), units.Bytes(p.Pull), p.Finished)
+	fmt.Fprintf(w, "strategies: %s\nimages:\n  %s\n", strings.Join(p.Strategies, ", "), strings.Join(p.Images, "\n  "))
+}

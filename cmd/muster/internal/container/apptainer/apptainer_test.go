@@ -1,0 +1,129 @@
+package apptainer
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer/cmdline"
+)
+
+func write(t *testing.T, file, text string) {
+	t.Helper()
+	if err := os.WriteFile(file, []byte(text), 0o755); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestReadsSiteRestrictions(t *testing.T) {
+	for _, tt := range []struct {
+		setuid, conf, ecl string
+		want              site
+	}{
+		{"0", "# limit container owners = a\nallow container dir = yes\nlimit container paths =\n", "activated = false", site{}},
+		{"1", "", "", site{setuid: true}},
+		{"1", "allow setuid = no", "", site{}},
+		{"0", "\ufefflimit  container paths=/images\r\n", "", site{restricted: "limit container paths"}},
+		{"0", "\tallow container dir = no\n", "", site{restricted: "allow container dir"}},
+		{"0", "", "activated = true\n[[execgroup]]\nmode = 'whitelist'", site{restricted: "the execution control list"}},
+	} {
+		for _, prefix := range []string{"APPTAINER", "SINGULARITY"} {
+			dir := t.TempDir()
+			write(t, dir+"/a.conf", tt.conf)
+			write(t, dir+"/ecl.toml", tt.ecl)
+			buildcfg := strings.ReplaceAll("@_CONFDIR="+dir+"\n@_CONF_FILE="+dir+"/a.conf\n@_SUID_INSTALL="+tt.setuid+"\n", "@", prefix)
+			if got, err := readSite(buildcfg); got != tt.want || err != nil {
+				t.Errorf("%+v: %+v, %v", tt, got, err)
+			}
+		}
+	}
+	if _, err := readSite("unknown command"); err == nil {
+		t.Error("a site without a configuration file is taken as unrestricted")
+	}
+}
+
+func FuzzSettings(f *testing.F) {
+	f.Add("allow setuid = yes\n# a = b\n")
+	f.Fuzz(func(t *testing.T, text string) {
+		for key, value := range settings(text) {
+			if value == "" || strings.HasPrefix(key, "#") || strings.Contains(key+value, "\n") {
+				t.Errorf("%q = %q", key, value)
+			}
+		}
+	})
+}
+
+func TestPullNamesFileLikeApptainer(t *testing.T) {
+	dir := t.TempDir()
+	t.Chdir(dir)
+	write(t, "old.sif", "")
+	for _, tt := range []struct{ line, env, want string }{
+		{"pull docker://debian", "", "debian_latest.sif"},
+		{"pull docker://host:5000/org/app:1.2", "", "app_1.2.sif"},
+		{"pull docker://app@sha256:abc", "", "app@sha256_abc.sif"},
+		{"pull --name n.img a.sif docker://app", "", "n.img"},
+		{"pull --dir d a.sif docker://app", "", "d/a.sif"},
+		{"pull docker://app", "SINGULARITY_PULLFOLDER=d", "d/app_latest.sif"},
+		{"build a.sif docker://app", "APPTAINER_PULLDIR=d", "a.sif"},
+		{"pull old.sif docker://app", "APPTAINER_FORCE=1", "old.sif"},
+		{"pull --force=false old.sif docker://app", "APPTAINER_FORCE=1", ""},
+		{"pull -F . docker://app", "", ""},
+		{"build a docker://app", "APPTAINER_SANDBOX=true", ""},
+		{"build --fakeroot a.sif docker://app", "", ""},
+		{"build a.sif app.def", "", ""},
+	} {
+		t.Run(tt.line, func(t *testing.T) {
+			if name, value, ok := strings.Cut(tt.env, "="); ok {
+				t.Setenv(name, value)
+			}
+			command, err := cmdline.Parse(strings.Fields(tt.line))
+			if err != nil {
+				t.Fatal(err)
+			}
+			got, err := (&call{Command: command}).outputFile()
+			if (err != nil) != (tt.want == "") || err == nil && got != filepath.Join(dir, tt.want) {
+				t.Errorf("%q, %v; want %q", got, err, tt.want)
+			}
+		})
+	}
+}
+
+func TestFindsRealProgramBehindLinks(t *testing.T) {
+	site, user, real := t.TempDir(), t.TempDir(), t.TempDir()
+	write(t, real+"/singularity", "")
+	for _, dir := range []string{site, user, user} {
+		if err := WriteLinks(dir, "/bin/sh"); err != nil {
+			t.Fatal(err)
+		}
+	}
+	path := pathWithoutLinks(user + ":" + site + ":" + real)
+	if got, _ := findProgram("apptainer", path); path != real || got != real+"/singularity" {
+		t.Errorf("%s in %s", got, path)
+	}
+	if err := WriteLinks(real, "/bin/sh"); err == nil {
+		t.Error("the real program was replaced by a link")
+	}
+}
+
+func TestRefusesDirectoryThatNeedsQuoting(t *testing.T) {
+	for _, name := range []string{"a b", "a:b", "$HOME", "it's", "[exit]", "a;b", "a\nb"} {
+		if err := WriteLinks(filepath.Join(t.TempDir(), name), "/bin/sh"); err == nil {
+			t.Errorf("%q is accepted", name)
+		}
+	}
+}
+
+func TestScriptIsIdempotent(t *testing.T) {
+	dir := filepath.Join(t.TempDir(), "zoë@site")
+	if err := WriteLinks(dir, "/bin/sh"); err != nil {
+		t.Fatal(err)
+	}
+	cmd := exec.Command("/bin/sh", "-euc", Script(dir)+Script(dir)+`echo "$PATH|$__LMOD_Priority_PATH|$MUSTER_MODULES_SITECONFIG"`)
+	cmd.Env = []string{"PATH=/bin", "__LMOD_Priority_PATH=/site:-5", "MODULES_SITECONFIG=/site/own.tcl"}
+	out, err := cmd.CombinedOutput()
+	if want := dir + ":/bin|" + dir + ":-1000;/site:-5|/site/own.tcl\n"; err != nil || string(out) != want {
+		t.Errorf("%v: %s", err, out)
+	}
+}

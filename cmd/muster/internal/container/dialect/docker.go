@@ -1,0 +1,92 @@
+package dialect
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/entry"
+)
+
+// A Run is a validated muster run, and what is known of its caller.
+type Run struct {
+	Args          []string
+	Entrypoint    *string  // overrides the image's, even if it is empty
+	Env           []string // NAME=VALUE
+	Unset         []string // variables that have no value unless Env gives them one
+	Binds         []runtime.Bind
+	Workdir, User string
+	App           string // one of a SIF's applications
+	ReadOnly      bool
+	WritableSize  int64
+	Terminal      bool
+
+	Site         entry.Entry
+	JobDirs      bool     // mount the caller's home and working directories, as for a job
+	LauncherEnv  []string // the variables of a parallel launcher
+	LauncherDirs []string // where it keeps sockets and shared memory
+
+	Image string // as an absolute path, if it is a file
+	Caller
+}
+
+// A Caller is the process that asks for a container.
+type Caller struct {
+	Root    bool
+	Environ []string
+	Home    string
+	Dir     string // without symbolic links; empty if it was deleted
+	Umask   int
+}
+
+// Mounts returns the bind mounts that do not depend on the image.
+func (r Run) Mounts() []runtime.Bind {
+	var launcher []runtime.Bind
+	for _, dir := range r.LauncherDirs {
+		launcher = append(launcher, runtime.Bind{Source: dir, Target: dir, Optional: true})
+	}
+	return runtime.OrderBinds(slices.Concat(launcher, r.Site.Binds, r.Binds))
+}
+
+// Docker combines the image's configuration and the user's overrides by Docker's rules.
+func Docker(r Run, image origin.Config) runtime.Spec {
+	if r.Entrypoint != nil {
+		image.Entrypoint, image.Cmd = []string{*r.Entrypoint}, nil
+	}
+	if !r.Root {
+		image.User = "" // ordinary users are themselves in every image
+	}
+	// Unlike a job step, this container inherits no LD_LIBRARY_PATH that setting one could overwrite.
+	env := slices.Concat(image.Env, r.Site.Env(append([]string{"LD_LIBRARY_PATH="}, image.Env...)), r.LauncherEnv)
+	if term := runtime.Getenv(r.Environ, "TERM"); r.Terminal && term != "" {
+		env = append(env, "TERM="+term)
+	}
+	env = append(without(env, r.Unset...), r.Env...)
+	if app := selectedApp(r); app != "" && IsApptainer(image) {
+		env = append(env, "APPTAINER_APPNAME="+app, "SINGULARITY_APPNAME="+app)
+		if slices.Equal(image.Cmd, []string{runscript}) {
+			image.Cmd = []string{"/scif/apps/" + app + "/scif/runscript"}
+		}
+	}
+	if len(r.Args) > 0 {
+		image.Cmd = r.Args
+	}
+	spec := runtime.Spec{
+		Root: runtime.HoldOptions{
+			Binds: r.Mounts(), ReadOnly: r.ReadOnly, WritableSize: r.WritableSize,
+			Drivers: r.Site.DriversFor(env, r.Environ),
+		},
+		Command: runtime.Command{
+			Args: slices.Concat(entrypoint(image.Entrypoint), image.Cmd), Env: env,
+			Dir: cmp.Or(r.Workdir, image.WorkingDir), User: cmp.Or(r.User, image.User),
+		},
+	}
+	if r.JobDirs {
+		spec.JobDirs = runtime.JobDirs{Home: r.Home, Workdir: r.Dir, PWD: runtime.Getenv(r.Environ, "PWD")}
+	}
+	if runtime.Getenv(env, runtime.ScriptsVariable) != "" {
+		spec.Startup = &runtime.Startup{Overrides: r.Env}
+	}
+	return spec
+}

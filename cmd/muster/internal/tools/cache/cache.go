@@ -1,0 +1,105 @@
+// Package cache lists and looks up the images in the local cache, for muster cache.
+package cache
+
+import (
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"text/tabwriter"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
+)
+
+// Listing is what cache ls prints.
+type Listing struct {
+	Dir    string            `json:"dir"`
+	Usage  store.Usage       `json:"usage"`
+	Images []store.ImageInfo `json:"images"`
+}
+
+// Print writes the listing as a table.
+func (l Listing) Print(w io.Writer) {
+	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
+	fmt.Fprintln(tw, "IMAGE\tDIGEST\tSIZE\tHERE\tON DISK\tUSED\t")
+	for _, i := range l.Images {
+		var flags []string
+		if i.InUse {
+			flags = append(flags, "in use")
+		}
+		if i.Pinned {
+			flags = append(flags, "pinned")
+		}
+		here := 100.0
+		if i.Size > 0 {
+			here = 100 * float64(i.Present) / float64(i.Size)
+		}
+		fmt.Fprintf(tw, "%s\t%.12s\t%s\t%.0f%%\t%s\t%s\t%s\n",
+			i.Reference, i.Key, render.Bytes(i.Size), here, render.Bytes(i.Alloc), ago(i.Used), strings.Join(flags, ", "))
+	}
+	_ = tw.Flush()
+	fmt.Fprintf(w, "%s: %s used of %s, %s free on the disk\n", l.Dir, render.Bytes(l.Usage.Used), render.Bytes(l.Usage.Quota), render.Bytes(l.Usage.Free))
+}
+
+// ago formats a time of use. An image of which everything has been evicted has none.
+func ago(t time.Time) string {
+	d := time.Since(t)
+	switch {
+	case t.IsZero():
+		return "-"
+	case d < time.Minute:
+		return "now"
+	case d < 2*time.Hour:
+		return fmt.Sprintf("%d min ago", int(d.Minutes()))
+	case d < 48*time.Hour:
+		return fmt.Sprintf("%d h ago", int(d.Hours()))
+	}
+	return fmt.Sprintf("%d days ago", int(d.Hours()/24))
+}
+
+// Find returns the images that name refers to: all versions of a reference, or one digest, of which
+// eight digits are enough when they are unambiguous.
+func Find(images []store.Image, name string) (found []store.Image) {
+	ref, err := origin.ParseReference(name)
+	for _, im := range images {
+		if err == nil && knownAs(im, ref) {
+			found = append(found, im)
+		}
+	}
+	if len(found) > 0 {
+		return found
+	}
+	hex := strings.TrimPrefix(name, "sha256:")
+	if len(hex) < 8 {
+		return nil
+	}
+	for _, im := range images {
+		if strings.HasPrefix(im.Key, hex) {
+			found = append(found, im)
+		}
+	}
+	if len(found) > 1 {
+		return nil
+	}
+	return found
+}
+
+// knownAs reports whether im was opened by ref, or ref names its digest in a repository that it was opened from.
+func knownAs(im store.Image, ref origin.Reference) bool {
+	return slices.ContainsFunc(append([]string{im.Reference}, im.Aliases...), func(name string) bool {
+		if name == ref.String() {
+			return true
+		}
+		known, err := origin.ParseReference(name)
+		if err != nil || known.Name() != ref.Name() {
+			return false
+		}
+		if ref.Digest != "" {
+			return ref.Digest == known.Digest || ref.Digest.Hex() == im.Key
+		}
+		return ref.Tag == known.Tag // a job records NAME:TAG@DIGEST
+	})
+}
