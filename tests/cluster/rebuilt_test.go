@@ -270,6 +270,10 @@ func releaseInJobWithRebuiltImage(t *testing.T, rel release.Release) {
 			limit = 0.2
 		}
 		c.atMost(stage(job, c.Hosts), limit)
+		// One of its nodes would complete the layers later, which is not the next job's traffic.
+		if _, stderr, code, err := current[0].Muster(t.Context(), "unstage", job); err != nil || code != 0 {
+			t.Fatalf("unstage: exit code %d, %v: %s", code, err, stderr)
+		}
 	}
 	c.atMost(stage("upgraded", current), 0.2)
 	c.awaitLocal(current[0], "upgraded")
