@@ -12,6 +12,8 @@ import (
 func (p Opener) withSettings(o image.Options) image.Options {
 	o.SpanSize, o.NoIndex = int64(p.Config.Index.SpanSize), !p.Config.Index.Use
 	o.Tool, o.Requests, o.Log = "muster "+p.Version, p.Config.Origin.Connections, slog.Default()
+	// In an outage a lease alternates between the agent and the registry, and each change would restart their own limits.
+	o.Patience = p.Config.Origin.Patience
 	if o.Requests == 1 { // a miss must reach the client, which interrupts the prefetch for it
 		o.Requests = 2
 	}
