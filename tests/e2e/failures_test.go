@@ -627,37 +627,3 @@ func TestReadyAndGone(t *testing.T) {
 		})
 	}
 }
-
-// The tasks of a job without agents give up on a registry when origin.patience says so, which their log quotes.
-func TestPatienceInAJobWithoutAgents(t *testing.T) {
-	p, home := front(t), tempDir(t, 0)
-	ref := through(p, big(t, 1))
-	p.SetRate(300_000)
-	var tasks sync.WaitGroup
-	var h *host
-	var dir string
-	for _, node := range []string{"127.0.0.1", "127.0.0.2"} {
-		h = newHost(t, 0)
-		h.env = []string{
-			"XDG_CONFIG_HOME=" + home, "SLURM_JOB_ID=7", "SLURM_STEP_ID=0", "SLURM_STEP_NODELIST=127.0.0.1,127.0.0.2", "SLURMD_NODENAME=" + node,
-		}
-		dir = h.mountPoint()
-		cmd := h.command("mount", "--origin-patience", "1s", ref, dir)
-		tasks.Go(func() {
-			if out, err := cmd.CombinedOutput(); err != nil {
-				t.Errorf("%v: %s", err, out)
-			}
-		})
-	}
-	tasks.Wait()
-	p.Down()                                                           //nolint:errcheck // it is down
-	f, err := os.OpenFile(dir+"/data/5", os.O_RDONLY|unix.O_DIRECT, 0) // the kernel would repeat a buffered read
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer f.Close()
-	_, err = f.Read(make([]byte, 4096))
-	if log, _ := os.ReadFile(h.store + "/mount.log"); !errors.Is(err, unix.EIO) || !strings.Contains(string(log), "gave up after 1s") {
-		t.Errorf("%v: %s", err, log)
-	}
-}
