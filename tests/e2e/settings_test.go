@@ -59,7 +59,8 @@ var settingChecks = []struct {
 // TestSettings checks the effect of each setting of origin, index and network on every route to which it applies.
 func TestSettings(t *testing.T) {
 	var want, have []string
-	for _, m := range regexp.MustCompile(`(?m)^  ((?:origin|index|network)\.\S+)$`).FindAllStringSubmatch(newHost(t, 0).must("help", "config").stdout, -1) {
+	help := newHost(t, 0).must("help", "config").stdout
+	for _, m := range regexp.MustCompile(`(?m)^  ((?:origin|index|network)\.\S+)$`).FindAllStringSubmatch(help, -1) {
 		want = append(want, m[1])
 	}
 	for _, row := range settingChecks {
