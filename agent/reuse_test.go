@@ -521,3 +521,21 @@ func TestContainerdKeepsDonors(t *testing.T) {
 	w.mountingNode(1<<30, 0)
 	check(s.Mounts(ctx, "ns/3/new"))
 }
+
+// A container is saved only from a mount that reuses nothing, and the status is how its step can tell.
+func TestAdoptedMountStillReportsReuse(t *testing.T) {
+	w := newRebuilt(t)
+	nodes := []*node{w.mountingNode(1<<30, 0)}
+	w.cache(nodes, control.StageRequest{})
+	w.addPackage()
+	w.prologs(nodes, control.StageRequest{Job: "job", Ready: control.Mounted, UID: -1})
+	reused := w.awaitLocal("job", nodes...)[0].Reused
+	w.cache(nodes, control.StageRequest{}) // the exact layers
+	nodes[0].stop()
+	n := w.mountingNode(1<<30, 0)
+	defer w.unstage(n, "job")
+	w.until(func() bool { return w.state(n, "job").Done() })
+	if got := w.state(n, "job").Reused; got != reused {
+		t.Errorf("%d bytes are reused, want %d", got, reused)
+	}
+}

@@ -132,6 +132,8 @@ func (d *donors) handOver(ctx context.Context, img origin.Image) error {
 	// Job IDs recur. The plan of an image in use stays, and so does that of a pinned one.
 	if !j.inUse() && !j.Request().Pulled {
 		_ = reuse.Save(j.swarm.o.Store, j.ID, nil) // it would be this user's, for this image
+	} else if kept := reuse.Load(j.swarm.o.Store, j.ID); kept != nil { // its readers still follow it
+		j.Progress.Update(func(s *control.HostState) { s.Reused = kept.Reused() })
 	}
 	return nil
 }
