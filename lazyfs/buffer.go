@@ -27,7 +27,7 @@ const (
 	smallGrain  = 4 << 10
 )
 
-// sizeClass returns the capacity of a buffer for n bytes. Beyond a few grains, it exceeds n by at most an eighth.
+// sizeClass returns the capacity of a buffer for n bytes. For large n, it exceeds n by at most an eighth.
 func sizeClass(n int) int {
 	if n <= bufferGrain-smallGrain {
 		return (n + smallGrain - 1) &^ (smallGrain - 1)

@@ -13,8 +13,8 @@ type exactReader interface {
 	ReadExact(ctx context.Context, blob ztoc.BlobRef, p []byte, off int64) error
 }
 
-// retryExactly takes over a read whose span has failed, and reports whether that is possible. The read stays parked
-// meanwhile, so that its process can be killed.
+// retryExactly repeats a failed read with only the requested bytes instead of their whole span. It reports false if the
+// image does not support that. The read stays in s.parked meanwhile, so that its process can be killed.
 func (s *Server) retryExactly(m *miss, cause error) bool {
 	blobs, ok := s.cfg.Blobs.(exactReader)
 	if !ok {

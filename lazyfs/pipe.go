@@ -54,7 +54,8 @@ func (p *pipe) close() {
 // unaligned data takes another.
 func (p *pipe) holds(n int64) bool { return p.open() == nil && n+2*int64(os.Getpagesize()) <= p.size }
 
-// fill puts the reply to unique into w's pipe, n bytes from off of f. It waits for the disk. After an error the pipe is empty.
+// fill writes a reply into w's pipe: the header for a request ID, and then a range of a file. It waits for the disk. After an
+// error the pipe is empty.
 func (w *scratch) fill(unique uint64, f syscall.RawConn, off, n int64) (err error) {
 	w.head = fuse.OutHeader{Length: uint32(outHeaderSize) + uint32(n), Unique: unique}
 	if _, err = unix.Write(w.pipe.w, bytesOf(&w.head)); err == nil {

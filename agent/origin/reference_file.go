@@ -39,8 +39,8 @@ func (r Reference) IsFile() bool { return r.File != "" || r.URL != "" }
 
 // PreferFile returns a name that a user has typed, with "./" before it if it is an image file in dir, or in the working
 // directory if dir is empty. ParseReference would look up "containers/tool" in a registry. A readable file in no
-// image format does not count, because images and programs often have the same name. Nor does a directory,
-// unless its name is no image name, like "Llama-3" or "models/llama/".
+// image format does not count, because images and programs often have the same name. A directory counts only
+// if its name would be invalid in a registry, like "Llama-3" or "models/llama/".
 func PreferFile(name, dir string) string {
 	if isFileReference(name) || strings.HasPrefix(name, layoutPrefix) || strings.Contains(name, "://") {
 		return name

@@ -262,7 +262,7 @@ func (w *worker) decodeBytes() bool {
 	}
 }
 
-// newPiece directs the output to a new piece, w.cur, whose window is front.
+// newPiece directs the output to a new buffer, which begins with a copy of the preceding window.
 func (w *worker) newPiece(front *[windowSize]byte) {
 	w.cur = w.pool.newPiece()
 	copy(w.cur.buf[:], front[:])

@@ -34,7 +34,7 @@ const donorCheck = 5 * time.Second
 // maxSpanRepairs is how often a corrupt span is fetched again before the job does without donors.
 const maxSpanRepairs = 2
 
-// donors is a job's use of donors.
+// donors are the layers of earlier image versions from which a job reads its unchanged files.
 type donors struct {
 	job *Job
 

@@ -6,8 +6,8 @@
 //   - A running job goes on reading a file if that equals what is cached of it (CompareLocal).
 //   - A new job keeps a layer's earlier name if the layer equals what is cached under it (names.go).
 //
-// A name that is kept although only a part could be compared is unconfirmed: nodes that took no part may have another
-// version under it. Later jobs of several nodes do not take it.
+// If only part of a layer could be compared, its digest is marked as unconfirmed, because other nodes may have cached
+// another version under it. Later jobs that exchange data with other nodes use a new digest.
 package filecache
 
 import (
