@@ -50,10 +50,6 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if err != nil {
 		return nil, err
 	}
-	repo, err := p.repository(ref)
-	if err != nil {
-		return nil, err
-	}
 	if n := p.Config.Cores; n > 0 {
 		runtime.GOMAXPROCS(n)
 	}
@@ -71,7 +67,7 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 		slog.Debug("not sharing the pull", "image", name, "cause", err)
 	}
 	if err == nil || ctx.Err() == nil {
-		opened.Image, err = direct(ctx, name, repo, o)
+		opened.Image, err = p.direct(ctx, name, ref, o)
 	}
 	if err != nil {
 		_ = o.Store.Close()
@@ -80,7 +76,11 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	return opened, nil
 }
 
-func direct(ctx context.Context, name string, repo origin.Repository, o image.Options) (*image.Image, error) {
+func (p Opener) direct(ctx context.Context, name string, ref origin.Reference, o image.Options) (*image.Image, error) {
+	repo, err := p.repository(ref)
+	if err != nil {
+		return nil, err
+	}
 	o.Repo, o.Alone = repo, true
 	img, err := image.Open(ctx, o)
 	if err == nil {
