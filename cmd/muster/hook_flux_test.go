@@ -237,6 +237,7 @@ func TestFluxWatch(t *testing.T) {
 		lines.Write(append(line, '\n'))
 	}
 	n.write("journal", lines.String())
+	n.write("eventlog", `{"name":"submit"}`)
 	cmd := n.hook("prolog")
 	cmd.Args[len(cmd.Args)-1] = "watch"
 	n.ends(cmd)

@@ -29,8 +29,10 @@ import (
 func TestSlurmHooks(t *testing.T) {
 	c := newCLI(t, 0, images.RunConfig{})
 	told := filepath.Join(c.dir, "told")
-	script := "#!/bin/sh\n[ \"$1\" = show ] && { echo \"   JobState=$(cat " + c.dir + "/state)\"; exit; }\necho \"$*\" >>" + told + "\n"
-	if err := os.WriteFile(filepath.Join(c.dir, "scontrol"), []byte(script), 0o755); err != nil {
+	script := "#!/bin/sh\n[ \"$1\" = show ] && { echo \"   Reason=Prolog JobState=$(cat " + c.dir + "/state)\"; exit; }\necho \"$*\" >>" + told + "\n"
+	conf := filepath.Join(c.dir, "slurm.conf")
+	if err := errors.Join(os.WriteFile(filepath.Join(c.dir, "scontrol"), []byte(script), 0o755),
+		os.WriteFile(conf, []byte("PrologFlags=Alloc,DeferBatch\n"), 0o644)); err != nil {
 		t.Fatal(err)
 	}
 	hangs, err := net.Listen("unix", filepath.Join(c.dir, "hangs.sock"))
@@ -52,6 +54,7 @@ func TestSlurmHooks(t *testing.T) {
 		{"no agent, and another node has requeued the job", "prolog", []string{image}, "COMPLETING", nil},
 		{"no agent, and a comment that merely has image=", "prolog", []string{"SLURM_JOB_COMMENT=segmentation; image=scans/0042"}, "RUNNING", nil},
 		{"a comment that merely has image=", "prolog-ctld", []string{"SLURM_JOB_COMMENT=segmentation; image=Scans/42"}, "CONFIGURING", nil},
+		{"no agent, and without DeferBatch the script may be running", "prolog", []string{image, "SLURM_CONF=" + os.DevNull}, "RUNNING", []string{"update JobId=3 AdminComment="}},
 		{"no agent, and the job was cancelled", "prolog", []string{image}, "CANCELLED", []string{"update JobId=3 "}},
 		{"an agent that hangs", "prolog", []string{image, "MUSTER_AGENT_SOCKET=" + c.dir + "/hangs.sock", "MUSTER_HOOKS_DEADLINE=1s"}, "RUNNING", nil},
 		{"no image's name", "prolog", []string{"SPANK_MUSTER_IMAGE=$(reboot)", "SLURMD_NODENAME=node1"}, "RUNNING", []string{"requeuehold 3", "update JobId=3 "}},
@@ -82,7 +85,7 @@ func TestSlurmHooks(t *testing.T) {
 				}
 			}
 			cmd.Env = append(cmd.Env, "PATH="+c.dir+":/usr/bin:/bin", "MUSTER_HOOKS_JOBS="+filepath.Join(c.dir, "jobs"), "MUSTER_AGENT_SOCKET="+filepath.Join(c.dir, "none.sock"))
-			cmd.Env = append(append(cmd.Env, "MUSTER_HOOKS_DEADLINE=3s"), x.env...)
+			cmd.Env = append(append(cmd.Env, "MUSTER_HOOKS_DEADLINE=3s", "SLURM_CONF="+conf), x.env...)
 			out, err := cmd.CombinedOutput()
 			if err != nil {
 				t.Errorf("%v: %s", err, out)
