@@ -234,6 +234,17 @@ func TestEditsOfMustersLinesAreKept(t *testing.T) {
 	}
 }
 
+func TestSitesOwnCommentsDisableNothing(t *testing.T) {
+	s := newSlurm(t, "24.11.5", "ClusterName=x\n#PrologEpilogTimeout=120\n#BatchStartTimeout=60\n")
+	for range 2 {
+		configure(t, s)
+		got, _ := ReadOptional(s.Prefix + "/etc/slurm.conf")
+		if !strings.Contains(got, "\nPrologEpilogTimeout=120\n") || !strings.Contains(got, "\nBatchStartTimeout=60\n") {
+			t.Error(got)
+		}
+	}
+}
+
 func TestMovedLinesAreNotRepeated(t *testing.T) {
 	for _, markers := range []bool{true, false} {
 		s := newSlurm(t, "24.11.5", "ClusterName=x\n")

@@ -18,17 +18,27 @@ func (conf slurmConf) withoutLaunchers() slurm.Cluster {
 
 // editedSettings returns a block for slurm.conf without the lines that the site has copied or commented out.
 func (conf slurmConf) editedSettings(c *Change, block string) (edited string) {
+	installed := conf.wasInstalled()
 	for line := range strings.Lines(block) {
 		key, _, _ := strings.Cut(line, "=")
 		switch {
 		case slices.ContainsFunc(conf.site.Programs(key), conf.owner.isHook):
-		case !strings.Contains(conf.block, line) && commentedOut(conf.site.Conf, line):
+		case installed && !strings.Contains(conf.block, line) && commentedOut(conf.site.Conf, line):
 			c.Note("%s stays commented out; to enable it, delete the comment and repeat this command", strings.TrimSpace(line))
 		default:
 			edited += line
 		}
 	}
 	return edited
+}
+
+// wasInstalled reports whether slurm.conf has muster's block or names a hook, if only in a comment. Until then, a comment
+// such as #BatchStartTimeout=60 is the site's own.
+func (conf slurmConf) wasInstalled() bool {
+	settings := reSetting.FindAllStringSubmatch(strings.NewReplacer("#", " ", "\n", " ").Replace(conf.site.Conf), -1)
+	return conf.block != "" || slices.ContainsFunc(settings, func(m []string) bool {
+		return strings.HasPrefix(m[3], "/") && conf.owner.isHook(m[3])
+	})
 }
 
 // editedPlugin returns the block for plugstack.conf with the site's edits.
