@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"sync/atomic"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -16,11 +17,14 @@ import (
 // exactRevision names the second mount of an image whose first one reuses files of an earlier version.
 const exactRevision = "exact"
 
+// statusTimeout is how long an agent may take to answer before it counts as absent.
+const statusTimeout = 30 * time.Second
+
 // A savedImage is the mounted image of a container that will be saved. A saved file outlives any correction of an index,
 // so the mount reads only the image's own layers.
 type savedImage struct {
 	tree   string
-	watch  func(context.Context)       // notes when the image is complete, after which verify needs no agent
+	watch  func(context.Context)       // notes when the image is complete, in case verify finds no agent
 	verify func(context.Context) error // returns when the digest of every layer has been verified
 }
 
@@ -58,12 +62,32 @@ func (r *Hooks) imageToSave(ctx context.Context, s *step, tree string) (savedIma
 			})
 		},
 		verify: func(ctx context.Context) error {
-			if complete.Load() {
+			once, cancel := context.WithTimeout(ctx, statusTimeout)
+			defer cancel()
+			status, err := r.Client.Status(once, control.StatusRequest{Job: j.Stage()})
+			if err != nil && complete.Load() {
 				return nil
+			}
+			if done, err := verified(status.Jobs, tree); done || err != nil {
+				return err
 			}
 			return r.awaitComplete(ctx, j)
 		},
 	}, nil
+}
+
+// verified reports whether the image at tree is complete. Even then it can fail, if a peer's index proves wrong.
+func verified(jobs []control.JobStatus, tree string) (bool, error) {
+	for _, staged := range jobs {
+		switch state := staged.State; {
+		case state.Mount != tree:
+		case state.Phase == control.PhaseFailed:
+			return false, fmt.Errorf("image %s: %s", staged.Image, state.Error)
+		default:
+			return state.Ready == control.Complete, nil
+		}
+	}
+	return false, nil
 }
 
 // stagedAt returns the job's staging operation that has a mount.

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook/hooktest"
@@ -97,5 +98,14 @@ func TestRevisionTellsBuildsOfEqualSizeAndTime(t *testing.T) {
 	}
 	if !onSharedFileSystem(dir) && revision("a.sqsh", "new", "n1", "n2") != revision("copy.sqsh", "new", "n1", "n2") {
 		t.Error("the nodes' own copies have different revisions")
+	}
+}
+
+func TestCompleteImageThatFailedIsNotSaved(t *testing.T) {
+	for phase, want := range map[string]bool{control.PhaseDone: true, control.PhaseFailed: false} {
+		jobs := []control.JobStatus{{}, {State: control.HostState{Mount: "/m", Ready: control.Complete, Phase: phase}}}
+		if got, err := verified(jobs, "/m"); got != want || (err == nil) != want {
+			t.Errorf("%s: %v, %v", phase, got, err)
+		}
 	}
 }
