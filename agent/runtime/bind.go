@@ -302,6 +302,11 @@ func limit(f *os.File, l limits) error {
 	if err == nil {
 		return nil
 	}
+	return remount(f, l)
+}
+
+// remount limits only the mount at f.
+func remount(f *os.File, l limits) error {
 	// Flags that came with the mount must be named again, or a user namespace may not remount.
 	var fs unix.Statfs_t
 	if err := unix.Fstatfs(int(f.Fd()), &fs); err != nil {

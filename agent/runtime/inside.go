@@ -86,9 +86,9 @@ type stage struct {
 	limit     Limit
 
 	// See hiddenSoftware. A job step has none of these.
-	jobDirs      []string
-	command      Command
-	placeholders []*placeholder
+	jobDirs  []string
+	command  Command
+	software softwareMounts
 }
 
 // privateDir is covered by the private tmpfs, in the stage's mount namespace only.
@@ -167,7 +167,7 @@ func (s *stage) runCommand() error {
 		return err
 	}
 	s.jobDirs, s.command = m.JobDirs, m.Spec.Command
-	defer s.releasePlaceholders()
+	defer s.software.release()
 	s.openScratch(m.Scratch)
 	p, err := s.resolve(m.Spec.Command)
 	if err != nil {
@@ -190,7 +190,7 @@ func (s *stage) runCommand() error {
 	if err != nil {
 		return err
 	}
-	s.releasePlaceholders() // the front may end this process once it has the status
+	s.software.release() // the front may end this process once it has the status
 	return s.wire.send(message{Exited: &status})
 }
 

@@ -44,16 +44,31 @@ func makeRoom(root, target string) (*os.File, error) {
 	if err := unix.Mount("muster-dir", proc(below), "tmpfs", unix.MS_NOSUID|unix.MS_NODEV, "mode=0755"); err != nil {
 		return nil, &os.PathError{Op: "mount tmpfs on", Path: dir, Err: err}
 	}
+	cover, err := beneath(root, dir, missingFails)
+	if err != nil {
+		return nil, err
+	}
+	if err := restoreEntries(root, dir, below, cover, entries); err != nil {
+		return nil, errors.Join(err, cover.Close())
+	}
+	return cover, nil
+}
+
+// restoreEntries skips entries that have been removed since they were listed, as happens in a directory of the host.
+func restoreEntries(root, dir string, below, cover *os.File, entries []fs.DirEntry) error {
 	for _, e := range entries {
-		if err := restoreEntry(root, dir, below, e); err != nil {
-			return nil, err
+		switch err := restoreEntry(root, dir, below, cover, e); {
+		case errors.Is(err, unix.ENOENT) || errors.Is(err, unix.ESTALE):
+			_ = os.Remove(proc(cover) + "/" + e.Name()) // its mount point, if any
+		case err != nil:
+			return err
 		}
 	}
-	return beneath(root, dir, missingFails)
+	return nil
 }
 
 // restoreEntry makes an entry of a covered directory visible again in dir, which covers it.
-func restoreEntry(root, dir string, below *os.File, e fs.DirEntry) error {
+func restoreEntry(root, dir string, below, cover *os.File, e fs.DirEntry) error {
 	if e.Type() != fs.ModeSymlink {
 		src, err := openPath(int(below.Fd()), e.Name(), unix.O_NOFOLLOW)
 		if err != nil {
@@ -66,10 +81,5 @@ func restoreEntry(root, dir string, below *os.File, e fs.DirEntry) error {
 	if err != nil {
 		return err
 	}
-	cover, err := beneath(root, dir, missingFails)
-	if err != nil {
-		return err
-	}
-	defer cover.Close()
 	return os.Symlink(link, proc(cover)+"/"+e.Name())
 }

@@ -71,3 +71,19 @@ func inThreadOfItsOwn(f func()) {
 	}()
 	<-done
 }
+
+func TestCoverSkipsRemovedEntries(t *testing.T) {
+	host, root := t.TempDir(), t.TempDir()
+	made := errors.Join(os.Mkdir(host+"/a", 0o755), os.Symlink("x", host+"/b"), os.Symlink("x", host+"/c"))
+	entries, err := os.ReadDir(host)
+	below, belowErr := os.Open(host)
+	cover, coverErr := os.Open(root)
+	if err := errors.Join(made, err, belowErr, coverErr, os.Remove(host+"/a"), os.Remove(host+"/b")); err != nil {
+		t.Fatal(err)
+	}
+	defer closeFiles([]*os.File{below, cover})
+	err = restoreEntries(root, "/", below, cover, entries)
+	if left, _ := os.ReadDir(root); err != nil || len(left) != 1 {
+		t.Errorf("the cover has %v, %v", left, err)
+	}
+}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"io"
 	"os"
+	"path"
 	"slices"
 
 	"golang.org/x/sys/unix"
@@ -13,10 +14,12 @@ import (
 // containers, so each holds a shared lock, and the last one removes it. The sticky bit tells it from the user's own
 // files, also after a container was killed.
 type placeholder struct {
-	parent  *os.File
-	lock    *os.File // named relative to parent
-	mounted *os.File // what is mounted on it
+	parent *os.File
+	lock   *os.File // named relative to parent
 }
+
+// placeholderText is a syntax error in scripting languages. An empty script would run on the host, and succeed.
+const placeholderText = ") This is a mount point of muster run. Delete it if no container is running.\n"
 
 // canHavePlaceholders reports whether a directory is writable and local: other nodes would not see the locks.
 func canHavePlaceholders(dir *os.File) bool {
@@ -33,25 +36,62 @@ func lockPlaceholder(parent *os.File, name string, isDir bool) (*placeholder, er
 		if isDir {
 			err = unix.Mkdirat(at, name, unix.S_ISVTX|0o755)
 		} else {
-			err = unix.Mknodat(at, name, unix.S_IFREG|unix.S_ISVTX|0o644, 0)
+			err = createPlaceholderFile(proc(parent) + "/" + name)
 		}
 		if err != nil && !errors.Is(err, unix.EEXIST) {
 			return nil, err
 		}
-		fd, err := unix.Openat(at, name, unix.O_RDONLY|unix.O_NOFOLLOW|unix.O_NONBLOCK|unix.O_CLOEXEC, 0)
+		p, err := openPlaceholder(parent, name)
 		if errors.Is(err, unix.ENOENT) {
 			continue
 		}
 		if err != nil {
 			return nil, err
 		}
-		p := &placeholder{parent: parent, lock: os.NewFile(uintptr(fd), name)}
-		if unix.Flock(fd, unix.LOCK_SH) == nil && p.isLinked() {
+		if unix.Flock(int(p.lock.Fd()), unix.LOCK_SH) == nil && p.isLinked() {
 			return p, nil
 		}
 		_ = p.lock.Close()
 	}
 	return nil, errors.New("cannot lock its mount point")
+}
+
+func createPlaceholderFile(file string) error {
+	f, err := os.OpenFile(file, os.O_CREATE|os.O_EXCL|os.O_WRONLY, os.ModeSticky|0o644)
+	if err != nil {
+		return err
+	}
+	_, _ = f.WriteString(placeholderText) // an empty one also serves as a mount point
+	return f.Close()
+}
+
+func openPlaceholder(parent *os.File, name string) (*placeholder, error) {
+	fd, err := unix.Openat(int(parent.Fd()), name, unix.O_RDONLY|unix.O_NOFOLLOW|unix.O_NONBLOCK|unix.O_CLOEXEC, 0)
+	if err != nil {
+		return nil, err
+	}
+	return &placeholder{parent: parent, lock: os.NewFile(uintptr(fd), name)}, nil
+}
+
+// sweepPlaceholders removes what killed containers have left in parent for these files of the image.
+func sweepPlaceholders(parent *os.File, files []string) {
+	if !canHavePlaceholders(parent) {
+		return
+	}
+	for _, file := range files {
+		if userHas(parent, path.Base(file)) {
+			continue
+		}
+		if p, err := openPlaceholder(parent, path.Base(file)); err == nil {
+			p.release()
+		}
+	}
+}
+
+func releasePlaceholders(all []*placeholder) {
+	for _, p := range all {
+		p.release()
+	}
 }
 
 // isLinked reports whether the locked file still has its name.
@@ -64,10 +104,6 @@ func (p *placeholder) isLinked() bool {
 // release removes the placeholder, unless another container uses it or the user has written to it.
 func (p *placeholder) release() {
 	defer p.lock.Close()
-	if p.mounted != nil {
-		_ = unix.Unmount(proc(p.mounted), unix.MNT_DETACH)
-		_ = p.mounted.Close()
-	}
 	if unix.Flock(int(p.lock.Fd()), unix.LOCK_EX|unix.LOCK_NB) == nil && p.isLinked() && !userHas(p.parent, p.lock.Name()) {
 		_ = os.Remove(proc(p.parent) + "/" + p.lock.Name()) // or the next container does
 	}
@@ -84,6 +120,9 @@ func userHas(dir *os.File, name string) bool {
 		return true
 	case info.IsDir():
 		return hasEntries(file)
+	case info.Size() == int64(len(placeholderText)):
+		text, err := os.ReadFile(file)
+		return string(text) != placeholderText && !errors.Is(err, os.ErrNotExist)
 	}
 	return info.Size() > 0
 }

@@ -21,6 +21,7 @@ func (s *stage) exit(code int) {
 			time.Sleep(time.Millisecond)
 		}
 	}
+	s.software.release()
 	os.Exit(code)
 }
 

@@ -125,16 +125,19 @@ func (s *stage) mountOverlay(layer string, preferred ...string) error {
 	return fmt.Errorf("overlay over the image: %w", err)
 }
 
-// seal makes the root read-only, once everything has its place in it. Mounts below stay as they are.
+// seal makes read-only what has to be, once all mount points exist. Mounts below stay as they are.
 func (s *stage) seal() error {
-	if !s.spec.ReadOnly {
-		return nil
+	if err := s.software.seal(); err != nil {
+		return fmt.Errorf("making the image's software read-only: %w", err)
 	}
 	for _, cover := range s.covers { // the file system and not the mount, of which there may be copies
 		err := unix.Mount("", proc(cover), "", unix.MS_REMOUNT|unix.MS_RDONLY|unix.MS_NOSUID|unix.MS_NODEV, "")
 		if err := errors.Join(err, cover.Close()); err != nil {
 			return fmt.Errorf("making the root read-only: %w", err)
 		}
+	}
+	if !s.spec.ReadOnly {
+		return nil
 	}
 	flags := uintptr(unix.MS_REMOUNT | unix.MS_BIND | unix.MS_RDONLY | unix.MS_NODEV)
 	if s.user {

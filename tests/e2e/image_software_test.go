@@ -30,7 +30,7 @@ func TestHomeDoesNotHideTheImagesSoftware(t *testing.T) {
 		conda:                            "~/miniconda3/bin/tool",
 		image("script", "app/start.txt"): "sh " + h.dir + "/app/start.txt",
 	} {
-		if r := run(ref, script+"; cat ~/input"); r.code != 0 || r.stdout != "image\nmine\n" || !strings.Contains(r.stderr, "not kept") {
+		if r := run(ref, script+"; cat ~/input"); r.code != 0 || r.stdout != "image\nmine\n" || !strings.Contains(r.stderr, "read-only") {
 			t.Errorf("%s: %+v", script, r)
 		}
 	}
@@ -52,16 +52,20 @@ func TestResultsBesideTheImagesSoftwareAreKept(t *testing.T) {
 		}
 		work := h.dir[1:] + "/work/"
 		ref := made(t, "results"+strings.ToLower(strings.ReplaceAll(h.dir, "/", "-")), images.Image{Layers: []images.Blob{base, images.Layer(
-			images.File(work+".cargo/bin/tool", "#!/bin/sh\ncat .rustup/version\n").With(0o755, 0, 0),
-			images.File(work+".rustup/version", "image\n"), images.File(work+"data/sample", "x"),
-			images.File(work+"start", "#!/bin/sh\n").With(0o755, 0, 0),
+			images.File(work+".cargo/bin/tool", "#!/bin/sh\ncat .rustup/settings.toml\n").With(0o755, 0, 0),
+			images.File(work+".rustup/settings.toml", "image\n"), images.File(work+"data/sample", "x"),
+			images.File(work+".cache/a.py", "x"), images.File(work+"start", "#!/bin/sh\n").With(0o755, 0, 0),
 		)}})
 		h.program("sh", "-ec", `mkdir ~/work; cd ~/work; mkfifo started go
 			run() { HOME=/ "$0" run --entry --runtime `+c.runtime+` -w "$PWD" `+ref+` sh -ec "$1" 2>/dev/null; }
 			run 'echo unused >first'
 			run 'echo >started; read go <go; .cargo/bin/tool >third' &
 			read started <started
-			run '.cargo/bin/tool >second; echo lost >data/out' || echo refused
+			run '.cargo/bin/tool >second; echo lost >.cargo/out' || echo refused
+			run '.cargo/bin/tool >/dev/null; echo kept >data; echo kept >.cache'; rm data .cache; mkdir data
+			HOME=/ "$0" run --entry --runtime `+c.runtime+` -w "$PWD" --bind "$PWD/data:$PWD/.cargo/set" `+ref+` \
+				sh -ec '.cargo/bin/tool >.cargo/set/bound' 2>/dev/null
+			rm data/bound; rmdir data
 			echo >go; wait $!; rm started go
 			cat first second third; ls -A`, binary).expect(t, "refused\nunused\nimage\nimage\nfirst\nsecond\nthird\n")
 		if c.uid != 0 {
@@ -70,6 +74,10 @@ func TestResultsBesideTheImagesSoftwareAreKept(t *testing.T) {
 		h.program("unshare", "--mount", "--propagation", "private", "sh", "-ec", `mount --bind -o ro ~/work ~/work; cd ~/work
 			HOME=/ "$0" run --entry -w "$PWD" "$1" sh -c '.cargo/bin/tool; cat first; echo lost >new || echo refused' 2>/dev/null`,
 			binary, ref).expect(t, "image\nunused\nrefused\n")
+		// There is room for a working directory and a result, but not for three placeholders.
+		h.program("unshare", "--mount", "--propagation", "private", "sh", "-ec", `mount -t tmpfs -o nr_inodes=3 full ~/work; cd ~/work
+			HOME=/ "$0" run --entry -w "$PWD/new" --bind "/etc:$PWD/set" "$1" sh -ec '../start; echo kept >out' 2>/dev/null
+			cat new/out; ls -A`, binary, ref).expect(t, "kept\nnew\n")
 	}
 }
 
