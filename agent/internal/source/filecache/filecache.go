@@ -61,31 +61,48 @@ func (c Cache) compare(ctx context.Context, layer ztoc.BlobRef, r ztoc.Range, cu
 		return 0, err
 	}
 	defer blob.Close()
-	var equal atomic.Int64
-	g, running := panics.WithContext(ctx)
-	g.SetLimit(userfile.MaxCalls)
+	var chunks []ztoc.Range
 	_, present := interval.Split([]ztoc.Range{r}, blob.Missing(r))
 	for _, part := range present {
-		for off := part.Start; off < part.End && running.Err() == nil; off += chunkSize {
-			g.Go(func() error {
-				n := min(chunkSize, part.End-off)
-				cached, now := make([]byte, n), make([]byte, n)
-				if blob.ReadAt(cached, off) != nil { // evicted or damaged
-					return nil
-				}
-				if _, err := current.ReadAt(now, off-r.Start); err != nil {
-					return err
-				}
-				if !bytes.Equal(cached, now) {
-					return userfile.ErrChanged
-				}
-				equal.Add(n)
-				return nil
-			})
+		for off := part.Start; off < part.End; off += chunkSize {
+			chunks = append(chunks, ztoc.Range{Start: off, End: min(off+chunkSize, part.End)})
 		}
 	}
-	err = errors.Join(g.Wait(), context.Cause(ctx))
-	return equal.Load(), err
+	var equal atomic.Int64
+	err = forEach(ctx, chunks, func(chunk ztoc.Range) error {
+		cached, now := make([]byte, chunk.Len()), make([]byte, chunk.Len())
+		if blob.ReadAt(cached, chunk.Start) != nil { // evicted or damaged
+			return nil
+		}
+		if _, err := current.ReadAt(now, chunk.Start-r.Start); err != nil {
+			return err
+		}
+		if !bytes.Equal(cached, now) {
+			return userfile.ErrChanged
+		}
+		equal.Add(chunk.Len())
+		return nil
+	})
+	return equal.Load(), errors.Join(err, context.Cause(ctx))
+}
+
+// forEach compares chunks in parallel until one fails. The first goes alone, because a rewritten file usually differs there.
+func forEach(ctx context.Context, chunks []ztoc.Range, compare func(ztoc.Range) error) error {
+	if len(chunks) == 0 || ctx.Err() != nil {
+		return nil
+	}
+	if err := compare(chunks[0]); err != nil {
+		return err
+	}
+	g, running := panics.WithContext(ctx)
+	g.SetLimit(userfile.MaxCalls)
+	for _, chunk := range chunks[1:] {
+		if running.Err() != nil {
+			break
+		}
+		g.Go(func() error { return compare(chunk) })
+	}
+	return g.Wait()
 }
 
 func unconfirmedKey(layer ztoc.Digest) string { return store.Key("unconfirmed " + string(layer)) }
