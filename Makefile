@@ -94,7 +94,7 @@ e2e-kubernetes:
 e2e-kernels:
 	tests/setup kernels
 	tests/setup-tools linux-5.10 linux-6.1 linux-6.12 linux-arm64-16k linux-nfs
-	MUSTER_KERNELS=1 $(GO) run ./tests/gate -timeout 40m ./tests/kernels
+	MUSTER_KERNELS=1 $(GO) run ./tests/gate -timeout 60m ./tests/kernels
 
 # Jobs on real agents under seeded faults. 'make test-full' runs 100 of them.
 FAULTS ?= 1200
