@@ -66,15 +66,29 @@ type cluster struct {
 	t testing.TB
 }
 
+// clusterDir returns a temporary directory that users can enter. Unlike t.TempDir, it omits the test's name: slurmstepd's
+// sockets are in it, and no job starts if their paths exceed 107 bytes.
+func clusterDir(t testing.TB) string {
+	t.Helper()
+	dir, err := os.MkdirTemp("", "cluster")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		if err := os.RemoveAll(dir); err != nil {
+			t.Error(err)
+		}
+	})
+	if err := os.Chmod(dir, 0o755); err != nil {
+		t.Fatal(err)
+	}
+	return dir
+}
+
 func newCluster(t testing.TB, o slurm.Options) *cluster {
 	t.Helper()
-	dir := t.TempDir()
+	dir := clusterDir(t)
 	o.Dir, o.Muster, o.Plugin = dir, binary, plugin
-	for d := dir; len(d) > len(os.TempDir()); d = filepath.Dir(d) { // users work in it
-		if err := os.Chmod(d, 0o755); err != nil {
-			t.Fatal(err)
-		}
-	}
 	set := map[string]string{"hooks.containers": `"@DIR@/here/containers"`}
 	maps.Copy(set, o.Set)
 	o.Set = set
