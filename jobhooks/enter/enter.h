@@ -238,13 +238,19 @@ static inline void enter_finish(int held, enter_said *said)
 		enter_listen(&unused, held, ENTER_FINISH_WAIT, said, NULL);
 }
 
-static inline void enter_close(struct enter *e)
+// enter_close_namespaces lets the container's mounts end with its last process.
+static inline void enter_close_namespaces(struct enter *e)
 {
 	if (e->user_ns >= 0)
 		close(e->user_ns);
 	if (e->mount_ns >= 0)
 		close(e->mount_ns);
 	e->user_ns = e->mount_ns = -1;
+}
+
+static inline void enter_close(struct enter *e)
+{
+	enter_close_namespaces(e);
 	if (e->stays && e->held > 0)
 		close(e->held);
 	e->held = 0;

@@ -115,8 +115,10 @@ static int task_exec(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *arg
 
 static int task_exit(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *args, void *data)
 {
-	if (root.watches && --running == 0)
+	if (root.watches && --running == 0) {
+		enter_close_namespaces(&root);
 		enter_finish(root.held, said);
+	}
 	return 0;
 }
 

@@ -7,6 +7,7 @@
 //  3. task_init_privileged (root, in each task) copies the mounts that job_container/tmpfs gives only to tasks.
 //  4. task_init (as the user, in each task) writes the task's plan, and hands it to the launcher or carries it out.
 //  5. task_exit (root, after the last task) prints muster's warnings about discarded files.
+//  6. exit (root) removes the file of step 1 if muster has released the job, whose epilog may be over.
 //
 // No callback returns an error on a node: Slurm would ignore it if the plug-in is optional, and might drain the node if
 // it is required. A task that cannot enter its container exits instead. All other decisions are made in muster.
@@ -37,9 +38,11 @@ static pid_t stepd;   // slurmstepd
 static ino_t outside; // the mount namespace in which the container was created
 static char *answer;  // muster's lines for the tasks
 static size_t answer_size;
+static char mark[PATH_MAX]; // jobs/slurm-JOB, if this step created it
+static int released;        // the job has ended, and has nothing left on this node
 
 // With SlurmdParameters=contain_spank, user_init runs in a short-lived process that shares slurmstepd's memory but not
-// its descriptors. So it queues them on this socket pair, where they stay until the step ends.
+// its descriptors. So it queues them on this socket pair, where they stay until the tasks end.
 static int mailbox[2] = { -1, -1 };
 
 static char **job_environment(void)
@@ -139,8 +142,10 @@ int slurm_spank_init_post_opt(spank_t sp, int ac, char **av)
 	if (!mkdir(jobs, 0711))
 		chmod(jobs, 0711);
 	if (snprintf(path, sizeof path, "%s/slurm-%u", jobs, job_id) < (int)sizeof path &&
-	    (fd = open(path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC | O_NOFOLLOW, 0400)) >= 0)
+	    (fd = open(path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC | O_NOFOLLOW, 0400)) >= 0) {
 		close(fd);
+		strcpy(mark, path);
+	}
 	return 0;
 }
 
@@ -150,6 +155,8 @@ static void said(void *to, const char *kind, char *text)
 		slurm_spank_log("muster: %s", text);
 	else if (!strcmp(kind, "fail"))
 		slurm_error("muster: %s", text);
+	else if (!strcmp(kind, "released"))
+		released = 1;
 	else if (to)
 		fprintf(to, "%s %s\n", kind, text);
 }
@@ -323,14 +330,20 @@ int slurm_spank_task_exit(spank_t sp, int ac, char **av)
 	spank_get_item(sp, S_JOB_LOCAL_TASK_COUNT, &tasks);
 	if (!root.watches || ++ended < tasks || fds_peek(mailbox[0], fds))
 		return 0;
+	// Only muster's socket stays queued. The namespaces would keep alive the mounts that muster is about to release.
+	recv(mailbox[0], &(char){ 0 }, 1, MSG_DONTWAIT);
+	fds_send(mailbox[1], &fds[2], 1);
+	close(fds[0]);
+	close(fds[1]);
 	enter_finish(fds[2], said);
-	for (int i = 0; i < FDS_MAX; i++)
-		close(fds[i]);
+	close(fds[2]);
 	return 0;
 }
 
 int slurm_spank_exit(spank_t sp, int ac, char **av)
 {
+	if (released && *mark)
+		unlink(mark);
 	if (mailbox[0] >= 0) {
 		close(mailbox[0]);
 		close(mailbox[1]);

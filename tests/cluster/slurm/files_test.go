@@ -3,6 +3,7 @@ package slurm_test
 import (
 	"os"
 	"os/exec"
+	"strings"
 	"testing"
 
 	"github.com/muster-hpc/muster/tests/cluster/slurm"
@@ -60,4 +61,9 @@ func TestDirectories(t *testing.T) {
 		`srun --image=none -N1 sh -c 'echo two >model/new; mv model/new model/weights'`, step,
 		`srun --image=none -N1 sh -c 'echo six >model/weights'`, step, released),
 		"hello one", "hello one", "hello two", "hello two", "hello six", "hello six", "/sandbox")
+	if log := c.Logs("agent.log", 1<<20); strings.Contains(log, "still in use") { // unmounting then delays the end of the step
+		t.Error("a step released a mount while its container was open")
+	}
+	c.run("saving", c.saveSandbox)
+	c.run("step after the epilog", c.stepAfterEpilog)
 }

@@ -2,6 +2,7 @@ package slurm_test
 
 import (
 	"os"
+	"path/filepath"
 	"testing"
 	"time"
 
@@ -33,5 +34,22 @@ func TestSaveOutlastsAgent(t *testing.T) {
 	c.finished(id, out)
 	for _, name := range []string{"complete", "partial"} {
 		c.same(c.ok("srun", "--image=./"+name+".sqsh", "sh", "-c", which), "h1 "+name)
+	}
+}
+
+// saveSandbox disturbs steps that save a container of ~/sandbox.
+func (c *cluster) saveSandbox() {
+	home := c.Users[0].Home
+	c.root(c.Ctl, "cd "+home+"; head -c 32M /dev/urandom >sandbox/zz; echo old >sandbox/zzz; chown ada sandbox/zz*")
+	const saving = `until [ -s .muster-save-* ] || ! kill -0 $!; do sleep 0.01; done; `
+	c.same(c.script(
+		`srun --image=./sandbox --image-save=changed.sqsh sh -c 'echo new >sandbox/zzz; echo >>sandbox/zz' &`,
+		saving+`for s in USR1 TERM QUIT; do scancel -s $s $SLURM_JOB_ID.0 || true; done; wait $!`,
+		`srun --image=./changed.sqsh sh -c 'read w </zzz; echo $w'`,
+		`srun --image=./sandbox --image-save=killed.sqsh sh -c true &`,
+		saving+`scancel -s KILL $SLURM_JOB_ID.2 || true; wait`), "old")
+	c.clean()
+	if left, _ := filepath.Glob(home + "/.muster-save-*"); left != nil {
+		c.t.Errorf("left behind: %s", left)
 	}
 }

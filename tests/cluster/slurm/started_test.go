@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/tests/cluster/slurm"
 )
 
@@ -46,4 +47,27 @@ func TestScriptAwaitingContainerIsRequeued(t *testing.T) {
 		c.hurry(id)
 		c.ranIn(id, out, "script", 1)
 	})
+}
+
+// stepAfterEpilog runs a job's epilogs by hand and then starts a step. Slurm does that only if the job ends at that moment.
+func (c *cluster) stepAfterEpilog() {
+	h, ref := c.Nodes[0], c.shell("ended")
+	id, out := c.batch("#SBATCH -w h1 --image="+ref, "mkfifo ended; echo waiting; read _ <ended", whichStep, "sleep 600")
+	c.prints(out, "waiting")
+	controller, err := control.Dial(c.Ctl.Socket()) // its epilog would wait for only a second
+	c.must(err)
+	defer controller.Close()
+	_, err = controller.Unstage(c.t.Context(), control.UnstageRequest{Job: "slurm-" + id, Announced: true, Over: true})
+	c.must(err)
+	c.root(h, "SLURM_JOB_ID="+id+" SLURM_JOB_UID=$(id -u ada) SLURM_JOB_GID=$(id -g ada) SLURM_JOB_NODELIST=h1 "+c.Dir+"/etc/hooks/epilog")
+	c.root(c.Ctl, "echo >"+c.Users[0].Home+"/ended")
+	c.prints(out, "the job was ended before the image was mounted")
+	c.must(c.Await(c.t.Context(), bound, "removal of the job's record", func() bool {
+		_, err := os.Stat(h.Dir + "/jobs/slurm-" + id)
+		return os.IsNotExist(err)
+	}))
+	if status, err := c.Muster(h, "status"); err != nil || strings.Contains(status, "slurm-"+id) {
+		c.t.Errorf("the agent still has the job: %v: %s", err, status)
+	}
+	c.cancel(id)
 }

@@ -77,20 +77,31 @@ func ContainersDir(c *hook.Call, j jobhooks.Job) string {
 	return filepath.Join(NamedLayers(c.Hooks.Containers), fmt.Sprintf("muster-%s-%d-%s", host, j.UID, j.Stage()))
 }
 
+// MakeContainersDir creates a job's ContainersDir unless it exists. The caller is the job's user.
+func MakeContainersDir(dir string, uid uint32) error {
+	if err := os.Mkdir(dir, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
+		return fmt.Errorf("hooks.containers: %w", err)
+	}
+	if !OwnedDir(dir, uid) {
+		return fmt.Errorf("%s belongs to another user", dir)
+	}
+	return nil
+}
+
 // OwnedDir reports whether path is a directory of a user.
 func OwnedDir(path string, uid uint32) bool {
 	var st unix.Stat_t
 	return unix.Lstat(path, &st) == nil && st.Mode&unix.S_IFMT == unix.S_IFDIR && st.Uid == uid
 }
 
-// RemoveContainers deletes a job's named containers, and the temporary layers of steps that were killed.
+// RemoveContainers deletes a job's named containers, and the temporary layers and partial saves of steps that were killed.
 func RemoveContainers(c *hook.Call, j jobhooks.Job) {
 	runtime.SweepScratch(c.Hooks.Containers, int(j.UID))
 	dir := ContainersDir(c, j)
 	if !OwnedDir(dir, j.UID) {
 		return
 	}
-	if err := runtime.RemoveLayer(dir); err != nil {
+	if err := errors.Join(removePartialSaves(dir, j.UID), runtime.RemoveLayer(dir)); err != nil {
 		c.Logf("job %s: %v", j.ID, err)
 	}
 }

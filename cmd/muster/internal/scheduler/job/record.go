@@ -33,6 +33,8 @@ type Record struct {
 	Rootfs  string `json:"rootfs,omitempty"` // empty: not mounted yet, or never
 	Error   string `json:"error,omitempty"`  // why it never will be
 	Code    int    `json:"code,omitempty"`
+
+	Revision string `json:"revision,omitempty"` // under which a named container's image is staged
 }
 
 // RecordVersion is the current format of a Record. Adding a field does not change it.

@@ -106,6 +106,9 @@ func (r *Hooks) mountedImage(ctx context.Context, s *step, image string) (string
 			j.Revision = s.revision(image)
 		}
 	}
+	if image == s.Image {
+		s.rootRevision = j.Revision
+	}
 	if record.Error != "" && record.Code != control.CodeUnauthorized { // the job's environment may have other credentials
 		return "", errors.New(strings.TrimPrefix(record.Error, "muster: "))
 	}

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 	"path/filepath"
 	"time"
@@ -27,11 +26,8 @@ type namedContainer struct {
 
 // open returns the mounted image of the step's named container, calling mount if the container is new.
 func (n *namedContainer) open(ctx context.Context, parent string, s *step, mount func() (string, error)) (string, error) {
-	if err := os.Mkdir(parent, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
-		return "", fmt.Errorf("hooks.containers: %w", err)
-	}
-	if !job.OwnedDir(parent, s.UID) {
-		return "", fmt.Errorf("%s belongs to another user", parent)
+	if err := job.MakeContainersDir(parent, s.UID); err != nil {
+		return "", err
 	}
 	dir := filepath.Join(parent, s.Options.Name)
 	if err := os.MkdirAll(dir, 0o700); err != nil {
@@ -62,6 +58,7 @@ func (n *namedContainer) open(ctx context.Context, parent string, s *step, mount
 	case exists && s.Image != "" && s.Image != record.Image && !s.InheritedImage:
 		return "", fmt.Errorf("it already exists with image %s: omit the image or choose another name", record.Image)
 	case exists:
+		s.rootRevision = record.Revision
 		return record.Rootfs, nil
 	case s.Image == "":
 		return "", errors.New("it does not exist in this job, and no image was given")
@@ -70,7 +67,7 @@ func (n *namedContainer) open(ctx context.Context, parent string, s *step, mount
 	if err != nil {
 		return "", err
 	}
-	return tree, json.NewEncoder(file).Encode(job.Record{Version: job.RecordVersion, Image: s.Image, Rootfs: tree})
+	return tree, json.NewEncoder(file).Encode(job.Record{Version: job.RecordVersion, Image: s.Image, Rootfs: tree, Revision: s.rootRevision})
 }
 
 // Close ends the step's use. It accepts a container that was never opened.

@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
 	"time"
@@ -31,8 +32,9 @@ var attachedDirs = []string{"/tmp", "/var/tmp", "/dev/shm"}
 // A saver writes a container to a squashfs file when the step's last task on this node has ended. That task waits for
 // the result and fails if saving does (jobhooks/enter/save.h).
 type saver struct {
-	name string // of the abstract socket
-	path string
+	name       string // of the abstract socket
+	path       string
+	containers string // the job's ContainersDir
 	// inContainer says that path is in a directory that is private to the job, so that a task has to open it.
 	inContainer bool
 	image       savedImage
@@ -42,8 +44,8 @@ type saver struct {
 }
 
 // startSaver checks what can be checked before the tasks run, and starts waiting for them.
-func startSaver(s *step, from savedImage) (*saver, error) {
-	v := &saver{name: "muster-save-" + rand.Text(), path: filepath.Clean(s.Options.Save), image: from, done: make(chan struct{})}
+func startSaver(s *step, from savedImage, containers string) (*saver, error) {
+	v := &saver{name: "muster-save-" + rand.Text(), path: filepath.Clean(s.Options.Save), containers: containers, image: from, done: make(chan struct{})}
 	if !filepath.IsAbs(v.path) {
 		v.path = filepath.Join(s.Dir, v.path)
 	}
@@ -152,7 +154,9 @@ func (v *saver) save(ctx context.Context, t endedTask) error {
 		}
 		dir = fmt.Sprintf("/proc/self/fd/%d", t.dir.Fd())
 	}
-	f, err := os.OpenFile(dir+"/."+v.name, os.O_RDWR|os.O_CREATE|os.O_EXCL, 0o600)
+	partial := dir + "/" + job.PartialSavePrefix + rand.Text()
+	defer v.removeIfKilled(partial)()
+	f, err := os.OpenFile(partial, os.O_RDWR|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
 		return fmt.Errorf("%s: %w", v.path, errors.Unwrap(err))
 	}
@@ -167,13 +171,44 @@ func (v *saver) save(ctx context.Context, t endedTask) error {
 	}
 	stderr := hook.Limited{Left: 600}
 	cmd.Stderr = &stderr
-	if err := cmd.Run(); err != nil {
+	if err := runWithSignalsBlocked(cmd); err != nil {
 		return fmt.Errorf("%s: mksquashfs: %w: %s", v.path, err, stderr.Kept.String())
 	}
 	if err := errors.Join(f.Chmod(0o666&^t.umask), f.Sync()); err != nil {
 		return err
 	}
 	return os.Rename(f.Name(), dir+"/"+filepath.Base(v.path))
+}
+
+// removeIfKilled has the job's epilog delete a file, until cancel is called. If it cannot, saving is still worth trying.
+func (v *saver) removeIfKilled(file string) (cancel func()) {
+	if v.inContainer { // the scheduler deletes that directory
+		return func() {}
+	}
+	if err := job.MakeContainersDir(v.containers, uint32(os.Geteuid())); err != nil {
+		return func() {}
+	}
+	link := filepath.Join(v.containers, filepath.Base(file))
+	_ = os.Symlink(file, link)
+	return func() { _ = os.Remove(link) }
+}
+
+// runWithSignalsBlocked protects a command from the signals that a scheduler sends to all processes of a step. Ignoring them
+// is not enough, because mksquashfs installs its own handlers.
+func runWithSignalsBlocked(cmd *exec.Cmd) error {
+	var all, before unix.Sigset_t
+	for i := range all.Val {
+		all.Val[i] = ^all.Val[i]
+	}
+	runtime.LockOSThread() // the child inherits this thread's mask
+	_ = unix.PthreadSigmask(unix.SIG_BLOCK, &all, &before)
+	err := cmd.Start()
+	_ = unix.PthreadSigmask(unix.SIG_SETMASK, &before, nil)
+	runtime.UnlockOSThread()
+	if err != nil {
+		return err
+	}
+	return cmd.Wait()
 }
 
 // addEnrootConfig has mksquashfs store the configuration of the image at tree as enroot does. root is the container being

@@ -39,10 +39,14 @@ func (r *Hooks) imageToSave(ctx context.Context, s *step, tree string) (savedIma
 	if err != nil {
 		return savedImage{}, err
 	}
+	j.Image, j.Ready = staged.Image, control.Complete
 	if ref.IsFile() { // it has no digests, and reuses nothing
+		if staged.State.Ready != control.Complete {
+			j.Revision = s.rootRevision
+			r.cacheSource(ctx, j)
+		}
 		return savedImage{tree, func(context.Context) {}, func(context.Context) error { return nil }}, nil
 	}
-	j.Image, j.Ready = staged.Image, control.Complete
 	if staged.State.Reused > 0 {
 		j.Image, j.Revision = ref.WithDigest(staged.Digest).String(), exactRevision // the tag may have moved
 		if tree, err = r.stageAsUser(ctx, s, j); err != nil {
@@ -74,6 +78,15 @@ func (r *Hooks) imageToSave(ctx context.Context, s *step, tree string) (savedIma
 			return r.awaitComplete(ctx, j)
 		},
 	}, nil
+}
+
+// cacheSource has the agent read all of an image file or directory before the tasks start. Saving needs every byte, and
+// the source may have changed by then.
+func (r *Hooks) cacheSource(ctx context.Context, j jobhooks.Job) {
+	limit := (r.patience(j) - r.Age()) / 2 // the rest is for starting the container
+	if o := r.stager.Stage(ctx, j, nil, limit, nil); o.Ready != control.Complete {
+		r.plugin.say("image %s is not fully cached on node %s, so saving may fail if it changes during the step", j.Image, j.Here)
+	}
 }
 
 // verified reports whether the image at tree is complete. Even then it can fail, if a peer's index proves wrong.

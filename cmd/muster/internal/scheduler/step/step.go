@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"os/signal"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -31,7 +32,9 @@ type step struct {
 	IsScript    bool     // the container is for a Slurm job's batch script, which has therefore not started
 	Number      string   // within the job, if that can have other steps
 
-	listed bool // directories were staged under listingRevision
+	listed       bool   // directories were staged under listingRevision
+	over         bool   // the agent has refused an image because the job has ended
+	rootRevision string // under which the container's image is staged
 }
 
 // Hooks are those that the schedulers' plug-ins call.
@@ -73,6 +76,7 @@ func (s *step) privateDir(path string) string {
 //	save-in DIR     and sends this directory of the container, for the file
 //	stay            keep standard input open until the step ends
 //	watch           send a byte when the last task has ended, and read more "say" lines from that socket
+//	released        the job has ended, and needs no epilog on this node
 //
 // The last line is one of:
 //
@@ -87,6 +91,9 @@ func (r *Hooks) enterStep(ctx context.Context, s step, invalid error) error {
 	err := invalid
 	if err == nil {
 		err = r.holdContainer(ctx, &s)
+	}
+	if s.over && s.Scheduler == "slurm" {
+		r.releaseEndedJob(ctx, s.Job)
 	}
 	if err != nil {
 		r.plugin.tell("fail", jobhooks.Printable(err.Error(), 900))
@@ -111,11 +118,12 @@ func (r *Hooks) holdContainer(ctx context.Context, s *step) error {
 			return fmt.Errorf("cannot save the container as %s: %w", s.Options.Save, err)
 		}
 		tree = image.tree
-		saver, err := startSaver(s, image)
+		saver, err := startSaver(s, image, job.ContainersDir(r.Call, s.Job))
 		if err != nil {
 			return fmt.Errorf("cannot save the container as %s: %w", s.Options.Save, err)
 		}
 		defer saver.Close()
+		signal.Notify(make(chan os.Signal, 1)) // those sent to the step are meant for its tasks
 		r.plugin.tell("save", saver.name)
 		if saver.inContainer {
 			r.plugin.tell("save-in", filepath.Dir(saver.path))
@@ -173,8 +181,8 @@ func (r *Hooks) holdContainer(ctx context.Context, s *step) error {
 	}
 	if watcher != nil {
 		watcher.Report(os.Stdin)
-		r.releaseListings(ctx, s) // now, because Slurm kills this process once the plug-in has the report
-		if !stay {
+		// Slurm kills this process once the report has ended. Before that, the container must close and release its listings.
+		if !stay || s.listed {
 			return nil
 		}
 		_ = unix.Shutdown(unix.Stdin, unix.SHUT_WR)

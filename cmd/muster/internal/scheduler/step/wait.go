@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -64,6 +65,14 @@ func (r *Hooks) requeueScript(ctx context.Context, j jobhooks.Job, o jobhooks.Ou
 
 var errAbandoned = errors.New("the job has ended")
 
+// patience is how long a step may wait for all its images.
+func (r *Hooks) patience(j jobhooks.Job) time.Duration {
+	if j.Scheduler == "slurm" {
+		return slurm.Patience(r.Hooks.Patience)
+	}
+	return r.Hooks.Patience
+}
+
 // stageAsUser stages j.Image for a step. It outlasts a registry outage until hooks.patience ends. A step that fails leaves its
 // job running; only a batch script that is still waiting for its own container is requeued.
 func (r *Hooks) stageAsUser(ctx context.Context, s *step, j jobhooks.Job) (string, error) {
@@ -71,10 +80,7 @@ func (r *Hooks) stageAsUser(ctx context.Context, s *step, j jobhooks.Job) (strin
 	if err != nil {
 		return "", err
 	}
-	patience := r.Hooks.Patience
-	if j.Scheduler == "slurm" {
-		patience = slurm.Patience(patience)
-	}
+	patience := r.patience(j)
 	ctx, cancel := context.WithTimeout(ctx, patience-r.Age()) // a step may have several images
 	defer cancel()
 	ctx, abandon := context.WithCancelCause(ctx)
@@ -105,6 +111,7 @@ func (r *Hooks) stageAsUser(ctx context.Context, s *step, j jobhooks.Job) (strin
 		o = now
 		return o.Code == control.CodeUnreachable
 	})
+	s.over = o.Over
 	switch {
 	case o.Code == 0 && o.Mount != "":
 		return o.Mount, nil
@@ -118,6 +125,22 @@ func (r *Hooks) stageAsUser(ctx context.Context, s *step, j jobhooks.Job) (strin
 		message = r.requeueScript(ctx, j, o)
 	}
 	return "", errors.New(strings.TrimPrefix(message, "muster: "))
+}
+
+// releaseEndedJob cleans up after a step of a job that has ended: Slurm may start one during or after the epilog. If the job
+// still has a mount, other steps may be using it, and the epilog is yet to come.
+func (r *Hooks) releaseEndedJob(ctx context.Context, j jobhooks.Job) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), job.ReleaseTimeout)
+	defer cancel()
+	status, err := r.Client.Status(ctx, control.StatusRequest{Job: j.Stage()})
+	if err != nil || slices.ContainsFunc(status.Jobs, func(s control.JobStatus) bool { return s.State.Mount != "" }) {
+		return
+	}
+	if err := r.stager.Unstage(ctx, control.UnstageRequest{Job: j.Stage(), Here: true}); err != nil {
+		return
+	}
+	job.RemoveContainers(r.Call, j)
+	r.plugin.tell("released", "")
 }
 
 // watchSlurmJob calls abandon when a job is cancelled or requeued. Slurm does not signal a step that has not started its

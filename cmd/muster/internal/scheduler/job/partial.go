@@ -1,0 +1,52 @@
+package job
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"syscall"
+	"time"
+)
+
+// PartialSavePrefix starts the name of a saved container until it is complete. While such a file exists, a symbolic link of
+// the same name in the job's ContainersDir points to it.
+const PartialSavePrefix = ".muster-save-"
+
+const removeTimeout = 10 * time.Second
+
+// removePartialSaves deletes the files to which killed steps have left links in dir. It does so as their user, who chose
+// the paths, and whose directories may deny access to root.
+func removePartialSaves(dir string, uid uint32) error {
+	links, _ := filepath.Glob(filepath.Join(dir, PartialSavePrefix+"*"))
+	var files []string
+	for _, link := range links {
+		if file, _ := os.Readlink(link); filepath.Base(file) == filepath.Base(link) {
+			files = append(files, file)
+		}
+	}
+	if files == nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), removeTimeout)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, "/bin/rm", append([]string{"-f", "--"}, files...)...)
+	cmd.Dir, cmd.Env = "/", []string{}
+	if os.Geteuid() != int(uid) {
+		who, _ := AccountOf(ctx, uid)
+		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: uid, Gid: who.GID, Groups: groupsOf(ctx, who.Name)}}
+	}
+	done := make(chan error, 1)
+	go func() { done <- cmd.Run() }()
+	var err error
+	select {
+	case err = <-done:
+	case <-ctx.Done(): // a file system that hangs must not hold up the epilog
+		err = ctx.Err()
+	}
+	if err != nil {
+		return fmt.Errorf("removing partly saved containers: %w", err)
+	}
+	return nil
+}
