@@ -235,3 +235,11 @@ func TestHealthOfFullDisk(t *testing.T) {
 		t.Errorf("with room again: %v", err)
 	}
 }
+
+func TestOpensPartlyDeletedStoreWithDamagedVersion(t *testing.T) {
+	for version, remains := range map[string]string{"must": tmpDir, "mXster store 1\n": pinsDir} {
+		dir := t.TempDir()
+		must(t, os.WriteFile(dir+"/format", []byte(version), 0o600), os.Mkdir(dir+"/"+remains, 0o700))
+		must(t, openStore(t, dir, Options{}).Health())
+	}
+}

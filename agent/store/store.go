@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -218,7 +219,7 @@ func (s *Store) checkFormat() error {
 	v, ok := strings.CutPrefix(strings.TrimSpace(string(b)), formatLine)
 	n, err := strconv.Atoi(v)
 	if !ok || err != nil || n < 1 {
-		if _, err := os.Lstat(s.path(blobsDir)); err != nil {
+		if !strings.HasPrefix(formatLine, string(b)) && !s.hasRemains() {
 			return fmt.Errorf("%s is not a version file of muster: the directory belongs to something else, or is damaged (then remove it)", name)
 		}
 		s.log.Warn("muster: replacing a damaged file in the cache", "path", name)
@@ -228,6 +229,14 @@ func (s *Store) checkFormat() error {
 		return fmt.Errorf("%w: version %d, this muster supports %d; use a newer muster or another directory", ErrVersion, n, formatVersion)
 	}
 	return nil
+}
+
+// hasRemains reports whether the directory has something that identifies a store, even a partly deleted one.
+func (s *Store) hasRemains() bool {
+	return slices.ContainsFunc([]string{blobsDir, pinsDir, "usage"}, func(name string) bool {
+		_, err := os.Lstat(s.path(name))
+		return err == nil
+	})
 }
 
 // writeFormat marks the directory as a store, unless it holds something else.
