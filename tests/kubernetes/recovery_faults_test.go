@@ -80,9 +80,13 @@ var (
 		if v.try("grep -q discard_unpacked_layers "+stockConfig) == nil {
 			images = nil // such a runtime cannot run them without muster either
 		}
+		want := "native"
+		if v.try(`containerd --version | grep -q ' v\?1\.6\.'`) == nil {
+			want = "overlayfs" // containerd ignores a runtime's snapshotter before 1.7
+		}
 		for _, image := range images {
 			w := v.written(v.create(v.node, image, "runtimeClassName: own"))
-			if got := v.snapshotter(v.node, w); got != "native" {
+			if got := v.snapshotter(v.node, w); got != want {
 				v.Errorf("the runtime uses the snapshotter %s", got)
 			}
 			v.kubectl("delete", "pod", "-n", v.ns, w.name)
