@@ -3,6 +3,7 @@ package peer
 import (
 	"context"
 	"fmt"
+	"maps"
 	"net"
 	"sync"
 )
@@ -28,11 +29,12 @@ func (m *Memory) Host(name string) Network { return memoryHost{m, name} }
 // Cut breaks all connections from and to a host, and lets it make no other until Heal.
 func (m *Memory) Cut(name string) {
 	m.mu.Lock()
-	defer m.mu.Unlock()
 	m.cut[name] = true
-	for c := range m.conns {
+	conns := maps.Clone(m.conns)
+	m.mu.Unlock()
+	for c := range conns {
 		if c.local == name || c.remote == name {
-			go c.Close() // takes m.mu
+			_ = c.Close() // takes m.mu
 		}
 	}
 }
