@@ -180,6 +180,10 @@ func TestImageFileChanges(t *testing.T) {
 	defer blob.Close()
 	blob.Drop(ztoc.Range{End: 1 << 20})
 	wantFile(t, im, "data", data) // evicted data is read from the file again
+	// A request that was in flight during the eviction serves its readers, but stores nothing.
+	for tries := 0; tries < 100 && len(blob.Missing(ztoc.Range{End: 1 << 20})) > 0; tries++ {
+		wantFile(t, im, "data", data)
+	}
 
 	writeSquashfs(t, file, 2)
 	wantFile(t, im, "data", data) // cached data remains that of the first version
