@@ -207,8 +207,10 @@ func (s *stage) showBinds() error {
 	software := s.hiddenSoftware()
 	for i, b := range s.spec.Binds {
 		err := s.placeBind(b, s.sources[b.Source])
-		if err == nil && software[i] != nil {
-			err = s.showSoftware(b, software[i])
+		for _, dir := range software[i] {
+			if err == nil {
+				err = s.showSoftware(b, dir)
+			}
 		}
 		if b.Optional && noMountPoint(err) {
 			continue // an image where that place cannot be made goes without

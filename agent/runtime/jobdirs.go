@@ -19,45 +19,69 @@ type hiddenEntry struct {
 	isDir  bool
 }
 
+// A hiddenDir is a directory that both the caller and the image have, with the needed entries that the caller's lacks.
+type hiddenDir struct {
+	path    string
+	host    *os.File
+	entries []hiddenEntry
+}
+
 // hiddenSoftware opens what the caller's home and working directories would hide of the image's software, such as conda
 // in /root. The keys are indexes of s.spec.Binds, none of which may be mounted yet.
-func (s *stage) hiddenSoftware() map[int][]hiddenEntry {
-	hidden := map[int][]hiddenEntry{}
+func (s *stage) hiddenSoftware() map[int][]hiddenDir {
+	hidden := map[int][]hiddenDir{}
 	for i, b := range s.spec.Binds {
 		covers := func(later Bind) bool { return covered(b.Target, []string{later.Target}) }
 		if !slices.Contains(s.jobDirs, b.Target) || s.sources[b.Source] == nil || slices.Contains(s.o.Binds, b) ||
 			slices.ContainsFunc(s.spec.Binds[i+1:], covers) {
 			continue
 		}
-		hidden[i] = s.softwareIn(b)
+		hidden[i] = s.softwareIn(b.Target, s.sources[b.Source], sync.OnceValue(func() []string { return s.namedPaths(b.Target) }))
 	}
 	return hidden
 }
 
-// softwareIn opens the image's entries under b's target that the command needs.
-func (s *stage) softwareIn(b Bind) (entries []hiddenEntry) {
-	host := s.sources[b.Source]
-	files, _ := listBeneath(s.tree, b.Target) // an unreadable directory has nothing to use
+// softwareIn opens the image's entries under dir that the command needs. None of them hides an entry of host, which is
+// mounted on dir: where both have a directory, the search continues inside.
+func (s *stage) softwareIn(dir string, host *os.File, named func() []string) (all []hiddenDir) {
+	files, _ := listBeneath(s.tree, dir) // an unreadable directory has nothing to use
+	// Single files would mix the image's installation of a program into the caller's own.
+	takesFiles := slices.Contains(s.jobDirs, dir) || dir == s.spec.Workdir
 	files = slices.DeleteFunc(files, func(file string) bool {
+		if !takesFiles && !s.imageMode(file).IsDir() {
+			return true
+		}
 		return slices.ContainsFunc(s.spec.Binds, func(other Bind) bool { return other.Target == file })
 	})
 	if len(files) == 0 {
 		return nil
 	}
 	sweepPlaceholders(host, files)
-	for _, file := range s.neededSoftware(b.Target, files, host) {
+	here := hiddenDir{path: dir, host: host}
+	for _, file := range s.neededSoftware(named(), files, host) {
 		if source, err := beneath(s.root, file, missingFails); err == nil {
-			entries = append(entries, hiddenEntry{file, source, s.imageMode(file).IsDir()})
+			here.entries = append(here.entries, hiddenEntry{file, source, s.imageMode(file).IsDir()})
 		}
 	}
-	return entries
+	if len(here.entries) > 0 {
+		all = append(all, here)
+	}
+	for _, file := range files {
+		isInside := func(p string) bool { return covered(p, []string{file}) }
+		if name := path.Base(file); userHas(host, name) && slices.ContainsFunc(named(), isInside) {
+			if inner, err := openPath(int(host.Fd()), name, unix.O_DIRECTORY|unix.O_NOFOLLOW); err == nil {
+				all = append(all, s.softwareIn(file, inner, named)...)
+			}
+		}
+	}
+	return all
 }
 
-// showSoftware mounts entries of the image into b. They can get mount points until they are sealed.
-func (s *stage) showSoftware(b Bind, entries []hiddenEntry) error {
-	effect := ""
-	if !s.software.reserve(s.sources[b.Source], entries) {
-		if err := s.coverJobDir(b, entries); err != nil {
+// showSoftware mounts entries of the image into a directory of b. They can get mount points until they are sealed.
+func (s *stage) showSoftware(b Bind, dir hiddenDir) error {
+	effect, entries := "", dir.entries
+	if !s.software.reserve(dir.host, entries) {
+		if err := s.coverJobDir(dir.path, entries); err != nil {
 			return err
 		}
 		effect = ", and no file can be created beside them"
@@ -75,15 +99,15 @@ func (s *stage) showSoftware(b Bind, entries []hiddenEntry) error {
 		s.software.add(mount)
 		names = append(names, path.Base(e.path))
 	}
-	fmt.Fprintf(os.Stderr, "muster: %s also has files of the image (%s): they are read-only%s; --bind %[1]s mounts only yours\n",
-		b.Target, strings.Join(names, ", "), effect)
+	fmt.Fprintf(os.Stderr, "muster: %s also has files of the image (%s): they are read-only%s; --bind %s mounts only yours\n",
+		dir.path, strings.Join(names, ", "), effect, b.Target)
 	return nil
 }
 
-// coverJobDir covers b, which cannot have placeholders, with a copy of its listing.
-func (s *stage) coverJobDir(b Bind, entries []hiddenEntry) error {
+// coverJobDir covers a directory that cannot have placeholders with a copy of its listing.
+func (s *stage) coverJobDir(target string, entries []hiddenEntry) error {
 	hasWorkdir := func(dir string) bool { return covered(s.spec.Workdir, []string{dir}) }
-	if hasWorkdir(b.Target) && !slices.ContainsFunc(entries, func(e hiddenEntry) bool { return hasWorkdir(e.path) }) {
+	if hasWorkdir(target) && !slices.ContainsFunc(entries, func(e hiddenEntry) bool { return hasWorkdir(e.path) }) {
 		_ = s.makeWorkdir(s.spec.Workdir) // on the host if possible, where it can take results
 	}
 	cover, err := makeRoom(s.root, entries[0].path)
@@ -100,16 +124,15 @@ type softwareMounts struct {
 	placeholders []*placeholder
 }
 
-// reserve makes the mount points that host lacks. If any fails, as on a full disk, it keeps none and returns false.
+// reserve makes the mount points in host. If any fails, as on a full disk, it keeps none and returns false.
 func (m *softwareMounts) reserve(host *os.File, entries []hiddenEntry) bool {
-	lacking := slices.DeleteFunc(slices.Clone(entries), func(e hiddenEntry) bool { return userHas(host, path.Base(e.path)) })
-	if len(lacking) > 0 && !canHavePlaceholders(host) {
+	if !canHavePlaceholders(host) {
 		return false
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	var made []*placeholder
-	for _, e := range lacking {
+	for _, e := range entries {
 		p, err := lockPlaceholder(host, path.Base(e.path), e.isDir)
 		if err != nil {
 			releasePlaceholders(made)

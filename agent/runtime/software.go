@@ -4,47 +4,40 @@ import (
 	"cmp"
 	"os"
 	"path"
+	"path/filepath"
 	"slices"
 	"strings"
 	"unicode"
 )
 
 const (
-	maxScriptBytes  = 64 << 10
-	maxCodeSearched = 1000 // files for each directory
+	maxScriptBytes      = 64 << 10
+	maxProgramsSearched = 100  // words of the command
+	maxCodeSearched     = 1000 // files for each directory
 )
 
 var (
-	codeExtensions = []string{".py", ".sh", ".R", ".jl", ".pl", ".pm", ".rb", ".js", ".lua", ".jar", ".so", ".toml", ".yaml", ".yml"}
+	codeExtensions   = []string{".py", ".sh", ".R", ".jl", ".pl", ".pm", ".rb", ".js", ".lua", ".jar", ".so"}
+	configExtensions = []string{".toml", ".yaml", ".yml"}
 	// Most programs write to these, so they stay the user's unless the command names code in them.
 	userStateDirs = []string{".cache", ".config", ".local"}
 )
 
-// neededSoftware selects those of files, the image's entries in dir, that the command needs although host is mounted on
-// dir. Directories without code are left out, because they may be meant for results.
-func (s *stage) neededSoftware(dir string, files []string, host *os.File) []string {
-	paths := s.namedPaths(cmp.Or(Getenv(s.command.Env, "HOME"), dir))
+// neededSoftware selects those of files, the image's entries in the directory on which host is mounted, that a command
+// with the given paths needs. Entries without code are left out, because their names may be meant for results.
+func (s *stage) neededSoftware(paths, files []string, host *os.File) []string {
+	files = slices.DeleteFunc(slices.Clone(files), func(file string) bool {
+		return userHas(host, path.Base(file)) || s.imageMode(file).IsRegular() && !s.isCode(file)
+	})
 	isNamed := func(file string) bool {
 		return slices.ContainsFunc(paths, func(p string) bool {
-			switch {
-			case !covered(p, []string{file}):
+			if !covered(p, []string{file}) {
 				return false
-			case userHas(host, path.Base(file)):
-				return path.Base(p) == "bin" && !userHas(host, strings.TrimPrefix(p, dir+"/")) && s.hasCode(p)
 			}
-			return s.imageMode(p).IsRegular() || (path.Base(p) == "bin" || path.Base(file) != ".cache") && s.hasCode(p)
+			return s.imageMode(p).IsRegular() || (path.Base(p) == "bin" || !strings.Contains(p+"/", "/.cache/")) && s.hasCode(p)
 		})
 	}
-	mayBeDependency := func(file string) bool {
-		name := path.Base(file)
-		switch {
-		case userHas(host, name) || slices.Contains(userStateDirs, name):
-			return false
-		case s.imageMode(file).IsRegular():
-			return !strings.HasPrefix(name, ".") // a placeholder for .bash_profile would affect logins
-		}
-		return s.hasCode(file)
-	}
+	mayBeDependency := func(file string) bool { return !slices.Contains(userStateDirs, path.Base(file)) && s.hasCode(file) }
 	if !slices.ContainsFunc(files, isNamed) {
 		return nil
 	}
@@ -52,22 +45,33 @@ func (s *stage) neededSoftware(dir string, files []string, host *os.File) []stri
 }
 
 // namedPaths returns what may be paths in the command, its variables and the image's scripts that it starts with.
-func (s *stage) namedPaths(home string) []string {
+// A text that names jobDir may change to it.
+func (s *stage) namedPaths(jobDir string) []string {
 	c := s.command
-	pathsIn := func(text string) []string {
-		paths := shellWords(text, home)
-		for i, word := range paths {
-			if !path.IsAbs(word) {
-				paths[i] = path.Join("/", c.Dir, word)
+	home := cmp.Or(Getenv(c.Env, "HOME"), jobDir)
+	pathsIn := func(text string) (paths []string) {
+		words := shellWords(text, home)
+		mayChange := slices.Contains(words, jobDir)
+		for _, word := range words {
+			if path.IsAbs(word) {
+				paths = append(paths, word)
+				continue
+			}
+			paths = append(paths, path.Join("/", c.Dir, word))
+			if mayChange {
+				paths = append(paths, path.Join(jobDir, word))
 			}
 		}
 		return paths
 	}
-	paths := pathsIn(strings.Replace(strings.Join(c.Args, "\n"), loader, "", 1))
-	scripts := slices.Clone(paths)
-	if program, err := s.find(c.Args[0], s.spec.Workdir, cmp.Or(Getenv(c.Env, "PATH"), DefaultPath)); err == nil {
-		scripts = append(scripts, program)
+	line := strings.Replace(strings.Join(c.Args, "\n"), loader, "", 1)
+	paths, words := pathsIn(line), shellWords(line, home)
+	for _, word := range words[:min(len(words), maxProgramsSearched)] {
+		if program, err := s.find(word, s.spec.Workdir, cmp.Or(Getenv(c.Env, "PATH"), DefaultPath)); err == nil {
+			paths = append(paths, program, s.resolveLinks(program))
+		}
 	}
+	scripts := slices.Clone(paths)
 	if dir := Getenv(c.Env, ScriptsVariable); dir != "" {
 		files, _ := listBeneath(s.tree, dir) // the command cannot read them either
 		scripts = append(scripts, files...)
@@ -76,6 +80,18 @@ func (s *stage) namedPaths(home string) []string {
 		paths = append(paths, pathsIn(s.scriptText(script))...)
 	}
 	return slices.Concat(paths, shellWords(strings.Join(c.Env, " "), home), []string{s.spec.Workdir})
+}
+
+// resolveLinks returns the path of a file of the image without symbolic links.
+func (s *stage) resolveLinks(file string) string {
+	f, err := beneath(s.tree, file, missingFails)
+	if err != nil {
+		return file
+	}
+	defer f.Close()
+	resolved, _ := os.Readlink(proc(f))
+	top, _ := filepath.EvalSymlinks(s.tree)
+	return strings.TrimPrefix(resolved, top)
 }
 
 // shellWords splits text, without its comment lines, wherever a path may end. It expands only the home directory.
@@ -118,12 +134,18 @@ func (s *stage) hasCode(dir string) bool {
 		case mode.IsDir() && path.Base(file) != ".git":
 			below, _ := listBeneath(s.tree, file) // an unreadable directory has nothing to use
 			queue = append(queue, below...)
-		case !mode.IsRegular() || strings.HasPrefix(path.Base(file), "."):
-		case mode&0o111 != 0 || slices.Contains(codeExtensions, path.Ext(file)):
+		case s.isCode(file), slices.Contains(configExtensions, path.Ext(file)):
 			return true
 		}
 	}
 	return false
+}
+
+// isCode reports whether a file of the image is a program or a source file. Dot files never are, because a placeholder
+// for .bash_profile would affect logins.
+func (s *stage) isCode(file string) bool {
+	mode := s.imageMode(file)
+	return mode.IsRegular() && !strings.HasPrefix(path.Base(file), ".") && (mode&0o111 != 0 || slices.Contains(codeExtensions, path.Ext(file)))
 }
 
 // imageMode returns the mode of a file of the image, or os.ModeIrregular if there is none.

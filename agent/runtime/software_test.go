@@ -20,23 +20,34 @@ func TestNeededSoftware(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+	if err := errors.Join(os.WriteFile(image+"/root/out.txt", nil, 0o644), os.Symlink("/root/.venv/bin/python", image+"/bin/linked")); err != nil {
+		t.Fatal(err)
+	}
 	for _, c := range []struct{ args, env, own, want string }{
 		{"python", ScriptsVariable + "=/env", "", "/root/.venv"},
 		{"sh -c /bin/start", "", "", "/root/.venv"},
 		{"start -o out", "HF_HOME=/root/.cache/hf", "", "/root/.venv"},
 		{"other -o out/x", "PATH=/root/.local/bin:/bin", "", ""},
-		{"python", "PATH=/root/.venv/bin", ".venv/share", "/root/.venv"},
+		{"python", "PATH=/root/.venv/bin", ".venv/share", "/root/.venv/bin"},
+		{"sh -c linked >out.txt", "", "", "/root/.venv"},
+		{"other -o out.txt", "HF_HOME=/root/.cache/hf", ".cache", ""},
 		{"python", "PATH=/root/.venv/bin", ".venv/bin", ""},
 	} {
 		home := t.TempDir()
 		host, err := os.Open(home)
-		files, listErr := listBeneath(image, "/root")
-		if err := errors.Join(err, listErr, os.MkdirAll(home+"/"+c.own, 0o755)); err != nil {
+		if err := errors.Join(err, os.MkdirAll(home+"/"+c.own, 0o755)); err != nil {
 			t.Fatal(err)
 		}
 		defer host.Close()
-		s := &stage{tree: image, root: image, command: Command{Args: strings.Fields(c.args), Env: []string{c.env}, Dir: "/root"}}
-		if got := strings.Join(s.neededSoftware("/root", files, host), " "); got != c.want {
+		s := &stage{tree: image, root: image, jobDirs: []string{"/root"}, command: Command{Args: strings.Fields(c.args), Env: []string{c.env}, Dir: "/root"}}
+		var mounted []string
+		for _, dir := range s.softwareIn("/root", host, func() []string { return s.namedPaths("/root") }) {
+			for _, e := range dir.entries {
+				mounted = append(mounted, e.path)
+				_ = e.source.Close()
+			}
+		}
+		if got := strings.Join(mounted, " "); got != c.want {
 			t.Errorf("%+v: got %q", c, got)
 		}
 	}

@@ -35,6 +35,12 @@ func TestHomeDoesNotHideTheImagesSoftware(t *testing.T) {
 		}
 	}
 
+	h.program("sh", "-ec", "mkdir ~/miniconda3; echo mine >~/miniconda3/own").expect(t, "")
+	if r := run(conda, "cd "+h.dir+"; miniconda3/bin/tool >miniconda3/out; cat miniconda3/own"); r.code != 0 || r.stdout != "mine\n" {
+		t.Errorf("a directory that both have: %+v", r)
+	}
+	h.program("sh", "-ec", "cd ~/miniconda3; ls; cat out").expect(t, "out\nown\nimage\n")
+
 	run(image("cache", ".cache/pip/x"), "echo 1 >~/first").expect(t, "")
 	run(conda, "echo 2 >~/second", "--bind", h.dir).expect(t, "")
 	h.program("cat", h.dir+"/first", h.dir+"/second").expect(t, "1\n2\n")
