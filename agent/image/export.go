@@ -4,6 +4,7 @@ import (
 	"context"
 	"io"
 	"runtime"
+	"runtime/debug"
 
 	"github.com/muster-hpc/muster/lazyfs/squash"
 )
@@ -19,13 +20,19 @@ func (im *Image) PrefetchAll(ctx context.Context) {
 	}
 }
 
-// WriteSquashfs writes the image as a compressed squashfs, on all cores. The caller stores the returned superblock over
-// the first bytes. The image must have been opened without Options.Squashfs.
+// exportWorkers returns GOMAXPROCS, or as many workers as GOMEMLIMIT has room for.
+func exportWorkers() int {
+	const perWorker = 48 << 20 // two compressed batches and a span, and as much garbage
+	return int(max(1, min(int64(runtime.GOMAXPROCS(0)), debug.SetMemoryLimit(-1)/perWorker)))
+}
+
+// WriteSquashfs writes the image as a compressed squashfs, on as many cores as GOMAXPROCS and GOMEMLIMIT allow. The caller
+// stores the returned superblock over the first bytes. The image must have been opened without Options.Squashfs.
 func (im *Image) WriteSquashfs(ctx context.Context, w io.Writer) (superblock []byte, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	im.PrefetchAll(ctx)
-	readers := make([]squash.LayerReader, runtime.GOMAXPROCS(0))
+	readers := make([]squash.LayerReader, exportWorkers())
 	for i := range readers {
 		readers[i] = im.config.LayerReader()
 	}

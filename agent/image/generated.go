@@ -20,7 +20,7 @@ import (
 // extraFiles returns the files to add to the image.
 func (o Options) extraFiles(img origin.Image) []tree.ExtraFile {
 	if o.Apptainer {
-		return runtimefiles.ForSIF(img.ConfigFile)
+		return runtimefiles.ForSIF(img)
 	}
 	if !o.RuntimeFiles {
 		return nil
@@ -34,7 +34,7 @@ func tableKeys(img rootfs.Image) []string {
 		img.TableKey(nil),
 		img.TableKey(runtimefiles.For(img.Resolved.ConfigFile, false)),
 		img.TableKey(runtimefiles.For(img.Resolved.ConfigFile, true)),
-		img.TableKey(runtimefiles.ForSIF(img.Resolved.ConfigFile)),
+		img.TableKey(runtimefiles.ForSIF(img.Resolved)),
 	})
 }
 

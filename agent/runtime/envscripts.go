@@ -51,8 +51,8 @@ export PATH="$_muster_front$PATH"; set +af; unset IFS MUSTER_START_DIR MUSTER_ST
 // loader sources the scripts and executes its arguments. Values reach it in numbered variables, because other users
 // can see arguments. Functions hide the command's arguments from the scripts. The directory of the host's drivers is
 // hidden as well, because an image converted from Docker sets LD_LIBRARY_PATH only if it is empty. As under Apptainer,
-// the standard directories that such an image's PATH lacks are appended to it. BusyBox's shell has its own
-// source, and refuses to parse a function of that name.
+// the standard directories that such an image's PATH lacks are appended to it, and the user's additions to PATH apply
+// even if no script consumes them. BusyBox's shell has its own source, and refuses to parse a function of that name.
 const loader = `command -v source >/dev/null || eval 'source() { _muster_file=$1; shift; command . "$_muster_file"; }'
 _muster_each() {
 	_muster_n=0
@@ -80,6 +80,8 @@ _muster_each MUSTER_DEFAULT_ _muster_hide
 _muster_drivers=$LD_LIBRARY_PATH; unset LD_LIBRARY_PATH
 [ -z "$MUSTER_ENV_SCRIPTS" ] || { _muster_scripts </dev/null; }
 set +aeu; unset MUSTER_ENV_SCRIPTS
+[ -z "$SING_USER_DEFINED_PREPEND_PATH" ] || export PATH="$SING_USER_DEFINED_PREPEND_PATH:$PATH"
+[ -z "$SING_USER_DEFINED_APPEND_PATH" ] || export PATH="$PATH:$SING_USER_DEFINED_APPEND_PATH"
 [ -z "$_muster_drivers" ] || export LD_LIBRARY_PATH="$_muster_drivers${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
 _muster_each MUSTER_DEFAULT_ _muster_default
 _muster_each MUSTER_OVERRIDE_ _muster_override

@@ -32,6 +32,19 @@ func TestWithEnvScripts(t *testing.T) {
 	}
 }
 
+// The SIFs that earlier releases wrote have no script that extends PATH.
+func TestStartupExtendsPathWithoutScript(t *testing.T) {
+	c := Command{
+		Args: []string{"/bin/sh", "-c", `echo "$PATH"`},
+		Env:  []string{"MUSTER_ENV_SCRIPTS=" + t.TempDir(), "PATH=/bin", "SING_USER_DEFINED_PREPEND_PATH=/a", "SING_USER_DEFINED_APPEND_PATH=/z"},
+	}.WithEnvScripts(nil)
+	cmd := exec.CommandContext(t.Context(), c.Args[0], c.Args[1:]...)
+	cmd.Env = c.Env
+	if out, err := cmd.CombinedOutput(); err != nil || string(out) != "/a:/bin:/z\n" {
+		t.Errorf("printed %q, %v", out, err)
+	}
+}
+
 func TestStartupPrecedence(t *testing.T) {
 	dir := t.TempDir()
 	script := `source "$MUSTER_ENV_SCRIPTS/more" converted; export FIXED=image USER_SET=image`

@@ -18,7 +18,8 @@
 // Who reads it sees the tree as a mount under the same tree.Presentation shows it, but for what squashfs cannot say: times are whole seconds
 // of 1970 to 2106, and there are no xattrs but user.*, trusted.* and security.*. Equal tables give equal bytes.
 //
-// Write makes an ordinary, self-contained file instead, with the same tables and zlib-compressed data.
+// Write makes an ordinary, self-contained file instead. Its data and tables are compressed with zlib, files smaller than
+// a block share blocks (fragments), and identical files are stored once. Its bytes do not depend on the number of workers.
 //
 // The package reads no layer itself: its callers read and verify them.
 package squash

@@ -7,15 +7,17 @@ var le = binary.LittleEndian
 const (
 	superSize = 96
 	metaBlock = 8192              // bytes of a metadata block
-	metaHead  = 2                 // in front of each: its size, with stored when it is not compressed
-	stored    = 1 << 15           // of a metadata block
+	stored    = 1 << 15           // in the size that precedes a metadata block: not compressed
 	whole     = 1 << 24           // of a data block: not compressed
 	none      = 1<<64 - 1         // no such table
 	noNumber  = uint32(1<<32 - 1) // no fragment, no xattrs
 
 	// Nothing is compressed (inodes, data, fragments, xattrs, owners), and there are no fragments.
-	plainData = 1 << 1
-	plain     = 1<<0 | plainData | 1<<3 | 1<<4 | 1<<8 | 1<<11
+	plain = 1<<0 | 1<<1 | 1<<3 | 1<<4 | 1<<8 | 1<<11
+	// Everything may be compressed, and identical files share their data.
+	deduplicated = 1 << 6
+
+	fragmentEntry = 16 // bytes
 )
 
 // Types of inodes. In the inode table they are the extended forms, extended higher: these have room for everything.
@@ -37,20 +39,34 @@ var typeOf = map[uint32]uint16{
 
 const modeType = 0o170000
 
-// A stream is what a row of metadata blocks holds, without their heads.
-type stream []byte
-
-// ref is how tables point at byte at of s: where its block begins on disk, counted from the first, and where it is in the block.
-func (s stream) ref(at int64) uint64 {
-	return uint64(at/metaBlock*(metaBlock+metaHead))<<16 | uint64(at%metaBlock)
+// A stream is a table that is stored as a sequence of metadata blocks.
+type stream struct {
+	data   []byte
+	blocks []byte // the encoded form of as much data as was needed so far
+	ends   []int  // of each block in blocks
 }
 
-// appendTo appends the blocks of s.
-func (s stream) appendTo(b []byte) []byte {
-	for len(s) > 0 {
-		n := min(len(s), metaBlock)
-		b = append(le.AppendUint16(b, uint16(n)|stored), s[:n]...)
-		s = s[n:]
+// ref is how tables point at byte at of s: the offset of its block from the first one, and its offset in the block.
+// The data of earlier blocks must be final.
+func (e *encoder) ref(s *stream, at int64) uint64 {
+	return uint64(len(e.encode(s, int(at/metaBlock))))<<16 | uint64(at%metaBlock)
+}
+
+// encode returns the first n blocks of s.
+func (e *encoder) encode(s *stream, n int) []byte {
+	if n == 0 {
+		return nil
 	}
-	return b
+	for i := len(s.ends); i < n; i++ {
+		data := s.data[i*metaBlock : min((i+1)*metaBlock, len(s.data))]
+		head := uint16(len(data)) | stored
+		if e.packed != nil {
+			if small := e.deflater.shrink(data); len(small) < len(data) {
+				data, head = small, uint16(len(small))
+			}
+		}
+		s.blocks = append(le.AppendUint16(s.blocks, head), data...)
+		s.ends = append(s.ends, len(s.blocks))
+	}
+	return s.blocks[:s.ends[n-1]]
 }

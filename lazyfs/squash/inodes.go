@@ -48,13 +48,13 @@ func (e *encoder) begin(r tree.Row, a tree.Attr) error {
 	if err != nil {
 		return err
 	}
-	e.at[r] = int64(len(e.inodes))
-	b := le.AppendUint16(e.inodes, typeOf[a.Mode&modeType]+extended)
+	e.at[r] = int64(len(e.inodes.data))
+	b := le.AppendUint16(e.inodes.data, typeOf[a.Mode&modeType]+extended)
 	b = le.AppendUint16(b, uint16(a.Mode&^modeType))
 	b = le.AppendUint16(b, uid)
 	b = le.AppendUint16(b, gid)
 	b = le.AppendUint32(b, uint32(max(0, min(a.Mtime, math.MaxUint32))))
-	e.inodes = le.AppendUint32(b, number(r))
+	e.inodes.data = le.AppendUint32(b, number(r))
 	return nil
 }
 
@@ -70,23 +70,23 @@ func (e *encoder) file(r tree.Row) error {
 		return e.regular(r, a, xattrs)
 	case typeLink:
 		to := e.t.Readlink(r)
-		e.inodes = le.AppendUint32(e.inodes, a.Nlink)
-		e.inodes = le.AppendUint32(e.inodes, uint32(len(to)))
-		e.inodes = append(e.inodes, to...)
+		e.inodes.data = le.AppendUint32(e.inodes.data, a.Nlink)
+		e.inodes.data = le.AppendUint32(e.inodes.data, uint32(len(to)))
+		e.inodes.data = append(e.inodes.data, to...)
 	case typeBlock, typeChar:
-		e.inodes = le.AppendUint32(e.inodes, a.Nlink)
-		e.inodes = le.AppendUint32(e.inodes, a.Rdev)
+		e.inodes.data = le.AppendUint32(e.inodes.data, a.Nlink)
+		e.inodes.data = le.AppendUint32(e.inodes.data, a.Rdev)
 	case typeFifo:
-		e.inodes = le.AppendUint32(e.inodes, a.Nlink)
+		e.inodes.data = le.AppendUint32(e.inodes.data, a.Nlink)
 	}
-	e.inodes = le.AppendUint32(e.inodes, xattrs)
+	e.inodes.data = le.AppendUint32(e.inodes.data, xattrs)
 	return nil
 }
 
 // regular writes the rest of a regular file's inode.
 func (e *encoder) regular(r tree.Row, a tree.Attr, xattrs uint32) error {
 	blocks := (a.Size + blockSize - 1) / blockSize
-	if int64(len(e.inodes))+4*blocks > maxMeta {
+	if int64(len(e.inodes.data))+4*blocks > maxMeta {
 		return fmt.Errorf("%w: %d bytes, which is too much for its tables", ErrImpossible, a.Size)
 	}
 	if e.packed != nil {
@@ -105,29 +105,35 @@ func (e *encoder) regular(r tree.Row, a tree.Attr, xattrs uint32) error {
 			return fmt.Errorf("layer %d ends before it: %w", x.Layer, tree.ErrCorrupt)
 		}
 	}
-	head := len(e.inodes)
-	e.inodes = append(e.inodes, make([]byte, 40)...)
+	head := len(e.inodes.data)
+	e.inodes.data = append(e.inodes.data, make([]byte, 40)...)
 	for off := int64(0); off < a.Size; off += blockSize {
 		n := min(blockSize, a.Size-off)
 		if apart && !e.copyBlock(r, off, n) {
 			holes += n
-			e.inodes = le.AppendUint32(e.inodes, 0)
+			e.inodes.data = le.AppendUint32(e.inodes.data, 0)
 			continue
 		}
-		e.inodes = le.AppendUint32(e.inodes, uint32(n)|whole)
+		e.inodes.data = le.AppendUint32(e.inodes.data, uint32(n)|whole)
 	}
-	appendFileHead(e.inodes[head:head], a, start, holes, xattrs)
+	appendFileHead(e.inodes.data[head:head], a, location{start: start, holes: holes, fragment: noNumber}, xattrs)
 	return nil
 }
 
+// A location is where a regular file's data is.
+type location struct {
+	start, holes     int64  // the offset of its first block, and how many bytes are not stored
+	fragment, offset uint32 // the block that it shares with other small files, or noNumber, and where it is in that
+}
+
 // appendFileHead appends the 40 bytes of a regular file's inode that precede its block sizes.
-func appendFileHead(b []byte, a tree.Attr, start, holes int64, xattrs uint32) []byte {
-	b = le.AppendUint64(b, uint64(start))
+func appendFileHead(b []byte, a tree.Attr, at location, xattrs uint32) []byte {
+	b = le.AppendUint64(b, uint64(at.start))
 	b = le.AppendUint64(b, uint64(a.Size))
-	b = le.AppendUint64(b, uint64(holes))
+	b = le.AppendUint64(b, uint64(at.holes))
 	b = le.AppendUint32(b, a.Nlink)
-	b = le.AppendUint32(b, noNumber) // fragment
-	b = le.AppendUint32(b, 0)
+	b = le.AppendUint32(b, at.fragment)
+	b = le.AppendUint32(b, at.offset)
 	return le.AppendUint32(b, xattrs)
 }
 
@@ -156,25 +162,25 @@ func (e *encoder) directories() error {
 		if !e.t.IsDir(d) {
 			continue
 		}
-		first := int64(len(e.names))
+		first := int64(len(e.names.data))
 		index, parts := e.list(d)
-		size := int64(len(e.names)) - first + 3 // readers count three bytes for . and ..
+		size := int64(len(e.names.data)) - first + 3 // readers count three bytes for . and ..
 		a := e.t.Attr(d, e.look)
 		if err := e.begin(d, a); err != nil {
 			return err
 		}
-		if len(e.names)+len(e.inodes) > maxMeta {
+		if len(e.names.data)+len(e.inodes.data) > maxMeta {
 			return fmt.Errorf("%w: too many names", ErrImpossible)
 		}
-		at := e.names.ref(first)
-		b := le.AppendUint32(e.inodes, a.Nlink)
+		at := e.ref(&e.names, first)
+		b := le.AppendUint32(e.inodes.data, a.Nlink)
 		b = le.AppendUint32(b, uint32(size))
 		b = le.AppendUint32(b, uint32(at>>16))
 		b = le.AppendUint32(b, number(e.t.Parent(d)))
 		b = le.AppendUint16(b, parts)
 		b = le.AppendUint16(b, uint16(at))
 		b = le.AppendUint32(b, e.xattrsOf(d))
-		e.inodes = append(b, index...)
+		e.inodes.data = append(b, index...)
 	}
 	return nil
 }
@@ -185,7 +191,7 @@ const maxRun = 256
 // list writes the names of directory d in runs, each with a head: names whose inodes are in one metadata block, with numbers close to the
 // first one's. It returns the directory's index: for the first run in each further metadata block where it is and its first name.
 func (e *encoder) list(d tree.Row) (index []byte, parts uint16) {
-	first := len(e.names)
+	first := len(e.names.data)
 	indexed := first / metaBlock
 	for names := e.sorted(d); len(names) > 0; {
 		block, base := e.at[names[0].Row]/metaBlock, int64(number(names[0].Row))
@@ -197,16 +203,16 @@ func (e *encoder) list(d tree.Row) (index []byte, parts uint16) {
 			size += 8 + len(names[n].Name)
 			n++
 		}
-		if here := len(e.names); here/metaBlock != indexed && parts < math.MaxUint16 {
+		if here := len(e.names.data); here/metaBlock != indexed && parts < math.MaxUint16 {
 			indexed = here / metaBlock
 			parts++
 			index = le.AppendUint32(index, uint32(here-first))
-			index = le.AppendUint32(index, uint32(e.names.ref(int64(here))>>16))
+			index = le.AppendUint32(index, uint32(e.ref(&e.names, int64(here))>>16))
 			index = le.AppendUint32(index, uint32(len(names[0].Name)-1))
 			index = append(index, names[0].Name...)
 		}
-		b := le.AppendUint32(e.names, uint32(n-1))
-		b = le.AppendUint32(b, uint32(e.inodes.ref(e.at[names[0].Row])>>16))
+		b := le.AppendUint32(e.names.data, uint32(n-1))
+		b = le.AppendUint32(b, uint32(e.ref(&e.inodes, e.at[names[0].Row])>>16))
 		b = le.AppendUint32(b, uint32(base))
 		for _, k := range names[:n] {
 			b = le.AppendUint16(b, uint16(e.at[k.Row]%metaBlock))
@@ -215,7 +221,7 @@ func (e *encoder) list(d tree.Row) (index []byte, parts uint16) {
 			b = le.AppendUint16(b, uint16(len(k.Name)-1))
 			b = append(b, k.Name...)
 		}
-		e.names = b
+		e.names.data = b
 		names = names[n:]
 	}
 	return index, parts
@@ -249,10 +255,10 @@ func (e *encoder) xattrsOf(r tree.Row) uint32 {
 	if !ok {
 		n = uint32(len(e.sets))
 		e.sets[string(b)] = n
-		e.xattrTable = le.AppendUint64(e.xattrTable, e.xattrs.ref(int64(len(e.xattrs))))
-		e.xattrTable = le.AppendUint32(e.xattrTable, count)
-		e.xattrTable = le.AppendUint32(e.xattrTable, uint32(len(b)))
-		e.xattrs = append(e.xattrs, b...)
+		e.xattrTable.data = le.AppendUint64(e.xattrTable.data, e.ref(&e.xattrs, int64(len(e.xattrs.data))))
+		e.xattrTable.data = le.AppendUint32(e.xattrTable.data, count)
+		e.xattrTable.data = le.AppendUint32(e.xattrTable.data, uint32(len(b)))
+		e.xattrs.data = append(e.xattrs.data, b...)
 	}
 	return n
 }

@@ -73,15 +73,17 @@ const unwritten = -1
 
 // An encoder is New under way.
 type encoder struct {
-	t      *tree.Table
-	look   tree.Presentation
-	im     *Image       // its Size is where the next bytes go
-	layers []int64      // where each begins in the file
-	packed []packedFile // by row; nil unless the data is compressed
+	t        *tree.Table
+	look     tree.Presentation
+	im       *Image       // its Size is where the next bytes go
+	layers   []int64      // where each begins in the file
+	packed   []packedFile // by row; nil unless the data is compressed
+	deflater *deflater    // for the tables, if the data is compressed
 
 	at         []int64 // by row: where its inode is in inodes
 	inodes     stream
 	names      stream
+	fragments  stream
 	owners     map[uint32]uint16 // user and group ids, which share a table
 	ownerTable stream
 	xattrs     stream
@@ -108,7 +110,7 @@ func (e *encoder) owner(id uint32) (uint16, error) {
 		}
 		n = uint16(len(e.owners))
 		e.owners[id] = n
-		e.ownerTable = le.AppendUint32(e.ownerTable, id)
+		e.ownerTable.data = le.AppendUint32(e.ownerTable.data, id)
 	}
 	return n, nil
 }
@@ -117,60 +119,63 @@ func (e *encoder) owner(id uint32) (uint16, error) {
 func (e *encoder) finish() (*Image, error) {
 	im := e.im
 	start := up(im.Size) // of what lies behind the superblock in Meta
+	flags := uint16(plain)
+	if e.packed != nil {
+		start, flags = im.Size, deduplicated
+	}
 	meta := make([]byte, superSize)
 	here := func() uint64 { return uint64(start) + uint64(len(meta)) - superSize }
-	add := func(s stream) (at uint64) {
+	add := func(s *stream) (at uint64) {
 		at = here()
-		meta = s.appendTo(meta)
+		meta = append(meta, e.encode(s, (len(s.data)+metaBlock-1)/metaBlock)...)
 		return at
 	}
 	// index appends where the blocks of s, which begins at at, are.
-	index := func(s stream, at uint64) {
-		for i := 0; i < len(s); i += metaBlock {
-			meta = le.AppendUint64(meta, at+uint64(s.ref(int64(i))>>16))
+	index := func(s *stream, at uint64) {
+		for i := 0; i < len(s.data); i += metaBlock {
+			meta = le.AppendUint64(meta, at+e.ref(s, int64(i))>>16)
 		}
 	}
-	inodes, names := add(e.inodes), add(e.names)
-	at := add(e.ownerTable)
+	inodes, names := add(&e.inodes), add(&e.names)
+	at := add(&e.fragments)
+	fragments := here() // even if there are none: unsquashfs before 4.5.1 then takes it for the end of the directories
+	index(&e.fragments, at)
+	at = add(&e.ownerTable)
 	owners := here()
-	index(e.ownerTable, at)
+	index(&e.ownerTable, at)
 	xattrs := uint64(none)
 	if len(e.sets) > 0 {
-		values := add(e.xattrs)
-		at = add(e.xattrTable)
+		values := add(&e.xattrs)
+		at = add(&e.xattrTable)
 		xattrs = here()
 		meta = le.AppendUint64(meta, values)
 		meta = le.AppendUint64(meta, uint64(len(e.sets))) // and four bytes that mean nothing
-		index(e.xattrTable, at)
+		index(&e.xattrTable, at)
 	}
 	used := here()
 	if len(meta) > maxMeta {
 		return nil, fmt.Errorf("%w: its tables would have %d MB", ErrImpossible, len(meta)>>20)
 	}
 
-	flags := uint16(plain)
-	if e.packed != nil {
-		flags &^= plainData
-	}
 	s := append(meta[:0], "hsqs"...)
 	s = le.AppendUint32(s, uint32(e.t.Len()))
 	s = le.AppendUint32(s, 0) // time of making: the same for all
 	s = le.AppendUint32(s, blockSize)
-	s = le.AppendUint32(s, 0) // fragments
+	s = le.AppendUint32(s, uint32(len(e.fragments.data)/fragmentEntry))
 	s = le.AppendUint16(s, 1) // compressed by zlib, if anything were: every kernel has it
 	s = le.AppendUint16(s, blockLog)
 	s = le.AppendUint16(s, flags)
 	s = le.AppendUint16(s, uint16(len(e.owners)))
 	s = le.AppendUint16(s, 4) // version 4.0
 	s = le.AppendUint16(s, 0)
-	s = le.AppendUint64(s, e.inodes.ref(e.at[tree.Root]))
+	s = le.AppendUint64(s, e.ref(&e.inodes, e.at[tree.Root]))
 	s = le.AppendUint64(s, used)
 	s = le.AppendUint64(s, owners)
 	s = le.AppendUint64(s, xattrs)
 	s = le.AppendUint64(s, inodes)
 	s = le.AppendUint64(s, names)
-	s = le.AppendUint64(s, none) // fragments
-	le.AppendUint64(s, none)     // inodes by number, for NFS
+	s = le.AppendUint64(s, fragments)
+	le.AppendUint64(s, none) // inodes by number, for NFS
 
 	im.Meta = meta
 	last := len(e.t.Layers())

@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -61,6 +62,9 @@ const block = 128 << 10
 func TestReaders(t *testing.T) {
 	layer := make([]byte, 4<<20)
 	rand.NewChaCha8([32]byte{1}).Read(layer)
+	for i := range 2 * block {
+		layer[i] &= 7 // compressible
+	}
 	entries := []ztoc.Entry{{Name: "many", Type: ztoc.TypeDir, Mode: 0o755}}
 	want := map[string]string{}
 	file := func(name string, off, size int64) {
@@ -73,6 +77,12 @@ func TestReaders(t *testing.T) {
 	for i := range int64(3000) {
 		file(fmt.Sprintf("many/%s-%d", strings.Repeat("é", int(i%40)), i), i*31, i%300)
 	}
+	for i := range int64(9) { // several batches, which end inside files
+		file(fmt.Sprint("large-", i), i*1000, 2<<20+5)
+		file(fmt.Sprint("between-", i), i*1000+1, 50_000)
+	}
+	file("large-copy", 1000, 2<<20+5)
+	file("small-copy", 1001, 50_000)
 	holes := ztoc.Entry{Name: "holes", Type: ztoc.TypeReg, Mode: 0o600, Size: 9*block + 5, Sparse: []ztoc.Extent{
 		{FileOff: 1000, Offset: 99, Len: 10}, {FileOff: 5*block - 3, Offset: 4000, Len: block + 20}, {FileOff: 9*block + 1, Offset: 3, Len: 2},
 	}}
@@ -92,7 +102,35 @@ func TestReaders(t *testing.T) {
 	if again, _ := squash.New(tab, tree.Presentation{}); !bytes.Equal(again.Meta, im.Meta) || again.Size != im.Size {
 		t.Error("made twice, not the same")
 	}
-	path := assemble(t, im, layer)
+	t.Run("New", func(t *testing.T) { checkReaders(t, assemble(t, im, layer), want) })
+	t.Run("Write", func(t *testing.T) {
+		path, packed := filepath.Join(t.TempDir(), "image.sqsh"), write(t, tab, layer, 3)
+		if !bytes.Equal(packed, write(t, tab, layer, 1)) {
+			t.Error("the bytes depend on the number of workers")
+		}
+		if err := os.WriteFile(path, packed, 0o644); err != nil {
+			t.Fatal(err)
+		}
+		checkReaders(t, path, want)
+	})
+}
+
+func write(t *testing.T, tab *tree.Table, layer []byte, workers int) []byte {
+	t.Helper()
+	read := func(_ context.Context, _ int, off int64, p []byte) error {
+		copy(p, layer[off:])
+		return nil
+	}
+	var b bytes.Buffer
+	superblock, err := squash.Write(t.Context(), &b, tab, tree.Presentation{}, slices.Repeat([]squash.LayerReader{read}, workers))
+	if err != nil {
+		t.Fatal(err)
+	}
+	copy(b.Bytes(), superblock)
+	return b.Bytes()
+}
+
+func checkReaders(t *testing.T, path string, want map[string]string) {
 	unpacked, mounted := filepath.Join(t.TempDir(), "root"), t.TempDir()
 	run(t, "unsquashfs", "-quiet", "-no-progress", "-dest", unpacked, path)
 	run(t, "mount", "-t", "squashfs", "-o", "loop,ro", path, mounted)

@@ -5,9 +5,9 @@ import (
 	"cmp"
 	"context"
 	"io"
+	"iter"
 	"slices"
 
-	"github.com/klauspost/compress/zlib"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/muster-hpc/muster/lazyfs/tree"
@@ -16,24 +16,33 @@ import (
 const (
 	// batchSize is how much data a worker compresses at a time. Each batch decompresses part of a span twice.
 	batchSize = 8 << 20
-	// level trades some size for several times the speed of mksquashfs.
-	level = 3
+	// fileCost is what a file counts for in a batch at least, so that a batch of tiny files is bounded too.
+	fileCost = 512
 )
 
 // A LayerReader fills p from an offset in a decompressed layer. One goroutine calls it, mostly with rising offsets.
 type LayerReader func(ctx context.Context, layer int, off int64, p []byte) error
 
-// Write writes the tree of t as a squashfs whose data is compressed with zlib, which every squashfs reader supports. It
+// Write writes the tree of t as a squashfs that is compressed with zlib, which every squashfs reader supports. It
 // runs one worker for each reader. The superblock is known only at the end: Write returns it, and the caller stores it
 // over the first bytes.
 func Write(ctx context.Context, w io.Writer, t *tree.Table, p tree.Presentation, readers []LayerReader) (superblock []byte, err error) {
 	e := newEncoder(t, p)
-	e.packed = make([]packedFile, t.Len())
+	e.packed, e.deflater, e.im.Size = make([]packedFile, t.Len()), newDeflater(tableLevel), superSize
+	rows := e.filesByLayer()
+	originals, err := e.findDuplicates(ctx, rows, readers)
+	if err != nil {
+		return nil, err
+	}
+	rows = slices.DeleteFunc(rows, func(r tree.Row) bool { _, duplicate := originals[r]; return duplicate })
 	if _, err := w.Write(make([]byte, e.im.Size)); err != nil {
 		return nil, err
 	}
-	if err := e.writeData(ctx, w, readers); err != nil {
+	if err := e.writeData(ctx, w, rows, readers); err != nil {
 		return nil, err
+	}
+	for duplicate, original := range originals {
+		e.packed[duplicate] = e.packed[original]
 	}
 	dataEnd := e.im.Size
 	im, err := e.tables()
@@ -41,46 +50,60 @@ func Write(ctx context.Context, w io.Writer, t *tree.Table, p tree.Presentation,
 		return nil, err
 	}
 	tail := make([]byte, im.Size-dataEnd)
-	copy(tail[up(dataEnd)-dataEnd:], im.Meta[superSize:])
+	copy(tail, im.Meta[superSize:])
 	_, err = w.Write(tail)
 	return im.Meta[:superSize], err
 }
 
 // A packedFile is where a file's compressed blocks are.
 type packedFile struct {
-	start, holes int64
-	sizes        []uint32 // as in the inode
+	location
+	sizes []uint32 // as in the inode
 }
 
 func (e *encoder) packedFile(r tree.Row, a tree.Attr, xattrs uint32) {
 	f := e.packed[r]
-	e.inodes = appendFileHead(e.inodes, a, f.start, f.holes, xattrs)
+	if a.Size == 0 {
+		f.fragment = noNumber
+	}
+	e.inodes.data = appendFileHead(e.inodes.data, a, f.location, xattrs)
 	for _, size := range f.sizes {
-		e.inodes = le.AppendUint32(e.inodes, size)
+		e.inodes.data = le.AppendUint32(e.inodes.data, size)
 	}
 }
 
+// A block is a block of a large file, or all of a small one.
 type block struct {
 	row      tree.Row
 	off, len int64
-	size     uint32 // as in the inode; 0 for a hole
+	data     []byte // as stored; of the files in a fragment, the last one has all of it
+	size     uint32 // as in the tables; 0 without data
+}
+
+func (k *block) inFragment() bool { return k.off == 0 && k.len < blockSize }
+
+func (k *block) store(d *deflater, data []byte) {
+	k.data = bytes.Clone(d.shrink(data))
+	k.size = uint32(len(k.data))
+	if len(k.data) == len(data) {
+		k.size |= whole
+	}
 }
 
 // A batch is a run of blocks that one worker compresses.
 type batch struct {
 	blocks []block
-	data   bytes.Buffer
 	done   chan struct{}
 }
 
 // writeData compresses batches in parallel and writes them in order.
-func (e *encoder) writeData(ctx context.Context, w io.Writer, readers []LayerReader) error {
+func (e *encoder) writeData(ctx context.Context, w io.Writer, rows []tree.Row, readers []LayerReader) error {
 	g, ctx := errgroup.WithContext(ctx)
 	work, ordered := make(chan *batch), make(chan *batch, 2*len(readers))
 	g.Go(func() error {
 		defer close(work)
 		defer close(ordered)
-		for b := range e.batches {
+		for b := range e.batches(rows) {
 			for _, to := range []chan *batch{ordered, work} {
 				select {
 				case to <- b:
@@ -101,8 +124,7 @@ func (e *encoder) writeData(ctx context.Context, w io.Writer, readers []LayerRea
 			case <-ctx.Done():
 				return context.Cause(ctx)
 			}
-			e.record(b.blocks)
-			if _, err := b.data.WriteTo(w); err != nil {
+			if err := e.writeBlocks(w, b.blocks); err != nil {
 				return err
 			}
 		}
@@ -111,8 +133,8 @@ func (e *encoder) writeData(ctx context.Context, w io.Writer, readers []LayerRea
 	return g.Wait()
 }
 
-// batches yields the blocks of all files in the order of their layers, so that those are decompressed front to back.
-func (e *encoder) batches(yield func(*batch) bool) {
+// filesByLayer returns the files with data in the order of their layers, so that those are decompressed front to back.
+func (e *encoder) filesByLayer() []tree.Row {
 	var rows []tree.Row
 	for r := range tree.Row(e.t.Len()) {
 		if a := e.t.Attr(r, e.look); typeOf[a.Mode&modeType] == typeFile && a.Size > 0 {
@@ -123,50 +145,57 @@ func (e *encoder) batches(yield func(*batch) bool) {
 		x, y := e.t.Extent(a, 0), e.t.Extent(b, 0)
 		return cmp.Or(cmp.Compare(x.Layer, y.Layer), cmp.Compare(x.Offset, y.Offset))
 	})
-	b, filled := &batch{done: make(chan struct{})}, int64(0)
-	for _, r := range rows {
-		for off, size := int64(0), e.t.Size(r); off < size; off += blockSize {
-			n := min(blockSize, size-off)
-			b.blocks = append(b.blocks, block{row: r, off: off, len: n})
-			filled += n
-			if filled < batchSize {
-				continue
+	return rows
+}
+
+func (e *encoder) batches(rows []tree.Row) iter.Seq[*batch] {
+	return func(yield func(*batch) bool) {
+		b, filled := &batch{done: make(chan struct{})}, int64(0)
+		for _, r := range rows {
+			for off, size := int64(0), e.t.Size(r); off < size; off += blockSize {
+				n := min(blockSize, size-off)
+				b.blocks = append(b.blocks, block{row: r, off: off, len: n})
+				filled += max(n, fileCost)
+				if filled < batchSize {
+					continue
+				}
+				if !yield(b) {
+					return
+				}
+				b, filled = &batch{done: make(chan struct{})}, 0
 			}
-			if !yield(b) {
-				return
-			}
-			b, filled = &batch{done: make(chan struct{})}, 0
 		}
+		yield(b)
 	}
-	yield(b)
 }
 
 func (e *encoder) compress(ctx context.Context, work <-chan *batch, read LayerReader) error {
-	z, err := zlib.NewWriterLevel(nil, level)
-	if err != nil {
-		return err
-	}
+	blockLevel, fragmentLevel := dataLevels(e.t.Layers())
+	large, small := newDeflater(blockLevel), newDeflater(fragmentLevel)
 	buf, zeros := make([]byte, blockSize), make([]byte, blockSize)
+	fragment := make([]byte, 0, blockSize)
 	for b := range work {
+		var last *block // in fragment
 		for i := range b.blocks {
 			k := &b.blocks[i]
 			data := buf[:k.len]
 			if err := e.readBlock(ctx, read, k.row, data, k.off); err != nil {
 				return err
 			}
-			if bytes.Equal(data, zeros) { // only whole blocks: old readers mishandle a sparse tail
-				continue
+			switch {
+			case k.inFragment():
+				if len(fragment)+len(data) > blockSize {
+					last.store(small, fragment)
+					fragment = fragment[:0]
+				}
+				fragment, last = append(fragment, data...), k
+			case !bytes.Equal(data, zeros): // only whole blocks are holes: old readers mishandle a sparse tail
+				k.store(large, data)
 			}
-			before := b.data.Len()
-			z.Reset(&b.data)
-			_, _ = z.Write(data) // to memory
-			_ = z.Close()
-			k.size = uint32(b.data.Len() - before)
-			if int64(k.size) >= k.len {
-				b.data.Truncate(before)
-				b.data.Write(data)
-				k.size = uint32(k.len) | whole
-			}
+		}
+		if last != nil {
+			last.store(small, fragment)
+			fragment = fragment[:0]
 		}
 		close(b.done)
 	}
@@ -190,17 +219,39 @@ func (e *encoder) readBlock(ctx context.Context, read LayerReader, r tree.Row, p
 	return nil
 }
 
-// record notes where the blocks of the next batch are in the file.
-func (e *encoder) record(blocks []block) {
+// writeBlocks writes the next batch, and records where its blocks are.
+func (e *encoder) writeBlocks(w io.Writer, blocks []block) error {
+	offset := uint32(0) // in the current fragment
 	for _, k := range blocks {
 		f := &e.packed[k.row]
-		if k.off == 0 {
-			f.start = e.im.Size
+		if k.inFragment() {
+			f.fragment, f.offset = uint32(len(e.fragments.data)/fragmentEntry), offset
+			offset += uint32(k.len)
+		} else {
+			f.add(k, e.im.Size)
 		}
 		if k.size == 0 {
-			f.holes += k.len
+			continue
 		}
-		f.sizes = append(f.sizes, k.size)
-		e.im.Size += int64(k.size &^ whole)
+		if k.inFragment() {
+			e.fragments.data = le.AppendUint64(le.AppendUint64(e.fragments.data, uint64(e.im.Size)), uint64(k.size))
+			offset = 0
+		}
+		if _, err := w.Write(k.data); err != nil {
+			return err
+		}
+		e.im.Size += int64(len(k.data))
 	}
+	return nil
+}
+
+// add records the next block of a large file.
+func (f *packedFile) add(k block, at int64) {
+	if k.off == 0 {
+		f.start, f.fragment = at, noNumber
+	}
+	if k.size == 0 {
+		f.holes += k.len
+	}
+	f.sizes = append(f.sizes, k.size)
 }

@@ -139,7 +139,7 @@ func (im Image) TableKey(extra []tree.ExtraFile) string {
 
 // SquashfsKey names the metadata file of the image as a squashfs. It is Scoped already.
 func (im Image) SquashfsKey(extra []tree.ExtraFile, p tree.Presentation) string {
-	return store.Key(fmt.Sprintf("squashfs 1 %s %+v", im.Scoped(im.TableKey(extra)), p))
+	return store.Key(fmt.Sprintf("squashfs 2 %s %+v", im.Scoped(im.TableKey(extra)), p))
 }
 
 // Entries returns the layer's files. A raw layer needs no index for that.

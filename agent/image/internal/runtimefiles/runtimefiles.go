@@ -24,11 +24,11 @@ func For(c origin.Config, squashfs bool) []tree.ExtraFile {
 		return nil
 	}
 	env := variables(c.Env)
-	files := append(apptainerFiles(c, ""), tree.ExtraFile{Path: "/ch/environment", Mode: 0o644, Content: assignments(env)})
+	files := append(apptainerFiles(c), tree.ExtraFile{Path: "/ch/environment", Mode: 0o644, Content: assignments(env)})
 	if !squashfs {
 		return files
 	}
-	dir := `"` + strings.NewReplacer(`\`, `\\`, `"`, `\"`, "$", `\$`, "`", "\\`").Replace(path.Join("/", c.WorkingDir)) + `"`
+	dir := doubleQuote(path.Join("/", c.WorkingDir))
 	rc := fmt.Sprintf("mkdir -p %[1]s 2>/dev/null\ncd %[1]s || exit\nif test -s /etc/rc.local; then\n\t. /etc/rc.local\nfi\n", dir)
 	return append(files,
 		tree.ExtraFile{Path: "/etc/environment", Mode: 0o644, Replace: true, Content: assignments(env)},
@@ -41,7 +41,7 @@ func For(c origin.Config, squashfs bool) []tree.ExtraFile {
 // isConverted reports whether the image's command is a script that enroot or Apptainer has generated.
 func isConverted(c origin.Config) bool {
 	command := slices.Concat(c.Entrypoint, c.Cmd)
-	return slices.Contains(command, "/etc/rc") || slices.Contains(command, "/.singularity.d/runscript")
+	return slices.Contains(command, "/etc/rc") || slices.Contains(command, runscriptPath)
 }
 
 type variable struct{ name, value string }
@@ -65,14 +65,19 @@ func variables(env []string) (all []variable) {
 // exports sets env in Apptainer's shell. The variables that it has already set, such as HOME, keep their values.
 func exports(env []variable) string {
 	var b strings.Builder
-	b.WriteString("#!/bin/sh\n")
+	b.WriteString(shebang)
 	for _, v := range env {
-		if v.name != "PATH" {
-			fmt.Fprintf(&b, `test -n "${%s:-}" || `, v.name)
-		}
-		fmt.Fprintf(&b, "export %s=%s\n", v.name, quote(v.value, `"'"`))
+		b.WriteString(v.export())
 	}
 	return b.String()
+}
+
+func (v variable) export() string {
+	line := fmt.Sprintf("export %s=%s\n", v.name, quote(v.value, `"'"`))
+	if v.name == "PATH" {
+		return line
+	}
+	return fmt.Sprintf(`test -n "${%s:-}" || %s`, v.name, line)
 }
 
 // assignments writes one variable per line, so a value cannot have a newline. Readers remove one pair of quotes.
@@ -105,6 +110,10 @@ func words(args []string) string {
 		b.WriteString(" " + quote(a, `\'`))
 	}
 	return b.String()
+}
+
+func doubleQuote(s string) string {
+	return `"` + strings.NewReplacer(`\`, `\\`, `"`, `\"`, "$", `\$`, "`", "\\`").Replace(s) + `"`
 }
 
 // quote makes s one shell word. There are two ways to write an apostrophe: enroot's scripts use a backslash, and

@@ -7,7 +7,8 @@ import (
 	"io"
 	"os"
 	"path/filepath"
-	"strings"
+	"strconv"
+	"time"
 
 	"github.com/google/renameio/v2"
 	"github.com/sylabs/sif/v2/pkg/sif"
@@ -16,8 +17,9 @@ import (
 )
 
 // WriteSIF writes an image that was opened with Options.Apptainer to a file. The file appears whole or not at all.
+// With SOURCE_DATE_EPOCH, equal images give equal files.
 func WriteSIF(ctx context.Context, img *image.Image, file string) error {
-	f, err := renameio.NewPendingFile(file, renameio.WithTempDir(filepath.Dir(file)), renameio.WithPermissions(0o755))
+	f, err := renameio.NewPendingFile(file, renameio.WithTempDir(filepath.Dir(file)), renameio.WithPermissions(0o777))
 	if err != nil {
 		return fmt.Errorf("%s: %w", file, errors.Unwrap(err))
 	}
@@ -28,8 +30,26 @@ func WriteSIF(ctx context.Context, img *image.Image, file string) error {
 	return f.CloseAtomicallyReplace()
 }
 
+// creation returns the time at which a SIF is built, and the options for its header.
+func creation() (time.Time, []sif.CreateOpt, error) {
+	options := []sif.CreateOpt{sif.OptCreateWithLaunchScript("#!/usr/bin/env run-singularity\n")}
+	epoch := os.Getenv("SOURCE_DATE_EPOCH")
+	if epoch == "" {
+		return time.Now(), options, nil
+	}
+	seconds, err := strconv.ParseInt(epoch, 10, 64)
+	if err != nil {
+		return time.Time{}, nil, fmt.Errorf("SOURCE_DATE_EPOCH is not a number of seconds: %q", epoch)
+	}
+	return time.Unix(seconds, 0).UTC(), append(options, sif.OptCreateDeterministic()), nil
+}
+
 func writeSIF(ctx context.Context, img *image.Image, f *os.File) error {
-	definition, err := sif.NewDescriptorInput(sif.DataDeffile, strings.NewReader(fmt.Sprintf("bootstrap: docker\nfrom: %s\n", img.Resolved.Ref)))
+	built, options, err := creation()
+	if err != nil {
+		return err
+	}
+	metadata, err := sifMetadata(ctx, img, built)
 	if err != nil {
 		return err
 	}
@@ -44,8 +64,7 @@ func writeSIF(ctx context.Context, img *image.Image, f *os.File) error {
 		w.CloseWithError(err)
 		superblock <- b
 	}()
-	container, err := sif.CreateContainer(f, sif.OptCreateWithDescriptors(definition, root),
-		sif.OptCreateWithLaunchScript("#!/usr/bin/env run-singularity\n"))
+	container, err := sif.CreateContainer(f, append(options, sif.OptCreateWithDescriptors(append(metadata, root)...))...)
 	_ = r.Close()
 	first := <-superblock
 	if err != nil {

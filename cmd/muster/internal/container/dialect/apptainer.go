@@ -13,6 +13,12 @@ import (
 
 const runscript = "/.singularity.d/runscript"
 
+// These are the names under which an image's scripts get APPTAINERENV_PREPEND_PATH and APPTAINERENV_APPEND_PATH.
+const (
+	prependPath = "SING_USER_DEFINED_PREPEND_PATH"
+	appendPath  = "SING_USER_DEFINED_APPEND_PATH"
+)
+
 // prefixes begin the names of Apptainer's variables. The later one takes precedence.
 var prefixes = []string{"SINGULARITY", "APPTAINER"}
 
@@ -38,7 +44,8 @@ func Apptainer(r Run, image origin.Config) (runtime.Spec, error) {
 	pwd := runtime.Getenv(r.Environ, "PWD")
 	r.Workdir = cmp.Or(r.Workdir, r.Dir, r.Home)
 	if !IsApptainer(image) { // otherwise its scripts set PATH
-		image.Env = withStandardPath(image.Env)
+		image.Env = withUserPath(withStandardPath(image.Env), r.Env)
+		r.Env = without(r.Env, prependPath, appendPath)
 	}
 	image.Env = slices.Concat(image.Env, containerEnv(r))
 
@@ -67,6 +74,18 @@ func withStandardPath(env []string) []string {
 	return append(without(env, "PATH"), "PATH="+strings.Join(append(dirs, missing...), ":"))
 }
 
+// withUserPath extends an image's PATH at both ends, as the user's variables ask.
+func withUserPath(env, user []string) []string {
+	parts := []string{
+		runtime.Getenv(user, prependPath), cmp.Or(runtime.Getenv(env, "PATH"), runtime.DefaultPath), runtime.Getenv(user, appendPath),
+	}
+	parts = slices.DeleteFunc(parts, func(part string) bool { return part == "" })
+	if len(parts) == 1 {
+		return env
+	}
+	return append(without(env, "PATH"), "PATH="+strings.Join(parts, ":"))
+}
+
 // setting returns APPTAINER_NAME, or else SINGULARITY_NAME.
 func setting(env []string, name string) string {
 	return cmp.Or(runtime.Getenv(env, "APPTAINER_"+name), runtime.Getenv(env, "SINGULARITY_"+name))
@@ -88,10 +107,7 @@ func inheritedBinds(c Caller) (binds []runtime.Bind, err error) {
 
 // injectedEnv returns the variables that the caller sets as APPTAINERENV_NAME.
 func injectedEnv(environ []string) (env []string) {
-	// The image's 99-runtimevars.sh applies these, under another name.
-	renamed := map[string]string{
-		"PREPEND_PATH": "SING_USER_DEFINED_PREPEND_PATH", "APPEND_PATH": "SING_USER_DEFINED_APPEND_PATH",
-	}
+	renamed := map[string]string{"PREPEND_PATH": prependPath, "APPEND_PATH": appendPath}
 	for _, prefix := range prefixes {
 		for _, kv := range environ {
 			variable, ok := strings.CutPrefix(kv, prefix+"ENV_")

@@ -72,6 +72,18 @@ func TestApptainer(t *testing.T) {
 	}
 }
 
+func TestApptainerExtendsPathOfDockerImage(t *testing.T) {
+	for env, want := range map[string]string{
+		"APPTAINERENV_PREPEND_PATH=/a SINGULARITYENV_APPEND_PATH=/z": "/a:/opt/bin:" + runtime.DefaultPath + ":/z",
+		"APPTAINERENV_PREPEND_PATH=/a APPTAINERENV_PATH=/only":       "/only",
+	} {
+		spec, err := Apptainer(Run{Caller: caller(env)}, oci)
+		if got := runtime.Getenv(spec.Command.Env, "PATH"); err != nil || got != want {
+			t.Errorf("%s: PATH is %q, want %q: %v", env, got, want, err)
+		}
+	}
+}
+
 func step(t *testing.T, flags string) Step {
 	options, err := jobopts.Parse(jobopts.Flags(strings.Fields(flags)), "/lustre/u")
 	if err != nil {
