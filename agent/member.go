@@ -68,7 +68,8 @@ func (b memberBlobs) Open(ctx context.Context, from peer.Asker, d ztoc.Digest) (
 func (m *Member) Addr() string { return m.swarm.Node.Self().Addr }
 
 // Open stages an image for the calling user, and returns it when this node has reached q.Ready. Each node in q.Hosts
-// makes the same call. The download continues until Close, and reads of missing data go through the swarm.
+// makes the same call. The download continues until Close, and reads of missing data go through the swarm. Of a SIF
+// or squashfs file that need only be mounted, nothing moves until some node reads it.
 //
 // Of o, only the fields that concern presentation apply. Close the image before the member.
 func (m *Member) Open(ctx context.Context, q control.StageRequest, o image.Options) (*image.Image, error) {

@@ -162,6 +162,12 @@ func TestPrestagedDirectoryServesItsUsers(t *testing.T) {
 // mountInStep runs muster mount as the task of a job step on all nodes, and compares the mounts with the source.
 func (s *directorySite) mountInStep(step, home string) {
 	s.t.Helper()
+	s.runInStep(step, home, s.compare)
+}
+
+// runInStep is mountInStep with another use of each mount.
+func (s *directorySite) runInStep(step, home string, use func(h *lab.Host, mount string) error) {
+	s.t.Helper()
 	var nodes []string
 	var addresses []byte
 	for _, h := range s.Hosts {
@@ -180,7 +186,7 @@ func (s *directorySite) mountInStep(step, home string) {
 			if err != nil {
 				return fmt.Errorf("on %s: %w: %s", h.Name, err, out)
 			}
-			return s.compare(h, h.Dir+"/step"+step)
+			return use(h, h.Dir+"/step"+step)
 		})
 	}
 	s.must(tasks.Wait())

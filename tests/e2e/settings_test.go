@@ -51,7 +51,7 @@ var settingChecks = []struct {
 	{"index.use", checkIndexUse, nil},
 	{"index.trust", checkIndexTrust, exemptions{routeDirect: noPeers}},
 	{"network.control", checkControlNetwork, exemptions{routeDirect: noPeers, routeTasks: noGossip}},
-	{"network.data", checkDataNetwork, exemptions{routeDirect: noPeers, routeTasks: "tasks use the addresses of the job's node names"}},
+	{"network.data", checkDataNetwork, exemptions{routeDirect: noPeers}},
 	{"network.port", checkPeerPort, exemptions{routeDirect: noPeers, routeTasks: "each job derives its own ports"}},
 	{"network.gossip-port", checkGossipPort, exemptions{routeDirect: noPeers, routeTasks: noGossip}},
 }
@@ -303,11 +303,21 @@ func checkControlNetwork(t *testing.T, s *site) {
 	mustAccept(t, s.ip(12)+":7946")
 }
 
-func checkDataNetwork(_ *testing.T, s *site) {
+func checkDataNetwork(t *testing.T, s *site) {
 	fabric := s.ip(128) + "/25" // no interface has it, so each node also names its own address
 	s.addNode(s.set(s.ip(129) + "," + fabric))
 	s.addNode(s.set(s.ip(130) + "," + fabric))
-	s.sharePull(s.ip(130) + ":7464")
+	if s.route != routeTasks {
+		s.sharePull(s.ip(130) + ":7464")
+		return
+	}
+	s.mount(s.registry.Addr + "/settings")
+	connections, err := os.ReadFile("/proc/net/tcp")
+	noError(t, err)
+	ip := net.ParseIP(s.ip(129)).To4()
+	if !regexp.MustCompile(fmt.Sprintf(" 8[12]%02X%02X7F:", ip[2], ip[1])).Match(connections) { // either address, in reverse
+		t.Error("no connection uses network.data")
+	}
 }
 
 func checkPeerPort(_ *testing.T, s *site) {

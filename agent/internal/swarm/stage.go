@@ -80,7 +80,7 @@ func (j *Job) use(p *resolve.Plan, generated resolve.Generated) error {
 	sw := j.swarm
 	session, err := sw.Transfers.NewSession(j.ctx, transfer.Job{
 		Plan: p, Progress: j.Progress, Accepted: j.accepted, Request: j.Request, Regenerate: j.resolution.Regenerate,
-		Background: j.Background, Authorize: j.accessToken,
+		Background: j.Background, Authorize: j.accessToken, OnDemand: j.onDemand(p),
 	}, generated)
 	if err != nil {
 		return err
@@ -122,6 +122,9 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 	if err == nil {
 		err = j.space.reserve() // if it has been claimed only now
 	}
+	if onDemand, _ := j.Session.OnDemand(); err == nil && onDemand {
+		err = j.Session.HoldFile(ctx)
+	}
 	if err == nil {
 		err = j.donors.handOver(ctx, img)
 	}
@@ -150,6 +153,9 @@ func (j *Job) authorize(ctx context.Context) error {
 
 // fill downloads and verifies what is selected. withDonors says that this was not the exact layers.
 func (j *Job) fill(ctx context.Context) (withDonors bool, _ error) {
+	if err := j.awaitFullDownload(ctx); err != nil {
+		return false, err
+	}
 	g, ctx := panics.WithContext(ctx)
 	verified := make(chan struct{})
 	g.Go(func() error { return j.Session.Fill(ctx, verified, j.pacer.download) })

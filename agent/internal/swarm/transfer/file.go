@@ -63,6 +63,11 @@ func (s *Session) readExact(ctx context.Context, n int, p []byte, off int64) err
 	return err
 }
 
+// HoldFile opens the job's image file now, so that this node can still read it after it has been replaced or removed.
+func (s *Session) HoldFile(ctx context.Context) error {
+	return s.readExact(ctx, s.Plan.Layers[0], make([]byte, 1), 0)
+}
+
 // failAfterEarlierLayers ends the download with err, a change of a file in layer n, once the layers before that are
 // cached. So a log, which is in the last pack, does not keep the nodes from sharing the rest.
 func (d *download) failAfterEarlierLayers(n int, err error) {

@@ -25,6 +25,7 @@ type selection struct {
 	ranges   map[int][]ztoc.Range // by blob, sorted; a blob without an entry is wanted whole
 	holders  map[int][]int        // by blob: nodes of the job that have it
 	pending  bool                 // the layers have yet to be selected
+	onDemand bool                 // and may never be, so children do not wait for them
 	partial  bool                 // donors stand in for parts of the layers
 	alone    bool                 // the other nodes do not want the same, so the trees are of no use
 	replaced context.Context      // ends with the next selection
@@ -109,9 +110,9 @@ type selector struct {
 	replace context.CancelFunc // ends now.replaced
 }
 
-func newSelector(p *resolve.Plan, blobs []*blob.Handle) *selector {
-	s, first := &selector{blobs: blobs}, &selection{}
-	if len(p.Donors) > 0 {
+func newSelector(p *resolve.Plan, blobs []*blob.Handle, onDemand bool) *selector {
+	s, first := &selector{blobs: blobs}, &selection{onDemand: onDemand}
+	if len(p.Donors) > 0 || onDemand {
 		first.pending, first.ranges = true, map[int][]ztoc.Range{}
 		for _, n := range slices.Concat(p.Layers, p.Donors) {
 			first.ranges[n] = nil
@@ -173,7 +174,7 @@ var errNoDonor = errors.New("an earlier version's data is unavailable")
 func (s *Session) Download(ctx context.Context) error {
 	return s.selector.each(ctx, func(ctx context.Context, sel *selection) error {
 		err := s.download(ctx, sel)
-		withDonors := sel.pending || sel.partial
+		withDonors := sel.pending && !sel.onDemand || sel.partial
 		if err != nil && withDonors && ctx.Err() == nil && !origin.Unavailable(err) && !errors.Is(err, origin.ErrUnauthorized) {
 			s.log.Info("downloading the whole image instead of reusing files", "cause", err)
 			s.SelectExact(false)
@@ -230,12 +231,18 @@ func (s *Session) Partial() (bool, context.Context) {
 	return now.partial, now.replaced
 }
 
+// OnDemand reports whether Job.OnDemand is in effect. The context ends when that may have changed.
+func (s *Session) OnDemand() (bool, context.Context) {
+	now := s.selector.current()
+	return now.onDemand, now.replaced
+}
+
 // HasSelected reports whether the download has nothing to do.
 func (s *Session) HasSelected() bool { return s.selector.current().cached(s.Blobs) }
 
 // AwaitSelection waits until SelectFiles or SelectExact has been called, if the plan has donors.
 func (s *Session) AwaitSelection(ctx context.Context) error {
-	if now := s.selector.current(); now.pending {
+	if now := s.selector.current(); now.pending && !now.onDemand {
 		return await.Chan(ctx, now.replaced.Done())
 	}
 	return nil

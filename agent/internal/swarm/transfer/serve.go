@@ -111,7 +111,7 @@ func (b *upload) Promised(r ztoc.Range) bool {
 	if !b.prefetch || b.n < 0 || !b.s.seeding.forwards() {
 		return false
 	}
-	if selected := b.s.selector.current(); !selected.pending && !selected.includes(b.n, r) {
+	if selected := b.s.selector.current(); (!selected.pending || selected.onDemand) && !selected.includes(b.n, r) {
 		return false
 	}
 	p := b.s.Plan

@@ -32,6 +32,7 @@ type Job struct {
 	Plan       *resolve.Plan
 	Progress   *progress.Tracker
 	Accepted   bool                   // see authz.NewJob
+	OnDemand   bool                   // no layer is downloaded before SelectExact
 	Request    func() resolve.Request // may change: a plan can arrive before the user's credentials
 	Background func() bool            // whether tasks run on this node and nobody is waiting for the operation
 	Regenerate func(context.Context, resolve.Request, ztoc.Digest) ([]byte, error)
@@ -78,7 +79,7 @@ func (v *Service) NewSession(ctx context.Context, j Job, generated resolve.Gener
 		}
 	}
 	s.Hello = s.client.Hello
-	s.selector = newSelector(p, s.Blobs)
+	s.selector = newSelector(p, s.Blobs, j.OnDemand)
 	s.pieces = newPieceSources()
 	s.seeding = newSeeding(s.members, s.Blobs)
 	s.registry = &registry{

@@ -62,7 +62,11 @@ func ServeView(r Request, name string) error {
 	fetching, stop := context.WithCancel(context.Background())
 	defer stop()
 	// Apptainer would have the whole image, so a long job must not depend on the registry.
-	prefetch := time.AfterFunc(startupGrace, func() { m.image.PrefetchAll(fetching) })
+	prefetch := time.AfterFunc(startupGrace, func() {
+		if !m.image.Resolved.Ref.IsLocal() {
+			m.image.PrefetchAll(fetching)
+		}
+	})
 	info, _ := json.Marshal(view) // a string and a number
 	clients.Share(info)
 	_ = m.session.Close()

@@ -95,10 +95,27 @@ func (e Environment) nodes() (nodes []string, step string, err error) {
 func detect(env Environment, hostname string) Launch {
 	nodes, step, err := env.nodes()
 	self := selfAmong(nodes, hostname, env.Get("SLURMD_NODENAME"))
+	if step != "" {
+		nodes, step = env.component(nodes, step, self)
+	}
 	if err != nil || len(nodes) < 2 || self == "" {
 		return Launch{Job: env.jobName()}
 	}
 	return Launch{Job: env.jobName(), Step: step, Nodes: nodes, Self: self}
+}
+
+// component narrows a heterogeneous Slurm step to this node's component. The others run commands of their own.
+func (e Environment) component(nodes []string, step, self string) ([]string, string) {
+	for i := 0; ; i++ {
+		n := strconv.Itoa(i)
+		list := cmp.Or(e.Get("SLURM_JOB_NODELIST_HET_GROUP_"+n), e.Get("SLURM_JOB_NODELIST_PACK_GROUP_"+n))
+		if list == "" {
+			return nodes, step
+		}
+		if own, _ := hostlist.Expand(list); slices.Contains(own, self) {
+			return slices.DeleteFunc(nodes, func(node string) bool { return !slices.Contains(own, node) }), step + "+" + n
+		}
+	}
 }
 
 // selfAmong returns this node's entry in nodes. The host name comes first: mpirun may pass on another node's variables.

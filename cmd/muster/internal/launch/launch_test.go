@@ -16,6 +16,7 @@ func TestDetectsLaunch(t *testing.T) {
 	const (
 		alone   = "{slurm-7  []  }"
 		batch   = "SLURM_JOB_ID=7 SLURM_JOB_NODELIST=n[1-3] "
+		het     = "SLURM_STEP_ID=0 SLURM_JOB_NODELIST_HET_GROUP_0=a[1-20] SLURM_JOB_NODELIST_HET_GROUP_1=n[1-3] "
 		openMPI = "OMPI_COMM_WORLD_SIZE=6 OMPI_COMM_WORLD_LOCAL_SIZE=2 "
 	)
 	for env, want := range map[string]string{
@@ -26,6 +27,8 @@ func TestDetectsLaunch(t *testing.T) {
 		batch + "SLURM_STEP_ID=0 SLURM_STEP_NODELIST=a,b SLURMD_NODENAME=b":                   "{slurm-7 0 [a b] b }",
 		batch + "SLURM_STEP_ID=0 SLURM_STEP_NODELIST=a,b":                                     alone,
 		batch + openMPI + "SLURM_STEP_ID=0 SLURM_STEP_NODELIST=n[2-3] SLURMD_NODENAME=n1":     "{slurm-7  [n1 n2 n3] n2 }",
+		batch + het + "SLURM_STEP_NODELIST=a[1-20],n[1-2]":                                    "{slurm-7 0+1 [n1 n2] n2 }",
+		batch + het + "SLURM_STEP_NODELIST=a[1-20],n2":                                        alone,
 		batch + "PMI_SIZE=2 MPI_LOCALNRANKS=2":                                                alone,
 		batch + "SLURM_STEP_ID=0 SLURM_STEP_NODELIST=n[1-3] FLUX_JOB_ID=f1 FLUX_JOB_NNODES=1": "{flux-f1  []  }",
 		openMPI + "PBS_JOBID=9.pbs PBS_NODEFILE=" + nodeFile:                                  "{9.pbs  [n1.site n2.site] n2.site }",

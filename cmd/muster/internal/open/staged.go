@@ -54,8 +54,7 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 	if err != nil {
 		return nil, nil, err
 	}
-	q.Revision = l.Step // so that a report tells the steps apart
-	return jobswarm.Join(ctx, l, group, member, q, o)
+	return p.withTasks(ctx, jobswarm.Options{Launch: l, Group: group, Networks: p.Config.Network.Data, Member: member}, ref, q, o)
 }
 
 func (p Opener) hasAgent() bool {

@@ -1,68 +1,94 @@
-// Package jobswarm lets the tasks of one job share a pull without any daemon. Each node derives the same ports and keys
-// from the job's node list and a secret in the user's home directory, so they need no shared file for the job.
+// Package jobswarm lets the tasks of one job share a pull without any daemon. Each node derives the same keys and
+// rendezvous ports from the job's node list and a secret in the user's home directory, so they need no shared file for the job.
 package jobswarm
 
 import (
 	"context"
-	"crypto/sha256"
-	"encoding/binary"
 	"errors"
+	"fmt"
 	"net"
-	"strconv"
+	"net/netip"
+	"os"
+	"slices"
 	"sync"
-	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/peer"
 )
 
-const (
-	// The ports lie below the kernel's range for outgoing connections.
-	firstPort, ports = 20000, 12000
+// ErrNoPeers says that no other node has asked for the image in time.
+var ErrNoPeers = errors.New("no other node of the job can be reached")
 
-	// peerWait is how long a node waits for the others to listen. One that comes later may pull for itself.
-	peerWait = 5 * time.Second
-	// peersAwaited limits that wait to the first nodes of a large job.
-	peersAwaited = 16
-	dialInterval = 25 * time.Millisecond
+var (
+	errPeersLeft   = errors.New("the job's other nodes have finished")
+	errSlowNetwork = errors.New("the file system may be on a faster network than the one between the nodes; set network.data")
 )
 
-// Join opens an image together with the launch's other nodes, which make the same call with the same group. It sets the
-// member's name, address and network. Close the image before calling leave.
-func Join(
-	ctx context.Context, l launch.Launch, group string, member agent.MemberOptions, q control.StageRequest, o image.Options,
-) (img *image.Image, leave func(), _ error) {
+// listenTries is how many ports a member tries.
+const listenTries = 8
+
+// Options say with whom a node shares.
+type Options struct {
+	Launch   launch.Launch
+	Group    string              // equal on the nodes that open the same image
+	Networks []string            // network.data
+	Member   agent.MemberOptions // without name, address and network
+}
+
+// Join opens an image together with the launch's other nodes, which make the same call. Close the image before calling leave.
+func Join(ctx context.Context, j Options, q control.StageRequest, o image.Options) (_ *image.Image, leave func(), err error) {
+	l := j.Launch
 	secret, err := Secret()
 	if err != nil {
 		return nil, nil, err
 	}
-	id, err := peer.DeriveIdentity(secret, group, l.Self)
+	fabric, err := findFabric(j.Networks)
 	if err != nil {
 		return nil, nil, err
 	}
-	member.Name, member.Listen, member.Network = l.Self, ":"+port(group, l.Self), peer.NewTCP(id, peer.TCPOptions{})
-	m, err := agent.Join(member)
+	ports := usablePorts(os.Environ())
+	r := newRendezvous(l, j.Group, secret, ports)
+	m, port, err := j.listen(secret, ports)
 	if err != nil {
 		return nil, nil, err
 	}
-	var others []string
-	q.Ready = control.Mounted
-	for _, node := range l.Nodes {
-		addr := net.JoinHostPort(node, port(group, node))
-		q.Hosts = append(q.Hosts, node+"="+addr)
-		if node != l.Self && len(others) < peersAwaited {
-			others = append(others, addr)
+	stop := r.coordinate()
+	defer func() {
+		if err != nil {
+			stop()
+			m.Close()
+		}
+	}()
+	members, err := r.register(ctx, registration{Node: r.self, Port: port, Fabric: fabric})
+	if err != nil {
+		return nil, nil, err
+	}
+	if ref, _ := origin.ParseReference(q.Image); members.Slow && ref.IsLocal() {
+		return nil, nil, errSlowNetwork
+	}
+	l.Nodes = nil
+	var peers []netip.AddrPort
+	for i, node := range j.Launch.Nodes {
+		addr, present := members.Addrs[i]
+		if present {
+			l.Nodes, q.Hosts = append(l.Nodes, node), append(q.Hosts, node+"="+addr.String())
+		}
+		if present && i != r.self {
+			peers = append(peers, addr)
 		}
 	}
-	if err = awaitPeers(ctx, others); err == nil {
-		img, err = m.Open(ctx, q, o)
-	}
+	q.Ready, q.Revision = control.Mounted, shortKey(fmt.Sprint(l.Step, l.Nodes)) // each round of each step is a stage of its own
+	opening, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	go func() { cancel(awaitDeparture(opening, peers)) }()
+	img, err := m.Open(opening, q, o)
 	if err != nil {
-		m.Close()
 		return nil, nil, err
 	}
 	var saving sync.WaitGroup
@@ -70,37 +96,61 @@ func Join(
 	return img, func() {
 		saving.Wait()
 		saveRecords(l, m.Records())
+		stop()
 		m.Close()
 	}, nil
 }
 
-// port differs between nodes, because several may be one machine.
-func port(group, node string) string {
-	sum := sha256.Sum256([]byte(group + " " + node))
-	return strconv.Itoa(firstPort + int(binary.BigEndian.Uint32(sum[:])%ports))
+// listen starts this node's member on a free port.
+func (j Options) listen(secret []byte, ports *portSet) (m *agent.Member, port uint16, _ error) {
+	o := j.Member
+	id, err := peer.DeriveIdentity(secret, j.Group, j.Launch.Self)
+	if err != nil {
+		return nil, 0, err
+	}
+	o.Name, o.Network = j.Launch.Self, peer.NewTCP(id, peer.TCPOptions{})
+	for try := range listenTries {
+		port = ports.take(fmt.Sprintln(j.Group, o.Name, try))
+		if port == 0 {
+			return nil, 0, errors.New("all ports are reserved")
+		}
+		o.Listen = fmt.Sprint(":", port)
+		m, err = agent.Join(o)
+		if !errors.Is(err, syscall.EADDRINUSE) {
+			break
+		}
+	}
+	return m, port, err
 }
 
-// awaitPeers waits until all addresses accept connections, for at most peerWait. It fails if none does.
-func awaitPeers(ctx context.Context, addrs []string) error {
-	ctx, cancel := context.WithTimeout(ctx, peerWait)
-	defer cancel()
-	var wg sync.WaitGroup
-	var reached atomic.Bool
-	for _, addr := range addrs {
-		wg.Go(func() {
-			for ctx.Err() == nil {
-				if c, err := new(net.Dialer).DialContext(ctx, "tcp", addr); err == nil {
-					_ = c.Close()
-					reached.Store(true)
-					return
-				}
-				time.Sleep(dialInterval)
-			}
-		})
+// awaitDeparture returns some time after the last peer has left. A node without a route to the registry would otherwise
+// wait for its image as long as in an outage.
+func awaitDeparture(ctx context.Context, peers []netip.AddrPort) error {
+	listens := func(addr netip.AddrPort) bool {
+		conn, err := dial(ctx, addr)
+		if err == nil {
+			_ = conn.Close()
+		}
+		return !errors.Is(err, syscall.ECONNREFUSED)
 	}
-	wg.Wait()
-	if !reached.Load() {
-		return errors.New("no other node of the job can be reached")
+	for gone := false; sleep(ctx, peerWait); gone = !slices.ContainsFunc(peers, listens) {
+		if gone {
+			return errPeersLeft
+		}
 	}
-	return nil
+	return context.Cause(ctx)
+}
+
+func dial(ctx context.Context, addr netip.AddrPort) (net.Conn, error) {
+	return (&net.Dialer{Timeout: dialTimeout}).DialContext(ctx, "tcp", addr.String())
+}
+
+// sleep reports whether d has passed before ctx ended.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-time.After(d):
+		return true
+	case <-ctx.Done():
+		return false
+	}
 }

@@ -1,0 +1,47 @@
+package swarm
+
+import (
+	"context"
+	"os"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/panics"
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
+)
+
+// onDemand reports whether a plan's layer moves only where it is read. That holds for a SIF or squashfs among members: the
+// file stays available, and a copy would be at the job's expense. A member may look at the file, since it runs as its user.
+func (j *Job) onDemand(p *resolve.Plan) bool {
+	q := j.Request()
+	if _, isMember := j.swarm.Owner.(noOwner); !isMember || len(p.Layers) != 1 || j.Claimed() && q.Ready != control.Mounted {
+		return false
+	}
+	info, err := os.Stat(q.File())
+	layer := p.Spec.Blobs[p.Layers[0]]
+	return err == nil && info.Mode().IsRegular() && layer.Digest.IsIdentity() && layer.Ztoc != "" && len(p.Donors) == 0
+}
+
+// awaitFullDownload gets only the metadata of an image that is read on demand, and returns when a request needs all of it.
+func (j *Job) awaitFullDownload(ctx context.Context) error {
+	onDemand, replaced := j.Session.OnDemand()
+	if !onDemand {
+		return nil
+	}
+	during, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(replaced, cancel)()
+	g, running := panics.WithContext(during)
+	g.Go(func() error { return j.pacer.download(running) })
+	g.Go(func() error {
+		_, err := j.Until(running, func(control.HostState) bool { return j.Claimed() && j.Request().Ready != control.Mounted })
+		if err == nil {
+			j.Session.SelectExact(false)
+		}
+		return err
+	})
+	err := g.Wait()
+	if replaced.Err() != nil {
+		return nil
+	}
+	return err
+}

@@ -1,0 +1,157 @@
+package jobswarm
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net/netip"
+	"os"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/tests/registry"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// A step is a launch whose nodes are goroutines. Only lookupHost knows their names, so no other lookup can succeed.
+type step struct {
+	t        *testing.T
+	nodes    []string
+	registry *registry.Proxy
+	layer    ztoc.BlobRef
+}
+
+type lookupsKey struct{}
+
+func newStep(t *testing.T, nodes int) *step {
+	t.Parallel()
+	data, dir := make([]byte, image.WholeBelow+1<<20), t.TempDir()
+	_, _ = rand.NewChaCha8([32]byte{}).Read(data)
+	layer := images.Layer(images.File("data", string(data)))
+	must(t, images.WriteLayout(dir+"/app", layer))
+	server, err := registry.Start(dir+"/registry", registry.Options{})
+	must(t, err)
+	t.Cleanup(func() { server.Close() })
+	_, err = registry.Push(t.Context(), server.Addr+"/app", dir+"/app", "")
+	must(t, err)
+	s := &step{t: t, layer: ztoc.BlobRef{Digest: ztoc.Digest(layer.Descriptor.Digest), Size: layer.Descriptor.Size}}
+	s.registry, err = registry.StartProxy(server.Handler())
+	must(t, err)
+	t.Cleanup(func() { s.registry.Close() })
+	for i := range nodes {
+		s.nodes = append(s.nodes, fmt.Sprintf("n%d.invalid", i))
+	}
+	return s
+}
+
+// read has one node read the whole image. It stays until the test ends.
+func (s *step) read(ctx context.Context, node string) error {
+	cache, err := store.Open(s.t.TempDir(), store.Options{AllowNetwork: true, Quota: 1 << 30})
+	if err != nil {
+		return err
+	}
+	s.t.Cleanup(func() { cache.Close() })
+	client, err := origin.New(origin.Options{})
+	if err != nil {
+		return err
+	}
+	s.t.Cleanup(func() { client.Close() })
+	j := Options{Launch: launch.Launch{Job: "job", Nodes: s.nodes, Self: node}, Group: s.t.Name()}
+	j.Member = agent.MemberOptions{Store: cache, Repository: func(name string, _ map[string]string) (origin.Repository, error) {
+		ref, _ := origin.ParseReference(name)
+		return client.Repository(ref)
+	}}
+	img, leave, err := Join(ctx, j, control.StageRequest{Job: "job", Image: s.registry.Addr + "/app"}, image.Options{})
+	if err != nil {
+		return err
+	}
+	s.t.Cleanup(func() { img.Close(); leave() })
+	b := make([]byte, s.layer.Size)
+	err = img.Config().Blobs.ReadAt(ctx, s.layer, b, 0, ztoc.Demand)
+	if err == nil && ztoc.DigestOf(b) != s.layer.Digest {
+		return ztoc.ErrMismatch
+	}
+	return err
+}
+
+func (s *step) expectOnePull(nodes []string) {
+	s.registry.ResetLog()
+	var tasks sync.WaitGroup
+	for _, node := range nodes {
+		tasks.Go(func() {
+			var lookups atomic.Int32
+			err := s.read(context.WithValue(s.t.Context(), lookupsKey{}, &lookups), node)
+			if err != nil || lookups.Load() > 3 {
+				s.t.Errorf("%s: %d lookups, error %v", node, lookups.Load(), err)
+			}
+		})
+	}
+	tasks.Wait()
+	copies := float64(s.registry.Bytes(registry.Match{Kind: registry.Blob})) / float64(s.layer.Size)
+	s.t.Logf("%d nodes: %.3f copies", len(nodes), copies)
+	if copies > 1.1 {
+		s.t.Error("want one copy")
+	}
+}
+
+func TestJoin(t *testing.T) {
+	if testing.Short() {
+		t.Skip("waits for absent nodes")
+	}
+	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
+	t.Setenv("XDG_STATE_HOME", t.TempDir())
+	lookupHost = func(ctx context.Context, _, _ string) ([]netip.Addr, error) {
+		ctx.Value(lookupsKey{}).(*atomic.Int32).Add(1)
+		return []netip.Addr{netip.MustParseAddr("127.0.0.1")}, nil
+	}
+	t.Run("all nodes", func(t *testing.T) {
+		nodes := 8
+		if os.Getenv("MUSTER_LONG") != "" {
+			nodes = 256
+		}
+		s := newStep(t, nodes)
+		s.expectOnePull(s.nodes)
+	})
+	t.Run("only the last nodes", func(t *testing.T) {
+		s := newStep(t, 32)
+		s.expectOnePull(s.nodes[29:])
+	})
+	t.Run("late nodes", func(t *testing.T) {
+		s := newStep(t, 4)
+		s.expectOnePull(s.nodes[:2])
+		s.expectOnePull(s.nodes[2:])
+	})
+	t.Run("the only peer has left", func(t *testing.T) {
+		s := newStep(t, 2)
+		peer, leave := context.WithCancel(context.WithValue(t.Context(), lookupsKey{}, new(atomic.Int32)))
+		defer leave()
+		s.registry.Inject(registry.Match{Kind: registry.Blob, Where: func(r *registry.Record) bool {
+			if r.Ref == string(s.layer.Digest) {
+				leave()
+			}
+			return r.Ref == string(s.layer.Digest)
+		}}, 0, registry.Answer(503, "down"))
+		var tasks sync.WaitGroup
+		defer tasks.Wait()
+		tasks.Go(func() { _ = s.read(peer, s.nodes[0]) })
+		if err := s.read(context.WithoutCancel(peer), s.nodes[1]); !errors.Is(err, errPeersLeft) {
+			t.Errorf("got %v", err)
+		}
+	})
+}

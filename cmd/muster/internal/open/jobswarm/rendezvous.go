@@ -1,0 +1,158 @@
+package jobswarm
+
+import (
+	"context"
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+)
+
+const (
+	// peerWait is how long a node waits for a coordinator to listen, and a coordinator for the other nodes.
+	peerWait = 5 * time.Second
+	// A round lasts longer, up to maxRound, while nodes keep arriving within arrivalGap of each other.
+	arrivalGap = 2 * time.Second
+	maxRound   = 30 * time.Second
+
+	dialTimeout          = 2 * time.Second
+	minRedial, maxRedial = 10 * time.Millisecond, 200 * time.Millisecond
+
+	// maxEntry bounds a message's bytes for each node that it describes.
+	maxEntry = 512
+)
+
+var lookupHost = net.DefaultResolver.LookupNetIP
+
+// A rendezvous tells the nodes of a launch which of them want an image, and at which addresses. Each node registers with
+// all coordinators and follows the first in their order that answers. Only the coordinators' names are looked up.
+type rendezvous struct {
+	nodes        []string
+	self         int
+	coordinators []coordinator
+	key          []byte // authenticates messages
+}
+
+type coordinator struct {
+	node int
+	port uint16
+}
+
+// A registration says where a node's member listens. Nodes are numbered as in the launch.
+type registration struct {
+	Node   int
+	Port   uint16
+	Fabric fabric
+}
+
+// A roster lists the members that share one pull.
+type roster struct {
+	Addrs map[int]netip.AddrPort
+	Slow  bool // some node has a faster network than that of these addresses
+}
+
+func newRendezvous(l launch.Launch, group string, secret []byte, ports *portSet) *rendezvous {
+	r := &rendezvous{nodes: l.Nodes, self: slices.Index(l.Nodes, l.Self), key: mac(secret, fmt.Appendln(nil, "rendezvous", group, l.Nodes))}
+	// They are far apart, because the nodes that run another program tend to be adjacent.
+	for _, node := range slices.Compact([]int{0, len(l.Nodes) / 2, len(l.Nodes) - 1}) {
+		r.coordinators = append(r.coordinators, coordinator{node, ports.take(group + " " + l.Nodes[node])})
+	}
+	return r
+}
+
+// register returns a roster with this node and at least one other.
+func (r *rendezvous) register(ctx context.Context, self registration) (roster, error) {
+	asking, cancel := context.WithTimeout(ctx, maxRound+2*peerWait)
+	defer cancel()
+	answers := make([]chan roster, len(r.coordinators))
+	for i, c := range r.coordinators {
+		answers[i] = make(chan roster, 1)
+		go func() { answers[i] <- r.ask(asking, c, self) }()
+	}
+	for _, answer := range answers {
+		if members := <-answer; len(members.Addrs) > 1 && members.Addrs[r.self].Port() == self.Port {
+			return members, nil
+		} else if len(members.Addrs) == 1 {
+			break
+		}
+	}
+	if ctx.Err() != nil {
+		return roster{}, context.Cause(ctx)
+	}
+	return roster{}, ErrNoPeers
+}
+
+// ask returns a coordinator's roster, or an empty one.
+func (r *rendezvous) ask(ctx context.Context, c coordinator, self registration) (members roster) {
+	conn, err := r.connect(ctx, c)
+	if err != nil {
+		return roster{}
+	}
+	defer conn.Close()
+	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
+	_, err = conn.Write(r.encode(self))
+	if err != nil || r.decode(conn, len(r.nodes), &members) != nil {
+		return roster{}
+	}
+	return members
+}
+
+// connect looks up a coordinator once, and waits for it to listen.
+func (r *rendezvous) connect(ctx context.Context, c coordinator) (_ net.Conn, err error) {
+	ctx, cancel := context.WithTimeout(ctx, peerWait)
+	defer cancel()
+	ips := []netip.Addr{netip.AddrFrom4([4]byte{127, 0, 0, 1})}
+	if c.node != r.self {
+		ips, err = lookupHost(ctx, "ip", r.nodes[c.node])
+	}
+	if err != nil {
+		return nil, err
+	}
+	for pause := minRedial; ; pause = min(2*pause, maxRedial) {
+		for _, ip := range ips {
+			if conn, err := dial(ctx, netip.AddrPortFrom(ip.Unmap(), c.port)); err == nil {
+				return conn, nil
+			}
+		}
+		if !sleep(ctx, pause) {
+			return nil, context.Cause(ctx)
+		}
+	}
+}
+
+// A message is authenticated but not encrypted: it has only addresses, at which members then check certificates.
+type message struct {
+	Body json.RawMessage
+	MAC  []byte
+}
+
+func mac(key, data []byte) []byte {
+	h := hmac.New(sha256.New, key)
+	h.Write(data)
+	return h.Sum(nil)
+}
+
+func (r *rendezvous) encode(v any) []byte {
+	body, _ := json.Marshal(v) // numbers and addresses
+	b, _ := json.Marshal(message{body, mac(r.key, body)})
+	return b
+}
+
+func (r *rendezvous) decode(from io.Reader, entries int, v any) error {
+	var m message
+	if err := json.NewDecoder(io.LimitReader(from, int64(entries)*maxEntry)).Decode(&m); err != nil {
+		return err
+	}
+	if !hmac.Equal(m.MAC, mac(r.key, m.Body)) {
+		return errors.New("the message is not from this job")
+	}
+	return json.Unmarshal(m.Body, v)
+}

@@ -1,0 +1,59 @@
+package jobswarm
+
+import (
+	"bytes"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+)
+
+func TestReservedPortsAreAvoided(t *testing.T) {
+	for env, reserved := range map[string][]portRange{
+		"MASTER_PORT=29501 APP_PORTS=20000-29390,29510-31999": {{20000, 29390}, {29500, 29501}, {29510, 31999}},
+		"SLURM_STEP_RESV_PORTS=20010-20011":                   {{20000, 32767}},
+		"PMI_CONTROL_PORT=20010 APP_PORTS=64000-65400":        {{20000, 32767}, {64000, 65400}},
+	} {
+		ports := usablePorts(strings.Fields(env))
+		for range 100 {
+			port := int(ports.take("key"))
+			if port == 0 || slices.ContainsFunc(reserved, portRange{port, port}.overlaps) {
+				t.Fatalf("%s: got port %d", env, port)
+			}
+			reserved = append(reserved, portRange{port, port})
+		}
+	}
+	if port := usablePorts([]string{"APP_PORTS=1-29399,29401-29499,29501-65535"}).take("key"); port != 0 {
+		t.Errorf("got PyTorch's port %d", port)
+	}
+}
+
+func TestRosterPrefersACommonFabric(t *testing.T) {
+	ip := netip.MustParseAddr
+	on := func(s string) fabric { p := netip.MustParsePrefix(s); return fabric{true, p.Addr(), p.Masked()} }
+	const named = "{map[0:10.1.0.1:7 1:10.1.0.2:8] "
+	for fabrics, want := range map[[2]fabric]string{
+		{}:                                     named + "false}",
+		{on("10.2.0.1/24"), on("10.2.0.2/24")}: "{map[0:10.2.0.1:7 1:10.2.0.2:8] false}",
+		{on("10.2.0.1/24"), on("10.3.0.2/24")}: named + "true}",
+		{on("10.2.0.1/24"), {}}:                named + "true}",
+		{{Exists: true}, {Exists: true}}:       named + "true}",
+	} {
+		got := rosterOf([]arrival{
+			{registration{0, 7, fabrics[0]}, ip("127.0.0.1"), ip("127.0.0.1"), t.Context(), nil},
+			{registration{1, 8, fabrics[1]}, ip("10.1.0.2"), ip("10.1.0.1"), t.Context(), nil},
+		})
+		if fmt.Sprint(got) != want {
+			t.Errorf("%v: got %v, want %s", fabrics, got, want)
+		}
+	}
+}
+
+func TestMessagesOfOtherJobsAreRefused(t *testing.T) {
+	own, other := rendezvous{key: []byte("a")}, rendezvous{key: []byte("b")}
+	b := own.encode(registration{Port: 7})
+	if own.decode(bytes.NewReader(b), 1, new(registration)) != nil || other.decode(bytes.NewReader(b), 1, new(registration)) == nil {
+		t.Error("want only the job's own key to be accepted")
+	}
+}

@@ -1,0 +1,120 @@
+package open
+
+import (
+	"context"
+	"errors"
+	"io"
+	"slices"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// withTasks opens an image together with a launch's other nodes. A node that does not need them opens it directly, and
+// joins in the background so that they do not wait for it.
+func (p Opener) withTasks(
+	ctx context.Context, j jobswarm.Options, ref origin.Reference, q control.StageRequest, o image.Options,
+) (_ *image.Image, _ func(), err error) {
+	name, err := groupOf(launch.Launch{}, ref, o.Platform)
+	if err != nil {
+		return nil, nil, err
+	}
+	last := lastJoin{o.Store, store.Key("shared digest " + name), store.Key("no peers " + name)}
+	defer func() {
+		if err != nil { // the direct pull that follows records the tag itself
+			_ = o.Store.Delete(store.KindRef, last.digestKey)
+		}
+	}()
+	join := func(ctx context.Context, o image.Options) (*image.Image, func(), error) {
+		img, leave, err := jobswarm.Join(ctx, j, q, o)
+		last.record(img, err)
+		return img, leave, err
+	}
+	cached, suffices := last.cached(ref, o.Platform)
+	if !suffices {
+		return join(ctx, o)
+	}
+
+	var shared *image.Image
+	var leave func()
+	var joinErr error
+	joining, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	joined, quiet := make(chan struct{}), o
+	quiet.Progress = nil
+	go func() {
+		defer close(joined)
+		shared, leave, joinErr = join(joining, quiet)
+	}()
+	img, err := p.openCached(ctx, ref, cached, o)
+	if err != nil {
+		defer context.AfterFunc(ctx, cancel)()
+		<-joined
+		return shared, leave, joinErr
+	}
+	return img, func() {
+		cancel()
+		<-joined
+		if joinErr == nil {
+			_ = shared.Close()
+			leave()
+		}
+	}, nil
+}
+
+// openCached opens an image directly, unless its tag may have moved: the other nodes would then run another version.
+func (p Opener) openCached(ctx context.Context, ref origin.Reference, cached origin.Image, o image.Options) (*image.Image, error) {
+	if ref.IsLocal() || ref.Digest != "" {
+		return p.direct(ctx, ref.String(), ref, o)
+	}
+	repo, err := p.repository(ref)
+	if err != nil {
+		return nil, err
+	}
+	asking, cancel := origin.FailFast(ctx)
+	defer cancel()
+	current, err := origin.Revalidate(asking, repo, cached, o.Platform)
+	if !current {
+		return nil, errors.Join(errors.New("the cached image may be outdated"), err)
+	}
+	o.Repo, o.Alone = repo, true
+	return image.OpenResolved(ctx, cached, repo, o)
+}
+
+// lastJoin is the cache's record of this node's last attempt to share an image. Losing it only costs a wait.
+type lastJoin struct {
+	cache               *store.Store
+	digestKey, aloneKey string
+}
+
+func (l lastJoin) record(img *image.Image, err error) {
+	if err == nil { // only the resolver's cache knows the image by its tag
+		_ = l.cache.PutBytes(store.KindRef, l.digestKey, []byte(img.Resolved.Digest))
+		_ = l.cache.Delete(store.KindRef, l.aloneKey)
+	} else if errors.Is(err, jobswarm.ErrNoPeers) {
+		_ = l.cache.PutBytes(store.KindRef, l.aloneKey, []byte("alone"))
+	}
+}
+
+// cached returns the cached version of an image, and whether waiting for peers is useless: all its layers are here, or the
+// last wait found nobody. Layers do not count for a local image, which every node would have to list again.
+func (l lastJoin) cached(ref origin.Reference, platform string) (_ origin.Image, suffices bool) {
+	alone := l.cache.Has(store.KindRef, l.aloneKey)
+	if ref.IsLocal() {
+		return origin.Image{}, alone
+	}
+	pinned := ref
+	if f, err := l.cache.Get(store.KindRef, l.digestKey); err == nil {
+		digest, _ := io.ReadAll(f)
+		_ = f.Close()
+		pinned = ref.WithDigest(ztoc.Digest(digest))
+	}
+	img, err := image.Cached(l.cache, pinned, platform)
+	img.Ref = ref
+	incomplete := func(layer origin.Descriptor) bool { return l.cache.Present(layer.Ref()) < layer.Size }
+	return img, err == nil && (alone || !slices.ContainsFunc(img.Layers, incomplete))
+}
