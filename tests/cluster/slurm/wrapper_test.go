@@ -82,7 +82,11 @@ func (s *apptainerSite) reportsOneCopy() {
 	}
 	copies := float64(all[0].Bytes.Origin) / float64(all[0].Size)
 	s.t.Logf("%s: %.3f copies reported", all[0].Image, copies)
-	if copies < 0.5 || copies > 1.1 { // a job may end before it has the whole image
+	least := all[0].Size / 2 // a job may end before it has the whole image
+	if all[0].Image == s.Users[0].Home+"/app.sif" {
+		least = 8 << 20 // /data; what no task reads need not move
+	}
+	if all[0].Bytes.Origin < least || copies > 1.1 {
 		s.t.Errorf("%s: %.3f copies reported", all[0].Image, copies)
 	}
 }
