@@ -41,6 +41,8 @@ type Options struct {
 	SpanSize int64
 	// RequireLazy refuses an image (ErrNotLazy) of which a layer of 4 MiB or more would be fetched whole.
 	RequireLazy bool
+	// RequireRoom refuses an image (store.ErrNoSpace) that the cache cannot hold whole.
+	RequireRoom bool
 	// Squashfs has the mount show one file, SquashfsName, instead of the image's tree: the image as a squashfs.
 	Squashfs bool
 	// RuntimeFiles adds the files from which Apptainer, Charliecloud and enroot read the image's configuration.
@@ -153,12 +155,17 @@ func Open(ctx context.Context, opts Options) (*Image, error) {
 // only asked for an attached index, and may be nil.
 func OpenResolved(ctx context.Context, img origin.Image, upstream fetch.Origin, opts Options) (*Image, error) {
 	o := opts.withDefaults()
+	room, err := o.requireRoom(img)
+	if err != nil {
+		return nil, err
+	}
+	defer room.Release()
 	im := &Image{Resolved: img.Lowest(o.Layers), o: o, loader: layerindex.In(o.Store).Loader(), blobs: newBlobs(o, upstream)}
 	im.RawFiles = PrepareRawFiles(o.Store, im.Resolved, o.Log)
 	o.Progress.watch(im.blobs.chain)
 	o.Progress.phase("index")
 	f := newFinder(o, im.Resolved, im.blobs, im.loader)
-	err := f.findAll(ctx)
+	err = f.findAll(ctx)
 	if err == nil {
 		o.Progress.phase("table")
 		im.tree, err = f.assemble(ctx)

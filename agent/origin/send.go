@@ -317,7 +317,7 @@ var errNeedsTLS = errors.New("the host requires TLS")
 
 // needsTLS reports whether a 400 response to plain HTTP came from a TLS server. It recognizes the messages of Go and nginx.
 func (e *endpoint) needsTLS(a *response) bool {
-	if a.Request.URL.Scheme != "http" || a.rec.Signed || !loopback(e.host) && !e.cfg.eitherScheme {
+	if a.Request.URL.Scheme != "http" || a.rec.Signed || !e.c.plain(e.host) && !e.cfg.eitherScheme {
 		return false
 	}
 	b := a.readRest(4 << 10)

@@ -146,6 +146,7 @@ func (c *Client) hostsFile(registry string) hostsFile {
 		s.pull, s.resolve, s.push = true, true, true
 		if c.plain(registry) && (len(f.hosts) > 0 || !s.hasCertificates()) {
 			s.base.Scheme = "http"
+			s.eitherScheme = s.base.Port() == "" && !loopback(registry) // it may listen only on port 443
 		}
 	}
 	for i := range f.hosts {

@@ -10,19 +10,15 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
-	"strings"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
-	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
-	"github.com/muster-hpc/muster/cmd/muster/internal/container"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
-	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
-	"github.com/muster-hpc/muster/lazyfs/tree"
+	"github.com/muster-hpc/muster/cmd/muster/internal/wrapper"
 )
 
 func (a *app) activateCommand() *cobra.Command {
@@ -35,19 +31,19 @@ func (a *app) activateCommand() *cobra.Command {
 
   eval "$(muster activate)"
 
-Both still run the real program. Images from registries start without a conversion, 'pull' writes its SIF on all cores,
+Both still run the real program, and use its cache. New images are converted faster, or start before they are converted,
 and the nodes of a job share one download. Whatever muster cannot speed up goes to the real program unchanged.
 
-Set ` + apptainer.SwitchVariable + `=off to bypass muster for a command, or ` + apptainer.SwitchVariable + `=verbose to see what it does.`,
+Set ` + wrapper.SwitchVariable + `=off to bypass muster for a command, or ` + wrapper.SwitchVariable + `=verbose to see what it does.`,
 		Args: arguments(cobra.NoArgs),
 		RunE: func(*cobra.Command, []string) error {
 			dir, err := writeLinks(dir)
 			if err != nil {
 				return err
 			}
-			text := apptainer.Script(dir)
+			text := wrapper.Script(dir)
 			if modulefile {
-				text = apptainer.Modulefile(dir)
+				text = wrapper.Modulefile(dir)
 			}
 			_, err = io.WriteString(a.out, text)
 			return err
@@ -78,7 +74,7 @@ func writeLinks(dir string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	if err := apptainer.WriteLinks(dir, self); err != nil {
+	if err := wrapper.WriteLinks(dir, self); err != nil {
 		return "", usage(err)
 	}
 	return dir, nil
@@ -113,12 +109,10 @@ it, root owns all of its files.`,
 }
 
 func (a *app) pull(ctx context.Context, ref, file, platform string) error {
-	progress := new(image.Progress)
-	defer render.Opening(a.notes(), ref, progress.Snapshot)()
-	img, err := a.opener().Open(ctx, nil, ref, image.Options{
-		Platform: platform, Apptainer: true, Verified: true, Progress: progress,
-		Presentation: tree.Presentation{User: os.Geteuid() != 0, NoOwners: true},
-	})
+	o := wrapper.SIFOptions()
+	o.Platform = platform
+	defer render.Opening(a.notes(), ref, o.Progress.Snapshot)()
+	img, err := a.opener().Open(ctx, nil, ref, o)
 	if err != nil {
 		return err
 	}
@@ -147,23 +141,25 @@ func (a *app) logToCache() {
 
 // serveViewCommand is started by the wrapper.
 func (a *app) serveViewCommand() *cobra.Command {
-	var name string
-	c := &cobra.Command{
-		Use: apptainer.ServeCommand + " IMAGE", Hidden: true, Args: arguments(cobra.ExactArgs(1)),
-		RunE: func(_ *cobra.Command, args []string) error {
-			ref := args[0]
+	return &cobra.Command{
+		Use: wrapper.ServeCommand + " VIEW", Hidden: true, Args: arguments(cobra.ExactArgs(1)),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			fd, err := unix.FcntlInt(uintptr(unix.Stderr), unix.F_DUPFD_CLOEXEC, 0)
+			if err != nil {
+				return err
+			}
 			a.logToCache()
-			return container.ServeView(container.Request{Image: ref, Open: func(ctx context.Context) (*image.Image, io.Closer, error) {
-				img, err := a.opener().Open(ctx, new(launch.Current()), ref, image.Options{
-					Apptainer: strings.HasPrefix(ref, "docker://"), AnyCommand: true, Presentation: presentation(false),
-				})
-				if err != nil {
-					return nil, nil, err
-				}
-				return img.Image, img, nil
-			}}, name)
+			return wrapper.Serve(cmd.Context(), a.opener(), args[0], presentation(false), os.NewFile(uintptr(fd), "wrapper"))
 		},
 	}
-	c.Flags().StringVar(&name, "name", "image", "name of the mount point")
-	return c
+}
+
+// convertCommand is started by the wrapper.
+func (a *app) convertCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: wrapper.ConvertCommand + " CONVERSION", Hidden: true, Args: arguments(cobra.ExactArgs(1)),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return wrapper.Convert(cmd.Context(), a.opener(), args[0], a.notes())
+		},
+	}
 }

@@ -20,13 +20,13 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/preflight/overlayprobe"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
-	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/cmd/muster/internal/wrapper"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 )
 
 func main() {
-	apptainer.Main()
+	wrapper.Main(version)
 	// The process inside a run's namespaces is this same program; it never comes back from here.
 	runtime.Inside(func(ctx context.Context, dir string, o runtime.Options) (*os.File, error) {
 		m := mountOptions(o.Name, o.Context)
@@ -129,7 +129,8 @@ Flags override MUSTER_* environment variables, which override /etc/muster/agent.
 		a.similarityCommand(), a.ztocCommand())
 	group("Administer", a.setupCommand(), a.installCommand(), a.agentCommand(), a.doctorCommand(), a.healthCommand(),
 		a.upgradeMountsCommand())
-	group("Called by other programs", a.hookCommand(), a.importerCommand(), a.kubernetesCommand(), a.serveViewCommand())
+	group("Called by other programs", a.hookCommand(), a.importerCommand(), a.kubernetesCommand(), a.serveViewCommand(),
+		a.convertCommand())
 	root.AddCommand(a.versionCommand(), manCommand(), exitCodesTopic(), configTopic())
 	units.ExtendDurationFlags(root)
 	return root

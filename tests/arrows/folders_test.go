@@ -33,7 +33,7 @@ var folders = map[string][]string{
 	"agent/internal/index":  {"reuse", "layerindex"},
 	"agent/internal/source": {"dirimage filecache", "imagefile userfile"},
 
-	"cmd/muster/internal":            {"kubernetes tools", "analyze", "admin", "open scheduler", "config", "container", "launch", "cli"},
+	"cmd/muster/internal":            {"kubernetes tools wrapper", "analyze", "admin", "open scheduler", "config", "container", "launch", "cli"},
 	"cmd/muster/internal/tools":      {"cache demo sociv2 ztocfile"},
 	"cmd/muster/internal/kubernetes": {"node", "host issuer", "api"},
 	"cmd/muster/internal/analyze":    {"study", "plan preflight reports similarity", "estimate", "jobspec synthetic topology"},

@@ -6,10 +6,12 @@ import (
 	"fmt"
 	"os"
 	"os/signal"
+	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 )
@@ -41,7 +43,9 @@ func AttachView(ctx context.Context, args []string) (view runtime.View, _ *runti
 
 // ServeView is the image server of AttachView. It mounts the image as a directory called name, and returns when no
 // process uses that any more, which for an instance is long after the command that started it.
-func ServeView(r Request, name string) error {
+//
+// It calls complete once the program has started up or ended, and waits for it.
+func ServeView(r Request, name string, complete func(*image.Image)) error {
 	signal.Notify(make(chan os.Signal, 1), unix.SIGQUIT, unix.SIGPIPE)
 	clients, ctx, err := runtime.AcceptRanks()
 	if err != nil {
@@ -62,16 +66,19 @@ func ServeView(r Request, name string) error {
 	fetching, stop := context.WithCancel(context.Background())
 	defer stop()
 	// Apptainer would have the whole image, so a long job must not depend on the registry.
+	completeOnce := sync.OnceFunc(func() { complete(m.image) })
 	prefetch := time.AfterFunc(startupGrace, func() {
 		if !m.image.Resolved.Ref.IsLocal() {
 			m.image.PrefetchAll(fetching)
 		}
+		completeOnce()
 	})
 	info, _ := json.Marshal(view) // a string and a number
 	clients.Share(info)
 	_ = m.session.Close()
 	<-m.served
 	prefetch.Stop()
+	completeOnce()
 	stop()
 	_, err = m.close()
 	return r.named(err)

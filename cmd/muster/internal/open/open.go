@@ -25,6 +25,8 @@ type Opener struct {
 	Config   *config.Config
 	Version  string
 	ExitCode func(error) int
+	// Blobs may name a directory of layers, each named by its SHA-256 in hex. A direct pull does not download those.
+	Blobs string
 }
 
 // An Image is an opened image with its cache and its source. Close closes all of them.
@@ -121,5 +123,12 @@ func (p Opener) repository(ref origin.Reference) (origin.Repository, error) {
 	if err != nil {
 		return nil, err
 	}
-	return c.Repository(ref)
+	repo, err := c.Repository(ref)
+	if err != nil || p.Blobs == "" {
+		return repo, err
+	}
+	return localFirst{repo, p.Blobs}, nil
 }
+
+// UsesAgent reports whether Open would ask the node's agent for an image from a registry.
+func (p Opener) UsesAgent() bool { return p.Config.Run.Share && p.Config.Index.Use && p.hasAgent() }

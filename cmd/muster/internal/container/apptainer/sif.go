@@ -78,9 +78,9 @@ func writeSIF(ctx context.Context, img *image.Image, f *os.File) error {
 	return err
 }
 
-// checkPlainSIF returns an error unless a mount can stand for the file: a SIF with one unencrypted squashfs, and no
+// CheckPlainSIF returns an error unless a mount can stand for the file: a SIF with one unencrypted squashfs, and no
 // overlay or data partition.
-func checkPlainSIF(file string) error {
+func CheckPlainSIF(file string) error {
 	if info, err := os.Stat(file); err != nil || !info.Mode().IsRegular() {
 		return errors.New("the image is not a regular file")
 	}

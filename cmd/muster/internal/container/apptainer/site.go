@@ -1,55 +1,54 @@
+// Package apptainer knows the files of Apptainer and SingularityCE: their configuration, their cache and SIFs.
 package apptainer
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
-	"os/exec"
 	"path/filepath"
+	"strconv"
 	"strings"
-	"time"
 
 	"github.com/pelletier/go-toml/v2"
 )
 
-// probeTimeout bounds the local commands that the wrapper runs before it decides.
-const probeTimeout = 20 * time.Second
-
-// A site is how the real program is installed.
-type site struct {
-	setuid     bool   // it starts containers with its setuid helper by default
-	restricted string // the setting that limits which images may run, if any
+// A Site is how the real program is installed.
+type Site struct {
+	Singularity bool   // it is SingularityCE or its predecessor, and not Apptainer under that name
+	Release     int    // 100 times the major version plus the minor one; 0 if unknown
+	Setuid      bool   // it starts containers with its setuid helper by default
+	OCIMode     bool   // its images have another format
+	Restricted  string // the setting that limits which images may run, if any
+	Limits      Limits
 }
 
-// probe runs a command that has no side effects, and returns its output.
-func (c *call) probe(ctx context.Context, args ...string) (string, error) {
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
-	defer cancel()
-	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
-	cmd.Env, cmd.WaitDelay = c.env, time.Second
-	out, err := cmd.Output()
-	if err != nil {
-		return "", fmt.Errorf("%s: %w", strings.Join(args, " "), err)
-	}
-	return string(out), nil
+// Limits are what a site allows for converting an image. Zero is no limit.
+type Limits struct {
+	Cores  int
+	Memory int64 // bytes
 }
 
-// readSite reads the configuration files that the output of "buildcfg" names.
-func readSite(buildcfg string) (site, error) {
+// ReadSite reads the configuration files that the output of "buildcfg" names.
+func ReadSite(buildcfg string) (Site, error) {
 	build := settings(buildcfg)
 	either := func(name string) string { return cmp.Or(build["apptainer_"+name], build["singularity_"+name]) }
 	text, err := os.ReadFile(either("conf_file"))
 	if err != nil {
-		return site{}, err
+		return Site{}, err
 	}
 	conf := settings(string(text))
-	s := site{setuid: either("suid_install") != "0" && !isOff(conf["allow setuid"])}
+	s := Site{
+		Singularity: build["apptainer_conf_file"] == "", Release: parseRelease(build["package_version"]),
+		Setuid: either("suid_install") != "0" && !isOff(conf["allow setuid"]), OCIMode: conf["oci mode"] == "yes",
+	}
+	if s.Limits, err = parseLimits(conf["mksquashfs procs"], conf["mksquashfs mem"]); err != nil {
+		return s, err
+	}
 	for key, value := range conf {
 		if strings.HasPrefix(key, "limit container ") || strings.HasPrefix(key, "allow container ") && isOff(value) {
-			s.restricted = key
+			s.Restricted = key
 		}
 	}
 	text, err = os.ReadFile(filepath.Join(either("confdir"), "ecl.toml"))
@@ -61,9 +60,50 @@ func readSite(buildcfg string) (site, error) {
 		return s, fmt.Errorf("ecl.toml: %w", err)
 	}
 	if ecl.Activated {
-		s.restricted = "the execution control list"
+		s.Restricted = "the execution control list"
 	}
 	return s, nil
+}
+
+// Variables returns the names under which the program reads an environment variable, in order of precedence.
+func (s Site) Variables(key string) []string {
+	if s.Singularity {
+		return []string{"SINGULARITY_" + key}
+	}
+	return []string{"APPTAINER_" + key, "SINGULARITY_" + key}
+}
+
+// Getenv returns the first value of Variables that is not empty.
+func (s Site) Getenv(key string) (value string) {
+	for _, name := range s.Variables(key) {
+		value = cmp.Or(value, os.Getenv(name))
+	}
+	return value
+}
+
+func parseRelease(version string) int {
+	var major, minor uint8
+	if _, err := fmt.Sscanf(version, "%d.%d", &major, &minor); err != nil {
+		return 0
+	}
+	return 100*int(major) + int(minor)
+}
+
+func parseLimits(procs, mem string) (Limits, error) {
+	cores, err := strconv.ParseUint(cmp.Or(procs, "0"), 10, 16)
+	if err != nil {
+		return Limits{}, fmt.Errorf("mksquashfs procs: %w", err)
+	}
+	mem = strings.ToUpper(cmp.Or(mem, "0"))
+	shift := 10 * (strings.IndexByte("KMG", mem[len(mem)-1]) + 1)
+	if shift > 0 {
+		mem = mem[:len(mem)-1]
+	}
+	size, err := strconv.ParseUint(mem, 10, 63-shift)
+	if err != nil {
+		return Limits{}, fmt.Errorf("mksquashfs mem: %w", err)
+	}
+	return Limits{int(cores), int64(size) << shift}, nil
 }
 
 func isOff(value string) bool { return value != "" && value != "yes" }

@@ -59,6 +59,19 @@ func Parse(args []string) (Command, error) {
 	return p.Command, nil
 }
 
+// CleansCache reports whether the arguments ask to empty the whole cache.
+func CleansCache(args []string) bool {
+	p := parser{Command: Command{Args: args}}
+	for _, word := range []string{"cache", "clean"} {
+		if i, err := p.operand(nil); err != nil || args[i] != word {
+			return false
+		}
+	}
+	_, err := p.operand(cleanFlags)
+	kinds, limited := p.Value("type")
+	return errors.Is(err, ErrNoImage) && (!limited || strings.Contains(kinds, "all") || strings.Contains(kinds, "blob"))
+}
+
 // ImageArg returns the image as it was written.
 func (c Command) ImageArg() string { return c.Args[c.Image] }
 

@@ -12,10 +12,10 @@ var (
 		compat contain,c containall,C containlibs= cpu-shares= cpus= cpuset-cpus= cpuset-mems= cwd= data= device=
 		dmtcp-launch= dmtcp-restart= dns= drop-caps= env= env-file= fakeroot,f fusemount= home,H= hostname=
 		ignore-fakeroot-command ignore-subuid ignore-userns intel-hpu ipc,i keep-privs memory= memory-reservation=
-		memory-swap= mount= net,n netns-path= network= network-args= no-compat no-eval no-home no-init no-mount= no-nv
+		memory-swap= mount= net,n netns-path= network= network-args= no-compat no-env= no-eval no-home no-init no-mount= no-nv
 		no-pid no-privs no-rocm no-setgroups no-tmp-sandbox no-umask nv nvccli oom-kill-disable overlay,o= passphrase
 		pem-path= pid,p pid-file= pids-limit= pwd= rocm runscript-timeout= scratch,S= security= sharens shell,s= sif-fuse
-		tmp-sandbox unsquash userns,u uts workdir,W= writable,w writable-tmpfs`)
+		tmp-sandbox underlay unsquash userns,u uts workdir,W= writable,w writable-tmpfs`)
 
 	pullFlags = newFlagSet(registryFlags + `
 		allow-unauthenticated allow-unsigned,U dir= force,F library= name= no-cleanup reproducible sandbox with-cosign`)
@@ -25,6 +25,9 @@ var (
 		ignore-fakeroot-command ignore-subuid ignore-userns json library= mksquashfs-args= mount= no-cleanup no-setgroups
 		notest,T nv nvccli passphrase pem-path= remote,r reproducible rocm sandbox,s section= update,u userns
 		warn-unused-build-args writable-tmpfs`)
+
+	// Without --days and --dry-run.
+	cleanFlags = newFlagSet(`force,f type,T=`)
 
 	inspectFlags = newFlagSet(`
 		all app= deffile,d environment,e helpfile,H json,j labels,l list-apps runscript,r startscript,s test,t`)

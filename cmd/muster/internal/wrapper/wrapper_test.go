@@ -1,4 +1,4 @@
-package apptainer
+package wrapper
 
 import (
 	"os"
@@ -15,44 +15,6 @@ func write(t *testing.T, file, text string) {
 	if err := os.WriteFile(file, []byte(text), 0o755); err != nil {
 		t.Fatal(err)
 	}
-}
-
-func TestReadsSiteRestrictions(t *testing.T) {
-	for _, tt := range []struct {
-		setuid, conf, ecl string
-		want              site
-	}{
-		{"0", "# limit container owners = a\nallow container dir = yes\nlimit container paths =\n", "activated = false", site{}},
-		{"1", "", "", site{setuid: true}},
-		{"1", "allow setuid = no", "", site{}},
-		{"0", "\ufefflimit  container paths=/images\r\n", "", site{restricted: "limit container paths"}},
-		{"0", "\tallow container dir = no\n", "", site{restricted: "allow container dir"}},
-		{"0", "", "activated = true\n[[execgroup]]\nmode = 'whitelist'", site{restricted: "the execution control list"}},
-	} {
-		for _, prefix := range []string{"APPTAINER", "SINGULARITY"} {
-			dir := t.TempDir()
-			write(t, dir+"/a.conf", tt.conf)
-			write(t, dir+"/ecl.toml", tt.ecl)
-			buildcfg := strings.ReplaceAll("@_CONFDIR="+dir+"\n@_CONF_FILE="+dir+"/a.conf\n@_SUID_INSTALL="+tt.setuid+"\n", "@", prefix)
-			if got, err := readSite(buildcfg); got != tt.want || err != nil {
-				t.Errorf("%+v: %+v, %v", tt, got, err)
-			}
-		}
-	}
-	if _, err := readSite("unknown command"); err == nil {
-		t.Error("a site without a configuration file is taken as unrestricted")
-	}
-}
-
-func FuzzSettings(f *testing.F) {
-	f.Add("allow setuid = yes\n# a = b\n")
-	f.Fuzz(func(t *testing.T, text string) {
-		for key, value := range settings(text) {
-			if value == "" || strings.HasPrefix(key, "#") || strings.Contains(key+value, "\n") {
-				t.Errorf("%q = %q", key, value)
-			}
-		}
-	})
 }
 
 func TestPullNamesFileLikeApptainer(t *testing.T) {
@@ -72,7 +34,11 @@ func TestPullNamesFileLikeApptainer(t *testing.T) {
 		{"pull -F . docker://app", "", ""},
 		{"build a docker://app", "APPTAINER_SANDBOX=true", ""},
 		{"build --fakeroot a.sif docker://app", "", ""},
-		{"build a.sif app.def", "", ""},
+		{"pull a.sif docker://app", "SINGULARITY_DIR=d", "a.sif"},
+		{"pull docker://app", "APPTAINER_NAME=outer.sif", "app_latest.sif"},
+		{"pull old.sif docker://app", "APPTAINER_FORCE=F", ""},
+		{"pull a.sif docker://app", "APPTAINER_FORCE=yes", ""},
+		{"build a.sif docker://app", "APPTAINER_MKSQUASHFS_ARGS=-comp zstd", ""},
 	} {
 		t.Run(tt.line, func(t *testing.T) {
 			if name, value, ok := strings.Cut(tt.env, "="); ok {
@@ -82,7 +48,7 @@ func TestPullNamesFileLikeApptainer(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			got, err := (&call{Command: command}).outputFile()
+			got, err := options{Command: command}.outputFile()
 			if (err != nil) != (tt.want == "") || err == nil && got != filepath.Join(dir, tt.want) {
 				t.Errorf("%q, %v; want %q", got, err, tt.want)
 			}

@@ -1,0 +1,149 @@
+package apptainer
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"os/user"
+	"path/filepath"
+	"runtime"
+	"slices"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// A Cache is the real program's cache directory, which usually all nodes see.
+type Cache string
+
+// OpenCache returns the user's cache, and creates it if need be. It fails if muster cannot share it with the program.
+func (s Site) OpenCache() (Cache, error) {
+	if s.Release == 0 {
+		return "", errors.New("the program's version is unknown")
+	}
+	parent := cmp.Or(s.Getenv("CACHEDIR"), s.configDir())
+	if parent == "" {
+		return "", errors.New("the home directory is unknown")
+	}
+	dir, err := filepath.Abs(filepath.Join(parent, "cache"))
+	if err != nil {
+		return "", err
+	}
+	c := Cache(dir)
+	for _, dir := range []string{c.path("oci-tmp"), c.path("oras"), c.Blobs(), c.workDir()} {
+		if err := os.MkdirAll(dir, 0o700); err != nil {
+			return "", err
+		}
+	}
+	if err := unix.Access(parent, unix.W_OK); err != nil { // the program then ignores its cache
+		return "", fmt.Errorf("%s: %w", parent, err)
+	}
+	return c, nil
+}
+
+func (s Site) configDir() string {
+	if dir := s.Getenv("CONFIGDIR"); dir != "" {
+		return dir
+	}
+	home, name := os.Getenv("HOME"), ".apptainer"
+	if s.Singularity {
+		name = ".singularity"
+	}
+	if account, err := user.Current(); err == nil && (s.Singularity || home == "") {
+		home = account.HomeDir
+	}
+	if home == "" {
+		return ""
+	}
+	return filepath.Join(home, name)
+}
+
+func (c Cache) path(name string) string { return filepath.Join(string(c), name) }
+
+// Blobs is the directory of layers and manifests, each named by its SHA-256 in hex. It is empty if c is.
+func (c Cache) Blobs() string {
+	if c == "" {
+		return ""
+	}
+	return c.path("blob/blobs/sha256")
+}
+
+// workDir holds muster's locks and unfinished files. "cache list" ignores it, and "cache clean" removes it.
+func (c Cache) workDir() string { return c.path("blob/muster") }
+
+// An Entry is the place of one SIF in the cache.
+type Entry struct {
+	Cache Cache
+	Names []string // relative paths at which the program may have left it; a new one gets the first
+}
+
+// NamesByPlatform reports whether Converted needs the digest of the platform's manifest, and not that of its index.
+func (s Site) NamesByPlatform() bool { return s.Singularity && s.Release >= 400 }
+
+// Converted returns the entry for the conversion of an image.
+func (s Site) Converted(c Cache, d ztoc.Digest) Entry {
+	withArch := func(arch string) string { return "oci-tmp/" + ztoc.DigestOf([]byte(d.Hex()+arch)).Hex() }
+	switch {
+	case s.NamesByPlatform():
+		return Entry{c, []string{"oci-tmp/sha256:" + d.Hex()}}
+	case s.Singularity && s.Release >= 310:
+		return Entry{c, []string{"oci-tmp/sha256." + d.Hex()}}
+	case s.Singularity || s.Release < 102:
+		return Entry{c, []string{"oci-tmp/" + d.Hex()}}
+	}
+	// In some releases, "exec" and "pull" spell the architecture differently. The first name is that of "exec".
+	names := []string{withArch(runtime.GOARCH)}
+	if runtime.GOARCH == "arm64" {
+		names = append(names, withArch("arm64v8"))
+	} else if s.Release < 104 {
+		names = append(names, withArch(""))
+	}
+	if s.Release < 104 {
+		slices.Reverse(names)
+	}
+	return Entry{c, names}
+}
+
+// Downloaded returns the entry for the SIF of an oras:// image.
+func (c Cache) Downloaded(sif ztoc.Digest) Entry { return Entry{c, []string{"oras/" + string(sif)}} }
+
+// Path is where a new SIF belongs.
+func (e Entry) Path() string { return e.Cache.path(e.Names[0]) }
+
+// Find returns the path of the SIF, or "" if it is not cached.
+func (e Entry) Find() string {
+	for _, name := range e.Names {
+		file := e.Cache.path(name)
+		_, _ = freshStat(filepath.Dir(file)) // or NFS may remember that the file was missing
+		if info, err := os.Stat(file); err == nil && info.Mode().IsRegular() {
+			return file
+		}
+	}
+	return ""
+}
+
+// freshStat bypasses the attribute cache of a network file system.
+func freshStat(name string) (fs.FileInfo, error) {
+	f, err := os.Open(name)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	return f.Stat()
+}
+
+func (e Entry) workPath(suffix string) string {
+	return filepath.Join(e.Cache.workDir(), filepath.Base(e.Names[0])+"."+suffix)
+}
+
+// IsFirst reports whether nobody but who has asked for the entry while it was missing.
+func (e Entry) IsFirst(who string) bool {
+	link, id := e.workPath("first"), ztoc.DigestOf([]byte(who)).Hex()
+	_ = os.Symlink(id, link) // fails for all but the first
+	_, _ = freshStat(e.Cache.workDir())
+	first, _ := os.Readlink(link)
+	return first == id
+}

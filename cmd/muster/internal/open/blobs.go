@@ -1,0 +1,63 @@
+package open
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"io"
+	"os"
+	"path/filepath"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// maxManifest is the largest manifest that registries accept.
+const maxManifest = 4 << 20
+
+// localFirst is a repository that prefers the files of a directory, which are named by their SHA-256 in hex.
+type localFirst struct {
+	origin.Repository
+	dir string
+}
+
+func (l localFirst) open(digest string) (*os.File, error) {
+	d, err := ztoc.ParseDigest(digest)
+	if err != nil {
+		return nil, err
+	}
+	return os.Open(filepath.Join(l.dir, d.Hex()))
+}
+
+// Manifest implements origin.Repository.
+func (l localFirst) Manifest(ctx context.Context, target string) (origin.Manifest, error) {
+	f, err := l.open(target)
+	if err != nil {
+		return l.Repository.Manifest(ctx, target)
+	}
+	defer f.Close()
+	body, _ := io.ReadAll(io.LimitReader(f, maxManifest))
+	var head struct{ MediaType string }
+	if string(ztoc.DigestOf(body)) != target || json.Unmarshal(body, &head) != nil {
+		return l.Repository.Manifest(ctx, target)
+	}
+	return origin.Manifest{MediaType: head.MediaType, Digest: ztoc.Digest(target), Body: body}, nil
+}
+
+// Blob implements origin.Repository.
+func (l localFirst) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+	f, err := l.open(string(d))
+	if err != nil {
+		return l.Repository.Blob(ctx, d, r)
+	}
+	info, err := f.Stat()
+	if err != nil || info.Size() < r.End { // some programs write these files in place
+		_ = f.Close()
+		return l.Repository.Blob(ctx, d, r)
+	}
+	r.End = cmp.Or(r.End, info.Size())
+	return struct {
+		io.Reader
+		io.Closer
+	}{io.NewSectionReader(f, r.Start, r.Len()), f}, nil
+}

@@ -1,0 +1,164 @@
+package wrapper
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/base64"
+	"encoding/gob"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"runtime/debug"
+	"strings"
+	"syscall"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open"
+	"github.com/muster-hpc/muster/lazyfs/tree"
+)
+
+// ConvertCommand is the muster command that leads to Convert.
+const ConvertCommand = "convert-sif"
+
+// A conversion is the argument of ConvertCommand. It has a process of its own, so that no failure, not even a lack of
+// memory, keeps the real program from running or ends a mount.
+type conversion struct {
+	Source  source
+	Output  string
+	Scratch string // a directory for the layers, which is deleted afterwards; empty for muster's cache
+}
+
+// encode makes the argument of a helper. JSON would alter paths that are not UTF-8.
+func encode(argument any) string {
+	var b bytes.Buffer
+	_ = gob.NewEncoder(&b).Encode(argument) // only strings and numbers
+	return base64.StdEncoding.EncodeToString(b.Bytes())
+}
+
+func decode(text string, argument any) error {
+	return gob.NewDecoder(base64.NewDecoder(base64.StdEncoding, strings.NewReader(text))).Decode(argument)
+}
+
+// cachedSIF returns the file of an entry, which it fills first if no other task does.
+func (c *call) cachedSIF(ctx context.Context, s source) (string, error) {
+	var err error
+	if s.Entry.Find() == "" {
+		err = c.fill(ctx, s)
+	}
+	file := s.Entry.Find()
+	if file == "" {
+		return "", cmp.Or(err, errors.New("the cache has been cleaned"))
+	}
+	explain("%s is cached as %s", s.URI, file)
+	return file, nil
+}
+
+func (c *call) fill(ctx context.Context, s source) error {
+	lock, err := s.Entry.TryLock()
+	if errors.Is(err, apptainer.ErrLocked) {
+		c.announce("waiting for another task to convert")
+		lock, err = s.Entry.Lock()
+	}
+	if err != nil {
+		return err
+	}
+	defer lock.Finish()
+	file := filepath.Join(lock.Dir, "image.sif")
+	if err := c.convert(ctx, s, file); err != nil {
+		return err
+	}
+	return lock.Commit(file)
+}
+
+// convert writes a SIF. It keeps the layers where the real program would unpack them, which takes more room.
+func (c *call) convert(ctx context.Context, s source, file string) error {
+	scratch, err := os.MkdirTemp(c.value("tmpdir"), "muster-convert-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(scratch)
+	c.announce("converting")
+	var notes io.Writer
+	if isVerbose() || c.showsProgress() {
+		notes = os.Stderr
+	}
+	return conversion{s, file, scratch}.run(ctx, notes)
+}
+
+func (v conversion) run(ctx context.Context, notes io.Writer) error {
+	cmd := exec.CommandContext(ctx, "/proc/self/exe", ConvertCommand, encode(v))
+	cmd.Args[0], cmd.Stderr, cmd.SysProcAttr = "muster", notes, &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
+	runtime.LockOSThread() // the signal comes when the starting thread exits
+	defer runtime.UnlockOSThread()
+	if err := cmd.Run(); err != nil {
+		return fmt.Errorf("converting the image: %w", err)
+	}
+	return nil
+}
+
+// Convert writes the SIF that a wrapper has asked for. It takes layers from the real program's cache, and adds new ones.
+func Convert(ctx context.Context, opener open.Opener, argument string, notes io.Writer) error {
+	var v conversion
+	if err := decode(argument, &v); err != nil {
+		return err
+	}
+	s := v.Source
+	applyLimits(opener.Config, s.Limits)
+	if v.Scratch != "" {
+		defer os.RemoveAll(v.Scratch) // the wrapper may have been killed
+		opener.Config.Store.Dir, opener.Config.Store.Quota, opener.Config.Store.AllowNetworkFS = v.Scratch, 0, true
+	}
+	opener.Blobs = s.Entry.Cache.Blobs()
+	o := SIFOptions()
+	o.Apptainer, o.RequireRoom = isDocker(s.URI), true
+	defer render.Opening(notes, s.URI, o.Progress.Snapshot)()
+	img, err := opener.Open(ctx, nil, s.URI, o)
+	if err != nil {
+		return err
+	}
+	defer img.Close()
+	if s.hasEntry() && !s.matches(img.Resolved) {
+		return fmt.Errorf("%s has changed in the registry", s.URI)
+	}
+	if !isDocker(s.URI) {
+		return writeLayer(ctx, img.Image, 0, v.Output, filepath.Dir(v.Output))
+	}
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error { return apptainer.WriteSIF(ctx, img.Image, v.Output) })
+	tempDir := opener.Blobs
+	if s.hasEntry() { // what a killed conversion leaves there is deleted by the next
+		tempDir = filepath.Dir(v.Output)
+	}
+	if s.Entry.Cache != "" {
+		g.Go(func() error { return cacheBlobs(ctx, img.Image, s.Entry.Cache, tempDir) })
+	}
+	return g.Wait()
+}
+
+// SIFOptions opens an image for apptainer.WriteSIF.
+func SIFOptions() image.Options {
+	return image.Options{
+		Apptainer: true, Verified: true, Progress: new(image.Progress),
+		Presentation: tree.Presentation{User: os.Geteuid() != 0, NoOwners: true},
+	}
+}
+
+// applyLimits never raises a limit, because a job may have fewer cores than the site allows.
+func applyLimits(cfg *config.Config, l apptainer.Limits) {
+	if l.Cores > 0 {
+		cfg.Cores = min(l.Cores, cmp.Or(cfg.Cores, runtime.GOMAXPROCS(0)))
+	}
+	if l.Memory > 0 {
+		debug.SetMemoryLimit(min(l.Memory, debug.SetMemoryLimit(-1)))
+	}
+}

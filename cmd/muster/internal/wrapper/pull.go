@@ -1,0 +1,137 @@
+package wrapper
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"os/signal"
+	"path"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/google/renameio/v2"
+	"golang.org/x/sys/unix"
+)
+
+// pullFlags are all that a pull or build may have for muster to do it.
+var pullFlags = []string{
+	"force", "name", "dir", "no-https", "nohttps", "disable-cache", "tmpdir", "no-cleanup", "quiet", "silent", "nocolor",
+	"docker-username", "docker-password",
+}
+
+// formatOptions change what a command writes, and may come from the environment.
+var formatOptions = map[string][]string{
+	"pull": {"sandbox", "reproducible", "with-cosign"},
+	"build": {
+		"sandbox", "reproducible", "fakeroot", "fix-perms", "passphrase", "pem-path", "mksquashfs-args", "remote", "data", "json",
+		"section", "update",
+	},
+}
+
+// pull writes the SIF in place of the real program.
+func (c *call) pull(ctx context.Context) error {
+	file, err := c.outputFile()
+	if err != nil {
+		return err
+	}
+	s := source{URI: c.ImageArg(), Limits: c.site.Limits}
+	if c.Verb == "build" { // it caches layers, but no SIF
+		s.Entry.Cache = c.openCache()
+	} else if s, err = c.lookUp(ctx); err != nil {
+		return err
+	}
+	if s.hasEntry() {
+		err = c.copyFromCache(ctx, s, file)
+	} else {
+		err = c.convert(ctx, s, file)
+	}
+	if err != nil {
+		return err
+	}
+	explain("%s is written to %s", s.URI, file)
+	return errPulled
+}
+
+func (c *call) copyFromCache(ctx context.Context, s source, file string) error {
+	cached, err := c.cachedSIF(ctx, s)
+	if err != nil {
+		return err
+	}
+	from, err := os.Open(cached)
+	if err != nil {
+		return err
+	}
+	defer from.Close()
+	to, err := renameio.NewPendingFile(file, renameio.WithTempDir(filepath.Dir(file)), renameio.WithPermissions(0o777))
+	if err != nil {
+		return err
+	}
+	defer to.Cleanup()
+	defer removeOnSignal(to.Name())()
+	if _, err := io.Copy(to.File, from); err != nil {
+		return err
+	}
+	if err := to.File.Close(); err != nil { // without waiting for the disk, like the real program
+		return err
+	}
+	return os.Rename(to.Name(), file)
+}
+
+// removeOnSignal deletes a file before a signal ends this process, until stop is called.
+func removeOnSignal(file string) (stop func()) {
+	signals := make(chan os.Signal, 1)
+	for _, s := range []os.Signal{unix.SIGINT, unix.SIGTERM, unix.SIGHUP} {
+		if !signal.Ignored(s) {
+			signal.Notify(signals, s)
+		}
+	}
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		if s, ok := <-signals; ok {
+			_ = os.Remove(file)
+			os.Exit(128 + int(s.(unix.Signal)))
+		}
+	}()
+	return func() {
+		signal.Stop(signals)
+		close(signals)
+		<-done
+	}
+}
+
+// outputFile returns the file that the real program would write, if muster can do so instead.
+func (o options) outputFile() (string, error) {
+	for _, f := range o.Flags {
+		if !slices.Contains(pullFlags, f.Name) {
+			return "", fmt.Errorf("--%s is in effect", f.Name)
+		}
+	}
+	if err := cmp.Or(o.checkSwitches("force"), o.refuse(formatOptions[o.Verb]...)); err != nil {
+		return "", err
+	}
+	file := o.Output
+	if o.Verb == "pull" {
+		file = filepath.Join(o.value("dir"), cmp.Or(o.value("name"), file, defaultFileName(o.ImageArg())))
+	}
+	info, err := os.Lstat(file)
+	if errors.Is(err, fs.ErrNotExist) || err == nil && info.Mode().IsRegular() && o.isSet("force") {
+		return filepath.Abs(file)
+	}
+	return "", fmt.Errorf("%s exists", file)
+}
+
+// defaultFileName is the name that "pull" gives to an image.
+func defaultFileName(uri string) string {
+	name, rest, hasTag := strings.Cut(path.Base(uri), ":")
+	if !hasTag {
+		rest = "latest"
+	}
+	tag, _, _ := strings.Cut(rest, ":")
+	return name + "_" + tag + ".sif"
+}

@@ -1,0 +1,163 @@
+package wrapper
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+)
+
+// mountOptions need the real image file, or IDs that the mount's user namespace does not have.
+var mountOptions = []string{"writable", "fakeroot", "unsquash", "sharens", "passphrase", "pem-path", "boot"}
+
+// start executes the real program on an image from a registry. It returns only if that is not possible.
+func (c *call) start(ctx context.Context) error {
+	s, err := c.lookUp(ctx)
+	if origin.Unavailable(err) { // the agent, the job's other nodes or muster's cache may have the image
+		return errors.Join(err, c.startOffline(ctx, s))
+	}
+	if err != nil {
+		return err
+	}
+	if s.Entry.Find() == "" {
+		err := c.startLazily(ctx, s)
+		if !s.hasEntry() {
+			return err
+		}
+		explain("not mounting %s: %v", s.URI, err)
+	}
+	file, err := c.cachedSIF(ctx, s)
+	if err != nil {
+		return err
+	}
+	_ = c.startShared(ctx, file)
+	return c.execReal(c.WithImage(file)) // with the URI, it would ask the registry again
+}
+
+func (c *call) startOffline(ctx context.Context, s source) error {
+	if !c.opener.UsesAgent() && !launch.IsParallel() && !hasImage(c.opener.Config, s.URI) {
+		return nil
+	}
+	if err := c.checkMountable(); err != nil {
+		return err
+	}
+	return c.mount(ctx, c.viewOf(s))
+}
+
+// startLazily mounts an image that is not cached. A job may end before its image is converted, so without an agent only
+// the first one may do that. Otherwise each short job on a new node would download the image again.
+func (c *call) startLazily(ctx context.Context, s source) error {
+	if err := c.checkMountable(); err != nil {
+		return err
+	}
+	dir, err := storeOnDisk(c.opener.Config)
+	if err != nil {
+		return err
+	}
+	if s.hasEntry() && !c.opener.UsesAgent() && !s.Entry.IsFirst(downloader(dir)) {
+		return errors.New("another node has asked for the image before")
+	}
+	c.announce("fetching")
+	return c.mount(ctx, c.viewOf(s))
+}
+
+// downloader is equal for the tasks that would share one download: those of a parallel launch, or else those with one cache.
+func downloader(storeDir string) string {
+	if l := launch.Current(); len(l.Nodes) > 0 {
+		return fmt.Sprint(l.Job, l.Nodes)
+	}
+	host, _ := os.Hostname()
+	return host + storeDir
+}
+
+func (c *call) viewOf(s source) view {
+	return view{
+		Source: s, Name: strings.TrimSuffix(defaultFileName(s.URI), ".sif"),
+		Discard: c.isSet("disable-cache"), Progress: c.showsProgress(),
+	}
+}
+
+// startShared mounts a SIF that the nodes of a job would otherwise each read from a shared file system.
+func (c *call) startShared(ctx context.Context, file string) error {
+	file, err := filepath.Abs(file)
+	if err := cmp.Or(err, checkParallel(), c.checkMountable()); err != nil {
+		return err
+	}
+	if !isShared(file) {
+		return errors.New("the image is on the node's own disk")
+	}
+	if err := apptainer.CheckPlainSIF(file); err != nil {
+		return err
+	}
+	if _, err := storeOnDisk(c.opener.Config); err != nil {
+		return err
+	}
+	return c.mount(ctx, view{Source: source{URI: file}, Name: filepath.Base(file)})
+}
+
+func checkParallel() error {
+	if !launch.IsParallel() {
+		return errors.New("a single node gains nothing on a local image")
+	}
+	return nil
+}
+
+// isShared reports whether a file is on a shared file system, or in the home directory.
+func isShared(file string) bool {
+	home, _ := os.UserHomeDir()
+	return slices.ContainsFunc(append(sharedfs.Paths(sharedfs.Mounted()), home), func(dir string) bool {
+		return dir != "" && strings.HasPrefix(file, filepath.Clean(dir)+"/")
+	})
+}
+
+// checkMountable returns an error unless the real program can run this command on a user's mount.
+func (c *call) checkMountable() error {
+	switch {
+	case c.Verb == "test":
+		return errors.New("test needs the image file")
+	case strings.Contains(c.program, "="): // env(1) would take it for a variable
+		return errors.New("the program's path contains '='")
+	case c.site.Restricted != "":
+		return fmt.Errorf("the site restricts images by %s", c.site.Restricted)
+	case c.site.Setuid && os.Geteuid() != 0 && !c.isSet("userns"):
+		return errors.New("a setuid installation cannot use a user's mount")
+	}
+	return c.refuse(mountOptions...)
+}
+
+// mount executes the real program on a mount. It returns only if that is not possible.
+func (c *call) mount(ctx context.Context, v view) error {
+	mounted, lease, err := container.AttachView(ctx, []string{ServeCommand, encode(v)})
+	if err != nil {
+		return err
+	}
+	defer func() { _, _ = lease.Release() }()
+	// A failure after the exec could not fall back any more.
+	test, err := mounted.Command("test", "-d", filepath.Join(mounted.Dir, ".singularity.d"), "-a", "-x", c.program)
+	if err != nil {
+		return err
+	}
+	if _, err := c.probe(ctx, test...); err != nil {
+		return err
+	}
+	command, err := mounted.Command(append([]string{c.program}, c.WithImage(mounted.Dir)...)...)
+	if err != nil {
+		return err
+	}
+	if err := lease.KeepUntilExit(); err != nil {
+		return err
+	}
+	explain("%s is mounted on %s", v.Source.URI, mounted.Dir)
+	return runtime.Exec(command[0], command, c.env)
+}

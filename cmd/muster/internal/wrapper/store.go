@@ -1,0 +1,70 @@
+package wrapper
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// storeOnDisk returns the directory of muster's cache. Files in memory would count against the job's limit.
+func storeOnDisk(cfg *config.Config) (string, error) {
+	st, err := cfg.OpenStore()
+	if err != nil {
+		return "", err
+	}
+	defer st.Close()
+	if st.FS().Memory {
+		return "", fmt.Errorf("%s is in memory", st.Dir())
+	}
+	return st.Dir(), nil
+}
+
+// hasImage reports whether muster's cache has a record of an image.
+func hasImage(cfg *config.Config, uri string) bool {
+	ref, err := origin.ParseReference(uri)
+	if err != nil {
+		return false
+	}
+	st, err := cfg.OpenStore()
+	if err != nil {
+		return false
+	}
+	defer st.Close()
+	images, _ := st.Images()
+	return slices.ContainsFunc(images, func(im store.Image) bool {
+		return im.Reference == ref.String() || slices.Contains(im.Aliases, ref.String())
+	})
+}
+
+func ownedKey(imageKey string) string { return store.Key("mounted by the wrapper " + imageKey) }
+
+// markLayers records that an image is in muster's cache only because the wrapper has mounted it.
+func markLayers(cfg *config.Config, manifest ztoc.Digest) {
+	st, err := cfg.OpenStore()
+	if err != nil {
+		return
+	}
+	defer st.Close()
+	_ = st.PutBytes(store.KindRef, ownedKey(manifest.Hex()), []byte("1")) // without it, the image stays until it is evicted
+}
+
+// dropLayers removes marked images that nothing uses: those with the given manifests, or else all.
+func dropLayers(cfg *config.Config, manifests ...ztoc.Digest) {
+	st, err := cfg.OpenStore()
+	if err != nil {
+		return
+	}
+	defer st.Close()
+	images, _ := st.List()
+	for _, im := range images {
+		chosen := len(manifests) == 0 || slices.ContainsFunc(manifests, func(d ztoc.Digest) bool { return d.Hex() == im.Key })
+		if chosen && !im.InUse && !im.Pinned && st.Has(store.KindRef, ownedKey(im.Key)) {
+			_, _ = st.Remove(im.Key)
+			_ = st.Delete(store.KindRef, ownedKey(im.Key))
+		}
+	}
+}

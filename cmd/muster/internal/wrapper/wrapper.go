@@ -1,0 +1,181 @@
+// Package wrapper puts muster in front of Apptainer and Singularity. Links with their names lead to this program, which
+// provides the image and then executes the real program on it:
+//
+//  1. An image that is in the real program's cache is taken from there (source.go).
+//  2. The first job that asks for another one gets a lazy mount, if that is safe (start.go). The mount's server then
+//     converts the image into that cache (serve.go).
+//  3. All others convert it first, or wait for the task that does (convert.go).
+//
+// Whatever the wrapper does not understand, cannot speed up or fails at goes to the real program unchanged.
+package wrapper
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"golang.org/x/term"
+
+	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer/cmdline"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open"
+)
+
+// SwitchVariable is "off" to run the real program unchanged, and "verbose" to print what the wrapper does.
+const SwitchVariable = "MUSTER_APPTAINER"
+
+// A shell's exit codes for a command that it cannot run.
+const (
+	exitCannotExecute = 126
+	exitNotFound      = 127
+)
+
+// probeTimeout bounds the local commands that the wrapper runs before it decides.
+const probeTimeout = 20 * time.Second
+
+// errPulled is how a pull ends that needs no real program.
+var errPulled = errors.New("pulled")
+
+// A call is one invocation of the wrapper.
+type call struct {
+	name    string   // that it was started as
+	program string   // the real one
+	env     []string // for it
+	opener  open.Opener
+	options
+}
+
+// Main does not return if this process was started as apptainer or singularity.
+func Main(version string) {
+	if cmdline.IsProgram(os.Args[0]) {
+		os.Exit(wrap(filepath.Base(os.Args[0]), os.Args[1:], version))
+	}
+}
+
+func wrap(name string, args []string, version string) int {
+	searched := pathWithoutLinks(os.Getenv("PATH"))
+	program, found := findProgram(name, searched)
+	if !found {
+		fmt.Fprintf(os.Stderr, "%s: command not found (muster needs the real program in PATH)\n", name)
+		return exitNotFound
+	}
+	c := &call{name: name, program: program, env: withPath(os.Environ(), searched), opener: open.Opener{Version: version}}
+	if os.Getenv(SwitchVariable) != "off" {
+		slog.SetDefault(slog.New(slog.DiscardHandler)) // standard error belongs to the real program
+		err := c.accelerate(context.Background(), args)
+		if errors.Is(err, errPulled) {
+			return 0
+		}
+		explain("running %s unchanged: %v", program, err)
+	}
+	fmt.Fprintf(os.Stderr, "%s: %v\n", name, c.execReal(args))
+	return exitCannotExecute
+}
+
+func (c *call) execReal(args []string) error {
+	return runtime.Exec(c.program, append([]string{c.name}, args...), c.env)
+}
+
+func isVerbose() bool { return os.Getenv(SwitchVariable) == "verbose" }
+
+func explain(format string, args ...any) {
+	if isVerbose() {
+		fmt.Fprintf(os.Stderr, "muster: "+format+"\n", args...)
+	}
+}
+
+func (c *call) showsProgress() bool {
+	return term.IsTerminal(2) && !c.isSet("quiet") && !c.isSet("silent")
+}
+
+// announce tells a user at a terminal what the wrapper is about to wait for.
+func (c *call) announce(what string) {
+	if c.showsProgress() {
+		fmt.Fprintf(os.Stderr, "muster: %s %s\n", what, c.ImageArg())
+	}
+}
+
+// accelerate returns errPulled, or the reason to run the real program unchanged. No container has started by then.
+func (c *call) accelerate(ctx context.Context, args []string) (err error) {
+	if cmdline.CleansCache(args) && c.loadConfig() == nil {
+		dropLayers(c.opener.Config)
+	}
+	if c.Command, err = cmdline.Parse(args); err != nil {
+		return err
+	}
+	if err := c.checkUseful(); err != nil {
+		return err
+	}
+	if err := c.configure(ctx); err != nil {
+		return err
+	}
+	switch {
+	case !c.Starts():
+		return c.pull(ctx)
+	case isRemote(c.ImageArg()):
+		return c.start(ctx)
+	}
+	return c.startShared(ctx, c.ImageArg())
+}
+
+// checkUseful rejects most calls by their arguments alone, so that those cost next to nothing.
+func (c *call) checkUseful() error {
+	switch arg := c.ImageArg(); {
+	case c.Verb == "inspect":
+		return errors.New("inspect is left to the real program")
+	case !c.Starts() && !isDocker(arg):
+		return errors.New("the source is not a docker:// image")
+	case isRemote(arg):
+		return nil
+	case strings.Contains(arg, ":"):
+		return errors.New("the image is not from a registry")
+	}
+	return checkParallel()
+}
+
+// configure reads the real program's settings and muster's.
+func (c *call) configure(ctx context.Context) error {
+	buildcfg, err := c.probe(ctx, c.program, "buildcfg")
+	if err != nil {
+		return err
+	}
+	if c.site, err = apptainer.ReadSite(buildcfg); err != nil {
+		return err
+	}
+	if err := c.checkSource(); err != nil {
+		return err
+	}
+	if isRemote(c.ImageArg()) {
+		if err := c.exportRegistryOptions(); err != nil {
+			return err
+		}
+	}
+	return c.loadConfig()
+}
+
+func (c *call) loadConfig() error {
+	cfg, _, err := config.LoadTolerant("", nil)
+	c.opener.Config = &cfg
+	return err
+}
+
+// probe runs a command that has no side effects, and returns its output.
+func (c *call) probe(ctx context.Context, args ...string) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
+	cmd.Env, cmd.WaitDelay = c.env, time.Second
+	out, err := cmd.Output()
+	if err != nil {
+		return "", fmt.Errorf("%s: %w", strings.Join(args, " "), err)
+	}
+	return string(out), nil
+}
