@@ -115,7 +115,7 @@ func TestConversionMatchesApptainer(t *testing.T) {
 				}
 				want, setUps := run("F=own.sif"), []string{"F=new.sif"}
 				if i == 0 {
-					setUps = append(setUps, activate+"export APPTAINER_CACHEDIR=$PWD/empty; F=docker://$REF")
+					setUps = append(setUps, activate+"export APPTAINER_CACHEDIR=$HOME/empty; F=docker://$REF")
 				}
 				for _, setUp := range setUps {
 					if got := run(setUp); !slices.Equal(got, want) {

@@ -77,7 +77,7 @@ func (u apptainerUser) mustBash(script string) result {
 }
 
 func accelerated(r result) bool {
-	return strings.Contains(r.stderr, " is mounted on ") || strings.Contains(r.stderr, " is written to ")
+	return regexp.MustCompile(` is (mounted on|written to|cached as) `).MatchString(r.stderr)
 }
 
 // progress matches the lines about fetching and converting an image, and those of the wrapper.
@@ -104,7 +104,7 @@ func outcome(t *testing.T, dir string, r result) string {
 }
 
 const (
-	showEnv   = `env | sort | grep -Ev '^(_|MUSTER_APPTAINER|MODULES_SITECONFIG|__LMOD_Priority_PATH|IMAGE_ARG|(APPTAINER|SINGULARITY)_(CONTAINER|NAME))='`
+	showEnv   = `env | sort | grep -Ev '^(_|MUSTER_APPTAINER|MODULES_SITECONFIG|__LMOD_Priority_PATH|IMAGE_ARG|(APPTAINER|SINGULARITY)_(CONTAINER|NAME|CACHEDIR))='`
 	showFiles = `sh -c 'stat -c "%n %A %u %s" /opt/* /bin/sh /singularity; cat /opt/link; grep -c end /opt/zeros'`
 )
 
@@ -147,20 +147,25 @@ var mounted = []string{
 	`singularity build a.sif $IMAGE && singularity inspect --labels a.sif | grep example && singularity test a.sif >/dev/null`,
 }
 
+// converted are the command lines for which muster cannot mount the image.
+var converted = []string{
+	`singularity exec --fakeroot $IMAGE id -u`,
+	`singularity exec --writable $IMAGE true 2>&1 | grep ^muster: >&2; exit $PIPESTATUS`,
+	`singularity test $IMAGE`,
+	`MUSTER_STORE_DIR=/proc/none singularity exec $IMAGE sh -c 'echo once >>runs'`,
+	`MUSTER_STORE_DIR=/proc/none singularity pull a.sif $IMAGE`,
+}
+
 // passedThrough are the command lines that the real program gets unchanged.
 var passedThrough = []string{
 	`singularity --version; apptainer version`,
 	`singularity exec --no-such-flag $IMAGE true`,
 	`singularity exec missing.sif true`,
+	`found=$(command -v apptainer); env PATH=/none $found --version`,
 	`singularity exec ${IMAGE%/*}/missing:1 true`,
-	`singularity exec --fakeroot $IMAGE id -u`,
-	`singularity exec --writable $IMAGE true 2>/dev/null`,
 	`echo old >a.sif; singularity pull a.sif $IMAGE`,
 	`singularity instance list no-such`,
-	`singularity test $IMAGE`,
 	`MUSTER_APPTAINER=off singularity exec $IMAGE cat /opt/data`,
-	`MUSTER_STORE_DIR=/proc/none singularity exec $IMAGE sh -c 'echo once >>runs'`,
-	`MUSTER_STORE_DIR=/proc/none singularity pull a.sif $IMAGE`,
 	`MUSTER_APPTAINER=off singularity pull a.sif $IMAGE; singularity exec a.sif sh -c 'echo $APPTAINER_CONTAINER'`,
 }
 
@@ -168,26 +173,30 @@ var passedThrough = []string{
 func TestWrapperMatchesApptainer(t *testing.T) {
 	user := newApptainerUser(t)
 	user.mustBash(`singularity exec $IMAGE echo`) // fills Apptainer's cache
-	compare := func(line string, want bool) func(*testing.T) {
+	compare := func(line string, want string) func(*testing.T) {
 		return func(t *testing.T) {
 			t.Parallel()
 			h := *user.host
 			h.t = t
 			u, plainDir, dir := apptainerUser{&h}, tempDir(t, somebody), tempDir(t, somebody)
-			plain, wrapped := u.bash(plainDir, "\n"+line), u.bash(dir, activate+line)
+			empty := "APPTAINER_CACHEDIR=" + filepath.Join(h.dir, t.Name()) + "; "
+			plain, wrapped := u.bash(plainDir, "\n"+line), u.bash(dir, empty+activate+line)
 			if a, b := outcome(t, plainDir, plain), outcome(t, dir, wrapped); a != b {
 				t.Errorf("%s\n--- Apptainer alone\n%s\n--- with muster\n%s", line, a, b)
 			}
-			if accelerated(wrapped) != want {
+			if accelerated(wrapped) != (want != "") || !regexp.MustCompile(want).MatchString(wrapped.stderr) {
 				t.Errorf("%s\nthe wrapper said: %s", line, wrapped.stderr)
 			}
 		}
 	}
 	for i, line := range mounted {
-		t.Run(fmt.Sprint("mounted/", i), compare(line, true))
+		t.Run(fmt.Sprint("mounted/", i), compare(line, "is mounted on|is written to"))
+	}
+	for i, line := range converted {
+		t.Run(fmt.Sprint("converted/", i), compare(line, "is cached as"))
 	}
 	for i, line := range passedThrough {
-		t.Run(fmt.Sprint("passed/", i), compare(line, false))
+		t.Run(fmt.Sprint("passed/", i), compare(line, ""))
 	}
 }
 
@@ -241,7 +250,7 @@ cwltool --singularity --tmpdir-prefix $PWD/t --tmp-outdir-prefix $PWD/o tool.cwl
 			t.Parallel()
 			u := newApptainerUser(t)
 			r := u.mustBash("set -e; export TMPDIR=$PWD\n" + activate + script)
-			converted, _ := filepath.Glob(u.dir + "/.apptainer/cache/blob/blobs/*")
+			converted, _ := filepath.Glob(u.dir + "/.apptainer/cache/blob/index.json") // muster writes none
 			if r.stdout != "in the image\n" || len(converted) > 0 {
 				t.Errorf("Apptainer has fetched %q: %s%s", converted, r.stdout, r.stderr)
 			}
@@ -252,6 +261,7 @@ cwltool --singularity --tmpdir-prefix $PWD/t --tmp-outdir-prefix $PWD/o tool.cwl
 func TestWrapperStartsLazilyAndSharesMount(t *testing.T) {
 	u, proxy := newApptainerUser(t), front(t)
 	ref := through(proxy, big(t, 1))
+	u.env = append(u.env, "APPTAINER_CACHEDIR=/proc/none") // or a conversion follows
 	r := u.mustBash(activate + "singularity exec docker://" + ref + " /bin/say || true")
 	if sent := proxy.Bytes(blobs(bigLayer(1).Digest)); r.stdout != "not root\n" || sent > bigFiles*bigFileSize/2 {
 		t.Errorf("%q after %d bytes of the large layer: %s", r.stdout, sent, r.stderr)

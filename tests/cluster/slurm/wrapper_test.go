@@ -69,7 +69,7 @@ func (s *apptainerSite) job(step string, want ...string) int64 {
 
 // pull writes app.sif, and returns the size of one copy of the image.
 func (s *apptainerSite) pull() int64 {
-	return s.job("singularity pull app.sif docker://"+s.ref+"; echo pulled", "pulled")
+	return s.job("singularity pull --tmpdir . app.sif docker://"+s.ref+"; echo pulled", "pulled")
 }
 
 // reportsOneCopy checks the login node's report of the last job: one stage on all nodes, which read their source once.
@@ -123,6 +123,14 @@ func TestApptainerJobWithoutInstallation(t *testing.T) {
 	s.runSIF()
 	s.job(`srun --ntasks-per-node=1 -n4 sh -c 'for i in 1 2; do singularity exec app.sif sh -c "echo \$APPTAINER_NAME"; done 2>&1 | grep -Ec "^app.sif$|is mounted"'`,
 		"4", "4", "4", "4")
+
+	// With Apptainer's cache, the first job leaves a SIF there for later ones.
+	cached := "APPTAINER_CACHEDIR=$PWD/sifs srun --mpi=pmi2 singularity exec docker://" + s.ref
+	await := "(until test -e sifs/cache/oci-tmp/* || ((SECONDS > 120)); do sleep 0.2; done; echo) | "
+	s.oneCopy("a job that fills the cache", s.job(await+cached+" sh -c 'read line; exec /ring'", s.ranks...), size)
+	if sent := s.job(cached+" /ring", s.ranks...); sent > 0 {
+		t.Errorf("the registry sent %d bytes of a cached image", sent)
+	}
 
 	// Without a common secret, the nodes cannot talk to each other.
 	alone := `srun sh -c 'XDG_CONFIG_HOME=$MUSTER_STORE_DIR.config exec singularity exec docker://` + s.ref + ` /bin/sh -c "echo ran"'`

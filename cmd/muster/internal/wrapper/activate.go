@@ -63,6 +63,9 @@ func WriteLinks(dir, muster string) error {
 		if target, _ := os.Readlink(filepath.Join(dir, name)); target != muster {
 			errs = append(errs, renameio.Symlink(muster, filepath.Join(dir, name)))
 		}
+		if program, found := findProgram(name, pathWithoutLinks(os.Getenv("PATH"))); found {
+			rememberProgram(dir, name, program)
+		}
 	}
 	return errors.Join(errs...)
 }

@@ -6,6 +6,8 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+
+	"github.com/google/renameio/v2"
 )
 
 // marker is a file that identifies a directory of links to muster.
@@ -15,10 +17,38 @@ var programNames = []string{"apptainer", "singularity"}
 
 // pathWithoutLinks removes the directories of links from a PATH. There may be two: the site's and the user's.
 func pathWithoutLinks(path string) string {
-	return strings.Join(slices.DeleteFunc(strings.Split(path, ":"), func(dir string) bool {
-		_, err := os.Stat(filepath.Join(dir, marker))
-		return err == nil
-	}), ":")
+	return strings.Join(slices.DeleteFunc(strings.Split(path, ":"), hasLinks), ":")
+}
+
+func hasLinks(dir string) bool {
+	_, err := os.Stat(filepath.Join(dir, marker))
+	return err == nil
+}
+
+// locate returns the real program for the link that this process was started by. If that was named by its path, as
+// under sudo or ssh, and PATH has no real program, the one that the link last led to serves.
+func locate(link, path string) (string, bool) {
+	name, dirs := filepath.Base(link), filepath.SplitList(path)
+	if program, found := findProgram(name, pathWithoutLinks(path)); found {
+		if i := slices.IndexFunc(dirs, hasLinks); i >= 0 {
+			rememberProgram(dirs[i], name, program)
+		}
+		return program, true
+	}
+	program, err := os.Readlink(memoOf(filepath.Dir(link), name))
+	if err != nil || link == name {
+		return "", false
+	}
+	return findProgram(name, filepath.Dir(program))
+}
+
+func memoOf(links, name string) string { return filepath.Join(links, ".real-"+name) }
+
+// rememberProgram does nothing in a directory that the user cannot write to.
+func rememberProgram(links, name, program string) {
+	if known, _ := os.Readlink(memoOf(links, name)); known != program {
+		_ = renameio.Symlink(program, memoOf(links, name))
+	}
 }
 
 func withPath(env []string, path string) []string {

@@ -56,18 +56,18 @@ type call struct {
 // Main does not return if this process was started as apptainer or singularity.
 func Main(version string) {
 	if cmdline.IsProgram(os.Args[0]) {
-		os.Exit(wrap(filepath.Base(os.Args[0]), os.Args[1:], version))
+		os.Exit(wrap(os.Args[0], os.Args[1:], version))
 	}
 }
 
-func wrap(name string, args []string, version string) int {
-	searched := pathWithoutLinks(os.Getenv("PATH"))
-	program, found := findProgram(name, searched)
+func wrap(link string, args []string, version string) int {
+	name, path := filepath.Base(link), os.Getenv("PATH")
+	program, found := locate(link, path)
 	if !found {
 		fmt.Fprintf(os.Stderr, "%s: command not found (muster needs the real program in PATH)\n", name)
 		return exitNotFound
 	}
-	c := &call{name: name, program: program, env: withPath(os.Environ(), searched), opener: open.Opener{Version: version}}
+	c := &call{name: name, program: program, env: withPath(os.Environ(), pathWithoutLinks(path)), opener: open.Opener{Version: version}}
 	if os.Getenv(SwitchVariable) != "off" {
 		slog.SetDefault(slog.New(slog.DiscardHandler)) // standard error belongs to the real program
 		err := c.accelerate(context.Background(), args)

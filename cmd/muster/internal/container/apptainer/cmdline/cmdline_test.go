@@ -70,3 +70,14 @@ func FuzzParse(f *testing.F) {
 		}
 	})
 }
+
+func TestCleansCache(t *testing.T) {
+	for line, want := range map[string]bool{
+		"cache clean": true, "-q cache clean -f": true, "cache clean -fT blob,oras": true,
+		"cache clean -T oras": false, "cache clean -n": false, "cache clean --days 3": false, "cache list": false, "cache": false,
+	} {
+		if got := CleansCache(strings.Fields(line)); got != want {
+			t.Errorf("%s: %v", line, got)
+		}
+	}
+}

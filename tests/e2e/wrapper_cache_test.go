@@ -1,0 +1,171 @@
+package e2e
+
+import (
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/muster-hpc/muster/tests/registry"
+)
+
+// A cacheSite is a user whose nodes share Apptainer's cache, with $IMAGE behind a proxy that counts.
+type cacheSite struct {
+	apptainerUser
+	proxy *registry.Proxy
+}
+
+func newCacheSite(t *testing.T, ref string) cacheSite {
+	s := cacheSite{newApptainerUser(t), front(t)}
+	s.env = append(s.env, "IMAGE=docker://"+through(s.proxy, ref))
+	return s
+}
+
+// A cost is what the registry has served.
+type cost struct {
+	bytes    int64 // of blobs
+	requests int
+}
+
+// measure runs a script, and waits for the conversions that it has started.
+func (s cacheSite) measure(dir, script string) (result, cost) {
+	s.t.Helper()
+	s.proxy.ResetLog()
+	r := s.bash(dir, script)
+	if all := left(s.dir); len(all) > 0 {
+		s.t.Fatalf("left behind: %q", all)
+	}
+	return r, cost{s.proxy.Bytes(registry.Match{Kind: registry.Blob}), s.proxy.Count(registry.Match{})}
+}
+
+// download runs a script that has to succeed and print want. It returns the bytes of blobs.
+func (s cacheSite) download(script, want string) int64 {
+	s.t.Helper()
+	r, c := s.measure(tempDir(s.t, somebody), "set -e; exec 2>&1\n"+script)
+	if r.code != 0 || !regexp.MustCompile("(?s)"+want).MatchString(r.stdout) {
+		s.t.Fatalf("%s\nexit code %d, want %q in:\n%s", script, r.code, want, r.stdout)
+	}
+	return c.bytes
+}
+
+func (s cacheSite) expectNoLayers() {
+	s.t.Helper()
+	if blobs, _ := filepath.Glob(s.store + "/blobs/*"); len(blobs) > 0 {
+		s.t.Errorf("muster's cache has %q", blobs)
+	}
+}
+
+const (
+	readData = "apptainer exec $IMAGE cat /opt/data"
+	// probeBytes allows for the request that finds out whether a registry supports ranges.
+	probeBytes = 16
+)
+
+func TestWrapperFillsApptainersCache(t *testing.T) {
+	for _, tt := range []struct{ line, want string }{
+		{readData, "is mounted on"},
+		{"apptainer pull a.sif $IMAGE", "is written to"},
+		{"MUSTER_STORE_QUOTA=1MiB " + readData, "not mounting.*is cached as"},
+		{"mkdir $HOME/m; unshare -cm --keep-caps sh -ec 'mount -t tmpfs none $HOME/m; MUSTER_STORE_DIR=$HOME/m/s " + readData + "'", "in memory.*is cached as"},
+	} {
+		t.Run(tt.want, func(t *testing.T) {
+			t.Parallel()
+			s := newCacheSite(t, coreutilsImage(t))
+			s.download(activate+tt.line, tt.want)
+			s.expectNoLayers()
+			if sent := s.download(readData+"; apptainer cache list", "Using cached SIF.*in the image.* 1 container file"); sent > 0 {
+				t.Errorf("Apptainer has fetched %d bytes", sent)
+			}
+			s.download(`apptainer cache clean -f; test -z "$(find $APPTAINER_CACHEDIR/cache ! -type d)"`, "")
+		})
+	}
+}
+
+func TestWrapperKeepsNoUnwantedCopy(t *testing.T) {
+	s := newCacheSite(t, coreutilsImage(t))
+	s.download(activate+"export APPTAINER_DISABLE_CACHE=1; apptainer pull a.sif $IMAGE; "+readData+"; test ! -e $APPTAINER_CACHEDIR/cache",
+		"is written to.*is mounted on")
+	s.expectNoLayers()
+	s.download(activate+"APPTAINER_CACHEDIR=/proc/none "+readData, "is mounted on")
+	s.download(activate+"apptainer cache clean -f", "")
+	s.expectNoLayers()
+}
+
+func TestArrayTasksConvertOnce(t *testing.T) {
+	for name, script := range map[string]string{
+		"at once": `for i in 1 2 3 4 1 2 3 4; do MUSTER_STORE_DIR=$HOME/node$i ` + readData + ` & done; wait`,
+		// The scheduler kills what a job leaves running.
+		"in turn": `for i in $(seq 8); do MUSTER_STORE_DIR=$HOME/node$i unshare -cpf --mount-proc ` + readData + `; done`,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newCacheSite(t, coreutilsImage(t))
+			size := s.download(activate+"apptainer pull --disable-cache a.sif $IMAGE", "")
+			sent := s.download(activate+script, "(in the image.*){8}")
+			t.Logf("%.3f copies", float64(sent)/float64(size))
+			if sent > 2*size+size/1000 { // two tasks of one node may both fetch the image's configuration
+				t.Errorf("%d bytes, and one copy has %d", sent, size)
+			}
+			if sent := s.download(activate+script, "(in the image.*){8}"); sent > 0 {
+				t.Errorf("%d bytes of a cached image", sent)
+			}
+		})
+	}
+}
+
+func TestWrapperSharesCachedORASImage(t *testing.T) {
+	s := newCacheSite(t, coreutilsImage(t))
+	const oras = "IMAGE=oras${IMAGE#docker}-sif; "
+	s.download(activate+"apptainer pull a.sif $IMAGE; "+oras+"apptainer push -U a.sif $IMAGE", "")
+	s.download(activate+oras+readData, "is mounted on.*in the image")
+	if sent := s.download(oras+readData+"\n"+activate+readData, "Using cached SIF.*is cached as.*in the image"); sent > 0 {
+		t.Errorf("%d bytes of a cached image", sent)
+	}
+}
+
+var wrapperSeeds = flag.Uint64("wrapper-seeds", 12, "how many situations TestWrapperIsNeverWorse generates")
+
+// TestWrapperIsNeverWorse compares generated command lines, images and states of the cache with and without muster.
+func TestWrapperIsNeverWorse(t *testing.T) {
+	const off = "MUSTER_APPTAINER=off "
+	states := []string{
+		"", off + "apptainer pull a.sif $IMAGE", "apptainer pull a.sif $IMAGE", "apptainer run $IMAGE",
+		off + "apptainer build a.sif $IMAGE", "apptainer pull a.sif $IMAGE; apptainer cache clean -f",
+	}
+	commands := []string{
+		"apptainer run $IMAGE", "singularity exec $IMAGE /usr/bin/env", "apptainer run --unsquash --no-eval $IMAGE",
+		"apptainer pull $IMAGE", "apptainer pull a.sif $IMAGE; apptainer pull a.sif $IMAGE", "apptainer build a.sif $IMAGE; apptainer run a.sif",
+		off + "apptainer run $IMAGE",
+	}
+	own := regexp.MustCompile(`(?m)^(_|IMAGE|MUSTER_\w+|MODULES_SITECONFIG|__LMOD_\w+|(APPTAINER|SINGULARITY)_(CONTAINER|NAME))=.*\n`)
+	for seed := range *wrapperSeeds {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			t.Parallel()
+			rng := rand.New(rand.NewPCG(seed, 2))
+			ref := made(t, fmt.Sprint("generated-", seed), oddImage(t, rng, rng.Uint64()))
+			state := states[seed%uint64(len(states))]
+			variables := someOf(rng, 3, "APPTAINER_FORCE=1", "APPTAINER_FORCE=F", "SINGULARITY_DIR=d", "APPTAINER_PULLDIR=d",
+				"APPTAINER_PULL_NAME=n.sif", "APPTAINER_CLEANENV=1", "APPTAINERENV_A=user", "APPTAINER_DISABLE_CACHE=false", "SOURCE_DATE_EPOCH=7")
+			line := "mkdir d; export HOST=host " + strings.Join(variables, " ") + "; " + commands[seed%uint64(len(commands))]
+			run := func(setUp string) ([]string, cost) {
+				s, dir := newCacheSite(t, ref), tempDir(t, somebody)
+				s.download(setUp+state, "")
+				r, c := s.measure(dir, setUp+line)
+				r.stdout, r.stderr = strings.ReplaceAll(own.ReplaceAllString(r.stdout, ""), s.dir, "$HOME"), ""
+				return slices.Sorted(strings.Lines(outcome(t, dir, r))), c
+			}
+			want, alone := run("")
+			got, wrapped := run(activate)
+			if !slices.Equal(got, want) {
+				t.Errorf("after %q: %s\nmissing: %q\nextra: %q", state, line, onlyIn(want, got), onlyIn(got, want))
+			}
+			if cached := alone.bytes == 0; wrapped.bytes > alone.bytes+probeBytes || cached && wrapped.requests > alone.requests {
+				t.Errorf("after %q: %s\ncosts %+v, and %+v without muster", state, line, wrapped, alone)
+			}
+		})
+	}
+}
