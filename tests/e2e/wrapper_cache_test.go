@@ -4,6 +4,7 @@ import (
 	"flag"
 	"fmt"
 	"math/rand/v2"
+	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -54,8 +55,11 @@ func (s cacheSite) download(script, want string) int64 {
 
 func (s cacheSite) expectNoLayers() {
 	s.t.Helper()
-	if blobs, _ := filepath.Glob(s.store + "/blobs/*"); len(blobs) > 0 {
-		s.t.Errorf("muster's cache has %q", blobs)
+	blobs, _ := filepath.Glob(s.store + "/blobs/*")
+	for _, blob := range blobs { // a refused reservation leaves files that begin with a hole
+		if data, _ := os.ReadFile(blob); len(data) > 0 && data[0] != 0 {
+			s.t.Errorf("muster's cache has %s", blob)
+		}
 	}
 }
 

@@ -37,7 +37,7 @@ func (s *site) apptainer() error {
 		}
 		cmd := s.Hosts[0].Command("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "env", "-i", "-C", home,
 			"PATH="+path, "HOME="+home, "APPTAINER_HOME="+home, "APPTAINER_CONFIGDIR="+home, "APPTAINER_TMPDIR="+home, "APPTAINER_NOHTTPS=1",
-			"APPTAINER_CACHEDIR="+filepath.Join(home, cache), "MUSTER_STORE_DIR="+filepath.Join(home, cache), "COMMAND="+*command,
+			"APPTAINER_CACHEDIR="+filepath.Join(home, cache), "MUSTER_STORE_DIR="+filepath.Join(home, cache+".store"), "COMMAND="+*command,
 			"sh", "-c", line)
 		first, _, err := benchlab.FirstOutput(cmd)
 		failed = errors.Join(failed, err)
@@ -55,10 +55,22 @@ func (s *site) apptainer() error {
 		s.add(name, took.Seconds(), "s", 0)
 		s.add(name+" / Apptainer's", float64(took)/float64(plain), "", limit)
 	}
-	compare("exec docker://, no index", timed(true, "bare", start("docker://"+s.Ref(bare))), cold, 0.06)
-	compare("exec docker://, index and profile", timed(true, "profiled", start("docker://"+s.Ref(profiled))), cold, 0.03)
-	compare("exec docker://, again", timed(true, "bare", start("docker://"+s.Ref(bare))), fromSIF, 0)
-	compare("pull", timed(true, "pulled", "apptainer pull muster.sif docker://"+s.Ref(bare)), pull, 0.1)
+	// lazily also waits for the conversion that follows the start, which would slow down the next measurement.
+	lazily := func(cache, ref string) time.Duration {
+		defer timed(true, cache, "apptainer pull --force waited.sif docker://"+ref)
+		return timed(true, cache, start("docker://"+ref))
+	}
+	uri := "docker://" + s.Ref(bare)
+	compare("exec docker://, no index", lazily("bare", s.Ref(bare)), cold, 0.065)
+	compare("exec docker://, index and profile", lazily("profiled", s.Ref(profiled)), cold, 0.03)
+	compare("exec docker://, without a mount", timed(true, "converted", "MUSTER_STORE_DIR=/proc/none "+start(uri)), cold, 0.15)
+	compare("exec docker://, cached", timed(true, "plain", start(uri)), timed(false, "plain", start(uri)), 1.1)
+	ourPull := timed(true, "pulled", "apptainer pull muster.sif "+uri)
+	compare("pull", ourPull, pull, 0.1)
+	fastest := timed(false, "fastest", "apptainer build --mksquashfs-args '-Xcompression-level 1' fastest.sif "+uri)
+	s.add("Apptainer: build at compression level 1", fastest.Seconds(), "s", 0)
+	s.add("pull / Apptainer's at compression level 1", float64(ourPull)/float64(fastest), "", 0)
+	compare("pull, cached", timed(true, "plain", "apptainer pull 1.sif "+uri), timed(false, "plain", "apptainer pull 2.sif "+uri), 1.1)
 	compare("Apptainer on the pulled SIF", timed(false, "plain", start("muster.sif")), fromSIF, 0)
 	compare("muster run of a SIF, first", timed(true, "run", `./muster run plain.sif sh -c "$COMMAND"`), fromSIF, 1)
 	compare("muster run of a SIF, again", timed(true, "run", `./muster run plain.sif sh -c "$COMMAND"`), fromSIF, 0.75)

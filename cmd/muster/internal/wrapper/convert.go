@@ -155,10 +155,13 @@ func SIFOptions() image.Options {
 
 // applyLimits never raises a limit, because a job may have fewer cores than the site allows.
 func applyLimits(cfg *config.Config, l apptainer.Limits) {
+	const memoryPerCore = 64 << 20 // for fetching and indexing
+	cfg.Cores = cmp.Or(cfg.Cores, runtime.GOMAXPROCS(0))
 	if l.Cores > 0 {
-		cfg.Cores = min(l.Cores, cmp.Or(cfg.Cores, runtime.GOMAXPROCS(0)))
+		cfg.Cores = min(cfg.Cores, l.Cores)
 	}
 	if l.Memory > 0 {
+		cfg.Cores = min(cfg.Cores, max(1, int(l.Memory/memoryPerCore)))
 		debug.SetMemoryLimit(min(l.Memory, debug.SetMemoryLimit(-1)))
 	}
 }
