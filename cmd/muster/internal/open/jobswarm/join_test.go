@@ -72,7 +72,7 @@ func (s *step) read(ctx context.Context, node string) error {
 		return err
 	}
 	s.t.Cleanup(func() { client.Close() })
-	j := Options{Launch: launch.Launch{Job: "job", Nodes: s.nodes, Self: node}, Group: s.t.Name()}
+	j := Options{Launch: launch.Launch{Job: "job", Nodes: s.nodes, Self: node}, Group: s.t.Name() + " " + s.registry.Addr}
 	j.Member = agent.MemberOptions{Store: cache, Repository: func(name string, _ map[string]string) (origin.Repository, error) {
 		ref, _ := origin.ParseReference(name)
 		return client.Repository(ref)
