@@ -27,6 +27,8 @@ type Opener struct {
 	ExitCode func(error) int
 	// Blobs may name a directory of layers, each named by its SHA-256 in hex. A direct pull does not download those.
 	Blobs string
+	// StagedOnly makes Open fail where it would open the image directly.
+	StagedOnly bool
 }
 
 // An Image is an opened image with its cache and its source. Close closes all of them.
@@ -52,6 +54,10 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if err != nil {
 		return nil, err
 	}
+	share := l != nil && p.Config.Run.Share && !o.RequireLazy
+	if p.StagedOnly && !share {
+		return nil, errSharingOff
+	}
 	if n := p.Config.Cores; n > 0 {
 		runtime.GOMAXPROCS(n)
 	}
@@ -61,14 +67,14 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 		return nil, err
 	}
 	opened := &Image{store: o.Store}
-	if l != nil && p.Config.Run.Share && !o.RequireLazy {
+	if share {
 		opened.Image, opened.leave, err = p.staged(ctx, *l, ref, o)
 		if err == nil {
 			return opened, nil
 		}
 		slog.Debug("not sharing the pull", "image", name, "cause", err)
 	}
-	if err == nil || ctx.Err() == nil {
+	if !share || !p.StagedOnly && ctx.Err() == nil {
 		opened.Image, err = p.direct(ctx, name, ref, o)
 	}
 	if err != nil {

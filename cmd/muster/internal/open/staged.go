@@ -20,7 +20,10 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 )
 
-var errAlone = errors.New("no agent and no other node")
+var (
+	errAlone      = errors.New("no agent and no other node")
+	errSharingOff = errors.New("sharing is off")
+)
 
 // staged opens an image through the node's agent, or else together with the launch's other nodes, which make the same call.
 //

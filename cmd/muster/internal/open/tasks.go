@@ -3,6 +3,7 @@ package open
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"slices"
 
@@ -25,6 +26,13 @@ func (p Opener) withTasks(
 		return nil, nil, err
 	}
 	last := lastJoin{o.Store, store.Key("shared digest " + name), store.Key("no peers " + name)}
+	if p.StagedOnly {
+		// No process stays to join in the background, which would clear the record. So it holds only for this job.
+		last.aloneKey = store.Key(fmt.Sprintln(last.aloneKey, j.Launch.Job, j.Launch.Nodes))
+		if o.Store.Has(store.KindRef, last.aloneKey) {
+			return nil, nil, jobswarm.ErrNoPeers
+		}
+	}
 	defer func() {
 		if err != nil { // the direct pull that follows records the tag itself
 			_ = o.Store.Delete(store.KindRef, last.digestKey)
@@ -36,7 +44,7 @@ func (p Opener) withTasks(
 		return img, leave, err
 	}
 	cached, suffices := last.cached(ref, o.Platform)
-	if !suffices {
+	if !suffices || p.StagedOnly {
 		return join(ctx, o)
 	}
 
