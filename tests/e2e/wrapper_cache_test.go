@@ -73,6 +73,7 @@ func TestWrapperFillsApptainersCache(t *testing.T) {
 	for _, tt := range []struct{ line, want string }{
 		{readData, "is mounted on"},
 		{"apptainer pull a.sif $IMAGE", "is written to"},
+		{"mkdir $HOME/m; unshare -cm --keep-caps sh -ec 'mount -t tmpfs -o size=1m none $HOME/m; apptainer pull --tmpdir $HOME/m a.sif $IMAGE'", "is cached as.*is written to"},
 		{"MUSTER_STORE_QUOTA=1MiB " + readData, "not mounting.*is cached as"},
 		{"mkdir $HOME/m; unshare -cm --keep-caps sh -ec 'mount -t tmpfs none $HOME/m; MUSTER_STORE_DIR=$HOME/m/s " + readData + "'", "in memory.*is cached as"},
 	} {
@@ -99,11 +100,31 @@ func TestWrapperKeepsNoUnwantedCopy(t *testing.T) {
 	s.expectNoLayers()
 }
 
+func TestCacheIsCleanedDuringConversion(t *testing.T) {
+	s := newCacheSite(t, coreutilsImage(t))
+	for range 3 {
+		s.download(activate+readData+"; apptainer cache clean -f", "is mounted on")
+		s.download(`test -z "$(find $APPTAINER_CACHEDIR/cache ! -type d)"`, "")
+		s.expectNoLayers()
+	}
+	s.download(activate+"mkdir $HOME/job; APPTAINER_CACHEDIR=$HOME/job "+readData+"; rm -rf $HOME/job", "is mounted on")
+	s.download("test ! -e $HOME/job", "")
+	s.expectNoLayers()
+}
+
+func TestCachedSIFRunsDuringOutage(t *testing.T) {
+	s := newCacheSite(t, coreutilsImage(t))
+	s.download(activate+readData, "is mounted on")
+	s.proxy.Close()
+	s.download(activate+"MUSTER_STORE_DIR=$HOME/node2 "+readData, "registry is unavailable.*in the image")
+}
+
 func TestArrayTasksConvertOnce(t *testing.T) {
 	for name, script := range map[string]string{
 		"at once": `for i in 1 2 3 4 1 2 3 4; do MUSTER_STORE_DIR=$HOME/node$i ` + readData + ` & done; wait`,
 		// The scheduler kills what a job leaves running.
-		"in turn": `for i in $(seq 8); do MUSTER_STORE_DIR=$HOME/node$i unshare -cpf --mount-proc ` + readData + `; done`,
+		"steps on one node": `for i in $(seq 8); do unshare -cpf --mount-proc ` + readData + `; done; ls $APPTAINER_CACHEDIR/cache/oci-tmp/*`,
+		"in turn":           `for i in $(seq 8); do MUSTER_STORE_DIR=$HOME/node$i unshare -cpf --mount-proc ` + readData + `; done`,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -154,7 +175,7 @@ func TestWrapperIsNeverWorse(t *testing.T) {
 			state := states[seed%uint64(len(states))]
 			variables := someOf(rng, 3, "APPTAINER_FORCE=1", "APPTAINER_FORCE=F", "SINGULARITY_DIR=d", "APPTAINER_PULLDIR=d",
 				"APPTAINER_PULL_NAME=n.sif", "APPTAINER_CLEANENV=1", "APPTAINERENV_A=user", "APPTAINER_DISABLE_CACHE=false", "SOURCE_DATE_EPOCH=7")
-			line := "mkdir d; export HOST=host " + strings.Join(variables, " ") + "; " + commands[seed%uint64(len(commands))]
+			line := "umask 002; mkdir d; export HOST=host " + strings.Join(variables, " ") + "; " + commands[seed%uint64(len(commands))]
 			run := func(setUp string) ([]string, cost) {
 				s, dir := newCacheSite(t, ref), tempDir(t, somebody)
 				s.download(setUp+state, "")

@@ -69,7 +69,7 @@ func (s *apptainerSite) job(step string, want ...string) int64 {
 
 // pull writes app.sif, and returns the size of one copy of the image.
 func (s *apptainerSite) pull() int64 {
-	return s.job("singularity pull --tmpdir . app.sif docker://"+s.ref+"; echo pulled", "pulled")
+	return s.job("singularity pull app.sif docker://"+s.ref+"; echo pulled", "pulled")
 }
 
 // reportsOneCopy checks the login node's report of the last job: one stage on all nodes, which read their source once.

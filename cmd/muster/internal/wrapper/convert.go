@@ -19,6 +19,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
@@ -30,12 +31,20 @@ import (
 // ConvertCommand is the muster command that leads to Convert.
 const ConvertCommand = "convert-sif"
 
+// sifMode is the mode of a SIF that the real program builds, before the umask. "pull" copies that with pulledMode.
+const sifMode, pulledMode = 0o755, 0o777
+
+// backgroundLimits leave a job its cores and its memory.
+var backgroundLimits = apptainer.Limits{Cores: 2, Memory: 128 << 20}
+
 // A conversion is the argument of ConvertCommand. It has a process of its own, so that no failure, not even a lack of
 // memory, keeps the real program from running or ends a mount.
 type conversion struct {
-	Source  source
-	Output  string
-	Scratch string // a directory for the layers, which is deleted afterwards; empty for muster's cache
+	Source source
+	Output string // an empty file, which is deleted after a failure
+	// Background says that a container is running meanwhile. Its image is in muster's cache, and the blobs beside Output.
+	Background bool
+	Scratch    string // otherwise a directory for the layers, which is deleted afterwards
 }
 
 // encode makes the argument of a helper. JSON would alter paths that are not UTF-8.
@@ -64,23 +73,27 @@ func (c *call) cachedSIF(ctx context.Context, s source) (string, error) {
 }
 
 func (c *call) fill(ctx context.Context, s source) error {
-	lock, err := s.Entry.TryLock()
+	lock, err := s.Entry.TryLock(ctx)
 	if errors.Is(err, apptainer.ErrLocked) {
 		c.announce("waiting for another task to convert")
-		lock, err = s.Entry.Lock()
+		lock, err = s.Entry.Lock(ctx)
 	}
 	if err != nil {
 		return err
 	}
 	defer lock.Finish()
-	file := filepath.Join(lock.Dir, "image.sif")
-	if err := c.convert(ctx, s, file); err != nil {
+	file := draft(lock.Dir).sif()
+	if err := os.WriteFile(file, nil, sifMode); err != nil {
+		return err
+	}
+	if err := c.convert(lock.Context(), s, file); err != nil {
 		return err
 	}
 	return lock.Commit(file)
 }
 
-// convert writes a SIF. It keeps the layers where the real program would unpack them, which takes more room.
+// convert writes a SIF to an empty file. It keeps the layers where the real program would unpack them, which takes more
+// room.
 func (c *call) convert(ctx context.Context, s source, file string) error {
 	scratch, err := os.MkdirTemp(c.value("tmpdir"), "muster-convert-")
 	if err != nil {
@@ -92,7 +105,7 @@ func (c *call) convert(ctx context.Context, s source, file string) error {
 	if isVerbose() || c.showsProgress() {
 		notes = os.Stderr
 	}
-	return conversion{s, file, scratch}.run(ctx, notes)
+	return conversion{Source: s, Output: file, Scratch: scratch}.run(ctx, notes)
 }
 
 func (v conversion) run(ctx context.Context, notes io.Writer) error {
@@ -112,17 +125,34 @@ func Convert(ctx context.Context, opener open.Opener, argument string, notes io.
 	if err := decode(argument, &v); err != nil {
 		return err
 	}
-	s := v.Source
-	applyLimits(opener.Config, s.Limits)
-	if v.Scratch != "" {
+	applyLimits(opener.Config, v.Source.Limits)
+	if v.Background {
+		applyLimits(opener.Config, backgroundLimits)
+		_ = os.WriteFile("/proc/self/oom_score_adj", []byte("1000"), 0) // to be killed instead of the job's program
+		opener.Blobs = filepath.Dir(v.Output)
+	} else {
 		defer os.RemoveAll(v.Scratch) // the wrapper may have been killed
 		opener.Config.Store.Dir, opener.Config.Store.Quota, opener.Config.Store.AllowNetworkFS = v.Scratch, 0, true
+		opener.Blobs = v.Source.Entry.Cache.Blobs()
 	}
-	opener.Blobs = s.Entry.Cache.Blobs()
-	o := SIFOptions()
+	err := fillFile(v.Output, func(f *os.File) error { return v.write(ctx, opener, f, notes) })
+	if err != nil {
+		_ = os.Remove(v.Output)
+	}
+	return err
+}
+
+func (v conversion) write(ctx context.Context, opener open.Opener, f *os.File, notes io.Writer) error {
+	s, o := v.Source, SIFOptions()
 	o.Apptainer, o.RequireRoom = isDocker(s.URI), true
-	defer render.Opening(notes, s.URI, o.Progress.Snapshot)()
+	stopProgress := render.Opening(notes, s.URI, o.Progress.Snapshot)
 	img, err := opener.Open(ctx, nil, s.URI, o)
+	if errors.Is(err, store.ErrNoSpace) && !v.Background { // many login nodes have a small /tmp
+		opener.Config.Store.Dir = v.Output + ".layers"
+		defer os.RemoveAll(opener.Config.Store.Dir)
+		img, err = opener.Open(ctx, nil, s.URI, o)
+	}
+	stopProgress()
 	if err != nil {
 		return err
 	}
@@ -130,19 +160,40 @@ func Convert(ctx context.Context, opener open.Opener, argument string, notes io.
 	if s.hasEntry() && !s.matches(img.Resolved) {
 		return fmt.Errorf("%s has changed in the registry", s.URI)
 	}
+	if !v.Background {
+		fmt.Fprintln(notes, "muster: writing the SIF")
+	}
 	if !isDocker(s.URI) {
-		return writeLayer(ctx, img.Image, 0, v.Output, filepath.Dir(v.Output))
+		return img.CopyLayer(ctx, f, 0)
 	}
 	g, ctx := errgroup.WithContext(ctx)
-	g.Go(func() error { return apptainer.WriteSIF(ctx, img.Image, v.Output) })
-	tempDir := opener.Blobs
-	if s.hasEntry() { // what a killed conversion leaves there is deleted by the next
-		tempDir = filepath.Dir(v.Output)
-	}
-	if s.Entry.Cache != "" {
-		g.Go(func() error { return cacheBlobs(ctx, img.Image, s.Entry.Cache, tempDir) })
+	g.Go(func() error { return apptainer.WriteSIFTo(ctx, img.Image, f) })
+	if s.Entry.Cache != "" && !v.Background {
+		g.Go(func() error { return v.cacheBlobs(ctx, img.Image) })
 	}
 	return g.Wait()
+}
+
+func (v conversion) cacheBlobs(ctx context.Context, img *image.Image) error {
+	cache := v.Source.Entry.Cache
+	parent := filepath.Dir(cache.Blobs())
+	if v.Source.hasEntry() { // what a killed conversion leaves there is deleted by the next
+		parent = filepath.Dir(v.Output)
+	}
+	dir, err := os.MkdirTemp(parent, "muster-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir)
+	d := draft(dir)
+	if err := d.createBlobs(ctx, img, cache); err != nil {
+		return err
+	}
+	if err := d.writeBlobs(ctx, img); err != nil {
+		return err
+	}
+	d.commitBlobs(ctx, img, cache)
+	return nil
 }
 
 // SIFOptions opens an image for apptainer.WriteSIF.

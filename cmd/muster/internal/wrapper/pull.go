@@ -42,13 +42,13 @@ func (c *call) pull(ctx context.Context) error {
 	s := source{URI: c.ImageArg(), Limits: c.site.Limits}
 	if c.Verb == "build" { // it caches layers, but no SIF
 		s.Entry.Cache = c.openCache()
-	} else if s, err = c.lookUp(ctx); err != nil {
+	} else if s, err = c.lookUp(ctx, c.openCache()); err != nil {
 		return err
 	}
 	if s.hasEntry() {
 		err = c.copyFromCache(ctx, s, file)
 	} else {
-		err = c.convert(ctx, s, file)
+		err = replaceFile(file, sifMode, func(f *os.File) error { return c.convert(ctx, s, f.Name()) })
 	}
 	if err != nil {
 		return err
@@ -67,13 +67,21 @@ func (c *call) copyFromCache(ctx context.Context, s source, file string) error {
 		return err
 	}
 	defer from.Close()
-	to, err := renameio.NewPendingFile(file, renameio.WithTempDir(filepath.Dir(file)), renameio.WithPermissions(0o777))
+	return replaceFile(file, pulledMode, func(to *os.File) error {
+		_, err := io.Copy(to, from)
+		return err
+	})
+}
+
+// replaceFile writes a file that appears whole or not at all.
+func replaceFile(file string, mode fs.FileMode, write func(*os.File) error) error {
+	to, err := renameio.NewPendingFile(file, renameio.WithTempDir(filepath.Dir(file)), renameio.WithPermissions(mode))
 	if err != nil {
 		return err
 	}
 	defer to.Cleanup()
 	defer removeOnSignal(to.Name())()
-	if _, err := io.Copy(to.File, from); err != nil {
+	if err := write(to.File); err != nil {
 		return err
 	}
 	if err := to.File.Close(); err != nil { // without waiting for the disk, like the real program

@@ -5,9 +5,9 @@ import (
 	"io"
 	"log/slog"
 	"os"
-	"path/filepath"
 
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
@@ -32,6 +32,7 @@ type view struct {
 type server struct {
 	view
 	opener   open.Opener
+	store    *store.Store
 	manifest ztoc.Digest     // once the image is open
 	lock     *apptainer.Lock // nil unless this process is to convert the image
 }
@@ -47,64 +48,97 @@ func Serve(ctx context.Context, opener open.Opener, argument string, p tree.Pres
 		notes = io.Discard
 	}
 	s.opener.Blobs = s.Source.Entry.Cache.Blobs()
-	request := container.Request{Image: s.Source.URI, Open: func(ctx context.Context) (*image.Image, io.Closer, error) {
-		return s.openImage(ctx, p, notes)
+	var storeErr error
+	s.store, storeErr = opener.Config.OpenStore()
+	request := container.Request{Image: s.Source.URI, Open: func(opening context.Context) (*image.Image, io.Closer, error) {
+		if storeErr != nil {
+			return nil, nil, storeErr
+		}
+		img, err := s.openImage(opening, p, notes)
+		if err != nil {
+			return nil, nil, err
+		}
+		s.prepareConversion(ctx, img.Image)
+		return img.Image, img, nil
 	}}
 	err := container.ServeView(request, s.Name, func(img *image.Image) {
-		if err := s.convert(ctx, img); err != nil {
+		if err := s.convert(img); err != nil {
 			slog.Warn("cannot add the image to Apptainer's cache", "image", s.Source.URI, "cause", err)
 		}
 	})
+	if storeErr != nil {
+		return err
+	}
+	defer s.store.Close()
 	if s.lock != nil {
 		s.lock.Release()
 	}
-	if s.Discard || s.Source.Entry.Find() != "" {
-		dropLayers(opener.Config, s.manifest)
+	if s.Discard || s.lock != nil || s.Source.Entry.Find() != "" { // after a failed conversion, the next job does not mount
+		dropLayers(s.store, s.manifest)
 	}
 	return err
 }
 
-func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Writer) (*image.Image, io.Closer, error) {
+func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Writer) (*open.Image, error) {
 	uri := s.Source.URI
 	o := image.Options{
 		Apptainer: isDocker(uri), AnyCommand: true, Presentation: p, Progress: new(image.Progress),
 		RequireRoom: isRemote(uri) && !s.opener.UsesAgent(), // or the job would need the registry to its end
 	}
 	defer render.Opening(notes, uri, o.Progress.Snapshot)()
-	known := hasImage(s.opener.Config, uri)
+	known := hasImage(s.store, uri)
 	img, err := s.opener.Open(ctx, new(launch.Current()), uri, o)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	s.manifest = img.Resolved.Digest
 	if !known {
-		markLayers(s.opener.Config, s.manifest)
+		markLayers(s.store, s.manifest)
 	}
-	if s.Source.hasEntry() && s.Source.matches(img.Resolved) {
-		s.lock, _ = s.Source.Entry.TryLock() // before the container starts, so that the script's next command waits for it
+	return img, nil
+}
+
+// prepareConversion runs before the container starts, so that the script's next command finds the lock and the files.
+func (s *server) prepareConversion(ctx context.Context, img *image.Image) {
+	if !s.Source.hasEntry() || !s.Source.matches(img.Resolved) {
+		return
 	}
-	return img.Image, img, nil
+	lock, err := s.Source.Entry.TryLock(ctx)
+	if err != nil {
+		return
+	}
+	d := draft(lock.Dir)
+	err = os.WriteFile(d.sif(), nil, sifMode)
+	if err == nil && isDocker(s.Source.URI) {
+		err = d.createBlobs(ctx, img, s.Source.Entry.Cache)
+	}
+	if err != nil {
+		lock.Release()
+		return
+	}
+	s.lock = lock
 }
 
 // convert fetches the rest of the image from where the mount does, which may be the agent or other nodes.
-func (s *server) convert(ctx context.Context, img *image.Image) error {
+func (s *server) convert(img *image.Image) error {
 	if s.lock == nil {
 		return nil
 	}
 	defer s.lock.Release()
-	file := filepath.Join(s.lock.Dir, "image.sif")
-	if err := s.writeSIF(ctx, img, file); err != nil {
+	d := draft(s.lock.Dir)
+	if err := s.writeDraft(s.lock.Context(), img, d); err != nil {
 		return err
 	}
-	return s.lock.Commit(file)
+	return s.lock.Commit(d.sif())
 }
 
-func (s *server) writeSIF(ctx context.Context, img *image.Image, file string) error {
+func (s *server) writeDraft(ctx context.Context, img *image.Image, d draft) error {
 	if !isDocker(s.Source.URI) {
-		return writeLayer(ctx, img, 0, file, s.lock.Dir)
+		return fillFile(d.sif(), func(f *os.File) error { return img.CopyLayer(ctx, f, 0) })
 	}
-	if err := cacheBlobs(ctx, img, s.Source.Entry.Cache, s.lock.Dir); err != nil {
+	if err := d.writeBlobs(ctx, img); err != nil {
 		return err
 	}
-	return conversion{Source: s.Source, Output: file}.run(ctx, os.Stderr)
+	defer d.commitBlobs(ctx, img, s.Source.Entry.Cache)
+	return conversion{Source: s.Source, Output: d.sif(), Background: true}.run(ctx, os.Stderr)
 }

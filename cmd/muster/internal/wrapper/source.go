@@ -1,15 +1,15 @@
 package wrapper
 
 import (
-	"bytes"
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"runtime"
 	"strconv"
 	"strings"
 
-	v1 "github.com/google/go-containerregistry/pkg/v1"
+	ocispec "github.com/opencontainers/image-spec/specs-go/v1"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
@@ -50,39 +50,38 @@ func (c *call) openCache() apptainer.Cache {
 
 // lookUp finds the image's entry, with the requests that the real program would make for that. After an error, the
 // source has no entry.
-func (c *call) lookUp(ctx context.Context) (source, error) {
+func (c *call) lookUp(ctx context.Context, cache apptainer.Cache) (source, error) {
 	s := source{URI: c.ImageArg(), Limits: c.site.Limits}
-	cache := c.openCache()
 	if cache == "" {
 		return s, nil
 	}
-	// A failure has fallbacks, so it is hardly retried. With an agent, the node may not even have a route to the registry.
-	opener, cfg := c.opener, *c.opener.Config
-	opener.Config, opener.Blobs = &cfg, cache.Blobs()
-	if opener.UsesAgent() {
-		var cancel context.CancelFunc
-		ctx, cancel = origin.FailFast(ctx)
-		defer cancel()
-	} else {
-		cfg.Origin.ResolvePatience /= 10
-	}
+	opener := c.opener
+	opener.Blobs = cache.Blobs()
 	repo, err := opener.Repository(s.URI)
 	if err != nil {
 		return s, err
 	}
 	target := cmp.Or(string(repo.Reference().Digest), repo.Reference().Tag)
-	if !isDocker(s.URI) {
+	if isDocker(s.URI) {
+		s.Digest, s.Entry, err = c.lookUpConversion(ctx, repo, target, cache)
+	} else {
 		s.Digest, s.Entry, err = lookUpSIF(ctx, repo, target, cache)
-		return s, err
-	}
-	s.Digest, err = repo.Digest(ctx, target)
-	if err == nil && c.site.NamesByPlatform() {
-		s.Digest, err = platformDigest(ctx, repo, s.Digest)
 	}
 	if err == nil {
-		s.Entry = c.site.Converted(cache, s.Digest)
+		s.Entry.Remember(s.URI)
 	}
 	return s, err
+}
+
+func (c *call) lookUpConversion(ctx context.Context, repo origin.Repository, target string, cache apptainer.Cache) (ztoc.Digest, apptainer.Entry, error) {
+	d, err := repo.Digest(ctx, target)
+	if err == nil && c.site.NamesByPlatform() {
+		d, err = platformDigest(ctx, repo, d)
+	}
+	if err != nil {
+		return "", apptainer.Entry{}, err
+	}
+	return d, c.site.Converted(cache, d), nil
 }
 
 func lookUpSIF(ctx context.Context, repo origin.Repository, target string, cache apptainer.Cache) (ztoc.Digest, apptainer.Entry, error) {
@@ -90,11 +89,16 @@ func lookUpSIF(ctx context.Context, repo origin.Repository, target string, cache
 	if err != nil {
 		return "", apptainer.Entry{}, err
 	}
-	parsed, err := v1.ParseManifest(bytes.NewReader(m.Body))
-	if err != nil || len(parsed.Layers) != 1 || !strings.Contains(string(parsed.Layers[0].MediaType), "sylabs.sif.layer") {
+	var parsed ocispec.Manifest
+	err = json.Unmarshal(m.Body, &parsed)
+	if err != nil || len(parsed.Layers) != 1 || !strings.Contains(parsed.Layers[0].MediaType, "sylabs.sif.layer") {
 		return "", apptainer.Entry{}, errors.New("the image is not a single SIF")
 	}
-	return m.Digest, cache.Downloaded(ztoc.Digest(parsed.Layers[0].Digest.String())), nil
+	sif, err := ztoc.ParseDigest(string(parsed.Layers[0].Digest))
+	if err != nil {
+		return "", apptainer.Entry{}, err
+	}
+	return m.Digest, cache.Downloaded(sif), nil
 }
 
 // platformDigest returns the digest of this machine's manifest, if d is that of an index, and otherwise d.
@@ -103,13 +107,13 @@ func platformDigest(ctx context.Context, repo origin.Repository, d ztoc.Digest) 
 	if err != nil {
 		return "", err
 	}
-	index, err := v1.ParseIndexManifest(bytes.NewReader(m.Body))
-	if err != nil || len(index.Manifests) == 0 {
+	var index ocispec.Index
+	if err := json.Unmarshal(m.Body, &index); err != nil || len(index.Manifests) == 0 {
 		return d, err
 	}
 	for _, child := range index.Manifests {
-		if child.Platform != nil && child.Platform.Satisfies(v1.Platform{OS: "linux", Architecture: runtime.GOARCH}) {
-			return ztoc.Digest(child.Digest.String()), nil
+		if p := child.Platform; p != nil && p.OS == "linux" && p.Architecture == runtime.GOARCH {
+			return ztoc.ParseDigest(string(child.Digest))
 		}
 	}
 	return "", errors.New("the image has no manifest for this platform")

@@ -23,9 +23,15 @@ var mountOptions = []string{"writable", "fakeroot", "unsquash", "sharens", "pass
 
 // start executes the real program on an image from a registry. It returns only if that is not possible.
 func (c *call) start(ctx context.Context) error {
-	s, err := c.lookUp(ctx)
-	if origin.Unavailable(err) { // the agent, the job's other nodes or muster's cache may have the image
-		return errors.Join(err, c.startOffline(ctx, s))
+	cache, lookup := c.openCache(), ctx
+	if cache.Last(c.ImageArg()).Find() != "" || c.mayMountOffline() {
+		var cancel context.CancelFunc
+		lookup, cancel = origin.FailFast(ctx)
+		defer cancel()
+	}
+	s, err := c.lookUp(lookup, cache)
+	if origin.Unavailable(err) {
+		return errors.Join(err, c.startOffline(ctx, s, cache))
 	}
 	if err != nil {
 		return err
@@ -45,14 +51,35 @@ func (c *call) start(ctx context.Context) error {
 	return c.execReal(c.WithImage(file)) // with the URI, it would ask the registry again
 }
 
-func (c *call) startOffline(ctx context.Context, s source) error {
-	if !c.opener.UsesAgent() && !launch.IsParallel() && !hasImage(c.opener.Config, s.URI) {
-		return nil
+// mayMountOffline reports whether the agent, the job's other nodes or muster's cache may have the image.
+func (c *call) mayMountOffline() bool {
+	if c.checkMountable() != nil {
+		return false
 	}
-	if err := c.checkMountable(); err != nil {
+	if c.opener.UsesAgent() || launch.IsParallel() {
+		return true
+	}
+	st, err := c.opener.Config.OpenStore()
+	if err != nil {
+		return false
+	}
+	defer st.Close()
+	return hasImage(st, c.ImageArg())
+}
+
+// startOffline prefers a mount, because other nodes may reach the registry, and all should run the same version.
+func (c *call) startOffline(ctx context.Context, s source, cache apptainer.Cache) (err error) {
+	if c.mayMountOffline() {
+		err = c.startLazily(ctx, s)
+	}
+	file := cache.Last(s.URI).Find()
+	if file == "" {
 		return err
 	}
-	return c.mount(ctx, c.viewOf(s))
+	if !c.isSet("silent") {
+		fmt.Fprintf(os.Stderr, "muster: the registry is unavailable; using the cached version of %s\n", s.URI)
+	}
+	return c.execReal(c.WithImage(file))
 }
 
 // startLazily mounts an image that is not cached. A job may end before its image is converted, so without an agent only
@@ -65,8 +92,8 @@ func (c *call) startLazily(ctx context.Context, s source) error {
 	if err != nil {
 		return err
 	}
-	if s.hasEntry() && !c.opener.UsesAgent() && !s.Entry.IsFirst(downloader(dir)) {
-		return errors.New("another node has asked for the image before")
+	if s.hasEntry() && !c.opener.UsesAgent() && (!s.Entry.IsFirst(downloader(dir)) || s.Entry.WasInterrupted()) {
+		return errors.New("another job has asked for the image before")
 	}
 	c.announce("fetching")
 	return c.mount(ctx, c.viewOf(s))

@@ -1,6 +1,8 @@
 package wrapper
 
 import (
+	"cmp"
+	"context"
 	"fmt"
 	"slices"
 
@@ -24,16 +26,11 @@ func storeOnDisk(cfg *config.Config) (string, error) {
 }
 
 // hasImage reports whether muster's cache has a record of an image.
-func hasImage(cfg *config.Config, uri string) bool {
+func hasImage(st *store.Store, uri string) bool {
 	ref, err := origin.ParseReference(uri)
 	if err != nil {
 		return false
 	}
-	st, err := cfg.OpenStore()
-	if err != nil {
-		return false
-	}
-	defer st.Close()
 	images, _ := st.Images()
 	return slices.ContainsFunc(images, func(im store.Image) bool {
 		return im.Reference == ref.String() || slices.Contains(im.Aliases, ref.String())
@@ -43,22 +40,12 @@ func hasImage(cfg *config.Config, uri string) bool {
 func ownedKey(imageKey string) string { return store.Key("mounted by the wrapper " + imageKey) }
 
 // markLayers records that an image is in muster's cache only because the wrapper has mounted it.
-func markLayers(cfg *config.Config, manifest ztoc.Digest) {
-	st, err := cfg.OpenStore()
-	if err != nil {
-		return
-	}
-	defer st.Close()
+func markLayers(st *store.Store, manifest ztoc.Digest) {
 	_ = st.PutBytes(store.KindRef, ownedKey(manifest.Hex()), []byte("1")) // without it, the image stays until it is evicted
 }
 
 // dropLayers removes marked images that nothing uses: those with the given manifests, or else all.
-func dropLayers(cfg *config.Config, manifests ...ztoc.Digest) {
-	st, err := cfg.OpenStore()
-	if err != nil {
-		return
-	}
-	defer st.Close()
+func dropLayers(st *store.Store, manifests ...ztoc.Digest) {
 	images, _ := st.List()
 	for _, im := range images {
 		chosen := len(manifests) == 0 || slices.ContainsFunc(manifests, func(d ztoc.Digest) bool { return d.Hex() == im.Key })
@@ -67,4 +54,21 @@ func dropLayers(cfg *config.Config, manifests ...ztoc.Digest) {
 			_ = st.Delete(store.KindRef, ownedKey(im.Key))
 		}
 	}
+}
+
+// prepareClean does muster's part of "cache clean".
+func (c *call) prepareClean(ctx context.Context) error {
+	if err := cmp.Or(c.readSite(ctx), c.loadConfig()); err != nil {
+		return err
+	}
+	if cache := c.openCache(); cache != "" {
+		cache.StopConversions()
+	}
+	st, err := c.opener.Config.OpenStore()
+	if err != nil {
+		return err
+	}
+	defer st.Close()
+	dropLayers(st)
+	return nil
 }

@@ -10,6 +10,7 @@
 package wrapper
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -105,8 +106,8 @@ func (c *call) announce(what string) {
 
 // accelerate returns errPulled, or the reason to run the real program unchanged. No container has started by then.
 func (c *call) accelerate(ctx context.Context, args []string) (err error) {
-	if cmdline.CleansCache(args) && c.loadConfig() == nil {
-		dropLayers(c.opener.Config)
+	if cmdline.CleansCache(args) {
+		return cmp.Or(c.prepareClean(ctx), errors.New("it cleans its own cache"))
 	}
 	if c.Command, err = cmdline.Parse(args); err != nil {
 		return err
@@ -143,11 +144,7 @@ func (c *call) checkUseful() error {
 
 // configure reads the real program's settings and muster's.
 func (c *call) configure(ctx context.Context) error {
-	buildcfg, err := c.probe(ctx, c.program, "buildcfg")
-	if err != nil {
-		return err
-	}
-	if c.site, err = apptainer.ReadSite(buildcfg); err != nil {
+	if err := c.readSite(ctx); err != nil {
 		return err
 	}
 	if err := c.checkSource(); err != nil {
@@ -159,6 +156,15 @@ func (c *call) configure(ctx context.Context) error {
 		}
 	}
 	return c.loadConfig()
+}
+
+func (c *call) readSite(ctx context.Context) error {
+	buildcfg, err := c.probe(ctx, c.program, "buildcfg")
+	if err != nil {
+		return err
+	}
+	c.site, err = apptainer.ReadSite(buildcfg)
+	return err
 }
 
 func (c *call) loadConfig() error {

@@ -10,7 +10,9 @@ import (
 	"path/filepath"
 	"runtime"
 	"slices"
+	"strings"
 
+	"github.com/google/renameio/v2"
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/ztoc"
@@ -135,15 +137,34 @@ func freshStat(name string) (fs.FileInfo, error) {
 	return f.Stat()
 }
 
-func (e Entry) workPath(suffix string) string {
-	return filepath.Join(e.Cache.workDir(), filepath.Base(e.Names[0])+"."+suffix)
-}
+func (e Entry) workDir() string { return filepath.Join(e.Cache.workDir(), filepath.Base(e.Names[0])) }
 
 // IsFirst reports whether nobody but who has asked for the entry while it was missing.
 func (e Entry) IsFirst(who string) bool {
-	link, id := e.workPath("first"), ztoc.DigestOf([]byte(who)).Hex()
+	link, id := filepath.Join(e.workDir(), "first"), ztoc.DigestOf([]byte(who)).Hex()
+	_ = os.Mkdir(e.workDir(), 0o700)
 	_ = os.Symlink(id, link) // fails for all but the first
-	_, _ = freshStat(e.Cache.workDir())
+	_, _ = freshStat(e.workDir())
 	first, _ := os.Readlink(link)
 	return first == id
+}
+
+func (c Cache) linkOf(uri string) string {
+	return filepath.Join(c.workDir(), ztoc.DigestOf([]byte(runtime.GOARCH+" "+uri)).Hex()+".uri")
+}
+
+// Remember records that a URI has led to this entry.
+func (e Entry) Remember(uri string) {
+	if !slices.Equal(e.Cache.Last(uri).Names, e.Names) {
+		_ = renameio.Symlink(strings.Join(e.Names, " "), e.Cache.linkOf(uri))
+	}
+}
+
+// Last returns the entry that a URI has last led to. It has no names if there is none.
+func (c Cache) Last(uri string) Entry {
+	if c == "" {
+		return Entry{}
+	}
+	names, _ := os.Readlink(c.linkOf(uri))
+	return Entry{c, strings.Fields(names)}
 }

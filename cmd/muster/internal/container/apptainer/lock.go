@@ -1,11 +1,16 @@
 package apptainer
 
 import (
+	"bytes"
+	"context"
+	"crypto/rand"
 	"errors"
+	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
-	"strings"
+	"slices"
+	"strconv"
 	"sync"
 	"time"
 
@@ -13,12 +18,10 @@ import (
 )
 
 const (
-	heartbeat = 2 * time.Second
-	// stallTimeout is how long a lock is respected without a heartbeat: its job is suspended, or its node has crashed.
-	stallTimeout = 30 * time.Second
-	// abandonedAfter is the age at which the unfinished files of any conversion are deleted.
-	abandonedAfter = 10 * time.Minute
-	maxPoll        = 500 * time.Millisecond
+	heartbeat = time.Second
+	// stallTimeout is how long a lock is respected without a heartbeat: its job is suspended, or has died on another node.
+	stallTimeout = 10 * heartbeat
+	maxPoll      = heartbeat / 2
 )
 
 var (
@@ -28,146 +31,199 @@ var (
 	ErrFinished = errors.New("another task has tried to convert the image")
 )
 
-// A Lock makes the tasks that want the same entry convert it once. It only saves work: an entry appears by renaming, so
-// nothing breaks where the file system has no locks, or only local ones.
+// A Lock makes the tasks that want the same entry convert it once. It only saves work, because an entry appears
+// atomically.
+//
+// File locks do not reach other nodes on every file system, but mkdir does. So each attempt is a numbered directory,
+// whose modification time is its heartbeat. When the last attempt is dead, the task that creates the next one takes over.
 type Lock struct {
 	Dir string // for unfinished files, on the cache's file system
 
-	entry Entry
-	file  *os.File
-	stop  func()
+	entry   Entry
+	attempt *os.File
+	ctx     context.Context
+	stop    context.CancelFunc
+	beating sync.WaitGroup
 }
 
 // TryLock returns ErrLocked instead of waiting.
-func (e Entry) TryLock() (*Lock, error) {
-	return e.lock(func(f *os.File) error {
-		if isLocked(f) {
-			return ErrLocked
-		}
-		return nil
-	})
-}
-
-// Lock waits until the holder finishes, dies or stalls.
-func (e Entry) Lock() (*Lock, error) { return e.lock(await) }
-
-func (e Entry) lock(acquire func(*os.File) error) (*Lock, error) {
-	f, err := os.OpenFile(e.workPath("lock"), os.O_RDWR|os.O_CREATE, 0o600)
-	if err != nil {
-		return nil, err
-	}
-	if err := acquire(f); err != nil {
-		_ = f.Close()
-		return nil, err
-	}
-	l := &Lock{entry: e, file: f, stop: func() {}}
-	if !l.isCurrent() || e.Find() != "" {
-		l.Finish()
+func (e Entry) TryLock(ctx context.Context) (*Lock, error) {
+	if e.Find() != "" {
 		return nil, ErrFinished
 	}
-	if l.Dir, err = e.makeWorkDir(); err != nil {
-		l.Finish()
-		return nil, err
-	}
-	done := make(chan struct{})
-	l.stop = sync.OnceFunc(func() { close(done) })
-	go l.beat(done)
-	return l, nil
+	_ = os.Mkdir(e.workDir(), 0o700)
+	return e.tryLock(ctx, e.Cache.clock())
 }
 
-// isLocked tries to lock f, and reports whether someone else has. Unlike flock, fcntl reaches other nodes on GPFS too.
-func isLocked(f *os.File) bool {
-	err := unix.FcntlFlock(f.Fd(), unix.F_OFD_SETLK, &unix.Flock_t{Type: unix.F_WRLCK})
-	return err == unix.EAGAIN || err == unix.EACCES
-}
-
-// await measures the heartbeat by its own clock, because those of the nodes may differ.
-func await(f *os.File) error {
-	var lastBeat time.Time
-	seen := time.Now()
-	for pause := maxPoll / 32; isLocked(f) && time.Since(seen) < stallTimeout; pause = min(2*pause, maxPoll) {
-		info, err := freshStat(f.Name())
-		if err != nil {
-			return ErrFinished
+// Lock waits, after TryLock has returned ErrLocked, until the holder finishes, dies or stalls.
+func (e Entry) Lock(ctx context.Context) (*Lock, error) {
+	now := e.Cache.clock()
+	for pause := maxPoll / 32; ; pause = min(2*pause, maxPoll) {
+		if e.Find() != "" || e.attempts() == 0 {
+			return nil, ErrFinished
 		}
-		if !info.ModTime().Equal(lastBeat) {
-			lastBeat, seen = info.ModTime(), time.Now()
+		l, err := e.tryLock(ctx, now)
+		if !errors.Is(err, ErrLocked) {
+			return l, err
 		}
 		time.Sleep(pause)
 	}
-	return nil
 }
 
-func (l *Lock) beat(done <-chan struct{}) {
-	for {
-		_ = unix.Utimes(l.file.Name(), nil)
-		_ = unix.Utimes(l.Dir, nil)
+// WasInterrupted reports whether a conversion has ended without a result, as it does when its job ends first.
+func (e Entry) WasInterrupted() bool {
+	n := e.attempts()
+	return n > 1 || n == 1 && isDead(e.attemptDir(1), e.Cache.clock())
+}
+
+func (e Entry) attemptDir(n int) string { return filepath.Join(e.workDir(), strconv.Itoa(n)) }
+
+// attempts returns the number of the last attempt.
+func (e Entry) attempts() (last int) {
+	all, _ := os.ReadDir(e.workDir())
+	for _, entry := range all {
+		n, _ := strconv.Atoi(entry.Name())
+		last = max(last, n)
+	}
+	return last
+}
+
+func (e Entry) tryLock(ctx context.Context, now func() time.Time) (*Lock, error) {
+	n := e.attempts()
+	if n > 0 && !isDead(e.attemptDir(n), now) {
+		return nil, ErrLocked
+	}
+	dir := e.attemptDir(n + 1)
+	if err := os.Mkdir(dir, 0o700); errors.Is(err, fs.ErrExist) {
+		return nil, ErrLocked
+	} else if err != nil {
+		return nil, err
+	}
+	attempt, err := os.Open(dir)
+	if err != nil {
+		return nil, err
+	}
+	if unix.Flock(int(attempt.Fd()), unix.LOCK_EX|unix.LOCK_NB) == nil {
+		_ = os.Symlink(mountID(attempt), filepath.Join(dir, "holder"))
+	}
+	// Dir is one level down, so that deleting it does not look like a heartbeat. Its name is never used again.
+	l := &Lock{Dir: filepath.Join(dir, "work", rand.Text()), entry: e, attempt: attempt}
+	l.ctx, l.stop = context.WithCancel(ctx)
+	err = errors.Join(os.Mkdir(filepath.Dir(l.Dir), 0o700), os.Mkdir(l.Dir, 0o700))
+	if e.Find() != "" {
+		err = ErrFinished
+	}
+	if err != nil {
+		l.Finish()
+		return nil, err
+	}
+	l.beating.Go(l.beat)
+	e.Cache.removeAbandoned(now)
+	return l, nil
+}
+
+// clock returns the clock of the file system, because those of the nodes may differ.
+func (c Cache) clock() (now func() time.Time) {
+	touchErr := unix.Utimes(c.workDir(), nil)
+	info, err := freshStat(c.workDir())
+	if touchErr != nil || err != nil {
+		return time.Now
+	}
+	start := time.Now()
+	return func() time.Time { return info.ModTime().Add(time.Since(start)) }
+}
+
+// mountID is equal for the processes that are sure to see each other's file locks on f.
+func mountID(f *os.File) string {
+	var st unix.Stat_t
+	_ = unix.Fstat(int(f.Fd()), &st)
+	boot, _ := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	return fmt.Sprintf("%s.%d", bytes.TrimSpace(boot), st.Dev)
+}
+
+// isDead reports whether an attempt has no heartbeat. On the holder's node, its death shows at once.
+func isDead(attempt string, now func() time.Time) bool {
+	f, err := os.Open(attempt)
+	if err != nil {
+		return true
+	}
+	defer f.Close()
+	info, err := f.Stat()
+	if err != nil || now().Sub(info.ModTime()).Abs() > stallTimeout {
+		return true
+	}
+	holder, _ := os.Readlink(filepath.Join(attempt, "holder"))
+	return holder == mountID(f) && unix.Flock(int(f.Fd()), unix.LOCK_SH|unix.LOCK_NB) == nil
+}
+
+// removeAbandoned deletes the files of dead attempts. Those are common, because a job's end kills its conversion.
+func (c Cache) removeAbandoned(now func() time.Time) {
+	all, _ := fs.Glob(os.DirFS(c.workDir()), "*/[0-9]*/work/*")
+	all = slices.DeleteFunc(all, func(files string) bool { return !isDead(filepath.Join(c.workDir(), files, "../.."), now) })
+	for _, files := range all {
+		_ = os.RemoveAll(filepath.Join(c.workDir(), files))
+	}
+}
+
+// StopConversions makes all holders lose their locks, so that they add nothing to a cache that is being cleaned. On NFS,
+// their open files cannot be deleted until they have noticed.
+func (c Cache) StopConversions() {
+	for start := time.Now(); time.Since(start) < stallTimeout; time.Sleep(maxPoll / 8) {
+		err := os.RemoveAll(c.workDir())
+		if !errors.Is(err, unix.EBUSY) && !errors.Is(err, unix.ENOTEMPTY) {
+			return
+		}
+	}
+}
+
+// Context ends when the lock is lost: another task has taken over, or the cache has been cleaned.
+func (l *Lock) Context() context.Context { return l.ctx }
+
+func (l *Lock) beat() {
+	defer l.stop()
+	for l.isHeld() {
+		_ = unix.Utimes(l.attempt.Name(), nil)
 		select {
-		case <-done:
+		case <-l.ctx.Done():
 			return
 		case <-time.After(heartbeat):
 		}
 	}
 }
 
-// isCurrent reports whether the lock file has not been removed.
-func (l *Lock) isCurrent() bool {
-	mine, _ := l.file.Stat()
-	current, _ := freshStat(l.file.Name())
-	return os.SameFile(mine, current)
+// isHeld reports whether this attempt still exists, and is the last.
+func (l *Lock) isHeld() bool {
+	mine, _ := l.attempt.Stat()
+	last, _ := freshStat(l.entry.attemptDir(l.entry.attempts()))
+	return os.SameFile(mine, last)
 }
 
-// makeWorkDir also deletes what killed conversions have left. That is common, because a job's end kills one.
-func (e Entry) makeWorkDir() (string, error) {
-	prefix := filepath.Base(e.workPath("work"))
-	dir, err := os.MkdirTemp(e.Cache.workDir(), prefix)
-	if err != nil {
-		return "", err
-	}
-	created, err := os.Stat(dir)
-	if err != nil {
-		return "", err
-	}
-	e.Cache.removeWork(func(other fs.FileInfo) bool {
-		age := created.ModTime().Sub(other.ModTime())
-		return other.IsDir() && (age > abandonedAfter || age > stallTimeout && strings.HasPrefix(other.Name(), prefix))
-	})
-	return dir, nil
-}
-
-func (c Cache) removeWork(match func(fs.FileInfo) bool) {
-	all, _ := os.ReadDir(c.workDir())
-	for _, entry := range all {
-		if info, err := entry.Info(); err == nil && match(info) {
-			_ = os.RemoveAll(filepath.Join(c.workDir(), entry.Name()))
-		}
-	}
-}
-
-// Commit moves a finished SIF from Dir into the cache. One that is there already stays, because other nodes may be
-// running it.
+// Commit moves a finished SIF from Dir into the cache, and finishes. One that is there already stays, because other nodes
+// may be running it.
 func (l *Lock) Commit(sif string) error {
-	if l.entry.Find() == "" {
-		if err := os.Rename(sif, l.entry.Path()); err != nil {
-			return err
-		}
+	defer l.Finish()
+	err := os.Link(sif, l.entry.Path())
+	if err == nil || errors.Is(err, fs.ErrExist) {
+		return nil
 	}
-	prefix := filepath.Base(l.entry.workPath(""))
-	l.entry.Cache.removeWork(func(info fs.FileInfo) bool { return strings.HasPrefix(info.Name(), prefix) })
-	return nil
+	return os.Rename(sif, l.entry.Path()) // some file systems have no hard links between directories
 }
 
 // Release lets a waiting task take over. It does nothing after Finish.
 func (l *Lock) Release() {
 	l.stop()
+	l.beating.Wait()
 	_ = os.RemoveAll(l.Dir)
-	_ = l.file.Close()
+	if l.isHeld() {
+		_ = os.Chtimes(l.attempt.Name(), time.Time{}, time.Unix(1, 0))
+	}
+	_ = l.attempt.Close()
 }
 
 // Finish gives the waiting tasks ErrFinished, so that they do not repeat a failure one after another.
 func (l *Lock) Finish() {
-	if l.isCurrent() {
-		_ = os.Remove(l.file.Name())
+	if l.isHeld() {
+		_ = os.RemoveAll(l.entry.workDir())
 	}
 	l.Release()
 }

@@ -1,10 +1,10 @@
 package apptainer
 
 import (
-	"errors"
 	"os"
 	"path/filepath"
 	"slices"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -28,8 +28,13 @@ func TestWaitsForConversion(t *testing.T) {
 		want   error
 		cached bool
 	}{
-		"fails":  {func(_ *testing.T, l *Lock) { l.Finish() }, ErrFinished, false},
-		"dies":   {func(_ *testing.T, l *Lock) { _ = l.file.Close() }, nil, false},
+		"fails":          {func(_ *testing.T, l *Lock) { l.Finish() }, ErrFinished, false},
+		"dies":           {func(_ *testing.T, l *Lock) { _ = l.attempt.Close() }, nil, false},
+		"is interrupted": {func(_ *testing.T, l *Lock) { l.Release() }, nil, false},
+		"is cleaned": {func(_ *testing.T, l *Lock) {
+			l.entry.Cache.StopConversions()
+			<-l.Context().Done()
+		}, ErrFinished, false},
 		"stalls": {func(_ *testing.T, l *Lock) { l.stop() }, nil, false},
 		"succeeds": {func(t *testing.T, l *Lock) {
 			write(t, l.Dir+"/sif", "")
@@ -41,16 +46,21 @@ func TestWaitsForConversion(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			e := newEntry(t)
 			synctest.Test(t, func(t *testing.T) {
-				first, err := e.TryLock()
+				first, err := e.TryLock(t.Context())
 				if err != nil {
 					t.Fatal(err)
 				}
 				defer first.Release()
-				if _, err := e.TryLock(); err != ErrLocked {
+				if _, err := e.TryLock(t.Context()); err != ErrLocked {
 					t.Fatalf("locked twice: %v", err)
 				}
-				time.AfterFunc(heartbeat, func() { tt.end(t, first) })
-				second, err := e.Lock()
+				var ending sync.WaitGroup
+				defer ending.Wait()
+				ending.Go(func() {
+					time.Sleep(heartbeat / 3)
+					tt.end(t, first)
+				})
+				second, err := e.Lock(t.Context())
 				if err != tt.want || (e.Find() != "") != tt.cached {
 					t.Errorf("%v, with entry %q", err, e.Find())
 				}
@@ -65,18 +75,47 @@ func TestWaitsForConversion(t *testing.T) {
 	}
 }
 
-func TestDeletesAbandonedConversions(t *testing.T) {
+func TestOneTaskTakesOver(t *testing.T) {
 	e := newEntry(t)
-	old, live, then := e.Cache.workDir()+"/a.work1", e.Cache.workDir()+"/b.work1", time.Now().Add(-2*abandonedAfter)
-	if err := errors.Join(os.Mkdir(old, 0o700), os.Mkdir(live, 0o700), os.Chtimes(old, then, then)); err != nil {
-		t.Fatal(err)
+	lock := func(e Entry) *Lock {
+		l, err := e.TryLock(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(l.Release)
+		return l
 	}
-	l, err := e.Lock()
-	if err != nil {
-		t.Fatal(err)
+	live, abandoned, stalled := lock(e.Cache.Downloaded("live")), lock(e.Cache.Downloaded("abandoned")), lock(e)
+	if e.WasInterrupted() {
+		t.Error("a running conversion counts as interrupted")
 	}
-	l.Finish()
-	if left, _ := filepath.Glob(e.Cache.workDir() + "/*"); !slices.Equal(left, []string{live}) {
+	for _, l := range []*Lock{abandoned, stalled} {
+		l.stop()
+		l.beating.Wait()
+		if err := os.Chtimes(l.attempt.Name(), time.Time{}, time.Now().Add(-2*stallTimeout)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if !e.WasInterrupted() {
+		t.Error("a stalled conversion counts as running")
+	}
+	var tasks sync.WaitGroup
+	winners := make(chan *Lock, 16)
+	for range cap(winners) {
+		tasks.Go(func() {
+			if l, err := e.TryLock(t.Context()); err == nil {
+				winners <- l
+			}
+		})
+	}
+	tasks.Wait()
+	if len(winners) != 1 {
+		t.Fatalf("%d tasks have taken over", len(winners))
+	}
+	winner := <-winners
+	defer winner.Release()
+	stalled.Finish() // its job is resumed
+	if left, _ := filepath.Glob(e.Cache.workDir() + "/*/*/work/*"); !slices.Equal(left, []string{winner.Dir, live.Dir}) {
 		t.Errorf("left: %v", left)
 	}
 }

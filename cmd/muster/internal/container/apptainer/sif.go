@@ -24,7 +24,7 @@ func WriteSIF(ctx context.Context, img *image.Image, file string) error {
 		return fmt.Errorf("%s: %w", file, errors.Unwrap(err))
 	}
 	defer f.Cleanup()
-	if err := writeSIF(ctx, img, f.File); err != nil {
+	if err := WriteSIFTo(ctx, img, f.File); err != nil {
 		return fmt.Errorf("%s: %w", file, err)
 	}
 	return f.CloseAtomicallyReplace()
@@ -44,7 +44,8 @@ func creation() (time.Time, []sif.CreateOpt, error) {
 	return time.Unix(seconds, 0).UTC(), append(options, sif.OptCreateDeterministic()), nil
 }
 
-func writeSIF(ctx context.Context, img *image.Image, f *os.File) error {
+// WriteSIFTo is like WriteSIF, but fills an empty file.
+func WriteSIFTo(ctx context.Context, img *image.Image, f *os.File) error {
 	built, options, err := creation()
 	if err != nil {
 		return err

@@ -15,7 +15,6 @@ import (
 	"github.com/sylabs/sif/v2/pkg/sif"
 
 	"github.com/muster-hpc/muster/agent/image"
-	"github.com/muster-hpc/muster/lazyfs/squash"
 	"github.com/muster-hpc/muster/lazyfs/tree"
 )
 
@@ -75,7 +74,7 @@ const maxInspected = 16 << 20
 // An inspector reads an image's metadata files. After the first error, all files are empty.
 type inspector struct {
 	table  *tree.Table
-	layers squash.LayerReader
+	layers func(ctx context.Context, layer int, off int64, p []byte) error
 	total  int64
 	err    error
 }
