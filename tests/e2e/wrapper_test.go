@@ -151,7 +151,7 @@ var mounted = []string{
 var converted = []string{
 	`singularity exec --fakeroot $IMAGE id -u`,
 	`singularity exec --writable $IMAGE true 2>&1 | grep ^muster: >&2; exit $PIPESTATUS`,
-	`singularity test $IMAGE`,
+	`set -o pipefail; singularity test $IMAGE | grep -ci "no test"`, // in other words
 	`MUSTER_STORE_DIR=/proc/none singularity exec $IMAGE sh -c 'echo once >>runs'`,
 	`MUSTER_STORE_DIR=/proc/none singularity pull a.sif $IMAGE`,
 }

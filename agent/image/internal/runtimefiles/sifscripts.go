@@ -95,7 +95,7 @@ var actions = []struct{ name, command string }{
 	{"run", `exec /.singularity.d/runscript "$@"`},
 	{"shell", `exec "${SINGULARITY_SHELL:-/bin/sh}" "$@"`},
 	{"start", `exec /.singularity.d/startscript "$@"`},
-	{"test", `! test -x /.singularity.d/test || exec /.singularity.d/test "$@"`},
+	{"test", `! test -x /.singularity.d/test || exec /.singularity.d/test "$@"; echo 'The image has no test script.'`},
 }
 
 const loadEnvironment = "for muster_file in /.singularity.d/env/*.sh; do . \"$muster_file\"; done\n"

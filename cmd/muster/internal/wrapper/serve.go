@@ -48,6 +48,7 @@ func Serve(ctx context.Context, opener open.Opener, argument string, p tree.Pres
 		notes = io.Discard
 	}
 	s.opener.Blobs = s.Source.Entry.Cache.Blobs()
+	s.opener.StagedOnly = !isRemote(s.Source.URI) // the real program is better off with a file that is not shared
 	var storeErr error
 	s.store, storeErr = opener.Config.OpenStore()
 	request := container.Request{Image: s.Source.URI, Open: func(opening context.Context) (*image.Image, io.Closer, error) {
