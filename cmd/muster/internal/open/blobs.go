@@ -7,7 +7,9 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"sync"
 
+	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -18,13 +20,33 @@ const maxManifest = 4 << 20
 // localFirst is a repository that prefers the files of a directory, which are named by their SHA-256 in hex.
 type localFirst struct {
 	origin.Repository
-	dir string
+	dir      string
+	rejected *sync.Map // digests whose files are not used any more
+}
+
+// withBlobs makes a registry's repository prefer p.Blobs.
+func (p Opener) withBlobs(repo origin.Repository) origin.Repository {
+	if p.Blobs == "" || repo.Reference().IsLocal() {
+		return repo
+	}
+	return localFirst{repo, p.Blobs, new(sync.Map)}
+}
+
+// Reject implements fetch.Rejecter.
+func (l localFirst) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
+	l.rejected.Store(d, true)
+	if remote, ok := l.Repository.(fetch.Rejecter); ok {
+		remote.Reject(d, r, cause)
+	}
 }
 
 func (l localFirst) open(digest string) (*os.File, error) {
 	d, err := ztoc.ParseDigest(digest)
 	if err != nil {
 		return nil, err
+	}
+	if _, rejected := l.rejected.Load(d); rejected {
+		return nil, ztoc.ErrMismatch
 	}
 	return os.Open(filepath.Join(l.dir, d.Hex()))
 }

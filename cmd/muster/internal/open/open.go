@@ -25,7 +25,7 @@ type Opener struct {
 	Config   *config.Config
 	Version  string
 	ExitCode func(error) int
-	// Blobs may name a directory of layers, each named by its SHA-256 in hex. A direct pull does not download those.
+	// Blobs may name a directory of layers, each named by its SHA-256 in hex. Only an agent downloads those.
 	Blobs string
 	// StagedOnly makes Open fail where it would open the image directly.
 	StagedOnly bool
@@ -130,10 +130,10 @@ func (p Opener) repository(ref origin.Reference) (origin.Repository, error) {
 		return nil, err
 	}
 	repo, err := c.Repository(ref)
-	if err != nil || p.Blobs == "" {
-		return repo, err
+	if err != nil {
+		return nil, err
 	}
-	return localFirst{repo, p.Blobs}, nil
+	return p.withBlobs(repo), nil
 }
 
 // UsesAgent reports whether Open would ask the node's agent for an image from a registry.

@@ -6,6 +6,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 )
 
@@ -22,7 +23,14 @@ func (p Opener) withSettings(o image.Options) image.Options {
 
 // memberOptions configures a swarm in this process like a direct pull with o.
 func (p Opener) memberOptions(o image.Options) (agent.MemberOptions, error) {
-	repository, err := registries.ForMember(*p.Config, p.Version)
+	open, err := registries.ForMember(*p.Config, p.Version)
+	repository := func(ref string, secret map[string]string) (origin.Repository, error) {
+		repo, err := open(ref, secret)
+		if err != nil {
+			return nil, err
+		}
+		return p.withBlobs(repo), nil
+	}
 	return agent.MemberOptions{
 		Store: o.Store, Repository: repository, SpanSize: o.SpanSize, NoIndex: o.NoIndex, Tool: o.Tool,
 		Trust: agent.Trust(p.Config.Index.Trust), Patience: p.Config.Origin.Patience, ExitCode: p.ExitCode, Log: debugOnly(o.Log),

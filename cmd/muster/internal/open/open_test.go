@@ -1,0 +1,80 @@
+package open
+
+import (
+	"errors"
+	"io"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
+	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/tests/registry"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+func newOpener(t *testing.T) Opener {
+	dir, cfg := t.TempDir(), config.Default()
+	t.Setenv("XDG_CONFIG_HOME", dir)
+	t.Setenv("XDG_STATE_HOME", dir)
+	cfg.Store.Dir, cfg.Agent.Socket = dir+"/store", dir+"/none"
+	return Opener{Config: &cfg}
+}
+
+func TestStagedOnlyNeverOpensDirectly(t *testing.T) {
+	if testing.Short() {
+		t.Skip("waits for an absent node")
+	}
+	p, dir, nodes := newOpener(t), t.TempDir(), []string{"127.0.0.1", "127.0.0.2"}
+	p.StagedOnly = true
+	expect := func(step string, want error) {
+		t.Helper()
+		l := &launch.Launch{Job: "job", Step: step, Nodes: nodes, Self: nodes[0]}
+		if _, err := p.Open(t.Context(), l, dir, image.Options{}); !errors.Is(err, want) {
+			t.Fatalf("step %s: got %v, want %v", step, err, want)
+		}
+	}
+	expect("1", jobswarm.ErrNoPeers)
+	expect("1", errAlone)
+	p.Config.Network.Data = []string{"absent0"} // another attempt to join would fail on this
+	expect("2", jobswarm.ErrNoPeers)
+	p.Config.Run.Share = false
+	expect("3", errSharingOff)
+}
+
+func TestMembersPreferLocalBlobs(t *testing.T) {
+	p, dir, layer := newOpener(t), t.TempDir(), images.Layer(images.File("file", "content"))
+	server, err := registry.Start(dir+"/registry", registry.Options{})
+	must(t, err)
+	defer server.Close()
+	must(t, images.WriteLayout(dir+"/app", layer))
+	_, err = registry.Push(t.Context(), server.Addr+"/app", dir+"/app", "")
+	must(t, err)
+	d := ztoc.Digest(layer.Descriptor.Digest)
+	p.Blobs = t.TempDir()
+	must(t, os.WriteFile(filepath.Join(p.Blobs, d.Hex()), []byte("local"), 0o644))
+	member, err := p.memberOptions(p.withSettings(image.Options{}))
+	must(t, err)
+	repo, err := member.Repository(server.Addr+"/app", nil)
+	must(t, err)
+	read := func(repo origin.Repository) []byte {
+		body, err := repo.Blob(t.Context(), d, ztoc.Range{})
+		must(t, err)
+		defer body.Close()
+		b, err := io.ReadAll(body)
+		must(t, err)
+		return b
+	}
+	if string(read(repo)) != "local" {
+		t.Fatal("the layer was downloaded")
+	}
+	repo.(fetch.Rejecter).Reject(d, ztoc.Range{}, ztoc.ErrMismatch)
+	if ztoc.DigestOf(read(repo)) != d {
+		t.Error("a rejected file is still used")
+	}
+}
