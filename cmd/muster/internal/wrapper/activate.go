@@ -1,6 +1,7 @@
 package wrapper
 
 import (
+	_ "embed"
 	"errors"
 	"fmt"
 	"os"
@@ -12,24 +13,17 @@ import (
 	"github.com/google/renameio/v2"
 )
 
-// moduleHook is a site configuration for Environment Modules, which has no priorities in PATH. It finds the links
-// beside itself.
-const moduleHook = `# Written by 'muster activate'. Keeps this directory first in PATH when modules change it.
-set ::musterLinks [file dirname [file normalize [info script]]]
-proc musterKeepFirst {args} {
-    set dirs [split $::env(PATH) :]
-    if {[lsearch -exact $dirs $::musterLinks] > 0} {
-        set ::env(PATH) [join [linsert [lsearch -all -inline -not -exact $dirs $::musterLinks] 0 $::musterLinks] :]
-    }
-}
-catch {trace add execution renderSettings enter musterKeepFirst}
-if {[info exists ::env(MUSTER_MODULES_SITECONFIG)] && [file readable $::env(MUSTER_MODULES_SITECONFIG)]} {
-    source $::env(MUSTER_MODULES_SITECONFIG)
-}
-`
+// The hooks of the module systems find the links beside themselves.
+var (
+	//go:embed hooks/siteconfig.tcl
+	moduleHook string
+	//go:embed hooks/SitePackage.lua
+	lmodHook string
+)
 
 const (
 	moduleHookName = "siteconfig.tcl"
+	lmodHookName   = "SitePackage.lua"
 	lmodPriority   = 1000 // Lmod stores that of a prepended entry as a negative number
 )
 
@@ -56,8 +50,10 @@ func WriteLinks(dir, muster string) error {
 		}
 	}
 	var errs []error
-	if text, _ := os.ReadFile(filepath.Join(dir, moduleHookName)); string(text) != moduleHook {
-		errs = append(errs, renameio.WriteFile(filepath.Join(dir, moduleHookName), []byte(moduleHook), 0o644, renameio.WithTempDir(dir)))
+	for name, hook := range map[string]string{moduleHookName: moduleHook, lmodHookName: lmodHook} {
+		if text, _ := os.ReadFile(filepath.Join(dir, name)); string(text) != hook {
+			errs = append(errs, renameio.WriteFile(filepath.Join(dir, name), []byte(hook), 0o644, renameio.WithTempDir(dir)))
+		}
 	}
 	for _, name := range programNames {
 		if target, _ := os.Readlink(filepath.Join(dir, name)); target != muster {
@@ -76,23 +72,29 @@ func isSpecial(r rune) bool {
 	return !unicode.IsLetter(r) && !unicode.IsDigit(r) && !strings.ContainsRune("/._-+@,", r)
 }
 
-// Script returns POSIX shell commands that put the directory of WriteLinks first in PATH, and keep it there when modules are loaded. Running
-// them twice changes nothing more.
+// Script returns POSIX shell commands that keep the directory of WriteLinks first in PATH while a real program is in it.
+// Without one, "command -v apptainer || module load apptainer" must not find a link. Running them twice changes nothing more.
 func Script(dir string) string {
 	return fmt.Sprintf(`muster_links=%s
-case $PATH in "$muster_links":*) ;; *) PATH=$muster_links:$PATH ;; esac
-case ":${__LMOD_Priority_PATH:-}" in *[:\;]"$muster_links":*) ;; *)
-	__LMOD_Priority_PATH="$muster_links:-%d${__LMOD_Priority_PATH:+;$__LMOD_Priority_PATH}" ;;
+if (unalias -a; unset -f apptainer singularity; command -v apptainer || command -v singularity) >/dev/null 2>&1; then
+	case $PATH in "$muster_links":*) ;; *) export PATH="$muster_links:$PATH" ;; esac
+	case ":${__LMOD_Priority_PATH:-}" in *[:\;]"$muster_links":*) ;; *)
+		export __LMOD_Priority_PATH="$muster_links:-%d${__LMOD_Priority_PATH:+;$__LMOD_Priority_PATH}" ;;
+	esac
+fi
+case ":${LMOD_PACKAGE_PATH:-}" in *:"$muster_links") ;; *)
+	export LMOD_PACKAGE_PATH="${LMOD_PACKAGE_PATH:+$LMOD_PACKAGE_PATH:}$muster_links" ;;
 esac
 if test -n "${MODULES_SITECONFIG:-}" && ! test -e "${MODULES_SITECONFIG%%/*}/%s"; then
 	export MUSTER_MODULES_SITECONFIG="$MODULES_SITECONFIG"
 fi
-export PATH __LMOD_Priority_PATH MODULES_SITECONFIG="$muster_links/%s"
+export MODULES_SITECONFIG="$muster_links/%s"
 unset muster_links
 `, dir, lmodPriority, marker, moduleHookName)
 }
 
-// Modulefile returns a Tcl module file, for Lmod and Environment Modules, that has the effect of Script.
+// Modulefile returns a Tcl module file, for Lmod and Environment Modules, that keeps the directory of WriteLinks first in
+// PATH. It adds it even without a real program, which the same command may load before any hook is in effect.
 func Modulefile(dir string) string {
 	return fmt.Sprintf(`#%%Module
 module-whatis "Starts Apptainer and Singularity containers through muster"

@@ -86,10 +86,13 @@ func TestScriptIsIdempotent(t *testing.T) {
 	if err := WriteLinks(dir, "/bin/sh"); err != nil {
 		t.Fatal(err)
 	}
-	cmd := exec.Command("/bin/sh", "-euc", Script(dir)+Script(dir)+`echo "$PATH|$__LMOD_Priority_PATH|$MUSTER_MODULES_SITECONFIG"`)
-	cmd.Env = []string{"PATH=/bin", "__LMOD_Priority_PATH=/site:-5", "MODULES_SITECONFIG=/site/own.tcl"}
+	real := t.TempDir()
+	write(t, real+"/singularity", "")
+	show := `echo "$PATH|$__LMOD_Priority_PATH|$MUSTER_MODULES_SITECONFIG|$LMOD_PACKAGE_PATH"`
+	cmd := exec.Command("/bin/sh", "-euc", Script(dir)+Script(dir)+show)
+	cmd.Env = []string{"PATH=" + real, "__LMOD_Priority_PATH=/site:-5", "MODULES_SITECONFIG=/site/own.tcl", "LMOD_PACKAGE_PATH=/site"}
 	out, err := cmd.CombinedOutput()
-	if want := dir + ":/bin|" + dir + ":-1000;/site:-5|/site/own.tcl\n"; err != nil || string(out) != want {
+	if want := dir + ":" + real + "|" + dir + ":-1000;/site:-5|/site/own.tcl|/site:" + dir + "\n"; err != nil || string(out) != want {
 		t.Errorf("%v: %s", err, out)
 	}
 }
