@@ -33,6 +33,8 @@ var (
 // listenTries is how many ports a member tries.
 const listenTries = 8
 
+var startMember = agent.Join
+
 // Options say with whom a node shares.
 type Options struct {
 	Launch   launch.Launch
@@ -115,7 +117,7 @@ func (j Options) listen(secret []byte, ports *portSet) (m *agent.Member, port ui
 			return nil, 0, errors.New("all ports are reserved")
 		}
 		o.Listen = fmt.Sprint(":", port)
-		m, err = agent.Join(o)
+		m, err = startMember(o)
 		if !errors.Is(err, syscall.EADDRINUSE) {
 			break
 		}

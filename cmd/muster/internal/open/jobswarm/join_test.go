@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
-	"os"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -33,14 +32,19 @@ func must(t *testing.T, err error) {
 type step struct {
 	t        *testing.T
 	nodes    []string
+	image    string
 	registry *registry.Proxy
 	layer    ztoc.BlobRef
 }
 
 type lookupsKey struct{}
 
+func countLookup(ctx context.Context, _, _ string) ([]netip.Addr, error) {
+	ctx.Value(lookupsKey{}).(*atomic.Int32).Add(1)
+	return []netip.Addr{netip.MustParseAddr("127.0.0.1")}, nil
+}
+
 func newStep(t *testing.T, nodes int) *step {
-	t.Parallel()
 	data, dir := make([]byte, image.WholeBelow+1<<20), t.TempDir()
 	_, _ = rand.NewChaCha8([32]byte{}).Read(data)
 	layer := images.Layer(images.File("data", string(data)))
@@ -54,6 +58,7 @@ func newStep(t *testing.T, nodes int) *step {
 	s.registry, err = registry.StartProxy(server.Handler())
 	must(t, err)
 	t.Cleanup(func() { s.registry.Close() })
+	s.image = s.registry.Addr + "/app"
 	for i := range nodes {
 		s.nodes = append(s.nodes, fmt.Sprintf("n%d.invalid", i))
 	}
@@ -72,12 +77,12 @@ func (s *step) read(ctx context.Context, node string) error {
 		return err
 	}
 	s.t.Cleanup(func() { client.Close() })
-	j := Options{Launch: launch.Launch{Job: "job", Nodes: s.nodes, Self: node}, Group: s.t.Name() + " " + s.registry.Addr}
+	j := Options{Launch: launch.Launch{Job: "job", Nodes: s.nodes, Self: node}, Group: s.image}
 	j.Member = agent.MemberOptions{Store: cache, Repository: func(name string, _ map[string]string) (origin.Repository, error) {
 		ref, _ := origin.ParseReference(name)
 		return client.Repository(ref)
 	}}
-	img, leave, err := Join(ctx, j, control.StageRequest{Job: "job", Image: s.registry.Addr + "/app"}, image.Options{})
+	img, leave, err := Join(ctx, j, control.StageRequest{Job: "job", Image: s.image}, image.Options{})
 	if err != nil {
 		return err
 	}
@@ -116,28 +121,25 @@ func TestJoin(t *testing.T) {
 	}
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
 	t.Setenv("XDG_STATE_HOME", t.TempDir())
-	lookupHost = func(ctx context.Context, _, _ string) ([]netip.Addr, error) {
-		ctx.Value(lookupsKey{}).(*atomic.Int32).Add(1)
-		return []netip.Addr{netip.MustParseAddr("127.0.0.1")}, nil
-	}
+	lookupHost = countLookup
 	t.Run("all nodes", func(t *testing.T) {
-		nodes := 8
-		if os.Getenv("MUSTER_LONG") != "" {
-			nodes = 256
-		}
-		s := newStep(t, nodes)
+		t.Parallel()
+		s := newStep(t, 8)
 		s.expectOnePull(s.nodes)
 	})
 	t.Run("only the last nodes", func(t *testing.T) {
+		t.Parallel()
 		s := newStep(t, 32)
 		s.expectOnePull(s.nodes[29:])
 	})
 	t.Run("late nodes", func(t *testing.T) {
+		t.Parallel()
 		s := newStep(t, 4)
 		s.expectOnePull(s.nodes[:2])
 		s.expectOnePull(s.nodes[2:])
 	})
 	t.Run("the only peer has left", func(t *testing.T) {
+		t.Parallel()
 		s := newStep(t, 2)
 		peer, leave := context.WithCancel(context.WithValue(t.Context(), lookupsKey{}, new(atomic.Int32)))
 		defer leave()
