@@ -58,7 +58,13 @@ func (s *stage) softwareIn(dir string, host *os.File, named func() []string) (al
 	}
 	sweepPlaceholders(host, files)
 	here := hiddenDir{path: dir, host: host}
-	for _, file := range s.neededSoftware(named(), files, host) {
+	needed := s.neededSoftware(named(), files, host)
+	for _, file := range files {
+		if slices.Contains(named(), file) && !slices.Contains(needed, file) && s.imageMode(file).IsRegular() && !userHas(host, path.Base(file)) {
+			fmt.Fprintf(os.Stderr, "muster: your %s hides the image's %s\n", dir, path.Base(file))
+		}
+	}
+	for _, file := range needed {
 		if source, err := beneath(s.root, file, missingFails); err == nil {
 			here.entries = append(here.entries, hiddenEntry{file, source, s.imageMode(file).IsDir()})
 		}

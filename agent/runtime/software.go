@@ -27,7 +27,11 @@ var (
 // with the given paths needs. Entries without code are left out, because their names may be meant for results.
 func (s *stage) neededSoftware(paths, files []string, host *os.File) []string {
 	files = slices.DeleteFunc(slices.Clone(files), func(file string) bool {
-		return userHas(host, path.Base(file)) || s.imageMode(file).IsRegular() && !s.isCode(file)
+		if userHas(host, path.Base(file)) {
+			return true
+		}
+		isNamedConfig := slices.Contains(paths, file) && slices.Contains(configExtensions, path.Ext(file))
+		return s.imageMode(file).IsRegular() && !s.isCode(file) && !isNamedConfig
 	})
 	isNamed := func(file string) bool {
 		return slices.ContainsFunc(paths, func(p string) bool {

@@ -96,7 +96,7 @@ func oddImage(t *testing.T, rng *rand.Rand, seed uint64) images.Image {
 
 // TestConversionMatchesApptainer runs generated images from Apptainer's SIF, from muster's, and behind the wrapper.
 func TestConversionMatchesApptainer(t *testing.T) {
-	varying := regexp.MustCompile(`(?m)^(_|MUSTER_APPTAINER|MODULES_SITECONFIG|__LMOD_\w+|(APPTAINER|SINGULARITY)_(CONTAINER|NAME|CACHEDIR))=.*\n`)
+	varying := regexp.MustCompile(`(?m)^(_|MUSTER_APPTAINER|MODULES_SITECONFIG|LMOD_PACKAGE_PATH|__LMOD_\w+|(APPTAINER|SINGULARITY)_(CONTAINER|NAME|CACHEDIR))=.*\n`)
 	for seed := range *conversionSeeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()

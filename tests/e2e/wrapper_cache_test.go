@@ -4,6 +4,7 @@ import (
 	"flag"
 	"fmt"
 	"math/rand/v2"
+	"net/http"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -11,6 +12,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/registry"
 )
 
@@ -107,16 +109,32 @@ func TestCacheIsCleanedDuringConversion(t *testing.T) {
 		s.download(`test -z "$(find $APPTAINER_CACHEDIR/cache ! -type d)"`, "")
 		s.expectNoLayers()
 	}
-	s.download(activate+"mkdir $HOME/job; APPTAINER_CACHEDIR=$HOME/job "+readData+"; rm -rf $HOME/job", "is mounted on")
+	s.download(activate+"mkdir $HOME/job; APPTAINER_CACHEDIR=$HOME/job "+readData+"; mv $HOME/job gone; rm -rf gone || rm -rf gone", "is mounted on")
 	s.download("test ! -e $HOME/job", "")
 	s.expectNoLayers()
 }
 
-func TestCachedSIFRunsDuringOutage(t *testing.T) {
-	s := newCacheSite(t, coreutilsImage(t))
-	s.download(activate+readData, "is mounted on")
-	s.proxy.Close()
-	s.download(activate+"MUSTER_STORE_DIR=$HOME/node2 "+readData, "registry is unavailable.*in the image")
+// muster's own cache has an older version of the tag.
+func TestWrapperDuringOutage(t *testing.T) {
+	base, err := toolboxLayer()
+	if err != nil {
+		t.Fatal(err)
+	}
+	push := func(version string) string {
+		return made(t, "wrapper-outage", images.Image{Layers: []images.Blob{base, images.Layer(images.File("opt/data", version))}})
+	}
+	s := newCacheSite(t, push("version 1"))
+	s.download(activate+"APPTAINER_CACHEDIR=/proc/none "+readData, "is mounted on.*version 1")
+	push("version 2")
+	down := registry.Answer(http.StatusServiceUnavailable, "down")
+	s.proxy.Inject(registry.Match{Kind: registry.Manifest, Method: http.MethodGet}, 0, down)
+	if r, _ := s.measure(s.dir, activate+"MUSTER_ORIGIN_RESOLVE_PATIENCE=3s "+readData); r.code == 0 && !strings.Contains(r.stderr, "using the cached version") {
+		t.Errorf("the old version runs without a warning: %+v", r)
+	}
+	s.proxy.Clear()
+	s.download(activate+"apptainer pull a.sif $IMAGE", "is written to")
+	s.proxy.Inject(registry.Match{}, 0, down)
+	s.download(activate+readData, "using the cached version.*version 2")
 }
 
 func TestArrayTasksConvertOnce(t *testing.T) {
@@ -166,7 +184,7 @@ func TestWrapperIsNeverWorse(t *testing.T) {
 		"apptainer pull $IMAGE", "apptainer pull a.sif $IMAGE; apptainer pull a.sif $IMAGE", "apptainer build a.sif $IMAGE; apptainer run a.sif",
 		off + "apptainer run $IMAGE",
 	}
-	own := regexp.MustCompile(`(?m)^(_|IMAGE|MUSTER_\w+|MODULES_SITECONFIG|__LMOD_\w+|(APPTAINER|SINGULARITY)_(CONTAINER|NAME))=.*\n`)
+	own := regexp.MustCompile(`(?m)^(_|IMAGE|MUSTER_\w+|MODULES_SITECONFIG|LMOD_PACKAGE_PATH|__LMOD_\w+|(APPTAINER|SINGULARITY)_(CONTAINER|NAME))=.*\n`)
 	for seed := range *wrapperSeeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()

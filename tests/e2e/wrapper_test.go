@@ -104,7 +104,7 @@ func outcome(t *testing.T, dir string, r result) string {
 }
 
 const (
-	showEnv   = `env | sort | grep -Ev '^(_|MUSTER_APPTAINER|MODULES_SITECONFIG|__LMOD_Priority_PATH|IMAGE_ARG|(APPTAINER|SINGULARITY)_(CONTAINER|NAME|CACHEDIR))='`
+	showEnv   = `env | sort | grep -Ev '^(_|MUSTER_APPTAINER|MODULES_SITECONFIG|LMOD_PACKAGE_PATH|__LMOD_Priority_PATH|IMAGE_ARG|(APPTAINER|SINGULARITY)_(CONTAINER|NAME|CACHEDIR))='`
 	showFiles = `sh -c 'stat -c "%n %A %u %s" /opt/* /bin/sh /singularity; cat /opt/link; grep -c end /opt/zeros'`
 )
 

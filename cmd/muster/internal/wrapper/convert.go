@@ -37,6 +37,8 @@ const sifMode, pulledMode = 0o755, 0o777
 // backgroundLimits leave a job its cores and its memory.
 var backgroundLimits = apptainer.Limits{Cores: 2, Memory: 128 << 20}
 
+var errLockLost = errors.New("the conversion has lost its lock")
+
 // A conversion is the argument of ConvertCommand. It has a process of its own, so that no failure, not even a lack of
 // memory, keeps the real program from running or ends a mount.
 type conversion struct {
@@ -64,6 +66,9 @@ func (c *call) cachedSIF(ctx context.Context, s source) (string, error) {
 	if s.Entry.Find() == "" {
 		err = c.fill(ctx, s)
 	}
+	if errors.Is(err, errLockLost) { // it was suspended, and another task has taken over
+		err = c.fill(ctx, s)
+	}
 	file := s.Entry.Find()
 	if file == "" {
 		return "", cmp.Or(err, errors.New("the cache has been cleaned"))
@@ -86,8 +91,15 @@ func (c *call) fill(ctx context.Context, s source) error {
 	if err := os.WriteFile(file, nil, sifMode); err != nil {
 		return err
 	}
-	if err := c.convert(lock.Context(), s, file); err != nil {
+	err = c.convert(lock.Context(), s, file)
+	if !lock.IsHeld() {
+		return errLockLost
+	}
+	if err != nil {
 		return err
+	}
+	if s.Entry.WasInterrupted() {
+		_ = c.dropAllLayers() // of the mount that was killed, if that was on this node
 	}
 	return lock.Commit(file)
 }

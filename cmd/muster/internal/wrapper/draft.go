@@ -12,7 +12,7 @@ import (
 )
 
 // A draft is a directory that holds a SIF and its image's new blobs until all are complete. Its files are created first
-// and then written in place. So a conversion in the background adds no name to a directory that a script is deleting.
+// and then written in place. So until it ends, a background conversion adds no name to a cache that a script may be deleting.
 type draft string
 
 func (d draft) sif() string { return filepath.Join(string(d), "image.sif") }

@@ -2,6 +2,7 @@ package wrapper
 
 import (
 	"context"
+	"errors"
 	"io"
 	"log/slog"
 	"os"
@@ -26,6 +27,8 @@ type view struct {
 	Name     string // of the mount point, which the container sees
 	Discard  bool   // the user wants no copy of the image to stay
 	Progress bool
+	// StagedOnly says that a mount is of use only if other nodes or the agent share the image.
+	StagedOnly bool
 }
 
 // A server provides a view to the wrappers of one launch on a node.
@@ -48,7 +51,7 @@ func Serve(ctx context.Context, opener open.Opener, argument string, p tree.Pres
 		notes = io.Discard
 	}
 	s.opener.Blobs = s.Source.Entry.Cache.Blobs()
-	s.opener.StagedOnly = !isRemote(s.Source.URI) // the real program is better off with a file that is not shared
+	s.opener.StagedOnly = s.StagedOnly
 	var storeErr error
 	s.store, storeErr = opener.Config.OpenStore()
 	request := container.Request{Image: s.Source.URI, Open: func(opening context.Context) (*image.Image, io.Closer, error) {
@@ -92,6 +95,9 @@ func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Wr
 	if err != nil {
 		return nil, err
 	}
+	if s.Source.hasEntry() && !s.Source.matches(img.Resolved) { // during an outage, muster's cache may give an older one
+		return nil, errors.Join(errors.New("the image is not the version that the registry has named"), img.Close())
+	}
 	s.manifest = img.Resolved.Digest
 	if !known {
 		markLayers(s.store, s.manifest)
@@ -101,7 +107,7 @@ func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Wr
 
 // prepareConversion runs before the container starts, so that the script's next command finds the lock and the files.
 func (s *server) prepareConversion(ctx context.Context, img *image.Image) {
-	if !s.Source.hasEntry() || !s.Source.matches(img.Resolved) {
+	if !s.Source.hasEntry() {
 		return
 	}
 	lock, err := s.Source.Entry.TryLock(ctx)

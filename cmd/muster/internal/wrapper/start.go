@@ -24,7 +24,7 @@ var mountOptions = []string{"writable", "fakeroot", "unsquash", "sharens", "pass
 // start executes the real program on an image from a registry. It returns only if that is not possible.
 func (c *call) start(ctx context.Context) error {
 	cache, lookup := c.openCache(), ctx
-	if cache.Last(c.ImageArg()).Find() != "" || c.mayMountOffline() {
+	if cache.Last(c.ImageArg()).Find() != "" || c.hasPeers() || c.isInStore() {
 		var cancel context.CancelFunc
 		lookup, cancel = origin.FailFast(ctx)
 		defer cancel()
@@ -37,7 +37,7 @@ func (c *call) start(ctx context.Context) error {
 		return err
 	}
 	if s.Entry.Find() == "" {
-		err := c.startLazily(ctx, s)
+		err := c.startLazily(ctx, c.viewOf(s))
 		if !s.hasEntry() {
 			return err
 		}
@@ -51,14 +51,12 @@ func (c *call) start(ctx context.Context) error {
 	return c.execReal(c.WithImage(file)) // with the URI, it would ask the registry again
 }
 
-// mayMountOffline reports whether the agent, the job's other nodes or muster's cache may have the image.
-func (c *call) mayMountOffline() bool {
-	if c.checkMountable() != nil {
-		return false
-	}
-	if c.opener.UsesAgent() || launch.IsParallel() {
-		return true
-	}
+// hasPeers reports whether the agent or the job's other nodes could provide the image.
+func (c *call) hasPeers() bool {
+	return c.checkMountable() == nil && (c.opener.UsesAgent() || launch.IsParallel())
+}
+
+func (c *call) isInStore() bool {
 	st, err := c.opener.Config.OpenStore()
 	if err != nil {
 		return false
@@ -67,24 +65,30 @@ func (c *call) mayMountOffline() bool {
 	return hasImage(st, c.ImageArg())
 }
 
-// startOffline prefers a mount, because other nodes may reach the registry, and all should run the same version.
+// startOffline prefers the peers, because they may reach the registry, and all should run the same version.
 func (c *call) startOffline(ctx context.Context, s source, cache apptainer.Cache) (err error) {
-	if c.mayMountOffline() {
-		err = c.startLazily(ctx, s)
+	s.Entry.Cache = cache // for its layers
+	if c.hasPeers() {
+		v := c.viewOf(s)
+		v.StagedOnly = true
+		err = c.startLazily(ctx, v)
 	}
 	file := cache.Last(s.URI).Find()
-	if file == "" {
+	if file == "" && !c.isInStore() {
 		return err
 	}
 	if !c.isSet("silent") {
 		fmt.Fprintf(os.Stderr, "muster: the registry is unavailable; using the cached version of %s\n", s.URI)
+	}
+	if file == "" {
+		return c.startLazily(ctx, c.viewOf(s))
 	}
 	return c.execReal(c.WithImage(file))
 }
 
 // startLazily mounts an image that is not cached. A job may end before its image is converted, so without an agent only
 // the first one may do that. Otherwise each short job on a new node would download the image again.
-func (c *call) startLazily(ctx context.Context, s source) error {
+func (c *call) startLazily(ctx context.Context, v view) error {
 	if err := c.checkMountable(); err != nil {
 		return err
 	}
@@ -92,11 +96,11 @@ func (c *call) startLazily(ctx context.Context, s source) error {
 	if err != nil {
 		return err
 	}
-	if s.hasEntry() && !c.opener.UsesAgent() && (!s.Entry.IsFirst(downloader(dir)) || s.Entry.WasInterrupted()) {
+	if s := v.Source; s.hasEntry() && !c.opener.UsesAgent() && (!s.Entry.IsFirst(downloader(dir)) || s.Entry.WasInterrupted()) {
 		return errors.New("another job has asked for the image before")
 	}
 	c.announce("fetching")
-	return c.mount(ctx, c.viewOf(s))
+	return c.mount(ctx, v)
 }
 
 // downloader is equal for the tasks that would share one download: those of a parallel launch, or else those with one cache.
@@ -130,7 +134,7 @@ func (c *call) startShared(ctx context.Context, file string) error {
 	if _, err := storeOnDisk(c.opener.Config); err != nil {
 		return err
 	}
-	return c.mount(ctx, view{Source: source{URI: file}, Name: filepath.Base(file)})
+	return c.mount(ctx, view{Source: source{URI: file}, Name: filepath.Base(file), StagedOnly: true})
 }
 
 func checkParallel() error {

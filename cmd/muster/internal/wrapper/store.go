@@ -64,6 +64,10 @@ func (c *call) prepareClean(ctx context.Context) error {
 	if cache := c.openCache(); cache != "" {
 		cache.StopConversions()
 	}
+	return c.dropAllLayers()
+}
+
+func (c *call) dropAllLayers() error {
 	st, err := c.opener.Config.OpenStore()
 	if err != nil {
 		return err

@@ -181,7 +181,7 @@ func (l *Lock) Context() context.Context { return l.ctx }
 
 func (l *Lock) beat() {
 	defer l.stop()
-	for l.isHeld() {
+	for l.IsHeld() {
 		_ = unix.Utimes(l.attempt.Name(), nil)
 		select {
 		case <-l.ctx.Done():
@@ -191,8 +191,8 @@ func (l *Lock) beat() {
 	}
 }
 
-// isHeld reports whether this attempt still exists, and is the last.
-func (l *Lock) isHeld() bool {
+// IsHeld reports whether this attempt still exists, and is the last.
+func (l *Lock) IsHeld() bool {
 	mine, _ := l.attempt.Stat()
 	last, _ := freshStat(l.entry.attemptDir(l.entry.attempts()))
 	return os.SameFile(mine, last)
@@ -214,7 +214,7 @@ func (l *Lock) Release() {
 	l.stop()
 	l.beating.Wait()
 	_ = os.RemoveAll(l.Dir)
-	if l.isHeld() {
+	if l.IsHeld() {
 		_ = os.Chtimes(l.attempt.Name(), time.Time{}, time.Unix(1, 0))
 	}
 	_ = l.attempt.Close()
@@ -222,7 +222,7 @@ func (l *Lock) Release() {
 
 // Finish gives the waiting tasks ErrFinished, so that they do not repeat a failure one after another.
 func (l *Lock) Finish() {
-	if l.isHeld() {
+	if l.IsHeld() {
 		_ = os.RemoveAll(l.entry.workDir())
 	}
 	l.Release()
