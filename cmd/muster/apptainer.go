@@ -10,6 +10,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"strings"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
@@ -84,28 +85,39 @@ func (a *app) pullCommand() *cobra.Command {
 	var platform string
 	var force bool
 	c := &cobra.Command{
-		Use:   "pull IMAGE FILE",
+		Use:   "pull IMAGE [FILE]",
 		Short: "convert an image to a SIF file, on all cores",
 		Long: `Writes IMAGE to FILE as a compressed SIF, which Apptainer and Singularity run without muster. Unless root writes
-it, root owns all of its files.`,
-		Args: arguments(cobra.ExactArgs(2)),
+it, root owns all of its files. FILE is NAME_TAG.sif by default. Apptainer's order, FILE docker://IMAGE, works too.`,
+		Args: arguments(cobra.RangeArgs(1, 2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			info, err := os.Lstat(args[1])
+			ref, file := pullArguments(args)
+			info, err := os.Lstat(file)
 			switch {
 			case errors.Is(err, fs.ErrNotExist):
 			case err != nil:
 				return usage(err)
 			case !info.Mode().IsRegular():
-				return usagef("%s is not a regular file", args[1])
+				return usagef("%s is not a regular file", file)
 			case !force:
-				return usagef("%s exists; --force replaces it", args[1])
+				return usagef("%s exists; --force replaces it", file)
 			}
-			return a.pull(cmd.Context(), args[0], args[1], platform)
+			return a.pull(cmd.Context(), ref, file, platform)
 		},
 	}
 	c.Flags().StringVar(&platform, "platform", "", "platform of the image, such as linux/arm64; default this machine's")
 	c.Flags().BoolVarP(&force, "force", "F", false, "replace FILE if it exists")
 	return c
+}
+
+func pullArguments(args []string) (ref, file string) {
+	switch {
+	case len(args) == 1:
+		return args[0], wrapper.DefaultFileName(args[0])
+	case strings.Contains(args[1], "://"):
+		return args[1], args[0]
+	}
+	return args[0], args[1]
 }
 
 func (a *app) pull(ctx context.Context, ref, file, platform string) error {

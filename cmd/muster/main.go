@@ -132,6 +132,7 @@ Flags override MUSTER_* environment variables, which override /etc/muster/agent.
 	group("Called by other programs", a.hookCommand(), a.importerCommand(), a.kubernetesCommand(), a.serveViewCommand(),
 		a.convertCommand())
 	root.AddCommand(a.versionCommand(), manCommand(), exitCodesTopic(), configTopic())
+	suggestCommands(root)
 	units.ExtendDurationFlags(root)
 	return root
 }

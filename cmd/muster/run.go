@@ -56,7 +56,7 @@ By default the runtime is the first one installed of
 	}
 	// What comes after IMAGE belongs to the command.
 	c.Flags().SetInterspersed(false)
-	c.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return failedRun(usage(err)) })
+	c.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return failedRun(usage(suggestRunFlag(err))) })
 	f.add(c)
 	fl := c.Flags()
 	fl.StringArrayVarP(&r.Binds, "bind", "b", nil, "bind-mount host files or directories: SRC[:DST[:FLAGS]],…")

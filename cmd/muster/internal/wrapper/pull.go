@@ -125,7 +125,7 @@ func (o options) outputFile() (string, error) {
 	}
 	file := o.Output
 	if o.Verb == "pull" {
-		file = filepath.Join(o.value("dir"), cmp.Or(o.value("name"), file, defaultFileName(o.ImageArg())))
+		file = filepath.Join(o.value("dir"), cmp.Or(o.value("name"), file, DefaultFileName(o.ImageArg())))
 	}
 	info, err := os.Lstat(file)
 	if errors.Is(err, fs.ErrNotExist) || err == nil && info.Mode().IsRegular() && o.isSet("force") {
@@ -134,8 +134,8 @@ func (o options) outputFile() (string, error) {
 	return "", fmt.Errorf("%s exists", file)
 }
 
-// defaultFileName is the name that "pull" gives to an image.
-func defaultFileName(uri string) string {
+// DefaultFileName is the name that "pull" gives to an image.
+func DefaultFileName(uri string) string {
 	name, rest, hasTag := strings.Cut(path.Base(uri), ":")
 	if !hasTag {
 		rest = "latest"

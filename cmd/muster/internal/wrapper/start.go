@@ -114,7 +114,7 @@ func downloader(storeDir string) string {
 
 func (c *call) viewOf(s source) view {
 	return view{
-		Source: s, Name: strings.TrimSuffix(defaultFileName(s.URI), ".sif"),
+		Source: s, Name: strings.TrimSuffix(DefaultFileName(s.URI), ".sif"),
 		Discard: c.isSet("disable-cache"), Progress: c.showsProgress(),
 	}
 }

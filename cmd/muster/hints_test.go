@@ -1,0 +1,44 @@
+package main
+
+import (
+	"io"
+	"strings"
+	"testing"
+)
+
+func TestHints(t *testing.T) {
+	for _, tt := range []struct {
+		line, want string
+		code       int
+	}{
+		{"setup nodes", "'muster setup node'", 2},
+		{"install slrum", "'muster install slurm'", 2},
+		{"index app:1", "push", 2},
+		{"cache clean", "'muster cache gc'", 2},
+		{"hook slurm prologue", "'muster hook slurm prolog'", 2},
+		{"exec app.sif true", "run", 2},
+		{"run -it app", "standard input", 125},
+		{"run --nv app", "--gpus all", 125},
+		{"cache", "", 0},
+	} {
+		root := new(app).command()
+		root.SetOut(io.Discard)
+		root.SetArgs(strings.Fields(tt.line))
+		if err := root.Execute(); exitCode(err) != tt.code || err != nil && !strings.Contains(err.Error(), tt.want) {
+			t.Errorf("%s: exit code %d: %v", tt.line, exitCode(err), err)
+		}
+	}
+}
+
+func TestPullArguments(t *testing.T) {
+	for line, want := range map[string]string{
+		"app:1 a.sif":          "app:1 a.sif",
+		"a.sif docker://app:1": "docker://app:1 a.sif",
+		"docker://team/app:1":  "docker://team/app:1 app_1.sif",
+		"team/app":             "team/app app_latest.sif",
+	} {
+		if ref, file := pullArguments(strings.Fields(line)); ref+" "+file != want {
+			t.Errorf("%s: image %s, file %s", line, ref, file)
+		}
+	}
+}
