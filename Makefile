@@ -82,7 +82,8 @@ e2e: setup build
 
 e2e-long: setup build
 	tests/setup-tools pytorch
-	MUSTER_LONG=1 $(GO) run ./tests/gate -timeout 60m ./tests/e2e/... ./tests/cluster/... ./tests/containerd/... ./lazyfs/mountd ./peer/... ./agent
+	MUSTER_LONG=1 $(GO) run ./tests/gate -timeout 60m ./tests/e2e/... ./tests/cluster/... ./tests/containerd/... ./lazyfs/mountd ./peer/... ./agent \
+		./cmd/muster/internal/open/jobswarm
 
 # A real control plane, Helm and three kubelets, in namespaces on this machine. Needs micromamba.
 e2e-kubernetes:
