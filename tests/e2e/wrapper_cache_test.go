@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/registry"
@@ -134,7 +135,12 @@ func TestWrapperDuringOutage(t *testing.T) {
 	s.proxy.Clear()
 	s.download(activate+"apptainer pull a.sif $IMAGE", "is written to")
 	s.proxy.Inject(registry.Match{}, 0, down)
-	s.download(activate+readData, "using the cached version.*version 2")
+	s.download(activate+"MUSTER_ORIGIN_RESOLVE_PATIENCE=1s "+readData, "using the cached version.*version 2")
+
+	push("version 3")
+	s.proxy.Clear()
+	s.proxy.Inject(registry.Match{Kind: registry.Manifest}, 1, registry.Delay(3*time.Second))
+	s.download(activate+readData, "version 3") // a slow registry is no outage
 }
 
 func TestArrayTasksConvertOnce(t *testing.T) {

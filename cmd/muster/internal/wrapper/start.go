@@ -23,13 +23,8 @@ var mountOptions = []string{"writable", "fakeroot", "unsquash", "sharens", "pass
 
 // start executes the real program on an image from a registry. It returns only if that is not possible.
 func (c *call) start(ctx context.Context) error {
-	cache, lookup := c.openCache(), ctx
-	if cache.Last(c.ImageArg()).Find() != "" || c.hasPeers() || c.isInStore() {
-		var cancel context.CancelFunc
-		lookup, cancel = origin.FailFast(ctx)
-		defer cancel()
-	}
-	s, err := c.lookUp(lookup, cache)
+	cache := c.openCache()
+	s, err := c.lookUpOrJoin(ctx, cache)
 	if origin.Unavailable(err) {
 		return errors.Join(err, c.startOffline(ctx, s, cache))
 	}
@@ -51,9 +46,22 @@ func (c *call) start(ctx context.Context) error {
 	return c.execReal(c.WithImage(file)) // with the URI, it would ask the registry again
 }
 
-// hasPeers reports whether the agent or the job's other nodes could provide the image.
-func (c *call) hasPeers() bool {
-	return c.checkMountable() == nil && (c.opener.UsesAgent() || launch.IsParallel())
+// lookUpOrJoin does not wait long for the registry if the agent or the job's other nodes can provide the image, because
+// this node may have no route to it. It then executes the real program on their image.
+func (c *call) lookUpOrJoin(ctx context.Context, cache apptainer.Cache) (source, error) {
+	if c.checkMountable() == nil && (c.opener.UsesAgent() || launch.IsParallel()) {
+		brief, cancel := origin.FailFast(ctx)
+		defer cancel()
+		s, err := c.lookUp(brief, cache)
+		if !origin.Unavailable(err) {
+			return s, err
+		}
+		v := c.viewOf(s)
+		v.Source.Entry.Cache, v.StagedOnly = cache, true
+		err = c.startLazily(ctx, v)
+		explain("no peer provides %s: %v", s.URI, err)
+	}
+	return c.lookUp(ctx, cache)
 }
 
 func (c *call) isInStore() bool {
@@ -65,21 +73,13 @@ func (c *call) isInStore() bool {
 	return hasImage(st, c.ImageArg())
 }
 
-// startOffline prefers the peers, because they may reach the registry, and all should run the same version.
-func (c *call) startOffline(ctx context.Context, s source, cache apptainer.Cache) (err error) {
-	s.Entry.Cache = cache // for its layers
-	if c.hasPeers() {
-		v := c.viewOf(s)
-		v.StagedOnly = true
-		err = c.startLazily(ctx, v)
-	}
+// startOffline runs the version that the image's name has last led to.
+func (c *call) startOffline(ctx context.Context, s source, cache apptainer.Cache) error {
 	file := cache.Last(s.URI).Find()
 	if file == "" && !c.isInStore() {
-		return err
+		return errors.New("the image is not cached")
 	}
-	if !c.isSet("silent") {
-		fmt.Fprintf(os.Stderr, "muster: the registry is unavailable; using the cached version of %s\n", s.URI)
-	}
+	fmt.Fprintf(os.Stderr, "muster: the registry is unavailable; using the cached version of %s\n", s.URI)
 	if file == "" {
 		return c.startLazily(ctx, c.viewOf(s))
 	}
