@@ -163,9 +163,9 @@ bench-estimate: build
 sim:
 	$(GO) run ./tests/bench/sim
 
-# Regenerates the tables in docs/trees.md, on which the planner's constants are based.
+# Regenerates the tables in docs/internals/trees.md, on which the planner's constants are based.
 sim-trees:
-	$(GO) run ./planner/sim/trees -w docs/trees.md
+	$(GO) run ./planner/sim/trees -w docs/internals/trees.md
 
 # Needs Flux's headers, which Debian does not package. Set FLUX_CFLAGS if pkg-config cannot find them.
 FLUX_CFLAGS ?= $(shell pkg-config --cflags flux-core)

@@ -175,7 +175,7 @@ entry:
   # Directories of CDI specifications. A device in a later directory wins.
   cdi-dirs: [/etc/cdi, /var/run/cdi]
 
-# A pull-through registry mirror for containerd, CRI-O, Podman and Docker. See docs/runtimes.md.
+# A pull-through registry mirror for containerd, CRI-O, Podman and Docker. See docs/containerd.md.
 mirror:
   # Loopback address of the registry mirror, such as 127.0.0.1:746. Empty: disabled. Use a port below 1024: while the
   # agent is down, any user could bind a higher one and serve a different image for a tag.

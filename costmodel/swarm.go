@@ -47,7 +47,7 @@ func (s Swarm) sending() float64 {
 //
 // The seeds end together, so the last piece of each is sent in turn by all; then each level below sends it to fan-out children. Where hosts' links are as
 // busy as the origin's, pieces that meet wait for each other, and what is lost so grows with the root of their number, as queues do that are always full. The
-// two factors of waiting are fitted to planner/sim (docs/trees.md), which they follow within a tenth of the whole.
+// two factors of waiting are fitted to planner/sim (docs/internals/trees.md), which they follow within a tenth of the whole.
 func (s Swarm) Pipeline() float64 {
 	t := s.OneCopy()
 	if s.Hosts < 2 || s.Bytes <= 0 {

@@ -23,7 +23,7 @@
 //  3. For each Want the parent opens the blob at its Source, which checks the grant. Each piece is then in one of three states:
 //     ready (the Source has all of it), promised (the Source says that this child may wait for it: it stands before
 //     the child in the plan's order) or missing. Missing is told at once. Only the Source knows plans, so only the Source can
-//     let somebody wait, and if it follows the rule of docs/design.md, no wait can cycle.
+//     let somebody wait, and if it follows the rule of docs/internals/design.md, no wait can cycle.
 //  4. One goroutine of the parent writes ready pieces in the order in which they became ready, in frames of at most FrameSize. It is told by
 //     Blob.Watch what arrived or will not come after all, so a piece that waits costs one byte of memory and
 //     no goroutine, and none blocks another.

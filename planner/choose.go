@@ -1,6 +1,6 @@
 package planner
 
-// Choices of the planner where Params say nothing. docs/trees.md has the arithmetic they come from.
+// Choices of the planner where Params say nothing. docs/internals/trees.md has the arithmetic they come from.
 const (
 	// DefaultSeeds is how many hosts fetch from the origin. More would only be more clients of the registry: its link is full with
 	// a few.

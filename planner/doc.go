@@ -30,6 +30,6 @@
 // # What is not promised
 //
 // A plan knows no rates: hosts that are slow and not said to be are found out by those who wait for them, and passed over. The
-// work is even (bytes sent max ÷ mean ≤ 1.1) for up to 64 like hosts in one group when there are some hundred pieces; docs/trees.md says what holds elsewhere. With one
+// work is even (bytes sent max ÷ mean ≤ 1.1) for up to 64 like hosts in one group when there are some hundred pieces; docs/internals/trees.md says what holds elsewhere. With one
 // seed for two hosts nothing can be even. Slow hosts send nothing, so the others send more.
 package planner

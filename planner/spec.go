@@ -109,7 +109,7 @@ type Host struct {
 	Slow  bool   // is known to be slow: it passes nothing on
 }
 
-// Params are the numbers that shape a plan. docs/trees.md says where the planner's own choices come from.
+// Params are the numbers that shape a plan. docs/internals/trees.md says where the planner's own choices come from.
 type Params struct {
 	// Piece is the grid on which blobs are dealt out, in bytes: a multiple of 64 KiB. Small pieces are passed on earlier and cost
 	// more bookkeeping. 0: ztoc.PieceSize, doubled until there are about 32,768 at most.

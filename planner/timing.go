@@ -22,7 +22,7 @@ const (
 )
 
 // The Referee's rule. If it is too strict, briefly busy nodes are left and their pieces may be fetched twice. If it is
-// too lax, one slow node holds up its descendants. docs/trees.md gives the reasons for the values.
+// too lax, one slow node holds up its descendants. docs/internals/trees.md gives the reasons for the values.
 const (
 	rateWindow = 800 * time.Millisecond
 

@@ -65,7 +65,7 @@ func (r Range) Widen(unit, size int64) Range {
 func (r Range) String() string { return fmt.Sprintf("[%d, %d)", r.Start, r.End) }
 
 // PieceSize is the grid on which plans deal out a blob and swarms exchange it. Who passes a piece on has all of it first, so a large one makes
-// every hop slow; docs/trees.md has the arithmetic.
+// every hop slow; docs/internals/trees.md has the arithmetic.
 const PieceSize = 256 << 10
 
 // SmallPiece is the grid of what all hosts need soon: it is everywhere the sooner the smaller the parts are in which it is stored and passed on; but each costs something.

@@ -279,7 +279,7 @@ func (f *File) classify(err error) error {
 	case errors.Is(err, userfile.ErrNotRegular):
 		e.Err, e.Next = ErrUsage, "name an image file or a directory"
 	case errors.Is(err, ztoc.ErrTooLarge):
-		e.Err, e.Next = ErrUnsupported, "see docs/limits.md"
+		e.Err, e.Next = ErrUnsupported, "see docs/reference.md"
 	case errors.Is(err, ztoc.ErrInvalid), errors.Is(err, ErrProtocol):
 		e.Err, e.Next = ErrUnsupported, "check that the file was written or copied completely"
 	case errors.Is(err, ztoc.ErrUnsupported), errors.Is(err, ErrUnsupported):

@@ -2,7 +2,7 @@
 //
 //  1. ShapeOf counts what a plan's trees make of N hosts: peers, bytes sent, bytes into racks, hops, and what one late host touches.
 //  2. Run lets the pieces of a real plan travel over shaped links, whose rates are shared max-min fairly, and says when each host has them all.
-//  3. Tables prints both for many N. docs/trees.md holds what it prints, and says which numbers of package planner follow.
+//  3. Tables prints both for many N. docs/internals/trees.md holds what it prints, and says which numbers of package planner follow.
 //  4. Simulate is a discrete-event simulation of a plan on a Cluster of any size: uplinks of groups, disks, processors and indexers do one
 //     piece after the other, a host's link serves those it sends to in turn; an origin has a rate and a limit of requests; hosts may be slow, late, or die, and are passed over as agents do it.
 //     Where only links count it agrees with Run within a tenth (a test). make sim draws it for up to 16,384 hosts.

@@ -9,9 +9,9 @@ import (
 	"github.com/muster-hpc/muster/planner"
 )
 
-// TestPage: docs/trees.md has the tables that the code prints.
+// TestPage: docs/internals/trees.md has the tables that the code prints.
 func TestPage(t *testing.T) {
-	page, err := os.ReadFile("../../docs/trees.md")
+	page, err := os.ReadFile("../../docs/internals/trees.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -24,7 +24,7 @@ func TestPage(t *testing.T) {
 		t.Fatal(err)
 	}
 	if !bytes.Equal(have, want.Bytes()) {
-		t.Errorf("docs/trees.md is of other code: make sim-trees\n%s", want.Bytes())
+		t.Errorf("docs/internals/trees.md is of other code: make sim-trees\n%s", want.Bytes())
 	}
 }
 

@@ -39,7 +39,7 @@ func Spec(n, group int, p planner.Params, tables bool, blobs ...int64) *planner.
 	return s
 }
 
-// Tables writes the tables of docs/trees.md, in Markdown's way of preformatted text.
+// Tables writes the tables of docs/internals/trees.md, in Markdown's way of preformatted text.
 func Tables(w io.Writer) error {
 	if err := shapes(w); err != nil {
 		return err

@@ -1,4 +1,4 @@
-// Package arrows keeps the arrows of docs/design.md: which of our packages may import
+// Package arrows keeps the arrows of docs/internals/design.md: which of our packages may import
 // which, and which one owns each outside library. It lists what is allowed, so a new import is a
 // decision that somebody writes down here.
 package arrows
@@ -40,7 +40,7 @@ var allowed = map[string]struct {
 	},
 	"planner":           {[]string{"ztoc"}, "a plan is a pure function of a job spec: it knows digests and ranges, and nothing that two hosts could see differently"},
 	"planner/sim":       {[]string{"planner", "costmodel", "ztoc"}, "simulated clusters run real plans and are held against the formulas; nothing in them moves"},
-	"planner/sim/trees": {[]string{"planner/sim"}, "prints the tables of docs/trees.md"},
+	"planner/sim/trees": {[]string{"planner/sim"}, "prints the tables of docs/internals/trees.md"},
 	"jobhooks":          {[]string{"agent/control"}, "a job and a verdict are words: hooks ask the agent, and know nothing behind it"},
 	"jobhooks/slurm":    {[]string{"jobhooks", "jobhooks/hostlist", "agent/control"}, "one scheduler's language, as pure functions: files and processes are the command's business"},
 	"jobhooks/flux":     {[]string{"jobhooks", "jobhooks/hostlist", "agent/control"}, "one scheduler's language, as pure functions: files and processes are the command's business"},
@@ -160,7 +160,7 @@ func TestArrows(t *testing.T) {
 		}
 		rule, known := allowed[parent(p.ImportPath)]
 		if !known {
-			t.Errorf("package %s is not in the list: say in docs/design.md what it is for, and here what it may import", p.ImportPath)
+			t.Errorf("package %s is not in the list: say in docs/internals/design.md what it is for, and here what it may import", p.ImportPath)
 			continue
 		}
 		for _, i := range p.Imports {

@@ -1,7 +1,7 @@
 // Package cluster runs real agents on hosts of a lab (tests/cluster/lab): real links, a real registry, real kills. It needs root
 // and the Debian packages that tests/setup installs.
 //
-// Every test is named after the row of docs/failure-modes.md that it is about, where there is one. No test asserts a time; what
+// Every test is named after the row of docs/internals/failure-modes.md that it is about, where there is one. No test asserts a time; what
 // counts is bytes, requests and results. What takes minutes runs in `make e2e-long` only.
 package cluster
 

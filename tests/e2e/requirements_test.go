@@ -8,10 +8,10 @@ import (
 	"testing"
 )
 
-// TestRequirementsHaveTests: docs/failure-modes.md names tests that exist, for each requirement of this stage.
+// TestRequirementsHaveTests: docs/internals/failure-modes.md names tests that exist, for each requirement of this stage.
 func TestRequirementsHaveTests(t *testing.T) {
 	const root = "../.."
-	b, err := os.ReadFile(root + "/docs/failure-modes.md")
+	b, err := os.ReadFile(root + "/docs/internals/failure-modes.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -46,7 +46,7 @@ func TestRequirementsHaveTests(t *testing.T) {
 	}
 	for _, f := range strings.Fields("F1 F2 F3 F4 F5 F6 F7 F8 F9 F10 F11 F12 F13 F14 F15 F16 F17 F18 F19 F20 F22 F23 F24 F25 F26 F29 F30 F31 F32 F33 F34") {
 		if !rows[f] {
-			t.Errorf("docs/failure-modes.md has no row for %s", f)
+			t.Errorf("docs/internals/failure-modes.md has no row for %s", f)
 		}
 	}
 }

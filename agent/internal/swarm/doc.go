@@ -1,5 +1,5 @@
 // Package swarm is a node's table of jobs, and the life of each. A job ends with an indexed image that its user may read;
-// what becomes of that is up to the swarm's Owner. The packages below this one do the work, and docs/design.md describes them.
+// what becomes of that is up to the swarm's Owner. The packages below this one do the work, and docs/internals/design.md describes them.
 //
 // # Staging (stage.go)
 //

@@ -1,4 +1,4 @@
-// Trees prints the tables of docs/trees.md; with -w it writes them into it.
+// Trees prints the tables of docs/internals/trees.md; with -w it writes them into it.
 package main
 
 import (

@@ -15,7 +15,7 @@ import (
 )
 
 // A token is a node's signed statement that the registry accepted the user of a JobSpec. It is stored in the spec's
-// Access field, so one plan ID means one authorization result. docs/formats.md describes the encoding.
+// Access field, so one plan ID means one authorization result. docs/internals/formats.md describes the encoding.
 type token struct {
 	signer   string
 	public   bool   // no credentials were needed
