@@ -310,13 +310,14 @@ func TestTutorial(t *testing.T) {
 		t.Fatal(err)
 	}
 	local := strings.NewReplacer("python:3.12", image(t, "debian-python"), "python_3.12", "debian-python_latest")
+	anyDirectory := strings.NewReplacer("/usr/games", `\S+`, "/home/alice", `\S+`)
 	script, shown := "set -e; exec 2>&1; PATH=$PATH:${MUSTER%/*}\n", `(?ms)`
 	for _, session := range regexp.MustCompile(`(?m)^    \$ .*\n(    .*\n)*`).FindAllString(local.Replace(string(page)), -1) {
 		for line := range strings.Lines(session) {
 			if command, ok := strings.CutPrefix(line, "    $ "); ok {
 				script += command
 			} else { // the directory of the mount depends on the machine
-				shown += "^" + strings.Replace(regexp.QuoteMeta(strings.TrimSpace(line)), "/usr/games", `\S+`, 1) + "$.*"
+				shown += "^" + anyDirectory.Replace(regexp.QuoteMeta(strings.TrimSpace(line))) + "$.*"
 			}
 		}
 	}
