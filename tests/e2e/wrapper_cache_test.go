@@ -103,6 +103,11 @@ func TestWrapperKeepsNoUnwantedCopy(t *testing.T) {
 	s.expectNoLayers()
 }
 
+func TestWrapperSparesTheHomeDirectory(t *testing.T) {
+	newCacheSite(t, coreutilsImage(t)).download(activate+"unset MUSTER_STORE_DIR XDG_CACHE_HOME; mkdir m; export APPTAINER_CACHEDIR=$PWD/m\n"+
+		"unshare -cm --keep-caps sh -ec 'mount -t tmpfs none m; "+readData+"'", "not mounting.*is cached as.*in the image")
+}
+
 func TestCacheIsCleanedDuringConversion(t *testing.T) {
 	s := newCacheSite(t, coreutilsImage(t))
 	for range 3 {

@@ -92,7 +92,7 @@ func (c *call) startLazily(ctx context.Context, v view) error {
 	if err := c.checkMountable(); err != nil {
 		return err
 	}
-	dir, err := storeOnDisk(c.opener.Config)
+	dir, err := c.storeOnDisk()
 	if err != nil {
 		return err
 	}
@@ -131,7 +131,7 @@ func (c *call) startShared(ctx context.Context, file string) error {
 	if err := apptainer.CheckPlainSIF(file); err != nil {
 		return err
 	}
-	if _, err := storeOnDisk(c.opener.Config); err != nil {
+	if _, err := c.storeOnDisk(); err != nil {
 		return err
 	}
 	return c.mount(ctx, view{Source: source{URI: file}, Name: filepath.Base(file), StagedOnly: true})
@@ -147,9 +147,7 @@ func checkParallel() error {
 // isShared reports whether a file is on a shared file system, or in the home directory.
 func isShared(file string) bool {
 	home, _ := os.UserHomeDir()
-	return slices.ContainsFunc(append(sharedfs.Paths(sharedfs.Mounted()), home), func(dir string) bool {
-		return dir != "" && strings.HasPrefix(file, filepath.Clean(dir)+"/")
-	})
+	return slices.ContainsFunc(append(sharedfs.Paths(sharedfs.Mounted()), home), func(dir string) bool { return isBelow(file, dir) })
 }
 
 // checkMountable returns an error unless the real program can run this command on a user's mount.

@@ -4,17 +4,21 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"os"
+	"path/filepath"
 	"slices"
+	"strings"
+	"syscall"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
-	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
 // storeOnDisk returns the directory of muster's cache. Files in memory would count against the job's limit.
-func storeOnDisk(cfg *config.Config) (string, error) {
-	st, err := cfg.OpenStore()
+// A user who has moved the real program's cache to another file system has no room in the home directory.
+func (c *call) storeOnDisk() (string, error) {
+	st, err := c.opener.Config.OpenStore()
 	if err != nil {
 		return "", err
 	}
@@ -22,7 +26,19 @@ func storeOnDisk(cfg *config.Config) (string, error) {
 	if st.FS().Memory {
 		return "", fmt.Errorf("%s is in memory", st.Dir())
 	}
+	if c.opener.Config.Store.Dir == "" && isBelow(st.Dir(), os.Getenv("HOME")) && onOtherDevices(st.Dir(), c.site.Getenv("CACHEDIR")) {
+		return "", fmt.Errorf("%s is in the home directory, and the real program's cache is not", st.Dir())
+	}
 	return st.Dir(), nil
+}
+
+func isBelow(file, dir string) bool {
+	return dir != "" && strings.HasPrefix(file, filepath.Clean(dir)+"/")
+}
+
+func onOtherDevices(a, b string) bool {
+	var first, second syscall.Stat_t
+	return syscall.Stat(a, &first) == nil && syscall.Stat(b, &second) == nil && first.Dev != second.Dev
 }
 
 // hasImage reports whether muster's cache has a record of an image.
