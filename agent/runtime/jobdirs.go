@@ -42,15 +42,11 @@ func (s *stage) hiddenSoftware() map[int][]hiddenDir {
 }
 
 // softwareIn opens the image's entries under dir that the command needs. None of them hides an entry of host, which is
-// mounted on dir: where both have a directory, the search continues inside.
+// mounted on dir: where both have a directory, the search continues only towards the working directory, and in those
+// that many programs share. Elsewhere, a part of the image's installation would be mixed into the caller's.
 func (s *stage) softwareIn(dir string, host *os.File, named func() []string) (all []hiddenDir) {
 	files, _ := listBeneath(s.tree, dir) // an unreadable directory has nothing to use
-	// Single files would mix the image's installation of a program into the caller's own.
-	takesFiles := slices.Contains(s.jobDirs, dir) || dir == s.spec.Workdir
 	files = slices.DeleteFunc(files, func(file string) bool {
-		if !takesFiles && !s.imageMode(file).IsDir() {
-			return true
-		}
 		return slices.ContainsFunc(s.spec.Binds, func(other Bind) bool { return other.Target == file })
 	})
 	if len(files) == 0 {
@@ -74,10 +70,15 @@ func (s *stage) softwareIn(dir string, host *os.File, named func() []string) (al
 	}
 	for _, file := range files {
 		isInside := func(p string) bool { return covered(p, []string{file}) }
-		if name := path.Base(file); userHas(host, name) && slices.ContainsFunc(named(), isInside) {
+		name := path.Base(file)
+		switch {
+		case !userHas(host, name) || !slices.ContainsFunc(named(), isInside):
+		case isInside(s.spec.Workdir) || slices.ContainsFunc(s.jobDirs, isInside) || slices.Contains(userStateDirs, name):
 			if inner, err := openPath(int(host.Fd()), name, unix.O_DIRECTORY|unix.O_NOFOLLOW); err == nil {
 				all = append(all, s.softwareIn(file, inner, named)...)
 			}
+		case s.hasCode(file + "/bin"):
+			fmt.Fprintf(os.Stderr, "muster: your %s hides the image's\n", file)
 		}
 	}
 	return all

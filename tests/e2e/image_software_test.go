@@ -35,11 +35,11 @@ func TestHomeDoesNotHideTheImagesSoftware(t *testing.T) {
 		}
 	}
 
-	h.program("sh", "-ec", "mkdir ~/miniconda3; echo mine >~/miniconda3/own").expect(t, "")
-	if r := run(conda, "cd "+h.dir+"; miniconda3/bin/tool >miniconda3/out; cat miniconda3/own"); r.code != 0 || r.stdout != "mine\n" {
+	h.program("sh", "-ec", "mkdir -p ~/.local; echo mine >~/.local/own").expect(t, "")
+	if r := run(image("local", ".local/bin/tool"), "cd "+h.dir+"; .local/bin/tool >.local/out; cat .local/own"); r.code != 0 || r.stdout != "mine\n" {
 		t.Errorf("a directory that both have: %+v", r)
 	}
-	h.program("sh", "-ec", "cd ~/miniconda3; ls; cat out").expect(t, "out\nown\nimage\n")
+	h.program("sh", "-ec", "cd ~/.local; test ! -e bin; cat out").expect(t, "image\n")
 
 	run(image("cache", ".cache/pip/x"), "echo 1 >~/first").expect(t, "")
 	run(conda, "echo 2 >~/second", "--bind", h.dir).expect(t, "")
