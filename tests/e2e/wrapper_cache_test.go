@@ -108,6 +108,12 @@ func TestWrapperSparesTheHomeDirectory(t *testing.T) {
 		"unshare -cm --keep-caps sh -ec 'mount -t tmpfs none m; "+readData+"'", "not mounting.*is cached as.*in the image")
 }
 
+func TestWrapperLeavesSitesScriptAlone(t *testing.T) {
+	newCacheSite(t, coreutilsImage(t)).download(`printf '#!/bin/sh\nAPPTAINER_CACHEDIR=$PWD exec %s "$@"' $(command -v apptainer) >apptainer
+		chmod +x apptainer; PATH=$PWD:$PATH
+		`+activate+"apptainer pull a.sif $IMAGE; ls cache/oci-tmp/*", "unchanged")
+}
+
 func TestCacheIsCleanedDuringConversion(t *testing.T) {
 	s := newCacheSite(t, coreutilsImage(t))
 	for range 3 {

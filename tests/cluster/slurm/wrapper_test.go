@@ -122,7 +122,7 @@ func TestApptainerJobWithoutInstallation(t *testing.T) {
 	s.oneCopy("muster mount", s.job(mount, slices.Repeat([]string{"8388608"}, 4)...), size)
 	s.runSIF()
 	s.job(`srun --ntasks-per-node=1 -n4 sh -c 'for i in 1 2; do singularity exec app.sif sh -c "echo \$APPTAINER_NAME"; done 2>&1 | grep -Ec "^app.sif$|is mounted"'`,
-		"4", "4", "4", "4")
+		"3", "3", "3", "3") // the second container has no peers to wait for, and gets the file
 
 	// With Apptainer's cache, the first job leaves a SIF there for later ones.
 	cached := "APPTAINER_CACHEDIR=$PWD/sifs srun --mpi=pmi2 singularity exec docker://" + s.ref
@@ -137,6 +137,21 @@ func TestApptainerJobWithoutInstallation(t *testing.T) {
 	if sent := s.job(alone, slices.Repeat([]string{"ran"}, 8)...); sent < 4*size {
 		t.Errorf("the registry sent %d bytes, and one copy has %d", sent, size)
 	}
+}
+
+func TestSharedSIFIsTouchedAndReplaced(t *testing.T) {
+	s := newApptainerSite(t, slurm.Options{Bare: true})
+	s.pull()
+	other := s.pushRing("mpich", images.File("second", ""))
+	s.job("singularity pull new.sif docker://"+other+`; mkfifo up0 up1 go0 go1
+		singularity exec app.sif /usr/bin/cat /data >want
+		srun -N2 -n2 --ntasks-per-node=1 sh -c 'i=$SLURM_PROCID
+			singularity exec app.sif sh -c "echo >up$i; read go <go$i; /usr/bin/cat /data >got$i" 2>said$i &
+			read go <up$i; touch started$i; until test ! -e new.sif; do sleep 0.1; done
+			singularity exec app.sif sh -c "test -e /second && echo replaced"
+			echo >go$i; wait; cmp want got$i && grep -o "is mounted" said$i' &
+		until test -e started0 -a -e started1; do sleep 0.1; done
+		touch app.sif; mv new.sif app.sif; wait`, "is mounted", "is mounted", "replaced", "replaced")
 }
 
 func TestApptainerJobWithAgents(t *testing.T) {

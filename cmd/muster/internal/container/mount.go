@@ -53,7 +53,7 @@ func openMount(ctx context.Context, r Request, start func(context.Context) (*run
 	})
 	err := g.Wait()
 	if err == nil {
-		err = r.named(m.serve())
+		err = r.named(m.serve(r.Fallback))
 	}
 	if err == nil {
 		return m, nil
@@ -67,8 +67,11 @@ func openMount(ctx context.Context, r Request, start func(context.Context) (*run
 	return nil, err
 }
 
-func (m *mount) serve() (err error) {
+func (m *mount) serve(fallback io.ReaderAt) (err error) {
 	config := m.image.ServerConfig(image.ServerOptions{Command: true})
+	if blobs, ok := config.Blobs.(cachedBlobs); ok && fallback != nil {
+		config.Blobs = &fallbackBlobs{cachedBlobs: blobs, layer: m.image.Resolved.Layers[0].Ref(), file: fallback}
+	}
 	if config.Compat, err = lazyfs.ParseCompat(os.Getenv(lazyfs.CompatVariable)); err != nil {
 		return input.Errorf("%v", err)
 	}

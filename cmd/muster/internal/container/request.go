@@ -47,6 +47,8 @@ type Request struct {
 	// Open opens Image. Ranks share a mount only if their OpenSettings are equal.
 	Open         func(context.Context) (*image.Image, io.Closer, error)
 	OpenSettings string
+	// Fallback may be the image file itself. It is read if the image's source fails.
+	Fallback io.ReaderAt
 	// HandOver is called once the command runs. Termination signals then go to the channel, and no longer cancel Run.
 	HandOver func(chan<- os.Signal)
 }

@@ -109,6 +109,9 @@ func (c *call) fill(ctx context.Context, s source) error {
 func (c *call) convert(ctx context.Context, s source, file string) error {
 	scratch, err := os.MkdirTemp(c.value("tmpdir"), "muster-convert-")
 	if err != nil {
+		scratch, err = os.MkdirTemp(filepath.Dir(file), ".muster-convert-")
+	}
+	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(scratch)

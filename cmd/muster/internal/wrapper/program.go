@@ -1,9 +1,13 @@
 package wrapper
 
 import (
+	"bytes"
+	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -81,4 +85,21 @@ func findProgram(name, path string) (string, bool) {
 		}
 	}
 	return "", false
+}
+
+// imageVariable matches the variables that decide where images come from, and where they are kept.
+var imageVariable = regexp.MustCompile(`(APPTAINER|SINGULARITY)_(CACHEDIR|CONFIGDIR|TMPDIR|DISABLE_CACHE|PULLDIR|PULLFOLDER|DOCKER_)`)
+
+// checkScript returns an error if the real program is a site's script with settings that the wrapper cannot see.
+func checkScript(program string) error {
+	f, err := os.Open(program)
+	if err != nil {
+		return nil // a script would be readable
+	}
+	defer f.Close()
+	text, _ := io.ReadAll(io.LimitReader(f, 64<<10))
+	if bytes.HasPrefix(text, []byte("#!")) && imageVariable.Match(text) {
+		return fmt.Errorf("it is a script that may set %s", imageVariable.Find(text))
+	}
+	return nil
 }

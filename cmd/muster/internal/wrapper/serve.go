@@ -29,6 +29,8 @@ type view struct {
 	Progress bool
 	// StagedOnly says that a mount is of use only if other nodes or the agent share the image.
 	StagedOnly bool
+	// FileVersion is that of a SIF. Equal views share a mount, so this gives a replaced file a new one.
+	FileVersion string
 }
 
 // A server provides a view to the wrappers of one launch on a node.
@@ -65,6 +67,12 @@ func Serve(ctx context.Context, opener open.Opener, argument string, p tree.Pres
 		s.prepareConversion(ctx, img.Image)
 		return img.Image, img, nil
 	}}
+	if s.FileVersion != "" {
+		if file, err := apptainer.OpenPlainSIF(s.Source.URI); err == nil { // otherwise opening the image fails too
+			defer file.Close()
+			request.Fallback = file
+		}
+	}
 	err := container.ServeView(request, s.Name, func(img *image.Image) {
 		if err := s.convert(img); err != nil {
 			slog.Warn("cannot add the image to Apptainer's cache", "image", s.Source.URI, "cause", err)
@@ -95,14 +103,24 @@ func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Wr
 	if err != nil {
 		return nil, err
 	}
-	if s.Source.hasEntry() && !s.Source.matches(img.Resolved) { // during an outage, muster's cache may give an older one
-		return nil, errors.Join(errors.New("the image is not the version that the registry has named"), img.Close())
+	if !s.isWanted(img.Image) {
+		return nil, errors.Join(errors.New("the image is not the version that was asked for"), img.Close())
 	}
 	s.manifest = img.Resolved.Digest
 	if !known {
 		markLayers(s.store, s.manifest)
 	}
 	return img, nil
+}
+
+// isWanted reports whether an image is what the wrapper has found. A file may have been replaced since, and during an
+// outage muster's cache may give an older version of a tag.
+func (v view) isWanted(img *image.Image) bool {
+	if v.FileVersion != "" {
+		now, _ := versionOf(v.Source.URI)
+		return now == v.FileVersion
+	}
+	return v.Source.Digest == "" || v.Source.matches(img.Resolved)
 }
 
 // prepareConversion runs before the container starts, so that the script's next command finds the lock and the files.

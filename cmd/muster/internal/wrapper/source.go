@@ -48,13 +48,10 @@ func (c *call) openCache() apptainer.Cache {
 	return cache
 }
 
-// lookUp finds the image's entry, with the requests that the real program would make for that. After an error, the
-// source has no entry.
+// lookUp finds the image's entry, with the requests that the real program would make for that. After an error, or
+// without a cache, the source has no entry.
 func (c *call) lookUp(ctx context.Context, cache apptainer.Cache) (source, error) {
 	s := source{URI: c.ImageArg(), Limits: c.site.Limits}
-	if cache == "" {
-		return s, nil
-	}
 	opener := c.opener
 	opener.Blobs = cache.Blobs()
 	repo, err := opener.Repository(s.URI)
@@ -67,7 +64,9 @@ func (c *call) lookUp(ctx context.Context, cache apptainer.Cache) (source, error
 	} else {
 		s.Digest, s.Entry, err = lookUpSIF(ctx, repo, target, cache)
 	}
-	if err == nil {
+	if cache == "" {
+		s.Entry = apptainer.Entry{}
+	} else if err == nil {
 		s.Entry.Remember(s.URI)
 	}
 	return s, err

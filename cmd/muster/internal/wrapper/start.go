@@ -5,10 +5,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http/httptrace"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
@@ -46,22 +48,33 @@ func (c *call) start(ctx context.Context) error {
 	return c.execReal(c.WithImage(file)) // with the URI, it would ask the registry again
 }
 
-// lookUpOrJoin does not wait long for the registry if the agent or the job's other nodes can provide the image, because
-// this node may have no route to it. It then executes the real program on their image.
+// lookUpOrJoin executes the real program on the image of the agent or the job's other nodes, if this node has no route to
+// the registry. A registry that accepts a connection is waited for, because their image may be outdated.
 func (c *call) lookUpOrJoin(ctx context.Context, cache apptainer.Cache) (source, error) {
 	if c.checkMountable() == nil && (c.opener.UsesAgent() || launch.IsParallel()) {
 		brief, cancel := origin.FailFast(ctx)
 		defer cancel()
+		var connected atomic.Bool
+		brief = httptrace.WithClientTrace(brief, &httptrace.ClientTrace{ConnectDone: func(_, _ string, err error) {
+			connected.CompareAndSwap(false, err == nil)
+		}})
 		s, err := c.lookUp(brief, cache)
 		if !origin.Unavailable(err) {
 			return s, err
 		}
-		v := c.viewOf(s)
-		v.Source.Entry.Cache, v.StagedOnly = cache, true
-		err = c.startLazily(ctx, v)
-		explain("no peer provides %s: %v", s.URI, err)
+		if !connected.Load() {
+			c.startFromPeers(ctx, s, cache)
+		}
 	}
 	return c.lookUp(ctx, cache)
+}
+
+func (c *call) startFromPeers(ctx context.Context, s source, cache apptainer.Cache) {
+	fmt.Fprintf(os.Stderr, "muster: this node cannot reach the registry; asking its peers for their version of %s\n", s.URI)
+	v := c.viewOf(s)
+	v.Source.Entry.Cache, v.StagedOnly = cache, true
+	err := c.startLazily(ctx, v)
+	explain("no peer provides %s: %v", s.URI, err)
 }
 
 func (c *call) isInStore() bool {
@@ -77,6 +90,9 @@ func (c *call) isInStore() bool {
 func (c *call) startOffline(ctx context.Context, s source, cache apptainer.Cache) error {
 	file := cache.Last(s.URI).Find()
 	if file == "" && !c.isInStore() {
+		if c.opener.UsesAgent() {
+			c.startFromPeers(ctx, s, cache)
+		}
 		return errors.New("the image is not cached")
 	}
 	fmt.Fprintf(os.Stderr, "muster: the registry is unavailable; using the cached version of %s\n", s.URI)
@@ -128,13 +144,22 @@ func (c *call) startShared(ctx context.Context, file string) error {
 	if !isShared(file) {
 		return errors.New("the image is on the node's own disk")
 	}
-	if err := apptainer.CheckPlainSIF(file); err != nil {
+	version, err := versionOf(file)
+	if err != nil {
 		return err
 	}
 	if _, err := c.storeOnDisk(); err != nil {
 		return err
 	}
-	return c.mount(ctx, view{Source: source{URI: file}, Name: filepath.Base(file), StagedOnly: true})
+	return c.mount(ctx, view{Source: source{URI: file}, Name: filepath.Base(file), FileVersion: version, StagedOnly: true})
+}
+
+func versionOf(sif string) (string, error) {
+	p, err := apptainer.OpenPlainSIF(sif)
+	if err != nil {
+		return "", err
+	}
+	return p.Version, p.Close()
 }
 
 func checkParallel() error {

@@ -16,7 +16,7 @@ import (
 )
 
 // storeOnDisk returns the directory of muster's cache. Files in memory would count against the job's limit.
-// A user who has moved the real program's cache to another file system has no room in the home directory.
+// A user who has moved the real program's files to another file system has no room in the home directory.
 func (c *call) storeOnDisk() (string, error) {
 	st, err := c.opener.Config.OpenStore()
 	if err != nil {
@@ -26,8 +26,9 @@ func (c *call) storeOnDisk() (string, error) {
 	if st.FS().Memory {
 		return "", fmt.Errorf("%s is in memory", st.Dir())
 	}
-	if c.opener.Config.Store.Dir == "" && isBelow(st.Dir(), os.Getenv("HOME")) && onOtherDevices(st.Dir(), c.site.Getenv("CACHEDIR")) {
-		return "", fmt.Errorf("%s is in the home directory, and the real program's cache is not", st.Dir())
+	elsewhere := onOtherDevices(st.Dir(), c.site.Getenv("CACHEDIR")) || onOtherDevices(st.Dir(), c.site.Getenv("TMPDIR"))
+	if c.opener.Config.Store.Dir == "" && isBelow(st.Dir(), os.Getenv("HOME")) && elsewhere {
+		return "", fmt.Errorf("%s is in the home directory, and the real program's files are not", st.Dir())
 	}
 	return st.Dir(), nil
 }

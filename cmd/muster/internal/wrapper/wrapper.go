@@ -159,6 +159,9 @@ func (c *call) configure(ctx context.Context) error {
 }
 
 func (c *call) readSite(ctx context.Context) error {
+	if err := checkScript(c.program); err != nil {
+		return err
+	}
 	buildcfg, err := c.probe(ctx, c.program, "buildcfg")
 	if err != nil {
 		return err

@@ -78,25 +78,3 @@ func WriteSIFTo(ctx context.Context, img *image.Image, f *os.File) error {
 	_, err = f.WriteAt(first, written.Offset())
 	return err
 }
-
-// CheckPlainSIF returns an error unless a mount can stand for the file: a SIF with one unencrypted squashfs, and no
-// overlay or data partition.
-func CheckPlainSIF(file string) error {
-	if info, err := os.Stat(file); err != nil || !info.Mode().IsRegular() {
-		return errors.New("the image is not a regular file")
-	}
-	container, err := sif.LoadContainerFromPath(file, sif.OptLoadWithFlag(os.O_RDONLY))
-	if err != nil {
-		return err
-	}
-	defer func() { _ = container.UnloadContainer() }()
-	only, err := container.GetDescriptor(sif.WithDataType(sif.DataPartition))
-	if err != nil {
-		return fmt.Errorf("the SIF's partition: %w", err)
-	}
-	format, role, _, err := only.PartitionMetadata()
-	if err != nil || format != sif.FsSquash || role != sif.PartPrimSys {
-		return errors.New("the SIF's partition is not a plain squashfs")
-	}
-	return nil
-}

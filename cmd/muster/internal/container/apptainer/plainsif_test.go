@@ -1,0 +1,38 @@
+package apptainer
+
+import (
+	"errors"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/sylabs/sif/v2/pkg/sif"
+)
+
+func TestPlainSIFSurvivesOnlyTouch(t *testing.T) {
+	name := t.TempDir() + "/a.sif"
+	overwrite := func() {
+		root, err := sif.NewDescriptorInput(sif.DataPartition, strings.NewReader(strings.Repeat("x", 4096)),
+			sif.OptPartitionMetadata(sif.FsSquash, sif.PartPrimSys, "amd64"))
+		var b sif.Buffer
+		_, createErr := sif.CreateContainer(&b, sif.OptCreateWithDescriptors(root))
+		if err := errors.Join(err, createErr, os.WriteFile(name, b.Bytes(), 0o644)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	overwrite()
+	f, err := OpenPlainSIF(name)
+	if err := errors.Join(err, os.Chtimes(name, time.Time{}, time.Unix(1, 0))); err != nil {
+		t.Fatal(err)
+	}
+	defer f.Close()
+	b := make([]byte, 2)
+	if _, err := f.ReadAt(b, f.offset+1000); err != nil || string(b) != "xx" {
+		t.Errorf("after touch: %q, %v", b, err)
+	}
+	overwrite()
+	if _, err := f.ReadAt(b, f.offset+1000); err == nil {
+		t.Error("read from another image")
+	}
+}
