@@ -47,6 +47,9 @@ func (s *stage) hiddenSoftware() map[int][]hiddenDir {
 func (s *stage) softwareIn(dir string, host *os.File, named func() []string) (all []hiddenDir) {
 	files, _ := listBeneath(s.tree, dir) // an unreadable directory has nothing to use
 	files = slices.DeleteFunc(files, func(file string) bool {
+		if isUserState(dir) && !s.imageMode(file).IsDir() { // placeholders in ~/.local/bin would break commands on the host
+			return true
+		}
 		return slices.ContainsFunc(s.spec.Binds, func(other Bind) bool { return other.Target == file })
 	})
 	if len(files) == 0 {
@@ -73,11 +76,11 @@ func (s *stage) softwareIn(dir string, host *os.File, named func() []string) (al
 		name := path.Base(file)
 		switch {
 		case !userHas(host, name) || !slices.ContainsFunc(named(), isInside):
-		case isInside(s.spec.Workdir) || slices.ContainsFunc(s.jobDirs, isInside) || slices.Contains(userStateDirs, name):
+		case isInside(s.spec.Workdir) || slices.ContainsFunc(s.jobDirs, isInside) || isUserState(file):
 			if inner, err := openPath(int(host.Fd()), name, unix.O_DIRECTORY|unix.O_NOFOLLOW); err == nil {
 				all = append(all, s.softwareIn(file, inner, named)...)
 			}
-		case s.hasCode(file + "/bin"):
+		case s.imageMode(file).IsDir() && s.hasCode(file):
 			fmt.Fprintf(os.Stderr, "muster: your %s hides the image's\n", file)
 		}
 	}

@@ -23,6 +23,11 @@ var (
 	userStateDirs = []string{".cache", ".config", ".local"}
 )
 
+// isUserState reports whether a path leads through one of userStateDirs.
+func isUserState(file string) bool {
+	return slices.ContainsFunc(split(file), func(name string) bool { return slices.Contains(userStateDirs, name) })
+}
+
 // neededSoftware selects those of files, the image's entries in the directory on which host is mounted, that a command
 // with the given paths needs. Entries without code are left out, because their names may be meant for results.
 func (s *stage) neededSoftware(paths, files []string, host *os.File) []string {
@@ -30,7 +35,7 @@ func (s *stage) neededSoftware(paths, files []string, host *os.File) []string {
 		if userHas(host, path.Base(file)) {
 			return true
 		}
-		isNamedConfig := slices.Contains(paths, file) && slices.Contains(configExtensions, path.Ext(file))
+		isNamedConfig := slices.Contains(paths, file) && slices.Contains(configExtensions, path.Ext(file)) && path.Base(file)[0] != '.'
 		return s.imageMode(file).IsRegular() && !s.isCode(file) && !isNamedConfig
 	})
 	isNamed := func(file string) bool {

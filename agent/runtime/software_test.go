@@ -12,7 +12,7 @@ import (
 func TestNeededSoftware(t *testing.T) {
 	image := t.TempDir()
 	for file, text := range map[string]string{
-		"/root/.venv/bin/python": "", "/root/.cache/hf/model.py": "", "/root/.local/lib/a.py": "", "/root/out/.gitkeep": "",
+		"/root/.venv/bin/python": "", "/root/.cache/hf/model.py": "", "/root/.local/lib/new/a.py": "", "/root/out/.gitkeep": "",
 		"/env/90.sh": `export PATH="${HOME}/.venv/bin:$PATH"`, "/bin/start": "#!/bin/sh\nexec /root/.venv/bin/python",
 		"/bin/other": "#!/bin/sh\n# /root/.venv/bin/python",
 	} {
@@ -30,6 +30,7 @@ func TestNeededSoftware(t *testing.T) {
 		{"other -o out/x", "PATH=/root/.local/bin:/bin", "", ""},
 		{"python", "PATH=/root/.venv/bin", ".venv/share", ""},
 		{"python", "PYTHONPATH=/root/.local/lib", ".local/share", "/root/.local/lib"},
+		{"python", "PYTHONPATH=/root/.local/lib/new", ".local/lib/old", "/root/.local/lib/new"},
 		{"sh -c linked >out.txt", "", "", "/root/.venv"},
 		{"other -o out.txt", "HF_HOME=/root/.cache/hf", ".cache", ""},
 		{"python", "PATH=/root/.venv/bin", ".venv/bin", ""},

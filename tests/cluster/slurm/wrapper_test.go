@@ -121,8 +121,9 @@ func TestApptainerJobWithoutInstallation(t *testing.T) {
 		binary + " mount " + s.ref + " $D >&2; wc -c <$D/data; " + binary + " umount $D'"
 	s.oneCopy("muster mount", s.job(mount, slices.Repeat([]string{"8388608"}, 4)...), size)
 	s.runSIF()
-	s.job(`srun --ntasks-per-node=1 -n4 sh -c 'for i in 1 2; do singularity exec app.sif sh -c "echo \$APPTAINER_NAME"; done 2>&1 | grep -Ec "^app.sif$|is mounted"'`,
-		"3", "3", "3", "3") // the second container has no peers to wait for, and gets the file
+	// The second container has no peers to wait for, so it gets the file unless the first one's mount is still there.
+	s.job(`srun --ntasks-per-node=1 -n4 sh -c 'for say in verbose on; do MUSTER_APPTAINER=$say singularity exec app.sif sh -c "echo \$APPTAINER_NAME"; done 2>&1 | grep -Ec "^app.sif$|is mounted"'`,
+		"3", "3", "3", "3")
 
 	// With Apptainer's cache, the first job leaves a SIF there for later ones.
 	cached := "APPTAINER_CACHEDIR=$PWD/sifs srun --mpi=pmi2 singularity exec docker://" + s.ref

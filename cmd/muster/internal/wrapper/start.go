@@ -70,7 +70,7 @@ func (c *call) lookUpOrJoin(ctx context.Context, cache apptainer.Cache) (source,
 }
 
 func (c *call) startFromPeers(ctx context.Context, s source, cache apptainer.Cache) {
-	fmt.Fprintf(os.Stderr, "muster: this node cannot reach the registry; asking its peers for their version of %s\n", s.URI)
+	fmt.Fprintf(os.Stderr, "muster: the registry is unavailable on this node; asking its peers for their version of %s\n", s.URI)
 	v := c.viewOf(s)
 	v.Source.Entry.Cache, v.StagedOnly = cache, true
 	err := c.startLazily(ctx, v)
