@@ -273,7 +273,8 @@ func TestWrapperStartsLazilyAndSharesMount(t *testing.T) {
 		singularity exec $IMAGE sh -c 'echo >up; exec sleep 600' & first=$!; read <up
 		singularity exec $IMAGE sh -c 'echo >up; read x <go; cat /opt/data' & read <up
 		kill -KILL $first; wait $first; echo >go; wait $!`)
-	if n := proxy.Count(registry.Match{Method: "GET", Kind: registry.Manifest, Ref: "latest"}); r.stdout != "in the image\n" || n != 1 {
+	const tasks, mounts = 2, 1 // each asks for the tag once
+	if n := proxy.Count(registry.Match{Kind: registry.Manifest, Ref: "latest"}); r.stdout != "in the image\n" || n != tasks+mounts {
 		t.Errorf("%q after %d requests for the tag: %s", r.stdout, n, r.stderr)
 	}
 }
