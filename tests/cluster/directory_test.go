@@ -213,6 +213,20 @@ func TestDirectoryThroughLeases(t *testing.T) {
 	}
 }
 
+func TestEachNodeMountsItsOwnLocalDirectory(t *testing.T) {
+	s := &directorySite{cluster: newCluster(t, 4, 0), source: t.TempDir()}
+	s.tree.ref = s.source
+	for _, h := range s.Hosts {
+		s.must(h.Command("sh", "-ec", `mount -t tmpfs own $0; head -c 12M /dev/urandom >$0/shard; sleep 0.02`, s.source).Run())
+	}
+	s.mountInStep("0", t.TempDir())
+	s.start(lab.StartOptions{})
+	for _, h := range s.Hosts {
+		s.must(h.Command("sh", "-ec", `head -c 12M /dev/urandom >$0/shard; sleep 0.02`, s.source).Run())
+	}
+	s.mountInStep("1", t.TempDir())
+}
+
 // A mount of one node reads nothing ahead, so its files can be changed before they are cached.
 func TestChangedFileOfADirectoryGivesAnError(t *testing.T) {
 	s := newDirectorySite(t)

@@ -3,9 +3,11 @@ package client
 
 import (
 	"context"
+	"fmt"
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/source/userfile"
 	"github.com/muster-hpc/muster/agent/origin"
 )
 
@@ -20,6 +22,11 @@ type Source interface {
 // Open opens a staged image. The swarm has found its indexes, claims the ranges that it fetches, and lets read-ahead wait
 // for its download.
 func Open(ctx context.Context, img origin.Image, from Source, o image.Options) (*image.Image, error) {
+	if img.File != nil && img.File.LocalID != "" {
+		if own := userfile.LocalID(ctx, img.Ref.File, nil); own != "" && own != img.File.LocalID {
+			return nil, fmt.Errorf("%s was read from another node's disk: %w", img.Ref.File, origin.ErrFileChanged)
+		}
+	}
 	o.Repo, o.Unclaimed, o.PatientPrefetch, o.Temporary = nil, true, true, from.Temporary
 	return image.OpenResolved(ctx, img, from, o)
 }

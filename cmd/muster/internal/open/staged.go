@@ -48,7 +48,7 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 	}
 	if useAgent {
 		img, leave, err := p.lease(ctx, l, group, q, o)
-		if err == nil || len(l.Nodes) == 0 {
+		if err == nil || len(l.Nodes) == 0 || errors.Is(err, origin.ErrFileChanged) {
 			return img, leave, err
 		}
 		slog.Debug("not using the node's agent", "image", q.Image, "cause", err)
