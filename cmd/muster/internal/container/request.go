@@ -166,5 +166,8 @@ func (p *plan) spec(image origin.Config) (runtime.Spec, error) {
 			run.Home = me.HomeDir
 		}
 	}
+	if names := dialect.IgnoredVariables(run.Environ); len(names) > 0 {
+		fmt.Fprintf(os.Stderr, "muster: ignoring %s; writes outside the bind mounts are discarded\n", strings.Join(names, ", "))
+	}
 	return dialect.Apptainer(run, image)
 }

@@ -2,7 +2,7 @@ package wrapper
 
 import (
 	"bytes"
-	"fmt"
+	"errors"
 	"io"
 	"os"
 	"os/exec"
@@ -90,6 +90,9 @@ func findProgram(name, path string) (string, bool) {
 // imageVariable matches the variables that decide where images come from, and where they are kept.
 var imageVariable = regexp.MustCompile(`(APPTAINER|SINGULARITY)_(CACHEDIR|CONFIGDIR|TMPDIR|DISABLE_CACHE|PULLDIR|PULLFOLDER|DOCKER_)`)
 
+// sourcesFile matches a shell command that reads further settings.
+var sourcesFile = regexp.MustCompile(`(?m)(^|[;&|]|then)\s*(\.|source)\s`)
+
 // checkScript returns an error if the real program is a site's script with settings that the wrapper cannot see.
 func checkScript(program string) error {
 	f, err := os.Open(program)
@@ -98,8 +101,8 @@ func checkScript(program string) error {
 	}
 	defer f.Close()
 	text, _ := io.ReadAll(io.LimitReader(f, 64<<10))
-	if bytes.HasPrefix(text, []byte("#!")) && imageVariable.Match(text) {
-		return fmt.Errorf("it is a script that may set %s", imageVariable.Find(text))
+	if bytes.HasPrefix(text, []byte("#!")) && (imageVariable.Match(text) || sourcesFile.Match(text)) {
+		return errors.New("it is a script that may have settings of its own")
 	}
 	return nil
 }

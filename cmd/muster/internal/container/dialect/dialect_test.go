@@ -165,3 +165,10 @@ func withoutZeros(value any) any {
 	}
 	return value
 }
+
+func TestIgnoredVariables(t *testing.T) {
+	got := IgnoredVariables([]string{"HOME=/h", "APPTAINER_HOME=/h", "APPTAINER_BIND=/a", "APPTAINER_OVERLAY=", "SINGULARITY_MOUNT=src=/a,dst=/b"})
+	if len(got) != 1 || got[0] != "SINGULARITY_MOUNT" {
+		t.Errorf("got %q", got)
+	}
+}
