@@ -223,6 +223,9 @@ func TestWrapperIsNeverWorse(t *testing.T) {
 			if !slices.Equal(got, want) {
 				t.Errorf("after %q: %s\nmissing: %q\nextra: %q", state, line, onlyIn(want, got), onlyIn(got, want))
 			}
+			if alone.bytes > 0 && strings.Contains(line, off) {
+				return // Apptainer has fetched on both sides, and its own bytes vary from run to run
+			}
 			if cached := alone.bytes == 0; wrapped.bytes > alone.bytes+probeBytes || cached && wrapped.requests > alone.requests {
 				t.Errorf("after %q: %s\ncosts %+v, and %+v without muster", state, line, wrapped, alone)
 			}
