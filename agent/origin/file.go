@@ -44,8 +44,8 @@ type FileSource struct {
 	// For a layer with an identity digest, these are all that tells the file from another of the same Version.
 	Inode *userfile.Inode `json:",omitempty"`
 	Head  ztoc.Digest     `json:",omitempty"` // of the first headSize bytes
-	// LocalID is not empty if the image was resolved from a node's own disk, where other nodes may have something else.
-	LocalID string `json:",omitempty"`
+	// Location is that on the resolving node. Other nodes may have something else at the same path.
+	Location userfile.Location `json:",omitzero"`
 	// Listing is the encoded listing of a directory. Layers then refers to its layers as if they were one file.
 	Listing  []byte `json:",omitempty"`
 	Entries  int    `json:",omitempty"` // in Listing

@@ -83,7 +83,7 @@ func (f *File) resolveDirectory(ctx context.Context, platform string) (Image, er
 		_ = dir.Close()
 		return Image{}, err
 	}
-	img.File.LocalID = userfile.LocalID(ctx, f.ref.File, f.o.User)
+	img.File.Location = userfile.Locate(ctx, f.ref.File, f.o.User)
 	f.replace(img, h)
 	return img, nil
 }

@@ -33,7 +33,7 @@ func (f *File) Resolve(ctx context.Context, platform string) (Image, error) {
 		return Image{Ref: f.ref}, f.classify(err)
 	}
 	img.File = r.source
-	img.File.LocalID = userfile.LocalID(ctx, f.ref.File, f.o.User)
+	img.File.Location = userfile.Locate(ctx, f.ref.File, f.o.User)
 	f.replace(img, h)
 	return img, nil
 }

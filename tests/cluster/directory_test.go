@@ -227,6 +227,16 @@ func TestEachNodeMountsItsOwnLocalDirectory(t *testing.T) {
 	s.mountInStep("1", t.TempDir())
 }
 
+func TestEachNodeFollowsItsOwnLink(t *testing.T) {
+	s, local := newDirectorySite(t), t.TempDir()
+	for i, h := range s.Hosts {
+		s.must(h.Command("sh", "-ec", `mount -t tmpfs own $0; ln -s $1 $0/link`, local, fmt.Sprint(s.tree.ref, "/lib/package", i)).Run())
+	}
+	s.source, s.tree.ref = local+"/link", local+"/link"
+	s.start(lab.StartOptions{})
+	s.mountInStep("0", t.TempDir())
+}
+
 // A mount of one node reads nothing ahead, so its files can be changed before they are cached.
 func TestChangedFileOfADirectoryGivesAnError(t *testing.T) {
 	s := newDirectorySite(t)

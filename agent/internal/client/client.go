@@ -22,10 +22,8 @@ type Source interface {
 // Open opens a staged image. The swarm has found its indexes, claims the ranges that it fetches, and lets read-ahead wait
 // for its download.
 func Open(ctx context.Context, img origin.Image, from Source, o image.Options) (*image.Image, error) {
-	if img.File != nil && img.File.LocalID != "" {
-		if own := userfile.LocalID(ctx, img.Ref.File, nil); own != "" && own != img.File.LocalID {
-			return nil, fmt.Errorf("%s was read from another node's disk: %w", img.Ref.File, origin.ErrFileChanged)
-		}
+	if img.File != nil && img.File.Location.Differs(userfile.Locate(ctx, img.Ref.File, nil)) {
+		return nil, fmt.Errorf("%s is another file on the node that has read it: %w", img.Ref.File, origin.ErrFileChanged)
 	}
 	o.Repo, o.Unclaimed, o.PatientPrefetch, o.Temporary = nil, true, true, from.Temporary
 	return image.OpenResolved(ctx, img, from, o)

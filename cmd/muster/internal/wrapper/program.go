@@ -91,7 +91,7 @@ func findProgram(name, path string) (string, bool) {
 var imageVariable = regexp.MustCompile(`(APPTAINER|SINGULARITY)_(CACHEDIR|CONFIGDIR|TMPDIR|DISABLE_CACHE|PULLDIR|PULLFOLDER|DOCKER_)`)
 
 // sourcesFile matches a shell command that reads further settings.
-var sourcesFile = regexp.MustCompile(`(?m)(^|[;&|]|then)\s*(\.|source)\s`)
+var sourcesFile = regexp.MustCompile(`(?m)(^|[;&|]|then)\s*(\.|source|eval)\s`)
 
 // checkScript returns an error if the real program is a site's script with settings that the wrapper cannot see.
 func checkScript(program string) error {

@@ -147,7 +147,7 @@ func containerEnv(r Run) (env []string) {
 // IgnoredVariables returns those of the caller's that would change a container of Apptainer, but not one of muster.
 func IgnoredVariables(environ []string) (names []string) {
 	for _, prefix := range prefixes {
-		for _, name := range []string{"MOUNT", "OVERLAY", "OVERLAYIMAGE", "HOME", "ENV_FILE", "CLEANENV"} {
+		for _, name := range []string{"MOUNT", "OVERLAY", "OVERLAYIMAGE", "WRITABLE", "HOME", "ENV_FILE", "CLEANENV"} {
 			if value := runtime.Getenv(environ, prefix+"_"+name); value != "" && (name != "HOME" || value != runtime.Getenv(environ, "HOME")) {
 				names = append(names, prefix+"_"+name)
 			}
