@@ -4,6 +4,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	benchlab "github.com/muster-hpc/muster/tests/bench/lab"
@@ -55,6 +56,16 @@ func (s *site) apptainer() error {
 		s.add(name, took.Seconds(), "s", 0)
 		s.add(name+" / Apptainer's", float64(took)/float64(plain), "", limit)
 	}
+	// inTurn compares the medians of a short command, whose single runs vary too much.
+	inTurn := func(name, line string) {
+		var ours, theirs [5]time.Duration
+		for i := range ours {
+			ours[i], theirs[i] = timed(true, "plain", line), timed(false, "plain", line)
+		}
+		slices.Sort(ours[:])
+		slices.Sort(theirs[:])
+		compare(name, ours[len(ours)/2], theirs[len(theirs)/2], 1.1)
+	}
 	// lazily also waits for the conversion that follows the start, which would slow down the next measurement.
 	lazily := func(cache, ref string) time.Duration {
 		defer timed(true, cache, "apptainer pull --force waited.sif docker://"+ref)
@@ -64,18 +75,18 @@ func (s *site) apptainer() error {
 	compare("exec docker://, no index", lazily("bare", s.Ref(bare)), cold, 0.065)
 	compare("exec docker://, index and profile", lazily("profiled", s.Ref(profiled)), cold, 0.03)
 	compare("exec docker://, without a mount", timed(true, "converted", "MUSTER_STORE_DIR=/proc/none "+start(uri)), cold, 0.15)
-	compare("exec docker://, cached", timed(true, "plain", start(uri)), timed(false, "plain", start(uri)), 1.1)
+	inTurn("exec docker://, cached", start(uri))
 	ourPull := timed(true, "pulled", "apptainer pull muster.sif "+uri)
 	compare("pull", ourPull, pull, 0.1)
 	fastest := timed(false, "fastest", "apptainer build --mksquashfs-args '-Xcompression-level 1' fastest.sif "+uri)
 	s.add("Apptainer: build at compression level 1", fastest.Seconds(), "s", 0)
 	s.add("pull / Apptainer's at compression level 1", float64(ourPull)/float64(fastest), "", 0)
-	compare("pull, cached", timed(true, "plain", "apptainer pull 1.sif "+uri), timed(false, "plain", "apptainer pull 2.sif "+uri), 1.1)
+	inTurn("pull, cached", "apptainer pull copy.sif "+uri+" && echo pulled && rm copy.sif")
 	compare("Apptainer on the pulled SIF", timed(false, "plain", start("muster.sif")), fromSIF, 0)
 	compare("muster run of a SIF, first", timed(true, "run", `./muster run plain.sif sh -c "$COMMAND"`), fromSIF, 1)
 	compare("muster run of a SIF, again", timed(true, "run", `./muster run plain.sif sh -c "$COMMAND"`), fromSIF, 0.75)
 	const twenty = "for i in $(seq 20); do apptainer exec plain.sif true; done"
-	compare("20 calls that are passed through", timed(true, "none", twenty), timed(false, "none", twenty), 1.1)
+	inTurn("20 calls that are passed through", twenty)
 
 	ours, err1 := os.Stat(home + "/muster.sif")
 	theirs, err2 := os.Stat(home + "/plain.sif")
