@@ -123,7 +123,7 @@ var scripts = []script{
 		muster run app.sif
 		CALLER=1 muster run app.sif sh -c 'echo $CALLER $FROM; pwd; echo result >f'; cat f
 		muster run --entry $APP sh -c "echo kept >$HOME/g"; cat g
-		mkdir m; muster mount ./app.sif m >/dev/null; find m -printf '%p %y %m %U\n' | sort; cat m/data/* | sha256sum; muster umount m`},
+		mkdir m; muster mount ./app.sif m >/dev/null; find m -printf '%p %y %m %U\n' | ` + withoutAddedFiles + ` | sort; cat m/data/* | sha256sum; muster umount m`},
 	{name: "results beside the image's software", needsMount: true, since: release.Latest, lines: `
 		muster pull $APP app.sif; mkdir root; cp "$(command -v muster)" .
 		unshare -m sh -c 'mount --bind root /root; cd /root; ~/muster run ~/app.sif sh -c "echo result >f"'; cat root/f
@@ -135,6 +135,9 @@ var scripts = []script{
 		diff -r model m && muster umount m
 		muster mount ./model m >/dev/null && diff -r model m && muster umount m`},
 }
+
+// withoutAddedFiles filters out the files of Apptainer's own SIFs that those of release 0.1.0 lack.
+const withoutAddedFiles = `grep -Ev '/.singularity.d/(Singularity|env/(01-base|94-appsbase|95-apps|99-runtimevars).sh) '`
 
 // A script does the same with this tree as with each release that could run it.
 func TestScripts(t *testing.T) {
