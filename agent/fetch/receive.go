@@ -238,7 +238,8 @@ func (c *Chain) storeChunk(f *request) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, r := range f.rejected {
-		if st != nil {
+		// Only what was just written: another request may have fetched the rest of the range again.
+		if r = r.Intersect(ztoc.Range{Start: base, End: base + int64(len(buf))}); st != nil && !r.Empty() {
 			st.Drop(r)
 		}
 	}

@@ -94,6 +94,9 @@ func (s *stream) Read(p []byte) (int, error) {
 	if err := s.c.read(s.ctx, s.b, readTarget{p[:n], s.pos}, []ztoc.Range{{Start: s.pos, End: s.pos + n}}, streaming, s); err != nil {
 		return 0, err
 	}
+	if s.pos+n == s.b.ref.Size {
+		s.awaitStored()
+	}
 	s.c.mu.Lock()
 	s.pos += n
 	s.fillWindow()
@@ -104,6 +107,25 @@ func (s *stream) Read(p []byte) (int, error) {
 	}
 	s.c.mu.Unlock()
 	return int(n), nil
+}
+
+// awaitStored waits for the data that the reader has got ahead of the store. What the caller does next, such as sealing or
+// rejecting the blob, then applies to all of it.
+func (s *stream) awaitStored() {
+	s.c.mu.Lock()
+	var ending []<-chan struct{}
+	for _, f := range s.b.requests {
+		if f.state == running && f.remaining().Empty() {
+			ending = append(ending, f.ctx.Done())
+		}
+	}
+	s.c.mu.Unlock()
+	for _, ended := range ending {
+		select {
+		case <-ended:
+		case <-s.ctx.Done():
+		}
+	}
 }
 
 func (s *stream) Close() error {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/fetch/fetchtest"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 func TestStream(t *testing.T) {
@@ -151,5 +152,35 @@ func TestStalledStreams(t *testing.T) {
 	}
 	if n := len(o.Requests()); n > 3 {
 		t.Errorf("%d requests", n)
+	}
+}
+
+type slowBlob struct{ fetch.Blob }
+
+func (b slowBlob) WriteAt(p []byte, off int64) error {
+	time.Sleep(10 * time.Millisecond)
+	return b.Blob.WriteAt(p, off)
+}
+
+func TestBlobIsStoredWhenItsStreamEnds(t *testing.T) {
+	data := fetchtest.Content(1, mib+77)
+	ref, st := fetchtest.Ref(data), fetchtest.NewStore()
+	whole := ztoc.Range{End: ref.Size}
+	c := newChain(t, fetch.Options{Origin: fetchtest.NewOrigin(data), Store: fetch.StoreFunc(func(ref ztoc.BlobRef) (fetch.Blob, error) {
+		b, err := st.Blob(ref)
+		return slowBlob{b}, err
+	})})
+	for try := range 2 {
+		s, err := c.Stream(t.Context(), ref)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := io.ReadFull(s, make([]byte, len(data))); err != nil || !c.Local(ref, whole) {
+			t.Fatalf("try %d: the blob is not stored: %v", try, err)
+		}
+		s.Close()
+		if err := c.Reject(ref, whole, ztoc.ErrMismatch); err != nil {
+			t.Fatal(err)
+		}
 	}
 }
