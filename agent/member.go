@@ -79,6 +79,7 @@ func (m *Member) Open(ctx context.Context, q control.StageRequest, o image.Optio
 	if err != nil {
 		return nil, err
 	}
+	request.OwnFiles = true
 	j, err := m.swarm.Begin(request)
 	if err != nil {
 		return nil, err
@@ -95,7 +96,7 @@ func (m *Member) Open(ctx context.Context, q control.StageRequest, o image.Optio
 		return nil, err
 	}
 	o.Store, o.Platform, o.Job, o.Alone = m.swarm.Cache.Store, q.Platform, j.ID, len(request.Hosts) == 1
-	return client.Open(ctx, img, swarm.Blobs{Job: j}, o)
+	return client.OpenOwn(ctx, img, swarm.Blobs{Job: j}, o)
 }
 
 // Records describes the member's jobs as of now.

@@ -83,7 +83,6 @@ func (f *File) resolveDirectory(ctx context.Context, platform string) (Image, er
 		_ = dir.Close()
 		return Image{}, err
 	}
-	img.File.Location = userfile.Locate(ctx, f.ref.File, f.o.User)
 	f.replace(img, h)
 	return img, nil
 }
@@ -134,6 +133,7 @@ func (f *File) resolveListing(
 	}
 	img.File = r.source
 	img.File.Entries, img.File.Software = listing.Len(), kind != dirimage.Data
+	img.File.Location = userfile.Locate(ctx, f.ref.File, f.o.User, listing.Exits...)
 	img.readListing()
 	return img, h, nil
 }

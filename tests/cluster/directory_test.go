@@ -237,6 +237,33 @@ func TestEachNodeFollowsItsOwnLink(t *testing.T) {
 	s.mountInStep("0", t.TempDir())
 }
 
+func TestEachNodeFollowsALinkToItsOwnDisk(t *testing.T) {
+	s, local := &directorySite{cluster: newCluster(t, 4, 0), source: t.TempDir()}, t.TempDir()
+	s.tree.ref = s.source
+	for _, h := range s.Hosts {
+		s.must(h.Command("sh", "-ec", `mount -t tmpfs own $0; echo $1 >$0/name; touch -d @1700000000 $0/name`, local, h.Name).Run())
+	}
+	s.must(os.Symlink(local+"/name", s.source+"/name"))
+	s.mountInStep("0", t.TempDir())
+	s.start(lab.StartOptions{})
+	s.mountInStep("1", t.TempDir())
+}
+
+// As after sbcast --preserve.
+func TestJobStagesCopiesOnEachNodesDisk(t *testing.T) {
+	s := &directorySite{cluster: newCluster(t, 3, 0), source: t.TempDir(), random: rand.NewChaCha8([32]byte{})}
+	s.write("data", 3<<20)
+	original, local := t.TempDir()+"/app.sqsh", t.TempDir()
+	outputOf(t, exec.Command("mksquashfs", s.source, original, "-quiet"))
+	for _, h := range s.Hosts {
+		s.must(h.Command("sh", "-ec", `mount -t tmpfs own $0; cp -p $1 $0`, local, original).Run())
+	}
+	s.start(lab.StartOptions{})
+	for i, h := range s.stage(s.Hosts[0], 0, image{ref: local + "/app.sqsh"}, "--hosts", s.Names()).Hosts {
+		outputOf(t, s.Hosts[i].Command("cmp", s.source+"/data", h.Mount+"/data"))
+	}
+}
+
 // A mount of one node reads nothing ahead, so its files can be changed before they are cached.
 func TestChangedFileOfADirectoryGivesAnError(t *testing.T) {
 	s := newDirectorySite(t)

@@ -7,7 +7,6 @@ import (
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
-	"github.com/muster-hpc/muster/agent/internal/source/userfile"
 	"github.com/muster-hpc/muster/agent/origin"
 )
 
@@ -22,9 +21,15 @@ type Source interface {
 // Open opens a staged image. The swarm has found its indexes, claims the ranges that it fetches, and lets read-ahead wait
 // for its download.
 func Open(ctx context.Context, img origin.Image, from Source, o image.Options) (*image.Image, error) {
-	if img.File != nil && img.File.Location.Differs(userfile.Locate(ctx, img.Ref.File, nil)) {
-		return nil, fmt.Errorf("%s is another file on the node that has read it: %w", img.Ref.File, origin.ErrFileChanged)
-	}
 	o.Repo, o.Unclaimed, o.PatientPrefetch, o.Temporary = nil, true, true, from.Temporary
 	return image.OpenResolved(ctx, img, from, o)
+}
+
+// OpenOwn is Open for a command that runs on each node, where a path means that node's own file. A job's mounts, in
+// contrast, all show the resolver's.
+func OpenOwn(ctx context.Context, img origin.Image, from Source, o image.Options) (*image.Image, error) {
+	if img.File != nil && img.File.Location.DiffersHere(ctx, img.Ref.File, nil) {
+		return nil, fmt.Errorf("%s is another file on the node that has read it: %w", img.Ref.File, origin.ErrFileChanged)
+	}
+	return Open(ctx, img, from, o)
 }

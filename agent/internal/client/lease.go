@@ -116,7 +116,7 @@ func (l *Lease) open(ctx context.Context, g grant, lo LeaseOptions, o image.Opti
 	if g.Profile != nil {
 		_ = image.KeepProfile(o.Store, g.resolved, o.Job, g.Profile) // it only saves time
 	}
-	img, err := Open(ctx, g.resolved, leasedBlobs{l}, o)
+	img, err := OpenOwn(ctx, g.resolved, leasedBlobs{l}, o)
 	if err != nil {
 		return nil, err
 	}

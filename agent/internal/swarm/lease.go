@@ -23,7 +23,7 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 		sw.Log.Audit("refused", "image", q.Image, "caller", c.String(), "cause", err.Error())
 		return err
 	}
-	request.Leased = true
+	request.Leased, request.OwnFiles = true, true
 	sw.Log.Audit("stage-asked", "job", request.Job, "image", request.Image, "uid", request.UID, "caller", c.String(), "hosts", len(request.Hosts))
 	j, err := sw.Begin(request)
 	if err != nil {

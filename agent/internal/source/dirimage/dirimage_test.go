@@ -69,6 +69,7 @@ func transmitted(t testing.TB, path string) *Listing {
 	}
 	decoded, err := NewEncoded(packed, digest, sizes).Decode()
 	check(t, err)
+	decoded.Exits = l.Exits
 	if !reflect.DeepEqual(l, decoded) {
 		t.Fatalf("encoded %+v\ndecoded %+v", l, decoded)
 	}
@@ -406,5 +407,16 @@ func TestDistantTimeStaysInTheFuture(t *testing.T) {
 	check(t, err)
 	if got, want := transmitted(t, top).Entries(0)[0].ModTime.Year(), min(info.ModTime().Year(), 2262); got != want {
 		t.Errorf("the year is %d, want %d", got, want)
+	}
+}
+
+func TestExitsHaveOneLinkForEachRedirection(t *testing.T) {
+	top := create(t, [][2]string{
+		{"real/a", "1"}, {"real/b", "2"}, {"alias", "-> real"}, {"current", "-> real/b"},
+		{"tree/direct", "-> ../real/a"}, {"tree/a", "-> $TOP/alias/a"}, {"tree/b", "-> ../alias/b"}, {"tree/c", "-> ../current"},
+		{"tree/within", "-> a"}, {"tree/kernel", "-> /proc/sys"},
+	}...)
+	if got := transmitted(t, top+"/tree").Exits; fmt.Sprint(got) != "[kernel a c]" {
+		t.Errorf("got %q", got)
 	}
 }

@@ -29,7 +29,11 @@ func arrange(root string, entries []Entry) (*Listing, error) {
 func (l *Listing) ByChangeTime() (*Listing, error) {
 	entries := append(slices.Concat(l.Layers...), l.Rest...)
 	slices.SortFunc(entries, func(a, b Entry) int { return strings.Compare(a.Name, b.Name) })
-	return arrangeBy(l.Root, entries, func(e Entry) int64 { return e.ChangeTime })
+	earlier, err := arrangeBy(l.Root, entries, func(e Entry) int64 { return e.ChangeTime })
+	if err == nil {
+		earlier.Exits = l.Exits
+	}
+	return earlier, err
 }
 
 func arrangeBy(root string, entries []Entry, written func(Entry) int64) (*Listing, error) {

@@ -59,6 +59,8 @@ type Listing struct {
 	Root   string    // its real path
 	Layers [][]Entry // the files of each layer, in the order of their contents; there is at least one layer
 	Rest   []Entry   // without data
+	// Exits names entries that may lead to other files on another node. They are not encoded.
+	Exits []string
 }
 
 // Len returns the number of entries.

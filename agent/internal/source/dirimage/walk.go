@@ -82,10 +82,12 @@ func list(ctx context.Context, dir *userfile.Dir, limit int) (*Listing, Kind, er
 		}
 		all, level = append(all, slices.Concat(files...)...), slices.Concat(below...)
 	}
+	exits := exitsOf(all)
 	l, err := arrange(dir.Path(), linkDuplicates(all))
 	if err != nil {
 		return nil, 0, err
 	}
+	l.Exits = exits
 	latest := slices.MaxFunc(all, func(a, b found) int { return cmp.Compare(a.ChangeTime, b.ChangeTime) })
 	latest.AwaitClockTick()
 	return l, w.kind, nil
@@ -105,21 +107,24 @@ type folder struct {
 	path  string   // name, or a real path outside the tree
 	depth int      // below the root, or below the last link that was followed
 	via   []string // the real paths of those links
+
+	redirection redirection // if it is a link itself
 }
 
 // A found entry also has what is valid on this node only.
 type found struct {
 	Entry
-	device uint64
+	device      uint64
+	redirection redirection
 }
 
-func newFound(name, path string, e userfile.Entry) found {
-	f := found{Entry{Name: name, Stat: e.Stat, Rdev: e.Rdev, Link: e.Target, Holes: e.Holes}, e.Device}
+func newFound(at folder, e userfile.Entry) found {
+	f := found{Entry{Name: at.name, Stat: e.Stat, Rdev: e.Rdev, Link: e.Target, Holes: e.Holes}, e.Device, at.redirection}
 	f.Mode = restrict(e)
 	if e.Type() != syscall.S_IFREG { // these would only make the listing larger, and differ more often
 		f.Size, f.Inode, f.Links, f.Mount = 0, userfile.Inode{}, 0, userfile.Mount{}
-	} else if path != name {
-		f.Source = path
+	} else if at.path != at.name {
+		f.Source = at.path
 	}
 	return f
 }
@@ -139,7 +144,7 @@ func (w *walk) visit(ctx context.Context, f folder) (files []found, below []fold
 	if err != nil {
 		return nil, nil, err
 	}
-	files = append(files, newFound(f.name, f.path, self))
+	files = append(files, newFound(f, self))
 	for _, e := range entries {
 		if e.Denied != nil && (w.mayOmit(e.Name) || isLockFile(e)) {
 			continue
@@ -162,7 +167,7 @@ func (w *walk) visit(ctx context.Context, f folder) (files []found, below []fold
 			below = append(below, child)
 		case syscall.S_IFSOCK:
 		default:
-			files = append(files, newFound(child.name, child.path, e))
+			files = append(files, newFound(child, e))
 		}
 	}
 	return files, below, nil
@@ -202,15 +207,19 @@ func (w *walk) resolve(ctx context.Context, at folder, link userfile.Entry) (fol
 	}
 	via := append(slices.Clip(at.via), w.dir.Abs(at.path))
 	loops := slices.ContainsFunc(via, func(link string) bool { return isWithin(link, target) })
+	if !keep || isWithin(target, root) {
+		at.redirection = redirectionOf(absTarget(w.dir.Abs(at.path), link.Target), target)
+	}
+	followed := folder{name: at.name, path: target, via: via, redirection: at.redirection}
 	switch {
 	case isWithin(target, root):
 		link.Target, err = filepath.Rel(path.Join(root, path.Dir(at.name)), target)
 	case keep:
 	case e.Type() == syscall.S_IFREG:
 		err = w.confine(ctx, target, &e)
-		return folder{name: at.name, path: target, via: via}, e, err
+		return followed, e, err
 	case e.Type() == syscall.S_IFDIR && !loops:
-		return folder{name: at.name, path: target, via: via}, e, nil
+		return followed, e, nil
 	default:
 		link.Target = target
 	}

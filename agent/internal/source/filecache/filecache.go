@@ -40,7 +40,7 @@ var _ userfile.History = Cache{}
 func (c Cache) CompareLocal(ctx context.Context, layer ztoc.BlobRef, r ztoc.Range, current io.ReaderAt) error {
 	equal, err := c.compare(ctx, layer, r, current)
 	if err == nil && equal < r.Len() {
-		c.markUnconfirmed(layer.Digest)
+		c.MarkUnconfirmed(layer.Digest)
 	}
 	return err
 }
@@ -111,8 +111,8 @@ func (c Cache) unconfirmed(layer ztoc.Digest) bool {
 	return c.Store.Has(store.KindRef, unconfirmedKey(layer))
 }
 
-// markUnconfirmed records that a layer may get bytes of a later version than its name says.
-func (c Cache) markUnconfirmed(layer ztoc.Digest) {
+// MarkUnconfirmed records that a layer may get other bytes than its name says on this node.
+func (c Cache) MarkUnconfirmed(layer ztoc.Digest) {
 	if !c.unconfirmed(layer) {
 		_ = c.Store.PutBytes(store.KindRef, unconfirmedKey(layer), []byte("1")) // a full cache cannot complete the layer either
 	}

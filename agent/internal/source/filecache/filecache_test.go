@@ -48,3 +48,27 @@ func TestComparisonStopsAtRewrittenStart(t *testing.T) {
 		}
 	}
 }
+
+func TestForeignLayerWithEqualAttributesIsNotUsed(t *testing.T) {
+	st, err := store.Open(t.TempDir(), store.Options{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer st.Close()
+	ref := ztoc.BlobRef{Digest: ztoc.IdentityOf("file"), Size: 1}
+	blob, err := st.Blob(ref)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := errors.Join(blob.WriteAt([]byte("1"), 0), blob.Close()); err != nil {
+		t.Fatal(err)
+	}
+	own := []userfile.Layer{{BlobRef: ref, Content: bytes.NewReader([]byte("2"))}}
+	for _, c := range []Cache{{Store: st}, {Store: st, Private: true}} {
+		c.MarkUnconfirmed(ref.Digest)
+		c.Remember("/tmp/file", 1, own)
+		if c.Names(t.Context(), "/tmp/file", 1, own)[0] == ref.Digest {
+			t.Errorf("private %v: the file has the name of another node's", c.Private)
+		}
+	}
+}

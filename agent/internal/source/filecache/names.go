@@ -69,6 +69,9 @@ func (c Cache) Remember(path string, uid int, layers []userfile.Layer) {
 		if known := own[layers[i].Key]; known.Name == layers[i].Digest {
 			return known
 		}
+		if c.unconfirmed(layers[i].Digest) { // only a comparison can tell
+			return naming{Name: layers[i].Digest}
+		}
 		return naming{Identity: layers[i].Digest, Name: layers[i].Digest}
 	})
 }
@@ -126,7 +129,7 @@ func (c Cache) stillHas(ctx context.Context, earlier naming, l userfile.Layer) b
 		return false
 	}
 	if equal < cached.Size {
-		c.markUnconfirmed(cached.Digest)
+		c.MarkUnconfirmed(cached.Digest)
 	}
 	return true
 }

@@ -5,8 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
+	"strconv"
 
 	"golang.org/x/sys/unix"
 )
@@ -23,29 +25,49 @@ var localTypes = []uint32{
 type Location struct {
 	RealPath []byte // JSON would alter a string that is not UTF-8
 	LocalID  string `json:",omitempty"` // unique among nodes; only on a node's own disk
+	// Exits are where some entries of a directory lead, by their quoted names.
+	Exits map[string]Location `json:",omitempty"`
 }
 
-// Differs reports whether two nodes have different files at a path. A node's own disk may be what it exports to others.
-func (l Location) Differs(other Location) bool {
-	if l.RealPath == nil || other.RealPath == nil {
-		return false
-	}
-	return !bytes.Equal(l.RealPath, other.RealPath) || l.LocalID != "" && other.LocalID != "" && l.LocalID != other.LocalID
-}
-
-// Locate returns the Location of a path, as user or, if that is nil, as the process.
-func Locate(ctx context.Context, path string, user *User) Location {
+// Locate returns the Location of a path and of some entries below it, as user or, if that is nil, as the process.
+func Locate(ctx context.Context, path string, user *User, exits ...string) Location {
 	w := newWorkers(ctx, user)
 	defer w.stop()
 	var l Location
 	err := w.call(ctx, func() (err error) {
 		l, err = locate(path)
+		if len(exits) > 0 {
+			l.Exits = map[string]Location{}
+		}
+		for _, name := range exits {
+			l.Exits[strconv.Quote(name)], _ = locate(path + "/" + name) // zero if it leads nowhere
+		}
 		return err
 	})
 	if err != nil {
 		return Location{}
 	}
 	return l
+}
+
+// DiffersHere reports whether this node has other files at a path than the node that has located it.
+func (l Location) DiffersHere(ctx context.Context, path string, user *User) bool {
+	if l.RealPath == nil {
+		return false
+	}
+	var exits []string
+	for quoted := range l.Exits {
+		name, _ := strconv.Unquote(quoted)
+		exits = append(exits, name)
+	}
+	here := Locate(ctx, path, user, exits...)
+	return here.RealPath != nil && !l.matches(here)
+}
+
+// matches allows for a node that exports its own disk to others.
+func (l Location) matches(other Location) bool {
+	sameFile := l.LocalID == other.LocalID || l.LocalID == "" || other.LocalID == ""
+	return sameFile && bytes.Equal(l.RealPath, other.RealPath) && maps.EqualFunc(l.Exits, other.Exits, Location.matches)
 }
 
 func locate(path string) (Location, error) {
@@ -64,5 +86,5 @@ func locate(path string) (Location, error) {
 	var st unix.Stat_t
 	statErr := unix.Fstat(int(f.Fd()), &st)
 	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
-	return Location{[]byte(resolved), fmt.Sprintf("%.36s %d %d", boot, st.Dev, st.Ino)}, errors.Join(statErr, err)
+	return Location{RealPath: []byte(resolved), LocalID: fmt.Sprintf("%.36s %d %d", boot, st.Dev, st.Ino)}, errors.Join(statErr, err)
 }

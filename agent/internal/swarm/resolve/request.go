@@ -42,6 +42,9 @@ type Request struct {
 	Pulled bool `json:"pulled,omitempty"`
 	// Leased marks a request of a process that mounts the image by itself.
 	Leased bool `json:"leased,omitempty"`
+	// OwnFiles marks the request of a command for which a path means each node's own file. If that is not the resolver's,
+	// the command reads it by itself.
+	OwnFiles bool `json:"ownFiles,omitempty"`
 	// Delegation is set in the request that seeds outside a job run for it (outside.go). It is random, because many nodes
 	// may delegate requests with one ID, such as those of prestaging.
 	Delegation string `json:"delegation,omitempty"`

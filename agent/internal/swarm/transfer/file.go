@@ -3,6 +3,7 @@ package transfer
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 
 	"github.com/muster-hpc/muster/agent/image"
@@ -11,6 +12,8 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
 )
+
+var errForeign = fmt.Errorf("the node that has resolved the path had other files there: %w", origin.ErrFileChanged)
 
 // openRepository opens the job's image, which is pinned to the resolver's digest.
 func (s *Session) openRepository(q resolve.Request) (origin.Repository, error) {
@@ -35,7 +38,11 @@ func (s *Session) openFile(q resolve.Request) (origin.Repository, error) {
 		if err != nil {
 			return origin.Image{}, err
 		}
-		return image.DecodeImage(b, ref, q.Platform)
+		img, err := image.DecodeImage(b, ref, q.Platform)
+		if err == nil && q.IsForeign(ctx, img) {
+			return img, errForeign
+		}
+		return img, err
 	}})
 	if err != nil {
 		return nil, err

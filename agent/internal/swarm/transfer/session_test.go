@@ -55,6 +55,7 @@ type testJob struct {
 	registry *testRegistry
 	metadata []byte
 	spec     *planner.JobSpec
+	ownFiles bool
 }
 
 func newTestJob(t *testing.T, nodes int) *testJob {
@@ -91,6 +92,12 @@ func (j *testJob) check(err error) {
 	}
 }
 
+func (j *testJob) request() resolve.Request {
+	q := resolve.RequestOf(j.spec)
+	q.OwnFiles = j.ownFiles
+	return q
+}
+
 // join starts node i and its session.
 func (j *testJob) join(i int) *Session {
 	t, host, discard := j.t, j.spec.Hosts[i], slog.New(slog.DiscardHandler)
@@ -117,7 +124,7 @@ func (j *testJob) join(i int) *Session {
 	j.check(err)
 	s, err := source.NewSession(t.Context(), Job{
 		Plan: plan, Progress: progress.New(host.Name, cache.Written), Accepted: true, Background: never,
-		Request:    func() resolve.Request { return resolve.RequestOf(j.spec) },
+		Request:    j.request,
 		Regenerate: func(context.Context, resolve.Request, ztoc.Digest) ([]byte, error) { return j.metadata, nil },
 	}, nil)
 	j.check(err)
@@ -257,6 +264,16 @@ func TestRefusalEndsTheDownload(t *testing.T) {
 	j := newTestJob(t, 1)
 	j.registry.err = origin.ErrUnauthorized
 	if err := j.join(0).Download(t.Context()); !errors.Is(err, origin.ErrUnauthorized) {
+		t.Errorf("got %v", err)
+	}
+}
+
+func TestCommandDoesNotWaitForMetadataOfAnotherNodesFile(t *testing.T) {
+	j := newTestJob(t, 2)
+	j.spec.Image, j.ownFiles, j.metadata = "/tmp/a.sif", true, nil
+	s := j.join(0)
+	h := s.Blobs[metadataBlob]
+	if err := s.chain.Ensure(t.Context(), h.Ref, h.Whole(), ztoc.Prefetch); !s.IsFileError(err) {
 		t.Errorf("got %v", err)
 	}
 }
