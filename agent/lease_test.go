@@ -211,3 +211,20 @@ func TestRevokedLeaseFailsCachedReads(t *testing.T) {
 	}
 	w.until(func() bool { return errors.Is(w.readLayers(img), fetch.ErrClosed) })
 }
+
+func TestLeaseReportsAnUnconfirmedTag(t *testing.T) {
+	w := newWorld(t, 1<<20)
+	n := w.swarm(1, nil)[0]
+	confirmed, leave := w.mustLease(n, noRoute{})
+	leave()
+	if err := w.proxy.Down(); err != nil {
+		t.Fatal(err)
+	}
+	img, _, err := w.lease(n, control.StageRequest{Job: "next", Image: w.image}, noRoute{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if confirmed.Offline || !img.Offline {
+		t.Errorf("offline: %v before the outage, and %v during it", confirmed.Offline, img.Offline)
+	}
+}

@@ -96,7 +96,12 @@ func (m *Member) Open(ctx context.Context, q control.StageRequest, o image.Optio
 		return nil, err
 	}
 	o.Store, o.Platform, o.Job, o.Alone = m.swarm.Cache.Store, q.Platform, j.ID, len(request.Hosts) == 1
-	return client.OpenOwn(ctx, img, swarm.Blobs{Job: j}, o)
+	opened, err := client.OpenOwn(ctx, img, swarm.Blobs{Job: j}, o)
+	if err != nil {
+		return nil, err
+	}
+	opened.Offline = j.Plan().Offline
+	return opened, nil
 }
 
 // Records describes the member's jobs as of now.

@@ -36,6 +36,8 @@ type LeasedImage struct {
 	Profile []byte                       `json:"profile,omitempty"`
 	// Reuse says which files are read from other layers, whose indexes are in Indexes too. Its encoding is internal.
 	Reuse []byte `json:"reuse,omitempty"`
+	// Offline is as in image.Image. Of a job's nodes, only the one that has resolved the image reports it.
+	Offline bool `json:"offline,omitempty"`
 }
 
 // leaseKeepalive ends the lease of an agent that has stopped responding. gRPC allows no shorter interval.

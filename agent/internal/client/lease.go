@@ -125,6 +125,7 @@ func (l *Lease) open(ctx context.Context, g grant, lo LeaseOptions, o image.Opti
 	if l.revoked {
 		return nil, errors.Join(ztoc.ErrIndex, img.Close())
 	}
+	img.Offline = g.Offline
 	l.image = img
 	return img, nil
 }

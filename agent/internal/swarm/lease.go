@@ -101,6 +101,7 @@ func leasedImage(ctx context.Context, j *Job) (*control.LeasedImage, error) {
 			leased.Indexes[l.Digest] = index
 		}
 	}
+	leased.Offline = j.Plan().Offline
 	j.donors.addTo(leased)
 	leased.Resolved, err = image.EncodeImage(img)
 	return leased, err

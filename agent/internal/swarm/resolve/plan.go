@@ -33,6 +33,7 @@ type Plan struct {
 	Size       int64         // of Layers
 	Donors     []int         // numbers of the layers that are not the image's; see package reuse
 	NotLazy    string        // why layers must be fetched before mounting; known only on the resolver
+	Offline    bool          // the registry has not confirmed the image; likewise
 	FileBytes  int64         // read from the image file to resolve it; known only on the resolver
 
 	confirmed []ztoc.Digest // indexes that had a quorum; known only on the resolver

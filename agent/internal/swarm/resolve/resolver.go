@@ -89,6 +89,7 @@ type result struct {
 	offered   bool
 	generated Generated
 	notLazy   string
+	offline   bool
 	fileBytes int64
 	token     []byte
 	confirmed []ztoc.Digest
@@ -139,7 +140,7 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 	if err := located.Wait(); err != nil {
 		return res, err
 	}
-	res.notLazy, res.token, res.confirmed = found.Whole, search.Token(), search.Confirmed()
+	res.notLazy, res.offline, res.token, res.confirmed = found.Whole, found.Offline, search.Token(), search.Confirmed()
 	donation := earlier.use(ctx)
 	if donation.token != nil { // it also covers the layers that both versions have
 		res.token = donation.token

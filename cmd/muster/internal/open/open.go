@@ -69,6 +69,9 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	opened := &Image{store: o.Store}
 	if share {
 		opened.Image, opened.leave, err = p.staged(ctx, *l, ref, o)
+		if err == nil && opened.Offline { // the swarm's own warning does not reach the user
+			o.Log.Warn("the registry is unavailable; using the image as it was resolved before", "image", ref, "digest", opened.Resolved.Digest)
+		}
 		if err == nil {
 			return opened, nil
 		}
