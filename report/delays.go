@@ -3,6 +3,7 @@ package report
 import (
 	"cmp"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -30,6 +31,9 @@ func delays(r *Report, builtIndex bool) (all []Delay) {
 	}
 	last := slices.MaxFunc(r.done(), func(a, b Host) int { return cmp.Compare(a.end(), b.end()) })
 	prestage := fmt.Sprintf("have an administrator run 'muster prestage %s' on the nodes beforehand", r.Image)
+	if isFile(r.Image) { // prestaging would read it once for each node
+		prestage = fmt.Sprintf("run 'muster stage %s --ready complete --hosts NODES' beforehand", shellWord(r.Image))
+	}
 	at := 0.0
 	phase := func(name string, end float64, cause, remedy string) {
 		end = min(end, last.end())
@@ -41,7 +45,7 @@ func delays(r *Report, builtIndex bool) (all []Delay) {
 	phase("start", last.Start, fmt.Sprintf("node %s began later than the others", last.Host),
 		"ask the administrator whether it was booting or in another prolog; Slurm starts all nodes together only with PrologFlags=Alloc")
 	if isFile(r.Image) {
-		phase("resolve", last.Phases["resolved"], "the image file was slow to read", "keep it on a faster file system, or use a registry")
+		phase("resolve", last.Phases["resolved"], "the file system was slow to list or read the image", "keep it on a faster file system, or use a registry")
 	} else {
 		phase("resolve", last.Phases["resolved"], "the registry was slow to resolve the image, unreachable or limiting requests",
 			"log in to raise its rate limit, or use a registry or mirror near the cluster")
@@ -49,7 +53,7 @@ func delays(r *Report, builtIndex bool) (all []Delay) {
 	switch downloaded := builtIndex || r.Size > 0 && last.Work.Written > r.Size/2; {
 	case downloaded && !isFile(r.Image):
 		phase("index", last.Phases["indexed"], "the image has no usable layer index, so its layers had to be downloaded before it could be mounted"+
-			fromRegistry(r), fmt.Sprintf("run 'muster index push %s' once, so that jobs start before the download ends; without push access, %s",
+			fromOrigin(r), fmt.Sprintf("run 'muster index push %s' once, so that jobs start before the download ends; without push access, %s",
 			r.Image, prestage))
 	default:
 		phase("index", last.Phases["indexed"], "the image's file lists had to be fetched", prestage)
@@ -57,7 +61,7 @@ func delays(r *Report, builtIndex bool) (all []Delay) {
 	phase("mount", last.Phases["mounted"], fmt.Sprintf("node %s was slow to mount the image, which has many files or met a busy node", last.Host),
 		"remove files that the job does not need from the image, or ask the administrator for agent.spare, which keeps mounts between jobs")
 	if level(r.Asked) > 0 {
-		phase("download", last.end(), fmt.Sprintf("the job asked to wait until the image was %s%s", r.Asked, fromRegistry(r)),
+		phase("download", last.end(), fmt.Sprintf("the job asked to wait until the image was %s%s", r.Asked, fromOrigin(r)),
 			"request the readiness '"+string(control.Mounted)+"', the default, or "+prestage)
 	}
 	slices.SortStableFunc(all, func(a, b Delay) int { return cmp.Compare(b.Seconds, a.Seconds) })
@@ -67,12 +71,21 @@ func delays(r *Report, builtIndex bool) (all []Delay) {
 // isFile reports whether an image's canonical name is a path.
 func isFile(image string) bool { return strings.HasPrefix(image, "/") || strings.Contains(image, ":/") }
 
-// fromRegistry says how much the registry delivered, if anything.
-func fromRegistry(r *Report) string {
+var shellSpecial = regexp.MustCompile(`[^\pL\w/.:@+=,-]`)
+
+// shellWord escapes a path for a command that itself stands in quotes.
+func shellWord(path string) string { return shellSpecial.ReplaceAllString(path, `\$0`) }
+
+// fromOrigin says how much the registry or the file system delivered, if anything.
+func fromOrigin(r *Report) string {
 	if r.Bytes.Origin == 0 {
 		return ""
 	}
-	return fmt.Sprintf(" (%.0f MB came from the registry)", float64(r.Bytes.Origin)/1e6)
+	source := "registry"
+	if isFile(r.Image) {
+		source = "file system"
+	}
+	return fmt.Sprintf(" (%.0f MB came from the %s)", float64(r.Bytes.Origin)/1e6, source)
 }
 
 // remedies say what to do about a slow node.

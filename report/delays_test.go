@@ -55,3 +55,16 @@ func TestSlowStartHasCauseAndRemedy(t *testing.T) {
 		}
 	}
 }
+
+func TestRemedyForADirectory(t *testing.T) {
+	stage, hosts := stageOf(1)
+	stage.Image, stage.Asked = "/shared/my model;$x", control.Complete
+	hosts[0].Records[0].State.Took, hosts[0].Records[0].State.Phases = 60*second, nil
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || len(r.Delays) != 1 {
+		t.Fatalf("%v, %+v", err, r)
+	}
+	if d := r.Delays[0]; strings.Contains(d.Cause, "registry") || !strings.Contains(d.Remedy, `muster stage /shared/my\ model\;\$x --ready`) {
+		t.Errorf("%+v", d)
+	}
+}

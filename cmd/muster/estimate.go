@@ -2,6 +2,8 @@ package main
 
 import (
 	"io"
+	"maps"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -13,6 +15,7 @@ import (
 func (a *app) estimateCommand() *cobra.Command {
 	o := estimate.Options{Given: map[string]*string{}}
 	var page string
+	var detail bool
 	c := &cobra.Command{
 		Use:   "estimate JOBFILE|IMAGE|DIR|SIZES...",
 		Short: "estimate the time and cost of starting a job's images",
@@ -27,7 +30,7 @@ DIR is a model or environment on the shared file system, written as a path. It i
 SIZES are compressed layers in place of an image: 20GB, 16x12MB, NAME=30MB@base+900MB. Layers
 with the same label after @ are shared. Images are pulled in order, and nodes cache layers.
 
-Each parameter takes a value or a range: 10Gbit/s, 3..5MB/s, 22..31.5..46MB/s. The output
+Each parameter takes a value or a range: 10Gbit/s, 3..5MB/s, 22..31.5..46MB/s. --detail
 lists all parameters and says which are fitted or assumed.
 
   muster estimate --instance p4d.24xlarge train.sbatch
@@ -44,16 +47,22 @@ lists all parameters and says which are fitted or assumed.
 			if err := writeIfNamed(page, r.Page); err != nil {
 				return err
 			}
-			return a.result(r, r.Print)
+			if detail {
+				return a.result(r, r.Print)
+			}
+			return a.result(r, r.PrintAnswer)
 		},
 	}
+	c.Flags().SortFlags = false // the model's parameters come last
 	addEstimateFlags(c, &o)
+	c.Flags().BoolVar(&detail, "detail", false, "also show the error, other strategies and all parameters")
+	a.jsonFlag(c)
 	c.Flags().StringVar(&o.Registry, "registry", "", "registry of the images, such as ghcr.io; by default taken from their names")
 	c.Flags().IntVar(&o.Times, "times", 1, "number of consecutive runs on the same nodes")
 	c.Flags().StringVar(&page, "html", "", "write a self-contained page with charts to this file")
 	c.Flags().BoolVar(&o.Measure, "measure", false, "measure this machine's indexing rate (takes two seconds)")
 	// Every muster command gets here, so the study's model is only loaded when help is asked for.
-	for name := range costmodel.Defaults(&costmodel.Model{}, "") {
+	for _, name := range slices.Sorted(maps.Keys(costmodel.Defaults(&costmodel.Model{}, ""))) {
 		o.Given[name] = c.Flags().String(name, "", "")
 	}
 	c.SetHelpFunc(func(asked *cobra.Command, args []string) {
@@ -62,7 +71,6 @@ lists all parameters and says which are fitted or assumed.
 		}
 		c.Parent().HelpFunc()(asked, args)
 	})
-	a.jsonFlag(c)
 	c.AddCommand(a.estimateFitCommand(), a.estimateEvaluateCommand(), a.estimateInstancesCommand())
 	return c
 }
@@ -70,17 +78,17 @@ lists all parameters and says which are fitted or assumed.
 // addEstimateFlags defines the flags that estimate and plan share.
 func addEstimateFlags(c *cobra.Command, o *estimate.Options) {
 	c.Flags().StringVar(&o.Hosts, "hosts", "", "number of nodes, or a host list such as node[01-16]")
+	addPriceFlags(c, &o.Pricing)
 	c.Flags().StringVar(&o.Time, "time", "", "length of the run, such as 2h; by default the job's time limit")
 	c.Flags().StringVar(&o.Model, "model", "", "model from 'muster estimate fit'; by default the study's")
 	c.Flags().StringVar(&o.Platform, "platform", "", "platform of the images, such as linux/arm64; by default this machine's")
-	addPriceFlags(c, &o.Pricing)
 }
 
 const catalogueHelp = "CSV file that overrides the instance catalogue (default " + estimate.SiteCatalogue + " if it exists)"
 
 func addPriceFlags(c *cobra.Command, p *estimate.Pricing) {
 	c.Flags().StringVar(&p.Instance, "instance", "", "instance type; 'muster estimate instances' lists them")
-	c.Flags().StringVar(&p.Price, "price", "", "dollars per node-hour")
+	c.Flags().StringVar(&p.Price, "price", "", "dollars per node-hour; overrides the price of --instance")
 	c.Flags().StringVar(&p.Catalogue, "catalogue", "", catalogueHelp)
 }
 

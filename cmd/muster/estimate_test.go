@@ -218,7 +218,7 @@ func TestFitAndEvaluate(t *testing.T) {
 			t.Errorf("%s: %v", key, s)
 		}
 	}
-	if out, errs, code := inProcess(t, "estimate", "--model", model, "--hosts", "8", "--price", "1", "1GB"); code != 0 || !strings.Contains(out, "fitted on learn.csv") {
+	if out, errs, code := inProcess(t, "estimate", "--detail", "--model", model, "--hosts", "8", "--price", "1", "1GB"); code != 0 || !strings.Contains(out, "fitted on learn.csv") {
 		t.Errorf("estimate with that model: %s%s", out, errs)
 	}
 	small := write("small.csv", learn[:600])
@@ -262,7 +262,6 @@ func TestEstimateRefuses(t *testing.T) {
 		"size without unit": {append(ask, "16x12"), "12MB"},
 		"no price":          {[]string{"estimate", "--hosts", "4", "12MB"}, "p5.48xlarge"},
 		"unknown instance":  {[]string{"estimate", "--hosts", "4", "--instance", "p6.huge", "12MB"}, "p5.48xlarge"},
-		"two prices":        {[]string{"estimate", "--hosts", "4", "--instance", "V100", "--price", "1", "12MB"}, "one is enough"},
 		"price in words":    {[]string{"estimate", "--hosts", "4", "--price", "cheap", "12MB"}, "$/h"},
 		"negative price":    {[]string{"estimate", "--hosts", "4", "--price", "-1", "12MB"}, "$/h"},
 		"rate without unit": {append(ask, "--rate", "31.5", "12MB"), "MB/s"},
@@ -343,8 +342,29 @@ func TestEstimateOfAModelDirectory(t *testing.T) {
 	if err := errors.Join(os.WriteFile(dir+"/weights", nil, 0o644), os.Truncate(dir+"/weights", 1e12)); err != nil { // too large to read
 		t.Fatal(err)
 	}
-	out, errs, code := inProcess(t, "estimate", "--hosts=10", "--price=36", "--shared-fs=10GB/s", "--link=100Gbit/s", "--ramp=0", "--slow-ratio=1", dir)
+	out, errs, code := inProcess(t, "estimate", "--detail", "--hosts=10", "--price=36", "--shared-fs=10GB/s", "--link=100Gbit/s", "--ramp=0", "--slow-ratio=1", dir)
 	if code != 0 || !strings.HasPrefix(out, "Starting on 10 hosts costs $100.00 without muster") || strings.Contains(out, "plain pull's") {
 		t.Errorf("exit code %d\n%s%s", code, out, errs)
+	}
+}
+
+func TestEstimateAnswersFirst(t *testing.T) {
+	estimate := func(more ...string) string {
+		out, errs, code := inProcess(t, append([]string{"estimate", "--hosts=512", "--instance=p4d.24xlarge", "10x1GB"}, more...)...)
+		if code != 0 {
+			t.Fatal(errs)
+		}
+		return out
+	}
+	answer := estimate()
+	if strings.Count(answer, "\n") > 15 || !strings.Contains(answer, "$21.958 per node-hour (2026-07-20)") || !strings.Contains(answer, "Start the job") {
+		t.Errorf("the answer is:\n%s", answer)
+	}
+	if out := estimate("--detail", "--price=7"); !strings.Contains(out, "--price 7") || strings.Contains(out, "21.958") || !strings.Contains(out, "CPUs of p4d") {
+		t.Errorf("--price must override only the price of the instance type:\n%s", out)
+	}
+	_, flags, _ := strings.Cut(estimate("--help"), "Flags:")
+	if common, _, _ := strings.Cut(flags, "parameter, in"); !strings.Contains(common, "--price") || !strings.Contains(common, "--time ") {
+		t.Errorf("the parameters do not come last:%s", flags)
 	}
 }

@@ -26,6 +26,7 @@ import (
 type reportFlags struct {
 	hosts, html, csv, since, experiment string
 	earlier                             int
+	detail                              bool
 	pricing                             estimate.Pricing
 	kubectl                             kubejob.Kubectl
 	records                             []string
@@ -36,8 +37,8 @@ func (a *app) reportCommand() *cobra.Command {
 	c := &cobra.Command{
 		Use:   "report [JOB... | --since PERIOD]",
 		Short: "show how long jobs waited for images, what that cost, and which nodes were slow",
-		Long: `With JOB, shows each node's phases, where the bytes came from, what the wait cost, and which
-nodes were slow and why. JOB is a Slurm or Flux job ID, such as 4711, 4711_2 or 4711+1, or the
+		Long: `With JOB, shows how long the start took, what it cost, why it was slow and what to do about it.
+JOB is a Slurm or Flux job ID, such as 4711, 4711_2 or 4711+1, or the
 name given to 'muster stage'. A login node gets the records from the controller. Jobs that shared
 a pull without agents have theirs in your home directory.
 
@@ -75,7 +76,7 @@ With neither, lists the jobs recorded on this node. Users see their own jobs; ro
 				}
 				return json.NewEncoder(a.out).Encode(records)
 			case f.since != "":
-				return a.reportPeriod(cmd.Context(), q, since, f.html)
+				return a.reportPeriod(cmd.Context(), q, since, f)
 			case len(jobs) > 0:
 				return a.reportJobs(cmd.Context(), q, jobs, f)
 			}
@@ -86,6 +87,9 @@ With neither, lists the jobs recorded on this node. Users see their own jobs; ro
 			return a.result(stages, func(w io.Writer) { reports.PrintList(w, stages, a.quiet) })
 		},
 	}
+	c.Flags().SortFlags = false
+	addPriceFlags(c, &f.pricing)
+	c.Flags().BoolVar(&f.detail, "detail", false, "also show each node's phases, and where the bytes came from")
 	c.Flags().StringVar(&f.since, "since", "", "sum up all jobs of a period, such as 30d, or since a date")
 	c.Flags().StringVar(&f.hosts, "hosts", "", "nodes to query for a job that this node does not know; with --since, the nodes to summarize")
 	c.Flags().StringVar(&f.html, "html", "", "write a self-contained page with charts to this file")
@@ -97,7 +101,6 @@ With neither, lists the jobs recorded on this node. Users see their own jobs; ro
 	c.Flags().StringVar(&f.kubectl.Kubeconfig, "kubeconfig", "", "kubeconfig file for a Kubernetes Job (default: kubectl's)")
 	c.Flags().StringSliceVar(&f.records, "records", nil, "print a node's records of these repositories; the report of a Kubernetes Job runs this on each node")
 	c.Flags().Lookup("records").Hidden = true
-	addPriceFlags(c, &f.pricing)
 	a.jsonFlag(c)
 	return c
 }
@@ -159,15 +162,20 @@ func (f reportFlags) query(jobs []string) (q reports.Query, since time.Time, err
 	return q, since, cmp.Or(err, priceErr, hostsErr)
 }
 
-func (a *app) reportPeriod(ctx context.Context, q reports.Query, since time.Time, page string) error {
+func (a *app) reportPeriod(ctx context.Context, q reports.Query, since time.Time, f reportFlags) error {
 	p, err := q.Period(ctx, since)
 	if err != nil {
 		return err
 	}
-	if err := writeIfNamed(page, func(w io.Writer) error { return reports.PeriodPage(w, p) }); err != nil {
+	if err := writeIfNamed(f.html, func(w io.Writer) error { return reports.PeriodPage(w, p) }); err != nil {
 		return err
 	}
-	return a.result(p, func(w io.Writer) { reports.PrintPeriod(w, p) })
+	return a.result(p, func(w io.Writer) {
+		reports.PrintPeriod(w, p)
+		for _, note := range f.priceNotes() {
+			fmt.Fprintln(w, note)
+		}
+	})
 }
 
 func (a *app) reportJobs(ctx context.Context, q reports.Query, jobs []string, f reportFlags) error {
@@ -175,11 +183,29 @@ func (a *app) reportJobs(ctx context.Context, q reports.Query, jobs []string, f 
 	if err != nil {
 		return a.withoutHint(err)
 	}
+	for _, r := range all {
+		r.Notes = append(r.Notes, f.priceNotes()...)
+	}
 	if err := writeIfNamed(f.html, func(w io.Writer) error { return reports.Page(w, all) }); err != nil {
 		return err
 	}
 	if err := writeIfNamed(f.csv, func(w io.Writer) error { return reports.WriteCSV(w, all, f.experiment, f.pricing.Instance) }); err != nil {
 		return err
 	}
-	return a.result(all, func(w io.Writer) { reports.Print(w, all, a.quiet) })
+	verbosity := reports.Answer
+	if f.detail {
+		verbosity = reports.Detail
+	} else if a.quiet {
+		verbosity = reports.Headline
+	}
+	return a.result(all, func(w io.Writer) { reports.Print(w, all, verbosity) })
+}
+
+// priceNotes date the price of --instance, if that applies.
+func (f reportFlags) priceNotes() []string {
+	instance, _ := f.pricing.Find("") // query has reported any error
+	if note := f.pricing.Note(instance); note != "" {
+		return []string{note}
+	}
+	return nil
 }

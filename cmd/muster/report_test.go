@@ -10,7 +10,6 @@ func TestReportErrors(t *testing.T) {
 	none := filepath.Join(t.TempDir(), "none")
 	for want, args := range map[string][]string{
 		"instance type": {"job", "--instance", "abacus"},
-		"one is enough": {"job", "--instance", "hpc6a.48xlarge", "--price", "1"},
 		"--price":       {"job", "--price", "cheap"},
 		"more than 0":   {"job", "--price", "0"},
 		"0 to 50":       {"job", "--earlier", "51"},

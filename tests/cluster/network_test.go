@@ -88,7 +88,7 @@ func TestAddressesFollowInterfaces(t *testing.T) {
 	if _, after := a.Counters(); after-before > i.size/8 {
 		t.Errorf("h1 sent %d bytes on the management network, for an image of %d", after-before, i.size)
 	}
-	for _, args := range [][]string{{"status", "--cluster"}, {"report", "7"}} {
+	for _, args := range [][]string{{"status", "--cluster"}, {"report", "7", "--detail"}} {
 		out, errs, code, err := head.Muster(t.Context(), args...)
 		if err != nil || code != 0 || !strings.Contains(out, "h2") || strings.Contains(out, "unreachable") || strings.Contains(out, "network.data") {
 			t.Errorf("%q on the controller: exit code %d, %v: %s%s", args, code, err, out, errs)

@@ -73,7 +73,7 @@ func TestJobReport(t *testing.T) {
 	waitComplete(t, view, c.Nodes()...)
 
 	page := filepath.Join(t.TempDir(), "job.html")
-	text := muster("job/cold", "--html", page)
+	text := muster("job/cold", "--detail", "--html", page)
 	t.Log("\n" + text)
 	r, size := reportOf("minicluster/cold"), appSize+viewSize
 	if r.Size != size || r.Layers != 3 || r.Began.Before(before) || r.Instance != lab.InstanceType {

@@ -117,8 +117,8 @@ func NewRequest(args []string, o Options) (*Request, error) {
 	if r.price, r.noPrice = o.Parameter(r.instance); r.noPrice != nil && o.Pricing != (Pricing{}) {
 		return nil, r.noPrice
 	}
-	if o.Price == "" && r.instance.Note != "" {
-		r.notes = append(r.notes, r.instance.Note)
+	if note := o.Note(r.instance); note != "" {
+		r.notes = append(r.notes, note)
 	}
 	r.model, err = openModel(o.Model)
 	return r, err

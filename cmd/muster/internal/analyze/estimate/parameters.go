@@ -16,7 +16,7 @@ import (
 // FlagHelp describes a parameter and its default.
 func FlagHelp(p costmodel.Parameter) string {
 	note, _, _ := strings.Cut(p.Note, "; give --")
-	return fmt.Sprintf("%s: %s (default %s)", p.Unit, note, writtenRange(p))
+	return fmt.Sprintf("parameter, in %s: %s (default %s)", p.Unit, note, writtenRange(p))
 }
 
 func parseValue(text, unit string) (float64, error) {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"strings"
 	"text/tabwriter"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
@@ -35,8 +36,6 @@ func (p Pricing) Find(fallback string) (costmodel.Instance, error) {
 // Parameter returns --price, or else the price of the instance type.
 func (p Pricing) Parameter(instance costmodel.Instance) (none costmodel.Parameter, err error) {
 	switch {
-	case p.Price != "" && p.Instance != "" && instance.Price > 0:
-		return none, input.Errorf("--price and --instance both give a price: one is enough; --catalogue changes the price of a type")
 	case p.Price == "" && instance.Name == "":
 		return none, input.Errorf("no price: give --price in dollars per node-hour, or --instance with a type such as " +
 			"p5.48xlarge ('muster estimate instances' lists them)")
@@ -48,6 +47,15 @@ func (p Pricing) Parameter(instance costmodel.Instance) (none costmodel.Paramete
 		return none, input.Errorf("--price: %v", err)
 	}
 	return costmodel.Parameter{Name: costmodel.ParamPrice, Unit: "$/h", Range: r, Origin: costmodel.Given, Note: "--price " + p.Price}, nil
+}
+
+// Note says where the price of a node comes from. It is empty if --price gives it, or if there is none.
+func (p Pricing) Note(instance costmodel.Instance) string {
+	if p.Price != "" || instance.Price == 0 {
+		return ""
+	}
+	note := fmt.Sprintf("%s costs $%g per node-hour (%s). %s", instance.Name, instance.Price, cmp.Or(instance.Date, "undated"), instance.Note)
+	return strings.TrimSpace(note)
 }
 
 // PrintInstances writes a catalogue as a table.

@@ -71,13 +71,44 @@ func totalEgress(o costmodel.Outcome) float64 { return o.Egress.Mid + o.Backgrou
 
 // PrintSummary writes the conclusion and its caveats.
 func (r *Result) PrintSummary(w io.Writer) {
+	r.printConclusion(w)
+	fmt.Fprintf(w, "\n%s\n\n", strings.Join(r.Caveats(), "\n"))
+}
+
+func (r *Result) printConclusion(w io.Writer) {
 	tw, rows := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0), r.SummaryTable()
 	fmt.Fprintf(tw, "%s\n\n  %s\n", r.Headline(), strings.ToUpper(strings.Join(rows[0], "\t")))
 	for _, row := range rows[1:] {
 		fmt.Fprintln(tw, "  "+strings.Join(row, "\t"))
 	}
 	_ = tw.Flush()
-	fmt.Fprintf(w, "\n%s\n\n", strings.Join(r.Caveats(), "\n"))
+}
+
+// PrintAnswer writes the conclusion, what to do about it, and what it rests on.
+func (r *Result) PrintAnswer(w io.Writer) {
+	r.printConclusion(w)
+	fmt.Fprintf(w, "\n%s\n", strings.Join(append([]string{r.advice()}, r.Notes...), "\n"))
+	r.printSavings(w)
+	fmt.Fprintln(w, "--detail shows the error of this estimate, other strategies and all parameters.")
+}
+
+// advice names the least preparation that shortens the wait by a tenth or more.
+func (r *Result) advice() string {
+	plain, first, indexed := r.Summary[0].Seconds, r.Summary[1].Seconds, r.Summary[2].Seconds
+	switch {
+	case !r.onlyDirectories && indexed < 0.9*min(plain, first):
+		return "Start the job with muster, and run 'muster index push IMAGE' once beforehand."
+	case first < 0.9*plain:
+		return "Start the job with muster. It needs no preparation."
+	}
+	return "muster would hardly shorten the first start."
+}
+
+func (r *Result) printSavings(w io.Writer) {
+	printSharing(w, r.Sharing)
+	if r.Files != nil {
+		fmt.Fprintln(w, r.Files)
+	}
 }
 
 // Print writes the whole estimate as text.
@@ -107,10 +138,7 @@ func (r *Result) Print(w io.Writer) {
 			fmt.Fprintf(w, "  %s: %s\n", o.Label, o.Preparation)
 		}
 	}
-	printSharing(w, r.Sharing)
-	if r.Files != nil {
-		fmt.Fprintln(w, r.Files)
-	}
+	r.printSavings(w)
 	fmt.Fprintln(w)
 	fmt.Fprintln(tw, "PARAMETER\tLOW\tMIDDLE\tHIGH\tUNIT\tORIGIN\tNOTE")
 	for _, p := range r.Parameters {

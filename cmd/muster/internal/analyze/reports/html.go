@@ -19,9 +19,8 @@ func Page(w io.Writer, all []*report.Report) error {
 var pageFuncs = template.FuncMap{
 	"seconds": units.ExactSeconds, "bytes": units.Bytes[int64], "timeline": timeline, "clocks": clocks, "hasBytes": hasBytes, "sources": sources,
 	"when": func(t time.Time) string { return t.Format(time.DateTime) }, "two": func(v float64) string { return fmt.Sprintf("%.2f", v) },
-	"whole": func(v float64) string { return fmt.Sprintf("%.0f", v) },
-	"one":   func(v float64) string { return fmt.Sprintf("%.1f", v) },
-	"money": units.Dollars, "before": before, "phases": phases, "reuseNote": reuseNote,
+	"one":         func(v float64) string { return fmt.Sprintf("%.1f", v) },
+	"waitingCost": waitingCost, "originOf": originOf, "count": units.Count, "before": before, "phases": phases, "reuseNote": reuseNote,
 	"at": func(h report.Host, p string) string {
 		if t, ok := reached(h, p); ok {
 			return fmt.Sprintf("%.2f", t)
@@ -34,8 +33,8 @@ var pageFuncs = template.FuncMap{
 const pageBody = `{{range .}}{{$r := .}}<h1>Job {{.Job}} waited {{seconds .Makespan}} {{if eq .Asked "running"}}for its containers{{else}}for its image{{end}}</h1>
 <p>{{.Image}} was {{.Asked}} on {{.Ready}} of {{.Nodes}} hosts {{seconds .Makespan}} after the first began, {{when .Began}}.</p>
 <p class="note">The last host began {{seconds .StartSkew}} after the first; the median host took {{seconds .Median}}, slowest ÷ median {{two .Ratio}}; {{clocks .}}.
-Until all were ready {{whole .NodeSeconds}} node-seconds passed, {{whole .Idle}} of them ready hosts waited for others{{with .Money}}: {{money .Total}} and {{money .Idle}} at ${{.PerHour}} per host and hour{{end}}.{{if .Prologs}} The job's prologs took {{one .Prologs}} node-seconds.{{end}}
-{{if hasBytes .}}The image has {{bytes .Size}} in {{.Layers}} layers. Of all hosts' copies, {{bytes .Bytes.Origin}} came from the registry in {{.Bytes.OriginRequests}} requests, {{bytes .Bytes.Peer}} from other hosts, and {{bytes .Bytes.Store}} was cached.{{end}}</p>
+{{waitingCost .}}{{if .Prologs}} The job's prologs took {{one .Prologs}} node-seconds.{{end}}
+{{if hasBytes .}}The image has {{bytes .Size}} in {{count .Layers "layer"}}. Of all hosts' copies, {{bytes .Bytes.Origin}} came from the {{originOf .}} in {{.Bytes.OriginRequests}} requests, {{bytes .Bytes.Peer}} from other hosts, and {{bytes .Bytes.Store}} was cached.{{end}}</p>
 {{if .Reuse}}<p class="note">{{reuseNote .}}.</p>
 {{end}}{{range .Notes}}<p class="note">{{.}}</p>
 {{end}}{{if .Delays}}<h2>Why the start was slow</h2>
@@ -49,6 +48,7 @@ Until all were ready {{whole .NodeSeconds}} node-seconds passed, {{whole .Idle}}
 {{if .Silent}}<h2>Hosts that did not report</h2><table>{{range .Silent}}<tr><td>{{.Host}}</td><td>{{.Why}}</td></tr>
 {{end}}</table>{{end}}
 <h2>Hosts{{if gt (len .Hosts) 200}}: the 200 that took longest{{end}}</h2>
+<p class="note">Slowest first. Times are seconds after the first node began.</p>
 <div class="wide"><table><tr><th>host</th><th>start</th>{{range phases .}}<th>{{.}}</th>{{end}}<th>origin</th><th>peers</th><th>cached</th><th>sent</th><th></th></tr>
 {{range shown .}}{{$h := .}}<tr><td>{{.Host}}</td><td class="n">{{two .Start}}</td>{{range phases $r}}<td class="n">{{at $h .}}</td>{{end}}{{range sources $r $h}}<td class="n">{{.}}</td>{{end}}<td>{{.Error}}</td></tr>
 {{end}}</table></div>

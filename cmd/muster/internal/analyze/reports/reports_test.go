@@ -83,7 +83,7 @@ func TestReportPage(t *testing.T) {
 func TestReportText(t *testing.T) {
 	for _, n := range []int{1, 4, 4000} {
 		var b bytes.Buffer
-		printRecords(&b, madeReport(t, n), false)
+		printRecords(&b, madeReport(t, n), Detail)
 		lines := strings.Count(b.String(), "\n")
 		if n == 4000 && (lines > 120 || !strings.Contains(b.String(), "The 24 hosts that took longest, of 4000")) || !strings.Contains(b.String(), "node-seconds") {
 			t.Errorf("%d hosts: %d lines\n%s", n, lines, b.String())
@@ -102,7 +102,7 @@ func TestKubernetesJob(t *testing.T) {
 	}
 	r.Instance, r.Notes = "m7i.large", []string{"no <agent>"}
 	var text, page, csv bytes.Buffer
-	Print(&text, []*report.Report{r}, false)
+	Print(&text, []*report.Report{r}, Detail)
 	if err := errors.Join(Page(&page, []*report.Report{r}), WriteCSV(&csv, []*report.Report{r}, "site", "")); err != nil {
 		t.Fatal(err)
 	}
@@ -119,5 +119,20 @@ func TestKubernetesJob(t *testing.T) {
 				t.Errorf("want %q, and nothing of reboots or layers, in:\n%s", want, c.got)
 			}
 		}
+	}
+}
+
+func TestAnswerLeavesOutTheNodes(t *testing.T) {
+	r := madeReport(t, 4)
+	r.Image, r.Layers, r.Money = "/shared/model", 1, &report.Money{PerHour: 3, Total: 2, Idle: 1}
+	var answer, detail strings.Builder
+	printRecords(&answer, r, Answer)
+	printRecords(&detail, r, Detail)
+	more, ok := strings.CutPrefix(detail.String(), answer.String())
+	if !ok || !strings.Contains(answer.String(), "$2.00 at $3") || !strings.Contains(more, "FIRST BYTE") {
+		t.Errorf("the answer:\n%s\nthe detail:\n%s", &answer, &detail)
+	}
+	if !strings.Contains(more, "in 1 layer,") || strings.Contains(more, "registry") {
+		t.Errorf("of a directory:%s", more)
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/reports/kubejob"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
 	"github.com/muster-hpc/muster/report"
@@ -32,36 +33,66 @@ func PrintList(w io.Writer, stages []control.Record, quiet bool) {
 	_ = tw.Flush()
 }
 
+// A Verbosity is how much of a report is printed.
+type Verbosity int
+
+// The verbosities, each including the one before.
+const (
+	Headline Verbosity = iota
+	Answer             // the cost, the causes and their remedies
+	Detail             // bytes, and the times of each node
+)
+
 // Print writes reports as text.
-func Print(w io.Writer, all []*report.Report, quiet bool) {
+func Print(w io.Writer, all []*report.Report, v Verbosity) {
 	for i, r := range all {
 		if i > 0 {
 			fmt.Fprintln(w)
 		}
-		printRecords(w, r, quiet)
+		printRecords(w, r, v)
+	}
+	if v == Answer {
+		fmt.Fprintln(w, "--detail shows the times and bytes of each node.")
 	}
 }
 
 // shownHosts is how many hosts a report prints; of more, only so many that took longest.
 const shownHosts = 24
 
-func printRecords(w io.Writer, r *report.Report, quiet bool) {
+func printRecords(w io.Writer, r *report.Report, v Verbosity) {
 	fmt.Fprintf(w, "job %s: %s was %s on %d of %d hosts %s after the first began, %s\n", r.Job, r.Image, r.Asked, r.Ready, r.Nodes, units.ExactSeconds(r.Makespan), r.Began.Format(time.DateTime))
-	if quiet {
+	if v == Headline {
 		return
 	}
-	fmt.Fprintf(w, "  last host began %s after the first; median host took %s, slowest ÷ median %.2f; %s\n",
-		units.ExactSeconds(r.StartSkew), units.ExactSeconds(r.Median), r.Ratio, clocks(r))
+	fmt.Fprintf(w, "  %s\n", waitingCost(r))
 	for _, d := range r.Delays {
 		fmt.Fprintf(w, "  slow start: %s because %s\n    remedy: %s\n", units.ExactSeconds(d.Seconds), d.Cause, d.Remedy)
 	}
+	printProblems(w, r)
+	if v == Detail {
+		printTotals(w, r)
+		printHosts(w, r)
+	}
+}
+
+func waitingCost(r *report.Report) string {
+	var total, idle string
+	if m := r.Money; m != nil {
+		total, idle = fmt.Sprintf(" (%s at $%g per node-hour)", units.Dollars(m.Total), m.PerHour), " ("+units.Dollars(m.Idle)+")"
+	}
+	return fmt.Sprintf("The start took %.1f node-seconds%s. Nodes spent %.1f of them%s waiting for others.", r.NodeSeconds, total, r.Idle, idle)
+}
+
+func printTotals(w io.Writer, r *report.Report) {
+	fmt.Fprintf(w, "\n  last host began %s after the first; median host took %s, slowest ÷ median %.2f; %s\n",
+		units.ExactSeconds(r.StartSkew), units.ExactSeconds(r.Median), r.Ratio, clocks(r))
 	share := 0.0
 	if r.Size > 0 {
 		share = float64(r.Bytes.Origin) / float64(r.Size)
 	}
 	if hasBytes(r) {
-		fmt.Fprintf(w, "  image %s in %d layers, for each host; %.2f times from the registry in %d requests, %s from other hosts, %s cached\n",
-			units.Bytes(r.Size), r.Layers, share, r.Bytes.OriginRequests, units.Bytes(r.Bytes.Peer), units.Bytes(r.Bytes.Store))
+		fmt.Fprintf(w, "  image %s in %s, for each host; %.2f times from the %s in %d requests, %s from other hosts, %s cached\n",
+			units.Bytes(r.Size), units.Count(r.Layers, "layer"), share, originOf(r), r.Bytes.OriginRequests, units.Bytes(r.Bytes.Peer), units.Bytes(r.Bytes.Store))
 	}
 	if r.SeedBytes > 0 {
 		fmt.Fprintf(w, "  seeds outside the job fetched %s from the registry; the table counts that under PEERS\n", units.Bytes(r.SeedBytes))
@@ -69,14 +100,12 @@ func printRecords(w io.Writer, r *report.Report, quiet bool) {
 	if r.Reuse != nil {
 		fmt.Fprintf(w, "  %s\n", reuseNote(r))
 	}
-	fmt.Fprintf(w, "  until all were ready: %.1f node-seconds, of which %.1f ready hosts waited for others", r.NodeSeconds, r.Idle)
-	if m := r.Money; m != nil {
-		fmt.Fprintf(w, "; %s and %s at $%g per node-hour", units.Dollars(m.Total), units.Dollars(m.Idle), m.PerHour)
-	}
-	fmt.Fprintln(w)
 	if r.Prologs > 0 {
 		fmt.Fprintf(w, "  the job's prologs took %.1f node-seconds\n", r.Prologs)
 	}
+}
+
+func printHosts(w io.Writer, r *report.Report) {
 	hosts := r.Hosts
 	if len(hosts) > shownHosts {
 		hosts = r.SlowestHosts(shownHosts)
@@ -109,6 +138,10 @@ func printRecords(w io.Writer, r *report.Report, quiet bool) {
 	}
 	_ = tw.Flush()
 	fmt.Fprintln(w, "  (seconds after the first host began; - is not reached, or not seen)")
+}
+
+// printProblems writes the nodes that failed, did not report or were slow, and the notes.
+func printProblems(w io.Writer, r *report.Report) {
 	var lines []string
 	for _, h := range r.Hosts {
 		if h.Error != "" {
@@ -128,6 +161,14 @@ func printRecords(w io.Writer, r *report.Report, quiet bool) {
 	}
 	printSome(w, lines)
 	printSome(w, r.Notes)
+}
+
+// originOf names the kind of place that a report's image is read from.
+func originOf(r *report.Report) string {
+	if ref, _ := origin.ParseReference(r.Image); ref.IsLocal() {
+		return "file system"
+	}
+	return "registry"
 }
 
 // reuseNote says what a report's hosts took from earlier versions.

@@ -132,6 +132,7 @@ func timeline(r *report.Report) template.HTML {
 		height += 40
 	}
 	fmt.Fprintf(&s, `<svg viewBox="0 0 %d %d" width="%d" height="%d" role="img" xmlns="http://www.w3.org/2000/svg">`, width, height, width, height)
+	s.WriteString("<title>The phases of the start on each node</title>")
 	at := left
 	for _, p := range timelineParts {
 		fmt.Fprintf(&s, `<rect x="%d" y="4" width="12" height="12" fill="%s"/><text x="%d" y="15">%s</text>`, at, p.colour, at+17, html.EscapeString(p.what))

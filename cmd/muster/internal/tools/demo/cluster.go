@@ -88,11 +88,11 @@ func (d *demo) cluster(ctx context.Context, img origin.Image) (err error) {
 	if _, err = stage(control.Complete); err != nil {
 		return err
 	}
-	text, err := d.output(ctx, nodes[0].name, "report", "demo", "--instance", instanceType)
+	text, err := d.output(ctx, nodes[0].name, "report", "demo", "--detail", "--instance", instanceType)
 	if err != nil {
 		return err
 	}
-	fmt.Fprintf(out, "\n   Output of 'muster report demo --instance %s'\n%s", instanceType, text)
+	fmt.Fprintf(out, "\n   Output of 'muster report demo --detail --instance %s'\n%s", instanceType, text)
 	sent := trial{requests: d.proxy.Log(registry.Match{})}.bytes()
 	fmt.Fprintf(out, "  the registry sent %s for %d nodes; separate pulls would have taken %s\n",
 		render.Bytes(sent), clusterSize, render.Bytes(clusterSize*img.Size()))
