@@ -281,11 +281,12 @@ func (f *File) classify(err error) error {
 	case errors.Is(err, userfile.ErrNotRegular):
 		e.Err, e.Next = ErrUsage, "name an image file or a directory"
 	case errors.Is(err, ztoc.ErrTooLarge):
-		e.Err, e.Next = ErrUnsupported, "see docs/reference.md"
+		e.Err, e.Next = ErrUnsupported, "leave out what the job does not need, or split it into several images"
 	case errors.Is(err, ztoc.ErrInvalid), errors.Is(err, ErrProtocol):
 		e.Err, e.Next = ErrUnsupported, "check that the file was written or copied completely"
 	case errors.Is(err, ztoc.ErrUnsupported), errors.Is(err, ErrUnsupported):
-		e.Err, e.Next = ErrUnsupported, "docs/images.md lists the supported formats"
+		e.Err, e.Next = ErrUnsupported, "give a SIF, a squashfs, a directory, or an uncompressed archive from 'docker save'; "+
+			"a definition file needs 'apptainer build' first"
 	default:
 		return err
 	}

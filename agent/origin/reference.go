@@ -66,7 +66,8 @@ func ParseReferenceIn(s, dir string) (Reference, error) {
 		return Reference{}, usage(s, "an image name has no "+u.Scheme+"://", next)
 	}
 	if scheme, _, ok := strings.Cut(bare, "://"); ok && !strings.Contains(scheme, "/") {
-		return Reference{}, usage(s, "not an image name", "docs/images.md lists the supported sources")
+		return Reference{}, usage(s, "not an image name", "muster reads docker:// and oras://; for other sources, "+
+			"save the image with 'apptainer pull' or 'docker save', and give the file's path")
 	}
 	bare, registry := fromEnroot(bare)
 	base, dig, hasDigest := strings.Cut(bare, "@")
@@ -111,7 +112,7 @@ func huggingFaceAdvice(model string) string {
 	if !huggingFaceModel.MatchString(model) {
 		model = "ORG/MODEL"
 	}
-	return "run 'hf download " + model + "' with its cache on a shared file system, and give the directory that it prints (docs/models.md)"
+	return "run 'hf download " + model + "' with its cache on a shared file system, and give the directory that it prints"
 }
 
 // layoutDigest matches the digest at the end of a layout's reference. Any other @ is part of the path.

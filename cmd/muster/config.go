@@ -121,6 +121,9 @@ share/muster/agent.yaml, under /usr or /usr/local, is a sample that explains eve
 	c := defaults()
 	for _, s := range config.Settings(&c) {
 		fmt.Fprintf(&b, "  %s\n      --%s  %s\n      %s\n", s.Key, s.Flag(), s.Variable(), s.Help)
+		if !s.Value.IsZero() {
+			fmt.Fprintf(&b, "      default: %v\n", s.Value)
+		}
 	}
 	return &cobra.Command{Use: "config", Short: "every setting: key, flag and environment variable", Long: b.String()}
 }

@@ -64,3 +64,13 @@ func suggestRunFlag(err error) error {
 	}
 	return fmt.Errorf("%w; %s", err, foreignRunFlags[unknown.GetSpecifiedName()])
 }
+
+// loginHint answers a command that muster does not need.
+func loginHint() *cobra.Command {
+	return &cobra.Command{
+		Use: "login", Hidden: true, DisableFlagParsing: true,
+		RunE: func(*cobra.Command, []string) error {
+			return usagef("there is no login command; muster uses the credentials of 'docker login', 'podman login' and 'apptainer registry login'")
+		},
+	}
+}

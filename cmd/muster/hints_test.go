@@ -19,6 +19,7 @@ func TestHints(t *testing.T) {
 		{"exec app.sif true", "run", 2},
 		{"run -it app", "standard input", 125},
 		{"run --nv app", "--gpus all", 125},
+		{"login -u me registry.test", "docker login", 2},
 		{"cache", "", 0},
 	} {
 		root := new(app).command()
@@ -41,4 +42,9 @@ func TestPullArguments(t *testing.T) {
 			t.Errorf("%s: image %s, file %s", line, ref, file)
 		}
 	}
+}
+
+func TestMountAboveTheCacheIsRefused(t *testing.T) {
+	home := t.TempDir()
+	oneLineError(t, "hide the cache", "mount", "--store-dir", home+"/.cache/muster", home+"/none.sif", home)
 }

@@ -113,7 +113,6 @@ Flags override MUSTER_* environment variables, which override /etc/muster/agent.
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		return usagef("%w; see '%s --help'", err, cmd.CommandPath())
 	})
-	root.CompletionOptions.HiddenDefaultCmd = true
 	a.flags(root)
 	group := func(title string, commands ...*cobra.Command) {
 		root.AddGroup(&cobra.Group{ID: title, Title: title + ":"})
@@ -131,8 +130,9 @@ Flags override MUSTER_* environment variables, which override /etc/muster/agent.
 		a.upgradeMountsCommand())
 	group("Called by other programs", a.hookCommand(), a.importerCommand(), a.kubernetesCommand(), a.serveViewCommand(),
 		a.convertCommand())
-	root.AddCommand(a.versionCommand(), manCommand(), exitCodesTopic(), configTopic())
+	root.AddCommand(a.versionCommand(), manCommand(), loginHint(), exitCodesTopic(), configTopic())
 	suggestCommands(root)
+	a.completeValues(root)
 	units.ExtendDurationFlags(root)
 	return root
 }

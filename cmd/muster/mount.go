@@ -125,6 +125,9 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 		return m, err
 	}
 	defer st.Close()
+	if containsPath(dir, cfg.Store.Dir) {
+		return m, usagef("a mount on %s would hide the cache %s; choose another directory", dir, cfg.Store.Dir)
+	}
 	log, err := mountLog(cfg.Store.Dir)
 	if err != nil {
 		return m, err
@@ -180,6 +183,14 @@ func checkOutside(mountPoint, source string) error {
 	if info, err := os.Stat(source); err != nil || !info.IsDir() {
 		return nil
 	}
+	if containsPath(source, mountPoint) || containsPath(mountPoint, source) {
+		return usagef("%s cannot be mounted on %s, because one contains the other", source, mountPoint)
+	}
+	return nil
+}
+
+// containsPath reports whether a path is dir or leads below it. The last element of each need not exist.
+func containsPath(dir, path string) bool {
 	real := func(path string) string {
 		path, _ = filepath.Abs(path)
 		if resolved, err := filepath.EvalSymlinks(path); err == nil {
@@ -189,10 +200,7 @@ func checkOutside(mountPoint, source string) error {
 		}
 		return strings.TrimSuffix(path, "/") + "/"
 	}
-	if at, from := real(mountPoint), real(source); strings.HasPrefix(at, from) || strings.HasPrefix(from, at) {
-		return usagef("%s cannot be mounted on %s, because one contains the other", source, mountPoint)
-	}
-	return nil
+	return strings.HasPrefix(real(path), real(dir))
 }
 
 // A mounted is what mount prints.

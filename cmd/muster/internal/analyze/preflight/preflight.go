@@ -320,7 +320,8 @@ func (p *Result) cost() {
 	p.PlainTime = p.predict(costmodel.StrategyRegistry)
 	switch {
 	case p.FirstPull == 0 && p.IndexSize > 0:
-		p.add(levelNote, "it has an index: the first start fetches %s of layer indexes, then what the program reads", units.Bytes(p.IndexSize+small))
+		p.add(levelNote, "it has an index: the first start fetches %s of layer indexes and %s of small layers, then what the program reads",
+			units.Bytes(p.IndexSize), units.Bytes(small))
 	case len(p.Layers) > 0 && p.Layers[0].Digest.IsIdentity():
 		p.add(levelNote, "it can be mounted at once: only what programs touch is read from the file")
 	case p.FirstPull == 0:
