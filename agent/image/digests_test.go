@@ -58,9 +58,9 @@ func TestFileWithoutDigestIsNotReused(t *testing.T) {
 			for _, r := range im.donors.missing(im.indexed.Layers[1].Index.Ztoc) {
 				check(t, im.blobs.chain.Ensure(t.Context(), layer, r, ztoc.Prefetch))
 			}
-			prefetched := w.bytesOf(layer)
+			w.proxy.ResetLog() // the proxy may count a response's bytes after they have arrived
 			readFiles(t, im, series.Files(), nil)
-			if more := w.bytesOf(layer) - prefetched; more > 0 {
+			if more := w.bytesOf(layer); more > 0 {
 				t.Errorf("the plan's ranges lack %d bytes", more)
 			}
 		})

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
+	"os"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -33,6 +34,7 @@ type step struct {
 	t        *testing.T
 	nodes    []string
 	image    string
+	group    string
 	registry *registry.Proxy
 	layer    ztoc.BlobRef
 }
@@ -62,7 +64,34 @@ func newStep(t *testing.T, nodes int) *step {
 	for i := range nodes {
 		s.nodes = append(s.nodes, fmt.Sprintf("n%d.invalid", i))
 	}
+	s.group = s.image
+	for !s.claimPorts() {
+		s.group += "+"
+	}
 	return s
+}
+
+// portOwners maps a port to the step that uses it. Steps run in parallel, and some have only one coordinator, which cannot
+// move to another port.
+var portOwners sync.Map
+
+// claimPorts reports whether no other step uses the ports that s.group hashes to.
+func (s *step) claimPorts() bool {
+	for _, node := range s.nodes {
+		usable := usablePorts(os.Environ())
+		r := newRendezvous(launch.Launch{Nodes: s.nodes, Self: node}, s.group, nil, usable)
+		ports := []uint16{usable.take(fmt.Sprintln(s.group, node, 0))} // the first that Options.listen tries
+		for _, c := range r.coordinators {
+			ports = append(ports, c.port)
+		}
+		for _, port := range ports {
+			if owner, _ := portOwners.LoadOrStore(port, s); owner != s {
+				return false
+			}
+			s.t.Cleanup(func() { portOwners.CompareAndDelete(port, s) })
+		}
+	}
+	return true
 }
 
 // read has one node read the whole image. It stays until the test ends.
@@ -77,7 +106,7 @@ func (s *step) read(ctx context.Context, node string) error {
 		return err
 	}
 	s.t.Cleanup(func() { client.Close() })
-	j := Options{Launch: launch.Launch{Job: "job", Nodes: s.nodes, Self: node}, Group: s.image}
+	j := Options{Launch: launch.Launch{Job: "job", Nodes: s.nodes, Self: node}, Group: s.group}
 	j.Member = agent.MemberOptions{Store: cache, Repository: func(name string, _ map[string]string) (origin.Repository, error) {
 		ref, _ := origin.ParseReference(name)
 		return client.Repository(ref)
