@@ -121,6 +121,9 @@ func (d *Dir) ReadDir(ctx context.Context, path string, limit int) (self Entry, 
 		return self, nil, d.PathError(path, err)
 	}
 	entries, err = d.examineAll(ctx, dir, names)
+	if err != nil && ctx.Err() != nil { // cancelling closes dir under the workers
+		err = context.Cause(ctx)
+	}
 	return found, entries, err
 }
 
