@@ -3,6 +3,8 @@
 PREFIX   ?= /usr/local
 STEP     ?= build/step
 PACKAGES ?= build/packages
+DIST     ?= build/dist
+HELM     ?= helm
 ARCHES   ?= amd64 arm64
 NFPM     ?= $(or $(shell command -v nfpm),$(GO) run github.com/goreleaser/nfpm/v2/cmd/nfpm@v2.41.3)
 # A muster that runs on this machine, to generate man pages and completions.
@@ -18,7 +20,7 @@ linked = configs/agent.yaml configs/slurm/oci.conf configs/monitoring/alerts.yam
 	costmodel/instances.csv costmodel/testdata/README.md costmodel/testdata/LICENSE
 generate = $(abspath $(HOST_BIN)) --config /dev/null
 
-.PHONY: install uninstall packages package
+.PHONY: install uninstall packages package dist
 
 # Builds only if a program is missing or older than the sources, so that 'make && sudo make install' does not compile
 # as root. A BIN given on the command line is installed as it is.
@@ -57,7 +59,19 @@ package: stage = $(PACKAGES)/$(ARCH)/root
 package:
 	rm -rf $(stage)
 	$(MAKE) install DESTDIR=$(stage) PREFIX=/usr
+	GO=$(GO) GOARCH=$(ARCH) configs/packaging/licenses.sh $(stage)/usr/share/doc/muster/licenses
 	cp configs/packaging/* $(stage)
 	set -e; cd $(stage); for format in deb rpm; do \
 		ARCH=$(ARCH) VERSION=$(PACKAGE_VERSION) $(NFPM) package --packager $$format --target $(abspath $(PACKAGES)); \
 	done
+
+# A release. Each archive has the files of the package, without the units, which 'muster setup' writes for its location.
+dist:
+	$(HELM) package configs/kubernetes/chart --version $(RELEASE) --app-version $(RELEASE) --destination $(DIST)
+	$(MAKE) packages PACKAGES=$(DIST)
+	set -e; cd $(DIST); for arch in $(ARCHES); do \
+		name=muster-$(RELEASE)-linux-$$arch; \
+		tar -czf $$name.tar.gz --owner=0 --group=0 --sort=name --transform "s|^|$$name/|" -C $$arch/root/usr bin libexec share; \
+		rm -r $$arch; \
+	done; \
+	sha256sum muster* >SHA256SUMS

@@ -304,30 +304,6 @@ END
 	}
 }
 
-// TestTutorial runs the commands of the tutorial with a local image, and looks for the output that it shows.
-func TestTutorial(t *testing.T) {
-	page, err := os.ReadFile("../../docs/tutorial.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	local := strings.NewReplacer("python:3.12", image(t, "debian-python"), "python_3.12", "debian-python_latest")
-	anyDirectory := strings.NewReplacer("/usr/games", `\S+`, "/home/alice", `\S+`)
-	script, shown := "set -e; exec 2>&1; PATH=$PATH:${MUSTER%/*}\n", `(?ms)`
-	for _, session := range regexp.MustCompile(`(?m)^    \$ .*\n(    .*\n)*`).FindAllString(local.Replace(string(page)), -1) {
-		for line := range strings.Lines(session) {
-			if command, ok := strings.CutPrefix(line, "    $ "); ok {
-				script += command
-			} else { // the directory of the mount depends on the machine
-				shown += "^" + anyDirectory.Replace(regexp.QuoteMeta(strings.TrimSpace(line))) + "$.*"
-			}
-		}
-	}
-	r := newApptainerUser(t).mustBash(script)
-	if !strings.Contains(shown, "42") || !regexp.MustCompile(shown).MatchString(r.stdout) {
-		t.Errorf("the output does not match %s:\n%s", shown, r.stdout)
-	}
-}
-
 func TestPullRefusesUnconfirmedTag(t *testing.T) {
 	h, proxy := newHost(t, somebody), front(t)
 	ref := through(proxy, coreutilsImage(t))

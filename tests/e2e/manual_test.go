@@ -1,0 +1,55 @@
+package e2e
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"runtime"
+	"strings"
+	"testing"
+
+	"github.com/muster-hpc/muster/tests/internal/tools"
+)
+
+// followPage runs the shell sessions of a page with a local image and the muster in bin, and looks for the output shown.
+func followPage(t *testing.T, name, bin string) {
+	page, err := os.ReadFile("../../" + name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	local := strings.NewReplacer("python:3.12", image(t, "debian-python"), "python_3.12", "debian-python_latest")
+	anyDirectory := strings.NewReplacer("/usr/games", `\S+`, "/home/alice", `\S+`)
+	script, shown := "set -e; exec 2>&1; PATH="+bin+":$PATH\n", `(?ms)`
+	for _, session := range regexp.MustCompile(`(?m)^    \$ .*\n(    .*\n)*`).FindAllString(local.Replace(string(page)), -1) {
+		for line := range strings.Lines(session) {
+			if command, ok := strings.CutPrefix(line, "    $ "); ok {
+				script += command
+			} else { // the directory of the mount depends on the machine
+				shown += "^" + anyDirectory.Replace(regexp.QuoteMeta(strings.TrimSpace(line))) + "$.*"
+			}
+		}
+	}
+	r := newApptainerUser(t).mustBash(script)
+	if !strings.Contains(shown, "42") || !regexp.MustCompile(shown).MatchString(r.stdout) {
+		t.Errorf("the output does not match %s:\n%s", shown, r.stdout)
+	}
+}
+
+func TestTutorial(t *testing.T) { followPage(t, "docs/tutorial.md", filepath.Dir(binary)) }
+
+func TestReleaseArchive(t *testing.T) {
+	if !long {
+		t.Skip("only with MUSTER_LONG=1")
+	}
+	dir := tempDir(t, somebody)
+	const script = `make -C ../.. dist DIST=$0/dist BIN=$0/muster STEP=$0/step ARCHES=$1 HELM=$2/bin/helm
+		cd $0/dist; sha256sum -c SHA256SUMS; ls *.deb *.rpm *.tgz
+		tar -xzf muster-*-linux-$1.tar.gz -C .. --strip-components=1
+		for module in go $(go version -m ../bin/muster | awk '$1 == "dep" {print $2}'); do ls ../share/doc/muster/licenses/$module/*; done`
+	if out, err := exec.Command("sh", "-ec", script, dir, runtime.GOARCH, tools.Dir(t, "helm")).CombinedOutput(); err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+	followPage(t, "README.md", dir+"/bin")
+	followPage(t, "docs/tutorial.md", dir+"/bin")
+}
