@@ -5,6 +5,7 @@ import (
 	"context"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/peer/peertest"
@@ -48,7 +49,10 @@ func (b panickingBlob) ReadAt(p []byte, off int64) error {
 	return b.Blob.ReadAt(p, off)
 }
 
-func TestPanicInSourceFailsOnlyItsStream(t *testing.T) {
+// The clock is fake, because a server that is delayed for a moment answers an on-demand request with ErrBusy.
+func TestPanicInSourceFailsOnlyItsStream(t *testing.T) { synctest.Test(t, panicInSource) }
+
+func panicInSource(t *testing.T) {
 	m, content, shelf := peer.NewMemory(), peertest.Content(1, 1000), new(peertest.Shelf)
 	d := shelf.Put(content)
 	_, host := peertest.Serve(t, m.Host("a"), "a", "a:1", panickingSource{shelf}, peer.ServerOptions{})

@@ -178,12 +178,17 @@ func TestAnnouncedJobIsNotDelivered(t *testing.T) {
 	s.request.Announce = true
 	s.stage(t, control.Caller{})
 	s.expectJobs(t, 1)
-	_, err := s.nodes[1].Jobs()[0].Until(t.Context(), func(state control.HostState) bool {
-		_, indexed := state.At(control.PointIndexed)
-		return indexed
-	})
-	nodetest.Check(t, err)
-	_, err = s.nodes[0].Unstage(t.Context(), control.Caller{}, control.UnstageRequest{Job: "job", Announced: true})
+	for _, n := range s.nodes { // a node that still downloads would start the job again on one that has withdrawn it
+		j := n.Jobs()[0]
+		_, err := j.Until(t.Context(), func(state control.HostState) bool {
+			_, indexed := state.At(control.PointIndexed)
+			return indexed
+		})
+		nodetest.Check(t, err)
+		layer := j.Session.Blobs[j.Plan().Layers[0]]
+		nodetest.Check(t, layer.Wait(t.Context(), layer.Whole()))
+	}
+	_, err := s.nodes[0].Unstage(t.Context(), control.Caller{}, control.UnstageRequest{Job: "job", Announced: true})
 	nodetest.Check(t, err)
 	s.expectJobs(t, 0)
 	s.owners[1].expect(t)

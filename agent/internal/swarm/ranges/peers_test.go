@@ -5,6 +5,7 @@ import (
 	"errors"
 	"math/rand/v2"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
@@ -14,7 +15,10 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-func TestReadFromPeers(t *testing.T) {
+// The clock is fake, because a peer that is delayed for a moment answers an on-demand request with ErrBusy.
+func TestReadFromPeers(t *testing.T) { synctest.Test(t, readFromPeers) }
+
+func readFromPeers(t *testing.T) {
 	data := make([]byte, MaxUrgent+2*chunkSize)
 	_, _ = rand.NewChaCha8([32]byte{}).Read(data)
 	ref := ztoc.BlobRef{Digest: ztoc.DigestOf(data), Size: int64(len(data))}
@@ -38,37 +42,33 @@ func TestReadFromPeers(t *testing.T) {
 		"urgent": {func(h peer.Host) Source { return c.Holder(h, true) }, 2},
 		"proxy":  {func(h peer.Host) Source { return c.Proxy(h, time.Minute) }, 2},
 	} {
-		t.Run(name, func(t *testing.T) {
-			c.Progress = new(progress.Tracker)
-			r := ztoc.Range{Start: 7, End: ref.Size - 5}
-			p := make([]byte, r.Len())
-			q := Request{Digest: ref.Digest, Range: r, Sources: Fixed(tc.source(hosts[0]), tc.source(hosts[1]), tc.source(hosts[2]))}
-			if _, err := c.ReadFull(t.Context(), q, p); err != nil || !bytes.Equal(p, data[r.Start:r.End]) {
-				t.Fatalf("wrong bytes, or %v", err)
+		c.Progress = new(progress.Tracker)
+		r := ztoc.Range{Start: 7, End: ref.Size - 5}
+		p := make([]byte, r.Len())
+		q := Request{Digest: ref.Digest, Range: r, Sources: Fixed(tc.source(hosts[0]), tc.source(hosts[1]), tc.source(hosts[2]))}
+		if _, err := c.ReadFull(t.Context(), q, p); err != nil || !bytes.Equal(p, data[r.Start:r.End]) {
+			t.Fatalf("%s: wrong bytes, or %v", name, err)
+		}
+		if got := c.Progress.State().Bytes; got.Peer != r.Len() || got.PeerRequests != tc.requests {
+			t.Errorf("%s: counted %+v", name, got)
+		}
+		for _, h := range hosts {
+			if c.Health.Is(h.Name, cluster.Unresponsive) {
+				t.Errorf("%s: %s answered, but is marked as unresponsive", name, h.Name)
 			}
-			if got := c.Progress.State().Bytes; got.Peer != r.Len() || got.PeerRequests != tc.requests {
-				t.Errorf("counted %+v", got)
-			}
-			for _, h := range hosts {
-				if c.Health.Is(h.Name, cluster.Unresponsive) {
-					t.Errorf("%s answered, but is marked as unresponsive", h.Name)
-				}
-			}
-		})
+		}
 	}
 
-	t.Run("whole blob", func(t *testing.T) {
-		if got, err := c.Blob(t.Context(), ref, ref.Size, hosts...); err != nil || !bytes.Equal(got, data) {
-			t.Errorf("wrong bytes, or %v", err)
-		}
-		if _, err := c.Blob(t.Context(), ref, ref.Size-1, hosts...); err == nil {
-			t.Error("the limit is ignored")
-		}
-		if _, err := c.Blob(t.Context(), ztoc.BlobRef{Digest: ref.Digest, Size: 10}, ref.Size, hosts...); !errors.Is(err, peer.ErrWrong) {
-			t.Errorf("with a wrong size: %v", err)
-		}
-		if _, err := c.Blob(t.Context(), ref, ref.Size, hosts[:2]...); !errors.Is(err, ErrNoSource) {
-			t.Errorf("without the holder: %v", err)
-		}
-	})
+	if got, err := c.Blob(t.Context(), ref, ref.Size, hosts...); err != nil || !bytes.Equal(got, data) {
+		t.Errorf("whole blob: wrong bytes, or %v", err)
+	}
+	if _, err := c.Blob(t.Context(), ref, ref.Size-1, hosts...); err == nil {
+		t.Error("the limit is ignored")
+	}
+	if _, err := c.Blob(t.Context(), ztoc.BlobRef{Digest: ref.Digest, Size: 10}, ref.Size, hosts...); !errors.Is(err, peer.ErrWrong) {
+		t.Errorf("with a wrong size: %v", err)
+	}
+	if _, err := c.Blob(t.Context(), ref, ref.Size, hosts[:2]...); !errors.Is(err, ErrNoSource) {
+		t.Errorf("without the holder: %v", err)
+	}
 }
