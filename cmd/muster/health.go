@@ -47,6 +47,8 @@ func (a *app) nodeFault(ctx context.Context) error {
 		return fmt.Errorf("%w within %v", control.ErrNoAgent, healthTimeout)
 	case err != nil:
 		return err
+	case s.Node != nil && s.Node.Fault != nil && s.Node.Fault.Code == control.CodeNoAgent: // a drain reason outlasts the stopping
+		return fmt.Errorf("%w: %s", control.ErrNoAgent, s.Node.Fault.Text)
 	case s.Node != nil && s.Node.Fault != nil:
 		return s.Node.Fault
 	}

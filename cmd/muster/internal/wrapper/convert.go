@@ -16,6 +16,7 @@ import (
 	"runtime/debug"
 	"strings"
 	"syscall"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -126,6 +127,8 @@ func (c *call) convert(ctx context.Context, s source, file string) error {
 func (v conversion) run(ctx context.Context, notes io.Writer) error {
 	cmd := exec.CommandContext(ctx, "/proc/self/exe", ConvertCommand, encode(v))
 	cmd.Args[0], cmd.Stderr, cmd.SysProcAttr = "muster", notes, &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
+	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) } // so that it removes its temporary files
+	cmd.WaitDelay = 5 * time.Second
 	runtime.LockOSThread() // the signal comes when the starting thread exits
 	defer runtime.UnlockOSThread()
 	if err := cmd.Run(); err != nil {
