@@ -281,6 +281,7 @@ func readRange(path string, off, n int) ([]byte, error) {
 }
 
 func runDirectoryModel(t *testing.T, seed uint64, nodes int, restoresTimes bool) {
+	t.Parallel()
 	const operations = 3400
 	m := &directoryModel{sourceTree: newSourceTree(newWorld(t), rand.New(rand.NewPCG(seed, 0))), counts: map[string]int{}}
 	m.restoresTimes = restoresTimes

@@ -50,7 +50,8 @@ func main() {
 	run := flag.String("run", "", "only tests that match this expression")
 	alsoRace := flag.String("also-race", "", "packages to test a second time, with the race detector and "+light)
 	flag.Parse()
-	args := []string{"test", "-json", "-vet=off", "-timeout", timeout.String()}
+	// Without -count, go test records every file that a test opens and hashes it afterwards.
+	args := []string{"test", "-json", "-count=1", "-vet=off", "-timeout", timeout.String()}
 	if *race {
 		args = append(args, raceFlags...)
 	}
