@@ -32,7 +32,7 @@ func delays(r *Report, builtIndex bool) (all []Delay) {
 	last := slices.MaxFunc(r.done(), func(a, b Host) int { return cmp.Compare(a.end(), b.end()) })
 	prestage := fmt.Sprintf("have an administrator run 'muster prestage %s' on the nodes beforehand", r.Image)
 	if isFile(r.Image) { // prestaging would read it once for each node
-		prestage = fmt.Sprintf("run 'muster stage %s --ready complete --hosts NODES' beforehand", shellWord(r.Image))
+		prestage = fmt.Sprintf("run 'muster stage %s --ready complete --no-mount --hosts NODES' on one of the nodes beforehand", shellWord(r.Image))
 	}
 	at := 0.0
 	phase := func(name string, end float64, cause, remedy string) {
@@ -45,7 +45,7 @@ func delays(r *Report, builtIndex bool) (all []Delay) {
 	phase("start", last.Start, fmt.Sprintf("node %s began later than the others", last.Host),
 		"ask the administrator whether it was booting or in another prolog; Slurm starts all nodes together only with PrologFlags=Alloc")
 	if isFile(r.Image) {
-		phase("resolve", last.Phases["resolved"], "the file system was slow to list or read the image", "keep it on a faster file system, or use a registry")
+		phase("resolve", last.Phases["resolved"], "the image was slow to list or read", "keep it on a faster file system, or use a registry")
 	} else {
 		phase("resolve", last.Phases["resolved"], "the registry was slow to resolve the image, unreachable or limiting requests",
 			"log in to raise its rate limit, or use a registry or mirror near the cluster")
@@ -76,13 +76,15 @@ var shellSpecial = regexp.MustCompile(`[^\pL\w/.:@+=,-]`)
 // shellWord escapes a path for a command that itself stands in quotes.
 func shellWord(path string) string { return shellSpecial.ReplaceAllString(path, `\$0`) }
 
-// fromOrigin says how much the registry or the file system delivered, if anything.
+// fromOrigin says how much the image's origin delivered, if anything.
 func fromOrigin(r *Report) string {
 	if r.Bytes.Origin == 0 {
 		return ""
 	}
 	source := "registry"
-	if isFile(r.Image) {
+	if strings.Contains(r.Image, "://") {
+		source = "web server"
+	} else if isFile(r.Image) {
 		source = "file system"
 	}
 	return fmt.Sprintf(" (%.0f MB came from the %s)", float64(r.Bytes.Origin)/1e6, source)

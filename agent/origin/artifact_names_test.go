@@ -46,7 +46,7 @@ func TestModelLayersAreNamedByType(t *testing.T) {
 func TestOtherSchemesAreNotLookedUp(t *testing.T) {
 	for name, advice := range map[string]string{
 		"hf://Qwen/Qwen3-8B": "hf download Qwen/Qwen3-8B'", "hf://org/model/$(x).tar": "hf download ORG/MODEL'",
-		"s3://bucket/model": "supported sources", "library://alpine": "supported sources",
+		"s3://bucket/model": "apptainer pull", "library://alpine": "apptainer pull",
 	} {
 		if _, err := ParseReference(name); !errors.Is(err, ErrUsage) || !strings.Contains(err.Error(), advice) {
 			t.Errorf("%s: %v", name, err)

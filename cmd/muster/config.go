@@ -121,7 +121,9 @@ share/muster/agent.yaml, under /usr or /usr/local, is a sample that explains eve
 	c := defaults()
 	for _, s := range config.Settings(&c) {
 		fmt.Fprintf(&b, "  %s\n      --%s  %s\n      %s\n", s.Key, s.Flag(), s.Variable(), s.Help)
-		if !s.Value.IsZero() {
+		if list, _ := s.Value.Interface().([]string); len(list) > 0 {
+			fmt.Fprintf(&b, "      default: %s\n", strings.Join(list, ","))
+		} else if !s.Value.IsZero() {
 			fmt.Fprintf(&b, "      default: %v\n", s.Value)
 		}
 	}

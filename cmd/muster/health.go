@@ -47,7 +47,7 @@ func (a *app) nodeFault(ctx context.Context) error {
 		return fmt.Errorf("%w within %v", control.ErrNoAgent, healthTimeout)
 	case err != nil:
 		return err
-	case s.Node != nil && s.Node.Fault != nil && s.Node.Fault.Code == control.CodeNoAgent: // a drain reason outlasts the stopping
+	case s.Node != nil && s.Node.Fault != nil && s.Node.Fault.Code == control.CodeNoAgent: // Slurm keeps the text after the agent has stopped
 		return fmt.Errorf("%w: %s", control.ErrNoAgent, s.Node.Fault.Text)
 	case s.Node != nil && s.Node.Fault != nil:
 		return s.Node.Fault

@@ -67,6 +67,7 @@ package:
 
 # A release. Each archive has the files of the package, without the units, which 'muster setup' writes for its location.
 dist:
+	rm -f $(DIST)/muster*
 	$(HELM) package configs/kubernetes/chart --version $(RELEASE) --app-version $(RELEASE) --destination $(DIST)
 	$(MAKE) packages PACKAGES=$(DIST)
 	set -e; cd $(DIST); for arch in $(ARCHES); do \

@@ -117,7 +117,7 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 		img, err = j.LoadImage(ctx) // only now is it known which image the user wants
 	}
 	if err == nil {
-		j.swarm.Resolver.MarkForeign(ctx, j.Request(), img)
+		_ = j.Session.CheckOwnFiles(ctx, img) // the command reports a difference itself
 		err = j.authorize(ctx)
 	}
 	if err == nil {

@@ -40,7 +40,7 @@ var _ userfile.History = Cache{}
 func (c Cache) CompareLocal(ctx context.Context, layer ztoc.BlobRef, r ztoc.Range, current io.ReaderAt) error {
 	equal, err := c.compare(ctx, layer, r, current)
 	if err == nil && equal < r.Len() {
-		c.MarkUnconfirmed(layer.Digest)
+		c.markUnconfirmed(layer.Digest)
 	}
 	return err
 }
@@ -111,9 +111,19 @@ func (c Cache) unconfirmed(layer ztoc.Digest) bool {
 	return c.Store.Has(store.KindRef, unconfirmedKey(layer))
 }
 
-// MarkUnconfirmed records that a layer may get other bytes than its name says on this node.
-func (c Cache) MarkUnconfirmed(layer ztoc.Digest) {
+// markUnconfirmed records that a layer may get bytes of a later version than its name says.
+func (c Cache) markUnconfirmed(layer ztoc.Digest) {
 	if !c.unconfirmed(layer) {
 		_ = c.Store.PutBytes(store.KindRef, unconfirmedKey(layer), []byte("1")) // a full cache cannot complete the layer either
 	}
+}
+
+func foreignKey(layer ztoc.Digest) string { return store.Key("foreign " + string(layer)) }
+
+func (c Cache) foreign(layer ztoc.Digest) bool { return c.Store.Has(store.KindRef, foreignKey(layer)) }
+
+// MarkForeign records that a layer has the bytes of another node's own files, so that none of this node's get its name.
+// Files that identical nodes have written at the same moment can be equal in all their attributes.
+func (c Cache) MarkForeign(layer ztoc.Digest) {
+	_ = c.Store.PutBytes(store.KindRef, foreignKey(layer), []byte("1")) // as in markUnconfirmed
 }

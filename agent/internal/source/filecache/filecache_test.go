@@ -65,7 +65,8 @@ func TestForeignLayerWithEqualAttributesIsNotUsed(t *testing.T) {
 	}
 	own := []userfile.Layer{{BlobRef: ref, Content: bytes.NewReader([]byte("2"))}}
 	for _, c := range []Cache{{Store: st}, {Store: st, Private: true}} {
-		c.MarkUnconfirmed(ref.Digest)
+		c.Names(t.Context(), "/tmp/file", 1, own)
+		c.MarkForeign(ref.Digest)
 		c.Remember("/tmp/file", 1, own)
 		if c.Names(t.Context(), "/tmp/file", 1, own)[0] == ref.Digest {
 			t.Errorf("private %v: the file has the name of another node's", c.Private)

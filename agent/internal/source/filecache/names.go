@@ -69,9 +69,6 @@ func (c Cache) Remember(path string, uid int, layers []userfile.Layer) {
 		if known := own[layers[i].Key]; known.Name == layers[i].Digest {
 			return known
 		}
-		if c.unconfirmed(layers[i].Digest) { // only a comparison can tell
-			return naming{Name: layers[i].Digest}
-		}
 		return naming{Identity: layers[i].Digest, Name: layers[i].Digest}
 	})
 }
@@ -92,7 +89,7 @@ func (c Cache) save(path string, uid int, layers []userfile.Layer, namingOf func
 // newName returns the layer's identity digest, unless bytes of another version may be cached under that.
 func (c Cache) newName(l userfile.Layer) ztoc.Digest {
 	name := l.Digest
-	for c.unconfirmed(name) {
+	for c.unconfirmed(name) || c.foreign(name) {
 		name = ztoc.IdentityOf(string(name))
 	}
 	return name
@@ -100,7 +97,9 @@ func (c Cache) newName(l userfile.Layer) ztoc.Digest {
 
 // earlierName returns one of a layer's earlier names that can stand for its current content, or "".
 func (c Cache) earlierName(ctx context.Context, l userfile.Layer, earlier ...naming) ztoc.Digest {
-	earlier = slices.DeleteFunc(earlier, func(n naming) bool { return !n.Name.IsIdentity() || c.Shared() && c.unconfirmed(n.Name) })
+	earlier = slices.DeleteFunc(earlier, func(n naming) bool {
+		return !n.Name.IsIdentity() || c.foreign(n.Name) || c.Shared() && c.unconfirmed(n.Name)
+	})
 	for _, n := range earlier {
 		if n.Identity == l.Digest {
 			return n.Name
@@ -129,7 +128,7 @@ func (c Cache) stillHas(ctx context.Context, earlier naming, l userfile.Layer) b
 		return false
 	}
 	if equal < cached.Size {
-		c.MarkUnconfirmed(cached.Digest)
+		c.markUnconfirmed(cached.Digest)
 	}
 	return true
 }

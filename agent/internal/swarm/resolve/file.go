@@ -67,22 +67,6 @@ func stateOf(ctx context.Context, path string, user *userfile.User) (string, err
 	return string(listing.State()), nil
 }
 
-// IsForeign reports whether the request is for OwnFiles, and this node has others at the image's path than the resolver.
-func (q Request) IsForeign(ctx context.Context, img origin.Image) bool {
-	return q.OwnFiles && img.File != nil && img.File.Location.DiffersHere(ctx, img.Ref.File, &userfile.User{UID: q.UID, GID: q.GID})
-}
-
-// MarkForeign keeps this node from taking the layers of a foreign image for its own files. Files that identical nodes have
-// written at the same moment can be equal in all their attributes.
-func (r *Resolver) MarkForeign(ctx context.Context, q Request, img origin.Image) {
-	if !q.IsForeign(ctx, img) {
-		return
-	}
-	for _, l := range img.Layers {
-		filecache.Cache{Store: r.Image.Store}.MarkUnconfirmed(l.Digest)
-	}
-}
-
 // RememberFile records under which names an image file or a directory is cached, so that this node finds it after a change
 // of metadata. It ignores other images.
 func (r *Resolver) RememberFile(img origin.Image, uid uint32) {

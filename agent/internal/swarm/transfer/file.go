@@ -8,12 +8,11 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/source/filecache"
+	"github.com/muster-hpc/muster/agent/internal/source/userfile"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
 )
-
-var errForeign = fmt.Errorf("the node that has resolved the path had other files there: %w", origin.ErrFileChanged)
 
 // openRepository opens the job's image, which is pinned to the resolver's digest.
 func (s *Session) openRepository(q resolve.Request) (origin.Repository, error) {
@@ -39,16 +38,43 @@ func (s *Session) openFile(q resolve.Request) (origin.Repository, error) {
 			return origin.Image{}, err
 		}
 		img, err := image.DecodeImage(b, ref, q.Platform)
-		if err == nil && q.IsForeign(ctx, img) {
-			return img, errForeign
+		if err != nil {
+			return img, err
 		}
-		return img, err
+		return img, s.CheckOwnFiles(ctx, img)
 	}})
 	if err != nil {
 		return nil, err
 	}
 	context.AfterFunc(s.ctx, func() { _ = file.Close() })
 	return file, nil
+}
+
+// CheckOwnFiles returns ErrFileChanged if the request is for each node's own files, and this node's are not the resolver's.
+func (s *Session) CheckOwnFiles(ctx context.Context, img origin.Image) error {
+	q := s.Request()
+	if q.OwnFiles && img.File != nil && img.File.Location.DiffersHere(ctx, img.Ref.File, &userfile.User{UID: q.UID, GID: q.GID}) {
+		return s.markForeign()
+	}
+	return nil
+}
+
+// markForeign keeps this node from taking what it has received for its own files, and returns the reason.
+func (s *Session) markForeign() error {
+	for _, n := range s.Plan.Layers {
+		filecache.Cache{Store: s.svc.Cache.Store}.MarkForeign(s.Blobs[n].Ref.Digest)
+	}
+	return fmt.Errorf("the node that has resolved the path may have other files there: %w", origin.ErrFileChanged)
+}
+
+// regenerate is Job.Regenerate. A command that can read its own files does not wait for a resolver that may have left.
+func (s *Session) regenerate(ctx context.Context, d ztoc.Digest) ([]byte, error) {
+	q := s.Request()
+	b, err := s.job.Regenerate(ctx, q, d)
+	if err == nil && b == nil && q.OwnFiles && q.File() != "" && !s.Plan.IsProfile(s.Plan.Number(d)) {
+		return nil, s.markForeign()
+	}
+	return b, err
 }
 
 // IsFileError reports whether err concerns one of the job's files, which has changed or become unreadable since it was listed.

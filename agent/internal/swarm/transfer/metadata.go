@@ -50,12 +50,9 @@ func (m *metadata) open(ctx context.Context, n int, r ztoc.Range) (io.ReadCloser
 // waiting for, so zeros take its place; the digest tells them from the real one.
 func (m *metadata) regenerate(ctx context.Context, n int, r ztoc.Range, cause error) ([]byte, error) {
 	m.log.Warn("regenerating the resolver's metadata", "cause", cause)
-	q := m.router.request()
 	switch b, err := m.rebuild(ctx, m.blobs[n].Ref.Digest); {
 	case err == nil && b == nil && m.Plan.IsProfile(n):
 		return make([]byte, r.Len()), nil
-	case err == nil && b == nil && q.OwnFiles && q.File() != "": // the resolver may have left for good
-		return nil, errForeign
 	case err != nil || int64(len(b)) < r.End:
 		return nil, errors.Join(cause, err)
 	default:

@@ -98,7 +98,7 @@ func (v *Service) NewSession(ctx context.Context, j Job, generated resolve.Gener
 	}
 	s.metadata = &metadata{
 		members: s.members, blobs: s.Blobs, router: s.router, sources: s.pieces, resolver: s.resolver(),
-		rebuild: func(ctx context.Context, d ztoc.Digest) ([]byte, error) { return j.Regenerate(ctx, j.Request(), d) },
+		rebuild: s.regenerate,
 	}
 	s.chain = v.newChain(p, chainOrigin{s.router, s.metadata})
 	s.misses = newMisses(s.members, s.Blobs, s.chain, s.router)

@@ -54,8 +54,11 @@ func (p Pricing) Note(instance costmodel.Instance) string {
 	if p.Price != "" || instance.Price == 0 {
 		return ""
 	}
-	note := fmt.Sprintf("%s costs $%g per node-hour (%s). %s", instance.Name, instance.Price, cmp.Or(instance.Date, "undated"), instance.Note)
-	return strings.TrimSpace(note)
+	note := fmt.Sprintf("%s costs $%g per node-hour", instance.Name, instance.Price)
+	if date := cmp.Or(instance.Date, "undated"); !strings.Contains(instance.Note, date) {
+		note += " (" + date + ")"
+	}
+	return strings.TrimSpace(note + ". " + instance.Note)
 }
 
 // PrintInstances writes a catalogue as a table.

@@ -92,12 +92,12 @@ func (r *Result) PrintAnswer(w io.Writer) {
 	fmt.Fprintln(w, "--detail shows the error of this estimate, other strategies and all parameters.")
 }
 
-// advice names the least preparation that shortens the wait by a tenth or more.
+// advice names what shortens the wait by a tenth or more.
 func (r *Result) advice() string {
 	plain, first, indexed := r.Summary[0].Seconds, r.Summary[1].Seconds, r.Summary[2].Seconds
 	switch {
 	case !r.onlyDirectories && indexed < 0.9*min(plain, first):
-		return "Start the job with muster, and run 'muster index push IMAGE' once beforehand."
+		return "Start the job with muster. For an image in a registry that has no index, first run 'muster index push IMAGE'."
 	case first < 0.9*plain:
 		return "Start the job with muster. It needs no preparation."
 	}

@@ -165,7 +165,10 @@ func printProblems(w io.Writer, r *report.Report) {
 
 // originOf names the kind of place that a report's image is read from.
 func originOf(r *report.Report) string {
-	if ref, _ := origin.ParseReference(r.Image); ref.IsLocal() {
+	switch ref, _ := origin.ParseReference(r.Image); {
+	case ref.URL != "":
+		return "web server"
+	case ref.IsLocal():
 		return "file system"
 	}
 	return "registry"
