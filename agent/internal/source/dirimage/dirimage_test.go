@@ -412,9 +412,16 @@ func TestDistantTimeStaysInTheFuture(t *testing.T) {
 
 func TestExitsHaveOneLinkForEachRedirection(t *testing.T) {
 	top := create(t, [][2]string{
-		{"real/a", "1"}, {"real/b", "2"}, {"alias", "-> real"}, {"current", "-> real/b"},
-		{"tree/direct", "-> ../real/a"}, {"tree/a", "-> $TOP/alias/a"}, {"tree/b", "-> ../alias/b"}, {"tree/c", "-> ../current"},
-		{"tree/within", "-> a"}, {"tree/kernel", "-> /proc/sys"},
+		{"real/a", "1"},
+		{"real/b", "2"},
+		{"alias", "-> real"},
+		{"current", "-> real/b"},
+		{"tree/direct", "-> ../real/a"},
+		{"tree/a", "-> $TOP/alias/a"},
+		{"tree/b", "-> ../alias/b"},
+		{"tree/c", "-> ../current"},
+		{"tree/within", "-> a"},
+		{"tree/kernel", "-> /proc/sys"},
 	}...)
 	if got := transmitted(t, top+"/tree").Exits; fmt.Sprint(got) != "[kernel a c]" {
 		t.Errorf("got %q", got)
