@@ -12,6 +12,7 @@ import (
 	"path"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 
 	"github.com/containerd/containerd/v2/pkg/archive"
 	"github.com/containerd/containerd/v2/pkg/archive/compression"
@@ -160,7 +161,30 @@ func replace(upper string, u *unpacked) error {
 
 // apply unpacks the layer into dir and checks its diff ID. In the lowest one nothing can be hidden, and so nothing has to be kept of what hides.
 func (l Layer) apply(ctx context.Context, dir string, lowest bool, opts ...archive.ApplyOpt) error {
-	r, err := compression.DecompressStream(l.Open())
+	blob := &watchedReader{Reader: l.Open()}
+	err := l.extract(ctx, blob, dir, lowest, opts)
+	if cause := blob.err.Load(); err != nil && cause != nil {
+		return *cause
+	}
+	return err
+}
+
+// A watchedReader keeps its error, which unpigz and igzip would report as truncated input.
+type watchedReader struct {
+	io.Reader
+	err atomic.Pointer[error]
+}
+
+func (r *watchedReader) Read(p []byte) (int, error) {
+	n, err := r.Reader.Read(p)
+	if err != nil && err != io.EOF {
+		r.err.CompareAndSwap(nil, new(err))
+	}
+	return n, err
+}
+
+func (l Layer) extract(ctx context.Context, blob io.Reader, dir string, lowest bool, opts []archive.ApplyOpt) error {
+	r, err := compression.DecompressStream(blob)
 	if err != nil {
 		return err
 	}

@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/iotest"
 
 	"github.com/containerd/containerd/v2/core/mount"
 	"github.com/opencontainers/go-digest"
@@ -83,5 +84,18 @@ func TestUnpackWrong(t *testing.T) {
 	p.album.layers[0].Open = func() io.Reader { return strings.NewReader(string(images.Tar(images.File("b", "b")))) }
 	if i, err := p.Stat(t.Context(), p.pull("r/i", s)); err == nil || !strings.Contains(err.Error(), s.DiffIDs[0]) {
 		t.Errorf("a wrong layer is there: %v, %v", i, err)
+	}
+}
+
+// containerd's library decompresses with igzip or unpigz, which tests/setup installs.
+func TestUnpackReportsWhyALayerIsTruncated(t *testing.T) {
+	p := newPuller(t, nil)
+	s := p.unpacks("r/i", []images.Entry{images.File("a", "a")})
+	whole := p.album.layers[0].Open
+	p.album.layers[0].Open = func() io.Reader {
+		return io.MultiReader(io.LimitReader(whole(), 30), iotest.ErrReader(snapshotter.ErrUnavailable))
+	}
+	if _, err := p.Stat(t.Context(), p.pull("r/i", s)); err == nil || !strings.Contains(err.Error(), snapshotter.ErrUnavailable.Error()) {
+		t.Errorf("got %v", err)
 	}
 }
