@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -249,18 +250,34 @@ func TestEachNodeFollowsALinkToItsOwnDisk(t *testing.T) {
 	s.mountInStep("1", t.TempDir())
 }
 
-// As after sbcast --preserve.
-func TestJobStagesCopiesOnEachNodesDisk(t *testing.T) {
-	s := &directorySite{cluster: newCluster(t, 3, 0), source: t.TempDir(), random: rand.NewChaCha8([32]byte{})}
-	s.write("data", 3<<20)
-	original, local := t.TempDir()+"/app.sqsh", t.TempDir()
-	outputOf(t, exec.Command("mksquashfs", s.source, original, "-quiet"))
-	for _, h := range s.Hosts {
-		s.must(h.Command("sh", "-ec", `mount -t tmpfs own $0; cp -p $1 $0`, local, original).Run())
+func TestEachNodeSeesItsOwnSubmount(t *testing.T) {
+	s, other := &directorySite{cluster: newCluster(t, 4, 0), source: t.TempDir()}, t.TempDir()
+	s.tree.ref = s.source
+	s.must(os.Mkdir(s.source+"/sub", 0o755))
+	for _, h := range s.Hosts[1:] {
+		s.must(h.Command("sh", "-ec", `mkdir $1; echo $1 >$1/name; mount --bind $1 $0/sub`, s.source, other+"/"+h.Name).Run())
 	}
 	s.start(lab.StartOptions{})
-	for i, h := range s.stage(s.Hosts[0], 0, image{ref: local + "/app.sqsh"}, "--hosts", s.Names()).Hosts {
-		outputOf(t, s.Hosts[i].Command("cmp", s.source+"/data", h.Mount+"/data"))
+	s.mountInStep("0", t.TempDir())
+}
+
+// As after sbcast --preserve, but the copies differ where no attribute shows it.
+func TestJobShowsOneOfTheCopiesOnItsNodes(t *testing.T) {
+	c, local := newCluster(t, 3, 0), t.TempDir()
+	const build = `mount -t tmpfs own $0; cd $0; mkdir d; yes $1 | head -c 12M >d/data; yes | head -c 1M >d/a
+		SOURCE_DATE_EPOCH=1700000000 mksquashfs d app.sqsh -quiet -noD -noI -noF; touch -d @1700000000 app.sqsh`
+	for _, h := range c.Hosts {
+		outputOf(t, h.Command("sh", "-ec", build, local, h.Name))
+	}
+	c.start(lab.StartOptions{})
+	for _, ready := range []string{"mounted", "complete"} {
+		var lines []string
+		for i, h := range c.stage(c.Hosts[0], 0, image{ref: local + "/app.sqsh"}, "--hosts", c.Names(), "--job", ready, "--ready", ready).Hosts {
+			lines = append(lines, strings.Fields(outputOf(t, c.Hosts[i].Command("uniq", h.Mount+"/data")))...)
+		}
+		if len(lines) != len(c.Hosts) || len(slices.Compact(slices.Clone(lines))) != 1 {
+			t.Errorf("%s: the nodes show %q", ready, lines)
+		}
 	}
 }
 

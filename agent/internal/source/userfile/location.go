@@ -8,8 +8,10 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 
+	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
 )
 
@@ -25,6 +27,9 @@ var localTypes = []uint32{
 type Location struct {
 	RealPath []byte // JSON would alter a string that is not UTF-8
 	LocalID  string `json:",omitempty"` // unique among nodes; only on a node's own disk
+	Inode    uint64 `json:",omitempty"` // only on a file system that gives all its clients the same
+	// Mounts describes what is mounted below the path.
+	Mounts []string `json:",omitempty"`
 	// Exits are where some entries of a directory lead, by their quoted names.
 	Exits map[string]Location `json:",omitempty"`
 }
@@ -42,6 +47,7 @@ func Locate(ctx context.Context, path string, user *User, exits ...string) Locat
 		for _, name := range exits {
 			l.Exits[strconv.Quote(name)], _ = locate(path + "/" + name) // zero if it leads nowhere
 		}
+		l.Mounts = mountsBelow(string(l.RealPath))
 		return err
 	})
 	if err != nil {
@@ -66,8 +72,28 @@ func (l Location) DiffersHere(ctx context.Context, path string, user *User) bool
 
 // matches allows for a node that exports its own disk to others.
 func (l Location) matches(other Location) bool {
-	sameFile := l.LocalID == other.LocalID || l.LocalID == "" || other.LocalID == ""
-	return sameFile && bytes.Equal(l.RealPath, other.RealPath) && maps.EqualFunc(l.Exits, other.Exits, Location.matches)
+	return agree(l.LocalID, other.LocalID) && agree(l.Inode, other.Inode) && bytes.Equal(l.RealPath, other.RealPath) &&
+		slices.Equal(l.Mounts, other.Mounts) && maps.EqualFunc(l.Exits, other.Exits, Location.matches)
+}
+
+// agree reports whether two values are equal, or one is unknown.
+func agree[T comparable](a, b T) bool {
+	var unknown T
+	return a == b || a == unknown || b == unknown
+}
+
+func mountsBelow(dir string) (list []string) {
+	if dir == "" {
+		return nil
+	}
+	mounts, _ := mountinfo.GetMounts(mountinfo.PrefixFilter(dir)) // without /proc, only the exits tell
+	for _, m := range mounts {
+		if m.Mountpoint != dir {
+			list = append(list, fmt.Sprintf("%q %q %q", m.Mountpoint, m.FSType, m.Root))
+		}
+	}
+	slices.Sort(list)
+	return slices.Compact(list)
 }
 
 func locate(path string) (Location, error) {
@@ -80,11 +106,14 @@ func locate(path string) (Location, error) {
 		return Location{}, err
 	}
 	defer f.Close()
-	if !fileSystemIs(f, localTypes...) {
+	if hasLocalInodeNumbers(f) {
 		return Location{RealPath: []byte(resolved)}, nil
 	}
 	var st unix.Stat_t
 	statErr := unix.Fstat(int(f.Fd()), &st)
+	if !fileSystemIs(f, localTypes...) {
+		return Location{RealPath: []byte(resolved), Inode: st.Ino}, statErr
+	}
 	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
 	return Location{RealPath: []byte(resolved), LocalID: fmt.Sprintf("%.36s %d %d", boot, st.Dev, st.Ino)}, errors.Join(statErr, err)
 }

@@ -1,6 +1,7 @@
 package transfer
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -27,9 +28,9 @@ func (s *Session) openFile(q resolve.Request) (origin.Repository, error) {
 	history := &jobHistory{Cache: filecache.Cache{Store: s.svc.Cache.Store}, members: s.members, router: s.router}
 	file, err := q.OpenFile(origin.FileOptions{Identify: true, History: history, Resolved: func(ctx context.Context) (origin.Image, error) {
 		// The caller may occupy the request slot that the metadata is waiting for.
-		ctx, cancel := context.WithTimeout(ctx, s.node.Timeout)
+		waiting, cancel := context.WithTimeout(ctx, s.node.Timeout)
 		defer cancel()
-		b, err := s.Metadata(ctx, 0)
+		b, err := s.Metadata(waiting, 0)
 		if err != nil {
 			return origin.Image{}, err
 		}
@@ -41,7 +42,11 @@ func (s *Session) openFile(q resolve.Request) (origin.Repository, error) {
 		if err != nil {
 			return img, err
 		}
-		return img, s.CheckOwnFiles(ctx, img)
+		if q.OwnFiles {
+			return img, cmp.Or(s.CheckOwnFiles(ctx, img), ctx.Err())
+		}
+		s.checkCopy(ctx, img)
+		return img, ctx.Err() // an interrupted check has found nothing
 	}})
 	if err != nil {
 		return nil, err
@@ -52,11 +57,24 @@ func (s *Session) openFile(q resolve.Request) (origin.Repository, error) {
 
 // CheckOwnFiles returns ErrFileChanged if the request is for each node's own files, and this node's are not the resolver's.
 func (s *Session) CheckOwnFiles(ctx context.Context, img origin.Image) error {
-	q := s.Request()
-	if q.OwnFiles && img.File != nil && img.File.Location.DiffersHere(ctx, img.Ref.File, &userfile.User{UID: q.UID, GID: q.GID}) {
+	if s.Request().OwnFiles && s.hasOtherFiles(ctx, img) {
 		return s.markForeign()
 	}
 	return nil
+}
+
+// checkCopy makes this node read a SIF or squashfs on the resolver's node, if its own file is another one.
+func (s *Session) checkCopy(ctx context.Context, img origin.Image) {
+	resolver := s.Plan.Host(s.resolver())
+	if resolver >= 0 && resolver != s.Plan.Me && img.File != nil && img.File.Head != "" && s.hasOtherFiles(ctx, img) {
+		_ = s.markForeign() // no error, because a job's mounts all show the resolver's file
+		s.registry.original.Store(&s.Plan.Nodes[resolver])
+	}
+}
+
+func (s *Session) hasOtherFiles(ctx context.Context, img origin.Image) bool {
+	q := s.Request()
+	return img.File != nil && img.File.Location.DiffersHere(ctx, img.Ref.File, &userfile.User{UID: q.UID, GID: q.GID})
 }
 
 // markForeign keeps this node from taking what it has received for its own files, and returns the reason.
@@ -98,7 +116,15 @@ func (s *Session) readExact(ctx context.Context, n int, p []byte, off int64) err
 
 // HoldFile opens the job's image file now, so that this node can still read it after it has been replaced or removed.
 func (s *Session) HoldFile(ctx context.Context) error {
-	return s.readExact(ctx, s.Plan.Layers[0], make([]byte, 1), 0)
+	body, err := s.registry.get(ctx, s.Blobs[s.Plan.Layers[0]].Ref.Digest, ztoc.Range{End: 1})
+	if err != nil {
+		return err
+	}
+	defer body.Close()
+	if s.registry.original.Load() == nil { // otherwise the resolver does this
+		_, err = io.ReadFull(body, make([]byte, 1))
+	}
+	return err
 }
 
 // failAfterEarlierLayers ends the download with err, a change of a file in layer n, once the layers before that are

@@ -39,6 +39,7 @@ type registry struct {
 
 	down     atomic.Bool // a request failed, and nothing has arrived since
 	throttle throttle
+	original atomic.Pointer[peer.Host] // the resolver, if this node has only a copy of its image file
 }
 
 // measured describes the link to the policy.
@@ -65,7 +66,14 @@ func (g *registry) get(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.Rea
 		return nil, err
 	}
 	g.Progress.RegistryRequests.Add(1)
-	return repo.Blob(ctx, d, r)
+	body, err := repo.Blob(ctx, d, r)
+	resolver := g.original.Load() // known once the file is open
+	if err != nil || resolver == nil {
+		return body, err
+	}
+	_ = body.Close()
+	q := sampleRequest{g.Plan.ID, g.Plan.Number(d), r}
+	return io.NopCloser(&originalReader{ctx: ctx, client: g.node.Client, resolver: *resolver, left: q}), nil
 }
 
 // source returns the registry as a source for a flight, or with nil for bytes that do not go into the cache directly.
