@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -12,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -36,6 +38,8 @@ type directorySite struct {
 	source string // where the tree is written
 	tree   image  // as the nodes name it
 	random io.Reader
+
+	beforeMount func(*lab.Host) // called by each task of runInStep, if set
 }
 
 // newDirectorySite makes a tree with shards that are linked as in a Hugging Face snapshot, and many small files.
@@ -46,7 +50,7 @@ func newDirectorySite(t *testing.T) *directorySite {
 	}
 	t.Cleanup(fs.Close)
 	const tree = "/home/snapshots/main"
-	s := &directorySite{newCluster(t, 4, 0), fs, fs.Source + tree, image{ref: fs.Path + tree, size: directorySize}, rand.NewChaCha8([32]byte{})}
+	s := &directorySite{newCluster(t, 4, 0), fs, fs.Source + tree, image{ref: fs.Path + tree, size: directorySize}, rand.NewChaCha8([32]byte{}), nil}
 	for i := range smallFiles {
 		s.write(fmt.Sprintf("lib/package%d/%d.py", i/100, i), smallFileSize)
 	}
@@ -181,6 +185,9 @@ func (s *directorySite) runInStep(step, home string, use func(h *lab.Host, mount
 	var tasks errgroup.Group
 	for _, h := range s.Hosts {
 		tasks.Go(func() error {
+			if s.beforeMount != nil {
+				s.beforeMount(h)
+			}
 			out, err := h.Command("env", "HOME="+home, "XDG_CONFIG_HOME=", "XDG_STATE_HOME=", "SLURM_JOB_ID=1", "SLURM_STEP_ID="+step,
 				"SLURM_STEP_NODELIST="+strings.Join(nodes, ","), "SLURMD_NODENAME="+h.Name, "MUSTER_STORE_DIR="+h.Dir+"/user",
 				"MUSTER_AGENT_SOCKET="+h.Socket(), binary, "mount", s.tree.ref, h.Dir+"/step"+step).CombinedOutput()
@@ -248,6 +255,28 @@ func TestEachNodeFollowsALinkToItsOwnDisk(t *testing.T) {
 	s.mountInStep("0", t.TempDir())
 	s.start(lab.StartOptions{})
 	s.mountInStep("1", t.TempDir())
+}
+
+// As in a task farm, whose first task is still running.
+func TestLateTaskSeesTheCurrentDirectory(t *testing.T) {
+	t.Parallel()
+	s := &directorySite{cluster: newCluster(t, 2, 0), source: t.TempDir(), random: rand.NewChaCha8([32]byte{})}
+	s.tree.ref = s.source
+	s.write("inputs/1", 100)
+	s.start(lab.StartOptions{})
+	first, compared := context.WithTimeout(t.Context(), time.Minute)
+	defer compared()
+	s.beforeMount = func(h *lab.Host) {
+		if h != s.Hosts[0] {
+			<-first.Done()
+			s.write("inputs/2", 100)
+			time.Sleep(5 * time.Second) // until the listing has expired
+		}
+	}
+	s.runInStep("0", t.TempDir(), func(h *lab.Host, mount string) error {
+		defer compared()
+		return s.compare(h, mount)
+	})
 }
 
 func TestEachNodeSeesItsOwnSubmount(t *testing.T) {

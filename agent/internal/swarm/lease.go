@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
@@ -12,6 +13,10 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/ztoc"
 )
+
+// listingTTL is how long a directory's listing serves the leases of a job unchecked. Tasks that start together need no
+// more, and without agents they wait as long for each other.
+const listingTTL = 5 * time.Second
 
 // Lease stages an image for a process that opens it by itself. The job ends with the call, so a client that is killed
 // leaves nothing behind.
@@ -51,6 +56,7 @@ func (sw *Swarm) expireUnlessLeased(j *Job) {
 
 // serveLease reports the job's progress and then its image. It returns when ctx or the job ends.
 func serveLease(ctx context.Context, j *Job, send func(control.LeaseEvent) error) error {
+	began := time.Now()
 	state, err := reportProgress(ctx, j, send)
 	if err != nil {
 		return err
@@ -58,7 +64,7 @@ func serveLease(ctx context.Context, j *Job, send func(control.LeaseEvent) error
 	if state.Phase == control.PhaseFailed {
 		return &control.Error{Text: state.Error, Code: state.Code}
 	}
-	leased, err := leasedImage(ctx, j)
+	leased, err := leasedImage(ctx, j, began)
 	if err != nil {
 		return err
 	}
@@ -89,8 +95,11 @@ func reportProgress(ctx context.Context, j *Job, send func(control.LeaseEvent) e
 	}
 }
 
-func leasedImage(ctx context.Context, j *Job) (*control.LeasedImage, error) {
+func leasedImage(ctx context.Context, j *Job, began time.Time) (*control.LeasedImage, error) {
 	img, err := j.LoadImage(ctx)
+	if err == nil && img.IsDirectory() && began.Sub(j.swarm.Authz.SignedAt(j.Plan().Spec)) > listingTTL {
+		err = j.Request().CheckListing(ctx, img)
+	}
 	if err != nil {
 		return nil, err
 	}

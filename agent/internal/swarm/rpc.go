@@ -125,6 +125,10 @@ func (sw *Swarm) offerPlan(from string, encoded []byte) (*Job, error) {
 
 func (sw *Swarm) handleState(ctx context.Context, from string, q stateRequest) (r stateResponse, _ error) {
 	j := sw.Job(q.ID)
+	if j == nil && sw.unstaged.Has(q.ID) {
+		r.State = control.HostState{Phase: control.PhaseFailed, Error: errUnstaged.Error(), Code: control.CodeOther}
+		return r, nil
+	}
 	if j == nil {
 		return r, peer.ErrNotHere
 	}
@@ -150,5 +154,8 @@ func (sw *Swarm) handleUnstage(ctx context.Context, from string, q unstageReques
 		}
 	}
 	q.Over = q.Over && scheduler
+	if !q.Unclaimed {
+		sw.markUnstaged(jobs)
+	}
 	return sw.unstageHere(ctx, q, jobs), nil
 }

@@ -51,10 +51,11 @@ type Swarm struct {
 	work     await.Group // of jobs; requests may arrive until the connections are closed
 	draining atomic.Bool
 
-	mu     sync.Mutex
-	jobs   map[string]*Job        // by request ID
-	coming map[string]*announced  // jobs that this node has announced
-	ended  memo.Map[string, bool] // jobs that the scheduler has recently ended
+	mu       sync.Mutex
+	jobs     map[string]*Job        // by request ID
+	coming   map[string]*announced  // jobs that this node has announced
+	ended    memo.Map[string, bool] // jobs that the scheduler has recently ended
+	unstaged memo.Map[string, bool] // by ID: jobs that were recently unstaged on all their nodes
 }
 
 // errStopped ends jobs when the agent does.

@@ -54,7 +54,8 @@ func newSwarm(t testing.TB, network *peer.Memory, name string, registry *nodetes
 // A recorder is an Owner that notes what its consumers are told.
 type recorder struct {
 	noOwner
-	refuse error // the result of Deliver
+	refuse  error         // the result of Deliver
+	blocked chan struct{} // if set, Deliver sends on it and waits for the job to end
 
 	mu    sync.Mutex
 	calls []string
@@ -82,8 +83,13 @@ type recorded struct {
 	*recorder
 }
 
-func (r recorded) Deliver(context.Context, origin.Image) error {
+func (r recorded) Deliver(ctx context.Context, _ origin.Image) error {
 	r.note("deliver")
+	if r.blocked != nil {
+		r.blocked <- struct{}{}
+		<-ctx.Done()
+		return context.Cause(ctx)
+	}
 	return r.refuse
 }
 
@@ -256,4 +262,22 @@ func TestSeedWorksWhileItHasLeases(t *testing.T) {
 			t.Errorf("after %+v: awaited %v, needed %v", step, awaited, needed)
 		}
 	}
+}
+
+func TestUnstageEndsAWaitingStage(t *testing.T) {
+	s, blocked := newSite(t), make(chan struct{}, 4)
+	s.owners[0].blocked, s.owners[1].blocked = blocked, blocked
+	reported := make(chan *control.Report)
+	go func() { reported <- s.stage(t, user) }()
+	<-blocked
+	<-blocked
+	time.Sleep(time.Second) // for requests in flight, which would start the job again
+	_, err := s.nodes[1].Unstage(t.Context(), user, control.UnstageRequest{Job: "job"})
+	nodetest.Check(t, err)
+	for _, h := range (<-reported).Hosts {
+		if h.Error != errUnstaged.Error() {
+			t.Errorf("%+v", h)
+		}
+	}
+	s.expectJobs(t, 0)
 }

@@ -53,7 +53,11 @@ func (sw *Swarm) Unstage(ctx context.Context, c control.Caller, q control.Unstag
 		return r, control.Errorf(control.CodeNotFound, "job %s: not staged on node %s by this user", q.Job, sw.o.Name)
 	}
 	sw.Log.Audit("unstage", "job", q.Job, "caller", c.String())
-	if r.Hosts = append(r.Hosts, sw.unstageHere(ctx, u, jobs)); q.Here {
+	if !q.Here {
+		sw.markUnstaged(jobs)
+	}
+	r.Hosts = append(r.Hosts, sw.unstageHere(ctx, u, jobs))
+	if q.Here {
 		return r, nil
 	}
 	for _, j := range jobs {
@@ -72,6 +76,13 @@ func (sw *Swarm) Unstage(ctx context.Context, c control.Caller, q control.Unstag
 	r.Hosts = append(r.Hosts, sw.unstageAt(ctx, hosts, u, unstageRPC.Timeout)...)
 	slices.SortStableFunc(r.Hosts[1:], func(x, y control.UnstagedHost) int { return cmp.Compare(x.Host, y.Host) })
 	return r, nil
+}
+
+// markUnstaged keeps a waiting call of Stage from starting jobs again, as it does after an agent's restart.
+func (sw *Swarm) markUnstaged(jobs []*Job) {
+	for _, j := range jobs {
+		sw.unstaged.Put(j.ID, true, endedTTL)
+	}
 }
 
 func (sw *Swarm) unstageAt(ctx context.Context, hosts []peer.Host, u unstageRequest, timeout time.Duration) []control.UnstagedHost {

@@ -23,6 +23,7 @@ type token struct {
 	nodes    hash   // root of the Merkle tree over the node names
 	registry []byte // short hash
 	layers   []byte // short hashes
+	expires  time.Time
 }
 
 type hash = [sha256.Size]byte
@@ -113,10 +114,11 @@ func (z *Authorizer) parse(signed []byte) (*token, error) {
 	if err != nil {
 		return nil, err
 	}
-	if expires := time.Unix(int64(binary.BigEndian.Uint64(b[2:])), 0); time.Since(expires) > clockSkew {
+	expires := time.Unix(int64(binary.BigEndian.Uint64(b[2:])), 0)
+	if time.Since(expires) > clockSkew {
 		return nil, fmt.Errorf("%w: the access token expired at %v", peer.ErrDenied, expires)
 	}
-	return &token{signer, b[1] == 1, hash(b[10:]), hash(b[42:]), b[74:tokenHeader], b[tokenHeader:]}, nil
+	return &token{signer, b[1] == 1, hash(b[10:]), hash(b[42:]), b[74:tokenHeader], b[tokenHeader:], expires}, nil
 }
 
 // SignerOf returns the node that validly signed a spec, if any, and whether it declared the image public.
@@ -127,6 +129,15 @@ func (z *Authorizer) SignerOf(spec *planner.JobSpec) (name string, public bool) 
 		return t.signer, t.public
 	}
 	return "", false
+}
+
+// SignedAt returns the second in which a spec was signed, by its resolver's clock. It is zero without a valid token.
+func (z *Authorizer) SignedAt(spec *planner.JobSpec) time.Time {
+	t, err := z.parse(spec.Access)
+	if err != nil {
+		return time.Time{}
+	}
+	return t.expires.Add(-tokenTTL)
 }
 
 // CheckToken checks that the token that a peer presents gives it access to a blob.

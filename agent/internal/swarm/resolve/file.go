@@ -55,16 +55,34 @@ func stateOf(ctx context.Context, path string, user *userfile.User) (string, err
 	if !errors.Is(err, userfile.ErrDirectory) {
 		return "", err
 	}
-	dir, err := userfile.OpenDir(ctx, path, user)
-	if err != nil {
-		return "", err
-	}
-	defer dir.Close()
-	listing, _, err := dirimage.List(ctx, dir)
+	listing, err := list(ctx, path, user)
 	if err != nil {
 		return "", err
 	}
 	return string(listing.State()), nil
+}
+
+func list(ctx context.Context, path string, user *userfile.User) (*dirimage.Listing, error) {
+	dir, err := userfile.OpenDir(ctx, path, user)
+	if err != nil {
+		return nil, err
+	}
+	defer dir.Close()
+	listing, _, err := dirimage.List(ctx, dir)
+	return listing, err
+}
+
+// CheckListing lists the request's directory again, and returns origin.ErrFileChanged if it is no longer img.
+func (q Request) CheckListing(ctx context.Context, img origin.Image) error {
+	listing, err := list(ctx, q.File(), &userfile.User{UID: q.UID, GID: q.GID})
+	if err != nil {
+		return err
+	}
+	_, digest, err := listing.Encode()
+	if err == nil && digest != img.Layers[0].Content.Listing.Digest {
+		return &origin.Error{Image: q.Image, Message: "changed since the job has listed it", Err: origin.ErrDigest, Cause: origin.ErrFileChanged}
+	}
+	return err
 }
 
 // RememberFile records under which names an image file or a directory is cached, so that this node finds it after a change

@@ -161,8 +161,6 @@ func (d *download) fetch(ctx context.Context, n int, r ztoc.Range) error {
 func explain(image string, err error) error {
 	switch {
 	case errors.As(err, new(*origin.Error)):
-	case errors.Is(err, origin.ErrFileChanged):
-		return fmt.Errorf("image %s: %w", image, err)
 	case errors.Is(err, ranges.ErrNoSource) && !errors.Is(err, ztoc.ErrMismatch) && !errors.Is(err, peer.ErrWrong):
 		err = &origin.Error{Message: "none of the job's nodes has delivered the data", Err: origin.ErrUnreachable}
 	default:

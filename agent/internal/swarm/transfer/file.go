@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"io"
 
 	"github.com/muster-hpc/muster/agent/image"
@@ -82,7 +81,7 @@ func (s *Session) markForeign() error {
 	for _, n := range s.Plan.Layers {
 		filecache.Cache{Store: s.svc.Cache.Store}.MarkForeign(s.Blobs[n].Ref.Digest)
 	}
-	return fmt.Errorf("the node that has resolved the path may have other files there: %w", origin.ErrFileChanged)
+	return &origin.Error{Message: "the node that has resolved the path may have other files there", Err: origin.ErrDigest, Cause: origin.ErrFileChanged}
 }
 
 // regenerate is Job.Regenerate. A command that can read its own files does not wait for a resolver that may have left.

@@ -2,7 +2,6 @@ package transfer
 
 import (
 	"context"
-	"fmt"
 	"io"
 
 	"github.com/muster-hpc/muster/agent/origin"
@@ -45,7 +44,7 @@ func (r *originalReader) fill() error {
 		return err
 	}
 	if int64(len(data)) != q.Range.Len() {
-		return fmt.Errorf("on node %s: %w", r.resolver.Name, origin.ErrFileChanged)
+		return &origin.Error{Message: "the file has changed on node " + r.resolver.Name, Err: origin.ErrDigest, Cause: origin.ErrFileChanged}
 	}
 	r.buffered, r.left.Range.Start = data, q.Range.End
 	return nil

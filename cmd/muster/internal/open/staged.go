@@ -48,7 +48,7 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 	}
 	if useAgent {
 		img, leave, err := p.lease(ctx, l, group, q, o)
-		if err == nil || len(l.Nodes) == 0 || errors.Is(err, origin.ErrFileChanged) {
+		if err == nil || len(l.Nodes) == 0 || ref.IsLocal() && p.isOtherFile(err) {
 			return img, leave, err
 		}
 		slog.Debug("not using the node's agent", "image", q.Image, "cause", err)
@@ -58,6 +58,11 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 		return nil, nil, err
 	}
 	return p.withTasks(ctx, jobswarm.Options{Launch: l, Group: group, Networks: p.Config.Network.Data, Member: member}, ref, q, o)
+}
+
+// isOtherFile reports whether a lease has failed because this node's file is not the one that the others have.
+func (p Opener) isOtherFile(err error) bool {
+	return errors.Is(err, origin.ErrFileChanged) || p.ExitCode != nil && p.ExitCode(err) == p.ExitCode(origin.ErrDigest)
 }
 
 func (p Opener) hasAgent() bool {
