@@ -280,28 +280,30 @@ func TestLateTaskSeesTheCurrentDirectory(t *testing.T) {
 }
 
 func TestEachNodeSeesItsOwnSubmount(t *testing.T) {
-	s, other := &directorySite{cluster: newCluster(t, 4, 0), source: t.TempDir()}, t.TempDir()
+	s, other := &directorySite{cluster: newCluster(t, 2, 0), source: t.TempDir()}, t.TempDir()
 	s.tree.ref = s.source
-	s.must(os.Mkdir(s.source+"/sub", 0o755))
-	for _, h := range s.Hosts[1:] {
-		s.must(h.Command("sh", "-ec", `mkdir $1; echo $1 >$1/name; mount --bind $1 $0/sub`, s.source, other+"/"+h.Name).Run())
-	}
+	s.must(errors.Join(os.Mkdir(s.source+"/sub", 0o755), os.WriteFile(other+"/file", nil, 0o644)))
 	s.start(lab.StartOptions{})
-	s.mountInStep("0", t.TempDir())
+	for i, h := range s.Hosts { // one of them is the resolver
+		s.must(h.Command("mount", "--bind", other, s.source+"/sub").Run())
+		s.mountInStep(fmt.Sprint(i), t.TempDir())
+		s.must(h.Command("umount", "--lazy", s.source+"/sub").Run())
+	}
 }
 
 // As after sbcast --preserve, but the copies differ where no attribute shows it.
 func TestJobShowsOneOfTheCopiesOnItsNodes(t *testing.T) {
 	c, local := newCluster(t, 3, 0), t.TempDir()
 	const build = `mount -t tmpfs own $0; cd $0; mkdir d; yes $1 | head -c 12M >d/data; yes | head -c 1M >d/a
-		SOURCE_DATE_EPOCH=1700000000 mksquashfs d app.sqsh -quiet -noD -noI -noF; touch -d @1700000000 app.sqsh`
+		SOURCE_DATE_EPOCH=1700000000 mksquashfs d mounted.sqsh -quiet -noD -noI -noF
+		cp mounted.sqsh complete.sqsh; touch -d @1700000000 *.sqsh`
 	for _, h := range c.Hosts {
 		outputOf(t, h.Command("sh", "-ec", build, local, h.Name))
 	}
 	c.start(lab.StartOptions{})
 	for _, ready := range []string{"mounted", "complete"} {
 		var lines []string
-		for i, h := range c.stage(c.Hosts[0], 0, image{ref: local + "/app.sqsh"}, "--hosts", c.Names(), "--job", ready, "--ready", ready).Hosts {
+		for i, h := range c.stage(c.Hosts[0], 0, image{ref: local + "/" + ready + ".sqsh"}, "--hosts", c.Names(), "--job", ready, "--ready", ready).Hosts {
 			lines = append(lines, strings.Fields(outputOf(t, c.Hosts[i].Command("uniq", h.Mount+"/data")))...)
 		}
 		if len(lines) != len(c.Hosts) || len(slices.Compact(slices.Clone(lines))) != 1 {

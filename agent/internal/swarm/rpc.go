@@ -125,7 +125,7 @@ func (sw *Swarm) offerPlan(from string, encoded []byte) (*Job, error) {
 
 func (sw *Swarm) handleState(ctx context.Context, from string, q stateRequest) (r stateResponse, _ error) {
 	j := sw.Job(q.ID)
-	if j == nil && sw.unstaged.Has(q.ID) {
+	if (j == nil || !j.Claimed()) && sw.unstaged.Has(q.ID) { // a peer that still had the job may have offered its plan
 		r.State = control.HostState{Phase: control.PhaseFailed, Error: errUnstaged.Error(), Code: control.CodeOther}
 		return r, nil
 	}

@@ -268,7 +268,10 @@ func TestUnstageEndsAWaitingStage(t *testing.T) {
 	s, blocked := newSite(t), make(chan struct{}, 4)
 	s.owners[0].blocked, s.owners[1].blocked = blocked, blocked
 	reported := make(chan *control.Report)
-	go func() { reported <- s.stage(t, user) }()
+	go func() {
+		defer close(reported)
+		reported <- s.stage(t, user)
+	}()
 	<-blocked
 	<-blocked
 	time.Sleep(time.Second) // for requests in flight, which would start the job again

@@ -45,6 +45,7 @@ func Locate(ctx context.Context, path string, user *User, exits ...string) Locat
 			l.Exits = map[string]Location{}
 		}
 		for _, name := range exits {
+			_, _ = os.Stat(path + "/" + name + "/.")                    // triggers an automount, as listing it has
 			l.Exits[strconv.Quote(name)], _ = locate(path + "/" + name) // zero if it leads nowhere
 		}
 		l.Mounts = mountsBelow(string(l.RealPath))
@@ -88,8 +89,8 @@ func mountsBelow(dir string) (list []string) {
 	}
 	mounts, _ := mountinfo.GetMounts(mountinfo.PrefixFilter(dir)) // without /proc, only the exits tell
 	for _, m := range mounts {
-		if m.Mountpoint != dir {
-			list = append(list, fmt.Sprintf("%q %q %q", m.Mountpoint, m.FSType, m.Root))
+		if m.Mountpoint != dir && m.FSType != "autofs" {
+			list = append(list, fmt.Sprintf("%q %q", m.Mountpoint, m.Root))
 		}
 	}
 	slices.Sort(list)

@@ -74,6 +74,9 @@ func list(ctx context.Context, path string, user *userfile.User) (*dirimage.List
 
 // CheckListing lists the request's directory again, and returns origin.ErrFileChanged if it is no longer img.
 func (q Request) CheckListing(ctx context.Context, img origin.Image) error {
+	if ref, _ := origin.ParseReference(q.Image); ref.Digest != "" { // the request is for that version
+		return nil
+	}
 	listing, err := list(ctx, q.File(), &userfile.User{UID: q.UID, GID: q.GID})
 	if err != nil {
 		return err

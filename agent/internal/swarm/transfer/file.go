@@ -8,7 +8,6 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/source/filecache"
-	"github.com/muster-hpc/muster/agent/internal/source/userfile"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
@@ -54,46 +53,6 @@ func (s *Session) openFile(q resolve.Request) (origin.Repository, error) {
 	return file, nil
 }
 
-// CheckOwnFiles returns ErrFileChanged if the request is for each node's own files, and this node's are not the resolver's.
-func (s *Session) CheckOwnFiles(ctx context.Context, img origin.Image) error {
-	if s.Request().OwnFiles && s.hasOtherFiles(ctx, img) {
-		return s.markForeign()
-	}
-	return nil
-}
-
-// checkCopy makes this node read a SIF or squashfs on the resolver's node, if its own file is another one.
-func (s *Session) checkCopy(ctx context.Context, img origin.Image) {
-	resolver := s.Plan.Host(s.resolver())
-	if resolver >= 0 && resolver != s.Plan.Me && img.File != nil && img.File.Head != "" && s.hasOtherFiles(ctx, img) {
-		_ = s.markForeign() // no error, because a job's mounts all show the resolver's file
-		s.registry.original.Store(&s.Plan.Nodes[resolver])
-	}
-}
-
-func (s *Session) hasOtherFiles(ctx context.Context, img origin.Image) bool {
-	q := s.Request()
-	return img.File != nil && img.File.Location.DiffersHere(ctx, img.Ref.File, &userfile.User{UID: q.UID, GID: q.GID})
-}
-
-// markForeign keeps this node from taking what it has received for its own files, and returns the reason.
-func (s *Session) markForeign() error {
-	for _, n := range s.Plan.Layers {
-		filecache.Cache{Store: s.svc.Cache.Store}.MarkForeign(s.Blobs[n].Ref.Digest)
-	}
-	return &origin.Error{Message: "the node that has resolved the path may have other files there", Err: origin.ErrDigest, Cause: origin.ErrFileChanged}
-}
-
-// regenerate is Job.Regenerate. A command that can read its own files does not wait for a resolver that may have left.
-func (s *Session) regenerate(ctx context.Context, d ztoc.Digest) ([]byte, error) {
-	q := s.Request()
-	b, err := s.job.Regenerate(ctx, q, d)
-	if err == nil && b == nil && q.OwnFiles && q.File() != "" && !s.Plan.IsProfile(s.Plan.Number(d)) {
-		return nil, s.markForeign()
-	}
-	return b, err
-}
-
 // IsFileError reports whether err concerns one of the job's files, which has changed or become unreadable since it was listed.
 func (s *Session) IsFileError(err error) bool { return isFileError(s.job.Request(), err) }
 
@@ -115,15 +74,7 @@ func (s *Session) readExact(ctx context.Context, n int, p []byte, off int64) err
 
 // HoldFile opens the job's image file now, so that this node can still read it after it has been replaced or removed.
 func (s *Session) HoldFile(ctx context.Context) error {
-	body, err := s.registry.get(ctx, s.Blobs[s.Plan.Layers[0]].Ref.Digest, ztoc.Range{End: 1})
-	if err != nil {
-		return err
-	}
-	defer body.Close()
-	if s.registry.original.Load() == nil { // otherwise the resolver does this
-		_, err = io.ReadFull(body, make([]byte, 1))
-	}
-	return err
+	return s.readExact(ctx, s.Plan.Layers[0], make([]byte, 1), 0)
 }
 
 // failAfterEarlierLayers ends the download with err, a change of a file in layer n, once the layers before that are

@@ -1,0 +1,102 @@
+package transfer
+
+import (
+	"context"
+	"io"
+
+	"github.com/muster-hpc/muster/agent/internal/source/filecache"
+	"github.com/muster-hpc/muster/agent/internal/source/userfile"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// A path may lead to other files on each node. A command then reads its own, and a job's mounts show the resolver's.
+
+// CheckOwnFiles returns ErrFileChanged if the request is for each node's own files, and this node's are not the resolver's.
+func (s *Session) CheckOwnFiles(ctx context.Context, img origin.Image) error {
+	if s.Request().OwnFiles && s.hasOtherFiles(ctx, img) {
+		s.markForeign()
+		return otherFilesError()
+	}
+	return nil
+}
+
+// checkCopy makes this node read a SIF or squashfs on the resolver's node, if its own file is another one.
+func (s *Session) checkCopy(ctx context.Context, img origin.Image) {
+	resolver := s.Plan.Host(s.resolver())
+	if resolver >= 0 && resolver != s.Plan.Me && img.File != nil && img.File.Head != "" && s.hasOtherFiles(ctx, img) {
+		s.markForeign()
+		s.registry.original.Store(&s.Plan.Nodes[resolver])
+	}
+}
+
+func (s *Session) hasOtherFiles(ctx context.Context, img origin.Image) bool {
+	q := s.Request()
+	return img.File != nil && img.File.Location.DiffersHere(ctx, img.Ref.File, &userfile.User{UID: q.UID, GID: q.GID})
+}
+
+// markForeign keeps this node from taking what it has received for its own files.
+func (s *Session) markForeign() {
+	for _, n := range s.Plan.Layers {
+		filecache.Cache{Store: s.svc.Cache.Store}.MarkForeign(s.Blobs[n].Ref.Digest)
+	}
+}
+
+func otherFilesError() error {
+	return &origin.Error{Message: "the node that has resolved the path may have other files there", Err: origin.ErrDigest, Cause: origin.ErrFileChanged}
+}
+
+// regenerate is Job.Regenerate. A command that can read its own files does not wait for a resolver that may have left.
+func (s *Session) regenerate(ctx context.Context, d ztoc.Digest) ([]byte, error) {
+	q := s.Request()
+	b, err := s.job.Regenerate(ctx, q, d)
+	if err != nil || b != nil || !q.OwnFiles || q.File() == "" || s.Plan.IsProfile(s.Plan.Number(d)) {
+		return b, err
+	}
+	if userfile.Locate(ctx, q.File(), &userfile.User{UID: q.UID, GID: q.GID}).LocalID != "" {
+		s.markForeign()
+	}
+	return nil, otherFilesError()
+}
+
+// originalChunk is the size of one request of an originalReader.
+const originalChunk = 1 << 20
+
+// An originalReader reads a range of an image file on the resolver's node. A seed uses it in place of its own copy:
+// no digest would tell if that had other bytes, and the job would get a mixture.
+type originalReader struct {
+	ctx      context.Context
+	client   *peer.Client
+	resolver peer.Host
+	left     sampleRequest
+	buffered []byte
+}
+
+func (r *originalReader) Read(p []byte) (int, error) {
+	if len(r.buffered) == 0 {
+		if err := r.fill(); err != nil {
+			return 0, err
+		}
+	}
+	n := copy(p, r.buffered)
+	r.buffered = r.buffered[n:]
+	return n, nil
+}
+
+func (r *originalReader) fill() error {
+	q := r.left
+	if q.Range.Empty() {
+		return io.EOF
+	}
+	q.Range = ztoc.Range{Start: q.Range.Start, End: min(q.Range.End, q.Range.Start+originalChunk)}
+	data, err := peer.Ask(r.ctx, r.client, r.resolver, sampleRPC, q)
+	if err != nil {
+		return err
+	}
+	if int64(len(data)) != q.Range.Len() {
+		return &origin.Error{Message: "the file has changed on node " + r.resolver.Name, Err: origin.ErrDigest, Cause: origin.ErrFileChanged}
+	}
+	r.buffered, r.left.Range.Start = data, q.Range.End
+	return nil
+}
