@@ -57,6 +57,9 @@ func (s *Session) openFile(q resolve.Request) (origin.Repository, error) {
 func (s *Session) IsFileError(err error) bool { return isFileError(s.job.Request(), err) }
 
 func isFileError(q resolve.Request, err error) bool {
+	if errors.Is(err, errMetadataLost) { // the other files cannot be mounted either
+		return false
+	}
 	return errors.Is(err, origin.ErrFileChanged) || errors.Is(err, origin.ErrUnauthorized) && q.File() != ""
 }
 

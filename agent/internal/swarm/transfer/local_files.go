@@ -2,6 +2,7 @@ package transfer
 
 import (
 	"context"
+	"fmt"
 	"io"
 
 	"github.com/muster-hpc/muster/agent/internal/source/filecache"
@@ -17,7 +18,7 @@ import (
 func (s *Session) CheckOwnFiles(ctx context.Context, img origin.Image) error {
 	if s.Request().OwnFiles && s.hasOtherFiles(ctx, img) {
 		s.markForeign()
-		return otherFilesError()
+		return otherFilesError(origin.ErrFileChanged)
 	}
 	return nil
 }
@@ -43,8 +44,13 @@ func (s *Session) markForeign() {
 	}
 }
 
-func otherFilesError() error {
-	return &origin.Error{Message: "the node that has resolved the path may have other files there", Err: origin.ErrDigest, Cause: origin.ErrFileChanged}
+var errMetadataLost = fmt.Errorf("%w, and the resolver's metadata is lost", origin.ErrFileChanged)
+
+func otherFilesError(cause error) error {
+	return &origin.Error{
+		Message: "the node that has resolved the path may have other files there", Next: "set MUSTER_RUN_SHARE=false for it",
+		Err: origin.ErrDigest, Cause: cause,
+	}
 }
 
 // regenerate is Job.Regenerate. A command that can read its own files does not wait for a resolver that may have left.
@@ -57,7 +63,7 @@ func (s *Session) regenerate(ctx context.Context, d ztoc.Digest) ([]byte, error)
 	if userfile.Locate(ctx, q.File(), &userfile.User{UID: q.UID, GID: q.GID}).LocalID != "" {
 		s.markForeign()
 	}
-	return nil, otherFilesError()
+	return nil, otherFilesError(errMetadataLost)
 }
 
 // originalChunk is the size of one request of an originalReader.
@@ -95,7 +101,10 @@ func (r *originalReader) fill() error {
 		return err
 	}
 	if int64(len(data)) != q.Range.Len() {
-		return &origin.Error{Message: "the file has changed on node " + r.resolver.Name, Err: origin.ErrDigest, Cause: origin.ErrFileChanged}
+		return &origin.Error{
+			Message: "the file has changed on node " + r.resolver.Name, Next: "start again when it is no longer being written",
+			Err: origin.ErrDigest, Cause: origin.ErrFileChanged,
+		}
 	}
 	r.buffered, r.left.Range.Start = data, q.Range.End
 	return nil

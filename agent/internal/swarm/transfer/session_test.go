@@ -273,7 +273,7 @@ func TestCommandDoesNotWaitForMetadataOfAnotherNodesFile(t *testing.T) {
 	j.spec.Image, j.ownFiles, j.metadata = "/tmp/a.sif", true, nil
 	s := j.join(0)
 	h := s.Blobs[metadataBlob]
-	if err := s.chain.Ensure(t.Context(), h.Ref, h.Whole(), ztoc.Prefetch); !s.IsFileError(err) {
-		t.Errorf("got %v", err)
+	if err := s.chain.Ensure(t.Context(), h.Ref, h.Whole(), ztoc.Prefetch); !errors.Is(err, errMetadataLost) || s.IsFileError(err) {
+		t.Errorf("want an error that ends the whole job, got %v", err)
 	}
 }
