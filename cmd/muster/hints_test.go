@@ -2,6 +2,7 @@ package main
 
 import (
 	"io"
+	"os"
 	"strings"
 	"testing"
 )
@@ -47,4 +48,16 @@ func TestPullArguments(t *testing.T) {
 func TestMountAboveTheCacheIsRefused(t *testing.T) {
 	home := t.TempDir()
 	oneLineError(t, "hide the cache", "mount", "--store-dir", home+"/.cache/muster", home+"/none.sif", home)
+}
+
+func TestPullOfADirectory(t *testing.T) {
+	source, dir := t.TempDir(), t.TempDir()
+	if err := os.WriteFile(source+"/data", []byte("content"), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	for _, args := range [][]string{{source, dir + "/a.sif"}, {dir + "/a.sif", dir + "/b.sif"}} {
+		if _, errs, code := inProcess(t, "pull", "--store-dir", dir+"/cache", args[0], args[1]); code != 0 {
+			t.Errorf("%s: exit code %d: %s", args[0], code, errs)
+		}
+	}
 }

@@ -1,12 +1,14 @@
 package apptainer
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"os"
 	"path/filepath"
+	"runtime"
 	"strconv"
 	"time"
 
@@ -54,8 +56,9 @@ func WriteSIFTo(ctx context.Context, img *image.Image, f *os.File) error {
 	if err != nil {
 		return err
 	}
+	arch := cmp.Or(img.Resolved.ConfigFile.Architecture, runtime.GOARCH) // a directory or a squashfs states none
 	r, w := io.Pipe()
-	root, err := sif.NewDescriptorInput(sif.DataPartition, r, sif.OptPartitionMetadata(sif.FsSquash, sif.PartPrimSys, img.Resolved.ConfigFile.Architecture))
+	root, err := sif.NewDescriptorInput(sif.DataPartition, r, sif.OptPartitionMetadata(sif.FsSquash, sif.PartPrimSys, arch))
 	if err != nil {
 		return err
 	}
