@@ -105,3 +105,18 @@ func TestRanksShareAndLeave(t *testing.T) {
 		}
 	}
 }
+
+// As in a task farm, whose first tasks are still running.
+func TestLaterRankGetsTheCurrentVersion(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, 0)
+	const script = `cd $2; $0 mount -q $1 m >&2; cp -a m box; $0 umount m; mkfifo up go
+		update() { echo $1 >box/version; mksquashfs box new -quiet -no-progress; mv new box.sqsh; }
+		show() { $0 run -q $1 sh -c 'read v </version; echo $v'; }
+		export PMI_RANK=0; exec 3<>go; update 1
+		for image in ./box ./box.sqsh; do $0 run -q $image sh -c 'echo; read x' <go >up & read x <up; done
+		update 2; show ./box.sqsh
+		sleep 5; show ./box
+		printf '\n\n' >&3; wait`
+	h.program("sh", "-ec", script, binary, toolbox(t, "ranks", images.RunConfig{}), h.newDir()).expect(t, "2\n2\n")
+}

@@ -37,6 +37,7 @@ type mountInfo struct {
 	Config  origin.Config
 	Summary image.Summary
 	Stats   lazyfs.Stats
+	Opened  time.Time // set for ranks
 }
 
 // openMount creates the namespaces and opens the image concurrently, and then starts serving.
@@ -96,7 +97,7 @@ func (m *mount) serve(fallback io.ReaderAt) (err error) {
 }
 
 func (m *mount) info() mountInfo {
-	return mountInfo{m.image.Resolved.ConfigFile, m.image.Summary(), m.server.Stats()}
+	return mountInfo{Config: m.image.Resolved.ConfigFile, Summary: m.image.Summary(), Stats: m.server.Stats()}
 }
 
 // close ends the session, which removes the mount and thereby stops the server. It returns the final statistics.

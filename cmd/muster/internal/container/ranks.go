@@ -9,6 +9,7 @@ import (
 	"os/signal"
 	goruntime "runtime"
 	"strconv"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -22,17 +23,11 @@ func (p *plan) createRank(ctx context.Context) (container, error) {
 	if err != nil {
 		return container{}, err
 	}
-	launcher := launch.LauncherPID()
-	name := fmt.Sprintln(launch.Environment(os.Environ()).Instance(launcher), ref, p.OpenSettings, p.SELinux)
-	lease, err := runtime.Attach(ctx, name, append([]string{launch.ServerName(launcher)}, os.Args[1:]...))
+	lease, info, err := p.attachCurrent(ctx, ref)
 	if err != nil {
 		return container{}, err
 	}
-	var info mountInfo
-	var session *runtime.Session
-	if err = json.Unmarshal(lease.Info, &info); err == nil {
-		session, err = lease.Start(ctx, p.options)
-	}
+	session, err := lease.Start(ctx, p.options)
 	if err != nil {
 		_, _ = lease.Release()
 		return container{}, p.named(err)
@@ -43,6 +38,42 @@ func (p *plan) createRank(ctx context.Context) (container, error) {
 		err = cmp.Or(closeErr, err, json.Unmarshal(encoded, &final))
 		return final, err
 	}}, nil
+}
+
+// listingTTL is how long a directory's mount accepts further ranks. It is the same between nodes.
+const listingTTL = 5 * time.Second
+
+// attachCurrent is attach, except that a task does not join the mount of an earlier version of a file or a directory.
+func (p *plan) attachCurrent(ctx context.Context, ref origin.Reference) (*runtime.Lease, mountInfo, error) {
+	var st unix.Stat_t
+	if ref.File == "" || unix.Stat(ref.File, &st) != nil { // the server reports the error
+		return p.attach(ctx, ref, "")
+	}
+	if st.Mode&unix.S_IFMT != unix.S_IFDIR {
+		return p.attach(ctx, ref, fmt.Sprint(st.Ino, st.Size, st.Mtim, st.Ctim))
+	}
+	began := time.Now()
+	lease, info, err := p.attach(ctx, ref, fmt.Sprint(st.Ino))
+	if err != nil || began.Sub(info.Opened) <= listingTTL {
+		return lease, info, err
+	}
+	_, _ = lease.Release() // its errors are those of other tasks
+	return p.attach(ctx, ref, fmt.Sprint(st.Ino, began.Truncate(listingTTL).Unix()))
+}
+
+// attach joins or starts the launch's server of one version of an image.
+func (p *plan) attach(ctx context.Context, ref origin.Reference, version string) (_ *runtime.Lease, info mountInfo, _ error) {
+	launcher := launch.LauncherPID()
+	name := fmt.Sprintln(launch.Environment(os.Environ()).Instance(launcher), ref, version, p.OpenSettings, p.SELinux)
+	lease, err := runtime.Attach(ctx, name, append([]string{launch.ServerName(launcher)}, os.Args[1:]...))
+	if err != nil {
+		return nil, info, err
+	}
+	if err := json.Unmarshal(lease.Info, &info); err != nil {
+		_, _ = lease.Release()
+		return nil, info, p.named(err)
+	}
+	return lease, info, nil
 }
 
 // serveRanks is the image server. It runs until the last rank has left, and ignores signals to the whole job: ranks
@@ -62,8 +93,11 @@ func serveRanks(r Request, launcher int) error {
 		ranks.Fail(err) // they print it
 		return nil
 	}
+	opened := time.Now()
 	ranks.Serve(m.session, func() []byte {
-		b, _ := json.Marshal(m.info()) // only strings and numbers
+		info := m.info()
+		info.Opened = opened
+		b, _ := json.Marshal(info) // only strings and numbers
 		return b
 	})
 	_, err = m.close()
