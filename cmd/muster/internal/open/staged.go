@@ -47,7 +47,7 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 		return nil, nil, err
 	}
 	if useAgent {
-		img, leave, err := p.lease(ctx, l, group, q, o)
+		img, leave, err := p.lease(ctx, l, revisionOf(group, ref), q, o)
 		if err == nil || len(l.Nodes) == 0 || ref.IsLocal() && p.isOtherFile(err) {
 			return img, leave, err
 		}
@@ -70,8 +70,8 @@ func (p Opener) hasAgent() bool {
 	return err == nil
 }
 
-func (p Opener) lease(ctx context.Context, l launch.Launch, group string, q control.StageRequest, o image.Options) (*image.Image, func(), error) {
-	q.Hosts, q.Revision = l.Nodes, store.Key(group)
+func (p Opener) lease(ctx context.Context, l launch.Launch, revision string, q control.StageRequest, o image.Options) (*image.Image, func(), error) {
+	q.Hosts, q.Revision = l.Nodes, revision
 	if len(l.Nodes) == 0 {
 		q.Revision = rand.Text() // another lease may hold what the tag meant earlier
 	}
@@ -97,6 +97,15 @@ func groupOf(l launch.Launch, ref origin.Reference, platform string) (string, er
 		group += fmt.Sprint(" ", info.Sys().(*syscall.Stat_t).Ctim.Sec)
 	}
 	return fmt.Sprint(group, " ", info.Size(), " ", info.ModTime().Unix()), nil // nodes may see different files at one path
+}
+
+// revisionOf names a group's job on the agents. Unlike the tasks' own swarm, that can be joined for as long as it runs,
+// so the name also tells apart versions of a file that have the same size and modification time.
+func revisionOf(group string, ref origin.Reference) string {
+	if info, err := os.Stat(ref.File); err == nil && !info.IsDir() {
+		group += fmt.Sprint(" ", info.Sys().(*syscall.Stat_t).Ctim)
+	}
+	return store.Key(group)
 }
 
 // firstUse reports whether the cache has no record of key yet, and adds one.

@@ -1,8 +1,12 @@
 package open
 
 import (
+	"errors"
+	"os"
 	"testing"
+	"time"
 
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 )
 
@@ -14,5 +18,19 @@ func TestLaunchJoinsOnlyOnce(t *testing.T) {
 	defer cache.Close()
 	if !firstUse(cache, "step 1") || firstUse(cache, "step 1") || !firstUse(cache, "step 2") {
 		t.Error("want one use of each step")
+	}
+}
+
+func TestRewrittenFileHasAnotherRevision(t *testing.T) {
+	ref, built := origin.Reference{File: t.TempDir() + "/app.sif"}, time.Unix(1000, 0)
+	write := func(content string) string {
+		time.Sleep(20 * time.Millisecond) // a tick of the file system's clock
+		if err := errors.Join(os.WriteFile(ref.File, []byte(content), 0o644), os.Chtimes(ref.File, built, built)); err != nil {
+			t.Fatal(err)
+		}
+		return revisionOf("step", ref)
+	}
+	if first, second := write("1"), write("2"); first == second || second != revisionOf("step", ref) {
+		t.Errorf("revisions %s and %s", first, second)
 	}
 }
