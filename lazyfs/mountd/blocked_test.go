@@ -50,6 +50,9 @@ func block(t *testing.T, n int, file string) (all []*blocked) {
 	for end := time.Now().Add(soon); ; time.Sleep(10 * time.Millisecond) {
 		waiting := 0
 		for _, b := range all {
+			if !hasOpen(b.Process.Pid, file) { // it also waits for pages of its own program
+				continue
+			}
 			for _, w := range waits(b.Process.Pid) {
 				if strings.Contains(w, "fuse") || strings.Contains(w, "folio") || strings.Contains(w, "page") {
 					waiting++
@@ -64,6 +67,14 @@ func block(t *testing.T, n int, file string) (all []*blocked) {
 			t.Fatalf("%d of %d programs wait for the mount", waiting, n)
 		}
 	}
+}
+
+func hasOpen(pid int, file string) bool {
+	fds, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", pid))
+	return slices.ContainsFunc(fds, func(fd string) bool {
+		target, _ := os.Readlink(fd)
+		return target == file
+	})
 }
 
 // waits is where in the kernel the threads of a process wait.
