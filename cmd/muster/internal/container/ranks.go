@@ -45,8 +45,12 @@ const listingTTL = 5 * time.Second
 
 // attachCurrent is attach, except that a task does not join the mount of an earlier version of a file or a directory.
 func (p *plan) attachCurrent(ctx context.Context, ref origin.Reference) (*runtime.Lease, mountInfo, error) {
+	path := ref.File
+	if ref.Layout != "" {
+		path = ref.Layout + "/index.json"
+	}
 	var st unix.Stat_t
-	if ref.File == "" || unix.Stat(ref.File, &st) != nil { // the server reports the error
+	if path == "" || unix.Stat(path, &st) != nil { // the server reports the error
 		return p.attach(ctx, ref, "")
 	}
 	if st.Mode&unix.S_IFMT != unix.S_IFDIR {
