@@ -277,7 +277,7 @@ func releaseInJobWithRebuiltImage(t *testing.T, rel release.Release) {
 	}
 	c.atMost(stage("upgraded", current), 0.2)
 	c.awaitLocal(current[0], "upgraded")
-	for command, want := range map[string]string{"status": "had every file local", "report upgraded": "was reused from an earlier version"} {
+	for command, want := range map[string]string{"status": "had every file local", "report upgraded --detail": "was reused from an earlier version"} {
 		stdout, stderr, _, err := current[0].Muster(t.Context(), strings.Fields(command)...)
 		if err != nil || !strings.Contains(stdout, want) {
 			t.Errorf("muster %s: %v: %s%s", command, err, stdout, stderr)
