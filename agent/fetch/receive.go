@@ -239,8 +239,9 @@ func (c *Chain) storeChunk(f *request) {
 	defer c.mu.Unlock()
 	for _, r := range f.rejected {
 		// Only what was just written: another request may have fetched the rest of the range again.
-		if r = r.Intersect(ztoc.Range{Start: base, End: base + int64(len(buf))}); st != nil && !r.Empty() {
-			st.Drop(r)
+		written := r.Intersect(ztoc.Range{Start: base, End: base + int64(len(buf))})
+		if st != nil && !written.Empty() {
+			st.Drop(written)
 		}
 	}
 	f.b.unstored = !kept
