@@ -102,7 +102,7 @@ it, root owns all of its files. FILE is NAME_TAG.sif by default. Apptainer's ord
 			case !force:
 				return usagef("%s exists; --force replaces it", file)
 			}
-			return a.pull(cmd.Context(), ref, file, platform)
+			return a.pull(cmd.Context(), ref, file, platform, force)
 		},
 	}
 	c.Flags().StringVar(&platform, "platform", "", "platform of the image, such as linux/arm64; default this machine's")
@@ -120,18 +120,18 @@ func pullArguments(args []string) (ref, file string) {
 	return args[0], args[1]
 }
 
-func (a *app) pull(ctx context.Context, ref, file, platform string) error {
+func (a *app) pull(ctx context.Context, ref, file, platform string, replace bool) error {
 	o := wrapper.SIFOptions()
 	o.Platform = platform
-	err := a.writeSIF(ctx, ref, file, o)
+	err := a.writeSIF(ctx, ref, file, replace, o)
 	if errors.Is(err, unix.EDQUOT) || errors.Is(err, store.ErrNoSpace) { // a disk quota may have no room for the spool
 		o.Export, o.Progress = false, new(image.Progress)
-		return a.writeSIF(ctx, ref, file, o)
+		return a.writeSIF(ctx, ref, file, replace, o)
 	}
 	return err
 }
 
-func (a *app) writeSIF(ctx context.Context, ref, file string, o image.Options) error {
+func (a *app) writeSIF(ctx context.Context, ref, file string, replace bool, o image.Options) error {
 	defer render.Opening(a.notes(), ref, o.Progress.Snapshot)()
 	opener := a.opener()
 	opener.Confirmed = true
@@ -140,7 +140,7 @@ func (a *app) writeSIF(ctx context.Context, ref, file string, o image.Options) e
 		return err
 	}
 	defer img.Close()
-	if err := wrapper.WriteSIF(ctx, img.Image, file); err != nil {
+	if err := wrapper.WriteSIF(ctx, img.Image, file, replace); err != nil {
 		return fmt.Errorf("%s: %w", ref, err)
 	}
 	return nil

@@ -61,3 +61,29 @@ func TestPullOfADirectory(t *testing.T) {
 		}
 	}
 }
+
+func TestPullKeepsAFileThatAppearsMeanwhile(t *testing.T) {
+	first, second, dir := t.TempDir(), t.TempDir(), t.TempDir()
+	a := &app{quiet: true}
+	a.cfg.Store.Dir = dir + "/cache"
+	pull := func(source string, replace bool) error { return a.pull(t.Context(), source, dir+"/a.sif", "", replace) }
+	if err := pull(first, false); err != nil {
+		t.Fatal(err)
+	}
+	before, _ := os.ReadFile(dir + "/a.sif")
+	if err := pull(first, false); err != nil {
+		t.Errorf("the same image: %v", err)
+	}
+	if err := pull(second, false); err == nil || !strings.Contains(err.Error(), "--force") {
+		t.Errorf("another image: %v", err)
+	}
+	if after, _ := os.ReadFile(dir + "/a.sif"); string(after) != string(before) {
+		t.Error("the file was replaced")
+	}
+	if err := pull(second, true); err != nil {
+		t.Fatal(err)
+	}
+	if after, _ := os.ReadFile(dir + "/a.sif"); string(after) == string(before) {
+		t.Error("--force kept the file")
+	}
+}

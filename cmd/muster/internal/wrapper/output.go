@@ -46,6 +46,22 @@ func (o output) commit() error {
 	return os.Rename(o.Name(), o.target)
 }
 
+// commitNewSIF is commit for a target that did not exist. It fails if another process has since written anything else
+// there than a SIF from the same source, which the tasks of a job array may all pull.
+func (o output) commitNewSIF() error {
+	if err := o.Close(); err != nil {
+		return err
+	}
+	_ = os.Link(o.Name(), o.target) // atomic, on file systems that have hard links
+	if _, err := os.Lstat(o.target); errors.Is(err, fs.ErrNotExist) {
+		return os.Rename(o.Name(), o.target)
+	}
+	if !apptainer.SameSource(o.Name(), o.target) {
+		return fmt.Errorf("%s was created by another process during the pull; --force replaces it", o.target)
+	}
+	return nil
+}
+
 // cleanUp removes the scratch, and so the file unless it was committed.
 func (o output) cleanUp() {
 	_ = o.Close()
@@ -61,7 +77,7 @@ func removePartial(file string) {
 }
 
 // WriteSIF writes an image that was opened with SIFOptions to a file, which appears whole or not at all.
-func WriteSIF(ctx context.Context, img *image.Image, file string) error {
+func WriteSIF(ctx context.Context, img *image.Image, file string, replace bool) error {
 	to, err := createOutput(file, pulledMode)
 	if failed, ok := errors.AsType[*fs.PathError](err); ok {
 		err = failed.Err // without the temporary name
@@ -76,7 +92,10 @@ func WriteSIF(ctx context.Context, img *image.Image, file string) error {
 	if err := to.Sync(); err != nil {
 		return fmt.Errorf("%s: %w", file, err)
 	}
-	return to.commit()
+	if replace {
+		return to.commit()
+	}
+	return to.commitNewSIF()
 }
 
 // replaceFile writes an output without waiting for the disk, like the real program.

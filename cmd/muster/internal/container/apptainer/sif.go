@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/sylabs/sif/v2/pkg/sif"
+	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/image"
 )
@@ -64,4 +65,29 @@ func WriteSIFTo(ctx context.Context, img *image.Image, f *os.File) error {
 	}
 	_, err = f.WriteAt(first, written.Offset())
 	return err
+}
+
+// SameSource reports whether two SIFs were converted from the same image name, for the same architecture.
+func SameSource(a, b string) bool {
+	first, err := source(a)
+	if err != nil {
+		return false
+	}
+	second, err := source(b)
+	return err == nil && first == second
+}
+
+// source returns a SIF's architecture and definition file.
+func source(file string) (string, error) {
+	container, err := sif.LoadContainerFromPath(file, sif.OptLoadWithFlag(os.O_RDONLY|unix.O_NONBLOCK))
+	if err != nil {
+		return "", err
+	}
+	defer container.UnloadContainer()
+	definition, err := container.GetDescriptor(sif.WithDataType(sif.DataDeffile))
+	if err != nil {
+		return "", err
+	}
+	text, err := io.ReadAll(io.LimitReader(definition.GetReader(), maxInspected))
+	return container.PrimaryArch() + "\n" + string(text), err
 }
