@@ -91,10 +91,12 @@ func (o Options) setUpAgent(ctx context.Context, c *install.Change, settings sec
 	if err := writeUnits(c, o.Install.Site.Muster); err != nil {
 		return err
 	}
+	issuer := cmp.Or(o.Config.Cluster.Issuer, settings["cluster"]["issuer"].(string))
 	if c.DryRun {
+		o.describeStart(c, issuer)
 		return nil
 	}
-	return o.start(ctx, c, cmp.Or(o.Config.Cluster.Issuer, settings["cluster"]["issuer"].(string)))
+	return o.start(ctx, c, issuer)
 }
 
 func (o Options) check(c *install.Change) error {
@@ -146,6 +148,20 @@ func sharedBinds(c *install.Change, e entry.Config, mounts []sharedfs.Mount) (bi
 		}
 	}
 	return binds
+}
+
+// describeStart notes the steps that a dry run leaves out.
+func (o Options) describeStart(c *install.Change, issuer string) {
+	units := "muster-agent.service"
+	if o.IsController {
+		c.Note("setup would create the cluster's CA in %s, unless it exists", caDir)
+		units = "muster-issuer.service and " + units
+	}
+	if o.NoStart {
+		c.Note("setup would enable %s", units)
+		return
+	}
+	c.Note("setup would enroll this node with %s, enable and restart %s, and apply the scheduler's configuration", issuer, units)
 }
 
 func (o Options) start(ctx context.Context, c *install.Change, issuer string) error {
