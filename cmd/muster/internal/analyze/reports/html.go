@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/chart"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
 	"github.com/muster-hpc/muster/report"
 )
@@ -20,7 +21,7 @@ var pageFuncs = template.FuncMap{
 	"seconds": units.ExactSeconds, "bytes": units.Bytes[int64], "timeline": timeline, "clocks": clocks, "hasBytes": hasBytes, "sources": sources,
 	"when": func(t time.Time) string { return t.Format(time.DateTime) }, "two": func(v float64) string { return fmt.Sprintf("%.2f", v) },
 	"one":         func(v float64) string { return fmt.Sprintf("%.1f", v) },
-	"waitingCost": waitingCost, "originOf": originOf, "count": units.Count, "before": before, "phases": phases, "reuseNote": reuseNote,
+	"waitingCost": waitingCost, "originOf": render.OriginOf, "count": units.Count, "before": before, "phases": phases, "reuseNote": reuseNote,
 	"at": func(h report.Host, p string) string {
 		if t, ok := reached(h, p); ok {
 			return fmt.Sprintf("%.2f", t)
@@ -34,7 +35,7 @@ const pageBody = `{{range .}}{{$r := .}}<h1>Job {{.Job}} waited {{seconds .Makes
 <p>{{.Image}} was {{.Asked}} on {{.Ready}} of {{.Nodes}} nodes {{seconds .Makespan}} after the first began, {{when .Began}}.</p>
 <p class="note">The last node began {{seconds .StartSkew}} after the first; the median node took {{seconds .Median}}, slowest ÷ median {{two .Ratio}}; {{clocks .}}.
 {{waitingCost .}}{{if .Prologs}} The job's prologs took {{one .Prologs}} node-seconds.{{end}}
-{{if hasBytes .}}The image has {{bytes .Size}} in {{count .Layers "layer"}}. Of all nodes' copies, {{bytes .Bytes.Origin}} came from the {{originOf .}} in {{.Bytes.OriginRequests}} requests, {{bytes .Bytes.Peer}} from other nodes, and {{bytes .Bytes.Store}} was cached.{{end}}</p>
+{{if hasBytes .}}The image has {{bytes .Size}} in {{count .Layers "layer"}}. Of all nodes' copies, {{bytes .Bytes.Origin}} came from the {{originOf .Image}} in {{.Bytes.OriginRequests}} requests, {{bytes .Bytes.Peer}} from other nodes, and {{bytes .Bytes.Store}} was cached.{{end}}</p>
 {{if .Reuse}}<p class="note">{{reuseNote .}}.</p>
 {{end}}{{range .Notes}}<p class="note">{{.}}</p>
 {{end}}{{if .Delays}}<h2>Why the start was slow</h2>

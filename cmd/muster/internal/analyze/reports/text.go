@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/reports/kubejob"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
 	"github.com/muster-hpc/muster/report"
 )
@@ -92,7 +92,7 @@ func printTotals(w io.Writer, r *report.Report) {
 	}
 	if hasBytes(r) {
 		fmt.Fprintf(w, "  image %s in %s, for each node; %.2f times from the %s in %d requests, %s from other nodes, %s cached\n",
-			units.Bytes(r.Size), units.Count(r.Layers, "layer"), share, originOf(r), r.Bytes.OriginRequests, units.Bytes(r.Bytes.Peer), units.Bytes(r.Bytes.Store))
+			units.Bytes(r.Size), units.Count(r.Layers, "layer"), share, render.OriginOf(r.Image), r.Bytes.OriginRequests, units.Bytes(r.Bytes.Peer), units.Bytes(r.Bytes.Store))
 	}
 	if r.SeedBytes > 0 {
 		fmt.Fprintf(w, "  seeds outside the job fetched %s from the registry; the table counts that under PEERS\n", units.Bytes(r.SeedBytes))
@@ -161,17 +161,6 @@ func printProblems(w io.Writer, r *report.Report) {
 	}
 	printSome(w, lines)
 	printSome(w, r.Notes)
-}
-
-// originOf names the kind of place that a report's image is read from.
-func originOf(r *report.Report) string {
-	switch ref, _ := origin.ParseReference(r.Image); {
-	case ref.URL != "":
-		return "web server"
-	case ref.IsLocal():
-		return "file system"
-	}
-	return "registry"
 }
 
 // reuseNote says what a report's hosts took from earlier versions.

@@ -9,7 +9,19 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/origin"
 )
+
+// OriginOf names the kind of place that an image is read from.
+func OriginOf(image string) string {
+	switch ref, _ := origin.ParseReference(image); {
+	case ref.URL != "":
+		return "web server"
+	case ref.IsLocal():
+		return "file system"
+	}
+	return "registry"
+}
 
 // StageReport prints the outcome of staging: one line if quiet, otherwise also a row per node. The first failed
 // node's error is left to the caller, and no other is repeated.
@@ -44,8 +56,8 @@ func StageReport(w io.Writer, r *control.Report, quiet bool) {
 	if r.Size > 0 {
 		share = float64(r.Bytes.Origin) / float64(r.Size)
 	}
-	fmt.Fprintf(w, "  image %s, fetched %.2f times from the registry in %d requests; slowest/median %.2f\n",
-		Bytes(r.Size), share, r.Bytes.OriginRequests, r.Ratio)
+	fmt.Fprintf(w, "  image %s, fetched %.2f times from the %s in %d requests; slowest/median %.2f\n",
+		Bytes(r.Size), share, OriginOf(r.Image), r.Bytes.OriginRequests, r.Ratio)
 	if i := slices.IndexFunc(r.Hosts, func(h control.HostState) bool { return h.Reused > 0 }); i >= 0 {
 		fmt.Fprintf(w, "  %s of it is reused from an earlier version\n", Bytes(r.Hosts[i].Reused))
 	}
