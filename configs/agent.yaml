@@ -22,7 +22,7 @@ origin:
   # How long to retry an unresponsive registry. 0: 5m, or 1m in the agent. If it is too short, a registry restart causes
   # read errors in jobs.
   patience: 0s
-  # Timeout for manifest and token requests, including retries. 0: 20s.
+  # How long to retry manifest and token requests. The last attempt may add 10s. 0: 20s.
   resolve-patience: 0s
   # Registries (host or host:port) to contact without TLS, in addition to localhost.
   plain-http: []

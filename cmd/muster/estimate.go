@@ -54,6 +54,12 @@ lists all parameters and says which are fitted or assumed.
 		},
 	}
 	c.Flags().SortFlags = false // the model's parameters come last
+	c.SetFlagErrorFunc(func(asked *cobra.Command, err error) error {
+		if asked == c {
+			err = suggestFlag(err, foreignEstimateFlags)
+		}
+		return c.Root().FlagErrorFunc()(asked, err)
+	})
 	addEstimateFlags(c, &o)
 	c.Flags().BoolVar(&detail, "detail", false, "also show the error, other strategies and all parameters")
 	a.jsonFlag(c)

@@ -29,6 +29,9 @@ var foreignRunFlags = map[string]string{
 	"rm":          "leave it out: the container is always removed",
 }
 
+// foreignEstimateFlags says what replaces sbatch's flags in 'muster estimate'.
+var foreignEstimateFlags = map[string]string{"N": "use --hosts", "nodes": "use --hosts", "t": "use --time"}
+
 // suggestCommands makes an unknown subcommand a usage error at every level. cobra would print the help and succeed.
 func suggestCommands(parent *cobra.Command) {
 	for _, c := range parent.Commands() {
@@ -56,13 +59,13 @@ func requireSubcommand(c *cobra.Command, args []string) error {
 	return usagef("unknown command %q for %q; use '%[2]s %s'", args[0], c.CommandPath(), strings.Join(names, "|"))
 }
 
-// suggestRunFlag adds muster's form to the error about another program's flag.
-func suggestRunFlag(err error) error {
+// suggestFlag adds muster's form to the error about another program's flag.
+func suggestFlag(err error, foreign map[string]string) error {
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
-	if !ok || foreignRunFlags[unknown.GetSpecifiedName()] == "" {
+	if !ok || foreign[unknown.GetSpecifiedName()] == "" {
 		return err
 	}
-	return fmt.Errorf("%w; %s", err, foreignRunFlags[unknown.GetSpecifiedName()])
+	return fmt.Errorf("%w; %s", err, foreign[unknown.GetSpecifiedName()])
 }
 
 // loginHint answers a command that muster does not need.

@@ -20,6 +20,8 @@ func TestHints(t *testing.T) {
 		{"exec app.sif true", "run", 2},
 		{"run -it app", "standard input", 125},
 		{"run --nv app", "--gpus all", 125},
+		{"estimate -N 512 20GB", "use --hosts", 2},
+		{"estimate --nodes=512 20GB", "use --hosts", 2},
 		{"login -u me registry.test", "docker login", 2},
 		{"cache", "", 0},
 	} {

@@ -26,8 +26,9 @@ served by muster. The nodes of a job then read them about once from the shared f
 
 If muster cannot serve a directory, it prints a warning, and COMMAND reads the original.
 
-COMMAND replaces muster, so its exit code, signals and open files are its own. The exit code is 126 if it cannot be
-executed, and 127 if it is not found. Without root it runs in a user namespace, where setuid programs gain no privileges.`,
+COMMAND replaces muster, so its exit code, signals and open files are its own. Ignored signals other than SIGHUP and
+SIGINT are reset to their defaults. The exit code is 126 if COMMAND cannot be executed, and 127 if it is not found.
+Without root it runs in a user namespace, where setuid programs gain no privileges.`,
 		Args: arguments(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			shared := flag.parse(cmd, a.notes())

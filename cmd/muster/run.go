@@ -58,7 +58,7 @@ By default the runtime is the first one installed of
 	}
 	// What comes after IMAGE belongs to the command.
 	c.Flags().SetInterspersed(false)
-	c.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return failedRun(usage(suggestRunFlag(err))) })
+	c.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return failedRun(usage(suggestFlag(err, foreignRunFlags))) })
 	f.add(c)
 	shared.add(c)
 	fl := c.Flags()

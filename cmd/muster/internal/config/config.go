@@ -30,7 +30,7 @@ type Config struct {
 	Origin struct {
 		Connections     int           `mapstructure:"connections" help:"concurrent requests per registry host, for all jobs together; 0: agent.requests in the agent, otherwise 8"`
 		Patience        time.Duration `mapstructure:"patience" help:"how long to retry an unresponsive registry; 0: 5m, or 1m in the agent"`
-		ResolvePatience time.Duration `mapstructure:"resolve-patience" help:"timeout for manifest and token requests, including retries; 0: 20s"`
+		ResolvePatience time.Duration `mapstructure:"resolve-patience" help:"how long to retry manifest and token requests; the last attempt may add 10s; 0: 20s"`
 		PlainHTTP       []string      `mapstructure:"plain-http" help:"registries (host or host:port) to contact without TLS, in addition to localhost"`
 		CertsDir        string        `mapstructure:"certs-dir" help:"directory of containerd's hosts.toml files: mirrors, CAs and client certificates"`
 		Proxy           string        `mapstructure:"proxy" help:"proxy for registries, such as http://squid:3128; empty: HTTPS_PROXY and HTTP_PROXY"`
