@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -50,15 +51,7 @@ const prefetchGrace = 50 * time.Millisecond
 
 // AwaitPrefetch keeps the server from reading a span a second time to raise its priority.
 func (b uncachedBlobs) AwaitPrefetch(ctx context.Context) bool {
-	if b.alone {
-		return false
-	}
-	select {
-	case <-time.After(prefetchGrace):
-		return true
-	case <-ctx.Done():
-		return false
-	}
+	return !b.alone && await.Sleep(ctx, prefetchGrace) == nil
 }
 
 // Uncached reports whether the image was opened with Options.Uncached.

@@ -23,6 +23,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
@@ -195,8 +196,7 @@ func checkOutside(mountPoint, source string) error {
 
 // containsPath reports whether a path is dir or leads below it. The last element of each need not exist.
 func containsPath(dir, path string) bool {
-	withSlash := func(path string) string { return strings.TrimSuffix(realPath(path), "/") + "/" }
-	return strings.HasPrefix(withSlash(path), withSlash(dir))
+	return shareddirs.Contains(realPath(dir), realPath(path))
 }
 
 // realPath makes a path absolute and resolves its symbolic links. The last element need not exist.

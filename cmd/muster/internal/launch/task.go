@@ -66,9 +66,8 @@ func LauncherPID() int {
 		return knownLauncher
 	}
 	for pid := os.Getppid(); ; {
-		environ, _ := os.ReadFile(fmt.Sprintf("/proc/%d/environ", pid)) // unreadable for root's slurmstepd
 		parent := parentOf(pid)
-		if parent == 0 || !Environment(strings.Split(string(environ), "\x00")).IsTask() {
+		if parent == 0 || !environmentOf(pid).IsTask() {
 			return pid
 		}
 		pid = parent
@@ -78,12 +77,17 @@ func LauncherPID() int {
 // TaskOf returns a name that is equal for the processes of one task: the launcher's child from which they descend, and
 // their rank. That child may be another launcher, such as mpirun's daemon in a Slurm step.
 func TaskOf(pid, launcher int) string {
-	environ, _ := os.ReadFile(fmt.Sprintf("/proc/%d/environ", pid))
-	rank := Environment(strings.Split(string(environ), "\x00")).Matching("*_RANK", "PMI_ID", "PALS_RANKID")
+	rank := environmentOf(pid).Matching("*_RANK", "PMI_ID", "PALS_RANKID")
 	for parent := parentOf(pid); parent > 1 && parent != launcher; parent = parentOf(pid) {
 		pid = parent
 	}
 	return fmt.Sprint(pid, rank)
+}
+
+// environmentOf returns a process's initial environment. It is empty if unreadable, as that of root's slurmstepd is.
+func environmentOf(pid int) Environment {
+	environ, _ := os.ReadFile(fmt.Sprintf("/proc/%d/environ", pid))
+	return strings.Split(string(environ), "\x00")
 }
 
 // parentOf returns 0 if that is unknown.
