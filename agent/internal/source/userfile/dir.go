@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -30,7 +31,9 @@ const statBatch = 32
 type Dir struct {
 	workers *workers
 	root    *os.File
-	public  bool // see Public
+	public  bool     // see Public
+	access  sync.Map // the results of accessTo, by path
+	private sync.Map // the results of privateMountPoints, by device
 }
 
 // OpenDir is Open for a directory.
@@ -83,7 +86,8 @@ type Entry struct {
 	Rdev   uint64       // of a device file
 	Target string       // of a symbolic link
 	Denied error        // set, with nothing but the Name and Size, if the user may not read it
-	// Withheld are the bits of the mode that would give somebody more than its ACL does. They are set if the Dir is Public.
+	// Withheld are the bits of the mode that would give somebody more than its ACL or its file system does.
+	// They are set if the Dir is Public.
 	Withheld uint32
 
 	allocated int64 // bytes
@@ -138,6 +142,10 @@ func (d *Dir) examineAll(ctx context.Context, dir *os.File, names []os.DirEntry)
 			return d.workers.call(ctx, func() (err error) {
 				for i := first; i < min(first+statBatch, len(names)); i++ {
 					entries[i], err = d.examine(dir, names[i].Name(), names[i].Type())
+					if err != nil && !errors.Is(err, fs.ErrPermission) {
+						repeatLookup(filepath.Join(dir.Name(), names[i].Name()))
+						entries[i], err = d.examine(dir, names[i].Name(), names[i].Type())
+					}
 					if err == nil {
 						continue
 					}
@@ -200,61 +208,14 @@ func (d *Dir) describe(f *os.File) (Entry, error) {
 	if d.public && e.Mode&0o077 != 0 && (e.Type() == syscall.S_IFREG || e.Type() == syscall.S_IFDIR) {
 		e.Withheld = deniedAtFile(f)
 	}
+	if err == nil && d.isPrivateMount(f, e.Device) {
+		e.Withheld, e.UID = 0o077, 0
+	}
 	return e, err
 }
 
 // Public reports whether the directory's user is root, whose mounts other users can enter.
 func (d *Dir) Public() bool { return d.public }
-
-// Searched returns the owners and modes of the directories that a lookup of an absolute path searches, by their real paths.
-func (d *Dir) Searched(ctx context.Context, path string) (map[string]Stat, error) {
-	const maxLinks = 40 // as in Linux
-	dirs := map[string]Stat{}
-	err := d.workers.call(ctx, func() error {
-		at, rest := "/", strings.Split(path, "/")
-		for links := 0; len(rest) > 0; {
-			name := rest[0]
-			rest = rest[1:]
-			if name == "" {
-				continue
-			}
-			st, err := accessTo(at)
-			if err != nil {
-				return err
-			}
-			dirs[at] = st
-			next := filepath.Join(at, name)
-			target, err := os.Readlink(next)
-			if err != nil { // it is no link
-				at = next
-				continue
-			}
-			links++
-			if links > maxLinks {
-				return unix.ELOOP
-			}
-			rest = append(strings.Split(target, "/"), rest...)
-			if filepath.IsAbs(target) {
-				at = "/"
-			}
-		}
-		return nil
-	})
-	if err != nil {
-		return nil, d.PathError(path, err)
-	}
-	return dirs, nil
-}
-
-// accessTo returns a directory's owners, and its mode without what its ACL denies to anybody.
-func accessTo(dir string) (Stat, error) {
-	var st unix.Stat_t
-	if err := unix.Lstat(dir, &st); err != nil {
-		return Stat{}, err
-	}
-	denied := deniedByACL(func(name string, dest []byte) (int, error) { return unix.Lgetxattr(dir, name, dest) })
-	return Stat{Mode: st.Mode &^ denied, UID: st.Uid, GID: st.Gid}, nil
-}
 
 // Has reports whether the user can see one of some paths.
 func (d *Dir) Has(ctx context.Context, paths ...string) (bool, error) {
@@ -280,33 +241,6 @@ func readlink(link *os.File) (string, error) {
 		return "", closed
 	}
 	return string(buf[:max(n, 0)]), err
-}
-
-// Follow returns the real path of what a symbolic link leads to, and describes it as ReadDir would. The path is empty if
-// the link leads nowhere.
-func (d *Dir) Follow(ctx context.Context, link string) (string, Entry, error) {
-	var target string
-	var e Entry
-	err := d.workers.call(ctx, func() error {
-		real, err := filepath.EvalSymlinks(d.Abs(link))
-		if err != nil && (leadsNowhere(err) || !errors.As(err, new(*fs.PathError))) { // a loop has no error of its own
-			return nil
-		}
-		if err != nil {
-			return err
-		}
-		info, err := os.Lstat(real)
-		if err != nil {
-			return err
-		}
-		target = real
-		e, err = d.examine(nil, real, info.Mode().Type())
-		return err
-	})
-	if err != nil {
-		return "", Entry{}, d.PathError(link, err)
-	}
-	return target, e, nil
 }
 
 func leadsNowhere(err error) bool {
