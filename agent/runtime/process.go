@@ -29,7 +29,7 @@ const DefaultPath = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bi
 // resolve builds the root, and looks up the user and the program in it.
 func (s *stage) resolve(c Command) (process, error) {
 	if len(c.Args) == 0 || c.Args[0] == "" {
-		return process{}, &CommandError{127, "the image names no command and none was given"}
+		return process{}, &CommandError{127, "the image names no command and none was given; put a command after the image"}
 	}
 	s.spec.Workdir = filepath.Clean("/" + c.Dir)
 	p, home, err := s.buildRoot("", nil, c.User)
@@ -117,5 +117,9 @@ func (s *stage) find(name, dir, path string) (string, error) {
 	if strings.Contains(name, "/") {
 		return "", &CommandError{127, fmt.Sprintf("%s is not in the image", name)}
 	}
-	return "", &CommandError{127, fmt.Sprintf("%s is not in the image's PATH (%s)", name, path)}
+	text := fmt.Sprintf("%s is not in the image's PATH (%s)", name, path)
+	if strings.HasPrefix(name, "-") {
+		text += "; put flags before the image, because everything after it is the command"
+	}
+	return "", &CommandError{127, text}
 }

@@ -29,6 +29,7 @@ arguments override it. Notes name what may start containers but was not followed
 DIR is a model or environment on the shared file system, written as a path. It is only listed.
 SIZES are compressed layers in place of an image: 20GB, 16x12MB, NAME=30MB@base+900MB. Layers
 with the same label after @ are shared. Images are pulled in order, and nodes cache layers.
+20GB is a single layer, which starts more slowly than 10x2GB.
 
 Each parameter takes a value or a range: 10Gbit/s, 3..5MB/s, 22..31.5..46MB/s. --detail
 lists all parameters and says which are fitted or assumed.

@@ -7,26 +7,38 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/wrapper"
 )
 
-// foreignCommands lists Apptainer's and Docker's names for muster's commands.
-var foreignCommands = map[string][]string{
-	"muster run":      {"exec", "shell"},
-	"muster pull":     {"build"},
-	"muster cache":    {"images", "rmi"},
-	"muster cache ls": {"list"},
-	"muster cache gc": {"clean", "prune"},
+// foreignCommands says what replaces Apptainer's and Docker's commands, by the path of the command that lacks them.
+var foreignCommands = map[string]string{
+	"muster exec":        "use 'muster run'",
+	"muster shell":       "use 'muster run IMAGE sh'",
+	"muster build":       "use 'muster pull' to convert an image",
+	"muster images":      "use 'muster cache ls'",
+	"muster rmi":         "use 'muster cache rm'",
+	"muster ps":          "use 'muster status'",
+	"muster login":       "muster uses the credentials of 'docker login', 'podman login' and 'apptainer registry login'",
+	"muster deactivate":  "use 'export " + wrapper.SwitchVariable + "=off'",
+	"muster cache list":  "use 'muster cache ls'",
+	"muster cache clean": "use 'muster cache gc --target 1' to empty the cache",
+	"muster cache prune": "use 'muster cache gc --target 1' to empty the cache",
 }
 
 // foreignRunFlags says what replaces Apptainer's and Docker's flags in 'muster run'.
 var foreignRunFlags = map[string]string{
 	"B": "use --bind", "v": "use --bind", "volume": "use --bind", "mount": "use --bind",
 	"pwd": "use --workdir", "cwd": "use --workdir",
-	"nv":          "use --gpus all",
-	"env-file":    "use --env for each variable",
-	"i":           "leave it out: standard input is always passed on",
-	"interactive": "leave it out: standard input is always passed on",
-	"rm":          "leave it out: the container is always removed",
+	"nv":             "use --gpus all",
+	"env-file":       "use --env for each variable",
+	"i":              "leave it out: standard input is always passed on",
+	"interactive":    "leave it out: standard input is always passed on",
+	"rm":             "leave it out: the container is always removed",
+	"cleanenv":       "use --dialect docker, which does not pass your environment",
+	"writable-tmpfs": "leave it out: writes to the image are kept in memory",
+	"network":        "leave it out: the container has the node's network",
+	"p":              "leave it out: the container has the node's network",
 }
 
 // foreignEstimateFlags says what replaces sbatch's flags in 'muster estimate'.
@@ -34,8 +46,8 @@ var foreignEstimateFlags = map[string]string{"N": "use --hosts", "nodes": "use -
 
 // suggestCommands makes an unknown subcommand a usage error at every level. cobra would print the help and succeed.
 func suggestCommands(parent *cobra.Command) {
+	addForeignCommands(parent)
 	for _, c := range parent.Commands() {
-		c.SuggestFor = foreignCommands[c.CommandPath()]
 		if c.HasSubCommands() && !c.Runnable() {
 			c.Args, c.SuggestionsMinimumDistance = requireSubcommand, 2
 			c.RunE = requireSubcommand // cobra checks the arguments only of a command that can run
@@ -68,12 +80,18 @@ func suggestFlag(err error, foreign map[string]string) error {
 	return fmt.Errorf("%w; %s", err, foreign[unknown.GetSpecifiedName()])
 }
 
-// loginHint answers a command that muster does not need.
-func loginHint() *cobra.Command {
-	return &cobra.Command{
-		Use: "login", Hidden: true, DisableFlagParsing: true,
-		RunE: func(*cobra.Command, []string) error {
-			return usagef("there is no login command; muster uses the credentials of 'docker login', 'podman login' and 'apptainer registry login'")
-		},
+// addForeignCommands adds a hidden command for each of foreignCommands, which fails with its hint.
+func addForeignCommands(parent *cobra.Command) {
+	for path, hint := range foreignCommands {
+		name, ok := strings.CutPrefix(path, parent.CommandPath()+" ")
+		if !ok || strings.Contains(name, " ") {
+			continue
+		}
+		parent.AddCommand(&cobra.Command{
+			Use: name, Hidden: true, DisableFlagParsing: true,
+			RunE: func(*cobra.Command, []string) error {
+				return usagef("unknown command %q for %q; %s", name, parent.CommandPath(), hint)
+			},
+		})
 	}
 }

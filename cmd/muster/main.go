@@ -132,7 +132,7 @@ Flags override MUSTER_* environment variables, which override /etc/muster/agent.
 		a.upgradeMountsCommand())
 	group("Called by other programs", a.hookCommand(), a.importerCommand(), a.kubernetesCommand(), a.serveViewCommand(),
 		a.serveSharedCommand(), a.convertCommand())
-	root.AddCommand(a.versionCommand(), manCommand(), loginHint(), exitCodesTopic(), configTopic())
+	root.AddCommand(a.versionCommand(), manCommand(), exitCodesTopic(), configTopic())
 	suggestCommands(root)
 	a.completeValues(root)
 	units.ExtendDurationFlags(root)

@@ -95,6 +95,7 @@ func TestRanksShareAndLeave(t *testing.T) {
 
 		h.muster("run", ref+"-missing", "id").expectFailure(t, 125, "-missing")
 		h.muster("run", ref, "missing").expectFailure(t, 127, "missing")
+		h.muster("run", ref, "--bind", "/mnt").expectFailure(t, 127, "put flags before the image")
 		h.program("sh", "-c", `ulimit -Sn 500; exec "$@"`, "sh", binary, "run", "--runtime=builtin", ref, "sh", "-c", "ulimit -n").expect(t, "500\n")
 		if _, s := h.reported(ref, "id"); len(s.Layers) != 1 {
 			t.Errorf("the report of a rank: %+v", s)

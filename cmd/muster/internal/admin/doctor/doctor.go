@@ -104,10 +104,20 @@ func Run(ctx context.Context, o Options) Report {
 	if len(o.Images) == 0 {
 		d.add(note, "registry", "muster doctor IMAGE", "no image was given, so no registry was checked")
 	}
+	if !d.expectsAgent() && d.onlySchedulerFails() {
+		d.add(note, "summary", "", "the failures concern only jobs with --image: 'muster activate' and 'muster run' do not need the scheduler's hooks")
+	}
 	if d.client != nil {
 		_ = d.client.Close()
 	}
 	return d.report
+}
+
+// onlySchedulerFails reports whether checks have failed, and all of them are of the scheduler's configuration.
+func (d *doctor) onlySchedulerFails() bool {
+	return d.report.Failed() && !slices.ContainsFunc(d.report, func(c Check) bool {
+		return c.Level == fail && c.What != "slurm" && c.What != "flux"
+	})
 }
 
 func (d *doctor) add(level, what, remedy, format string, args ...any) {
