@@ -21,7 +21,7 @@ var remedies = map[int]string{
 	control.CodeUnauthorized: "log in with 'docker login' or 'podman login' and submit again, or ask the image's owner for access",
 	control.CodeUnsupported:  "use another image, or show this message to an administrator",
 	control.CodeUnreachable:  "try again later; if it persists, ask whether the node can reach the registry",
-	codeIntegrity:            "try again; if it persists, tell the image's owner that its source is changing or corrupt",
+	codeIntegrity:            "try again; if it persists, tell the image's owner that it is corrupt or keeps changing",
 	CodeNoSpace:              "use another node or a smaller image, or ask for more space in the node's image cache",
 	CodeNoAgent:              "use another node, or ask for muster's agent to be started on this one",
 }

@@ -140,7 +140,10 @@ func (a *app) writeSIF(ctx context.Context, ref, file string, replace bool, o im
 		return err
 	}
 	defer img.Close()
-	if err := wrapper.WriteSIF(ctx, img.Image, file, replace); err != nil {
+	switch err := wrapper.WriteSIF(ctx, img.Image, file, replace); {
+	case errors.Is(err, wrapper.ErrTargetAppeared):
+		return usagef("%w; --force replaces it", err)
+	case err != nil:
 		return fmt.Errorf("%s: %w", ref, err)
 	}
 	return nil

@@ -37,8 +37,8 @@ var foreignRunFlags = map[string]string{
 	"rm":             "leave it out: the container is always removed",
 	"cleanenv":       "use --dialect docker, which does not pass your environment",
 	"writable-tmpfs": "leave it out: writes to the image are kept in memory",
-	"network":        "leave it out: the container has the node's network",
-	"p":              "leave it out: the container has the node's network",
+	"network":        "it is not supported: the container has the node's network",
+	"p":              "it is not supported: the container has the node's network",
 }
 
 // foreignEstimateFlags says what replaces sbatch's flags in 'muster estimate'.
@@ -88,7 +88,7 @@ func addForeignCommands(parent *cobra.Command) {
 			continue
 		}
 		parent.AddCommand(&cobra.Command{
-			Use: name, Hidden: true, DisableFlagParsing: true,
+			Use: name, Long: "There is no such command; " + hint + ".", Hidden: true, DisableFlagParsing: true,
 			RunE: func(*cobra.Command, []string) error {
 				return usagef("unknown command %q for %q; %s", name, parent.CommandPath(), hint)
 			},

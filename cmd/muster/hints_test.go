@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"io"
 	"os"
 	"strings"
@@ -69,6 +70,14 @@ func TestPullOfADirectory(t *testing.T) {
 
 func TestPullKeepsAFileThatAppearsMeanwhile(t *testing.T) {
 	first, second, dir := t.TempDir(), t.TempDir(), t.TempDir()
+	for _, sandbox := range []string{first, second} { // changed copies of one image
+		err := errors.Join(os.Mkdir(sandbox+"/.singularity.d", 0o755),
+			os.WriteFile(sandbox+"/.singularity.d/Singularity", []byte("bootstrap: docker\nfrom: debian\n"), 0o644),
+			os.WriteFile(sandbox+"/data", []byte(sandbox), 0o644))
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
 	a := &app{quiet: true}
 	a.cfg.Store.Dir = dir + "/cache"
 	pull := func(source string, replace bool) error { return a.pull(t.Context(), source, dir+"/a.sif", "", replace) }
@@ -79,7 +88,7 @@ func TestPullKeepsAFileThatAppearsMeanwhile(t *testing.T) {
 	if err := pull(first, false); err != nil {
 		t.Errorf("the same image: %v", err)
 	}
-	if err := pull(second, false); err == nil || !strings.Contains(err.Error(), "--force") {
+	if err := pull(second, false); exitCode(err) != exitUsage || !strings.Contains(err.Error(), "--force") {
 		t.Errorf("another image: %v", err)
 	}
 	if after, _ := os.ReadFile(dir + "/a.sif"); string(after) != string(before) {

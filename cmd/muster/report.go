@@ -85,7 +85,7 @@ With neither, lists the jobs recorded on this node. Users see their own jobs; ro
 				return err
 			}
 			if len(stages) == 0 {
-				fmt.Fprintln(a.notes(), "muster: this node has recorded no jobs of yours; for one that ran on other nodes, use 'muster report JOB'")
+				fmt.Fprintln(a.notes(), "muster: no jobs are recorded for you on this node; for one that ran on other nodes, use 'muster report JOB'")
 			}
 			return a.result(stages, func(w io.Writer) { reports.PrintList(w, stages, a.quiet) })
 		},

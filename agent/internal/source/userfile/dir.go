@@ -31,9 +31,11 @@ const statBatch = 32
 type Dir struct {
 	workers *workers
 	root    *os.File
-	public  bool     // see Public
-	access  sync.Map // the results of accessTo, by path
-	private sync.Map // the results of privateMountPoints, by device
+	public  bool // see Public
+
+	parents     sync.Map // the results of parentAt, by path
+	lookups     sync.Map // a *sync.Once for each path that search repeats on FUSE
+	fileSystems sync.Map // the results of fileSystemOf, by device
 }
 
 // OpenDir is Open for a directory.
@@ -142,8 +144,8 @@ func (d *Dir) examineAll(ctx context.Context, dir *os.File, names []os.DirEntry)
 			return d.workers.call(ctx, func() (err error) {
 				for i := first; i < min(first+statBatch, len(names)); i++ {
 					entries[i], err = d.examine(dir, names[i].Name(), names[i].Type())
-					if err != nil && !errors.Is(err, fs.ErrPermission) {
-						repeatLookup(filepath.Join(dir.Name(), names[i].Name()))
+					if err != nil && !errors.Is(err, fs.ErrPermission) && fileSystemIs(dir, unix.FUSE_SUPER_MAGIC) {
+						_ = control(dir, func(fd int) { repeatFUSELookup(fd, names[i].Name()) })
 						entries[i], err = d.examine(dir, names[i].Name(), names[i].Type())
 					}
 					if err == nil {

@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
@@ -18,13 +19,21 @@ import (
 func (d *Dir) Follow(ctx context.Context, link string) (string, Entry, error) {
 	var target string
 	var e Entry
-	err := d.workers.call(ctx, func() (err error) {
-		_, _ = d.search(d.Abs(link), false) // revalidates the directories on the way; follow reports errors
-		target, e, err = d.follow(d.Abs(link))
-		if err != nil || target == "" {
-			_, _ = d.search(d.Abs(link), true)
-			target, e, err = d.follow(d.Abs(link))
+	err := d.workers.call(ctx, func() error {
+		_, _ = d.search(d.Abs(link)) // revalidates the names on the way; resolving them reports errors
+		real, err := filepath.EvalSymlinks(d.Abs(link))
+		if err != nil && (leadsNowhere(err) || !errors.As(err, new(*fs.PathError))) { // a loop has no error of its own
+			return nil
 		}
+		if err != nil {
+			return err
+		}
+		info, err := os.Lstat(real)
+		if err != nil {
+			return err
+		}
+		target = real
+		e, err = d.examine(nil, real, info.Mode().Type())
 		return err
 	})
 	if err != nil {
@@ -33,30 +42,11 @@ func (d *Dir) Follow(ctx context.Context, link string) (string, Entry, error) {
 	return target, e, nil
 }
 
-func (d *Dir) follow(link string) (string, Entry, error) {
-	real, err := filepath.EvalSymlinks(link)
-	if err != nil && (leadsNowhere(err) || !errors.As(err, new(*fs.PathError))) { // a loop has no error of its own
-		return "", Entry{}, nil
-	}
-	if err != nil {
-		return "", Entry{}, err
-	}
-	info, err := os.Lstat(real)
-	if err == nil && info.IsDir() {
-		_, err = d.accessTo(real) // examine trusts the type of a directory
-	}
-	if err != nil {
-		return "", Entry{}, err
-	}
-	e, err := d.examine(nil, real, info.Mode().Type())
-	return real, e, err
-}
-
 // Searched returns the owners and modes of the directories that a lookup of an absolute path searches, by their real paths.
 func (d *Dir) Searched(ctx context.Context, path string) (map[string]Stat, error) {
 	var dirs map[string]Stat
 	err := d.workers.call(ctx, func() (err error) {
-		dirs, err = d.search(path, false)
+		dirs, err = d.search(path)
 		return err
 	})
 	if err != nil {
@@ -65,8 +55,8 @@ func (d *Dir) Searched(ctx context.Context, path string) (map[string]Stat, error
 	return dirs, nil
 }
 
-// search is Searched on a worker. With uncached, it looks each name up again.
-func (d *Dir) search(path string, uncached bool) (map[string]Stat, error) {
+// search is Searched on a worker.
+func (d *Dir) search(path string) (map[string]Stat, error) {
 	const maxLinks = 40 // as in Linux
 	dirs := map[string]Stat{}
 	at, rest := "/", strings.Split(path, "/")
@@ -76,14 +66,15 @@ func (d *Dir) search(path string, uncached bool) (map[string]Stat, error) {
 		if name == "" {
 			continue
 		}
-		st, err := d.accessTo(at)
+		dir, err := d.parentAt(at)
 		if err != nil {
 			return nil, err
 		}
-		dirs[at] = st
+		dirs[at] = dir.access
 		next := filepath.Join(at, name)
-		if uncached {
-			repeatLookup(next)
+		if dir.fuse {
+			once, _ := d.lookups.LoadOrStore(next, new(sync.Once))
+			once.(*sync.Once).Do(func() { repeatFUSELookup(unix.AT_FDCWD, next) })
 		}
 		target, err := os.Readlink(next)
 		if err != nil { // it is no link
@@ -102,68 +93,70 @@ func (d *Dir) search(path string, uncached bool) (map[string]Stat, error) {
 	return dirs, nil
 }
 
-// repeatLookup is repeatFUSELookup for a real path.
-func repeatLookup(path string) {
-	dir, err := openReal(nil, filepath.Dir(path), unix.O_PATH|unix.O_DIRECTORY)
-	if err != nil {
-		return
-	}
-	defer dir.Close()
-	_ = control(dir, func(fd int) { repeatFUSELookup(fd, filepath.Base(path)) })
+// A parent is a directory that a lookup searches.
+type parent struct {
+	access Stat // its owners, and its mode without what is withheld
+	fuse   bool
 }
 
-// accessTo returns a directory's owners, and its mode without what is withheld. It asks the file server once for each
-// directory, which also makes NFS drop the names that it has cached of an earlier version.
-func (d *Dir) accessTo(dir string) (Stat, error) {
-	if known, ok := d.access.Load(dir); ok {
-		return known.(Stat), nil
+// parentAt asks the file server once for each directory. That also makes NFS drop the names that it has cached of an
+// earlier version.
+func (d *Dir) parentAt(dir string) (parent, error) {
+	if known, ok := d.parents.Load(dir); ok {
+		return known.(parent), nil
 	}
 	f, err := openReal(nil, dir, unix.O_PATH|unix.O_DIRECTORY) // triggers an automount
 	if err != nil {
-		return Stat{}, err
+		return parent{}, err
 	}
 	defer f.Close()
 	e, err := d.workers.stat(f)
 	if err != nil {
-		return Stat{}, err
+		return parent{}, err
 	}
-	st := Stat{Mode: e.Mode, UID: e.UID, GID: e.GID}
+	p := parent{Stat{Mode: e.Mode, UID: e.UID, GID: e.GID}, d.fileSystemOf(f, e.Device).fuse}
 	if d.public {
-		st.Mode &^= deniedByACL(func(name string, dest []byte) (int, error) { return unix.Lgetxattr(dir, name, dest) })
+		p.access.Mode &^= deniedByACL(func(name string, dest []byte) (int, error) { return unix.Lgetxattr(dir, name, dest) })
 	}
 	if d.isPrivateMount(f, e.Device) {
-		st.Mode, st.UID = st.Mode&^0o077, 0
+		p.access.Mode, p.access.UID = p.access.Mode&^0o077, 0
 	}
-	d.access.Store(dir, st)
-	return st, nil
+	d.parents.Store(dir, p)
+	return p, nil
+}
+
+// repeatFUSELookup replaces a name in a FUSE client's cache, which a change of its directory does not. The kernel
+// bypasses that cache only for a name that is about to be created. The call creates nothing, because linking a directory
+// always fails.
+func repeatFUSELookup(dir int, name string) { _ = unix.Linkat(unix.AT_FDCWD, "/", dir, name, 0) }
+
+// A fileSystem is what a listing needs to know about one.
+type fileSystem struct {
+	fuse    bool
+	private []string // its mount points, if it admits only the user who has mounted it
+}
+
+// fileSystemOf describes the file system of f, which is on a device.
+func (d *Dir) fileSystemOf(f *os.File, device uint64) fileSystem {
+	if known, ok := d.fileSystems.Load(device); ok {
+		return known.(fileSystem)
+	}
+	found := fileSystem{fuse: fileSystemIs(f, unix.FUSE_SUPER_MAGIC)}
+	if found.fuse {
+		mounts, _ := mountinfo.GetMounts(nil) // without /proc, only the modes tell
+		for _, m := range mounts {
+			private := strings.Contains(m.VFSOptions, "user_id=") && !strings.Contains(m.VFSOptions, "allow_other")
+			if private && unix.Mkdev(uint32(m.Major), uint32(m.Minor)) == device {
+				found.private = append(found.private, m.Mountpoint)
+			}
+		}
+	}
+	d.fileSystems.Store(device, found)
+	return found
 }
 
 // isPrivateMount reports whether the directory is Public and f is the root of a FUSE mount that admits only root, whatever
 // its modes say.
 func (d *Dir) isPrivateMount(f *os.File, device uint64) bool {
-	if !d.public {
-		return false
-	}
-	points, ok := d.private.Load(device)
-	if !ok {
-		points, _ = d.private.LoadOrStore(device, privateMountPoints(f, device))
-	}
-	return slices.Contains(points.([]string), f.Name())
-}
-
-// privateMountPoints returns where f's file system is mounted, if it is FUSE without allow_other.
-func privateMountPoints(f *os.File, device uint64) (points []string) {
-	if !fileSystemIs(f, unix.FUSE_SUPER_MAGIC) {
-		return nil
-	}
-	mounts, _ := mountinfo.GetMounts(nil) // without /proc, only the modes tell
-	for _, m := range mounts {
-		if unix.Mkdev(uint32(m.Major), uint32(m.Minor)) != device || m.FSType == "virtiofs" {
-			continue
-		}
-		if !slices.Contains(strings.Split(m.VFSOptions, ","), "allow_other") {
-			points = append(points, m.Mountpoint)
-		}
-	}
-	return points
+	return d.public && slices.Contains(d.fileSystemOf(f, device).private, f.Name())
 }

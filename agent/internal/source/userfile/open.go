@@ -150,21 +150,15 @@ func openat(dir int, name string, flags int) (int, error) {
 	if err != unix.EACCES && !leadsNowhere(err) {
 		return fd, err
 	}
-	repeatFUSELookup(dir, name)
+	var fs unix.Statfs_t
+	if err != unix.EACCES && unix.Fstatfs(dir, &fs) == nil && fs.Type == unix.FUSE_SUPER_MAGIC {
+		repeatFUSELookup(dir, name)
+	}
 	var st unix.Statx_t
 	for _, path := range []string{"", name} {
 		_ = unix.Statx(dir, path, unix.AT_EMPTY_PATH|unix.AT_SYMLINK_NOFOLLOW|unix.AT_STATX_FORCE_SYNC, unix.STATX_BASIC_STATS, &st)
 	}
 	return openOnce(dir, name, flags)
-}
-
-// repeatFUSELookup replaces a name in a FUSE client's cache, which a change of its directory does not. The kernel
-// bypasses that cache only for a name that is about to be created. Nothing is, because a directory cannot be linked.
-func repeatFUSELookup(dir int, name string) {
-	var fs unix.Statfs_t
-	if unix.Fstatfs(dir, &fs) == nil && fs.Type == unix.FUSE_SUPER_MAGIC {
-		_ = unix.Linkat(unix.AT_FDCWD, "/", dir, name, 0)
-	}
 }
 
 func openOnce(dir int, name string, flags int) (int, error) {

@@ -46,20 +46,25 @@ func (o output) commit() error {
 	return os.Rename(o.Name(), o.target)
 }
 
-// commitNewSIF is commit for a target that did not exist. It fails if another process has since written anything else
-// there than a SIF from the same source, which the tasks of a job array may all pull.
+// ErrTargetAppeared says that another process has written a different file to the target of WriteSIF meanwhile.
+var ErrTargetAppeared = errors.New("was created by another process during the pull")
+
+// commitNewSIF is commit for a target that did not exist. An equal image may have appeared there, because the tasks of a
+// job array may all pull it.
 func (o output) commitNewSIF() error {
 	if err := o.Close(); err != nil {
 		return err
 	}
-	_ = os.Link(o.Name(), o.target) // atomic, on file systems that have hard links
-	if _, err := os.Lstat(o.target); errors.Is(err, fs.ErrNotExist) {
-		return os.Rename(o.Name(), o.target)
+	err := os.Link(o.Name(), o.target)
+	if err != nil && !errors.Is(err, fs.ErrExist) { // the file system has no hard links
+		if _, missing := os.Lstat(o.target); missing != nil {
+			return os.Rename(o.Name(), o.target)
+		}
 	}
-	if !apptainer.SameSource(o.Name(), o.target) {
-		return fmt.Errorf("%s was created by another process during the pull; --force replaces it", o.target)
+	if err == nil || apptainer.SameRoot(o.Name(), o.target) {
+		return nil
 	}
-	return nil
+	return fmt.Errorf("%s %w", o.target, ErrTargetAppeared)
 }
 
 // cleanUp removes the scratch, and so the file unless it was committed.

@@ -105,7 +105,7 @@ func Run(ctx context.Context, o Options) Report {
 		d.add(note, "registry", "muster doctor IMAGE", "no image was given, so no registry was checked")
 	}
 	if !d.expectsAgent() && d.onlySchedulerFails() {
-		d.add(note, "summary", "", "the failures concern only jobs with --image: 'muster activate' and 'muster run' do not need the scheduler's hooks")
+		d.add(note, "summary", "", "only the scheduler's checks failed, and 'muster activate' and 'muster run' do not depend on them")
 	}
 	if d.client != nil {
 		_ = d.client.Close()

@@ -66,9 +66,13 @@ func (o Options) Run(ctx context.Context, c *install.Change) error {
 	if err := o.setUpAgent(ctx, c, settings); err != nil {
 		return install.Restore(c.Files[:installed], err)
 	}
-	if installErr != nil {
+	switch {
+	case installErr != nil:
 		c.Note("%v", installErr)
-	} else if !c.DryRun && !o.NoStart {
+	case o.NoStart:
+	case c.DryRun:
+		c.Note("setup would apply the scheduler's new configuration")
+	default:
 		return s.activate(ctx, c, c.Files[:installed])
 	}
 	return nil
@@ -161,7 +165,7 @@ func (o Options) describeStart(c *install.Change, issuer string) {
 		c.Note("setup would enable %s", units)
 		return
 	}
-	c.Note("setup would enroll this node with %s, enable and restart %s, and apply the scheduler's configuration", issuer, units)
+	c.Note("setup would enroll this node with %s, and enable and restart %s", issuer, units)
 }
 
 func (o Options) start(ctx context.Context, c *install.Change, issuer string) error {

@@ -1,8 +1,10 @@
 package apptainer
 
 import (
+	"bytes"
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"fmt"
 	"io"
 	"os"
@@ -67,27 +69,27 @@ func WriteSIFTo(ctx context.Context, img *image.Image, f *os.File) error {
 	return err
 }
 
-// SameSource reports whether two SIFs were converted from the same image name, for the same architecture.
-func SameSource(a, b string) bool {
-	first, err := source(a)
+// SameRoot reports whether two SIFs have the same root file system, byte for byte.
+func SameRoot(a, b string) bool {
+	first, err := rootDigest(a)
 	if err != nil {
 		return false
 	}
-	second, err := source(b)
-	return err == nil && first == second
+	second, err := rootDigest(b)
+	return err == nil && bytes.Equal(first, second)
 }
 
-// source returns a SIF's architecture and definition file.
-func source(file string) (string, error) {
+func rootDigest(file string) ([]byte, error) {
 	container, err := sif.LoadContainerFromPath(file, sif.OptLoadWithFlag(os.O_RDONLY|unix.O_NONBLOCK))
 	if err != nil {
-		return "", err
+		return nil, err
 	}
 	defer container.UnloadContainer()
-	definition, err := container.GetDescriptor(sif.WithDataType(sif.DataDeffile))
+	root, err := container.GetDescriptor(sif.WithPartitionType(sif.PartPrimSys))
 	if err != nil {
-		return "", err
+		return nil, err
 	}
-	text, err := io.ReadAll(io.LimitReader(definition.GetReader(), maxInspected))
-	return container.PrimaryArch() + "\n" + string(text), err
+	sum := sha256.New()
+	_, err = io.Copy(sum, root.GetReader())
+	return sum.Sum(nil), err
 }
