@@ -310,8 +310,12 @@ func TestReject(t *testing.T) {
 	ref := fetchtest.Ref(data)
 	r := ztoc.Range{Start: 100_000, End: 150_000}
 	cause := errors.New("sha256 differs")
-	for _, st := range []fetch.Store{fetchtest.NewStore(), nil} {
+	for _, cached := range []bool{true, false} {
 		for _, wrong := range []int{1, 2, 1000} { // how many of the first answers are wrong
+			var st fetch.Store
+			if cached {
+				st = fetchtest.NewStore() // a new one, because the previous chain may still be writing to its own
+			}
 			o := fetchtest.NewOrigin(data)
 			o.Fault = func(n int, _ ztoc.Digest, rr ztoc.Range, body []byte) ([]byte, error) {
 				if n <= wrong {
@@ -344,7 +348,6 @@ func TestReject(t *testing.T) {
 				if err != nil && len(b.Missing(r)) == 0 {
 					t.Error("wrong bytes stay in the store")
 				}
-				m.Evict()
 			}
 		}
 	}
@@ -376,7 +379,13 @@ func TestRejectInFlight(t *testing.T) {
 		}
 		return body, nil
 	}
-	c := newChain(t, fetch.Options{Store: fetchtest.NewStore(), Origin: o})
+	var c *fetch.Chain
+	c = newChain(t, fetch.Options{Store: fetchtest.NewStore(), Origin: o, OnEvent: func(e fetch.Event) {
+		// The first chunk's storing ends only after the correct bytes have been stored, which it must leave.
+		for e.Kind == fetch.Arrived && e.Range.Start == 0 && !c.Local(ref, r) && t.Context().Err() == nil {
+			time.Sleep(time.Millisecond)
+		}
+	}})
 	long := make(chan error, 1)
 	go func() { long <- c.ReadAt(t.Context(), ref, make([]byte, mib), 0, ztoc.Demand) }()
 	o.Gate <- struct{}{}

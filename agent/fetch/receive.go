@@ -238,10 +238,10 @@ func (c *Chain) storeChunk(f *request) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, r := range f.rejected {
-		// Only what was just written: another request may have fetched the rest of the range again.
-		written := r.Intersect(ztoc.Range{Start: base, End: base + int64(len(buf))})
-		if st != nil && !written.Empty() {
-			st.Drop(written)
+		for _, written := range valid { // another request may have fetched the rest of the range again
+			if bad := r.Intersect(written); st != nil && !bad.Empty() {
+				st.Drop(bad)
+			}
 		}
 	}
 	f.b.unstored = !kept
