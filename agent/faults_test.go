@@ -118,7 +118,7 @@ func TestHostDiesInTheMiddle(t *testing.T) {
 // A host that is told that it is slow fetches nothing more from the origin, and takes its part from the others: one image leaves it.
 func TestStepsBack(t *testing.T) {
 	w := newWorld(t, 20<<20, 4<<20)
-	w.proxy.SetRate(6 << 20)
+	w.proxy.SetRate(1 << 20) // until the host has been told, which a busy machine delays
 	nodes := w.swarm(4, nil)
 	done := make(chan *control.Report, 1)
 	go func() { done <- w.stage(nodes[0], 4, nil) }()
@@ -139,6 +139,7 @@ func TestStepsBack(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+	w.proxy.SetRate(6 << 20)
 	if r := <-done; r == nil || r.Failed > 0 {
 		t.Errorf("%+v", r)
 	}
