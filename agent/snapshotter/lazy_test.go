@@ -318,10 +318,15 @@ func TestWhy(t *testing.T) {
 		p.must(err)
 		return i.Labels["muster/"+key]
 	}
-	if top := p.pull("r/lazy", p.image("r/lazy", "", "1")); label(top, "mode") != "lazy" {
+	started := func(ref string, s snapshotter.Staged) (top string) { // a container waits for the labels, and a pull does not
+		top = p.pull(ref, s)
+		p.names(p.View(t.Context(), "ns/1/"+ref, top))
+		return top
+	}
+	if top := started("r/lazy", p.image("r/lazy", "", "1")); label(top, "mode") != "lazy" {
 		t.Error("not lazy")
 	}
-	if top := p.pull("r/whole", p.image("r/whole", "no index", "2")); label(top, "mode") != "fetched" || label(top, "reason") != "no index" {
+	if top := started("r/whole", p.image("r/whole", "no index", "2")); label(top, "mode") != "fetched" || label(top, "reason") != "no index" {
 		t.Error("the reason is not kept")
 	}
 	s := p.image("r/other", "", "3", "4")
