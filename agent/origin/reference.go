@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"syscall"
 
 	"github.com/google/go-containerregistry/pkg/name"
 
@@ -135,6 +136,10 @@ func parseLayoutReference(whole, path string) (Reference, error) {
 		return Reference{}, usage(whole, "no path", "write oci:/path/to/layout:tag")
 	}
 	abs, err := filepath.Abs(path)
+	if strings.HasPrefix(filepath.Clean(path)+"/", "../") { // $PWD may contain a symbolic link, whose parent is another
+		abs, err = syscall.Getwd()
+		abs = filepath.Join(abs, path)
+	}
 	if err != nil {
 		return Reference{}, usage(whole, err.Error(), "give an absolute path")
 	}

@@ -105,3 +105,14 @@ func TestRegistryNameNeverReadsBackAsPath(t *testing.T) {
 		}
 	}
 }
+
+func TestLayoutAboveALinkedWorkingDirectory(t *testing.T) {
+	top, _ := filepath.EvalSymlinks(t.TempDir())
+	if err := errors.Join(os.MkdirAll(top+"/scratch/run", 0o755), os.Symlink("scratch/run", top+"/run")); err != nil {
+		t.Fatal(err)
+	}
+	t.Chdir(top + "/run")
+	if ref, err := ParseReference("oci:../layout:1"); err != nil || ref.Layout != top+"/scratch/layout" {
+		t.Errorf("%+v: %v", ref, err)
+	}
+}

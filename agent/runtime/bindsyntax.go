@@ -60,6 +60,8 @@ func (x BindSyntax) parse(source string, rest []string) (b Bind, err error) {
 		b.Tmpfs, b.ReadOnly = true, true
 	case x.Pyxis && source[0] != '/' && source[0] != '.':
 		return b, errors.New("a source is tmpfs, umount, or a path that starts with / or a dot")
+	case x.Pyxis && path.IsAbs(source) && strings.Contains(source+"/", "/../"): // enroot leaves it to the kernel
+		b.Source = source
 	case path.IsAbs(source):
 		b.Source = path.Clean(source)
 	default:

@@ -17,6 +17,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/cmd/muster/internal/wrapper"
@@ -67,7 +68,7 @@ func writeLinks(dir string) (string, error) {
 			slog.Warn("the nodes of a job cannot share a pull", "cause", err)
 		}
 	}
-	dir, err := filepath.Abs(dir)
+	dir, err := input.Abs(dir)
 	if err != nil {
 		return "", err
 	}

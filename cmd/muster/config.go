@@ -3,7 +3,6 @@ package main
 import (
 	"fmt"
 	"log/slog"
-	"path/filepath"
 	"slices"
 	"strings"
 
@@ -11,6 +10,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/step"
@@ -78,7 +78,7 @@ func (a *app) configure(cmd *cobra.Command) (err error) {
 		return err
 	}
 	if file != "" {
-		if a.configFile, err = filepath.Abs(file); err != nil {
+		if a.configFile, err = input.Abs(file); err != nil {
 			return err
 		}
 	}

@@ -22,6 +22,7 @@ import (
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
@@ -137,6 +138,10 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 		return m, err
 	}
 	defer log.Close()
+	abs, err := input.Abs(dir)
+	if err != nil {
+		return m, err
+	}
 	made := false
 	if err := os.Mkdir(dir, 0o755); err == nil {
 		made = true
@@ -153,7 +158,7 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 		defer seen.Unlock()
 		return seen.progress
 	})
-	started, err := mountd.Start(ctx, mountd.Options{Dir: dir, Request: request, Log: log, OnEvent: func(b []byte) {
+	started, err := mountd.Start(ctx, mountd.Options{Dir: abs, Request: request, Log: log, OnEvent: func(b []byte) {
 		turn.Advance(time.Now().UnixNano())
 		var e mountEvent
 		if json.Unmarshal(b, &e) != nil {
@@ -201,7 +206,7 @@ func containsPath(dir, path string) bool {
 
 // realPath makes a path absolute and resolves its symbolic links. The last element need not exist.
 func realPath(path string) string {
-	path, _ = filepath.Abs(path)
+	path, _ = input.Abs(path)
 	if resolved, err := filepath.EvalSymlinks(path); err == nil {
 		return resolved
 	}
@@ -360,7 +365,7 @@ it disappears from DIR, and processes that have files open can read them for a s
 			done := []ended{}
 			var failed error
 			for _, dir := range args {
-				busy, err := mountd.Unmount(cmd.Context(), dir)
+				busy, err := unmount(cmd.Context(), dir)
 				if err != nil {
 					failed = errors.Join(failed, err)
 					continue
@@ -379,4 +384,11 @@ it disappears from DIR, and processes that have files open can read them for a s
 	}
 	a.jsonFlag(c)
 	return c
+}
+
+func unmount(ctx context.Context, dir string) (busy bool, err error) {
+	if dir, err = input.Abs(dir); err != nil {
+		return false, err
+	}
+	return mountd.Unmount(ctx, dir)
 }

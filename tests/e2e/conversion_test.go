@@ -173,6 +173,8 @@ func TestConversionMetadata(t *testing.T) {
 	if !strings.Contains(got, "build-date: Tuesday_14_November_2023_22:13:20_UTC") || !strings.Contains(got, "base.digest: sha256:") {
 		t.Errorf("with SOURCE_DATE_EPOCH:\n%s", got)
 	}
+	// Concurrent pulls to one file rely on this.
+	c.output(`cmp <(apptainer sif dump 4 new.sif) <(apptainer sif dump 4 1.sif)`)
 	c.same(`apptainer sif dump 4 $F >$F.sqsh; unsquashfs -ll $F.sqsh | awk '/squashfs-root/ { print $1, $2, $6, $8 }'`)
 }
 

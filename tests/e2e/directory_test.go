@@ -65,6 +65,9 @@ func TestDirectoryVersions(t *testing.T) {
 			trap 'muster umount m; while umount -l d/sub 2>/dev/null; do :; done' EXIT
 			squashfuse 1.sqfs d/sub; muster mount ./d m; squashfuse 2.sqfs d/sub
 			cat m/sub/weights 2>&1 >/dev/null || true`, "cat: m/sub/weights: Input/output error"},
+		"a mount point above a linked working directory": {`
+			mkdir -p d scratch/run; echo content >d/file; top=$PWD; ln -s scratch/run run; cd run
+			muster mount $top/d ../m2; cat $top/scratch/m2/file; muster umount $PWD/../m2; ls $top/scratch/m2`, "content"},
 		"a sparse file": {`
 			random d/sparse 1k; truncate -s 1T d/sparse; echo end >>d/sparse; muster mount ./d m
 			cmp -n 64M d/sparse m/sparse; tail -c 4 m/sparse; echo $(($(du -sm $MUSTER_STORE_DIR | cut -f1) / 4))`, "end\n0"},

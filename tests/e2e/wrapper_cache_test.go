@@ -93,6 +93,18 @@ func TestWrapperFillsApptainersCache(t *testing.T) {
 	}
 }
 
+func TestWrapperWritesAboveALinkedDirectoryLikeApptainer(t *testing.T) {
+	s := newCacheSite(t, coreutilsImage(t))
+	const script = `top=$PWD; mkdir -p scratch/run; ln -s scratch/run run; cd run
+		for line in "pull ../a.sif" "pull $PWD/../b.sif" "pull --dir .. c.sif" "pull --dir $PWD/.. d.sif" "build ../e.sif"; do
+			apptainer $line $IMAGE
+		done
+		cd $top; echo files *.sif scratch/*.sif`
+	const files = "files d.sif e.sif scratch/a.sif scratch/b.sif scratch/c.sif\n"
+	s.download(activate+script, "(is written to.*){5}"+files)
+	s.download(script, files)
+}
+
 func TestWrapperKeepsNoUnwantedCopy(t *testing.T) {
 	s := newCacheSite(t, coreutilsImage(t))
 	s.download(activate+"export APPTAINER_DISABLE_CACHE=1; apptainer pull a.sif $IMAGE; "+readData+"; test ! -e $APPTAINER_CACHEDIR/cache",

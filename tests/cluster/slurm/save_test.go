@@ -42,6 +42,7 @@ func TestSaveOutlastsAgent(t *testing.T) {
 func TestSaveWithBackgroundProcess(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, slurm.Options{Nodes: 1, Set: map[string]string{"origin.plain-http": `["*"]`}})
+	c.enablePyxis()
 	const show = `printf '%q %q\n' "$LINES_OF" "$TEMPLATE"`
 	const values = `$'a\\n\nb' \$\{PATH\}/x`
 	config := images.RunConfig{Env: []string{images.PathEnv, "LINES_OF=a\\n\nb", "TEMPLATE=${PATH}/x"}, Cmd: []string{"/bin/sh"}}
@@ -51,7 +52,10 @@ func TestSaveWithBackgroundProcess(t *testing.T) {
 		`srun --image=`+ref+` --image-save=saved.sqsh bash -c '(while :; do mkdir /busy; touch /busy/{1..50}; rm -r /busy; done) &>/dev/null & echo mine >/mine'`,
 		`stat -c %a saved.sqsh; srun --image=./saved.sqsh cat /mine`,
 		"cat >show <<'END'\n"+show+"\nEND",
-		`srun --image=./saved.sqsh bash show; srun --image=`+ref+` bash show`), "600", "mine", values, values)
+		`srun --image=./saved.sqsh bash show; srun --image=`+ref+` bash show`,
+		`mkdir -p scratch/run; echo beside >scratch/file; ln -s scratch/run run; cd run`,
+		`srun --container-image=`+ref+` --container-mounts=$PWD/../file:/file --container-save=$PWD/../linked.sqsh cat /file`,
+		`echo ../*.sqsh`), "600", "mine", values, values, "beside", "../linked.sqsh")
 }
 
 // saveSandbox disturbs steps that save a container of ~/sandbox.

@@ -12,6 +12,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/entry"
 )
 
@@ -158,7 +159,7 @@ func Default() Config {
 // StoreDir is where the store is: as configured, else the place that fits who runs muster.
 func (c *Config) StoreDir() (string, error) {
 	if c.Store.Dir != "" {
-		return filepath.Abs(c.Store.Dir)
+		return input.Abs(c.Store.Dir)
 	}
 	return store.DefaultDir()
 }

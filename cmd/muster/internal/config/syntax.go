@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/jobopts"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
@@ -89,7 +90,7 @@ func (v validator) resolve(p string) (string, error) {
 	}
 	resolved, err := absolutePath(p)
 	if err != nil && v.tolerate(err) == nil {
-		return filepath.Abs(p)
+		return input.Abs(p)
 	}
 	return resolved, err
 }
@@ -100,7 +101,7 @@ func absolutePath(p string) (string, error) {
 	case filepath.IsAbs(p):
 		return p, nil
 	case !strings.HasPrefix(p, "~"):
-		return filepath.Abs(p)
+		return input.Abs(p)
 	}
 	home, err := os.UserHomeDir()
 	if err != nil || p != "~" && p[1] != '/' {

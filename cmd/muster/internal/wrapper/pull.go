@@ -12,6 +12,8 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 )
 
 // pullFlags are all that a pull or build may have for muster to do it.
@@ -79,13 +81,21 @@ func (o options) outputFile() (string, error) {
 	if err := cmp.Or(o.checkSwitches("force"), o.refuse(formatOptions[o.Verb]...)); err != nil {
 		return "", err
 	}
-	file := o.Output
+	file, abs := o.Output, filepath.Abs
 	if o.Verb == "pull" {
-		file = filepath.Join(o.value("dir"), cmp.Or(o.value("name"), file, DefaultFileName(o.ImageArg())))
+		file = cmp.Or(o.value("name"), file, DefaultFileName(o.ImageArg()))
+		if dir := o.value("dir"); dir != "" {
+			file = filepath.Join(dir, file)
+		}
+		abs = input.Abs // unlike "build", it leaves ".." to the kernel
+	}
+	file, err := abs(file)
+	if err != nil {
+		return "", err
 	}
 	info, err := os.Lstat(file)
 	if errors.Is(err, fs.ErrNotExist) || err == nil && info.Mode().IsRegular() && o.isSet("force") {
-		return filepath.Abs(file)
+		return file, nil
 	}
 	return "", fmt.Errorf("%s exists", file)
 }

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 )
 
 // commandTimeout bounds a compiler, a scheduler's client or systemctl.
@@ -49,7 +51,7 @@ func findPrefix(program string, prefixes ...string) string {
 func absolute(paths ...*string) (err error) {
 	for _, p := range paths {
 		if *p != "" && err == nil {
-			*p, err = filepath.Abs(*p)
+			*p, err = input.Abs(*p)
 		}
 	}
 	return err

@@ -20,6 +20,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/jobhooks"
@@ -47,10 +48,15 @@ type saver struct {
 
 // startSaver checks what can be checked before the tasks run, and starts waiting for them.
 func startSaver(s *step, from savedImage, containers string) (*saver, error) {
-	v := &saver{name: "muster-save-" + rand.Text(), path: filepath.Clean(s.Options.Save), containers: containers, image: from, done: make(chan struct{})}
-	if !filepath.IsAbs(v.path) {
-		v.path = filepath.Join(s.Dir, v.path)
+	path := s.Options.Save
+	if !filepath.IsAbs(path) {
+		path = s.Dir + "/" + path
 	}
+	path, err := input.Abs(path)
+	if err != nil {
+		return nil, err
+	}
+	v := &saver{name: "muster-save-" + rand.Text(), path: path, containers: containers, image: from, done: make(chan struct{})}
 	if private := s.privateDir(v.path); private != "" {
 		if !slices.Contains(attachedDirs, private) {
 			return nil, fmt.Errorf("%s is private to this job, and muster cannot write there; choose another directory", private)
@@ -64,7 +70,7 @@ func startSaver(s *step, from savedImage, containers string) (*saver, error) {
 			return nil, fmt.Errorf("directory %s: %w", filepath.Dir(v.path), err)
 		}
 	}
-	_, err := exec.LookPath("mksquashfs")
+	_, err = exec.LookPath("mksquashfs")
 	if err != nil {
 		return nil, fmt.Errorf("node %s needs squashfs-tools: %w", s.Here, err)
 	}
