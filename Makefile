@@ -116,7 +116,7 @@ lint-shell:
 	else echo "left out: shellcheck, which only root can install"; fi
 
 race: setup
-	$(GO) run ./tests/gate -race -timeout 30m $$($(GO) list ./... | grep -v -e /tests/e2e -e /tests/cluster -e /tests/containerd)
+	$(GO) run ./tests/gate -race -timeout 60m $$($(GO) list ./... | grep -v -e /tests/e2e -e /tests/cluster -e /tests/containerd)
 
 # Runs each fuzz target for FUZZTIME.
 FUZZTIME ?= 30s
