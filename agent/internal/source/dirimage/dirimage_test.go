@@ -122,6 +122,10 @@ func TestLinks(t *testing.T) {
 			[][2]string{{"gone", "-> ../gone"}, {"self", "-> ../tree/self"}, {"up", "-> .."}, {"root", "-> /"}, {"null", "-> /dev/null"}},
 			map[string]string{"gone": "-> ../gone", "self": "-> ../tree/self", "up": "-> $TOP", "root": "-> /", "null": "-> /dev/null"},
 		},
+		"to the kernel's files": {
+			[][2]string{{"cpus", "-> /proc/cpuinfo"}, {"mtab", "-> /proc/self/mounts"}, {"devices", "-> /sys/devices"}},
+			map[string]string{"cpus": "-> /proc/cpuinfo", "mtab": "-> /proc/self/mounts", "devices": "-> /sys/devices"},
+		},
 		"an environment": {
 			[][2]string{{"pyvenv.cfg", ""}, {"bin/python", "-> $TOP/blobs/1"}, {"bin/python3", "-> python"}, {"cfg", "-> $TOP/tree/pyvenv.cfg"}},
 			map[string]string{"pyvenv.cfg": "", "bin/python": "-> $TOP/blobs/1", "bin/python3": "-> python", "cfg": "-> pyvenv.cfg"},

@@ -205,6 +205,9 @@ func (w *walk) resolve(ctx context.Context, at folder, link userfile.Entry) (fol
 	if err != nil || target == "" {
 		return at, link, err
 	}
+	if isWithin(target, "/proc") || isWithin(target, "/sys") { // their files have no true size, and are each node's own
+		return at, link, nil
+	}
 	via := append(slices.Clip(at.via), w.dir.Abs(at.path))
 	loops := slices.ContainsFunc(via, func(link string) bool { return isWithin(link, target) })
 	if !keep || isWithin(target, root) {
