@@ -354,7 +354,7 @@ func (a *app) umountCommand() *cobra.Command {
 	c := &cobra.Command{
 		Use:   "umount DIR…",
 		Short: "unmount images",
-		Long: `Unmounts each DIR and waits for its server to exit. A mount that is still in use is detached:
+		Long: `Unmounts each DIR and waits up to 30 s for its server to exit. A mount that is still in use is detached:
 it disappears from DIR, and processes that have files open can read them for a short while longer.`,
 		Args: arguments(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {

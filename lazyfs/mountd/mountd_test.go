@@ -595,6 +595,28 @@ func unmountWithAProcessInside(t *testing.T) {
 	gone(t, m.Dir, soon)
 }
 
+func TestUnmountBesideAStuckProcess(t *testing.T) {
+	dir, _ := picture(t, 1<<20, 0)
+	m, err := start(t, order{Dir: dir}, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	stuck := exec.Command("cat") // stands for the server of an earlier attempt: it waits for its input
+	stuck.Args = []string{"muster-mountd", "-", m.Dir}
+	if _, err := stuck.StdinPipe(); err != nil {
+		t.Fatal(err)
+	}
+	if err := stuck.Start(); err != nil {
+		t.Fatal(err)
+	}
+	defer func() { stuck.Process.Kill(); stuck.Wait() }()
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	if busy, err := m.Unmount(ctx); busy || err != nil {
+		t.Errorf("unmount: busy %v, %v", busy, err)
+	}
+}
+
 // private is the memory that the processes of a mount have for themselves, bytes.
 func private(t *testing.T, dir string) (n int) {
 	t.Helper()

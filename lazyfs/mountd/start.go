@@ -209,7 +209,11 @@ func Died(err error) bool {
 // Unmount calls the function Unmount on m.Dir.
 func (m *Mount) Unmount(ctx context.Context) (busy bool, err error) { return Unmount(ctx, m.Dir) }
 
-// Unmount unmounts dir and waits for the mount's processes to exit. If the mount is still in use, Unmount detaches it
+// exitTimeout bounds the wait for a mount's processes. They, or those of an earlier attempt, may be blocked on the image's
+// file system.
+const exitTimeout = 30 * time.Second
+
+// Unmount unmounts dir and waits up to 30 s for the mount's processes to exit. If the mount is still in use, Unmount detaches it
 // and reports busy; the processes then exit later. It refuses a directory that is not a muster mount.
 func Unmount(ctx context.Context, dir string) (busy bool, err error) {
 	if dir, err = resolve(dir); err != nil {
@@ -226,8 +230,9 @@ func Unmount(ctx context.Context, dir string) (busy bool, err error) {
 		return busy, err
 	}
 	fds = append(fds, processesOf(dir, "", conn.User)...) // one may just have been replaced
+	deadline := time.Now().Add(exitTimeout)
 	for _, p := range fds {
-		for ctx.Err() == nil {
+		for ctx.Err() == nil && time.Now().Before(deadline) {
 			n, err := unix.Poll([]unix.PollFd{{Fd: int32(p), Events: unix.POLLIN}}, 50)
 			if n > 0 || (err != nil && !errors.Is(err, unix.EINTR)) {
 				break
