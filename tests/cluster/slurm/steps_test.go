@@ -209,3 +209,22 @@ func (c *cluster) shellOn(h *lab.Host, script string, args ...string) {
 		c.t.Fatalf("%s: %v: %s", script, err, out)
 	}
 }
+
+// A step that is blocked on a file system does not keep its node after its job is cancelled.
+func TestCancelOnStalledFileSystem(t *testing.T) {
+	if testing.Short() {
+		t.Skip("waits for timeouts")
+	}
+	t.Parallel()
+	c := newCluster(t, slurm.Options{Nodes: 1, Set: map[string]string{"origin.plain-http": `["*"]`}})
+	ref, model := c.shell("one"), c.Dir+"/stalled/model"
+	c.root(c.Nodes[0], "cd "+c.Dir+`; mkdir -p served/model stalled; bindfs -f served stalled >bindfs.log 2>&1 & echo $! >bindfs.pid
+		until [ -d stalled/model ]; do kill -0 $! || { cat bindfs.log; exit 1; }; sleep 0.1; done; kill -STOP $!`)
+	defer c.root(c.Nodes[0], "cd "+c.Dir+"; kill -KILL $(cat bindfs.pid); umount -l stalled")
+	id, out := c.batch("srun --overlap --image="+ref+" --image-mount="+model+":/m true &",
+		"MUSTER_SHARED_DIRS="+model+" srun --overlap true &",
+		`until [ "$(squeue -hs -j $SLURM_JOB_ID -o %i | grep -c '[.][01]$')" = 2 ]; do sleep 0.2; done; sleep 2; echo blocked; wait`)
+	c.prints(out, "blocked")
+	c.ok("scancel", id)
+	c.until(id, "JobState=CANCELLED")
+}

@@ -83,8 +83,6 @@ func (r *Hooks) imageToSave(ctx context.Context, s *step, tree string) (savedIma
 // the source may have changed by then.
 func (r *Hooks) cacheSource(ctx context.Context, j jobhooks.Job) {
 	limit := (r.patience(j) - r.Age()) / 2 // the rest is for starting the container
-	ctx, stop := r.untilAbandoned(ctx, j)
-	defer stop()
 	if o := r.stager.Stage(ctx, j, nil, limit, nil); o.Ready != control.Complete {
 		r.plugin.say("image %s is not fully cached on node %s, so saving may fail if it changes during the step", j.Image, j.Here)
 	}

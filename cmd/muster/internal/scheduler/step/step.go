@@ -108,6 +108,8 @@ func (r *Hooks) enterStep(ctx context.Context, s step, invalid error) error {
 func (r *Hooks) holdContainer(ctx context.Context, s *step) error {
 	ctx, cancel := context.WithTimeout(ctx, r.Hooks.Patience)
 	defer cancel()
+	ctx, prepared := r.untilAbandoned(ctx, s.Job)
+	defer prepared()
 	s.EnsureHome(ctx)
 	var named namedContainer
 	defer named.Close()
@@ -185,6 +187,7 @@ func (r *Hooks) holdContainer(ctx context.Context, s *step) error {
 	if watcher != nil {
 		r.plugin.tell("watch", "")
 	}
+	prepared()
 	r.plugin.tellTaskSetup(spec)
 	if err := h.Tell(r.Out, slices.Concat(spec.Command.Env, s.Env)); err != nil {
 		return err

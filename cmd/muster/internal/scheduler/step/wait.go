@@ -24,6 +24,8 @@ const (
 	// nodes together send one request every jobPollShare.
 	jobPoll      = 10 * time.Second
 	jobPollShare = 50 * time.Millisecond
+	// abandonTimeout is how long a cancelled step may take to stop preparing.
+	abandonTimeout = 15 * time.Second
 )
 
 // withEnv runs f with more variables in this process's environment.
@@ -83,8 +85,6 @@ func (r *Hooks) stageAsUser(ctx context.Context, s *step, j jobhooks.Job) (strin
 	patience := r.patience(j)
 	ctx, cancel := context.WithTimeout(ctx, patience-r.Age()) // a step may have several images
 	defer cancel()
-	ctx, stop := r.untilAbandoned(ctx, j)
-	defer stop()
 	progress := progressLines{since: time.Now(), file: ref.File != "", tell: func(text string) {
 		if j.Speaks() {
 			r.plugin.say("image %s: %s", j.Image, text)
@@ -128,14 +128,30 @@ func (r *Hooks) stageAsUser(ctx context.Context, s *step, j jobhooks.Job) (strin
 	return "", errors.New(strings.TrimPrefix(message, "muster: "))
 }
 
-// untilAbandoned returns a context for a wait. It ends with errAbandoned when the step or its job is cancelled.
-func (r *Hooks) untilAbandoned(ctx context.Context, j jobhooks.Job) (_ context.Context, stop func()) {
+// untilAbandoned returns a context for preparing a step. Until prepared is called, it ends with errAbandoned when the step or
+// its job is cancelled. If preparing goes on nevertheless, it is blocked on one of the user's file systems, and the process
+// exits: the scheduler does not signal it, and would keep the node.
+func (r *Hooks) untilAbandoned(ctx context.Context, j jobhooks.Job) (_ context.Context, prepared func()) {
 	ctx, abandon := context.WithCancelCause(ctx)
-	go r.plugin.watch(ctx, abandon)
+	watching, stop := context.WithCancelCause(context.WithoutCancel(ctx)) // a system call outlasts any timeout
+	go r.plugin.watch(watching, stop)
 	if j.Scheduler == "slurm" {
-		go r.watchSlurmJob(ctx, j, abandon)
+		go r.watchSlurmJob(watching, j, stop)
 	}
-	return ctx, func() { abandon(nil) }
+	preparing, finish := context.WithCancel(context.Background())
+	context.AfterFunc(watching, func() {
+		if !errors.Is(context.Cause(watching), errAbandoned) {
+			return
+		}
+		abandon(errAbandoned)
+		select {
+		case <-preparing.Done():
+		case <-time.After(abandonTimeout):
+			r.plugin.tell("fail", "the job was ended while a file system was not responding")
+			os.Exit(1)
+		}
+	})
+	return ctx, func() { stop(nil); finish() }
 }
 
 // releaseEndedJob cleans up after a step of a job that has ended: Slurm may start one during or after the epilog. If the job
