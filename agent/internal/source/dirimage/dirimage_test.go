@@ -415,6 +415,9 @@ func TestDistantTimeStaysInTheFuture(t *testing.T) {
 }
 
 func TestExitsHaveOneLinkForEachRedirection(t *testing.T) {
+	otherFileSystem, err := os.MkdirTemp("/dev/shm", "exits-")
+	check(t, err)
+	defer os.Remove(otherFileSystem)
 	top := create(t, [][2]string{
 		{"real/a", "1"},
 		{"real/b", "2"},
@@ -425,9 +428,9 @@ func TestExitsHaveOneLinkForEachRedirection(t *testing.T) {
 		{"tree/b", "-> ../alias/b"},
 		{"tree/c", "-> ../current"},
 		{"tree/within", "-> a"},
-		{"tree/kernel", "-> /proc/sys"},
+		{"tree/memory", "-> " + otherFileSystem},
 	}...)
-	if got := transmitted(t, top+"/tree").Exits; fmt.Sprint(got) != "[kernel a c]" {
+	if got := transmitted(t, top+"/tree").Exits; fmt.Sprint(got) != "[memory a c]" {
 		t.Errorf("got %q", got)
 	}
 }

@@ -206,6 +206,7 @@ func (w *walk) resolve(ctx context.Context, at folder, link userfile.Entry) (fol
 		return at, link, err
 	}
 	if isWithin(target, "/proc") || isWithin(target, "/sys") { // their files have no true size, and are each node's own
+		link.Target = absTarget(w.dir.Abs(at.path), link.Target) // target would have this process's ID for /proc/self
 		return at, link, nil
 	}
 	via := append(slices.Clip(at.via), w.dir.Abs(at.path))
