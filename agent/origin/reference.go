@@ -136,7 +136,7 @@ func parseLayoutReference(whole, path string) (Reference, error) {
 		return Reference{}, usage(whole, "no path", "write oci:/path/to/layout:tag")
 	}
 	abs, err := filepath.Abs(path)
-	if strings.HasPrefix(filepath.Clean(path)+"/", "../") { // $PWD may contain a symbolic link, whose parent is another
+	if strings.HasPrefix(filepath.Clean(path)+"/", "../") { // $PWD may contain a symbolic link, whose target has a different parent
 		abs, err = syscall.Getwd()
 		abs = filepath.Join(abs, path)
 	}

@@ -23,7 +23,7 @@ func Abs(path string) (string, error) {
 	dir, rest := path[:last+len("/..")], path[last+len("/.."):]
 	resolved, err := filepath.EvalSymlinks(dir)
 	shortened, _ := filepath.EvalSymlinks(filepath.Clean(dir))
-	if err != nil || resolved == shortened { // keeps the user's own names where they are right
+	if err != nil || resolved == shortened { // keep the path as typed if it names the same directory
 		return filepath.Clean(path), nil
 	}
 	return filepath.Join(resolved, rest), nil

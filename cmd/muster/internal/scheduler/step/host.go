@@ -41,7 +41,7 @@ func (r *Hooks) enterHost(ctx context.Context, s step, invalid error) {
 func (r *Hooks) holdHost(ctx context.Context, s *step) *runtime.Holding {
 	ctx, cancel := context.WithTimeout(ctx, r.patience(s.Job))
 	defer cancel()
-	ctx, prepared := r.untilAbandoned(ctx, s.Job)
+	ctx, prepared := r.untilAbandoned(ctx, s)
 	defer prepared()
 	s.EnsureHome(ctx)
 	dirs := r.sharedDirs(s).Unserved()

@@ -108,7 +108,7 @@ func (r *Hooks) enterStep(ctx context.Context, s step, invalid error) error {
 func (r *Hooks) holdContainer(ctx context.Context, s *step) error {
 	ctx, cancel := context.WithTimeout(ctx, r.Hooks.Patience)
 	defer cancel()
-	ctx, prepared := r.untilAbandoned(ctx, s.Job)
+	ctx, prepared := r.untilAbandoned(ctx, s)
 	defer prepared()
 	s.EnsureHome(ctx)
 	var named namedContainer

@@ -24,8 +24,8 @@ const (
 	// nodes together send one request every jobPollShare.
 	jobPoll      = 10 * time.Second
 	jobPollShare = 50 * time.Millisecond
-	// abandonTimeout is how long a cancelled step may take to stop preparing.
-	abandonTimeout = 15 * time.Second
+	// abandonTimeout is how long a cancelled step may take to stop preparing, which may include requeueing its job.
+	abandonTimeout = queue.ScontrolTimeout + 10*time.Second
 )
 
 // withEnv runs f with more variables in this process's environment.
@@ -131,7 +131,8 @@ func (r *Hooks) stageAsUser(ctx context.Context, s *step, j jobhooks.Job) (strin
 // untilAbandoned returns a context for preparing a step. Until prepared is called, it ends with errAbandoned when the step or
 // its job is cancelled. If preparing goes on nevertheless, it is blocked on one of the user's file systems, and the process
 // exits: the scheduler does not signal it, and would keep the node.
-func (r *Hooks) untilAbandoned(ctx context.Context, j jobhooks.Job) (_ context.Context, prepared func()) {
+func (r *Hooks) untilAbandoned(ctx context.Context, s *step) (_ context.Context, prepared func()) {
+	j, release := s.Job, s.Release
 	ctx, abandon := context.WithCancelCause(ctx)
 	watching, stop := context.WithCancelCause(context.WithoutCancel(ctx)) // a system call outlasts any timeout
 	go r.plugin.watch(watching, stop)
@@ -147,6 +148,9 @@ func (r *Hooks) untilAbandoned(ctx context.Context, j jobhooks.Job) (_ context.C
 		select {
 		case <-preparing.Done():
 		case <-time.After(abandonTimeout):
+			if release { // no epilog will
+				job.Release(context.WithoutCancel(ctx), r.Call, j)
+			}
 			r.plugin.tell("fail", "the job was ended while a file system was not responding")
 			os.Exit(1)
 		}
