@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"sync"
 	"syscall"
@@ -15,6 +16,9 @@ import (
 
 	"golang.org/x/sys/unix"
 )
+
+// slowStart matches the progress lines that a busy machine adds to the start of an image with an index.
+var slowStart = regexp.MustCompile(`(?m)^muster: \S+: (resolving|looking for an index, .* fetched|building file system metadata|opening)\n`)
 
 // TestExitCodes: a command's own code, 128 + N for a signal, and docker's codes for what could not start.
 func TestExitCodes(t *testing.T) {
@@ -92,11 +96,11 @@ func TestRunPassesOn(t *testing.T) {
 			}
 			cmd := h.command("run", "--runtime", w.runtime, ref, "cat")
 			cmd.Stdin = bytes.NewReader(data)
-			if r := h.finish(cmd); r.stdout != string(data) || r.stderr != "" {
+			if r := h.finish(cmd); r.stdout != string(data) || slowStart.ReplaceAllString(r.stderr, "") != "" {
 				t.Errorf("cat gives %d bytes of %d and says %q", len(r.stdout), len(data), r.stderr)
 			}
 			r := h.muster("run", "--runtime", w.runtime, ref, "sh", "-c", "echo out; echo err >&2")
-			if r.stdout != "out\n" || r.stderr != "err\n" {
+			if r.stdout != "out\n" || slowStart.ReplaceAllString(r.stderr, "") != "err\n" {
 				t.Errorf("stdout %q, stderr %q", r.stdout, r.stderr)
 			}
 
