@@ -40,7 +40,7 @@ type Agent struct {
 func New(o Options) (*Agent, error) {
 	a := &Agent{o: new(o.withDefaults()), began: time.Now()}
 	var err error
-	if a.swarm, err = newSwarm(o, a, true); err != nil {
+	if a.swarm, err = newSwarm(o, a); err != nil {
 		return nil, err
 	}
 	a.log = a.swarm.Log

@@ -49,7 +49,7 @@ func Join(o MemberOptions) (*Member, error) {
 		Name: o.Name, Listen: []string{o.Listen}, Network: o.Network, Store: o.Store, Repository: o.Repository,
 		SpanSize: o.SpanSize, NoIndex: o.NoIndex, Tool: o.Tool, ExitCode: o.ExitCode, Log: o.Log,
 		Trust: o.Trust, Patience: cmp.Or(o.Patience, policy.DefaultPatience), IndexLocation: o.IndexLocation,
-	}, memberBlobs{m}, false)
+	}, memberBlobs{m})
 	if err != nil {
 		return nil, err
 	}

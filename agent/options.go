@@ -141,9 +141,8 @@ func orAlways[A, R any](f func(A) R, result R) func(A) R {
 	return f
 }
 
-// newSwarm makes a swarm that answers peers' range requests from blobs, and with publish writes to o.IndexLocation.
-// Nothing listens yet.
-func newSwarm(o Options, blobs peer.Source, publish bool) (*swarm.Swarm, error) {
+// newSwarm makes a swarm that answers peers' range requests from blobs. Nothing listens yet.
+func newSwarm(o Options, blobs peer.Source) (*swarm.Swarm, error) {
 	if o.Name == "" || o.Store == nil || o.Repository == nil || o.Network == nil {
 		return nil, errors.New("agent: a name, a store, repositories and a network are needed")
 	}
@@ -153,9 +152,9 @@ func newSwarm(o Options, blobs peer.Source, publish bool) (*swarm.Swarm, error) 
 		Network: o.Network, Listen: o.Listen, Port: o.Port, Data: o.Data, Peer: o.Peer, Serve: o.Serve,
 		Seed: o.Seed, Scheduler: o.Scheduler, Group: o.Group,
 		SpanSize: o.SpanSize, NoIndex: o.NoIndex, Push: o.Push, Trust: indexer.Trust(o.Trust), Tool: o.Tool,
-		IndexLocation: o.IndexLocation, Publish: publish,
-		PrestageRoom: func(bytes int64) error { return containerd.MakeRoom(o.Store, o.DiskLimit, bytes) },
-		FetchOn:      o.FetchOn, ServeOthers: o.ServeOthers, BusyCPU: o.BusyCPU, BusyBandwidth: o.BusyBandwidth,
+		IndexLocation: o.IndexLocation,
+		PrestageRoom:  func(bytes int64) error { return containerd.MakeRoom(o.Store, o.DiskLimit, bytes) },
+		FetchOn:       o.FetchOn, ServeOthers: o.ServeOthers, BusyCPU: o.BusyCPU, BusyBandwidth: o.BusyBandwidth,
 		Requests: o.Requests, Patience: o.Patience, Introduce: o.Introduce, Absent: o.Absent, Ask: o.Ask, Drain: o.Drain,
 		ExitCode: o.ExitCode, Log: o.Log, Audit: o.Audit,
 	}, blobs), nil

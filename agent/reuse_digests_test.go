@@ -48,3 +48,18 @@ func TestJobAfterCorrectedFileDigests(t *testing.T) {
 		t.Errorf("the idle mount %s was not reused for the same plan", first)
 	}
 }
+
+// A job that ends as soon as it is mounted still leaves what the next version of its image needs.
+func TestFileDigestsFollowTheMount(t *testing.T) {
+	w := newRebuilt(t)
+	nodes := w.swarm(1, patient)
+	w.begin(nodes, "short")
+	w.epilogs(nodes, "short")
+	indexes := layerindex.In(nodes[0].store)
+	w.until(func() bool { return indexes.HasDigests(w.layer.Digest, layerindex.Trusted) })
+
+	w.addPackage()
+	w.begin(nodes, "new")
+	w.awaitLocal("new", nodes...)
+	w.checkRegistry()
+}

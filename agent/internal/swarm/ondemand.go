@@ -20,7 +20,7 @@ func (j *Job) onDemand(p *resolve.Plan) bool {
 		isHashed := func(d ztoc.Digest) bool { return !d.IsIdentity() }
 		return q.File() != "" && p.Size > 0 && len(p.Donors) == 0 && !slices.ContainsFunc(p.Digests, isHashed)
 	}
-	if _, isMember := j.swarm.Owner.(noOwner); !isMember || len(p.Layers) != 1 || j.Claimed() && q.Ready != control.Mounted {
+	if !j.swarm.isMember() || len(p.Layers) != 1 || j.Claimed() && q.Ready != control.Mounted {
 		return false
 	}
 	info, err := os.Stat(q.File())

@@ -33,7 +33,6 @@ type Options struct {
 	Trust         indexer.Trust
 	Tool          string
 	IndexLocation origin.IndexLocation
-	Publish       bool // write to IndexLocation, which only the daemon does
 
 	// PrestageRoom, if set, must accept the bytes that prestaging an image would add to the cache.
 	PrestageRoom func(bytes int64) error

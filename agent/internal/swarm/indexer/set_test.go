@@ -33,7 +33,7 @@ type job struct {
 const layerNumber = 1 // in the plan
 
 func newJob(t *testing.T, trust Trust) *job {
-	j := &job{t: t, registry: nodetest.NewRegistry(t, 100<<10)}
+	j := &job{t: t, registry: nodetest.NewRegistry(t, layerindex.MinDigested)}
 	var indexers []*Indexer
 	var nodes []*nodetest.Node
 	hosts := nodetest.Start(t, peer.NewMemory(), func(n *nodetest.Node) {
@@ -87,7 +87,7 @@ func (j *job) each(sets []*Set, step func(*Set, context.Context) error) error {
 	return g.Wait()
 }
 
-func (j *job) ensure(s *Set, ctx context.Context) error { return s.Ensure(ctx, j.registry.Image) }
+func (j *job) ensure(s *Set, ctx context.Context) error { return s.Ensure(ctx, j.registry.Image, true) }
 
 func (j *job) confirm(s *Set, ctx context.Context) error { return s.Confirm(ctx, j.registry.Image) }
 
@@ -117,6 +117,20 @@ func TestTrustDecidesWhoBuildsAndWhatIsKept(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+func TestDigestsAreComputedOnRequest(t *testing.T) {
+	for _, digests := range []bool{false, true} {
+		j := newJob(t, TrustTwo)
+		nodetest.Check(t, j.each(j.sets, func(s *Set, ctx context.Context) error { return s.Ensure(ctx, j.registry.Image, digests) }))
+		layer := j.registry.Image.Layers[0].Digest
+		for i, s := range j.sets {
+			built, has := s.Built(layer), s.x.store.HasDigests(layer, layerindex.Trusted)
+			if built != (i == 0) || has != (built && digests) {
+				t.Errorf("digests %v: node %d has built the index: %v, and has digests: %v", digests, i, built, has)
+			}
+		}
 	}
 }
 
