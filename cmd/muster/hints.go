@@ -3,11 +3,13 @@ package main
 import (
 	"errors"
 	"fmt"
+	"os"
 	"strings"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/wrapper"
 )
 
@@ -78,6 +80,18 @@ func suggestFlag(err error, foreign map[string]string) error {
 		return err
 	}
 	return fmt.Errorf("%w; %s", err, foreign[unknown.GetSpecifiedName()])
+}
+
+// refuseImageAsVariable catches Apptainer's -e, which takes no value. muster's would take the image, and then run the
+// command's name as another image.
+func refuseImageAsVariable(env []string) error {
+	for _, name := range env {
+		_, isSet := os.LookupEnv(name)
+		if !isSet && !strings.ContainsAny(name, "=*") && (strings.ContainsAny(name, "/:") || origin.HasImageExtension(name)) {
+			return usagef("-e takes an environment variable, not %q; for Apptainer's --cleanenv, %s", name, foreignRunFlags["cleanenv"])
+		}
+	}
+	return nil
 }
 
 // addForeignCommands adds a hidden command for each of foreignCommands, which fails with its hint.

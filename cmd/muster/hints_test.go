@@ -20,6 +20,8 @@ func TestHints(t *testing.T) {
 		{"cache list", "'muster cache ls'", 2},
 		{"deactivate", "MUSTER_APPTAINER=off", 2},
 		{"run --cleanenv app", "--dialect docker", 125},
+		{"run -e app.sif ./program", "--cleanenv", 125},
+		{"run -e docker://registry.test/app:1", "--cleanenv", 125},
 		{"hook slurm prologue", "'muster hook slurm prolog'", 2},
 		{"exec app.sif true", "run", 2},
 		{"run -it app", "standard input", 125},
@@ -35,6 +37,13 @@ func TestHints(t *testing.T) {
 		if err := root.Execute(); exitCode(err) != tt.code || err != nil && !strings.Contains(err.Error(), tt.want) {
 			t.Errorf("%s: exit code %d: %v", tt.line, exitCode(err), err)
 		}
+	}
+}
+
+func TestVariablesAreNotTakenForImages(t *testing.T) {
+	t.Setenv("odd/name", "1")
+	if err := refuseImageAsVariable([]string{"IMAGE=./app.sif", "java.home", "APP_*", "odd/name"}); err != nil {
+		t.Error(err)
 	}
 }
 

@@ -49,7 +49,12 @@ By default the runtime is the first one installed of
   ` + strings.Join(runtime.Names(true), ", ") + ` (root)
   ` + strings.Join(runtime.Names(false), ", ") + ` (other users; ranks use builtin)
 "builtin" needs no other program. With runc, your UID is mapped to root in the container.`,
-		Args: arguments(cobra.MinimumNArgs(1)),
+		Args: func(cmd *cobra.Command, args []string) error {
+			if err := refuseImageAsVariable(r.Env); err != nil {
+				return failedRun(err)
+			}
+			return arguments(cobra.MinimumNArgs(1))(cmd, args)
+		},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			r.Image, r.Args, r.HasEntrypoint = args[0], args[1:], cmd.Flags().Changed("entrypoint")
 			r.Shared = shared.parse(cmd, a.notes())
