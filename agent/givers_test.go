@@ -1,9 +1,12 @@
 package agent_test
 
 import (
+	"context"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/google/go-containerregistry/pkg/name"
 	"github.com/google/go-containerregistry/pkg/v1/remote"
@@ -11,6 +14,7 @@ import (
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/snapshotter/snapshottertest"
 	"github.com/muster-hpc/muster/tests/registry"
 )
 
@@ -90,4 +94,30 @@ func TestIndexBesideAnotherImage(t *testing.T) {
 			t.Errorf("%s uses the index for every image with the layer", n.name)
 		}
 	}
+}
+
+// A lazy pull downloads nothing before its mount, but the access check for another registry's partial layer needs all of it.
+func TestPullCompletesALayerThatAnotherRegistryWithholds(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("containerd's snapshots need root")
+	}
+	w := newWorld(t, 12<<20)
+	_, ref := w.elsewhere()
+	w.index()
+	n := w.start("n0", func(o *agent.Options) { o.Mounts = filepath.Join(w.dir, "mounts") })
+	w.proxy.Inject(registry.Match{Ref: string(w.layers[0].Digest)}, -1, registry.Answer(503, "down"))
+	w.prologs([]*node{n}, control.StageRequest{Job: "stalled", Ready: control.Mounted, NoMount: true, UID: -1})
+
+	w.image, w.direct = ref, ref
+	w.index()
+	s, closes, err := snapshottertest.Dial(filepath.Join(w.dir, "n0", "agent.sock"))
+	w.must(err)
+	defer closes()
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	top, err := w.pulled().Pull(ctx, s)
+	w.must(err)
+	_, err = s.Stat(ctx, top)
+	w.must(err)
+	w.must(s.Remove(ctx, top))
 }

@@ -338,6 +338,7 @@ func (d *donors) forget() {
 // verifyExact is indexer.Set.VerifyLayer for an access check, which needs the whole layer.
 func (d *donors) verifyExact(ctx context.Context, n int) error {
 	j := d.job
+	j.pacer.needed.Store(true)
 	j.Session.SelectExact(false)
 	return j.indexes.VerifyLayer(ctx, n)
 }

@@ -23,6 +23,7 @@ import (
 type pacer struct {
 	job     *Job
 	rawMiss atomic.Pointer[time.Time] // see noteMiss
+	needed  atomic.Bool               // the mount is waiting for a whole layer
 }
 
 var errPaused = errors.New("a job's tasks are running on this node")
@@ -120,7 +121,7 @@ func (p *pacer) yieldToContainer(ctx context.Context) error {
 		return nil
 	}
 	for !j.Progress.State().Done() {
-		if j.Request().Ready != control.Mounted { // a later request is waiting for the download
+		if j.Request().Ready != control.Mounted || p.needed.Load() { // somebody is waiting for the download
 			return nil
 		}
 		// A full disk can evict the job's metadata. The mount waits for that, and only the download restores it.
