@@ -51,6 +51,32 @@ func (s *Snapshotter) arrive(image, whole string, layers []lazyLayer) {
 	}
 }
 
+// resume continues an arrival that a restart or a failure has ended. Otherwise the next pull would succeed at once, and
+// its container would wait for the image in Prepare, where containerd holds up all others.
+func (s *Snapshotter) resume(ctx context.Context, top, image string) error {
+	var layers []lazyLayer
+	for name := top; name != ""; {
+		i, err := s.Snapshotter.Stat(ctx, name)
+		if err != nil {
+			return err
+		}
+		if t, _ := treeOf(i); t.Image != image || i.Labels[labelMode] != "" {
+			break
+		}
+		layers, name = append(layers, lazyLayer{name, i.Parent, i.Labels}), i.Parent
+	}
+	if len(layers) > 0 {
+		s.arrive(image, "", layers)
+	}
+	return nil
+}
+
+func (u *users) arrival() *arrival {
+	u.Lock()
+	defer u.Unlock()
+	return u.coming
+}
+
 func (s *Snapshotter) finish(image, whole string, layers []lazyLayer) error {
 	_, err := s.o.Images.Mount(s.ctx, Tree{Image: image})
 	if errors.Is(err, ErrNoMount) { // its process may have been killed
@@ -117,11 +143,15 @@ func (s *Snapshotter) Stat(ctx context.Context, key string) (snapshots.Info, err
 		return i, err
 	}
 	u := s.usersOf(t.Image)
-	u.Lock()
-	a := u.coming
-	u.Unlock()
+	a := u.arrival()
+	if a == nil && i.Labels[labelMode] == "" {
+		if err := s.resume(ctx, key, t.Image); err != nil {
+			return i, err
+		}
+		a = u.arrival()
+	}
 	if a == nil {
-		return i, nil
+		return s.Snapshotter.Stat(ctx, key)
 	}
 	select {
 	case <-a.done:

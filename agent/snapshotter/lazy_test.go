@@ -386,6 +386,27 @@ func TestArrives(t *testing.T) {
 	}
 }
 
+// After a restart, the next pull waits for the image, and not its container.
+func TestInterruptedPullArrivesAgain(t *testing.T) {
+	p := newPuller(t, nil)
+	p.album.coming = make(chan struct{})
+	s := p.image("r/i", "no index", "1", "2")
+	top := p.pull("r/i", s)
+	p.must(p.end())
+	p.open()
+	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
+	defer cancel()
+	if _, err := p.Stat(ctx, top); err == nil {
+		t.Error("an image that has not arrived is reported as present")
+	}
+	close(p.album.coming)
+	for _, name := range []string{top, chain(s, 0)} {
+		if i, err := p.Stat(t.Context(), name); err != nil || i.Labels["muster/mode"] == "" {
+			t.Errorf("%v, %v", i.Labels, err)
+		}
+	}
+}
+
 // TestRequireLazy refuses what would have to be fetched first.
 func TestRequireLazy(t *testing.T) {
 	p := newPuller(t, func(o *snapshotter.Options) { o.RequireLazy = true })
