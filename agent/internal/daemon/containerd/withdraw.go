@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -208,12 +209,16 @@ func (s *supervisor) unmountWrong(f *fault) {
 }
 
 func (s *supervisor) record(img client.Image, cause error) {
-	s.Log.Warn("removed an image from containerd, so that it is pulled again", "image", img.Names[0], "cause", cause)
-	s.Swarm.Log.Audit("image-withdrawn", "image", img.Names[0], "namespace", img.Namespace, "cause", cause.Error())
+	reason := cause.Error()
+	if e, ok := errors.AsType[*origin.Error](cause); ok { // its remedy, such as a login, is for a user's own pull
+		reason = strings.TrimSuffix(reason, "; "+e.Next)
+	}
+	s.Log.Warn("removed an image from containerd, so that it is pulled again", "image", img.Names[0], "cause", reason)
+	s.Swarm.Log.Audit("image-withdrawn", "image", img.Names[0], "namespace", img.Namespace, "cause", reason)
 	s.Swarm.Log.WithdrawnImages.Inc()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.withdrawals = append(s.withdrawals, control.WithdrawnImage{Image: img.Names[0], Reason: cause.Error(), Time: time.Now()})
+	s.withdrawals = append(s.withdrawals, control.WithdrawnImage{Image: img.Names[0], Reason: reason, Time: time.Now()})
 	s.withdrawals = s.withdrawals[max(0, len(s.withdrawals)-maxWithdrawals):]
 }
 

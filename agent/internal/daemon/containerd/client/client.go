@@ -131,13 +131,22 @@ func (c *Client) Remove(ctx context.Context, img Image) error {
 		return err
 	}
 	defer conn.Close()
-	ctx, cancel := context.WithTimeout(namespaces.WithNamespace(ctx, img.Namespace), callTimeout)
-	defer cancel()
+	ctx = namespaces.WithNamespace(ctx, img.Namespace)
 	for i, name := range img.Names {
-		_, err := imagesapi.NewImagesClient(conn).Delete(ctx, &imagesapi.DeleteImageRequest{Name: name, Sync: i == len(img.Names)-1})
+		err := deleteImage(ctx, conn, name, i == len(img.Names)-1)
+		if status.Code(err) == codes.DeadlineExceeded { // only the garbage collection may be late
+			err = deleteImage(ctx, conn, name, false)
+		}
 		if err != nil && status.Code(err) != codes.NotFound {
 			return err
 		}
 	}
 	return nil
+}
+
+func deleteImage(ctx context.Context, conn *grpc.ClientConn, name string, collect bool) error {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	_, err := imagesapi.NewImagesClient(conn).Delete(ctx, &imagesapi.DeleteImageRequest{Name: name, Sync: collect})
+	return err
 }
