@@ -42,7 +42,8 @@ type reconciler struct {
 }
 
 func (h *Host) newReconciler(in Installation, interval time.Duration) *reconciler {
-	return &reconciler{h: h, in: in, containerd: h.Containerd(in), interval: interval, working: time.Now(), status: Status{Record: in.digest()}}
+	status := Status{Record: in.digest(), FellBack: h.HasFallenBack()} // a new pod does not change what containerd uses
+	return &reconciler{h: h, in: in, containerd: h.Containerd(in), interval: interval, working: time.Now(), status: status}
 }
 
 func (r *reconciler) failOpenAfter() time.Duration {

@@ -71,6 +71,19 @@ func TestFallbackAndReturn(t *testing.T) {
 	}
 }
 
+func TestFallbackOutlastsThePod(t *testing.T) {
+	n, await := working(t, 50*time.Millisecond)
+	n.AgentDown.Store(true)
+	awaitStatus(t, n, host.ErrFellBack)
+	in := hosttest.Installation
+	in.Pod, in.FailOpenAfter = "next", time.Hour
+	check(t, n.ConfigureContainerd(in))
+	await()
+	awaitStatus(t, n, host.ErrFellBack)
+	n.AgentDown.Store(false)
+	awaitStatus(t, n, nil)
+}
+
 func TestFailedConfigurationWaitsForNewPod(t *testing.T) {
 	n, await := working(t, 50*time.Millisecond)
 	n.Refuses.Store(true)
