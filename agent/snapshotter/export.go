@@ -1,6 +1,7 @@
 package snapshotter
 
 import (
+	"archive/tar"
 	"context"
 	"errors"
 	"fmt"
@@ -9,6 +10,8 @@ import (
 	diffapi "github.com/containerd/containerd/api/services/diff/v1"
 	"github.com/containerd/containerd/v2/core/mount"
 	"github.com/containerd/containerd/v2/pkg/archive"
+	"github.com/containerd/errdefs"
+	"golang.org/x/sys/unix"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -21,13 +24,26 @@ type exporter struct {
 }
 
 // Apply unpacks a layer. Its descriptor has the diff ID as the digest, and the labels of its snapshot as annotations.
-// NotFound means that the layer's bytes are neither here nor to be had.
+// NotFound means that trying again will not help: the layer's bytes are not to be had, or cannot be unpacked.
 func (e exporter) Apply(ctx context.Context, q *diffapi.ApplyRequest) (*diffapi.ApplyResponse, error) {
 	err := e.apply(ctx, q.GetDiff().GetAnnotations()[labelImage], q.GetDiff().GetDigest(), mount.FromProto(q.Mounts))
-	if errors.Is(err, ErrUnavailable) {
+	if errors.Is(err, ErrUnavailable) || isBadLayer(err) {
 		return nil, status.Error(codes.NotFound, err.Error())
 	}
 	return &diffapi.ApplyResponse{Applied: q.Diff}, err
+}
+
+// isBadLayer reports whether unpacking has failed on a layer's content. A mount accepts more than containerd does, such as
+// a hard link to a file of a lower layer.
+func isBadLayer(err error) bool {
+	if _, ok := errors.AsType[unpackError](err); !ok {
+		return false
+	}
+	causes := []error{
+		unix.ENOENT, unix.EEXIST, unix.ENOTDIR, unix.EISDIR, unix.EXDEV, unix.ELOOP, unix.ENAMETOOLONG, tar.ErrHeader,
+		errdefs.ErrFailedPrecondition,
+	}
+	return slices.ContainsFunc(causes, func(cause error) bool { return errors.Is(err, cause) })
 }
 
 func (e exporter) apply(ctx context.Context, image, diffID string, mounts []mount.Mount) error {

@@ -163,11 +163,19 @@ func replace(upper string, u *unpacked) error {
 func (l Layer) apply(ctx context.Context, dir string, lowest bool, opts ...archive.ApplyOpt) error {
 	blob := &watchedReader{Reader: l.Open()}
 	err := l.extract(ctx, blob, dir, lowest, opts)
-	if cause := blob.err.Load(); err != nil && cause != nil {
+	if err == nil {
+		return nil
+	}
+	if cause := blob.err.Load(); cause != nil {
 		return *cause
 	}
-	return err
+	return unpackError{err}
 }
+
+// An unpackError is not caused by reading the blob.
+type unpackError struct{ error }
+
+func (e unpackError) Unwrap() error { return e.error }
 
 // A watchedReader keeps its error, which unpigz and igzip would report as truncated input.
 type watchedReader struct {

@@ -79,6 +79,11 @@ func TestInstallAndUndo(t *testing.T) {
 	}
 	h.checkUsage(during, 3000000)
 
+	// containerd cannot unpack a hard link to a lower layer's file.
+	linked := h.pushLayers("linked", changes[0], images.Layer(images.Hardlink("link", "d/old")))
+	h.pull(linked)
+	h.must(h.LeaseSnapshot(t.Context(), strings.Fields(h.ctr("snapshots", "--snapshotter", "muster", "ls"))[3]))
+
 	// The last image will never be complete.
 	rest, _ := data("rest", 5<<20)
 	partial := h.pushLayers("partial", rest)
@@ -89,7 +94,7 @@ func TestInstallAndUndo(t *testing.T) {
 	h.deleteUpstream("extended", "lazy", "partial")
 
 	out := h.install(1, "--undo", "--restart")
-	if !strings.Contains(out, "4 containers still use") || strings.Count(out, "has to be pulled again") != 1 {
+	if !strings.Contains(out, "4 containers still use") || strings.Count(out, "has to be pulled again") != 2 {
 		t.Errorf("undo says:\n%s", out)
 	}
 	if s, err := h.Images.ImageStatus(t.Context(), &cri.ImageStatusRequest{Image: &cri.ImageSpec{Image: partial}}); err != nil || s.Image != nil {

@@ -98,7 +98,7 @@ func (c *Client) Repair(ctx context.Context, previous string) (notes []string, _
 		}
 		notes = append(notes, fmt.Sprintf("the snapshotter had lost %d images", len(lost)))
 		return c.withLease(ctx, func(leased context.Context) error {
-			if err := errors.Join(c.removeLostWrites(leased), c.releaseLostLeases(leased)); err != nil {
+			if err := errors.Join(c.removeLostWrites(leased), c.releaseLeased(leased, c.ifLost)); err != nil {
 				return err
 			}
 			return c.abandon(ctx, lost, previous, &notes)
@@ -116,6 +116,11 @@ func (c *Client) Abandon(ctx context.Context, to string) (notes []string, _ erro
 	err := c.eachNamespace(ctx, func(ctx context.Context) error {
 		if err := c.endLeases(ctx); err != nil {
 			return err
+		}
+		if ns, _ := namespaces.Namespace(ctx); ns == criNamespace { // a pull that a reboot has interrupted keeps its lease for a day
+			if err := c.releaseLeased(ctx, always); err != nil {
+				return err
+			}
 		}
 		list, err := c.unpackedIn(ctx, muster)
 		if err != nil || len(list) == 0 {
@@ -188,8 +193,8 @@ func (c *Client) removeLostWrites(ctx context.Context) error {
 	return err
 }
 
-// releaseLostLeases takes lost snapshots out of leases, such as those of interrupted pulls.
-func (c *Client) releaseLostLeases(ctx context.Context) error {
+// releaseLeased lets decide take each of muster's snapshots out of its leases, such as those of interrupted pulls.
+func (c *Client) releaseLeased(ctx context.Context, decide func(ctx context.Context, key string, release func() error) error) error {
 	m := leasesproxy.NewLeaseManager(leasesapi.NewLeasesClient(c.conn))
 	all, err := m.List(ctx)
 	for _, l := range all {
@@ -198,12 +203,16 @@ func (c *Client) releaseLostLeases(ctx context.Context) error {
 			if r.Type != "snapshots/"+muster {
 				continue
 			}
-			if err := c.ifLost(ctx, r.ID, func() error { return m.DeleteResource(ctx, l, r) }); err != nil {
+			if err := decide(ctx, r.ID, func() error { return m.DeleteResource(ctx, l, r) }); err != nil {
 				return err
 			}
 		}
 	}
 	return err
+}
+
+func always(_ context.Context, _ string, release func() error) error {
+	return ignoreNotFound(release())
 }
 
 // forgotten returns the images that the CRI does not list. It skips those whose snapshotter fails while it starts.

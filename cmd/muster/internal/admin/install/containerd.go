@@ -304,7 +304,7 @@ func (s containerdSetup) hasSnapshots() bool {
 func (r Runtime) agentAnswers() error {
 	conn, err := net.DialTimeout("unix", r.Socket, 5*time.Second)
 	if err != nil {
-		return fmt.Errorf("containerd's snapshotter is the agent, which is not running: %w", err)
+		return fmt.Errorf("muster's snapshotter needs the agent, which is not running: %w", err)
 	}
 	return conn.Close()
 }
@@ -319,7 +319,7 @@ func (s containerdSetup) export(ctx context.Context) error {
 		err = s.noted(s.client.Export(ctx, s.previous, s.Socket, nil))
 	}
 	if err != nil {
-		return fmt.Errorf("cannot move the images to %s, which needs containerd and the agent; run this again: %w", s.previous, err)
+		return fmt.Errorf("cannot move the images to %s yet: %w", s.previous, err)
 	}
 	return nil
 }
