@@ -82,7 +82,9 @@ func TestInstallAndUndo(t *testing.T) {
 	// containerd cannot unpack a hard link to a lower layer's file.
 	linked := h.pushLayers("linked", changes[0], images.Layer(images.Hardlink("link", "d/old")))
 	h.pull(linked)
-	h.must(h.LeaseSnapshot(t.Context(), strings.Fields(h.ctr("snapshots", "--snapshotter", "muster", "ls"))[3]))
+	const headings = 3
+	snapshot := strings.Fields(h.ctr("snapshots", "--snapshotter", "muster", "ls"))[headings]
+	h.must(h.Lease(t.Context(), snapshot, strings.Fields(h.ctr("content", "ls", "-q"))))
 
 	// The last image will never be complete.
 	rest, _ := data("rest", 5<<20)

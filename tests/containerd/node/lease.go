@@ -2,19 +2,24 @@ package node
 
 import (
 	"context"
+	"errors"
 
 	leasesapi "github.com/containerd/containerd/api/services/leases/v1"
 	"github.com/containerd/containerd/v2/pkg/namespaces"
 )
 
-// LeaseSnapshot leaves a lease on one of muster's snapshots, like a pull that a reboot has interrupted.
-func (n *Node) LeaseSnapshot(ctx context.Context, key string) error {
+// Lease leaves a lease on one of muster's snapshots and on some blobs, like a pull that a reboot has interrupted.
+func (n *Node) Lease(ctx context.Context, snapshot string, blobs []string) error {
+	const id = "interrupted-pull"
 	ctx, leases := namespaces.WithNamespace(ctx, "k8s.io"), leasesapi.NewLeasesClient(n.conn)
-	created, err := leases.Create(ctx, &leasesapi.CreateRequest{ID: "interrupted-pull"})
-	if err != nil {
-		return err
+	_, err := leases.Create(ctx, &leasesapi.CreateRequest{ID: id})
+	resources := []*leasesapi.Resource{{ID: snapshot, Type: "snapshots/muster"}}
+	for _, blob := range blobs {
+		resources = append(resources, &leasesapi.Resource{ID: blob, Type: "content"})
 	}
-	resource := &leasesapi.Resource{ID: key, Type: "snapshots/muster"}
-	_, err = leases.AddResource(ctx, &leasesapi.AddResourceRequest{ID: created.Lease.ID, Resource: resource})
+	for _, r := range resources {
+		_, added := leases.AddResource(ctx, &leasesapi.AddResourceRequest{ID: id, Resource: r})
+		err = errors.Join(err, added)
+	}
 	return err
 }

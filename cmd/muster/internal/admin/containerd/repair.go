@@ -9,10 +9,8 @@ import (
 	"time"
 
 	imagesapi "github.com/containerd/containerd/api/services/images/v1"
-	leasesapi "github.com/containerd/containerd/api/services/leases/v1"
 	snapshotsapi "github.com/containerd/containerd/api/services/snapshots/v1"
 	"github.com/containerd/containerd/api/types"
-	leasesproxy "github.com/containerd/containerd/v2/core/leases/proxy"
 	"github.com/containerd/containerd/v2/pkg/namespaces"
 	"github.com/containerd/containerd/v2/plugins/snapshots/overlay/overlayutils"
 	"github.com/containerd/errdefs"
@@ -98,7 +96,7 @@ func (c *Client) Repair(ctx context.Context, previous string) (notes []string, _
 		}
 		notes = append(notes, fmt.Sprintf("the snapshotter had lost %d images", len(lost)))
 		return c.withLease(ctx, func(leased context.Context) error {
-			if err := errors.Join(c.removeLostWrites(leased), c.releaseLeased(leased, c.ifLost)); err != nil {
+			if err := errors.Join(c.removeLostWrites(leased), c.releaseLostLeases(leased)); err != nil {
 				return err
 			}
 			return c.abandon(ctx, lost, previous, &notes)
@@ -117,17 +115,15 @@ func (c *Client) Abandon(ctx context.Context, to string) (notes []string, _ erro
 		if err := c.endLeases(ctx); err != nil {
 			return err
 		}
-		if ns, _ := namespaces.Namespace(ctx); ns == criNamespace { // a pull that a reboot has interrupted keeps its lease for a day
-			if err := c.releaseLeased(ctx, always); err != nil {
-				return err
-			}
-		}
 		list, err := c.unpackedIn(ctx, muster)
 		if err != nil || len(list) == 0 {
 			return err
 		}
 		return c.withLease(ctx, func(context.Context) error { return c.abandon(ctx, list, to, &notes) })
 	})
+	if err == nil {
+		err = c.releasePulls(namespaces.WithNamespace(ctx, criNamespace))
+	}
 	return notes, errors.Join(err, c.removeOrphans(ctx))
 }
 
@@ -191,28 +187,6 @@ func (c *Client) removeLostWrites(ctx context.Context) error {
 		}
 	}
 	return err
-}
-
-// releaseLeased lets decide take each of muster's snapshots out of its leases, such as those of interrupted pulls.
-func (c *Client) releaseLeased(ctx context.Context, decide func(ctx context.Context, key string, release func() error) error) error {
-	m := leasesproxy.NewLeaseManager(leasesapi.NewLeasesClient(c.conn))
-	all, err := m.List(ctx)
-	for _, l := range all {
-		resources, _ := m.ListResources(ctx, l) // it may have ended
-		for _, r := range resources {
-			if r.Type != "snapshots/"+muster {
-				continue
-			}
-			if err := decide(ctx, r.ID, func() error { return m.DeleteResource(ctx, l, r) }); err != nil {
-				return err
-			}
-		}
-	}
-	return err
-}
-
-func always(_ context.Context, _ string, release func() error) error {
-	return ignoreNotFound(release())
 }
 
 // forgotten returns the images that the CRI does not list. It skips those whose snapshotter fails while it starts.
