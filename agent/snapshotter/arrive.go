@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"time"
 
 	"github.com/containerd/containerd/v2/core/snapshots"
 	"github.com/containerd/containerd/v2/core/snapshots/storage"
@@ -51,32 +52,6 @@ func (s *Snapshotter) arrive(image, whole string, layers []lazyLayer) {
 	}
 }
 
-// resume continues an arrival that a restart or a failure has ended. Otherwise the next pull would succeed at once, and
-// its container would wait for the image in Prepare, where containerd holds up all others.
-func (s *Snapshotter) resume(ctx context.Context, top, image string) error {
-	var layers []lazyLayer
-	for name := top; name != ""; {
-		i, err := s.Snapshotter.Stat(ctx, name)
-		if err != nil {
-			return err
-		}
-		if t, _ := treeOf(i); t.Image != image || i.Labels[labelMode] != "" {
-			break
-		}
-		layers, name = append(layers, lazyLayer{name, i.Parent, i.Labels}), i.Parent
-	}
-	if len(layers) > 0 {
-		s.arrive(image, "", layers)
-	}
-	return nil
-}
-
-func (u *users) arrival() *arrival {
-	u.Lock()
-	defer u.Unlock()
-	return u.coming
-}
-
 func (s *Snapshotter) finish(image, whole string, layers []lazyLayer) error {
 	_, err := s.o.Images.Mount(s.ctx, Tree{Image: image})
 	if errors.Is(err, ErrNoMount) { // its process may have been killed
@@ -99,6 +74,29 @@ func (s *Snapshotter) finish(image, whole string, layers []lazyLayer) error {
 		return nil
 	})
 	return err
+}
+
+// interruptedWait is how long a container waits for an image whose pull was interrupted.
+const interruptedWait = 3 * time.Second
+
+// mount mounts the tree below a snapshot. After an interrupted pull, containerd takes the next one for complete, so a
+// container may come before the image. It then fails soon, because containerd's garbage collector waits for it, and all other
+// containers for that. The download goes on.
+func (s *Snapshotter) mount(ctx context.Context, on ground) (string, error) {
+	u := s.usersOf(on.tree.Image)
+	u.Lock()
+	interrupted := !on.arrived && u.coming == nil
+	u.Unlock()
+	if !interrupted {
+		return s.o.Images.Mount(ctx, on.tree)
+	}
+	ctx, cancel := context.WithTimeout(ctx, interruptedWait)
+	defer cancel()
+	dir, err := s.o.Images.Mount(ctx, on.tree)
+	if err != nil && ctx.Err() != nil {
+		return "", errors.New("its pull was interrupted, and it is still being downloaded; try again")
+	}
+	return dir, err
 }
 
 // relabel changes the labels of lazy layers, all or, when change fails for one, none. containerd may have removed some: it knows only of those that it has asked for.
@@ -143,15 +141,11 @@ func (s *Snapshotter) Stat(ctx context.Context, key string) (snapshots.Info, err
 		return i, err
 	}
 	u := s.usersOf(t.Image)
-	a := u.arrival()
-	if a == nil && i.Labels[labelMode] == "" {
-		if err := s.resume(ctx, key, t.Image); err != nil {
-			return i, err
-		}
-		a = u.arrival()
-	}
+	u.Lock()
+	a := u.coming
+	u.Unlock()
 	if a == nil {
-		return s.Snapshotter.Stat(ctx, key)
+		return i, nil
 	}
 	select {
 	case <-a.done:

@@ -270,7 +270,7 @@ func (s *Snapshotter) present(ctx context.Context, parent string, m []mount.Moun
 	}
 	dir := on.tree.Dir
 	if st, err := os.Stat(dir); err != nil || !st.IsDir() {
-		if dir, err = s.o.Images.Mount(ctx, on.tree); err != nil {
+		if dir, err = s.mount(ctx, on); err != nil {
 			return nil, fmt.Errorf("mount %s: %w", on.tree.Image, err)
 		}
 	}
@@ -296,9 +296,10 @@ func (s *Snapshotter) present(ctx context.Context, parent string, m []mount.Moun
 
 // A ground is what a snapshot lies on.
 type ground struct {
-	tree  Tree     // of the topmost lazy layer; without an image: there is none
-	above int      // layers above that, or all
-	links []string // where the site's trees have some of these
+	tree    Tree     // of the topmost lazy layer; without an image: there is none
+	arrived bool     // that layer's pull has ended
+	above   int      // layers above that, or all
+	links   []string // where the site's trees have some of these
 }
 
 // below looks down from a snapshot for the first lazy layer.
@@ -310,7 +311,7 @@ func (s *Snapshotter) below(ctx context.Context, name string) (g ground, err err
 				return err
 			}
 			if t, lazy := treeOf(i); lazy {
-				g.tree = t
+				g.tree, g.arrived = t, i.Labels[labelMode] != ""
 				return nil
 			}
 			if i.Labels[labelMode] == modeLocal {

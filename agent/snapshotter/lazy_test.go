@@ -386,25 +386,21 @@ func TestArrives(t *testing.T) {
 	}
 }
 
-// After a restart, the next pull waits for the image, and not its container.
-func TestInterruptedPullArrivesAgain(t *testing.T) {
+// containerd holds up all containers while one of them waits in Prepare, and lists snapshots only if each Stat succeeds.
+func TestInterruptedPullHoldsUpNobody(t *testing.T) {
 	p := newPuller(t, nil)
 	p.album.coming = make(chan struct{})
-	s := p.image("r/i", "no index", "1", "2")
-	top := p.pull("r/i", s)
+	top := p.pull("r/i", p.image("r/i", "no index", "1", "2"))
 	p.must(p.end())
 	p.open()
-	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
-	defer cancel()
-	if _, err := p.Stat(ctx, top); err == nil {
-		t.Error("an image that has not arrived is reported as present")
+	_, err := p.Stat(t.Context(), top)
+	p.must(err)
+	if _, err := p.Prepare(t.Context(), "ns/1/c", top); err == nil || !strings.Contains(err.Error(), "still being downloaded") {
+		t.Errorf("before the image has arrived: %v", err)
 	}
 	close(p.album.coming)
-	for _, name := range []string{top, chain(s, 0)} {
-		if i, err := p.Stat(t.Context(), name); err != nil || i.Labels["muster/mode"] == "" {
-			t.Errorf("%v, %v", i.Labels, err)
-		}
-	}
+	_, err = p.Prepare(t.Context(), "ns/2/c", top)
+	p.must(err)
 }
 
 // TestRequireLazy refuses what would have to be fetched first.

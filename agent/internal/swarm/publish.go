@@ -28,7 +28,7 @@ type publisher struct{ job *Job }
 func (p publisher) applies() bool {
 	j := p.job
 	img, q := j.Image(), j.Request()
-	return !j.swarm.isMember() && j.swarm.o.IndexLocation != nil && img != nil && !img.Ref.IsFile() && q.Layers == 0 &&
+	return j.swarm.o.Publish && j.swarm.o.IndexLocation != nil && img != nil && !img.Ref.IsFile() && q.Layers == 0 &&
 		j.Plan().Resolvers[0] == j.swarm.o.Name
 }
 
@@ -94,11 +94,11 @@ func (p publisher) putIndexes(indexes published.Indexes) error {
 		j.swarm.published.Put(img.Digest, true, publishedTTL)
 		return nil
 	}
+	p.addDigests(asking, img, indexes)
+	maps.Copy(indexes, present)
 	if await.Chan(j.swarm.ctx, j.finished) != nil || j.failed() {
 		return nil
 	}
-	p.addDigests(img, indexes)
-	maps.Copy(indexes, present)
 	writing, cancel := context.WithTimeout(j.swarm.ctx, publishTimeout)
 	defer cancel()
 	if err := published.PutIndexes(writing, location, img, indexes); err != nil {
@@ -109,17 +109,26 @@ func (p publisher) putIndexes(indexes published.Indexes) error {
 	return nil
 }
 
-// addDigests completes the indexes with this node's file digests. Without them an entry is still of use.
-func (p publisher) addDigests(img origin.Image, indexes published.Indexes) {
-	sw := p.job.swarm
+// addDigests completes the indexes with their file digests, which only the node that has built one has.
+func (p publisher) addDigests(ctx context.Context, img origin.Image, indexes published.Indexes) {
+	j := p.job
+	var lacking []ztoc.BlobRef
 	for _, l := range img.Layers {
 		index, ok := indexes[l.Digest]
-		if !ok || !layerindex.Digested(l) {
+		if !ok || l.Size < layerindex.MinDigested || l.Content.Format != 0 {
 			continue
 		}
-		p.job.digest(l)
-		index.Digests = layerindex.In(sw.o.Store).Digests(l.Digest, layerindex.Trusted)
+		index.Digests = layerindex.In(j.swarm.o.Store).Digests(l.Digest, layerindex.Trusted)
 		indexes[l.Digest] = index
+		if index.Digests == nil {
+			lacking = append(lacking, l.Ref())
+		}
+	}
+	if len(lacking) == 0 {
+		return
+	}
+	for layer, digests := range j.swarm.Resolver.FileDigests(ctx, j.Request(), img, lacking) {
+		indexes[layer] = published.Layer{Packed: indexes[layer].Packed, Digests: digests}
 	}
 }
 

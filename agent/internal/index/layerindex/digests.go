@@ -12,9 +12,6 @@ import (
 // MinDigested is the size of the smallest layer that gets file digests. A smaller one costs less than a request.
 const MinDigested = 256 << 10
 
-// Digested reports whether a layer gets file digests.
-func Digested(l origin.Descriptor) bool { return l.Size >= MinDigested && l.Content.Format == 0 }
-
 // DigestsFile names the cached file digests of a layer in this scope. Like an index, they are valid only there.
 func (s Scope) DigestsFile(layer ztoc.Digest) store.File {
 	return store.File{Kind: store.KindZtoc, Key: s.key(layer) + "-digests"}

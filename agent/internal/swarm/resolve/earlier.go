@@ -2,8 +2,11 @@ package resolve
 
 import (
 	"context"
+	"errors"
+	"io"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
@@ -90,7 +93,7 @@ func (e *earlierSearch) candidates() (list []int) {
 	for i, l := range e.found.Image.Layers {
 		repeated := slices.ContainsFunc(list, func(k int) bool { return e.found.Image.Layers[k].Digest == l.Digest })
 		cached := len(e.q.Hosts) == 1 && e.r.Image.Store.Present(l.Ref()) == l.Size
-		if layerindex.Digested(l) && !repeated && !cached {
+		if l.Size >= layerindex.MinDigested && l.Content.Format == 0 && !repeated && !cached {
 			list = append(list, i)
 		}
 	}
@@ -128,7 +131,7 @@ func (e *earlierSearch) donation(ctx context.Context, candidates []int) donation
 		}
 		var others []int
 		for i, l := range v.Image.Layers {
-			if !slices.Contains(seen, l.Ref()) && layerindex.Digested(l) {
+			if !slices.Contains(seen, l.Ref()) && l.Size >= layerindex.MinDigested && l.Content.Format == 0 {
 				seen, others = append(seen, l.Ref()), append(others, i)
 			}
 		}
@@ -211,7 +214,7 @@ func (e *earlierSearch) sources(ctx context.Context, of *image.Surveyed, search 
 	for _, i := range lacking {
 		l := of.Image.Layers[i]
 		s, ok := reuse.NewSource(of.Tables[i], fromPeers[l.Digest])
-		if !ok && of != e.found && e.indexDonor(ctx, l) == nil {
+		if !ok && of != e.found && e.r.indexCached(ctx, l) == nil {
 			s, ok = reuse.NewSource(indexes.Get(l, layerindex.Trusted), indexes.Digests(l.Digest, layerindex.Trusted))
 		}
 		if ok {
@@ -221,11 +224,53 @@ func (e *earlierSearch) sources(ctx context.Context, of *image.Surveyed, search 
 	return list
 }
 
-// indexDonor waits only briefly for IndexCached, which goes on for later jobs.
-func (e *earlierSearch) indexDonor(ctx context.Context, l origin.Descriptor) error {
-	ctx, cancel := context.WithTimeout(ctx, e.r.Node.Timeout)
+// indexCached builds the index and the file digests of a layer that is complete here. It waits only briefly; the build
+// goes on for later jobs.
+func (r *Resolver) indexCached(ctx context.Context, l origin.Descriptor) error {
+	st := r.Image.Store
+	if st.Present(l.Ref()) < l.Size {
+		return errors.New("the layer is not cached")
+	}
+	ctx, cancel := context.WithTimeout(ctx, r.Node.Timeout)
 	defer cancel()
-	return e.r.IndexCached(ctx, l)
+	failure, err := r.indexing.Do(ctx, l.Ref(), func() (failure error, ttl time.Duration, _ error) {
+		const retryAfter = time.Hour // a layer without seek points would fail again
+		if err := r.buildIndex(l); err != nil {
+			return err, retryAfter, nil
+		}
+		return nil, 0, nil
+	})
+	return errors.Join(failure, err)
+}
+
+func (r *Resolver) buildIndex(l origin.Descriptor) error {
+	st := r.Image.Store
+	b := layerindex.Builder{Cache: st, SpanSize: r.Image.SpanSize, Tool: r.Image.Tool, Cores: 2, Log: r.Node.Log.Logger}
+	z, err := b.Index(r.ctx, l, layerindex.Source{Open: func(ctx context.Context) (io.ReadCloser, error) {
+		body, err := r.Catalog.Cache.Section(l.Ref(), ztoc.Range{End: l.Size})
+		return &cancellable{body, ctx}, err
+	}})
+	if err != nil || layerindex.In(st).Has(l.Digest, layerindex.Trusted) {
+		return err
+	}
+	packed, err := ztoc.Pack(z)
+	if err != nil {
+		return err
+	}
+	return layerindex.In(st).Put(l, layerindex.Trusted, packed)
+}
+
+// cancellable ends reading with a context.
+type cancellable struct {
+	io.ReadCloser
+	ctx context.Context
+}
+
+func (c *cancellable) Read(p []byte) (int, error) {
+	if err := c.ctx.Err(); err != nil {
+		return 0, err
+	}
+	return c.ReadCloser.Read(p)
 }
 
 // locate fills in where a donor can be read without the registry, and reports whether the job may use it.

@@ -39,8 +39,7 @@ type Options struct {
 	Allowed    func(ref string) error // the site's image policy
 	Group      func(node string) string
 	ExitCode   func(error) int
-	Pace       func(ctx context.Context, bytes int64) // delays background work
-	HashFiles  bool                                   // read an image file first, so that every node can verify what peers send of it
+	HashFiles  bool // read an image file first, so that every node can verify what peers send of it
 }
 
 // A Resolver holds what a node remembers about images between jobs.
@@ -48,7 +47,7 @@ type Resolver struct {
 	Options
 	ctx       context.Context
 	arrays    memo.Flight[arrayRequest, string]
-	indexing  memo.Flight[ztoc.BlobRef, error] // see IndexCached
+	indexing  memo.Flight[ztoc.BlobRef, error] // see indexCached
 	unindexed memo.Map[string, bool]           // by name@digest: the registry had no index attached
 }
 
@@ -226,6 +225,13 @@ func (r *Resolver) hosts(q Request, isSlow func(node string) bool) []planner.Hos
 // that fails.
 func (r *Resolver) Authorize(ctx context.Context, q Request, img origin.Image, outside peer.Host) []byte {
 	return r.search(q).Authorize(ctx, img, []peer.Host{outside})
+}
+
+// FileDigests returns the encoded file digests that the nodes of a job, or a quorum of others, have computed of some layers.
+func (r *Resolver) FileDigests(ctx context.Context, q Request, img origin.Image, layers []ztoc.BlobRef) map[ztoc.Digest][]byte {
+	search := r.search(q)
+	search.TrustJob()
+	return search.Digests(ctx, img, layers)
 }
 
 func (r *Resolver) search(q Request) *catalog.Search {
