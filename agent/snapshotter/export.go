@@ -1,16 +1,15 @@
 package snapshotter
 
 import (
-	"archive/tar"
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"slices"
 
 	diffapi "github.com/containerd/containerd/api/services/diff/v1"
 	"github.com/containerd/containerd/v2/core/mount"
 	"github.com/containerd/containerd/v2/pkg/archive"
-	"github.com/containerd/errdefs"
 	"golang.org/x/sys/unix"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -39,9 +38,9 @@ func isBadLayer(err error) bool {
 	if _, ok := errors.AsType[unpackError](err); !ok {
 		return false
 	}
-	causes := []error{
-		unix.ENOENT, unix.EEXIST, unix.ENOTDIR, unix.EISDIR, unix.EXDEV, unix.ELOOP, unix.ENAMETOOLONG, tar.ErrHeader,
-		errdefs.ErrFailedPrecondition,
+	causes := []error{unix.EEXIST, unix.ENOTDIR, unix.EISDIR, unix.ELOOP, unix.ENAMETOOLONG}
+	if _, ok := errors.AsType[*os.LinkError](err); ok { // otherwise a program or the snapshot may be missing
+		causes = append(causes, unix.ENOENT)
 	}
 	return slices.ContainsFunc(causes, func(cause error) bool { return errors.Is(err, cause) })
 }

@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"errors"
+	"time"
 
 	leasesapi "github.com/containerd/containerd/api/services/leases/v1"
 	"github.com/containerd/containerd/v2/pkg/namespaces"
@@ -12,7 +13,8 @@ import (
 func (n *Node) Lease(ctx context.Context, snapshot string, blobs []string) error {
 	const id = "interrupted-pull"
 	ctx, leases := namespaces.WithNamespace(ctx, "k8s.io"), leasesapi.NewLeasesClient(n.conn)
-	_, err := leases.Create(ctx, &leasesapi.CreateRequest{ID: id})
+	labels := map[string]string{"containerd.io/gc.expire": time.Now().Add(24 * time.Hour).Format(time.RFC3339)}
+	_, err := leases.Create(ctx, &leasesapi.CreateRequest{ID: id, Labels: labels})
 	resources := []*leasesapi.Resource{{ID: snapshot, Type: "snapshots/muster"}}
 	for _, blob := range blobs {
 		resources = append(resources, &leasesapi.Resource{ID: blob, Type: "content"})

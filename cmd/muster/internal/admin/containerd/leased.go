@@ -13,13 +13,13 @@ import (
 const leasedSnapshot = "snapshots/" + muster
 
 // eachLeased calls f for everything that a lease of ctx's namespace holds. release takes it out of that lease.
-func (c *Client) eachLeased(ctx context.Context, f func(r leases.Resource, release func() error) error) error {
+func (c *Client) eachLeased(ctx context.Context, f func(l leases.Lease, r leases.Resource, release func() error) error) error {
 	m := leasesproxy.NewLeaseManager(leasesapi.NewLeasesClient(c.conn))
 	all, err := m.List(ctx)
 	for _, l := range all {
 		resources, _ := m.ListResources(ctx, l) // it may have ended
 		for _, r := range resources {
-			if err := f(r, func() error { return m.DeleteResource(ctx, l, r) }); err != nil {
+			if err := f(l, r, func() error { return m.DeleteResource(ctx, l, r) }); err != nil {
 				return err
 			}
 		}
@@ -29,7 +29,7 @@ func (c *Client) eachLeased(ctx context.Context, f func(r leases.Resource, relea
 
 // releaseLostLeases takes lost snapshots out of leases, such as those of interrupted pulls.
 func (c *Client) releaseLostLeases(ctx context.Context) error {
-	return c.eachLeased(ctx, func(r leases.Resource, release func() error) error {
+	return c.eachLeased(ctx, func(_ leases.Lease, r leases.Resource, release func() error) error {
 		if r.Type != leasedSnapshot {
 			return nil
 		}
@@ -42,7 +42,10 @@ func (c *Client) releaseLostLeases(ctx context.Context) error {
 func (c *Client) releasePulls(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, moveTimeout)
 	defer cancel()
-	return c.eachLeased(ctx, func(r leases.Resource, release func() error) error {
+	return c.eachLeased(ctx, func(l leases.Lease, r leases.Resource, release func() error) error {
+		if l.Labels["containerd.io/gc.expire"] == "" { // a program keeps it on purpose
+			return nil
+		}
 		switch r.Type {
 		case leasedSnapshot:
 			return ignoreNotFound(release())

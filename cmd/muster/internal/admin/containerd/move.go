@@ -25,7 +25,7 @@ import (
 const lazyLabel = "muster/image"
 
 // errNoSource means that a layer can be neither copied nor unpacked.
-var errNoSource = errors.New("its layers are not on this node")
+var errNoSource = errors.New("this node cannot unpack its layers")
 
 // Import gives muster's snapshotter the images that the CRI has in another one. The CRI does not pull them again, and
 // cannot unpack them if their blobs were discarded. The notes name those that have to be pulled again.
