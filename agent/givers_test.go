@@ -110,10 +110,26 @@ func TestPullCompletesALayerThatAnotherRegistryWithholds(t *testing.T) {
 
 	w.image, w.direct = ref, ref
 	w.index()
-	s, closes, err := snapshottertest.Dial(filepath.Join(w.dir, "n0", "agent.sock"))
+	w.pullAndRemove("n0")
+}
+
+// The node builds its own index from the whole layer, although one is attached.
+func TestPullWithoutTrustInIndexes(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("containerd's snapshots need root")
+	}
+	w := newWorld(t, 12<<20)
+	w.index()
+	w.start("n0", func(o *agent.Options) { o.Mounts, o.Trust = filepath.Join(w.dir, "mounts"), agent.TrustSelf })
+	w.pullAndRemove("n0")
+}
+
+// pullAndRemove pulls an image of one layer as containerd does.
+func (w *world) pullAndRemove(node string) {
+	s, closes, err := snapshottertest.Dial(filepath.Join(w.dir, node, "agent.sock"))
 	w.must(err)
 	defer closes()
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	ctx, cancel := context.WithTimeout(w.t.Context(), time.Minute)
 	defer cancel()
 	top, err := w.pulled().Pull(ctx, s)
 	w.must(err)

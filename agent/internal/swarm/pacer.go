@@ -14,6 +14,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
+	"github.com/muster-hpc/muster/agent/internal/swarm/indexer"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
@@ -117,7 +118,7 @@ func (p *pacer) yieldToContainer(ctx context.Context) error {
 	j := p.job
 	plan, q := j.Session.Plan, j.Request()
 	unindexed := slices.ContainsFunc(plan.Layers, func(n int) bool { return plan.Spec.Blobs[n].Ztoc == "" })
-	if !j.swarm.Owner.Unscheduled(q) || unindexed || q.NoMount || q.Ready != control.Mounted {
+	if !j.swarm.Owner.Unscheduled(q) || unindexed || j.swarm.o.Trust == indexer.TrustSelf || q.NoMount || q.Ready != control.Mounted {
 		return nil
 	}
 	for !j.Progress.State().Done() {

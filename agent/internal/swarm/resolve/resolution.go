@@ -84,6 +84,9 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 		if n := p.LargestUnindexed(); n >= 0 && len(p.Nodes) > len(q.Hosts) { // only an outside seed knows the details
 			p.NotLazy = fmt.Sprintf("layer %s has no index", p.Spec.Blobs[n].Digest)
 		}
+		if p.NotLazy == "" && x.r.HashFiles {
+			p.NotLazy = "index.trust is self"
+		}
 		if res.token != nil {
 			p.Token = res.token
 		}
