@@ -28,7 +28,7 @@ type publisher struct{ job *Job }
 func (p publisher) applies() bool {
 	j := p.job
 	img, q := j.Image(), j.Request()
-	return j.swarm.o.Publish && j.swarm.o.IndexLocation != nil && img != nil && !img.Ref.IsFile() && q.Layers == 0 &&
+	return !j.swarm.isMember() && j.swarm.o.IndexLocation != nil && img != nil && !img.Ref.IsFile() && q.Layers == 0 &&
 		j.Plan().Resolvers[0] == j.swarm.o.Name
 }
 
