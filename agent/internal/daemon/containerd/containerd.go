@@ -94,8 +94,10 @@ func Serve(s *control.Server, o Options) *Service {
 	return v
 }
 
+// repeat begins with containerd's first image, so that the agent of a node without containerd is not woken.
 func (v *Service) repeat(ctx context.Context, f func(context.Context)) {
 	v.background.Go(func() {
+		_ = await.Chan(ctx, v.supervisor.pins.used)
 		for await.Sleep(ctx, checkInterval) == nil {
 			panics.Log(func() { f(ctx) })
 		}

@@ -10,6 +10,7 @@ import (
 	"sync"
 
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/statefile"
 	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
@@ -46,6 +47,7 @@ func (r pinRecord) pinned() origin.Image { return r.image.Lowest(r.Layers) }
 // so nobody would pull them again, and by then the registry or the credentials may be gone.
 type pinTable struct {
 	store *store.Store
+	used  chan struct{} // closed with the first record
 
 	mu     sync.Mutex
 	byName map[string]pinRecord
@@ -53,7 +55,7 @@ type pinTable struct {
 
 // loadPins reads the records, and removes the pins that have none.
 func loadPins(st *store.Store) (*pinTable, error) {
-	p := &pinTable{store: st, byName: map[string]pinRecord{}}
+	p := &pinTable{store: st, used: make(chan struct{}), byName: map[string]pinRecord{}}
 	files, errs := filepath.Glob(p.path("*"))
 	for _, file := range files {
 		var r pinRecord
@@ -65,7 +67,7 @@ func loadPins(st *store.Store) (*pinTable, error) {
 			errs = errors.Join(errs, fmt.Errorf("%s: %w", file, err))
 			continue
 		}
-		p.byName[r.Name] = r
+		p.put(r)
 	}
 	for _, r := range p.byName { // earlier versions pinned no small files
 		errs = errors.Join(errs, p.pin(r))
@@ -118,8 +120,15 @@ func (p *pinTable) write(r pinRecord) error {
 	if err := p.pin(r); err != nil {
 		return err
 	}
-	p.byName[r.Name] = r
+	p.put(r)
 	return statefile.Write(p.path(pinKey(r.Name)), r)
+}
+
+func (p *pinTable) put(r pinRecord) {
+	p.byName[r.Name] = r
+	if !await.Closed(p.used) {
+		close(p.used)
+	}
 }
 
 // pin keeps a record's layers, and the small files without which they are of no use: an incomplete blob of unknown
