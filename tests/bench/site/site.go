@@ -69,6 +69,7 @@ type job struct {
 	nodes  []*lab.Host
 	mounts []string
 	took   time.Duration
+	cpu    time.Duration // of agents and mounts, until mounted; set by start
 }
 
 // tagged is Ref for a repository that may come with a tag.
@@ -114,6 +115,8 @@ func (s *site) tasks(j job, running bool) error {
 func (s *site) start(name, repo string, nodes []*lab.Host) (job, cost, error) {
 	before := s.usage(nodes)
 	j, err := s.prologs(name, repo, nodes, control.Mounted)
+	used := s.usage(nodes).since(before)
+	j.cpu = used.agents + used.mounts
 	if err == nil {
 		err = s.tasks(j, true)
 	}

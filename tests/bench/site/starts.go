@@ -66,6 +66,7 @@ func (s *site) overhead(name, repo string, nodes []*lab.Host, mountedLimit, limi
 		s.printRequests()
 	}
 	s.add(name+": mounted", s.inT(j.took), "T", mountedLimit)
+	s.add(name+": CPU until mounted", j.cpu.Seconds(), "s", 0)
 	s.add(name+": overhead", s.inT(c.elapsed-plain.elapsed), "T", limit)
 	s.breakdown(name, c, plain)
 	s.add(name+": registry requests", float64(s.Origin.Count(registry.Match{})), "", 0)
