@@ -79,9 +79,11 @@ func TestInstallAndUndo(t *testing.T) {
 	}
 	h.checkUsage(during, 3000000)
 
-	// containerd cannot unpack a hard link to a lower layer's file.
-	linked := h.pushLayers("linked", changes[0], images.Layer(images.Hardlink("link", "d/old")))
-	h.pull(linked)
+	// containerd cannot unpack a hard link to a lower layer's file. It has the blob of the second such layer.
+	h.pull(h.pushLayers("linked", changes[0], images.Layer(images.Hardlink("link", "d/old"))))
+	fetched := h.pushLayers("fetched", changes[0], images.Layer(images.Hardlink("other", "d/old")))
+	h.pull(fetched)
+	h.ctr("content", "fetch", "--plain-http", fetched)
 	const headings = 3
 	snapshot := strings.Fields(h.ctr("snapshots", "--snapshotter", "muster", "ls"))[headings]
 	h.must(h.Lease(t.Context(), snapshot, strings.Fields(h.ctr("content", "ls", "-q"))))
@@ -96,7 +98,7 @@ func TestInstallAndUndo(t *testing.T) {
 	h.deleteUpstream("extended", "lazy", "partial")
 
 	out := h.install(1, "--undo", "--restart")
-	if !strings.Contains(out, "4 containers still use") || strings.Count(out, "has to be pulled again") != 2 {
+	if !strings.Contains(out, "4 containers still use") || strings.Count(out, "has to be pulled again") != 3 {
 		t.Errorf("undo says:\n%s", out)
 	}
 	if s, err := h.Images.ImageStatus(t.Context(), &cri.ImageStatusRequest{Image: &cri.ImageSpec{Image: partial}}); err != nil || s.Image != nil {

@@ -164,6 +164,9 @@ func (m move) layer(ctx context.Context, img *image, i int, name string, mounts 
 			if id := got.GetApplied().GetDigest(); err == nil && id != img.diffIDs[i].String() {
 				err = fmt.Errorf("layer %s has the diff ID %s, not %s", l.Digest, id, img.diffIDs[i])
 			}
+			if lazy && status.Code(err) == codes.Unknown { // a mount accepts more than containerd does
+				return fmt.Errorf("%w: %s", errNoSource, status.Convert(err).Message())
+			}
 			return err
 		}
 	}
