@@ -1,9 +1,6 @@
 package swarm
 
 import (
-	"context"
-	"sync"
-
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -11,9 +8,11 @@ import (
 
 // postponesDigests reports whether the job indexes layers without their file digests, which only later versions of the
 // image need. That takes a second pass, but shortens the wait for the mount. A member may not live that long, and an
-// entry in IndexLocation should not wait for it.
+// entry in IndexLocation should not wait for it. The pass keeps its layer open, and so would keep kubelet from freeing
+// the space of one of containerd's images.
 func (j *Job) postponesDigests() bool {
-	return !j.swarm.isMember() && j.swarm.o.IndexLocation == nil && j.Request().Ready == control.Mounted
+	sw, q := j.swarm, j.Request()
+	return !sw.isMember() && sw.o.IndexLocation == nil && !sw.Owner.Unscheduled(q) && q.Ready == control.Mounted
 }
 
 // digestLater computes the file digests of the layers that this node has indexed, once staging has ended. It goes on
@@ -24,47 +23,17 @@ func (j *Job) digestLater(img origin.Image) {
 		if await.Chan(sw.ctx, j.finished) != nil {
 			return
 		}
+		sw.digesting.Lock()
+		defer sw.digesting.Unlock()
 		for _, l := range img.Layers {
 			if !j.indexes.Built(l.Digest) {
 				continue
 			}
-			err := sw.digesting.run(sw.ctx, func(ctx context.Context) error { return sw.Indexer.Digest(ctx, l, sw.Tasks.pace) })
-			if err != nil {
+			if err := sw.Indexer.Digest(sw.ctx, l, sw.Tasks.pace); err != nil {
 				sw.Log.Debug("cannot compute file digests", "job", j.ID, "layer", l.Digest, "cause", err)
 			} else {
 				sw.Node.AnnounceSoon()
 			}
 		}
 	})
-}
-
-// An optionalWork runs one task at a time. A task keeps a layer from eviction, so a job that needs the room can stop it.
-type optionalWork struct {
-	turn    sync.Mutex // among tasks
-	gate    sync.Mutex // held to start a task, and while the work is suspended
-	cancel  context.CancelFunc
-	running sync.WaitGroup
-}
-
-func (w *optionalWork) run(ctx context.Context, task func(context.Context) error) error {
-	w.turn.Lock()
-	defer w.turn.Unlock()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	w.gate.Lock()
-	w.cancel = cancel
-	w.running.Add(1)
-	w.gate.Unlock()
-	defer w.running.Done()
-	return task(ctx)
-}
-
-// suspend ends the running task. No other starts until resume is called.
-func (w *optionalWork) suspend() (resume func()) {
-	w.gate.Lock()
-	if w.cancel != nil {
-		w.cancel()
-	}
-	w.running.Wait()
-	return w.gate.Unlock
 }

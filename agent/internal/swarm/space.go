@@ -47,10 +47,6 @@ func (s *space) reserve() error {
 	}
 	var err error
 	s.reserved, err = st.Reserve(blobs)
-	if errors.Is(err, store.ErrNoSpace) {
-		defer j.swarm.digesting.suspend()()
-		s.reserved, err = st.Reserve(blobs)
-	}
 	for errors.Is(err, store.ErrNoSpace) && j.swarm.Owner.RemoveOldestIdle() {
 		s.reserved, err = st.Reserve(blobs)
 	}
