@@ -94,7 +94,7 @@ func (s *Snapshotter) mount(ctx context.Context, on ground) (string, error) {
 	defer cancel()
 	dir, err := s.o.Images.Mount(ctx, on.tree)
 	if err != nil && ctx.Err() != nil {
-		return "", errors.New("its pull was interrupted, and it is still being downloaded; try again")
+		return "", errors.New("its pull was interrupted, and it is not ready yet; try again")
 	}
 	return dir, err
 }

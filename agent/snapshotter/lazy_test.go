@@ -395,7 +395,7 @@ func TestInterruptedPullHoldsUpNobody(t *testing.T) {
 	p.open()
 	_, err := p.Stat(t.Context(), top)
 	p.must(err)
-	if _, err := p.Prepare(t.Context(), "ns/1/c", top); err == nil || !strings.Contains(err.Error(), "still being downloaded") {
+	if _, err := p.Prepare(t.Context(), "ns/1/c", top); err == nil || !strings.Contains(err.Error(), "not ready yet") {
 		t.Errorf("before the image has arrived: %v", err)
 	}
 	close(p.album.coming)
