@@ -11,7 +11,7 @@ import (
 )
 
 func (a *app) planCommand() *cobra.Command {
-	o := plan.Options{Link: 1000, Config: &a.cfg, Open: a.repository}
+	o := plan.Options{Link: 1000, Opener: a.opener()}
 	c := &cobra.Command{
 		Use:   "plan JOBFILE|IMAGE [--hosts LIST]",
 		Short: "show how an image would be distributed to a job's nodes, and how long it would take",

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"crypto/rand"
 	"encoding/json"
 	"fmt"
 	"os"
@@ -8,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/plan"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 	"github.com/muster-hpc/muster/tests/images"
@@ -93,5 +95,29 @@ func TestPlan(t *testing.T) {
 	}
 	if kept > 0 {
 		t.Errorf("%d blobs were kept by planning", kept)
+	}
+}
+
+func TestPlanUsesIndexLocation(t *testing.T) {
+	c, location := newCLI(t, 0, images.RunConfig{}), "--index-location="+t.TempDir()
+	layout, data := t.TempDir(), make([]byte, image.WholeBelow)
+	_, _ = rand.Read(data)
+	if err := images.WriteLayout(layout, images.Layer(images.File("data", string(data)))); err != nil {
+		t.Fatal(err)
+	}
+	run := func(args ...string) string {
+		out, errs, code := c.run(append(args, "oci:"+layout, location, "--store-dir", t.TempDir())...)
+		if code != 0 {
+			t.Fatalf("%q: code %d\n%s", args, code, errs)
+		}
+		return out
+	}
+	buildsIndexes := func() bool { return strings.Contains(run("plan", "--json", "--hosts", "a,b"), `"indexes"`) }
+	if !buildsIndexes() {
+		t.Error("no node indexes an image that has no index")
+	}
+	run("index", "push", "--to-location")
+	if buildsIndexes() {
+		t.Error("a node builds an index that the location has")
 	}
 }

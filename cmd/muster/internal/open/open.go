@@ -64,8 +64,7 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if n := p.Config.Cores; n > 0 {
 		runtime.GOMAXPROCS(n)
 	}
-	o = p.withSettings(o)
-	o.IndexLocation, err = p.IndexLocation()
+	o, err = p.WithSettings(o)
 	if err != nil {
 		return nil, err
 	}

@@ -10,7 +10,8 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 )
 
-func (p Opener) withSettings(o image.Options) image.Options {
+// WithSettings returns o with the fields that the settings determine.
+func (p Opener) WithSettings(o image.Options) (_ image.Options, err error) {
 	o.SpanSize, o.NoIndex = int64(p.Config.Index.SpanSize), !p.Config.Index.Use
 	o.Tool, o.Requests, o.Log = "muster "+p.Version, p.Config.Origin.Connections, slog.Default()
 	// In an outage a lease alternates between the agent and the registry, and each change would restart their own limits.
@@ -18,7 +19,8 @@ func (p Opener) withSettings(o image.Options) image.Options {
 	if o.Requests == 1 { // a miss must reach the client, which interrupts the prefetch for it
 		o.Requests = 2
 	}
-	return o
+	o.IndexLocation, err = p.IndexLocation()
+	return o, err
 }
 
 // memberOptions configures a swarm in this process like a direct pull with o.

@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"net"
 	"slices"
 	"strconv"
@@ -18,7 +17,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/topology"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
-	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/costmodel"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 	"github.com/muster-hpc/muster/planner"
@@ -32,8 +31,7 @@ type Options struct {
 	Link, OriginLink units.Megabits
 	Params           planner.Params
 
-	Config *config.Config
-	Open   estimate.Opener
+	Opener open.Opener
 }
 
 // A Plan is what muster plan prints: the plan of a stage, and how long it should take.
@@ -113,16 +111,20 @@ func Run(ctx context.Context, args []string, f Options) (plans []*Plan, err erro
 }
 
 func (f Options) plan(ctx context.Context, ref string, hosts []planner.Host) (*planner.Plan, *costmodel.Directory, error) {
-	repo, err := f.Open(ref)
+	repo, err := f.Opener.Repository(ref)
 	if err != nil {
 		return nil, nil, err
 	}
-	st, err := f.Config.OpenStore()
+	st, err := f.Opener.Config.OpenStore()
 	if err != nil {
 		return nil, nil, err
 	}
 	defer st.Close()
-	found, err := image.Survey(ctx, image.Options{Repo: repo, Store: st, Platform: f.Platform, NoIndex: !f.Config.Index.Use, Log: slog.Default()})
+	o, err := f.Opener.WithSettings(image.Options{Repo: repo, Store: st, Platform: f.Platform})
+	if err != nil {
+		return nil, nil, err
+	}
+	found, err := image.Survey(ctx, o)
 	if err != nil {
 		return nil, nil, fmt.Errorf("%s: %w", ref, err)
 	}
@@ -151,7 +153,7 @@ func (f Options) hosts(r *estimate.Request) ([]planner.Host, error) {
 			names = append(names, name)
 		}
 	}
-	group, err := topology.Groups(f.Config.Cluster.Groups, install.SlurmConf)
+	group, err := topology.Groups(f.Opener.Config.Cluster.Groups, install.SlurmConf)
 	if err != nil {
 		return nil, input.Errorf("cluster.groups: %v", err)
 	}
@@ -160,8 +162,8 @@ func (f Options) hosts(r *estimate.Request) ([]planner.Host, error) {
 	for i, name := range names {
 		number[name] = i
 		hosts[i] = planner.Host{
-			Name: name, Addr: net.JoinHostPort(name, strconv.Itoa(f.Config.Network.Port)),
-			Seed:  f.Seeds == "" && (len(f.Config.Cluster.Seeds) == 0 || i >= len(r.Names) || hostlist.Match(f.Config.Cluster.Seeds, name)),
+			Name: name, Addr: net.JoinHostPort(name, strconv.Itoa(f.Opener.Config.Network.Port)),
+			Seed:  f.Seeds == "" && (len(f.Opener.Config.Cluster.Seeds) == 0 || i >= len(r.Names) || hostlist.Match(f.Opener.Config.Cluster.Seeds, name)),
 			Group: group(name),
 		}
 	}
