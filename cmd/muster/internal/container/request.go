@@ -116,7 +116,10 @@ func (p *plan) addLauncher(env launch.Environment) error {
 		return nil
 	}
 	p.rank = !env.IsOnlyTask()
-	p.run.LauncherEnv, p.run.LauncherDirs = launcherVariables(env, p.GPUs == ""), launcherDirs(env)
+	p.run.LauncherEnv, p.run.LauncherDirs = env.Forwarded(), env.Dirs()
+	if p.GPUs == "" {
+		p.run.LauncherEnv = append(p.run.LauncherEnv, env.Matching(entry.GPUVariables...)...)
+	}
 	if err := runtime.CheckRank(p.Runtime); p.rank && err != nil {
 		return input.Errorf("%v: use --runtime builtin, or --no-rank if the tasks do not communicate", err)
 	}

@@ -106,15 +106,23 @@ func detect(env Environment, hostname string) Launch {
 
 // component narrows a heterogeneous Slurm step to this node's component. The others run commands of their own.
 func (e Environment) component(nodes []string, step, self string) ([]string, string) {
-	for i := 0; ; i++ {
-		n := strconv.Itoa(i)
-		list := cmp.Or(e.Get("SLURM_JOB_NODELIST_HET_GROUP_"+n), e.Get("SLURM_JOB_NODELIST_PACK_GROUP_"+n))
-		if list == "" {
-			return nodes, step
-		}
+	for i, list := range SlurmComponents(e.Get) {
 		if own, _ := hostlist.Expand(list); slices.Contains(own, self) {
-			return slices.DeleteFunc(nodes, func(node string) bool { return !slices.Contains(own, node) }), step + "+" + n
+			return slices.DeleteFunc(nodes, func(node string) bool { return !slices.Contains(own, node) }), step + "+" + strconv.Itoa(i)
 		}
+	}
+	return nodes, step
+}
+
+// SlurmComponents returns the node list of each component of a heterogeneous job.
+func SlurmComponents(getenv func(string) string) (lists []string) {
+	for {
+		n := strconv.Itoa(len(lists))
+		list := cmp.Or(getenv("SLURM_JOB_NODELIST_HET_GROUP_"+n), getenv("SLURM_JOB_NODELIST_PACK_GROUP_"+n))
+		if list == "" {
+			return lists
+		}
+		lists = append(lists, list)
 	}
 }
 

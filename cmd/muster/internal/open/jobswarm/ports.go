@@ -32,17 +32,17 @@ type portSet struct {
 }
 
 func usablePorts(env launch.Environment) *portSet {
-	named := func(patterns ...string) (list []portRange) {
-		for _, variable := range env.Matching(patterns...) {
+	named := func(variables launch.Environment) (list []portRange) {
+		for _, variable := range variables {
 			_, value, _ := strings.Cut(variable, "=")
 			list = append(list, parsePorts(value)...)
 		}
 		return list
 	}
 	kernel, _ := os.ReadFile("/proc/sys/net/ipv4/ip_local_reserved_ports")
-	s := &portSet{usualPorts, append(named("*PORT", "*PORTS"), parsePorts(defaultPorts+","+string(kernel))...)}
+	s := &portSet{usualPorts, append(named(env.Matching("*PORT", "*PORTS")), parsePorts(defaultPorts+","+string(kernel))...)}
 	// The step's ports come from a pool, whose other ports go to other steps on this node.
-	if slices.ContainsFunc(named("SLURM_STEP_RESV_PORTS", "PMI_CONTROL_PORT"), usualPorts.overlaps) {
+	if slices.ContainsFunc(named(env.StepPorts()), usualPorts.overlaps) {
 		s.portRange = otherPorts
 	}
 	return s

@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/dialect"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/jobopts"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/queue"
@@ -146,18 +147,11 @@ func (r *Hooks) slurmStepSettings(s *step, record job.Record) ([]jobopts.Setting
 }
 
 // slurmComponents returns the node list of each component of a heterogeneous job.
-func (r *Hooks) slurmComponents(s *step) (lists []string) {
+func (r *Hooks) slurmComponents(s *step) []string {
 	if old := r.Getenv("MUSTER_COMPONENTS"); old != "" {
 		return strings.Split(old, ";")
 	}
-	for {
-		n := strconv.Itoa(len(lists))
-		list := cmp.Or(s.Getenv("SLURM_JOB_NODELIST_HET_GROUP_"+n), s.Getenv("SLURM_JOB_NODELIST_PACK_GROUP_"+n))
-		if list == "" {
-			return lists
-		}
-		lists = append(lists, list)
-	}
+	return launch.SlurmComponents(s.Getenv)
 }
 
 // placeSlurmStep finds the step's nodes and tasks, and which node this is.

@@ -1,13 +1,10 @@
-package container
+package launch
 
 import (
 	"cmp"
 	"path/filepath"
 	"slices"
 	"strings"
-
-	"github.com/muster-hpc/muster/cmd/muster/internal/container/entry"
-	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 )
 
 var (
@@ -30,16 +27,14 @@ var (
 	}
 )
 
-func launcherVariables(e launch.Environment, withGPUs bool) []string {
+// Forwarded returns the variables that a rank needs in a container.
+func (e Environment) Forwarded() Environment {
 	omitted := e.Matching(installation...)
-	env := slices.DeleteFunc(e.Matching(forwarded...), func(kv string) bool { return slices.Contains(omitted, kv) })
-	if withGPUs {
-		env = append(env, e.Matching(entry.GPUVariables...)...)
-	}
-	return env
+	return slices.DeleteFunc(e.Matching(forwarded...), func(kv string) bool { return slices.Contains(omitted, kv) })
 }
 
-func launcherDirs(e launch.Environment) (dirs []string) {
+// Dirs returns the launcher's directories that a rank needs in a container.
+func (e Environment) Dirs() (dirs []string) {
 	for _, kv := range e.Matching(dirVariables...) {
 		if _, dir, _ := strings.Cut(kv, "="); filepath.IsAbs(dir) && filepath.Clean(dir) != "/" {
 			dirs = append(dirs, filepath.Clean(dir))
@@ -51,4 +46,9 @@ func launcherDirs(e launch.Environment) (dirs []string) {
 		dirs = append(dirs, found...)
 	}
 	return dirs
+}
+
+// StepPorts returns the variables that list the ports which the launcher has reserved for this step.
+func (e Environment) StepPorts() Environment {
+	return e.Matching("SLURM_STEP_RESV_PORTS", "PMI_CONTROL_PORT")
 }
