@@ -221,7 +221,7 @@ func (k *fdSet) readCrashLog() (b crashLog) {
 func (k *fdSet) writeCrashLog(b crashLog) error {
 	buf, err := json.Marshal(b)
 	if err != nil || len(buf) > crashLogSize {
-		return errors.Join(err, fmt.Errorf("book of %d bytes", len(buf)))
+		return errors.Join(err, fmt.Errorf("crash log of %d bytes", len(buf)))
 	}
 	_, err = k.slots.WriteAt(append(buf, make([]byte, crashLogSize-len(buf))...), lazyfs.SlotsSize)
 	return err

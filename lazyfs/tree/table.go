@@ -19,7 +19,7 @@ func (r Row) Node() uint64 { return uint64(r) + 1 }
 var (
 	// ErrVersion says that a table was written by a version of muster that this one cannot read.
 	ErrVersion = errors.New("the file system metadata has another version")
-	// ErrCorrupt says that a table is not what Build wrote: cut, rotten or hostile.
+	// ErrCorrupt says that a table is not what Build wrote: it is truncated, damaged or malicious.
 	ErrCorrupt = errors.New("table is corrupt")
 	// ErrNotDir says that a path goes through something that is not a directory.
 	ErrNotDir = errors.New("not a directory")
