@@ -33,12 +33,18 @@ var folders = map[string][]string{
 	"agent/internal/index":  {"reuse", "layerindex published"},
 	"agent/internal/source": {"dirimage filecache", "imagefile userfile"},
 
+	"agent/image/internal":   {"rootfs runtimefiles", "memlimit"},
+	"agent/origin/internal":  {"credentials registriesconf", "conffile"},
+	"agent/runtime/internal": {"cuda ldcache"},
+
 	"cmd/muster/internal":            {"kubernetes tools wrapper", "analyze", "admin", "open scheduler", "config", "container", "launch", "cli"},
 	"cmd/muster/internal/tools":      {"cache demo sociv2 ztocfile"},
 	"cmd/muster/internal/kubernetes": {"node", "host issuer", "api"},
 	"cmd/muster/internal/analyze":    {"study", "plan preflight reports similarity", "estimate", "jobspec synthetic topology"},
 	"cmd/muster/internal/admin":      {"doctor setup", "install", "containerd enroll service"},
 	"cmd/muster/internal/scheduler":  {"importer prolog step", "controller", "queue", "job", "hook"},
+	"cmd/muster/internal/open":       {".", "jobswarm"},
+	"cmd/muster/internal/config":     {"credprovider registries", "."},
 	"cmd/muster/internal/container":  {"apptainer", ".", "dialect", "entry jobopts shareddirs"},
 	"cmd/muster/internal/cli":        {"units", "input render"},
 }
