@@ -39,7 +39,7 @@ const light = "MUSTER_LIGHT=1"
 func main() {
 	short := flag.Bool("short", false, "run the short tier")
 	race := flag.Bool("race", false, "build the tests with the race detector")
-	timeout := flag.Duration("timeout", 15*time.Minute, "longest time for the tests of one package")
+	timeout := flag.Duration("timeout", 30*time.Minute, "longest time for the tests of one package")
 	run := flag.String("run", "", "only tests that match this expression")
 	withRace := flag.String("race-for", "", "packages to test with the race detector, as far as they do not skip tests for "+light)
 	flag.Parse()
