@@ -5,10 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 )
 
@@ -24,26 +26,11 @@ or every user's if you are root. Run it after installing a new version. Reads pa
 
 A mount whose format this version cannot read keeps its old processes. The command then explains why and exits with 1.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if len(args) == 0 {
+			all := len(args) == 0
+			if all {
 				args = mountd.Mounts()
 			}
-			type upgraded struct {
-				Dir     string  `json:"dir"`
-				Seconds float64 `json:"seconds"`
-			}
-			done := []upgraded{}
-			var failed error
-			for _, dir := range args {
-				began := time.Now()
-				ctx, cancel := context.WithTimeout(cmd.Context(), upgradeWait)
-				err := mountd.Upgrade(ctx, dir)
-				cancel()
-				if err != nil {
-					failed = errors.Join(failed, fmt.Errorf("%w; the mount is served as before", err))
-					continue
-				}
-				done = append(done, upgraded{dir, time.Since(began).Seconds()})
-			}
+			done, failed := upgradeMounts(cmd.Context(), args, all)
 			err := a.result(done, func(w io.Writer) {
 				for _, d := range done {
 					fmt.Fprintf(w, "%s is served by muster %s\n", d.Dir, version)
@@ -54,4 +41,34 @@ A mount whose format this version cannot read keeps its old processes. The comma
 	}
 	a.jsonFlag(c)
 	return c
+}
+
+type upgradedMount struct {
+	Dir     string  `json:"dir"`
+	Seconds float64 `json:"seconds"`
+}
+
+// upgradeMounts upgrades each mount in turn. With skipEnded, one that is unmounted meanwhile is no error.
+func upgradeMounts(ctx context.Context, dirs []string, skipEnded bool) (done []upgradedMount, failed error) {
+	done = []upgradedMount{}
+	for _, dir := range dirs {
+		began := time.Now()
+		ctx, cancel := context.WithTimeout(ctx, upgradeWait)
+		err := mountd.Upgrade(ctx, dir)
+		cancel()
+		switch {
+		case err == nil:
+			done = append(done, upgradedMount{dir, time.Since(began).Seconds()})
+		case isMounted(dir):
+			failed = errors.Join(failed, fmt.Errorf("%w; the mount is served as before", err))
+		case !skipEnded:
+			failed = errors.Join(failed, err)
+		}
+	}
+	return done, failed
+}
+
+func isMounted(dir string) bool {
+	_, err := lazyfs.Mounted(dir)
+	return !errors.Is(err, fs.ErrNotExist)
 }
