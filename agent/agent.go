@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/daemon/mounts"
 	"github.com/muster-hpc/muster/agent/internal/daemon/pullthrough"
 	"github.com/muster-hpc/muster/agent/internal/panics"
+	"github.com/muster-hpc/muster/agent/internal/statefile"
 	"github.com/muster-hpc/muster/agent/internal/swarm"
 	"github.com/muster-hpc/muster/agent/internal/swarm/telemetry"
 	"github.com/muster-hpc/muster/peer"
@@ -63,6 +64,8 @@ func New(o Options) (*Agent, error) {
 func (a *Agent) Run(ctx context.Context, ready func()) error {
 	defer a.close()
 	a.mounts.Resume() // first: readers may be waiting for it, and nothing that can fail below matters to them
+	a.mounts.RemovePartial()
+	statefile.RemovePartial(a.swarm.History.Dir)
 	if err := a.swarm.Listen(); err != nil {
 		return err
 	}

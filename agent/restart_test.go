@@ -88,3 +88,27 @@ func TestUnreadableRecordIsKept(t *testing.T) {
 		t.Errorf("the record is %q, %v; the log says:\n%s", b, err, &log)
 	}
 }
+
+// An agent that is killed while it writes a record leaves a temporary file, which the next one removes.
+func TestPartialRecordsAreRemoved(t *testing.T) {
+	w := newWorld(t)
+	var socket string
+	n := w.start("n0", func(o *agent.Options) { socket = o.Socket })
+	n.stop()
+	state := filepath.Join(n.store.Dir(), "state")
+	files := []string{
+		socket + ".jobs/0123456789abcdef.json.new", state + "/jobs/0123456789abcdef.json.new",
+		state + "/history/1-0-0123456789abcdef.json.gz.new", state + "/containerd/images/pin.json.new",
+	}
+	for _, file := range files {
+		if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o700), os.WriteFile(file, []byte(`{"id":`), 0o600)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	w.start("n0", nil).stop()
+	for _, file := range append(files, socket+".jobs") {
+		if _, err := os.Stat(file); !errors.Is(err, os.ErrNotExist) {
+			t.Errorf("%s is left: %v", file, err)
+		}
+	}
+}

@@ -20,7 +20,10 @@ import (
 // Version is the current record format. Adding a field does not change it.
 const Version = 1
 
-const maxSize = 64 << 20 // of a record, uncompressed
+const (
+	maxSize    = 64 << 20 // of a record, uncompressed
+	tempSuffix = ".new"
+)
 
 // Header is embedded in every record. A record without a version is version 1.
 type Header struct {
@@ -68,11 +71,22 @@ func Write[T any](path string, v T) error {
 	if err = errors.Join(err, os.MkdirAll(filepath.Dir(path), 0o700), preserve[T](path)); err != nil {
 		return err
 	}
-	defer os.Remove(path + ".new")
-	if err := os.WriteFile(path+".new", b, 0o600); err != nil {
+	temp := path + tempSuffix
+	defer os.Remove(temp)
+	if err := os.WriteFile(temp, b, 0o600); err != nil {
 		return err
 	}
-	return os.Rename(path+".new", path)
+	return os.Rename(temp, path)
+}
+
+// RemovePartial deletes the temporary files of writers that were killed. Nothing may be writing to dir.
+func RemovePartial(dir string) {
+	entries, _ := os.ReadDir(dir)
+	for _, e := range entries {
+		if filepath.Ext(e.Name()) == tempSuffix {
+			_ = os.Remove(filepath.Join(dir, e.Name()))
+		}
+	}
 }
 
 // Remove deletes a record of type T, if possible.

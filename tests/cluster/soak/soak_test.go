@@ -226,7 +226,9 @@ func (s *site) leftovers(h *lab.Host) (left []string) {
 	for _, p := range mountProcesses(h) {
 		left = append(left, fmt.Sprint("process ", p))
 	}
-	for _, pattern := range []string{"mounts/*", "store/state/jobs/*.json", "agent.sock", "agent.sock.jobs"} {
+	for _, pattern := range []string{
+		"mounts/*", "store/state/jobs/*.json", "store/state/*/*.new", "agent.sock", "agent.sock.jobs", "agent.sock.jobs/*",
+	} {
 		files, _ := filepath.Glob(filepath.Join(h.Dir, pattern))
 		left = append(left, files...)
 	}

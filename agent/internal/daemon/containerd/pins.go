@@ -56,7 +56,9 @@ type pinTable struct {
 // loadPins reads the records, and removes the pins that have none.
 func loadPins(st *store.Store) (*pinTable, error) {
 	p := &pinTable{store: st, used: make(chan struct{}), byName: map[string]pinRecord{}}
-	files, errs := filepath.Glob(p.path("*"))
+	pattern := p.path("*")
+	statefile.RemovePartial(filepath.Dir(pattern))
+	files, errs := filepath.Glob(pattern)
 	for _, file := range files {
 		var r pinRecord
 		err := statefile.Read(file, &r)

@@ -80,6 +80,13 @@ func readRecords(dirs []string, unreadable func(file string, err error)) (list [
 	return list
 }
 
+// RemovePartial deletes the records that the previous agent did not finish writing. No job may have started yet.
+func (t *Table) RemovePartial() {
+	for _, dir := range t.recordDirs() {
+		statefile.RemovePartial(dir)
+	}
+}
+
 // Restore turns the previous agent's live mounts into jobs again, and cleans up after the others.
 func (t *Table) Restore() {
 	defer t.Sweep()
