@@ -2,7 +2,6 @@ package origin
 
 import (
 	"bytes"
-	"context"
 	"crypto/sha256"
 	"hash"
 	"io"
@@ -19,16 +18,3 @@ type hasher struct{ hash.Hash }
 func newHash() hasher { return hasher{sha256.New()} }
 
 func (h hasher) digest() ztoc.Digest { return ztoc.DigestFromSum([sha256.Size]byte(h.Sum(nil))) }
-
-// ctxReader fails once its context is done, so that a copy to or from a slow file system can be cancelled.
-type ctxReader struct {
-	ctx context.Context
-	r   io.Reader
-}
-
-func (r *ctxReader) Read(p []byte) (int, error) {
-	if r.ctx.Err() != nil {
-		return 0, context.Cause(r.ctx)
-	}
-	return r.r.Read(p)
-}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/google/renameio/v2"
 
+	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/source/imagefile"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -410,7 +411,7 @@ func (l *layout) write(ctx context.Context, name string, src io.Reader, ref ztoc
 	}
 	defer f.Cleanup()
 	h := newHash()
-	n, err := io.Copy(io.MultiWriter(f, h), &ctxReader{ctx, src})
+	n, err := io.Copy(io.MultiWriter(f, h), await.Reader(ctx, io.NopCloser(src)))
 	if err != nil {
 		return err
 	}

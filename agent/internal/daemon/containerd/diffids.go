@@ -4,10 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -107,7 +107,7 @@ func (d *diffIDs) hash(ctx context.Context, l origin.Descriptor) (ztoc.Digest, e
 		return "", err
 	}
 	defer body.Close()
-	_, sums, err := ztoc.Build(contextReader{ctx, body}, ztoc.BuildOptions{Want: l.Digest, HashInflated: true, SpanSize: hashSpan, Cores: 1})
+	_, sums, err := ztoc.Build(await.Reader(ctx, body), ztoc.BuildOptions{Want: l.Digest, HashInflated: true, SpanSize: hashSpan, Cores: 1})
 	switch {
 	case err == nil, errors.Is(err, ztoc.ErrNoRestart):
 		return sums.DiffID, nil
@@ -116,18 +116,6 @@ func (d *diffIDs) hash(ctx context.Context, l origin.Descriptor) (ztoc.Digest, e
 		return noDiffID, nil
 	}
 	return "", err
-}
-
-type contextReader struct {
-	ctx context.Context
-	io.Reader
-}
-
-func (r contextReader) Read(p []byte) (int, error) {
-	if err := r.ctx.Err(); err != nil {
-		return 0, err
-	}
-	return r.Reader.Read(p)
 }
 
 // verifyLayers hashes the layers of containerd's images whose download has ended, one at a time.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"io"
 
+	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
@@ -20,12 +21,12 @@ func (x *Indexer) Digest(ctx context.Context, l origin.Descriptor, pace func(con
 	}
 	_, err := x.builder(1).Index(ctx, l, layerindex.Source{Open: func(ctx context.Context) (io.ReadCloser, error) {
 		body, err := x.Cache.Section(l.Ref(), ztoc.Range{End: l.Size})
-		return &pacedReader{body, ctx, pace}, err
+		return &pacedReader{await.Reader(ctx, body), ctx, pace}, err
 	}})
 	return err
 }
 
-// A pacedReader reads within the node's budget, until a context ends.
+// A pacedReader reads within the node's budget.
 type pacedReader struct {
 	io.ReadCloser
 	ctx  context.Context
@@ -34,8 +35,5 @@ type pacedReader struct {
 
 func (r *pacedReader) Read(p []byte) (int, error) {
 	r.pace(r.ctx, int64(len(p)))
-	if err := r.ctx.Err(); err != nil {
-		return 0, err
-	}
 	return r.ReadCloser.Read(p)
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/index/reuse"
 	"github.com/muster-hpc/muster/agent/internal/panics"
@@ -248,7 +249,7 @@ func (r *Resolver) buildIndex(l origin.Descriptor) error {
 	b := layerindex.Builder{Cache: st, SpanSize: r.Image.SpanSize, Tool: r.Image.Tool, Cores: 2, Log: r.Node.Log.Logger}
 	z, err := b.Index(r.ctx, l, layerindex.Source{Open: func(ctx context.Context) (io.ReadCloser, error) {
 		body, err := r.Catalog.Cache.Section(l.Ref(), ztoc.Range{End: l.Size})
-		return &cancellable{body, ctx}, err
+		return await.Reader(ctx, body), err
 	}})
 	if err != nil || layerindex.In(st).Has(l.Digest, layerindex.Trusted) {
 		return err
@@ -258,19 +259,6 @@ func (r *Resolver) buildIndex(l origin.Descriptor) error {
 		return err
 	}
 	return layerindex.In(st).Put(l, layerindex.Trusted, packed)
-}
-
-// cancellable ends reading with a context.
-type cancellable struct {
-	io.ReadCloser
-	ctx context.Context
-}
-
-func (c *cancellable) Read(p []byte) (int, error) {
-	if err := c.ctx.Err(); err != nil {
-		return 0, err
-	}
-	return c.ReadCloser.Read(p)
 }
 
 // locate fills in where a donor can be read without the registry, and reports whether the job may use it.
