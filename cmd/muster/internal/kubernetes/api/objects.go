@@ -70,7 +70,7 @@ func (p Pod) Ready() bool {
 // An Event tells administrators about an object.
 type Event struct {
 	Metadata struct {
-		GenerateName string `json:"generateName"`
+		Name string `json:"name"`
 	} `json:"metadata"`
 	InvolvedObject Reference `json:"involvedObject"`
 	Type           string    `json:"type"`

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/kubernetes/api"
 	"github.com/muster-hpc/muster/cmd/muster/internal/kubernetes/host"
 )
@@ -56,7 +57,7 @@ func (p *Pod) postEvents(ctx context.Context) {
 		if !lasting || now == posted && (now == ready || time.Now().Before(renew)) {
 			continue
 		}
-		if err := p.post(ctx, now); err != nil {
+		if err := p.post(ctx, now, time.Now()); err != nil {
 			slog.Warn("cannot create an event", "cause", err)
 			sleep(ctx, time.Minute)
 			continue
@@ -65,13 +66,18 @@ func (p *Pod) postEvents(ctx context.Context) {
 	}
 }
 
-func (p *Pod) post(ctx context.Context, n notice) error {
-	now := time.Now().UTC().Truncate(time.Second)
+// post creates an event. Its name depends only on the node and the time, so that a later pod does not repeat it.
+func (p *Pod) post(ctx context.Context, n notice, at time.Time) error {
+	stamp := at.UTC().Truncate(time.Second)
 	e := api.Event{
-		Type: n.kind, Reason: n.reason, Message: "node " + p.Node + ": " + n.message, Count: 1, FirstTimestamp: now, LastTimestamp: now,
+		Type: n.kind, Reason: n.reason, Message: "node " + p.Node + ": " + n.message, Count: 1, FirstTimestamp: stamp, LastTimestamp: stamp,
 		InvolvedObject: api.Reference{APIVersion: "v1", Kind: "Pod", Namespace: p.API.Namespace, Name: p.Name, UID: p.Installation.Pod},
 	}
-	e.Metadata.GenerateName = p.Name + "."
+	e.Metadata.Name = fmt.Sprintf("muster-%.16s.%x", store.Key(p.Node), at.UnixNano())
 	e.Source.Component, e.Source.Host = "muster", p.Node
-	return p.API.Create(ctx, p.API.Path("events"), e, new(struct{}))
+	err := p.API.Create(ctx, p.API.Path("events"), e, new(struct{}))
+	if errors.Is(err, api.ErrConflict) {
+		return nil
+	}
+	return err
 }

@@ -24,7 +24,7 @@ func (p *Pod) postWithdrawals(ctx context.Context) {
 				continue
 			}
 			message := "removed image " + w.Image + ", so that kubelet pulls it again: " + w.Reason
-			if err := p.post(ctx, notice{"Warning", "ImageWithdrawn", message}); err != nil {
+			if err := p.post(ctx, notice{"Warning", "ImageWithdrawn", message}, w.Time); err != nil {
 				slog.Warn("cannot create an event", "cause", err)
 				sleep(ctx, time.Minute)
 				break

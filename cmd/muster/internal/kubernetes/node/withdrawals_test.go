@@ -44,8 +44,9 @@ func TestWithdrawalBecomesOneEvent(t *testing.T) {
 		t.Errorf("%+v", e)
 	}
 	server.Put(events, `{"reason": "Other"}`)
-	asked := agent.asked.Load()
-	apitest.Eventually(t, "the agent was asked twice more", func() bool { return agent.asked.Load() >= asked+2 })
+	later := &withdrawingAgent{withdrawn: agent.withdrawn}
+	posting.Go(func() { (&Pod{Name: "p2", Node: "n1", API: server.Client, Agent: later}).postWithdrawals(ctx) })
+	apitest.Eventually(t, "the node's next pod has asked twice", func() bool { return later.asked.Load() >= 2 })
 	if err := server.Client.Get(ctx, events, &e); err != nil || e.Reason != "Other" {
 		t.Errorf("the event was repeated: %+v, %v", e, err)
 	}

@@ -4,6 +4,7 @@ package apitest
 import (
 	"encoding/json"
 	"encoding/pem"
+	"fmt"
 	"maps"
 	"net/http"
 	"net/http/httptest"
@@ -40,11 +41,12 @@ type Server struct {
 	objects map[string]object
 	events  []event // event i has resource version i+1
 	reviews map[string]api.TokenStatus
+	created map[string]bool // by path
 }
 
 // Start runs a server until the test ends.
 func Start(t testing.TB) *Server {
-	s := &Server{t: t, objects: map[string]object{}, reviews: map[string]api.TokenStatus{}}
+	s := &Server{t: t, objects: map[string]object{}, reviews: map[string]api.TokenStatus{}, created: map[string]bool{}}
 	s.http = httptest.NewTLSServer(s)
 	t.Cleanup(func() { s.Disconnect(); s.http.Close() })
 	dir := t.TempDir()
@@ -154,6 +156,13 @@ func (s *Server) answer(r *http.Request) (code int, body any) {
 	case r.Method == http.MethodPost: // the last object that was created is stored under its collection's path
 		var created object
 		_ = json.NewDecoder(r.Body).Decode(&created)
+		if metadata, _ := created["metadata"].(object); metadata["name"] != nil {
+			name := fmt.Sprint(at, "/", metadata["name"])
+			if s.created[name] {
+				return http.StatusConflict, nil
+			}
+			s.created[name] = true
+		}
 		s.objects[at] = created
 	case r.URL.Query().Has("resourceVersion"):
 		var items []object
