@@ -75,6 +75,14 @@ func (h *host) collectGarbage() {
 	h.ctr("leases", "rm", "--sync", "collect")
 }
 
+func (h *host) expectNoStart(container string) {
+	h.t.Helper()
+	out, err := h.Ctr(h.t.Context(), "-n", "k8s.io", "snapshots", "--snapshotter", "muster", "mounts", "/mnt", container)
+	if err == nil || !strings.Contains(out, "has to be pulled again") {
+		h.t.Errorf("the start of a container on an unreadable image: %v: %s", err, out)
+	}
+}
+
 // stall keeps a layer from being downloaded, until the registry's faults are cleared.
 func (h *host) stall(layer images.Blob) {
 	h.Origin.Inject(registry.Match{Ref: layer.Digest}, 0, registry.Hang())
@@ -98,9 +106,7 @@ func TestRefusedImageIsWithdrawn(t *testing.T) {
 		h.Origin.Clear()
 		logins["basic"](h)
 	})
-	if out, err := h.Ctr(t.Context(), "-n", "k8s.io", "snapshots", "--snapshotter", "muster", "mounts", "/mnt", "kept"); err == nil {
-		t.Errorf("a container could start on the unreadable image: %s", out)
-	}
+	h.expectNoStart("kept")
 	h.awaitWithdrawn(used, "not authorised")
 	h.awaitWithdrawn(unused, "not authorised")
 	h.awaitMetrics(1, 2)
@@ -157,11 +163,13 @@ func TestDeletedImageIsWithdrawn(t *testing.T) {
 	h.Origin.Inject(registry.Match{Ref: two.Digest}, 0, registry.Answer(404, ""))
 	h.pull(restarting)
 	pod := h.start(restarting)
+	h.ctr("containers", "create", "--snapshotter", "muster", restarting, "late")
 	started.Store(true)
 	h.pull(deleted)
 	h.awaitWithdrawn(deleted, "404")
 	h.awaitWithdrawn(restarting, "404")
 	h.awaitMetrics(1, 2)
+	h.expectNoStart("late")
 	h.Origin.ResetLog()
 	h.Origin.Clear()
 	h.must(benchlab.Wait(t.Context(), bound, func() error { // without a pull

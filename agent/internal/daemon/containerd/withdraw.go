@@ -22,7 +22,7 @@ import (
 const (
 	// resumeInterval separates the attempts to resume a download that has failed.
 	resumeInterval = time.Minute
-	// resumeTimeout is how long a container waits for a download without credentials to resume.
+	// resumeTimeout is how long a container waits for a download to resume.
 	resumeTimeout = 10 * time.Second
 	// listInterval is how often containerd's images are listed for one that stays unreadable.
 	listInterval = 10 * time.Second
@@ -135,23 +135,38 @@ func (s *supervisor) findFault(r pinRecord, state *imageState) *fault {
 	return nil
 }
 
-// checkResumable keeps a container from starting on an incomplete image whose credentials were lost in a reboot. It would
-// run with read errors, and kubelet would never pull again. A registry that is slow or down does not stop it.
+// checkResumable keeps a container from starting on an incomplete image that the registry refuses. It would run with read
+// errors, and kubelet would never pull again. A registry that is slow or down does not stop it.
 func (c images) checkResumable(ctx context.Context, j *swarm.Job) error {
-	for began := time.Now(); time.Since(began) < resumeTimeout; {
-		q, received := j.Request(), j.Progress.State().Bytes
-		if !q.Pulled || q.Secret != nil || received.Origin+received.Peer > 0 || isSettled(j) ||
-			c.firstIncomplete(c.pins.get(q.Image).image.Lowest(q.Layers)) < 0 {
+	q, deadline := j.Request(), time.Now().Add(resumeTimeout)
+	for !isSettled(j) && c.firstIncomplete(c.pins.get(q.Image).image.Lowest(q.Layers)) >= 0 {
+		resuming, refusal := downloadState(c.jobs(q.Image))
+		if refusal == nil && (!resuming || time.Now().After(deadline)) {
 			return nil
+		}
+		if time.Now().After(deadline) {
+			return fmt.Errorf("it is incomplete, and has to be pulled again: %w", refusal)
 		}
 		if err := await.Sleep(ctx, blob.PollInterval); err != nil {
 			return err
 		}
 	}
-	if cause := j.Stalled(); errors.Is(cause, origin.ErrUnauthorized) {
-		return fmt.Errorf("it is incomplete, and has to be pulled again with credentials: %w", cause)
-	}
 	return nil
+}
+
+// downloadState examines the jobs of one image. resuming says that they were restarted, and have received nothing yet.
+func downloadState(jobs []*swarm.Job) (resuming bool, refusal error) {
+	resuming = true
+	for _, j := range jobs {
+		s := j.Progress.State()
+		if cause := j.Stalled(); isRefusal(cause, s.Code) {
+			refusal = cause
+		}
+		if !j.Request().Pulled || s.Bytes.Origin+s.Bytes.Peer > 0 {
+			resuming = false
+		}
+	}
+	return resuming, refusal
 }
 
 // isRefusal reports whether waiting would not help. code is that of a failed job, whose cause may come from a seed.
