@@ -98,7 +98,10 @@ func TestPartialRecordsAreRemoved(t *testing.T) {
 	state := filepath.Join(n.store.Dir(), "state")
 	files := []string{
 		socket + ".jobs/0123456789abcdef.json.new", state + "/jobs/0123456789abcdef.json.new",
-		state + "/history/1-0-0123456789abcdef.json.gz.new", state + "/containerd/images/pin.json.new",
+		state + "/history/1-0-0123456789abcdef.json.gz.new",
+	}
+	if os.Geteuid() == 0 { // only then does it serve containerd
+		files = append(files, state+"/containerd/images/pin.json.new")
 	}
 	for _, file := range files {
 		if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o700), os.WriteFile(file, []byte(`{"id":`), 0o600)); err != nil {

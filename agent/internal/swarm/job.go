@@ -97,6 +97,9 @@ func (j *Job) Stalled() error {
 	return nil
 }
 
+// HasFiles reports whether every file of the image can be read from the cache.
+func (j *Job) HasFiles() bool { return j.Plan() != nil && j.donors.hasFiles() }
+
 // Plan is nil until the image is resolved.
 func (j *Job) Plan() *resolve.Plan { return j.resolution.Plan() }
 

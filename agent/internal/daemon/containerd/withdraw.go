@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"slices"
 	"strings"
 	"sync"
@@ -14,7 +15,6 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/daemon/containerd/client"
 	"github.com/muster-hpc/muster/agent/internal/swarm"
 	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
-	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/snapshotter"
 )
@@ -22,8 +22,6 @@ import (
 const (
 	// resumeInterval separates the attempts to resume a download that has failed.
 	resumeInterval = time.Minute
-	// resumeTimeout is how long a container waits for a download to resume.
-	resumeTimeout = 10 * time.Second
 	// listInterval is how often containerd's images are listed for one that stays unreadable.
 	listInterval = 10 * time.Second
 	// maxWithdrawals is how many the status remembers.
@@ -109,64 +107,51 @@ func (s *supervisor) findFault(r pinRecord, state *imageState) *fault {
 	if layer, err := s.diffIDs.firstWrong(r.pinned()); err != nil {
 		return &fault{image: r.Name, layer: layer, cause: err}
 	}
-	if !r.Mounted { // its pull has not ended, and reports its own failure
-		return nil
-	}
-	for _, j := range s.jobs(r.Name) {
-		cause, finished := j.Stalled(), await.Closed(j.Finished())
-		if cause == nil && !finished || isSettled(j) || j.Context().Err() != nil { // the last: it is being ended or suspended
-			continue
-		}
-		layer := s.firstIncomplete(r.image.Lowest(j.Request().Layers))
-		if layer < 0 {
-			continue
-		}
-		// A 404 is retried too, since a proxy may answer it for a registry that is restarting. A refused password is not.
-		code := j.Progress.State().Code
-		unauthorized := errors.Is(cause, origin.ErrUnauthorized) || code == control.CodeUnauthorized
-		if finished && !unauthorized && time.Since(state.resumed) > resumeInterval {
+	for j, layer := range s.stalledJobs(r) {
+		f := refusalOf(j, layer)
+		if mayRetry(j) && time.Since(state.resumed) > resumeInterval {
 			state.resumed = time.Now()
 			s.retry(j, j.Request().Secret)
 		}
-		if isRefusal(cause, code) {
-			return &fault{image: r.Name, layer: layer, cause: fmt.Errorf("it cannot be completed: %w", cause), refused: j}
+		if f != nil {
+			return f
 		}
 	}
 	return nil
 }
 
-// checkResumable keeps a container from starting on an incomplete image that the registry refuses. It would run with read
-// errors, and kubelet would never pull again. A registry that is slow or down does not stop it.
-func (c images) checkResumable(ctx context.Context, j *swarm.Job) error {
-	q, deadline := j.Request(), time.Now().Add(resumeTimeout)
-	for !isSettled(j) && c.firstIncomplete(c.pins.get(q.Image).image.Lowest(q.Layers)) >= 0 {
-		resuming, refusal := downloadState(c.jobs(q.Image))
-		if refusal == nil && (!resuming || time.Now().After(deadline)) {
-			return nil
+// stalledJobs yields the jobs of an image whose download has stopped, each with its first incomplete layer.
+func (c images) stalledJobs(r pinRecord) iter.Seq2[*swarm.Job, int] {
+	return func(yield func(*swarm.Job, int) bool) {
+		if !r.Mounted { // its pull has not ended, and reports its own failure
+			return
 		}
-		if time.Now().After(deadline) {
-			return fmt.Errorf("it is incomplete, and has to be pulled again: %w", refusal)
-		}
-		if err := await.Sleep(ctx, blob.PollInterval); err != nil {
-			return err
+		for _, j := range c.jobs(r.Name) {
+			running := j.Stalled() == nil && !await.Closed(j.Finished())
+			if running || isSettled(j) || j.Context().Err() != nil { // the last: it is being ended or suspended
+				continue
+			}
+			if layer := c.firstIncomplete(r.image.Lowest(j.Request().Layers)); layer >= 0 && !yield(j, layer) {
+				return
+			}
 		}
 	}
-	return nil
 }
 
-// downloadState examines the jobs of one image. resuming says that they were restarted, and have received nothing yet.
-func downloadState(jobs []*swarm.Job) (resuming bool, refusal error) {
-	resuming = true
-	for _, j := range jobs {
-		s := j.Progress.State()
-		if cause := j.Stalled(); isRefusal(cause, s.Code) {
-			refusal = cause
-		}
-		if !j.Request().Pulled || s.Bytes.Origin+s.Bytes.Peer > 0 {
-			resuming = false
-		}
+// mayRetry is also true after a 404, which a proxy may answer for a registry that is restarting. A refused password is not
+// repeated.
+func mayRetry(j *swarm.Job) bool {
+	unauthorized := errors.Is(j.Stalled(), origin.ErrUnauthorized) || j.Progress.State().Code == control.CodeUnauthorized
+	return await.Closed(j.Finished()) && !unauthorized
+}
+
+// refusalOf returns the fault of a stalled job that the registry has refused, or nil.
+func refusalOf(j *swarm.Job, layer int) *fault {
+	cause := j.Stalled()
+	if !isRefusal(cause, j.Progress.State().Code) {
+		return nil
 	}
-	return resuming, refusal
+	return &fault{image: j.Request().Image, layer: layer, cause: fmt.Errorf("it cannot be completed: %w", cause), refused: j}
 }
 
 // isRefusal reports whether waiting would not help. code is that of a failed job, whose cause may come from a seed.
