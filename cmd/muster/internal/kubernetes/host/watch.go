@@ -25,7 +25,7 @@ func (h *Host) Watch(ctx context.Context, interval time.Duration) {
 		pause := interval
 		if err != nil && ctx.Err() == nil {
 			if err.Error() != last {
-				slog.Warn("muster stays on this node for now", "cause", err)
+				h.warn(err)
 			}
 			last, pause = err.Error(), 5*interval
 		}
@@ -34,6 +34,15 @@ func (h *Host) Watch(ctx context.Context, interval time.Duration) {
 			return
 		case <-time.After(pause):
 		}
+	}
+}
+
+// warn logs an error of Watch, and mentions the removal only if that was requested.
+func (h *Host) warn(err error) {
+	if h.exists(removeFile) {
+		slog.Warn("muster stays on this node for now", "cause", err)
+	} else {
+		slog.Warn("cannot check this node yet", "cause", err)
 	}
 }
 
