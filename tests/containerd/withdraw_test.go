@@ -180,6 +180,7 @@ func TestDeletedImageIsWithdrawn(t *testing.T) {
 	}))
 	h.awaitMetrics(0, 2)
 	pod.expect("cat one", content)
+	h.ctr("snapshots", "--snapshotter", "muster", "mounts", "/mnt", "late")
 }
 
 // TestWrongDiffID pulls images that give their layer the diff ID of another image's.

@@ -62,7 +62,7 @@ func Serve(s *control.Server, o Options) *Service {
 	if err != nil {
 		o.Swarm.Log.Warn("cannot read all pins; some images will need their registry after a reboot", "cause", err)
 	}
-	served := images{o, pins, &diffIDs{cache: o.Swarm.Cache}, new(usageTable)}
+	served := images{o, pins, &diffIDs{cache: o.Swarm.Cache}, new(usageTable), newRefusalTable(o.Store)}
 	o.Mirror.Secrets.Renewed = served.renew // before the mirror listens
 	sn, err := snapshotter.New(o.Swarm.Context(), snapshotter.Options{
 		Dir: filepath.Join(o.Store.Dir(), "state", "containerd"), Images: served,

@@ -25,9 +25,10 @@ import (
 // images mounts images for the snapshotter.
 type images struct {
 	Options
-	pins    *pinTable
-	diffIDs *diffIDs
-	usage   *usageTable
+	pins     *pinTable
+	diffIDs  *diffIDs
+	usage    *usageTable
+	refusals *refusalTable
 }
 
 var (
@@ -154,6 +155,9 @@ func (c images) Mount(ctx context.Context, t snapshotter.Tree) (string, error) {
 	if _, err := c.diffIDs.firstWrong(c.pins.get(t.Image).image.Lowest(t.Layers)); err != nil {
 		return "", fmt.Errorf("%w; delete the containers that use it, and pull the image again", err)
 	}
+	if err := c.refusals.cause(t); err != nil {
+		return "", fmt.Errorf("it has to be pulled again, since %w", err)
+	}
 	defer c.usage.hold(t.Image)()
 	j, err := c.stage(ctx, t, false, false)
 	if err != nil {
@@ -202,6 +206,7 @@ func (c images) renew() {
 			continue
 		}
 		c.retry(j, secret)
+		c.refusals.remove(q.Image)
 	}
 }
 
@@ -272,6 +277,7 @@ func (c images) stage(ctx context.Context, t snapshotter.Tree, lazy, soon bool) 
 func (c images) End(image string) error {
 	err := errors.Join(c.endJobs(image), c.pins.remove(image))
 	c.usage.forget(image)
+	c.refusals.remove(image)
 	return errors.Join(err, c.endJobs(image)) // one that resume has started meanwhile
 }
 

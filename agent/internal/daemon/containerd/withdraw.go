@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"iter"
 	"slices"
 	"strings"
 	"sync"
@@ -15,13 +14,17 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/daemon/containerd/client"
 	"github.com/muster-hpc/muster/agent/internal/swarm"
 	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
+	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/snapshotter"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 const (
 	// resumeInterval separates the attempts to resume a download that has failed.
 	resumeInterval = time.Minute
+	// resumeTimeout is how long a container waits for a download without credentials to resume.
+	resumeTimeout = 10 * time.Second
 	// listInterval is how often containerd's images are listed for one that stays unreadable.
 	listInterval = 10 * time.Second
 	// maxWithdrawals is how many the status remembers.
@@ -51,7 +54,8 @@ type fault struct {
 	image   string
 	layer   int
 	cause   error
-	refused *swarm.Job // whose download has stopped; nil for a wrong diff ID
+	refused *swarm.Job   // whose download has stopped; nil for a wrong diff ID
+	blob    ztoc.BlobRef // of the layer, if it was refused
 }
 
 func (f *fault) affects(t snapshotter.Tree) bool {
@@ -107,51 +111,50 @@ func (s *supervisor) findFault(r pinRecord, state *imageState) *fault {
 	if layer, err := s.diffIDs.firstWrong(r.pinned()); err != nil {
 		return &fault{image: r.Name, layer: layer, cause: err}
 	}
-	for j, layer := range s.stalledJobs(r) {
-		f := refusalOf(j, layer)
-		if mayRetry(j) && time.Since(state.resumed) > resumeInterval {
+	if !r.Mounted { // its pull has not ended, and reports its own failure
+		return nil
+	}
+	for _, j := range s.jobs(r.Name) {
+		cause, finished := j.Stalled(), await.Closed(j.Finished())
+		if cause == nil && !finished || isSettled(j) || j.Context().Err() != nil { // the last: it is being ended or suspended
+			continue
+		}
+		layer := s.firstIncomplete(r.image.Lowest(j.Request().Layers))
+		if layer < 0 {
+			continue
+		}
+		// A 404 is retried too, since a proxy may answer it for a registry that is restarting. A refused password is not.
+		code := j.Progress.State().Code
+		unauthorized := errors.Is(cause, origin.ErrUnauthorized) || code == control.CodeUnauthorized
+		if finished && !unauthorized && time.Since(state.resumed) > resumeInterval {
 			state.resumed = time.Now()
 			s.retry(j, j.Request().Secret)
 		}
-		if f != nil {
-			return f
+		if isRefusal(cause, code) {
+			cause = fmt.Errorf("it cannot be completed: %w", cause)
+			return &fault{image: r.Name, layer: layer, cause: cause, refused: j, blob: r.image.Layers[layer].Ref()}
 		}
 	}
 	return nil
 }
 
-// stalledJobs yields the jobs of an image whose download has stopped, each with its first incomplete layer.
-func (c images) stalledJobs(r pinRecord) iter.Seq2[*swarm.Job, int] {
-	return func(yield func(*swarm.Job, int) bool) {
-		if !r.Mounted { // its pull has not ended, and reports its own failure
-			return
+// checkResumable keeps a container from starting on an incomplete image whose credentials were lost in a reboot. It would
+// run with read errors, and kubelet would never pull again. A registry that is slow or down does not stop it.
+func (c images) checkResumable(ctx context.Context, j *swarm.Job) error {
+	for began := time.Now(); time.Since(began) < resumeTimeout; {
+		q, received := j.Request(), j.Progress.State().Bytes
+		if !q.Pulled || q.Secret != nil || received.Origin+received.Peer > 0 || j.HasFiles() ||
+			c.firstIncomplete(c.pins.get(q.Image).image.Lowest(q.Layers)) < 0 {
+			return nil
 		}
-		for _, j := range c.jobs(r.Name) {
-			running := j.Stalled() == nil && !await.Closed(j.Finished())
-			if running || isSettled(j) || j.Context().Err() != nil { // the last: it is being ended or suspended
-				continue
-			}
-			if layer := c.firstIncomplete(r.image.Lowest(j.Request().Layers)); layer >= 0 && !yield(j, layer) {
-				return
-			}
+		if err := await.Sleep(ctx, blob.PollInterval); err != nil {
+			return err
 		}
 	}
-}
-
-// mayRetry is also true after a 404, which a proxy may answer for a registry that is restarting. A refused password is not
-// repeated.
-func mayRetry(j *swarm.Job) bool {
-	unauthorized := errors.Is(j.Stalled(), origin.ErrUnauthorized) || j.Progress.State().Code == control.CodeUnauthorized
-	return await.Closed(j.Finished()) && !unauthorized
-}
-
-// refusalOf returns the fault of a stalled job that the registry has refused, or nil.
-func refusalOf(j *swarm.Job, layer int) *fault {
-	cause := j.Stalled()
-	if !isRefusal(cause, j.Progress.State().Code) {
-		return nil
+	if cause := j.Stalled(); errors.Is(cause, origin.ErrUnauthorized) {
+		return fmt.Errorf("it is incomplete, and has to be pulled again with credentials: %w", cause)
 	}
-	return &fault{image: j.Request().Image, layer: layer, cause: fmt.Errorf("it cannot be completed: %w", cause), refused: j}
+	return nil
 }
 
 // isRefusal reports whether waiting would not help. code is that of a failed job, whose cause may come from a seed.
@@ -185,6 +188,9 @@ func (s *supervisor) withdraw(ctx context.Context, f *fault, state *imageState, 
 		state.withdrawn = false
 		s.retry(f.refused, f.refused.Request().Secret)
 		return nil
+	}
+	if f.refused != nil {
+		s.refusals.add(*f)
 	}
 	for _, img := range affected {
 		if err := s.containerd.Remove(ctx, img); err != nil {
