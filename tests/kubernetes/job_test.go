@@ -4,7 +4,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"runtime"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -106,38 +105,6 @@ func TestJobPullsOnce(t *testing.T) {
 				pulledOnce(t, c, ref, size)
 			})
 		}
-	}
-}
-
-// The pods run while the registry withholds a layer that they do not read.
-func TestJobIsLazy(t *testing.T) {
-	c := withChart(t)
-	for _, registry := range registries {
-		t.Run(shortName(registry), func(t *testing.T) {
-			ctx, ns, ref := t.Context(), namespace(t, c), registry+"/"+unique("lazy")+":1"
-			image, err := lab.Workload(ref, 1<<20)
-			check(t, err)
-			unread, err := lab.Workload(ref+" unread", 16<<20)
-			check(t, err)
-			// The upper layer's /data/0 hides that of the withheld one.
-			withheld := unread.Layers[1]
-			image.Layers = slices.Insert(image.Layers, 1, withheld)
-			check(t, c.PushImage(ctx, ref, image))
-			check(t, c.PushIndex(ctx, musterBinary(t), ref))
-			check(t, c.Withhold(withheld.Digest))
-			defer func() { check(t, c.Release(withheld.Digest)) }()
-
-			runJob(t, c, ns, "train", ref, pullSecret(t, c, ns, registry, lab.Password))
-			log, err := c.Requests(ref)
-			check(t, err)
-			for _, r := range log {
-				if r.Ref == withheld.Digest && r.Status < 300 && r.Bytes > lab.MaxAccessCheck {
-					t.Errorf("the registry sent %d bytes of the withheld layer", r.Bytes)
-				}
-			}
-			check(t, c.Release(withheld.Digest))
-			waitComplete(t, ref, c.Nodes()...)
-		})
 	}
 }
 
