@@ -75,7 +75,9 @@ func (s *site) mountAndRead(j job, h *lab.Host) {
 	s.userMounts.Delete(mount)
 	_, stderr, code = s.muster(h, j, "umount", mount)
 	s.logf("%s: unmounted on %s", j.name, h.Name)
-	if code != 0 {
+	// A mount whose server cannot restart on a damaged table unmounts itself.
+	ended := s.exposed.harmed(j, mount, began) && strings.Contains(stderr, "no muster mount")
+	if code != 0 && !ended {
 		s.t.Errorf("%s: umount on %s: exit %d: %s", j.name, h.Name, code, stderr)
 	}
 }
