@@ -78,6 +78,7 @@ func (c images) Stage(ctx context.Context, image string, lazy bool) (got snapsho
 	if err != nil {
 		return got, err
 	}
+	c.refusals.remove(image) // the registry has accepted a new pull
 	for _, d := range j.Image().DiffIDs {
 		got.DiffIDs = append(got.DiffIDs, string(d))
 	}

@@ -2,6 +2,7 @@ package containerd
 
 import (
 	"sync"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/snapshotter"
 	"github.com/muster-hpc/muster/agent/store"
@@ -18,7 +19,8 @@ type refusalTable struct {
 
 type refusal struct {
 	fault
-	present int64 // the layer's cached bytes at the time
+	at      time.Time
+	present int64 // the layer's cached bytes at that time
 }
 
 func newRefusalTable(st *store.Store) *refusalTable {
@@ -26,7 +28,7 @@ func newRefusalTable(st *store.Store) *refusalTable {
 }
 
 func (t *refusalTable) add(f fault) {
-	r := refusal{f, t.store.Present(f.blob)}
+	r := refusal{f, time.Now(), t.store.Present(f.blob)}
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.byImage[f.image] = r
@@ -38,7 +40,8 @@ func (t *refusalTable) remove(image string) {
 	delete(t.byImage, image)
 }
 
-// cause returns why a tree cannot be read, or nil. A refusal ends when more of its layer arrives.
+// cause returns why a tree cannot be read, or nil. A refusal ends when more of its layer arrives, or when the supervisor
+// no longer confirms it: the image may have no job left, or all its files without that layer.
 func (t *refusalTable) cause(tree snapshotter.Tree) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -46,7 +49,8 @@ func (t *refusalTable) cause(tree snapshotter.Tree) error {
 	if !ok || !r.affects(tree) {
 		return nil
 	}
-	if present := t.store.Present(r.blob); present > r.present || present == r.blob.Size {
+	present := t.store.Present(r.blob)
+	if present > r.present || present == r.blob.Size || time.Since(r.at) > resumeInterval {
 		delete(t.byImage, tree.Image)
 		return nil
 	}

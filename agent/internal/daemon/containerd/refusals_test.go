@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"errors"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/snapshotter"
 	"github.com/muster-hpc/muster/agent/store"
@@ -38,4 +40,27 @@ func TestRefusalLastsUntilItsLayerArrives(t *testing.T) {
 	expect(snapshotter.Tree{Image: "other"}, nil)
 	cache(layer)
 	expect(snapshotter.Tree{Image: "app"}, nil)
+}
+
+func TestUnconfirmedRefusalExpires(t *testing.T) {
+	st, err := store.Open(t.TempDir(), store.Options{Quota: 16 << 20})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer st.Close()
+	synctest.Test(t, func(t *testing.T) {
+		table, tree := newRefusalTable(st), snapshotter.Tree{Image: "app"}
+		f := fault{image: "app", cause: errors.New("404"), blob: ztoc.BlobRef{Digest: ztoc.DigestOf([]byte("x")), Size: 1}}
+		for range 10 {
+			table.add(f)
+			time.Sleep(listInterval)
+			if table.cause(tree) == nil {
+				t.Fatal("a confirmed refusal has ended")
+			}
+		}
+		time.Sleep(resumeInterval)
+		if err := table.cause(tree); err != nil {
+			t.Errorf("without confirmation: %v", err)
+		}
+	})
 }
