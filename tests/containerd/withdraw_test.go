@@ -183,6 +183,29 @@ func TestDeletedImageIsWithdrawn(t *testing.T) {
 	h.ctr("snapshots", "--snapshotter", "muster", "mounts", "/mnt", "late")
 }
 
+// Another image keeps the lower snapshots of the withdrawn one, so the agent never forgets it.
+func TestWithdrawnImageWithSharedLayerIsPulledAgain(t *testing.T) {
+	t.Parallel()
+	h := newKubeletHost(t, nil)
+	shared, _ := data("shared", 1<<10)
+	top, content := data("top", 5<<20)
+	other, _ := data("other", 1<<10)
+	ref, neighbor := h.pushLayers("app", shared, top), h.pushLayers("neighbor", shared, other)
+	h.pushIndex(ref)
+	var pulled atomic.Bool
+	h.Origin.Inject(registry.Match{Ref: top.Digest, Where: func(*registry.Record) bool { return !pulled.Load() }}, 0, registry.Answer(503, ""))
+	h.Origin.Inject(registry.Match{Ref: top.Digest}, 0, registry.Answer(404, ""))
+	h.pull(ref)
+	h.pull(neighbor)
+	pulled.Store(true)
+	h.awaitWithdrawn(ref, "404")
+	h.collectGarbage()
+	h.awaitMetrics(0, 1)
+	h.Origin.Clear()
+	h.pull(ref)
+	h.start(ref).expect("cat top", content)
+}
+
 // TestWrongDiffID pulls images that give their layer the diff ID of another image's.
 func TestWrongDiffID(t *testing.T) {
 	t.Parallel()
