@@ -78,14 +78,12 @@ func TestChurn(t *testing.T) {
 				}
 				c.cancel(j.id)
 			default:
-				// Start a requeued job only after its revoked credential has expired (120 s). Otherwise Slurm 22.05
-				// can skip the prolog and drain the node (Slurm bug 15656).
 				over = false
 				_, n, _ := strings.Cut(out, "Restarts=")
 				n, _, _ = strings.Cut(n, " ")
 				if start := j.id + " " + n; !again[start] {
 					again[start] = true
-					_, _ = c.Slurm("scontrol", "update", "JobId="+j.id, "StartTime=now+125")
+					_, _ = c.Slurm("scontrol", "update", "JobId="+j.id, startIn(requeueDelay))
 				}
 			}
 			states[state]++

@@ -93,10 +93,7 @@ func testEvents(c *cluster) {
 				if !h.Running() {
 					c.start(h)
 				}
-				// Slurm lets two minutes pass, and needs some time: it drains a node where a job comes back at once.
-				if _, err := c.Slurm("scontrol", "update", "JobId="+id, "StartTime=now+10"); err != nil {
-					c.t.Fatal(err)
-				}
+				c.hurry(id)
 				c.must(c.Await(c.t.Context(), bound, "second start", func() bool { return began() == 2*x.runs }))
 			}
 			f, err := os.OpenFile(mark+".go", os.O_RDWR, 0)

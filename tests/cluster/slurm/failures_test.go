@@ -115,8 +115,22 @@ func (c *cluster) requeued(id string, n int, want ...string) string {
 	return record
 }
 
-// hurry shortens a requeued job's wait. Slurm drains a node to which a job comes back at once.
-func (c *cluster) hurry(id string) { c.admin("scontrol", "update", "JobId="+id, "StartTime=now+10") }
+// requeueDelay is a little longer than a node remembers a requeued job (cred_expire, 120 s). If the job returns sooner,
+// within two seconds of another job's start or end, slurmd 22.05 skips its prolog and drains the node (Slurm bug 15656).
+const requeueDelay = 125 * time.Second
+
+func startIn(d time.Duration) string { return fmt.Sprintf("StartTime=now+%.0f", d.Seconds()) }
+
+// hurry shortens the wait of a requeued job that moves to other nodes, or that has its nodes to itself.
+func (c *cluster) hurry(id string) {
+	c.admin("scontrol", "update", "JobId="+id, startIn(10*time.Second))
+}
+
+// awaitRestart waits until a requeued job may return to nodes that it shares.
+func (c *cluster) awaitRestart(id string) {
+	c.admin("scontrol", "update", "JobId="+id, startIn(requeueDelay))
+	time.Sleep(requeueDelay)
+}
 
 // prints waits until a job's output has a text.
 func (c *cluster) prints(out, text string) {
@@ -216,7 +230,7 @@ func (c *cluster) outages() {
 				c.t.Errorf("the script has started: %s", b)
 			}
 			r.Repair()
-			c.hurry(id)
+			c.awaitRestart(id)
 			c.ranIn(id, out, "outage-"+name, nodes)
 		}
 	}
@@ -240,8 +254,7 @@ func (c *cluster) outages() {
 	c.together(tests)
 }
 
-// longOutage begins after as many restarts for other reasons as hooks.retries allows. It has a node to itself:
-// a busy slurmd 22.05 may skip the prolog of a job that hurry brings back.
+// longOutage begins after as many restarts for other reasons as hooks.retries allows. It has a node to itself, for hurry.
 func (c *cluster) longOutage() {
 	r, ref := c.ownImage("long")
 	r.Inject(registry.Match{}, 0, registry.TooMany(time.Hour)) // the agent gives up at once
