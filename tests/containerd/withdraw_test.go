@@ -206,6 +206,32 @@ func TestWithdrawnImageWithSharedLayerIsPulledAgain(t *testing.T) {
 	h.start(ref).expect("cat top", content)
 }
 
+// The registry loses an image's top layer while its base layer, which is all of another image, is still incomplete.
+func TestBaseOfDeletedImageIsNotWithdrawn(t *testing.T) {
+	t.Parallel()
+	h := newKubeletHost(t, nil)
+	shared, content := data("shared", 5<<20)
+	top, _ := data("top", 5<<20)
+	app, base := h.pushLayers("app", shared, top), h.pushLayers("base", shared)
+	h.pushIndex(app)
+	var pulled, withdrawn atomic.Bool
+	h.Origin.Inject(registry.Match{Ref: shared.Digest, Where: func(*registry.Record) bool { return !withdrawn.Load() }}, 0, registry.Hang())
+	h.Origin.Inject(registry.Match{Ref: top.Digest, Where: func(*registry.Record) bool { return !pulled.Load() }}, 0, registry.Answer(503, ""))
+	h.Origin.Inject(registry.Match{Ref: top.Digest}, 0, registry.Answer(404, ""))
+	h.pull(app)
+	h.pull(base)
+	h.ctr("containers", "create", "--snapshotter", "muster", app, "kept")
+	pulled.Store(true)
+	h.awaitWithdrawn(app, "404")
+	withdrawn.Store(true)
+	h.awaitMetrics(1, 1)
+	h.expectNoStart("kept")
+	if !h.lists(base) {
+		t.Fatal("the base image was withdrawn")
+	}
+	h.start(base).expect("cat shared", content)
+}
+
 // TestWrongDiffID pulls images that give their layer the diff ID of another image's.
 func TestWrongDiffID(t *testing.T) {
 	t.Parallel()

@@ -101,11 +101,26 @@ func (s *supervisor) resumeAfterBoot(ctx context.Context, r pinRecord) {
 	s.resume(q)
 }
 
+func (c images) isIncomplete(l origin.Descriptor) bool { return c.Store.Present(l.Ref()) < l.Size }
+
 func (c images) firstIncomplete(img origin.Image) int {
-	return slices.IndexFunc(img.Layers, func(l origin.Descriptor) bool { return c.Store.Present(l.Ref()) < l.Size })
+	return slices.IndexFunc(img.Layers, c.isIncomplete)
 }
 
-// findFault returns why an image is unreadable, or nil. It resumes a download that an outage, a full disk or a loss of
+// stalledLayer returns the layer at which a download has stopped, or -1 if it is complete. A 404 concerns only its own
+// layer: the registry may still have those below it, which other images share.
+func (c images) stalledLayer(img origin.Image, cause error) int {
+	if e, ok := errors.AsType[*origin.Error](cause); ok && errors.Is(e, origin.ErrNotFound) {
+		for i, l := range img.Layers {
+			if strings.HasSuffix(e.Op, string(l.Digest)) && c.isIncomplete(l) {
+				return i
+			}
+		}
+	}
+	return c.firstIncomplete(img)
+}
+
+// findFault returns an image's lowest fault, or nil. It resumes the downloads that an outage, a full disk or a loss of
 // cached data has left incomplete.
 func (s *supervisor) findFault(r pinRecord, state *imageState) *fault {
 	if layer, err := s.diffIDs.firstWrong(r.pinned()); err != nil {
@@ -114,28 +129,30 @@ func (s *supervisor) findFault(r pinRecord, state *imageState) *fault {
 	if !r.Mounted { // its pull has not ended, and reports its own failure
 		return nil
 	}
+	var lowest *fault
+	mayResume := time.Since(state.resumed) > resumeInterval
 	for _, j := range s.jobs(r.Name) {
 		cause, finished := j.Stalled(), await.Closed(j.Finished())
 		if cause == nil && !finished || isSettled(j) || j.Context().Err() != nil { // the last: it is being ended or suspended
 			continue
 		}
-		layer := s.firstIncomplete(r.image.Lowest(j.Request().Layers))
+		layer := s.stalledLayer(r.image.Lowest(j.Request().Layers), cause)
 		if layer < 0 {
 			continue
 		}
 		// A 404 is retried too, since a proxy may answer it for a registry that is restarting. A refused password is not.
 		code := j.Progress.State().Code
 		unauthorized := errors.Is(cause, origin.ErrUnauthorized) || code == control.CodeUnauthorized
-		if finished && !unauthorized && time.Since(state.resumed) > resumeInterval {
+		if finished && !unauthorized && mayResume {
 			state.resumed = time.Now()
 			s.retry(j, j.Request().Secret)
 		}
-		if isRefusal(cause, code) {
+		if isRefusal(cause, code) && (lowest == nil || layer < lowest.layer) {
 			cause = fmt.Errorf("it cannot be completed: %w", cause)
-			return &fault{image: r.Name, layer: layer, cause: cause, refused: j, blob: r.image.Layers[layer].Ref()}
+			lowest = &fault{image: r.Name, layer: layer, cause: cause, refused: j, blob: r.image.Layers[layer].Ref()}
 		}
 	}
-	return nil
+	return lowest
 }
 
 // checkResumable keeps a container from starting on an incomplete image whose credentials were lost in a reboot. It would
