@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	cri "k8s.io/cri-api/pkg/apis/runtime/v1"
 
@@ -206,8 +207,9 @@ func TestWithdrawnImageWithSharedLayerIsPulledAgain(t *testing.T) {
 	h.start(ref).expect("cat top", content)
 }
 
-// The registry loses an image's top layer while its base layer, which is all of another image, is still incomplete.
-func TestBaseOfDeletedImageIsNotWithdrawn(t *testing.T) {
+// The registry loses an image's top layer while its base layer, which is all of another image, is still incomplete. The
+// base layer is slow, so every retry of the whole image ends before it arrives.
+func TestBaseOfDeletedImageIsPulledAgain(t *testing.T) {
 	t.Parallel()
 	h := newKubeletHost(t, nil)
 	shared, content := data("shared", 5<<20)
@@ -216,6 +218,7 @@ func TestBaseOfDeletedImageIsNotWithdrawn(t *testing.T) {
 	h.pushIndex(app)
 	var pulled, withdrawn atomic.Bool
 	h.Origin.Inject(registry.Match{Ref: shared.Digest, Where: func(*registry.Record) bool { return !withdrawn.Load() }}, 0, registry.Hang())
+	h.Origin.Inject(registry.Match{Ref: shared.Digest}, 0, registry.Delay(5*time.Second))
 	h.Origin.Inject(registry.Match{Ref: top.Digest, Where: func(*registry.Record) bool { return !pulled.Load() }}, 0, registry.Answer(503, ""))
 	h.Origin.Inject(registry.Match{Ref: top.Digest}, 0, registry.Answer(404, ""))
 	h.pull(app)
@@ -223,12 +226,19 @@ func TestBaseOfDeletedImageIsNotWithdrawn(t *testing.T) {
 	h.ctr("containers", "create", "--snapshotter", "muster", app, "kept")
 	pulled.Store(true)
 	h.awaitWithdrawn(app, "404")
+	h.awaitWithdrawn(base, "404")
 	withdrawn.Store(true)
-	h.awaitMetrics(1, 1)
-	h.expectNoStart("kept")
-	if !h.lists(base) {
-		t.Fatal("the base image was withdrawn")
-	}
+	h.pull(base)
+	h.until("the base layer is complete", func() error {
+		jobs := h.status().Jobs
+		if !slices.ContainsFunc(jobs, func(j control.JobStatus) bool {
+			return strings.Contains(j.Image, "/app") && j.State.Ready == control.Complete
+		}) {
+			return fmt.Errorf("%+v", jobs)
+		}
+		return nil
+	})
+	h.pull(base) // it may have been withdrawn again meanwhile
 	h.start(base).expect("cat shared", content)
 }
 

@@ -101,26 +101,11 @@ func (s *supervisor) resumeAfterBoot(ctx context.Context, r pinRecord) {
 	s.resume(q)
 }
 
-func (c images) isIncomplete(l origin.Descriptor) bool { return c.Store.Present(l.Ref()) < l.Size }
-
 func (c images) firstIncomplete(img origin.Image) int {
-	return slices.IndexFunc(img.Layers, c.isIncomplete)
+	return slices.IndexFunc(img.Layers, func(l origin.Descriptor) bool { return c.Store.Present(l.Ref()) < l.Size })
 }
 
-// stalledLayer returns the layer at which a download has stopped, or -1 if it is complete. A 404 concerns only its own
-// layer: the registry may still have those below it, which other images share.
-func (c images) stalledLayer(img origin.Image, cause error) int {
-	if e, ok := errors.AsType[*origin.Error](cause); ok && errors.Is(e, origin.ErrNotFound) {
-		for i, l := range img.Layers {
-			if strings.HasSuffix(e.Op, string(l.Digest)) && c.isIncomplete(l) {
-				return i
-			}
-		}
-	}
-	return c.firstIncomplete(img)
-}
-
-// findFault returns an image's lowest fault, or nil. It resumes the downloads that an outage, a full disk or a loss of
+// findFault returns why an image is unreadable, or nil. It resumes a download that an outage, a full disk or a loss of
 // cached data has left incomplete.
 func (s *supervisor) findFault(r pinRecord, state *imageState) *fault {
 	if layer, err := s.diffIDs.firstWrong(r.pinned()); err != nil {
@@ -129,30 +114,28 @@ func (s *supervisor) findFault(r pinRecord, state *imageState) *fault {
 	if !r.Mounted { // its pull has not ended, and reports its own failure
 		return nil
 	}
-	var lowest *fault
-	mayResume := time.Since(state.resumed) > resumeInterval
 	for _, j := range s.jobs(r.Name) {
 		cause, finished := j.Stalled(), await.Closed(j.Finished())
 		if cause == nil && !finished || isSettled(j) || j.Context().Err() != nil { // the last: it is being ended or suspended
 			continue
 		}
-		layer := s.stalledLayer(r.image.Lowest(j.Request().Layers), cause)
+		layer := s.firstIncomplete(r.image.Lowest(j.Request().Layers))
 		if layer < 0 {
 			continue
 		}
 		// A 404 is retried too, since a proxy may answer it for a registry that is restarting. A refused password is not.
 		code := j.Progress.State().Code
 		unauthorized := errors.Is(cause, origin.ErrUnauthorized) || code == control.CodeUnauthorized
-		if finished && !unauthorized && mayResume {
+		if finished && !unauthorized && time.Since(state.resumed) > resumeInterval {
 			state.resumed = time.Now()
 			s.retry(j, j.Request().Secret)
 		}
-		if isRefusal(cause, code) && (lowest == nil || layer < lowest.layer) {
+		if isRefusal(cause, code) {
 			cause = fmt.Errorf("it cannot be completed: %w", cause)
-			lowest = &fault{image: r.Name, layer: layer, cause: cause, refused: j, blob: r.image.Layers[layer].Ref()}
+			return &fault{image: r.Name, layer: layer, cause: cause, refused: j, blob: r.image.Layers[layer].Ref()}
 		}
 	}
-	return lowest
+	return nil
 }
 
 // checkResumable keeps a container from starting on an incomplete image whose credentials were lost in a reboot. It would
@@ -204,6 +187,7 @@ func (s *supervisor) withdraw(ctx context.Context, f *fault, state *imageState, 
 	if f.refused != nil && state.withdrawn && len(affected) > 0 { // the registry has accepted a new pull
 		state.withdrawn = false
 		s.retry(f.refused, f.refused.Request().Secret)
+		s.resumeOtherTrees(f.refused, affected)
 		return nil
 	}
 	if f.refused != nil {
@@ -217,6 +201,18 @@ func (s *supervisor) withdraw(ctx context.Context, f *fault, state *imageState, 
 		s.record(img, f.cause)
 	}
 	return nil
+}
+
+// resumeOtherTrees starts a job for each pulled image that has other layers than the refused job. That job stops at its
+// first error, which may be in a layer that they do not need.
+func (s *supervisor) resumeOtherTrees(refused *swarm.Job, pulled []client.Image) {
+	for _, img := range pulled {
+		if tree := img.Lazy[0]; tree.Layers != refused.Request().Layers {
+			q := s.request(tree)
+			q.Ready = control.Complete
+			s.resume(q)
+		}
+	}
 }
 
 // unmountWrong gives running containers errors in place of another image's files.
