@@ -187,7 +187,9 @@ func (s *supervisor) withdraw(ctx context.Context, f *fault, state *imageState, 
 	if f.refused != nil && state.withdrawn && len(affected) > 0 { // the registry has accepted a new pull
 		state.withdrawn = false
 		s.retry(f.refused, f.refused.Request().Secret)
-		s.resumeOtherTrees(f.refused, affected)
+		for _, img := range affected { // the refused job stops at its first error, which may be in a layer that they lack
+			s.resumeTree(img.Lazy[0])
+		}
 		return nil
 	}
 	if f.refused != nil {
@@ -203,16 +205,15 @@ func (s *supervisor) withdraw(ctx context.Context, f *fault, state *imageState, 
 	return nil
 }
 
-// resumeOtherTrees starts a job for each pulled image that has other layers than the refused job. That job stops at its
-// first error, which may be in a layer that they do not need.
-func (s *supervisor) resumeOtherTrees(refused *swarm.Job, pulled []client.Image) {
-	for _, img := range pulled {
-		if tree := img.Lazy[0]; tree.Layers != refused.Request().Layers {
-			q := s.request(tree)
-			q.Ready = control.Complete
-			s.resume(q)
+// resumeTree retries the job of a tree, or starts one.
+func (s *supervisor) resumeTree(tree snapshotter.Tree) {
+	for _, j := range s.jobs(tree.Image) {
+		if q := j.Request(); q.Layers == tree.Layers {
+			s.retry(j, q.Secret)
+			return
 		}
 	}
+	s.resume(s.request(tree))
 }
 
 // unmountWrong gives running containers errors in place of another image's files.
