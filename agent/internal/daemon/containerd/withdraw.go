@@ -17,7 +17,6 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/snapshotter"
-	"github.com/muster-hpc/muster/ztoc"
 )
 
 const (
@@ -54,8 +53,8 @@ type fault struct {
 	image   string
 	layer   int
 	cause   error
-	refused *swarm.Job   // whose download has stopped; nil for a wrong diff ID
-	blob    ztoc.BlobRef // of the layer, if it was refused
+	refused *swarm.Job          // whose download has stopped; nil for a wrong diff ID
+	layers  []origin.Descriptor // of that job
 }
 
 func (f *fault) affects(t snapshotter.Tree) bool {
@@ -119,7 +118,8 @@ func (s *supervisor) findFault(r pinRecord, state *imageState) *fault {
 		if cause == nil && !finished || isSettled(j) || j.Context().Err() != nil { // the last: it is being ended or suspended
 			continue
 		}
-		layer := s.firstIncomplete(r.image.Lowest(j.Request().Layers))
+		img := r.image.Lowest(j.Request().Layers)
+		layer := s.firstIncomplete(img)
 		if layer < 0 {
 			continue
 		}
@@ -132,7 +132,7 @@ func (s *supervisor) findFault(r pinRecord, state *imageState) *fault {
 		}
 		if isRefusal(cause, code) {
 			cause = fmt.Errorf("it cannot be completed: %w", cause)
-			return &fault{image: r.Name, layer: layer, cause: cause, refused: j, blob: r.image.Layers[layer].Ref()}
+			return &fault{image: r.Name, layer: layer, cause: cause, refused: j, layers: img.Layers}
 		}
 	}
 	return nil
