@@ -157,7 +157,7 @@ func (c images) Mount(ctx context.Context, t snapshotter.Tree) (string, error) {
 		return "", fmt.Errorf("%w; delete the containers that use it, and pull the image again", err)
 	}
 	if err := c.refusals.cause(t); err != nil {
-		return "", fmt.Errorf("it has to be pulled again, since %w; to pull it from another repository, first delete its containers", err)
+		return "", fmt.Errorf("it has to be pulled again, since %w; to use another repository, first delete the containers and images that share its layers", err)
 	}
 	defer c.usage.hold(t.Image)()
 	j, err := c.stage(ctx, t, false, false)
