@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"syscall"
 	"testing"
 
 	"github.com/muster-hpc/muster/agent"
@@ -121,6 +122,11 @@ func (silentLocation) Get(ctx context.Context, _ string, _ int64) ([]byte, error
 	return nil, context.Cause(ctx)
 }
 
+// A fullLocation refuses new entries.
+type fullLocation struct{ origin.IndexLocation }
+
+func (fullLocation) Put(context.Context, string, []byte) error { return syscall.ENOSPC }
+
 func TestJobStartsWithoutItsLocation(t *testing.T) {
 	t.Parallel()
 	w := newRebuilt(t)
@@ -130,6 +136,7 @@ func TestJobStartsWithoutItsLocation(t *testing.T) {
 	down.Inject(registry.Match{}, 0, registry.Reset())
 	for name, l := range map[string]origin.IndexLocation{
 		"gone": w.location(t.TempDir() + "/unmounted/indexes"), "down": w.location(down.Addr + "/indexes"), "silent": silentLocation{},
+		"full": fullLocation{w.location(t.TempDir())},
 	} {
 		nodes := w.emptyCluster(name, 1, l)
 		w.cache(nodes, control.StageRequest{})

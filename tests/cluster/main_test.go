@@ -68,7 +68,13 @@ type cluster struct {
 // newCluster makes n hosts behind links of so many Mbit/s, whose agents do not run yet.
 func newCluster(t testing.TB, n, rate int) *cluster {
 	t.Helper()
-	l, err := lab.New(t.Context(), lab.Options{Hosts: n, Rate: rate, Binary: binary, Dir: t.TempDir()})
+	return newClusterWith(t, lab.Options{Hosts: n, Rate: rate})
+}
+
+func newClusterWith(t testing.TB, o lab.Options) *cluster {
+	t.Helper()
+	o.Binary, o.Dir = binary, t.TempDir()
+	l, err := lab.New(t.Context(), o)
 	if err != nil {
 		t.Fatal(err)
 	}
