@@ -46,3 +46,15 @@ func TestSharedDirsOfTheWrapper(t *testing.T) {
 		singularity -q exec --contain $IMAGE sh -c "$look; exit 7" - $S/model; echo $?`,
 		"m served", "c served", "m served", "d original", "m served", "7")
 }
+
+func TestWrapperAddsNoBindMountThatHarms(t *testing.T) {
+	newApptainerUser(t).expectShared(`
+		eval "$($MUSTER activate)"; export APPTAINER_CACHEDIR=/proc/none APPTAINER_TMPDIR=/proc/none
+		mkdir -p home/model; echo mine >home/model/f; H=$PWD/home; cd /; export APPTAINER_NO_MOUNT=tmp # which would hide a home below it
+		singularity -q exec --home $H:$S $IMAGE cat $S/model/f
+		APPTAINER_HOME=$H:$S singularity -q exec $IMAGE cat $S/model/f
+		singularity -q exec --no-home --home $H:$S $IMAGE cat $S/model/f
+		singularity -q exec --contain --scratch $S/model $IMAGE sh -c "echo scratch >$S/model/f; cat $S/model/f"
+		mkdir $S/$'\xff'; MUSTER_SHARED_DIRS=$S/$'\xff' singularity -q exec --contain $IMAGE echo started 2>/dev/null`,
+		"mine", "mine", "m", "scratch", "started")
+}

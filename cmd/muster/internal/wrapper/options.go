@@ -27,8 +27,8 @@ func (o options) keys(flag string) []string {
 	common := map[string]string{
 		"boot": "BOOT", "config": "CONFIG_FILE", "dir": "PULLDIR PULLFOLDER", "disable-cache": "DISABLE_CACHE",
 		"docker-login": "DOCKER_LOGIN", "docker-password": "DOCKER_PASSWORD", "docker-username": "DOCKER_USERNAME",
-		"fakeroot": "FAKEROOT", "fix-perms": "FIXPERMS", "force": "FORCE", "json": "JSON", "name": "PULL_NAME",
-		"no-https": "NOHTTPS NO_HTTPS", "passphrase": "ENCRYPTION_PASSPHRASE", "pem-path": "ENCRYPTION_PEM_PATH",
+		"fakeroot": "FAKEROOT", "fix-perms": "FIXPERMS", "force": "FORCE", "home": "HOME", "json": "JSON", "name": "PULL_NAME",
+		"no-home": "NO_HOME", "no-https": "NOHTTPS NO_HTTPS", "passphrase": "ENCRYPTION_PASSPHRASE", "pem-path": "ENCRYPTION_PEM_PATH",
 		"sandbox": "SANDBOX", "section": "SECTION", "tmpdir": "TMPDIR", "update": "UPDATE",
 		"userns": "USERNS UNSHARE_USERNS", "writable": "WRITABLE",
 	}

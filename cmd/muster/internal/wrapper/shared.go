@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
@@ -36,7 +37,9 @@ func (c *call) withSharedDirs(ctx context.Context, args []string) []string {
 	}
 	var flags []string
 	for _, b := range shared.Binds(c.bindTargets()) {
-		flags = append(flags, bindFlag(b))
+		if utf8.ValidString(b.Source + b.Target) { // the real program fails on other names
+			flags = append(flags, bindFlag(b))
+		}
 	}
 	// They come first, so that they hide none of the user's.
 	words := strings.Fields(c.Verb)
@@ -66,9 +69,13 @@ func bindFlag(b runtime.Bind) string {
 // bindTargets returns where the user's options and variables mount something. The real program reports invalid ones.
 func (o options) bindTargets() (targets []string) {
 	binds, mounts := []string{o.site.Getenv("BIND"), o.site.Getenv("BINDPATH")}, []string{o.site.Getenv("MOUNT")}
+	binds = append(binds, o.site.Getenv("SCRATCH"), o.site.Getenv("SCRATCHDIR"))
+	if home := o.value("home"); strings.Contains(home, ":") && !o.isSet("no-home") {
+		binds = append(binds, home)
+	}
 	for _, f := range o.Flags {
 		switch f.Name {
-		case "bind":
+		case "bind", "scratch":
 			binds = append(binds, f.Value)
 		case "mount":
 			mounts = append(mounts, f.Value)
