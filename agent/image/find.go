@@ -179,7 +179,11 @@ func (f *finder) findPublished(ctx context.Context, pullSmall func(*foundIndex) 
 			profile.Go(func() { panics.Log(func() { f.profile = f.fetchProfile(ctx, ix) }) })
 		}
 		if !coversAllButSmall(found, f.img.Resolved.Layers) {
-			found = extend(found, located.index())
+			indexes, err := located.index()
+			if err != nil {
+				why += fmt.Sprintf(", and index.location cannot be read: %v", err)
+			}
+			found = extend(found, indexes)
 		}
 		return found, why
 	})

@@ -269,6 +269,19 @@ func TestIndexOfSmallLayers(t *testing.T) {
 	checkDiffIDs(t, lazy)
 }
 
+type brokenLocation struct{ origin.IndexLocation }
+
+func (brokenLocation) Get(context.Context, string, int64) ([]byte, error) {
+	return nil, errors.New("stale file handle")
+}
+
+func TestRequireLazyNamesTheLocationsError(t *testing.T) {
+	_, err := newWorld(t, "gzip").try(newStore(t), func(o *Options) { o.RequireLazy, o.IndexLocation = true, brokenLocation{} })
+	if !errors.Is(err, ErrNotLazy) || !strings.Contains(err.Error(), "index.location cannot be read: stale file handle") {
+		t.Error(err)
+	}
+}
+
 func TestRequireLazy(t *testing.T) {
 	w := newWorld(t, "gzip")
 	_, err := w.try(newStore(t), func(o *Options) { o.RequireLazy = true })

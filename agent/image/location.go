@@ -16,7 +16,7 @@ import (
 
 // A locationLookup is a search in Options.IndexLocation. Its functions wait for the result, and return nil if there is none.
 type locationLookup struct {
-	index   func() published.Indexes
+	index   func() (published.Indexes, error) // a missing entry is no error
 	profile func() []byte
 }
 
@@ -24,9 +24,9 @@ type locationLookup struct {
 func (f *finder) lookUpLocation(ctx context.Context) locationLookup {
 	o, img := f.o, f.img.Resolved
 	if o.IndexLocation == nil || o.NoIndex || o.Repo == nil || img.Ref.IsFile() || f.fetchedWhole() == "" {
-		return locationLookup{func() published.Indexes { return nil }, func() []byte { return nil }}
+		return locationLookup{func() (published.Indexes, error) { return nil, nil }, func() []byte { return nil }}
 	}
-	ask := func(what string, required bool, get func(context.Context) error) {
+	ask := func(what string, required bool, get func(context.Context) error) error {
 		asking := ctx
 		if !required {
 			var cancel context.CancelFunc
@@ -34,20 +34,22 @@ func (f *finder) lookUpLocation(ctx context.Context) locationLookup {
 			defer cancel()
 		}
 		err := panics.Catch(func() error { return get(asking) })
-		if err != nil && !errors.Is(err, origin.ErrNotFound) && ctx.Err() == nil {
-			o.Log.Info("cannot read "+what+" from index.location", "image", img.Ref, "cause", err)
+		if err == nil || errors.Is(err, origin.ErrNotFound) || ctx.Err() != nil {
+			return nil
 		}
+		o.Log.Info("cannot read "+what+" from index.location", "image", img.Ref, "cause", err)
+		return err
 	}
 	l := locationLookup{
-		index: sync.OnceValue(func() (indexes published.Indexes) {
-			ask("layer indexes", o.RequireLazy, func(ctx context.Context) (err error) {
+		index: sync.OnceValues(func() (indexes published.Indexes, err error) {
+			err = ask("layer indexes", o.RequireLazy, func(ctx context.Context) (err error) {
 				indexes, err = published.GetIndexes(ctx, o.IndexLocation, img, min(layerindex.MaxSize, memlimit.Available().Bytes/4))
 				return err
 			})
-			return indexes
+			return indexes, err
 		}),
 		profile: sync.OnceValue(func() (encoded []byte) {
-			ask("a startup profile", false, func(ctx context.Context) error {
+			_ = ask("a startup profile", false, func(ctx context.Context) error {
 				p, err := published.GetProfile(ctx, o.IndexLocation, img)
 				if err == nil {
 					encoded = p.Encode()
