@@ -6,6 +6,7 @@ import (
 	"math"
 	"slices"
 
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/estimate"
 	"github.com/muster-hpc/muster/report"
 )
 
@@ -42,5 +43,8 @@ func (q Query) applyInstanceTypes(r *report.Report, types map[string]string) {
 	default:
 		money.PerHour = math.Round(money.PerHour/float64(r.Ready)*1e6) / 1e6
 		r.Money, r.Notes = &money, append(r.Notes, "priced by the nodes' instance type labels: "+some(names))
+		for _, name := range names {
+			r.Notes = append(r.Notes, estimate.Pricing{}.Note(q.Catalogue.Find(name)))
+		}
 	}
 }

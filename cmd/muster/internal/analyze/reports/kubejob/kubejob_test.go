@@ -129,6 +129,7 @@ func TestReport(t *testing.T) {
 		dollarsHour float64 // of all ready nodes
 	}{
 		{"init container", "cold", nil, cold, "labels: p5.48xlarge", 3 * p5},
+		{"the price's date", "cold", nil, cold, "2024", 3 * p5},
 		{"later pods", "waves", nil, waves, "the first 2 of 4 pods", 2 * p5},
 		{"restarts", "restarts", nil, "2 of 2 in 15 s, 1.00 images: 1.00 origin, 1.00 peers, 0.00 cached", "node1, node3: containers have restarted", 2 * p5},
 		{"pull fails", "missing", nil, "0 of 1 in 0 s, " + noBytes, "pod missing-0-dpwzw has not started: ErrImagePull", 0},
