@@ -112,7 +112,7 @@ func (p Parameters) setPlain(m *Model, registry string) {
 	set := p.set
 	source := "fitted on " + m.Source
 	if m.Rate.Mid > 0 {
-		set(ParamRate, "B/s", m.Rate, Fitted, "download and unpack per host; replaces the model if given: "+source)
+		set(ParamRate, "B/s", m.Rate, Fitted, "download and unpack per node; replaces the model if given: "+source)
 	} else {
 		set(ParamRate, "B/s", Range{22e6, 31.5e6, 46e6}, Assumed, "the study's; the model given has no real pull above 200 MB")
 	}
@@ -147,9 +147,9 @@ func (p Parameters) setPlain(m *Model, registry string) {
 		set(ParamRamp, "s/host", Range{0.02, 0.04, 0.08}, Assumed, "the study's")
 	}
 	if m.Spread.SlowShare > 0 {
-		set(ParamSlow, "×", m.Spread.SlowRatio, Fitted, fmt.Sprintf("slow hosts against the median, %.1f %% of hosts: %s", 100*m.Spread.SlowShare, source))
+		set(ParamSlow, "×", m.Spread.SlowRatio, Fitted, fmt.Sprintf("slow nodes against the median, %.1f %% of nodes: %s", 100*m.Spread.SlowShare, source))
 	} else {
-		set(ParamSlow, "×", Range{1, 1, 1.18}, Assumed, "no slow host in the model's data")
+		set(ParamSlow, "×", Range{1, 1, 1.18}, Assumed, "no slow node in the model's data")
 	}
 	mount := Range{0.5, 1.2, 4}
 	origin, note := Assumed, "to mount an image with an index: measured on one machine"
@@ -170,29 +170,29 @@ func (p Parameters) setPlain(m *Model, registry string) {
 func physicalDefaults() Parameters {
 	p := Parameters{}
 	set := p.set
-	set(ParamLink, "B/s", Range{0.6e9, 1.25e9, 3e9}, Assumed, "network rate of each host: 10 Gbit/s; give --link")
+	set(ParamLink, "B/s", Range{0.6e9, 1.25e9, 3e9}, Assumed, "network rate of each node: 10 Gbit/s; give --link")
 	set(ParamOrigin, "B/s", Range{1.7e9, 6e9, 24e9}, Assumed, "total rate of the registry: the highest that the study saw; give --origin-rate")
-	set(ParamSharedFS, "B/s", Range{1e9, 5e9, 20e9}, Assumed, "reads of all hosts together from a shared file system; give --shared-fs")
-	set(ParamMetadata, "files/s", around(10e3, 4), Assumed, "files that all hosts together can open on the shared file system; matters for directories")
+	set(ParamSharedFS, "B/s", Range{1e9, 5e9, 20e9}, Assumed, "reads of all nodes together from a shared file system; give --shared-fs")
+	set(ParamMetadata, "files/s", around(10e3, 4), Assumed, "files that all nodes together can open on the shared file system; matters for directories")
 	set(ParamEgress, "$/GB", exactly(0), Assumed, "price of registry egress: none within a region; give --egress-price")
 	set(ParamNAT, "$/GiB", exactly(0), Assumed, "price of NAT gateway traffic: no gateway; give --nat-price (Cloud NAT: 0.045)")
-	set(ParamTouched, "share", Range{0.02, 0.13, 0.3}, Assumed, "start-up set, the part of an image read before the first output: 0.13 for 'import torch', measured on one machine")
+	set(ParamTouched, "share", Range{0.02, 0.13, 0.3}, Assumed, "startup working set, the part of an image read before the first output: 0.13 for 'import torch', measured on one machine")
 	set(ParamLazyRate, "B/s", Range{5e6, 9.7e6, 30e6}, Assumed, "compressed bytes that a program faults in one after another: SOCI and stargz, 'import torch', one machine")
 	set(ParamInflate, "B/s", around(indexRate, 1.7), Assumed, "compressed bytes decompressed, hashed and indexed per core as they stream; --measure measures it here")
 	set(ParamPullFactor, "×", around(1, 1.5), Assumed, "scales predicted plain pulls")
 	set(ParamLatency, "s", Range{0.01, 0.05, 0.2}, Assumed, "latency of one registry request")
 	set(ParamResponse, "B/s", Range{30e6, 60e6, 120e6}, Assumed, "rate of one registry response")
 	set(ParamMirror, "B/s", around(12.5e9, 4), Assumed, "total rate of a near registry or mirror: 100 Gbit/s")
-	set(ParamCores, "cores", Range{4, 16, 64}, Assumed, "cores of a host that are free for the start; a fraction if hosts share a machine")
-	set(ParamDisk, "B/s", Range{0.25e9, 1e9, 3e9}, Assumed, "rate of a host's local disk")
+	set(ParamCores, "cores", Range{4, 16, 64}, Assumed, "cores of a node that are free for the start; a fraction if nodes share a machine")
+	set(ParamDisk, "B/s", Range{0.25e9, 1e9, 3e9}, Assumed, "rate of a node's local disk")
 	set(ParamTransferCPU, "s/GB", around(transferCPU, 1.5), Assumed, "CPU time to receive, verify, store and forward: from muster's benchmarks")
 	set(ParamReadCPU, "s/GB", around(readCPU, 1.5), Assumed, "CPU time to read compressed bytes through a mount: from muster's benchmarks")
-	set(ParamProfiled, "share", exactly(0), Assumed, "part of the start-up set that a published profile lists; 1 if the index has a profile")
+	set(ParamProfiled, "share", exactly(0), Assumed, "part of the startup working set that a published profile lists; 1 if the index has a profile")
 	set(ParamZstdSize, "×", Range{0.8, 0.9, 1}, Assumed, "size of zstd layers against gzip")
 	set(ParamZstdFactor, "×", Range{0.55, 0.7, 0.9}, Assumed, "time to unpack zstd layers relative to gzip, where decompression is 40 % of it")
 	set(ParamSquashSize, "×", Range{0.9, 1.05, 1.3}, Assumed, "size of a squashfs or SIF file against gzip layers")
 	set(ParamWarm, "s", around(mountCPU, 3), Assumed, "time to mount a cached image")
-	set(ParamHop, "s", Range{0.005, 0.02, 0.1}, Assumed, "one piece from host to host in muster's swarm")
+	set(ParamHop, "s", Range{0.005, 0.02, 0.1}, Assumed, "one piece from node to node in muster's swarm")
 	return p
 }
 

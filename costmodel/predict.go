@@ -142,7 +142,7 @@ func (p *predictor) seconds(image piece, nodes int) float64 {
 // extrapolation says where images lie beyond the data.
 func (p *predictor) extrapolation(what string, images []piece) (notes []string) {
 	if slices.ContainsFunc(images, func(i piece) bool { return i.hosts > p.nodes }) {
-		notes = append(notes, fmt.Sprintf("Extrapolated: the data on %s ends at %d hosts.", what, p.nodes))
+		notes = append(notes, fmt.Sprintf("Extrapolated: the data on %s ends at %d nodes.", what, p.nodes))
 	}
 	if slices.ContainsFunc(images, func(i piece) bool { return i.newBytes > 0 && p.sizes.clamp(i.newBytes) != i.newBytes }) {
 		notes = append(notes, fmt.Sprintf("Extrapolated: the data on %s covers images of %.3g to %.3g GB.",

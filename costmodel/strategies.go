@@ -212,7 +212,7 @@ func (s *Scenario) predict(images []piece) (notes []string) {
 	case staged != nil:
 		notes = append(notes, staged.extrapolation("muster's first pulls", pulled(images))...)
 	case s.Hosts > measuredNodes:
-		notes = append(notes, fmt.Sprintf("muster's rows are computed from costs measured on up to %d hosts.", measuredNodes))
+		notes = append(notes, fmt.Sprintf("muster's rows are computed from costs measured on up to %d nodes.", measuredNodes))
 	}
 	return notes
 }

@@ -53,8 +53,8 @@ func delays(r *Report, builtIndex bool) (all []Delay) {
 	switch downloaded := builtIndex || r.Size > 0 && last.Work.Written > r.Size/2; {
 	case downloaded && !isFile(r.Image):
 		phase("index", last.Phases["indexed"], "the image has no usable layer index, so its layers had to be downloaded before it could be mounted"+
-			fromOrigin(r), fmt.Sprintf("run 'muster index push %s' once, so that jobs start before the download ends; without push access, %s",
-			r.Image, prestage))
+			fromOrigin(r), fmt.Sprintf("run 'muster index push %s' once, so that jobs start before the download ends; without push access, "+
+			"have index.location set, which keeps the index for later jobs, or %s", r.Image, prestage))
 	default:
 		phase("index", last.Phases["indexed"], "the image's file lists had to be fetched", prestage)
 	}

@@ -159,14 +159,14 @@ func why(h Host, mid worked, more float64) (Cause, string) {
 		list = append(list, found{CauseParent, s, fmt.Sprintf("waited %.1f s for peers before failing over, most for %s: %s", w.late, l.Host, l.Why)})
 	}
 	if s := w.write - mid.write; s > 0 && w.writes < lower*mid.writes {
-		list = append(list, found{CauseDisk, s, fmt.Sprintf("its disk took %s, the median host's %s; its CPUs waited %.0f %% of the time for disks", mbs(w.writes), mbs(mid.writes), 100*h.Work.IOWait)})
+		list = append(list, found{CauseDisk, s, fmt.Sprintf("its disk took %s, the median node's %s; its CPUs waited %.0f %% of the time for disks", mbs(w.writes), mbs(mid.writes), 100*h.Work.IOWait)})
 	}
 	if s := w.origin - mid.origin; s > 0 && h.Bytes.Origin > 0 && (mid.origins == 0 || w.origins <= lower*mid.origins || mid.origin == 0) {
 		list = append(list, found{CauseOrigin, s, fmt.Sprintf("waited %.1f s for %.1f MB from the registry (%s)", w.origin, float64(h.Bytes.Origin)/1e6, mbs(w.origins))})
 	}
 	cpu := w.busy >= busyHost && w.busy >= busyMore*mid.busy
 	if w.pace > 0 && w.pace < lower*mid.pace && !cpu {
-		list = append(list, found{CauseLink, float64(h.Work.Paced) * (1/w.pace - 1/mid.pace), fmt.Sprintf("pieces came at %s from all parents, at the median host at %s", mbs(w.pace), mbs(mid.pace))})
+		list = append(list, found{CauseLink, float64(h.Work.Paced) * (1/w.pace - 1/mid.pace), fmt.Sprintf("pieces came at %s from all parents, at the median node at %s", mbs(w.pace), mbs(mid.pace))})
 	}
 	if len(list) > 0 {
 		best := slices.MaxFunc(list, func(a, b found) int { return cmp.Compare(min(a.share, more), min(b.share, more)) })
@@ -175,7 +175,7 @@ func why(h Host, mid worked, more float64) (Cause, string) {
 		}
 	}
 	if cpu {
-		return CauseCPU, fmt.Sprintf("its CPUs were busy %.0f %% of the time, the median host's %.0f %%", 100*w.busy, 100*mid.busy)
+		return CauseCPU, fmt.Sprintf("its CPUs were busy %.0f %% of the time, the median node's %.0f %%", 100*w.busy, 100*mid.busy)
 	}
 	return CauseUnknown, "nothing that was measured stands out"
 }

@@ -115,7 +115,7 @@ func TestEstimateImages(t *testing.T) {
 	if got, layer := p.Bytes(registry.Match{}), int64(e.Images[0].Bytes); got > 64<<10 || got >= layer {
 		t.Errorf("%d bytes were fetched for an estimate of an image of %d", got, layer)
 	}
-	checkPage(t, page, "every host pulls from the registry", "muster, first pull", "<svg")
+	checkPage(t, page, "every node pulls from the registry", "muster, first pull", "<svg")
 
 	heat, svg := filepath.Join(t.TempDir(), "heat.html"), filepath.Join(t.TempDir(), "heat.svg")
 	out = c.ok("similarity", "--json", "--html", heat, "--svg", svg, "--jobs", "1,2,1", ref, c.image, "a=1MB")

@@ -61,7 +61,7 @@ func TestInputsFlags(t *testing.T) {
 		}
 	}
 	const large = "--hosts 4096 --instance p5.48xlarge 10x1GB --registry"
-	if a, b := estimated(t, large, "ghcr.io"), estimated(t, large, "ghcr"); !reflect.DeepEqual(a, b) || !strings.Contains(a.Notes[0], "ends at 256 hosts") {
+	if a, b := estimated(t, large, "ghcr.io"), estimated(t, large, "ghcr"); !reflect.DeepEqual(a, b) || !strings.Contains(a.Notes[0], "ends at 256 nodes") {
 		t.Errorf("ghcr.io: %v, ghcr: %v, notes %q", a.Summary, b.Summary, a.Notes)
 	}
 	oneLineError(t, "13%", strings.Fields("estimate --hosts 64 --price 98 --touched 13 10x1GB")...)

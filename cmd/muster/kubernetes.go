@@ -30,7 +30,7 @@ func (a *app) kubernetesCommand() *cobra.Command {
 	c := &cobra.Command{
 		Use:   "kubernetes",
 		Short: "the programs that muster's Helm chart runs",
-		Long:  `The chart in configs/kubernetes runs these commands. docs/kubernetes.md explains how to install it.`,
+		Long:  `The pods of muster's Helm chart run these commands. You do not need to run them yourself.`,
 	}
 	c.AddCommand(a.kubernetesIssuer(), a.kubernetesNode(), a.kubernetesWatch())
 	for _, sub := range c.Commands() {

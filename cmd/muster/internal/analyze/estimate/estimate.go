@@ -214,8 +214,8 @@ func (r *Request) Estimate(ctx context.Context, images []costmodel.Image, plan c
 	result.Notes = append(result.Notes, r.notes...)
 	result.onlyDirectories = s.OnlyDirectories()
 	if slices.ContainsFunc(images, func(i costmodel.Image) bool { return i.Directory != nil }) {
-		result.Notes = append(result.Notes, "Without muster, every host reads a directory from the shared file system: all of a model, and "+
-			"the touched share of software. The result depends on the rates of that file system and of the hosts' disks.")
+		result.Notes = append(result.Notes, "Without muster, every node reads a directory from the shared file system: all of a model, and "+
+			"the touched share of software. The result depends on the rates of that file system and of the nodes' disks.")
 	}
 	if s.Parameters[costmodel.ParamRate].Origin != costmodel.Given && !result.onlyDirectories {
 		result.Accuracy = r.model.Plain().Accuracy
@@ -239,7 +239,7 @@ func (r *Result) summarize() {
 		r.Summary = append(r.Summary, s)
 	}
 	if ramp := r.Outcome("prestaged").Slowest; ramp.Low < ramp.High && ramp.Mid > r.Summary[1].Seconds/3 {
-		r.Notes = append(r.Notes, fmt.Sprintf("Each wait includes %s until the last host is dispatched, as in the model's data; "+
+		r.Notes = append(r.Notes, fmt.Sprintf("Each wait includes %s until the last node is dispatched, as in the model's data; "+
 			"--ramp 0 leaves that out.", units.Seconds(ramp.Mid)))
 	}
 }

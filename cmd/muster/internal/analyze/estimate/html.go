@@ -54,26 +54,26 @@ const pageBody = `<h1>{{.Headline}}</h1>
 <table>{{range $i, $row := .SummaryTable}}<tr>{{range $row}}{{if $i}}<td>{{.}}</td>{{else}}<th>{{.}}</th>{{end}}{{end}}</tr>
 {{end}}</table>
 <ul class="note">{{range .Caveats}}<li>{{.}}</li>{{end}}</ul>
-<p class="note">{{.Hosts}} host{{if ne .Hosts 1}}s{{end}}, {{.Pulls}}; hosts keep the layers they have. Fitted parameters: {{.Model}}.</p>
+<p class="note">{{.Hosts}} node{{if ne .Hosts 1}}s{{end}}, {{.Pulls}}; nodes keep the layers they have. Fitted parameters: {{.Model}}.</p>
 <h2>Time to start</h2>
-<p class="note">Solid bars: median host. Faint bars and labels: slowest host. Lines: its interval over the ranges of the parameters.</p>
+<p class="note">Solid bars: median node. Faint bars and labels: slowest node. Lines: its interval over the ranges of the parameters.</p>
 {{times .Ranked}}
-<h2>Cost of the hosts while they wait</h2>
-<p class="note">A job starts when its last host does, so all hosts wait for the slowest.</p>
+<h2>Cost of the nodes while they wait</h2>
+<p class="note">A job starts when its last node does, so all nodes wait for the slowest.</p>
 {{costs .Ranked}}
 <h2>Bytes that leave the registry</h2>
 {{egress .Ranked}}
 <h2>The numbers</h2>
-<div class="wide"><table><tr><th>strategy</th><th>median host</th><th>slowest host</th><th>interval</th><th>main cause</th><th>node-hours</th><th>cost</th><th>interval</th><th>from the registry</th><th>its cost</th></tr>
+<div class="wide"><table><tr><th>strategy</th><th>median node</th><th>slowest node</th><th>interval</th><th>main cause</th><th>node-hours</th><th>cost</th><th>interval</th><th>from the registry</th><th>its cost</th></tr>
 {{range .Ranked}}<tr><td>{{.Label}}{{with .Preparation}}<br><span class="note">before: {{.}}</span>{{end}}</td><td class="n">{{took .Median.Mid}}</td><td class="n">{{took .Slowest.Mid}}</td><td class="n">{{took .Slowest.Low}} to {{took .Slowest.High}}</td><td>{{.Slowest.Main}}</td><td class="n">{{figure .NodeHours.Mid}}</td><td class="n">{{dollars .Cost.Mid}}</td><td class="n">{{dollars .Cost.Low}} to {{dollars .Cost.High}}</td><td class="n">{{bytes (totalEgress .)}}</td><td class="n">{{dollars .EgressCost.Mid}}</td></tr>
 {{end}}</table></div>
 {{with .Sharing}}{{if gt .Images 1}}<h2>Sharing of layers</h2>
-<p>{{bytes .Shared}} per host, {{bytes .Unshared}} if nothing were shared, {{bytes .Best}} at best. Sharing saves {{seconds .SavedGiven.Low}} to {{seconds .SavedGiven.High}} s and {{cents .SavedCost.Low}} to {{cents .SavedCost.High}} at the rate given
-(all hosts: {{cents .HourlyPrice}} per hour), {{seconds .SavedStudy}} s and {{cents .StudyCost}} at the study's median of {{mega .StudyRate}} MB/s.</p>{{end}}{{end}}
+<p>{{bytes .Shared}} per node, {{bytes .Unshared}} if nothing were shared, {{bytes .Best}} at best. Sharing saves {{seconds .SavedGiven.Low}} to {{seconds .SavedGiven.High}} s and {{cents .SavedCost.Low}} to {{cents .SavedCost.High}} at the rate given
+(all nodes: {{cents .HourlyPrice}} per hour), {{seconds .SavedStudy}} s and {{cents .StudyCost}} at the study's median of {{mega .StudyRate}} MB/s.</p>{{end}}{{end}}
 {{with .Files}}<h2>Sharing of files</h2>
 <p>{{.}}</p>
 {{end}}<h2>Images</h2>
-<div class="wide"><table><tr><th>image</th><th>size</th><th>layers</th><th>new to the hosts</th><th>in layers</th></tr>
+<div class="wide"><table><tr><th>image</th><th>size</th><th>layers</th><th>new to the nodes</th><th>in layers</th></tr>
 {{range .Images}}<tr><td>{{.Image}}</td><td class="n">{{bytes .Bytes}}</td><td class="n">{{.Layers}}</td><td class="n">{{bytes .NewBytes}}</td><td class="n">{{.NewLayer}}</td></tr>
 {{end}}</table></div>
 <h2>Parameters</h2>

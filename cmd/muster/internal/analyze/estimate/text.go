@@ -12,6 +12,9 @@ import (
 	"github.com/muster-hpc/muster/costmodel"
 )
 
+// manualTerms rewords the descriptions of strategies for text. JSON keeps them as they were released.
+var manualTerms = strings.NewReplacer("host", "node", "start-up set", "startup working set", "pre-staged", "prestaged")
+
 // Headline states the conclusion.
 func (r *Result) Headline() string {
 	plain, first := r.Summary[0], r.Summary[1]
@@ -31,7 +34,7 @@ func (r *Result) SummaryTable() [][]string {
 	rows := [][]string{{"start", "wait", "cost", "share of run", "pull s per node-hour"}}
 	for _, s := range r.Summary {
 		share := fmt.Sprintf("%.2f %% of %s", 100*s.Share, units.Seconds(r.RunTime))
-		rows = append(rows, []string{r.Outcome(s.Strategy).Label, units.Seconds(s.Seconds), units.Dollars(s.Cost), share, units.Figure(s.PerNodeHour)})
+		rows = append(rows, []string{manualTerms.Replace(r.Outcome(s.Strategy).Label), units.Seconds(s.Seconds), units.Dollars(s.Cost), share, units.Figure(s.PerNodeHour)})
 	}
 	for i := range rows {
 		if r.RunTime == 0 {
@@ -60,9 +63,12 @@ func (r *Result) Caveats() []string {
 	return append([]string{text}, r.Notes...)
 }
 
-// Ranked lists the plain pull, then the other strategies from slowest to fastest.
+// Ranked lists the plain pull, then the other strategies from slowest to fastest, in the manual's terms.
 func (r *Result) Ranked() []costmodel.Outcome {
 	all := slices.Clone(r.Strategies)
+	for i, o := range all {
+		all[i].Label, all[i].How, all[i].Preparation = manualTerms.Replace(o.Label), manualTerms.Replace(o.How), manualTerms.Replace(o.Preparation)
+	}
 	slices.SortStableFunc(all[1:], func(a, b costmodel.Outcome) int { return cmp.Compare(b.Slowest.Mid, a.Slowest.Mid) })
 	return all
 }
@@ -98,7 +104,7 @@ func (r *Result) advice() string {
 	later := r.Summary[len(r.Summary)-1].Seconds
 	switch {
 	case !r.onlyDirectories && indexed < 0.9*min(plain, first):
-		return "Start the job with muster. For an image in a registry that has no index, first run 'muster index push IMAGE'."
+		return "Start the job with muster. If 'muster preflight IMAGE' finds no index, first run 'muster index push IMAGE'."
 	case !r.onlyDirectories && later < 0.9*min(plain, first):
 		return "Start the job with muster. Set index.location, so that later starts on new nodes use the index and the profile of the first."
 	case first < 0.9*plain:

@@ -19,7 +19,7 @@ func (p *Result) Print(w io.Writer) {
 			n += l.Times
 		}
 		fmt.Fprintf(tw, "digest\t%s, %s\n", p.Digest, p.Platform)
-		fmt.Fprintf(tw, "size\t%s in %d layers, the largest %s; about %s unpacked\n", units.Bytes(p.Size), n, units.Bytes(p.Largest), units.Bytes(p.Unpacked))
+		fmt.Fprintf(tw, "size\t%s in %s, the largest %s; about %s unpacked\n", units.Bytes(p.Size), units.Count(n, "layer"), units.Bytes(p.Largest), units.Bytes(p.Unpacked))
 		fmt.Fprintf(tw, "layer limits\tdocker %d, overlayfs of this kernel %s, muster %d\n", dockerLayers, zeroUnknown(p.OverlayLimit), origin.MaxLayers)
 		if p.Index != "" {
 			fmt.Fprintf(tw, "index\t%s, %s to fetch\n", units.Digest(p.Index), units.Bytes(p.IndexSize))
