@@ -12,6 +12,18 @@ import (
 	"github.com/muster-hpc/muster/tests/internal/tools"
 )
 
+// machineSpecific matches directories, the registry's address, digests, sizes, times and the padding of columns.
+var machineSpecific = regexp.MustCompile(`/usr/games|/home/alice(/\.cache/muster)?|registry\.test/\S+|\b[0-9a-f]{12}\b|[\d.]+ [MG]B|\bnow$|  +`)
+
+// outputPattern matches a line of a page's output on any machine.
+func outputPattern(line string) string {
+	parts := machineSpecific.Split(line, -1)
+	for i, part := range parts {
+		parts[i] = regexp.QuoteMeta(part)
+	}
+	return strings.Join(parts, ".+")
+}
+
 // followPage runs the shell sessions of a page with a local image and the muster in bin, and compares their whole output.
 func followPage(t *testing.T, name, bin string) {
 	page, err := os.ReadFile("../../" + name)
@@ -19,14 +31,13 @@ func followPage(t *testing.T, name, bin string) {
 		t.Fatal(err)
 	}
 	local := strings.NewReplacer("python:3.12", image(t, "debian-python"), "python_3.12", "debian-python_latest")
-	anyDirectory := strings.NewReplacer("/usr/games", `\S+`, "/home/alice", `\S+`)
 	script, shown := "set -e; exec 2>&1; PATH="+bin+":$PATH\n", `\A`
 	for _, session := range regexp.MustCompile(`(?m)^    \$ .*\n(    .*\n)*`).FindAllString(local.Replace(string(page)), -1) {
 		for line := range strings.Lines(session) {
 			if command, ok := strings.CutPrefix(line, "    $ "); ok {
 				script += command
-			} else { // the directory of the mount depends on the machine
-				shown += anyDirectory.Replace(regexp.QuoteMeta(strings.TrimSpace(line))) + "\n"
+			} else {
+				shown += outputPattern(strings.TrimSpace(line)) + " *\n"
 			}
 		}
 	}
