@@ -12,16 +12,26 @@ import (
 	"github.com/muster-hpc/muster/tests/internal/tools"
 )
 
-// machineSpecific matches directories, the registry's address, digests, sizes, times and the padding of columns.
-var machineSpecific = regexp.MustCompile(`/usr/games|/home/alice(/\.cache/muster)?|registry\.test/\S+|\b[0-9a-f]{12}\b|[\d.]+ [MG]B|\bnow$|  +`)
+// machineSpecific has the parts of a page's output that vary, as they are after regexp.QuoteMeta, and the pattern for each.
+var machineSpecific = []struct {
+	shown   *regexp.Regexp
+	pattern string
+}{
+	{regexp.MustCompile(`^.*  .*$`), `$0 *`}, // a table pads its last column too
+	{regexp.MustCompile(`  +`), ` +`},
+	{regexp.MustCompile(`/usr/games|/home/alice(/\\\.cache/muster)?|registry\\\.test/\S+`), `\S+`},
+	{regexp.MustCompile(`\b[0-9a-f]{12}\b`), `[0-9a-f]{12}`},
+	{regexp.MustCompile(`[\d\\.]+ [MG]B`), `[\d.]+ [MGT]B`},
+	{regexp.MustCompile(`\bnow\b`), `(now|.+ ago)`},
+}
 
 // outputPattern matches a line of a page's output on any machine.
 func outputPattern(line string) string {
-	parts := machineSpecific.Split(line, -1)
-	for i, part := range parts {
-		parts[i] = regexp.QuoteMeta(part)
+	line = regexp.QuoteMeta(line)
+	for _, part := range machineSpecific {
+		line = part.shown.ReplaceAllString(line, part.pattern)
 	}
-	return strings.Join(parts, ".+")
+	return line
 }
 
 // followPage runs the shell sessions of a page with a local image and the muster in bin, and compares their whole output.
@@ -37,7 +47,7 @@ func followPage(t *testing.T, name, bin string) {
 			if command, ok := strings.CutPrefix(line, "    $ "); ok {
 				script += command
 			} else {
-				shown += outputPattern(strings.TrimSpace(line)) + " *\n"
+				shown += outputPattern(strings.TrimSpace(line)) + "\n"
 			}
 		}
 	}
