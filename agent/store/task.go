@@ -12,7 +12,10 @@ import (
 
 // A Task is an advisory lock on work whose result all users of the store share, such as a layer's index. It is a locked
 // file in tmp/ that contains the holder's progress. The zero Task holds no lock, and its methods do nothing.
-type Task struct{ f *os.File }
+type Task struct {
+	f    *os.File
+	path string
+}
 
 // BeginTask waits while another user of the store does the named work, and passes that user's progress to follow. It stops
 // waiting when that progress has not changed for five seconds, or ctx ends. The caller then looks for the result, does the
@@ -39,7 +42,11 @@ func (s *Store) Lock(ctx context.Context, name string) (unlock func()) {
 }
 
 func (s *Store) lockTask(ctx context.Context, name string, keepWaiting func(*os.File) bool) Task {
-	f, err := os.OpenFile(s.path(tmpDir, "lock-"+Key(name)), os.O_RDWR|os.O_CREATE|unix.O_NOFOLLOW, 0o600)
+	path := s.path(tmpDir, "lock-"+Key(name))
+	if f, err := s.createLocked(path); err == nil {
+		return Task{f, path}
+	}
+	f, err := os.OpenFile(path, os.O_RDWR|unix.O_NOFOLLOW, 0)
 	if err != nil {
 		return Task{}
 	}
@@ -52,7 +59,21 @@ func (s *Store) lockTask(ctx context.Context, name string, keepWaiting func(*os.
 		f.Close()
 		return Task{}
 	}
-	return Task{f}
+	return Task{f, path}
+}
+
+// createLocked creates a file that is locked before it has its name, so that sweepTemp never takes it for an abandoned one.
+func (s *Store) createLocked(path string) (*os.File, error) {
+	t, err := s.newTemp()
+	if err != nil {
+		return nil, err
+	}
+	if err := t.link(path); err != nil {
+		t.discard()
+		return nil, err
+	}
+	os.Remove(t.name)
+	return t.f, nil
 }
 
 // Advance publishes the holder's progress, in any unit.
@@ -65,7 +86,7 @@ func (t Task) Advance(progress int64) {
 // End releases the lock.
 func (t Task) End() {
 	if t.f != nil {
-		os.Remove(t.f.Name())
+		os.Remove(t.path)
 		t.f.Close()
 	}
 }

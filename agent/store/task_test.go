@@ -66,3 +66,24 @@ func TestTask(t *testing.T) {
 		})
 	}
 }
+
+// Every process that opens the store sweeps tmp/, and the tasks of a job array do so together.
+func TestTaskSurvivesSweeps(t *testing.T) {
+	s := openStore(t, t.TempDir(), Options{})
+	ctx, cancel := context.WithCancel(t.Context())
+	var sweeper sync.WaitGroup
+	defer sweeper.Wait()
+	defer cancel()
+	sweeper.Go(func() {
+		for ctx.Err() == nil {
+			s.sweepTemp()
+		}
+	})
+	for i := range 5000 {
+		task := s.BeginTask(ctx, "work", nil)
+		task.End()
+		if task.f == nil {
+			t.Fatalf("try %d did not get a lock that nobody held", i)
+		}
+	}
+}

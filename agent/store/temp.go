@@ -86,7 +86,7 @@ func (s *Store) sweepTemp() (removed int) {
 		if err != nil {
 			continue
 		}
-		if tryFlock(f, unix.LOCK_EX) == nil && os.Remove(name) == nil {
+		if tryFlock(f, unix.LOCK_EX) == nil && stillAtPath(f) && os.Remove(name) == nil { // a Task's name is reused
 			removed++
 		}
 		f.Close()
