@@ -22,6 +22,7 @@ var machineSpecific = []struct {
 	{regexp.MustCompile(`/usr/games|/home/alice(/\\\.cache/muster)?|registry\\\.test/\S+`), `\S+`},
 	{regexp.MustCompile(`\b[0-9a-f]{12}\b`), `[0-9a-f]{12}`},
 	{regexp.MustCompile(`[\d\\.]+ [MG]B`), `[\d.]+ [MGT]B`},
+	{regexp.MustCompile(`\d+%`), `\d+%`}, // how far the background download came before the unmount
 	{regexp.MustCompile(`\bnow\b`), `(now|.+ ago)`},
 }
 
@@ -72,6 +73,30 @@ func TestReleaseArchive(t *testing.T) {
 		tar -xzf muster-*-linux-$1.tar.gz -C .. --strip-components=1
 		for module in go $(go version -m ../bin/muster | awk '$1 == "dep" {print $2}'); do ls ../share/doc/muster/licenses/$module/*; done`
 	if out, err := exec.Command("sh", "-ec", script, dir, runtime.GOARCH, tools.Dir(t, "helm")).CombinedOutput(); err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+	followPage(t, "README.md", dir+"/bin")
+	followPage(t, "docs/tutorial.md", dir+"/bin")
+}
+
+// TestGoInstall installs a tagged release of the checkout's HEAD from a local git URL, without a network.
+func TestGoInstall(t *testing.T) {
+	if !long {
+		t.Skip("only with MUSTER_LONG=1")
+	}
+	dir := tempDir(t, somebody)
+	const script = `module=github.com/muster-hpc/muster modules=$(go env GOMODCACHE)
+		git init --quiet --bare $1/muster.git; git -C $1/muster.git config receive.shallowUpdate true
+		git push --quiet $1/muster.git HEAD:refs/tags/v0.999.0
+		go mod download; cd $1
+		export GIT_ALLOW_PROTOCOL=file GIT_CONFIG_COUNT=1 GIT_CONFIG_KEY_0=url.file://$1/muster.git.insteadOf GIT_CONFIG_VALUE_0=https://$module
+		export GOMODCACHE=$1/modules GOSUMDB=off GONOPROXY=$module GOPROXY=file://$modules/cache/download
+		CGO_ENABLED=0 GOBIN=$0/bin go install -modcacherw $module/cmd/muster@latest
+		$0/bin/muster --version
+		unshare --net sh -c 'ip link set lo up && exec "$0" demo' $0/bin/muster`
+	out, err := exec.Command("sh", "-ec", script, dir, t.TempDir()).CombinedOutput()
+	// The demo starts its program four times on one node, and once on each node of the cluster.
+	if err != nil || !strings.Contains(string(out), "muster version v0.999.0\n") || strings.Count(string(out), "read and verified") != 8 {
 		t.Fatalf("%v: %s", err, out)
 	}
 	followPage(t, "README.md", dir+"/bin")
