@@ -58,3 +58,13 @@ func TestWrapperAddsNoBindMountThatHarms(t *testing.T) {
 		mkdir $S/$'\xff'; MUSTER_SHARED_DIRS=$S/$'\xff' singularity -q exec --contain $IMAGE echo started 2>/dev/null`,
 		"mine", "mine", "m", "scratch", "started")
 }
+
+func TestBindVariablesOfRunHideASharedDirectory(t *testing.T) {
+	newApptainerUser(t).expectShared(`
+		mkdir -p other/model; echo other >other/model/f
+		run() { $MUSTER run --dialect apptainer --entrypoint sh $IMAGE -c "$look" - "$@"; }
+		APPTAINER_BIND=$S/data:$S/model,$S/model:/m run $S/model /m
+		SINGULARITY_BINDPATH=$PWD/other:$S run $S/model
+		APPTAINER_BIND=$S/data:$S/model/sub run $S/model $S/model/sub`,
+		"d original", "m served", "other original", "m served", "d original")
+}

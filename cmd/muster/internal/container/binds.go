@@ -21,7 +21,7 @@ func (p *plan) addBinds() error {
 		}
 		p.run.Binds = append(p.run.Binds, binds...)
 	}
-	p.run.Binds = append(p.Shared.Binds(shareddirs.Targets(p.run.Binds)), p.run.Binds...)
+	p.run.Shared = p.Shared.List
 	return nil
 }
 

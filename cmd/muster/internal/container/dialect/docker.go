@@ -7,6 +7,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/entry"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 )
 
 // A Run is a validated muster run, and what is known of its caller.
@@ -16,6 +17,7 @@ type Run struct {
 	Env           []string // NAME=VALUE
 	Unset         []string // variables that have no value unless Env gives them one
 	Binds         []runtime.Bind
+	Shared        shareddirs.List // mounted where Binds do not cover them
 	Workdir, User string
 	App           string // one of a SIF's applications
 	ReadOnly      bool
@@ -46,7 +48,7 @@ func (r Run) Mounts() []runtime.Bind {
 	for _, dir := range r.LauncherDirs {
 		launcher = append(launcher, runtime.Bind{Source: dir, Target: dir, Optional: true})
 	}
-	return runtime.OrderBinds(slices.Concat(launcher, r.Site.Binds, r.Binds))
+	return runtime.OrderBinds(slices.Concat(launcher, r.Site.Binds, r.Shared.Binds(shareddirs.Targets(r.Binds)), r.Binds))
 }
 
 // Docker combines the image's configuration and the user's overrides by Docker's rules.
