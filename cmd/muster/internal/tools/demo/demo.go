@@ -17,6 +17,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
 	"github.com/muster-hpc/muster/tests/registry"
 )
 
@@ -104,7 +105,7 @@ func (d *demo) publish(ctx context.Context) (img origin.Image, err error) {
 	if img, err = d.repo.Resolve(ctx, ""); err != nil {
 		return img, err
 	}
-	d.heading("Image:    %s, %d layers, %s compressed", d.ref, len(img.Layers), render.Bytes(img.Size()))
+	d.heading("Image:    %s, %s, %s compressed", d.ref, units.Count(len(img.Layers), "layer"), render.Bytes(img.Size()))
 	if d.Link > 0 {
 		d.proxy.SetRate(d.Link * registry.Mbit)
 		fmt.Fprintf(d.Out, "Registry: limited to %d Mbit/s\n", d.Link)
