@@ -68,3 +68,15 @@ func TestBindVariablesOfRunHideASharedDirectory(t *testing.T) {
 		APPTAINER_BIND=$S/data:$S/model/sub run $S/model $S/model/sub`,
 		"d original", "m served", "other original", "m served", "d original")
 }
+
+func TestSiteBindsOfRunHideASharedDirectory(t *testing.T) {
+	newApptainerUser(t).expectShared(`
+		mkdir -p other/model; echo other >other/model/f
+		run() { $MUSTER run --entry --entrypoint sh "$@" $IMAGE -c "$look" - $S/model; }
+		MUSTER_ENTRY_BINDS=$S/data:$S/model run
+		MUSTER_ENTRY_BINDS=$PWD/other:$S run
+		MUSTER_ENTRY_BINDS=$S run
+		MUSTER_ENTRY_BINDS=/missing:$S run
+		run -b /missing:$S:nofail`,
+		"d original", "other original", "m served", "m served", "m served")
+}

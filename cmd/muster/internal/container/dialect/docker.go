@@ -17,7 +17,7 @@ type Run struct {
 	Env           []string // NAME=VALUE
 	Unset         []string // variables that have no value unless Env gives them one
 	Binds         []runtime.Bind
-	Shared        shareddirs.List // mounted where Binds do not cover them
+	Shared        shareddirs.List // mounted where Binds and Site do not cover them
 	Workdir, User string
 	App           string // one of a SIF's applications
 	ReadOnly      bool
@@ -48,7 +48,8 @@ func (r Run) Mounts() []runtime.Bind {
 	for _, dir := range r.LauncherDirs {
 		launcher = append(launcher, runtime.Bind{Source: dir, Target: dir, Optional: true})
 	}
-	return runtime.OrderBinds(slices.Concat(launcher, r.Site.Binds, r.Shared.Binds(shareddirs.Targets(r.Binds)), r.Binds))
+	chosen := slices.Concat(r.Site.Binds, r.Binds)
+	return runtime.OrderBinds(slices.Concat(launcher, r.Shared.Binds(shareddirs.Targets(chosen)), chosen))
 }
 
 // Docker combines the image's configuration and the user's overrides by Docker's rules.

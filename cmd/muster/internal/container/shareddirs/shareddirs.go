@@ -182,9 +182,12 @@ func (l List) Binds(targets []string) (binds []runtime.Bind) {
 	return binds
 }
 
-// Targets returns the argument of List.Binds.
+// Targets returns the argument of List.Binds. It leaves out optional bind mounts that will be skipped.
 func Targets(binds []runtime.Bind) (targets []string) {
 	for _, b := range binds {
+		if b.Optional && !b.Tmpfs && unix.Access(b.Source, unix.F_OK) != nil {
+			continue
+		}
 		targets = append(targets, b.Target)
 	}
 	return targets
