@@ -80,3 +80,17 @@ func TestSiteBindsOfRunHideASharedDirectory(t *testing.T) {
 		run -b /missing:$S:nofail`,
 		"d original", "other original", "m served", "m served", "m served")
 }
+
+func TestWrapperHidesNoMountOfTheSite(t *testing.T) {
+	newApptainerUser(t).expectShared(`
+		eval "$($MUSTER activate)"; export APPTAINER_CACHEDIR=$PWD/cache APPTAINER_NO_MOUNT=tmp
+		mkdir -p other/model; echo other >other/model/f; W=$PWD; cd /
+		site() { printf 'bind path = %s\n' "$1" /etc/hosts >$W/site.conf; singularity -q -c $W/site.conf exec $IMAGE sh -c "$look" - $2; }
+		site $S/data:$S/model $S/model
+		site "/etc/localtime, $W/other:$S/" $S/model
+		site $S/data:$S/model/sub $S/model/sub
+		site $S $S/model
+		site $S/data $S/model
+		singularity -q exec --scratch $S/model/sub $IMAGE sh -c "echo scratch >$S/model/sub/f; cat $S/model/sub/f"`,
+		"d original", "other original", "d original", "m served", "m served", "scratch")
+}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer/cmdline"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 )
@@ -36,7 +37,7 @@ func (c *call) withSharedDirs(ctx context.Context, args []string) []string {
 		return args
 	}
 	var flags []string
-	for _, b := range shared.Binds(c.bindTargets()) {
+	for _, b := range c.sharedBinds(shared.List) {
 		if utf8.ValidString(b.Source + b.Target) { // the real program fails on other names
 			flags = append(flags, bindFlag(b))
 		}
@@ -66,38 +67,69 @@ func bindFlag(b runtime.Bind) string {
 	return "--mount=" + strings.TrimSuffix(line.String(), "\n")
 }
 
-// bindTargets returns where the user's options and variables mount something. The real program reports invalid ones.
-func (o options) bindTargets() (targets []string) {
-	binds, mounts := []string{o.site.Getenv("BIND"), o.site.Getenv("BINDPATH")}, []string{o.site.Getenv("MOUNT")}
-	binds = append(binds, o.site.Getenv("SCRATCH"), o.site.Getenv("SCRATCHDIR"))
-	if home := o.value("home"); strings.Contains(home, ":") && !o.isSet("no-home") {
-		binds = append(binds, home)
+// sharedBinds returns the bind mounts of shared directories that would hide no other mount.
+func (o options) sharedBinds(shared shareddirs.List) []runtime.Bind {
+	early := o.earlyMounts()
+	return slices.DeleteFunc(shared.Binds(slices.Concat(early, o.userMounts())), func(b runtime.Bind) bool {
+		return slices.ContainsFunc(early, func(other runtime.Bind) bool { return shareddirs.Contains(b.Target, other.Target) })
+	})
+}
+
+// earlyMounts returns the mounts that precede all of --bind and --mount, and do not show the host's files on their own path.
+func (o options) earlyMounts() []runtime.Bind {
+	conf, _ := os.ReadFile(cmp.Or(o.value("config"), o.site.ConfigFile)) // the real program reports a failure
+	binds := apptainer.BindPaths(string(conf))
+	if !o.isSet("no-home") {
+		binds = append(binds, o.value("home"))
 	}
-	for _, f := range o.Flags {
-		switch f.Name {
-		case "bind", "scratch":
-			binds = append(binds, f.Value)
-		case "mount":
-			mounts = append(mounts, f.Value)
-		}
-	}
-	add := func(target string) {
-		if abs, err := filepath.Abs(target); target != "" && err == nil {
-			targets = append(targets, abs)
-		}
-	}
-	for bind := range strings.SplitSeq(strings.Join(binds, ","), ",") {
-		source, rest, _ := strings.Cut(strings.TrimSpace(bind), ":")
-		target, _, _ := strings.Cut(rest, ":")
-		add(cmp.Or(target, source))
-	}
-	lines := csv.NewReader(strings.NewReader(strings.Join(mounts, "\n")))
+	moved := slices.DeleteFunc(parseBinds(binds), func(b runtime.Bind) bool { return b.Source == b.Target })
+	return append(moved, parseBinds(o.list("scratch", "SCRATCH", "SCRATCHDIR"))...)
+}
+
+// userMounts returns those of --bind and --mount. The real program reports invalid ones.
+func (o options) userMounts() []runtime.Bind {
+	binds := parseBinds(o.list("bind", "BIND", "BINDPATH"))
+	lines := csv.NewReader(strings.NewReader(strings.Join(o.list("mount", "MOUNT"), "\n")))
 	lines.FieldsPerRecord = -1
 	records, _ := lines.ReadAll()
 	for _, field := range slices.Concat(records...) {
-		if key, value, _ := strings.Cut(field, "="); key == "destination" || key == "dst" || key == "target" {
-			add(value)
+		key, value, _ := strings.Cut(field, "=")
+		if value != "" && (key == "destination" || key == "dst" || key == "target") {
+			binds = append(binds, runtime.Bind{Target: absolute(value)})
 		}
 	}
-	return targets
+	return binds
+}
+
+// list returns all values of a repeatable flag and of its variables, which add to it.
+func (o options) list(flag string, keys ...string) (values []string) {
+	for _, f := range o.Flags {
+		if f.Name == flag {
+			values = append(values, f.Value)
+		}
+	}
+	for _, key := range keys {
+		values = append(values, o.site.Getenv(key))
+	}
+	return values
+}
+
+// parseBinds reads the sources and targets in lists of SOURCE[:TARGET[:OPTIONS]].
+func parseBinds(lists []string) (binds []runtime.Bind) {
+	for bind := range strings.SplitSeq(strings.Join(lists, ","), ",") {
+		source, rest, _ := strings.Cut(strings.TrimSpace(bind), ":")
+		target, _, _ := strings.Cut(rest, ":")
+		if source != "" {
+			binds = append(binds, runtime.Bind{Source: absolute(source), Target: absolute(cmp.Or(target, source))})
+		}
+	}
+	return binds
+}
+
+// absolute returns path itself if the working directory is unknown.
+func absolute(path string) string {
+	if abs, err := filepath.Abs(path); err == nil {
+		return abs
+	}
+	return path
 }

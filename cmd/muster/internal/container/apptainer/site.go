@@ -6,6 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"iter"
+	"maps"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -22,6 +24,7 @@ type Site struct {
 	OCIMode     bool   // its images have another format
 	Restricted  string // the setting that limits which images may run, if any
 	Limits      Limits
+	ConfigFile  string
 }
 
 // Limits are what a site allows for converting an image. Zero is no limit.
@@ -42,6 +45,7 @@ func ReadSite(buildcfg string) (Site, error) {
 	s := Site{
 		Singularity: build["apptainer_conf_file"] == "", Release: parseRelease(build["package_version"]),
 		Setuid: either("suid_install") != "0" && !isOff(conf["allow setuid"]), OCIMode: conf["oci mode"] == "yes",
+		ConfigFile: either("conf_file"),
 	}
 	if s.Limits, err = parseLimits(conf["mksquashfs procs"], conf["mksquashfs mem"]); err != nil {
 		return s, err
@@ -108,15 +112,28 @@ func parseLimits(procs, mem string) (Limits, error) {
 
 func isOff(value string) bool { return value != "" && value != "yes" }
 
-// settings parses lines of KEY = VALUE, and leaves out empty values. Keys are in lower case, with single spaces.
-func settings(text string) map[string]string {
-	all := map[string]string{}
-	for line := range strings.Lines(strings.TrimPrefix(text, "\ufeff")) {
-		key, value, _ := strings.Cut(line, "=")
-		key, value = strings.ToLower(strings.Join(strings.Fields(key), " ")), strings.TrimSpace(value)
-		if value != "" && !strings.HasPrefix(key, "#") {
-			all[key] = value
+// BindPaths returns the values of every "bind path" in the text of a configuration file.
+func BindPaths(text string) (binds []string) {
+	for key, value := range directives(text) {
+		if key == "bind path" {
+			binds = append(binds, value)
 		}
 	}
-	return all
+	return binds
+}
+
+// settings returns the last of the directives for each key.
+func settings(text string) map[string]string { return maps.Collect(directives(text)) }
+
+// directives parses lines of KEY = VALUE, and leaves out empty values. Keys are in lower case, with single spaces.
+func directives(text string) iter.Seq2[string, string] {
+	return func(yield func(key, value string) bool) {
+		for line := range strings.Lines(strings.TrimPrefix(text, "\ufeff")) {
+			key, value, _ := strings.Cut(line, "=")
+			key, value = strings.ToLower(strings.Join(strings.Fields(key), " ")), strings.TrimSpace(value)
+			if value != "" && !strings.HasPrefix(key, "#") && !yield(key, value) {
+				return
+			}
+		}
+	}
 }

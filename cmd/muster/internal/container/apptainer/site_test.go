@@ -28,7 +28,7 @@ func TestReadsSiteRestrictions(t *testing.T) {
 	} {
 		for _, prefix := range []string{"APPTAINER", "SINGULARITY"} {
 			dir := t.TempDir()
-			tt.want.Singularity = prefix == "SINGULARITY"
+			tt.want.Singularity, tt.want.ConfigFile = prefix == "SINGULARITY", dir+"/a.conf"
 			write(t, dir+"/a.conf", tt.conf)
 			write(t, dir+"/ecl.toml", tt.ecl)
 			buildcfg := strings.ReplaceAll("@_CONFDIR="+dir+"\n@_CONF_FILE="+dir+"/a.conf\n@_SUID_INSTALL="+tt.setuid+"\n", "@", prefix)

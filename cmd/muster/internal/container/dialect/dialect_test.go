@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 
@@ -13,6 +14,7 @@ import (
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/entry"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/jobopts"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 )
 
 var (
@@ -47,6 +49,24 @@ func TestDocker(t *testing.T) {
 		LauncherDirs: []string{"/tmp/pmix"}, Binds: []runtime.Bind{{Source: "/old", Target: "/data"}, {Source: "/new", Target: "/data"}},
 	}, oci))
 	golden(t, "docker-sif", Docker(Run{Caller: caller("APPTAINER_APPNAME=no"), Env: []string{"SINGULARITY_APPNAME=one"}}, sif))
+}
+
+func TestSharedDirectoryHidesNoMountOfTheSite(t *testing.T) {
+	site := entry.Entry{Binds: []runtime.Bind{{Source: "/sw/site", Target: "/data/site"}}}
+	for dir, covered := range map[string]bool{"/data/site": true, "/data/site/model": true, "/data": false, "/data/model": false} {
+		shared := shareddirs.List{Dirs: []shareddirs.Dir{{Path: dir, Real: dir}}}
+		step := Step{Shared: shared, Site: site}
+		for name, spec := range map[string]runtime.Spec{
+			"run": Docker(Run{Shared: shared, Site: site}, oci), "job": Job(step, oci), "pyxis": Pyxis(step, oci),
+		} {
+			at := func(source string) int {
+				return slices.IndexFunc(spec.Root.Binds, func(b runtime.Bind) bool { return b.Source == source })
+			}
+			if (at(dir) < 0) != covered || at("/sw/site") < 0 || dir == "/data" && at(dir) > at("/sw/site") {
+				t.Errorf("%s with %s mounts %v", name, dir, spec.Root.Binds)
+			}
+		}
+	}
 }
 
 func TestApptainer(t *testing.T) {

@@ -49,7 +49,7 @@ func (r Run) Mounts() []runtime.Bind {
 		launcher = append(launcher, runtime.Bind{Source: dir, Target: dir, Optional: true})
 	}
 	chosen := slices.Concat(r.Site.Binds, r.Binds)
-	return runtime.OrderBinds(slices.Concat(launcher, r.Shared.Binds(shareddirs.Targets(chosen)), chosen))
+	return runtime.OrderBinds(slices.Concat(launcher, r.Shared.Binds(chosen), chosen))
 }
 
 // Docker combines the image's configuration and the user's overrides by Docker's rules.

@@ -9,6 +9,7 @@ import (
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/entry"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/jobopts"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 )
 
 // A Step is a job step's request for a container on one node.
@@ -20,10 +21,11 @@ type Step struct {
 	Nodes     int
 	Tasks     Tasks
 
-	Tree         string         // where the image is mounted
-	Layer        string         // of a named container
-	Scratch      string         // see runtime.HoldOptions
-	Images       []runtime.Bind // Options.Mounts, once they are mounted
+	Tree         string          // where the image is mounted
+	Layer        string          // of a named container
+	Scratch      string          // see runtime.HoldOptions
+	Images       []runtime.Bind  // Options.Mounts, once they are mounted
+	Shared       shareddirs.List // mounted where no other mount covers them
 	Site         entry.Entry
 	WritableSize int64
 }
@@ -77,7 +79,6 @@ func (s Step) container(image origin.Config, preferJobHome bool) runtime.Spec {
 			RemapRoot: o.RemapRoot, Optional: []string{"/tmp", "/var/tmp"},
 		},
 		JobDirs: runtime.JobDirs{Tmp: runtime.Getenv(s.Environ, "TMPDIR")},
-		Tasks:   runtime.TaskSetup{Uses: s.usedPaths()},
 	}
 	s.Site.Apply(&spec.Root)
 	_ = spec.Root.Show(s.HostPaths, "") // only a list of binds can be invalid
@@ -89,7 +90,10 @@ func (s Step) container(image origin.Config, preferJobHome bool) runtime.Spec {
 			spec.Root.Binds = append(spec.Root.Binds, runtime.Bind{Source: home, Target: "/root", Optional: true})
 		}
 	}
-	spec.Root.Binds = runtime.OrderBinds(slices.Concat(spec.Root.Binds, o.Binds, s.Images))
+	chosen := slices.Concat(spec.Root.Binds, o.Binds, s.Images)
+	shared := s.Shared.Binds(chosen)
+	spec.Root.Binds = runtime.OrderBinds(slices.Concat(shared, chosen))
+	spec.Tasks.Uses = s.usedPaths(shared)
 
 	env := slices.Concat(image.Env, s.Site.Env(image.Env))
 	_, hasHome := runtime.LookupEnv(env, "HOME")
@@ -117,9 +121,9 @@ func (s Step) container(image origin.Config, preferJobHome bool) runtime.Spec {
 	return spec
 }
 
-// usedPaths returns the paths that the user's mounts make differ between the host and the container.
-func (s Step) usedPaths() (paths []string) {
-	for _, b := range s.Options.Binds {
+// usedPaths returns the paths that the user's mounts and shared directories make differ between the host and the container.
+func (s Step) usedPaths(shared []runtime.Bind) (paths []string) {
+	for _, b := range slices.Concat(shared, s.Options.Binds) {
 		if b.Source != b.Target || b.ReadOnly {
 			paths = append(paths, b.Target)
 		}

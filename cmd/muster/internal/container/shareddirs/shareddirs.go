@@ -165,15 +165,18 @@ func isServed(dir string) bool {
 }
 
 // Binds returns the bind mounts that give a container each directory on its own paths, whether it is served or not.
-// targets are those of the user's bind mounts, who has thereby decided what is on them and below.
-func (l List) Binds(targets []string) (binds []runtime.Bind) {
+// chosen are the mounts of the user and the site, who have thereby decided what is on their targets and below.
+func (l List) Binds(chosen []runtime.Bind) (binds []runtime.Bind) {
+	if len(l.Dirs) == 0 {
+		return nil
+	}
 	var all []runtime.Bind
 	for _, d := range l.Dirs {
 		for _, target := range []string{d.Real, d.Path} {
 			all = append(all, runtime.Bind{Source: d.Real, Target: target, ReadOnly: true, Optional: true})
 		}
 	}
-	targets = slices.Clone(targets)
+	targets := mountedTargets(chosen)
 	for _, b := range runtime.OrderBinds(all) {
 		if !slices.ContainsFunc(targets, func(target string) bool { return Contains(target, b.Target) }) {
 			binds, targets = append(binds, b), append(targets, b.Target)
@@ -182,8 +185,8 @@ func (l List) Binds(targets []string) (binds []runtime.Bind) {
 	return binds
 }
 
-// Targets returns the argument of List.Binds. It leaves out optional bind mounts that will be skipped.
-func Targets(binds []runtime.Bind) (targets []string) {
+// mountedTargets leaves out optional bind mounts that will be skipped.
+func mountedTargets(binds []runtime.Bind) (targets []string) {
 	for _, b := range binds {
 		if b.Optional && !b.Tmpfs && unix.Access(b.Source, unix.F_OK) != nil {
 			continue

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/muster-hpc/muster/agent/runtime"
 )
 
 // makeTree returns a directory with others in it, and a link to a/sub.
@@ -62,7 +64,7 @@ func TestBinds(t *testing.T) {
 		{"a:ab", "", ""},
 	} {
 		var binds []string
-		for _, b := range Parse([]string{tt.value}, top, "").Binds([]string{top + tt.userTarget}) {
+		for _, b := range Parse([]string{tt.value}, top, "").Binds([]runtime.Bind{{Target: top + tt.userTarget}}) {
 			binds = append(binds, strings.ReplaceAll(b.String(), top, ""))
 		}
 		if got := strings.Join(binds, " "); got != tt.want {

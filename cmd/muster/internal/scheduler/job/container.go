@@ -54,7 +54,7 @@ func DescribeContainer(c *hook.Call, s *Request, tree, layer string, images []ru
 	}
 	return describe(dialect.Step{
 		Options: s.Options, Dir: s.Dir, Environ: s.Environ, HostPaths: s.HostPaths, Nodes: len(s.Hosts), Tasks: s.Tasks,
-		Tree: tree, Layer: layer, Scratch: c.Hooks.Containers, Images: images, Site: site,
+		Tree: tree, Layer: layer, Scratch: c.Hooks.Containers, Images: images, Shared: s.Shared, Site: site,
 		WritableSize: int64(c.Run.WritableSize),
 	}, image), site.CheckDevices()
 }

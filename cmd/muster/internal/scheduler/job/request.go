@@ -14,6 +14,7 @@ import (
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/dialect"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/jobopts"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/flux"
 	"github.com/muster-hpc/muster/jobhooks/slurm"
@@ -26,6 +27,7 @@ type Request struct {
 	Dir            string   // working directory on the host
 	Environ        []string // the job's environment
 	HostPaths      []string // what the scheduler needs in the container; missing paths are skipped
+	Shared         shareddirs.List
 	Tasks          dialect.Tasks
 	InheritedImage bool // the image is the job's; the step named none
 	RereadMounts   bool // use the files and directories of Options.Mounts as they are now

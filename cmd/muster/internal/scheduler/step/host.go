@@ -61,7 +61,7 @@ func (r *Hooks) holdHost(ctx context.Context, s *step) *runtime.Holding {
 	}
 	h, err := runtime.Hold(ctx, runtime.HoldOptions{Covers: covers})
 	if err != nil {
-		r.plugin.say("on node %s, %s", s.Here, shareddirs.Fallback(err, shareddirs.Targets(covers)...))
+		r.plugin.say("on node %s, %s", s.Here, uncovered(err, covers))
 	}
 	return h
 }

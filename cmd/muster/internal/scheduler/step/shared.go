@@ -91,7 +91,16 @@ func (r *Hooks) holdCovered(ctx context.Context, root runtime.HoldOptions, cover
 	}
 	h, err := runtime.Hold(ctx, root)
 	if err == nil {
-		r.plugin.say("%s", shareddirs.Fallback(coverErr, shareddirs.Targets(covers)...))
+		r.plugin.say("%s", uncovered(coverErr, covers))
 	}
 	return h, err
+}
+
+// uncovered is the warning that covers could not be mounted.
+func uncovered(cause error, covers []runtime.Bind) string {
+	var dirs []string
+	for _, b := range covers {
+		dirs = append(dirs, b.Target)
+	}
+	return shareddirs.Fallback(cause, dirs...)
 }

@@ -143,9 +143,8 @@ func (r *Hooks) holdContainer(ctx context.Context, s *step) error {
 		}
 		images = append(images, runtime.Bind{Source: source, Target: m.Target, ReadOnly: true})
 	}
-	shared := r.sharedDirs(s)
-	covers := r.stageShared(ctx, s, shared.Unserved())
-	s.Options.Binds = append(shared.Binds(shareddirs.Targets(slices.Concat(s.Options.Binds, images))), s.Options.Binds...)
+	s.Shared = r.sharedDirs(s)
+	covers := r.stageShared(ctx, s, s.Shared.Unserved())
 	spec, err := job.DescribeContainer(r.Call, &s.Request, tree, named.layer, images)
 	if err != nil {
 		return err
