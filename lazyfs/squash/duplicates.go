@@ -2,7 +2,6 @@ package squash
 
 import (
 	"context"
-	"crypto/sha256"
 
 	"golang.org/x/sync/errgroup"
 
@@ -12,7 +11,7 @@ import (
 // A candidate is a file that may have the same content as another.
 type candidate struct {
 	row tree.Row
-	sum digest // of the digests of its blocks
+	sum fingerprint // of the fingerprints of its blocks
 }
 
 // findDuplicates maps each file that has the content of an earlier one in rows to the first such file.
@@ -30,7 +29,7 @@ func (e *encoder) findDuplicates(ctx context.Context, rows []tree.Row, readers [
 	if err := g.Wait(); err != nil {
 		return nil, err
 	}
-	first, originals := map[digest]tree.Row{}, map[tree.Row]tree.Row{}
+	first, originals := map[fingerprint]tree.Row{}, map[tree.Row]tree.Row{}
 	for _, files := range batches {
 		for _, f := range files {
 			if original, ok := first[f.sum]; ok {
@@ -70,7 +69,7 @@ func (e *encoder) hash(ctx context.Context, work <-chan []candidate, read LayerR
 	buf := make([]byte, blockSize)
 	for files := range work {
 		for i, f := range files {
-			sums := e.spool.digests(e.t, f.row)
+			sums := e.spool.fingerprints(e.t, f.row)
 			for off, size := int64(len(sums))*blockSize, e.t.Size(f.row); off < size; off += blockSize {
 				if ctx.Err() != nil {
 					return context.Cause(ctx)
@@ -79,9 +78,9 @@ func (e *encoder) hash(ctx context.Context, work <-chan []candidate, read LayerR
 				if err := e.readBlock(ctx, read, f.row, data, off); err != nil {
 					return err
 				}
-				sums = append(sums, new(sha256.Sum256(data)))
+				sums = append(sums, new(fingerprintOf(data)))
 			}
-			files[i].sum = digestOfAll(sums)
+			files[i].sum = fingerprintOfAll(sums)
 		}
 	}
 	return nil

@@ -3,7 +3,6 @@ package squash
 import (
 	"bytes"
 	"context"
-	"crypto/sha256"
 	"errors"
 	"fmt"
 	"hash/crc32"
@@ -33,11 +32,9 @@ type spoolFile interface {
 	io.WriterAt
 }
 
-type digest = [sha256.Size]byte
-
-// A blockKey names a block of a large file by the digest of its data, and a fragment by that of its files' digests.
+// A blockKey names a block of a large file by the fingerprint of its data, and a fragment by that of its files' fingerprints.
 type blockKey struct {
-	sum      digest
+	sum      fingerprint
 	fragment bool
 }
 
@@ -70,7 +67,7 @@ func NewSpool(file spoolFile, limit int64, cores int) *Spool {
 // the returned function the layer's files in order: their offsets in the decompressed layer, sizes and contents. It may
 // leave some out. Different layers can be read concurrently.
 func (s *Spool) Layer(numbers ...int) func(off, size int64, content io.Reader) {
-	l := &spoolLayer{spool: s, files: map[int64]spooledFile{}, seen: map[digest]bool{}}
+	l := &spoolLayer{spool: s, files: map[int64]spooledFile{}, seen: map[fingerprint]bool{}}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, n := range numbers {
@@ -149,8 +146,8 @@ func (s *Spool) load(b *spooledBlock) ([]byte, error) {
 	return nil, fmt.Errorf("reading a compressed block from its temporary file: %w", err)
 }
 
-// digests returns those of a file's blocks, or nil if no pass has seen the file.
-func (s *Spool) digests(t *tree.Table, r tree.Row) []*digest {
+// fingerprints returns those of a file's blocks, or nil if no pass has seen the file.
+func (s *Spool) fingerprints(t *tree.Table, r tree.Row) []*fingerprint {
 	x := t.Extent(r, 0)
 	if l := s.layers[x.Layer]; l != nil && l.files[x.Offset].size == t.Size(r) {
 		return l.files[x.Offset].blocks
@@ -160,23 +157,15 @@ func (s *Spool) digests(t *tree.Table, r tree.Row) []*digest {
 
 // fragment returns the block that consists of these small files, or nil.
 func (s *Spool) fragment(t *tree.Table, files []tree.Row) *spooledBlock {
-	var sums []*digest
+	var sums []*fingerprint
 	for _, r := range files {
-		sum := s.digests(t, r)
+		sum := s.fingerprints(t, r)
 		if sum == nil {
 			return nil
 		}
 		sums = append(sums, sum...)
 	}
-	return s.blocks[blockKey{digestOfAll(sums), true}]
-}
-
-func digestOfAll(sums []*digest) digest {
-	h := sha256.New()
-	for _, sum := range sums {
-		h.Write(sum[:])
-	}
-	return digest(h.Sum(nil))
+	return s.blocks[blockKey{fingerprintOfAll(sums), true}]
 }
 
 // A spoolLayer is one pass over a layer. It fills fragments as Write will if all of the layer's files remain, and no lower
@@ -184,12 +173,12 @@ func digestOfAll(sums []*digest) digest {
 type spoolLayer struct {
 	spool *Spool
 	files map[int64]spooledFile // by offset
-	seen  map[digest]bool       // of the small files
+	seen  map[fingerprint]bool  // of the small files
 
 	fill     fragmentFill
 	fragment bytes.Buffer
-	members  []*digest    // of the files in fragment
-	small    bytes.Buffer // scratch
+	members  []*fingerprint // of the files in fragment
+	small    bytes.Buffer   // scratch
 }
 
 // maxSpooledFiles bounds the memory for a layer, which is about 200 bytes per file.
@@ -197,7 +186,7 @@ const maxSpooledFiles = 250_000
 
 type spooledFile struct {
 	size   int64
-	blocks []*digest // workers fill them in
+	blocks []*fingerprint // workers fill them in
 }
 
 // add ignores a file that it cannot read to its end. The pass then fails by itself.
@@ -211,14 +200,14 @@ func (l *spoolLayer) add(off, size int64, content io.Reader) {
 	}
 	f := spooledFile{size: size}
 	for left := size; left > 0; left -= blockSize {
-		w, n, sum := <-l.spool.workers, min(left, blockSize), new(digest)
+		w, n, sum := <-l.spool.workers, min(left, blockSize), new(fingerprint)
 		if _, err := io.ReadFull(content, w.buf[:n]); err != nil {
 			l.spool.workers <- w
 			return
 		}
 		f.blocks = append(f.blocks, sum)
 		l.spool.start(w, n, func(data []byte) blockKey {
-			*sum = sha256.Sum256(data)
+			*sum = fingerprintOf(data)
 			return blockKey{sum: *sum}
 		})
 	}
@@ -230,8 +219,8 @@ func (l *spoolLayer) addSmall(off, size int64, content io.Reader) {
 	if _, err := io.CopyN(&l.small, content, size); err != nil {
 		return
 	}
-	sum := sha256.Sum256(l.small.Bytes())
-	l.files[off] = spooledFile{size, []*digest{&sum}}
+	sum := fingerprintOf(l.small.Bytes())
+	l.files[off] = spooledFile{size, []*fingerprint{&sum}}
 	if l.seen[sum] {
 		return
 	}
@@ -247,7 +236,7 @@ func (l *spoolLayer) endFragment() {
 	if len(l.members) == 0 {
 		return
 	}
-	w, key := <-l.spool.workers, blockKey{digestOfAll(l.members), true}
+	w, key := <-l.spool.workers, blockKey{fingerprintOfAll(l.members), true}
 	l.spool.start(w, int64(copy(w.buf, l.fragment.Bytes())), func([]byte) blockKey { return key })
 	l.fragment.Reset()
 	l.members = l.members[:0]

@@ -157,7 +157,7 @@ func (e *encoder) blocks(rows []tree.Row) iter.Seq2[block, bool] {
 		var rest []tree.Row // of the current fragment
 		var shared *spooledBlock
 		for _, r := range rows {
-			sums := e.spool.digests(e.t, r)
+			sums := e.spool.fingerprints(e.t, r)
 			for off, size := int64(0), e.t.Size(r); off < size; off += blockSize {
 				k := block{row: r, off: off, len: min(blockSize, size-off)}
 				if k.inFragment() {
