@@ -54,7 +54,7 @@ func delays(r *Report, builtIndex bool) (all []Delay) {
 	case downloaded && !isFile(r.Image):
 		phase("index", last.Phases["indexed"], "the image has no usable layer index, so its layers had to be downloaded before it could be mounted"+
 			fromOrigin(r), fmt.Sprintf("run 'muster index push %s' once, so that jobs start before the download ends; without push access, "+
-			"have index.location set, which keeps the index for later jobs, or %s", r.Image, prestage))
+			"later jobs get the index if index.location is set; otherwise %s", r.Image, prestage))
 	default:
 		phase("index", last.Phases["indexed"], "the image's file lists had to be fetched", prestage)
 	}

@@ -88,6 +88,19 @@ func TestEstimateTalk(t *testing.T) {
 	}
 }
 
+func TestEstimateSaysNothingEmpty(t *testing.T) {
+	for args, want := range map[string]string{
+		"--hosts 4 --times 10 --price 0 --rate 10MB/s 16x12MB": "It saves 172.8 s at this estimate's rate; 54.9 s at the study's",
+		"--hosts 4 --times 10 --price 40 16x12MB":              "Starting 10 times on 4 nodes costs $",
+		"--hosts 1 --price 0.01 --rate 100MB/s 100MB":          "Starting on 1 node takes ",
+	} {
+		out, errs, _ := inProcess(t, append([]string{"estimate"}, strings.Fields(args)...)...)
+		if !strings.Contains(out, want) {
+			t.Errorf("%s does not say %q:\n%s%s", args, want, out, errs)
+		}
+	}
+}
+
 // TestEstimateImages: images from a layout and from a registry; only manifests and configs are fetched, and layers that
 // images share are counted once.
 func TestEstimateImages(t *testing.T) {

@@ -40,6 +40,7 @@ type Result struct {
 	Files    *FileSavings       `json:"file_sharing,omitempty"` // nil unless versions of one repository have file digests
 
 	onlyDirectories bool
+	runs            int // consecutive ones on the same nodes; the figures are their sums
 }
 
 // A Start is what starting costs with one strategy. The last two figures need the length of the run.
@@ -210,7 +211,8 @@ func (r *Request) Estimate(ctx context.Context, images []costmodel.Image, plan c
 	if err != nil {
 		return nil, err
 	}
-	result := &Result{Estimation: e, Model: r.model.Source, Job: r.Job, RunTime: r.runTime * float64(max(1, r.options.Times))}
+	runs := max(1, r.options.Times)
+	result := &Result{Estimation: e, Model: r.model.Source, Job: r.Job, RunTime: r.runTime * float64(runs), runs: runs}
 	result.Notes = append(result.Notes, r.notes...)
 	result.onlyDirectories = s.OnlyDirectories()
 	if slices.ContainsFunc(images, func(i costmodel.Image) bool { return i.Directory != nil }) {

@@ -21,9 +21,8 @@ func withInterval(q costmodel.Quantity, format string) string {
 }
 
 var pageFuncs = template.FuncMap{
-	"took": units.Seconds, "dollars": units.Dollars, "cents": units.Cents, "figure": units.Figure, "bytes": units.Bytes[float64],
-	"totalEgress": totalEgress, "amount": amount, "unit": shownUnit, "mega": func(v float64) string { return fmt.Sprintf("%.1f", v/1e6) },
-	"seconds": func(v float64) string { return fmt.Sprintf("%.1f", v) },
+	"took": units.Seconds, "dollars": units.Dollars, "figure": units.Figure, "bytes": units.Bytes[float64],
+	"totalEgress": totalEgress, "amount": amount, "unit": shownUnit,
 	"times": func(all []costmodel.Outcome) template.HTML {
 		var bars []chart.Bar
 		for _, o := range all {
@@ -67,9 +66,8 @@ const pageBody = `<h1>{{.Headline}}</h1>
 <div class="wide"><table><tr><th>strategy</th><th>median node</th><th>slowest node</th><th>interval</th><th>main cause</th><th>node-hours</th><th>cost</th><th>interval</th><th>from the registry</th><th>its cost</th></tr>
 {{range .Ranked}}<tr><td>{{.Label}}{{with .Preparation}}<br><span class="note">before: {{.}}</span>{{end}}</td><td class="n">{{took .Median.Mid}}</td><td class="n">{{took .Slowest.Mid}}</td><td class="n">{{took .Slowest.Low}} to {{took .Slowest.High}}</td><td>{{.Slowest.Main}}</td><td class="n">{{figure .NodeHours.Mid}}</td><td class="n">{{dollars .Cost.Mid}}</td><td class="n">{{dollars .Cost.Low}} to {{dollars .Cost.High}}</td><td class="n">{{bytes (totalEgress .)}}</td><td class="n">{{dollars .EgressCost.Mid}}</td></tr>
 {{end}}</table></div>
-{{with .Sharing}}{{if gt .Images 1}}<h2>Sharing of layers</h2>
-<p>{{bytes .Shared}} per node, {{bytes .Unshared}} if nothing were shared, {{bytes .Best}} at best. Sharing saves {{seconds .SavedGiven.Low}} to {{seconds .SavedGiven.High}} s and {{cents .SavedCost.Low}} to {{cents .SavedCost.High}} at the rate given
-(all nodes: {{cents .HourlyPrice}} per hour), {{seconds .SavedStudy}} s and {{cents .StudyCost}} at the study's median of {{mega .StudyRate}} MB/s.</p>{{end}}{{end}}
+{{with .LayerSharing}}<h2>Sharing of layers</h2>
+<p>{{.}}</p>{{end}}
 {{with .Files}}<h2>Sharing of files</h2>
 <p>{{.}}</p>
 {{end}}<h2>Images</h2>

@@ -19,11 +19,14 @@ var manualTerms = strings.NewReplacer("host", "node", "start-up set", "startup w
 func (r *Result) Headline() string {
 	plain, first := r.Summary[0], r.Summary[1]
 	subject := "Starting on " + units.Count(r.Hosts, "node")
+	if r.runs > 1 {
+		subject = fmt.Sprintf("Starting %d times on %s", r.runs, units.Count(r.Hosts, "node"))
+	}
 	without, with := "with plain pulls", "with muster's first pull"
 	if r.onlyDirectories {
 		without, with = "without muster", "in the first job with it"
 	}
-	if plain.Cost == 0 {
+	if units.Dollars(plain.Cost) == units.Dollars(0) {
 		return fmt.Sprintf("%s takes %s %s and %s %s.", subject, units.Seconds(plain.Seconds), without, units.Seconds(first.Seconds), with)
 	}
 	return fmt.Sprintf("%s costs %s %s and %s %s.", subject, units.Dollars(plain.Cost), without, units.Dollars(first.Cost), with)
@@ -114,7 +117,9 @@ func (r *Result) advice() string {
 }
 
 func (r *Result) printSavings(w io.Writer) {
-	printSharing(w, r.Sharing)
+	if text := r.LayerSharing(); text != "" {
+		fmt.Fprintf(w, "\n%s\n", text)
+	}
 	if r.Files != nil {
 		fmt.Fprintln(w, r.Files)
 	}
@@ -156,14 +161,38 @@ func (r *Result) Print(w io.Writer) {
 	_ = tw.Flush()
 }
 
-func printSharing(w io.Writer, s costmodel.Sharing) {
+// LayerSharing says what shared layers save, or returns "" for a single pull.
+func (r *Result) LayerSharing() string {
+	s := r.Sharing
 	if s.Images < 2 {
-		return
+		return ""
 	}
-	fmt.Fprintf(w, "\nSharing of layers between the %d pulls: %s per node, %s if nothing were shared, %s at best.\n",
+	text := fmt.Sprintf("Sharing of layers between the %d pulls: %s per node, %s if nothing were shared, %s at best.",
 		s.Images, units.Bytes(s.Shared), units.Bytes(s.Unshared), units.Bytes(s.Best))
-	fmt.Fprintf(w, "It saves %.1f to %.1f s and %s to %s at the rate given (all nodes: %s per hour); %.1f s and %s at the study's median of %.1f MB/s.\n",
-		s.SavedGiven.Low, s.SavedGiven.High, units.Cents(s.SavedCost.Low), units.Cents(s.SavedCost.High), units.Cents(s.HourlyPrice), s.SavedStudy, units.Cents(s.StudyCost), s.StudyRate/1e6)
+	if s.Shared == s.Unshared {
+		return text
+	}
+	saving := func(low, high, lowCost, highCost float64) string {
+		time := interval(fmt.Sprintf("%.1f", low), fmt.Sprintf("%.1f", high)) + " s"
+		if s.HourlyPrice == 0 {
+			return time
+		}
+		return time + " and " + interval(units.Cents(lowCost), units.Cents(highCost))
+	}
+	text += fmt.Sprintf("\nIt saves %s at this estimate's rate; %s at the study's median of %.1f MB/s.",
+		saving(s.SavedGiven.Low, s.SavedGiven.High, s.SavedCost.Low, s.SavedCost.High),
+		saving(s.SavedStudy, s.SavedStudy, s.StudyCost, s.StudyCost), s.StudyRate/1e6)
+	if s.HourlyPrice > 0 {
+		text += fmt.Sprintf(" All nodes cost %s per hour.", units.Cents(s.HourlyPrice))
+	}
+	return text
+}
+
+func interval(low, high string) string {
+	if low == high {
+		return low
+	}
+	return low + " to " + high
 }
 
 // Pulls says how many images the hosts pull.
