@@ -94,7 +94,7 @@ func TestGoInstall(t *testing.T) {
 		CGO_ENABLED=0 GOBIN=$0/bin go install -modcacherw $module/cmd/muster@latest
 		$0/bin/muster --version
 		unshare --net sh -c 'ip link set lo up && exec "$0" demo' $0/bin/muster`
-	out, err := exec.Command("sh", "-ec", script, dir, t.TempDir()).CombinedOutput()
+	out, err := exec.Command("timeout", "20m", "sh", "-ec", script, dir, t.TempDir()).CombinedOutput()
 	// The demo starts its program four times on one node, and once on each node of the cluster.
 	if err != nil || !strings.Contains(string(out), "muster version v0.999.0\n") || strings.Count(string(out), "read and verified") != 8 {
 		t.Fatalf("%v: %s", err, out)
