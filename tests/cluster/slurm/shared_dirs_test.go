@@ -127,3 +127,16 @@ os.system(os.environ["WAIT"])'`
 	s.ok("scancel", s.job)
 	s.clean()
 }
+
+func TestSharedDirsOfAHeterogeneousJob(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, slurm.Options{Nodes: 2})
+	ref, dir := c.shell("image"), c.Users[0].Home+"/model"
+	c.ok("mkdir", dir)
+	const writes = `if true 2>/dev/null >"$MUSTER_SHARED_DIRS/new"; then echo $0 original; else echo $0 served; fi`
+	variable := "MUSTER_SHARED_DIRS=" + dir
+
+	c.same(c.ok("env", variable, "srun", "-N1", "--image="+ref, "sh", "-c", writes, "image", ":", "-N1", "--image=none", "sh", "-c", writes, "host"),
+		"host served", "image served")
+	c.clean()
+}

@@ -19,6 +19,7 @@ type Stager struct {
 	Client   *control.Client
 	ExitCode func(error) int
 	OwnFiles bool // as in control.StageRequest
+	Optional bool // the job can do without the mount, so it does not wait for an agent to restart
 }
 
 // StagerOf returns the Stager of a hook.
@@ -66,7 +67,7 @@ func (a Stager) Stage(ctx context.Context, j jobhooks.Job, secret map[string]str
 			o = now
 		}
 		o.Took = time.Since(began)
-		if o.Code != jobhooks.CodeNoAgent || ctx.Err() != nil || time.Since(heard) > min(AgentRestartTimeout, deadline/2) {
+		if o.Code != jobhooks.CodeNoAgent || a.Optional || ctx.Err() != nil || time.Since(heard) > min(AgentRestartTimeout, deadline/2) {
 			return o
 		}
 		time.Sleep(AgentRestartTimeout / 20)

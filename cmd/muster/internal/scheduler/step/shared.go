@@ -69,7 +69,7 @@ func (r *Hooks) mountedShared(ctx context.Context, s *step, dir string) (tree st
 	j.Revision = s.revision(j.Image)
 	optional := *s
 	optional.IsScript = false // a failure must not requeue the job
-	optional.ownFiles = true
+	optional.forShared = true
 	tree, err = r.stageAsUser(ctx, &optional, j)
 	s.over = s.over || optional.over
 	// Staging goes on after a timeout.

@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/dialect"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/jobopts"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
@@ -30,8 +31,14 @@ const perComponent = "per-component"
 // SlurmStep creates a step's container for the SPANK plug-in, which describes the step in the environment (see
 // write_hook_environment in jobhooks/slurm/spank/muster.c).
 func (r *Hooks) SlurmStep(ctx context.Context) error {
-	s, err := r.readSlurmStep(ctx)
-	if r.isOnHost() {
+	onHost := r.Getenv("MUSTER_ON_HOST") == "1" // the plug-in calls only because the step has shared directories
+	s, err := r.readSlurmStep(ctx, onHost)
+	// The plug-in cannot tell that a component of a heterogeneous job has no image.
+	if errors.Is(err, jobhooks.ErrNoImage) && s.Getenv(shareddirs.Variable) != "" && r.Getenv("MUSTER_SCRIPT") != "1" {
+		onHost = true
+		s, err = r.readSlurmStep(ctx, onHost)
+	}
+	if onHost {
 		r.enterHost(ctx, s, err)
 		return nil
 	}
@@ -42,10 +49,7 @@ func (r *Hooks) SlurmStep(ctx context.Context) error {
 	return r.enterStep(ctx, s, err)
 }
 
-// isOnHost reports whether the plug-in calls only because the step has shared directories.
-func (r *Hooks) isOnHost() bool { return r.Getenv("MUSTER_ON_HOST") == "1" }
-
-func (r *Hooks) readSlurmStep(ctx context.Context) (s step, err error) {
+func (r *Hooks) readSlurmStep(ctx context.Context, onHost bool) (s step, err error) {
 	s.Job = jobhooks.Job{Scheduler: "slurm", ID: r.Getenv("SLURM_JOB_ID"), UID: uint32(os.Geteuid()), GID: uint32(os.Getegid())}
 	if _, err := strconv.ParseUint(s.ID, 10, 32); err != nil {
 		return s, fmt.Errorf("%w: SLURM_JOB_ID is %.40q", jobhooks.ErrEnvironment, s.ID)
@@ -57,7 +61,7 @@ func (r *Hooks) readSlurmStep(ctx context.Context) (s step, err error) {
 		}
 	}
 	record, err := job.ReadRecord(r.records.Path(s.Stage()) + job.UserSuffix)
-	if err == nil && !r.isOnHost() {
+	if err == nil && !onHost {
 		err = r.configureSlurmStep(&s, record)
 	}
 	if err != nil {

@@ -34,7 +34,7 @@ type step struct {
 	Number      string   // within the job, if that can have other steps
 
 	listed       bool   // directories were staged under listingRevision
-	ownFiles     bool   // as in control.StageRequest
+	forShared    bool   // a shared directory is being staged, and not an image
 	over         bool   // the agent has refused an image because the job has ended
 	rootRevision string // under which the container's image is staged
 }
