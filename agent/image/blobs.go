@@ -9,6 +9,7 @@ import (
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/panics"
+	"github.com/muster-hpc/muster/agent/internal/startup"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"
@@ -28,6 +29,7 @@ type blobs struct {
 	o        Options
 	upstream fetch.Origin
 	chain    *fetch.Chain
+	grace    *startup.Grace
 
 	mu      sync.Mutex
 	derived map[ztoc.Digest]origin.Descriptor // the layer of each derived blob
@@ -37,7 +39,7 @@ type blobs struct {
 }
 
 func newBlobs(o Options, upstream fetch.Origin) *blobs {
-	b := &blobs{o: o, upstream: upstream, derived: map[ztoc.Digest]origin.Descriptor{}}
+	b := &blobs{o: o, upstream: upstream, grace: startup.NewGrace(), derived: map[ztoc.Digest]origin.Descriptor{}}
 	b.chain = o.newChain(b)
 	return b
 }
@@ -120,6 +122,9 @@ func (b *blobs) layerOf(blob ztoc.Digest) (origin.Descriptor, *fetch.Chain) {
 // Blob implements fetch.Origin. A derived blob is asked for only after it was evicted under a live mount, and costs
 // reading its layer from the beginning.
 func (b *blobs) Blob(ctx context.Context, blob ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+	if fetch.Priority(ctx) == ztoc.Demand {
+		b.grace.Miss()
+	}
 	layer, layers := b.layerOf(blob)
 	if layers == nil {
 		return b.upstream.Blob(ctx, blob, r)

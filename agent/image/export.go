@@ -20,6 +20,14 @@ func (im *Image) PrefetchAll(ctx context.Context) {
 	}
 }
 
+// PrefetchAfterStartup is called when the image is mounted. It calls PrefetchAll once a program has had the time to start, or
+// as soon as one waits for many cache misses.
+func (im *Image) PrefetchAfterStartup(ctx context.Context) {
+	if im.blobs.grace.Wait(ctx) == nil {
+		im.PrefetchAll(ctx)
+	}
+}
+
 // exportWorkers returns GOMAXPROCS, or as many workers as GOMEMLIMIT has room for.
 func exportWorkers() int {
 	const perWorker = 48 << 20 // two compressed batches and a span, and as much garbage

@@ -15,7 +15,7 @@ var folders = map[string][]string{
 		"index",
 		"source",
 		"memo",
-		"await interval mmap policy slots stagecap statefile",
+		"await interval mmap policy slots stagecap startup statefile",
 		"panics",
 	},
 	"agent/internal/daemon": {"containerd", "jobmount", "connlimit monitor mounts pullthrough"},

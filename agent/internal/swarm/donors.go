@@ -12,6 +12,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/index/reuse"
+	"github.com/muster-hpc/muster/agent/internal/startup"
 	"github.com/muster-hpc/muster/agent/internal/swarm/indexer"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -285,7 +286,7 @@ func (d *donors) awaitSecondRound(ctx context.Context) error {
 	j := d.job
 	var keeping <-chan time.Time
 	if d.keepsExactLayers() {
-		keeping = time.After(startupGrace)
+		keeping = time.After(startup.Period)
 	}
 	for check := time.Tick(donorCheck); ; {
 		partial, replaced := j.Session.Partial()

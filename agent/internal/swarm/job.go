@@ -7,6 +7,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/startup"
 	"github.com/muster-hpc/muster/agent/internal/swarm/history"
 	"github.com/muster-hpc/muster/agent/internal/swarm/indexer"
 	"github.com/muster-hpc/muster/agent/internal/swarm/progress"
@@ -55,7 +56,7 @@ func (sw *Swarm) newJob(id string, q resolve.Request) *Job {
 		finished: make(chan struct{}), request: newRequest(q), resolution: sw.Resolver.Begin(id),
 	}
 	j.image = &resolvedImage{job: j, loaded: make(chan struct{})}
-	j.space, j.pacer, j.donors, j.seeds = &space{job: j}, &pacer{job: j}, &donors{job: j}, &outsideSeeds{job: j}
+	j.space, j.pacer, j.donors, j.seeds = &space{job: j}, &pacer{job: j, grace: startup.NewGrace()}, &donors{job: j}, &outsideSeeds{job: j}
 	j.renewal = &renewal{job: j}
 	if q.Delegation != "" {
 		j.leases = newLeases()

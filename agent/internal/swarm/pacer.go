@@ -13,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/policy"
+	"github.com/muster-hpc/muster/agent/internal/startup"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/internal/swarm/indexer"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -23,6 +24,7 @@ import (
 // A pacer decides when a job's download runs, and whether it counts against the node's budget.
 type pacer struct {
 	job     *Job
+	grace   *startup.Grace
 	rawMiss atomic.Pointer[time.Time] // see noteMiss
 	needed  atomic.Bool               // the mount is waiting for a whole layer
 }
@@ -54,8 +56,11 @@ func (p *pacer) pace(ctx context.Context, n int64) {
 
 // noteMiss records that a reader lacks a part of a blob. A program that reads a model needs all of it, whereas one that
 // reads from other layers needs little, and the cores.
-func (p *pacer) noteMiss(d ztoc.Digest) {
+func (p *pacer) noteMiss(d ztoc.Digest, readAhead bool) {
 	j := p.job
+	if !readAhead {
+		p.grace.Miss()
+	}
 	if slices.ContainsFunc(j.RawFiles(), func(f image.RawFile) bool { return f.Blob.Digest == d }) {
 		p.rawMiss.Store(new(time.Now()))
 	}
@@ -113,7 +118,7 @@ func (p *pacer) awaitPause(ctx context.Context, want bool) error {
 	}
 }
 
-// yieldToContainer delays background work on a lazily mounted image until an unscheduled container has started.
+// yieldToContainer delays background work on a lazily mounted image until an unscheduled container has started, or waits for data.
 func (p *pacer) yieldToContainer(ctx context.Context) error {
 	j := p.job
 	plan, q := j.Session.Plan, j.Request()
@@ -135,7 +140,7 @@ func (p *pacer) yieldToContainer(ctx context.Context) error {
 			return err
 		}
 	}
-	return await.Sleep(ctx, startupGrace)
+	return p.grace.Wait(ctx)
 }
 
 // awaitRenewal waits until the job has other credentials than the refused ones, or a request needs the download's

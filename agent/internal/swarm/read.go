@@ -39,7 +39,7 @@ func (j *Job) Read(ctx context.Context, c control.Caller, q control.ReadRequest,
 	if q.Wrong != "" {
 		return j.Session.Reject(ctx, n, q.Range, q.Wrong)
 	}
-	j.pacer.noteMiss(q.Blob.Digest)
+	j.pacer.noteMiss(q.Blob.Digest, q.Ahead)
 	return j.Session.Read(ctx, n, q.Range, q.Ahead, send)
 }
 

@@ -9,6 +9,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/panics"
+	"github.com/muster-hpc/muster/agent/internal/startup"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/internal/swarm/transfer"
@@ -249,7 +250,7 @@ func (j *Job) run() {
 // confirmIndexes checks the indexes that peers built. An image with a wrong one is withdrawn, so that programs get errors
 // instead of wrong files.
 func (j *Job) confirmIndexes(ctx context.Context) {
-	if (j.inUse() || j.Request().Leased) && await.Sleep(ctx, startupGrace) != nil {
+	if (j.inUse() || j.Request().Leased) && await.Sleep(ctx, startup.Period) != nil {
 		return
 	}
 	if err := j.indexes.Confirm(ctx, *j.Image()); err != nil {

@@ -4,14 +4,10 @@ import (
 	"context"
 	"log/slog"
 	"sync"
-	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/swarm/budget"
 )
-
-// startupGrace is how long a program that has just started has the network and CPUs to itself.
-const startupGrace = 5 * time.Second
 
 // Tasks tracks which jobs have tasks running on this node, and decides what the agent may do meanwhile.
 type Tasks struct {

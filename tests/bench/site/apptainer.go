@@ -74,6 +74,7 @@ func (s *site) apptainer() error {
 	uri := "docker://" + s.Ref(bare)
 	unindexed, prepared := lazily("bare", s.Ref(bare)), lazily("profiled", s.Ref(profiled))
 	compare("exec docker://, no index", unindexed, cold, 0.065)
+	compare("exec docker://, index", lazily("indexed", s.Ref(indexed)), cold, 0)
 	compare("exec docker://, index and profile", prepared, cold, 0.03)
 	s.chart("muster, no index", unindexed)
 	s.chart("muster, with an index and a startup profile", prepared)

@@ -16,8 +16,8 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 )
 
-// startupGrace is how long a program has the network to itself before the rest of its image is fetched.
-const startupGrace = 5 * time.Second
+// completionDelay is how long a program has the CPUs to itself before its image is converted.
+const completionDelay = 5 * time.Second
 
 // AttachView returns a view of an image, for another container program. The tasks of one launch on this node share it if
 // their args are equal. The first one starts this program with args, which must lead to ServeView.
@@ -77,20 +77,20 @@ func ServeView(r Request, name string, complete func(*image.Image)) error {
 	fetching, stop := context.WithCancel(context.Background())
 	defer stop()
 	// Apptainer would have the whole image, so a long job must not depend on the registry.
+	var prefetch sync.WaitGroup
+	if !m.image.Resolved.Ref.IsLocal() {
+		prefetch.Go(func() { m.image.PrefetchAfterStartup(fetching) })
+	}
 	completeOnce := sync.OnceFunc(func() { complete(m.image) })
-	prefetch := time.AfterFunc(startupGrace, func() {
-		if !m.image.Resolved.Ref.IsLocal() {
-			m.image.PrefetchAll(fetching)
-		}
-		completeOnce()
-	})
+	completion := time.AfterFunc(completionDelay, completeOnce)
 	info, _ := json.Marshal(view) // a string and a number
 	clients.Share(info)
 	_ = m.session.Close()
 	<-m.served
-	prefetch.Stop()
+	completion.Stop()
 	completeOnce()
 	stop()
+	prefetch.Wait()
 	_, err = m.close()
 	return r.named(err)
 }
