@@ -67,18 +67,22 @@ func bindFlag(b runtime.Bind) string {
 	return "--mount=" + strings.TrimSuffix(line.String(), "\n")
 }
 
-// sharedBinds returns the bind mounts of shared directories that would hide no other mount.
+// sharedBinds returns the bind mounts of shared directories that the site allows, and that would hide no other mount.
 func (o options) sharedBinds(shared shareddirs.List) []runtime.Bind {
-	early := o.earlyMounts()
+	conf, _ := os.ReadFile(cmp.Or(o.value("config"), o.site.ConfigFile)) // the real program reports a failure
+	rules := apptainer.ParseBindRules(string(conf))
+	if rules.Restricted {
+		return nil
+	}
+	early := o.earlyMounts(rules.Paths)
 	return slices.DeleteFunc(shared.Binds(slices.Concat(early, o.userMounts())), func(b runtime.Bind) bool {
 		return slices.ContainsFunc(early, func(other runtime.Bind) bool { return shareddirs.Contains(b.Target, other.Target) })
 	})
 }
 
 // earlyMounts returns the mounts that precede all of --bind and --mount, and do not show the host's files on their own path.
-func (o options) earlyMounts() []runtime.Bind {
-	conf, _ := os.ReadFile(cmp.Or(o.value("config"), o.site.ConfigFile)) // the real program reports a failure
-	binds := apptainer.BindPaths(string(conf))
+func (o options) earlyMounts(ofSite []string) []runtime.Bind {
+	binds := slices.Clone(ofSite)
 	if !o.isSet("no-home") {
 		binds = append(binds, o.value("home"))
 	}

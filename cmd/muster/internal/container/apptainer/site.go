@@ -112,14 +112,22 @@ func parseLimits(procs, mem string) (Limits, error) {
 
 func isOff(value string) bool { return value != "" && value != "yes" }
 
-// BindPaths returns the values of every "bind path" in the text of a configuration file.
-func BindPaths(text string) (binds []string) {
+// BindRules are a site's settings for bind mounts.
+type BindRules struct {
+	Paths      []string // the values of every "bind path"
+	Restricted bool     // users get no bind mounts, or none on a path that the image lacks
+}
+
+// ParseBindRules reads the text of a configuration file.
+func ParseBindRules(text string) BindRules {
+	conf := settings(text)
+	r := BindRules{Restricted: isOff(conf["user bind control"]) || conf["enable overlay"] == "no" && conf["enable underlay"] == "no"}
 	for key, value := range directives(text) {
 		if key == "bind path" {
-			binds = append(binds, value)
+			r.Paths = append(r.Paths, value)
 		}
 	}
-	return binds
+	return r
 }
 
 // settings returns the last of the directives for each key.
