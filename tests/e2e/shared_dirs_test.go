@@ -92,7 +92,7 @@ func TestWrapperHidesNoMountOfTheSite(t *testing.T) {
 		site $S $S/model
 		site $S/data $S/model
 		for rules in 'user bind control = no' $'enable overlay = no\nenable underlay = no'; do
-			echo "$rules" >$W/site.conf; singularity -c $W/site.conf exec $IMAGE echo started 2>&1 | grep -e ^started -e $S
+			echo "$rules" >$W/site.conf; singularity -c $W/site.conf exec --no-home $IMAGE echo started 2>&1 | grep -e ^started -e $S
 		done
 		singularity -q exec --scratch $S/model/sub $IMAGE sh -c "echo scratch >$S/model/sub/f; cat $S/model/sub/f"`,
 		"d original", "other original", "d original", "m served", "m served", "started", "started", "scratch")
