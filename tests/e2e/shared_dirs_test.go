@@ -85,15 +85,17 @@ func TestWrapperHidesNoMountOfTheSite(t *testing.T) {
 	newApptainerUser(t).expectShared(`
 		eval "$($MUSTER activate)"; export APPTAINER_CACHEDIR=$PWD/cache APPTAINER_NO_MOUNT=tmp
 		mkdir -p other/model; echo other >other/model/f; W=$PWD; cd /
-		site() { printf 'bind path = %s\n' "$1" /etc/hosts >$W/site.conf; singularity -q -c $W/site.conf exec $IMAGE sh -c "$look" - $2; }
+		site() { printf 'bind path = %s\n' "$1" /etc/hosts >$W/site.conf; singularity -q -c $W/site.conf exec $3 $IMAGE sh -c "$look" - $2; }
 		site $S/data:$S/model $S/model
 		site "/etc/localtime, $W/other:$S/" $S/model
 		site $S/data:$S/model/sub $S/model/sub
 		site $S $S/model
 		site $S/data $S/model
+		for skip in -c -C --compat --no-mount=bind-paths --no-mount=home,$S/model; do site $S/data:$S/model $S/model $skip; done | uniq -c | xargs
+		MUSTER_SHARED_DIRS=$S:$S/model site $W/other:$S/data $S/model
 		for rules in 'user bind control = no' $'enable overlay = no\nenable underlay = no'; do
 			echo "$rules" >$W/site.conf; singularity -c $W/site.conf exec --no-home $IMAGE echo started 2>&1 | grep -e ^started -e $S
 		done
 		singularity -q exec --scratch $S/model/sub $IMAGE sh -c "echo scratch >$S/model/sub/f; cat $S/model/sub/f"`,
-		"d original", "other original", "d original", "m served", "m served", "started", "started", "scratch")
+		"d original", "other original", "d original", "m served", "m served", "5 m served", "m served", "started", "started", "scratch")
 }

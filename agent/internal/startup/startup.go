@@ -1,4 +1,4 @@
-// Package startup decides when the download of a lazily mounted image begins, where no scheduler says that tasks are running.
+// Package startup decides when the download of a lazily mounted image begins, for containerd and the Apptainer wrapper.
 package startup
 
 import (

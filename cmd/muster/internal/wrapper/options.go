@@ -30,6 +30,7 @@ func (o options) keys(flag string) []string {
 		"fakeroot": "FAKEROOT", "fix-perms": "FIXPERMS", "force": "FORCE", "home": "HOME", "json": "JSON", "name": "PULL_NAME",
 		"no-home": "NO_HOME", "no-https": "NOHTTPS NO_HTTPS", "passphrase": "ENCRYPTION_PASSPHRASE", "pem-path": "ENCRYPTION_PEM_PATH",
 		"sandbox": "SANDBOX", "section": "SECTION", "tmpdir": "TMPDIR", "update": "UPDATE",
+		"compat": "COMPAT", "contain": "CONTAIN", "containall": "CONTAINALL",
 		"userns": "USERNS UNSHARE_USERNS", "writable": "WRITABLE",
 	}
 	own := map[string]string{

@@ -33,7 +33,8 @@ func (c *call) withSharedDirs(ctx context.Context, args []string) []string {
 	shared := container.ParseShared(nil, os.Stderr)
 	siteErr := c.readSite(ctx)
 	_ = shared.Enter(ctx, func([]string) error { return cmp.Or(parseErr, siteErr, c.checkViewable()) }) // ctx does not end
-	if parseErr != nil || c.isSet("writable") {                                                         // a writable image gets no mount points
+	// Other mounts may be unknown, and a writable image gets no mount points.
+	if parseErr != nil || siteErr != nil || c.isSet("writable") {
 		return args
 	}
 	var flags []string
@@ -75,19 +76,29 @@ func (o options) sharedBinds(shared shareddirs.List) []runtime.Bind {
 		return nil
 	}
 	early := o.earlyMounts(rules.Paths)
-	return slices.DeleteFunc(shared.Binds(slices.Concat(early, o.userMounts())), func(b runtime.Bind) bool {
-		return slices.ContainsFunc(early, func(other runtime.Bind) bool { return shareddirs.Contains(b.Target, other.Target) })
+	shared.Dirs = slices.DeleteFunc(slices.Clone(shared.Dirs), func(d shareddirs.Dir) bool {
+		return slices.ContainsFunc(early, func(b runtime.Bind) bool {
+			return shareddirs.Contains(d.Path, b.Target) || shareddirs.Contains(d.Real, b.Target)
+		})
 	})
+	return shared.Binds(slices.Concat(early, o.userMounts()))
 }
 
-// earlyMounts returns the mounts that precede all of --bind and --mount, and do not show the host's files on their own path.
+// earlyMounts returns the mounts that precede all of --bind and --mount, except those of a host path on itself.
 func (o options) earlyMounts(ofSite []string) []runtime.Bind {
-	binds := slices.Clone(ofSite)
+	binds := slices.DeleteFunc(parseBinds(ofSite), o.skipsSiteBind)
 	if !o.isSet("no-home") {
-		binds = append(binds, o.value("home"))
+		binds = append(binds, parseBinds([]string{o.value("home")})...)
 	}
-	moved := slices.DeleteFunc(parseBinds(binds), func(b runtime.Bind) bool { return b.Source == b.Target })
-	return append(moved, parseBinds(o.list("scratch", "SCRATCH", "SCRATCHDIR"))...)
+	binds = slices.DeleteFunc(binds, func(b runtime.Bind) bool { return b.Source == b.Target })
+	return append(binds, parseBinds(o.list("scratch", "SCRATCH", "SCRATCHDIR"))...)
+}
+
+// skipsSiteBind reports whether the options disable a "bind path".
+func (o options) skipsSiteBind(b runtime.Bind) bool {
+	disabled := strings.Split(strings.Join(o.list("no-mount", "NO_MOUNT"), ","), ",")
+	return slices.ContainsFunc([]string{"contain", "containall", "compat"}, o.isSet) ||
+		slices.Contains(disabled, "bind-paths") || slices.Contains(disabled, b.Target)
 }
 
 // userMounts returns those of --bind and --mount. The real program reports invalid ones.
@@ -105,7 +116,7 @@ func (o options) userMounts() []runtime.Bind {
 	return binds
 }
 
-// list returns all values of a repeatable flag and of its variables, which add to it.
+// list returns all values of a repeatable flag and of its environment variables, which add to it.
 func (o options) list(flag string, keys ...string) (values []string) {
 	for _, f := range o.Flags {
 		if f.Name == flag {

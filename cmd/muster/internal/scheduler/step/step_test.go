@@ -34,7 +34,7 @@ func TestStepGetsTheImagePathAsItIs(t *testing.T) {
 		fmt.Sprint("SLURM_JOB_UID=", os.Geteuid()), "SLURM_JOB_GID=1", "SPANK_MUSTER_IMAGE="+path, "SLURM_CONF="+os.DevNull, "PATH="+bin)
 	_ = prolog.New(r).SlurmProlog(t.Context()) // it fails on a node without FUSE
 	record, err := job.ReadRecord(job.RecordsOf(r).Path("slurm-3"))
-	s, stepErr := New(r).readSlurmStep(t.Context())
+	s, stepErr := New(r).readSlurmStep(t.Context(), false)
 	if err := errors.Join(err, stepErr); err != nil || record.Image != path || s.Image != path {
 		t.Errorf("record %q, step %q, %v", record.Image, s.Image, err)
 	}
@@ -45,7 +45,7 @@ func TestOlderPlugin(t *testing.T) {
 	r := &hook.Call{Environ: strings.Fields("HOME=/h MUSTER_IMAGE=a/b MUSTER_READY= MUSTER_BIND=/x:/y:ro " +
 		"MUSTER_HOSTS=n[1-2] MUSTER_COMPONENTS= MUSTER_STEP_OWN=0 MUSTER_WORKDIR=/w SLURM_JOB_ID=3 SLURM_NODEID=1")}
 	r.Hooks.Jobs = t.TempDir()
-	s, err := New(r).readSlurmStep(t.Context())
+	s, err := New(r).readSlurmStep(t.Context(), false)
 	got := fmt.Sprintln(s.Image, s.Options.Binds, s.Hosts, s.Here, s.Dir, s.Getenv("HOME"))
 	if err != nil || got != "a/b [/x:/y:ro] [n1 n2] n2 /w /h\n" {
 		t.Errorf("%s, %v", got, err)
