@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/registry"
@@ -110,5 +111,21 @@ func TestExportKeepsNothingOfACorruptPass(t *testing.T) {
 	w.proxy.Inject(ofLayer, 0, registry.FlipAt(1000))
 	if _, err := w.try(newStore(t), forExport); !errors.Is(err, ztoc.ErrMismatch) {
 		t.Errorf("a layer that is always corrupt: %v", err)
+	}
+}
+
+func TestExportKeepsAMountsFilesWithTheImage(t *testing.T) {
+	w, st, _, _ := patchedWorld(t)
+	w.attachIndex()
+	mounted := w.open(st)
+	check(t, st.PutBytes(store.KindWarm, mounted.warmKey(), []byte("decompressed")))
+	exported := w.open(st, forExport)
+	if exported.warmKey() == mounted.warmKey() {
+		t.Fatal("both use the same indexes")
+	}
+	check(t, errors.Join(mounted.Close(), exported.Close()))
+	_, err := st.Remove(mounted.Resolved.Digest.Hex())
+	if err != nil || st.Has(store.KindWarm, mounted.warmKey()) {
+		t.Errorf("removing the image leaves its warm file: %v", err)
 	}
 }

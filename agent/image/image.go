@@ -275,47 +275,6 @@ func (im *Image) reserve() {
 	}
 }
 
-// record tells the store what belongs to the image, for cache ls, gc and rm.
-func (im *Image) record() {
-	img := im.Resolved
-	rec := store.Image{Key: img.Digest.Hex(), Reference: img.Ref.String()}
-	if im.o.Layers > 0 { // not the image, but what others have in common with it
-		rec.Key = store.Key(fmt.Sprintf("%s lowest %d", rec.Key, im.o.Layers))
-	}
-	add := func(kind store.Kind, key string) { rec.Files = append(rec.Files, store.File{Kind: kind, Key: key}) }
-	add(store.KindProfile, im.startKey)
-	add(store.KindWarm, im.warmKey())
-	for _, key := range refKeys(img, img.Ref, im.o.Platform) {
-		add(store.KindRef, key)
-	}
-	scopes := []layerindex.Scope{layerindex.Trusted}
-	if !im.indexed.Trusted() {
-		scopes = im.o.scopes(img.Ref)
-	}
-	for _, l := range im.indexed.Layers {
-		rec.Blobs = append(rec.Blobs, l.Ref())
-		if l.Derived() {
-			rec.Blobs = append(rec.Blobs, l.Blob())
-		}
-		for _, scope := range scopes {
-			rec.Files = append(rec.Files, scope.File(l.Digest))
-		}
-		for _, scope := range im.o.digestScopes(img.Ref) {
-			rec.Files = append(rec.Files, scope.DigestsFile(l.Digest), scope.DigestsSourceFile(l.Digest))
-		}
-	}
-	im.donors.record(&rec, im.o.planName(img))
-	for _, key := range tableKeys(im.indexed) {
-		add(store.KindTable, im.indexed.Scoped(key))
-	}
-	if im.o.Squashfs {
-		add(store.KindTable, im.indexed.SquashfsKey(im.o.extraFiles(img), im.o.Presentation))
-	}
-	if err := im.o.Store.PutImage(rec); err != nil {
-		im.o.Log.Debug("cannot record the image in the cache", "cause", err)
-	}
-}
-
 // configure fills the lazyfs configuration.
 func (im *Image) configure() {
 	im.config = lazyfs.Config{

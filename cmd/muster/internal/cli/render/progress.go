@@ -90,7 +90,7 @@ func openingLine(name string, s image.Snapshot, since time.Duration, bar bool) s
 		if bar { // numbers first: a narrow terminal truncates the line
 			return Bar(done, barCells) + " " + text + ", first pull of " + name
 		}
-		return name + ": first pull, no index: " + text
+		return name + ": downloading whole layers: " + text
 	case "resolve":
 		return name + ": resolving"
 	case "index":

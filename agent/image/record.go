@@ -1,0 +1,64 @@
+package image
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/agent/store"
+)
+
+// record tells the store what belongs to the image, for cache ls, gc and rm.
+func (im *Image) record() {
+	img := im.Resolved
+	rec := store.Image{Key: img.Digest.Hex(), Reference: img.Ref.String()}
+	if im.o.Layers > 0 { // not the image, but what others have in common with it
+		rec.Key = store.Key(fmt.Sprintf("%s lowest %d", rec.Key, im.o.Layers))
+	}
+	add := func(kind store.Kind, key string) { rec.Files = append(rec.Files, store.File{Kind: kind, Key: key}) }
+	add(store.KindProfile, im.startKey)
+	add(store.KindWarm, im.warmKey())
+	for _, key := range refKeys(img, img.Ref, im.o.Platform) {
+		add(store.KindRef, key)
+	}
+	scopes := []layerindex.Scope{layerindex.Trusted}
+	if !im.indexed.Trusted() {
+		scopes = im.o.scopes(img.Ref)
+	}
+	for _, l := range im.indexed.Layers {
+		rec.Blobs = append(rec.Blobs, l.Ref())
+		if l.Derived() {
+			rec.Blobs = append(rec.Blobs, l.Blob())
+		}
+		for _, scope := range scopes {
+			rec.Files = append(rec.Files, scope.File(l.Digest))
+		}
+		for _, scope := range im.o.digestScopes(img.Ref) {
+			rec.Files = append(rec.Files, scope.DigestsFile(l.Digest), scope.DigestsSourceFile(l.Digest))
+		}
+	}
+	im.donors.record(&rec, im.o.planName(img))
+	for _, key := range tableKeys(im.indexed) {
+		add(store.KindTable, im.indexed.Scoped(key))
+	}
+	if im.o.Squashfs {
+		add(store.KindTable, im.indexed.SquashfsKey(im.o.extraFiles(img), im.o.Presentation))
+	}
+	if im.o.Verified { // mounts may use other indexes, and what they have cached still belongs to the image
+		rec.Files = withRecordedFiles(im.o.Store, rec)
+	}
+	if err := im.o.Store.PutImage(rec); err != nil {
+		im.o.Log.Debug("cannot record the image in the cache", "cause", err)
+	}
+}
+
+// withRecordedFiles returns the files of a record, and those of the record that it replaces.
+func withRecordedFiles(st *store.Store, rec store.Image) []store.File {
+	records, _ := st.Images() // without them, garbage collection removes those files
+	i := slices.IndexFunc(records, func(old store.Image) bool { return old.Key == rec.Key })
+	if i < 0 {
+		return rec.Files
+	}
+	only := slices.DeleteFunc(records[i].Files, func(f store.File) bool { return f.Kind == store.KindRef || slices.Contains(rec.Files, f) })
+	return append(rec.Files, only...) // the store keeps references by itself
+}
