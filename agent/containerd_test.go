@@ -88,7 +88,7 @@ func TestContainerd(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer closes() //nolint:errcheck
+	defer closes()
 	ctx := t.Context()
 	must := func(err error) {
 		t.Helper()
@@ -182,7 +182,7 @@ func TestContainerdUnpacks(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer closes() //nolint:errcheck
+	defer closes()
 	top, err := w.pulled().Pull(t.Context(), s)
 	if err != nil {
 		t.Fatal(err)
@@ -213,7 +213,7 @@ func TestContainerdLazy(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer closes() //nolint:errcheck
+	defer closes()
 	i := w.pulled()
 	if err := i.Prepare(t.Context(), s, 0, ""); !errdefs.IsFailedPrecondition(err) || !strings.Contains(err.Error(), "muster index push") {
 		t.Errorf("without an index: %v", err)
@@ -275,7 +275,7 @@ func TestContainerdTrees(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer closes() //nolint:errcheck
+	defer closes()
 	top, err := i.Pull(t.Context(), s)
 	if err != nil {
 		t.Fatal(err)

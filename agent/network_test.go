@@ -49,8 +49,8 @@ func TestDataNetworkOnly(t *testing.T) {
 				defer c.Close()
 				if to, err := net.Dial("tcp", nodes[1].agent.Addr()); err == nil {
 					defer to.Close()
-					go io.Copy(to, c) //nolint:errcheck
-					io.Copy(c, to)    //nolint:errcheck
+					go io.Copy(to, c)
+					io.Copy(c, to)
 				}
 			}()
 		}

@@ -479,7 +479,7 @@ func TestContainerdKeepsDonors(t *testing.T) {
 	n := w.mountingNode(1<<30, 0)
 	s, closeClient, err := snapshottertest.Dial(filepath.Join(w.dir, "n0", "agent.sock"))
 	w.must(err)
-	defer closeClient() //nolint:errcheck
+	defer closeClient()
 	remove := func(keys ...string) {
 		for _, key := range keys {
 			w.must(s.Remove(ctx, key))

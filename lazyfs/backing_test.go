@@ -157,7 +157,7 @@ func TestModeNeverChanges(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer unix.Munmap(mapped) //nolint:errcheck // the test is over
+	defer unix.Munmap(mapped)
 	other, err := os.Open(m.path("other"))
 	if err != nil {
 		t.Fatal(err)
@@ -186,7 +186,7 @@ func TestModeNeverChanges(t *testing.T) {
 	}
 	large.Close()
 	other.Close()
-	unix.Munmap(mapped) //nolint:errcheck // as above
+	unix.Munmap(mapped)
 	m.unmount(t)
 }
 
@@ -279,7 +279,7 @@ func TestPassthroughIsRefused(t *testing.T) {
 	if err := unix.Mount("overlay", at, "overlay", 0, "lowerdir="+c.dir+",upperdir="+upper+",workdir="+work); err != nil {
 		t.Fatal(err)
 	}
-	defer unix.Unmount(at, unix.MNT_DETACH) //nolint:errcheck // the directory is removed, or that fails
+	defer unix.Unmount(at, unix.MNT_DETACH)
 	m = mount(t, img, "", backed(&copies{dir: at}, img))
 	m.same(t, img, "large", "other", "small", "large")
 	m.unmount(t)

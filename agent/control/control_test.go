@@ -82,7 +82,7 @@ func (f *fake) Read(_ context.Context, _ control.Caller, q control.ReadRequest, 
 func start(t *testing.T) (*fake, *control.Client, string) {
 	t.Helper()
 	f := &fake{data: make([]byte, 4<<20), caller: make(chan control.Caller, 1)}
-	rand.NewChaCha8([32]byte{}).Read(f.data) //nolint:errcheck // never fails
+	rand.NewChaCha8([32]byte{}).Read(f.data)
 	socket := filepath.Join(t.TempDir(), "run", "agent.sock")
 	l, err := control.Listen(socket)
 	if err != nil {

@@ -229,7 +229,7 @@ func TestIndexBeside(t *testing.T) {
 func TestIndexOfSmallLayers(t *testing.T) {
 	random := func(n int) images.Blob {
 		b := make([]byte, n)
-		rand.NewChaCha8([32]byte{byte(n >> 16)}).Read(b) //nolint:errcheck // it never fails
+		rand.NewChaCha8([32]byte{byte(n >> 16)}).Read(b)
 		return images.Layer(images.File(fmt.Sprint(n), string(b)))
 	}
 	dir := t.TempDir()
@@ -561,7 +561,7 @@ func TestGuessRun(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer cmd.Wait() //nolint:errcheck // it is no Python
+	defer cmd.Wait()
 	defer in.Close()
 	r := &reader{im: im, pid: uint32(cmd.Process.Pid)}
 	im.start, im.o.AnyCommand = "guess", true

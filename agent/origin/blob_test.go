@@ -427,7 +427,7 @@ func TestBlobClosedWhileRead(t *testing.T) {
 		ended := make(chan struct{})
 		go func() {
 			defer close(ended)
-			io.Copy(io.Discard, b) //nolint:errcheck // it fails, or was faster than Close
+			io.Copy(io.Discard, b)
 		}()
 		if i%2 == 0 {
 			time.Sleep(time.Millisecond)

@@ -60,7 +60,7 @@ func TestLostDatabaseSparesRunningContainers(t *testing.T) {
 			m, err := p.Prepare(t.Context(), "ns/1/c", p.pull("r/app", p.image("r/app", "", "base")))
 			p.must(err)
 			p.must(mount.All(m, root))
-			defer mount.UnmountAll(root, 0) //nolint:errcheck // only after a failure
+			defer mount.UnmountAll(root, 0)
 			p.must(os.WriteFile(filepath.Join(root, "written"), nil, 0o600))
 			p.must(p.end())
 			p.must(lose(db, older))

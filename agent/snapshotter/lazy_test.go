@@ -212,7 +212,7 @@ func (p *puller) names(m []mount.Mount, err error) string {
 	if err := mount.All(m, dir); err != nil {
 		p.t.Fatalf("%v: %v", m, err)
 	}
-	defer mount.UnmountAll(dir, 0) //nolint:errcheck // the gate sees it
+	defer mount.UnmountAll(dir, 0)
 	entries, err := os.ReadDir(dir)
 	if err != nil {
 		p.t.Fatal(err)

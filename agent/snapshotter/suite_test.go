@@ -38,7 +38,7 @@ func serve(ctx context.Context, o snapshotter.Options) (snapshots.Snapshotter, f
 	}
 	c := control.New(nil, nil)
 	s.Register(c.Also())
-	go c.Serve(l) //nolint:errcheck // until Stop
+	go c.Serve(l)
 	client, closes, err := snapshottertest.Dial(l.Addr().String())
 	if err != nil {
 		return nil, nil, err

@@ -50,7 +50,7 @@ func TestUnpack(t *testing.T) {
 	p.must(err)
 	dir := t.TempDir()
 	p.must(mount.All(m, dir))
-	defer mount.UnmountAll(dir, 0) //nolint:errcheck // the gate sees it
+	defer mount.UnmountAll(dir, 0)
 	for _, name := range []string{"own/b", "opaque/new"} {
 		if _, err := os.Lstat(filepath.Join(dir, name)); err != nil {
 			t.Error(err)

@@ -123,7 +123,7 @@ func (s *Store) putFile(path, tempPrefix string, limit int64, write func(io.Writ
 	s.setSeal(t.f, seal(s.self.Boot, w.written, w.sum.Sum32()))
 	setTimes(t.f, time.Now().UnixNano()) // finer than the kernel's clock, so that an immediate write changes it
 	var st, old unix.Stat_t
-	unix.Fstat(int(t.f.Fd()), &st) //nolint:errcheck // an open file
+	unix.Fstat(int(t.f.Fd()), &st) // cannot fail on an open file
 	if unix.Lstat(path, &old) != nil {
 		old.Blocks = 0
 	}

@@ -63,7 +63,7 @@ func (s *Store) claim() error {
 	b, err := os.ReadFile(name)
 	if err == nil && len(b) > 0 {
 		// A claim that cannot be parsed, as after a power loss, counts as no claim.
-		json.Unmarshal(b, &was) //nolint:errcheck // see above
+		json.Unmarshal(b, &was)
 	}
 	switch {
 	case was == self:

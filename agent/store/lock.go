@@ -92,7 +92,7 @@ func (l *dirLock) lock() error {
 }
 
 func (l *dirLock) unlock() {
-	unix.Flock(int(l.f.Load().Fd()), unix.LOCK_UN) //nolint:errcheck // cannot fail on a lock we hold
+	unix.Flock(int(l.f.Load().Fd()), unix.LOCK_UN) // cannot fail on a lock we hold
 	l.mu.Unlock()
 }
 

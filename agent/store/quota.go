@@ -285,11 +285,11 @@ func (s *Store) punch(it item, target int64) {
 	if err != nil {
 		return
 	}
-	defer f.unmap() //nolint:errcheck // nothing was written through it
+	defer f.unmap() // nothing was written through it
 	if f.sealed() {
 		return
 	}
-	catchFault(func() { //nolint:errcheck // a blob that cannot be read is left alone
+	catchFault(func() { // a blob that cannot be read is left alone
 		hand := int64(min(atomic.LoadUint64(f.hand())/punchStep*punchStep, uint64(it.ref.Size)))
 		end := f.punchFrom(hand, it.ref.Size, target)
 		if end >= it.ref.Size && s.used().Load() > target {
@@ -310,13 +310,13 @@ func (s *Store) punchExcept(it item, ranges []ztoc.Range) {
 	if err != nil {
 		return
 	}
-	defer f.unmap() //nolint:errcheck // nothing was written through it
+	defer f.unmap() // nothing was written through it
 	if f.sealed() {
 		return
 	}
 	slices.SortFunc(ranges, func(a, b ztoc.Range) int { return cmp.Compare(a.Start, b.Start) })
 	before := s.used().Load()
-	catchFault(func() { //nolint:errcheck // a blob that cannot be read is left alone
+	catchFault(func() { // a blob that cannot be read is left alone
 		var at int64
 		for _, r := range ranges {
 			r = r.Widen(punchStep, it.ref.Size)
@@ -358,9 +358,9 @@ func (f *file) punchRange(r ztoc.Range) {
 	lo, hi := r.Start/wordBytes, wordsFor(r.End)
 	fd := int(f.f.Fd())
 	f.table.lockWords(lo, hi)
-	unix.Fstat(fd, &before)                                           //nolint:errcheck // an open file
-	punchHole(fd, r.Start, (r.Len()+BlockSize-1)/BlockSize*BlockSize) //nolint:errcheck // what is not freed is not counted as freed
-	unix.Fstat(fd, &after)                                            //nolint:errcheck // an open file
+	unix.Fstat(fd, &before)                                           // cannot fail on an open file
+	punchHole(fd, r.Start, (r.Len()+BlockSize-1)/BlockSize*BlockSize) // what is not freed is not counted as freed
+	unix.Fstat(fd, &after)                                            // cannot fail on an open file
 	f.table.unlockWords(lo, hi)
 	// Another writer may have allocated blocks elsewhere in this file between the two Fstat calls; it has charged them.
 	f.s.used().Add(-max(0, (before.Blocks-after.Blocks)*512))

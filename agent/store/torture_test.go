@@ -78,7 +78,7 @@ func tortureProcess(dir string) error {
 	var end sync.WaitGroup
 	stop := make(chan struct{})
 	go func() {
-		io.Copy(io.Discard, os.Stdin) //nolint:errcheck // its end is all that counts
+		io.Copy(io.Discard, os.Stdin)
 		close(stop)
 	}()
 	errs := make(chan error, 3)
@@ -297,7 +297,7 @@ func tortureRun(t *testing.T, dir string, d time.Duration) map[string]int {
 		}
 		lines[sc.Text()]++
 	}
-	cmd.Wait() //nolint:errcheck // it was killed
+	cmd.Wait()
 	return lines
 }
 

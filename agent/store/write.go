@@ -50,7 +50,7 @@ func writeMapped(f *os.File, p []byte, off int64) error {
 	if err != nil {
 		return err
 	}
-	defer unix.Munmap(m) //nolint:errcheck // cannot fail on a valid mapping
+	defer unix.Munmap(m) // cannot fail on a valid mapping
 	stagecap.Work(len(p))
 	_ = unix.Madvise(m, unix.MADV_POPULATE_WRITE) // since Linux 5.14; saves a fault for each page
 	return catchFault(func() { copy(m[skip:], p) })

@@ -451,7 +451,7 @@ func TestFullDisk(t *testing.T) {
 	if err := unix.Mount("small", c.store(), "tmpfs", 0, "size=64k,mode=700"); err != nil {
 		t.Fatal(err)
 	}
-	defer unix.Unmount(c.store(), unix.MNT_DETACH) //nolint:errcheck // the directory is removed after it
+	defer unix.Unmount(c.store(), unix.MNT_DETACH)
 	out, errs, code := c.run("run", c.image, "cat", "/srv/file")
 	if out != "content\n" || code != 0 {
 		t.Errorf("%q, code %d: %s", out, code, errs)

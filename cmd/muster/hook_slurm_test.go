@@ -133,7 +133,7 @@ func TestArrayWaits(t *testing.T) {
 	}
 	busy := busyAgent{told: make(chan bool, 1)}
 	s := control.New(busy, nil)
-	go s.Serve(l) //nolint:errcheck // it ends with the test
+	go s.Serve(l)
 	defer s.Stop()
 	cmd := c.command("hook", "slurm", "prolog-ctld")
 	cmd.Env = append(cmd.Env, "MUSTER_AGENT_SOCKET="+socket, "MUSTER_HOOKS_JOBS="+filepath.Join(c.dir, "jobs"), "SPANK_MUSTER_IMAGE=reg.example/app:1", "SLURM_JOB_ID=4", "SLURM_ARRAY_JOB_ID=3",

@@ -161,7 +161,7 @@ func unmountUnderABlockedReader(t *testing.T) {
 						t.Errorf("%v read what was not there", b.Args)
 					}
 				case <-time.After(soon):
-					b.Process.Kill() //nolint:errcheck // cleared up
+					b.Process.Kill()
 					t.Errorf("%v hangs", b.Args)
 				}
 			}

@@ -195,11 +195,11 @@ func TestKeptBySystemd(t *testing.T) {
 		old := processes("server", m.Dir)
 		parents := processes("parent", m.Dir)
 		for _, pid := range parents {
-			syscall.Kill(pid, syscall.SIGSTOP) //nolint:errcheck // it may be gone
+			syscall.Kill(pid, syscall.SIGSTOP)
 		}
 		stop = systemd.service(t, asResumer, m.Dir)
 		for _, pid := range parents {
-			syscall.Kill(pid, syscall.SIGCONT) //nolint:errcheck // as above
+			syscall.Kill(pid, syscall.SIGCONT)
 		}
 		if now := processes("server", m.Dir); !slices.Equal(now, old) {
 			t.Errorf("servers were %v, are %v", old, now)
@@ -235,11 +235,11 @@ func serverDiesAsParentTakesOver(t *testing.T) {
 			}
 		}
 		for _, pid := range next {
-			syscall.Kill(pid, syscall.SIGSTOP) //nolint:errcheck // it may be gone
+			syscall.Kill(pid, syscall.SIGSTOP)
 		}
 		kill(t, "server", m.Dir)
 		for _, pid := range next {
-			syscall.Kill(pid, syscall.SIGCONT) //nolint:errcheck // it may be gone
+			syscall.Kill(pid, syscall.SIGCONT)
 		}
 		if hash(t, m.Dir+"/data") != sum {
 			t.Error("wrong content")

@@ -98,7 +98,7 @@ func TestServerIsKilledUnderPassthrough(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer unix.Munmap(mapped) //nolint:errcheck // the test is over
+	defer unix.Munmap(mapped)
 	for i := range 6 {
 		kill(t, "server", m.Dir)
 		switch i {

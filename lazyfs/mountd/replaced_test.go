@@ -303,7 +303,7 @@ func killAll(t *testing.T, dir string) {
 	both := func() []int { return append(processes("parent", dir), processes("server", dir)...) }
 	send := func(pids []int, sig syscall.Signal) {
 		for _, pid := range pids {
-			syscall.Kill(pid, sig) //nolint:errcheck // it may be gone
+			syscall.Kill(pid, sig)
 		}
 	}
 	for end := time.Now().Add(soon); time.Now().Before(end); time.Sleep(time.Millisecond) {
@@ -341,10 +341,10 @@ func startKeeper(t *testing.T, cmd *exec.Cmd) (stop func(kill bool)) {
 	}
 	return func(kill bool) {
 		if kill {
-			cmd.Process.Kill() //nolint:errcheck // waited for
+			cmd.Process.Kill()
 		}
 		stdin.Close()
-		cmd.Wait() //nolint:errcheck // it may have been killed
+		cmd.Wait()
 	}
 }
 

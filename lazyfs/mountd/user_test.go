@@ -148,7 +148,7 @@ func TestNamesTaken(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer squat.Wait() //nolint:errcheck // it ends when it is told
+	defer squat.Wait()
 	defer in.Close()
 	if _, err := io.ReadFull(out, make([]byte, len("taken\n"))); err != nil {
 		t.Fatal(err)

@@ -62,9 +62,9 @@ func TestF23StalledPeer(t *testing.T) {
 	c.start(lab.StartOptions{})
 	bad := c.Hosts[1]
 	done := c.soon(i, func() {
-		bad.Signal(syscall.SIGSTOP) //nolint:errcheck
+		bad.Signal(syscall.SIGSTOP)
 		time.Sleep(6 * time.Second)
-		bad.Signal(syscall.SIGCONT) //nolint:errcheck
+		bad.Signal(syscall.SIGCONT)
 	})
 	c.stage(c.Hosts[0], 0, i, "--hosts", c.Names(), "--ready", "complete")
 	<-done
@@ -80,9 +80,9 @@ func TestLinkCutAndHealed(t *testing.T) {
 	c.start(lab.StartOptions{})
 	bad := c.Hosts[3]
 	done := c.soon(i, func() {
-		bad.Cut() //nolint:errcheck
+		bad.Cut()
 		time.Sleep(8 * time.Second)
-		bad.Heal() //nolint:errcheck
+		bad.Heal()
 	})
 	c.stage(c.Hosts[0], 0, i, "--hosts", c.Names(), "--ready", "complete")
 	<-done

@@ -30,9 +30,9 @@ func TestJoinAndReload(t *testing.T) {
 	}
 	defer func() {
 		if pid, err := lab.PID(issuer); err == nil {
-			syscall.Kill(pid, syscall.SIGTERM) //nolint:errcheck
+			syscall.Kill(pid, syscall.SIGTERM)
 		}
-		issuer.Wait() //nolint:errcheck
+		issuer.Wait()
 	}()
 	muster := func(on *lab.Host, args ...string) (string, int) {
 		t.Helper()

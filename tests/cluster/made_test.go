@@ -35,7 +35,7 @@ func files(source *rand.ChaCha8, h hash.Hash, from, n int) images.Blob {
 	entries := []images.Entry{images.Dir("data")}
 	for k := range n {
 		b := make([]byte, 1<<20)
-		source.Read(b) //nolint:errcheck // never fails
+		source.Read(b)
 		h.Write(b)
 		entries = append(entries, images.File(fmt.Sprintf("data/%03d", from+k), string(b)))
 	}

@@ -19,7 +19,7 @@ import (
 func (h *host) storedBlob(digest string) string {
 	h.t.Helper()
 	var found string
-	filepath.WalkDir(h.store, func(path string, d os.DirEntry, err error) error { //nolint:errcheck // nothing found is told
+	filepath.WalkDir(h.store, func(path string, d os.DirEntry, err error) error {
 		if err == nil && d.Type().IsRegular() && strings.HasPrefix(filepath.Base(path), strings.TrimPrefix(digest, "sha256:")) {
 			if i, err := d.Info(); err == nil && i.Size() > 4096 && (found == "" || strings.Contains(path, "blob")) {
 				found = path
@@ -130,7 +130,7 @@ func TestManyChunks(t *testing.T) {
 		t.Errorf("%d bytes for a layer of %d", n, layer.Size)
 	}
 	stored := 0
-	filepath.WalkDir(h.store, func(path string, d os.DirEntry, err error) error { //nolint:errcheck // only counted
+	filepath.WalkDir(h.store, func(path string, d os.DirEntry, err error) error {
 		if err == nil && !d.IsDir() {
 			stored++
 		}

@@ -118,7 +118,7 @@ func TestFlippedAlways(t *testing.T) {
 func TestOutage(t *testing.T) {
 	p, h := front(t), newHost(t, 0)
 	dir := h.mount(through(p, big(t, 1)), "--origin-patience", "5m")
-	p.Down() //nolint:errcheck // it is down
+	p.Down()
 	done := make(chan error, bigFiles)
 	for n := range bigFiles {
 		go func() { done <- readBig(dir, 1, n) }()
@@ -144,7 +144,7 @@ func TestOutage(t *testing.T) {
 
 	short := newHost(t, 0)
 	dir = short.mount(through(p, big(t, 1)), "--origin-patience", "1s")
-	p.Down() //nolint:errcheck // it is down
+	p.Down()
 	began := time.Now()
 	if b, err := os.ReadFile(dir + "/data/0"); !errors.Is(err, unix.EIO) {
 		t.Errorf("without an origin: %d bytes, %v", len(b), err)
@@ -174,7 +174,7 @@ func TestRemovalStopsTraffic(t *testing.T) {
 		}
 		read := make(chan struct{})
 		go func() {
-			io.Copy(io.Discard, f) //nolint:errcheck // any end is the end
+			io.Copy(io.Discard, f)
 			close(read)
 		}()
 		eventually(t, "bytes come", func() bool { return p.Bytes(blobs(bigLayer(1).Digest)) > 50_000 })
@@ -182,8 +182,8 @@ func TestRemovalStopsTraffic(t *testing.T) {
 		if err := cmd.Start(); err != nil {
 			t.Fatal(err)
 		}
-		cmd.Process.Kill() //nolint:errcheck // waited for
-		cmd.Wait()         //nolint:errcheck // it was killed
+		cmd.Process.Kill()
+		cmd.Wait()
 		p.SetRate(0)
 		<-read // a read under way keeps the mount busy
 		f.Close()
@@ -197,7 +197,7 @@ func TestRemovalStopsTraffic(t *testing.T) {
 		p.Inject(blobs(""), 0, registry.Trickle(30_000))
 		r := h.start("run", ref, "python3", "-c", numpy)
 		eventually(t, "bytes come", func() bool { return p.Bytes(ranged("")) > 10_000 })
-		r.Process.Kill() //nolint:errcheck // waited for
+		r.Process.Kill()
 		r.end(t)
 		quiet(t, p, h, "kill")
 		h.clean("kill")
@@ -243,7 +243,7 @@ func TestRemovalStopsTraffic(t *testing.T) {
 // used is what the files of a directory take on disk.
 func used(t testing.TB, dir string) (n int64) {
 	t.Helper()
-	filepath.WalkDir(dir, func(path string, d os.DirEntry, err error) error { //nolint:errcheck // files come and go
+	filepath.WalkDir(dir, func(path string, d os.DirEntry, err error) error {
 		var st unix.Stat_t
 		if err == nil && unix.Lstat(path, &st) == nil {
 			n += st.Blocks * 512
@@ -531,7 +531,7 @@ func TestOverlayOnTop(t *testing.T) {
 	if err := unix.Mount("overlay", at, "overlay", 0, options); err != nil {
 		t.Fatal(err)
 	}
-	defer unix.Unmount(at, 0) //nolint:errcheck // the host's clean-up tells
+	defer unix.Unmount(at, 0)
 	report(t, diffNames(h.walk(at), h.walk(lower)))
 	if err := os.WriteFile(at+"/etc/passwd", []byte("changed"), 0o644); err != nil {
 		t.Error(err)
@@ -589,8 +589,8 @@ func TestReadyAndGone(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer func() {
-				inside.Process.Kill() //nolint:errcheck // it has ended
-				inside.Wait()         //nolint:errcheck // it was killed
+				inside.Process.Kill()
+				inside.Wait()
 			}()
 			eventually(t, "somebody is inside", func() bool {
 				to, _ := os.Readlink(fmt.Sprintf("/proc/%d/fd/3", inside.Process.Pid))

@@ -259,11 +259,11 @@ func (h *host) start(args ...string) *running {
 		h.t.Fatal(err)
 	}
 	go func() {
-		r.Wait() //nolint:errcheck // its code tells
+		r.Wait()
 		close(r.ended)
 	}()
 	h.t.Cleanup(func() {
-		r.Process.Kill() //nolint:errcheck // it has ended
+		r.Process.Kill()
 		<-r.ended
 	})
 	return r

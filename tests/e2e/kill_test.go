@@ -19,7 +19,7 @@ import (
 // cgroups is every cgroup there is; none may stay that was not there before.
 func cgroups() map[string]bool {
 	all := map[string]bool{}
-	filepath.WalkDir("/sys/fs/cgroup", func(path string, d os.DirEntry, err error) error { //nolint:errcheck // they come and go
+	filepath.WalkDir("/sys/fs/cgroup", func(path string, d os.DirEntry, err error) error {
 		// A mount's own group is not looked at: tests beside this one have mounts, and one that is killed leaves its empty group to the next.
 		if err == nil && d.IsDir() && strings.Contains(path, "muster") && !strings.Contains(path, "muster-mount-") {
 			all[path] = true
@@ -49,7 +49,7 @@ func TestKilledRuns(t *testing.T) {
 				time.Sleep(time.Duration(random.ExpFloat64() * float64(400*time.Millisecond)))
 				sig := []syscall.Signal{syscall.SIGKILL, syscall.SIGKILL, syscall.SIGTERM, syscall.SIGINT}[i%4]
 				began := time.Now()
-				r.Process.Signal(sig) //nolint:errcheck // waited for
+				r.Process.Signal(sig)
 				if code := r.end(t); sig != syscall.SIGKILL && code != 128+int(sig) {
 					t.Errorf("%v: exit code %d: %s", sig, code, r.err.String())
 				} else if sig != syscall.SIGKILL {
@@ -144,7 +144,7 @@ func TestKilledMounts(t *testing.T) {
 				r := h.start("mount", ref, dir)
 				if what == "command" {
 					time.Sleep(time.Duration(random.IntN(200)) * time.Millisecond)
-					r.Process.Kill() //nolint:errcheck // waited for
+					r.Process.Kill()
 					r.end(t)
 				} else {
 					if i%2 == 0 {
@@ -154,7 +154,7 @@ func TestKilledMounts(t *testing.T) {
 					for _, pid := range processesWith(h.store) {
 						line := commandLine(pid)
 						if what == "both" && strings.HasPrefix(line, "muster-") || strings.HasPrefix(line, "muster-mountd "+what) {
-							unix.Kill(pid, unix.SIGKILL) //nolint:errcheck // it may have ended
+							unix.Kill(pid, unix.SIGKILL)
 						}
 					}
 					r.end(t)
@@ -251,7 +251,7 @@ func TestSignalsAtEachPhase(t *testing.T) {
 						return false
 					})
 					began := time.Now()
-					r.Process.Signal(sig) //nolint:errcheck // waited for
+					r.Process.Signal(sig)
 					if code := r.end(t); code != 128+int(sig) {
 						t.Errorf("%v: exit code %d: %s", sig, code, r.err.String())
 					}
@@ -298,7 +298,7 @@ func TestSignalBeforeTheCommandRuns(t *testing.T) {
 			})
 			time.Sleep(500 * time.Millisecond) // so that it waits for them
 			began := time.Now()
-			r.Process.Signal(sig) //nolint:errcheck // waited for
+			r.Process.Signal(sig)
 			if code := r.end(t); code != 128+int(sig) {
 				t.Errorf("exit code %d: %s", code, r.err.String())
 			}

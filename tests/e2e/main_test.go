@@ -305,7 +305,7 @@ func (h *host) finish(cmd *exec.Cmd) result {
 	if err := cmd.Start(); err != nil {
 		h.t.Fatal(err)
 	}
-	timer := time.AfterFunc(5*time.Minute, func() { cmd.Process.Kill() }) //nolint:errcheck // its end tells
+	timer := time.AfterFunc(5*time.Minute, func() { cmd.Process.Kill() })
 	err := cmd.Wait()
 	if !timer.Stop() {
 		h.t.Fatalf("%v did not end within five minutes; it said %s", cmd.Args, errs.String())

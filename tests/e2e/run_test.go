@@ -79,7 +79,7 @@ func whoRuns(t testing.TB) (all []runner) {
 func TestRunPassesOn(t *testing.T) {
 	ref := indexed(t, "debian-python")
 	data := make([]byte, 3<<20)
-	rand.Read(data) //nolint:errcheck // never fails
+	rand.Read(data)
 	for _, w := range whoRuns(t) {
 		t.Run(w.name, func(t *testing.T) {
 			t.Parallel()
@@ -179,7 +179,7 @@ func TestSignals(t *testing.T) {
 				stop := make(chan struct{})
 				go func() {
 					for {
-						r.Process.Signal(c.signal) //nolint:errcheck // its end is waited for
+						r.Process.Signal(c.signal)
 						select {
 						case <-stop:
 							return
@@ -235,14 +235,14 @@ func TestTerminal(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			defer cmd.Process.Kill() //nolint:errcheck // it has ended
+			defer cmd.Process.Kill()
 			var out locked
 			read := make(chan struct{})
 			go func() {
 				buf := make([]byte, 4096)
 				for {
 					n, err := f.Read(buf)
-					out.Write(buf[:n]) //nolint:errcheck // a buffer
+					out.Write(buf[:n])
 					if err != nil {
 						close(read)
 						return
@@ -250,10 +250,10 @@ func TestTerminal(t *testing.T) {
 				}
 			}()
 			eventually(t, "the command runs", func() bool { return strings.Contains(out.String(), "ready") })
-			f.Write([]byte{3}) //nolint:errcheck // seen below
+			f.Write([]byte{3})
 			eventually(t, "Ctrl-C arrives", func() bool { return strings.Contains(out.String(), "interrupted") })
 			resize(t, f, 44, 99)
-			cmd.Wait() //nolint:errcheck // the code is looked at
+			cmd.Wait()
 			<-read
 			if code := cmd.ProcessState.ExitCode(); code != 5 || !strings.Contains(out.String(), "33 77") || !strings.Contains(out.String(), "44 99") {
 				t.Errorf("exit code %d: %q", code, out.String())
@@ -357,7 +357,7 @@ func TestNumpy(t *testing.T) {
 				}
 			}
 			digest := strings.TrimSuffix(through(p, plain), ":latest") + "@" + s.Digest
-			p.Down() //nolint:errcheck // it is down
+			p.Down()
 			check(h, "offline by digest", digest)
 			if s := check(h, "offline by tag", "--origin-resolve-patience", "1s", through(p, plain)); !s.Offline {
 				t.Error("the report does not say that the origin was not asked")
@@ -378,7 +378,7 @@ func TestManyRuns(t *testing.T) {
 			cmd := h.command("run", "--index-use=false", ref, "python3", "-c", fmt.Sprintf("import json; print(json.dumps([[1, 2], 'é'], ensure_ascii=False)); raise SystemExit(%d)", i))
 			var out, errs bytes.Buffer
 			cmd.Stdout, cmd.Stderr = &out, &errs
-			cmd.Run() //nolint:errcheck // its code is looked at
+			cmd.Run()
 			if code := cmd.ProcessState.ExitCode(); code != i || strings.TrimSpace(out.String()) != want {
 				t.Errorf("run %d: exit code %d, %q, %s", i, code, out.String(), errs.String())
 			}

@@ -95,7 +95,7 @@ func TestSquashfsImporter(t *testing.T) {
 	if b, err := h.readFile(dir + "/bin/say"); err != nil || len(b) != len(say()) {
 		t.Errorf("%d bytes, %v", len(b), err)
 	}
-	h.sh("fusermount3 -u " + dir) //nolint:errcheck // seen below
+	h.sh("fusermount3 -u " + dir)
 	h.must("importer", "release")
 	h.must("importer", "release")
 	h.clean("release")
@@ -104,7 +104,7 @@ func TestSquashfsImporter(t *testing.T) {
 	for i := range 6 {
 		r := h.start("importer", "get", uri)
 		time.Sleep(time.Duration(random.IntN(200)) * time.Millisecond)
-		r.Process.Kill() //nolint:errcheck // waited for
+		r.Process.Kill()
 		r.end(t)
 		h.must("importer", "release")
 		h.processesGone(fmt.Sprintf("get %d, killed, and release", i))

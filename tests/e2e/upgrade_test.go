@@ -79,7 +79,7 @@ func TestUpgradeMounts(t *testing.T) {
 						}
 						file := fmt.Sprintf("%s/data/%d", dir, n%bigFiles)
 						if f, err := os.Open(file); err == nil && user == 0 {
-							unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_DONTNEED) //nolint:errcheck // then it is from the page cache
+							unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_DONTNEED)
 							f.Close()
 						}
 						if b, err := h.readFile(file); err != nil || string(b) != string(bigBody(2, n%bigFiles)) {

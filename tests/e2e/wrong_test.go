@@ -144,7 +144,7 @@ func TestWrongStores(t *testing.T) {
 		if err := unix.Mount("memory", at, "tmpfs", 0, "size=64m"); err != nil {
 			t.Fatal(err)
 		}
-		defer unix.Unmount(at, unix.MNT_DETACH) //nolint:errcheck // the host's clean-up tells
+		defer unix.Unmount(at, unix.MNT_DETACH)
 		h.store = at + "/store"
 		h.must("run", ref)
 		h.must("cache", "ls")

@@ -86,7 +86,7 @@ func TestGateCatchesLeaks(t *testing.T) {
 		out, err := cmd.CombinedOutput()
 		text := string(out)
 		if b, err := os.ReadFile(pid); err == nil {
-			exec.Command("kill", "-9", string(b)).Run() //nolint:errcheck // it may have ended
+			exec.Command("kill", "-9", string(b)).Run()
 		}
 		if leaks == nil && (err != nil || !strings.HasSuffix(text, "skipped (1): flux is not on PATH\n    leaky TestSkipped\n1 passed, 0 failed, 1 skipped\n")) {
 			t.Errorf("%s: %v: %s", run, err, text)
@@ -116,7 +116,7 @@ func TestWatchdogAbortsMounts(t *testing.T) {
 	if err := syscall.Mount("stuck", dir, "fuse", 0, fmt.Sprintf("fd=%d,rootmode=40000,user_id=0,group_id=0", dev)); err != nil {
 		t.Fatal(err)
 	}
-	defer syscall.Unmount(dir, syscall.MNT_DETACH) //nolint:errcheck // the watchdog has done it
+	defer syscall.Unmount(dir, syscall.MNT_DETACH)
 	returned := make(chan error, 1)
 	go func() { _, err := os.Stat(dir + "/file"); returned <- err }()
 	defer newWatchdog(filepath.Dir(dir), 100*time.Millisecond).timer.Stop()

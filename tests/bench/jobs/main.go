@@ -248,7 +248,7 @@ func (b *bench) squashfs(context.Context) error {
 	if err := server.Start(); err != nil {
 		return err
 	}
-	defer func() { b.SweepOrigin(); server.Wait() }() //nolint:errcheck // killed
+	defer func() { b.SweepOrigin(); server.Wait() }()
 	time.Sleep(300 * time.Millisecond)
 	dir := b.here("squashfs")
 	return b.asRoot("squashfs", benchlab.MountNetwork, "mount", dir, lab.OriginIP, filepath.Join(dir, "root"))

@@ -41,7 +41,7 @@ func (l *Lab) StartContainerd(ctx context.Context) (*Containerd, error) {
 	if err := c.cmd.Start(); err != nil {
 		return nil, err
 	}
-	go func() { c.cmd.Wait(); close(c.done) }() //nolint:errcheck // ended by Stop
+	go func() { c.cmd.Wait(); close(c.done) }()
 	l.closers = append(l.closers, c.Stop)
 	err = Wait(ctx, 20*time.Second, func() error { return run("ctr", "--address", c.sock, "version") })
 	return c, err
@@ -66,9 +66,9 @@ func (c *Containerd) Stop() {
 	if c.cmd == nil {
 		return
 	}
-	c.cmd.Process.Kill() //nolint:errcheck
+	c.cmd.Process.Kill()
 	<-c.done
 	c.cmd = nil
-	exec.Command("sh", "-c", "grep -F "+c.dir+" /proc/mounts | cut -d' ' -f2 | xargs -r umount -l").Run() //nolint:errcheck
+	exec.Command("sh", "-c", "grep -F "+c.dir+" /proc/mounts | cut -d' ' -f2 | xargs -r umount -l").Run()
 	os.RemoveAll(c.dir)
 }

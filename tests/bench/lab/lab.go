@@ -58,8 +58,8 @@ func New(ctx context.Context) (_ *Lab, err error) {
 			l.Close()
 		}
 	}()
-	run("ip", "netns", "del", l.netns)  //nolint:errcheck // left by one that was killed
-	run("ip", "link", "del", "mbench0") //nolint:errcheck
+	run("ip", "netns", "del", l.netns)
+	run("ip", "link", "del", "mbench0")
 	for _, c := range [][]string{
 		{"netns", "add", l.netns},
 		{"link", "add", "mbench0", "type", "veth", "peer", "name", "mbench1", "netns", l.netns},
@@ -74,8 +74,8 @@ func New(ctx context.Context) (_ *Lab, err error) {
 		}
 	}
 	l.closers = append(l.closers, func() {
-		run("ip", "netns", "del", l.netns)  //nolint:errcheck
-		run("ip", "link", "del", "mbench0") //nolint:errcheck
+		run("ip", "netns", "del", l.netns)
+		run("ip", "link", "del", "mbench0")
 	})
 	return l, l.startRegistry(ctx)
 }
@@ -102,7 +102,7 @@ func (l *Lab) Rate(mbit int) error {
 			}
 		}
 		if mbit == 0 {
-			run("tc", args...) //nolint:errcheck // there may be no limit yet
+			run("tc", args...)
 			continue
 		}
 		args = append(args, "tbf", "rate", strconv.Itoa(mbit)+"mbit", "burst", "256kb", "latency", "100ms")
@@ -161,18 +161,18 @@ func (l *Lab) Start(cmd *exec.Cmd, log string) error {
 		return fmt.Errorf("%s: %w (apt-get install it, or run make demo once)", cmd.Path, err)
 	}
 	done := make(chan struct{})
-	go func() { cmd.Wait(); close(done) }() //nolint:errcheck // killed below
+	go func() { cmd.Wait(); close(done) }()
 	l.closers = append(l.closers, func() { Stop(cmd, done) })
 	return nil
 }
 
 // Stop asks a process group to end and kills it after five seconds.
 func Stop(cmd *exec.Cmd, done <-chan struct{}) {
-	syscall.Kill(-cmd.Process.Pid, syscall.SIGTERM) //nolint:errcheck
+	syscall.Kill(-cmd.Process.Pid, syscall.SIGTERM)
 	select {
 	case <-done:
 	case <-time.After(5 * time.Second):
-		syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) //nolint:errcheck
+		syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL)
 		<-done
 	}
 }
@@ -226,7 +226,7 @@ func AtFirstOutput(cmd *exec.Cmd, f func()) (first, whole time.Duration, err err
 	n, _ := out.Read(b[:])
 	first = time.Since(start)
 	f()
-	io.Copy(io.Discard, out) //nolint:errcheck // the exit code tells
+	io.Copy(io.Discard, out)
 	err = cmd.Wait()
 	whole = time.Since(start)
 	if n == 0 {

@@ -164,7 +164,7 @@ func (b *bench) fill(ctx context.Context, rate *float64) (end func() error, err 
 	if err != nil {
 		return nil, err
 	}
-	b.closers = append(b.closers, func() { exec.Command("umount", "-l", at).Run() }) //nolint:errcheck // it is gone, usually
+	b.closers = append(b.closers, func() { exec.Command("umount", "-l", at).Run() })
 	// By then it has inflated what a program begins with, as far as there is room for that.
 	time.Sleep(settle)
 	began, had := time.Now(), used(st)
@@ -180,7 +180,7 @@ func (b *bench) fill(ctx context.Context, rate *float64) (end func() error, err 
 // used is the bytes that lie in a directory.
 func used(dir string) (n float64) {
 	out, _ := exec.Command("du", "-s", "-B1", dir).Output()
-	fmt.Sscan(string(out), &n) //nolint:errcheck // nothing is nothing
+	fmt.Sscan(string(out), &n)
 	return n
 }
 

@@ -61,7 +61,7 @@ func serveRegistry(args []string) error {
 		return err
 	}
 	defer slow.Close()
-	go http.Serve(paced{slow}, h) //nolint:errcheck,gosec // it ends with the listener, and the process
+	go http.Serve(paced{slow}, h)
 	if _, err := registry.Push(context.Background(), fast.Addr+"/bench:latest", args[1], ""); err != nil {
 		return err
 	}
@@ -138,7 +138,7 @@ func download(args []string) error {
 		return err
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	go func() { io.Copy(io.Discard, os.Stdin); cancel() }() //nolint:errcheck // any end is the end
+	go func() { io.Copy(io.Discard, os.Stdin); cancel() }()
 	var wg sync.WaitGroup
 	for range fillConns {
 		wg.Go(func() {
@@ -151,7 +151,7 @@ func download(args []string) error {
 				if err != nil {
 					return
 				}
-				io.Copy(io.Discard, resp.Body) //nolint:errcheck // it is ended
+				io.Copy(io.Discard, resp.Body)
 				resp.Body.Close()
 			}
 		})

@@ -133,7 +133,7 @@ func (b *bench) prepare(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	b.closers = append(b.closers, func() { cmd.end() }) //nolint:errcheck // its own words are on standard error
+	b.closers = append(b.closers, func() { cmd.end() })
 	fast, slow, _ := strings.Cut(addrs, " ")
 	b.ref, b.slow = fast+"/bench:latest", slow+"/bench:latest"
 	return b.call(ctx, "index", "push", b.ref)
@@ -164,7 +164,7 @@ func (b *bench) mount(ctx context.Context) (dir string, umount func() error, err
 	if err := b.call(ctx, "mount", b.ref, dir); err != nil {
 		return "", nil, err
 	}
-	b.closers = append(b.closers, func() { exec.Command("umount", "-l", dir).Run() }) //nolint:errcheck // it is gone, usually
+	b.closers = append(b.closers, func() { exec.Command("umount", "-l", dir).Run() })
 	return dir, func() error { return b.call(ctx, "umount", dir) }, nil
 }
 

@@ -90,7 +90,7 @@ func (b *bench) reads(ctx context.Context) error {
 		if err := os.Mkdir(at(k), 0o755); err != nil {
 			return err
 		}
-		b.closers = append(b.closers, func() { exec.Command("umount", "-l", at(k)).Run() }) //nolint:errcheck // it is gone, usually
+		b.closers = append(b.closers, func() { exec.Command("umount", "-l", at(k)).Run() })
 		// Everything becomes local, and what is large is really read.
 		if err := mount(k); err != nil {
 			return err

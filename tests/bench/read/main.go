@@ -161,7 +161,7 @@ func (b *bench) prepare(ctx context.Context) error {
 		return err
 	}
 	b.mounted = filepath.Join(b.dir, "mnt")
-	b.closers = append(b.closers, func() { exec.Command("umount", "-l", b.mounted).Run() }) //nolint:errcheck // it is gone, usually
+	b.closers = append(b.closers, func() { exec.Command("umount", "-l", b.mounted).Run() })
 	return os.MkdirAll(b.mounted, 0o755)
 }
 
@@ -429,12 +429,12 @@ func (b *bench) blocked(ctx context.Context) error {
 		rel, _ := filepath.Rel(b.plain, f)
 		wg.Go(func() {
 			if f, err := os.Open(filepath.Join(b.mounted, rel)); err == nil {
-				f.Read(make([]byte, 4096)) //nolint:errcheck // ends when it ends
+				f.Read(make([]byte, 4096))
 				f.Close()
 			}
 		})
 	}
-	lab.Sleep(ctx, 3*time.Second) //nolint:errcheck // the readers must be let go first
+	lab.Sleep(ctx, 3*time.Second)
 	waiting, err := b.memory()
 	b.proxy.Clear()
 	if err != nil {

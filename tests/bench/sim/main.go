@@ -336,7 +336,7 @@ func draw(names []string, points map[string][]point) error {
 		return err
 	}
 	var page strings.Builder
-	if err := chart.Page(&page, "muster sim", template.HTML(body)); err != nil { //nolint:gosec // made above
+	if err := chart.Page(&page, "muster sim", template.HTML(body)); err != nil {
 		return err
 	}
 	return os.WriteFile(filepath.Join(dir, "sim.html"), []byte(page.String()), 0o644)

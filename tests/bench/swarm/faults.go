@@ -69,7 +69,7 @@ func (b *bench) faults(ctx context.Context) error {
 
 // fault does one stage of the faults.
 func (b *bench) fault(ctx context.Context, n int, name string, bad *lab.Host, good []*lab.Host, late bool, begin func() (func() error, error)) error {
-	defer b.lab.OriginHeal() //nolint:errcheck // the next stage would show it
+	defer b.lab.OriginHeal()
 	hosts := b.lab.Hosts
 	if late {
 		hosts = good

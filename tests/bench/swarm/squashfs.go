@@ -46,7 +46,7 @@ func (b *bench) overNetwork(ctx context.Context, n int) error {
 	if err := server.Start(); err != nil {
 		return err
 	}
-	defer func() { b.lab.SweepOrigin(); server.Wait() }() //nolint:errcheck // killed
+	defer func() { b.lab.SweepOrigin(); server.Wait() }()
 	time.Sleep(300 * time.Millisecond)
 	sent := b.lab.OriginSent()
 	began := time.Now()

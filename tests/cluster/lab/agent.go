@@ -116,7 +116,7 @@ func (h *Host) Start(ctx context.Context, o StartOptions) error {
 		return fmt.Errorf("host %s: %w", h.Name, err)
 	}
 	n := node{cmd: cmd, done: make(chan struct{}), log: log}
-	go func() { cmd.Wait(); close(n.done) }() //nolint:errcheck // its log tells
+	go func() { cmd.Wait(); close(n.done) }()
 	if n.client, err = control.Dial(h.Socket()); err != nil {
 		return err
 	}
@@ -234,7 +234,7 @@ func (h *Host) Stop() error {
 	if h.node.cmd == nil {
 		return nil
 	}
-	h.Signal(syscall.SIGTERM) //nolint:errcheck // it may have ended
+	h.Signal(syscall.SIGTERM)
 	select {
 	case <-h.node.done:
 		h.node.ended()
@@ -255,7 +255,7 @@ func (h *Host) Kill() {
 	if h.node.cmd == nil {
 		return
 	}
-	h.Signal(syscall.SIGKILL) //nolint:errcheck // it may have ended
+	h.Signal(syscall.SIGKILL)
 	h.node.ended()
 }
 
@@ -272,7 +272,7 @@ func (h *Host) Signal(s syscall.Signal) error {
 }
 
 // wake wakes nsenter, which stops itself when what it runs is stopped.
-func (n *node) wake() { n.cmd.Process.Signal(syscall.SIGCONT) } //nolint:errcheck // it may have ended
+func (n *node) wake() { n.cmd.Process.Signal(syscall.SIGCONT) }
 
 func (n *node) ended() {
 	if n.cmd == nil {
@@ -356,9 +356,9 @@ func (h *Host) Muster(ctx context.Context, args ...string) (stdout, stderr strin
 	}
 	stop := context.AfterFunc(ctx, func() {
 		if pid, err := PID(cmd); err == nil {
-			syscall.Kill(pid, syscall.SIGKILL) //nolint:errcheck
+			syscall.Kill(pid, syscall.SIGKILL)
 		}
-		cmd.Process.Kill() //nolint:errcheck
+		cmd.Process.Kill()
 	})
 	defer stop()
 	err = cmd.Wait()

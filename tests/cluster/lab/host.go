@@ -58,7 +58,7 @@ func (l *Lab) newHost(name string) (*Host, error) {
 	}
 	h.pid = h.init.Process.Pid
 	up, _ := bufio.NewReader(out).ReadString('\n')
-	go func() { h.init.Wait(); close(h.done) }() //nolint:errcheck // killed by close
+	go func() { h.init.Wait(); close(h.done) }()
 	if up != "up\n" {
 		h.close()
 		return nil, fmt.Errorf("host %s did not come up", name)
@@ -68,7 +68,7 @@ func (l *Lab) newHost(name string) (*Host, error) {
 
 // close ends the host and all that runs on it.
 func (h *Host) close() {
-	h.init.Process.Kill() //nolint:errcheck
+	h.init.Process.Kill()
 	<-h.done
 	h.behind.Wait()
 	h.node.ended()
@@ -106,7 +106,7 @@ func (h *Host) Until(ctx context.Context, cmd *exec.Cmd, line string) error {
 				}
 			}
 		}
-		cmd.Wait() //nolint:errcheck // what was wanted of it was the line
+		cmd.Wait()
 		found <- false
 	})
 	if <-found {
@@ -133,7 +133,7 @@ func (h *Host) Sweep() {
 	default:
 	}
 	// Process 1 of the namespace is spared: kill(-1) reaches all others.
-	exec.Command("nsenter", "-t", strconv.Itoa(h.pid), "-m", "-p", "--", "bash", "-c", "kill -KILL -1").Run() //nolint:errcheck // it kills itself too
+	exec.Command("nsenter", "-t", strconv.Itoa(h.pid), "-m", "-p", "--", "bash", "-c", "kill -KILL -1").Run()
 	h.behind.Wait()
 	h.node.ended()
 }

@@ -327,7 +327,7 @@ func (c *Cluster) start(h *lab.Host, name string, args ...string) error {
 	if err := cmd.Start(); err != nil {
 		return err
 	}
-	go cmd.Wait() //nolint:errcheck // it ends with its host
+	go cmd.Wait()
 	return nil
 }
 

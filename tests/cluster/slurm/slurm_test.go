@@ -508,7 +508,7 @@ func TestSlurm(t *testing.T) {
 		if err := os.Rename(binary, binary+".gone"); err != nil {
 			c.t.Fatal(err)
 		}
-		defer os.Rename(binary+".gone", binary) //nolint:errcheck // the next tests say so
+		defer os.Rename(binary+".gone", binary)
 		if lines := c.ok("srun", "-N4", "hostname"); len(lines) != 4 {
 			c.t.Errorf("%q", lines)
 		}

@@ -102,7 +102,7 @@ func (n *Node) Launch(ctx context.Context) error {
 	}
 	cmd, done := n.cmd, make(chan struct{})
 	n.done = done
-	go func() { cmd.Wait(); close(done) }() //nolint:errcheck // its log tells
+	go func() { cmd.Wait(); close(done) }()
 	if n.conn, err = grpc.NewClient("unix://"+n.path("sock"), grpc.WithTransportCredentials(insecure.NewCredentials())); err != nil {
 		return err
 	}

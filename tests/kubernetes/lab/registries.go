@@ -110,7 +110,7 @@ func (r *registries) start(public string) error {
 		TLSConfig: &tls.Config{Certificates: append(r.ca.server(Public, Basic, Token, Cloud).tls(), r.siteCA.server(Mirror).tls()...)},
 	}
 	r.closers = append(r.closers, s)
-	go s.ServeTLS(l, "", "") //nolint:errcheck // ends with close
+	go s.ServeTLS(l, "", "")
 	return nil
 }
 

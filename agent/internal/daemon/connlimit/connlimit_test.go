@@ -84,7 +84,7 @@ func TestShares(t *testing.T) {
 			if _, err := unix.SetfsuidRetUid(uid); err != nil {
 				t.Fatal(err)
 			}
-			defer unix.SetfsuidRetUid(0) //nolint:errcheck // root may
+			defer unix.SetfsuidRetUid(0)
 			c, err := net.Dial("tcp", l.Addr().String())
 			if err != nil {
 				t.Fatal(err)

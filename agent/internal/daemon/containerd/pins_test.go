@@ -28,7 +28,7 @@ func TestUnpinFreesFullDisk(t *testing.T) {
 	if err := unix.Mount("tmpfs", dir, "tmpfs", 0, "size=32m"); err != nil {
 		t.Fatal(err)
 	}
-	defer unix.Unmount(dir, unix.MNT_DETACH) //nolint:errcheck
+	defer unix.Unmount(dir, unix.MNT_DETACH)
 	st, err := store.Open(filepath.Join(dir, "store"), store.Options{Quota: 16 << 20})
 	if err != nil {
 		t.Fatal(err)

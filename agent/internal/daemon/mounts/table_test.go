@@ -54,7 +54,7 @@ func TestMountProcessNeedsOnlyItsRequestAndTheAgent(t *testing.T) {
 	l, err := control.Listen("agent.sock")
 	nodetest.Check(t, err)
 	server := control.New(layerAgent{layer: r.Layer}, func(error) int { return 1 })
-	go server.Serve(l) //nolint:errcheck // it ends with Stop
+	go server.Serve(l)
 	defer server.Stop()
 
 	q := table.Add("job").request(spec)

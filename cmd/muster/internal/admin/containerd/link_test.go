@@ -20,7 +20,7 @@ func TestLinkLayer(t *testing.T) {
 	if err := unix.Mount("tmpfs", other, "tmpfs", 0, ""); err != nil {
 		t.Fatal(err)
 	}
-	defer unix.Unmount(other, unix.MNT_DETACH) //nolint:errcheck
+	defer unix.Unmount(other, unix.MNT_DETACH)
 	sh := func(dir, script string) string {
 		t.Helper()
 		cmd := exec.Command("sh", "-ec", script)
