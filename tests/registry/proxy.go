@@ -4,7 +4,6 @@ import (
 	"context"
 	"io"
 	"log"
-	"net"
 	"net/http"
 	"net/http/httputil"
 	"net/url"
@@ -90,7 +89,7 @@ func (p *Proxy) Close() error {
 
 // Down closes the listener and all connections, as when a network goes away; Up listens again at the
 // same address.
-func (p *Proxy) Down() error { return p.up.stop() }
+func (p *Proxy) Down() error { return p.up.suspend() }
 
 // Up ends Down.
 func (p *Proxy) Up() error { return p.up.start(p.Addr) }
@@ -424,56 +423,4 @@ func (w *writer) ReadFrom(src io.Reader) (int64, error) {
 		}
 	}
 	return total, nil
-}
-
-// A listener is a server that can go away and come back at the same address.
-type listener struct {
-	handler http.Handler
-	addr    string
-	conns   atomic.Int64
-	peak    atomic.Int64
-
-	mu  sync.Mutex
-	srv *http.Server
-}
-
-func (l *listener) start(addr string) error {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.srv != nil {
-		return nil
-	}
-	ln, err := listen(addr)
-	if err != nil {
-		return err
-	}
-	l.addr = ln.Addr().String()
-	l.srv = newHTTP(l.handler)
-	l.srv.ConnState = func(_ net.Conn, s http.ConnState) {
-		switch s {
-		case http.StateNew:
-			n := l.conns.Add(1)
-			for {
-				p := l.peak.Load()
-				if n <= p || l.peak.CompareAndSwap(p, n) {
-					break
-				}
-			}
-		case http.StateClosed, http.StateHijacked:
-			l.conns.Add(-1)
-		}
-	}
-	go l.srv.Serve(ln) // ends with stop
-	return nil
-}
-
-func (l *listener) stop() error {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.srv == nil {
-		return nil
-	}
-	err := l.srv.Close()
-	l.srv = nil
-	return err
 }

@@ -2,10 +2,14 @@ package registry_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
+	"net/netip"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -258,6 +262,11 @@ func TestDownAndUp(t *testing.T) {
 	}
 	if _, _, err := get(t, "http://"+p.Addr+path); err == nil {
 		t.Error("an answer while down")
+	}
+	// Unlike net.Listen, a dialer binds without SO_REUSEADDR.
+	other := net.Dialer{LocalAddr: net.TCPAddrFromAddrPort(netip.MustParseAddrPort(p.Addr))}
+	if _, err := other.Dial("tcp", p.Addr); !errors.Is(err, syscall.EADDRINUSE) {
+		t.Errorf("the port is free while the proxy is down: %v", err)
 	}
 	if err := p.Up(); err != nil {
 		t.Fatal(err)
