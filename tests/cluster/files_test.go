@@ -270,7 +270,7 @@ func TestSquashfsIsEvictedAndReplaced(t *testing.T) {
 // Release 0.1.0 packs small files in another order, and cannot decode a listing with sparse files.
 func TestReleaseAsPeerForADirectory(t *testing.T) {
 	c := newCluster(t, 2, 0)
-	c.start(lab.StartOptions{Binary: release.Latest.Binary(t)}, c.Hosts[0])
+	c.start(lab.StartOptions{Binary: release.V010.Binary(t)}, c.Hosts[0])
 	c.start(lab.StartOptions{}, c.Hosts[1])
 	top, err := os.MkdirTemp("", "muster-directory-")
 	if err := errors.Join(err, os.Chmod(top, 0o755)); err != nil {

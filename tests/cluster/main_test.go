@@ -19,6 +19,7 @@ import (
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/tests/cluster/lab"
 	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/tests/internal/program"
 	"github.com/muster-hpc/muster/tests/registry"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -52,7 +53,7 @@ func run(m *testing.M) int {
 	}
 	defer os.RemoveAll(dir)
 	binary = filepath.Join(dir, "muster")
-	if err := lab.Build(binary); err != nil {
+	if err := program.Install(binary); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
 	}

@@ -266,7 +266,7 @@ func releaseInJobWithRebuiltImage(t *testing.T, rel release.Release) {
 	}
 	for _, job := range []string{"a", "b", "c"} { // the name decides which node resolves
 		limit := 1.1
-		if job != "a" && !rel.Before(release.Latest) { // it reuses files too
+		if job != "a" && !rel.Before(release.V010) { // it reuses files too
 			limit = 0.2
 		}
 		c.atMost(stage(job, c.Hosts), limit)

@@ -47,7 +47,7 @@ func releaseAsPeer(t *testing.T, rel release.Release) {
 	}
 	c.meet()
 	old, current := c.Hosts[0], c.Hosts[2]
-	if rel.Before(release.Latest) { // it cannot run doctor's checks
+	if rel.Before(release.V010) { // it cannot run doctor's checks
 		c.doctorSays(current, "network", "ok the agent listens on "+current.Addr()+"; it reached 3 of 3 peers, 1 called back, and 3")
 		c.doctorSays(old, "network", "note the agent (muster ")
 		c.doctorSays(old, "registry", "warn the agent (muster ", c.Ref("mixed0"))

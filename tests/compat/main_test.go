@@ -7,7 +7,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/muster-hpc/muster/tests/cluster/lab"
+	"github.com/muster-hpc/muster/tests/internal/program"
 )
 
 // shared is a directory that lasts as long as the tests.
@@ -23,7 +23,7 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-var build = sync.OnceValue(func() error { return lab.Build(filepath.Join(shared, "muster")) })
+var build = sync.OnceValue(func() error { return program.Install(filepath.Join(shared, "muster")) })
 
 // currentBinary returns this tree's muster, for a test that compares it with the releases.
 func currentBinary(t *testing.T) string {

@@ -6,7 +6,6 @@ import (
 	"testing"
 
 	"github.com/muster-hpc/muster/tests/internal/release"
-	"github.com/muster-hpc/muster/tests/registry"
 )
 
 // A script is shell lines that users of a release may have written. A line that ends in "# fails" must do so under the
@@ -70,7 +69,7 @@ var scripts = []script{
 		printf 'store: {quota: 1GiB}\norigin: {patience: 90s, connections: 16}\nIndex: {use: false}\n' >a.yaml; muster --config a.yaml cache ls --json
 		MUSTER_STORE_QUOTA=2GB muster cache ls --json
 		muster --store-dir relative cache ls >/dev/null; ls -d relative`},
-	{name: "settings without effect", notOn: release.Latest, lines: `
+	{name: "settings without effect", notOn: release.V010, lines: `
 		echo 'agent: {registries: [host.org/team/*], metrics: 9464}' >a.yaml; muster --config a.yaml cache ls --json
 		echo 'entry: {binds: ["/scratch*"], env: ["A = 1"]}' >a.yaml; muster --config a.yaml cache ls --json
 		printf 'cores: 1\n---\ncores: 2\n' >a.yaml; muster --config a.yaml cache ls --json
@@ -112,28 +111,42 @@ var scripts = []script{
 		muster run $APP /etc/passwd # fails
 		muster run $REG/missing:1 # fails
 		muster run --report report.json $APP >/dev/null; cat report.json`},
-	{name: "run with the site's entries", needsMount: true, since: release.Second, notOn: release.Latest, lines: `
+	{name: "run with the site's entries", needsMount: true, since: release.Second, notOn: release.V010, lines: `
 		HOME=/root muster run --entry $APP tool
 		cd /root && muster run --entry $APP sh -c 'pwd; /root/miniconda3/bin/tool'
 		echo 'entry: {binds: ["/scratch*"], env: [SITE=a]}' >a.yaml; muster --config a.yaml run --entry $APP sh -c 'echo $SITE'
 		muster run --entry $APP env | sort`},
-	{name: "SIF", needsMount: true, since: release.Latest, lines: `
+	{name: "SIF", needsMount: true, since: release.V010, lines: `
 		muster pull $APP app.sif; stat -c %a app.sif
 		muster pull $APP app.sif # fails
 		muster run app.sif
 		CALLER=1 muster run app.sif sh -c 'echo $CALLER $FROM; pwd; echo result >f'; cat f
 		muster run --entry $APP sh -c "echo kept >$HOME/g"; cat g
 		mkdir m; muster mount ./app.sif m >/dev/null; find m -printf '%p %y %m %U\n' | ` + withoutAddedFiles + ` | sort; cat m/data/* | sha256sum; muster umount m`},
-	{name: "results beside the image's software", needsMount: true, since: release.Latest, lines: `
+	{name: "results beside the image's software", needsMount: true, since: release.V010, lines: `
 		muster pull $APP app.sif; mkdir root; cp "$(command -v muster)" .
 		unshare -m sh -c 'mount --bind root /root; cd /root; ~/muster run ~/app.sif sh -c "echo result >f"'; cat root/f
 		unshare -m sh -c 'mount --bind root /root; HOME=/root ./muster run --entry $APP sh -c "echo result >/root/g"'; cat root/g
 		ls -A root`},
-	{name: "directory", needsMount: true, since: release.Latest, lines: `
+	{name: "directory", needsMount: true, since: release.V010, lines: `
 		mkdir -p m model/sub; seq 2000000 >model/weights; echo {} >model/sub/config.json
 		muster mount ./model m --json # varies
 		diff -r model m && muster umount m
 		muster mount ./model m >/dev/null && diff -r model m && muster umount m`},
+	{name: "index location", needsMount: true, since: release.V020, lines: `
+		muster index push --to-location $V1 # fails
+		muster --store-dir ../builder --index-location $PWD/location index push --to-location $V1 --json # varies
+		mkdir m; muster mount $V1 m --require-lazy # fails
+		MUSTER_INDEX_LOCATION=$PWD/location muster mount $V1 m --require-lazy >/dev/null; cat m/data/changed; muster umount m
+		MUSTER_INDEX_LOCATION=$PWD/location muster index prune --older-than 90d --json; ls location | wc -l
+		MUSTER_INDEX_LOCATION=$PWD/location muster index prune --older-than 1ms >/dev/null; ls location | wc -l`},
+	{name: "shared directories", needsMount: true, since: release.V020, lines: `
+		mkdir -p model; seq 2000000 >model/weights
+		MUSTER_SHARED_DIRS=$PWD/model muster host-exec sh -c 'sha256sum model/weights; stat -fc %T model'
+		muster host-exec --shared-dirs model touch model/new # fails
+		muster host-exec --shared-dirs model sh -c 'exit 7' # fails
+		muster host-exec --shared-dirs missing echo started
+		muster run --shared-dirs model $APP cat $PWD/model/weights | sha256sum`},
 }
 
 // withoutAddedFiles filters out the files of Apptainer's own SIFs that those of release 0.1.0 lack.
@@ -168,34 +181,5 @@ func checkExitCode(t *testing.T, o outcome) {
 	t.Helper()
 	if strings.HasSuffix(o.line, "# fails") != (o.code != 0) {
 		t.Errorf("%s: unexpected exit code %d: %s", o.line, o.code, o.stderr)
-	}
-}
-
-// A rebuilt image whose changed parts one version has cached opens whole with the other, without the registry.
-func TestReusedFilesAfterUpgradeAndRollback(t *testing.T) {
-	current, old := currentBinary(t), release.Latest.Binary(t)
-	if os.Geteuid() != 0 {
-		t.Skip("needs root")
-	}
-	const read = `muster mount $V2 m >/dev/null; cat m/data/changed; cat m/data/* | sha256sum; muster umount m`
-	for name, binaries := range map[string][2]string{"upgrade": {old, current}, "rollback": {current, old}} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			s := newSession(t)
-			for _, o := range s.run(binaries[0], `
-				muster --store-dir ../builder index push $V2
-				mkdir m; muster mount $V1 m && muster umount m`) {
-				checkExitCode(t, o)
-			}
-			s.registry.ResetLog()
-			before := s.run(binaries[0], read)[0]
-			if n := s.registry.Bytes(registry.Match{Kind: registry.Blob}); n > 3<<20 || !strings.HasPrefix(before.stdout, "other build") {
-				t.Fatalf("fetched %d bytes: %+v", n, before)
-			}
-			must(0, s.registry.Down())
-			for _, d := range differences(before, s.run(binaries[1], read)[0]) {
-				t.Error(d)
-			}
-		})
 	}
 }

@@ -21,9 +21,9 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/muster-hpc/muster/tests/cluster/lab"
 	"github.com/muster-hpc/muster/tests/e2e/compare"
 	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/tests/internal/program"
 	"github.com/muster-hpc/muster/tests/registry"
 )
 
@@ -67,7 +67,7 @@ func run(m *testing.M) int {
 	}
 	defer os.RemoveAll(home)
 	binary = filepath.Join(home, "muster")
-	if err := lab.Build(binary); err != nil {
+	if err := program.Install(binary); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
 	}

@@ -68,11 +68,11 @@ func TestReleaseArchive(t *testing.T) {
 		t.Skip("only with MUSTER_LONG=1")
 	}
 	dir := tempDir(t, somebody)
-	const script = `make -C ../.. dist DIST=$0/dist BIN=$0/muster STEP=$0/step ARCHES=$1 HELM=$2/bin/helm
+	const script = `make -C ../.. dist DIST=$0/dist BIN=$0/muster STEP=$0/step ARCHES=$1 HELM=$2/bin/helm NFPM=$3/nfpm
 		cd $0/dist; sha256sum -c SHA256SUMS; ls *.deb *.rpm *.tgz
 		tar -xzf muster-*-linux-$1.tar.gz -C .. --strip-components=1
 		for module in go $(go version -m ../bin/muster | awk '$1 == "dep" {print $2}'); do ls ../share/doc/muster/licenses/$module/*; done`
-	if out, err := exec.Command("sh", "-ec", script, dir, runtime.GOARCH, tools.Dir(t, "helm")).CombinedOutput(); err != nil {
+	if out, err := exec.Command("sh", "-ec", script, dir, runtime.GOARCH, tools.Dir(t, "helm"), tools.Dir(t, "nfpm")).CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
 	followPage(t, "README.md", dir+"/bin")

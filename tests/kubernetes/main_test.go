@@ -14,7 +14,7 @@ import (
 	"sync"
 	"testing"
 
-	hosts "github.com/muster-hpc/muster/tests/cluster/lab"
+	"github.com/muster-hpc/muster/tests/internal/program"
 	"github.com/muster-hpc/muster/tests/kubernetes/lab"
 )
 
@@ -112,7 +112,7 @@ func (q *queue) cluster(t *testing.T) *lab.Cluster {
 	return q.running
 }
 
-var buildMuster = sync.OnceValue(func() error { return hosts.Build(filepath.Join(scratch, "muster")) })
+var buildMuster = sync.OnceValue(func() error { return program.Install(filepath.Join(scratch, "muster")) })
 
 // musterBinary returns the path of the muster under test.
 func musterBinary(t *testing.T) string {

@@ -20,6 +20,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/tests/internal/program"
 	"github.com/muster-hpc/muster/tests/registry"
 )
 
@@ -50,12 +51,14 @@ func run(m *testing.M) int {
 	}
 	defer os.RemoveAll(dir)
 	binary, built = filepath.Join(dir, "muster"), filepath.Join(dir, "built")
+	if err := program.Install(binary); err != nil {
+		fmt.Fprintln(os.Stderr, err)
+		return 1
+	}
 	for _, cmd := range []*exec.Cmd{
-		exec.Command("go", "build", "-o", binary, "../../../cmd/muster"),
 		exec.Command("make", "-C", "../../..", "plugin-flux", "PLUGIN="+built, "FLUX_CFLAGS=-Ijobhooks/flux/testdata/standin"),
 		exec.Command("cc", "-D_GNU_SOURCE", "-O2", "-Wall", "-Werror", "-rdynamic", "-o", filepath.Join(dir, "shell"), "../../../jobhooks/flux/testdata/standin/shell.c"),
 	} {
-		cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
 		if out, err := cmd.CombinedOutput(); err != nil {
 			fmt.Fprintf(os.Stderr, "%v: %v\n%s", cmd, err, out)
 			return 1

@@ -20,7 +20,7 @@ func TestPackage(t *testing.T) {
 	a := newAdmin(t, slurm.Options{Slurm: slurm.Installation{Root: tools.Dir(t, "trixie")}})
 	for _, v := range []string{"1.0", "1.1"} {
 		args := []string{"VERSION=" + v, "PACKAGE_VERSION=" + v, "ARCH=" + runtime.GOARCH, "PACKAGES=" + a.Dir, "BIN=" + a.Dir + "/muster", "STEP=" + a.Dir + "/step"}
-		site.Make(t, append(args, "build", "package")...)
+		site.Make(t, append(args, "NFPM="+tools.Dir(t, "nfpm")+"/nfpm", "build", "package")...)
 	}
 	install := func(version string, hosts ...*lab.Host) {
 		t.Helper()

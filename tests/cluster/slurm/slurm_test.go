@@ -17,6 +17,7 @@ import (
 	"github.com/muster-hpc/muster/tests/cluster/lab"
 	"github.com/muster-hpc/muster/tests/cluster/slurm"
 	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/tests/internal/program"
 )
 
 // The program and the plug-in under test, built once.
@@ -40,7 +41,7 @@ func run(m *testing.M) int {
 	}
 	defer os.RemoveAll(dir)
 	binary, plugin = filepath.Join(dir, "muster"), filepath.Join(dir, "plugin")
-	if err := lab.Build(binary); err != nil {
+	if err := program.Install(binary); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
 	}

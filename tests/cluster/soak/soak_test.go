@@ -28,6 +28,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/tests/cluster/lab"
+	"github.com/muster-hpc/muster/tests/internal/program"
 )
 
 const (
@@ -121,7 +122,7 @@ func newSite(t *testing.T) *site {
 		s.must(os.Chmod(at, 0o755)) // for the users
 	}
 	s.binaries = [2]string{dir + "/muster-a", dir + "/muster-b"}
-	s.must(lab.Build(s.binaries[0]))
+	s.must(program.Install(s.binaries[0]))
 	s.must(exec.Command("cp", s.binaries[0], s.binaries[1]).Run())
 	keep := os.Getenv("MUSTER_SOAK_KEEP") != ""
 	s.Lab, err = lab.New(t.Context(), lab.Options{Hosts: nodes, OriginRate: 60, Binary: s.binaries[0], Dir: dir, Upstream: s.registry, Keep: keep})

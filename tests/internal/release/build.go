@@ -1,0 +1,92 @@
+package release
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// Variable overrides the directory that keeps the built releases.
+const Variable = "MUSTER_TEST_RELEASES"
+
+var errNoCommit = errors.New("a released commit is not in this checkout: run git fetch --unshallow")
+
+// Dir returns the directory that keeps the built releases: by default, the user's cache directory.
+func Dir() (string, error) {
+	if dir := os.Getenv(Variable); dir != "" {
+		return dir, nil
+	}
+	return os.UserCacheDir()
+}
+
+// BuildAll builds the releases that Dir does not have yet. That can download modules.
+func BuildAll(ctx context.Context) error {
+	for _, r := range all {
+		if _, err := r.build(ctx); err != nil {
+			return fmt.Errorf("%.7s: %w", r, err)
+		}
+	}
+	return nil
+}
+
+// build returns the directory with the release's source tree and binary. It is made once from the repository's history.
+func (r Release) build(ctx context.Context) (string, error) {
+	commit := string(r)
+	cache, err := Dir()
+	if err != nil {
+		return "", err
+	}
+	dir := filepath.Join(cache, "muster-release-"+commit[:7])
+	if _, err := os.Stat(dir); err == nil {
+		return dir, nil
+	}
+	if exec.Command("git", "cat-file", "-e", commit).Run() != nil {
+		return "", errNoCommit
+	}
+	lock, err := lockBuilds(cache)
+	if err != nil {
+		return "", err
+	}
+	defer lock.Close()
+	if _, err := os.Stat(dir); err == nil { // another test has built it meanwhile
+		return dir, nil
+	}
+	tmp, err := os.MkdirTemp(cache, "muster-release-")
+	if err != nil {
+		return "", err
+	}
+	defer os.RemoveAll(tmp)
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Minute)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, "bash", "-ec", `set -o pipefail; umask 022
+		git -C "$(git rev-parse --show-toplevel)" archive "$1" | tar -x -C "$2"
+		cd "$2"
+		CGO_ENABLED=0 go build -trimpath -buildvcs=false -ldflags "-s -X main.version=${1:0:7}" -o muster ./cmd/muster`,
+		"release", commit, tmp)
+	cmd.WaitDelay = 10 * time.Second
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return "", fmt.Errorf("building the release: %w\n%s", err, out)
+	}
+	return dir, os.Rename(tmp, dir)
+}
+
+// lockBuilds makes the tests of all packages build one release at a time, each once. Closing the file unlocks.
+func lockBuilds(cache string) (*os.File, error) {
+	if err := os.MkdirAll(cache, 0o755); err != nil {
+		return nil, err
+	}
+	f, err := os.OpenFile(filepath.Join(cache, "muster-release.lock"), os.O_RDWR|os.O_CREATE, 0o644)
+	if err != nil {
+		return nil, err
+	}
+	if err := unix.Flock(int(f.Fd()), unix.LOCK_EX); err != nil {
+		return nil, errors.Join(err, f.Close())
+	}
+	return f, nil
+}
