@@ -15,7 +15,7 @@ export GOFLAGS += -trimpath
 PLUGIN  := build
 SPANK   := jobhooks/slurm/spank
 
-.PHONY: build image manifest plugin plugin-flux demo test test-full setup setup-short test-images lint lint-go lint-shell unit e2e e2e-long e2e-kubernetes e2e-kernels soak race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-apptainer bench-model bench-estimate sim sim-trees clean
+.PHONY: build image manifest plugin plugin-flux demo test test-full test-changed setup setup-short setup-full test-images releases test-binaries lint lint-go lint-shell unit e2e e2e-long e2e-kubernetes e2e-kernels soak race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-apptainer bench-model bench-estimate sim sim-trees clean
 
 build:
 	$(GO) build -trimpath -ldflags "-s -w -X main.version=$(VERSION)" -o $(BIN) ./cmd/muster
@@ -54,6 +54,9 @@ setup:
 test-images: setup
 	$(GO) run ./tests/images/cmd/images test
 
+releases:
+	$(GO) run ./tests/internal/release/cmd/releases
+
 # What the short tier's real tests need. They run only as root.
 setup-short:
 ifeq ($(shell id -u),0)
@@ -62,46 +65,59 @@ ifeq ($(shell id -u),0)
 	$(GO) run ./tests/images/cmd/images debian-python
 endif
 
-# The short tier: linters, short tests, and one real test for each route. Installing uses at most one core, so Go compiles
-# meanwhile. tests/gate says what was skipped, and fails if a test leaves a mount, a process or a temporary file behind.
+# Tests get no proxy settings, so whatever they need is downloaded here. Installing uses at most one core, so Go compiles meanwhile.
+setup-full:
+	$(MAKE) --no-print-directory -j2 test-images releases
+
+GATE := $(GO) run ./tests/gate
+
+test-binaries:
+	$(GATE) -short -build
+
+# The short tier: short tests, and one real test for each route.
 test:
-	$(MAKE) --no-print-directory -j2 setup-short lint-go
-	$(MAKE) --no-print-directory lint-shell
-	$(GO) run ./tests/gate -short ./...
+	$(MAKE) --no-print-directory -j2 setup-short test-binaries
+	$(GATE) -short
 
-# Every test at its full size. CI runs this after 'make test'.
-test-full:
-	$(MAKE) --no-print-directory -j2 test-images build
-	$(GO) run ./tests/gate -race-for './agent ./agent/internal/... ./peer/...' ./...
+# The full tier, or some of its stages: make test-full STAGES='agent e2e'. tests/gate/stages.go has their names.
+STAGES :=
+GATE_FLAGS :=
+test-full: setup-full
+	$(GATE) -stages '$(STAGES)' $(GATE_FLAGS)
 
-unit: build
-	$(GO) run ./tests/gate $$($(GO) list ./... | grep -v -e /tests/e2e -e /tests/cluster -e /tests/containerd)
+# The packages of the full tier that the changes since BASE can affect.
+BASE = $(shell git rev-parse -q --verify '@{upstream}' 2>/dev/null || echo HEAD)
+test-changed: setup-full
+	$(GATE) -changed '$(BASE)'
 
-e2e: setup build
-	$(GO) run ./tests/gate ./tests/e2e/... ./tests/cluster/... ./tests/containerd/...
+unit:
+	$(GATE) -stages 'unit agent cli compat'
 
-e2e-long: setup build
-	tests/setup-tools pytorch
-	MUSTER_LONG=1 $(GO) run ./tests/gate -timeout 60m ./tests/e2e/... ./tests/cluster/... ./tests/containerd/... ./lazyfs/mountd ./peer/... ./agent \
+e2e: setup-full
+	$(GATE) -stages 'e2e cluster soak slurm flux containerd'
+
+e2e-long: setup-full
+	tests/setup-tools nfpm pytorch
+	MUSTER_LONG=1 $(GATE) -timeout 60m ./tests/e2e/... ./tests/cluster/... ./tests/containerd/... ./lazyfs/mountd ./peer/... ./agent \
 		./cmd/muster/internal/open/jobswarm
 
 # A real control plane, Helm and three kubelets, in namespaces on this machine. Needs micromamba.
-e2e-kubernetes:
+e2e-kubernetes: releases
 	tests/setup kubernetes
 	tests/setup-tools kubernetes prometheus
-	MUSTER_KUBERNETES=1 $(GO) run ./tests/gate -timeout 90m ./tests/kubernetes
+	MUSTER_KUBERNETES=1 $(GATE) -timeout 90m ./tests/kubernetes
 
 # Debian's kernels under qemu's software emulation.
 e2e-kernels:
 	tests/setup kernels
 	tests/setup-tools linux-5.10 linux-6.1 linux-6.12 linux-arm64-16k linux-nfs
-	MUSTER_KERNELS=1 $(GO) run ./tests/gate -timeout 60m ./tests/kernels
+	MUSTER_KERNELS=1 $(GATE) -timeout 60m ./tests/kernels
 
 # Jobs on real agents under seeded faults. 'make test-full' runs 100 of them.
 FAULTS ?= 1200
 SEED   ?= 1
-soak: setup
-	MUSTER_SOAK_FAULTS=$(FAULTS) MUSTER_SOAK_SEED=$(SEED) $(GO) run ./tests/gate -timeout 60m ./tests/cluster/soak
+soak: test-images
+	MUSTER_SOAK_FAULTS=$(FAULTS) MUSTER_SOAK_SEED=$(SEED) $(GATE) -timeout 60m ./tests/cluster/soak
 
 lint: lint-go lint-shell
 
@@ -112,11 +128,15 @@ lint-go:
 
 SCRIPTS := .ci/run tests/setup tests/setup-tools tests/kernels/unpack tests/kernels/testdata/* configs/packaging/*.sh
 lint-shell:
-	@if command -v shellcheck >/dev/null || [ "$$(id -u)" = 0 ]; then shellcheck -x --severity=warning $(SCRIPTS); \
+ifeq ($(shell id -u),0)
+	tests/setup lint
+endif
+	@if command -v shellcheck >/dev/null; then shellcheck -x --severity=warning $(SCRIPTS); \
 	else echo "left out: shellcheck, which only root can install"; fi
 
-race: setup
-	$(GO) run ./tests/gate -race -timeout 60m $$($(GO) list ./... | grep -v -e /tests/e2e -e /tests/cluster -e /tests/containerd)
+# The stages whose tests run muster's code in their own process.
+race: test-images
+	$(GATE) -race -timeout 60m -stages '$(or $(STAGES),unit agent cli)'
 
 # Runs each fuzz target for FUZZTIME.
 FUZZTIME ?= 30s

@@ -326,7 +326,6 @@ func runDirectoryModel(t *testing.T, seed uint64, nodes int, restoresTimes bool)
 // Each read gives one version's bytes or an error, and an error only if the source no longer has those bytes at that path.
 // MUSTER_SEED selects other sequences.
 func TestDirectoryModel(t *testing.T) {
-	skipIfLight(t)
 	t.Parallel()
 	seed, err := strconv.ParseUint(cmp.Or(os.Getenv("MUSTER_SEED"), "1"), 10, 64)
 	if err != nil {

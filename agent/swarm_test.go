@@ -85,13 +85,6 @@ func newWorld(t testing.TB, layers ...int) *world {
 	if testing.Short() {
 		t.Skip("starts whole agents, which takes seconds")
 	}
-	total := 0
-	for _, size := range layers {
-		total += size
-	}
-	if total >= 8<<20 {
-		skipIfLight(t)
-	}
 	dir, err := os.MkdirTemp("", "w") // a test's own directory may be too long for a socket's path
 	if err != nil {
 		t.Fatal(err)
@@ -455,11 +448,4 @@ func TestReadersBeforeTheirTurn(t *testing.T) {
 		t.Errorf("%d hosts failed", r.Failed)
 	}
 	w.originBytes(1.03)
-}
-
-// skipIfLight leaves a test out of the run in which 'make test-full' uses the race detector.
-func skipIfLight(t testing.TB) {
-	if os.Getenv("MUSTER_LIGHT") != "" {
-		t.Skip("runs once, without the race detector, because it moves much data; 'make race' includes it")
-	}
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -11,12 +12,14 @@ import (
 	"time"
 )
 
-// leaky is a test package whose tests pass and leave something behind.
-const leaky = `package leaky
+// sample is a test package whose tests pass, skip, crash or leave something behind.
+const sample = `package sample
 
 import (
 	"os"
 	"os/exec"
+	"strconv"
+	"strings"
 	"syscall"
 	"testing"
 )
@@ -27,16 +30,9 @@ func TestProcess(t *testing.T) {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(os.Getenv("LEAKED_PID"), []byte(strconv(cmd.Process.Pid)), 0o644); err != nil {
+	if err := os.WriteFile("pid", []byte(strconv.Itoa(cmd.Process.Pid)), 0o644); err != nil {
 		t.Fatal(err)
 	}
-}
-
-func strconv(n int) (s string) {
-	for ; n > 0; n /= 10 {
-		s = string(rune('0'+n%10)) + s
-	}
-	return s
 }
 
 func TestFile(t *testing.T) {
@@ -58,46 +54,69 @@ func TestMount(t *testing.T) {
 func TestNothing(t *testing.T) {}
 
 func TestSkipped(t *testing.T) { t.Log("looking"); t.Skip("flux is not on PATH") }
+
+func TestToolMissing(t *testing.T) { t.Skip("apptainer is not installed") }
+
+func TestCrash(t *testing.T) { t.Log("last words"); syscall.Kill(os.Getpid(), syscall.SIGKILL) }
+
+func TestEnvironment(t *testing.T) {
+	for _, v := range os.Environ() {
+		if strings.Contains(v, "of-the-user") {
+			t.Error(v)
+		}
+	}
+	if mask := syscall.Umask(0); mask != 0o022 || os.Getenv("MUSTER_SEED") != "7" {
+		t.Errorf("umask %o, seed %q", mask, os.Getenv("MUSTER_SEED"))
+	}
+}
 `
 
-// TestGateCatchesLeaks runs the gate over tests that all pass: with a leak it fails and names it, without it passes.
-func TestGateCatchesLeaks(t *testing.T) {
+// userShell starts the gate as from the shell of a cluster's user.
+const userShell = `umask 077; export GOCACHE=$(go env GOCACHE) MUSTER_SEED=7 PATH=$PWD/of-the-user:$PATH HOME=$PWD/of-the-user TMPDIR=$PWD/of-the-user
+for name in no_proxy HTTPS_PROXY SLURM_JOB_ID APPTAINER_BIND MODULEPATH MUSTER_STORE_DIR LC_ALL TZ; do export $name=of-the-user; done
+exec ./gate "$@"`
+
+func TestGate(t *testing.T) {
 	if testing.Short() {
 		t.Skip("needs root")
 	}
 	dir := t.TempDir()
-	for name, text := range map[string]string{"go.mod": "module leaky\n\ngo 1.26\n", "leaky_test.go": leaky} {
-		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o644); err != nil {
+	files := map[string]string{"go.mod": "module sample\n\ngo 1.26\n", "sample_test.go": sample, "of-the-user/.config/go/telemetry/mode": "off"}
+	for name, text := range files {
+		file := filepath.Join(dir, name)
+		if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, []byte(text), 0o644)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	gate := filepath.Join(dir, "gate")
-	if out, err := exec.Command("go", "build", "-o", gate, ".").CombinedOutput(); err != nil {
+	if out, err := exec.Command("go", "build", "-o", filepath.Join(dir, "gate"), ".").CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
-	pid := filepath.Join(dir, "pid")
-	for run, leaks := range map[string][]string{
-		"TestNothing|TestSkipped":        nil,
-		"TestFile|TestMount|TestProcess": {"leaked-file", "leaked-mount", "sleep 600"},
+	for _, c := range []struct {
+		run    string
+		passes bool
+		says   []string
+	}{
+		{"TestNothing|TestSkipped", true, []string{"skipped (1): flux is not on PATH\n    sample TestSkipped\n1 passed, 0 failed, 1 skipped\n"}},
+		{"TestEnvironment", true, []string{"1 passed, 0 failed, 0 skipped\n"}},
+		{"TestFile|TestMount|TestProcess", false, []string{"leaked-file", "left behind: mount ", "leaked-mount", "sleep 600"}},
+		{"TestNothing|TestToolMissing", false, []string{"unexpected skip of sample TestToolMissing: apptainer is not installed", "1 passed, 1 failed"}},
+		{"TestNothing|TestCrash", false, []string{"last words", "signal: killed", "1 passed, 1 failed"}},
+		{"TestThatDoesNotExist", false, []string{"0 passed, 0 failed"}},
 	} {
-		cmd := exec.Command(gate, "-run", "^("+run+")$", ".")
-		cmd.Dir = dir
-		cmd.Env = append(os.Environ(), "LEAKED_PID="+pid, within+"=1")
+		cmd := exec.Command("sh", "-c", userShell, "sh", "-run", "^("+c.run+")$", ".")
+		cmd.Dir, cmd.Env = dir, append(os.Environ(), within+"=1")
 		out, err := cmd.CombinedOutput()
-		text := string(out)
-		if b, err := os.ReadFile(pid); err == nil {
-			exec.Command("kill", "-9", string(b)).Run()
+		if pid, err := os.ReadFile(dir + "/pid"); err == nil {
+			exec.Command("kill", "-9", string(pid)).Run()
+			os.Remove(dir + "/pid")
 		}
-		if leaks == nil && (err != nil || !strings.HasSuffix(text, "skipped (1): flux is not on PATH\n    leaky TestSkipped\n1 passed, 0 failed, 1 skipped\n")) {
-			t.Errorf("%s: %v: %s", run, err, text)
-		}
-		for _, l := range leaks {
-			if err == nil || !strings.Contains(text, l) {
-				t.Errorf("%s left %s and the gate says: %v: %s", run, l, err, text)
+		for _, want := range c.says {
+			if c.passes != (err == nil) || !strings.Contains(string(out), want) {
+				t.Errorf("%s: %v, want %q in:\n%s", c.run, err, want, out)
 			}
 		}
 		if m, _ := os.ReadFile("/proc/self/mounts"); strings.Contains(string(m), "leaked-mount") {
-			t.Error("the gate did not clear up the mount")
+			t.Error("the mount is visible outside its namespace")
 		}
 	}
 }
@@ -119,7 +138,9 @@ func TestWatchdogAbortsMounts(t *testing.T) {
 	defer syscall.Unmount(dir, syscall.MNT_DETACH)
 	returned := make(chan error, 1)
 	go func() { _, err := os.Stat(dir + "/file"); returned <- err }()
-	defer newWatchdog(filepath.Dir(dir), 100*time.Millisecond).timer.Stop()
+	if err := runWithWatchdog(exec.Command("sleep", "600"), filepath.Dir(dir), 100*time.Millisecond); err == nil {
+		t.Error("the command was not killed")
+	}
 	select {
 	case <-returned:
 	case <-time.After(time.Minute):

@@ -4,17 +4,19 @@ import (
 	"bytes"
 	"fmt"
 	"io/fs"
+	"maps"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
 	"time"
 )
 
-// leftovers waits for what is on its way out, then names what stayed. A mount that somebody had a copy of when it was taken away has its processes
-// for ten seconds more.
-func leftovers(dir string, before, filesBefore map[string]bool) []string {
+// leftovers waits for what is on its way out, then names the new mounts, the processes and the files that stayed. A mount that
+// somebody had a copy of when it was taken away has its processes for ten seconds more.
+func leftovers(dir string, before map[string]bool) []string {
 	patience := time.Minute
 	if nested() { // its test leaves things that stay
 		patience = 5 * time.Second
@@ -29,28 +31,31 @@ func leftovers(dir string, before, filesBefore map[string]bool) []string {
 		}
 		left = append(left, processes(dir)...)
 		left = append(left, files(dir)...)
-		for f := range elsewhere() {
-			if !filesBefore[f] && f != dir {
-				left = append(left, "file "+f)
-			}
-		}
 		if len(left) == 0 {
 			return nil
 		}
 		time.Sleep(100 * time.Millisecond)
 	}
-	// Cleaned up, so that the next run starts clean; said all the same.
-	for m := range musterMounts(dir) {
-		// What is elsewhere may be somebody's who works beside this run.
-		if !before[m] && strings.HasPrefix(m, dir+"/") {
-			_ = syscall.Unmount(m, syscall.MNT_DETACH)
-		}
-	}
+	abortMounts(dir) // so that dir can be removed
 	return left
 }
 
+// abortMounts removes the mounts below dir, and makes the pending calls into them fail.
+func abortMounts(dir string) {
+	for m := range musterMounts(dir) {
+		if strings.HasPrefix(m, dir+"/") {
+			_ = syscall.Unmount(m, syscall.MNT_FORCE|syscall.MNT_DETACH)
+		}
+	}
+}
+
+// leftElsewhere names the files that elsewhere finds now, and did not find before.
+func leftElsewhere(before map[string]bool) []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(elsewhere())), func(file string) bool { return before[file] })
+}
+
 // within is set in the environment of the tests: a gate that one of them runs looks beneath its own directory only,
-// because the tests beside it mount and unmount all the time.
+// because the tests beside it create files all the time.
 const within = "MUSTER_GATE"
 
 func nested() bool { return os.Getenv(within) != "" }

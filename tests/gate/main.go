@@ -1,18 +1,19 @@
-// Gate runs go test and answers for what the tests leave behind.
+// Gate runs the tests in a fixed environment, and fails if they skip something or leave something behind.
 //
-//	go run ./tests/gate [-short] [-race] [-race-for PACKAGES] [-timeout D] PACKAGES…
-//
-// With -short it runs the short tier: the packages' short tests, and one real test for each route.
+//	go run ./tests/gate -short              the short tier
+//	go run ./tests/gate [-stages a,b]       the full tier, or some of its stages
+//	go run ./tests/gate -changed REVISION   the packages of the full tier that a change can affect
+//	go run ./tests/gate PACKAGES…           those packages
 //
 // The algorithm:
 //
-//  1. Make an empty directory and give it to the tests as TMPDIR.
-//  2. Run go test -json in stages, those with whole clusters last; print the output of tests that fail and one line for each package.
-//  3. Look for what is left: a mount beneath the directory or of muster's, a process that carries the
-//     directory in its environment, a file in the directory, or one called muster… in /tmp, /var/tmp,
-//     /dev/shm or /run that was not there before. Each is a failure, named with what it takes to find
-//     the test that left it. Then clean up.
-//  4. List the skipped tests by reason, repeat the failures, and print "N passed, N failed, N skipped" as the last line.
+//  1. Build the test binaries, and muster if a test runs it, into build/tests. Only outdated ones are linked again.
+//  2. Run each test binary with an empty temporary directory and, as root, in its own mount namespace. Packages that mostly
+//     wait run beside those that compute.
+//  3. After each package, look for a mount, a process that has the directory in its environment, or a file in the directory.
+//     After the last one, look for a new file called muster… in /tmp, /var/tmp, /dev/shm or /run. Each is a failure.
+//  4. In the full tier, count a skipped test as failed unless skips.go allows it.
+//  5. Print each stage's times, the skipped tests by reason and the failures, and "N passed, N failed, N skipped" as the last line.
 //
 // A process that clears its environment and is not in the directory's mounts is not found; every
 // process that muster starts on its own behalf keeps TMPDIR.
@@ -24,76 +25,101 @@ import (
 	"fmt"
 	"os"
 	"strings"
+	"syscall"
 	"time"
 )
 
 const module = "github.com/muster-hpc/muster/"
 
-// raceFlags leave the compression libraries uninstrumented: their inner loops would take most of the time.
-var raceFlags = []string{"-race", "-gcflags=github.com/klauspost/compress/...=-race=false", "-gcflags=compress/...=-race=false"}
-
-// light is in the environment of the run for -race-for. Tests that move much data, which the race detector makes slow, skip
-// it, and then run without the detector.
-const light = "MUSTER_LIGHT=1"
-
-func main() {
-	short := flag.Bool("short", false, "run the short tier")
-	race := flag.Bool("race", false, "build the tests with the race detector")
-	timeout := flag.Duration("timeout", 30*time.Minute, "longest time for the tests of one package")
-	run := flag.String("run", "", "only tests that match this expression")
-	withRace := flag.String("race-for", "", "packages to test with the race detector, as far as they do not skip tests for "+light)
-	flag.Parse()
-	// Without -count, go test records every file that a test opens and hashes it afterwards.
-	args := []string{"test", "-json", "-count=1", "-vet=off", "-timeout", timeout.String()}
-	if *race {
-		args = append(args, raceFlags...)
-	}
-	if *run != "" {
-		args = append(args, "-run", *run)
-	}
-	if *short {
-		root := os.Geteuid() == 0
-		os.Exit(gate(*timeout, func(n *tally) { n.checkRoutes(os.Stdout, root) }, shortTier(args, flag.Args(), root)))
-	}
-	packages, err := listPackages(flag.Args())
-	raced, racedErr := listPackages(strings.Fields(*withRace))
-	if err := errors.Join(err, racedErr); err != nil {
-		fmt.Fprintln(os.Stderr, "gate:", err)
-		os.Exit(1)
-	}
-	os.Exit(gate(*timeout, func(*tally) {}, fullTier(args, packages, raced)))
+type options struct {
+	short, afterShort, race, buildOnly bool
+	stages, changed, run               string
+	timeout                            time.Duration
+	patterns                           []string
 }
 
-// gate runs the stages one after the other, and says how it went. check may add to the results.
-func gate(timeout time.Duration, check func(*tally), stages []stage) int {
-	dir, err := os.MkdirTemp("", "muster-gate-")
-	if err != nil {
-		fmt.Fprintln(os.Stderr, "gate:", err)
-		return 1
+func main() {
+	var o options
+	flag.BoolVar(&o.short, "short", false, "run the short tier")
+	flag.BoolVar(&o.afterShort, "after-short", false, "leave out the tests that passed in the last run of the short tier")
+	flag.BoolVar(&o.race, "race", false, "build the tests with the race detector")
+	flag.BoolVar(&o.buildOnly, "build", false, "only build the tests")
+	flag.StringVar(&o.stages, "stages", "", "only these stages, separated by commas or spaces: "+strings.Join(stageNames(), ", "))
+	flag.StringVar(&o.changed, "changed", "", "only the packages that the changes since this `revision` can affect")
+	flag.StringVar(&o.run, "run", "", "only tests that match this expression")
+	flag.DurationVar(&o.timeout, "timeout", 30*time.Minute, "longest time for the tests of one package")
+	flag.Parse()
+	o.patterns = flag.Args()
+	syscall.Umask(0o022)
+	if err := gate(o); err != nil {
+		if !errors.Is(err, errFailed) {
+			fmt.Fprintln(os.Stderr, "gate:", err)
+		}
+		os.Exit(1)
 	}
-	// Tests that give up their privileges must reach files that they make in here.
-	if err := os.Chmod(dir, 0o755); err != nil {
-		fmt.Fprintln(os.Stderr, "gate:", err)
-		return 1
-	}
-	before, files := musterMounts(dir), elsewhere()
+}
 
-	count := newTally()
-	for _, runs := range stages {
-		sideBySide(dir, runs(count), timeout, count)
+// errFailed means that the summary has been printed, and has a failure or no passed test.
+var errFailed = errors.New("tests failed")
+
+func gate(o options) error {
+	packages, err := selectPackages(o)
+	if err != nil {
+		return err
 	}
-	check(count)
-	for _, l := range leftovers(dir, before, files) {
-		fmt.Println("FAIL left behind:", l)
-		count.failed++
+	if len(packages) == 0 && o.changed != "" {
+		fmt.Println("no test is affected by the changes since", o.changed)
+		return nil
 	}
-	if err := os.RemoveAll(dir); err != nil {
-		fmt.Println("FAIL left behind:", err)
-		count.failed++
+	root := os.Geteuid() == 0
+	jobs, err := plan(o, packages, root)
+	if err != nil {
+		return err
 	}
+	times := newTimes()
+	built := newBinaries(o.race)
+	if err := times.measure("build", func() error { return built.build(jobs) }); err != nil || o.buildOnly {
+		return err
+	}
+	env, err := newEnvironment(built, !o.short)
+	if err != nil {
+		return err
+	}
+	before := elsewhere()
+	count := runJobs(jobs, runner{binaries: built, env: env.variables, timeout: o.timeout, times: times}.run)
+	if err := env.close(); err != nil {
+		count.fail(os.Stdout, "left behind: "+err.Error())
+	}
+	for _, file := range leftElsewhere(before) {
+		count.fail(os.Stdout, "left behind: file "+file)
+	}
+	if o.short {
+		count.checkRoutes(os.Stdout, root)
+		if err := savePassed(passedFile, count.passedWhole()); err != nil {
+			return err
+		}
+	} else {
+		count.checkSkips(os.Stdout)
+	}
+	times.print(os.Stdout)
 	count.summarize(os.Stdout)
 	if count.failed > 0 || count.passed == 0 {
-		return 1
+		return errFailed
 	}
-	return 0
+	return nil
+}
+
+// plan returns the jobs of the tier that the options select.
+func plan(o options, packages []goPackage, root bool) ([]job, error) {
+	if o.short {
+		return shortTier(packages, root), nil
+	}
+	var passed map[string][]string
+	if o.afterShort {
+		var err error
+		if passed, err = loadPassed(passedFile); err != nil {
+			return nil, fmt.Errorf("run 'make test' first: %w", err)
+		}
+	}
+	return fullTier(packages, o.run, passed), nil
 }

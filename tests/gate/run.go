@@ -8,92 +8,105 @@ import (
 	"os/exec"
 	"runtime"
 	"slices"
-	"sync"
+	"strings"
 	"syscall"
 	"time"
 )
 
-// A testRun is one call of go test.
-type testRun struct {
-	args, packages, env []string
-	expectSkips         bool // a later run has the tests that this one skips
-	ownMounts           bool // use a mount namespace of its own
+// A runner runs jobs, and prints one line for each.
+type runner struct {
+	binaries *binaries
+	env      []string
+	timeout  time.Duration
+	times    *times
 }
 
-// sideBySide makes some runs at the same time, with dir for temporary files, and adds their results to count.
-func sideBySide(dir string, runs []testRun, timeout time.Duration, count *tally) {
-	var results []*tally
-	var running sync.WaitGroup
-	for _, run := range runs {
-		if len(run.packages) == 0 {
-			continue
-		}
-		n := newTally()
-		n.expectSkips = run.expectSkips
-		results = append(results, n)
-		running.Go(func() {
-			test := func() error { return goTest(dir, run, timeout, n) }
-			var err error
-			if run.ownMounts {
-				err = withOwnMounts(dir, test)
-			} else {
-				err = test()
-			}
-			if err != nil && n.failed == 0 {
-				// The run itself broke: a package that does not build, a crash outside any test.
-				fmt.Println("FAIL go test:", err)
-				n.failed++
-			}
-		})
+func (r runner) run(j job) *tally {
+	count := newTally()
+	count.short = j.short
+	var used usage
+	var log string
+	err := isolated(func(dir string) (err error) {
+		used = measure(func() { log, err = r.execute(j, dir, count) })
+		return err
+	})
+	r.times.add(j.stage.name, used)
+	verdict := "ok  "
+	if err != nil {
+		verdict = "FAIL"
 	}
-	running.Wait()
-	for _, n := range results {
-		count.add(n)
-	}
-}
-
-// withOwnMounts moves the calling goroutine into a new mount namespace for good, and calls f. A mount that is then left there
-// is an error.
-func withOwnMounts(dir string, f func() error) error {
-	runtime.LockOSThread()
-	if err := syscall.Unshare(syscall.CLONE_NEWNS); err != nil {
-		return os.NewSyscallError("unshare", err)
-	}
-	if err := syscall.Mount("", "/", "", syscall.MS_REC|syscall.MS_PRIVATE, ""); err != nil {
-		return os.NewSyscallError("mount", err)
-	}
-	before := musterMounts(dir)
-	err := f()
-	for m := range musterMounts(dir) {
-		if !before[m] {
-			err = errors.Join(err, fmt.Errorf("left behind: mount %s", m))
+	fmt.Printf("%s %-60s %6.1fs %6.1fs CPU\n", verdict, j.pkg.name(), used.wall().Seconds(), used.cpu.Seconds())
+	if err != nil {
+		fmt.Print(log)
+		// A failed test explains the exit code 1. Anything else, such as a crash or a leftover, is another failure.
+		if message := err.Error(); count.failed == 0 || message != "exit status 1" {
+			count.fail(os.Stdout, j.pkg.name()+": "+message)
 		}
 	}
-	return err
+	return count
 }
 
-// goTest runs go test with dir for temporary files.
-func goTest(dir string, run testRun, timeout time.Duration, count *tally) error {
-	cmd := exec.Command("go", slices.Concat(run.args, run.packages)...)
-	cmd.Env = slices.Concat(os.Environ(), run.env, []string{"TMPDIR=" + dir, within + "=1"})
-	if slices.Contains(run.args, "-race") {
-		// Mount processes are test binaries too, and each would sleep for a second before it exits.
-		cmd.Env = append(cmd.Env, "CGO_ENABLED=1", "GORACE=atexit_sleep_ms=0 "+os.Getenv("GORACE"))
+// isolated calls f with an empty directory, on a thread that has its own mount namespace if this user may create one. Otherwise
+// the nodes of one package's clusters would hold copies of another package's mounts. Whatever f leaves behind is an error.
+func isolated(f func(dir string) error) error {
+	result := make(chan error)
+	go func() {
+		runtime.LockOSThread() // never unlocked, so the thread ends with this goroutine
+		result <- isolateThread(f)
+	}()
+	return <-result
+}
+
+func isolateThread(f func(dir string) error) error {
+	err := syscall.Unshare(syscall.CLONE_NEWNS)
+	if err == nil {
+		err = syscall.Mount("", "/", "", syscall.MS_REC|syscall.MS_PRIVATE, "")
 	}
-	cmd.Stderr = os.Stderr
-	out, err := cmd.StdoutPipe()
+	if err != nil && !errors.Is(err, os.ErrPermission) {
+		return fmt.Errorf("creating a mount namespace: %w", err)
+	}
+	dir, err := tempDir()
 	if err != nil {
 		return err
 	}
-	began := time.Now()
-	if err := cmd.Start(); err != nil {
-		return err
+	before := musterMounts(dir)
+	err = f(dir)
+	if left := leftovers(dir, before); len(left) > 0 {
+		err = errors.Join(err, errors.New("left behind: "+strings.Join(left, "\nleft behind: ")))
 	}
-	w := newWatchdog(dir, timeout+timeout/10)
-	defer w.timer.Stop()
-	count.follow(io.TeeReader(out, w), os.Stdout)
-	err = cmd.Wait()
-	cpu := cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime()
-	fmt.Printf("go test took %v, with %v of CPU time\n", time.Since(began).Round(time.Second), cpu.Round(time.Second))
-	return err
+	return errors.Join(err, os.RemoveAll(dir))
+}
+
+// execute runs a job's test binary with dir for temporary files, and counts its results. It returns the output that belongs to no
+// finished test.
+func (r runner) execute(j job, dir string, count *tally) (log string, err error) {
+	convert := exec.Command(r.binaries.converter, "-p", j.pkg.ImportPath, "-t")
+	convert.Stderr = os.Stderr
+	text, err := convert.StdinPipe()
+	if err != nil {
+		return "", err
+	}
+	events, err := convert.StdoutPipe()
+	if err != nil {
+		return "", err
+	}
+	if err := convert.Start(); err != nil {
+		return "", err
+	}
+	followed := make(chan string)
+	go func() { followed <- count.follow(events, os.Stdout) }()
+
+	args := slices.Concat([]string{"-test.v=test2json", "-test.paniconexit0", "-test.timeout=" + r.timeout.String()}, j.args)
+	if j.short {
+		args = append(args, "-test.short")
+	}
+	test := exec.Command(r.binaries.tests[j.pkg.ImportPath], args...)
+	test.Dir, test.Env = j.pkg.Dir, slices.Concat(r.env, []string{"PWD=" + j.pkg.Dir, "TMPDIR=" + dir})
+	// The output is copied, so that a leaked process that has inherited it does not keep the converter running.
+	copied := struct{ io.Writer }{text}
+	test.Stdout, test.Stderr, test.WaitDelay = copied, copied, 10*time.Second
+	err = runWithWatchdog(test, dir, r.timeout+r.timeout/10)
+	text.Close()
+	log = <-followed
+	return log, errors.Join(err, convert.Wait())
 }

@@ -3,7 +3,6 @@ package main
 import (
 	"fmt"
 	"io"
-	"slices"
 	"strings"
 )
 
@@ -18,19 +17,21 @@ var routes = []route{
 	{"containerd", "tests/containerd", "TestPullAndRun"},
 }
 
-// shortTier returns the stages of the short tier: the packages with -short, and then the routes if this user can run them.
-func shortTier(args, packages []string, root bool) []stage {
-	short := fixed(testRun{args: slices.Concat(args, []string{"-short"}), packages: packages, expectSkips: true})
-	if !root {
-		return []stage{short}
+// shortTier returns the jobs of the short tier: the routes if this user can run them, and every package with -short.
+func shortTier(packages []goPackage, root bool) (jobs []job) {
+	for _, p := range packages {
+		var patterns []string
+		for _, r := range routes {
+			if r.pkg == p.name() && root {
+				patterns = append(patterns, "^"+strings.ReplaceAll(r.test, "/", "$/^")+"$")
+			}
+		}
+		if len(patterns) > 0 {
+			jobs = append(jobs, job{pkg: p, stage: stage{name: "routes", waits: true, wholeProgram: true}, args: []string{"-test.run=" + strings.Join(patterns, "|")}})
+		}
+		jobs = append(jobs, job{pkg: p, stage: stage{name: "short"}, short: true})
 	}
-	var patterns, dirs []string
-	for _, r := range routes {
-		patterns = append(patterns, "^"+strings.ReplaceAll(r.test, "/", "$/^")+"$")
-		dirs = append(dirs, module+r.pkg)
-	}
-	args = slices.Concat(args, []string{"-p", "1", "-run", strings.Join(patterns, "|")})
-	return []stage{short, fixed(testRun{args: args, packages: slices.Compact(dirs)})}
+	return jobs
 }
 
 // checkRoutes says which routes were left out and why. A route whose test has been renamed is a failure.
@@ -42,8 +43,7 @@ func (n *tally) checkRoutes(w io.Writer, root bool) {
 		case outcome == "skip":
 			fmt.Fprintf(w, "left out: %s, whose test %s was skipped\n", r.name, r.test)
 		case outcome == "":
-			fmt.Fprintf(w, "FAIL %s: %s has not run %s\n", r.name, r.pkg, r.test)
-			n.failed++
+			n.fail(w, fmt.Sprintf("%s: %s has not run %s", r.name, r.pkg, r.test))
 		}
 	}
 }

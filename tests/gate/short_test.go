@@ -2,18 +2,14 @@ package main
 
 import (
 	"io"
-	"slices"
+	"reflect"
 	"strings"
 	"testing"
 )
 
 func TestShortTierWithoutRootNamesWhatItLeavesOut(t *testing.T) {
-	var runs []testRun
-	for _, s := range shortTier([]string{"test"}, []string{"./..."}, false) {
-		runs = append(runs, s(nil)...)
-	}
-	if len(runs) != 1 || !slices.Equal(slices.Concat(runs[0].args, runs[0].packages), []string{"test", "-short", "./..."}) {
-		t.Errorf("runs: %v", runs)
+	if jobs := shortTier(packagesNamed(routes[0].pkg), false); len(jobs) != 1 || !jobs[0].short {
+		t.Errorf("jobs: %v", jobs)
 	}
 	var out strings.Builder
 	count := newTally()
@@ -30,9 +26,9 @@ func TestShortTierWithoutRootNamesWhatItLeavesOut(t *testing.T) {
 
 func TestRouteWithoutItsTestFails(t *testing.T) {
 	count := newTally()
-	count.expectSkips = true
+	count.short = true
 	count.record(io.Discard, event{Action: "skip", Test: routes[0].test}, routes[0].pkg+" "+routes[0].test, nil)
-	count.expectSkips = false
+	count.short = false
 	for i, r := range routes[1:] {
 		action := "pass"
 		if i == 0 {
@@ -45,5 +41,27 @@ func TestRouteWithoutItsTestFails(t *testing.T) {
 	lines := strings.Split(strings.TrimSpace(out.String()), "\n")
 	if count.failed != 1 || len(lines) != 2 || !strings.HasPrefix(lines[0], "FAIL "+routes[0].name) || !strings.HasPrefix(lines[1], "left out: "+routes[1].name) {
 		t.Errorf("%d failures: %s", count.failed, &out)
+	}
+}
+
+func TestOnlyWholeTestsAreRecordedAsPassed(t *testing.T) {
+	count := newTally()
+	record := func(name, action string) { count.record(io.Discard, event{Action: action, Test: name}, name, nil) }
+	count.short = true
+	for name, action := range map[string]string{
+		"a/b TestWhole": "pass", "a/b TestWhole/part": "pass", "a/b TestLarge": "skip", "a/b TestBroken": "fail",
+		"a/b TestMixed": "pass", "a/b TestMixed/small": "pass", "a/b TestMixed/large/x": "skip", "c TestWhole": "skip", "tests/e2e TestNumpy": "skip",
+	} {
+		record(name, action)
+	}
+	count.short = false
+	for name, action := range map[string]string{
+		"tests/e2e TestNumpy": "pass", "tests/e2e TestTutorial": "skip",
+		"tests/cluster/slurm TestSlurm": "pass", "tests/cluster/slurm TestSlurm/numpy_on_every_node": "pass",
+	} {
+		record(name, action)
+	}
+	if got := count.passedWhole(); !reflect.DeepEqual(got, map[string][]string{"a/b": {"TestWhole"}, "tests/e2e": {"TestNumpy"}}) {
+		t.Error(got)
 	}
 }

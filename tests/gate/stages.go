@@ -1,94 +1,83 @@
 package main
 
 import (
-	"maps"
-	"os/exec"
-	"runtime"
+	"fmt"
 	"slices"
-	"strconv"
 	"strings"
 )
 
-// A stage returns the runs that are to go on side by side, given the results so far.
-type stage func(*tally) []testRun
-
-func fixed(runs ...testRun) stage { return func(*tally) []testRun { return runs } }
-
-// A group is the packages of one call of go test.
-type group int
-
-const (
-	// inProcess packages wait for part of their time, so one more runs than there are cores.
-	inProcess group = iota
-	// raced packages are inProcess ones that run with the race detector.
-	raced
-	// waiting packages mostly wait for the timers of Slurm and containerd, and mount only in their hosts' namespaces.
-	waiting
-	// onHost packages mount on this machine itself.
-	onHost
-	// clusters run beside onHost, in a mount namespace of their own: their hosts would hold copies of its mounts.
-	clusters
-)
-
-func groupOf(pkg string) group {
-	pkg = strings.TrimPrefix(pkg, module)
-	switch {
-	case pkg == "tests/cluster/slurm" || pkg == "tests/containerd":
-		return waiting
-	case strings.HasPrefix(pkg, "tests/e2e"):
-		return onHost
-	case strings.HasPrefix(pkg, "tests/cluster"):
-		return clusters
-	}
-	return inProcess
+// A stage is a part of the full tier that can run alone.
+type stage struct {
+	name string
+	// dirs have its packages. A package belongs to the stage with the longest matching directory.
+	dirs []string
+	// waits is set if its tests spend most of their time waiting for timers or shaped links.
+	waits bool
+	// wholeProgram is set if its tests build and run muster, and so depend on code that they do not import.
+	wholeProgram bool
 }
 
-// listPackages returns the packages that patterns name.
-func listPackages(patterns []string) ([]string, error) {
-	if len(patterns) == 0 {
-		return nil, nil
-	}
-	out, err := exec.Command("go", append([]string{"list"}, patterns...)...).Output()
-	return strings.Fields(string(out)), err
+// stages are started in this order, so those with the longest packages come first.
+var stages = []stage{
+	{name: "slurm", dirs: []string{"tests/cluster/slurm"}, waits: true, wholeProgram: true},
+	{name: "cluster", dirs: []string{"tests/cluster", "tests/kubernetes", "tests/kernels"}, waits: true, wholeProgram: true},
+	{name: "containerd", dirs: []string{"tests/containerd"}, waits: true, wholeProgram: true},
+	{name: "flux", dirs: []string{"tests/cluster/flux"}, waits: true, wholeProgram: true},
+	{name: "e2e", dirs: []string{"tests/e2e"}, wholeProgram: true},
+	{name: "agent", dirs: []string{"agent", "peer"}},
+	{name: "soak", dirs: []string{"tests/cluster/soak"}, wholeProgram: true},
+	{name: "cli", dirs: []string{"cmd"}},
+	{name: "compat", dirs: []string{"tests/compat", "tests/arrows"}, wholeProgram: true},
+	{name: "unit", dirs: []string{""}},
 }
 
-// fullTier returns the stages that run each test of some packages once. Those in withRace use the race detector, except for
-// the tests that it would make too slow.
-func fullTier(args, packages, withRace []string) []stage {
-	groups := map[group][]string{}
-	for _, pkg := range packages {
-		g := groupOf(pkg)
-		if slices.Contains(withRace, pkg) {
-			g = raced
+func stageNames() (names []string) {
+	for _, s := range stages {
+		names = append(names, s.name)
+	}
+	return names
+}
+
+// stageOf returns the stage of a package, which is named relative to the module.
+func stageOf(name string) (found stage) {
+	longest := -1
+	for _, s := range stages {
+		for _, dir := range s.dirs {
+			if len(dir) > longest && (dir == "" || strings.HasPrefix(name+"/", dir+"/")) {
+				found, longest = s, len(dir)
+			}
 		}
-		groups[g] = append(groups[g], pkg)
 	}
-	run := func(packages []string, atOnce int, more ...string) testRun {
-		return testRun{args: slices.Concat(args, more, []string{"-p", strconv.Itoa(atOnce)}), packages: packages}
-	}
-	cores := runtime.GOMAXPROCS(0)
-	race := run(groups[raced], cores, raceFlags...)
-	race.env, race.expectSkips = []string{light}, true
-	rest := func(n *tally) []testRun {
-		packages, pattern := n.takeDeferred()
-		atOnce := cores + 1
-		if len(packages) > 0 {
-			atOnce--
-		}
-		return []testRun{run(packages, 1, "-run", pattern), run(groups[inProcess], atOnce)}
-	}
-	cluster := run(groups[clusters], 1)
-	cluster.ownMounts = len(groups[onHost]) > 0
-	return []stage{fixed(race), rest, fixed(run(groups[waiting], 2)), fixed(run(groups[onHost], 1), cluster)}
+	return found
 }
 
-// takeDeferred returns the packages and a pattern for the tests whose skips were expected, and forgets those skips.
-func (n *tally) takeDeferred() (packages []string, pattern string) {
-	inPackages, tests := map[string]bool{}, map[string]bool{}
-	for _, e := range n.deferred {
-		top, _, _ := strings.Cut(e.Test, "/")
-		inPackages[e.Package], tests[top] = true, true
+// inStages returns the packages of the stages in list, whose names are separated by commas or spaces.
+func inStages(packages []goPackage, list string) ([]goPackage, error) {
+	names := strings.Fields(strings.ReplaceAll(list, ",", " "))
+	for _, name := range names {
+		if !slices.Contains(stageNames(), name) {
+			return nil, fmt.Errorf("unknown stage %q: the stages are %s", name, strings.Join(stageNames(), ", "))
+		}
 	}
-	n.deferred = nil
-	return slices.Sorted(maps.Keys(inPackages)), "^(" + strings.Join(slices.Sorted(maps.Keys(tests)), "|") + ")$"
+	return slices.DeleteFunc(slices.Clone(packages), func(p goPackage) bool { return !slices.Contains(names, stageOf(p.name()).name) }), nil
+}
+
+// fullTier returns one job for each package. It runs the tests that match pattern, except those that passed lists for the package.
+func fullTier(packages []goPackage, pattern string, passed map[string][]string) (jobs []job) {
+	for _, s := range stages {
+		for _, p := range packages {
+			if stageOf(p.name()).name != s.name {
+				continue
+			}
+			j := job{pkg: p, stage: s}
+			if pattern != "" {
+				j.args = append(j.args, "-test.run="+pattern)
+			}
+			if tests := passed[p.name()]; len(tests) > 0 {
+				j.args = append(j.args, "-test.skip=^("+strings.Join(tests, "|")+")$")
+			}
+			jobs = append(jobs, j)
+		}
+	}
+	return jobs
 }

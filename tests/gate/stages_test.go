@@ -1,68 +1,96 @@
 package main
 
 import (
-	"errors"
-	"io"
 	"os"
 	"regexp"
 	"slices"
 	"strings"
-	"syscall"
+	"sync"
 	"testing"
+
+	"go.yaml.in/yaml/v3"
 )
 
-func TestFullTierRunsEveryPackageOnceAndWhatTheRaceRunSkips(t *testing.T) {
-	packages := []string{"agent", "peer", "tests/cluster", "tests/cluster/slurm", "tests/e2e", "ztoc"}
-	count := newTally()
-	var ran []string
-	var again testRun
-	for _, s := range fullTier(nil, packages, []string{"agent", "peer"}) {
-		for _, run := range s(count) {
-			if slices.Contains(run.args, "-run") {
-				again = run
-				continue
+func packagesNamed(names ...string) (packages []goPackage) {
+	for _, name := range names {
+		packages = append(packages, goPackage{ImportPath: module + name})
+	}
+	return packages
+}
+
+func TestEveryPackageRunsInOneStage(t *testing.T) {
+	want := map[string]string{
+		"agent": "agent", "agent/store": "agent", "agents": "unit", "peer": "agent", "cmd/muster": "cli", "ztoc": "unit",
+		"tests/cluster": "cluster", "tests/cluster/slurm": "slurm", "tests/cluster/soak": "soak", "tests/e2e/install": "e2e", "tests/gate": "unit",
+	}
+	var all []goPackage
+	for name := range want {
+		all = append(all, packagesNamed(name)...)
+	}
+	for _, name := range stageNames() {
+		packages, err := inStages(all, name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, j := range fullTier(packages, "", nil) {
+			if want[j.pkg.name()] != name || j.stage.name != name {
+				t.Errorf("%s runs in %s", j.pkg.name(), name)
 			}
-			ran = append(ran, run.packages...)
-			if slices.Contains(run.args, "-race") != slices.Contains(run.packages, "agent") {
-				t.Errorf("run: %+v", run)
-			}
-			if run.expectSkips {
-				n := newTally()
-				n.expectSkips = true
-				for test, action := range map[string]string{"TestLarge": "skip", "TestMixed/large": "skip", "TestLargeJob": "pass"} {
-					n.record(io.Discard, event{Action: action, Package: "agent", Test: test}, test, nil)
-				}
-				count.add(n)
-			}
+			delete(want, j.pkg.name())
 		}
 	}
-	slices.Sort(ran)
-	if !slices.Equal(ran, packages) {
-		t.Errorf("ran %v", ran)
+	if len(want) > 0 {
+		t.Errorf("in no stage: %v", want)
 	}
-	pattern := regexp.MustCompile(again.args[slices.Index(again.args, "-run")+1])
-	if !pattern.MatchString("TestLarge") || !pattern.MatchString("TestMixed") || pattern.MatchString("TestLargeJob") ||
-		!slices.Equal(again.packages, []string{"agent"}) || slices.Contains(again.args, "-race") || len(again.env) > 0 || again.expectSkips {
-		t.Errorf("the skipped tests run as %+v", again)
+	if packages, err := inStages(all, "cli, slurm soak"); err != nil || len(packages) != 3 {
+		t.Errorf("three stages have %v, %v", packages, err)
+	}
+	if _, err := inStages(all, "e2e,slrum"); err == nil || !strings.Contains(err.Error(), `"slrum"`) {
+		t.Errorf("a mistyped stage gives %v", err)
 	}
 }
 
-func TestMountLeftInOwnNamespaceIsAnError(t *testing.T) {
-	if testing.Short() {
-		t.Skip("needs root")
+func TestFullTierLeavesOutExactlyThePassedTests(t *testing.T) {
+	jobs := fullTier(packagesNamed("agent", "ztoc"), "", map[string][]string{"agent": {"TestA", "TestB"}})
+	skip := regexp.MustCompile(strings.TrimPrefix(jobs[0].args[0], "-test.skip="))
+	if !skip.MatchString("TestA") || !skip.MatchString("TestB") || skip.MatchString("TestAB") || len(jobs[1].args) > 0 {
+		t.Errorf("jobs: %+v", jobs)
 	}
-	dir := t.TempDir()
-	left := dir + "/left"
-	result := make(chan error)
-	go func() {
-		result <- withOwnMounts(dir, func() error {
-			return errors.Join(os.Mkdir(left, 0o755), syscall.Mount("left", left, "tmpfs", 0, "size=1m"))
-		})
-	}()
-	if err := <-result; err == nil || !strings.Contains(err.Error(), "left behind: mount "+left) {
-		t.Errorf("error: %v", err)
+}
+
+// The first job of each kind ends only when the other has started.
+func TestWaitingStagesRunBesideTheOthers(t *testing.T) {
+	var jobs []job
+	for _, waits := range []bool{false, true} {
+		jobs = append(jobs, slices.Repeat([]job{{stage: stage{waits: waits}}}, 1000)...)
 	}
-	if musterMounts(dir)[left] {
-		t.Error("the mount is visible outside its namespace")
+	var bothKinds sync.WaitGroup
+	bothKinds.Add(2)
+	started := map[bool]func(){false: sync.OnceFunc(bothKinds.Done), true: sync.OnceFunc(bothKinds.Done)}
+	count := runJobs(jobs, func(j job) *tally {
+		started[j.stage.waits]()
+		bothKinds.Wait()
+		return &tally{passed: 1}
+	})
+	if count.passed != len(jobs) {
+		t.Errorf("%d of %d jobs ran", count.passed, len(jobs))
+	}
+}
+
+func TestWorkflowRunsEveryStage(t *testing.T) {
+	text, err := os.ReadFile("../../.github/workflows/ci.yml")
+	if err != nil {
+		t.Fatal(err)
+	}
+	var workflow struct {
+		Jobs map[string]struct {
+			Strategy struct{ Matrix struct{ Stage []string } }
+		}
+	}
+	if err := yaml.Unmarshal(text, &workflow); err != nil {
+		t.Fatal(err)
+	}
+	if got := workflow.Jobs["full"].Strategy.Matrix.Stage; !slices.Equal(slices.Sorted(slices.Values(got)), slices.Sorted(slices.Values(stageNames()))) {
+		t.Errorf("the workflow has the stages %q, the gate %q", got, stageNames())
 	}
 }

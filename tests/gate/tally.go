@@ -29,12 +29,12 @@ type tally struct {
 	skipped        map[string][]string // test names by reason
 	recap          []string            // an excerpt of each failed test's output
 	outcomes       map[string]string   // pass, fail or skip, by test name
-	expectSkips    bool
-	deferred       []event // the skips that were expected
+	short          bool                // the tests run with -short, so skips are expected
+	deferred       map[string]bool     // the names of the tests that were skipped with -short
 }
 
 func newTally() *tally {
-	return &tally{skipped: map[string][]string{}, outcomes: map[string]string{}}
+	return &tally{skipped: map[string][]string{}, outcomes: map[string]string{}, deferred: map[string]bool{}}
 }
 
 // add takes over the results of another tally.
@@ -45,12 +45,21 @@ func (n *tally) add(other *tally) {
 		n.skipped[reason] = append(n.skipped[reason], tests...)
 	}
 	n.recap = append(n.recap, other.recap...)
-	n.deferred = append(n.deferred, other.deferred...)
+	maps.Copy(n.deferred, other.deferred)
 	maps.Copy(n.outcomes, other.outcomes)
 }
 
-// follow counts the events of go test -json. It prints the output of every test that fails or never finishes.
-func (n *tally) follow(r io.Reader, w io.Writer) {
+// fail counts and prints a failure that is not a test's.
+func (n *tally) fail(w io.Writer, message string) {
+	line := "FAIL " + message + "\n"
+	fmt.Fprint(w, line)
+	n.failed++
+	n.recap = append(n.recap, line)
+}
+
+// follow counts the events of one test binary, and prints the output of every test that fails. It returns the output that
+// belongs to no test, or to one that never finished.
+func (n *tally) follow(r io.Reader, w io.Writer) string {
 	output := map[string][]string{}
 	sc := bufio.NewScanner(r)
 	sc.Buffer(make([]byte, 64<<10), 16<<20)
@@ -61,36 +70,30 @@ func (n *tally) follow(r io.Reader, w io.Writer) {
 			continue
 		}
 		name := strings.TrimSpace(strings.TrimPrefix(e.Package, module) + " " + e.Test)
-		switch e.Action {
-		case "output":
+		switch {
+		case e.Action == "output":
 			output[name] = append(output[name], e.Output)
-		case "build-output":
-			fmt.Fprint(w, e.Output)
-		case "pass", "skip", "fail":
+		case e.Test != "" && (e.Action == "pass" || e.Action == "skip" || e.Action == "fail"):
 			n.record(w, e, name, output[name])
 			delete(output, name)
 		}
 	}
+	var rest strings.Builder
 	for _, name := range slices.Sorted(maps.Keys(output)) {
-		fmt.Fprintf(w, "unfinished: %s\n%s", name, strings.Join(output[name], ""))
+		fmt.Fprintf(&rest, "output of %s:\n%s", name, strings.Join(output[name], ""))
 	}
+	return rest.String()
 }
 
-// record counts and prints the result of a test or package.
+// record counts and prints the result of a test.
 func (n *tally) record(w io.Writer, e event, name string, output []string) {
 	switch {
 	case e.Action == "fail":
 		fmt.Fprintf(w, "FAIL %-60s %6.1fs\n%s", name, e.Elapsed, strings.Join(verdictFirst(output), ""))
-	case e.Action == "pass" && e.Test == "":
-		fmt.Fprintf(w, "ok   %-60s %6.1fs\n", name, e.Elapsed)
 	case e.Action == "pass" && e.Elapsed >= slowTest:
 		fmt.Fprintf(w, "slow %-60s %6.1fs\n", name, e.Elapsed)
-	}
-	if e.Test == "" {
-		return
-	}
-	if e.Action == "skip" && n.expectSkips {
-		n.deferred = append(n.deferred, e)
+	case e.Action == "skip" && n.short:
+		n.deferred[name] = true
 		return
 	}
 	n.outcomes[name] = e.Action

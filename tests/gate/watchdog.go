@@ -2,31 +2,24 @@ package main
 
 import (
 	"fmt"
-	"strings"
-	"syscall"
+	"os/exec"
 	"time"
 )
 
-// A watchdog aborts the tests' FUSE mounts when go test has been silent for longer than its own timeout. A test that
-// waits for a request that its own process has read cannot exit, not even by SIGKILL, and go test would wait forever.
-type watchdog struct {
-	silence time.Duration
-	timer   *time.Timer
-}
-
-func newWatchdog(dir string, silence time.Duration) watchdog {
-	return watchdog{silence, time.AfterFunc(silence, func() {
-		for m := range musterMounts(dir) {
-			if strings.HasPrefix(m, dir+"/") {
-				fmt.Printf("gate: no output for %v; aborting the mount %s\n", silence, m)
-				_ = syscall.Unmount(m, syscall.MNT_FORCE|syscall.MNT_DETACH)
-			}
-		}
-	})}
-}
-
-// Write restarts the timer.
-func (w watchdog) Write(p []byte) (int, error) {
-	w.timer.Reset(w.silence)
-	return len(p), nil
+// runWithWatchdog runs a test binary. If its own timeout has not ended it after limit, this kills it and aborts the FUSE mounts
+// below dir: a test that waits for a request that its own process has read cannot exit, not even by SIGKILL.
+func runWithWatchdog(cmd *exec.Cmd, dir string, limit time.Duration) error {
+	if err := cmd.Start(); err != nil {
+		return err
+	}
+	exited := make(chan error)
+	go func() { exited <- cmd.Wait() }()
+	select {
+	case err := <-exited:
+		return err
+	case <-time.After(limit):
+		_ = cmd.Process.Kill()
+		abortMounts(dir)
+		return fmt.Errorf("killed after %v: %w", limit, <-exited)
+	}
 }

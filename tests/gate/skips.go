@@ -1,0 +1,37 @@
+package main
+
+import (
+	"fmt"
+	"io"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// allowedSkips are the only reasons for which the full tier may skip a test. Each pattern is matched against the message of t.Skip.
+var allowedSkips = []struct{ pattern, why string }{
+	{`MUSTER_LONG=1|make e2e-long`, "it takes minutes, and 'make e2e-long' runs it"},
+	{`make e2e-(kubernetes|kernels)`, "it needs a cluster or virtual machines, and that target runs it"},
+	{`^flux is not on PATH$|^no Slurm with namespace/linux on PATH$|^NOT TESTED: `, "neither Debian nor conda-forge has that program or release"},
+	{`^this release cannot run it$`, "the script uses a feature that is newer than the release, or one that the release broke"},
+	{`^these tests run natively here$`, "an arm64 machine needs no emulation"},
+}
+
+// checkSkips counts a failure for each reason that allowedSkips does not have.
+func (n *tally) checkSkips(w io.Writer) {
+	for _, reason := range slices.Sorted(maps.Keys(n.skipped)) {
+		if !skipAllowed(reason) {
+			n.fail(w, fmt.Sprintf("unexpected skip of %s: %s", strings.Join(n.skipped[reason], ", "), reason))
+		}
+	}
+}
+
+func skipAllowed(reason string) bool {
+	for _, allowed := range allowedSkips {
+		if regexp.MustCompile(allowed.pattern).MatchString(reason) {
+			return true
+		}
+	}
+	return false
+}
