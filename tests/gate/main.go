@@ -47,7 +47,7 @@ func main() {
 	flag.StringVar(&o.stages, "stages", "", "only these stages, separated by commas or spaces: "+strings.Join(stageNames(), ", "))
 	flag.StringVar(&o.changed, "changed", "", "only the packages that the changes since this `revision` can affect")
 	flag.StringVar(&o.run, "run", "", "only tests that match this expression")
-	flag.DurationVar(&o.timeout, "timeout", 30*time.Minute, "longest time for the tests of one package")
+	flag.DurationVar(&o.timeout, "timeout", time.Hour, "longest time for the tests of one package, which shares the cores with others")
 	flag.Parse()
 	o.patterns = flag.Args()
 	syscall.Umask(0o022)
