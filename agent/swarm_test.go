@@ -32,8 +32,15 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
+// generated keeps the results of layer by its arguments, because many tests use the same layers.
+var generated sync.Map
+
 // layer is a tar archive of about n bytes, half of which compress.
 func layer(t testing.TB, seed uint64, n int) v1.Layer {
+	key := [2]uint64{seed, uint64(n)}
+	if l, ok := generated.Load(key); ok {
+		return l.(v1.Layer)
+	}
 	t.Helper()
 	var buf bytes.Buffer
 	w := tar.NewWriter(&buf)
@@ -53,10 +60,11 @@ func layer(t testing.TB, seed uint64, n int) v1.Layer {
 	if err := w.Close(); err != nil {
 		t.Fatal(err)
 	}
-	l, err := tarball.LayerFromOpener(func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(buf.Bytes())), nil })
+	l, err := tarball.LayerFromOpener(func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(buf.Bytes())), nil }, tarball.WithCompressedCaching)
 	if err != nil {
 		t.Fatal(err)
 	}
+	generated.Store(key, l)
 	return l
 }
 
