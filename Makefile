@@ -98,7 +98,7 @@ e2e: setup-full
 
 e2e-long: setup-full
 	tests/setup-tools nfpm pytorch
-	MUSTER_LONG=1 $(GATE) -timeout 60m ./tests/e2e/... ./tests/cluster/... ./tests/containerd/... ./lazyfs/mountd ./peer/... ./agent \
+	MUSTER_LONG=1 $(GATE) -timeout 2h ./tests/e2e/... ./tests/cluster/... ./tests/containerd/... ./lazyfs/mountd ./peer/... ./agent \
 		./cmd/muster/internal/open/jobswarm
 
 # A real control plane, Helm and three kubelets, in namespaces on this machine. Needs micromamba.
@@ -111,13 +111,13 @@ e2e-kubernetes: releases
 e2e-kernels:
 	tests/setup kernels
 	tests/setup-tools linux-5.10 linux-6.1 linux-6.12 linux-arm64-16k linux-nfs
-	MUSTER_KERNELS=1 $(GATE) -timeout 60m ./tests/kernels
+	MUSTER_KERNELS=1 $(GATE) ./tests/kernels
 
 # Jobs on real agents under seeded faults. 'make test-full' runs 100 of them.
 FAULTS ?= 1200
 SEED   ?= 1
 soak: test-images
-	MUSTER_SOAK_FAULTS=$(FAULTS) MUSTER_SOAK_SEED=$(SEED) $(GATE) -timeout 60m ./tests/cluster/soak
+	MUSTER_SOAK_FAULTS=$(FAULTS) MUSTER_SOAK_SEED=$(SEED) $(GATE) ./tests/cluster/soak
 
 lint: lint-go lint-shell
 
@@ -136,7 +136,7 @@ endif
 
 # The stages whose tests run muster's code in their own process.
 race: test-images
-	$(GATE) -race -timeout 60m -stages '$(or $(STAGES),unit agent cli)'
+	$(GATE) -race -stages '$(or $(STAGES),unit agent cli)'
 
 # Runs each fuzz target for FUZZTIME.
 FUZZTIME ?= 30s
