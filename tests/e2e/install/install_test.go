@@ -37,12 +37,12 @@ func TestARM64(t *testing.T) {
 	if runtime.GOARCH == "arm64" {
 		t.Skip("these tests run natively here")
 	}
-	command := []string{"go", "test", "-count=1", "-exec=qemu-aarch64", "./ztoc/inflate", "./ztoc/twosum"}
+	command := []string{"go", "test", "-count=1", "-exec=qemu-aarch64", "./internal/multisha", "./ztoc/inflate", "./ztoc/twosum"}
 	if !long {
 		command = append(command, "-skip=^Test(Cores.*|Reader|Write)$") // these take minutes under emulation
 	}
 	out := run(t, checkout, []string{"GOARCH=arm64", "CGO_ENABLED=0"}, command...)
-	if strings.Count(out, "ok ") != 2 || strings.Contains(out, "no test") {
+	if strings.Count(out, "ok ") != 3 || strings.Contains(out, "no test") {
 		t.Error(out)
 	}
 }
