@@ -3,7 +3,6 @@ package ztoc
 import (
 	"bufio"
 	"bytes"
-	"crypto/sha256"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -11,6 +10,8 @@ import (
 	"io"
 	"sync"
 	"sync/atomic"
+
+	"github.com/muster-hpc/muster/internal/multisha"
 )
 
 // BuildOptions say how a table is built from a layer.
@@ -27,7 +28,8 @@ type BuildOptions struct {
 	// HashInflated asks for Sums.DiffID also where there is no DiffID to check against. It costs
 	// about a third as much CPU as inflating.
 	HashInflated bool
-	// FileDigests asks for Ztoc.FileDigests. It costs as much CPU as HashInflated, on a goroutine of its own.
+	// FileDigests asks for Ztoc.FileDigests. They are computed on another goroutine, at most at the CPU cost of
+	// HashInflated. On a CPU that hashes in vector lanes they cost a fraction of that, and up to 20 MiB of memory.
 	FileDigests bool
 	// MaxBlock is the largest deflate block or zstd frame that may be in one span. 0: MaxBlock.
 	MaxBlock int64
@@ -96,7 +98,7 @@ func Build(r io.Reader, o BuildOptions) (*Ztoc, Sums, error) {
 	z := &Ztoc{
 		Tool: o.Tool, Format: sums.Format, Blob: sums.Blob, BlobSize: sums.BlobSize,
 		InflatedSize: sums.InflatedSize, TarSize: tarEnd, SpanSize: o.SpanSize,
-		rows: l.spans.rows, windows: l.spans.windows, toc: toc, digests: digests,
+		rows: l.spans.rows, chunks: l.spans.hasher.chunks, windows: l.spans.windows, toc: toc, digests: digests,
 	}
 	if err := z.check(); err != nil {
 		return nil, sums, err
@@ -128,7 +130,17 @@ func newBuffer() *buffer {
 // end is the offset behind b.
 func (b *buffer) end() int64 { return b.off + int64(len(b.b)) }
 
-func (b *buffer) release() {
+// slice returns the bytes of r, which is within b.
+func (b *buffer) slice(r Range) []byte { return b.b[r.Start-b.off : r.End-b.off] }
+
+// retain adds a reference.
+func (b *buffer) retain() *buffer {
+	b.refs.Add(1)
+	return b
+}
+
+// Release drops a reference.
+func (b *buffer) Release() {
 	if b.refs.Add(-1) == 0 {
 		b.b = b.b[:bufferSize]
 		buffers.Put(b)
@@ -175,12 +187,12 @@ func openLayer(r io.Reader, o *BuildOptions) *layer {
 
 // hashInflated starts the diffID goroutine.
 func (l *layer) hashInflated() {
-	l.diffSum = sha256.New()
+	l.diffSum = multisha.New()
 	l.diff = make(chan *buffer, 8)
 	l.workers.Go(func() {
 		for b := range l.diff {
 			l.diffSum.Write(b.b)
-			b.release()
+			b.Release()
 		}
 	})
 }
@@ -202,11 +214,11 @@ func (l *layer) read(r io.Reader) {
 			select {
 			case l.in <- b:
 			case <-l.stop:
-				b.release()
+				b.Release()
 				return
 			}
 		} else {
-			b.release()
+			b.Release()
 		}
 		if err != nil {
 			if err != io.EOF && err != io.ErrUnexpectedEOF {
@@ -221,7 +233,7 @@ func (l *layer) read(r io.Reader) {
 func (l *layer) Read(p []byte) (int, error) {
 	for l.cur == nil || l.curAt == len(l.cur.b) {
 		if l.cur != nil {
-			l.cur.release()
+			l.cur.Release()
 			l.cur = nil
 		}
 		b, ok := <-l.in
@@ -244,8 +256,7 @@ func (l *layer) Read(p []byte) (int, error) {
 			}
 		}
 		l.taken += int64(len(b.b))
-		b.refs.Add(1)
-		l.spans.in <- spanEvent{data: b}
+		l.spans.in <- spanEvent{data: b.retain()}
 		if l.taken-l.ahead-l.spans.kept > maxSpan {
 			l.giveUp()
 		}
@@ -306,10 +317,10 @@ func (l *layer) walk(o *BuildOptions, add func(*Entry) error) (sums Sums, tarEnd
 	sums.Format, tarEnd, err = l.inflate(o, add)
 	close(l.stop)
 	for b := range l.in {
-		b.release()
+		b.Release()
 	}
 	if l.cur != nil {
-		l.cur.release()
+		l.cur.Release()
 	}
 	if l.diff != nil {
 		close(l.diff)
@@ -319,7 +330,7 @@ func (l *layer) walk(o *BuildOptions, add func(*Entry) error) (sums Sums, tarEnd
 	}
 	l.workers.Wait()
 	sums.BlobSize = l.taken
-	sums.Blob = DigestFromSum([32]byte(l.spans.layer.Sum(nil)))
+	sums.Blob = l.spans.hasher.finish(l.spans.rows)
 	if err != nil {
 		partial := errors.Is(err, ErrTooLarge) // the digest covers only what was read
 		if o.Want != "" && o.Want != sums.Blob && !partial && (errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnsupported)) {

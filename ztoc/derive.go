@@ -1,7 +1,6 @@
 package ztoc
 
 import (
-	"crypto/sha256"
 	"fmt"
 	"hash"
 	"io"
@@ -9,6 +8,8 @@ import (
 	"sync"
 
 	"github.com/klauspost/compress/zstd"
+
+	"github.com/muster-hpc/muster/internal/multisha"
 )
 
 // DerivedFrame is how many inflated bytes each frame of a derived blob holds.
@@ -94,7 +95,7 @@ type frame struct {
 func newFramer(w io.Writer, workers int) *framer {
 	f := &framer{
 		w: w, free: make(chan *frame, workers+2), todo: make(chan *frame, workers+2),
-		done: make(chan struct{}), failed: make(chan struct{}), sum: sha256.New(),
+		done: make(chan struct{}), failed: make(chan struct{}), sum: multisha.New(),
 	}
 	for range cap(f.free) {
 		f.free <- &frame{in: make([]byte, 0, DerivedFrame), ready: make(chan struct{}, 1)}
@@ -142,7 +143,7 @@ func (f *framer) write() {
 			if len(c.in) > 0 {
 				r := row{
 					out: f.out, outLen: uint32(len(c.in)), blob: f.size, blobLen: uint32(len(c.out)),
-					digest: sha256.Sum256(c.out),
+					digest: multisha.Sum256(c.out),
 				}
 				f.rows = r.append(f.rows)
 			}

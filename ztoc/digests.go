@@ -6,6 +6,8 @@ import (
 	"encoding/binary"
 	"fmt"
 	"slices"
+
+	"github.com/muster-hpc/muster/internal/multisha"
 )
 
 // A FileDigest says that a range of a decompressed layer has a SHA-256. The range is a regular file's content, a
@@ -92,11 +94,14 @@ func (z *Ztoc) VerifySpan(i int, blob []byte) error {
 	if z.Format.Chunked() || z.Blob.IsIdentity() {
 		return z.Inflate(make([]byte, z.Span(i).Out.Len()), i, blob)
 	}
-	if sha256.Sum256(blob) != z.row(i).digest {
+	if multisha.Sum256(blob) != z.row(i).digest {
 		return fmt.Errorf("%w: span %d", ErrMismatch, i)
 	}
 	return nil
 }
+
+// fileBacklog is how many bytes may wait for a free lane. It fills eight lanes with the chunks of a large file.
+const fileBacklog = 4 * DigestChunk
 
 // A fileHasher computes FileDigests during a Build. The tar reader's goroutine announces entries and passes on what it
 // reads; another one hashes.
@@ -175,19 +180,18 @@ func (h *fileHasher) pass(b []byte, off int64) {
 
 func (h *fileHasher) run() {
 	defer close(h.done)
-	sum := sha256.New()
+	queue := multisha.NewQueue(fileBacklog, func(i int, sum [sha256.Size]byte) { h.digests[i].Sum = sum })
 	for batch := range h.batches {
 		at := 0
 		for _, end := range batch.ends {
-			sum.Write(batch.data.b[at:end.at])
-			d := FileDigest{Range: end.of}
-			sum.Sum(d.Sum[:0])
-			sum.Reset()
-			h.digests, at = append(h.digests, d), end.at
+			h.digests = append(h.digests, FileDigest{Range: end.of})
+			queue.Write(batch.data.b[at:end.at], batch.data.retain())
+			queue.End()
+			at = end.at
 		}
-		sum.Write(batch.data.b[at:])
-		batch.data.release()
+		queue.Write(batch.data.b[at:], batch.data)
 	}
+	queue.Flush()
 }
 
 // finish ends the goroutine and returns the digests. h may be nil.

@@ -1,10 +1,10 @@
 package ztoc
 
 import (
-	"crypto/sha256"
 	"fmt"
 	"slices"
 
+	"github.com/muster-hpc/muster/internal/multisha"
 	"github.com/muster-hpc/muster/ztoc/inflate"
 )
 
@@ -24,7 +24,7 @@ func (z *Ztoc) Inflate(dst []byte, i int, blob []byte) error {
 	if z.Format.Chunked() {
 		return z.inflateChunks(dst, i, &r, blob)
 	}
-	if !z.Blob.IsIdentity() && sha256.Sum256(blob) != r.digest {
+	if !z.Blob.IsIdentity() && multisha.Sum256(blob) != r.digest {
 		return fmt.Errorf("%w: span %d", ErrMismatch, i)
 	}
 	switch z.Format {
@@ -70,7 +70,7 @@ func (z *Ztoc) inflateChunks(dst []byte, i int, r *row, blob []byte) error {
 	for c := range r.numChunks {
 		ch := z.chunk(r.firstChunk + c)
 		b := member[ch.skip : ch.skip+ch.len]
-		if sha256.Sum256(b) != ch.digest {
+		if multisha.Sum256(b) != ch.digest {
 			return fmt.Errorf("%w: chunk %d of span %d", ErrMismatch, c, i)
 		}
 		copy(rest, b)

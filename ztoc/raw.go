@@ -1,15 +1,11 @@
 package ztoc
 
 import (
-	"bufio"
 	"bytes"
 	"cmp"
 	"context"
-	"crypto/sha256"
 	"fmt"
 	"io"
-
-	"github.com/muster-hpc/muster/ztoc/twosum"
 )
 
 // BuildRaw builds the index of a blob that is a single file, such as the weights of a model. The index has no
@@ -59,41 +55,42 @@ func (z *Ztoc) hashSpans(r io.Reader, rows []row, o BuildOptions) error {
 	if o.Want.IsIdentity() {
 		return z.identify(o.Want, rows)
 	}
-	r = bufio.NewReaderSize(r, bufferSize)
-	whole, span := sha256.New(), sha256.New()
-	buf, at := make([]byte, bufferSize), int64(0)
-	hashUpTo := func(end int64) error {
-		for span.Reset(); at < end; {
-			if at > 0 && at%segmentSize == 0 {
-				z.endSegment(whole)
+	h, b := newBlobHasher(hasLanes), newBuffer()
+	b.b, b.off = b.b[:0], 0
+	defer func() { b.Release() }()
+	hashUpTo := func(end int64, write func(*buffer, Range)) error {
+		for h.hashed < end {
+			if h.hashed == b.end() {
+				b.Release()
+				b = newBuffer()
+				b.b, b.off = b.b[:min(bufferSize, max(end, z.BlobSize)-h.hashed)], h.hashed
+				if _, err := io.ReadFull(r, b.b); err != nil {
+					return fmt.Errorf("reading the layer at %d: %w", b.off, err)
+				}
 			}
-			n, err := io.ReadFull(r, buf[:min(bufferSize, end-at, segmentSize-at%segmentSize)])
-			if err != nil {
-				return fmt.Errorf("reading the layer at %d: %w", at, err)
-			}
-			twosum.Write(whole, span, buf[:n], buf[:n])
-			at += int64(n)
+			write(b, Range{h.hashed, min(end, b.end())})
 			if o.Progress != nil {
-				o.Progress(at, z.InflatedSize)
+				o.Progress(h.hashed, z.InflatedSize)
 			}
 		}
 		return nil
 	}
+	betweenSpans := func(b *buffer, r Range) { h.writeUpTo(b, r.End) }
 	for _, row := range rows {
-		if err := hashUpTo(row.blob); err != nil {
+		if err := hashUpTo(row.blob, betweenSpans); err != nil {
 			return err
 		}
-		if err := hashUpTo(row.blob + int64(row.blobLen)); err != nil {
+		if err := hashUpTo(row.blob+int64(row.blobLen), h.writeSpan); err != nil {
 			return err
 		}
-		row.digest = [sha256.Size]byte(span.Sum(nil))
+		h.endSpan()
 		z.rows = row.append(z.rows)
 		z.InflatedSize += int64(row.outLen)
 	}
-	if err := hashUpTo(z.BlobSize); err != nil {
+	if err := hashUpTo(z.BlobSize, betweenSpans); err != nil {
 		return err
 	}
-	z.Blob = DigestFromSum([sha256.Size]byte(whole.Sum(nil)))
+	z.Blob, z.chunks = h.finish(z.rows), h.chunks
 	if o.Want != "" && o.Want != z.Blob {
 		return fmt.Errorf("%w: blob is %s, expected %s", ErrMismatch, z.Blob, o.Want)
 	}

@@ -1,14 +1,11 @@
 package ztoc
 
 import (
-	"crypto/sha256"
 	"fmt"
-	"hash"
 	"math"
 	"slices"
 
 	"github.com/muster-hpc/muster/ztoc/inflate"
-	"github.com/muster-hpc/muster/ztoc/twosum"
 )
 
 // A cut is a span as its source finds it.
@@ -38,10 +35,8 @@ type spanDigester struct {
 
 	// Used by the digester's goroutine until done is closed.
 	queue   []*buffer
-	layer   hash.Hash // of all bytes before summed
-	summed  int64
-	sum     hash.Hash // of a span
-	head    []byte    // scratch: the first bytes of a span
+	hasher  *blobHasher
+	head    []byte // scratch: the first bytes of a span
 	used    [windowSize]byte
 	rows    []byte
 	windows []byte
@@ -50,12 +45,12 @@ type spanDigester struct {
 }
 
 func newSpanDigester() *spanDigester {
-	d := &spanDigester{in: make(chan spanEvent, 16), done: make(chan struct{}), layer: sha256.New(), sum: sha256.New()}
+	d := &spanDigester{in: make(chan spanEvent, 16), done: make(chan struct{}), hasher: newBlobHasher(hasLanes)}
 	go d.run()
 	return d
 }
 
-// finish waits for the rows of all cuts and the sum.
+// finish waits for the rows of all cuts. Their digests are missing until the hasher has finished.
 func (d *spanDigester) finish() error {
 	close(d.in)
 	<-d.done
@@ -85,38 +80,30 @@ func (d *spanDigester) run() {
 	d.drop(math.MaxInt64)
 }
 
-// sumTo takes the bytes before off into the layer's sum.
-func (d *spanDigester) sumTo(off int64) {
-	for _, b := range d.queue {
-		if to := min(off, b.end()); to > d.summed {
-			d.layer.Write(b.b[d.summed-b.off : to-b.off])
-			d.summed = to
-		}
-	}
-}
-
-// drop lets go of the buffers that end at or before off.
+// drop adds the bytes before off to the blob's digest, and releases the buffers that end there or earlier.
 func (d *spanDigester) drop(off int64) {
-	d.sumTo(off)
+	for _, b := range d.queue {
+		d.hasher.writeUpTo(b, off)
+	}
 	n := 0
 	for n < len(d.queue) && d.queue[n].end() <= off {
-		d.queue[n].release()
+		d.queue[n].Release()
 		n++
 	}
 	d.queue = slices.Delete(d.queue, 0, n)
 }
 
-// each gives f the bytes of r, piece by piece, each with its offset.
-func (d *spanDigester) each(r Range, f func(at int64, b []byte)) error {
+// each calls f for the buffers that hold r, with their parts of it.
+func (d *spanDigester) each(r Range, f func(b *buffer, part Range)) error {
 	d.drop(r.Start)
 	at := r.Start
 	for _, b := range d.queue {
 		if at >= r.End || b.off > at {
 			break
 		}
-		p := b.b[at-b.off : min(b.end(), r.End)-b.off]
-		f(at, p)
-		at += int64(len(p))
+		part := Range{at, min(b.end(), r.End)}
+		f(b, part)
+		at = part.End
 	}
 	if at < r.End {
 		return fmt.Errorf("%w: span %v extends past the end of the blob", ErrInvalid, r)
@@ -129,24 +116,19 @@ func (d *spanDigester) each(r Range, f func(at int64, b []byte)) error {
 const headSize = 64 << 10
 
 func (d *spanDigester) add(c *cut) error {
-	d.sum.Reset()
-	err := d.each(c.blob, func(at int64, b []byte) {
-		// A span may share its first byte with the one before: that is summed already.
-		known := min(d.summed-at, int64(len(b)))
-		twosum.Write(d.layer, d.sum, b[known:], b)
-		d.summed += int64(len(b)) - known
-	})
-	if err != nil {
+	if err := d.each(c.blob, d.hasher.writeSpan); err != nil {
 		return err
 	}
+	d.hasher.endSpan()
 	r := row{
 		out: c.out.Start, outLen: uint32(c.out.Len()), blob: c.blob.Start, blobLen: uint32(c.blob.Len()),
-		bits: c.bits, window: uint64(len(d.windows)), digest: [32]byte(d.sum.Sum(nil)),
+		bits: c.bits, window: uint64(len(d.windows)),
 	}
 	if c.window != nil {
 		d.head = d.head[:0]
 		head := Range{c.blob.Start, min(c.blob.End, c.blob.Start+headSize)}
-		if err := d.each(head, func(_ int64, b []byte) { d.head = append(d.head, b...) }); err != nil {
+		err := d.each(head, func(b *buffer, part Range) { d.head = append(d.head, b.slice(part)...) })
+		if err != nil {
 			return err
 		}
 		used := &d.used

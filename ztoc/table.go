@@ -89,6 +89,7 @@ type row struct {
 
 const (
 	rowSize   = 96
+	rowDigest = 48 // offset in a row
 	chunkSize = 40 // offset in the member u32, length u32, digest [32]
 )
 
@@ -131,7 +132,7 @@ func (z *Ztoc) row(i int) row {
 		bits:       b[44],
 		kind:       b[45],
 		codec:      squashfs.Codec(b[46]),
-		digest:     [32]byte(b[48:80]),
+		digest:     [32]byte(b[rowDigest:]),
 		windowSum:  [16]byte(b[80:96]),
 	}
 }

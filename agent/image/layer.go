@@ -2,13 +2,13 @@ package image
 
 import (
 	"context"
-	"crypto/sha256"
 	"fmt"
 	"io"
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/multisha"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -20,7 +20,7 @@ func (im *Image) CopyLayer(ctx context.Context, w io.Writer, layer int) error {
 		return err
 	}
 	defer r.Close()
-	sum := sha256.New()
+	sum := multisha.New()
 	if _, err := io.CopyBuffer(io.MultiWriter(w, sum), r, make([]byte, 1<<20)); err != nil {
 		return err
 	}

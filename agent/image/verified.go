@@ -9,6 +9,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/multisha"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -44,7 +45,7 @@ func (f *finder) verifyLayer(ctx context.Context, l origin.Descriptor) error {
 		if err != nil {
 			return err
 		}
-		sum := sha256.New()
+		sum := multisha.New()
 		_, err = io.Copy(sum, stream)
 		_ = stream.Close()
 		if err != nil {

@@ -22,8 +22,9 @@ var allowed = map[string]struct {
 	why     string
 }{
 	"ztoc/inflate":          {nil, "the decoder is arithmetic over bytes: it knows neither our words nor files"},
-	"ztoc/twosum":           {nil, "a kernel for SHA-256: it knows bytes only"},
-	"ztoc":                  {[]string{"ztoc/inflate", "ztoc/twosum"}, "ztoc holds the words everybody says; it imports nothing of ours but its decoder and its sums"},
+	"internal/multisha":     {nil, "kernels for SHA-256 know bytes only"},
+	"ztoc/twosum":           {[]string{"internal/multisha"}, "a kernel for SHA-256: it knows bytes only"},
+	"ztoc":                  {[]string{"internal/multisha", "ztoc/inflate", "ztoc/twosum"}, "ztoc holds the words everybody says; it imports nothing of ours but its decoder and its sums"},
 	"lazyfs/tree":           {[]string{"ztoc"}, "the table knows nothing of FUSE, stores or networks"},
 	"lazyfs/squash":         {[]string{"lazyfs/tree"}, "a file format is arithmetic over a table: it reads no layer and no file"},
 	"lazyfs":                {[]string{"lazyfs/tree", "ztoc"}, "the server reads through its own Blobs interface: it knows no store and no origin"},
@@ -35,7 +36,7 @@ var allowed = map[string]struct {
 	"agent/mirror":          {[]string{"agent/origin", "ztoc"}, "the mirror speaks the registry's protocol and says what went wrong in origin's words; who has the bytes is the agent's matter"},
 	"agent/control":         {[]string{"agent/internal/panics", "ztoc"}, "who asks the agent, hooks and mounts too, links the questions and the words, nothing else"},
 	"agent/image": {
-		[]string{"agent/origin", "agent/store", "agent/fetch", "agent/internal/await", "agent/internal/source/filecache", "agent/internal/interval", "agent/internal/index/layerindex", "agent/internal/mmap", "agent/internal/panics", "agent/internal/index/published", "agent/internal/index/reuse", "agent/internal/startup", "lazyfs", "lazyfs/squash", "lazyfs/tree", "ztoc"},
+		[]string{"internal/multisha", "agent/origin", "agent/store", "agent/fetch", "agent/internal/await", "agent/internal/source/filecache", "agent/internal/interval", "agent/internal/index/layerindex", "agent/internal/mmap", "agent/internal/panics", "agent/internal/index/published", "agent/internal/index/reuse", "agent/internal/startup", "lazyfs", "lazyfs/squash", "lazyfs/tree", "ztoc"},
 		"image is the one place that puts an image together; mounting it is its caller's business",
 	},
 	"planner":           {[]string{"ztoc"}, "a plan is a pure function of a job spec: it knows digests and ranges, and nothing that two hosts could see differently"},
@@ -51,7 +52,7 @@ var allowed = map[string]struct {
 	"agent": {
 		[]string{
 			"agent/control", "agent/fetch", "agent/image", "agent/mirror", "agent/origin", "agent/snapshotter", "agent/store", "peer", "planner",
-			"lazyfs", "lazyfs/mountd", "lazyfs/tree", "ztoc",
+			"internal/multisha", "lazyfs", "lazyfs/mountd", "lazyfs/tree", "ztoc",
 		},
 		"the daemon puts store, origin, planner and peers together; it knows no scheduler and no configuration file",
 	},

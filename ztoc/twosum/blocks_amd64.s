@@ -157,20 +157,3 @@ loop:
 	MOVOU X7, (R9)
 	MOVOU X8, 16(R9)
 	RET
-
-// func shaBit() bool
-TEXT ·shaBit(SB), NOSPLIT, $0-1
-	MOVB $0, ret+0(FP)
-	XORL AX, AX
-	CPUID
-	CMPL AX, $7
-	JCS  none
-	MOVL $7, AX
-	XORL CX, CX
-	CPUID
-	SHRL $29, BX
-	ANDL $1, BX
-	MOVB BX, ret+0(FP)
-
-none:
-	RET

@@ -7,7 +7,7 @@
 //  1. Write has crypto/sha256 take the bytes up to the next whole block of either sum, and takes the two
 //     states out of it in their marshalled form.
 //  2. The kernel (blocks, in assembly) does as many blocks of both as there are.
-//  3. The states go back, and crypto/sha256 takes the rest. On other machines it takes everything.
+//  3. The states go back, and package multisha takes the rest. On other machines it takes everything.
 //
 // The kernel is tried once when the program starts and not used if it does not agree with crypto/sha256.
 package twosum
@@ -17,6 +17,8 @@ import (
 	"encoding"
 	"encoding/binary"
 	"hash"
+
+	"github.com/muster-hpc/muster/internal/multisha"
 )
 
 // Write adds p to a and q to b. Both are from sha256.New, and not the same.
@@ -24,8 +26,8 @@ func Write(a, b hash.Hash, p, q []byte) {
 	if min(len(p), len(q)) >= worthwhile && usable {
 		p, q = both(a, b, p, q)
 	}
-	a.Write(p)
-	b.Write(q)
+	multisha.Write(a, p)
+	multisha.Write(b, q)
 }
 
 // worthwhile is how many bytes of both take longer than moving the states, about.

@@ -11,6 +11,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/multisha"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -24,22 +25,31 @@ func (h *Handle) Hash(ctx context.Context) (ztoc.Digest, error) {
 	}
 	buf := readBuffers.Get().(*[readStep]byte)
 	defer readBuffers.Put(buf)
-	sum := sha256.New()
+	sum := multisha.New()
 	_, err := io.CopyBuffer(sum, h.Reader(ctx), buf[:])
 	return ztoc.DigestFromSum([sha256.Size]byte(sum.Sum(nil))), err
 }
 
-// HashSegments hashes a blob's segments as they arrive, on up to so many cores. It returns ztoc.ErrMismatch for the first
-// that differs.
+// minGroup is the fewest segments that one core hashes together. Fewer would leave most of its lanes unused.
+const minGroup = 3
+
+// HashSegments hashes a blob's segments as they arrive, on up to so many cores and in all lanes of each. It returns
+// ztoc.ErrMismatch if one differs.
 func (h *Handle) HashSegments(ctx context.Context, segments []ztoc.Segment, cores int) error {
+	var groups [][]ztoc.Segment
 	var parts []ztoc.Range
-	for _, s := range segments {
-		parts = append(parts, s.Range)
+	for len(segments) > 0 {
+		n := min(len(segments), multisha.Lanes())
+		if n < minGroup {
+			n = 1
+		}
+		groups, parts = append(groups, segments[:n]), append(parts, ztoc.Range{Start: segments[0].Start, End: segments[n-1].End})
+		segments = segments[n:]
 	}
 	return h.onArrival(ctx, parts, cores, func(ctx context.Context, i int) error {
 		buf := readBuffers.Get().(*[readStep]byte)
 		defer readBuffers.Put(buf)
-		ok, err := segments[i].Matches(&reader{ctx, h, segments[i].Start}, buf[:])
+		ok, err := multisha.Verify(groups[i], func(off int64) io.Reader { return &reader{ctx, h, off} }, buf[:])
 		if err == nil && !ok {
 			return ztoc.ErrMismatch
 		}

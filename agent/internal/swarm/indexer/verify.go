@@ -5,6 +5,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/internal/multisha"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -43,12 +44,15 @@ func (s *Set) VerifyLayer(ctx context.Context, n int) error {
 	return s.session.Verify(ctx, n)
 }
 
-// matchesSegments verifies layer n on several cores, if the plan has an index that allows it. Only a pass over the whole layer
-// can tell a corrupt layer from a wrong index.
+// minSegmented is the size up to which a layer is a single segment.
+const minSegmented = 16 << 20
+
+// matchesSegments verifies layer n on several cores or in several lanes, if the plan has an index that allows it. Only a pass
+// over the whole layer can tell a corrupt layer from a wrong index.
 func (s *Set) matchesSegments(ctx context.Context, n int) bool {
 	h, index := s.session.Blobs[n], s.plan.Spec.Blobs[n].Ztoc
 	cores := layerindex.Cores(h.Ref.Size, s.plan.Size, Workers())
-	if index == "" || cores == 1 || h.Verified() {
+	if index == "" || h.Ref.Size <= minSegmented || cores*multisha.Lanes() == 1 || h.Verified() {
 		return false
 	}
 	packed, err := s.session.Metadata(ctx, s.plan.Number(index))

@@ -1,0 +1,94 @@
+package ztoc
+
+import (
+	"crypto/sha256"
+	"hash"
+
+	"github.com/muster-hpc/muster/internal/multisha"
+	"github.com/muster-hpc/muster/ztoc/twosum"
+)
+
+// spanBacklog is how many bytes may wait for a free lane. It fills all lanes with spans of the default size.
+const spanBacklog = 4 << 20
+
+var hasLanes = multisha.Lanes() > 1
+
+// A blobHasher computes the digest of a blob, its states between segments, and the digests of its spans.
+type blobHasher struct {
+	blob   hash.Hash
+	hashed int64  // bytes in blob
+	chunks []byte // the chunk table with the states
+
+	// Spans are hashed in the lanes of queue. On a CPU without lanes it is nil, and span is hashed together with blob.
+	queue *multisha.Queue
+	span  hash.Hash
+	sums  [][sha256.Size]byte
+}
+
+func newBlobHasher(lanes bool) *blobHasher {
+	h := &blobHasher{blob: sha256.New(), span: sha256.New()}
+	if lanes {
+		h.queue = multisha.NewQueue(spanBacklog, func(i int, sum [sha256.Size]byte) { h.sums[i] = sum })
+	}
+	return h
+}
+
+// write adds the next bytes of the blob to its digest, and to that of the current span if inSpan is set.
+func (h *blobHasher) write(p []byte, inSpan bool) {
+	for len(p) > 0 {
+		if h.hashed > 0 && h.hashed%segmentSize == 0 {
+			c := chunk{len: segmentSize, digest: multisha.State(h.blob)}
+			h.chunks = c.append(h.chunks)
+		}
+		part := p[:min(int64(len(p)), segmentSize-h.hashed%segmentSize)]
+		if inSpan {
+			twosum.Write(h.blob, h.span, part, part)
+		} else {
+			multisha.Write(h.blob, part)
+		}
+		p, h.hashed = p[len(part):], h.hashed+int64(len(part))
+	}
+}
+
+// writeUpTo adds the bytes of b before the offset end to the blob's digest, unless it has them.
+func (h *blobHasher) writeUpTo(b *buffer, end int64) {
+	if end = min(end, b.end()); end > h.hashed {
+		h.write(b.slice(Range{h.hashed, end}), false)
+	}
+}
+
+// writeSpan adds the range r of b to the current span and to the blob. The blob's digest must have all bytes before r, and
+// may have some of r, because spans can share a byte.
+func (h *blobHasher) writeSpan(b *buffer, r Range) {
+	p := b.slice(r)
+	if h.queue != nil {
+		h.writeUpTo(b, r.End)
+		h.queue.Write(p, b.retain())
+		return
+	}
+	known := min(h.hashed, r.End) - r.Start
+	h.span.Write(p[:known])
+	h.write(p[known:], true)
+}
+
+// endSpan completes the current span.
+func (h *blobHasher) endSpan() {
+	h.sums = append(h.sums, [sha256.Size]byte{})
+	if h.queue != nil {
+		h.queue.End()
+		return
+	}
+	h.span.Sum(h.sums[len(h.sums)-1][:0])
+	h.span.Reset()
+}
+
+// finish releases all buffers, puts the digests of the spans into their rows, and returns the blob's digest.
+func (h *blobHasher) finish(rows []byte) Digest {
+	if h.queue != nil {
+		h.queue.Flush()
+	}
+	for i := range len(rows) / rowSize {
+		copy(rows[i*rowSize+rowDigest:], h.sums[i][:])
+	}
+	return DigestFromSum([sha256.Size]byte(h.blob.Sum(nil)))
+}
