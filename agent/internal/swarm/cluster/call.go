@@ -46,13 +46,18 @@ func (n *Node) Grace(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// Responds reports whether a peer's agent answers within the Grace of a timeout.
-func (n *Node) Responds(ctx context.Context, h peer.Host, timeout time.Duration) bool {
+// AskWithin is Ask that gives up after the Grace of a timeout.
+func AskWithin[Q, A any](ctx context.Context, n *Node, to peer.Host, rpc peer.Question[Q, A], q Q, timeout time.Duration) (A, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	var grace sync.WaitGroup
 	defer grace.Wait()
 	defer cancel()
 	grace.Go(func() { _ = n.Grace(ctx, timeout); cancel() })
-	_, err := Ask(ctx, n, h, pingRPC, struct{}{})
+	return Ask(ctx, n, to, rpc, q)
+}
+
+// Responds reports whether a peer's agent answers within the Grace of a timeout.
+func (n *Node) Responds(ctx context.Context, h peer.Host, timeout time.Duration) bool {
+	_, err := AskWithin(ctx, n, h, pingRPC, struct{}{}, timeout)
 	return errors.Is(err, peer.ErrUnknown)
 }

@@ -2,7 +2,8 @@
 //
 //  1. An index that is cached, or that the resolver found attached to the image, is used as it is.
 //  2. Otherwise one node of the job builds it while the layer arrives, and signs it. It is relayed down a tree of its
-//     own (relay.go). If that node fails, a second one builds it, and after that each node for itself.
+//     own (relay.go). If that node fails or stalls (overdue.go), a second one builds it, and after that each node
+//     for itself.
 //  3. An index decides what a mount shows, and no digest in the image covers it. A peer's index is therefore valid for
 //     one job only, until a second node has built the same one (confirm.go).
 package indexer
@@ -12,6 +13,8 @@ import (
 	"io"
 	"runtime"
 	"sync"
+	"sync/atomic"
+	"time"
 
 	"golang.org/x/sync/semaphore"
 
@@ -48,12 +51,15 @@ type Indexer struct {
 	store layerindex.Store
 	slots *semaphore.Weighted
 	sets  sync.Map // *transfer.Session → *Set
+
+	advanced atomic.Pointer[time.Time] // when a build last made progress
 }
 
-// New registers the index RPC.
+// New registers the index RPCs.
 func New(o Options) *Indexer {
 	x := &Indexer{Options: o, store: layerindex.In(o.Cache.Store), slots: semaphore.NewWeighted(int64(Workers()))}
 	peer.Handle(o.Node.Server, indexRPC, x.handleIndex)
+	peer.Handle(o.Node.Server, progressRPC, x.handleProgress)
 	return x
 }
 
@@ -86,7 +92,10 @@ func (x *Indexer) sign(layer ztoc.Digest, index ztoc.BlobRef) (peer.ZtocAnswer, 
 
 // builder returns the index builder with this node's settings.
 func (x *Indexer) builder(cores int) layerindex.Builder {
-	return layerindex.Builder{Cache: x.Cache.Store, SpanSize: x.Image.SpanSize, Tool: x.Image.Tool, Cores: cores, Log: x.Node.Log.Logger}
+	return layerindex.Builder{
+		Cache: x.Cache.Store, SpanSize: x.Image.SpanSize, Tool: x.Image.Tool, Cores: cores, Log: x.Node.Log.Logger,
+		Progress: func(_, _ int64) { x.advance() },
+	}
 }
 
 // arriving returns a layer that a session is transferring as the input of a builder.

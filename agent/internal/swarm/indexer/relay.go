@@ -13,23 +13,13 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/peer"
-	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-const (
-	relayFanOut = 4
-	// A builder works while the layer arrives. It is overdue once the layer has been complete here for a grace period
-	// plus its size divided by minBuildRate.
-	buildGrace   = 3 * time.Second
-	confirmGrace = time.Minute
-	minBuildRate = 20 << 20 // bytes per second
-)
+const relayFanOut = 4
 
 // indexRPC is peer.Ztoc with time for the build.
 var indexRPC = peer.Question[peer.ZtocAsk, peer.ZtocAnswer]{Name: peer.Ztoc.Name, Timeout: 30 * time.Minute}
-
-var errOverdue = errors.New("the layer index is overdue")
 
 // askRelays calls ask for the nodes between this one and a builder, nearest first, until one succeeds. Each waits for
 // those above it, so if one is overdue the rest are not tried.
@@ -65,21 +55,6 @@ func (s *Set) askRelays(ctx context.Context, n, builder int, grace time.Duration
 	return errors.Join(errs, peer.ErrNotHere)
 }
 
-// awaitOverdue returns errOverdue when a node is excluded or should have delivered the index of layer n.
-func (s *Set) awaitOverdue(ctx context.Context, node, n int, grace time.Duration) error {
-	h := s.session.Blobs[n]
-	var deadline time.Time
-	for await.Sleep(ctx, planner.LookEvery) == nil {
-		if deadline.IsZero() && h.Complete() {
-			deadline = time.Now().Add(grace + time.Duration(h.Ref.Size/minBuildRate)*time.Second)
-		}
-		if s.session.Is(node, cluster.Excluded) || !deadline.IsZero() && time.Now().After(deadline) && s.x.Node.Grace(ctx, 0) == nil {
-			return errOverdue
-		}
-	}
-	return nil
-}
-
 // ask requests the index of a layer, optionally from a builder other than not.
 func (s *Set) ask(ctx context.Context, node int, layer ztoc.Digest, not string) (peer.ZtocAnswer, error) {
 	q := peer.ZtocAsk{Layer: layer, Plan: s.plan.ID, Grant: s.session.Hello.Grant, Not: not}
@@ -98,14 +73,15 @@ func (s *Set) checkSignature(layer ztoc.Digest, a peer.ZtocAnswer) error {
 	return nil
 }
 
-// fetch takes the index of layer n from a node, waiting until it is built.
+// fetch takes the index of layer n from a node, waiting until it is built. It may learn instead that the layer has no seek points.
 func (s *Set) fetch(ctx context.Context, node, n int, l origin.Descriptor) error {
 	a, err := s.ask(ctx, node, l.Digest, "")
 	if err != nil {
 		return err
 	}
 	if a.Ref.Digest == "" {
-		return s.derive(ctx, n, l, a.Builder)
+		s.used[n].set(peer.ZtocAnswer{Builder: a.Builder}, false, nil)
+		return nil
 	}
 	if err := s.checkSignature(l.Digest, a); err != nil {
 		return err
@@ -127,13 +103,21 @@ func (s *Set) fetch(ctx context.Context, node, n int, l origin.Descriptor) error
 	return err
 }
 
-func (x *Indexer) handleIndex(ctx context.Context, _ string, q peer.ZtocAsk) (none peer.ZtocAnswer, _ error) {
-	found, _ := x.sets.Load(x.Transfers.Await(ctx, q.Plan))
+// findLayer returns the Set and the number of a layer that a peer asks about.
+func (x *Indexer) findLayer(ctx context.Context, plan string, layer ztoc.Digest) (*Set, int, error) {
+	found, _ := x.sets.Load(x.Transfers.Await(ctx, plan))
 	s, ok := found.(*Set)
-	if !ok || !s.plan.IsLayer(s.plan.Number(q.Layer)) {
-		return none, peer.ErrNotHere
+	if !ok || !s.plan.IsLayer(s.plan.Number(layer)) {
+		return nil, 0, peer.ErrNotHere
 	}
-	n := s.plan.Number(q.Layer)
+	return s, s.plan.Number(layer), nil
+}
+
+func (x *Indexer) handleIndex(ctx context.Context, _ string, q peer.ZtocAsk) (none peer.ZtocAnswer, _ error) {
+	s, n, err := x.findLayer(ctx, q.Plan, q.Layer)
+	if err != nil {
+		return none, err
+	}
 	a, err := s.wait(ctx, s.used[n])
 	if err == nil && q.Not != "" && a.Builder == q.Not {
 		a, err = s.wait(ctx, s.second[n])

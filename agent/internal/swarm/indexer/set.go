@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/await"
@@ -35,9 +36,10 @@ type Set struct {
 	scope        layerindex.Scope // of indexes that are valid for this job only
 	log          *slog.Logger
 	finished     <-chan struct{}
-	used, second []*result     // by layer: the index in use, and a second node's
-	digests      bool          // see Ensure
-	confirmed    *origin.Image // set by Confirm if it cached the indexes for later jobs
+	used, second []*result      // by layer: the index in use, and a second node's
+	attempts     []atomic.Int32 // by layer: how this node is obtaining the index
+	digests      bool           // see Ensure
+	confirmed    *origin.Image  // set by Confirm if it cached the indexes for later jobs
 
 	mu     sync.Mutex
 	shared map[ztoc.BlobRef]*blob.Handle // packed indexes that peers can read; nil after Close
@@ -67,6 +69,7 @@ func (x *Indexer) NewSet(session *transfer.Session, finished <-chan struct{}) *S
 		scope: layerindex.Job(session.Plan.Job), finished: finished, shared: map[ztoc.BlobRef]*blob.Handle{},
 	}
 	s.reader = &ranges.Client{Node: x.Node, Hello: session.Hello, Health: x.Node.Health.Scope(), Progress: session.Progress}
+	s.attempts = make([]atomic.Int32, len(session.Blobs))
 	for range session.Blobs {
 		s.used = append(s.used, &result{done: make(chan struct{})})
 		s.second = append(s.second, &result{done: make(chan struct{})})
@@ -133,11 +136,15 @@ func (s *Set) obtain(ctx context.Context, n int, l origin.Descriptor) error {
 	if d := s.plan.Spec.Blobs[n].Ztoc; d != "" {
 		return s.adopt(l, d, s.scope, func() ([]byte, error) { return s.session.Metadata(ctx, s.plan.Number(d)) })
 	}
-	for _, builder := range s.plan.Indexers(n, builders) {
+	for i, builder := range s.plan.Indexers(n, builders) {
 		if builder == s.plan.Me {
 			break
 		}
+		s.attempts[n].Store(int32(i + 1))
 		err := s.askRelays(ctx, n, builder, buildGrace, func(ctx context.Context, i int) error { return s.fetch(ctx, i, n, l) })
+		if err == nil && s.used[n].Ref.Digest == "" {
+			return s.derive(ctx, n, l)
+		}
 		if err == nil || ctx.Err() != nil {
 			return err
 		}
@@ -164,11 +171,14 @@ func (s *Set) cores(n int) int {
 // build indexes layer n on this node.
 func (s *Set) build(ctx context.Context, n int, l origin.Descriptor) (err error) {
 	defer func() { s.used[n].set(peer.ZtocAnswer{}, false, err) }() // unless already set
+	s.x.advance()
+	s.attempts[n].Store(building)
 	began := time.Now()
 	z, err := s.buildArriving(ctx, n, l)
 	switch {
 	case errors.Is(err, ztoc.ErrNoRestart):
-		return s.derive(ctx, n, l, s.x.Node.Name)
+		s.used[n].set(peer.ZtocAnswer{Builder: s.x.Node.Name}, false, nil)
+		return s.derive(ctx, n, l)
 	case err != nil && ctx.Err() != nil:
 		return context.Cause(ctx)
 	case err != nil:
@@ -212,8 +222,7 @@ func (s *Set) buildArriving(ctx context.Context, n int, l origin.Descriptor) (*z
 
 // derive waits for a layer without seek points, and meanwhile makes the seekable blob that a mount needs. If that fails,
 // for example on corrupt data that has yet to be repaired, the mount makes it.
-func (s *Set) derive(ctx context.Context, n int, l origin.Descriptor, builder string) error {
-	s.used[n].set(peer.ZtocAnswer{Builder: builder}, false, nil)
+func (s *Set) derive(ctx context.Context, n int, l origin.Descriptor) error {
 	h := s.session.Blobs[n]
 	if !s.session.Request().NoMount {
 		release, err := s.x.Reserve(ctx, 1)

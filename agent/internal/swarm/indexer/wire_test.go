@@ -8,5 +8,6 @@ import (
 
 func TestWire(t *testing.T) {
 	wiretest.RPC(t, indexRPC)
+	wiretest.RPC(t, progressRPC)
 	wiretest.Golden(t, "index-statement", string(statement("layer", "index")))
 }
