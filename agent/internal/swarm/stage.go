@@ -109,11 +109,7 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 		return err
 	}
 	close(j.image.loaded)
-	postpone := j.postponesDigests()
-	if postpone {
-		j.digestLater(img)
-	}
-	if err := j.indexes.Ensure(ctx, img, !postpone); err != nil {
+	if err := j.indexes.Ensure(ctx, img); err != nil {
 		return err
 	}
 	j.Progress.Event(control.PointIndexed, 0)
