@@ -67,6 +67,7 @@ endif
 
 # Tests get no proxy settings, so whatever they need is downloaded here. Installing uses at most one core, so Go compiles meanwhile.
 setup-full:
+	@command -v micromamba >/dev/null || { echo "the full tier needs micromamba on PATH, for programs from conda-forge"; exit 1; }
 	$(MAKE) --no-print-directory -j2 test-images releases
 
 GATE := $(GO) run ./tests/gate
@@ -86,7 +87,7 @@ test-full: setup-full
 	$(GATE) -stages '$(STAGES)' $(GATE_FLAGS)
 
 # The packages of the full tier that the changes since BASE can affect.
-BASE = $(shell git rev-parse -q --verify '@{upstream}' 2>/dev/null || echo HEAD)
+BASE = $(shell git rev-parse -q --verify '@{upstream}' 2>/dev/null || echo main)
 test-changed: setup-full
 	$(GATE) -changed '$(BASE)'
 
@@ -98,6 +99,7 @@ e2e: setup-full
 
 e2e-long: setup-full
 	tests/setup-tools nfpm pytorch
+	$(GO) mod download
 	MUSTER_LONG=1 $(GATE) -timeout 2h ./tests/e2e/... ./tests/cluster/... ./tests/containerd/... ./lazyfs/mountd ./peer/... ./agent \
 		./cmd/muster/internal/open/jobswarm
 
@@ -105,6 +107,7 @@ e2e-long: setup-full
 e2e-kubernetes: releases
 	tests/setup kubernetes
 	tests/setup-tools kubernetes prometheus
+	$(GO) run ./tests/images/cmd/images gzip
 	MUSTER_KUBERNETES=1 $(GATE) -timeout 90m ./tests/kubernetes
 
 # Debian's kernels under qemu's software emulation.

@@ -29,7 +29,7 @@ jobs:
     container: &debian
       image: golang:1.26-bookworm
       # Tests mount overlays on these directories, which the container's own overlay does not allow.
-      options: --privileged --init --volume /tmp --volume /var/tmp
+      options: --privileged --cgroupns=host --init --volume /tmp --volume /var/tmp
       env:
         GOTOOLCHAIN: auto
     steps:

@@ -507,7 +507,8 @@ func state(t *testing.T) []string {
 		}
 	}
 	_ = filepath.WalkDir("/sys/fs/cgroup", func(path string, d os.DirEntry, err error) error {
-		if err == nil && d.IsDir() && strings.Contains(d.Name(), "muster") {
+		// The groups of mounts belong to the tests of other packages.
+		if err == nil && d.IsDir() && strings.Contains(d.Name(), "muster") && !strings.HasPrefix(d.Name(), "muster-mount-") {
 			all = append(all, "cgroup "+path)
 		}
 		return nil
@@ -515,7 +516,7 @@ func state(t *testing.T) []string {
 	procs, _ := filepath.Glob("/proc/[0-9]*/cmdline")
 	for _, p := range procs {
 		b, err := os.ReadFile(p)
-		if err != nil {
+		if err != nil || ofAnotherPackage(filepath.Dir(p)) {
 			continue
 		}
 		line := strings.ReplaceAll(string(b), "\x00", " ")
@@ -526,6 +527,12 @@ func state(t *testing.T) []string {
 	}
 	slices.Sort(all)
 	return all
+}
+
+// ofAnotherPackage reports whether a process, given by its directory in /proc, has the temporary directory of other tests.
+func ofAnotherPackage(proc string) bool {
+	environ, _ := os.ReadFile(proc + "/environ")
+	return strings.Contains(string(environ), "TMPDIR=") && !strings.Contains(string(environ), "TMPDIR="+os.TempDir())
 }
 
 // settled waits until everything is as before; other tests of this machine may run stages of their own,

@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/tests/cluster/lab"
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/internal/release"
+	"github.com/muster-hpc/muster/tests/internal/tools"
 	"github.com/muster-hpc/muster/tests/registry"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -38,7 +39,7 @@ type realBuild struct {
 }
 
 func buildReal(t *testing.T, script string, packages ...string) realBuild {
-	cache, err := os.UserCacheDir()
+	cache, err := tools.CacheDir()
 	must(t, err)
 	dir := filepath.Join(cache, "muster-rebuilt", store.Key(fmt.Sprint(script, packages))[:12])
 	b := realBuild{layout: filepath.Join(dir, "layout"), sizes: map[string]int64{}}

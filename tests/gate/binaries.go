@@ -35,15 +35,21 @@ func (b *binaries) build(jobs []job) error {
 	if err != nil {
 		return err
 	}
-	var importPaths []string
-	for _, j := range jobs {
-		importPaths = append(importPaths, j.pkg.ImportPath)
+	all, err := listPackages("./...")
+	if err != nil {
+		return err
 	}
 	flags, env, kind := []string{"test", "-c", "-vet=off", "-ldflags=-s"}, os.Environ(), "plain"
 	if b.race {
 		flags, env, kind = append(flags, raceFlags...), append(env, "CGO_ENABLED=1"), "race"
 	}
-	for i, batch := range batches(importPaths) {
+	for i, batch := range batches(all) {
+		batch = slices.DeleteFunc(batch, func(importPath string) bool {
+			return !slices.ContainsFunc(jobs, func(j job) bool { return j.pkg.ImportPath == importPath })
+		})
+		if len(batch) == 0 {
+			continue
+		}
 		to := filepath.Join(dir, kind+strconv.Itoa(i))
 		cmd := exec.Command("go", slices.Concat(flags, []string{"-o", to + "/"}, batch)...)
 		cmd.Env, cmd.Stdout, cmd.Stderr = env, os.Stdout, os.Stderr
@@ -65,16 +71,20 @@ func (b *binaries) build(jobs []job) error {
 	return err
 }
 
-// batches divides packages into as few calls of go test -c as possible. One call cannot build two packages with the same base name.
-func batches(importPaths []string) (list [][]string) {
+// batches divides all packages into as few calls of go test -c as possible. One call cannot build two packages with the same base
+// name. A package's batch names its directory, so it must not depend on which others are selected.
+func batches(all []goPackage) (list [][]string) {
 	seen := map[string]int{}
-	for _, importPath := range slices.Compact(slices.Sorted(slices.Values(importPaths))) {
-		i := seen[path.Base(importPath)]
-		seen[path.Base(importPath)]++
+	for _, p := range all {
+		if len(p.testFiles()) == 0 {
+			continue
+		}
+		i := seen[path.Base(p.ImportPath)]
+		seen[path.Base(p.ImportPath)]++
 		if i == len(list) {
 			list = append(list, nil)
 		}
-		list[i] = append(list[i], importPath)
+		list[i] = append(list[i], p.ImportPath)
 	}
 	return list
 }

@@ -36,6 +36,7 @@ func affected(all []goPackage, files []string) (names []string) {
 	}
 	for _, file := range files {
 		c.add(file)
+		c.tests["tests/arrows"] = true // it checks every file's imports
 	}
 	product := slices.ContainsFunc(all, func(p goPackage) bool { return !p.isTestCode() && c.reach(p.ImportPath) })
 	for _, p := range all {

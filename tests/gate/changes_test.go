@@ -16,7 +16,7 @@ func TestAffectedPackages(t *testing.T) {
 	}
 	for file, want := range map[string]struct{ runs, spares string }{
 		"ztoc/inflate/new.s":                 {"ztoc/inflate ztoc agent cmd/muster tests/e2e tests/compat tests/cluster/slurm", "chart jobhooks/hostlist"},
-		"ztoc/new_test.go":                   {"ztoc", "agent tests/e2e"},
+		"ztoc/new_test.go":                   {"ztoc tests/arrows", "agent tests/e2e"},
 		"cmd/step/main.go":                   {"tests/cluster/slurm", "agent ztoc"},
 		"tests/cluster/slurm/lab.go":         {"tests/cluster/slurm", "tests/e2e agent"},
 		"tests/registry/new.go":              {"agent/origin tests/cluster/flux", "chart"},

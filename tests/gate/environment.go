@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -12,11 +13,11 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/tests/internal/program"
-	"github.com/muster-hpc/muster/tests/internal/release"
+	"github.com/muster-hpc/muster/tests/internal/tools"
 )
 
 // passedOn matches the only variables of the user that reach the tests: those that select or configure tests.
-var passedOn = regexp.MustCompile(`^(MUSTER_(TEST_\w+|SOAK_\w+|LONG|SEED|KERNELS|KUBERNETES|KUBE_LAB|PAGES|STREAMS|UPDATE_GOLDEN)|GODEBUG)=`)
+var passedOn = regexp.MustCompile(`^(MUSTER_(TEST_\w+|SOAK_\w+|LONG|SEED|KERNELS|KUBERNETES|KUBE_LAB|FUSE_COMPAT|PAGES|STREAMS|UPDATE_GOLDEN)|GODEBUG)=`)
 
 // goSettings let the tests that run the go command find the modules and compiled packages that the gate has used.
 var goSettings = []string{"GOROOT", "GOCACHE", "GOMODCACHE", "GOFLAGS", "GOPROXY", "GOSUMDB", "CGO_ENABLED"}
@@ -42,7 +43,7 @@ func newEnvironment(built *binaries, optional bool) (*environment, error) {
 	if err := json.Unmarshal(out, &settings); err != nil {
 		return nil, err
 	}
-	releases, err := release.Dir()
+	cache, err := tools.CacheDir()
 	if err != nil {
 		return nil, err
 	}
@@ -56,7 +57,7 @@ func newEnvironment(built *binaries, optional bool) (*environment, error) {
 	}
 	e := &environment{home: home, variables: slices.DeleteFunc(os.Environ(), func(v string) bool { return !passedOn.MatchString(v) })}
 	e.variables = append(e.variables, "HOME="+home, "PATH="+strings.Join(append(path, systemPath...), ":"), "LANG=C.UTF-8", "TZ=UTC",
-		"GOTOOLCHAIN=local", within+"=1", program.Variable+"="+built.muster, release.Variable+"="+releases)
+		"GOTOOLCHAIN=local", within+"=1", program.Variable+"="+built.muster, tools.CacheVariable+"="+cache)
 	for _, name := range goSettings {
 		e.variables = append(e.variables, name+"="+settings[name])
 	}
@@ -77,25 +78,34 @@ func optionalDirs(path string) []string {
 	})
 }
 
-// newHome makes a home directory in which the go command starts no telemetry process, which would outlive a test.
+// newHome makes a home directory for the go command. It starts no telemetry process there, which would outlive a test, and git
+// tells it the version of a checkout that another user owns.
 func newHome() (string, error) {
+	checkout, err := os.Getwd()
+	if err != nil {
+		return "", err
+	}
 	home, err := tempDir()
 	if err != nil {
 		return "", err
 	}
-	telemetry := filepath.Join(home, ".config/go/telemetry")
-	if err := errors.Join(os.MkdirAll(telemetry, 0o755), os.WriteFile(filepath.Join(telemetry, "mode"), []byte("off"), 0o644)); err != nil {
-		return "", errors.Join(err, os.RemoveAll(home))
+	for name, text := range map[string]string{".config/go/telemetry/mode": "off", ".gitconfig": fmt.Sprintf("[safe]\ndirectory = %q\n", checkout)} {
+		file := filepath.Join(home, name)
+		if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, []byte(text), 0o644)); err != nil {
+			return "", errors.Join(err, os.RemoveAll(home))
+		}
 	}
 	return home, nil
 }
 
 func (e *environment) close() error { return os.RemoveAll(e.home) }
 
+const tempPrefix = "muster-gate-"
+
 // tempDir makes a directory that every user can enter. It ignores TMPDIR, which in a job may be private, on a shared file system, or
 // too long for the name of a socket.
 func tempDir() (string, error) {
-	dir, err := os.MkdirTemp(cmp.Or(os.Getenv("MUSTER_TEST_TMPDIR"), "/tmp"), "muster-gate-")
+	dir, err := os.MkdirTemp(cmp.Or(os.Getenv("MUSTER_TEST_TMPDIR"), "/tmp"), tempPrefix)
 	if err != nil {
 		return "", err
 	}

@@ -77,7 +77,7 @@ func musterMounts(dir string) map[string]bool {
 			at = f[4]
 		}
 		ours := strings.Contains(line, " - fuse.muster ") || strings.Contains(line, " muster-r")
-		if strings.HasPrefix(at, dir+"/") || ours && !nested() {
+		if strings.HasPrefix(at, dir+"/") || ours && !nested() && os.Geteuid() == 0 { // only root has its own namespace
 			mounts[at] = true
 		}
 	}
@@ -94,7 +94,12 @@ func elsewhere() map[string]bool {
 	for _, pattern := range []string{"/tmp/muster*", "/var/tmp/muster*", "/dev/shm/muster*", "/run/muster*"} {
 		names, _ := filepath.Glob(pattern)
 		for _, n := range names {
-			found[n] = true
+			// An ordinary user's tests can only have left files of that user. Other runs of the gate check their own directories.
+			var st syscall.Stat_t
+			mine := syscall.Lstat(n, &st) == nil && (os.Geteuid() == 0 || int(st.Uid) == os.Geteuid())
+			if mine && !strings.HasPrefix(filepath.Base(n), tempPrefix) {
+				found[n] = true
+			}
 		}
 	}
 	return found

@@ -41,7 +41,7 @@ type options struct {
 func main() {
 	var o options
 	flag.BoolVar(&o.short, "short", false, "run the short tier")
-	flag.BoolVar(&o.afterShort, "after-short", false, "leave out the tests that passed in the last run of the short tier")
+	flag.BoolVar(&o.afterShort, "after-short", false, "leave out the tests that the short tier has just passed, on the same source")
 	flag.BoolVar(&o.race, "race", false, "build the tests with the race detector")
 	flag.BoolVar(&o.buildOnly, "build", false, "only build the tests")
 	flag.StringVar(&o.stages, "stages", "", "only these stages, separated by commas or spaces: "+strings.Join(stageNames(), ", "))
@@ -103,7 +103,7 @@ func gate(o options) error {
 	}
 	times.print(os.Stdout)
 	count.summarize(os.Stdout)
-	if count.failed > 0 || count.passed == 0 {
+	if count.failed > 0 || count.passed == 0 && o.changed == "" { // a change may affect only tests of the longer suites
 		return errFailed
 	}
 	return nil
@@ -115,9 +115,9 @@ func plan(o options, packages []goPackage, root bool) ([]job, error) {
 		return shortTier(packages, root), nil
 	}
 	var passed map[string][]string
-	if o.afterShort {
+	if o.afterShort && len(optionalDirs(os.Getenv("PATH"))) == 0 { // the short tier has not used the optional programs
 		var err error
-		if passed, err = loadPassed(passedFile); err != nil {
+		if passed, err = takePassed(passedFile); err != nil {
 			return nil, fmt.Errorf("run 'make test' first: %w", err)
 		}
 	}

@@ -2,6 +2,7 @@ package main
 
 import (
 	"encoding/json"
+	"errors"
 	"os"
 	"slices"
 	"strings"
@@ -57,11 +58,12 @@ func savePassed(file string, passed map[string][]string) error {
 	return os.WriteFile(file, text, 0o644)
 }
 
-func loadPassed(file string) (passed map[string][]string, err error) {
+// takePassed reads the file and removes it, because it is wrong once the source changes.
+func takePassed(file string) (passed map[string][]string, err error) {
 	text, err := os.ReadFile(file)
 	if err != nil {
 		return nil, err
 	}
-	err = json.Unmarshal(text, &passed)
+	err = errors.Join(json.Unmarshal(text, &passed), os.Remove(file))
 	return passed, err
 }

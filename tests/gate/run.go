@@ -30,6 +30,9 @@ func (r runner) run(j job) *tally {
 		used = measure(func() { log, err = r.execute(j, dir, count) })
 		return err
 	})
+	if err == nil && !j.short && len(j.args) == 0 && len(count.outcomes) == 0 {
+		err = errors.New("no test has run")
+	}
 	r.times.add(j.stage.name, used)
 	verdict := "ok  "
 	if err != nil {

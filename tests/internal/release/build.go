@@ -10,22 +10,13 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
-)
 
-// Variable overrides the directory that keeps the built releases.
-const Variable = "MUSTER_TEST_RELEASES"
+	"github.com/muster-hpc/muster/tests/internal/tools"
+)
 
 var errNoCommit = errors.New("a released commit is not in this checkout: run git fetch --unshallow")
 
-// Dir returns the directory that keeps the built releases: by default, the user's cache directory.
-func Dir() (string, error) {
-	if dir := os.Getenv(Variable); dir != "" {
-		return dir, nil
-	}
-	return os.UserCacheDir()
-}
-
-// BuildAll builds the releases that Dir does not have yet. That can download modules.
+// BuildAll builds the releases that tools.CacheDir does not have yet. That can download modules.
 func BuildAll(ctx context.Context) error {
 	for _, r := range all {
 		if _, err := r.build(ctx); err != nil {
@@ -38,7 +29,7 @@ func BuildAll(ctx context.Context) error {
 // build returns the directory with the release's source tree and binary. It is made once from the repository's history.
 func (r Release) build(ctx context.Context) (string, error) {
 	commit := string(r)
-	cache, err := Dir()
+	cache, err := tools.CacheDir()
 	if err != nil {
 		return "", err
 	}

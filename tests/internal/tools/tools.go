@@ -8,6 +8,17 @@ import (
 	"testing"
 )
 
+// CacheVariable overrides CacheDir.
+const CacheVariable = "MUSTER_TEST_CACHE"
+
+// CacheDir returns the directory that keeps what tests build once per machine: by default, the user's cache directory.
+func CacheDir() (string, error) {
+	if dir := os.Getenv(CacheVariable); dir != "" {
+		return dir, nil
+	}
+	return os.UserCacheDir()
+}
+
 // Find returns the directory of the named installation, and whether tests/setup has completed it.
 func Find(name string) (dir string, ok bool) {
 	dir = filepath.Join(cmp.Or(os.Getenv("MUSTER_TEST_TOOLS"), "/var/cache/muster-tests"), name)
