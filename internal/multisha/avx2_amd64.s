@@ -87,7 +87,7 @@ TEXT ·lanes8AVX2(SB), 0, $2080-24
 	ANDQ $~31, R10
 	LEAQ 2048(R10), R11 // the end of the schedule
 	XORQ DX, DX         // the offset in the data
-	VBROADCASTI128 ·byteSwap(SB), SWAP
+	VBROADCASTI128 byteSwap<>(SB), SWAP
 
 block:
 	LOAD_WORDS(0)

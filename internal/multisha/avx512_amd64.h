@@ -87,7 +87,7 @@
 
 // HASH_LANES hashes CX blocks, at least one, from the pointers at SI into the states at DI. DX is the offset in the data.
 #define HASH_LANES \
-	VBROADCASTI32X4 ·byteSwap(SB), SWAP; \
+	VBROADCASTI32X4 byteSwap<>(SB), SWAP; \
 	XORQ DX, DX;                  \
 	EACH_WORD(LOAD_WORD);         \
 block:                            \

@@ -60,9 +60,6 @@ func lanes8AVX2(words *[8][maxLanes]uint32, data *[maxLanes]*byte, blocks int)
 //go:noescape
 func serialAVX512(s *state, data *byte, groups int)
 
-// byteSwap is the shuffle mask that reverses each 32-bit word.
-var byteSwap = [16]byte{3, 2, 1, 0, 7, 6, 5, 4, 11, 10, 9, 8, 15, 14, 13, 12}
-
 // RoundConstants are those of FIPS 180-4, section 4.2.2.
 var RoundConstants = [64]uint32{
 	0x428a2f98, 0x71374491, 0xb5c0fbcf, 0xe9b5dba5, 0x3956c25b, 0x59f111f1, 0x923f82a4, 0xab1c5ed5,

@@ -1,3 +1,8 @@
+// byteSwap is the shuffle mask that reverses each 32-bit word.
+DATA byteSwap<>+0(SB)/8, $0x0405060700010203
+DATA byteSwap<>+8(SB)/8, $0x0c0d0e0f08090a0b
+GLOBL byteSwap<>(SB), RODATA|NOPTR, $16
+
 // TRANSPOSE turns four rows into four columns within each 128-bit part of r0 to r3, and converts the words from big-endian.
 // The including file defines SWAP, which holds byteSwap, and the scratch registers T0 to T3.
 #define TRANSPOSE(r0, r1, r2, r3) \
