@@ -8,7 +8,6 @@ import (
 	"io/fs"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"strconv"
 	"strings"
 	"syscall"
@@ -16,6 +15,8 @@ import (
 
 	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // Subtype is the FUSE subtype of muster's mounts, which /proc/mounts shows as "fuse.muster".
@@ -48,7 +49,7 @@ const helperTimeout = 20 * time.Second
 // process with CAP_SYS_ADMIN in its user namespace uses mount(2); others use fusermount3. The descriptor is in blocking
 // mode and close-on-exec.
 func Mount(ctx context.Context, dir string, o MountOptions) (*os.File, error) {
-	abs, err := filepath.Abs(dir)
+	abs, err := hostpath.Abs(dir)
 	if err != nil {
 		return nil, err
 	}
@@ -194,7 +195,7 @@ func helper() (string, error) {
 // Unmount unmounts dir. If the mount is still in use, Unmount detaches it and reports busy: the mount disappears from
 // the namespace, and ends when its last user is done.
 func Unmount(ctx context.Context, dir string) (busy bool, err error) {
-	abs, err := filepath.Abs(dir)
+	abs, err := hostpath.Abs(dir)
 	if err != nil {
 		return false, err
 	}
@@ -255,7 +256,7 @@ func Dead(dir string) bool {
 // Mounted looks up the mount on dir in this process's mount namespace. It does not access the mount, so it works even
 // if the server is dead. The error matches fs.ErrNotExist if dir is not a muster mount.
 func Mounted(dir string) (Connection, error) {
-	abs, err := filepath.Abs(dir)
+	abs, err := hostpath.Abs(dir)
 	if err != nil {
 		return Connection{}, err
 	}

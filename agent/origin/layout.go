@@ -18,6 +18,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/source/imagefile"
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -42,7 +43,11 @@ const (
 )
 
 func openLayout(ref Reference) (*layout, error) {
-	l := &layout{ref: ref, dir: ref.Layout}
+	dir, err := hostpath.Abs(ref.Layout)
+	if err != nil {
+		return nil, err
+	}
+	l := &layout{ref: ref, dir: dir}
 	if info, err := os.Stat(l.dir); err == nil && !info.IsDir() {
 		return nil, usage(ref.String(), "a file, not a layout directory", "name an image file by its path alone: "+l.dir)
 	}

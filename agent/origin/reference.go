@@ -7,10 +7,10 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
-	"syscall"
 
 	"github.com/google/go-containerregistry/pkg/name"
 
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -21,7 +21,7 @@ import (
 type Reference struct {
 	Registry   string      // host or host:port as users write it: "docker.io", "localhost:5000"
 	Repository string      // "library/debian"; empty for a layout
-	Layout     string      // absolute, clean path of the layout's directory
+	Layout     string      // absolute path of the layout's directory; clean, except for ".." after a name
 	Tag        string      // may be empty if Digest is set; a layout with only one image needs neither
 	Digest     ztoc.Digest // of the manifest or index
 	File       string      // absolute path of a squashfs, a SIF or an archive
@@ -119,6 +119,9 @@ func huggingFaceAdvice(model string) string {
 // layoutDigest matches the digest at the end of a layout's reference. Any other @ is part of the path.
 var layoutDigest = regexp.MustCompile(`@sha\d+:[^/]*$`)
 
+// leadingDots matches the part of a path that precedes its first name.
+var leadingDots = regexp.MustCompile(`^(\.{0,2}(/|$))*`)
+
 func parseLayoutReference(whole, path string) (Reference, error) {
 	var ref Reference
 	if at := layoutDigest.FindStringIndex(path); at != nil {
@@ -135,11 +138,9 @@ func parseLayoutReference(whole, path string) (Reference, error) {
 	if path == "" {
 		return Reference{}, usage(whole, "no path", "write oci:/path/to/layout:tag")
 	}
-	abs, err := filepath.Abs(path)
-	if strings.HasPrefix(filepath.Clean(path)+"/", "../") { // $PWD may contain a symbolic link, whose target has a different parent
-		abs, err = syscall.Getwd()
-		abs = filepath.Join(abs, path)
-	}
+	start := leadingDots.FindString(path)
+	dir, err := hostpath.Abs(start) // accesses only the working directory and its parents
+	abs := hostpath.Join(dir, path[len(start):])
 	if err != nil {
 		return Reference{}, usage(whole, err.Error(), "give an absolute path")
 	}

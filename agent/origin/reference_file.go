@@ -12,6 +12,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/muster-hpc/muster/agent/internal/source/imagefile"
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -46,7 +47,7 @@ func PreferFile(name, dir string) string {
 		return name
 	}
 	path, _, _ := cutPin(name)
-	path = filepath.Join(dir, path)
+	path = hostpath.Join(dir, path)
 	info, err := os.Stat(path)
 	if err == nil && info.IsDir() && name != "" {
 		if _, err := ParseReference(name); err != nil || strings.HasSuffix(name, "/") {
@@ -163,10 +164,5 @@ func absolute(path, dir string) (_ string, err error) {
 	} else if dir == "" && !filepath.IsAbs(path) {
 		dir, err = os.Getwd()
 	}
-	if !filepath.IsAbs(path) {
-		path = dir + "/" + path
-	}
-	// Unlike filepath.Clean, keep "..": after a symbolic link it does not lead to the preceding component.
-	parts := slices.DeleteFunc(strings.Split(path, "/"), func(p string) bool { return p == "" || p == "." })
-	return "/" + strings.Join(parts, "/"), err
+	return hostpath.Join("/"+dir, path), err
 }

@@ -4,13 +4,14 @@ import (
 	"errors"
 	"fmt"
 	"path"
-	"path/filepath"
 	"regexp"
 	"strings"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // A BindSyntax parses bind mounts: SRC[:DST[:FLAG+FLAG...]]. DST is SRC by default. The source "tmpfs" is an empty
-// file system, and "umount" an empty read-only one.
+// file system, and "umount" an empty read-only one. It accesses no file, so a source keeps its ".." until it is opened.
 type BindSyntax struct {
 	Dir   string // base of relative sources
 	Pyxis bool   // follow pyxis where it differs
@@ -21,7 +22,7 @@ func ParseBind(s string) (b Bind, err error) {
 	fields := strings.Split(s, ":")
 	source := fields[0]
 	if source != "" {
-		if source, err = filepath.Abs(source); err != nil {
+		if source, err = hostpath.Abs(source); err != nil {
 			return b, err
 		}
 	}
@@ -60,12 +61,8 @@ func (x BindSyntax) parse(source string, rest []string) (b Bind, err error) {
 		b.Tmpfs, b.ReadOnly = true, true
 	case x.Pyxis && source[0] != '/' && source[0] != '.':
 		return b, errors.New("a source is tmpfs, umount, or a path that starts with / or a dot")
-	case x.Pyxis && path.IsAbs(source) && strings.Contains(source+"/", "/../"): // enroot leaves it to the kernel
-		b.Source = source
-	case path.IsAbs(source):
-		b.Source = path.Clean(source)
 	default:
-		b.Source = path.Join(x.Dir, source)
+		b.Source = hostpath.Join(x.Dir, source)
 	}
 	target := b.Source
 	if len(rest) > 0 {

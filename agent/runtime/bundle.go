@@ -10,6 +10,8 @@ import (
 	"strings"
 
 	specs "github.com/opencontainers/runtime-spec/specs-go"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // Bundle is the config.json of an OCI bundle whose root is a mounted tree, read-only, for a runtime that others start as the user (runc
@@ -38,14 +40,13 @@ func Bundle(tree string, uid, gid int, env []string, home string, binds []string
 	dirs := append([]string{home}, binds...)
 	byElement := func(s string) string { return strings.ReplaceAll(s, "/", "\x00") } // /a, /a/b, /a-b
 	slices.SortFunc(dirs, func(a, b string) int { return strings.Compare(byElement(a), byElement(b)) })
-	beneath := func(dir, of string) bool { return of != "" && strings.HasPrefix(dir+"/", of+"/") }
 	var bound, memory string // the last directories that are the host's, and empty memory in which others can be made
 	for _, d := range dirs {
 		if !filepath.IsAbs(d) || d == "/" {
 			continue // no home
 		}
-		if !beneath(d, bound) {
-			if at := nearest(inside, d); at != d && !beneath(d, memory) {
+		if !hostpath.Contains(bound, d) {
+			if at := nearest(inside, d); at != d && !hostpath.Contains(memory, d) {
 				if !empty(inside, at) {
 					continue
 				}

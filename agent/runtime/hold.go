@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // holdName as os.Args[0] makes this program hold namespaces for others to join.
@@ -248,7 +250,7 @@ func hostBinds(paths []string) (binds []Bind) {
 	slices.SortStableFunc(paths, func(a, b string) int { return strings.Count(a, "/") - strings.Count(b, "/") })
 	var mounted []string
 	for _, p := range paths {
-		if covered(p, mounted) {
+		if hostpath.AnyContains(mounted, p) {
 			continue
 		}
 		if _, err := fileType(unix.AT_FDCWD, p); err == nil {

@@ -12,6 +12,8 @@ import (
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // A Mount mounts an empty FUSE connection on dir and returns its descriptor. The stage calls it.
@@ -249,7 +251,11 @@ func (s *stage) openSources(binds []Bind) error {
 		if b.Tmpfs || s.sources[b.Source] != nil {
 			continue
 		}
-		f, err := s.openOnHost(b.Source)
+		source, err := hostpath.Abs(b.Source)
+		if err != nil {
+			return fmt.Errorf("bind %s: %w", b, err)
+		}
+		f, err := s.openOnHost(source)
 		if err == nil {
 			s.sources[b.Source] = f
 		} else if !b.Optional {
@@ -268,7 +274,7 @@ func (s *stage) openScratch(path string) {
 
 // openOnHost opens a path of the host, even one that the private tmpfs covers.
 func (s *stage) openOnHost(path string) (*os.File, error) {
-	if s.hidden != nil && covered(path, []string{s.dir}) {
+	if s.hidden != nil && hostpath.Contains(s.dir, path) {
 		return openPath(int(s.hidden.Fd()), "."+strings.TrimPrefix(path, s.dir), 0)
 	}
 	return os.OpenFile(path, unix.O_PATH|unix.O_CLOEXEC, 0)

@@ -10,6 +10,8 @@ import (
 	"sync"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // A hiddenEntry is a file or directory of the image that the caller's home or working directory would hide.
@@ -31,7 +33,7 @@ type hiddenDir struct {
 func (s *stage) hiddenSoftware() map[int][]hiddenDir {
 	hidden := map[int][]hiddenDir{}
 	for i, b := range s.spec.Binds {
-		covers := func(later Bind) bool { return covered(b.Target, []string{later.Target}) }
+		covers := func(later Bind) bool { return hostpath.Contains(later.Target, b.Target) }
 		if !slices.Contains(s.jobDirs, b.Target) || s.sources[b.Source] == nil || slices.Contains(s.o.Binds, b) ||
 			slices.ContainsFunc(s.spec.Binds[i+1:], covers) {
 			continue
@@ -72,7 +74,7 @@ func (s *stage) softwareIn(dir string, host *os.File, named func() []string) (al
 		all = append(all, here)
 	}
 	for _, file := range files {
-		isInside := func(p string) bool { return covered(p, []string{file}) }
+		isInside := func(p string) bool { return hostpath.Contains(file, p) }
 		name := path.Base(file)
 		switch {
 		case !userHas(host, name) || !slices.ContainsFunc(named(), isInside):
@@ -116,7 +118,7 @@ func (s *stage) showSoftware(b Bind, dir hiddenDir) error {
 
 // coverJobDir covers a directory that cannot have placeholders with a copy of its listing.
 func (s *stage) coverJobDir(target string, entries []hiddenEntry) error {
-	hasWorkdir := func(dir string) bool { return covered(s.spec.Workdir, []string{dir}) }
+	hasWorkdir := func(dir string) bool { return hostpath.Contains(dir, s.spec.Workdir) }
 	if hasWorkdir(target) && !slices.ContainsFunc(entries, func(e hiddenEntry) bool { return hasWorkdir(e.path) }) {
 		_ = s.makeWorkdir(s.spec.Workdir) // on the host if possible, where it can take results
 	}

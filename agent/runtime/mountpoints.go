@@ -7,13 +7,15 @@ import (
 	"path"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // placeBind mounts b, even where the image cannot be written and has no mount point. Optional files of /etc are not worth
 // that.
 func (s *stage) placeBind(b Bind, src *os.File) error {
 	err := s.mountBind(b, src)
-	if !s.noOverlay || !errors.Is(err, unix.EROFS) || b.Optional && covered(b.Target, []string{"/etc"}) {
+	if !s.noOverlay || !errors.Is(err, unix.EROFS) || b.Optional && hostpath.Contains("/etc", b.Target) {
 		return err
 	}
 	cover, err := makeRoom(s.root, b.Target)

@@ -5,9 +5,10 @@ import (
 	"io"
 	"os"
 	"path"
-	"slices"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // A placeholder is a temporary mount point in a directory of the host. Removing it would also unmount it in other
@@ -24,8 +25,7 @@ const placeholderText = ") This is a mount point of muster run. Delete it if no 
 // canHavePlaceholders reports whether a directory is writable and local: other nodes would not see the locks.
 func canHavePlaceholders(dir *os.File) bool {
 	var st unix.Statfs_t
-	local := append([]uint32{unix.TMPFS_MAGIC, unix.RAMFS_MAGIC, unix.OVERLAYFS_SUPER_MAGIC}, diskTypes...)
-	return unix.Fstatfs(int(dir.Fd()), &st) == nil && slices.Contains(local, uint32(st.Type)) && unix.Access(proc(dir), unix.W_OK) == nil
+	return unix.Fstatfs(int(dir.Fd()), &st) == nil && hostpath.KindOfStatfs(st).IsLocal() && unix.Access(proc(dir), unix.W_OK) == nil
 }
 
 // lockPlaceholder creates a placeholder, or joins the containers that use it.

@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // buildRoot makes s.spec on s.root, from the image on s.tree. It returns the identity and the home directory of who.
@@ -302,7 +304,7 @@ func writeTemp(dir string, content []byte) (name string, err error) {
 // current root is the initramfs, which is not mounted on anything. So a copy that is mounted on it becomes the root.
 func leaveInitramfs() error {
 	var st unix.Statfs_t
-	if unix.Statfs("/", &st) != nil || uint32(st.Type) != unix.TMPFS_MAGIC && uint32(st.Type) != unix.RAMFS_MAGIC {
+	if unix.Statfs("/", &st) != nil || hostpath.KindOfStatfs(st) != hostpath.Memory {
 		return nil
 	}
 	if err := unix.Mount("/", "/", "", unix.MS_BIND|unix.MS_REC, ""); err != nil {

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"unicode"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 const (
@@ -40,7 +42,7 @@ func (s *stage) neededSoftware(paths, files []string, host *os.File) []string {
 	})
 	isNamed := func(file string) bool {
 		return slices.ContainsFunc(paths, func(p string) bool {
-			if !covered(p, []string{file}) {
+			if !hostpath.Contains(file, p) {
 				return false
 			}
 			return s.imageMode(p).IsRegular() || (path.Base(p) == "bin" || !strings.Contains(p+"/", "/.cache/")) && s.hasCode(p)

@@ -8,6 +8,8 @@ import (
 
 	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // startBuiltin changes the stage's own root, which also releases the host's mounts.
@@ -51,7 +53,7 @@ func (s *stage) startApptainer(binary string, p process) (running, error) {
 		return running{}, err
 	}
 	for _, file := range []string{passwdFile, groupFile} {
-		if st, err := os.Lstat(s.root + file); err == nil && st.Mode().IsRegular() && !covered(file, mounts) {
+		if st, err := os.Lstat(s.root + file); err == nil && st.Mode().IsRegular() && !hostpath.AnyContains(mounts, file) {
 			mounts = append(mounts, file)
 		}
 	}
@@ -93,14 +95,9 @@ func (s *stage) submounts() (paths []string, err error) {
 	mounts, err := mountinfo.GetMounts(mountinfo.PrefixFilter(s.root))
 	slices.SortFunc(mounts, func(a, b *mountinfo.Info) int { return strings.Compare(a.Mountpoint, b.Mountpoint) })
 	for _, m := range mounts {
-		if path := strings.TrimPrefix(m.Mountpoint, s.root); path != "" && !covered(path, paths) {
+		if path := strings.TrimPrefix(m.Mountpoint, s.root); path != "" && !hostpath.AnyContains(paths, path) {
 			paths = append(paths, path)
 		}
 	}
 	return paths, err
-}
-
-// covered reports whether path is one of dirs, or inside one.
-func covered(path string, dirs []string) bool {
-	return slices.ContainsFunc(dirs, func(dir string) bool { return strings.HasPrefix(path+"/", dir+"/") })
 }

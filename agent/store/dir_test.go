@@ -89,13 +89,8 @@ func TestNetworkRefused(t *testing.T) {
 		t.Errorf("a store on NFS: %v", err)
 	}
 	openStore(t, dir, Options{fs: nfs, AllowNetwork: true})
-	for _, typ := range []string{"nfs", "nfs4", "lustre", "gpfs", "cifs", "smb3", "ceph", "beegfs", "fuse", "fuse.sshfs", "fuse.cvmfs2", "9p", "virtiofs", "gfs2", "ocfs2", "wekafs", "never-heard-of"} {
-		if localTypes[typ] {
-			t.Errorf("%s counts as local", typ)
-		}
-	}
-	if _, err := probeType("/proc"); err != nil {
-		t.Error(err)
+	if f, err := probeType("/proc"); err != nil || !f.Network {
+		t.Errorf("a file system of an unknown type: %+v, %v", f, err)
 	}
 	if f, err := probeType("/dev/shm"); err != nil || f.Type != "tmpfs" || !f.Memory {
 		t.Errorf("/dev/shm: %+v, %v", f, err)

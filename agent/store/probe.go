@@ -1,13 +1,9 @@
 package store
 
 import (
-	"fmt"
-	"os"
-	"slices"
-	"strings"
-
-	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // FS describes the detected properties of a file system.
@@ -19,90 +15,14 @@ type FS struct {
 	Punch   bool   // holes can be punched into files in use
 }
 
-// localTypes lists the file systems that only one kernel accesses. All others are treated as network file systems,
-// because two nodes that shared a store by mistake would read corrupt data and refetch it forever.
-var localTypes = map[string]bool{
-	"ext2": true, "ext3": true, "ext4": true, "xfs": true, "btrfs": true, "f2fs": true, "zfs": true, "jfs": true,
-	"reiserfs": true, "nilfs2": true, "bcachefs": true, "overlay": true, "aufs": true, "tmpfs": true, "ramfs": true,
-	"rootfs": true, "vfat": true, "exfat": true, "ntfs3": true, "hfsplus": true, "ecryptfs": true, "ufs": true,
-}
-
-// probeType finds the type of the file system that dir is on.
+// probeType describes the file system that dir is on. One of an unknown type counts as a network file system, because two
+// nodes that shared a store by mistake would read corrupt data and refetch it forever.
 func probeType(dir string) (FS, error) {
-	var st unix.Stat_t
-	if err := unix.Stat(dir, &st); err != nil {
-		return FS{}, fmt.Errorf("%s: %w", dir, err)
-	}
-	m, err := mountOf(dir, st.Dev)
+	f, err := hostpath.FileSystemOf(dir)
 	if err != nil {
 		return FS{}, err
 	}
-	return FS{Type: m.FSType, Memory: inMemory(m), Network: !localTypes[m.FSType]}, nil
-}
-
-// inMemory reports whether a mount keeps its files in RAM. An overlay does if its upper directory does, as on many
-// diskless nodes.
-func inMemory(m *mountinfo.Info) bool {
-	return m.FSType == "tmpfs" || m.FSType == "ramfs" || m.FSType == "overlay" && overTmpfs(m.Mountpoint)
-}
-
-// overTmpfs reports whether an overlay has exactly the capacity of a tmpfs. An overlay has the capacity of its upper
-// directory. That directory's path cannot be used: it may be relative, or from before the root was switched.
-func overTmpfs(overlay string) bool {
-	var own unix.Statfs_t
-	if unix.Statfs(overlay, &own) != nil {
-		return false
-	}
-	mounts, _ := mountinfo.GetMounts(mountinfo.FSTypeFilter("tmpfs"))
-	return slices.ContainsFunc(mounts, func(m *mountinfo.Info) bool {
-		var st unix.Statfs_t
-		return unix.Statfs(m.Mountpoint, &st) == nil && st.Blocks == own.Blocks && st.Files == own.Files
-	})
-}
-
-// mountOf finds dir's mount in /proc/self/mountinfo. statfs is not enough, because it reports one magic number for all
-// FUSE file systems. mountOf prefers the entry with dir's device number. If there is none, as for a btrfs subvolume, it
-// returns the longest mount point that contains dir.
-func mountOf(dir string, dev uint64) (*mountinfo.Info, error) {
-	mounts, err := mountinfo.GetMounts(nil)
-	if err != nil {
-		return nil, err
-	}
-	real, err := realPath(dir)
-	if err != nil {
-		return nil, err
-	}
-	var byPath, byDev *mountinfo.Info
-	longest := -1
-	for _, m := range mounts {
-		if unix.Mkdev(uint32(m.Major), uint32(m.Minor)) == dev {
-			byDev = m
-		}
-		if below(real, m.Mountpoint) && len(m.Mountpoint) >= longest { // later mounts hide earlier ones
-			longest, byPath = len(m.Mountpoint), m
-		}
-	}
-	if byDev != nil {
-		return byDev, nil
-	}
-	if byPath != nil {
-		return byPath, nil
-	}
-	return nil, fmt.Errorf("cannot find the mount of %s in /proc/self/mountinfo", dir)
-}
-
-// realPath resolves the symbolic links in dir, so that it can be compared with the paths in mountinfo.
-func realPath(dir string) (string, error) {
-	f, err := os.Open(dir)
-	if err != nil {
-		return "", err
-	}
-	defer f.Close()
-	return os.Readlink(fmt.Sprintf("/proc/self/fd/%d", f.Fd()))
-}
-
-func below(path, dir string) bool {
-	return dir == "/" || path == dir || strings.HasPrefix(path, dir+"/")
+	return FS{Type: f.Type, Memory: f.Kind == hostpath.Memory, Network: !f.Kind.IsLocal()}, nil
 }
 
 // probeHoles tests whether sparse files and hole punching work.

@@ -16,6 +16,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // Errors that callers can test for with errors.Is.
@@ -106,7 +108,7 @@ const (
 // Open opens the store in dir, and creates it if necessary. Its errors, which include ErrNetwork, ErrHost and
 // ErrVersion, name the directory and a remedy.
 func Open(dir string, o Options) (*Store, error) {
-	dir, err := filepath.Abs(dir)
+	dir, err := hostpath.Abs(dir)
 	if err != nil {
 		return nil, err
 	}

@@ -17,10 +17,10 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/store"
-	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/cmd/muster/internal/wrapper"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 func (a *app) activateCommand() *cobra.Command {
@@ -68,7 +68,7 @@ func writeLinks(dir string) (string, error) {
 			slog.Warn("the nodes of a job cannot share a pull", "cause", err)
 		}
 	}
-	dir, err := input.Abs(dir)
+	dir, err := hostpath.Abs(dir)
 	if err != nil {
 		return "", err
 	}

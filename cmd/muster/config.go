@@ -10,10 +10,10 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/step"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // Short names for what most commands use of the config package.
@@ -78,7 +78,7 @@ func (a *app) configure(cmd *cobra.Command) (err error) {
 		return err
 	}
 	if file != "" {
-		if a.configFile, err = input.Abs(file); err != nil {
+		if a.configFile, err = hostpath.Abs(file); err != nil {
 			return err
 		}
 	}

@@ -22,10 +22,9 @@ import (
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
-	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 )
@@ -122,12 +121,12 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 		return m, err
 	}
 	defer st.Close()
-	if containsPath(dir, cfg.Store.Dir) {
+	if hostpath.ContainsReal(dir, cfg.Store.Dir) {
 		return m, usagef("a mount on %s would hide the cache %s; choose another directory", dir, cfg.Store.Dir)
 	}
 	// The tasks of a job array may all name one directory, and nodes may share the cache.
 	node, _ := os.Hostname()
-	mountPoint := realPath(dir)
+	mountPoint := hostpath.Real(dir)
 	turn := st.BeginTask(ctx, "mount on "+node+":"+mountPoint, func(int64) {})
 	defer turn.End()
 	if c, err := lazyfs.Mounted(mountPoint); err == nil {
@@ -138,7 +137,7 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 		return m, err
 	}
 	defer log.Close()
-	abs, err := input.Abs(dir)
+	abs, err := hostpath.Abs(dir)
 	if err != nil {
 		return m, err
 	}
@@ -193,27 +192,10 @@ func checkOutside(mountPoint, source string) error {
 	if info, err := os.Stat(source); err != nil || !info.IsDir() {
 		return nil
 	}
-	if containsPath(source, mountPoint) || containsPath(mountPoint, source) {
+	if hostpath.ContainsReal(source, mountPoint) || hostpath.ContainsReal(mountPoint, source) {
 		return usagef("%s cannot be mounted on %s, because one contains the other", source, mountPoint)
 	}
 	return nil
-}
-
-// containsPath reports whether a path is dir or leads below it. The last element of each need not exist.
-func containsPath(dir, path string) bool {
-	return shareddirs.Contains(realPath(dir), realPath(path))
-}
-
-// realPath makes a path absolute and resolves its symbolic links. The last element need not exist.
-func realPath(path string) string {
-	path, _ = input.Abs(path)
-	if resolved, err := filepath.EvalSymlinks(path); err == nil {
-		return resolved
-	}
-	if parent, err := filepath.EvalSymlinks(filepath.Dir(path)); err == nil {
-		return filepath.Join(parent, filepath.Base(path))
-	}
-	return path
 }
 
 // A mounted is what mount prints.
@@ -387,7 +369,7 @@ it disappears from DIR, and processes that have files open can read them for a s
 }
 
 func unmount(ctx context.Context, dir string) (busy bool, err error) {
-	if dir, err = input.Abs(dir); err != nil {
+	if dir, err = hostpath.Abs(dir); err != nil {
 		return false, err
 	}
 	return mountd.Unmount(ctx, dir)

@@ -14,6 +14,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // sharedFlag is --shared-dirs.
@@ -57,7 +58,7 @@ func (a *app) openShared(ctx context.Context, dir string) (*image.Image, io.Clos
 		return nil, nil, err
 	}
 	defer st.Close()
-	if containsPath(dir, st.Dir()) {
+	if hostpath.ContainsReal(dir, st.Dir()) {
 		return nil, nil, fmt.Errorf("it contains the cache %s", st.Dir())
 	}
 	name, err := origin.ParseReference(dir + "/") // with the slash, no part of the name is taken for a digest

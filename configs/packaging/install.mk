@@ -24,7 +24,7 @@ generate = $(abspath $(HOST_BIN)) --config /dev/null
 
 # Builds only if a program is missing or older than the sources, so that 'make && sudo make install' does not compile
 # as root. A BIN given on the command line is installed as it is.
-sources := go.mod agent chart cmd configs costmodel jobhooks lazyfs peer planner report ztoc
+sources := go.mod agent chart cmd configs costmodel internal jobhooks lazyfs peer planner report ztoc
 outdated = $(if $(filter file,$(origin BIN)),$(shell find $(sources) -type f -newer $(BIN) -print -quit))
 install: $(if $(and $(wildcard $(BIN)),$(wildcard $(STEP))),$(if $(outdated),build),build)
 	install -D -m 755 $(BIN) "$(dest)/bin/muster"

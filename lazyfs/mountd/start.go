@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
@@ -69,11 +70,11 @@ type Prepared struct {
 // Prepare starts the processes for a mount on dir, which need not exist yet. Starting them takes longer than mounting,
 // so callers do it as soon as they expect a mount. Until Start succeeds, they exit when this process does.
 func Prepare(dir string, log *os.File) (*Prepared, error) {
-	dir, err := filepath.Abs(dir)
+	dir, err := hostpath.Abs(dir)
 	if err != nil {
 		return nil, err
 	}
-	dir = realPath(dir)
+	dir = hostpath.Real(dir)
 	ours, theirs, err := newPipe()
 	if err != nil {
 		return nil, err
@@ -93,20 +94,8 @@ func Prepare(dir string, log *os.File) (*Prepared, error) {
 	return p, nil
 }
 
-// realPath resolves symbolic links in the part of dir that exists.
-func realPath(dir string) string {
-	if r, err := filepath.EvalSymlinks(dir); err == nil {
-		return r
-	}
-	above := filepath.Dir(dir)
-	if above == dir {
-		return dir
-	}
-	return filepath.Join(realPath(above), filepath.Base(dir))
-}
-
 // On reports whether the processes are for a mount on dir.
-func (p *Prepared) On(dir string) bool { return realPath(dir) == p.dir }
+func (p *Prepared) On(dir string) bool { return hostpath.Real(dir) == p.dir }
 
 // Close ends the processes.
 func (p *Prepared) Close() {
@@ -244,7 +233,7 @@ func Unmount(ctx context.Context, dir string) (busy bool, err error) {
 
 // resolve returns dir as it appears in the mount table. It does not access the mount, whose server may be dead.
 func resolve(dir string) (string, error) {
-	dir, err := filepath.Abs(dir)
+	dir, err := hostpath.Abs(dir)
 	if err != nil {
 		return "", err
 	}

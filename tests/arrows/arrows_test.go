@@ -16,7 +16,7 @@ import (
 const module = "github.com/muster-hpc/muster/"
 
 // allowed names, for each product package, the packages of ours that it may import, and why the list
-// is not longer.
+// is not longer. A package that may import any of ours may also import those in the top-level internal folder.
 var allowed = map[string]struct {
 	imports []string
 	why     string
@@ -39,6 +39,7 @@ var allowed = map[string]struct {
 		[]string{"internal/multisha", "agent/origin", "agent/store", "agent/fetch", "agent/internal/await", "agent/internal/source/filecache", "agent/internal/interval", "agent/internal/index/layerindex", "agent/internal/mmap", "agent/internal/panics", "agent/internal/index/published", "agent/internal/index/reuse", "agent/internal/startup", "lazyfs", "lazyfs/squash", "lazyfs/tree", "ztoc"},
 		"image is the one place that puts an image together; mounting it is its caller's business",
 	},
+	"internal/hostpath": {nil, "every package may import it, so it imports none"},
 	"planner":           {[]string{"ztoc"}, "a plan is a pure function of a job spec: it knows digests and ranges, and nothing that two hosts could see differently"},
 	"planner/sim":       {[]string{"planner", "costmodel", "ztoc"}, "simulated clusters run real plans and are held against the formulas; nothing in them moves"},
 	"planner/sim/trees": {[]string{"planner/sim"}, "prints the tables of docs/internals/trees.md"},
@@ -65,7 +66,7 @@ var allowed = map[string]struct {
 	"configs/kubernetes/image": {[]string{"tests/images"}, "the image is written as test images are"},
 	"configs/runtimes":         {nil, "what is changed in a runtime's configuration is a function of text: files are the command's business"},
 	"agent/runtime/cdi":        {nil, "what vendors say of their devices is text: who makes mounts of it is the caller's business"},
-	"agent/runtime":            {nil, "running a command over a root is about namespaces, not about images"},
+	"agent/runtime":            {[]string{"internal/hostpath"}, "running a command over a root is about namespaces, not about images"},
 	"peer":                     {[]string{"jobhooks/hostlist", "ztoc"}, "the swarm carries bytes and asks through interfaces that it owns: it knows no plan, no store and no agent"},
 	"peer/peertest":            {[]string{"peer", "ztoc"}, "a conformance suite knows the interface it is about and nothing more"},
 	"cmd/step":                 {[]string{"agent/runtime", "cmd/internal/sharedfs"}, "it is there to start sooner than muster does"},
@@ -166,7 +167,7 @@ func TestArrows(t *testing.T) {
 		}
 		for _, i := range p.Imports {
 			ours, ok := strings.CutPrefix(i, module)
-			own := strings.HasPrefix(ours, parent(p.ImportPath)+"/internal/")
+			own := strings.HasPrefix(ours, parent(p.ImportPath)+"/internal/") || strings.HasPrefix(ours, "internal/") && rule.imports != nil
 			if ok && !own && !slices.Contains(rule.imports, ours) {
 				t.Errorf("%s imports %s: %s", p.ImportPath, ours, rule.why)
 			}

@@ -1,5 +1,5 @@
 // Package sharedfs finds a node's shared file systems, and notices when a container writes below one that it does not
-// have. It reads only mount tables and the links in /, so a server that does not respond cannot block it.
+// have. Except in Contains, it reads only mount tables and the links in /, so a server that does not respond cannot block it.
 package sharedfs
 
 import (
@@ -10,6 +10,8 @@ import (
 	"strings"
 
 	"github.com/moby/sys/mountinfo"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // A Mount is the path of a shared file system, or a link to it.
@@ -19,14 +21,6 @@ type Mount struct {
 }
 
 var (
-	sharedTypes = []string{
-		"9p", "afs", "autofs", "beegfs", "ceph", "cifs", "dvs", "efs", "fhgfs", "gfs2", "glusterfs", "gpfs", "lustre", "nfs",
-		"nfs4", "ocfs2", "panfs", "pvfs2", "smb3", "virtiofs", "wekafs", "yrfs",
-	}
-	// localFUSE are the subtypes and sources of FUSE mounts that hold no users' data.
-	localFUSE = []string{
-		"cvmfs2", "fuse-overlayfs", "gvfsd-fuse", "lxcfs", "muster", "portal", "rawBridge", "snapfuse", "squashfuse", "stargz",
-	}
 	// systemTrees are never a place for results, even on a diskless node that has them on NFS.
 	systemTrees = []string{
 		"/bin", "/boot", "/dev", "/efi", "/etc", "/lib", "/lib64", "/proc", "/root", "/run", "/sbin", "/sys", "/usr/bin",
@@ -36,24 +30,11 @@ var (
 	systemParents = []string{"/", "/opt", "/usr", "/usr/local", "/var"}
 )
 
-func isShared(fsType, source, options string) bool {
-	subtype, isFUSE := strings.CutPrefix(fsType+".", "fuse.")
-	if !isFUSE {
-		return slices.Contains(sharedTypes, fsType)
-	}
-	isLocal := func(name string) bool { return strings.HasPrefix(cmp.Or(subtype, source), name) }
-	private := strings.Contains(options, "user_id=") && !strings.Contains(options, "allow_other")
-	return !private && !slices.ContainsFunc(localFUSE, isLocal)
-}
-
-func within(path, dir string) bool { return path == dir || strings.HasPrefix(path, dir+"/") }
-
-func withinAny(path string, dirs []string) bool {
-	return slices.ContainsFunc(dirs, func(dir string) bool { return within(path, filepath.Clean(dir)) })
-}
-
 // Mounted returns the shared file systems that are mounted now.
 func Mounted() []Mount { return withLinks(mounted(), "/") }
+
+// Contains reports whether a path leads into one of the mounted shared file systems.
+func Contains(path string) bool { return hostpath.AnyContains(Paths(Mounted()), hostpath.Real(path)) }
 
 // Configured also returns those in /etc/fstab, which a node image has not mounted.
 func Configured() []Mount {
@@ -64,7 +45,7 @@ func Configured() []Mount {
 func mounted() (all []Mount) {
 	mounts, _ := mountinfo.GetMounts(nil) // without /proc, nothing is known
 	for _, m := range mounts {
-		if isShared(m.FSType, m.Source, m.VFSOptions) {
+		if hostpath.KindOfMount(m.FSType, m.Source, m.VFSOptions) == hostpath.Shared {
 			all = append(all, Mount{m.Mountpoint, m.FSType})
 		}
 	}
@@ -74,7 +55,7 @@ func mounted() (all []Mount) {
 func parseFstab(text string) (all []Mount) {
 	for line := range strings.Lines(text) {
 		f := strings.Fields(line)
-		if len(f) >= 3 && !strings.HasPrefix(f[0], "#") && filepath.IsAbs(f[1]) && isShared(f[2], f[0], "") {
+		if len(f) >= 3 && !strings.HasPrefix(f[0], "#") && filepath.IsAbs(f[1]) && hostpath.KindOfMount(f[2], f[0], "") == hostpath.Shared {
 			all = append(all, Mount{filepath.Clean(strings.ReplaceAll(f[1], `\040`, " ")), f[2]})
 		}
 	}
@@ -84,7 +65,7 @@ func parseFstab(text string) (all []Mount) {
 // withLinks adds the links in root that lead into one of the mounts, such as /scratch to /lustre/scratch. It leaves out
 // system directories and mounts inside others, and sorts by path.
 func withLinks(mounts []Mount, root string) (all []Mount) {
-	isSystem := func(m Mount) bool { return slices.Contains(systemParents, m.Path) || withinAny(m.Path, systemTrees) }
+	isSystem := func(m Mount) bool { return slices.Contains(systemParents, m.Path) || hostpath.AnyContains(systemTrees, m.Path) }
 	mounts = slices.DeleteFunc(mounts, isSystem)
 	if len(mounts) == 0 {
 		return nil
@@ -95,13 +76,13 @@ func withLinks(mounts []Mount, root string) (all []Mount) {
 			continue
 		}
 		target, _ := os.Readlink(filepath.Join(root, e.Name()))
-		if i := slices.IndexFunc(mounts, func(m Mount) bool { return within(filepath.Join("/", target), m.Path) }); i >= 0 {
+		if i := slices.IndexFunc(mounts, func(m Mount) bool { return hostpath.Contains(m.Path, filepath.Join("/", target)) }); i >= 0 {
 			mounts = append(mounts, Mount{"/" + e.Name(), mounts[i].Type})
 		}
 	}
 	slices.SortStableFunc(mounts, func(a, b Mount) int { return cmp.Compare(a.Path, b.Path) })
 	for _, m := range mounts {
-		if !isSystem(m) && !withinAny(m.Path, Paths(all)) {
+		if !isSystem(m) && !hostpath.AnyContains(Paths(all), m.Path) {
 			all = append(all, m)
 		}
 	}
@@ -118,10 +99,12 @@ func Paths(mounts []Mount) (paths []string) {
 
 // Outside returns the mounts that are in none of dirs.
 func Outside(mounts []Mount, dirs []string) []Mount {
-	return slices.DeleteFunc(slices.Clone(mounts), func(m Mount) bool { return withinAny(m.Path, dirs) })
+	return slices.DeleteFunc(slices.Clone(mounts), func(m Mount) bool {
+		return slices.ContainsFunc(dirs, func(dir string) bool { return hostpath.Contains(filepath.Clean(dir), m.Path) })
+	})
 }
 
 // HidesImage reports whether images keep their own software where m is, so that binding it could replace that.
 func (m Mount) HidesImage() bool {
-	return m.Path == "/home" || withinAny(m.Path, []string{"/opt", "/usr/local"})
+	return m.Path == "/home" || hostpath.AnyContains([]string{"/opt", "/usr/local"}, m.Path)
 }

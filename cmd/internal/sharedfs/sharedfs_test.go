@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 const fstab = `# <file system> <mount point> <type>
@@ -45,9 +47,6 @@ func TestSharedFileSystems(t *testing.T) {
 	if got := Paths(Outside(mounts, bound)); !slices.Equal(got, []string{"/home", "/lustre"}) {
 		t.Errorf("not bound: %q", got)
 	}
-	if isShared("fuse.sshfs", "ada@host:", "rw,user_id=1000,group_id=1000") {
-		t.Error("a user's private mount counts as the site's")
-	}
 }
 
 func TestReportNamesNewFiles(t *testing.T) {
@@ -76,7 +75,7 @@ func FuzzFstab(f *testing.F) {
 	f.Add(fstab)
 	f.Fuzz(func(t *testing.T, text string) {
 		for _, m := range withLinks(parseFstab(text), os.DevNull) {
-			if !filepath.IsAbs(m.Path) || m.Path == "/" || within(m.Path, "/etc") {
+			if !filepath.IsAbs(m.Path) || m.Path == "/" || hostpath.Contains("/etc", m.Path) {
 				t.Errorf("%q would be bound", m.Path)
 			}
 		}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/internal/statefile"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // sharedMemory holds the handover directory of an agent whose socket is on a disk.
@@ -56,7 +57,7 @@ func (h *handover) dirs() (dirs []string) {
 
 func inMemory(dir string) bool {
 	var fs unix.Statfs_t
-	return unix.Statfs(dir, &fs) == nil && (fs.Type == unix.TMPFS_MAGIC || fs.Type == unix.RAMFS_MAGIC)
+	return unix.Statfs(dir, &fs) == nil && hostpath.KindOfStatfs(fs) == hostpath.Memory
 }
 
 // makeDir returns the directory to write to.

@@ -8,6 +8,7 @@ import (
 	"syscall"
 
 	"github.com/muster-hpc/muster/agent/internal/source/userfile"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // sharedBit in the Mode of an Entry stands for the read permission of others that restrict has taken. Their jobs can still
@@ -56,7 +57,7 @@ func (w *walk) confine(ctx context.Context, f folder, e *userfile.Entry) error {
 		return err
 	}
 	maps.DeleteFunc(searched, func(dir string, st userfile.Stat) bool {
-		guardsLink := isWithin(entrance, dir) && !isWithin(real, dir) // as it does in the mount
+		guardsLink := hostpath.Contains(dir, entrance) && !hostpath.Contains(dir, real) // as it does in the mount
 		return guardsLink || st.Mode&0o011 == 0o011
 	})
 	for _, dir := range searched {

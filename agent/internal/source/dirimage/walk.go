@@ -15,6 +15,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/source/userfile"
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -205,18 +206,18 @@ func (w *walk) resolve(ctx context.Context, at folder, link userfile.Entry) (fol
 	if err != nil || target == "" {
 		return at, link, err
 	}
-	if isWithin(target, "/proc") || isWithin(target, "/sys") { // their files have no true size, and are each node's own
+	if hostpath.Contains("/proc", target) || hostpath.Contains("/sys", target) { // their files have no true size, and are each node's own
 		link.Target = absTarget(w.dir.Abs(at.path), link.Target) // target would have this process's ID for /proc/self
 		return at, link, nil
 	}
 	via := append(slices.Clip(at.via), w.dir.Abs(at.path))
-	loops := slices.ContainsFunc(via, func(link string) bool { return isWithin(link, target) })
-	if !keep || isWithin(target, root) {
+	loops := slices.ContainsFunc(via, func(link string) bool { return hostpath.Contains(target, link) })
+	if !keep || hostpath.Contains(root, target) {
 		at.redirection = redirectionOf(absTarget(w.dir.Abs(at.path), link.Target), target)
 	}
 	followed := folder{name: at.name, path: target, via: via, redirection: at.redirection}
 	switch {
-	case isWithin(target, root):
+	case hostpath.Contains(root, target):
 		link.Target, err = filepath.Rel(path.Join(root, path.Dir(at.name)), target)
 	case keep:
 	case e.Type() == syscall.S_IFREG:
@@ -228,11 +229,6 @@ func (w *walk) resolve(ctx context.Context, at folder, link userfile.Entry) (fol
 		link.Target = target
 	}
 	return at, link, err
-}
-
-// isWithin reports whether a clean, absolute path is dir or lies below it.
-func isWithin(path, dir string) bool {
-	return path == dir || strings.HasPrefix(path, strings.TrimSuffix(dir, "/")+"/")
 }
 
 // linkDuplicates sorts the entries by name, and turns all but the first name of a regular file into hard links.

@@ -13,15 +13,9 @@ import (
 
 	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
-
-const zfsMagic = 0x2fc12fc1
-
-// localTypes are the file systems that only one node has.
-var localTypes = []uint32{
-	unix.EXT4_SUPER_MAGIC, unix.XFS_SUPER_MAGIC, unix.BTRFS_SUPER_MAGIC, unix.F2FS_SUPER_MAGIC, zfsMagic,
-	unix.TMPFS_MAGIC, unix.RAMFS_MAGIC, unix.OVERLAYFS_SUPER_MAGIC,
-}
 
 // A Location is where a path leads on one node. It is zero if that is unknown.
 type Location struct {
@@ -112,7 +106,7 @@ func locate(path string) (Location, error) {
 	}
 	var st unix.Stat_t
 	statErr := unix.Fstat(int(f.Fd()), &st)
-	if !fileSystemIs(f, localTypes...) {
+	if !hostpath.KindOfStatfs(statfs(f)).IsLocal() {
 		return Location{RealPath: []byte(resolved), Inode: st.Ino}, statErr
 	}
 	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")

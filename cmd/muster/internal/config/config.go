@@ -12,8 +12,8 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
-	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/entry"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // DefaultFile is read when it exists and --config does not name another.
@@ -159,7 +159,7 @@ func Default() Config {
 // StoreDir is where the store is: as configured, else the place that fits who runs muster.
 func (c *Config) StoreDir() (string, error) {
 	if c.Store.Dir != "" {
-		return input.Abs(c.Store.Dir)
+		return hostpath.Abs(c.Store.Dir)
 	}
 	return store.DefaultDir()
 }

@@ -13,8 +13,8 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/jobopts"
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
 
@@ -90,7 +90,7 @@ func (v validator) resolve(p string) (string, error) {
 	}
 	resolved, err := absolutePath(p)
 	if err != nil && v.tolerate(err) == nil {
-		return input.Abs(p)
+		return hostpath.Abs(p)
 	}
 	return resolved, err
 }
@@ -101,7 +101,7 @@ func absolutePath(p string) (string, error) {
 	case filepath.IsAbs(p):
 		return p, nil
 	case !strings.HasPrefix(p, "~"):
-		return input.Abs(p)
+		return hostpath.Abs(p)
 	}
 	home, err := os.UserHomeDir()
 	if err != nil || p != "~" && p[1] != '/' {

@@ -10,7 +10,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
-	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 func (p *plan) addBinds() error {
@@ -33,7 +33,7 @@ func (p *plan) checkCovering(dirs []string) error {
 			continue
 		}
 		source, err := filepath.EvalSymlinks(b.Source)
-		isBelow := func(dir string) bool { return dir != source && shareddirs.Contains(source, dir) }
+		isBelow := func(dir string) bool { return dir != source && hostpath.Contains(source, dir) }
 		if err == nil && slices.ContainsFunc(dirs, isBelow) {
 			return fmt.Errorf("the bind mount %s is not recursive", b)
 		}

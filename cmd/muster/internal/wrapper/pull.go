@@ -13,7 +13,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // pullFlags are all that a pull or build may have for muster to do it.
@@ -87,7 +87,7 @@ func (o options) outputFile() (string, error) {
 		if dir := o.value("dir"); dir != "" {
 			file = filepath.Join(dir, file)
 		}
-		abs = input.Abs // unlike "build", it leaves ".." to the kernel
+		abs = hostpath.Abs // unlike "build", it leaves ".." to the kernel
 	}
 	file, err := abs(file)
 	if err != nil {

@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer/cmdline"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // withSharedDirs moves the wrapper into a view in which the user's shared directories are served. It returns the arguments
@@ -78,7 +79,7 @@ func (o options) sharedBinds(shared shareddirs.List) []runtime.Bind {
 	early := o.earlyMounts(rules.Paths)
 	shared.Dirs = slices.DeleteFunc(slices.Clone(shared.Dirs), func(d shareddirs.Dir) bool {
 		return slices.ContainsFunc(early, func(b runtime.Bind) bool {
-			return shareddirs.Contains(d.Path, b.Target) || shareddirs.Contains(d.Real, b.Target)
+			return hostpath.Contains(d.Path, b.Target) || hostpath.Contains(d.Real, b.Target)
 		})
 	})
 	return shared.Binds(slices.Concat(early, o.userMounts()))

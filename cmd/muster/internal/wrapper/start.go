@@ -8,7 +8,6 @@ import (
 	"net/http/httptrace"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"sync/atomic"
 
@@ -141,7 +140,7 @@ func (c *call) startShared(ctx context.Context, file string) error {
 	if err := cmp.Or(err, checkParallel(), c.checkMountable()); err != nil {
 		return err
 	}
-	if !isShared(file) {
+	if !sharedfs.Contains(file) && !isInHome(file) {
 		return errors.New("the image is on the node's own disk")
 	}
 	version, err := versionOf(file)
@@ -167,12 +166,6 @@ func checkParallel() error {
 		return errors.New("a single node gains nothing on a local image")
 	}
 	return nil
-}
-
-// isShared reports whether a file is on a shared file system, or in the home directory.
-func isShared(file string) bool {
-	home, _ := os.UserHomeDir()
-	return slices.ContainsFunc(append(sharedfs.Paths(sharedfs.Mounted()), home), func(dir string) bool { return isBelow(file, dir) })
 }
 
 // checkMountable returns an error unless the real program can run this command on a user's mount.

@@ -5,13 +5,12 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"path/filepath"
 	"slices"
-	"strings"
 	"syscall"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -27,14 +26,16 @@ func (c *call) storeOnDisk() (string, error) {
 		return "", fmt.Errorf("%s is in memory", st.Dir())
 	}
 	elsewhere := onOtherDevices(st.Dir(), c.site.Getenv("CACHEDIR")) || onOtherDevices(st.Dir(), c.site.Getenv("TMPDIR"))
-	if c.opener.Config.Store.Dir == "" && isBelow(st.Dir(), os.Getenv("HOME")) && elsewhere {
+	if c.opener.Config.Store.Dir == "" && isInHome(st.Dir()) && elsewhere {
 		return "", fmt.Errorf("%s is in the home directory, and the real program's files are not", st.Dir())
 	}
 	return st.Dir(), nil
 }
 
-func isBelow(file, dir string) bool {
-	return dir != "" && strings.HasPrefix(file, filepath.Clean(dir)+"/")
+// isInHome reports whether a path leads into the home directory. Accounts without one often have HOME=/.
+func isInHome(path string) bool {
+	home := os.Getenv("HOME")
+	return home != "/" && hostpath.ContainsReal(home, path)
 }
 
 func onOtherDevices(a, b string) bool {

@@ -7,7 +7,6 @@ import (
 	"io/fs"
 	"path/filepath"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/containerd/containerd/v2/pkg/namespaces"
@@ -15,6 +14,8 @@ import (
 	"github.com/opencontainers/go-digest"
 	"github.com/opencontainers/image-spec/identity"
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // ErrNoRoom means that a change would fill a disk so far that kubelet might evict pods.
@@ -44,10 +45,8 @@ func DiskOf(path string) (d Disk, _ error) {
 	}
 	d.Size, d.Free = Space{int64(st.Blocks) * st.Bsize, int64(st.Files)}, Space{int64(st.Bavail) * st.Bsize, int64(st.Ffree)}
 	mounts, err := mountinfo.GetMounts(nil)
-	for _, m := range mounts {
-		if len(m.Mountpoint) >= len(d.Mountpoint) && strings.HasPrefix(resolved+"/", strings.TrimSuffix(m.Mountpoint, "/")+"/") {
-			d.Mountpoint, d.Device = m.Mountpoint, fmt.Sprintf("%d:%d", m.Major, m.Minor)
-		}
+	if m := hostpath.MountAt(mounts, resolved); m != nil {
+		d.Mountpoint, d.Device = m.Mountpoint, fmt.Sprintf("%d:%d", m.Major, m.Minor)
 	}
 	return d, err
 }

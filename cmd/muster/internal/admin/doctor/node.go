@@ -13,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
@@ -123,7 +124,7 @@ func (d *doctor) cache() {
 		d.add(fail, "store", moreSpace, "%s: the disk is full (%s and %d files left): no new image can be mounted", dir, render.Bytes(free), st.Ffree)
 		return
 	}
-	inMemory := st.Type == unix.TMPFS_MAGIC
+	found, _ := hostpath.FileSystemOf(config.NearestExisting(dir)) // opening the store reports a failure
 	if _, err := os.Stat(dir); err == nil {
 		s, err := d.Config.OpenStore()
 		if errors.Is(err, fs.ErrPermission) {
@@ -134,11 +135,10 @@ func (d *doctor) cache() {
 			d.add(fail, "store", localDisk, "%v", err)
 			return
 		}
-		inMemory = s.FS().Memory // also below an overlay
 		_ = s.Close()
 	}
 	switch {
-	case inMemory:
+	case found.Kind == hostpath.Memory:
 		d.add(warn, "store", localDisk+", or limit store.quota", "%s is on tmpfs: the cache takes memory from jobs", dir)
 	case free < lowSpace:
 		d.add(warn, "store", moreSpace, "%s: only %s free: images will be evicted often", dir, render.Bytes(free))

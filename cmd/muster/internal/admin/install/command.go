@@ -10,7 +10,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // commandTimeout bounds a compiler, a scheduler's client or systemctl.
@@ -51,7 +51,7 @@ func findPrefix(program string, prefixes ...string) string {
 func absolute(paths ...*string) (err error) {
 	for _, p := range paths {
 		if *p != "" && err == nil {
-			*p, err = input.Abs(*p)
+			*p, err = hostpath.Abs(*p)
 		}
 	}
 	return err

@@ -124,11 +124,12 @@ func (s Step) container(image origin.Config, preferJobHome bool) runtime.Spec {
 // usedPaths returns the paths that the user's mounts and shared directories make differ between the host and the container.
 func (s Step) usedPaths(shared []runtime.Bind) (paths []string) {
 	for _, b := range slices.Concat(shared, s.Options.Binds) {
-		if b.Source != b.Target || b.ReadOnly {
+		source := path.Clean(b.Source)
+		if source != b.Target || b.ReadOnly {
 			paths = append(paths, b.Target)
 		}
-		if b.Source != b.Target && !b.Tmpfs {
-			paths = append(paths, b.Source)
+		if source != b.Target && !b.Tmpfs {
+			paths = append(paths, source)
 		}
 	}
 	for _, b := range s.Images {

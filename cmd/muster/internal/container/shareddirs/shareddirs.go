@@ -18,6 +18,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
@@ -48,12 +49,9 @@ var systemDirs = []string{"/dev", "/etc", "/proc", "/run", "/sys", "/tmp", "/usr
 func Parse(values []string, cwd, home string) (l List) {
 	absolute := func(name string) string {
 		if rest, ok := strings.CutPrefix(name, "~/"); ok && home != "" {
-			return home + "/" + rest
+			return hostpath.Join(home, "./"+rest)
 		}
-		if filepath.IsAbs(name) || cwd == "" {
-			return name
-		}
-		return cwd + "/" + name // filepath.Join would resolve ".." without regard to links
+		return hostpath.Join(cwd, name)
 	}
 	exists := func(name string) bool {
 		_, err := os.Lstat(absolute(name))
@@ -127,7 +125,7 @@ func resolve(name string) (d Dir, err error) {
 	if slices.Contains(strings.Split(name, "/"), "..") {
 		d.Path = d.Real
 	}
-	if i := slices.IndexFunc(systemDirs, func(system string) bool { return Contains(d.Real, system) }); i >= 0 {
+	if i := slices.IndexFunc(systemDirs, func(system string) bool { return hostpath.Contains(d.Real, system) }); i >= 0 {
 		return d, fmt.Errorf("programs need the node's own %s", systemDirs[i])
 	}
 	return d, nil
@@ -140,7 +138,7 @@ func (l List) String() string { return strings.Join(l.names, ":") }
 // serves to this process, as in a nested command.
 func (l List) Unserved() (dirs []string) {
 	for _, d := range l.Dirs {
-		isParent := func(other Dir) bool { return other.Real != d.Real && Contains(other.Real, d.Real) }
+		isParent := func(other Dir) bool { return other.Real != d.Real && hostpath.Contains(other.Real, d.Real) }
 		if !slices.ContainsFunc(l.Dirs, isParent) && !isServed(d.Real) {
 			dirs = append(dirs, d.Real)
 		}
@@ -178,7 +176,7 @@ func (l List) Binds(chosen []runtime.Bind) (binds []runtime.Bind) {
 	}
 	targets := mountedTargets(chosen)
 	for _, b := range runtime.OrderBinds(all) {
-		if !slices.ContainsFunc(targets, func(target string) bool { return Contains(target, b.Target) }) {
+		if !hostpath.AnyContains(targets, b.Target) {
 			binds, targets = append(binds, b), append(targets, b.Target)
 		}
 	}
@@ -194,11 +192,6 @@ func mountedTargets(binds []runtime.Bind) (targets []string) {
 		targets = append(targets, b.Target)
 	}
 	return targets
-}
-
-// Contains reports whether a clean, absolute path is dir or below it.
-func Contains(dir, path string) bool {
-	return strings.HasPrefix(path+"/", strings.TrimSuffix(dir, "/")+"/")
 }
 
 // Fallback is the warning that some directories are not served.

@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/dialect"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/jobopts"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/flux"
 )
@@ -95,7 +96,7 @@ func (r *Hooks) readFluxStep(shell *fluxShell) (s step, settings []jobopts.Setti
 	}
 	settings, err = s.ConfigureFlux(&shell.Spec, inherited)
 	cwd := shell.Spec.Attributes.System.Cwd
-	inBind := func(b runtime.Bind) bool { return strings.HasPrefix(cwd+"/", b.Target+"/") }
+	inBind := func(b runtime.Bind) bool { return hostpath.Contains(b.Target, cwd) }
 	if s.Options.Workdir == "" && slices.ContainsFunc(s.Options.Binds, inBind) {
 		s.Options.Workdir = cwd
 	}

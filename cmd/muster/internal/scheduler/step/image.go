@@ -8,7 +8,6 @@ import (
 	"hash/fnv"
 	"io"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
@@ -44,7 +43,7 @@ func (s *step) revision(image string) string {
 		return revision
 	}
 	// Another build may have the same size and time. Its ctime tells, unless the nodes may have their own copies.
-	if len(s.Hosts) == 1 || onSharedFileSystem(ref.File) {
+	if len(s.Hosts) == 1 || sharedfs.Contains(ref.File) {
 		return fmt.Sprintf("%s-%d", revision, st.Sys().(*syscall.Stat_t).Ctim.Nano())
 	}
 	sum := fnv.New64a()
@@ -81,11 +80,6 @@ func (r *Hooks) isOnAllNodes(ctx context.Context, s *step, ref origin.Reference)
 
 // revisionSample is how many bytes at each end of an image file, where its headers and tables are, identify a local copy.
 const revisionSample = 64 << 10
-
-func onSharedFileSystem(file string) bool {
-	file, _ = filepath.EvalSymlinks(file)
-	return slices.ContainsFunc(sharedfs.Mounted(), func(m sharedfs.Mount) bool { return strings.HasPrefix(file, m.Path+"/") })
-}
 
 func (s *step) listingRevision() string { return "step " + s.Number }
 

@@ -20,9 +20,9 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
-	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/jobhooks"
 )
 
@@ -52,7 +52,7 @@ func startSaver(s *step, from savedImage, containers string) (*saver, error) {
 	if !filepath.IsAbs(path) {
 		path = s.Dir + "/" + path
 	}
-	path, err := input.Abs(path)
+	path, err := hostpath.Abs(path)
 	if err != nil {
 		return nil, err
 	}

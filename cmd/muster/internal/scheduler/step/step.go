@@ -15,10 +15,10 @@ import (
 
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
-	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/queue"
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/jobhooks"
 )
 
@@ -57,7 +57,7 @@ func New(c *hook.Call) *Hooks {
 func (s *step) privateDir(path string) string {
 	for _, dir := range s.PrivateDirs {
 		dir = filepath.Clean(dir)
-		if shareddirs.Contains(dir, filepath.Clean(path)) {
+		if hostpath.Contains(dir, filepath.Clean(path)) {
 			return dir
 		}
 	}

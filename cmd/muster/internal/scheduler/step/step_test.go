@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook/hooktest"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
@@ -127,7 +128,7 @@ func TestRevisionTellsBuildsOfEqualSizeAndTime(t *testing.T) {
 			t.Errorf("%v: a new build has the old revision", hosts)
 		}
 	}
-	if !onSharedFileSystem(dir) && revision("a.sqsh", "new", "n1", "n2") != revision("copy.sqsh", "new", "n1", "n2") {
+	if !sharedfs.Contains(dir) && revision("a.sqsh", "new", "n1", "n2") != revision("copy.sqsh", "new", "n1", "n2") {
 		t.Error("the nodes' own copies have different revisions")
 	}
 }

@@ -1,0 +1,81 @@
+// Package hostpath answers the questions about a path on the node: which absolute path it is, whether it is below a
+// directory, and which kind of file system it is on.
+//
+// After a symbolic link, ".." leads to the parent of the link's target, so filepath.Abs, Clean and Join can turn a user's
+// path into that of another file. Join and Contains access no file, and are for code that may run as another user or on
+// another node. The other functions follow links with the permissions of the calling process.
+package hostpath
+
+import (
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+)
+
+// Join returns path if it is absolute, and otherwise appends it to dir. It removes "." and repeated slashes, but leaves
+// ".." for the kernel to resolve. If dir is empty, a relative path stays relative.
+func Join(dir, path string) string {
+	if dir != "" && !filepath.IsAbs(path) {
+		path = dir + "/" + path
+	}
+	names := slices.DeleteFunc(strings.Split(path, "/"), func(name string) bool { return name == "" || name == "." })
+	if filepath.IsAbs(path) {
+		return "/" + strings.Join(names, "/")
+	}
+	return strings.Join(names, "/")
+}
+
+// Abs returns a clean, absolute path to the file that the kernel would open. It resolves symbolic links, including those
+// in $PWD, only where a later ".." requires that. After a missing directory, ".." removes that directory's name.
+func Abs(path string) (string, error) {
+	if !filepath.IsAbs(path) {
+		dir, err := os.Getwd()
+		if err != nil {
+			return "", err
+		}
+		path = Join(dir, path)
+	}
+	last := strings.LastIndex(path+"/", "/../")
+	if last < 0 {
+		return filepath.Clean(path), nil
+	}
+	dir, rest := path[:last+len("/..")], path[last+len("/.."):]
+	resolved, err := filepath.EvalSymlinks(dir)
+	shortened, _ := filepath.EvalSymlinks(filepath.Clean(dir))
+	if err != nil || resolved == shortened { // keep the path as typed if it names the same directory
+		return filepath.Clean(path), nil
+	}
+	return filepath.Join(resolved, rest), nil
+}
+
+// Real is Abs with all symbolic links resolved, as far as the path exists. It returns a relative path unchanged if the
+// working directory is unknown.
+func Real(path string) string {
+	abs, err := Abs(path)
+	if err != nil {
+		return path
+	}
+	if resolved, err := filepath.EvalSymlinks(abs); err == nil {
+		return resolved
+	}
+	parent := filepath.Dir(abs)
+	if parent == abs {
+		return abs
+	}
+	return filepath.Join(Real(parent), filepath.Base(abs))
+}
+
+// Contains reports whether path is dir or below it, by their text alone. Both must be clean and absolute. An empty dir
+// contains nothing.
+func Contains(dir, path string) bool {
+	return dir != "" && strings.HasPrefix(path+"/", strings.TrimSuffix(dir, "/")+"/")
+}
+
+// AnyContains reports whether Contains is true for one of dirs.
+func AnyContains(dirs []string, path string) bool {
+	return slices.ContainsFunc(dirs, func(dir string) bool { return Contains(dir, path) })
+}
+
+// ContainsReal is Contains for any two paths of the node, after following their symbolic links.
+func ContainsReal(dir, path string) bool { return dir != "" && Contains(Real(dir), Real(path)) }
