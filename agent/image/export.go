@@ -9,25 +9,6 @@ import (
 	"github.com/muster-hpc/muster/lazyfs/squash"
 )
 
-// PrefetchAll starts to fetch all files that are not cached, at low priority, until ctx ends. It does nothing for an image that
-// an agent or a swarm is downloading anyway.
-func (im *Image) PrefetchAll(ctx context.Context) {
-	if im.o.Unclaimed {
-		return
-	}
-	for _, l := range im.indexed.Layers {
-		im.blobs.chain.Prefetch(ctx, l.Blob(), im.donors.missing(l.Index.Ztoc))
-	}
-}
-
-// PrefetchAfterStartup is called when the image is mounted. It calls PrefetchAll once a program has had the time to start, or
-// as soon as one waits for many cache misses.
-func (im *Image) PrefetchAfterStartup(ctx context.Context) {
-	if im.blobs.grace.Wait(ctx) == nil {
-		im.PrefetchAll(ctx)
-	}
-}
-
 // exportWorkers returns GOMAXPROCS, or as many workers as GOMEMLIMIT has room for.
 func exportWorkers() int {
 	const perWorker = 48 << 20 // two compressed batches and a span, and as much garbage

@@ -136,6 +136,8 @@ type Image struct {
 	start    string
 	startKey string
 	reserved *store.Reservation // nil if the image does not fit
+
+	downloads downloads
 }
 
 // Open opens an image; see the package comment. It may pull whole layers, and ends with ctx.
@@ -336,6 +338,7 @@ func (im *Image) Abort() { _ = im.blobs.Close() }
 // Close ends what is still being fetched and releases the mappings. No server may use the image any
 // more.
 func (im *Image) Close() error {
+	im.downloads.close()
 	err := im.blobs.Close()
 	if im.config.Warm != nil {
 		im.config.Warm.Close()

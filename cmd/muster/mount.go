@@ -61,7 +61,8 @@ func (a *app) mountCommand() *cobra.Command {
 	c := &cobra.Command{
 		Use:   "mount IMAGE DIR",
 		Short: "mount an image, an OCI artifact or a directory read-only",
-		Long: `Mounts IMAGE on DIR and returns as soon as its files can be read. Data is fetched on demand.
+		Long: `Mounts IMAGE on DIR and returns as soon as its files can be read. Data is fetched on demand, and the rest
+in the background.
 
 IMAGE is an image or artifact in a registry (ghcr.io/org/model:1, oras://ghcr.io/org/app:1), an OCI layout
 (oci:DIR[:TAG]), an image file (app.sif, app.sqsh, docker-archive:app.tar, oci-archive:app.tar) or a directory (./model).
@@ -325,10 +326,13 @@ func buildMount(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 	if q.Squashfs && exposesDirectory(img.Image) {
 		options.AllowOther = false
 	}
+	if r.State != nil { // a replacement server gets no call of Serving
+		img.Mounted(nil)
+	}
 	return &mountd.Source{
 		Config: img.ServerConfig(image.ServerOptions{Cores: q.Config.Cores}),
 		Mount:  options, Table: img.TableFile(), State: state, Close: img.Close,
-		Serving: func(ctx context.Context, s *lazyfs.Server) { img.Guess(ctx, s) },
+		Serving: func(_ context.Context, s *lazyfs.Server) { img.Mounted(s) },
 	}, nil
 }
 

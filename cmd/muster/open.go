@@ -10,6 +10,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/tree"
@@ -45,7 +46,7 @@ func presentation(copies bool) tree.Presentation {
 }
 
 // openImage opens ref and shows how far it is. What fails names the image.
-func (a *app) openImage(ctx context.Context, l *launch.Launch, ref string, f imageFlags, command []string) (*open.Image, error) {
+func (a *app) openImage(ctx context.Context, l *launch.Launch, ref string, f imageFlags, command []string) (*lifecycle.Image, error) {
 	progress := new(image.Progress)
 	defer render.Opening(a.notes(), ref, progress.Snapshot)()
 	opener := a.opener()

@@ -4,15 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"strings"
 
 	"github.com/spf13/cobra"
 
-	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 )
 
 func (a *app) runCommand() *cobra.Command {
@@ -107,12 +106,8 @@ func (a *app) run(ctx context.Context, r container.Request, f imageFlags) error 
 	r.Runtime, r.WritableSize, r.Entry = a.cfg.Run.Runtime, int64(a.cfg.Run.WritableSize), a.cfg.Entry
 	r.HandOver = a.handOver
 	r.OpenSettings = fmt.Sprint(f, a.cfg.Store.Dir)
-	r.Open = func(ctx context.Context) (*image.Image, io.Closer, error) {
-		img, err := a.openImage(ctx, new(launch.Current()), r.Image, f, r.Args)
-		if err != nil {
-			return nil, nil, err
-		}
-		return img.Image, img, nil
+	r.Open = func(ctx context.Context) (*lifecycle.Image, error) {
+		return a.openImage(ctx, new(launch.Current()), r.Image, f, r.Args)
 	}
 	code, err := container.Run(ctx, r)
 	if err != nil {

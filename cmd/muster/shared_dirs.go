@@ -14,6 +14,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
@@ -52,26 +53,26 @@ func (a *app) serveSharedCommand() *cobra.Command {
 }
 
 // openShared refuses a directory if caching it could make the program fail.
-func (a *app) openShared(ctx context.Context, dir string) (*image.Image, io.Closer, error) {
+func (a *app) openShared(ctx context.Context, dir string) (*lifecycle.Image, error) {
 	st, err := a.cfg.OpenStore()
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	defer st.Close()
 	if hostpath.ContainsReal(dir, st.Dir()) {
-		return nil, nil, fmt.Errorf("it contains the cache %s", st.Dir())
+		return nil, fmt.Errorf("it contains the cache %s", st.Dir())
 	}
 	name, err := origin.ParseReference(dir + "/") // with the slash, no part of the name is taken for a digest
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	img, err := a.opener().Open(ctx, new(launch.Current()), name.String(), image.Options{Presentation: presentation(false)})
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	if st.FS().Memory && !img.Uncached() {
 		_ = img.Close()
-		return nil, nil, fmt.Errorf("the cache %s is in memory, which would count against the job's limit", st.Dir())
+		return nil, fmt.Errorf("the cache %s is in memory, which would count against the job's limit", st.Dir())
 	}
-	return img.Image, img, nil
+	return img, nil
 }

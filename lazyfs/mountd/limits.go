@@ -12,8 +12,8 @@ import (
 // memory, and blocks in the kernel without a timer when it is idle.
 //
 // All its threads have the same CPU priority. A stop-the-world pause waits for every thread to reach a safe point. A
-// thread at idle priority gets 0.3% of a busy CPU, so it would delay all replies by up to a second. Background work,
-// such as fetching the rest of an image, belongs in a process that serves no requests, or in a cgroup, which limits
+// thread at idle priority gets 0.3% of a busy CPU, so it would delay all replies by up to a second. Background work
+// that needs much CPU time belongs in a process that serves no requests, or in a cgroup, which limits
 // whole processes (cgroup.go, configs/systemd). Reads for file copies use idle I/O priority (lazyfs.AtIdle).
 
 // A server uses all cores of a node with up to fewThreads. On larger ones it leaves half to the programs that it serves.

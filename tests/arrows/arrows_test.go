@@ -36,9 +36,10 @@ var allowed = map[string]struct {
 	"agent/mirror":          {[]string{"agent/origin", "ztoc"}, "the mirror speaks the registry's protocol and says what went wrong in origin's words; who has the bytes is the agent's matter"},
 	"agent/control":         {[]string{"agent/internal/panics", "ztoc"}, "who asks the agent, hooks and mounts too, links the questions and the words, nothing else"},
 	"agent/image": {
-		[]string{"internal/multisha", "agent/origin", "agent/store", "agent/fetch", "agent/internal/await", "agent/internal/source/filecache", "agent/internal/interval", "agent/internal/index/layerindex", "agent/internal/mmap", "agent/internal/panics", "agent/internal/index/published", "agent/internal/index/reuse", "agent/internal/startup", "lazyfs", "lazyfs/squash", "lazyfs/tree", "ztoc"},
+		[]string{"agent/origin", "agent/store", "agent/fetch", "agent/internal/await", "agent/internal/source/filecache", "agent/internal/interval", "agent/internal/index/layerindex", "agent/internal/mmap", "agent/internal/panics", "agent/internal/index/published", "agent/internal/index/reuse", "agent/internal/policy", "lazyfs", "lazyfs/squash", "lazyfs/tree", "ztoc"},
 		"image is the one place that puts an image together; mounting it is its caller's business",
 	},
+	"internal/startup":  {nil, "a rule about time knows no image"},
 	"internal/hostpath": {nil, "every package may import it, so it imports none"},
 	"planner":           {[]string{"ztoc"}, "a plan is a pure function of a job spec: it knows digests and ranges, and nothing that two hosts could see differently"},
 	"planner/sim":       {[]string{"planner", "costmodel", "ztoc"}, "simulated clusters run real plans and are held against the formulas; nothing in them moves"},

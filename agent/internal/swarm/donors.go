@@ -12,10 +12,10 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/index/reuse"
-	"github.com/muster-hpc/muster/agent/internal/startup"
 	"github.com/muster-hpc/muster/agent/internal/swarm/indexer"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/startup"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

@@ -13,10 +13,10 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/policy"
-	"github.com/muster-hpc/muster/agent/internal/startup"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/internal/swarm/indexer"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/startup"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
 )

@@ -9,10 +9,10 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/panics"
-	"github.com/muster-hpc/muster/agent/internal/startup"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/internal/swarm/transfer"
+	"github.com/muster-hpc/muster/internal/startup"
 )
 
 // stage is the whole flow on one node.

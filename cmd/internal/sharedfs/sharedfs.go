@@ -65,7 +65,9 @@ func parseFstab(text string) (all []Mount) {
 // withLinks adds the links in root that lead into one of the mounts, such as /scratch to /lustre/scratch. It leaves out
 // system directories and mounts inside others, and sorts by path.
 func withLinks(mounts []Mount, root string) (all []Mount) {
-	isSystem := func(m Mount) bool { return slices.Contains(systemParents, m.Path) || hostpath.AnyContains(systemTrees, m.Path) }
+	isSystem := func(m Mount) bool {
+		return slices.Contains(systemParents, m.Path) || hostpath.AnyContains(systemTrees, m.Path)
+	}
 	mounts = slices.DeleteFunc(mounts, isSystem)
 	if len(mounts) == 0 {
 		return nil

@@ -13,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
@@ -23,12 +24,10 @@ const unmountTimeout = 5 * time.Second
 type mount struct {
 	session *runtime.Session
 	device  *os.File
-	image   *image.Image
-	closer  io.Closer // of image
+	image   *lifecycle.Image
 	server  *lazyfs.Server
 	stop    context.CancelFunc
 	served  chan struct{} // closed when the server has returned serveErr
-	guessed chan struct{}
 
 	serveErr error
 }
@@ -50,7 +49,7 @@ func openMount(ctx context.Context, r Request, start func(context.Context) (*run
 		return r.named(err)
 	})
 	g.Go(func() (err error) {
-		m.image, m.closer, err = r.Open(opening)
+		m.image, err = r.Open(opening)
 		return err
 	})
 	err := g.Wait()
@@ -64,8 +63,8 @@ func openMount(ctx context.Context, r Request, start func(context.Context) (*run
 	if m.session != nil {
 		_ = m.session.Close()
 	}
-	if m.closer != nil {
-		_ = m.closer.Close()
+	if m.image != nil {
+		_ = m.image.Close()
 	}
 	return nil, err
 }
@@ -85,7 +84,7 @@ func (m *mount) configure(fallback io.ReaderAt) (err error) {
 func (m *mount) serve(device *os.File) {
 	m.device = device
 	ctx, stop := context.WithCancel(context.Background())
-	m.stop, m.served, m.guessed = stop, make(chan struct{}), make(chan struct{})
+	m.stop, m.served = stop, make(chan struct{})
 	go func() {
 		defer close(m.served)
 		m.serveErr = m.server.Serve(ctx, m.device)
@@ -94,10 +93,7 @@ func (m *mount) serve(device *os.File) {
 			_ = m.session.Close()
 		}
 	}()
-	go func() {
-		defer close(m.guessed)
-		m.image.Guess(ctx, m.server)
-	}()
+	m.image.Mounted(m.server)
 }
 
 func (m *mount) info() mountInfo {
@@ -106,7 +102,7 @@ func (m *mount) info() mountInfo {
 
 // close ends the session, which removes the mount and thereby stops the server. It returns the final statistics.
 func (m *mount) close() (mountInfo, error) {
-	defer m.closer.Close()
+	defer m.image.Close()
 	err := m.session.Close()
 	select {
 	case <-m.served:
@@ -116,7 +112,6 @@ func (m *mount) close() (mountInfo, error) {
 	case <-time.After(unmountTimeout):
 	}
 	m.stop()
-	<-m.guessed
 	_ = m.device.Close()
 	return m.info(), err
 }

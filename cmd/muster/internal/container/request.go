@@ -14,13 +14,13 @@ import (
 	"golang.org/x/sys/unix"
 	"golang.org/x/term"
 
-	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/dialect"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/entry"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 )
 
 // A Request is the command line and configuration of muster run.
@@ -46,7 +46,7 @@ type Request struct {
 	Shared        Shared
 
 	// Open opens Image. Ranks share a mount only if their OpenSettings are equal.
-	Open         func(context.Context) (*image.Image, io.Closer, error)
+	Open         func(context.Context) (*lifecycle.Image, error)
 	OpenSettings string
 	// Fallback may be the image file itself. It is read if the image's source fails.
 	Fallback io.ReaderAt

@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"os/exec"
 	"os/signal"
@@ -14,10 +13,10 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 )
 
 // ServeSharedCommand is the muster command that leads to ServeShared. Its arguments are the directories.
@@ -32,7 +31,7 @@ type sharedView struct {
 
 // ServeShared is the server of Shared.Enter. It covers each directory that it can open, and returns when no process uses
 // the view any more. It stays outside the view, where it reads the originals.
-func ServeShared(dirs []string, open func(ctx context.Context, dir string) (*image.Image, io.Closer, error)) error {
+func ServeShared(dirs []string, open func(ctx context.Context, dir string) (*lifecycle.Image, error)) error {
 	if os.Getenv(detachedVariable) == "" {
 		return detach()
 	}
@@ -55,7 +54,7 @@ func ServeShared(dirs []string, open func(ctx context.Context, dir string) (*ima
 		opened.Go(func() {
 			m := &mounts[i]
 			m.session = session
-			m.image, m.closer, errs[i] = open(opening, dir)
+			m.image, errs[i] = open(opening, dir)
 			if errs[i] != nil {
 				errs[i] = cmp.Or(context.Cause(opening), errs[i])
 			}
@@ -120,7 +119,7 @@ func (m *mount) cover(ctx context.Context, dir string) error {
 		device, err = m.session.Cover(ctx, dir)
 	}
 	if err != nil {
-		_ = m.closer.Close()
+		_ = m.image.Close()
 		return err
 	}
 	m.serve(device)

@@ -6,18 +6,12 @@ import (
 	"fmt"
 	"os"
 	"os/signal"
-	"sync"
-	"time"
 
 	"golang.org/x/sys/unix"
 
-	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 )
-
-// completionDelay is how long a program has the CPUs to itself before its image is converted.
-const completionDelay = 5 * time.Second
 
 // AttachView returns a view of an image, for another container program. The tasks of one launch on this node share it if
 // their args are equal. The first one starts this program with args, which must lead to ServeView.
@@ -58,9 +52,7 @@ func acceptViewers(admit func(pid int) bool) (*runtime.Ranks, context.Context, e
 
 // ServeView is the image server of AttachView. It mounts the image as a directory called name, and returns when no
 // process uses that any more, which for an instance is long after the command that started it.
-//
-// It calls complete once the program has started up or ended, and waits for it.
-func ServeView(r Request, name string, complete func(*image.Image)) error {
+func ServeView(r Request, name string) error {
 	clients, ctx, err := acceptViewers(func(int) bool { return true })
 	if err != nil {
 		return err
@@ -74,23 +66,10 @@ func ServeView(r Request, name string, complete func(*image.Image)) error {
 		clients.Fail(err)
 		return nil
 	}
-	fetching, stop := context.WithCancel(context.Background())
-	defer stop()
-	// Apptainer would have the whole image, so a long job must not depend on the registry.
-	var prefetch sync.WaitGroup
-	if !m.image.Resolved.Ref.IsLocal() {
-		prefetch.Go(func() { m.image.PrefetchAfterStartup(fetching) })
-	}
-	completeOnce := sync.OnceFunc(func() { complete(m.image) })
-	completion := time.AfterFunc(completionDelay, completeOnce)
 	info, _ := json.Marshal(view) // a string and a number
 	clients.Share(info)
 	_ = m.session.Close()
 	<-m.served
-	completion.Stop()
-	completeOnce()
-	stop()
-	prefetch.Wait()
 	_, err = m.close()
 	return r.named(err)
 }

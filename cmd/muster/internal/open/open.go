@@ -14,10 +14,10 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 )
 
 // An Opener opens images with a user's settings and credentials.
@@ -34,25 +34,9 @@ type Opener struct {
 	Confirmed bool
 }
 
-// An Image is an opened image with its cache and its source. Close closes all of them.
-type Image struct {
-	*image.Image
-	store *store.Store
-	leave func() // ends the staging; nil for an image that was opened directly
-}
-
-// Close implements io.Closer.
-func (i *Image) Close() error {
-	defer i.store.Close()
-	if i.leave != nil {
-		defer i.leave()
-	}
-	return i.Image.Close()
-}
-
 // Open opens an image as people name it. With a launch, it first tries to have it staged; if that fails, or l is nil, this
 // process pulls for itself. Of o, the fields that concern presentation apply. Open also applies the limit on cores.
-func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image.Options) (*Image, error) {
+func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image.Options) (*lifecycle.Image, error) {
 	ref, err := parse(name)
 	if err != nil {
 		return nil, err
@@ -72,32 +56,34 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if err != nil {
 		return nil, err
 	}
-	opened, last := &Image{store: o.Store}, lastUseOf(o.Store, ref, o.Platform)
+	last := lastUseOf(o.Store, ref, o.Platform)
 	o.LastDigest = last.digest()
+	var img *image.Image
 	if share {
-		opened.Image, opened.leave, err = p.staged(ctx, *l, ref, o)
-		if err == nil && opened.Offline { // the swarm's own warning does not reach the user
-			o.Log.Warn("the registry is unavailable; using the image as it was resolved before", "image", ref, "digest", opened.Resolved.Digest)
+		var leave func()
+		img, leave, err = p.staged(ctx, *l, ref, o)
+		if err == nil && img.Offline { // the swarm's own warning does not reach the user
+			o.Log.Warn("the registry is unavailable; using the image as it was resolved before", "image", ref, "digest", img.Resolved.Digest)
 		}
-		if err == nil && !opened.Offline {
-			last.record(opened.Resolved.Digest)
+		if err == nil && !img.Offline {
+			last.record(img.Resolved.Digest)
 		}
 		if err == nil {
-			return opened, nil
+			return &lifecycle.Image{Image: img, Cache: o.Store, Leave: leave}, nil
 		}
 		slog.Debug("not sharing the pull", "image", name, "cause", err)
 	}
 	if !share || !p.StagedOnly && ctx.Err() == nil {
-		opened.Image, err = p.direct(ctx, name, ref, o)
+		img, err = p.direct(ctx, name, ref, o)
 	}
 	if err != nil {
 		_ = o.Store.Close()
 		return nil, err
 	}
-	if l != nil && !opened.Offline {
-		last.record(opened.Resolved.Digest)
+	if l != nil && !img.Offline {
+		last.record(img.Resolved.Digest)
 	}
-	return opened, nil
+	return &lifecycle.Image{Image: img, Cache: o.Store}, nil
 }
 
 func (p Opener) direct(ctx context.Context, name string, ref origin.Reference, o image.Options) (*image.Image, error) {

@@ -13,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/registry"
@@ -107,7 +108,7 @@ func (r tagRegistry) push(content string) {
 }
 
 // open opens the image without a launch, until the test ends. It returns nil after a failure.
-func (r tagRegistry) open(p Opener) *Image {
+func (r tagRegistry) open(p Opener) *lifecycle.Image {
 	img, err := p.Open(r.t.Context(), nil, r.proxy.Addr+"/app", image.Options{})
 	if err != nil {
 		r.t.Error(err)

@@ -9,6 +9,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/registry"
 	"github.com/muster-hpc/muster/ztoc"
@@ -35,7 +36,7 @@ func TestCachedImageDoesNotWaitForPeers(t *testing.T) {
 		must(t, err)
 	}
 	// start says how each node got the image. Only one that has waited in vain is outside the swarm.
-	start := func(l launch.Launch) (*Image, string) {
+	start := func(l launch.Launch) (*lifecycle.Image, string) {
 		cfg := config.Default()
 		cfg.Store.Dir, cfg.Agent.Socket = dir+"/"+l.Self, dir+"/none"
 		img, err := Opener{Config: &cfg}.Open(t.Context(), &l, server.Addr+"/app", image.Options{})
@@ -46,7 +47,7 @@ func TestCachedImageDoesNotWaitForPeers(t *testing.T) {
 		switch err := img.Config().Blobs.ReadAt(t.Context(), layer.Ref(), make([]byte, layer.Size), 0, ztoc.Demand); {
 		case err != nil:
 			return img, err.Error()
-		case img.leave == nil:
+		case img.Leave == nil:
 			return img, "waited"
 		case img.Job() == "":
 			return img, "cached"
@@ -56,7 +57,7 @@ func TestCachedImageDoesNotWaitForPeers(t *testing.T) {
 	step := func(all, active []string, want string) {
 		t.Helper()
 		steps++
-		opened, got := make([]*Image, len(active)), make([]string, len(active))
+		opened, got := make([]*lifecycle.Image, len(active)), make([]string, len(active))
 		var tasks sync.WaitGroup
 		for i, node := range active {
 			tasks.Go(func() {
@@ -90,7 +91,7 @@ func TestOutageStartsTheVersionThatRanLast(t *testing.T) {
 		openers, steps := []Opener{newOpener(t), newOpener(t)}, 0
 		runAll := func(shared bool) []ztoc.Digest {
 			steps++
-			opened, digests := make([]*Image, len(nodes)), make([]ztoc.Digest, len(nodes))
+			opened, digests := make([]*lifecycle.Image, len(nodes)), make([]ztoc.Digest, len(nodes))
 			var tasks sync.WaitGroup
 			for i, node := range nodes {
 				l := &launch.Launch{Job: "job", Step: fmt.Sprint(steps), Nodes: nodes, Self: node}

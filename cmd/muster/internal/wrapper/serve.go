@@ -13,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/lazyfs/tree"
 	"github.com/muster-hpc/muster/ztoc"
@@ -56,16 +57,21 @@ func Serve(ctx context.Context, opener open.Opener, argument string, p tree.Pres
 	s.opener.StagedOnly = s.StagedOnly
 	var storeErr error
 	s.store, storeErr = opener.Config.OpenStore()
-	request := container.Request{Image: s.Source.URI, Open: func(opening context.Context) (*image.Image, io.Closer, error) {
+	request := container.Request{Image: s.Source.URI, Open: func(opening context.Context) (*lifecycle.Image, error) {
 		if storeErr != nil {
-			return nil, nil, storeErr
+			return nil, storeErr
 		}
 		img, err := s.openImage(opening, p, notes)
 		if err != nil {
-			return nil, nil, err
+			return nil, err
 		}
 		s.prepareConversion(ctx, img.Image)
-		return img.Image, img, nil
+		img.Export = func() {
+			if err := s.convert(img.Image); err != nil {
+				slog.Warn("cannot add the image to Apptainer's cache", "image", s.Source.URI, "cause", err)
+			}
+		}
+		return img, nil
 	}}
 	if s.FileVersion != "" {
 		if file, err := apptainer.OpenPlainSIF(s.Source.URI); err == nil { // otherwise opening the image fails too
@@ -73,11 +79,7 @@ func Serve(ctx context.Context, opener open.Opener, argument string, p tree.Pres
 			request.Fallback = file
 		}
 	}
-	err := container.ServeView(request, s.Name, func(img *image.Image) {
-		if err := s.convert(img); err != nil {
-			slog.Warn("cannot add the image to Apptainer's cache", "image", s.Source.URI, "cause", err)
-		}
-	})
+	err := container.ServeView(request, s.Name)
 	if storeErr != nil {
 		return err
 	}
@@ -91,7 +93,7 @@ func Serve(ctx context.Context, opener open.Opener, argument string, p tree.Pres
 	return err
 }
 
-func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Writer) (*open.Image, error) {
+func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Writer) (*lifecycle.Image, error) {
 	uri := s.Source.URI
 	o := image.Options{
 		Apptainer: isDocker(uri), AnyCommand: true, Presentation: p, Progress: new(image.Progress),

@@ -1,4 +1,4 @@
-// Package startup decides when the download of a lazily mounted image begins, for containerd and the Apptainer wrapper.
+// Package startup decides when the download of a lazily mounted image begins, wherever no scheduler has asked for it.
 package startup
 
 import (
@@ -10,6 +10,8 @@ import (
 const (
 	// Period is how long a program counts as starting.
 	Period = 5 * time.Second
+	// maxIdleWait ends WaitIdle for a program that never stops reading.
+	maxIdleWait = 4 * Period
 	// maxMisses is how many cache misses show that no startup profile or guess has foreseen what the program reads.
 	maxMisses = 8
 )
@@ -39,4 +41,21 @@ func (g *Grace) Wait(ctx context.Context) error {
 	case <-ctx.Done():
 	}
 	return context.Cause(ctx)
+}
+
+// WaitIdle returns once a program's count of bytes read has not changed for a Period. It precedes a download that ends
+// with the program, so that a short command fetches only what it reads.
+func WaitIdle(ctx context.Context, bytesRead func() int64) error {
+	began := time.Now()
+	for count, changed := bytesRead(), began; time.Since(changed) < Period && time.Since(began) < maxIdleWait; {
+		select {
+		case <-time.After(time.Second):
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+		if now := bytesRead(); now != count {
+			count, changed = now, time.Now()
+		}
+	}
+	return nil
 }

@@ -22,3 +22,15 @@ func TestGraceEndsWhenTheProgramWaits(t *testing.T) {
 		})
 	}
 }
+
+func TestWaitIdleOutlastsTheStartup(t *testing.T) {
+	for reading, want := range map[time.Duration]time.Duration{0: Period, 2 * Period: 3 * Period, time.Hour: maxIdleWait} {
+		synctest.Test(t, func(t *testing.T) {
+			began := time.Now()
+			err := WaitIdle(t.Context(), func() int64 { return int64(min(time.Since(began), reading)) })
+			if took := time.Since(began); err != nil || took != want {
+				t.Errorf("with reads for %v it lasts %v, want %v: %v", reading, took, want, err)
+			}
+		})
+	}
+}

@@ -1,0 +1,96 @@
+package image
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
+	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/agent/internal/policy"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// PrefetchAll starts to fetch all files that are not cached, at low priority, until ctx ends. It does nothing for an image that
+// an agent or a swarm is downloading anyway.
+func (im *Image) PrefetchAll(ctx context.Context) {
+	if im.o.Unclaimed {
+		return
+	}
+	im.prefetch(ctx, im.indexed.Layers)
+}
+
+func (im *Image) prefetch(ctx context.Context, layers []rootfs.Layer) {
+	for _, l := range layers {
+		im.blobs.chain.Prefetch(ctx, l.Blob(), im.donors.missing(l.Index.Ztoc))
+	}
+}
+
+// PrefetchAfterStartup is called when the image is mounted. Like PrefetchAll, it starts a download and returns, but only
+// once a program has had the time to start, or waits for many cache misses. The download resumes after an outage, until ctx
+// ends or the image is closed. An image that does not fit into the cache is not downloaded.
+func (im *Image) PrefetchAfterStartup(ctx context.Context) {
+	if im.blobs.grace.Wait(ctx) != nil || im.o.Unclaimed || im.reserved == nil {
+		return
+	}
+	im.downloads.start(ctx, im.downloadPatiently)
+}
+
+// downloads are the goroutines that Image.Close has to end before it unmaps the indexes.
+type downloads struct {
+	mu      sync.Mutex
+	closed  bool
+	cancels []context.CancelFunc
+	running sync.WaitGroup
+}
+
+func (d *downloads) start(ctx context.Context, download func(context.Context)) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.closed {
+		return
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	d.cancels = append(d.cancels, cancel)
+	d.running.Go(func() { download(ctx) })
+}
+
+func (d *downloads) close() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.closed = true
+	for _, cancel := range d.cancels {
+		cancel()
+	}
+	d.running.Wait()
+}
+
+// downloadPatiently repeats a download for as long as the registry is unavailable. Repeating refused credentials could
+// lock the account.
+func (im *Image) downloadPatiently(ctx context.Context) {
+	err := im.download(ctx)
+	for origin.Unavailable(err) && await.Sleep(ctx, policy.MaxRetryPause) == nil {
+		err = im.download(ctx)
+	}
+	if err != nil && ctx.Err() == nil { // a read that needs the data reports the error itself
+		im.o.Log.Debug("the background download has failed", "image", im.Resolved.Ref, "cause", err)
+	}
+}
+
+// download fetches all files that are not cached. The first error abandons the other requests.
+func (im *Image) download(ctx context.Context) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	isCached := func(l rootfs.Layer) bool { return im.o.Store.Present(l.Blob()) >= l.Blob().Size }
+	layers := slices.DeleteFunc(slices.Clone(im.indexed.Layers), isCached) // a prefetch would read these into the page cache
+	im.prefetch(ctx, layers)
+	for _, l := range layers {
+		for _, r := range im.donors.missing(l.Index.Ztoc) {
+			if err := im.blobs.chain.Ensure(ctx, l.Blob(), r, ztoc.Prefetch); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
