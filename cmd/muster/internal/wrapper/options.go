@@ -31,6 +31,7 @@ func (o options) keys(flag string) []string {
 		"no-home": "NO_HOME", "no-https": "NOHTTPS NO_HTTPS", "passphrase": "ENCRYPTION_PASSPHRASE", "pem-path": "ENCRYPTION_PEM_PATH",
 		"sandbox": "SANDBOX", "section": "SECTION", "tmpdir": "TMPDIR", "update": "UPDATE",
 		"compat": "COMPAT", "contain": "CONTAIN", "containall": "CONTAINALL",
+		"bind": "BIND BINDPATH", "mount": "MOUNT", "no-mount": "NO_MOUNT", "scratch": "SCRATCH SCRATCHDIR",
 		"userns": "USERNS UNSHARE_USERNS", "writable": "WRITABLE",
 	}
 	own := map[string]string{
@@ -52,6 +53,21 @@ func (o options) value(flag string) string {
 	if value, given := o.Value(flag); given {
 		return value
 	}
+	return cmp.Or(o.variables(flag)...)
+}
+
+// list returns all values of a repeatable flag and of its variables, which add to it.
+func (o options) list(flag string) (values []string) {
+	for _, f := range o.Flags {
+		if f.Name == flag {
+			values = append(values, f.Value)
+		}
+	}
+	return append(values, o.variables(flag)...)
+}
+
+// variables returns the values of a flag's variables that are not empty, in order of precedence.
+func (o options) variables(flag string) (values []string) {
 	keys := o.keys(flag)
 	for _, prefix := range o.site.Variables("") {
 		var unset []string // even an empty variable hides the one with the next prefix
@@ -62,12 +78,12 @@ func (o options) value(flag string) string {
 				value = o.unprefixed(key)
 			}
 			if value = strings.TrimSpace(value); value != "" {
-				return value
+				values = append(values, value)
 			}
 		}
 		keys = unset
 	}
-	return ""
+	return values
 }
 
 // unprefixed returns one of the variables that later releases also read under Docker's name.

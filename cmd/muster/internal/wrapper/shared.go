@@ -13,7 +13,6 @@ import (
 
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
-	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer/cmdline"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 	"github.com/muster-hpc/muster/internal/hostpath"
@@ -71,12 +70,10 @@ func bindFlag(b runtime.Bind) string {
 
 // sharedBinds returns the bind mounts of shared directories that the site allows, and that would hide no other mount.
 func (o options) sharedBinds(shared shareddirs.List) []runtime.Bind {
-	conf, _ := os.ReadFile(cmp.Or(o.value("config"), o.site.ConfigFile)) // the real program reports a failure
-	rules := apptainer.ParseBindRules(string(conf))
-	if rules.Restricted {
+	if o.site.Binds.Restricted {
 		return nil
 	}
-	early := o.earlyMounts(rules.Paths)
+	early := o.earlyMounts(o.site.Binds.Paths)
 	shared.Dirs = slices.DeleteFunc(slices.Clone(shared.Dirs), func(d shareddirs.Dir) bool {
 		return slices.ContainsFunc(early, func(b runtime.Bind) bool {
 			return hostpath.Contains(d.Path, b.Target) || hostpath.Contains(d.Real, b.Target)
@@ -92,20 +89,20 @@ func (o options) earlyMounts(ofSite []string) []runtime.Bind {
 		binds = append(binds, parseBinds([]string{o.value("home")})...)
 	}
 	binds = slices.DeleteFunc(binds, func(b runtime.Bind) bool { return b.Source == b.Target })
-	return append(binds, parseBinds(o.list("scratch", "SCRATCH", "SCRATCHDIR"))...)
+	return append(binds, parseBinds(o.list("scratch"))...)
 }
 
 // skipsSiteBind reports whether the options disable a "bind path".
 func (o options) skipsSiteBind(b runtime.Bind) bool {
-	disabled := strings.Split(strings.Join(o.list("no-mount", "NO_MOUNT"), ","), ",")
+	disabled := strings.Split(strings.Join(o.list("no-mount"), ","), ",")
 	return slices.ContainsFunc([]string{"contain", "containall", "compat"}, o.isSet) ||
 		slices.Contains(disabled, "bind-paths") || slices.Contains(disabled, b.Target)
 }
 
 // userMounts returns those of --bind and --mount. The real program reports invalid ones.
 func (o options) userMounts() []runtime.Bind {
-	binds := parseBinds(o.list("bind", "BIND", "BINDPATH"))
-	lines := csv.NewReader(strings.NewReader(strings.Join(o.list("mount", "MOUNT"), "\n")))
+	binds := parseBinds(o.list("bind"))
+	lines := csv.NewReader(strings.NewReader(strings.Join(o.list("mount"), "\n")))
 	lines.FieldsPerRecord = -1
 	records, _ := lines.ReadAll()
 	for _, field := range slices.Concat(records...) {
@@ -115,19 +112,6 @@ func (o options) userMounts() []runtime.Bind {
 		}
 	}
 	return binds
-}
-
-// list returns all values of a repeatable flag and of its environment variables, which add to it.
-func (o options) list(flag string, keys ...string) (values []string) {
-	for _, f := range o.Flags {
-		if f.Name == flag {
-			values = append(values, f.Value)
-		}
-	}
-	for _, key := range keys {
-		values = append(values, o.site.Getenv(key))
-	}
-	return values
 }
 
 // parseBinds reads the sources and targets in lists of SOURCE[:TARGET[:OPTIONS]].

@@ -169,7 +169,7 @@ func (c *call) readSite(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	c.site, err = apptainer.ReadSite(buildcfg)
+	c.site, err = apptainer.ReadSite(buildcfg, func(s apptainer.Site) string { return options{c.Command, s}.value("config") })
 	return err
 }
 

@@ -24,7 +24,7 @@ type Site struct {
 	OCIMode     bool   // its images have another format
 	Restricted  string // the setting that limits which images may run, if any
 	Limits      Limits
-	ConfigFile  string
+	Binds       BindRules
 }
 
 // Limits are what a site allows for converting an image. Zero is no limit.
@@ -33,20 +33,19 @@ type Limits struct {
 	Memory int64 // bytes
 }
 
-// ReadSite reads the configuration files that the output of "buildcfg" names.
-func ReadSite(buildcfg string) (Site, error) {
+// ReadSite reads the configuration files that the output of "buildcfg" names. configFile returns the file that the user
+// has chosen in place of the main one, or "". The Site that it gets only knows the program and its release.
+func ReadSite(buildcfg string, configFile func(Site) string) (Site, error) {
 	build := settings(buildcfg)
 	either := func(name string) string { return cmp.Or(build["apptainer_"+name], build["singularity_"+name]) }
-	text, err := os.ReadFile(either("conf_file"))
+	s := Site{Singularity: build["apptainer_conf_file"] == "", Release: parseRelease(build["package_version"])}
+	text, err := os.ReadFile(cmp.Or(configFile(s), either("conf_file")))
 	if err != nil {
 		return Site{}, err
 	}
 	conf := settings(string(text))
-	s := Site{
-		Singularity: build["apptainer_conf_file"] == "", Release: parseRelease(build["package_version"]),
-		Setuid: either("suid_install") != "0" && !isOff(conf["allow setuid"]), OCIMode: conf["oci mode"] == "yes",
-		ConfigFile: either("conf_file"),
-	}
+	s.Setuid = either("suid_install") != "0" && !isOff(conf["allow setuid"])
+	s.OCIMode, s.Binds = conf["oci mode"] == "yes", parseBindRules(string(text))
 	if s.Limits, err = parseLimits(conf["mksquashfs procs"], conf["mksquashfs mem"]); err != nil {
 		return s, err
 	}
@@ -118,8 +117,8 @@ type BindRules struct {
 	Restricted bool     // users get no bind mounts, or none on a path that the image lacks
 }
 
-// ParseBindRules reads the text of a configuration file.
-func ParseBindRules(text string) BindRules {
+// parseBindRules reads the text of a configuration file.
+func parseBindRules(text string) BindRules {
 	conf := settings(text)
 	r := BindRules{Restricted: isOff(conf["user bind control"]) || conf["enable overlay"] == "no" && conf["enable underlay"] == "no"}
 	for key, value := range directives(text) {

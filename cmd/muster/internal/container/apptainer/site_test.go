@@ -2,6 +2,7 @@ package apptainer
 
 import (
 	"os"
+	"reflect"
 	"strings"
 	"testing"
 )
@@ -10,6 +11,18 @@ func write(t *testing.T, file, text string) {
 	t.Helper()
 	if err := os.WriteFile(file, []byte(text), 0o755); err != nil {
 		t.Fatal(err)
+	}
+}
+
+func defaultConfig(Site) string { return "" }
+
+func TestChosenConfigReplacesTheSites(t *testing.T) {
+	dir := t.TempDir()
+	write(t, dir+"/site.conf", "bind path = /site\nuser bind control = no")
+	write(t, dir+"/own.conf", "bind path = /a\nbind path = /b:/c\nallow setuid = no")
+	got, err := ReadSite("APPTAINER_CONF_FILE="+dir+"/site.conf", func(Site) string { return dir + "/own.conf" })
+	if want := (Site{Binds: BindRules{Paths: []string{"/a", "/b:/c"}}}); !reflect.DeepEqual(got, want) || err != nil {
+		t.Errorf("%+v, %v", got, err)
 	}
 }
 
@@ -28,16 +41,16 @@ func TestReadsSiteRestrictions(t *testing.T) {
 	} {
 		for _, prefix := range []string{"APPTAINER", "SINGULARITY"} {
 			dir := t.TempDir()
-			tt.want.Singularity, tt.want.ConfigFile = prefix == "SINGULARITY", dir+"/a.conf"
+			tt.want.Singularity = prefix == "SINGULARITY"
 			write(t, dir+"/a.conf", tt.conf)
 			write(t, dir+"/ecl.toml", tt.ecl)
 			buildcfg := strings.ReplaceAll("@_CONFDIR="+dir+"\n@_CONF_FILE="+dir+"/a.conf\n@_SUID_INSTALL="+tt.setuid+"\n", "@", prefix)
-			if got, err := ReadSite(buildcfg); got != tt.want || err != nil {
+			if got, err := ReadSite(buildcfg, defaultConfig); !reflect.DeepEqual(got, tt.want) || err != nil {
 				t.Errorf("%+v: %+v, %v", tt, got, err)
 			}
 		}
 	}
-	if _, err := ReadSite("unknown command"); err == nil {
+	if _, err := ReadSite("unknown command", defaultConfig); err == nil {
 		t.Error("a site without a configuration file is taken as unrestricted")
 	}
 }

@@ -18,8 +18,9 @@ import (
 type Stager struct {
 	Client   *control.Client
 	ExitCode func(error) int
-	OwnFiles bool // as in control.StageRequest
-	Optional bool // the job can do without the mount, so it does not wait for an agent to restart
+	// SharedDir says that the image is a shared directory. Each node must get its own files at that path, and the job can
+	// read the original instead of waiting for an agent to restart.
+	SharedDir bool
 }
 
 // StagerOf returns the Stager of a hook.
@@ -67,7 +68,7 @@ func (a Stager) Stage(ctx context.Context, j jobhooks.Job, secret map[string]str
 			o = now
 		}
 		o.Took = time.Since(began)
-		if o.Code != jobhooks.CodeNoAgent || a.Optional || ctx.Err() != nil || time.Since(heard) > min(AgentRestartTimeout, deadline/2) {
+		if o.Code != jobhooks.CodeNoAgent || a.SharedDir || ctx.Err() != nil || time.Since(heard) > min(AgentRestartTimeout, deadline/2) {
 			return o
 		}
 		time.Sleep(AgentRestartTimeout / 20)
@@ -79,7 +80,7 @@ func (a Stager) request(ctx context.Context, j jobhooks.Job, secret map[string]s
 	var o jobhooks.Outcome
 	q := control.StageRequest{
 		Job: j.Stage(), Image: j.Image, Hosts: j.Hosts, Ready: j.Ready, UID: int64(j.UID), GID: int64(j.GID),
-		Here: true, Secret: secret, Revision: j.Revision, OwnFiles: a.OwnFiles,
+		Here: true, Secret: secret, Revision: j.Revision, OwnFiles: a.SharedDir,
 	}
 	report, err := a.Client.Stage(ctx, q, func(e control.StageEvent) {
 		for _, h := range e.Hosts {

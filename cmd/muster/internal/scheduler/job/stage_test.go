@@ -16,7 +16,7 @@ func TestOptionalMountDoesNotWaitForAnAgent(t *testing.T) {
 	defer client.Close()
 	attempts := 0
 	a := Stager{
-		Client: client, Optional: true,
+		Client: client, SharedDir: true,
 		ExitCode: func(error) int { attempts++; return jobhooks.CodeNoAgent },
 	}
 	o := a.Stage(t.Context(), jobhooks.Job{Scheduler: "slurm", ID: "1", Image: "/model"}, nil, time.Minute, nil)

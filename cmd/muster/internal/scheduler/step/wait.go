@@ -91,7 +91,7 @@ func (r *Hooks) stageAsUser(ctx context.Context, s *step, j jobhooks.Job) (strin
 		}
 	}}
 	stager := r.stager
-	stager.OwnFiles, stager.Optional = s.forShared, s.forShared
+	stager.SharedDir = s.forShared
 	var o jobhooks.Outcome
 	job.RetryOutage(ctx, func() bool {
 		var secret map[string]string
