@@ -10,6 +10,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -64,7 +65,7 @@ func (o Options) resolve(ctx context.Context) (resolution, error) {
 	if cacheErr != nil || !origin.Unavailable(err) {
 		return resolution{}, err
 	}
-	o.Log.Warn("the registry is unavailable; using the image as it was resolved before", "image", ref, "digest", cached.Digest, "cause", err)
+	o.Log.Warn(outage.Warning, "image", ref, "digest", cached.Digest, "cause", err)
 	return resolution{Image: cached, offline: true}, nil
 }
 
@@ -155,5 +156,5 @@ func DecodeImage(b []byte, ref origin.Reference, platform string) (img origin.Im
 // LastUseKey names the store's record, of kind store.KindRef, of the manifest digest that a user last got for a reference
 // on this node. It is the source of Options.LastDigest.
 func LastUseKey(uid uint32, ref origin.Reference, platform string) string {
-	return store.Key(fmt.Sprintf("last used by uid %d: %s %s", uid, ref, platform))
+	return outage.LastUseOf(nil, uid, ref, platform).Key
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/jobspec"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
+	"github.com/muster-hpc/muster/internal/outage"
 )
 
 // agentClient is a client of this host's agent.
@@ -90,7 +91,7 @@ func (a *app) stage(ctx context.Context, q control.StageRequest) error {
 		return err
 	}
 	if slices.ContainsFunc(report.Hosts, func(h control.HostState) bool { return h.Offline }) {
-		slog.Warn("the registry is unavailable; using the image as it was resolved before", "image", q.Image)
+		slog.Warn(outage.Warning, "image", q.Image)
 	}
 	for _, h := range report.Hosts {
 		if h.Phase == control.PhaseFailed {

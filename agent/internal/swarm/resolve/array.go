@@ -34,7 +34,7 @@ func (r *Resolver) arrayImage(ctx context.Context, q Request) (ref string) {
 	if q.Array == "" || !q.Anonymous() {
 		return q.Image
 	}
-	if r.lastUsed(q) != "" { // the owner may have no cached copy, and wait for a registry that is down
+	if r.lastUse(q).Digest() != "" { // the owner may have no cached copy, and wait for a registry that is down
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, cachedArrayTimeout)
 		defer cancel()

@@ -3,7 +3,6 @@ package resolve
 import (
 	"context"
 	"fmt"
-	"io"
 	"slices"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -11,9 +10,8 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/planner"
-	"github.com/muster-hpc/muster/ztoc"
 )
 
 // Each job has its own resolver, so the node that last heard from the registry is seldom the one that resolves during
@@ -21,9 +19,9 @@ import (
 // indexes. That record rests on another node's assertion: it only lets the same user run the same image again, and never
 // yields a signed token.
 
-func lastUseKey(q Request) string {
+func (r *Resolver) lastUse(q Request) outage.LastUse {
 	ref, _ := origin.ParseReference(q.Image) // validated with the request
-	return image.LastUseKey(q.UID, ref, q.Platform)
+	return outage.LastUseOf(r.Image.Store, q.UID, ref, q.Platform)
 }
 
 // RecordUse notes the image of a job that has started, if its resolver has signed that the registry accepted the user.
@@ -33,42 +31,25 @@ func (r *Resolver) RecordUse(q Request, p *Plan, img origin.Image) {
 	if signer, _ := r.Authz.SignerOf(p.Spec); signer == "" || img.Ref.IsLocal() {
 		return
 	}
-	indexes, scope := layerindex.In(r.Image.Store), layerindex.Job(lastUseKey(q))
+	indexes, scope := layerindex.In(r.Image.Store), layerindex.Job(r.lastUse(q).Key)
 	for _, n := range p.Layers {
 		if b := p.Spec.Blobs[n]; b.Ztoc != "" && !indexes.Has(b.Digest, layerindex.Trusted) {
 			_ = indexes.Delete(b.Digest, scope) // the attached index may have been corrected
 			indexes.Promote(b.Digest, layerindex.Content(b.Ztoc), scope)
 		}
 	}
-	if r.lastUsed(q) == img.Digest {
-		return
-	}
-	if err := r.Image.Store.PutBytes(store.KindRef, lastUseKey(q), []byte(img.Digest)); err != nil {
-		r.Node.Log.Debug("cannot record the job's image", "job", q.Job, "cause", err)
-	}
-}
-
-// lastUsed returns the manifest digest that RecordUse noted, or "".
-func (r *Resolver) lastUsed(q Request) ztoc.Digest {
-	f, err := r.Image.Store.Get(store.KindRef, lastUseKey(q))
-	if err != nil {
-		return ""
-	}
-	defer f.Close()
-	b, _ := io.ReadAll(io.LimitReader(f, 128))
-	d, _ := ztoc.ParseDigest(string(b))
-	return d
+	r.lastUse(q).Record(img.Digest)
 }
 
 // usableOffline reports whether the user may have a cached image without the registry's confirmation.
 func (r *Resolver) usableOffline(q Request, img origin.Image) bool {
-	return q.UID == 0 || r.Authz.ImageAllowed(pinned(img), q.UID) || r.lastUsed(q) == img.Digest
+	return q.UID == 0 || r.Authz.ImageAllowed(pinned(img), q.UID) || r.lastUse(q).Digest() == img.Digest
 }
 
 // imageOptions are the node's options with what lets q fall back on the cache.
 func (r *Resolver) imageOptions(q Request) image.Options {
 	o := r.Image
-	o.LastDigest, o.Job = r.lastUsed(q), lastUseKey(q)
+	o.LastDigest, o.Job = r.lastUse(q).Digest(), r.lastUse(q).Key
 	o.UsableOffline = func(img origin.Image) bool { return r.usableOffline(q, img) }
 	return o
 }

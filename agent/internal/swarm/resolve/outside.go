@@ -158,7 +158,7 @@ func (x *Resolution) resolveOrDelegate(ctx context.Context, q Request) (result, 
 	if q.Pulled || !isRemote(q.Image) || !r.lacksSeed(q) {
 		return r.resolve(ctx, q)
 	}
-	cached, patience := r.lastUsed(q) != "", r.Node.Timeouts().Seeds()
+	cached, patience := r.lastUse(q).Digest() != "", r.Node.Timeouts().Seeds()
 	if cached || r.Node.Gossip() == nil {
 		patience = 0
 	}

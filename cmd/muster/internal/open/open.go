@@ -18,6 +18,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
+	"github.com/muster-hpc/muster/internal/outage"
 )
 
 // An Opener opens images with a user's settings and credentials.
@@ -56,17 +57,17 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if err != nil {
 		return nil, err
 	}
-	last := lastUseOf(o.Store, ref, o.Platform)
-	o.LastDigest = last.digest()
+	last := outage.LastUseOf(o.Store, uint32(os.Geteuid()), ref, o.Platform)
+	o.LastDigest = last.Digest()
 	var img *image.Image
 	if share {
 		var leave func()
 		img, leave, err = p.staged(ctx, *l, ref, o)
 		if err == nil && img.Offline { // the swarm's own warning does not reach the user
-			o.Log.Warn("the registry is unavailable; using the image as it was resolved before", "image", ref, "digest", img.Resolved.Digest)
+			o.Log.Warn(outage.Warning, "image", ref, "digest", img.Resolved.Digest)
 		}
 		if err == nil && !img.Offline {
-			last.record(img.Resolved.Digest)
+			last.Record(img.Resolved.Digest)
 		}
 		if err == nil {
 			return &lifecycle.Image{Image: img, Cache: o.Store, Leave: leave}, nil
@@ -81,7 +82,7 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 		return nil, err
 	}
 	if l != nil && !img.Offline {
-		last.record(img.Resolved.Digest)
+		last.Record(img.Resolved.Digest)
 	}
 	return &lifecycle.Image{Image: img, Cache: o.Store}, nil
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
+	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
@@ -165,7 +166,7 @@ func (r *Hooks) mountedImage(ctx context.Context, s *step, image string) (string
 }
 
 func (r *Hooks) warnOffline(image string) {
-	r.plugin.say("image %s: the registry is unavailable; using the image as it was resolved before", image)
+	r.plugin.say("image %s: %s", image, outage.Warning)
 }
 
 // checkMounted keeps a step from entering the empty directory under a mount that it cannot see.

@@ -1,0 +1,54 @@
+// Package outage holds what commands and agents share for running an image while its registry is unavailable: the record of
+// the version to fall back on, and the warning.
+package outage
+
+import (
+	"fmt"
+	"io"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// Warning tells a user that the registry has not confirmed the image.
+const Warning = "the registry is unavailable; using the image as it was resolved before"
+
+// A LastUse is the cache's record of the version of a tag that a user last ran on this node. The cache's own record of the
+// tag may be older than that, or of a version that was only resolved or converted. For a local image it stays empty.
+type LastUse struct {
+	// Key names the record, and the scope of the layer indexes that an agent keeps with it.
+	Key string
+
+	cache *store.Store // nil for a local image
+}
+
+// LastUseOf returns a user's record for a reference.
+func LastUseOf(cache *store.Store, uid uint32, ref origin.Reference, platform string) LastUse {
+	if ref.IsLocal() {
+		cache = nil
+	}
+	return LastUse{store.Key(fmt.Sprintf("last used by uid %d: %s %s", uid, ref, platform)), cache}
+}
+
+// Digest returns the digest of the recorded manifest, or "".
+func (l LastUse) Digest() ztoc.Digest {
+	if l.cache == nil {
+		return ""
+	}
+	f, err := l.cache.Get(store.KindRef, l.Key)
+	if err != nil {
+		return ""
+	}
+	defer f.Close()
+	b, _ := io.ReadAll(io.LimitReader(f, 128))
+	d, _ := ztoc.ParseDigest(string(b))
+	return d
+}
+
+// Record notes a manifest that the registry has confirmed. A failure is ignored, because it matters only in an outage.
+func (l LastUse) Record(manifest ztoc.Digest) {
+	if l.cache != nil && l.Digest() != manifest {
+		_ = l.cache.PutBytes(store.KindRef, l.Key, []byte(manifest))
+	}
+}
