@@ -1,5 +1,5 @@
 // Package hostpath answers the questions about a path on the node: which absolute path it is, whether it is below a
-// directory, and which kind of file system it is on.
+// directory, which kind of file system it is on, and which version of a file it names.
 //
 // After a symbolic link, ".." leads to the parent of the link's target, so filepath.Abs, Clean and Join can turn a user's
 // path into that of another file. Join and Contains access no file, and are for code that may run as another user or on

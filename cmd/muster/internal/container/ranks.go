@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 func (p *plan) createRank(ctx context.Context) (container, error) {
@@ -49,20 +50,17 @@ func (p *plan) attachCurrent(ctx context.Context, ref origin.Reference) (*runtim
 	if ref.Layout != "" {
 		path = ref.Layout + "/index.json"
 	}
-	var st unix.Stat_t
-	if path == "" || unix.Stat(path, &st) != nil { // the server reports the error
-		return p.attach(ctx, ref, "")
-	}
-	if st.Mode&unix.S_IFMT != unix.S_IFDIR {
-		return p.attach(ctx, ref, fmt.Sprint(st.Ino, st.Size, st.Mtim, st.Ctim))
+	version, err := hostpath.VersionOf(path)
+	if err != nil || !version.IsDir() { // an image in a registry has no path, and the server reports other errors
+		return p.attach(ctx, ref, version.OnThisNode())
 	}
 	began := time.Now()
-	lease, info, err := p.attach(ctx, ref, fmt.Sprint(st.Ino))
+	lease, info, err := p.attach(ctx, ref, version.OnThisNode())
 	if err != nil || began.Sub(info.Opened) <= listingTTL {
 		return lease, info, err
 	}
 	_, _ = lease.Release() // its errors are those of other tasks
-	return p.attach(ctx, ref, fmt.Sprint(st.Ino, began.Truncate(listingTTL).Unix()))
+	return p.attach(ctx, ref, fmt.Sprintln(version.OnThisNode(), began.Truncate(listingTTL).Unix()))
 }
 
 // attach joins or starts the launch's server of one version of an image.

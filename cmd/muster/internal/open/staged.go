@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
-	"syscall"
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
@@ -18,6 +17,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 var (
@@ -29,17 +29,21 @@ var (
 //
 // Only a launch's first call for an image involves its other nodes. Tasks that start containers in a loop do so at
 // different times, and must not wait for each other every time.
-func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Reference, o image.Options) (_ *image.Image, leave func(), _ error) {
-	group, err := groupOf(l, ref, o.Platform)
-	if err != nil {
-		return nil, nil, err
+func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Reference, o image.Options) (_ *image.Image, leave func(), err error) {
+	var version hostpath.Version
+	if ref.File != "" {
+		version, err = hostpath.VersionOf(ref.File)
+		if err != nil {
+			return nil, nil, err
+		}
 	}
+	group := groupOf(l, ref, o.Platform, version)
 	if len(l.Nodes) > 0 && !firstUse(o.Store, group+" "+l.Instance) {
 		l.Nodes = nil
 	}
 	useAgent := p.hasAgent() && p.Config.Index.Use // the agent would use attached indexes
 	// An agent gains a single node nothing on an image file, but it may have a directory, and keeps one copy for all users.
-	if len(l.Nodes) == 0 && (!useAgent || ref.IsLocal() && !isDirectory(ref)) {
+	if len(l.Nodes) == 0 && (!useAgent || ref.IsLocal() && !version.IsDir()) {
 		return nil, nil, errAlone
 	}
 	q := control.StageRequest{Job: l.Job, Image: ref.String(), Platform: o.Platform}
@@ -48,7 +52,7 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 		return nil, nil, err
 	}
 	if useAgent {
-		img, leave, err := p.lease(ctx, l, revisionOf(group, ref), q, o)
+		img, leave, err := p.lease(ctx, l, revisionOf(group, version), q, o)
 		if err == nil || len(l.Nodes) == 0 || ref.IsLocal() && p.isOtherFile(err) {
 			return img, leave, err
 		}
@@ -58,12 +62,8 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 	if err != nil {
 		return nil, nil, err
 	}
-	return p.withTasks(ctx, jobswarm.Options{Launch: l, Group: group, Networks: p.Config.Network.Data, Member: member}, ref, q, o)
-}
-
-func isDirectory(ref origin.Reference) bool {
-	info, err := os.Stat(ref.File)
-	return err == nil && info.IsDir()
+	j := jobswarm.Options{Launch: l, Group: group, Networks: p.Config.Network.Data, Member: member}
+	return p.withTasks(ctx, j, ref, version, q, o)
 }
 
 // isOtherFile reports whether a lease has failed because this node's file is not the one that the others have.
@@ -90,29 +90,13 @@ func (p Opener) lease(ctx context.Context, l launch.Launch, revision string, q c
 }
 
 // groupOf returns a name that is equal on the nodes that open the same image in the same launch.
-func groupOf(l launch.Launch, ref origin.Reference, platform string) (string, error) {
-	group := fmt.Sprintf("%d %q %q %q %q", os.Geteuid(), l.Job, l.Step, ref.String(), platform)
-	if ref.File == "" {
-		return group, nil
-	}
-	info, err := os.Stat(ref.File)
-	if err != nil {
-		return "", err
-	}
-	if info.IsDir() { // copies of a directory are different images, and only the change time tells them apart
-		group += fmt.Sprint(" ", info.Sys().(*syscall.Stat_t).Ctim.Sec)
-	}
-	return fmt.Sprint(group, " ", info.Size(), " ", info.ModTime().Unix()), nil // nodes may see different files at one path
+func groupOf(l launch.Launch, ref origin.Reference, platform string, v hostpath.Version) string {
+	return fmt.Sprintf("%d %q %q %q %q", os.Geteuid(), l.Job, l.Step, ref.String(), platform) + v.OnAllNodes()
 }
 
 // revisionOf names a group's job on the agents. Unlike the tasks' own swarm, that can be joined for as long as it runs,
 // so the name also tells apart versions of a file that have the same size and modification time.
-func revisionOf(group string, ref origin.Reference) string {
-	if info, err := os.Stat(ref.File); err == nil && !info.IsDir() {
-		group += fmt.Sprint(" ", info.Sys().(*syscall.Stat_t).Ctim)
-	}
-	return store.Key(group)
-}
+func revisionOf(group string, v hostpath.Version) string { return store.Key(group + v.Changed()) }
 
 // firstUse reports whether the cache has no record of key yet, and adds one.
 func firstUse(cache *store.Store, key string) bool {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 func TestLaunchJoinsOnlyOnce(t *testing.T) {
@@ -23,14 +24,21 @@ func TestLaunchJoinsOnlyOnce(t *testing.T) {
 
 func TestRewrittenFileHasAnotherRevision(t *testing.T) {
 	ref, built := origin.Reference{File: t.TempDir() + "/app.sif"}, time.Unix(1000, 0)
+	revision := func() string {
+		v, err := hostpath.VersionOf(ref.File)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return revisionOf("step", v)
+	}
 	write := func(content string) string {
 		time.Sleep(20 * time.Millisecond) // a tick of the file system's clock
 		if err := errors.Join(os.WriteFile(ref.File, []byte(content), 0o644), os.Chtimes(ref.File, built, built)); err != nil {
 			t.Fatal(err)
 		}
-		return revisionOf("step", ref)
+		return revision()
 	}
-	if first, second := write("1"), write("2"); first == second || second != revisionOf("step", ref) {
+	if first, second := write("1"), write("2"); first == second || second != revision() {
 		t.Errorf("revisions %s and %s", first, second)
 	}
 }

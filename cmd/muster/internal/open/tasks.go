@@ -12,18 +12,15 @@ import (
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // withTasks opens an image together with a launch's other nodes. A node that does not need them opens it directly, and
 // joins in the background so that they do not wait for it.
 func (p Opener) withTasks(
-	ctx context.Context, j jobswarm.Options, ref origin.Reference, q control.StageRequest, o image.Options,
+	ctx context.Context, j jobswarm.Options, ref origin.Reference, v hostpath.Version, q control.StageRequest, o image.Options,
 ) (*image.Image, func(), error) {
-	name, err := groupOf(launch.Launch{}, ref, o.Platform)
-	if err != nil {
-		return nil, nil, err
-	}
-	last := lastJoin{o.Store, store.Key("no peers " + name)}
+	last := lastJoin{o.Store, store.Key("no peers " + groupOf(launch.Launch{}, ref, o.Platform, v))}
 	if p.StagedOnly {
 		// No process stays to join in the background, which would clear the record. So it holds only for this job.
 		last.aloneKey = store.Key(fmt.Sprintln(last.aloneKey, j.Launch.Job, j.Launch.Nodes))
