@@ -21,6 +21,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
+	"github.com/muster-hpc/muster/cmd/muster/internal/procs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/wrapper"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
@@ -67,6 +68,7 @@ func run(args []string) int {
 	}()
 	root := a.command()
 	root.SetArgs(args)
+	procs.Restore(coresFor(root, args))
 	err := root.ExecuteContext(ctx)
 	var by interrupted
 	if err != nil && errors.As(context.Cause(ctx), &by) {
@@ -74,6 +76,21 @@ func run(args []string) int {
 		return 128 + int(by.signal)
 	}
 	return a.ended(err)
+}
+
+// coresFor returns how many cores a command can use. Each costs threads, which login nodes and large launches are short of.
+func coresFor(root *cobra.Command, args []string) int {
+	cmd, _, _ := root.Find(args) // executing the command reports the error
+	if cmd == nil {
+		return procs.All
+	}
+	switch cmd.Name() {
+	case "run", "mount", "host-exec": // these wait for other processes, until a run opens the image itself
+		return procs.Few
+	case wrapper.ServeCommand, container.ServeSharedCommand:
+		return 32 // a mount has no more decompressors
+	}
+	return procs.All
 }
 
 // ended says how a command has ended, and is its exit code.

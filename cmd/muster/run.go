@@ -12,6 +12,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
+	"github.com/muster-hpc/muster/cmd/muster/internal/procs"
 )
 
 func (a *app) runCommand() *cobra.Command {
@@ -107,6 +108,7 @@ func (a *app) run(ctx context.Context, r container.Request, f imageFlags) error 
 	r.HandOver = a.handOver
 	r.OpenSettings = fmt.Sprint(f, a.cfg.Store.Dir)
 	r.Open = func(ctx context.Context) (*lifecycle.Image, error) {
+		procs.Restore(procs.All)
 		return a.openImage(ctx, new(launch.Current()), r.Image, f, r.Args)
 	}
 	code, err := container.Run(ctx, r)

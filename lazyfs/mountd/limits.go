@@ -5,6 +5,7 @@ import (
 	"runtime/debug"
 	"runtime/metrics"
 
+	"github.com/muster-hpc/muster/internal/cores"
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
@@ -55,4 +56,6 @@ func memoryInUse() int64 {
 }
 
 // inflaters returns the number of spans that a server decompresses concurrently.
-func inflaters() int { return min(runtime.NumCPU(), max(fewThreads, runtime.NumCPU()/2), maxThreads) }
+func inflaters() int {
+	return cores.WithinThreadLimit(min(runtime.NumCPU(), max(fewThreads, runtime.NumCPU()/2), maxThreads))
+}

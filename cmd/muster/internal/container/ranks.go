@@ -5,9 +5,9 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"math"
 	"os"
 	"os/signal"
-	goruntime "runtime"
 	"strconv"
 	"time"
 
@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/internal/cores"
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
@@ -118,5 +119,5 @@ func useCPUsOf(pid int) {
 		tid, _ := strconv.Atoi(t.Name())
 		_ = unix.SchedSetaffinity(tid, &cpus)
 	}
-	goruntime.SetDefaultGOMAXPROCS()
+	cores.UseDefault(math.MaxInt)
 }

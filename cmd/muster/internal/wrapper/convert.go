@@ -129,6 +129,9 @@ func (v conversion) run(ctx context.Context, notes io.Writer) error {
 	cmd.Args[0], cmd.Stderr, cmd.SysProcAttr = "muster", notes, &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) } // so that it removes its temporary files
 	cmd.WaitDelay = 5 * time.Second
+	if v.Background { // the process would start its threads before it has read its limits
+		cmd.Env = append(os.Environ(), fmt.Sprint("GOMAXPROCS=", min(backgroundLimits.Cores, runtime.GOMAXPROCS(0))))
+	}
 	runtime.LockOSThread() // the signal comes when the starting thread exits
 	defer runtime.UnlockOSThread()
 	if err := cmd.Run(); err != nil {

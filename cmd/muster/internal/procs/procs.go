@@ -1,0 +1,32 @@
+// Package procs lets every muster process begin with few threads.
+//
+// Initializing the program's packages causes a garbage collection, which starts a thread for every fourth CPU of the node.
+// Threads never exit, and helper processes have no use for them. So this package lowers GOMAXPROCS first: Go initializes
+// it before the large packages, because it imports so little.
+package procs
+
+import (
+	"math"
+	"os"
+	"runtime"
+
+	"github.com/muster-hpc/muster/internal/cores"
+)
+
+// Few is the GOMAXPROCS of a process that mostly waits.
+const Few = 2
+
+// atStart is the GOMAXPROCS that the process was started with.
+var atStart = runtime.GOMAXPROCS(min(Few, runtime.GOMAXPROCS(0)))
+
+// All is the argument of Restore that sets no limit.
+const All = math.MaxInt
+
+// Restore gives the process the CPUs that it was started with, within its thread limit, and at most the given number.
+func Restore(most int) {
+	if os.Getenv("GOMAXPROCS") == "" {
+		cores.UseDefault(most)
+		return
+	}
+	runtime.GOMAXPROCS(cores.WithinThreadLimit(min(atStart, most)))
+}
