@@ -109,7 +109,11 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 		return err
 	}
 	close(j.image.loaded)
-	if err := j.indexes.Ensure(ctx, img); err != nil {
+	postpone := j.postponesDigests()
+	if postpone {
+		j.digestLater(img)
+	}
+	if err := j.indexes.Ensure(ctx, img, !postpone); err != nil {
 		return err
 	}
 	j.Progress.Event(control.PointIndexed, 0)

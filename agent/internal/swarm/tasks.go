@@ -1,6 +1,7 @@
 package swarm
 
 import (
+	"context"
 	"log/slog"
 	"sync"
 
@@ -52,6 +53,9 @@ func (t *Tasks) busy() bool {
 	defer t.mu.Unlock()
 	return len(t.running) > 0
 }
+
+// pace keeps work that belongs to no job within the budget.
+func (t *Tasks) pace(ctx context.Context, n int64) { t.budget.Wait(ctx, n, t.busy) }
 
 // paused reports whether prefetch should pause, with a channel that is closed when that may have changed.
 func (t *Tasks) paused() (bool, <-chan struct{}) {

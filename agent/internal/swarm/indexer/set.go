@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
@@ -37,6 +38,7 @@ type Set struct {
 	finished     <-chan struct{}
 	used, second []*result      // by layer: the index in use, and a second node's
 	attempts     []atomic.Int32 // by layer: how this node is obtaining the index
+	digests      bool           // see Ensure
 	confirmed    *origin.Image  // set by Confirm if it cached the indexes for later jobs
 
 	mu     sync.Mutex
@@ -87,8 +89,10 @@ func (s *Set) Close() {
 	s.shared = nil
 }
 
-// Ensure returns when every layer has an index in the cache or, if it cannot have one, is complete.
-func (s *Set) Ensure(ctx context.Context, img origin.Image) error {
+// Ensure returns when every layer has an index in the cache or, if it cannot have one, is complete. With digests, the
+// layers that this node indexes get file digests in the same pass.
+func (s *Set) Ensure(ctx context.Context, img origin.Image, digests bool) error {
+	s.digests = digests
 	for _, l := range img.Layers {
 		if s.plan.Number(l.Digest) < 0 {
 			return fmt.Errorf("layer %s is not in the plan: %w", l.Digest, ztoc.ErrMismatch)
@@ -106,6 +110,12 @@ func (s *Set) Ensure(ctx context.Context, img origin.Image) error {
 		}
 	}
 	return g.Wait()
+}
+
+// Built reports whether this node has built the index that the job uses for a layer.
+func (s *Set) Built(layer ztoc.Digest) bool {
+	n := s.plan.Number(layer)
+	return n >= 0 && await.Closed(s.used[n].done) && s.used[n].built
 }
 
 // AdoptDonors caches the indexes of the plan's donors, for the job and under their digests.
@@ -205,7 +215,9 @@ func (s *Set) buildArriving(ctx context.Context, n int, l origin.Descriptor) (*z
 		}
 		return s.session.Repair(ctx, n)
 	}
-	return s.x.builder(s.cores(n)).Index(ctx, l, src)
+	b := s.x.builder(s.cores(n))
+	b.NoDigests = !s.digests
+	return b.Index(ctx, l, src)
 }
 
 // derive waits for a layer without seek points, and meanwhile makes the seekable blob that a mount needs. If that fails,

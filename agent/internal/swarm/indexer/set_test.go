@@ -87,7 +87,7 @@ func (j *job) each(sets []*Set, step func(*Set, context.Context) error) error {
 	return g.Wait()
 }
 
-func (j *job) ensure(s *Set, ctx context.Context) error { return s.Ensure(ctx, j.registry.Image) }
+func (j *job) ensure(s *Set, ctx context.Context) error { return s.Ensure(ctx, j.registry.Image, true) }
 
 func (j *job) confirm(s *Set, ctx context.Context) error { return s.Confirm(ctx, j.registry.Image) }
 
@@ -120,13 +120,16 @@ func TestTrustDecidesWhoBuildsAndWhatIsKept(t *testing.T) {
 	}
 }
 
-func TestBuilderComputesFileDigests(t *testing.T) {
-	j := newJob(t, TrustTwo)
-	nodetest.Check(t, j.each(j.sets, j.ensure))
-	for i, s := range j.sets {
-		built, has := s.used[layerNumber].built, s.x.store.HasDigests(j.registry.Image.Layers[0].Digest, layerindex.Trusted)
-		if built != (i == 0) || has != built {
-			t.Errorf("node %d has built the index: %v, and has digests: %v", i, built, has)
+func TestDigestsAreComputedOnRequest(t *testing.T) {
+	for _, digests := range []bool{false, true} {
+		j := newJob(t, TrustTwo)
+		nodetest.Check(t, j.each(j.sets, func(s *Set, ctx context.Context) error { return s.Ensure(ctx, j.registry.Image, digests) }))
+		layer := j.registry.Image.Layers[0].Digest
+		for i, s := range j.sets {
+			built, has := s.Built(layer), s.x.store.HasDigests(layer, layerindex.Trusted)
+			if built != (i == 0) || has != (built && digests) {
+				t.Errorf("digests %v: node %d has built the index: %v, and has digests: %v", digests, i, built, has)
+			}
 		}
 	}
 }
