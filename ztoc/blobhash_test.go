@@ -66,3 +66,11 @@ func TestLayersHaveSegments(t *testing.T) {
 		}
 	}
 }
+
+func TestSegmentWithoutStatesDoesNotMatch(t *testing.T) {
+	for _, s := range []Segment{{}, {Range: Range{End: 64}}} {
+		if ok, err := s.Matches(bytes.NewReader(make([]byte, 64)), nil); ok || err != nil {
+			t.Errorf("%v: %v, %v", s.Range, ok, err)
+		}
+	}
+}

@@ -121,5 +121,5 @@ func (e *engine) finish(s *segmentReader, buf []byte) (bool, error) {
 		}
 		e.advanceOne(&s.from, appendPadding(tail, s.end))
 	}
-	return s.from == s.to, nil
+	return s.from == s.to && s.Segment != Segment{}, nil // the zero value verifies nothing
 }
