@@ -79,10 +79,11 @@ func (x *Indexer) handleProgress(ctx context.Context, _ string, q progressReques
 	switch attempt := s.attempts[n].Load(); {
 	case await.Closed(s.used[n].done): // the caller is fetching the index
 		return true, nil
-	case attempt == building: // one that still lacks data is limited by its link or its budget, and another would be faster
-		return s.session.Blobs[n].Complete() && x.isAdvancing(), nil
+	case attempt == building: // another node would be faster than one that is limited by its link or its budget
+		return s.session.Blobs[n].Complete() && !s.session.Background() && x.isAdvancing(), nil
 	default:
-		// This node's own wait is bounded in the same way. In a later attempt it may be waiting for the caller.
+		// This node's own wait is bounded in the same way. In a later attempt it may be waiting for the caller, so
+		// reporting progress then could close a cycle of waits.
 		return attempt != notStarted && attempt <= q.Attempt, nil
 	}
 }

@@ -77,6 +77,9 @@ func TestProgressReports(t *testing.T) {
 	_, err := s.buildArriving(t.Context(), layerNumber, j.registry.Image.Layers[0])
 	nodetest.Check(t, err)
 	expect("building", 1, true)
+	j.budgeted.Store(true)
+	expect("building within a budget", 1, false)
+	j.budgeted.Store(false)
 	h.Drop(ztoc.Range{End: 1})
 	expect("building an incomplete layer", 1, false)
 }

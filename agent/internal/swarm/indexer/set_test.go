@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"sync/atomic"
 	"testing"
 
 	"golang.org/x/sync/errgroup"
@@ -28,6 +29,7 @@ type job struct {
 	t        *testing.T
 	registry *nodetest.Registry
 	sets     []*Set // the layer's indexer first, then the second one
+	budgeted atomic.Bool
 }
 
 const layerNumber = 1 // in the plan
@@ -64,7 +66,7 @@ func newJob(t *testing.T, trust Trust) *job {
 		nodetest.Check(t, err)
 		session, err := x.Transfers.NewSession(t.Context(), transfer.Job{
 			Plan: p, Progress: progress.New(x.Node.Name, nodes[i].Cache.Written),
-			Request: func() resolve.Request { return q }, Background: func() bool { return false },
+			Request: func() resolve.Request { return q }, Background: j.budgeted.Load,
 		}, generated)
 		nodetest.Check(t, err)
 		s := x.NewSet(session, t.Context().Done())

@@ -111,6 +111,9 @@ func (v *Service) NewSession(ctx context.Context, j Job, generated resolve.Gener
 	return s, nil
 }
 
+// Background reports whether the session's work is limited by the node's budget.
+func (s *Session) Background() bool { return s.job.Background() }
+
 func (v *Service) newChain(p *resolve.Plan, from chainOrigin, renew func() bool) *fetch.Chain {
 	o := fetch.Options{
 		Store: v.Cache, Origin: from, Patience: v.RetryFor,
