@@ -3,6 +3,7 @@ package e2e
 import (
 	"fmt"
 	"os"
+	"strings"
 	"testing"
 
 	"github.com/muster-hpc/muster/tests/images"
@@ -40,6 +41,10 @@ func TestFewThreadsOnLargeNodes(t *testing.T) {
 			eventually(t, "the command starts", func() bool { return out.String() != "" })
 			var large []string
 			for _, pid := range processesWith(u.store) {
+				// Apptainer is a Go program too, and a conversion is meant to use all cores.
+				if line := commandLine(pid); strings.Contains(line, "convert-sif") || strings.HasPrefix(line, "Apptainer") {
+					continue
+				}
 				if tasks, _ := os.ReadDir(fmt.Sprintf("/proc/%d/task", pid)); len(tasks) > most {
 					large = append(large, fmt.Sprintf("%.40s: %d", commandLine(pid), len(tasks)))
 				}
