@@ -34,7 +34,7 @@ type Limits struct {
 }
 
 // ReadSite reads the configuration files that the output of "buildcfg" names. configFile returns the file that the user
-// has chosen in place of the main one, or "". The Site that it gets only knows the program and its release.
+// has chosen in place of the main one, or "". Only Singularity and Release are set in its argument.
 func ReadSite(buildcfg string, configFile func(Site) string) (Site, error) {
 	build := settings(buildcfg)
 	either := func(name string) string { return cmp.Or(build["apptainer_"+name], build["singularity_"+name]) }

@@ -100,7 +100,12 @@ func inheritedBinds(c Caller) (binds []runtime.Bind, err error) {
 		if err != nil {
 			return nil, fmt.Errorf("APPTAINER_%s or SINGULARITY_%[1]s: %w", name, err)
 		}
-		binds = append(binds, more...)
+		for _, b := range more {
+			if !b.Tmpfs {
+				b.Source = path.Clean(b.Source) // Apptainer removes ".." as text, also after a symbolic link
+			}
+			binds = append(binds, b)
+		}
 	}
 	return binds, nil
 }
