@@ -84,16 +84,19 @@ func (f *finder) pull(ctx context.Context, i, cores int) error {
 		f.use(i, ix, ModeKept)
 		return nil
 	}
+	beat := &heartbeat{task: task}
+	stopBeating := beat.start()
+	defer stopBeating()
 	b.Progress = func(blob, _ int64) {
 		show(blob)
-		task.Advance(blob)
+		beat.advance(blob)
 	}
 	b.NoDigests = f.o.NoFileDigests
 	if f.spool != nil {
 		b.Contents = f.spool.passes(f.img.Resolved.Layers, i)
 		b.Cores = max(1, cores/compressionCost)
 	}
-	z, err := b.Build(ctx, l, f.blobs.source(ctx, l))
+	z, err := b.Build(ctx, l, beat.watch(f.blobs.source(ctx, l)))
 	if err != nil {
 		return fmt.Errorf("image %s: layer %s: %w", f.img.Resolved.Ref, l.Digest, err)
 	}

@@ -11,26 +11,26 @@ import (
 )
 
 // A Task is an advisory lock on work whose result all users of the store share, such as a layer's index. It is a locked
-// file in tmp/ that contains the holder's progress. The zero Task holds no lock, and its methods do nothing.
+// file in tmp/ that contains the holder's progress and the time of its last report. The zero Task holds no lock, and its methods do nothing.
 type Task struct {
 	f    *os.File
 	path string
 }
 
 // BeginTask waits while another user of the store does the named work, and passes that user's progress to follow. It stops
-// waiting when that progress has not changed for five seconds, or ctx ends. The caller then looks for the result, does the
+// waiting when that user has not called Advance for five seconds, or ctx ends. The caller then looks for the result, does the
 // work if there is none, and calls End in any case.
 //
 // If the holder is killed, one waiter takes over. If it fails, all waiters continue at once, and do not fail one by one.
 func (s *Store) BeginTask(ctx context.Context, name string, follow func(progress int64)) Task {
-	var last int64
+	var last [16]byte
 	changed := time.Now()
 	return s.lockTask(ctx, name, func(f *os.File) bool {
-		var b [8]byte
-		_, _ = f.ReadAt(b[:], 0) // empty until the first Advance
-		if progress := int64(binary.LittleEndian.Uint64(b[:])); progress != last {
-			last, changed = progress, time.Now()
-			follow(progress)
+		var report [16]byte
+		_, _ = f.ReadAt(report[:], 0) // empty until the first Advance; releases up to 0.2.0 write only the progress
+		if report != last {
+			last, changed = report, time.Now()
+			follow(int64(binary.LittleEndian.Uint64(report[:])))
 		}
 		return time.Since(changed) < lockWait
 	})
@@ -76,10 +76,11 @@ func (s *Store) createLocked(path string) (*os.File, error) {
 	return t.f, nil
 }
 
-// Advance publishes the holder's progress, in any unit.
+// Advance publishes the holder's progress, in any unit. Repeating a value shows that the holder is still working.
 func (t Task) Advance(progress int64) {
 	if t.f != nil {
-		_, _ = t.f.WriteAt(binary.LittleEndian.AppendUint64(nil, uint64(progress)), 0) // at worst others repeat the work
+		report := binary.LittleEndian.AppendUint64(nil, uint64(progress))
+		_, _ = t.f.WriteAt(binary.LittleEndian.AppendUint64(report, uint64(time.Now().UnixNano())), 0) // at worst others repeat the work
 	}
 }
 

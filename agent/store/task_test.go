@@ -18,6 +18,13 @@ func TestTask(t *testing.T) {
 			time.Sleep(time.Second)
 		}
 	}
+	workInPlace := func(task Task) {
+		for range 60 {
+			task.Advance(7)
+			time.Sleep(time.Second)
+		}
+		task.End()
+	}
 	for name, c := range map[string]struct {
 		holder  func(Task)
 		timeout time.Duration
@@ -26,6 +33,7 @@ func TestTask(t *testing.T) {
 		seen    int64
 	}{
 		"ends":        {func(task Task) { work(task); task.End() }, time.Hour, time.Minute, 0, 60},
+		"repeats":     {workInPlace, time.Hour, time.Minute, 0, 7},
 		"is killed":   {func(task Task) { work(task); task.f.Close() }, time.Hour, time.Minute, 1, 60},
 		"is stopped":  {work, time.Hour, 59*time.Second + lockWait, 0, 60},
 		"never moves": {func(Task) {}, time.Hour, lockWait, 0, 0},

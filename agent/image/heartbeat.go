@@ -1,0 +1,82 @@
+package image
+
+import (
+	"context"
+	"io"
+	"sync/atomic"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/agent/store"
+)
+
+// A heartbeat tells the processes that wait for a layer's index that its builder is working. On a busy node, the builder can
+// compute for many seconds without taking in a byte. It is silent while the builder waits for the download, so that the others
+// still take over from a stalled one.
+type heartbeat struct {
+	task    store.Task
+	taken   atomic.Int64 // bytes of the layer
+	waiting atomic.Int32 // reads of the layer that have not returned
+}
+
+// advance reports how much of the layer the builder has taken in.
+func (h *heartbeat) advance(taken int64) {
+	h.taken.Store(taken)
+	h.task.Advance(taken)
+}
+
+// start repeats the last report every second, until stop is called.
+func (h *heartbeat) start() (stop func()) {
+	stopped := make(chan struct{})
+	go func() {
+		for {
+			select {
+			case <-stopped:
+				return
+			case <-time.After(time.Second):
+				if h.waiting.Load() == 0 {
+					h.task.Advance(h.taken.Load())
+				}
+			}
+		}
+	}()
+	return func() { stopped <- struct{}{} }
+}
+
+// watch returns a source whose reads count as waiting.
+func (h *heartbeat) watch(src layerindex.Source) layerindex.Source {
+	open := src.Open
+	src.Open = func(ctx context.Context) (io.ReadCloser, error) {
+		h.waiting.Add(1)
+		defer h.waiting.Add(-1)
+		stream, err := open(ctx)
+		if err != nil {
+			return nil, err
+		}
+		return watchedStream{stream, &h.waiting}, nil
+	}
+	src.At = watchedReaderAt{src.At, &h.waiting}
+	return src
+}
+
+type watchedStream struct {
+	io.ReadCloser
+	waiting *atomic.Int32
+}
+
+func (s watchedStream) Read(p []byte) (int, error) {
+	s.waiting.Add(1)
+	defer s.waiting.Add(-1)
+	return s.ReadCloser.Read(p)
+}
+
+type watchedReaderAt struct {
+	io.ReaderAt
+	waiting *atomic.Int32
+}
+
+func (r watchedReaderAt) ReadAt(p []byte, off int64) (int, error) {
+	r.waiting.Add(1)
+	defer r.waiting.Add(-1)
+	return r.ReaderAt.ReadAt(p, off)
+}
