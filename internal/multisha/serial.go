@@ -3,6 +3,7 @@ package multisha
 import (
 	"crypto/sha256"
 	"hash"
+	"sync"
 )
 
 // minSerial is the shortest write for which the serial kernel saves more time than moving the state costs.
@@ -11,17 +12,27 @@ const minSerial = 4 * serialGroup
 // Write adds p to h, which is from sha256.New.
 func Write(h hash.Hash, p []byte) { native.write(h, p) }
 
+// A workspace has the variables that would otherwise escape to the heap in every call.
+type workspace struct {
+	state   state
+	scratch [marshaledSize]byte
+	hash    hash.Hash
+}
+
+var workspaces = sync.Pool{New: func() any { return &workspace{hash: sha256.New()} }}
+
 func (k *kernelSet) write(h hash.Hash, p []byte) {
 	if k.serial != nil && len(p) >= minSerial {
-		var scratch [marshaledSize]byte
-		_, length := save(h, &scratch)
+		w := workspaces.Get().(*workspace)
+		defer workspaces.Put(w)
+		_, length := save(h, &w.scratch)
 		toBoundary := -length & (blockSize - 1)
 		h.Write(p[:toBoundary])
 		p = p[toBoundary:]
 
-		s, length := save(h, &scratch)
-		n := k.advanceSerial(&s, p)
-		restore(h, &s, length+int64(n), &scratch)
+		w.state, length = save(h, &w.scratch)
+		n := k.advanceSerial(&w.state, p)
+		restore(h, &w.state, length+int64(n), &w.scratch)
 		p = p[n:]
 	}
 	h.Write(p)
@@ -43,7 +54,9 @@ func Sum256(p []byte) [sha256.Size]byte {
 	if native.serial == nil || len(p) < minSerial {
 		return sha256.Sum256(p)
 	}
-	h := sha256.New()
-	Write(h, p)
-	return [sha256.Size]byte(h.Sum(nil))
+	w := workspaces.Get().(*workspace)
+	defer workspaces.Put(w)
+	w.hash.Reset()
+	Write(w.hash, p)
+	return [sha256.Size]byte(w.hash.Sum(w.scratch[:0]))
 }
