@@ -52,7 +52,8 @@ func (h *blobHasher) write(p []byte, inSpan bool) {
 
 // writeUpTo adds the bytes of b before the offset end to the blob's digest, unless it has them.
 func (h *blobHasher) writeUpTo(b *buffer, end int64) {
-	if end = min(end, b.end()); end > h.hashed {
+	end = min(end, b.end())
+	if end > h.hashed {
 		h.write(b.slice(Range{h.hashed, end}), false)
 	}
 }

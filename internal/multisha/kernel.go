@@ -127,7 +127,8 @@ func (e *engine) advanceLanes(k laneKernel, states []*state, data [][]byte, n in
 
 // advanceOne hashes whole blocks of one message.
 func (e *engine) advanceOne(s *state, p []byte) {
-	if p = p[e.advanceSerial(s, p):]; len(p) == 0 {
+	p = p[e.advanceSerial(s, p):]
+	if len(p) == 0 {
 		return
 	}
 	if e.std == nil {
