@@ -5,7 +5,12 @@ import (
 	"io/fs"
 	"os"
 	"syscall"
+	"time"
 )
+
+// ListingTTL is how long a task may use a directory's listing that another task has made, without checking the files again.
+// Tasks that start together need no longer, and without agents their nodes wait as long for each other.
+const ListingTTL = 5 * time.Second
 
 // A Version is the state of an image file or a directory at one moment. It decides who may share a mount or a download.
 // The zero Version is that of an image in a registry.

@@ -11,12 +11,9 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/ztoc"
 )
-
-// listingTTL is how long a directory's listing serves the leases of a job unchecked. Tasks that start together need no
-// more, and without agents they wait as long for each other.
-const listingTTL = 5 * time.Second
 
 // Lease stages an image for a process that opens it by itself. The job ends with the call, so a client that is killed
 // leaves nothing behind.
@@ -97,7 +94,7 @@ func reportProgress(ctx context.Context, j *Job, send func(control.LeaseEvent) e
 
 func leasedImage(ctx context.Context, j *Job, began time.Time) (*control.LeasedImage, error) {
 	img, err := j.LoadImage(ctx)
-	if err == nil && img.IsDirectory() && began.Sub(j.swarm.Authz.SignedAt(j.Plan().Spec)) > listingTTL {
+	if err == nil && img.IsDirectory() && began.Sub(j.swarm.Authz.SignedAt(j.Plan().Spec)) > hostpath.ListingTTL {
 		err = j.Request().CheckListing(ctx, img)
 	}
 	if err != nil {

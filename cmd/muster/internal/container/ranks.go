@@ -42,9 +42,6 @@ func (p *plan) createRank(ctx context.Context) (container, error) {
 	}}, nil
 }
 
-// listingTTL is how long a directory's mount accepts further ranks. It is the same between nodes.
-const listingTTL = 5 * time.Second
-
 // attachCurrent is attach, except that a task does not join the mount of an earlier version of a file or a directory.
 func (p *plan) attachCurrent(ctx context.Context, ref origin.Reference) (*runtime.Lease, mountInfo, error) {
 	path := ref.File
@@ -57,11 +54,11 @@ func (p *plan) attachCurrent(ctx context.Context, ref origin.Reference) (*runtim
 	}
 	began := time.Now()
 	lease, info, err := p.attach(ctx, ref, version.OnThisNode())
-	if err != nil || began.Sub(info.Opened) <= listingTTL {
+	if err != nil || began.Sub(info.Opened) <= hostpath.ListingTTL {
 		return lease, info, err
 	}
 	_, _ = lease.Release() // its errors are those of other tasks
-	return p.attach(ctx, ref, fmt.Sprintln(version.OnThisNode(), began.Truncate(listingTTL).Unix()))
+	return p.attach(ctx, ref, fmt.Sprintln(version.OnThisNode(), began.Truncate(hostpath.ListingTTL).Unix()))
 }
 
 // attach joins or starts the launch's server of one version of an image.
