@@ -30,52 +30,52 @@ type resolution struct {
 	fetched int64 // bytes
 }
 
-// resolve revalidates a cached result with a HEAD request, and uses it as it is if the registry is down.
+// resolve returns the image that the reference means, and caches it. If the cache has a version of the image, package outage
+// decides whether that version is used.
 func (o Options) resolve(ctx context.Context) (resolution, error) {
 	ref := o.Repo.Reference()
-	cached, cacheErr := Cached(o.Store, ref, o.Platform)
-	recorded := cacheErr == nil
+	last, recorded, err := o.lastVersion(ref)
+	r := outage.Result{Image: last}
+	switch {
+	case err != nil:
+		r.Fetched = true
+		r.Image, err = o.Repo.Resolve(ctx, o.Platform)
+	case ref.Digest == "" || o.AskAlways: // a digest never changes its meaning
+		r, err = outage.Resolve(ctx, o.Repo, last, o.Platform, o.outageMode(last))
+	}
+	switch {
+	case err != nil:
+		return resolution{}, err
+	case r.Outage != nil:
+		o.Log.Warn(outage.Warning, "image", ref, "digest", r.Digest, "cause", r.Outage)
+		return resolution{Image: r.Image, offline: true}, nil
+	case r.Fetched:
+		o.cacheImage(r.Image, ref)
+		return resolution{Image: r.Image, fetched: int64(len(r.Manifest) + len(r.Config) + len(r.IndexManifest))}, nil
+	case !recorded:
+		o.cacheImage(r.Image, ref)
+	}
+	return resolution{Image: r.Image}, nil
+}
+
+// lastVersion returns the cached image of Options.LastDigest, or else the one that the cache has recorded for the reference.
+// The result recorded is true in the second case.
+func (o Options) lastVersion(ref origin.Reference) (_ origin.Image, recorded bool, _ error) {
+	cached, err := Cached(o.Store, ref, o.Platform)
 	if o.LastDigest != "" && o.LastDigest != cached.Digest && ref.Digest == "" {
 		if last, err := Cached(o.Store, ref.WithDigest(o.LastDigest), o.Platform); err == nil {
 			last.Ref = ref
-			cached, cacheErr, recorded = last, nil, false
+			return last, false, nil
 		}
 	}
-	var err error
-	if cacheErr == nil {
-		current := ref.Digest != "" && !o.AskAlways // a digest never changes its meaning
-		if !current && !ref.IsLocal() {
-			current, err = o.revalidate(ctx, cached)
-		}
-		if current && !recorded {
-			o.cacheImage(cached, ref)
-		}
-		if current {
-			return resolution{Image: cached}, nil
-		}
-	}
-	if !origin.Unavailable(err) { // includes registries that refuse HEAD
-		var img origin.Image
-		img, err = o.Repo.Resolve(ctx, o.Platform)
-		if err == nil {
-			o.cacheImage(img, ref)
-			return resolution{Image: img, fetched: int64(len(img.Manifest) + len(img.Config) + len(img.IndexManifest))}, nil
-		}
-	}
-	if cacheErr != nil || !origin.Unavailable(err) {
-		return resolution{}, err
-	}
-	o.Log.Warn(outage.Warning, "image", ref, "digest", cached.Digest, "cause", err)
-	return resolution{Image: cached, offline: true}, nil
+	return cached, true, err
 }
 
-func (o Options) revalidate(ctx context.Context, cached origin.Image) (bool, error) {
-	if o.UsableOffline == nil || o.UsableOffline(cached) {
-		var cancel context.CancelFunc
-		ctx, cancel = origin.FailFast(ctx)
-		defer cancel()
+func (o Options) outageMode(last origin.Image) outage.Mode {
+	if o.UsableOffline == nil || o.UsableOffline(last) {
+		return outage.MayUseLast
 	}
-	return origin.Revalidate(ctx, o.Repo, cached, o.Platform)
+	return outage.MustConfirm
 }
 
 // refKeys lists the keys under which an image is cached: those of ref, and of the digests that ref resolved to.

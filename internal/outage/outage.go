@@ -1,5 +1,5 @@
-// Package outage holds what commands and agents share for running an image while its registry is unavailable: the record of
-// the version to fall back on, and the warning.
+// Package outage holds what commands and agents share for running an image while its registry is unavailable: the rule
+// for falling back on a cached version (Resolve), the record of that version (LastUse), and the warning.
 package outage
 
 import (

@@ -40,7 +40,7 @@ var allowed = map[string]struct {
 		"image is the one place that puts an image together; mounting it is its caller's business",
 	},
 	"internal/startup":  {nil, "a rule about time knows no image"},
-	"internal/outage":   {[]string{"agent/origin", "agent/store", "ztoc"}, "a record in the cache: asking the registry is the caller's business"},
+	"internal/outage":   {[]string{"agent/origin", "agent/store", "ztoc"}, "it decides which version of an image is used: opening that version is the caller's business"},
 	"internal/cores":    {nil, "it is initialized before the large packages only if it imports none"},
 	"internal/hostpath": {nil, "every package may import it, so it imports none"},
 	"planner":           {[]string{"ztoc"}, "a plan is a pure function of a job spec: it knows digests and ranges, and nothing that two hosts could see differently"},

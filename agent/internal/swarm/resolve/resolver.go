@@ -13,6 +13,7 @@ package resolve
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -24,6 +25,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/catalog"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
@@ -116,14 +118,17 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 	o.PeerIndexes = search.Indexes
 	o.Platform, o.Layers, o.RequireLazy, o.AskAlways = q.Platform, q.Layers, q.Lazy, !accepted && !q.Pulled
 	found, err := image.Survey(ctx, o)
+	if errors.Is(err, outage.ErrUnconfirmed) {
+		return res, r.refuseUnconfirmed(q)
+	}
 	if err == nil && found.Offline && !q.Pulled {
 		err = r.checkOutage(ctx, q, found.Image)
 	}
-	if err == nil && !accepted && !q.Pulled {
-		accepted, err = r.authorize(q, ref, found)
-	}
 	if err != nil {
 		return res, err
+	}
+	if !accepted && !q.Pulled {
+		accepted = r.authorize(q, ref, found)
 	}
 	for i, l := range found.Image.Lowest(len(found.Tables)).Layers {
 		if found.Tables[i] == nil || q.Privileged() {
@@ -179,20 +184,16 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 func pinned(img origin.Image) string { return img.Ref.WithDigest(img.Digest).String() }
 
 // authorize reports whether the registry accepted the user, now or, if it is down, earlier.
-// A job may go on without that if usableOffline allows it.
-func (r *Resolver) authorize(q Request, ref string, found *image.Surveyed) (accepted bool, err error) {
-	if !found.Offline {
-		r.Authz.AllowImage(pinned(found.Image), q.UID, q.Anonymous())
-		if ref != q.Image {
-			r.Authz.AllowImage(ref, q.UID, true)
-		}
-		return true, nil
+// A job may go on without that, because usableOffline has allowed it.
+func (r *Resolver) authorize(q Request, ref string, found *image.Surveyed) (accepted bool) {
+	if found.Offline {
+		return r.Authz.ImageAllowed(pinned(found.Image), q.UID)
 	}
-	if accepted = r.Authz.ImageAllowed(pinned(found.Image), q.UID); accepted || r.usableOffline(q, found.Image) {
-		return accepted, nil
+	r.Authz.AllowImage(pinned(found.Image), q.UID, q.Anonymous())
+	if ref != q.Image {
+		r.Authz.AllowImage(ref, q.UID, true)
 	}
-	r.Node.Log.Audit("refused", "job", q.Job, "image", q.Image, "uid", q.UID, "cause", "the registry is unreachable")
-	return false, fmt.Errorf("image %s: %w: cannot check whether uid %d has access; try again later", q.Image, origin.ErrUnreachable, q.UID)
+	return true
 }
 
 // Promote caches the indexes that had a quorum for all later jobs, so that they outlive their first holders. The plan's

@@ -95,10 +95,6 @@ func (p Opener) direct(ctx context.Context, name string, ref origin.Reference, o
 	o.Repo, o.Alone = repo, true
 	o.UsableOffline = func(origin.Image) bool { return !p.Confirmed }
 	img, err := image.Open(ctx, o)
-	if err == nil && p.Confirmed && img.Offline {
-		_ = img.Close()
-		return nil, fmt.Errorf("%s: %w, and the cached image may be outdated", name, origin.ErrUnreachable)
-	}
 	if err == nil {
 		return img, nil
 	}

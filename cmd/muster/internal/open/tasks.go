@@ -13,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/internal/hostpath"
+	"github.com/muster-hpc/muster/internal/outage"
 )
 
 // withTasks opens an image together with a launch's other nodes. A node that does not need them opens it directly, and
@@ -73,9 +74,7 @@ func (p Opener) openCached(ctx context.Context, ref origin.Reference, cached ori
 	if err != nil {
 		return nil, err
 	}
-	asking, cancel := origin.FailFast(ctx)
-	defer cancel()
-	current, err := origin.Revalidate(asking, repo, cached, o.Platform)
+	current, err := outage.IsCurrent(ctx, repo, cached, o.Platform, outage.MayUseLast) // in an outage, the swarm picks the version
 	if !current {
 		return nil, errors.Join(errors.New("the cached image may be outdated"), err)
 	}

@@ -1,0 +1,67 @@
+package outage
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/muster-hpc/muster/agent/origin"
+)
+
+// A Mode says what a caller does when the registry cannot confirm the cached version of an image.
+type Mode int
+
+const (
+	// MayUseLast goes on without the registry's confirmation, and therefore waits only briefly for a slow registry.
+	MayUseLast Mode = iota
+	// MustConfirm waits for the registry's full timeout, and then fails with ErrUnconfirmed.
+	MustConfirm
+)
+
+// ErrUnconfirmed says that an image is cached, but that the caller may not use it while the registry is unavailable.
+var ErrUnconfirmed = fmt.Errorf("%w, and the cached image may be outdated", origin.ErrUnreachable)
+
+// A Result is the version of an image that a caller should use.
+type Result struct {
+	origin.Image
+	// Fetched says that the image was read from its source, because the cached version is not the current one.
+	Fetched bool
+	// Outage is the registry's error if the image is the cached version and has not been confirmed. Otherwise it is nil.
+	Outage error
+}
+
+// Resolve returns what a repository's reference means now, given the cached version that it meant last time. If the
+// registry is unavailable, the mode decides whether the cached version is used. A registry's refusal is always an error.
+func Resolve(ctx context.Context, repo origin.Repository, last origin.Image, platform string, mode Mode) (Result, error) {
+	current, err := IsCurrent(ctx, repo, last, platform, mode)
+	if current {
+		return Result{Image: last}, nil
+	}
+	if !origin.Unavailable(err) { // the tag has moved, or the registry refuses HEAD requests
+		var img origin.Image
+		img, err = repo.Resolve(ctx, platform)
+		if err == nil {
+			return Result{Image: img, Fetched: true}, nil
+		}
+	}
+	switch {
+	case !origin.Unavailable(err):
+		return Result{}, err
+	case mode == MustConfirm:
+		return Result{}, ErrUnconfirmed
+	}
+	return Result{Image: last, Outage: err}, nil
+}
+
+// IsCurrent is the first step of Resolve: it asks the registry, with one HEAD request, whether the cached version is still
+// the current one. It returns false for a local image, which has to be read again.
+func IsCurrent(ctx context.Context, repo origin.Repository, last origin.Image, platform string, mode Mode) (bool, error) {
+	if repo.Reference().IsLocal() {
+		return false, nil
+	}
+	if mode == MayUseLast {
+		var cancel context.CancelFunc
+		ctx, cancel = origin.FailFast(ctx)
+		defer cancel()
+	}
+	return origin.Revalidate(ctx, repo, last, platform)
+}
