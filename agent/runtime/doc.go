@@ -46,8 +46,8 @@
 //
 // # Runtimes
 //
-// Every runtime gets the same root file system. runc and crun execute the command from an OCI bundle. The others alter
-// the environment or the arguments, so they start this program (exec.go), which then executes the command unchanged.
+// Every runtime gets the same root file system, and starts this program in it as a helper (exec.go). The helper takes the
+// standard streams (streams.go), changes to the command's user and executes the command unchanged.
 // Root has Docker's default capabilities except CAP_MKNOD. An ordinary user has none and cannot gain any.
 //
 // The namespaces keep the host clean. They do not contain a hostile program that root has started.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -61,27 +62,62 @@ func selfCommand(fds []int) (args []string) {
 	return args
 }
 
-// startThrough has a runtime's command line start this program in the container, which then executes p. The runtime
-// never sees the arguments and variables of p, so it can neither alter them nor be affected by them.
-func (s *stage) startThrough(wrapper, env []string, p process) (running, error) {
-	w, socket, err := pair()
+// A helper is this program, as a runtime starts it in the container. The helper then executes the command. The runtime
+// never sees the command's arguments and variables, so it can neither alter them nor be affected by them. Unless the
+// command has a terminal of its own, the runtime does not get the caller's standard streams either: runc and crun would
+// change the owner of redirected files, and a runtime that fails would write into the command's output.
+type helper struct {
+	args    []string    // the command line that the runtime has to start
+	files   descriptors // the descriptors that the runtime has to pass on
+	output  *os.File    // the runtime's standard output and error
+	process process
+	wire    *wire
+	socket  *os.File // the helper's end of wire
+}
+
+// newHelper prepares a helper that inherits the given descriptors and executes p. The caller closes it.
+func (s *stage) newHelper(p process, files descriptors) (*helper, error) {
+	output, err := memoryFile("runtime-output")
 	if err != nil {
-		return running{}, err
+		return nil, err
 	}
-	defer w.Close()
-	files := inherited()
+	h := &helper{output: output}
+	h.wire, h.socket, err = pair()
+	if err != nil {
+		_ = h.output.Close()
+		return nil, err
+	}
+	var self []int
 	for _, f := range s.self {
-		p.Private = append(p.Private, files.add(f))
+		self = append(self, files.add(f))
 	}
-	args := slices.Concat(wrapper, selfCommand(p.Private), []string{execFlag, strconv.Itoa(files.add(socket))})
-	r, err := s.spawn(&exec.Cmd{Path: args[0], Args: args, Env: append(s.runtimeEnv(), env...), ExtraFiles: files})
-	_ = socket.Close()
-	if err != nil {
-		return r, err
+	if !s.o.Terminal {
+		for _, f := range s.streams.files {
+			p.Streams = append(p.Streams, files.add(f))
+		}
 	}
-	m, err := w.call(context.Background(), message{Exec: &p}) // the stage exits if the front gives up
+	p.Private = slices.Concat(p.Private, self, p.Streams)
+	h.args = append(selfCommand(self), execFlag, strconv.Itoa(files.add(h.socket)))
+	h.files, h.process = files, p
+	return h, nil
+}
+
+func (h *helper) close() {
+	closeFiles([]*os.File{h.output, h.socket})
+	_ = h.wire.Close()
+}
+
+// runtimeCommand returns the command that runs a runtime with the helper's descriptors.
+func (h *helper) runtimeCommand(args, env []string) *exec.Cmd {
+	return &exec.Cmd{Path: args[0], Args: args, Env: env, ExtraFiles: h.files, Stdout: h.output, Stderr: h.output}
+}
+
+// execute sends the command to the helper, which a runtime has been asked to start, and sets r.pid.
+func (h *helper) execute(runtimeName string, r *running) error {
+	_ = h.socket.Close()
+	m, err := h.wire.call(context.Background(), message{Exec: &h.process}) // the stage exits if the front gives up
 	if disconnected(err) {
-		err = fmt.Errorf("%s exited with code %d before it started the command", args[0], waitChild(r.ends))
+		err = h.runtimeError(runtimeName, waitChild(r.ends))
 	}
 	if err == nil {
 		r.pid = m.Started.PID
@@ -89,6 +125,34 @@ func (s *stage) startThrough(wrapper, env []string, p process) (running, error) 
 	}
 	if err != nil {
 		r.drop()
+	}
+	return err
+}
+
+// maxRuntimeOutput is how many bytes of a failed runtime's output are reported.
+const maxRuntimeOutput = 2 << 10
+
+// runtimeError describes a runtime that has exited early, with its output on one line.
+func (h *helper) runtimeError(runtimeName string, code int) error {
+	text := fmt.Sprintf("%s exited with code %d before it started the command", runtimeName, code)
+	output, _ := io.ReadAll(io.NewSectionReader(h.output, 0, maxRuntimeOutput))
+	if words := strings.Fields(string(output)); len(words) > 0 {
+		text += ": " + strings.Join(words, " ")
+	}
+	return errors.New(text)
+}
+
+// startThrough appends the helper's command line to that of a runtime, and runs it.
+func (s *stage) startThrough(wrapper, env []string, p process) (running, error) {
+	h, err := s.newHelper(p, inherited())
+	if err != nil {
+		return running{}, err
+	}
+	defer h.close()
+	cmd := h.runtimeCommand(slices.Concat(wrapper, h.args), append(s.runtimeEnv(), env...))
+	r, err := s.spawn(cmd)
+	if err == nil {
+		err = h.execute(cmd.Path, &r)
 	}
 	return r, err
 }
@@ -106,7 +170,7 @@ func awaitExec(socket *os.File) error {
 	return nil
 }
 
-// execMain is the other side of startThrough. It only returns if it fails.
+// execMain is the main function of a helper. It only returns if it fails.
 func execMain() error {
 	runtime.LockOSThread() // capabilities and the signal mask belong to the thread
 	w, err := parentWire()
@@ -129,11 +193,20 @@ func execMain() error {
 }
 
 func (p *process) execute() error {
+	if err := p.connectStreams(); err != nil {
+		return err
+	}
+	// The working directory is tried as root and then as the command's user. As in Docker, that user needs no permission to
+	// enter it. On NFS, root may be the one who is refused.
+	dirErr := unix.Chdir(p.Dir)
 	if err := dropPrivileges(p); err != nil {
 		return err
 	}
-	if err := unix.Chdir(p.Dir); err != nil {
-		return fmt.Errorf("working directory: %w", &os.PathError{Op: "chdir", Path: p.Dir, Err: err})
+	if dirErr != nil {
+		dirErr = unix.Chdir(p.Dir)
+	}
+	if dirErr != nil {
+		return fmt.Errorf("working directory: %w", &os.PathError{Op: "chdir", Path: p.Dir, Err: dirErr})
 	}
 	for _, fd := range p.Private {
 		unix.CloseOnExec(fd)
@@ -146,6 +219,20 @@ func (p *process) execute() error {
 		return &CommandError{127, text + " (is its interpreter in the image?)"}
 	}
 	return &CommandError{126, text}
+}
+
+// connectStreams gives this process the command's standard streams. If the command has a terminal of its own, the runtime has
+// connected that already, and the command's user becomes its owner so that programs can open /dev/stdout.
+func (p *process) connectStreams() error {
+	if p.Streams == nil && !p.Unprivileged {
+		_ = unix.Fchown(unix.Stdout, p.UID, -1) // the descriptors work even if this fails
+	}
+	for fd, from := range p.Streams {
+		if err := unix.Dup3(from, fd, 0); err != nil {
+			return os.NewSyscallError("dup3", err)
+		}
+	}
+	return nil
 }
 
 // dropPrivileges leaves a user nothing, and root docker's default capabilities.

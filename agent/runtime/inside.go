@@ -87,6 +87,8 @@ type stage struct {
 	upper     string              // the overlay's upper directory
 	limit     Limit
 
+	streams streams // of the command; unset if it has a terminal of its own
+
 	// See hiddenSoftware. A job step has none of these.
 	jobDirs  []string
 	command  Command
@@ -178,6 +180,9 @@ func (s *stage) runCommand() error {
 	if s.limit != NoLimit && s.o.Terminal { // scripts and ranks would repeat it in every log
 		fmt.Fprintln(os.Stderr, "muster: note:", s.limit)
 	}
+	if !s.o.Terminal {
+		s.streams = openStreams(p, s.root)
+	}
 	r, err := s.launch(p)
 	if err != nil {
 		return err
@@ -191,6 +196,14 @@ func (s *stage) runCommand() error {
 	status, err := reap(r)
 	if err != nil {
 		return err
+	}
+	// A command that has failed keeps its exit code, even if some of its output could not be written.
+	err = s.streams.finish()
+	if err != nil && status.Code == 0 {
+		return err
+	}
+	if err != nil {
+		fmt.Fprintln(os.Stderr, "muster:", err)
 	}
 	s.software.release() // the front may end this process once it has the status
 	return s.wire.send(message{Exited: &status})

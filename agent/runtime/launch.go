@@ -138,7 +138,6 @@ func (s *stage) launch(p process) (r running, err error) {
 // spawn starts a runtime's program as the plain caller: what the stage may do in its user namespace is
 // not inherited. With a terminal the program is in its foreground.
 func (s *stage) spawn(cmd *exec.Cmd) (r running, err error) {
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	var slave *os.File
 	if s.o.Terminal {

@@ -21,6 +21,7 @@ type process struct {
 	Groups       []int
 	Unprivileged bool  // started by an ordinary user
 	Private      []int // descriptors that the command must not inherit
+	Streams      []int // descriptors that become standard input, output and error; nil if the command has its own terminal
 }
 
 // DefaultPath is docker's, for images that say none.

@@ -7,12 +7,10 @@ import (
 	"maps"
 	"net"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
-	"unicode/utf8"
 
 	"github.com/moby/sys/mountinfo"
 	specs "github.com/opencontainers/runtime-spec/specs-go"
@@ -48,21 +46,15 @@ var containerCapabilities = map[int]string{
 	unix.CAP_AUDIT_WRITE: "CAP_AUDIT_WRITE", unix.CAP_SETFCAP: "CAP_SETFCAP",
 }
 
-// ociSpec is the config.json for p. The root is complete: no mount is left to the runtime but one of /dev
-// on itself, which tells it not to make devices. There is no PID namespace: the stage's is used, so
-// that a signal ends a command that does not handle it, as outside, which it would not do to process 1.
-func (s *stage) ociSpec(p process) specs.Spec {
+// ociSpec is the config.json that starts a helper as root. The helper changes to the command's user. The root is complete:
+// the runtime only mounts /dev on itself, which tells it not to create devices. The stage's PID namespace is used, so that
+// the command is not process 1, which would ignore signals that it does not handle.
+func (s *stage) ociSpec(h *helper) specs.Spec {
 	spec := specs.Spec{
 		Version: ociVersion,
-		Process: &specs.Process{
-			Terminal: s.o.Terminal,
-			User:     specs.User{UID: uint32(p.UID), GID: uint32(p.GID), Umask: new(uint32(p.Umask))},
-			Args:     p.Args,
-			Env:      p.Env,
-			Cwd:      p.Dir,
-		},
-		Root:   &specs.Root{Path: s.root, Readonly: s.spec.ReadOnly},
-		Mounts: []specs.Mount{ociBind(filepath.Join(s.root, "dev"), "/dev")},
+		Process: &specs.Process{Terminal: s.o.Terminal, Args: h.args, Env: []string{"HOME=/"}, Cwd: "/"},
+		Root:    &specs.Root{Path: s.root, Readonly: s.spec.ReadOnly},
+		Mounts:  []specs.Mount{ociBind(filepath.Join(s.root, "dev"), "/dev")},
 		Linux: &specs.Linux{
 			Namespaces:    []specs.LinuxNamespace{{Type: specs.MountNamespace}},
 			MaskedPaths:   []string{"/proc/kcore", "/proc/keys", "/proc/latency_stats", "/proc/timer_list", "/proc/sched_debug", "/sys/firmware"},
@@ -80,16 +72,12 @@ func (s *stage) ociSpec(p process) specs.Spec {
 		spec.Linux.Namespaces = append(spec.Linux.Namespaces, specs.LinuxNamespace{Type: specs.UserNamespace})
 		spec.Linux.UIDMappings = mapToRoot(s.uid)
 		spec.Linux.GIDMappings = mapToRoot(s.gid)
-		spec.Process.User.UID, spec.Process.User.GID = 0, 0
 		spec.Process.NoNewPrivileges = true
 		spec.Process.Capabilities = &specs.LinuxCapabilities{}
 		return spec
 	}
 	names := slices.Sorted(maps.Values(containerCapabilities))
 	spec.Process.Capabilities = &specs.LinuxCapabilities{Bounding: names, Permitted: names, Effective: names}
-	for _, g := range p.Groups {
-		spec.Process.User.AdditionalGids = append(spec.Process.User.AdditionalGids, uint32(g))
-	}
 	return spec
 }
 
@@ -106,20 +94,13 @@ func (s *stage) startCrun(binary string, p process) (running, error) {
 	return s.startOCI(binary, p, "--cgroup-manager=disabled")
 }
 
-// startOCI lets an OCI runtime start p detached: then the command's process is the stage's child, and
-// nothing stands between the command and its signals and exit code.
+// startOCI has an OCI runtime start a helper detached. The command is then a child of the stage, and no other process
+// passes on its signals or its exit code.
 func (s *stage) startOCI(binary string, p process, global ...string) (r running, err error) {
-	if !utf8.ValidString(strings.Join(slices.Concat(p.Args, p.Env, []string{p.Dir}), " ")) {
-		return r, fmt.Errorf("%s cannot pass arguments or variables that are not UTF-8: use --runtime builtin", binary)
-	}
 	if err := hideCgroups(); err != nil {
 		return r, err
 	}
-	bundle, err := s.writeBundle(s.ociSpec(p))
-	if err != nil {
-		return r, err
-	}
-	// The runtime preserves only a contiguous range of descriptors.
+	// The runtime preserves only a contiguous range of descriptors, so gaps are filled until the helper closes them.
 	null, err := os.Open(os.DevNull)
 	if err != nil {
 		return r, err
@@ -127,11 +108,25 @@ func (s *stage) startOCI(binary string, p process, global ...string) (r running,
 	defer null.Close()
 	var files descriptors
 	for _, f := range inherited() {
-		files = append(files, cmp.Or(f, null))
+		fd := files.add(cmp.Or(f, null))
+		if f == nil {
+			p.Private = append(p.Private, fd)
+		}
 	}
-	log, pidFile := filepath.Join(bundle, "log"), filepath.Join(bundle, "pid")
-	args := append(global, "--root", filepath.Join(s.dir, "state"), "--log", log, "--log-format", "json",
-		"run", "--detach", "--bundle", bundle, "--pid-file", pidFile, "--preserve-fds", strconv.Itoa(len(files)))
+	h, err := s.newHelper(p, files)
+	if err != nil {
+		return r, err
+	}
+	defer h.close()
+	bundle, err := s.writeBundle(s.ociSpec(h))
+	if err != nil {
+		return r, err
+	}
+	pidFile := filepath.Join(bundle, "pid")
+	args := slices.Concat([]string{binary}, global, []string{
+		"--root", filepath.Join(s.dir, "state"),
+		"run", "--detach", "--bundle", bundle, "--pid-file", pidFile, "--preserve-fds", strconv.Itoa(len(h.files)),
+	})
 	received := make(chan *os.File, 1)
 	if s.o.Terminal {
 		path := filepath.Join(bundle, "console")
@@ -143,16 +138,13 @@ func (s *stage) startOCI(binary string, p process, global ...string) (r running,
 		args = append(args, "--console-socket", path)
 		go func() { received <- receiveConsole(console) }()
 	}
-	cmd := exec.Command(binary, append(args, "muster")...)
-	cmd.Env, cmd.ExtraFiles = s.runtimeEnv(), files
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
-	pid, err := s.forkPlain(cmd)
+	pid, err := s.forkPlain(h.runtimeCommand(append(args, "muster"), s.runtimeEnv()))
 	if err != nil {
 		return r, err
 	}
-	// Detached, it ends as soon as the command runs, and has sent the terminal by then.
+	// The runtime exits as soon as the helper runs, and has sent the terminal by then.
 	if code := waitChild(pid); code != 0 {
-		return r, runtimeError(binary, log, code)
+		return r, h.runtimeError(binary, code)
 	}
 	text, err := os.ReadFile(pidFile)
 	if err != nil {
@@ -168,7 +160,8 @@ func (s *stage) startOCI(binary string, p process, global ...string) (r running,
 			return r, fmt.Errorf("%s sent no terminal", binary)
 		}
 	}
-	return r, nil
+	err = h.execute(binary, &r)
+	return r, err
 }
 
 func receiveConsole(l *net.UnixListener) *os.File {
@@ -182,28 +175,6 @@ func receiveConsole(l *net.UnixListener) *os.File {
 		return nil
 	}
 	return files[0]
-}
-
-// runtimeError is what the runtime wrote to its log, or that it wrote nothing.
-func runtimeError(binary, log string, code int) error {
-	b, _ := os.ReadFile(log)
-	var last string
-	for line := range strings.Lines(string(b)) {
-		var l struct{ Level, Msg string }
-		if json.Unmarshal([]byte(line), &l) == nil && l.Level == "error" {
-			last = l.Msg
-		}
-	}
-	name := filepath.Base(binary)
-	switch {
-	case last == "":
-		return fmt.Errorf("%s exited with code %d", name, code)
-	case strings.Contains(last, "exec format error") || strings.Contains(last, "permission denied"):
-		return &CommandError{126, name + ": " + last}
-	case strings.Contains(last, "no such file or directory") && strings.Contains(last, "exec "):
-		return &CommandError{127, name + ": " + last + " (is its interpreter in the image?)"}
-	}
-	return fmt.Errorf("%s: %s", name, last)
 }
 
 // hideCgroups makes the cgroup file systems read-only in the stage's mount namespace. A runtime that may

@@ -147,12 +147,8 @@ func TestRuntimesAgree(t *testing.T) {
 			expectFailure(t, 1) // the host's /tmp, not the tmpfs that covers it during setup
 		h.muster("run", "--entrypoint", "sh", ref, "-c", "kill $$").expectFailure(t, 128+15)
 
-		if latin1 := h.muster("run", ref, "caf\xe9"); runtime == "runc" || runtime == "crun" {
-			latin1.expectFailure(t, 125, "UTF-8")
-		} else {
-			latin1.expect(t, "<caf\xe9>")
-			h.muster("run", "--entrypoint", "orphan", ref).expectFailure(t, 127, "interpreter")
-		}
+		h.muster("run", ref, "caf\xe9").expect(t, "<caf\xe9>")
+		h.muster("run", "--entrypoint", "orphan", ref).expectFailure(t, 127, "interpreter")
 	})
 }
 
