@@ -37,7 +37,6 @@ type mountInfo struct {
 	Config  origin.Config
 	Summary image.Summary
 	Stats   lazyfs.Stats
-	Opened  time.Time // set for ranks
 }
 
 // openMount creates the namespaces and opens the image concurrently, and then starts serving.

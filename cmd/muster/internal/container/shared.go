@@ -98,8 +98,8 @@ func (s Shared) execInView(ctx context.Context, dirs []string) error {
 	}
 	attaching, cancel := context.WithTimeout(ctx, shareddirs.Timeout+time.Minute)
 	defer cancel()
-	var view sharedView
-	lease, err := attachView(attaching, slices.Concat([]string{ServeSharedCommand, "--quiet"}, s.ServerFlags, dirs), &view)
+	args := slices.Concat([]string{ServeSharedCommand, "--quiet"}, s.ServerFlags, dirs)
+	lease, view, err := attach(attaching, fmt.Sprint(args), args)
 	if err != nil {
 		return err
 	}

@@ -3,15 +3,10 @@ package container
 import (
 	"cmp"
 	"context"
-	"encoding/json"
-	"errors"
 	"fmt"
 	"os"
 	"os/exec"
-	"os/signal"
 	"sync"
-
-	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
@@ -22,29 +17,20 @@ import (
 // ServeSharedCommand is the muster command that leads to ServeShared. Its arguments are the directories.
 const ServeSharedCommand = "serve-shared-dirs"
 
-// A sharedView is what ServeShared tells its clients.
-type sharedView struct {
-	runtime.View
-	Served   []string
-	Warnings []string // about the other directories
-}
-
 // ServeShared is the server of Shared.Enter. It covers each directory that it can open, and returns when no process uses
 // the view any more. It stays outside the view, where it reads the originals.
 func ServeShared(dirs []string, open func(ctx context.Context, dir string) (*lifecycle.Image, error)) error {
 	if os.Getenv(detachedVariable) == "" {
 		return detach()
 	}
-	// A scheduler sends these to all processes of a job, and the program may go on reading.
-	signal.Notify(make(chan os.Signal, 1), unix.SIGUSR1, unix.SIGUSR2)
-	clients, ctx, err := acceptViewers(oncePerTask())
-	if err != nil {
-		return err
-	}
+	return serve(oncePerTask(), func(ctx context.Context) (offer, error) { return coverAll(ctx, dirs, open) })
+}
+
+// coverAll creates a view and covers the directories in it. A directory that cannot be served only causes a warning.
+func coverAll(ctx context.Context, dirs []string, open func(context.Context, string) (*lifecycle.Image, error)) (offer, error) {
 	session, view, err := runtime.StartHostView(ctx)
 	if err != nil {
-		clients.Fail(err)
-		return nil
+		return offer{}, err
 	}
 	opening, cancel := context.WithTimeoutCause(ctx, shareddirs.Timeout, fmt.Errorf("not listed within %v", shareddirs.Timeout))
 	defer cancel()
@@ -62,28 +48,18 @@ func ServeShared(dirs []string, open func(ctx context.Context, dir string) (*lif
 	}
 	opened.Wait()
 
-	shared := sharedView{View: view}
-	var served []*mount
+	o := offer{session: session, info: serverInfo{View: view}}
 	for i, dir := range dirs {
 		if errs[i] == nil {
 			errs[i] = mounts[i].cover(ctx, dir)
 		}
 		if errs[i] != nil {
-			shared.Warnings = append(shared.Warnings, shareddirs.Fallback(errs[i], dir))
+			o.info.Warnings = append(o.info.Warnings, shareddirs.Fallback(errs[i], dir))
 			continue
 		}
-		served, shared.Served = append(served, &mounts[i]), append(shared.Served, dir)
+		o.mounts, o.info.Served = append(o.mounts, &mounts[i]), append(o.info.Served, dir)
 	}
-	info, _ := json.Marshal(shared) // strings and a number
-	clients.Share(info)
-
-	err = session.Close()
-	for _, m := range served {
-		<-m.served // the program may have left processes running
-		_, closeErr := m.close()
-		err = errors.Join(err, closeErr)
-	}
-	return err
+	return o, nil
 }
 
 // detachedVariable marks the server that detach has started.
@@ -100,6 +76,7 @@ func detach() error {
 }
 
 // oncePerTask admits one command of each task. A later one must see what has changed since the directories were listed.
+// A time limit, as for ranks, would give a late task another user namespace, where it could not share memory with the others.
 func oncePerTask() func(pid int) bool {
 	launcher, _ := launch.ServerOf(os.Args[0])
 	seen := map[string]bool{}

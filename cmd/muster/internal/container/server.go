@@ -1,0 +1,119 @@
+package container
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math"
+	"os"
+	"os/signal"
+	"strconv"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/internal/cores"
+)
+
+// The tasks of one launch on a node share their mounts through a server, which is another process of this program. Ranks
+// (ranks.go), views of an image (view.go) and shared directories (shared_server.go) differ only in what the server mounts.
+//
+//  1. Each task calls attach. The first task starts the server, and the others connect to it.
+//  2. The server calls serve, which mounts the images and sends a serverInfo to every task.
+//  3. The server exits when no process uses its mounts any more.
+//
+// No task gets an outdated mount. A file has a version, which the task puts into its request, so a changed file gets another
+// server. A directory has no version, so the server's admission rule decides how long its listing stays valid.
+
+// serverInfo is what a server tells its tasks.
+type serverInfo struct {
+	runtime.View // is zero for ranks, which each get a clone of the mount instead
+	mountInfo    // is set only for ranks
+
+	Served   []string // the shared directories that the view covers
+	Warnings []string // why the other shared directories are not covered
+}
+
+// attach connects to the server that this launch has for request, and waits for its mounts. If there is no such server, attach
+// starts this program with args, which must lead to serve.
+func attach(ctx context.Context, request string, args []string) (_ *runtime.Lease, info serverInfo, _ error) {
+	env := launch.Environment(os.Environ())
+	// Only the tasks of one launch are certain to want the same image for a tag, and to end with the same job.
+	owner := os.Getpid()
+	if env.IsTask() {
+		owner = launch.LauncherPID()
+	}
+	mountNamespace, _ := os.Readlink("/proc/self/ns/mnt")
+	key := fmt.Sprintln(env.Instance(owner), mountNamespace, request, env.Matching("MUSTER_*"))
+	lease, err := runtime.Attach(ctx, key, append([]string{launch.ServerName(owner)}, args...))
+	if err != nil {
+		return nil, info, err
+	}
+	if err := json.Unmarshal(lease.Info, &info); err != nil {
+		_, _ = lease.Release()
+		return nil, info, err
+	}
+	return lease, info, nil
+}
+
+// An offer is what a server has mounted for its tasks.
+type offer struct {
+	session *runtime.Session
+	mounts  []*mount
+	info    serverInfo
+}
+
+// serve is the main function of a server. It calls open once, with a context that ends when all tasks have left. An error of
+// open goes to the tasks, which print it. After admit has refused a process, that process and all later ones get a new server.
+func serve(admit func(pid int) bool, open func(context.Context) (offer, error)) error {
+	// A scheduler sends signals to all processes of a job, and the tasks may still read their files while they handle one.
+	signal.Notify(make(chan os.Signal, 1), unix.SIGQUIT, unix.SIGPIPE, unix.SIGUSR1, unix.SIGUSR2)
+	if launcher, ok := launch.ServerOf(os.Args[0]); ok && launch.Environment(os.Environ()).IsTask() {
+		useCPUsOf(launcher)
+	}
+	tasks, ctx, err := runtime.AcceptRanksWhile(admit)
+	if err != nil {
+		return err
+	}
+	o, err := open(ctx)
+	if err != nil {
+		tasks.Fail(err)
+		return nil
+	}
+	if o.info.View == (runtime.View{}) {
+		tasks.Serve(o.session, func() []byte { return serverInfo{mountInfo: o.mounts[0].info()}.encode() })
+	} else {
+		tasks.Share(o.info.encode())
+		err = o.session.Close()
+		for _, m := range o.mounts {
+			<-m.served // a task may have left processes in the view, such as an Apptainer instance
+		}
+	}
+	for _, m := range o.mounts {
+		_, closeErr := m.close()
+		err = errors.Join(err, closeErr)
+	}
+	return err
+}
+
+func (i serverInfo) encode() []byte {
+	b, _ := json.Marshal(i) // it has only strings and numbers
+	return b
+}
+
+// useCPUsOf replaces the CPU binding that this process inherited from one rank, which may be polling on its only core.
+// It is an optimization, so errors are ignored.
+func useCPUsOf(pid int) {
+	var cpus unix.CPUSet
+	if unix.SchedGetaffinity(pid, &cpus) != nil {
+		return
+	}
+	threads, _ := os.ReadDir("/proc/self/task")
+	for _, t := range threads {
+		tid, _ := strconv.Atoi(t.Name())
+		_ = unix.SchedSetaffinity(tid, &cpus)
+	}
+	cores.UseDefault(math.MaxInt)
+}
