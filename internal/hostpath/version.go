@@ -2,7 +2,8 @@ package hostpath
 
 import (
 	"fmt"
-	"io/fs"
+	"hash/fnv"
+	"io"
 	"os"
 	"syscall"
 	"time"
@@ -14,27 +15,35 @@ const ListingTTL = 5 * time.Second
 
 // A Version is the state of an image file or a directory at one moment. It decides who may share a mount or a download.
 // The zero Version is that of an image in a registry.
-type Version struct{ st syscall.Stat_t }
+type Version struct {
+	path string
+	st   syscall.Stat_t
+}
 
 // VersionOf returns the current version of a path. It opens the file, because NFS answers a plain stat from its cache.
 func VersionOf(path string) (Version, error) {
 	info, err := os.Stat(path)
-	if err == nil && (info.IsDir() || info.Mode().IsRegular()) { // opening a device can have side effects
-		info, err = statOpened(path)
-	}
 	if err != nil {
 		return Version{}, err
 	}
-	return Version{*info.Sys().(*syscall.Stat_t)}, nil
-}
-
-func statOpened(path string) (fs.FileInfo, error) {
+	if !info.IsDir() && !info.Mode().IsRegular() { // opening a device can have side effects
+		return Version{path, *info.Sys().(*syscall.Stat_t)}, nil
+	}
 	f, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NONBLOCK, 0)
 	if err != nil {
-		return nil, err
+		return Version{}, err
 	}
 	defer f.Close()
-	return f.Stat()
+	return VersionOfFile(f)
+}
+
+// VersionOfFile returns the version of a file that the caller has just opened.
+func VersionOfFile(f *os.File) (Version, error) {
+	info, err := f.Stat()
+	if err != nil {
+		return Version{}, err
+	}
+	return Version{f.Name(), *info.Sys().(*syscall.Stat_t)}, nil
 }
 
 // IsDir reports whether the path is a directory, whose version says nothing about the files in it.
@@ -48,24 +57,56 @@ func (v Version) OnThisNode() string {
 	return fmt.Sprint(v.st.Ino, v.st.Size, v.st.Mtim, v.st.Ctim)
 }
 
-// OnAllNodes is equal on nodes that have the same directory, or copies of a file with the same size and modification time.
-// Copies of a directory are different images, and only the change time tells them apart.
-//
-// Nodes with different releases must agree on the text of OnAllNodes and of Changed. Both begin with a blank, or are empty.
-func (v Version) OnAllNodes() string {
+// A Key says what the nodes of a job use a version for. Nodes with different releases of muster must compute the same text, so
+// each key keeps the fields and the format with which it was released.
+type Key int
+
+const (
+	// TasksKey names the swarm of a launch's tasks. It is equal for copies of a file with the same size and modification time.
+	// Copies of a directory are different images.
+	TasksKey Key = iota
+	// LeaseKey names a launch's job on the agents. That job can be joined for as long as it runs, so the key adds a file's
+	// change time, which tells apart builds of equal size and modification time.
+	LeaseKey
+	// StepKey names the image of a job step whose nodes all see the same file. It includes a file's change time too.
+	StepKey
+	// StepCopiesKey is StepKey for nodes that may each have their own copy. It has a hash of a sample instead of the change time.
+	StepCopiesKey
+)
+
+// OnAllNodes is equal on the nodes that may share one download of a file or a directory. It is empty for the zero Version.
+func (v Version) OnAllNodes(k Key) string {
+	st, forStep := v.st, k == StepKey || k == StepCopiesKey
 	switch {
 	case v == Version{}:
 		return ""
+	case v.IsDir() && forStep:
+		return fmt.Sprintf("%d-%d", st.Size, st.Mtim.Nano())
 	case v.IsDir():
-		return fmt.Sprintf(" %d %d %d", v.st.Ctim.Sec, v.st.Size, v.st.Mtim.Sec)
+		return fmt.Sprintf(" %d %d %d", st.Ctim.Sec, st.Size, st.Mtim.Sec)
+	case k == TasksKey:
+		return fmt.Sprintf(" %d %d", st.Size, st.Mtim.Sec)
+	case k == LeaseKey:
+		return fmt.Sprintf(" %d %d %v", st.Size, st.Mtim.Sec, st.Ctim)
+	case k == StepKey:
+		return fmt.Sprintf("%d-%d-%d", st.Size, st.Mtim.Nano(), st.Ctim.Nano())
 	}
-	return fmt.Sprintf(" %d %d", v.st.Size, v.st.Mtim.Sec)
+	return fmt.Sprintf("%d-%d-%x", st.Size, st.Mtim.Nano(), v.sampleHash())
 }
 
-// Changed extends OnAllNodes by a file's change time, which also tells apart builds of equal size and modification time.
-func (v Version) Changed() string {
-	if v == (Version{}) || v.IsDir() {
-		return ""
+// sampleSize is how many bytes are hashed at each end of an image file, where its headers and tables are.
+const sampleSize = 64 << 10
+
+// sampleHash ignores errors, because whoever opens the image afterwards reports them.
+func (v Version) sampleHash() uint64 {
+	sum := fnv.New64a()
+	f, err := os.OpenFile(v.path, os.O_RDONLY|syscall.O_NONBLOCK, 0)
+	if err != nil {
+		return sum.Sum64()
 	}
-	return fmt.Sprint(" ", v.st.Ctim)
+	defer f.Close()
+	for _, at := range []int64{0, max(0, v.st.Size-sampleSize)} {
+		_, _ = io.Copy(sum, io.NewSectionReader(f, at, sampleSize))
+	}
+	return sum.Sum64()
 }

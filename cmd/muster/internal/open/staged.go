@@ -52,7 +52,7 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 		return nil, nil, err
 	}
 	if useAgent {
-		img, leave, err := p.lease(ctx, l, revisionOf(group, version), q, o)
+		img, leave, err := p.lease(ctx, l, revisionOf(l, ref, o.Platform, version), q, o)
 		if err == nil || len(l.Nodes) == 0 || ref.IsLocal() && p.isOtherFile(err) {
 			return img, leave, err
 		}
@@ -91,12 +91,17 @@ func (p Opener) lease(ctx context.Context, l launch.Launch, revision string, q c
 
 // groupOf returns a name that is equal on the nodes that open the same image in the same launch.
 func groupOf(l launch.Launch, ref origin.Reference, platform string, v hostpath.Version) string {
-	return fmt.Sprintf("%d %q %q %q %q", os.Geteuid(), l.Job, l.Step, ref.String(), platform) + v.OnAllNodes()
+	return imageInLaunch(l, ref, platform) + v.OnAllNodes(hostpath.TasksKey)
 }
 
-// revisionOf names a group's job on the agents. Unlike the tasks' own swarm, that can be joined for as long as it runs,
-// so the name also tells apart versions of a file that have the same size and modification time.
-func revisionOf(group string, v hostpath.Version) string { return store.Key(group + v.Changed()) }
+// revisionOf is groupOf for the launch's job on the agents.
+func revisionOf(l launch.Launch, ref origin.Reference, platform string, v hostpath.Version) string {
+	return store.Key(imageInLaunch(l, ref, platform) + v.OnAllNodes(hostpath.LeaseKey))
+}
+
+func imageInLaunch(l launch.Launch, ref origin.Reference, platform string) string {
+	return fmt.Sprintf("%d %q %q %q %q", os.Geteuid(), l.Job, l.Step, ref.String(), platform)
+}
 
 // firstUse reports whether the cache has no record of key yet, and adds one.
 func firstUse(cache *store.Store, key string) bool {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
@@ -29,7 +30,7 @@ func TestRewrittenFileHasAnotherRevision(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		return revisionOf("step", v)
+		return revisionOf(launch.Launch{Job: "job"}, ref, "", v)
 	}
 	write := func(content string) string {
 		time.Sleep(20 * time.Millisecond) // a tick of the file system's clock

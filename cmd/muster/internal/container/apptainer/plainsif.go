@@ -7,7 +7,8 @@ import (
 	"os"
 
 	"github.com/sylabs/sif/v2/pkg/sif"
-	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // headerSize covers a SIF's header, and a squashfs's superblock. Each has a time, and the SIF's an ID.
@@ -41,8 +42,8 @@ func OpenPlainSIF(name string) (*PlainSIF, error) {
 }
 
 func (p *PlainSIF) locate() error {
-	var st unix.Stat_t
-	if err := unix.Fstat(int(p.file.Fd()), &st); err != nil {
+	version, err := hostpath.VersionOfFile(p.file)
+	if err != nil {
 		return err
 	}
 	container, err := sif.LoadContainer(p.file)
@@ -57,7 +58,7 @@ func (p *PlainSIF) locate() error {
 	if err != nil || format != sif.FsSquash || role != sif.PartPrimSys {
 		return errors.New("the SIF's partition is not a plain squashfs")
 	}
-	p.offset, p.Version = only.Offset(), fmt.Sprint(st.Ino, st.Size, st.Mtim, container.ID())
+	p.offset, p.Version = only.Offset(), version.OnThisNode()
 	p.headers, err = p.readHeaders()
 	return err
 }

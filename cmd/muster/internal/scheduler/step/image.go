@@ -7,15 +7,14 @@ import (
 	"fmt"
 	"hash/fnv"
 	"io"
-	"os"
 	"slices"
 	"strings"
-	"syscall"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/lazyfs"
 )
@@ -27,31 +26,16 @@ import (
 // of its own, unless the directory is the root of a container that outlives the step.
 func (s *step) revision(image string) string {
 	ref, _ := origin.ParseReference(image)
-	f, err := os.OpenFile(ref.File, os.O_RDONLY|syscall.O_NONBLOCK, 0) // unlike stat, this revalidates NFS's cache
-	if err != nil {
+	version, err := hostpath.VersionOf(ref.File)
+	switch {
+	case err != nil:
 		return ""
-	}
-	defer f.Close()
-	st, err := f.Stat()
-	if err != nil {
-		return ""
-	}
-	if st.IsDir() && s.Number != "" && (image != s.Image || !s.InheritedImage && s.Options.Name == "") {
+	case version.IsDir() && s.Number != "" && (image != s.Image || !s.InheritedImage && s.Options.Name == ""):
 		return s.listingRevision()
+	case version.IsDir() || len(s.Hosts) == 1 || sharedfs.Contains(ref.File):
+		return version.OnAllNodes(hostpath.StepKey)
 	}
-	revision := fmt.Sprintf("%d-%d", st.Size(), st.ModTime().UnixNano())
-	if st.IsDir() {
-		return revision
-	}
-	// Another build may have the same size and time. Its ctime tells, unless the nodes may have their own copies.
-	if len(s.Hosts) == 1 || sharedfs.Contains(ref.File) {
-		return fmt.Sprintf("%s-%d", revision, st.Sys().(*syscall.Stat_t).Ctim.Nano())
-	}
-	sum := fnv.New64a()
-	for _, at := range []int64{0, max(0, st.Size()-revisionSample)} {
-		_, _ = io.Copy(sum, io.NewSectionReader(f, at, revisionSample))
-	}
-	return fmt.Sprintf("%s-%x", revision, sum.Sum64())
+	return version.OnAllNodes(hostpath.StepCopiesKey)
 }
 
 // tagRevision keeps a step on some of its job's nodes from sharing a mount with steps on others. Otherwise some of its
@@ -78,9 +62,6 @@ func (r *Hooks) isOnAllNodes(ctx context.Context, s *step, ref origin.Reference)
 		return staged.Image == ref.String() && len(staged.Hosts) == s.JobNodes && staged.State.Phase != control.PhaseFailed
 	})
 }
-
-// revisionSample is how many bytes at each end of an image file, where its headers and tables are, identify a local copy.
-const revisionSample = 64 << 10
 
 func (s *step) listingRevision() string { return "step " + s.Number }
 
