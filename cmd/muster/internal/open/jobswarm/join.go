@@ -67,11 +67,18 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 			m.Close()
 		}
 	}()
-	members, err := r.register(ctx, registration{Node: r.self, Port: port, Fabric: fabric})
+	ref, _ := origin.ParseReference(q.Image) // the member reports an invalid name
+	self := registration{Node: r.self, Port: port, Fabric: fabric}
+	var members roster
+	if ref.IsLocal() {
+		members, err = j.registerUnlessAlone(ctx, r, self)
+	} else {
+		members, err = r.register(ctx, self)
+	}
 	if err != nil {
 		return nil, nil, err
 	}
-	if ref, _ := origin.ParseReference(q.Image); members.Slow && ref.IsLocal() {
+	if members.Slow && ref.IsLocal() {
 		return nil, nil, errSlowNetwork
 	}
 	l.Nodes = nil

@@ -1,0 +1,58 @@
+package jobswarm
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/store"
+)
+
+// briefWait is how long a node looks for other nodes if it was alone in its launch's last wait.
+const briefWait = 500 * time.Millisecond
+
+// registerUnlessAlone is register for an image file or a directory. A script may let only one rank start containers, and that
+// rank should not wait for peerWait before each image. So a node that has waited in vain only looks briefly for other nodes, until
+// it meets some again. A node that misses the others in that way reads the file itself, as it would without muster.
+func (j Options) registerUnlessAlone(ctx context.Context, r *rendezvous, self registration) (roster, error) {
+	cache, l := j.Member.Store, j.Launch
+	key := store.Key(fmt.Sprintln("alone in launch", l.Job, l.Step, l.Instance))
+	if cache.Has(store.KindRef, key) && !r.findsCoordinator(ctx, briefWait) && ctx.Err() == nil {
+		return roster{}, ErrNoPeers
+	}
+	members, err := r.register(ctx, self)
+	// A record that cannot be updated only changes how long the next image waits.
+	if errors.Is(err, ErrNoPeers) {
+		_ = cache.PutBytes(store.KindRef, key, []byte("alone"))
+	} else if err == nil {
+		_ = cache.Delete(store.KindRef, key)
+	}
+	return members, err
+}
+
+// findsCoordinator reports whether a coordinator on another node accepts a connection within the given time. A coordinator only
+// listens while its node wants the same image.
+func (r *rendezvous) findsCoordinator(ctx context.Context, within time.Duration) bool {
+	ctx, cancel := context.WithTimeout(ctx, within)
+	defer cancel()
+	found := make(chan bool, len(r.coordinators))
+	for _, c := range r.coordinators {
+		go func() { found <- c.node != r.self && r.accepts(ctx, c) }()
+	}
+	for range r.coordinators {
+		if <-found {
+			return true
+		}
+	}
+	return false
+}
+
+func (r *rendezvous) accepts(ctx context.Context, c coordinator) bool {
+	conn, err := r.connect(ctx, c)
+	if err != nil {
+		return false
+	}
+	_ = conn.Close()
+	return true
+}
