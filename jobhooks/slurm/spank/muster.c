@@ -124,6 +124,8 @@ static void read_request(void)
 		select_from_pyxis_env(job_options, task_getenv("PYXIS_CONTAINER_IMAGE"), task_getenv("PYXIS_CONTAINER_NAME"));
 	wanted = request_wanted(job_options, step_options, is_script()) ||
 		 (!is_script() && !*step_options && request_saved(jobs, job_id));
+	if (wanted && !is_script() && request_declined(jobs, job_id, job_options, step_options))
+		wanted = 0;
 	on_host = !wanted && !is_script() && *task_getenv(SHARED_DIRS);
 	wanted |= on_host;
 }
@@ -327,7 +329,7 @@ int slurm_spank_task_init(spank_t sp, int ac, char **av)
 	int plan;
 
 	spank = sp;
-	if (wanted || *job_options || *step_options)
+	if (wanted || *job_options || *step_options || request_saved(jobs, job_id))
 		task_setenv(HANDLED, *task_getenv("SLURM_STEP_ID") ? task_getenv("SLURM_STEP_ID") : "batch");
 	if (!wanted || root.host || on_host)
 		request_export(jobs, job_id, task_setenv);

@@ -54,12 +54,38 @@ static inline int request_wanted(const char *job, const char *step, int is_scrip
 	return request_value(job, "image-name", "container-name") != NULL;
 }
 
+// saved_path writes the name of the file in which a prolog saves a component's options. It reports whether the name fits.
+static inline int saved_path(char path[PATH_MAX], const char *jobs, unsigned long id)
+{
+	return snprintf(path, PATH_MAX, "%s/slurm-%lu.options", jobs, id) < PATH_MAX;
+}
+
 // request_saved reports whether the prolog saved options for a component of a heterogeneous job on this node.
 static inline int request_saved(const char *jobs, unsigned long id)
 {
 	char path[PATH_MAX];
 
-	return snprintf(path, sizeof path, "%s/slurm-%lu.options", jobs, id) < (int)sizeof path && !access(path, F_OK);
+	return saved_path(path, jobs, id) && !access(path, F_OK);
+}
+
+// request_declined reports whether a step's image is "none". In a heterogeneous job, the environment has the options of
+// only one component, so the options that the prolog saved for this node's component replace the job's.
+static inline int request_declined(const char *jobs, unsigned long id, const char *job, const char *step)
+{
+	static char saved[MAX_OPTIONS];
+	char path[PATH_MAX];
+	FILE *f = saved_path(path, jobs, id) ? fopen(path, "re") : NULL;
+	const char *image;
+
+	if (f) {
+		saved[fread(saved, 1, sizeof saved - 1, f)] = 0;
+		fclose(f);
+		job = saved;
+	} else if (!strcmp(step, PER_COMPONENT)) {
+		return 0; // the step hook explains that this component lacks --image
+	}
+	image = request_image(request_image(step) ? step : job);
+	return image && !strncmp(image, "none&", 5);
 }
 
 // request_export calls set for the variables that tell a task on the host where its job's image is mounted.

@@ -15,7 +15,6 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/dialect"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/jobopts"
-	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
@@ -33,11 +32,6 @@ const perComponent = "per-component"
 func (r *Hooks) SlurmStep(ctx context.Context) error {
 	onHost := r.Getenv("MUSTER_ON_HOST") == "1" // the plug-in calls only because the step has shared directories
 	s, err := r.readSlurmStep(ctx, onHost)
-	// The plug-in cannot tell that a component of a heterogeneous job has no image.
-	if errors.Is(err, jobhooks.ErrNoImage) && s.Getenv(shareddirs.Variable) != "" && r.Getenv("MUSTER_SCRIPT") != "1" {
-		onHost = true
-		s, err = r.readSlurmStep(ctx, onHost)
-	}
 	if onHost {
 		r.enterHost(ctx, s, err)
 		return nil
