@@ -127,6 +127,7 @@ lint: lint-go lint-shell
 lint-go:
 	@out=$$($(GO) tool gofumpt -l .); if [ -n "$$out" ]; then echo "not formatted by gofumpt:"; echo "$$out"; exit 1; fi
 	$(GO) vet ./...
+	$(GO) vet -tags stagecap ./agent/internal/stagecap
 	$(GO) tool staticcheck ./...
 
 SCRIPTS := .ci/run tests/setup tests/setup-tools tests/kernels/unpack tests/kernels/testdata/* configs/packaging/*.sh

@@ -1,5 +1,5 @@
-// Package stagecap lets a benchmark cap every stream, writer and hash of an agent at one rate. A small machine then shows
-// how well the stages would use the cores of a large one. It does nothing unless the linker has set rate.
+//go:build stagecap
+
 package stagecap
 
 import (
@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-var rate string // bytes per second
+var rate string // bytes per second; the linker sets it
 
 var bytesPerSecond, _ = strconv.ParseFloat(rate, 64)
 

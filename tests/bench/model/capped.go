@@ -43,7 +43,7 @@ func capped(ctx context.Context, o options) (rows []report.Row, err error) {
 	o.muster, o.bytes = filepath.Join(dir, "muster"), o.bytes/2
 	limit := stageRate / o.slowdown
 	flag := fmt.Sprint("-X github.com/muster-hpc/muster/agent/internal/stagecap.rate=", limit)
-	if out, err := exec.CommandContext(ctx, "go", "build", "-ldflags", flag, "-o", o.muster, "./cmd/muster").CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(ctx, "go", "build", "-tags", "stagecap", "-ldflags", flag, "-o", o.muster, "./cmd/muster").CombinedOutput(); err != nil {
 		return nil, fmt.Errorf("%w: %s", err, out)
 	}
 	for _, c := range []cappedCase{
