@@ -58,7 +58,7 @@ func (w *world) awaitIndexes(nodes ...*node) {
 	w.t.Helper()
 	for _, n := range nodes {
 		for _, l := range w.layers {
-			w.until(func() bool { return image.HasIndex(n.store, l.Digest) })
+			w.until(func() bool { return hasIndex(n.store, l.Digest) })
 		}
 	}
 }

@@ -30,7 +30,7 @@ func TestSingleFrameZstdIsDerivedWhileStaging(t *testing.T) {
 	frame := images.ZstdSingle(archive)
 	l := origin.Descriptor{MediaType: images.MediaLayerZstd, Digest: ztoc.DigestOf(frame), Size: int64(len(frame))}
 	r := bytes.NewReader(frame)
-	if _, err := image.BuildTable(r, l, image.Options{}, 1); !errors.Is(err, image.ErrDerive) || r.Len() == 0 {
+	if _, err := buildTable(r, l, image.Options{}, 1); !errors.Is(err, image.ErrDerive) || r.Len() == 0 {
 		t.Errorf("indexing ended with %v, and left %d of %d bytes unread", err, r.Len(), len(frame))
 	}
 

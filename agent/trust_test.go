@@ -85,7 +85,7 @@ func TestTwoHaveBuiltIt(t *testing.T) {
 			}
 			for _, n := range nodes {
 				w.until(func() bool {
-					return image.KeptTable(n.store, w.layer(0), "") != nil && image.KeptTable(n.store, w.layer(1), "") != nil
+					return keptTable(n.store, w.layer(0), "") != nil && keptTable(n.store, w.layer(1), "") != nil
 				})
 			}
 		})
@@ -128,7 +128,7 @@ func TestLyingIndexer(t *testing.T) {
 			w.stage(nodes[0], 4, func(q *control.StageRequest) { q.Job = "before" })
 			var truth []byte
 			for _, n := range nodes {
-				w.until(func() bool { truth = image.KeptTable(n.store, w.layer(0), ""); return truth != nil })
+				w.until(func() bool { truth = keptTable(n.store, w.layer(0), ""); return truth != nil })
 			}
 			z, err := ztoc.Unpack(truth)
 			if err != nil {
@@ -165,7 +165,7 @@ func TestLyingIndexer(t *testing.T) {
 					}
 					w.forgetTables(n)
 					if n.name == liar {
-						if err := image.KeepTable(n.store, w.layer(0), wrong, ""); err != nil {
+						if err := keepTable(n.store, w.layer(0), wrong, ""); err != nil {
 							t.Fatal(err)
 						}
 					}
@@ -176,7 +176,7 @@ func TestLyingIndexer(t *testing.T) {
 						continue
 					}
 					w.until(func() bool {
-						if image.KeptTable(n.store, w.layer(0), "") != nil {
+						if keptTable(n.store, w.layer(0), "") != nil {
 							return true // it has built it itself
 						}
 						s, err := n.client.Status(t.Context(), control.StatusRequest{Job: job})
@@ -195,7 +195,7 @@ func TestLyingIndexer(t *testing.T) {
 				return w.stage(nodes[0], 4, func(q *control.StageRequest) { q.Job = job }).Failed == 0
 			})
 			for _, n := range nodes {
-				if n.name != liar && string(image.KeptTable(n.store, w.layer(0), agent.OrderID(job, w.image))) != string(truth) {
+				if n.name != liar && string(keptTable(n.store, w.layer(0), agent.OrderID(job, w.image))) != string(truth) {
 					t.Errorf("%s has another table", n.name)
 				}
 			}
@@ -218,7 +218,7 @@ func TestSecondOpinionOfWhatIsUsed(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer body.Close()
-		packed, err := image.BuildTable(body, w.layer(0), image.Options{SpanSize: spans}, 1)
+		packed, err := buildTable(body, w.layer(0), image.Options{SpanSize: spans}, 1)
 		if err != nil || !lie {
 			return packed
 		}
@@ -246,14 +246,14 @@ func TestSecondOpinionOfWhatIsUsed(t *testing.T) {
 		lie       bool
 		meanwhile func(id string) error // before the second opinion is there
 	}{
-		{"it is right, and gone from the store", false, func(id string) error { return image.ForgetTable(n.store, w.layers[0].Digest, id) }},
-		{"it is wrong, and another job has kept the right one", true, func(string) error { return image.KeepTable(n.store, w.layer(0), truth, "") }},
+		{"it is right, and gone from the store", false, func(id string) error { return forgetTable(n.store, w.layers[0].Digest, id) }},
+		{"it is wrong, and another job has kept the right one", true, func(string) error { return keepTable(n.store, w.layer(0), truth, "") }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			for _, n := range nodes {
 				w.forgetTables(n)
 			}
-			if err := image.KeepTable(other.store, w.layer(0), tableOf(128<<10, c.lie), ""); err != nil {
+			if err := keepTable(other.store, w.layer(0), tableOf(128<<10, c.lie), ""); err != nil {
 				t.Fatal(err)
 			}
 			end, err := n.agent.NoInflating(t.Context())
@@ -271,7 +271,7 @@ func TestSecondOpinionOfWhatIsUsed(t *testing.T) {
 			w.until(func() bool {
 				s, err := n.client.Status(t.Context(), control.StatusRequest{Job: job})
 				failed = err == nil && len(s.Jobs) == 1 && s.Jobs[0].State.Phase == control.PhaseFailed
-				return failed || !c.lie && image.KeptTable(n.store, w.layer(0), "") != nil
+				return failed || !c.lie && keptTable(n.store, w.layer(0), "") != nil
 			})
 			if failed != c.lie {
 				t.Errorf("failed: %v", failed)

@@ -155,6 +155,8 @@ func DecodeImage(b []byte, ref origin.Reference, platform string) (img origin.Im
 
 // LastUseKey names the store's record, of kind store.KindRef, of the manifest digest that a user last got for a reference
 // on this node. It is the source of Options.LastDigest.
+//
+// Deprecated: The record is private to muster's commands. Keep the digest of your last use yourself.
 func LastUseKey(uid uint32, ref origin.Reference, platform string) string {
 	return outage.LastUseOf(nil, uid, ref, platform).Key
 }

@@ -21,6 +21,8 @@ type Startup struct {
 
 // WithEnvScripts returns c wrapped so that it first sources DIR/*.sh inside the container, if its environment has
 // MUSTER_ENV_SCRIPTS=DIR. overrides are NAME=VALUE pairs that take precedence over the scripts.
+//
+// Deprecated: Use Startup.Wrap.
 func (c Command) WithEnvScripts(overrides []string) Command {
 	if Getenv(c.Env, ScriptsVariable) == "" {
 		return c

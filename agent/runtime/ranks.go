@@ -21,7 +21,7 @@ type Lease struct {
 }
 
 // Attach connects to the image server with the given name and waits until it has mounted the image. If there is none,
-// it starts this program with args, which must lead to AcceptRanks.
+// it starts this program with args, which must lead to AcceptRanksWhile.
 func Attach(ctx context.Context, name string, args []string) (*Lease, error) {
 	at := rendezvousFor("image", name)
 	listener, w, m, err := at.meet(ctx)
@@ -122,13 +122,15 @@ type Ranks struct {
 	info    func() []byte
 }
 
-// AcceptRanks starts accepting ranks in a process that Attach has started. The context ends when all have left.
+// AcceptRanks is AcceptRanksWhile with a rule that admits every process.
+//
+// Deprecated: Use AcceptRanksWhile.
 func AcceptRanks() (*Ranks, context.Context, error) {
 	return AcceptRanksWhile(func(int) bool { return true })
 }
 
-// AcceptRanksWhile is AcceptRanks until admit refuses a process. That one and all later ones get a new server. The calls of
-// admit do not overlap.
+// AcceptRanksWhile starts accepting ranks in a process that Attach has started. The context ends when all ranks have left.
+// After admit has refused a process, that process and all later ones get a new server. The calls of admit do not overlap.
 func AcceptRanksWhile(admit func(pid int) bool) (*Ranks, context.Context, error) {
 	socket := os.NewFile(firstExtra, "ranks")
 	defer socket.Close()

@@ -144,9 +144,9 @@ func (s *Session) supervise(fork func() (*os.Process, error)) error {
 // Device is the descriptor of the mounted tree. The caller closes it.
 func (s *Session) Device() *os.File { return s.device }
 
-// Run runs c and returns its exit code, 128 + N when signal N ended it. Signals that arrive are passed
-// on; with a terminal SIGWINCH sets its size. ctx bounds only the time until the command runs; then started is called, so that
-// the caller can send to signals from there on what has cancelled ctx until then.
+// Run is RunSpec with the Binds, ReadOnly and Drivers of the session's options.
+//
+// Deprecated: Use RunSpec.
 func (s *Session) Run(ctx context.Context, c Command, signals <-chan os.Signal, started func()) (int, error) {
 	root := HoldOptions{Binds: s.options.Binds, ReadOnly: s.options.ReadOnly, Drivers: s.options.Drivers}
 	return s.RunSpec(ctx, Spec{Root: root, Command: c}, signals, started)
@@ -167,8 +167,10 @@ func (s *Session) resolve(spec Spec) Spec {
 	return Spec{Root: root, Command: spec.Startup.Wrap(spec.Command)}
 }
 
-// RunSpec is like Run, for a container that depends on the image. spec replaces the Binds, ReadOnly and Drivers of the
-// session's options.
+// RunSpec runs the command of spec and returns its exit code, which is 128 + N if signal N has ended it. spec replaces the Binds,
+// ReadOnly and Drivers of the session's options. Signals that arrive on the channel are passed on, except that SIGWINCH resizes
+// the command's terminal if it has one. ctx bounds only the time until the command runs. Then started is called, so that the
+// caller can pass on the signals that would have cancelled ctx until then.
 func (s *Session) RunSpec(ctx context.Context, spec Spec, signals <-chan os.Signal, started func()) (int, error) {
 	stop := context.AfterFunc(ctx, func() { _ = s.wire.conn.Close() })
 	defer stop()

@@ -9,7 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Notify sends to c the signals that Run forwards, except SIGTERM, SIGINT and SIGHUP. The caller handles those itself
+// Notify sends to c the signals that RunSpec forwards, except SIGTERM, SIGINT and SIGHUP. The caller handles those itself
 // until the command runs, and sends them to c from then on.
 func Notify(c chan<- os.Signal) {
 	signal.Notify(c, unix.SIGQUIT, unix.SIGUSR1, unix.SIGUSR2, unix.SIGALRM, unix.SIGCONT, unix.SIGWINCH, unix.SIGXCPU)

@@ -6,13 +6,15 @@ import (
 	"github.com/muster-hpc/muster/jobhooks"
 )
 
-// Journal is a program for "flux python -c" that prints each job as it is submitted, one a line, for ParseSubmitted. The job manager tells
+// Journal is a program for "flux python -c" that prints each job as it is submitted, one a line, for ParseShell. The job manager tells
 // instance owners only.
 //
 //go:embed journal.py
 var Journal string
 
 // ParseSubmitted reads a line of Journal: a job, and what its user asks for. It fails with ErrNoImage, or with ErrImage.
+//
+// Deprecated: Use ParseShell and Spec.Options, which know all container options.
 func ParseSubmitted(line []byte, parse func(string) error) (j jobhooks.Job, err error) {
 	s, err := ParseShell(line) // it has the same jobid and jobspec
 	if err != nil {

@@ -46,6 +46,8 @@ func (s *Shell) Place(instance func(string) string) (j jobhooks.Job, err error) 
 }
 
 // Wants is Place with the job's image, bind mounts and readiness, its own or inherited from the instance.
+//
+// Deprecated: Use Place and Spec.Options, which know all container options.
 func (s *Shell) Wants(instance func(string) string, parse func(string) error) (j jobhooks.Job, a Ask, err error) {
 	if j, err = s.Place(instance); err != nil {
 		return j, a, err

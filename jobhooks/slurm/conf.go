@@ -145,6 +145,8 @@ func Split(conf string) (site, ours string, err error) {
 }
 
 // Remove returns conf without muster's block.
+//
+// Deprecated: Use Split.
 func Remove(conf string) (string, error) {
 	site, _, err := Split(conf)
 	return site, err

@@ -107,6 +107,8 @@ func (s Site) LauncherFiles(c Cluster) []string {
 
 // Add appends a block with keys to conf, for any version of Slurm. whole is conf with its includes. Keys that the site
 // has set stay as they are, and notes say what to do about each.
+//
+// Deprecated: Use Site.Plan and AddLines, which take Slurm's version into account.
 func Add(conf string, whole []byte, keys []Key) (changed string, notes []string) {
 	p := Site{}.Plan(Cluster{Conf: string(whole)}, keys)
 	return AddLines(conf, p.Conf), p.Notes

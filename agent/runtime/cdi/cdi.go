@@ -49,6 +49,8 @@ var (
 )
 
 // Find returns the edits for devices. It refuses devices with hooks or groups, which only Registry.Resolve can return.
+//
+// Deprecated: Use Load and Registry.Resolve.
 func Find(dirs []string, devices []string) (Edits, error) {
 	if len(devices) == 0 {
 		return Edits{}, nil
