@@ -159,7 +159,7 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 		return seen.progress
 	})
 	started, err := mountd.Start(ctx, mountd.Options{Dir: abs, Request: request, Log: log, OnEvent: func(b []byte) {
-		turn.Advance(time.Now().UnixNano())
+		turn.Advance(0) // any event shows that the mount is still being made
 		var e mountEvent
 		if json.Unmarshal(b, &e) != nil {
 			return
