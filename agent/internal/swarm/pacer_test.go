@@ -1,0 +1,176 @@
+package swarm
+
+import (
+	"context"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/swarm/indexer"
+	"github.com/muster-hpc/muster/agent/internal/swarm/nodetest"
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/multisha"
+	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/planner"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// daemonOwner classifies requests as the daemon's Owner does.
+type daemonOwner struct{ noOwner }
+
+func (daemonOwner) Unscheduled(q resolve.Request) bool { return q.FromContainerd() }
+
+// newIdleJob returns a job that has a plan for one layer and is not running. The words of situation describe its state.
+func newIdleJob(t *testing.T, q resolve.Request, situation string) *Job {
+	is := func(word string) bool { return strings.Contains(situation, word) }
+	sw := newSwarm(t, peer.NewMemory(), "here", nil)
+	if !is("member") {
+		sw.Owner = daemonOwner{}
+	}
+	if is("trust-self") {
+		sw.o.Trust = indexer.TrustSelf
+	}
+	if is("location") {
+		sw.o.IndexLocation = struct{ origin.IndexLocation }{}
+	}
+	sw.Tasks.fetchOn = is("fetch-on")
+	sw.Tasks.Set("another", is("tasks"))
+
+	q.Image, q.Hosts = "127.0.0.1:1/app:1", []peer.Host{{Name: "here", Addr: "here:1"}}
+	layer := planner.Blob{BlobRef: ztoc.BlobRef{Digest: ztoc.DigestOf([]byte("layer")), Size: 5}, Kind: planner.Layer}
+	if is("file") {
+		q.Image, layer.Digest = filepath.Join(t.TempDir(), "app.sif"), ztoc.IdentityOf("app")
+		nodetest.Check(t, os.WriteFile(q.Image, nil, 0o600))
+	}
+	if is("two-nodes") {
+		q.Hosts = append(q.Hosts, peer.Host{Name: "there", Addr: "there:1"})
+	}
+	j := sw.newJob("job", q)
+	givePlan(t, j, layer, !is("unindexed"))
+	if !q.Announced {
+		close(j.request.claimed)
+	}
+	if is("done") {
+		j.Progress.Update(func(s *control.HostState) { s.Phase = control.PhaseDone })
+	}
+	if is("model-read") {
+		j.pacer.rawMiss.Store(new(time.Now().Add(time.Hour)))
+	}
+	if is("nobody-waits") {
+		j.leases.update("there", seedLease{})
+	}
+	j.pacer.needed.Store(is("layer-needed"))
+	return j
+}
+
+// givePlan sets a job up for an image of one layer, whose metadata is cached.
+func givePlan(t *testing.T, j *Job, layer planner.Blob, indexed bool) {
+	spec := &planner.JobSpec{Planner: planner.Version, Job: j.ID, Image: j.Request().Image, Manifest: ztoc.DigestOf(nil)}
+	for _, h := range j.Request().Hosts {
+		spec.Hosts = append(spec.Hosts, planner.Host{Name: h.Name, Addr: h.Addr})
+	}
+	generated := resolve.Generated{}
+	add := func(kind planner.Kind, content string) ztoc.Digest {
+		ref := ztoc.BlobRef{Digest: ztoc.DigestOf([]byte(content)), Size: int64(len(content))}
+		spec.Blobs, generated[ref.Digest] = append(spec.Blobs, planner.Blob{BlobRef: ref, Kind: kind}), []byte(content)
+		return ref.Digest
+	}
+	add(planner.Meta, "image")
+	if indexed {
+		layer.Ztoc = add(planner.Table, "index")
+	}
+	spec.Blobs = append(spec.Blobs, layer)
+	encoded, err := spec.Encode()
+	nodetest.Check(t, err)
+	j.resolution.Offer(resolve.Replan(encoded))
+	nodetest.Check(t, j.resolution.Run(j.ctx, j.Request(), func(p *resolve.Plan, _ resolve.Generated) error { return j.use(p, generated) }))
+	close(j.finished)
+	t.Cleanup(func() {
+		j.cancel(errUnstaged)
+		j.release()
+	})
+}
+
+// scheduleOf lists what holds a job's background work back.
+func scheduleOf(j *Job) string {
+	ended, cancel := context.WithCancel(context.Background())
+	cancel()
+	var words []string
+	add := func(word string, applies bool) {
+		if applies {
+			words = append(words, word)
+		}
+	}
+	add("budgeted", j.Background())
+	add("paused", j.pacer.awaitPause(ended, true) == nil)
+	add("after-startup", j.pacer.yieldToContainer(ended) != nil)
+	add("on-demand", j.onDemand(j.Session.Plan))
+	add("digests-later", j.postponesDigests())
+	return strings.Join(words, " ")
+}
+
+func TestScheduleOfEachKindOfJob(t *testing.T) {
+	var (
+		mount      = resolve.Request{Job: "1", UID: 1000, Ready: control.Mounted}
+		complete   = resolve.Request{Job: "1", UID: 1000, Ready: control.Complete}
+		announced  = resolve.Request{Job: "1", UID: 1000, Ready: control.Complete, Announced: true}
+		cacheOnly  = resolve.Request{Job: "1", UID: 1000, Ready: control.Complete, NoMount: true}
+		lease      = resolve.Request{Job: "1", UID: 1000, Ready: control.Mounted, NoMount: true, Leased: true}
+		task       = resolve.Request{Job: "1", UID: 1000, Ready: control.Mounted, NoMount: true}
+		prestage   = resolve.Request{Job: prestageJob, Ready: control.Complete, NoMount: true}
+		delegated  = resolve.Request{Job: "1", UID: 1000, Ready: control.Complete, NoMount: true, Delegation: "x"}
+		container  = resolve.Request{Job: resolve.ContainerdJob, Ready: control.Mounted}
+		unpack     = resolve.Request{Job: resolve.ContainerdJob, Ready: control.Complete, NoMount: true}
+		namedAlike = resolve.Request{Job: resolve.ContainerdJob, UID: 1000, Ready: control.Mounted}
+	)
+	for _, c := range []struct {
+		request         resolve.Request
+		situation, want string
+	}{
+		{mount, "", "digests-later"},
+		{mount, "location", ""},
+		{mount, "file", "digests-later"},
+		{complete, "tasks", ""},
+		{complete, "done", ""},
+		{complete, "tasks done", "budgeted paused"},
+		{complete, "tasks done fetch-on", "budgeted"},
+		{complete, "tasks done model-read", "paused"},
+		{announced, "", ""},
+		{announced, "tasks", "budgeted paused"},
+		{cacheOnly, "tasks", "paused"},
+		{prestage, "", ""},
+		{prestage, "tasks", "budgeted paused"},
+		{delegated, "tasks", ""},
+		{delegated, "nobody-waits", "budgeted"},
+		{delegated, "tasks nobody-waits", "budgeted"},
+		{lease, "tasks", "digests-later"},
+		{lease, "tasks done", "budgeted paused digests-later"},
+		{lease, "file", "on-demand digests-later"},
+		{lease, "file unindexed", "on-demand digests-later"},
+		{lease, "file two-nodes", "digests-later"},
+		{task, "member two-nodes", ""},
+		{task, "member two-nodes file", "on-demand"},
+		{task, "member two-nodes file unindexed", ""},
+		{cacheOnly, "member two-nodes file", ""},
+		{announced, "member two-nodes file", "on-demand"},
+		{container, "", "after-startup"},
+		{container, "tasks done", "budgeted after-startup"},
+		{container, "layer-needed", ""},
+		{container, "layer-needed done", "after-startup"},
+		{container, "unindexed", ""},
+		{container, "trust-self", ""},
+		{unpack, "tasks", ""},
+		{namedAlike, "tasks done", "budgeted paused digests-later"},
+	} {
+		if multisha.Lanes() > 1 {
+			c.want = strings.TrimSpace(strings.TrimSuffix(c.want, "digests-later"))
+		}
+		if got := scheduleOf(newIdleJob(t, c.request, c.situation)); got != c.want {
+			t.Errorf("%+v, %q: got %q, want %q", c.request, c.situation, got, c.want)
+		}
+	}
+}
