@@ -4,6 +4,7 @@
 //   - sources.go: where a range is looked for when no parent stream delivers it.
 //   - rate.go: when a peer outside the job's trees is too slow.
 //   - pacing.go: how much is requested at once, and how long it waits.
+//   - schedule.go: when a job's background work runs.
 //   - params.go: the durations and rates.
 //
 // The decisions about parent streams are planner.Referee and planner.Plan.NextParent, where the simulator can use them.

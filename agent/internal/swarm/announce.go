@@ -95,7 +95,7 @@ func (sw *Swarm) handleAnnounce(_ context.Context, from string, q resolve.Reques
 func (sw *Swarm) drop(j *Job) (dropped bool) {
 	sw.mu.Lock()
 	defer sw.mu.Unlock()
-	held := j.Claimed() && (!j.Request().Leased || j.startedBy == "")
+	held := j.Claimed() && (!j.traits().Leased || j.startedBy == "")
 	if held || sw.jobs[j.ID] != j {
 		return false
 	}

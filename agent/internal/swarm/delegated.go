@@ -25,7 +25,7 @@ func (sw *Swarm) handleSeedLease(_ context.Context, from string, q seedLease) (s
 	}
 	j := sw.Job(q.ID)
 	switch {
-	case j == nil || !j.isDelegated() || j.ctx.Err() != nil:
+	case j == nil || !j.traits().Delegated || j.ctx.Err() != nil:
 		return seedStatus{}, peer.ErrNotHere
 	case !j.Request().Has(from) || q.Request != nil && j.collides(*q.Request):
 		return seedStatus{}, j.deny(from)

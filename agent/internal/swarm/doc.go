@@ -12,6 +12,11 @@
 //  6. The request is done at the readiness that it asked for. The agent that received it gathers the progress of all
 //     nodes (gather.go).
 //
+// # Kinds of job
+//
+// The same sequence serves a scheduler's job, a lease, containerd, prestaging and a seed outside a job. traitsOf decides what
+// each of them may do (traits.go), and policy.ScheduleOf decides when its background work runs (pacer.go).
+//
 // # Concurrency
 //
 // Each job has a goroutine, with download, indexing and verification in a group below it. Unstage and shutdown wait

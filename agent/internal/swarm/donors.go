@@ -131,7 +131,7 @@ func (d *donors) handOver(ctx context.Context, img origin.Image) error {
 		d.drop(err)
 	}
 	// Job IDs recur. The plan of an image in use stays, and so does that of a pinned one.
-	if !j.inUse() && !j.Request().Pulled {
+	if !j.inUse() && !j.traits().keepsReusePlan {
 		_ = reuse.Save(j.swarm.o.Store, j.ID, nil) // it would be this user's, for this image
 	} else if kept := reuse.Load(j.swarm.o.Store, j.ID); kept != nil { // its readers still follow it
 		j.Progress.Update(func(s *control.HostState) { s.Reused = kept.Reused() })
@@ -143,7 +143,7 @@ func (d *donors) allow(ctx context.Context, img origin.Image) error {
 	j := d.job
 	st, q := j.swarm.o.Store, j.Request()
 	plan, encoded, _ := d.get()
-	if !q.Privileged() {
+	if !j.traits().skipsAccessChecks {
 		if err := j.Session.Access.MayReadDonors(ctx); err != nil {
 			return err
 		}
@@ -296,7 +296,7 @@ func (d *donors) awaitSecondRound(ctx context.Context) error {
 		select {
 		case <-replaced.Done():
 		case <-check:
-			if q := j.Request(); q.Served() && !j.Session.HasSelected() {
+			if j.traits().Served && !j.Session.HasSelected() {
 				d.drop(errors.New("a donor is no longer cached"))
 			}
 		case <-keeping:

@@ -58,7 +58,7 @@ func (sw *Swarm) newJob(id string, q resolve.Request) *Job {
 	j.image = &resolvedImage{job: j, loaded: make(chan struct{})}
 	j.space, j.pacer, j.donors, j.seeds = &space{job: j}, &pacer{job: j, grace: startup.NewGrace()}, &donors{job: j}, &outsideSeeds{job: j}
 	j.renewal = &renewal{job: j}
-	if q.Delegation != "" {
+	if j.traits().Delegated {
 		j.leases = newLeases()
 	}
 	j.resolution.OnFailover = func(cause error) {
@@ -105,17 +105,17 @@ func (j *Job) HasFiles() bool { return j.Plan() != nil && j.donors.hasFiles() }
 func (j *Job) Plan() *resolve.Plan { return j.resolution.Plan() }
 
 // Background reports whether the job's work counts against the node's budget now.
-func (j *Job) Background() bool { return j.pacer.background() }
+func (j *Job) Background() bool { return j.pacer.schedule().Budgeted }
 
 // inUse reports whether the consumer has given the image to programs.
 func (j *Job) inUse() bool { return j.Progress.State().Mount != "" }
 
-// isDelegated reports whether this node runs the job as a seed outside it.
-func (j *Job) isDelegated() bool { return j.leases != nil }
+// hasReaders reports whether programs may read the image, through the job's mount or through a lease.
+func (j *Job) hasReaders() bool { return j.inUse() || j.traits().Leased }
 
 // retriesDownload reports whether a failed download is tried again instead of failing the job: the user already has the
 // image, or the job's own nodes decide how long to wait.
-func (j *Job) retriesDownload() bool { return j.isDelegated() || j.Progress.State().Done() }
+func (j *Job) retriesDownload() bool { return j.traits().Delegated || j.Progress.State().Done() }
 
 // Until waits for a state.
 func (j *Job) Until(ctx context.Context, is func(control.HostState) bool) (control.HostState, error) {

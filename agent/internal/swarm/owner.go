@@ -48,12 +48,6 @@ type Consumer interface {
 	DropIndexes(layers []ztoc.Digest)
 }
 
-// isMember reports whether the swarm runs in a process that ends with its job, and not in the daemon.
-func (sw *Swarm) isMember() bool {
-	_, ok := sw.Owner.(noOwner)
-	return ok
-}
-
 // noOwner is that of a process which opens its jobs' images by itself.
 type noOwner struct{}
 

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"os"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -15,42 +16,77 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/internal/swarm/indexer"
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/multisha"
 	"github.com/muster-hpc/muster/internal/startup"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A pacer decides when a job's download runs, and whether it counts against the node's budget.
+// A pacer carries out a job's policy.Schedule: it measures the state of the job and the node, and delays, pauses or slows
+// down the download accordingly.
 type pacer struct {
 	job     *Job
 	grace   *startup.Grace
-	rawMiss atomic.Pointer[time.Time] // see noteMiss
-	needed  atomic.Bool               // the mount is waiting for a whole layer
+	layers  atomic.Pointer[policy.Layers] // nil until the job has a plan
+	rawMiss atomic.Pointer[time.Time]     // see noteMiss
+	needed  atomic.Bool                   // the mount is waiting for a whole layer
 }
 
 var errPaused = errors.New("a job's tasks are running on this node")
 
-// background reports whether the budget applies to the job: tasks run on this node, and neither a request nor the reader of
-// a raw file is waiting for it. A seed outside the job always has other users.
-func (p *pacer) background() bool {
-	j := p.job
-	if j.isDelegated() {
-		return !j.leases.awaited()
+// schedule returns what holds the job's background work back at this moment.
+func (p *pacer) schedule() policy.Schedule {
+	return policy.ScheduleOf(p.job.traits().Traits, p.state())
+}
+
+// state measures the job and the node. It is called for every piece that is transferred, so it does no I/O.
+func (p *pacer) state() policy.State {
+	j, o := p.job, &p.job.swarm.o
+	missed := p.rawMiss.Load()
+	s := policy.State{
+		Claimed:          j.Claimed(),
+		Done:             j.Progress.Done(),
+		ModelReader:      missed != nil && time.Since(*missed) < policy.ReaderTTL,
+		MountBlocked:     p.needed.Load(),
+		SeedAwaited:      j.leases != nil && j.leases.awaited(),
+		TasksRunning:     j.swarm.Tasks.busy(),
+		FetchOn:          o.FetchOn,
+		RebuildsIndex:    o.Trust == indexer.TrustSelf,
+		CheapDigests:     multisha.Lanes() > 1,
+		PublishesDigests: o.IndexLocation != nil,
 	}
-	if missed := p.rawMiss.Load(); missed != nil && time.Since(*missed) < policy.ReaderTTL {
-		return false
+	if layers := p.layers.Load(); layers != nil {
+		s.Layers = *layers
 	}
-	return j.swarm.Tasks.busy() && (!j.Claimed() || j.Request().Job == prestageJob || j.Progress.State().Done())
+	return s
+}
+
+// notePlan records what the schedule needs to know about the job's plan.
+func (p *pacer) notePlan(plan *resolve.Plan) {
+	file := p.job.Request().File()
+	isUnindexed := func(n int) bool { return plan.Spec.Blobs[n].Ztoc == "" }
+	isHashed := func(d ztoc.Digest) bool { return !d.IsIdentity() }
+	layers := policy.Layers{
+		Indexed:    !slices.ContainsFunc(plan.Layers, isUnindexed),
+		SingleNode: len(plan.Nodes) == 1,
+		Local:      file != "" && plan.Size > 0 && len(plan.Donors) == 0 && !slices.ContainsFunc(plan.Digests, isHashed),
+	}
+	if layers.Local && len(plan.Layers) == 1 && p.job.traits().Member { // only a member runs as the user who may look at the file
+		info, err := os.Stat(file)
+		layers.PlainFile = err == nil && info.Mode().IsRegular()
+	}
+	p.layers.Store(&layers)
 }
 
 // pace keeps hashing and indexing within the budget. Bytes count against its bandwidth once.
 func (p *pacer) pace(ctx context.Context, n int64) {
 	j := p.job
 	if j.Plan() != nil && j.Session.Downloading() {
-		j.swarm.Tasks.budget.WaitCPU(ctx, n, p.background)
+		j.swarm.Tasks.budget.WaitCPU(ctx, n, j.Background)
 	} else {
-		j.swarm.Tasks.budget.Wait(ctx, n, p.background)
+		j.swarm.Tasks.budget.Wait(ctx, n, j.Background)
 	}
 }
 
@@ -66,7 +102,7 @@ func (p *pacer) noteMiss(d ztoc.Digest, readAhead bool) {
 	}
 }
 
-// download runs the session's download. Without FetchOn, it pauses while tasks run here and nobody is waiting for it.
+// download runs the session's download whenever the schedule allows it, and repeats it after errors that may pass.
 func (p *pacer) download(ctx context.Context) error {
 	j := p.job
 	if err := p.yieldToContainer(ctx); err != nil {
@@ -98,15 +134,12 @@ func (p *pacer) download(ctx context.Context) error {
 	return context.Cause(ctx)
 }
 
-// awaitPause waits until the download should pause, or should not. Unscheduled and delegated jobs never pause.
+// awaitPause waits until the schedule's Paused has the wanted value.
 func (p *pacer) awaitPause(ctx context.Context, want bool) error {
-	j := p.job
 	for {
-		busy, tasksChanged := j.swarm.Tasks.paused()
-		s, _, changed := j.Progress.Watch()
-		q := j.Request()
-		awaited := j.Claimed() && q.Served() && !s.Done() || j.isDelegated()
-		if want == (busy && !awaited && !j.swarm.Owner.Unscheduled(q)) {
+		tasksChanged := p.job.swarm.Tasks.nextChange()
+		_, _, changed := p.job.Progress.Watch()
+		if p.schedule().Paused == want {
 			return nil
 		}
 		select {
@@ -118,29 +151,33 @@ func (p *pacer) awaitPause(ctx context.Context, want bool) error {
 	}
 }
 
-// yieldToContainer delays background work on a lazily mounted image until an unscheduled container has started, or waits for data.
+// yieldToContainer waits while the schedule's AfterStartup holds: first for the mount, and then for its container to start.
 func (p *pacer) yieldToContainer(ctx context.Context) error {
-	j := p.job
-	plan, q := j.Session.Plan, j.Request()
-	unindexed := slices.ContainsFunc(plan.Layers, func(n int) bool { return plan.Spec.Blobs[n].Ztoc == "" })
-	if !j.swarm.Owner.Unscheduled(q) || unindexed || j.swarm.o.Trust == indexer.TrustSelf || q.NoMount || q.Ready != control.Mounted {
-		return nil
-	}
-	for !j.Progress.State().Done() {
-		if j.Request().Ready != control.Mounted || p.needed.Load() { // somebody is waiting for the download
+	for {
+		s := p.state()
+		s.MountBlocked = s.MountBlocked || p.lacksMetadata()
+		if !policy.ScheduleOf(p.job.traits().Traits, s).AfterStartup {
 			return nil
 		}
-		// A full disk can evict the job's metadata. The mount waits for that, and only the download restores it.
-		for n, h := range j.Session.Blobs {
-			if plan.Spec.Blobs[n].Kind != planner.Layer && !h.Complete() {
-				return nil
-			}
+		if s.Done {
+			return p.grace.Wait(ctx)
 		}
 		if err := await.Sleep(ctx, blob.PollInterval); err != nil {
 			return err
 		}
 	}
-	return p.grace.Wait(ctx)
+}
+
+// lacksMetadata reports whether a blob other than a layer is missing. A full disk can evict such a blob. The mount then waits
+// for the blob, and only the download restores it.
+func (p *pacer) lacksMetadata() bool {
+	session := p.job.Session
+	for n, h := range session.Blobs {
+		if session.Plan.Spec.Blobs[n].Kind != planner.Layer && !h.Complete() {
+			return true
+		}
+	}
+	return false
 }
 
 // awaitRenewal waits until the job has other credentials than the refused ones, or a request needs the download's
@@ -159,7 +196,7 @@ func (p *pacer) awaitRenewal(ctx context.Context, refused map[string]string) {
 // awaitDirectoryMount keeps one file that has changed from failing a directory that need only be mounted.
 func (p *pacer) awaitDirectoryMount(ctx context.Context) {
 	j := p.job
-	if j.Request().Ready == control.Mounted && await.Chan(ctx, j.image.loaded) == nil && j.Image().IsDirectory() {
+	if j.traits().Lazy && await.Chan(ctx, j.image.loaded) == nil && j.Image().IsDirectory() {
 		_, _ = j.Until(ctx, control.HostState.Done)
 	}
 }

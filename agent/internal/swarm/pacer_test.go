@@ -37,7 +37,7 @@ func newIdleJob(t *testing.T, q resolve.Request, situation string) *Job {
 	if is("location") {
 		sw.o.IndexLocation = struct{ origin.IndexLocation }{}
 	}
-	sw.Tasks.fetchOn = is("fetch-on")
+	sw.o.FetchOn = is("fetch-on")
 	sw.Tasks.Set("another", is("tasks"))
 
 	q.Image, q.Hosts = "127.0.0.1:1/app:1", []peer.Host{{Name: "here", Addr: "here:1"}}
@@ -108,8 +108,8 @@ func scheduleOf(j *Job) string {
 	add("budgeted", j.Background())
 	add("paused", j.pacer.awaitPause(ended, true) == nil)
 	add("after-startup", j.pacer.yieldToContainer(ended) != nil)
-	add("on-demand", j.onDemand(j.Session.Plan))
-	add("digests-later", j.postponesDigests())
+	add("on-demand", j.pacer.schedule().OnDemand)
+	add("digests-later", j.pacer.schedule().DigestsLater)
 	return strings.Join(words, " ")
 }
 

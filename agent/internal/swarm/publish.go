@@ -27,8 +27,8 @@ type publisher struct{ job *Job }
 
 func (p publisher) applies() bool {
 	j := p.job
-	img, q := j.Image(), j.Request()
-	return !j.swarm.isMember() && j.swarm.o.IndexLocation != nil && img != nil && !img.Ref.IsFile() && q.Layers == 0 &&
+	img := j.Image()
+	return j.traits().publishes && j.swarm.o.IndexLocation != nil && img != nil && !img.Ref.IsFile() &&
 		j.Plan().Resolvers[0] == j.swarm.o.Name
 }
 

@@ -23,9 +23,7 @@ type renewal struct {
 // renew reports whether a request that the registry has refused is worth repeating.
 func (r *renewal) renew() bool {
 	j := r.job
-	// A peer can start a job under any name and user, but only as one of its nodes.
-	q := j.Request()
-	if j.swarm.FreshSecret == nil || len(q.Hosts) != 1 || !j.swarm.Owner.Unscheduled(q) && (q.UID != 0 || q.Job != prestageJob) {
+	if j.swarm.FreshSecret == nil || !j.traits().renewsCredentials {
 		return false
 	}
 	retry, _ := r.attempts.Do(j.ctx, struct{}{}, func() (bool, time.Duration, error) { return r.attempt(), renewalTTL, nil })

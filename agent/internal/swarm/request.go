@@ -41,6 +41,7 @@ func (r *request) merge(q resolve.Request, state *progress.Tracker) {
 		return
 	case !await.Closed(r.claimed):
 		q.Array = cmp.Or(q.Array, r.current.Array) // a node's hooks may not know it
+		q.Delegation = r.current.Delegation        // Job.leases is set up only for a job that is delegated from its start
 		r.current = q
 		close(r.claimed)
 	case progress.Satisfies(r.current.Ready, q.Ready):

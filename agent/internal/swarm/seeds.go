@@ -97,12 +97,12 @@ func (h *leaseHolder) run(first, every time.Duration) {
 			next = time.After(every)
 		}
 		switch s := j.Progress.State(); {
-		case finished == nil && s.Mount == "" && (!j.Request().Leased || j.failed()): // nothing will read the image
+		case finished == nil && s.Mount == "" && (!j.traits().Leased || j.failed()): // nothing will read the image
 			return
 		case s.Local && j.Session.HasSelected():
 			h.release()
 		case finished != nil || !j.Session.Complete(): // a mount may also lose data later
-			h.renew(j.Claimed() && !s.Done() && j.Request().Job != prestageJob)
+			h.renew(policy.IsAwaited(j.traits().Traits, j.pacer.state()))
 		default:
 			h.release()
 		}

@@ -36,7 +36,7 @@ func (s *space) reserve() error {
 			"raise store.quota, or use 'muster run', which needs less",
 			p.Spec.Image, p.Size, st.Dir(), j.swarm.o.Name, st.Quota(), store.ErrNoSpace)
 	}
-	if s.reserved != nil || !j.Claimed() || j.isDelegated() || j.Request().Leased && j.onDemand(p) {
+	if t := j.traits(); s.reserved != nil || !j.Claimed() || !t.reservesSpace || t.Leased && j.pacer.schedule().OnDemand {
 		return nil
 	}
 	var blobs []ztoc.BlobRef
@@ -66,7 +66,7 @@ func (s *space) reserve() error {
 // admitPrestage keeps an image that nobody has asked for yet from filling a disk whose limit makes kubelet evict pods.
 func (s *space) admitPrestage(blobs []ztoc.BlobRef) error {
 	o := s.job.swarm.o
-	if s.job.Request().Job != prestageJob || o.PrestageRoom == nil {
+	if !s.job.traits().needsPrestageRoom || o.PrestageRoom == nil {
 		return nil
 	}
 	var missing int64
@@ -79,8 +79,7 @@ func (s *space) admitPrestage(blobs []ztoc.BlobRef) error {
 // releaseUnused ends the reservation of a job that has failed, or has only filled the cache. That of a lease ends
 // with the job.
 func (s *space) releaseUnused() {
-	j := s.job
-	if !j.inUse() && !j.Request().Leased {
+	if !s.job.hasReaders() {
 		s.reserved.Release()
 	}
 }

@@ -65,7 +65,7 @@ func (j *Job) stage(ctx context.Context) error {
 	j.Session.Access.Publish()
 	j.swarm.Resolver.Promote(j.Session.Plan)
 	j.swarm.Resolver.RememberFile(*j.Image(), j.Request().UID)
-	if q := j.Request(); q.NoMount && q.Layers == 0 {
+	if j.traits().listsImage {
 		j.swarm.Catalog.List(*j.Image())
 	}
 	j.Consumer.Complete(ctx)
@@ -79,9 +79,10 @@ func (j *Job) stage(ctx context.Context) error {
 // use sets up the parts of the job that depend on its plan.
 func (j *Job) use(p *resolve.Plan, generated resolve.Generated) error {
 	sw := j.swarm
+	j.pacer.notePlan(p)
 	session, err := sw.Transfers.NewSession(j.ctx, transfer.Job{
 		Plan: p, Progress: j.Progress, Accepted: j.accepted, Request: j.Request, Regenerate: j.resolution.Regenerate,
-		Background: j.Background, Authorize: j.accessToken, OnDemand: j.onDemand(p), Renew: j.renewal.renew,
+		Background: j.Background, Authorize: j.accessToken, OnDemand: j.pacer.schedule().OnDemand, Renew: j.renewal.renew,
 	}, generated)
 	if err != nil {
 		return err
@@ -109,7 +110,7 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 		return err
 	}
 	close(j.image.loaded)
-	postpone := j.postponesDigests()
+	postpone := j.pacer.schedule().DigestsLater
 	if postpone {
 		j.digestLater(img)
 	}
@@ -123,7 +124,7 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 	}
 	if err == nil {
 		differs := j.Session.CheckOwnFiles(ctx, img)
-		if !j.Request().NoMount { // otherwise the command reports that itself
+		if j.traits().Mounts { // otherwise the command reports that itself
 			err = differs
 		}
 	}
@@ -157,8 +158,8 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 }
 
 func (j *Job) authorize(ctx context.Context) error {
-	if q := j.Request(); !q.Privileged() {
-		return j.Session.Access.MayRead(ctx, q.UID, j.donors.verifyExact)
+	if !j.traits().skipsAccessChecks {
+		return j.Session.Access.MayRead(ctx, j.Request().UID, j.donors.verifyExact)
 	}
 	return nil
 }
@@ -236,7 +237,7 @@ func (j *Job) run() {
 			}
 		})
 	case j.swarm.drop(j):
-	case j.isDelegated(): // the job's own nodes report it
+	case !j.traits().ofThisNode: // the job's own nodes report it
 		j.swarm.Log.Warn("cannot get an image for another node's job", "job", j.ID, "image", j.Request().Image, "cause", err)
 		j.Progress.Fail(err, j.swarm.o.ExitCode(err))
 	case j.Progress.State().Done(): // as ready as requested; reads fetch what is missing
@@ -250,7 +251,7 @@ func (j *Job) run() {
 // confirmIndexes checks the indexes that peers built. An image with a wrong one is withdrawn, so that programs get errors
 // instead of wrong files.
 func (j *Job) confirmIndexes(ctx context.Context) {
-	if (j.inUse() || j.Request().Leased) && await.Sleep(ctx, startup.Period) != nil {
+	if j.hasReaders() && await.Sleep(ctx, startup.Period) != nil {
 		return
 	}
 	if err := j.indexes.Confirm(ctx, *j.Image()); err != nil {

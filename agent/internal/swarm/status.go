@@ -41,7 +41,7 @@ func (j *Job) reached(r control.Ready) {
 
 // reachedLocal records the end of the first round.
 func (j *Job) reachedLocal() {
-	if q := j.Request(); q.NoMount && !j.isDelegated() {
+	if j.traits().listsFiles {
 		j.swarm.Catalog.List(*j.Image())
 	}
 	j.space.releaseUnused()
@@ -94,7 +94,7 @@ func (j *Job) summary() control.Record {
 }
 
 func (j *Job) saveHistory() {
-	if j.restored || j.isDelegated() {
+	if j.restored || !j.traits().ofThisNode {
 		return
 	}
 	if err := j.swarm.History.Save(j.summary()); err != nil {
@@ -105,7 +105,7 @@ func (j *Job) saveHistory() {
 // Records returns the history records of the current jobs.
 func (sw *Swarm) Records() (list []control.Record) {
 	for _, j := range sw.Jobs() {
-		if !j.restored && !j.isDelegated() {
+		if !j.restored && j.traits().ofThisNode {
 			list = append(list, j.summary())
 		}
 	}

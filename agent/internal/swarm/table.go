@@ -35,7 +35,7 @@ func (sw *Swarm) Jobs() []*Job {
 func (sw *Swarm) JobsOf(name string, uid int64) []*Job {
 	return slices.DeleteFunc(sw.Jobs(), func(j *Job) bool {
 		q := j.Request()
-		return j.isDelegated() || q.Job != name && j.ID != name || uid >= 0 && int64(q.UID) != uid
+		return !j.traits().ofThisNode || q.Job != name && j.ID != name || uid >= 0 && int64(q.UID) != uid
 	})
 }
 
@@ -146,7 +146,7 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 			old.startedBy = ""
 		}
 		switch finished, s := await.Closed(old.finished), old.Progress.State(); {
-		case q.Announced && s.Mount != "", old.isDelegated():
+		case q.Announced && s.Mount != "", old.traits().Delegated:
 			return old, nil
 		case !q.Announced && !old.Claimed() && old.resolution.GaveUp(): // retry with the user's credentials
 		case s.Phase == control.PhaseFailed && (!finished || q.Try != "" && q.Try == old.Request().Try):
@@ -160,7 +160,7 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 	if sw.draining.Load() || sw.ctx.Err() != nil {
 		return nil, control.Errorf(control.CodeNoAgent, "%v; try again in a moment", errStopped)
 	}
-	if q.Delegation == "" { // a delegated job has no processes, and counts on its own nodes
+	if traitsOf(q, sw.Owner).ofThisNode {
 		if err := sw.makeRoom(q.UID, old); err != nil {
 			return nil, err
 		}
@@ -190,7 +190,7 @@ func (sw *Swarm) makeRoom(uid uint32, replaced *Job) error {
 	n := 0
 	var failed *Job
 	for _, j := range sw.jobs {
-		if j.Request().UID == uid && j != replaced && !j.isDelegated() {
+		if j.Request().UID == uid && j != replaced && j.traits().ofThisNode {
 			if n++; !j.evicted && await.Closed(j.finished) && j.failed() {
 				failed = j
 			}
@@ -211,7 +211,7 @@ func (sw *Swarm) makeRoom(uid uint32, replaced *Job) error {
 func (sw *Swarm) start(j *Job, from string) {
 	sw.jobs[j.ID], j.startedBy = j, from
 	sw.Go(j.run)
-	if j.isDelegated() {
+	if j.traits().Delegated {
 		sw.Go(func() { sw.endWhenReleased(j) })
 	} else {
 		sw.Go(j.seeds.hold)

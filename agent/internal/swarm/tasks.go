@@ -57,11 +57,11 @@ func (t *Tasks) busy() bool {
 // pace keeps work that belongs to no job within the budget.
 func (t *Tasks) pace(ctx context.Context, n int64) { t.budget.Wait(ctx, n, t.busy) }
 
-// paused reports whether prefetch should pause, with a channel that is closed when that may have changed.
-func (t *Tasks) paused() (bool, <-chan struct{}) {
+// nextChange returns a channel that is closed when the tasks of any job start or end.
+func (t *Tasks) nextChange() <-chan struct{} {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return len(t.running) > 0 && !t.fetchOn, t.changed.Next()
+	return t.changed.Next()
 }
 
 // serves reports whether to accept prefetch streams from the nodes of a job; "" is any that this node is not in.

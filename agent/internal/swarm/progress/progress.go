@@ -141,6 +141,13 @@ func (t *Tracker) State() control.HostState {
 	return s
 }
 
+// Done is State().Done() without the cost of copying the state.
+func (t *Tracker) Done() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.state.Done()
+}
+
 // usage is a sample of the node's cumulative counters.
 type usage struct {
 	write             time.Duration

@@ -80,9 +80,6 @@ func (q Request) Identity() string {
 	return s
 }
 
-// Served reports whether programs will read the image, as opposed to a request that only fills the cache.
-func (q Request) Served() bool { return !q.NoMount || q.Leased }
-
 // Names lists the node names.
 func (q Request) Names() []string {
 	names := make([]string, len(q.Hosts))

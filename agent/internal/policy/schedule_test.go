@@ -1,0 +1,33 @@
+package policy
+
+import "testing"
+
+// Package swarm has a table of the schedules of real requests. These are the cases that it cannot set up on every machine.
+func TestScheduleOf(t *testing.T) {
+	var (
+		mount     = Traits{Awaited: true, Served: true, Mounts: true, Lazy: true}
+		container = Traits{Awaited: true, Served: true, Mounts: true, Lazy: true, Unscheduled: true}
+		member    = Traits{Awaited: true, Lazy: true, Member: true}
+		indexed   = Layers{Indexed: true}
+		sif       = Layers{Indexed: true, Local: true, PlainFile: true}
+		directory = Layers{Indexed: true, Local: true}
+	)
+	for name, c := range map[string]struct {
+		traits Traits
+		state  State
+		want   Schedule
+	}{
+		"lazy mount":              {mount, State{Claimed: true}, Schedule{DigestsLater: true}},
+		"vector lanes":            {mount, State{Claimed: true, CheapDigests: true}, Schedule{}},
+		"index location":          {mount, State{Claimed: true, PublishesDigests: true}, Schedule{}},
+		"complete image":          {Traits{Awaited: true, Served: true, Mounts: true}, State{Claimed: true}, Schedule{}},
+		"container":               {container, State{Claimed: true, Layers: indexed}, Schedule{AfterStartup: true}},
+		"evicted metadata":        {container, State{Claimed: true, Layers: indexed, MountBlocked: true}, Schedule{}},
+		"member with a SIF":       {member, State{Claimed: true, Layers: sif}, Schedule{OnDemand: true}},
+		"member with a directory": {member, State{Claimed: true, Layers: directory}, Schedule{}},
+	} {
+		if got := ScheduleOf(c.traits, c.state); got != c.want {
+			t.Errorf("%s: got %+v, want %+v", name, got, c.want)
+		}
+	}
+}
