@@ -136,6 +136,23 @@ func TestLeaseReadsRegistryWithoutAgent(t *testing.T) {
 	}
 }
 
+func TestLeaseDownloadsTheRestWithoutAgent(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 6<<20)
+	n := w.start("n0", nil)
+	img, _ := w.mustLease(n, w.repository())
+	n.stop()
+	img.PrefetchAfterStartup(t.Context())
+	w.until(func() bool { return img.Fetched().OriginBytes >= w.size })
+	w.proxy.ResetLog()
+	if err := w.readLayers(img); err != nil {
+		t.Fatal(err)
+	}
+	if requests := w.proxy.Count(registry.Match{}); requests > 0 {
+		t.Errorf("reading the downloaded image took %d requests", requests)
+	}
+}
+
 func TestLeaseIsRenewedWithSameImage(t *testing.T) {
 	w := newWorld(t, 6<<20)
 	n := w.start("n0", nil)

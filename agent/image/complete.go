@@ -29,12 +29,27 @@ func (im *Image) prefetch(ctx context.Context, layers []rootfs.Layer) {
 
 // PrefetchAfterStartup is called when the image is mounted. Like PrefetchAll, it starts a download and returns, but only
 // once a program has had the time to start, or waits for many cache misses. The download resumes after an outage, until ctx
-// ends or the image is closed. An image that does not fit into the cache is not downloaded.
+// ends or the image is closed. An image that does not fit into the cache is not downloaded. A leased image is downloaded only
+// if its agent is lost.
 func (im *Image) PrefetchAfterStartup(ctx context.Context) {
-	if im.blobs.grace.Wait(ctx) != nil || im.o.Unclaimed || im.reserved == nil {
+	if im.blobs.grace.Wait(ctx) != nil || im.reserved == nil {
 		return
 	}
-	im.downloads.start(ctx, im.downloadPatiently)
+	if lease, ok := im.blobs.upstream.(leasedSource); ok {
+		im.downloads.start(ctx, func(ctx context.Context) {
+			if lease.AwaitAgentLoss(ctx) == nil {
+				im.downloadPatiently(ctx)
+			}
+		})
+	} else if !im.o.Unclaimed {
+		im.downloads.start(ctx, im.downloadPatiently)
+	}
+}
+
+// A leasedSource reads layers through the node's agent, which downloads the image, and from the registry while there is no agent.
+type leasedSource interface {
+	// AwaitAgentLoss returns nil when the agent has been gone for longer than a restart takes.
+	AwaitAgentLoss(context.Context) error
 }
 
 // downloads are the goroutines that Image.Close has to end before it unmaps the indexes.

@@ -6,9 +6,11 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -37,6 +39,24 @@ func (b leasedBlobs) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
 }
 
 func (leasedBlobs) Temporary(err error) bool { return errors.Is(err, errSourceChanged) }
+
+// agentLossDelay is longer than an agent's restart, so that an upgrade does not make every lease download its image.
+const agentLossDelay = 15 * time.Second
+
+// AwaitAgentLoss tells the image when it has to download its layers by itself, because no agent does.
+func (b leasedBlobs) AwaitAgentLoss(ctx context.Context) error {
+	for {
+		if t := b.l.current(); t.job != "" {
+			_ = await.Chan(ctx, t.ctx.Done()) // Sleep reports the end of ctx
+		}
+		if err := await.Sleep(ctx, agentLossDelay); err != nil {
+			return err
+		}
+		if b.l.current().job == "" {
+			return nil
+		}
+	}
+}
 
 func (b leasedBlobs) source(t term) fetch.Origin {
 	if t.job == "" {
