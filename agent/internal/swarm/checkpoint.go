@@ -34,5 +34,6 @@ func (sw *Swarm) Restore(id string, q resolve.Request, c Checkpoint, adopt func(
 	close(j.request.claimed)
 	sw.mu.Lock()
 	defer sw.mu.Unlock()
+	j.request.want(q)
 	sw.start(j, "")
 }

@@ -77,11 +77,18 @@ func (sw *Swarm) beginFor(from string, q resolve.Request) (*Job, error) {
 	if j := sw.jobs[q.ID()]; j != nil && (!j.admits(from, q) || j.collides(q)) {
 		return nil, j.deny(from)
 	}
-	j, err := sw.enter(q, from)
-	if err == nil && q.Leased {
-		sw.Go(func() { sw.expireUnlessLeased(j) })
+	return sw.enter(q, from)
+}
+
+// stageFor is beginFor for a peer that passes on a request for the image on this node, and does not just need help.
+func (sw *Swarm) stageFor(from string, q resolve.Request) error {
+	j, err := sw.beginFor(from, q)
+	if err == nil {
+		sw.mu.Lock()
+		defer sw.mu.Unlock()
+		j.request.want(q)
 	}
-	return j, err
+	return err
 }
 
 func (sw *Swarm) checkPeerRequest(from string, q resolve.Request) error {
@@ -144,6 +151,7 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 	if old != nil {
 		if from == "" {
 			old.startedBy = ""
+			old.request.want(q)
 		}
 		switch finished, s := await.Closed(old.finished), old.Progress.State(); {
 		case q.Announced && s.Mount != "", old.traits().Delegated:
@@ -168,6 +176,9 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 	j := sw.newJob(q.ID(), q)
 	if !q.Announced {
 		close(j.request.claimed)
+	}
+	if from == "" || old != nil && old.isStillWanted() {
+		j.request.want(q)
 	}
 	if old != nil {
 		if old.inUse() && old.Session != nil {
@@ -213,8 +224,11 @@ func (sw *Swarm) start(j *Job, from string) {
 	sw.Go(j.run)
 	if j.traits().Delegated {
 		sw.Go(func() { sw.endWhenReleased(j) })
-	} else {
-		sw.Go(j.seeds.hold)
+		return
+	}
+	sw.Go(j.seeds.hold)
+	if !j.Wanted() {
+		sw.Go(func() { sw.endWhenUnwanted(j, from) })
 	}
 }
 
