@@ -25,6 +25,7 @@ import (
 type streams struct {
 	files     [firstExtra]*os.File // indexed by the command's descriptor numbers
 	inputCopy *os.File             // nil if the command reads the caller's input itself
+	inputFrom int64                // the offset of standard input when it was copied
 	relays    []*relay
 }
 
@@ -86,16 +87,23 @@ func (s *streams) copyInput(info fs.FileInfo) {
 	if err != nil || flags&unix.O_ACCMODE != unix.O_RDONLY || !info.Mode().IsRegular() || info.Size() > maxInputCopy {
 		return
 	}
+	offset, err := os.Stdin.Seek(0, io.SeekCurrent)
+	if err != nil {
+		return
+	}
 	memory, err := memoryFile("stdin")
 	if err != nil {
 		return
 	}
 	n, err := io.Copy(memory, io.NewSectionReader(os.Stdin, 0, maxInputCopy+1)) // a file in /proc is longer than its size says
-	if err != nil || n > maxInputCopy || copyOffset(memory, os.Stdin) != nil {
+	if err == nil {
+		_, err = memory.Seek(offset, io.SeekStart)
+	}
+	if err != nil || n > maxInputCopy {
 		_ = memory.Close()
 		return
 	}
-	s.files[0], s.inputCopy = memory, memory
+	s.files[0], s.inputCopy, s.inputFrom = memory, memory, offset
 }
 
 func memoryFile(name string) (*os.File, error) {
@@ -106,10 +114,12 @@ func memoryFile(name string) (*os.File, error) {
 	return os.NewFile(uintptr(fd), name), nil
 }
 
-func copyOffset(to, from *os.File) error {
-	offset, err := from.Seek(0, io.SeekCurrent)
+// skipConsumedInput moves the offset of standard input by as much as the command has moved that of the copy. The move is relative,
+// because the caller may have gone on reading the same descriptor meanwhile.
+func (s *streams) skipConsumedInput() error {
+	offset, err := s.inputCopy.Seek(0, io.SeekCurrent)
 	if err == nil {
-		_, err = to.Seek(offset, io.SeekStart)
+		_, err = os.Stdin.Seek(offset-s.inputFrom, io.SeekCurrent)
 	}
 	return err
 }
@@ -137,7 +147,7 @@ func (s *streams) finish() (err error) {
 		err = errors.Join(err, r.finish())
 	}
 	if s.inputCopy != nil {
-		err = errors.Join(err, copyOffset(os.Stdin, s.inputCopy))
+		err = errors.Join(err, s.skipConsumedInput())
 	}
 	if err != nil {
 		// The error is not wrapped, because ENOSPC would be reported as a full writable layer.

@@ -61,6 +61,11 @@ func TestImageUserOpensRootsStreams(t *testing.T) {
 			"unread input", `seq 4 >in; { read -r skipped; "$@" 'grep -m 1 .'; echo then; cat; } <in; seq 2 | { "$@" :; cat; }`,
 			"2\nthen\n3\n4\n1\n2\n",
 		},
+		{
+			"the caller reads meanwhile", `seq 3 >in; mkfifo -m 666 go; exec <in 4<&0
+			"$@" 'echo started; read -r line <&3' 3<>go | { read -r started; read -r line <&4; echo >go; }; cat`,
+			"2\n3\n",
+		},
 		{"the reader leaves", `mkfifo left; head -c 1 left >/dev/null & "$@" 'exec cat /dev/zero' >left || echo $?`, "141\n"},
 		{
 			"a failed write", `: >closed; "$@" 'echo lost' 1<closed 2>err || echo failed; grep -c "standard streams" err`,
