@@ -103,6 +103,18 @@ func Hang() Action {
 	}}
 }
 
+// Hold answers when release is closed.
+func Hold(release <-chan struct{}) Action {
+	return Action{name: "hold", before: func(_ *writer, r *http.Request) bool {
+		select {
+		case <-release:
+			return false
+		case <-r.Context().Done():
+			panic(http.ErrAbortHandler)
+		}
+	}}
+}
+
 // Delay answers later.
 func Delay(d time.Duration) Action { return Action{name: "delay", delay: d} }
 

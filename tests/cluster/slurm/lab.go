@@ -17,6 +17,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -75,6 +76,8 @@ type Options struct {
 	Memory bool
 	// Rates of the links, Mbit/s; 0: not limited.
 	Rate, OriginRate int
+	// Upstream, if set, answers the nodes in place of docker-registry.
+	Upstream http.Handler
 }
 
 // New brings a cluster up: all nodes idle, all agents answering.
@@ -84,7 +87,7 @@ func New(ctx context.Context, o Options) (_ *Cluster, err error) {
 			return nil, fmt.Errorf("%w: tests/setup installs slurmctld, slurmd, slurm-client and munge", err)
 		}
 	}
-	l, err := lab.New(ctx, lab.Options{Hosts: o.Nodes + 1, Rate: o.Rate, OriginRate: o.OriginRate, Binary: o.Muster, Dir: o.Dir})
+	l, err := lab.New(ctx, lab.Options{Hosts: o.Nodes + 1, Rate: o.Rate, OriginRate: o.OriginRate, Binary: o.Muster, Dir: o.Dir, Upstream: o.Upstream})
 	if err != nil {
 		return nil, err
 	}
@@ -170,6 +173,18 @@ func (c *Cluster) hostFiles(o Options) error {
 		}
 	}
 	return nil
+}
+
+// AddUser creates an account with a home directory, on all hosts of a running cluster.
+func (c *Cluster) AddUser(name string, id int) (User, error) {
+	u := User{name, id, filepath.Join(c.Dir, "home", name)}
+	// Each host has these two files mounted in its /etc, so they must be changed in place.
+	const script = `install -d -m 700 -o $2 -g $2 "$3"; echo "$1:x:$2:$2::$3:/bin/bash" >>"$0/passwd"; echo "$1:x:$2:" >>"$0/group"`
+	out, err := exec.Command("sh", "-ec", script, c.etc, name, strconv.Itoa(id), u.Home).CombinedOutput()
+	if err != nil {
+		return User{}, fmt.Errorf("adding the user %s: %w: %s", name, err, out)
+	}
+	return u, nil
 }
 
 // configure writes slurm.conf, and has muster install itself into it.
@@ -269,7 +284,7 @@ func (c *Cluster) Install(more ...string) error {
 			}
 		}
 		cmd := h.Command(c.muster, args...)
-		cmd.Env = c.env()
+		cmd.Env = c.Env()
 		if out, err := cmd.CombinedOutput(); err != nil {
 			return fmt.Errorf("%s: muster install slurm: %w: %s", h.Name, err, out)
 		}
@@ -280,7 +295,7 @@ func (c *Cluster) Install(more ...string) error {
 // Muster runs muster on a node, as root.
 func (c *Cluster) Muster(h *lab.Host, args ...string) (string, error) {
 	cmd := h.Command(c.muster, append([]string{"--config", filepath.Join(c.here, "agent.yaml")}, args...)...)
-	cmd.Env = c.env()
+	cmd.Env = c.Env()
 	out, err := cmd.CombinedOutput()
 	return string(out), err
 }
@@ -288,7 +303,7 @@ func (c *Cluster) Muster(h *lab.Host, args ...string) (string, error) {
 // Shell runs a script on a host, as root.
 func (c *Cluster) Shell(h *lab.Host, script string) (string, error) {
 	cmd := h.Command("sh", "-ec", script)
-	cmd.Env = c.env()
+	cmd.Env = c.Env()
 	return site.Output(cmd)
 }
 
@@ -322,7 +337,7 @@ func (c *Cluster) start(h *lab.Host, name string, args ...string) error {
 	defer log.Close()
 	// Since Slurm 23.11 a daemon reconfigures by executing itself again, for which it needs its full path.
 	cmd := h.Command("sh", append([]string{"-c", `exec "$(command -v "$0")" "$@"`, name}, args...)...)
-	cmd.Env = c.env()
+	cmd.Env = c.Env()
 	cmd.Stdout, cmd.Stderr = log, log
 	if err := cmd.Start(); err != nil {
 		return err
@@ -331,7 +346,8 @@ func (c *Cluster) start(h *lab.Host, name string, args ...string) error {
 	return nil
 }
 
-func (c *Cluster) env() []string {
+// Env returns the environment in which commands find the cluster.
+func (c *Cluster) Env() []string {
 	return []string{"PATH=" + c.slurm.path(), "HOME=/root", "TERM=dumb", "LC_ALL=C", "SLURM_CONF=" + filepath.Join(c.etc, "slurm.conf"), "TMPDIR=" + os.TempDir()}
 }
 
@@ -408,7 +424,7 @@ func (c *Cluster) Await(ctx context.Context, limit time.Duration, what string, r
 // Slurm runs a client on the controller, as root.
 func (c *Cluster) Slurm(name string, args ...string) (string, error) {
 	cmd := c.Ctl.Command(name, args...)
-	cmd.Env = c.env()
+	cmd.Env = c.Env()
 	out, err := cmd.CombinedOutput()
 	if err != nil {
 		err = fmt.Errorf("%s %s: %w: %s", name, strings.Join(args, " "), err, out)
@@ -420,7 +436,7 @@ func (c *Cluster) Slurm(name string, args ...string) (string, error) {
 func (c *Cluster) As(u User, name string, args ...string) *exec.Cmd {
 	id := strconv.Itoa(u.ID)
 	cmd := c.Ctl.Command("setpriv", append([]string{"--reuid", id, "--regid", id, "--clear-groups", "sh", "-c", `cd "$HOME" && exec "$@"`, "sh", name}, args...)...)
-	cmd.Env = append(c.env(), "TMPDIR=/tmp", "HOME="+u.Home, "USER="+u.Name, "LOGNAME="+u.Name)
+	cmd.Env = append(c.Env(), "TMPDIR=/tmp", "HOME="+u.Home, "USER="+u.Name, "LOGNAME="+u.Name)
 	return cmd
 }
 

@@ -32,6 +32,8 @@ type FS struct {
 	mu   sync.Mutex
 	rate float64   // bytes per second; 0: no limit
 	free time.Time // when the reads so far have been served
+
+	users map[uint32]*User // guarded by mu
 }
 
 // New makes a file system for so many hosts. It needs root, and must be called before their lab is made.
@@ -40,7 +42,7 @@ func New(hosts int) (_ *FS, err error) {
 	if err != nil {
 		return nil, err
 	}
-	f := &FS{top: top, Source: filepath.Join(top, "source"), Path: filepath.Join(top, "shared")}
+	f := &FS{top: top, Source: filepath.Join(top, "source"), Path: filepath.Join(top, "shared"), users: map[uint32]*User{}}
 	err = errors.Join(os.Chmod(top, 0o755), os.Mkdir(f.Source, 0o755), os.Mkdir(f.Path, 0o755))
 	for i := 0; i < hosts && err == nil; i++ {
 		err = f.mount(f.client(i))
@@ -126,11 +128,16 @@ type counted struct {
 }
 
 func (c counted) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadResult, fuse.Status) {
+	user := c.fs.User(int(in.Uid))
+	if in.Size > 1 && !user.admit(Reads, cancel) {
+		return nil, fuse.EINTR
+	}
 	result, status := c.RawFileSystem.Read(cancel, in, buf)
 	if !status.Ok() {
 		return nil, status
 	}
 	data, status := result.Bytes(buf)
+	user.bytes.Add(int64(len(data)))
 	c.fs.serve(&fuse.Context{Cancel: cancel}, len(data))
 	return fuse.ReadResultData(data), status
 }
@@ -154,6 +161,9 @@ func (c counted) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut
 
 func (c counted) ReadDir(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
 	c.fs.operations.Add(1)
+	if !c.fs.User(int(in.Uid)).admit(Listings, cancel) {
+		return fuse.EINTR
+	}
 	return c.RawFileSystem.ReadDir(cancel, in, out)
 }
 
