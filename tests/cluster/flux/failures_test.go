@@ -114,7 +114,7 @@ type job struct {
 func (in *instance) submit(options, script string) job {
 	in.t.Helper()
 	out := fmt.Sprintf("%s/home/%d.out", in.Dir, time.Now().UnixNano())
-	id, err := in.run(in.Hosts[0], asAda+"flux submit --unbuffered --output="+out+" "+options+` sh -c "$0"`, script)
+	id, err := in.run(in.Hosts[0], AsOwner+"flux submit --unbuffered --output="+out+" "+options+` sh -c "$0"`, script)
 	if err != nil {
 		in.t.Fatalf("flux submit %s: %v: %s", options, err, id)
 	}

@@ -1,5 +1,3 @@
-// Package flux tests muster under Flux. TestRealFlux and TestFailures run whenever flux is on PATH. TestFlux injects failures into the
-// hooks on one node: it replays what flux-core 0.88 gave them, and starts tasks with jobhooks/flux/testdata/standin.
 package flux
 
 import (

@@ -1,0 +1,150 @@
+// Package flux tests muster under Flux. TestRealFlux and TestFailures run whenever flux is on PATH. TestFlux injects failures into the
+// hooks on one node: it replays what flux-core 0.88 gave them, and starts tasks with jobhooks/flux/testdata/standin.
+//
+// [New] starts the real Flux for these tests and for those of other packages.
+package flux
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+
+	"github.com/muster-hpc/muster/tests/cluster/lab"
+	"github.com/muster-hpc/muster/tests/internal/site"
+)
+
+// An Instance is a real Flux with a broker on each host of a lab: rank 0 on h0, and jobs on the others. It has no IMP, so
+// an ordinary user, ada, owns it and runs the hooks. Close ends it.
+type Instance struct {
+	*lab.Lab
+	Home string // ada's home directory
+
+	bin string // Flux's bin directory
+}
+
+// OwnerID is the user ID and the group ID of ada.
+const OwnerID = 4711
+
+// AsOwner is the beginning of a shell command that runs as ada, in ada's home directory.
+const AsOwner = "cd $LAB/home; HOME=$LAB/home setpriv --reuid ada --regid ada --clear-groups "
+
+const systemConf = `[bootstrap]
+curve_cert = "%[1]s/home/curve.cert"
+default_port = 8050
+default_bind = "tcp://eth0:%%p"
+default_connect = "tcp://%%h:%%p"
+hosts = [ { host = "h[0-%[2]d]" } ]
+[access]
+allow-guest-user = true
+allow-root-owner = true
+[resource]
+noverify = true
+exclude = "0"
+config = [ { hosts = "h[0-%[2]d]", cores = "0-15" } ]
+`
+
+// New starts the Flux on PATH in a new lab, and waits until all compute nodes are free. Each host is isolated
+// (site.Isolate), and has no muster yet.
+func New(ctx context.Context, o lab.Options) (*Instance, error) {
+	program, err := exec.LookPath("flux")
+	if err != nil {
+		return nil, err
+	}
+	conf, err := site.Output(exec.Command(program, "config", "builtin", "confdir"))
+	if err != nil {
+		return nil, fmt.Errorf("flux config builtin: %w: %s", err, conf)
+	}
+	l, err := lab.New(ctx, o)
+	if err != nil {
+		return nil, err
+	}
+	in := &Instance{Lab: l, Home: l.Dir + "/home", bin: filepath.Dir(program)}
+	conf = strings.TrimSpace(conf)
+	err = in.prepareHosts(conf)
+	if err == nil {
+		err = in.startBrokers(conf)
+	}
+	if err != nil {
+		err = fmt.Errorf("%w\n%s", err, in.Logs())
+		in.Close()
+		return nil, err
+	}
+	return in, nil
+}
+
+// prepareHosts gives each host the lab's names, ada's account, MUNGE, and Flux's configuration in the directory conf.
+func (in *Instance) prepareHosts(conf string) error {
+	hosts := "127.0.0.1 localhost\n"
+	for _, h := range in.Hosts {
+		hosts += h.IP() + " " + h.Name + "\n"
+		if err := site.Isolate(h, "", conf); err != nil {
+			return err
+		}
+	}
+	system := fmt.Appendf(nil, systemConf, in.Dir, len(in.Hosts)-1)
+	if err := errors.Join(os.WriteFile(in.Dir+"/hosts", []byte(hosts), 0o644), os.WriteFile(in.Dir+"/system.toml", system, 0o644)); err != nil {
+		return err
+	}
+	return in.onHosts(`cd $LAB; chmod 755 .; install -m 644 hosts /etc
+		rm -rf `+conf+`/system; install -D -m 644 -t `+conf+`/system/conf.d system.toml
+		echo ada:x:4711:4711::$LAB/home:/bin/sh >>/etc/passwd; echo ada:x:4711: >>/etc/group
+		install -d -o ada home /run/flux /run/scratch; mkdir /run/munge
+		mknod -m 666 /run/fuse c 10 229; mount --bind /run/fuse /dev/fuse
+		[ -e key ] || head -c 64 /dev/urandom >key
+		munged --force --key-file=$LAB/key --log-file=/run/munge/log --seed-file=/run/munge/seed 2>/dev/null`, in.Hosts...)
+}
+
+func (in *Instance) startBrokers(conf string) error {
+	if err := in.onHosts(AsOwner+"flux keygen curve.cert", in.Hosts[0]); err != nil {
+		return err
+	}
+	broker := AsOwner + "env -u FLUX_URI flux broker --config-path=" + conf + "/system/conf.d -Srundir=/run/flux " +
+		"-Slocal-uri=$FLUX_URI -Sbroker.rc2_none=1"
+	for _, h := range in.Hosts {
+		if err := in.onHosts(broker+" >"+h.Dir+"/broker.log 2>&1 &", h); err != nil {
+			return err
+		}
+	}
+	const allFree = `until [ "$(flux getattr size 2>/dev/null)" ] && [ "$(flux resource list -s free -no {nnodes} 2>/dev/null)" = %d ]; do sleep 1; done`
+	return in.onHosts(AsOwner+"sh -c '"+fmt.Sprintf(allFree, len(in.Hosts)-1)+"'", in.Hosts[0])
+}
+
+// onHosts runs a script as root on each host.
+func (in *Instance) onHosts(script string, hosts ...*lab.Host) error {
+	for _, h := range hosts {
+		out, err := site.Output(in.Command(h, script))
+		if err != nil {
+			return fmt.Errorf("%s# %s: %w\n%s", h.Name, script, err, out)
+		}
+	}
+	return nil
+}
+
+// Command returns a command that runs a script as root. The script can use Flux, and $LAB is the lab's directory.
+func (in *Instance) Command(h *lab.Host, script string, args ...string) *exec.Cmd {
+	cmd := h.Command("sh", append([]string{"-ec", "umask 022; " + script}, args...)...)
+	cmd.Env = in.Env()
+	return cmd
+}
+
+// Env returns the environment in which commands find the instance.
+func (in *Instance) Env() []string {
+	return []string{"PATH=" + in.bin + ":/usr/sbin:/usr/bin", "FLUX_URI=local:///run/flux/local", "LANG=C.UTF-8", "LAB=" + in.Dir}
+}
+
+// Logs returns the end of each log of each host.
+func (in *Instance) Logs() string {
+	var b strings.Builder
+	paths, _ := filepath.Glob(in.Dir + "/h?/*.log")
+	for _, path := range paths {
+		log, _ := os.ReadFile(path)
+		if len(log) > 0 {
+			fmt.Fprintf(&b, "-- %s\n%s\n", path, log[max(0, len(log)-2000):])
+		}
+	}
+	return b.String()
+}
