@@ -95,7 +95,7 @@ unit:
 	$(GATE) -stages 'unit agent cli compat'
 
 e2e: setup-full
-	$(GATE) -stages 'e2e cluster soak slurm flux containerd'
+	$(GATE) -stages 'e2e cluster soak slurm flux containerd promises'
 
 e2e-long: setup-full
 	tests/setup-tools nfpm pytorch

@@ -47,7 +47,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [unit, agent, cli, compat, e2e, cluster, soak, slurm, flux, containerd]
+        stage: [unit, agent, cli, compat, e2e, cluster, soak, slurm, flux, containerd, promises]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container: *debian

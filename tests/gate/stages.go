@@ -21,6 +21,7 @@ type stage struct {
 var stages = []stage{
 	{name: "slurm", dirs: []string{"tests/cluster/slurm"}, waits: true, wholeProgram: true},
 	{name: "cluster", dirs: []string{"tests/cluster", "tests/kubernetes", "tests/kernels"}, waits: true, wholeProgram: true},
+	{name: "promises", dirs: []string{"tests/cluster/routes"}, waits: true, wholeProgram: true},
 	{name: "containerd", dirs: []string{"tests/containerd"}, waits: true, wholeProgram: true},
 	{name: "flux", dirs: []string{"tests/cluster/flux"}, waits: true, wholeProgram: true},
 	{name: "e2e", dirs: []string{"tests/e2e"}, wholeProgram: true},

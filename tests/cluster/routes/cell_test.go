@@ -1,0 +1,148 @@
+package routes
+
+import (
+	"fmt"
+	"os"
+	"runtime"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/muster-hpc/muster/tests/cluster/lab"
+)
+
+// bound is how long anything may take. It is much longer than necessary, so that a busy machine causes no failure.
+const bound = 90 * time.Second
+
+// A cell is the test of one promise in one column. Its methods are called from one goroutine.
+type cell struct {
+	column
+	t     *testing.T
+	site  *site
+	name  string // begins the names of the cell's images and files, and is part of no other cell's name
+	user  user
+	hosts []*lab.Host // the nodes of the cell's jobs
+
+	names    int      // how many names newName has returned
+	context  string   // the part of the promise that is being checked
+	problems []string // the ways in which the promise was broken
+	steps    []*step
+	cleanups []func()
+}
+
+var cellCount atomic.Int32
+
+// runCell calls check with a new cell, and returns the problems that it has found.
+func runCell(t *testing.T, s *site, col column, check func(*cell)) []string {
+	number := int(cellCount.Add(1))
+	c := &cell{column: col, t: t, site: s, name: fmt.Sprintf("cell%03d", number)}
+	for i := range col.nodes {
+		c.hosts = append(c.hosts, s.nodes[(number+i)%len(s.nodes)])
+	}
+	// Schedulers order a job's nodes by name.
+	slices.SortFunc(c.hosts, func(a, b *lab.Host) int { return strings.Compare(a.Name, b.Name) })
+	c.part("", func() {
+		c.user = s.scheduler.newUser(c, number)
+		check(c)
+	})
+	t.Cleanup(func() {
+		for _, s := range c.steps {
+			if t.Failed() && s.output() != "" {
+				t.Logf("output of %s:\n%s", s.dir, s.output())
+			}
+		}
+	})
+	return c.problems
+}
+
+// part checks one part of a promise. A call of fatalf ends only that part. Afterwards the part's jobs have ended, and the
+// pauses of its sources too.
+func (c *cell) part(name string, check func()) {
+	outer, kept := c.context, len(c.cleanups)
+	if name != "" {
+		c.context += name + ": "
+	}
+	untilFatal(check)
+	for len(c.cleanups) > kept {
+		last := c.cleanups[len(c.cleanups)-1]
+		c.cleanups = c.cleanups[:len(c.cleanups)-1]
+		untilFatal(last)
+	}
+	c.context = outer
+}
+
+// untilFatal runs f until it returns or calls fatalf.
+func untilFatal(f func()) {
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		f()
+	}()
+	<-done
+}
+
+// cleanup registers a function that runs at the end of the current part.
+func (c *cell) cleanup(f func()) { c.cleanups = append(c.cleanups, f) }
+
+// errorf records a problem. The problem fails the test unless knownFailures has it.
+func (c *cell) errorf(format string, args ...any) {
+	c.problems = append(c.problems, c.context+fmt.Sprintf(format, args...))
+}
+
+// fatalf records a problem and ends the current part.
+func (c *cell) fatalf(format string, args ...any) {
+	c.errorf(format, args...)
+	runtime.Goexit()
+}
+
+func (c *cell) must(err error) {
+	if err != nil {
+		c.fatalf("%v", err)
+	}
+}
+
+// await waits until ready returns true, and ends the current part if that takes too long.
+func (c *cell) await(what string, ready func() bool) {
+	if !within(bound, ready) {
+		c.fatalf("timed out waiting for %s", what)
+	}
+}
+
+// within reports whether ready has returned true before the limit. The longer it has waited, the less often it asks.
+func within(limit time.Duration, ready func() bool) bool {
+	for began := time.Now(); !ready(); time.Sleep(min(20*time.Millisecond+time.Since(began)/5, time.Second)) {
+		if time.Since(began) > limit {
+			return false
+		}
+	}
+	return true
+}
+
+// newName returns a name for one of the cell's images or files.
+func (c *cell) newName(kind string) string {
+	c.names++
+	return fmt.Sprint(c.name, "-", kind, c.names)
+}
+
+// newDir creates a directory in the user's home directory.
+func (c *cell) newDir(kind string) string {
+	dir := c.user.home + "/" + c.newName(kind)
+	c.must(os.Mkdir(dir, 0o755))
+	c.must(os.Chown(dir, c.user.id, c.user.id))
+	return dir
+}
+
+func (c *cell) writeFile(path, text string) { c.must(os.WriteFile(path, []byte(text), 0o644)) }
+
+func exists(path string) bool {
+	_, err := os.Lstat(path)
+	return err == nil
+}
+
+// readFile returns a file's content, or "" if the file does not exist.
+func readFile(path string) string {
+	b, _ := os.ReadFile(path)
+	return string(b)
+}

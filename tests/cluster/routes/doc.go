@@ -1,0 +1,21 @@
+// Package routes holds every route to an image to the same promises. It has one test, TestPromises, which is a table.
+//
+//  1. A row of the table is a promise (promises_test.go). Each promise is one function, which knows no particular route.
+//  2. A column is a route (routes_test.go) on one node or on several, with or without agents. A route only says how a
+//     user starts a program on it.
+//  3. A cell runs one promise in one column. It has a user account and images of its own, so cells run in parallel on a
+//     few shared sites: clusters with a real Slurm, Flux or containerd, on which muster has its default settings.
+//  4. A promise submits jobs and starts steps in them. Each task of a step is a shell that takes its commands from the
+//     test, so the promise decides when a task reads a file and when it ends. When a step ends, the test kills the
+//     processes that the step has left, as a scheduler with cgroups does.
+//  5. A cell that does not apply gives its reason. A cell that is known to fail is listed in failures_test.go, and still
+//     runs. With -v, the test ends by printing the table.
+//
+// To run one row or one column:
+//
+//	go run ./tests/gate -run 'TestPromises/one_copy' ./tests/cluster/routes
+//	go run ./tests/gate -run 'TestPromises//^wrapper,2_nodes,no_agents' ./tests/cluster/routes
+//
+// The cells assert on bytes and counts. Some wait for a few seconds to see that nothing happens. A slow machine can
+// make such a cell miss a fault, but cannot make it fail.
+package routes

@@ -1,0 +1,95 @@
+package routes
+
+import (
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// A knownFailure is a way in which muster still breaks a promise.
+type knownFailure struct {
+	cells   string // a regular expression for the names of the cells, which have the form PROMISE/ROUTE,NODES,AGENTS
+	symptom string // a part of the message with which these cells fail
+	reason  string
+	// race is set if the failure depends on timing, so that a cell may also pass.
+	race bool
+}
+
+// knownFailures excuses only the messages that it names. Remove an entry when its cause is fixed: the test fails until then.
+var knownFailures = []knownFailure{
+	{
+		cells: `^cache is used/wrapper,.*,no agents`, symptom: "after a job on the same route: the job downloaded",
+		reason: "The wrapper's conversion starts from an empty cache, and not from the node's.",
+	},
+	{
+		cells: `^cache is used/((run|mount),|wrapper,.*,agents)`, symptom: "with the layers in Apptainer's cache: the job downloaded",
+		reason: "Only the wrapper reads layers from Apptainer's cache, and only on a node without an agent.",
+	},
+	{
+		cells: `^one copy/wrapper,.*,no agents`, symptom: "the job took",
+		reason: "The wrapper's conversion starts from an empty cache, and not from the node's.",
+	},
+	{
+		cells: `^one copy/(run|mount),2 nodes,no agents`, symptom: "one node first: the job took", race: true,
+		reason: "A node without the layers may take them from the registry, although its peer has them from a step that it ran alone.",
+	},
+	{
+		cells: `^one version/(wrapper|run|mount|host-exec),`, symptom: "it changes before a late node starts: the nodes have different versions",
+		reason: "A late node looks up the source by itself, and joins only the nodes that have found the same version.",
+	},
+	{
+		cells: `^index stays/(wrapper|run|mount),`, symptom: "index.location has no entry",
+		reason: "Commands publish nothing, and an agent does not get their startup profiles.",
+	},
+	{
+		cells: `^index stays/(wrapper|run|mount),.*,agents`, symptom: "index push downloaded", race: true,
+		reason: "'index push' does not read layers from the agent, and the user's cache has only what was read or read ahead.",
+	},
+	{
+		cells: `^clean end/Slurm step,`, symptom: "a task on a directory started after the cancellation",
+		reason: "A step without an image falls back to the original directory, also when its job was cancelled.",
+	},
+	{
+		cells: `^report/(wrapper|run|mount|host-exec|Slurm).*,(2 nodes,no agents|agents)$`, symptom: "the report does not say that reads waited",
+		reason: "No record has the time that reads waited.",
+	},
+	{
+		cells: `^report/Flux`, symptom: "the report does not",
+		reason: "The report does not know a batch whose inner jobs name the image, and no record has the time that reads waited.",
+	},
+	{
+		cells: `^report/.*,1 node,no agents`, symptom: "the report does not know the job",
+		reason: "Without agents, only a job that shares a download between nodes leaves a record.",
+	},
+}
+
+// judge compares the problems that a cell has found with knownFailures, and fails the test if they differ.
+func judge(t *testing.T, cell string, problems []string) (outcome, reason string) {
+	var reasons []string
+	unexpected := slices.Clone(problems)
+	for _, known := range knownFailures {
+		if !regexp.MustCompile(known.cells).MatchString(cell) {
+			continue
+		}
+		hasSymptom := func(problem string) bool { return strings.Contains(problem, known.symptom) }
+		unexpected = slices.DeleteFunc(unexpected, hasSymptom)
+		switch first := slices.IndexFunc(problems, hasSymptom); {
+		case first >= 0:
+			t.Logf("known failure: %s", problems[first])
+			reasons = append(reasons, known.reason)
+		case !known.race:
+			t.Errorf("the cell does not fail with %q, so remove it from knownFailures", known.symptom)
+		}
+	}
+	for _, problem := range unexpected {
+		t.Error(problem)
+	}
+	switch {
+	case t.Failed():
+		return "FAIL", ""
+	case len(reasons) > 0:
+		return "known", strings.Join(reasons, " ")
+	}
+	return "ok", ""
+}

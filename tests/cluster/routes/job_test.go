@@ -1,0 +1,129 @@
+package routes
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/muster-hpc/muster/tests/cluster/lab"
+)
+
+// A scheduler runs the jobs of a site.
+type scheduler interface {
+	// newUser returns the account of a cell. No two cells have the same number.
+	newUser(c *cell, number int) user
+	// submit starts a job on the cell's nodes. The job runs the shell lines in settings before its steps.
+	submit(c *cell, src *source, settings string) allocation
+}
+
+// An allocation is what a scheduler knows of a job.
+type allocation interface {
+	// id returns the name by which the user knows the job.
+	id() string
+	// launch starts a step in the background.
+	launch(s *step)
+	// finish ends the job in the normal way, and cancel ends it by force. Both wait until the scheduler is done with it.
+	finish()
+	cancel()
+}
+
+// A job runs steps on one source.
+type job struct {
+	allocation
+	c      *cell
+	source *source
+	over   bool
+}
+
+// submit starts a job. If it still runs at the end of the current part, it is cancelled.
+func (c *cell) submit(src *source, settings ...string) *job {
+	j := &job{allocation: c.site.scheduler.submit(c, src, strings.Join(settings, "\n")), c: c, source: src}
+	c.cleanup(func() {
+		if !j.over {
+			j.abort()
+		}
+	})
+	return j
+}
+
+func (j *job) end() {
+	j.finish()
+	j.over = true
+	j.c.killOrphans()
+}
+
+func (j *job) abort() {
+	j.over = true
+	j.cancel()
+	j.c.killOrphans()
+}
+
+// runJob runs a job of one step, whose tasks read the files.
+func (c *cell) runJob(src *source, o stepOptions, files ...file) *job {
+	j := c.submit(src)
+	j.start(o).read(files...).end()
+	j.end()
+	return j
+}
+
+// batchCommands are the commands of Slurm or Flux, as format strings.
+type batchCommands struct {
+	submit  string // takes the number of nodes, their names, more options and a script, and prints the job's ID
+	step    string // takes the number of nodes, their names, the number of tasks, more options and a command
+	cancel  string // takes the job's ID
+	running string // takes the job's ID, and prints nothing once the job's epilogs have ended
+}
+
+// A batchJob is a job of Slurm or Flux. Its script is a shell that takes its commands from the test.
+type batchJob struct {
+	c        *cell
+	commands batchCommands
+	script   *shell
+	jobID    string
+}
+
+func (b batchCommands) submitJob(c *cell, src *source, settings string) allocation {
+	path := c.newDir("job") + "/script"
+	j := &batchJob{c: c, commands: b, script: c.newShell(path)}
+	c.writeFile(path, fmt.Sprintf("#!/bin/sh\n%s\nexec /bin/sh <%s.in >%[2]s.out 2>&1\n", settings, path))
+	options := ""
+	if c.route.jobOptions != nil {
+		options = c.route.jobOptions(src)
+	}
+	j.jobID = c.mustRun(c.site.login, fmt.Sprintf(b.submit, len(c.hosts), hostList(c.hosts), options, path))
+	return j
+}
+
+func (j *batchJob) id() string { return j.jobID }
+
+func (j *batchJob) launch(s *step) {
+	options, command := "", "/bin/sh "+s.program()+" "+s.source.directory
+	if s.route.isCommand() {
+		command = "/bin/sh " + s.dir + "/task"
+	}
+	if s.route.stepOptions != nil {
+		options = s.route.stepOptions(s.source)
+	}
+	j.script.send(s.recorded(fmt.Sprintf(j.commands.step, len(s.on), hostList(s.on), len(s.tasks), options, command)))
+}
+
+func (j *batchJob) finish() {
+	j.script.send("exit 0")
+	j.awaitEnd()
+}
+
+func (j *batchJob) cancel() {
+	j.c.mustRun(j.c.site.login, fmt.Sprintf(j.commands.cancel, j.jobID))
+	j.awaitEnd()
+}
+
+func (j *batchJob) awaitEnd() {
+	j.c.await("the end of the job", func() bool { return j.c.mustRun(j.c.site.login, fmt.Sprintf(j.commands.running, j.jobID)) == "" })
+}
+
+func hostList(hosts []*lab.Host) string {
+	var names []string
+	for _, h := range hosts {
+		names = append(names, h.Name)
+	}
+	return strings.Join(names, ",")
+}

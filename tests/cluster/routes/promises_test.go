@@ -1,0 +1,397 @@
+package routes
+
+import (
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/muster-hpc/muster/report"
+	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/tests/registry"
+)
+
+// A promise is something that holds on every route.
+type promise struct {
+	name  string
+	check func(*cell)
+	// whyNot returns the reason for which the promise does not apply in a column, or "" if it applies.
+	whyNot        func(column) string
+	needsLocation bool // the site must set index.location
+}
+
+var promises = []promise{
+	{name: "rest arrives", check: restArrives, whyNot: unlessImage("a shared directory has no registry")},
+	{name: "cache is used", check: cacheIsUsed},
+	{name: "one copy", check: oneCopy},
+	{name: "one version", check: oneVersion, whyNot: func(c column) string {
+		if c.nodes == 1 {
+			return "one node has no other to differ from"
+		}
+		return exceptContainerd("containerd has no steps: each node resolves the tag by itself")(c)
+	}},
+	{name: "index stays", check: indexStays, needsLocation: true, whyNot: unlessImage("a shared directory has no layers to index")},
+	{name: "clean end", check: cleanEnd},
+	{name: "limits", check: followsLimits, whyNot: func(c column) string {
+		if c.route.isCommand() {
+			return ""
+		}
+		return "the agent serves the image, and no process of muster runs under the job's limits"
+	}},
+	{name: "files and output", check: filesAndOutput, whyNot: exceptContainerd("containerd alone handles a container's files and output")},
+	{name: "report", check: reportHasJob, whyNot: exceptContainerd("only Kubernetes gives containers a job's name, so tests/kubernetes checks the report")},
+}
+
+func unlessImage(reason string) func(column) string {
+	return func(c column) string {
+		if c.route.opens(registryImage) {
+			return ""
+		}
+		return reason
+	}
+}
+
+func exceptContainerd(reason string) func(column) string {
+	return func(c column) string {
+		if c.route.scheduler == containerdName {
+			return reason
+		}
+		return ""
+	}
+}
+
+// slack is the part of a copy that nodes may fetch twice. A read that overtakes the download repeats one of its requests.
+const slack = 0.15
+
+// restArrives: after a lazy start the rest of the image arrives, so a long job outlives its registry.
+func restArrives(c *cell) {
+	j, s, withheld := startLazily(c)
+	src := j.source
+	withheld.resume()
+	s.await("the download of the rest", func() bool { return src.copies() >= 0.99 })
+	time.Sleep(time.Second) // the registry may still be sending the last hundredth
+	c.site.Origin.Inject(src.allRequests(), 0, registry.Answer(http.StatusServiceUnavailable, ""))
+	s.read(src.early, src.late).end()
+	j.end()
+}
+
+// startLazily starts a job's tasks while their server withholds the source's data, which proves that the start is lazy.
+// On a very busy machine muster gives up its search for the index, so this function makes several attempts.
+func startLazily(c *cell) (*job, *step, pause) {
+	for limit := bound / 8; limit <= bound; limit *= 2 {
+		src := c.newSource(large).withIndex()
+		withheld := src.pauseData()
+		j := c.submit(src)
+		s := j.start(stepOptions{})
+		if within(limit, func() bool { return s.started() == len(s.tasks) || s.status() != "" }) {
+			s.awaitTasks(len(s.tasks))
+			return j, s, withheld
+		}
+		c.t.Logf("the tasks have not started within %v", limit)
+		withheld.resume()
+		j.abort()
+	}
+	c.fatalf("the tasks do not start before the download")
+	return nil, nil, pause{}
+}
+
+// cacheIsUsed: nothing is downloaded that the node or Apptainer's cache already has.
+func cacheIsUsed(c *cell) {
+	expectNoDownload := func(src *source) {
+		before := src.copies()
+		c.runJob(src, stepOptions{}, src.early, src.late)
+		if more := src.copies() - before; more > 0.01 {
+			c.errorf("the job downloaded %.2f copies", more)
+		}
+	}
+	c.part("after a job on the same route", func() {
+		src := c.newSource(small)
+		c.runJob(src, stepOptions{}, src.early, src.late)
+		expectNoDownload(src)
+	})
+	// A scheduler's plug-in and containerd get their images from the agent, which reads no user's cache.
+	if !c.route.isCommand() || !c.route.opens(registryImage) {
+		return
+	}
+	if c.route != runRoute && c.nodes == 1 {
+		c.part("after muster run", func() {
+			src := c.newSource(small)
+			c.runJob(src, stepOptions{route: runRoute}, src.early, src.late)
+			expectNoDownload(src)
+		})
+	}
+	c.part("with the layers in Apptainer's cache", func() {
+		src := c.newSource(small)
+		// Apptainer keeps the blobs that it has pulled in an OCI layout.
+		cache := c.user.home + "/.apptainer/cache/blob"
+		c.must(images.WriteImage(cache, src.content()))
+		_, err := c.site.run(root, c.site.login, fmt.Sprintf("chown -R %d:%[1]d %s/.apptainer", c.user.id, c.user.home))
+		c.must(err)
+		expectNoDownload(src)
+	})
+}
+
+// oneCopy: a job takes one copy, however many steps and containers it starts, and in whatever order.
+func oneCopy(c *cell) {
+	// The first step is short, and the second reads everything.
+	check := func(src *source, first, second stepOptions) {
+		j := c.submit(src)
+		j.start(first).read(src.early).end()
+		j.start(second).read(src.early, src.late).end()
+		j.end()
+		if copies := src.copies(); copies < 0.99 || copies > 1+slack {
+			c.errorf("the job took %.2f copies", copies)
+		}
+	}
+	c.part("all nodes first", func() { check(c.newSource(large).withIndex(), stepOptions{}, stepOptions{perNode: 2}) })
+	if c.nodes > 1 {
+		c.part("one node first", func() { check(c.newSource(small), stepOptions{on: c.hosts[1:]}, stepOptions{}) })
+	}
+}
+
+// oneVersion: all nodes of a step run one version of a tag, a file or a directory.
+func oneVersion(c *cell) {
+	for _, kind := range c.route.kinds {
+		c.part("a "+string(kind), func() {
+			src := c.newSourceOf(kind, small)
+			j := c.submit(src)
+			c.part("one node has run an earlier version", func() {
+				j.start(stepOptions{on: c.hosts[:1]}).read(src.version).end()
+				src.writeNewVersion()
+				s := j.start(stepOptions{})
+				s.awaitTasks(len(s.tasks))
+				expectOneVersion(c, s.send(printVersion, s.tasks...)())
+				s.end()
+			})
+			c.part("it changes before a late node starts", func() {
+				s := j.start(stepOptions{late: c.hosts[1:]})
+				s.awaitTasks(1)
+				first := s.send(printVersion, s.tasks[0])()
+				src.writeNewVersion()
+				s.release()
+				s.awaitTasks(len(s.tasks))
+				// A node may refuse to read a file that has changed, but it must not show the new content.
+				isRefusal := func(output string) bool { return strings.Contains(output, "Input/output error") }
+				expectOneVersion(c, append(first, slices.DeleteFunc(s.send(printVersion, s.tasks[1:]...)(), isRefusal)...))
+				s.end()
+			})
+			j.end()
+		})
+	}
+}
+
+const printVersion = "md5sum <$ROOT/version"
+
+func expectOneVersion(c *cell, digests []string) {
+	if !regexp.MustCompile(`^[0-9a-f]{32} `).MatchString(digests[0]) {
+		c.errorf("a task could not read the version: %q", digests)
+	} else if len(slices.Compact(slices.Clone(digests))) > 1 {
+		c.errorf("the nodes have different versions: %q", digests)
+	}
+}
+
+// indexStays: a run leaves its index and startup profile, and publishes them where a location is set.
+func indexStays(c *cell) {
+	src := c.newSource(large)
+	c.runJob(src, stepOptions{}, src.early)
+
+	var missing []string
+	within(publishing, func() bool {
+		missing = slices.DeleteFunc([]string{"indexes", "profile"}, src.isPublished)
+		return len(missing) == 0
+	})
+	if len(missing) > 0 {
+		c.errorf("index.location has no entry for: %s", strings.Join(missing, ", "))
+	}
+
+	// Pushing the index to another location shows what the node has kept.
+	owner := root
+	if c.route.isCommand() {
+		owner = c.user
+	}
+	before := src.copies()
+	out, err := c.site.run(owner, c.hosts[0], "muster index push --to-location --index-location "+c.newDir("indexes")+" "+src.image)
+	c.must(err)
+	if more := src.copies() - before; more > 0.01 {
+		c.errorf("index push downloaded %.2f copies", more)
+	}
+	if !strings.Contains(out, "profile") {
+		c.errorf("index push found no startup profile: %s", out)
+	}
+}
+
+// publishing is how long an agent may take to publish after a job has ended.
+const publishing = 20 * time.Second
+
+// cleanEnd: after a cancellation nothing starts. After the end nothing remains or comes back, also on a node that only a
+// peer had asked.
+func cleanEnd(c *cell) {
+	var (
+		jobs      []*job
+		cancelled []*step
+		pauses    []pause
+	)
+	cancelWhileWaiting := func(src *source, p pause, o stepOptions) {
+		j := c.submit(src)
+		s := j.start(o)
+		s.await("the first request for "+src.name, p.isFelt)
+		j.abort()
+		jobs, cancelled, pauses = append(jobs, j), append(cancelled, s), append(pauses, p)
+	}
+
+	src := c.newSource(small)
+	jobs = append(jobs, c.runJob(src, stepOptions{}, src.early))
+
+	running := c.submit(src)
+	running.start(stepOptions{}).read(src.early)
+	running.abort()
+	jobs = append(jobs, running)
+
+	if c.route.opens(registryImage) {
+		resolving, downloading := c.newSource(small), c.newSource(small)
+		cancelWhileWaiting(resolving, resolving.pauseAll(), stepOptions{})
+		// The last node hears of this job only from its peers, because its own task never runs the command.
+		cancelWhileWaiting(downloading, downloading.pauseData(), stepOptions{late: c.hosts[1:]})
+	}
+	if c.route.opens(sharedDirectory) {
+		listing := c.newSourceOf(sharedDirectory, small)
+		cancelWhileWaiting(listing, listing.pauseAll(), stepOptions{})
+	}
+
+	// Whatever still waits for a server now gets its answer, and has time to act on it.
+	for _, p := range pauses {
+		p.resume()
+	}
+	time.Sleep(3 * time.Second)
+	for _, s := range cancelled {
+		if s.started() > 0 {
+			c.errorf("a task on a %s started after the cancellation", s.source.kind)
+		}
+	}
+	var left []string
+	if !within(bound/3, func() bool { left = c.leftovers(jobs); return len(left) == 0 }) {
+		c.errorf("the jobs have left: %s", strings.Join(left, "; "))
+	}
+}
+
+// followsLimits: threads and cores follow the allocation and the user's limits, not the size of the node.
+func followsLimits(c *cell) {
+	// Four starts at once must fit into the limit, which is a usual one on login nodes.
+	const threadLimit, starts = 300, 4
+	src := c.newSource(large)
+	// GOMAXPROCS makes muster see a node with 128 cores.
+	j := c.submit(src, fmt.Sprint("prlimit --pid $$ --nproc=", threadLimit), "export GOMAXPROCS=128")
+	s := j.start(stepOptions{late: c.hosts})
+	s.confine()
+	s.release()
+	s.read(src.early, src.late)
+
+	// The samples cover the background work that begins some seconds after the start.
+	most, unbound := 0, map[string]string{}
+	for range 14 {
+		for _, h := range c.hosts {
+			threads := 0
+			for _, p := range c.processes(h) {
+				if p.isMuster {
+					threads += p.threads
+				}
+				if p.isMuster && strings.ContainsAny(p.cpus, ",-") {
+					unbound[p.name] = p.cpus
+				}
+			}
+			most = max(most, threads)
+		}
+		time.Sleep(500 * time.Millisecond)
+	}
+	s.end()
+	j.end()
+	c.t.Logf("muster had up to %d threads on a node", most)
+	if most == 0 || most > threadLimit/starts {
+		c.errorf("muster had %d threads on one node", most)
+	}
+	if len(unbound) > 0 {
+		c.errorf("processes may use other CPUs than their task's: %v", unbound)
+	}
+}
+
+// filesAndOutput: the caller's files keep their owners, and its output has no message of an attempt that was replaced.
+func filesAndOutput(c *cell) {
+	c.part("the first download fails", func() {
+		src := c.newSource(small)
+		c.site.Origin.Inject(src.dataRequests(), 1, registry.Reset())
+		j := c.submit(src)
+		expectUntouched(c, j.start(stepOptions{}).read(src.early))
+		j.end()
+	})
+	if !c.route.isCommand() || c.nodes > 1 { // the other parts are about the choice of a runtime on one node
+		return
+	}
+	if c.route.opens(imageFile) {
+		// Apptainer cannot start a container that binds its own installation, so 'muster run' needs another runtime.
+		c.part("the container binds Apptainer's installation", func() {
+			src := c.newSourceOf(imageFile, small)
+			j := c.submit(src, "export PATH=$PATH:$APPTAINER_DIR/bin APPTAINER_BIND=$APPTAINER_DIR")
+			expectUntouched(c, j.start(stepOptions{}).read(src.early))
+			j.end()
+		})
+	}
+	// Only root can give files away, and only for root does the image's user count.
+	c.part("as root", func() {
+		src, admin := c.newSource(small), user{home: c.newDir("root")}
+		c.must(os.Chown(admin.home, 0, 0))
+		defer c.become(admin)()
+		s := c.newStep(src, stepOptions{})
+		// Without a user namespace, root's Apptainer needs every capability, which a test machine may not have.
+		c.mustRun(c.hosts[0], "set +e; export APPTAINER_USERNS=1; "+s.recorded("/bin/sh "+s.dir+"/task"))
+		expectUntouched(c, s.read(src.early))
+	})
+}
+
+var complaint = regexp.MustCompile(`(?im)^.*(fatal|error|fail|warn|retry|reset|EOF).*$`)
+
+// expectUntouched ends a step, and checks the files on its standard input and output.
+func expectUntouched(c *cell, s *step) {
+	s.end()
+	for _, name := range []string{"input", "output"} {
+		var stat syscall.Stat_t
+		c.must(syscall.Stat(s.dir+"/"+name, &stat))
+		if int(stat.Uid) != c.user.id {
+			c.errorf("the %s file now belongs to user %d", name, stat.Uid)
+		}
+	}
+	if line := complaint.FindString(s.output()); line != "" {
+		c.errorf("the step succeeded, but printed: %s", line)
+	}
+}
+
+// reportHasJob: the report has the job under the ID that the user knows, with the time that its reads waited.
+func reportHasJob(c *cell) {
+	j, s, slow := startLazily(c)
+	src := j.source
+	wait := s.startReading(src.late)
+	s.await("the first read", slow.isFelt)
+	time.Sleep(3 * time.Second) // a report explains delays of 2 s or more
+	slow.resume()
+	wait()
+	s.end()
+	j.end()
+
+	out, err := c.site.run(c.user, c.site.login, "muster report -q --json "+j.id())
+	if err != nil {
+		c.fatalf("the report does not know the job: %v", err)
+	}
+	var stages []report.Report
+	c.must(json.Unmarshal([]byte(out), &stages))
+	if !slices.ContainsFunc(stages, func(r report.Report) bool { return strings.Contains(r.Image, src.name) && r.Ready == c.nodes }) {
+		c.errorf("the report does not have the source on %d nodes: %s", c.nodes, out)
+	}
+	text := c.mustRun(c.site.login, "muster report "+j.id())
+	if !regexp.MustCompile(`(?i)\breads?\b.*\bwait|\bwait.*\breads?\b`).MatchString(text) {
+		c.errorf("the report does not say that reads waited: %s", text)
+	}
+}

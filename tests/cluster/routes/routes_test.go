@@ -1,0 +1,79 @@
+package routes
+
+import (
+	"fmt"
+	"slices"
+)
+
+// A route is a way for a user to run a program on an image or a directory.
+type route struct {
+	name      string
+	scheduler schedulerName
+	// kinds are the sources that the route can open. Promises use the first unless they are about a particular kind.
+	kinds []sourceKind
+
+	// command is set for a route that is a command of the user's. It returns the shell line with which a task runs the
+	// script named program on the source. The script's argument is the directory in which it finds the source's files.
+	command func(src *source, program string) string
+
+	// The other routes are options of the scheduler. These functions return the options for a job and for a step.
+	jobOptions, stepOptions func(src *source) string
+}
+
+func (r *route) isCommand() bool { return r.command != nil }
+
+func (r *route) opens(kind sourceKind) bool { return slices.Contains(r.kinds, kind) }
+
+var allKinds = []sourceKind{registryImage, imageFile, sharedDirectory}
+
+var routes = []*route{
+	{name: "wrapper", scheduler: slurmName, kinds: allKinds, command: wrapperCommand},
+	runRoute,
+	{name: "mount", scheduler: slurmName, kinds: allKinds, command: mountCommand},
+	{name: "host-exec", scheduler: slurmName, kinds: []sourceKind{sharedDirectory}, command: hostExecCommand},
+	{name: "Slurm step", scheduler: slurmName, kinds: allKinds, stepOptions: slurmOptions},
+	{name: "Slurm batch", scheduler: slurmName, kinds: []sourceKind{registryImage, imageFile}, jobOptions: slurmOptions},
+	{name: "Flux step", scheduler: fluxName, kinds: allKinds, stepOptions: fluxOptions},
+	{name: "containerd", scheduler: containerdName, kinds: []sourceKind{registryImage}},
+}
+
+var runRoute = &route{name: "run", scheduler: slurmName, kinds: allKinds, command: runCommand}
+
+func wrapperCommand(src *source, program string) string {
+	image := "docker://" + src.image
+	if src.kind == imageFile {
+		image = src.image
+	}
+	return fmt.Sprintf(`PATH=$PATH:$APPTAINER_DIR/bin; eval "$(muster activate)"
+		MUSTER_SHARED_DIRS=%s exec apptainer exec %s /bin/sh %s %[1]s`, src.directory, image, program)
+}
+
+func runCommand(src *source, program string) string {
+	return fmt.Sprintf(`MUSTER_SHARED_DIRS=%s exec muster run --bind "$HOME" %s /bin/sh %s %[1]s`, src.directory, src.image, program)
+}
+
+// mountCommand runs the script on the node itself. Like a careful job script, it also unmounts if it is terminated.
+func mountCommand(src *source, program string) string {
+	name := src.image
+	if src.kind == sharedDirectory {
+		name = src.directory
+	}
+	return fmt.Sprintf(`dir=$(mktemp -d); trap 'mountpoint -q $dir && muster umount -q $dir; rmdir $dir' EXIT; trap 'exit 143' TERM
+		muster mount %s $dir && /bin/sh %s $dir`, name, program)
+}
+
+func hostExecCommand(src *source, program string) string {
+	return fmt.Sprintf("exec muster host-exec --shared-dirs %s /bin/sh %s %[1]s", src.directory, program)
+}
+
+// slurmOptions serves a directory to a step without an image.
+func slurmOptions(src *source) string {
+	if src.kind == sharedDirectory {
+		return "--export=ALL,MUSTER_SHARED_DIRS=" + src.directory
+	}
+	return "--image=" + src.image
+}
+
+func fluxOptions(src *source) string {
+	return "-o muster.image=" + src.image + " --env=MUSTER_SHARED_DIRS=" + src.directory
+}

@@ -1,0 +1,205 @@
+package routes
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"sync"
+	"testing"
+
+	"github.com/muster-hpc/muster/tests/cluster/lab"
+	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/tests/internal/parallelfs"
+	"github.com/muster-hpc/muster/tests/internal/program"
+	hostsetup "github.com/muster-hpc/muster/tests/internal/site"
+	"github.com/muster-hpc/muster/tests/internal/tools"
+	"github.com/muster-hpc/muster/tests/registry"
+)
+
+type schedulerName int
+
+const (
+	slurmName schedulerName = iota
+	fluxName
+	containerdName
+)
+
+// A siteKind says which cells can share a site.
+type siteKind struct {
+	schedulerName schedulerName
+	agents        bool
+	hasLocation   bool // index.location is set
+}
+
+// A site is a cluster with a login node and compute nodes, which share the home directories and a parallel file system.
+type site struct {
+	siteKind
+	*sites
+	*lab.Lab
+	scheduler scheduler
+	login     *lab.Host
+	nodes     []*lab.Host
+	env       []string // the variables that the scheduler's commands need
+}
+
+const (
+	siteNodes = several + 1
+	// localDisk is a directory that is different on each node.
+	localDisk = "/srv"
+	// programsImage is the name of an image that has only the layer with the programs.
+	programsImage = "programs"
+)
+
+var root = user{home: "/"}
+
+// sites has what all sites share, and starts each site when its first cell needs it.
+type sites struct {
+	t         *testing.T // ends the sites
+	dir       string
+	muster    string
+	apptainer string // the prefix of the real Apptainer
+	files     *parallelfs.FS
+	// The nodes of each site reach the registry through their lab's proxy. The authors of images use the address direct.
+	registry http.Handler
+	direct   string
+	programs images.Blob // a layer with the programs that tasks use
+
+	mu      sync.Mutex
+	started map[siteKind]*site // nil for a site that has failed to start
+}
+
+func newSites(t *testing.T) *sites {
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	s := &sites{t: t, apptainer: tools.Dir(t, "apptainer"), started: map[siteKind]*site{}}
+	var err error
+	// The directory of t.TempDir would be closed to other users, and too long for the names of Slurm's sockets.
+	s.dir, err = os.MkdirTemp("", "routes")
+	must(err)
+	t.Cleanup(func() { must(os.RemoveAll(s.dir)) })
+	must(os.Chmod(s.dir, 0o755))
+	s.muster = s.dir + "/muster"
+	must(program.Install(s.muster))
+	s.files, err = parallelfs.New(1 + siteNodes)
+	must(err)
+	t.Cleanup(s.files.Close)
+	entries, err := images.Programs("/bin/sh", "/usr/bin/md5sum")
+	must(err)
+	s.programs = images.Layer(append(entries, images.File("etc/passwd", ""), images.File("etc/group", ""))...) // Apptainer wants these two
+	s.registry, err = registry.NewHandler(s.dir+"/registry", registry.Options{Referrers: true})
+	must(err)
+	server := httptest.NewServer(s.registry)
+	t.Cleanup(server.Close)
+	s.direct = server.Listener.Addr().String()
+	must(s.push(t.Context(), programsImage, t.TempDir(), images.Image{Layers: []images.Blob{s.programs}, Config: imageConfig}))
+	return s
+}
+
+// directRef returns the reference by which its author names an image.
+func (s *sites) directRef(name string) string { return s.direct + "/" + name + ":latest" }
+
+// push writes an image to an OCI layout, and copies it from there to the registry.
+func (s *sites) push(ctx context.Context, name, layout string, image images.Image) error {
+	if err := images.WriteImage(layout, image); err != nil {
+		return err
+	}
+	_, err := registry.Push(ctx, s.directRef(name), layout, "")
+	return err
+}
+
+// get returns the site of the given kind. It fails t if the site cannot be started.
+func (all *sites) get(t *testing.T, kind siteKind) *site {
+	if kind.schedulerName == fluxName {
+		skipWithoutFlux(t)
+	}
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	s, tried := all.started[kind]
+	if tried && s == nil {
+		t.Fatal("the site has failed to start for an earlier cell")
+	}
+	if tried {
+		return s
+	}
+	all.started[kind] = nil
+	s = &site{siteKind: kind, sites: all}
+	start := map[schedulerName]func(*testing.T) error{slurmName: s.startSlurm, fluxName: s.startFlux, containerdName: s.startContainerd}
+	if err := start[kind.schedulerName](t); err != nil {
+		t.Fatal(err)
+	}
+	all.started[kind] = s
+	return s
+}
+
+// adopt makes a new lab the site's. Its first host is the login node.
+func (s *site) adopt(l *lab.Lab) error {
+	s.Lab, s.login, s.nodes = l, l.Hosts[0], l.Hosts[1:]
+	s.t.Cleanup(func() {
+		logs, _ := filepath.Glob(l.Dir + "/h?/*agent*.log")
+		for _, path := range logs {
+			if log := readFile(path); s.t.Failed() {
+				s.t.Logf("-- %s\n%s", path, log[max(0, len(log)-1000):])
+			}
+		}
+		l.Close()
+	})
+	_, err := s.run(root, s.login, "chmod 755 "+l.Dir+"; install -d -m 1777 "+s.location())
+	return err
+}
+
+// location returns the directory that index.location names, if the site has that setting.
+func (s *site) location() string { return s.Dir + "/indexes" }
+
+// prepareNodes gives isolated hosts what the nodes of a cluster have, and installs muster's files. It starts no agent.
+func (s *site) prepareNodes(t *testing.T, stepProgram string) error {
+	installed := s.Dir + "/installed"
+	hostsetup.Make(t, "install", "PREFIX=/usr", "DESTDIR="+installed, "BIN="+s.muster, "STEP="+stepProgram)
+	for _, h := range s.Hosts {
+		// Without bubblewrap and Charliecloud, 'muster run' prefers Apptainer whenever a job has it on its PATH.
+		script := fmt.Sprintf(`cp -a %s/usr /; rm -f /usr/bin/bwrap /usr/bin/ch-run
+			install -d -m 1777 %s/disk; mount --bind %[2]s/disk %s
+			mknod -m 666 /run/fuse-device c 10 229; mount --bind /run/fuse-device /dev/fuse`, installed, h.Dir, localDisk)
+		if s.hasLocation {
+			script += "\necho 'index: {location: " + s.location() + "}' >>/etc/muster/agent.yaml"
+		}
+		if _, err := s.run(root, h, script); err != nil {
+			return err
+		}
+	}
+	return s.files.Attach(s.Lab)
+}
+
+// setUpAgents follows the manual's quick start. Both of its commands get the options.
+func (s *site) setUpAgents(options string) error {
+	for _, h := range s.Hosts {
+		role := "node"
+		if h == s.login {
+			role = "controller"
+		}
+		if _, err := s.run(root, h, "muster setup "+role+" "+options); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// publisher runs muster as the author of an image does: outside of the cluster, and with another cache than its nodes.
+func (s *site) publisher(c *cell, args ...string) {
+	ctx, cancel := context.WithTimeout(c.t.Context(), bound)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, s.muster, args...)
+	home := c.t.TempDir()
+	cmd.Env = []string{"HOME=" + home, "TMPDIR=" + home, "MUSTER_STORE_DIR=" + home + "/cache", "MUSTER_AGENT_SOCKET=" + home + "/none"}
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		c.fatalf("muster %q: %v: %s", args, err, out)
+	}
+}

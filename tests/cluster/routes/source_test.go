@@ -1,0 +1,199 @@
+package routes
+
+import (
+	"bytes"
+	"compress/gzip"
+	"context"
+	"crypto/hkdf"
+	"crypto/md5"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"os"
+	"strings"
+	"sync/atomic"
+
+	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/tests/internal/parallelfs"
+	"github.com/muster-hpc/muster/tests/registry"
+)
+
+type sourceKind string
+
+const (
+	registryImage   sourceKind = "tag"
+	imageFile       sourceKind = "file"
+	sharedDirectory sourceKind = "directory"
+)
+
+// A file is one of the files of a source.
+type file struct{ name, content, digest string }
+
+func newFile(name string, size int) file {
+	content := make([]byte, size)
+	_, _ = rand.Read(content)
+	return file{name, string(content), fmt.Sprintf("%x", md5.Sum(content))}
+}
+
+// A source is what a job opens: an image in the registry, a SIF in the home directory, or a directory on the parallel
+// file system. Its files are random, so no cache has them at first.
+type source struct {
+	c    *cell
+	kind sourceKind
+	name string
+	// image is the reference or the path of the image. For a directory it is an image with only the programs.
+	image     string
+	directory string // empty unless the source is a directory
+
+	// Every source has these three files. A short job reads only early.
+	version, early, late file
+
+	layout     string      // the OCI layout of an image
+	data       images.Blob // the layer of an image that has the three files
+	readBefore int64       // the bytes that the user had read from the parallel file system before the source existed
+}
+
+// newSource returns a source of the kind that the cell's route usually opens.
+func (c *cell) newSource(size int) *source { return c.newSourceOf(c.route.kinds[0], size) }
+
+// These are the sizes of the file late. A large source costs more CPU time, but muster starts no smaller layer lazily.
+const (
+	large = 4 << 20
+	small = 128 << 10
+)
+
+func (c *cell) newSourceOf(kind sourceKind, size int) *source {
+	s := &source{c: c, kind: kind, name: c.newName("source"), early: newFile("early", size/8), late: newFile("late", size)}
+	switch kind {
+	case registryImage:
+		s.image = c.site.Ref(s.name)
+	case imageFile:
+		s.image = c.user.home + "/" + s.name + ".sif"
+	case sharedDirectory:
+		s.image, s.directory = c.site.Ref(programsImage), c.site.files.Path+"/"+s.name
+		s.readBefore = c.site.files.User(c.user.id).Bytes()
+		c.must(os.Mkdir(c.site.files.Source+"/"+s.name, 0o755))
+	}
+	s.writeNewVersion()
+	return s
+}
+
+// writeNewVersion gives the file version another content of the same size. It moves a tag, and replaces a file by renaming.
+func (s *source) writeNewVersion() {
+	c := s.c
+	s.version = newFile("version", 16)
+	files := []file{s.version, s.early, s.late}
+	if s.kind == sharedDirectory {
+		dir := c.site.files.Source + "/" + s.name
+		for _, f := range files {
+			c.writeFile(dir+".new", f.content)
+			c.must(os.Rename(dir+".new", dir+"/"+f.name))
+		}
+		return
+	}
+	s.layout, s.data = c.t.TempDir(), dataLayer(files)
+	c.must(c.site.push(c.t.Context(), s.name, s.layout, s.content()))
+	if s.kind == imageFile {
+		c.site.publisher(c, "pull", c.site.directRef(s.name), s.image+".new.sif")
+		c.must(os.Chown(s.image+".new.sif", c.user.id, c.user.id))
+		c.must(os.Rename(s.image+".new.sif", s.image))
+	}
+}
+
+// content returns the image. Its lowest layer is the data, because containerd would otherwise share a snapshot of the
+// programs between all cells.
+func (s *source) content() images.Image {
+	return images.Image{Layers: []images.Blob{s.data, s.c.site.programs}, Config: imageConfig}
+}
+
+// imageConfig names a user who exists on no node.
+var imageConfig = images.RunConfig{Env: []string{"PATH=/usr/bin:/bin"}, User: "4321"}
+
+// dataLayer does not try to compress the files, which are random.
+func dataLayer(files []file) images.Blob {
+	var entries []images.Entry
+	for _, f := range files {
+		entries = append(entries, images.File(f.name, f.content))
+	}
+	archive := images.Tar(entries...)
+	var blob bytes.Buffer
+	w, _ := gzip.NewWriterLevel(&blob, gzip.NoCompression)
+	_, _ = w.Write(archive) // a bytes.Buffer does not fail
+	_ = w.Close()
+	return images.NewLayer(images.MediaLayerGzip, blob.Bytes(), archive)
+}
+
+// withIndex attaches an index to an image in the registry, so that jobs can start before it is downloaded. The other
+// kinds of sources need no index for that.
+func (s *source) withIndex() *source {
+	if s.kind == registryImage {
+		s.c.site.publisher(s.c, "index", "push", s.c.site.directRef(s.name))
+	}
+	return s
+}
+
+// dataRequests matches the downloads of the data layer, and allRequests every request for the image.
+func (s *source) dataRequests() registry.Match {
+	return registry.Match{Method: http.MethodGet, Repo: s.name, Ref: s.data.Digest}
+}
+
+func (s *source) allRequests() registry.Match { return registry.Match{Repo: s.name} }
+
+// copies returns how many times the registry or the file system has sent the source's data.
+func (s *source) copies() float64 {
+	if s.kind == sharedDirectory {
+		read := s.c.site.files.User(s.c.user.id).Bytes() - s.readBefore
+		return float64(read) / float64(len(s.early.content)+len(s.late.content))
+	}
+	return float64(s.c.site.Origin.Bytes(s.dataRequests())) / float64(s.data.Size)
+}
+
+// isPublished reports whether index.location has the image's entry of the given kind, "indexes" or "profile".
+// docs/internals/formats.md specifies the names of the entries.
+func (s *source) isPublished(kind string) bool {
+	blob := func(digest string) []byte {
+		return []byte(readFile(s.layout + "/blobs/sha256/" + strings.TrimPrefix(digest, "sha256:")))
+	}
+	var index struct{ Manifests []images.Descriptor }
+	s.c.must(json.Unmarshal([]byte(readFile(s.layout+"/index.json")), &index))
+	var manifest struct{ Config images.Descriptor }
+	s.c.must(json.Unmarshal(blob(index.Manifests[0].Digest), &manifest))
+	name, err := hkdf.Key(sha256.New, blob(index.Manifests[0].Digest), blob(manifest.Config.Digest), "muster index location 1: "+kind, 32)
+	s.c.must(err)
+	return exists(fmt.Sprintf("%s/muster-1-%x", s.c.site.location(), name))
+}
+
+// A pause delays the answers of a source's server. It ends with the current part, if not earlier.
+type pause struct {
+	isFelt func() bool // reports whether a request has had to wait
+	resume func()
+}
+
+// pauseAll delays every request for the source, so that a job cannot even find out what the source contains.
+func (s *source) pauseAll() pause {
+	return s.pause(s.allRequests(), parallelfs.Reads|parallelfs.Listings)
+}
+
+// pauseData delays only the requests for the content of the source's files.
+func (s *source) pauseData() pause { return s.pause(s.dataRequests(), parallelfs.Reads) }
+
+func (s *source) pause(ofRegistry registry.Match, ofFileSystem parallelfs.Requests) (p pause) {
+	if s.kind == sharedDirectory {
+		user := s.c.site.files.User(s.c.user.id)
+		before := user.Delayed()
+		p = pause{isFelt: func() bool { return user.Delayed() > before }, resume: user.Pause(ofFileSystem)}
+	} else {
+		var felt atomic.Bool
+		paused, resume := context.WithCancel(context.Background())
+		ofRegistry.Where = func(*registry.Record) bool { // the proxy calls this only if the other fields match
+			felt.Store(true)
+			return paused.Err() == nil
+		}
+		s.c.site.Origin.Inject(ofRegistry, 0, registry.Hold(paused.Done()))
+		p = pause{isFelt: felt.Load, resume: resume}
+	}
+	s.c.cleanup(p.resume)
+	return p
+}
