@@ -7,8 +7,8 @@ import (
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/index/reuse"
-	"github.com/muster-hpc/muster/agent/internal/interval"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/interval"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/ztoc"
 )

@@ -36,9 +36,10 @@ var allowed = map[string]struct {
 	"agent/mirror":          {[]string{"agent/origin", "ztoc"}, "the mirror speaks the registry's protocol and says what went wrong in origin's words; who has the bytes is the agent's matter"},
 	"agent/control":         {[]string{"agent/internal/panics", "ztoc"}, "who asks the agent, hooks and mounts too, links the questions and the words, nothing else"},
 	"agent/image": {
-		[]string{"agent/origin", "agent/store", "agent/fetch", "agent/internal/await", "agent/internal/source/filecache", "agent/internal/interval", "agent/internal/index/layerindex", "agent/internal/mmap", "agent/internal/panics", "agent/internal/index/published", "agent/internal/index/reuse", "agent/internal/policy", "lazyfs", "lazyfs/squash", "lazyfs/tree", "ztoc"},
+		[]string{"agent/origin", "agent/store", "agent/fetch", "agent/internal/await", "agent/internal/source/filecache", "agent/internal/index/layerindex", "agent/internal/mmap", "agent/internal/panics", "agent/internal/index/published", "agent/internal/index/reuse", "agent/internal/policy", "lazyfs", "lazyfs/squash", "lazyfs/tree", "ztoc"},
 		"image is the one place that puts an image together; mounting it is its caller's business",
 	},
+	"internal/interval": {[]string{"ztoc"}, "set operations know ranges only"},
 	"internal/startup":  {nil, "a rule about time knows no image"},
 	"internal/outage":   {[]string{"agent/origin", "agent/store", "ztoc"}, "it decides which version of an image is used: opening that version is the caller's business"},
 	"internal/cores":    {nil, "it is initialized before the large packages only if it imports none"},

@@ -3,7 +3,7 @@ package reuse
 import (
 	"slices"
 
-	"github.com/muster-hpc/muster/agent/internal/interval"
+	"github.com/muster-hpc/muster/internal/interval"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

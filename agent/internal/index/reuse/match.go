@@ -5,8 +5,8 @@ import (
 	"slices"
 
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
-	"github.com/muster-hpc/muster/agent/internal/interval"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/interval"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

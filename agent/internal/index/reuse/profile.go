@@ -5,7 +5,7 @@ import (
 	"slices"
 	"sort"
 
-	"github.com/muster-hpc/muster/agent/internal/interval"
+	"github.com/muster-hpc/muster/internal/interval"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/ztoc"
 )

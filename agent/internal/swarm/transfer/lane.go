@@ -6,8 +6,8 @@ import (
 	"slices"
 	"sync/atomic"
 
-	"github.com/muster-hpc/muster/agent/internal/interval"
 	"github.com/muster-hpc/muster/agent/internal/stagecap"
+	"github.com/muster-hpc/muster/internal/interval"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"

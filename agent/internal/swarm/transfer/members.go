@@ -8,12 +8,12 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/await"
-	"github.com/muster-hpc/muster/agent/internal/interval"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/internal/swarm/progress"
 	"github.com/muster-hpc/muster/agent/internal/swarm/ranges"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
+	"github.com/muster-hpc/muster/internal/interval"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"

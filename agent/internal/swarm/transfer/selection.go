@@ -8,10 +8,10 @@ import (
 
 	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/index/reuse"
-	"github.com/muster-hpc/muster/agent/internal/interval"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/interval"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
 )
