@@ -2,6 +2,7 @@ package origin
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
@@ -92,24 +93,56 @@ func readWhileArriving(ctx context.Context, r io.Reader, size int64) ([]byte, er
 	return content, nil
 }
 
-// Put creates the directory but not its parents, which are missing while the file system is not mounted.
+// Put creates the directory but not its parents, which are missing while the file system is not mounted. The directory and
+// the entry follow the umask, the setgid bit and the default ACL, so that a group can share them.
 func (l directoryLocation) Put(ctx context.Context, name string, content []byte) error {
 	_, err := abandonable(ctx, l, func() (none struct{}, _ error) {
-		if err := os.Mkdir(l.dir, 0o755); err != nil && !errors.Is(err, fs.ErrExist) {
+		if err := os.Mkdir(l.dir, 0o777); err != nil && !errors.Is(err, fs.ErrExist) {
 			return none, err
 		}
-		f, err := os.CreateTemp(l.dir, entryPrefix+name+".*")
+		f, err := os.OpenFile(l.path(name)+"."+rand.Text(), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o666)
 		if err != nil {
 			return none, err
 		}
 		defer os.Remove(f.Name())
 		_, err = f.Write(content)
-		if err = errors.Join(err, f.Chmod(0o644), f.Sync(), f.Close()); err != nil {
+		if err = errors.Join(err, l.openToReaders(f), f.Close()); err != nil {
 			return none, err
 		}
-		return none, os.Rename(f.Name(), l.path(name))
+		// The sync comes last, because the writer's job may be about to end. Readers ignore an entry that a crash has damaged.
+		if err := os.Rename(f.Name(), l.path(name)); err != nil {
+			return none, err
+		}
+		return none, syncFile(l.path(name))
 	})
 	return err
+}
+
+func syncFile(name string) error {
+	f, err := os.Open(name)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	return f.Sync()
+}
+
+// openToReaders lets all who may enter the directory read an entry, even if its writer has a stricter umask. Entries are
+// encrypted.
+func (l directoryLocation) openToReaders(entry *os.File) error {
+	dir, err := os.Stat(l.dir)
+	if err != nil {
+		return err
+	}
+	file, err := entry.Stat()
+	if err != nil {
+		return err
+	}
+	readers := (dir.Mode() & 0o111) << 2
+	if file.Mode()&readers == readers {
+		return nil
+	}
+	return entry.Chmod(file.Mode() | readers)
 }
 
 // Prune also removes the temporary files of writers that were killed.
