@@ -14,6 +14,8 @@ const (
 	maxIdleWait = 4 * Period
 	// maxMisses is how many cache misses show that no startup profile or guess has foreseen what the program reads.
 	maxMisses = 8
+	// minGrace spares a short command the download, which would end with it before much has been kept.
+	minGrace = Period / 5
 )
 
 // A Grace leaves the network and the CPUs to a program while it starts. It ends early if the program waits for one cache
@@ -36,8 +38,12 @@ func (g *Grace) Miss() {
 // Wait is called when the image is mounted, and returns when the download should begin.
 func (g *Grace) Wait(ctx context.Context) error {
 	select {
+	case <-time.After(minGrace):
+	case <-ctx.Done():
+	}
+	select {
 	case <-g.waiting:
-	case <-time.After(Period):
+	case <-time.After(Period - minGrace):
 	case <-ctx.Done():
 	}
 	return context.Cause(ctx)

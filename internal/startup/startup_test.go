@@ -7,7 +7,7 @@ import (
 )
 
 func TestGraceEndsWhenTheProgramWaits(t *testing.T) {
-	const roundTrip = 50 * time.Millisecond
+	const roundTrip = 200 * time.Millisecond
 	for misses, want := range map[int]time.Duration{0: Period, maxMisses - 1: Period, 3 * maxMisses: maxMisses * roundTrip} {
 		synctest.Test(t, func(t *testing.T) {
 			g, began := NewGrace(), time.Now()
@@ -21,6 +21,18 @@ func TestGraceEndsWhenTheProgramWaits(t *testing.T) {
 			time.Sleep(Period)
 		})
 	}
+}
+
+func TestGraceSparesAShortCommand(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g, began := NewGrace(), time.Now()
+		for range maxMisses {
+			g.Miss()
+		}
+		if err := g.Wait(t.Context()); err != nil || time.Since(began) != minGrace {
+			t.Errorf("it lasts %v: %v", time.Since(began), err)
+		}
+	})
 }
 
 func TestWaitIdleOutlastsTheStartup(t *testing.T) {
