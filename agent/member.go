@@ -102,7 +102,13 @@ func (m *Member) Open(ctx context.Context, q control.StageRequest, o image.Optio
 	if err != nil {
 		return nil, err
 	}
-	opened.Offline = j.Plan().Offline
+	plan := j.Plan()
+	opened.Offline = plan.Offline
+	for i, l := range opened.Layers { // an index counts as kept even if this job has just built it
+		if l.Mode == image.ModeKept && !img.Ref.IsFile() && plan.IsLayer(plan.Number(l.Digest)) && plan.NodesIndex(l.Digest) {
+			opened.Layers[i].Mode = image.ModePulled
+		}
+	}
 	return opened, nil
 }
 

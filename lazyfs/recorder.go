@@ -3,12 +3,18 @@ package lazyfs
 import (
 	"context"
 	"runtime/debug"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 )
 
-const maxBulk = 64 // maximum number of bulk reads that are excluded from the profile
+const (
+	maxBulk = 64 // maximum number of bulk reads that are excluded from the profile
+	// The pause between two checkpoints of a profile is this fraction of the time since the first read, and at least minCheckpointPause.
+	checkpointFraction = 8
+	minCheckpointPause = 10 * time.Millisecond
+)
 
 // A recorder builds the startup profile from the first reads, and tracks when the mount is idle.
 type recorder struct {
@@ -25,11 +31,18 @@ type recorder struct {
 	seen coverage
 	bulk []*layerRange // sequential reads too long to be part of startup
 	once sync.Once
+
+	firstRead     chan struct{} // closed by noteFirstRead
+	noteFirstRead func()
+	delivering    sync.Mutex    // keeps a checkpoint from reaching Config.OnProfile after the final profile
+	delivered     chan struct{} // closed when Config.OnProfile has received the final profile
 }
 
 func (r *recorder) init(layers []Layer) {
 	r.layers = layers
 	r.wake = make(chan struct{}, 1)
+	r.firstRead, r.delivered = make(chan struct{}), make(chan struct{})
+	r.noteFirstRead = sync.OnceFunc(func() { close(r.firstRead) })
 	r.asleep.Store(true)
 	for _, l := range layers {
 		r.sizes = append(r.sizes, inflatedSize(l))
@@ -42,6 +55,7 @@ func (r *recorder) begin(ranges []layerRange) {
 	r.last.Store(time.Now().UnixNano())
 	if r.asleep.Load() && r.asleep.CompareAndSwap(true, false) {
 		r.wake <- struct{}{} // cannot block: only the goroutine that cleared asleep sends
+		r.noteFirstRead()
 	}
 	if r.stopped.Load() {
 		return
@@ -163,13 +177,48 @@ func (s *Server) deliverProfile() {
 	r := &s.recorder
 	r.once.Do(func() {
 		r.stopped.Store(true)
-		r.mu.Lock()
-		p := r.profile()
-		r.seen = coverage{}
-		r.mu.Unlock()
-		if len(p.Ranges) > 0 && s.cfg.OnProfile != nil {
-			s.cfg.OnProfile(p)
-		}
+		s.reportProfile(true)
+		close(r.delivered)
 		s.useWarm(s.capture.finish())
 	})
+}
+
+// reportProfile passes what has been recorded to Config.OnProfile. After the final report, nothing is left to pass.
+func (s *Server) reportProfile(final bool) {
+	r := &s.recorder
+	r.delivering.Lock()
+	defer r.delivering.Unlock()
+	r.mu.Lock()
+	p := Profile{Ranges: slices.Clone(r.profile().Ranges)} // recording changes the last range in place
+	if final {
+		r.seen = coverage{}
+	}
+	r.mu.Unlock()
+	if len(p.Ranges) > 0 && s.cfg.OnProfile != nil {
+		s.cfg.OnProfile(p)
+	}
+}
+
+// CheckpointProfile passes the unfinished startup profile to Config.OnProfile from time to time, and then calls saved. It
+// is for a process that may be killed as soon as its program ends. The pauses grow with the time since the first read.
+// CheckpointProfile returns when Config.OnProfile has received the final profile, or when ctx ends.
+func (s *Server) CheckpointProfile(ctx context.Context, saved func()) {
+	r := &s.recorder
+	select {
+	case <-r.firstRead:
+	case <-r.delivered:
+	case <-ctx.Done():
+	}
+	began := time.Now()
+	for {
+		select {
+		case <-r.delivered:
+			return
+		case <-ctx.Done():
+			return
+		case <-time.After(max(minCheckpointPause, time.Since(began)/checkpointFraction)):
+			s.reportProfile(false)
+			saved()
+		}
+	}
 }

@@ -30,6 +30,7 @@ type blobs struct {
 	upstream fetch.Origin
 	chain    *fetch.Chain
 	grace    *startup.Grace
+	crcs     sync.Map // for verifier: the CRC, in hex, of each layer that was pulled and verified
 
 	mu      sync.Mutex
 	derived map[ztoc.Digest]origin.Descriptor // the layer of each derived blob

@@ -14,6 +14,7 @@ import (
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/index/published"
 	"github.com/muster-hpc/muster/agent/internal/index/reuse"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -52,6 +53,7 @@ type Options struct {
 	// NoIndex passes over indexes beside the image, as if there were none.
 	NoIndex bool
 	// IndexLocation is searched for the indexes and the startup profile that are not attached to the image. May be nil.
+	// If it has a method Locations() []origin.IndexLocation, those are searched in turn instead.
 	IndexLocation origin.IndexLocation
 	// Verified is for writing the image to a file. Only layers whose digest has been verified are read, so all are fetched
 	// whole, no attached index is used even if it is cached, and no files come from earlier versions.
@@ -135,7 +137,8 @@ type Image struct {
 	config   lazyfs.Config
 	start    string
 	startKey string
-	reserved *store.Reservation // nil if the image does not fit
+	recorded published.ProfileMerger // of the mount's startup profile into the cached one
+	reserved *store.Reservation      // nil if the image does not fit
 
 	downloads downloads
 }

@@ -2,17 +2,22 @@ package image
 
 import (
 	"context"
+	"encoding/hex"
 	"fmt"
+	"hash"
+	"hash/crc32"
 	"io"
 
 	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/internal/multisha"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// CopyLayer writes a layer as the registry has it, and caches it on the way. It fails if the digest does not match.
+// CopyLayer writes a layer as the registry has it, and caches it on the way. It fails if the digest does not match, and
+// the next call then fetches the layer again.
 func (im *Image) CopyLayer(ctx context.Context, w io.Writer, layer int) error {
 	ref := im.Resolved.Layers[layer].Ref()
 	r, err := im.blobs.chain.Stream(ctx, ref)
@@ -20,14 +25,48 @@ func (im *Image) CopyLayer(ctx context.Context, w io.Writer, layer int) error {
 		return err
 	}
 	defer r.Close()
-	sum := multisha.New()
+	sum, want := im.blobs.verifier(ref.Digest)
 	if _, err := io.CopyBuffer(io.MultiWriter(w, sum), r, make([]byte, 1<<20)); err != nil {
 		return err
 	}
-	if fmt.Sprintf("%x", sum.Sum(nil)) != ref.Digest.Hex() {
+	if hex.EncodeToString(sum.Sum(nil)) != want {
+		_ = im.blobs.chain.Reject(ref, ztoc.Range{End: ref.Size}, ztoc.ErrMismatch) // the caller decides how often to try
 		return fmt.Errorf("layer %s: %w", ref.Digest, fetch.ErrWrong)
 	}
 	return nil
+}
+
+// verifier returns a hash for a blob, and the sum that it must give, in hex. A blob whose digest this process has
+// verified needs only a CRC, which is many times faster.
+func (b *blobs) verifier(d ztoc.Digest) (sum hash.Hash, want string) {
+	if crc, ok := b.crcs.Load(d); ok {
+		return newCRC(), crc.(string)
+	}
+	return multisha.New(), d.Hex()
+}
+
+func newCRC() hash.Hash { return crc32.New(crc32.MakeTable(crc32.Castagnoli)) }
+
+// withCRC returns a source that computes the CRC of its last stream. Call verified once that stream's digest has matched.
+func (b *blobs) withCRC(src layerindex.Source, d ztoc.Digest) (_ layerindex.Source, verified func()) {
+	var last hash.Hash
+	open := src.Open
+	src.Open = func(ctx context.Context) (io.ReadCloser, error) {
+		stream, err := open(ctx)
+		if err != nil {
+			return nil, err
+		}
+		last = newCRC()
+		return struct {
+			io.Reader
+			io.Closer
+		}{io.TeeReader(stream, last), stream}, nil
+	}
+	return src, func() {
+		if last != nil {
+			b.crcs.Store(d, hex.EncodeToString(last.Sum(nil)))
+		}
+	}
 }
 
 // requireRoom reserves the layers before any of them is fetched, if Options.RequireRoom is set.

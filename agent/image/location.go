@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"sync"
 
 	"github.com/muster-hpc/muster/agent/image/internal/memlimit"
@@ -11,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/index/published"
 	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -20,48 +23,116 @@ type locationLookup struct {
 	profile func() []byte
 }
 
+// locations returns the places that Options.IndexLocation stands for.
+func (o Options) locations() []origin.IndexLocation {
+	if several, ok := o.IndexLocation.(interface{ Locations() []origin.IndexLocation }); ok {
+		return several.Locations()
+	}
+	if o.IndexLocation == nil {
+		return nil
+	}
+	return []origin.IndexLocation{o.IndexLocation}
+}
+
 // lookUpLocation begins the search, so that it runs beside that for an attached index. Cancel ctx to end it.
 func (f *finder) lookUpLocation(ctx context.Context) locationLookup {
 	o, img := f.o, f.img.Resolved
 	if o.IndexLocation == nil || o.NoIndex || o.Repo == nil || img.Ref.IsFile() || f.fetchedWhole() == "" {
 		return locationLookup{func() (published.Indexes, error) { return nil, nil }, func() []byte { return nil }}
 	}
-	ask := func(what string, required bool, get func(context.Context) error) error {
-		asking := ctx
-		if !required {
-			var cancel context.CancelFunc
-			asking, cancel = origin.Optional(ctx)
-			defer cancel()
-		}
-		err := panics.Catch(func() error { return get(asking) })
-		if err == nil || errors.Is(err, origin.ErrNotFound) || ctx.Err() != nil {
-			return nil
-		}
-		o.Log.Info("cannot read "+what+" from index.location", "image", img.Ref, "cause", err)
-		return err
-	}
 	l := locationLookup{
-		index: sync.OnceValues(func() (indexes published.Indexes, err error) {
-			err = ask("layer indexes", o.RequireLazy, func(ctx context.Context) (err error) {
-				indexes, err = published.GetIndexes(ctx, o.IndexLocation, img, min(layerindex.MaxSize, memlimit.Available().Bytes/4))
-				return err
-			})
-			return indexes, err
-		}),
-		profile: sync.OnceValue(func() (encoded []byte) {
-			_ = ask("a startup profile", false, func(ctx context.Context) error {
-				p, err := published.GetProfile(ctx, o.IndexLocation, img)
-				if err == nil {
-					encoded = p.Encode()
-				}
-				return err
-			})
-			return encoded
-		}),
+		index:   sync.OnceValues(func() (published.Indexes, error) { return o.locatedIndexes(ctx, img) }),
+		profile: sync.OnceValue(func() []byte { return o.locatedProfile(ctx, img) }),
 	}
 	go l.index()
 	go l.profile()
 	return l
+}
+
+// locatedIndexes collects layer indexes from one location after another, until every large layer has one.
+func (o Options) locatedIndexes(ctx context.Context, img origin.Image) (all published.Indexes, errs error) {
+	all = published.Indexes{}
+	lacksIndex := func(l origin.Descriptor) bool { return l.Size >= WholeBelow && all[l.Digest].Packed == nil }
+	for _, location := range o.locations() {
+		errs = errors.Join(errs, o.askLocation(ctx, img, "layer indexes", o.RequireLazy, func(ctx context.Context) error {
+			found, err := published.GetIndexes(ctx, location, img, maxLocatedIndexes())
+			if err == nil {
+				maps.Copy(found, all)
+				all = found
+			}
+			return err
+		}))
+		if !slices.ContainsFunc(img.Layers, lacksIndex) {
+			break
+		}
+	}
+	return all, errs
+}
+
+func maxLocatedIndexes() int64 { return min(layerindex.MaxSize, memlimit.Available().Bytes/4) }
+
+// locatedProfile returns the union of the startup profiles in all locations, encoded, or nil if there is none.
+func (o Options) locatedProfile(ctx context.Context, img origin.Image) []byte {
+	var all [][]byte
+	for _, location := range o.locations() {
+		_ = o.askLocation(ctx, img, "a startup profile", false, func(ctx context.Context) error {
+			p, err := published.GetProfile(ctx, location, img)
+			if err == nil {
+				all = append(all, p.Encode())
+			}
+			return err
+		})
+	}
+	return MergeProfiles(all)
+}
+
+// askLocation calls get, with a short timeout unless the entry is required. A missing entry is no error.
+func (o Options) askLocation(ctx context.Context, img origin.Image, what string, required bool, get func(context.Context) error) error {
+	asking := ctx
+	if !required {
+		var cancel context.CancelFunc
+		asking, cancel = origin.Optional(ctx)
+		defer cancel()
+	}
+	err := panics.Catch(func() error { return get(asking) })
+	if err == nil || errors.Is(err, origin.ErrNotFound) || ctx.Err() != nil {
+		return nil
+	}
+	o.Log.Info("cannot read "+what+" from index.location", "image", img.Ref, "cause", err)
+	return err
+}
+
+// UpdateProfile adds the startup profiles in Options.IndexLocation to the cached one. Call it before an index is pushed,
+// because the image may have run on other nodes only.
+func (im *Image) UpdateProfile(ctx context.Context) {
+	if im.o.NoIndex || im.Resolved.Ref.IsFile() {
+		return
+	}
+	if p, err := lazyfs.DecodeProfile(im.o.locatedProfile(ctx, im.Resolved)); err == nil {
+		im.o.mergeProfile(new(published.ProfileMerger), im.indexed, im.startKey, p)
+	}
+}
+
+// ListLocation describes what a location has for an image. The error is origin.ErrNotFound if it has no layer index. The
+// result's Digest is that of the layer indexes, in the order of the layers.
+func ListLocation(ctx context.Context, location origin.IndexLocation, img origin.Image) (ListedIndex, error) {
+	indexes, err := published.GetIndexes(ctx, location, img, maxLocatedIndexes())
+	if err != nil {
+		return ListedIndex{}, err
+	}
+	if len(indexes) == 0 {
+		return ListedIndex{}, origin.ErrNotFound
+	}
+	var content []byte
+	for _, l := range img.Layers {
+		content = append(content, indexes[l.Digest].Packed...)
+	}
+	listed := ListedIndex{Digest: ztoc.DigestOf(content), Version: "location"}
+	listed.fill(extend(nil, indexes))
+	if p, err := published.GetProfile(ctx, location, img); err == nil {
+		listed.Profile, listed.Bytes = true, listed.Bytes+int64(len(p.Encode()))
+	}
+	return listed, nil
 }
 
 // extend adds the layers that an attached index lacks, as if their blobs had been fetched. ix may be nil.

@@ -290,7 +290,7 @@ func (x *Index) Push(ctx context.Context, repo origin.Repository) error {
 // A ListedIndex is an index found beside an image.
 type ListedIndex struct {
 	Digest  ztoc.Digest `json:"digest"`
-	Version string      `json:"version"` // of SOCI's format: "v1" by referrers, "v2" named by the manifest
+	Version string      `json:"version"` // of SOCI's format: "v1" by referrers, "v2" named by the manifest; or "location"
 	Layers  int         `json:"layers"`  // with a ztoc in either form
 	Packed  int         `json:"packed"`  // of them in muster's form
 	Bytes   int64       `json:"bytes"`   // what muster would fetch
@@ -301,6 +301,8 @@ type ListedIndex struct {
 	Covers map[ztoc.Digest]int64 `json:"covers,omitempty"`
 	// FileDigests says that unchanged files can be read from the image's other versions.
 	FileDigests bool `json:"fileDigests"`
+	// Location is the directory or repository that has the index. It is empty for one that is attached to the image.
+	Location string `json:"location,omitempty"`
 }
 
 // ListIndexes looks for the indexes beside the image repo was opened for. None is no error; why then
@@ -310,6 +312,11 @@ func ListIndexes(ctx context.Context, repo origin.Repository, platform string) (
 	if err != nil {
 		return nil, "", err
 	}
+	return ListAttached(ctx, repo, img)
+}
+
+// ListAttached is ListIndexes for an image that has been resolved already.
+func ListAttached(ctx context.Context, repo origin.Repository, img origin.Image) (list []ListedIndex, why string, err error) {
 	found, why, err := origin.ListIndexes(ctx, repo, img)
 	for _, f := range found {
 		l := ListedIndex{Digest: f.Digest, Version: fmt.Sprintf("v%d", f.Version), Reason: f.Reason}

@@ -5,6 +5,7 @@ import (
 	"io"
 
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
+	"github.com/muster-hpc/muster/agent/internal/index/published"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/tree"
@@ -116,18 +117,19 @@ func (f *finder) cacheProfile() {
 	}
 }
 
-// keepProfile merges what a mount recorded into the cached profile.
-func (im *Image) keepProfile(p lazyfs.Profile) { im.o.mergeProfile(im.indexed, im.startKey, p) }
+// keepProfile merges what a mount has recorded so far into the cached profile.
+func (im *Image) keepProfile(p lazyfs.Profile) {
+	im.o.mergeProfile(&im.recorded, im.indexed, im.startKey, p)
+}
 
 // mergeProfile adds p to the profile of img that is cached under key.
-func (o Options) mergeProfile(img rootfs.Image, key string, p lazyfs.Profile) {
-	if old, err := lazyfs.DecodeProfile(KeptProfile(o.Store, key)); err == nil {
-		before := old.Bytes()
-		p = old.Merge(p)
-		// A few pages more or less are chance, and not worth a new warm file.
-		if p.Bytes() <= before+before/20 {
-			return
-		}
+func (o Options) mergeProfile(m *published.ProfileMerger, img rootfs.Image, key string, p lazyfs.Profile) {
+	old, _ := lazyfs.DecodeProfile(KeptProfile(o.Store, key)) // a damaged profile counts as empty
+	p, changed := m.Merge(old, p)
+	if !changed {
+		return
+	}
+	if len(old.Ranges) > 0 {
 		_ = o.Store.Delete(store.KindWarm, img.ContentKey(key)) // it lacks what is new, but is not wrong
 	}
 	if err := o.Store.PutBytes(store.KindProfile, key, p.Encode()); err != nil {

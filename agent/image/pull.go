@@ -96,7 +96,8 @@ func (f *finder) pull(ctx context.Context, i, cores int) error {
 		b.Contents = f.spool.passes(f.img.Resolved.Layers, i)
 		b.Cores = max(1, cores/compressionCost)
 	}
-	z, err := b.Build(ctx, l, beat.watch(f.blobs.source(ctx, l)))
+	src, verified := f.blobs.withCRC(f.blobs.source(ctx, l), l.Digest)
+	z, err := b.Build(ctx, l, beat.watch(src))
 	if err != nil {
 		return fmt.Errorf("image %s: layer %s: %w", f.img.Resolved.Ref, l.Digest, err)
 	}
@@ -104,6 +105,8 @@ func (f *finder) pull(ctx context.Context, i, cores int) error {
 	if z.Blob != l.Digest {
 		mode = ModeDerived
 		f.reports[i].Reason = joinReason(f.reports[i].Reason, ztoc.ErrNoRestart.Error())
+	} else {
+		verified()
 	}
 	f.save(i, layerindex.Trusted, z, mode)
 	return nil

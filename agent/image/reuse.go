@@ -8,6 +8,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/index/published"
 	"github.com/muster-hpc/muster/agent/internal/index/reuse"
 	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -225,7 +226,7 @@ func (f *finder) carryProfile() {
 		}
 		p = reuse.TranslateProfile(p, indexesOf(earlier), indexesOf(f.img))
 		if len(p.Ranges) > 0 {
-			f.o.mergeProfile(f.img, key, p)
+			f.o.mergeProfile(new(published.ProfileMerger), f.img, key, p)
 		}
 		return
 	}

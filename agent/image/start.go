@@ -8,6 +8,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/index/published"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
@@ -66,7 +67,7 @@ func KeepProfile(st *store.Store, img origin.Image, job string, profile []byte) 
 	loader := layerindex.In(st).Loader()
 	defer loader.Close()
 	if indexed, ok := withCachedIndexes(loader, img, scopesOf(job)...); ok {
-		Options{Store: st}.withDefaults().mergeProfile(indexed, indexed.StartKey(), p)
+		Options{Store: st}.withDefaults().mergeProfile(new(published.ProfileMerger), indexed, indexed.StartKey(), p)
 	}
 	return nil
 }

@@ -62,6 +62,7 @@ type setup struct {
 	Role    role
 	Caller  account
 	Dir     string // the mount point of a viewer's image; empty if it has none
+	Link    string // a symbolic link to Dir that the viewer adds; may be empty
 }
 
 // A stage is the process that owns a container's mount namespace.
@@ -128,7 +129,7 @@ func (s *stage) serve(mount Mount) error {
 	}
 	s.o, s.role, s.caller = m.Setup.Options, m.Setup.Role, m.Setup.Caller
 	if s.role == viewer {
-		return s.serveView(mount, m.Setup.Dir)
+		return s.serveView(mount, m.Setup.Dir, m.Setup.Link)
 	}
 	if err := s.prepare(); err != nil {
 		return err

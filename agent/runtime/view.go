@@ -1,6 +1,7 @@
 package runtime
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -29,17 +30,23 @@ var spareDirs = []string{"/usr/games", "/usr/local/games", "/var/games", "/var/e
 
 // StartView is like Start, but the session runs no command, and the mount is a directory called name in the View.
 // Closing the session leaves the mount to the processes that have joined it.
+//
+// If name is an absolute path, View.Dir is that path instead. In the View it is a symbolic link to the mount, and hides the
+// rest of its directory, which must exist. A container that binds the directory sees only the link.
 func StartView(ctx context.Context, o Options, name string) (*Session, View, error) {
 	i := slices.IndexFunc(spareDirs, isEmptyDir)
 	if i < 0 {
 		return nil, View{}, fmt.Errorf("%w: none of %v is an empty directory to mount on", ErrUnsupported, spareDirs)
 	}
-	dir := filepath.Join(spareDirs[i], name)
-	s, err := start(ctx, setup{Options: o, Role: viewer, Dir: dir}, nil, nil)
+	v := setup{Options: o, Role: viewer, Dir: filepath.Join(spareDirs[i], name)}
+	if filepath.IsAbs(name) {
+		v.Dir, v.Link = filepath.Join(spareDirs[i], filepath.Base(name)), name
+	}
+	s, err := start(ctx, v, nil, nil)
 	if err != nil {
 		return nil, View{}, err
 	}
-	return s, View{s.pid, dir}, nil
+	return s, View{s.pid, cmp.Or(v.Link, v.Dir)}, nil
 }
 
 // StartHostView is StartView without an image. The session has no Device, and Cover adds its mounts.
@@ -72,16 +79,32 @@ func isEmptyDir(name string) bool {
 	return errors.Is(err, io.EOF)
 }
 
-// serveView mounts the image on dir, and holds the namespaces until the front closes the session.
-func (s *stage) serveView(mount Mount, dir string) error {
+// coverWithTmpfs hides the content of a directory.
+func coverWithTmpfs(dir string) error {
+	if err := unix.Mount("muster", dir, "tmpfs", unix.MS_NOSUID|unix.MS_NODEV, "mode=0755,size=64k"); err != nil {
+		return fmt.Errorf("%w: mounting a tmpfs: %w", ErrUnsupported, err)
+	}
+	return nil
+}
+
+// serveView mounts the image on dir, and holds the namespaces until the front closes the session. The link may be empty.
+func (s *stage) serveView(mount Mount, dir, link string) error {
 	if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_SLAVE, ""); err != nil {
 		return fmt.Errorf("%w: making mounts private: %w", ErrUnsupported, err)
 	}
 	if dir == "" {
 		return s.serveCovers(mount)
 	}
-	if err := unix.Mount("muster", filepath.Dir(dir), "tmpfs", unix.MS_NOSUID|unix.MS_NODEV, "mode=0755,size=64k"); err != nil {
-		return fmt.Errorf("%w: mounting a tmpfs: %w", ErrUnsupported, err)
+	if link != "" {
+		if err := coverWithTmpfs(filepath.Dir(link)); err != nil {
+			return err
+		}
+		if err := os.Symlink(dir, link); err != nil {
+			return err
+		}
+	}
+	if err := coverWithTmpfs(filepath.Dir(dir)); err != nil {
+		return err
 	}
 	if err := os.Mkdir(dir, 0o755); err != nil {
 		return err

@@ -106,6 +106,11 @@ func GetProfile(ctx context.Context, location origin.IndexLocation, img origin.I
 
 // AddProfile merges an encoded startup profile into that of an image, unless it adds less than a twentieth.
 func AddProfile(ctx context.Context, location origin.IndexLocation, img origin.Image, encoded []byte) error {
+	return new(ProfileMerger).Add(ctx, location, img, encoded)
+}
+
+// Add is AddProfile for one of several versions of a run's profile.
+func (m *ProfileMerger) Add(ctx context.Context, location origin.IndexLocation, img origin.Image, encoded []byte) error {
 	p, err := lazyfs.DecodeProfile(encoded)
 	if err != nil {
 		return err
@@ -114,8 +119,8 @@ func AddProfile(ctx context.Context, location origin.IndexLocation, img origin.I
 	if err != nil && !IsMissing(err) {
 		return err
 	}
-	p = old.Merge(p)
-	if p.Bytes() <= old.Bytes()+old.Bytes()/20 {
+	p, changed := m.Merge(old, p)
+	if !changed {
 		return nil
 	}
 	e, err := entryOf(location, img, "profile")

@@ -1,0 +1,92 @@
+package image
+
+import (
+	"bytes"
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/index/published"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// A Publisher writes an open image's layer indexes and startup profile to one location. It contacts the location only if
+// it has something new: a layer that was just indexed, or a profile that has changed. Once a day, a node also offers what it
+// has cached, because an earlier attempt may have failed or the entries may have been pruned.
+//
+// Its methods must not be called concurrently, or after the image is closed.
+type Publisher struct {
+	im       *Image
+	location origin.IndexLocation
+	offerAll bool
+	offered  []byte // the startup profile that needs no publishing
+	profiles published.ProfileMerger
+}
+
+// Publisher returns a Publisher for a location, which name tells apart from others. The image must not be a file.
+func (im *Image) Publisher(name string, location origin.IndexLocation) *Publisher {
+	record := store.File{Kind: store.KindRef, Key: store.Key("published " + im.startKey + " to " + name)}
+	today := time.Now().UTC().Format(time.DateOnly)
+	p := &Publisher{im: im, location: location, offerAll: im.Pulled() || !fileContains(im.o.Store, record, today)}
+	if p.offerAll {
+		_ = im.o.Store.PutBytes(record.Kind, record.Key, []byte(today)) // without it, the next start offers everything again
+	} else {
+		p.offered = im.keptProfile()
+	}
+	return p
+}
+
+// Pulled reports whether a layer that is large enough for an index was downloaded and indexed to open the image.
+func (im *Image) Pulled() bool {
+	return slices.ContainsFunc(im.Layers, func(l LayerReport) bool { return l.Mode == ModePulled && l.Size >= WholeBelow })
+}
+
+// PutIndexes adds the layer indexes that the location lacks. An entry is valid for every copy of its image, so it gets
+// only indexes that were built from the layers, and none that is attached in one repository.
+func (p *Publisher) PutIndexes(ctx context.Context) error {
+	im := p.im
+	var built []int
+	for i, l := range im.indexed.Layers {
+		if im.whyNotIndexed(i) == "" && (l.Index.Scope == layerindex.Trusted || im.Layers[i].Mode == ModePulled) {
+			built = append(built, i)
+		}
+	}
+	if !p.offerAll || !slices.ContainsFunc(built, func(i int) bool { return im.Layers[i].Size >= WholeBelow }) {
+		return nil
+	}
+	present, err := published.GetIndexes(ctx, p.location, im.Resolved, maxLocatedIndexes())
+	if err != nil && !published.IsMissing(err) {
+		return err
+	}
+	indexes := published.Indexes{}
+	for _, i := range built {
+		l := im.indexed.Layers[i]
+		if present[l.Digest].Packed != nil {
+			continue
+		}
+		packed, err := ztoc.Pack(l.Index.Ztoc)
+		if err != nil {
+			return err
+		}
+		indexes[l.Digest] = published.Layer{Packed: packed, Digests: layerindex.In(im.o.Store).Digests(l.Digest, layerindex.Trusted)}
+	}
+	if len(indexes) == 0 {
+		return nil
+	}
+	maps.Copy(indexes, present)
+	return published.PutIndexes(ctx, p.location, im.Resolved, indexes)
+}
+
+// PutProfile merges the cached startup profile into that of the location.
+func (p *Publisher) PutProfile(ctx context.Context) error {
+	profile := p.im.keptProfile()
+	if len(profile) == 0 || bytes.Equal(profile, p.offered) {
+		return nil
+	}
+	p.offered = profile
+	return p.profiles.Add(ctx, p.location, p.im.Resolved, profile)
+}
