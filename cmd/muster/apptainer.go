@@ -24,14 +24,16 @@ import (
 )
 
 func (a *app) activateCommand() *cobra.Command {
-	var dir string
+	var dir, shellName string
 	var modulefile bool
 	c := &cobra.Command{
 		Use:   "activate",
 		Short: "speed up apptainer and singularity in this shell and its jobs",
 		Long: `Prints shell commands that put muster in front of apptainer and singularity:
 
-  eval "$(muster activate)"
+  ` + wrapper.Bourne.Usage() + `     # bash, zsh and other Bourne shells
+  ` + wrapper.Csh.Usage() + `      # csh and tcsh
+  ` + wrapper.Fish.Usage() + `      # fish
 
 Both still run the real program, and use its cache. New images are converted faster, or start before they are converted,
 and the nodes of a job share one download. Whatever muster cannot speed up goes to the real program unchanged.
@@ -39,21 +41,45 @@ and the nodes of a job share one download. Whatever muster cannot speed up goes 
 Set ` + wrapper.SwitchVariable + `=off to bypass muster for a command, or ` + wrapper.SwitchVariable + `=verbose to see what it does.`,
 		Args: arguments(cobra.NoArgs),
 		RunE: func(*cobra.Command, []string) error {
-			dir, err := writeLinks(dir)
-			if err != nil {
-				return err
-			}
-			text := wrapper.Script(dir)
-			if modulefile {
-				text = wrapper.Modulefile(dir)
-			}
-			_, err = io.WriteString(a.out, text)
-			return err
+			return a.activate(dir, shellName, modulefile)
 		},
 	}
+	c.Flags().StringVar(&shellName, "shell", "", "syntax to print: sh, csh or fish (default: that of the calling shell, or of the output file's extension)")
 	c.Flags().StringVar(&dir, "dir", "", "directory for the links to muster, visible on all nodes (default: ~/.local/share/muster/bin)")
 	c.Flags().BoolVar(&modulefile, "modulefile", false, "print a module file for Lmod and Environment Modules instead")
 	return c
+}
+
+func (a *app) activate(dir, shellName string, modulefile bool) error {
+	shell, known := wrapper.ParseShell(shellName)
+	if shellName == "" {
+		shell = wrapper.DetectShell()
+	} else if !known {
+		return usagef("--shell is %.40q; it must be sh, csh or fish", shellName)
+	}
+	dir, err := writeLinks(dir)
+	if err != nil {
+		return err
+	}
+	if modulefile {
+		_, err := io.WriteString(a.out, wrapper.Modulefile(dir))
+		return err
+	}
+	text, err := shell.Activate(dir)
+	if err != nil {
+		return usage(err)
+	}
+	if _, err := io.WriteString(a.out, text); err != nil {
+		return err
+	}
+	switch {
+	case !render.IsTerminal(a.err):
+	case render.IsTerminal(a.out):
+		fmt.Fprintf(a.notes(), "muster: nothing is activated until the shell runs these commands: %s\n", shell.Usage())
+	case !wrapper.HasEffect():
+		fmt.Fprintln(a.notes(), "muster: nothing is activated, because PATH has neither apptainer nor singularity; add one, and activate muster again")
+	}
+	return nil
 }
 
 // writeLinks makes the wrapper's links in dir, or in the user's default directory, and returns its absolute path.

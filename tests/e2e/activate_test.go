@@ -3,6 +3,8 @@ package e2e
 import (
 	"os"
 	"os/exec"
+	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -66,5 +68,59 @@ show() { echo "${PATH//$HOME/}"; }
 				}
 			}
 		})
+	}
+}
+
+func TestActivateInOtherShells(t *testing.T) {
+	shells := map[string]struct{ activate, quiet string }{
+		"tcsh": {"eval \"`$MUSTER activate`\"", "-f"},
+		"fish": {"$MUSTER activate | source", "--no-config"},
+	}
+	for system, inits := range map[string]string{"lmod": "/lmod/lmod/init/", "modules": "/init/"} {
+		for shell, syntax := range shells {
+			t.Run(system+"/"+shell, func(t *testing.T) {
+				t.Parallel()
+				home := t.TempDir()
+				show := "/usr/bin/printenv PATH"
+				for file, text := range moduleSite {
+					noError(t, os.MkdirAll(filepath.Dir(home+"/"+file), 0o755))
+					noError(t, os.WriteFile(home+"/"+file, []byte(text), 0o755))
+				}
+				lines := []string{
+					"source " + tools.Dir(t, system) + inits + shell, "module use " + home + "/modules", syntax.activate, show,
+					"module load apptainer", show, "module purge", show, "module load apptainer", syntax.activate, syntax.activate, "module load stack", show,
+				}
+				noError(t, os.WriteFile(home+"/script", []byte(strings.Join(lines, "\n")+"\n"), 0o644))
+				cmd := exec.Command(shell, syntax.quiet, home+"/script")
+				cmd.Env = []string{"HOME=" + home, "MUSTER=" + binary, "PATH=/usr/bin:/bin", "MODULES_SITECONFIG=" + home + "/site/own.tcl"}
+				out, err := cmd.CombinedOutput()
+				got := strings.NewReplacer(home+"/.local/share/muster/bin", "links", home, "").Replace(string(out))
+				got = regexp.MustCompile(`:?[^:\n]*/bin\b`).ReplaceAllString(got, "") // the system's and the module system's
+				if want := "\nlinks:/real\n\nlinks:/stack:/real\n"; err != nil || got != want {
+					t.Errorf("%v: got %q, want %q", err, got, want)
+				}
+			})
+		}
+	}
+}
+
+func TestActivateSaysWhenItDoesNothing(t *testing.T) {
+	t.Parallel()
+	home := t.TempDir()
+	noError(t, os.WriteFile(home+"/apptainer", nil, 0o755))
+	for line, want := range map[string]string{
+		`eval "$($MUSTER activate)"`:                          "PATH has neither apptainer nor singularity",
+		`eval "$($MUSTER activate 2>~/log)"; cat ~/log`:       `\A\z`,
+		`export MODULESHOME=/m; eval "$($MUSTER activate)"`:   `\A\z`,
+		`PATH=~:$PATH; eval "$($MUSTER activate)"`:            `\A\z`,
+		`PATH=~:$PATH; $MUSTER activate; true`:                `nothing is activated until .* eval "\$\(muster activate\)"`,
+		`tcsh -fc '$MUSTER activate >~/a.sh'; head -1 ~/a.sh`: "(?m)^muster_links=",
+		`$MUSTER activate >~/a.csh; cat ~/a.csh`:              "(?m)^source .*activate.csh",
+	} {
+		cmd := exec.Command("script", "--quiet", "--command", line, os.DevNull) // it provides a terminal
+		cmd.Env = []string{"HOME=" + home, "MUSTER=" + binary, "PATH=/usr/bin:/bin", "SHELL=/bin/bash"}
+		if out, err := cmd.CombinedOutput(); err != nil || !regexp.MustCompile(want).Match(out) {
+			t.Errorf("%s: %v: got %q, want %q", line, err, out, want)
+		}
 	}
 }

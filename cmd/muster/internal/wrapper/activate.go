@@ -51,9 +51,7 @@ func WriteLinks(dir, muster string) error {
 	}
 	var errs []error
 	for name, hook := range map[string]string{moduleHookName: moduleHook, lmodHookName: lmodHook} {
-		if text, _ := os.ReadFile(filepath.Join(dir, name)); string(text) != hook {
-			errs = append(errs, renameio.WriteFile(filepath.Join(dir, name), []byte(hook), 0o644, renameio.WithTempDir(dir)))
-		}
+		errs = append(errs, writeIfChanged(filepath.Join(dir, name), hook))
 	}
 	for _, name := range programNames {
 		if target, _ := os.Readlink(filepath.Join(dir, name)); target != muster {
@@ -64,6 +62,13 @@ func WriteLinks(dir, muster string) error {
 		}
 	}
 	return errors.Join(errs...)
+}
+
+func writeIfChanged(file, text string) error {
+	if current, _ := os.ReadFile(file); string(current) == text {
+		return nil
+	}
+	return renameio.WriteFile(file, []byte(text), 0o644, renameio.WithTempDir(filepath.Dir(file)))
 }
 
 // isSpecial reports whether a character could mean something in PATH, a shell or Tcl. Environment Modules fails entirely
