@@ -46,8 +46,8 @@ index:
   # node builds its own). See docs/security.md.
   trust: two
   # A directory on a shared file system, or REGISTRY/REPOSITORY, that keeps the indexes and startup profiles of any
-  # image, so that a cluster with empty caches starts lazily. Agents write to it, with the credentials of
-  # agent.auth-file. Whoever can write there decides what the images show.
+  # image, so that a cluster with empty caches starts lazily. Commands write to it, and so do agents, with the
+  # credentials of agent.auth-file. Whoever can write there decides what the images show.
   location: ""
   # Attach new indexes to the image in its registry, with the job user's credentials.
   push: false

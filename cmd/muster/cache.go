@@ -1,6 +1,8 @@
 package main
 
 import (
+	"cmp"
+	"errors"
 	"fmt"
 	"io"
 	"time"
@@ -9,6 +11,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/tools/cache"
+	"github.com/muster-hpc/muster/cmd/muster/internal/userindex"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -24,7 +27,7 @@ func (a *app) cacheLs() *cobra.Command {
 		Short: "list cached images, least recently used first",
 		Args:  arguments(cobra.NoArgs),
 		RunE: a.withStore(func(st *store.Store, args []string) (err error) {
-			l := cache.Listing{Dir: st.Dir()}
+			l := cache.Listing{Dir: st.Dir(), Indexes: a.ownIndexes()}
 			if l.Images, err = st.List(); err != nil {
 				return err
 			}
@@ -45,12 +48,20 @@ func (a *app) cacheGC() *cobra.Command {
 		Use:   "gc",
 		Short: "remove temporary and unreferenced files, and enforce the quota",
 		Long: `Removes temporary and unreferenced files, and enforces the quota.
-'muster cache gc --target 1' empties the cache, except for what is pinned or in use.`,
+'muster cache gc --target 1' empties the cache, except for what is pinned or in use. It also
+removes the indexes and startup profiles that are kept for your other nodes.`,
 		Args: arguments(cobra.NoArgs),
 		RunE: a.withStore(func(st *store.Store, args []string) (err error) {
 			r, err := st.GC(store.GCOptions{Target: int64(target), Grace: max(grace, 1)}) // 0 would be the default
 			if err != nil {
 				return err
+			}
+			for _, dir := range a.opener().UserIndexes() {
+				freed, err := dir.Trim(min(userindex.Limit, cmp.Or(int64(target), userindex.Limit)))
+				if err != nil {
+					a.warn(err.Error())
+				}
+				r.Freed += freed
 			}
 			out := struct {
 				Temp  int   `json:"temporary_files"`
@@ -75,17 +86,11 @@ func (a *app) cacheRm() *cobra.Command {
 		Short: "remove cached images by name, digest or digest prefix",
 		Args:  arguments(cobra.MinimumNArgs(1)),
 		RunE: a.withStore(func(st *store.Store, args []string) (err error) {
-			type removed struct {
-				Image  string `json:"image"`
-				Digest string `json:"digest"`
-				Freed  int64  `json:"freed"`
+			done, err := cache.Remove(st, a.ownIndexes(), args)
+			if notFound, ok := errors.AsType[cache.NotFoundError](err); ok {
+				return notCached(st, string(notFound))
 			}
-			done := []removed{}
-			if err := eachImage(st, args, func(im store.Image) error {
-				freed, err := st.Remove(im.Key)
-				done = append(done, removed{im.Reference, "sha256:" + im.Key, freed})
-				return err
-			}); err != nil {
+			if err != nil {
 				return err
 			}
 			return a.result(done, func(w io.Writer) {
@@ -139,6 +144,22 @@ func (a *app) withStore(run func(st *store.Store, args []string) error) func(*co
 	}
 }
 
+// ownIndexes lists what the user's own directories have for other nodes.
+func (a *app) ownIndexes() (all []userindex.Image) {
+	for _, dir := range a.opener().UserIndexes() {
+		images, err := dir.List()
+		if err != nil {
+			a.warn(err.Error())
+		}
+		all = append(all, images...)
+	}
+	return all
+}
+
+func notCached(st *store.Store, name string) error {
+	return &coded{exitNoImage, fmt.Errorf("%s is not in the cache %s: 'muster cache ls' lists the cached images", name, st.Dir())}
+}
+
 // eachImage calls f for the recorded images that names mean, and ends with the first error.
 func eachImage(st *store.Store, names []string, f func(store.Image) error) error {
 	images, err := st.Images()
@@ -148,7 +169,7 @@ func eachImage(st *store.Store, names []string, f func(store.Image) error) error
 	for _, name := range names {
 		found := cache.Find(images, name)
 		if len(found) == 0 {
-			return &coded{exitNoImage, fmt.Errorf("%s is not in the cache %s: 'muster cache ls' lists the cached images", name, st.Dir())}
+			return notCached(st, name)
 		}
 		for _, im := range found {
 			if err := f(im); err != nil {

@@ -45,6 +45,10 @@ lists all parameters and says which are fitted or assumed.
 			if err != nil {
 				return err
 			}
+			r.Indexes = estimate.Indexes{
+				HasLocation: a.cfg.Index.Location != "",
+				Exist:       func(ref string) bool { return a.opener().StartsLazily(cmd.Context(), ref, o.Platform) },
+			}
 			if err := writeIfNamed(page, r.Page); err != nil {
 				return err
 			}

@@ -107,6 +107,7 @@ func (a *app) buildIndex(ctx context.Context, ref string, f indexFlags) (*image.
 		return nil, err
 	}
 	defer img.Close()
+	img.UpdateProfile(ctx)
 	return img.MakeIndex(ctx, image.IndexOptions{MinLayer: int64(f.minLayer), SOCISpan: int64(f.sociSpan), PlainSOCI: f.plain})
 }
 
@@ -184,41 +185,4 @@ func sizeOrNone(n int64) string {
 // short is enough of a digest to tell layers of one image apart.
 func short(d ztoc.Digest) string {
 	return d.Hex()[:min(12, len(d.Hex()))]
-}
-
-func (a *app) indexList() *cobra.Command {
-	var platform string
-	c := &cobra.Command{
-		Use:   "list IMAGE",
-		Short: "list the indexes attached to an image",
-		Args:  arguments(cobra.ExactArgs(1)),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			repo, err := a.repository(args[0])
-			if err != nil {
-				return err
-			}
-			list, why, err := image.ListIndexes(cmd.Context(), repo, platform)
-			if err != nil {
-				return err
-			}
-			if list == nil {
-				list = []image.ListedIndex{}
-			}
-			return a.result(list, func(w io.Writer) {
-				if len(list) == 0 {
-					fmt.Fprintf(w, "%s: no index: %s\n", args[0], why)
-					return
-				}
-				tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
-				fmt.Fprintln(tw, "INDEX\tFORMAT\tLAYERS\tPACKED\tPROFILE\tTO FETCH\t")
-				for _, l := range list {
-					fmt.Fprintf(tw, "%s\tSOCI %s\t%d\t%d\t%v\t%s\t%s\n", short(l.Digest), l.Version, l.Layers, l.Packed, l.Profile, megabytes(l.Bytes), l.Reason)
-				}
-				_ = tw.Flush()
-			})
-		},
-	}
-	c.Flags().StringVar(&platform, "platform", "", "platform of the image, such as linux/arm64; default this machine's")
-	a.jsonFlag(c)
-	return c
 }

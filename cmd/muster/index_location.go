@@ -5,11 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
+	"path/filepath"
 	"slices"
 	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
+	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/image"
 )
@@ -29,12 +32,16 @@ func (a *app) pushToLocation(ctx context.Context, name string, f indexFlags) err
 	if err := a.requireIndexLocation(); err != nil {
 		return err
 	}
+	if dir := a.cfg.Index.Location; filepath.IsAbs(dir) && errors.Is(unix.Access(dir, unix.W_OK), unix.EACCES) { // before the download
+		return fmt.Errorf("writing to %s: %w", dir, &fs.PathError{Op: "access", Path: dir, Err: unix.EACCES})
+	}
 	f.verified = true
 	img, err := a.openImage(ctx, nil, name, f.imageFlags, nil)
 	if err != nil {
 		return err
 	}
 	defer img.Close()
+	img.UpdateProfile(ctx)
 	x, err := img.PushToLocation(ctx)
 	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
 		return fmt.Errorf("%w; make room there, for example with 'muster index prune'", err)
@@ -59,8 +66,8 @@ func (a *app) indexPrune() *cobra.Command {
 	c := &cobra.Command{
 		Use:   "prune",
 		Short: "remove old indexes and startup profiles from index.location",
-		Long: `Remove the entries of index.location that were written longer ago than --older-than. Agents write an
-image's entries again when they next have to download and index it.`,
+		Long: `Remove the entries of index.location that were written longer ago than --older-than. Agents and commands
+write an image's entries again when they next have to download and index it.`,
 		Args: arguments(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if age < 0 {

@@ -188,6 +188,7 @@ func (a *app) reportJobs(ctx context.Context, q reports.Query, jobs []string, f 
 	}
 	for _, r := range all {
 		r.Notes = append(r.Notes, f.priceNotes()...)
+		a.updateIndexRemedy(ctx, r)
 	}
 	if err := writeIfNamed(f.html, func(w io.Writer) error { return reports.Page(w, all) }); err != nil {
 		return err

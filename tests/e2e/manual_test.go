@@ -19,9 +19,9 @@ var machineSpecific = []struct {
 }{
 	{regexp.MustCompile(`^.*  .*$`), `$0 *`}, // a table pads its last column too
 	{regexp.MustCompile(`  +`), ` +`},
-	{regexp.MustCompile(`/usr/games|/home/alice(/\\\.cache/muster)?|registry\\\.test/\S+`), `\S+`},
+	{regexp.MustCompile(`/home/alice[^\s:]*|registry\\\.test/\S+`), `\S+`},
 	{regexp.MustCompile(`\b[0-9a-f]{12}\b`), `[0-9a-f]{12}`},
-	{regexp.MustCompile(`[\d\\.]+ [MG]B`), `[\d.]+ [MGT]B`},
+	{regexp.MustCompile(`[\d\\.]+ [kMG]B`), `[\d.]+ [kMGT]B`},
 	{regexp.MustCompile(`\d+%`), `\d+%`}, // how far the background download came before the unmount
 	{regexp.MustCompile(`\bnow\b`), `(now|.+ ago)`},
 }
@@ -41,7 +41,7 @@ func followPage(t *testing.T, name, bin string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	local := strings.NewReplacer("python:3.12", image(t, "debian-python"), "python_3.12", "debian-python_latest")
+	local := strings.NewReplacer("python:3.12", image(t, "debian-python"))
 	script, shown := "set -e; exec 2>&1; PATH="+bin+":$PATH\n", `\A`
 	for _, session := range regexp.MustCompile(`(?m)^    \$ .*\n(    .*\n)*`).FindAllString(local.Replace(string(page)), -1) {
 		for line := range strings.Lines(session) {

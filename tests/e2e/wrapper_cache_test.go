@@ -167,25 +167,15 @@ func TestWrapperDuringOutage(t *testing.T) {
 }
 
 func TestArrayTasksConvertOnce(t *testing.T) {
-	for name, script := range map[string]string{
-		"at once": `for i in 1 2 3 4 1 2 3 4; do MUSTER_STORE_DIR=$HOME/node$i ` + readData + ` & done; wait`,
-		// The scheduler kills what a job leaves running.
-		"steps on one node": `for i in $(seq 8); do unshare -cpf --mount-proc ` + readData + `; done; ls $APPTAINER_CACHEDIR/cache/oci-tmp/*`,
-		"in turn":           `for i in $(seq 8); do MUSTER_STORE_DIR=$HOME/node$i unshare -cpf --mount-proc ` + readData + `; done`,
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			s := newCacheSite(t, coreutilsImage(t))
-			size := s.download(activate+"apptainer pull --disable-cache a.sif $IMAGE", "")
-			sent := s.download(activate+script, "(in the image.*){8}")
-			t.Logf("%.3f copies", float64(sent)/float64(size))
-			if sent > 2*size+size/1000 { // two tasks of one node may both fetch the image's configuration
-				t.Errorf("%d bytes, and one copy has %d", sent, size)
-			}
-			if sent := s.download(activate+script, "(in the image.*){8}"); sent > 0 {
-				t.Errorf("%d bytes of a cached image", sent)
-			}
-		})
+	t.Parallel()
+	s := newCacheSite(t, coreutilsImage(t))
+	size := s.download(activate+"apptainer pull --disable-cache a.sif $IMAGE", "")
+	const script = `for i in 1 2 3 4 1 2 3 4; do MUSTER_STORE_DIR=$HOME/node$i ` + readData + ` & done; wait`
+	if sent := s.download(activate+script, "(in the image.*){8}"); sent > size+size/100 { // each task may fetch the image's configuration
+		t.Errorf("%d bytes, and one copy has %d", sent, size)
+	}
+	if sent := s.download(activate+script, "(is cached as.*){8}"); sent > 0 {
+		t.Errorf("%d bytes of a cached image", sent)
 	}
 }
 
@@ -199,7 +189,7 @@ func TestWrapperSharesCachedORASImage(t *testing.T) {
 	}
 }
 
-var wrapperSeeds = flag.Uint64("wrapper-seeds", 12, "how many situations TestWrapperIsNeverWorse generates")
+var wrapperSeeds = flag.Uint64("wrapper-seeds", 16, "how many situations TestWrapperIsNeverWorse generates")
 
 // TestWrapperIsNeverWorse compares generated command lines, images and states of the cache with and without muster.
 func TestWrapperIsNeverWorse(t *testing.T) {
@@ -207,11 +197,12 @@ func TestWrapperIsNeverWorse(t *testing.T) {
 	states := []string{
 		"", off + "apptainer pull a.sif $IMAGE", "apptainer pull a.sif $IMAGE", "apptainer run $IMAGE",
 		off + "apptainer build a.sif $IMAGE", "apptainer pull a.sif $IMAGE; apptainer cache clean -f",
+		"job 1 apptainer run $IMAGE", "job 1 apptainer run $IMAGE; job 2 apptainer run $IMAGE",
 	}
 	commands := []string{
 		"apptainer run $IMAGE", "singularity exec $IMAGE /usr/bin/env", "apptainer run --unsquash --no-eval $IMAGE",
 		"apptainer pull $IMAGE", "apptainer pull a.sif $IMAGE; apptainer pull a.sif $IMAGE", "apptainer build a.sif $IMAGE; apptainer run a.sif",
-		off + "apptainer run $IMAGE",
+		off + "apptainer run $IMAGE", "job 3 apptainer run $IMAGE; job 4 apptainer run $IMAGE", "job 1 apptainer run --unsquash $IMAGE",
 	}
 	own := regexp.MustCompile(`(?m)^(_|IMAGE|MUSTER_\w+|MODULES_SITECONFIG|LMOD_PACKAGE_PATH|__LMOD_\w+|(APPTAINER|SINGULARITY)_(CONTAINER|NAME))=.*\n`)
 	for seed := range *wrapperSeeds {
@@ -225,8 +216,8 @@ func TestWrapperIsNeverWorse(t *testing.T) {
 			line := "umask 002; mkdir d; export HOST=host " + strings.Join(variables, " ") + "; " + commands[seed%uint64(len(commands))]
 			run := func(setUp string) ([]string, cost) {
 				s, dir := newCacheSite(t, ref), tempDir(t, somebody)
-				s.download(setUp+state, "")
-				r, c := s.measure(dir, setUp+line)
+				s.download(setUp+scheduler+state, "")
+				r, c := s.measure(dir, setUp+scheduler+line)
 				r.stdout, r.stderr = strings.ReplaceAll(own.ReplaceAllString(r.stdout, ""), s.dir, "$HOME"), ""
 				return slices.Sorted(strings.Lines(outcome(t, dir, r))), c
 			}
@@ -235,10 +226,12 @@ func TestWrapperIsNeverWorse(t *testing.T) {
 			if !slices.Equal(got, want) {
 				t.Errorf("after %q: %s\nmissing: %q\nextra: %q", state, line, onlyIn(want, got), onlyIn(got, want))
 			}
-			if alone.bytes > 0 && strings.Contains(line, off) {
-				return // Apptainer has fetched on both sides, and its own bytes vary from run to run
+			if (alone.bytes > 0 || strings.HasPrefix(state, "job")) && strings.Contains(line, off) {
+				return // Apptainer has converted the image itself, and its own bytes vary from run to run
 			}
-			if cached := alone.bytes == 0; wrapped.bytes > alone.bytes+probeBytes || cached && wrapped.requests > alone.requests {
+			// After a killed job there is no SIF yet, and a mount or a conversion confirms the tag a second time.
+			cached := alone.bytes == 0 && !strings.HasPrefix(state, "job")
+			if wrapped.bytes > alone.bytes+probeBytes || cached && wrapped.requests > alone.requests {
 				t.Errorf("after %q: %s\ncosts %+v, and %+v without muster", state, line, wrapped, alone)
 			}
 		})

@@ -58,6 +58,7 @@ func (s *apptainerSite) job(step string, want ...string) int64 {
 	s.Origin.ResetLog()
 	s.same(s.script("#SBATCH -N4 --ntasks-per-node=2", "echo $SLURM_JOB_ID >job-id", s.socket(),
 		fmt.Sprintf(`export MUSTER_STORE_DIR=%s/here/containers/%d; eval "$(%s activate)"`, s.Dir, s.jobs, binary),
+		fmt.Sprintf("export XDG_CACHE_HOME=$HOME/cache-%d", s.jobs), // or the job would find the index of the one before
 		"export APPTAINER_NOHTTPS=1 MUSTER_APPTAINER=verbose "+labMPI,
 		"export APPTAINER_CACHEDIR=/proc/none APPTAINER_TMPDIR=/proc/none", // so that Apptainer cannot convert the image itself
 		"export MPIR_CVAR_CH4_CMA_ENABLE=0",                                // without setuid, Apptainer gives each rank its own user namespace

@@ -41,7 +41,7 @@ type Config struct {
 		SpanSize Size   `mapstructure:"span-size" help:"uncompressed bytes between seek points in new layer indexes; 0: 512KiB"`
 		Use      bool   `mapstructure:"use" help:"use a SOCI index that is attached to the image"`
 		Trust    string `mapstructure:"trust" help:"which layer indexes are cached for later jobs: builder, two or self"`
-		Location string `mapstructure:"location" help:"directory or REGISTRY/REPOSITORY that keeps indexes and startup profiles of any image; agents write to it"`
+		Location string `mapstructure:"location" help:"directory or REGISTRY/REPOSITORY that keeps indexes and startup profiles of any image; commands and agents write to it"`
 		Push     bool   `mapstructure:"push" help:"attach new indexes to the image in its registry, with the job user's credentials"`
 	} `mapstructure:"index"`
 	Cores int `mapstructure:"cores" help:"CPU cores for commands that open an image themselves (run, mount); 0: automatic"`

@@ -27,6 +27,9 @@ type Launch struct {
 	Instance string
 }
 
+// IsFirstNode reports whether this node does what only one node of the launch should do.
+func (l Launch) IsFirstNode() bool { return len(l.Nodes) == 0 || l.Nodes[0] == l.Self }
+
 // fluxTimeout bounds the question to the node's Flux broker.
 const fluxTimeout = 5 * time.Second
 

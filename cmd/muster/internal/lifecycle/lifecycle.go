@@ -1,9 +1,14 @@
 // Package lifecycle owns an open image until it is released. Every command that serves an image in its own process takes
 // the same steps:
 //
-//  1. Mounted starts the background work. The image prefetches what its program will probably read first. Once the program
-//     has started up, the rest is downloaded, so that a long job outlives its registry. An export begins too.
-//  2. Close finishes the export, abandons the download, and releases the image, its source and its cache.
+//  1. Publish writes new layer indexes to where other nodes find them (publish.go).
+//  2. Mounted starts the background work. The image prefetches what its program will probably read first, and its startup
+//     profile is recorded and published. Once the program has started up, the rest is downloaded, so that a long job
+//     outlives its registry. An export begins too.
+//  3. Close finishes the publishing and the export, abandons the download, and releases the image, its source and its cache.
+//
+// A scheduler kills what a job leaves running, so Close may never be called. Whatever serves later jobs is therefore
+// written as early as possible.
 //
 // An agent's mounts do not use this package, because the agent's job downloads and releases their images.
 package lifecycle
@@ -16,55 +21,100 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/internal/startup"
+	"github.com/muster-hpc/muster/lazyfs"
 )
+
+// An Export writes an image to a cache that the user's nodes share. One process at a time does so, and downloads the rest
+// of the image for all of them.
+type Export interface {
+	// Claim waits until it is this process's turn. It reports false if ctx ends first, or if there is nothing left to do.
+	Claim(ctx context.Context) bool
+	// Write is called once, after Claim has reported true.
+	Write()
+}
 
 // An Image is an open image with its background work. Its methods must not be called concurrently.
 type Image struct {
 	*image.Image
 	Cache *store.Store
 	Leave func() // ends the staging; nil for an image that was opened directly
-	// Export may be set before Mounted, to write the image to another place. It is called once: when the program has had
-	// the time to start, or by Close if the program ends earlier.
-	Export func()
+	// IsStoredElsewhere reports whether another cache of the user has all layers. It may be nil.
+	IsStoredElsewhere func() bool
+	// Export may be set before Mounted. It is written when the program has had the time to start, or by Close if the program
+	// ends earlier.
+	Export Export
 
-	work   sync.WaitGroup
-	finish func() // waits for the export and cancels the other work; nil before Mounted
+	publishing *publishing // nil before Publish
+	work       sync.WaitGroup
+	finish     func() // waits for the export and cancels the other work; nil before Mounted
 }
 
 // Mounted starts the background work, and is called at most once. The server is nil if it replaces an earlier server of
 // the mount, whose program has started already.
-func (i *Image) Mounted(server image.Server) {
-	ctx, cancel := context.WithCancel(context.Background())
+func (i *Image) Mounted(server *lazyfs.Server) {
+	working, cancelWork := context.WithCancel(context.Background())
+	running, endProgram := context.WithCancel(working)
 	if server != nil {
-		i.work.Go(func() { i.Guess(ctx, server) })
+		i.work.Go(func() { i.Guess(running, server) })
+		i.work.Go(func() { i.record(running, server) })
 	}
-	i.work.Go(func() { i.complete(ctx) })
-	i.finish = cancel
-	if i.Export != nil {
-		export := sync.OnceFunc(i.Export)
-		timer := time.AfterFunc(startup.Period, export)
-		i.finish = func() {
-			timer.Stop()
-			export() // also waits for an export that the timer has started
-			cancel()
+	var exporting sync.WaitGroup
+	exporting.Go(func() {
+		isMine := i.awaitTurn(running)
+		if (isMine || running.Err() == nil) && i.needsRest() {
+			i.work.Go(func() { i.PrefetchAfterStartup(working) })
 		}
+		if isMine {
+			sleep(running, startup.Period)
+			i.Export.Write()
+		}
+	})
+	i.finish = func() {
+		endProgram()
+		exporting.Wait()
+		cancelWork()
 	}
 }
 
-// complete starts to download the rest of the image. A local image needs no registry, and files in memory would count
-// against the job's limit. An export needs the whole image anyway, so its download does not wait for the program to be idle.
-func (i *Image) complete(ctx context.Context) {
-	if i.Resolved.Ref.IsLocal() || i.Cache.FS().Memory {
+// record saves the startup profile while it grows, and has it published.
+func (i *Image) record(ctx context.Context, server *lazyfs.Server) {
+	if i.publishing == nil {
 		return
 	}
-	if i.Export != nil || startup.WaitIdle(ctx, i.bytesRead) == nil {
-		i.PrefetchAfterStartup(ctx)
+	server.CheckpointProfile(ctx, i.publishing.profileGrew)
+	i.publishing.profileIsFinal()
+}
+
+// awaitTurn waits until this process should download the rest of the image, and reports whether it should also export it.
+// Without an export, it waits for the program to be idle, so that a short command fetches only what it reads.
+func (i *Image) awaitTurn(ctx context.Context) (exports bool) {
+	if i.Export != nil {
+		return i.Export.Claim(ctx)
 	}
+	if i.canComplete() {
+		_ = startup.WaitIdle(ctx, i.bytesRead) // the caller checks ctx
+	}
+	return false
+}
+
+// canComplete is false for a local image, which needs no registry, and for a cache in memory, which counts against the
+// job's limit.
+func (i *Image) canComplete() bool { return !i.Resolved.Ref.IsLocal() && !i.Cache.FS().Memory }
+
+func (i *Image) needsRest() bool {
+	return i.canComplete() && (i.IsStoredElsewhere == nil || !i.IsStoredElsewhere())
 }
 
 func (i *Image) bytesRead() int64 {
 	fetched := i.Fetched()
 	return fetched.OriginBytes + fetched.StoreBytes
+}
+
+func sleep(ctx context.Context, d time.Duration) {
+	select {
+	case <-ctx.Done():
+	case <-time.After(d):
+	}
 }
 
 // Close ends the background work and releases the image. No server may read from it any more.
@@ -77,5 +127,8 @@ func (i *Image) Close() error {
 		i.finish()
 	}
 	i.work.Wait()
+	if i.publishing != nil {
+		i.publishing.close()
+	}
 	return i.Image.Close()
 }

@@ -1,35 +1,76 @@
 package open
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"io"
-	"os"
-	"path/filepath"
+	"slices"
 	"sync"
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/internal/interval"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
 // maxManifest is the largest manifest that registries accept.
 const maxManifest = 4 << 20
 
-// localFirst is a repository that prefers the files of a directory, which are named by their SHA-256 in hex.
-type localFirst struct {
-	origin.Repository
-	dir      string
-	rejected *sync.Map // digests whose files are not used any more
+// A localBlob is a blob, or a part of one, in a cache.
+type localBlob struct {
+	io.ReaderAt
+	io.Closer
+	present []ztoc.Range // sorted and disjoint
 }
 
-// withBlobs makes a registry's repository prefer p.Blobs.
-func (p Opener) withBlobs(repo origin.Repository) origin.Repository {
-	if p.Blobs == "" || repo.Reference().IsLocal() {
+// storedBlob reads a blob of muster's cache.
+type storedBlob struct{ blob *store.Blob }
+
+func (s storedBlob) ReadAt(p []byte, off int64) (int, error) {
+	if err := s.blob.ReadAt(p, off); err != nil {
+		return 0, err
+	}
+	return len(p), nil
+}
+
+// localFirst is a repository that takes from the registry only what no cache of the user has. Its caller verifies the data
+// of both alike.
+type localFirst struct {
+	origin.Repository
+	caches   func() []apptainer.Cache
+	store    *store.Store                                   // may be nil
+	before   func(context.Context, ztoc.Digest, ztoc.Range) // may be nil
+	rejected *sync.Map                                      // digests whose cached data is not used any more
+}
+
+// PreferCached makes a registry's repository read the blobs and manifests that the user's caches have. The result cannot push.
+func (p Opener) PreferCached(repo origin.Repository) origin.Repository {
+	if repo.Reference().IsLocal() {
 		return repo
 	}
-	return localFirst{repo, p.Blobs, new(sync.Map)}
+	return localFirst{repo, sync.OnceValue(p.caches), p.NodeCache, p.BeforeFetch, new(sync.Map)}
+}
+
+// caches returns the Apptainer caches that Open reads.
+func (p Opener) caches() []apptainer.Cache {
+	switch {
+	case p.Discard:
+		return nil
+	case p.Apptainer != "":
+		return []apptainer.Cache{p.Apptainer}
+	}
+	return apptainer.FindCaches()
+}
+
+// IsInApptainersCache reports whether Open would read all layers of an image from Apptainer's cache.
+func (p Opener) IsInApptainersCache(img origin.Image) bool {
+	caches := p.caches()
+	return !slices.ContainsFunc(img.Layers, func(l origin.Descriptor) bool {
+		return !slices.ContainsFunc(caches, func(c apptainer.Cache) bool { return c.HasBlob(l.Ref()) })
+	})
 }
 
 // Reject implements fetch.Rejecter.
@@ -40,46 +81,162 @@ func (l localFirst) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
 	}
 }
 
-func (l localFirst) open(digest string) (*os.File, error) {
-	d, err := ztoc.ParseDigest(digest)
+// open returns each cache's part of a blob.
+func (l localFirst) open(d ztoc.Digest) (all []localBlob) {
+	_, rejected := l.rejected.Load(d)
+	if _, err := ztoc.ParseDigest(string(d)); err != nil || rejected {
+		return nil
+	}
+	if b, ok := l.openStored(d); ok {
+		all = append(all, b)
+	}
+	for _, c := range l.caches() {
+		if f, present, err := c.OpenBlob(d); err == nil {
+			all = append(all, localBlob{f, f, present})
+		}
+	}
+	return all
+}
+
+func (l localFirst) openStored(d ztoc.Digest) (_ localBlob, ok bool) {
+	if l.store == nil {
+		return localBlob{}, false
+	}
+	ref, ok := l.store.Find(d)
+	if !ok {
+		return localBlob{}, false
+	}
+	b, err := l.store.Blob(ref)
 	if err != nil {
-		return nil, err
+		return localBlob{}, false
 	}
-	if _, rejected := l.rejected.Load(d); rejected {
-		return nil, ztoc.ErrMismatch
-	}
-	return os.Open(filepath.Join(l.dir, d.Hex()))
+	whole := ztoc.Range{End: ref.Size}
+	_, present := interval.Split([]ztoc.Range{whole}, b.Missing(whole))
+	return localBlob{storedBlob{b}, b, present}, true
 }
 
 // Manifest implements origin.Repository.
 func (l localFirst) Manifest(ctx context.Context, target string) (origin.Manifest, error) {
-	f, err := l.open(target)
-	if err != nil {
-		return l.Repository.Manifest(ctx, target)
+	cached := &mixedBody{local: l.open(ztoc.Digest(target))}
+	defer cached.Close()
+	for _, b := range cached.local {
+		body, _ := io.ReadAll(io.NewSectionReader(b, 0, maxManifest))
+		var head struct{ MediaType string }
+		if string(ztoc.DigestOf(body)) == target && json.Unmarshal(body, &head) == nil {
+			return origin.Manifest{MediaType: head.MediaType, Digest: ztoc.Digest(target), Body: body}, nil
+		}
 	}
-	defer f.Close()
-	body, _ := io.ReadAll(io.LimitReader(f, maxManifest))
-	var head struct{ MediaType string }
-	if string(ztoc.DigestOf(body)) != target || json.Unmarshal(body, &head) != nil {
-		return l.Repository.Manifest(ctx, target)
-	}
-	return origin.Manifest{MediaType: head.MediaType, Digest: ztoc.Digest(target), Body: body}, nil
+	return l.Repository.Manifest(ctx, target)
 }
 
 // Blob implements origin.Repository.
 func (l localFirst) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
-	f, err := l.open(string(d))
-	if err != nil {
+	if l.before != nil {
+		l.before(ctx, d, r)
+	}
+	body := &mixedBody{local: l.open(d), left: r}
+	body.fetch = func(part ztoc.Range) (io.ReadCloser, error) { return l.Repository.Blob(ctx, d, part) }
+	var present []ztoc.Range
+	for _, b := range body.local {
+		present = append(present, b.present...)
+	}
+	cached, missing := interval.Split([]ztoc.Range{r}, interval.Union(present))
+	// A registry that ignores ranges would send the blob once for each gap.
+	if len(cached) == 0 || len(missing) > 0 && l.RangesIgnored() {
+		_ = body.Close()
 		return l.Repository.Blob(ctx, d, r)
 	}
-	info, err := f.Stat()
-	if err != nil || info.Size() < r.End { // some programs write these files in place
-		_ = f.Close()
-		return l.Repository.Blob(ctx, d, r)
+	return body, nil
+}
+
+// A mixedBody is a range of a blob whose parts come from caches and from the registry. Close may interrupt Read.
+type mixedBody struct {
+	local []localBlob
+	fetch func(ztoc.Range) (io.ReadCloser, error)
+	left  ztoc.Range
+	// broken says that a cache has failed, as when it is cleaned. The rest then comes from the registry.
+	broken bool
+
+	mu     sync.Mutex
+	closed bool
+	remote io.ReadCloser // the gap that is being read, or nil
+}
+
+func (b *mixedBody) Read(p []byte) (int, error) {
+	for !b.left.Empty() {
+		n, err := b.readPart(p[:min(int64(len(p)), b.left.Len())])
+		b.left.Start += int64(n)
+		if n > 0 || err != nil || len(p) == 0 {
+			return n, err
+		}
 	}
-	r.End = cmp.Or(r.End, info.Size())
-	return struct {
-		io.Reader
-		io.Closer
-	}{io.NewSectionReader(f, r.Start, r.Len()), f}, nil
+	return 0, io.EOF
+}
+
+// readPart reads from one source, and may return nothing when it changes to another.
+func (b *mixedBody) readPart(p []byte) (int, error) {
+	if b.remote != nil {
+		n, err := b.remote.Read(p)
+		if errors.Is(err, io.EOF) {
+			err = b.setRemote(nil)
+		}
+		return n, err
+	}
+	source, part := b.next()
+	if source == nil {
+		remote, err := b.fetch(part)
+		if err != nil {
+			return 0, err
+		}
+		return 0, b.setRemote(remote)
+	}
+	n, err := source.ReadAt(p[:min(int64(len(p)), part.Len())], part.Start)
+	b.broken = err != nil
+	return n, nil
+}
+
+// next returns the longest beginning of the rest that has one source. That is nil for the registry.
+func (b *mixedBody) next() (io.ReaderAt, ztoc.Range) {
+	gap := b.left
+	for _, local := range b.local {
+		cached, _ := interval.Split([]ztoc.Range{b.left}, local.present)
+		if len(cached) == 0 || b.broken {
+			continue
+		}
+		if cached[0].Start == b.left.Start {
+			return local, cached[0]
+		}
+		gap.End = min(gap.End, cached[0].Start)
+	}
+	return nil, gap
+}
+
+// setRemote replaces the registry's response.
+func (b *mixedBody) setRemote(remote io.ReadCloser) error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.remote != nil {
+		_ = b.remote.Close()
+	}
+	b.remote = remote
+	if b.closed && remote != nil {
+		return errors.Join(io.ErrClosedPipe, remote.Close())
+	}
+	return nil
+}
+
+func (b *mixedBody) Close() error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.closed {
+		return nil
+	}
+	b.closed = true
+	for _, local := range b.local {
+		_ = local.Close()
+	}
+	if b.remote != nil {
+		return b.remote.Close()
+	}
+	return nil
 }

@@ -14,11 +14,14 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/internal/outage"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // An Opener opens images with a user's settings and credentials.
@@ -26,8 +29,16 @@ type Opener struct {
 	Config   *config.Config
 	Version  string
 	ExitCode func(error) int
-	// Blobs may name a directory of layers, each named by its SHA-256 in hex. Only an agent downloads those.
-	Blobs string
+	// Apptainer is the cache of the wrapper's real program. Open reads its layers, and keeps indexes beside them. By default,
+	// Open reads the user's usual caches, and keeps indexes in the home directory.
+	Apptainer apptainer.Cache
+	// Discard says that the user has disabled that cache. Open then reads none, and keeps no index of the user's own.
+	Discard bool
+	// NodeCache is read like Apptainer's cache. It is for a Config whose own cache is a temporary one, and may be nil.
+	NodeCache *store.Store
+	// BeforeFetch is set if another job is putting the image into Apptainer's cache. It is called before a range of a blob is
+	// read, and may wait for that job. Requests are then not widened, because the other job's requests are.
+	BeforeFetch func(context.Context, ztoc.Digest, ztoc.Range)
 	// StagedOnly makes Open fail where it would open the image directly.
 	StagedOnly bool
 	// Confirmed makes Open fail where it would fall back on the cache because the registry is slow or down. It is for
@@ -70,7 +81,7 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 			last.Record(img.Resolved.Digest)
 		}
 		if err == nil {
-			return &lifecycle.Image{Image: img, Cache: o.Store, Leave: leave}, nil
+			return p.own(img, l, o, leave), nil
 		}
 		slog.Debug("not sharing the pull", "image", name, "cause", err)
 	}
@@ -84,7 +95,20 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if l != nil && !img.Offline {
 		last.Record(img.Resolved.Digest)
 	}
-	return &lifecycle.Image{Image: img, Cache: o.Store}, nil
+	return p.own(img, l, o, nil), nil
+}
+
+// own hands an open image to its lifecycle. An image that is started or converted is published, by one node of a launch.
+func (p Opener) own(img *image.Image, l *launch.Launch, o image.Options, leave func()) *lifecycle.Image {
+	owned := &lifecycle.Image{
+		Image: img, Cache: o.Store, Leave: leave,
+		IsStoredElsewhere: func() bool { return p.IsInApptainersCache(img.Resolved) },
+	}
+	pulledAlone := leave == nil && img.Pulled()
+	if l == nil && o.Export || l != nil && (l.IsFirstNode() || pulledAlone) {
+		owned.Publish(p.destinations(img.Resolved, o.IndexLocation))
+	}
+	return owned
 }
 
 func (p Opener) direct(ctx context.Context, name string, ref origin.Reference, o image.Options) (*image.Image, error) {
@@ -92,7 +116,7 @@ func (p Opener) direct(ctx context.Context, name string, ref origin.Reference, o
 	if err != nil {
 		return nil, err
 	}
-	o.Repo, o.Alone = repo, true
+	o.Repo, o.Alone, o.PatientPrefetch = repo, p.BeforeFetch == nil, p.BeforeFetch != nil
 	o.UsableOffline = func(origin.Image) bool { return !p.Confirmed }
 	img, err := image.Open(ctx, o)
 	if err == nil {
@@ -122,10 +146,20 @@ func (p Opener) Repository(name string) (origin.Repository, error) {
 	if err != nil {
 		return nil, err
 	}
-	return p.repository(ref)
+	return p.source(ref)
 }
 
+// repository is what an image is opened from.
 func (p Opener) repository(ref origin.Reference) (origin.Repository, error) {
+	repo, err := p.source(ref)
+	if err != nil {
+		return nil, err
+	}
+	return p.PreferCached(repo), nil
+}
+
+// source opens the file or the registry of an image.
+func (p Opener) source(ref origin.Reference) (origin.Repository, error) {
 	if ref.File != "" {
 		return origin.OpenFile(ref, origin.FileOptions{}), nil
 	}
@@ -133,11 +167,7 @@ func (p Opener) repository(ref origin.Reference) (origin.Repository, error) {
 	if err != nil {
 		return nil, err
 	}
-	repo, err := c.Repository(ref)
-	if err != nil {
-		return nil, err
-	}
-	return p.withBlobs(repo), nil
+	return c.Repository(ref)
 }
 
 // UsesAgent reports whether Open would ask the node's agent for an image from a registry.

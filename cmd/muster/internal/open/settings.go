@@ -19,7 +19,7 @@ func (p Opener) WithSettings(o image.Options) (_ image.Options, err error) {
 	if o.Requests == 1 { // a miss must reach the client, which interrupts the prefetch for it
 		o.Requests = 2
 	}
-	o.IndexLocation, err = p.IndexLocation()
+	o.IndexLocation, err = p.searchedLocations()
 	return o, err
 }
 
@@ -31,7 +31,7 @@ func (p Opener) memberOptions(o image.Options) (agent.MemberOptions, error) {
 		if err != nil {
 			return nil, err
 		}
-		return p.withBlobs(repo), nil
+		return p.PreferCached(repo), nil
 	}
 	return agent.MemberOptions{
 		Store: o.Store, Repository: repository, SpanSize: o.SpanSize, NoIndex: o.NoIndex, Tool: o.Tool,
@@ -46,9 +46,4 @@ func debugOnly(log *slog.Logger) *slog.Logger {
 		return log
 	}
 	return slog.New(slog.DiscardHandler)
-}
-
-// IndexLocation opens index.location with the user's credentials, or returns nil if that is empty.
-func (p Opener) IndexLocation() (origin.IndexLocation, error) {
-	return registries.IndexLocation(p.Config, p.Version, origin.Docker())
 }

@@ -15,10 +15,9 @@ import (
 	"runtime"
 	"runtime/debug"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
-
-	"golang.org/x/sync/errgroup"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/store"
@@ -27,6 +26,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/lazyfs/tree"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // ConvertCommand is the muster command that leads to Convert.
@@ -38,14 +38,17 @@ const sifMode, pulledMode = 0o755, 0o777
 // backgroundLimits leave a job its cores and its memory.
 var backgroundLimits = apptainer.Limits{Cores: 2, Memory: 128 << 20}
 
-var errLockLost = errors.New("the conversion has lost its lock")
+var (
+	errLockLost        = errors.New("the conversion has lost its lock")
+	errNoRoomForLayers = errors.New("the temporary directory is too small for the layers")
+)
 
 // A conversion is the argument of ConvertCommand. It has a process of its own, so that no failure, not even a lack of
 // memory, keeps the real program from running or ends a mount.
 type conversion struct {
 	Source source
 	Output string // an empty file, which is deleted after a failure
-	// Background says that a container is running meanwhile. Its image is in muster's cache, and the blobs beside Output.
+	// Background says that a container is running meanwhile. The layers are in the real program's cache already.
 	Background bool
 	Scratch    string // otherwise a directory for the layers, which is deleted afterwards
 }
@@ -75,6 +78,7 @@ func (c *call) cachedSIF(ctx context.Context, s source) (string, error) {
 		return "", cmp.Or(err, errors.New("the cache has been cleaned"))
 	}
 	explain("%s is cached as %s", s.URI, file)
+	c.dropMountedLayers(s.Entry)
 	return file, nil
 }
 
@@ -88,7 +92,7 @@ func (c *call) fill(ctx context.Context, s source) error {
 		return err
 	}
 	defer lock.Finish()
-	file := draft(lock.Dir).sif()
+	file := draftOf(lock)
 	if err := os.WriteFile(file, nil, sifMode); err != nil {
 		return err
 	}
@@ -99,11 +103,11 @@ func (c *call) fill(ctx context.Context, s source) error {
 	if err != nil {
 		return err
 	}
-	if s.Entry.WasInterrupted() {
-		_ = c.dropAllLayers() // of the mount that was killed, if that was on this node
-	}
 	return lock.Commit(file)
 }
+
+// draftOf is where the holder of a lock writes the SIF.
+func draftOf(lock *apptainer.Lock) string { return filepath.Join(lock.Dir, "image.sif") }
 
 // convert writes a SIF to an empty file. It keeps the layers where the real program would unpack them, which takes more
 // room.
@@ -146,37 +150,51 @@ func Convert(ctx context.Context, opener open.Opener, argument string, notes io.
 	if err := decode(argument, &v); err != nil {
 		return err
 	}
+	opener = v.Source.withCache(opener)
 	applyLimits(opener.Config, v.Source.Limits)
 	if v.Background {
 		applyLimits(opener.Config, backgroundLimits)
 		_ = os.WriteFile("/proc/self/oom_score_adj", []byte("1000"), 0) // to be killed instead of the job's program
-		opener.Blobs = filepath.Dir(v.Output)
 	} else {
 		defer os.RemoveAll(v.Scratch) // the wrapper may have been killed
+		opener.NodeCache = openExistingStore(opener.Config)
 		opener.Config.Store.Dir, opener.Config.Store.Quota, opener.Config.Store.AllowNetworkFS = v.Scratch, 0, true
-		opener.Blobs = v.Source.Entry.Cache.Blobs()
 	}
-	err := fillFile(v.Output, func(f *os.File) error { return v.write(ctx, opener, f, notes) })
+	if opener.NodeCache != nil {
+		defer opener.NodeCache.Close()
+	}
+	err := v.write(ctx, opener, notes)
+	if errors.Is(err, errNoRoomForLayers) { // many login nodes have a small /tmp
+		opener.Config.Store.Dir = v.Output + ".layers"
+		defer os.RemoveAll(opener.Config.Store.Dir)
+		err = v.write(ctx, opener, notes)
+	}
 	if err != nil {
 		removePartial(v.Output)
 	}
 	return err
 }
 
-func (v conversion) write(ctx context.Context, opener open.Opener, f *os.File, notes io.Writer) error {
-	s, o := v.Source, SIFOptions()
-	o.Apptainer, o.Export, o.RequireRoom = isDocker(s.URI), isDocker(s.URI), true
-	o.NoFileDigests = !v.Background
+func (v conversion) write(ctx context.Context, opener open.Opener, notes io.Writer) error {
+	s, o, arrived := v.Source, SIFOptions(), newArrivals()
+	o.Apptainer, o.Export, o.RequireRoom, o.OnFetch = isDocker(s.URI), isDocker(s.URI), !v.Background, arrived.signal
+	o.NoFileDigests = !v.Background && opener.Config.Index.Location == "" // a temporary cache has no use for them
+	st, err := opener.Config.OpenStore()
+	if err != nil {
+		return v.classify(err)
+	}
+	defer st.Close()
+	s.restore(st)
+	var layers *layerWriter
+	if s.Entry.Cache != "" && !v.Background {
+		layers = newLayerWriter(ctx, s, st, arrived)
+		defer layers.close()
+	}
 	stopProgress := render.Opening(notes, s.URI, o.Progress.Snapshot)
 	img, err := opener.Open(ctx, nil, s.URI, o)
-	if errors.Is(err, store.ErrNoSpace) && !v.Background { // many login nodes have a small /tmp
-		opener.Config.Store.Dir = v.Output + ".layers"
-		defer os.RemoveAll(opener.Config.Store.Dir)
-		img, err = opener.Open(ctx, nil, s.URI, o)
-	}
 	stopProgress()
 	if err != nil {
-		return err
+		return v.classify(err)
 	}
 	defer img.Close()
 	if s.hasEntry() && !s.matches(img.Resolved) {
@@ -186,36 +204,53 @@ func (v conversion) write(ctx context.Context, opener open.Opener, f *os.File, n
 		fmt.Fprintln(notes, "muster: writing the SIF")
 	}
 	if !isDocker(s.URI) {
-		return img.CopyLayer(ctx, f, 0)
+		return v.copySIF(ctx, img.Image, layers)
 	}
-	g, ctx := errgroup.WithContext(ctx)
-	g.Go(func() error { return apptainer.WriteSIFTo(ctx, img.Image, f) })
-	if s.Entry.Cache != "" && !v.Background {
-		g.Go(func() error { return v.cacheBlobs(ctx, img.Image) })
+	var caching sync.WaitGroup
+	defer caching.Wait()
+	if layers != nil {
+		caching.Go(func() { v.cacheLayers(ctx, img.Image, layers) })
 	}
-	return g.Wait()
+	return fillFile(v.Output, func(f *os.File) error { return apptainer.WriteSIFTo(ctx, img.Image, f) })
 }
 
-func (v conversion) cacheBlobs(ctx context.Context, img *image.Image) error {
-	cache := v.Source.Entry.Cache
-	parent := filepath.Dir(cache.Blobs())
-	if v.Source.hasEntry() { // what a killed conversion leaves there is deleted by the next
-		parent = filepath.Dir(v.Output)
+// classify marks the error of a scratch directory that is too small.
+func (v conversion) classify(err error) error {
+	if errors.Is(err, store.ErrNoSpace) && !v.Background {
+		return fmt.Errorf("%w: %w", errNoRoomForLayers, err)
 	}
-	dir, err := os.MkdirTemp(parent, "muster-")
+	return err
+}
+
+// cacheLayers adds the layers to the real program's cache, so that waiting jobs can mount them. The SIF does not need that.
+func (v conversion) cacheLayers(ctx context.Context, img *image.Image, layers *layerWriter) {
+	s := v.Source
+	if layers.commit(ctx, img, layers.amongBlobs, false) == nil && s.hasEntry() {
+		_ = s.Entry.PutRecord(apptainer.Record{URI: s.URI, Digest: s.Digest, Image: img.Resolved})
+	}
+}
+
+// copySIF writes an image whose only layer is a SIF. layers may be nil.
+func (v conversion) copySIF(ctx context.Context, img *image.Image, layers *layerWriter) error {
+	if layers == nil {
+		return fillFile(v.Output, func(f *os.File) error { return img.CopyLayer(ctx, f, 0) })
+	}
+	return layers.commit(ctx, img, func(file string, _ ztoc.Digest) error {
+		return errors.Join(os.Chmod(file, sifMode), os.Rename(file, v.Output))
+	}, false)
+}
+
+// fillFile writes an existing, empty file to the disk.
+func fillFile(name string, write func(*os.File) error) error {
+	f, err := os.OpenFile(name, os.O_RDWR, 0)
 	if err != nil {
 		return err
 	}
-	defer os.RemoveAll(dir)
-	d := draft(dir)
-	if err := d.createBlobs(ctx, img, cache); err != nil {
+	defer f.Close()
+	if err := write(f); err != nil {
 		return err
 	}
-	if err := d.writeBlobs(ctx, img); err != nil {
-		return err
-	}
-	d.commitBlobs(ctx, img, cache)
-	return nil
+	return f.Sync()
 }
 
 // SIFOptions opens an image for WriteSIF.

@@ -37,7 +37,7 @@ func (c *call) pull(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	s := source{URI: c.ImageArg(), Limits: c.site.Limits}
+	s := c.newSource(c.ImageArg())
 	if c.Verb == "build" { // it caches layers, but no SIF
 		s.Entry.Cache = c.openCache()
 	} else if s, err = c.lookUp(ctx, c.openCache()); err != nil {

@@ -3,11 +3,12 @@ package wrapper
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
-	"log/slog"
-	"os"
+	"slices"
 
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
@@ -16,7 +17,6 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/lazyfs/tree"
-	"github.com/muster-hpc/muster/ztoc"
 )
 
 // ServeCommand is the muster command that leads to Serve.
@@ -25,8 +25,7 @@ const ServeCommand = "serve-view"
 // A view is the argument of ServeCommand.
 type view struct {
 	Source   source
-	Name     string // of the mount point, which the container sees
-	Discard  bool   // the user wants no copy of the image to stay
+	Alias    string // the path of the mount that the real program gets; see apptainer.NewAlias
 	Progress bool
 	// StagedOnly says that a mount is of use only if other nodes or the agent share the image.
 	StagedOnly bool
@@ -39,21 +38,22 @@ type server struct {
 	view
 	opener   open.Opener
 	store    *store.Store
-	manifest ztoc.Digest     // once the image is open
-	lock     *apptainer.Lock // nil unless this process is to convert the image
+	launch   launch.Launch
+	export   *export      // nil until the image is being opened
+	resolved origin.Image // zero until the image is open
 }
 
-// Serve mounts the image that a wrapper has asked for, and converts it into the real program's cache meanwhile. The end of
-// ctx stops only the conversion. Progress goes to notes.
+// Serve mounts the image that a wrapper has asked for, and adds it to the real program's cache meanwhile. The end of
+// ctx stops only the latter. Progress goes to notes.
 func Serve(ctx context.Context, opener open.Opener, argument string, p tree.Presentation, notes io.Writer) error {
-	s := &server{opener: opener}
+	s := &server{launch: launch.Current()}
 	if err := decode(argument, &s.view); err != nil {
 		return err
 	}
 	if !s.Progress {
 		notes = io.Discard
 	}
-	s.opener.Blobs = s.Source.Entry.Cache.Blobs()
+	s.opener = s.Source.withCache(opener)
 	s.opener.StagedOnly = s.StagedOnly
 	var storeErr error
 	s.store, storeErr = opener.Config.OpenStore()
@@ -61,16 +61,14 @@ func Serve(ctx context.Context, opener open.Opener, argument string, p tree.Pres
 		if storeErr != nil {
 			return nil, storeErr
 		}
+		s.export = newExport(ctx, s.Source, s.store, s.launch)
 		img, err := s.openImage(opening, p, notes)
 		if err != nil {
+			s.export.end(err)
 			return nil, err
 		}
-		s.prepareConversion(ctx, img.Image)
-		img.Export = func() {
-			if err := s.convert(img.Image); err != nil {
-				slog.Warn("cannot add the image to Apptainer's cache", "image", s.Source.URI, "cause", err)
-			}
-		}
+		s.export.opened(img.Image)
+		img.Export = s.export
 		return img, nil
 	}}
 	if s.FileVersion != "" {
@@ -79,40 +77,75 @@ func Serve(ctx context.Context, opener open.Opener, argument string, p tree.Pres
 			request.Fallback = file
 		}
 	}
-	err := container.ServeView(request, s.Name)
+	err := container.ServeView(request, s.Alias)
 	if storeErr != nil {
 		return err
 	}
 	defer s.store.Close()
-	if s.lock != nil {
-		s.lock.Release()
+	if s.export != nil {
+		s.export.end(nil)
 	}
-	if s.Discard || s.lock != nil || s.Source.Entry.Find() != "" { // after a failed conversion, the next job does not mount
-		dropLayers(s.store, s.manifest)
+	isCached := s.Source.hasEntry() && (s.Source.Entry.Find() != "" || s.opener.IsInApptainersCache(s.resolved))
+	if s.Source.Discard || isCached {
+		dropLayers(s.store, s.resolved.Digest)
 	}
 	return err
 }
 
 func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Writer) (*lifecycle.Image, error) {
 	uri := s.Source.URI
+	known := hasImage(s.store, uri)
+	if !s.opener.UsesAgent() && s.export.isOpeningElsewhere() {
+		s.shareDownload(ctx, notes)
+	}
+	s.Source.restore(s.store)
 	o := image.Options{
-		Apptainer: isDocker(uri), AnyCommand: true, Presentation: p, Progress: new(image.Progress),
+		Apptainer: isDocker(uri), AnyCommand: true, Presentation: p, Progress: new(image.Progress), OnFetch: s.export.arrived.signal,
 		RequireRoom: isRemote(uri) && !s.opener.UsesAgent(), // or the job would need the registry to its end
 	}
 	defer render.Opening(notes, uri, o.Progress.Snapshot)()
-	known := hasImage(s.store, uri)
-	img, err := s.opener.Open(ctx, new(launch.Current()), uri, o)
+	img, err := s.opener.Open(ctx, &s.launch, uri, o)
 	if err != nil {
 		return nil, err
 	}
 	if !s.isWanted(img.Image) {
 		return nil, errors.Join(errors.New("the image is not the version that was asked for"), img.Close())
 	}
-	s.manifest = img.Resolved.Digest
+	s.resolved = img.Resolved
 	if !known {
-		markLayers(s.store, s.manifest)
+		markLayers(s.store, s.resolved.Digest)
 	}
 	return img, nil
+}
+
+// shareDownload is for a task that starts together with another job. It waits for that job's download if it has to wait for
+// one anyway, and otherwise becomes a follower.
+func (s *server) shareDownload(ctx context.Context, notes io.Writer) {
+	if s.needsDownload(ctx) {
+		fmt.Fprintf(notes, "muster: waiting for another task to fetch %s\n", s.Source.URI)
+		s.export.awaitOpened(ctx)
+		return
+	}
+	s.export.follower = &follower{cache: s.Source.Entry.Cache}
+	s.opener.BeforeFetch = s.export.follower.await
+}
+
+// needsDownload reports whether the image lacks the indexes to start lazily. It is assumed for a parallel launch, whose
+// nodes must not all ask the registry.
+func (s *server) needsDownload(ctx context.Context) bool {
+	if len(s.launch.Nodes) > 0 {
+		return true
+	}
+	repo, err := s.opener.Repository(s.Source.URI)
+	if err != nil {
+		return false // opening the image reports such errors
+	}
+	o, err := s.opener.WithSettings(image.Options{Repo: repo, Store: s.store, Compare: true})
+	if err != nil {
+		return false
+	}
+	found, err := image.Survey(ctx, o) // it caches the indexes that it finds
+	return err == nil && (found.Whole != "" || !slices.ContainsFunc(found.Tables, func(index []byte) bool { return index != nil }))
 }
 
 // isWanted reports whether an image is what the wrapper has found. A file may have been replaced since, and during an
@@ -123,49 +156,4 @@ func (v view) isWanted(img *image.Image) bool {
 		return now == v.FileVersion
 	}
 	return v.Source.Digest == "" || v.Source.matches(img.Resolved)
-}
-
-// prepareConversion runs before the container starts, so that the script's next command finds the lock and the files.
-func (s *server) prepareConversion(ctx context.Context, img *image.Image) {
-	if !s.Source.hasEntry() {
-		return
-	}
-	lock, err := s.Source.Entry.TryLock(ctx)
-	if err != nil {
-		return
-	}
-	d := draft(lock.Dir)
-	err = os.WriteFile(d.sif(), nil, sifMode)
-	if err == nil && isDocker(s.Source.URI) {
-		err = d.createBlobs(ctx, img, s.Source.Entry.Cache)
-	}
-	if err != nil {
-		lock.Release()
-		return
-	}
-	s.lock = lock
-}
-
-// convert fetches the rest of the image from where the mount does, which may be the agent or other nodes.
-func (s *server) convert(img *image.Image) error {
-	if s.lock == nil {
-		return nil
-	}
-	defer s.lock.Release()
-	d := draft(s.lock.Dir)
-	if err := s.writeDraft(s.lock.Context(), img, d); err != nil {
-		return err
-	}
-	return s.lock.Commit(d.sif())
-}
-
-func (s *server) writeDraft(ctx context.Context, img *image.Image, d draft) error {
-	if !isDocker(s.Source.URI) {
-		return fillFile(d.sif(), func(f *os.File) error { return img.CopyLayer(ctx, f, 0) })
-	}
-	if err := d.writeBlobs(ctx, img); err != nil {
-		return err
-	}
-	defer d.commitBlobs(ctx, img, s.Source.Entry.Cache)
-	return conversion{Source: s.Source, Output: d.sif(), Background: true}.run(ctx, os.Stderr)
 }

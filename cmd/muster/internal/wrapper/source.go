@@ -5,14 +5,20 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
+	"os"
 	"runtime"
 	"strconv"
 	"strings"
 
 	ocispec "github.com/opencontainers/image-spec/specs-go/v1"
 
+	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open"
+	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -26,6 +32,50 @@ type source struct {
 	Digest ztoc.Digest     // of the manifest or index that names Entry
 	Entry  apptainer.Entry // zero if there is no cache
 	Limits apptainer.Limits
+	// Discard says that the user has disabled the cache, and wants no copy of the image to stay.
+	Discard bool
+}
+
+func (c *call) newSource(uri string) source {
+	return source{URI: uri, Limits: c.site.Limits, Discard: c.isCacheDisabled()}
+}
+
+// recordedSource returns the image of an entry's record. Its URI names the digest, so no registry has to confirm it.
+func (c *call) recordedSource(e apptainer.Entry) (source, origin.Image, error) {
+	r, err := e.Record()
+	if err != nil {
+		return source{}, origin.Image{}, err
+	}
+	scheme, _, _ := strings.Cut(r.URI, "://")
+	s := source{URI: fmt.Sprintf("%s://%s@%s", scheme, r.Image.Ref.Name(), r.Digest), Digest: r.Digest, Entry: e, Limits: c.site.Limits}
+	return s, r.Image, nil
+}
+
+// withCache returns an opener that uses the source's cache.
+func (s source) withCache(o open.Opener) open.Opener {
+	o.Apptainer, o.Discard = s.Entry.Cache, s.Discard
+	return o
+}
+
+// restore gives muster's cache the manifest and config of the entry's record, so that they are not fetched again.
+func (s source) restore(st *store.Store) {
+	r, err := s.Entry.Record()
+	ref, refErr := origin.ParseReference(s.URI)
+	if err != nil || refErr != nil || !s.matches(r.Image) {
+		return
+	}
+	r.Image.Ref = ref.WithDigest(s.Digest) // the same image may be in several repositories
+	image.Keep(st, r.Image, "")
+	outage.LastUseOf(st, uint32(os.Geteuid()), ref, "").Record(r.Image.Digest)
+}
+
+// cachedIn returns the image as muster's cache has it, once that has been resolved.
+func (s source) cachedIn(st *store.Store) (origin.Image, error) {
+	ref, err := origin.ParseReference(s.URI)
+	if err != nil {
+		return origin.Image{}, err
+	}
+	return image.Cached(st, ref.WithDigest(cmp.Or(s.Digest, ref.Digest)), "")
 }
 
 func (s source) hasEntry() bool { return len(s.Entry.Names) > 0 }
@@ -35,10 +85,14 @@ func (s source) matches(img origin.Image) bool {
 	return s.Digest == img.Digest || s.Digest == img.IndexDigest || len(img.Above) > 0 && s.Digest == ztoc.DigestOf(img.Above[0])
 }
 
+func (c *call) isCacheDisabled() bool {
+	disabled, _ := strconv.ParseBool(c.site.Getenv("DISABLE_CACHE")) // even beside --disable-cache=false
+	return disabled || c.isSet("disable-cache")
+}
+
 // openCache returns the real program's cache, or "" if it uses none.
 func (c *call) openCache() apptainer.Cache {
-	disabled, _ := strconv.ParseBool(c.site.Getenv("DISABLE_CACHE")) // even beside --disable-cache=false
-	if disabled || c.isSet("disable-cache") {
+	if c.isCacheDisabled() {
 		return ""
 	}
 	cache, err := c.site.OpenCache()
@@ -51,13 +105,13 @@ func (c *call) openCache() apptainer.Cache {
 // lookUp finds the image's entry, with the requests that the real program would make for that. After an error, or
 // without a cache, the source has no entry.
 func (c *call) lookUp(ctx context.Context, cache apptainer.Cache) (source, error) {
-	s := source{URI: c.ImageArg(), Limits: c.site.Limits}
-	opener := c.opener
-	opener.Blobs = cache.Blobs()
-	repo, err := opener.Repository(s.URI)
+	s := c.newSource(c.ImageArg())
+	s.Entry.Cache = cache
+	repo, err := c.opener.Repository(s.URI)
 	if err != nil {
 		return s, err
 	}
+	repo = s.withCache(c.opener).PreferCached(repo)
 	target := cmp.Or(string(repo.Reference().Digest), repo.Reference().Tag)
 	if isDocker(s.URI) {
 		s.Digest, s.Entry, err = c.lookUpConversion(ctx, repo, target, cache)

@@ -32,6 +32,11 @@ func (c *call) start(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	return c.startFrom(ctx, s)
+}
+
+// startFrom runs the image's SIF. While there is none, it runs a mount if it can, and otherwise converts the image first.
+func (c *call) startFrom(ctx context.Context, s source) error {
 	if s.Entry.Find() == "" {
 		err := c.startLazily(ctx, c.viewOf(s))
 		if !s.hasEntry() {
@@ -87,52 +92,50 @@ func (c *call) isInStore() bool {
 
 // startOffline runs the version that the image's name has last led to.
 func (c *call) startOffline(ctx context.Context, s source, cache apptainer.Cache) error {
-	file := cache.Last(s.URI).Find()
-	if file == "" && !c.isInStore() {
+	last := cache.Last(s.URI)
+	file := last.Find()
+	recorded, img, err := c.recordedSource(last)
+	hasLayers := err == nil && recorded.withCache(c.opener).IsInApptainersCache(img)
+	if file == "" && !hasLayers && !c.isInStore() {
 		if c.opener.UsesAgent() {
 			c.startFromPeers(ctx, s, cache)
 		}
 		return errors.New("the image is not cached")
 	}
 	fmt.Fprintf(os.Stderr, "muster: the registry is unavailable; using the cached version of %s\n", s.URI)
-	if file == "" {
-		return c.startLazily(ctx, c.viewOf(s))
+	switch {
+	case file != "":
+		return c.execReal(c.WithImage(file))
+	case hasLayers:
+		return c.startFrom(ctx, recorded)
 	}
-	return c.execReal(c.WithImage(file))
+	s.Entry.Cache = cache
+	return c.startLazily(ctx, c.viewOf(s))
 }
 
-// startLazily mounts an image that is not cached. A job may end before its image is converted, so without an agent only
-// the first one may do that. Otherwise each short job on a new node would download the image again.
+// startLazily mounts an image that has no SIF yet.
 func (c *call) startLazily(ctx context.Context, v view) error {
 	if err := c.checkMountable(); err != nil {
 		return err
 	}
-	dir, err := c.storeOnDisk()
+	storeDir, err := c.storeOnDisk()
 	if err != nil {
 		return err
 	}
-	if s := v.Source; s.hasEntry() && !c.opener.UsesAgent() && (!s.Entry.IsFirst(downloader(dir)) || s.Entry.WasInterrupted()) {
-		return errors.New("another job has asked for the image before")
+	s := v.Source
+	name, target := DefaultFileName(s.URI), s.URI
+	if s.hasEntry() {
+		name, target = filepath.Base(s.Entry.Path()), s.Entry.Path()
+	}
+	v.Alias, err = newAlias(s.Entry.Cache, storeDir, name, target)
+	if err != nil {
+		return err
 	}
 	c.announce("fetching")
 	return c.mount(ctx, v)
 }
 
-// downloader is equal for the tasks that would share one download: those of a parallel launch, or else those with one cache.
-func downloader(storeDir string) string {
-	if l := launch.Current(); len(l.Nodes) > 0 {
-		return fmt.Sprint(l.Job, l.Nodes)
-	}
-	host, _ := os.Hostname()
-	return host + storeDir
-}
-
-func (c *call) viewOf(s source) view {
-	return view{
-		Source: s, Name: strings.TrimSuffix(DefaultFileName(s.URI), ".sif"),
-		Discard: c.isSet("disable-cache"), Progress: c.showsProgress(),
-	}
-}
+func (c *call) viewOf(s source) view { return view{Source: s, Progress: c.showsProgress()} }
 
 // startShared mounts a SIF that the nodes of a job would otherwise each read from a shared file system.
 func (c *call) startShared(ctx context.Context, file string) error {
@@ -147,10 +150,15 @@ func (c *call) startShared(ctx context.Context, file string) error {
 	if err != nil {
 		return err
 	}
-	if _, err := c.storeOnDisk(); err != nil {
+	storeDir, err := c.storeOnDisk()
+	if err != nil {
 		return err
 	}
-	return c.mount(ctx, view{Source: source{URI: file}, Name: filepath.Base(file), FileVersion: version, StagedOnly: true})
+	alias, err := newAlias(c.openCache(), storeDir, filepath.Base(file), file)
+	if err != nil {
+		return err
+	}
+	return c.mount(ctx, view{Source: source{URI: file}, Alias: alias, FileVersion: version, StagedOnly: true})
 }
 
 func versionOf(sif string) (string, error) {

@@ -10,6 +10,8 @@ import (
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -74,6 +76,35 @@ func dropLayers(st *store.Store, manifests ...ztoc.Digest) {
 	}
 }
 
+// dropMountedLayers removes what a mount that was killed has left in muster's cache, once the image has a SIF.
+func (c *call) dropMountedLayers(e apptainer.Entry) {
+	r, err := e.Record()
+	if err != nil { // no job has mounted the image
+		return
+	}
+	st := openExistingStore(c.opener.Config)
+	if st == nil {
+		return
+	}
+	defer st.Close()
+	if st.Has(store.KindRef, ownedKey(r.Image.Digest.Hex())) {
+		dropLayers(st, r.Image.Digest)
+	}
+}
+
+// openExistingStore returns muster's cache, or nil if this node has none that can be used.
+func openExistingStore(cfg *config.Config) *store.Store {
+	dir, _ := cfg.StoreDir()
+	if _, err := os.Stat(dir); err != nil {
+		return nil
+	}
+	st, err := cfg.OpenStore()
+	if err != nil {
+		return nil
+	}
+	return st
+}
+
 // prepareClean does muster's part of "cache clean".
 func (c *call) prepareClean(ctx context.Context) error {
 	if err := cmp.Or(c.readSite(ctx), c.loadConfig()); err != nil {
@@ -82,10 +113,6 @@ func (c *call) prepareClean(ctx context.Context) error {
 	if cache := c.openCache(); cache != "" {
 		cache.StopConversions()
 	}
-	return c.dropAllLayers()
-}
-
-func (c *call) dropAllLayers() error {
 	st, err := c.opener.Config.OpenStore()
 	if err != nil {
 		return err

@@ -1,10 +1,10 @@
 // Package wrapper puts muster in front of Apptainer and Singularity. Links with their names lead to this program, which
 // provides the image and then executes the real program on it:
 //
-//  1. An image that is in the real program's cache is taken from there (source.go).
-//  2. The first job that asks for another one gets a lazy mount, if that is safe (start.go). The mount's server then
-//     converts the image into that cache (serve.go).
-//  3. All others convert it first, or wait for the task that does (convert.go).
+//  1. An image whose SIF is in the real program's cache is taken from there (source.go).
+//  2. Any other is mounted, if that is safe (start.go, serve.go). One mount at a time copies the layers into that cache
+//     while they arrive (layers.go), and then converts them (export.go). The other mounts read the layers from there.
+//  3. A command that cannot use a mount converts the image first, or waits for the task that does (convert.go).
 //
 // Before all that, it has the user's shared directories served (shared.go).
 //
@@ -114,6 +114,9 @@ func (c *call) accelerate(ctx context.Context, args []string) (err error) {
 	}
 	if c.Command, err = cmdline.Parse(args); err != nil {
 		return err
+	}
+	if s := c.resolveAlias(); s.hasEntry() {
+		return c.runAliased(ctx, s)
 	}
 	if err := c.checkUseful(); err != nil {
 		return err

@@ -39,8 +39,18 @@ type Result struct {
 	RunTime  float64            `json:"run_s,omitempty"`
 	Files    *FileSavings       `json:"file_sharing,omitempty"` // nil unless versions of one repository have file digests
 
+	// Indexes says what has been prepared for the images. It only affects the advice.
+	Indexes Indexes `json:"-"`
+
+	refs            []string
 	onlyDirectories bool
 	runs            int // consecutive ones on the same nodes; the figures are their sums
+}
+
+// Indexes says which means to start lazily are in place.
+type Indexes struct {
+	HasLocation bool                  // index.location is set
+	Exist       func(ref string) bool // reports whether an image in a registry has an index; may be nil
 }
 
 // A Start is what starting costs with one strategy. The last two figures need the length of the run.
@@ -74,6 +84,7 @@ func Run(ctx context.Context, open Opener, args []string, o Options) (*Result, e
 	if err != nil {
 		return nil, err
 	}
+	result.refs = r.Refs
 	return result, result.compareFiles(ctx, open, r.Refs, o.Platform)
 }
 

@@ -105,15 +105,26 @@ func (r *Result) PrintAnswer(w io.Writer) {
 func (r *Result) advice() string {
 	plain, first, indexed := r.Summary[0].Seconds, r.Summary[1].Seconds, r.Summary[2].Seconds
 	later := r.Summary[len(r.Summary)-1].Seconds
+	indexHelps := !r.onlyDirectories && indexed < 0.9*min(plain, first)
+	locationHelps := !r.onlyDirectories && later < 0.9*min(plain, first)
 	switch {
-	case !r.onlyDirectories && indexed < 0.9*min(plain, first):
+	case indexHelps && r.allIndexed():
+		return "Start the job with muster. It needs no preparation, because the index exists already."
+	case !indexHelps && locationHelps && r.Indexes.HasLocation:
+		return "Start the job with muster. Later starts on new nodes use the index and the profile that the first leaves in index.location."
+	case indexHelps:
 		return "Start the job with muster. If 'muster preflight IMAGE' finds no index, first run 'muster index push IMAGE'."
-	case !r.onlyDirectories && later < 0.9*min(plain, first):
+	case locationHelps:
 		return "Start the job with muster. Set index.location, so that later starts on new nodes use the index and the profile of the first."
 	case first < 0.9*plain:
 		return "Start the job with muster. It needs no preparation."
 	}
 	return "muster would hardly shorten the first start."
+}
+
+func (r *Result) allIndexed() bool {
+	lacksIndex := func(ref string) bool { return repositoryOf(ref) == "" || !r.Indexes.Exist(ref) }
+	return r.Indexes.Exist != nil && len(r.refs) > 0 && !slices.ContainsFunc(r.refs, lacksIndex)
 }
 
 func (r *Result) printSavings(w io.Writer) {

@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	goruntime "runtime"
@@ -68,6 +69,8 @@ type Result struct {
 	Index       ztoc.Digest `json:"index,omitempty"`
 	IndexSize   int64       `json:"index_size,omitempty"`
 	IndexReason string      `json:"index_reason,omitempty"` // why none is used
+	// IndexLocation is the directory or repository that has the indexes which are not attached to the image.
+	IndexLocation string `json:"index_location,omitempty"`
 
 	FirstPull     int64   `json:"first_pull"`         // bytes to stream before the first mount
 	FirstPullTime float64 `json:"first_pull_seconds"` // estimated
@@ -123,6 +126,8 @@ type Options struct {
 	Config *config.Config
 	Open   func(ref string) (origin.Repository, error)
 	Warn   func(string) // told of each part of a job file that is skipped
+	// Located returns the index that a start would take if none were attached, or nil. It may be nil.
+	Located func(context.Context, origin.Image) *image.ListedIndex
 }
 
 // Run checks an image, or each image of a job file. An image that cannot be used has both a result and an error.
@@ -168,7 +173,7 @@ func (o Options) check(ctx context.Context, ref string, price float64) (*Result,
 		return nil, err
 	}
 	p.Digest, p.Platform, p.Size = img.Digest, img.Platform, img.Size()
-	indexes, reason, err := image.ListIndexes(ctx, repo, o.Platform)
+	indexes, reason, err := image.ListAttached(ctx, repo, img)
 	if err != nil {
 		return nil, err
 	}
@@ -177,6 +182,7 @@ func (o Options) check(ctx context.Context, ref string, price float64) (*Result,
 		index = indexes[0] // the one that a mount takes
 		p.Index, p.IndexReason = index.Digest, index.Reason
 	}
+	index.Covers = o.withLocated(ctx, p, img, index.Covers)
 	p.OverlayLimit = overlayprobe.Limit(ctx)
 	err = p.layers(img, index)
 	p.counts()
@@ -188,6 +194,21 @@ func (o Options) check(ctx context.Context, ref string, price float64) (*Result,
 		err = errors.Join(err, input.Unsupportedf("%s: it is an image for Windows", ref))
 	}
 	return p, err
+}
+
+// withLocated adds the layers that only index.location or the user's own directories have indexes for.
+func (o Options) withLocated(ctx context.Context, p *Result, img origin.Image, attached map[ztoc.Digest]int64) map[ztoc.Digest]int64 {
+	isUncovered := func(l origin.Descriptor) bool { return l.Size >= image.WholeBelow && attached[l.Digest] == 0 }
+	if o.Located == nil || !slices.ContainsFunc(img.Layers, isUncovered) {
+		return attached
+	}
+	located := o.Located(ctx, img)
+	if located == nil {
+		return attached
+	}
+	p.IndexLocation = located.Location
+	maps.Copy(located.Covers, attached)
+	return located.Covers
 }
 
 // platformsOf is the platforms of an index, as far as its entries say them.
@@ -320,8 +341,12 @@ func (p *Result) cost() {
 	p.PlainTime = p.predict(costmodel.StrategyRegistry)
 	switch {
 	case p.FirstPull == 0 && p.IndexSize > 0:
-		p.add(levelNote, "it has an index: the first start fetches %s of layer indexes and %s of small layers, then what the program reads",
-			units.Bytes(p.IndexSize), units.Bytes(small))
+		where := ""
+		if p.IndexLocation != "" {
+			where = " in " + p.IndexLocation
+		}
+		p.add(levelNote, "it has an index%s: the first start fetches %s of layer indexes and %s of small layers, then what the program reads",
+			where, units.Bytes(p.IndexSize), units.Bytes(small))
 	case len(p.Layers) > 0 && p.Layers[0].Digest.IsIdentity():
 		p.add(levelNote, "it can be mounted at once: only what programs touch is read from the file")
 	case p.FirstPull == 0:
@@ -332,7 +357,7 @@ func (p *Result) cost() {
 			why = "its index does not cover all layers"
 		}
 		p.add(levelWarn, "%s: the first start streams %s, about %s at %g Mbit/s (a plain pull and unpack: about %s). "+
-			"Later starts on this node are immediate, and 'muster index push' makes first starts lazy too",
+			"Your later starts are lazy, and 'muster index push' makes first starts lazy too",
 			why, units.Bytes(p.FirstPull), units.Seconds(p.FirstPullTime), p.Link, units.Seconds(p.PlainTime))
 	}
 	if derived > 0 {

@@ -26,24 +26,41 @@ func (s Site) OpenCache() (Cache, error) {
 	if s.Release == 0 {
 		return "", errors.New("the program's version is unknown")
 	}
-	parent := cmp.Or(s.Getenv("CACHEDIR"), s.configDir())
-	if parent == "" {
-		return "", errors.New("the home directory is unknown")
-	}
-	dir, err := filepath.Abs(filepath.Join(parent, "cache"))
+	c, err := s.cache()
 	if err != nil {
 		return "", err
 	}
-	c := Cache(dir)
 	for _, dir := range []string{c.path("oci-tmp"), c.path("oras"), c.Blobs(), c.workDir()} {
 		if err := os.MkdirAll(dir, 0o700); err != nil {
 			return "", err
 		}
 	}
+	parent := filepath.Dir(string(c))
 	if err := unix.Access(parent, unix.W_OK); err != nil { // the program then ignores its cache
 		return "", fmt.Errorf("%s: %w", parent, err)
 	}
 	return c, nil
+}
+
+func (s Site) cache() (Cache, error) {
+	parent := cmp.Or(s.Getenv("CACHEDIR"), s.configDir())
+	if parent == "" {
+		return "", errors.New("the home directory is unknown")
+	}
+	dir, err := filepath.Abs(filepath.Join(parent, "cache"))
+	return Cache(dir), err
+}
+
+// FindCaches returns the caches that Apptainer and SingularityCE would use, as far as they exist and belong to the user.
+func FindCaches() (found []Cache) {
+	for _, s := range []Site{{}, {Singularity: true}} {
+		var st unix.Stat_t
+		c, err := s.cache()
+		if err == nil && unix.Stat(string(c), &st) == nil && int(st.Uid) == os.Geteuid() && !slices.Contains(found, c) {
+			found = append(found, c)
+		}
+	}
+	return found
 }
 
 func (s Site) configDir() string {
@@ -73,8 +90,11 @@ func (c Cache) Blobs() string {
 	return c.path("blob/blobs/sha256")
 }
 
-// workDir holds muster's locks and unfinished files. "cache list" ignores it, and "cache clean" removes it.
+// workDir holds muster's own files. "cache list" ignores it, and "cache clean" removes it.
 func (c Cache) workDir() string { return c.path("blob/muster") }
+
+// Indexes is the directory of the layer indexes and startup profiles that belong to the cache's layers.
+func (c Cache) Indexes() string { return filepath.Join(c.workDir(), "indexes") }
 
 // An Entry is the place of one SIF in the cache.
 type Entry struct {
@@ -134,27 +154,23 @@ func (e Entry) Find() string {
 	return ""
 }
 
-// freshStat bypasses the attribute cache of a network file system.
+// freshStat bypasses the attribute cache of a network file system. Opening the file suffices only on some of them.
 func freshStat(name string) (fs.FileInfo, error) {
 	f, err := os.Open(name)
 	if err != nil {
 		return nil, err
 	}
 	defer f.Close()
+	refresh(f)
 	return f.Stat()
 }
 
-func (e Entry) workDir() string { return filepath.Join(e.Cache.workDir(), filepath.Base(e.Names[0])) }
-
-// IsFirst reports whether nobody but who has asked for the entry while it was missing.
-func (e Entry) IsFirst(who string) bool {
-	link, id := filepath.Join(e.workDir(), "first"), ztoc.DigestOf([]byte(who)).Hex()
-	_ = os.Mkdir(e.workDir(), 0o700)
-	_ = os.Symlink(id, link) // fails for all but the first
-	_, _ = freshStat(e.workDir())
-	first, _ := os.Readlink(link)
-	return first == id
+// refresh makes the kernel ask the file server for a file's attributes.
+func refresh(f *os.File) {
+	_ = unix.Statx(int(f.Fd()), "", unix.AT_EMPTY_PATH|unix.AT_STATX_FORCE_SYNC, unix.STATX_BASIC_STATS, new(unix.Statx_t))
 }
+
+func (e Entry) workDir() string { return filepath.Join(e.Cache.workDir(), filepath.Base(e.Names[0])) }
 
 func (c Cache) linkOf(uri string) string {
 	return filepath.Join(c.workDir(), ztoc.DigestOf([]byte(runtime.GOARCH+" "+uri)).Hex()+".uri")

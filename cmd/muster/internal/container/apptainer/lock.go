@@ -57,23 +57,39 @@ func (e Entry) TryLock(ctx context.Context) (*Lock, error) {
 
 // Lock waits, after TryLock has returned ErrLocked, until the holder finishes, dies or stalls.
 func (e Entry) Lock(ctx context.Context) (*Lock, error) {
+	return e.LockUnless(ctx, func() bool { return false })
+}
+
+// LockUnless is Lock, but returns ErrLocked as soon as giveUp reports true.
+func (e Entry) LockUnless(ctx context.Context, giveUp func() bool) (*Lock, error) {
 	now := e.Cache.clock()
 	for pause := maxPoll / 32; ; pause = min(2*pause, maxPoll) {
 		if e.Find() != "" || e.attempts() == 0 {
 			return nil, ErrFinished
 		}
 		l, err := e.tryLock(ctx, now)
-		if !errors.Is(err, ErrLocked) {
+		if !errors.Is(err, ErrLocked) || giveUp() {
 			return l, err
 		}
-		time.Sleep(pause)
+		select {
+		case <-ctx.Done():
+			return nil, context.Cause(ctx)
+		case <-time.After(pause):
+		}
 	}
 }
 
-// WasInterrupted reports whether a conversion has ended without a result, as it does when its job ends first.
-func (e Entry) WasInterrupted() bool {
-	n := e.attempts()
-	return n > 1 || n == 1 && isDead(e.attemptDir(1), e.Cache.clock())
+// SetOwner names the group of tasks that the holder works for.
+func (l *Lock) SetOwner(name string) {
+	_ = os.Symlink(name, filepath.Join(l.attempt.Name(), "owner")) // without it, the group's other tasks wait like strangers
+}
+
+// Owner returns what the last holder of the lock has passed to SetOwner, or "".
+func (e Entry) Owner() string {
+	attempt := e.attemptDir(e.attempts())
+	_, _ = freshStat(attempt)
+	name, _ := os.Readlink(filepath.Join(attempt, "owner"))
+	return name
 }
 
 func (e Entry) attemptDir(n int) string { return filepath.Join(e.workDir(), strconv.Itoa(n)) }
@@ -119,6 +135,9 @@ func (e Entry) tryLock(ctx context.Context, now func() time.Time) (*Lock, error)
 	}
 	l.beating.Go(l.beat)
 	e.Cache.removeAbandoned(now)
+	if n > 1 { // short jobs may take the lock thousands of times
+		_ = os.RemoveAll(e.attemptDir(n - 1))
+	}
 	return l, nil
 }
 
@@ -148,6 +167,7 @@ func isDead(attempt string, now func() time.Time) bool {
 		return true
 	}
 	defer f.Close()
+	refresh(f)
 	info, err := f.Stat()
 	if err != nil || now().Sub(info.ModTime()).Abs() > stallTimeout {
 		return true
@@ -163,6 +183,7 @@ func (c Cache) removeAbandoned(now func() time.Time) {
 	for _, files := range all {
 		_ = os.RemoveAll(filepath.Join(c.workDir(), files))
 	}
+	c.removeOldPartials(now())
 }
 
 // StopConversions makes all holders lose their locks, so that they add nothing to a cache that is being cleaned. On NFS,

@@ -86,18 +86,12 @@ func TestOneTaskTakesOver(t *testing.T) {
 		return l
 	}
 	live, abandoned, stalled := lock(e.Cache.Downloaded("live")), lock(e.Cache.Downloaded("abandoned")), lock(e)
-	if e.WasInterrupted() {
-		t.Error("a running conversion counts as interrupted")
-	}
 	for _, l := range []*Lock{abandoned, stalled} {
 		l.stop()
 		l.beating.Wait()
 		if err := os.Chtimes(l.attempt.Name(), time.Time{}, time.Now().Add(-2*stallTimeout)); err != nil {
 			t.Fatal(err)
 		}
-	}
-	if !e.WasInterrupted() {
-		t.Error("a stalled conversion counts as running")
 	}
 	var tasks sync.WaitGroup
 	winners := make(chan *Lock, 16)

@@ -4,6 +4,7 @@ package cache
 import (
 	"fmt"
 	"io"
+	"maps"
 	"slices"
 	"strings"
 	"text/tabwriter"
@@ -12,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
+	"github.com/muster-hpc/muster/cmd/muster/internal/userindex"
 )
 
 // Listing is what cache ls prints.
@@ -19,6 +21,8 @@ type Listing struct {
 	Dir    string            `json:"dir"`
 	Usage  store.Usage       `json:"usage"`
 	Images []store.ImageInfo `json:"images"`
+	// Indexes are those that are kept for the user's other nodes.
+	Indexes []userindex.Image `json:"indexes,omitempty"`
 }
 
 // Print writes the listing as a table.
@@ -42,6 +46,24 @@ func (l Listing) Print(w io.Writer) {
 	}
 	_ = tw.Flush()
 	fmt.Fprintf(w, "%s: %s used of %s, %s free on the disk\n", l.Dir, render.Bytes(l.Usage.Used), render.Bytes(l.Usage.Quota), render.Bytes(l.Usage.Free))
+	l.printIndexes(w)
+}
+
+// printIndexes names no image, because scripts search the listing for the images that this node has.
+func (l Listing) printIndexes(w io.Writer) {
+	count, size := map[userindex.Dir]int{}, map[userindex.Dir]int64{}
+	for _, im := range l.Indexes {
+		count[im.Dir]++
+		size[im.Dir] += im.Size
+	}
+	for _, dir := range slices.Sorted(maps.Keys(count)) {
+		images := "images"
+		if count[dir] == 1 {
+			images = "image"
+		}
+		fmt.Fprintf(w, "%s: %s of %s for the indexes and startup profiles of %d %s\n",
+			dir, render.Bytes(size[dir]), render.Bytes(userindex.Limit), count[dir], images)
+	}
 }
 
 // ago formats a time of use. An image of which everything has been evicted has none.

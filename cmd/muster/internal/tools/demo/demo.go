@@ -174,7 +174,7 @@ func (d *demo) self(ctx context.Context, node string, args ...string) *exec.Cmd 
 		"--agent-socket", dir + "/agent.sock", "--agent-mounts", dir + "/mounts",
 	}, args...)...)
 	cmd.Args[0] = "muster"
-	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "TMPDIR=" + os.TempDir(), "HOME=" + d.dir}
+	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "TMPDIR=" + os.TempDir(), "HOME=" + dir}
 	// A separate process group keeps Ctrl-C from stopping the agents before they have unmounted.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGTERM}
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }

@@ -1,0 +1,124 @@
+package apptainer
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+
+	"github.com/google/renameio/v2"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// maxAliasLinks bounds the chain of symbolic links that may lead to an alias.
+const maxAliasLinks = 8
+
+// Aliases is the directory for NewAlias.
+func (c Cache) Aliases() string { return filepath.Join(c.workDir(), "images") }
+
+// NewAlias returns the path under which a container knows a mounted image. It is a symbolic link to the image's SIF, which
+// need not exist yet, so it works in later commands as the SIF's own path would. If there will be no SIF, the target is the
+// image's URI. The link has a directory of its own below dir, so that the mount's namespace can replace it.
+func NewAlias(dir, name, target string) (string, error) {
+	link := filepath.Join(dir, ztoc.DigestOf([]byte(target)).Hex()[:12], name)
+	if current, _ := os.Readlink(link); current == target {
+		return link, nil
+	}
+	if err := os.MkdirAll(filepath.Dir(link), 0o700); err != nil {
+		return "", err
+	}
+	if err := os.Symlink(target, link); err != nil && !errors.Is(err, fs.ErrExist) {
+		return "", err
+	}
+	return link, nil
+}
+
+// MissingTarget returns the target of an alias that leads to no file, or "" for a path that is no dangling link.
+func MissingTarget(alias string) (target string) {
+	for range maxAliasLinks {
+		next, err := os.Readlink(cmp.Or(target, alias))
+		if err != nil {
+			break
+		}
+		target = next
+	}
+	if _, err := os.Stat(alias); err == nil {
+		return ""
+	}
+	return target
+}
+
+// EntryAt is the inverse of Entry.Path.
+func EntryAt(sif string) Entry {
+	kind := filepath.Dir(sif)
+	return Entry{Cache(filepath.Dir(kind)), []string{filepath.Base(kind) + "/" + filepath.Base(sif)}}
+}
+
+// A Record says which image an entry stands for. The first job that has mounted the image writes it.
+type Record struct {
+	URI    string      // as that job has named it
+	Digest ztoc.Digest // of the manifest or index that names the entry
+	Image  origin.Image
+}
+
+func (e Entry) recordPath() string { return e.workDir() + ".json" }
+
+// HasRecord reports whether a job has mounted the entry's image.
+func (e Entry) HasRecord() bool {
+	_, _ = freshStat(e.Cache.workDir())
+	_, err := os.Stat(e.recordPath())
+	return err == nil
+}
+
+// Record returns the entry's record. Its image has been checked against its digest.
+func (e Entry) Record() (r Record, _ error) {
+	if len(e.Names) == 0 {
+		return r, fs.ErrNotExist
+	}
+	text, err := os.ReadFile(e.recordPath())
+	if err != nil {
+		return r, err
+	}
+	if err := json.Unmarshal(text, &r); err != nil {
+		return r, err
+	}
+	ref, err := origin.ParseReference(r.URI)
+	if err != nil {
+		return r, err
+	}
+	if _, err := ztoc.ParseDigest(string(r.Digest)); err != nil {
+		return r, err
+	}
+	r.Image, err = r.Image.Reread(ref.WithDigest(r.Digest), "")
+	return r, err
+}
+
+// PutRecord writes the entry's record, unless it has a valid one.
+func (e Entry) PutRecord(r Record) error {
+	if _, err := e.Record(); err == nil {
+		return nil
+	}
+	text, err := json.Marshal(r)
+	if err != nil {
+		return err
+	}
+	return e.Cache.writeFile(e.recordPath(), text)
+}
+
+// PutDocument adds a manifest or an image's configuration to the blobs.
+func (c Cache) PutDocument(content []byte) error {
+	ref := ztoc.BlobRef{Digest: ztoc.DigestOf(content), Size: int64(len(content))}
+	if ref.Size == 0 || c.HasBlob(ref) {
+		return nil
+	}
+	return c.writeFile(c.BlobPath(ref.Digest), content)
+}
+
+// writeFile replaces a file atomically. Its temporary file is where the real program does not list it.
+func (c Cache) writeFile(name string, content []byte) error {
+	return renameio.WriteFile(name, content, 0o644, renameio.WithTempDir(c.workDir()))
+}

@@ -1,0 +1,302 @@
+package apptainer
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/interval"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+const (
+	// partialTTL is how long an unfinished download is kept after its last write.
+	partialTTL = 7 * 24 * time.Hour
+	// maxUnlogged is how many bytes of a download are written before they are logged.
+	maxUnlogged = 32 << 20
+	// copyChunk is large because parallel file systems prefer few large writes.
+	copyChunk = 4 << 20
+	// recordSize is the size of one range in the log.
+	recordSize = 16
+	// maxLog bounds how much of a log is read.
+	maxLog = 16 << 20
+)
+
+// A Partial is a blob that is being downloaded into the cache, in any order and by one job after another. Its directory has
+// two files. "data" is sparse, and becomes the blob. "ranges" is a log of what "data" has: a start and an end for each
+// range, as big-endian 64-bit numbers.
+//
+// The data is not verified until Commit, so readers must verify it like a registry's. A Partial is safe for concurrent use.
+type Partial struct {
+	dir  string
+	ref  ztoc.BlobRef
+	data *os.File
+	log  *os.File
+
+	mu       sync.Mutex
+	closed   bool
+	present  []ztoc.Range // sorted and disjoint
+	unlogged []ztoc.Range
+}
+
+func (c Cache) partialsDir() string { return filepath.Join(c.workDir(), "layers") }
+
+// BlobPath is where the cache has a complete blob.
+func (c Cache) BlobPath(d ztoc.Digest) string { return filepath.Join(c.Blobs(), d.Hex()) }
+
+// HasBlob reports whether the cache has all of a blob. Some programs write blobs in place, so the size must match.
+func (c Cache) HasBlob(ref ztoc.BlobRef) bool {
+	_, _ = freshStat(c.Blobs()) // or NFS may remember that the file was missing
+	info, err := os.Stat(c.BlobPath(ref.Digest))
+	return err == nil && info.Size() == ref.Size
+}
+
+// OpenBlob returns the file with a blob or a part of it, and the ranges that it has, sorted.
+func (c Cache) OpenBlob(d ztoc.Digest) (*os.File, []ztoc.Range, error) {
+	if f, err := os.Open(c.BlobPath(d)); err == nil {
+		info, err := f.Stat()
+		if err != nil {
+			return nil, nil, errors.Join(err, f.Close())
+		}
+		return f, []ztoc.Range{{End: info.Size()}}, nil
+	}
+	dir := filepath.Join(c.partialsDir(), d.Hex())
+	present := readLog(dir) // first, so that the file is at least as new as its log
+	f, err := os.Open(filepath.Join(dir, "data"))
+	return f, present, err
+}
+
+// HasRange reports whether OpenBlob would find a range of a blob.
+func (c Cache) HasRange(d ztoc.Digest, r ztoc.Range) bool {
+	f, present, err := c.OpenBlob(d)
+	if err != nil {
+		return false
+	}
+	defer f.Close()
+	return slices.ContainsFunc(present, func(p ztoc.Range) bool { return p.Contains(r) })
+}
+
+func readLog(dir string) []ztoc.Range {
+	f, err := os.Open(filepath.Join(dir, "ranges"))
+	if err != nil {
+		return nil
+	}
+	defer f.Close()
+	log, _ := io.ReadAll(io.LimitReader(f, maxLog)) // any prefix is valid
+	return decodeLog(log)
+}
+
+// decodeLog skips invalid records, such as the zeros that a crash may leave.
+func decodeLog(log []byte) []ztoc.Range {
+	var ranges []ztoc.Range
+	for ; len(log) >= recordSize; log = log[recordSize:] {
+		r := ztoc.Range{Start: int64(binary.BigEndian.Uint64(log)), End: int64(binary.BigEndian.Uint64(log[8:]))}
+		if r.Start >= 0 && !r.Empty() {
+			ranges = append(ranges, r)
+		}
+	}
+	return interval.Union(ranges)
+}
+
+// ResumeBlob continues or begins the download of a blob. It fails if the cache has been cleaned since it was opened.
+func (c Cache) ResumeBlob(ref ztoc.BlobRef) (_ *Partial, err error) {
+	p := &Partial{dir: filepath.Join(c.partialsDir(), ref.Digest.Hex()), ref: ref}
+	_ = os.Mkdir(c.partialsDir(), 0o700)
+	_ = os.Mkdir(p.dir, 0o700)
+	logFlags := os.O_WRONLY | os.O_CREATE | os.O_APPEND
+	if _, err := os.Stat(p.dataPath()); errors.Is(err, fs.ErrNotExist) { // a killed Commit may have left the log
+		logFlags |= os.O_TRUNC
+	}
+	p.log, err = os.OpenFile(filepath.Join(p.dir, "ranges"), logFlags, 0o600)
+	if err != nil {
+		return nil, err
+	}
+	p.data, err = os.OpenFile(p.dataPath(), os.O_RDWR|os.O_CREATE, 0o644)
+	if err != nil {
+		return nil, errors.Join(err, p.log.Close())
+	}
+	p.present = readLog(p.dir)
+	return p, nil
+}
+
+func (p *Partial) dataPath() string { return filepath.Join(p.dir, "data") }
+
+// isCurrent reports whether the file is still unfinished. The job of another image with this layer may have committed it.
+func (p *Partial) isCurrent() bool {
+	mine, _ := p.data.Stat()
+	named, _ := os.Stat(p.dataPath())
+	return os.SameFile(mine, named)
+}
+
+// A Source has some ranges of a blob, like a blob of muster's cache.
+type Source interface {
+	Missing(ztoc.Range) []ztoc.Range
+	ReadAt(p []byte, off int64) error
+}
+
+// Fill copies what src has and p lacks, until stop reports true.
+func (p *Partial) Fill(src Source, stop func() bool) error {
+	whole := ztoc.Range{End: p.ref.Size}
+	_, available := interval.Split([]ztoc.Range{whole}, src.Missing(whole))
+	p.mu.Lock()
+	_, wanted := interval.Split(available, p.present)
+	p.mu.Unlock()
+	var buf []byte
+	for _, r := range wanted {
+		for off := r.Start; off < r.End && !stop(); off += copyChunk {
+			n := int(min(copyChunk, r.End-off))
+			buf = slices.Grow(buf[:0], n)[:n]
+			if src.ReadAt(buf, off) != nil { // it has been evicted
+				continue
+			}
+			if err := p.write(buf, off, false); err != nil {
+				return err
+			}
+		}
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.flush()
+}
+
+// write stores the parts of b that p lacks. With correct, it also replaces the parts that differ.
+func (p *Partial) write(b []byte, off int64, correct bool) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.closed || !p.isCurrent() {
+		return fs.ErrClosed
+	}
+	present, missing := interval.Split([]ztoc.Range{{Start: off, End: off + int64(len(b))}}, p.present)
+	for _, r := range present {
+		if correct && !p.contains(b[r.Start-off:r.End-off], r.Start) {
+			missing = append(missing, r)
+		}
+	}
+	for _, r := range missing {
+		if _, err := p.data.WriteAt(b[r.Start-off:r.End-off], r.Start); err != nil {
+			return err
+		}
+	}
+	p.present = interval.Union(append(p.present, missing...))
+	p.unlogged = interval.Union(append(p.unlogged, missing...))
+	var unlogged int64
+	for _, r := range p.unlogged {
+		unlogged += r.Len()
+	}
+	if unlogged < maxUnlogged {
+		return nil
+	}
+	return p.flush()
+}
+
+// contains reports whether the file has b at an offset.
+func (p *Partial) contains(b []byte, off int64) bool {
+	var buf [64 << 10]byte
+	for part := range slices.Chunk(b, len(buf)) {
+		n, _ := p.data.ReadAt(buf[:len(part)], off)
+		if !bytes.Equal(buf[:n], part) {
+			return false
+		}
+		off += int64(n)
+	}
+	return true
+}
+
+// flush logs the written ranges, once other nodes can read them. The caller holds mu.
+func (p *Partial) flush() error {
+	if p.closed || len(p.unlogged) == 0 {
+		return nil
+	}
+	if err := writeThrough(p.data); err != nil {
+		return err
+	}
+	_ = unix.SyncFileRange(int(p.data.Fd()), 0, 0, unix.SYNC_FILE_RANGE_WRITE) // so that Commit has little left to sync
+	var records []byte
+	for _, r := range p.unlogged {
+		records = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(records, uint64(r.Start)), uint64(r.End))
+	}
+	p.unlogged = nil
+	if _, err := p.log.Write(records); err != nil {
+		return err
+	}
+	return writeThrough(p.log)
+}
+
+// writeThrough makes a file's writes visible to other nodes. NFS sends them whenever a descriptor is closed. Unlike a sync,
+// that costs nothing on a file system whose clients are coherent anyway.
+func writeThrough(f *os.File) error {
+	fd, err := unix.FcntlInt(f.Fd(), unix.F_DUPFD_CLOEXEC, 0)
+	if err != nil {
+		return err
+	}
+	return unix.Close(fd)
+}
+
+// A corrector makes a Partial equal to what is written to it, from offset 0 on.
+type corrector struct {
+	p   *Partial
+	off int64
+}
+
+func (c *corrector) Write(b []byte) (int, error) {
+	if err := c.p.write(b, c.off, true); err != nil {
+		return 0, err
+	}
+	c.off += int64(len(b))
+	return len(b), nil
+}
+
+// Commit completes the file with what copyVerified writes, and returns its path. That function must write the whole blob,
+// and fail unless the digest matches. The caller moves or links the file to its place, and then calls Remove.
+func (p *Partial) Commit(copyVerified func(io.Writer) error) (file string, _ error) {
+	if err := copyVerified(&corrector{p: p}); err != nil {
+		return "", err
+	}
+	if err := p.data.Truncate(p.ref.Size); err != nil {
+		return "", err
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.dataPath(), errors.Join(p.flush(), p.data.Sync())
+}
+
+// Close keeps the download for a later job.
+func (p *Partial) Close() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	_ = p.flush() // a later job fetches those ranges again
+	p.closed = true
+	_, _ = p.data.Close(), p.log.Close()
+}
+
+// Remove closes p and deletes its files.
+func (p *Partial) Remove() {
+	p.Close() // NFS cannot delete open files
+	_ = os.RemoveAll(p.dir)
+}
+
+// removeOldPartials deletes the downloads that no job has continued, and those whose blobs have arrived in another way.
+func (c Cache) removeOldPartials(now time.Time) {
+	entries, _ := os.ReadDir(c.partialsDir())
+	for _, e := range entries {
+		dir := filepath.Join(c.partialsDir(), e.Name())
+		log, err := os.Stat(filepath.Join(dir, "ranges"))
+		if err != nil {
+			continue
+		}
+		age := now.Sub(log.ModTime())
+		_, blobErr := os.Stat(filepath.Join(c.Blobs(), e.Name()))
+		if age > partialTTL || blobErr == nil && age > stallTimeout {
+			_ = os.RemoveAll(dir)
+		}
+	}
+}

@@ -1,0 +1,104 @@
+package lifecycle
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
+)
+
+// MaxDelay is how long a command's start, or its end, waits for one piece of work that only serves later jobs.
+const MaxDelay = 2 * time.Second
+
+// A Destination is a place to which an image's layer indexes and startup profile are published.
+type Destination struct {
+	Name     string
+	Location origin.IndexLocation
+	// IsDirectory says that replacing an entry is cheap. A registry keeps every version, so it gets no unfinished profile.
+	IsDirectory bool
+}
+
+// publishing writes to each destination in a goroutine of its own, so that a slow one delays no other.
+type publishing struct {
+	cancel         context.CancelFunc
+	writers        sync.WaitGroup
+	grown          []chan struct{} // one for each directory
+	final          chan struct{}   // closed by profileIsFinal
+	profileIsFinal func()
+}
+
+// Publish writes the image's new layer indexes to the destinations, and later its startup profile. It waits for the indexes,
+// up to MaxDelay, because the job may end at any time once its program has started. A failure only costs later jobs their gain.
+func (i *Image) Publish(destinations []Destination) {
+	if len(destinations) == 0 {
+		return
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	p := &publishing{cancel: cancel, final: make(chan struct{})}
+	p.profileIsFinal = sync.OnceFunc(func() { close(p.final) })
+	var indexes sync.WaitGroup
+	for _, d := range destinations {
+		publisher := i.Publisher(d.Name, d.Location)
+		var grown chan struct{}
+		if d.IsDirectory {
+			grown = make(chan struct{}, 1)
+			p.grown = append(p.grown, grown)
+		}
+		indexes.Add(1)
+		p.writers.Go(func() {
+			err := publisher.PutIndexes(ctx)
+			indexes.Done()
+			if err == nil {
+				err = p.putProfiles(ctx, publisher, grown)
+			}
+			if err != nil {
+				slog.Debug("cannot publish an index or a startup profile", "image", i.Resolved.Ref, "to", d.Name, "cause", err)
+			}
+		})
+	}
+	i.publishing = p
+	WaitBriefly(indexes.Wait)
+}
+
+// putProfiles writes the cached profile now, whenever it has grown, and when it is final.
+func (p *publishing) putProfiles(ctx context.Context, publisher *image.Publisher, grown <-chan struct{}) error {
+	for {
+		if err := publisher.PutProfile(ctx); err != nil {
+			return err
+		}
+		select {
+		case <-grown:
+		case <-p.final:
+			return publisher.PutProfile(ctx)
+		}
+	}
+}
+
+func (p *publishing) profileGrew() {
+	for _, grown := range p.grown {
+		select {
+		case grown <- struct{}{}:
+		default: // a write is pending, and will take the latest version
+		}
+	}
+}
+
+func (p *publishing) close() {
+	p.profileIsFinal()
+	WaitBriefly(p.writers.Wait)
+	p.cancel()
+	p.writers.Wait()
+}
+
+// WaitBriefly calls work, and returns when that has returned or after MaxDelay.
+func WaitBriefly(work func()) {
+	ctx, done := context.WithCancel(context.Background())
+	go func() {
+		defer done()
+		work()
+	}()
+	sleep(ctx, MaxDelay)
+}

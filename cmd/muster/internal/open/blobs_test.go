@@ -1,0 +1,53 @@
+package open
+
+import (
+	"bytes"
+	"io"
+	"math/rand/v2"
+	"testing"
+	"testing/iotest"
+
+	"github.com/muster-hpc/muster/internal/interval"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// Two caches have random parts of a blob. With an odd seed, their files end early, as after they were cleaned.
+func TestMixedBodyFetchesOnlyGaps(t *testing.T) {
+	content := make([]byte, 1000)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(content)
+	for seed := range uint64(300) {
+		rng := rand.New(rand.NewPCG(seed, 0))
+		someRange := func(limit int64) ztoc.Range {
+			start := rng.Int64N(1000)
+			return ztoc.Range{Start: start, End: min(1000, start+1+rng.Int64N(limit))}
+		}
+		r, isBroken := someRange(1000), seed%2 == 1
+		var fetched int64
+		body := &mixedBody{left: r, fetch: func(part ztoc.Range) (io.ReadCloser, error) {
+			fetched += part.Len()
+			return io.NopCloser(iotest.DataErrReader(bytes.NewReader(content[part.Start:part.End]))), nil
+		}}
+		var cached []ztoc.Range
+		for range 2 {
+			present, file := interval.Union([]ztoc.Range{someRange(200), someRange(200), someRange(200)}), make([]byte, 1000)
+			for _, p := range present {
+				copy(file[p.Start:], content[p.Start:p.End])
+			}
+			if isBroken {
+				file = file[:rng.IntN(1000)]
+			}
+			cached = append(cached, present...)
+			body.local = append(body.local, localBlob{bytes.NewReader(file), io.NopCloser(nil), present})
+		}
+		if err := iotest.TestReader(body, content[r.Start:r.End]); err != nil {
+			t.Errorf("seed %d: %v", seed, err)
+		}
+		_, gaps := interval.Split([]ztoc.Range{r}, interval.Union(cached))
+		for _, gap := range gaps {
+			fetched -= gap.Len()
+		}
+		if fetched != 0 && !isBroken {
+			t.Errorf("seed %d: %d bytes more than the gaps were fetched", seed, fetched)
+		}
+	}
+}

@@ -1,0 +1,149 @@
+package open
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"path/filepath"
+	"slices"
+	"sync"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
+	"github.com/muster-hpc/muster/cmd/muster/internal/userindex"
+)
+
+// IndexLocation opens index.location with the user's credentials, or returns nil if that is empty.
+func (p Opener) IndexLocation() (origin.IndexLocation, error) {
+	return registries.IndexLocation(p.Config, p.Version, origin.Docker())
+}
+
+// UserIndexes returns the user's own directories of indexes that Open reads. They may not exist.
+func (p Opener) UserIndexes() (dirs []userindex.Dir) {
+	for _, c := range p.caches() {
+		dirs = append(dirs, userindex.Dir(c.Indexes()))
+	}
+	if home := userindex.Home(); home != "" {
+		dirs = append(dirs, home)
+	}
+	return dirs
+}
+
+// searched is the user's own directories followed by index.location, as image.Options.IndexLocation. Its own methods are
+// those of index.location.
+type searched struct {
+	origin.IndexLocation
+	all func() []origin.IndexLocation
+}
+
+// Locations lists the places in which indexes are searched.
+func (s searched) Locations() []origin.IndexLocation { return s.all() }
+
+// searchedLocations touches no file, because most starts find their indexes on the node.
+func (p Opener) searchedLocations() (searched, error) {
+	site, err := p.IndexLocation()
+	return searched{site, sync.OnceValue(func() (all []origin.IndexLocation) {
+		for _, dir := range p.UserIndexes() {
+			all = append(all, dir)
+		}
+		if site != nil {
+			all = append(all, site)
+		}
+		return all
+	})}, err
+}
+
+// destinations returns the places to which the indexes and the startup profile of an image are published: one of the user's
+// own directories, and index.location.
+func (p Opener) destinations(img origin.Image, site origin.IndexLocation) (all []lifecycle.Destination) {
+	if !p.Config.Index.Use || img.Ref.IsFile() {
+		return nil
+	}
+	own := userindex.Home()
+	if p.Apptainer != "" {
+		own = userindex.Dir(p.Apptainer.Indexes())
+	}
+	if own != "" && !p.Discard {
+		all = append(all, lifecycle.Destination{Name: string(own), Location: own.For(img), IsDirectory: true})
+	}
+	if name := p.Config.Index.Location; name != "" {
+		all = append(all, lifecycle.Destination{Name: name, Location: site, IsDirectory: filepath.IsAbs(name)})
+	}
+	return all
+}
+
+// SiteIndex returns what index.location has for an image, or nil.
+func (p Opener) SiteIndex(ctx context.Context, img origin.Image) (*image.ListedIndex, error) {
+	site, err := p.IndexLocation()
+	if site == nil || err != nil {
+		return nil, err
+	}
+	return listLocation(ctx, p.Config.Index.Location, site, img)
+}
+
+// OwnIndex returns what the first of the user's own directories with an index of an image has, or nil.
+func (p Opener) OwnIndex(ctx context.Context, img origin.Image) *image.ListedIndex {
+	ctx, cancel := origin.Optional(ctx)
+	defer cancel()
+	for _, dir := range p.UserIndexes() {
+		if listed, _ := listLocation(ctx, string(dir), dir, img); listed != nil {
+			return listed
+		}
+	}
+	return nil
+}
+
+// LocatedIndex returns the index that a start would take if none were attached to the image, or nil. Like a start, it
+// gives up on a location that is slow.
+func (p Opener) LocatedIndex(ctx context.Context, img origin.Image) *image.ListedIndex {
+	if !p.Config.Index.Use {
+		return nil
+	}
+	asking, cancel := origin.Optional(ctx)
+	defer cancel()
+	listed, err := p.SiteIndex(asking, img) // first, because it serves everybody
+	if err != nil {
+		slog.Info("cannot read index.location", "image", img.Ref, "cause", err)
+	}
+	if listed != nil {
+		return listed
+	}
+	return p.OwnIndex(ctx, img)
+}
+
+// StartsLazily reports whether every large layer of an image has an index that a start would find.
+func (p Opener) StartsLazily(ctx context.Context, name, platform string) bool {
+	repo, err := p.Repository(name)
+	if err != nil || !p.Config.Index.Use {
+		return false
+	}
+	img, err := repo.Resolve(ctx, platform)
+	if err != nil {
+		return false
+	}
+	found, _, _ := image.ListAttached(ctx, repo, img)
+	if located := p.LocatedIndex(ctx, img); located != nil {
+		found = append(found, *located)
+	}
+	return len(found) > 0 && !slices.ContainsFunc(img.Layers, func(l origin.Descriptor) bool {
+		covers := func(x image.ListedIndex) bool { return x.Covers[l.Digest] > 0 }
+		return l.Size >= image.WholeBelow && !slices.ContainsFunc(found, covers)
+	})
+}
+
+func listLocation(ctx context.Context, name string, location origin.IndexLocation, img origin.Image) (*image.ListedIndex, error) {
+	if img.Ref.IsFile() {
+		return nil, nil
+	}
+	listed, err := image.ListLocation(ctx, location, img)
+	if errors.Is(err, origin.ErrNotFound) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	listed.Location = name
+	return &listed, nil
+}

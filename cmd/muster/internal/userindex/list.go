@@ -1,0 +1,127 @@
+package userindex
+
+import (
+	"bufio"
+	"errors"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+const (
+	// tempPrefix begins the name of a file that is being written.
+	tempPrefix = ".new-"
+	// tempTTL is the age at which such a file counts as left by a writer that was killed.
+	tempTTL = 10 * time.Minute
+	// minCharge is what a file counts for at least, so that Limit also bounds the number of files.
+	minCharge = 256 << 10
+)
+
+func charge(size int64) int64 { return max(size, minCharge) }
+
+// An Image is what a directory has for one image.
+type Image struct {
+	Dir       Dir         `json:"dir"`
+	Reference string      `json:"reference"` // empty if the files are damaged
+	Digest    ztoc.Digest `json:"digest"`
+	Size      int64       `json:"size"`
+	Used      time.Time   `json:"used"`
+
+	files   []string
+	charged int64
+}
+
+// List returns the directory's images, the least recently used first.
+func (d Dir) List() ([]Image, error) {
+	if checkOwned(string(d)) != nil { // muster neither reads nor writes it
+		return nil, nil
+	}
+	entries, err := os.ReadDir(string(d))
+	var images []Image
+	for _, e := range entries {
+		info, statErr := e.Info()
+		if statErr != nil || !info.Mode().IsRegular() || strings.HasPrefix(e.Name(), tempPrefix) {
+			continue
+		}
+		file := filepath.Join(string(d), e.Name())
+		digest, reference := readLabel(file)
+		i := slices.IndexFunc(images, func(im Image) bool { return im.Digest == digest })
+		if i < 0 {
+			i, images = len(images), append(images, Image{Dir: d, Digest: digest})
+		}
+		im := &images[i]
+		im.files = append(im.files, file)
+		im.Size += info.Size()
+		im.charged += charge(info.Size())
+		if info.ModTime().After(im.Used) {
+			im.Reference, im.Used = reference, info.ModTime()
+		}
+	}
+	slices.SortFunc(images, func(a, b Image) int { return a.Used.Compare(b.Used) })
+	return images, err
+}
+
+// readLabel returns empty results for a damaged file.
+func readLabel(file string) (_ ztoc.Digest, reference string) {
+	f, err := os.Open(file)
+	if err != nil {
+		return "", ""
+	}
+	defer f.Close()
+	line, _ := bufio.NewReader(io.LimitReader(f, maxLabel)).ReadString('\n')
+	first, reference, _ := strings.Cut(strings.TrimSpace(line), " ")
+	digest, err := ztoc.ParseDigest(first)
+	if err != nil {
+		return "", ""
+	}
+	return digest, reference
+}
+
+// Remove deletes the image's entries.
+func (im Image) Remove() (err error) {
+	for _, file := range im.files {
+		if failure := os.Remove(file); !errors.Is(failure, fs.ErrNotExist) {
+			err = errors.Join(err, failure)
+		}
+	}
+	return err
+}
+
+// Trim removes abandoned temporary files, and then the least recently used images until the directory has at most limit
+// bytes. It returns the size of those images.
+func (d Dir) Trim(limit int64) (freed int64, _ error) {
+	images, err := d.List()
+	d.removeAbandoned()
+	var total int64
+	for _, im := range images {
+		total += im.charged
+	}
+	for _, im := range images {
+		if total <= limit {
+			break
+		}
+		err = errors.Join(err, im.Remove())
+		total -= im.charged
+		freed += im.Size
+	}
+	return freed, err
+}
+
+func (d Dir) removeAbandoned() {
+	if checkOwned(string(d)) != nil {
+		return
+	}
+	names, _ := fs.Glob(os.DirFS(string(d)), tempPrefix+"*")
+	for _, name := range names {
+		file := filepath.Join(string(d), name)
+		if info, err := os.Stat(file); err == nil && time.Since(info.ModTime()) > tempTTL {
+			_ = os.Remove(file)
+		}
+	}
+}

@@ -1,0 +1,170 @@
+// Package userindex keeps a user's layer indexes and startup profiles in a directory that all of the user's nodes see.
+//
+// The entries are those of an origin.IndexLocation. Each is one file, named like the entry. Its first line has the digest
+// and the name of its image, separated by a space, and the entry follows. Nothing here is essential: a missing, full or
+// read-only directory only means that the next node indexes the image again.
+package userindex
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/agent/origin"
+)
+
+const (
+	// Limit bounds the size of a directory, in bytes. The least recently used images are removed first.
+	Limit = 256_000_000
+	// maxLabel bounds the first line of a file.
+	maxLabel = 1024
+	// useResolution is how old a file's time must be for a read to update it. Many nodes read the same file at once.
+	useResolution = 24 * time.Hour
+)
+
+// A Dir is such a directory. It is an origin.IndexLocation for reading; For makes it writable.
+type Dir string
+
+// Home returns the directory in the user's home, or "" if the user has none.
+func Home() Dir {
+	cache, err := os.UserCacheDir()
+	if err != nil || !filepath.IsAbs(cache) {
+		return ""
+	}
+	return Dir(filepath.Join(cache, "muster-indexes"))
+}
+
+// checkOwned returns an error unless only this user can write to a directory. An index decides what its image shows, and
+// root may have another user's variables, as under sudo.
+func checkOwned(dir string) error {
+	var st unix.Stat_t
+	if err := unix.Stat(dir, &st); err != nil {
+		return &fs.PathError{Op: "stat", Path: dir, Err: err}
+	}
+	if int(st.Uid) != os.Geteuid() || st.Mode&0o022 != 0 {
+		return fmt.Errorf("other users can write to %s", dir)
+	}
+	return nil
+}
+
+// abandonable returns when ctx ends, even if f is blocked by a file server that is down.
+func abandonable[T any](ctx context.Context, f func() (T, error)) (none T, _ error) {
+	var result T
+	done := make(chan error, 1)
+	go func() {
+		var err error
+		result, err = f()
+		done <- err
+	}()
+	select {
+	case err := <-done:
+		return result, err
+	case <-ctx.Done():
+		return none, context.Cause(ctx)
+	}
+}
+
+// Get implements origin.IndexLocation. An entry that cannot be read counts as missing.
+func (d Dir) Get(ctx context.Context, name string, limit int64) ([]byte, error) {
+	content, err := abandonable(ctx, func() ([]byte, error) { return d.read(name, limit) })
+	if err != nil {
+		return nil, fmt.Errorf("%w: %v", origin.ErrNotFound, err)
+	}
+	return content, nil
+}
+
+func (d Dir) read(name string, limit int64) ([]byte, error) {
+	if err := checkOwned(string(d)); err != nil {
+		return nil, err
+	}
+	f, err := os.Open(filepath.Join(string(d), name))
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	info, err := f.Stat()
+	if err != nil {
+		return nil, err
+	}
+	if info.Size() > limit+maxLabel {
+		return nil, fmt.Errorf("%s has more than %d bytes", f.Name(), limit)
+	}
+	if time.Since(info.ModTime()) > useResolution {
+		_ = unix.Utimes(f.Name(), nil) // without it, the entry is removed earlier
+	}
+	content := make([]byte, info.Size())
+	_, err = io.ReadFull(f, content)
+	_, entry, _ := bytes.Cut(content, []byte("\n"))
+	return entry, err
+}
+
+// Put implements origin.IndexLocation, and always fails, because the entry's image is unknown.
+func (Dir) Put(context.Context, string, []byte) error { return errors.ErrUnsupported }
+
+// Prune implements origin.IndexLocation, and always fails. See Trim.
+func (Dir) Prune(context.Context, time.Time) (int, error) { return 0, errors.ErrUnsupported }
+
+// For returns the directory as a location to which the entries of one image can be written.
+func (d Dir) For(img origin.Image) origin.IndexLocation {
+	return writer{d, fmt.Sprintf("%s %.900s\n", img.Digest, img.Ref)}
+}
+
+type writer struct {
+	Dir
+	label string
+}
+
+func (w writer) Put(ctx context.Context, name string, content []byte) error {
+	_, err := abandonable(ctx, func() (none struct{}, _ error) { return none, w.write(name, content) })
+	return err
+}
+
+// write does not sync, because entries are authenticated, and a damaged one is replaced.
+func (w writer) write(name string, content []byte) error {
+	if len(content) > Limit/2 {
+		return fmt.Errorf("an entry of %d bytes is too large for %s", len(content), w.Dir)
+	}
+	if err := w.create(); err != nil {
+		return err
+	}
+	file := filepath.Join(string(w.Dir), name)
+	if _, err := os.Stat(file); err != nil { // a startup profile is rewritten often, and hardly grows
+		_, _ = w.Trim(Limit - charge(int64(len(content))))
+	}
+	f, err := os.CreateTemp(string(w.Dir), tempPrefix)
+	if err != nil {
+		return err
+	}
+	_, err = io.Copy(f, io.MultiReader(bytes.NewReader([]byte(w.label)), bytes.NewReader(content)))
+	if err = errors.Join(err, f.Close()); err == nil {
+		err = os.Rename(f.Name(), file)
+	}
+	if err != nil {
+		_ = os.Remove(f.Name())
+	}
+	return err
+}
+
+// create makes the directory inside one that the user owns. It also makes ~/.cache, but no other parent: Apptainer's cache
+// may just have been cleaned.
+func (d Dir) create() error {
+	missing := []string{string(d)}
+	if d == Home() {
+		missing = []string{filepath.Dir(string(d)), string(d)}
+	}
+	for _, dir := range missing {
+		var parent unix.Stat_t
+		if unix.Stat(filepath.Dir(dir), &parent) == nil && (int(parent.Uid) == os.Geteuid() || parent.Uid == 0) {
+			_ = os.Mkdir(dir, 0o700) // usually it exists
+		}
+	}
+	return checkOwned(string(d))
+}

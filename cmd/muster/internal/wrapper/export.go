@@ -1,0 +1,154 @@
+package wrapper
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// An export adds a mounted image to the real program's cache: first its layers, and then its SIF. Of all the mounts of an
+// image, only the one that holds the entry's lock does so. When its job ends, another one takes over.
+//
+// It is the mount's lifecycle.Export.
+type export struct {
+	ctx     context.Context // ends the export, but not the mount
+	source  source
+	store   *store.Store
+	launch  launch.Launch
+	arrived arrivals
+	img     *image.Image // set by opened
+	// follower is nil unless the mount has started together with the holder of the lock.
+	follower *follower
+
+	contended bool            // another process has the lock
+	lock      *apptainer.Lock // nil unless this process has got it
+	layers    *layerWriter    // likewise
+}
+
+// newExport takes the lock if that is free. It is called before the image is opened, so that no download is lost.
+func newExport(ctx context.Context, s source, st *store.Store, l launch.Launch) *export {
+	e := &export{ctx: ctx, source: s, store: st, launch: l, arrived: newArrivals()}
+	if s.hasEntry() {
+		e.begin(s.Entry.TryLock(ctx))
+	}
+	return e
+}
+
+// begin takes the result of an attempt to get the lock.
+func (e *export) begin(lock *apptainer.Lock, err error) {
+	e.contended = errors.Is(err, apptainer.ErrLocked)
+	if err != nil {
+		return
+	}
+	// Files are created first and then written in place, because a script may delete the cache as soon as its command ends.
+	if os.WriteFile(draftOf(lock), nil, sifMode) != nil {
+		lock.Finish()
+		return
+	}
+	if e.isParallel() {
+		lock.SetOwner(e.owner())
+	}
+	if e.follower != nil {
+		e.follower.diverged.Store(true)
+	}
+	e.lock, e.layers = lock, newLayerWriter(lock.Context(), e.source, e.store, e.arrived)
+}
+
+func (e *export) isParallel() bool { return len(e.launch.Nodes) > 0 }
+
+// owner is equal for the nodes of a parallel launch, which share a download among themselves.
+func (e *export) owner() string { return store.Key(fmt.Sprint(e.launch.Job, e.launch.Nodes)) }
+
+// isOpeningElsewhere reports whether another job has the lock, and has not mounted the image yet.
+func (e *export) isOpeningElsewhere() bool {
+	entry := e.source.Entry
+	return e.contended && !entry.HasRecord() && !(e.isParallel() && entry.Owner() == e.owner())
+}
+
+// awaitOpened waits while isOpeningElsewhere, or until this process takes over.
+func (e *export) awaitOpened(ctx context.Context) {
+	e.begin(e.source.Entry.LockUnless(e.ctx, func() bool { return ctx.Err() != nil || !e.isOpeningElsewhere() }))
+}
+
+// opened runs before the container starts, because the job may end at any time after that. It commits the layers that the
+// node has already, and then releases the jobs that are in awaitOpened.
+func (e *export) opened(img *image.Image) {
+	e.img = img
+	s := e.source
+	if !s.hasEntry() {
+		return
+	}
+	if e.follower != nil {
+		e.follower.begin()
+	}
+	if e.lock != nil {
+		e.layers.begin(img.Resolved)
+		lifecycle.WaitBriefly(func() { _ = e.commitLayers(true) }) // Write tries again, and reports the error
+	}
+	if e.lock != nil || e.launch.IsFirstNode() {
+		_ = s.Entry.PutRecord(apptainer.Record{URI: s.URI, Digest: s.Digest, Image: img.Resolved}) // it only saves requests and waiting
+	}
+}
+
+func (e *export) commitLayers(onlyCached bool) error {
+	place := e.layers.amongBlobs
+	if !isDocker(e.source.URI) { // the only layer is the SIF
+		place = func(file string, _ ztoc.Digest) error {
+			return errors.Join(os.Chmod(file, sifMode), e.lock.Commit(file))
+		}
+	}
+	return e.layers.commit(e.lock.Context(), e.img, place, onlyCached)
+}
+
+// Claim implements lifecycle.Export. Of a parallel launch, only one node keeps asking for the lock.
+func (e *export) Claim(ctx context.Context) bool {
+	if e.contended && e.launch.IsFirstNode() {
+		e.begin(e.source.Entry.LockUnless(e.ctx, func() bool { return ctx.Err() != nil }))
+	}
+	return e.lock != nil
+}
+
+// Write implements lifecycle.Export. It fetches the rest of the image from where the mount does, which may be the agent or
+// other nodes.
+func (e *export) Write() {
+	err := e.commitLayers(false)
+	if err == nil && isDocker(e.source.URI) {
+		err = e.convert()
+	}
+	if err != nil && e.lock.Context().Err() == nil {
+		slog.Warn("cannot add the image to Apptainer's cache", "image", e.source.URI, "cause", err)
+	}
+	e.end(err)
+}
+
+func (e *export) convert() error {
+	sif := draftOf(e.lock)
+	if err := (conversion{Source: e.source, Output: sif, Background: true}).run(e.lock.Context(), os.Stderr); err != nil {
+		return err
+	}
+	return e.lock.Commit(sif)
+}
+
+// end gives up the lock. A waiting job takes over, unless it would meet the same failure. It may be called again.
+func (e *export) end(failure error) {
+	if e.lock == nil {
+		return
+	}
+	concernsThisJob := errors.Is(failure, store.ErrNoSpace) || errors.Is(failure, context.Canceled) || e.lock.Context().Err() != nil
+	e.layers.stop()
+	if failure == nil || concernsThisJob {
+		e.lock.Release()
+	} else {
+		e.lock.Finish()
+	}
+	e.layers.close()
+}

@@ -1,0 +1,216 @@
+package wrapper
+
+import (
+	"context"
+	"errors"
+	"io"
+	"maps"
+	"os"
+	"slices"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// The pause between two copies is at least minCopyPause, which batches the writes. It is at most maxCopyPause, because data
+// from other nodes arrives without a signal.
+const minCopyPause, maxCopyPause = 10 * time.Millisecond, 250 * time.Millisecond
+
+// arrivals signals that an image has fetched data.
+type arrivals chan struct{}
+
+func newArrivals() arrivals { return make(arrivals, 1) }
+
+// signal is an image.Options.OnFetch.
+func (a arrivals) signal(fetch.Event) {
+	select {
+	case a <- struct{}{}:
+	default:
+	}
+}
+
+// A layerWriter copies an image's layers from muster's cache into the real program's while they arrive. What it has copied
+// serves the next job, on any node, even if this one is killed.
+type layerWriter struct {
+	source source
+	store  *store.Store
+	stop   context.CancelFunc
+
+	following  sync.WaitGroup
+	committing sync.Mutex // held throughout commit
+
+	mu      sync.Mutex
+	pending map[ztoc.Digest]pendingLayer // nil until the image's layers are known
+	err     error                        // why nothing is written any more
+}
+
+// A pendingLayer is one that the real program's cache lacks.
+type pendingLayer struct {
+	from *store.Blob
+	to   *apptainer.Partial
+}
+
+// newLayerWriter starts to copy. The image may not have been resolved yet.
+func newLayerWriter(ctx context.Context, s source, st *store.Store, arrived arrivals) *layerWriter {
+	w := &layerWriter{source: s, store: st}
+	ctx, w.stop = context.WithCancel(ctx)
+	w.following.Go(func() { w.follow(ctx, arrived) })
+	return w
+}
+
+func (w *layerWriter) follow(ctx context.Context, arrived arrivals) {
+	for ctx.Err() == nil && w.copyArrived(ctx) {
+		time.Sleep(minCopyPause)
+		select {
+		case <-ctx.Done():
+		case <-arrived:
+		case <-time.After(maxCopyPause):
+		}
+	}
+}
+
+// copyArrived reports whether more may arrive.
+func (w *layerWriter) copyArrived(ctx context.Context) (more bool) {
+	layers, known := w.pendingLayers()
+	if !known {
+		if img, err := w.source.cachedIn(w.store); err == nil {
+			w.begin(img)
+		}
+		layers, known = w.pendingLayers()
+	}
+	for _, l := range layers {
+		err := l.to.Fill(l.from, func() bool { return ctx.Err() != nil })
+		w.giveUpIfFull(err) // commit finds other errors again
+	}
+	return !known || len(layers) > 0
+}
+
+func (w *layerWriter) pendingLayers() (_ []pendingLayer, known bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return slices.Collect(maps.Values(w.pending)), w.pending != nil
+}
+
+// begin creates the files of the layers that the cache lacks. Only the first call has an effect.
+func (w *layerWriter) begin(img origin.Image) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.pending != nil {
+		return
+	}
+	w.pending = map[ztoc.Digest]pendingLayer{}
+	cache := w.source.Entry.Cache
+	if isDocker(w.source.URI) {
+		w.err = errors.Join(cache.PutDocument(img.Config), cache.PutDocument(img.Manifest), cache.PutDocument(img.IndexManifest))
+	}
+	for _, l := range img.Layers {
+		_, isRepeated := w.pending[l.Digest]
+		if w.err == nil && !isRepeated && !(isDocker(w.source.URI) && cache.HasBlob(l.Ref())) {
+			w.err = w.add(l.Ref())
+		}
+	}
+}
+
+// add makes a layer pending. The caller holds mu.
+func (w *layerWriter) add(ref ztoc.BlobRef) error {
+	from, err := w.store.Blob(ref)
+	if err != nil {
+		return err
+	}
+	to, err := w.source.Entry.Cache.ResumeBlob(ref)
+	if err != nil {
+		return errors.Join(err, from.Close())
+	}
+	w.pending[ref.Digest] = pendingLayer{from, to}
+	return nil
+}
+
+// giveUpIfFull deletes the unfinished layers if an error says that there is no room. The job may need that room.
+func (w *layerWriter) giveUpIfFull(err error) {
+	if !errors.Is(err, syscall.ENOSPC) && !errors.Is(err, syscall.EDQUOT) {
+		return
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.err = err
+	for d, l := range w.pending {
+		l.to.Remove()
+		_ = l.from.Close()
+		delete(w.pending, d)
+	}
+}
+
+// A placer moves the verified file of a layer to its place.
+type placer func(file string, layer ztoc.Digest) error
+
+// amongBlobs is the placer of an ordinary layer. The real program's own conversion leaves layers there too, so the next
+// version of the image, or a build on top of it, downloads only what is new.
+func (w *layerWriter) amongBlobs(file string, layer ztoc.Digest) error {
+	return os.Rename(file, w.source.Entry.Cache.BlobPath(layer))
+}
+
+// commit verifies and places the pending layers. It downloads what is missing of them, or with onlyCached skips those layers.
+func (w *layerWriter) commit(ctx context.Context, img *image.Image, place placer, onlyCached bool) error {
+	w.committing.Lock()
+	defer w.committing.Unlock()
+	w.begin(img.Resolved)
+	for i, layer := range img.Resolved.Layers {
+		w.mu.Lock()
+		l, isPending := w.pending[layer.Digest]
+		err := w.err
+		w.mu.Unlock()
+		if err != nil {
+			return err
+		}
+		if !isPending || onlyCached && !l.from.Complete() {
+			continue
+		}
+		file, err := commitLayer(ctx, img, i, l.to)
+		if err == nil {
+			err = place(file, layer.Digest)
+		}
+		// The job of another image with the same layer may have been faster.
+		if err != nil && !(isDocker(w.source.URI) && w.source.Entry.Cache.HasBlob(layer.Ref())) {
+			w.giveUpIfFull(err)
+			return err
+		}
+		l.to.Remove()
+		_ = l.from.Close()
+		w.mu.Lock()
+		delete(w.pending, layer.Digest)
+		w.mu.Unlock()
+	}
+	return nil
+}
+
+// commitLayer tries a second time after a mismatch, because the corrupt data may have come from an earlier job's file.
+func commitLayer(ctx context.Context, img *image.Image, layer int, p *apptainer.Partial) (file string, err error) {
+	copyLayer := func(to io.Writer) error { return img.CopyLayer(ctx, to, layer) }
+	file, err = p.Commit(copyLayer)
+	if errors.Is(err, fetch.ErrWrong) {
+		return p.Commit(copyLayer)
+	}
+	return file, err
+}
+
+// close keeps the unfinished layers for a later job. It waits for a commit, whose context must have ended.
+func (w *layerWriter) close() {
+	w.stop()
+	w.following.Wait()
+	w.committing.Lock()
+	defer w.committing.Unlock()
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, l := range w.pending {
+		l.to.Close()
+		_ = l.from.Close()
+	}
+	w.pending, w.err = map[ztoc.Digest]pendingLayer{}, os.ErrClosed
+}

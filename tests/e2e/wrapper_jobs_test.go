@@ -1,0 +1,245 @@
+package e2e
+
+import (
+	"fmt"
+	"os"
+	"regexp"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/tests/registry"
+)
+
+// The image of these tests has dataFiles files of dataFileSize random bytes, and a program reads a tenth of them.
+const dataFiles, dataFileSize = 40, 1 << 20
+
+// scheduler defines "job N COMMAND...", which runs a command as a scheduler would: on node N, whose disk is its own, and
+// killing whatever the command leaves running.
+const scheduler = `job() { local node=$1; shift; MUSTER_STORE_DIR=$HOME/node$node unshare -cpf --mount-proc --kill-child "$@"; }` + "\n"
+
+// readTenth is a command that reads the nth tenth of the data, and prints "read".
+func readTenth(n string) string {
+	return `apptainer exec $IMAGE sh -c 'cat /data/'` + n + `'-* >/dev/null && echo read'`
+}
+
+// A jobImage is an image for short jobs, in a repository without an index and in one with an index.
+type jobImage struct {
+	bare, indexed string
+	size          int64
+	data          registry.Match // the large layer
+}
+
+var jobImages struct {
+	once sync.Once
+	jobImage
+}
+
+func newJobImage(t *testing.T) jobImage {
+	jobImages.once.Do(func() {
+		programs, err := toolboxLayer()
+		noError(t, err)
+		var files []images.Entry
+		for i := range dataFiles {
+			files = append(files, images.File(fmt.Sprintf("data/%d-%d", i%10, i/10), string(bigBody(11, i)[:dataFileSize])))
+		}
+		data := images.Layer(files...)
+		image := images.Image{Layers: []images.Blob{programs, data}}
+		j := jobImage{made(t, "jobs", image), made(t, "jobs-indexed", image), programs.Size + data.Size, blobs(data.Digest)}
+		newHost(t, 0).must("index", "push", j.indexed)
+		jobImages.jobImage = j
+	})
+	if jobImages.size == 0 {
+		t.Fatal("the image was not made, see the test that tried first")
+	}
+	return jobImages.jobImage
+}
+
+// copies runs a script of jobs, and returns how many copies of the image the registry has sent.
+func (j jobImage) copies(s cacheSite, script, want string) float64 {
+	s.t.Helper()
+	n := float64(s.download(activate+scheduler+script, want)) / float64(j.size)
+	s.t.Logf("%.3f copies", n)
+	return n
+}
+
+func TestShortJobsShareOneDownload(t *testing.T) {
+	j := newJobImage(t)
+	inTurn := "for i in $(seq 8); do job $i " + readTenth("1") + "; done"
+	atOnce := "for i in $(seq 8); do job $i " + readTenth("1") + " & done; wait"
+	for name, tt := range map[string]struct {
+		ref, script string
+		limit       float64
+	}{
+		"in turn":                {j.bare, inTurn, 1.05},
+		"at once":                {j.bare, atOnce, 1.05},
+		"in turn on one node":    {j.bare, strings.Replace(inTurn, "job $i", "job 1", 1), 1.05},
+		"in turn, with an index": {j.indexed, inTurn, 2},
+		"at once, with an index": {j.indexed, atOnce, 2},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newCacheSite(t, tt.ref)
+			// A job that outlasts the conversion leaves a SIF for the rest. One that converts first says "not mounting".
+			script := "{ " + tt.script + "; } >log 2>&1; cat log; if grep -q 'not mounting' log; then exit 1; fi; grep -c ^read log"
+			if n := j.copies(s, script, `\n8\n\z`); n > tt.limit {
+				t.Errorf("%.3f copies, and the limit is %v", n, tt.limit)
+			}
+		})
+	}
+}
+
+// The commands are the README's, whose figures are those of such a first and second start.
+func TestREADMEStartsOnANewNode(t *testing.T) {
+	t.Parallel()
+	page, err := os.ReadFile("../../README.md")
+	noError(t, err)
+	command := regexp.MustCompile(`\$ (singularity exec .*)`).FindStringSubmatch(string(page))
+	if command == nil {
+		t.Fatal("the README starts no container")
+	}
+	line := strings.Replace(command[1], "docker://python:3.12", "$IMAGE", 1)
+	s := newCacheSite(t, image(t, "debian-python"))
+	s.download(activate+scheduler+"job 1 "+line, "is mounted on.*\n42\n")
+	if sent := s.download(activate+scheduler+"job 2 "+line, "(is mounted on|is cached as).*\n42\n"); sent > 0 {
+		t.Errorf("the second start has taken %d bytes from the registry", sent)
+	}
+	r := s.mustBash(`MUSTER_STORE_DIR=$HOME/node3 "$MUSTER" run --report stats.json ${IMAGE#docker://} true; cat stats.json`)
+	if got := parse(t, r.stdout); got.Start != "profile" {
+		t.Errorf("a third node starts with %+v", got)
+	}
+}
+
+// What a killed job has left serves every command that needs the image, on another node.
+func TestKilledJobServesOtherCommands(t *testing.T) {
+	j := newJobImage(t)
+	for name, tt := range map[string]struct{ line, want string }{
+		"index push": {`"$MUSTER" index push --to-location --index-location $PWD/l ${IMAGE#docker://}`, "the index and the startup profile"},
+		"run":        {`"$MUSTER" run ${IMAGE#docker://} sh -c 'cat /data/*' | wc -c`, fmt.Sprint(dataFiles * dataFileSize)},
+		"pull":       {"apptainer pull a.sif $IMAGE", "is written to"},
+		"no mount":   {"apptainer exec --unsquash $IMAGE sh -c 'echo ran'", "is cached as.*ran"},
+		"Apptainer":  {"MUSTER_APPTAINER=off " + readTenth("2"), "read"},
+		"the container's path": {
+			`path=$(job 2 apptainer exec $IMAGE sh -c 'echo $APPTAINER_CONTAINER'); job 3 apptainer exec $path sh -c 'echo again'
+			apptainer inspect $path >/dev/null; MUSTER_APPTAINER=off apptainer exec $path sh -c 'echo alone'`, "again.*alone",
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newCacheSite(t, j.bare)
+			j.copies(s, "job 1 "+readTenth("1"), "is mounted on.*read")
+			j.copies(s, tt.line, tt.want)
+			limit := int64(probeBytes)
+			if name == "Apptainer" { // it begins to read even the layers that it has
+				limit = j.size / 2
+			}
+			if sent := s.proxy.Bytes(j.data); sent > limit {
+				t.Errorf("%d bytes of the layer were sent again", sent)
+			}
+		})
+	}
+}
+
+func TestConversionTakesLayersFromTheNode(t *testing.T) {
+	t.Parallel()
+	j := newJobImage(t)
+	s := newCacheSite(t, j.bare)
+	if n := j.copies(s, `"$MUSTER" run ${IMAGE#docker://} sh -c :; apptainer pull a.sif $IMAGE`, "is written to"); n > 1.05 {
+		t.Errorf("%.3f copies", n)
+	}
+}
+
+func TestKilledJobOutlivesRegistry(t *testing.T) {
+	t.Parallel()
+	j := newJobImage(t)
+	s := newCacheSite(t, j.bare)
+	j.copies(s, "job 1 "+readTenth("1"), "is mounted on.*read")
+	noError(t, s.proxy.Down())
+	j.copies(s, "MUSTER_ORIGIN_RESOLVE_PATIENCE=1s job 2 "+readTenth("2"), "using the cached version.*read")
+}
+
+func TestKilledDownloadIsContinued(t *testing.T) {
+	j := newJobImage(t)
+	// The first command is killed once a quarter of the image is in the cache. With damage, the second finds wrong bytes there.
+	const killed = `MUSTER_STORE_DIR=$HOME/node1 unshare -cpf --mount-proc --kill-child %s & first=$!
+		data=$APPTAINER_CACHEDIR/cache/blob/muster/layers/%s/data
+		until test "$(du -k $data 2>/dev/null | cut -f1)" -gt 10000 2>/dev/null; do sleep 0.1; done
+		sleep 1; kill -KILL $first; wait $first || true; %s`
+	for name, tt := range map[string]struct {
+		command, damage string
+		limit           float64
+	}{
+		"exec":    {readTenth("1"), "", 0.76},
+		"pull":    {"apptainer pull a.sif $IMAGE", "", 0.76},
+		"damaged": {readTenth("1"), "echo wrong | dd of=$data bs=1 seek=70000 conv=notrunc", 1.8},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newCacheSite(t, j.bare)
+			s.env = append(s.env, "APPTAINER_TMPDIR="+s.dir)
+			s.proxy.SetRate(4 << 20)
+			j.copies(s, fmt.Sprintf(killed, tt.command, strings.TrimPrefix(j.data.Ref, "sha256:"), tt.damage), "")
+			s.proxy.SetRate(0)
+			verify := "; cd $APPTAINER_CACHEDIR/cache/blob/blobs/sha256; for f in *; do echo $f ./$f; done | sha256sum -c"
+			if n := j.copies(s, "MUSTER_STORE_DIR=$HOME/node2 "+tt.command+"; apptainer pull b.sif $IMAGE"+verify, j.data.Ref[7:]+": OK"); n > tt.limit {
+				t.Errorf("%.3f copies after the first quarter", n)
+			}
+		})
+	}
+}
+
+func TestFirstStartServesOtherUsers(t *testing.T) {
+	j := newJobImage(t)
+	const run = `"$MUSTER" run ${IMAGE#docker://} sh -c 'cat /data/1-* >/dev/null && echo read'`
+	for name, first := range map[string]string{"exec": readTenth("1"), "pull": "apptainer pull a.sif $IMAGE", "run": run} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			location := "MUSTER_INDEX_LOCATION=" + tempDir(t, somebody) + "/indexes"
+			alice, bob := newCacheSite(t, j.bare), newCacheSite(t, j.bare)
+			alice.env, bob.env = append(alice.env, location), append(bob.env, location)
+			j.copies(alice, "job 1 "+first, "")
+			j.copies(bob, `"$MUSTER" index list ${IMAGE#docker://}; "$MUSTER" preflight ${IMAGE#docker://}`, "muster v1.* in /.*it has an index in /")
+			if n := j.copies(bob, "job 1 apptainer exec $IMAGE sh -c 'echo first'", "is mounted on.*first"); n > 1.0/3 {
+				t.Errorf("the other user has waited for %.3f of the image", n)
+			}
+		})
+	}
+}
+
+func TestRunKeepsIndexesForOtherNodes(t *testing.T) {
+	t.Parallel()
+	j := newJobImage(t)
+	s := newCacheSite(t, j.bare)
+	run := func(node int) float64 {
+		return j.copies(s, fmt.Sprintf(`job %d "$MUSTER" run ${IMAGE#docker://} sh -c 'cat /data/1-* >/dev/null && echo read'`, node), "read")
+	}
+	for i, tt := range []struct {
+		before, want string
+		lazy         bool
+	}{
+		{"", "", false},
+		{`"$MUSTER" cache ls`, "muster-indexes: .* of 1 image\n", true},
+		{`"$MUSTER" cache rm ${IMAGE#docker://}`, "freed", false},
+		{`"$MUSTER" cache gc --target 1; rmdir ~/.cache/muster-indexes; chmod a-w ~/.cache`, "freed", false},
+		{"chmod u+w ~/.cache", "", false}, // the home was read-only
+		{"chmod g+w ~/.cache/muster-indexes", "", false},
+	} {
+		s.download(tt.before, tt.want)
+		if n := run(i); (n < 0.5) != tt.lazy {
+			t.Errorf("after %q: %.3f copies", tt.before, n)
+		}
+	}
+}
+
+func TestMountDoesNotShow(t *testing.T) {
+	t.Parallel()
+	s := newCacheSite(t, coreutilsImage(t))
+	const script = `show='echo $APPTAINER_NAME $APPTAINER_CONTAINER'
+		apptainer instance start $IMAGE i$$; apptainer instance list >list; apptainer exec instance://i$$ sh -c "$show; ls -R $HOME" >inside
+		apptainer instance stop i$$; apptainer pull a.sif $IMAGE
+		if grep -e /games -e bin/dash -e '^dash$' list inside; then exit 1; fi
+		read name path <inside; test $path -ef $APPTAINER_CACHEDIR/cache/oci-tmp/$name; grep -c $path list
+		MUSTER_APPTAINER=off apptainer exec $path cat /opt/data`
+	s.download(activate+script, "is mounted on.*\n1\n.*in the image")
+}
