@@ -14,6 +14,7 @@ import (
 	"strings"
 	"syscall"
 
+	benchlab "github.com/muster-hpc/muster/tests/bench/lab"
 	"github.com/muster-hpc/muster/tests/bench/report"
 )
 
@@ -39,6 +40,7 @@ func main() {
 	megabytes := flag.Int64("size", 4000, "size of the model, MB")
 	slowdown := flag.Float64("slowdown", 1, "divides the rate limits, so that this machine's cores are not the bottleneck")
 	flag.Parse()
+	benchlab.KeepNoIndexes()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	if err := run(ctx, *only, options{*muster, *megabytes * 1e6, *slowdown}); err != nil {

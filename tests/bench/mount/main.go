@@ -28,6 +28,7 @@ import (
 	"syscall"
 
 	"github.com/muster-hpc/muster/lazyfs/mountd"
+	benchlab "github.com/muster-hpc/muster/tests/bench/lab"
 	"github.com/muster-hpc/muster/tests/bench/report"
 )
 
@@ -56,6 +57,7 @@ func main() {
 	flag.StringVar(&b.muster, "muster", "build/muster", "binary to measure")
 	only := flag.String("only", "", "steps to run, separated by commas; default all, and only then the result is kept")
 	flag.Parse()
+	benchlab.KeepNoIndexes()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // a second signal ends at once
 	err := b.run(ctx, *only)

@@ -57,6 +57,7 @@ func main() {
 	only := flag.String("only", "", "the one step to measure: walks, big, tar or blocked; all when empty")
 	keep := flag.String("keep", "", "directory in which what is prepared stays for the next run; a temporary one when empty")
 	flag.Parse()
+	lab.KeepNoIndexes()
 	b := &bench{rounds: *rounds, only: *only, dir: *keep}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // a second signal ends at once

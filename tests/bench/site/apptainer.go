@@ -29,21 +29,24 @@ func (s *site) apptainer() error {
 	if err := errors.Join(os.Chown(home, nobody, nobody), os.Chmod("/dev/fuse", 0o666), execute(s.ctx, "cp", *binary, home+"/muster")); err != nil {
 		return err
 	}
-	// timed runs a command line with an empty cache, unless cache names one that was used before.
+	// onNode runs a command line as a scheduler's job, whose processes are killed when it ends. The caches of muster and of
+	// Apptainer are empty, unless node or cache names one that was used before.
 	var failed error
-	timed := func(wrapper bool, cache, line string) time.Duration {
+	onNode := func(wrapper bool, node, cache, line string) time.Duration {
 		path := prefix + "/bin:/usr/bin:/bin"
 		if wrapper {
 			path = home + "/links:" + path
 		}
-		cmd := s.Hosts[0].Command("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "env", "-i", "-C", home,
+		cmd := s.Hosts[0].Command("unshare", "--pid", "--fork", "--mount-proc",
+			"setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "env", "-i", "-C", home,
 			"PATH="+path, "HOME="+home, "APPTAINER_HOME="+home, "APPTAINER_CONFIGDIR="+home, "APPTAINER_TMPDIR="+home, "APPTAINER_NOHTTPS=1",
-			"APPTAINER_CACHEDIR="+filepath.Join(home, cache), "MUSTER_STORE_DIR="+filepath.Join(home, cache+".store"), "COMMAND="+*command,
+			"APPTAINER_CACHEDIR="+filepath.Join(home, cache), "MUSTER_STORE_DIR="+filepath.Join(home, node+".store"), "COMMAND="+*command,
 			"sh", "-c", line)
 		first, _, err := benchlab.FirstOutput(cmd)
 		failed = errors.Join(failed, err)
 		return first
 	}
+	timed := func(wrapper bool, cache, line string) time.Duration { return onNode(wrapper, cache, cache, line) }
 	start := func(image string) string { return "apptainer exec " + image + ` sh -c "$COMMAND"` }
 	timed(false, "none", "./muster activate --dir links")
 
@@ -66,18 +69,21 @@ func (s *site) apptainer() error {
 		slices.Sort(theirs[:])
 		compare(name, ours[len(ours)/2], theirs[len(theirs)/2], 1.1)
 	}
-	// lazily also waits for the conversion that follows the start, which would slow down the next measurement.
-	lazily := func(cache, ref string) time.Duration {
-		defer timed(true, cache, "apptainer pull --force waited.sif docker://"+ref)
-		return timed(true, cache, start("docker://"+ref))
-	}
 	uri := "docker://" + s.Ref(bare)
-	unindexed, prepared := lazily("bare", s.Ref(bare)), lazily("profiled", s.Ref(profiled))
-	compare("exec docker://, no index", unindexed, cold, 0.065)
-	compare("exec docker://, index", lazily("indexed", s.Ref(indexed)), cold, 0)
+	first := timed(true, "bare", start(uri))
+	// The new node has no page of the layers in memory.
+	timed(false, "none", `sync; for f in bare/cache/blob/blobs/sha256/*; do dd if=$f iflag=nocache count=0 status=none; done; echo`)
+	if sifs, _ := os.ReadDir(home + "/bare/cache/oci-tmp"); len(sifs) > 0 {
+		return errors.New("the first job has lasted until its SIF was written")
+	}
+	second, prepared := onNode(true, "new", "bare", start(uri)), timed(true, "profiled", start("docker://"+s.Ref(profiled)))
+	compare("exec docker://, no index", first, cold, 0.065)
+	compare("exec docker://, second start on a new node", second, cold, 0)
+	s.add("second start / first start with an index and a profile", float64(second)/float64(prepared), "", 1)
+	compare("exec docker://, index", timed(true, "indexed", start("docker://"+s.Ref(indexed))), cold, 0)
 	compare("exec docker://, index and profile", prepared, cold, 0.03)
-	s.chart("muster, no index", unindexed)
-	s.chart("muster, with an index and a startup profile", prepared)
+	s.chart("muster, first start", first)
+	s.chart("muster, second start on a new node", second)
 	s.chart("Apptainer", cold)
 	compare("exec docker://, without a mount", timed(true, "converted", "MUSTER_STORE_DIR=/proc/none "+start(uri)), cold, 0.15)
 	inTurn("exec docker://, cached", start(uri))

@@ -41,11 +41,7 @@ func (i *image) unit() time.Duration {
 
 // prepare builds, unpacks and indexes the image, once per machine, and pushes it to a registry.
 func prepare(ctx context.Context) (*image, error) {
-	cache, err := os.UserCacheDir()
-	if err != nil {
-		return nil, err
-	}
-	cache = filepath.Join(cache, "muster-bench-site")
+	cache := filepath.Join(benchlab.UserCache, "muster-bench-site")
 	img := &image{cache: cache, layout: *layout}
 	if img.layout == "" {
 		img.layout = filepath.Join(cache, "pytorch")

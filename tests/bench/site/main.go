@@ -18,6 +18,7 @@ import (
 	"syscall"
 	"time"
 
+	benchlab "github.com/muster-hpc/muster/tests/bench/lab"
 	"github.com/muster-hpc/muster/tests/bench/report"
 	"github.com/muster-hpc/muster/tests/cluster/lab"
 )
@@ -62,6 +63,7 @@ var scenarios = map[string]func(*site) error{
 
 func main() {
 	flag.Parse()
+	benchlab.KeepNoIndexes()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	err := run(ctx)
 	stop()

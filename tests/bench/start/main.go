@@ -62,6 +62,7 @@ func main() {
 	only := flag.String("images", "debian-scipy,one-layer", "images to measure")
 	noCtr := flag.Bool("no-ctr", false, "leave out containerd, for quick looks")
 	flag.Parse()
+	lab.KeepNoIndexes()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	b := &bench{muster: *muster, rounds: *rounds, noCtr: *noCtr, values: map[string][]float64{}}

@@ -74,6 +74,7 @@ func main() {
 	muster := flag.String("muster", "build/muster", "binary to measure")
 	add := flag.Bool("add", false, "add to what earlier runs measured (build/bench/swarm-values.json), so that the bench can be done in parts")
 	flag.Parse()
+	benchlab.KeepNoIndexes()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	b := &bench{rate: *rate, rounds: *rounds, faultHosts: *faults, which: *which, values: map[string][]float64{}}
