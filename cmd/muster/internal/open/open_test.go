@@ -1,10 +1,10 @@
 package open
 
 import (
+	"bytes"
 	"errors"
 	"io"
 	"os"
-	"path/filepath"
 	"testing"
 	"time"
 
@@ -12,6 +12,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
@@ -24,6 +25,7 @@ func newOpener(t *testing.T) Opener {
 	dir, cfg := t.TempDir(), config.Default()
 	t.Setenv("XDG_CONFIG_HOME", dir)
 	t.Setenv("XDG_STATE_HOME", dir)
+	t.Setenv("XDG_CACHE_HOME", dir)
 	cfg.Store.Dir, cfg.Agent.Socket = dir+"/store", dir+"/none"
 	return Opener{Config: &cfg}
 }
@@ -58,8 +60,10 @@ func TestMembersPreferLocalBlobs(t *testing.T) {
 	_, err = registry.Push(t.Context(), server.Addr+"/app", dir+"/app", "")
 	must(t, err)
 	d := ztoc.Digest(layer.Descriptor.Digest)
-	p.Blobs = t.TempDir()
-	must(t, os.WriteFile(filepath.Join(p.Blobs, d.Hex()), []byte("local"), 0o644))
+	local := bytes.Repeat([]byte("x"), int(layer.Size))
+	p.Apptainer = apptainer.Cache(t.TempDir())
+	must(t, os.MkdirAll(p.Apptainer.Blobs(), 0o700))
+	must(t, os.WriteFile(p.Apptainer.BlobPath(d), local, 0o644))
 	o, err := p.WithSettings(image.Options{})
 	must(t, err)
 	member, err := p.memberOptions(o)
@@ -67,14 +71,14 @@ func TestMembersPreferLocalBlobs(t *testing.T) {
 	repo, err := member.Repository(server.Addr+"/app", nil)
 	must(t, err)
 	read := func(repo origin.Repository) []byte {
-		body, err := repo.Blob(t.Context(), d, ztoc.Range{})
+		body, err := repo.Blob(t.Context(), d, ztoc.Range{End: layer.Size})
 		must(t, err)
 		defer body.Close()
 		b, err := io.ReadAll(body)
 		must(t, err)
 		return b
 	}
-	if string(read(repo)) != "local" {
+	if !bytes.Equal(read(repo), local) {
 		t.Fatal("the layer was downloaded")
 	}
 	repo.(fetch.Rejecter).Reject(d, ztoc.Range{}, ztoc.ErrMismatch)
