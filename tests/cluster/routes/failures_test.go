@@ -19,16 +19,16 @@ type knownFailure struct {
 // knownFailures excuses only the messages that it names. Remove an entry when its cause is fixed: the test fails until then.
 var knownFailures = []knownFailure{
 	{
-		cells: `^cache is used/wrapper,.*,no agents`, symptom: "after a job on the same route: the job downloaded",
-		reason: "The wrapper's conversion starts from an empty cache, and not from the node's.",
+		cells: `^cache is used/wrapper,.*,no agents`, symptom: "after a job on the same route: the job downloaded", race: true,
+		reason: "If the end of a step kills the wrapper's conversion, the next one downloads the image again.",
 	},
 	{
 		cells: `^cache is used/((run|mount),|wrapper,.*,agents)`, symptom: "with the layers in Apptainer's cache: the job downloaded",
 		reason: "Only the wrapper reads layers from Apptainer's cache, and only on a node without an agent.",
 	},
 	{
-		cells: `^one copy/wrapper,.*,no agents`, symptom: "the job took",
-		reason: "The wrapper's conversion starts from an empty cache, and not from the node's.",
+		cells: `^one copy/wrapper,.*,no agents`, symptom: "the job took", race: true,
+		reason: "If the end of a step kills the wrapper's conversion, the next one downloads the image again.",
 	},
 	{
 		cells: `^one copy/(run|mount),2 nodes,no agents`, symptom: "one node first: the job took", race: true,

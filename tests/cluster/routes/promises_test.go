@@ -342,8 +342,8 @@ func filesAndOutput(c *cell) {
 	}
 	// Only root can give files away, and only for root does the image's user count.
 	c.part("as root", func() {
-		src, admin := c.newSource(small), user{home: c.newDir("root")}
-		c.must(os.Chown(admin.home, 0, 0))
+		src, admin := c.newSource(small), user{home: c.site.Dir + "/" + c.newName("root")}
+		c.must(os.Mkdir(admin.home, 0o755))
 		defer c.become(admin)()
 		s := c.newStep(src, stepOptions{})
 		// Without a user namespace, root's Apptainer needs every capability, which a test machine may not have.
