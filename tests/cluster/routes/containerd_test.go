@@ -17,7 +17,8 @@ import (
 	"github.com/muster-hpc/muster/tests/containerd/node"
 )
 
-// containerdScheduler stands in for Kubernetes. It pulls and removes images over the CRI, as a kubelet does.
+// containerdScheduler stands in for Kubernetes. It pulls and removes images over the CRI, as a kubelet does, and starts
+// containers with ctr.
 type containerdScheduler map[*lab.Host]*node.Node
 
 func (s *site) startContainerd(*testing.T) error {

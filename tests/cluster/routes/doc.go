@@ -16,6 +16,6 @@
 //	go run ./tests/gate -run 'TestPromises/one_copy' ./tests/cluster/routes
 //	go run ./tests/gate -run 'TestPromises//^wrapper,2_nodes,no_agents' ./tests/cluster/routes
 //
-// The cells assert on bytes and counts. Some wait for a few seconds to see that nothing happens. A slow machine can
-// make such a cell miss a fault, but cannot make it fail.
+// The cells assert on bytes and counts. Some wait for a few seconds to see that nothing happens, so they can miss a
+// fault on a slow machine.
 package routes

@@ -32,7 +32,8 @@ var knownFailures = []knownFailure{
 	},
 	{
 		cells: `^one copy/(run|mount),2 nodes,no agents`, symptom: "one node first: the job took", race: true,
-		reason: "A node without the layers may take them from the registry, although its peer has them from a step that it ran alone.",
+		reason: "A node that pulls alone does not record its layers' registry, and so withholds them from its peers later. " +
+			"That matters only if a peer resolves the image, which a hash decides.",
 	},
 	{
 		cells: `^one version/(wrapper|run|mount|host-exec),`, symptom: "it changes before a late node starts: the nodes have different versions",

@@ -107,7 +107,7 @@ func (t *table) set(p promise, c column, outcome, reason string) {
 	t.outcomes[[2]string{p.name, c.String()}] = [2]string{outcome, reason}
 }
 
-// String returns one line for each route's column, followed by the reasons as numbered notes. A cell that has not run is empty.
+// String returns one line for each column, followed by the reasons as numbered notes. A cell that has not run is empty.
 func (t *table) String() string {
 	var text, notes strings.Builder
 	numbers := map[string]int{}
