@@ -19,29 +19,17 @@ type knownFailure struct {
 // knownFailures excuses only the messages that it names. Remove an entry when its cause is fixed: the test fails until then.
 var knownFailures = []knownFailure{
 	{
-		cells: `^cache is used/wrapper,.*,no agents`, symptom: "after a job on the same route: the job downloaded", race: true,
-		reason: "If the end of a step kills the wrapper's conversion, the next one downloads the image again.",
+		cells: `^cache is used/(wrapper|run|mount),.*,agents`, symptom: "with the layers in Apptainer's cache: the job downloaded",
+		reason: "A command that has an agent does not read layers from Apptainer's cache.",
 	},
 	{
-		cells: `^cache is used/((run|mount),|wrapper,.*,agents)`, symptom: "with the layers in Apptainer's cache: the job downloaded",
-		reason: "Only the wrapper reads layers from Apptainer's cache, and only on a node without an agent.",
-	},
-	{
-		cells: `^one copy/wrapper,.*,no agents`, symptom: "the job took", race: true,
-		reason: "If the end of a step kills the wrapper's conversion, the next one downloads the image again.",
-	},
-	{
-		cells: `^one copy/(run|mount),2 nodes,no agents`, symptom: "one node first: the job took", race: true,
+		cells: `^one copy/(wrapper|run|mount),2 nodes,no agents`, symptom: "one node first: the job took", race: true,
 		reason: "A node that pulls alone does not record its layers' registry, and so withholds them from its peers later. " +
 			"That matters only if a peer resolves the image, which a hash decides.",
 	},
 	{
 		cells: `^one version/(wrapper|run|mount|host-exec),`, symptom: "it changes before a late node starts: the nodes have different versions",
 		reason: "A late node looks up the source by itself, and joins only the nodes that have found the same version.",
-	},
-	{
-		cells: `^index stays/(wrapper|run|mount),`, symptom: "index.location has no entry",
-		reason: "Commands publish nothing, and an agent does not get their startup profiles.",
 	},
 	{
 		cells: `^index stays/(wrapper|run|mount),.*,agents`, symptom: "index push downloaded", race: true,
