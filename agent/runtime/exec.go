@@ -92,7 +92,7 @@ func (s *stage) newHelper(p process, files descriptors) (*helper, error) {
 		self = append(self, files.add(f))
 	}
 	if !s.o.Terminal {
-		for _, f := range s.streams.files {
+		for _, f := range []*os.File{os.Stdin, os.Stdout, os.Stderr} {
 			p.Streams = append(p.Streams, files.add(f))
 		}
 	}

@@ -88,7 +88,7 @@ type stage struct {
 	upper     string              // the overlay's upper directory
 	limit     Limit
 
-	streams streams // of the command; unset if it has a terminal of its own
+	streams streamAccess
 
 	// See hiddenSoftware. A job step has none of these.
 	jobDirs  []string
@@ -182,7 +182,7 @@ func (s *stage) runCommand() error {
 		fmt.Fprintln(os.Stderr, "muster: note:", s.limit)
 	}
 	if !s.o.Terminal {
-		s.streams = openStreams(p, s.root)
+		s.streams.grant(p)
 	}
 	r, err := s.launch(p)
 	if err != nil {
@@ -195,11 +195,12 @@ func (s *stage) runCommand() error {
 		return err
 	}
 	status, err := reap(r)
+	pid.Store(0) // Another process may get the number now.
 	if err != nil {
 		return err
 	}
-	// A command that has failed keeps its exit code, even if some of its output could not be written.
-	err = s.streams.finish()
+	// A command that has failed keeps its exit code, even if a file could not be restored.
+	err = s.streams.revoke()
 	if err != nil && status.Code == 0 {
 		return err
 	}

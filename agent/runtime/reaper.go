@@ -3,6 +3,7 @@ package runtime
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"os"
 	"strconv"
 	"syscall"
@@ -20,6 +21,10 @@ func (s *stage) exit(code int) {
 			killChildren()
 			time.Sleep(time.Millisecond)
 		}
+	}
+	err := s.streams.revoke()
+	if err != nil {
+		fmt.Fprintln(os.Stderr, "muster:", err)
 	}
 	s.software.release()
 	os.Exit(code)

@@ -1,109 +1,256 @@
 package runtime
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
+	"math"
 	"os"
+	"path/filepath"
 	"slices"
+	"sync"
 	"syscall"
 
 	"golang.org/x/sys/unix"
-	"golang.org/x/term"
 )
 
-// streams are the standard input, output and error of a command that has no terminal of its own.
+// streamAccess lets a command open its standard streams again.
 //
-// They are normally the caller's. But many programs open /dev/stdout or its siblings, and the kernel then checks the permissions
-// of the underlying file again. That check can fail if root runs a command as another user. The file must not be given to that
-// user, whose ID may belong to somebody else on the node. So a stream that the user could not open is treated as follows:
-//
-//   - An anonymous pipe is made accessible to all users. It has no name, so only the processes that hold it can reach it.
-//   - An input file is replaced by a copy in memory, in which the command can still seek.
-//   - An output file or terminal is replaced by a relay.
-type streams struct {
-	files     [firstExtra]*os.File // indexed by the command's descriptor numbers
-	inputCopy *os.File             // nil if the command reads the caller's input itself
-	inputFrom int64                // the offset of standard input when it was copied
-	relays    []*relay
+// A command without a terminal of its own gets the caller's descriptors. Many programs open /dev/stdout or its siblings, and the
+// kernel then checks the permissions of the underlying file again. That check can fail if root runs a command as another user.
+// The user's ID may belong to somebody else on the node, so the user has access only while the command runs.
+type streamAccess struct {
+	mu    sync.Mutex
+	loans []loan
+	ended bool // The stage is about to exit, so a new loan would not be ended.
 }
 
-// The permission bits of other users, which mayOpen shifts for the owner and the group.
+// The permission bits of other users, and all bits of a mode that chmod sets.
 const (
-	mayRead  fs.FileMode = 0o4
-	mayWrite fs.FileMode = 0o2
+	mayRead  = 0o4
+	mayWrite = 0o2
+	modeBits = 0o7777
 )
 
-// openStreams returns the streams for p, whose root file system is root. If a stream cannot be replaced, the command gets the
-// caller's, which it can still use through the descriptor.
-func openStreams(p process, root string) streams {
-	s := streams{files: [...]*os.File{os.Stdin, os.Stdout, os.Stderr}}
-	if p.Unprivileged || p.UID == 0 {
-		return s
+// grant gives the user of p access to the standard streams. If that fails, the command can still use the descriptors.
+func (a *streamAccess) grant(p process) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.ended || p.Unprivileged || p.UID == 0 {
+		return
 	}
-	for fd, f := range s.files {
-		needed := mayWrite
-		if f == os.Stdin {
-			needed = mayRead
-		}
-		info, err := f.Stat()
+	for fd := range firstExtra {
+		var st unix.Stat_t
+		needed := neededPermissions(fd)
 		switch {
-		case err != nil || p.mayOpen(info, needed):
-		case isAnonymousPipe(f):
-			_ = f.Chmod(0o666)
-		case f == os.Stdin:
-			s.copyInput(info)
-		case info.Mode().IsRegular() || info.Mode().Type() == fs.ModeNamedPipe || term.IsTerminal(fd):
-			s.relayOutput(fd, info, p.UID, root)
+		case unix.Fstat(fd, &st) != nil || st.Mode&needed == needed:
+		case isAnonymousPipe(fd):
+			_ = unix.Fchmod(fd, 0o666) // The pipe has no name, so only the processes that hold it can reach it.
+		default:
+			// If the front is killed, the stage has to live long enough to end the loan. The stage exits in passSignals then.
+			_, _, _ = syscall.AllThreadsSyscall(unix.SYS_PRCTL, unix.PR_SET_PDEATHSIG, 0, 0)
+			l, err := joinLoan(fd, fmt.Sprintf(recordPath, st.Dev, st.Ino), p, needed)
+			if err == nil {
+				a.loans = append(a.loans, l)
+			}
 		}
 	}
-	return s
 }
 
-// mayOpen reports whether a file's mode gives the needed permission to the user of p.
-func (p process) mayOpen(info fs.FileInfo, needed fs.FileMode) bool {
-	st := info.Sys().(*syscall.Stat_t)
-	switch {
-	case int(st.Uid) == p.UID:
-		needed <<= 6
-	case int(st.Gid) == p.GID || slices.Contains(p.Groups, int(st.Gid)):
+// revoke undoes grant. It may be called at any time, more than once.
+func (a *streamAccess) revoke() (err error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	for _, l := range a.loans {
+		err = errors.Join(err, l.leave())
+	}
+	a.loans, a.ended = nil, true
+	if err != nil {
+		// The error is not wrapped, because ENOSPC would be reported as a full writable layer.
+		return fmt.Errorf("restoring the permissions of the standard streams: %v", err)
+	}
+	return nil
+}
+
+// neededPermissions returns what a command needs to open fd again. Programs that seek often open their output for reading too.
+func neededPermissions(fd int) uint32 {
+	flags, err := unix.FcntlInt(uintptr(fd), unix.F_GETFL, 0)
+	if err != nil || flags&unix.O_ACCMODE == unix.O_RDONLY {
+		return mayRead
+	}
+	return mayRead | mayWrite
+}
+
+// mayOpen reports whether a file's mode gives the needed permissions to the user of p, who is not the file's owner.
+func (p process) mayOpen(st *unix.Stat_t, needed uint32) bool {
+	if int(st.Gid) == p.GID || slices.Contains(p.Groups, int(st.Gid)) {
 		needed <<= 3
 	}
-	return info.Mode()&needed != 0
+	return st.Mode&needed == needed
 }
 
-func isAnonymousPipe(f *os.File) bool {
+func isAnonymousPipe(fd int) bool {
 	var st unix.Statfs_t
-	return unix.Fstatfs(int(f.Fd()), &st) == nil && st.Type == unix.PIPEFS_MAGIC
+	return unix.Fstatfs(fd, &st) == nil && st.Type == unix.PIPEFS_MAGIC
 }
 
-// maxInputCopy is the size in bytes of the largest input file that is copied into memory.
-const maxInputCopy = 64 << 20
+// A loan is a run's temporary access to one of the caller's files. Runs that use the same file share a record of its original
+// state, and the last of them restores that state. The runs lock the record, because the file's own locks belong to the caller.
+type loan struct {
+	fd     int
+	record *os.File // The record holds an original as JSON.
+	dir    *os.Root // The record's directory stays open because the stage may change its root. It is nil for a record in memory.
+}
 
-// copyInput replaces standard input by a copy with the same offset, if it is a regular file that is open only for reading.
-func (s *streams) copyInput(info fs.FileInfo) {
-	flags, err := unix.FcntlInt(os.Stdin.Fd(), unix.F_GETFL, 0)
-	if err != nil || flags&unix.O_ACCMODE != unix.O_RDONLY || !info.Mode().IsRegular() || info.Size() > maxInputCopy {
-		return
-	}
-	offset, err := os.Stdin.Seek(0, io.SeekCurrent)
+// recordPath is the format of a record's path. Its arguments are the file's device and inode numbers.
+const recordPath = "/run/muster-stream-%d-%d"
+
+// The bytes of a record that runs lock.
+const (
+	editLock = iota // A run holds this lock exclusively while it changes the record or the file.
+	useLock         // Every run that takes part in the loan shares this lock.
+)
+
+// An original is what is needed to undo the changes to a file.
+type original struct {
+	UID, GID, Mode uint32
+	ACL            acl    // The ACL is nil unless it was changed.
+	Borrower       uint32 // The user who was made the owner, or 0.
+	ChangedBits    uint32 // Only these bits of Mode are restored, so that the caller may change the others meanwhile.
+}
+
+// joinLoan gives the user of p the needed permissions on fd, and notes the changes in the record at path.
+func joinLoan(fd int, path string, p process, needed uint32) (loan, error) {
+	dir, record, err := openRecord(path)
 	if err != nil {
-		return
+		// Without a writable /run, the loan works for a single run.
+		record, err = memoryFile("stream-record")
 	}
-	memory, err := memoryFile("stdin")
 	if err != nil {
+		return loan{}, err
+	}
+	l := loan{fd, record, dir}
+	if lockByte(record, unix.F_OFD_SETLK, unix.F_WRLCK, useLock) == nil {
+		_ = record.Truncate(0) // The record of a killed run may describe an earlier file with the same inode number.
+	}
+	_ = lockByte(record, unix.F_OFD_SETLK, unix.F_RDLCK, useLock) // Only the holder of editLock could be in the way.
+	o := l.read()
+	o.lend(fd, p, needed)
+	err = json.NewEncoder(io.NewOffsetWriter(record, 0)).Encode(o)
+	_ = lockByte(record, unix.F_OFD_SETLK, unix.F_UNLCK, editLock)
+	if err != nil {
+		return loan{}, errors.Join(err, o.restore(fd), l.leave())
+	}
+	return l, nil
+}
+
+// openRecord opens or creates a record and takes its editLock.
+func openRecord(path string) (dir *os.Root, record *os.File, err error) {
+	dir, err = os.OpenRoot(filepath.Dir(path))
+	if err != nil {
+		return nil, nil, err
+	}
+	for err == nil {
+		record, err = dir.OpenFile(filepath.Base(path), os.O_RDWR|os.O_CREATE, 0o600)
+		if err != nil {
+			break
+		}
+		var st unix.Stat_t
+		err = errors.Join(lockByte(record, unix.F_OFD_SETLKW, unix.F_WRLCK, editLock), unix.Fstat(int(record.Fd()), &st))
+		if err == nil && st.Nlink > 0 { // The previous holder of the lock may have removed the record.
+			return dir, record, nil
+		}
+		_ = record.Close()
+	}
+	_ = dir.Close()
+	return nil, nil, err
+}
+
+func lockByte(f *os.File, command int, kind int16, offset int64) error {
+	for {
+		err := unix.FcntlFlock(f.Fd(), command, &unix.Flock_t{Type: kind, Start: offset, Len: 1})
+		if !errors.Is(err, unix.EINTR) {
+			return os.NewSyscallError("fcntl", err)
+		}
+	}
+}
+
+// read returns the content of the record. A new record has no changes to undo.
+func (l loan) read() (o original) {
+	_ = json.NewDecoder(io.NewSectionReader(l.record, 0, math.MaxInt64)).Decode(&o)
+	return o
+}
+
+// leave ends this run's part in the loan, and restores the file unless another run still uses it.
+func (l loan) leave() error {
+	defer l.record.Close()
+	if l.dir == nil {
+		return l.read().restore(l.fd)
+	}
+	defer l.dir.Close()
+	err := lockByte(l.record, unix.F_OFD_SETLKW, unix.F_WRLCK, editLock)
+	if err != nil {
+		return err
+	}
+	if lockByte(l.record, unix.F_OFD_SETLK, unix.F_WRLCK, useLock) != nil {
+		return lockByte(l.record, unix.F_OFD_SETLK, unix.F_UNLCK, useLock)
+	}
+	err = l.read().restore(l.fd)
+	_ = l.dir.Remove(filepath.Base(l.record.Name())) // The next run would ignore the record.
+	return err
+}
+
+// lend adds an ACL entry for the user of p. If the file cannot have one, as a terminal cannot, the user becomes the owner.
+func (o *original) lend(fd int, p process, needed uint32) {
+	var st unix.Stat_t
+	if unix.Fstat(fd, &st) != nil || int(st.Uid) == p.UID {
 		return
 	}
-	n, err := io.Copy(memory, io.NewSectionReader(os.Stdin, 0, maxInputCopy+1)) // a file in /proc is longer than its size says
+	if o.ACL == nil && o.Borrower == 0 {
+		o.UID, o.GID, o.Mode = st.Uid, st.Gid, st.Mode
+	}
+	list, err := readACL(fd, st.Mode)
+	if _, extended := list.mask(); !extended && p.mayOpen(&st, needed) {
+		return
+	}
 	if err == nil {
-		_, err = memory.Seek(offset, io.SeekStart)
+		err = list.granting(uint32(p.UID), uint16(needed)).write(fd)
 	}
-	if err != nil || n > maxInputCopy {
-		_ = memory.Close()
+	if err == nil {
+		o.ChangedBits |= needed << 3 &^ st.Mode // The group's bits of the mode show the ACL's mask.
+		if o.ACL == nil {
+			o.ACL = list
+		}
 		return
 	}
-	s.files[0], s.inputCopy, s.inputFrom = memory, memory, offset
+	err = unix.Fchown(fd, p.UID, -1)
+	if err == nil {
+		o.Borrower, o.ChangedBits = uint32(p.UID), modeBits // An owner can change any bit.
+	}
+}
+
+// restore undoes lend. A file that has gone meanwhile, as it can on NFS, needs nothing.
+func (o original) restore(fd int) error {
+	if o.ACL == nil && o.Borrower == 0 {
+		return nil
+	}
+	var st unix.Stat_t
+	err := unix.Fstat(fd, &st)
+	if errors.Is(err, unix.ESTALE) || errors.Is(err, unix.ENOENT) {
+		return nil
+	}
+	if err != nil {
+		return os.NewSyscallError("fstat", err)
+	}
+	if o.Borrower != 0 && st.Uid == o.Borrower { // Otherwise the caller has chosen another owner meanwhile.
+		err = os.NewSyscallError("chown", unix.Fchown(fd, int(o.UID), int(o.GID)))
+	}
+	if o.ACL != nil {
+		err = errors.Join(err, o.ACL.write(fd))
+	}
+	mode := st.Mode&^o.ChangedBits | o.Mode&o.ChangedBits
+	return errors.Join(err, os.NewSyscallError("chmod", unix.Fchmod(fd, mode&modeBits)))
 }
 
 func memoryFile(name string) (*os.File, error) {
@@ -112,46 +259,4 @@ func memoryFile(name string) (*os.File, error) {
 		return nil, os.NewSyscallError("memfd_create", err)
 	}
 	return os.NewFile(uintptr(fd), name), nil
-}
-
-// skipConsumedInput moves the offset of standard input by as much as the command has moved that of the copy. The move is relative,
-// because the caller may have gone on reading the same descriptor meanwhile.
-func (s *streams) skipConsumedInput() error {
-	offset, err := s.inputCopy.Seek(0, io.SeekCurrent)
-	if err == nil {
-		_, err = os.Stdin.Seek(offset-s.inputFrom, io.SeekCurrent)
-	}
-	return err
-}
-
-// relayOutput replaces an output stream by a relay that the user uid can open. If standard output and error are the same file,
-// they share one relay, which keeps their lines in order.
-func (s *streams) relayOutput(fd int, info fs.FileInfo, uid int, root string) {
-	for _, r := range s.relays {
-		other, err := r.destination.Stat()
-		if err == nil && os.SameFile(info, other) {
-			s.files[fd] = r.writeEnd
-			return
-		}
-	}
-	r, err := startRelay(s.files[fd], uid, root)
-	if err == nil {
-		s.files[fd], s.relays = r.writeEnd, append(s.relays, r)
-	}
-}
-
-// finish is called once the command has exited. It leaves the caller's files as if the command had used them directly: all
-// output is written, and the next reader of the input continues where the command has stopped.
-func (s *streams) finish() (err error) {
-	for _, r := range s.relays {
-		err = errors.Join(err, r.finish())
-	}
-	if s.inputCopy != nil {
-		err = errors.Join(err, s.skipConsumedInput())
-	}
-	if err != nil {
-		// The error is not wrapped, because ENOSPC would be reported as a full writable layer.
-		return fmt.Errorf("passing on the command's standard streams: %v", err)
-	}
-	return nil
 }

@@ -49,7 +49,7 @@ func TestImageUserOpensRootsStreams(t *testing.T) {
 			"in\nerr\n0\n0\n",
 		},
 		{
-			"one file in order", `{ echo 0; "$@" 'i=0; while [ $i -lt 900 ]; do echo $((i+=1)); echo $((i+=1)) >/dev/stderr; done'; echo 901; } >log 2>&1
+			"one file in order", `{ echo 0; "$@" 'i=0; while [ $i -lt 900 ]; do echo $((i+=1)); echo $((i+=1)) >>/dev/stderr; done'; echo 901; } >>log 2>&1
 			seq 0 901 | cmp - log && echo same`, "same\n",
 		},
 		{
@@ -67,9 +67,33 @@ func TestImageUserOpensRootsStreams(t *testing.T) {
 			"2\n3\n",
 		},
 		{"the reader leaves", `mkfifo left; head -c 1 left >/dev/null & "$@" 'exec cat /dev/zero' >left || echo $?`, "141\n"},
+		{"a failed write", `: >closed; "$@" 'echo lost' 1<closed 2>err || echo failed`, "failed\n"},
 		{
-			"a failed write", `: >closed; "$@" 'echo lost' 1<closed 2>err || echo failed; grep -c "standard streams" err`,
-			"failed\n1\n",
+			"the files themselves", `umask 022; : >real; "$@" 'test -f /dev/stdout; echo xxxx; printf ab 1<>/dev/stdout' >real; cat real; stat -c %u:%a real`,
+			"abxx\n0:644\n",
+		},
+		{"a large input", `truncate -s 65M large; "$@" 'cat /dev/stdin' <large | wc -c`, "68157440\n"},
+		{"input stays read-only", `echo in >in; "$@" 'echo changed >/dev/stdin' <in 2>err || cat in`, "in\n"},
+		{
+			"a named pipe as input", `mkfifo named; echo in | { exec 3<>named; cat >&3; "$@" 'grep -m 1 . /dev/stdin' <named; }; stat -c %u:%a named`,
+			"in\n0:600\n",
+		},
+		{"a command that cannot start", `"$1" run --entrypoint /missing "$4" >unused 2>err || stat -c %u:%a unused`, "0:600\n"},
+		{
+			"the first of two runs ends", `mkfifo -m 666 up1 up2 go1 go2; wait='echo >&3; read -r line <&4; echo $0 >>/dev/stdout'
+			"$@" "$wait" first >>shared 3>up1 4<>go1 & first=$!; read -r line <up1
+			"$@" "$wait" second >>shared 3>up2 4<>go2 & read -r line <up2
+			stat -c %u shared; chmod u+x shared; echo >go1; wait $first; echo >go2; wait $!; cat shared; ls -l shared | cut -c 1-11`,
+			"0\nfirst\nsecond\n-rwx------ \n",
+		},
+		{
+			"a terminal as input", `mkfifo keys
+			script -qec "stat -Lc %u:%a /dev/stdin >before; $* 'test -t 3 3</dev/stdin && echo opened' >out; stat -Lc %u:%a /dev/stdin >after" /dev/null <>keys
+			cmp before after; cat out`, "opened\n",
+		},
+		{
+			"muster is killed", `mkfifo -m 666 alive; "$@" 'echo >&3; sleep 600' >killed 3>alive &
+			{ read -r line; kill -KILL $!; cat; } <alive; stat -c %u:%a killed`, "0:600\n",
 		},
 		{
 			"a terminal", `mkfifo keyboard
