@@ -69,6 +69,10 @@ func (b memberBlobs) Open(ctx context.Context, from peer.Asker, d ztoc.Digest) (
 // Addr is where peers reach the member.
 func (m *Member) Addr() string { return m.swarm.Node.Self().Addr }
 
+// SetHolders names members that probably have all of the image already, so that this one asks them before the registry.
+// Call it before Open.
+func (m *Member) SetHolders(hosts []peer.Host) { m.swarm.Node.AssumeHolders(hosts) }
+
 // Open stages an image for the calling user, and returns it when this node has reached q.Ready. Each node in q.Hosts
 // makes the same call. The download continues until Close, and reads of missing data go through the swarm. Of a SIF
 // or squashfs file that need only be mounted, nothing moves until some node reads it.

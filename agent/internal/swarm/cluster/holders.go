@@ -24,8 +24,18 @@ func (n *Node) directory() *peer.Directory {
 	return &peer.Directory{Client: n.Client, Self: n.Self(), Table: n.holders, TTL: policy.HolderTTL, Hosts: n.Members}
 }
 
+// AssumeHolders makes Holders return the same peers for every key. It is for a node without gossip, which serves one image.
+func (n *Node) AssumeHolders(hosts []peer.Host) { n.assumed.Store(&hosts) }
+
 // Holders returns peers that have announced each key: for a blob's digest, a complete copy. The result is only a hint.
 func (n *Node) Holders(ctx context.Context, keys ...ztoc.Digest) map[ztoc.Digest][]peer.Host {
+	if assumed := n.assumed.Load(); assumed != nil {
+		all := map[ztoc.Digest][]peer.Host{}
+		for _, key := range keys {
+			all[key] = n.Others(*assumed)
+		}
+		return all
+	}
 	d := n.directory()
 	if d == nil || len(keys) == 0 {
 		return nil

@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/memo"
@@ -39,6 +40,7 @@ type Node struct {
 	dns      memo.Flight[string, string]
 	lookupIP func(ctx context.Context, network, host string) ([]netip.Addr, error)
 	holders  *peer.HolderTable
+	assumed  atomic.Pointer[[]peer.Host] // see AssumeHolders
 	pulls    pullTable
 	announce chan struct{} // pending request for an early announcement
 

@@ -29,12 +29,13 @@ func (p Opener) withTasks(
 			return nil, nil, jobswarm.ErrNoPeers
 		}
 	}
+	cached, suffices := last.cached(ref, o)
+	j.HasLayers = suffices && hasLayers(o.Store, cached)
 	join := func(ctx context.Context, o image.Options) (*image.Image, func(), error) {
 		img, leave, err := jobswarm.Join(ctx, j, q, o)
 		last.record(err)
 		return img, leave, err
 	}
-	cached, suffices := last.cached(ref, o)
 	if !suffices || p.StagedOnly {
 		return join(ctx, o)
 	}
@@ -109,6 +110,11 @@ func (l lastJoin) cached(ref origin.Reference, o image.Options) (_ origin.Image,
 	}
 	img, err := image.Cached(l.cache, pinned, o.Platform)
 	img.Ref = ref
-	incomplete := func(layer origin.Descriptor) bool { return l.cache.Present(layer.Ref()) < layer.Size }
-	return img, err == nil && (alone || !slices.ContainsFunc(img.Layers, incomplete))
+	return img, err == nil && (alone || hasLayers(l.cache, img))
+}
+
+// hasLayers reports whether a cache has all layers of an image, which is not zero.
+func hasLayers(cache *store.Store, img origin.Image) bool {
+	incomplete := func(layer origin.Descriptor) bool { return cache.Present(layer.Ref()) < layer.Size }
+	return len(img.Layers) > 0 && !slices.ContainsFunc(img.Layers, incomplete)
 }

@@ -123,6 +123,9 @@ func rosterOf(round []arrival) roster {
 		}
 		members.Addrs[a.Node] = netip.AddrPortFrom(ip, a.Port)
 		members.Slow = members.Slow || a.Fabric.Exists && !fast
+		if a.HasLayers && len(members.Holders) < maxHolders {
+			members.Holders = append(members.Holders, a.Node)
+		}
 	}
 	return members
 }

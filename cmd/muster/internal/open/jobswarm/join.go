@@ -41,6 +41,8 @@ type Options struct {
 	Group    string              // equal on the nodes that open the same image
 	Networks []string            // network.data
 	Member   agent.MemberOptions // without name, address and network
+	// HasLayers says that this node's cache has the whole image, so that the others need not download it.
+	HasLayers bool
 }
 
 // Join opens an image together with the launch's other nodes, which make the same call. Close the image before calling leave.
@@ -68,7 +70,7 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 		}
 	}()
 	ref, _ := origin.ParseReference(q.Image) // the member reports an invalid name
-	self := registration{Node: r.self, Port: port, Fabric: fabric}
+	self := registration{Node: r.self, Port: port, Fabric: fabric, HasLayers: j.HasLayers}
 	var members roster
 	if ref.IsLocal() {
 		members, err = j.registerUnlessAlone(ctx, r, self)
@@ -83,6 +85,7 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	}
 	l.Nodes = nil
 	var peers []netip.AddrPort
+	var holders []peer.Host
 	for i, node := range j.Launch.Nodes {
 		addr, present := members.Addrs[i]
 		if present {
@@ -91,7 +94,11 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 		if present && i != r.self {
 			peers = append(peers, addr)
 		}
+		if present && slices.Contains(members.Holders, i) {
+			holders = append(holders, peer.Host{Name: node, Addr: addr.String()})
+		}
 	}
+	m.SetHolders(holders)
 	q.Ready, q.Revision = control.Mounted, shortKey(fmt.Sprint(l.Step, l.Nodes)) // each round of each step is a stage of its own
 	opening, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)

@@ -27,7 +27,8 @@ const (
 	minRedial, maxRedial = 10 * time.Millisecond, 200 * time.Millisecond
 
 	// maxEntry bounds a message's bytes for each node that it describes.
-	maxEntry = 512
+	maxEntry   = 512
+	maxHolders = 16
 )
 
 var lookupHost = net.DefaultResolver.LookupNetIP
@@ -51,12 +52,16 @@ type registration struct {
 	Node   int
 	Port   uint16
 	Fabric fabric
+	// HasLayers says that the node's cache has all layers of the image.
+	HasLayers bool `json:",omitempty"`
 }
 
 // A roster lists the members that share one pull.
 type roster struct {
 	Addrs map[int]netip.AddrPort
 	Slow  bool // some node has a faster network than that of these addresses
+	// Holders are up to maxHolders of the nodes that have all layers.
+	Holders []int `json:",omitempty"`
 }
 
 func newRendezvous(l launch.Launch, group string, secret []byte, ports *portSet) *rendezvous {
