@@ -72,8 +72,10 @@ type Options struct {
 	// AskAlways asks the origin also where the store knows what a digest names: only the origin can say whether its credentials may have it.
 	AskAlways bool
 	// UsableOffline reports whether the caller would accept a cached image without the registry's confirmation. If not,
-	// a slow registry gets the full timeout, and an unavailable one causes origin.ErrUnreachable. Nil: it would.
+	// a slow registry gets the full timeout. Nil: it would.
 	UsableOffline func(origin.Image) bool
+	// RefuseUnusable makes an image that UsableOffline has rejected an origin.ErrUnreachable, instead of an Offline result.
+	RefuseUnusable bool
 	// LastDigest is the manifest that the caller last got for the reference. If that image is cached, it takes the place
 	// of the store's own record of the tag. May be empty.
 	LastDigest ztoc.Digest

@@ -75,7 +75,10 @@ func (o Options) outageMode(last origin.Image) outage.Mode {
 	if o.UsableOffline == nil || o.UsableOffline(last) {
 		return outage.MayUseLast
 	}
-	return outage.MustConfirm
+	if o.RefuseUnusable {
+		return outage.MustConfirm
+	}
+	return outage.PreferConfirm
 }
 
 // refKeys lists the keys under which an image is cached: those of ref, and of the digests that ref resolved to.

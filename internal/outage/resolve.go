@@ -15,6 +15,8 @@ const (
 	MayUseLast Mode = iota
 	// MustConfirm waits for the registry's full timeout, and then fails with ErrUnconfirmed.
 	MustConfirm
+	// PreferConfirm waits for the registry's full timeout, and then goes on without its confirmation.
+	PreferConfirm
 )
 
 // ErrUnconfirmed says that an image is cached, but that the caller may not use it while the registry is unavailable.

@@ -57,6 +57,7 @@ func (r *Resolver) imageOptions(q Request) image.Options {
 	o := r.Image
 	o.LastDigest, o.Job = r.lastUse(q).Digest(), r.lastUse(q).Key
 	o.UsableOffline = func(img origin.Image) bool { return r.usableOffline(q, img) }
+	o.RefuseUnusable = true
 	return o
 }
 
