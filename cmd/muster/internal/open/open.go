@@ -53,8 +53,7 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if err != nil {
 		return nil, err
 	}
-	share := l != nil && p.Config.Run.Share && !o.RequireLazy && !p.Confirmed
-	if p.StagedOnly && !share {
+	if p.StagedOnly && !p.shares(l, o) {
 		return nil, errSharingOff
 	}
 	if n := p.Config.Cores; n > 0 {
@@ -68,34 +67,42 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if err != nil {
 		return nil, err
 	}
-	last := outage.LastUseOf(o.Store, uint32(os.Geteuid()), ref, o.Platform)
-	o.LastDigest = last.Digest()
-	var img *image.Image
-	if share {
-		var leave func()
-		img, leave, err = p.staged(ctx, *l, ref, o)
-		if err == nil && img.Offline { // the swarm's own warning does not reach the user
-			o.Log.Warn(outage.Warning, "image", ref, "digest", img.Resolved.Digest)
-		}
-		if err == nil && !img.Offline {
-			last.Record(img.Resolved.Digest)
-		}
-		if err == nil {
-			return p.own(img, l, o, leave), nil
-		}
-		slog.Debug("not sharing the pull", "image", name, "cause", err)
-	}
-	if !share || !p.StagedOnly && ctx.Err() == nil {
-		img, err = p.direct(ctx, name, ref, o)
+	img, leave, err := p.open(ctx, l, name, ref, o)
+	if err == nil && l != nil && ref.Digest == "" && !ref.IsLocal() {
+		img, leave, err = p.followStep(ctx, img, leave, o)
 	}
 	if err != nil {
 		_ = o.Store.Close()
 		return nil, err
 	}
-	if l != nil && !img.Offline {
+	return p.own(img, l, o, leave), nil
+}
+
+func (p Opener) shares(l *launch.Launch, o image.Options) bool {
+	return l != nil && p.Config.Run.Share && !o.RequireLazy && !p.Confirmed
+}
+
+// open chooses the way. The result leave is nil for an image that was opened directly.
+func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref origin.Reference, o image.Options) (img *image.Image, leave func(), err error) {
+	last := outage.LastUseOf(o.Store, uint32(os.Geteuid()), ref, o.Platform)
+	o.LastDigest = last.Digest()
+	if p.shares(l, o) {
+		img, leave, err = p.staged(ctx, *l, ref, o)
+		if err == nil && img.Offline { // the swarm's own warning does not reach the user
+			o.Log.Warn(outage.Warning, "image", ref, "digest", img.Resolved.Digest)
+		}
+		if err != nil {
+			slog.Debug("not sharing the pull", "image", name, "cause", err)
+		}
+	}
+	if !p.shares(l, o) || err != nil && !p.StagedOnly && ctx.Err() == nil {
+		leave = nil
+		img, err = p.direct(ctx, name, ref, o)
+	}
+	if err == nil && l != nil && !img.Offline {
 		last.Record(img.Resolved.Digest)
 	}
-	return p.own(img, l, o, nil), nil
+	return img, leave, err
 }
 
 // own hands an open image to its lifecycle. An image that is started or converted is published, by one node of a launch.
@@ -118,6 +125,7 @@ func (p Opener) direct(ctx context.Context, name string, ref origin.Reference, o
 	}
 	o.Repo, o.Alone, o.PatientPrefetch = repo, p.BeforeFetch == nil, p.BeforeFetch != nil
 	o.UsableOffline = func(origin.Image) bool { return !p.Confirmed }
+	o.RefuseUnusable = true
 	img, err := image.Open(ctx, o)
 	if err == nil {
 		return img, nil

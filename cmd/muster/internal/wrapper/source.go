@@ -17,6 +17,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/ztoc"
@@ -46,8 +47,7 @@ func (c *call) recordedSource(e apptainer.Entry) (source, origin.Image, error) {
 	if err != nil {
 		return source{}, origin.Image{}, err
 	}
-	scheme, _, _ := strings.Cut(r.URI, "://")
-	s := source{URI: fmt.Sprintf("%s://%s@%s", scheme, r.Image.Ref.Name(), r.Digest), Digest: r.Digest, Entry: e, Limits: c.site.Limits}
+	s := source{URI: pinnedURI(r.URI, r.Image.Ref, r.Digest), Digest: r.Digest, Entry: e, Limits: c.site.Limits}
 	return s, r.Image, nil
 }
 
@@ -113,17 +113,42 @@ func (c *call) lookUp(ctx context.Context, cache apptainer.Cache) (source, error
 	}
 	repo = s.withCache(c.opener).PreferCached(repo)
 	target := cmp.Or(string(repo.Reference().Digest), repo.Reference().Tag)
-	if isDocker(s.URI) {
-		s.Digest, s.Entry, err = c.lookUpConversion(ctx, repo, target, cache)
-	} else {
-		s.Digest, s.Entry, err = lookUpSIF(ctx, repo, target, cache)
+	find := c.lookUpConversion
+	if !isDocker(s.URI) {
+		find = lookUpSIF
+	}
+	s.Digest, s.Entry, err = find(ctx, repo, target, cache)
+	if err == nil && cache != "" {
+		s.Entry.Remember(s.URI)
+	}
+	if agreed := c.stepVersion(s); err == nil && agreed != s.Digest {
+		s.URI = pinnedURI(s.URI, repo.Reference(), agreed)
+		c.Args[c.Image] = s.URI // for the real program, if muster fails
+		s.Digest, s.Entry, err = find(ctx, repo, string(agreed), cache)
 	}
 	if cache == "" {
 		s.Entry = apptainer.Entry{}
-	} else if err == nil {
-		s.Entry.Remember(s.URI)
 	}
 	return s, err
+}
+
+// stepVersion returns the digest that the other nodes of a job step have found for the image that a container starts from.
+func (c *call) stepVersion(s source) ztoc.Digest {
+	if s.Digest == "" || !c.Starts() || !launch.IsParallel() {
+		return s.Digest
+	}
+	st, err := c.opener.Config.OpenStore()
+	if err != nil {
+		return s.Digest
+	}
+	defer st.Close()
+	return open.StepVersion(st, fmt.Sprintln("entry of", s.URI, runtime.GOARCH), s.Digest)
+}
+
+// pinnedURI names an image by its digest alone, because the real program accepts no tag beside it.
+func pinnedURI(uri string, ref origin.Reference, d ztoc.Digest) string {
+	scheme, _, _ := strings.Cut(uri, "://")
+	return fmt.Sprintf("%s://%s@%s", scheme, ref.Name(), d)
 }
 
 func (c *call) lookUpConversion(ctx context.Context, repo origin.Repository, target string, cache apptainer.Cache) (ztoc.Digest, apptainer.Entry, error) {

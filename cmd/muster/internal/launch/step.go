@@ -1,0 +1,27 @@
+package launch
+
+import (
+	"fmt"
+	"os"
+)
+
+// A Step is a parallel launch that its scheduler tells apart from every other.
+type Step struct {
+	Job  string // as in Launch
+	ID   string // equal on all nodes
+	Task string // equal for the processes of one task
+}
+
+// CurrentStep returns the step that this process belongs to, if that has several nodes. Launches by mpirun have no
+// identity that all nodes know. It runs no program.
+func CurrentStep() (_ Step, ok bool) {
+	env := Environment(os.Environ())
+	hostname, _ := os.Hostname()
+	s := Step{Job: env.jobName()}
+	if env.isFluxParallel() {
+		s.ID, s.Task = fmt.Sprint(env.Matching("FLUX_JOB_ID", "FLUX_JOB_ID_PATH")), env.Get("FLUX_TASK_RANK")
+	} else if l := detect(env, hostname); l.Step != "" {
+		s.ID, s.Task = fmt.Sprint(l.Step, l.Nodes, env.Matching("SLURM_RESTART_COUNT", "SLURM_CLUSTER_NAME")), env.Get("SLURM_PROCID")
+	}
+	return s, s.ID != ""
+}
