@@ -34,6 +34,5 @@ func (sw *Swarm) Restore(id string, q resolve.Request, c Checkpoint, adopt func(
 	close(j.request.claimed)
 	sw.mu.Lock()
 	defer sw.mu.Unlock()
-	j.request.want(q)
 	sw.start(j, "")
 }

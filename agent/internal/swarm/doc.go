@@ -11,8 +11,6 @@
 //  5. With all indexes present and the user's access checked (authz), the job's Consumer gets the image.
 //  6. The request is done at the readiness that it asked for. The agent that received it gathers the progress of all
 //     nodes (gather.go).
-//  7. The job ends when it is unstaged (unstage.go). On a node where only peers have asked for it, it ends with theirs
-//     (helping.go).
 //
 // # Kinds of job
 //

@@ -54,7 +54,7 @@ func (sw *Swarm) admitStage(ctx context.Context, from string, encoded json.RawMe
 	case q.Announced && sw.o.Scheduler(from):
 		_, err = sw.handleAnnounce(ctx, from, q)
 	default:
-		err = sw.stageFor(from, q)
+		_, err = sw.beginFor(from, q)
 	}
 	return q.Hosts, func() (struct{}, error) { return struct{}{}, nil }, err
 }

@@ -84,9 +84,6 @@ func (j *Job) Request() resolve.Request { return j.request.get() }
 // Claimed reports whether a real request has arrived. An announcement or a peer's plan may start a job before that.
 func (j *Job) Claimed() bool { return await.Closed(j.request.claimed) }
 
-// Wanted reports whether the image has been requested on this node. Until then, the node may only be helping its peers.
-func (j *Job) Wanted() bool { return await.Closed(j.request.wanted) }
-
 // Context ends when the job is unstaged or the swarm stops.
 func (j *Job) Context() context.Context { return j.ctx }
 

@@ -16,7 +16,6 @@ import (
 // A request is what is wanted of a job. Later requests with the same ID are merged into it.
 type request struct {
 	claimed chan struct{} // closed by the first real request
-	wanted  chan struct{} // closed, under Swarm.mu, by the first real request for the image on this node; see helping.go
 	timeout *time.Timer
 
 	mu      sync.Mutex
@@ -24,21 +23,13 @@ type request struct {
 }
 
 func newRequest(q resolve.Request) *request {
-	return &request{claimed: make(chan struct{}), wanted: make(chan struct{}), timeout: time.NewTimer(q.Limit()), current: q}
+	return &request{claimed: make(chan struct{}), timeout: time.NewTimer(q.Limit()), current: q}
 }
 
 func (r *request) get() resolve.Request {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.current
-}
-
-// want records that q asks for the image on this node, and starts the time limit. The caller holds Swarm.mu.
-func (r *request) want(q resolve.Request) {
-	if !q.Announced && !await.Closed(r.wanted) {
-		r.timeout.Reset(q.Limit())
-		close(r.wanted)
-	}
 }
 
 // merge claims the job, or raises the readiness that is wanted.

@@ -34,8 +34,6 @@ type stateResponse struct {
 	Version int               `json:"version"`
 	Digest  ztoc.Digest       `json:"digest,omitempty"`
 	Plan    string            `json:"plan,omitempty"`
-	// Unwanted says that the node has ended the job, or has it only to help its peers.
-	Unwanted bool `json:"unwanted,omitempty"`
 }
 
 type unstageRequest struct {
@@ -60,7 +58,8 @@ func (sw *Swarm) handle() {
 	peer.Handle(s, stateRPC, sw.handleState)
 	peer.Handle(s, unstageRPC, sw.handleUnstage)
 	peer.Handle(s, stageRPC, func(_ context.Context, from string, q resolve.Request) (struct{}, error) {
-		return struct{}{}, sw.stageFor(from, q)
+		_, err := sw.beginFor(from, q)
+		return struct{}{}, err
 	})
 	peer.Handle(s, resolve.SpecRPC, func(ctx context.Context, from string, q resolve.Request) ([]byte, error) {
 		j, err := sw.beginFor(from, q)
@@ -114,8 +113,6 @@ func (sw *Swarm) offerPlan(from string, encoded []byte) (*Job, error) {
 		return nil, nil
 	case id != spec.Job: // an outside seed needs the request and a lease
 		return nil, peer.ErrNotHere
-	case sw.endedPlans.Has(ztoc.DigestOf(encoded)):
-		return nil, peer.ErrNotHere
 	case unsigned != nil || sw.draining.Load() || sw.ctx.Err() != nil:
 		return nil, cmp.Or(unsigned, peer.ErrNotHere)
 	default:
@@ -130,7 +127,6 @@ func (sw *Swarm) handleState(ctx context.Context, from string, q stateRequest) (
 	j := sw.Job(q.ID)
 	if (j == nil || !j.Claimed()) && sw.unstaged.Has(q.ID) { // a peer that still had the job may have offered its plan
 		r.State = control.HostState{Phase: control.PhaseFailed, Error: errUnstaged.Error(), Code: control.CodeOther}
-		r.Unwanted = true
 		return r, nil
 	}
 	if j == nil {
@@ -145,9 +141,6 @@ func (sw *Swarm) handleState(ctx context.Context, from string, q stateRequest) (
 		var changed <-chan struct{}
 		if r.State, r.Version, changed = j.Progress.Watch(); r.Version > q.Version && r.State.Done() || await.Chan(poll, changed) != nil {
 			r.Digest, r.Plan = j.resolved()
-			sw.mu.Lock()
-			r.Unwanted = j.isHelping()
-			sw.mu.Unlock()
 			return r, context.Cause(ctx)
 		}
 	}

@@ -137,9 +137,6 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 	if onDemand, _ := j.Session.OnDemand(); err == nil && onDemand {
 		err = j.Session.HoldFile(ctx)
 	}
-	if err == nil && j.awaitsOwnRequest() {
-		err = await.Chan(ctx, j.request.wanted)
-	}
 	if err == nil {
 		err = j.donors.handOver(ctx, img)
 	}
@@ -209,8 +206,7 @@ func (j *Job) run() {
 	defer cancel(nil)
 	go func() {
 		for await.Chan(ctx, j.request.timeout.C) == nil {
-			// Work beyond the requested readiness has no time limit, and the limit of a mount starts with this node's own request.
-			if !j.retriesDownload() && !j.awaitsOwnRequest() {
+			if !j.retriesDownload() { // work beyond the requested readiness has no time limit
 				cancel(fmt.Errorf("not staged within %v: %w", j.Request().Limit(), context.DeadlineExceeded))
 			}
 		}

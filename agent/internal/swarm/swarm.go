@@ -59,9 +59,7 @@ type Swarm struct {
 	jobs     map[string]*Job        // by request ID
 	coming   map[string]*announced  // jobs that this node has announced
 	ended    memo.Map[string, bool] // jobs that the scheduler has recently ended
-	unstaged memo.Map[string, bool] // by ID: jobs that were recently unstaged here
-
-	endedPlans memo.Map[ztoc.Digest, bool] // the specs that refusePlan has recorded, by digest
+	unstaged memo.Map[string, bool] // by ID: jobs that were recently unstaged on all their nodes
 }
 
 // errStopped ends jobs when the agent does.

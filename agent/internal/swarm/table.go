@@ -77,18 +77,11 @@ func (sw *Swarm) beginFor(from string, q resolve.Request) (*Job, error) {
 	if j := sw.jobs[q.ID()]; j != nil && (!j.admits(from, q) || j.collides(q)) {
 		return nil, j.deny(from)
 	}
-	return sw.enter(q, from)
-}
-
-// stageFor is beginFor for a peer that passes on a request for the image on this node, and does not just need help.
-func (sw *Swarm) stageFor(from string, q resolve.Request) error {
-	j, err := sw.beginFor(from, q)
-	if err == nil {
-		sw.mu.Lock()
-		defer sw.mu.Unlock()
-		j.request.want(q)
+	j, err := sw.enter(q, from)
+	if err == nil && q.Leased {
+		sw.Go(func() { sw.expireUnlessLeased(j) })
 	}
-	return err
+	return j, err
 }
 
 func (sw *Swarm) checkPeerRequest(from string, q resolve.Request) error {
@@ -151,7 +144,6 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 	if old != nil {
 		if from == "" {
 			old.startedBy = ""
-			old.request.want(q)
 		}
 		switch finished, s := await.Closed(old.finished), old.Progress.State(); {
 		case q.Announced && s.Mount != "", old.traits().Delegated:
@@ -176,9 +168,6 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 	j := sw.newJob(q.ID(), q)
 	if !q.Announced {
 		close(j.request.claimed)
-	}
-	if from == "" || old != nil && old.isStillWanted() {
-		j.request.want(q)
 	}
 	if old != nil {
 		if old.inUse() && old.Session != nil {
@@ -224,11 +213,8 @@ func (sw *Swarm) start(j *Job, from string) {
 	sw.Go(j.run)
 	if j.traits().Delegated {
 		sw.Go(func() { sw.endWhenReleased(j) })
-		return
-	}
-	sw.Go(j.seeds.hold)
-	if !j.Wanted() {
-		sw.Go(func() { sw.endWhenUnwanted(j, from) })
+	} else {
+		sw.Go(j.seeds.hold)
 	}
 }
 

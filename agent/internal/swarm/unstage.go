@@ -48,15 +48,14 @@ func (sw *Swarm) Unstage(ctx context.Context, c control.Caller, q control.Unstag
 		}
 		hosts = append(hosts, h)
 	}
-	if u.UID < 0 {
-		sw.stopHelpingWith(u.Job)
-	}
 	idle, jobs := !u.KeepIdle && sw.Owner.RemoveIdle(u.Job, u.UID), sw.JobsOf(u.Job, u.UID)
 	if !idle && len(jobs) == 0 && len(hosts) == 0 {
 		return r, control.Errorf(control.CodeNotFound, "job %s: not staged on node %s by this user", q.Job, sw.o.Name)
 	}
 	sw.Log.Audit("unstage", "job", q.Job, "caller", c.String())
-	sw.markUnstaged(jobs)
+	if !q.Here {
+		sw.markUnstaged(jobs)
+	}
 	r.Hosts = append(r.Hosts, sw.unstageHere(ctx, u, jobs))
 	if q.Here {
 		return r, nil
@@ -79,12 +78,10 @@ func (sw *Swarm) Unstage(ctx context.Context, c control.Caller, q control.Unstag
 	return r, nil
 }
 
-// markUnstaged keeps a waiting call of Stage from starting jobs again, as it does after an agent's restart. It does the same for
-// peers that still follow the jobs' plans.
+// markUnstaged keeps a waiting call of Stage from starting jobs again, as it does after an agent's restart.
 func (sw *Swarm) markUnstaged(jobs []*Job) {
 	for _, j := range jobs {
 		sw.unstaged.Put(j.ID, true, endedTTL)
-		sw.refusePlan(j)
 	}
 }
 
