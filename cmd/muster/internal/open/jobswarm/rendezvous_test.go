@@ -34,15 +34,15 @@ func TestRosterPrefersACommonFabric(t *testing.T) {
 	on := func(s string) fabric { p := netip.MustParsePrefix(s); return fabric{true, p.Addr(), p.Masked()} }
 	const named = "{map[0:10.1.0.1:7 1:10.1.0.2:8] "
 	for fabrics, want := range map[[2]fabric]string{
-		{}:                                     named + "false}",
-		{on("10.2.0.1/24"), on("10.2.0.2/24")}: "{map[0:10.2.0.1:7 1:10.2.0.2:8] false}",
-		{on("10.2.0.1/24"), on("10.3.0.2/24")}: named + "true}",
-		{on("10.2.0.1/24"), {}}:                named + "true}",
-		{{Exists: true}, {Exists: true}}:       named + "true}",
+		{}:                                     named + "false [1]}",
+		{on("10.2.0.1/24"), on("10.2.0.2/24")}: "{map[0:10.2.0.1:7 1:10.2.0.2:8] false [1]}",
+		{on("10.2.0.1/24"), on("10.3.0.2/24")}: named + "true [1]}",
+		{on("10.2.0.1/24"), {}}:                named + "true [1]}",
+		{{Exists: true}, {Exists: true}}:       named + "true [1]}",
 	} {
 		got := rosterOf([]arrival{
-			{registration{0, 7, fabrics[0]}, ip("127.0.0.1"), ip("127.0.0.1"), t.Context(), nil},
-			{registration{1, 8, fabrics[1]}, ip("10.1.0.2"), ip("10.1.0.1"), t.Context(), nil},
+			{registration{0, 7, fabrics[0], false}, ip("127.0.0.1"), ip("127.0.0.1"), t.Context(), nil},
+			{registration{1, 8, fabrics[1], true}, ip("10.1.0.2"), ip("10.1.0.1"), t.Context(), nil},
 		})
 		if fmt.Sprint(got) != want {
 			t.Errorf("%v: got %v, want %s", fabrics, got, want)
