@@ -93,14 +93,14 @@ func readWhileArriving(ctx context.Context, r io.Reader, size int64) ([]byte, er
 	return content, nil
 }
 
-// Put creates the directory but not its parents, which are missing while the file system is not mounted. The directory and
-// the entry follow the umask, the setgid bit and the default ACL, so that a group can share them.
+// Put creates the directory but not its parents, which are missing while the file system is not mounted. The directory follows
+// the umask, the setgid bit and the default ACL, so that a group can share it. Only its writers can replace an entry.
 func (l directoryLocation) Put(ctx context.Context, name string, content []byte) error {
 	_, err := abandonable(ctx, l, func() (none struct{}, _ error) {
 		if err := os.Mkdir(l.dir, 0o777); err != nil && !errors.Is(err, fs.ErrExist) {
 			return none, err
 		}
-		f, err := os.OpenFile(l.path(name)+"."+rand.Text(), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o666)
+		f, err := os.OpenFile(l.path(name)+"."+rand.Text(), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o644)
 		if err != nil {
 			return none, err
 		}

@@ -14,7 +14,7 @@ func TestDirectoryLocationFollowsUmask(t *testing.T) {
 		umask               int
 		existing, dir, file fs.FileMode
 	}{
-		{0o002, 0, 0o775, 0o664},
+		{0o002, 0, 0o775, 0o644},
 		{0o022, 0, 0o755, 0o644},
 		{0o077, 0, 0o700, 0o600},
 		{0o077, 0o751, 0o751, 0o644},

@@ -61,6 +61,9 @@ func (a *app) activate(dir, shellName string, modulefile bool) error {
 	if err != nil {
 		return err
 	}
+	for _, other := range []wrapper.Shell{wrapper.Csh, wrapper.Fish} {
+		_, _ = other.Activate(dir) // for the users of a site's directory, who cannot write to it
+	}
 	if modulefile {
 		_, err := io.WriteString(a.out, wrapper.Modulefile(dir))
 		return err

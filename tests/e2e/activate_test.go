@@ -115,6 +115,8 @@ func TestActivateSaysWhenItDoesNothing(t *testing.T) {
 		`PATH=~:$PATH; eval "$($MUSTER activate)"`:            `\A\z`,
 		`PATH=~:$PATH; $MUSTER activate; true`:                `nothing is activated until .* eval "\$\(muster activate\)"`,
 		`tcsh -fc '$MUSTER activate >~/a.sh'; head -1 ~/a.sh`: "(?m)^muster_links=",
+		`tcsh -fc '$MUSTER activate | cat; true'`:             "(?m)^muster_links=",
+		`fish --no-config -c 'echo ($MUSTER activate)'`:       "(?m)^source .*activate.fish",
 		`$MUSTER activate >~/a.csh; cat ~/a.csh`:              "(?m)^source .*activate.csh",
 	} {
 		cmd := exec.Command("script", "--quiet", "--command", line, os.DevNull) // it provides a terminal

@@ -90,6 +90,18 @@ func TestShortJobsShareOneDownload(t *testing.T) {
 	}
 }
 
+func TestArrayTasksShareAnORASImage(t *testing.T) {
+	t.Parallel()
+	j := newJobImage(t)
+	s := newCacheSite(t, j.bare)
+	const oras = "IMAGE=oras${IMAGE#docker}-sif; "
+	j.copies(s, "apptainer pull --disable-cache a.sif $IMAGE; "+oras+"apptainer push -U a.sif $IMAGE", "")
+	script := oras + "for i in 1 2 3 4; do job $i apptainer exec $IMAGE sh -c 'cat /data/* >/dev/null && echo read' & done; wait"
+	if n := j.copies(s, script, "(\\bread\n.*){4}"); n > 1.2 { // the SIF is a little larger than the layers
+		t.Errorf("%.3f copies", n)
+	}
+}
+
 // The commands are the README's, whose figures are those of such a first and second start.
 func TestREADMEStartsOnANewNode(t *testing.T) {
 	t.Parallel()
@@ -163,7 +175,7 @@ func TestKilledDownloadIsContinued(t *testing.T) {
 	j := newJobImage(t)
 	// The first command is killed once a quarter of the image is in the cache. With damage, the second finds wrong bytes there.
 	const killed = `MUSTER_STORE_DIR=$HOME/node1 unshare -cpf --mount-proc --kill-child %s & first=$!
-		data=$APPTAINER_CACHEDIR/cache/blob/muster/layers/%s/data
+		data=$APPTAINER_CACHEDIR/cache/blob/muster/layers/%s/*/data
 		until test "$(du -k $data 2>/dev/null | cut -f1)" -gt 10000 2>/dev/null; do sleep 0.1; done
 		sleep 1; kill -KILL $first; wait $first || true; %s`
 	for name, tt := range map[string]struct {
@@ -172,7 +184,7 @@ func TestKilledDownloadIsContinued(t *testing.T) {
 	}{
 		"exec":    {readTenth("1"), "", 0.76},
 		"pull":    {"apptainer pull a.sif $IMAGE", "", 0.76},
-		"damaged": {readTenth("1"), "echo wrong | dd of=$data bs=1 seek=70000 conv=notrunc", 1.8},
+		"damaged": {readTenth("1"), "echo wrong | dd of=$(echo $data) bs=1 seek=70000 conv=notrunc", 1.8},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -76,6 +76,18 @@ func (g *registry) get(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.Rea
 	return io.NopCloser(&originalReader{ctx: ctx, client: g.node.Client, resolver: *resolver, left: q}), nil
 }
 
+// bypassCache is called when data of a blob was corrupt. A member's repository reads the user's other caches before the
+// registry, and the fault may be there.
+func (g *registry) bypassCache(d ztoc.Digest) {
+	if g.request().File() != "" {
+		return
+	}
+	repo, _ := g.open() // get reports the error
+	if caching, ok := repo.(interface{ BypassCache(ztoc.Digest) }); ok {
+		caching.BypassCache(d)
+	}
+}
+
 // source returns the registry as a source for a flight, or with nil for bytes that do not go into the cache directly.
 func (g *registry) source(f *flight) ranges.Source {
 	return ranges.Source{Open: func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (_ io.ReadCloser, err error) {

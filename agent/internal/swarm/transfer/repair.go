@@ -204,6 +204,7 @@ func (r *repair) reference(ctx context.Context, want ztoc.Range) (p []byte, sour
 	q := ranges.Request{Digest: r.blob.Ref.Digest, Range: want}
 	q.Sources = func(left ztoc.Range) []ranges.Source { return r.router.anyPeer(ctx, r.n, left) }
 	if r.Plan.IsSeed {
+		r.router.registry.bypassCache(q.Digest)
 		q.Sources, q.Fallback = ranges.Fixed(r.router.registry.source(nil)), q.Sources
 	}
 	p = make([]byte, want.Len())

@@ -141,7 +141,10 @@ type chainOrigin struct {
 
 // Reject implements fetch.Rejecter. Data from outside the job cannot be traced, and asking the same node again would
 // turn its fault into a read error here.
-func (o chainOrigin) Reject(d ztoc.Digest, _ ztoc.Range, _ error) { o.layers.suspect.Store(d, true) }
+func (o chainOrigin) Reject(d ztoc.Digest, _ ztoc.Range, _ error) {
+	o.layers.suspect.Store(d, true)
+	o.layers.registry.bypassCache(d)
+}
 
 // Blob implements fetch.Origin.
 func (o chainOrigin) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {

@@ -24,6 +24,9 @@ import (
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
+// recheckInterval is how often a mount makes sure that the layers in another cache are still there.
+const recheckInterval = 30 * time.Second
+
 // An Export writes an image to a cache that the user's nodes share. One process at a time does so, and downloads the rest
 // of the image for all of them.
 type Export interface {
@@ -61,8 +64,8 @@ func (i *Image) Mounted(server *lazyfs.Server) {
 	var exporting sync.WaitGroup
 	exporting.Go(func() {
 		isMine := i.awaitTurn(running)
-		if (isMine || running.Err() == nil) && i.needsRest() {
-			i.work.Go(func() { i.PrefetchAfterStartup(working) })
+		if (isMine || running.Err() == nil) && i.canComplete() {
+			i.work.Go(func() { i.complete(working) })
 		}
 		if isMine {
 			sleep(running, startup.Period)
@@ -101,8 +104,12 @@ func (i *Image) awaitTurn(ctx context.Context) (exports bool) {
 // job's limit.
 func (i *Image) canComplete() bool { return !i.Resolved.Ref.IsLocal() && !i.Cache.FS().Memory }
 
-func (i *Image) needsRest() bool {
-	return i.canComplete() && (i.IsStoredElsewhere == nil || !i.IsStoredElsewhere())
+// complete downloads the rest of the image. It does not while another cache has all layers, but that cache may be cleaned.
+func (i *Image) complete(ctx context.Context) {
+	for ctx.Err() == nil && i.IsStoredElsewhere != nil && i.IsStoredElsewhere() {
+		sleep(ctx, recheckInterval)
+	}
+	i.PrefetchAfterStartup(ctx)
 }
 
 func (i *Image) bytesRead() int64 {

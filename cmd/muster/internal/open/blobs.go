@@ -73,9 +73,12 @@ func (p Opener) IsInApptainersCache(img origin.Image) bool {
 	})
 }
 
+// BypassCache makes all further reads of a blob go to the registry. A swarm calls it when it repairs the blob.
+func (l localFirst) BypassCache(d ztoc.Digest) { l.rejected.Store(d, true) }
+
 // Reject implements fetch.Rejecter.
 func (l localFirst) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
-	l.rejected.Store(d, true)
+	l.BypassCache(d)
 	if remote, ok := l.Repository.(fetch.Rejecter); ok {
 		remote.Reject(d, r, cause)
 	}
@@ -91,8 +94,8 @@ func (l localFirst) open(d ztoc.Digest) (all []localBlob) {
 		all = append(all, b)
 	}
 	for _, c := range l.caches() {
-		if f, present, err := c.OpenBlob(d); err == nil {
-			all = append(all, localBlob{f, f, present})
+		for _, part := range c.OpenBlob(d) {
+			all = append(all, localBlob{part.File, part.File, part.Present})
 		}
 	}
 	return all

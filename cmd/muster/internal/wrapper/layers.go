@@ -124,7 +124,7 @@ func (w *layerWriter) add(ref ztoc.BlobRef) error {
 	if err != nil {
 		return err
 	}
-	to, err := w.source.Entry.Cache.ResumeBlob(ref)
+	to, err := w.source.Entry.ResumeBlob(ref)
 	if err != nil {
 		return errors.Join(err, from.Close())
 	}

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -118,34 +117,16 @@ func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Wr
 	return img, nil
 }
 
-// shareDownload is for a task that starts together with another job. It waits for that job's download if it has to wait for
-// one anyway, and otherwise becomes a follower.
+// shareDownload is for a task that starts together with another job. It waits until that job has opened the image, which
+// includes the download unless the image has an index. It then follows that job, if layers are still missing.
 func (s *server) shareDownload(ctx context.Context, notes io.Writer) {
-	if s.needsDownload(ctx) {
-		fmt.Fprintf(notes, "muster: waiting for another task to fetch %s\n", s.Source.URI)
-		s.export.awaitOpened(ctx)
-		return
+	fmt.Fprintf(notes, "muster: waiting for another task to open %s\n", s.Source.URI)
+	s.export.awaitOpened(ctx)
+	r, err := s.Source.Entry.Record()
+	if err == nil && s.export.contended && !s.export.isParallel() && !s.opener.IsInApptainersCache(r.Image) {
+		s.export.follower = &follower{cache: s.Source.Entry.Cache}
+		s.opener.BeforeFetch = s.export.follower.await
 	}
-	s.export.follower = &follower{cache: s.Source.Entry.Cache}
-	s.opener.BeforeFetch = s.export.follower.await
-}
-
-// needsDownload reports whether the image lacks the indexes to start lazily. It is assumed for a parallel launch, whose
-// nodes must not all ask the registry.
-func (s *server) needsDownload(ctx context.Context) bool {
-	if len(s.launch.Nodes) > 0 {
-		return true
-	}
-	repo, err := s.opener.Repository(s.Source.URI)
-	if err != nil {
-		return false // opening the image reports such errors
-	}
-	o, err := s.opener.WithSettings(image.Options{Repo: repo, Store: s.store, Compare: true})
-	if err != nil {
-		return false
-	}
-	found, err := image.Survey(ctx, o) // it caches the indexes that it finds
-	return err == nil && (found.Whole != "" || !slices.ContainsFunc(found.Tables, func(index []byte) bool { return index != nil }))
 }
 
 // isWanted reports whether an image is what the wrapper has found. A file may have been replaced since, and during an

@@ -5,8 +5,11 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
+
+	"golang.org/x/term"
 )
 
 // A Shell is a family of shells with one syntax.
@@ -39,17 +42,27 @@ func ParseShell(name string) (_ Shell, known bool) {
 	return Bourne, false
 }
 
-// DetectShell returns the shell that will read this process's output. That is the parent process, unless the output goes to
-// a file: a file such as /etc/profile.d/muster.sh is for the shell that its extension names.
+// DetectShell returns the shell that will run this process's output. That is the parent process if it reads the output, or
+// if that is a terminal. A file such as /etc/profile.d/muster.csh is for the shell that its extension names. The default is Bourne.
 func DetectShell() Shell {
-	name, _ := os.Readlink(fmt.Sprintf("/proc/%d/exe", os.Getppid()))
-	name = strings.TrimSuffix(name, " (deleted)") // the shell has been upgraded since it started
-	if out, err := os.Stdout.Stat(); err == nil && out.Mode().IsRegular() {
-		file, _ := os.Readlink("/proc/self/fd/1")
-		name = strings.TrimPrefix(filepath.Ext(file), ".")
+	parent := fmt.Sprint("/proc/", os.Getppid())
+	output, _ := os.Readlink("/proc/self/fd/1")
+	name := strings.TrimPrefix(filepath.Ext(output), ".")
+	if term.IsTerminal(1) || strings.HasPrefix(output, "pipe:") && hasOpen(parent, output) {
+		name, _ = os.Readlink(parent + "/exe")
+		name = strings.TrimSuffix(name, " (deleted)") // the shell has been upgraded since it started
 	}
 	shell, _ := ParseShell(name)
 	return shell
+}
+
+// hasOpen reports whether a process, given as its directory in /proc, has a descriptor for a file.
+func hasOpen(process, file string) bool {
+	descriptors, _ := filepath.Glob(process + "/fd/*")
+	return slices.ContainsFunc(descriptors, func(fd string) bool {
+		target, _ := os.Readlink(fd)
+		return target == file
+	})
 }
 
 // Usage returns the command that activates muster in the shell.

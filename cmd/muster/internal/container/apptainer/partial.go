@@ -2,6 +2,7 @@ package apptainer
 
 import (
 	"bytes"
+	"crypto/rand"
 	"encoding/binary"
 	"errors"
 	"io"
@@ -9,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -31,8 +33,8 @@ const (
 	maxLog = 16 << 20
 )
 
-// A Partial is a blob that is being downloaded into the cache, in any order and by one job after another. Its directory has
-// two files. "data" is sparse, and becomes the blob. "ranges" is a log of what "data" has: a start and an end for each
+// A Partial is a blob that is being downloaded into the cache, in any order and by one job after another. Each image has its
+// own Partial of a layer, so that only the holder of that image's lock writes to it. Its directory has two files. "data" is sparse, and becomes the blob. "ranges" is a log of what "data" has: a start and an end for each
 // range, as big-endian 64-bit numbers.
 //
 // The data is not verified until Commit, so readers must verify it like a registry's. A Partial is safe for concurrent use.
@@ -53,36 +55,57 @@ func (c Cache) partialsDir() string { return filepath.Join(c.workDir(), "layers"
 // BlobPath is where the cache has a complete blob.
 func (c Cache) BlobPath(d ztoc.Digest) string { return filepath.Join(c.Blobs(), d.Hex()) }
 
+// completePaths lists where a complete blob may be. The only layer of an oras:// image is kept as that image's SIF.
+func (c Cache) completePaths(d ztoc.Digest) []string {
+	return []string{c.BlobPath(d), c.Downloaded(d).Path()}
+}
+
 // HasBlob reports whether the cache has all of a blob. Some programs write blobs in place, so the size must match.
 func (c Cache) HasBlob(ref ztoc.BlobRef) bool {
-	_, _ = freshStat(c.Blobs()) // or NFS may remember that the file was missing
-	info, err := os.Stat(c.BlobPath(ref.Digest))
-	return err == nil && info.Size() == ref.Size
+	return slices.ContainsFunc(c.completePaths(ref.Digest), func(file string) bool {
+		_, _ = freshStat(filepath.Dir(file)) // or NFS may remember that the file was missing
+		info, err := os.Stat(file)
+		return err == nil && info.Size() == ref.Size
+	})
 }
 
-// OpenBlob returns the file with a blob or a part of it, and the ranges that it has, sorted.
-func (c Cache) OpenBlob(d ztoc.Digest) (*os.File, []ztoc.Range, error) {
-	if f, err := os.Open(c.BlobPath(d)); err == nil {
-		info, err := f.Stat()
+// A BlobPart is an open file with some ranges of a blob, at their own offsets.
+type BlobPart struct {
+	File    *os.File
+	Present []ztoc.Range // sorted and disjoint
+}
+
+// OpenBlob returns the file of a blob, or else those of its unfinished downloads. The caller closes them.
+func (c Cache) OpenBlob(d ztoc.Digest) (parts []BlobPart) {
+	for _, file := range c.completePaths(d) {
+		f, err := os.Open(file)
 		if err != nil {
-			return nil, nil, errors.Join(err, f.Close())
+			continue
 		}
-		return f, []ztoc.Range{{End: info.Size()}}, nil
+		size, _ := f.Seek(0, io.SeekEnd)
+		if size > 0 {
+			return []BlobPart{{f, []ztoc.Range{{End: size}}}}
+		}
+		_ = f.Close()
 	}
-	dir := filepath.Join(c.partialsDir(), d.Hex())
-	present := readLog(dir) // first, so that the file is at least as new as its log
-	f, err := os.Open(filepath.Join(dir, "data"))
-	return f, present, err
+	writers, _ := os.ReadDir(filepath.Join(c.partialsDir(), d.Hex()))
+	for _, writer := range writers {
+		dir := filepath.Join(c.partialsDir(), d.Hex(), writer.Name())
+		present := readLog(dir) // first, so that the file is at least as new as its log
+		if f, err := os.Open(filepath.Join(dir, "data")); err == nil {
+			parts = append(parts, BlobPart{f, present})
+		}
+	}
+	return parts
 }
 
-// HasRange reports whether OpenBlob would find a range of a blob.
-func (c Cache) HasRange(d ztoc.Digest, r ztoc.Range) bool {
-	f, present, err := c.OpenBlob(d)
-	if err != nil {
-		return false
+// HasRange reports whether OpenBlob would find a range of a blob in one file.
+func (c Cache) HasRange(d ztoc.Digest, r ztoc.Range) (found bool) {
+	for _, part := range c.OpenBlob(d) {
+		found = found || slices.ContainsFunc(part.Present, func(p ztoc.Range) bool { return p.Contains(r) })
+		_ = part.File.Close()
 	}
-	defer f.Close()
-	return slices.ContainsFunc(present, func(p ztoc.Range) bool { return p.Contains(r) })
+	return found
 }
 
 func readLog(dir string) []ztoc.Range {
@@ -107,11 +130,17 @@ func decodeLog(log []byte) []ztoc.Range {
 	return interval.Union(ranges)
 }
 
-// ResumeBlob continues or begins the download of a blob. It fails if the cache has been cleaned since it was opened.
-func (c Cache) ResumeBlob(ref ztoc.BlobRef) (_ *Partial, err error) {
-	p := &Partial{dir: filepath.Join(c.partialsDir(), ref.Digest.Hex()), ref: ref}
-	_ = os.Mkdir(c.partialsDir(), 0o700)
-	_ = os.Mkdir(p.dir, 0o700)
+// ResumeBlob continues or begins the download of one of the entry's blobs, for the holder of its lock. An entry without
+// names has no lock, and always begins a download of its own. It fails if the cache has been cleaned since it was opened.
+func (e Entry) ResumeBlob(ref ztoc.BlobRef) (_ *Partial, err error) {
+	writer := rand.Text()
+	if len(e.Names) > 0 {
+		writer = filepath.Base(e.Names[0])
+	}
+	p := &Partial{dir: filepath.Join(e.Cache.partialsDir(), ref.Digest.Hex(), writer), ref: ref}
+	for _, dir := range []string{e.Cache.partialsDir(), filepath.Dir(p.dir), p.dir} {
+		_ = os.Mkdir(dir, 0o700) // usually it exists
+	}
 	logFlags := os.O_WRONLY | os.O_CREATE | os.O_APPEND
 	if _, err := os.Stat(p.dataPath()); errors.Is(err, fs.ErrNotExist) { // a killed Commit may have left the log
 		logFlags |= os.O_TRUNC
@@ -130,7 +159,7 @@ func (c Cache) ResumeBlob(ref ztoc.BlobRef) (_ *Partial, err error) {
 
 func (p *Partial) dataPath() string { return filepath.Join(p.dir, "data") }
 
-// isCurrent reports whether the file is still unfinished. The job of another image with this layer may have committed it.
+// isCurrent reports whether the file is still unfinished. A job that has taken over the lock may have committed it.
 func (p *Partial) isCurrent() bool {
 	mine, _ := p.data.Stat()
 	named, _ := os.Stat(p.dataPath())
@@ -266,7 +295,13 @@ func (p *Partial) Commit(copyVerified func(io.Writer) error) (file string, _ err
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.dataPath(), errors.Join(p.flush(), p.data.Sync())
+	if err := errors.Join(p.flush(), p.data.Sync()); err != nil {
+		return "", err
+	}
+	if !p.isCurrent() { // a sync can take seconds
+		return "", fs.ErrClosed
+	}
+	return p.dataPath(), nil
 }
 
 // Close keeps the download for a later job.
@@ -281,22 +316,26 @@ func (p *Partial) Close() {
 // Remove closes p and deletes its files.
 func (p *Partial) Remove() {
 	p.Close() // NFS cannot delete open files
-	_ = os.RemoveAll(p.dir)
+	removePartial(p.dir)
+}
+
+func removePartial(dir string) {
+	_ = os.RemoveAll(dir)
+	_ = os.Remove(filepath.Dir(dir)) // unless another image has a part of the same layer
 }
 
 // removeOldPartials deletes the downloads that no job has continued, and those whose blobs have arrived in another way.
 func (c Cache) removeOldPartials(now time.Time) {
-	entries, _ := os.ReadDir(c.partialsDir())
-	for _, e := range entries {
-		dir := filepath.Join(c.partialsDir(), e.Name())
-		log, err := os.Stat(filepath.Join(dir, "ranges"))
+	logs, _ := fs.Glob(os.DirFS(c.partialsDir()), "*/*/ranges")
+	for _, name := range logs {
+		log, err := os.Stat(filepath.Join(c.partialsDir(), name))
 		if err != nil {
 			continue
 		}
-		age := now.Sub(log.ModTime())
-		_, blobErr := os.Stat(filepath.Join(c.Blobs(), e.Name()))
-		if age > partialTTL || blobErr == nil && age > stallTimeout {
-			_ = os.RemoveAll(dir)
+		blob, _, _ := strings.Cut(name, "/")
+		_, blobErr := os.Stat(filepath.Join(c.Blobs(), blob))
+		if age := now.Sub(log.ModTime()); age > partialTTL || blobErr == nil && age > stallTimeout {
+			removePartial(filepath.Join(c.partialsDir(), filepath.Dir(name)))
 		}
 	}
 }

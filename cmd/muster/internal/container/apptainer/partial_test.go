@@ -31,7 +31,7 @@ func (s someRanges) ReadAt(p []byte, off int64) error {
 
 func resume(t *testing.T, c Cache, content []byte) *Partial {
 	t.Helper()
-	p, err := c.ResumeBlob(ztoc.BlobRef{Digest: ztoc.DigestOf(content), Size: int64(len(content))})
+	p, err := Entry{c, []string{"oci-tmp/image"}}.ResumeBlob(ztoc.BlobRef{Digest: ztoc.DigestOf(content), Size: int64(len(content))})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -76,7 +76,7 @@ func TestPartialCollectsRangesAndIsCorrected(t *testing.T) {
 	}
 }
 
-// Two images have the same layer, and their jobs run at the same time.
+// The second job was suspended, and the first has taken over its lock.
 func TestCommittedBlobIsNotWrittenAgain(t *testing.T) {
 	cache, content := newEntry(t).Cache, []byte("a layer")
 	first, second := resume(t, cache, content), resume(t, cache, content)
@@ -98,6 +98,25 @@ func TestCommittedBlobIsNotWrittenAgain(t *testing.T) {
 	defer third.Close()
 	if cache.HasRange(ztoc.DigestOf(content), whole[0]) {
 		t.Error("the log has outlived its data")
+	}
+}
+
+func TestImagesWithOneLayerReadEachOthersParts(t *testing.T) {
+	cache, content := newEntry(t).Cache, []byte("a layer")
+	ref := ztoc.BlobRef{Digest: ztoc.DigestOf(content), Size: int64(len(content))}
+	parts := []ztoc.Range{{End: 2}, {Start: 3, End: 5}}
+	for i, e := range []Entry{{cache, []string{"oci-tmp/image"}}, {Cache: cache}} {
+		p, err := e.ResumeBlob(ref)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer p.Close()
+		if err := p.Fill(someRanges{content, parts[i : i+1]}, never); err != nil || len(p.present) != 1 {
+			t.Errorf("it has %v: %v", p.present, err)
+		}
+	}
+	if !cache.HasRange(ref.Digest, parts[0]) || !cache.HasRange(ref.Digest, parts[1]) {
+		t.Error("a part is not found")
 	}
 }
 
