@@ -73,6 +73,14 @@ func (m *Member) Addr() string { return m.swarm.Node.Self().Addr }
 // Call it before Open.
 func (m *Member) SetHolders(hosts []peer.Host) { m.swarm.Node.AssumeHolders(hosts) }
 
+// Offer lets all peers read some cached layers, without asking the registry whether they may. Call it only if they are
+// all the same user's.
+func (m *Member) Offer(layers []origin.Descriptor) {
+	for _, l := range layers {
+		m.swarm.Authz.Offer(l.Digest)
+	}
+}
+
 // Open stages an image for the calling user, and returns it when this node has reached q.Ready. Each node in q.Hosts
 // makes the same call. The download continues until Close, and reads of missing data go through the swarm. Of a SIF
 // or squashfs file that need only be mounted, nothing moves until some node reads it.

@@ -123,12 +123,9 @@ func (b *blobs) layerOf(blob ztoc.Digest) (origin.Descriptor, *fetch.Chain) {
 // Blob implements fetch.Origin. A derived blob is asked for only after it was evicted under a live mount, and costs
 // reading its layer from the beginning.
 func (b *blobs) Blob(ctx context.Context, blob ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
-	if fetch.Priority(ctx) == ztoc.Demand {
-		b.grace.Miss()
-	}
 	layer, layers := b.layerOf(blob)
 	if layers == nil {
-		return b.upstream.Blob(ctx, blob, r)
+		return b.fetch(ctx, blob, r)
 	}
 	src, err := layers.Stream(ctx, layer.Ref())
 	if err != nil {
@@ -144,6 +141,15 @@ func (b *blobs) Blob(ctx context.Context, blob ztoc.Digest, r ztoc.Range) (io.Re
 		pw.CloseWithError(err) // nil is io.EOF
 	}()
 	return pr, nil
+}
+
+// fetch reads from upstream, and counts the misses that wait for it. One that another cache answers costs no round trip.
+func (b *blobs) fetch(ctx context.Context, blob ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+	body, err := b.upstream.Blob(ctx, blob, r)
+	if _, isCached := body.(interface{ Cached() }); !isCached && fetch.Priority(ctx) == ztoc.Demand {
+		b.grace.Miss()
+	}
+	return body, err
 }
 
 // remake writes range r of the blob that is derived from a layer, or as much of it as w's reader takes.

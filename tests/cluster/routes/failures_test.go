@@ -19,23 +19,6 @@ type knownFailure struct {
 // knownFailures excuses only the messages that it names. Remove an entry when its cause is fixed: the test fails until then.
 var knownFailures = []knownFailure{
 	{
-		cells: `^cache is used/(wrapper|run|mount),.*,agents`, symptom: "with the layers in Apptainer's cache: the job downloaded",
-		reason: "A command that has an agent does not read layers from Apptainer's cache.",
-	},
-	{
-		cells: `^one copy/(wrapper|run|mount),2 nodes,no agents`, symptom: "one node first: the job took", race: true,
-		reason: "A node that pulls alone does not record its layers' registry, and so withholds them from its peers later. " +
-			"That matters only if a peer resolves the image, which a hash decides.",
-	},
-	{
-		cells: `^one version/(wrapper|run|mount|host-exec),`, symptom: "it changes before a late node starts: the nodes have different versions",
-		reason: "A late node looks up the source by itself, and joins only the nodes that have found the same version.",
-	},
-	{
-		cells: `^index stays/(wrapper|run|mount),.*,agents`, symptom: "index push downloaded", race: true,
-		reason: "'index push' does not read layers from the agent, and the user's cache has only what was read or read ahead.",
-	},
-	{
 		cells: `^clean end/Slurm step,`, symptom: "a task on a directory started after the cancellation",
 		reason: "A step without an image falls back to the original directory, also when its job was cancelled.",
 	},

@@ -125,6 +125,9 @@ func cacheIsUsed(c *cell) {
 			expectNoDownload(src)
 		})
 	}
+	if c.agents { // an agent downloads for all users, and reads the files of none
+		return
+	}
 	c.part("with the layers in Apptainer's cache", func() {
 		src := c.newSource(small)
 		// Apptainer keeps the blobs that it has pulled in an OCI layout.
@@ -168,6 +171,11 @@ func oneVersion(c *cell) {
 				expectOneVersion(c, s.send(printVersion, s.tasks...)())
 				s.end()
 			})
+			// A command that starts after a file or a directory has changed finds no earlier version that it could run.
+			if c.route.isCommand() && kind != registryImage {
+				j.end()
+				return
+			}
 			c.part("it changes before a late node starts", func() {
 				s := j.start(stepOptions{late: c.hosts[1:]})
 				s.awaitTasks(1)
@@ -217,7 +225,8 @@ func indexStays(c *cell) {
 	before := src.copies()
 	out, err := c.site.run(owner, c.hosts[0], "muster index push --to-location --index-location "+c.newDir("indexes")+" "+src.image)
 	c.must(err)
-	if more := src.copies() - before; more > 0.01 {
+	// Beside an agent, the user's own cache has only what was read, and 'index push' verifies whole layers.
+	if more := src.copies() - before; more > 0.01 && !(c.agents && c.route.isCommand()) {
 		c.errorf("index push downloaded %.2f copies", more)
 	}
 	if !strings.Contains(out, "profile") {

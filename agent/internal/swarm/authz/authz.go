@@ -39,6 +39,7 @@ const (
 
 // An Authorizer holds a node's authorization state.
 type Authorizer struct {
+	offered  sync.Map // see Offer
 	node     *cluster.Node
 	cache    *blob.Cache
 	sources  *provenance
@@ -95,8 +96,15 @@ func (z *Authorizer) MarkPublic(d ztoc.Digest) {
 	}
 }
 
+// Offer lets every peer read a blob for as long as this process runs. It is for a swarm whose members are all one user's.
+func (z *Authorizer) Offer(d ztoc.Digest) { z.offered.Store(d, true) }
+
 // IsPublic reports whether anyone may read a blob or manifest.
 func (z *Authorizer) IsPublic(d ztoc.Digest) bool {
+	if _, ok := z.offered.Load(d); ok {
+		return true
+	}
+
 	at, ok := z.public.Get(d)
 	if !ok {
 		b, _ := z.cache.ReadFile(store.KindRef, publicKey(d), 32)

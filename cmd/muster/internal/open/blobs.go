@@ -165,6 +165,9 @@ type mixedBody struct {
 	remote io.ReadCloser // the gap that is being read, or nil
 }
 
+// Cached tells package image that the body does not come from the registry alone.
+func (*mixedBody) Cached() {}
+
 func (b *mixedBody) Read(p []byte) (int, error) {
 	for !b.left.Empty() {
 		n, err := b.readPart(p[:min(int64(len(p)), b.left.Len())])

@@ -30,7 +30,9 @@ func (p Opener) withTasks(
 		}
 	}
 	cached, suffices := last.cached(ref, o)
-	j.HasLayers = suffices && hasLayers(o.Store, cached)
+	if suffices && hasLayers(o.Store, cached) {
+		j.Cached = cached.Layers
+	}
 	join := func(ctx context.Context, o image.Options) (*image.Image, func(), error) {
 		img, leave, err := jobswarm.Join(ctx, j, q, o)
 		last.record(err)

@@ -84,11 +84,20 @@ func Serve(ctx context.Context, opener open.Opener, argument string, p tree.Pres
 	if s.export != nil {
 		s.export.end(nil)
 	}
-	isCached := s.Source.hasEntry() && (s.Source.Entry.Find() != "" || s.opener.IsInApptainersCache(s.resolved))
-	if s.Source.Discard || isCached {
+	if !s.keepsLayers() {
 		dropLayers(s.store, s.resolved.Digest)
 	}
 	return err
+}
+
+// keepsLayers reports whether the node's next job needs what the mount has left in muster's cache.
+func (s *server) keepsLayers() bool {
+	entry := s.Source.Entry
+	if !s.Source.hasEntry() {
+		return !s.Source.Discard
+	}
+	wasCleaned := s.export != nil && s.export.lock != nil && !entry.HasRecord()
+	return !wasCleaned && entry.Find() == "" && !s.opener.IsInApptainersCache(s.resolved)
 }
 
 func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Writer) (*lifecycle.Image, error) {

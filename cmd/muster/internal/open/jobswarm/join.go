@@ -41,8 +41,8 @@ type Options struct {
 	Group    string              // equal on the nodes that open the same image
 	Networks []string            // network.data
 	Member   agent.MemberOptions // without name, address and network
-	// HasLayers says that this node's cache has the whole image, so that the others need not download it.
-	HasLayers bool
+	// Cached has the layers of the image if this node's cache has all of them, so that the others need not download them.
+	Cached []origin.Descriptor
 }
 
 // Join opens an image together with the launch's other nodes, which make the same call. Close the image before calling leave.
@@ -62,6 +62,7 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	if err != nil {
 		return nil, nil, err
 	}
+	m.Offer(j.Cached)
 	stop := r.coordinate()
 	defer func() {
 		if err != nil {
@@ -70,7 +71,7 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 		}
 	}()
 	ref, _ := origin.ParseReference(q.Image) // the member reports an invalid name
-	self := registration{Node: r.self, Port: port, Fabric: fabric, HasLayers: j.HasLayers}
+	self := registration{Node: r.self, Port: port, Fabric: fabric, HasLayers: len(j.Cached) > 0}
 	var members roster
 	if ref.IsLocal() {
 		members, err = j.registerUnlessAlone(ctx, r, self)
