@@ -62,7 +62,7 @@ func (a *app) activate(dir, shellName string, modulefile bool) error {
 		return err
 	}
 	for _, other := range []wrapper.Shell{wrapper.Csh, wrapper.Fish} {
-		_, _ = other.Activate(dir) // for the users of a site's directory, who cannot write to it
+		_, _ = other.Activate(dir) // writes the scripts now, because other users of a site-wide dir cannot
 	}
 	if modulefile {
 		_, err := io.WriteString(a.out, wrapper.Modulefile(dir))

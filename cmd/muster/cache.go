@@ -144,7 +144,7 @@ func (a *app) withStore(run func(st *store.Store, args []string) error) func(*co
 	}
 }
 
-// ownIndexes lists what the user's own directories have for other nodes.
+// ownIndexes lists the images that have indexes or startup profiles in the user's index directories.
 func (a *app) ownIndexes() (all []userindex.Image) {
 	for _, dir := range a.opener().UserIndexes() {
 		images, err := dir.List()

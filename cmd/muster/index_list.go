@@ -15,8 +15,8 @@ import (
 type indexListing struct {
 	image   string
 	indexes []image.ListedIndex // attached to the image, or in index.location
-	why     string              // that none is attached
-	own     *image.ListedIndex  // it serves only this user, so it does not count as published
+	why     string              // the reason if no index is attached
+	own     *image.ListedIndex  // in the user's index directories; not counted as published
 }
 
 func (a *app) indexList() *cobra.Command {

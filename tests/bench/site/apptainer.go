@@ -29,8 +29,8 @@ func (s *site) apptainer() error {
 	if err := errors.Join(os.Chown(home, nobody, nobody), os.Chmod("/dev/fuse", 0o666), execute(s.ctx, "cp", *binary, home+"/muster")); err != nil {
 		return err
 	}
-	// onNode runs a command line as a scheduler's job, whose processes are killed when it ends. The caches of muster and of
-	// Apptainer are empty, unless node or cache names one that was used before.
+	// onNode runs a command line like a scheduler's job, whose processes are killed when it ends. The node parameter names muster's
+	// cache, and the cache parameter names Apptainer's. Each cache is empty unless an earlier call has used the same name.
 	var failed error
 	onNode := func(wrapper bool, node, cache, line string) time.Duration {
 		path := prefix + "/bin:/usr/bin:/bin"
@@ -71,7 +71,7 @@ func (s *site) apptainer() error {
 	}
 	uri := "docker://" + s.Ref(bare)
 	first := timed(true, "bare", start(uri))
-	// The new node has no page of the layers in memory.
+	// Drop the layers from the page cache, because a new node would not have them in memory.
 	timed(false, "none", `sync; for f in bare/cache/blob/blobs/sha256/*; do dd if=$f iflag=nocache count=0 status=none; done; echo`)
 	if sifs, _ := os.ReadDir(home + "/bare/cache/oci-tmp"); len(sifs) > 0 {
 		return errors.New("the first job has lasted until its SIF was written")

@@ -47,7 +47,8 @@ func (p *plan) rankRequest(ref origin.Reference) string {
 	return fmt.Sprintln("ranks", ref, version.OnThisNode(), p.OpenSettings, p.SELinux)
 }
 
-// serveRanks is the server of createRank. If the image is a directory, it admits ranks only while its listing is recent.
+// serveRanks runs the server that createRank attaches to. If the image is a directory, the server admits new ranks only for
+// hostpath.ListingTTL after mounting it, because the directory may change.
 func serveRanks(r Request, launcher int) error {
 	var listedAt atomic.Pointer[time.Time] // stays nil unless a directory has been mounted
 	isRecent := func(int) bool {

@@ -24,8 +24,8 @@ import (
 //  2. The server calls serve, which mounts the images and sends a serverInfo to every task.
 //  3. The server exits when no process uses its mounts any more.
 //
-// No task gets an outdated mount. A file has a version, which the task puts into its request, so a changed file gets another
-// server. A directory has no version, so the server's admission rule decides how long its listing stays valid.
+// No task gets an outdated mount. A task puts the version of an image file into its request, so a changed file gets a new server.
+// A directory has no version. Instead, the admit function passed to serve refuses tasks once the listing may be outdated.
 
 // serverInfo is what a server tells its tasks.
 type serverInfo struct {
@@ -36,8 +36,8 @@ type serverInfo struct {
 	Warnings []string // why the other shared directories are not covered
 }
 
-// attach connects to the server that this launch has for request, and waits for its mounts. If there is no such server, attach
-// starts this program with args, which must lead to serve.
+// attach connects to this launch's server for the request parameter, and waits for the server's mounts. If there is no such
+// server, attach starts this program with args, which must select a command that calls serve.
 func attach(ctx context.Context, request string, args []string) (_ *runtime.Lease, info serverInfo, _ error) {
 	env := launch.Environment(os.Environ())
 	// Only the tasks of one launch are certain to want the same image for a tag, and to end with the same job.
@@ -65,8 +65,9 @@ type offer struct {
 	info    serverInfo
 }
 
-// serve is the main function of a server. It calls open once, with a context that ends when all tasks have left. An error of
-// open goes to the tasks, which print it. After admit has refused a process, that process and all later ones get a new server.
+// serve is the main function of a server. It calls the open parameter once, with a context that ends when all tasks have left.
+// If open fails, serve sends the error to the tasks, which print it. The admit parameter decides whether a process may attach.
+// Once admit has refused a process, that process and all later ones get a new server.
 func serve(admit func(pid int) bool, open func(context.Context) (offer, error)) error {
 	// A scheduler sends signals to all processes of a job, and the tasks may still read their files while they handle one.
 	signal.Notify(make(chan os.Signal, 1), unix.SIGQUIT, unix.SIGPIPE, unix.SIGUSR1, unix.SIGUSR2)
@@ -103,8 +104,8 @@ func (i serverInfo) encode() []byte {
 	return b
 }
 
-// useCPUsOf replaces the CPU binding that this process inherited from one rank, which may be polling on its only core.
-// It is an optimization, so errors are ignored.
+// useCPUsOf gives this process the CPU affinity of the process pid. The server inherits its affinity from one rank, which may be
+// busy-polling on its only core. This is an optimization, so errors are ignored.
 func useCPUsOf(pid int) {
 	var cpus unix.CPUSet
 	if unix.SchedGetaffinity(pid, &cpus) != nil {

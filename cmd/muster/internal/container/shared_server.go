@@ -26,7 +26,8 @@ func ServeShared(dirs []string, open func(ctx context.Context, dir string) (*lif
 	return serve(oncePerTask(), func(ctx context.Context) (offer, error) { return coverAll(ctx, dirs, open) })
 }
 
-// coverAll creates a view and covers the directories in it. A directory that cannot be served only causes a warning.
+// coverAll creates a view and, inside the view, mounts each of dirs over its original path. A directory that cannot be served
+// only causes a warning.
 func coverAll(ctx context.Context, dirs []string, open func(context.Context, string) (*lifecycle.Image, error)) (offer, error) {
 	session, view, err := runtime.StartHostView(ctx)
 	if err != nil {
@@ -76,7 +77,8 @@ func detach() error {
 }
 
 // oncePerTask admits one command of each task. A later one must see what has changed since the directories were listed.
-// A time limit, as for ranks, would give a late task another user namespace, where it could not share memory with the others.
+// serveRanks uses a time limit instead. Here a limit would put a late task into another user namespace, where the task could
+// not share memory with the other tasks.
 func oncePerTask() func(pid int) bool {
 	launcher, _ := launch.ServerOf(os.Args[0])
 	seen := map[string]bool{}

@@ -27,7 +27,7 @@ type Launch struct {
 	Instance string
 }
 
-// IsFirstNode reports whether this node does what only one node of the launch should do.
+// IsFirstNode reports whether this is the launch's first or only node. That node does the work that is needed once per launch.
 func (l Launch) IsFirstNode() bool { return len(l.Nodes) == 0 || l.Nodes[0] == l.Self }
 
 // fluxTimeout bounds the question to the node's Flux broker.

@@ -5,15 +5,15 @@ import (
 	"os"
 )
 
-// A Step is a parallel launch that its scheduler tells apart from every other.
+// A Step is a parallel launch that has a unique ID from its scheduler: a Slurm job step or a Flux job.
 type Step struct {
 	Job  string // as in Launch
 	ID   string // equal on all nodes
 	Task string // equal for the processes of one task
 }
 
-// CurrentStep returns the step that this process belongs to, if that has several nodes. Launches by mpirun have no
-// identity that all nodes know. It runs no program.
+// CurrentStep returns the multi-node step that this process belongs to. It uses only the environment and the host name, and runs
+// no external command. It reports false for a launch by mpirun, which has no ID that all nodes know.
 func CurrentStep() (_ Step, ok bool) {
 	env := Environment(os.Environ())
 	hostname, _ := os.Hostname()

@@ -2,12 +2,12 @@
 // the same steps:
 //
 //  1. Publish writes new layer indexes to where other nodes find them (publish.go).
-//  2. Mounted starts the background work. The image prefetches what its program will probably read first, and its startup
-//     profile is recorded and published. Once the program has started up, the rest is downloaded, so that a long job
-//     outlives its registry. An export begins too.
+//  2. Mounted starts the background work. It prefetches what the container's program will probably read first, and records and
+//     publishes the startup profile. Once the program has started up, the rest of the image is downloaded, so that a long job
+//     survives a registry outage. Mounted also starts the Export, if there is one.
 //  3. Close finishes the publishing and the export, abandons the download, and releases the image, its source and its cache.
 //
-// A scheduler kills what a job leaves running, so Close may never be called. Whatever serves later jobs is therefore
+// A scheduler kills the processes that a job leaves running, so Close may never be called. Data for later jobs is therefore
 // written as early as possible.
 //
 // An agent's mounts do not use this package, because the agent's job downloads and releases their images.
@@ -27,8 +27,8 @@ import (
 // recheckInterval is how often a mount makes sure that the layers in another cache are still there.
 const recheckInterval = 30 * time.Second
 
-// An Export writes an image to a cache that the user's nodes share. One process at a time does so, and downloads the rest
-// of the image for all of them.
+// An Export writes an image to a cache that the user's nodes share. Only one process exports an image at a time, and that
+// process downloads the rest of the image for all nodes.
 type Export interface {
 	// Claim waits until it is this process's turn. It reports false if ctx ends first, or if there is nothing left to do.
 	Claim(ctx context.Context) bool
@@ -43,8 +43,8 @@ type Image struct {
 	Leave func() // ends the staging; nil for an image that was opened directly
 	// IsStoredElsewhere reports whether another cache of the user has all layers. It may be nil.
 	IsStoredElsewhere func() bool
-	// Export may be set before Mounted. It is written when the program has had the time to start, or by Close if the program
-	// ends earlier.
+	// Export is optional, and must be set before Mounted. Its Write method is called once the container's program has had time to
+	// start up, or during Close if the program exits earlier.
 	Export Export
 
 	publishing *publishing // nil before Publish
@@ -79,7 +79,7 @@ func (i *Image) Mounted(server *lazyfs.Server) {
 	}
 }
 
-// record saves the startup profile while it grows, and has it published.
+// record saves the startup profile while it grows, and notifies the goroutines that publish it.
 func (i *Image) record(ctx context.Context, server *lazyfs.Server) {
 	if i.publishing == nil {
 		return
@@ -88,8 +88,8 @@ func (i *Image) record(ctx context.Context, server *lazyfs.Server) {
 	i.publishing.profileIsFinal()
 }
 
-// awaitTurn waits until this process should download the rest of the image, and reports whether it should also export it.
-// Without an export, it waits for the program to be idle, so that a short command fetches only what it reads.
+// awaitTurn waits until this process should download the rest of the image, and reports whether it should also export the image.
+// If Export is nil, awaitTurn waits for the container's program to be idle, so that a short command fetches only what it reads.
 func (i *Image) awaitTurn(ctx context.Context) (exports bool) {
 	if i.Export != nil {
 		return i.Export.Claim(ctx)
@@ -100,11 +100,12 @@ func (i *Image) awaitTurn(ctx context.Context) (exports bool) {
 	return false
 }
 
-// canComplete is false for a local image, which needs no registry, and for a cache in memory, which counts against the
-// job's limit.
+// canComplete reports whether the rest of the image should be downloaded in the background. It is false for a local image, which
+// needs no registry, and for a cache in memory, which counts against the job's memory limit.
 func (i *Image) canComplete() bool { return !i.Resolved.Ref.IsLocal() && !i.Cache.FS().Memory }
 
-// complete downloads the rest of the image. It does not while another cache has all layers, but that cache may be cleaned.
+// complete downloads the rest of the image. While another cache has all layers, complete only polls that cache, and starts the
+// download if the layers disappear.
 func (i *Image) complete(ctx context.Context) {
 	for ctx.Err() == nil && i.IsStoredElsewhere != nil && i.IsStoredElsewhere() {
 		sleep(ctx, recheckInterval)

@@ -10,14 +10,15 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 )
 
-// MaxDelay is how long a command's start, or its end, waits for one piece of work that only serves later jobs.
+// MaxDelay is the longest that a starting or exiting command waits for one operation that only benefits later jobs.
 const MaxDelay = 2 * time.Second
 
 // A Destination is a place to which an image's layer indexes and startup profile are published.
 type Destination struct {
 	Name     string
 	Location origin.IndexLocation
-	// IsDirectory says that replacing an entry is cheap. A registry keeps every version, so it gets no unfinished profile.
+	// IsDirectory is true for a directory, where replacing an entry is cheap, so the startup profile is rewritten as it grows.
+	// A registry keeps every version, so a profile that is still being recorded is not sent there.
 	IsDirectory bool
 }
 
@@ -30,8 +31,8 @@ type publishing struct {
 	profileIsFinal func()
 }
 
-// Publish writes the image's new layer indexes to the destinations, and later its startup profile. It waits for the indexes,
-// up to MaxDelay, because the job may end at any time once its program has started. A failure only costs later jobs their gain.
+// Publish writes the image's new layer indexes to the destinations, and later its startup profile. It waits up to MaxDelay for the
+// indexes, because the job may end at any time once its program has started. A failure only makes later jobs start more slowly.
 func (i *Image) Publish(destinations []Destination) {
 	if len(destinations) == 0 {
 		return
@@ -93,7 +94,7 @@ func (p *publishing) close() {
 	p.writers.Wait()
 }
 
-// WaitBriefly calls work, and returns when that has returned or after MaxDelay.
+// WaitBriefly runs work in a goroutine, and waits at most MaxDelay for it. After a timeout, work keeps running.
 func WaitBriefly(work func()) {
 	ctx, done := context.WithCancel(context.Background())
 	go func() {

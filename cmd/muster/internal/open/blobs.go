@@ -36,8 +36,8 @@ func (s storedBlob) ReadAt(p []byte, off int64) (int, error) {
 	return len(p), nil
 }
 
-// localFirst is a repository that takes from the registry only what no cache of the user has. Its caller verifies the data
-// of both alike.
+// localFirst is a repository that reads from the user's caches first, and fetches only the missing data from the registry.
+// The caller verifies cached and fetched data in the same way.
 type localFirst struct {
 	origin.Repository
 	caches   func() []apptainer.Cache
@@ -46,7 +46,8 @@ type localFirst struct {
 	rejected *sync.Map                                      // digests whose cached data is not used any more
 }
 
-// PreferCached makes a registry's repository read the blobs and manifests that the user's caches have. The result cannot push.
+// PreferCached wraps repo so that blobs and manifests are read from the user's caches where possible. The wrapper cannot push.
+// A local repository is returned unchanged.
 func (p Opener) PreferCached(repo origin.Repository) origin.Repository {
 	if repo.Reference().IsLocal() {
 		return repo
@@ -165,7 +166,7 @@ type mixedBody struct {
 	remote io.ReadCloser // the gap that is being read, or nil
 }
 
-// Cached tells package image that the body does not come from the registry alone.
+// Cached is a marker method. It tells package image that some of the data comes from a cache.
 func (*mixedBody) Cached() {}
 
 func (b *mixedBody) Read(p []byte) (int, error) {
@@ -179,7 +180,7 @@ func (b *mixedBody) Read(p []byte) (int, error) {
 	return 0, io.EOF
 }
 
-// readPart reads from one source, and may return nothing when it changes to another.
+// readPart reads from a single source, either a cache or the registry. It may return 0, nil when it switches to another source.
 func (b *mixedBody) readPart(p []byte) (int, error) {
 	if b.remote != nil {
 		n, err := b.remote.Read(p)
@@ -201,7 +202,7 @@ func (b *mixedBody) readPart(p []byte) (int, error) {
 	return n, nil
 }
 
-// next returns the longest beginning of the rest that has one source. That is nil for the registry.
+// next returns the source of the next unread byte, and the range to read from that source. A nil source means the registry.
 func (b *mixedBody) next() (io.ReaderAt, ztoc.Range) {
 	gap := b.left
 	for _, local := range b.local {
@@ -217,7 +218,7 @@ func (b *mixedBody) next() (io.ReaderAt, ztoc.Range) {
 	return nil, gap
 }
 
-// setRemote replaces the registry's response.
+// setRemote closes the current response body from the registry, if any, and replaces it with remote, which may be nil.
 func (b *mixedBody) setRemote(remote io.ReadCloser) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()

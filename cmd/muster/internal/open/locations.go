@@ -15,7 +15,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/userindex"
 )
 
-// IndexLocation opens index.location with the user's credentials, or returns nil if that is empty.
+// IndexLocation opens index.location with the user's credentials. It returns nil if the setting is empty.
 func (p Opener) IndexLocation() (origin.IndexLocation, error) {
 	return registries.IndexLocation(p.Config, p.Version, origin.Docker())
 }
@@ -31,8 +31,8 @@ func (p Opener) UserIndexes() (dirs []userindex.Dir) {
 	return dirs
 }
 
-// searched is the user's own directories followed by index.location, as image.Options.IndexLocation. Its own methods are
-// those of index.location.
+// searched is the value of image.Options.IndexLocation. Its Locations method lists the user's index directories, followed by
+// index.location. The embedded methods access only index.location.
 type searched struct {
 	origin.IndexLocation
 	all func() []origin.IndexLocation
@@ -41,7 +41,8 @@ type searched struct {
 // Locations lists the places in which indexes are searched.
 func (s searched) Locations() []origin.IndexLocation { return s.all() }
 
-// searchedLocations touches no file, because most starts find their indexes on the node.
+// searchedLocations returns the places in which to search for indexes. The user's directories are not looked up until they are
+// needed, because most starts find their indexes in the node's cache.
 func (p Opener) searchedLocations() (searched, error) {
 	site, err := p.IndexLocation()
 	return searched{site, sync.OnceValue(func() (all []origin.IndexLocation) {
@@ -74,7 +75,7 @@ func (p Opener) destinations(img origin.Image, site origin.IndexLocation) (all [
 	return all
 }
 
-// SiteIndex returns what index.location has for an image, or nil.
+// SiteIndex returns the image's index in index.location, or nil if there is none.
 func (p Opener) SiteIndex(ctx context.Context, img origin.Image) (*image.ListedIndex, error) {
 	site, err := p.IndexLocation()
 	if site == nil || err != nil {
@@ -83,7 +84,7 @@ func (p Opener) SiteIndex(ctx context.Context, img origin.Image) (*image.ListedI
 	return listLocation(ctx, p.Config.Index.Location, site, img)
 }
 
-// OwnIndex returns what the first of the user's own directories with an index of an image has, or nil.
+// OwnIndex searches the user's index directories in order. It returns the first index of the image that it finds, or nil.
 func (p Opener) OwnIndex(ctx context.Context, img origin.Image) *image.ListedIndex {
 	ctx, cancel := origin.Optional(ctx)
 	defer cancel()
@@ -95,8 +96,8 @@ func (p Opener) OwnIndex(ctx context.Context, img origin.Image) *image.ListedInd
 	return nil
 }
 
-// LocatedIndex returns the index that a start would take if none were attached to the image, or nil. Like a start, it
-// gives up on a location that is slow.
+// LocatedIndex looks up an image's index in index.location, and then in the user's index directories. It returns nil if there is
+// none. It ignores indexes that are attached to the image, and gives up on a slow location, as Open does.
 func (p Opener) LocatedIndex(ctx context.Context, img origin.Image) *image.ListedIndex {
 	if !p.Config.Index.Use {
 		return nil
@@ -113,7 +114,7 @@ func (p Opener) LocatedIndex(ctx context.Context, img origin.Image) *image.Liste
 	return p.OwnIndex(ctx, img)
 }
 
-// StartsLazily reports whether every large layer of an image has an index that a start would find.
+// StartsLazily reports whether every large layer of an image has an index, either attached to the image or found by LocatedIndex.
 func (p Opener) StartsLazily(ctx context.Context, name, platform string) bool {
 	repo, err := p.Repository(name)
 	if err != nil || !p.Config.Index.Use {

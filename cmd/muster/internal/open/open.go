@@ -29,15 +29,17 @@ type Opener struct {
 	Config   *config.Config
 	Version  string
 	ExitCode func(error) int
-	// Apptainer is the cache of the wrapper's real program. Open reads its layers, and keeps indexes beside them. By default,
-	// Open reads the user's usual caches, and keeps indexes in the home directory.
+	// Apptainer is the cache of the Apptainer or Singularity that the wrapper runs. Open reads layers from this cache, and stores
+	// indexes in it. If the field is empty, Open reads the caches of apptainer.FindCaches, and stores indexes in the home directory.
 	Apptainer apptainer.Cache
-	// Discard says that the user has disabled that cache. Open then reads none, and keeps no index of the user's own.
+	// Discard says that the user has disabled Apptainer's cache. Open then reads no Apptainer cache, and writes nothing to the
+	// user's index directories.
 	Discard bool
-	// NodeCache is read like Apptainer's cache. It is for a Config whose own cache is a temporary one, and may be nil.
+	// NodeCache is an optional, additional cache to read layers from. It is set to the node's usual cache when Config names a
+	// temporary one.
 	NodeCache *store.Store
-	// BeforeFetch is set if another job is putting the image into Apptainer's cache. It is called before a range of a blob is
-	// read, and may wait for that job. Requests are then not widened, because the other job's requests are.
+	// BeforeFetch is set if another job is downloading the image into Apptainer's cache. It is called before a range of a blob is
+	// read, and may wait for that job. Range requests are then not enlarged, because the other job enlarges its own.
 	BeforeFetch func(context.Context, ztoc.Digest, ztoc.Range)
 	// StagedOnly makes Open fail where it would open the image directly.
 	StagedOnly bool
@@ -82,7 +84,8 @@ func (p Opener) shares(l *launch.Launch, o image.Options) bool {
 	return l != nil && p.Config.Run.Share && !o.RequireLazy && !p.Confirmed
 }
 
-// open chooses the way. The result leave is nil for an image that was opened directly.
+// open opens an image by staging it, if the pull can be shared. Otherwise, or if staging fails and StagedOnly is not set, it
+// opens the image directly. The returned leave function is nil for an image that was opened directly.
 func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref origin.Reference, o image.Options) (img *image.Image, leave func(), err error) {
 	last := outage.LastUseOf(o.Store, uint32(os.Geteuid()), ref, o.Platform)
 	o.LastDigest = last.Digest()
@@ -105,7 +108,8 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 	return img, leave, err
 }
 
-// own hands an open image to its lifecycle. An image that is started or converted is published, by one node of a launch.
+// own wraps img in a lifecycle.Image. If the image is opened for a launch or a conversion, own also publishes its indexes.
+// In a launch, only the first node publishes, and any node that has pulled the image by itself.
 func (p Opener) own(img *image.Image, l *launch.Launch, o image.Options, leave func()) *lifecycle.Image {
 	owned := &lifecycle.Image{
 		Image: img, Cache: o.Store, Leave: leave,
@@ -157,7 +161,7 @@ func (p Opener) Repository(name string) (origin.Repository, error) {
 	return p.source(ref)
 }
 
-// repository is what an image is opened from.
+// repository opens the file or the registry of an image like source, but reads from the user's caches where possible.
 func (p Opener) repository(ref origin.Reference) (origin.Repository, error) {
 	repo, err := p.source(ref)
 	if err != nil {

@@ -94,7 +94,8 @@ func groupOf(l launch.Launch, ref origin.Reference, platform string, v hostpath.
 	return imageInLaunch(l, ref, platform) + v.OnAllNodes(hostpath.TasksKey)
 }
 
-// revisionOf is groupOf for the launch's job on the agents.
+// revisionOf returns the revision for a staging request to the agents. Like the result of groupOf, it is equal on the nodes that
+// open the same image in the same launch.
 func revisionOf(l launch.Launch, ref origin.Reference, platform string, v hostpath.Version) string {
 	return store.Key(imageInLaunch(l, ref, platform) + v.OnAllNodes(hostpath.LeaseKey))
 }

@@ -115,7 +115,7 @@ func (l lastJoin) cached(ref origin.Reference, o image.Options) (_ origin.Image,
 	return img, err == nil && (alone || hasLayers(l.cache, img))
 }
 
-// hasLayers reports whether a cache has all layers of an image, which is not zero.
+// hasLayers reports whether the cache has all layers of img. It is false for an image without layers, such as the zero value.
 func hasLayers(cache *store.Store, img origin.Image) bool {
 	incomplete := func(layer origin.Descriptor) bool { return cache.Present(layer.Ref()) < layer.Size }
 	return len(img.Layers) > 0 && !slices.ContainsFunc(img.Layers, incomplete)

@@ -13,9 +13,13 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// StepVersion returns the digest that a tag means in this process's job step, given the one that this node has found. They
-// differ if the tag has moved since the step's first node resolved it. Only a task's first use of a tag follows that node,
-// because a task may push an image and then run it. Callers whose digests are of different kinds must give different names.
+// StepVersion returns the digest that all nodes of this job step should use for a tag. The found parameter is the digest that this
+// node has resolved. The result differs from found if the tag has moved since the step's earliest node resolved it.
+//
+// Only a task's first use of a tag is adjusted. Later uses return found, because the task may have pushed a new image to the tag.
+//
+// The name parameter identifies the tag and the kind of digest. A caller that passes the digest of a platform's manifest must not
+// use the same name as a caller that may pass the digest of a multi-platform index.
 func StepVersion(cache *store.Store, name string, found ztoc.Digest) ztoc.Digest {
 	step, ok := launch.CurrentStep()
 	if !ok || !firstUse(cache, fmt.Sprintln("version", step, name)) {
@@ -28,7 +32,8 @@ func StepVersion(cache *store.Store, name string, found ztoc.Digest) ztoc.Digest
 	return agreed
 }
 
-// followStep replaces an image that was opened by its tag, if the step's other nodes run another version of that tag.
+// followStep makes this node use the same version of a tag as the rest of its job step. If img is another version, followStep
+// closes img and opens the step's version by its digest.
 func (p Opener) followStep(ctx context.Context, img *image.Image, leave func(), o image.Options) (*image.Image, func(), error) {
 	ref := img.Resolved.Ref
 	ref.Digest = ""

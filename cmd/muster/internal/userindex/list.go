@@ -19,13 +19,13 @@ const (
 	tempPrefix = ".new-"
 	// tempTTL is the age at which such a file counts as left by a writer that was killed.
 	tempTTL = 10 * time.Minute
-	// minCharge is what a file counts for at least, so that Limit also bounds the number of files.
+	// minCharge is the minimum size that a file counts as towards Limit, so that Limit also bounds the number of files.
 	minCharge = 256 << 10
 )
 
 func charge(size int64) int64 { return max(size, minCharge) }
 
-// An Image is what a directory has for one image.
+// An Image describes the files that a Dir has for one image.
 type Image struct {
 	Dir       Dir         `json:"dir"`
 	Reference string      `json:"reference"` // empty if the files are damaged
@@ -39,7 +39,7 @@ type Image struct {
 
 // List returns the directory's images, the least recently used first.
 func (d Dir) List() ([]Image, error) {
-	if checkOwned(string(d)) != nil { // muster neither reads nor writes it
+	if checkOwned(string(d)) != nil { // muster ignores a directory that is missing or that others can write to
 		return nil, nil
 	}
 	entries, err := os.ReadDir(string(d))
@@ -67,7 +67,7 @@ func (d Dir) List() ([]Image, error) {
 	return images, err
 }
 
-// readLabel returns empty results for a damaged file.
+// readLabel returns the image digest and reference from a file's first line. Both are empty if the file is unreadable or damaged.
 func readLabel(file string) (_ ztoc.Digest, reference string) {
 	f, err := os.Open(file)
 	if err != nil {

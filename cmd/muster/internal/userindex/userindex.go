@@ -1,7 +1,7 @@
 // Package userindex keeps a user's layer indexes and startup profiles in a directory that all of the user's nodes see.
 //
-// The entries are those of an origin.IndexLocation. Each is one file, named like the entry. Its first line has the digest
-// and the name of its image, separated by a space, and the entry follows. Nothing here is essential: a missing, full or
+// The directory implements origin.IndexLocation, with one file for each entry, named like the entry. A file's first line has the
+// image's digest and name, separated by a space. The entry's content follows. Nothing here is essential: a missing, full or
 // read-only directory only means that the next node indexes the image again.
 package userindex
 
@@ -26,14 +26,15 @@ const (
 	Limit = 256_000_000
 	// maxLabel bounds the first line of a file.
 	maxLabel = 1024
-	// useResolution is how old a file's time must be for a read to update it. Many nodes read the same file at once.
+	// useResolution is how old a file's mtime must be before a read updates it. The mtime records the last use, but is updated
+	// rarely because many nodes read the same file at once.
 	useResolution = 24 * time.Hour
 )
 
-// A Dir is such a directory. It is an origin.IndexLocation for reading; For makes it writable.
+// A Dir is the path of a user's index directory. It is a read-only origin.IndexLocation; the For method returns a writable one.
 type Dir string
 
-// Home returns the directory in the user's home, or "" if the user has none.
+// Home returns the index directory below os.UserCacheDir, usually ~/.cache, or "" if the user has no cache directory.
 func Home() Dir {
 	cache, err := os.UserCacheDir()
 	if err != nil || !filepath.IsAbs(cache) {
@@ -42,8 +43,8 @@ func Home() Dir {
 	return Dir(filepath.Join(cache, "muster-indexes"))
 }
 
-// checkOwned returns an error unless only this user can write to a directory. An index decides what its image shows, and
-// root may have another user's variables, as under sudo.
+// checkOwned returns an error unless this user owns dir and no other user can write to it. An index determines which files appear
+// in its image, so it must be trusted. Under sudo, root's environment variables may point to another user's directory.
 func checkOwned(dir string) error {
 	var st unix.Stat_t
 	if err := unix.Stat(dir, &st); err != nil {
@@ -55,7 +56,8 @@ func checkOwned(dir string) error {
 	return nil
 }
 
-// abandonable returns when ctx ends, even if f is blocked by a file server that is down.
+// abandonable runs f in a goroutine and returns f's results. If ctx ends first, abandonable returns at once, even if f is blocked
+// by a file server that is down.
 func abandonable[T any](ctx context.Context, f func() (T, error)) (none T, _ error) {
 	var result T
 	done := make(chan error, 1)
@@ -98,7 +100,7 @@ func (d Dir) read(name string, limit int64) ([]byte, error) {
 		return nil, fmt.Errorf("%s has more than %d bytes", f.Name(), limit)
 	}
 	if time.Since(info.ModTime()) > useResolution {
-		_ = unix.Utimes(f.Name(), nil) // without it, the entry is removed earlier
+		_ = unix.Utimes(f.Name(), nil) // a failure only makes Trim evict the entry earlier
 	}
 	content := make([]byte, info.Size())
 	_, err = io.ReadFull(f, content)
@@ -127,7 +129,8 @@ func (w writer) Put(ctx context.Context, name string, content []byte) error {
 	return err
 }
 
-// write does not sync, because entries are authenticated, and a damaged one is replaced.
+// write stores an entry atomically, and trims the directory first if the entry is new. It does not sync the file, because
+// readers verify entries, and a damaged entry is replaced.
 func (w writer) write(name string, content []byte) error {
 	if len(content) > Limit/2 {
 		return fmt.Errorf("an entry of %d bytes is too large for %s", len(content), w.Dir)
@@ -153,8 +156,8 @@ func (w writer) write(name string, content []byte) error {
 	return err
 }
 
-// create makes the directory inside one that the user owns. It also makes ~/.cache, but no other parent: Apptainer's cache
-// may just have been cleaned.
+// create creates the directory if its parent belongs to the user or to root, and then calls checkOwned. For Home, it also creates
+// ~/.cache. It creates no other parent, because that could recreate an Apptainer cache that has just been cleaned.
 func (d Dir) create() error {
 	missing := []string{string(d)}
 	if d == Home() {

@@ -7,8 +7,9 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 )
 
-// newAlias returns the path of a mount that the real program hands on, as in APPTAINER_CONTAINER and "instance list". It is
-// in the real program's cache, where all nodes see it. If that is unusable, it is in muster's cache on this node.
+// newAlias creates the alias of a mounted image, which is the path that the real program shows in APPTAINER_CONTAINER and
+// "instance list". The alias is in the real program's cache, where all nodes see it. If that cache is unusable, the alias is in
+// storeDir, muster's cache on this node.
 func newAlias(cache apptainer.Cache, storeDir, name, target string) (string, error) {
 	if cache != "" {
 		if alias, err := apptainer.NewAlias(cache.Aliases(), name, target); err == nil {
@@ -18,15 +19,16 @@ func newAlias(cache apptainer.Cache, storeDir, name, target string) (string, err
 	return apptainer.NewAlias(filepath.Join(storeDir, "aliases"), name, target)
 }
 
-// resolveAlias replaces an image argument that is the alias of a missing SIF by the image's URI. The real program then
-// gets that URI if muster fails. The result has an entry if the image is known without asking a registry.
+// resolveAlias checks whether the image argument is an alias whose SIF is missing, and if so replaces the argument with the
+// image's URI. If muster fails later, the real program thus gets the URI. The returned source has a cache entry only if the
+// entry's record identifies the image, so that no registry request is needed.
 func (c *call) resolveAlias() (s source) {
 	target := apptainer.MissingTarget(c.ImageArg())
 	switch {
 	case isRemote(target):
 		s.URI = target
 	case filepath.IsAbs(target):
-		s, _, _ = c.recordedSource(apptainer.EntryAt(target)) // any other dangling link is the real program's to report
+		s, _, _ = c.recordedSource(apptainer.EntryAt(target)) // the real program reports any other dangling link
 	}
 	if s.URI != "" {
 		c.Args[c.Image] = s.URI
@@ -34,7 +36,8 @@ func (c *call) resolveAlias() (s source) {
 	return s
 }
 
-// runAliased executes the real program on the image of resolveAlias. Commands that start no container need the SIF.
+// runAliased executes the real program on the image that resolveAlias has returned. A command that starts no container cannot
+// use a mount, so it gets a SIF.
 func (c *call) runAliased(ctx context.Context, s source) error {
 	if err := c.configure(ctx); err != nil {
 		return err

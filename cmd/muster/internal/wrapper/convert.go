@@ -106,7 +106,7 @@ func (c *call) fill(ctx context.Context, s source) error {
 	return lock.Commit(file)
 }
 
-// draftOf is where the holder of a lock writes the SIF.
+// draftOf returns the path at which the lock holder writes the SIF before committing it.
 func draftOf(lock *apptainer.Lock) string { return filepath.Join(lock.Dir, "image.sif") }
 
 // convert writes a SIF to an empty file. It keeps the layers where the real program would unpack them, which takes more
@@ -214,7 +214,7 @@ func (v conversion) write(ctx context.Context, opener open.Opener, notes io.Writ
 	return fillFile(v.Output, func(f *os.File) error { return apptainer.WriteSIFTo(ctx, img.Image, f) })
 }
 
-// classify marks the error of a scratch directory that is too small.
+// classify wraps err in errNoRoomForLayers if a foreground conversion has run out of space. It returns other errors unchanged.
 func (v conversion) classify(err error) error {
 	if errors.Is(err, store.ErrNoSpace) && !v.Background {
 		return fmt.Errorf("%w: %w", errNoRoomForLayers, err)
@@ -222,7 +222,8 @@ func (v conversion) classify(err error) error {
 	return err
 }
 
-// cacheLayers adds the layers to the real program's cache, so that waiting jobs can mount them. The SIF does not need that.
+// cacheLayers adds the layers to the real program's cache, so that waiting jobs can mount the image. Errors are ignored, because
+// the SIF can be written without the cached layers.
 func (v conversion) cacheLayers(ctx context.Context, img *image.Image, layers *layerWriter) {
 	s := v.Source
 	if layers.commit(ctx, img, layers.amongBlobs, false) == nil && s.hasEntry() {
@@ -230,7 +231,7 @@ func (v conversion) cacheLayers(ctx context.Context, img *image.Image, layers *l
 	}
 }
 
-// copySIF writes an image whose only layer is a SIF. layers may be nil.
+// copySIF writes the image's only layer, which is a SIF, to v.Output. The layers parameter may be nil.
 func (v conversion) copySIF(ctx context.Context, img *image.Image, layers *layerWriter) error {
 	if layers == nil {
 		return fillFile(v.Output, func(f *os.File) error { return img.CopyLayer(ctx, f, 0) })
@@ -240,7 +241,7 @@ func (v conversion) copySIF(ctx context.Context, img *image.Image, layers *layer
 	}, false)
 }
 
-// fillFile writes an existing, empty file to the disk.
+// fillFile opens an existing, empty file, calls the write parameter to produce the content, and then syncs the file.
 func fillFile(name string, write func(*os.File) error) error {
 	f, err := os.OpenFile(name, os.O_RDWR, 0)
 	if err != nil {

@@ -18,7 +18,7 @@ import (
 // An export adds a mounted image to the real program's cache: first its layers, and then its SIF. Of all the mounts of an
 // image, only the one that holds the entry's lock does so. When its job ends, another one takes over.
 //
-// It is the mount's lifecycle.Export.
+// An export implements lifecycle.Export.
 type export struct {
 	ctx     context.Context // ends the export, but not the mount
 	source  source
@@ -30,11 +30,12 @@ type export struct {
 	follower *follower
 
 	contended bool            // another process has the lock
-	lock      *apptainer.Lock // nil unless this process has got it
-	layers    *layerWriter    // likewise
+	lock      *apptainer.Lock // nil unless this process has acquired the lock
+	layers    *layerWriter    // nil while lock is nil
 }
 
-// newExport takes the lock if that is free. It is called before the image is opened, so that no download is lost.
+// newExport creates an export, and acquires the entry's lock if the lock is free. It is called before the image is opened, so that
+// data downloaded during the opening is also copied to the real program's cache.
 func newExport(ctx context.Context, s source, st *store.Store, l launch.Launch) *export {
 	e := &export{ctx: ctx, source: s, store: st, launch: l, arrived: newArrivals()}
 	if s.hasEntry() {
@@ -43,7 +44,7 @@ func newExport(ctx context.Context, s source, st *store.Store, l launch.Launch) 
 	return e
 }
 
-// begin takes the result of an attempt to get the lock.
+// begin handles the result of an attempt to acquire the lock. On success, it creates the empty SIF and starts copying layers.
 func (e *export) begin(lock *apptainer.Lock, err error) {
 	e.contended = errors.Is(err, apptainer.ErrLocked)
 	if err != nil {
@@ -65,7 +66,7 @@ func (e *export) begin(lock *apptainer.Lock, err error) {
 
 func (e *export) isParallel() bool { return len(e.launch.Nodes) > 0 }
 
-// owner is equal for the nodes of a parallel launch, which share a download among themselves.
+// owner returns the name for Lock.SetOwner. The name is equal on all nodes of a parallel launch, which share one download.
 func (e *export) owner() string { return store.Key(fmt.Sprint(e.launch.Job, e.launch.Nodes)) }
 
 // isOpeningElsewhere reports whether another job has the lock, and has not mounted the image yet.
@@ -74,13 +75,14 @@ func (e *export) isOpeningElsewhere() bool {
 	return e.contended && !entry.HasRecord() && !(e.isParallel() && entry.Owner() == e.owner())
 }
 
-// awaitOpened waits while isOpeningElsewhere, or until this process takes over.
+// awaitOpened waits until the job that holds the lock has opened the image, this process acquires the lock, or ctx ends.
 func (e *export) awaitOpened(ctx context.Context) {
 	e.begin(e.source.Entry.LockUnless(e.ctx, func() bool { return ctx.Err() != nil || !e.isOpeningElsewhere() }))
 }
 
-// opened runs before the container starts, because the job may end at any time after that. It commits the layers that the
-// node has already, and then releases the jobs that are in awaitOpened.
+// opened commits the layers that this node has cached already, if this process holds the lock. It then writes the entry's record,
+// which ends the wait of other jobs in awaitOpened. It is called before the container starts, because the job may end at any
+// time after that.
 func (e *export) opened(img *image.Image) {
 	e.img = img
 	s := e.source
@@ -95,7 +97,7 @@ func (e *export) opened(img *image.Image) {
 		lifecycle.WaitBriefly(func() { _ = e.commitLayers(true) }) // Write tries again, and reports the error
 	}
 	if e.lock != nil || e.launch.IsFirstNode() {
-		_ = s.Entry.PutRecord(apptainer.Record{URI: s.URI, Digest: s.Digest, Image: img.Resolved}) // it only saves requests and waiting
+		_ = s.Entry.PutRecord(apptainer.Record{URI: s.URI, Digest: s.Digest, Image: img.Resolved}) // the record is only an optimization
 	}
 }
 
@@ -109,7 +111,7 @@ func (e *export) commitLayers(onlyCached bool) error {
 	return e.layers.commit(e.lock.Context(), e.img, place, onlyCached)
 }
 
-// Claim implements lifecycle.Export. Of a parallel launch, only one node keeps asking for the lock.
+// Claim implements lifecycle.Export. In a parallel launch, only the first node waits for a lock that another process holds.
 func (e *export) Claim(ctx context.Context) bool {
 	if e.contended && e.launch.IsFirstNode() {
 		e.begin(e.source.Entry.LockUnless(e.ctx, func() bool { return ctx.Err() != nil }))
@@ -117,7 +119,7 @@ func (e *export) Claim(ctx context.Context) bool {
 	return e.lock != nil
 }
 
-// Write implements lifecycle.Export. It fetches the rest of the image from where the mount does, which may be the agent or
+// Write implements lifecycle.Export. It fetches the rest of the image from the same source as the mount, which may be the agent or
 // other nodes.
 func (e *export) Write() {
 	err := e.commitLayers(false)
@@ -138,7 +140,8 @@ func (e *export) convert() error {
 	return e.lock.Commit(sif)
 }
 
-// end gives up the lock. A waiting job takes over, unless it would meet the same failure. It may be called again.
+// end stops the export and releases the lock. A waiting job then takes over, unless the failure parameter is an error that
+// would affect that job too. Calling end more than once is safe.
 func (e *export) end(failure error) {
 	if e.lock == nil {
 		return

@@ -17,20 +17,21 @@ const (
 	maxMissDelay = time.Second
 )
 
-// A follower is the mount of a task that has started together with the holder of the entry's lock. The tasks of an array
-// usually read the same data, and the holder writes what it fetches to the real program's cache. So while its program starts
-// up, a follower lets the holder go first, and then reads from there.
+// A follower delays a mount's fetches while another task, which holds the entry's lock, is starting the same image. The tasks of
+// a job array usually read the same data, and the lock holder writes what it fetches to the real program's cache. So during
+// startup, a follower waits for the lock holder to fetch each range, and the mount then reads the range from that cache.
 type follower struct {
 	cache apptainer.Cache
-	until atomic.Int64 // the end of the following, in Unix nanoseconds; 0 before begin
-	// diverged says that cache misses wait no longer: one has waited in vain, or this mount has become the holder.
+	until atomic.Int64 // when to stop delaying fetches, in Unix nanoseconds; 0 before begin
+	// diverged is set once cache misses should no longer wait: a wait has exceeded maxMissDelay, or this mount has acquired the lock.
 	diverged atomic.Bool
 }
 
-// begin is called when the image is open.
+// begin starts the period during which fetches are delayed. It is called once the image is open.
 func (f *follower) begin() { f.until.Store(time.Now().Add(startup.Period).UnixNano()) }
 
-// await is an open.Opener.BeforeFetch. It returns when the cache has a range, or when waiting for that no longer pays.
+// await is used as open.Opener.BeforeFetch. It waits until the cache has the range r of blob d, the startup period is over, or ctx
+// ends. For a cache miss, as opposed to a prefetch, it waits at most maxMissDelay.
 func (f *follower) await(ctx context.Context, d ztoc.Digest, r ztoc.Range) {
 	isMiss, began := fetch.Priority(ctx) == ztoc.Demand, time.Now()
 	for time.Now().UnixNano() < f.until.Load() && !(isMiss && f.diverged.Load()) && !f.cache.HasRange(d, r) {

@@ -19,8 +19,8 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// The pause between two copies is at least minCopyPause, which batches the writes. It is at most maxCopyPause, because data
-// from other nodes arrives without a signal.
+// These bound the pause between two calls of copyArrived. The minimum batches the writes. The maximum is a polling interval,
+// which is needed because data from other nodes is not signaled on the arrivals channel.
 const minCopyPause, maxCopyPause = 10 * time.Millisecond, 250 * time.Millisecond
 
 // arrivals signals that an image has fetched data.
@@ -28,7 +28,7 @@ type arrivals chan struct{}
 
 func newArrivals() arrivals { return make(arrivals, 1) }
 
-// signal is an image.Options.OnFetch.
+// signal notifies the channel's receiver without blocking. It is used as image.Options.OnFetch.
 func (a arrivals) signal(fetch.Event) {
 	select {
 	case a <- struct{}{}:
@@ -36,8 +36,8 @@ func (a arrivals) signal(fetch.Event) {
 	}
 }
 
-// A layerWriter copies an image's layers from muster's cache into the real program's while they arrive. What it has copied
-// serves the next job, on any node, even if this one is killed.
+// A layerWriter copies an image's layers from muster's cache into the real program's cache while they are being downloaded.
+// The next job, on any node, can use the copied data even if this job is killed.
 type layerWriter struct {
 	source source
 	store  *store.Store
@@ -51,13 +51,13 @@ type layerWriter struct {
 	err     error                        // why nothing is written any more
 }
 
-// A pendingLayer is one that the real program's cache lacks.
+// A pendingLayer is a layer that is not yet complete in the real program's cache.
 type pendingLayer struct {
 	from *store.Blob
 	to   *apptainer.Partial
 }
 
-// newLayerWriter starts to copy. The image may not have been resolved yet.
+// newLayerWriter returns a layerWriter that copies in the background. It may be called before the image has been resolved.
 func newLayerWriter(ctx context.Context, s source, st *store.Store, arrived arrivals) *layerWriter {
 	w := &layerWriter{source: s, store: st}
 	ctx, w.stop = context.WithCancel(ctx)
@@ -76,7 +76,8 @@ func (w *layerWriter) follow(ctx context.Context, arrived arrivals) {
 	}
 }
 
-// copyArrived reports whether more may arrive.
+// copyArrived copies the newly downloaded ranges of the pending layers to the real program's cache. It reports whether it should
+// be called again, which is the case while the image's layers are unknown or some are still pending.
 func (w *layerWriter) copyArrived(ctx context.Context) (more bool) {
 	layers, known := w.pendingLayers()
 	if !known {
@@ -87,7 +88,7 @@ func (w *layerWriter) copyArrived(ctx context.Context) (more bool) {
 	}
 	for _, l := range layers {
 		err := l.to.Fill(l.from, func() bool { return ctx.Err() != nil })
-		w.giveUpIfFull(err) // commit finds other errors again
+		w.giveUpIfFull(err) // other errors recur in commit, which reports them
 	}
 	return !known || len(layers) > 0
 }
@@ -132,7 +133,7 @@ func (w *layerWriter) add(ref ztoc.BlobRef) error {
 	return nil
 }
 
-// giveUpIfFull deletes the unfinished layers if an error says that there is no room. The job may need that room.
+// giveUpIfFull stops the copying and deletes the unfinished layers if err is ENOSPC or EDQUOT. The job may need the disk space.
 func (w *layerWriter) giveUpIfFull(err error) {
 	if !errors.Is(err, syscall.ENOSPC) && !errors.Is(err, syscall.EDQUOT) {
 		return
@@ -150,13 +151,14 @@ func (w *layerWriter) giveUpIfFull(err error) {
 // A placer moves the verified file of a layer to its place.
 type placer func(file string, layer ztoc.Digest) error
 
-// amongBlobs is the placer of an ordinary layer. The real program's own conversion leaves layers there too, so the next
-// version of the image, or a build on top of it, downloads only what is new.
+// amongBlobs is the placer for ordinary layers. It moves the file into the blob directory of the real program's cache, where the
+// real program also keeps layers. The next version of the image, or a build on top of it, then downloads only the new layers.
 func (w *layerWriter) amongBlobs(file string, layer ztoc.Digest) error {
 	return os.Rename(file, w.source.Entry.Cache.BlobPath(layer))
 }
 
-// commit verifies and places the pending layers. It downloads what is missing of them, or with onlyCached skips those layers.
+// commit verifies each pending layer and passes its file to place. It first downloads the missing ranges of an incomplete layer,
+// or skips the layer if onlyCached is true.
 func (w *layerWriter) commit(ctx context.Context, img *image.Image, place placer, onlyCached bool) error {
 	w.committing.Lock()
 	defer w.committing.Unlock()
@@ -190,7 +192,8 @@ func (w *layerWriter) commit(ctx context.Context, img *image.Image, place placer
 	return nil
 }
 
-// commitLayer tries a second time after a mismatch, because the corrupt data may have come from an earlier job's file.
+// commitLayer completes and verifies one layer in p, and returns the file's path. It retries once after a digest mismatch, because
+// the corrupt data may have come from an earlier job's unfinished download.
 func commitLayer(ctx context.Context, img *image.Image, layer int, p *apptainer.Partial) (file string, err error) {
 	copyLayer := func(to io.Writer) error { return img.CopyLayer(ctx, to, layer) }
 	file, err = p.Commit(copyLayer)
@@ -200,7 +203,8 @@ func commitLayer(ctx context.Context, img *image.Image, layer int, p *apptainer.
 	return file, err
 }
 
-// close keeps the unfinished layers for a later job. It waits for a commit, whose context must have ended.
+// close stops the copying, and keeps the unfinished layers for a later job. It waits for a running commit to return, so the caller
+// must cancel the context of that commit first.
 func (w *layerWriter) close() {
 	w.stop()
 	w.following.Wait()

@@ -42,8 +42,8 @@ type server struct {
 	resolved origin.Image // zero until the image is open
 }
 
-// Serve mounts the image that a wrapper has asked for, and adds it to the real program's cache meanwhile. The end of
-// ctx stops only the latter. Progress goes to notes.
+// Serve mounts the image that a wrapper has asked for, and meanwhile exports the image to the real program's cache. Canceling
+// ctx stops the export but not the mount. Progress messages are written to notes.
 func Serve(ctx context.Context, opener open.Opener, argument string, p tree.Presentation, notes io.Writer) error {
 	s := &server{launch: launch.Current()}
 	if err := decode(argument, &s.view); err != nil {
@@ -90,7 +90,7 @@ func Serve(ctx context.Context, opener open.Opener, argument string, p tree.Pres
 	return err
 }
 
-// keepsLayers reports whether the node's next job needs what the mount has left in muster's cache.
+// keepsLayers reports whether the mount's layers should stay in muster's cache for the node's next job.
 func (s *server) keepsLayers() bool {
 	entry := s.Source.Entry
 	if !s.Source.hasEntry() {
@@ -126,8 +126,8 @@ func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Wr
 	return img, nil
 }
 
-// shareDownload is for a task that starts together with another job. It waits until that job has opened the image, which
-// includes the download unless the image has an index. It then follows that job, if layers are still missing.
+// shareDownload avoids a second download when another job is opening the same image. It waits until that job has opened the image,
+// which includes the download unless the image has an index. If layers are still missing then, it sets up a follower.
 func (s *server) shareDownload(ctx context.Context, notes io.Writer) {
 	fmt.Fprintf(notes, "muster: waiting for another task to open %s\n", s.Source.URI)
 	s.export.awaitOpened(ctx)

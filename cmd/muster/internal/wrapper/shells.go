@@ -42,8 +42,9 @@ func ParseShell(name string) (_ Shell, known bool) {
 	return Bourne, false
 }
 
-// DetectShell returns the shell that will run this process's output. That is the parent process if it reads the output, or
-// if that is a terminal. A file such as /etc/profile.d/muster.csh is for the shell that its extension names. The default is Bourne.
+// DetectShell returns the shell that will run this process's output. If stdout is a terminal, or a pipe that the parent process
+// has open, the shell is the parent process. If stdout is a file such as /etc/profile.d/muster.csh, the file's extension names
+// the shell. The default is Bourne.
 func DetectShell() Shell {
 	parent := fmt.Sprint("/proc/", os.Getppid())
 	output, _ := os.Readlink("/proc/self/fd/1")
@@ -76,8 +77,8 @@ func (s Shell) Usage() string {
 	return `eval "$(muster activate)"`
 }
 
-// Activate returns the shell's equivalent of Script. For csh and fish, whose eval joins all lines, it writes the commands to
-// a file beside the links, and returns a line that reads that file.
+// Activate returns the commands that activate the links in dir, as Script does for Bourne shells. In csh and fish, eval joins all
+// lines. So for these shells, Activate writes the commands to a file in dir, and returns one line that sources the file.
 func (s Shell) Activate(dir string) (string, error) {
 	if s == Bourne {
 		return Script(dir), nil

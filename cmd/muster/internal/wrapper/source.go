@@ -41,7 +41,8 @@ func (c *call) newSource(uri string) source {
 	return source{URI: uri, Limits: c.site.Limits, Discard: c.isCacheDisabled()}
 }
 
-// recordedSource returns the image of an entry's record. Its URI names the digest, so no registry has to confirm it.
+// recordedSource returns the source and the image that an entry's record describes. The source's URI is pinned to the digest, so
+// no registry request is needed to resolve it.
 func (c *call) recordedSource(e apptainer.Entry) (source, origin.Image, error) {
 	r, err := e.Record()
 	if err != nil {
@@ -57,7 +58,7 @@ func (s source) withCache(o open.Opener) open.Opener {
 	return o
 }
 
-// restore gives muster's cache the manifest and config of the entry's record, so that they are not fetched again.
+// restore copies the manifest and the config from the entry's record into muster's cache, so that they are not fetched again.
 func (s source) restore(st *store.Store) {
 	r, err := s.Entry.Record()
 	ref, refErr := origin.ParseReference(s.URI)
@@ -69,7 +70,7 @@ func (s source) restore(st *store.Store) {
 	outage.LastUseOf(st, uint32(os.Geteuid()), ref, "").Record(r.Image.Digest)
 }
 
-// cachedIn returns the image as muster's cache has it, once that has been resolved.
+// cachedIn reads the image's manifest and config from muster's cache. It fails if the image has not been resolved yet.
 func (s source) cachedIn(st *store.Store) (origin.Image, error) {
 	ref, err := origin.ParseReference(s.URI)
 	if err != nil {
@@ -132,7 +133,8 @@ func (c *call) lookUp(ctx context.Context, cache apptainer.Cache) (source, error
 	return s, err
 }
 
-// stepVersion returns the digest that the other nodes of a job step have found for the image that a container starts from.
+// stepVersion returns the digest that all nodes of this job step should use for s; see open.StepVersion. It returns s.Digest
+// unless the command starts a container in a parallel launch.
 func (c *call) stepVersion(s source) ztoc.Digest {
 	if s.Digest == "" || !c.Starts() || !launch.IsParallel() {
 		return s.Digest
@@ -145,7 +147,7 @@ func (c *call) stepVersion(s source) ztoc.Digest {
 	return open.StepVersion(st, fmt.Sprintln("entry of", s.URI, runtime.GOARCH), s.Digest)
 }
 
-// pinnedURI names an image by its digest alone, because the real program accepts no tag beside it.
+// pinnedURI returns the image's URI with the digest d and without a tag, because the real program rejects a URI that has both.
 func pinnedURI(uri string, ref origin.Reference, d ztoc.Digest) string {
 	scheme, _, _ := strings.Cut(uri, "://")
 	return fmt.Sprintf("%s://%s@%s", scheme, ref.Name(), d)

@@ -35,7 +35,8 @@ func (c *call) start(ctx context.Context) error {
 	return c.startFrom(ctx, s)
 }
 
-// startFrom runs the image's SIF. While there is none, it runs a mount if it can, and otherwise converts the image first.
+// startFrom starts the container from the image's cached SIF. If there is no SIF yet, it mounts the image instead. If mounting is
+// not possible, it converts the image to a SIF first.
 func (c *call) startFrom(ctx context.Context, s source) error {
 	if s.Entry.Find() == "" {
 		err := c.startLazily(ctx, c.viewOf(s))

@@ -76,7 +76,8 @@ func dropLayers(st *store.Store, manifests ...ztoc.Digest) {
 	}
 }
 
-// dropMountedLayers removes what a mount that was killed has left in muster's cache, once the image has a SIF.
+// dropMountedLayers removes an image's layers from muster's cache if a killed mount has left them there. It is called once the
+// image has a SIF.
 func (c *call) dropMountedLayers(e apptainer.Entry) {
 	r, err := e.Record()
 	if err != nil { // no job has mounted the image

@@ -47,7 +47,7 @@ type Result struct {
 	runs            int // consecutive ones on the same nodes; the figures are their sums
 }
 
-// Indexes says which means to start lazily are in place.
+// Indexes describes the layer indexes that are available for a lazy start.
 type Indexes struct {
 	HasLocation bool                  // index.location is set
 	Exist       func(ref string) bool // reports whether an image in a registry has an index; may be nil

@@ -126,7 +126,8 @@ type Options struct {
 	Config *config.Config
 	Open   func(ref string) (origin.Repository, error)
 	Warn   func(string) // told of each part of a job file that is skipped
-	// Located returns the index that a start would take if none were attached, or nil. It may be nil.
+	// Located looks up an image's index in index.location and in the user's index directories, and returns nil if there is none.
+	// The field is optional.
 	Located func(context.Context, origin.Image) *image.ListedIndex
 }
 
@@ -196,7 +197,8 @@ func (o Options) check(ctx context.Context, ref string, price float64) (*Result,
 	return p, err
 }
 
-// withLocated adds the layers that only index.location or the user's own directories have indexes for.
+// withLocated returns the layers that have an index: those in the attached map, and those that o.Located finds an index for.
+// It records the location of the latter in p.
 func (o Options) withLocated(ctx context.Context, p *Result, img origin.Image, attached map[ztoc.Digest]int64) map[ztoc.Digest]int64 {
 	isUncovered := func(l origin.Descriptor) bool { return l.Size >= image.WholeBelow && attached[l.Digest] == 0 }
 	if o.Located == nil || !slices.ContainsFunc(img.Layers, isUncovered) {

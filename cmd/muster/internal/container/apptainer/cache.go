@@ -51,7 +51,7 @@ func (s Site) cache() (Cache, error) {
 	return Cache(dir), err
 }
 
-// FindCaches returns the caches that Apptainer and SingularityCE would use, as far as they exist and belong to the user.
+// FindCaches returns the cache directories of Apptainer and SingularityCE. It omits any that is missing or has another owner.
 func FindCaches() (found []Cache) {
 	for _, s := range []Site{{}, {Singularity: true}} {
 		var st unix.Stat_t
@@ -154,7 +154,8 @@ func (e Entry) Find() string {
 	return ""
 }
 
-// freshStat bypasses the attribute cache of a network file system. Opening the file suffices only on some of them.
+// freshStat is os.Stat, but bypasses the attribute cache of a network file system. It also calls refresh, because only some
+// file systems revalidate the attributes when a file is opened.
 func freshStat(name string) (fs.FileInfo, error) {
 	f, err := os.Open(name)
 	if err != nil {

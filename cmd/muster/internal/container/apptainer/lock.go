@@ -79,9 +79,9 @@ func (e Entry) LockUnless(ctx context.Context, giveUp func() bool) (*Lock, error
 	}
 }
 
-// SetOwner names the group of tasks that the holder works for.
+// SetOwner records the name of the parallel launch that the lock holder belongs to. Other processes read it with Entry.Owner.
 func (l *Lock) SetOwner(name string) {
-	_ = os.Symlink(name, filepath.Join(l.attempt.Name(), "owner")) // without it, the group's other tasks wait like strangers
+	_ = os.Symlink(name, filepath.Join(l.attempt.Name(), "owner")) // on failure, the launch's tasks wait like other jobs
 }
 
 // Owner returns what the last holder of the lock has passed to SetOwner, or "".

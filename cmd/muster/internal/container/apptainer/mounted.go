@@ -17,12 +17,13 @@ import (
 // maxAliasLinks bounds the chain of symbolic links that may lead to an alias.
 const maxAliasLinks = 8
 
-// Aliases is the directory for NewAlias.
+// Aliases returns the directory in the cache that callers pass to NewAlias.
 func (c Cache) Aliases() string { return filepath.Join(c.workDir(), "images") }
 
-// NewAlias returns the path under which a container knows a mounted image. It is a symbolic link to the image's SIF, which
-// need not exist yet, so it works in later commands as the SIF's own path would. If there will be no SIF, the target is the
-// image's URI. The link has a directory of its own below dir, so that the mount's namespace can replace it.
+// NewAlias creates a symbolic link to target and returns the link's path, the alias. A container sees the alias as the path of
+// its mounted image. The target is the image's SIF, which need not exist yet, so later commands can use the alias like the SIF.
+// If there will be no SIF, the target is the image's URI. Each link has its own subdirectory of dir, so that the link can be
+// replaced by the image inside the mount namespace.
 func NewAlias(dir, name, target string) (string, error) {
 	link := filepath.Join(dir, ztoc.DigestOf([]byte(target)).Hex()[:12], name)
 	if current, _ := os.Readlink(link); current == target {
@@ -37,7 +38,7 @@ func NewAlias(dir, name, target string) (string, error) {
 	return link, nil
 }
 
-// MissingTarget returns the target of an alias that leads to no file, or "" for a path that is no dangling link.
+// MissingTarget returns the final target of alias if alias is a dangling symbolic link. Otherwise it returns "".
 func MissingTarget(alias string) (target string) {
 	for range maxAliasLinks {
 		next, err := os.Readlink(cmp.Or(target, alias))
@@ -52,15 +53,15 @@ func MissingTarget(alias string) (target string) {
 	return target
 }
 
-// EntryAt is the inverse of Entry.Path.
+// EntryAt returns the cache entry whose SIF has the given path. It is the inverse of Entry.Path.
 func EntryAt(sif string) Entry {
 	kind := filepath.Dir(sif)
 	return Entry{Cache(filepath.Dir(kind)), []string{filepath.Base(kind) + "/" + filepath.Base(sif)}}
 }
 
-// A Record says which image an entry stands for. The first job that has mounted the image writes it.
+// A Record identifies the image of a cache entry. The first job that mounts the image writes the record.
 type Record struct {
-	URI    string      // as that job has named it
+	URI    string      // as given by the job that wrote the record
 	Digest ztoc.Digest // of the manifest or index that names the entry
 	Image  origin.Image
 }
@@ -74,7 +75,7 @@ func (e Entry) HasRecord() bool {
 	return err == nil
 }
 
-// Record returns the entry's record. Its image has been checked against its digest.
+// Record reads the entry's record, and verifies the recorded image against the recorded digest.
 func (e Entry) Record() (r Record, _ error) {
 	if len(e.Names) == 0 {
 		return r, fs.ErrNotExist
@@ -97,7 +98,7 @@ func (e Entry) Record() (r Record, _ error) {
 	return r, err
 }
 
-// PutRecord writes the entry's record, unless it has a valid one.
+// PutRecord writes the entry's record, unless a valid record exists already.
 func (e Entry) PutRecord(r Record) error {
 	if _, err := e.Record(); err == nil {
 		return nil
@@ -118,7 +119,7 @@ func (c Cache) PutDocument(content []byte) error {
 	return c.writeFile(c.BlobPath(ref.Digest), content)
 }
 
-// writeFile replaces a file atomically. Its temporary file is where the real program does not list it.
+// writeFile replaces a file atomically. The temporary file is in workDir, which Apptainer's "cache list" ignores.
 func (c Cache) writeFile(name string, content []byte) error {
 	return renameio.WriteFile(name, content, 0o644, renameio.WithTempDir(c.workDir()))
 }

@@ -23,7 +23,7 @@ import (
 const (
 	// partialTTL is how long an unfinished download is kept after its last write.
 	partialTTL = 7 * 24 * time.Hour
-	// maxUnlogged is how many bytes of a download are written before they are logged.
+	// maxUnlogged is how many bytes may be written to a Partial before their ranges are appended to its log.
 	maxUnlogged = 32 << 20
 	// copyChunk is large because parallel file systems prefer few large writes.
 	copyChunk = 4 << 20
@@ -33,11 +33,13 @@ const (
 	maxLog = 16 << 20
 )
 
-// A Partial is a blob that is being downloaded into the cache, in any order and by one job after another. Each image has its
-// own Partial of a layer, so that only the holder of that image's lock writes to it. Its directory has two files. "data" is sparse, and becomes the blob. "ranges" is a log of what "data" has: a start and an end for each
-// range, as big-endian 64-bit numbers.
+// A Partial is an unfinished download of a blob into the cache. Ranges may arrive in any order, and a later job can resume the
+// download. Images that share a layer have separate Partials, so only the holder of one image's lock writes to each.
 //
-// The data is not verified until Commit, so readers must verify it like a registry's. A Partial is safe for concurrent use.
+// A Partial's directory has two files. "data" is a sparse file that becomes the blob. "ranges" is a log of the byte ranges
+// written to "data": a start and an end for each range, as big-endian 64-bit numbers.
+//
+// The data is not verified until Commit, so readers must verify it like data from a registry. A Partial is safe for concurrent use.
 type Partial struct {
 	dir  string
 	ref  ztoc.BlobRef
@@ -63,7 +65,7 @@ func (c Cache) completePaths(d ztoc.Digest) []string {
 // HasBlob reports whether the cache has all of a blob. Some programs write blobs in place, so the size must match.
 func (c Cache) HasBlob(ref ztoc.BlobRef) bool {
 	return slices.ContainsFunc(c.completePaths(ref.Digest), func(file string) bool {
-		_, _ = freshStat(filepath.Dir(file)) // or NFS may remember that the file was missing
+		_, _ = freshStat(filepath.Dir(file)) // otherwise NFS may answer from a cached failed lookup
 		info, err := os.Stat(file)
 		return err == nil && info.Size() == ref.Size
 	})
@@ -75,7 +77,7 @@ type BlobPart struct {
 	Present []ztoc.Range // sorted and disjoint
 }
 
-// OpenBlob returns the file of a blob, or else those of its unfinished downloads. The caller closes them.
+// OpenBlob opens the complete blob with digest d or, if there is none, all unfinished downloads of it. The caller closes the files.
 func (c Cache) OpenBlob(d ztoc.Digest) (parts []BlobPart) {
 	for _, file := range c.completePaths(d) {
 		f, err := os.Open(file)
@@ -99,7 +101,7 @@ func (c Cache) OpenBlob(d ztoc.Digest) (parts []BlobPart) {
 	return parts
 }
 
-// HasRange reports whether OpenBlob would find a range of a blob in one file.
+// HasRange reports whether one of the files that OpenBlob returns for d contains all of the range r.
 func (c Cache) HasRange(d ztoc.Digest, r ztoc.Range) (found bool) {
 	for _, part := range c.OpenBlob(d) {
 		found = found || slices.ContainsFunc(part.Present, func(p ztoc.Range) bool { return p.Contains(r) })
@@ -118,7 +120,7 @@ func readLog(dir string) []ztoc.Range {
 	return decodeLog(log)
 }
 
-// decodeLog skips invalid records, such as the zeros that a crash may leave.
+// decodeLog returns the union of the ranges in a log. It skips invalid records, such as the zeros that a crash may leave.
 func decodeLog(log []byte) []ztoc.Range {
 	var ranges []ztoc.Range
 	for ; len(log) >= recordSize; log = log[recordSize:] {
@@ -130,8 +132,8 @@ func decodeLog(log []byte) []ztoc.Range {
 	return interval.Union(ranges)
 }
 
-// ResumeBlob continues or begins the download of one of the entry's blobs, for the holder of its lock. An entry without
-// names has no lock, and always begins a download of its own. It fails if the cache has been cleaned since it was opened.
+// ResumeBlob resumes or starts the download of one of the entry's blobs. The caller must hold the entry's lock. An entry without
+// Names has no lock, and always gets a new download. ResumeBlob fails if the cache has been cleaned since it was opened.
 func (e Entry) ResumeBlob(ref ztoc.BlobRef) (_ *Partial, err error) {
 	writer := rand.Text()
 	if len(e.Names) > 0 {
@@ -159,7 +161,7 @@ func (e Entry) ResumeBlob(ref ztoc.BlobRef) (_ *Partial, err error) {
 
 func (p *Partial) dataPath() string { return filepath.Join(p.dir, "data") }
 
-// isCurrent reports whether the file is still unfinished. A job that has taken over the lock may have committed it.
+// isCurrent reports whether p's open file is still at dataPath. A job that has taken over the lock may have committed and moved it.
 func (p *Partial) isCurrent() bool {
 	mine, _ := p.data.Stat()
 	named, _ := os.Stat(p.dataPath())
@@ -172,7 +174,7 @@ type Source interface {
 	ReadAt(p []byte, off int64) error
 }
 
-// Fill copies what src has and p lacks, until stop reports true.
+// Fill copies the ranges that src has and p lacks. It returns early if stop reports true.
 func (p *Partial) Fill(src Source, stop func() bool) error {
 	whole := ztoc.Range{End: p.ref.Size}
 	_, available := interval.Split([]ztoc.Range{whole}, src.Missing(whole))
@@ -184,7 +186,7 @@ func (p *Partial) Fill(src Source, stop func() bool) error {
 		for off := r.Start; off < r.End && !stop(); off += copyChunk {
 			n := int(min(copyChunk, r.End-off))
 			buf = slices.Grow(buf[:0], n)[:n]
-			if src.ReadAt(buf, off) != nil { // it has been evicted
+			if src.ReadAt(buf, off) != nil { // src has evicted the range
 				continue
 			}
 			if err := p.write(buf, off, false); err != nil {
@@ -197,7 +199,7 @@ func (p *Partial) Fill(src Source, stop func() bool) error {
 	return p.flush()
 }
 
-// write stores the parts of b that p lacks. With correct, it also replaces the parts that differ.
+// write stores b at offset off, skipping the ranges that p has already. If correct is true, it also overwrites those that differ.
 func (p *Partial) write(b []byte, off int64, correct bool) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -240,7 +242,7 @@ func (p *Partial) contains(b []byte, off int64) bool {
 	return true
 }
 
-// flush logs the written ranges, once other nodes can read them. The caller holds mu.
+// flush makes the written data visible to other nodes, and then appends its ranges to the log. The caller holds mu.
 func (p *Partial) flush() error {
 	if p.closed || len(p.unlogged) == 0 {
 		return nil
@@ -260,8 +262,8 @@ func (p *Partial) flush() error {
 	return writeThrough(p.log)
 }
 
-// writeThrough makes a file's writes visible to other nodes. NFS sends them whenever a descriptor is closed. Unlike a sync,
-// that costs nothing on a file system whose clients are coherent anyway.
+// writeThrough makes a file's writes visible to other nodes by closing a duplicate of its descriptor. NFS flushes writes on every
+// close. Unlike fsync, a close costs nothing on a file system whose clients are coherent anyway.
 func writeThrough(f *os.File) error {
 	fd, err := unix.FcntlInt(f.Fd(), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {
@@ -270,7 +272,7 @@ func writeThrough(f *os.File) error {
 	return unix.Close(fd)
 }
 
-// A corrector makes a Partial equal to what is written to it, from offset 0 on.
+// A corrector is an io.Writer that takes a whole blob from offset 0 on, and stores the ranges that are missing or different in p.
 type corrector struct {
 	p   *Partial
 	off int64
@@ -284,8 +286,8 @@ func (c *corrector) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// Commit completes the file with what copyVerified writes, and returns its path. That function must write the whole blob,
-// and fail unless the digest matches. The caller moves or links the file to its place, and then calls Remove.
+// Commit completes and syncs the data file, and returns the file's path. The copyVerified parameter must write the whole blob, and
+// must fail unless the digest matches. The caller moves or links the file to its final path, and then calls Remove.
 func (p *Partial) Commit(copyVerified func(io.Writer) error) (file string, _ error) {
 	if err := copyVerified(&corrector{p: p}); err != nil {
 		return "", err
@@ -304,11 +306,11 @@ func (p *Partial) Commit(copyVerified func(io.Writer) error) (file string, _ err
 	return p.dataPath(), nil
 }
 
-// Close keeps the download for a later job.
+// Close closes p's files, and keeps them so that a later job can resume the download.
 func (p *Partial) Close() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	_ = p.flush() // a later job fetches those ranges again
+	_ = p.flush() // on failure, a later job fetches the unlogged ranges again
 	p.closed = true
 	_, _ = p.data.Close(), p.log.Close()
 }
@@ -324,7 +326,8 @@ func removePartial(dir string) {
 	_ = os.Remove(filepath.Dir(dir)) // unless another image has a part of the same layer
 }
 
-// removeOldPartials deletes the downloads that no job has continued, and those whose blobs have arrived in another way.
+// removeOldPartials deletes the unfinished downloads that have been idle for partialTTL. If the cache has the complete blob,
+// being idle for stallTimeout is enough.
 func (c Cache) removeOldPartials(now time.Time) {
 	logs, _ := fs.Glob(os.DirFS(c.partialsDir()), "*/*/ranges")
 	for _, name := range logs {

@@ -9,12 +9,13 @@ import (
 	"github.com/muster-hpc/muster/agent/store"
 )
 
-// briefWait is how long a node looks for other nodes if it was alone in its launch's last wait.
+// briefWait is how long a node looks for peers if it found none for the previous image of the same launch.
 const briefWait = 500 * time.Millisecond
 
-// registerUnlessAlone is register for an image file or a directory. A script may let only one rank start containers, and that
-// rank should not wait for peerWait before each image. So a node that has waited in vain only looks briefly for other nodes, until
-// it meets some again. A node that misses the others in that way reads the file itself, as it would without muster.
+// registerUnlessAlone calls r.register for an image file or a directory, but avoids repeated waits for absent peers. A script may
+// start containers on only one rank, and that rank should not wait for peerWait before each image. So after a node has found no
+// peers, it looks for only briefWait, until it finds peers again. A node that misses its peers because of the shorter wait reads
+// the file itself, as it would without muster.
 func (j Options) registerUnlessAlone(ctx context.Context, r *rendezvous, self registration) (roster, error) {
 	cache, l := j.Member.Store, j.Launch
 	key := store.Key(fmt.Sprintln("alone in launch", l.Job, l.Step, l.Instance))

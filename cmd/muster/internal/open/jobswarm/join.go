@@ -41,7 +41,8 @@ type Options struct {
 	Group    string              // equal on the nodes that open the same image
 	Networks []string            // network.data
 	Member   agent.MemberOptions // without name, address and network
-	// Cached has the layers of the image if this node's cache has all of them, so that the others need not download them.
+	// Cached lists the image's layers if this node's cache has all of them, and is empty otherwise. The node offers these layers
+	// to its peers, which then need not download them from the registry.
 	Cached []origin.Descriptor
 }
 

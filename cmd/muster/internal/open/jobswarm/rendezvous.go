@@ -60,7 +60,7 @@ type registration struct {
 type roster struct {
 	Addrs map[int]netip.AddrPort
 	Slow  bool // some node has a faster network than that of these addresses
-	// Holders are up to maxHolders of the nodes that have all layers.
+	// Holders lists nodes that have all layers cached, at most maxHolders of them.
 	Holders []int `json:",omitempty"`
 }
 

@@ -8,11 +8,12 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 )
 
-// agreementTTL is how long after its first node a step's other nodes still count as starting with it.
+// agreementTTL is how long the version recorded by a step's earliest node applies to the step's other nodes.
 const agreementTTL = 10 * time.Minute
 
-// AgreeOnVersion returns the version of something that a step's first node has found. If this node is the first, or the home
-// directory is not writable, that is own. It serves the nodes that come too late to meet the others.
+// AgreeOnVersion makes the nodes of a step use the same version of an image, even nodes that start too late for the rendezvous.
+// The what parameter identifies the image, and own is the version that this node has found. The earliest caller records its version
+// in the home directory, and later callers get that version. If the record is unavailable or has expired, the result is own.
 //
 // The record is a symbolic link beside the job's other records, because creating one is atomic on every file system.
 func AgreeOnVersion(step launch.Step, what, own string) string {

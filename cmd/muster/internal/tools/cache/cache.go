@@ -21,7 +21,7 @@ type Listing struct {
 	Dir    string            `json:"dir"`
 	Usage  store.Usage       `json:"usage"`
 	Images []store.ImageInfo `json:"images"`
-	// Indexes are those that are kept for the user's other nodes.
+	// Indexes lists the images in the user's index directories, which all of the user's nodes share.
 	Indexes []userindex.Image `json:"indexes,omitempty"`
 }
 
@@ -49,7 +49,8 @@ func (l Listing) Print(w io.Writer) {
 	l.printIndexes(w)
 }
 
-// printIndexes names no image, because scripts search the listing for the images that this node has.
+// printIndexes prints a summary line for each index directory. It omits image names, because scripts search the listing to find
+// out which images this node has cached.
 func (l Listing) printIndexes(w io.Writer) {
 	count, size := map[userindex.Dir]int{}, map[userindex.Dir]int64{}
 	for _, im := range l.Indexes {

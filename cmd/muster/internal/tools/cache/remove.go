@@ -60,7 +60,8 @@ func hasKey(key string) func(store.Image) bool {
 	return func(im store.Image) bool { return im.Key == key }
 }
 
-// removeIndexes leaves those in a read-only home directory, as on many compute nodes. They stay listed.
+// removeIndexes deletes the indexes of the image with the given digest, and returns the bytes freed. It ignores errors, because
+// many compute nodes mount the home directory read-only. Indexes that cannot be deleted still appear in cache ls.
 func removeIndexes(indexes []userindex.Image, digest string) (freed int64) {
 	for _, im := range indexes {
 		if string(im.Digest) == digest && im.Remove() == nil {
