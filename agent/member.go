@@ -69,12 +69,12 @@ func (b memberBlobs) Open(ctx context.Context, from peer.Asker, d ztoc.Digest) (
 // Addr is where peers reach the member.
 func (m *Member) Addr() string { return m.swarm.Node.Self().Addr }
 
-// SetHolders names members that probably have all of the image already, so that this one asks them before the registry.
-// Call it before Open.
+// SetHolders names other members that probably have the whole image cached. This member then tries them before the registry.
+// Call SetHolders before Open.
 func (m *Member) SetHolders(hosts []peer.Host) { m.swarm.Node.AssumeHolders(hosts) }
 
-// Offer lets all peers read some cached layers, without asking the registry whether they may. Call it only if they are
-// all the same user's.
+// Offer lets all peers read the given cached layers, without an authorization check at the registry. Call it only if all peers
+// belong to the same user.
 func (m *Member) Offer(layers []origin.Descriptor) {
 	for _, l := range layers {
 		m.swarm.Authz.Offer(l.Digest)
@@ -116,7 +116,7 @@ func (m *Member) Open(ctx context.Context, q control.StageRequest, o image.Optio
 	}
 	plan := j.Plan()
 	opened.Offline = plan.Offline
-	for i, l := range opened.Layers { // an index counts as kept even if this job has just built it
+	for i, l := range opened.Layers { // OpenOwn reports ModeKept even for an index that this job has just built
 		if l.Mode == image.ModeKept && !img.Ref.IsFile() && plan.IsLayer(plan.Number(l.Digest)) && plan.NodesIndex(l.Digest) {
 			opened.Layers[i].Mode = image.ModePulled
 		}

@@ -11,7 +11,8 @@ import (
 
 const (
 	maxBulk = 64 // maximum number of bulk reads that are excluded from the profile
-	// The pause between two checkpoints of a profile is this fraction of the time since the first read, and at least minCheckpointPause.
+	// The pause between two checkpoints of a profile is the time since the first read divided by checkpointFraction, but at
+	// least minCheckpointPause.
 	checkpointFraction = 8
 	minCheckpointPause = 10 * time.Millisecond
 )
@@ -183,7 +184,8 @@ func (s *Server) deliverProfile() {
 	})
 }
 
-// reportProfile passes what has been recorded to Config.OnProfile. After the final report, nothing is left to pass.
+// reportProfile passes the profile recorded so far to Config.OnProfile. If final is true, it also clears the recording, so that
+// later calls report nothing.
 func (s *Server) reportProfile(final bool) {
 	r := &s.recorder
 	r.delivering.Lock()
@@ -199,9 +201,10 @@ func (s *Server) reportProfile(final bool) {
 	}
 }
 
-// CheckpointProfile passes the unfinished startup profile to Config.OnProfile from time to time, and then calls saved. It
-// is for a process that may be killed as soon as its program ends. The pauses grow with the time since the first read.
-// CheckpointProfile returns when Config.OnProfile has received the final profile, or when ctx ends.
+// CheckpointProfile periodically passes the unfinished startup profile to Config.OnProfile, and calls the function saved after
+// each checkpoint. Use it in a process that may be killed as soon as the user's program exits. The pauses between checkpoints
+// grow with the time since the first read. CheckpointProfile returns when Config.OnProfile has received the final profile, or
+// when ctx ends.
 func (s *Server) CheckpointProfile(ctx context.Context, saved func()) {
 	r := &s.recorder
 	select {

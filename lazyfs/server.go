@@ -98,7 +98,8 @@ type Config struct {
 	Slots *Slots
 
 	// OnProfile receives the recorded profile once: after Quiet, or when Serve ends if that is earlier. It is not called
-	// if nothing was read. It may block. Server.CheckpointProfile also passes it earlier versions of that profile.
+	// if nothing was read. It may block. If Server.CheckpointProfile is running, OnProfile also receives unfinished
+	// versions of the profile before the final one.
 	OnProfile func(Profile)
 	// KeepWarm stores a warm file for this mount and later ones. It calls write with the destination, and returns the file
 	// opened for reading, or nil if there is no space.

@@ -30,7 +30,7 @@ type blobs struct {
 	upstream fetch.Origin
 	chain    *fetch.Chain
 	grace    *startup.Grace
-	crcs     sync.Map // for verifier: the CRC, in hex, of each layer that was pulled and verified
+	crcs     sync.Map // maps the digest of each pulled and verified layer to its CRC in hex; see verifier
 
 	mu      sync.Mutex
 	derived map[ztoc.Digest]origin.Descriptor // the layer of each derived blob
@@ -143,7 +143,8 @@ func (b *blobs) Blob(ctx context.Context, blob ztoc.Digest, r ztoc.Range) (io.Re
 	return pr, nil
 }
 
-// fetch reads from upstream, and counts the misses that wait for it. One that another cache answers costs no round trip.
+// fetch reads a range of a blob from upstream. If a reader is waiting for the range, fetch reports a cache miss to b.grace. A
+// response that comes wholly or partly from another cache does not count as a miss.
 func (b *blobs) fetch(ctx context.Context, blob ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
 	body, err := b.upstream.Blob(ctx, blob, r)
 	if _, isCached := body.(interface{ Cached() }); !isCached && fetch.Priority(ctx) == ztoc.Demand {

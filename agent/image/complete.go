@@ -27,10 +27,12 @@ func (im *Image) prefetch(ctx context.Context, layers []rootfs.Layer) {
 	}
 }
 
-// PrefetchAfterStartup is called when the image is mounted. Like PrefetchAll, it starts a download and returns, but only
-// once a program has had the time to start, or waits for many cache misses. The download resumes after an outage, until ctx
-// ends or the image is closed. An image that does not fit into the cache is not downloaded. A leased image is downloaded only
-// if its agent is lost.
+// PrefetchAfterStartup waits for a program to start, and then starts downloading the image in the background, like PrefetchAll.
+// Call it when the image is mounted. The wait lasts for startup.Period, or less if the program has many cache misses. The
+// download resumes after an outage, until ctx ends or the image is closed.
+//
+// An image that does not fit into the cache is not downloaded. An image that is leased from the node's agent is normally
+// downloaded by the agent, so this process downloads it only if the agent is lost.
 func (im *Image) PrefetchAfterStartup(ctx context.Context) {
 	if im.blobs.grace.Wait(ctx) != nil || im.reserved == nil {
 		return
@@ -46,9 +48,10 @@ func (im *Image) PrefetchAfterStartup(ctx context.Context) {
 	}
 }
 
-// A leasedSource reads layers through the node's agent, which downloads the image, and from the registry while there is no agent.
+// A leasedSource reads the layers of an image that is leased from the node's agent. Normally the agent downloads the image and
+// serves the reads. While there is no agent, the source reads from the registry.
 type leasedSource interface {
-	// AwaitAgentLoss returns nil when the agent has been gone for longer than a restart takes.
+	// AwaitAgentLoss blocks until the agent has been gone for longer than a restart takes, and then returns nil.
 	AwaitAgentLoss(context.Context) error
 }
 

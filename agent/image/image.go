@@ -53,7 +53,8 @@ type Options struct {
 	// NoIndex passes over indexes beside the image, as if there were none.
 	NoIndex bool
 	// IndexLocation is searched for the indexes and the startup profile that are not attached to the image. May be nil.
-	// If it has a method Locations() []origin.IndexLocation, those are searched in turn instead.
+	// If the value has a method Locations() []origin.IndexLocation, the locations that it returns are searched in order
+	// instead.
 	IndexLocation origin.IndexLocation
 	// Verified is for writing the image to a file. Only layers whose digest has been verified are read, so all are fetched
 	// whole, no attached index is used even if it is cached, and no files come from earlier versions.
@@ -74,7 +75,8 @@ type Options struct {
 	// UsableOffline reports whether the caller would accept a cached image without the registry's confirmation. If not,
 	// a slow registry gets the full timeout. Nil: it would.
 	UsableOffline func(origin.Image) bool
-	// RefuseUnusable makes an image that UsableOffline has rejected an origin.ErrUnreachable, instead of an Offline result.
+	// RefuseUnusable applies when the registry is unavailable and UsableOffline rejects the cached image. If it is set, the
+	// call fails with origin.ErrUnreachable. Otherwise the cached image is returned and marked Offline.
 	RefuseUnusable bool
 	// LastDigest is the manifest that the caller last got for the reference. If that image is cached, it takes the place
 	// of the store's own record of the tag. May be empty.
@@ -139,7 +141,7 @@ type Image struct {
 	config   lazyfs.Config
 	start    string
 	startKey string
-	recorded published.ProfileMerger // of the mount's startup profile into the cached one
+	recorded published.ProfileMerger // merges the startup profile that the mount records into the cached profile
 	reserved *store.Reservation      // nil if the image does not fit
 
 	downloads downloads

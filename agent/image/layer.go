@@ -16,8 +16,8 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// CopyLayer writes a layer as the registry has it, and caches it on the way. It fails if the digest does not match, and
-// the next call then fetches the layer again.
+// CopyLayer writes a layer to w exactly as the registry stores it, and also caches the layer. If the data does not match the
+// layer's digest, CopyLayer fails, and the next call fetches the layer again.
 func (im *Image) CopyLayer(ctx context.Context, w io.Writer, layer int) error {
 	ref := im.Resolved.Layers[layer].Ref()
 	r, err := im.blobs.chain.Stream(ctx, ref)
@@ -36,8 +36,8 @@ func (im *Image) CopyLayer(ctx context.Context, w io.Writer, layer int) error {
 	return nil
 }
 
-// verifier returns a hash for a blob, and the sum that it must give, in hex. A blob whose digest this process has
-// verified needs only a CRC, which is many times faster.
+// verifier returns a hash with which to check the blob d, and the expected sum in hex. If this process has already verified the
+// blob's digest, the hash is a CRC, which is many times faster to compute.
 func (b *blobs) verifier(d ztoc.Digest) (sum hash.Hash, want string) {
 	if crc, ok := b.crcs.Load(d); ok {
 		return newCRC(), crc.(string)
@@ -47,7 +47,8 @@ func (b *blobs) verifier(d ztoc.Digest) (sum hash.Hash, want string) {
 
 func newCRC() hash.Hash { return crc32.New(crc32.MakeTable(crc32.Castagnoli)) }
 
-// withCRC returns a source that computes the CRC of its last stream. Call verified once that stream's digest has matched.
+// withCRC wraps src so that a CRC is computed over each stream that it opens. Call the returned function, verified, once the
+// most recent stream has matched the digest d. That function saves the stream's CRC for verifier.
 func (b *blobs) withCRC(src layerindex.Source, d ztoc.Digest) (_ layerindex.Source, verified func()) {
 	var last hash.Hash
 	open := src.Open

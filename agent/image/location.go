@@ -23,7 +23,7 @@ type locationLookup struct {
 	profile func() []byte
 }
 
-// locations returns the places that Options.IndexLocation stands for.
+// locations returns the index locations to search. Options.IndexLocation may be nil, one location, or a list of locations.
 func (o Options) locations() []origin.IndexLocation {
 	if several, ok := o.IndexLocation.(interface{ Locations() []origin.IndexLocation }); ok {
 		return several.Locations()
@@ -86,7 +86,8 @@ func (o Options) locatedProfile(ctx context.Context, img origin.Image) []byte {
 	return MergeProfiles(all)
 }
 
-// askLocation calls get, with a short timeout unless the entry is required. A missing entry is no error.
+// askLocation calls get, which reads from an index location, and logs a failure. The parameter what names the data for the log.
+// Unless required is true, get has a short timeout. It is not an error if the location lacks the data.
 func (o Options) askLocation(ctx context.Context, img origin.Image, what string, required bool, get func(context.Context) error) error {
 	asking := ctx
 	if !required {
@@ -102,8 +103,8 @@ func (o Options) askLocation(ctx context.Context, img origin.Image, what string,
 	return err
 }
 
-// UpdateProfile adds the startup profiles in Options.IndexLocation to the cached one. Call it before an index is pushed,
-// because the image may have run on other nodes only.
+// UpdateProfile merges the startup profiles in Options.IndexLocation into the cached profile. Call it before pushing an index:
+// if the image has run only on other nodes, this node has not recorded a profile itself.
 func (im *Image) UpdateProfile(ctx context.Context) {
 	if im.o.NoIndex || im.Resolved.Ref.IsFile() {
 		return
@@ -113,8 +114,9 @@ func (im *Image) UpdateProfile(ctx context.Context) {
 	}
 }
 
-// ListLocation describes what a location has for an image. The error is origin.ErrNotFound if it has no layer index. The
-// result's Digest is that of the layer indexes, in the order of the layers.
+// ListLocation describes the layer indexes and the startup profile that a location has for an image. It returns
+// origin.ErrNotFound if the location has no layer index for the image. The result's Digest is computed over the layer indexes,
+// concatenated in the order of the layers.
 func ListLocation(ctx context.Context, location origin.IndexLocation, img origin.Image) (ListedIndex, error) {
 	indexes, err := published.GetIndexes(ctx, location, img, maxLocatedIndexes())
 	if err != nil {

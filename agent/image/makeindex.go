@@ -290,7 +290,7 @@ func (x *Index) Push(ctx context.Context, repo origin.Repository) error {
 // A ListedIndex is an index found beside an image.
 type ListedIndex struct {
 	Digest  ztoc.Digest `json:"digest"`
-	Version string      `json:"version"` // of SOCI's format: "v1" by referrers, "v2" named by the manifest; or "location"
+	Version string      `json:"version"` // SOCI "v1" (a referrer), SOCI "v2" (named by the manifest), or "location" (see Location)
 	Layers  int         `json:"layers"`  // with a ztoc in either form
 	Packed  int         `json:"packed"`  // of them in muster's form
 	Bytes   int64       `json:"bytes"`   // what muster would fetch
@@ -301,7 +301,7 @@ type ListedIndex struct {
 	Covers map[ztoc.Digest]int64 `json:"covers,omitempty"`
 	// FileDigests says that unchanged files can be read from the image's other versions.
 	FileDigests bool `json:"fileDigests"`
-	// Location is the directory or repository that has the index. It is empty for one that is attached to the image.
+	// Location is the directory or repository that stores the index. It is empty if the index is attached to the image.
 	Location string `json:"location,omitempty"`
 }
 

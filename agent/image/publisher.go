@@ -14,20 +14,21 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A Publisher writes an open image's layer indexes and startup profile to one location. It contacts the location only if
-// it has something new: a layer that was just indexed, or a profile that has changed. Once a day, a node also offers what it
-// has cached, because an earlier attempt may have failed or the entries may have been pruned.
+// A Publisher writes an open image's layer indexes and startup profile to one index location. Normally it contacts the location
+// only when there is new data: a layer that was just indexed, or a profile that has changed. Once a day, a node also publishes
+// its cached data, because an earlier attempt may have failed or the location may have been pruned.
 //
 // Its methods must not be called concurrently, or after the image is closed.
 type Publisher struct {
 	im       *Image
 	location origin.IndexLocation
 	offerAll bool
-	offered  []byte // the startup profile that needs no publishing
+	offered  []byte // the last known startup profile; PutProfile does nothing until the cached one differs
 	profiles published.ProfileMerger
 }
 
-// Publisher returns a Publisher for a location, which name tells apart from others. The image must not be a file.
+// Publisher returns a Publisher that writes to location. The parameter name identifies the location in this node's record of
+// when the image was last published there. The image must not be a file.
 func (im *Image) Publisher(name string, location origin.IndexLocation) *Publisher {
 	record := store.File{Kind: store.KindRef, Key: store.Key("published " + im.startKey + " to " + name)}
 	today := time.Now().UTC().Format(time.DateOnly)
@@ -40,13 +41,14 @@ func (im *Image) Publisher(name string, location origin.IndexLocation) *Publishe
 	return p
 }
 
-// Pulled reports whether a layer that is large enough for an index was downloaded and indexed to open the image.
+// Pulled reports whether opening the image required downloading and indexing a layer of at least WholeBelow bytes.
 func (im *Image) Pulled() bool {
 	return slices.ContainsFunc(im.Layers, func(l LayerReport) bool { return l.Mode == ModePulled && l.Size >= WholeBelow })
 }
 
-// PutIndexes adds the layer indexes that the location lacks. An entry is valid for every copy of its image, so it gets
-// only indexes that were built from the layers, and none that is attached in one repository.
+// PutIndexes writes the layer indexes that the location lacks. It publishes only indexes that were built from the layers
+// themselves. An index that is attached to the image is left out: it is trusted only for its own repository, whereas the
+// location serves copies of the image in every repository.
 func (p *Publisher) PutIndexes(ctx context.Context) error {
 	im := p.im
 	var built []int
@@ -81,7 +83,7 @@ func (p *Publisher) PutIndexes(ctx context.Context) error {
 	return published.PutIndexes(ctx, p.location, im.Resolved, indexes)
 }
 
-// PutProfile merges the cached startup profile into that of the location.
+// PutProfile merges the cached startup profile into the profile that the location stores.
 func (p *Publisher) PutProfile(ctx context.Context) error {
 	profile := p.im.keptProfile()
 	if len(profile) == 0 || bytes.Equal(profile, p.offered) {

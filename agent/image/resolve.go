@@ -30,8 +30,8 @@ type resolution struct {
 	fetched int64 // bytes
 }
 
-// resolve returns the image that the reference means, and caches it. If the cache has a version of the image, package outage
-// decides whether that version is used.
+// resolve resolves the reference to an image, and caches the result. If a version of the image is already cached, package
+// outage decides whether to use the cached version.
 func (o Options) resolve(ctx context.Context) (resolution, error) {
 	ref := o.Repo.Reference()
 	last, recorded, err := o.lastVersion(ref)
@@ -58,8 +58,8 @@ func (o Options) resolve(ctx context.Context) (resolution, error) {
 	return resolution{Image: r.Image}, nil
 }
 
-// lastVersion returns the cached image of Options.LastDigest, or else the one that the cache has recorded for the reference.
-// The result recorded is true in the second case.
+// lastVersion returns the cached image to which ref resolved last time. It prefers the image that Options.LastDigest names. The
+// result recorded is true if the image comes from the cache's own record of ref instead.
 func (o Options) lastVersion(ref origin.Reference) (_ origin.Image, recorded bool, _ error) {
 	cached, err := Cached(o.Store, ref, o.Platform)
 	if o.LastDigest != "" && o.LastDigest != cached.Digest && ref.Digest == "" {

@@ -93,8 +93,9 @@ func readWhileArriving(ctx context.Context, r io.Reader, size int64) ([]byte, er
 	return content, nil
 }
 
-// Put creates the directory but not its parents, which are missing while the file system is not mounted. The directory follows
-// the umask, the setgid bit and the default ACL, so that a group can share it. Only its writers can replace an entry.
+// Put writes an entry as a file in the location's directory. It creates the directory if necessary, but not the parents: a
+// missing parent means that the file system is not mounted. The new directory honors the umask, the setgid bit and the default
+// ACL, so that a group can share it. Only users who may write to the directory can replace an entry.
 func (l directoryLocation) Put(ctx context.Context, name string, content []byte) error {
 	_, err := abandonable(ctx, l, func() (none struct{}, _ error) {
 		if err := os.Mkdir(l.dir, 0o777); err != nil && !errors.Is(err, fs.ErrExist) {
@@ -109,7 +110,8 @@ func (l directoryLocation) Put(ctx context.Context, name string, content []byte)
 		if err = errors.Join(err, l.openToReaders(f), f.Close()); err != nil {
 			return none, err
 		}
-		// The sync comes last, because the writer's job may be about to end. Readers ignore an entry that a crash has damaged.
+		// Rename before syncing, because the writer's job may end at any moment. If a crash damages the entry, readers ignore
+		// it.
 		if err := os.Rename(f.Name(), l.path(name)); err != nil {
 			return none, err
 		}
@@ -127,8 +129,8 @@ func syncFile(name string) error {
 	return f.Sync()
 }
 
-// openToReaders lets all who may enter the directory read an entry, even if its writer has a stricter umask. Entries are
-// encrypted.
+// openToReaders makes an entry readable for everyone who may enter the directory, even if the writer has a stricter umask. This
+// is safe because entries are encrypted.
 func (l directoryLocation) openToReaders(entry *os.File) error {
 	dir, err := os.Stat(l.dir)
 	if err != nil {

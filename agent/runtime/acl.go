@@ -66,7 +66,8 @@ func (a acl) write(fd int) error {
 	return os.NewSyscallError("setxattr", unix.Fsetxattr(fd, aclAttribute, value, 0))
 }
 
-// mask returns the most that the ACL can give to groups and named users, and whether the ACL has an entry for that limit.
+// mask returns the maximum permissions that the ACL can give to groups and named users. The result explicit is true if they
+// come from a mask entry, and false if they come from the owning group's entry.
 func (a acl) mask() (permissions uint16, explicit bool) {
 	for _, e := range a {
 		if e.Tag == aclOwningGroup || e.Tag == aclMask {
@@ -76,8 +77,8 @@ func (a acl) mask() (permissions uint16, explicit bool) {
 	return permissions, explicit
 }
 
-// granting returns a copy of the ACL that also gives permissions to the user uid. The mask has to grow for that, so the old mask
-// is applied to the other entries, and nobody else gains a permission.
+// granting returns a copy of the ACL that also gives permissions to the user uid. This may widen the ACL's mask. So that nobody
+// else gains a permission, the old mask is first applied to the entries of groups and named users.
 func (a acl) granting(uid uint32, permissions uint16) (granted acl) {
 	mask, _ := a.mask()
 	for _, e := range a {

@@ -46,7 +46,7 @@
 //
 // # Runtimes
 //
-// Every runtime gets the same root file system, and starts this program in it as a helper (exec.go). The helper takes the
+// Every runtime gets the same root file system, and starts this program in it as a helper (exec.go). The helper connects the
 // standard streams (streams.go), changes to the command's user and executes the command unchanged.
 // Root has Docker's default capabilities except CAP_MKNOD. An ordinary user has none and cannot gain any.
 //

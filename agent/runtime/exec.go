@@ -62,10 +62,12 @@ func selfCommand(fds []int) (args []string) {
 	return args
 }
 
-// A helper is this program, as a runtime starts it in the container. The helper then executes the command. The runtime
-// never sees the command's arguments and variables, so it can neither alter them nor be affected by them. Unless the
-// command has a terminal of its own, the runtime does not get the caller's standard streams either: runc and crun would
-// change the owner of redirected files, and a runtime that fails would write into the command's output.
+// A helper is an instance of this program that a runtime starts in the container in place of the user's command. The helper
+// then executes the command. The runtime never sees the command's arguments and environment variables, so it can neither alter
+// them nor be affected by them.
+//
+// Unless the command has a terminal of its own, the runtime does not get the caller's standard streams as its own either. runc
+// and crun would change the owner of redirected files, and a runtime that fails would write into the command's output.
 type helper struct {
 	args    []string    // the command line that the runtime has to start
 	files   descriptors // the descriptors that the runtime has to pass on
@@ -75,7 +77,7 @@ type helper struct {
 	socket  *os.File // the helper's end of wire
 }
 
-// newHelper prepares a helper that inherits the given descriptors and executes p. The caller closes it.
+// newHelper prepares a helper that inherits the descriptors in files and executes p. The caller must close the helper.
 func (s *stage) newHelper(p process, files descriptors) (*helper, error) {
 	output, err := memoryFile("runtime-output")
 	if err != nil {
@@ -112,10 +114,12 @@ func (h *helper) runtimeCommand(args, env []string) *exec.Cmd {
 	return &exec.Cmd{Path: args[0], Args: args, Env: env, ExtraFiles: h.files, Stdout: h.output, Stderr: h.output}
 }
 
-// execute sends the command to the helper, which a runtime has been asked to start, and sets r.pid.
+// execute sends the command to the helper, waits until the helper has executed it, and sets r.pid. The caller must already have
+// started the runtime that starts the helper.
 func (h *helper) execute(runtimeName string, r *running) error {
 	_ = h.socket.Close()
-	m, err := h.wire.call(context.Background(), message{Exec: &h.process}) // the stage exits if the front gives up
+	// No timeout is needed: this process exits if its parent, which called Start, gives up.
+	m, err := h.wire.call(context.Background(), message{Exec: &h.process})
 	if disconnected(err) {
 		err = h.runtimeError(runtimeName, waitChild(r.ends))
 	}
@@ -132,7 +136,8 @@ func (h *helper) execute(runtimeName string, r *running) error {
 // maxRuntimeOutput is how many bytes of a failed runtime's output are reported.
 const maxRuntimeOutput = 2 << 10
 
-// runtimeError describes a runtime that has exited early, with its output on one line.
+// runtimeError returns the error for a runtime that exited before it started the command. The error includes the runtime's
+// output, joined into one line.
 func (h *helper) runtimeError(runtimeName string, code int) error {
 	text := fmt.Sprintf("%s exited with code %d before it started the command", runtimeName, code)
 	output, _ := io.ReadAll(io.NewSectionReader(h.output, 0, maxRuntimeOutput))
@@ -142,7 +147,7 @@ func (h *helper) runtimeError(runtimeName string, code int) error {
 	return errors.New(text)
 }
 
-// startThrough appends the helper's command line to that of a runtime, and runs it.
+// startThrough starts p through a runtime whose command line is wrapper. The helper's command line is appended to wrapper.
 func (s *stage) startThrough(wrapper, env []string, p process) (running, error) {
 	h, err := s.newHelper(p, inherited())
 	if err != nil {
@@ -196,8 +201,8 @@ func (p *process) execute() error {
 	if err := p.connectStreams(); err != nil {
 		return err
 	}
-	// The working directory is tried as root and then as the command's user. As in Docker, that user needs no permission to
-	// enter it. On NFS, root may be the one who is refused.
+	// Change to the working directory before dropping privileges, so that, as in Docker, the command's user needs no permission
+	// to enter it. If that fails, try again as the command's user, because NFS may deny access to root.
 	dirErr := unix.Chdir(p.Dir)
 	if err := dropPrivileges(p); err != nil {
 		return err
@@ -221,8 +226,9 @@ func (p *process) execute() error {
 	return &CommandError{126, text}
 }
 
-// connectStreams gives this process the command's standard streams. If the command has a terminal of its own, the runtime has
-// connected that already, and the command's user becomes its owner so that programs can open /dev/stdout.
+// connectStreams makes the command's standard streams those of this process. If the command has a terminal of its own, the
+// runtime has already connected the terminal. If root started the container, the command's user is then made the terminal's
+// owner, so that programs can open /dev/stdout.
 func (p *process) connectStreams() error {
 	if p.Streams == nil && !p.Unprivileged {
 		_ = unix.Fchown(unix.Stdout, p.UID, -1) // the descriptors work even if this fails

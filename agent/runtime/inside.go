@@ -62,7 +62,7 @@ type setup struct {
 	Role    role
 	Caller  account
 	Dir     string // the mount point of a viewer's image; empty if it has none
-	Link    string // a symbolic link to Dir that the viewer adds; may be empty
+	Link    string // the path at which a viewer creates a symbolic link to Dir; may be empty
 }
 
 // A stage is the process that owns a container's mount namespace.
@@ -195,11 +195,11 @@ func (s *stage) runCommand() error {
 		return err
 	}
 	status, err := reap(r)
-	pid.Store(0) // Another process may get the number now.
+	pid.Store(0) // The PID may be reused from now on, so stop forwarding signals to it.
 	if err != nil {
 		return err
 	}
-	// A command that has failed keeps its exit code, even if a file could not be restored.
+	// If the command has failed, report its exit code even if the permissions of its standard streams cannot be restored.
 	err = s.streams.revoke()
 	if err != nil && status.Code == 0 {
 		return err

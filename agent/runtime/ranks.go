@@ -21,7 +21,7 @@ type Lease struct {
 }
 
 // Attach connects to the image server with the given name and waits until it has mounted the image. If there is none,
-// it starts this program with args, which must lead to AcceptRanksWhile.
+// Attach starts this program with args as the server. Those arguments must make the program call AcceptRanksWhile.
 func Attach(ctx context.Context, name string, args []string) (*Lease, error) {
 	at := rendezvousFor("image", name)
 	listener, w, m, err := at.meet(ctx)
@@ -129,8 +129,9 @@ func AcceptRanks() (*Ranks, context.Context, error) {
 	return AcceptRanksWhile(func(int) bool { return true })
 }
 
-// AcceptRanksWhile starts accepting ranks in a process that Attach has started. The context ends when all ranks have left.
-// After admit has refused a process, that process and all later ones get a new server. The calls of admit do not overlap.
+// AcceptRanksWhile starts accepting ranks in a process that Attach has started. The returned context ends when all ranks have
+// disconnected. The function admit decides whether a connecting process may use this server, and is never called concurrently.
+// Once admit has refused a process, that process and all later ones get a new server.
 func AcceptRanksWhile(admit func(pid int) bool) (*Ranks, context.Context, error) {
 	socket := os.NewFile(firstExtra, "ranks")
 	defer socket.Close()

@@ -46,9 +46,10 @@ var containerCapabilities = map[int]string{
 	unix.CAP_AUDIT_WRITE: "CAP_AUDIT_WRITE", unix.CAP_SETFCAP: "CAP_SETFCAP",
 }
 
-// ociSpec is the config.json that starts a helper as root. The helper changes to the command's user. The root is complete:
-// the runtime only mounts /dev on itself, which tells it not to create devices. The stage's PID namespace is used, so that
-// the command is not process 1, which would ignore signals that it does not handle.
+// ociSpec returns the config.json that starts the helper h as root. The helper later changes to the command's user. The root
+// file system is already complete. The only mount in the spec binds /dev onto itself, which tells the runtime not to create
+// devices. The container shares this process's PID namespace, so that the command is not PID 1. As PID 1, it would ignore
+// signals that it does not handle.
 func (s *stage) ociSpec(h *helper) specs.Spec {
 	spec := specs.Spec{
 		Version: ociVersion,
@@ -94,13 +95,14 @@ func (s *stage) startCrun(binary string, p process) (running, error) {
 	return s.startOCI(binary, p, "--cgroup-manager=disabled")
 }
 
-// startOCI has an OCI runtime start a helper detached. The command is then a child of the stage, and no other process
-// passes on its signals or its exit code.
+// startOCI runs an OCI runtime that starts a helper in detached mode. The command then becomes a child of this process, so no
+// intermediate process has to forward its signals or its exit code.
 func (s *stage) startOCI(binary string, p process, global ...string) (r running, err error) {
 	if err := hideCgroups(); err != nil {
 		return r, err
 	}
-	// The runtime preserves only a contiguous range of descriptors, so gaps are filled until the helper closes them.
+	// The runtime preserves only a contiguous range of descriptors. Fill the gaps with /dev/null, which the helper closes on
+	// exec.
 	null, err := os.Open(os.DevNull)
 	if err != nil {
 		return r, err

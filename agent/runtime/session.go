@@ -167,10 +167,12 @@ func (s *Session) resolve(spec Spec) Spec {
 	return Spec{Root: root, Command: spec.Startup.Wrap(spec.Command)}
 }
 
-// RunSpec runs the command of spec and returns its exit code, which is 128 + N if signal N has ended it. spec replaces the Binds,
-// ReadOnly and Drivers of the session's options. Signals that arrive on the channel are passed on, except that SIGWINCH resizes
-// the command's terminal if it has one. ctx bounds only the time until the command runs. Then started is called, so that the
-// caller can pass on the signals that would have cancelled ctx until then.
+// RunSpec runs the command of spec and returns its exit code, which is 128 + N if signal N has killed it. The settings in spec
+// replace the Binds, ReadOnly and Drivers of the session's options. Signals from the channel signals are forwarded to the
+// command, except that SIGWINCH resizes the command's terminal if it has one.
+//
+// Cancelling ctx has an effect only until the command runs. At that point RunSpec calls the function started. From then on, the
+// caller should forward signals instead of cancelling ctx.
 func (s *Session) RunSpec(ctx context.Context, spec Spec, signals <-chan os.Signal, started func()) (int, error) {
 	stop := context.AfterFunc(ctx, func() { _ = s.wire.conn.Close() })
 	defer stop()

@@ -15,18 +15,19 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// streamAccess lets a command open its standard streams again.
+// streamAccess lets a command reopen its standard streams by path.
 //
 // A command without a terminal of its own gets the caller's descriptors. Many programs open /dev/stdout or its siblings, and the
 // kernel then checks the permissions of the underlying file again. That check can fail if root runs a command as another user.
-// The user's ID may belong to somebody else on the node, so the user has access only while the command runs.
+// streamAccess therefore grants that user access to the file. It revokes the access when the command exits, because the same
+// UID may belong to somebody else on the node.
 type streamAccess struct {
 	mu    sync.Mutex
 	loans []loan
-	ended bool // The stage is about to exit, so a new loan would not be ended.
+	ended bool // Set by revoke. This process is about to exit, so access granted later would never be revoked.
 }
 
-// The permission bits of other users, and all bits of a mode that chmod sets.
+// mayRead and mayWrite are the permission bits for "others". modeBits covers all bits that chmod can set.
 const (
 	mayRead  = 0o4
 	mayWrite = 0o2
@@ -48,7 +49,8 @@ func (a *streamAccess) grant(p process) {
 		case isAnonymousPipe(fd):
 			_ = unix.Fchmod(fd, 0o666) // The pipe has no name, so only the processes that hold it can reach it.
 		default:
-			// If the front is killed, the stage has to live long enough to end the loan. The stage exits in passSignals then.
+			// Clear the parent-death signal, so that this process can still restore the file's permissions if its parent is
+			// killed. In that case passSignals notices the closed socket and exits.
 			_, _, _ = syscall.AllThreadsSyscall(unix.SYS_PRCTL, unix.PR_SET_PDEATHSIG, 0, 0)
 			l, err := joinLoan(fd, fmt.Sprintf(recordPath, st.Dev, st.Ino), p, needed)
 			if err == nil {
@@ -73,7 +75,8 @@ func (a *streamAccess) revoke() (err error) {
 	return nil
 }
 
-// neededPermissions returns what a command needs to open fd again. Programs that seek often open their output for reading too.
+// neededPermissions returns the permission bits that a command needs to reopen fd. A writable descriptor also needs read
+// permission, because programs that seek in their output often open it for both reading and writing.
 func neededPermissions(fd int) uint32 {
 	flags, err := unix.FcntlInt(uintptr(fd), unix.F_GETFL, 0)
 	if err != nil || flags&unix.O_ACCMODE == unix.O_RDONLY {
@@ -95,24 +98,25 @@ func isAnonymousPipe(fd int) bool {
 	return unix.Fstatfs(fd, &st) == nil && st.Type == unix.PIPEFS_MAGIC
 }
 
-// A loan is a run's temporary access to one of the caller's files. Runs that use the same file share a record of its original
-// state, and the last of them restores that state. The runs lock the record, because the file's own locks belong to the caller.
+// A loan is the temporary access of a container's user to one of the caller's files. Several runs (containers) may use the same
+// file at once. They share a record file that holds the file's original owner and permissions, and the last run to finish
+// restores them. The runs lock the record file instead of the caller's file, whose locks the caller may be using.
 type loan struct {
 	fd     int
-	record *os.File // The record holds an original as JSON.
-	dir    *os.Root // The record's directory stays open because the stage may change its root. It is nil for a record in memory.
+	record *os.File // The record file contains a value of type original, as JSON.
+	dir    *os.Root // The record's directory, kept open because this process may change its root; nil for a record in memory.
 }
 
 // recordPath is the format of a record's path. Its arguments are the file's device and inode numbers.
 const recordPath = "/run/muster-stream-%d-%d"
 
-// The bytes of a record that runs lock.
+// Offsets of the bytes in a record file that are used as byte-range locks.
 const (
 	editLock = iota // A run holds this lock exclusively while it changes the record or the file.
-	useLock         // Every run that takes part in the loan shares this lock.
+	useLock         // Every run holds this lock in shared mode for as long as it uses the file.
 )
 
-// An original is what is needed to undo the changes to a file.
+// An original holds a file's original owner and permissions, and says which of them have to be restored.
 type original struct {
 	UID, GID, Mode uint32
 	ACL            acl    // The ACL is nil unless it was changed.
@@ -124,7 +128,7 @@ type original struct {
 func joinLoan(fd int, path string, p process, needed uint32) (loan, error) {
 	dir, record, err := openRecord(path)
 	if err != nil {
-		// Without a writable /run, the loan works for a single run.
+		// If /run is not writable, keep the record in memory. Other runs cannot share it then.
 		record, err = memoryFile("stream-record")
 	}
 	if err != nil {
@@ -132,9 +136,9 @@ func joinLoan(fd int, path string, p process, needed uint32) (loan, error) {
 	}
 	l := loan{fd, record, dir}
 	if lockByte(record, unix.F_OFD_SETLK, unix.F_WRLCK, useLock) == nil {
-		_ = record.Truncate(0) // The record of a killed run may describe an earlier file with the same inode number.
+		_ = record.Truncate(0) // No other run uses the record. Discard what a killed run left, as the inode may have been reused.
 	}
-	_ = lockByte(record, unix.F_OFD_SETLK, unix.F_RDLCK, useLock) // Only the holder of editLock could be in the way.
+	_ = lockByte(record, unix.F_OFD_SETLK, unix.F_RDLCK, useLock) // No conflict is possible while this run holds editLock.
 	o := l.read()
 	o.lend(fd, p, needed)
 	err = json.NewEncoder(io.NewOffsetWriter(record, 0)).Encode(o)
@@ -182,7 +186,7 @@ func (l loan) read() (o original) {
 	return o
 }
 
-// leave ends this run's part in the loan, and restores the file unless another run still uses it.
+// leave releases this run's use of the file. If no other run still uses the file, leave restores its owner and permissions.
 func (l loan) leave() error {
 	defer l.record.Close()
 	if l.dir == nil {
@@ -197,11 +201,12 @@ func (l loan) leave() error {
 		return lockByte(l.record, unix.F_OFD_SETLK, unix.F_UNLCK, useLock)
 	}
 	err = l.read().restore(l.fd)
-	_ = l.dir.Remove(filepath.Base(l.record.Name())) // The next run would ignore the record.
+	_ = l.dir.Remove(filepath.Base(l.record.Name())) // A failure is harmless: the next run discards a leftover record.
 	return err
 }
 
-// lend adds an ACL entry for the user of p. If the file cannot have one, as a terminal cannot, the user becomes the owner.
+// lend gives the user of p the needed permissions on fd by adding an ACL entry, and notes the change in o. If the file does not
+// support ACLs (a terminal, for example), lend makes the user the file's owner instead.
 func (o *original) lend(fd int, p process, needed uint32) {
 	var st unix.Stat_t
 	if unix.Fstat(fd, &st) != nil || int(st.Uid) == p.UID {
@@ -230,7 +235,7 @@ func (o *original) lend(fd int, p process, needed uint32) {
 	}
 }
 
-// restore undoes lend. A file that has gone meanwhile, as it can on NFS, needs nothing.
+// restore undoes lend. It does nothing if the file has been deleted in the meantime, which can happen on NFS.
 func (o original) restore(fd int) error {
 	if o.ACL == nil && o.Borrower == 0 {
 		return nil

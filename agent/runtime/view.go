@@ -31,8 +31,9 @@ var spareDirs = []string{"/usr/games", "/usr/local/games", "/var/games", "/var/e
 // StartView is like Start, but the session runs no command, and the mount is a directory called name in the View.
 // Closing the session leaves the mount to the processes that have joined it.
 //
-// If name is an absolute path, View.Dir is that path instead. In the View it is a symbolic link to the mount, and hides the
-// rest of its directory, which must exist. A container that binds the directory sees only the link.
+// If name is an absolute path, View.Dir is that path instead. Inside the View, the path is a symbolic link to the mount. The
+// link's parent directory must exist, and its other contents are hidden. A container that bind-mounts the parent directory sees
+// only the link.
 func StartView(ctx context.Context, o Options, name string) (*Session, View, error) {
 	i := slices.IndexFunc(spareDirs, isEmptyDir)
 	if i < 0 {
@@ -87,7 +88,8 @@ func coverWithTmpfs(dir string) error {
 	return nil
 }
 
-// serveView mounts the image on dir, and holds the namespaces until the front closes the session. The link may be empty.
+// serveView mounts the image on dir, and keeps the namespaces alive until the parent process closes the session. If link is not
+// empty, serveView also creates a symbolic link to dir at that path.
 func (s *stage) serveView(mount Mount, dir, link string) error {
 	if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_SLAVE, ""); err != nil {
 		return fmt.Errorf("%w: making mounts private: %w", ErrUnsupported, err)

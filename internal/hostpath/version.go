@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// ListingTTL is how long a task may use a directory's listing that another task has made, without checking the files again.
-// Tasks that start together need no longer, and without agents their nodes wait as long for each other.
+// ListingTTL is how long a task may reuse another task's listing of an image directory without checking the files again. This
+// is long enough for tasks that start together. Without agents, their nodes wait for each other for the same length of time.
 const ListingTTL = 5 * time.Second
 
 // A Version is the state of an image file or a directory at one moment. It decides who may share a mount or a download.
@@ -57,24 +57,26 @@ func (v Version) OnThisNode() string {
 	return fmt.Sprint(v.st.Ino, v.st.Size, v.st.Mtim, v.st.Ctim)
 }
 
-// A Key says what the nodes of a job use a version for. Nodes with different releases of muster must compute the same text, so
-// each key keeps the fields and the format with which it was released.
+// A Key selects the format of the string that Version.OnAllNodes returns. There is one Key for each use of the string. Nodes
+// with different releases of muster must compute the same string, so never change the fields or the format of a released Key.
 type Key int
 
 const (
-	// TasksKey names the swarm of a launch's tasks. It is equal for copies of a file with the same size and modification time.
-	// Copies of a directory are different images.
+	// TasksKey identifies the swarm that the tasks of one launch form. Copies of a file get the same string if their size and
+	// modification time are equal. Copies of a directory count as different images.
 	TasksKey Key = iota
-	// LeaseKey names a launch's job on the agents. That job can be joined for as long as it runs, so the key adds a file's
-	// change time, which tells apart builds of equal size and modification time.
+	// LeaseKey identifies the job that the agents run for a launch. Tasks can join that job for as long as it runs, so the
+	// string also includes a file's change time. This distinguishes rebuilt files with the same size and modification time.
 	LeaseKey
-	// StepKey names the image of a job step whose nodes all see the same file. It includes a file's change time too.
+	// StepKey identifies the image of a job step whose nodes all see the same file. The string includes a file's change time.
 	StepKey
-	// StepCopiesKey is StepKey for nodes that may each have their own copy. It has a hash of a sample instead of the change time.
+	// StepCopiesKey is like StepKey, for nodes that may each have their own copy of the file. Instead of the change time, the
+	// string includes a hash of the file's beginning and end.
 	StepCopiesKey
 )
 
-// OnAllNodes is equal on the nodes that may share one download of a file or a directory. It is empty for the zero Version.
+// OnAllNodes returns a string that is equal on all nodes that may share one download of the file or directory. The parameter k
+// selects the format. The string is empty for the zero Version.
 func (v Version) OnAllNodes(k Key) string {
 	st, forStep := v.st, k == StepKey || k == StepCopiesKey
 	switch {
@@ -97,7 +99,8 @@ func (v Version) OnAllNodes(k Key) string {
 // sampleSize is how many bytes are hashed at each end of an image file, where its headers and tables are.
 const sampleSize = 64 << 10
 
-// sampleHash ignores errors, because whoever opens the image afterwards reports them.
+// sampleHash hashes the first and the last sampleSize bytes of the file. It ignores errors, because they are reported when the
+// image is opened afterwards.
 func (v Version) sampleHash() uint64 {
 	sum := fnv.New64a()
 	f, err := os.OpenFile(v.path, os.O_RDONLY|syscall.O_NONBLOCK, 0)

@@ -11,11 +11,11 @@ import (
 type Mode int
 
 const (
-	// MayUseLast goes on without the registry's confirmation, and therefore waits only briefly for a slow registry.
+	// MayUseLast uses the cached version without the registry's confirmation, and so waits only briefly for a slow registry.
 	MayUseLast Mode = iota
 	// MustConfirm waits for the registry's full timeout, and then fails with ErrUnconfirmed.
 	MustConfirm
-	// PreferConfirm waits for the registry's full timeout, and then goes on without its confirmation.
+	// PreferConfirm waits for the registry's full timeout, and then uses the cached version without confirmation.
 	PreferConfirm
 )
 
@@ -31,8 +31,9 @@ type Result struct {
 	Outage error
 }
 
-// Resolve returns what a repository's reference means now, given the cached version that it meant last time. If the
-// registry is unavailable, the mode decides whether the cached version is used. A registry's refusal is always an error.
+// Resolve returns the image to which the reference of repo points now. The parameter last is the cached image to which the
+// reference pointed last time. If the registry is unavailable, mode decides whether last is used. If the registry refuses the
+// request, Resolve always returns an error.
 func Resolve(ctx context.Context, repo origin.Repository, last origin.Image, platform string, mode Mode) (Result, error) {
 	current, err := IsCurrent(ctx, repo, last, platform, mode)
 	if current {

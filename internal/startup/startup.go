@@ -14,7 +14,8 @@ const (
 	maxIdleWait = 4 * Period
 	// maxMisses is how many cache misses show that no startup profile or guess has foreseen what the program reads.
 	maxMisses = 8
-	// minGrace spares a short command the download, which would end with it before much has been kept.
+	// minGrace is the minimum delay before the download begins. A command that exits sooner causes no download. Such a download
+	// would be of little use, because it would stop with the command before much data was cached.
 	minGrace = Period / 5
 )
 

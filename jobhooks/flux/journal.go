@@ -6,8 +6,8 @@ import (
 	"github.com/muster-hpc/muster/jobhooks"
 )
 
-// Journal is a program for "flux python -c" that prints each job as it is submitted, one a line, for ParseShell. The job manager tells
-// instance owners only.
+// Journal is a program for "flux python -c" that prints one line for each job as it is submitted. ParseShell reads these lines.
+// Flux's job manager sends the underlying events only to the instance owner.
 //
 //go:embed journal.py
 var Journal string

@@ -103,7 +103,7 @@ func Hang() Action {
 	}}
 }
 
-// Hold answers when release is closed.
+// Hold delays the response until the channel release is closed.
 func Hold(release <-chan struct{}) Action {
 	return Action{name: "hold", before: func(_ *writer, r *http.Request) bool {
 		select {

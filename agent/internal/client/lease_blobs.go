@@ -40,10 +40,12 @@ func (b leasedBlobs) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
 
 func (leasedBlobs) Temporary(err error) bool { return errors.Is(err, errSourceChanged) }
 
-// agentLossDelay is longer than an agent's restart, so that an upgrade does not make every lease download its image.
+// agentLossDelay is how long AwaitAgentLoss waits for the agent to come back. It is longer than a restart takes, so that
+// upgrading the agent does not make every process with a lease download its image.
 const agentLossDelay = 15 * time.Second
 
-// AwaitAgentLoss tells the image when it has to download its layers by itself, because no agent does.
+// AwaitAgentLoss blocks until the lease has lost its agent and still has none after agentLossDelay. The caller then has to
+// download the image's layers itself. AwaitAgentLoss returns an error if ctx ends first.
 func (b leasedBlobs) AwaitAgentLoss(ctx context.Context) error {
 	for {
 		if t := b.l.current(); t.job != "" {

@@ -1,16 +1,17 @@
 package policy
 
-// Traits are the properties of a job that decide when its background work runs. They follow from the job's request alone.
+// Traits are the properties of a job that decide when its background work runs. They depend only on the job's request and on
+// the kind of process that runs the job.
 type Traits struct {
-	Delegated bool // this node is a seed that works for a job on other nodes
-	Awaited   bool // a caller waits until the job is ready, which nobody does for prestaging
+	Delegated bool // this node is a seed: it fetches the image for a job that runs on other nodes
+	Awaited   bool // a caller waits until the job is ready; false for prestaging
 	Served    bool // programs will read the image, so the job does more than fill the cache
 	Mounts    bool // the agent mounts the image
 	Leased    bool // a process holds a lease on the image, and mounts the image by itself
 	Lazy      bool // the job is ready as soon as its image can be mounted
 	// Unscheduled says that the image is for a container whose start and end no scheduler reports.
 	Unscheduled bool
-	// Member says that the job runs in a user's process, which ends with the job, and not in the agent.
+	// Member says that the job runs in a user's process instead of the agent. The process exits when the job ends.
 	Member bool
 }
 
@@ -18,8 +19,8 @@ type Traits struct {
 type Layers struct {
 	Indexed    bool // the plan names an index for every layer
 	SingleNode bool // the plan has one node
-	// Local says that the layers are read from an image file or a directory, and that no layer has to be hashed or comes
-	// from an earlier version of the image.
+	// Local says that the layers are read from an image file or a directory. It also requires that no layer has to be hashed,
+	// and that no data is reused from an earlier version of the image.
 	Local bool
 	// PlainFile says that the image is one regular file, such as a SIF or a squashfs.
 	PlainFile bool
@@ -29,24 +30,24 @@ type Layers struct {
 type State struct {
 	Layers Layers
 
-	Claimed      bool // a real request has arrived, and not just an announcement or a peer's plan
-	Done         bool // the job is as ready as was requested, or has failed
+	Claimed      bool // a staging request has arrived; false if the job is known only from an announcement or a peer's plan
+	Done         bool // the job has reached the requested readiness, or has failed
 	ModelReader  bool // a program has recently waited for a part of a raw file, such as a model
-	MountBlocked bool // the mount is waiting for data that only the download brings
-	SeedAwaited  bool // a user is waiting on one of the nodes for which a delegated job works
+	MountBlocked bool // the mount is waiting for data that only the background download fetches
+	SeedAwaited  bool // the job is delegated, and a user is waiting on one of the nodes that it fetches for
 
 	TasksRunning  bool // any job's tasks are running on this node
 	FetchOn       bool // the node's settings let downloads go on while tasks are running
 	RebuildsIndex bool // the node trusts only the indexes that it has built itself
-	// CheapDigests says that the CPU hashes in vector lanes, so that file digests add little to the time of indexing.
+	// CheapDigests says that the CPU hashes several files at once with SIMD, so file digests add little to the indexing time.
 	CheapDigests bool
 	// PublishesDigests says that the node writes indexes and their file digests to an index location.
 	PublishesDigests bool
 }
 
-// A Schedule lists what holds a job's background work back. With the zero value, the work runs now and at full speed.
+// A Schedule lists the restrictions on a job's background work. With the zero value, the work runs now and at full speed.
 type Schedule struct {
-	// OnDemand says that the layers are not downloaded, and move only when a program reads them.
+	// OnDemand says that there is no background download. Data is fetched only when a program reads it.
 	OnDemand bool
 	// AfterStartup says that downloading and verifying wait until the image is mounted and its container has started.
 	AfterStartup bool
@@ -54,7 +55,8 @@ type Schedule struct {
 	Paused bool
 	// Budgeted says that downloading, hashing and indexing count against the node's budget of CPU time and bandwidth.
 	Budgeted bool
-	// DigestsLater says that file digests, which only later versions of the image need, are computed in a second pass.
+	// DigestsLater says that file digests are computed in a second pass, after indexing. The digests are needed only to reuse
+	// files in later versions of the image.
 	DigestsLater bool
 }
 
@@ -69,8 +71,9 @@ func ScheduleOf(t Traits, s State) Schedule {
 // IsAwaited reports whether a caller on this node is waiting for a job to become ready.
 func IsAwaited(t Traits, s State) bool { return t.Awaited && s.Claimed && !s.Done }
 
-// onDemand avoids copying an image whose source stays available. A single node's copy would spare no other node a read,
-// and a member's copy would be made at the job's expense.
+// onDemand decides Schedule.OnDemand. A local image stays readable at its source, so copying it is skipped in two cases. For a
+// leased image on a single node, no other node would benefit from the copy. In a user's process (Traits.Member), making the
+// copy would use the job's own resources.
 func onDemand(t Traits, s State) bool {
 	if !s.Layers.Local || s.Claimed && !t.Lazy {
 		return false
@@ -78,21 +81,22 @@ func onDemand(t Traits, s State) bool {
 	return t.Leased && s.Layers.SingleNode || t.Member && s.Layers.PlainFile && s.Layers.Indexed
 }
 
-// afterStartup leaves the network and the CPUs to a container that is starting, unless its mount needs the download.
+// afterStartup decides Schedule.AfterStartup. The download waits so that a starting container has the network and the CPUs to
+// itself. The download does not wait if the image cannot be mounted without it.
 func afterStartup(t Traits, s State) bool {
 	mountNeedsDownload := !s.Layers.Indexed || s.RebuildsIndex || s.MountBlocked && !s.Done
 	return t.Unscheduled && t.Mounts && t.Lazy && !mountNeedsDownload
 }
 
-// paused stops a download that delays no program's start. The tasks on this node say nothing about a job on other nodes,
-// or about a container that no scheduler knows, so those downloads never pause.
+// paused decides Schedule.Paused. A download pauses while tasks run on this node, unless a program needs the download to start.
+// Downloads for delegated and unscheduled jobs never pause, because this node's tasks are unrelated to those jobs.
 func paused(t Traits, s State) bool {
 	delaysStart := t.Served && s.Claimed && !s.Done
 	return s.TasksRunning && !s.FetchOn && !delaysStart && !t.Delegated && !t.Unscheduled
 }
 
-// budgeted protects running tasks from work that nobody is waiting for. A seed outside the job always has other users,
-// so its budget applies even if no tasks are running.
+// budgeted decides Schedule.Budgeted. The budget protects running tasks from work that nobody is waiting for. A node that seeds
+// for a job on other nodes always has other users, so there the budget applies even if no tasks are running.
 func budgeted(t Traits, s State) bool {
 	if t.Delegated {
 		return !s.SeedAwaited
@@ -100,9 +104,11 @@ func budgeted(t Traits, s State) bool {
 	return s.TasksRunning && !IsAwaited(t, s) && !s.ModelReader
 }
 
-// digestsLater shortens the wait for a mount, at the price of a second pass. A member may not live until that pass ends,
-// and an entry in the index location should not wait for it. The pass also keeps its layer open, which would keep kubelet
-// from freeing the space of a container's image.
+// digestsLater decides Schedule.DigestsLater. Postponing the file digests makes a lazy mount ready sooner, but costs a second
+// pass over the layer. The digests are not postponed if they are cheap, or in these cases:
+//   - A user's process (Traits.Member) may exit before the second pass ends.
+//   - A node that publishes digests would have to delay publishing until the second pass ends.
+//   - For an unscheduled container, the second pass would keep the layer open, so kubelet could not free the image's space.
 func digestsLater(t Traits, s State) bool {
 	return t.Lazy && !s.CheapDigests && !t.Member && !s.PublishesDigests && !t.Unscheduled
 }

@@ -14,8 +14,9 @@
 //
 // # Kinds of job
 //
-// The same sequence serves a scheduler's job, a lease, containerd, prestaging and a seed outside a job. traitsOf decides what
-// each of them may do (traits.go), and policy.ScheduleOf decides when its background work runs (pacer.go).
+// Every kind of job follows the sequence above: a scheduler's job, a lease, a request from containerd, prestaging, and seeding
+// for a job on other nodes. traitsOf decides what a job may do (traits.go), and policy.ScheduleOf decides when the job's
+// background work runs (pacer.go).
 //
 // # Concurrency
 //

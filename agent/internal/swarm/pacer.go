@@ -36,12 +36,12 @@ type pacer struct {
 
 var errPaused = errors.New("a job's tasks are running on this node")
 
-// schedule returns what holds the job's background work back at this moment.
+// schedule returns the current restrictions on the job's background work.
 func (p *pacer) schedule() policy.Schedule {
 	return policy.ScheduleOf(p.job.traits().Traits, p.state())
 }
 
-// state measures the job and the node. It is called for every piece that is transferred, so it does no I/O.
+// state returns the current state of the job and the node. It is called for every transferred piece, so it must not do I/O.
 func (p *pacer) state() policy.State {
 	j, o := p.job, &p.job.swarm.o
 	missed := p.rawMiss.Load()
@@ -73,7 +73,7 @@ func (p *pacer) notePlan(plan *resolve.Plan) {
 		SingleNode: len(plan.Nodes) == 1,
 		Local:      file != "" && plan.Size > 0 && len(plan.Donors) == 0 && !slices.ContainsFunc(plan.Digests, isHashed),
 	}
-	if layers.Local && len(plan.Layers) == 1 && p.job.traits().Member { // only a member runs as the user who may look at the file
+	if layers.Local && len(plan.Layers) == 1 && p.job.traits().Member { // only a Member has the user's permissions to stat the file
 		info, err := os.Stat(file)
 		layers.PlainFile = err == nil && info.Mode().IsRegular()
 	}
@@ -102,7 +102,7 @@ func (p *pacer) noteMiss(d ztoc.Digest, readAhead bool) {
 	}
 }
 
-// download runs the session's download whenever the schedule allows it, and repeats it after errors that may pass.
+// download runs the session's download whenever the schedule allows it, and retries it after transient errors.
 func (p *pacer) download(ctx context.Context) error {
 	j := p.job
 	if err := p.yieldToContainer(ctx); err != nil {
@@ -134,7 +134,7 @@ func (p *pacer) download(ctx context.Context) error {
 	return context.Cause(ctx)
 }
 
-// awaitPause waits until the schedule's Paused has the wanted value.
+// awaitPause waits until the Paused field of the job's schedule equals want.
 func (p *pacer) awaitPause(ctx context.Context, want bool) error {
 	for {
 		tasksChanged := p.job.swarm.Tasks.nextChange()
@@ -151,7 +151,8 @@ func (p *pacer) awaitPause(ctx context.Context, want bool) error {
 	}
 }
 
-// yieldToContainer waits while the schedule's AfterStartup holds: first for the mount, and then for its container to start.
+// yieldToContainer delays the download if the schedule's AfterStartup field is set. It waits first until the image is mounted,
+// and then until the container has had time to start. It stops waiting for the mount if AfterStartup becomes false.
 func (p *pacer) yieldToContainer(ctx context.Context) error {
 	for {
 		s := p.state()

@@ -124,7 +124,7 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 	}
 	if err == nil {
 		differs := j.Session.CheckOwnFiles(ctx, img)
-		if j.traits().Mounts { // otherwise the command reports that itself
+		if j.traits().Mounts { // otherwise the user's command reports the difference itself
 			err = differs
 		}
 	}
@@ -237,7 +237,7 @@ func (j *Job) run() {
 			}
 		})
 	case j.swarm.drop(j):
-	case !j.traits().ofThisNode: // the job's own nodes report it
+	case !j.traits().ofThisNode: // a delegated job: the nodes that run the job report the failure
 		j.swarm.Log.Warn("cannot get an image for another node's job", "job", j.ID, "image", j.Request().Image, "cause", err)
 		j.Progress.Fail(err, j.swarm.o.ExitCode(err))
 	case j.Progress.State().Done(): // as ready as requested; reads fetch what is missing

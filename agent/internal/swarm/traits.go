@@ -6,26 +6,29 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 )
 
-// traits say what a job may do. The rest of this package asks for a trait, and does not test which kind of request a job has.
+// traits say what a job may do. The rest of this package checks these fields instead of testing the kind of the job's request.
 type traits struct {
 	policy.Traits // decide when the job's background work runs
 
-	// ofThisNode says that the job belongs to one of this node's users. Such a job can be found by its name, counts against
-	// its user's limit, and has a history record. A delegated job has all of that on its own nodes.
+	// ofThisNode says that the job belongs to one of this node's users. Such a job can be found by its name, counts against its
+	// user's limit, and has a history record. For a delegated job, the nodes that run the job take care of these things.
 	ofThisNode bool
 	// reservesSpace says that the job protects its layers from eviction, and fails if they do not fit into the cache.
 	reservesSpace bool
 	// needsPrestageRoom says that Options.PrestageRoom must also accept the job's layers.
 	needsPrestageRoom bool
-	// listsImage says that the job adds its complete image to the cache's list of images, because no mount will do that.
+	// listsImage says that the job adds the image to the list of cached images when the download is complete. It is set for
+	// jobs without a mount, because otherwise mounting adds the image.
 	listsImage bool
-	// listsFiles says that the job already does so when it has all files, some of them from an earlier version.
+	// listsFiles says that the job adds the image to the list of cached images as soon as all its files are on this node. Some
+	// files may still be read from an earlier version of the image at that point.
 	listsFiles bool
-	// keepsReusePlan says that a reuse plan which is cached under the job's ID is pinned with the image, and must stay.
+	// keepsReusePlan says that the job must not delete the reuse plan that is cached under its ID. That plan, which says which
+	// files come from earlier versions of the image, is pinned together with the image.
 	keepsReusePlan bool
 	// publishes says that the job may write indexes and a startup profile to the index location.
 	publishes bool
-	// renewsCredentials says that the job may get the node's own credentials, because it has no user to send new ones.
+	// renewsCredentials says that the job may be given the node's own registry credentials, because no user will send new ones.
 	renewsCredentials bool
 	// skipsAccessChecks says that the job's user may read everything in the cache.
 	skipsAccessChecks bool
@@ -47,11 +50,12 @@ func traitsOf(q resolve.Request, owner Owner) traits {
 		listsFiles:        q.NoMount && !delegated,
 		keepsReusePlan:    q.Pulled,
 		publishes:         !member && q.Layers == 0,
-		// A peer can start a job under any name and user, but only a job that has that peer among its nodes.
+		// A peer can start a job with any name and user, but the peer must be one of the job's nodes. A job with a single node
+		// therefore cannot come from a peer.
 		renewsCredentials: len(q.Hosts) == 1 && (unscheduled || prestage && q.UID == 0),
 		skipsAccessChecks: q.Privileged(),
 	}
 }
 
-// traits returns what the job may do. The answer changes when a request claims the job or raises its readiness.
+// traits returns what the job may do. The result can change when a request claims the job or asks for a higher readiness.
 func (j *Job) traits() traits { return traitsOf(j.Request(), j.swarm.Owner) }

@@ -17,8 +17,9 @@ import (
 	"github.com/muster-hpc/muster/tests/internal/site"
 )
 
-// An Instance is a real Flux with a broker on each host of a lab: rank 0 on h0, and jobs on the others. It has no IMP, so
-// an ordinary user, ada, owns it and runs the hooks. Close ends it.
+// An Instance is a real Flux instance with a broker on each host of a lab. Rank 0 is on host h0, and jobs run on the other
+// hosts. The instance has no IMP (Flux's setuid helper), so an ordinary user, ada, owns the instance and runs the hooks. Close
+// shuts the instance down.
 type Instance struct {
 	*lab.Lab
 	Home string // ada's home directory
@@ -47,8 +48,8 @@ exclude = "0"
 config = [ { hosts = "h[0-%[2]d]", cores = "0-15" } ]
 `
 
-// New starts the Flux on PATH in a new lab, and waits until all compute nodes are free. Each host is isolated
-// (site.Isolate), and has no muster yet.
+// New creates a lab, starts Flux in it with the flux program found on PATH, and waits until all compute nodes are free. Each
+// host is isolated (site.Isolate). muster is not installed on the hosts yet.
 func New(ctx context.Context, o lab.Options) (*Instance, error) {
 	program, err := exec.LookPath("flux")
 	if err != nil {
@@ -76,7 +77,8 @@ func New(ctx context.Context, o lab.Options) (*Instance, error) {
 	return in, nil
 }
 
-// prepareHosts gives each host the lab's names, ada's account, MUNGE, and Flux's configuration in the directory conf.
+// prepareHosts sets up each host: it installs /etc/hosts, creates ada's account, starts MUNGE, and writes Flux's configuration
+// below the directory conf.
 func (in *Instance) prepareHosts(conf string) error {
 	hosts := "127.0.0.1 localhost\n"
 	for _, h := range in.Hosts {

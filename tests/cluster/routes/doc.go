@@ -1,6 +1,7 @@
-// Package routes holds every route to an image to the same promises. It has one test, TestPromises, which is a table.
+// Package routes checks that every way of running an image (a route) gives the same guarantees (promises). Its only test,
+// TestPromises, is a table of promises and routes.
 //
-//  1. A row of the table is a promise (promises_test.go). Each promise is one function, which knows no particular route.
+//  1. A row of the table is a promise (promises_test.go). Each promise is one function that works for any route.
 //  2. A column is a route (routes_test.go) on one node or on several, with or without agents. A route only says how a
 //     user starts a program on it.
 //  3. A cell runs one promise in one column. It has a user account and images of its own, so cells run in parallel on a

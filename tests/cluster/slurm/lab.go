@@ -76,7 +76,7 @@ type Options struct {
 	Memory bool
 	// Rates of the links, Mbit/s; 0: not limited.
 	Rate, OriginRate int
-	// Upstream, if set, answers the nodes in place of docker-registry.
+	// Upstream, if set, serves the nodes' registry requests in place of docker-registry.
 	Upstream http.Handler
 }
 

@@ -16,7 +16,7 @@ type Requests int
 
 // The kinds of requests that Pause can delay.
 const (
-	// Reads does not include a read of a single byte, with which muster only opens a file before a start.
+	// Reads covers file reads of more than one byte. muster reads a single byte only to open a file before a program starts.
 	Reads Requests = 1 << iota
 	Listings
 )

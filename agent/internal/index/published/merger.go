@@ -6,15 +6,16 @@ import (
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
-// A ProfileMerger adds the successive versions of one run's startup profile to a stored profile. Each version replaces
-// the one before it, because a later version leaves out the reads that have turned out to be bulk reads.
+// A ProfileMerger merges the startup profile of one run of a program into a stored profile. A run reports several versions of
+// its profile over time. Each version replaces the previous one, because a later version leaves out reads that have turned out
+// to be bulk reads (long sequential reads that are not part of startup).
 type ProfileMerger struct {
 	base lazyfs.Profile // the stored profile without this run
 	last lazyfs.Profile // the last result that differed from the stored profile
 }
 
-// Merge returns the profile to store, and whether it differs from the stored one. A run that adds less than a twentieth
-// changes nothing, because a few pages more or less are chance.
+// Merge merges version, the run's latest profile, into stored. It returns the profile to store, and whether that profile
+// differs from stored. Growth of up to 5% is ignored as random variation, unless stored is this merger's own last result.
 func (m *ProfileMerger) Merge(stored, version lazyfs.Profile) (_ lazyfs.Profile, changed bool) {
 	storedByThisRun := len(m.last.Ranges) > 0 && slices.Equal(stored.Ranges, m.last.Ranges)
 	if !storedByThisRun {

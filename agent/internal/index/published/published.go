@@ -109,7 +109,7 @@ func AddProfile(ctx context.Context, location origin.IndexLocation, img origin.I
 	return new(ProfileMerger).Add(ctx, location, img, encoded)
 }
 
-// Add is AddProfile for one of several versions of a run's profile.
+// Add is like AddProfile, but can be called repeatedly with successive versions of one run's profile.
 func (m *ProfileMerger) Add(ctx context.Context, location origin.IndexLocation, img origin.Image, encoded []byte) error {
 	p, err := lazyfs.DecodeProfile(encoded)
 	if err != nil {

@@ -96,7 +96,7 @@ func (z *Authorizer) MarkPublic(d ztoc.Digest) {
 	}
 }
 
-// Offer lets every peer read a blob for as long as this process runs. It is for a swarm whose members are all one user's.
+// Offer lets every peer read a blob for as long as this process runs. Use it only if all peers belong to the same user.
 func (z *Authorizer) Offer(d ztoc.Digest) { z.offered.Store(d, true) }
 
 // IsPublic reports whether anyone may read a blob or manifest.

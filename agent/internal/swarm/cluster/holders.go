@@ -24,7 +24,8 @@ func (n *Node) directory() *peer.Directory {
 	return &peer.Directory{Client: n.Client, Self: n.Self(), Table: n.holders, TTL: policy.HolderTTL, Hosts: n.Members}
 }
 
-// AssumeHolders makes Holders return the same peers for every key. It is for a node without gossip, which serves one image.
+// AssumeHolders makes Holders return the given peers for every key, without a lookup. It is meant for a node that does not take
+// part in gossip and serves only one image.
 func (n *Node) AssumeHolders(hosts []peer.Host) { n.assumed.Store(&hosts) }
 
 // Holders returns peers that have announced each key: for a blob's digest, a complete copy. The result is only a hint.

@@ -46,7 +46,8 @@ func (r *Resolver) usableOffline(q Request, img origin.Image) bool {
 	return q.UID == 0 || r.Authz.ImageAllowed(pinned(img), q.UID) || r.lastUse(q).Digest() == img.Digest
 }
 
-// refuseUnconfirmed logs that usableOffline has kept a cached image from a user, and returns the error for that user.
+// refuseUnconfirmed is called when the registry is unreachable and usableOffline has denied the user the cached image. It
+// writes an audit log entry, and returns the error to show to the user.
 func (r *Resolver) refuseUnconfirmed(q Request) error {
 	r.Node.Log.Audit("refused", "job", q.Job, "image", q.Image, "uid", q.UID, "cause", "the registry is unreachable")
 	return fmt.Errorf("image %s: %w: cannot check whether uid %d has access; try again later", q.Image, origin.ErrUnreachable, q.UID)

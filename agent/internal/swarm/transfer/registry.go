@@ -76,8 +76,8 @@ func (g *registry) get(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.Rea
 	return io.NopCloser(&originalReader{ctx: ctx, client: g.node.Client, resolver: *resolver, left: q}), nil
 }
 
-// bypassCache is called when data of a blob was corrupt. A member's repository reads the user's other caches before the
-// registry, and the fault may be there.
+// bypassCache makes further reads of the blob d go directly to the registry. It is called after corrupt data was found in the
+// blob. In a user's process, the repository tries the user's other caches first, and one of them may hold the corrupt data.
 func (g *registry) bypassCache(d ztoc.Digest) {
 	if g.request().File() != "" {
 		return
