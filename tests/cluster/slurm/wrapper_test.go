@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
+	"path/filepath"
 	"slices"
 	"testing"
 
@@ -173,7 +174,7 @@ func TestApptainerJobWithAgents(t *testing.T) {
 		}
 	}
 	s.runSIF()
-	if _, err := os.Stat(s.Users[0].Home + "/.local/state/muster"); err == nil {
+	if records, _ := filepath.Glob(s.Users[0].Home + "/.local/state/muster/jobs/*/*.json"); len(records) > 0 {
 		t.Error("a job shared its pull without the agents")
 	}
 	for _, h := range s.Nodes {

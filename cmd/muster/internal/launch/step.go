@@ -9,7 +9,7 @@ import (
 type Step struct {
 	Job  string // as in Launch
 	ID   string // equal on all nodes
-	Task string // equal for the processes of one task
+	Task string // equal for the processes of one task; empty in an image server, which serves all tasks of its node
 }
 
 // CurrentStep returns the multi-node step that this process belongs to. It uses only the environment and the host name, and runs
@@ -22,6 +22,9 @@ func CurrentStep() (_ Step, ok bool) {
 		s.ID, s.Task = fmt.Sprint(env.Matching("FLUX_JOB_ID", "FLUX_JOB_ID_PATH")), env.Get("FLUX_TASK_RANK")
 	} else if l := detect(env, hostname); l.Step != "" {
 		s.ID, s.Task = fmt.Sprint(l.Step, l.Nodes, env.Matching("SLURM_RESTART_COUNT", "SLURM_CLUSTER_NAME")), env.Get("SLURM_PROCID")
+	}
+	if _, isServer := ServerOf(os.Args[0]); isServer {
+		s.Task = ""
 	}
 	return s, s.ID != ""
 }

@@ -25,7 +25,7 @@ import (
 )
 
 // recheckInterval is how often a mount makes sure that the layers in another cache are still there.
-const recheckInterval = 30 * time.Second
+const recheckInterval = 2 * time.Minute
 
 // An Export writes an image to a cache that the user's nodes share. Only one process exports an image at a time, and that
 // process downloads the rest of the image for all nodes.
@@ -65,7 +65,7 @@ func (i *Image) Mounted(server *lazyfs.Server) {
 	exporting.Go(func() {
 		isMine := i.awaitTurn(running)
 		if (isMine || running.Err() == nil) && i.canComplete() {
-			i.work.Go(func() { i.complete(working) })
+			go i.complete(working) // Close does not wait for it, because the other cache's file server may be down
 		}
 		if isMine {
 			sleep(running, startup.Period)

@@ -70,8 +70,8 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 		return nil, err
 	}
 	img, leave, err := p.open(ctx, l, name, ref, o)
-	if err == nil && l != nil && ref.Digest == "" && !ref.IsLocal() {
-		img, leave, err = p.followStep(ctx, img, leave, o)
+	if err == nil && l != nil && ref.Digest == "" && !ref.IsLocal() && !img.Offline {
+		img, leave, err = p.followStep(ctx, l, img, leave, o)
 	}
 	if err != nil {
 		_ = o.Store.Close()

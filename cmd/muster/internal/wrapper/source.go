@@ -123,6 +123,7 @@ func (c *call) lookUp(ctx context.Context, cache apptainer.Cache) (source, error
 		s.Entry.Remember(s.URI)
 	}
 	if agreed := c.stepVersion(s); err == nil && agreed != s.Digest {
+		fmt.Fprintf(os.Stderr, "muster: %s: %s\n", s.URI, open.TagMovedWarning)
 		s.URI = pinnedURI(s.URI, repo.Reference(), agreed)
 		c.Args[c.Image] = s.URI // for the real program, if muster fails
 		s.Digest, s.Entry, err = find(ctx, repo, string(agreed), cache)

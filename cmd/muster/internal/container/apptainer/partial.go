@@ -65,8 +65,11 @@ func (c Cache) completePaths(d ztoc.Digest) []string {
 // HasBlob reports whether the cache has all of a blob. Some programs write blobs in place, so the size must match.
 func (c Cache) HasBlob(ref ztoc.BlobRef) bool {
 	return slices.ContainsFunc(c.completePaths(ref.Digest), func(file string) bool {
-		_, _ = freshStat(filepath.Dir(file)) // otherwise NFS may answer from a cached failed lookup
 		info, err := os.Stat(file)
+		if err != nil { // NFS may have answered from a cached failed lookup
+			_, _ = freshStat(filepath.Dir(file))
+			info, err = os.Stat(file)
+		}
 		return err == nil && info.Size() == ref.Size
 	})
 }

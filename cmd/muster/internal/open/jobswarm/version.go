@@ -5,6 +5,8 @@ import (
 	"path/filepath"
 	"time"
 
+	"github.com/google/renameio/v2"
+
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 )
 
@@ -17,14 +19,13 @@ const agreementTTL = 10 * time.Minute
 //
 // The record is a symbolic link beside the job's other records, because creating one is atomic on every file system.
 func AgreeOnVersion(step launch.Step, what, own string) string {
-	root, err := historyDir()
+	link, err := versionLink(step, what)
 	if err != nil {
 		return own
 	}
-	dir := filepath.Join(root, shortKey(step.Job))
-	link := filepath.Join(dir, shortKey(step.ID+" "+what)+".version")
+	dir := filepath.Dir(link)
 	if _, err := os.Lstat(link); err != nil && os.MkdirAll(dir, 0o700) == nil && os.Symlink(own, link) == nil {
-		prune(root, dir)
+		prune(filepath.Dir(dir), dir)
 		return own
 	}
 	first, err := os.Readlink(link)
@@ -33,4 +34,20 @@ func AgreeOnVersion(step launch.Step, what, own string) string {
 		return own
 	}
 	return first
+}
+
+// ReplaceVersion changes the version that AgreeOnVersion has recorded. It does nothing if there is no record.
+func ReplaceVersion(step launch.Step, what, version string) {
+	link, err := versionLink(step, what)
+	if err != nil {
+		return
+	}
+	if recorded, err := os.Readlink(link); err == nil && recorded != version {
+		_ = renameio.Symlink(version, link) // after a failure, late nodes warn that they use the earlier version
+	}
+}
+
+func versionLink(step launch.Step, what string) (string, error) {
+	root, err := historyDir()
+	return filepath.Join(root, shortKey(step.Job), shortKey(step.ID+" "+what)+".version"), err
 }

@@ -1,0 +1,40 @@
+package open
+
+import (
+	"testing"
+
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+func TestStepVersion(t *testing.T) {
+	t.Setenv("XDG_STATE_HOME", t.TempDir())
+	t.Setenv("SLURM_JOB_ID", "7")
+	t.Setenv("SLURM_STEP_NODELIST", "n[1-4]")
+	v1, v2 := ztoc.DigestOf([]byte("1")), ztoc.DigestOf([]byte("2"))
+	caches := map[string]*store.Store{}
+	for _, tt := range []struct {
+		what, node, step, restarts string
+		found, want                ztoc.Digest
+	}{
+		{"the first node", "n1", "0", "", v1, v1},
+		{"a late node", "n2", "0", "", v2, v1},
+		{"the next step", "n2", "1", "", v2, v2},
+		{"the same step of a requeued job", "n3", "0", "1", v2, v2},
+		{"a task that has pushed the tag", "n1", "0", "", v2, v2},
+		{"a node that starts after that task", "n4", "0", "", v2, v2},
+	} {
+		t.Setenv("SLURMD_NODENAME", tt.node)
+		t.Setenv("SLURM_STEP_ID", tt.step)
+		t.Setenv("SLURM_RESTART_COUNT", tt.restarts)
+		if caches[tt.node] == nil {
+			cache, err := store.Open(t.TempDir()+"/store", store.Options{})
+			must(t, err)
+			defer cache.Close()
+			caches[tt.node] = cache
+		}
+		if got := StepVersion(caches[tt.node], "app:1", tt.found); got != tt.want {
+			t.Errorf("%s gets %s", tt.what, got)
+		}
+	}
+}
