@@ -191,7 +191,8 @@ func (s *Server) reportProfile(final bool) {
 	r.delivering.Lock()
 	defer r.delivering.Unlock()
 	r.mu.Lock()
-	p := Profile{Ranges: slices.Clone(r.profile().Ranges)} // recording changes the last range in place
+	// The ranges are copied, because further recording modifies the last range in place.
+	p := Profile{Ranges: slices.Clone(r.profile().Ranges)}
 	if final {
 		r.seen = coverage{}
 	}

@@ -30,7 +30,8 @@ func (im *Image) CopyLayer(ctx context.Context, w io.Writer, layer int) error {
 		return err
 	}
 	if hex.EncodeToString(sum.Sum(nil)) != want {
-		_ = im.blobs.chain.Reject(ref, ztoc.Range{End: ref.Size}, ztoc.ErrMismatch) // the caller decides how often to try
+		// Reject's own limit on attempts is ignored, because the caller limits them.
+		_ = im.blobs.chain.Reject(ref, ztoc.Range{End: ref.Size}, ztoc.ErrMismatch)
 		return fmt.Errorf("layer %s: %w", ref.Digest, fetch.ErrWrong)
 	}
 	return nil

@@ -34,7 +34,8 @@ func (im *Image) Publisher(name string, location origin.IndexLocation) *Publishe
 	today := time.Now().UTC().Format(time.DateOnly)
 	p := &Publisher{im: im, location: location, offerAll: im.Pulled() || !fileContains(im.o.Store, record, today)}
 	if p.offerAll {
-		_ = im.o.Store.PutBytes(record.Kind, record.Key, []byte(today)) // without it, the next start offers everything again
+		// If this record is lost, the next start contacts the location again.
+		_ = im.o.Store.PutBytes(record.Kind, record.Key, []byte(today))
 	} else {
 		p.offered = im.keptProfile()
 	}

@@ -62,7 +62,8 @@ func (a *app) activate(dir, shellName string, modulefile bool) error {
 		return err
 	}
 	for _, other := range []wrapper.Shell{wrapper.Csh, wrapper.Fish} {
-		_, _ = other.Activate(dir) // writes the scripts now, because other users of a site-wide dir cannot
+		// Write every shell's script now, because the users of a site-wide directory cannot write to it.
+		_, _ = other.Activate(dir)
 	}
 	if modulefile {
 		_, err := io.WriteString(a.out, wrapper.Modulefile(dir))

@@ -32,7 +32,8 @@ func (a *app) pushToLocation(ctx context.Context, name string, f indexFlags) err
 	if err := a.requireIndexLocation(); err != nil {
 		return err
 	}
-	if dir := a.cfg.Index.Location; filepath.IsAbs(dir) && errors.Is(unix.Access(dir, unix.W_OK), unix.EACCES) { // fail early
+	// Check the permission now, so that the user does not learn of it only after the download.
+	if dir := a.cfg.Index.Location; filepath.IsAbs(dir) && errors.Is(unix.Access(dir, unix.W_OK), unix.EACCES) {
 		return fmt.Errorf("writing to %s: %w", dir, &fs.PathError{Op: "access", Path: dir, Err: unix.EACCES})
 	}
 	f.verified = true

@@ -49,7 +49,8 @@ const agentLossDelay = 15 * time.Second
 func (b leasedBlobs) AwaitAgentLoss(ctx context.Context) error {
 	for {
 		if t := b.l.current(); t.job != "" {
-			_ = await.Chan(ctx, t.ctx.Done()) // Sleep reports the end of ctx
+			// The error is ignored, because the following Sleep also fails once ctx has ended.
+			_ = await.Chan(ctx, t.ctx.Done())
 		}
 		if err := await.Sleep(ctx, agentLossDelay); err != nil {
 			return err

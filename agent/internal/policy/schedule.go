@@ -19,8 +19,8 @@ type Traits struct {
 type Layers struct {
 	Indexed    bool // the plan names an index for every layer
 	SingleNode bool // the plan has one node
-	// Local says that the layers are read from an image file or a directory. It also requires that no layer has to be hashed,
-	// and that no data is reused from an earlier version of the image.
+	// Local is true if the layers are read from an image file or a directory, no layer has to be hashed, and no data is
+	// reused from an earlier version of the image.
 	Local bool
 	// PlainFile says that the image is one regular file, such as a SIF or a squashfs.
 	PlainFile bool

@@ -82,7 +82,8 @@ func (g *registry) bypassCache(d ztoc.Digest) {
 	if g.request().File() != "" {
 		return
 	}
-	repo, _ := g.open() // get reports the error
+	// If the repository cannot be opened, the next read reports that error.
+	repo, _ := g.open()
 	if caching, ok := repo.(interface{ BypassCache(ztoc.Digest) }); ok {
 		caching.BypassCache(d)
 	}

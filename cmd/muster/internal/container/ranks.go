@@ -43,7 +43,8 @@ func (p *plan) rankRequest(ref origin.Reference) string {
 	if ref.Layout != "" {
 		path = ref.Layout + "/index.json"
 	}
-	version, _ := hostpath.VersionOf(path) // an image in a registry has no path, and the server reports other errors
+	// The error is ignored: an image in a registry has no file version, and the server reports a missing file.
+	version, _ := hostpath.VersionOf(path)
 	return fmt.Sprintln("ranks", ref, version.OnThisNode(), p.OpenSettings, p.SELinux)
 }
 

@@ -100,7 +100,8 @@ func serve(admit func(pid int) bool, open func(context.Context) (offer, error)) 
 }
 
 func (i serverInfo) encode() []byte {
-	b, _ := json.Marshal(i) // it has only strings and numbers
+	// Encoding cannot fail, because the value has only strings and numbers.
+	b, _ := json.Marshal(i)
 	return b
 }
 

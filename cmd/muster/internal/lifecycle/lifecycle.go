@@ -65,7 +65,8 @@ func (i *Image) Mounted(server *lazyfs.Server) {
 	exporting.Go(func() {
 		isMine := i.awaitTurn(running)
 		if (isMine || running.Err() == nil) && i.canComplete() {
-			go i.complete(working) // Close does not wait for it, because the other cache's file server may be down
+			// Close does not wait for this goroutine, because it may be blocked by a file server that is down.
+			go i.complete(working)
 		}
 		if isMine {
 			sleep(running, startup.Period)

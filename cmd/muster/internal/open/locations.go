@@ -104,7 +104,8 @@ func (p Opener) LocatedIndex(ctx context.Context, img origin.Image) *image.Liste
 	}
 	asking, cancel := origin.Optional(ctx)
 	defer cancel()
-	listed, err := p.SiteIndex(asking, img) // first, because it serves everybody
+	// Ask index.location first, because an index there serves every user.
+	listed, err := p.SiteIndex(asking, img)
 	if err != nil {
 		slog.Info("cannot read index.location", "image", img.Ref, "cause", err)
 	}

@@ -77,7 +77,8 @@ func (p Opener) openCached(ctx context.Context, ref origin.Reference, cached ori
 	if err != nil {
 		return nil, err
 	}
-	current, err := outage.IsCurrent(ctx, repo, cached, o.Platform, outage.MayUseLast) // in an outage, the swarm picks the version
+	// If the registry does not confirm the cached version, the job's nodes decide together which version to use.
+	current, err := outage.IsCurrent(ctx, repo, cached, o.Platform, outage.MayUseLast)
 	if !current {
 		return nil, errors.Join(errors.New("the cached image may be outdated"), err)
 	}

@@ -139,7 +139,8 @@ func (w writer) write(name string, content []byte) error {
 		return err
 	}
 	file := filepath.Join(string(w.Dir), name)
-	if _, err := os.Stat(file); err != nil { // a startup profile is rewritten often, and hardly grows
+	// Make room only for a new entry. Replacing an entry, which is frequent for startup profiles, needs little extra space.
+	if _, err := os.Stat(file); err != nil {
 		_, _ = w.Trim(Limit - charge(int64(len(content))))
 	}
 	f, err := os.CreateTemp(string(w.Dir), tempPrefix)
@@ -166,7 +167,8 @@ func (d Dir) create() error {
 	for _, dir := range missing {
 		var parent unix.Stat_t
 		if unix.Stat(filepath.Dir(dir), &parent) == nil && (int(parent.Uid) == os.Geteuid() || parent.Uid == 0) {
-			_ = os.Mkdir(dir, 0o700) // usually it exists
+			// The error is ignored, because the directory usually exists. Any other failure shows in the next step.
+			_ = os.Mkdir(dir, 0o700)
 		}
 	}
 	return checkOwned(string(d))

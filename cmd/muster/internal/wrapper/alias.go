@@ -7,8 +7,8 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 )
 
-// newAlias creates the alias of a mounted image, which is the path that the real program shows in APPTAINER_CONTAINER and
-// "instance list". The alias is in the real program's cache, where all nodes see it. If that cache is unusable, the alias is in
+// newAlias creates the alias of a mounted image, which is the path that Apptainer shows in APPTAINER_CONTAINER and
+// "instance list". The alias is in Apptainer's cache, where all nodes see it. If that cache is unusable, the alias is in
 // storeDir, muster's cache on this node.
 func newAlias(cache apptainer.Cache, storeDir, name, target string) (string, error) {
 	if cache != "" {
@@ -20,7 +20,7 @@ func newAlias(cache apptainer.Cache, storeDir, name, target string) (string, err
 }
 
 // resolveAlias checks whether the image argument is an alias whose SIF is missing, and if so replaces the argument with the
-// image's URI. If muster fails later, the real program thus gets the URI. The returned source has a cache entry only if the
+// image's URI. If muster fails later, Apptainer thus gets the URI. The returned source has a cache entry only if the
 // entry's record identifies the image, so that no registry request is needed.
 func (c *call) resolveAlias() (s source) {
 	target := apptainer.MissingTarget(c.ImageArg())
@@ -28,7 +28,8 @@ func (c *call) resolveAlias() (s source) {
 	case isRemote(target):
 		s.URI = target
 	case filepath.IsAbs(target):
-		s, _, _ = c.recordedSource(apptainer.EntryAt(target)) // the real program reports any other dangling link
+		// A dangling link without a record is not an alias. It is passed on to Apptainer, which reports the missing file.
+		s, _, _ = c.recordedSource(apptainer.EntryAt(target))
 	}
 	if s.URI != "" {
 		c.Args[c.Image] = s.URI
@@ -36,7 +37,7 @@ func (c *call) resolveAlias() (s source) {
 	return s
 }
 
-// runAliased executes the real program on the image that resolveAlias has returned. A command that starts no container cannot
+// runAliased executes Apptainer on the image that resolveAlias has returned. A command that starts no container cannot
 // use a mount, so it gets a SIF.
 func (c *call) runAliased(ctx context.Context, s source) error {
 	if err := c.configure(ctx); err != nil {

@@ -48,7 +48,7 @@ var (
 type conversion struct {
 	Source source
 	Output string // an empty file, which is deleted after a failure
-	// Background says that a container is running meanwhile. The layers are in the real program's cache already.
+	// Background says that a container is running meanwhile. The layers are in Apptainer's cache already.
 	Background bool
 	Scratch    string // otherwise a directory for the layers, which is deleted afterwards
 }
@@ -164,7 +164,8 @@ func Convert(ctx context.Context, opener open.Opener, argument string, notes io.
 		defer opener.NodeCache.Close()
 	}
 	err := v.write(ctx, opener, notes)
-	if errors.Is(err, errNoRoomForLayers) { // many login nodes have a small /tmp
+	// Many login nodes have a small /tmp, so try again with the layers beside the SIF.
+	if errors.Is(err, errNoRoomForLayers) {
 		opener.Config.Store.Dir = v.Output + ".layers"
 		defer os.RemoveAll(opener.Config.Store.Dir)
 		err = v.write(ctx, opener, notes)
@@ -178,7 +179,8 @@ func Convert(ctx context.Context, opener open.Opener, argument string, notes io.
 func (v conversion) write(ctx context.Context, opener open.Opener, notes io.Writer) error {
 	s, o, arrived := v.Source, SIFOptions(), newArrivals()
 	o.Apptainer, o.Export, o.RequireRoom, o.OnFetch = isDocker(s.URI), isDocker(s.URI), !v.Background, arrived.signal
-	o.NoFileDigests = !v.Background && opener.Config.Index.Location == "" // a temporary cache has no use for them
+	// File digests only help later versions of the image, so skip them if they would be neither cached nor published.
+	o.NoFileDigests = !v.Background && opener.Config.Index.Location == ""
 	st, err := opener.Config.OpenStore()
 	if err != nil {
 		return v.classify(err)
@@ -222,7 +224,7 @@ func (v conversion) classify(err error) error {
 	return err
 }
 
-// cacheLayers adds the layers to the real program's cache, so that waiting jobs can mount the image. Errors are ignored, because
+// cacheLayers adds the layers to Apptainer's cache, so that waiting jobs can mount the image. Errors are ignored, because
 // the SIF can be written without the cached layers.
 func (v conversion) cacheLayers(ctx context.Context, img *image.Image, layers *layerWriter) {
 	s := v.Source

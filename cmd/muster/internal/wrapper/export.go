@@ -15,7 +15,7 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// An export adds a mounted image to the real program's cache: first its layers, and then its SIF. Of all the mounts of an
+// An export adds a mounted image to Apptainer's cache: first its layers, and then its SIF. Of all the mounts of an
 // image, only the one that holds the entry's lock does so. When its job ends, another one takes over.
 //
 // An export implements lifecycle.Export.
@@ -35,7 +35,7 @@ type export struct {
 }
 
 // newExport creates an export, and acquires the entry's lock if the lock is free. It is called before the image is opened, so that
-// data downloaded during the opening is also copied to the real program's cache.
+// data downloaded during the opening is also copied to Apptainer's cache.
 func newExport(ctx context.Context, s source, st *store.Store, l launch.Launch) *export {
 	e := &export{ctx: ctx, source: s, store: st, launch: l, arrived: newArrivals()}
 	if s.hasEntry() {
@@ -50,7 +50,8 @@ func (e *export) begin(lock *apptainer.Lock, err error) {
 	if err != nil {
 		return
 	}
-	// Files are created first and then written in place, because a script may delete the cache as soon as its command ends.
+	// Create the SIF's empty file before the container starts. A script may run "rm -r" on the cache as soon as its command
+	// ends, and that would fail if the background conversion added a file meanwhile.
 	if os.WriteFile(draftOf(lock), nil, sifMode) != nil {
 		lock.Finish()
 		return
@@ -94,7 +95,8 @@ func (e *export) opened(img *image.Image) {
 	}
 	if e.lock != nil {
 		e.layers.begin(img.Resolved)
-		lifecycle.WaitBriefly(func() { _ = e.commitLayers(true) }) // Write tries again, and reports the error
+		// An error is ignored here, because Write commits the layers again and reports it.
+		lifecycle.WaitBriefly(func() { _ = e.commitLayers(true) })
 	}
 	if e.lock != nil || e.launch.IsFirstNode() {
 		_ = s.Entry.PutRecord(apptainer.Record{URI: s.URI, Digest: s.Digest, Image: img.Resolved}) // the record is only an optimization
@@ -103,7 +105,8 @@ func (e *export) opened(img *image.Image) {
 
 func (e *export) commitLayers(onlyCached bool) error {
 	place := e.layers.amongBlobs
-	if !isDocker(e.source.URI) { // the only layer is the SIF
+	// The only layer of an oras:// image is its SIF.
+	if !isDocker(e.source.URI) {
 		place = func(file string, _ ztoc.Digest) error {
 			return errors.Join(os.Chmod(file, sifMode), e.lock.Commit(file))
 		}

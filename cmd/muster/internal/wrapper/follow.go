@@ -18,7 +18,7 @@ const (
 )
 
 // A follower delays a mount's fetches while another task, which holds the entry's lock, is starting the same image. The tasks of
-// a job array usually read the same data, and the lock holder writes what it fetches to the real program's cache. So during
+// a job array usually read the same data, and the lock holder writes what it fetches to Apptainer's cache. So during
 // startup, a follower waits for the lock holder to fetch each range, and the mount then reads the range from that cache.
 type follower struct {
 	cache apptainer.Cache

@@ -36,7 +36,7 @@ func (a arrivals) signal(fetch.Event) {
 	}
 }
 
-// A layerWriter copies an image's layers from muster's cache into the real program's cache while they are being downloaded.
+// A layerWriter copies an image's layers from muster's cache into Apptainer's cache while they are being downloaded.
 // The next job, on any node, can use the copied data even if this job is killed.
 type layerWriter struct {
 	source source
@@ -51,7 +51,7 @@ type layerWriter struct {
 	err     error                        // why nothing is written any more
 }
 
-// A pendingLayer is a layer that is not yet complete in the real program's cache.
+// A pendingLayer is a layer that is not yet complete in Apptainer's cache.
 type pendingLayer struct {
 	from *store.Blob
 	to   *apptainer.Partial
@@ -76,7 +76,7 @@ func (w *layerWriter) follow(ctx context.Context, arrived arrivals) {
 	}
 }
 
-// copyArrived copies the newly downloaded ranges of the pending layers to the real program's cache. It reports whether it should
+// copyArrived copies the newly downloaded ranges of the pending layers to Apptainer's cache. It reports whether it should
 // be called again, which is the case while the image's layers are unknown or some are still pending.
 func (w *layerWriter) copyArrived(ctx context.Context) (more bool) {
 	layers, known := w.pendingLayers()
@@ -151,7 +151,7 @@ func (w *layerWriter) giveUpIfFull(err error) {
 // A placer moves the verified file of a layer to its place.
 type placer func(file string, layer ztoc.Digest) error
 
-// amongBlobs is the placer for ordinary layers. It moves the file into the blob directory of the real program's cache, where the
+// amongBlobs is the placer for ordinary layers. It moves the file into the blob directory of Apptainer's cache, where the
 // real program also keeps layers. The next version of the image, or a build on top of it, then downloads only the new layers.
 func (w *layerWriter) amongBlobs(file string, layer ztoc.Digest) error {
 	return os.Rename(file, w.source.Entry.Cache.BlobPath(layer))

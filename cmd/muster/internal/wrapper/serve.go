@@ -24,7 +24,7 @@ const ServeCommand = "serve-view"
 // A view is the argument of ServeCommand.
 type view struct {
 	Source   source
-	Alias    string // the path of the mount that the real program gets; see apptainer.NewAlias
+	Alias    string // the path of the mount that Apptainer gets; see apptainer.NewAlias
 	Progress bool
 	// StagedOnly says that a mount is of use only if other nodes or the agent share the image.
 	StagedOnly bool
@@ -42,7 +42,7 @@ type server struct {
 	resolved origin.Image // zero until the image is open
 }
 
-// Serve mounts the image that a wrapper has asked for, and meanwhile exports the image to the real program's cache. Canceling
+// Serve mounts the image that a wrapper has asked for, and meanwhile exports the image to Apptainer's cache. Canceling
 // ctx stops the export but not the mount. Progress messages are written to notes.
 func Serve(ctx context.Context, opener open.Opener, argument string, p tree.Presentation, notes io.Writer) error {
 	s := &server{launch: launch.Current()}

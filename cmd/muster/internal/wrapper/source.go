@@ -65,7 +65,8 @@ func (s source) restore(st *store.Store) {
 	if err != nil || refErr != nil || !s.matches(r.Image) {
 		return
 	}
-	r.Image.Ref = ref.WithDigest(s.Digest) // the same image may be in several repositories
+	// The record may name another repository that has the same image.
+	r.Image.Ref = ref.WithDigest(s.Digest)
 	image.Keep(st, r.Image, "")
 	outage.LastUseOf(st, uint32(os.Geteuid()), ref, "").Record(r.Image.Digest)
 }
@@ -87,7 +88,8 @@ func (s source) matches(img origin.Image) bool {
 }
 
 func (c *call) isCacheDisabled() bool {
-	disabled, _ := strconv.ParseBool(c.site.Getenv("DISABLE_CACHE")) // even beside --disable-cache=false
+	// This variable disables the cache even if the command has --disable-cache=false.
+	disabled, _ := strconv.ParseBool(c.site.Getenv("DISABLE_CACHE"))
 	return disabled || c.isSet("disable-cache")
 }
 
@@ -125,7 +127,8 @@ func (c *call) lookUp(ctx context.Context, cache apptainer.Cache) (source, error
 	if agreed := c.stepVersion(s); err == nil && agreed != s.Digest {
 		fmt.Fprintf(os.Stderr, "muster: %s: %s\n", s.URI, open.TagMovedWarning)
 		s.URI = pinnedURI(s.URI, repo.Reference(), agreed)
-		c.Args[c.Image] = s.URI // for the real program, if muster fails
+		// If muster fails later, Apptainer gets this URI and so runs the same version.
+		c.Args[c.Image] = s.URI
 		s.Digest, s.Entry, err = find(ctx, repo, string(agreed), cache)
 	}
 	if cache == "" {
@@ -148,7 +151,7 @@ func (c *call) stepVersion(s source) ztoc.Digest {
 	return open.StepVersion(st, fmt.Sprintln("entry of", s.URI, runtime.GOARCH), s.Digest)
 }
 
-// pinnedURI returns the image's URI with the digest d and without a tag, because the real program rejects a URI that has both.
+// pinnedURI returns the image's URI with the digest d and without a tag, because Apptainer rejects a URI that has both.
 func pinnedURI(uri string, ref origin.Reference, d ztoc.Digest) string {
 	scheme, _, _ := strings.Cut(uri, "://")
 	return fmt.Sprintf("%s://%s@%s", scheme, ref.Name(), d)

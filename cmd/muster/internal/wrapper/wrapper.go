@@ -1,7 +1,7 @@
 // Package wrapper puts muster in front of Apptainer and Singularity. Links with their names lead to this program, which
 // provides the image and then executes the real program on it:
 //
-//  1. An image whose SIF is in the real program's cache is taken from there (source.go).
+//  1. An image whose SIF is in Apptainer's cache is taken from there (source.go).
 //  2. Any other is mounted, if that is safe (start.go, serve.go). One mount at a time copies the layers into that cache
 //     while they arrive (layers.go), and then converts them (export.go). The other mounts read the layers from there.
 //  3. A command that cannot use a mount converts the image first, or waits for the task that does (convert.go).

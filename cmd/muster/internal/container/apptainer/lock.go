@@ -81,7 +81,8 @@ func (e Entry) LockUnless(ctx context.Context, giveUp func() bool) (*Lock, error
 
 // SetOwner records the name of the parallel launch that the lock holder belongs to. Other processes read it with Entry.Owner.
 func (l *Lock) SetOwner(name string) {
-	_ = os.Symlink(name, filepath.Join(l.attempt.Name(), "owner")) // on failure, the launch's tasks wait like other jobs
+	// If this fails, the launch's other nodes wait for this one as they would for another job.
+	_ = os.Symlink(name, filepath.Join(l.attempt.Name(), "owner"))
 }
 
 // Owner returns what the last holder of the lock has passed to SetOwner, or "".
@@ -135,7 +136,8 @@ func (e Entry) tryLock(ctx context.Context, now func() time.Time) (*Lock, error)
 	}
 	l.beating.Go(l.beat)
 	e.Cache.removeAbandoned(now)
-	if n > 1 { // short jobs may take the lock thousands of times
+	// Remove an old attempt's directory, because short jobs may take the lock thousands of times.
+	if n > 1 {
 		_ = os.RemoveAll(e.attemptDir(n - 1))
 	}
 	return l, nil

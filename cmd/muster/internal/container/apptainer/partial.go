@@ -96,7 +96,8 @@ func (c Cache) OpenBlob(d ztoc.Digest) (parts []BlobPart) {
 	writers, _ := os.ReadDir(filepath.Join(c.partialsDir(), d.Hex()))
 	for _, writer := range writers {
 		dir := filepath.Join(c.partialsDir(), d.Hex(), writer.Name())
-		present := readLog(dir) // first, so that the file is at least as new as its log
+		// Read the log before opening the data, so that the file has every range that the log lists.
+		present := readLog(dir)
 		if f, err := os.Open(filepath.Join(dir, "data")); err == nil {
 			parts = append(parts, BlobPart{f, present})
 		}
@@ -119,7 +120,8 @@ func readLog(dir string) []ztoc.Range {
 		return nil
 	}
 	defer f.Close()
-	log, _ := io.ReadAll(io.LimitReader(f, maxLog)) // any prefix is valid
+	// A read error is ignored, because the beginning of a log is a valid log too.
+	log, _ := io.ReadAll(io.LimitReader(f, maxLog))
 	return decodeLog(log)
 }
 
@@ -144,10 +146,12 @@ func (e Entry) ResumeBlob(ref ztoc.BlobRef) (_ *Partial, err error) {
 	}
 	p := &Partial{dir: filepath.Join(e.Cache.partialsDir(), ref.Digest.Hex(), writer), ref: ref}
 	for _, dir := range []string{e.Cache.partialsDir(), filepath.Dir(p.dir), p.dir} {
-		_ = os.Mkdir(dir, 0o700) // usually it exists
+		// The error is ignored, because the directory usually exists. Any other failure shows in the next step.
+		_ = os.Mkdir(dir, 0o700)
 	}
 	logFlags := os.O_WRONLY | os.O_CREATE | os.O_APPEND
-	if _, err := os.Stat(p.dataPath()); errors.Is(err, fs.ErrNotExist) { // a killed Commit may have left the log
+	// If the data file is gone, discard its log. A job that was killed after Commit may have left the log behind.
+	if _, err := os.Stat(p.dataPath()); errors.Is(err, fs.ErrNotExist) {
 		logFlags |= os.O_TRUNC
 	}
 	p.log, err = os.OpenFile(filepath.Join(p.dir, "ranges"), logFlags, 0o600)
@@ -253,7 +257,8 @@ func (p *Partial) flush() error {
 	if err := writeThrough(p.data); err != nil {
 		return err
 	}
-	_ = unix.SyncFileRange(int(p.data.Fd()), 0, 0, unix.SYNC_FILE_RANGE_WRITE) // so that Commit has little left to sync
+	// Start writing the data to the disk now, so that the sync in Commit is short.
+	_ = unix.SyncFileRange(int(p.data.Fd()), 0, 0, unix.SYNC_FILE_RANGE_WRITE)
 	var records []byte
 	for _, r := range p.unlogged {
 		records = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(records, uint64(r.Start)), uint64(r.End))
@@ -303,7 +308,8 @@ func (p *Partial) Commit(copyVerified func(io.Writer) error) (file string, _ err
 	if err := errors.Join(p.flush(), p.data.Sync()); err != nil {
 		return "", err
 	}
-	if !p.isCurrent() { // a sync can take seconds
+	// The sync can take seconds, during which the file may have been deleted or replaced.
+	if !p.isCurrent() {
 		return "", fs.ErrClosed
 	}
 	return p.dataPath(), nil
@@ -326,7 +332,8 @@ func (p *Partial) Remove() {
 
 func removePartial(dir string) {
 	_ = os.RemoveAll(dir)
-	_ = os.Remove(filepath.Dir(dir)) // unless another image has a part of the same layer
+	// This fails, as it should, while another image has an unfinished download of the same layer.
+	_ = os.Remove(filepath.Dir(dir))
 }
 
 // removeOldPartials deletes the unfinished downloads that have been idle for partialTTL. If the cache has the complete blob,

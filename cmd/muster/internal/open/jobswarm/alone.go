@@ -23,7 +23,7 @@ func (j Options) registerUnlessAlone(ctx context.Context, r *rendezvous, self re
 		return roster{}, ErrNoPeers
 	}
 	members, err := r.register(ctx, self)
-	// A record that cannot be updated only changes how long the next image waits.
+	// Errors of these two updates are ignored. With a wrong record, the next image merely waits too long or too briefly for peers.
 	if errors.Is(err, ErrNoPeers) {
 		_ = cache.PutBytes(store.KindRef, key, []byte("alone"))
 	} else if err == nil {

@@ -71,7 +71,8 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 			m.Close()
 		}
 	}()
-	ref, _ := origin.ParseReference(q.Image) // the member reports an invalid name
+	// A parse error is ignored here, because Open reports it below.
+	ref, _ := origin.ParseReference(q.Image)
 	self := registration{Node: r.self, Port: port, Fabric: fabric, HasLayers: len(j.Cached) > 0}
 	var members roster
 	if ref.IsLocal() {

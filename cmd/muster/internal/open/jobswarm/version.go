@@ -43,7 +43,8 @@ func ReplaceVersion(step launch.Step, what, version string) {
 		return
 	}
 	if recorded, err := os.Readlink(link); err == nil && recorded != version {
-		_ = renameio.Symlink(version, link) // after a failure, late nodes warn that they use the earlier version
+		// If the link cannot be replaced, nodes that start later use the earlier version and print a warning.
+		_ = renameio.Symlink(version, link)
 	}
 }
 
