@@ -30,6 +30,8 @@ type cell struct {
 	problems []string // the ways in which the promise was broken
 	steps    []*step
 	cleanups []func()
+	// checksLeftovers says that each job must remove what it has pulled when it ends.
+	checksLeftovers bool
 }
 
 var cellCount atomic.Int32

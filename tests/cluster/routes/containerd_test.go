@@ -67,7 +67,8 @@ func (nodes containerdScheduler) submit(c *cell, src *source, _ string) allocati
 	return j
 }
 
-// A containerdJob is a set of containers. Its image is removed from the nodes when it ends.
+// A containerdJob is a set of containers. Removing its image frees the layers too, so the image stays on the nodes until the
+// cell ends, unless the cell checks what jobs leave.
 type containerdJob struct {
 	c         *cell
 	nodes     containerdScheduler
@@ -134,6 +135,14 @@ func (j *containerdJob) cancel() {
 
 func (j *containerdJob) finish() {
 	j.stopPulls()
+	if j.c.checksLeftovers {
+		j.removeImage()
+	} else {
+		j.c.cleanup(j.removeImage)
+	}
+}
+
+func (j *containerdJob) removeImage() {
 	for n := range j.containers {
 		all, err := n.Images.ListImages(j.c.t.Context(), &cri.ListImagesRequest{})
 		j.c.must(err)

@@ -240,6 +240,7 @@ const publishing = 20 * time.Second
 // cleanEnd: after a cancellation nothing starts. After the end nothing remains or comes back, also on a node that only a
 // peer had asked.
 func cleanEnd(c *cell) {
+	c.checksLeftovers = true
 	var (
 		jobs      []*job
 		cancelled []*step
