@@ -22,6 +22,8 @@ import (
 type View struct {
 	PID int    // of a process in the namespaces
 	Dir string // where the image is mounted, if there is one
+	// MountPoint is the directory to which Dir leads. The two differ if Dir is a symbolic link.
+	MountPoint string
 }
 
 // spareDirs are standard directories that are usually empty, and that container programs do not bind by default. Below
@@ -47,7 +49,7 @@ func StartView(ctx context.Context, o Options, name string) (*Session, View, err
 	if err != nil {
 		return nil, View{}, err
 	}
-	return s, View{s.pid, cmp.Or(v.Link, v.Dir)}, nil
+	return s, View{s.pid, cmp.Or(v.Link, v.Dir), v.Dir}, nil
 }
 
 // StartHostView is StartView without an image. The session has no Device, and Cover adds its mounts.

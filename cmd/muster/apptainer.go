@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"log/slog"
 	"os"
 	"path/filepath"
 	"strings"
@@ -57,7 +56,7 @@ func (a *app) activate(dir, shellName string, modulefile bool) error {
 	} else if !known {
 		return usagef("--shell is %.40q; it must be sh, csh or fish", shellName)
 	}
-	dir, err := writeLinks(dir)
+	dir, err := a.writeLinks(dir)
 	if err != nil {
 		return err
 	}
@@ -87,7 +86,7 @@ func (a *app) activate(dir, shellName string, modulefile bool) error {
 }
 
 // writeLinks makes the wrapper's links in dir, or in the user's default directory, and returns its absolute path.
-func writeLinks(dir string) (string, error) {
+func (a *app) writeLinks(dir string) (string, error) {
 	if dir == "" {
 		home, err := os.UserHomeDir()
 		if err != nil {
@@ -95,7 +94,7 @@ func writeLinks(dir string) (string, error) {
 		}
 		dir = filepath.Join(cmp.Or(os.Getenv("XDG_DATA_HOME"), filepath.Join(home, ".local", "share")), "muster", "bin")
 		if _, err := jobswarm.Secret(); err != nil { // the home directory may be read-only on compute nodes
-			slog.Warn("the nodes of a job cannot share a pull", "cause", err)
+			a.warn(fmt.Sprintf("the nodes of a job cannot share a pull: %v", err))
 		}
 	}
 	dir, err := hostpath.Abs(dir)

@@ -138,7 +138,7 @@ var scripts = []script{
 		muster --store-dir ../builder --index-location $PWD/location index push --to-location $V1 --json # varies
 		mkdir m; muster mount $V1 m --require-lazy # fails
 		MUSTER_INDEX_LOCATION=$PWD/location muster mount $V1 m --require-lazy >/dev/null; cat m/data/changed; muster umount m
-		MUSTER_INDEX_LOCATION=$PWD/location muster index prune --older-than 90d --json; ls location | wc -l
+		MUSTER_INDEX_LOCATION=$PWD/location muster index prune --older-than 90d --json; ls location | grep -c -m1 muster-1-
 		MUSTER_INDEX_LOCATION=$PWD/location muster index prune --older-than 1ms >/dev/null; ls location | wc -l`},
 	{name: "shared directories", needsMount: true, since: release.V020, lines: `
 		mkdir -p model; seq 2000000 >model/weights

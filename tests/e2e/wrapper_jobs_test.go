@@ -134,7 +134,7 @@ func TestKilledJobServesOtherCommands(t *testing.T) {
 		"Apptainer":  {"MUSTER_APPTAINER=off " + readTenth("2"), "read"},
 		"the container's path": {
 			`path=$(job 2 apptainer exec $IMAGE sh -c 'echo $APPTAINER_CONTAINER'); job 3 apptainer exec $path sh -c 'echo again'
-			apptainer inspect $path >/dev/null; MUSTER_APPTAINER=off apptainer exec $path sh -c 'echo alone'`, "again.*alone",
+			apptainer sif list $path >/dev/null; MUSTER_APPTAINER=off apptainer exec $path sh -c 'echo alone'`, "again.*alone",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -199,6 +199,27 @@ func TestKilledDownloadIsContinued(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestCacheIsCleanedDuringTheFirstDownload(t *testing.T) {
+	t.Parallel()
+	j := newJobImage(t)
+	s := newCacheSite(t, j.bare)
+	s.proxy.SetRate(8 << 20)
+	script := "job 1 " + readTenth("1") + ` & first=$!
+		until test -s $APPTAINER_CACHEDIR/cache/blob/muster/layers/` + j.data.Ref[len("sha256:"):] + `/*/ranges; do sleep 0.1; done
+		apptainer cache clean -f; wait $first`
+	if n := j.copies(s, script, "is mounted on.*read"); n > 1.05 {
+		t.Errorf("%.3f copies", n)
+	}
+}
+
+func TestLaterStartRemovesWhatAKilledJobLeft(t *testing.T) {
+	t.Parallel()
+	j := newJobImage(t)
+	s := newCacheSite(t, j.bare)
+	j.copies(s, "job 1 "+readTenth("1")+"; MUSTER_APPTAINER=off "+readTenth("1")+"; job 1 "+readTenth("1")+
+		`; test -z "$(find $HOME/node1/blobs $APPTAINER_CACHEDIR/cache/blob/muster -name image.sif -o -size +1M)"`, "is mounted on.*is cached as")
 }
 
 func TestFirstStartServesOtherUsers(t *testing.T) {

@@ -59,7 +59,9 @@ func (p Opener) searchedLocations() (searched, error) {
 // destinations returns the places to which the indexes and the startup profile of an image are published: one of the user's
 // own directories, and index.location.
 func (p Opener) destinations(img origin.Image, site origin.IndexLocation) (all []lifecycle.Destination) {
-	if !p.Config.Index.Use || img.Ref.IsFile() {
+	// An image whose layers are all small is always downloaded whole, so no start would look for its entries.
+	isLarge := func(l origin.Descriptor) bool { return l.Size >= image.WholeBelow }
+	if !p.Config.Index.Use || img.Ref.IsFile() || !slices.ContainsFunc(img.Layers, isLarge) {
 		return nil
 	}
 	own := userindex.Home()

@@ -3,8 +3,10 @@ package wrapper
 import (
 	"context"
 	"path/filepath"
+	"slices"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer/cmdline"
 )
 
 // newAlias creates the alias of a mounted image, which is the path that Apptainer shows in APPTAINER_CONTAINER and
@@ -52,4 +54,17 @@ func (c *call) runAliased(ctx context.Context, s source) error {
 		return err
 	}
 	return c.execReal(c.WithImage(file))
+}
+
+// commandOnAlias describes a command such as "verify" or "sif list" whose argument is the alias of a missing SIF. Like
+// "inspect", such a command needs the file. Without such an argument, the error is cmdline.ErrNoImage.
+func commandOnAlias(args []string) (cmdline.Command, error) {
+	i := slices.IndexFunc(args, func(arg string) bool {
+		sif := apptainer.MissingTarget(arg)
+		return filepath.IsAbs(sif) && apptainer.EntryAt(sif).HasRecord()
+	})
+	if i < 0 {
+		return cmdline.Command{}, cmdline.ErrNoImage
+	}
+	return cmdline.Command{Args: args, Verb: "inspect", Image: i}, nil
 }

@@ -183,7 +183,8 @@ func (w *layerWriter) commit(ctx context.Context, img *image.Image, place placer
 			w.giveUpIfFull(err)
 			return err
 		}
-		l.to.Remove()
+		l.to.Close()
+		w.source.Entry.Cache.RemovePartials(layer.Digest)
 		_ = l.from.Close()
 		w.mu.Lock()
 		delete(w.pending, layer.Digest)

@@ -206,12 +206,12 @@ func (c *call) mount(ctx context.Context, v view) error {
 		return err
 	}
 	defer func() { _, _ = lease.Release() }()
-	// A failure after the exec could not fall back any more.
-	test, err := mounted.Command("test", "-d", filepath.Join(mounted.Dir, ".singularity.d"), "-a", "-x", c.program)
-	if err != nil {
-		return err
+	err = c.checkView(ctx, mounted)
+	if err != nil { // Cleaning the cache during the download removes the alias, but not the mount.
+		mounted.Dir = mounted.MountPoint
+		err = c.checkView(ctx, mounted)
 	}
-	if _, err := c.probe(ctx, test...); err != nil {
+	if err != nil {
 		return err
 	}
 	command, err := mounted.Command(append([]string{c.program}, c.WithImage(mounted.Dir)...)...)
@@ -223,4 +223,14 @@ func (c *call) mount(ctx context.Context, v view) error {
 	}
 	explain("%s is mounted on %s", v.Source.URI, mounted.Dir)
 	return runtime.Exec(command[0], command, c.env)
+}
+
+// checkView makes sure that Apptainer can start in a view. After the exec, a failure could not fall back any more.
+func (c *call) checkView(ctx context.Context, v runtime.View) error {
+	test, err := v.Command("test", "-d", filepath.Join(v.Dir, ".singularity.d"), "-a", "-x", c.program)
+	if err != nil {
+		return err
+	}
+	_, err = c.probe(ctx, test...)
+	return err
 }

@@ -76,13 +76,14 @@ func dropLayers(st *store.Store, manifests ...ztoc.Digest) {
 	}
 }
 
-// dropMountedLayers removes an image's layers from muster's cache if a killed mount has left them there. It is called once the
-// image has a SIF.
+// dropMountedLayers removes what a killed mount has left of an image, in muster's cache and in Apptainer's. It is called
+// once the image has a SIF.
 func (c *call) dropMountedLayers(e apptainer.Entry) {
 	r, err := e.Record()
 	if err != nil { // no job has mounted the image
 		return
 	}
+	e.RemoveUnfinished()
 	st := openExistingStore(c.opener.Config)
 	if st == nil {
 		return

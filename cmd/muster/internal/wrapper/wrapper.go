@@ -112,7 +112,11 @@ func (c *call) accelerate(ctx context.Context, args []string) (err error) {
 	if cmdline.CleansCache(args) {
 		return cmp.Or(c.prepareClean(ctx), errors.New("it cleans its own cache"))
 	}
-	if c.Command, err = cmdline.Parse(args); err != nil {
+	c.Command, err = cmdline.Parse(args)
+	if errors.Is(err, cmdline.ErrNoImage) {
+		c.Command, err = commandOnAlias(args)
+	}
+	if err != nil {
 		return err
 	}
 	if s := c.resolveAlias(); s.hasEntry() {

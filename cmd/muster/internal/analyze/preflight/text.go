@@ -23,6 +23,8 @@ func (p *Result) Print(w io.Writer) {
 		fmt.Fprintf(tw, "layer limits\tdocker %d, overlayfs of this kernel %s, muster %d\n", dockerLayers, zeroUnknown(p.OverlayLimit), origin.MaxLayers)
 		if p.Index != "" {
 			fmt.Fprintf(tw, "index\t%s, %s to fetch\n", units.Digest(p.Index), units.Bytes(p.IndexSize))
+		} else if p.IndexLocation != "" {
+			fmt.Fprintf(tw, "index\tin %s, %s to fetch\n", p.IndexLocation, units.Bytes(p.IndexSize))
 		} else {
 			fmt.Fprintf(tw, "index\tnone: %s\n", p.IndexReason)
 		}

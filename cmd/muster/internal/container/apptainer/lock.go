@@ -188,6 +188,20 @@ func (c Cache) removeAbandoned(now func() time.Time) {
 	c.removeOldPartials(now())
 }
 
+// RemoveUnfinished deletes the files of a conversion that was killed. It is for an entry that has got its SIF since, for
+// example from Apptainer itself.
+func (e Entry) RemoveUnfinished() {
+	n := e.attempts()
+	if n == 0 {
+		return
+	}
+	now := e.Cache.clock()
+	if isDead(e.attemptDir(n), now) {
+		_ = os.RemoveAll(e.workDir())
+		e.Cache.removeOldPartials(now())
+	}
+}
+
 // StopConversions makes all holders lose their locks, so that they add nothing to a cache that is being cleaned. On NFS,
 // their open files cannot be deleted until they have noticed.
 func (c Cache) StopConversions() {
