@@ -331,7 +331,9 @@ func (p *Partial) Remove() {
 }
 
 // RemovePartials deletes every image's unfinished download of a blob. It is called once the blob is complete.
-func (c Cache) RemovePartials(d ztoc.Digest) { _ = os.RemoveAll(filepath.Join(c.partialsDir(), d.Hex())) }
+func (c Cache) RemovePartials(d ztoc.Digest) {
+	_ = os.RemoveAll(filepath.Join(c.partialsDir(), d.Hex()))
+}
 
 func removePartial(dir string) {
 	_ = os.RemoveAll(dir)
