@@ -1,7 +1,6 @@
 package main
 
 import (
-	"io"
 	"math/rand/v2"
 	"strings"
 	"testing"
@@ -39,7 +38,7 @@ func TestReportAdvisesOnlyAMissingIndex(t *testing.T) {
 		if _, errs, code := inProcess(t, strings.Fields("--store-dir "+dir+"/store "+tt.command)...); code != 0 {
 			t.Fatalf("%s: %s", tt.command, errs)
 		}
-		a := &app{out: io.Discard, err: io.Discard}
+		a := new(app)
 		a.cfg.Index.Location = tt.location
 		r := &report.Report{Image: ref, Digest: string(digest), Delays: []report.Delay{{Remedy: generic}}}
 		a.updateIndexRemedy(t.Context(), r)
