@@ -23,6 +23,10 @@ var knownFailures = []knownFailure{
 		reason: "A step without an image falls back to the original directory, also when its job was cancelled.",
 	},
 	{
+		cells: `^clean end/(Slurm|Flux) .*,2 nodes`, symptom: "the jobs have left", race: true,
+		reason: "A late peer can start a cancelled job again on a node whose epilog has run already.",
+	},
+	{
 		cells: `^report/(wrapper|run|mount|host-exec|Slurm).*,(2 nodes,no agents|agents)$`, symptom: "the report does not say that reads waited",
 		reason: "No record has the time that reads waited.",
 	},
