@@ -135,8 +135,8 @@ func TestApptainerJobWithoutInstallation(t *testing.T) {
 		t.Errorf("the registry sent %d bytes of a cached image", sent)
 	}
 
-	// Without a common secret, the nodes cannot talk to each other.
-	alone := `srun sh -c 'XDG_CONFIG_HOME=$MUSTER_STORE_DIR.config exec singularity exec docker://` + s.ref + ` /bin/sh -c "echo ran"'`
+	// Without a common secret, the nodes cannot talk to each other. Nor do they find each other's indexes here.
+	alone := `srun sh -c 'XDG_CONFIG_HOME=$MUSTER_STORE_DIR.config XDG_CACHE_HOME=$MUSTER_STORE_DIR.cache exec singularity exec docker://` + s.ref + ` /bin/sh -c "echo ran"'`
 	if sent := s.job(alone, slices.Repeat([]string{"ran"}, 8)...); sent < 4*size {
 		t.Errorf("the registry sent %d bytes, and one copy has %d", sent, size)
 	}
