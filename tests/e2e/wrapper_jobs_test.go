@@ -42,7 +42,7 @@ func newJobImage(t *testing.T) jobImage {
 		noError(t, err)
 		var files []images.Entry
 		for i := range dataFiles {
-			files = append(files, images.File(fmt.Sprintf("data/%d-%d", i%10, i/10), string(bigBody(11, i)[:dataFileSize])))
+			files = append(files, images.File(fmt.Sprintf("data/%d-%d", i/4, i%4), string(bigBody(11, i)[:dataFileSize])))
 		}
 		data := images.Layer(files...)
 		image := images.Image{Layers: []images.Blob{programs, data}}
@@ -79,7 +79,9 @@ func TestShortJobsShareOneDownload(t *testing.T) {
 		"at once, with an index": {j.indexed, atOnce, 2},
 	} {
 		t.Run(name, func(t *testing.T) {
-			t.Parallel()
+			if tt.script != atOnce { // eight containers at once leave no CPU for another test
+				t.Parallel()
+			}
 			s := newCacheSite(t, tt.ref)
 			// A job that outlasts the conversion leaves a SIF for the rest. One that converts first says "not mounting".
 			script := "{ " + tt.script + "; } >log 2>&1; cat log; if grep -q 'not mounting' log; then exit 1; fi; grep -c ^read log"

@@ -26,7 +26,7 @@ type export struct {
 	launch  launch.Launch
 	arrived arrivals
 	img     *image.Image // set by opened
-	// follower is nil unless the mount has started together with the holder of the lock.
+	// follower is nil unless the mount has started while the holder of the lock was still downloading.
 	follower *follower
 
 	contended bool            // another process has the lock
@@ -91,7 +91,7 @@ func (e *export) opened(img *image.Image) {
 		return
 	}
 	if e.follower != nil {
-		e.follower.begin()
+		e.follower.isOpen.Store(true)
 	}
 	if e.lock != nil {
 		e.layers.begin(img.Resolved)

@@ -17,23 +17,26 @@ const (
 	maxMissDelay = time.Second
 )
 
-// A follower delays a mount's fetches while another task, which holds the entry's lock, is starting the same image. The tasks of
+// A follower delays a mount's fetches while another task, which holds the entry's lock, is downloading the same image. The tasks of
 // a job array usually read the same data, and the lock holder writes what it fetches to Apptainer's cache. So during
 // startup, a follower waits for the lock holder to fetch each range, and the mount then reads the range from that cache.
 type follower struct {
 	cache apptainer.Cache
-	until atomic.Int64 // when to stop delaying fetches, in Unix nanoseconds; 0 before begin
+	// isOpen is set once the image is open. Fetches before that, as of an index, are not delayed.
+	isOpen atomic.Bool
+	until  atomic.Int64 // when to stop delaying fetches, in Unix nanoseconds; 0 before the first delayed fetch
 	// diverged is set once cache misses should no longer wait: a wait has exceeded maxMissDelay, or this mount has acquired the lock.
 	diverged atomic.Bool
 }
 
-// begin starts the period during which fetches are delayed. It is called once the image is open.
-func (f *follower) begin() { f.until.Store(time.Now().Add(startup.Period).UnixNano()) }
-
 // await is used as open.Opener.BeforeFetch. It waits until the cache has the range r of blob d, the startup period is over, or ctx
 // ends. For a cache miss, as opposed to a prefetch, it waits at most maxMissDelay.
 func (f *follower) await(ctx context.Context, d ztoc.Digest, r ztoc.Range) {
+	if !f.isOpen.Load() {
+		return
+	}
 	isMiss, began := fetch.Priority(ctx) == ztoc.Demand, time.Now()
+	f.until.CompareAndSwap(0, began.Add(startup.Period).UnixNano())
 	for time.Now().UnixNano() < f.until.Load() && !(isMiss && f.diverged.Load()) && !f.cache.HasRange(d, r) {
 		if isMiss && time.Since(began) > maxMissDelay {
 			f.diverged.Store(true)

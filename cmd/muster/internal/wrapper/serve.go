@@ -103,7 +103,7 @@ func (s *server) keepsLayers() bool {
 func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Writer) (*lifecycle.Image, error) {
 	uri := s.Source.URI
 	known := hasImage(s.store, uri)
-	if !s.opener.UsesAgent() && s.export.isOpeningElsewhere() {
+	if !s.opener.UsesAgent() && s.export.contended {
 		s.shareDownload(ctx, notes)
 	}
 	s.Source.restore(s.store)
@@ -126,11 +126,13 @@ func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Wr
 	return img, nil
 }
 
-// shareDownload avoids a second download when another job is opening the same image. It waits until that job has opened the image,
+// shareDownload avoids a second download when another job holds the entry's lock. It waits until that job has opened the image,
 // which includes the download unless the image has an index. If layers are still missing then, it sets up a follower.
 func (s *server) shareDownload(ctx context.Context, notes io.Writer) {
-	fmt.Fprintf(notes, "muster: waiting for another task to open %s\n", s.Source.URI)
-	s.export.awaitOpened(ctx)
+	if s.export.isOpeningElsewhere() {
+		fmt.Fprintf(notes, "muster: waiting for another task to open %s\n", s.Source.URI)
+		s.export.awaitOpened(ctx)
+	}
 	r, err := s.Source.Entry.Record()
 	if err == nil && s.export.contended && !s.export.isParallel() && !s.opener.IsInApptainersCache(r.Image) {
 		s.export.follower = &follower{cache: s.Source.Entry.Cache}
