@@ -269,9 +269,9 @@ func TestWrapperStartsLazilyAndSharesMount(t *testing.T) {
 
 	// The first task is killed while the second one still needs the mount.
 	proxy.ResetLog()
-	r = u.mustBash(activate + "IMAGE=docker://" + through(proxy, coreutilsImage(t)) + `; mkfifo up go; export PMI_RANK=0
+	r = u.mustBash(activate + "IMAGE=docker://" + through(proxy, coreutilsImage(t)) + `; mkfifo up up2 go; export PMI_RANK=0
 		singularity exec $IMAGE sh -c 'echo >up; exec sleep 600' & first=$!; read <up
-		singularity exec $IMAGE sh -c 'echo >up; read x <go; cat /opt/data' & read <up
+		singularity exec $IMAGE sh -c 'echo >up2; read x <go; cat /opt/data' & read <up2
 		kill -KILL $first; wait $first; echo >go; wait $!`)
 	const tasks, mounts = 2, 1 // each asks for the tag once
 	if n := proxy.Count(registry.Match{Kind: registry.Manifest, Ref: "latest"}); r.stdout != "in the image\n" || n != tasks+mounts {
