@@ -163,6 +163,8 @@ func (w *layerWriter) commit(ctx context.Context, img *image.Image, place placer
 	w.committing.Lock()
 	defer w.committing.Unlock()
 	w.begin(img.Resolved)
+	// Copy what the node has of every layer first. Syncing one layer can take seconds, and the job may be killed meanwhile.
+	w.copyArrived(ctx)
 	for i, layer := range img.Resolved.Layers {
 		w.mu.Lock()
 		l, isPending := w.pending[layer.Digest]
