@@ -8,8 +8,8 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/mirror"
+	"github.com/muster-hpc/muster/internal/panics"
 )
 
 // The limits on open connections.

@@ -6,8 +6,8 @@ import (
 	"io"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/policy"
+	"github.com/muster-hpc/muster/internal/panics"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

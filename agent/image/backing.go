@@ -9,8 +9,8 @@ import (
 	"sync"
 
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
-	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/panics"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/ztoc"
 )

@@ -6,9 +6,9 @@ import (
 	"sync"
 
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
-	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

@@ -13,7 +13,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/muster-hpc/muster/agent/internal/panics"
+	"github.com/muster-hpc/muster/internal/panics"
 	"github.com/muster-hpc/muster/lazyfs/tree"
 )
 

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/internal/panics"
+	"github.com/muster-hpc/muster/internal/panics"
 )
 
 // A failover carries one call through a registry's endpoints. They are tried in order of rank. A slow request is not

@@ -13,7 +13,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/internal/panics"
+	"github.com/muster-hpc/muster/internal/await"
 )
 
 // maxDirectoryCalls limits the threads that an unresponsive file server can block.
@@ -41,21 +41,10 @@ func abandonable[T any](ctx context.Context, l directoryLocation, f func() (T, e
 	case <-ctx.Done():
 		return none, context.Cause(ctx)
 	}
-	var result T
-	done := make(chan error, 1)
-	go func() {
+	return await.Call(ctx, func() (T, error) {
 		defer func() { <-l.calls }()
-		done <- panics.Catch(func() (err error) {
-			result, err = f()
-			return err
-		})
-	}()
-	select {
-	case err := <-done:
-		return result, err
-	case <-ctx.Done():
-		return none, context.Cause(ctx)
-	}
+		return f()
+	})
 }
 
 func (l directoryLocation) Get(ctx context.Context, name string, limit int64) ([]byte, error) {

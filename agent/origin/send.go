@@ -15,8 +15,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/slots"
+	"github.com/muster-hpc/muster/internal/await"
 )
 
 // A response is an HTTP response with the state of its request. The caller must close it.

@@ -11,7 +11,7 @@ import (
 	"github.com/containerd/containerd/v2/core/snapshots/storage"
 	"github.com/containerd/errdefs"
 
-	"github.com/muster-hpc/muster/agent/internal/panics"
+	"github.com/muster-hpc/muster/internal/panics"
 )
 
 // An arrival is an image of which containerd has been told that its layers are there, before it can be run.

@@ -28,7 +28,7 @@ import (
 	bolterrors "go.etcd.io/bbolt/errors"
 	"google.golang.org/grpc"
 
-	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/internal/await"
 )
 
 // Images is how images are mounted: by the agent. Its methods are called at the same time.

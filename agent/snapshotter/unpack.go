@@ -19,7 +19,7 @@ import (
 	"github.com/containerd/errdefs"
 	"golang.org/x/sys/unix"
 
-	"github.com/muster-hpc/muster/agent/internal/panics"
+	"github.com/muster-hpc/muster/internal/panics"
 )
 
 // ErrNoMount says that an image is here, or on its way, but cannot be mounted: its bytes have to be unpacked.

@@ -15,8 +15,7 @@ var folders = map[string][]string{
 		"index",
 		"source",
 		"memo",
-		"await mmap policy slots stagecap statefile",
-		"panics",
+		"mmap policy slots stagecap statefile",
 	},
 	"agent/internal/daemon": {"containerd", "jobmount", "connlimit monitor mounts pullthrough"},
 	"agent/internal/swarm": {

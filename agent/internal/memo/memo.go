@@ -9,8 +9,8 @@ import (
 
 	"github.com/hashicorp/golang-lru/v2/simplelru"
 
-	"github.com/muster-hpc/muster/agent/internal/await"
-	"github.com/muster-hpc/muster/agent/internal/panics"
+	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/internal/panics"
 )
 
 // Forever is the lifetime of an entry that only eviction removes.

@@ -1,8 +1,8 @@
 package swarm
 
 import (
-	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/await"
 )
 
 // digestLater computes the file digests of the layers that this node has indexed, once staging has ended. It goes on

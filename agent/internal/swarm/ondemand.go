@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/internal/panics"
+	"github.com/muster-hpc/muster/internal/panics"
 )
 
 // awaitFullDownload gets only the metadata of an image that is read on demand, and returns when a request needs all of it.

@@ -7,11 +7,11 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/internal/await"
-	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/internal/swarm/transfer"
+	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/internal/panics"
 	"github.com/muster-hpc/muster/internal/startup"
 )
 

@@ -5,8 +5,8 @@ import (
 	"log/slog"
 	"sync"
 
-	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/swarm/budget"
+	"github.com/muster-hpc/muster/internal/await"
 )
 
 // Tasks tracks which jobs have tasks running on this node, and decides what the agent may do meanwhile.

@@ -8,10 +8,10 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/swarm"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/snapshotter"
+	"github.com/muster-hpc/muster/internal/await"
 )
 
 // idleAfter covers the time from a pull to its container, and from one container to its replacement.

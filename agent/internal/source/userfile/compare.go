@@ -9,7 +9,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/muster-hpc/muster/agent/internal/panics"
+	"github.com/muster-hpc/muster/internal/panics"
 )
 
 var errRestless = fmt.Errorf("%w: its attributes keep changing", ErrChanged)

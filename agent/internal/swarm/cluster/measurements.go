@@ -7,9 +7,9 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/fetch"
-	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/internal/policy"
+	"github.com/muster-hpc/muster/internal/await"
 )
 
 // A Route is a way to read from a peer. Urgent reads are measured separately, because they are exempt from its budget.

@@ -12,9 +12,9 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/memo"
-	"github.com/muster-hpc/muster/agent/internal/panics"
 	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/swarm/telemetry"
+	"github.com/muster-hpc/muster/internal/panics"
 	"github.com/muster-hpc/muster/peer"
 )
 

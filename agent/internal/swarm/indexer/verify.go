@@ -3,8 +3,8 @@ package indexer
 import (
 	"context"
 
-	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/internal/multisha"
 	"github.com/muster-hpc/muster/ztoc"
 )

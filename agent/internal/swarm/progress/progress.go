@@ -11,7 +11,7 @@ import (
 	"github.com/prometheus/procfs"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/internal/await"
 )
 
 // A Tracker holds a control.HostState and wakes those who watch it.

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/muster-hpc/muster/agent/internal/await"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 )

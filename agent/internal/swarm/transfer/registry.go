@@ -14,7 +14,6 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/fetch"
-	"github.com/muster-hpc/muster/agent/internal/await"
 	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/stagecap"
 	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
@@ -22,6 +21,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/ranges"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )

@@ -20,6 +20,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/internal/startup"
 	"github.com/muster-hpc/muster/lazyfs"
 )
@@ -69,7 +70,7 @@ func (i *Image) Mounted(server *lazyfs.Server) {
 			go i.complete(working)
 		}
 		if isMine {
-			sleep(running, startup.Period)
+			_ = await.Sleep(running, startup.Period) // a program that has ended needs no more time
 			i.Export.Write()
 		}
 	})
@@ -108,8 +109,10 @@ func (i *Image) canComplete() bool { return !i.Resolved.Ref.IsLocal() && !i.Cach
 // complete downloads the rest of the image. While another cache has all layers, complete only polls that cache, and starts the
 // download if the layers disappear.
 func (i *Image) complete(ctx context.Context) {
-	for ctx.Err() == nil && i.IsStoredElsewhere != nil && i.IsStoredElsewhere() {
-		sleep(ctx, recheckInterval)
+	for i.IsStoredElsewhere != nil && i.IsStoredElsewhere() {
+		if await.Sleep(ctx, recheckInterval) != nil {
+			return
+		}
 	}
 	i.PrefetchAfterStartup(ctx)
 }
@@ -117,13 +120,6 @@ func (i *Image) complete(ctx context.Context) {
 func (i *Image) bytesRead() int64 {
 	fetched := i.Fetched()
 	return fetched.OriginBytes + fetched.StoreBytes
-}
-
-func sleep(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
 }
 
 // Close ends the background work and releases the image. No server may read from it any more.

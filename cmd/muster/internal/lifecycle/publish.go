@@ -8,6 +8,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/await"
 )
 
 // MaxDelay is the longest that a starting or exiting command waits for one operation that only benefits later jobs.
@@ -80,10 +81,7 @@ func (p *publishing) putProfiles(ctx context.Context, publisher *image.Publisher
 
 func (p *publishing) profileGrew() {
 	for _, grown := range p.grown {
-		select {
-		case grown <- struct{}{}:
-		default: // a write is pending, and will take the latest version
-		}
+		await.Poke(grown)
 	}
 }
 
@@ -101,5 +99,5 @@ func WaitBriefly(work func()) {
 		defer done()
 		work()
 	}()
-	sleep(ctx, MaxDelay)
+	_ = await.Sleep(ctx, MaxDelay)
 }

@@ -19,6 +19,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/await"
 )
 
 const (
@@ -57,27 +58,9 @@ func checkOwned(dir string) error {
 	return nil
 }
 
-// abandonable runs f in a goroutine and returns f's results. If ctx ends first, abandonable returns at once, even if f is blocked
-// by a file server that is down.
-func abandonable[T any](ctx context.Context, f func() (T, error)) (none T, _ error) {
-	var result T
-	done := make(chan error, 1)
-	go func() {
-		var err error
-		result, err = f()
-		done <- err
-	}()
-	select {
-	case err := <-done:
-		return result, err
-	case <-ctx.Done():
-		return none, context.Cause(ctx)
-	}
-}
-
 // Get implements origin.IndexLocation. An entry that cannot be read counts as missing.
 func (d Dir) Get(ctx context.Context, name string, limit int64) ([]byte, error) {
-	content, err := abandonable(ctx, func() ([]byte, error) { return d.read(name, limit) })
+	content, err := await.Call(ctx, func() ([]byte, error) { return d.read(name, limit) })
 	if err != nil {
 		return nil, fmt.Errorf("%w: %v", origin.ErrNotFound, err)
 	}
@@ -126,7 +109,7 @@ type writer struct {
 }
 
 func (w writer) Put(ctx context.Context, name string, content []byte) error {
-	_, err := abandonable(ctx, func() (none struct{}, _ error) { return none, w.write(name, content) })
+	_, err := await.Call(ctx, func() (none struct{}, _ error) { return none, w.write(name, content) })
 	return err
 }
 

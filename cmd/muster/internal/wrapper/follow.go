@@ -7,6 +7,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/internal/startup"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -41,10 +42,8 @@ func (f *follower) await(ctx context.Context, d ztoc.Digest, r ztoc.Range) {
 		if isMiss && time.Since(began) > maxMissDelay {
 			f.diverged.Store(true)
 		}
-		select {
-		case <-ctx.Done():
+		if await.Sleep(ctx, followPoll) != nil {
 			return
-		case <-time.After(followPoll):
 		}
 	}
 }

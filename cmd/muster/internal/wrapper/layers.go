@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -29,12 +30,7 @@ type arrivals chan struct{}
 func newArrivals() arrivals { return make(arrivals, 1) }
 
 // signal notifies the channel's receiver without blocking. It is used as image.Options.OnFetch.
-func (a arrivals) signal(fetch.Event) {
-	select {
-	case a <- struct{}{}:
-	default:
-	}
-}
+func (a arrivals) signal(fetch.Event) { await.Poke(a) }
 
 // A layerWriter copies an image's layers from muster's cache into Apptainer's cache while they are being downloaded.
 // The next job, on any node, can use the copied data even if this job is killed.

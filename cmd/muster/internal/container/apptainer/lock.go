@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/await"
 )
 
 const (
@@ -71,10 +73,8 @@ func (e Entry) LockUnless(ctx context.Context, giveUp func() bool) (*Lock, error
 		if !errors.Is(err, ErrLocked) || giveUp() {
 			return l, err
 		}
-		select {
-		case <-ctx.Done():
-			return nil, context.Cause(ctx)
-		case <-time.After(pause):
+		if err := await.Sleep(ctx, pause); err != nil {
+			return nil, err
 		}
 	}
 }
@@ -220,10 +220,8 @@ func (l *Lock) beat() {
 	defer l.stop()
 	for l.IsHeld() {
 		_ = unix.Utimes(l.attempt.Name(), nil)
-		select {
-		case <-l.ctx.Done():
+		if await.Sleep(l.ctx, heartbeat) != nil {
 			return
-		case <-time.After(heartbeat):
 		}
 	}
 }

@@ -1,4 +1,4 @@
-// Package await has the cancellable waits that the agent's packages share.
+// Package await has the cancellable waits that the agent and the commands share.
 package await
 
 import (
@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/internal/panics"
+	"github.com/muster-hpc/muster/internal/panics"
 )
 
 // Chan waits for a receive from c, or returns the cause of ctx ending.
@@ -21,6 +21,25 @@ func Chan[T any](ctx context.Context, c <-chan T) error {
 
 // Sleep waits for d, or returns the cause of ctx ending.
 func Sleep(ctx context.Context, d time.Duration) error { return Chan(ctx, time.After(d)) }
+
+// Call runs f in a goroutine and returns its results. If ctx ends first, Call returns at once and f keeps running. It is for
+// operations that cannot be interrupted, such as a system call on a file server that is down.
+func Call[T any](ctx context.Context, f func() (T, error)) (none T, _ error) {
+	var result T
+	done := make(chan error, 1)
+	go func() {
+		done <- panics.Catch(func() (err error) {
+			result, err = f()
+			return err
+		})
+	}()
+	select {
+	case err := <-done:
+		return result, err
+	case <-ctx.Done():
+		return none, context.Cause(ctx)
+	}
+}
 
 // Closed reports whether c is closed.
 func Closed(c <-chan struct{}) bool {
