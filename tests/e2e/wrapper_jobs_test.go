@@ -114,7 +114,11 @@ func TestREADMEStartsOnANewNode(t *testing.T) {
 		t.Fatal("the README starts no container")
 	}
 	line := strings.Replace(command[1], "docker://python:3.12", "$IMAGE", 1)
-	s := newCacheSite(t, image(t, "debian-python"))
+	// Like the README's image, this one must have no index. Other tests attach one in the shared repository.
+	ref := strings.Replace(image(t, "debian-python"), "/debian-python", "/readme", 1)
+	_, err = registry.Push(t.Context(), ref, layout(t, "debian-python"), "latest")
+	noError(t, err)
+	s := newCacheSite(t, ref)
 	s.download(activate+scheduler+"job 1 "+line, "is mounted on.*\n42\n")
 	if sent := s.download(activate+scheduler+"job 2 "+line, "(is mounted on|is cached as).*\n42\n"); sent > 0 {
 		t.Errorf("the second start has taken %d bytes from the registry", sent)
