@@ -116,6 +116,9 @@ func (sw *Swarm) offerPlan(from string, encoded []byte) (*Job, error) {
 	case unsigned != nil || sw.draining.Load() || sw.ctx.Err() != nil:
 		return nil, cmp.Or(unsigned, peer.ErrNotHere)
 	default:
+		if err := sw.checkNotEnded(nameInID(id)); err != nil {
+			return nil, err
+		}
 		j = sw.newJob(spec.Job, q)
 		j.resolution.Offer(encoded)
 		sw.start(j, from)
@@ -148,6 +151,9 @@ func (sw *Swarm) handleState(ctx context.Context, from string, q stateRequest) (
 
 func (sw *Swarm) handleUnstage(ctx context.Context, from string, q unstageRequest) (control.UnstagedHost, error) {
 	jobs, scheduler := sw.JobsOf(q.Job, q.UID), sw.o.Scheduler(from)
+	if q.Unclaimed {
+		jobs = append(jobs, sw.namelessJobs(q.Job)...)
+	}
 	for _, j := range jobs {
 		if !scheduler && !j.Request().Has(from) {
 			return control.UnstagedHost{}, j.deny(from)

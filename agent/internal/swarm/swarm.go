@@ -59,6 +59,7 @@ type Swarm struct {
 	jobs     map[string]*Job        // by request ID
 	coming   map[string]*announced  // jobs that this node has announced
 	ended    memo.Map[string, bool] // jobs that the scheduler has recently ended
+	released memo.Map[string, bool] // jobs whose epilog has recently run on this node
 	unstaged memo.Map[string, bool] // by ID: jobs that were recently unstaged on all their nodes
 }
 

@@ -40,6 +40,9 @@ func (sw *Swarm) Unstage(ctx context.Context, c control.Caller, q control.Unstag
 		r.Hosts = append(r.Hosts, sw.unstageHere(ctx, u, jobs))
 		return r, nil
 	}
+	if q.Over && sw.MayActForOthers(c) {
+		sw.markReleased(q.Job)
+	}
 	var hosts []peer.Host
 	for _, name := range q.Hosts {
 		h, err := sw.Node.Lookup(ctx, name)
@@ -101,7 +104,7 @@ func (sw *Swarm) unstageHere(ctx context.Context, u unstageRequest, jobs []*Job)
 	r := control.UnstagedHost{Host: sw.o.Name}
 	if u.Over { // a step may be just about to ask for its image
 		sw.ended.Put(u.Job, true, endedTTL)
-		jobs = sw.JobsOf(u.Job, u.UID)
+		jobs = append(sw.JobsOf(u.Job, u.UID), sw.namelessJobs(u.Job)...)
 	}
 	for _, j := range jobs {
 		if u.Unclaimed {

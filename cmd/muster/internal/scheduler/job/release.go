@@ -25,7 +25,7 @@ func Release(ctx context.Context, c *hook.Call, j jobhooks.Job) {
 	n, _ := ReadRecord(records.Path(j.Stage())) // Records.Remove reports an unreadable one
 	err := stager.ReportTasks(ctx, control.TasksRequest{Job: j.Stage()}, AgentTimeout)
 	if err == nil {
-		err = stager.Unstage(ctx, control.UnstageRequest{Job: j.Stage(), Here: true, Spare: true})
+		err = stager.Unstage(ctx, control.UnstageRequest{Job: j.Stage(), Here: true, Spare: true, Over: true})
 	}
 	if err != nil {
 		c.Logf("job %s: %v", j.ID, err)

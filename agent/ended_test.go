@@ -1,0 +1,88 @@
+package agent_test
+
+import (
+	"errors"
+	"slices"
+	"testing"
+
+	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/control"
+)
+
+// prologRequest asks for a mount on one of three nodes, as a scheduler's prolog does.
+func (w *world) prologRequest(job string) control.StageRequest {
+	return control.StageRequest{Job: job, Image: w.image, Hosts: hosts(3), UID: -1, Here: true, Ready: control.Complete}
+}
+
+// mustRunProlog stages a job on one node, and fails the test unless the image is then complete there.
+func (w *world) mustRunProlog(n *node, job string) {
+	w.t.Helper()
+	r, err := n.client.Stage(w.t.Context(), w.prologRequest(job), nil)
+	if err != nil || r.Failed > 0 {
+		w.t.Fatalf("%s: %+v, %v", n.name, r, err)
+	}
+}
+
+// runEpilog releases a job on one node, which need not have it.
+func (w *world) runEpilog(n *node, job string) {
+	w.t.Helper()
+	_, err := n.client.Unstage(w.t.Context(), control.UnstageRequest{Job: job, Here: true, Over: true})
+	if e, ok := errors.AsType[*control.Error](err); err != nil && (!ok || e.Code != control.CodeNotFound) {
+		w.t.Fatal(err)
+	}
+}
+
+func (w *world) expectNoJobs(nodes ...*node) {
+	w.t.Helper()
+	for _, n := range nodes {
+		if jobs := w.jobs(n); len(jobs) > 0 {
+			w.t.Errorf("%s still has %+v", n.name, jobs)
+		}
+	}
+}
+
+// The epilogs of two nodes have run before the third node's prolog. Each node is the late one once, so the resolver is
+// among those that it asks for help.
+func TestLateNodeBringsNoEndedJobBack(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 6<<20)
+	nodes := w.swarm(3, nil)
+	for _, late := range nodes {
+		for _, n := range nodes {
+			w.runEpilog(n, "job")
+		}
+		w.mustRunProlog(late, "job")
+		w.runEpilog(late, "job")
+		w.expectNoJobs(nodes...)
+	}
+}
+
+func TestRequeuedJobSharesOnePull(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 6<<20)
+	nodes := w.swarm(3, func(_ int, o *agent.Options) { o.Scheduler = func(string) bool { return true } })
+	for _, n := range nodes {
+		w.runEpilog(n, "job")
+	}
+	q := w.prologRequest("job")
+	q.Announce, q.Here = true, false
+	if _, err := nodes[0].client.Stage(t.Context(), q, nil); err != nil {
+		t.Fatal(err)
+	}
+	for _, n := range nodes {
+		w.mustRunProlog(n, "job")
+	}
+	w.originBytes(1.05)
+}
+
+// Only one node has run a prolog, so at least one of the others knows the job only from its plan.
+func TestEpilogEndsAJobThatOnlyPeersStarted(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 6<<20)
+	nodes := w.swarm(3, nil)
+	w.mustRunProlog(nodes[0], "job")
+	for _, n := range slices.Backward(nodes) {
+		w.runEpilog(n, "job")
+	}
+	w.expectNoJobs(nodes...)
+}
