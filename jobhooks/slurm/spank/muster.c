@@ -10,7 +10,7 @@
 //  6. exit (root) removes the file of step 1 if muster has released the job, whose epilog may be over.
 //
 // A step that has only shared directories goes the same way, into namespaces with the host's mounts. If muster cannot create
-// those, its tasks run without them.
+// those, its tasks run without them, unless the step has been cancelled.
 //
 // No callback returns an error on a node: Slurm would ignore it if the plug-in is optional, and might drain the node if
 // it is required. A task that cannot enter its container exits instead. All other decisions are made in muster.
@@ -46,6 +46,7 @@ static char *answer;  // muster's lines for the tasks
 static size_t answer_size;
 static char mark[PATH_MAX]; // jobs/slurm-JOB, if this step created it
 static int released;        // the job has ended, and has nothing left on this node
+static int cancelled;       // the step or its job was cancelled while the step was prepared
 
 // With SlurmdParameters=contain_spank, user_init runs in a short-lived process that shares slurmstepd's memory but not
 // its descriptors. So it queues them on this socket pair, where they stay until the tasks end.
@@ -173,6 +174,8 @@ static void said(void *to, const char *kind, char *text)
 		slurm_error("muster: %s", text);
 	else if (!strcmp(kind, "released"))
 		released = 1;
+	else if (!strcmp(kind, "cancelled"))
+		cancelled = 1;
 	else if (to)
 		fprintf(to, "%s %s\n", kind, text);
 }
@@ -268,6 +271,7 @@ int slurm_spank_user_init(spank_t sp, int ac, char **av)
 		return 0;
 	outside = mount_namespace();
 	failed = create_container(lines);
+	cancelled |= failed && root.cancelled && root.cancelled();
 	root.host |= on_host && failed;
 	if (root.cwd)
 		said(lines, "cwd", root.cwd);
@@ -329,6 +333,10 @@ int slurm_spank_task_init(spank_t sp, int ac, char **av)
 	int plan;
 
 	spank = sp;
+	if (cancelled) {
+		dprintf(2, "muster: the step was cancelled: the task is not run\n");
+		_exit(1);
+	}
 	if (wanted || *job_options || *step_options || request_saved(jobs, job_id))
 		task_setenv(HANDLED, *task_getenv("SLURM_STEP_ID") ? task_getenv("SLURM_STEP_ID") : "batch");
 	if (!wanted || root.host || on_host)

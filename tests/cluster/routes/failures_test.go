@@ -19,12 +19,8 @@ type knownFailure struct {
 // knownFailures excuses only the messages that it names. Remove an entry when its cause is fixed: the test fails until then.
 var knownFailures = []knownFailure{
 	{
-		cells: `^clean end/Slurm step,`, symptom: "a task on a directory started after the cancellation",
-		reason: "A step without an image falls back to the original directory, also when its job was cancelled.",
-	},
-	{
 		cells: `^clean end/(Slurm|Flux) .*,2 nodes`, symptom: "the jobs have left", race: true,
-		reason: "A late peer can start a cancelled job again on a node whose epilog has run already.",
+		reason: "An epilog releases nothing on a node that only a peer has asked, because that node has no record of the job.",
 	},
 	{
 		cells: `^report/(wrapper|run|mount|host-exec|Slurm).*,(2 nodes,no agents|agents)$`, symptom: "the report does not say that reads waited",

@@ -14,7 +14,7 @@ import (
 )
 
 // enterHost is enterStep for a step that has shared directories and no container. Its namespaces have the host's mounts.
-// Whatever fails, the step runs.
+// Whatever fails, the step runs, unless it has been cancelled.
 func (r *Hooks) enterHost(ctx context.Context, s step, invalid error) {
 	defer r.releaseListings(ctx, &s)
 	if invalid != nil {
@@ -22,27 +22,39 @@ func (r *Hooks) enterHost(ctx context.Context, s step, invalid error) {
 		r.plugin.tell("host", "")
 		return
 	}
-	h := r.holdHost(ctx, &s)
+	h, cancelled := r.prepareHost(ctx, &s)
+	if h != nil {
+		defer h.Close()
+	}
+	if s.over {
+		r.releaseEndedJob(ctx, s.Job)
+	}
+	if cancelled {
+		r.plugin.tellCancelled("the job was ended before its shared directories were mounted")
+		return
+	}
 	if h == nil {
-		if s.over {
-			r.releaseEndedJob(ctx, s.Job)
-		}
 		r.plugin.tell("host", "")
 		return
 	}
-	defer h.Close()
 	r.plugin.tell("watch", "")
 	if h.Tell(r.Out, s.Env) == nil {
 		_, _ = os.Stdin.Read(make([]byte, 1)) // until the tasks have ended
 	}
 }
 
+// prepareHost calls holdHost with a timeout, and reports whether the step or its job was cancelled meanwhile.
+func (r *Hooks) prepareHost(ctx context.Context, s *step) (h *runtime.Holding, cancelled bool) {
+	wanted, prepared := r.untilAbandoned(ctx, s)
+	defer prepared()
+	ctx, cancel := context.WithTimeout(wanted, r.patience(s.Job))
+	defer cancel()
+	h = r.holdHost(ctx, s)
+	return h, s.isCancelled(wanted)
+}
+
 // holdHost returns nil, after a warning, if no directory is served.
 func (r *Hooks) holdHost(ctx context.Context, s *step) *runtime.Holding {
-	ctx, cancel := context.WithTimeout(ctx, r.patience(s.Job))
-	defer cancel()
-	ctx, prepared := r.untilAbandoned(ctx, s)
-	defer prepared()
 	s.EnsureHome(ctx)
 	dirs := r.sharedDirs(s).Unserved()
 	if len(dirs) == 0 {

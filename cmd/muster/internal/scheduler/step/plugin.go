@@ -54,6 +54,12 @@ func directive(kind, text string) string {
 
 func (p plugin) tell(kind, text string) { fmt.Fprint(p.Out, directive(kind, text)) }
 
+// tellCancelled keeps a step's tasks from starting. After a plain "fail", those of a step without a container would run.
+func (p plugin) tellCancelled(reason string) {
+	p.tell("cancelled", "")
+	p.tell("fail", reason)
+}
+
 // say has the plug-in print a message in the job's output.
 func (p plugin) say(format string, args ...any) {
 	p.tell("say", jobhooks.Printable(fmt.Sprintf(format, args...), 300))

@@ -50,6 +50,9 @@ func (r *Hooks) stageShared(ctx context.Context, s *step, dirs []string) (covers
 	defer cancel()
 	for _, dir := range dirs {
 		tree, err := r.mountedShared(ctx, s, dir)
+		if s.isCancelled(ctx) {
+			return nil
+		}
 		if err != nil {
 			r.plugin.say("on node %s, %s", s.Here, shareddirs.Fallback(cmp.Or(context.Cause(ctx), err), dir))
 			continue

@@ -79,6 +79,7 @@ func (s *step) privateDir(path string) string {
 //	save-in DIR     and sends this directory of the container, for the file
 //	stay            keep standard input open until the step ends
 //	watch           send a byte when the last task has ended, and read more "say" lines from that socket
+//	cancelled       the "fail" that follows also stops a step that could run on the host
 //	released        the job has ended, and needs no epilog on this node
 //
 // The last line is one of:
@@ -145,6 +146,9 @@ func (r *Hooks) holdContainer(ctx context.Context, s *step) error {
 	}
 	s.Shared = r.sharedDirs(s)
 	covers := r.stageShared(ctx, s, s.Shared.Unserved())
+	if s.isCancelled(ctx) {
+		return errAbandoned
+	}
 	spec, err := job.DescribeContainer(r.Call, &s.Request, tree, named.layer, images)
 	if err != nil {
 		return err

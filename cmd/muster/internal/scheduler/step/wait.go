@@ -67,6 +67,11 @@ func (r *Hooks) requeueScript(ctx context.Context, j jobhooks.Job, o jobhooks.Ou
 
 var errAbandoned = errors.New("the job has ended")
 
+// isCancelled reports whether the step's tasks must not start any more. ctx is derived from that of untilAbandoned.
+func (s *step) isCancelled(ctx context.Context) bool {
+	return s.over || errors.Is(context.Cause(ctx), errAbandoned)
+}
+
 // patience is how long a step may wait for all its images.
 func (r *Hooks) patience(j jobhooks.Job) time.Duration {
 	if j.Scheduler == "slurm" {
@@ -151,7 +156,7 @@ func (r *Hooks) untilAbandoned(ctx context.Context, s *step) (_ context.Context,
 			if release { // no epilog will
 				job.Release(context.WithoutCancel(ctx), r.Call, j)
 			}
-			r.plugin.tell("fail", "the job was ended while a file system was not responding")
+			r.plugin.tellCancelled("the job was ended while a file system was not responding")
 			os.Exit(1)
 		}
 	})
