@@ -65,6 +65,7 @@ func (a *app) agent(cmd *cobra.Command) (err error) {
 	}
 	defer o.MountLog.Close()
 	o.OwnerCredentials = job.Lookup{}.OwnerCredentials
+	job.RemoveContainersOfEarlierBoots(a.hookCall())
 	d, err := service.New(o)
 	if err != nil {
 		return err

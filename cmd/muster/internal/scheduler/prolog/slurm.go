@@ -51,12 +51,12 @@ func (r *Hooks) slurmProlog(ctx context.Context) error {
 			r.Logf("job %s: %v", j.ID, err)
 		}
 	}
-	if errors.Is(invalid, jobhooks.ErrNoImage) {
-		return nil
-	}
 	// A requeued job may have run here before without an epilog.
 	_ = os.Remove(r.records.Path(j.Stage()) + job.StepSuffix)
 	job.RemoveContainers(r.Call, j)
+	if errors.Is(invalid, jobhooks.ErrNoImage) {
+		return nil
+	}
 
 	conf := r.slurm.Settings()
 	left := slurm.Deadline(math.MaxInt64, conf) - r.Age()
