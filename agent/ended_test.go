@@ -3,13 +3,15 @@ package agent_test
 import (
 	"errors"
 	"slices"
+	"sync"
 	"testing"
+	"time"
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
 )
 
-// prologRequest asks for a mount on one of three nodes, as a scheduler's prolog does.
+// prologRequest asks for the image on one of three nodes, as a scheduler's prolog does.
 func (w *world) prologRequest(job string) control.StageRequest {
 	return control.StageRequest{Job: job, Image: w.image, Hosts: hosts(3), UID: -1, Here: true, Ready: control.Complete}
 }
@@ -57,22 +59,32 @@ func TestLateNodeBringsNoEndedJobBack(t *testing.T) {
 	}
 }
 
-func TestRequeuedJobSharesOnePull(t *testing.T) {
+// Each node is the first of the job's next run once, and the resolver is late in two of these runs.
+func TestRequeuedJobHasOneResolver(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 6<<20)
-	nodes := w.swarm(3, func(_ int, o *agent.Options) { o.Scheduler = func(string) bool { return true } })
-	for _, n := range nodes {
-		w.runEpilog(n, "job")
+	nodes := w.swarm(3, func(_ int, o *agent.Options) { o.Ask = time.Minute })
+	for _, first := range nodes {
+		for _, n := range nodes {
+			w.runEpilog(n, "job")
+		}
+		plans := make([]string, len(nodes))
+		var prologs sync.WaitGroup
+		for i, n := range nodes {
+			prologs.Go(func() {
+				if n != first {
+					time.Sleep(time.Second)
+				}
+				if r, err := n.client.Stage(t.Context(), w.prologRequest("job"), nil); err == nil && r.Failed == 0 {
+					plans[i] = r.Plan
+				}
+			})
+		}
+		prologs.Wait()
+		if plans[0] == "" || plans[1] != plans[0] || plans[2] != plans[0] {
+			t.Errorf("%s was first, and the nodes have the plans %q", first.name, plans)
+		}
 	}
-	q := w.prologRequest("job")
-	q.Announce, q.Here = true, false
-	if _, err := nodes[0].client.Stage(t.Context(), q, nil); err != nil {
-		t.Fatal(err)
-	}
-	for _, n := range nodes {
-		w.mustRunProlog(n, "job")
-	}
-	w.originBytes(1.05)
 }
 
 // Only one node has run a prolog, so at least one of the others knows the job only from its plan.

@@ -1,10 +1,13 @@
 package swarm
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/peer"
 )
 
@@ -17,6 +20,20 @@ func (sw *Swarm) markReleased(name string) {
 	sw.released.Put(name, true, endedTTL)
 	for _, j := range sw.namelessJobs(name) {
 		sw.drop(j)
+	}
+}
+
+// markRequeued lets peers start the named job on this node again.
+func (sw *Swarm) markRequeued(name string) { sw.released.Put(name, false, 0) }
+
+// awaitRequeue delays a peer's request for a job that has been released here, until the job is requested on this node too or
+// the timeout expires. The nodes of a requeued job start at slightly different times. If the first node were refused, it
+// would resolve the image by itself, and might get another version than the rest.
+func (sw *Swarm) awaitRequeue(ctx context.Context, name string, timeout time.Duration) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	for sw.released.Has(name) && ctx.Err() == nil {
+		_ = await.Sleep(ctx, stateEvery)
 	}
 }
 

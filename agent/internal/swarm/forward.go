@@ -54,6 +54,9 @@ func (sw *Swarm) admitStage(ctx context.Context, from string, encoded json.RawMe
 	case q.Announced && sw.o.Scheduler(from):
 		_, err = sw.handleAnnounce(ctx, from, q)
 	default:
+		if q.Announced { // another node has forwarded the scheduler's announcement
+			sw.markRequeued(q.Job)
+		}
 		_, err = sw.beginFor(from, q)
 	}
 	return q.Hosts, func() (struct{}, error) { return struct{}{}, nil }, err

@@ -62,6 +62,9 @@ func (sw *Swarm) handle() {
 		return struct{}{}, err
 	})
 	peer.Handle(s, resolve.SpecRPC, func(ctx context.Context, from string, q resolve.Request) ([]byte, error) {
+		if q.Delegation == "" {
+			sw.awaitRequeue(ctx, q.Job, sw.o.Ask)
+		}
 		j, err := sw.beginFor(from, q)
 		if err != nil {
 			return nil, err
@@ -73,7 +76,7 @@ func (sw *Swarm) handle() {
 // handlePlan takes a spec from a peer that already follows it, so that nobody waits for this node's own prolog. It
 // answers once the peer's next request will find the plan.
 func (sw *Swarm) handlePlan(ctx context.Context, from string, encoded []byte) (struct{}, error) {
-	j, err := sw.offerPlan(from, encoded)
+	j, err := sw.offerPlan(ctx, from, encoded)
 	if j != nil {
 		ctx, cancel := context.WithTimeout(ctx, planTimeout)
 		defer cancel()
@@ -83,7 +86,7 @@ func (sw *Swarm) handlePlan(ctx context.Context, from string, encoded []byte) (s
 }
 
 // offerPlan returns the job that takes a peer's spec, if any.
-func (sw *Swarm) offerPlan(from string, encoded []byte) (*Job, error) {
+func (sw *Swarm) offerPlan(ctx context.Context, from string, encoded []byte) (*Job, error) {
 	spec, err := planner.DecodeJobSpec(encoded)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", peer.ErrProtocol, err)
@@ -97,6 +100,9 @@ func (sw *Swarm) offerPlan(from string, encoded []byte) (*Job, error) {
 		return nil, err
 	}
 	id := resolve.JobOn(spec, sw.o.Name)
+	if id == spec.Job {
+		sw.awaitRequeue(ctx, nameInID(id), planTimeout)
+	}
 	j, known := sw.Job(id), q
 	if j != nil {
 		known = j.Request()

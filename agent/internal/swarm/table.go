@@ -140,8 +140,8 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 	if q.Announced {
 		sw.ended.Put(q.Job, false, 0) // it was requeued
 	}
-	if q.Announced || from == "" {
-		sw.released.Put(q.Job, false, 0)
+	if from == "" {
+		sw.markRequeued(q.Job)
 	} else if err := sw.checkNotEnded(q.Job); err != nil && q.Delegation == "" { // any node may seed for the job's next run
 		return nil, err
 	}
