@@ -65,7 +65,8 @@ func (a *app) agent(cmd *cobra.Command) (err error) {
 	}
 	defer o.MountLog.Close()
 	o.OwnerCredentials = job.Lookup{}.OwnerCredentials
-	job.RemoveContainersOfEarlierBoots(a.hookCall())
+	removeContainers := job.DiscardContainersOfEarlierBoots(a.hookCall())
+	go removeContainers()
 	d, err := service.New(o)
 	if err != nil {
 		return err

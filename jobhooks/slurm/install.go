@@ -50,11 +50,13 @@ func (s Site) Scripts() map[string]string {
 		return prepare + "set --\n[ -x " + ask + " ] && set -- " + ask + " " + quote(s.Socket) + "\n" +
 			`"$@" ` + muster + " hook slurm " + hook + "\n[ $? != 1 ]\n"
 	}
+	// A prolog finds a record if an earlier run of the job had no epilog. It then has to remove that run's containers.
+	hasRecord := "[ -e " + quote(s.Jobs) + `/slurm-"$SLURM_JOB_ID" ]`
 	return map[string]string{
-		"prolog":      scriptHead + exitUnlessImage + run("prolog"),
+		"prolog":      scriptHead + hasRecord + " || " + exitUnlessImage + run("prolog"),
 		"prolog-ctld": scriptHead + exitUnlessImage + run("prolog-ctld"),
 		"epilog-ctld": scriptHead + exitUnlessImage + run("epilog-ctld"),
-		"epilog":      scriptHead + "[ -e " + quote(s.Jobs) + `/slurm-"$SLURM_JOB_ID" ] || exit 0` + "\n" + run("epilog"),
+		"epilog":      scriptHead + hasRecord + " || exit 0\n" + run("epilog"),
 		"resume":      scriptHead + prepare + "exec " + muster + " hook slurm resume\n",
 		"importer":    scriptHead + "exec " + muster + " importer \"$@\"\n", // pyxis's importer= takes no arguments
 	}

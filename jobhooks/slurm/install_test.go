@@ -118,6 +118,9 @@ func TestScripts(t *testing.T) {
 	if err := os.MkdirAll(filepath.Join(s.Jobs, "slurm-3"), 0o755); err != nil {
 		t.Fatal(err)
 	}
+	if got := run("prolog", none...); !strings.HasSuffix(got, "hook slurm prolog") {
+		t.Errorf("the prolog of a job that had no epilog: %q", got)
+	}
 	for _, n := range names {
 		if got, want := run(n, image...), "--config "+s.Config+" hook slurm "+n; got != want {
 			t.Errorf("%s: %q, want %q", n, got, want)

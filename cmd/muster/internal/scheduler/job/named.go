@@ -4,8 +4,10 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strconv"
 	"strings"
 
@@ -19,6 +21,9 @@ import (
 // bootLink is a symbolic link in a ContainersDir. Its target is the kernel's boot ID at the time when the directory was
 // created. No container can have this name.
 const bootLink = ":boot"
+
+// discardedSuffix ends the name of a ContainersDir that is about to be deleted.
+const discardedSuffix = ".discarded"
 
 // memoryDir is a tmpfs that all users can write to.
 const memoryDir = "/dev/shm"
@@ -65,31 +70,51 @@ func OwnedDir(path string, uid uint32) bool {
 func RemoveContainers(c *hook.Call, j jobhooks.Job) {
 	runtime.SweepScratch(c.Hooks.Containers, int(j.UID))
 	dir := ContainersDir(c, j)
-	if !OwnedDir(dir, j.UID) {
-		return
-	}
-	if err := errors.Join(removePartialSaves(dir, j.UID), runtime.RemoveLayer(dir)); err != nil {
+	if err := removeContainersDir(dir, j.UID); err != nil {
 		c.Logf("job %s: %v", j.ID, err)
 	}
 }
 
-// RemoveContainersOfEarlierBoots deletes the containers of the jobs that were running when this node crashed. No epilog does
-// that, and a job that is requeued must not find what its first run wrote.
-func RemoveContainersOfEarlierBoots(c *hook.Call) {
-	entries, _ := os.ReadDir(NamedLayers(c.Hooks.Containers))
-	prefix, boot := containersPrefix(), bootID()
+func removeContainersDir(dir string, uid uint32) error {
+	if !OwnedDir(dir, uid) {
+		return nil
+	}
+	return errors.Join(removePartialSaves(dir, uid), runtime.RemoveLayer(dir))
+}
+
+// DiscardContainersOfEarlierBoots takes away the containers of the jobs that were running when this node crashed. No epilog
+// does that, and a job that is requeued must not find what its first run wrote.
+//
+// It only renames their directories. The returned function deletes them, which can take minutes.
+func DiscardContainersOfEarlierBoots(c *hook.Call) (remove func()) {
+	parent, boot := NamedLayers(c.Hooks.Containers), bootID()
+	ofThisNode := regexp.MustCompile("^" + regexp.QuoteMeta(containersPrefix()) + `(\d+)-(slurm|flux)-`)
+	discarded := map[string]uint32{}
+	entries, _ := os.ReadDir(parent)
 	for _, entry := range entries {
-		rest, isOfThisNode := strings.CutPrefix(entry.Name(), prefix)
-		user, stage, _ := strings.Cut(rest, "-")
-		scheduler, id, _ := strings.Cut(stage, "-")
-		uid, err := strconv.ParseUint(user, 10, 32)
-		if !isOfThisNode || err != nil || scheduler != "slurm" && scheduler != "flux" {
+		match := ofThisNode.FindStringSubmatch(entry.Name())
+		if match == nil {
 			continue
 		}
-		j := jobhooks.Job{Scheduler: scheduler, ID: id, UID: uint32(uid)}
-		created, err := os.Readlink(filepath.Join(ContainersDir(c, j), bootLink))
-		if err == nil && boot != "" && created != boot {
-			RemoveContainers(c, j)
+		uid, _ := strconv.ParseUint(match[1], 10, 32)
+		dir := filepath.Join(parent, entry.Name())
+		created, _ := os.Readlink(filepath.Join(dir, bootLink))
+		switch {
+		case strings.HasSuffix(dir, discardedSuffix): // an earlier agent has not finished deleting it
+			discarded[dir] = uint32(uid)
+		case created != "" && boot != "" && created != boot:
+			renamed := dir + "." + boot + discardedSuffix
+			if err := os.Rename(dir, renamed); err != nil {
+				slog.Warn("cannot remove the containers of an earlier boot", "cause", err)
+			}
+			discarded[renamed] = uint32(uid)
+		}
+	}
+	return func() {
+		for dir, uid := range discarded {
+			if err := removeContainersDir(dir, uid); err != nil {
+				slog.Warn("cannot remove the containers of an earlier boot", "cause", err)
+			}
 		}
 	}
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/muster-hpc/muster/jobhooks"
 )
 
-func TestRemoveContainersOfEarlierBoots(t *testing.T) {
+func TestDiscardContainersOfEarlierBoots(t *testing.T) {
 	c := &hook.Call{Err: io.Discard}
 	c.Hooks.Containers = t.TempDir()
 	uid := uint32(os.Geteuid())
@@ -39,10 +39,14 @@ func TestRemoveContainersOfEarlierBoots(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	RemoveContainersOfEarlierBoots(c)
+	_ = DiscardContainersOfEarlierBoots(c) // this agent is killed before it has deleted them
 	for name, tt := range cases {
 		if stayed := OwnedDir(tt.dir+"/work/layer", uid); stayed != tt.stays {
 			t.Errorf("the container of %s has stayed: %v", name, stayed)
 		}
+	}
+	DiscardContainersOfEarlierBoots(c)()
+	if left, _ := filepath.Glob(NamedLayers(c.Hooks.Containers) + "/*" + discardedSuffix); len(left) > 0 {
+		t.Errorf("the next agent has left %q", left)
 	}
 }
