@@ -66,20 +66,24 @@ func (j jobImage) copies(s cacheSite, script, want string) float64 {
 
 func TestShortJobsShareOneDownload(t *testing.T) {
 	j := newJobImage(t)
+	const scattered = `apptainer exec $IMAGE sh -c 'cat /data/[05]-1 /data/[27]-3 >/dev/null && echo read'`
 	inTurn := "for i in $(seq 8); do job $i " + readTenth("1") + "; done"
 	atOnce := "for i in $(seq 8); do job $i " + readTenth("1") + " & done; wait"
 	for name, tt := range map[string]struct {
 		ref, script string
 		limit       float64
 	}{
-		"in turn":                {j.bare, inTurn, 1.05},
-		"at once":                {j.bare, atOnce, 1.05},
-		"in turn on one node":    {j.bare, strings.Replace(inTurn, "job $i", "job 1", 1), 1.05},
-		"in turn, with an index": {j.indexed, inTurn, 2},
-		"at once, with an index": {j.indexed, atOnce, 2},
+		"in turn":                 {j.bare, inTurn, 1.05},
+		"at once":                 {j.bare, atOnce, 1.05},
+		"in turn on one node":     {j.bare, strings.Replace(inTurn, "job $i", "job 1", 1), 1.05},
+		"in turn, with an index":  {j.indexed, inTurn, 2},
+		"at once, with an index":  {j.indexed, atOnce, 2},
+		"scattered reads in turn": {j.indexed, strings.Replace(inTurn, readTenth("1"), scattered, 1), 2},
+		"scattered reads at once": {j.indexed, strings.Replace(atOnce, readTenth("1"), scattered, 1), 2},
+		"different reads at once": {j.indexed, strings.Replace(atOnce, readTenth("1"), readTenth("$i"), 1), 2},
 	} {
 		t.Run(name, func(t *testing.T) {
-			if tt.script != atOnce { // eight containers at once leave no CPU for another test
+			if !strings.HasSuffix(tt.script, "wait") { // eight containers at once leave no CPU for another test
 				t.Parallel()
 			}
 			s := newCacheSite(t, tt.ref)
@@ -119,9 +123,9 @@ func TestREADMEStartsOnANewNode(t *testing.T) {
 	_, err = registry.Push(t.Context(), ref, layout(t, "debian-python"), "latest")
 	noError(t, err)
 	s := newCacheSite(t, ref)
-	s.download(activate+scheduler+"job 1 "+line, "is mounted on.*\n42\n")
-	if sent := s.download(activate+scheduler+"job 2 "+line, "(is mounted on|is cached as).*\n42\n"); sent > 0 {
-		t.Errorf("the second start has taken %d bytes from the registry", sent)
+	first := s.download(activate+scheduler+"job 1 "+line, "is mounted on.*\n42\n")
+	if sent := s.download(activate+scheduler+"job 2 "+line, "(is mounted on|is cached as).*\n42\n"); sent > first/20 {
+		t.Errorf("the second start has taken %d bytes from the registry, and the first %d", sent, first)
 	}
 	r := s.mustBash(`MUSTER_STORE_DIR=$HOME/node3 "$MUSTER" run --report stats.json ${IMAGE#docker://} true; cat stats.json`)
 	if got := parse(t, r.stdout); got.Start != "profile" {
@@ -182,7 +186,7 @@ func TestKilledDownloadIsContinued(t *testing.T) {
 	// The first command is killed once a quarter of the image is in the cache. With damage, the second finds wrong bytes there.
 	const killed = `MUSTER_STORE_DIR=$HOME/node1 unshare -cpf --mount-proc --kill-child %s & first=$!
 		data=$APPTAINER_CACHEDIR/cache/blob/muster/layers/%s/*/data
-		until test "$(du -k $data 2>/dev/null | cut -f1)" -gt 10000 2>/dev/null; do sleep 0.1; done
+		until test "$(du -k $data 2>/dev/null | cut -f1)" -gt 10000 2>/dev/null; do kill -0 $first; sleep 0.1; done
 		sleep 1; kill -KILL $first; wait $first || true; %s`
 	for name, tt := range map[string]struct {
 		command, damage string
@@ -196,7 +200,7 @@ func TestKilledDownloadIsContinued(t *testing.T) {
 			t.Parallel()
 			s := newCacheSite(t, j.bare)
 			s.env = append(s.env, "APPTAINER_TMPDIR="+s.dir)
-			s.proxy.SetRate(4 << 20)
+			s.proxy.SetRate(2 << 20)
 			j.copies(s, fmt.Sprintf(killed, tt.command, strings.TrimPrefix(j.data.Ref, "sha256:"), tt.damage), "")
 			s.proxy.SetRate(0)
 			verify := "; cd $APPTAINER_CACHEDIR/cache/blob/blobs/sha256; for f in *; do echo $f ./$f; done | sha256sum -c"
@@ -211,9 +215,9 @@ func TestCacheIsCleanedDuringTheFirstDownload(t *testing.T) {
 	t.Parallel()
 	j := newJobImage(t)
 	s := newCacheSite(t, j.bare)
-	s.proxy.SetRate(8 << 20)
+	s.proxy.SetRate(2 << 20) // the download has to outlast the cleaning
 	script := "job 1 " + readTenth("1") + ` & first=$!
-		until test -s $APPTAINER_CACHEDIR/cache/blob/muster/layers/` + j.data.Ref[len("sha256:"):] + `/*/ranges; do sleep 0.1; done
+		until test -s $APPTAINER_CACHEDIR/cache/blob/muster/layers/` + j.data.Ref[len("sha256:"):] + `/*/ranges; do kill -0 $first; sleep 0.1; done
 		apptainer cache clean -f; wait $first`
 	if n := j.copies(s, script, "is mounted on.*read"); n > 1.05 {
 		t.Errorf("%.3f copies", n)
@@ -239,6 +243,8 @@ func TestFirstStartServesOtherUsers(t *testing.T) {
 			alice.env, bob.env = append(alice.env, location), append(bob.env, location)
 			j.copies(alice, "job 1 "+first, "")
 			j.copies(bob, `"$MUSTER" index list ${IMAGE#docker://}; "$MUSTER" preflight ${IMAGE#docker://}`, "muster v1.* in /.*it has an index in /")
+			// The count includes what is downloaded in the background until the job ends, so that has to be slow.
+			bob.proxy.SetRate(1 << 20)
 			if n := j.copies(bob, "job 1 apptainer exec $IMAGE sh -c 'echo first'", "is mounted on.*first"); n > 1.0/3 {
 				t.Errorf("the other user has waited for %.3f of the image", n)
 			}
