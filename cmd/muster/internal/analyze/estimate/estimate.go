@@ -80,6 +80,7 @@ func Run(ctx context.Context, open Opener, args []string, o Options) (*Result, e
 	if err != nil {
 		return nil, err
 	}
+	images = r.addInitImage(ctx, open, images)
 	result, err := r.Estimate(ctx, slices.Repeat(images, o.Times), costmodel.Plan{})
 	if err != nil {
 		return nil, err
@@ -112,7 +113,7 @@ func NewRequest(args []string, o Options) (*Request, error) {
 		return nil, err
 	}
 	job := cmp.Or(r.Job, &jobspec.Job{})
-	r.runTime, r.notes = job.TimeLimit, slices.Clone(job.Notes)
+	r.runTime, r.notes = job.TimeLimit, slices.Concat(job.Notes, r.notes)
 	if err := r.readHosts(job.Nodes); err != nil {
 		return nil, err
 	}
@@ -151,6 +152,9 @@ func (r *Request) readArguments(args []string) (err error) {
 	}
 	if len(r.Refs) == 0 {
 		r.Refs, err = r.Job.Refs()
+		if r.Job.InitImage != "" {
+			r.notes = append(r.notes, jobspec.InitImageSkipped)
+		}
 	}
 	return err
 }

@@ -22,17 +22,18 @@ var (
 		miniwdl toil-cwl-runner toil-wdl-runner sbatch qsub bsub`)
 	shells = strings.Fields(`sh bash dash ksh zsh`)
 
-	startsContainer = regexp.MustCompile(`\b(apptainer|singularity)\s.*\b(exec|run|shell|start)\s|\bsrun\s.*--(container-)?image\b|muster\.image=`)
+	startsContainer = regexp.MustCompile(`\b(apptainer|singularity)\s.*\b(exec|run|shell|start)\s|\bsrun\s.*--(container-)?image\b|\bmuster(\.image=|=\S*\{|\s+run\s)`)
 	shellCommand    = regexp.MustCompile(`^-[a-z]*c[a-z]*$`)
 )
 
 // A scriptReader finds the images that a script's commands start, and reports what it cannot follow.
 type scriptReader struct {
-	job     *Job
-	shell   *shell
-	pulled  map[string]string // the source of each file that the script pulls or builds
-	scripts []string          // other scripts that it runs
-	named   []mention         // words that look like images, in commands that were not understood
+	job       *Job
+	shell     *shell
+	pulled    map[string]string // the source of each file that the script pulls or builds
+	scripts   []string          // other scripts that it runs
+	named     []mention         // words that look like images, in commands that were not understood
+	instances []options         // These are the options of each "flux batch" and "flux alloc".
 }
 
 type mention struct {
@@ -42,13 +43,16 @@ type mention struct {
 
 // A place is where a command runs.
 type place struct {
-	line      uint
-	nodes     int  // maxNodes is all of them
-	container bool // in an image that has been counted
+	line       uint
+	nodes      int         // maxNodes is all of them
+	container  bool        // in an image that has been counted
+	repeated   bool        // The command runs an unknown number of times.
+	submission *submission // This is nil if the script waits for the command.
 }
 
 func (r *scriptReader) read(text string) error {
 	err := r.shell.commands(text, func(c command) { r.command(place{line: c.line, nodes: maxNodes}, c) })
+	r.adoptInstance()
 	for _, m := range r.named {
 		same := func(name string) bool { return path.Base(name) == path.Base(m.ref) } // perhaps seen from another directory
 		counted := slices.ContainsFunc(r.job.Images, func(i Image) bool { return same(i.Ref) })
@@ -73,6 +77,7 @@ func (r *scriptReader) command(at place, c command) {
 	if startsContainer.MatchString(c.input) {
 		r.job.skip("Line %d: the containers in a here-document are not counted.", at.line)
 	}
+	at.repeated = at.repeated || c.inLoop
 	words, outer := c.words, at
 	if len(words) == 0 || slices.Contains(inert, words[0]) {
 		if text := strings.Join(words, " "); startsContainer.MatchString(text) { // a log line, or a script that is being written
@@ -84,11 +89,17 @@ func (r *scriptReader) command(at place, c command) {
 		word, name := words[0], path.Base(words[0])
 		words = words[1:]
 		switch {
-		case name == "flux" && len(words) > 0 && (words[0] == "run" || words[0] == "submit"):
-			words = words[1:]
-			fallthrough
+		case name == "flux":
+			if c, submits := parseFluxCommand(words); submits {
+				r.flux(at, c)
+				return
+			}
+		case name == "muster" && !at.container:
+			at, words = r.muster(at, words)
 		case name == "srun", word == ":" && launched:
-			at, words = r.launcher(outer, words)
+			o := options{}
+			words = o.read(words)
+			at = r.launch(outer, o)
 			isProgram, launched = true, true
 			continue
 		case cmdline.IsProgram(word) && !strings.ContainsAny(word, " ="):
@@ -115,17 +126,12 @@ func (r *scriptReader) command(at place, c command) {
 	}
 }
 
-// launcher reads the options of srun or flux run, and returns the command that follows.
-func (r *scriptReader) launcher(at place, words []string) (place, []string) {
-	o := options{}
-	words = o.read(words)
+// launch adds the images in the options of srun or of a Flux job, and returns where its command runs.
+func (r *scriptReader) launch(at place, o options) place {
 	n, _ := o.nodes() // such as $SLURM_NNODES
 	at.nodes = cmp.Or(n, at.nodes)
 	if image := o.image(); image != "" && image != "none" {
-		if origin.HasImageExtension(image) && !strings.Contains(image, ":") {
-			image = r.file(at, image)
-		}
-		r.use(at, image)
+		r.use(at, r.imageName(at, image))
 		at.container = true
 	} else if word := o[unknownOption]; word != "" {
 		r.job.skip("Line %d: %s is only known when the script runs; a container that it selects is not counted.", at.line, describe(word))
@@ -135,12 +141,20 @@ func (r *scriptReader) launcher(at place, words []string) (place, []string) {
 			ref = r.file(at, ref)
 		}
 		if strings.Contains(ref, "$") {
-			r.job.skip("Line %d: what --image-mount mounts is only known when the script runs; it is not counted.", at.line)
+			r.job.skip("Line %d: what the job mounts is only known when the script runs; it is not counted.", at.line)
 		} else {
 			r.use(at, ref)
 		}
 	}
-	return at, words
+	return at
+}
+
+// imageName applies the script's working directory to an image that is a file or a directory.
+func (r *scriptReader) imageName(at place, image string) string {
+	if strings.HasPrefix(image, ".") || origin.HasImageExtension(image) && !strings.Contains(image, ":") {
+		return r.file(at, image)
+	}
+	return image
 }
 
 // apptainer reads the arguments of Apptainer or Singularity, and returns those that follow the image.
@@ -241,6 +255,9 @@ func (r *scriptReader) use(at place, ref string) {
 		return
 	}
 	image := r.job.image(ref)
+	if at.submission != nil {
+		image.Nodes += at.submission.add(ref, at.nodes)
+	}
 	image.Nodes = max(image.Nodes, at.nodes)
 }
 

@@ -100,8 +100,10 @@ type document struct {
 	Attributes struct {
 		System struct {
 			Duration float64
-			Muster   container
-			Shell    struct{ Options struct{ Muster container } }
+			Muster   musterOptions
+			Shell    struct {
+				Options struct{ Muster musterOptions }
+			}
 		}
 	}
 }
@@ -116,6 +118,8 @@ func (d *document) name() string {
 }
 
 type container struct{ Image string }
+
+type musterOptions struct{ Image, Mount string }
 
 // A count is a whole number, possibly quoted, or the lower end of a Flux range.
 type count int
@@ -146,7 +150,7 @@ func (c *count) or(fallback int) int {
 func (d *document) job() (*Job, error) {
 	j := &Job{Kind: strings.TrimSpace(d.Kind)}
 	var spec interface{ addTo(*Job) }
-	switch group, _, _ := strings.Cut(strings.TrimSpace(d.APIVersion), "/"); {
+	switch group, version, _ := strings.Cut(strings.TrimSpace(d.APIVersion), "/"); {
 	case j.Kind == "Job" && (group == "batch" || group == "" || group == "v1"):
 		spec = new(kubeJob)
 	case j.Kind == "Job" && group == "batch.volcano.sh":
@@ -154,7 +158,7 @@ func (d *document) job() (*Job, error) {
 	case j.Kind == "JobSet":
 		spec = new(jobSet)
 	case j.Kind == "MiniCluster":
-		spec = new(miniCluster)
+		spec = &miniCluster{version: version}
 	case j.Kind == "TrainJob":
 		spec = new(trainJob)
 	case strings.HasSuffix(j.Kind, "Job") && strings.HasSuffix(group, "kubeflow.org"):
@@ -165,7 +169,9 @@ func (d *document) job() (*Job, error) {
 		}
 		system := d.Attributes.System
 		j.Kind, j.TimeLimit = "Flux jobspec", system.Duration
-		j.addGroup(fluxNodes(d.Resources), cmp.Or(system.Shell.Options.Muster.Image, system.Muster.Image))
+		shell := system.Shell.Options.Muster
+		o := options{"image-mount": cmp.Or(shell.Mount, system.Muster.Mount)}
+		j.addGroup(fluxNodes(d.Resources), append(o.mounts(), cmp.Or(shell.Image, system.Muster.Image))...)
 		return j, nil
 	}
 	if err := d.Spec.Decode(spec); err != nil {
@@ -252,17 +258,4 @@ func (s *jobSet) addTo(j *Job) {
 	for _, r := range s.Jobs {
 		r.Template.Spec.add(j, r.Replicas.or(1))
 	}
-}
-
-type miniCluster struct {
-	Size       *count
-	Deadline   count `yaml:"deadlineSeconds"`
-	Containers []container
-	Flux       struct{ Container container }
-	Pod        pod
-}
-
-func (m *miniCluster) addTo(j *Job) {
-	p := pod{Containers: append(m.Containers, m.Flux.Container), NodeSelector: m.Pod.NodeSelector, Deadline: m.Deadline}
-	p.add(j, m.Size.or(1))
 }

@@ -26,6 +26,9 @@ type Job struct {
 	TimeLimit float64  `json:"time_limit_s,omitempty"`
 	Instance  string   `json:"instance,omitempty"`
 	Notes     []string `json:"notes,omitempty"` // assumptions made while reading, and what was skipped
+	// InitImage is the default image of an operator's init container, if the file names none. It is not among Images,
+	// because the cluster's operator may have another default.
+	InitImage string `json:"init_image,omitempty"`
 
 	unresolved error    // an image that cannot be determined or read
 	skipped    []string // the notes on what may start containers but was not followed
@@ -178,6 +181,9 @@ func Expand(args []string, warn func(string)) (refs []string, err error) {
 			}
 			for _, text := range j.skipped {
 				warn(arg + ": " + text)
+			}
+			if j.InitImage != "" {
+				warn(arg + ": " + InitImageSkipped)
 			}
 		}
 		refs = append(refs, more...)

@@ -82,6 +82,13 @@ func TestSkippedPartsAreReported(t *testing.T) {
 		script + "bash <<X\napptainer exec $B x\nX":                    "Line 4: the containers in a here-document",
 		script + "apptainer build b.sif b.def":                         `Line 4: what building from "b.def"`,
 
+		script + "flux batch -N2 next":                     "not counted: next.",
+		script + "flux --parent batch -o muster.image=b x": "Line 4 submits a separate job",
+		script + "flux run -o $OPTION x":                   "Line 4: $OPTION",
+		script + "flux batch <<X\nmuster run b x\nX":       "Line 4: the containers in a here-document",
+		fluxEight + "x\n#flux: -N2":                        "would refuse this script (line 4",
+		fluxEight + "##flux: -N2":                          "would refuse this script (line 3",
+
 		"{kind: Job, spec: {}}\n---\n{kind: Deployment, metadata: {name: db}, spec: {" + podOf + "b]}}}}": "Deployment db",
 	} {
 		j, err := parse(text, onlyPWD)
@@ -111,7 +118,7 @@ func TestExpandWarnsOfSkippedParts(t *testing.T) {
 func onlyPWD(name string) string { return map[string]string{"PWD": "/submit"}[name] }
 
 func TestParse(t *testing.T) {
-	for _, e := range examples {
+	for _, e := range slices.Concat(examples, fluxExamples) {
 		j, err := parse(e.text, onlyPWD)
 		if err == nil {
 			_, err = j.Refs()
@@ -137,7 +144,7 @@ func TestIsFile(t *testing.T) {
 }
 
 func FuzzParse(f *testing.F) {
-	for _, e := range examples {
+	for _, e := range slices.Concat(examples, fluxExamples) {
 		f.Add(e.text)
 	}
 	f.Fuzz(func(t *testing.T, text string) {

@@ -21,12 +21,12 @@ var longNames = map[byte]string{'N': "nodes", 'n': "ntasks", 't': "time", 'w': "
 // unknownOption is the key of a variable without a known value that stands among the options.
 const unknownOption = "$"
 
-// switches are the long options of srun, sbatch, pyxis and flux whose value, if any, is not in the next word.
+// switches are the long options of srun, sbatch and pyxis whose value, if any, is not in the next word.
 // The same holds for all that begin with "no-".
 var switches = strings.Fields(`compress container-entrypoint container-entrypoint-log container-mount-home
 	container-readonly container-remap-root container-writable contiguous disable-status exact exclusive
-	external-launcher hold immediate kill-on-bad-exit label label-io multi-prog nice overcommit overlap oversubscribe
-	preserve-env propagate pty quiet quit-on-interrupt requeue spread-job unbuffered use-min-nodes verbose watch x11`)
+	external-launcher hold immediate kill-on-bad-exit label multi-prog nice overcommit overlap oversubscribe
+	preserve-env propagate pty quiet quit-on-interrupt requeue spread-job unbuffered use-min-nodes verbose x11`)
 
 const shortSwitches = "EHIKkOQXZlsuv"
 
@@ -56,12 +56,6 @@ func (o options) read(words []string) []string {
 		isSwitch := slices.Contains(switches, name) || strings.HasPrefix(name, "no-")
 		if !complete && !isSwitch && len(words) > 0 && !strings.HasPrefix(words[0], "-") {
 			value, words = words[0], words[1:]
-		}
-		if ref, ok := strings.CutPrefix(strings.TrimPrefix(value, "system."), "muster.image="); ok {
-			name, value = "image", ref
-		}
-		if list, ok := strings.CutPrefix(strings.TrimPrefix(value, "system."), "muster.mount="); ok {
-			name, value = "image-mount", list
 		}
 		if name == "image-mount" { // a list that accumulates
 			value = o[name] + "," + value
@@ -130,7 +124,7 @@ func (o options) nodes() (int, error) {
 func (o options) timeLimit() (time.Duration, error) {
 	text := cmp.Or(o["time"], o["time-limit"])
 	switch colons := strings.Count(text, ":"); {
-	case slices.Contains([]string{"", "-1", "inf", "infinite", "unlimited"}, strings.ToLower(text)):
+	case slices.Contains([]string{"", "-1", "inf", "infinite", "infinity", "unlimited"}, strings.ToLower(text)):
 		return 0, nil
 	case strings.Contains(text, "-") && colons < 2:
 		text += strings.Repeat(":0", 2-colons)

@@ -2,7 +2,9 @@ package jobspec
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
+	"maps"
 	"regexp"
 	"strings"
 )
@@ -11,8 +13,24 @@ import (
 var otherDirective = regexp.MustCompile(`(?m)^#(PBS|BSUB|COBALT|OAR|\$) +-`)
 
 func isScript(text string) bool {
-	return strings.HasPrefix(strings.TrimSpace(text), "#!") || strings.Contains("\n"+text, "\n#SBATCH") ||
-		otherDirective.MatchString(text)
+	return strings.HasPrefix(strings.TrimSpace(text), "#!") || isForOtherThanFlux(text) ||
+		regexp.MustCompile(`(?m)^# *(flux|FLUX): *--?\w`).MatchString(header(text))
+}
+
+func isForOtherThanFlux(text string) bool {
+	return strings.Contains("\n"+text, "\n#SBATCH") || otherDirective.MatchString(text)
+}
+
+// header returns the lines of a script that precede its first command.
+func header(text string) string {
+	size := 0
+	for line := range strings.Lines(text) {
+		if trimmed := strings.TrimSpace(line); trimmed != "" && trimmed[0] != '#' {
+			break
+		}
+		size += len(line)
+	}
+	return text[:size]
 }
 
 func parseScript(text string, getenv func(string) string) (*Job, error) {
@@ -21,6 +39,11 @@ func parseScript(text string, getenv func(string) string) (*Job, error) {
 	if err != nil {
 		return nil, err
 	}
+	ofFlux, err := j.fluxBatchOptions(text)
+	if err != nil {
+		return nil, err
+	}
+	maps.Copy(components[0], ofFlux)
 	counted := true
 	for _, o := range components {
 		nodes, _ := o.nodes() // validated line by line
@@ -50,10 +73,49 @@ func parseScript(text string, getenv func(string) string) (*Job, error) {
 	return j, r.read(text)
 }
 
-// directives returns the options of each component of a job. Like sbatch, it stops at the first command.
+// fluxBatchOptions returns the options in a script's Flux directives.
+func (j *Job) fluxBatchOptions(text string) (options, error) {
+	if top := header(text); isForOtherThanFlux(top) { // Later directives belong to a script that this one writes.
+		text = top
+	}
+	directives, err := fluxDirectives(text)
+	if errors.Is(err, errMisplaced) { // The script may still work if it is run by a shell.
+		j.skip("'flux batch' would refuse this script (%v); the directives from there on are ignored.", err)
+	} else if err != nil {
+		return nil, err
+	}
+	f := newFluxOptions()
+	for _, d := range directives {
+		rest := f.read(d.words)
+		if err := f.options().checkDirective(d.line, rest); err != nil {
+			return nil, err
+		}
+	}
+	o := f.options()
+	if strings.Contains(o["image"]+o["image-mount"], "$") {
+		j.unresolved = errors.New("a directive takes an image from a file, which is not read, or from a variable, " +
+			"which Flux does not expand; name the image on the command line")
+	}
+	return o, nil
+}
+
+// checkDirective validates the options after a directive has been added to them. rest is what followed its options.
+func (o options) checkDirective(line int, rest []string) error {
+	if len(rest) > 0 {
+		return fmt.Errorf("line %d: %.40q is not an option", line, rest[0])
+	}
+	_, nodesErr := o.nodes()
+	_, timeErr := o.timeLimit()
+	if err := cmp.Or(nodesErr, timeErr); err != nil {
+		return fmt.Errorf("line %d: %w", line, err)
+	}
+	return nil
+}
+
+// directives returns the options of each component of a Slurm job. Like sbatch, it stops at the first command.
 func (j *Job) directives(text string) ([]options, error) {
 	components, inBody := []options{{}}, false
-	directive := regexp.MustCompile(`^(?:#SBATCH|#\s*(?:flux|FLUX):)(.*)`)
+	directive := regexp.MustCompile(`^#SBATCH(.*)`)
 	word := regexp.MustCompile(`(?:"[^"]*"|'[^']*'|\S)+`)
 	unquote := strings.NewReplacer(`"`, "", "'", "", `\`, "")
 	for i, line := range strings.Split(text, "\n") {
@@ -79,12 +141,9 @@ func (j *Job) directives(text string) ([]options, error) {
 			continue
 		}
 		o := components[len(components)-1]
-		if rest := o.read(words); len(rest) > 0 {
-			return nil, fmt.Errorf("line %d: %.40q is not an option", i+1, rest[0])
-		}
-		_, nodesErr := o.nodes()
-		if _, err := o.timeLimit(); cmp.Or(nodesErr, err) != nil {
-			return nil, fmt.Errorf("line %d: %w", i+1, cmp.Or(nodesErr, err))
+		rest := o.read(words)
+		if err := o.checkDirective(i+1, rest); err != nil {
+			return nil, err
 		}
 	}
 	return components, nil

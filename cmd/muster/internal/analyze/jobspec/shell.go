@@ -28,9 +28,10 @@ type shell struct {
 
 // A command is a simple command with its words expanded.
 type command struct {
-	line  uint
-	words []string
-	input string // its here-documents
+	line   uint
+	words  []string
+	input  string // its here-documents
+	inLoop bool
 }
 
 func newShell(getenv func(string) string, dir string) *shell {
@@ -46,6 +47,12 @@ func (sh *shell) child() *shell {
 	return &shell{getenv: sh.getenv, vars: maps.Clone(sh.vars), unused: sh.unused, dir: sh.dir, budget: sh.budget}
 }
 
+// spend takes bytes from the budget, and reports whether it had that many.
+func (sh *shell) spend(bytes int) bool {
+	*sh.budget -= bytes
+	return *sh.budget >= 0
+}
+
 // commands calls visit with each simple command.
 func (sh *shell) commands(text string, visit func(command)) error {
 	*sh.budget -= len(text)
@@ -57,6 +64,7 @@ func (sh *shell) commands(text string, visit func(command)) error {
 		return fmt.Errorf("line %w", err)
 	}
 	var branchEnd uint // assignments before this offset may or may not run
+	var loopEnd uint   // Commands before this offset may run several times.
 	var leave []func() // what to do at the end of each node that is being walked
 	syntax.Walk(file, func(node syntax.Node) bool {
 		var assigns []*syntax.Assign
@@ -72,6 +80,8 @@ func (sh *shell) commands(text string, visit func(command)) error {
 			branchEnd = max(branchEnd, n.End().Offset())
 			dir := sh.dir
 			atEnd = func() { sh.dir = dir }
+		case *syntax.ForClause, *syntax.WhileClause:
+			loopEnd = max(loopEnd, n.End().Offset())
 		case *syntax.WordIter:
 			sh.vars[n.Name.Value] = []string{unknown}
 		case *syntax.DeclClause:
@@ -85,7 +95,7 @@ func (sh *shell) commands(text string, visit func(command)) error {
 				assigns = n.Assigns
 			}
 			words := sh.fields(n.Args...)
-			visit(command{line: n.Pos().Line(), words: words})
+			visit(command{line: n.Pos().Line(), words: words, inLoop: n.Pos().Offset() < loopEnd})
 			sh.changeDir(words)
 		}
 		for _, a := range assigns {

@@ -1,0 +1,128 @@
+package jobspec
+
+import (
+	"cmp"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// A fluxCommand is a command of Flux that submits jobs.
+type fluxCommand struct {
+	verb    string
+	args    []string
+	outside bool // The jobs go to an enclosing instance, so they get other nodes than the script's.
+}
+
+// parseFluxCommand reads the arguments of the program flux, and reports whether they submit jobs.
+func parseFluxCommand(args []string) (c fluxCommand, submits bool) {
+	for i, arg := range args {
+		switch {
+		case arg == "mini": // Early releases had the submission commands below this one.
+		case strings.HasPrefix(arg, "--"):
+			c.outside = c.outside || arg == "--parent" || arg == "--root"
+		case strings.HasPrefix(arg, "-"):
+			c.outside = c.outside || strings.ContainsAny(arg, "pr")
+		default:
+			c.verb, c.args = arg, args[i+1:]
+			return c, slices.Contains([]string{"run", "submit", "bulksubmit", "batch", "alloc"}, arg)
+		}
+	}
+	return c, false
+}
+
+// A submission is a job that runs while the script continues, so that its nodes add to those of other jobs.
+type submission struct {
+	copies int
+	nodes  map[string]int // This has the nodes that have been counted for each image.
+}
+
+// add notes that each copy of the job needs an image on some nodes, and returns how many nodes that adds in all.
+func (s *submission) add(ref string, nodes int) int {
+	more := max(0, min(nodes*s.copies, maxNodes)-s.nodes[ref])
+	s.nodes[ref] += more
+	return more
+}
+
+// flux adds the images of the jobs that a command submits.
+func (r *scriptReader) flux(at place, c fluxCommand) {
+	switch {
+	case c.outside:
+		r.job.skip("Line %d submits a separate job to an enclosing instance; its containers are not counted.", at.line)
+	case c.verb == "bulksubmit":
+		template, inputs, complete := bulkInputs(c.args)
+		at.repeated = at.repeated || !complete
+		for _, values := range inputs {
+			if !r.fluxJob(at, c.verb, template, values) {
+				return
+			}
+		}
+	default:
+		r.fluxJob(at, c.verb, c.args, nil)
+	}
+}
+
+// fluxJob adds the images of one job, for which bulksubmit may have inputs. It reports false if the reader's budget is used up.
+func (r *scriptReader) fluxJob(at place, verb string, args, inputs []string) bool {
+	if verb == "submit" || verb == "bulksubmit" {
+		args = fillPlaceholders(args, inputs)
+	}
+	if !r.shell.spend(1 + len(strings.Join(args, " "))) {
+		r.job.skip("Line %d: the script submits too many jobs; further containers are not counted.", at.line)
+		return false
+	}
+	f := newFluxOptions()
+	words := f.read(args)
+	if f.has("dry-run", "dry", "help") {
+		return true
+	}
+	o := f.options()
+	if dir := o["chdir"]; dir != "" {
+		defer func(before string) { r.shell.dir = before }(r.shell.dir)
+		r.shell.changeDir([]string{"cd", dir})
+	}
+	at = r.launch(fluxPlace(at, verb, f), o)
+	if verb == "batch" || verb == "alloc" {
+		at.container = false // An instance runs on the host, and only passes its image on to its jobs.
+		r.instances = append(r.instances, o)
+	}
+	switch {
+	case verb != "batch":
+		r.command(at, command{words: words})
+	case f.has("wrap"):
+		r.nested(at, strings.Join(words, " "))
+	case len(words) > 0:
+		r.otherScript(words[0])
+	}
+	return true
+}
+
+// fluxPlace returns where a job runs if it has no node count, and whether it runs beside other jobs.
+func fluxPlace(at place, verb string, f fluxOptions) place {
+	if n, err := strconv.Atoi(cmp.Or(f.named["ntasks"], f.named["cores"])); err == nil && n > 0 && !f.has("nodes", unknownOption) {
+		at.nodes = min(at.nodes, n)
+	}
+	waits := verb == "run" || verb == "alloc" && !f.has("bg") || verb == "submit" && f.has("wait", "watch") && !f.has("cc")
+	if !waits && at.submission == nil {
+		at.submission = &submission{copies: f.copies(), nodes: map[string]int{}}
+		if at.repeated {
+			at.submission.copies = maxNodes
+		}
+	}
+	return at
+}
+
+// adoptInstance takes the job's size and time limit from the script's only "flux batch" or "flux alloc", if no directive has
+// given the size. Such a script is run on a login node.
+func (r *scriptReader) adoptInstance() {
+	if r.job.Nodes > 0 || len(r.instances) != 1 {
+		return
+	}
+	nodes, err := r.instances[0].nodes()
+	if err != nil || nodes == 0 {
+		return
+	}
+	limit, _ := r.instances[0].timeLimit() // A limit in an unknown variable counts as none.
+	r.job.Nodes, r.job.TimeLimit = nodes, cmp.Or(r.job.TimeLimit, limit.Seconds())
+	r.job.note("The node count is that of the script's 'flux batch' or 'flux alloc' command.")
+}

@@ -1,0 +1,57 @@
+package jobspec
+
+import (
+	"reflect"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+)
+
+// musterSwitches returns the flags of "muster run" whose value, if any, is not in the next word. A test of the command
+// checks that none is missing.
+var musterSwitches = sync.OnceValue(func() []string {
+	names := strings.Fields(`entry help no-rank quiet read-only require-lazy tty`)
+	for _, s := range config.Settings(new(config.Config)) {
+		if s.Value.Kind() == reflect.Bool {
+			names = append(names, s.Flag())
+		}
+	}
+	return names
+})
+
+const musterShortSwitches = "hqt"
+
+// muster reads muster's arguments. If they are those of "muster run", it adds the image and returns the words after it.
+func (r *scriptReader) muster(at place, args []string) (place, []string) {
+	rest := skipMusterFlags(args)
+	if len(rest) == 0 || rest[0] != "run" {
+		return at, args
+	}
+	rest = skipMusterFlags(rest[1:])
+	if len(rest) == 0 {
+		return at, nil
+	}
+	r.use(at, r.imageName(at, normalizeRef(rest[0])))
+	at.container = true
+	return at, rest[1:]
+}
+
+func skipMusterFlags(args []string) []string {
+	for len(args) > 0 && strings.HasPrefix(args[0], "-") {
+		flag := args[0]
+		args = args[1:]
+		if flag == "--" {
+			break
+		}
+		takesNext := len(strings.TrimLeft(flag[1:], musterShortSwitches)) == 1
+		if name, isLong := strings.CutPrefix(flag, "--"); isLong {
+			takesNext = !strings.Contains(name, "=") && !slices.Contains(musterSwitches(), name)
+		}
+		if takesNext && len(args) > 0 {
+			args = args[1:]
+		}
+	}
+	return args
+}
