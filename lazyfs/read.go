@@ -32,6 +32,7 @@ type miss struct {
 	next     *miss     // the next waiter on the same unit
 	retained []*unit   // units that are already loaded, pinned against eviction
 	done     bool      // answered; guarded by Server.mu
+	timed    bool      // The read keeps Server.waited running.
 	long     bool      // part of a long sequential read
 	copy     *fileCopy // if set, the read is served from this copy and not from units
 
@@ -256,6 +257,7 @@ func (s *Server) park(m *miss, u *unit) {
 	}
 	m.on = u
 	u.wait(m)
+	s.beginWait(m)
 	s.parked[m.unique] = m
 }
 
@@ -273,6 +275,7 @@ func (u *unit) wait(m *miss) {
 // unpark takes m out of the waiters of its unit.
 func (s *Server) unpark(m *miss) {
 	delete(s.parked, m.unique)
+	s.endWait(m)
 	u := m.on
 	if u == nil {
 		return

@@ -13,6 +13,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/muster-hpc/muster/internal/stopwatch"
 	"github.com/muster-hpc/muster/lazyfs/tree"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -118,6 +119,9 @@ type Config struct {
 	Log   *slog.Logger
 	// Counter receives slow and failed reads; nil: none.
 	Counter ReadCounter
+	// OnReadWait is told how much longer programs have waited for data that was not local, counting overlapping waits once.
+	// It is called after each second of waiting and when Serve ends, by one goroutine that delays no read. It may be nil.
+	OnReadWait func(added time.Duration)
 	// AlwaysXattrs answers getxattr with ENODATA even if the image has no extended attributes. By default such an image
 	// answers ENOTSUP, which saves a request per lookup but makes containerd's diff fail.
 	AlwaysXattrs bool
@@ -147,6 +151,7 @@ type Server struct {
 	ctx     context.Context // Serve's context, which cancels the fetches
 	serving chan struct{}   // closed when ctx and conn are set
 	stats   counters
+	waited  stopwatch.Stopwatch // See Config.OnReadWait.
 
 	inflated    *pool
 	compressed  *pool
@@ -306,6 +311,8 @@ func (s *Server) Serve(ctx context.Context, dev *os.File) error {
 	go func() { defer close(housekeepingDone); s.housekeeping(ctx) }()
 	backingDone := make(chan struct{})
 	go func() { defer close(backingDone); s.makeBacking(ctx) }()
+	waitsReported := make(chan struct{})
+	go func() { defer close(waitsReported); s.reportWaits(ctx) }()
 
 	ends := make(chan error, s.cfg.Loops)
 	for range s.cfg.Loops {
@@ -317,6 +324,7 @@ func (s *Server) Serve(ctx context.Context, dev *os.File) error {
 		<-housekeepingDone
 		<-backingDone
 		s.drain()
+		<-waitsReported
 		if ended {
 			s.slots.unmap()
 		}

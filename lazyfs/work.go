@@ -143,6 +143,7 @@ func (s *Server) work(u *unit) {
 		for m := waiting; m != nil; m = m.next {
 			m.on = nil
 			delete(s.parked, m.unique)
+			s.endWait(m)
 			if m.internal != nil && !m.done {
 				if err == nil {
 					u.refs++

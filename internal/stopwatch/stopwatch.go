@@ -1,0 +1,90 @@
+// Package stopwatch measures the time during which at least one of several concurrent activities is going on.
+package stopwatch
+
+import (
+	"context"
+	"sync"
+	"time"
+)
+
+// A Stopwatch runs while Start has been called more often than Stop. The zero value is ready for concurrent use.
+type Stopwatch struct {
+	mu      sync.Mutex
+	active  int
+	since   time.Time     // This is when the current run began.
+	total   time.Duration // This leaves out the current run.
+	started chan struct{} // The next Start closes it. It is nil unless Watch is waiting for that.
+}
+
+// Start notes that an activity begins.
+func (s *Stopwatch) Start() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.active++
+	if s.active == 1 {
+		s.since = time.Now()
+	}
+	if s.started != nil {
+		close(s.started)
+		s.started = nil
+	}
+}
+
+// Stop notes that an activity has ended.
+func (s *Stopwatch) Stop() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.active--
+	if s.active == 0 {
+		s.total += time.Since(s.since)
+	}
+}
+
+// Elapsed returns how long the stopwatch has run until now.
+func (s *Stopwatch) Elapsed() time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.active > 0 {
+		return s.total + time.Since(s.since)
+	}
+	return s.total
+}
+
+// Watch calls report with the time that has been added, whenever that is at least step. When ctx ends, it returns the time
+// that it has not reported. It sets no timers while the stopwatch is idle. Only one Watch may run at a time.
+func (s *Stopwatch) Watch(ctx context.Context, step time.Duration, report func(added time.Duration)) (rest time.Duration) {
+	var reported time.Duration
+	for {
+		// Asking in this order ensures that a run cannot end unnoticed between the two calls.
+		started := s.nextStart()
+		added := s.Elapsed() - reported
+		switch {
+		case ctx.Err() != nil:
+			return added
+		case added >= step:
+			report(added)
+			reported += added
+			continue
+		case started != nil:
+			select {
+			case <-started:
+			case <-ctx.Done():
+			}
+		}
+		select {
+		case <-time.After(max(step-added, step/10)):
+		case <-ctx.Done():
+		}
+	}
+}
+
+// nextStart returns a channel that the next Start closes, or nil if the stopwatch is running.
+func (s *Stopwatch) nextStart() <-chan struct{} {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.active > 0 {
+		return nil
+	}
+	s.started = make(chan struct{})
+	return s.started
+}
