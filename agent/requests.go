@@ -104,6 +104,14 @@ func (a *Agent) Squashfs(ctx context.Context, c control.Caller, q control.Squash
 	return a.mounts.Squashfs(ctx, c, q)
 }
 
+// ReadWait records that the reads in a job's mount have waited.
+func (a *Agent) ReadWait(_ context.Context, c control.Caller, q control.ReadWaitRequest) error {
+	if j := a.mounts.JobOf(q.Job, ""); j != nil {
+		q.Job = j.ID
+	}
+	return a.swarm.ReadWait(c, q)
+}
+
 // FirstRead records when a program first read from a job's mount.
 func (a *Agent) FirstRead(_ context.Context, c control.Caller, q control.FirstReadRequest) error {
 	return a.swarm.FirstRead(c, q)

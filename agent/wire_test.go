@@ -25,5 +25,6 @@ func TestWireControl(t *testing.T) {
 	wiretest.Message[control.RecordsRequest](t, "control-RecordsRequest")
 	wiretest.Message[control.RecordsEvent](t, "control-RecordsEvent")
 	wiretest.Message[control.FirstReadRequest](t, "control-FirstReadRequest")
+	wiretest.Message[control.ReadWaitRequest](t, "control-ReadWaitRequest")
 	wiretest.Message[control.Error](t, "control-Error")
 }

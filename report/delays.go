@@ -17,23 +17,20 @@ const (
 
 // A Delay is a phase that made a whole start slow.
 type Delay struct {
-	Phase   string  `json:"phase"`   // start, resolve, index, mount or download
-	Seconds float64 `json:"seconds"` // on the node that was ready last
+	Phase   string  `json:"phase"`   // start, resolve, index, mount, download or read
+	Seconds float64 `json:"seconds"` // on the node that was ready last, or whose reads waited longest
 	Cause   string  `json:"cause"`
 	Remedy  string  `json:"remedy"`
 }
 
-// delays explains a slow start by the phases of the node that was ready last, longest first. builtIndex says that a node
+// delays explains a slow start by the phases of the node that was ready last. builtIndex says that a node
 // of the job had to build a layer index.
-func delays(r *Report, builtIndex bool) (all []Delay) {
+func delays(r *Report, by route, builtIndex bool) (all []Delay) {
 	if r.Makespan < slowStart {
 		return nil
 	}
 	last := slices.MaxFunc(r.done(), func(a, b Host) int { return cmp.Compare(a.end(), b.end()) })
-	prestage := fmt.Sprintf("have an administrator run 'muster prestage %s' on the nodes beforehand", r.Image)
-	if isFile(r.Image) { // prestaging would read it once for each node
-		prestage = fmt.Sprintf("run 'muster stage %s --ready complete --no-mount --hosts NODES' on one of the nodes beforehand", shellWord(r.Image))
-	}
+	prestage := by.prestage(r.Image)
 	at := 0.0
 	phase := func(name string, end float64, cause, remedy string) {
 		end = min(end, last.end())
@@ -42,8 +39,7 @@ func delays(r *Report, builtIndex bool) (all []Delay) {
 		}
 		at = max(at, end)
 	}
-	phase("start", last.Start, fmt.Sprintf("node %s began later than the others", last.Host),
-		"ask the administrator whether it was booting or in another prolog; Slurm starts all nodes together only with PrologFlags=Alloc")
+	phase("start", last.Start, fmt.Sprintf("node %s began later than the others", last.Host), by.lateStart())
 	if isFile(r.Image) {
 		phase("resolve", last.Phases["resolved"], "the image was slow to list or read", "keep it on a faster file system, or use a registry")
 	} else {
@@ -64,7 +60,6 @@ func delays(r *Report, builtIndex bool) (all []Delay) {
 		phase("download", last.end(), fmt.Sprintf("the job asked to wait until the image was %s%s", r.Asked, fromOrigin(r)),
 			"request the readiness '"+string(control.Mounted)+"', the default, or "+prestage)
 	}
-	slices.SortStableFunc(all, func(a, b Delay) int { return cmp.Compare(b.Seconds, a.Seconds) })
 	return all
 }
 
@@ -81,13 +76,17 @@ func fromOrigin(r *Report) string {
 	if r.Bytes.Origin == 0 {
 		return ""
 	}
-	source := "registry"
-	if strings.Contains(r.Image, "://") {
-		source = "web server"
-	} else if isFile(r.Image) {
-		source = "file system"
+	return fmt.Sprintf(" (%.0f MB came from the %s)", float64(r.Bytes.Origin)/1e6, originOf(r.Image))
+}
+
+func originOf(image string) string {
+	switch {
+	case strings.Contains(image, "://"):
+		return sourceWebServer
+	case isFile(image):
+		return sourceFileSystem
 	}
-	return fmt.Sprintf(" (%.0f MB came from the %s)", float64(r.Bytes.Origin)/1e6, source)
+	return sourceRegistry
 }
 
 // remedies say what to do about a slow node.

@@ -53,6 +53,7 @@ type Report struct {
 	// SeedBytes is the part of Bytes.Origin that seeds outside the job fetched. Its hosts got that from them, as from peers.
 	SeedBytes int64 `json:"seedBytes,omitempty"`
 
+	Reads *Reads `json:"reads,omitempty"` // It is nil if no node has recorded a wait.
 	Reuse *Reuse `json:"reuse,omitempty"` // nil: no host read files from an earlier version
 
 	Instance string   `json:"instance,omitempty"` // the hosts' instance type, if the scheduler knows it and all have the same
@@ -80,6 +81,7 @@ type Money struct {
 	PerHour float64 `json:"perHour"` // and host; given
 	Total   float64 `json:"total"`   // NodeSeconds
 	Idle    float64 `json:"idle"`
+	Reads   float64 `json:"reads,omitempty"` // This is the cost of Reads.NodeSeconds, which Total does not include.
 }
 
 // Silent is a host that has told nothing, and why.
@@ -105,6 +107,8 @@ type Host struct {
 	Bound   float64            `json:"clockBound"`        // negative: not known
 	Earlier *Earlier           `json:"earlier,omitempty"` // nil: nothing to compare with
 	Reused  int64              `json:"reused,omitempty"`  // see Reuse.Bytes
+	// ReadWait is how long programs waited for data that the host did not have.
+	ReadWait float64 `json:"readWait,omitempty"`
 }
 
 // A Prolog is when a host's prolog, as far as it is muster's, began and ended, after the first host's start: the first ones began before that.
@@ -168,8 +172,9 @@ func Of(stage control.Record, answers []control.HostRecords, price float64) (*Re
 			}
 		}
 	}
-	builtIndex, seeds := false, seedBytes{}
+	builtIndex, seeds, originWait := false, seedBytes{}, 0.0
 	for _, c := range records {
+		originWait = max(originWait, c.Waits.Origin.Seconds())
 		seeds.merge(c.State.Seeds)
 		_, built := c.State.Part("index")
 		builtIndex = builtIndex || built
@@ -201,7 +206,10 @@ func Of(stage control.Record, answers []control.HostRecords, price float64) (*Re
 	}
 	r.Bytes.Sources, r.SeedBytes = r.Bytes.Add(seeds.fromRegistry()), seeds.fromRegistry().Origin
 	r.sum(price)
-	r.Slow, r.Delays = slowHosts(r), delays(r, builtIndex)
+	r.sumReads(originWait)
+	by := routeOf(stage, r.Hosts)
+	r.Slow, r.Delays = slowHosts(r), append(delays(r, by, builtIndex), readDelay(r, by)...)
+	slices.SortStableFunc(r.Delays, func(a, b Delay) int { return cmp.Compare(b.Seconds, a.Seconds) })
 	return r, nil
 }
 
@@ -243,6 +251,7 @@ func (r *Report) add(c control.Record, e *Earlier) {
 	h := Host{
 		Host: c.State.Host, Error: c.State.Error, Start: c.Began.Sub(r.Began).Seconds(), Took: timeUntil(c.State, r.Asked), Ready: c.State.Ready, Mount: c.State.Mount,
 		Phases: map[string]float64{}, Bytes: Sources{c.State.Bytes, c.State.Sent}, Late: c.State.Late, Work: c.Work, Bound: c.Bound.Seconds(), Earlier: e,
+		ReadWait: max(c.Waits.Reads, 0).Seconds(),
 	}
 	for _, name := range Phases {
 		if t, ok := c.State.At(points[name]); ok {
@@ -321,7 +330,7 @@ func (r *Report) sum(price float64) {
 		r.Idle += r.Makespan - t
 	}
 	if price > 0 {
-		r.Money = &Money{price, r.NodeSeconds / 3600 * price, r.Idle / 3600 * price}
+		r.Money = &Money{PerHour: price, Total: r.NodeSeconds / 3600 * price, Idle: r.Idle / 3600 * price}
 	}
 }
 

@@ -33,6 +33,9 @@ type Record struct {
 
 	State HostState `json:"state"`
 	Work  Work      `json:"work"`
+	Waits Waits     `json:"waits,omitzero"`
+	// Agentless says that the job's own processes fetched the image.
+	Agentless bool `json:"agentless,omitempty"`
 }
 
 // Work is what a host's time went into until it was as ready as asked: sums, since much happens at once.

@@ -137,6 +137,7 @@ var description = grpc.ServiceDesc{
 		{MethodName: "FirstRead", Handler: unary(func(s *Server, ctx context.Context, c Caller, q FirstReadRequest) (struct{}, error) {
 			return struct{}{}, s.Agent.FirstRead(ctx, c, q)
 		})},
+		{MethodName: "ReadWait", Handler: unary(serveReadWait)},
 	},
 	Streams: []grpc.StreamDesc{
 		{StreamName: "Stage", ServerStreams: true, Handler: streaming(func(s *Server, ctx context.Context, c Caller, q StageRequest, send func(StageEvent) error) error {

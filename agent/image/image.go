@@ -70,6 +70,8 @@ type Options struct {
 	Progress *Progress         // may be nil
 	Requests int               // to the origin at once; 0: the chain's default
 	OnFetch  func(fetch.Event) // told of each request to the origin; may be nil
+	// OnReadWait is passed on to lazyfs.Config.
+	OnReadWait func(added time.Duration)
 	// AskAlways asks the origin also where the store knows what a digest names: only the origin can say whether its credentials may have it.
 	AskAlways bool
 	// UsableOffline reports whether the caller would accept a cached image without the registry's confirmation. If not,
@@ -291,6 +293,7 @@ func (im *Image) configure() {
 		Blobs:        im.blobs.chain,
 		Presentation: im.o.Presentation,
 		Log:          im.o.Log,
+		OnReadWait:   im.o.OnReadWait,
 		OnProfile:    im.keepProfile,
 		DropWarm:     im.dropWarm,
 		KeepWarm: func(write func(io.Writer) error) (*os.File, error) {

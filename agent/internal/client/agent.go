@@ -37,6 +37,14 @@ func (a AgentBlobs) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
 	_ = a.Client.Reject(ctx, q)
 }
 
+// ReadWait implements Source. Its timeout is short, because the end of a mount waits for it.
+func (a AgentBlobs) ReadWait(added time.Duration) {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+	defer cancel()
+	// If the agent is down or of an earlier release, the job's report lacks this time.
+	_ = a.Client.ReadWait(ctx, control.ReadWaitRequest{Job: a.Job, Added: added})
+}
+
 // Temporary is true if there was no answer at all: the agent may be restarting.
 func (AgentBlobs) Temporary(err error) bool {
 	return !errors.As(err, new(*control.Error)) && !errors.Is(err, control.ErrRefused)

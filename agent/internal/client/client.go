@@ -4,6 +4,7 @@ package client
 import (
 	"context"
 	"fmt"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
@@ -16,12 +17,21 @@ type Source interface {
 	fetch.Rejecter
 	// Temporary reports whether a read that has failed should be repeated.
 	Temporary(error) bool
+	// ReadWait adds to the time that reads have waited, in the record of the swarm's job.
+	ReadWait(added time.Duration)
 }
 
 // Open opens a staged image. The swarm has found its indexes, claims the ranges that it fetches, and lets read-ahead wait
 // for its download.
 func Open(ctx context.Context, img origin.Image, from Source, o image.Options) (*image.Image, error) {
 	o.Repo, o.Unclaimed, o.PatientPrefetch, o.Temporary = nil, true, true, from.Temporary
+	notifyCaller := o.OnReadWait
+	o.OnReadWait = func(added time.Duration) {
+		from.ReadWait(added)
+		if notifyCaller != nil {
+			notifyCaller(added)
+		}
+	}
 	return image.OpenResolved(ctx, img, from, o)
 }
 

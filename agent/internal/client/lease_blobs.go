@@ -38,6 +38,13 @@ func (b leasedBlobs) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
 	}
 }
 
+// ReadWait implements Source.
+func (b leasedBlobs) ReadWait(added time.Duration) {
+	if agent, ok := b.source(b.l.current()).(AgentBlobs); ok {
+		agent.ReadWait(added)
+	}
+}
+
 func (leasedBlobs) Temporary(err error) bool { return errors.Is(err, errSourceChanged) }
 
 // agentLossDelay is how long AwaitAgentLoss waits for the agent to come back. It is longer than a restart takes, so that

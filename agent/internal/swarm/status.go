@@ -82,7 +82,7 @@ func (j *Job) summary() control.Record {
 	q := j.Request()
 	r := control.Record{
 		ID: j.ID, Job: q.Job, Image: q.Image, UID: int64(q.UID), Asked: q.Ready, Began: j.Progress.Began.Round(0),
-		Boot: j.clock.Boot, Up: j.clock.Up, State: j.Progress.State(), Work: j.Progress.Work(),
+		Boot: j.clock.Boot, Up: j.clock.Up, State: j.Progress.State(), Work: j.Progress.Work(), Waits: j.Progress.Waits(),
 	}
 	if p := j.Plan(); p != nil {
 		r.Digest, r.Plan, r.Layers = p.Spec.Manifest, p.ID, len(p.Layers)

@@ -23,16 +23,8 @@ var knownFailures = []knownFailure{
 		reason: "An epilog releases nothing on a node that only a peer has asked, because that node has no record of the job.",
 	},
 	{
-		cells: `^report/(wrapper|run|mount|host-exec|Slurm).*,(2 nodes,no agents|agents)$`, symptom: "the report does not say that reads waited",
-		reason: "No record has the time that reads waited.",
-	},
-	{
 		cells: `^report/Flux`, symptom: "the report does not",
-		reason: "The report does not know a batch whose inner jobs name the image, and no record has the time that reads waited.",
-	},
-	{
-		cells: `^report/.*,1 node,no agents`, symptom: "the report does not know the job",
-		reason: "Without agents, only a job that shares a download between nodes leaves a record.",
+		reason: "The report does not know a batch whose inner jobs name the image.",
 	},
 }
 

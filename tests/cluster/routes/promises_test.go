@@ -379,13 +379,19 @@ func expectUntouched(c *cell, s *step) {
 	}
 }
 
+var readsWaited = regexp.MustCompile(`reads waited .* node-seconds for the `)
+
 // reportHasJob: the report has the job under the ID that the user knows, with the time that its reads waited.
 func reportHasJob(c *cell) {
 	j, s, slow := startLazily(c)
 	src := j.source
 	wait := s.startReading(src.late)
 	s.await("the first read", slow.isFelt)
-	time.Sleep(3 * time.Second) // a report explains delays of 2 s or more
+	// The pause lasts until the wait is on record, however late the tasks begin to read.
+	within(bound/3, func() bool {
+		text, _ := c.site.run(c.user, c.site.login, "muster report "+j.id())
+		return readsWaited.MatchString(text)
+	})
 	slow.resume()
 	wait()
 	s.end()
@@ -401,7 +407,7 @@ func reportHasJob(c *cell) {
 		c.errorf("the report does not have the source on %d nodes: %s", c.nodes, out)
 	}
 	text := c.mustRun(c.site.login, "muster report "+j.id())
-	if !regexp.MustCompile(`(?i)\breads?\b.*\bwait|\bwait.*\breads?\b`).MatchString(text) {
+	if !readsWaited.MatchString(text) {
 		c.errorf("the report does not say that reads waited: %s", text)
 	}
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/internal/stopwatch"
 )
 
 // A Tracker holds a control.HostState and wakes those who watch it.
@@ -23,15 +24,21 @@ type Tracker struct {
 	PeerWait, RegistryWait                atomic.Int64 // nanoseconds, summed over all requests
 	Paced                                 atomic.Int64 // bytes received during PeerWait
 
+	// ReadWait is how long programs have waited for data, in nanoseconds.
+	ReadWait atomic.Int64
+	// RegistryBusy runs while any request waits for the registry, and while the registry is down.
+	RegistryBusy stopwatch.Stopwatch
+
 	firstByte sync.Once
 	written   func() (time.Duration, int64)
 	baseline  usage
 
-	mu      sync.Mutex
-	state   control.HostState
-	version int
-	changed await.Signal
-	work    *control.Work // set at readiness or failure
+	mu             sync.Mutex
+	state          control.HostState
+	version        int
+	changed        await.Signal
+	work           *control.Work // set at readiness or failure
+	busyUntilReady time.Duration // This is the value of RegistryBusy at readiness.
 }
 
 // New starts the clock. written returns the node's total cache write time and bytes.
@@ -95,6 +102,7 @@ func (t *Tracker) Reach(r, want control.Ready) (finished bool) {
 			return
 		}
 		s.Phase, s.Took, s.Present, t.work = control.PhaseDone, now, s.Total, &work
+		t.busyUntilReady = t.RegistryBusy.Elapsed()
 		if s.Ready != control.Complete {
 			s.Present = min(s.Total, t.Cached.Load()+t.Received())
 		}
@@ -146,6 +154,17 @@ func (t *Tracker) Done() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.state.Done()
+}
+
+// Waits returns the waits since readiness. It is zero until a read has waited.
+func (t *Tracker) Waits() control.Waits {
+	reads := time.Duration(t.ReadWait.Load())
+	if reads == 0 {
+		return control.Waits{}
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return control.Waits{Reads: reads, Origin: t.RegistryBusy.Elapsed() - t.busyUntilReady}
 }
 
 // usage is a sample of the node's cumulative counters.

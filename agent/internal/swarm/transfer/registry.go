@@ -47,6 +47,16 @@ func (g *registry) measured() policy.Link {
 	return policy.Link{Near: g.link.Near(), RoundTrip: g.link.RoundTrip()}
 }
 
+// setDown records whether the registry is failing. The pauses between retries then count as waiting for it.
+func (g *registry) setDown(down bool) {
+	wasDown := g.down.Swap(down)
+	if down && !wasDown {
+		g.Progress.RegistryBusy.Start()
+	} else if wasDown && !down {
+		g.Progress.RegistryBusy.Stop()
+	}
+}
+
 func (g *registry) key() backoff.Key {
 	secrets := slices.Sorted(maps.Values(g.request().Secret))
 	return backoff.KeyOf(authz.RegistryOf(g.Plan.Spec.Image), strings.Join(secrets, "\n"))
@@ -95,6 +105,8 @@ func (g *registry) source(f *flight) ranges.Source {
 		if g.seeding.delegates(ctx) && g.seeding.overdue() {
 			g.seeding.resumed.Store(true)
 		}
+		g.Progress.RegistryBusy.Start()
+		defer g.Progress.RegistryBusy.Stop()
 		if err := g.backoff.Wait(ctx, g.key()); err != nil {
 			return nil, err
 		}
@@ -149,7 +161,7 @@ type registryBody struct {
 func (b *registryBody) observe(began time.Time, err error) {
 	b.g.Progress.RegistryWait.Add(int64(time.Since(began)))
 	if err != nil && err != io.EOF && !b.left.Empty() && b.ctx.Err() == nil && !b.g.Plan.Spec.IsDonor(b.n) { // it may have deleted a donor
-		b.g.down.Store(true)
+		b.g.setDown(true)
 	}
 }
 
@@ -162,11 +174,13 @@ func (b *registryBody) Read(p []byte) (int, error) {
 		g.throttle.wait(b.ctx, &b.flight.urgent)
 	}
 	began := time.Now()
+	g.Progress.RegistryBusy.Start()
 	n, err := b.body.Read(p)
+	g.Progress.RegistryBusy.Stop()
 	b.capped.Received(n)
 	b.left.Start += int64(n)
 	if n > 0 {
-		g.down.Store(false)
+		g.setDown(false)
 		if b.left.Empty() {
 			g.link.Transferred(b.size, time.Since(b.responded))
 		}

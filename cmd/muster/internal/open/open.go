@@ -69,6 +69,11 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if err != nil {
 		return nil, err
 	}
+	var solo *soloRecord
+	if l != nil && l.Job != "" && len(l.Nodes) == 0 && !p.hasAgent() {
+		solo = newSoloRecord(l.Job, ref.String())
+		o.OnReadWait = solo.ReadWait
+	}
 	img, leave, err := p.open(ctx, l, name, ref, o)
 	if err == nil && l != nil && ref.Digest == "" && !ref.IsLocal() && !img.Offline {
 		img, leave, err = p.followStep(ctx, l, img, leave, o)
@@ -76,6 +81,9 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if err != nil {
 		_ = o.Store.Close()
 		return nil, err
+	}
+	if solo != nil {
+		solo.opened(img)
 	}
 	return p.own(img, l, o, leave), nil
 }

@@ -22,6 +22,7 @@ var pageFuncs = template.FuncMap{
 	"when": func(t time.Time) string { return t.Format(time.DateTime) }, "two": func(v float64) string { return fmt.Sprintf("%.2f", v) },
 	"one":         func(v float64) string { return fmt.Sprintf("%.1f", v) },
 	"waitingCost": waitingCost, "originOf": render.OriginOf, "count": units.Count, "before": before, "phases": phases, "reuseNote": reuseNote,
+	"readCost": readCost,
 	"at": func(h report.Host, p string) string {
 		if t, ok := reached(h, p); ok {
 			return fmt.Sprintf("%.2f", t)
@@ -33,7 +34,8 @@ var pageFuncs = template.FuncMap{
 
 const pageBody = `{{range .}}{{$r := .}}<h1>Job {{.Job}} waited {{seconds .Makespan}} {{if eq .Asked "running"}}for its containers{{else}}for its image{{end}}</h1>
 <p>{{.Image}} was {{.Asked}} on {{.Ready}} of {{.Nodes}} nodes {{seconds .Makespan}} after the first began, {{when .Began}}.</p>
-<p class="note">The last node began {{seconds .StartSkew}} after the first; the median node took {{seconds .Median}}, slowest ÷ median {{two .Ratio}}; {{clocks .}}.
+{{with readCost .}}<p>{{.}}</p>
+{{end}}<p class="note">The last node began {{seconds .StartSkew}} after the first; the median node took {{seconds .Median}}, slowest ÷ median {{two .Ratio}}; {{clocks .}}.
 {{waitingCost .}}{{if .Prologs}} The job's prologs took {{one .Prologs}} node-seconds.{{end}}
 {{if hasBytes .}}The image has {{bytes .Size}} in {{count .Layers "layer"}}. Of all nodes' copies, {{bytes .Bytes.Origin}} came from the {{originOf .Image}} in {{.Bytes.OriginRequests}} requests, {{bytes .Bytes.Peer}} from other nodes, and {{bytes .Bytes.Store}} was cached.{{end}}</p>
 {{if .Reuse}}<p class="note">{{reuseNote .}}.</p>

@@ -65,6 +65,9 @@ func printRecords(w io.Writer, r *report.Report, v Verbosity) {
 		return
 	}
 	fmt.Fprintf(w, "  %s\n", waitingCost(r))
+	if text := readCost(r); text != "" {
+		fmt.Fprintf(w, "  %s\n", text)
+	}
 	for _, d := range r.Delays {
 		fmt.Fprintf(w, "  slow start: %s because %s\n    remedy: %s\n", units.ExactSeconds(d.Seconds), d.Cause, d.Remedy)
 	}
@@ -81,6 +84,19 @@ func waitingCost(r *report.Report) string {
 		total, idle = fmt.Sprintf(" (%s at $%g per node-hour)", units.Dollars(m.Total), m.PerHour), " ("+units.Dollars(m.Idle)+")"
 	}
 	return fmt.Sprintf("The start took %.1f node-seconds%s. Nodes spent %.1f of them%s waiting for others.", r.NodeSeconds, total, r.Idle, idle)
+}
+
+// readCost describes the waits of reads. It is empty below a second, which is the resolution of the records.
+func readCost(r *report.Report) string {
+	if r.Reads == nil || r.Reads.Seconds < 1 {
+		return ""
+	}
+	cost := ""
+	if r.Money != nil {
+		cost = " (" + units.Dollars(r.Money.Reads) + ")"
+	}
+	return fmt.Sprintf("After the mount, reads waited %.1f node-seconds%s for the %s, longest on node %s (%s).",
+		r.Reads.NodeSeconds, cost, r.Reads.Source, r.Reads.Host, units.ExactSeconds(r.Reads.Seconds))
 }
 
 func printTotals(w io.Writer, r *report.Report) {

@@ -25,7 +25,7 @@ const (
 	listingNodes = 4
 )
 
-// History reads the records of the user's jobs that shared a pull without agents. They are in the home directory, where a
+// History reads the records of the user's jobs that ran without agents. They are in the home directory, where a
 // login node sees them: a directory for each job, with a file for each node and stage.
 type History struct{}
 
@@ -75,7 +75,7 @@ func saveRecord(l launch.Launch, r control.Record) error {
 	if err := os.WriteFile(file+".new", b, 0o600); err != nil {
 		return errors.Join(err, os.Remove(file+".new"))
 	}
-	if position == 0 {
+	if _, err := os.Stat(file); position == 0 && err != nil { // An update adds no file.
 		defer prune(root, dir)
 	}
 	return os.Rename(file+".new", file)
@@ -116,6 +116,7 @@ func readRecords(root, pattern string) (records []control.Record) {
 			slog.Warn("skipping an unreadable job record", "file", filepath.Join(root, file), "cause", err)
 			continue
 		}
+		r.Agentless = true
 		records = append(records, r.Record)
 	}
 	return records

@@ -106,15 +106,17 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	opening, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	go func() { cancel(awaitDeparture(opening, peers)) }()
+	recorder := &Recorder{Launch: l, Records: func(time.Duration) []control.Record { return m.Records() }}
+	o.OnReadWait = recorder.ReadWait
 	img, err := m.Open(opening, q, o)
 	if err != nil {
 		return nil, nil, err
 	}
 	var saving sync.WaitGroup
-	saving.Go(func() { saveRecords(l, m.Records()) }) // the scheduler may kill this process before it is closed
+	saving.Go(recorder.Save) // the scheduler may kill this process before it is closed
 	return img, func() {
 		saving.Wait()
-		saveRecords(l, m.Records())
+		recorder.Save()
 		stop()
 		m.Close()
 	}, nil

@@ -28,6 +28,7 @@ func (q Query) applyInstanceTypes(r *report.Report, types map[string]string) {
 		}
 		money.PerHour += price
 		money.Total += price * r.Makespan / 3600
+		money.Reads += price * h.ReadWait / 3600
 		money.Idle += price * (r.Makespan - h.Took) / 3600
 	}
 	names := slices.Sorted(maps.Keys(used))

@@ -1,0 +1,38 @@
+package control
+
+import (
+	"context"
+	"time"
+)
+
+// Waits are the times that a node has waited after it was ready. Waits that overlap count once.
+type Waits struct {
+	// Reads is how long programs waited for data that the node did not have.
+	Reads time.Duration `json:"reads"`
+	// Origin is how long the node waited for the image's origin, or found it unavailable. That includes the background download.
+	Origin time.Duration `json:"origin"`
+}
+
+// A ReadWaitRequest adds to Waits.Reads in the record of a stage.
+type ReadWaitRequest struct {
+	Job   string        `json:"job"` // This is the stage's ID.
+	Added time.Duration `json:"added"`
+}
+
+// ReadWait reports that the reads in a mount have waited.
+func (c *Client) ReadWait(ctx context.Context, q ReadWaitRequest) error {
+	_, err := ask[struct{}](ctx, c, "ReadWait", q)
+	return err
+}
+
+// A waitRecorder is an Agent that records waits. The method is optional so that earlier implementations of Agent still compile.
+type waitRecorder interface {
+	ReadWait(context.Context, Caller, ReadWaitRequest) error
+}
+
+func serveReadWait(s *Server, ctx context.Context, c Caller, q ReadWaitRequest) (struct{}, error) {
+	if recorder, ok := s.Agent.(waitRecorder); ok {
+		return struct{}{}, recorder.ReadWait(ctx, c, q)
+	}
+	return struct{}{}, nil
+}

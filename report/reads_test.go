@@ -1,0 +1,60 @@
+package report_test
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/report"
+)
+
+func TestSlowReads(t *testing.T) {
+	shared := control.Sources{Origin: 50e6, Peer: 50e6}
+	for _, x := range []struct {
+		job, image, mount     string
+		agentless             bool
+		bytes                 control.Sources
+		originWait            time.Duration
+		source, remedy, never string
+	}{
+		{"slurm-1", "registry/app:1", "/m", false, shared, 50 * second, "registry", "--image-ready=complete", "muster.ready"},
+		{"flux-f1", "registry/app:1", "/m", false, shared, 50 * second, "registry", "-o muster.ready=complete", "--image"},
+		{"slurm-1", "registry/app:1", "", false, shared, 50 * second, "registry", "muster prestage", "ready"},
+		{"slurm-1", "registry/app:1", "", true, control.Sources{}, 50 * second, "registry", "mirror", "prestage"},
+		{"slurm-1", "/shared/model", "/m", false, shared, 50 * second, "file system", "muster stage", "registry"},
+		{"slurm-1", "registry/app:1", "/m", false, shared, second, "other nodes", "link of node node0001", "mirror"},
+		{"slurm-1", "/shared/model", "", false, control.Sources{Store: 100e6}, 0, "agent's cache", "store.dir", "muster stage"},
+	} {
+		stage, hosts := stageOf(2)
+		stage.Job, stage.Image, stage.Agentless, stage.Asked = x.job, x.image, x.agentless, control.Mounted
+		for i, waits := range []control.Waits{{Reads: 40 * second, Origin: x.originWait}, {Reads: 60 * second}} {
+			c := &hosts[i].Records[0]
+			c.Waits, c.State.Took, c.State.Phases, c.State.Mount, c.State.Bytes = waits, second, nil, x.mount, x.bytes
+		}
+		r, err := report.Of(stage, hosts, 36)
+		if err != nil || len(r.Delays) != 1 {
+			t.Fatalf("%+v: %v, %+v", x, err, r)
+		}
+		if want := (report.Reads{Seconds: 60, Host: "node0001", NodeSeconds: 100, Source: x.source}); *r.Reads != want {
+			t.Errorf("%+v: %+v", x, r.Reads)
+		}
+		near(t, "the cost of the reads", r.Money.Reads, 1)
+		near(t, "the makespan", r.Makespan, 1.01)
+		if d := r.Delays[0]; d.Phase != "read" || !strings.Contains(d.Remedy, x.remedy) || strings.Contains(d.Remedy, x.never) {
+			t.Errorf("%+v: %+v", x, d)
+		}
+	}
+}
+
+func TestOnlySlurmJobsGetSlurmsRemedy(t *testing.T) {
+	for job, asked := range map[string]control.Ready{"slurm-1": control.Mounted, "flux-f1": control.Mounted, "slurm-ns/a": "running"} {
+		stage, hosts := stageOf(2)
+		late := &hosts[1].Records[0]
+		stage.Job, stage.Asked, late.Began, late.State.Mount = job, asked, began.Add(time.Minute), "/m"
+		r, err := report.Of(stage, hosts, 0)
+		if err != nil || len(r.Delays) != 1 || strings.Contains(r.Delays[0].Remedy, "PrologFlags=Alloc") != (job == "slurm-1") {
+			t.Errorf("%s: %v, %+v", job, err, r)
+		}
+	}
+}

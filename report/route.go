@@ -1,0 +1,65 @@
+package report
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/muster-hpc/muster/agent/control"
+)
+
+// A route is how a job got its image. It decides which remedies are open to the job.
+type route struct {
+	scheduler string // It is "slurm", "flux", "kubernetes" or empty.
+	mounted   bool   // Agents mounted the image, and not the job's own commands.
+	agentless bool
+}
+
+// podsRunning is the readiness in the report of a Kubernetes Job.
+const podsRunning control.Ready = "running"
+
+func routeOf(stage control.Record, hosts []Host) route {
+	by := route{agentless: stage.Agentless, mounted: slices.ContainsFunc(hosts, func(h Host) bool { return h.Mount != "" })}
+	switch prefix, _, _ := strings.Cut(stage.Job, "-"); {
+	case stage.Asked == podsRunning:
+		by.scheduler = "kubernetes"
+	case prefix == "slurm" || prefix == "flux":
+		by.scheduler = prefix
+	}
+	return by
+}
+
+// lateStart is the remedy for a node that began later than the others.
+func (by route) lateStart() string {
+	const prolog = "ask the administrator whether it was booting or in another prolog"
+	switch {
+	case by.scheduler == "kubernetes":
+		return "see in its pod's events whether the pod waited for a node"
+	case by.scheduler == "slurm" && by.mounted:
+		return prolog + "; Slurm starts all nodes together only with PrologFlags=Alloc"
+	case by.scheduler != "" && by.mounted:
+		return prolog
+	}
+	return "check what ran on that node before the image was requested"
+}
+
+// prestage says how to get an image to the nodes before the job.
+func (by route) prestage(image string) string {
+	switch {
+	case by.agentless:
+		return "ask the administrator for muster's agents, which can fetch it before the job"
+	case by.scheduler == "kubernetes":
+		return "add the image to the chart's prestage.images"
+	case isFile(image): // Prestaging would read it once for each node.
+		return fmt.Sprintf("run 'muster stage %s --ready complete --no-mount --hosts NODES' on one of the nodes beforehand", shellWord(image))
+	}
+	return fmt.Sprintf("have an administrator run 'muster prestage %s' on the nodes beforehand", image)
+}
+
+// completeOption returns the scheduler's option that makes a job wait for its whole image, if there is one.
+func (by route) completeOption() string {
+	if !by.mounted {
+		return ""
+	}
+	return map[string]string{"slurm": "--image-ready=complete", "flux": "-o muster.ready=complete"}[by.scheduler]
+}
