@@ -5,21 +5,48 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 )
 
+// maxSavedMetadata bounds Checkpoint.Metadata, in bytes, because one copy of a job's record is kept in memory.
+const maxSavedMetadata = 4 << 20
+
 // A Checkpoint is what a job needs to continue another whose image is in use.
 type Checkpoint struct {
 	Spec []byte
 	// Accepted says that the job fetched its layers itself, so its nodes may read them without another access check.
 	Accepted bool
 	Path     string // where programs see the image
+	// Metadata has the blobs that the resolver has generated for a file or a directory. If the cache loses them, they cannot be
+	// generated again after any change to the files, not even one that leaves their content as it was.
+	Metadata [][]byte
 }
 
 // Checkpoint describes a job that has a plan.
 func (j *Job) Checkpoint() Checkpoint {
-	return Checkpoint{Spec: j.Session.Plan.Encoded, Accepted: j.Session.Access.OwnsLayers(), Path: j.Progress.State().Mount}
+	return Checkpoint{
+		Spec: j.Session.Plan.Encoded, Accepted: j.Session.Access.OwnsLayers(), Path: j.Progress.State().Mount, Metadata: j.fileMetadata(),
+	}
+}
+
+// fileMetadata returns as many of the blobs for Checkpoint.Metadata as fit. The first one is the resolved image.
+func (j *Job) fileMetadata() (blobs [][]byte) {
+	if j.Request().File() == "" {
+		return nil
+	}
+	room := int64(maxSavedMetadata)
+	for n, h := range j.Session.Blobs {
+		if j.Session.Plan.IsLayer(n) || j.Session.Plan.IsForReuse(n) || h.Ref.Size > room {
+			continue
+		}
+		if content, err := h.Bytes(h.Whole()); err == nil {
+			blobs = append(blobs, content)
+			room -= h.Ref.Size
+		}
+	}
+	return blobs
 }
 
 func (j *Job) resume(c Checkpoint) {
 	j.accepted = c.Accepted
+	j.resolution.Remember(c.Metadata)
 	j.resolution.Offer(resolve.Replan(c.Spec))
 	j.Progress.Update(func(s *control.HostState) { s.Mount = c.Path })
 }

@@ -22,7 +22,8 @@ type record struct {
 	Mount    string          `json:"mount"`
 	Identity mounts.Identity `json:"made,omitzero"` // absent in early versions
 	ReuseKey string          `json:"of,omitempty"`
-	Accepted bool            `json:"accepted"` // see swarm.Checkpoint
+	Accepted bool            `json:"accepted"`           // see swarm.Checkpoint
+	Metadata [][]byte        `json:"metadata,omitempty"` // see swarm.Checkpoint
 }
 
 // recordDirs are the directories with the jobs' records, the preferred one first. The copy beside the socket keeps a
@@ -102,7 +103,7 @@ func (t *Table) Restore() {
 			continue
 		}
 		r.Request.Secret = t.handover.load(r.ID)
-		checkpoint := swarm.Checkpoint{Spec: r.Spec, Accepted: r.Accepted, Path: r.Mount}
+		checkpoint := swarm.Checkpoint{Spec: r.Spec, Accepted: r.Accepted, Path: r.Mount, Metadata: r.Metadata}
 		t.swarm.Restore(r.ID, r.Request, checkpoint, func(j *swarm.Job) { Of(j).adopt(r.Identity, r.ReuseKey) })
 		t.Log.Info("adopted a job's mount", "job", r.ID, "mount", r.Mount)
 	}
@@ -111,7 +112,7 @@ func (t *Table) Restore() {
 func (m *Mount) saveRecord() {
 	m.saveSecret()
 	c := m.job.Checkpoint()
-	r := record{ID: m.job.ID, Request: m.job.Request(), Spec: c.Spec, Accepted: c.Accepted, Mount: m.Dir()}
+	r := record{ID: m.job.ID, Request: m.job.Request(), Spec: c.Spec, Accepted: c.Accepted, Mount: m.Dir(), Metadata: c.Metadata}
 	r.Version, r.Request.Secret = statefile.Version, nil
 	r.Identity, r.ReuseKey = m.Identity()
 	for _, dir := range m.table.recordDirs() {

@@ -54,6 +54,7 @@ type Resolution struct {
 	err  error
 
 	mu          sync.Mutex
+	remembered  Generated // see Remember
 	regenerated Generated
 }
 
@@ -271,10 +272,23 @@ func (x *Resolution) Respond(ctx context.Context) ([]byte, error) {
 	return x.r.encode(failedPrefix, x.err), nil
 }
 
+// Remember supplies generated blobs that an earlier agent has saved, so that Regenerate need not rebuild them.
+func (x *Resolution) Remember(blobs [][]byte) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.remembered = Generated{}
+	for _, b := range blobs {
+		x.remembered[ztoc.DigestOf(b)] = b
+	}
+}
+
 // Regenerate rebuilds a generated blob that was lost with its resolver. It returns nil if the inputs have changed.
 func (x *Resolution) Regenerate(ctx context.Context, q Request, d ztoc.Digest) ([]byte, error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
+	if b := x.remembered[d]; b != nil {
+		return b, nil
+	}
 	if x.regenerated[d] == nil {
 		res, err := x.r.resolve(ctx, q)
 		if err != nil {
