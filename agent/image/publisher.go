@@ -50,22 +50,39 @@ func (im *Image) Pulled() bool {
 // PutIndexes writes the layer indexes that the location lacks. It publishes only indexes that were built from the layers
 // themselves. An index that is attached to the image is left out: it is trusted only for its own repository, whereas the
 // location serves copies of the image in every repository.
-func (p *Publisher) PutIndexes(ctx context.Context) error {
+//
+// The sources are other locations that only a Publisher writes to. They supply the indexes that were built on other nodes.
+func (p *Publisher) PutIndexes(ctx context.Context, sources []origin.IndexLocation) error {
+	if !p.offerAll {
+		return nil
+	}
 	im := p.im
 	var built []int
+	lacksLarge := false
 	for i, l := range im.indexed.Layers {
-		if im.whyNotIndexed(i) == "" && (l.Index.Scope == layerindex.Trusted || im.Layers[i].Mode == ModePulled) {
+		switch {
+		case im.whyNotIndexed(i) != "":
+		case l.Index.Scope == layerindex.Trusted || im.Layers[i].Mode == ModePulled:
 			built = append(built, i)
+		case l.Size >= WholeBelow:
+			lacksLarge = true
 		}
 	}
-	if !p.offerAll || !slices.ContainsFunc(built, func(i int) bool { return im.Layers[i].Size >= WholeBelow }) {
+	indexes := published.Indexes{}
+	for _, source := range sources {
+		if lacksLarge {
+			found, _ := published.GetIndexes(ctx, source, im.Resolved, maxLocatedIndexes()) // most sources have none
+			maps.Copy(indexes, found)
+		}
+	}
+	if len(indexes) == 0 && !slices.ContainsFunc(built, func(i int) bool { return im.Layers[i].Size >= WholeBelow }) {
 		return nil
 	}
 	present, err := published.GetIndexes(ctx, p.location, im.Resolved, maxLocatedIndexes())
 	if err != nil && !published.IsMissing(err) {
 		return err
 	}
-	indexes := published.Indexes{}
+	maps.DeleteFunc(indexes, func(layer ztoc.Digest, _ published.Layer) bool { return present[layer].Packed != nil })
 	for _, i := range built {
 		l := im.indexed.Layers[i]
 		if present[l.Digest].Packed != nil {

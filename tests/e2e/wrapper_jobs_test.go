@@ -24,6 +24,9 @@ func readTenth(n string) string {
 	return `apptainer exec $IMAGE sh -c 'cat /data/'` + n + `'-* >/dev/null && echo read'`
 }
 
+// runTenth is readTenth for "muster run".
+const runTenth = `"$MUSTER" run ${IMAGE#docker://} sh -c 'cat /data/1-* >/dev/null && echo read'`
+
 // A jobImage is an image for short jobs, in a repository without an index and in one with an index.
 type jobImage struct {
 	bare, indexed string
@@ -179,6 +182,34 @@ func TestKilledJobOutlivesRegistry(t *testing.T) {
 	j.copies(s, "job 1 "+readTenth("1"), "is mounted on.*read")
 	noError(t, s.proxy.Down())
 	j.copies(s, "MUSTER_ORIGIN_RESOLVE_PATIENCE=1s job 2 "+readTenth("2"), "using the cached version.*read")
+	j.copies(s, "MUSTER_ORIGIN_RESOLVE_PATIENCE=1s job 3 "+runTenth, "unavailable.*read")
+}
+
+func TestJobDownloadsAgainAfterCacheClean(t *testing.T) {
+	t.Parallel()
+	j := newJobImage(t)
+	s := newCacheSite(t, j.bare)
+	j.copies(s, "job 1 "+readTenth("1"), "is mounted on.*read")
+	const script = `export MUSTER_STORE_DIR=$HOME/node2; mkfifo in out
+		"$MUSTER" run ${IMAGE#docker://} sh -c 'echo started; read line' <in >out & exec 3>in 4<out; read line <&4
+		sleep 8; apptainer cache clean -f
+		for i in $(seq 60); do if "$MUSTER" cache ls | grep ' 100% '; then break; fi; sleep 1; done; echo >&3; wait $!`
+	j.copies(s, script, " 100% ")
+}
+
+func TestBackgroundWorkLeavesRoomForTheJob(t *testing.T) {
+	j := newJobImage(t)
+	for name, tt := range map[string]struct{ size, want string }{"no layers": {"60m", "0"}, "no SIF": {"100m", "1"}} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newCacheSite(t, j.bare)
+			script := `mkdir $HOME/m; export APPTAINER_CACHEDIR=$HOME/m MUSTER_STORE_DIR=$HOME/node1
+				unshare -cm --keep-caps sh -ec 'mount -t tmpfs -o size=` + tt.size + ` none $HOME/m; apptainer exec $IMAGE sh -c :
+					for i in $(seq 60); do if grep "half of the free space" $HOME/node1/mount.log; then break; fi; sleep 1; done
+					echo large files: $(find $HOME/m -size +20M | wc -l)'`
+			j.copies(s, script, "is mounted on.*half of the free space.*large files: "+tt.want)
+		})
+	}
 }
 
 func TestKilledDownloadIsContinued(t *testing.T) {
@@ -234,8 +265,10 @@ func TestLaterStartRemovesWhatAKilledJobLeft(t *testing.T) {
 
 func TestFirstStartServesOtherUsers(t *testing.T) {
 	j := newJobImage(t)
-	const run = `"$MUSTER" run ${IMAGE#docker://} sh -c 'cat /data/1-* >/dev/null && echo read'`
-	for name, first := range map[string]string{"exec": readTenth("1"), "pull": "apptainer pull a.sif $IMAGE", "run": run} {
+	for name, first := range map[string]string{
+		"exec": readTenth("1"), "pull": "apptainer pull a.sif $IMAGE", "run": runTenth,
+		"the location is set later": "env -u MUSTER_INDEX_LOCATION " + readTenth("1") + "; job 2 " + runTenth,
+	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			location := "MUSTER_INDEX_LOCATION=" + tempDir(t, somebody) + "/indexes"
@@ -257,7 +290,7 @@ func TestRunKeepsIndexesForOtherNodes(t *testing.T) {
 	j := newJobImage(t)
 	s := newCacheSite(t, j.bare)
 	run := func(node int) float64 {
-		return j.copies(s, fmt.Sprintf(`job %d "$MUSTER" run ${IMAGE#docker://} sh -c 'cat /data/1-* >/dev/null && echo read'`, node), "read")
+		return j.copies(s, fmt.Sprintf("job %d %s", node, runTenth), "read")
 	}
 	for i, tt := range []struct {
 		before, want string

@@ -16,7 +16,6 @@ package lifecycle
 import (
 	"context"
 	"sync"
-	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/store"
@@ -24,9 +23,6 @@ import (
 	"github.com/muster-hpc/muster/internal/startup"
 	"github.com/muster-hpc/muster/lazyfs"
 )
-
-// recheckInterval is how often a mount makes sure that the layers in another cache are still there.
-const recheckInterval = 2 * time.Minute
 
 // An Export writes an image to a cache that the user's nodes share. Only one process exports an image at a time, and that
 // process downloads the rest of the image for all nodes.
@@ -110,7 +106,7 @@ func (i *Image) canComplete() bool { return !i.Resolved.Ref.IsLocal() && !i.Cach
 // download if the layers disappear.
 func (i *Image) complete(ctx context.Context) {
 	for i.IsStoredElsewhere != nil && i.IsStoredElsewhere() {
-		if await.Sleep(ctx, recheckInterval) != nil {
+		if await.Sleep(ctx, startup.Period) != nil {
 			return
 		}
 	}

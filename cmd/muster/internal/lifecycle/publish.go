@@ -21,6 +21,8 @@ type Destination struct {
 	// IsDirectory is true for a directory, where replacing an entry is cheap, so the startup profile is rewritten as it grows.
 	// A registry keeps every version, so a profile that is still being recorded is not sent there.
 	IsDirectory bool
+	// Sources may have indexes that the user has built on other nodes. They are published to this destination too.
+	Sources []origin.IndexLocation
 }
 
 // publishing writes to each destination in a goroutine of its own, so that a slow one delays no other.
@@ -51,7 +53,7 @@ func (i *Image) Publish(destinations []Destination) {
 		}
 		indexes.Add(1)
 		p.writers.Go(func() {
-			err := publisher.PutIndexes(ctx)
+			err := publisher.PutIndexes(ctx, d.Sources)
 			indexes.Done()
 			if err == nil {
 				err = p.putProfiles(ctx, publisher, grown)

@@ -31,6 +31,14 @@ func (p Opener) UserIndexes() (dirs []userindex.Dir) {
 	return dirs
 }
 
+// ownLocations returns the directories of UserIndexes as read-only locations.
+func (p Opener) ownLocations() (all []origin.IndexLocation) {
+	for _, dir := range p.UserIndexes() {
+		all = append(all, dir)
+	}
+	return all
+}
+
 // searched is the value of image.Options.IndexLocation. Its Locations method lists the user's index directories, followed by
 // index.location. The embedded methods access only index.location.
 type searched struct {
@@ -45,10 +53,8 @@ func (s searched) Locations() []origin.IndexLocation { return s.all() }
 // needed, because most starts find their indexes in the node's cache.
 func (p Opener) searchedLocations() (searched, error) {
 	site, err := p.IndexLocation()
-	return searched{site, sync.OnceValue(func() (all []origin.IndexLocation) {
-		for _, dir := range p.UserIndexes() {
-			all = append(all, dir)
-		}
+	return searched{site, sync.OnceValue(func() []origin.IndexLocation {
+		all := p.ownLocations()
 		if site != nil {
 			all = append(all, site)
 		}
@@ -72,7 +78,7 @@ func (p Opener) destinations(img origin.Image, site origin.IndexLocation) (all [
 		all = append(all, lifecycle.Destination{Name: string(own), Location: own.For(img), IsDirectory: true})
 	}
 	if name := p.Config.Index.Location; name != "" {
-		all = append(all, lifecycle.Destination{Name: name, Location: site, IsDirectory: filepath.IsAbs(name)})
+		all = append(all, lifecycle.Destination{Name: name, Location: site, IsDirectory: filepath.IsAbs(name), Sources: p.ownLocations()})
 	}
 	return all
 }

@@ -109,6 +109,9 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 	if !p.shares(l, o) || err != nil && !p.StagedOnly && ctx.Err() == nil {
 		leave = nil
 		img, err = p.direct(ctx, name, ref, o)
+		if origin.Unavailable(err) {
+			img, err = p.fromApptainersCache(ctx, name, ref, o, err)
+		}
 	}
 	if err == nil && l != nil && !img.Offline {
 		last.Record(img.Resolved.Digest)

@@ -62,7 +62,7 @@ func (e *export) begin(lock *apptainer.Lock, err error) {
 	if e.follower != nil {
 		e.follower.diverged.Store(true)
 	}
-	e.lock, e.layers = lock, newLayerWriter(lock.Context(), e.source, e.store, e.arrived)
+	e.lock, e.layers = lock, newLayerWriter(lock.Context(), e.source, e.store, e.arrived, true)
 }
 
 func (e *export) isParallel() bool { return len(e.launch.Nodes) > 0 }
@@ -136,6 +136,13 @@ func (e *export) Write() {
 }
 
 func (e *export) convert() error {
+	var size int64 // a SIF is about as large as its layers
+	for _, l := range e.img.Resolved.Layers {
+		size += l.Size
+	}
+	if err := e.source.Entry.Cache.CheckRoom(size); err != nil {
+		return err
+	}
 	sif := draftOf(e.lock)
 	if err := (conversion{Source: e.source, Output: sif, Background: true}).run(e.lock.Context(), os.Stderr); err != nil {
 		return err

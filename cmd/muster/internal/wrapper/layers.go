@@ -38,6 +38,8 @@ type layerWriter struct {
 	source source
 	store  *store.Store
 	stop   context.CancelFunc
+	// inBackground says that a container runs meanwhile, so the layers are written only if they leave room for its files.
+	inBackground bool
 
 	following  sync.WaitGroup
 	committing sync.Mutex // held throughout commit
@@ -54,8 +56,8 @@ type pendingLayer struct {
 }
 
 // newLayerWriter returns a layerWriter that copies in the background. It may be called before the image has been resolved.
-func newLayerWriter(ctx context.Context, s source, st *store.Store, arrived arrivals) *layerWriter {
-	w := &layerWriter{source: s, store: st}
+func newLayerWriter(ctx context.Context, s source, st *store.Store, arrived arrivals, inBackground bool) *layerWriter {
+	w := &layerWriter{source: s, store: st, inBackground: inBackground}
 	ctx, w.stop = context.WithCancel(ctx)
 	w.following.Go(func() { w.follow(ctx, arrived) })
 	return w
@@ -113,6 +115,16 @@ func (w *layerWriter) begin(img origin.Image) {
 			w.err = w.add(l.Ref())
 		}
 	}
+	if !w.inBackground {
+		return
+	}
+	var missing int64
+	for _, l := range w.pending {
+		missing += l.to.Missing()
+	}
+	if err := cache.CheckRoom(missing); err != nil {
+		w.giveUp(err)
+	}
 }
 
 // add makes a layer pending. The caller holds mu.
@@ -129,14 +141,19 @@ func (w *layerWriter) add(ref ztoc.BlobRef) error {
 	return nil
 }
 
-// giveUpIfFull stops the copying and deletes the unfinished layers if err is ENOSPC or EDQUOT. The job may need the disk space.
+// giveUpIfFull calls giveUp if err is ENOSPC or EDQUOT. The job may need the disk space.
 func (w *layerWriter) giveUpIfFull(err error) {
 	if !errors.Is(err, syscall.ENOSPC) && !errors.Is(err, syscall.EDQUOT) {
 		return
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.err = err
+	w.giveUp(err)
+}
+
+// giveUp stops the copying and deletes the unfinished layers. The caller holds mu.
+func (w *layerWriter) giveUp(cause error) {
+	w.err = cause
 	for d, l := range w.pending {
 		l.to.Remove()
 		_ = l.from.Close()

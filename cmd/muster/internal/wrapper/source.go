@@ -65,9 +65,7 @@ func (s source) restore(st *store.Store) {
 	if err != nil || refErr != nil || !s.matches(r.Image) {
 		return
 	}
-	// The record may name another repository that has the same image.
-	r.Image.Ref = ref.WithDigest(s.Digest)
-	image.Keep(st, r.Image, "")
+	r.Restore(st, ref)
 	outage.LastUseOf(st, uint32(os.Geteuid()), ref, "").Record(r.Image.Digest)
 }
 

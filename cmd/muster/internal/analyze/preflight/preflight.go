@@ -358,12 +358,15 @@ func (p *Result) cost() {
 		if p.IndexSize > 0 {
 			why = "its index does not cover all layers"
 		}
-		p.add(levelWarn, "%s: the first start streams %s, about %s at %g Mbit/s (a plain pull and unpack: about %s). "+
-			"Your later starts are lazy, and 'muster index push' makes first starts lazy too",
-			why, units.Bytes(p.FirstPull), units.Seconds(p.FirstPullTime), p.Link, units.Seconds(p.PlainTime))
+		later := "Your later starts are lazy, and 'muster index push' makes first starts lazy too"
+		if derived > 0 {
+			later += ", except for layers without seek points"
+		}
+		p.add(levelWarn, "%s: the first start streams %s, about %s at %g Mbit/s (a plain pull and unpack: about %s). %s",
+			why, units.Bytes(p.FirstPull), units.Seconds(p.FirstPullTime), p.Link, units.Seconds(p.PlainTime), later)
 	}
 	if derived > 0 {
-		p.add(levelNote, "%d zstd layers may have no seek points: if so, they are recompressed once during the download", derived)
+		p.add(levelNote, "%d zstd layers may have no seek points: if so, they are recompressed once during the download, on each new node", derived)
 	}
 }
 

@@ -96,6 +96,16 @@ func (c Cache) workDir() string { return c.path("blob/muster") }
 // Indexes is the directory of the layer indexes and startup profiles that belong to the cache's layers.
 func (c Cache) Indexes() string { return filepath.Join(c.workDir(), "indexes") }
 
+// CheckRoom returns ENOSPC if n bytes would take more than half of the free space in the cache's file system. Writes that
+// only serve later jobs must leave room for the files of the running job. Most disk quotas do not show in the free space.
+func (c Cache) CheckRoom(n int64) error {
+	var st unix.Statfs_t
+	if unix.Statfs(string(c), &st) != nil || st.Blocks == 0 || uint64(n) <= st.Bavail*uint64(st.Frsize)/2 {
+		return nil
+	}
+	return fmt.Errorf("%d MB would take more than half of the free space in %s: %w", n/1e6, c, unix.ENOSPC)
+}
+
 // An Entry is the place of one SIF in the cache.
 type Entry struct {
 	Cache Cache

@@ -10,7 +10,9 @@ import (
 
 	"github.com/google/renameio/v2"
 
+	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -64,6 +66,13 @@ type Record struct {
 	URI    string      // as given by the job that wrote the record
 	Digest ztoc.Digest // of the manifest or index that names the entry
 	Image  origin.Image
+}
+
+// Restore copies the manifest and the config into muster's cache, as an image of ref's repository. The record itself may name
+// another repository that has the same image.
+func (r Record) Restore(st *store.Store, ref origin.Reference) {
+	r.Image.Ref = ref.WithDigest(r.Digest)
+	image.Keep(st, r.Image, "")
 }
 
 func (e Entry) recordPath() string { return e.workDir() + ".json" }

@@ -80,7 +80,7 @@ type BlobPart struct {
 	Present []ztoc.Range // sorted and disjoint
 }
 
-// OpenBlob opens the complete blob with digest d or, if there is none, all unfinished downloads of it. The caller closes the files.
+// OpenBlob opens the blob with digest d, which may be truncated, and all unfinished downloads of it. The caller closes the files.
 func (c Cache) OpenBlob(d ztoc.Digest) (parts []BlobPart) {
 	for _, file := range c.completePaths(d) {
 		f, err := os.Open(file)
@@ -89,7 +89,8 @@ func (c Cache) OpenBlob(d ztoc.Digest) (parts []BlobPart) {
 		}
 		size, _ := f.Seek(0, io.SeekEnd)
 		if size > 0 {
-			return []BlobPart{{f, []ztoc.Range{{End: size}}}}
+			parts = append(parts, BlobPart{f, []ztoc.Range{{End: size}}})
+			break
 		}
 		_ = f.Close()
 	}
@@ -173,6 +174,17 @@ func (p *Partial) isCurrent() bool {
 	mine, _ := p.data.Stat()
 	named, _ := os.Stat(p.dataPath())
 	return os.SameFile(mine, named)
+}
+
+// Missing returns how many bytes of the blob p lacks.
+func (p *Partial) Missing() int64 {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	missing := p.ref.Size
+	for _, r := range p.present {
+		missing -= r.Len()
+	}
+	return max(missing, 0)
 }
 
 // A Source has some ranges of a blob, like a blob of muster's cache.

@@ -144,3 +144,18 @@ func FuzzDecodeLog(f *testing.F) {
 		}
 	})
 }
+
+func TestDownloadCompletesATruncatedBlob(t *testing.T) {
+	c, content := Cache(t.TempDir()), []byte("a whole blob")
+	ref := ztoc.BlobRef{Digest: ztoc.DigestOf(content), Size: int64(len(content))}
+	err := errors.Join(os.MkdirAll(c.Blobs(), 0o700), os.Mkdir(c.workDir(), 0o700), os.WriteFile(c.BlobPath(ref.Digest), content[:4], 0o600))
+	p, resumeErr := Entry{Cache: c}.ResumeBlob(ref)
+	if err != nil || resumeErr != nil {
+		t.Fatal(err, resumeErr)
+	}
+	err = p.write(content[4:], 4, false)
+	p.Close()
+	if err != nil || !c.HasRange(ref.Digest, ztoc.Range{End: 4}) || !c.HasRange(ref.Digest, ztoc.Range{Start: 4, End: ref.Size}) {
+		t.Errorf("the next job lacks a part of the blob: %v", err)
+	}
+}
