@@ -35,13 +35,19 @@ func parseFluxCommand(args []string) (c fluxCommand, submits bool) {
 type submission struct {
 	copies int
 	nodes  map[string]int // This has the nodes that have been counted for each image.
+	// outer is the submission of the instance in which this job runs, or nil. outerNodes is the size of that instance.
+	outer      *submission
+	outerNodes int
 }
 
 // add notes that each copy of the job needs an image on some nodes, and returns how many nodes that adds in all.
 func (s *submission) add(ref string, nodes int) int {
 	more := max(0, min(nodes*s.copies, maxNodes)-s.nodes[ref])
 	s.nodes[ref] += more
-	return more
+	if s.outer == nil {
+		return more
+	}
+	return s.outer.add(ref, min(s.outer.nodes[ref]/max(s.outer.copies, 1)+more, s.outerNodes))
 }
 
 // flux adds the images of the jobs that a command submits.
@@ -99,16 +105,19 @@ func (r *scriptReader) fluxJob(at place, verb string, args, inputs []string) boo
 
 // fluxPlace returns where a job runs if it has no node count, and whether it runs beside other jobs.
 func fluxPlace(at place, verb string, f fluxOptions) place {
+	instanceNodes := at.nodes
 	if n, err := strconv.Atoi(cmp.Or(f.named["ntasks"], f.named["cores"])); err == nil && n > 0 && !f.has("nodes", unknownOption) {
 		at.nodes = min(at.nodes, n)
 	}
 	waits := verb == "run" || verb == "alloc" && !f.has("bg") || verb == "submit" && f.has("wait", "watch") && !f.has("cc")
-	if !waits && at.submission == nil {
-		at.submission = &submission{copies: f.copies(), nodes: map[string]int{}}
-		if at.repeated {
-			at.submission.copies = maxNodes
-		}
+	if waits {
+		return at
 	}
+	copies := f.copies()
+	if at.repeated {
+		copies = maxNodes
+	}
+	at.submission = &submission{copies: copies, nodes: map[string]int{}, outer: at.submission, outerNodes: instanceNodes}
 	return at
 }
 

@@ -41,6 +41,11 @@ var fluxExamples = []struct{ text, want string }{
 
 	{fluxEight + "flux batch -N4 -o muster.image=a --wrap 'flux run muster run a; flux run -N2 muster run b'", "8 0 [{a 4} {b 2}]"},
 	{fluxEight + "flux alloc -N4 flux run -o muster.image=a x\nflux -p batch -o muster.image=b next.sh", "8 0 [{a 4}]"},
+	{fluxEight + "flux batch -N4 --wrap 'flux submit --cc=1-9 -N1 muster run a'", "8 0 [{a 4}]"},
+	{fluxEight + "flux batch -N4 --wrap 'flux submit -N1 muster run a; flux submit -N2 muster run a'", "8 0 [{a 3}]"},
+	{bash + "cat >job <<X\n#flux: -N$N\nX\nsrun --image=a x", "0 0 [{a 0}]"},
+	{bash + "srun --image=a x\n# flux: submit it", "0 0 [{a 0}]"},
+	{eight + "srun --image=a x\nmuster run \"$1\" x\nmuster run $OPTS b", "8 0 [{a 0}]"},
 	{bash + "flux batch -N4 -t 1h -o muster.image=a job.sh", "4 3600 [{a 0}]"},
 
 	{"resources: [{type: node, count: 2}]\nattributes: {system: {muster: {image: a, mount: 'm:/m'}}}", "2 0 [{a 0} {m 0}]"},

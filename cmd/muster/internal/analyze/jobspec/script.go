@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"regexp"
+	"slices"
 	"strings"
 )
 
@@ -75,9 +76,28 @@ func parseScript(text string, getenv func(string) string) (*Job, error) {
 
 // fluxBatchOptions returns the options in a script's Flux directives.
 func (j *Job) fluxBatchOptions(text string) (options, error) {
-	if top := header(text); isForOtherThanFlux(top) { // Later directives belong to a script that this one writes.
+	top := header(text)
+	if isForOtherThanFlux(top) { // Later directives belong to a script that this one writes.
 		text = top
 	}
+	o, err := j.readFluxDirectives(text)
+	isDirective := fluxSentinel().MatchString
+	switch {
+	case err != nil && !slices.ContainsFunc(strings.Split(top, "\n"), isDirective): // It may be a comment or a here-document.
+		j.skip("What looks like a directive for Flux is ignored (%v).", err)
+		return nil, nil
+	case errors.Is(err, errUnexpandedImage):
+		j.unresolved = err
+		return o, nil
+	}
+	return o, err
+}
+
+var errUnexpandedImage = errors.New("a directive takes an image from a file, which is not read, or from a variable, " +
+	"which Flux does not expand; name the image on the command line")
+
+// readFluxDirectives also returns the options if its error is errUnexpandedImage.
+func (j *Job) readFluxDirectives(text string) (options, error) {
 	directives, err := fluxDirectives(text)
 	if errors.Is(err, errMisplaced) { // The script may still work if it is run by a shell.
 		j.skip("'flux batch' would refuse this script (%v); the directives from there on are ignored.", err)
@@ -93,8 +113,7 @@ func (j *Job) fluxBatchOptions(text string) (options, error) {
 	}
 	o := f.options()
 	if strings.Contains(o["image"]+o["image-mount"], "$") {
-		j.unresolved = errors.New("a directive takes an image from a file, which is not read, or from a variable, " +
-			"which Flux does not expand; name the image on the command line")
+		return o, errUnexpandedImage
 	}
 	return o, nil
 }
