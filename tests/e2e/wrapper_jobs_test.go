@@ -205,9 +205,9 @@ func TestBackgroundWorkLeavesRoomForTheJob(t *testing.T) {
 			s := newCacheSite(t, j.bare)
 			script := `mkdir $HOME/m; export APPTAINER_CACHEDIR=$HOME/m MUSTER_STORE_DIR=$HOME/node1
 				unshare -cm --keep-caps sh -ec 'mount -t tmpfs -o size=` + tt.size + ` none $HOME/m; apptainer exec $IMAGE sh -c :
-					for i in $(seq 60); do if grep "half of the free space" $HOME/node1/mount.log; then break; fi; sleep 1; done
+					for i in $(seq 60); do if grep "too little space" $HOME/node1/mount.log; then break; fi; sleep 1; done
 					echo large files: $(find $HOME/m -size +20M | wc -l)'`
-			j.copies(s, script, "is mounted on.*half of the free space.*large files: "+tt.want)
+			j.copies(s, script, "is mounted on.*too little space.*large files: "+tt.want)
 		})
 	}
 }

@@ -123,7 +123,7 @@ func (w *layerWriter) begin(img origin.Image) {
 		missing += l.to.Missing()
 	}
 	if err := cache.CheckRoom(missing); err != nil {
-		w.giveUp(err)
+		w.giveUp(err, (*apptainer.Partial).Close) // what earlier jobs have downloaded still serves this one
 	}
 }
 
@@ -141,24 +141,23 @@ func (w *layerWriter) add(ref ztoc.BlobRef) error {
 	return nil
 }
 
-// giveUpIfFull calls giveUp if err is ENOSPC or EDQUOT. The job may need the disk space.
+// giveUpIfFull stops the copying and deletes the unfinished layers if err is ENOSPC or EDQUOT. The job may need the disk space.
 func (w *layerWriter) giveUpIfFull(err error) {
 	if !errors.Is(err, syscall.ENOSPC) && !errors.Is(err, syscall.EDQUOT) {
 		return
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.giveUp(err)
+	w.giveUp(err, (*apptainer.Partial).Remove)
 }
 
-// giveUp stops the copying and deletes the unfinished layers. The caller holds mu.
-func (w *layerWriter) giveUp(cause error) {
-	w.err = cause
-	for d, l := range w.pending {
-		l.to.Remove()
+// giveUp stops the copying, and calls dispose for each unfinished layer. The caller holds mu.
+func (w *layerWriter) giveUp(cause error, dispose func(*apptainer.Partial)) {
+	for _, l := range w.pending {
+		dispose(l.to)
 		_ = l.from.Close()
-		delete(w.pending, d)
 	}
+	w.pending, w.err = map[ztoc.Digest]pendingLayer{}, cause
 }
 
 // A placer moves the verified file of a layer to its place.
@@ -228,9 +227,5 @@ func (w *layerWriter) close() {
 	defer w.committing.Unlock()
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for _, l := range w.pending {
-		l.to.Close()
-		_ = l.from.Close()
-	}
-	w.pending, w.err = map[ztoc.Digest]pendingLayer{}, os.ErrClosed
+	w.giveUp(os.ErrClosed, (*apptainer.Partial).Close)
 }

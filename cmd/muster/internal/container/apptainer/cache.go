@@ -96,14 +96,15 @@ func (c Cache) workDir() string { return c.path("blob/muster") }
 // Indexes is the directory of the layer indexes and startup profiles that belong to the cache's layers.
 func (c Cache) Indexes() string { return filepath.Join(c.workDir(), "indexes") }
 
-// CheckRoom returns ENOSPC if n bytes would take more than half of the free space in the cache's file system. Writes that
-// only serve later jobs must leave room for the files of the running job. Most disk quotas do not show in the free space.
+// CheckRoom returns ENOSPC unless the cache's file system has room for n bytes and a reserve. Writes that only serve later jobs
+// must leave space for the files of the running job. Most disk quotas do not show in the free space.
 func (c Cache) CheckRoom(n int64) error {
+	reserve := min(n, 1e9+n/4) // a quarter, because a SIF can be that much larger than expected
 	var st unix.Statfs_t
-	if unix.Statfs(string(c), &st) != nil || st.Blocks == 0 || uint64(n) <= st.Bavail*uint64(st.Frsize)/2 {
+	if unix.Statfs(string(c), &st) != nil || st.Blocks == 0 || uint64(n+reserve) <= st.Bavail*uint64(st.Frsize) {
 		return nil
 	}
-	return fmt.Errorf("%d MB would take more than half of the free space in %s: %w", n/1e6, c, unix.ENOSPC)
+	return fmt.Errorf("%d MB would leave too little space in %s: %w", n/1e6, c, unix.ENOSPC)
 }
 
 // An Entry is the place of one SIF in the cache.
