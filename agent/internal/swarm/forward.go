@@ -54,7 +54,7 @@ func (sw *Swarm) admitStage(ctx context.Context, from string, encoded json.RawMe
 	case q.Announced && sw.o.Scheduler(from):
 		_, err = sw.handleAnnounce(ctx, from, q)
 	default:
-		if q.Announced { // another node has forwarded the scheduler's announcement
+		if q.Announced && sw.checkPeerRequest(from, q) == nil { // another node has forwarded the scheduler's announcement
 			sw.markRequeued(q.Job)
 		}
 		_, err = sw.beginFor(from, q)

@@ -13,9 +13,8 @@ import (
 
 // After chgrp, a new listing differs from the job's. The restarted agent has neither a cache nor a peer from which to get that.
 func TestDirectoryOutlivesAgentAndCache(t *testing.T) {
-	t.Parallel()
 	s := newSite(t)
-	h, j := s.Hosts[0], job{name: "job", user: users[1], image: imageNamed("data-set")}
+	h, j := s.Hosts[0], job{name: "job", user: users[1], image: imageNamed("data-set"), hosts: s.Hosts[:1]}
 	stdout, stderr, code := s.muster(h, j, "stage", s.ref(j.image), "--json", "--job", j.name, "--hosts", s.Names(h), "--ready", "mounted")
 	var report control.Report
 	if code != 0 || json.Unmarshal([]byte(stdout), &report) != nil {

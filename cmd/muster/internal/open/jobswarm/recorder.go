@@ -6,6 +6,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 )
 
 // A Recorder keeps a node's records in the History up to date, because the scheduler may kill the process at any time.
@@ -27,8 +28,11 @@ func (r *Recorder) Save() {
 }
 
 // ReadWait notes that reads have waited. All of a job's nodes write to one file server, so it saves the records only when
-// the total has grown by a second and by a tenth.
-func (r *Recorder) ReadWait(added time.Duration) {
+// the total has grown by a second and by a tenth. A file server that is down delays it only briefly, because the end of a
+// mount waits for it.
+func (r *Recorder) ReadWait(added time.Duration) { lifecycle.WaitBriefly(func() { r.add(added) }) }
+
+func (r *Recorder) add(added time.Duration) {
 	r.mu.Lock()
 	r.waited += added
 	isDue := r.waited-r.saved >= max(time.Second, r.saved/10)
