@@ -53,12 +53,20 @@ func otherFilesError(cause error) error {
 	}
 }
 
-// regenerate is Job.Regenerate. A command that can read its own files does not wait for a resolver that may have left.
+// errResolverLeft is not temporary, so it ends the download.
+var errResolverLeft = &origin.Error{Message: "the image's metadata was lost with the node that resolved it", Err: origin.ErrNotFound}
+
+// regenerate is Job.Regenerate. A command that can open the image by itself does not wait for a resolver that may have left.
 func (s *Session) regenerate(ctx context.Context, d ztoc.Digest) ([]byte, error) {
 	q := s.Request()
 	b, err := s.job.Regenerate(ctx, q, d)
-	if err != nil || b != nil || !q.OwnFiles || q.File() == "" || s.Plan.IsProfile(s.Plan.Number(d)) {
+	switch {
+	case err != nil || b != nil || !q.OwnFiles || s.Plan.IsProfile(s.Plan.Number(d)):
 		return b, err
+	case q.File() == "" && s.Progress.Done(): // The image is in use, and the download of its layers must go on.
+		return nil, nil
+	case q.File() == "":
+		return nil, errResolverLeft
 	}
 	if userfile.Locate(ctx, q.File(), &userfile.User{UID: q.UID, GID: q.GID}).LocalID != "" {
 		s.markForeign()

@@ -268,6 +268,19 @@ func TestRefusalEndsTheDownload(t *testing.T) {
 	}
 }
 
+func TestCommandDoesNotWaitForAResolverThatHasLeft(t *testing.T) {
+	j := newTestJob(t, 3)
+	j.ownFiles, j.metadata = true, nil
+	for _, err := range cluster.FanOut([]*Session{j.join(0), j.join(1)}, 2, func(s *Session) error {
+		defer s.Abandon()
+		return s.Download(t.Context())
+	}) {
+		if !errors.Is(err, errResolverLeft) {
+			t.Errorf("got %v", err)
+		}
+	}
+}
+
 func TestCommandDoesNotWaitForMetadataOfAnotherNodesFile(t *testing.T) {
 	j := newTestJob(t, 2)
 	j.spec.Image, j.ownFiles, j.metadata = "/tmp/a.sif", true, nil
