@@ -119,7 +119,8 @@ func (q Query) find(ctx context.Context, job string) ([]recordedJob, error) {
 	case isNotFound(cause):
 		return nil, cause
 	case noAgent:
-		return nil, control.Errorf(control.CodeNoAgent, "job %s: %v; run this on one of the job's nodes or on the controller", job, cause)
+		return nil, control.Errorf(control.CodeNoAgent, "job %s: your home directory has no record of it, and %v; "+
+			"if the cluster has agents, run this on one of the job's nodes or on the controller", job, cause)
 	}
 	return nil, err
 }
