@@ -2,6 +2,7 @@ package catalog
 
 import (
 	"context"
+	"errors"
 	"math/rand/v2"
 	"slices"
 	"sync"
@@ -84,7 +85,7 @@ func pollWith[A any](ctx context.Context, s *Search, holders, guesses []peer.Hos
 		if err == nil {
 			return answer[A]{h, value}
 		}
-		if ctx.Err() != nil && slices.Contains(holders, h) {
+		if errors.Is(ctx.Err(), context.DeadlineExceeded) && slices.Contains(holders, h) {
 			s.silent.Mark(h.Name, cluster.Unresponsive)
 		}
 		return none

@@ -94,8 +94,11 @@ func (s *Search) fromEarlier(ctx context.Context, d *download, pulls []cluster.P
 			}
 		}
 		n.Log.Debug("cannot get a blob from a peer", "host", p.Node.Name, "blob", d.blob.Digest, "cause", err)
-		if ctx.Err() != nil {
+		// A cancellation says nothing about the peer, from which the job may still need other blobs.
+		if errors.Is(ctx.Err(), context.DeadlineExceeded) {
 			s.silent.Mark(p.Node.Name, cluster.Unresponsive)
+		}
+		if ctx.Err() != nil {
 			break
 		}
 	}
