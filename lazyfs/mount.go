@@ -249,8 +249,12 @@ type Connection struct {
 
 // Dead reports whether dir is a muster mount whose connection no process holds open any more.
 func Dead(dir string) bool {
-	_, err := Mounted(dir)
-	return err == nil && errors.Is(unix.Statfs(dir, new(unix.Statfs_t)), unix.ENOTCONN)
+	if _, err := Mounted(dir); err != nil {
+		return false
+	}
+	err := unix.Statfs(dir, new(unix.Statfs_t))
+	// A request that is still waiting when the last process exits gets ECONNABORTED.
+	return errors.Is(err, unix.ENOTCONN) || errors.Is(err, unix.ECONNABORTED)
 }
 
 // Mounted looks up the mount on dir in this process's mount namespace. It does not access the mount, so it works even
