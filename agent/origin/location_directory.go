@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // maxDirectoryCalls limits the threads that an unresponsive file server can block.
@@ -49,6 +50,7 @@ func abandonable[T any](ctx context.Context, l directoryLocation, f func() (T, e
 
 func (l directoryLocation) Get(ctx context.Context, name string, limit int64) ([]byte, error) {
 	return abandonable(ctx, l, func() ([]byte, error) {
+		hostpath.Refresh(l.path(name))
 		f, err := os.OpenFile(l.path(name), os.O_RDONLY|syscall.O_NONBLOCK|syscall.O_NOFOLLOW, 0)
 		if errors.Is(err, fs.ErrNotExist) {
 			return nil, ErrNotFound
@@ -139,12 +141,14 @@ func (l directoryLocation) openToReaders(entry *os.File) error {
 // Prune also removes the temporary files of writers that were killed.
 func (l directoryLocation) Prune(ctx context.Context, before time.Time) (int, error) {
 	return abandonable(ctx, l, func() (removed int, _ error) {
+		hostpath.Refresh(l.dir)
 		files, err := os.ReadDir(l.dir)
 		if errors.Is(err, fs.ErrNotExist) {
 			_, err = os.Stat(filepath.Dir(l.dir)) // see Put
 		}
 		for _, f := range files {
 			name, _, _ := strings.Cut(f.Name(), ".")
+			hostpath.Refresh(filepath.Join(l.dir, f.Name()))
 			info, statErr := f.Info()
 			if !isEntry(name) || statErr != nil || !info.ModTime().Before(before) {
 				continue

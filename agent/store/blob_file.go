@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -78,7 +79,7 @@ var errStale = errors.New("file was replaced")
 
 // mapFile locks and maps an opened blob file, and restores it if it is damaged.
 func (s *Store) mapFile(f *os.File, name string, ref ztoc.BlobRef) (*file, error) {
-	if err := waitFlock(f, unix.LOCK_SH); err != nil {
+	if err := ifSupported(waitFlock(f, unix.LOCK_SH)); err != nil {
 		return nil, err
 	}
 	if !stillAtPath(f) {
@@ -197,7 +198,7 @@ func allocate(f *os.File, off, n int64) error {
 		if err == unix.EINTR {
 			continue
 		}
-		if err != unix.EOPNOTSUPP && err != unix.ENOSYS {
+		if !hostpath.IsUnsupported(err) {
 			return err
 		}
 		break

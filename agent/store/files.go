@@ -15,6 +15,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -217,7 +218,7 @@ func (s *Store) Rename(kind Kind, from, to string) error {
 	if err != nil || old == path {
 		return err
 	}
-	if err := unix.Renameat2(unix.AT_FDCWD, old, unix.AT_FDCWD, path, unix.RENAME_NOREPLACE); err != nil && !errors.Is(err, fs.ErrExist) {
+	if err := hostpath.RenameNew(old, path); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
 	}
 	return nil

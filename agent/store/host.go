@@ -76,7 +76,7 @@ func (s *Store) claim() error {
 		err = writeClaim(f, self)
 	}
 	if err == nil {
-		err = tryFlock(f, unix.LOCK_SH)
+		err = ifSupported(tryFlock(f, unix.LOCK_SH))
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		f.Close()

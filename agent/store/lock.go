@@ -9,13 +9,27 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // lockWait bounds every wait for another process: one that is stopped while it holds a lock must not hang the
 // others.
 const lockWait = 5 * time.Second
 
-var errBusy = errors.New("locked by another process")
+var (
+	errBusy    = errors.New("locked by another process")
+	errNoLocks = errors.New("the file system has no flock; choose a directory on a local disk (--store-dir DIR)")
+)
+
+// ifSupported ignores errNoLocks, for a lock that only marks a file as in use. In a private store without locks, every file
+// counts as in use.
+func ifSupported(err error) error {
+	if err == errNoLocks {
+		return nil
+	}
+	return err
+}
 
 // tryFlock takes a flock without waiting. flocks belong to the open file, not to the process: two opens
 // in one process exclude each other too, and kill -9 releases them.
@@ -27,6 +41,9 @@ func tryFlock(f *os.File, how int) error {
 		}
 		if err == unix.EWOULDBLOCK {
 			return errBusy
+		}
+		if hostpath.IsUnsupported(err) {
+			return errNoLocks
 		}
 		return err
 	}
@@ -50,6 +67,8 @@ func waitFlock(f *os.File, how int) error {
 type dirLock struct {
 	mu sync.Mutex
 	f  atomic.Pointer[os.File] // changed with mu held
+
+	private bool // see Options.Private
 }
 
 // open opens the lock's file, in place of an earlier one.
@@ -69,12 +88,21 @@ func (l *dirLock) open(name string) error {
 // current reports whether the lock file has been neither deleted nor replaced.
 func (l *dirLock) current() bool { return stillAtPath(l.f.Load()) }
 
+// flock excludes other processes, by tryFlock or waitFlock.
+func (l *dirLock) flock(take func(*os.File, int) error) error {
+	err := take(l.f.Load(), unix.LOCK_EX)
+	if l.private {
+		return ifSupported(err)
+	}
+	return err
+}
+
 // try takes the lock if nobody has it.
 func (l *dirLock) try() bool {
 	if !l.mu.TryLock() {
 		return false
 	}
-	if tryFlock(l.f.Load(), unix.LOCK_EX) != nil {
+	if l.flock(tryFlock) != nil {
 		l.mu.Unlock()
 		return false
 	}
@@ -84,7 +112,8 @@ func (l *dirLock) try() bool {
 // lock takes the lock, waiting at most lockWait for another process.
 func (l *dirLock) lock() error {
 	l.mu.Lock()
-	if err := waitFlock(l.f.Load(), unix.LOCK_EX); err != nil {
+	err := l.flock(waitFlock)
+	if err != nil {
 		l.mu.Unlock()
 		return fmt.Errorf("%s: %w", l.f.Load().Name(), err)
 	}

@@ -42,7 +42,8 @@ func (s *Store) probeHoles() (holes, punch bool) {
 	if _, err := t.f.WriteAt(make([]byte, 64<<10), 0); err != nil {
 		return holes, true
 	}
-	return holes, punchHole(fd, 0, 64<<10) == nil
+	// Without locks, eviction cannot tell which blobs are reserved.
+	return holes, punchHole(fd, 0, 64<<10) == nil && tryFlock(t.f, unix.LOCK_EX) == nil
 }
 
 // punchHole deallocates [off, off+n), which then reads as zeros.

@@ -143,8 +143,11 @@ func (s *Store) unevictable(except map[ztoc.BlobRef]bool) (total int64, err erro
 	return total, nil
 }
 
-// isInUse reports whether another descriptor than f has the file locked. Otherwise f holds the lock until it is closed.
-func isInUse(f *os.File) bool { return errors.Is(tryFlock(f, unix.LOCK_EX), errBusy) }
+// isInUse reports whether another descriptor than f may have the file locked. Otherwise f holds the lock until it is closed.
+func isInUse(f *os.File) bool {
+	err := tryFlock(f, unix.LOCK_EX)
+	return errors.Is(err, errBusy) || errors.Is(err, errNoLocks)
+}
 
 // test opens the item's file and returns is(file), or false if it cannot be opened.
 func (it item) test(is func(*os.File) bool) bool {

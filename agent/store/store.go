@@ -47,6 +47,9 @@ type Options struct {
 	// AllowNetwork permits a store on a network or unknown file system. This is safe only if no other node uses the
 	// directory.
 	AllowNetwork bool
+	// Private says that no other process uses the directory. It may then be on any file system, even one without file locks,
+	// where nothing is evicted.
+	Private bool
 	// Logger gets the store's few warnings. Nil means slog.Default().
 	Logger *slog.Logger
 
@@ -122,12 +125,13 @@ func Open(dir string, o Options) (*Store, error) {
 	if o.fs != nil {
 		found = *o.fs
 	}
-	if found.Network && !o.AllowNetwork {
+	if found.Network && !o.AllowNetwork && !o.Private {
 		return nil, fmt.Errorf("cache %s: %w: %s; choose a directory on a local disk (--store-dir DIR), or set store.allow-network-fs if only this node uses it", dir, ErrNetwork, found.Type)
 	}
 	s := &Store{
 		dir: dir, fs: found, log: o.Logger, mapsWrites: mapsWrites(found, runtime.GOMAXPROCS(0)),
 		slots: make(chan struct{}, writeSlots()),
+		lock:  dirLock{private: o.Private},
 		open:  map[string]*file{},
 	}
 	if s.log == nil {

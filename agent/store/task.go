@@ -72,7 +72,6 @@ func (s *Store) createLocked(path string) (*os.File, error) {
 		t.discard()
 		return nil, err
 	}
-	os.Remove(t.name)
 	return t.f, nil
 }
 

@@ -7,6 +7,8 @@ import (
 	"os"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // A temp is a file being written under a temporary name. Its writer holds an exclusive flock on it, so other processes
@@ -36,7 +38,7 @@ func (s *Store) newNamedTemp(prefix string) (*temp, error) {
 		}
 		// sweepTemp in another process may lock and remove the file before we lock it.
 		var st unix.Stat_t
-		if tryFlock(f, unix.LOCK_EX) == nil && unix.Fstat(int(f.Fd()), &st) == nil && st.Nlink > 0 {
+		if ifSupported(tryFlock(f, unix.LOCK_EX)) == nil && unix.Fstat(int(f.Fd()), &st) == nil && st.Nlink > 0 {
 			return &temp{s: s, f: f, name: name}, nil
 		}
 		f.Close()
@@ -55,13 +57,9 @@ func (t *temp) rename(path string) error {
 
 // link gives the file its final name, or returns fs.ErrExist if that name is taken.
 func (t *temp) link(path string) error {
-	err := os.Link(t.name, path)
-	if errors.Is(err, unix.EPERM) || errors.Is(err, unix.EOPNOTSUPP) || errors.Is(err, unix.ENOSYS) {
-		// The file system has no hard links. A rename works too, provided that it does not replace a file in use.
-		err = unix.Renameat2(unix.AT_FDCWD, t.name, unix.AT_FDCWD, path, unix.RENAME_NOREPLACE)
-		if err == nil {
-			t.name = ""
-		}
+	err := hostpath.RenameNew(t.name, path)
+	if err == nil {
+		t.name = ""
 	}
 	return err
 }

@@ -81,7 +81,11 @@ write an image's entries again when they next have to download and index it.`,
 			if err != nil {
 				return err
 			}
-			removed, err := location.Prune(cmd.Context(), time.Now().Add(-age))
+			before := time.Now().Add(-age)
+			if age == 0 { // everything, also from writers whose clocks are ahead
+				before = before.AddDate(100, 0, 0)
+			}
+			removed, err := location.Prune(cmd.Context(), before)
 			if err != nil {
 				return fmt.Errorf("pruning %s, after removing %d entries: %w", a.cfg.Index.Location, removed, err)
 			}

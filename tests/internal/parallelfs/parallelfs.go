@@ -1,5 +1,5 @@
 // Package parallelfs stands in for a parallel file system. It shows one directory to the hosts of a lab, each through a
-// FUSE mount of its own, and counts and limits what they read together.
+// FUSE mount of its own, and counts and limits what they read together. Imitate adds the restrictions of a real one.
 package parallelfs
 
 import (
@@ -19,7 +19,7 @@ import (
 	"github.com/muster-hpc/muster/tests/cluster/lab"
 )
 
-// An FS is a read-only file system. Clients cache nothing.
+// An FS is a file system. Without a Personality it is read-only, and clients cache nothing.
 type FS struct {
 	Source string // where to write the files
 	Path   string // where the hosts see them, after Attach
@@ -27,7 +27,8 @@ type FS struct {
 	top     string
 	clients []*fuse.Server
 
-	bytes, operations atomic.Int64
+	bytes, operations, recalls atomic.Int64
+	archived                   sync.Map // by inode number
 
 	mu   sync.Mutex
 	rate float64   // bytes per second; 0: no limit
@@ -37,15 +38,23 @@ type FS struct {
 }
 
 // New makes a file system for so many hosts. It needs root, and must be called before their lab is made.
-func New(hosts int) (_ *FS, err error) {
+func New(hosts int) (*FS, error) { return create(hosts, nil) }
+
+// Imitate is New for a file system that every user can write to. It neither counts nor limits requests.
+func Imitate(hosts int, p Personality) (*FS, error) { return create(hosts, &p) }
+
+func create(hosts int, p *Personality) (_ *FS, err error) {
 	top, err := os.MkdirTemp("/tmp", "muster-parallelfs-") // TMPDIR may be private
 	if err != nil {
 		return nil, err
 	}
 	f := &FS{top: top, Source: filepath.Join(top, "source"), Path: filepath.Join(top, "shared"), users: map[uint32]*User{}}
 	err = errors.Join(os.Chmod(top, 0o755), os.Mkdir(f.Source, 0o755), os.Mkdir(f.Path, 0o755))
+	if p != nil {
+		err = errors.Join(err, os.Chmod(f.Source, 0o777))
+	}
 	for i := 0; i < hosts && err == nil; i++ {
-		err = f.mount(f.client(i))
+		err = f.mount(i, p)
 	}
 	if err != nil {
 		f.Close()
@@ -54,9 +63,11 @@ func New(hosts int) (_ *FS, err error) {
 	return f, nil
 }
 
-func (f *FS) client(i int) string { return filepath.Join(f.top, fmt.Sprint("client", i)) }
+// Client returns where the mount of host i is without a lab.
+func (f *FS) Client(i int) string { return filepath.Join(f.top, fmt.Sprint("client", i)) }
 
-func (f *FS) mount(dir string) error {
+func (f *FS) mount(host int, p *Personality) error {
+	dir := f.Client(host)
 	root, err := fs.NewLoopbackRoot(f.Source)
 	if err := errors.Join(err, os.Mkdir(dir, 0o755)); err != nil {
 		return err
@@ -65,7 +76,15 @@ func (f *FS) mount(dir string) error {
 		AllowOther: true, DirectMountStrict: true, Options: []string{"ro", "default_permissions"}, MaxWrite: 1 << 20,
 		DisableXAttrs: true, DisableSplice: true, DisableReadDirPlus: true, DisabledCapabilities: fuse.CAP_PASSTHROUGH,
 	}}
-	server, err := fuse.NewServer(counted{fs.NewNodeFS(root, o), f}, dir, &o.MountOptions)
+	var client fuse.RawFileSystem
+	if p == nil {
+		client = counted{fs.NewNodeFS(root, o), f}
+	} else {
+		o.Options, o.EnableLocks = []string{"default_permissions"}, p.lockError != 0
+		o.AttrTimeout, o.EntryTimeout, o.NegativeTimeout = &p.cacheTime, &p.cacheTime, &p.cacheTime
+		client = imitation{fs.NewNodeFS(root, o), *p, f, host}
+	}
+	server, err := fuse.NewServer(client, dir, &o.MountOptions)
 	if err != nil {
 		return err
 	}
@@ -77,7 +96,7 @@ func (f *FS) mount(dir string) error {
 // Attach mounts the file system on each host.
 func (f *FS) Attach(l *lab.Lab) error {
 	for i, h := range l.Hosts {
-		if out, err := h.Command("mount", "--bind", f.client(i), f.Path).CombinedOutput(); err != nil {
+		if out, err := h.Command("mount", "--bind", f.Client(i), f.Path).CombinedOutput(); err != nil {
 			return fmt.Errorf("mount on %s: %w: %s", h.Name, err, out)
 		}
 	}
@@ -87,7 +106,7 @@ func (f *FS) Attach(l *lab.Lab) error {
 // Close removes the file system with its files. Close the lab first.
 func (f *FS) Close() {
 	for i := range f.clients {
-		_ = syscall.Unmount(f.client(i), syscall.MNT_DETACH) // a server ends with the last namespace that has its mount
+		_ = syscall.Unmount(f.Client(i), syscall.MNT_DETACH) // a server ends with the last namespace that has its mount
 	}
 	_ = os.RemoveAll(f.top)
 }

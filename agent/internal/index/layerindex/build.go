@@ -12,8 +12,6 @@ import (
 	"strings"
 	"sync"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/muster-hpc/muster/agent/internal/source/imagefile"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -210,12 +208,13 @@ func (b Builder) Prepare(l origin.Descriptor, layer io.Reader) error {
 // derive is Reframe into the cache.
 func (b Builder) derive(l origin.Descriptor, layer io.Reader) (*ztoc.Ztoc, error) {
 	// The blob's digest is known only at its end, so it first goes to a file without a name.
-	fd, err := unix.Open(b.Cache.Dir(), unix.O_TMPFILE|unix.O_RDWR|unix.O_CLOEXEC, 0o600)
+	// Network file systems have no O_TMPFILE.
+	tmp, err := os.CreateTemp(b.Cache.Dir(), "derived-")
 	if err != nil {
-		return nil, &os.PathError{Op: "make a temporary file in", Path: b.Cache.Dir(), Err: err}
+		return nil, err
 	}
-	tmp := os.NewFile(uintptr(fd), b.Cache.Dir()+"/(derived)")
 	defer tmp.Close()
+	_ = os.Remove(tmp.Name())
 	z, err := b.Reframe(tmp, l, layer)
 	if err != nil {
 		return nil, err

@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/internal/panics"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -145,7 +146,7 @@ func (d *Dir) examineAll(ctx context.Context, dir *os.File, names []os.DirEntry)
 				for i := first; i < min(first+statBatch, len(names)); i++ {
 					entries[i], err = d.examine(dir, names[i].Name(), names[i].Type())
 					if err != nil && !errors.Is(err, fs.ErrPermission) && fileSystemIs(dir, unix.FUSE_SUPER_MAGIC) {
-						_ = control(dir, func(fd int) { repeatFUSELookup(fd, names[i].Name()) })
+						_ = control(dir, func(fd int) { hostpath.RepeatLookup(fd, names[i].Name()) })
 						entries[i], err = d.examine(dir, names[i].Name(), names[i].Type())
 					}
 					if err == nil {
@@ -200,7 +201,9 @@ func (d *Dir) examine(dir *os.File, path string, typ fs.FileMode) (Entry, error)
 		e.Target, err = readlink(f)
 	case e.Type() == syscall.S_IFREG:
 		exposeMappedWrites(f)
-		e.Holes = holesOf(f, e)
+		if !mayBeArchived(f, e) {
+			e.Holes = holesOf(f, e)
+		}
 	}
 	return e, err
 }

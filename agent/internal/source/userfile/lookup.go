@@ -12,6 +12,8 @@ import (
 
 	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // Follow returns the real path of what a symbolic link leads to, and describes it as ReadDir would. The path is empty if
@@ -74,7 +76,7 @@ func (d *Dir) search(path string) (map[string]Stat, error) {
 		next := filepath.Join(at, name)
 		if dir.fuse {
 			once, _ := d.lookups.LoadOrStore(next, new(sync.Once))
-			once.(*sync.Once).Do(func() { repeatFUSELookup(unix.AT_FDCWD, next) })
+			once.(*sync.Once).Do(func() { hostpath.RepeatLookup(unix.AT_FDCWD, next) })
 		}
 		target, err := os.Readlink(next)
 		if err != nil { // it is no link
@@ -124,11 +126,6 @@ func (d *Dir) parentAt(dir string) (parent, error) {
 	d.parents.Store(dir, p)
 	return p, nil
 }
-
-// repeatFUSELookup replaces a name in a FUSE client's cache, which a change of its directory does not. The kernel
-// bypasses that cache only for a name that is about to be created. The call creates nothing, because linking a directory
-// always fails.
-func repeatFUSELookup(dir int, name string) { _ = unix.Linkat(unix.AT_FDCWD, "/", dir, name, 0) }
 
 // A fileSystem is what a listing needs to know about one.
 type fileSystem struct {

@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // A User is the identity whose permissions apply to a file.
@@ -152,7 +154,7 @@ func openat(dir int, name string, flags int) (int, error) {
 	}
 	var fs unix.Statfs_t
 	if err != unix.EACCES && unix.Fstatfs(dir, &fs) == nil && fs.Type == unix.FUSE_SUPER_MAGIC {
-		repeatFUSELookup(dir, name)
+		hostpath.RepeatLookup(dir, name)
 	}
 	var st unix.Statx_t
 	for _, path := range []string{"", name} {

@@ -5,6 +5,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -14,6 +15,17 @@ const (
 	// MaxHoles bounds the holes of one file. Further ones count as data.
 	MaxHoles = 4096
 )
+
+// mayBeArchived reports whether a large file may be a stub whose data is on tape or in a bucket. A search for holes would recall it,
+// and wait for that. Lustre reports one block for a stub, and other file systems none.
+func mayBeArchived(f *os.File, e Entry) bool {
+	if e.allocated > 512 || e.Size < minHole {
+		return false
+	}
+	var st unix.Statfs_t
+	_ = control(f, func(fd int) { _ = unix.Fstatfs(fd, &st) })
+	return !hostpath.KindOfStatfs(st).IsLocal()
+}
 
 // holesOf returns the large holes of a regular file, in order.
 func holesOf(f *os.File, e Entry) (holes []ztoc.Range) {

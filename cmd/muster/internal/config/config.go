@@ -65,7 +65,7 @@ type Config struct {
 		Pprof            string        `mapstructure:"pprof" help:"loopback address for Go profiles under /debug/pprof/; empty: disabled"`
 		Admins           []string      `mapstructure:"admins" help:"user IDs, besides root, that may stage for others and see all jobs and nodes"`
 		Registries       []string      `mapstructure:"registries" help:"allowed registries, as glob patterns; empty: all"`
-		AuthFile         string        `mapstructure:"auth-file" help:"Docker or Podman credentials file for the images in 'prestage'"`
+		AuthFile         string        `mapstructure:"auth-file" help:"Docker or Podman credentials file for the images in 'prestage' and for index.location"`
 		RegistryNetworks []string      `mapstructure:"registry-networks" help:"private, loopback and link-local networks that the agent may pull from"`
 		Drain            time.Duration `mapstructure:"drain" help:"how long to wait for staging in progress after SIGTERM"`
 		// Requests times the number of seeds is what a registry gets at once.
@@ -115,10 +115,12 @@ type Config struct {
 		Unpack      []string `mapstructure:"unpack" help:"repositories whose images are never mounted lazily, even with require-lazy"`
 		DiskLimit   int      `mapstructure:"disk-limit" help:"disk usage in percent above which unused images are deleted from the cache; 0: none"`
 
-		CredentialProviderConfig string `mapstructure:"credential-provider-config" help:"kubelet's --image-credential-provider-config, for renewing credentials and prestaging"`
+		CredentialProviderConfig string `mapstructure:"credential-provider-config" help:"kubelet's --image-credential-provider-config, for renewing credentials, prestaging and index.location"`
 		CredentialProviderBinDir string `mapstructure:"credential-provider-bin-dir" help:"kubelet's --image-credential-provider-bin-dir"`
 	} `mapstructure:"containerd"`
 	Prestage []string `mapstructure:"prestage" help:"images that the agent fetches at startup, preferring peers"`
+
+	privateStore bool // see UsePrivateStore
 }
 
 // Default is the configuration of a host without any file. Zeros leave the choice to the package that
@@ -170,7 +172,14 @@ func (c *Config) OpenStore() (*store.Store, error) {
 	if err != nil {
 		return nil, fmt.Errorf("store: %w", err)
 	}
-	return store.Open(dir, store.Options{Quota: int64(c.Store.Quota), AllowNetwork: c.Store.AllowNetworkFS, Logger: slog.Default()})
+	return store.Open(dir, store.Options{
+		Quota: int64(c.Store.Quota), AllowNetwork: c.Store.AllowNetworkFS, Private: c.privateStore, Logger: slog.Default(),
+	})
+}
+
+// UsePrivateStore replaces the node's cache by a temporary one in dir, which only this process uses.
+func (c *Config) UsePrivateStore(dir string) {
+	c.Store.Dir, c.Store.Quota, c.privateStore = dir, 0, true
 }
 
 // NearestExisting returns dir, or its closest parent that exists: muster creates directories on first use.

@@ -32,7 +32,9 @@ func Settings(c *Config) (all []Setting) {
 				walk(key+".", f)
 				continue
 			}
-			all = append(all, Setting{key, v.Type().Field(i).Tag.Get("help"), f})
+			if f.CanSet() {
+				all = append(all, Setting{key, v.Type().Field(i).Tag.Get("help"), f})
+			}
 		}
 	}
 	walk("", reflect.ValueOf(c).Elem())

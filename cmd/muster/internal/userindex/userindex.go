@@ -20,6 +20,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 const (
@@ -68,6 +69,7 @@ func (d Dir) Get(ctx context.Context, name string, limit int64) ([]byte, error) 
 }
 
 func (d Dir) read(name string, limit int64) ([]byte, error) {
+	hostpath.Refresh(filepath.Join(string(d), name))
 	if err := checkOwned(string(d)); err != nil {
 		return nil, err
 	}

@@ -158,7 +158,7 @@ func Convert(ctx context.Context, opener open.Opener, argument string, notes io.
 	} else {
 		defer os.RemoveAll(v.Scratch) // the wrapper may have been killed
 		opener.NodeCache = openExistingStore(opener.Config)
-		opener.Config.Store.Dir, opener.Config.Store.Quota, opener.Config.Store.AllowNetworkFS = v.Scratch, 0, true
+		opener.Config.UsePrivateStore(v.Scratch)
 	}
 	if opener.NodeCache != nil {
 		defer opener.NodeCache.Close()
@@ -166,7 +166,7 @@ func Convert(ctx context.Context, opener open.Opener, argument string, notes io.
 	err := v.write(ctx, opener, notes)
 	// Many login nodes have a small /tmp, so try again with the layers beside the SIF.
 	if errors.Is(err, errNoRoomForLayers) {
-		opener.Config.Store.Dir = v.Output + ".layers"
+		opener.Config.UsePrivateStore(v.Output + ".layers")
 		defer os.RemoveAll(opener.Config.Store.Dir)
 		err = v.write(ctx, opener, notes)
 	}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 const outputPrefix = ".muster-pull"
@@ -55,13 +56,11 @@ func (o output) commitNewSIF() error {
 	if err := o.Close(); err != nil {
 		return err
 	}
-	err := os.Link(o.Name(), o.target)
-	if err != nil && !errors.Is(err, fs.ErrExist) { // the file system has no hard links
-		if _, missing := os.Lstat(o.target); missing != nil {
-			return os.Rename(o.Name(), o.target)
-		}
+	err := hostpath.RenameNew(o.Name(), o.target)
+	if !errors.Is(err, fs.ErrExist) {
+		return err
 	}
-	if err == nil || apptainer.SameRoot(o.Name(), o.target) {
+	if apptainer.SameRoot(o.Name(), o.target) {
 		return nil
 	}
 	return fmt.Errorf("%s %w", o.target, ErrTargetAppeared)

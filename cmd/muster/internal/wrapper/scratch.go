@@ -5,14 +5,17 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // A scratch is a conversion's temporary directory. Its creator keeps it locked, so that a later conversion can tell what a
-// killed one has left.
+// killed one has left. For file systems without locks, its name has the creator's process ID.
 type scratch struct{ dir *os.File }
 
 // newScratch creates a scratch in parent, or else in the default directory for temporary files. It first removes those that
@@ -26,7 +29,7 @@ func newScratch(parent, prefix string) (scratch, error) {
 			removeIfAbandoned(filepath.Join(parent, e.Name()))
 		}
 	}
-	path, err := os.MkdirTemp(parent, prefix)
+	path, err := os.MkdirTemp(parent, fmt.Sprintf("%s%s%d-", prefix, pidNamespace(), os.Getpid()))
 	if err != nil {
 		return scratch{}, err
 	}
@@ -52,9 +55,24 @@ func removeIfAbandoned(path string) {
 	if names, _ := dir.Readdirnames(1); len(names) == 0 && time.Since(info.ModTime()) < time.Minute { // it may not be locked yet
 		return
 	}
-	if unix.Flock(int(dir.Fd()), unix.LOCK_EX|unix.LOCK_NB) == nil {
+	err = unix.Flock(int(dir.Fd()), unix.LOCK_EX|unix.LOCK_NB)
+	if err == nil || hostpath.IsUnsupported(err) && creatorHasExited(path) {
 		_ = os.RemoveAll(path)
 	}
+}
+
+// pidNamespace returns the part of a scratch's name that precedes the process ID, and says where that ID is valid.
+func pidNamespace() string {
+	var st unix.Stat_t
+	_ = unix.Stat("/proc/self/ns/pid", &st)
+	return fmt.Sprintf("%d.", st.Ino)
+}
+
+func creatorHasExited(path string) bool {
+	_, rest, _ := strings.Cut(filepath.Base(path), "@"+pidNamespace())
+	number, _, _ := strings.Cut(rest, "-")
+	pid, err := strconv.Atoi(number)
+	return err == nil && unix.Kill(pid, 0) == unix.ESRCH
 }
 
 func (s scratch) path() string { return s.dir.Name() }

@@ -1,7 +1,9 @@
 package wrapper
 
 import (
+	"fmt"
 	"os"
+	"strings"
 	"testing"
 	"time"
 )
@@ -30,6 +32,21 @@ func TestOnlyAbandonedScratchesAreRemoved(t *testing.T) {
 	for s, want := range map[scratch]bool{running: true, killed: false, killedEmpty: false, unlocked: true} {
 		if _, err := os.Stat(s.path()); (err == nil) != want {
 			t.Errorf("%v; want it to exist: %v", err, want)
+		}
+	}
+}
+
+func TestScratchNamesItsCreator(t *testing.T) {
+	s, err := newScratch(t.TempDir(), "muster-convert")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.remove()
+	const unusedPID = "4194305-"
+	own := fmt.Sprint(pidNamespace(), os.Getpid(), "-")
+	for creator, want := range map[string]bool{own: false, pidNamespace() + unusedPID: true, "1." + unusedPID: false, "": false} {
+		if path := strings.Replace(s.path(), own, creator, 1); creatorHasExited(path) != want {
+			t.Errorf("%s: want %v", path, want)
 		}
 	}
 }

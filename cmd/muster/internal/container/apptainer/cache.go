@@ -15,6 +15,7 @@ import (
 	"github.com/google/renameio/v2"
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -150,8 +151,7 @@ func (e Entry) Path() string { return e.Cache.path(e.Names[0]) }
 func (e Entry) Find() string {
 	for _, name := range e.Names {
 		file := e.Cache.path(name)
-		_, _ = freshStat(filepath.Dir(file)) // or NFS may remember that the file was missing
-		info, err := os.Stat(file)
+		info, err := freshStat(file)
 		if err != nil || !info.Mode().IsRegular() {
 			continue
 		}
@@ -165,21 +165,16 @@ func (e Entry) Find() string {
 	return ""
 }
 
-// freshStat is os.Stat, but bypasses the attribute cache of a network file system. It also calls refresh, because only some
-// file systems revalidate the attributes when a file is opened.
+// freshStat is os.Stat, but bypasses the caches of a network file system.
 func freshStat(name string) (fs.FileInfo, error) {
-	f, err := os.Open(name)
-	if err != nil {
-		return nil, err
-	}
-	defer f.Close()
-	refresh(f)
-	return f.Stat()
+	hostpath.Refresh(name)
+	return os.Stat(name)
 }
 
-// refresh makes the kernel ask the file server for a file's attributes.
-func refresh(f *os.File) {
-	_ = unix.Statx(int(f.Fd()), "", unix.AT_EMPTY_PATH|unix.AT_STATX_FORCE_SYNC, unix.STATX_BASIC_STATS, new(unix.Statx_t))
+// freshOpen is the same for os.Open.
+func freshOpen(name string) (*os.File, error) {
+	hostpath.Refresh(name)
+	return os.Open(name)
 }
 
 func (e Entry) workDir() string { return filepath.Join(e.Cache.workDir(), filepath.Base(e.Names[0])) }

@@ -1,11 +1,9 @@
 package apptainer
 
 import (
-	"bytes"
 	"context"
 	"crypto/rand"
 	"errors"
-	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -17,14 +15,10 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
-const (
-	heartbeat = time.Second
-	// stallTimeout is how long a lock is respected without a heartbeat: its job is suspended, or has died on another node.
-	stallTimeout = 10 * heartbeat
-	maxPoll      = heartbeat / 2
-)
+const maxPoll = heartbeat / 2
 
 var (
 	// ErrLocked means that another task is writing the entry.
@@ -54,7 +48,7 @@ func (e Entry) TryLock(ctx context.Context) (*Lock, error) {
 		return nil, ErrFinished
 	}
 	_ = os.Mkdir(e.workDir(), 0o700)
-	return e.tryLock(ctx, e.Cache.clock())
+	return e.tryLock(ctx, e.Cache.newMonitor())
 }
 
 // Lock waits, after TryLock has returned ErrLocked, until the holder finishes, dies or stalls.
@@ -64,12 +58,12 @@ func (e Entry) Lock(ctx context.Context) (*Lock, error) {
 
 // LockUnless is Lock, but returns ErrLocked as soon as giveUp reports true.
 func (e Entry) LockUnless(ctx context.Context, giveUp func() bool) (*Lock, error) {
-	now := e.Cache.clock()
+	m := e.Cache.newMonitor()
 	for pause := maxPoll / 32; ; pause = min(2*pause, maxPoll) {
 		if e.Find() != "" || e.attempts() == 0 {
 			return nil, ErrFinished
 		}
-		l, err := e.tryLock(ctx, now)
+		l, err := e.tryLock(ctx, m)
 		if !errors.Is(err, ErrLocked) || giveUp() {
 			return l, err
 		}
@@ -87,9 +81,9 @@ func (l *Lock) SetOwner(name string) {
 
 // Owner returns what the last holder of the lock has passed to SetOwner, or "".
 func (e Entry) Owner() string {
-	attempt := e.attemptDir(e.attempts())
-	_, _ = freshStat(attempt)
-	name, _ := os.Readlink(filepath.Join(attempt, "owner"))
+	link := filepath.Join(e.attemptDir(e.attempts()), "owner")
+	hostpath.Refresh(link)
+	name, _ := os.Readlink(link)
 	return name
 }
 
@@ -97,6 +91,7 @@ func (e Entry) attemptDir(n int) string { return filepath.Join(e.workDir(), strc
 
 // attempts returns the number of the last attempt.
 func (e Entry) attempts() (last int) {
+	hostpath.Refresh(e.workDir())
 	all, _ := os.ReadDir(e.workDir())
 	for _, entry := range all {
 		n, _ := strconv.Atoi(entry.Name())
@@ -105,9 +100,9 @@ func (e Entry) attempts() (last int) {
 	return last
 }
 
-func (e Entry) tryLock(ctx context.Context, now func() time.Time) (*Lock, error) {
+func (e Entry) tryLock(ctx context.Context, m *monitor) (*Lock, error) {
 	n := e.attempts()
-	if n > 0 && !isDead(e.attemptDir(n), now) {
+	if n > 0 && !m.isDead(e.attemptDir(n)) {
 		return nil, ErrLocked
 	}
 	dir := e.attemptDir(n + 1)
@@ -135,7 +130,12 @@ func (e Entry) tryLock(ctx context.Context, now func() time.Time) (*Lock, error)
 		return nil, err
 	}
 	l.beating.Go(l.beat)
-	e.Cache.removeAbandoned(now)
+	e.Cache.removeAbandoned(m)
+	l.beating.Go(func() {
+		if !m.oneClock && await.Sleep(l.ctx, confirmTimeout) == nil {
+			e.Cache.removeAbandoned(m)
+		}
+	})
 	// Remove an old attempt's directory, because short jobs may take the lock thousands of times.
 	if n > 1 {
 		_ = os.RemoveAll(e.attemptDir(n - 1))
@@ -143,49 +143,14 @@ func (e Entry) tryLock(ctx context.Context, now func() time.Time) (*Lock, error)
 	return l, nil
 }
 
-// clock returns the clock of the file system, because those of the nodes may differ.
-func (c Cache) clock() (now func() time.Time) {
-	touchErr := unix.Utimes(c.workDir(), nil)
-	info, err := freshStat(c.workDir())
-	if touchErr != nil || err != nil {
-		return time.Now
-	}
-	start := time.Now()
-	return func() time.Time { return info.ModTime().Add(time.Since(start)) }
-}
-
-// mountID is equal for the processes that are sure to see each other's file locks on f.
-func mountID(f *os.File) string {
-	var st unix.Stat_t
-	_ = unix.Fstat(int(f.Fd()), &st)
-	boot, _ := os.ReadFile("/proc/sys/kernel/random/boot_id")
-	return fmt.Sprintf("%s.%d", bytes.TrimSpace(boot), st.Dev)
-}
-
-// isDead reports whether an attempt has no heartbeat. On the holder's node, its death shows at once.
-func isDead(attempt string, now func() time.Time) bool {
-	f, err := os.Open(attempt)
-	if err != nil {
-		return true
-	}
-	defer f.Close()
-	refresh(f)
-	info, err := f.Stat()
-	if err != nil || now().Sub(info.ModTime()).Abs() > stallTimeout {
-		return true
-	}
-	holder, _ := os.Readlink(filepath.Join(attempt, "holder"))
-	return holder == mountID(f) && unix.Flock(int(f.Fd()), unix.LOCK_SH|unix.LOCK_NB) == nil
-}
-
 // removeAbandoned deletes the files of dead attempts. Those are common, because a job's end kills its conversion.
-func (c Cache) removeAbandoned(now func() time.Time) {
+func (c Cache) removeAbandoned(m *monitor) {
 	all, _ := fs.Glob(os.DirFS(c.workDir()), "*/[0-9]*/work/*")
-	all = slices.DeleteFunc(all, func(files string) bool { return !isDead(filepath.Join(c.workDir(), files, "../.."), now) })
+	all = slices.DeleteFunc(all, func(files string) bool { return !m.isDead(filepath.Join(c.workDir(), files, "../..")) })
 	for _, files := range all {
 		_ = os.RemoveAll(filepath.Join(c.workDir(), files))
 	}
-	c.removeOldPartials(now())
+	c.removeOldPartials(m.now())
 }
 
 // RemoveUnfinished deletes the files of a conversion that was killed. It is for an entry that has got its SIF since, for
@@ -195,10 +160,11 @@ func (e Entry) RemoveUnfinished() {
 	if n == 0 {
 		return
 	}
-	now := e.Cache.clock()
-	if isDead(e.attemptDir(n), now) {
+	m := e.Cache.newMonitor()
+	m.oneClock = true // a wrong guess only ends a conversion that nobody needs
+	if m.isDead(e.attemptDir(n)) {
 		_ = os.RemoveAll(e.workDir())
-		e.Cache.removeOldPartials(now())
+		e.Cache.removeOldPartials(m.now())
 	}
 }
 
@@ -237,11 +203,11 @@ func (l *Lock) IsHeld() bool {
 // may be running it.
 func (l *Lock) Commit(sif string) error {
 	defer l.Finish()
-	err := os.Link(sif, l.entry.Path())
-	if err == nil || errors.Is(err, fs.ErrExist) {
+	err := hostpath.RenameNew(sif, l.entry.Path())
+	if errors.Is(err, fs.ErrExist) {
 		return nil
 	}
-	return os.Rename(sif, l.entry.Path()) // some file systems have no hard links between directories
+	return err
 }
 
 // Release lets a waiting task take over. It does nothing after Finish.
@@ -250,7 +216,7 @@ func (l *Lock) Release() {
 	l.beating.Wait()
 	_ = os.RemoveAll(l.Dir)
 	if l.IsHeld() {
-		_ = os.Chtimes(l.attempt.Name(), time.Time{}, time.Unix(1, 0))
+		_ = os.Chtimes(l.attempt.Name(), time.Time{}, released)
 	}
 	_ = l.attempt.Close()
 }

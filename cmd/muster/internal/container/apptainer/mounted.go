@@ -79,8 +79,7 @@ func (e Entry) recordPath() string { return e.workDir() + ".json" }
 
 // HasRecord reports whether a job has mounted the entry's image.
 func (e Entry) HasRecord() bool {
-	_, _ = freshStat(e.Cache.workDir())
-	_, err := os.Stat(e.recordPath())
+	_, err := freshStat(e.recordPath())
 	return err == nil
 }
 

@@ -16,6 +16,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/internal/interval"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -67,8 +68,7 @@ func (c Cache) HasBlob(ref ztoc.BlobRef) bool {
 	return slices.ContainsFunc(c.completePaths(ref.Digest), func(file string) bool {
 		info, err := os.Stat(file)
 		if err != nil { // NFS may have answered from a cached failed lookup
-			_, _ = freshStat(filepath.Dir(file))
-			info, err = os.Stat(file)
+			info, err = freshStat(file)
 		}
 		return err == nil && info.Size() == ref.Size
 	})
@@ -99,7 +99,7 @@ func (c Cache) OpenBlob(d ztoc.Digest) (parts []BlobPart) {
 		dir := filepath.Join(c.partialsDir(), d.Hex(), writer.Name())
 		// Read the log before opening the data, so that the file has every range that the log lists.
 		present := readLog(dir)
-		if f, err := os.Open(filepath.Join(dir, "data")); err == nil {
+		if f, err := freshOpen(filepath.Join(dir, "data")); err == nil {
 			parts = append(parts, BlobPart{f, present})
 		}
 	}
@@ -108,6 +108,9 @@ func (c Cache) OpenBlob(d ztoc.Digest) (parts []BlobPart) {
 
 // HasRange reports whether one of the files that OpenBlob returns for d contains all of the range r.
 func (c Cache) HasRange(d ztoc.Digest, r ztoc.Range) (found bool) {
+	// OpenBlob does not ask the server for files that were missing, because it runs before every fetch.
+	hostpath.Refresh(c.BlobPath(d))
+	hostpath.Refresh(filepath.Join(c.partialsDir(), d.Hex()))
 	for _, part := range c.OpenBlob(d) {
 		found = found || slices.ContainsFunc(part.Present, func(p ztoc.Range) bool { return p.Contains(r) })
 		_ = part.File.Close()
@@ -116,7 +119,7 @@ func (c Cache) HasRange(d ztoc.Digest, r ztoc.Range) (found bool) {
 }
 
 func readLog(dir string) []ztoc.Range {
-	f, err := os.Open(filepath.Join(dir, "ranges"))
+	f, err := freshOpen(filepath.Join(dir, "ranges"))
 	if err != nil {
 		return nil
 	}

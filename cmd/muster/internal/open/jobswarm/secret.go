@@ -9,6 +9,8 @@ import (
 	"os"
 	"path/filepath"
 	"syscall"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 const secretSize = 32
@@ -51,7 +53,7 @@ func readSecret(file string) ([]byte, error) {
 	return secret, nil
 }
 
-// createSecret uses a hard link, so that of many nodes the first one wins, also on NFS.
+// createSecret replaces no file, so that of many nodes the first one wins, also on NFS.
 func createSecret(file string) error {
 	if err := os.MkdirAll(filepath.Dir(file), 0o700); err != nil {
 		return err
@@ -67,7 +69,7 @@ func createSecret(file string) error {
 	if err := errors.Join(err, f.Close()); err != nil {
 		return err
 	}
-	if err := os.Link(f.Name(), file); !errors.Is(err, fs.ErrExist) {
+	if err := hostpath.RenameNew(f.Name(), file); !errors.Is(err, fs.ErrExist) {
 		return err
 	}
 	return nil

@@ -1,0 +1,66 @@
+package hostpath
+
+import (
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"sync"
+
+	"golang.org/x/sys/unix"
+)
+
+// errNotSupp is the kernel's internal ENOTSUPP, which Cray's DVS returns to programs.
+const errNotSupp = unix.Errno(524)
+
+// IsUnsupported reports whether a system call has failed because the file system lacks the feature. NFS answers ENOLCK if it
+// has no lock service.
+func IsUnsupported(err error) bool {
+	return errors.Is(err, errors.ErrUnsupported) || errors.Is(err, errNotSupp) || errors.Is(err, unix.ENOLCK)
+}
+
+// Refresh makes the client of a network file system ask its server whether a file exists, and for its attributes. Opening the
+// file is not enough on FUSE, or on NFS with nocto. Errors are left for the caller's next access to report.
+func Refresh(path string) {
+	stat := func(path string) error {
+		return unix.Statx(unix.AT_FDCWD, path, unix.AT_STATX_FORCE_SYNC, unix.STATX_BASIC_STATS, new(unix.Statx_t))
+	}
+	dir := filepath.Dir(path)
+	err := stat(dir) // NFS drops the cached names of a directory that has changed
+	if err == unix.ENOENT && dir != path {
+		Refresh(dir)
+	}
+	RepeatLookup(unix.AT_FDCWD, path)
+	_ = stat(path)
+}
+
+// RepeatLookup replaces a name in a FUSE client's cache, which a change of its directory does not. The kernel bypasses that
+// cache only for a name that is about to be created. The call creates nothing, because linking a directory always fails.
+func RepeatLookup(dir int, name string) { _ = unix.Linkat(unix.AT_FDCWD, "/", dir, name, 0) }
+
+// plainRenames makes the last resort of RenameNew atomic within this process.
+var plainRenames sync.Mutex
+
+// RenameNew renames a regular file, or returns fs.ErrExist if the new name is taken. On a file system with neither rename flags
+// nor hard links, it may replace a file that another process creates at the same moment.
+func RenameNew(from, to string) error {
+	if unix.Renameat2(unix.AT_FDCWD, from, unix.AT_FDCWD, to, unix.RENAME_NOREPLACE) == nil {
+		return nil
+	}
+	linkErr := os.Link(from, to)
+	if errors.Is(linkErr, fs.ErrExist) {
+		return linkErr
+	}
+	plainRenames.Lock()
+	defer plainRenames.Unlock()
+	info, err := os.Lstat(to)
+	switch {
+	case err == nil && linkErr != nil:
+		return &os.LinkError{Op: "rename", Old: from, New: to, Err: unix.EEXIST}
+	case err == nil && info.Mode().IsRegular():
+		_ = os.Remove(from) // the file has its new name in any case
+		return nil
+	}
+	// This also replaces the symbolic link that BeeGFS makes with sysCreateHardlinksAsSymlinks.
+	return os.Rename(from, to)
+}
