@@ -99,7 +99,11 @@ func (o Options) askLocation(ctx context.Context, img origin.Image, what string,
 	if err == nil || errors.Is(err, origin.ErrNotFound) || ctx.Err() != nil {
 		return nil
 	}
-	o.Log.Info("cannot read "+what+" from index.location", "image", img.Ref, "cause", err)
+	log := o.Log.Info
+	if published.IsWithheld(err) { // unlike an outage, that does not pass
+		log = o.Log.Warn
+	}
+	log("cannot read "+what+" from index.location", "image", img.Ref, "cause", err)
 	return err
 }
 
@@ -190,7 +194,7 @@ func (im *Image) PushToLocation(ctx context.Context) (*Index, error) {
 	}
 	var err error
 	if len(indexes) > 0 {
-		err = published.PutIndexes(ctx, location, img, indexes)
+		err = published.RenewIndexes(ctx, location, img, indexes)
 	}
 	x.Profile = int64(len(profile))
 	if err == nil && x.Profile > 0 {

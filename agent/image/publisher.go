@@ -78,7 +78,7 @@ func (p *Publisher) PutIndexes(ctx context.Context, sources []origin.IndexLocati
 	if len(indexes) == 0 && !slices.ContainsFunc(built, func(i int) bool { return im.Layers[i].Size >= WholeBelow }) {
 		return nil
 	}
-	present, err := published.GetIndexes(ctx, p.location, im.Resolved, maxLocatedIndexes())
+	present, err := published.GetIndexes(origin.ForUpdate(ctx), p.location, im.Resolved, maxLocatedIndexes())
 	if err != nil && !published.IsMissing(err) {
 		return err
 	}

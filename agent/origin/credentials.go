@@ -80,10 +80,13 @@ func CredentialFiles(home string, uid uint32) []string {
 // AuthFile reads a file written by docker login or podman login, on every lookup. It runs no helpers, so a daemon may
 // use it. The entry with the longest matching namespace applies.
 func AuthFile(path string) Credentials {
-	return func(_ context.Context, host, repository string) (Credential, error) {
+	return func(ctx context.Context, host, repository string) (Credential, error) {
 		found, err := credentials.InFile(path, credentials.Query{Host: host, Repository: repository})
 		if err != nil {
 			return Credential{}, fmt.Errorf("registry credentials: %s: %w", path, err)
+		}
+		if slices.Contains(searchOf(ctx).rejected, Credential(found)) {
+			return Credential{}, nil
 		}
 		return Credential(found), nil
 	}

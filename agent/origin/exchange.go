@@ -94,10 +94,10 @@ func (x *exchange) step(ctx context.Context) (*response, error) {
 		return nil, x.follow(a)
 	case x.c.probe && (auth == nil || sent.header != "") && status != http.StatusNotFound:
 		// The caller asks again with GET, so neither the token nor a signed URL is suspected.
+	case x.isSignedURLRefused(status, auth):
+		return nil, x.renewSignedURL(ctx, a)
 	case auth != nil && x.needsToken(status, auth, sent):
 		return nil, x.authenticate(ctx, a, auth, sent)
-	case auth == nil && x.c.kind == KindBlob && !retryableStatus(status) && status != http.StatusRequestedRangeNotSatisfiable:
-		return nil, x.renewSignedURL(ctx, a)
 	}
 	return nil, x.r.status(x.e, x.c, a)
 }
@@ -134,12 +134,19 @@ func (x *exchange) follow(a *response) error {
 		return a.closeWithError(x.r, x.c, tryOtherEndpoint, ErrProtocol, "it redirects an upload to "+next.Host, "")
 	}
 	next.User = nil
-	if x.c.download() && !sameOrigin(next, &x.root) {
+	if x.c.download() {
 		x.signed = next
 		x.e.signed.Put(x.c.digest, next, time.Until(expiry(next, time.Now())))
 	}
 	x.next = next
 	return nil
+}
+
+// isSignedURLRefused reports whether a failure calls for a new redirect. Artifact Registry signs paths on its own host. There only a
+// redirect from the cache is suspected, because a new one may need a token.
+func (x *exchange) isSignedURLRefused(status int, auth *authorizer) bool {
+	cached := x.signed != nil && x.hops == 0 && sameOrigin(x.next, &x.root)
+	return (auth == nil || cached) && x.c.kind == KindBlob && !retryableStatus(status) && status != http.StatusRequestedRangeNotSatisfiable
 }
 
 // renewSignedURL starts over at the registry: the URL has expired, or the storage does not have the blob yet.
@@ -181,7 +188,8 @@ func (x *exchange) authenticate(ctx context.Context, a *response, auth *authoriz
 		x.refusals[key]++
 	}
 	limit := 2
-	if auth.everWorked() && !x.c.optional(ctx) {
+	forbidden := a.StatusCode == http.StatusForbidden && x.c.kind == KindManifest && x.c.method == http.MethodPut // as for an immutable tag
+	if auth.everWorked() && !x.c.optional(ctx) && !forbidden {
 		limit = 7 // the token has expired; with fast rotation, its replacement may expire before use too
 	}
 	n := x.refusals[key]

@@ -18,6 +18,19 @@ type IndexLocation interface {
 	Prune(ctx context.Context, before time.Time) (int, error)
 }
 
+type updateKey struct{}
+
+// ForUpdate returns a context for reading an entry of an IndexLocation that the caller may then write. Such a read bypasses
+// mirrors, and asks for the right to push: Quay creates a repository at that moment, and denies reads until then.
+func ForUpdate(ctx context.Context) context.Context { return context.WithValue(ctx, updateKey{}, true) }
+
+func readCapability(ctx context.Context) capability {
+	if ctx.Value(updateKey{}) != nil {
+		return needPush
+	}
+	return needResolve
+}
+
 // entryPrefix begins the file name or tag of an entry.
 const entryPrefix = "muster-1-"
 

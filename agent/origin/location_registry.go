@@ -9,106 +9,241 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/muster-hpc/muster/internal/panics"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-const annotationCreated = "org.opencontainers.image.created"
+const (
+	annotationCreated = "org.opencontainers.image.created"
+	// annotationReplaces has the digest of the manifest that had the tag before. No API lists manifests without tags.
+	annotationReplaces = "hpc.muster.replaces"
+	// maxRevisions bounds the revisions of an entry, and the search for the manifests that it has replaced.
+	maxRevisions = 1 << 10
+)
 
-// A registryLocation has one tag for each entry. Its manifest has the media types of an image with one layer, which every
-// registry accepts.
+// entryTypes are the media types of an entry, in order of preference. Harbor can withhold images that it has failed to scan, so
+// an entry should not look like one. GitLab and some releases of Quay accept only the types that they know.
+var entryTypes = []struct{ config, layer string }{
+	{"application/vnd.muster.entry.config.v1+json", "application/octet-stream"},
+	{MediaTypeConfig, "application/vnd.oci.image.layer.v1.tar"},
+}
+
+// A registryLocation has a tag for each entry, whose manifest has the content as its only layer. If the registry refuses to move
+// that tag, later contents become numbered revisions with tags of their own, and the last one counts.
 type registryLocation struct{ repo *remote }
 
 // An entryManifest is what muster reads of such a manifest.
 type entryManifest struct {
 	Layers      []jsonDescriptor  `json:"layers"`
 	Annotations map[string]string `json:"annotations"`
+
+	tag    string
+	digest ztoc.Digest
 }
 
-func (l registryLocation) manifest(ctx context.Context, tag string, required capability) (m entryManifest, _ ztoc.Digest, _ error) {
-	doc, err := l.repo.manifest(ctx, tag, required)
+// revisionTag names revision n of the entry that begins with m. It includes m's digest, so that the revisions no longer count once
+// m is replaced, or removed by a retention rule.
+func (m entryManifest) revisionTag(n int) string {
+	return fmt.Sprintf("%s.%.12s.%d", m.tag, m.digest.Hex(), n)
+}
+
+func (l registryLocation) manifest(ctx context.Context, tag string) (entryManifest, error) {
+	doc, err := l.repo.manifest(ctx, tag, readCapability(ctx))
 	if err != nil {
-		return m, "", err
+		return entryManifest{}, err
 	}
+	m := entryManifest{tag: tag, digest: doc.Digest}
 	if json.Unmarshal(doc.Body, &m) != nil || len(m.Layers) != 1 || m.Layers[0].Size < 0 {
-		return m, "", fmt.Errorf("%s:%s: %w: not an entry of muster's", l.repo.ref.Name(), tag, ErrUnsupported)
+		return entryManifest{}, fmt.Errorf("%s:%s: %w: not an entry of muster's", l.repo.ref.Name(), tag, ErrUnsupported)
 	}
-	return m, doc.Digest, nil
+	return m, nil
+}
+
+// lastRevision returns an entry's current manifest and its number, which is 0 for first itself. It doubles the number until a
+// revision is missing, and then bisects.
+func (l registryLocation) lastRevision(ctx context.Context, first entryManifest) (last entryManifest, n int, _ error) {
+	last = first
+	for missing := maxRevisions + 1; n+1 < missing; {
+		next := min(max(1, 2*n), (n+missing)/2)
+		m, err := l.manifest(ctx, first.revisionTag(next))
+		switch {
+		case err == nil:
+			last, n = m, next
+		case errors.Is(err, ErrNotFound):
+			missing = next
+		default:
+			return last, n, err
+		}
+	}
+	return last, n, nil
 }
 
 func (l registryLocation) Get(ctx context.Context, name string, limit int64) ([]byte, error) {
-	m, _, err := l.manifest(ctx, entryPrefix+name, needResolve)
+	content, err := l.get(ctx, entryPrefix+name, limit)
+	return content, l.explain(err)
+}
+
+func (l registryLocation) get(ctx context.Context, tag string, limit int64) (content []byte, _ error) {
+	first, err := l.manifest(ctx, tag)
 	if err != nil {
 		return nil, err
 	}
+	// Most entries have no revisions, so the download does not wait for the search.
+	early, cancel := context.WithCancel(ctx)
+	defer cancel()
+	download, early := panics.WithContext(early)
+	download.Go(func() (err error) {
+		content, err = l.content(early, first, limit)
+		return err
+	})
+	last, n, err := l.lastRevision(ctx, first)
+	if err == nil && n == 0 {
+		err = download.Wait()
+		return content, err
+	}
+	cancel()
+	_ = download.Wait()
+	if err != nil {
+		return nil, err
+	}
+	return l.content(ctx, last, limit)
+}
+
+func (l registryLocation) content(ctx context.Context, m entryManifest, limit int64) ([]byte, error) {
 	return ReadBlob(ctx, l.repo, Descriptor{Digest: m.Layers[0].Digest, Size: m.Layers[0].Size}, limit)
 }
 
+// entryBlobs are the uploaded blobs of an entry, without media types.
+type entryBlobs struct{ config, layer jsonDescriptor }
+
 func (l registryLocation) Put(ctx context.Context, name string, content []byte) error {
-	layer, err := l.push(ctx, "application/vnd.oci.image.layer.v1.tar", content)
+	blobs, err := l.upload(ctx, content)
+	if errors.Is(err, ErrNotFound) {
+		return l.withRemedy(err, "create the repository, because this registry does not do that at the first push")
+	}
+	if err == nil {
+		err = l.replace(ForUpdate(ctx), entryPrefix+name, blobs)
+	}
+	return l.explain(err)
+}
+
+func (l registryLocation) upload(ctx context.Context, content []byte) (entryBlobs, error) {
+	push := func(content []byte) (jsonDescriptor, error) {
+		d := Descriptor{Digest: ztoc.DigestOf(content), Size: int64(len(content))}
+		return d.json(), l.repo.PushBlob(ctx, d.Ref(), func() (io.ReadCloser, error) { return bytesBody(content), nil })
+	}
+	layer, err := push(content)
 	if err != nil {
+		return entryBlobs{}, err
+	}
+	config, err := push(fmt.Appendf(nil, `{"architecture":"unknown","os":"unknown","rootfs":{"type":"layers","diff_ids":[%q]}}`, layer.Digest))
+	return entryBlobs{config, layer}, err
+}
+
+// replace makes blobs the content of the entry with a tag.
+func (l registryLocation) replace(ctx context.Context, tag string, blobs entryBlobs) error {
+	old, err := l.manifest(ctx, tag)
+	if Unavailable(err) {
 		return err
 	}
-	config, err := l.push(ctx, MediaTypeConfig,
-		fmt.Appendf(nil, `{"architecture":"unknown","os":"unknown","rootfs":{"type":"layers","diff_ids":[%q]}}`, layer.Digest))
-	if err != nil {
-		return err
+	if err != nil { // a manifest that cannot be read is overwritten
+		return l.create(ctx, tag, blobs)
 	}
-	manifest, err := json.Marshal(map[string]any{
-		"schemaVersion": 2, "mediaType": MediaTypeManifest, "config": config, "layers": []jsonDescriptor{layer},
-		"annotations": map[string]string{annotationCreated: time.Now().UTC().Format(time.RFC3339Nano)},
-	})
-	if err != nil {
-		return err
+	err = l.pushManifest(ctx, tag, blobs, old.digest)
+	if isRefusal(err) {
+		return l.addRevision(ctx, old, blobs, err)
 	}
-	_, err = l.repo.PushManifest(ctx, MediaTypeManifest, manifest, entryPrefix+name)
+	if err == nil {
+		brief, cancel := Optional(ctx)
+		defer cancel()
+		_ = l.deleteReplaced(brief, string(old.digest)) // many writers may not delete, and leave that to Prune
+	}
 	return err
 }
 
-func (l registryLocation) push(ctx context.Context, mediaType string, content []byte) (jsonDescriptor, error) {
-	d := Descriptor{MediaType: mediaType, Digest: ztoc.DigestOf(content), Size: int64(len(content))}
-	return d.json(), l.repo.PushBlob(ctx, d.Ref(), func() (io.ReadCloser, error) { return bytesBody(content), nil })
+// addRevision is called after the refusal to move first's tag, and returns that error if the entry has no room for a revision.
+func (l registryLocation) addRevision(ctx context.Context, first entryManifest, blobs entryBlobs, refusal error) error {
+	last, n, err := l.lastRevision(ctx, first)
+	if err != nil || last.Layers[0].Digest == blobs.layer.Digest {
+		return err
+	}
+	if n == maxRevisions {
+		return refusal
+	}
+	return l.create(ctx, first.revisionTag(n+1), blobs)
 }
 
-// Prune deletes manifests. The registry's garbage collection frees their blobs.
-func (l registryLocation) Prune(ctx context.Context, before time.Time) (removed int, _ error) {
-	tags, err := l.repo.Tags(ctx)
-	if err != nil && !errors.Is(err, ErrNotFound) { // a repository exists only from its first push on
-		return 0, err
+// create writes a tag that was missing. If another writer takes an immutable tag first, the result is as if that writer had come
+// second and replaced this content, so it is no error.
+func (l registryLocation) create(ctx context.Context, tag string, blobs entryBlobs) error {
+	err := l.pushManifest(ctx, tag, blobs, "")
+	if !isRefusal(err) {
+		return err
 	}
-	for _, tag := range tags {
-		if !isEntry(tag) {
-			continue
-		}
-		deleted, err := l.deleteIfOlder(ctx, tag, before)
-		if err != nil && !errors.Is(err, ErrNotFound) {
-			return removed, err
-		}
-		if deleted {
-			removed++
-		}
+	_, readErr := l.manifest(ctx, tag)
+	if readErr == nil || isWithheld(readErr) {
+		return readErr
 	}
-	return removed, nil
+	return err
 }
 
-func (l registryLocation) deleteIfOlder(ctx context.Context, tag string, before time.Time) (bool, error) {
-	m, d, err := l.manifest(ctx, tag, needPush)
-	if err != nil {
-		return false, err
+func (l registryLocation) pushManifest(ctx context.Context, tag string, blobs entryBlobs, replaces ztoc.Digest) (err error) {
+	annotations := map[string]string{annotationCreated: time.Now().UTC().Format(time.RFC3339Nano)}
+	if replaces != "" {
+		annotations[annotationReplaces] = string(replaces)
 	}
-	created, _ := time.Parse(time.RFC3339Nano, m.Annotations[annotationCreated]) // an entry without a time counts as old
-	if !created.Before(before) {
-		return false, nil
+	for _, types := range entryTypes {
+		blobs.config.MediaType, blobs.layer.MediaType = types.config, types.layer
+		manifest, _ := json.Marshal(map[string]any{ // only strings and numbers
+			"schemaVersion": 2, "mediaType": MediaTypeManifest, "config": blobs.config, "layers": []jsonDescriptor{blobs.layer},
+			"annotations": annotations,
+		})
+		_, err = l.repo.PushManifest(ctx, MediaTypeManifest, manifest, tag)
+		if !isRefusal(err) {
+			break
+		}
 	}
-	a, err := l.repo.do(ctx, &call{
-		kind: KindManifest, op: "deletion of " + tag, method: http.MethodDelete, path: "manifests/" + string(d), need: needPush,
-		status: []int{http.StatusAccepted, http.StatusNoContent},
-	}, newRetryBudget(l.repo.c.o.ResolveWait))
-	if e, ok := errors.AsType[*Error](err); ok && e.Status == http.StatusMethodNotAllowed {
-		return false, &Error{Image: l.repo.ref.Name(), Message: "the registry deletes no manifests", Next: "enable deletion there", Err: ErrUnsupported}
+	return err
+}
+
+func statusOf(err error) int {
+	if e, ok := errors.AsType[*Error](err); ok {
+		return e.Status
 	}
-	if err != nil {
-		return false, err
+	return 0
+}
+
+// isRefusal reports whether a rule of the registry forbids a request. Registries agree on neither the status nor the error code.
+func isRefusal(err error) bool {
+	status := statusOf(err)
+	return status/100 == 4 && status != http.StatusUnauthorized && status != http.StatusNotFound && !retryableStatus(status)
+}
+
+// isWithheld reports whether reading a manifest has failed because Harbor requires a scan or a signature.
+func isWithheld(err error) bool { return statusOf(err) == http.StatusPreconditionFailed }
+
+// explain replaces the remedies that are meant for images.
+func (l registryLocation) explain(err error) error {
+	switch status := statusOf(err); {
+	case isWithheld(err):
+		return l.withRemedy(err, "delete the tag in the registry, or move index.location to a project that requires no scans or signatures")
+	case errors.Is(err, ErrUnauthorized) && status != http.StatusProxyAuthRequired:
+		return l.withRemedy(err, "check that the repository exists and that the credentials allow this: commands use those of docker login, "+
+			"and agents use agent.auth-file or kubelet's credential providers")
 	}
-	a.drop(nil)
-	return true, nil
+	return l.withRemedy(err, "")
+}
+
+// withRemedy names the repository in a registry's error, without the default tag. An empty remedy keeps that of the error.
+func (l registryLocation) withRemedy(err error, remedy string) error {
+	e, ok := errors.AsType[*Error](err)
+	if !ok {
+		return err
+	}
+	explained := *e
+	explained.Image = l.repo.ref.Name()
+	if remedy != "" {
+		explained.Next = remedy
+	}
+	return &explained
 }

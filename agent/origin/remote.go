@@ -274,7 +274,7 @@ func (r *remote) Tags(ctx context.Context) ([]string, error) {
 	q := url.Values{"n": {"1000"}}
 	for {
 		var page struct{ Tags []string }
-		c := &call{kind: KindTags, op: "tags", path: "tags/list", query: q, need: needResolve}
+		c := &call{kind: KindTags, op: "tags", path: "tags/list", query: q, need: readCapability(ctx)}
 		b, h, err := r.document(ctx, c, func(_ http.Header, b []byte) error { return json.Unmarshal(b, &page) })
 		if err != nil {
 			return nil, err
@@ -286,12 +286,12 @@ func (r *remote) Tags(ctx context.Context) ([]string, error) {
 			break
 		}
 		// Only the query is taken from the link: another host or path would get our credentials.
-		last := next.Query().Get("last")
-		if last == "" || last == q.Get("last") {
-			break
-		}
+		previous := q.Encode()
 		q = next.Query()
 		q.Del("ns")
+		if q.Encode() == previous {
+			break
+		}
 	}
 	slices.Sort(tags)
 	return slices.Compact(tags), nil

@@ -9,6 +9,7 @@
 //     [Proxy.Inject], [Proxy.RequireTokens], [Proxy.RedirectBlobs], [Proxy.Down] and [Proxy.Up].
 //  3. [Proxy.Log], [Proxy.Count] and [Proxy.Bytes] tell what was asked and answered.
 //  4. [Push] copies an image of an OCI layout directory to a registry.
+//  5. [Imitate] is a handler with the rules of a hosted registry, such as [ECR] or [Harbor].
 //
 // A test that wants a slow registry with an image in it:
 //

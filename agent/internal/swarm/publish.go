@@ -85,7 +85,7 @@ func (p publisher) putIndexes(indexes published.Indexes) error {
 	img, location := *j.Image(), j.swarm.o.IndexLocation
 	asking, cancel := context.WithTimeout(j.swarm.ctx, publishTimeout)
 	defer cancel()
-	present, err := published.GetIndexes(asking, location, img, layerindex.MaxSize)
+	present, err := published.GetIndexes(origin.ForUpdate(asking), location, img, layerindex.MaxSize)
 	if err != nil && !published.IsMissing(err) {
 		return err
 	}

@@ -7,6 +7,7 @@
 package published
 
 import (
+	"bytes"
 	"context"
 	"crypto/aes"
 	"crypto/cipher"
@@ -15,6 +16,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"net/http"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/lazyfs"
@@ -60,9 +62,15 @@ func (e entry) put(ctx context.Context, content []byte) error {
 	return e.location.Put(ctx, e.name, e.aead.Seal(nil, nil, content, nil))
 }
 
-// IsMissing reports whether an entry could not be read because it is absent or damaged. It should then be written.
+// IsMissing reports whether an entry could not be read because it is absent, damaged or withheld. It should then be written.
 func IsMissing(err error) bool {
-	return errors.Is(err, origin.ErrNotFound) || errors.Is(err, ztoc.ErrInvalid) || errors.Is(err, origin.ErrDigest)
+	return errors.Is(err, origin.ErrNotFound) || errors.Is(err, ztoc.ErrInvalid) || errors.Is(err, origin.ErrDigest) || IsWithheld(err)
+}
+
+// IsWithheld reports whether a registry's policy blocks an entry. Harbor takes those of muster 0.2.0 for images that need a scan.
+func IsWithheld(err error) bool {
+	e, ok := errors.AsType[*origin.Error](err)
+	return ok && e.Status == http.StatusPreconditionFailed
 }
 
 // GetIndexes returns the layer indexes of an image, or origin.ErrNotFound. limit bounds their total size.
@@ -85,6 +93,24 @@ func PutIndexes(ctx context.Context, location origin.IndexLocation, img origin.I
 		return err
 	}
 	return e.put(ctx, indexes.encode())
+}
+
+// RenewIndexes is PutIndexes for indexes that the location may already have. It then writes the same ciphertext again, so that a
+// registry stores no second copy.
+func RenewIndexes(ctx context.Context, location origin.IndexLocation, img origin.Image, indexes Indexes) error {
+	e, err := entryOf(location, img, "indexes")
+	if err != nil {
+		return err
+	}
+	content := indexes.encode()
+	asking, cancel := origin.Optional(origin.ForUpdate(ctx))
+	defer cancel()
+	sealed, _ := location.Get(asking, e.name, int64(len(content)+e.aead.Overhead())) // an unreadable entry is replaced
+	stored, err := e.aead.Open(nil, nil, sealed, nil)
+	if err == nil && bytes.Equal(stored, content) {
+		return location.Put(ctx, e.name, sealed)
+	}
+	return e.put(ctx, content)
 }
 
 // GetProfile returns the startup profile of an image, or origin.ErrNotFound.
@@ -115,7 +141,7 @@ func (m *ProfileMerger) Add(ctx context.Context, location origin.IndexLocation, 
 	if err != nil {
 		return err
 	}
-	old, err := GetProfile(ctx, location, img)
+	old, err := GetProfile(origin.ForUpdate(ctx), location, img)
 	if err != nil && !IsMissing(err) {
 		return err
 	}

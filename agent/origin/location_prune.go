@@ -1,0 +1,125 @@
+package origin
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"net/http"
+	"regexp"
+	"slices"
+	"time"
+
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+var revisionSuffix = regexp.MustCompile(`\.[0-9a-f]{12}\.[0-9]+$`)
+
+// Prune deletes manifests. The registry's garbage collection frees their blobs. A rule may protect only some entries, so Prune
+// goes on after such a refusal, and reports it at the end.
+func (l registryLocation) Prune(ctx context.Context, before time.Time) (removed int, refusal error) {
+	ctx = ForUpdate(ctx)
+	tags, err := l.repo.Tags(ctx)
+	if err != nil && !errors.Is(err, ErrNotFound) { // a repository exists only from its first push on
+		return 0, l.explain(err)
+	}
+	entries := map[string][]string{}
+	for _, tag := range tags {
+		if first := revisionSuffix.ReplaceAllString(tag, ""); isEntry(first) {
+			entries[first] = append(entries[first], tag)
+		}
+	}
+	for _, first := range slices.Sorted(maps.Keys(entries)) {
+		deleted, err := l.deleteIfOlder(ctx, entries[first], before)
+		switch {
+		case isRefusal(err) && errors.Is(err, ErrProtocol):
+			refusal = cmp.Or(refusal, err)
+		case err != nil:
+			return removed, l.explain(err)
+		case deleted:
+			removed++
+		}
+	}
+	return removed, l.withRemedy(refusal, "exempt the tags "+entryPrefix+"* from the registry's rules for immutable tags and scans, "+
+		"or delete them with its own tools")
+}
+
+// deleteIfOlder deletes the sorted tags of one entry, unless one of them is recent. The first tag goes first, so that readers
+// never return to an earlier revision.
+func (l registryLocation) deleteIfOlder(ctx context.Context, tags []string, before time.Time) (bool, error) {
+	var found []entryManifest
+	for _, tag := range tags {
+		m, err := l.manifest(ctx, tag)
+		switch {
+		case errors.Is(err, ErrNotFound):
+			continue
+		case isWithheld(err): // nobody can use it, whatever its age
+			m.tag = tag
+		case err != nil:
+			return false, err
+		}
+		created, _ := time.Parse(time.RFC3339Nano, m.Annotations[annotationCreated]) // an entry without a time counts as old
+		if !created.Before(before) {
+			return false, nil
+		}
+		found = append(found, m)
+	}
+	for _, m := range found {
+		if err := l.deleteTagged(ctx, m); err != nil {
+			return false, err
+		}
+	}
+	return len(found) > 0, nil
+}
+
+// deleteTagged deletes a manifest with its tag, and those that it has replaced. Most registries delete only by digest, but
+// Google's do that only once the tag is gone.
+func (l registryLocation) deleteTagged(ctx context.Context, m entryManifest) error {
+	if m.digest == "" {
+		return l.delete(ctx, m.tag)
+	}
+	err := l.deleteReplaced(ctx, m.Annotations[annotationReplaces])
+	if err == nil {
+		err = l.delete(ctx, string(m.digest))
+	}
+	if statusOf(err) == http.StatusMethodNotAllowed {
+		return &Error{Message: "the registry deletes no manifests", Next: "enable deletion there, or use its own tools or retention rules", Err: ErrUnsupported}
+	}
+	if isRefusal(err) && errors.Is(err, ErrProtocol) && l.delete(ctx, m.tag) == nil {
+		return l.delete(ctx, string(m.digest))
+	}
+	return err
+}
+
+// deleteReplaced deletes a manifest that has lost its tag, and then its predecessors. The digest may be empty.
+func (l registryLocation) deleteReplaced(ctx context.Context, digest string) error {
+	for range maxRevisions {
+		if _, err := ztoc.ParseDigest(digest); err != nil {
+			break
+		}
+		m, err := l.manifest(ctx, digest)
+		if errors.Is(err, ErrNotFound) {
+			break
+		}
+		if err == nil || isWithheld(err) {
+			err = l.delete(ctx, digest)
+		}
+		if err != nil {
+			return err
+		}
+		digest = m.Annotations[annotationReplaces]
+	}
+	return nil
+}
+
+// delete succeeds if the tag or manifest is already gone.
+func (l registryLocation) delete(ctx context.Context, tagOrDigest string) error {
+	a, err := l.repo.do(ctx, &call{
+		kind: KindManifest, op: "deletion of " + tagOrDigest, method: http.MethodDelete, path: "manifests/" + tagOrDigest, need: needPush,
+		status: []int{http.StatusAccepted, http.StatusNoContent, http.StatusNotFound},
+	}, newRetryBudget(l.repo.c.o.ResolveWait))
+	if err == nil {
+		a.drop(nil)
+	}
+	return err
+}
