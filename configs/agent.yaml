@@ -47,7 +47,7 @@ index:
   trust: two
   # A directory on a shared file system, or REGISTRY/REPOSITORY, that keeps the indexes and startup profiles of any
   # image, so that a cluster with empty caches starts lazily. Commands write to it, and so do agents, with the
-  # credentials of agent.auth-file. Whoever can write there decides what the images show.
+  # credentials of agent.auth-file or of kubelet's providers. Whoever can write there decides what the images show.
   location: ""
   # Attach new indexes to the image in its registry, with the job user's credentials.
   push: false

@@ -119,6 +119,7 @@ configured and prestages images. It is ready while containers can start with mus
 	f.StringArrayVar(&p.Prestage.Images, "image", nil, "an image to prestage; can be repeated")
 	f.StringVar(&o.authFile, "image-auth-file", "", "Docker credentials file for those images")
 	f.DurationVar(&p.Prestage.Timeout, "image-timeout", 10*time.Minute, "how long readiness waits for those images")
+	f.StringVar(&p.IndexAuthFile, "index-auth-file", "", "Docker credentials file for the agent's index.location")
 	f.StringVar(&o.podRoot, "pod-root", "", "")
 	f.Lookup("pod-root").Hidden = true
 	return c
@@ -138,6 +139,9 @@ func (a *app) manageNode(ctx context.Context, p *node.Pod, o nodeFlags) (err err
 	p.Installation.Store, p.Installation.DiskLimit = a.cfg.Store.Dir, a.cfg.Containerd.DiskLimit
 	if a.cfg.Origin.CertsDir != config.Default().Origin.CertsDir {
 		p.Installation.CertsDir = a.cfg.Origin.CertsDir
+	}
+	if p.IndexAuthFile != "" {
+		p.IndexAuthFile, p.Installation.AuthFile = o.podRoot+p.IndexAuthFile, host.AuthFile
 	}
 	if a.cfg.Containerd.CredentialProviderConfig == "" {
 		p.Installation.ProviderConfig, p.Installation.ProviderBinDir = credprovider.OfKubelet("/proc")

@@ -35,6 +35,9 @@ config:
   network:
     # MetalLB uses the agent's default port, 7946.
     gossip-port: 7466
+# A Secret of type kubernetes.io/dockerconfigjson in this namespace, for the repository in config.index.location.
+# Without it, agents use kubelet's credential providers.
+indexSecret: ""
 # The agent's environment, such as HTTPS_PROXY. Any user of a node can read it.
 env: {}
 

@@ -58,6 +58,9 @@ spec:
             {{- if .Values.prestage.pullSecret }}
             - --image-auth-file=/var/run/secrets/prestage/.dockerconfigjson
             {{- end }}
+            {{- if .Values.indexSecret }}
+            - --index-auth-file=/var/run/secrets/index/.dockerconfigjson
+            {{- end }}
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
@@ -86,6 +89,9 @@ spec:
             {{- if .Values.prestage.pullSecret }}
             - {name: prestage, mountPath: /var/run/secrets/prestage, readOnly: true}
             {{- end }}
+            {{- if .Values.indexSecret }}
+            - {name: index, mountPath: /var/run/secrets/index, readOnly: true}
+            {{- end }}
       volumes:
         - name: config
           configMap: {name: muster}
@@ -95,5 +101,9 @@ spec:
               - serviceAccountToken: {audience: muster-issuer, expirationSeconds: 600, path: token}
         {{- with .Values.prestage.pullSecret }}
         - name: prestage
+          secret: {secretName: {{ quote . }}, optional: true}
+        {{- end }}
+        {{- with .Values.indexSecret }}
+        - name: index
           secret: {secretName: {{ quote . }}, optional: true}
         {{- end }}

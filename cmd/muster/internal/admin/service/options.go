@@ -2,6 +2,7 @@ package service
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"strconv"
@@ -94,10 +95,30 @@ func (d *Daemon) agentOptions() (agent.Options, error) {
 		o.Admins = append(o.Admins, uint32(uid))
 	}
 	var err error
-	o.IndexLocation, err = registries.IndexLocation(cfg, d.o.Version, credentials)
+	o.IndexLocation, err = registries.IndexLocation(cfg, d.o.Version, locationCredentials(credentials, o.NodeCredentials))
 	if err != nil {
 		return o, fmt.Errorf("%w: %w", ErrConfig, err)
 	}
 	err = d.setNetwork(&o)
 	return o, err
+}
+
+// locationCredentials tries agent.auth-file, and then kubelet's credential providers. Either may be nil.
+func locationCredentials(file origin.Credentials, node func(context.Context, string) (map[string]string, error)) origin.Credentials {
+	if node == nil {
+		return file
+	}
+	return func(ctx context.Context, host, repository string) (cred origin.Credential, fileErr error) {
+		if file != nil {
+			cred, fileErr = file(ctx, host, repository)
+		}
+		if !cred.Empty() {
+			return cred, nil
+		}
+		secret, err := node(ctx, host+"/"+repository)
+		if len(secret) == 0 {
+			return cred, errors.Join(fileErr, err)
+		}
+		return origin.Secrets(secret).Credentials()(ctx, host, repository)
+	}
 }

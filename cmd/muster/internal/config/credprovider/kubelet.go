@@ -7,6 +7,8 @@ import (
 	"strings"
 )
 
+const configFlag, binDirFlag = "image-credential-provider-config", "image-credential-provider-bin-dir"
+
 // OfKubelet returns the arguments for Lookup from the flags of the running kubelet, or empty strings. proc is where procfs
 // is mounted. The plug-ins will run as root, so only a process of the caller's own user, mount namespace and root directory counts.
 func OfKubelet(proc string) (config, binDir string) {
@@ -18,6 +20,9 @@ func OfKubelet(proc string) (config, binDir string) {
 		}
 		cmdline, _ := os.ReadFile(filepath.Join(dir, "cmdline"))
 		config, binDir = parseFlags(string(cmdline))
+		if strings.HasPrefix(string(name), "k3s") {
+			config, binDir = ofK3s(filepath.Join(dir, "root"), string(cmdline))
+		}
 		if filepath.IsAbs(config) && filepath.IsAbs(binDir) {
 			return config, binDir
 		}
@@ -54,9 +59,9 @@ func parseFlags(cmdline string) (config, binDir string) {
 			value = args[i+1]
 		}
 		switch name {
-		case "image-credential-provider-config":
+		case configFlag:
 			config = value
-		case "image-credential-provider-bin-dir":
+		case binDirFlag:
 			binDir = value
 		}
 	}

@@ -39,6 +39,7 @@ const (
 	recordFile = stateDir + "/install.json"
 	removeFile = stateDir + "/uninstall" // exists once the installation is to be removed
 	runDir     = "/run/muster"
+	AuthFile   = runDir + "/index-auth.json" // in memory, so that no password is on the node's disk
 	lockFile   = "/run/muster-kubernetes.lock"
 	statusFile = "/run/muster-kubernetes.json"
 	unitDir    = "/etc/systemd/system/"
@@ -71,6 +72,8 @@ type Installation struct {
 	// Kubelet's credential providers, which the agent runs too. After a reboot it starts before kubelet.
 	ProviderConfig string `json:"-"`
 	ProviderBinDir string `json:"-"`
+
+	AuthFile string `json:"-"` // the agent's agent.auth-file, if the pod provides it
 
 	// Configured is set before containerd's configuration is first changed.
 	Configured bool `json:"configured"`
@@ -143,6 +146,17 @@ func (h *Host) writeState(path, text string) error {
 
 // SetPeers replaces the addresses at which the agent looks for gossip members.
 func (h *Host) SetPeers(lines string) error { return h.writeState(peersFile, lines+"\n") }
+
+// SetCredentials replaces AuthFile, or removes it if text is empty.
+func (h *Host) SetCredentials(text []byte) error {
+	if len(text) == 0 {
+		return os.RemoveAll(h.Root + AuthFile)
+	}
+	if err := os.MkdirAll(h.Root+runDir, 0o755); err != nil {
+		return err
+	}
+	return renameio.WriteFile(h.Root+AuthFile, text, 0o600, renameio.WithTempDir(h.Root+runDir))
+}
 
 // ErrLocked means that a node pod is running, or that a removal is in progress.
 var ErrLocked = errors.New("another process is managing muster on this node")

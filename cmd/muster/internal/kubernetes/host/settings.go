@@ -45,6 +45,7 @@ func AgentConfig(chart []byte, nodeIP netip.Addr, in Installation) (string, erro
 		}
 	}
 	for _, s := range [][3]string{
+		{"agent", "auth-file", in.AuthFile},
 		{"store", "dir", in.Store},
 		{"origin", "certs-dir", in.CertsDir},
 		{"containerd", "credential-provider-config", in.ProviderConfig},

@@ -59,6 +59,8 @@ type Pod struct {
 	Program      io.ReadSeeker
 	Settings     []byte // the chart's settings for the agent
 	Prestage     Prestage
+	// IndexAuthFile has the agent's credentials for index.location. It may be empty, or name a missing file.
+	IndexAuthFile string
 
 	fitted    host.Installation // to this node
 	cluster   api.Cache[api.ConfigMap]
@@ -119,6 +121,7 @@ func (p *Pod) manage(ctx context.Context) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	wg.Go(func() { p.keepEnrolled(ctx) })
+	wg.Go(func() { p.keepCredentials(ctx) })
 	for !p.enrolled() {
 		p.readiness.set(errors.New("waiting for a certificate from the muster-issuer pod"))
 		if !sleep(ctx, tick) {
