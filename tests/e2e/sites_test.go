@@ -76,6 +76,9 @@ func TestMountFillsTheCacheOnEachFileSystem(t *testing.T) {
 }
 
 func TestSharedDirectoryOnEachFileSystem(t *testing.T) {
+	admin := newHost(t, 0)
+	admin.must("agent", "init", admin.dir+"/keys", "--hosts", "n4")
+	agent := "MUSTER_AGENT_SOCKET=" + startMonitored(t, admin.dir+"/keys", 4).dir + "/sock"
 	onEachFileSystem(t, coreutilsImage(t), func(t *testing.T, s cacheSite, shared *parallelfs.FS) {
 		for i := range 8 {
 			file := fmt.Sprint(shared.Source, "/shard", i)
@@ -84,8 +87,8 @@ func TestSharedDirectoryOnEachFileSystem(t *testing.T) {
 			}
 		}
 		s.download(`shared() { "$MUSTER" host-exec --shared-dirs $FS0 "$@"; }
-			shared findmnt -no FSTYPE $FS0; shared head -c 4 $FS0/shard0
-			! cat $FS0/new 2>/dev/null; echo new >$FS1/new; shared cat $FS0/new`, "fuse.muster\n.*headnew\n$")
+			shared findmnt -no FSTYPE $FS0; shared head -c 4 $FS0/shard3; `+agent+` shared head -c 4 $FS0/shard3
+			! cat $FS0/new 2>/dev/null; echo new >$FS1/new; shared cat $FS0/new`, "fuse.muster\n.*headheadnew\n$")
 		if n := shared.Recalls(); n != 1 {
 			t.Errorf("reading one archived file has recalled %d", n)
 		}

@@ -148,7 +148,7 @@ type counted struct {
 
 func (c counted) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadResult, fuse.Status) {
 	user := c.fs.User(int(in.Uid))
-	if in.Size > 1 && !user.admit(Reads, cancel) {
+	if !user.admit(Reads, cancel) {
 		return nil, fuse.EINTR
 	}
 	result, status := c.RawFileSystem.Read(cancel, in, buf)

@@ -16,7 +16,6 @@ type Requests int
 
 // The kinds of requests that Pause can delay.
 const (
-	// Reads covers file reads of more than one byte. muster reads a single byte only to open a file before a program starts.
 	Reads Requests = 1 << iota
 	Listings
 )

@@ -76,8 +76,13 @@ func (s *Session) readExact(ctx context.Context, n int, p []byte, off int64) err
 }
 
 // HoldFile opens the job's image file now, so that this node can still read it after it has been replaced or removed.
+// It reads no data, which could recall an archived file that the job does not need.
 func (s *Session) HoldFile(ctx context.Context) error {
-	return s.readExact(ctx, s.Plan.Layers[0], make([]byte, 1), 0)
+	body, err := s.registry.get(ctx, s.Blobs[s.Plan.Layers[0]].Ref.Digest, ztoc.Range{End: 1})
+	if err != nil {
+		return err
+	}
+	return body.Close()
 }
 
 // failAfterEarlierLayers ends the download with err, a change of a file in layer n, once the layers before that are
