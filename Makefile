@@ -48,7 +48,7 @@ demo: build
 
 setup:
 	tests/setup test
-	tests/setup-tools apptainer cwltool helm lmod modules mpich openmpi prometheus safetensors squashfs-4.4 trixie
+	tests/setup-tools apptainer cwltool helm huggingface lmod modules mpich openmpi prometheus safetensors squashfs-4.4 trixie
 
 # Built once per machine, which takes minutes.
 test-images: setup

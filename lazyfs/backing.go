@@ -134,8 +134,12 @@ func (s *Server) openOrRelease(w *scratch, h *fuse.InHeader) {
 		s.send(w, h.Unique, syscall.ESTALE)
 		return
 	}
-	id, need := s.mode(row)
-	if !need {
+	var id int32
+	var need bool
+	if s.passthrough != nil {
+		id, need = s.mode(row)
+	}
+	if !need && s.cfg.CheckOpen == nil {
 		s.send(w, h.Unique, syscall.ENOSYS) // the kernel stops sending OPEN
 		return
 	}

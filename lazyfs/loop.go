@@ -304,7 +304,10 @@ func (s *Server) dispatch(w *scratch, sl slot) (parked bool) {
 		s.send(w, unique, syscall.EIO) // Negotiate has already answered the only valid INIT
 		return false
 	}
-	if s.passthrough != nil && (h.Opcode == opOpen || h.Opcode == opRelease) {
+	if s.cfg.CheckOpen != nil && h.Opcode == opOpen {
+		return s.parkOpen(w, sl, h)
+	}
+	if (s.passthrough != nil || s.cfg.CheckOpen != nil) && (h.Opcode == opOpen || h.Opcode == opRelease) {
 		s.openOrRelease(w, h)
 		return false
 	}

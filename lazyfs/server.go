@@ -125,6 +125,9 @@ type Config struct {
 	// AlwaysXattrs answers getxattr with ENODATA even if the image has no extended attributes. By default such an image
 	// answers ENOTSUP, which saves a request per lookup but makes containerd's diff fail.
 	AlwaysXattrs bool
+	// CheckOpen, if not nil, is called whenever a program opens a regular file, with that file's content. It may block until ctx
+	// ends. After an error the program gets ESTALE, unless the kernel's second lookup of the path leads to another file.
+	CheckOpen func(ctx context.Context, row tree.Row, content io.ReaderAt) error
 }
 
 // A ReadCounter collects metrics of reads. Its methods are called concurrently and must not block.
@@ -158,6 +161,7 @@ type Server struct {
 	warm        atomic.Pointer[warm] // nil without a warm file; a replacement begins with the same pieces
 	capture     *capture             // nil without Config.KeepWarm
 	passthrough *passthroughState    // nil unless passthrough was negotiated
+	checking    sync.Map             // by request, an *atomic.Bool for each OPEN in CheckOpen: whether it was interrupted
 	copier      *copier              // nil unless copies of large files are made
 	recorder    recorder
 	watcher     atomic.Pointer[readWatcher] // nil unless Readers is running

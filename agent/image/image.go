@@ -147,6 +147,7 @@ type Image struct {
 	reserved *store.Reservation      // nil if the image does not fit
 
 	downloads downloads
+	originals io.Closer // nil unless checkOriginals has opened them
 }
 
 // Open opens an image; see the package comment. It may pull whole layers, and ends with ctx.
@@ -212,11 +213,15 @@ func OpenResolved(ctx context.Context, img origin.Image, upstream fetch.Origin, 
 		}
 	}
 	im.Tree, im.Notes = im.tree.Root.Totals(), im.tree.Notes
-	if !o.Uncached {
+	if !o.Uncached && !img.Ref.IsLargeFiles() {
 		im.reserve()
 	}
 	im.record()
 	im.configure()
+	if err := im.checkOriginals(ctx); err != nil {
+		_ = im.Close()
+		return nil, err
+	}
 	o.Progress.phase("ready")
 	return im, nil
 }
@@ -352,6 +357,9 @@ func (im *Image) Close() error {
 	err := im.blobs.Close()
 	if im.config.Warm != nil {
 		im.config.Warm.Close()
+	}
+	if im.originals != nil {
+		_ = im.originals.Close()
 	}
 	im.donors.close()
 	im.spool.close()

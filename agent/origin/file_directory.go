@@ -88,7 +88,11 @@ func (f *File) resolveDirectory(ctx context.Context, platform string) (Image, er
 }
 
 func (f *File) listDirectory(ctx context.Context, dir *userfile.Dir, platform string) (Image, fileHandle, error) {
-	listing, kind, err := dirimage.List(ctx, dir)
+	list := dirimage.List
+	if f.ref.IsLargeFiles() {
+		list = dirimage.ListLarge
+	}
+	listing, kind, err := list(ctx, dir)
 	if err != nil {
 		return Image{}, nil, err
 	}

@@ -17,7 +17,7 @@ import (
 // Resolve describes the file as an OCI image. It reads all of it, except for a squashfs, SIF or directory with Identify.
 func (f *File) Resolve(ctx context.Context, platform string) (Image, error) {
 	h, err := f.connect(ctx)
-	if errors.Is(err, userfile.ErrDirectory) && f.ref.Archive == "" {
+	if errors.Is(err, userfile.ErrDirectory) && (f.ref.Archive == "" || f.ref.IsLargeFiles()) {
 		img, err := f.resolveDirectory(ctx, platform)
 		img.Ref = f.ref
 		return img, f.classify(err)

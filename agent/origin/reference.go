@@ -25,7 +25,7 @@ type Reference struct {
 	Tag        string      // may be empty if Digest is set; a layout with only one image needs neither
 	Digest     ztoc.Digest // of the manifest or index
 	File       string      // absolute path of a squashfs, a SIF or an archive
-	Archive    string      // "docker-archive:" or "oci-archive:"; empty: the content of File decides
+	Archive    string      // "docker-archive:", "oci-archive:" or "large-files:"; empty: the content of File decides
 	URL        string      // web address of a squashfs or SIF; Registry is then its host
 }
 

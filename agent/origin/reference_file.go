@@ -20,6 +20,7 @@ import (
 const (
 	dockerArchive = "docker-archive:"
 	ociArchive    = "oci-archive:"
+	largeFiles    = "large-files:"
 )
 
 // maxFileReference is PATH_MAX.
@@ -37,6 +38,16 @@ func (r Reference) IsLocal() bool { return r.Layout != "" || r.File != "" }
 
 // IsFile reports whether the image is a file on a file system or a web server, or a plain directory.
 func (r Reference) IsFile() bool { return r.File != "" || r.URL != "" }
+
+// LargeFiles returns the name of an image that has only the large files of the directory r. Programs may go on writing to the
+// directory: the image is read on demand, and its mounts refuse to open a file that has changed.
+func (r Reference) LargeFiles() Reference {
+	r.Archive = largeFiles
+	return r
+}
+
+// IsLargeFiles reports whether r is a result of LargeFiles.
+func (r Reference) IsLargeFiles() bool { return r.Archive == largeFiles }
 
 // PreferFile returns a name that a user has typed, with "./" before it if it is an image file in dir, or in the working
 // directory if dir is empty. ParseReference would look up "containers/tool" in a registry. A readable file in no
@@ -71,7 +82,7 @@ func PreferFile(name, dir string) string {
 // isFileReference decides by spelling alone, so that a name means the same on every node and a mistyped path is
 // never sent to a registry.
 func isFileReference(s string) bool {
-	for _, prefix := range []string{"/", ".", "~/", dockerArchive, ociArchive} {
+	for _, prefix := range []string{"/", ".", "~/", dockerArchive, ociArchive, largeFiles + "/"} {
 		if strings.HasPrefix(s, prefix) {
 			return true
 		}
@@ -112,6 +123,9 @@ func parseFileReference(s, dir string) (ref Reference, err error) {
 			break
 		}
 	}
+	if strings.HasPrefix(s, largeFiles+"/") {
+		ref.Archive, path = largeFiles, path[len(largeFiles):]
+	}
 	if path == "" {
 		return Reference{}, usage(s, "no path", "write "+ref.Archive+"/path/to/image.tar")
 	}
@@ -126,7 +140,7 @@ func parseFileReference(s, dir string) (ref Reference, err error) {
 		return Reference{}, usage(s, "a path must be printable UTF-8 of at most 4096 bytes", "")
 	case !pinned && hasPin(full): // it would mean something else when it is parsed again
 		return Reference{}, usage(s, "a path cannot end like a digest", "name it by a symbolic link")
-	case ref.Archive != "" && strings.Contains(ref.File, ":"):
+	case ref.Archive != "" && !ref.IsLargeFiles() && strings.Contains(ref.File, ":"):
 		return Reference{}, usage(s, "the path of an archive cannot contain a colon", "leave out "+ref.Archive)
 	}
 	return ref, nil

@@ -35,7 +35,7 @@ type Holding struct {
 
 // HoldOptions say what the root is made of, besides the host's /dev, /proc and /sys.
 type HoldOptions struct {
-	Tree         string   // a mounted tree; if it is empty, the root is the host's, and only Covers applies
+	Tree         string   // a mounted tree; if it is empty, the root is the host's, and only the covers apply
 	Binds        []Bind   // shown in it, those beneath others after these
 	Optional     []string // paths of the host shown at the same place where they are there
 	ReadOnly     bool
@@ -53,6 +53,8 @@ type HoldOptions struct {
 	Home string `json:",omitempty"`
 	// Covers are mounted over directories of the host, before the sources of Binds and Optional are opened.
 	Covers []Bind `json:",omitempty"`
+	// FileCovers are like Covers, but the directories stay, and each file in a source is mounted over its original.
+	FileCovers []Bind `json:",omitempty"`
 }
 
 // Hold makes a Holding for the calling user, who is not root. It sees the host's processes, network and devices; what is written outside of
@@ -176,7 +178,7 @@ func (s *stage) serveHold() error {
 		return fmt.Errorf("no setup from the parent process: %v", err)
 	}
 	o := m.Hold.Options
-	if err := coverHost(o.Covers); err != nil {
+	if err := coverHost(o); err != nil {
 		return err
 	}
 	if o.Tree == "" && !m.Hold.Sample {
@@ -221,22 +223,6 @@ func (s *stage) serveHold() error {
 		return err
 	}
 	serveClones(s.wire, "/")
-	return nil
-}
-
-// coverHost mounts over directories of the host, in the stage's mount namespace only.
-func coverHost(covers []Bind) error {
-	if len(covers) == 0 {
-		return nil
-	}
-	if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_SLAVE, ""); err != nil {
-		return fmt.Errorf("%w: mount namespace: %w", ErrUnsupported, err)
-	}
-	for _, b := range covers {
-		if err := unix.Mount(b.Source, b.Target, "", unix.MS_BIND|unix.MS_REC, ""); err != nil {
-			return &os.PathError{Op: "bind mount on", Path: b.Target, Err: err}
-		}
-	}
 	return nil
 }
 

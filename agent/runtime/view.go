@@ -61,17 +61,6 @@ func StartHostView(ctx context.Context) (*Session, View, error) {
 	return s, View{PID: s.pid}, nil
 }
 
-// Cover mounts an empty FUSE connection over a directory in the view of StartHostView. The caller, who still sees the
-// directory itself, serves and closes the descriptor.
-func (s *Session) Cover(ctx context.Context, dir string) (*os.File, error) {
-	m, err := s.wire.call(ctx, message{Cover: dir})
-	if err != nil {
-		return nil, s.lost(err)
-	}
-	device := m.file(0)
-	return device, os.NewSyscallError("setnonblock", syscall.SetNonblock(int(device.Fd()), false)) // as in start
-}
-
 func isEmptyDir(name string) bool {
 	dir, err := os.Open(name)
 	if err != nil {
@@ -121,25 +110,6 @@ func (s *stage) serveView(mount Mount, dir, link string) error {
 	_ = device.Close()
 	if err == nil {
 		_, _ = s.wire.receive()
-	}
-	return err
-}
-
-// serveCovers answers Session.Cover until the front closes the session.
-func (s *stage) serveCovers(mount Mount) error {
-	err := s.wire.send(message{Mounted: true})
-	for err == nil {
-		m, closed := s.wire.receive()
-		if closed != nil {
-			return nil
-		}
-		device, failed := mount(context.Background(), m.Cover, Options{Name: m.Cover})
-		if failed != nil {
-			err = s.wire.send(message{Failed: asFailure(blameAppArmor(failed))})
-			continue
-		}
-		err = s.wire.send(message{Mounted: true}, device)
-		_ = device.Close()
 	}
 	return err
 }

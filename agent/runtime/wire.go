@@ -25,6 +25,7 @@ type message struct {
 	Signal  int
 	Clone   bool   // asks for a clone of the mount that the stage shares
 	Cover   string // asks a viewer to mount on this directory of the host
+	Narrow  bool   // with Cover: asks it to replace that mount by mounts of its files
 
 	// From a stage.
 	Mounted bool     // carries the FUSE descriptor or the clone, if any

@@ -24,6 +24,7 @@ served by muster. The nodes of a job then read them about once from the shared f
 
   srun muster host-exec --shared-dirs /shared/llama python serve.py /shared/llama
 
+A directory that is written as cache=DIR stays writable, and muster serves only its large files.
 If muster cannot serve a directory, it prints a warning, and COMMAND reads the original.
 
 COMMAND replaces muster, so its exit code, signals and open files are its own. Ignored signals other than SIGHUP and
@@ -32,7 +33,7 @@ Without root it runs in a user namespace, where setuid programs gain no privileg
 		Args: arguments(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			shared := flag.parse(cmd, a.notes())
-			if err := shared.Enter(cmd.Context(), func([]string) error { return nil }); err != nil {
+			if err := shared.Enter(cmd.Context(), func([]shareddirs.Dir) error { return nil }); err != nil {
 				return err
 			}
 			if _, inherited := os.LookupEnv(shareddirs.Variable); inherited || shared.String() != "" {

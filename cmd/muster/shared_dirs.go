@@ -10,7 +10,6 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/muster-hpc/muster/agent/image"
-	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
@@ -23,7 +22,7 @@ type sharedFlag struct{ values []string }
 
 func (f *sharedFlag) add(c *cobra.Command) {
 	c.Flags().StringArrayVar(&f.values, "shared-dirs", nil,
-		"read-only directories for muster to serve on their own paths: DIR[:DIR…]; default $"+shareddirs.Variable)
+		"directories for muster to serve on their own paths: DIR[:DIR…], read-only unless written cache=DIR; default $"+shareddirs.Variable)
 }
 
 func (f *sharedFlag) parse(cmd *cobra.Command, notes io.Writer) container.Shared {
@@ -53,20 +52,20 @@ func (a *app) serveSharedCommand() *cobra.Command {
 }
 
 // openShared refuses a directory if caching it could make the program fail.
-func (a *app) openShared(ctx context.Context, dir string) (*lifecycle.Image, error) {
+func (a *app) openShared(ctx context.Context, dir shareddirs.Dir) (*lifecycle.Image, error) {
 	st, err := a.cfg.OpenStore()
 	if err != nil {
 		return nil, err
 	}
 	defer st.Close()
-	if hostpath.ContainsReal(dir, st.Dir()) {
+	if hostpath.ContainsReal(dir.Real, st.Dir()) {
 		return nil, fmt.Errorf("it contains the cache %s", st.Dir())
 	}
-	name, err := origin.ParseReference(dir + "/") // with the slash, no part of the name is taken for a digest
+	name, err := dir.Image()
 	if err != nil {
 		return nil, err
 	}
-	img, err := a.opener().Open(ctx, new(launch.Current()), name.String(), image.Options{Presentation: presentation(false)})
+	img, err := a.opener().Open(ctx, new(launch.Current()), name, image.Options{Presentation: presentation(false)})
 	if err != nil {
 		return nil, err
 	}

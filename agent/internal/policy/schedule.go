@@ -13,6 +13,8 @@ type Traits struct {
 	Unscheduled bool
 	// Member says that the job runs in a user's process instead of the agent. The process exits when the job ends.
 	Member bool
+	// PartlyRead says that the image is a cache of many models or data sets, of which a job reads few.
+	PartlyRead bool
 }
 
 // Layers describes the layers in a job's plan. The zero value stands for a job that has no plan yet.
@@ -71,14 +73,14 @@ func ScheduleOf(t Traits, s State) Schedule {
 // IsAwaited reports whether a caller on this node is waiting for a job to become ready.
 func IsAwaited(t Traits, s State) bool { return t.Awaited && s.Claimed && !s.Done }
 
-// onDemand decides Schedule.OnDemand. A local image stays readable at its source, so copying it is skipped in two cases. For a
+// onDemand decides Schedule.OnDemand. A local image stays readable at its source, so copying it is skipped in three cases. For a
 // leased image on a single node, no other node would benefit from the copy. In a user's process (Traits.Member), making the
-// copy would use the job's own resources.
+// copy would use the job's own resources. Of a cache (Traits.PartlyRead), most would never be read.
 func onDemand(t Traits, s State) bool {
 	if !s.Layers.Local || s.Claimed && !t.Lazy {
 		return false
 	}
-	return t.Leased && s.Layers.SingleNode || t.Member && s.Layers.PlainFile && s.Layers.Indexed
+	return t.PartlyRead || t.Leased && s.Layers.SingleNode || t.Member && s.Layers.PlainFile && s.Layers.Indexed
 }
 
 // afterStartup decides Schedule.AfterStartup. The download waits so that a starting container has the network and the CPUs to

@@ -31,6 +31,9 @@ func (sw *Swarm) prepareCache() error {
 func (s *space) reserve() error {
 	j := s.job
 	p, st := j.Session.Plan, j.swarm.o.Store
+	if j.traits().PartlyRead && j.pacer.schedule().OnDemand { // its size says nothing about what the job reads
+		return nil
+	}
 	if p.Size > st.Quota() { // it would evict its own pieces forever
 		return fmt.Errorf("image %s: its layers have %d bytes, but the cache %s on node %s has room for %d: %w; "+
 			"raise store.quota, or use 'muster run', which needs less",

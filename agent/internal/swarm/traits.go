@@ -41,7 +41,7 @@ func traitsOf(q resolve.Request, owner Owner) traits {
 	return traits{
 		Traits: policy.Traits{
 			Delegated: delegated, Awaited: !prestage, Served: !q.NoMount || q.Leased, Mounts: !q.NoMount, Leased: q.Leased,
-			Lazy: q.Ready == control.Mounted, Unscheduled: unscheduled, Member: member,
+			Lazy: q.Ready == control.Mounted, Unscheduled: unscheduled, Member: member, PartlyRead: q.IsLargeFiles(),
 		},
 		ofThisNode:        !delegated,
 		reservesSpace:     !delegated,

@@ -32,8 +32,12 @@ var bookkeeping = []string{"lost+found", ".Trash-*", ".nfs*", ".locks", "*.incom
 
 // mayOmit reports whether a tree is of use without a file or directory that its user cannot read.
 func (w *walk) mayOmit(name string) bool {
-	return w.kind == RootFS || name != "." && slices.ContainsFunc(bookkeeping, func(pattern string) bool {
-		matched, _ := path.Match(pattern, path.Base(name)) // the patterns are valid
+	return w.kind == RootFS || name != "." && matchesAny(bookkeeping, path.Base(name))
+}
+
+func matchesAny(patterns []string, name string) bool {
+	return slices.ContainsFunc(patterns, func(pattern string) bool {
+		matched, _ := path.Match(pattern, name) // the patterns are valid
 		return matched
 	})
 }

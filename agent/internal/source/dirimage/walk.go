@@ -67,6 +67,10 @@ func List(ctx context.Context, dir *userfile.Dir) (*Listing, Kind, error) {
 
 func list(ctx context.Context, dir *userfile.Dir, limit int) (*Listing, Kind, error) {
 	w := &walk{dir: dir, limit: limit}
+	return w.list(ctx)
+}
+
+func (w *walk) list(ctx context.Context) (*Listing, Kind, error) {
 	var all []found
 	for level := []folder{{name: ".", path: "."}}; len(level) > 0; {
 		files, below := make([][]found, len(level)), make([][]folder, len(level))
@@ -83,8 +87,11 @@ func list(ctx context.Context, dir *userfile.Dir, limit int) (*Listing, Kind, er
 		}
 		all, level = append(all, slices.Concat(files...)...), slices.Concat(below...)
 	}
+	if w.onlyLarge {
+		all = keepLargest(all)
+	}
 	exits := exitsOf(all)
-	l, err := arrange(dir.Path(), linkDuplicates(all))
+	l, err := arrange(w.dir.Path(), linkDuplicates(all))
 	if err != nil {
 		return nil, 0, err
 	}
@@ -100,6 +107,8 @@ type walk struct {
 	limit   int
 	entries atomic.Int64
 	kind    Kind // set while the root is visited, before anything else is
+
+	onlyLarge bool // see ListLarge
 }
 
 // A folder is a directory that has yet to be read.
@@ -136,7 +145,7 @@ func (w *walk) visit(ctx context.Context, f folder) (files []found, below []fold
 	if errors.Is(err, fs.ErrPermission) && w.mayOmit(f.name) { // it may be needed as a mount point
 		self, err = userfile.Entry{Stat: userfile.Stat{Mode: syscall.S_IFDIR | 0o700}}, nil
 	}
-	if err == nil && f.name == "." {
+	if err == nil && f.name == "." && !w.onlyLarge {
 		w.kind, err = w.kindOf(ctx, entries)
 	}
 	if err == nil && f.depth == 0 {
@@ -175,8 +184,12 @@ func (w *walk) visit(ctx context.Context, f folder) (files []found, below []fold
 }
 
 func (w *walk) read(ctx context.Context, path string) (self userfile.Entry, entries []userfile.Entry, err error) {
+	readDir := w.dir.ReadDir
+	if w.onlyLarge {
+		readDir = w.readLarge
+	}
 	for range readTries {
-		self, entries, err = w.dir.ReadDir(ctx, path, w.limit)
+		self, entries, err = readDir(ctx, path, w.limit)
 		if !errors.Is(err, userfile.ErrChanged) {
 			break
 		}

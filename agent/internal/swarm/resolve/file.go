@@ -23,6 +23,12 @@ func (q Request) File() string {
 	return ref.File
 }
 
+// IsLargeFiles reports whether the image is the large files of a cache.
+func (q Request) IsLargeFiles() bool {
+	ref, _ := origin.ParseReference(q.Image)
+	return ref.IsLargeFiles()
+}
+
 // Anonymous reports whether whatever this request can read is public. A file is always read as a particular user.
 func (q Request) Anonymous() bool { return len(q.Secret) == 0 && q.File() == "" }
 
@@ -75,6 +81,9 @@ func list(ctx context.Context, path string, user *userfile.User) (*dirimage.List
 // CheckListing lists the request's directory again, and returns origin.ErrFileChanged if it is no longer img.
 func (q Request) CheckListing(ctx context.Context, img origin.Image) error {
 	if ref, _ := origin.ParseReference(q.Image); ref.Digest != "" { // the request is for that version
+		return nil
+	}
+	if q.IsLargeFiles() { // each is checked when it is opened
 		return nil
 	}
 	listing, err := list(ctx, q.File(), &userfile.User{UID: q.UID, GID: q.GID})

@@ -10,6 +10,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
@@ -27,13 +28,15 @@ func (p *plan) addBinds() error {
 
 // checkCovering returns an error if a mount on one of dirs would make a bind mount fail. In a user namespace, the kernel
 // refuses one that leaves out the mounts below its source.
-func (p *plan) checkCovering(dirs []string) error {
+func (p *plan) checkCovering(dirs []shareddirs.Dir) error {
 	for _, b := range p.run.Mounts() {
 		if !b.NonRecursive {
 			continue
 		}
 		source, err := filepath.EvalSymlinks(b.Source)
-		isBelow := func(dir string) bool { return dir != source && hostpath.Contains(source, dir) }
+		isBelow := func(d shareddirs.Dir) bool {
+			return d.Real != source && hostpath.Contains(source, d.Real) || d.Cache && hostpath.Contains(d.Real, source)
+		}
 		if err == nil && slices.ContainsFunc(dirs, isBelow) {
 			return fmt.Errorf("the bind mount %s is not recursive", b)
 		}

@@ -62,7 +62,7 @@ func ParseShared(values []string, notes io.Writer) Shared {
 // would not work in a view. The only error is that of ctx.
 //
 // The tasks of one launch on a node share the view and its server. It ends with their processes.
-func (s Shared) Enter(ctx context.Context, check func(dirs []string) error) error {
+func (s Shared) Enter(ctx context.Context, check func(dirs []shareddirs.Dir) error) error {
 	if entered {
 		return nil
 	}
@@ -76,7 +76,7 @@ func (s Shared) Enter(ctx context.Context, check func(dirs []string) error) erro
 		err = s.execInView(ctx, dirs)
 	}
 	if err != nil && ctx.Err() == nil {
-		s.warn(shareddirs.Fallback(err, dirs...))
+		s.warn(shareddirs.Fallback(err, shareddirs.Paths(dirs)...))
 	}
 	return ctx.Err()
 }
@@ -88,7 +88,7 @@ func (s Shared) warn(lines ...string) {
 }
 
 // execInView returns nil if the server has refused all directories, and has said why.
-func (s Shared) execInView(ctx context.Context, dirs []string) error {
+func (s Shared) execInView(ctx context.Context, dirs []shareddirs.Dir) error {
 	self, err := os.Executable()
 	if err != nil {
 		return err
@@ -98,7 +98,10 @@ func (s Shared) execInView(ctx context.Context, dirs []string) error {
 	}
 	attaching, cancel := context.WithTimeout(ctx, shareddirs.Timeout+time.Minute)
 	defer cancel()
-	args := slices.Concat([]string{ServeSharedCommand, "--quiet"}, s.ServerFlags, dirs)
+	args := slices.Concat([]string{ServeSharedCommand, "--quiet"}, s.ServerFlags)
+	for _, d := range dirs {
+		args = append(args, d.String())
+	}
 	lease, view, err := attach(attaching, fmt.Sprint(args), args)
 	if err != nil {
 		return err

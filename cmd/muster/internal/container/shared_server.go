@@ -19,16 +19,20 @@ const ServeSharedCommand = "serve-shared-dirs"
 
 // ServeShared is the server of Shared.Enter. It covers each directory that it can open, and returns when no process uses
 // the view any more. It stays outside the view, where it reads the originals.
-func ServeShared(dirs []string, open func(ctx context.Context, dir string) (*lifecycle.Image, error)) error {
+func ServeShared(args []string, open func(context.Context, shareddirs.Dir) (*lifecycle.Image, error)) error {
 	if os.Getenv(detachedVariable) == "" {
 		return detach()
+	}
+	var dirs []shareddirs.Dir
+	for _, arg := range args {
+		dirs = append(dirs, shareddirs.DirOf(arg))
 	}
 	return serve(oncePerTask(), func(ctx context.Context) (offer, error) { return coverAll(ctx, dirs, open) })
 }
 
 // coverAll creates a view and, inside the view, mounts each of dirs over its original path. A directory that cannot be served
 // only causes a warning.
-func coverAll(ctx context.Context, dirs []string, open func(context.Context, string) (*lifecycle.Image, error)) (offer, error) {
+func coverAll(ctx context.Context, dirs []shareddirs.Dir, open func(context.Context, shareddirs.Dir) (*lifecycle.Image, error)) (offer, error) {
 	session, view, err := runtime.StartHostView(ctx)
 	if err != nil {
 		return offer{}, err
@@ -52,13 +56,19 @@ func coverAll(ctx context.Context, dirs []string, open func(context.Context, str
 	o := offer{session: session, info: serverInfo{View: view}}
 	for i, dir := range dirs {
 		if errs[i] == nil {
-			errs[i] = mounts[i].cover(ctx, dir)
+			errs[i] = mounts[i].cover(ctx, dir.Real)
+		}
+		if errs[i] == nil {
+			o.mounts = append(o.mounts, &mounts[i])
+		}
+		if errs[i] == nil && dir.Cache {
+			errs[i] = session.NarrowCover(ctx, dir.Real)
 		}
 		if errs[i] != nil {
-			o.info.Warnings = append(o.info.Warnings, shareddirs.Fallback(errs[i], dir))
+			o.info.Warnings = append(o.info.Warnings, shareddirs.Fallback(errs[i], dir.Real))
 			continue
 		}
-		o.mounts, o.info.Served = append(o.mounts, &mounts[i]), append(o.info.Served, dir)
+		o.info.Served = append(o.info.Served, dir.Real)
 	}
 	return o, nil
 }

@@ -31,7 +31,7 @@ var (
 // different times, and must not wait for each other every time.
 func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Reference, o image.Options) (_ *image.Image, leave func(), err error) {
 	var version hostpath.Version
-	if ref.File != "" {
+	if ref.File != "" && !ref.IsLargeFiles() { // a cache changes while the nodes start, and they must still meet
 		version, err = hostpath.VersionOf(ref.File)
 		if err != nil {
 			return nil, nil, err
@@ -43,7 +43,7 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 	}
 	useAgent := p.hasAgent() && p.Config.Index.Use // the agent would use attached indexes
 	// An agent gains a single node nothing on an image file, but it may have a directory, and keeps one copy for all users.
-	if len(l.Nodes) == 0 && (!useAgent || ref.IsLocal() && !version.IsDir()) {
+	if len(l.Nodes) == 0 && (!useAgent || ref.IsLocal() && !version.IsDir() && !ref.IsLargeFiles()) {
 		return nil, nil, errAlone
 	}
 	q := control.StageRequest{Job: l.Job, Image: ref.String(), Platform: o.Platform}

@@ -32,7 +32,7 @@ func (c *call) withSharedDirs(ctx context.Context, args []string) []string {
 	}
 	shared := container.ParseShared(nil, os.Stderr)
 	siteErr := c.readSite(ctx)
-	_ = shared.Enter(ctx, func([]string) error { return cmp.Or(parseErr, siteErr, c.checkViewable()) }) // ctx does not end
+	_ = shared.Enter(ctx, func([]shareddirs.Dir) error { return cmp.Or(parseErr, siteErr, c.checkViewable()) }) // ctx does not end
 	// Other mounts may be unknown, and a writable image gets no mount points.
 	if parseErr != nil || siteErr != nil || c.isSet("writable") {
 		return args
@@ -63,8 +63,12 @@ func bindFlag(b runtime.Bind) string {
 	if !strings.ContainsAny(b.Source+b.Target, `,:"\`) {
 		return "--bind=" + b.String()
 	}
+	fields := []string{"type=bind", "source=" + b.Source, "destination=" + b.Target}
+	if b.ReadOnly {
+		fields = append(fields, "ro")
+	}
 	var line strings.Builder // --bind cannot quote, but older releases have nothing else
-	_ = csv.NewWriter(&line).WriteAll([][]string{{"type=bind", "source=" + b.Source, "destination=" + b.Target, "ro"}})
+	_ = csv.NewWriter(&line).WriteAll([][]string{fields})
 	return "--mount=" + strings.TrimSuffix(line.String(), "\n")
 }
 

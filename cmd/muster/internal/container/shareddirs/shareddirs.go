@@ -1,8 +1,10 @@
-// Package shareddirs reads the list of read-only directories that a user wants muster to serve on their own paths.
+// Package shareddirs reads the list of directories that a user wants muster to serve on their own paths.
 //
 // muster mounts a copy over each directory in a private mount namespace, and starts the program or its container from
 // there. So every path to the directory, and every bind mount of it or of a parent, leads to the copy. A directory that
 // cannot be served stays as it is.
+//
+// A directory that is marked as a cache stays in place and writable. Only its large files are covered, each by its own mount.
 package shareddirs
 
 import (
@@ -15,8 +17,10 @@ import (
 	"strings"
 	"time"
 
+	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/lazyfs"
@@ -24,6 +28,9 @@ import (
 
 // Variable is the environment variable with the list. Slurm's plug-in and cmd/step know it too.
 const Variable = "MUSTER_SHARED_DIRS"
+
+// cacheMark precedes the name of a directory that programs also write to.
+const cacheMark = "cache="
 
 // Timeout is how long a program waits for its directories to be mounted, before it reads the originals.
 const Timeout = 5 * time.Minute
@@ -33,13 +40,48 @@ type List struct {
 	Dirs     []Dir
 	Warnings []string // one for each name that is not in Dirs
 
-	names []string // absolute, with those that are not in Dirs
+	names []string // absolute and with their marks, including those that are not in Dirs
 }
 
 // A Dir is a directory by its two absolute paths.
 type Dir struct {
 	Path string // as the user named it
 	Real string // without symbolic links
+	// Cache says that programs write to the directory, so that only its large files are served.
+	Cache bool
+}
+
+// String returns the real path, with the mark if there is one.
+func (d Dir) String() string { return marked(d.Real, d.Cache) }
+
+// DirOf is the inverse of Dir.String.
+func DirOf(s string) Dir {
+	path, cache := strings.CutPrefix(s, cacheMark)
+	return Dir{path, path, cache}
+}
+
+func marked(path string, cache bool) string {
+	if cache {
+		return cacheMark + path
+	}
+	return path
+}
+
+// Image returns the name of the image that covers the directory.
+func (d Dir) Image() (string, error) {
+	ref, err := origin.ParseReference(d.Real + "/") // with the slash, no part of the name is taken for a digest
+	if d.Cache {
+		ref = ref.LargeFiles()
+	}
+	return ref.String(), err
+}
+
+// Paths returns the real paths of some directories.
+func Paths(dirs []Dir) (paths []string) {
+	for _, d := range dirs {
+		paths = append(paths, d.Real)
+	}
+	return paths
 }
 
 // systemDirs must not be replaced by a snapshot, or hide a container's own.
@@ -57,12 +99,41 @@ func Parse(values []string, cwd, home string) (l List) {
 		_, err := os.Lstat(absolute(name))
 		return err == nil
 	}
+	isKnown := func(name string) bool {
+		path, _ := cutMark(name, exists)
+		return exists(path)
+	}
 	for _, value := range values {
-		for _, name := range split(value, exists) {
-			l.add(absolute(name))
+		for _, name := range split(value, isKnown) {
+			path, cache := cutMark(name, exists)
+			l.add(absolute(path), cache)
 		}
 	}
+	l.spreadMarks()
 	return l
+}
+
+// cutMark removes the mark from a name, unless a file has the whole name. A mark alone, as an unset variable leaves it, does
+// not stand for the working directory.
+func cutMark(name string, exists func(string) bool) (path string, cache bool) {
+	path, cache = strings.CutPrefix(name, cacheMark)
+	if !cache || path == "" || exists(name) {
+		return name, false
+	}
+	return path, true
+}
+
+// spreadMarks makes a cache of each directory that contains one, and of all inside those, because they are served as one.
+func (l *List) spreadMarks() {
+	for _, outer := range l.Dirs {
+		isInside := func(d Dir) bool { return hostpath.Contains(outer.Real, d.Real) }
+		if !slices.ContainsFunc(l.Dirs, func(d Dir) bool { return d.Cache && isInside(d) }) {
+			continue
+		}
+		for i, d := range l.Dirs {
+			l.Dirs[i].Cache = d.Cache || isInside(d)
+		}
+	}
 }
 
 // maxSeparators is how many separators a name may contain.
@@ -92,12 +163,13 @@ func split(list string, exists func(string) bool) (names []string) {
 	return names
 }
 
-func (l *List) add(name string) {
+func (l *List) add(name string, cache bool) {
 	d, err := resolve(name)
-	if slices.Contains(l.names, d.Path) {
+	d.Cache = cache
+	if slices.Contains(l.names, marked(d.Path, cache)) {
 		return
 	}
-	l.names = append(l.names, d.Path)
+	l.names = append(l.names, marked(d.Path, cache))
 	if pathErr, ok := errors.AsType[*fs.PathError](err); ok {
 		err = pathErr.Err
 	}
@@ -134,16 +206,16 @@ func resolve(name string) (d Dir, err error) {
 // String returns a value of Variable that means the same in any working directory.
 func (l List) String() string { return strings.Join(l.names, ":") }
 
-// Unserved returns the real paths to mount on, sorted. It omits those inside another, and those that muster already
-// serves to this process, as in a nested command.
-func (l List) Unserved() (dirs []string) {
+// Unserved returns the directories to mount on, sorted by their real paths. It omits those inside another, and those that
+// muster already serves to this process, as in a nested command.
+func (l List) Unserved() (dirs []Dir) {
 	for _, d := range l.Dirs {
 		isParent := func(other Dir) bool { return other.Real != d.Real && hostpath.Contains(other.Real, d.Real) }
-		if !slices.ContainsFunc(l.Dirs, isParent) && !isServed(d.Real) {
-			dirs = append(dirs, d.Real)
+		if !slices.ContainsFunc(l.Dirs, isParent) && !isServed(d.Real) && !(d.Cache && hasServedFiles(d.Real)) {
+			dirs = append(dirs, Dir{d.Real, d.Real, d.Cache})
 		}
 	}
-	slices.Sort(dirs)
+	slices.SortFunc(dirs, func(a, b Dir) int { return strings.Compare(a.Real, b.Real) })
 	return slices.Compact(dirs)
 }
 
@@ -162,6 +234,15 @@ func isServed(dir string) bool {
 	}
 }
 
+// hasServedFiles reports whether dir is, or is inside, a cache whose large files muster serves to this process.
+func hasServedFiles(dir string) bool {
+	mounts, _ := mountinfo.GetMounts(mountinfo.FSTypeFilter("fuse." + lazyfs.Subtype)) // at worst, they are served twice
+	return slices.ContainsFunc(mounts, func(m *mountinfo.Info) bool {
+		cache, ok := strings.CutSuffix(m.Mountpoint, m.Root)
+		return ok && cache != "" && hostpath.Contains(cache, dir)
+	})
+}
+
 // Binds returns the bind mounts that give a container each directory on its own paths, whether it is served or not.
 // chosen are the mounts of the user and the site, who have thereby decided what is on their targets and below.
 func (l List) Binds(chosen []runtime.Bind) (binds []runtime.Bind) {
@@ -171,7 +252,7 @@ func (l List) Binds(chosen []runtime.Bind) (binds []runtime.Bind) {
 	var all []runtime.Bind
 	for _, d := range l.Dirs {
 		for _, target := range []string{d.Real, d.Path} {
-			all = append(all, runtime.Bind{Source: d.Real, Target: target, ReadOnly: true, Optional: true})
+			all = append(all, runtime.Bind{Source: d.Real, Target: target, ReadOnly: !d.Cache, Optional: true})
 		}
 	}
 	targets := mountedTargets(chosen)

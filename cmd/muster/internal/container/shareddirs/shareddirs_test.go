@@ -14,7 +14,7 @@ import (
 // makeTree returns a directory with others in it, and a link to a/sub.
 func makeTree(t *testing.T) string {
 	top, err := filepath.EvalSymlinks(t.TempDir())
-	for _, name := range []string{"a/sub", "ab", "with space", "x,y", "v:1"} {
+	for _, name := range []string{"a/sub", "ab", "with space", "x,y", "v:1", "cache=ab"} {
 		err = errors.Join(err, os.MkdirAll(top+"/"+name, 0o755))
 	}
 	err = errors.Join(err, os.Symlink("a/sub", top+"/link"), os.WriteFile(top+"/file", nil, 0o644))
@@ -37,11 +37,22 @@ func TestParse(t *testing.T) {
 		{"~/sub", "/a/sub", ""},
 		{"with space:x,y,v:1:ab", "/ab|/v:1|/with space|/x,y", ""},
 		{"gone:a:gone/", "/a", "/gone: no such file or directory"},
+		{"cache=a, cache=x,y:ab", "cache=/a|/ab|cache=/x,y", ""},
+		{"cache=~/sub", "cache=/a/sub", ""},
+		{"a:cache=a/", "cache=/a", ""},
+		{"a:cache=link", "cache=/a", ""},
+		{"cache=ab", "/cache=ab", ""},
+		{"cache=", "", "/cache=: no such file or directory"},
+		{"cache=gone", "", "/gone: no such file or directory"},
 		{"file", "", "/file: not a directory"},
 		{"/", "", "/: programs need the node's own /dev"},
 	} {
 		l := Parse([]string{tt.value}, top, top+"/a")
-		if got := strings.ReplaceAll(strings.Join(l.Unserved(), "|"), top, ""); got != tt.unserved {
+		var unserved []string
+		for _, d := range l.Unserved() {
+			unserved = append(unserved, d.String())
+		}
+		if got := strings.ReplaceAll(strings.Join(unserved, "|"), top, ""); got != tt.unserved {
 			t.Errorf("%q: mounts on %q, want %q", tt.value, got, tt.unserved)
 		}
 		got := strings.NewReplacer(top, "", "ignoring the shared directory ", "").Replace(strings.Join(l.Warnings, "|"))
@@ -62,6 +73,7 @@ func TestBinds(t *testing.T) {
 		{"a:ab", "/a", "/ab:/ab:ro"},
 		{"a", "/a/sub", "/a:/a:ro"},
 		{"a:ab", "", ""},
+		{"link:cache=a:ab", "/other", "/a/sub:/link /a:/a /ab:/ab:ro"},
 	} {
 		var binds []string
 		for _, b := range Parse([]string{tt.value}, top, "").Binds([]runtime.Bind{{Target: top + tt.userTarget}}) {

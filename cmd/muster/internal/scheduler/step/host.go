@@ -62,7 +62,7 @@ func (r *Hooks) holdHost(ctx context.Context, s *step) *runtime.Holding {
 	}
 	if err := s.checkHostView(); err != nil {
 		if s.Speaks() {
-			r.plugin.say("%s", shareddirs.Fallback(err, dirs...))
+			r.plugin.say("%s", shareddirs.Fallback(err, shareddirs.Paths(dirs)...))
 		}
 		return nil
 	}
@@ -71,7 +71,7 @@ func (r *Hooks) holdHost(ctx context.Context, s *step) *runtime.Holding {
 	if len(covers) == 0 {
 		return nil
 	}
-	h, err := runtime.Hold(ctx, runtime.HoldOptions{Covers: covers})
+	h, err := runtime.Hold(ctx, withCovers(runtime.HoldOptions{}, covers))
 	if err != nil {
 		r.plugin.say("on node %s, %s", s.Here, uncovered(err, covers))
 	}

@@ -11,7 +11,6 @@ import (
 
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
-	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 )
 
 // sharedDirs reads the directories that the step's environment names, and passes them on with absolute paths.
@@ -42,9 +41,27 @@ func (r *Hooks) sharedDirs(s *step) shareddirs.List {
 	return l
 }
 
+// A cover is the agent's mount of a shared directory.
+type cover struct {
+	dir  shareddirs.Dir
+	tree string
+}
+
+func withCovers(root runtime.HoldOptions, covers []cover) runtime.HoldOptions {
+	for _, c := range covers {
+		b := runtime.Bind{Source: c.tree, Target: c.dir.Real}
+		if c.dir.Cache {
+			root.FileCovers = append(root.FileCovers, b)
+		} else {
+			root.Covers = append(root.Covers, b)
+		}
+	}
+	return root
+}
+
 // stageShared has the agent mount shared directories, and returns the mounts that are to cover them. It warns about the
 // others. It takes at most half of the step's remaining time, so that the step can still start on the originals.
-func (r *Hooks) stageShared(ctx context.Context, s *step, dirs []string) (covers []runtime.Bind) {
+func (r *Hooks) stageShared(ctx context.Context, s *step, dirs []shareddirs.Dir) (covers []cover) {
 	limit := min(shareddirs.Timeout, (r.patience(s.Job)-r.Age())/2).Truncate(time.Second)
 	ctx, cancel := context.WithTimeoutCause(ctx, limit, fmt.Errorf("not mounted within %v", limit))
 	defer cancel()
@@ -54,18 +71,18 @@ func (r *Hooks) stageShared(ctx context.Context, s *step, dirs []string) (covers
 			return nil
 		}
 		if err != nil {
-			r.plugin.say("on node %s, %s", s.Here, shareddirs.Fallback(cmp.Or(context.Cause(ctx), err), dir))
+			r.plugin.say("on node %s, %s", s.Here, shareddirs.Fallback(cmp.Or(context.Cause(ctx), err), dir.Real))
 			continue
 		}
-		covers = append(covers, runtime.Bind{Source: tree, Target: dir})
+		covers = append(covers, cover{dir, tree})
 	}
 	return covers
 }
 
 // mountedShared is mountedImage for a shared directory, which each step lists again.
-func (r *Hooks) mountedShared(ctx context.Context, s *step, dir string) (tree string, err error) {
+func (r *Hooks) mountedShared(ctx context.Context, s *step, dir shareddirs.Dir) (tree string, err error) {
 	j := s.Job
-	j.Image, err = job.ResolveImage(dir+"/", "/") // with the slash, no part of the name is taken for a digest
+	j.Image, err = dir.Image()
 	if err != nil {
 		return "", err
 	}
@@ -85,10 +102,8 @@ func (r *Hooks) mountedShared(ctx context.Context, s *step, dir string) (tree st
 }
 
 // holdCovered is runtime.Hold with covers or, if that fails, without.
-func (r *Hooks) holdCovered(ctx context.Context, root runtime.HoldOptions, covers []runtime.Bind) (*runtime.Holding, error) {
-	covered := root
-	covered.Covers = covers
-	h, coverErr := runtime.Hold(ctx, covered)
+func (r *Hooks) holdCovered(ctx context.Context, root runtime.HoldOptions, covers []cover) (*runtime.Holding, error) {
+	h, coverErr := runtime.Hold(ctx, withCovers(root, covers))
 	if coverErr == nil || len(covers) == 0 {
 		return h, coverErr
 	}
@@ -100,10 +115,10 @@ func (r *Hooks) holdCovered(ctx context.Context, root runtime.HoldOptions, cover
 }
 
 // uncovered is the warning that covers could not be mounted.
-func uncovered(cause error, covers []runtime.Bind) string {
+func uncovered(cause error, covers []cover) string {
 	var dirs []string
-	for _, b := range covers {
-		dirs = append(dirs, b.Target)
+	for _, c := range covers {
+		dirs = append(dirs, c.dir.Real)
 	}
 	return shareddirs.Fallback(cause, dirs...)
 }

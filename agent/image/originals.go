@@ -1,0 +1,36 @@
+package image
+
+import (
+	"context"
+	"io"
+	"os"
+
+	"github.com/muster-hpc/muster/lazyfs/tree"
+)
+
+// checkOriginals makes the mount of a cache's large files refuse to open one whose original has changed.
+func (im *Image) checkOriginals(ctx context.Context) error {
+	if !im.Resolved.Ref.IsLargeFiles() || !im.Resolved.IsDirectory() || im.o.Squashfs {
+		return nil
+	}
+	uid, gid := uint32(os.Geteuid()), uint32(os.Getegid())
+	if p := im.o.Presentation; uid == 0 && p.User { // an agent's mount for a job
+		uid, gid = p.UID, p.GID
+	}
+	originals, err := im.Resolved.Layers[0].Content.Listing.OpenOriginals(ctx, uid, gid)
+	if err != nil {
+		return err
+	}
+	im.originals = originals
+	names := map[tree.Row]string{}
+	for name := range originals.Names() {
+		row, err := im.config.Table.Resolve(name, false)
+		if err == nil {
+			names[row] = name
+		}
+	}
+	im.config.CheckOpen = func(ctx context.Context, row tree.Row, content io.ReaderAt) error {
+		return originals.Check(ctx, names[row], content)
+	}
+	return nil
+}

@@ -1,0 +1,49 @@
+package userfile
+
+import (
+	"context"
+	"os"
+
+	"golang.org/x/sys/unix"
+)
+
+// ReadLarge is ReadDir for a directory that is being written to. It returns only the subdirectories and the regular files of
+// at least minSize bytes, among the first limit names. It opens no smaller file, and leaves out what it cannot examine.
+func (d *Dir) ReadLarge(ctx context.Context, path string, limit int, minSize int64) (Entry, []Entry, error) {
+	var self Entry
+	var entries []Entry
+	err := d.workers.call(ctx, func() error {
+		dir, err := openReal(d.root, path, unix.O_RDONLY|unix.O_DIRECTORY)
+		if err != nil {
+			return err
+		}
+		defer dir.Close()
+		self, err = d.describe(dir)
+		if err != nil || fileSystemIs(dir, unix.PROC_SUPER_MAGIC, unix.SYSFS_MAGIC) {
+			return err
+		}
+		entries = d.largeEntries(ctx, dir, limit, minSize)
+		return ctx.Err()
+	})
+	if err != nil {
+		return Entry{}, nil, d.PathError(path, err)
+	}
+	return self, entries, nil
+}
+
+func (d *Dir) largeEntries(ctx context.Context, dir *os.File, limit int, minSize int64) (entries []Entry) {
+	names, _ := dir.ReadDir(limit) // the names before an error are of use too
+	for _, name := range names {
+		if ctx.Err() != nil {
+			break
+		}
+		if !name.IsDir() && (!name.Type().IsRegular() || sizeAt(dir, name.Name()) < minSize) {
+			continue
+		}
+		e, err := d.examine(dir, name.Name(), name.Type())
+		if err == nil {
+			entries = append(entries, e)
+		}
+	}
+	return entries
+}

@@ -1,0 +1,120 @@
+package runtime
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+)
+
+// Cover mounts an empty FUSE connection over a directory in the view of StartHostView. The caller, who still sees the
+// directory itself, serves and closes the descriptor.
+func (s *Session) Cover(ctx context.Context, dir string) (*os.File, error) {
+	m, err := s.wire.call(ctx, message{Cover: dir})
+	if err != nil {
+		return nil, s.lost(err)
+	}
+	device := m.file(0)
+	return device, os.NewSyscallError("setnonblock", syscall.SetNonblock(int(device.Fd()), false)) // as in start
+}
+
+// NarrowCover uncovers a directory, and mounts each file of its cover over the original instead. The cover must be being served.
+func (s *Session) NarrowCover(ctx context.Context, dir string) error {
+	_, err := s.wire.call(ctx, message{Cover: dir, Narrow: true})
+	if err != nil {
+		return s.lost(err)
+	}
+	return nil
+}
+
+// serveCovers answers Session.Cover and Session.NarrowCover until the front closes the session.
+func (s *stage) serveCovers(mount Mount) error {
+	originals := map[string]*os.File{} // closed when this process exits
+	answer := func(m message) (_ *os.File, err error) {
+		if m.Narrow {
+			return nil, errors.Join(coverFiles(m.Cover, proc(originals[m.Cover])), unix.Unmount(m.Cover, unix.MNT_DETACH))
+		}
+		originals[m.Cover], err = openPath(unix.AT_FDCWD, m.Cover, unix.O_DIRECTORY)
+		if err != nil {
+			return nil, err
+		}
+		return mount(context.Background(), m.Cover, Options{Name: m.Cover})
+	}
+	err := s.wire.send(message{Mounted: true})
+	for err == nil {
+		m, closed := s.wire.receive()
+		if closed != nil {
+			return nil
+		}
+		device, failed := answer(m)
+		if failed != nil {
+			err = s.wire.send(message{Failed: asFailure(blameAppArmor(failed))})
+			continue
+		}
+		err = s.wire.send(message{Mounted: true}, device)
+		_ = device.Close()
+	}
+	return err
+}
+
+// coverHost mounts over directories and files of the host, in the stage's mount namespace only.
+func coverHost(o HoldOptions) error {
+	if len(o.Covers)+len(o.FileCovers) == 0 {
+		return nil
+	}
+	if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_SLAVE, ""); err != nil {
+		return fmt.Errorf("%w: mount namespace: %w", ErrUnsupported, err)
+	}
+	for _, b := range o.Covers {
+		if err := unix.Mount(b.Source, b.Target, "", unix.MS_BIND|unix.MS_REC, ""); err != nil {
+			return &os.PathError{Op: "bind mount on", Path: b.Target, Err: err}
+		}
+	}
+	for _, b := range o.FileCovers {
+		if err := coverFiles(b.Source, b.Target); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// coverFiles mounts each file below the directory copies over the file of the same name below originals.
+func coverFiles(copies, originals string) error {
+	entries, err := os.ReadDir(copies)
+	for _, e := range entries {
+		if err == nil {
+			err = coverEntry(copies+"/"+e.Name(), originals+"/"+e.Name())
+		}
+	}
+	return err
+}
+
+// coverEntry is coverFiles for one file or subdirectory. It skips an original that has changed or vanished since it was listed.
+func coverEntry(copied, original string) error {
+	was, err := os.Lstat(copied)
+	if err != nil {
+		return err
+	}
+	target, err := openPath(unix.AT_FDCWD, original, unix.O_NOFOLLOW)
+	if err != nil {
+		return nil
+	}
+	defer target.Close()
+	now, err := target.Stat()
+	switch {
+	case err != nil || now.Mode().Type() != was.Mode().Type():
+		return nil
+	case was.IsDir():
+		return coverFiles(copied, proc(target))
+	case now.Size() != was.Size() || !now.ModTime().Equal(was.ModTime()):
+		return nil
+	}
+	err = unix.Mount(copied, proc(target), "", unix.MS_BIND, "")
+	if err == nil || errors.Is(err, unix.ENOENT) || errors.Is(err, unix.ESTALE) {
+		return nil
+	}
+	return &os.PathError{Op: "bind mount of", Path: copied, Err: err}
+}
