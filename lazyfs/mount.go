@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/internal/hostpath"
+	"github.com/muster-hpc/muster/internal/jobenv"
 )
 
 // Subtype is the FUSE subtype of muster's mounts, which /proc/mounts shows as "fuse.muster".
@@ -185,7 +186,7 @@ func mayMountOn(dir string) error {
 
 func helper() (string, error) {
 	for _, name := range []string{"fusermount3", "fusermount"} {
-		if p, err := exec.LookPath(name); err == nil {
+		if p, err := exec.LookPath(jobenv.Program(name)); err == nil {
 			return p, nil
 		}
 	}

@@ -16,6 +16,8 @@ import (
 	"time"
 
 	"github.com/moby/sys/user"
+
+	"github.com/muster-hpc/muster/internal/jobenv"
 )
 
 const (
@@ -58,7 +60,7 @@ func hostEntry(ctx context.Context, file string, id int) []string {
 	ctx, cancel := context.WithTimeout(ctx, getentTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, getent, filepath.Base(file), strconv.Itoa(id))
-	cmd.WaitDelay = time.Second
+	cmd.Env, cmd.WaitDelay = jobenv.For(getent, os.Environ()), time.Second
 	db, _ = cmd.Output() // no output means no entry
 	return findID(db, id)
 }

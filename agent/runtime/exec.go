@@ -15,6 +15,8 @@ import (
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/jobenv"
 )
 
 // execFlag, as the argument before a descriptor number, makes this program execute a command in the container.
@@ -111,7 +113,7 @@ func (h *helper) close() {
 
 // runtimeCommand returns the command that runs a runtime with the helper's descriptors.
 func (h *helper) runtimeCommand(args, env []string) *exec.Cmd {
-	return &exec.Cmd{Path: args[0], Args: args, Env: env, ExtraFiles: h.files, Stdout: h.output, Stderr: h.output}
+	return &exec.Cmd{Path: args[0], Args: args, Env: jobenv.For(args[0], env), ExtraFiles: h.files, Stdout: h.output, Stderr: h.output}
 }
 
 // execute sends the command to the helper, waits until the helper has executed it, and sets r.pid. The caller must already have

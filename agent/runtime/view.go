@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/jobenv"
 )
 
 // A View is a mount namespace with the host's mounts, and either one image or mounts that cover directories of the host. An
@@ -116,16 +118,17 @@ func (s *stage) serveView(mount Mount, dir, link string) error {
 
 // Command returns a command line that runs args in the view, in the current directory, without changing its PID or its
 // environment. A Go program cannot join a user namespace itself, because it has several threads.
+// As for env(1), args may begin with variables to set.
 func (v View) Command(args ...string) ([]string, error) {
 	cwd, err := unix.Getwd()
 	if err != nil {
 		return nil, fmt.Errorf("working directory: %w", err)
 	}
-	nsenter, err := systemProgram("nsenter")
+	nsenter, err := exec.LookPath(jobenv.Program("nsenter"))
 	if err != nil {
 		return nil, err
 	}
-	env, err := systemProgram("env")
+	env, err := exec.LookPath(jobenv.Program("env"))
 	if err != nil {
 		return nil, err
 	}
@@ -134,13 +137,6 @@ func (v View) Command(args ...string) ([]string, error) {
 		command = append(command, "--user")
 	}
 	return slices.Concat(command, []string{"--", env, "--chdir", cwd, "--"}, args), nil
-}
-
-func systemProgram(name string) (string, error) {
-	if path, err := exec.LookPath("/usr/bin/" + name); err == nil {
-		return path, nil
-	}
-	return exec.LookPath(name)
 }
 
 // Share gives every rank info, and returns when all have left. It is Serve for a View.

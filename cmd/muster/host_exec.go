@@ -12,6 +12,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
+	"github.com/muster-hpc/muster/internal/jobenv"
 )
 
 func (a *app) hostExecCommand() *cobra.Command {
@@ -55,10 +56,10 @@ Without root it runs in a user namespace, where setuid programs gain no privileg
 func execCommand(args []string) error {
 	path, err := exec.LookPath(args[0])
 	if err == nil || errors.Is(err, exec.ErrDot) {
-		err = runtime.Exec(path, args, os.Environ())
+		err = runtime.Exec(path, args, jobenv.Original())
 	}
 	if errors.Is(err, unix.ENOEXEC) { // a script without #!
-		err = runtime.Exec("/bin/sh", append([]string{"sh", path}, args[1:]...), os.Environ())
+		err = runtime.Exec("/bin/sh", append([]string{"sh", path}, args[1:]...), jobenv.Original())
 	}
 	if errors.Is(err, exec.ErrNotFound) || errors.Is(err, fs.ErrNotExist) {
 		return &coded{exitNoCommand, err}

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/origin/internal/conffile"
+	"github.com/muster-hpc/muster/internal/jobenv"
 )
 
 // A Credential is a user name and password, an OAuth2 refresh token or a bearer token.
@@ -121,6 +122,7 @@ func run(ctx context.Context, stdin, name string, args ...string) ([]byte, error
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, name, args...)
+	cmd.Env = jobenv.Original() // it is the user's program
 	cmd.Stdin, cmd.WaitDelay = strings.NewReader(stdin), 200*time.Millisecond
 	out, err := cmd.Output()
 	if cmd.ProcessState != nil && cmd.ProcessState.Success() {

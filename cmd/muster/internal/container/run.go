@@ -17,6 +17,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/internal/jobenv"
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
@@ -32,7 +33,7 @@ func Run(ctx context.Context, r Request) (int, error) {
 	if launcher, ok := launch.ServerOf(os.Args[0]); ok {
 		return 0, serveRanks(r, launcher)
 	}
-	p, err := newPlan(r, os.Environ())
+	p, err := newPlan(r, jobenv.Original())
 	if err != nil {
 		return 0, err
 	}

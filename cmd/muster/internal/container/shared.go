@@ -19,6 +19,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/internal/jobenv"
 )
 
 // enteredVariable tells this program that Shared.Enter has executed it. Its value is the launcher's PID, a blank and os.Args[0].
@@ -114,12 +115,13 @@ func (s Shared) execInView(ctx context.Context, dirs []shareddirs.Dir) error {
 	if err := probeView(ctx, view.View, self); err != nil {
 		return err
 	}
-	command, err := view.Command(append([]string{self}, os.Args[1:]...)...)
+	env, assignments := jobenv.Split(os.Environ())
+	command, err := view.Command(slices.Concat(assignments, []string{self}, os.Args[1:])...)
 	if err != nil {
 		return err
 	}
 	s.warn(view.Warnings...)
-	env := append(os.Environ(), fmt.Sprintf("%s=%d %s", enteredVariable, launch.LauncherPID(), os.Args[0]))
+	env = append(env, fmt.Sprintf("%s=%d %s", enteredVariable, launch.LauncherPID(), os.Args[0]))
 	signal.Reset(unix.SIGINT, unix.SIGTERM, unix.SIGHUP) // the exec would lose one that was caught, and undo nohup
 	if err := errors.Join(ctx.Err(), lease.KeepUntilExit()); err != nil {
 		return err

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
+	"github.com/muster-hpc/muster/internal/jobenv"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/flux"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
@@ -146,7 +147,9 @@ func selfAmong(nodes []string, names ...string) string {
 func fluxNodes(job string) ([]string, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), fluxTimeout)
 	defer cancel()
-	out, err := exec.CommandContext(ctx, "flux", "hostlist", job).Output()
+	cmd := exec.CommandContext(ctx, "flux", "hostlist", job)
+	cmd.Env = jobenv.For(cmd.Path, os.Environ())
+	out, err := cmd.Output()
 	if err != nil {
 		return nil, err
 	}

@@ -1,4 +1,4 @@
-// Package procs lets every muster process begin with few threads.
+// Package procs lets every muster process begin with few threads, and without the job's runtime settings.
 //
 // Initializing the program's packages causes a garbage collection, which starts a thread for every fourth CPU of the node.
 // Threads never exit, and helper processes have no use for them. So this package lowers GOMAXPROCS first: Go initializes
@@ -11,6 +11,7 @@ import (
 	"runtime"
 
 	"github.com/muster-hpc/muster/internal/cores"
+	"github.com/muster-hpc/muster/internal/jobenv"
 )
 
 // Few is the GOMAXPROCS of a process that mostly waits.
@@ -18,6 +19,13 @@ const Few = 2
 
 // atStart is the GOMAXPROCS that the process was started with.
 var atStart = runtime.GOMAXPROCS(min(Few, runtime.GOMAXPROCS(0)))
+
+func init() {
+	// A service's environment is the administrator's, and is meant for muster.
+	if len(os.Args) < 2 || os.Args[1] != "agent" && os.Args[1] != "kubernetes" {
+		jobenv.Isolate()
+	}
+}
 
 // All is the argument of Restore that sets no limit.
 const All = math.MaxInt

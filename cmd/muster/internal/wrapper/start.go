@@ -8,6 +8,7 @@ import (
 	"net/http/httptrace"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync/atomic"
 
@@ -17,6 +18,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/internal/jobenv"
 )
 
 // mountOptions need the real image file, or IDs that the mount's user namespace does not have.
@@ -214,7 +216,8 @@ func (c *call) mount(ctx context.Context, v view) error {
 	if err != nil {
 		return err
 	}
-	command, err := mounted.Command(append([]string{c.program}, c.WithImage(mounted.Dir)...)...)
+	env, assignments := jobenv.Split(c.env)
+	command, err := mounted.Command(slices.Concat(assignments, []string{c.program}, c.WithImage(mounted.Dir))...)
 	if err != nil {
 		return err
 	}
@@ -222,15 +225,16 @@ func (c *call) mount(ctx context.Context, v view) error {
 		return err
 	}
 	explain("%s is mounted on %s", v.Source.URI, mounted.Dir)
-	return runtime.Exec(command[0], command, c.env)
+	return runtime.Exec(command[0], command, env)
 }
 
 // checkView makes sure that Apptainer can start in a view. After the exec, a failure could not fall back any more.
 func (c *call) checkView(ctx context.Context, v runtime.View) error {
-	test, err := v.Command("test", "-d", filepath.Join(v.Dir, ".singularity.d"), "-a", "-x", c.program)
+	test, err := v.Command(jobenv.Program("test"), "-d", filepath.Join(v.Dir, ".singularity.d"), "-a", "-x", c.program)
 	if err != nil {
 		return err
 	}
-	_, err = c.probe(ctx, test...)
+	env, _ := jobenv.Split(c.env)
+	_, err = probe(ctx, env, test...)
 	return err
 }

@@ -30,6 +30,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer/cmdline"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
+	"github.com/muster-hpc/muster/internal/jobenv"
 )
 
 // SwitchVariable is "off" to run the real program unchanged, and "verbose" to print what the wrapper does.
@@ -70,7 +71,7 @@ func wrap(link string, args []string, version string) int {
 		fmt.Fprintf(os.Stderr, "%s: command not found (muster needs the real program in PATH)\n", name)
 		return exitNotFound
 	}
-	c := &call{name: name, program: program, env: withPath(os.Environ(), pathWithoutLinks(path)), opener: open.Opener{Version: version}}
+	c := &call{name: name, program: program, env: withPath(jobenv.Original(), pathWithoutLinks(path)), opener: open.Opener{Version: version}}
 	if os.Getenv(SwitchVariable) != "off" {
 		slog.SetDefault(slog.New(slog.DiscardHandler)) // standard error belongs to the real program
 		args = c.withSharedDirs(context.Background(), args)
@@ -172,7 +173,7 @@ func (c *call) readSite(ctx context.Context) error {
 	if err := checkScript(c.program); err != nil {
 		return err
 	}
-	buildcfg, err := c.probe(ctx, c.program, "buildcfg")
+	buildcfg, err := probe(ctx, c.env, c.program, "buildcfg")
 	if err != nil {
 		return err
 	}
@@ -187,11 +188,11 @@ func (c *call) loadConfig() error {
 }
 
 // probe runs a command that has no side effects, and returns its output.
-func (c *call) probe(ctx context.Context, args ...string) (string, error) {
+func probe(ctx context.Context, env []string, args ...string) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
-	cmd.Env, cmd.WaitDelay = c.env, time.Second
+	cmd.Env, cmd.WaitDelay = env, time.Second
 	out, err := cmd.Output()
 	if err != nil {
 		return "", fmt.Errorf("%s: %w", strings.Join(args, " "), err)

@@ -1,0 +1,103 @@
+// Package jobenv keeps a job's environment from affecting muster's own processes.
+//
+//  1. Each process of muster begins with Isolate, which renames the variables that tune the dynamic linker, the allocator, the
+//     locale, shells and Go's runtime. So no helper inherits them.
+//  2. The user's programs get Original, in which they have their names again.
+//  3. PATH and LD_LIBRARY_PATH stay, because a helper from an environment module needs them. The system's helpers do without
+//     (programs.go).
+package jobenv
+
+import (
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+)
+
+// hiddenPrefix precedes the name of a hidden variable.
+const hiddenPrefix = "_MUSTER_HIDDEN_"
+
+// maxCPUs is the largest GOMAXPROCS that can describe a node.
+const maxCPUs = 1024
+
+var (
+	// hidden are the beginnings of the variables to hide.
+	hidden = []string{
+		"LD_", "GLIBC_TUNABLES=", "MALLOC_", "LANG=", "LANGUAGE=", "LC_", "LOCPATH=", "GCONV_PATH=",
+		"BASH_ENV=", "SHELLOPTS=", "BASHOPTS=", "POSIXLY_CORRECT=", "GOGC=", "GOMEMLIMIT=", "GOTRACEBACK=",
+	}
+	// keptDebug are the beginnings of the settings in GODEBUG that describe the node's CPU or the site's servers.
+	keptDebug = []string{"cpu.", "http2client=", "tls", "x509"}
+)
+
+func hasAnyPrefix(s string, prefixes []string) bool {
+	return slices.ContainsFunc(prefixes, func(prefix string) bool { return strings.HasPrefix(s, prefix) })
+}
+
+// own returns what muster's processes get of a NAME=VALUE, or "".
+func own(variable string) string {
+	name, value, _ := strings.Cut(variable, "=")
+	switch {
+	case name == "GODEBUG":
+		kept := slices.DeleteFunc(strings.Split(value, ","), func(s string) bool { return !hasAnyPrefix(s, keptDebug) })
+		return "GODEBUG=" + strings.Join(kept, ",")
+	case name == "GOMAXPROCS":
+		if n, _ := strconv.Atoi(value); n > maxCPUs {
+			return ""
+		}
+	case !isLibraryPath(variable) && hasAnyPrefix(variable, hidden):
+		return ""
+	}
+	return variable
+}
+
+func hide(environ []string) (env []string) {
+	for _, variable := range environ {
+		kept := own(variable)
+		if kept != "" {
+			env = append(env, kept)
+		}
+		if kept != variable {
+			env = append(env, hiddenPrefix+variable)
+		}
+	}
+	return env
+}
+
+func restore(environ []string) []string {
+	env := make([]string, 0, len(environ))
+	for _, variable := range environ {
+		original, wasHidden := strings.CutPrefix(variable, hiddenPrefix)
+		if wasHidden {
+			name, _, _ := strings.Cut(original, "=")
+			env = slices.DeleteFunc(env, func(v string) bool { return strings.HasPrefix(v, name+"=") })
+		}
+		env = append(env, original)
+	}
+	return env
+}
+
+// Isolate hides the job's settings from this process and its children. Go's runtime has read its own already, so if there are
+// any, the program is executed again. Isolate must therefore precede all side effects.
+func Isolate() {
+	environ := os.Environ()
+	if slices.ContainsFunc(environ, func(v string) bool { return strings.HasPrefix(v, "GO") && own(v) != v }) {
+		self, _ := os.Readlink("/proc/self/exe")       // unlike the link, this keeps the name of the process
+		_ = syscall.Exec(self, os.Args, hide(environ)) // if it fails, the children are still protected
+	}
+	for _, variable := range environ {
+		if own(variable) == variable {
+			continue
+		}
+		name, _, _ := strings.Cut(variable, "=")
+		_ = os.Unsetenv(name)
+		for _, replacement := range hide([]string{variable}) {
+			name, value, _ := strings.Cut(replacement, "=")
+			_ = os.Setenv(name, value) // both come from the environment, so they are valid
+		}
+	}
+}
+
+// Original returns this process's environment without the changes of Isolate.
+func Original() []string { return restore(os.Environ()) }
