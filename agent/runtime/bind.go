@@ -201,7 +201,7 @@ func (s *stage) limits(b Bind) (l limits) {
 // showBinds makes the bind mounts, whose sources openSources has opened.
 func (s *stage) showBinds() error {
 	// While it is unbindable, the private tmpfs does not come along with a bind mount of the host's /tmp.
-	if err := unix.Mount("", s.dir, "", unix.MS_UNBINDABLE, ""); err != nil {
+	if err := mountFS("", s.dir, "", unix.MS_UNBINDABLE, ""); err != nil {
 		return os.NewSyscallError("mount", err)
 	}
 	software := s.hiddenSoftware()
@@ -219,7 +219,7 @@ func (s *stage) showBinds() error {
 			return fmt.Errorf("bind %s: %w", b, err)
 		}
 	}
-	return os.NewSyscallError("mount", unix.Mount("", s.dir, "", unix.MS_PRIVATE, ""))
+	return os.NewSyscallError("mount", mountFS("", s.dir, "", unix.MS_PRIVATE, ""))
 }
 
 func noMountPoint(err error) bool {
@@ -279,7 +279,7 @@ func bindWith(root string, src *os.File, target string, flags uintptr, l limits)
 		return err
 	}
 	defer at.Close()
-	if err := unix.Mount(proc(src), proc(at), "", flags, ""); err != nil {
+	if err := mountFS(proc(src), proc(at), "", flags, ""); err != nil {
 		return &os.PathError{Op: "bind mount on", Path: target, Err: err}
 	}
 	return limitAt(root, target, l)
@@ -331,5 +331,5 @@ func remount(f *os.File, l limits) error {
 			flags |= same.ms
 		}
 	}
-	return unix.Mount("", proc(f), "", flags, "")
+	return mountFS("", proc(f), "", flags, "")
 }

@@ -65,11 +65,11 @@ func coverHost(o HoldOptions) error {
 	if len(o.Covers)+len(o.FileCovers) == 0 {
 		return nil
 	}
-	if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_SLAVE, ""); err != nil {
+	if err := mountFS("", "/", "", unix.MS_REC|unix.MS_SLAVE, ""); err != nil {
 		return fmt.Errorf("%w: mount namespace: %w", ErrUnsupported, err)
 	}
 	for _, b := range o.Covers {
-		if err := unix.Mount(b.Source, b.Target, "", unix.MS_BIND|unix.MS_REC, ""); err != nil {
+		if err := mountFS(b.Source, b.Target, "", unix.MS_BIND|unix.MS_REC, ""); err != nil {
 			return &os.PathError{Op: "bind mount on", Path: b.Target, Err: err}
 		}
 	}
@@ -112,7 +112,7 @@ func coverEntry(copied, original string) error {
 	case now.Size() != was.Size() || !now.ModTime().Equal(was.ModTime()):
 		return nil
 	}
-	err = unix.Mount(copied, proc(target), "", unix.MS_BIND, "")
+	err = mountFS(copied, proc(target), "", unix.MS_BIND, "")
 	if err == nil || errors.Is(err, unix.ENOENT) || errors.Is(err, unix.ESTALE) {
 		return nil
 	}

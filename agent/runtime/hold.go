@@ -260,7 +260,7 @@ func (s *stage) adoptTree(path string) error {
 	if err := s.private(); err != nil {
 		return err
 	}
-	if err := unix.Mount(proc(tree), s.tree, "", unix.MS_BIND, ""); err != nil {
+	if err := mountFS(proc(tree), s.tree, "", unix.MS_BIND, ""); err != nil {
 		return fmt.Errorf("bind mount of the image: %w", err)
 	}
 	return nil

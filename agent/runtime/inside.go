@@ -238,7 +238,7 @@ func (s *stage) prepare() (err error) {
 	}
 	// Runtimes look up their children in /proc, so it must show this PID namespace. In a user namespace
 	// beneath a container the kernel may refuse; then only runtimes that do not care will work.
-	if err := unix.Mount("proc", "/proc", "proc", unix.MS_NOSUID|unix.MS_NODEV|unix.MS_NOEXEC, ""); err != nil && !s.user {
+	if err := mountFS("proc", "/proc", "proc", unix.MS_NOSUID|unix.MS_NODEV|unix.MS_NOEXEC, ""); err != nil && !s.user {
 		return fmt.Errorf("mounting /proc: %w", err)
 	}
 	return s.private()
@@ -247,7 +247,7 @@ func (s *stage) prepare() (err error) {
 // separate ends the sharing of mounts with the host, and opens the sources of binds.
 func (s *stage) separate() error {
 	// Slave, not private: what the host unmounts is not kept alive by us.
-	if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_SLAVE, ""); err != nil {
+	if err := mountFS("", "/", "", unix.MS_REC|unix.MS_SLAVE, ""); err != nil {
 		return fmt.Errorf("%w: mount namespace: %w", ErrUnsupported, err)
 	}
 	if err := leaveInitramfs(); err != nil {
@@ -303,7 +303,7 @@ func (s *stage) private() error {
 	if s.o.WritableSize > 0 {
 		options += fmt.Sprintf(",size=%d", s.o.WritableSize)
 	}
-	if err := unix.Mount("muster-run", s.dir, "tmpfs", unix.MS_NODEV, options); err != nil {
+	if err := mountFS("muster-run", s.dir, "tmpfs", unix.MS_NODEV, options); err != nil {
 		return fmt.Errorf("mounting a tmpfs: %w", err)
 	}
 	for _, d := range []string{"tree", "root", "bare", "bundle", "state"} {

@@ -43,7 +43,7 @@ func makeRoom(root, target string) (*os.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := unix.Mount("muster-dir", proc(below), "tmpfs", unix.MS_NOSUID|unix.MS_NODEV, "mode=0755"); err != nil {
+	if err := mountFS("muster-dir", proc(below), "tmpfs", unix.MS_NOSUID|unix.MS_NODEV, "mode=0755"); err != nil {
 		return nil, &os.PathError{Op: "mount tmpfs on", Path: dir, Err: err}
 	}
 	cover, err := beneath(root, dir, missingFails)

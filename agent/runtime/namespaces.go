@@ -32,13 +32,13 @@ func withUserNamespace(a *syscall.SysProcAttr, uid, gid int) {
 
 // namespaceError explains why a process could not be started in new namespaces.
 func namespaceError(err error) error {
-	for _, denied := range []error{unix.EPERM, unix.ENOSPC, unix.EINVAL, unix.EACCES} {
+	for _, denied := range []error{unix.EPERM, unix.EINVAL, unix.EACCES} {
 		if errors.Is(err, denied) {
 			return blameAppArmor(fmt.Errorf("%w: creating namespaces: %w (user namespaces may be disabled: "+
 				"see sysctl user.max_user_namespaces and kernel.unprivileged_userns_clone)", ErrUnsupported, err))
 		}
 	}
-	return err
+	return asLimit(err, errNamespaceLimit)
 }
 
 // forkStage starts a stage in new namespaces.
@@ -156,7 +156,8 @@ func serveClones(w *wire, dir string) {
 		}
 		fd, err := unix.OpenTree(unix.AT_FDCWD, dir, unix.OPEN_TREE_CLONE|unix.OPEN_TREE_CLOEXEC)
 		if err != nil {
-			_ = w.send(message{Failed: asFailure(fmt.Errorf("sharing a mount needs open_tree (Linux 5.2): %w", err))})
+			err = fmt.Errorf("sharing a mount needs open_tree (Linux 5.2): %w", err)
+			_ = w.send(message{Failed: asFailure(asLimit(err, errNamespaceLimit))})
 			continue
 		}
 		clone := os.NewFile(uintptr(fd), dir)
@@ -177,5 +178,5 @@ func requestClone(w *wire) (*os.File, error) {
 func attachClone(clone *os.File, dir string) error {
 	defer clone.Close()
 	err := unix.MoveMount(int(clone.Fd()), "", unix.AT_FDCWD, dir, unix.MOVE_MOUNT_F_EMPTY_PATH)
-	return os.NewSyscallError("move_mount", err)
+	return os.NewSyscallError("move_mount", asLimit(err, errMountLimit))
 }

@@ -54,7 +54,7 @@ func (s *stage) mountWritable(layer string, shared *os.File) error {
 	}
 	s.upper = filepath.Join(layer, "upper")
 	// The other container's root may be read-only.
-	err := unix.Mount("", s.root, "", unix.MS_REMOUNT|unix.MS_BIND|unix.MS_NODEV|unix.MS_NOSUID, "")
+	err := mountFS("", s.root, "", unix.MS_REMOUNT|unix.MS_BIND|unix.MS_NODEV|unix.MS_NOSUID, "")
 	if errors.Is(err, unix.EPERM) {
 		return nil
 	}
@@ -82,7 +82,7 @@ func (s *stage) overlay(layer string) error {
 		return err
 	}
 	// Before 5.11 user namespaces have no overlay: then the tree itself, which nobody can write.
-	if err := unix.Mount(s.tree, s.root, "", unix.MS_BIND, ""); err != nil {
+	if err := mountFS(s.tree, s.root, "", unix.MS_BIND, ""); err != nil {
 		return fmt.Errorf("bind mount of the image: %w", err)
 	}
 	if !s.spec.ReadOnly {
@@ -116,7 +116,7 @@ func (s *stage) mountOverlay(layer string, preferred ...string) error {
 		flags |= unix.MS_NOSUID
 	}
 	for _, v := range append(preferred, variants...) {
-		if err = unix.Mount(source, s.root, "overlay", flags, base+v); err == nil {
+		if err = mountFS(source, s.root, "overlay", flags, base+v); err == nil {
 			s.upper = upper
 			return nil
 		}
@@ -133,7 +133,7 @@ func (s *stage) seal() error {
 		return fmt.Errorf("making the image's software read-only: %w", err)
 	}
 	for _, cover := range s.covers { // the file system and not the mount, of which there may be copies
-		err := unix.Mount("", proc(cover), "", unix.MS_REMOUNT|unix.MS_RDONLY|unix.MS_NOSUID|unix.MS_NODEV, "")
+		err := mountFS("", proc(cover), "", unix.MS_REMOUNT|unix.MS_RDONLY|unix.MS_NOSUID|unix.MS_NODEV, "")
 		if err := errors.Join(err, cover.Close()); err != nil {
 			return fmt.Errorf("making the root read-only: %w", err)
 		}
@@ -145,7 +145,7 @@ func (s *stage) seal() error {
 	if s.user {
 		flags |= unix.MS_NOSUID
 	}
-	if err := unix.Mount("", s.root, "", flags, ""); err != nil {
+	if err := mountFS("", s.root, "", flags, ""); err != nil {
 		return fmt.Errorf("making the root read-only: %w", err)
 	}
 	return nil
@@ -158,7 +158,7 @@ func (s *stage) at(path, source, kind string, flags uintptr, data string) error 
 		return err
 	}
 	defer on.Close()
-	if err := unix.Mount(source, proc(on), kind, flags, data); err != nil {
+	if err := mountFS(source, proc(on), kind, flags, data); err != nil {
 		return &os.PathError{Op: "mount " + kind + " on", Path: path, Err: err}
 	}
 	return nil
@@ -307,7 +307,7 @@ func leaveInitramfs() error {
 	if unix.Statfs("/", &st) != nil || hostpath.KindOfStatfs(st) != hostpath.Memory {
 		return nil
 	}
-	if err := unix.Mount("/", "/", "", unix.MS_BIND|unix.MS_REC, ""); err != nil {
+	if err := mountFS("/", "/", "", unix.MS_BIND|unix.MS_REC, ""); err != nil {
 		return os.NewSyscallError("bind mount of the root", err)
 	}
 	// "/" is still the covered mount, whereas ".." follows what is mounted on it.

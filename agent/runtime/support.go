@@ -135,14 +135,14 @@ func (s *stage) sampleTree() error {
 	if err := s.private(); err != nil {
 		return err
 	}
-	if err := unix.Mount("muster-sample", s.tree, "tmpfs", 0, "mode=0755"); err != nil {
+	if err := mountFS("muster-sample", s.tree, "tmpfs", 0, "mode=0755"); err != nil {
 		return os.NewSyscallError("mount", err)
 	}
 	file := filepath.Join(s.tree, sampleFile)
 	if err := errors.Join(os.Mkdir(filepath.Dir(file), 0o755), os.WriteFile(file, nil, 0o644)); err != nil {
 		return err
 	}
-	return os.NewSyscallError("remount", unix.Mount("", s.tree, "", unix.MS_REMOUNT|unix.MS_RDONLY, ""))
+	return os.NewSyscallError("remount", mountFS("", s.tree, "", unix.MS_REMOUNT|unix.MS_RDONLY, ""))
 }
 
 // appArmorSwitch is 1 where AppArmor lets only programs with a profile use user namespaces, as on Ubuntu 24.04.

@@ -41,7 +41,7 @@ func (s *stage) startChRun(binary string, p process) (running, error) {
 // submounts as its own bind mounts.
 func (s *stage) startApptainer(binary string, p process) (running, error) {
 	bare := filepath.Join(s.dir, "bare")
-	if err := unix.Mount(s.root, bare, "", unix.MS_BIND, ""); err != nil {
+	if err := mountFS(s.root, bare, "", unix.MS_BIND, ""); err != nil {
 		return running{}, os.NewSyscallError("bind mount", err)
 	}
 	mounts, err := s.submounts()

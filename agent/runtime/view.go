@@ -75,7 +75,7 @@ func isEmptyDir(name string) bool {
 
 // coverWithTmpfs hides the content of a directory.
 func coverWithTmpfs(dir string) error {
-	if err := unix.Mount("muster", dir, "tmpfs", unix.MS_NOSUID|unix.MS_NODEV, "mode=0755,size=64k"); err != nil {
+	if err := mountFS("muster", dir, "tmpfs", unix.MS_NOSUID|unix.MS_NODEV, "mode=0755,size=64k"); err != nil {
 		return fmt.Errorf("%w: mounting a tmpfs: %w", ErrUnsupported, err)
 	}
 	return nil
@@ -84,7 +84,7 @@ func coverWithTmpfs(dir string) error {
 // serveView mounts the image on dir, and keeps the namespaces alive until the parent process closes the session. If link is not
 // empty, serveView also creates a symbolic link to dir at that path.
 func (s *stage) serveView(mount Mount, dir, link string) error {
-	if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_SLAVE, ""); err != nil {
+	if err := mountFS("", "/", "", unix.MS_REC|unix.MS_SLAVE, ""); err != nil {
 		return fmt.Errorf("%w: making mounts private: %w", ErrUnsupported, err)
 	}
 	if dir == "" {
