@@ -35,7 +35,7 @@ func TestJobEnvironmentReachesOnlyTheProgram(t *testing.T) {
 		"shadowed helpers": {"PATH=$PWD/bin:$PATH", true},
 		"no helpers":       {"PATH=/missing", false},
 		"locale":           {"LC_ALL=xx_XX.UTF-8", false},
-		"tracing":          {"GODEBUG=gctrace=1,cpu.sha=off", false},
+		"tracing":          {"GODEBUG=gctrace=1,http2client=0", false},
 		"memory limit":     {"GOMEMLIMIT=1", false},
 		"cores":            {"GOMAXPROCS=2000", false},
 	} {

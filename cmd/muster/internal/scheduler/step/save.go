@@ -23,6 +23,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/internal/hostpath"
+	"github.com/muster-hpc/muster/internal/jobenv"
 	"github.com/muster-hpc/muster/jobhooks"
 )
 
@@ -70,7 +71,7 @@ func startSaver(s *step, from savedImage, containers string) (*saver, error) {
 			return nil, fmt.Errorf("directory %s: %w", filepath.Dir(v.path), err)
 		}
 	}
-	_, err = exec.LookPath("mksquashfs")
+	_, err = exec.LookPath(jobenv.Program("mksquashfs"))
 	if err != nil {
 		return nil, fmt.Errorf("node %s needs squashfs-tools: %w", s.Here, err)
 	}
@@ -171,8 +172,9 @@ func (v *saver) save(ctx context.Context, t endedTask) error {
 	}
 	defer os.Remove(f.Name())
 	defer f.Close()
-	cmd := exec.CommandContext(ctx, "mksquashfs", "/proc/self/fd/3/.", "/proc/self/fd/4",
+	cmd := exec.CommandContext(ctx, jobenv.Program("mksquashfs"), "/proc/self/fd/3/.", "/proc/self/fd/4",
 		"-noappend", "-no-progress", "-all-root", "-exit-on-error", "-mem", "256M", "-comp", "gzip", "-Xcompression-level", "1")
+	cmd.Env = jobenv.For(cmd.Path, os.Environ())
 	cmd.ExtraFiles, cmd.WaitDelay = []*os.File{t.root, f}, time.Second
 	cmd.SysProcAttr = newUserNamespace(true) // to read the container's files whatever their mode
 	if err := addEnrootConfig(cmd, v.image.tree, fmt.Sprintf("/proc/self/fd/%d", t.root.Fd())); err != nil {
