@@ -314,6 +314,9 @@ func (im *Image) configure() {
 	if !slices.ContainsFunc(im.Resolved.Layers, func(l origin.Descriptor) bool { return l.Content.Format != ztoc.FormatRaw }) {
 		im.config.KeepWarm = nil // nothing is decompressed, so it would be a second copy
 	}
+	if im.Resolved.Ref.IsLargeFiles() {
+		im.config.OnProfile = nil // the next job may load another model
+	}
 	if !im.o.Uncached {
 		im.config.Backing = newBacking(im.o, im.indexed)
 	}
