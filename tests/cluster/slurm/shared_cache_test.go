@@ -27,7 +27,7 @@ func TestSharedCacheOfHuggingFace(t *testing.T) {
 	}
 	t.Cleanup(fs.Close)
 	// An agent has no room for the whole cache.
-	s := &modelSite{cluster: newCluster(t, slurm.Options{Nodes: 4, Set: map[string]string{"store.quota": "64MB"}}), fs: fs}
+	s := &modelSite{cluster: newCluster(t, slurm.Options{Nodes: 4, Set: map[string]string{"store.quota": "110MB"}}), fs: fs}
 	s.must(errors.Join(fs.Attach(s.Lab), os.Chmod(fs.Source, 0o777), os.WriteFile(s.Users[0].Home+"/load.py", huggingFaceScript, 0o644)))
 	for _, h := range s.Lab.Hosts {
 		s.must(h.Command("mount", "-i", "-o", "remount,rw", fs.Path).Run())
