@@ -9,7 +9,7 @@ import (
 
 // The kernel reports its limits on namespaces and mounts as ENOSPC. These errors replace that, so that nobody looks for a full disk.
 var (
-	errNamespaceLimit = fmt.Errorf("%w: namespaces are disabled, or their limit is reached; ask an administrator to raise the sysctl "+
+	errNamespaceLimit = fmt.Errorf("%w: creating namespaces: they are disabled or used up; ask an administrator to raise the sysctl "+
 		"user.max_user_namespaces, user.max_mnt_namespaces or user.max_pid_namespaces", ErrUnsupported)
 	errMountLimit = fmt.Errorf("%w: too many mounts; ask an administrator to raise the sysctl fs.mount-max", ErrUnsupported)
 )

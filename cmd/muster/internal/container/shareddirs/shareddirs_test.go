@@ -37,7 +37,7 @@ func TestParse(t *testing.T) {
 		{"~/sub", "/a/sub", ""},
 		{"with space:x,y,v:1:ab", "/ab|/v:1|/with space|/x,y", ""},
 		{"gone:a:gone/", "/a", "/gone: no such file or directory"},
-		{"cache=a, cache=x,y:ab", "cache=/a|/ab|cache=/x,y", ""},
+		{"cache=x,y:ab, cache=a", "cache=/a|/ab|cache=/x,y", ""},
 		{"cache=~/sub", "cache=/a/sub", ""},
 		{"a:cache=a/", "cache=/a", ""},
 		{"a:cache=link", "cache=/a", ""},
