@@ -116,7 +116,7 @@ func (p *plan) addLauncher(env launch.Environment) error {
 		return nil
 	}
 	p.rank = !env.IsOnlyTask()
-	p.run.LauncherEnv, p.run.LauncherDirs = env.Forwarded(), env.Dirs()
+	p.run.LauncherEnv, p.run.LauncherDirs, p.run.PMILibrary = env.Forwarded(), env.Dirs(), env.PMILibrary()
 	if p.GPUs == "" {
 		p.run.LauncherEnv = append(p.run.LauncherEnv, env.Matching(entry.GPUVariables...)...)
 	}

@@ -68,11 +68,14 @@ func (e Environment) isFluxParallel() bool {
 }
 
 func (e Environment) jobName() string {
-	if id, err := flux.ParseID(e.Get("FLUX_JOB_ID")); err == nil {
-		return jobhooks.Job{Scheduler: "flux", ID: id.String()}.Stage()
+	if id, _ := e.fluxJob(); id != "" {
+		return jobhooks.Job{Scheduler: "flux", ID: id}.Stage()
 	}
 	if id := e.Get("SLURM_JOB_ID"); id != "" {
 		return jobhooks.Job{Scheduler: "slurm", ID: id}.Stage()
+	}
+	if id, err := flux.ParseID(e.Get("FLUX_ENCLOSING_ID")); err == nil { // a batch script
+		return jobhooks.Job{Scheduler: "flux", ID: id.String()}.Stage()
 	}
 	return e.Get("PBS_JOBID")
 }
@@ -83,6 +86,7 @@ func (e Environment) nodes() (nodes []string, step string, err error) {
 	switch mpirun, parallel := e.mpirun(); {
 	case mpirun && !parallel:
 	case e.isFluxParallel():
+		_, step = e.fluxJob()
 		nodes, err = fluxNodes(e.Get("FLUX_JOB_ID"))
 	case e.Get("FLUX_JOB_ID") != "" && !mpirun:
 	case e.Get("SLURM_STEP_NODELIST") != "" && !mpirun:

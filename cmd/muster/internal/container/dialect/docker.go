@@ -28,6 +28,7 @@ type Run struct {
 	JobDirs      bool     // mount the caller's home and working directories, as for a job
 	LauncherEnv  []string // the variables of a parallel launcher
 	LauncherDirs []string // where it keeps sockets and shared memory
+	PMILibrary   string   // see runtime.Drivers
 
 	Image string // as an absolute path, if it is a file
 	Caller
@@ -85,6 +86,7 @@ func Docker(r Run, image origin.Config) runtime.Spec {
 			Dir: cmp.Or(r.Workdir, image.WorkingDir), User: cmp.Or(r.User, image.User),
 		},
 	}
+	spec.Root.Drivers.PMILibrary = r.PMILibrary
 	if r.JobDirs {
 		spec.JobDirs = runtime.JobDirs{Home: r.Home, Workdir: r.Dir, PWD: runtime.Getenv(r.Environ, "PWD")}
 	}

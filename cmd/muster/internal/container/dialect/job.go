@@ -36,6 +36,7 @@ type Tasks struct {
 	FirstHost             string // where task 0 runs
 	JobNumber             uint64 // the same on all nodes
 	RankVar, LocalRankVar string // the variables in which a task finds its ranks
+	PMILibrary            string // see runtime.Drivers
 }
 
 // Job describes a container that is as close to the host as possible: tasks keep the job's working directory, and
@@ -110,6 +111,7 @@ func (s Step) container(image origin.Config, preferJobHome bool) runtime.Spec {
 	}
 	spec.Command.Env = append(env, kept...)
 	spec.Root.Drivers = s.Site.DriversFor(spec.Command.Env, s.Environ)
+	spec.Root.Drivers.PMILibrary = s.Tasks.PMILibrary
 
 	startup := runtime.Startup{Login: o.Pyxis, Overrides: kept} // enroot starts a login shell
 	if o.Entrypoint {

@@ -1,0 +1,34 @@
+package launch
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/muster-hpc/muster/jobhooks/flux"
+)
+
+func TestFluxJobIsNamedAfterItsBatch(t *testing.T) {
+	for environ, want := range map[string]string{
+		"FLUX_JOB_ID=f8": "flux-f8",
+		"FLUX_JOB_ID=ƒ8 FLUX_JOB_ID_PATH=/ƒA/ƒB/ƒ8": "flux-fA",
+		"FLUX_JOB_ID=f8 FLUX_JOB_ID_PATH=/fA/f9":    "flux-f8",
+		"FLUX_ENCLOSING_ID=ƒA":                      "flux-fA",
+		"FLUX_ENCLOSING_ID=fA SLURM_JOB_ID=3":       "slurm-3",
+	} {
+		if got := Environment(strings.Fields(environ)).jobName(); got != want {
+			t.Errorf("%s: got %s, want %s", environ, got, want)
+		}
+	}
+}
+
+func FuzzFluxAncestry(f *testing.F) {
+	for _, path := range []string{"", "/", "/ƒA/f8", "/../f8", "/fA//f8"} {
+		f.Add(uint64(7), path)
+	}
+	f.Fuzz(func(t *testing.T, job uint64, path string) {
+		ids := FluxAncestry(flux.ID(job), path)
+		if ids[len(ids)-1] != flux.ID(job).String() || strings.ContainsAny(strings.Join(ids, ""), "/.") {
+			t.Errorf("got %q", ids)
+		}
+	})
+}
