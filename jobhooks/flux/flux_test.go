@@ -455,7 +455,7 @@ func TestMissingPlugin(t *testing.T) {
 		options, system string
 		dies            bool
 	}{{"", "", false}, {"muster = { image = 'a' }", "", true}, {"", "muster = { image = 'a' }", true}} {
-		shell := fmt.Sprintf(`shell = { options = { %s }, info = { jobspec = { attributes = { system = { %s } } } }, die = function (m) error (m) end } dofile (%q)`, x.options, x.system, rc)
+		shell := fmt.Sprintf(`shell = { options = { %s }, info = { jobspec = { attributes = { system = { %s } } } }, getenv = function (k) return ({ MUSTER_SHARED_DIRS = "/data" })[k] end, die = function (m) error (m) end } dofile (%q)`, x.options, x.system, rc)
 		out, err := exec.Command("lua5.1", "-e", shell).CombinedOutput()
 		if (err != nil) != x.dies || x.dies && !strings.Contains(string(out), "/nosuch.so is missing") {
 			t.Errorf("%+v: %v: %s", x, err, out)

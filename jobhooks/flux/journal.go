@@ -6,7 +6,8 @@ import (
 	"github.com/muster-hpc/muster/jobhooks"
 )
 
-// Journal is a program for "flux python -c" that prints one line for each job as it is submitted. ParseShell reads these lines.
+// Journal is a program for "flux python -c" that prints one line for each job as it is submitted. A job with muster's
+// options has two more, whose "event" is "alloc" and "clean". ParseShell reads these lines.
 // Flux's job manager sends the underlying events only to the instance owner.
 //
 //go:embed journal.py

@@ -13,15 +13,18 @@ func quote(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) + 
 const (
 	writtenBy = "Written by 'muster install flux'.\n"
 
-	// exitUnlessImage ends a prolog whose job has no muster key; inside a string, the quotes would be escaped. The IMP
-	// resets PATH, but FLUX_EXEC_PATH still leads to flux.
-	exitUnlessImage = `PATH="$PATH:${FLUX_EXEC_PATH%%:*}/../../../bin"
+	// The IMP resets PATH, but FLUX_EXEC_PATH still leads to flux.
+	readJobspec = `PATH="$PATH:${FLUX_EXEC_PATH%%:*}/../../../bin"
 jobspec=$(flux job info "$FLUX_JOB_ID" jobspec)
-case "$jobspec" in
-*'"muster":'*) ;;
-*) exit 0 ;;
-esac
 `
+	// These patterns match a jobspec with a muster key, and one that may start an instance. Inside a string, the quotes
+	// would be escaped.
+	hasOptions      = `*'"muster":'*`
+	isInstance      = `*'"broker"'* | *'"start"'*`
+	caseJobspec     = readJobspec + `case "$jobspec" in` + "\n"
+	otherwiseExit   = "*) exit 0 ;;\nesac\n"
+	exitUnlessImage = caseJobspec + hasOptions + ") ;;\n" + otherwiseExit
+
 	notInstalled = "muster is not installed on node $(uname -n)"
 	// launch starts the sh script of a launcher: $0 is a hook, and the arguments are the command that runs it.
 	launch = `[ -x "$0" ] && exec "$@"` + "\n"
@@ -32,7 +35,7 @@ func rejectJob(message string) string {
 	return "trap '' TERM\n" + `flux job raise --type=muster --severity=0 --message="` + message + `" "$FLUX_JOB_ID"` + "\nexit 0\n"
 }
 
-// Scripts returns the hooks by file name. They are shell scripts so that jobs without an image do not pay for starting
+// Scripts returns the hooks by file name. They are shell scripts so that plain jobs do not pay for starting
 // muster. Flux drains a node whose hook fails, so the only failure they pass on is the prolog's exit code 1: the node
 // cannot mount images.
 func (s Site) Scripts() map[string]string {
@@ -48,10 +51,11 @@ func (s Site) Scripts() map[string]string {
 	}
 	guard := "if [ ! -r " + quote(filepath.Join(s.Flux, rc, "muster.lua")) + " ]; then\n" + rejectJob(notInstalled) + "fi\n" +
 		`case "$jobspec" in *'"initrc":'*)` + "\n" + rejectJob("muster: -o initrc would skip the plug-in: use -o userrc") + "esac\n"
+	exitUnlessNeeded := caseJobspec + hasOptions + ")\n" + guard + ";;\n" + isInstance + ") ;;\n" + otherwiseExit
 	// The job's record is named with "f", whichever way the ID is spelled here.
 	exitUnlessRecord := `id="${FLUX_JOB_ID#ƒ}"` + "\n[ -e " + quote(s.Jobs) + `/flux-f"${id#f}" ] || exit 0` + "\n"
 	return map[string]string{
-		"prolog":       head + exitUnlessImage + guard + run("prolog") + "[ $? != 1 ]\n",
+		"prolog":       head + exitUnlessNeeded + run("prolog") + "[ $? != 1 ]\n",
 		"epilog":       head + exitUnlessRecord + run("epilog") + "exit 0\n",
 		"housekeeping": head + run("housekeeping") + "exit 0\n",
 	}
@@ -75,21 +79,33 @@ func program(command any) string {
 }
 
 // Rc returns the job shell's lua.d file. It loads the plug-in; if that is missing or does not load, it fails the jobs
-// that ask for an image, and no others.
+// that ask for an image, and no others. A shell may read the file twice, because such jobs also name it as their userrc.
 func (s Site) Rc() string {
 	conf := "muster = " + strconv.Quote(s.Muster)
 	if s.Config != "" {
 		conf += ", config = " + strconv.Quote(s.Config)
 	}
-	return fmt.Sprintf(`-- %slocal file = %q
-local inherited = (os.getenv (%q) or "") ~= ""
-if shell.options.muster ~= nil or shell.info.jobspec.attributes.system.muster ~= nil or inherited then
-  local f = io.open (file)
+	return fmt.Sprintf(`-- %[1]slocal file = %[2]q
+if muster_rc_done then return end
+muster_rc_done = true
+local function has (getenv, name) return (getenv (name) or "") ~= "" end
+local function has_image (getenv) return has (getenv, %[3]q) and has (getenv, %[4]q) end
+local entry = { file = file, conf = { %[5]s } }
+local f = io.open (file)
+if f then f:close () end
+if shell.options.muster ~= nil or shell.info.jobspec.attributes.system.muster ~= nil
+    or has_image (os.getenv) or has_image (shell.getenv) then
   if not f then
     shell.die ("muster: " .. file .. " is missing on this node: refusing to run the job outside its image")
   end
-  f:close ()
-  plugin.load { file = file, conf = { %s } }
+  plugin.load (entry)
+  return
 end
-`, writtenBy, s.Plugin, VarImage, conf)
+-- These describe the job from which this one was submitted.
+if has (shell.getenv, %[4]q) and shell.getenv (%[4]q) ~= os.getenv (%[4]q) then
+  shell.unsetenv (%[4]q)
+  shell.unsetenv ("MUSTER_ROOTFS")
+end
+if f and has (shell.getenv, "MUSTER_SHARED_DIRS") then pcall (plugin.load, entry) end
+`, writtenBy, s.Plugin, VarImage, VarJob, conf)
 }

@@ -5,7 +5,8 @@
 //  2. task.exec (in each task, between fork and exec) joins the namespaces.
 //  3. task.exit (after the last task) prints muster's warnings about discarded files.
 //
-// If 1 or 2 fails, no task runs. All decisions are made in muster. lua.d/muster.lua loads the plug-in:
+// If 1 or 2 fails, no task runs, unless the job has asked only for shared directories. All other decisions are made in
+// muster. lua.d/muster.lua loads the plug-in:
 //
 //	plugin.load { file = "/usr/lib/muster/flux_muster.so", conf = { muster = "/usr/bin/muster", config = "/etc/muster/agent.yaml" } }
 
@@ -19,6 +20,7 @@
 static struct enter root = { .muster = "/usr/bin/muster", .scheduler = "flux", .user_ns = -1, .mount_ns = -1 };
 static char *why; // muster's error message
 static int running; // tasks on this node
+static int cancelled; // the job was cancelled while it was prepared
 
 // Variables that each task sets to the value of another.
 static struct {
@@ -38,6 +40,8 @@ static void said(void *to, const char *kind, char *text)
 	} else if (!strcmp(kind, "fail")) {
 		free(why);
 		why = strdup(text);
+	} else if (!strcmp(kind, "cancelled")) {
+		cancelled = 1;
 	} else if (!strcmp(kind, "unset")) {
 		flux_shell_unsetenv(to, text);
 	} else if (!strcmp(kind, "env") && value) {
@@ -50,25 +54,44 @@ static void said(void *to, const char *kind, char *text)
 	}
 }
 
+static int is_set(const char *value)
+{
+	return value && *value;
+}
+
+// may_have_image looks at the job's options, those of its instance, and those of the job that has submitted it.
+static int may_have_image(flux_shell_t *shell, const char *info)
+{
+	return strstr(info, "\"muster\":") || // in a string this key would have a backslash
+	       (is_set(getenv("MUSTER_IMAGE")) && is_set(getenv("MUSTER_JOB"))) ||
+	       (is_set(flux_shell_getenv(shell, "MUSTER_IMAGE")) && is_set(flux_shell_getenv(shell, "MUSTER_JOB")));
+}
+
 static int shell_init(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *args, void *data)
 {
 	flux_shell_t *shell = flux_plugin_get_shell(p);
 	char *info = NULL, *line = NULL;
-	int failed, local = 0;
+	const char *pmi = flux_conf_builtin_get("pmi_library_path", FLUX_CONF_AUTO);
+	uint32_t brokers = 0;
+	int failed, required, local = 0;
 
 	if (flux_shell_get_info(shell, &info) < 0 || flux_shell_rank_info_unpack(shell, -1, "{s:i}", "ntasks", &local) < 0) {
 		shell_die(1, "cannot read the job's information: %s", strerror(errno));
 		return -1;
 	}
-	// An instance's brokers have the image of the jobs within in their environment. In a string this key would have a backslash.
-	if (!strstr(info, "\"muster\":") && !getenv("MUSTER_IMAGE")) {
-		free(info);
-		return 0;
-	}
-	failed = asprintf(&line, "{\"local_ntasks\":%d,%s\n", local, info + 1) < 0 ||
+	required = may_have_image(shell, info);
+	flux_get_size(flux_shell_get_flux(shell), &brokers);
+	if (pmi) // tasks get this variable only after their container has been created
+		setenv("FLUX_PMI_LIBRARY_PATH", pmi, 1);
+	failed = asprintf(&line, "{\"local_ntasks\":%d,\"brokers\":%u,%s\n", local, brokers, info + 1) < 0 ||
 		 enter_ask(&root, environ, line, said, shell);
 	free(info);
 	free(line);
+	if (failed && !required && !cancelled) {
+		shell_log("reading the originals of the shared directories: %s", why ? why : "out of memory");
+		enter_close(&root);
+		return 0;
+	}
 	if (failed) {
 		shell_die(1, "%s", why ? why : "out of memory");
 		return -1;

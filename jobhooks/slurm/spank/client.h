@@ -163,6 +163,7 @@ static int has_auth_env(const char *list)
 // leave_parent_job keeps a job that another one submits from using what belongs to that one. Slurm passes on its variables.
 static void leave_parent_job(spank_t sp, char *inherited, const char *own)
 {
+	unsetenv("MUSTER_JOB");
 	unsetenv("MUSTER_ROOTFS");
 	unsetenv("MUSTER_BUNDLE");
 	if (request_image(own))

@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -74,7 +75,7 @@ func (h *History) local(from string, q query) (r response) {
 	newest := map[string]control.Record{}
 	add := func(c control.Record) {
 		match := slices.Contains(q.IDs, c.ID) ||
-			len(q.IDs) == 0 && (q.UID < 0 || c.UID == q.UID) && (q.Job == "" || c.Job == q.Job || c.ID == q.Job)
+			len(q.IDs) == 0 && (q.UID < 0 || c.UID == q.UID) && (q.Job == "" || belongsTo(c.Job, q.Job) || c.ID == q.Job)
 		visible := trusted || tookPart(c, from)
 		if old, ok := newest[c.ID]; match && visible && (!ok || old.Began.Before(c.Began)) {
 			newest[c.ID] = c
@@ -168,4 +169,9 @@ func (h *History) collectFrom(ctx context.Context, host peer.Host, q query) cont
 		c.State.Host = host.Name
 	}
 	return control.HostRecords{Host: host.Name, Records: r.Records, Earlier: r.Earlier, Restricted: r.Restricted, Truncated: r.Truncated}
+}
+
+// belongsTo reports whether a record's name is that of a job, or of a job inside that job's Flux instance.
+func belongsTo(name, job string) bool {
+	return name == job || strings.HasPrefix(job, "flux-") && strings.HasPrefix(name, job+".")
 }

@@ -3,6 +3,8 @@
 // It loads the plug-in and starts the command twice, as two tasks, with what flux-shell 0.88 does around that: shell.init once; for each task a
 // fork, every descriptor above the standard ones closed, task.exec, execvp; shell.exit once. The job's environment is this process's and what the
 // plug-in sets. The exit code is the last task's.
+//
+// If STANDIN_JOB_ENVIRON names a file in the format of /proc/PID/environ, that is the job's environment, and there is one task.
 
 #include <dlfcn.h>
 #include <errno.h>
@@ -18,8 +20,8 @@
 
 static const struct flux_plugin_handler *handlers;
 static char *info;
-static char *names[256], *values[256]; // set by the plug-in, for tasks only
-static int set;
+static char *names[256], *values[256]; // changes to the tasks' environment; NULL removes a variable
+static int set, tasks = 2;
 
 int flux_plugin_register(flux_plugin_t *p, const char *name, const struct flux_plugin_handler t[])
 {
@@ -45,6 +47,14 @@ int flux_plugin_conf_unpack(flux_plugin_t *p, const char *fmt, ...)
 }
 
 flux_shell_t *flux_plugin_get_shell(flux_plugin_t *p) { return NULL; }
+flux_t *flux_shell_get_flux(flux_shell_t *s) { return NULL; }
+const char *flux_conf_builtin_get(const char *name, enum flux_conf_builtin_hint hint) { return NULL; }
+
+int flux_get_size(flux_t *h, uint32_t *size)
+{
+	*size = 1;
+	return 0;
+}
 
 int flux_shell_get_info(flux_shell_t *s, char **json)
 {
@@ -64,10 +74,34 @@ int flux_shell_setenvf(flux_shell_t *s, int overwrite, const char *name, const c
 	return 0;
 }
 
-int flux_shell_unsetenv(flux_shell_t *s, const char *name) { return unsetenv(name); }
+int flux_shell_unsetenv(flux_shell_t *s, const char *name)
+{
+	if (set < 255)
+		names[set++] = strdup(name);
+	return 0;
+}
 
-// Task counts and per-task variables are tested with the real Flux only.
-int flux_shell_rank_info_unpack(flux_shell_t *s, int rank, const char *fmt, ...) { return 0; }
+const char *flux_shell_getenv(flux_shell_t *s, const char *name)
+{
+	for (int k = set - 1; k >= 0; k--)
+		if (!strcmp(names[k], name))
+			return values[k];
+	return NULL;
+}
+
+// flux_shell_rank_info_unpack knows only "ntasks".
+int flux_shell_rank_info_unpack(flux_shell_t *s, int rank, const char *fmt, ...)
+{
+	va_list ap;
+
+	va_start(ap, fmt);
+	va_arg(ap, const char *);
+	*va_arg(ap, int *) = tasks;
+	va_end(ap);
+	return 0;
+}
+
+// Per-task variables are tested with the real Flux only.
 flux_shell_task_t *flux_shell_current_task(flux_shell_t *s) { abort(); }
 flux_cmd_t *flux_shell_task_cmd(flux_shell_task_t *t) { abort(); }
 const char *flux_cmd_getenv(const flux_cmd_t *c, const char *name) { abort(); }
@@ -103,6 +137,22 @@ static void call(const char *topic)
 			h->cb(NULL, topic, NULL, h->data);
 }
 
+static void read_job_environment(const char *path)
+{
+	FILE *f = fopen(path, "r");
+	char *line = NULL, *value;
+	size_t size = 0;
+
+	if (!f)
+		exit(125);
+	while (getdelim(&line, &size, 0, f) > 0 && (value = strchr(line, '='))) {
+		*value++ = 0;
+		flux_shell_setenvf(NULL, 1, line, "%s", value);
+	}
+	fclose(f);
+	tasks = 1;
+}
+
 int main(int ac, char **av)
 {
 	int (*init)(flux_plugin_t *), status = 0;
@@ -117,21 +167,26 @@ int main(int ac, char **av)
 	if (getdelim(&info, &size, 0, f) < 0 || init(NULL) < 0)
 		return 125;
 	fclose(f);
+	if (getenv("STANDIN_JOB_ENVIRON"))
+		read_job_environment(getenv("STANDIN_JOB_ENVIRON"));
 	call("shell.init");
-	for (int task = 0; task < 2; task++) {
+	for (int task = 0; task < tasks; task++) {
 		pid_t pid = fork();
 		if (pid == 0) {
 			for (int fd = 3; fd < 1024; fd++)
 				close(fd);
 			call("task.exec");
+			if (getenv("STANDIN_JOB_ENVIRON"))
+				clearenv();
 			for (int k = 0; k < set; k++)
-				setenv(names[k], values[k], 1);
+				values[k] ? setenv(names[k], values[k], 1) : unsetenv(names[k]);
 			execvp(av[3], av + 3);
 			dprintf(2, "standin-shell: %s: %s\n", av[3], strerror(errno));
 			_exit(127);
 		}
 		if (pid < 0 || waitpid(pid, &status, 0) < 0)
 			return 125;
+		call("task.exit");
 	}
 	call("shell.exit");
 	return WIFEXITED(status) ? WEXITSTATUS(status) : 128 + WTERMSIG(status);

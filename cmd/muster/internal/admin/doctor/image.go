@@ -150,10 +150,14 @@ func slurmSubmitter(in install.SlurmInstallation) submitter {
 
 func fluxSubmitter(in install.FluxInstallation) submitter {
 	return func(ctx context.Context, image, bind string, args []string) (string, error) {
-		id, err := in.Run(ctx, append([]string{
+		submit := append([]string{
 			"submit", "--job-name=muster-doctor", "--ntasks=1", "--time-limit=5m", "--cwd=/tmp",
 			"-o", "muster.image=" + image, "-o", "muster.bind=" + bind,
-		}, args...)...)
+		}, args...)
+		id, err := in.Run(ctx, submit...)
+		if err != nil && strings.Contains(err.Error(), "Direct job submission disabled") { // by the validator require-instance
+			id, err = in.Run(ctx, slices.Insert(submit, slices.Index(submit, probePath), in.Program(), "start", in.Program(), "run")...)
+		}
 		if err != nil {
 			return "", err
 		}

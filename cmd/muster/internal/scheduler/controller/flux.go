@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
@@ -22,7 +23,7 @@ import (
 const prefetchInterval = 10 * time.Minute
 
 // FluxWatch follows the job manager's journal until the instance ends. It fails jobs with invalid options before they
-// get nodes, and prefetches the images of the others to this node.
+// get nodes, and prefetches the images of the others to this node, and to their own nodes once they have some.
 func (r *Hooks) FluxWatch(ctx context.Context) error {
 	cmd := exec.CommandContext(ctx, "flux", "python", "-c", flux.Journal)
 	cmd.Dir, cmd.Stderr, cmd.WaitDelay = "/", r.Err, time.Second
@@ -39,7 +40,7 @@ func (r *Hooks) FluxWatch(ctx context.Context) error {
 		if err != nil {
 			break
 		}
-		r.fluxSubmitted(ctx, line, prefetched)
+		r.fluxEvent(ctx, line, prefetched)
 	}
 	if err := cmd.Wait(); err != nil {
 		return fmt.Errorf("reading Flux's journal: %w", err)
@@ -47,26 +48,53 @@ func (r *Hooks) FluxWatch(ctx context.Context) error {
 	return nil
 }
 
-func (r *Hooks) fluxSubmitted(ctx context.Context, line []byte, prefetched map[string]time.Time) {
-	submitted, err := flux.ParseShell(line) // a journal line has the same jobid and jobspec
-	if err != nil {
-		r.Logf("%v", err)
+// A journalEntry is a line of flux.Journal.
+type journalEntry struct {
+	flux.Shell
+	Event string `json:"event"`
+	UID   uint32 `json:"userid"`
+}
+
+func (r *Hooks) fluxEvent(ctx context.Context, line []byte, prefetched map[string]time.Time) {
+	var entry journalEntry
+	if err := json.Unmarshal(line, &entry); err != nil {
+		r.Logf("reading Flux's journal: %v", err)
 		return
 	}
-	s := job.Request{Job: jobhooks.Job{Scheduler: "flux", ID: submitted.Job.String()}, Dir: cmp.Or(submitted.Spec.Attributes.System.Cwd, "/")}
+	s := job.Request{Dir: cmp.Or(entry.Spec.Attributes.System.Cwd, "/")}
+	s.Job, _ = entry.Place(func(string) string { return "" }) // only an allocation has nodes
+	s.UID, s.Here = entry.UID, ""
 	maps.DeleteFunc(prefetched, func(_ string, at time.Time) bool { return time.Since(at) > prefetchInterval })
-	switch _, err := s.ConfigureFlux(&submitted.Spec, nil); {
+	_, err := s.ConfigureFlux(&entry.Spec, nil)
+	fromRegistry := err == nil && s.Image != "" && !job.IsImageFile(s.Image)
+	switch {
+	case entry.Event == "alloc" || entry.Event == "clean":
+		if fromRegistry {
+			r.notifyFluxNodes(ctx, s.Job)
+		}
 	case errors.Is(err, jobhooks.ErrImage):
 		message := jobhooks.Message(s.Job, jobhooks.Outcome{Code: control.CodeUsage, Text: err.Error()})
 		r.Logf("job %s: %s", s.ID, message)
 		if awaitsNodes(ctx, s.ID) {
 			_ = queue.TellFlux(ctx, r.Call, s.Job, jobhooks.Hold, message) // only Broken is an error
 		}
-	case err == nil && s.Image != "" && !job.IsImageFile(s.Image) && prefetched[s.Image].IsZero():
+	case fromRegistry && prefetched[s.Image].IsZero():
 		prefetched[s.Image] = time.Now()
 		if err := r.prefetch(ctx, s.Image); err != nil { // the job's prolog tells the user
 			r.Logf("job %s: image %s was not prefetched: %v", s.ID, s.Image, err)
 		}
+	}
+}
+
+// notifyFluxNodes announces a job to its nodes, or withdraws one that has none any more.
+func (r *Hooks) notifyFluxNodes(ctx context.Context, j jobhooks.Job) {
+	n := notice{Event: jobEnded, Job: j, Timeout: announceTimeout}
+	if len(j.Hosts) > 0 {
+		who, _ := job.AccountOf(ctx, j.UID)
+		n.Event, n.Job.GID = jobPlanned, who.GID
+	}
+	if err := r.deliver(ctx, n, 0); err != nil {
+		r.Logf("job %s: its nodes were not notified: %v", j.ID, err)
 	}
 }
 

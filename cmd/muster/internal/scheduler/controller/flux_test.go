@@ -21,7 +21,7 @@ func TestWatcherRejectsOnlyPendingJobs(t *testing.T) {
 			t.Fatal(err)
 		}
 		r, log := hooktest.New(t)
-		New(r).fluxSubmitted(t.Context(), []byte(`{"jobid":7,"jobspec":{"attributes":{"system":{"muster":{"image":"a","newer":"1"}}}}}`), nil)
+		New(r).fluxEvent(t.Context(), []byte(`{"jobid":7,"jobspec":{"attributes":{"system":{"muster":{"image":"a","newer":"1"}}}}}`), nil)
 		if raised := hook.ReadOr(dir+"/raised") != nil; raised != want {
 			t.Errorf("%s: raised: %v; %s", eventlog, raised, log)
 		}

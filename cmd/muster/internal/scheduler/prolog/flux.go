@@ -38,6 +38,9 @@ func (r *Hooks) FluxProlog(ctx context.Context) error {
 	s := job.Request{Job: j, Dir: cmp.Or(spec.Attributes.System.Cwd, "/")}
 	_, invalid := s.ConfigureFlux(&spec, nil)
 	if errors.Is(invalid, jobhooks.ErrNoImage) || invalid == nil && s.Image == "" {
+		if spec.Instance() {
+			r.expectSteps(j)
+		}
 		return nil
 	}
 	var res flux.Resources
@@ -62,6 +65,14 @@ func (r *Hooks) FluxProlog(ctx context.Context) error {
 		return nil
 	}
 	return queue.TellFlux(ctx, r.Call, s.Job, v, jobhooks.Message(s.Job, o))
+}
+
+// expectSteps writes the record of an instance without an image. It tells the jobs inside that an epilog will release their
+// images and named containers. Unlike Slurm's steps, they have no privileged part that could write it.
+func (r *Hooks) expectSteps(j jobhooks.Job) {
+	if err := r.records.Write(j, job.Record{Job: j.Stage(), UID: j.UID}); err != nil {
+		r.Logf("job %s: %v", j.ID, err)
+	}
 }
 
 // shellsMayBeAuthorized reports whether the job's environment, in which its shells try again, yields other credentials
@@ -92,11 +103,8 @@ func (r *Hooks) FluxHousekeeping(ctx context.Context) error {
 		r.Logf("%v", err)
 		return nil
 	}
-	if _, err := os.Stat(r.records.Path(j.Stage())); err == nil { // the epilog was killed, or there is none
-		job.Release(ctx, r.Call, j)
-	} else {
-		r.records.Remove(j.Stage()) // what a prolog was writing when it was killed
-	}
+	// Even a job without a record may have something here: its shell may have been killed, or a peer may have asked for it.
+	job.Release(ctx, r.Call, j)
 	if os.Geteuid() != 0 { // a Flux of a user's own, on a node whose store is root's
 		return nil
 	}

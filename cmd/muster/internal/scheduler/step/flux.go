@@ -10,15 +10,20 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/dialect"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/jobopts"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/queue"
 	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/flux"
+	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
 
 // maxShellInfo bounds the plug-in's input. Jobspecs can carry scripts and files.
@@ -29,6 +34,7 @@ type fluxShell struct {
 	flux.Shell
 	Tasks      int `json:"ntasks"`
 	LocalTasks int `json:"local_ntasks"`
+	Brokers    int `json:"brokers"` // of the enclosing instance
 }
 
 // FluxStep creates a job's container for the shell plug-in. A job that is itself an instance stays on the host, and
@@ -42,45 +48,90 @@ func (r *Hooks) FluxStep(ctx context.Context) error {
 	if err != nil {
 		return r.enterStep(ctx, step{}, fmt.Errorf("%w: the shell's job information: %w", jobhooks.ErrEnvironment, err))
 	}
-	s, settings, err := r.readFluxStep(&shell)
+	s, settings, err := r.readFluxStep(ctx, &shell)
+	r.forgetSubmitter(&s)
+	onHost, isInstance := errors.Is(err, jobhooks.ErrNoImage), shell.Spec.Instance()
 	switch {
-	case errors.Is(err, jobhooks.ErrNoImage):
-		if shell.Spec.Instance() { // its brokers would inherit the enclosing instance's
+	case onHost && (isInstance || s.Getenv(shareddirs.Variable) == ""):
+		if isInstance && (r.Getenv(flux.VarJob) != "" || s.Getenv(flux.VarJob) != "") { // its brokers would inherit an image
 			r.plugin.tell("env", flux.VarImage+"=")
 		}
 		r.plugin.tell("host", "no image")
 		return nil
-	case err != nil:
+	case err != nil && !onHost:
 		return r.enterStep(ctx, s, err)
-	case shell.Spec.Instance():
+	case isInstance:
 		return r.passToInstance(ctx, s, settings)
 	}
 	if _, missing := os.Stat(r.records.Path(s.Stage())); missing != nil { // no prolog has run here, so no epilog will
-		if s.Options.Name != "" {
-			return r.enterStep(ctx, s, errors.New("muster.name needs a job whose image was mounted by the prolog: "+
-				"give 'flux batch' or 'flux alloc' an image"))
-		}
-		s.Release = true
+		s.releaseByItself()
 	}
-	switch inner := shell.Job.String(); {
-	case inner == s.ID:
-	case s.Release: // each job of an instance releases only its own
-		s.ID += "." + inner
-	default:
-		s.Number = inner
+	if onHost {
+		r.enterHost(ctx, s, nil)
+		return nil
+	}
+	if s.Release && s.Options.Name != "" {
+		err = errors.New("muster.name works only inside a 'flux batch' or 'flux alloc' of an instance that runs muster's prolog")
 	}
 	s.Env = []string{flux.VarJob + "=" + s.Stage()}
-	return r.enterStep(ctx, s, nil)
+	return r.enterStep(ctx, s, err)
 }
 
-func (r *Hooks) readFluxStep(shell *fluxShell) (s step, settings []jobopts.Setting, err error) {
-	if s.Job, err = shell.Place(r.Getenv); err != nil {
+// releaseByItself makes a step a job of its own, so that it releases nothing that other steps use.
+func (s *step) releaseByItself() {
+	if s.Number != "" {
+		s.ID += "." + s.Number
+	}
+	s.Release, s.Number, s.JobNodes = true, "", 0
+}
+
+// placeFluxStep finds the step's nodes, and the outermost job that encloses it, whose epilog releases its images.
+func (r *Hooks) placeFluxStep(ctx context.Context, s *step, shell *fluxShell) (err error) {
+	s.Job, err = shell.Place(func(string) string { return "" }) // the brokers may have inherited another job's MUSTER_JOB
+	path := shell.Env("FLUX_JOB_ID_PATH")
+	if path == "" { // older job shells do not set it
+		parent, _ := queue.FluxCommand(ctx, "getattr", "jobid") // this fails in an instance that is not a job
+		path = strings.TrimSpace(string(parent)) + "/" + s.ID
+	}
+	ids := launch.FluxAncestry(shell.Job, path)
+	slurmJob := r.enclosingSlurmJob(len(ids) > 1)
+	if slurmJob != "" {
+		s.Scheduler, ids = "slurm", slices.Insert(ids, 0, slurmJob)
+	}
+	s.ID, s.Number = ids[0], strings.Join(ids[1:], ".")
+	switch {
+	case len(ids) > 2 || slurmJob != "": // the instance may have only some of the job's nodes
+		s.JobNodes = hostlist.MaxHosts
+	case len(ids) == 2:
+		s.JobNodes = shell.Brokers
+	}
+	return err
+}
+
+// enclosingSlurmJob returns the ID of the Slurm job that has started Flux, if that job has an image.
+func (r *Hooks) enclosingSlurmJob(nested bool) string {
+	id := r.Getenv("SLURM_JOB_ID")
+	if nested { // Flux hides Slurm's variables from its jobs, and forgetSubmitter has checked this one
+		id = strings.TrimPrefix(r.Getenv(flux.VarJob), "slurm-")
+	}
+	if _, err := strconv.ParseUint(id, 10, 32); err != nil {
+		return ""
+	}
+	record, _ := job.ReadRecord(r.records.Path("slurm-"+id) + job.UserSuffix) // another user's is unreadable
+	if record.Image == "" {
+		return ""
+	}
+	return id
+}
+
+func (r *Hooks) readFluxStep(ctx context.Context, shell *fluxShell) (s step, settings []jobopts.Setting, err error) {
+	if err := r.placeFluxStep(ctx, &s, shell); err != nil {
 		return s, nil, err
 	}
 	s.UID, s.GID = uint32(os.Geteuid()), uint32(os.Getegid())
 	s.Tasks = dialect.Tasks{
 		Total: shell.Tasks, Local: shell.LocalTasks, FirstHost: s.Hosts[0], JobNumber: uint64(shell.Job),
-		RankVar: "FLUX_TASK_RANK", LocalRankVar: "FLUX_TASK_LOCAL_ID",
+		RankVar: "FLUX_TASK_RANK", LocalRankVar: "FLUX_TASK_LOCAL_ID", PMILibrary: launch.Environment(r.Environment()).PMILibrary(),
 	}
 	s.Environ = shell.Spec.Environ()
 	s.HostPaths = []string{shell.Env("FLUX_JOB_TMPDIR")}
@@ -90,58 +141,17 @@ func (r *Hooks) readFluxStep(shell *fluxShell) (s step, settings []jobopts.Setti
 	if s.Dir, err = os.Getwd(); err != nil { // the job's, or /tmp if the host has no such directory
 		return s, nil, err
 	}
-	inherited, err := r.instanceSettings()
+	inherited, err := r.inheritedSettings(&s, &shell.Spec)
 	if err != nil {
 		return s, nil, err
 	}
 	settings, err = s.ConfigureFlux(&shell.Spec, inherited)
+	// The files of an outermost job have just been read by its prolog.
+	s.Reread, s.RereadMounts = s.Number != "" && !s.InheritedImage, s.Number != "" && s.RereadMounts
 	cwd := shell.Spec.Attributes.System.Cwd
 	inBind := func(b runtime.Bind) bool { return hostpath.Contains(b.Target, cwd) }
 	if s.Options.Workdir == "" && slices.ContainsFunc(s.Options.Binds, inBind) {
 		s.Options.Workdir = cwd
 	}
 	return s, settings, err
-}
-
-// instanceSettings returns the options that passToInstance gave to the enclosing instance.
-func (r *Hooks) instanceSettings() ([]jobopts.Setting, error) {
-	if r.Getenv(flux.VarJob) == "" || r.Getenv(flux.VarImage) == "" {
-		return nil, nil
-	}
-	return jobopts.Decode(job.SingleOptions(r.Getenv, "") + r.Getenv(flux.VarOptions))
-}
-
-// passToInstance puts a job's options into the environment of its brokers.
-func (r *Hooks) passToInstance(ctx context.Context, s step, settings []jobopts.Setting) error {
-	if s.Image == "" {
-		return r.enterStep(ctx, s, errors.New("the options of 'flux batch' and 'flux alloc' need muster.image"))
-	}
-	var binds []string
-	var others []jobopts.Setting
-	ready := ""
-	for _, setting := range settings {
-		switch {
-		case setting.Is("bind"):
-			binds = append(binds, setting.Value)
-		case setting.Is("ready"):
-			ready = setting.Value
-		case !setting.Is("image"):
-			others = append(others, setting)
-		}
-	}
-	export := func(name, value string) { r.plugin.tell("env", name+"="+value) }
-	export(flux.VarJob, s.Stage())
-	export(flux.VarImage, s.Image)
-	export(flux.VarBind, strings.Join(binds, ","))
-	export(flux.VarReady, ready)
-	if len(others) > 0 || s.Getenv(flux.VarOptions) != "" {
-		export(flux.VarOptions, jobopts.Encode(others))
-	}
-	if record, err := job.ReadRecord(r.records.Path(s.Stage()) + job.UserSuffix); err == nil && record.Rootfs != "" && record.Image == s.Image {
-		export("MUSTER_ROOTFS", record.Rootfs)
-	} else if s.Getenv("MUSTER_ROOTFS") != "" {
-		r.plugin.tell("unset", "MUSTER_ROOTFS")
-	}
-	r.plugin.tell("host", "an instance")
-	return nil
 }

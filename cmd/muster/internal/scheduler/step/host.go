@@ -16,7 +16,7 @@ import (
 // enterHost is enterStep for a step that has shared directories and no container. Its namespaces have the host's mounts.
 // Whatever fails, the step runs, unless it has been cancelled.
 func (r *Hooks) enterHost(ctx context.Context, s step, invalid error) {
-	defer r.releaseListings(ctx, &s)
+	defer r.releaseStep(ctx, &s)
 	if invalid != nil {
 		r.plugin.say("%s", shareddirs.Fallback(invalid, s.Getenv(shareddirs.Variable)))
 		r.plugin.tell("host", "")

@@ -88,10 +88,7 @@ func (s *step) privateDir(path string) string {
 //	host TEXT       run on the host
 //	fail TEXT       do not run
 func (r *Hooks) enterStep(ctx context.Context, s step, invalid error) error {
-	if s.Release {
-		defer job.Release(context.WithoutCancel(ctx), r.Call, s.Job)
-	}
-	defer r.releaseListings(ctx, &s)
+	defer r.releaseStep(ctx, &s)
 	err := invalid
 	if err == nil {
 		err = r.holdContainer(ctx, &s)
@@ -104,6 +101,14 @@ func (r *Hooks) enterStep(ctx context.Context, s step, invalid error) error {
 		return ErrReported
 	}
 	return nil
+}
+
+// releaseStep releases what only this step has used.
+func (r *Hooks) releaseStep(ctx context.Context, s *step) {
+	r.releaseListings(ctx, s)
+	if s.Release {
+		job.Release(context.WithoutCancel(ctx), r.Call, s.Job)
+	}
 }
 
 func (r *Hooks) holdContainer(ctx context.Context, s *step) error {

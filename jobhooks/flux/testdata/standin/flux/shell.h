@@ -5,6 +5,8 @@ typedef struct shell_task flux_shell_task_t;
 
 flux_shell_t *flux_plugin_get_shell(flux_plugin_t *);
 int flux_shell_get_info(flux_shell_t *, char **json);
+flux_t *flux_shell_get_flux(flux_shell_t *);
+const char *flux_shell_getenv(flux_shell_t *, const char *name);
 int flux_shell_setenvf(flux_shell_t *, int overwrite, const char *name, const char *fmt, ...);
 int flux_shell_unsetenv(flux_shell_t *, const char *name);
 int flux_shell_rank_info_unpack(flux_shell_t *, int rank, const char *fmt, ...);

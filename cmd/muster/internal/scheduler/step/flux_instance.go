@@ -1,0 +1,89 @@
+package step
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/jobopts"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
+	"github.com/muster-hpc/muster/jobhooks/flux"
+)
+
+const varRootfs = "MUSTER_ROOTFS"
+
+// inheritedSettings returns the options of the enclosing instance. A new instance that has neither those nor an image takes
+// the options of the batch job that has submitted it, as a Slurm job does.
+func (r *Hooks) inheritedSettings(s *step, spec *flux.Spec) ([]jobopts.Setting, error) {
+	settings, err := instanceSettings(r.Getenv)
+	own, _ := spec.Options() // ConfigureFlux reports the error
+	if err != nil || len(settings) > 0 || !spec.Instance() || own["image"] != "" {
+		return settings, err
+	}
+	settings, err = instanceSettings(s.Getenv)
+	if jobopts.Has(settings, "save") && own["save"] == "" && s.Speaks() {
+		r.plugin.say("this job does not inherit muster.save, which would replace the file of the job that submitted it")
+	}
+	return slices.DeleteFunc(settings, func(setting jobopts.Setting) bool { return setting.Is("save") }), err
+}
+
+// instanceSettings returns the options that passToInstance has put into an environment.
+func instanceSettings(getenv func(string) string) ([]jobopts.Setting, error) {
+	if getenv(flux.VarJob) == "" || getenv(flux.VarImage) == "" {
+		return nil, nil
+	}
+	return jobopts.Decode(job.SingleOptions(getenv, "") + getenv(flux.VarOptions))
+}
+
+// passToInstance puts a job's options into the environment of its brokers. Image files and directories get absolute paths,
+// because the script may change its working directory.
+func (r *Hooks) passToInstance(ctx context.Context, s step, settings []jobopts.Setting) error {
+	if s.Image == "" {
+		return r.enterStep(ctx, s, errors.New("the options of 'flux batch' and 'flux alloc' need muster.image"))
+	}
+	var binds []string
+	var others []jobopts.Setting
+	ready := ""
+	for _, setting := range settings {
+		switch {
+		case setting.Is("bind"):
+			binds = append(binds, setting.Value)
+		case setting.Is("ready"):
+			ready = setting.Value
+		case !setting.Is("image"):
+			others = append(others, setting)
+		}
+	}
+	if !slices.ContainsFunc(s.Options.Mounts, func(m jobopts.Mount) bool { return strings.Contains(m.Image, ",") }) { // it separates mounts
+		others = slices.DeleteFunc(others, func(setting jobopts.Setting) bool { return setting.Is("mount") })
+		for _, m := range s.Options.Mounts {
+			others = append(others, jobopts.Setting{Name: "muster.mount", Value: m.Image + ":" + m.Target})
+		}
+	}
+	export := func(name, value string) { r.plugin.tell("env", name+"="+value) }
+	export(flux.VarJob, s.Stage())
+	export(flux.VarImage, s.Image)
+	export(flux.VarBind, strings.Join(binds, ","))
+	export(flux.VarReady, ready)
+	if len(others) > 0 || s.Getenv(flux.VarOptions) != "" {
+		export(flux.VarOptions, jobopts.Encode(others))
+	}
+	record, _ := job.ReadRecord(r.records.Path(s.Stage()) + job.UserSuffix) // the jobs inside report the error
+	if record.Rootfs != "" && record.Image == s.Image {
+		export(varRootfs, record.Rootfs)
+	} else if s.Getenv(varRootfs) != "" {
+		r.plugin.tell("unset", varRootfs)
+	}
+	r.plugin.tell("host", "an instance")
+	return nil
+}
+
+// forgetSubmitter removes the variables that describe the job from which this one was submitted, unless it runs inside that
+// job. The shell's lua.d file does the same where it does not load the plug-in.
+func (r *Hooks) forgetSubmitter(s *step) {
+	if submitter := s.Getenv(flux.VarJob); submitter != "" && submitter != r.Getenv(flux.VarJob) {
+		r.plugin.tell("unset", flux.VarJob)
+		r.plugin.tell("unset", varRootfs)
+	}
+}
