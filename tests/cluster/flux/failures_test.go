@@ -64,9 +64,8 @@ func TestFailures(t *testing.T) {
 	controller, node, _ := site.QuickStart(t, "flux.md", in.image)
 	in.root(controller, in.Hosts[0])
 	in.root(node, in.Hosts[1:]...)
-	in.root("install -d -o ada /run/muster/jobs", in.Hosts...)
 	in.together(failureRows)
-	in.lines("flux queue idle >&2; flux resource drain -n")
+	in.lines("while flux jobs -An | grep -q .; do sleep 0.2; done; flux resource drain -n")
 	in.root(`for _ in $(seq 600); do ls /run/muster/jobs /run/muster/mounts | grep -q flux- || break; sleep 0.1; done
 		! ls /run/muster/jobs | grep . && ! grep fuse.muster /proc/mounts | grep /run/muster && ! muster status | grep flux-`, in.Hosts[1:]...)
 }
@@ -113,8 +112,8 @@ type job struct {
 // submit starts a shell script as a job, which is cancelled when the test ends.
 func (in *instance) submit(options, script string) job {
 	in.t.Helper()
-	out := fmt.Sprintf("%s/home/%d.out", in.Dir, time.Now().UnixNano())
-	id, err := in.run(in.Hosts[0], AsOwner+"flux submit --unbuffered --output="+out+" "+options+` sh -c "$0"`, script)
+	out := fmt.Sprintf("%s/ada/%d.out", in.Dir, time.Now().UnixNano())
+	id, err := in.run(in.Hosts[0], AsUser("ada")+"flux submit --unbuffered --output="+out+" "+options+` sh -c "$0"`, script)
 	if err != nil {
 		in.t.Fatalf("flux submit %s: %v: %s", options, err, id)
 	}
@@ -289,7 +288,7 @@ func (in *instance) agentKilled() {
 	in.lines("mkfifo killed")
 	j := in.submit(onThird+"-o muster.image="+ref, which+"; read go <killed; read w </which; echo cached $w; read w </last; echo $w")
 	j.logs("in killed")
-	in.root("kill -9 $(cat /run/muster-agent.service.pid); echo >$LAB/home/killed", in.Hosts[3])
+	in.root("kill -9 $(cat /run/muster-agent.service.pid); echo >$LAB/ada/killed", in.Hosts[3])
 	j.logs("cached killed")
 	r.SetRate(0)
 	in.root(restartAgent, in.Hosts[3])
@@ -301,6 +300,6 @@ func (in *instance) noFUSE() {
 	_, ref := in.slowImage("fuse") // the node is drained although it never gets as far as mounting
 	in.root("install -m 666 /dev/null /run/no-fuse; mount --bind /run/no-fuse /dev/fuse; mount -o remount,ro,bind /dev/fuse", in.Hosts[3])
 	in.submit(onThird+"-o muster.image="+ref, which).fails(`type="prolog"`, "h3")
-	in.lines("flux resource drain -no {nodelist}; flux resource undrain h3", "h3")
-	in.root("umount /dev/fuse", in.Hosts[3])
+	in.lines("flux resource drain -no {nodelist}", "h3")
+	in.root("flux resource undrain h3; umount /dev/fuse", in.Hosts[3])
 }

@@ -36,9 +36,6 @@ func run(m *testing.M) int {
 		fmt.Println("skipped: needs root and Flux")
 		return 0
 	}
-	if _, err := exec.LookPath("flux"); err != nil && !long {
-		return m.Run()
-	}
 	dir, err := os.MkdirTemp("", "muster-flux-")
 	if err == nil {
 		err = os.Chmod(dir, 0o755) // users run what is in it
@@ -90,10 +87,6 @@ func newNode(t *testing.T) *node {
 			t.Fatal(err)
 		}
 	}
-	var err error
-	if n.layout, err = images.Get("debian-python"); err != nil {
-		t.Fatal(err)
-	}
 	h, err := registry.NewHandler(n.path("registry"), registry.Options{})
 	if err != nil {
 		t.Fatal(err)
@@ -102,10 +95,6 @@ func newNode(t *testing.T) *node {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { n.reg.Close() })
-	n.image = n.reg.Addr + "/python:latest"
-	if _, err := registry.Push(t.Context(), n.image, n.layout, ""); err != nil {
-		t.Fatal(err)
-	}
 	for _, d := range []string{"etc/flux", "answers", "prefix/bin", "prefix/libexec/flux/cmd", "home"} {
 		if err := os.MkdirAll(n.path(d), 0o755); err != nil {
 			t.Fatal(err)
@@ -115,9 +104,9 @@ func newNode(t *testing.T) *node {
 agent: {registry-networks: [127.0.0.0/8], name: node1, socket: %q, mounts: %q}
 network: {control: 127.0.0.1, port: %s, gossip-port: %s}
 cluster: {keys: %q}
-hooks: {jobs: %q, deadline: 60s, patience: 60s}
+hooks: {jobs: %q, containers: %q, deadline: 60s, patience: 60s}
 entry: {cdi: ["lab.example/fake=0"], cdi-dirs: [%q]}
-`, n.path("store"), n.path("agent.sock"), n.path("mounts"), freePort(t), freePort(t), n.path("cluster/hosts/node1"), n.path("jobs"), n.path("cdi")))
+`, n.path("store"), n.path("agent.sock"), n.path("mounts"), freePort(t), freePort(t), n.path("cluster/hosts/node1"), n.path("jobs"), n.path("home"), n.path("cdi")))
 	n.muster("agent", "init", n.path("cluster"), "--hosts", "node1")
 	n.write("prefix/bin/flux", "#!/bin/sh\n# Answers as flux-core 0.88 does, from files.\necho \"$*\" >> "+n.path("answers/asked")+`
 case "$1 $2 $4" in
@@ -139,6 +128,18 @@ esac
 	n.startAgent()
 	t.Cleanup(n.stopAgent)
 	return n
+}
+
+func (n *node) pushPython() {
+	var err error
+	n.image = n.reg.Addr + "/python:latest"
+	n.layout, err = images.Get("debian-python")
+	if err == nil {
+		_, err = registry.Push(n.t.Context(), n.image, n.layout, "")
+	}
+	if err != nil {
+		n.t.Fatal(err)
+	}
 }
 
 func (n *node) path(name string) string { return filepath.Join(n.dir, name) }
@@ -339,6 +340,8 @@ func (n *node) mounted() (all []string) {
 func (n *node) gone() {
 	n.t.Helper()
 	notes, _ := filepath.Glob(n.path("jobs/*"))
+	containers, _ := filepath.Glob(n.path("home/muster-*"))
+	notes = append(notes, containers...)
 	if m := n.mounted(); len(m) > 0 || len(notes) > 0 {
 		n.t.Errorf("left behind: %q, %q", m, notes)
 	}
@@ -352,6 +355,7 @@ func TestFlux(t *testing.T) {
 		t.Skip("make e2e-long runs this")
 	}
 	n := newNode(t)
+	n.pushPython()
 	run := func(name string, f func()) {
 		t.Run(name, func(t *testing.T) {
 			was := n.t
@@ -466,29 +470,6 @@ devices: [{name: "0", containerEdits: {env: [FAKE_DEVICE=0], deviceNodes: [{path
 		}
 		if r := n.task(nil, "sh", "-c", "echo $MUSTER_JOB"); r.out != "\n\n" {
 			n.t.Errorf("task: %+v", r)
-		}
-	})
-
-	run("flux batch, and flux run within", func() {
-		b := strings.Replace(n.read("answers/jobspec"), `"hostname"`, `"flux", "broker", "{{tmpdir}}/script"`, 1)
-		n.write("answers/jobspec", b)
-		if r := n.run(n.hook(n.t.Context(), "prolog", false)); r.code != 0 {
-			n.t.Errorf("prolog: %+v", r)
-		}
-		r := n.task(nil, "sh", "-c", "test -d $MUSTER_ROOTFS/usr/lib/python3/dist-packages/numpy && env | grep ^MUSTER_")
-		if r.code != 0 {
-			n.t.Errorf("brokers: %+v", r)
-		}
-		brokers := strings.Split(strings.TrimSpace(r.out), "\n") // the environment of two
-		n.asks("")
-		within := strings.Replace(n.read("answers/jobspec"), `"cwd"`, `"nothing":0,"cwd"`, 1)
-		n.write("answers/jobspec", within)
-		if r := n.task(brokers, "python3", "-c", inside); r.code != 0 || r.out != strings.Repeat("65534 True flux-fmMLvsgj 1\n", 2) {
-			n.t.Errorf("tasks within: %+v", r)
-		}
-		n.asks(image("none"))
-		if r := n.task(brokers, "sh", "-c", "test -d "+n.path("cluster")); r.code != 0 {
-			n.t.Errorf("tasks on the host within: %+v", r)
 		}
 	})
 

@@ -72,7 +72,7 @@ func (in *instance) root(script string, hosts ...*lab.Host) {
 // lines runs a script as ada. It must succeed and print the wanted lines, in any order, on standard output.
 func (in *instance) lines(script string, want ...string) {
 	in.t.Helper()
-	out, err := in.run(in.Hosts[0], AsOwner+`sh -ec "$0" 2>$LAB/stderr`, script)
+	out, err := in.run(in.Hosts[0], AsUser("ada")+`sh -ec "$0" 2>$LAB/stderr`, script)
 	got := strings.FieldsFunc(out, func(r rune) bool { return r == '\n' })
 	if slices.Sort(got); err != nil || !slices.Equal(got, slices.Sorted(slices.Values(want))) {
 		stderr, _ := os.ReadFile(in.Dir + "/stderr")
@@ -89,7 +89,7 @@ func (in *instance) refuses(options, want string) {
 // refusesIn is like refuses, inside the instance that the command outer starts.
 func (in *instance) refusesIn(outer, options, want string) {
 	in.t.Helper()
-	out, err := in.run(in.Hosts[0], AsOwner+outer+" flux run "+options+" printf R%sN A") // a broker logs the command line
+	out, err := in.run(in.Hosts[0], AsUser("ada")+outer+" flux run "+options+" printf R%sN A") // a broker logs the command line
 	if err == nil || !strings.Contains(out, want) || strings.Contains(out, "RAN") {
 		in.t.Errorf("flux run %s: %v, want an error with %q\n%s", options, err, want, out)
 	}
@@ -98,7 +98,7 @@ func (in *instance) refusesIn(outer, options, want string) {
 // healthy checks that no node is drained, and that plain jobs run.
 func (in *instance) healthy() {
 	in.t.Helper()
-	in.lines("flux queue idle >&2; flux resource drain -n; timeout 60 flux run -N2 hostname", "h1", "h2")
+	in.lines("while flux jobs -An | grep -q .; do sleep 0.2; done; flux resource drain -n; timeout 60 flux run -N2 hostname", "h1", "h2")
 }
 
 // part runs a subtest.

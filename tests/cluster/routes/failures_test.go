@@ -22,10 +22,6 @@ var knownFailures = []knownFailure{
 		cells: `^clean end/(Slurm|Flux) .*,2 nodes`, symptom: "the jobs have left", race: true,
 		reason: "An epilog releases nothing on a node that only a peer has asked, because that node has no record of the job.",
 	},
-	{
-		cells: `^report/Flux`, symptom: "the report does not",
-		reason: "The report does not know a batch whose inner jobs name the image.",
-	},
 }
 
 // judge compares the problems that a cell has found with knownFailures, and fails the test if they differ.

@@ -3,7 +3,6 @@ package routes
 import (
 	"fmt"
 	"os/exec"
-	"sync"
 	"testing"
 
 	"github.com/muster-hpc/muster/tests/cluster/flux"
@@ -11,17 +10,13 @@ import (
 )
 
 var fluxCommands = batchCommands{
-	submit:  "flux batch -N%d --requires=host:%s %s %s",
+	submit:  "flux batch -N%d -n%[1]d -c2 -o cpu-affinity=off --conf=resource.noverify=true --requires=host:%s %s %s",
 	step:    "flux run -N%d --requires=host:%s -n%d -o cpu-affinity=off %s %s",
 	cancel:  "flux cancel %s",
 	running: "flux jobs -no {state} %s | grep -v INACTIVE || true",
 }
 
-// fluxScheduler runs one cell at a time, because the lab's Flux has only one user.
-type fluxScheduler struct {
-	instance *flux.Instance
-	inUse    sync.Mutex
-}
+type fluxScheduler struct{ instance *flux.Instance }
 
 func skipWithoutFlux(t *testing.T) {
 	if _, err := exec.LookPath("flux"); err != nil {
@@ -41,27 +36,13 @@ func (s *site) startFlux(t *testing.T) error {
 	if err := s.prepareNodes(t, "/dev/null"); err != nil { // Flux's plug-in does not use the step program
 		return err
 	}
-	if err := s.setUpAgents("--scheduler flux"); err != nil {
-		return err
-	}
-	// The hooks run as the owner here, and as root on a real site. They need this directory to mount images.
-	for _, h := range s.Hosts {
-		if _, err := s.run(root, h, fmt.Sprintf("install -d -o %d /run/muster/jobs", flux.OwnerID)); err != nil {
-			return err
-		}
-	}
-	return nil
+	return s.setUpAgents("--scheduler flux")
 }
 
-func (f *fluxScheduler) newUser(c *cell, _ int) user {
-	f.inUse.Lock()
-	c.cleanup(f.inUse.Unlock)
-	c.user = user{id: flux.OwnerID, home: f.instance.Home}
-	var earlier []process
-	for _, h := range c.site.Hosts {
-		earlier = append(earlier, c.processes(h)...)
-	}
-	return user{id: flux.OwnerID, home: f.instance.Home, earlier: earlier}
+func (f *fluxScheduler) newUser(c *cell, number int) user {
+	name := fmt.Sprint("user", number)
+	c.must(f.instance.AddUser(name, 20000+number))
+	return user{id: 20000 + number, home: f.instance.Dir + "/" + name}
 }
 
 func (*fluxScheduler) submit(c *cell, src *source, settings string) allocation {

@@ -75,5 +75,8 @@ func slurmOptions(src *source) string {
 }
 
 func fluxOptions(src *source) string {
-	return "-o muster.image=" + src.image + " --env=MUSTER_SHARED_DIRS=" + src.directory
+	if src.kind == sharedDirectory {
+		return "--env=MUSTER_SHARED_DIRS=" + src.directory
+	}
+	return "-o muster.image=" + src.image
 }

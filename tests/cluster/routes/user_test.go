@@ -17,8 +17,6 @@ import (
 type user struct {
 	id   int
 	home string
-	// earlier has the processes that the account had before the cell began, such as the brokers of Flux.
-	earlier []process
 }
 
 // cacheDir returns the directory of the user's cache on each node.
@@ -86,8 +84,7 @@ func (c *cell) processes(h *lab.Host) (all []process) {
 			_, rest, _ := strings.Cut("\n"+status, "\n"+name+":\t")
 			return rest[:max(0, strings.IndexAny(rest, "\t\n"))]
 		}
-		isEarlier := slices.ContainsFunc(c.user.earlier, func(p process) bool { return p.host == h && p.pid == e.Name() })
-		if field("Uid") != strconv.Itoa(c.user.id) || strings.HasPrefix(field("State"), "Z") || isEarlier {
+		if field("Uid") != strconv.Itoa(c.user.id) || strings.HasPrefix(field("State"), "Z") {
 			continue
 		}
 		program, _ := os.Readlink(proc + e.Name() + "/exe")

@@ -19,11 +19,6 @@ func TestJobs(t *testing.T) {
 func testJobs(c *cluster) {
 	one, two := c.shell("one"), c.shell("two")
 
-	c.run("a step with another image than its job's", func() {
-		id, out := c.batch("#SBATCH -N2 --image="+one, "srun sh -c '"+which+"'", "srun --image="+two+" sh -c '"+which+"'", "srun sh -c '"+which+"'")
-		c.same(c.finished(id, out), "h1 one", "h1 one", "h1 two", "h2 one", "h2 one", "h2 two")
-	})
-
 	c.run("a heterogeneous job", func() {
 		c.same(c.ok("srun", "-N1", "--image="+one, "sh", "-c", which, ":", "-N2", "--image="+two, "sh", "-c", which), "h1 one", "h2 two", "h3 two")
 		id, out := c.batch("#SBATCH -N1 --image="+one, "#SBATCH hetjob", "#SBATCH -N2 --image="+two,

@@ -2,57 +2,15 @@ package slurm_test
 
 import (
 	"fmt"
-	"os"
-	"os/exec"
-	"path/filepath"
-	"strings"
 
+	"github.com/muster-hpc/muster/tests/cluster/internal/scenarios"
 	"github.com/muster-hpc/muster/tests/images"
 )
 
-// mpiProgram says hello from every rank, and what they add up to. Debian's OpenMPI without its headers is enough for it.
-const mpiProgram = `#include <stdio.h>
-#include <unistd.h>
-extern int MPI_Init(int *, char ***), MPI_Comm_rank(void *, int *), MPI_Comm_size(void *, int *), MPI_Finalize(void);
-extern int MPI_Allreduce(const void *, void *, int, void *, void *, void *);
-extern char ompi_mpi_comm_world[], ompi_mpi_int[], ompi_mpi_op_sum[];
-
-int main(int argc, char **argv)
-{
-	int rank, size, sum = -1;
-	char host[64] = "";
-
-	if (MPI_Init(&argc, &argv) || MPI_Comm_rank(ompi_mpi_comm_world, &rank) || MPI_Comm_size(ompi_mpi_comm_world, &size))
-		return 1;
-	if (MPI_Allreduce(&rank, &sum, 1, ompi_mpi_int, ompi_mpi_op_sum, ompi_mpi_comm_world))
-		return 1;
-	gethostname(host, sizeof host);
-	printf("%s %d/%d %d\n", host, rank, size, sum);
-	return MPI_Finalize();
-}
-`
-
 // mpi runs Debian's OpenMPI from inside an image, four ranks on each node, which find each other through Slurm's PMIx.
 func (c *cluster) mpi() {
-	const libs = "/usr/lib/x86_64-linux-gnu/"
-	program := filepath.Join(c.t.TempDir(), "hello")
-	c.must(os.WriteFile(program+".c", []byte(mpiProgram), 0o644))
-	if out, err := exec.Command("cc", "-O2", "-o", program, program+".c", "-l:libmpi.so.40").CombinedOutput(); err != nil {
-		c.t.Fatalf("%v: %s", err, out)
-	}
-	hello, err := os.ReadFile(program)
-	c.must(err)
-	parts := []string{libs + "libmpi.so.40"}
-	for _, pattern := range []string{libs + "openmpi/lib/openmpi3/*.so", libs + "pmix2/lib/pmix/*.so"} {
-		found, _ := filepath.Glob(pattern)
-		for _, f := range found {
-			// Fabrics that these nodes have not, and whose libraries are large.
-			if !strings.Contains(f, "ucx") && !strings.Contains(f, "ofi") && !strings.Contains(f, "psm") && !strings.Contains(f, "openib") && !strings.Contains(f, "usnic") {
-				parts = append(parts, f)
-			}
-		}
-	}
-	ref := c.pushWith("mpi", []images.Entry{images.File("hello", string(hello)).With(0o755, 0, 0)}, parts...)
+	hello, parts := scenarios.OpenMPI4(c.t)
+	ref := c.pushWith("mpi", []images.Entry{hello}, parts...)
 	lines := c.ok("env", "OMPI_MCA_pml=ob1", "OMPI_MCA_btl=self,vader,tcp", "OMPI_MCA_btl_tcp_if_include=eth0",
 		"srun", "--mpi=pmix", "-N4", "--ntasks-per-node=4", "--image="+ref, "/hello")
 	var want []string

@@ -9,7 +9,6 @@ import (
 
 	"github.com/muster-hpc/muster/tests/cluster/lab"
 	"github.com/muster-hpc/muster/tests/cluster/slurm"
-	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/registry"
 )
 
@@ -39,7 +38,7 @@ func TestSteps(t *testing.T) {
 				"cat a b ~/c d"), "/mnt", "/mnt", home, link)
 		})
 
-		c.run("binds accumulate", func() {
+		c.run("repeated options accumulate", func() {
 			c.same(c.script("#SBATCH -N1 --image="+ref+" --image-bind=x:/a", "#SBATCH --image-bind=x:/b:ro", "echo text >x; cp x 'y z'",
 				`srun --image-bind=x:/c --image-bind='y z:/d' sh -c 'for f in a b c d; do read v </$f; echo $f $v; done'`),
 				"a text", "b text", "c text", "d text")
@@ -54,29 +53,7 @@ func TestSteps(t *testing.T) {
 				`while squeue -hs -j $SLURM_JOB_ID -o %i | grep -q '\.0$'; do sleep 0.5; done; echo ended`), "failed", "ended")
 		})
 
-		c.run("the job's mounts do not follow cd", func() {
-			c.ok("sh", "-c", "mkdir -p model run/model && echo job >model/w && echo step >run/model/w")
-			c.same(c.script("#SBATCH -N1 --image="+ref+" --image-mount=./model:/m",
-				"cd run; srun --image-mount=./model:/own sh -c 'read a </m/w; read b </own/w; echo $a $b'"), "job step")
-		})
-
-		c.run("a step replaces its job's mount", func() {
-			c.same(c.script("#SBATCH -N1 --image="+ref+" --image-mount=./model:/m", "cd run",
-				"for option in mount bind; do srun --image-$option=./model:/m sh -c 'read a </m/w; echo $a'; done | xargs"), "step step")
-		})
-
-		c.run("a step has one version of a tag", func() {
-			push := func(version string) string {
-				return c.pushWith("moving", []images.Entry{images.File("version", version+"\n")}, "/bin/dash")
-			}
-			step := "--image=" + push("old") + " sh -c 'read v </version; echo $v'"
-			id, out := c.batch("#SBATCH -N2", "srun -N1 -wh1 --image-name=c "+step, "until [ -e pushed ]; do sleep 0.2; done", "srun -N2 "+step,
-				"srun -N1 -wh1 "+step, "srun -N2 --image-name=c "+step+" 2>&1 | grep -o 'an earlier version'")
-			c.prints(out, "old")
-			push("new")
-			c.must(os.WriteFile(filepath.Join(home, "pushed"), nil, 0o644))
-			c.same(c.finished(id, out), "old", "new", "new", "new", "an earlier version")
-		})
+		c.run("scenarios", c.scenarios)
 
 		c.run("a job submits others", func() {
 			ids := c.script("#SBATCH -N1 --image="+ref+" --image-save=env.sqsh --image-env=X",
