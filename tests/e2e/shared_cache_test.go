@@ -1,6 +1,11 @@
 package e2e
 
-import "testing"
+import (
+	"strings"
+	"testing"
+
+	"github.com/muster-hpc/muster/tests/internal/parallelfs"
+)
 
 // cachePrelude marks shared/model as a cache, and puts the large file $W into it. The command "how FILE..." prints whether
 // muster serves each. "meanwhile CHANGE" reads $W, has another process run CHANGE, and prints how $W begins then.
@@ -68,4 +73,18 @@ func TestSharedCache(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) { newApptainerUser(t).expectShared(cachePrelude+tt.script, tt.want...) })
 	}
+}
+
+func TestSharedCacheIsNeverStaleOnAnyFileSystem(t *testing.T) {
+	onEachFileSystem(t, coreutilsImage(t), func(t *testing.T, s cacheSite, _ *parallelfs.FS) {
+		r := s.mustBash(`mkdir $SERVER/c; for f in kept replaced overwritten; do yes old | head -c 9M >$SERVER/c/$f; done
+			$MUSTER host-exec --shared-dirs cache=$FS0/c sh -c 'cd $FS0/c; grep -c "$PWD/.*fuse.muster" /proc/self/mountinfo
+				cat * >/dev/null; echo written >lock
+				cd $FS1/c; echo new >new; mv new replaced; echo new 1<>overwritten
+				cd $FS0/c; head -1 kept; for f in replaced overwritten; do head -1 $f || echo refused; done'
+			cat $SERVER/c/lock`)
+		if got := strings.Join(strings.Fields(r.stdout), " "); got != "3 old new refused written" {
+			t.Errorf("the job prints %q\n%s", got, r.stderr)
+		}
+	})
 }
