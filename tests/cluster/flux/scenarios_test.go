@@ -29,8 +29,7 @@ func testScenarios(in *instance) {
 		},
 		CheckClean: func(t *testing.T) {
 			for _, h := range in.Hosts[1:] {
-				left, _ := in.run(h, `find /run/muster/jobs /var/tmp -maxdepth 1 -name 'flux-f*' ! -type d -o -name "muster-$(hostname)-*-flux-*"
-					grep /run/muster/mounts/ /proc/mounts`)
+				left, _ := in.run(h, "find /run/muster/jobs /run/lab/containers -mindepth 1; grep /run/muster/mounts/ /proc/mounts")
 				if left != "" {
 					t.Errorf("left on %s: %s", h.Name, left)
 				}

@@ -22,7 +22,7 @@ func (c *cell) leftovers(jobs []*job) (left []string) {
 		names = append(names, fmt.Sprintf(`user_id=%d\b`, c.user.id))
 	}
 	for _, j := range jobs {
-		names = append(names, `(slurm|flux)-`+regexp.QuoteMeta(j.id())+`\b`)
+		names = append(names, `(slurm|flux)-`+regexp.QuoteMeta(strings.Replace(j.id(), "ƒ", "f", 1))+`\b`)
 	}
 	isOwn := regexp.MustCompile(strings.Join(names, "|")).MatchString
 
@@ -42,7 +42,8 @@ func (c *cell) leftovers(jobs []*job) (left []string) {
 			}
 		}
 		for _, path := range c.files(h, localDisk+"/*", "/dev/shm/*") {
-			if c.owns(h, path) && !strings.HasPrefix(path, c.user.cacheDir()) {
+			isBrokers := strings.HasPrefix(path, localDisk+"/flux-") // Flux leaves these when it kills a batch job
+			if c.owns(h, path) && !isBrokers && !strings.HasPrefix(path, c.user.cacheDir()) {
 				found("temporary file", path)
 			}
 		}

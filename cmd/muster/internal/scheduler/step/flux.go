@@ -63,7 +63,8 @@ func (r *Hooks) FluxStep(ctx context.Context) error {
 	case isInstance:
 		return r.passToInstance(ctx, s, settings)
 	}
-	if _, missing := os.Stat(r.records.Path(s.Stage())); missing != nil { // no prolog has run here, so no epilog will
+	s.record = jobRecord(r.records.Path(s.Stage()))
+	if _, missing := os.Stat(string(s.record)); missing != nil { // no prolog has run here, so no epilog will
 		s.releaseByItself()
 	}
 	if onHost {
@@ -82,7 +83,7 @@ func (s *step) releaseByItself() {
 	if s.Number != "" {
 		s.ID += "." + s.Number
 	}
-	s.Release, s.Number, s.JobNodes = true, "", 0
+	s.Release, s.Number, s.JobNodes, s.record = true, "", 0, ""
 }
 
 // placeFluxStep finds the step's nodes, and the outermost job that encloses it, whose epilog releases its images.

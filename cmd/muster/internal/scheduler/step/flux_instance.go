@@ -42,6 +42,10 @@ func (r *Hooks) passToInstance(ctx context.Context, s step, settings []jobopts.S
 	if s.Image == "" {
 		return r.enterStep(ctx, s, errors.New("the options of 'flux batch' and 'flux alloc' need muster.image"))
 	}
+	if s.Options.Save != "" && s.Speaks() {
+		r.plugin.say("muster.save applies to each job that runs in this instance's image; " +
+			"the script runs on the host, so without such a job nothing is saved")
+	}
 	var binds []string
 	var others []jobopts.Setting
 	ready := ""

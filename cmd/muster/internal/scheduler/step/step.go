@@ -37,6 +37,8 @@ type step struct {
 	forShared    bool   // a shared directory is being staged, and not an image
 	over         bool   // the agent has refused an image because the job has ended
 	rootRevision string // under which the container's image is staged
+
+	record jobRecord
 }
 
 // Hooks are those that the schedulers' plug-ins call.
@@ -103,10 +105,10 @@ func (r *Hooks) enterStep(ctx context.Context, s step, invalid error) error {
 	return nil
 }
 
-// releaseStep releases what only this step has used.
+// releaseStep releases what only this step has used, and everything if no epilog will follow.
 func (r *Hooks) releaseStep(ctx context.Context, s *step) {
 	r.releaseListings(ctx, s)
-	if s.Release {
+	if s.Release || s.record.isGone() {
 		job.Release(context.WithoutCancel(ctx), r.Call, s.Job)
 	}
 }

@@ -69,7 +69,7 @@ var errAbandoned = errors.New("the job has ended")
 
 // isCancelled reports whether the step's tasks must not start any more. ctx is derived from that of untilAbandoned.
 func (s *step) isCancelled(ctx context.Context) bool {
-	return s.over || errors.Is(context.Cause(ctx), errAbandoned)
+	return s.over || s.record.isGone() || errors.Is(context.Cause(ctx), errAbandoned)
 }
 
 // patience is how long a step may wait for all its images.
@@ -141,6 +141,7 @@ func (r *Hooks) untilAbandoned(ctx context.Context, s *step) (_ context.Context,
 	ctx, abandon := context.WithCancelCause(ctx)
 	watching, stop := context.WithCancelCause(context.WithoutCancel(ctx)) // a system call outlasts any timeout
 	go r.plugin.watch(watching, stop)
+	go s.record.watch(watching, stop)
 	if j.Scheduler == "slurm" {
 		go r.watchSlurmJob(watching, j, stop)
 	}
