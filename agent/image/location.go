@@ -175,7 +175,7 @@ func (im *Image) PushToLocation(ctx context.Context) (*Index, error) {
 	for i, l := range im.indexed.Layers {
 		report := IndexLayer{Digest: l.Digest, Size: l.Size, Reason: im.whyNotIndexed(i)}
 		if report.Reason == "" {
-			packed, err := ztoc.Pack(l.Index.Ztoc)
+			packed, err := l.Index.Packed()
 			if err != nil {
 				return nil, fmt.Errorf("layer %s: %w", l.Digest, err)
 			}

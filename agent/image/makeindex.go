@@ -125,7 +125,7 @@ func (im *Image) MakeIndex(ctx context.Context, o IndexOptions) (*Index, error) 
 			if o.PlainSOCI {
 				break
 			}
-			b, err := ztoc.Pack(z)
+			b, err := im.indexed.Layers[i].Index.Packed()
 			if err != nil {
 				return nil, fmt.Errorf("layer %s: %w", l.Digest, err)
 			}

@@ -88,7 +88,7 @@ func (p *Publisher) PutIndexes(ctx context.Context, sources []origin.IndexLocati
 		if present[l.Digest].Packed != nil {
 			continue
 		}
-		packed, err := ztoc.Pack(l.Index.Ztoc)
+		packed, err := l.Index.Packed()
 		if err != nil {
 			return err
 		}

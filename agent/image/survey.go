@@ -116,7 +116,7 @@ func (f *finder) packForJob(i int) (packed []byte, reason string) {
 	if !l.Indexed() || l.Derived() {
 		return nil, r.Reason
 	}
-	packed, err := ztoc.Pack(l.Index.Ztoc)
+	packed, err := l.Index.Packed()
 	if err != nil {
 		return nil, err.Error()
 	}

@@ -2,6 +2,8 @@ package layerindex
 
 import (
 	"errors"
+	"fmt"
+	"io"
 	"io/fs"
 
 	"github.com/muster-hpc/muster/agent/internal/mmap"
@@ -37,13 +39,14 @@ func (ld *Loader) Peek(layer ztoc.Digest, scopes ...Scope) (Index, error) {
 	if err != nil {
 		return Index{}, err
 	}
+	file := &cachedFile{ld.store, layer, scope}
 	switch scope.kind {
 	case kindJob: // later jobs with the same index may share what this one derives from it
 		scope = Content(ztoc.DigestOf(packed))
 	case kindAlternate:
 		scope = Trusted
 	}
-	return Index{z, scope}, nil
+	return Index{Ztoc: z, Scope: scope, file: file}, nil
 }
 
 // Load returns an index with which l can be mounted, or fs.ErrNotExist. Another error means that the cached one is
@@ -87,14 +90,35 @@ func (ld *Loader) Save(l origin.Descriptor, scope Scope, z *ztoc.Ztoc) (Index, e
 		err = ld.store.cache.PutBytes(store.KindZtoc, slot.key(l.Digest), packed)
 	}
 	if err != nil {
-		return Index{z, scope}, err
+		return Index{Ztoc: z, Scope: scope}, err
 	}
 	saved, err := ld.Peek(l.Digest, slot)
 	if errors.Is(err, fs.ErrNotExist) || err == nil && saved.Format != z.Format { // evicted or replaced meanwhile
-		return Index{z, scope}, nil
+		return Index{Ztoc: z, Scope: scope}, nil
 	}
 	if err != nil {
-		return Index{z, scope}, err
+		return Index{Ztoc: z, Scope: scope}, err
 	}
 	return saved, nil
+}
+
+// A cachedFile is the file from which an index is mapped.
+type cachedFile struct {
+	store Store
+	layer ztoc.Digest
+	scope Scope
+}
+
+// Packed returns the index in the form in which other nodes and registries get it. A mapped index is read from the cache
+// again, which verifies it. The mapping would show any damage to the file since it was loaded, and receivers could not detect that.
+func (ix Index) Packed() ([]byte, error) {
+	if ix.file == nil {
+		return ztoc.Pack(ix.Ztoc)
+	}
+	f, _, err := ix.file.store.open(ix.file.layer, ix.file.scope)
+	if err != nil {
+		return nil, fmt.Errorf("its index was damaged or removed from the cache: %v", err)
+	}
+	defer f.Close()
+	return io.ReadAll(io.LimitReader(f, MaxSize))
 }

@@ -71,6 +71,8 @@ func (s Scope) key(layer ztoc.Digest) string {
 type Index struct {
 	*ztoc.Ztoc
 	Scope Scope
+
+	file *cachedFile // is nil unless Ztoc is mapped from the cache
 }
 
 // Describes reports whether z is about the blob of l, and reads it the way the manifest asks for.
