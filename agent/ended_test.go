@@ -98,3 +98,47 @@ func TestEpilogEndsAJobThatOnlyPeersStarted(t *testing.T) {
 	}
 	w.expectNoJobs(nodes...)
 }
+
+// A job is cancelled before two of its three nodes have run a prolog, so they run no epilog either. Each node is the one
+// with the prolog once, so the resolver is among the others.
+func TestJobEndsOnNodesWithoutPrologAndEpilog(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 6<<20)
+	nodes := w.swarm(3, nil)
+	for _, first := range nodes {
+		job := "job-on-" + first.name
+		w.mustRunProlog(first, job)
+		w.runEpilog(first, job)
+	}
+	hasJobs := func(n *node) bool { return len(w.jobs(n)) > 0 }
+	for end := time.Now().Add(time.Minute); slices.ContainsFunc(nodes, hasJobs) && time.Now().Before(end); {
+		time.Sleep(100 * time.Millisecond)
+	}
+	w.expectNoJobs(nodes...)
+}
+
+// Without PrologFlags=Alloc, a node's prolog runs only before its first step.
+func TestResolverWaitsForItsOwnProlog(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 1<<20)
+	nodes := w.swarm(3, nil)
+	planOn := func(n *node, job string) string {
+		r, err := n.client.Stage(t.Context(), w.prologRequest(job), nil)
+		if err != nil || r.Failed > 0 {
+			t.Fatalf("%s: %+v, %v", n.name, r, err)
+		}
+		return r.Plan
+	}
+	plans := map[string]string{}
+	for _, first := range nodes {
+		plans["job-on-"+first.name] = planOn(first, "job-on-"+first.name)
+	}
+	time.Sleep(5 * time.Second) // the other nodes ask twice whether the first still has the job
+	for job, want := range plans {
+		for _, n := range nodes {
+			if got := planOn(n, job); got != want {
+				t.Errorf("%s has plan %s for %s, and the first node has %s", n.name, got, job, want)
+			}
+		}
+	}
+}

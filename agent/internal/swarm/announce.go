@@ -89,16 +89,3 @@ func (sw *Swarm) handleAnnounce(_ context.Context, from string, q resolve.Reques
 	_, err := sw.Begin(q)
 	return struct{}{}, err
 }
-
-// drop ends a job that nobody on this node holds, and which therefore has no mount: it is unclaimed, or only other nodes
-// have a lease.
-func (sw *Swarm) drop(j *Job) (dropped bool) {
-	sw.mu.Lock()
-	defer sw.mu.Unlock()
-	held := j.Claimed() && (!j.traits().Leased || j.startedBy == "")
-	if held || sw.jobs[j.ID] != j {
-		return false
-	}
-	sw.discard(j)
-	return true
-}

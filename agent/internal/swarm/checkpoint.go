@@ -59,6 +59,7 @@ func (sw *Swarm) Restore(id string, q resolve.Request, c Checkpoint, adopt func(
 	known, err := sw.History.Find(id)
 	j.restored = err == nil && known.State.Done()
 	close(j.request.claimed)
+	j.request.hold(q)
 	sw.mu.Lock()
 	defer sw.mu.Unlock()
 	sw.start(j, "")

@@ -7,43 +7,86 @@ import (
 	"strings"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/internal/memo"
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/peer"
 )
 
+// recentEnds remembers for endedTTL which jobs have ended on this node.
+//
 // A job's epilogs run at different times. A node that still has the job keeps asking the others for its plan and its data, and
-// such a request starts the job on a node that does not have it. No second epilog would release it there. So for endedTTL after
-// its epilog, a node starts the job only for a local request or an announcement, which show that the job has been requeued.
+// such a request would start the job again. So a node refuses them, until a local request or an announcement shows that the job
+// has been requeued.
+type recentEnds struct{ marks memo.Map[endMark, bool] }
 
-// markReleased records that the epilog of the named job is running on this node.
-func (sw *Swarm) markReleased(name string) {
-	sw.released.Put(name, true, endedTTL)
-	for _, j := range sw.namelessJobs(name) {
-		sw.drop(j)
-	}
+type endMark struct {
+	job string // a name or an ID, depending on how
+	how ending
 }
 
-// markRequeued lets peers start the named job on this node again.
-func (sw *Swarm) markRequeued(name string) { sw.released.Put(name, false, 0) }
+// An ending is a way in which a job ends.
+type ending int
 
-// awaitRequeue delays a peer's request for a job that has been released here, until the job is requested on this node too or
+const (
+	endCancelled ending = iota // the scheduler has reported the end of the job with this name
+	endReleased                // the epilog of the job with this name has run on this node
+	endUnstaged                // the job with this ID was unstaged on all its nodes
+	endAbandoned               // the job with this ID was not held here, and has ended on the peer that started it
+)
+
+func (e *recentEnds) add(job string, how ending)      { e.marks.Put(endMark{job, how}, true, endedTTL) }
+func (e *recentEnds) remove(job string, how ending)   { e.marks.Put(endMark{job, how}, false, 0) }
+func (e *recentEnds) has(job string, how ending) bool { return e.marks.Has(endMark{job, how}) }
+
+// admit refuses a peer's request for a job that has ended, and forgets the end of a job that is requested anew. The caller holds
+// Swarm.mu, so that the job is either refused or listed before the epilog looks for it.
+func (e *recentEnds) admit(q resolve.Request, from string) error {
+	if q.Announced {
+		e.remove(q.Job, endCancelled)
+	}
+	if from == "" {
+		e.remove(q.Job, endReleased)
+	}
+	if from == "" || q.Announced || holds(q, from) {
+		e.remove(q.ID(), endAbandoned)
+	}
+	if from == "" || q.Delegation != "" { // any node may seed for the job's next run
+		return nil
+	}
+	return e.checkNotEnded(q.ID())
+}
+
+// checkNotEnded returns an error if peers may not start the job with an ID on this node.
+func (e *recentEnds) checkNotEnded(id string) error {
+	if e.mayBeRequeued(id) || e.has(nameInID(id), endCancelled) {
+		return fmt.Errorf("%w: job %s has ended on this node", peer.ErrNotHere, nameInID(id))
+	}
+	return nil
+}
+
+// mayBeRequeued reports whether a job has ended in a way that a local request reverses.
+func (e *recentEnds) mayBeRequeued(id string) bool {
+	return e.has(nameInID(id), endReleased) || e.has(id, endAbandoned)
+}
+
+// awaitRequeue delays a peer's request for a job that has ended here, until the job is requested on this node too or
 // the timeout expires. The nodes of a requeued job start at slightly different times. If the first node were refused, it
 // would resolve the image by itself, and might get another version than the rest.
-func (sw *Swarm) awaitRequeue(ctx context.Context, name string, timeout time.Duration) {
+func (e *recentEnds) awaitRequeue(ctx context.Context, id string, timeout time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	for sw.released.Has(name) && ctx.Err() == nil {
+	for e.mayBeRequeued(id) && ctx.Err() == nil {
 		_ = await.Sleep(ctx, stateEvery)
 	}
 }
 
-// checkNotEnded returns an error if peers may not start the named job on this node. The caller holds sw.mu, so that the job
-// is either refused or listed before the epilog looks for it.
-func (sw *Swarm) checkNotEnded(name string) error {
-	if sw.released.Has(name) || sw.ended.Has(name) {
-		return fmt.Errorf("%w: job %s has ended on node %s", peer.ErrNotHere, name, sw.o.Name)
+// markReleased records that the epilog of the named job is running on this node.
+func (sw *Swarm) markReleased(name string) {
+	sw.ends.add(name, endReleased)
+	for _, j := range sw.namelessJobs(name) {
+		sw.drop(j)
 	}
-	return nil
 }
 
 // namelessJobs lists the jobs with a name or ID that this node knows only from a peer's plan. A plan includes the job's ID, but

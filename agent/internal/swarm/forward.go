@@ -55,7 +55,7 @@ func (sw *Swarm) admitStage(ctx context.Context, from string, encoded json.RawMe
 		_, err = sw.handleAnnounce(ctx, from, q)
 	default:
 		if q.Announced && sw.checkPeerRequest(from, q) == nil { // another node has forwarded the scheduler's announcement
-			sw.markRequeued(q.Job)
+			sw.ends.remove(q.Job, endReleased)
 		}
 		_, err = sw.beginFor(from, q)
 	}

@@ -38,6 +38,8 @@ type Job struct {
 	ending   sync.Mutex            // held while the consumer releases the image
 	stalled  atomic.Pointer[error] // see Stalled
 
+	awaitsHolder atomic.Bool // see awaitHolder
+
 	request    *request
 	resolution *resolve.Resolution
 	indexes    *indexer.Set // set with Session
@@ -114,8 +116,10 @@ func (j *Job) inUse() bool { return j.Progress.State().Mount != "" }
 func (j *Job) hasReaders() bool { return j.inUse() || j.traits().Leased }
 
 // retriesDownload reports whether a failed download is tried again instead of failing the job: the user already has the
-// image, or the job's own nodes decide how long to wait.
-func (j *Job) retriesDownload() bool { return j.traits().Delegated || j.Progress.State().Done() }
+// image, or other nodes decide how long to wait.
+func (j *Job) retriesDownload() bool {
+	return j.traits().Delegated || j.awaitsHolder.Load() || j.Progress.State().Done()
+}
 
 // Until waits for a state.
 func (j *Job) Until(ctx context.Context, is func(control.HostState) bool) (control.HostState, error) {

@@ -9,8 +9,6 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
-	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
-	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -35,20 +33,7 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 	if sw.ctx.Err() != nil {
 		return control.Errorf(control.CodeNoAgent, "%v", errStopped)
 	}
-	err = errors.Join(err, sw.End(j))
-	// This node may have started the job on nodes that have no task, or none any more. In a large job it expires there.
-	if len(request.Hosts) <= cluster.TreeAbove {
-		unheld := unstageRequest{Job: j.ID, UID: int64(request.UID), Unclaimed: true}
-		sw.Go(func() { sw.unstageAt(sw.ctx, sw.Node.Others(request.Hosts), unheld, sw.o.Ask) })
-	}
-	return err
-}
-
-// expireUnlessLeased ends a job that another node's lease has started, unless this node takes one in time.
-func (sw *Swarm) expireUnlessLeased(j *Job) {
-	if await.Sleep(j.ctx, j.Request().Limit()) == nil {
-		sw.drop(j)
-	}
+	return errors.Join(err, sw.End(j))
 }
 
 // serveLease reports the job's progress and then its image. It returns when ctx or the job ends.

@@ -16,6 +16,7 @@ import (
 // A request is what is wanted of a job. Later requests with the same ID are merged into it.
 type request struct {
 	claimed chan struct{} // closed by the first real request
+	held    chan struct{} // closed by the first request whose sender will release the job on this node; see held.go
 	timeout *time.Timer
 
 	mu      sync.Mutex
@@ -23,7 +24,7 @@ type request struct {
 }
 
 func newRequest(q resolve.Request) *request {
-	return &request{claimed: make(chan struct{}), timeout: time.NewTimer(q.Limit()), current: q}
+	return &request{claimed: make(chan struct{}), held: make(chan struct{}), timeout: time.NewTimer(q.Limit()), current: q}
 }
 
 func (r *request) get() resolve.Request {
@@ -54,6 +55,16 @@ func (r *request) merge(q resolve.Request, state *progress.Tracker) {
 			s.Phase = "fetch"
 		}
 	})
+}
+
+// hold marks the job as held. The time allowed for staging starts again, because only now does somebody wait on this node.
+func (r *request) hold(q resolve.Request) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if !await.Closed(r.held) {
+		r.timeout.Reset(q.Limit())
+		close(r.held)
+	}
 }
 
 // reach records a readiness level, and reports whether that is the one wanted.

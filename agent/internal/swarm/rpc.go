@@ -63,7 +63,7 @@ func (sw *Swarm) handle() {
 	})
 	peer.Handle(s, resolve.SpecRPC, func(ctx context.Context, from string, q resolve.Request) ([]byte, error) {
 		if q.Delegation == "" {
-			sw.awaitRequeue(ctx, q.Job, sw.o.Ask)
+			sw.ends.awaitRequeue(ctx, q.ID(), sw.o.Ask)
 		}
 		j, err := sw.beginFor(from, q)
 		if err != nil {
@@ -101,7 +101,7 @@ func (sw *Swarm) offerPlan(ctx context.Context, from string, encoded []byte) (*J
 	}
 	id := resolve.JobOn(spec, sw.o.Name)
 	if id == spec.Job {
-		sw.awaitRequeue(ctx, nameInID(id), planTimeout)
+		sw.ends.awaitRequeue(ctx, id, planTimeout)
 	}
 	j, known := sw.Job(id), q
 	if j != nil {
@@ -122,7 +122,7 @@ func (sw *Swarm) offerPlan(ctx context.Context, from string, encoded []byte) (*J
 	case unsigned != nil || sw.draining.Load() || sw.ctx.Err() != nil:
 		return nil, cmp.Or(unsigned, peer.ErrNotHere)
 	default:
-		if err := sw.checkNotEnded(nameInID(id)); err != nil {
+		if err := sw.ends.checkNotEnded(id); err != nil {
 			return nil, err
 		}
 		j = sw.newJob(spec.Job, q)
@@ -134,7 +134,7 @@ func (sw *Swarm) offerPlan(ctx context.Context, from string, encoded []byte) (*J
 
 func (sw *Swarm) handleState(ctx context.Context, from string, q stateRequest) (r stateResponse, _ error) {
 	j := sw.Job(q.ID)
-	if (j == nil || !j.Claimed()) && sw.unstaged.Has(q.ID) { // a peer that still had the job may have offered its plan
+	if (j == nil || !j.Claimed()) && sw.ends.has(q.ID, endUnstaged) { // a peer that still had the job may have offered its plan
 		r.State = control.HostState{Phase: control.PhaseFailed, Error: errUnstaged.Error(), Code: control.CodeOther}
 		return r, nil
 	}

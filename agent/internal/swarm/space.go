@@ -26,8 +26,8 @@ func (sw *Swarm) prepareCache() error {
 }
 
 // reserve makes sure that the whole image fits into the cache, and protects it there until the job ends. A job that is
-// only announced gets no reservation, nor does a delegated one or a lease that downloads nothing, so that they keep no other
-// job from starting.
+// only announced or awaits its holder gets no reservation, nor does a delegated one or a lease that downloads nothing, so
+// that they keep no other job from starting.
 func (s *space) reserve() error {
 	j := s.job
 	p, st := j.Session.Plan, j.swarm.o.Store
@@ -39,7 +39,8 @@ func (s *space) reserve() error {
 			"raise store.quota, or use 'muster run', which needs less",
 			p.Spec.Image, p.Size, st.Dir(), j.swarm.o.Name, st.Quota(), store.ErrNoSpace)
 	}
-	if t := j.traits(); s.reserved != nil || !j.Claimed() || !t.reservesSpace || t.Leased && j.pacer.schedule().OnDemand {
+	t := j.traits()
+	if s.reserved != nil || !j.Claimed() || t.Mounts && !j.Held() || !t.reservesSpace || t.Leased && j.pacer.schedule().OnDemand {
 		return nil
 	}
 	var blobs []ztoc.BlobRef

@@ -131,11 +131,14 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 	if err == nil {
 		err = j.authorize(ctx)
 	}
-	if err == nil {
-		err = j.space.reserve() // if it has been claimed only now
-	}
 	if onDemand, _ := j.Session.OnDemand(); err == nil && onDemand {
 		err = j.Session.HoldFile(ctx)
+	}
+	if err == nil {
+		err = j.awaitHolder(ctx)
+	}
+	if err == nil {
+		err = j.space.reserve() // if it has been claimed or held only now
 	}
 	if err == nil {
 		err = j.donors.handOver(ctx, img)

@@ -55,12 +55,10 @@ type Swarm struct {
 	work     await.Group // of jobs; requests may arrive until the connections are closed
 	draining atomic.Bool
 
-	mu       sync.Mutex
-	jobs     map[string]*Job        // by request ID
-	coming   map[string]*announced  // jobs that this node has announced
-	ended    memo.Map[string, bool] // jobs that the scheduler has recently ended
-	released memo.Map[string, bool] // jobs whose epilog has recently run on this node
-	unstaged memo.Map[string, bool] // by ID: jobs that were recently unstaged on all their nodes
+	mu     sync.Mutex
+	jobs   map[string]*Job       // by request ID
+	coming map[string]*announced // jobs that this node has announced
+	ends   recentEnds
 }
 
 // errStopped ends jobs when the agent does.

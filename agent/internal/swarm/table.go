@@ -77,11 +77,7 @@ func (sw *Swarm) beginFor(from string, q resolve.Request) (*Job, error) {
 	if j := sw.jobs[q.ID()]; j != nil && (!j.admits(from, q) || j.collides(q)) {
 		return nil, j.deny(from)
 	}
-	j, err := sw.enter(q, from)
-	if err == nil && q.Leased {
-		sw.Go(func() { sw.expireUnlessLeased(j) })
-	}
-	return j, err
+	return sw.enter(q, from)
 }
 
 func (sw *Swarm) checkPeerRequest(from string, q resolve.Request) error {
@@ -137,12 +133,7 @@ func (j *Job) deny(from string) error {
 
 // enter joins, retries or starts the job of a request from a peer or, with no name, from here. The caller holds sw.mu.
 func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
-	if q.Announced {
-		sw.ended.Put(q.Job, false, 0) // it was requeued
-	}
-	if from == "" {
-		sw.markRequeued(q.Job)
-	} else if err := sw.checkNotEnded(q.Job); err != nil && q.Delegation == "" { // any node may seed for the job's next run
+	if err := sw.ends.admit(q, from); err != nil {
 		return nil, err
 	}
 	old := sw.jobs[q.ID()]
@@ -158,6 +149,9 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 			return old, nil
 		case s.Phase != control.PhaseFailed && (!finished || progress.Satisfies(old.currentState().Ready, q.Ready)):
 			old.request.merge(q, old.Progress)
+			if holds(q, from) {
+				old.request.hold(q)
+			}
 			old.RenewSecret(q)
 			return old, nil
 		}
@@ -174,6 +168,9 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 	if !q.Announced {
 		close(j.request.claimed)
 	}
+	if holds(q, from) || !q.Announced && old != nil && old.Held() {
+		j.request.hold(q)
+	}
 	if old != nil {
 		if old.inUse() && old.Session != nil {
 			j.resume(old.Checkpoint())
@@ -184,7 +181,7 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 		sw.discard(old)
 	}
 	sw.start(j, from)
-	if sw.ended.Has(q.Job) {
+	if sw.ends.has(q.Job, endCancelled) {
 		j.cancel(errOver)
 	}
 	return j, nil
@@ -216,6 +213,9 @@ func (sw *Swarm) makeRoom(uid uint32, replaced *Job) error {
 func (sw *Swarm) start(j *Job, from string) {
 	sw.jobs[j.ID], j.startedBy = j, from
 	sw.Go(j.run)
+	if from != "" && !j.Held() && !j.Request().Announced {
+		sw.Go(func() { sw.followStarter(j) })
+	}
 	if j.traits().Delegated {
 		sw.Go(func() { sw.endWhenReleased(j) })
 	} else {

@@ -84,7 +84,7 @@ func (sw *Swarm) Unstage(ctx context.Context, c control.Caller, q control.Unstag
 // markUnstaged keeps a waiting call of Stage from starting jobs again, as it does after an agent's restart.
 func (sw *Swarm) markUnstaged(jobs []*Job) {
 	for _, j := range jobs {
-		sw.unstaged.Put(j.ID, true, endedTTL)
+		sw.ends.add(j.ID, endUnstaged)
 	}
 }
 
@@ -103,7 +103,7 @@ func (sw *Swarm) unstageAt(ctx context.Context, hosts []peer.Host, u unstageRequ
 func (sw *Swarm) unstageHere(ctx context.Context, u unstageRequest, jobs []*Job) control.UnstagedHost {
 	r := control.UnstagedHost{Host: sw.o.Name}
 	if u.Over { // a step may be just about to ask for its image
-		sw.ended.Put(u.Job, true, endedTTL)
+		sw.ends.add(u.Job, endCancelled)
 		jobs = append(sw.JobsOf(u.Job, u.UID), sw.namelessJobs(u.Job)...)
 	}
 	for _, j := range jobs {
