@@ -155,6 +155,10 @@ func oneCopy(c *cell) {
 	if c.nodes > 1 {
 		c.part("one node first", func() { check(c.newSource(small), stepOptions{on: c.hosts[1:]}, stepOptions{}) })
 	}
+	// Without an agent, no process serves a node's cache once its task has ended. Only the wrapper has a cache that nodes share.
+	if c.nodes > 1 && (c.agents || c.route.name == "wrapper") {
+		c.part("on different nodes", func() { check(c.newSource(small), stepOptions{on: c.hosts[1:]}, stepOptions{on: c.hosts[:1]}) })
+	}
 }
 
 // oneVersion: all nodes of a step run one version of a tag, a file or a directory.

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/muster-hpc/muster/internal/await"
 )
 
 // An arrival is a node that waits for its roster.
@@ -41,7 +43,7 @@ func (r *rendezvous) coordinate() (stop func()) {
 			conn, err := listener.Accept()
 			if err == nil {
 				wg.Go(func() { r.serve(ctx, conn, arrivals) })
-			} else if !sleep(ctx, maxRedial) {
+			} else if await.Sleep(ctx, maxRedial) != nil {
 				return
 			}
 		}

@@ -19,6 +19,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/peer"
 )
 
@@ -154,7 +155,7 @@ func awaitDeparture(ctx context.Context, peers []netip.AddrPort) error {
 		}
 		return !errors.Is(err, syscall.ECONNREFUSED)
 	}
-	for gone := false; sleep(ctx, peerWait); gone = !slices.ContainsFunc(peers, listens) {
+	for gone := false; await.Sleep(ctx, peerWait) == nil; gone = !slices.ContainsFunc(peers, listens) {
 		if gone {
 			return errPeersLeft
 		}
@@ -164,14 +165,4 @@ func awaitDeparture(ctx context.Context, peers []netip.AddrPort) error {
 
 func dial(ctx context.Context, addr netip.AddrPort) (net.Conn, error) {
 	return (&net.Dialer{Timeout: dialTimeout}).DialContext(ctx, "tcp", addr.String())
-}
-
-// sleep reports whether d has passed before ctx ended.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-		return true
-	case <-ctx.Done():
-		return false
-	}
 }

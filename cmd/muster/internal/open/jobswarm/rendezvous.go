@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/internal/await"
 )
 
 const (
@@ -127,7 +128,7 @@ func (r *rendezvous) connect(ctx context.Context, c coordinator) (_ net.Conn, er
 				return conn, nil
 			}
 		}
-		if !sleep(ctx, pause) {
+		if await.Sleep(ctx, pause) != nil {
 			return nil, context.Cause(ctx)
 		}
 	}
