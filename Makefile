@@ -121,6 +121,7 @@ FAULTS ?= 1200
 SEED   ?= 1
 soak: test-images
 	MUSTER_SOAK_FAULTS=$(FAULTS) MUSTER_SOAK_SEED=$(SEED) $(GATE) ./tests/cluster/soak
+	MUSTER_LONG=1 MUSTER_SOAK_SEED=$(SEED) $(GATE) -run TestChurn ./tests/cluster/slurm
 
 lint: lint-go lint-shell
 
