@@ -173,6 +173,14 @@ static void leave_parent_job(spank_t sp, char *inherited, const char *own)
 	export_value(sp, "MUSTER_INHERITED_IMAGE", request_image(inherited));
 }
 
+// explain_save tells the user of sbatch or salloc that the job saves nothing by itself.
+static void explain_save(const char *list)
+{
+	if (request_value(list, "image-save", "container-save") && !request_wanted(list, "", 1))
+		slurm_spank_log("muster: --image-save applies to each step that srun starts in the job's image; "
+				"the job's script runs on the host, so without such a step nothing is saved");
+}
+
 // export_step sets the variables that srun passes to its tasks.
 static void export_step(const char *job, const char *step, int components_differ)
 {
@@ -228,6 +236,8 @@ static void client_export(spank_t sp)
 		leave_parent_job(sp, inherited, own);
 	strcpy(all, inherited);
 	extend(all, own);
+	if (spank_context() == S_CTX_ALLOCATOR)
+		explain_save(all);
 	if (*all && spank_job_control_setenv(sp, "MUSTER_OPTIONS", all, 1) != ESPANK_SUCCESS)
 		refuse("cannot pass the container options to the job");
 	export_value(sp, "MUSTER_IMAGE", request_image(all));

@@ -61,6 +61,10 @@ func TestDirectories(t *testing.T) {
 		`srun --image=none -N1 sh -c 'echo two >model/new; mv model/new model/weights'`, step,
 		`srun --image=none -N1 sh -c 'echo six >model/weights'`, step, released),
 		"hello one", "hello one", "hello two", "hello two", "hello six", "hello six", "/sandbox")
+	c.ok("cp", "-r", "sandbox", "own")
+	const inheriting = `srun sh -c 'read w </model/weights; read r </which; echo $w $r'`
+	c.same(c.script("#SBATCH -N2 --image=./own --image-mount=./model:/model", inheriting,
+		"echo ten >model/weights; echo new >own/which", inheriting), "six sif", "six sif", "ten new", "ten new")
 	if log := c.Logs("agent.log", 1<<20); strings.Contains(log, "still in use") { // unmounting then delays the end of the step
 		t.Error("a step released a mount while its container was open")
 	}

@@ -3,6 +3,7 @@ package slurm_test
 import (
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -56,6 +57,20 @@ func TestSaveWithBackgroundProcess(t *testing.T) {
 		`mkdir -p scratch/run; echo beside >scratch/file; ln -s scratch/run run; cd run`,
 		`srun --container-image=`+ref+` --container-mounts=$PWD/../file:/file --container-save=$PWD/../linked.sqsh cat /file`,
 		`echo ../*.sqsh`), "600", "mine", values, values, "beside", "../linked.sqsh")
+}
+
+// A job's --image-save is never overwritten or skipped in silence.
+func TestSaveOfAJob(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, slurm.Options{Nodes: 1})
+	options := "--image=" + c.shell("base") + " --image-save=job.sqsh"
+	const steps = `for f in /first /second; do srun sh -c ": >$f" 2>&1 | grep -c 'replacing what' || true; done`
+	const saved = `srun --image=./job.sqsh sh -c 'for f in /first /second; do [ ! -e $f ] || echo $f; done'`
+	c.same(c.script("#SBATCH "+options, steps, saved), "0", "1", "/second")
+	c.same(c.script("#SBATCH --image-name=all "+options, steps, saved), "0", "0", "/first", "/second")
+	if r := c.Run(c.Users[0], "sh", "-c", "sbatch --wrap=true "+options); !strings.Contains(r.Err, "nothing is saved") {
+		t.Errorf("sbatch does not say that a job without steps saves nothing: %+v", r)
+	}
 }
 
 // saveSandbox disturbs steps that save a container of ~/sandbox.

@@ -187,6 +187,22 @@ func (c *cluster) shellOn(h *lab.Host, script string, args ...string) {
 	}
 }
 
+// The image arrives just after the cancellation, and before the step's next poll.
+func TestCancelJustBeforeTheImageArrives(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, slurm.Options{Nodes: 1, Set: map[string]string{"origin.plain-http": `["*"]`}})
+	r, ref := c.slowImage("late")
+	id, out := c.batch("srun --image=" + ref + " sh -c ': >started'")
+	c.prints(out, "fetching, ")
+	c.ok("scancel", id)
+	r.SetRate(0)
+	c.until(id, "JobState=CANCELLED")
+	c.clean()
+	if _, err := os.Stat(c.Users[0].Home + "/started"); err == nil {
+		t.Error("the task started after the cancellation")
+	}
+}
+
 // A step that is blocked on a file system does not keep its node after its job is cancelled.
 func TestCancelOnStalledFileSystem(t *testing.T) {
 	if testing.Short() {

@@ -125,6 +125,13 @@ func Inherit(job, step []Setting) []Setting {
 	return slices.Concat(job, step)
 }
 
+// SharesSavePath reports whether a step inherits its job's save path, but not its container. Each such step replaces what the
+// others have saved.
+func SharesSavePath(job, step []Setting) bool {
+	inheritsPath := Has(job, "save") && !Has(step, "save") && !Has(step, "image")
+	return inheritsPath && (!Has(job, "name") || Has(step, "name"))
+}
+
 // PyxisEnv returns the settings in ENROOT_* and PYXIS_CONTAINER_* variables, for options that given does not set.
 func PyxisEnv(getenv func(string) string, given []Setting) (settings []Setting) {
 	add := func(name, variable string) {

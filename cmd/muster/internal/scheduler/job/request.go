@@ -31,6 +31,7 @@ type Request struct {
 	Tasks          dialect.Tasks
 	InheritedImage bool // the image is the job's; the step named none
 	RereadMounts   bool // use the files and directories of Options.Mounts as they are now
+	SharesSavePath bool // see jobopts.SharesSavePath
 	// The last OwnMounts of Options.Mounts are the step's. The paths of the others start at JobDir, if that is known.
 	OwnMounts int
 	JobDir    string
@@ -69,6 +70,7 @@ func (s *Request) ConfigureFlux(spec *flux.Spec, inherited []jobopts.Setting) ([
 		own = append(own, jobopts.Setting{Name: "muster." + key, Value: options[key]})
 	}
 	settings := jobopts.Inherit(inherited, own)
+	s.SharesSavePath = jobopts.SharesSavePath(inherited, own)
 	s.InheritedImage, s.RereadMounts = !jobopts.Has(own, "image"), jobopts.Has(own, "mount")
 	switch {
 	case len(settings) == 0:

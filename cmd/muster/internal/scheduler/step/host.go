@@ -50,7 +50,7 @@ func (r *Hooks) prepareHost(ctx context.Context, s *step) (h *runtime.Holding, c
 	ctx, cancel := context.WithTimeout(wanted, r.patience(s.Job))
 	defer cancel()
 	h = r.holdHost(ctx, s)
-	return h, s.isCancelled(wanted)
+	return h, !r.mayStart(wanted, s)
 }
 
 // holdHost returns nil, after a warning, if no directory is served.

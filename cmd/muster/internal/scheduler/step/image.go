@@ -30,12 +30,22 @@ func (s *step) revision(image string) string {
 	switch {
 	case err != nil:
 		return ""
-	case version.IsDir() && s.Number != "" && (image != s.Image || !s.InheritedImage && s.Options.Name == ""):
+	case version.IsDir() && s.Number != "" && (image != s.Image || s.Options.Name == ""):
 		return s.listingRevision()
 	case version.IsDir() || len(s.Hosts) == 1 || sharedfs.Contains(ref.File):
 		return version.OnAllNodes(hostpath.StepKey)
 	}
 	return version.OnAllNodes(hostpath.StepCopiesKey)
+}
+
+// listsInherited reports whether image is a directory that the step inherits from its job, and must list again. The job's
+// script may have changed it since the prolog.
+func (s *step) listsInherited(image string) bool {
+	inherited := s.InheritedImage
+	if image != s.Image {
+		inherited = len(s.Options.Mounts) > s.OwnMounts
+	}
+	return inherited && job.IsImageFile(image) && s.revision(image) == s.listingRevision()
 }
 
 // tagRevision keeps a step on some of its job's nodes from sharing a mount with steps on others. Otherwise some of its
@@ -116,7 +126,9 @@ func (r *Hooks) mountedImage(ctx context.Context, s *step, image string) (string
 	}
 	j := s.Job
 	j.Image = image
-	if record.Image != image || s.Reread && job.IsImageFile(image) {
+	if s.listsInherited(image) {
+		record, j.Revision = job.Record{}, s.listingRevision()
+	} else if record.Image != image || s.Reread && job.IsImageFile(image) {
 		record = job.Record{}
 		if !job.IsImageFile(image) {
 			j.Revision = r.tagRevision(ctx, s, image)

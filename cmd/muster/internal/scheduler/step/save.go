@@ -85,6 +85,15 @@ func startSaver(s *step, from savedImage, containers string) (*saver, error) {
 	return v, nil
 }
 
+// warnOfSharedPath tells the user that a step will replace what another step of its job has saved. Slurm's first step has the
+// number 0, and a script has none.
+func (r *Hooks) warnOfSharedPath(s *step, path string) {
+	if s.SharesSavePath && s.Number != "" && s.Number != "0" && s.Speaks() {
+		r.plugin.say("this step saves its own container as %s, replacing what the job's other steps save there; "+
+			"to keep the writes of all steps, give the job a container name", path)
+	}
+}
+
 // serve answers each task. If their number is unknown, it saves after every one.
 func (v *saver) serve(ctx context.Context, running int) {
 	defer close(v.done)

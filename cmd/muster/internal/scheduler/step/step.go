@@ -137,6 +137,7 @@ func (r *Hooks) holdContainer(ctx context.Context, s *step) error {
 			return fmt.Errorf("cannot save the container as %s: %w", s.Options.Save, err)
 		}
 		defer saver.Close()
+		r.warnOfSharedPath(s, saver.path)
 		signal.Notify(make(chan os.Signal, 1)) // those sent to the step are meant for its tasks
 		r.plugin.tell("save", saver.name)
 		if saver.inContainer {
@@ -153,7 +154,7 @@ func (r *Hooks) holdContainer(ctx context.Context, s *step) error {
 	}
 	s.Shared = r.sharedDirs(s)
 	covers := r.stageShared(ctx, s, s.Shared.Unserved())
-	if s.isCancelled(ctx) {
+	if !r.mayStart(ctx, s) {
 		return errAbandoned
 	}
 	spec, err := job.DescribeContainer(r.Call, &s.Request, tree, named.layer, images)

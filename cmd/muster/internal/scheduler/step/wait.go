@@ -24,6 +24,9 @@ const (
 	// nodes together send one request every jobPollShare.
 	jobPoll      = 10 * time.Second
 	jobPollShare = 50 * time.Millisecond
+	// A step that has taken longer than quickStep asks once more before its tasks start, and waits up to lastPollTimeout.
+	quickStep       = time.Second
+	lastPollTimeout = 3 * time.Second
 	// abandonTimeout is how long a cancelled step may take to stop preparing, which may include requeueing its job.
 	abandonTimeout = queue.ScontrolTimeout + 10*time.Second
 )
@@ -70,6 +73,27 @@ var errAbandoned = errors.New("the job has ended")
 // isCancelled reports whether the step's tasks must not start any more. ctx is derived from that of untilAbandoned.
 func (s *step) isCancelled(ctx context.Context) bool {
 	return s.over || s.record.isGone() || errors.Is(context.Cause(ctx), errAbandoned)
+}
+
+// mayStart reports whether the tasks of a prepared step may start. A job that was cancelled since the last poll is noticed too,
+// unless the step has been quick: asking slurmctld would then cost more time than Slurm takes to kill the tasks.
+func (r *Hooks) mayStart(ctx context.Context, s *step) bool {
+	if s.isCancelled(ctx) {
+		return false
+	}
+	isQuick := r.Age() < max(quickStep, time.Duration(len(s.Hosts))*jobPollShare)
+	if s.Scheduler != "slurm" || isQuick {
+		return true
+	}
+	ctx, cancel := context.WithTimeout(ctx, lastPollTimeout)
+	defer cancel()
+	return !r.hasStopped(ctx, s.Job)
+}
+
+// hasStopped reports whether slurmctld says that a job was cancelled or requeued.
+func (r *Hooks) hasStopped(ctx context.Context, j jobhooks.Job) bool {
+	q, err := r.slurm.ShowJob(ctx, j)
+	return err == nil && q.Stopped()
 }
 
 // patience is how long a step may wait for all its images.
@@ -191,7 +215,7 @@ func (r *Hooks) watchSlurmJob(ctx context.Context, j jobhooks.Job, abandon conte
 		case <-ctx.Done():
 			return
 		}
-		if q, err := r.slurm.ShowJob(ctx, j); err == nil && q.Stopped() {
+		if r.hasStopped(ctx, j) {
 			abandon(errAbandoned)
 		}
 	}
