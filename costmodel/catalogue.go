@@ -49,6 +49,9 @@ func (c Catalogue) Override(r io.Reader, source string) (Catalogue, error) {
 	base, seen := len(c), map[string]bool{}
 	err = table.Each(text, []string{"name", "usd_per_hour"}, func(row *table.Row) {
 		name := row.Text("name")
+		if slices.Contains([]string{"total", "grand total", "sum", "average"}, instanceKey(name)) { // a spreadsheet's last row
+			return
+		}
 		if seen[instanceKey(name)] {
 			row.Fail("%.60q is listed twice", name)
 		}
@@ -109,9 +112,9 @@ func (i Instance) Apply(p Parameters) {
 	}
 }
 
-// PriceOf returns the price of an instance type in [Instances] or the built-in catalogue.
+// PriceOf returns the price of an instance type in the built-in catalogue, or else in [Instances].
 func PriceOf(instance string) (Parameter, error) {
 	i := BuiltinCatalogue().Find(instance)
-	i.Price = cmp.Or(Instances[instance], i.Price)
+	i.Price = cmp.Or(i.Price, Instances[instance])
 	return i.PriceParameter()
 }

@@ -24,6 +24,8 @@ type Image struct {
 	Layers []Layer `json:"layers"`
 	// Directory is nil for an image that is pulled.
 	Directory *Directory `json:"directory,omitempty"`
+	// File is empty unless the image is a file on the shared file system.
+	File FileKind `json:"file,omitempty"`
 }
 
 // Bytes of all distinct layers.
@@ -177,6 +179,7 @@ type piece struct {
 	layers, newLayers, hosts int
 	name                     string
 	directory                *Directory
+	file                     FileKind
 
 	// Seconds that the model predicts, or 0: a plain pull, the same on at most studyNodes hosts, muster's first pull.
 	pull, smallPull, staged float64
@@ -189,7 +192,7 @@ func (s *Scenario) pieces() []piece {
 	for i, img := range s.Images {
 		p := &out[i]
 		p.name, p.hosts = img.Name, max(1, min(s.Hosts, cmp.Or(s.ImageHosts[img.Name], s.Hosts)))
-		p.directory = img.Directory
+		p.directory, p.file = img.Directory, img.File
 		own := distinct([]Image{img})
 		for _, name := range slices.Sorted(maps.Keys(own)) {
 			b := own[name]
@@ -206,9 +209,9 @@ func (s *Scenario) pieces() []piece {
 	return out
 }
 
-// pulled leaves out the directories.
+// pulled leaves out what is on the shared file system.
 func pulled(ps []piece) []piece {
-	return slices.DeleteFunc(slices.Clone(ps), func(p piece) bool { return p.directory != nil })
+	return slices.DeleteFunc(slices.Clone(ps), func(p piece) bool { return p.directory != nil || p.file != "" })
 }
 
 // Estimate works out all strategies. Errors are [ErrScenario].
@@ -228,11 +231,7 @@ func Estimate(s Scenario) (Estimation, error) {
 	for _, name := range names {
 		e.Parameters = append(e.Parameters, s.Parameters[name])
 	}
-	strategies := Strategies
-	if s.OnlyDirectories() {
-		strategies = directoryStrategies
-	}
-	for _, strategy := range strategies {
+	for _, strategy := range s.strategies(ps) {
 		e.Strategies = append(e.Strategies, s.outcome(strategy, ps, e.Images))
 	}
 	e.Sharing = s.sharing(pulled(ps))

@@ -35,6 +35,9 @@ func scenario(t *testing.T, images []Image, hosts int, instance string) Scenario
 	if err != nil {
 		t.Fatal(err)
 	}
+	if study, ok := Instances[instance]; ok { // the expected costs are those of the study
+		price.Range = exactly(study)
+	}
 	p[ParamPrice] = price
 	return Scenario{Images: images, Hosts: hosts, Slow: Study().Spread.SlowShare, Parameters: p}
 }

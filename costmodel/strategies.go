@@ -128,8 +128,7 @@ func (s *Scenario) withoutMuster(strategy string, p piece, v, known values) star
 		faults := p.newBytes * touched / v[ParamLazyRate] * v.growth(p.hosts)
 		return start{seconds: v[ParamLazyMount] + max(faults, v.pullBound(p, origin, touched, touched, touched)), egress: all * touched}
 	case "squashfs": // one file for each image, so nothing is shared between them
-		rate := min(v[ParamLink], v[ParamSharedFS]/float64(p.hosts)) / v[ParamSquashSize]
-		return start{seconds: p.bytes * touched / min(rate, v[ParamInflate]*min(1, v[ParamCores]))}
+		return start{seconds: v.readSquashfs(p, v[ParamSquashSize])}
 	}
 	return start{} // prestaged
 }
@@ -174,9 +173,12 @@ func (s *Scenario) evaluate(strategy string, images []piece, v values) figures {
 	}
 	for _, p := range images {
 		var t start
-		if p.directory != nil {
+		switch {
+		case p.directory != nil:
 			t = stage{p, v, s.Plan}.readDirectory(strategy)
-		} else {
+		case p.file != "":
+			t = stage{p, v, s.Plan}.readFile(strategy)
+		default:
 			t = startOf(strategy, p, v, known)
 		}
 		slowest := t.seconds*Spread{SlowShare: s.Slow}.Slowest(p.hosts, max(1, v[ParamSlow])) + ramp*float64(p.hosts)

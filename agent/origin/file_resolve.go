@@ -1,6 +1,7 @@
 package origin
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -97,6 +98,9 @@ func (r fileResolver) importLayer(ctx context.Context, layer *io.SectionReader, 
 	key := fmt.Sprint(r.file.(localFile).Identity(), at)
 	if user := r.repo.o.User; user != nil {
 		key += fmt.Sprint(" uid ", user.UID)
+	}
+	if r.repo.o.SizesOnly && (want != "" || r.repo.ref.Digest == "") { // a pinned digest may depend on the layer's
+		return Descriptor{Digest: cmp.Or(want, ztoc.DigestOf([]byte(key))), Size: size}, nil
 	}
 	d, err := r.repo.digestOf(ctx, key, layer)
 	if err == nil && want != "" && d != want {

@@ -12,6 +12,11 @@ import (
 	"github.com/muster-hpc/muster/costmodel"
 )
 
+// commonParameters are those of the model that a user is likely to know.
+var commonParameters = []string{
+	costmodel.ParamLink, costmodel.ParamOrigin, costmodel.ParamSharedFS, costmodel.ParamRate, costmodel.ParamTouched, costmodel.ParamRamp,
+}
+
 func (a *app) estimateCommand() *cobra.Command {
 	o := estimate.Options{Given: map[string]*string{}}
 	var page string
@@ -26,6 +31,7 @@ that are versions of one repository, to show what reusing their unchanged files 
 JOBFILE is an sbatch script, a Flux jobspec, a Kubernetes Job or JobSet, a MiniCluster, or a
 job of Kubeflow or Volcano. It gives the images, node count and time limit; flags and further
 arguments override it. Notes name what may start containers but was not followed.
+IMAGE is in a registry, or a file that the nodes would read from the shared file system.
 DIR is a model or environment on the shared file system, written as a path. It is only listed.
 SIZES are compressed layers in place of an image: 20GB, 16x12MB, NAME=30MB@base+900MB. Layers
 with the same label after @ are shared. Images are pulled in order, and nodes cache layers.
@@ -75,7 +81,11 @@ lists all parameters and says which are fitted or assumed.
 	// Every muster command gets here, so the study's model is only loaded when help is asked for.
 	for _, name := range slices.Sorted(maps.Keys(costmodel.Defaults(&costmodel.Model{}, ""))) {
 		o.Given[name] = c.Flags().String(name, "", "")
+		if !slices.Contains(commonParameters, name) {
+			markAdvanced(c, name)
+		}
 	}
+	markAdvanced(c, "registry", "measure", "catalogue")
 	c.SetHelpFunc(func(asked *cobra.Command, args []string) {
 		for name, p := range costmodel.Defaults(costmodel.Study(), "") {
 			c.Flags().Lookup(name).Usage = estimate.FlagHelp(p)

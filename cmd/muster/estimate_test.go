@@ -76,7 +76,7 @@ func TestEstimateTalk(t *testing.T) {
 		{"16x12MB", []string{"192 MB per node, 1920 MB if nothing", "345.6 to 576.0 s", "$302.04 to $503.40", "$3,146.24 per hour", "54.9 s and $47.94 at the study's median of 31.5 MB/s"}},
 		{"30MB+7.3MB+3622MB", []string{"6586.7 to 10977.9 s", "$5,756.52 to $9,594.20", "$913.73"}},
 	} {
-		out, errs, code := inProcess(t, "estimate", "--hosts", "32", "--instance", "p5.48xlarge", "--rate", "3..5MB/s", "--times", "10", talk.image)
+		out, errs, code := inProcess(t, "estimate", "--hosts", "32", "--instance", "p5.48xlarge", "--price", "98.32", "--rate", "3..5MB/s", "--times", "10", talk.image)
 		if code != 0 {
 			t.Fatal(errs)
 		}
@@ -91,7 +91,7 @@ func TestEstimateTalk(t *testing.T) {
 func TestEstimateSaysNothingEmpty(t *testing.T) {
 	for args, want := range map[string]string{
 		"--hosts 4 --times 10 --price 0 --rate 10MB/s 16x12MB": "It saves 172.8 s at this estimate's rate; 54.9 s at the study's",
-		"--hosts 4 --times 10 --price 40 16x12MB":              "Starting 10 times on 4 nodes costs $",
+		"--hosts 4 --times 10 --price 40 16x12MB":              "Starting 10 times on 4 nodes costs about $",
 		"--hosts 1 --price 0.01 --rate 100MB/s 100MB":          "Starting on 1 node takes ",
 	} {
 		out, errs, _ := inProcess(t, append([]string{"estimate"}, strings.Fields(args)...)...)
@@ -356,7 +356,7 @@ func TestEstimateOfAModelDirectory(t *testing.T) {
 		t.Fatal(err)
 	}
 	out, errs, code := inProcess(t, "estimate", "--detail", "--hosts=10", "--price=36", "--shared-fs=10GB/s", "--link=100Gbit/s", "--ramp=0", "--slow-ratio=1", dir)
-	if code != 0 || !strings.HasPrefix(out, "Starting on 10 nodes costs $100.00 without muster") || strings.Contains(out, "plain pull's") {
+	if code != 0 || !strings.HasPrefix(out, "Starting on 10 nodes costs about $100 without muster") || strings.Contains(out, "plain pull's") {
 		t.Errorf("exit code %d\n%s%s", code, out, errs)
 	}
 }

@@ -85,7 +85,7 @@ func TestInputsJobFiles(t *testing.T) {
 		}
 		file := filepath.Join(c.dir, name)
 		write(t, file, strings.ReplaceAll(string(text), "localhost:5000/train:1", c.image))
-		e := estimated(t, "--price 1 --link 1Gbit/s --origin-rate 1Gbit/s", file)
+		e := estimated(t, "--price 1", file)
 		if s := e.Summary[0]; e.Hosts != 64 || e.Images[0].Image != c.image || e.RunTime != limit || limit > 0 && math.Abs(s.PerNodeHour-s.Seconds/2) > 1e-9 {
 			t.Errorf("%s: %+v, %+v", name, e.Job, s)
 		}

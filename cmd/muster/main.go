@@ -151,6 +151,7 @@ Flags override MUSTER_* environment variables, which override /etc/muster/agent.
 		a.serveSharedCommand(), a.convertCommand())
 	root.AddCommand(a.versionCommand(), manCommand(), exitCodesTopic(), configTopic())
 	suggestCommands(root)
+	setUpHelp(root)
 	a.completeValues(root)
 	units.ExtendDurationFlags(root)
 	return root

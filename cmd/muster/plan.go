@@ -11,7 +11,7 @@ import (
 )
 
 func (a *app) planCommand() *cobra.Command {
-	o := plan.Options{Link: 1000, Opener: a.opener()}
+	o := plan.Options{Opener: a.opener()}
 	c := &cobra.Command{
 		Use:   "plan JOBFILE|IMAGE [--hosts LIST]",
 		Short: "show how an image would be distributed to a job's nodes, and how long it would take",
@@ -22,6 +22,9 @@ manifest, config and index are fetched, and no agent is needed.
 JOBFILE is as for 'muster estimate'. With several images, --json prints an array of plans.`,
 		Args: arguments(cobra.RangeArgs(1, 2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			if cmd.Flags().Changed("link") && o.Link <= 0 {
+				return usagef("--link must be more than 0")
+			}
 			plans, err := plan.Run(cmd.Context(), args, o)
 			if err != nil {
 				return err
@@ -33,12 +36,14 @@ JOBFILE is as for 'muster estimate'. With several images, --json prints an array
 	f := c.Flags()
 	f.StringVar(&o.Seeds, "seeds", "", "nodes that may reach the registry; by default cluster.seeds, or all")
 	f.StringVar(&o.Slow, "slow", "", "nodes that do not forward to others")
-	f.Var(&o.Link, "link", "rate of each node's link, such as 100Gbit/s; a bare number is Mbit/s")
-	f.Var(&o.OriginLink, "origin-link", "total rate of the registry; by default as --link")
+	f.Var(&o.Link, "link", "rate of each node's link, such as 100Gbit/s; a bare number is Mbit/s; by default as in 'muster estimate'")
+	f.Var(&o.OriginLink, "origin-link", "total rate of the registry or file system; by default as in 'muster estimate'")
 	f.Var(&o.OriginLink, "origin-rate", "same as --origin-link")
+	f.Var(&o.OriginLink, "shared-fs", "same as --origin-link")
 	f.IntVar(&o.Params.Trees, "trees", 0, "approximate number of trees; by default chosen from the number of nodes")
 	f.IntVar(&o.Params.Fanout, "fanout", 0, fmt.Sprintf("children of a node in a distribution tree; by default %d", planner.DefaultFanout))
 	a.jsonFlag(c)
+	markAdvanced(c, "origin-rate", "shared-fs", "trees", "fanout", "slow", "model", "catalogue")
 	return c
 }
 

@@ -82,6 +82,7 @@ By default the runtime is the first one installed of
 	fl.Lookup("tty").NoOptDefVal = "true"
 	fl.StringVar(&r.Report, "report", "", "write a JSON report of how the image was opened and what was fetched to this file")
 	fl.StringVar(&r.SELinux, "selinux-context", "", "SELinux context of the image's files")
+	markAdvanced(c, "app", "dialect", "no-rank", "report", "selinux-context")
 	fl.String("runtime", "", "same as --run-runtime")
 	c.PreRun = func(cmd *cobra.Command, _ []string) {
 		if r, _ := cmd.Flags().GetString("runtime"); r != "" {

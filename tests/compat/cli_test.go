@@ -37,6 +37,9 @@ func surface(t *testing.T, binary string, command ...string) []string {
 	name := strings.Join(command, " ")
 	found := []string{name}
 	_, usage, _ := strings.Cut(output(t, binary, slices.Concat([]string{"help"}, command)...), "Usage:")
+	if strings.Contains(usage, "'muster help --all") {
+		_, usage, _ = strings.Cut(output(t, binary, slices.Concat([]string{"help", "--all"}, command)...), "Usage:")
+	}
 	for _, m := range flagName.FindAllStringSubmatch(usage, -1) {
 		for flag := range strings.SplitSeq(m[1], ", ") {
 			found = append(found, name+" "+flag)

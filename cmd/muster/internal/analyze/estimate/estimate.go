@@ -44,12 +44,14 @@ type Result struct {
 
 	refs            []string
 	onlyDirectories bool
-	runs            int // consecutive ones on the same nodes; the figures are their sums
+	pulls           bool // some image is not on the shared file system
+	runs            int  // consecutive ones on the same nodes; the figures are their sums
 }
 
 // Indexes describes the layer indexes that are available for a lazy start.
 type Indexes struct {
 	HasLocation bool                  // index.location is set
+	Surveyed    bool                  // the caller has already found an index for every image
 	Exist       func(ref string) bool // reports whether an image in a registry has an index; may be nil
 }
 
@@ -234,7 +236,12 @@ func (r *Request) Estimate(ctx context.Context, images []costmodel.Image, plan c
 		result.Notes = append(result.Notes, "Without muster, every node reads a directory from the shared file system: all of a model, and "+
 			"the touched share of software. The result depends on the rates of that file system and of the nodes' disks.")
 	}
-	if s.Parameters[costmodel.ParamRate].Origin != costmodel.Given && !result.onlyDirectories {
+	if slices.ContainsFunc(images, func(i costmodel.Image) bool { return i.File != "" }) {
+		result.Notes = append(result.Notes, "Without muster, every node reads an image file from the shared file system. "+
+			"The result depends on the total rate of that file system (--shared-fs).")
+	}
+	result.pulls = slices.ContainsFunc(images, func(i costmodel.Image) bool { return i.Directory == nil && i.File == "" })
+	if s.Parameters[costmodel.ParamRate].Origin != costmodel.Given && result.pulls {
 		result.Accuracy = r.model.Plain().Accuracy
 	}
 	result.summarize()

@@ -17,11 +17,11 @@ func (r *Result) Page(w io.Writer) error {
 
 // withInterval labels a bar. The label follows the interval's line, so a lone value would be read as its upper end.
 func withInterval(q costmodel.Quantity, format string) string {
-	return fmt.Sprintf(format+" (%s to %s)", units.Figure(q.Mid), units.Figure(q.Low), units.Figure(q.High))
+	return fmt.Sprintf(format+" (%s to %s)", units.Round(q.Mid), units.Round(q.Low), units.Round(q.High))
 }
 
 var pageFuncs = template.FuncMap{
-	"took": units.Seconds, "dollars": units.Dollars, "figure": units.Figure, "bytes": units.Bytes[float64],
+	"took": units.Seconds, "dollars": units.RoundDollars, "figure": units.Figure, "bytes": units.Bytes[float64],
 	"totalEgress": totalEgress, "amount": amount, "unit": shownUnit,
 	"times": func(all []costmodel.Outcome) template.HTML {
 		var bars []chart.Bar
@@ -43,7 +43,7 @@ var pageFuncs = template.FuncMap{
 	"egress": func(all []costmodel.Outcome) template.HTML {
 		var bars []chart.Bar
 		for _, o := range all {
-			bars = append(bars, chart.Bar{Label: o.Label, Value: totalEgress(o), Text: units.Bytes(totalEgress(o)), Hint: units.Dollars(o.EgressCost.Mid)})
+			bars = append(bars, chart.Bar{Label: o.Label, Value: totalEgress(o), Text: units.Bytes(totalEgress(o)), Hint: units.RoundDollars(o.EgressCost.Mid)})
 		}
 		return chart.Bars(bars, 1e6, chart.Ticks("", " GB", 1e9))
 	},

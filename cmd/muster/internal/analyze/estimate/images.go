@@ -3,8 +3,8 @@ package estimate
 import (
 	"context"
 	"math"
-	"os"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -13,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
 	"github.com/muster-hpc/muster/costmodel"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // An Opener opens the repository of an image reference.
@@ -40,16 +41,16 @@ func (open Opener) resolve(ctx context.Context, ref, platform string) (costmodel
 	if err != nil {
 		return img, err
 	}
-	if info, err := os.Stat(repo.Reference().File); err == nil && info.IsDir() { // list it without reading it
-		dir := origin.OpenFile(repo.Reference(), origin.FileOptions{Identify: true})
-		defer dir.Close()
-		repo = dir
+	if repo.Reference().File != "" { // only sizes are needed, so no layer is read
+		file := origin.OpenFile(repo.Reference(), origin.FileOptions{Identify: true, SizesOnly: true})
+		defer file.Close()
+		repo = file
 	}
 	found, err := repo.Resolve(ctx, platform)
 	if err != nil {
 		return img, err
 	}
-	img.Directory = DirectoryOf(found)
+	img = Describe(ref, found)
 	for _, l := range found.Layers {
 		if l.Size <= 0 {
 			return img, input.Errorf("%s: the manifest gives no size for layer %.19s; give sizes instead, such as 30MB+900MB", ref, l.Digest)
@@ -76,12 +77,20 @@ func apparentSize(l origin.Descriptor) float64 {
 	return max(size, float64(l.Size))
 }
 
-// DirectoryOf describes an image that is a directory, and returns nil for any other.
-func DirectoryOf(img origin.Image) *costmodel.Directory {
-	if !img.IsDirectory() {
-		return nil
+// Describe says where an image is, and so how a job gets it without muster. The result has no layers yet.
+func Describe(name string, found origin.Image) costmodel.Image {
+	img := costmodel.Image{Name: name}
+	isSquashfs := func(l origin.Descriptor) bool { return l.Content.Format == ztoc.FormatSquashfs }
+	switch {
+	case found.IsDirectory():
+		img.Directory = &costmodel.Directory{Files: found.File.Entries, Software: found.File.Software}
+	case !found.Ref.IsLocal():
+	case slices.ContainsFunc(found.Layers, isSquashfs):
+		img.File = costmodel.MountedFile
+	default:
+		img.File = costmodel.UnpackedFile
 	}
-	return &costmodel.Directory{Files: img.File.Entries, Software: img.File.Software}
+	return img
 }
 
 // registryOf is empty for sizes and local images.

@@ -23,21 +23,28 @@ func (r *Result) Headline() string {
 		subject = fmt.Sprintf("Starting %d times on %s", r.runs, units.Count(r.Hosts, "node"))
 	}
 	without, with := "with plain pulls", "with muster's first pull"
-	if r.onlyDirectories {
+	if !r.pulls {
 		without, with = "without muster", "in the first job with it"
 	}
 	if units.Dollars(plain.Cost) == units.Dollars(0) {
-		return fmt.Sprintf("%s takes %s %s and %s %s.", subject, units.Seconds(plain.Seconds), without, units.Seconds(first.Seconds), with)
+		return fmt.Sprintf("%s takes about %s %s and %s %s.", subject, units.Seconds(plain.Seconds), without, units.Seconds(first.Seconds), with)
 	}
-	return fmt.Sprintf("%s costs %s %s and %s %s.", subject, units.Dollars(plain.Cost), without, units.Dollars(first.Cost), with)
+	return fmt.Sprintf("%s costs about %s %s and %s %s.", subject, units.RoundDollars(plain.Cost), without, units.RoundDollars(first.Cost), with)
 }
 
 // SummaryTable is the summary as rows of text, header first. Columns without data are left out.
 func (r *Result) SummaryTable() [][]string {
 	rows := [][]string{{"start", "wait", "cost", "share of run", "pull s per node-hour"}}
 	for _, s := range r.Summary {
-		share := fmt.Sprintf("%.2f %% of %s", 100*s.Share, units.Seconds(r.RunTime))
-		rows = append(rows, []string{manualTerms.Replace(r.Outcome(s.Strategy).Label), units.Seconds(s.Seconds), units.Dollars(s.Cost), share, units.Figure(s.PerNodeHour)})
+		if !r.applies(s.Strategy) {
+			continue
+		}
+		o := r.Outcome(s.Strategy)
+		cost := costmodel.Range{Low: o.Cost.Low + o.EgressCost.Low, Mid: s.Cost, High: o.Cost.High + o.EgressCost.High}
+		rows = append(rows, []string{
+			manualTerms.Replace(o.Label), withRange(o.Slowest.Range, units.Seconds), withRange(cost, units.RoundDollars),
+			fmt.Sprintf("%s %% of %s", units.Round(100*s.Share), units.Seconds(r.RunTime)), units.Round(s.PerNodeHour),
+		})
 	}
 	for i := range rows {
 		if r.RunTime == 0 {
@@ -48,6 +55,20 @@ func (r *Result) SummaryTable() [][]string {
 		}
 	}
 	return rows
+}
+
+// withRange writes an estimated value, followed by its range unless that is too narrow to show.
+func withRange(r costmodel.Range, format func(float64) string) string {
+	if format(r.Low) == format(r.High) {
+		return format(r.Mid)
+	}
+	return fmt.Sprintf("%s (%s to %s)", format(r.Mid), format(r.Low), format(r.High))
+}
+
+// applies reports whether a strategy is worth showing. A job that pulls nothing has no use for mirrors or indexes.
+func (r *Result) applies(strategy string) bool {
+	withoutPulls := []string{costmodel.StrategyRegistry, costmodel.StrategyFirst, costmodel.StrategyKnown, costmodel.StrategyAgain}
+	return r.pulls || slices.Contains(withoutPulls, strategy)
 }
 
 // Caveats are the error of the estimate and its notes.
@@ -68,7 +89,7 @@ func (r *Result) Caveats() []string {
 
 // Ranked lists the plain pull, then the other strategies from slowest to fastest, in the manual's terms.
 func (r *Result) Ranked() []costmodel.Outcome {
-	all := slices.Clone(r.Strategies)
+	all := slices.DeleteFunc(slices.Clone(r.Strategies), func(o costmodel.Outcome) bool { return !r.applies(o.Name) })
 	for i, o := range all {
 		all[i].Label, all[i].How, all[i].Preparation = manualTerms.Replace(o.Label), manualTerms.Replace(o.How), manualTerms.Replace(o.Preparation)
 	}
@@ -78,10 +99,10 @@ func (r *Result) Ranked() []costmodel.Outcome {
 
 func totalEgress(o costmodel.Outcome) float64 { return o.Egress.Mid + o.Background }
 
-// PrintSummary writes the conclusion and its caveats.
+// PrintSummary writes the conclusion, what to do about it, and its caveats.
 func (r *Result) PrintSummary(w io.Writer) {
 	r.printConclusion(w)
-	fmt.Fprintf(w, "\n%s\n\n", strings.Join(r.Caveats(), "\n"))
+	fmt.Fprintf(w, "\n%s\n%s\n\n", r.advice(), strings.Join(r.Caveats(), "\n"))
 }
 
 func (r *Result) printConclusion(w io.Writer) {
@@ -105,8 +126,8 @@ func (r *Result) PrintAnswer(w io.Writer) {
 func (r *Result) advice() string {
 	plain, first, indexed := r.Summary[0].Seconds, r.Summary[1].Seconds, r.Summary[2].Seconds
 	later := r.Summary[len(r.Summary)-1].Seconds
-	indexHelps := !r.onlyDirectories && indexed < 0.9*min(plain, first)
-	locationHelps := !r.onlyDirectories && later < 0.9*min(plain, first)
+	indexHelps := r.pulls && indexed < 0.9*min(plain, first)
+	locationHelps := r.pulls && later < 0.9*min(plain, first)
 	switch {
 	case indexHelps && r.allIndexed():
 		return "Start the job with muster. It needs no preparation, because the index exists already."
@@ -118,13 +139,15 @@ func (r *Result) advice() string {
 		return "Start the job with muster. Set index.location, so that later starts on new nodes use the index and the profile of the first."
 	case first < 0.9*plain:
 		return "Start the job with muster. It needs no preparation."
+	case first >= plain:
+		return "This job's first start would gain nothing from muster."
 	}
 	return "muster would hardly shorten the first start."
 }
 
 func (r *Result) allIndexed() bool {
 	lacksIndex := func(ref string) bool { return repositoryOf(ref) == "" || !r.Indexes.Exist(ref) }
-	return r.Indexes.Exist != nil && len(r.refs) > 0 && !slices.ContainsFunc(r.refs, lacksIndex)
+	return r.Indexes.Surveyed || r.Indexes.Exist != nil && len(r.refs) > 0 && !slices.ContainsFunc(r.refs, lacksIndex)
 }
 
 func (r *Result) printSavings(w io.Writer) {
@@ -154,7 +177,7 @@ func (r *Result) Print(w io.Writer) {
 	fmt.Fprintln(tw, "STRATEGY\tMEDIAN NODE\tSLOWEST NODE\tINTERVAL\tMAIN CAUSE\tNODE-HOURS\tCOST\tINTERVAL\tFROM REGISTRY\tCOST")
 	for _, o := range r.Ranked() {
 		fmt.Fprintf(tw, "%s\t%s\t%s\t%s to %s\t%s\t%s\t%s\t%s to %s\t%s\t%s\n", o.Label, units.Seconds(o.Median.Mid), units.Seconds(o.Slowest.Mid), units.Seconds(o.Slowest.Low), units.Seconds(o.Slowest.High),
-			o.Slowest.Main, units.Figure(o.NodeHours.Mid), units.Dollars(o.Cost.Mid), units.Dollars(o.Cost.Low), units.Dollars(o.Cost.High), units.Bytes(totalEgress(o)), units.Dollars(o.EgressCost.Mid))
+			o.Slowest.Main, units.Figure(o.NodeHours.Mid), units.RoundDollars(o.Cost.Mid), units.RoundDollars(o.Cost.Low), units.RoundDollars(o.Cost.High), units.Bytes(totalEgress(o)), units.RoundDollars(o.EgressCost.Mid))
 	}
 	_ = tw.Flush()
 	fmt.Fprintln(w, "\nA job starts when its last node does: all nodes wait for the slowest. Preparation that is not counted:")
@@ -208,6 +231,9 @@ func interval(low, high string) string {
 
 // Pulls says how many images the hosts pull.
 func (r *Result) Pulls() string {
+	if !r.pulls {
+		return units.Count(len(r.Images), "start") + " from the shared file system"
+	}
 	if len(r.Images) == 1 {
 		return "1 pull"
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/estimate"
 	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/topology"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/costmodel"
@@ -60,6 +61,7 @@ type Plan struct {
 	Summary  []estimate.Start `json:"summary"`
 	Notes    []string         `json:"notes,omitempty"`
 	estimate *estimate.Result
+	source   string // of the image, such as "registry"
 }
 
 // A Host is one host's part in a plan.
@@ -82,12 +84,14 @@ type Tree struct {
 
 // Run returns the plan of an image, or of each image of a job file.
 func Run(ctx context.Context, args []string, f Options) (plans []*Plan, err error) {
-	if f.Link <= 0 {
-		return nil, input.Errorf("--link must be more than 0")
+	f.Given = map[string]*string{}
+	for name, rate := range map[string]units.Megabits{
+		costmodel.ParamLink: f.Link, costmodel.ParamOrigin: f.OriginLink, costmodel.ParamSharedFS: f.OriginLink,
+	} {
+		if rate > 0 { // otherwise the plan assumes what an estimate does
+			f.Given[name] = new(rate.String() + "Mbit/s")
+		}
 	}
-	f.OriginLink = cmp.Or(f.OriginLink, f.Link)
-	link, originLink := f.Link.String()+"Mbit/s", f.OriginLink.String()+"Mbit/s"
-	f.Given = map[string]*string{costmodel.ParamLink: &link, costmodel.ParamOrigin: &originLink, costmodel.ParamSharedFS: &originLink}
 	request, err := estimate.NewRequest(args, f.Options)
 	if err != nil {
 		return nil, err
@@ -97,12 +101,12 @@ func Run(ctx context.Context, args []string, f Options) (plans []*Plan, err erro
 		return nil, err
 	}
 	for _, ref := range request.Refs {
-		p, dir, err := f.plan(ctx, ref, hosts[:request.HostsOf(ref)])
+		p, img, err := f.plan(ctx, ref, hosts[:request.HostsOf(ref)])
 		if err != nil {
 			return nil, err
 		}
 		d := describePlan(ref, p, f)
-		if err := d.predict(ctx, p, dir, request); err != nil {
+		if err := d.predict(ctx, p, *img, request); err != nil {
 			return nil, err
 		}
 		plans = append(plans, d)
@@ -110,7 +114,7 @@ func Run(ctx context.Context, args []string, f Options) (plans []*Plan, err erro
 	return plans, nil
 }
 
-func (f Options) plan(ctx context.Context, ref string, hosts []planner.Host) (*planner.Plan, *costmodel.Directory, error) {
+func (f Options) plan(ctx context.Context, ref string, hosts []planner.Host) (*planner.Plan, *costmodel.Image, error) {
 	repo, err := f.Opener.Repository(ref)
 	if err != nil {
 		return nil, nil, err
@@ -139,7 +143,7 @@ func (f Options) plan(ctx context.Context, ref string, hosts []planner.Host) (*p
 	if errors.Is(err, planner.ErrInvalid) {
 		err = input.Errorf("%v", err)
 	}
-	return p, estimate.DirectoryOf(found.Image), err
+	return p, new(estimate.Describe(ref, found.Image)), err
 }
 
 // hosts describes the job's hosts. Those that are only counted get placeholder names.
@@ -194,7 +198,7 @@ func describePlan(ref string, p *planner.Plan, f Options) *Plan {
 	n := len(spec.Hosts)
 	d := &Plan{
 		Image: ref, Manifest: spec.Manifest, Blobs: len(spec.Blobs), Pieces: p.Pieces(), Piece: p.PieceSize(), Fanout: cmp.Or(f.Params.Fanout, planner.DefaultFanout),
-		FromOrigin: p.FromOrigin(), Link: float64(f.Link), OriginLink: float64(f.OriginLink), Hosts: make([]Host, n), Trees: []Tree{},
+		FromOrigin: p.FromOrigin(), Hosts: make([]Host, n), Trees: []Tree{},
 	}
 	for i, h := range spec.Hosts {
 		d.Hosts[i] = Host{Name: h.Name, Slow: h.Slow}
@@ -218,8 +222,7 @@ func describePlan(ref string, p *planner.Plan, f Options) *Plan {
 }
 
 // predict takes the times from the estimate for this plan.
-func (d *Plan) predict(ctx context.Context, p *planner.Plan, dir *costmodel.Directory, request *estimate.Request) (err error) {
-	img := costmodel.Image{Name: d.Image, Directory: dir}
+func (d *Plan) predict(ctx context.Context, p *planner.Plan, img costmodel.Image, request *estimate.Request) (err error) {
 	for _, b := range p.Spec().Blobs {
 		if b.Kind == planner.Layer && b.Size > 0 {
 			img.Layers = append(img.Layers, costmodel.Layer{Name: string(b.Digest), Bytes: float64(b.Size)})
@@ -238,12 +241,23 @@ func (d *Plan) predict(ctx context.Context, p *planner.Plan, dir *costmodel.Dire
 	if d.estimate, err = request.Estimate(ctx, []costmodel.Image{img}, shape); err != nil {
 		return err
 	}
+	d.source, d.Link, d.OriginLink = render.OriginOf(d.Image), d.megabits(costmodel.ParamLink), d.megabits(costmodel.ParamOrigin)
+	if img.Directory != nil || img.File != "" {
+		d.source, d.OriginLink = "file system", d.megabits(costmodel.ParamSharedFS)
+	}
+	d.estimate.Indexes.Surveyed = shape.Indexed
 	link := d.Link * units.Mbit
 	d.Fluid = costmodel.Swarm{Bytes: img.Bytes(), Hosts: len(d.Hosts), Origin: d.OriginLink * units.Mbit, Up: link, Down: link}.Fluid()
 	d.Time = d.estimate.Outcome(costmodel.StrategyFirst).Slowest.Mid
 	d.Apart = d.estimate.Outcome(costmodel.StrategyRegistry).Slowest.Mid
 	d.Summary, d.Notes = d.estimate.Summary, d.estimate.Notes
 	return nil
+}
+
+// megabits returns a rate that the estimate has used.
+func (d *Plan) megabits(name string) float64 {
+	all := d.estimate.Parameters
+	return all[slices.IndexFunc(all, func(p costmodel.Parameter) bool { return p.Name == name })].Mid / units.Mbit
 }
 
 // follow adds up what the trees make each host do.

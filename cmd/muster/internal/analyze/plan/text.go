@@ -25,14 +25,14 @@ func (d *Plan) Print(w io.Writer) {
 	}
 	fmt.Fprintf(w, "%s: %s in %d pieces of %s, to %d nodes: %s\n", d.Image, units.Bytes(d.Bytes), d.Pieces, config.Size(d.Piece), len(names), shortList(names))
 	if d.FromOrigin {
-		fmt.Fprintf(w, "%d fetch from the registry, in %d requests: %s\n", len(seeds), d.Requests, shortList(seeds))
+		fmt.Fprintf(w, "%d fetch from the %s, in %d requests: %s\n", len(seeds), d.source, d.Requests, shortList(seeds))
 	} else {
-		fmt.Fprintf(w, "none of them may reach the registry; %s need a node that has the image\n", shortList(seeds))
+		fmt.Fprintf(w, "none of them may reach the %s; %s need a node that has the image\n", d.source, shortList(seeds))
 	}
 	fmt.Fprintf(w, "%d trees, fan-out %d, at most %d hops; at most %d peers; bytes sent max ÷ mean %.2f\n\n",
 		len(d.Trees), d.Fanout, d.Hops, d.Peers, d.Uneven)
 	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
-	fmt.Fprintln(tw, "NODE\tFROM REGISTRY\tREQUESTS\tSENDS\tPEERS\tINDEXES")
+	fmt.Fprintf(tw, "NODE\tFROM %s\tREQUESTS\tSENDS\tPEERS\tINDEXES\n", strings.ToUpper(d.source))
 	for _, h := range d.Hosts[:min(len(d.Hosts), manyHosts)] {
 		fetches := "-"
 		if h.Seed {
@@ -51,11 +51,11 @@ func (d *Plan) Print(w io.Writer) {
 	if more := len(d.Hosts) - manyHosts; more > 0 {
 		fmt.Fprintf(w, "and %d more; --json has all\n", more)
 	}
-	fmt.Fprintf(w, "\nWith %g Mbit/s per node and %g Mbit/s at the registry, until the last node has everything:\n", d.Link, d.OriginLink)
+	fmt.Fprintf(w, "\nWith %g Mbit/s per node and %g Mbit/s at the %s:\n", d.Link, d.OriginLink, d.source)
 	tw = tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
-	fmt.Fprintf(tw, "  at best, by any scheme\t%s\n", units.Seconds(d.Fluid))
-	fmt.Fprintf(tw, "  by this plan\t%s\n", units.Seconds(d.Time))
-	fmt.Fprintf(tw, "  each node for itself\t%s\n", units.Seconds(d.Apart))
+	fmt.Fprintf(tw, "  moving the whole image, at best\t%s\n", units.Seconds(d.Fluid))
+	fmt.Fprintf(tw, "  starting by this plan\t%s\n", units.Seconds(d.Time))
+	fmt.Fprintf(tw, "  starting each node for itself\t%s\n", units.Seconds(d.Apart))
 	_ = tw.Flush()
 }
 

@@ -3,8 +3,8 @@ package units
 import (
 	"fmt"
 	"math"
+	"strconv"
 	"strings"
-	"time"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/ztoc"
@@ -29,16 +29,16 @@ func ExactSeconds(s float64) string {
 	if s < 100 {
 		return fmt.Sprintf("%.2f s", s)
 	}
-	return Seconds(s)
+	return fmt.Sprintf("%.0f s", s)
 }
 
-// Seconds writes an estimated time.
+// Seconds writes an estimated time as a number and one unit.
 func Seconds(s float64) string {
 	switch {
-	case s >= 100*3600:
-		return fmt.Sprintf("%.0f h", s/3600)
-	case s >= 120:
-		return time.Duration(s * float64(time.Second)).Round(time.Second).String()
+	case s >= 100*60:
+		return Round(s/3600) + " h"
+	case s >= 100:
+		return Round(s/60) + " min"
 	case s >= 10:
 		return fmt.Sprintf("%.0f s", s)
 	}
@@ -52,6 +52,22 @@ func Figure(v float64) string {
 	}
 	digits := max(0, 2-int(math.Floor(math.Log10(math.Abs(v)))))
 	return thousands(fmt.Sprintf("%.*f", min(digits, 4), v))
+}
+
+// Round writes an estimate with at most two significant digits, which is all that the model can tell.
+func Round(v float64) string { return thousands(strconv.FormatFloat(twoDigits(v), 'f', -1, 64)) }
+
+func twoDigits(v float64) float64 {
+	rounded, _ := strconv.ParseFloat(strconv.FormatFloat(v, 'e', 1, 64), 64) // it parses whatever FormatFloat writes
+	return rounded
+}
+
+// RoundDollars writes an estimated amount with two significant digits.
+func RoundDollars(v float64) string {
+	if twoDigits(v) < 10 {
+		return Cents(twoDigits(v))
+	}
+	return "$" + Round(v)
 }
 
 // Cents writes dollars to the cent.

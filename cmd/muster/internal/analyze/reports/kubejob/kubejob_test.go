@@ -27,7 +27,7 @@ import (
 const (
 	imageSize = 26992319 // of app:1, and of view:1
 	appDigest = "sha256:7c69c9c2347e240e6ae7d318ca15c37881a7cecc2b5644d3c5f8e273497ef27e"
-	p5        = 98.32
+	p5        = 55.04
 )
 
 // fakeKubectl prints the file that its arguments select. A file that begins with "Error" is an error.
@@ -129,7 +129,7 @@ func TestReport(t *testing.T) {
 		dollarsHour float64 // of all ready nodes
 	}{
 		{"init container", "cold", nil, cold, "labels: p5.48xlarge", 3 * p5},
-		{"the price's date", "cold", nil, cold, "2024", 3 * p5},
+		{"the price's date", "cold", nil, cold, "2026-07-20", 3 * p5},
 		{"later pods", "waves", nil, waves, "the first 2 of 4 pods", 2 * p5},
 		{"restarts", "restarts", nil, "2 of 2 in 15 s, 1.00 images: 1.00 origin, 1.00 peers, 0.00 cached", "node1, node3: containers have restarted", 2 * p5},
 		{"pull fails", "missing", nil, "0 of 1 in 0 s, " + noBytes, "pod missing-0-dpwzw has not started: ErrImagePull", 0},
