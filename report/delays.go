@@ -89,11 +89,17 @@ func originOf(image string) string {
 	return sourceRegistry
 }
 
+func slowSourceRemedy(source string) string {
+	if source == sourceRegistry {
+		return "use a registry or mirror near the cluster"
+	}
+	return "keep the image on a faster " + source
+}
+
 // remedies say what to do about a slow node.
 var remedies = map[Cause]string{
 	CauseParent:  "ask the administrator to check the node that it waited for",
 	CauseDisk:    "ask the administrator to check the disk of its cache (store.dir)",
-	CauseOrigin:  "use a registry or mirror near the cluster",
 	CauseLink:    "exclude the node, and ask the administrator to check its network link",
 	CauseCPU:     "request whole nodes, or ask the administrator what else ran there",
 	CauseUnknown: "if it recurs, exclude the node and tell the administrator",

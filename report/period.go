@@ -35,6 +35,10 @@ type Totals struct {
 	SavedBytes    int64   `json:"savedBytes"`    // that came from peers and not from a registry
 	ColdStages    int     `json:"coldStages"`    // in which some host lacked part of the image
 	ColdNodeHours float64 `json:"coldNodeHours"` // their waiting: the most that pre-staging can save
+
+	// FileBytes and SavedFileBytes are like RegistryBytes and SavedBytes, for image files and directories.
+	FileBytes      int64 `json:"fileBytes,omitempty"`
+	SavedFileBytes int64 `json:"savedFileBytes,omitempty"`
 }
 
 // ImageTotals are the totals of one image.
@@ -71,6 +75,7 @@ type visit struct {
 	level, nodes       int
 	size, origin, peer int64
 	cold, failed       bool
+	fromFileSystem     bool
 	seeds              map[string]control.Sources
 }
 
@@ -107,7 +112,7 @@ func (c *Collector) Add(h control.HostRecords) {
 		v := visit{
 			host: h.Host, start: r.Began.Sub(p.Since).Seconds(), level: level(r.Asked), nodes: max(r.Nodes, len(r.Hosts)),
 			size: s.Total, origin: s.Bytes.Origin, peer: s.Bytes.Peer, cold: s.Bytes.Store < s.Total, failed: s.Phase == control.PhaseFailed,
-			seeds: s.Seeds,
+			seeds: s.Seeds, fromFileSystem: originOf(r.Image) == sourceFileSystem,
 		}
 		for i, ready := range levels {
 			v.took[i] = timeUntil(s, ready)
@@ -140,15 +145,19 @@ func (t *Totals) add(attempt []visit, waited bool, price float64) {
 	var cold, failed bool
 	var fromPeers int64
 	asked, seeds := askedLevel(attempt), seedBytes{}
+	sent, saved := &t.RegistryBytes, &t.SavedBytes
+	if attempt[0].fromFileSystem {
+		sent, saved = &t.FileBytes, &t.SavedFileBytes
+	}
 	for _, v := range attempt {
 		makespan = max(makespan, v.start+v.took[asked]-attempt[0].start)
 		cold, failed = cold || v.cold, failed || v.failed
-		t.RegistryBytes += v.origin
+		*sent += v.origin
 		fromPeers += v.peer
 		seeds.merge(v.seeds)
 	}
-	t.RegistryBytes += seeds.fromRegistry().Origin
-	t.SavedBytes += max(0, fromPeers-seeds.fromRegistry().Origin)
+	*sent += seeds.fromRegistry().Origin
+	*saved += max(0, fromPeers-seeds.fromRegistry().Origin)
 	if !waited {
 		return
 	}

@@ -65,10 +65,8 @@ func readDelay(r *Report, by route) []Delay {
 		return []Delay{d}
 	case sourcePeers:
 		d.Remedy = fmt.Sprintf("ask the administrator to check the network link of node %s and the load on its peers", r.Reads.Host)
-	case sourceRegistry:
-		d.Remedy = remedies[CauseOrigin]
 	default:
-		d.Remedy = "keep the image on a faster " + r.Reads.Source
+		d.Remedy = slowSourceRemedy(r.Reads.Source)
 	}
 	d.Remedy += ", or " + by.prestage(r.Image)
 	if option := by.completeOption(); option != "" && r.Asked != control.Complete {

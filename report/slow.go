@@ -69,10 +69,13 @@ func slowHosts(r *Report) []Slow {
 			continue
 		}
 		s := Slow{Host: h.Host, Factor: h.Took / r.Median, More: more, Always: h.Earlier.Always()}
-		if s.Cause, s.Why = why(h, mid, more); s.Cause == CauseUnknown {
+		if s.Cause, s.Why = why(h, mid, more, originOf(r.Image)); s.Cause == CauseUnknown {
 			s.Why += lostIn(h, all)
 		}
 		s.Remedy = remedies[s.Cause]
+		if s.Cause == CauseOrigin {
+			s.Remedy = slowSourceRemedy(originOf(r.Image))
+		}
 		out = append(out, s)
 	}
 	slices.SortFunc(out, func(a, b Slow) int { return cmp.Or(-cmp.Compare(a.Factor, b.Factor), cmp.Compare(a.Host, b.Host)) })
@@ -146,7 +149,7 @@ const (
 //   - Times (late parents, writing, waiting for the origin) explain what they are above the median host's, where their rate is lower too.
 //     Writing and waiting happen many at once, so a time is believed up to what the host took longer.
 //   - A low pace of pieces that were on their way, from all parents together, is the host's own link, unless its processors were busy.
-func why(h Host, mid worked, more float64) (Cause, string) {
+func why(h Host, mid worked, more float64, source string) (Cause, string) {
 	w := workOf(h)
 	type found struct {
 		cause Cause
@@ -162,7 +165,7 @@ func why(h Host, mid worked, more float64) (Cause, string) {
 		list = append(list, found{CauseDisk, s, fmt.Sprintf("its disk took %s, the median node's %s; its CPUs waited %.0f %% of the time for disks", mbs(w.writes), mbs(mid.writes), 100*h.Work.IOWait)})
 	}
 	if s := w.origin - mid.origin; s > 0 && h.Bytes.Origin > 0 && (mid.origins == 0 || w.origins <= lower*mid.origins || mid.origin == 0) {
-		list = append(list, found{CauseOrigin, s, fmt.Sprintf("waited %.1f s for %.1f MB from the registry (%s)", w.origin, float64(h.Bytes.Origin)/1e6, mbs(w.origins))})
+		list = append(list, found{CauseOrigin, s, fmt.Sprintf("waited %.1f s for %.1f MB from the %s (%s)", w.origin, float64(h.Bytes.Origin)/1e6, source, mbs(w.origins))})
 	}
 	cpu := w.busy >= busyHost && w.busy >= busyMore*mid.busy
 	if w.pace > 0 && w.pace < lower*mid.pace && !cpu {

@@ -57,7 +57,7 @@ func (sw *Swarm) Restore(id string, q resolve.Request, c Checkpoint, adopt func(
 	j.resume(c)
 	adopt(j)
 	known, err := sw.History.Find(id)
-	j.restored = err == nil && known.State.Done()
+	j.restored, j.earlier = err == nil && known.State.Done(), known
 	close(j.request.claimed)
 	j.request.hold(q)
 	sw.mu.Lock()

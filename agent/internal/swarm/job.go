@@ -24,9 +24,10 @@ type Job struct {
 	Consumer Consumer
 
 	swarm    *Swarm
-	clock    history.Clock // at the start
-	restored bool          // after a restart, with its history record already written
-	accepted bool          // see Checkpoint.Accepted
+	clock    history.Clock  // at the start
+	restored bool           // after a restart, with its history record already written
+	earlier  control.Record // that record, if restored is set
+	accepted bool           // see Checkpoint.Accepted
 
 	startedBy string // a peer, until a local user requests the job; guarded by Swarm.mu
 	evicted   bool   // by makeRoom; guarded by Swarm.mu

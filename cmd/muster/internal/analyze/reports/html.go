@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"html/template"
 	"io"
+	"slices"
 	"time"
 
 	"github.com/muster-hpc/muster/chart"
@@ -29,7 +30,11 @@ var pageFuncs = template.FuncMap{
 		}
 		return ""
 	},
-	"shown": func(r *report.Report) []report.Host { return r.SlowestHosts(200) },
+	"shown": func(r *report.Report) []report.Host {
+		hosts := r.SlowestHosts(200)
+		slices.Reverse(hosts) // as in the timeline
+		return hosts
+	},
 }
 
 const pageBody = `{{range .}}{{$r := .}}<h1>Job {{.Job}} waited {{seconds .Makespan}} {{if eq .Asked "running"}}for its containers{{else}}for its image{{end}}</h1>
@@ -51,7 +56,7 @@ const pageBody = `{{range .}}{{$r := .}}<h1>Job {{.Job}} waited {{seconds .Makes
 {{if .Silent}}<h2>Nodes that did not report</h2><table>{{range .Silent}}<tr><td>{{.Host}}</td><td>{{.Why}}</td></tr>
 {{end}}</table>{{end}}
 <h2>Nodes{{if gt (len .Hosts) 200}}: the 200 that took longest{{end}}</h2>
-<p class="note">Slowest first. Times are seconds after the first node began.</p>
+<p class="note">Slowest last. Times are seconds after the first node began.</p>
 <div class="wide"><table><tr><th>node</th><th>start</th>{{range phases .}}<th>{{.}}</th>{{end}}<th>origin</th><th>peers</th><th>cached</th><th>sent</th><th></th></tr>
 {{range shown .}}{{$h := .}}<tr><td>{{.Host}}</td><td class="n">{{two .Start}}</td>{{range phases $r}}<td class="n">{{at $h .}}</td>{{end}}{{range sources $r $h}}<td class="n">{{.}}</td>{{end}}<td>{{.Error}}</td></tr>
 {{end}}</table></div>

@@ -25,11 +25,23 @@ type section struct {
 	Rows   [][]string
 }
 
-func waiting(t report.Totals) string {
-	text := units.Figure(t.NodeHours) + " node-hours"
+// A timeUnit is the unit of the time that nodes have waited.
+type timeUnit struct {
+	name, symbol string
+	perHour      float64
+}
+
+func unitFor(t report.Totals) timeUnit {
 	if t.NodeHours < 0.1 {
-		text = units.Figure(t.NodeHours*3600) + " node-seconds"
+		return timeUnit{"node-seconds", " s", 3600}
 	}
+	return timeUnit{"node-hours", " h", 1}
+}
+
+func waiting(t report.Totals) string { return unitFor(t).format(t) }
+
+func (u timeUnit) format(t report.Totals) string {
+	text := units.Figure(t.NodeHours*u.perHour) + " " + u.name
 	if t.Cost > 0 {
 		text += " (" + units.Dollars(t.Cost) + ")"
 	}
@@ -42,6 +54,9 @@ func conclusion(p *report.Period) []string {
 		fmt.Sprintf("Jobs waited %s for images since %s.", waiting(p.Totals), p.Since.Format("2006-01-02 15:04")),
 		fmt.Sprintf("%s on %s, %d failed. Registries sent %s; sharing between nodes saved %s.", units.Count(p.Stages, "stage"),
 			units.Count(p.Hosts, "node"), p.Failed, units.Bytes(p.RegistryBytes), units.Bytes(p.SavedBytes)),
+	}
+	if p.FileBytes+p.SavedFileBytes > 0 {
+		lines = append(lines, fmt.Sprintf("Shared file systems sent %s; sharing between nodes saved %s.", units.Bytes(p.FileBytes), units.Bytes(p.SavedFileBytes)))
 	}
 	gap := func(hosts []string, problem string) {
 		if len(hosts) > 0 {
@@ -62,10 +77,11 @@ func conclusion(p *report.Period) []string {
 }
 
 func sections(p *report.Period) []section {
-	images := section{Title: "Costliest images", Header: []string{"image", "size", "stages", "waiting", "from registry", "saved"}}
+	images := section{Title: "Costliest images", Header: []string{"image", "size", "stages", "waiting", "from its source", "saved"}}
 	for _, i := range top(p.Images) {
 		images.Rows = append(images.Rows, []string{
-			i.Image, units.Bytes(i.Size), strconv.Itoa(i.Stages), waiting(i.Totals), units.Bytes(i.RegistryBytes), units.Bytes(i.SavedBytes),
+			i.Image, units.Bytes(i.Size), strconv.Itoa(i.Stages), waiting(i.Totals),
+			units.Bytes(i.RegistryBytes + i.FileBytes), units.Bytes(i.SavedBytes + i.SavedFileBytes),
 		})
 	}
 	slow := section{Title: "Nodes that are repeatedly slow", Header: []string{"node", "slow in", "× median"}}
@@ -100,17 +116,18 @@ func PrintPeriod(w io.Writer, p *report.Period) {
 // PeriodPage writes a period as one HTML file.
 func PeriodPage(w io.Writer, p *report.Period) error {
 	var bars []chart.Bar
+	unit := unitFor(p.Totals)
 	for _, i := range top(p.Images) {
-		bars = append(bars, chart.Bar{Label: i.Image, Hint: i.Image, Value: i.NodeHours, Text: waiting(i.Totals)})
+		bars = append(bars, chart.Bar{Label: i.Image, Hint: i.Image, Value: i.NodeHours * unit.perHour, Text: unit.format(i.Totals)})
 	}
 	return chart.Render(w, "muster report", periodBody, nil, map[string]any{
-		"Lines": conclusion(p), "Sections": sections(p), "Chart": chart.Bars(bars, 0, chart.Ticks("", " h", 1)),
+		"Lines": conclusion(p), "Sections": sections(p), "Chart": chart.Bars(bars, 0, chart.Ticks("", unit.symbol, 1)),
 	})
 }
 
 const periodBody = `<h1>{{index .Lines 0}}</h1>
 {{range slice .Lines 1}}<p>{{.}}</p>{{end}}
-<h2>Node-hours spent waiting, by image</h2>
+<h2>Time that nodes spent waiting, by image</h2>
 {{.Chart}}
 {{range .Sections}}<h2>{{.Title}}</h2>
 {{if .Rows}}<div class="wide"><table><tr>{{range .Header}}<th>{{.}}</th>{{end}}</tr>

@@ -111,7 +111,7 @@ func printTotals(w io.Writer, r *report.Report) {
 			units.Bytes(r.Size), units.Count(r.Layers, "layer"), share, render.OriginOf(r.Image), r.Bytes.OriginRequests, units.Bytes(r.Bytes.Peer), units.Bytes(r.Bytes.Store))
 	}
 	if r.SeedBytes > 0 {
-		fmt.Fprintf(w, "  seeds outside the job fetched %s from the registry; the table counts that under PEERS\n", units.Bytes(r.SeedBytes))
+		fmt.Fprintf(w, "  seeds outside the job fetched %s from the %s; the table counts that under PEERS\n", units.Bytes(r.SeedBytes), render.OriginOf(r.Image))
 	}
 	if r.Reuse != nil {
 		fmt.Fprintf(w, "  %s\n", reuseNote(r))
@@ -184,7 +184,7 @@ func reuseNote(r *report.Report) string {
 	u := r.Reuse
 	s := fmt.Sprintf("%s of the image was reused from an earlier version, on %d of %d nodes", units.Bytes(u.Bytes/int64(u.Hosts)), u.Hosts, r.Nodes)
 	if u.Local > 0 {
-		s += fmt.Sprintf("; after %s every file was local on %d, which no longer needed the registry", units.ExactSeconds(u.After), u.Local)
+		s += fmt.Sprintf("; after %s every file was local on %d, which no longer needed the %s", units.ExactSeconds(u.After), u.Local, render.OriginOf(r.Image))
 	}
 	return s
 }

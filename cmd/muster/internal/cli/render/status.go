@@ -40,7 +40,7 @@ func Status(w io.Writer, s control.Status) {
 	}
 	_ = tw.Flush()
 	for _, j := range s.Jobs {
-		if note := registryNote(j.State); note != "" {
+		if note := sourceNote(j.State, OriginOf(j.Image)); note != "" {
 			fmt.Fprintf(w, "job %s: %s %s\n", j.Job, j.Image, note)
 		}
 		if j.State.Offline {
@@ -52,14 +52,14 @@ func Status(w io.Writer, s control.Status) {
 	}
 }
 
-// registryNote says since when a job no longer needs the registry, and what it reuses.
-func registryNote(s control.HostState) string {
+// sourceNote says since when a job no longer needs its source, such as the registry, and what it reuses.
+func sourceNote(s control.HostState, source string) string {
 	reused := fmt.Sprintf("%s of %s reused from an earlier version", Bytes(s.Reused), Bytes(s.Total))
 	if at, ok := s.At(control.PointLocal); ok && s.Local {
-		return fmt.Sprintf("had every file local after %.1f s and no longer needs the registry; %s", at.Seconds(), reused)
+		return fmt.Sprintf("had every file local after %.1f s and no longer needs the %s; %s", at.Seconds(), source, reused)
 	}
 	if at, ok := s.At(control.PointReady + string(control.Complete)); ok && s.Ready == control.Complete {
-		return fmt.Sprintf("was complete after %.1f s and no longer needs the registry", at.Seconds())
+		return fmt.Sprintf("was complete after %.1f s and no longer needs the %s", at.Seconds(), source)
 	}
 	if s.Reused > 0 {
 		return "is still being fetched; " + reused
