@@ -68,7 +68,7 @@ run:
 log:
   # debug, info, warn or error
   level: warn
-  # text, json or auto (text on a terminal, otherwise json)
+  # text, json or auto (sentences from a user's commands; from services and at level debug, text on a terminal and otherwise json)
   format: auto
 
 # The node daemon, 'muster agent'. See docs/agent.md.

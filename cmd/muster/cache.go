@@ -16,16 +16,17 @@ import (
 )
 
 func (a *app) cacheCommand() *cobra.Command {
-	c := &cobra.Command{Use: "cache", Short: "manage the local cache: ls, gc, rm, pin, unpin"}
-	c.AddCommand(a.cacheLs(), a.cacheGC(), a.cacheRm(), a.cachePin(), a.cacheUnpin())
+	c := &cobra.Command{Use: "cache", Short: "manage the local cache: ls, clean, gc, rm, pin, unpin"}
+	c.AddCommand(a.cacheLs(), a.cacheClean(), a.cacheGC(), a.cacheRm(), a.cachePin(), a.cacheUnpin())
 	return c
 }
 
 func (a *app) cacheLs() *cobra.Command {
 	c := &cobra.Command{
-		Use:   "ls",
-		Short: "list cached images, least recently used first",
-		Args:  arguments(cobra.NoArgs),
+		Use:     "ls",
+		Aliases: []string{"list"},
+		Short:   "list cached images, least recently used first",
+		Args:    arguments(cobra.NoArgs),
 		RunE: a.withStore(func(st *store.Store, args []string) (err error) {
 			l := cache.Listing{Dir: st.Dir(), Indexes: a.ownIndexes()}
 			if l.Images, err = st.List(); err != nil {
@@ -47,37 +48,52 @@ func (a *app) cacheGC() *cobra.Command {
 	c := &cobra.Command{
 		Use:   "gc",
 		Short: "remove temporary and unreferenced files, and enforce the quota",
-		Long: `Removes temporary and unreferenced files, and enforces the quota.
-'muster cache gc --target 1' empties the cache, except for what is pinned or in use. It also
-removes the indexes and startup profiles that are kept for your other nodes.`,
-		Args: arguments(cobra.NoArgs),
-		RunE: a.withStore(func(st *store.Store, args []string) (err error) {
-			r, err := st.GC(store.GCOptions{Target: int64(target), Grace: max(grace, 1)}) // 0 would be the default
-			if err != nil {
-				return err
-			}
-			for _, dir := range a.opener().UserIndexes() {
-				freed, err := dir.Trim(min(userindex.Limit, cmp.Or(int64(target), userindex.Limit)))
-				if err != nil {
-					a.warn(err.Error())
-				}
-				r.Freed += freed
-			}
-			out := struct {
-				Temp  int   `json:"temporary_files"`
-				Files int   `json:"files"`
-				Freed int64 `json:"freed"`
-				Used  int64 `json:"used"`
-			}{r.Temp, r.Files, r.Freed, r.Used}
-			return a.result(out, func(w io.Writer) {
-				fmt.Fprintf(w, "%s freed: %d files, %d of them temporary; %s used\n", megabytes(r.Freed), r.Files+r.Temp, r.Temp, megabytes(r.Used))
-			})
-		}),
+		Args:  arguments(cobra.NoArgs),
+		RunE:  a.withStore(func(st *store.Store, _ []string) error { return a.trimCache(st, int64(target), grace) }),
 	}
-	c.Flags().Var(&target, "target", "evict the least recently used data down to this size; by default the quota, and 1 empties the cache")
+	c.Flags().Var(&target, "target", "evict the least recently used data down to this size; by default, or with 0, the quota")
 	c.Flags().DurationVar(&grace, "grace", store.DefaultGrace, "keep unreferenced files for this long after their last use")
 	a.jsonFlag(c)
 	return c
+}
+
+func (a *app) cacheClean() *cobra.Command {
+	c := &cobra.Command{
+		Use:   "clean",
+		Short: "empty the cache, except for what is pinned or in use",
+		Long: `Empties this node's cache, except for what is pinned or in use. It also removes the indexes and
+startup profiles that are kept for your other nodes. Images that you have started through Apptainer
+are in Apptainer's cache, which 'apptainer cache clean' empties.`,
+		Args: arguments(cobra.NoArgs),
+		RunE: a.withStore(func(st *store.Store, _ []string) error { return a.trimCache(st, 1, store.DefaultGrace) }),
+	}
+	c.Flags().BoolP("force", "f", false, "has no effect, because muster never asks for confirmation")
+	a.jsonFlag(c)
+	return c
+}
+
+// trimCache evicts data down to target bytes, or to the quota if target is 0, and prints what that has freed.
+func (a *app) trimCache(st *store.Store, target int64, grace time.Duration) error {
+	r, err := st.GC(store.GCOptions{Target: target, Grace: max(grace, 1)}) // 0 would be the default
+	if err != nil {
+		return err
+	}
+	for _, dir := range a.opener().UserIndexes() {
+		freed, err := dir.Trim(min(userindex.Limit, cmp.Or(target, userindex.Limit)))
+		if err != nil {
+			a.warn(err.Error())
+		}
+		r.Freed += freed
+	}
+	out := struct {
+		Temp  int   `json:"temporary_files"`
+		Files int   `json:"files"`
+		Freed int64 `json:"freed"`
+		Used  int64 `json:"used"`
+	}{r.Temp, r.Files, r.Freed, r.Used}
+	return a.result(out, func(w io.Writer) {
+		fmt.Fprintf(w, "%s freed: %d files, %d of them temporary; %s used\n", megabytes(r.Freed), r.Files+r.Temp, r.Temp, megabytes(r.Used))
+	})
 }
 
 func (a *app) cacheRm() *cobra.Command {

@@ -54,16 +54,20 @@ func (a *app) flags(root *cobra.Command) {
 // agentClients are the commands that work with the node's agent. They use the settings that it has in effect.
 var agentClients = []string{"hook", "importer", "stage", "unstage", "prestage", "status", "report", "health"}
 
-func isAgentClient(cmd *cobra.Command) bool {
+// services are the commands whose standard error goes to a log collector.
+var services = []string{"agent", "hook", "kubernetes"}
+
+// isOneOf reports whether cmd is one of some top-level commands, or is below one.
+func isOneOf(cmd *cobra.Command, names []string) bool {
 	words := strings.Fields(cmd.CommandPath())
-	return len(words) > 1 && slices.Contains(agentClients, words[1])
+	return len(words) > 1 && slices.Contains(names, words[1])
 }
 
 // configure reads the configuration for cmd and sets up the log.
 func (a *app) configure(cmd *cobra.Command) (err error) {
 	file, _ := cmd.Flags().GetString("config")
 	var warnings []error
-	if isAgentClient(cmd) {
+	if isOneOf(cmd, agentClients) {
 		a.cfg, a.snapshot, err = config.LoadEffective(file, cmd.Flags())
 	} else {
 		a.cfg, warnings, err = config.LoadTolerant(file, cmd.Flags())
@@ -82,7 +86,7 @@ func (a *app) configure(cmd *cobra.Command) (err error) {
 			return err
 		}
 	}
-	if err := a.openLog(); err != nil {
+	if err := a.openLog(isOneOf(cmd, services)); err != nil {
 		return err
 	}
 	if !a.quiet {
@@ -91,21 +95,20 @@ func (a *app) configure(cmd *cobra.Command) (err error) {
 	return nil
 }
 
-// openLog makes slog write to the standard error as configured.
-func (a *app) openLog() error {
+// openLog makes slog write to the standard error as configured. By default, a user's command writes sentences.
+func (a *app) openLog(isService bool) error {
 	var level slog.Level
 	if err := level.UnmarshalText([]byte(a.cfg.Log.Level)); err != nil {
 		return usage(err)
 	}
 	a.level.Set(level)
 	o := &slog.HandlerOptions{Level: &a.level}
-	text := a.cfg.Log.Format == "text"
-	if a.cfg.Log.Format == "auto" {
-		text = render.IsTerminal(a.err)
-	}
-	if text {
+	switch auto := a.cfg.Log.Format == "auto"; {
+	case auto && !isService && level > slog.LevelDebug:
+		slog.SetDefault(slog.New(render.Sentences(a.err, &a.level)))
+	case a.cfg.Log.Format == "text" || auto && render.IsTerminal(a.err):
 		slog.SetDefault(slog.New(slog.NewTextHandler(a.err, o)))
-	} else {
+	default:
 		slog.SetDefault(slog.New(slog.NewJSONHandler(a.err, o)))
 	}
 	return nil

@@ -23,9 +23,7 @@ var foreignCommands = map[string]string{
 	"muster ps":          "use 'muster status'",
 	"muster login":       "muster uses the credentials of 'docker login', 'podman login' and 'apptainer registry login'",
 	"muster deactivate":  "use 'export " + wrapper.SwitchVariable + "=off'",
-	"muster cache list":  "use 'muster cache ls'",
-	"muster cache clean": "use 'muster cache gc --target 1' to empty the cache",
-	"muster cache prune": "use 'muster cache gc --target 1' to empty the cache",
+	"muster cache prune": "use 'muster cache clean' to empty the cache",
 }
 
 // foreignRunFlags says what replaces Apptainer's and Docker's flags in 'muster run'.

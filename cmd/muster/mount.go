@@ -266,7 +266,7 @@ func buildMount(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 		return nil, fmt.Errorf("request: %w", err)
 	}
 	a := &app{out: os.Stdout, err: os.Stderr, cfg: q.Config, quiet: true}
-	if err := a.openLog(); err != nil {
+	if err := a.openLog(true); err != nil {
 		return nil, err
 	}
 	s := mountState{Image: q.Image}

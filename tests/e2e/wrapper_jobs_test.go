@@ -299,7 +299,7 @@ func TestRunKeepsIndexesForOtherNodes(t *testing.T) {
 		{"", "", false},
 		{`"$MUSTER" cache ls`, "muster-indexes: .* of 1 image\n", true},
 		{`"$MUSTER" cache rm ${IMAGE#docker://}`, "freed", false},
-		{`"$MUSTER" cache gc --target 1; rmdir ~/.cache/muster-indexes; chmod a-w ~/.cache`, "freed", false},
+		{`"$MUSTER" cache clean; rmdir ~/.cache/muster-indexes; chmod a-w ~/.cache`, "freed", false},
 		{"chmod u+w ~/.cache", "", false}, // the home was read-only
 		{"chmod g+w ~/.cache/muster-indexes", "", false},
 	} {

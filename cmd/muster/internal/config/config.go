@@ -53,7 +53,7 @@ type Config struct {
 	Log struct {
 		// Level is debug, info, warn or error.
 		Level  string `mapstructure:"level" help:"debug, info, warn or error"`
-		Format string `mapstructure:"format" help:"text, json or auto (text on a terminal, otherwise json)"`
+		Format string `mapstructure:"format" help:"text, json or auto (sentences from a user's commands; from services and at level debug, text on a terminal and otherwise json)"`
 	} `mapstructure:"log"`
 	Agent struct {
 		Name           string `mapstructure:"name" help:"this node's name in the scheduler; default: the name in its certificate"`

@@ -6,6 +6,7 @@ package open
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"os"
@@ -156,7 +157,14 @@ func suggestDirectory(name string, ref origin.Reference, err error) error {
 	if info, statErr := os.Stat(name); statErr != nil || !info.IsDir() || ref.IsLocal() {
 		return err
 	}
-	return fmt.Errorf("%w; if you meant the directory, write ./%s", err, name)
+	remedy := "if you meant the directory, write ./" + name
+	if cause, ok := errors.AsType[*origin.Error](err); ok { // only its own remedy is shown
+		hinted := *cause
+		_, usual := cause.Summary()
+		hinted.Next = strings.TrimSuffix(remedy+"; otherwise "+usual, "; otherwise ")
+		return &hinted
+	}
+	return fmt.Errorf("%w; %s", err, remedy)
 }
 
 func parse(name string) (origin.Reference, error) {
