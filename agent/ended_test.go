@@ -99,8 +99,8 @@ func TestEpilogEndsAJobThatOnlyPeersStarted(t *testing.T) {
 	w.expectNoJobs(nodes...)
 }
 
-// A job is cancelled before two of its three nodes have run a prolog, so they run no epilog either. Each node is the one
-// with the prolog once, so the resolver is among the others.
+// A job is cancelled before two of its three nodes have run a prolog, so they run no epilog either. The test rotates the
+// node that runs the prolog, so that the resolver lacks one at least once.
 func TestJobEndsOnNodesWithoutPrologAndEpilog(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 6<<20)

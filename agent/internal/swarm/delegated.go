@@ -54,6 +54,7 @@ func (sw *Swarm) resumeDelegated(from string, q resolve.Request, encoded []byte)
 	if sw.jobs[q.ID()] == nil && !sw.draining.Load() && sw.ctx.Err() == nil {
 		j := sw.newJob(q.ID(), q)
 		close(j.request.claimed)
+		j.request.hold(q)
 		j.resolution.Offer(encoded)
 		sw.start(j, from)
 	}

@@ -21,7 +21,7 @@ import (
 type recentEnds struct{ marks memo.Map[endMark, bool] }
 
 type endMark struct {
-	job string // a name or an ID, depending on how
+	job string // the job's name or ID; see the constants below
 	how ending
 }
 
@@ -32,7 +32,7 @@ const (
 	endCancelled ending = iota // the scheduler has reported the end of the job with this name
 	endReleased                // the epilog of the job with this name has run on this node
 	endUnstaged                // the job with this ID was unstaged on all its nodes
-	endAbandoned               // the job with this ID was not held here, and has ended on the peer that started it
+	endAbandoned               // the job with this ID was not held here, and no peer holds it any more
 )
 
 func (e *recentEnds) add(job string, how ending)      { e.marks.Put(endMark{job, how}, true, endedTTL) }
@@ -40,7 +40,7 @@ func (e *recentEnds) remove(job string, how ending)   { e.marks.Put(endMark{job,
 func (e *recentEnds) has(job string, how ending) bool { return e.marks.Has(endMark{job, how}) }
 
 // admit refuses a peer's request for a job that has ended, and forgets the end of a job that is requested anew. The caller holds
-// Swarm.mu, so that the job is either refused or listed before the epilog looks for it.
+// Swarm.mu until it has listed the job. An epilog that runs at the same time can therefore not miss the job.
 func (e *recentEnds) admit(q resolve.Request, from string) error {
 	if q.Announced {
 		e.remove(q.Job, endCancelled)
@@ -48,10 +48,8 @@ func (e *recentEnds) admit(q resolve.Request, from string) error {
 	if from == "" {
 		e.remove(q.Job, endReleased)
 	}
-	if from == "" || q.Announced || holds(q, from) {
-		e.remove(q.ID(), endAbandoned)
-	}
-	if from == "" || q.Delegation != "" { // any node may seed for the job's next run
+	e.remove(q.ID(), endAbandoned)
+	if from == "" || q.Delegation != "" { // a requeued job on other nodes may use this one as an outside seed
 		return nil
 	}
 	return e.checkNotEnded(q.ID())
@@ -59,24 +57,19 @@ func (e *recentEnds) admit(q resolve.Request, from string) error {
 
 // checkNotEnded returns an error if peers may not start the job with an ID on this node.
 func (e *recentEnds) checkNotEnded(id string) error {
-	if e.mayBeRequeued(id) || e.has(nameInID(id), endCancelled) {
+	if e.has(id, endAbandoned) || e.has(nameInID(id), endReleased) || e.has(nameInID(id), endCancelled) {
 		return fmt.Errorf("%w: job %s has ended on this node", peer.ErrNotHere, nameInID(id))
 	}
 	return nil
 }
 
-// mayBeRequeued reports whether a job has ended in a way that a local request reverses.
-func (e *recentEnds) mayBeRequeued(id string) bool {
-	return e.has(nameInID(id), endReleased) || e.has(id, endAbandoned)
-}
-
-// awaitRequeue delays a peer's request for a job that has ended here, until the job is requested on this node too or
+// awaitRequeue delays a peer's request for a job that has been released here, until the job is requested on this node too or
 // the timeout expires. The nodes of a requeued job start at slightly different times. If the first node were refused, it
 // would resolve the image by itself, and might get another version than the rest.
-func (e *recentEnds) awaitRequeue(ctx context.Context, id string, timeout time.Duration) {
+func (e *recentEnds) awaitRequeue(ctx context.Context, name string, timeout time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	for e.mayBeRequeued(id) && ctx.Err() == nil {
+	for e.has(name, endReleased) && ctx.Err() == nil {
 		_ = await.Sleep(ctx, stateEvery)
 	}
 }

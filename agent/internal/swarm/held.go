@@ -15,10 +15,16 @@ import (
 // A job is held on a node if somebody will release it there: an epilog, the end of a lease, or 'muster unstage'.
 //
 // A peer also starts a job on a node, to have the image resolved or downloaded. That node's own request may never come: the job
-// may be cancelled first, or run no task there. So a job that is not held mounts nothing, and ends when the peer's job has ended.
+// may be cancelled first, or run no task there. So a job that is not held mounts nothing, and ends once no peer holds it either.
 
-// starterPoll is how often a job that is not held checks that the peer which started it still has the job.
-const starterPoll = 2 * time.Second
+const (
+	// A job that is not held checks every holderPoll that a peer holds it. Large jobs check less often, so that all their nodes
+	// together send one request every holderPollShare.
+	holderPoll      = 2 * time.Second
+	holderPollShare = 10 * time.Millisecond
+	// maxAskers bounds Job.askers.
+	maxAskers = 64
+)
 
 // holds reports whether a request makes its job held. The from parameter names the peer that sent it, and is empty for a local one.
 func holds(q resolve.Request, from string) bool {
@@ -39,48 +45,83 @@ func (j *Job) awaitHolder(ctx context.Context) error {
 	return await.Chan(ctx, j.request.held)
 }
 
-// followStarter ends a job when the peer that started it no longer has it, or has been unreachable for endedTTL. It returns
-// earlier if the job is held or announced, or ends for another reason.
-func (sw *Swarm) followStarter(j *Job) {
-	for lastSeen := time.Now(); await.Sleep(j.ctx, starterPoll) == nil; {
-		starter, ok := sw.starterOf(j)
-		if !ok {
-			return
-		}
-		id := j.ID
-		if p := j.Plan(); p != nil {
-			id = resolve.JobOn(p.Spec, starter.Name)
-		}
-		_, err := cluster.Ask(j.ctx, sw.Node, starter, stateRPC, stateRequest{ID: id, Version: -1})
-		if err == nil {
+// noteAsker records a peer that may hold the job. The caller holds Swarm.mu.
+func (j *Job) noteAsker(name string) {
+	if name != "" && name != j.swarm.o.Name && len(j.askers) < maxAskers && !slices.Contains(j.askers, name) {
+		j.askers = append(j.askers, name)
+	}
+}
+
+// dependsOnPeers reports whether this node has the job only because peers have asked for it. An announced job is different: it
+// ends when the scheduler withdraws it. The caller holds Swarm.mu.
+func (j *Job) dependsOnPeers() bool {
+	isAnnounced := !j.Claimed() && (j.startedBy == "" || j.Request().Announced)
+	return !j.Held() && !isAnnounced
+}
+
+// presumedHolder returns the peer that a job depends on, or "" if it depends on none.
+func (sw *Swarm) presumedHolder(j *Job) string {
+	sw.mu.Lock()
+	defer sw.mu.Unlock()
+	if !j.dependsOnPeers() || len(j.askers) == 0 {
+		return ""
+	}
+	return j.askers[0]
+}
+
+// watchHolders ends a job when none of the peers that have asked for it holds it. It returns once the job is held on this node.
+// A peer that does not answer may be restarting, so it counts as a holder for endedTTL.
+func (sw *Swarm) watchHolders(j *Job) {
+	every, lastSeen := max(holderPoll, time.Duration(len(j.Request().Hosts))*holderPollShare), time.Now()
+	for await.Sleep(j.ctx, every) == nil && !j.Held() {
+		if sw.findHolder(j, time.Since(lastSeen) < endedTTL+every) {
 			lastSeen = time.Now()
-		} else if errors.Is(err, peer.ErrNotHere) || time.Since(lastSeen) > endedTTL {
-			sw.abandon(j)
-			return
 		}
 	}
 }
 
-// starterOf returns the peer for whose sake alone this node has a job.
-func (sw *Swarm) starterOf(j *Job) (_ peer.Host, ok bool) {
-	sw.mu.Lock()
-	defer sw.mu.Unlock()
-	hosts := j.Request().Hosts
-	if p := j.Plan(); p != nil { // it has all addresses, and the seeds outside the job
-		hosts = resolve.RequestOf(p.Spec).Hosts
+// findHolder asks peers until one holds the job, and reports whether it found one or the job needs none. With patient, it stops at
+// the first peer that does not answer.
+func (sw *Swarm) findHolder(j *Job, patient bool) bool {
+	asked := map[string]bool{}
+	for name := sw.presumedHolder(j); name != "" && j.ctx.Err() == nil; name = sw.presumedHolder(j) {
+		asked[name] = true
+		state, err := sw.stateAt(j, name)
+		if err == nil && state.DependsOn == "" {
+			return true
+		}
+		if err != nil && !errors.Is(err, peer.ErrNotHere) && patient {
+			return false
+		}
+		if asked[state.DependsOn] {
+			state.DependsOn = ""
+		}
+		sw.replaceAsker(j, state.DependsOn)
 	}
-	i := slices.IndexFunc(hosts, func(h peer.Host) bool { return h.Name == j.startedBy })
-	if i < 0 || j.Held() {
-		return peer.Host{}, false
-	}
-	return hosts[i], true
+	return true
 }
 
-// abandon is drop, but also keeps peers from starting the job again. Two nodes could otherwise keep each other's job alive.
-func (sw *Swarm) abandon(j *Job) {
+// stateAt asks one of a job's nodes or outside seeds for its state.
+func (sw *Swarm) stateAt(j *Job, name string) (stateResponse, error) {
+	id, hosts := j.ID, j.Request().Hosts
+	if p := j.Plan(); p != nil { // unlike the request, the plan lists the outside seeds
+		id, hosts = resolve.JobOn(p.Spec, name), resolve.RequestOf(p.Spec).Hosts
+	}
+	i := slices.IndexFunc(hosts, func(h peer.Host) bool { return h.Name == name })
+	if i < 0 {
+		return stateResponse{}, peer.ErrNotHere
+	}
+	return cluster.Ask(j.ctx, sw.Node, hosts[i], stateRPC, stateRequest{ID: id, Version: -1})
+}
+
+// replaceAsker removes a job's first asker, and adds next unless that is empty. If no asker is left, the job ends. This node then
+// refuses the job's plan for a while, because other nodes that are about to end the job may still offer it.
+func (sw *Swarm) replaceAsker(j *Job, next string) {
 	sw.mu.Lock()
 	defer sw.mu.Unlock()
-	if j.startedBy != "" && sw.discardUnlessHeld(j) {
+	j.askers = j.askers[1:]
+	j.noteAsker(next)
+	if len(j.askers) == 0 && j.dependsOnPeers() && sw.discardUnlessHeld(j) {
 		sw.ends.add(j.ID, endAbandoned)
 	}
 }

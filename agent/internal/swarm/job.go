@@ -26,11 +26,12 @@ type Job struct {
 	swarm    *Swarm
 	clock    history.Clock  // at the start
 	restored bool           // after a restart, with its history record already written
-	earlier  control.Record // that record, if restored is set
+	earlier  control.Record // the history record of a restored job
 	accepted bool           // see Checkpoint.Accepted
 
-	startedBy string // a peer, until a local user requests the job; guarded by Swarm.mu
-	evicted   bool   // by makeRoom; guarded by Swarm.mu
+	startedBy string   // a peer, until a local user requests the job; guarded by Swarm.mu
+	askers    []string // peers that may hold the job; see held.go; guarded by Swarm.mu
+	evicted   bool     // by makeRoom; guarded by Swarm.mu
 
 	ctx      context.Context // ended by Unstage and by shutdown
 	cancel   context.CancelCauseFunc
@@ -116,11 +117,12 @@ func (j *Job) inUse() bool { return j.Progress.State().Mount != "" }
 // hasReaders reports whether programs may read the image, through the job's mount or through a lease.
 func (j *Job) hasReaders() bool { return j.inUse() || j.traits().Leased }
 
+// isReady reports whether the job is as ready as requested, or would be if it were held. Its remaining work is background work.
+func (j *Job) isReady() bool { return j.Progress.Done() || j.awaitsHolder.Load() }
+
 // retriesDownload reports whether a failed download is tried again instead of failing the job: the user already has the
-// image, or other nodes decide how long to wait.
-func (j *Job) retriesDownload() bool {
-	return j.traits().Delegated || j.awaitsHolder.Load() || j.Progress.State().Done()
-}
+// image, or the job's own nodes decide how long to wait.
+func (j *Job) retriesDownload() bool { return j.traits().Delegated || j.isReady() }
 
 // Until waits for a state.
 func (j *Job) Until(ctx context.Context, is func(control.HostState) bool) (control.HostState, error) {

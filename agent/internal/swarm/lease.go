@@ -9,6 +9,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -33,7 +34,13 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 	if sw.ctx.Err() != nil {
 		return control.Errorf(control.CodeNoAgent, "%v", errStopped)
 	}
-	return errors.Join(err, sw.End(j))
+	err = errors.Join(err, sw.End(j))
+	// This node may have started the job on nodes that have no task. Agents up to release 0.2.0 would keep it for an hour.
+	if len(request.Hosts) <= cluster.TreeAbove {
+		unheld := unstageRequest{Job: j.ID, UID: int64(request.UID), Unclaimed: true}
+		sw.Go(func() { sw.unstageAt(sw.ctx, sw.Node.Others(request.Hosts), unheld, sw.o.Ask) })
+	}
+	return err
 }
 
 // serveLease reports the job's progress and then its image. It returns when ctx or the job ends.

@@ -47,7 +47,7 @@ func (p *pacer) state() policy.State {
 	missed := p.rawMiss.Load()
 	s := policy.State{
 		Claimed:          j.Claimed(),
-		Done:             j.Progress.Done(),
+		Done:             j.isReady(),
 		ModelReader:      missed != nil && time.Since(*missed) < policy.ReaderTTL,
 		MountBlocked:     p.needed.Load(),
 		SeedAwaited:      j.leases != nil && j.leases.awaited(),

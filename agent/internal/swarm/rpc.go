@@ -34,6 +34,8 @@ type stateResponse struct {
 	Version int               `json:"version"`
 	Digest  ztoc.Digest       `json:"digest,omitempty"`
 	Plan    string            `json:"plan,omitempty"`
+	// DependsOn is set if the job is not held on the answering node. It names the peer that probably holds it.
+	DependsOn string `json:"dependsOn,omitempty"`
 }
 
 type unstageRequest struct {
@@ -63,7 +65,7 @@ func (sw *Swarm) handle() {
 	})
 	peer.Handle(s, resolve.SpecRPC, func(ctx context.Context, from string, q resolve.Request) ([]byte, error) {
 		if q.Delegation == "" {
-			sw.ends.awaitRequeue(ctx, q.ID(), sw.o.Ask)
+			sw.ends.awaitRequeue(ctx, q.Job, sw.o.Ask)
 		}
 		j, err := sw.beginFor(from, q)
 		if err != nil {
@@ -101,7 +103,7 @@ func (sw *Swarm) offerPlan(ctx context.Context, from string, encoded []byte) (*J
 	}
 	id := resolve.JobOn(spec, sw.o.Name)
 	if id == spec.Job {
-		sw.ends.awaitRequeue(ctx, id, planTimeout)
+		sw.ends.awaitRequeue(ctx, nameInID(id), planTimeout)
 	}
 	j, known := sw.Job(id), q
 	if j != nil {
@@ -114,6 +116,7 @@ func (sw *Swarm) offerPlan(ctx context.Context, from string, encoded []byte) (*J
 	case j != nil && !j.admits(from, q):
 		return nil, j.deny(from)
 	case j != nil && unsigned == nil:
+		j.noteAsker(from)
 		j.resolution.Offer(encoded)
 	case sw.jobs[id] != nil: // it keeps asking the resolvers
 		return nil, nil
@@ -150,6 +153,7 @@ func (sw *Swarm) handleState(ctx context.Context, from string, q stateRequest) (
 		var changed <-chan struct{}
 		if r.State, r.Version, changed = j.Progress.Watch(); r.Version > q.Version && r.State.Done() || await.Chan(poll, changed) != nil {
 			r.Digest, r.Plan = j.resolved()
+			r.DependsOn = sw.presumedHolder(j)
 			return r, context.Cause(ctx)
 		}
 	}

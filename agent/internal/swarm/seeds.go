@@ -99,7 +99,7 @@ func (h *leaseHolder) run(first, every time.Duration) {
 		switch s := j.Progress.State(); {
 		case finished == nil && s.Mount == "" && (!j.traits().Leased || j.failed()): // nothing will read the image
 			return
-		case s.Local && j.Session.HasSelected():
+		case (s.Local || j.awaitsHolder.Load()) && j.Session.HasSelected():
 			h.release()
 		case finished != nil || !j.Session.Complete(): // a mount may also lose data later
 			h.renew(policy.IsAwaited(j.traits().Traits, j.pacer.state()))

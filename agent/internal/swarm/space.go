@@ -25,9 +25,8 @@ func (sw *Swarm) prepareCache() error {
 	return sw.o.Store.Repair()
 }
 
-// reserve makes sure that the whole image fits into the cache, and protects it there until the job ends. A job that is
-// only announced or awaits its holder gets no reservation, nor does a delegated one or a lease that downloads nothing, so
-// that they keep no other job from starting.
+// reserve makes sure that the whole image fits into the cache, and protects it there until the job ends. Only a job
+// that a user of this node needs gets a reservation, so that no other job is kept from starting. A lease that downloads nothing gets none.
 func (s *space) reserve() error {
 	j := s.job
 	p, st := j.Session.Plan, j.swarm.o.Store

@@ -138,7 +138,7 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 		err = j.awaitHolder(ctx)
 	}
 	if err == nil {
-		err = j.space.reserve() // if it has been claimed or held only now
+		err = j.space.reserve() // the first call did nothing if the job was not held yet
 	}
 	if err == nil {
 		err = j.donors.handOver(ctx, img)
@@ -239,7 +239,7 @@ func (j *Job) run() {
 				s.Phase, s.Over, s.Error, s.Took = control.PhaseFailed, true, err.Error(), time.Since(j.Progress.Began)
 			}
 		})
-	case j.swarm.drop(j):
+	case (!j.Claimed() || j.traits().Leased) && j.swarm.drop(j): // a failed resolver stays, because later nodes need its plan
 	case !j.traits().ofThisNode: // a delegated job: the nodes that run the job report the failure
 		j.swarm.Log.Warn("cannot get an image for another node's job", "job", j.ID, "image", j.Request().Image, "cause", err)
 		j.Progress.Fail(err, j.swarm.o.ExitCode(err))

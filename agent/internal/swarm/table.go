@@ -138,6 +138,7 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 	}
 	old := sw.jobs[q.ID()]
 	if old != nil {
+		old.noteAsker(from)
 		if from == "" {
 			old.startedBy = ""
 		}
@@ -213,8 +214,9 @@ func (sw *Swarm) makeRoom(uid uint32, replaced *Job) error {
 func (sw *Swarm) start(j *Job, from string) {
 	sw.jobs[j.ID], j.startedBy = j, from
 	sw.Go(j.run)
-	if from != "" && !j.Held() && !j.Request().Announced {
-		sw.Go(func() { sw.followStarter(j) })
+	j.noteAsker(from)
+	if !j.Held() {
+		sw.Go(func() { sw.watchHolders(j) })
 	}
 	if j.traits().Delegated {
 		sw.Go(func() { sw.endWhenReleased(j) })

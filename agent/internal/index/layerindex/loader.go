@@ -110,7 +110,7 @@ type cachedFile struct {
 }
 
 // Packed returns the index in the form in which other nodes and registries get it. A mapped index is read from the cache
-// again, which verifies it. The mapping would show any damage to the file since it was loaded, and receivers could not detect that.
+// again, which verifies it. Damage to the file after loading also changes the mapped bytes, and receivers could not detect that.
 func (ix Index) Packed() ([]byte, error) {
 	if ix.file == nil {
 		return ztoc.Pack(ix.Ztoc)

@@ -41,7 +41,7 @@ func (s *step) revision(image string) string {
 // listsInherited reports whether image is a directory that the step inherits from its job, and must list again. The job's
 // script may have changed it since the prolog.
 func (s *step) listsInherited(image string) bool {
-	inherited := s.InheritedImage
+	inherited := s.InheritedImage || s.Scheduler == "flux" // a job in a Flux instance may also name the directory of its batch
 	if image != s.Image {
 		inherited = len(s.Options.Mounts) > s.OwnMounts
 	}

@@ -88,8 +88,9 @@ func startSaver(s *step, from savedImage, containers string) (*saver, error) {
 // warnOfSharedPath tells the user that a step will replace what another step of its job has saved. Slurm's first step has the
 // number 0, and a script has none.
 func (r *Hooks) warnOfSharedPath(s *step, path string) {
-	if s.SharesSavePath && s.Number != "" && s.Number != "0" && s.Speaks() {
-		r.plugin.say("this step saves its own container as %s, replacing what the job's other steps save there; "+
+	isFirst := s.Scheduler == "slurm" && (s.Number == "" || s.Number == "0")
+	if s.SharesSavePath && !isFirst && s.Speaks() {
+		r.plugin.say("this step saves its own container as %s, replacing whatever the job's other steps save there; "+
 			"to keep the writes of all steps, give the job a container name", path)
 	}
 }

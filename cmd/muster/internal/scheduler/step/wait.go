@@ -75,8 +75,8 @@ func (s *step) isCancelled(ctx context.Context) bool {
 	return s.over || s.record.isGone() || errors.Is(context.Cause(ctx), errAbandoned)
 }
 
-// mayStart reports whether the tasks of a prepared step may start. A job that was cancelled since the last poll is noticed too,
-// unless the step has been quick: asking slurmctld would then cost more time than Slurm takes to kill the tasks.
+// mayStart reports whether the tasks of a prepared step may start. A step that had to wait asks slurmctld once more,
+// because its job may have been cancelled since the last poll. A quick step does not, so that short steps put no load on slurmctld.
 func (r *Hooks) mayStart(ctx context.Context, s *step) bool {
 	if s.isCancelled(ctx) {
 		return false
@@ -85,9 +85,9 @@ func (r *Hooks) mayStart(ctx context.Context, s *step) bool {
 	if s.Scheduler != "slurm" || isQuick {
 		return true
 	}
-	ctx, cancel := context.WithTimeout(ctx, lastPollTimeout)
+	asking, cancel := context.WithTimeout(ctx, lastPollTimeout)
 	defer cancel()
-	return !r.hasStopped(ctx, s.Job)
+	return !r.hasStopped(asking, s.Job) && !s.isCancelled(ctx)
 }
 
 // hasStopped reports whether slurmctld says that a job was cancelled or requeued.
