@@ -148,9 +148,12 @@ func (l directoryLocation) Prune(ctx context.Context, before time.Time) (int, er
 		}
 		for _, f := range files {
 			name, _, _ := strings.Cut(f.Name(), ".")
+			if !isEntry(name) {
+				continue
+			}
 			hostpath.Refresh(filepath.Join(l.dir, f.Name()))
 			info, statErr := f.Info()
-			if !isEntry(name) || statErr != nil || !info.ModTime().Before(before) {
+			if statErr != nil || !info.ModTime().Before(before) {
 				continue
 			}
 			failure := os.Remove(filepath.Join(l.dir, f.Name()))

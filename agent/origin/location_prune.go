@@ -58,8 +58,7 @@ func (l registryLocation) deleteIfOlder(ctx context.Context, tags []string, befo
 		case err != nil:
 			return false, err
 		}
-		created, _ := time.Parse(time.RFC3339Nano, m.Annotations[annotationCreated]) // an entry without a time counts as old
-		if !created.Before(before) {
+		if !m.created().Before(before) {
 			return false, nil
 		}
 		found = append(found, m)
@@ -91,23 +90,27 @@ func (l registryLocation) deleteTagged(ctx context.Context, m entryManifest) err
 	return err
 }
 
-// deleteReplaced deletes a manifest that has lost its tag, and then its predecessors. The digest may be empty.
+// deleteReplaced deletes an entry's manifest that has lost its tag, and its predecessors. The digest may be empty. The oldest goes
+// first, so that the next call finds the rest if this one is interrupted.
 func (l registryLocation) deleteReplaced(ctx context.Context, digest string) error {
-	for range maxRevisions {
+	var chain []string
+	for len(chain) < maxRevisions {
 		if _, err := ztoc.ParseDigest(digest); err != nil {
 			break
 		}
 		m, err := l.manifest(ctx, digest)
-		if errors.Is(err, ErrNotFound) {
+		if errors.Is(err, ErrNotFound) || errors.Is(err, ErrUnsupported) || isWithheld(err) || err == nil && !m.isOwn() {
 			break
-		}
-		if err == nil || isWithheld(err) {
-			err = l.delete(ctx, digest)
 		}
 		if err != nil {
 			return err
 		}
-		digest = m.Annotations[annotationReplaces]
+		chain, digest = append(chain, digest), m.Annotations[annotationReplaces]
+	}
+	for _, digest := range slices.Backward(chain) {
+		if err := l.delete(ctx, digest); err != nil {
+			return err
+		}
 	}
 	return nil
 }

@@ -34,11 +34,28 @@ type registryLocation struct{ repo *remote }
 
 // An entryManifest is what muster reads of such a manifest.
 type entryManifest struct {
+	Config      jsonDescriptor    `json:"config"`
 	Layers      []jsonDescriptor  `json:"layers"`
 	Annotations map[string]string `json:"annotations"`
 
 	tag    string
 	digest ztoc.Digest
+}
+
+// entryConfig returns the configuration blob of the entry whose content has a digest.
+func entryConfig(content ztoc.Digest) []byte {
+	return fmt.Appendf(nil, `{"architecture":"unknown","os":"unknown","rootfs":{"type":"layers","diff_ids":[%q]}}`, content)
+}
+
+// isOwn reports whether muster has written m. The repository may also have images, which must never be deleted.
+func (m entryManifest) isOwn() bool {
+	return m.Config.Digest == ztoc.DigestOf(entryConfig(m.Layers[0].Digest))
+}
+
+// created is zero for an entry without a time.
+func (m entryManifest) created() time.Time {
+	created, _ := time.Parse(time.RFC3339Nano, m.Annotations[annotationCreated])
+	return created
 }
 
 // revisionTag names revision n of the entry that begins with m. It includes m's digest, so that the revisions no longer count once
@@ -97,6 +114,9 @@ func (l registryLocation) get(ctx context.Context, tag string, limit int64) (con
 		return err
 	})
 	last, n, err := l.lastRevision(ctx, first)
+	if readCapability(ctx) != needPush { // any revision is better for a start than none, as when only a mirror answers
+		err = nil
+	}
 	if err == nil && n == 0 {
 		err = download.Wait()
 		return content, err
@@ -136,7 +156,7 @@ func (l registryLocation) upload(ctx context.Context, content []byte) (entryBlob
 	if err != nil {
 		return entryBlobs{}, err
 	}
-	config, err := push(fmt.Appendf(nil, `{"architecture":"unknown","os":"unknown","rootfs":{"type":"layers","diff_ids":[%q]}}`, layer.Digest))
+	config, err := push(entryConfig(layer.Digest))
 	return entryBlobs{config, layer}, err
 }
 
@@ -146,8 +166,11 @@ func (l registryLocation) replace(ctx context.Context, tag string, blobs entryBl
 	if Unavailable(err) {
 		return err
 	}
-	if err != nil { // a manifest that cannot be read is overwritten
+	if errors.Is(err, ErrNotFound) {
 		return l.create(ctx, tag, blobs)
+	}
+	if err != nil {
+		return l.overwrite(ctx, tag, blobs)
 	}
 	err = l.pushManifest(ctx, tag, blobs, old.digest)
 	if isRefusal(err) {
@@ -161,10 +184,20 @@ func (l registryLocation) replace(ctx context.Context, tag string, blobs entryBl
 	return err
 }
 
+// overwrite replaces a manifest that cannot be read. It fails if the new one cannot be read either.
+func (l registryLocation) overwrite(ctx context.Context, tag string, blobs entryBlobs) error {
+	if err := l.pushManifest(ctx, tag, blobs, ""); err != nil {
+		return err
+	}
+	_, err := l.manifest(ctx, tag)
+	return err
+}
+
 // addRevision is called after the refusal to move first's tag, and returns that error if the entry has no room for a revision.
 func (l registryLocation) addRevision(ctx context.Context, first entryManifest, blobs entryBlobs, refusal error) error {
 	last, n, err := l.lastRevision(ctx, first)
-	if err != nil || last.Layers[0].Digest == blobs.layer.Digest {
+	// Equal content gets a revision only to renew its time, by which Prune decides.
+	if err != nil || last.Layers[0].Digest == blobs.layer.Digest && time.Since(last.created()) < 24*time.Hour {
 		return err
 	}
 	if n == maxRevisions {

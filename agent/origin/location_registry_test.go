@@ -186,3 +186,18 @@ func TestRedirectToTheSameHostIsReused(t *testing.T) {
 		h.Expire()
 	}
 }
+
+// An image has got the tag of an entry, and so looks like its earlier version.
+func TestReplacedImageIsNotDeleted(t *testing.T) {
+	h := newHosted(t, registry.ECR, false)
+	image, err := h.upload(t.Context(), []byte("a layer"))
+	h.must(err)
+	other, err := h.upload(t.Context(), []byte("another"))
+	h.must(err)
+	image.config = other.config
+	h.must(h.pushManifest(t.Context(), entryPrefix+someEntry, image, ""))
+	h.write("entry")
+	if n := h.proxy.Count(registry.Match{Method: http.MethodDelete}); n > 0 {
+		t.Errorf("%d manifests were deleted", n)
+	}
+}

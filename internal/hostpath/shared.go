@@ -22,16 +22,32 @@ func IsUnsupported(err error) bool {
 // Refresh makes the client of a network file system ask its server whether a file exists, and for its attributes. Opening the
 // file is not enough on FUSE, or on NFS with nocto. Errors are left for the caller's next access to report.
 func Refresh(path string) {
+	var st unix.Statx_t
 	stat := func(path string) error {
-		return unix.Statx(unix.AT_FDCWD, path, unix.AT_STATX_FORCE_SYNC, unix.STATX_BASIC_STATS, new(unix.Statx_t))
+		return unix.Statx(unix.AT_FDCWD, path, unix.AT_STATX_FORCE_SYNC, unix.STATX_BASIC_STATS, &st)
 	}
 	dir := filepath.Dir(path)
 	err := stat(dir) // NFS drops the cached names of a directory that has changed
 	if err == unix.ENOENT && dir != path {
 		Refresh(dir)
 	}
-	RepeatLookup(unix.AT_FDCWD, path)
+	if err != nil || isFUSE(dir, unix.Mkdev(st.Dev_major, st.Dev_minor)) { // elsewhere it would only lock the directory
+		RepeatLookup(unix.AT_FDCWD, path)
+	}
 	_ = stat(path)
+}
+
+// fuseDevices caches isFUSE by device, because statfs asks every server of a parallel file system.
+var fuseDevices sync.Map
+
+func isFUSE(path string, device uint64) bool {
+	known, ok := fuseDevices.Load(device)
+	if !ok {
+		var st unix.Statfs_t
+		known = unix.Statfs(path, &st) != nil || st.Type == unix.FUSE_SUPER_MAGIC
+		fuseDevices.Store(device, known)
+	}
+	return known.(bool)
 }
 
 // RepeatLookup replaces a name in a FUSE client's cache, which a change of its directory does not. The kernel bypasses that

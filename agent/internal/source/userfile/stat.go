@@ -5,6 +5,7 @@ import (
 	"math"
 	"os"
 	"path/filepath"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -105,13 +106,24 @@ func exposeMappedWrites(f *os.File) {
 	})
 }
 
-// AwaitClockTick waits until a further write to a new file would change its timestamps. Lustre keeps whole seconds.
+// maxSkew is how far the clocks of a cluster's nodes may differ. Beyond it, Slurm's and Flux's authentication fails too.
+const maxSkew = 5 * time.Minute
+
+// lastAwaited is the change time, in whole seconds, for which this process has last waited.
+var lastAwaited atomic.Int64
+
+// AwaitClockTick waits until a further write to a new file would change its timestamps.
+//
+// Lustre keeps whole seconds, and takes them from the writer's clock. This node's clock cannot tell whether that second is over, so
+// it waits for a whole one.
 func (i Inode) AwaitClockTick() {
-	changed, tick := time.Unix(0, i.ChangeTime), 20*time.Millisecond
-	if changed.Nanosecond() == 0 {
-		tick += time.Second
-	}
-	if age := time.Since(changed); age.Abs() < tick {
+	const tick = 20 * time.Millisecond
+	changed := time.Unix(0, i.ChangeTime)
+	switch age := time.Since(changed); {
+	case changed.Nanosecond() == 0 && age.Abs() < maxSkew && lastAwaited.Load() != changed.Unix():
+		time.Sleep(time.Second + tick)
+		lastAwaited.Store(changed.Unix())
+	case age.Abs() < tick:
 		time.Sleep(tick - age)
 	}
 }

@@ -155,7 +155,7 @@ func (e Entry) ResumeBlob(ref ztoc.BlobRef) (_ *Partial, err error) {
 	}
 	logFlags := os.O_WRONLY | os.O_CREATE | os.O_APPEND
 	// If the data file is gone, discard its log. A job that was killed after Commit may have left the log behind.
-	if _, err := os.Stat(p.dataPath()); errors.Is(err, fs.ErrNotExist) {
+	if _, err := freshStat(p.dataPath()); errors.Is(err, fs.ErrNotExist) {
 		logFlags |= os.O_TRUNC
 	}
 	p.log, err = os.OpenFile(filepath.Join(p.dir, "ranges"), logFlags, 0o600)
