@@ -9,6 +9,8 @@ import (
 	"strings"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // A hostID identifies the running kernel and the node of a process.
@@ -24,11 +26,11 @@ type hostID struct {
 }
 
 func thisHost() (hostID, error) {
-	b, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	boot, err := hostpath.BootID()
 	if err != nil {
 		return hostID{}, err
 	}
-	id := hostID{Boot: strings.TrimSpace(string(b))}
+	id := hostID{Boot: boot}
 	for _, name := range []string{"/etc/machine-id", "/var/lib/dbus/machine-id"} {
 		if b, err := os.ReadFile(name); err == nil {
 			id.Machine = strings.TrimSpace(string(b))

@@ -109,6 +109,6 @@ func locate(path string) (Location, error) {
 	if !hostpath.KindOfStatfs(statfs(f)).IsLocal() {
 		return Location{RealPath: []byte(resolved), Inode: st.Ino}, statErr
 	}
-	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
-	return Location{RealPath: []byte(resolved), LocalID: fmt.Sprintf("%.36s %d %d", boot, st.Dev, st.Ino)}, errors.Join(statErr, err)
+	boot, err := hostpath.BootID()
+	return Location{RealPath: []byte(resolved), LocalID: fmt.Sprintf("%s %d %d", boot, st.Dev, st.Ino)}, errors.Join(statErr, err)
 }

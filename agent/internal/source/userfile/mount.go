@@ -7,6 +7,8 @@ import (
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // The file systems that keep real change times, but only in seconds.
@@ -43,24 +45,24 @@ func (w *workers) mountOf(f *os.File, st *unix.Statx_t) Mount {
 
 // identifyMount returns a name that no other mount has had, on any node. Device numbers and ordinary mount IDs are reused.
 func identifyMount(st *unix.Statx_t) string {
-	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	boot, err := hostpath.BootID()
 	if err != nil {
 		return rand.Text()
 	}
 	if st.Mask&unix.STATX_MNT_ID_UNIQUE != 0 { // since Linux 6.8
-		return fmt.Sprintf("%.36s mount %d", boot, st.Mnt_id)
+		return fmt.Sprintf("%s mount %d", boot, st.Mnt_id)
 	}
 	device := fmt.Sprint(st.Dev_major, ":", st.Dev_minor)
 	switch st.Dev_major {
 	case 0: // FUSE and NFS have this entry for as long as they are mounted, and sysfs does not reuse inode numbers
 		info, err := os.Lstat("/sys/class/bdi/" + device)
 		if err == nil {
-			return fmt.Sprintf("%.36s bdi %d", boot, info.Sys().(*syscall.Stat_t).Ino)
+			return fmt.Sprintf("%s bdi %d", boot, info.Sys().(*syscall.Stat_t).Ino)
 		}
 	case loopMajor:
 		sequence, err := os.ReadFile("/sys/dev/block/" + device + "/diskseq")
 		if err == nil {
-			return fmt.Sprintf("%.36s disk %q", boot, sequence)
+			return fmt.Sprintf("%s disk %q", boot, sequence)
 		}
 	}
 	return rand.Text()

@@ -2,14 +2,12 @@ package history
 
 import (
 	"context"
-	"os"
-	"strings"
-	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/peer"
 )
 
@@ -31,18 +29,14 @@ type Clock struct {
 
 // Now reads the local clocks.
 func Now() Clock {
-	r := Clock{Wall: time.Now(), Boot: bootID()}
+	boot, _ := hostpath.BootID() // without it, clocks are not aligned
+	r := Clock{Wall: time.Now(), Boot: boot}
 	var ts unix.Timespec
 	if unix.ClockGettime(unix.CLOCK_BOOTTIME, &ts) == nil {
 		r.Up = time.Duration(ts.Nano())
 	}
 	return r
 }
-
-var bootID = sync.OnceValue(func() string {
-	b, _ := os.ReadFile("/proc/sys/kernel/random/boot_id")
-	return strings.TrimSpace(string(b))
-})
 
 // A sample is a peer's Clock, read at the local time at, plus or minus bound.
 type sample struct {

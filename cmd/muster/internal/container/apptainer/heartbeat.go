@@ -1,7 +1,6 @@
 package apptainer
 
 import (
-	"bytes"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -87,6 +86,6 @@ func hasExited(attempt string) bool {
 func mountID(f *os.File) string {
 	var st unix.Stat_t
 	_ = unix.Fstat(int(f.Fd()), &st)
-	boot, _ := os.ReadFile("/proc/sys/kernel/random/boot_id")
-	return fmt.Sprintf("%s.%d", bytes.TrimSpace(boot), st.Dev)
+	boot, _ := hostpath.BootID()
+	return fmt.Sprintf("%s.%d", boot, st.Dev)
 }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/jobhooks"
 )
 
@@ -121,5 +122,6 @@ func DiscardContainersOfEarlierBoots(c *hook.Call) (remove func()) {
 
 // bootID returns "" if /proc does not have the ID.
 func bootID() string {
-	return strings.TrimSpace(string(hook.ReadOr("/proc/sys/kernel/random/boot_id")))
+	id, _ := hostpath.BootID()
+	return id
 }
