@@ -88,7 +88,7 @@ func untilFatal(f func()) {
 // cleanup registers a function that runs at the end of the current part.
 func (c *cell) cleanup(f func()) { c.cleanups = append(c.cleanups, f) }
 
-// errorf records a problem. The problem fails the test unless knownFailures has it.
+// errorf records a problem, which fails the test when the cell has ended.
 func (c *cell) errorf(format string, args ...any) {
 	c.problems = append(c.problems, c.context+fmt.Sprintf(format, args...))
 }

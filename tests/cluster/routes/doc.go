@@ -9,8 +9,7 @@
 //  4. A promise submits jobs and starts steps in them. Each task of a step is a shell that takes its commands from the
 //     test, so the promise decides when a task reads a file and when it ends. When a step ends, the test kills the
 //     processes that the step has left, as a scheduler with cgroups does.
-//  5. A cell that does not apply gives its reason. A cell that is known to fail is listed in failures_test.go, and still
-//     runs. With -v, the test ends by printing the table.
+//  5. A cell that does not apply gives its reason. With -v, the test ends by printing the table.
 //
 // To run one row or one column:
 //

@@ -83,9 +83,12 @@ func TestPromises(t *testing.T) {
 					}
 					t.Parallel()
 					s := sites.get(t, siteKind{col.route.scheduler, col.agents, p.needsLocation})
-					problems := runCell(t, s, col, p.check)
-					outcome, reason := judge(t, p.name+"/"+col.String(), problems)
-					results.set(p, col, outcome, reason)
+					outcome := "ok"
+					for _, problem := range runCell(t, s, col, p.check) {
+						t.Error(problem)
+						outcome = "FAIL"
+					}
+					results.set(p, col, outcome, "")
 				})
 			}
 		})
