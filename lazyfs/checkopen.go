@@ -2,6 +2,8 @@ package lazyfs
 
 import (
 	"context"
+	"errors"
+	"io/fs"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -59,6 +61,9 @@ func (s *Server) checkOpen(h *fuse.InHeader, row tree.Row) syscall.Errno {
 			}
 			if ctx.Err() != nil {
 				return syscall.EINTR
+			}
+			if errors.Is(err, fs.ErrPermission) {
+				return syscall.EACCES
 			}
 			if s.logged.first(err.Error()) {
 				s.log.Warn("refusing to open a copy that may be outdated", "cause", err)

@@ -21,14 +21,17 @@ const hiddenPrefix = "_MUSTER_HIDDEN_"
 // maxCPUs is the largest GOMAXPROCS that can describe a node.
 const maxCPUs = 1024
 
+// minMemory is the lowest GOMEMLIMIT under which muster does not spend most of its time collecting garbage.
+const minMemory = 128 << 20
+
 var (
 	// hidden are the beginnings of the variables to hide.
 	hidden = []string{
 		"LD_", "GLIBC_TUNABLES=", "MALLOC_", "LANG=", "LANGUAGE=", "LC_", "LOCPATH=", "GCONV_PATH=",
 		"BASH_ENV=", "SHELLOPTS=", "BASHOPTS=", "POSIXLY_CORRECT=", "GOGC=", "GOMEMLIMIT=", "GOTRACEBACK=",
 	}
-	// keptDebug are the beginnings of the settings in GODEBUG that describe the node's CPU or the site's servers.
-	keptDebug = []string{"cpu.", "http2client=", "tls", "x509"}
+	// keptDebug are the beginnings of the settings in GODEBUG that describe the node's CPU or the site's servers and policies.
+	keptDebug = []string{"cpu.", "fips140=", "http2client=", "netdns=", "rsa1024min=", "tls", "x509"}
 )
 
 func hasAnyPrefix(s string, prefixes []string) bool {
@@ -46,10 +49,19 @@ func own(variable string) string {
 		if n, _ := strconv.Atoi(value); n > maxCPUs {
 			return ""
 		}
+	case name == "GOMEMLIMIT" && isWorkableLimit(value): // it also limits the workers of a conversion
 	case !isLibraryPath(variable) && hasAnyPrefix(variable, hidden):
 		return ""
 	}
 	return variable
+}
+
+// isWorkableLimit reports whether a GOMEMLIMIT is at least minMemory.
+func isWorkableLimit(value string) bool {
+	number := strings.TrimRight(value, "KMGTiB")
+	n, _ := strconv.ParseInt(number, 10, 64)
+	shift := map[string]int{"KiB": 10, "MiB": 20, "GiB": 30, "TiB": 40}[value[len(number):]]
+	return n > 0 && n >= int64(minMemory)>>shift
 }
 
 func hide(environ []string) (env []string) {

@@ -10,6 +10,7 @@ func TestWhatMusterKeeps(t *testing.T) {
 	for variable, want := range map[string]string{
 		"LD_PRELOAD=a.so": "", "GOGC=off": "", "GOMAXPROCS=100000": "", "LC_ALL=xx": "",
 		"GOMAXPROCS=128": "GOMAXPROCS=128", "LANGCHAIN=1": "LANGCHAIN=1",
+		"GOMEMLIMIT=64MiB": "", "GOMEMLIMIT=2GiB": "GOMEMLIMIT=2GiB", "GODEBUG=fips140=on": "GODEBUG=fips140=on",
 		"GODEBUG=gctrace=1,cpu.sha=off": "GODEBUG=cpu.sha=off",
 	} {
 		if got := own(variable); got != want {

@@ -11,6 +11,9 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
+// bytesPerChecksumByte is the ratio of a file's size to the room that its checksums take in the cache, even if nothing is read.
+const bytesPerChecksumByte = 1000
+
 // A space is a job's room in the cache.
 type space struct {
 	job      *Job
@@ -31,6 +34,10 @@ func (s *space) reserve() error {
 	j := s.job
 	p, st := j.Session.Plan, j.swarm.o.Store
 	if j.traits().PartlyRead && j.pacer.schedule().OnDemand { // its size says nothing about what the job reads
+		if p.Size/bytesPerChecksumByte > st.Quota()/2 {
+			return fmt.Errorf("the checksums of its %d bytes would take more than half of the cache on node %s: %w; "+
+				"share only the subdirectories that the job needs", p.Size, j.swarm.o.Name, store.ErrNoSpace)
+		}
 		return nil
 	}
 	if p.Size > st.Quota() { // it would evict its own pieces forever

@@ -95,7 +95,7 @@ func (m *Mount) Deliver(ctx context.Context, img origin.Image) error {
 // bindRawFiles takes the complete raw files out of FUSE. Only the job's user can enter the mount.
 func (m *Mount) bindRawFiles(ctx context.Context) {
 	// containerd mounts overlays, which do not show them. Files that stand in for a node's own must keep their modes.
-	if q := m.job.Request(); q.FromContainerd() || q.OwnFiles {
+	if q := m.job.Request(); q.FromContainerd() || q.OwnFiles || q.IsLargeFiles() {
 		return
 	}
 	if err := image.BindRawFiles(ctx, m.table.Store, m.Dir(), m.job.RawFiles()); err != nil {

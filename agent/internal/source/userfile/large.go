@@ -7,6 +7,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// maxSearched is the most names in a directory that ReadLarge searches for large files. A directory with more holds samples of a
+// data set, and asking for each one's size would delay the job by minutes.
+const maxSearched = 20_000
+
 // ReadLarge is ReadDir for a directory that is being written to. It returns only the subdirectories and the regular files of
 // at least minSize bytes, among the first limit names. It opens no smaller file, and leaves out what it cannot examine.
 func (d *Dir) ReadLarge(ctx context.Context, path string, limit int, minSize int64) (Entry, []Entry, error) {
@@ -37,7 +41,7 @@ func (d *Dir) largeEntries(ctx context.Context, dir *os.File, limit int, minSize
 		if ctx.Err() != nil {
 			break
 		}
-		if !name.IsDir() && (!name.Type().IsRegular() || sizeAt(dir, name.Name()) < minSize) {
+		if !name.IsDir() && (len(names) > maxSearched || !name.Type().IsRegular() || sizeAt(dir, name.Name()) < minSize) {
 			continue
 		}
 		e, err := d.examine(dir, name.Name(), name.Type())

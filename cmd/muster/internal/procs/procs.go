@@ -9,6 +9,7 @@ import (
 	"math"
 	"os"
 	"runtime"
+	"strings"
 
 	"github.com/muster-hpc/muster/internal/cores"
 	"github.com/muster-hpc/muster/internal/jobenv"
@@ -22,9 +23,21 @@ var atStart = runtime.GOMAXPROCS(min(Few, runtime.GOMAXPROCS(0)))
 
 func init() {
 	// A service's environment is the administrator's, and is meant for muster.
-	if len(os.Args) < 2 || os.Args[1] != "agent" && os.Args[1] != "kubernetes" {
+	if name := commandName(os.Args[min(1, len(os.Args)):]); name != "agent" && name != "kubernetes" {
 		jobenv.Isolate()
 	}
+}
+
+// commandName returns the first argument that is neither a global flag nor its value.
+func commandName(args []string) string {
+	isValue := false
+	for _, arg := range args {
+		if !isValue && !strings.HasPrefix(arg, "-") {
+			return arg
+		}
+		isValue = !isValue && strings.HasPrefix(arg, "--") && arg != "--quiet" && !strings.Contains(arg, "=")
+	}
+	return ""
 }
 
 // All is the argument of Restore that sets no limit.

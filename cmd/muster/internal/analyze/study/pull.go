@@ -22,6 +22,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/reports"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
+	"github.com/muster-hpc/muster/internal/jobenv"
 	"github.com/muster-hpc/muster/report"
 )
 
@@ -58,7 +59,7 @@ func (s *Study) pull(ctx context.Context, r trial) ([]Pull, error) {
 			words := strings.Fields(strings.ReplaceAll(s.Launch, "{host}", h))
 			cmd := exec.CommandContext(ctx, words[0], append(words[1:], self, "study", "pull", r.strategy, r.image.ref)...)
 			var said bytes.Buffer
-			cmd.Stderr = &said
+			cmd.Stderr, cmd.Env = &said, jobenv.Original()
 			out, err := cmd.Output()
 			if err == nil {
 				err = json.Unmarshal(out, &pulls[i])
@@ -137,7 +138,9 @@ func (s *Study) PullHere(ctx context.Context, strategy, image string) (p Pull, e
 	run := func(ctx context.Context, steps [][]string) error {
 		for _, step := range steps {
 			args := written(step)
-			if out, err := exec.CommandContext(ctx, args[0], args[1:]...).CombinedOutput(); err != nil {
+			cmd := exec.CommandContext(ctx, args[0], args[1:]...)
+			cmd.Env = jobenv.Original()
+			if out, err := cmd.CombinedOutput(); err != nil {
 				return fmt.Errorf("%s: %w: %.500s", filepath.Base(args[0]), err, bytes.TrimSpace(out))
 			}
 		}
@@ -199,7 +202,7 @@ func startDaemon(ctx context.Context, daemon, ready []string) (stop func(), err 
 	cmd := exec.Command(daemon[0], daemon[1:]...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	var said bytes.Buffer
-	cmd.Stderr = &said
+	cmd.Stderr, cmd.Env = &said, jobenv.Original()
 	if err := cmd.Start(); err != nil {
 		return nil, err
 	}

@@ -126,7 +126,7 @@ func cutMark(name string, exists func(string) bool) (path string, cache bool) {
 // spreadMarks makes a cache of each directory that contains one, and of all inside those, because they are served as one.
 func (l *List) spreadMarks() {
 	for _, outer := range l.Dirs {
-		isInside := func(d Dir) bool { return hostpath.Contains(outer.Real, d.Real) }
+		isInside := func(d Dir) bool { return hostpath.Contains(outer.Real, d.Real) || d.isReachedThrough(outer) }
 		if !slices.ContainsFunc(l.Dirs, func(d Dir) bool { return d.Cache && isInside(d) }) {
 			continue
 		}
@@ -134,6 +134,17 @@ func (l *List) spreadMarks() {
 			l.Dirs[i].Cache = d.Cache || isInside(d)
 		}
 	}
+}
+
+// isReachedThrough reports whether the name of d passes through outer, also if a symbolic link then leads out of it.
+func (d Dir) isReachedThrough(outer Dir) bool {
+	for parent := filepath.Dir(d.Path); parent != filepath.Dir(parent); parent = filepath.Dir(parent) {
+		resolved, err := filepath.EvalSymlinks(parent)
+		if err == nil && hostpath.Contains(outer.Real, resolved) {
+			return true
+		}
+	}
+	return false
 }
 
 // maxSeparators is how many separators a name may contain.

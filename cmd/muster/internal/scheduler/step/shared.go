@@ -103,9 +103,15 @@ func (r *Hooks) mountedShared(ctx context.Context, s *step, dir shareddirs.Dir) 
 
 // holdCovered is runtime.Hold with covers or, if that fails, without.
 func (r *Hooks) holdCovered(ctx context.Context, root runtime.HoldOptions, covers []cover) (*runtime.Holding, error) {
-	h, coverErr := runtime.Hold(ctx, withCovers(root, covers))
-	if coverErr == nil || len(covers) == 0 {
-		return h, coverErr
+	if len(covers) == 0 {
+		return runtime.Hold(ctx, root)
+	}
+	deadline, _ := ctx.Deadline()
+	covering, cancel := context.WithTimeout(ctx, time.Until(deadline)/2) // an original may hang, and the fallback needs time too
+	defer cancel()
+	h, coverErr := runtime.Hold(covering, withCovers(root, covers))
+	if coverErr == nil {
+		return h, nil
 	}
 	h, err := runtime.Hold(ctx, root)
 	if err == nil {

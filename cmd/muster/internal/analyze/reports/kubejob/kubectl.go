@@ -17,6 +17,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
+	"github.com/muster-hpc/muster/internal/jobenv"
 	"github.com/muster-hpc/muster/jobhooks"
 )
 
@@ -45,7 +46,7 @@ func (k Kubectl) run(ctx context.Context, timeout time.Duration, v any, namespac
 	}
 	var stderr bytes.Buffer
 	cmd := exec.CommandContext(ctx, "kubectl", append(flags, args...)...)
-	cmd.Stderr, cmd.WaitDelay = &stderr, time.Second
+	cmd.Stderr, cmd.WaitDelay, cmd.Env = &stderr, time.Second, jobenv.Original()
 	out, err := cmd.Output()
 	switch {
 	case errors.Is(err, exec.ErrNotFound):
