@@ -2,6 +2,8 @@ package runtime
 
 import (
 	"debug/elf"
+	"errors"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -36,8 +38,14 @@ func (s *stage) installPMI(library string) error {
 			return err
 		}
 	}
-	cache, _ := readBeneath(s.root, linkerCache, maxLinkerCache) // an image need not have one
+	cache, err := readBeneath(s.root, linkerCache, maxLinkerCache)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) { // an image need not have one
+		return err
+	}
 	cached := ldcache.Files(cache)
+	if len(cache) > 0 && len(cached) == 0 { // replacing a cache of an unknown format would hide the image's own libraries
+		return nil
+	}
 	missing := slices.DeleteFunc(dependencies(library), func(file string) bool {
 		return slices.ContainsFunc(libraryCandidates(filepath.Base(file), nil, cached), s.hasContent)
 	})

@@ -43,6 +43,16 @@ var list = []scenario{
 		want:   "old,new",
 	},
 	{
+		name: "each step lists the job's mount again", options: "-N1 --image=$ONE --image-mount=./model:/m",
+		script: `for w in old new; do echo $w >model/w; srun cat /m/w; done`,
+		want:   "old,new",
+	},
+	{
+		name: "a step says that it replaces the job's saved container", options: "-N1 --image=$ONE --image-save=saved.sqsh",
+		script: `srun ./where; srun ./where 2>&1 | grep -o 'replacing whatever'`,
+		want:   "one,replacing whatever",
+	},
+	{
 		name: "a named container in a job without an image", options: "-N2",
 		script: `srun -N2 --image=$ONE --image-name=c sh -c 'echo kept >/which'
 			srun -N2 --image-name=c ./where; srun -N2 --image=$ONE ./where
@@ -71,7 +81,7 @@ var list = []scenario{
 			printf '%s\n' '#!/bin/sh' 'exec >>out 2>>err' 'srun ./where' 'sbatch -N1 --image=none ./last >&2' >next
 			printf '%s\n' '#!/bin/sh' 'exec >>out 2>>err' 'echo $(srun ./where) $MUSTER_JOB $MUSTER_ROOTFS' >last
 			echo '[ "$MUSTER_JOB" != "$FIRST" ] || echo in the first job' >>where
-			sbatch -N1 ./next >&2`,
+			sbatch -N1 --image-bind=model:/m ./next >&2`,
 		want: "one,host",
 	},
 	{

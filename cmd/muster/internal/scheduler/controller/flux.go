@@ -72,7 +72,7 @@ func (r *Hooks) fluxEvent(ctx context.Context, line []byte, prefetched map[strin
 		if fromRegistry {
 			r.notifyFluxNodes(ctx, s.Job)
 		}
-	case errors.Is(err, jobhooks.ErrImage):
+	case errors.Is(err, jobhooks.ErrImage) && !job.MayInheritImage(&entry.Spec):
 		message := jobhooks.Message(s.Job, jobhooks.Outcome{Code: control.CodeUsage, Text: err.Error()})
 		r.Logf("job %s: %s", s.ID, message)
 		if awaitsNodes(ctx, s.ID) {

@@ -86,6 +86,13 @@ func (s *Request) ConfigureFlux(spec *flux.Spec, inherited []jobopts.Setting) ([
 	return settings, err
 }
 
+// MayInheritImage reports whether a Flux job's options are incomplete without those of the batch job that has submitted it. Only
+// its shells have the environment with those, so only they can validate the options.
+func MayInheritImage(spec *flux.Spec) bool {
+	options, err := spec.Options()
+	return err == nil && spec.Instance() && options["image"] == ""
+}
+
 // invalidRequest makes an error in a job's options count as an invalid image, which holds the job.
 type invalidRequest struct{ error }
 

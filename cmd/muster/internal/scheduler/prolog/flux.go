@@ -37,7 +37,7 @@ func (r *Hooks) FluxProlog(ctx context.Context) error {
 	}
 	s := job.Request{Job: j, Dir: cmp.Or(spec.Attributes.System.Cwd, "/")}
 	_, invalid := s.ConfigureFlux(&spec, nil)
-	if errors.Is(invalid, jobhooks.ErrNoImage) || invalid == nil && s.Image == "" {
+	if errors.Is(invalid, jobhooks.ErrNoImage) || invalid == nil && s.Image == "" || job.MayInheritImage(&spec) {
 		if spec.Instance() {
 			r.expectSteps(j)
 		}

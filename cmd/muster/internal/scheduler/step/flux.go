@@ -95,11 +95,17 @@ func (r *Hooks) placeFluxStep(ctx context.Context, s *step, shell *fluxShell) (e
 		path = strings.TrimSpace(string(parent)) + "/" + s.ID
 	}
 	ids := launch.FluxAncestry(shell.Job, path)
+	if enclosing := r.Getenv("FLUX_ENCLOSING_ID"); len(ids) == 1 && enclosing != "" { // a batch script has run 'flux start'
+		ids = launch.FluxAncestry(shell.Job, enclosing+"/"+ids[0])
+	}
 	slurmJob := r.enclosingSlurmJob(len(ids) > 1)
 	if slurmJob != "" {
 		s.Scheduler, ids = "slurm", slices.Insert(ids, 0, slurmJob)
 	}
 	s.ID, s.Number = ids[0], strings.Join(ids[1:], ".")
+	if len(ids) > 2 {
+		s.Instance = strings.Join(ids[1:len(ids)-1], ".")
+	}
 	switch {
 	case len(ids) > 2 || slurmJob != "": // the instance may have only some of the job's nodes
 		s.JobNodes = hostlist.MaxHosts
@@ -149,6 +155,7 @@ func (r *Hooks) readFluxStep(ctx context.Context, shell *fluxShell) (s step, set
 	settings, err = s.ConfigureFlux(&shell.Spec, inherited)
 	// The files of an outermost job have just been read by its prolog.
 	s.Reread, s.RereadMounts = s.Number != "" && !s.InheritedImage, s.Number != "" && s.RereadMounts
+	s.RereadMounts = s.RereadMounts || s.Instance != "" // an earlier instance may have mounted older files of the same names
 	cwd := shell.Spec.Attributes.System.Cwd
 	inBind := func(b runtime.Bind) bool { return hostpath.Contains(b.Target, cwd) }
 	if s.Options.Workdir == "" && slices.ContainsFunc(s.Options.Binds, inBind) {

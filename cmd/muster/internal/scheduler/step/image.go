@@ -41,7 +41,7 @@ func (s *step) revision(image string) string {
 // listsInherited reports whether image is a directory that the step inherits from its job, and must list again. The job's
 // script may have changed it since the prolog.
 func (s *step) listsInherited(image string) bool {
-	inherited := s.InheritedImage || s.Scheduler == "flux" // a job in a Flux instance may also name the directory of its batch
+	inherited := s.InheritedImage
 	if image != s.Image {
 		inherited = len(s.Options.Mounts) > s.OwnMounts
 	}
@@ -126,7 +126,10 @@ func (r *Hooks) mountedImage(ctx context.Context, s *step, image string) (string
 	}
 	j := s.Job
 	j.Image = image
-	if s.listsInherited(image) {
+	// A Flux instance without an image may run any number of images in turn, so each job releases its own.
+	releasesImage := s.Scheduler == "flux" && s.Number != "" && record.Image == "" && s.Options.Name == "" &&
+		(!s.InheritedImage || s.Instance != "")
+	if releasesImage || s.listsInherited(image) {
 		record, j.Revision = job.Record{}, s.listingRevision()
 	} else if record.Image != image || s.Reread && job.IsImageFile(image) {
 		record = job.Record{}

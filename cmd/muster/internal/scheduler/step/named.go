@@ -35,6 +35,9 @@ func (n *namedContainer) open(
 		return "", err
 	}
 	dir := filepath.Join(parent, s.Options.Name)
+	if s.Instance != "" {
+		dir += "@" + s.Instance
+	}
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return "", err
 	}
