@@ -334,6 +334,6 @@ func TestDirectoryModel(t *testing.T) {
 	t.Run("one node", func(t *testing.T) { runDirectoryModel(t, 3*seed, 1, true) })
 	t.Run("three nodes", func(t *testing.T) { runDirectoryModel(t, 3*seed+1, 3, true) })
 	// A job compares a file only with what its own nodes have, so here every write changes the modification time.
-	// docs/images.md states this limit.
+	// docs/reference/images.md states this limit.
 	t.Run("overlapping nodes", func(t *testing.T) { runDirectoryModel(t, 3*seed+2, 3, false) })
 }

@@ -43,7 +43,7 @@ index:
   # Use a SOCI index that is attached to the image.
   use: true
   # Which layer indexes are cached for later jobs: builder (any peer's), two (confirmed by a second node) or self (each
-  # node builds its own). See docs/security.md.
+  # node builds its own). See docs/admin/security.md.
   trust: two
   # A directory on a shared file system, or REGISTRY/REPOSITORY, that keeps the indexes and startup profiles of any
   # image, so that a cluster with empty caches starts lazily. Commands write to it, and so do agents, with the
@@ -71,7 +71,7 @@ log:
   # text, json or auto (sentences from a user's commands; from services and at level debug, text on a terminal and otherwise json)
   format: auto
 
-# The node daemon, 'muster agent'. See docs/agent.md.
+# The node daemon, 'muster agent'. See docs/admin/agent.md.
 agent:
   # This node's name in the scheduler. Default: the name in its certificate.
   name: ""
@@ -113,7 +113,7 @@ agent:
   busy-bandwidth: 1GB
 
 network:
-  # Address, network (CIDR) or interface for gossip; default: the one that leads to cluster.join. See docs/agent.md.
+  # Address, network (CIDR) or interface for gossip; default: the one that leads to cluster.join. See docs/admin/agent.md.
   control: ""
   # Networks (CIDR) or interfaces for image data. Empty: unrestricted. A node advertises its address on the first that
   # it has. Image data never falls back to another network. A node without any, such as the controller, still makes RPCs.
@@ -160,14 +160,14 @@ hooks:
   containers: /var/tmp
   # Slurm's SlurmUser. On the controller, this account may announce jobs to their nodes.
   slurm-user: slurm
-  # Default options of steps that use --container-image, in place of enroot.conf. See docs/pyxis.md.
+  # Default options of steps that use --container-image, in place of enroot.conf. See docs/reference/pyxis.md.
   pyxis-defaults: [container-writable, container-mount-home]
 
 # Host mounts and devices for job steps and 'muster run --entry'. Job steps also get the host's /dev, /proc, /sys, /tmp,
 # /var/tmp, and the home and working directories; 'muster run' needs --bind for /tmp and /var/tmp. Whatever a node lacks
 # is skipped, so one file suits all nodes.
 entry:
-  # Named sets of host files (docs/gpus-mpi.md). All but slurm are enabled by default.
+  # Named sets of host files (docs/reference/gpus-mpi.md). All but slurm are enabled by default.
   profiles: [accounts, cvmfs, hugepages, infiniband, kfd, munge, nvidia, pmix, shm]
   # Additional bind mounts: SRC[:DST[:ro]], such as /scratch. 'muster setup' adds the node's shared file systems.
   binds: []
@@ -180,7 +180,7 @@ entry:
   # Directories of CDI specifications. A device in a later directory wins.
   cdi-dirs: [/etc/cdi, /var/run/cdi]
 
-# A pull-through registry mirror for containerd, CRI-O, Podman and Docker. See docs/containerd.md.
+# A pull-through registry mirror for containerd, CRI-O, Podman and Docker. See docs/admin/containerd.md.
 mirror:
   # Loopback address of the registry mirror, such as 127.0.0.1:746. Empty: disabled. Use a port below 1024: while the
   # agent is down, any user could bind a higher one and serve a different image for a tag.
@@ -188,7 +188,7 @@ mirror:
   # Registry for mirror requests that name none, such as Docker's.
   registry: docker.io
 
-# The containerd snapshotter. See docs/containerd.md.
+# The containerd snapshotter. See docs/admin/containerd.md.
 containerd:
   # Refuse images that need whole layers downloaded before mounting. 'muster index push' creates the index that avoids
   # this.

@@ -27,7 +27,7 @@ var (
 	ErrInvalid = errors.New("malformed")
 )
 
-// DefaultSpanSize is how many inflated bytes are between two checkpoints unless told otherwise; docs/performance.md has
+// DefaultSpanSize is how many inflated bytes are between two checkpoints unless told otherwise; docs/reference/performance.md has
 // the measurements it comes from.
 const DefaultSpanSize = 512 << 10
 

@@ -47,7 +47,7 @@ func Static(host string, c Credential) Credentials {
 	}
 }
 
-// Docker finds the calling user's credentials where docker, podman, enroot and Apptainer keep them; docs/registries.md
+// Docker finds the calling user's credentials where docker, podman, enroot and Apptainer keep them; docs/reference/registries.md
 // has the order. A broken source is an error only if no other has credentials. It runs the user's credential helpers,
 // so a daemon running as root must not use it for others.
 func Docker() Credentials {

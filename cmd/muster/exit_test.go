@@ -31,13 +31,13 @@ func TestExitCodes(t *testing.T) {
 }
 
 func TestManualHasTheExitCodes(t *testing.T) {
-	b, err := os.ReadFile("../../docs/reference.md")
+	b, err := os.ReadFile("../../docs/reference/commands.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, e := range exitCodes {
 		if row := fmt.Sprintf("| %d | %s |", e.code, e.meaning); !strings.Contains(string(b), row) {
-			t.Errorf("docs/reference.md lacks the row %s", row)
+			t.Errorf("docs/reference/commands.md lacks the row %s", row)
 		}
 	}
 }

@@ -1,4 +1,4 @@
-# muster for 'kubectl apply -f': replace "muster:latest", twice, with your image. See docs/kubernetes.md.
+# muster for 'kubectl apply -f': replace "muster:latest", twice, with your image. See docs/admin/kubernetes.md.
 # Generated from the chart by 'make manifest'.
 ---
 apiVersion: v1

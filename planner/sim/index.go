@@ -6,7 +6,7 @@ import (
 	"github.com/muster-hpc/muster/planner"
 )
 
-// tableShare is how large a packed table is beside its layer (docs/performance.md).
+// tableShare is how large a packed table is beside its layer (docs/reference/performance.md).
 const tableShare = 0.01
 
 // tableFanout is to how many hosts one passes a table on (agent/internal/swarm/indexer).

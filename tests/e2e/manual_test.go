@@ -59,7 +59,7 @@ func followPage(t *testing.T, name, bin string) {
 	}
 }
 
-func TestTutorial(t *testing.T) { followPage(t, "docs/tutorial.md", filepath.Dir(binary)) }
+func TestTutorial(t *testing.T) { followPage(t, "docs/guide/start.md", filepath.Dir(binary)) }
 
 func TestREADME(t *testing.T) { followPage(t, "README.md", filepath.Dir(binary)) }
 
@@ -76,7 +76,7 @@ func TestReleaseArchive(t *testing.T) {
 		t.Fatalf("%v: %s", err, out)
 	}
 	followPage(t, "README.md", dir+"/bin")
-	followPage(t, "docs/tutorial.md", dir+"/bin")
+	followPage(t, "docs/guide/start.md", dir+"/bin")
 }
 
 // TestGoInstall installs a tagged release of the checkout's HEAD from a local git URL, without a network.
@@ -100,5 +100,5 @@ func TestGoInstall(t *testing.T) {
 		t.Fatalf("%v: %s", err, out)
 	}
 	followPage(t, "README.md", dir+"/bin")
-	followPage(t, "docs/tutorial.md", dir+"/bin")
+	followPage(t, "docs/guide/start.md", dir+"/bin")
 }

@@ -97,7 +97,7 @@ func TestMonitoring(t *testing.T) {
 
 	t.Run("names", func(t *testing.T) {
 		exported := httpText("http://" + n1.ip + ":9464/metrics")
-		for _, file := range []string{monitoringDir + "alerts.yaml", "../../docs/monitoring.md"} {
+		for _, file := range []string{monitoringDir + "alerts.yaml", "../../docs/admin/monitoring.md"} {
 			text, err := os.ReadFile(file)
 			noError(t, err)
 			for _, name := range regexp.MustCompile(`muster_\w+`).FindAllString(string(text), -1) {

@@ -115,9 +115,9 @@ func TestSquashfsImporter(t *testing.T) {
 	h.must("cache", "gc")
 }
 
-// TestSquashfsWaysIn runs the lines of docs/mounts.md whose runtimes Debian has, as they stand there but for names.
+// TestSquashfsWaysIn runs the lines of docs/reference/mounts.md whose runtimes Debian has, as they stand there but for names.
 func TestSquashfsWaysIn(t *testing.T) {
-	page, err := os.ReadFile("../../docs/mounts.md")
+	page, err := os.ReadFile("../../docs/reference/mounts.md")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -115,7 +115,7 @@ func (n *node) expectFiles(t *testing.T, mount string, want tree, mode string) {
 	for path, r := range n.readFiles(t, mount, want) {
 		mode := mode
 		if r.mode != mode && strings.Contains(n.run(t, "root", "cat /proc/mounts"), " "+mount+"/"+path+" ") {
-			mode = "644" // of a bind-mounted file: see docs/models.md
+			mode = "644" // of a bind-mounted file: see docs/reference/models.md
 		}
 		if r.failed() || !r.matches(want[path]) || r.mode != mode {
 			t.Errorf("%s/%s on %s: %+v, want MD5 %x and mode %s", mount, path, n.name, r, md5.Sum(want[path]), mode)

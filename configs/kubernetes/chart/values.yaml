@@ -1,4 +1,4 @@
-# docs/kubernetes.md explains these values.
+# docs/admin/kubernetes.md explains these values.
 
 image:
   # Where you pushed the result of 'make image'.

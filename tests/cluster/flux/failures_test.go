@@ -16,7 +16,7 @@ import (
 	"github.com/muster-hpc/muster/tests/internal/site"
 )
 
-// failureRows has a test for each row of the failure table in docs/flux.md, by its first cell.
+// failureRows has a test for each row of the failure table in docs/admin/flux.md, by its first cell.
 var failureRows = map[string]func(*instance){
 	"Image not found, access denied, invalid reference or option":   (*instance).wrongRequest,
 	"Registry outage: no connection or answer, HTTP 429 or 5xx":     (*instance).outages,
@@ -31,7 +31,7 @@ var failureRows = map[string]func(*instance){
 	"No `/dev/fuse`":                                        onSpare((*instance).noFUSE),
 }
 
-func TestFailureTable(t *testing.T) { failures.CheckTable(t, "flux.md", failureRows) }
+func TestFailureTable(t *testing.T) { failures.CheckTable(t, "admin/flux.md", failureRows) }
 
 // The rows run at the same time on h1 and h2. Those that break a node take turns on h3.
 const (
@@ -61,7 +61,7 @@ func TestFailures(t *testing.T) {
 	in := newInstanceOf(t, 3)
 	t.Parallel()
 	in.root(`echo "origin: {plain-http: ['*']}" >/etc/muster/agent.yaml`, in.Hosts...)
-	controller, node, _ := site.QuickStart(t, "flux.md", in.image)
+	controller, node, _ := site.QuickStart(t, "admin/flux.md", in.image)
 	in.root(controller, in.Hosts[0])
 	in.root(node, in.Hosts[1:]...)
 	in.together(failureRows)
@@ -234,7 +234,7 @@ func (in *instance) agentDown() {
 	in.submit(onThird+"-o muster.image="+ref, which).fails("no agent answers", "node h3")
 	in.plainJobRuns()
 
-	_, drain, _ := strings.Cut(failures.Section(in.t, "monitoring.md", "Health checks"), "housekeeping:\n\n```\n")
+	_, drain, _ := strings.Cut(failures.Section(in.t, "admin/monitoring.md", "Health checks"), "housekeeping:\n\n```\n")
 	drain, _, _ = strings.Cut(drain, "```")
 	in.root(drain+"flux resource drain -no '{nodelist} {reason}' | grep '^h3 muster: no agent'; flux resource undrain h3", in.Hosts[3])
 	in.root(restartAgent+"\n"+drain, in.Hosts[3])

@@ -14,7 +14,7 @@ import (
 func TestRealFlux(t *testing.T) {
 	in := newInstance(t)
 	t.Parallel() // only now: newInstance runs make
-	controller, node, job := site.QuickStart(t, "flux.md", in.image)
+	controller, node, job := site.QuickStart(t, "admin/flux.md", in.image)
 	in.root("install -d -m 1777 /run/lab/containers; echo 'hooks: {containers: /run/lab/containers}' >>/etc/muster/agent.yaml", in.Hosts...)
 	in.root(controller, in.Hosts[0])
 	in.refuses("-N2 -o muster.image=$I", "not installed on node")

@@ -9,7 +9,7 @@ import (
 // TestFluxSite is about a site's shared file systems, and what its users see on a login node.
 func TestFluxSite(t *testing.T) {
 	in := newInstance(t)
-	controller, node, _ := site.QuickStart(t, "flux.md", in.image)
+	controller, node, _ := site.QuickStart(t, "admin/flux.md", in.image)
 	in.root(controller, in.Hosts[0])
 	in.root(site.DeadFileSystem("early")+node+"; grep -q /srv/early /etc/muster/agent.yaml\n"+site.DeadFileSystem("late"), in.Hosts[1:]...)
 

@@ -19,7 +19,7 @@ import (
 	"github.com/muster-hpc/muster/tests/registry"
 )
 
-// failureRows has a test for each row of the failure table in docs/slurm.md, by its first cell.
+// failureRows has a test for each row of the failure table in docs/reference/slurm.md, by its first cell.
 var failureRows = map[string]func(*cluster){
 	"Invalid option, no such image, not authorized":                 (*cluster).wrongRequest,
 	"Not authorized, but the owner has a credential helper":         (*cluster).credentialHelper,
@@ -38,7 +38,7 @@ var failureRows = map[string]func(*cluster){
 	"Any of these, if `image=` is only part of a longer `--comment`": (*cluster).incidentalComment,
 }
 
-func TestFailureTable(t *testing.T) { failures.CheckTable(t, "slurm.md", failureRows) }
+func TestFailureTable(t *testing.T) { failures.CheckTable(t, "reference/slurm.md", failureRows) }
 
 // The rows run at the same time. They share the partition good, and those that break a node have one each: in the
 // partition pN, Slurm prefers hN to h1.
@@ -509,7 +509,7 @@ func TestImporterOutlastsOutage(t *testing.T) {
 
 // TestHealthCheckProgram runs the script that the manual gives.
 func TestHealthCheckProgram(t *testing.T) {
-	_, script, _ := strings.Cut(failures.Section(t, "monitoring.md", "Health checks"), "```sh\n")
+	_, script, _ := strings.Cut(failures.Section(t, "admin/monitoring.md", "Health checks"), "```sh\n")
 	script, _, _ = strings.Cut(script, "```")
 	script = strings.NewReplacer("muster health", binary+" --config @DIR@/here/agent.yaml health",
 		"#!/bin/sh\n", "#!/bin/sh\nexport SLURM_CONF=@DIR@/etc/slurm.conf\n[ -e @DIR@/up ] || exit 0\n").Replace(script)

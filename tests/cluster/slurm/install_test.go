@@ -25,7 +25,7 @@ func newAdmin(t *testing.T, o slurm.Options) admin {
 		a.reloaded = "MPI: Loading all types"
 	}
 	a.image = a.push("debian-python")
-	a.controller, a.node, a.job = site.QuickStart(t, "install.md", a.image)
+	a.controller, a.node, a.job = site.QuickStart(t, "admin/install.md", a.image)
 	t.Cleanup(func() {
 		if t.Failed() {
 			t.Log(a.Logs("muster-agent.service.log", 2000), a.Logs("muster-issuer.service.log", 2000))
