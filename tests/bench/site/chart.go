@@ -20,6 +20,13 @@ func (r *results) chart(label string, took time.Duration) {
 	r.add(charted+label, took.Seconds(), "s", 0)
 }
 
+// emphasis gives the chart a title, and color only to muster's rows.
+var emphasis = strings.NewReplacer(
+	"</style>", ` svg .bar { fill: #9aa5b4 } .ours .bar { fill: var(--bar) } .ours { font-weight: bold } svg .ours text { fill: var(--bar) }</style>`+
+		`<text x="10" y="16" font-size="15" font-weight="bold">Time to first output of import torch</text>`,
+	"<g><title>"+charted+"muster", `<g class="ours"><title>`+charted+"muster",
+)
+
 // writeChart draws the charted rows, if there are any, from the fastest to the slowest.
 func writeChart(file string, rows []report.Row) error {
 	var bars []chart.Bar
@@ -32,5 +39,6 @@ func writeChart(file string, rows []report.Row) error {
 		return nil
 	}
 	slices.SortFunc(bars, func(a, b chart.Bar) int { return cmp.Compare(a.Value, b.Value) })
-	return os.WriteFile(file, []byte(chart.Alone(chart.Bars(bars, 0, chart.Ticks("", " s", 1)))+"\n"), 0o644)
+	svg := chart.Alone(chart.Bars(bars, 0, chart.Ticks("", " s", 1)))
+	return os.WriteFile(file, []byte(emphasis.Replace(svg)+"\n"), 0o644)
 }
