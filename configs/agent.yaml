@@ -1,6 +1,6 @@
 # muster's configuration: /etc/muster/agent.yaml, or the file given with --config. The values shown are the defaults.
 # Each key is also a flag (store.dir is --store-dir) and an environment variable (MUSTER_STORE_DIR). Flags override the
-# environment, which overrides this file. Unknown keys are errors, as is ~ or $VAR in a path. Durations look like 90s,
+# environment, which overrides this file. Unknown keys are errors. Write paths without ~ or $VAR. Durations look like 90s,
 # 15m or 30d; a bare number is seconds. Edits take effect on a reload or a restart: 'muster help agent' says which.
 
 store:

@@ -6,7 +6,7 @@ import (
 	"sync"
 )
 
-// study.json is the model of the study's events, made by the test that compares it (docs/reference/estimate.md).
+// study.json is the model of the study's events, made by the test that compares it (docs/reference/cost-model.md).
 //
 //go:embed study.json
 var studyModel []byte

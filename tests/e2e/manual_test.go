@@ -8,8 +8,10 @@ import (
 	"runtime"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/muster-hpc/muster/tests/internal/tools"
+	"github.com/muster-hpc/muster/tests/registry"
 )
 
 // machineSpecific has the parts of a page's output that vary, as they are after regexp.QuoteMeta, and the pattern for each.
@@ -19,47 +21,103 @@ var machineSpecific = []struct {
 }{
 	{regexp.MustCompile(`^.*  .*$`), `$0 *`}, // a table pads its last column too
 	{regexp.MustCompile(`  +`), ` +`},
-	{regexp.MustCompile(`/home/alice[^\s:]*|registry\\\.test/\S+`), `\S+`},
+	{regexp.MustCompile(`/home/alice[^\s:]*`), `\S+`},
 	{regexp.MustCompile(`\b[0-9a-f]{12}\b`), `[0-9a-f]{12}`},
 	{regexp.MustCompile(`[\d\\.]+ [kMG]B`), `[\d.]+ [kMGT]B`},
 	{regexp.MustCompile(`\d+%`), `\d+%`}, // how far the background download came before the unmount
 	{regexp.MustCompile(`\bnow\b`), `(now|.+ ago)`},
+	{regexp.MustCompile(`\d+(?:\\\.\d+)? (files|of them|node-seconds)`), `[\d.]+ $1`},
+	{regexp.MustCompile(`\d+\\\.\d+ s\b`), `[\d.]+ s`},
+	{regexp.MustCompile(`\b0\\\.\d\d\b`), `[\d.]+`}, // the cost of a measured time
+	{regexp.MustCompile(`\d{4}-\d\d-\d\d \d\d:\d\d:\d\d`), `\S+ \S+`},
+	{regexp.MustCompile(`node vm`), `node \S+`},
 }
 
-// outputPattern matches a line of a page's output on any machine.
+// outputPattern matches a line of a page's output on any machine. An ellipsis alone stands for any lines.
 func outputPattern(line string) string {
+	switch line {
+	case "":
+		return ""
+	case "…":
+		return `(.*\n)*`
+	}
 	line = regexp.QuoteMeta(line)
 	for _, part := range machineSpecific {
 		line = part.shown.ReplaceAllString(line, part.pattern)
 	}
-	return line
+	return ` *` + line + "\n+"
 }
 
-// followPage runs the shell sessions of a page with a local image and the muster in bin, and compares their whole output.
+// followPage follows a page as a new user, with a local image.
 func followPage(t *testing.T, name, bin string) {
+	followPageAs(t, newApptainerUser(t), name, bin, image(t, "debian-python"))
+}
+
+// followPageAs runs the shell sessions of a page with the image ref and the muster in bin, and compares their whole output.
+func followPageAs(t *testing.T, u apptainerUser, name, bin, ref string) {
 	page, err := os.ReadFile("../../" + name)
 	if err != nil {
 		t.Fatal(err)
 	}
-	local := strings.NewReplacer("python:3.12", image(t, "debian-python"))
-	script, shown := "set -e; exec 2>&1; PATH="+bin+":$PATH\n", `\A`
-	for _, session := range regexp.MustCompile(`(?m)^    \$ .*\n(    .*\n)*`).FindAllString(local.Replace(string(page)), -1) {
+	text := strings.ReplaceAll(string(page), "python:3.12", ref)
+	script, shown := "set -e; exec 2>&1; PATH="+bin+":$PATH\n", ""
+	for _, session := range regexp.MustCompile(`(?m)^    \$ .*\n(\n?    .*\n)*`).FindAllString(text, -1) {
 		for line := range strings.Lines(session) {
 			if command, ok := strings.CutPrefix(line, "    $ "); ok {
 				script += command
 			} else {
-				shown += outputPattern(strings.TrimSpace(line)) + "\n"
+				shown += outputPattern(strings.TrimSpace(line))
 			}
 		}
 	}
-	r := newApptainerUser(t).mustBash(script)
+	if shown == "" {
+		t.Fatalf("%s shows no output", name)
+	}
+	r := u.mustBash(script)
 	output := regexp.MustCompile(`(?m)^INFO: .*\n`).ReplaceAllString(r.stdout, "") // Apptainer's, about its installation
-	if !strings.Contains(shown, "42") || !regexp.MustCompile(shown+`\z`).MatchString(output) {
+	if !regexp.MustCompile(`\A` + shown + `\z`).MatchString(output) {
 		t.Errorf("the output does not match %s:\n%s", shown, r.stdout)
 	}
 }
 
-func TestTutorial(t *testing.T) { followPage(t, "docs/guide/start.md", filepath.Dir(binary)) }
+// TestTutorial is apart from TestGuide because the short tier runs it.
+func TestTutorial(t *testing.T) { followPage(t, "docs/guide/apptainer.md", filepath.Dir(binary)) }
+
+func TestGuide(t *testing.T) {
+	t.Parallel()
+	pages, err := os.ReadDir("../../docs/guide")
+	noError(t, err)
+	for _, page := range pages {
+		name := page.Name()
+		if name == "apptainer.md" || name == "jobs.md" { // TestTutorial and the tests of Slurm and Flux follow these.
+			continue
+		}
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			u, ref := newApptainerUser(t), image(t, "debian-python")
+			switch name {
+			case "fast-starts.md", "troubleshooting.md": // Their image has no index. Other tests attach one in the shared repository.
+				ref = strings.Replace(ref, "/debian-python", "/guide-"+strings.TrimSuffix(name, ".md"), 1)
+				_, err := registry.Push(t.Context(), ref, layout(t, "debian-python"), "latest")
+				noError(t, err)
+			case "slow-start.md":
+				ref = runSlowGuideJob(t, u)
+			}
+			followPageAs(t, u, "docs/guide/"+name, filepath.Dir(binary), ref)
+		})
+	}
+}
+
+// runSlowGuideJob runs job 4711, whose reads wait for a slow registry, and returns its image.
+func runSlowGuideJob(t *testing.T, u apptainerUser) string {
+	proxy := front(t)
+	ref := through(proxy, indexed(t, "debian-python"))
+	run := `"$MUSTER" run --require-lazy ` + ref
+	u.mustBash(run + " true") // This fetches the index before the registry slows down.
+	proxy.Inject(blobs(""), 0, registry.Delay(300*time.Millisecond))
+	u.mustBash("SLURM_JOB_ID=4711 " + run + " python3 -c 'import numpy'")
+	return ref
+}
 
 func TestREADME(t *testing.T) { followPage(t, "README.md", filepath.Dir(binary)) }
 
@@ -77,6 +135,7 @@ func TestReleaseArchive(t *testing.T) {
 	}
 	followPage(t, "README.md", dir+"/bin")
 	followPage(t, "docs/guide/start.md", dir+"/bin")
+	followPage(t, "docs/guide/apptainer.md", dir+"/bin")
 }
 
 // TestGoInstall installs a tagged release of the checkout's HEAD from a local git URL, without a network.
@@ -101,4 +160,5 @@ func TestGoInstall(t *testing.T) {
 	}
 	followPage(t, "README.md", dir+"/bin")
 	followPage(t, "docs/guide/start.md", dir+"/bin")
+	followPage(t, "docs/guide/apptainer.md", dir+"/bin")
 }

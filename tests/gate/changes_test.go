@@ -20,7 +20,7 @@ func TestAffectedPackages(t *testing.T) {
 		"cmd/step/main.go":                   {"tests/cluster/slurm", "agent ztoc"},
 		"tests/cluster/slurm/lab.go":         {"tests/cluster/slurm", "tests/e2e agent"},
 		"tests/registry/new.go":              {"agent/origin tests/cluster/flux", "chart"},
-		"docs/reference/slurm.md":                      {"tests/cluster/slurm tests/e2e cmd/muster", "agent ztoc tests/containerd"},
+		"docs/reference/slurm.md":            {"tests/cluster/slurm tests/e2e cmd/muster", "agent ztoc tests/containerd"},
 		"README.md":                          {"tests/e2e", "agent ztoc"},
 		"go.mod":                             {"chart agent tests/e2e", ""},
 		"jobhooks/slurm/spank/muster.c":      {"tests/cluster/slurm", ""},

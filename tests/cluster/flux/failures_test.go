@@ -16,7 +16,7 @@ import (
 	"github.com/muster-hpc/muster/tests/internal/site"
 )
 
-// failureRows has a test for each row of the failure table in docs/admin/flux.md, by its first cell.
+// failureRows has a test for each row of the failure table in docs/reference/flux.md, by its first cell.
 var failureRows = map[string]func(*instance){
 	"Image not found, access denied, invalid reference or option":   (*instance).wrongRequest,
 	"Registry outage: no connection or answer, HTTP 429 or 5xx":     (*instance).outages,
@@ -31,7 +31,7 @@ var failureRows = map[string]func(*instance){
 	"No `/dev/fuse`":                                        onSpare((*instance).noFUSE),
 }
 
-func TestFailureTable(t *testing.T) { failures.CheckTable(t, "admin/flux.md", failureRows) }
+func TestFailureTable(t *testing.T) { failures.CheckTable(t, "reference/flux.md", failureRows) }
 
 // The rows run at the same time on h1 and h2. Those that break a node take turns on h3.
 const (

@@ -2,6 +2,7 @@ package flux
 
 import (
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/muster-hpc/muster/tests/cluster/internal/scenarios"
@@ -105,6 +106,10 @@ func testOpenMPI4(in *instance) {
 	in.must(err)
 	for _, route := range []string{"-o muster.readonly -o muster.image=", "muster --store-dir /run/scratch/store run "} {
 		in.lines(runMPI+route+ref+" /hello", "h1 0/4 6", "h1 1/4 6", "h2 2/4 6", "h2 3/4 6")
+	}
+	for command, shown := range site.GuideJobs(in.t, "flux", ref) {
+		command = strings.Replace(command, " muster run ", " muster --store-dir /run/scratch/store run ", 1)
+		in.lines("OMPI_MCA_pml=ob1 OMPI_MCA_btl=self,tcp "+command, shown...)
 	}
 }
 

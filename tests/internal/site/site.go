@@ -91,3 +91,26 @@ func QuickStart(t testing.TB, page, image string) (controller, node, job string)
 	}
 	return m[0][2], m[1][2], m[2][2]
 }
+
+// GuideJobs returns the guide's commands that start with launcher, each with the lines of its output. They have image in
+// place of the example's.
+func GuideJobs(t testing.TB, launcher, image string) map[string][]string {
+	t.Helper()
+	text, err := os.ReadFile(filepath.Join(Top, "docs", "guide", "jobs.md"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	session := regexp.MustCompile(`(?m)^login\$ (` + launcher + " .*)\n([^`]*)\n```")
+	jobs := map[string][]string{}
+	for _, m := range session.FindAllStringSubmatch(string(text), -1) {
+		before, after, ok := strings.Cut(m[1], "ghcr.io/org/app:1.2")
+		if !ok {
+			t.Fatalf("the guide's job has an unknown image: %s", m[1])
+		}
+		jobs[before+image+after] = strings.Split(m[2], "\n")
+	}
+	if len(jobs) == 0 {
+		t.Fatalf("the guide has no job for %s", launcher)
+	}
+	return jobs
+}
