@@ -23,7 +23,7 @@ func (r *results) chart(label string, took time.Duration) {
 // emphasis gives the chart a title, and color only to muster's rows.
 var emphasis = strings.NewReplacer(
 	"</style>", ` svg .bar { fill: #9aa5b4 } .ours .bar { fill: var(--bar) } .ours { font-weight: bold } svg .ours text { fill: var(--bar) }</style>`+
-		`<text x="10" y="16" font-size="15" font-weight="bold">Time to first output of import torch</text>`,
+		`<text x="10" y="16" font-size="15" font-weight="bold">Time to PyTorch's first output</text>`,
 	"<g><title>"+charted+"muster", `<g class="ours"><title>`+charted+"muster",
 )
 
