@@ -17,7 +17,7 @@ type exactReader interface {
 // image does not support that. The read stays in s.parked meanwhile, so that its process can be killed.
 func (s *Server) retryExactly(m *miss, cause error) bool {
 	blobs, ok := s.cfg.Blobs.(exactReader)
-	if !ok {
+	if !ok && s.cfg.ReadOriginal == nil {
 		return false
 	}
 	s.mu.Lock()
@@ -51,6 +51,10 @@ func (s *Server) answerExactly(blobs exactReader, m *miss, cause error) {
 }
 
 func (s *Server) readExactly(blobs exactReader, m *miss) ([]byte, bool) {
+	if s.cfg.ReadOriginal != nil {
+		buf, err := s.cfg.ReadOriginal(s.ctx, m.row, m.off, m.n)
+		return buf, err == nil
+	}
 	buf := make([]byte, m.n)
 	for at := int64(0); at < m.n; {
 		e := s.table.Extent(m.row, m.off+at)

@@ -128,6 +128,8 @@ type Config struct {
 	// CheckOpen, if not nil, is called whenever a program opens a regular file, with that file's content. It may block until ctx
 	// ends. After an error the program gets ESTALE, unless the kernel's second lookup of the path leads to another file.
 	CheckOpen func(ctx context.Context, row tree.Row, content io.ReaderAt) error
+	// ReadOriginal, if not nil, supplies the n bytes for a program's read that has failed.
+	ReadOriginal func(ctx context.Context, row tree.Row, off, n int64) ([]byte, error)
 }
 
 // A ReadCounter collects metrics of reads. Its methods are called concurrently and must not block.

@@ -8,7 +8,8 @@ import (
 	"github.com/muster-hpc/muster/lazyfs/tree"
 )
 
-// checkOriginals makes the mount of a cache's large files refuse to open one whose original has changed.
+// checkOriginals makes the mount of a cache's large files refuse to open one whose original has changed. A file that is
+// already open stays readable.
 func (im *Image) checkOriginals(ctx context.Context) error {
 	if !im.Resolved.Ref.IsLargeFiles() || !im.Resolved.IsDirectory() || im.o.Squashfs {
 		return nil
@@ -31,6 +32,9 @@ func (im *Image) checkOriginals(ctx context.Context) error {
 	}
 	im.config.CheckOpen = func(ctx context.Context, row tree.Row, content io.ReaderAt) error {
 		return originals.Check(ctx, names[row], content)
+	}
+	im.config.ReadOriginal = func(ctx context.Context, row tree.Row, off, n int64) ([]byte, error) {
+		return originals.Read(ctx, names[row], off, n)
 	}
 	return nil
 }

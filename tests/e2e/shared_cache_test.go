@@ -58,6 +58,16 @@ func TestSharedCache(t *testing.T) {
 			meanwhile 'echo >>$W'; meanwhile 'touch -r $W time; echo new 1<>$W; touch -r time $W'`,
 			[]string{"new", "No such file or directory", "old", "Stale file handle", "Stale file handle"},
 		},
+		"an open file outlives changes by others": {
+			`
+			mkfifo opened changed
+			for change in 'touch $W' 'echo new >new; mv new $W' 'rm $W'; do
+				head -c 9M /dev/urandom | tee expected >$W
+				x sh -c 'exec <$W; echo >opened; read go <changed; cmp - expected && echo same' &
+				read go <opened; eval "$change"; echo >changed; wait $!
+			done`,
+			[]string{"same", "same", "same"},
+		},
 		"files change during the listing": {
 			`
 			cp $W large; (cd $S/model; until test -e stop; do mkdir d{1..40}; touch t{1..40}; ln ../../large d1/w; rm -r d* t*; done) &

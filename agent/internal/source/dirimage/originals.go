@@ -6,6 +6,7 @@ import (
 	"io"
 	"iter"
 	"maps"
+	"sync/atomic"
 
 	"github.com/muster-hpc/muster/agent/internal/source/userfile"
 )
@@ -23,6 +24,8 @@ type original struct {
 	turn    chan struct{} // has an element while a check uses the other fields
 	equal   userfile.Stat // the last state that had the listed content
 	differs userfile.Stat // the last state that had not
+
+	pinned atomic.Pointer[userfile.Pinned] // set when a program first opens the file; Read does not take the turn
 }
 
 // OpenOriginals opens the listed tree with a user's permissions.
@@ -82,7 +85,20 @@ func (o *Originals) check(ctx context.Context, name string, copied io.ReaderAt) 
 		}
 	}
 	f.equal = now.Stat
+	if f.pinned.Load() == nil {
+		pinned, _ := o.dir.Pin(ctx, path, now.Stat) // without it, only Read fails
+		f.pinned.Store(pinned)
+	}
 	return nil
+}
+
+// Read returns n bytes of a file that has passed Check, even if it has been touched, replaced or removed since.
+func (o *Originals) Read(ctx context.Context, name string, off, n int64) ([]byte, error) {
+	f := o.files[name]
+	if f == nil || f.pinned.Load() == nil {
+		return nil, userfile.ErrChanged
+	}
+	return f.pinned.Load().Read(ctx, off, n)
 }
 
 func (o *Originals) isUnchanged(ctx context.Context, path string, was, now userfile.Stat) bool {
