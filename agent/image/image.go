@@ -124,12 +124,13 @@ func (o Options) notCached(what string, err error, more ...any) {
 
 // An Image is an opened image: everything a mount needs. Close it after the mount has ended.
 type Image struct {
-	Resolved origin.Image
-	Layers   []LayerReport
-	Offline  bool // the origin could not be asked; the manifest is the one kept from an earlier time
-	Tree     tree.Totals
-	Notes    []string // entries that are not in the tree, and why
-	RawFiles []RawFile
+	Resolved   origin.Image
+	Layers     []LayerReport
+	Offline    bool // the origin could not be asked; the manifest is the one kept from an earlier time
+	Tree       tree.Totals
+	Notes      []string // entries that are not in the tree, and why
+	RawFiles   []RawFile
+	ResolvedAt time.Time // when Open had the manifest and the configuration
 
 	o        Options
 	indexed  rootfs.Image
@@ -162,12 +163,13 @@ func Open(ctx context.Context, opts Options) (*Image, error) {
 	}
 	file.resolved(r.Image)
 	o.offline = r.offline
+	resolvedAt := time.Now()
 	im, err := OpenResolved(ctx, r.Image, o.Repo, o)
 	if err != nil {
 		file.close()
 		return nil, err
 	}
-	im.Offline, im.file = r.offline, file
+	im.Offline, im.ResolvedAt, im.file = r.offline, resolvedAt, file
 	im.fetched += r.fetched
 	return im, nil
 }

@@ -65,7 +65,12 @@ func (a *app) cacheClean() *cobra.Command {
 startup profiles that are kept for your other nodes. Images that you have started through Apptainer
 are in Apptainer's cache, which 'apptainer cache clean' empties.`,
 		Args: arguments(cobra.NoArgs),
-		RunE: a.withStore(func(st *store.Store, _ []string) error { return a.trimCache(st, 1, store.DefaultGrace) }),
+		RunE: a.withStore(func(st *store.Store, _ []string) error {
+			if err := a.trimCache(st, 1, store.DefaultGrace); err != nil {
+				return err
+			}
+			return cache.ForgetEvicted(st)
+		}),
 	}
 	c.Flags().BoolP("force", "f", false, "has no effect, because muster never asks for confirmation")
 	a.jsonFlag(c)

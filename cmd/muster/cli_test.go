@@ -583,6 +583,16 @@ func leftOf(c *cli, patience time.Duration) (left string) {
 	}
 }
 
+func TestCacheClean(t *testing.T) {
+	c := newCLI(t, 0, images.RunConfig{})
+	c.ok("run", c.image, "true")
+	before := c.ok("cache", "list")
+	c.ok("cache", "clean")
+	if after := c.ok("cache", "list"); !strings.Contains(before, "100%") || strings.Contains(after, "%") {
+		t.Errorf("before:\n%safter:\n%s", before, after)
+	}
+}
+
 // F11: what is pinned stays while others are evicted, until it is unpinned.
 func TestPin(t *testing.T) {
 	c := newCLI(t, 0, images.RunConfig{})

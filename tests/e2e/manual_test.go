@@ -31,6 +31,7 @@ var machineSpecific = []struct {
 	{regexp.MustCompile(`\b0\\\.\d\d\b`), `[\d.]+`}, // the cost of a measured time
 	{regexp.MustCompile(`\d{4}-\d\d-\d\d \d\d:\d\d:\d\d`), `\S+ \S+`},
 	{regexp.MustCompile(`node vm`), `node \S+`},
+	{regexp.MustCompile(`^slow start: `), `(slow start: .*\n.*\n *)*$0`}, // a busy machine adds causes
 }
 
 // outputPattern matches a line of a page's output on any machine. An ellipsis alone stands for any lines.
@@ -117,6 +118,17 @@ func runSlowGuideJob(t *testing.T, u apptainerUser) string {
 	proxy.Inject(blobs(""), 0, registry.Delay(300*time.Millisecond))
 	u.mustBash("SLURM_JOB_ID=4711 " + run + " python3 -c 'import numpy'")
 	return ref
+}
+
+func TestSlowFirstStartOnOneNodeHasAReport(t *testing.T) {
+	t.Parallel()
+	u, proxy := newApptainerUser(t), front(t)
+	ref := through(proxy, coreutilsImage(t))
+	proxy.Inject(blobs(""), 0, registry.Delay(2*time.Second))
+	r := u.mustBash(`SLURM_JOB_ID=12 "$MUSTER" run --index-use=false --entrypoint /bin/sh ` + ref + ` -c :; "$MUSTER" report 12`)
+	if !strings.Contains(r.stdout, "no usable layer index") {
+		t.Error(r.stdout)
+	}
 }
 
 func TestREADME(t *testing.T) { followPage(t, "README.md", filepath.Dir(binary)) }

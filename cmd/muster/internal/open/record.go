@@ -3,17 +3,23 @@ package open
 import (
 	"crypto/rand"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 )
 
+// slowStart is the time from which a report explains a start.
+const slowStart = 2 * time.Second
+
 // A soloRecord is the history record of a job's start on a single node without an agent, for which no swarm keeps one.
-// It is only saved once reads have waited, so that the fast starts of an array or a loop do not load the home directory.
+// It is only saved if the start was slow or reads have waited, so that the fast starts of an array or a loop do not load the home
+// directory.
 type soloRecord struct {
 	jobswarm.Recorder
 	image  *image.Image
@@ -37,6 +43,20 @@ func (s *soloRecord) opened(img *image.Image) {
 	s.image, r.Digest, r.Layers, r.State.Took = img, img.Resolved.Digest, len(img.Resolved.Layers), time.Since(r.Began)
 	for _, layer := range img.Resolved.Layers {
 		r.State.Total += layer.Size
+	}
+	mark := func(point string, at time.Duration) {
+		r.State.Phases = append(r.State.Phases, control.Phase{Name: point, Start: at, End: at})
+	}
+	mark(control.PointResolved, max(img.ResolvedAt.Sub(r.Began), 0))
+	if slices.ContainsFunc(img.Layers, func(l image.LayerReport) bool { return l.Mode == image.ModePulled }) {
+		mark("index", r.State.Took) // a swarm's name for building one
+	}
+	if img.Fetched().OriginBytes > 0 {
+		mark(control.PointIndexed, r.State.Took)
+	}
+	mark(control.PointReady+string(control.Mounted), r.State.Took)
+	if r.State.Took >= slowStart {
+		lifecycle.WaitBriefly(s.Save)
 	}
 }
 

@@ -56,6 +56,17 @@ func Remove(st *store.Store, indexes []userindex.Image, names []string) ([]Remov
 	return done, nil
 }
 
+// ForgetEvicted removes the records of the images of which the cache has no data, unless they are pinned or in use.
+func ForgetEvicted(st *store.Store) error {
+	images, err := st.List()
+	for _, im := range images {
+		if err == nil && im.Alloc == 0 && !im.Pinned && !im.InUse {
+			_, err = st.Remove(im.Key)
+		}
+	}
+	return err
+}
+
 func hasKey(key string) func(store.Image) bool {
 	return func(im store.Image) bool { return im.Key == key }
 }
