@@ -64,20 +64,28 @@ func (g *guest) cached(h peer.Host) ranges.Source {
 	return g.holder(h, func(c *ranges.Client) ranges.Source { return c.Known(h) })
 }
 
-// pull returns a source for an earlier pull. Its layers are not verified yet, so they are never public.
+// pull returns a source for an earlier pull. Its layers are not verified yet, so they are never public, and the caller
+// must wrap the source with authorized.
 func (g *guest) pull(p cluster.Pull, background bool) ranges.Source {
 	v := visit{pull: p.ID, withToken: true}
 	if background {
 		v.rank = backgroundRank
 	}
 	return ranges.Source{Peer: p.Node.Name, Open: func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
-		switch {
-		case !g.authorize(p.Node):
-			return nil, peer.ErrDenied
-		case fetch.Priority(ctx) == ztoc.Demand:
+		if fetch.Priority(ctx) == ztoc.Demand {
 			return g.clientFor(v).Proxy(p.Node, g.node.Timeouts().Proxy(0)).Open(ctx, d, r)
 		}
 		return g.clientFor(v).ProxyStream(ctx, p.Node, d, r)
+	}}
+}
+
+// authorized returns a source that gets a token from h, unless there is one, before it opens source.
+func (g *guest) authorized(h peer.Host, source ranges.Source) ranges.Source {
+	return ranges.Source{Peer: source.Peer, Open: func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+		if !g.authorize(h) {
+			return nil, peer.ErrDenied
+		}
+		return source.Open(ctx, d, r)
 	}}
 }
 

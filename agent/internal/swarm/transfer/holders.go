@@ -54,9 +54,11 @@ func (t *router) pullState(p cluster.Pull, o outside) policy.Outside {
 	return t.state(pullRoute(p, o.need))
 }
 
+// holder measures each attempt by itself, so that the time for getting an access token does not count against the holder.
 func (t *router) holder(h peer.Host, need policy.Need) ranges.Source {
-	source := t.guest.holder(h, func(c *ranges.Client) ranges.Source { return c.Holder(h, need.Urgent()) })
-	return t.metered(source, holderRoute(h, need), func() float64 { return t.current(need).OfHolder() })
+	return t.guest.holder(h, func(c *ranges.Client) ranges.Source {
+		return t.metered(c.Holder(h, need.Urgent()), holderRoute(h, need), func() float64 { return t.current(need).OfHolder() })
+	})
 }
 
 func (t *router) pull(p cluster.Pull, need policy.Need) ranges.Source {
@@ -64,10 +66,10 @@ func (t *router) pull(p cluster.Pull, need policy.Need) ranges.Source {
 	case p.Node.Name == t.node.Name:
 		return t.local(p.ID)
 	case need.Demand: // not metered: the time is mostly the registry's
-		return t.relays.limit(t.guest.pull(p, false))
+		return t.relays.limit(t.guest.authorized(p.Node, t.guest.pull(p, false)))
 	}
 	source := t.guest.pull(p, !need.Startup && t.idle())
-	return t.metered(source, pullRoute(p, need), func() float64 { return t.current(need).OfPull() })
+	return t.guest.authorized(p.Node, t.metered(source, pullRoute(p, need), func() float64 { return t.current(need).OfPull() }))
 }
 
 func (t *router) metered(source ranges.Source, to cluster.Route, needed func() float64) ranges.Source {
