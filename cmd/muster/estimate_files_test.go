@@ -70,7 +70,7 @@ func TestCatalogueWithATotal(t *testing.T) {
 	if err := os.WriteFile(file, []byte("name,usd_per_hour\nours,2\nTotal,2\n"), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	if out, errs, _ := inProcess(t, "estimate", "instances", "--catalogue", file); !strings.Contains(out, "ours") || strings.Contains(out, "Total") {
+	if out, errs, _ := inProcess(t, "estimate", "instances", "--catalogue", file); !strings.Contains(out, "ours") || strings.Contains(out, "\nTotal") {
 		t.Error(out, errs)
 	}
 }

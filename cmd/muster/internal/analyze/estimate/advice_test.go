@@ -20,7 +20,7 @@ func TestAdviceNamesOnlyWhatIsMissing(t *testing.T) {
 		{50, ref, Indexes{}, "Set index.location"},
 		{50, ref, Indexes{HasLocation: true}, "that the first leaves in index.location"},
 	} {
-		r := Result{Summary: []Start{{Seconds: 100}, {Seconds: 50}, {Seconds: tt.indexed}, {Seconds: 5}}, Indexes: tt.Indexes, refs: []string{tt.ref}}
+		r := Result{Summary: []Start{{Seconds: 100}, {Seconds: 50}, {Seconds: tt.indexed}, {Seconds: 5}}, Indexes: tt.Indexes, refs: []string{tt.ref}, pulls: true}
 		if got := r.advice(); !strings.Contains(got, tt.want) {
 			t.Errorf("got %q, want %q", got, tt.want)
 		}
