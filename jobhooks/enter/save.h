@@ -33,12 +33,31 @@ static inline int save_request(const char *name, const char *dir)
 	return 1;
 }
 
+// save_guard starts a process that kills a process group when the caller dies, because the caller cannot relay SIGKILL. It returns
+// that process's ID, or -1.
+static inline pid_t save_guard(pid_t group)
+{
+	int alive[2];
+	pid_t guard;
+	char none;
+
+	if (pipe(alive) || (guard = fork()) < 0)
+		return -1;
+	if (guard > 0)
+		return guard;
+	setpgid(0, 0);
+	close(alive[1]);
+	if (read(alive[0], &none, 1) == 0)
+		kill(-group, SIGKILL);
+	_exit(0);
+}
+
 // save_supervise forks and returns in the child. The parent exits as the child does, or with 1 if saving fails.
 static inline void save_supervise(const char *name, const char *dir, int relay)
 {
 	sigset_t all, before;
 	int status = 0, failed;
-	pid_t child;
+	pid_t child, guard;
 
 	if (dir && access(dir, W_OK)) {
 		dprintf(2, "muster: cannot save the container in %s: %m\n", dir);
@@ -56,12 +75,15 @@ static inline void save_supervise(const char *name, const char *dir, int relay)
 		return;
 	}
 	fds_close_extra();
+	guard = relay ? save_guard(child) : -1;
 	while (waitpid(child, &status, WNOHANG) == 0) {
 		int sig = sigwaitinfo(&all, NULL);
 
-		if (relay && sig > 0 && sig != SIGCHLD)
-			kill(child, sig);
+		if (relay && sig > 0 && sig != SIGCHLD) // Flux makes each task a process group, and signals all of it
+			kill(getpgid(child) == child ? -child : child, sig);
 	}
+	if (guard > 0 && !kill(guard, SIGKILL))
+		waitpid(guard, NULL, 0);
 	failed = save_request(name, dir);
 	if (WIFSIGNALED(status)) {
 		prctl(PR_SET_DUMPABLE, 0, 0, 0, 0); // keep the task's own core file
