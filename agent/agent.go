@@ -112,6 +112,7 @@ func (a *Agent) Run(ctx context.Context, ready func()) error {
 			g.Go(func() error { a.swarm.History.Track(ctx, a.swarm.Node.Gossip().Roster); return nil })
 		}
 	}
+	g.Go(func() error { a.mounts.WatchLost(ctx); return nil })
 	g.Go(func() error { a.swarm.Node.Announce(ctx, a.swarm.Holdings); return nil })
 	if len(a.o.Prestage) > 0 {
 		g.Go(func() error {

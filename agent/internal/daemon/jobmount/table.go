@@ -6,12 +6,14 @@ import (
 	"context"
 	"os"
 	"slices"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/daemon/mounts"
 	"github.com/muster-hpc/muster/agent/internal/swarm"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -80,6 +82,18 @@ func (t *Table) Squashfs(ctx context.Context, c control.Caller, q control.Squash
 		return r, err
 	}
 	return r, control.Errorf(control.CodeNotFound, "image %s is not mounted on node %s for job %s", ref, t.swarm.Node.Name, q.Job)
+}
+
+// lostInterval is how often WatchLost checks the mounts.
+const lostInterval = 30 * time.Second
+
+// WatchLost calls EndLost regularly while a scheduler's jobs have images here, until ctx ends.
+func (t *Table) WatchLost(ctx context.Context) {
+	for await.Sleep(ctx, lostInterval) == nil {
+		if slices.ContainsFunc(t.swarm.Jobs(), func(j *swarm.Job) bool { return j.Request().Here }) {
+			t.EndLost()
+		}
+	}
 }
 
 // EndLost ends jobs whose epilog timed out on the agent and unmounted the image itself. The node would stay busy forever.
