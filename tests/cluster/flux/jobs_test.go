@@ -46,14 +46,24 @@ func TestRealFlux(t *testing.T) {
 		in.healthy()
 		in.root("cd /usr/lib/muster; mv good flux_muster.so", in.Hosts[1])
 	})
+	in.part("signals reach the children of a saved task", func(in *instance) {
+		in.lines(`echo 'trap "echo signalled >signal" USR1; echo >ready; for i in $(seq 600); do echo >>alive; sleep 0.2; done' >child
+			id=$(flux submit -o muster.image=$I -o muster.save=signals.sqsh sh -c 'trap : USR1; sh child; true')
+			until [ -e ready ]; do sleep 0.2; done; flux job kill -s USR1 $id
+			timeout 60 sh -c 'until [ -s signal ]; do sleep 0.2; done'; cat signal
+			flux job kill -s KILL $id; flux job wait-event -q $id clean; rm alive; sleep 2; [ -e alive ] || echo killed`,
+			"signalled", "killed")
+	})
 	in.part("options", testOptions)
 	in.part("scenarios", testScenarios)
 	in.part("nested", func(in *instance) {
 		in.lines(`flux alloc -N1 -o muster.image=$I -o muster.workdir=/etc sh -ec '
 			./where script; flux run pwd; flux run -o muster.image=none ./where none
 			flux run -o muster.name=c sh -c "echo kept >/file"; flux run -o muster.name=c cat /file
+			flux alloc -N1 flux run -o muster.name=c sed s/kept/inherited/ /file
+			flux alloc -N1 -o muster.image=$I flux run -o muster.name=c test ! -e /file
 			flux alloc -N1 -o muster.image=none flux run ./where nested'`,
-			"script host", "/etc", "none host", "kept", "nested host")
+			"script host", "/etc", "none host", "kept", "inherited", "nested host")
 		// A nested instance has no prolog to refuse these.
 		in.refusesIn("flux alloc -N1 -o muster.image=$I", "-o initrc=/dev/null", "userrc")
 		in.refusesIn("flux alloc -N1", "-o muster.image=$I -o initrc=/dev/null", "userrc")

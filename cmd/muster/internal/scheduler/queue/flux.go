@@ -31,6 +31,25 @@ func TellFlux(ctx context.Context, c *hook.Call, j jobhooks.Job, v jobhooks.Verd
 	return nil
 }
 
+// FluxJobStopped reports whether a job is known to have had a fatal exception, such as a cancellation or its time limit.
+func FluxJobStopped(ctx context.Context, id string) bool {
+	events, _ := FluxCommand(ctx, "job", "info", id, "eventlog")
+	return hasFatalException(events)
+}
+
+func hasFatalException(eventlog []byte) bool {
+	for line := range bytes.Lines(eventlog) {
+		var event struct {
+			Name    string
+			Context struct{ Severity int }
+		}
+		if json.Unmarshal(line, &event) == nil && event.Name == "exception" && event.Context.Severity == 0 {
+			return true
+		}
+	}
+	return false
+}
+
 // fluxTimeout bounds one command to Flux.
 const fluxTimeout = 20 * time.Second
 

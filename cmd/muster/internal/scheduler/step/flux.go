@@ -89,6 +89,7 @@ func (s *step) releaseByItself() {
 // placeFluxStep finds the step's nodes, and the outermost job that encloses it, whose epilog releases its images.
 func (r *Hooks) placeFluxStep(ctx context.Context, s *step, shell *fluxShell) (err error) {
 	s.Job, err = shell.Place(func(string) string { return "" }) // the brokers may have inherited another job's MUSTER_JOB
+	s.FluxID = shell.Job.String()
 	path := shell.Env("FLUX_JOB_ID_PATH")
 	if path == "" { // older job shells do not set it
 		parent, _ := queue.FluxCommand(ctx, "getattr", "jobid") // this fails in an instance that is not a job
@@ -151,6 +152,10 @@ func (r *Hooks) readFluxStep(ctx context.Context, shell *fluxShell) (s step, set
 	inherited, err := r.inheritedSettings(&s, &shell.Spec)
 	if err != nil {
 		return s, nil, err
+	}
+	s.NameScope = s.Instance
+	if len(inherited) > 0 {
+		s.NameScope = r.Getenv(varNameScope)
 	}
 	settings, err = s.ConfigureFlux(&shell.Spec, inherited)
 	// The files of an outermost job have just been read by its prolog.

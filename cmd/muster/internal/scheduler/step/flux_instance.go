@@ -11,7 +11,11 @@ import (
 	"github.com/muster-hpc/muster/jobhooks/flux"
 )
 
-const varRootfs = "MUSTER_ROOTFS"
+const (
+	varRootfs = "MUSTER_ROOTFS"
+	// varNameScope passes step.NameScope to an instance. One that inherits its image shares its parent's named containers.
+	varNameScope = "MUSTER_INSTANCE"
+)
 
 // inheritedSettings returns the options of the enclosing instance. A new instance that has neither those nor an image takes
 // the options of the batch job that has submitted it, as a Slurm job does.
@@ -72,6 +76,12 @@ func (r *Hooks) passToInstance(ctx context.Context, s step, settings []jobopts.S
 	export(flux.VarReady, ready)
 	if len(others) > 0 || s.Getenv(flux.VarOptions) != "" {
 		export(flux.VarOptions, jobopts.Encode(others))
+	}
+	if !s.InheritedImage {
+		s.NameScope = s.Number
+	}
+	if s.NameScope != "" || s.Getenv(varNameScope) != "" {
+		export(varNameScope, s.NameScope)
 	}
 	record, _ := job.ReadRecord(r.records.Path(s.Stage()) + job.UserSuffix) // the jobs inside report the error
 	if record.Rootfs != "" && record.Image == s.Image {

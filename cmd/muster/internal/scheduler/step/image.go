@@ -150,6 +150,7 @@ func (r *Hooks) mountedImage(ctx context.Context, s *step, image string) (string
 	}
 	tree := record.Rootfs
 	if tree == "" {
+		s.listed = s.listed || releasesImage // also if staging fails
 		if tree, err = r.stageAsUser(ctx, s, j); err != nil {
 			return "", err
 		}

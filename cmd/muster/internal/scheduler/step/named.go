@@ -35,8 +35,8 @@ func (n *namedContainer) open(
 		return "", err
 	}
 	dir := filepath.Join(parent, s.Options.Name)
-	if s.Instance != "" {
-		dir += "@" + s.Instance
+	if s.NameScope != "" {
+		dir += "@" + s.NameScope
 	}
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return "", err

@@ -32,7 +32,9 @@ type step struct {
 	IsScript    bool     // the container is for a Slurm job's batch script, which has therefore not started
 	JobNodes    int      // of which the step may have fewer; 0: unknown
 	Number      string   // within the job, if that can have other steps
-	Instance    string   // the nested Flux instance that runs the step; each has its own named containers
+	Instance    string   // the nested Flux instance that runs the step
+	NameScope   string   // the nested Flux instance to which the step's container name belongs
+	FluxID      string   // of the step in its own Flux instance; empty if Slurm has started it
 
 	listed       bool   // directories were staged under listingRevision
 	forShared    bool   // a shared directory is being staged, and not an image

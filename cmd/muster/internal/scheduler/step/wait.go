@@ -20,7 +20,7 @@ import (
 
 const (
 	progressInterval = 5 * time.Second
-	// A node of a waiting step asks slurmctld about its job every jobPoll. Large jobs ask less often, so that all their
+	// A node of a waiting step asks its scheduler about its job every jobPoll. Large jobs ask less often, so that all their
 	// nodes together send one request every jobPollShare.
 	jobPoll      = 10 * time.Second
 	jobPollShare = 50 * time.Millisecond
@@ -75,23 +75,26 @@ func (s *step) isCancelled(ctx context.Context) bool {
 	return s.over || s.record.isGone() || errors.Is(context.Cause(ctx), errAbandoned)
 }
 
-// mayStart reports whether the tasks of a prepared step may start. A step that had to wait asks slurmctld once more,
-// because its job may have been cancelled since the last poll. A quick step does not, so that short steps put no load on slurmctld.
+// mayStart reports whether the tasks of a prepared step may start. A step that had to wait asks its scheduler once more,
+// because its job may have been cancelled since the last poll. A quick step does not, so that short steps cause no load there.
 func (r *Hooks) mayStart(ctx context.Context, s *step) bool {
 	if s.isCancelled(ctx) {
 		return false
 	}
 	isQuick := r.Age() < max(quickStep, time.Duration(len(s.Hosts))*jobPollShare)
-	if s.Scheduler != "slurm" || isQuick {
+	if isQuick {
 		return true
 	}
 	asking, cancel := context.WithTimeout(ctx, lastPollTimeout)
 	defer cancel()
-	return !r.hasStopped(asking, s.Job) && !s.isCancelled(ctx)
+	return !r.hasStopped(asking, s.Job, s.FluxID) && !s.isCancelled(ctx)
 }
 
-// hasStopped reports whether slurmctld says that a job was cancelled or requeued.
-func (r *Hooks) hasStopped(ctx context.Context, j jobhooks.Job) bool {
+// hasStopped reports whether the scheduler says that a job was cancelled or requeued. For fluxID, see step.FluxID.
+func (r *Hooks) hasStopped(ctx context.Context, j jobhooks.Job, fluxID string) bool {
+	if fluxID != "" {
+		return queue.FluxJobStopped(ctx, fluxID)
+	}
 	q, err := r.slurm.ShowJob(ctx, j)
 	return err == nil && q.Stopped()
 }
@@ -166,9 +169,7 @@ func (r *Hooks) untilAbandoned(ctx context.Context, s *step) (_ context.Context,
 	watching, stop := context.WithCancelCause(context.WithoutCancel(ctx)) // a system call outlasts any timeout
 	go r.plugin.watch(watching, stop)
 	go s.record.watch(watching, stop)
-	if j.Scheduler == "slurm" {
-		go r.watchSlurmJob(watching, j, stop)
-	}
+	go r.watchJob(watching, j, s.FluxID, stop)
 	preparing, finish := context.WithCancel(context.Background())
 	context.AfterFunc(watching, func() {
 		if !errors.Is(context.Cause(watching), errAbandoned) {
@@ -204,9 +205,9 @@ func (r *Hooks) releaseEndedJob(ctx context.Context, j jobhooks.Job) {
 	r.plugin.tell("released", "")
 }
 
-// watchSlurmJob calls abandon when a job is cancelled or requeued. Slurm does not signal a step that has not started its
-// tasks, and keeps the node until it ends.
-func (r *Hooks) watchSlurmJob(ctx context.Context, j jobhooks.Job, abandon context.CancelCauseFunc) {
+// watchJob calls abandon when a job is cancelled or requeued. Neither scheduler signals a step that has not started its
+// tasks, and both keep the node meanwhile.
+func (r *Hooks) watchJob(ctx context.Context, j jobhooks.Job, fluxID string, abandon context.CancelCauseFunc) {
 	poll := time.NewTicker(max(jobPoll, time.Duration(len(j.Hosts))*jobPollShare))
 	defer poll.Stop()
 	for {
@@ -215,7 +216,7 @@ func (r *Hooks) watchSlurmJob(ctx context.Context, j jobhooks.Job, abandon conte
 		case <-ctx.Done():
 			return
 		}
-		if r.hasStopped(ctx, j) {
+		if r.hasStopped(ctx, j, fluxID) {
 			abandon(errAbandoned)
 		}
 	}
