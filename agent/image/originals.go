@@ -9,7 +9,7 @@ import (
 )
 
 // checkOriginals makes the mount of a cache's large files refuse to open one whose original has changed. A file that is
-// already open stays readable.
+// already open stays readable if it is only replaced or removed.
 func (im *Image) checkOriginals(ctx context.Context) error {
 	if !im.Resolved.Ref.IsLargeFiles() || !im.Resolved.IsDirectory() || im.o.Squashfs {
 		return nil

@@ -58,15 +58,15 @@ func TestSharedCache(t *testing.T) {
 			meanwhile 'echo >>$W'; meanwhile 'touch -r $W time; echo new 1<>$W; touch -r time $W'`,
 			[]string{"new", "No such file or directory", "old", "Stale file handle", "Stale file handle"},
 		},
-		"an open file outlives changes by others": {
+		"an open file keeps its bytes or fails": {
 			`
 			mkfifo opened changed
-			for change in 'touch $W' 'echo new >new; mv new $W' 'rm $W'; do
+			for change in 'echo new 1<>$W' 'echo new >new; mv new $W' 'rm $W'; do
 				head -c 9M /dev/urandom | tee expected >$W
-				x sh -c 'exec <$W; echo >opened; read go <changed; cmp - expected && echo same' &
+				x sh -c 'exec <$W; echo >opened; read go <changed; cmp -s - expected; echo $?' 2>/dev/null &
 				read go <opened; eval "$change"; echo >changed; wait $!
 			done`,
-			[]string{"same", "same", "same"},
+			[]string{"2", "0", "0"}, // cmp exits with 1 for other bytes, and with 2 for a read error
 		},
 		"files change during the listing": {
 			`

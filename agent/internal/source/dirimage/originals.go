@@ -92,7 +92,7 @@ func (o *Originals) check(ctx context.Context, name string, copied io.ReaderAt) 
 	return nil
 }
 
-// Read returns n bytes of a file that has passed Check, even if it has been touched, replaced or removed since.
+// Read returns n bytes of a file that has passed Check, even if it has been replaced or removed since.
 func (o *Originals) Read(ctx context.Context, name string, off, n int64) ([]byte, error) {
 	f := o.files[name]
 	if f == nil || f.pinned.Load() == nil {

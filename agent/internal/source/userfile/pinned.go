@@ -5,16 +5,17 @@ import (
 	"os"
 )
 
-// A Pinned is a file that stays open until its Dir is closed. Unlike a File, it reads whatever content its inode has, as a
-// program's own descriptor would.
+// A Pinned is a file that stays open until its Dir is closed. It stays readable after its name has been removed or
+// given to another file.
 type Pinned struct {
 	workers *workers
 	file    *os.File
+	want    Stat
 }
 
 // Pin opens the file at an absolute path. It returns ErrChanged unless that has the inode number of want.
 func (d *Dir) Pin(ctx context.Context, path string, want Stat) (*Pinned, error) {
-	p := &Pinned{workers: d.workers}
+	p := &Pinned{workers: d.workers, want: want}
 	err := d.workers.call(ctx, func() error {
 		file, err := openRegular(path)
 		if err != nil {
@@ -35,11 +36,19 @@ func (d *Dir) Pin(ctx context.Context, path string, want Stat) (*Pinned, error) 
 	return p, nil
 }
 
-// Read returns exactly n bytes from an offset.
+// Read returns exactly n bytes from an offset, or ErrChanged if the file may have been written to. Only losing a name explains a new
+// change time: a writer can restore the modification time.
 func (p *Pinned) Read(ctx context.Context, off, n int64) ([]byte, error) {
 	buf := make([]byte, n)
 	err := p.workers.call(ctx, func() error {
-		_, err := p.file.ReadAt(buf, off)
+		if _, err := p.file.ReadAt(buf, off); err != nil {
+			return err
+		}
+		now, err := p.workers.stat(p.file)
+		unexplained := now.ChangeTime != p.want.ChangeTime && now.Links >= p.want.Links
+		if err == nil && (now.Version != p.want.Version || now.Number != p.want.Number || unexplained) {
+			return ErrChanged
+		}
 		return err
 	})
 	if err != nil {
