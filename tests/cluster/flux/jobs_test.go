@@ -51,8 +51,9 @@ func TestRealFlux(t *testing.T) {
 			id=$(flux submit -o muster.image=$I -o muster.save=signals.sqsh sh -c 'trap : USR1; sh child; true')
 			until [ -e ready ]; do sleep 0.2; done; flux job kill -s USR1 $id
 			timeout 60 sh -c 'until [ -s signal ]; do sleep 0.2; done'; cat signal
-			flux job kill -s KILL $id; flux job wait-event -q $id clean; rm alive; sleep 2; [ -e alive ] || echo killed`,
-			"signalled", "killed")
+			flux job kill -s KILL $id; flux job wait-event -q $id clean; rm alive; sleep 2; [ -e alive ] || echo killed
+			flux job attach $id 2>&1 </dev/null | grep -o "not saved"`,
+			"signalled", "killed", "not saved")
 	})
 	in.part("options", testOptions)
 	in.part("scenarios", testScenarios)

@@ -71,7 +71,7 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 		return nil, err
 	}
 	var solo *soloRecord
-	if l != nil && l.Job != "" && len(l.Nodes) == 0 && !p.hasAgent() {
+	if l != nil && l.Job != "" && len(l.Nodes) == 0 && (!p.hasAgent() || !p.shares(l, o)) {
 		solo = newSoloRecord(l.Job, ref.String())
 		o.OnReadWait = solo.ReadWait
 	}

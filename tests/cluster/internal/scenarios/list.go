@@ -53,6 +53,12 @@ var list = []scenario{
 		want:   "one,replacing whatever",
 	},
 	{
+		name: "a step says that another node's container is replaced", needsTwoNodes: true,
+		options: "-N2 --image=$ONE --image-name=c --image-save=saved.sqsh",
+		script:  `srun -N1 -wh1 ./where; srun -N1 -wh2 ./where 2>&1 | grep -o 'replacing whatever'`,
+		want:    "one,replacing whatever",
+	},
+	{
 		name: "a named container in a job without an image", options: "-N2",
 		script: `srun -N2 --image=$ONE --image-name=c sh -c 'echo kept >/which'
 			srun -N2 --image-name=c ./where; srun -N2 --image=$ONE ./where

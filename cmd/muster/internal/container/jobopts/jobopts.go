@@ -125,11 +125,9 @@ func Inherit(job, step []Setting) []Setting {
 	return slices.Concat(job, step)
 }
 
-// SharesSavePath reports whether a step inherits its job's save path, but not its container. Each such step replaces what the
-// others have saved.
-func SharesSavePath(job, step []Setting) bool {
-	inheritsPath := Has(job, "save") && !Has(step, "save") && !Has(step, "image")
-	return inheritsPath && (!Has(job, "name") || Has(step, "name"))
+// Inherits reports whether a step takes the option "name" or "save" from its job.
+func Inherits(job, step []Setting, key string) bool {
+	return Has(job, key) && !Has(step, key) && !Has(step, "image")
 }
 
 // PyxisEnv returns the settings in ENROOT_* and PYXIS_CONTAINER_* variables, for options that given does not set.

@@ -31,7 +31,8 @@ type Request struct {
 	Tasks          dialect.Tasks
 	InheritedImage bool // the image is the job's; the step named none
 	RereadMounts   bool // use the files and directories of Options.Mounts as they are now
-	SharesSavePath bool // see jobopts.SharesSavePath
+	InheritedSave  bool // the save path is the job's
+	InheritedName  bool // the container's name is the job's
 	// The last OwnMounts of Options.Mounts are the step's. The paths of the others start at JobDir, if that is known.
 	OwnMounts int
 	JobDir    string
@@ -70,7 +71,7 @@ func (s *Request) ConfigureFlux(spec *flux.Spec, inherited []jobopts.Setting) ([
 		own = append(own, jobopts.Setting{Name: "muster." + key, Value: options[key]})
 	}
 	settings := jobopts.Inherit(inherited, own)
-	s.SharesSavePath = jobopts.SharesSavePath(inherited, own)
+	s.InheritedSave, s.InheritedName = jobopts.Inherits(inherited, own, "save"), jobopts.Inherits(inherited, own, "name")
 	s.InheritedImage, s.RereadMounts = !jobopts.Has(own, "image"), jobopts.Has(own, "mount")
 	switch {
 	case len(settings) == 0:

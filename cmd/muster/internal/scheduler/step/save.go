@@ -89,9 +89,10 @@ func startSaver(s *step, from savedImage, containers string) (*saver, error) {
 // number 0, and a script has none.
 func (r *Hooks) warnOfSharedPath(s *step, path string) {
 	isFirst := s.Scheduler == "slurm" && (s.Number == "" || s.Number == "0")
-	if s.SharesSavePath && !isFirst && s.Speaks() {
+	hasAllWrites := s.InheritedName && len(s.Hosts) >= s.JobNodes // each node has its own named container
+	if s.InheritedSave && !hasAllWrites && !isFirst && s.Speaks() {
 		r.plugin.say("this step saves its own container as %s, replacing whatever the job's other steps save there; "+
-			"to keep the writes of all steps, give the job a container name", path)
+			"to keep the writes of all steps, run them in one named container on one node", path)
 	}
 }
 

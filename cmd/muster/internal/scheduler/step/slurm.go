@@ -138,7 +138,7 @@ func (r *Hooks) slurmStepSettings(s *step, record job.Record) ([]jobopts.Setting
 	ofStep, _ := jobopts.Parse(own, s.Dir) // Configure reports errors
 	s.OwnMounts, s.JobDir = len(ofStep.Mounts), record.Dir
 	settings := jobopts.Inherit(inherited, own)
-	s.SharesSavePath = jobopts.SharesSavePath(inherited, own)
+	s.InheritedSave, s.InheritedName = jobopts.Inherits(inherited, own, "save"), jobopts.Inherits(inherited, own, "name")
 	if o, err := jobopts.Parse(settings, s.Dir); err != nil || !o.Pyxis {
 		return settings, err
 	}
