@@ -47,10 +47,8 @@ static inline pid_t save_guard(pid_t group)
 		return guard;
 	setpgid(0, 0);
 	close(alive[1]);
-	if (read(alive[0], &none, 1) == 0) {
+	if (read(alive[0], &none, 1) == 0)
 		kill(-group, SIGKILL);
-		dprintf(2, "muster: the container was not saved: a task was killed by SIGKILL\n");
-	}
 	_exit(0);
 }
 

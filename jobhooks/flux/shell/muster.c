@@ -21,6 +21,7 @@ static struct enter root = { .muster = "/usr/bin/muster", .scheduler = "flux", .
 static char *why; // muster's error message
 static int running; // tasks on this node
 static int cancelled; // the job was cancelled while it was prepared
+static pid_t saving; // the shell, until its container is saved or the user has been told otherwise
 
 // Variables that each task sets to the value of another.
 static struct {
@@ -67,6 +68,16 @@ static int may_have_image(flux_shell_t *shell, const char *info)
 	       (is_set(flux_shell_getenv(shell, "MUSTER_IMAGE")) && is_set(flux_shell_getenv(shell, "MUSTER_JOB")));
 }
 
+// warn_unsaved is called when tasks are killed, which keeps them from saving. It also runs at the shell's exit, because exit-on-error
+// and exit-timeout end the shell without a callback. Only a message of the fatal level is still delivered then.
+static void warn_unsaved(void)
+{
+	if (saving == getpid())
+		flux_shell_log(FLUX_SHELL_PLUGIN_NAME, FLUX_SHELL_FATAL, __FILE__, __LINE__,
+			       "the job was killed or aborted, so this node's container was probably not saved");
+	saving = 0;
+}
+
 static int shell_init(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *args, void *data)
 {
 	flux_shell_t *shell = flux_plugin_get_shell(p);
@@ -97,6 +108,10 @@ static int shell_init(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *ar
 		return -1;
 	}
 	running = local;
+	if (root.save) {
+		saving = getpid();
+		atexit(warn_unsaved);
+	}
 	if (root.cwd)
 		flux_shell_setenvf(shell, 1, "PWD", "%s", root.cwd);
 	return 0;
@@ -140,7 +155,12 @@ static int task_exec(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *arg
 
 static int task_exit(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *args, void *data)
 {
-	if (root.watches && --running == 0) {
+	if (saving && flux_subprocess_signaled(flux_shell_task_subprocess(flux_shell_current_task(flux_plugin_get_shell(p)))) == SIGKILL)
+		warn_unsaved();
+	if (--running > 0)
+		return 0;
+	saving = 0;
+	if (root.watches) {
 		enter_close_namespaces(&root);
 		enter_finish(root.held, said);
 	}
@@ -149,6 +169,7 @@ static int task_exit(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *arg
 
 static int shell_exit(flux_plugin_t *p, const char *topic, flux_plugin_arg_t *args, void *data)
 {
+	warn_unsaved();
 	enter_close(&root);
 	return 0;
 }

@@ -52,8 +52,10 @@ func TestRealFlux(t *testing.T) {
 			until [ -e ready ]; do sleep 0.2; done; flux job kill -s USR1 $id
 			timeout 60 sh -c 'until [ -s signal ]; do sleep 0.2; done'; cat signal
 			flux job kill -s KILL $id; flux job wait-event -q $id clean; rm alive; sleep 2; [ -e alive ] || echo killed
-			flux job attach $id 2>&1 </dev/null | grep -o "not saved"`,
-			"signalled", "killed", "not saved")
+			flux job attach $id 2>&1 </dev/null | grep -o "not saved"
+			flux run -N1 -n2 -o exit-on-error -o muster.image=$I -o muster.save=signals.sqsh \
+				sh -c '[ $FLUX_TASK_RANK = 0 ] && sleep 60' 2>&1 | grep -o "not saved"`,
+			"signalled", "killed", "not saved", "not saved")
 	})
 	in.part("options", testOptions)
 	in.part("scenarios", testScenarios)

@@ -22,6 +22,7 @@ static const struct flux_plugin_handler *handlers;
 static char *info;
 static char *names[256], *values[256]; // changes to the tasks' environment; NULL removes a variable
 static int set, tasks = 2;
+static int status; // of the last task
 
 int flux_plugin_register(flux_plugin_t *p, const char *name, const struct flux_plugin_handler t[])
 {
@@ -101,8 +102,11 @@ int flux_shell_rank_info_unpack(flux_shell_t *s, int rank, const char *fmt, ...)
 	return 0;
 }
 
+flux_shell_task_t *flux_shell_current_task(flux_shell_t *s) { return NULL; }
+flux_subprocess_t *flux_shell_task_subprocess(flux_shell_task_t *t) { return NULL; }
+int flux_subprocess_signaled(flux_subprocess_t *p) { return WIFSIGNALED(status) ? WTERMSIG(status) : -1; }
+
 // Per-task variables are tested with the real Flux only.
-flux_shell_task_t *flux_shell_current_task(flux_shell_t *s) { abort(); }
 flux_cmd_t *flux_shell_task_cmd(flux_shell_task_t *t) { abort(); }
 const char *flux_cmd_getenv(const flux_cmd_t *c, const char *name) { abort(); }
 int flux_cmd_setenvf(flux_cmd_t *c, int overwrite, const char *name, const char *fmt, ...) { abort(); }
@@ -155,7 +159,7 @@ static void read_job_environment(const char *path)
 
 int main(int ac, char **av)
 {
-	int (*init)(flux_plugin_t *), status = 0;
+	int (*init)(flux_plugin_t *);
 	void *so;
 	FILE *f;
 	size_t size = 0;
