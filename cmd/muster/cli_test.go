@@ -583,6 +583,21 @@ func leftOf(c *cli, patience time.Duration) (left string) {
 	}
 }
 
+func TestDirectoryIsSuggested(t *testing.T) {
+	c := newCLI(t, 0, images.RunConfig{})
+	name := c.registry().Addr + "/model"
+	if err := os.MkdirAll(filepath.Join(c.dir, name), 0o755); err != nil {
+		t.Fatal(err)
+	}
+	for _, verb := range []string{"run", "mount"} {
+		cmd := c.command(verb, name, "x")
+		cmd.Dir = c.dir
+		if out, _ := cmd.CombinedOutput(); !strings.Contains(string(out), "write ./"+name) {
+			t.Errorf("%s: %s", verb, out)
+		}
+	}
+}
+
 func TestCacheClean(t *testing.T) {
 	c := newCLI(t, 0, images.RunConfig{})
 	c.ok("run", c.image, "true")

@@ -24,6 +24,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
@@ -181,7 +182,7 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 		}
 		var told *mountd.Error
 		if errors.As(err, &told) {
-			return m, &coded{told.Code, err}
+			return m, &coded{told.Code, open.SuggestDirectory(ref, err)} // the mount's process has another working directory
 		}
 		return m, fmt.Errorf("%s: %w", ref, err)
 	}

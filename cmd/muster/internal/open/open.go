@@ -149,11 +149,12 @@ func (p Opener) direct(ctx context.Context, name string, ref origin.Reference, o
 	if !strings.Contains(err.Error(), name) {
 		err = fmt.Errorf("%s: %w", name, err)
 	}
-	return nil, suggestDirectory(name, repo.Reference(), err)
+	return nil, SuggestDirectory(name, err)
 }
 
-// suggestDirectory extends the error of a name that was looked up in a registry, if a directory has that name.
-func suggestDirectory(name string, ref origin.Reference, err error) error {
+// SuggestDirectory extends the error of a name that was looked up in a registry, if a directory has that name.
+func SuggestDirectory(name string, err error) error {
+	ref, _ := parse(name) // the caller has parsed it before
 	if info, statErr := os.Stat(name); statErr != nil || !info.IsDir() || ref.IsLocal() {
 		return err
 	}
