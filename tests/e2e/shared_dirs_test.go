@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"regexp"
 	"strings"
 	"testing"
 )
@@ -14,11 +15,15 @@ const sharedPrelude = `
 	exec 2>&1
 `
 
+// progressLine matches what muster prints while a start is slow, as it can be on a busy machine.
+var progressLine = regexp.MustCompile(`(?m)^muster: \S+: (resolving|looking for an index|downloading whole|building file system|opening$).*\n`)
+
 // expectShared runs a script after sharedPrelude, and compares its output, in which $S stands for that path.
 func (u apptainerUser) expectShared(script string, want ...string) {
 	u.t.Helper()
 	dir := tempDir(u.t, u.user)
 	got := strings.ReplaceAll(u.bash(dir, sharedPrelude+script).stdout, dir+"/shared", "$S")
+	got = progressLine.ReplaceAllString(got, "")
 	if got != strings.Join(want, "\n")+"\n" {
 		u.t.Errorf("%s\nprints\n%swant\n%s", script, got, strings.Join(want, "\n"))
 	}
