@@ -36,11 +36,11 @@ type serverInfo struct {
 	Warnings []string // why the other shared directories are not covered
 }
 
-// attach connects to this launch's server for the request parameter, and waits for the server's mounts. If there is no such
-// server, attach starts this program with args, which must select a command that calls serve.
+// attach connects to the server that handles the given request in this launch, and waits for the server's mounts. If there is no
+// such server, attach starts this program with args, which must select a command that calls serve.
 func attach(ctx context.Context, request string, args []string) (_ *runtime.Lease, info serverInfo, _ error) {
 	env := launch.Environment(os.Environ())
-	// Only the tasks of one launch are certain to want the same image for a tag, and to end with the same job.
+	// A server is shared only within one launch, whose tasks are certain to want the same image for a tag and to end with the same job.
 	owner := os.Getpid()
 	if env.IsTask() {
 		owner = launch.LauncherPID()
@@ -69,7 +69,7 @@ type offer struct {
 // If open fails, serve sends the error to the tasks, which print it. The admit parameter decides whether a process may attach.
 // Once admit has refused a process, that process and all later ones get a new server.
 func serve(admit func(pid int) bool, open func(context.Context) (offer, error)) error {
-	// A scheduler sends signals to all processes of a job, and the tasks may still read their files while they handle one.
+	// Survive the signals that a scheduler sends to all processes of a job. The tasks may still read files while they handle a signal.
 	signal.Notify(make(chan os.Signal, 1), unix.SIGQUIT, unix.SIGPIPE, unix.SIGUSR1, unix.SIGUSR2)
 	if launcher, ok := launch.ServerOf(os.Args[0]); ok && launch.Environment(os.Environ()).IsTask() {
 		useCPUsOf(launcher)

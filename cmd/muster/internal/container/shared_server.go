@@ -86,9 +86,9 @@ func detach() error {
 	return cmd.Start()
 }
 
-// oncePerTask admits one command of each task. A later one must see what has changed since the directories were listed.
-// serveRanks uses a time limit instead. Here a limit would put a late task into another user namespace, where the task could
-// not share memory with the other tasks.
+// oncePerTask returns an admit function that accepts only the first command of each task. A later command needs a new server, to see
+// what has changed since the directories were listed. serveRanks uses a time limit instead. Here a limit would put a late task into
+// another user namespace, where the task could not share memory with the other tasks.
 func oncePerTask() func(pid int) bool {
 	launcher, _ := launch.ServerOf(os.Args[0])
 	seen := map[string]bool{}

@@ -6,8 +6,8 @@ import (
 	"github.com/muster-hpc/muster/jobhooks/flux"
 )
 
-// FluxAncestry returns the IDs of the jobs whose instances enclose a job, from the outermost, and then the job's own. path is
-// the value of FLUX_JOB_ID_PATH, which is ignored unless it is about this job.
+// FluxAncestry returns the IDs of the jobs whose instances enclose the given job, outermost first, followed by the job's own ID. The
+// path parameter is the value of FLUX_JOB_ID_PATH. It is ignored unless it ends with this job's ID.
 func FluxAncestry(job flux.ID, path string) (ids []string) {
 	for text := range strings.SplitSeq(strings.TrimPrefix(path, "/"), "/") {
 		id, err := flux.ParseID(text)
@@ -22,7 +22,7 @@ func FluxAncestry(job flux.ID, path string) (ids []string) {
 	return ids
 }
 
-// fluxJob returns the ID of the outermost job that a task of Flux belongs to. The jobs inside that one count as its steps.
+// fluxJob returns the ID of the outermost job that a Flux task belongs to. Nested jobs count as steps of the outermost job.
 func (e Environment) fluxJob() (id, step string) {
 	own, err := flux.ParseID(e.Get("FLUX_JOB_ID"))
 	if err != nil {

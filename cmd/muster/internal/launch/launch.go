@@ -74,7 +74,7 @@ func (e Environment) jobName() string {
 	if id := e.Get("SLURM_JOB_ID"); id != "" {
 		return jobhooks.Job{Scheduler: "slurm", ID: id}.Stage()
 	}
-	if id, err := flux.ParseID(e.Get("FLUX_ENCLOSING_ID")); err == nil { // a batch script
+	if id, err := flux.ParseID(e.Get("FLUX_ENCLOSING_ID")); err == nil { // this process belongs to a batch script
 		return jobhooks.Job{Scheduler: "flux", ID: id.String()}.Stage()
 	}
 	return e.Get("PBS_JOBID")

@@ -49,8 +49,8 @@ type Image struct {
 	finish     func() // waits for the export and cancels the other work; nil before Mounted
 }
 
-// Mounted starts the background work, and is called at most once. The server is nil if it replaces an earlier server of
-// the mount, whose program has started already.
+// Mounted starts the background work, and is called at most once. The server parameter is nil if this process takes over the mount
+// from an earlier server. In that case, the container's program has already started.
 func (i *Image) Mounted(server *lazyfs.Server) {
 	working, cancelWork := context.WithCancel(context.Background())
 	running, endProgram := context.WithCancel(working)
@@ -66,7 +66,7 @@ func (i *Image) Mounted(server *lazyfs.Server) {
 			go i.complete(working)
 		}
 		if isMine {
-			_ = await.Sleep(running, startup.Period) // a program that has ended needs no more time
+			_ = await.Sleep(running, startup.Period) // let the program start up, unless it has already exited
 			i.Export.Write()
 		}
 	})

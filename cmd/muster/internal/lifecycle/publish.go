@@ -11,7 +11,7 @@ import (
 	"github.com/muster-hpc/muster/internal/await"
 )
 
-// MaxDelay is the longest that a starting or exiting command waits for one operation that only benefits later jobs.
+// MaxDelay limits how long a command waits, at its start or exit, for an operation that only benefits later jobs.
 const MaxDelay = 2 * time.Second
 
 // A Destination is a place to which an image's layer indexes and startup profile are published.
@@ -21,7 +21,7 @@ type Destination struct {
 	// IsDirectory is true for a directory, where replacing an entry is cheap, so the startup profile is rewritten as it grows.
 	// A registry keeps every version, so a profile that is still being recorded is not sent there.
 	IsDirectory bool
-	// Sources may have indexes that the user has built on other nodes. They are published to this destination too.
+	// Sources lists locations that may hold indexes that the user has built on other nodes. Those indexes are published here too.
 	Sources []origin.IndexLocation
 }
 
@@ -29,7 +29,7 @@ type Destination struct {
 type publishing struct {
 	cancel         context.CancelFunc
 	writers        sync.WaitGroup
-	grown          []chan struct{} // one for each directory
+	grown          []chan struct{} // signals that the profile has grown; one channel per directory destination
 	final          chan struct{}   // closed by profileIsFinal
 	profileIsFinal func()
 }
@@ -67,7 +67,7 @@ func (i *Image) Publish(destinations []Destination) {
 	WaitBriefly(indexes.Wait)
 }
 
-// putProfiles writes the cached profile now, whenever it has grown, and when it is final.
+// putProfiles publishes the cached profile immediately, again each time the profile grows, and once more when it is final.
 func (p *publishing) putProfiles(ctx context.Context, publisher *image.Publisher, grown <-chan struct{}) error {
 	for {
 		if err := publisher.PutProfile(ctx); err != nil {

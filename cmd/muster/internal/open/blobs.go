@@ -85,7 +85,7 @@ func (l localFirst) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
 	}
 }
 
-// open returns each cache's part of a blob.
+// open returns the parts of a blob that the caches hold, with one entry per cache.
 func (l localFirst) open(d ztoc.Digest) (all []localBlob) {
 	_, rejected := l.rejected.Load(d)
 	if _, err := ztoc.ParseDigest(string(d)); err != nil || rejected {
@@ -145,7 +145,7 @@ func (l localFirst) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.R
 		present = append(present, b.present...)
 	}
 	cached, missing := interval.Split([]ztoc.Range{r}, interval.Union(present))
-	// A registry that ignores ranges would send the blob once for each gap.
+	// A registry that ignores ranges would send the whole blob for each gap, so make a single request to such a registry.
 	if len(cached) == 0 || len(missing) > 0 && l.RangesIgnored() {
 		_ = body.Close()
 		return l.Repository.Blob(ctx, d, r)
@@ -153,17 +153,17 @@ func (l localFirst) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.R
 	return body, nil
 }
 
-// A mixedBody is a range of a blob whose parts come from caches and from the registry. Close may interrupt Read.
+// A mixedBody reads a range of a blob, partly from caches and partly from the registry. Close may interrupt Read.
 type mixedBody struct {
 	local []localBlob
 	fetch func(ztoc.Range) (io.ReadCloser, error)
 	left  ztoc.Range
-	// broken says that a cache has failed, as when it is cleaned. The rest then comes from the registry.
+	// broken is set when a read from a cache fails, for example because the cache was cleaned. The rest then comes from the registry.
 	broken bool
 
 	mu     sync.Mutex
 	closed bool
-	remote io.ReadCloser // the gap that is being read, or nil
+	remote io.ReadCloser // the registry's response for the uncached range being read, or nil
 }
 
 // Cached is a marker method. It tells package image that some of the data comes from a cache.

@@ -20,7 +20,7 @@ func (p Opener) IndexLocation() (origin.IndexLocation, error) {
 	return registries.IndexLocation(p.Config, p.Version, origin.Docker())
 }
 
-// UserIndexes returns the user's own directories of indexes that Open reads. They may not exist.
+// UserIndexes returns the user's index directories that Open reads. The directories might not exist.
 func (p Opener) UserIndexes() (dirs []userindex.Dir) {
 	for _, c := range p.caches() {
 		dirs = append(dirs, userindex.Dir(c.Indexes()))
@@ -39,8 +39,8 @@ func (p Opener) ownLocations() (all []origin.IndexLocation) {
 	return all
 }
 
-// searched is the value of image.Options.IndexLocation. Its Locations method lists the user's index directories, followed by
-// index.location. The embedded methods access only index.location.
+// searched combines several locations for use as image.Options.IndexLocation. Its Locations method lists the user's index
+// directories, followed by index.location. The embedded methods access only index.location.
 type searched struct {
 	origin.IndexLocation
 	all func() []origin.IndexLocation
@@ -65,7 +65,7 @@ func (p Opener) searchedLocations() (searched, error) {
 // destinations returns the places to which the indexes and the startup profile of an image are published: one of the user's
 // own directories, and index.location.
 func (p Opener) destinations(img origin.Image, site origin.IndexLocation) (all []lifecycle.Destination) {
-	// An image whose layers are all small is always downloaded whole, so no start would look for its entries.
+	// Publish nothing for an image whose layers are all small. Such an image is always downloaded whole, without an index lookup.
 	isLarge := func(l origin.Descriptor) bool { return l.Size >= image.WholeBelow }
 	if !p.Config.Index.Use || img.Ref.IsFile() || !slices.ContainsFunc(img.Layers, isLarge) {
 		return nil

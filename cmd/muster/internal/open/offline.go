@@ -8,8 +8,9 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 )
 
-// fromApptainersCache opens an image whose registry is unavailable, and which this node has never used. It takes the version that
-// the wrapper has last found for that name on any node, if Apptainer's cache has all its layers. Otherwise it returns cause.
+// fromApptainersCache opens an image that this node has never used, while its registry is unavailable. It uses the version that the
+// wrapper last resolved for the name on any node. If Apptainer's cache lacks a layer of that version, it returns the error passed as
+// cause.
 func (p Opener) fromApptainersCache(ctx context.Context, name string, ref origin.Reference, o image.Options, cause error) (*image.Image, error) {
 	if p.Confirmed || o.LastDigest != "" || o.Platform != "" {
 		return nil, cause

@@ -120,8 +120,8 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 	return img, leave, err
 }
 
-// own wraps img in a lifecycle.Image. If the image is opened for a launch or a conversion, own also publishes its indexes.
-// In a launch, only the first node publishes, and any node that has pulled the image by itself.
+// own wraps img in a lifecycle.Image. If the image is opened for a launch or a conversion, own also publishes its indexes. In a
+// launch, a node publishes only if it is the first node or has pulled the image by itself.
 func (p Opener) own(img *image.Image, l *launch.Launch, o image.Options, leave func()) *lifecycle.Image {
 	owned := &lifecycle.Image{
 		Image: img, Cache: o.Store, Leave: leave,
@@ -152,14 +152,15 @@ func (p Opener) direct(ctx context.Context, name string, ref origin.Reference, o
 	return nil, SuggestDirectory(name, err)
 }
 
-// SuggestDirectory extends the error of a name that was looked up in a registry, if a directory has that name.
+// SuggestDirectory adds a hint to the error of a registry lookup if a local directory has the same name as the image.
 func SuggestDirectory(name string, err error) error {
-	ref, _ := parse(name) // the caller has parsed it before
+	ref, _ := parse(name) // cannot fail, because the caller has already parsed the name
 	if info, statErr := os.Stat(name); statErr != nil || !info.IsDir() || ref.IsLocal() {
 		return err
 	}
 	remedy := "if you meant the directory, write ./" + name
-	if cause, ok := errors.AsType[*origin.Error](err); ok { // only its own remedy is shown
+	// Put the hint inside the origin.Error, because the user sees only that error's own remedy.
+	if cause, ok := errors.AsType[*origin.Error](err); ok {
 		hinted := *cause
 		_, usual := cause.Summary()
 		hinted.Next = strings.TrimSuffix(remedy+"; otherwise "+usual, "; otherwise ")
@@ -181,7 +182,7 @@ func (p Opener) Repository(name string) (origin.Repository, error) {
 	return p.source(ref)
 }
 
-// repository opens the file or the registry of an image like source, but reads from the user's caches where possible.
+// repository is like the source method, but the result reads from the user's caches where possible.
 func (p Opener) repository(ref origin.Reference) (origin.Repository, error) {
 	repo, err := p.source(ref)
 	if err != nil {

@@ -14,12 +14,12 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 )
 
-// slowStart is the time from which a report explains a start.
+// slowStart is the threshold at which a start counts as slow, and is explained in a report.
 const slowStart = 2 * time.Second
 
-// A soloRecord is the history record of a job's start on a single node without an agent, for which no swarm keeps one.
-// It is only saved if the start was slow or reads have waited, so that the fast starts of an array or a loop do not load the home
-// directory.
+// A soloRecord records a job's start on a single node without an agent, where there is no swarm to write the history. The record is
+// saved only if the start was slow or reads have waited. This keeps the many fast starts of a job array or a loop from putting load
+// on the home directory.
 type soloRecord struct {
 	jobswarm.Recorder
 	image  *image.Image
@@ -49,7 +49,7 @@ func (s *soloRecord) opened(img *image.Image) {
 	}
 	mark(control.PointResolved, max(img.ResolvedAt.Sub(r.Began), 0))
 	if slices.ContainsFunc(img.Layers, func(l image.LayerReport) bool { return l.Mode == image.ModePulled }) {
-		mark("index", r.State.Took) // a swarm's name for building one
+		mark("index", r.State.Took) // swarms use the same phase name for building an index
 	}
 	if img.Fetched().OriginBytes > 0 {
 		mark(control.PointIndexed, r.State.Took)

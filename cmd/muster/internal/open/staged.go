@@ -31,7 +31,8 @@ var (
 // different times, and must not wait for each other every time.
 func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Reference, o image.Options) (_ *image.Image, leave func(), err error) {
 	var version hostpath.Version
-	if ref.File != "" && !ref.IsLargeFiles() { // a cache changes while the nodes start, and they must still meet
+	// A cache directory gets no version. It may change while the nodes start, and they must still join the same group.
+	if ref.File != "" && !ref.IsLargeFiles() {
 		version, err = hostpath.VersionOf(ref.File)
 		if err != nil {
 			return nil, nil, err

@@ -22,7 +22,7 @@ const Few = 2
 var atStart = runtime.GOMAXPROCS(min(Few, runtime.GOMAXPROCS(0)))
 
 func init() {
-	// A service's environment is the administrator's, and is meant for muster.
+	// Services keep their environment, because the administrator has set it for muster.
 	if name := commandName(os.Args[min(1, len(os.Args)):]); name != "agent" && name != "kubernetes" {
 		jobenv.Isolate()
 	}
@@ -40,10 +40,10 @@ func commandName(args []string) string {
 	return ""
 }
 
-// All is the argument of Restore that sets no limit.
+// All tells Restore not to limit the number of CPUs.
 const All = math.MaxInt
 
-// Restore gives the process the CPUs that it was started with, within its thread limit, and at most the given number.
+// Restore sets GOMAXPROCS back to its initial value, capped by the argument and by the process's thread limit.
 func Restore(most int) {
 	if os.Getenv("GOMAXPROCS") == "" {
 		cores.UseDefault(most)

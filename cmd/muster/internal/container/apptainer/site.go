@@ -33,8 +33,8 @@ type Limits struct {
 	Memory int64 // bytes
 }
 
-// ReadSite reads the configuration files that the output of "buildcfg" names. configFile returns the file that the user
-// has chosen in place of the main one, or "". Only Singularity and Release are set in its argument.
+// ReadSite reads the configuration files named in the output of "buildcfg". The configFile function returns the file that the user
+// has chosen in place of the main one, or "". It receives a Site in which only Singularity and Release are set.
 func ReadSite(buildcfg string, configFile func(Site) string) (Site, error) {
 	build := settings(buildcfg)
 	either := func(name string) string { return cmp.Or(build["apptainer_"+name], build["singularity_"+name]) }

@@ -102,7 +102,7 @@ func inheritedBinds(c Caller) (binds []runtime.Bind, err error) {
 		}
 		for _, b := range more {
 			if !b.Tmpfs {
-				b.Source = path.Clean(b.Source) // Apptainer removes ".." as text, also after a symbolic link
+				b.Source = path.Clean(b.Source) // Apptainer resolves ".." lexically, even after a symbolic link
 			}
 			binds = append(binds, b)
 		}

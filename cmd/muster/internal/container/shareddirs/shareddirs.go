@@ -40,18 +40,18 @@ type List struct {
 	Dirs     []Dir
 	Warnings []string // one for each name that is not in Dirs
 
-	names []string // absolute and with their marks, including those that are not in Dirs
+	names []string // absolute paths, each with its cacheMark if any; includes paths that are not in Dirs
 }
 
 // A Dir is a directory by its two absolute paths.
 type Dir struct {
 	Path string // as the user named it
 	Real string // without symbolic links
-	// Cache says that programs write to the directory, so that only its large files are served.
+	// Cache says that programs write to the directory. muster then serves only its large files.
 	Cache bool
 }
 
-// String returns the real path, with the mark if there is one.
+// String returns the real path, prefixed with cacheMark if the directory is a cache.
 func (d Dir) String() string { return marked(d.Real, d.Cache) }
 
 // DirOf is the inverse of Dir.String.
@@ -113,8 +113,8 @@ func Parse(values []string, cwd, home string) (l List) {
 	return l
 }
 
-// cutMark removes the mark from a name, unless a file has the whole name. A mark alone, as an unset variable leaves it, does
-// not stand for the working directory.
+// cutMark removes the cacheMark prefix from name, unless a file exists whose name includes the prefix. A bare "cache=", which an
+// unset variable can produce, is left unchanged, so that it does not select the working directory.
 func cutMark(name string, exists func(string) bool) (path string, cache bool) {
 	path, cache = strings.CutPrefix(name, cacheMark)
 	if !cache || path == "" || exists(name) {
@@ -123,7 +123,8 @@ func cutMark(name string, exists func(string) bool) (path string, cache bool) {
 	return path, true
 }
 
-// spreadMarks makes a cache of each directory that contains one, and of all inside those, because they are served as one.
+// spreadMarks finds each listed directory that is or contains a cache. It marks that directory and all listed directories inside it
+// as caches, because they are served together.
 func (l *List) spreadMarks() {
 	for _, outer := range l.Dirs {
 		isInside := func(d Dir) bool { return hostpath.Contains(outer.Real, d.Real) || d.isReachedThrough(outer) }
@@ -136,7 +137,7 @@ func (l *List) spreadMarks() {
 	}
 }
 
-// isReachedThrough reports whether the name of d passes through outer, also if a symbolic link then leads out of it.
+// isReachedThrough reports whether d.Path passes through the directory outer, even if a symbolic link then leads elsewhere.
 func (d Dir) isReachedThrough(outer Dir) bool {
 	for parent := filepath.Dir(d.Path); parent != filepath.Dir(parent); parent = filepath.Dir(parent) {
 		resolved, err := filepath.EvalSymlinks(parent)
@@ -247,7 +248,8 @@ func isServed(dir string) bool {
 
 // hasServedFiles reports whether dir is, or is inside, a cache whose large files muster serves to this process.
 func hasServedFiles(dir string) bool {
-	mounts, _ := mountinfo.GetMounts(mountinfo.FSTypeFilter("fuse." + lazyfs.Subtype)) // at worst, they are served twice
+	// The error is ignored. At worst, the files are served twice.
+	mounts, _ := mountinfo.GetMounts(mountinfo.FSTypeFilter("fuse." + lazyfs.Subtype))
 	return slices.ContainsFunc(mounts, func(m *mountinfo.Info) bool {
 		cache, ok := strings.CutSuffix(m.Mountpoint, m.Root)
 		return ok && cache != "" && hostpath.Contains(cache, dir)

@@ -73,7 +73,7 @@ type Installation struct {
 	ProviderConfig string `json:"-"`
 	ProviderBinDir string `json:"-"`
 
-	AuthFile string `json:"-"` // the agent's agent.auth-file, if the pod provides it
+	AuthFile string `json:"-"` // the value of agent.auth-file, if the pod provides credentials
 
 	// Configured is set before containerd's configuration is first changed.
 	Configured bool `json:"configured"`

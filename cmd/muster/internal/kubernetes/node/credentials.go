@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// secretPoll is short beside the minute in which kubelet updates a mounted Secret.
+// secretPoll is the interval between reads of a mounted Secret. It is well below the minute that kubelet takes to update the Secret.
 const secretPoll = 10 * time.Second
 
 // keepCredentials keeps the agent's copy of IndexAuthFile current until ctx ends. Without that file, it removes the copy.

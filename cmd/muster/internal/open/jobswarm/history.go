@@ -25,8 +25,8 @@ const (
 	listingNodes = 4
 )
 
-// History reads the records of the user's jobs that ran without agents. They are in the home directory, where a
-// login node sees them: a directory for each job, with a file for each node and stage.
+// History reads the records of the user's jobs that ran without agents. The records are in the home directory, so that login nodes
+// can read them. Each job has a directory, with one file per node and staging operation.
 type History struct{}
 
 type storedRecord struct {
@@ -75,7 +75,7 @@ func saveRecord(l launch.Launch, r control.Record) error {
 	if err := os.WriteFile(file+".new", b, 0o600); err != nil {
 		return errors.Join(err, os.Remove(file+".new"))
 	}
-	if _, err := os.Stat(file); position == 0 && err != nil { // An update adds no file.
+	if _, err := os.Stat(file); position == 0 && err != nil { // An update adds no file, so it needs no pruning.
 		defer prune(root, dir)
 	}
 	return os.Rename(file+".new", file)

@@ -114,7 +114,7 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 		return nil, nil, err
 	}
 	var saving sync.WaitGroup
-	saving.Go(recorder.Save) // the scheduler may kill this process before it is closed
+	saving.Go(recorder.Save) // save now, because the scheduler may kill this process before the image is closed
 	return img, func() {
 		saving.Wait()
 		recorder.Save()

@@ -12,7 +12,7 @@ import (
 // A Recorder keeps a node's records in the History up to date, because the scheduler may kill the process at any time.
 type Recorder struct {
 	Launch launch.Launch
-	// Records returns the current records. It is given the time that the Recorder has been told of.
+	// Records returns the current records. Its argument is the sum of the durations passed to ReadWait.
 	Records func(readWait time.Duration) []control.Record
 
 	mu            sync.Mutex // It is held while saving.
@@ -27,9 +27,9 @@ func (r *Recorder) Save() {
 	saveRecords(r.Launch, r.Records(r.waited))
 }
 
-// ReadWait notes that reads have waited. All of a job's nodes write to one file server, so it saves the records only when
-// the total has grown by a second and by a tenth. A file server that is down delays it only briefly, because the end of a
-// mount waits for it.
+// ReadWait adds to the total time that reads have waited. All of a job's nodes write to one file server, so the records are saved
+// only when the total has grown by at least one second and 10% since the last save. Unmounting waits for ReadWait, so ReadWait
+// blocks only briefly, even if the file server is down.
 func (r *Recorder) ReadWait(added time.Duration) { lifecycle.WaitBriefly(func() { r.add(added) }) }
 
 func (r *Recorder) add(added time.Duration) {

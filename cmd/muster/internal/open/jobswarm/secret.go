@@ -53,7 +53,7 @@ func readSecret(file string) ([]byte, error) {
 	return secret, nil
 }
 
-// createSecret replaces no file, so that of many nodes the first one wins, also on NFS.
+// createSecret writes a random secret to a new file. It never replaces a file, so if several nodes race, the first wins, even on NFS.
 func createSecret(file string) error {
 	if err := os.MkdirAll(filepath.Dir(file), 0o700); err != nil {
 		return err

@@ -22,8 +22,8 @@ import (
 // prefetchInterval is how often an image is prefetched at most: many jobs often share one.
 const prefetchInterval = 10 * time.Minute
 
-// FluxWatch follows the job manager's journal until the instance ends. It fails jobs with invalid options before they
-// get nodes, and prefetches the images of the others to this node, and to their own nodes once they have some.
+// FluxWatch follows the job manager's journal until the instance ends. It fails jobs with invalid options before they get nodes. For
+// a valid job, it prefetches the image to this node, and to the job's nodes once they are allocated.
 func (r *Hooks) FluxWatch(ctx context.Context) error {
 	cmd := exec.CommandContext(ctx, "flux", "python", "-c", flux.Journal)
 	cmd.Dir, cmd.Stderr, cmd.WaitDelay = "/", r.Err, time.Second
@@ -48,7 +48,7 @@ func (r *Hooks) FluxWatch(ctx context.Context) error {
 	return nil
 }
 
-// A journalEntry is a line of flux.Journal.
+// A journalEntry is one line of output from the flux.Journal script.
 type journalEntry struct {
 	flux.Shell
 	Event string `json:"event"`
@@ -62,7 +62,7 @@ func (r *Hooks) fluxEvent(ctx context.Context, line []byte, prefetched map[strin
 		return
 	}
 	s := job.Request{Dir: cmp.Or(entry.Spec.Attributes.System.Cwd, "/")}
-	s.Job, _ = entry.Place(func(string) string { return "" }) // only an allocation has nodes
+	s.Job, _ = entry.Place(func(string) string { return "" }) // the error is ignored, because only allocation events list nodes
 	s.UID, s.Here = entry.UID, ""
 	maps.DeleteFunc(prefetched, func(_ string, at time.Time) bool { return time.Since(at) > prefetchInterval })
 	_, err := s.ConfigureFlux(&entry.Spec, nil)
@@ -86,7 +86,7 @@ func (r *Hooks) fluxEvent(ctx context.Context, line []byte, prefetched map[strin
 	}
 }
 
-// notifyFluxNodes announces a job to its nodes, or withdraws one that has none any more.
+// notifyFluxNodes announces a job to its nodes. If the job no longer has nodes, it withdraws the announcement.
 func (r *Hooks) notifyFluxNodes(ctx context.Context, j jobhooks.Job) {
 	n := notice{Event: jobEnded, Job: j, Timeout: announceTimeout}
 	if len(j.Hosts) > 0 {

@@ -29,8 +29,8 @@ const discardedSuffix = ".discarded"
 // memoryDir is a tmpfs that all users can write to.
 const memoryDir = "/dev/shm"
 
-// NamedLayers returns the directory that holds named containers, given hooks.containers. That is memory where the setting
-// names a part of a diskless node's root that overlayfs cannot write to.
+// NamedLayers returns the directory that holds named containers. This is normally the given value of hooks.containers. If that path
+// is on a diskless node's root file system that overlayfs cannot write to, NamedLayers returns memoryDir.
 func NamedLayers(setting string) string {
 	if runtime.CanHoldLayer(setting) {
 		return setting
@@ -38,7 +38,8 @@ func NamedLayers(setting string) string {
 	return memoryDir
 }
 
-// ContainersDir holds a job's named containers. It includes the host name in case several nodes share its parent.
+// ContainersDir returns the directory for a job's named containers. Its name includes the host name, because several nodes may share
+// the parent directory.
 func ContainersDir(c *hook.Call, j jobhooks.Job) string {
 	return filepath.Join(NamedLayers(c.Hooks.Containers), fmt.Sprintf("%s%d-%s", containersPrefix(), j.UID, j.Stage()))
 }
@@ -56,12 +57,12 @@ func MakeContainersDir(dir string, uid uint32) error {
 	if !OwnedDir(dir, uid) {
 		return fmt.Errorf("%s belongs to another user", dir)
 	}
-	// The error is ignored, because the link exists from the job's second step on.
+	// The error is ignored, because an earlier step of the job may have created the link.
 	_ = os.Symlink(bootID(), filepath.Join(dir, bootLink))
 	return nil
 }
 
-// OwnedDir reports whether path is a directory of a user.
+// OwnedDir reports whether path is a directory owned by uid.
 func OwnedDir(path string, uid uint32) bool {
 	var st unix.Stat_t
 	return unix.Lstat(path, &st) == nil && st.Mode&unix.S_IFMT == unix.S_IFDIR && st.Uid == uid
@@ -83,8 +84,8 @@ func removeContainersDir(dir string, uid uint32) error {
 	return errors.Join(removePartialSaves(dir, uid), runtime.RemoveLayer(dir))
 }
 
-// DiscardContainersOfEarlierBoots takes away the containers of the jobs that were running when this node crashed. No epilog
-// does that, and a job that is requeued must not find what its first run wrote.
+// DiscardContainersOfEarlierBoots discards the containers of the jobs that were running when this node crashed. No epilog removes
+// these containers, and a requeued job must not see what its first run wrote.
 //
 // It only renames their directories. The returned function deletes them, which can take minutes.
 func DiscardContainersOfEarlierBoots(c *hook.Call) (remove func()) {
@@ -120,7 +121,7 @@ func DiscardContainersOfEarlierBoots(c *hook.Call) (remove func()) {
 	}
 }
 
-// bootID returns "" if /proc does not have the ID.
+// bootID returns the kernel's boot ID, or "" if /proc does not provide it.
 func bootID() string {
 	id, _ := hostpath.BootID()
 	return id

@@ -87,8 +87,8 @@ func (s *Request) ConfigureFlux(spec *flux.Spec, inherited []jobopts.Setting) ([
 	return settings, err
 }
 
-// MayInheritImage reports whether a Flux job's options are incomplete without those of the batch job that has submitted it. Only
-// its shells have the environment with those, so only they can validate the options.
+// MayInheritImage reports whether a Flux job may inherit its image from the batch job that submitted it. Only the job's shells can
+// then validate its options, because only their environment contains the batch job's options.
 func MayInheritImage(spec *flux.Spec) bool {
 	options, err := spec.Options()
 	return err == nil && spec.Instance() && options["image"] == ""

@@ -18,8 +18,8 @@ import (
 type Stager struct {
 	Client   *control.Client
 	ExitCode func(error) int
-	// SharedDir says that the image is a shared directory. Each node must get its own files at that path, and the job can
-	// read the original instead of waiting for an agent to restart.
+	// SharedDir says that the image is a shared directory. Each node must then be served the files that the node itself has at that
+	// path. Staging does not wait for an agent to restart, because the job can read the original directory.
 	SharedDir bool
 }
 

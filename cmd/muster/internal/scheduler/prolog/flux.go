@@ -67,8 +67,8 @@ func (r *Hooks) FluxProlog(ctx context.Context) error {
 	return queue.TellFlux(ctx, r.Call, s.Job, v, jobhooks.Message(s.Job, o))
 }
 
-// expectSteps writes the record of an instance without an image. It tells the jobs inside that an epilog will release their
-// images and named containers. Unlike Slurm's steps, they have no privileged part that could write it.
+// expectSteps writes the job record for a Flux instance that has no image. The record tells nested jobs that an epilog will release
+// their images and named containers. Unlike Slurm steps, nested jobs run no privileged code that could write the record.
 func (r *Hooks) expectSteps(j jobhooks.Job) {
 	if err := r.records.Write(j, job.Record{Job: j.Stage(), UID: j.UID}); err != nil {
 		r.Logf("job %s: %v", j.ID, err)
@@ -103,7 +103,7 @@ func (r *Hooks) FluxHousekeeping(ctx context.Context) error {
 		r.Logf("%v", err)
 		return nil
 	}
-	// Even a job without a record may have something here: its shell may have been killed, or a peer may have asked for it.
+	// Release the job even if it has no record. Its shell may have been killed, or a peer may have requested its image on this node.
 	job.Release(ctx, r.Call, j)
 	if os.Geteuid() != 0 { // a Flux of a user's own, on a node whose store is root's
 		return nil

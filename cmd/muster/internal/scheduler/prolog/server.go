@@ -162,7 +162,7 @@ func (t hookText) Write(p []byte) (int, error) {
 // readRequest returns the caller's arguments and environment.
 func readRequest(c net.Conn) (args, environ []string, err error) {
 	_ = c.SetReadDeadline(time.Now().Add(requestTimeout))
-	defer c.SetReadDeadline(time.Time{}) // then reading fails, which ends the hook
+	defer c.SetReadDeadline(time.Time{}) // if resetting the deadline fails, a later read fails and ends the hook
 	head := make([]byte, 4)
 	if _, err := io.ReadFull(c, head); err != nil {
 		return nil, nil, err

@@ -34,7 +34,7 @@ type fluxShell struct {
 	flux.Shell
 	Tasks      int `json:"ntasks"`
 	LocalTasks int `json:"local_ntasks"`
-	Brokers    int `json:"brokers"` // of the enclosing instance
+	Brokers    int `json:"brokers"` // the number of brokers in the enclosing instance
 }
 
 // FluxStep creates a job's container for the shell plug-in. A job that is itself an instance stays on the host, and
@@ -53,7 +53,8 @@ func (r *Hooks) FluxStep(ctx context.Context) error {
 	onHost, isInstance := errors.Is(err, jobhooks.ErrNoImage), shell.Spec.Instance()
 	switch {
 	case onHost && (isInstance || s.Getenv(shareddirs.Variable) == ""):
-		if isInstance && (r.Getenv(flux.VarJob) != "" || s.Getenv(flux.VarJob) != "") { // its brokers would inherit an image
+		// Clear the image variable, or the new instance's brokers would inherit an image.
+		if isInstance && (r.Getenv(flux.VarJob) != "" || s.Getenv(flux.VarJob) != "") {
 			r.plugin.tell("env", flux.VarImage+"=")
 		}
 		r.plugin.tell("host", "no image")
@@ -78,7 +79,7 @@ func (r *Hooks) FluxStep(ctx context.Context) error {
 	return r.enterStep(ctx, s, err)
 }
 
-// releaseByItself makes a step a job of its own, so that it releases nothing that other steps use.
+// releaseByItself turns the step into a separate job, so that releasing its images does not affect other steps.
 func (s *step) releaseByItself() {
 	if s.Number != "" {
 		s.ID += "." + s.Number
@@ -86,9 +87,10 @@ func (s *step) releaseByItself() {
 	s.Release, s.Number, s.JobNodes, s.record = true, "", 0, ""
 }
 
-// placeFluxStep finds the step's nodes, and the outermost job that encloses it, whose epilog releases its images.
+// placeFluxStep finds the step's nodes and its outermost enclosing job. That job's epilog releases the step's images.
 func (r *Hooks) placeFluxStep(ctx context.Context, s *step, shell *fluxShell) (err error) {
-	s.Job, err = shell.Place(func(string) string { return "" }) // the brokers may have inherited another job's MUSTER_JOB
+	// Pass an empty environment, because the brokers may have inherited another job's MUSTER_JOB.
+	s.Job, err = shell.Place(func(string) string { return "" })
 	s.FluxID = shell.Job.String()
 	path := shell.Env("FLUX_JOB_ID_PATH")
 	if path == "" { // older job shells do not set it
@@ -108,7 +110,7 @@ func (r *Hooks) placeFluxStep(ctx context.Context, s *step, shell *fluxShell) (e
 		s.Instance = strings.Join(ids[1:len(ids)-1], ".")
 	}
 	switch {
-	case len(ids) > 2 || slurmJob != "": // the instance may have only some of the job's nodes
+	case len(ids) > 2 || slurmJob != "": // the job's size is unknown, because the instance may have only some of its nodes
 		s.JobNodes = hostlist.MaxHosts
 	case len(ids) == 2:
 		s.JobNodes = shell.Brokers
@@ -119,13 +121,13 @@ func (r *Hooks) placeFluxStep(ctx context.Context, s *step, shell *fluxShell) (e
 // enclosingSlurmJob returns the ID of the Slurm job that has started Flux, if that job has an image.
 func (r *Hooks) enclosingSlurmJob(nested bool) string {
 	id := r.Getenv("SLURM_JOB_ID")
-	if nested { // Flux hides Slurm's variables from its jobs, and forgetSubmitter has checked this one
+	if nested { // Flux hides Slurm's variables from its jobs, so use flux.VarJob, which forgetSubmitter has checked
 		id = strings.TrimPrefix(r.Getenv(flux.VarJob), "slurm-")
 	}
 	if _, err := strconv.ParseUint(id, 10, 32); err != nil {
 		return ""
 	}
-	record, _ := job.ReadRecord(r.records.Path("slurm-"+id) + job.UserSuffix) // another user's is unreadable
+	record, _ := job.ReadRecord(r.records.Path("slurm-"+id) + job.UserSuffix) // another user's record is unreadable, and counts as empty
 	if record.Image == "" {
 		return ""
 	}
@@ -158,7 +160,7 @@ func (r *Hooks) readFluxStep(ctx context.Context, shell *fluxShell) (s step, set
 		s.NameScope = r.Getenv(varNameScope)
 	}
 	settings, err = s.ConfigureFlux(&shell.Spec, inherited)
-	// The files of an outermost job have just been read by its prolog.
+	// An outermost job does not reread its files, because its prolog has just read them.
 	s.Reread, s.RereadMounts = s.Number != "" && !s.InheritedImage, s.Number != "" && s.RereadMounts
 	s.RereadMounts = s.RereadMounts || s.Instance != "" // an earlier instance may have mounted older files of the same names
 	cwd := shell.Spec.Attributes.System.Cwd
