@@ -193,8 +193,8 @@ type UnstageRequest struct {
 	Revision string `json:"revision,omitempty"`
 	// Announced ends what was announced by this agent, and only where nobody has asked for it in earnest.
 	Announced bool `json:"announced,omitempty"`
-	// Over says that the scheduler has ended the job. With Announced, requests that still wait for its image return. Without
-	// it, the job's other nodes cannot start it on this node again. Only an administrator's request has these effects.
+	// Over says that the scheduler has ended the job. If Announced is set, requests stop waiting for the job's image. Otherwise, the
+	// job's other nodes can no longer start the job on this node. Only an administrator's request has these effects.
 	Over bool `json:"over,omitempty"`
 }
 

@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// Waits are the times that a node has waited after it was ready. Waits that overlap count once.
+// Waits records how long a node waited for data after it became ready. Overlapping waits count once.
 type Waits struct {
 	// Reads is how long programs waited for data that the node did not have.
 	Reads time.Duration `json:"reads"`
@@ -19,7 +19,7 @@ type ReadWaitRequest struct {
 	Added time.Duration `json:"added"`
 }
 
-// ReadWait reports that the reads in a mount have waited.
+// ReadWait tells the agent how much more time a mount's reads have spent waiting for data.
 func (c *Client) ReadWait(ctx context.Context, q ReadWaitRequest) error {
 	_, err := ask[struct{}](ctx, c, "ReadWait", q)
 	return err

@@ -84,8 +84,8 @@ func (d *downloads) close() {
 	d.running.Wait()
 }
 
-// downloadPatiently repeats a download for as long as the registry is unavailable. Repeating refused credentials could
-// lock the account.
+// downloadPatiently retries a download for as long as the registry is unavailable. It does not retry after other errors, because
+// resending rejected credentials could lock the account.
 func (im *Image) downloadPatiently(ctx context.Context) {
 	err := im.download(ctx)
 	for origin.Unavailable(err) && await.Sleep(ctx, policy.MaxRetryPause) == nil {

@@ -10,12 +10,12 @@ import (
 	"github.com/muster-hpc/muster/agent/store"
 )
 
-// A heartbeat tells the processes that wait for a layer's index that its builder is working. On a busy node, the builder can
-// compute for many seconds without taking in a byte. It is silent while the builder waits for the download, so that the others
-// still take over from a stalled one.
+// A heartbeat tells the processes that wait for a layer's index that the builder is still working. On a busy node, the builder can
+// compute for many seconds without reading a byte. The heartbeat pauses while the builder waits for data, so that another process can
+// take over if the download stalls.
 type heartbeat struct {
 	task    store.Task
-	taken   atomic.Int64 // bytes of the layer
+	taken   atomic.Int64 // how many bytes of the layer the builder has read
 	waiting atomic.Int32 // reads of the layer that have not returned
 }
 
@@ -43,7 +43,7 @@ func (h *heartbeat) start() (stop func()) {
 	return func() { stopped <- struct{}{} }
 }
 
-// watch returns a source whose reads count as waiting.
+// watch wraps src so that h.waiting counts the opens and reads in progress.
 func (h *heartbeat) watch(src layerindex.Source) layerindex.Source {
 	open := src.Open
 	src.Open = func(ctx context.Context) (io.ReadCloser, error) {

@@ -72,7 +72,7 @@ type Options struct {
 	OnFetch  func(fetch.Event) // told of each request to the origin; may be nil
 	// OnReadWait is passed on to lazyfs.Config.
 	OnReadWait func(added time.Duration)
-	// AskAlways asks the origin also where the store knows what a digest names: only the origin can say whether its credentials may have it.
+	// AskAlways contacts the registry even for a cached digest. Only the registry knows whether the credentials allow access.
 	AskAlways bool
 	// UsableOffline reports whether the caller would accept a cached image without the registry's confirmation. If not,
 	// a slow registry gets the full timeout. Nil: it would.
@@ -126,7 +126,7 @@ func (o Options) notCached(what string, err error, more ...any) {
 type Image struct {
 	Resolved   origin.Image
 	Layers     []LayerReport
-	Offline    bool // the origin could not be asked; the manifest is the one kept from an earlier time
+	Offline    bool // the registry was unavailable, so the manifest comes from the cache
 	Tree       tree.Totals
 	Notes      []string // entries that are not in the tree, and why
 	RawFiles   []RawFile
@@ -145,10 +145,10 @@ type Image struct {
 	start    string
 	startKey string
 	recorded published.ProfileMerger // merges the startup profile that the mount records into the cached profile
-	reserved *store.Reservation      // nil if the image does not fit
+	reserved *store.Reservation      // the image's space in the cache; nil if the image does not fit
 
 	downloads downloads
-	originals io.Closer // nil unless checkOriginals has opened them
+	originals io.Closer // the source files of the image; nil unless checkOriginals has opened them
 }
 
 // Open opens an image; see the package comment. It may pull whole layers, and ends with ctx.
@@ -317,7 +317,7 @@ func (im *Image) configure() {
 		im.config.KeepWarm = nil // nothing is decompressed, so it would be a second copy
 	}
 	if im.Resolved.Ref.IsLargeFiles() {
-		im.config.OnProfile = nil // the next job may load another model
+		im.config.OnProfile = nil // record no startup profile, because the next job may load another model
 	}
 	if !im.o.Uncached {
 		im.config.Backing = newBacking(im.o, im.indexed)

@@ -100,7 +100,7 @@ func (o Options) askLocation(ctx context.Context, img origin.Image, what string,
 		return nil
 	}
 	log := o.Log.Info
-	if published.IsWithheld(err) { // unlike an outage, that does not pass
+	if published.IsWithheld(err) { // unlike an outage, a block by the registry's policy does not end by itself
 		log = o.Log.Warn
 	}
 	log("cannot read "+what+" from index.location", "image", img.Ref, "cause", err)

@@ -315,7 +315,7 @@ func ListIndexes(ctx context.Context, repo origin.Repository, platform string) (
 	return ListAttached(ctx, repo, img)
 }
 
-// ListAttached is ListIndexes for an image that has been resolved already.
+// ListAttached is like ListIndexes, but takes an image that is already resolved.
 func ListAttached(ctx context.Context, repo origin.Repository, img origin.Image) (list []ListedIndex, why string, err error) {
 	found, why, err := origin.ListIndexes(ctx, repo, img)
 	for _, f := range found {

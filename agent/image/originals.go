@@ -8,14 +8,14 @@ import (
 	"github.com/muster-hpc/muster/lazyfs/tree"
 )
 
-// checkOriginals makes the mount of a cache's large files refuse to open one whose original has changed. A file that is
-// already open stays readable if it is only replaced or removed.
+// checkOriginals applies to a mount of a cache directory's large files. It makes opening a file fail if the original has changed. A
+// file that is already open stays readable if the original is only replaced or removed.
 func (im *Image) checkOriginals(ctx context.Context) error {
 	if !im.Resolved.Ref.IsLargeFiles() || !im.Resolved.IsDirectory() || im.o.Squashfs {
 		return nil
 	}
 	uid, gid := uint32(os.Geteuid()), uint32(os.Getegid())
-	if p := im.o.Presentation; uid == 0 && p.User { // an agent's mount for a job
+	if p := im.o.Presentation; uid == 0 && p.User { // the agent is mounting for a job, so use the permissions of the job's user
 		uid, gid = p.UID, p.GID
 	}
 	originals, err := im.Resolved.Layers[0].Content.Listing.OpenOriginals(ctx, uid, gid)

@@ -17,7 +17,7 @@ type Source interface {
 	fetch.Rejecter
 	// Temporary reports whether a read that has failed should be repeated.
 	Temporary(error) bool
-	// ReadWait adds to the time that reads have waited, in the record of the swarm's job.
+	// ReadWait adds to the total read wait time in the job's record.
 	ReadWait(added time.Duration)
 }
 

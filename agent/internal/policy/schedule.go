@@ -73,9 +73,10 @@ func ScheduleOf(t Traits, s State) Schedule {
 // IsAwaited reports whether a caller on this node is waiting for a job to become ready.
 func IsAwaited(t Traits, s State) bool { return t.Awaited && s.Claimed && !s.Done }
 
-// onDemand decides Schedule.OnDemand. A local image stays readable at its source, so copying it is skipped in three cases. For a
-// leased image on a single node, no other node would benefit from the copy. In a user's process (Traits.Member), making the
-// copy would use the job's own resources. Of a cache (Traits.PartlyRead), most would never be read.
+// onDemand decides Schedule.OnDemand. A local image stays readable at its source, so copying it is skipped in three cases:
+//   - The image is leased on a single node, so no other node would benefit from the copy.
+//   - The job runs in a user's process (Traits.Member), so copying would use the job's own resources.
+//   - The image is a cache of models or data sets (Traits.PartlyRead), so most of the copy would never be read.
 func onDemand(t Traits, s State) bool {
 	if !s.Layers.Local || s.Claimed && !t.Lazy {
 		return false

@@ -14,8 +14,8 @@ type Checkpoint struct {
 	// Accepted says that the job fetched its layers itself, so its nodes may read them without another access check.
 	Accepted bool
 	Path     string // where programs see the image
-	// Metadata has the blobs that the resolver has generated for a file or a directory. If the cache loses them, they cannot be
-	// generated again after any change to the files, not even one that leaves their content as it was.
+	// Metadata holds the blobs that the resolver generated for a file or a directory, in case the cache loses them. The blobs cannot
+	// be regenerated after any change to the files, even if the files' content stays the same.
 	Metadata [][]byte
 }
 

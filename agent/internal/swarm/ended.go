@@ -15,9 +15,9 @@ import (
 
 // recentEnds remembers for endedTTL which jobs have ended on this node.
 //
-// A job's epilogs run at different times. A node that still has the job keeps asking the others for its plan and its data, and
-// such a request would start the job again. So a node refuses them, until a local request or an announcement shows that the job
-// has been requeued.
+// A job's epilogs run at different times. A node that still has the job keeps requesting the plan and the data from the other nodes,
+// which would start the job there again. So a node refuses requests for an ended job, until a local request or an announcement shows
+// that the job has been requeued.
 type recentEnds struct{ marks memo.Map[endMark, bool] }
 
 type endMark struct {
@@ -39,8 +39,8 @@ func (e *recentEnds) add(job string, how ending)      { e.marks.Put(endMark{job,
 func (e *recentEnds) remove(job string, how ending)   { e.marks.Put(endMark{job, how}, false, 0) }
 func (e *recentEnds) has(job string, how ending) bool { return e.marks.Has(endMark{job, how}) }
 
-// admit refuses a peer's request for a job that has ended, and forgets the end of a job that is requested anew. The caller holds
-// Swarm.mu until it has listed the job. An epilog that runs at the same time can therefore not miss the job.
+// admit refuses a peer's request for a job that has ended, and clears the end marks of a job that is requested again. The caller must
+// hold Swarm.mu until it has added the job to the table, so that a concurrent epilog cannot miss the job.
 func (e *recentEnds) admit(q resolve.Request, from string) error {
 	if q.Announced {
 		e.remove(q.Job, endCancelled)
@@ -49,13 +49,13 @@ func (e *recentEnds) admit(q resolve.Request, from string) error {
 		e.remove(q.Job, endReleased)
 	}
 	e.remove(q.ID(), endAbandoned)
-	if from == "" || q.Delegation != "" { // a requeued job on other nodes may use this one as an outside seed
+	if from == "" || q.Delegation != "" { // a requeued job on other nodes may use this node as an outside seed
 		return nil
 	}
 	return e.checkNotEnded(q.ID())
 }
 
-// checkNotEnded returns an error if peers may not start the job with an ID on this node.
+// checkNotEnded returns an error if the given job has ended on this node, so that peers may not start it again.
 func (e *recentEnds) checkNotEnded(id string) error {
 	if e.has(id, endAbandoned) || e.has(nameInID(id), endReleased) || e.has(nameInID(id), endCancelled) {
 		return fmt.Errorf("%w: job %s has ended on this node", peer.ErrNotHere, nameInID(id))
@@ -82,8 +82,8 @@ func (sw *Swarm) markReleased(name string) {
 	}
 }
 
-// namelessJobs lists the jobs with a name or ID that this node knows only from a peer's plan. A plan includes the job's ID, but
-// not its name or its user, so JobsOf does not find them.
+// namelessJobs lists the jobs that match the given name or ID and are known only from a peer's plan. JobsOf does not find these jobs,
+// because a plan includes the job's ID but not its name or its user.
 func (sw *Swarm) namelessJobs(name string) []*Job {
 	return slices.DeleteFunc(sw.Jobs(), func(j *Job) bool {
 		return j.Request().Job != "" || j.ID != name && nameInID(j.ID) != name

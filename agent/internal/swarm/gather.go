@@ -47,7 +47,7 @@ func (sw *Swarm) Stage(ctx context.Context, c control.Caller, q control.StageReq
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	following, ctx := panics.WithContext(ctx)
-	defer following.Wait() // an error cancels ctx, and show returns it
+	defer following.Wait() // the result is ignored: an error cancels ctx, so g.show returns that error
 	pending, unstarted := watched, map[peer.Host]bool{}
 	if !q.Here {
 		pending = sw.broadcast(ctx, o)

@@ -14,19 +14,20 @@ import (
 
 // A job is held on a node if somebody will release it there: an epilog, the end of a lease, or 'muster unstage'.
 //
-// A peer also starts a job on a node, to have the image resolved or downloaded. That node's own request may never come: the job
-// may be cancelled first, or run no task there. So a job that is not held mounts nothing, and ends once no peer holds it either.
+// A peer can also start a job on this node, to have the image resolved or downloaded. A local request may never follow: the job may be
+// cancelled first, or run no task here. So a job that is not held mounts nothing, and ends once no peer holds it either.
 
 const (
-	// A job that is not held checks every holderPoll that a peer holds it. Large jobs check less often, so that all their nodes
-	// together send one request every holderPollShare.
+	// holderPoll is how often a node that does not hold a job checks that a peer still does. The nodes of a large job check less
+	// often, so that together they send one request per holderPollShare.
 	holderPoll      = 2 * time.Second
 	holderPollShare = 10 * time.Millisecond
 	// maxAskers bounds Job.askers.
 	maxAskers = 64
 )
 
-// holds reports whether a request makes its job held. The from parameter names the peer that sent it, and is empty for a local one.
+// holds reports whether q causes its job to be held on this node. The from parameter names the peer that sent q, and is empty for a
+// local request.
 func holds(q resolve.Request, from string) bool {
 	return !q.Announced && (from == "" || q.Delegation != "" || !q.Here && !q.Leased)
 }
@@ -80,8 +81,8 @@ func (sw *Swarm) watchHolders(j *Job) {
 	}
 }
 
-// findHolder asks peers until one holds the job, and reports whether it found one or the job needs none. With patient, it stops at
-// the first peer that does not answer.
+// findHolder looks for a peer that holds the job. It returns false only if patient is true and a peer does not answer, which stops the
+// search. If no peer holds the job, replaceAsker ends it.
 func (sw *Swarm) findHolder(j *Job, patient bool) bool {
 	asked := map[string]bool{}
 	for name := sw.presumedHolder(j); name != "" && j.ctx.Err() == nil; name = sw.presumedHolder(j) {
@@ -114,8 +115,8 @@ func (sw *Swarm) stateAt(j *Job, name string) (stateResponse, error) {
 	return cluster.Ask(j.ctx, sw.Node, hosts[i], stateRPC, stateRequest{ID: id, Version: -1})
 }
 
-// replaceAsker removes a job's first asker, and adds next unless that is empty. If no asker is left, the job ends. This node then
-// refuses the job's plan for a while, because other nodes that are about to end the job may still offer it.
+// replaceAsker removes the first peer from j.askers, and adds the peer named by next, if any. If no peer is left, the job ends. This
+// node then refuses the job's plan for a while, because nodes that are about to end the job may still offer the plan.
 func (sw *Swarm) replaceAsker(j *Job, next string) {
 	sw.mu.Lock()
 	defer sw.mu.Unlock()
@@ -126,14 +127,14 @@ func (sw *Swarm) replaceAsker(j *Job, next string) {
 	}
 }
 
-// drop ends a job unless it is held. Such a job has no mount.
+// drop ends a job unless it is held. A job that is not held has no mount to remove.
 func (sw *Swarm) drop(j *Job) (dropped bool) {
 	sw.mu.Lock()
 	defer sw.mu.Unlock()
 	return sw.discardUnlessHeld(j)
 }
 
-// discardUnlessHeld is drop for a caller that holds sw.mu.
+// discardUnlessHeld is like drop, but the caller must hold sw.mu.
 func (sw *Swarm) discardUnlessHeld(j *Job) bool {
 	if j.Held() || sw.jobs[j.ID] != j {
 		return false

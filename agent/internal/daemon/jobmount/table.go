@@ -47,12 +47,12 @@ func (t *Table) Close() {
 	_ = os.Remove(t.recordDirs()[0]) // succeeds if no job is left
 }
 
-// JobOf finds the job behind a mount's request. A reused mount still gives the ID of its first job. The digest is
-// empty if the request is not about a blob.
+// JobOf finds the job to which a mount's request belongs. A reused mount still sends the ID of its first job. The digest d is empty if
+// the request is not about a blob.
 func (t *Table) JobOf(id string, d ztoc.Digest) *swarm.Job {
 	for _, j := range t.swarm.Jobs() {
 		if m, _ := Of(j).Identity(); m.Job == id && j.ID != id {
-			if p := j.Plan(); p == nil || d == "" || p.Number(d) >= 0 { // nil just after a restart
+			if p := j.Plan(); p == nil || d == "" || p.Number(d) >= 0 { // the plan is nil just after a restart
 				return j
 			}
 		}

@@ -109,8 +109,9 @@ type cachedFile struct {
 	scope Scope
 }
 
-// Packed returns the index in the form in which other nodes and registries get it. A mapped index is read from the cache
-// again, which verifies it. Damage to the file after loading also changes the mapped bytes, and receivers could not detect that.
+// Packed returns the index in the form that is sent to other nodes and registries. A memory-mapped index is read again through the
+// cache, which verifies it. The mapped bytes are not used: they change if the file is damaged after loading, and receivers could not
+// detect the damage.
 func (ix Index) Packed() ([]byte, error) {
 	if ix.file == nil {
 		return ztoc.Pack(ix.Ztoc)

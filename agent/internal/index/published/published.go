@@ -62,12 +62,13 @@ func (e entry) put(ctx context.Context, content []byte) error {
 	return e.location.Put(ctx, e.name, e.aead.Seal(nil, nil, content, nil))
 }
 
-// IsMissing reports whether an entry could not be read because it is absent, damaged or withheld. It should then be written.
+// IsMissing reports whether err means that an entry is absent, damaged or withheld. The caller should then write the entry.
 func IsMissing(err error) bool {
 	return errors.Is(err, origin.ErrNotFound) || errors.Is(err, ztoc.ErrInvalid) || errors.Is(err, origin.ErrDigest) || IsWithheld(err)
 }
 
-// IsWithheld reports whether a registry's policy blocks an entry. Harbor takes those of muster 0.2.0 for images that need a scan.
+// IsWithheld reports whether a registry's policy blocks an entry. Harbor mistakes entries written by muster 0.2.0 for images that need
+// a scan.
 func IsWithheld(err error) bool {
 	e, ok := errors.AsType[*origin.Error](err)
 	return ok && e.Status == http.StatusPreconditionFailed
@@ -95,8 +96,8 @@ func PutIndexes(ctx context.Context, location origin.IndexLocation, img origin.I
 	return e.put(ctx, indexes.encode())
 }
 
-// RenewIndexes is PutIndexes for indexes that the location may already have. It then writes the same ciphertext again, so that a
-// registry stores no second copy.
+// RenewIndexes is like PutIndexes, but if the location already has the same indexes, it writes the existing ciphertext again. That
+// keeps a registry from storing a second copy.
 func RenewIndexes(ctx context.Context, location origin.IndexLocation, img origin.Image, indexes Indexes) error {
 	e, err := entryOf(location, img, "indexes")
 	if err != nil {

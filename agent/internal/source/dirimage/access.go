@@ -61,7 +61,7 @@ func (w *walk) confine(ctx context.Context, f folder, e *userfile.Entry) error {
 		return err
 	}
 	maps.DeleteFunc(searched, func(dir string, st userfile.Stat) bool {
-		guardsLink := hostpath.Contains(dir, entrance) && !hostpath.Contains(dir, real) // as it does in the mount
+		guardsLink := hostpath.Contains(dir, entrance) && !hostpath.Contains(dir, real) // dir guards the link in the mount too
 		return guardsLink || st.Mode&0o011 == 0o011
 	})
 	for _, dir := range searched {

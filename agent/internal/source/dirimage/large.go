@@ -11,7 +11,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/source/userfile"
 )
 
-// maxLarge bounds the files of ListLarge, because each costs every container a mount.
+// maxLarge limits how many files ListLarge returns, because every container needs one mount per file.
 const maxLarge = 4096
 
 // unfinished matches the names of files and directories that programs will append to, update in place or rename.
@@ -20,20 +20,20 @@ var unfinished = []string{
 	"*.lock", "*.log", "*.db", "*.mdb", "*.sqlite", "*.sqlite3", "*-wal", "*-journal",
 }
 
-// ListLarge lists the large files of a tree that programs also write to, with the directories that lead to them. Programs
-// read everything else from the tree itself. So ListLarge follows no links, and leaves out what is unreadable or vanishes.
+// ListLarge lists the large files, and their parent directories, in a tree that programs also write to. It follows no links, and skips
+// entries that are unreadable or vanish. That is safe because programs read unlisted files directly from the tree.
 func ListLarge(ctx context.Context, dir *userfile.Dir) (*Listing, Kind, error) {
 	w := &walk{dir: dir, limit: MaxEntries, onlyLarge: true}
 	return w.list(ctx)
 }
 
-// readLarge is walk.read for ListLarge.
+// readLarge reads one directory for ListLarge, in place of walk.read.
 func (w *walk) readLarge(ctx context.Context, dir string, limit int) (userfile.Entry, []userfile.Entry, error) {
 	self, entries, err := w.dir.ReadLarge(ctx, dir, limit, minAlone)
 	if err != nil && dir != "." && ctx.Err() == nil {
 		return userfile.Entry{Stat: userfile.Stat{Mode: syscall.S_IFDIR}}, nil, nil
 	}
-	self.ModTime = 0 // every lock file would change the listing
+	self.ModTime = 0 // otherwise every new lock file would change the listing
 	return self, slices.DeleteFunc(entries, func(e userfile.Entry) bool { return matchesAny(unfinished, e.Name) }), err
 }
 
@@ -53,7 +53,7 @@ func keepLargest(all []found) []found {
 	}
 	all = slices.DeleteFunc(all, func(f found) bool { return !wanted[f.Name] })
 	for i := range all {
-		all[i].Links = min(all[i].Links, 1) // one name of a file can be replaced without the others
+		all[i].Links = min(all[i].Links, 1) // treat hard links as separate files, because each can be replaced on its own
 	}
 	return all
 }

@@ -21,11 +21,11 @@ type Originals struct {
 }
 
 type original struct {
-	turn    chan struct{} // has an element while a check uses the other fields
-	equal   userfile.Stat // the last state that had the listed content
-	differs userfile.Stat // the last state that had not
+	turn    chan struct{} // a lock on equal and differs; holds an element during a check
+	equal   userfile.Stat // the file's attributes when it last had the listed content
+	differs userfile.Stat // the file's attributes when its content last differed
 
-	pinned atomic.Pointer[userfile.Pinned] // set when a program first opens the file; Read does not take the turn
+	pinned atomic.Pointer[userfile.Pinned] // set when a program first opens the file; Read uses it without the lock
 }
 
 // OpenOriginals opens the listed tree with a user's permissions.
@@ -47,7 +47,7 @@ func (e *Encoded) OpenOriginals(ctx context.Context, uid, gid uint32) (*Original
 	return o, nil
 }
 
-// Check returns an error unless the file that has a name now equals its copy. It reads them only if the file's attributes
+// Check returns an error unless the named file currently equals its copy. It compares their contents only if the file's attributes
 // have changed since the last call, as they do after chmod or a repeated download.
 func (o *Originals) Check(ctx context.Context, name string, copied io.ReaderAt) error {
 	if err := o.check(ctx, name, copied); err != nil {
@@ -86,7 +86,7 @@ func (o *Originals) check(ctx context.Context, name string, copied io.ReaderAt) 
 	}
 	f.equal = now.Stat
 	if f.pinned.Load() == nil {
-		pinned, _ := o.dir.Pin(ctx, path, now.Stat) // without it, only Read fails
+		pinned, _ := o.dir.Pin(ctx, path, now.Stat) // if pinning fails, only Read is affected
 		f.pinned.Store(pinned)
 	}
 	return nil
@@ -108,12 +108,12 @@ func (o *Originals) isUnchanged(ctx context.Context, path string, was, now userf
 	if now.Number == was.Number {
 		return true
 	}
-	_, err := o.dir.File([]string{path}, was, false).Read(ctx, nil, 0) // it allows for inode numbers that differ between nodes
+	_, err := o.dir.File([]string{path}, was, false).Read(ctx, nil, 0) // File.Read tolerates inode numbers that differ between nodes
 	return err == nil
 }
 
 func haveSameBytes(file, copied io.ReaderAt, e userfile.Entry) (bool, error) {
-	e.AwaitClockTick() // so that a write after the comparison shows
+	e.AwaitClockTick() // ensures that a write after the comparison changes the timestamps
 	a, b := make([]byte, compareChunk), make([]byte, compareChunk)
 	for off := int64(0); off < e.Size; off += compareChunk {
 		n := min(compareChunk, e.Size-off)

@@ -219,7 +219,7 @@ func (w *walk) resolve(ctx context.Context, at folder, link userfile.Entry) (fol
 	if err != nil || target == "" {
 		return at, link, err
 	}
-	if hostpath.Contains("/proc", target) || hostpath.Contains("/sys", target) { // their files have no true size, and are each node's own
+	if hostpath.Contains("/proc", target) || hostpath.Contains("/sys", target) { // these files have no true size, and differ by node
 		link.Target = absTarget(w.dir.Abs(at.path), link.Target) // target would have this process's ID for /proc/self
 		return at, link, nil
 	}

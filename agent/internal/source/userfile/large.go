@@ -7,12 +7,13 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// maxSearched is the most names in a directory that ReadLarge searches for large files. A directory with more holds samples of a
-// data set, and asking for each one's size would delay the job by minutes.
+// maxSearched limits the number of entries in a directory that ReadLarge searches for large files. A larger directory holds the
+// samples of a data set, and looking up the size of each would delay the job by minutes.
 const maxSearched = 20_000
 
-// ReadLarge is ReadDir for a directory that is being written to. It returns only the subdirectories and the regular files of
-// at least minSize bytes, among the first limit names. It opens no smaller file, and leaves out what it cannot examine.
+// ReadLarge lists a directory that is being written to. Unlike ReadDir, it returns only subdirectories and regular files of at least
+// minSize bytes. The parameter limit caps how many entries it reads. It opens no smaller file, and skips entries that it cannot
+// examine.
 func (d *Dir) ReadLarge(ctx context.Context, path string, limit int, minSize int64) (Entry, []Entry, error) {
 	var self Entry
 	var entries []Entry
@@ -36,7 +37,7 @@ func (d *Dir) ReadLarge(ctx context.Context, path string, limit int, minSize int
 }
 
 func (d *Dir) largeEntries(ctx context.Context, dir *os.File, limit int, minSize int64) (entries []Entry) {
-	names, _ := dir.ReadDir(limit) // the names before an error are of use too
+	names, _ := dir.ReadDir(limit) // after an error, use the names that were read so far
 	for _, name := range names {
 		if ctx.Err() != nil {
 			break

@@ -13,7 +13,7 @@ type Pinned struct {
 	want    Stat
 }
 
-// Pin opens the file at an absolute path. It returns ErrChanged unless that has the inode number of want.
+// Pin opens the file at an absolute path. It returns ErrChanged if the file's inode number differs from want.Number.
 func (d *Dir) Pin(ctx context.Context, path string, want Stat) (*Pinned, error) {
 	p := &Pinned{workers: d.workers, want: want}
 	err := d.workers.call(ctx, func() error {
@@ -36,8 +36,8 @@ func (d *Dir) Pin(ctx context.Context, path string, want Stat) (*Pinned, error) 
 	return p, nil
 }
 
-// Read returns exactly n bytes from an offset, or ErrChanged if the file may have been written to. Only losing a name explains a new
-// change time: a writer can restore the modification time.
+// Read returns exactly n bytes from an offset, or ErrChanged if the file may have been written to. A writer can restore the
+// modification time, so a new change time also counts as a write, unless the file's link count has dropped.
 func (p *Pinned) Read(ctx context.Context, off, n int64) ([]byte, error) {
 	buf := make([]byte, n)
 	err := p.workers.call(ctx, func() error {

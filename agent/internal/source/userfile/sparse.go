@@ -16,8 +16,8 @@ const (
 	MaxHoles = 4096
 )
 
-// mayBeArchived reports whether a large file may be a stub whose data is on tape or in a bucket. A search for holes would recall it,
-// and wait for that. Lustre reports one block for a stub, and other file systems none.
+// mayBeArchived reports whether a large file may be a stub whose data is on tape or in a bucket. Searching a stub for holes would
+// recall the data and block until it arrives. Lustre reports one allocated block for a stub; other file systems report none.
 func mayBeArchived(f *os.File, e Entry) bool {
 	if e.allocated > 512 || e.Size < minHole {
 		return false

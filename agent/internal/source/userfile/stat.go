@@ -114,8 +114,8 @@ var lastAwaited atomic.Int64
 
 // AwaitClockTick waits until a further write to a new file would change its timestamps.
 //
-// Lustre keeps whole seconds, and takes them from the writer's clock. This node's clock cannot tell whether that second is over, so
-// it waits for a whole one.
+// Lustre stores timestamps in whole seconds, taken from the writer's clock. This node cannot tell whether that second is over on the
+// writer's clock, so AwaitClockTick waits a full second.
 func (i Inode) AwaitClockTick() {
 	const tick = 20 * time.Millisecond
 	changed := time.Unix(0, i.ChangeTime)

@@ -30,11 +30,11 @@ func (h *Handle) Hash(ctx context.Context) (ztoc.Digest, error) {
 	return ztoc.DigestFromSum([sha256.Size]byte(sum.Sum(nil))), err
 }
 
-// minGroup is the fewest segments that one core hashes together. Fewer would leave most of its lanes unused.
+// minGroup is the minimum number of segments that one core hashes together. Fewer would leave most SIMD lanes unused.
 const minGroup = 3
 
-// HashSegments hashes a blob's segments as they arrive, on up to so many cores and in all lanes of each. It returns
-// ztoc.ErrMismatch if one differs.
+// HashSegments hashes a blob's segments as they arrive. It uses at most the given number of cores, and all SIMD lanes of each core. It
+// returns ztoc.ErrMismatch if a segment has the wrong hash.
 func (h *Handle) HashSegments(ctx context.Context, segments []ztoc.Segment, cores int) error {
 	var groups [][]ztoc.Segment
 	var parts []ztoc.Range

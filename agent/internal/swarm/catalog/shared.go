@@ -94,7 +94,7 @@ func (s *Search) fromEarlier(ctx context.Context, d *download, pulls []cluster.P
 			}
 		}
 		n.Log.Debug("cannot get a blob from a peer", "host", p.Node.Name, "blob", d.blob.Digest, "cause", err)
-		// A cancellation says nothing about the peer, from which the job may still need other blobs.
+		// Only a timeout marks the peer. A cancellation is not the peer's fault, and the job may still need its other blobs.
 		if errors.Is(ctx.Err(), context.DeadlineExceeded) {
 			s.silent.Mark(p.Node.Name, cluster.Unresponsive)
 		}

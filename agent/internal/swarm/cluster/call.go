@@ -46,7 +46,7 @@ func (n *Node) Grace(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// AskWithin is Ask that gives up after the Grace of a timeout.
+// AskWithin is like Ask, but gives up after the timeout. The timeout is extended while this node is starved (see Node.Grace).
 func AskWithin[Q, A any](ctx context.Context, n *Node, to peer.Host, rpc peer.Question[Q, A], q Q, timeout time.Duration) (A, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	var grace sync.WaitGroup
@@ -56,7 +56,7 @@ func AskWithin[Q, A any](ctx context.Context, n *Node, to peer.Host, rpc peer.Qu
 	return Ask(ctx, n, to, rpc, q)
 }
 
-// Responds reports whether a peer's agent answers within the Grace of a timeout.
+// Responds reports whether a peer's agent answers within the timeout, which Node.Grace may extend.
 func (n *Node) Responds(ctx context.Context, h peer.Host, timeout time.Duration) bool {
 	_, err := AskWithin(ctx, n, h, pingRPC, struct{}{}, timeout)
 	return errors.Is(err, peer.ErrUnknown)

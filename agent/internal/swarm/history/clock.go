@@ -29,7 +29,7 @@ type Clock struct {
 
 // Now reads the local clocks.
 func Now() Clock {
-	boot, _ := hostpath.BootID() // without it, clocks are not aligned
+	boot, _ := hostpath.BootID() // if the boot ID is unknown, clocks are not aligned
 	r := Clock{Wall: time.Now(), Boot: boot}
 	var ts unix.Timespec
 	if unix.ClockGettime(unix.CLOCK_BOOTTIME, &ts) == nil {

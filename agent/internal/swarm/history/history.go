@@ -171,7 +171,7 @@ func (h *History) collectFrom(ctx context.Context, host peer.Host, q query) cont
 	return control.HostRecords{Host: host.Name, Records: r.Records, Earlier: r.Earlier, Restricted: r.Restricted, Truncated: r.Truncated}
 }
 
-// belongsTo reports whether a record's name is that of a job, or of a job inside that job's Flux instance.
+// belongsTo reports whether the named record belongs to the given job, or to a job inside that job's Flux instance.
 func belongsTo(name, job string) bool {
 	return name == job || strings.HasPrefix(job, "flux-") && strings.HasPrefix(name, job+".")
 }

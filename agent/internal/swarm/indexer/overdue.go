@@ -13,9 +13,9 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A builder works while the layer arrives. Its index is due once the layer has been complete here for a grace period plus
-// its size divided by minBuildRate. It is overdue unless the node that should deliver it then reports progress, because
-// on busy nodes another build would only slow the first one down.
+// A layer's index is built while the layer arrives. Once the layer is complete on this node, the index is due within a grace period
+// plus the layer's size divided by minBuildRate. The deadline is extended if the delivering node reports progress, because on busy
+// nodes a second build would only slow down the first.
 const (
 	buildGrace   = 3 * time.Second
 	confirmGrace = time.Minute
@@ -24,7 +24,7 @@ const (
 
 var errOverdue = errors.New("the layer index is overdue")
 
-// progressRPC asks whether it is worth waiting longer for indexRPC. Agents that do not know it get no more time.
+// progressRPC asks whether it is worth waiting longer for indexRPC. The deadline is not extended for agents that lack progressRPC.
 var progressRPC = peer.Question[progressRequest, bool]{Name: "IndexProgress", Timeout: time.Minute}
 
 type progressRequest struct {
@@ -33,13 +33,13 @@ type progressRequest struct {
 	Attempt int32       `json:"attempt"` // 1 while the caller waits for the layer's first builder, 2 for the second
 }
 
-// Values of Set.attempts besides those of progressRequest.Attempt.
+// Set.attempts holds either an attempt number (see progressRequest.Attempt) or one of these values.
 const (
 	notStarted = 0
 	building   = builders + 1
 )
 
-// awaitOverdue returns errOverdue when a node is excluded or should have delivered the index of layer n.
+// awaitOverdue blocks until the given node is excluded or misses its deadline for the index of layer n. It then returns errOverdue.
 func (s *Set) awaitOverdue(ctx context.Context, node, n int, grace time.Duration) error {
 	h := s.session.Blobs[n]
 	var deadline time.Time
@@ -61,7 +61,8 @@ func (s *Set) awaitOverdue(ctx context.Context, node, n int, grace time.Duration
 	return nil
 }
 
-// reportsProgress asks a node about the index of layer n. A confirmation is not extended, because a mount does not need it.
+// reportsProgress asks a node whether it is making progress on the index of layer n. It returns false if this node is only waiting to
+// confirm an index, because a mount does not need the confirmation.
 func (s *Set) reportsProgress(ctx context.Context, node, n int) bool {
 	if await.Closed(s.used[n].done) {
 		return false
@@ -79,11 +80,11 @@ func (x *Indexer) handleProgress(ctx context.Context, _ string, q progressReques
 	switch attempt := s.attempts[n].Load(); {
 	case await.Closed(s.used[n].done): // the caller is fetching the index
 		return true, nil
-	case attempt == building: // another node would be faster than one that is limited by its link or its budget
+	case attempt == building: // report no progress if the link or the budget limits this build: another node would be faster
 		return s.session.Blobs[n].Complete() && !s.session.Background() && x.isAdvancing(), nil
 	default:
-		// This node's own wait is bounded in the same way. In a later attempt it may be waiting for the caller, so
-		// reporting progress then could close a cycle of waits.
+		// This node is waiting for the index too, with the same kind of deadline. If it is on a later attempt than the caller, it may
+		// be waiting for the caller. It then reports no progress, so that the two do not wait for each other.
 		return attempt != notStarted && attempt <= q.Attempt, nil
 	}
 }
@@ -91,7 +92,8 @@ func (x *Indexer) handleProgress(ctx context.Context, _ string, q progressReques
 // advance records that a build has made progress.
 func (x *Indexer) advance() { x.advanced.Store(new(time.Now())) }
 
-// isAdvancing reports whether any build on this node has recently made progress, since builds wait for each other's slots.
+// isAdvancing reports whether a build on this node has recently made progress. Any build counts, because builds queue for the same
+// worker slots.
 func (x *Indexer) isAdvancing() bool {
 	last := x.advanced.Load()
 	return last != nil && time.Since(*last) < policy.ForwardTimeout
