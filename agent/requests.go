@@ -104,7 +104,7 @@ func (a *Agent) Squashfs(ctx context.Context, c control.Caller, q control.Squash
 	return a.mounts.Squashfs(ctx, c, q)
 }
 
-// ReadWait records that the reads in a job's mount have waited.
+// ReadWait adds to the time that reads in a job's mount have waited for data.
 func (a *Agent) ReadWait(_ context.Context, c control.Caller, q control.ReadWaitRequest) error {
 	if j := a.mounts.JobOf(q.Job, ""); j != nil {
 		q.Job = j.ID

@@ -47,9 +47,9 @@ func Static(host string, c Credential) Credentials {
 	}
 }
 
-// Docker finds the calling user's credentials where docker, podman, enroot and Apptainer keep them; docs/reference/registries.md
-// has the order. A broken source is an error only if no other has credentials. It runs the user's credential helpers,
-// so a daemon running as root must not use it for others.
+// Docker finds the calling user's credentials where docker, podman, enroot and Apptainer keep them; docs/reference/registries.md gives
+// the search order. A broken source causes an error only if no other source has credentials. The lookup runs the user's credential
+// helpers, so a daemon running as root must not use it on behalf of other users.
 func Docker() Credentials {
 	return func(ctx context.Context, host, repository string) (Credential, error) {
 		search := searchOf(ctx)

@@ -142,8 +142,9 @@ func (x *exchange) follow(a *response) error {
 	return nil
 }
 
-// isSignedURLRefused reports whether a failure calls for a new redirect. Artifact Registry signs paths on its own host. There only a
-// redirect from the cache is suspected, because a new one may need a token.
+// isSignedURLRefused reports whether a signed URL was refused, so that the registry must be asked for a new redirect. Artifact
+// Registry redirects to signed paths on its own host. A failure on that host counts only if the redirect was cached, because a fresh
+// redirect may just need a token.
 func (x *exchange) isSignedURLRefused(status int, auth *authorizer) bool {
 	cached := x.signed != nil && x.hops == 0 && sameOrigin(x.next, &x.root)
 	return (auth == nil || cached) && x.c.kind == KindBlob && !retryableStatus(status) && status != http.StatusRequestedRangeNotSatisfiable
@@ -188,7 +189,8 @@ func (x *exchange) authenticate(ctx context.Context, a *response, auth *authoriz
 		x.refusals[key]++
 	}
 	limit := 2
-	forbidden := a.StatusCode == http.StatusForbidden && x.c.kind == KindManifest && x.c.method == http.MethodPut // as for an immutable tag
+	// A registry may forbid a manifest push even with a valid token, for example if the tag is immutable.
+	forbidden := a.StatusCode == http.StatusForbidden && x.c.kind == KindManifest && x.c.method == http.MethodPut
 	if auth.everWorked() && !x.c.optional(ctx) && !forbidden {
 		limit = 7 // the token has expired; with fast rotation, its replacement may expire before use too
 	}

@@ -99,7 +99,8 @@ func (r fileResolver) importLayer(ctx context.Context, layer *io.SectionReader, 
 	if user := r.repo.o.User; user != nil {
 		key += fmt.Sprint(" uid ", user.UID)
 	}
-	if r.repo.o.SizesOnly && (want != "" || r.repo.ref.Digest == "") { // a pinned digest may depend on the layer's
+	// Do not make up a layer digest if the reference pins an image digest, which may depend on the layer's real digest.
+	if r.repo.o.SizesOnly && (want != "" || r.repo.ref.Digest == "") {
 		return Descriptor{Digest: cmp.Or(want, ztoc.DigestOf([]byte(key))), Size: size}, nil
 	}
 	d, err := r.repo.digestOf(ctx, key, layer)

@@ -15,12 +15,12 @@ import (
 
 var revisionSuffix = regexp.MustCompile(`\.[0-9a-f]{12}\.[0-9]+$`)
 
-// Prune deletes manifests. The registry's garbage collection frees their blobs. A rule may protect only some entries, so Prune
-// goes on after such a refusal, and reports it at the end.
+// Prune deletes the manifests of old entries. The registry's garbage collection frees their blobs. If a registry rule forbids a
+// deletion, Prune continues and reports the refusal at the end, because the rule may protect only some entries.
 func (l registryLocation) Prune(ctx context.Context, before time.Time) (removed int, refusal error) {
 	ctx = ForUpdate(ctx)
 	tags, err := l.repo.Tags(ctx)
-	if err != nil && !errors.Is(err, ErrNotFound) { // a repository exists only from its first push on
+	if err != nil && !errors.Is(err, ErrNotFound) { // a repository does not exist until the first push
 		return 0, l.explain(err)
 	}
 	entries := map[string][]string{}
@@ -44,8 +44,8 @@ func (l registryLocation) Prune(ctx context.Context, before time.Time) (removed 
 		"or delete them with its own tools")
 }
 
-// deleteIfOlder deletes the sorted tags of one entry, unless one of them is recent. The first tag goes first, so that readers
-// never return to an earlier revision.
+// deleteIfOlder deletes all tags of one entry, unless any of them is recent. The tags must be sorted. The entry's main tag is then
+// deleted before its revisions, so that readers never fall back to an earlier revision.
 func (l registryLocation) deleteIfOlder(ctx context.Context, tags []string, before time.Time) (bool, error) {
 	var found []entryManifest
 	for _, tag := range tags {
@@ -53,7 +53,7 @@ func (l registryLocation) deleteIfOlder(ctx context.Context, tags []string, befo
 		switch {
 		case errors.Is(err, ErrNotFound):
 			continue
-		case isWithheld(err): // nobody can use it, whatever its age
+		case isWithheld(err): // nobody can read this manifest, so treat it as old
 			m.tag = tag
 		case err != nil:
 			return false, err
@@ -71,8 +71,8 @@ func (l registryLocation) deleteIfOlder(ctx context.Context, tags []string, befo
 	return len(found) > 0, nil
 }
 
-// deleteTagged deletes a manifest with its tag, and those that it has replaced. Most registries delete only by digest, but
-// Google's do that only once the tag is gone.
+// deleteTagged deletes the manifest m, its tag, and the manifests that m has replaced. Most registries delete only by digest. Google's
+// registries require the tag to be deleted first.
 func (l registryLocation) deleteTagged(ctx context.Context, m entryManifest) error {
 	if m.digest == "" {
 		return l.delete(ctx, m.tag)
@@ -90,8 +90,8 @@ func (l registryLocation) deleteTagged(ctx context.Context, m entryManifest) err
 	return err
 }
 
-// deleteReplaced deletes an entry's manifest that has lost its tag, and its predecessors. The digest may be empty. The oldest goes
-// first, so that the next call finds the rest if this one is interrupted.
+// deleteReplaced deletes the untagged manifest with the given digest, which may be empty, and the manifests that it has replaced. The
+// oldest manifest is deleted first, so that a later call can find the rest after an interruption.
 func (l registryLocation) deleteReplaced(ctx context.Context, digest string) error {
 	var chain []string
 	for len(chain) < maxRevisions {
@@ -115,7 +115,7 @@ func (l registryLocation) deleteReplaced(ctx context.Context, digest string) err
 	return nil
 }
 
-// delete succeeds if the tag or manifest is already gone.
+// delete removes a tag or manifest. It also succeeds if the tag or manifest is already gone.
 func (l registryLocation) delete(ctx context.Context, tagOrDigest string) error {
 	a, err := l.repo.do(ctx, &call{
 		kind: KindManifest, op: "deletion of " + tagOrDigest, method: http.MethodDelete, path: "manifests/" + tagOrDigest, need: needPush,

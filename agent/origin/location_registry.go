@@ -15,21 +15,23 @@ import (
 
 const (
 	annotationCreated = "org.opencontainers.image.created"
-	// annotationReplaces has the digest of the manifest that had the tag before. No API lists manifests without tags.
+	// annotationReplaces records the digest of the manifest that had the tag before. That manifest could not be found otherwise,
+	// because no registry API lists untagged manifests.
 	annotationReplaces = "hpc.muster.replaces"
-	// maxRevisions bounds the revisions of an entry, and the search for the manifests that it has replaced.
+	// maxRevisions limits the number of revisions of an entry, and the number of replaced manifests that deleteReplaced looks up.
 	maxRevisions = 1 << 10
 )
 
-// entryTypes are the media types of an entry, in order of preference. Harbor can withhold images that it has failed to scan, so
-// an entry should not look like one. GitLab and some releases of Quay accept only the types that they know.
+// entryTypes lists the media types to try for an entry, in order of preference. The first pair does not look like an image, because
+// Harbor can withhold images that it has failed to scan. A fallback is needed because GitLab and some releases of Quay accept only the
+// types that they know.
 var entryTypes = []struct{ config, layer string }{
 	{"application/vnd.muster.entry.config.v1+json", "application/octet-stream"},
 	{MediaTypeConfig, "application/vnd.oci.image.layer.v1.tar"},
 }
 
-// A registryLocation has a tag for each entry, whose manifest has the content as its only layer. If the registry refuses to move
-// that tag, later contents become numbered revisions with tags of their own, and the last one counts.
+// A registryLocation stores each entry as a tagged manifest whose only layer is the entry's content. If the registry refuses to move
+// the tag, updates are stored as numbered revisions with their own tags, and readers use the last revision.
 type registryLocation struct{ repo *remote }
 
 // An entryManifest is what muster reads of such a manifest.
@@ -42,7 +44,7 @@ type entryManifest struct {
 	digest ztoc.Digest
 }
 
-// entryConfig returns the configuration blob of the entry whose content has a digest.
+// entryConfig returns the configuration blob of an entry, given the digest of the entry's content.
 func entryConfig(content ztoc.Digest) []byte {
 	return fmt.Appendf(nil, `{"architecture":"unknown","os":"unknown","rootfs":{"type":"layers","diff_ids":[%q]}}`, content)
 }
@@ -52,14 +54,14 @@ func (m entryManifest) isOwn() bool {
 	return m.Config.Digest == ztoc.DigestOf(entryConfig(m.Layers[0].Digest))
 }
 
-// created is zero for an entry without a time.
+// created returns the time at which m was written, or the zero time if m does not record it.
 func (m entryManifest) created() time.Time {
 	created, _ := time.Parse(time.RFC3339Nano, m.Annotations[annotationCreated])
 	return created
 }
 
-// revisionTag names revision n of the entry that begins with m. It includes m's digest, so that the revisions no longer count once
-// m is replaced, or removed by a retention rule.
+// revisionTag returns the tag for revision n of the entry whose first manifest is m. The tag includes m's digest, so that the
+// revisions are ignored once m is replaced, or removed by a retention rule.
 func (m entryManifest) revisionTag(n int) string {
 	return fmt.Sprintf("%s.%.12s.%d", m.tag, m.digest.Hex(), n)
 }
@@ -76,8 +78,8 @@ func (l registryLocation) manifest(ctx context.Context, tag string) (entryManife
 	return m, nil
 }
 
-// lastRevision returns an entry's current manifest and its number, which is 0 for first itself. It doubles the number until a
-// revision is missing, and then bisects.
+// lastRevision returns an entry's current manifest and its revision number. The entry's first manifest has number 0. The search
+// doubles the number until a revision is missing, and then bisects.
 func (l registryLocation) lastRevision(ctx context.Context, first entryManifest) (last entryManifest, n int, _ error) {
 	last = first
 	for missing := maxRevisions + 1; n+1 < missing; {
@@ -105,7 +107,7 @@ func (l registryLocation) get(ctx context.Context, tag string, limit int64) (con
 	if err != nil {
 		return nil, err
 	}
-	// Most entries have no revisions, so the download does not wait for the search.
+	// Most entries have no revisions, so download the first manifest's content while searching for revisions.
 	early, cancel := context.WithCancel(ctx)
 	defer cancel()
 	download, early := panics.WithContext(early)
@@ -114,7 +116,9 @@ func (l registryLocation) get(ctx context.Context, tag string, limit int64) (con
 		return err
 	})
 	last, n, err := l.lastRevision(ctx, first)
-	if readCapability(ctx) != needPush { // any revision is better for a start than none, as when only a mirror answers
+	// Unless this read precedes an update, ignore a failed search (for example, when only a mirror answers). Starting with an older
+	// revision is better than starting with none.
+	if readCapability(ctx) != needPush {
 		err = nil
 	}
 	if err == nil && n == 0 {
@@ -160,7 +164,7 @@ func (l registryLocation) upload(ctx context.Context, content []byte) (entryBlob
 	return entryBlobs{config, layer}, err
 }
 
-// replace makes blobs the content of the entry with a tag.
+// replace stores the given blobs as the new content of the entry with the given tag.
 func (l registryLocation) replace(ctx context.Context, tag string, blobs entryBlobs) error {
 	old, err := l.manifest(ctx, tag)
 	if Unavailable(err) {
@@ -179,7 +183,7 @@ func (l registryLocation) replace(ctx context.Context, tag string, blobs entryBl
 	if err == nil {
 		brief, cancel := Optional(ctx)
 		defer cancel()
-		_ = l.deleteReplaced(brief, string(old.digest)) // many writers may not delete, and leave that to Prune
+		_ = l.deleteReplaced(brief, string(old.digest)) // many writers lack permission to delete; Prune cleans up after them
 	}
 	return err
 }
@@ -193,10 +197,11 @@ func (l registryLocation) overwrite(ctx context.Context, tag string, blobs entry
 	return err
 }
 
-// addRevision is called after the refusal to move first's tag, and returns that error if the entry has no room for a revision.
+// addRevision stores the blobs as a new revision after the registry has refused to move the entry's tag. If the entry already has
+// maxRevisions revisions, it returns the registry's refusal.
 func (l registryLocation) addRevision(ctx context.Context, first entryManifest, blobs entryBlobs, refusal error) error {
 	last, n, err := l.lastRevision(ctx, first)
-	// Equal content gets a revision only to renew its time, by which Prune decides.
+	// If the content is unchanged, add a revision at most once a day, to renew the timestamp that Prune checks.
 	if err != nil || last.Layers[0].Digest == blobs.layer.Digest && time.Since(last.created()) < 24*time.Hour {
 		return err
 	}
@@ -206,8 +211,8 @@ func (l registryLocation) addRevision(ctx context.Context, first entryManifest, 
 	return l.create(ctx, first.revisionTag(n+1), blobs)
 }
 
-// create writes a tag that was missing. If another writer takes an immutable tag first, the result is as if that writer had come
-// second and replaced this content, so it is no error.
+// create writes a tag that did not exist. It also succeeds if another writer has just created the same immutable tag, because the
+// outcome is the same as if that writer had replaced this content afterwards.
 func (l registryLocation) create(ctx context.Context, tag string, blobs entryBlobs) error {
 	err := l.pushManifest(ctx, tag, blobs, "")
 	if !isRefusal(err) {
@@ -227,7 +232,7 @@ func (l registryLocation) pushManifest(ctx context.Context, tag string, blobs en
 	}
 	for _, types := range entryTypes {
 		blobs.config.MediaType, blobs.layer.MediaType = types.config, types.layer
-		manifest, _ := json.Marshal(map[string]any{ // only strings and numbers
+		manifest, _ := json.Marshal(map[string]any{ // cannot fail: the values contain only strings and numbers
 			"schemaVersion": 2, "mediaType": MediaTypeManifest, "config": blobs.config, "layers": []jsonDescriptor{blobs.layer},
 			"annotations": annotations,
 		})
@@ -246,7 +251,8 @@ func statusOf(err error) int {
 	return 0
 }
 
-// isRefusal reports whether a rule of the registry forbids a request. Registries agree on neither the status nor the error code.
+// isRefusal reports whether a rule of the registry forbids a request. Registries use different statuses and error codes for this, so
+// most 4xx statuses count.
 func isRefusal(err error) bool {
 	status := statusOf(err)
 	return status/100 == 4 && status != http.StatusUnauthorized && status != http.StatusNotFound && !retryableStatus(status)
@@ -255,7 +261,7 @@ func isRefusal(err error) bool {
 // isWithheld reports whether reading a manifest has failed because Harbor requires a scan or a signature.
 func isWithheld(err error) bool { return statusOf(err) == http.StatusPreconditionFailed }
 
-// explain replaces the remedies that are meant for images.
+// explain replaces the advice in a registry error, which is meant for images, with advice for an index location.
 func (l registryLocation) explain(err error) error {
 	switch status := statusOf(err); {
 	case isWithheld(err):
@@ -267,7 +273,8 @@ func (l registryLocation) explain(err error) error {
 	return l.withRemedy(err, "")
 }
 
-// withRemedy names the repository in a registry's error, without the default tag. An empty remedy keeps that of the error.
+// withRemedy returns a copy of a registry error that suggests the given remedy, and names the repository without the default tag. If
+// remedy is empty, the error keeps its own advice.
 func (l registryLocation) withRemedy(err error, remedy string) error {
 	e, ok := errors.AsType[*Error](err)
 	if !ok {

@@ -119,7 +119,7 @@ func huggingFaceAdvice(model string) string {
 // layoutDigest matches the digest at the end of a layout's reference. Any other @ is part of the path.
 var layoutDigest = regexp.MustCompile(`@sha\d+:[^/]*$`)
 
-// leadingDots matches the part of a path that precedes its first name.
+// leadingDots matches the slashes and the "." and ".." components at the start of a path.
 var leadingDots = regexp.MustCompile(`^(\.{0,2}(/|$))*`)
 
 func parseLayoutReference(whole, path string) (Reference, error) {

@@ -66,7 +66,7 @@ func (a acl) write(fd int) error {
 	return os.NewSyscallError("setxattr", unix.Fsetxattr(fd, aclAttribute, value, 0))
 }
 
-// mask returns the maximum permissions that the ACL can give to groups and named users. The result explicit is true if they
+// mask returns the maximum permissions that the ACL can give to groups and named users. The second result is true if these permissions
 // come from a mask entry, and false if they come from the owning group's entry.
 func (a acl) mask() (permissions uint16, explicit bool) {
 	for _, e := range a {

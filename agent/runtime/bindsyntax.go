@@ -11,7 +11,8 @@ import (
 )
 
 // A BindSyntax parses bind mounts: SRC[:DST[:FLAG+FLAG...]]. DST is SRC by default. The source "tmpfs" is an empty
-// file system, and "umount" an empty read-only one. It accesses no file, so a source keeps its ".." until it is opened.
+// A BindSyntax parses bind mounts: SRC[:DST[:FLAG+FLAG...]]. DST defaults to SRC. The source "tmpfs" mounts an empty file system, and
+// "umount" mounts an empty read-only one. Parsing accesses no files, so ".." in a source is not resolved until the source is opened.
 type BindSyntax struct {
 	Dir   string // base of relative sources
 	Pyxis bool   // follow pyxis where it differs

@@ -10,8 +10,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Cover mounts an empty FUSE connection over a directory in the view of StartHostView. The caller, who still sees the
-// directory itself, serves and closes the descriptor.
+// Cover mounts a new FUSE file system over dir in the view that StartHostView has created, and returns the FUSE descriptor. The caller
+// must serve and close the descriptor. The caller itself still sees the original directory.
 func (s *Session) Cover(ctx context.Context, dir string) (*os.File, error) {
 	m, err := s.wire.call(ctx, message{Cover: dir})
 	if err != nil {
@@ -21,7 +21,8 @@ func (s *Session) Cover(ctx context.Context, dir string) (*os.File, error) {
 	return device, os.NewSyscallError("setnonblock", syscall.SetNonblock(int(device.Fd()), false)) // as in start
 }
 
-// NarrowCover uncovers a directory, and mounts each file of its cover over the original instead. The cover must be being served.
+// NarrowCover replaces the mount that Cover has placed over dir with one mount per file, each over the original file. The caller must
+// be serving the FUSE file system during the call.
 func (s *Session) NarrowCover(ctx context.Context, dir string) error {
 	_, err := s.wire.call(ctx, message{Cover: dir, Narrow: true})
 	if err != nil {
@@ -81,7 +82,7 @@ func coverHost(o HoldOptions) error {
 	return nil
 }
 
-// coverFiles mounts each file below the directory copies over the file of the same name below originals.
+// coverFiles mounts each file below the first directory over the file with the same relative path below the second directory.
 func coverFiles(copies, originals string) error {
 	entries, err := os.ReadDir(copies)
 	for _, e := range entries {
@@ -92,7 +93,8 @@ func coverFiles(copies, originals string) error {
 	return err
 }
 
-// coverEntry is coverFiles for one file or subdirectory. It skips an original that has changed or vanished since it was listed.
+// coverEntry does the work of coverFiles for one file or subdirectory. It skips an original that has changed or vanished since it was
+// listed.
 func coverEntry(copied, original string) error {
 	was, err := os.Lstat(copied)
 	if err != nil {

@@ -19,8 +19,9 @@
 //
 // Before Linux 6.6, an ordinary user's overlay writes to a temporary directory on disk instead: see scratch.
 //
-// Apart from a record of lent streams in /run, no other file is created outside the tmpfs, the host sees no mount, and the command stays in the caller's cgroup,
-// where the scheduler's limits apply. runc and crun see the cgroup file systems read-only, so that they create no cgroup.
+// The only other files created outside the tmpfs are records in /run of the standard streams' original permissions (streams.go). The
+// host sees no mount. The command stays in the caller's cgroup, where the scheduler's limits apply. runc and crun see the cgroup file
+// systems read-only, so that they create no cgroup.
 //
 // # Ranks
 //

@@ -26,7 +26,7 @@ type Drivers struct {
 	Hooks     []specs.Hook // host programs that run once all mounts are in place, as OCI createContainer hooks do
 	Groups    []int        // supplementary groups; only root can grant them
 	NVIDIA    *NVIDIA      `json:",omitempty"`
-	// PMILibrary is a launcher's library on the host, which tasks may load by this path.
+	// PMILibrary is the host path of the launcher's PMI library. Tasks may load the library by the same path in the container.
 	PMILibrary string `json:",omitempty"`
 }
 
@@ -45,7 +45,8 @@ func (s *stage) installDrivers() error {
 	if err := s.registerLibraries(slices.Concat(s.spec.Drivers.Libraries, compat)); err != nil {
 		return fmt.Errorf("adding driver libraries to %s: %w", linkerCache, err)
 	}
-	// This comes last, because hooks rebuild the linker's cache. A failure must not stop the many tasks that never load it.
+	// Install the PMI library last, because hooks rebuild the linker's cache. Ignore a failure, because many tasks never load the
+	// library.
 	defer func() { _ = s.installPMI(s.spec.Drivers.PMILibrary) }()
 	if len(s.spec.Drivers.Hooks) == 0 {
 		return nil

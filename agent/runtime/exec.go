@@ -68,8 +68,8 @@ func selfCommand(fds []int) (args []string) {
 // then executes the command. The runtime never sees the command's arguments and environment variables, so it can neither alter
 // them nor be affected by them.
 //
-// Unless the command has a terminal of its own, the runtime does not get the caller's standard streams as its own either. runc
-// and crun would change the owner of redirected files, and a runtime that fails would write into the command's output.
+// Unless the command has its own terminal, the runtime's standard streams are not connected to the caller's. If they were, runc and
+// crun would change the owner of redirected files, and a runtime that fails would write into the command's output.
 type helper struct {
 	args    []string    // the command line that the runtime has to start
 	files   descriptors // the descriptors that the runtime has to pass on
@@ -228,9 +228,9 @@ func (p *process) execute() error {
 	return &CommandError{126, text}
 }
 
-// connectStreams makes the command's standard streams those of this process. If the command has a terminal of its own, the
-// runtime has already connected the terminal. If root started the container, the command's user is then made the terminal's
-// owner, so that programs can open /dev/stdout.
+// connectStreams connects this process's standard streams to the descriptors meant for the command. If the command has its own
+// terminal, the runtime has already connected it. In a container started by root, the command's user is made the owner of that
+// terminal, so that programs can open /dev/stdout.
 func (p *process) connectStreams() error {
 	if p.Streams == nil && !p.Unprivileged {
 		_ = unix.Fchown(unix.Stdout, p.UID, -1) // the descriptors work even if this fails

@@ -35,7 +35,7 @@ type Holding struct {
 
 // HoldOptions say what the root is made of, besides the host's /dev, /proc and /sys.
 type HoldOptions struct {
-	Tree         string   // a mounted tree; if it is empty, the root is the host's, and only the covers apply
+	Tree         string   // a mounted root file system; if empty, the host's root is used, and only Covers and FileCovers apply
 	Binds        []Bind   // shown in it, those beneath others after these
 	Optional     []string // paths of the host shown at the same place where they are there
 	ReadOnly     bool
@@ -53,7 +53,8 @@ type HoldOptions struct {
 	Home string `json:",omitempty"`
 	// Covers are mounted over directories of the host, before the sources of Binds and Optional are opened.
 	Covers []Bind `json:",omitempty"`
-	// FileCovers are like Covers, but the directories stay, and each file in a source is mounted over its original.
+	// FileCovers are like Covers, but mount each file of the source over the matching file of the target, instead of hiding the whole
+	// target directory.
 	FileCovers []Bind `json:",omitempty"`
 }
 

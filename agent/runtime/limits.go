@@ -7,7 +7,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// The kernel reports its limits on namespaces and mounts as ENOSPC. These errors replace that, so that nobody looks for a full disk.
+// The kernel returns ENOSPC when a limit on namespaces or mounts is reached. These errors replace ENOSPC, which would suggest a full
+// disk.
 var (
 	errNamespaceLimit = fmt.Errorf("%w: creating namespaces: they are disabled or used up; ask an administrator to raise the sysctl "+
 		"user.max_user_namespaces, user.max_mnt_namespaces or user.max_pid_namespaces", ErrUnsupported)
@@ -22,10 +23,10 @@ func asLimit(err, limit error) error {
 	return err
 }
 
-// mountFS is mount(2).
+// mountFS calls mount(2), and reports ENOSPC as the kernel's limit on mounts.
 func mountFS(source, target, fsType string, flags uintptr, data string) error {
 	err := unix.Mount(source, target, fsType, flags, data)
-	if fsType == "overlay" { // it writes to its work directory, whose disk may be full
+	if fsType == "overlay" { // an overlay writes to its work directory, so ENOSPC may really mean a full disk
 		return err
 	}
 	return asLimit(err, errMountLimit)

@@ -14,20 +14,21 @@ import (
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
-// pmiDependencyDir is a tmpfs, so that a saved container has no empty files under the names of libraries.
+// pmiDependencyDir holds the mount points for the PMI library's dependencies. It is a tmpfs, so that they do not remain in a saved
+// container as empty files named like libraries.
 const pmiDependencyDir = "/run/muster-pmi"
 
-// glibcLibrary matches the parts of the C library, which must all be the image's.
+// glibcLibrary matches the file names of the C library's components, which must all come from the image.
 var glibcLibrary = regexp.MustCompile(`^(ld-linux.*|ld64|lib(c|m|dl|rt|pthread|resolv|util))\.so`)
 
-// defaultLibraryDirs are searched by the dynamic linkers of common distributions for a library that their cache lacks.
+// defaultLibraryDirs lists where the dynamic linkers of common distributions look for a library that is not in their cache.
 var defaultLibraryDirs = []string{
 	"/lib", "/lib64", "/lib/x86_64-linux-gnu", "/lib/aarch64-linux-gnu",
 	"/usr/lib", "/usr/lib64", "/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu",
 }
 
-// installPMI makes the host's PMI library loadable by its path. Unlike a driver's libraries, neither it nor its dependencies
-// replace any of the image's, because every task gets them and few use them.
+// installPMI makes the host's PMI library loadable by the same path in the container. Unlike driver libraries, this library and its
+// dependencies never replace the image's libraries, because they are installed for every task but few tasks use them.
 func (s *stage) installPMI(library string) error {
 	if !filepath.IsAbs(library) {
 		return nil
@@ -39,7 +40,7 @@ func (s *stage) installPMI(library string) error {
 		}
 	}
 	cache, err := readBeneath(s.root, linkerCache, maxLinkerCache)
-	if err != nil && !errors.Is(err, fs.ErrNotExist) { // an image need not have one
+	if err != nil && !errors.Is(err, fs.ErrNotExist) { // an image need not have a linker cache
 		return err
 	}
 	cached := ldcache.Files(cache)
@@ -80,7 +81,7 @@ func (s *stage) isInBind(path string) bool {
 	return slices.ContainsFunc(s.spec.Binds, func(b Bind) bool { return !b.Tmpfs && hostpath.Contains(b.Target, path) })
 }
 
-// hasContent reports whether the container has a file that is more than the mount point of an earlier step.
+// hasContent reports whether the container has a non-empty file at path. An empty file may be a mount point left by an earlier step.
 func (s *stage) hasContent(path string) bool {
 	f, err := beneath(s.root, path, missingFails)
 	if err != nil {
@@ -93,7 +94,7 @@ func (s *stage) hasContent(path string) bool {
 
 // dependencies returns the host's files that a library needs, directly or not, except for the C library.
 func dependencies(library string) []string {
-	cache, _ := os.ReadFile(linkerCache) // the default directories remain
+	cache, _ := os.ReadFile(linkerCache) // without the cache, the default directories are still searched
 	cached := ldcache.Files(cache)
 	exists := func(path string) bool {
 		_, err := os.Stat(path)
@@ -115,7 +116,7 @@ func dependencies(library string) []string {
 	return files[1:]
 }
 
-// libraryCandidates returns the paths at which the dynamic linker looks for a library, in its order.
+// libraryCandidates returns the paths at which the dynamic linker looks for a library, in search order.
 func libraryCandidates(name string, runPath, cached []string) (paths []string) {
 	for _, dir := range runPath {
 		paths = append(paths, filepath.Join(dir, name))
@@ -131,7 +132,7 @@ func libraryCandidates(name string, runPath, cached []string) (paths []string) {
 	return paths
 }
 
-// readDynamicSection returns nothing for a file that is not a library.
+// readDynamicSection returns a library's direct dependencies and its run path. It returns nothing if the file is not a library.
 func readDynamicSection(file string) (needed, runPath []string) {
 	defer func() { _ = recover() }() // debug/elf may panic on a malformed file
 	f, err := elf.Open(file)

@@ -223,7 +223,7 @@ func (o *original) lend(fd int, p process, needed uint32) {
 		err = list.granting(uint32(p.UID), uint16(needed)).write(fd)
 	}
 	if err == nil {
-		o.ChangedBits |= needed << 3 &^ st.Mode // The group's bits of the mode show the ACL's mask.
+		o.ChangedBits |= needed << 3 &^ st.Mode // If a file has an ACL, the group bits of its mode hold the ACL's mask.
 		if o.ACL == nil {
 			o.ACL = list
 		}
@@ -231,7 +231,7 @@ func (o *original) lend(fd int, p process, needed uint32) {
 	}
 	err = unix.Fchown(fd, p.UID, -1)
 	if err == nil {
-		o.Borrower, o.ChangedBits = uint32(p.UID), modeBits // An owner can change any bit.
+		o.Borrower, o.ChangedBits = uint32(p.UID), modeBits // The new owner can change any mode bit, so all must be restored.
 	}
 }
 

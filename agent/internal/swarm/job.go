@@ -24,14 +24,14 @@ type Job struct {
 	Consumer Consumer
 
 	swarm    *Swarm
-	clock    history.Clock  // at the start
-	restored bool           // after a restart, with its history record already written
+	clock    history.Clock  // the clock reading at the start of the job
+	restored bool           // the job was restored after a restart, and its history record is already written
 	earlier  control.Record // the history record of a restored job
 	accepted bool           // see Checkpoint.Accepted
 
-	startedBy string   // a peer, until a local user requests the job; guarded by Swarm.mu
+	startedBy string   // the peer that started the job; cleared when a local user requests the job; guarded by Swarm.mu
 	askers    []string // peers that may hold the job; see held.go; guarded by Swarm.mu
-	evicted   bool     // by makeRoom; guarded by Swarm.mu
+	evicted   bool     // makeRoom has evicted the job; guarded by Swarm.mu
 
 	ctx      context.Context // ended by Unstage and by shutdown
 	cancel   context.CancelCauseFunc
@@ -117,7 +117,8 @@ func (j *Job) inUse() bool { return j.Progress.State().Mount != "" }
 // hasReaders reports whether programs may read the image, through the job's mount or through a lease.
 func (j *Job) hasReaders() bool { return j.inUse() || j.traits().Leased }
 
-// isReady reports whether the job is as ready as requested, or would be if it were held. Its remaining work is background work.
+// isReady reports whether the job has reached the requested readiness, or is only waiting to be held (see held.go). The remaining work
+// of such a job runs in the background.
 func (j *Job) isReady() bool { return j.Progress.Done() || j.awaitsHolder.Load() }
 
 // retriesDownload reports whether a failed download is tried again instead of failing the job: the user already has the

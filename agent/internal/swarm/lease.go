@@ -35,7 +35,8 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 		return control.Errorf(control.CodeNoAgent, "%v", errStopped)
 	}
 	err = errors.Join(err, sw.End(j))
-	// This node may have started the job on nodes that have no task. Agents up to release 0.2.0 would keep it for an hour.
+	// This node may have started the job on nodes that run no task. Tell them to end the job, because agents up to release 0.2.0 would
+	// otherwise keep it for an hour.
 	if len(request.Hosts) <= cluster.TreeAbove {
 		unheld := unstageRequest{Job: j.ID, UID: int64(request.UID), Unclaimed: true}
 		sw.Go(func() { sw.unstageAt(sw.ctx, sw.Node.Others(request.Hosts), unheld, sw.o.Ask) })

@@ -7,12 +7,12 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 )
 
-// ReadWait records that the reads in another process's mount have waited.
+// ReadWait adds to the time that a job's reads have waited for data, for a mount that another process serves.
 func (sw *Swarm) ReadWait(c control.Caller, q control.ReadWaitRequest) error {
 	added := max(q.Added, 0)
 	if j := sw.Job(q.Job); j != nil && !j.restored && (c.Root() || c.UID == j.Request().UID) {
 		j.Progress.ReadWait.Add(int64(added))
-		// A shorter time comes from a mount that is ending, and the end of the job saves the record anyway.
+		// Only a mount that is ending reports less than a second. Skip saving then, because the record is saved when the job ends.
 		if added >= time.Second && j.Progress.Done() {
 			j.saveHistory()
 		}
@@ -27,5 +27,5 @@ func (sw *Swarm) ReadWait(c control.Caller, q control.ReadWaitRequest) error {
 	})
 }
 
-// ReadWait records that the reads in this process's mount have waited.
+// ReadWait adds to the time that the job's reads have waited for data, for a mount that this process serves.
 func (b Blobs) ReadWait(added time.Duration) { b.Job.Progress.ReadWait.Add(int64(added)) }

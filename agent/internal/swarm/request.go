@@ -57,7 +57,7 @@ func (r *request) merge(q resolve.Request, state *progress.Tracker) {
 	})
 }
 
-// hold marks the job as held. The time allowed for staging starts again, because only now does somebody wait on this node.
+// hold marks the job as held. It restarts the staging timeout, because nobody was waiting for the job on this node until now.
 func (r *request) hold(q resolve.Request) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

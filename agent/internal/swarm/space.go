@@ -11,7 +11,8 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// bytesPerChecksumByte is the ratio of a file's size to the room that its checksums take in the cache, even if nothing is read.
+// bytesPerChecksumByte is the ratio of a file's size to the size of its checksums. The checksums take up cache space even if the file
+// is never read.
 const bytesPerChecksumByte = 1000
 
 // A space is a job's room in the cache.
@@ -28,8 +29,9 @@ func (sw *Swarm) prepareCache() error {
 	return sw.o.Store.Repair()
 }
 
-// reserve makes sure that the whole image fits into the cache, and protects it there until the job ends. Only a job
-// that a user of this node needs gets a reservation, so that no other job is kept from starting. A lease that downloads nothing gets none.
+// reserve makes sure that the whole image fits into the cache, and protects it from eviction until the job ends. A reservation can
+// keep other jobs from starting, so space is reserved only for jobs that a user of this node needs. No space is reserved for a lease
+// that downloads nothing.
 func (s *space) reserve() error {
 	j := s.job
 	p, st := j.Session.Plan, j.swarm.o.Store

@@ -74,7 +74,7 @@ func (j *Job) Status() control.JobStatus {
 	q := j.Request()
 	s := control.JobStatus{Job: q.Job, Image: q.Image, UID: int64(q.UID), Hosts: q.Names(), Began: j.Progress.Began, State: j.currentState()}
 	s.Digest, s.Plan = j.resolved()
-	if j.restored { // this agent has only verified the cache, so the times are those that the earlier one recorded
+	if j.restored { // this agent has only verified the cache, so report the times that were recorded before the restart
 		s.Began, s.State.Phases, s.State.Took = j.earlier.Began, j.earlier.State.Phases, j.earlier.State.Took
 	}
 	return s

@@ -8,7 +8,7 @@ import (
 
 // traits say what a job may do. The rest of this package checks these fields instead of testing the kind of the job's request.
 type traits struct {
-	policy.Traits // decide when the job's background work runs
+	policy.Traits // These traits decide when the job's background work runs.
 
 	// ofThisNode says that the job belongs to one of this node's users. Such a job can be found by its name, counts against its
 	// user's limit, and has a history record. For a delegated job, the nodes that run the job take care of these things.

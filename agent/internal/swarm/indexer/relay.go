@@ -73,7 +73,8 @@ func (s *Set) checkSignature(layer ztoc.Digest, a peer.ZtocAnswer) error {
 	return nil
 }
 
-// fetch takes the index of layer n from a node, waiting until it is built. It may learn instead that the layer has no seek points.
+// fetch downloads the index of layer n from a node, waiting until the index is built. The node may instead answer that the layer has
+// no seek points.
 func (s *Set) fetch(ctx context.Context, node, n int, l origin.Descriptor) error {
 	a, err := s.ask(ctx, node, l.Digest, "")
 	if err != nil {

@@ -38,7 +38,7 @@ type Set struct {
 	finished     <-chan struct{}
 	used, second []*result      // by layer: the index in use, and a second node's
 	attempts     []atomic.Int32 // by layer: how this node is obtaining the index
-	digests      bool           // see Ensure
+	digests      bool           // whether the indexes that this node builds include file digests; see Ensure
 	confirmed    *origin.Image  // set by Confirm if it cached the indexes for later jobs
 
 	mu     sync.Mutex

@@ -47,8 +47,8 @@ func (s *Set) VerifyLayer(ctx context.Context, n int) error {
 // minSegmented is the size up to which a layer is a single segment.
 const minSegmented = 16 << 20
 
-// matchesSegments verifies layer n on several cores or in several lanes, if the plan has an index that allows it. Only a pass
-// over the whole layer can tell a corrupt layer from a wrong index.
+// matchesSegments verifies the segments of layer n in parallel (on several cores or SIMD lanes), if the plan has a suitable index. A
+// mismatch means that either the layer or the index is corrupt. Only hashing the whole layer can tell which.
 func (s *Set) matchesSegments(ctx context.Context, n int) bool {
 	h, index := s.session.Blobs[n], s.plan.Spec.Blobs[n].Ztoc
 	cores := layerindex.Cores(h.Ref.Size, s.plan.Size, Workers())

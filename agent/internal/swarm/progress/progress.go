@@ -156,7 +156,8 @@ func (t *Tracker) Done() bool {
 	return t.state.Done()
 }
 
-// Waits returns the waits since readiness. It is zero until a read has waited.
+// Waits returns the time spent waiting for reads and for the registry since the job became ready. The result is zero until a read has
+// had to wait.
 func (t *Tracker) Waits() control.Waits {
 	reads := time.Duration(t.ReadWait.Load())
 	if reads == 0 {

@@ -34,7 +34,9 @@ func (r *Resolver) arrayImage(ctx context.Context, q Request) (ref string) {
 	if q.Array == "" || !q.Anonymous() {
 		return q.Image
 	}
-	if r.lastUse(q).Digest() != "" { // the owner may have no cached copy, and wait for a registry that is down
+	// This node has a cached copy, so limit the wait. The node that resolves the array's image may have no copy, and may be waiting
+	// for a registry that is down.
+	if r.lastUse(q).Digest() != "" {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, cachedArrayTimeout)
 		defer cancel()

@@ -23,7 +23,7 @@ func (q Request) File() string {
 	return ref.File
 }
 
-// IsLargeFiles reports whether the image is the large files of a cache.
+// IsLargeFiles reports whether the image consists only of the large files of a cache directory; see origin.Reference.LargeFiles.
 func (q Request) IsLargeFiles() bool {
 	ref, _ := origin.ParseReference(q.Image)
 	return ref.IsLargeFiles()
@@ -83,7 +83,7 @@ func (q Request) CheckListing(ctx context.Context, img origin.Image) error {
 	if ref, _ := origin.ParseReference(q.Image); ref.Digest != "" { // the request is for that version
 		return nil
 	}
-	if q.IsLargeFiles() { // each is checked when it is opened
+	if q.IsLargeFiles() { // each file is checked when it is opened
 		return nil
 	}
 	listing, err := list(ctx, q.File(), &userfile.User{UID: q.UID, GID: q.GID})

@@ -76,7 +76,8 @@ func (s *Session) readExact(ctx context.Context, n int, p []byte, off int64) err
 }
 
 // HoldFile opens the job's image file now, so that this node can still read it after it has been replaced or removed.
-// It reads no data, which could recall an archived file that the job does not need.
+// HoldFile opens the job's image file now, so that this node can still read the file after it has been replaced or removed. HoldFile
+// reads no data, because a read could recall a file from archival storage even though the job does not need it.
 func (s *Session) HoldFile(ctx context.Context) error {
 	body, err := s.registry.get(ctx, s.Blobs[s.Plan.Layers[0]].Ref.Digest, ztoc.Range{End: 1})
 	if err != nil {

@@ -79,7 +79,7 @@ func (g *guest) pull(p cluster.Pull, background bool) ranges.Source {
 	}}
 }
 
-// authorized returns a source that gets a token from h, unless there is one, before it opens source.
+// authorized wraps source so that opening it first gets an access token from the peer h, unless this node already has a token.
 func (g *guest) authorized(h peer.Host, source ranges.Source) ranges.Source {
 	return ranges.Source{Peer: source.Peer, Open: func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
 		if !g.authorize(h) {

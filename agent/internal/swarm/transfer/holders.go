@@ -54,7 +54,8 @@ func (t *router) pullState(p cluster.Pull, o outside) policy.Outside {
 	return t.state(pullRoute(p, o.need))
 }
 
-// holder measures each attempt by itself, so that the time for getting an access token does not count against the holder.
+// holder returns a source that reads from the holder h. Each attempt is measured separately, so that the time spent getting an access
+// token does not make the holder look slow.
 func (t *router) holder(h peer.Host, need policy.Need) ranges.Source {
 	return t.guest.holder(h, func(c *ranges.Client) ranges.Source {
 		return t.metered(c.Holder(h, need.Urgent()), holderRoute(h, need), func() float64 { return t.current(need).OfHolder() })

@@ -56,7 +56,8 @@ func otherFilesError(cause error) error {
 // errResolverLeft is not temporary, so it ends the download.
 var errResolverLeft = &origin.Error{Message: "the image's metadata was lost with the node that resolved it", Err: origin.ErrNotFound}
 
-// regenerate is Job.Regenerate. A command that can open the image by itself does not wait for a resolver that may have left.
+// regenerate calls Job.Regenerate. If that yields no blob and the user's command can open the image by itself, regenerate may return
+// an error, so that the command does not wait for a resolver that may have left.
 func (s *Session) regenerate(ctx context.Context, d ztoc.Digest) ([]byte, error) {
 	q := s.Request()
 	b, err := s.job.Regenerate(ctx, q, d)

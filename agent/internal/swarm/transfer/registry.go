@@ -47,7 +47,7 @@ func (g *registry) measured() policy.Link {
 	return policy.Link{Near: g.link.Near(), RoundTrip: g.link.RoundTrip()}
 }
 
-// setDown records whether the registry is failing. The pauses between retries then count as waiting for it.
+// setDown records whether the registry is failing. While it is, pauses between retries count as time spent waiting for the registry.
 func (g *registry) setDown(down bool) {
 	wasDown := g.down.Swap(down)
 	if down && !wasDown {

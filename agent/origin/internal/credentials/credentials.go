@@ -122,7 +122,7 @@ func run(ctx context.Context, stdin, name string, args ...string) ([]byte, error
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, name, args...)
-	cmd.Env = jobenv.Original() // it is the user's program
+	cmd.Env = jobenv.Original() // the user's program gets the user's original environment
 	cmd.Stdin, cmd.WaitDelay = strings.NewReader(stdin), 200*time.Millisecond
 	out, err := cmd.Output()
 	if cmd.ProcessState != nil && cmd.ProcessState.Success() {
