@@ -49,7 +49,7 @@ func (c Catalogue) Override(r io.Reader, source string) (Catalogue, error) {
 	base, seen := len(c), map[string]bool{}
 	err = table.Each(text, []string{"name", "usd_per_hour"}, func(row *table.Row) {
 		name := row.Text("name")
-		if slices.Contains([]string{"total", "grand total", "sum", "average"}, instanceKey(name)) { // a spreadsheet's last row
+		if slices.Contains([]string{"total", "grand total", "sum", "average"}, instanceKey(name)) { // skip a spreadsheet's summary row
 			return
 		}
 		if seen[instanceKey(name)] {

@@ -209,7 +209,7 @@ func (s *Scenario) pieces() []piece {
 	return out
 }
 
-// pulled leaves out what is on the shared file system.
+// pulled returns the pieces that come from a registry, omitting directories and files on the shared file system.
 func pulled(ps []piece) []piece {
 	return slices.DeleteFunc(slices.Clone(ps), func(p piece) bool { return p.directory != nil || p.file != "" })
 }

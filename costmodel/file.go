@@ -11,7 +11,7 @@ type FileKind string
 
 // The kinds of image files.
 const (
-	MountedFile  FileKind = "mounted"  // a SIF or squashfs, of which each node reads what it uses
+	MountedFile  FileKind = "mounted"  // a SIF or squashfs; each node reads only the parts that it uses
 	UnpackedFile FileKind = "unpacked" // an archive or OCI layout, which each node reads whole
 )
 
@@ -43,7 +43,7 @@ func (v values) readSquashfs(p piece, size float64) float64 {
 	return p.bytes * v[ParamTouched] / min(rate, v[ParamInflate]*min(1, v[ParamCores]))
 }
 
-// readFile is the start of an image file. No registry takes part, so none of its limits or charges apply.
+// readFile estimates a job's start from an image file. No registry is involved, so no registry limits or charges apply.
 func (s stage) readFile(strategy string) start {
 	s.v = maps.Clone(s.v)
 	s.v[ParamOrigin], s.v[ParamResponse], s.v[ParamLatency] = s.v[ParamSharedFS], math.Inf(1), 0

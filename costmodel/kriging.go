@@ -16,7 +16,7 @@ type likeness struct {
 	Growth bool    `json:"by_nodes,omitempty"` // proportional to the doublings of the cluster
 }
 
-// What pulls have in common. The spreads are set, not fitted (docs/reference/cost-model.md).
+// pullLikeness lists the properties that pulls can share. The spreads are chosen, not fitted (docs/reference/cost-model.md).
 var pullLikeness = []likeness{
 	{Of: "image", Spread: 0.2},                                // many small files, one large layer
 	{Of: "family", Spread: 0.15},                              // images of one name and several tags

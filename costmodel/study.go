@@ -6,7 +6,8 @@ import (
 	"sync"
 )
 
-// study.json is the model of the study's events, made by the test that compares it (docs/reference/cost-model.md).
+// study.json holds the model fitted to the study's events. TestStudyModel checks the file, and regenerates it when run with -update
+// (docs/reference/cost-model.md).
 //
 //go:embed study.json
 var studyModel []byte

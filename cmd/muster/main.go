@@ -78,17 +78,17 @@ func run(args []string) int {
 	return a.ended(err)
 }
 
-// coresFor returns how many cores a command can use. Each costs threads, which login nodes and large launches are short of.
+// coresFor returns how many cores a command can use. Each core adds threads, which are scarce on login nodes and in large launches.
 func coresFor(root *cobra.Command, args []string) int {
 	cmd, _, _ := root.Find(args) // executing the command reports the error
 	if cmd == nil {
 		return procs.All
 	}
 	switch cmd.Name() {
-	case "run", "mount", "host-exec": // these wait for other processes, until a run opens the image itself
+	case "run", "mount", "host-exec": // these only wait for other processes, except once "run" opens the image itself
 		return procs.Few
 	case wrapper.ServeCommand, container.ServeSharedCommand:
-		return 32 // a mount has no more decompressors
+		return 32 // a mount has at most this many decompressors
 	}
 	return procs.All
 }

@@ -182,7 +182,8 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 		}
 		var told *mountd.Error
 		if errors.As(err, &told) {
-			return m, &coded{told.Code, open.SuggestDirectory(ref, err)} // the mount's process has another working directory
+			// Add the suggestion here, because the mount's process has a different working directory.
+			return m, &coded{told.Code, open.SuggestDirectory(ref, err)}
 		}
 		return m, fmt.Errorf("%s: %w", ref, err)
 	}
@@ -327,7 +328,7 @@ func buildMount(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 	if q.Squashfs && exposesDirectory(img.Image) {
 		options.AllowOther = false
 	}
-	if r.State != nil { // a replacement server gets no call of Serving
+	if r.State != nil { // Serving is not called for a replacement server, so call Mounted here
 		img.Mounted(nil)
 	}
 	return &mountd.Source{

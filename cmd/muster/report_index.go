@@ -12,7 +12,7 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// updateIndexRemedy corrects a report's advice to publish an index, because the job may have done that itself.
+// updateIndexRemedy corrects a report's advice to publish an index, because the job may already have published the index.
 func (a *app) updateIndexRemedy(ctx context.Context, r *report.Report) {
 	i := slices.IndexFunc(r.Delays, func(d report.Delay) bool { return strings.HasPrefix(d.Remedy, "run 'muster index push") })
 	ref, err := origin.ParseReference(r.Image)
@@ -31,7 +31,8 @@ func (a *app) updateIndexRemedy(ctx context.Context, r *report.Report) {
 	}
 }
 
-// isInLocation waits only briefly for the registry, whose manifest names the image's entry.
+// isInLocation reports whether index.location has the image's index. The lookup needs the image's manifest, but waits only briefly for
+// the registry.
 func (a *app) isInLocation(ctx context.Context, ref origin.Reference) bool {
 	ctx, cancel := origin.Optional(ctx)
 	defer cancel()

@@ -1,5 +1,5 @@
-// Package cores says how many cores a process should use. Login nodes often have hundreds, and allow each user only a few
-// of them, and a few hundred threads.
+// Package cores decides how many cores a process should use. Login nodes often have hundreds of cores, but limit each user to a few
+// cores and a few hundred threads.
 package cores
 
 import (
@@ -15,8 +15,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// threadsPerCore is how many threads a user must be allowed for each core that a process uses. A core costs a mount about
-// two threads. The rest is left to muster's other processes, to several starts at once, and to the user's own programs.
+// threadsPerCore is how many threads the user's limit must allow for each core that a process uses. A mount needs about two threads per
+// core. The rest are left for muster's other processes, concurrent starts, and the user's own programs.
 const threadsPerCore = 32
 
 // WithinThreadLimit returns n, or fewer cores if "ulimit -u" or a cgroup allows too few threads for n. A Go program that
@@ -34,26 +34,26 @@ func withinThreads(n int, threads float64) int {
 	return int(min(float64(n), math.Ceil(max(1, threads/threadsPerCore))))
 }
 
-// UseDefault sets GOMAXPROCS to the CPUs that the process may use now, within its thread limit, and to at most
-// the given number.
+// UseDefault sets GOMAXPROCS to the number of CPUs that the process may use now, capped by the argument and by WithinThreadLimit.
 func UseDefault(most int) {
 	runtime.SetDefaultGOMAXPROCS()
 	cpus := runtime.GOMAXPROCS(0)
-	if n := WithinThreadLimit(min(cpus, most)); n < cpus { // otherwise the runtime keeps following the affinity and the CPU quota
+	// Set GOMAXPROCS only to lower it, because setting it stops the runtime from following the CPU affinity and quota.
+	if n := WithinThreadLimit(min(cpus, most)); n < cpus {
 		runtime.GOMAXPROCS(n)
 	}
 }
 
-// Limits are the lowest limits of a process's cgroups and of their ancestors. Each is infinite if there is none.
+// Limits holds the lowest limits among a process's cgroups and their ancestors. A field is infinite if no cgroup sets that limit.
 type Limits struct {
 	CPUs   float64
 	Memory float64 // bytes
 	Tasks  float64 // processes and threads
 }
 
-// CgroupLimits reads the limits of this process, in either cgroup version, from the node's root directory.
+// CgroupLimits reads this process's cgroup v1 or v2 limits. The root parameter is the node's root directory.
 func CgroupLimits(root fs.FS) Limits {
-	// field returns a positive number in a file, or NaN for "max", -1 and a missing file.
+	// field parses field i of a file as a positive number. It returns NaN for "max", -1 or a missing file.
 	field := func(file string, i int) float64 {
 		text, _ := fs.ReadFile(root, file)
 		if fields := strings.Fields(string(text)); i < len(fields) {
@@ -78,7 +78,7 @@ func CgroupLimits(root fs.FS) Limits {
 			continue
 		}
 		has := func(controller string) bool {
-			return parts[1] == "" || slices.Contains(strings.Split(parts[1], ","), controller) // version 2 names none
+			return parts[1] == "" || slices.Contains(strings.Split(parts[1], ","), controller) // cgroup v2 lists no controllers
 		}
 		mount := path.Join("sys/fs/cgroup", parts[1])
 		for dir := path.Join(mount, parts[2]); strings.HasPrefix(dir, "sys/fs/cgroup") && len(dir) >= len(mount); dir = path.Dir(dir) {

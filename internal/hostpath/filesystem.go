@@ -27,7 +27,7 @@ func (k Kind) IsLocal() bool { return k == Disk || k == Memory }
 
 const zfsMagic = 0x2fc12fc1
 
-// The types of file system, by their names in the mount table. The common local ones also have their statfs numbers.
+// File system types, by their names in the mount table. Common local types also list their statfs magic numbers.
 var (
 	localTypes = map[string]struct {
 		kind  Kind
@@ -112,7 +112,8 @@ func mountOfDevice(mounts []*mountinfo.Info, device uint64) *mountinfo.Info {
 	return nil
 }
 
-// MountAt returns the innermost of some mounts that contains a real path, or nil. Later mounts hide earlier ones.
+// MountAt returns the innermost mount that contains path, or nil. The path must be free of symbolic links. Later mounts hide earlier
+// ones.
 func MountAt(mounts []*mountinfo.Info, path string) (found *mountinfo.Info) {
 	for _, m := range mounts {
 		if Contains(m.Mountpoint, path) && (found == nil || len(m.Mountpoint) >= len(found.Mountpoint)) {
@@ -122,8 +123,8 @@ func MountAt(mounts []*mountinfo.Info, path string) (found *mountinfo.Info) {
 	return found
 }
 
-// isOverTmpfs reports whether an overlay has exactly the capacity of a tmpfs. An overlay has the capacity of its upper
-// directory. That directory's path cannot be used: it may be relative, or from before the root was switched.
+// isOverTmpfs reports whether an overlay's upper directory appears to be on a tmpfs. It compares capacities, because an overlay reports
+// the capacity of its upper directory. The directory's path cannot be used: it may be relative, or predate a switch of the root.
 func isOverTmpfs(mounts []*mountinfo.Info, overlay string) bool {
 	var own unix.Statfs_t
 	if unix.Statfs(overlay, &own) != nil {

@@ -1,9 +1,9 @@
-// Package hostpath answers the questions about a path on the node: which absolute path it is, whether it is below a
-// directory, which kind of file system it is on, and which version of a file it names.
+// Package hostpath inspects paths on the node. It makes a path absolute, checks whether it is below a directory, and identifies its
+// kind of file system and the version of the file that it names.
 //
-// After a symbolic link, ".." leads to the parent of the link's target, so filepath.Abs, Clean and Join can turn a user's
-// path into that of another file. Join and Contains access no file, and are for code that may run as another user or on
-// another node. The other functions follow links with the permissions of the calling process.
+// After a symbolic link, ".." leads to the parent of the link's target, so filepath.Abs, Clean and Join can change which file a user's
+// path names. This package's Join and Contains access no files, so they suit code that may run as another user or on another node. The
+// other functions follow links with the permissions of the calling process.
 package hostpath
 
 import (
@@ -49,8 +49,8 @@ func Abs(path string) (string, error) {
 	return filepath.Join(resolved, rest), nil
 }
 
-// Real is Abs with all symbolic links resolved, as far as the path exists. It returns a relative path unchanged if the
-// working directory is unknown.
+// Real returns an absolute path like Abs, and also resolves all symbolic links in the part of the path that exists. It returns a
+// relative path unchanged if the working directory is unknown.
 func Real(path string) string {
 	abs, err := Abs(path)
 	if err != nil {
@@ -77,5 +77,5 @@ func AnyContains(dirs []string, path string) bool {
 	return slices.ContainsFunc(dirs, func(dir string) bool { return Contains(dir, path) })
 }
 
-// ContainsReal is Contains for any two paths of the node, after following their symbolic links.
+// ContainsReal reports whether path is dir or below it, after resolving symbolic links in both. They need not be clean or absolute.
 func ContainsReal(dir, path string) bool { return dir != "" && Contains(Real(dir), Real(path)) }

@@ -17,9 +17,9 @@ import (
 const (
 	// tempPrefix begins the name of a file that is being written.
 	tempPrefix = ".new-"
-	// tempTTL is the age at which such a file counts as left by a writer that was killed.
+	// tempTTL is the age after which a temporary file is assumed to be left over from a killed writer.
 	tempTTL = 10 * time.Minute
-	// minCharge is the minimum size that a file counts as towards Limit, so that Limit also bounds the number of files.
+	// minCharge is the minimum size counted for each file, so that Limit also bounds the number of files.
 	minCharge = 256 << 10
 )
 
@@ -93,8 +93,8 @@ func (im Image) Remove() (err error) {
 	return err
 }
 
-// Trim removes abandoned temporary files, and then the least recently used images until the directory has at most limit
-// bytes. It returns the size of those images.
+// Trim removes abandoned temporary files. It then removes the least recently used images until the directory's size is within the given
+// limit, and returns the total bytes of the removed images.
 func (d Dir) Trim(limit int64) (freed int64, _ error) {
 	images, err := d.List()
 	d.removeAbandoned()

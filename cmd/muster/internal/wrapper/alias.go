@@ -21,9 +21,9 @@ func newAlias(cache apptainer.Cache, storeDir, name, target string) (string, err
 	return apptainer.NewAlias(filepath.Join(storeDir, "aliases"), name, target)
 }
 
-// resolveAlias checks whether the image argument is an alias whose SIF is missing, and if so replaces the argument with the
-// image's URI. If muster fails later, Apptainer thus gets the URI. The returned source has a cache entry only if the
-// entry's record identifies the image, so that no registry request is needed.
+// resolveAlias replaces the image argument with the image's URI if the argument is an alias of a missing SIF. Apptainer then gets the
+// URI even if muster fails later. The returned source has a cache entry only if the entry's record identifies the image; in that case,
+// no registry request is needed.
 func (c *call) resolveAlias() (s source) {
 	target := apptainer.MissingTarget(c.ImageArg())
 	switch {

@@ -15,12 +15,12 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// An export adds a mounted image to Apptainer's cache: first its layers, and then its SIF. Of all the mounts of an
-// image, only the one that holds the entry's lock does so. When its job ends, another one takes over.
+// An export adds a mounted image to Apptainer's cache: first the layers, and then the SIF. If an image has several mounts, only the
+// mount that holds the cache entry's lock exports it. When that mount's job ends, another mount takes over.
 //
 // An export implements lifecycle.Export.
 type export struct {
-	ctx     context.Context // ends the export, but not the mount
+	ctx     context.Context // cancelling ctx stops the export, but not the mount
 	source  source
 	store   *store.Store
 	launch  launch.Launch
@@ -81,9 +81,9 @@ func (e *export) awaitOpened(ctx context.Context) {
 	e.begin(e.source.Entry.LockUnless(e.ctx, func() bool { return ctx.Err() != nil || !e.isOpeningElsewhere() }))
 }
 
-// opened commits the layers that this node has cached already, if this process holds the lock. It then writes the entry's record,
-// which ends the wait of other jobs in awaitOpened. It is called before the container starts, because the job may end at any
-// time after that.
+// opened commits the layers that this node has already cached, if this process holds the lock. It then writes the entry's record, which
+// unblocks other jobs in awaitOpened. It is called before the container starts, because the job may end at any time once the container
+// runs.
 func (e *export) opened(img *image.Image) {
 	e.img = img
 	s := e.source

@@ -14,7 +14,7 @@ import (
 
 const (
 	followPoll = 50 * time.Millisecond
-	// maxMissDelay is how long a cache miss waits for the other task's data.
+	// maxMissDelay is how long a cache miss waits for the lock holder to fetch the data.
 	maxMissDelay = time.Second
 )
 
@@ -23,7 +23,7 @@ const (
 // startup, a follower waits for the lock holder to fetch each range, and the mount then reads the range from that cache.
 type follower struct {
 	cache apptainer.Cache
-	// isOpen is set once the image is open. Fetches before that, as of an index, are not delayed.
+	// isOpen is set once the image is open. Earlier fetches, such as index downloads, are not delayed.
 	isOpen atomic.Bool
 	until  atomic.Int64 // when to stop delaying fetches, in Unix nanoseconds; 0 before the first delayed fetch
 	// diverged is set once cache misses should no longer wait: a wait has exceeded maxMissDelay, or this mount has acquired the lock.

@@ -38,7 +38,8 @@ type layerWriter struct {
 	source source
 	store  *store.Store
 	stop   context.CancelFunc
-	// inBackground says that a container runs meanwhile, so the layers are written only if they leave room for its files.
+	// inBackground is true if a container runs during the copy. Layers are then written only if they leave room for the container's
+	// files.
 	inBackground bool
 
 	following  sync.WaitGroup
@@ -46,7 +47,7 @@ type layerWriter struct {
 
 	mu      sync.Mutex
 	pending map[ztoc.Digest]pendingLayer // nil until the image's layers are known
-	err     error                        // why nothing is written any more
+	err     error                        // the error that stopped the copying
 }
 
 // A pendingLayer is a layer that is not yet complete in Apptainer's cache.
@@ -123,7 +124,7 @@ func (w *layerWriter) begin(img origin.Image) {
 		missing += l.to.Missing()
 	}
 	if err := cache.CheckRoom(missing); err != nil {
-		w.giveUp(err, (*apptainer.Partial).Close) // what earlier jobs have downloaded still serves this one
+		w.giveUp(err, (*apptainer.Partial).Close) // keep the partial layers: this job can still read what earlier jobs downloaded
 	}
 }
 
@@ -160,7 +161,7 @@ func (w *layerWriter) giveUp(cause error, dispose func(*apptainer.Partial)) {
 	w.pending, w.err = map[ztoc.Digest]pendingLayer{}, cause
 }
 
-// A placer moves the verified file of a layer to its place.
+// A placer moves a verified layer file to its final location.
 type placer func(file string, layer ztoc.Digest) error
 
 // amongBlobs is the placer for ordinary layers. It moves the file into the blob directory of Apptainer's cache, where the
@@ -175,7 +176,7 @@ func (w *layerWriter) commit(ctx context.Context, img *image.Image, place placer
 	w.committing.Lock()
 	defer w.committing.Unlock()
 	w.begin(img.Resolved)
-	// Copy what the node has of every layer first. Syncing one layer can take seconds, and the job may be killed meanwhile.
+	// First copy the cached ranges of all layers, because syncing one layer can take seconds and the job may be killed meanwhile.
 	w.copyArrived(ctx)
 	for i, layer := range img.Resolved.Layers {
 		w.mu.Lock()
@@ -192,7 +193,7 @@ func (w *layerWriter) commit(ctx context.Context, img *image.Image, place placer
 		if err == nil {
 			err = place(file, layer.Digest)
 		}
-		// The job of another image with the same layer may have been faster.
+		// Ignore the error if the layer is cached by now: a job whose image shares this layer may have committed it first.
 		if err != nil && !(isDocker(w.source.URI) && w.source.Entry.Cache.HasBlob(layer.Ref())) {
 			w.giveUpIfFull(err)
 			return err

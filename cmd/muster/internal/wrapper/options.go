@@ -56,7 +56,7 @@ func (o options) value(flag string) string {
 	return cmp.Or(o.variables(flag)...)
 }
 
-// list returns all values of a repeatable flag and of its variables, which add to it.
+// list returns all values of a repeatable flag, followed by the values of the flag's environment variables.
 func (o options) list(flag string) (values []string) {
 	for _, f := range o.Flags {
 		if f.Name == flag {
@@ -66,7 +66,7 @@ func (o options) list(flag string) (values []string) {
 	return append(values, o.variables(flag)...)
 }
 
-// variables returns the values of a flag's variables that are not empty, in order of precedence.
+// variables returns the non-empty values of a flag's environment variables, in order of precedence.
 func (o options) variables(flag string) (values []string) {
 	keys := o.keys(flag)
 	for _, prefix := range o.site.Variables("") {

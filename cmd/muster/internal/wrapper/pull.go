@@ -87,7 +87,7 @@ func (o options) outputFile() (string, error) {
 		if dir := o.value("dir"); dir != "" {
 			file = filepath.Join(dir, file)
 		}
-		abs = hostpath.Abs // unlike "build", it leaves ".." to the kernel
+		abs = hostpath.Abs // "pull" lets the kernel resolve "..", whereas "build" does not
 	}
 	file, err := abs(file)
 	if err != nil {

@@ -14,8 +14,8 @@ import (
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
-// A scratch is a conversion's temporary directory. Its creator keeps it locked, so that a later conversion can tell what a
-// killed one has left. For file systems without locks, its name has the creator's process ID.
+// A scratch is a conversion's temporary directory. Its creator keeps it locked, so that later conversions can recognize directories
+// left by killed processes. The name includes the creator's process ID as a fallback for file systems without locks.
 type scratch struct{ dir *os.File }
 
 // newScratch creates a scratch in parent, or else in the default directory for temporary files. It first removes those that
@@ -61,7 +61,7 @@ func removeIfAbandoned(path string) {
 	}
 }
 
-// pidNamespace returns the part of a scratch's name that precedes the process ID, and says where that ID is valid.
+// pidNamespace returns a string that identifies this PID namespace. In a scratch's name, the string precedes the process ID.
 func pidNamespace() string {
 	var st unix.Stat_t
 	_ = unix.Stat("/proc/self/ns/pid", &st)

@@ -126,8 +126,8 @@ func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Wr
 	return img, nil
 }
 
-// shareDownload avoids a second download when another job holds the entry's lock. It waits until that job has opened the image,
-// which includes the download unless the image has an index. If layers are still missing then, it sets up a follower.
+// shareDownload avoids a second download when another job holds the entry's lock. It waits until that job has opened the image. Opening
+// downloads the whole image unless there is an index. If layers are still missing afterwards, shareDownload sets up a follower.
 func (s *server) shareDownload(ctx context.Context, notes io.Writer) {
 	if s.export.isOpeningElsewhere() {
 		fmt.Fprintf(notes, "muster: waiting for another task to open %s\n", s.Source.URI)

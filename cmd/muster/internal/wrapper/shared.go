@@ -32,7 +32,8 @@ func (c *call) withSharedDirs(ctx context.Context, args []string) []string {
 	}
 	shared := container.ParseShared(nil, os.Stderr)
 	siteErr := c.readSite(ctx)
-	_ = shared.Enter(ctx, func([]shareddirs.Dir) error { return cmp.Or(parseErr, siteErr, c.checkViewable()) }) // ctx does not end
+	// The error is ignored because ctx is never cancelled.
+	_ = shared.Enter(ctx, func([]shareddirs.Dir) error { return cmp.Or(parseErr, siteErr, c.checkViewable()) })
 	// Other mounts may be unknown, and a writable image gets no mount points.
 	if parseErr != nil || siteErr != nil || c.isSet("writable") {
 		return args

@@ -15,7 +15,7 @@ import (
 // A Shell is a family of shells with one syntax.
 type Shell string
 
-// The shells that 'muster activate' serves.
+// The shells that 'muster activate' supports.
 const (
 	Bourne Shell = "sh"
 	Csh    Shell = "csh"
@@ -29,7 +29,7 @@ var (
 	fishScript string
 )
 
-// ParseShell returns the family of a shell's name or path.
+// ParseShell returns the family of the shell with the given name or path.
 func ParseShell(name string) (_ Shell, known bool) {
 	switch filepath.Base(name) {
 	case "sh", "bash", "dash", "ksh", "zsh":
@@ -88,7 +88,8 @@ func (s Shell) Activate(dir string) (string, error) {
 	return "source " + file + "\n", writeIfChanged(file, fill.Replace(map[Shell]string{Csh: cshScript, Fish: fishScript}[s]))
 }
 
-// HasEffect reports whether activating muster can change anything: PATH has a real program, or a module may add one.
+// HasEffect reports whether activating muster can change anything. That is the case if Apptainer or Singularity is in PATH, or if an
+// environment module could add it.
 func HasEffect() bool {
 	_, found := findProgram(programNames[0], pathWithoutLinks(os.Getenv("PATH")))
 	return found || os.Getenv("LMOD_CMD") != "" || os.Getenv("MODULESHOME") != ""

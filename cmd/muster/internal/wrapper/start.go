@@ -228,7 +228,7 @@ func (c *call) mount(ctx context.Context, v view) error {
 	return runtime.Exec(command[0], command, env)
 }
 
-// checkView makes sure that Apptainer can start in a view. After the exec, a failure could not fall back any more.
+// checkView verifies that Apptainer can start in a view. The check must precede the exec, after which muster can no longer fall back.
 func (c *call) checkView(ctx context.Context, v runtime.View) error {
 	test, err := v.Command(jobenv.Program("test"), "-d", filepath.Join(v.Dir, ".singularity.d"), "-a", "-x", c.program)
 	if err != nil {

@@ -34,7 +34,7 @@ func (c *call) storeOnDisk() (string, error) {
 	return st.Dir(), nil
 }
 
-// isInHome reports whether a path leads into the home directory. Accounts without one often have HOME=/.
+// isInHome reports whether a path leads into the home directory. It ignores HOME=/, which is common for accounts without a home.
 func isInHome(path string) bool {
 	home := os.Getenv("HOME")
 	return home != "/" && hostpath.ContainsReal(home, path)

@@ -1,14 +1,14 @@
-// Package wrapper puts muster in front of Apptainer and Singularity. Links with their names lead to this program, which
-// provides the image and then executes the real program on it:
+// Package wrapper puts muster in front of Apptainer and Singularity. Links named after them point to muster, which prepares the image
+// and then executes the real program on that image:
 //
 //  1. An image whose SIF is in Apptainer's cache is taken from there (source.go).
-//  2. Any other is mounted, if that is safe (start.go, serve.go). One mount at a time copies the layers into that cache
+//  2. Any other image is mounted, if that is safe (start.go, serve.go). One mount at a time copies the layers into that cache
 //     while they arrive (layers.go), and then converts them (export.go). The other mounts read the layers from there.
 //  3. A command that cannot use a mount converts the image first, or waits for the task that does (convert.go).
 //
-// Before all that, it has the user's shared directories served (shared.go).
+// Before these steps, the wrapper sets up the user's shared directories (shared.go).
 //
-// Whatever the wrapper does not understand, cannot speed up or fails at goes to the real program unchanged.
+// If the wrapper does not understand a command, cannot speed it up, or fails, it passes the command to the real program unchanged.
 package wrapper
 
 import (

@@ -13,12 +13,12 @@ import (
 
 const (
 	varRootfs = "MUSTER_ROOTFS"
-	// varNameScope passes step.NameScope to an instance. One that inherits its image shares its parent's named containers.
+	// varNameScope passes step.NameScope to a Flux instance. An instance that inherits its image shares its parent's named containers.
 	varNameScope = "MUSTER_INSTANCE"
 )
 
-// inheritedSettings returns the options of the enclosing instance. A new instance that has neither those nor an image takes
-// the options of the batch job that has submitted it, as a Slurm job does.
+// inheritedSettings returns the options of the enclosing Flux instance. If there are none, a new instance without its own image
+// inherits the options of the batch job that submitted it, as a Slurm job does.
 func (r *Hooks) inheritedSettings(s *step, spec *flux.Spec) ([]jobopts.Setting, error) {
 	settings, err := instanceSettings(r.Getenv)
 	own, _ := spec.Options() // ConfigureFlux reports the error
@@ -63,7 +63,8 @@ func (r *Hooks) passToInstance(ctx context.Context, s step, settings []jobopts.S
 			others = append(others, setting)
 		}
 	}
-	if !slices.ContainsFunc(s.Options.Mounts, func(m jobopts.Mount) bool { return strings.Contains(m.Image, ",") }) { // it separates mounts
+	// Commas separate mounts, so the settings are rewritten only if no image name contains a comma.
+	if !slices.ContainsFunc(s.Options.Mounts, func(m jobopts.Mount) bool { return strings.Contains(m.Image, ",") }) {
 		others = slices.DeleteFunc(others, func(setting jobopts.Setting) bool { return setting.Is("mount") })
 		for _, m := range s.Options.Mounts {
 			others = append(others, jobopts.Setting{Name: "muster.mount", Value: m.Image + ":" + m.Target})
@@ -83,7 +84,7 @@ func (r *Hooks) passToInstance(ctx context.Context, s step, settings []jobopts.S
 	if s.NameScope != "" || s.Getenv(varNameScope) != "" {
 		export(varNameScope, s.NameScope)
 	}
-	record, _ := job.ReadRecord(r.records.Path(s.Stage()) + job.UserSuffix) // the jobs inside report the error
+	record, _ := job.ReadRecord(r.records.Path(s.Stage()) + job.UserSuffix) // the instance's jobs report the error
 	if record.Rootfs != "" && record.Image == s.Image {
 		export(varRootfs, record.Rootfs)
 	} else if s.Getenv(varRootfs) != "" {
@@ -93,8 +94,8 @@ func (r *Hooks) passToInstance(ctx context.Context, s step, settings []jobopts.S
 	return nil
 }
 
-// forgetSubmitter removes the variables that describe the job from which this one was submitted, unless it runs inside that
-// job. The shell's lua.d file does the same where it does not load the plug-in.
+// forgetSubmitter unsets the environment variables that describe the submitting job, unless the step runs inside that job. The Flux
+// shell's lua.d script does the same when it does not load the plug-in.
 func (r *Hooks) forgetSubmitter(s *step) {
 	if submitter := s.Getenv(flux.VarJob); submitter != "" && submitter != r.Getenv(flux.VarJob) {
 		r.plugin.tell("unset", flux.VarJob)

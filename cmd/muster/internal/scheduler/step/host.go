@@ -13,8 +13,8 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 )
 
-// enterHost is enterStep for a step that has shared directories and no container. Its namespaces have the host's mounts.
-// Whatever fails, the step runs, unless it has been cancelled.
+// enterHost replaces enterStep when a step has shared directories but no container. The step's namespaces keep the host's mounts. The
+// step runs even if this setup fails, unless the step has been cancelled.
 func (r *Hooks) enterHost(ctx context.Context, s step, invalid error) {
 	defer r.releaseStep(ctx, &s)
 	if invalid != nil {

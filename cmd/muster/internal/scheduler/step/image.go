@@ -38,8 +38,8 @@ func (s *step) revision(image string) string {
 	return version.OnAllNodes(hostpath.StepCopiesKey)
 }
 
-// listsInherited reports whether image is a directory that the step inherits from its job, and must list again. The job's
-// script may have changed it since the prolog.
+// listsInherited reports whether image is a directory that the step inherits from its job. The step must list such a directory again,
+// because the job's script may have changed it since the prolog.
 func (s *step) listsInherited(image string) bool {
 	inherited := s.InheritedImage
 	if image != s.Image {
@@ -126,7 +126,7 @@ func (r *Hooks) mountedImage(ctx context.Context, s *step, image string) (string
 	}
 	j := s.Job
 	j.Image = image
-	// A Flux instance without an image may run any number of images in turn, so each job releases its own.
+	// A Flux instance without an image may run any number of images in turn, so each of its jobs releases the image that it used.
 	releasesImage := s.Scheduler == "flux" && s.Number != "" && record.Image == "" && s.Options.Name == "" &&
 		(!s.InheritedImage || s.Instance != "")
 	if releasesImage || s.listsInherited(image) {
@@ -150,7 +150,7 @@ func (r *Hooks) mountedImage(ctx context.Context, s *step, image string) (string
 	}
 	tree := record.Rootfs
 	if tree == "" {
-		s.listed = s.listed || releasesImage // also if staging fails
+		s.listed = s.listed || releasesImage // set first, so that the image is released even if staging fails
 		if tree, err = r.stageAsUser(ctx, s, j); err != nil {
 			return "", err
 		}

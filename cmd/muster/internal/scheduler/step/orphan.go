@@ -11,8 +11,8 @@ import (
 // recordPoll is how often a waiting step looks for its job's record.
 const recordPoll = 250 * time.Millisecond
 
-// A jobRecord is the path of the record that a Flux job's epilog removes, or empty. The shells inside a cancelled batch job can
-// outlive its brokers and its epilog, and nothing else tells them that the job has ended.
+// A jobRecord is the path of a Flux job's record, or empty. The epilog removes the record. Flux shells inside a cancelled batch job can
+// outlive the job's brokers and epilog, and the missing record is their only sign that the job has ended.
 type jobRecord string
 
 // isGone reports whether the epilog has run.

@@ -54,7 +54,7 @@ func directive(kind, text string) string {
 
 func (p plugin) tell(kind, text string) { fmt.Fprint(p.Out, directive(kind, text)) }
 
-// tellCancelled keeps a step's tasks from starting. After a plain "fail", those of a step without a container would run.
+// tellCancelled keeps a step's tasks from starting. Sending only "fail" would not stop a step that has no container.
 func (p plugin) tellCancelled(reason string) {
 	p.tell("cancelled", "")
 	p.tell("fail", reason)

@@ -85,8 +85,8 @@ func startSaver(s *step, from savedImage, containers string) (*saver, error) {
 	return v, nil
 }
 
-// warnOfSharedPath tells the user that a step will replace what another step of its job has saved. Slurm's first step has the
-// number 0, and a script has none.
+// warnOfSharedPath tells the user that a step will replace what another step of its job has saved. Slurm's first step (number 0) and
+// the batch script (no number) get no warning.
 func (r *Hooks) warnOfSharedPath(s *step, path string) {
 	isFirst := s.Scheduler == "slurm" && (s.Number == "" || s.Number == "0")
 	hasAllWrites := s.InheritedName && len(s.Hosts) >= s.JobNodes // each node has its own named container

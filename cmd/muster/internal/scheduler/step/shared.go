@@ -107,7 +107,8 @@ func (r *Hooks) holdCovered(ctx context.Context, root runtime.HoldOptions, cover
 		return runtime.Hold(ctx, root)
 	}
 	deadline, _ := ctx.Deadline()
-	covering, cancel := context.WithTimeout(ctx, time.Until(deadline)/2) // an original may hang, and the fallback needs time too
+	// Use only half of the remaining time: access to an original directory may hang, and the fallback needs time too.
+	covering, cancel := context.WithTimeout(ctx, time.Until(deadline)/2)
 	defer cancel()
 	h, coverErr := runtime.Hold(covering, withCovers(root, covers))
 	if coverErr == nil {

@@ -34,7 +34,7 @@ type step struct {
 	Number      string   // within the job, if that can have other steps
 	Instance    string   // the nested Flux instance that runs the step
 	NameScope   string   // the nested Flux instance to which the step's container name belongs
-	FluxID      string   // of the step in its own Flux instance; empty if Slurm has started it
+	FluxID      string   // the step's job ID in its own Flux instance; empty if Slurm started the step
 
 	listed       bool   // directories were staged under listingRevision
 	forShared    bool   // a shared directory is being staged, and not an image
@@ -108,7 +108,7 @@ func (r *Hooks) enterStep(ctx context.Context, s step, invalid error) error {
 	return nil
 }
 
-// releaseStep releases what only this step has used, and everything if no epilog will follow.
+// releaseStep releases what only this step has used. If no epilog will follow, it releases the whole job.
 func (r *Hooks) releaseStep(ctx context.Context, s *step) {
 	r.releaseListings(ctx, s)
 	if s.Release || s.record.isGone() {

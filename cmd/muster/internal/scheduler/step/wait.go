@@ -20,11 +20,12 @@ import (
 
 const (
 	progressInterval = 5 * time.Second
-	// A node of a waiting step asks its scheduler about its job every jobPoll. Large jobs ask less often, so that all their
-	// nodes together send one request every jobPollShare.
+	// While a step waits, each node polls the scheduler for the job's state every jobPoll. Large jobs poll less often, so that all
+	// their nodes together send one request every jobPollShare.
 	jobPoll      = 10 * time.Second
 	jobPollShare = 50 * time.Millisecond
-	// A step that has taken longer than quickStep asks once more before its tasks start, and waits up to lastPollTimeout.
+	// If preparing a step took longer than quickStep, the step polls once more before its tasks start. That poll times out after
+	// lastPollTimeout.
 	quickStep       = time.Second
 	lastPollTimeout = 3 * time.Second
 	// abandonTimeout is how long a cancelled step may take to stop preparing, which may include requeueing its job.
@@ -70,13 +71,14 @@ func (r *Hooks) requeueScript(ctx context.Context, j jobhooks.Job, o jobhooks.Ou
 
 var errAbandoned = errors.New("the job has ended")
 
-// isCancelled reports whether the step's tasks must not start any more. ctx is derived from that of untilAbandoned.
+// isCancelled reports whether the step's tasks may no longer start. ctx must derive from the context that untilAbandoned returns.
 func (s *step) isCancelled(ctx context.Context) bool {
 	return s.over || s.record.isGone() || errors.Is(context.Cause(ctx), errAbandoned)
 }
 
-// mayStart reports whether the tasks of a prepared step may start. A step that had to wait asks its scheduler once more,
-// because its job may have been cancelled since the last poll. A quick step does not, so that short steps cause no load there.
+// mayStart reports whether the tasks of a prepared step may start. A step that had to wait polls the scheduler once more, because its
+// job may have been cancelled since the last poll. A quickly prepared step skips this, so that short steps put no load on the
+// scheduler.
 func (r *Hooks) mayStart(ctx context.Context, s *step) bool {
 	if s.isCancelled(ctx) {
 		return false
@@ -205,8 +207,8 @@ func (r *Hooks) releaseEndedJob(ctx context.Context, j jobhooks.Job) {
 	r.plugin.tell("released", "")
 }
 
-// watchJob calls abandon when a job is cancelled or requeued. Neither scheduler signals a step that has not started its
-// tasks, and both keep the node meanwhile.
+// watchJob calls abandon when a job is cancelled or requeued. It has to poll: neither Slurm nor Flux signals a step that has not
+// started its tasks, and both keep the node allocated meanwhile.
 func (r *Hooks) watchJob(ctx context.Context, j jobhooks.Job, fluxID string, abandon context.CancelCauseFunc) {
 	poll := time.NewTicker(max(jobPoll, time.Duration(len(j.Hosts))*jobPollShare))
 	defer poll.Stop()

@@ -9,7 +9,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/userindex"
 )
 
-// A NotFoundError is a name that no cached image has.
+// A NotFoundError reports that no cached image has the given name.
 type NotFoundError string
 
 func (e NotFoundError) Error() string { return string(e) + " is not cached" }
@@ -56,7 +56,7 @@ func Remove(st *store.Store, indexes []userindex.Image, names []string) ([]Remov
 	return done, nil
 }
 
-// ForgetEvicted removes the records of the images of which the cache has no data, unless they are pinned or in use.
+// ForgetEvicted removes the record of each image that has no data in the cache, unless the image is pinned or in use.
 func ForgetEvicted(st *store.Store) error {
 	images, err := st.List()
 	for _, im := range images {
