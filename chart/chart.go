@@ -30,7 +30,7 @@ func Render(w io.Writer, title, body string, funcs template.FuncMap, data any) e
 	if err := t.Execute(&out, data); err != nil {
 		return err
 	}
-	return Page(w, title, template.HTML(out.String())) // made by a template
+	return Page(w, title, template.HTML(out.String())) // safe, because a template has produced this HTML
 }
 
 // Ticks returns a function that labels ticks in multiples of unit, without trailing zeros.
@@ -123,5 +123,5 @@ func Bars(bars []Bar, floor float64, tick func(float64) string) template.HTML {
 		fmt.Fprintf(&s, `<text x="%.1f" y="%d">%s</text></g>`, end+8, y+19, html.EscapeString(b.Text))
 	}
 	s.WriteString(`</svg>`)
-	return template.HTML(s.String()) // every text in it is escaped above
+	return template.HTML(s.String()) // all embedded text is escaped above
 }

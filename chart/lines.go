@@ -80,7 +80,7 @@ func Lines(a Axes, all []Series) template.HTML {
 			width-right+16, width-right+40, ly, ly, colour, dash, width-right+48, ly+4, html.EscapeString(line.Name))
 	}
 	s.WriteString(`</svg>`)
-	return template.HTML(s.String()) // every text in it is escaped above
+	return template.HTML(s.String()) // all embedded text is escaped above
 }
 
 func orDigits(f func(float64) string) func(float64) string {

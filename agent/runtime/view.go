@@ -24,7 +24,7 @@ import (
 type View struct {
 	PID int    // of a process in the namespaces
 	Dir string // where the image is mounted, if there is one
-	// MountPoint is the directory to which Dir leads. The two differ if Dir is a symbolic link.
+	// MountPoint is the directory on which the image is mounted. It differs from Dir if Dir is a symbolic link.
 	MountPoint string
 }
 

@@ -25,7 +25,7 @@ type message struct {
 	Signal  int
 	Clone   bool   // asks for a clone of the mount that the stage shares
 	Cover   string // asks a viewer to mount on this directory of the host
-	Narrow  bool   // with Cover: asks it to replace that mount by mounts of its files
+	Narrow  bool   // with Cover: asks the viewer to replace the directory's mount with mounts of its files
 
 	// From a stage.
 	Mounted bool     // carries the FUSE descriptor or the clone, if any

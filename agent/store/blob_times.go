@@ -66,5 +66,5 @@ func (f *file) unmodified() (is bool) {
 // setTimes sets the modification time, which determines the eviction order, to now.
 func setTimes(f *os.File, now int64) {
 	tv := unix.NsecToTimeval(now)
-	unix.Futimes(int(f.Fd()), []unix.Timeval{tv, tv}) // only the order of eviction depends on it
+	unix.Futimes(int(f.Fd()), []unix.Timeval{tv, tv}) // a failure only affects the order of eviction
 }

@@ -44,7 +44,7 @@ func (b *Blob) Release(r ztoc.Range) {
 	}
 	defer b.releaseMapping()
 	lk := unix.Flock_t{Type: unix.F_UNLCK, Start: r.Start, Len: r.Len()}
-	unix.FcntlFlock(b.file.f.Fd(), unix.F_OFD_SETLK, &lk) // at worst others wait a little longer
+	unix.FcntlFlock(b.file.f.Fd(), unix.F_OFD_SETLK, &lk) // if this fails, other processes only wait a little longer
 }
 
 // WillNeed starts to read r into the page cache.
@@ -54,5 +54,5 @@ func (b *Blob) WillNeed(r ztoc.Range) {
 		return
 	}
 	defer b.releaseMapping()
-	unix.Fadvise(int(b.file.f.Fd()), r.Start, r.Len(), unix.FADV_WILLNEED) // a hint
+	unix.Fadvise(int(b.file.f.Fd()), r.Start, r.Len(), unix.FADV_WILLNEED) // this is only a hint, so errors are ignored
 }

@@ -183,7 +183,7 @@ func readRecords[T any](s *Store, dir string, key func(T) string) ([]T, error) {
 			return nil, err
 		case err != nil || key(v) != n.Name():
 			s.log.Warn("muster: removing a damaged record from the cache", "path", s.path(dir, n.Name()), "cause", err)
-			s.removeCounted(s.path(dir, n.Name())) // tried again next time
+			s.removeCounted(s.path(dir, n.Name())) // if this fails, the next call tries again
 		default:
 			out = append(out, v)
 		}
@@ -520,7 +520,7 @@ func (s *Store) Present(ref ztoc.BlobRef) int64 {
 	if err != nil {
 		return 0
 	}
-	defer f.unmap() // nothing was written through it
+	defer f.unmap() // errors are harmless: nothing was written through the mapping
 	return (&Blob{file: f}).Present()
 }
 

@@ -22,8 +22,8 @@ var (
 	errNoLocks = errors.New("the file system has no flock; choose a directory on a local disk (--store-dir DIR)")
 )
 
-// ifSupported ignores errNoLocks, for a lock that only marks a file as in use. In a private store without locks, every file
-// counts as in use.
+// ifSupported returns err, or nil if err is errNoLocks. Use it for locks that only mark a file as in use. A private store without lock
+// support does not need those, because it treats every file as in use.
 func ifSupported(err error) error {
 	if err == errNoLocks {
 		return nil
@@ -88,7 +88,7 @@ func (l *dirLock) open(name string) error {
 // current reports whether the lock file has been neither deleted nor replaced.
 func (l *dirLock) current() bool { return stillAtPath(l.f.Load()) }
 
-// flock excludes other processes, by tryFlock or waitFlock.
+// flock takes the file lock that excludes other processes. The take parameter is tryFlock or waitFlock.
 func (l *dirLock) flock(take func(*os.File, int) error) error {
 	err := take(l.f.Load(), unix.LOCK_EX)
 	if l.private {

@@ -15,8 +15,8 @@ type FS struct {
 	Punch   bool   // holes can be punched into files in use
 }
 
-// probeType describes the file system that dir is on. One of an unknown type counts as a network file system, because two
-// nodes that shared a store by mistake would read corrupt data and refetch it forever.
+// probeType describes the file system that dir is on. It treats an unknown type as a network file system to be safe: if two nodes shared
+// a store by mistake, they would read corrupt data and refetch it forever.
 func probeType(dir string) (FS, error) {
 	f, err := hostpath.FileSystemOf(dir)
 	if err != nil {

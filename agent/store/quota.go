@@ -285,7 +285,7 @@ func (s *Store) punch(it item, target int64) {
 	if err != nil {
 		return
 	}
-	defer f.unmap() // nothing was written through it
+	defer f.unmap() // errors are harmless: nothing was written through the mapping
 	if f.sealed() {
 		return
 	}
@@ -310,7 +310,7 @@ func (s *Store) punchExcept(it item, ranges []ztoc.Range) {
 	if err != nil {
 		return
 	}
-	defer f.unmap() // nothing was written through it
+	defer f.unmap() // errors are harmless: nothing was written through the mapping
 	if f.sealed() {
 		return
 	}
@@ -359,7 +359,7 @@ func (f *file) punchRange(r ztoc.Range) {
 	fd := int(f.f.Fd())
 	f.table.lockWords(lo, hi)
 	unix.Fstat(fd, &before)                                           // cannot fail on an open file
-	punchHole(fd, r.Start, (r.Len()+BlockSize-1)/BlockSize*BlockSize) // what is not freed is not counted as freed
+	punchHole(fd, r.Start, (r.Len()+BlockSize-1)/BlockSize*BlockSize) // if this fails, no space is counted as freed
 	unix.Fstat(fd, &after)                                            // cannot fail on an open file
 	f.table.unlockWords(lo, hi)
 	// Another writer may have allocated blocks elsewhere in this file between the two Fstat calls; it has charged them.

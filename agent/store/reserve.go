@@ -143,7 +143,7 @@ func (s *Store) unevictable(except map[ztoc.BlobRef]bool) (total int64, err erro
 	return total, nil
 }
 
-// isInUse reports whether another descriptor than f may have the file locked. Otherwise f holds the lock until it is closed.
+// isInUse reports whether a descriptor other than f may hold a lock on the file. If none does, isInUse locks f until f is closed.
 func isInUse(f *os.File) bool {
 	err := tryFlock(f, unix.LOCK_EX)
 	return errors.Is(err, errBusy) || errors.Is(err, errNoLocks)

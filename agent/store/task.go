@@ -17,11 +17,12 @@ type Task struct {
 	path string
 }
 
-// BeginTask waits while another user of the store does the named work, and passes that user's progress to follow. It stops
-// waiting when that user has not called Advance for five seconds, or ctx ends. The caller then looks for the result, does the
-// work if there is none, and calls End in any case.
+// BeginTask waits while another user of the store does the named work, and calls the follow function with that user's progress. It stops
+// waiting when that user has not called Advance for five seconds, or ctx ends. The caller then looks for the result, does the work if
+// there is none, and calls End in any case.
 //
-// If the holder is killed, one waiter takes over. If it fails, all waiters continue at once, and do not fail one by one.
+// If the lock holder is killed, one waiter takes over. If the holder's work fails, all waiters continue at once instead of failing one
+// after another.
 func (s *Store) BeginTask(ctx context.Context, name string, follow func(progress int64)) Task {
 	var last [16]byte
 	changed := time.Now()
@@ -79,7 +80,7 @@ func (s *Store) createLocked(path string) (*os.File, error) {
 func (t Task) Advance(progress int64) {
 	if t.f != nil {
 		report := binary.LittleEndian.AppendUint64(nil, uint64(progress))
-		_, _ = t.f.WriteAt(binary.LittleEndian.AppendUint64(report, uint64(time.Now().UnixNano())), 0) // at worst others repeat the work
+		_, _ = t.f.WriteAt(binary.LittleEndian.AppendUint64(report, uint64(time.Now().UnixNano())), 0) // at worst, waiters redo the work
 	}
 }
 

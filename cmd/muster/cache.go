@@ -79,7 +79,7 @@ are in Apptainer's cache, which 'apptainer cache clean' empties.`,
 
 // trimCache evicts data down to target bytes, or to the quota if target is 0, and prints what that has freed.
 func (a *app) trimCache(st *store.Store, target int64, grace time.Duration) error {
-	r, err := st.GC(store.GCOptions{Target: target, Grace: max(grace, 1)}) // 0 would be the default
+	r, err := st.GC(store.GCOptions{Target: target, Grace: max(grace, 1)}) // a Grace of 0 would select the default
 	if err != nil {
 		return err
 	}

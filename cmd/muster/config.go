@@ -57,7 +57,7 @@ var agentClients = []string{"hook", "importer", "stage", "unstage", "prestage", 
 // services are the commands whose standard error goes to a log collector.
 var services = []string{"agent", "hook", "kubernetes"}
 
-// isOneOf reports whether cmd is one of some top-level commands, or is below one.
+// isOneOf reports whether cmd is one of the named top-level commands, or a subcommand of one of them.
 func isOneOf(cmd *cobra.Command, names []string) bool {
 	words := strings.Fields(cmd.CommandPath())
 	return len(words) > 1 && slices.Contains(names, words[1])
@@ -95,7 +95,7 @@ func (a *app) configure(cmd *cobra.Command) (err error) {
 	return nil
 }
 
-// openLog makes slog write to the standard error as configured. By default, a user's command writes sentences.
+// openLog makes slog write to standard error as configured. By default, commands other than services log plain sentences.
 func (a *app) openLog(isService bool) error {
 	var level slog.Level
 	if err := level.UnmarshalText([]byte(a.cfg.Log.Level)); err != nil {

@@ -12,7 +12,7 @@ import (
 	"github.com/muster-hpc/muster/costmodel"
 )
 
-// commonParameters are those of the model that a user is likely to know.
+// commonParameters lists the cost model's parameters whose values a user is likely to know.
 var commonParameters = []string{
 	costmodel.ParamLink, costmodel.ParamOrigin, costmodel.ParamSharedFS, costmodel.ParamRate, costmodel.ParamTouched, costmodel.ParamRamp,
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// advancedFlag is the annotation of flags that only 'muster help --all' shows. Manual pages and completion have them too.
+// advancedFlag marks flags that the help hides, except in 'muster help --all'. Manual pages and shell completion include these flags.
 const advancedFlag = "advanced"
 
 func markAdvanced(c *cobra.Command, names ...string) {

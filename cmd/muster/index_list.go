@@ -11,7 +11,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 )
 
-// An indexListing is what 'index list' has found.
+// An indexListing holds the results of 'index list'.
 type indexListing struct {
 	image   string
 	indexes []image.ListedIndex // attached to the image, or in index.location

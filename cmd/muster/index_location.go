@@ -82,7 +82,7 @@ write an image's entries again when they next have to download and index it.`,
 				return err
 			}
 			before := time.Now().Add(-age)
-			if age == 0 { // everything, also from writers whose clocks are ahead
+			if age == 0 { // include everything, even files from writers whose clocks are ahead
 				before = before.AddDate(100, 0, 0)
 			}
 			removed, err := location.Prune(cmd.Context(), before)

@@ -1,5 +1,6 @@
-// Package sharedfs finds a node's shared file systems, and notices when a container writes below one that it does not
-// have. Except in Contains, it reads only mount tables and the links in /, so a server that does not respond cannot block it.
+// Package sharedfs finds a node's shared file systems, and detects when a container writes under the path of a shared file system that is
+// not mounted in the container. Except for Contains, the package reads only mount tables and the symbolic links in /, so an unresponsive
+// file server cannot block it.
 package sharedfs
 
 import (

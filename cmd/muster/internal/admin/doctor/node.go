@@ -124,7 +124,7 @@ func (d *doctor) cache() {
 		d.add(fail, "store", moreSpace, "%s: the disk is full (%s and %d files left): no new image can be mounted", dir, render.Bytes(free), st.Ffree)
 		return
 	}
-	found, _ := hostpath.FileSystemOf(config.NearestExisting(dir)) // opening the store reports a failure
+	found, _ := hostpath.FileSystemOf(config.NearestExisting(dir)) // any error is reported when the store is opened
 	if _, err := os.Stat(dir); err == nil {
 		s, err := d.Config.OpenStore()
 		if errors.Is(err, fs.ErrPermission) {

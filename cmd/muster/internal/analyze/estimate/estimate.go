@@ -45,7 +45,7 @@ type Result struct {
 	refs            []string
 	onlyDirectories bool
 	pulls           bool // some image is not on the shared file system
-	runs            int  // consecutive ones on the same nodes; the figures are their sums
+	runs            int  // number of consecutive runs on the same nodes; the figures are totals over all runs
 }
 
 // Indexes describes the layer indexes that are available for a lazy start.

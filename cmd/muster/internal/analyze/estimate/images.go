@@ -77,7 +77,8 @@ func apparentSize(l origin.Descriptor) float64 {
 	return max(size, float64(l.Size))
 }
 
-// Describe says where an image is, and so how a job gets it without muster. The result has no layers yet.
+// Describe returns the cost model's description of an image, without layers. It records where the image is stored, which determines how a
+// job gets the image without muster.
 func Describe(name string, found origin.Image) costmodel.Image {
 	img := costmodel.Image{Name: name}
 	isSquashfs := func(l origin.Descriptor) bool { return l.Content.Format == ztoc.FormatSquashfs }

@@ -10,7 +10,8 @@ import (
 	"github.com/muster-hpc/muster/costmodel"
 )
 
-// initImageTimeout is short, because a site that names only its own registries may have no route to the operator's.
+// initImageTimeout limits the lookup of an operator's init image. It is short, because a site that uses only its own registries may be
+// unable to reach the operator's registry.
 const initImageTimeout = 10 * time.Second
 
 // addInitImage appends the image that an operator adds to the job's pods. The user has not named that image, so a failure

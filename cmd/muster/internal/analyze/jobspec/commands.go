@@ -31,9 +31,9 @@ type scriptReader struct {
 	job       *Job
 	shell     *shell
 	pulled    map[string]string // the source of each file that the script pulls or builds
-	scripts   []string          // other scripts that it runs
+	scripts   []string          // other scripts that this script runs
 	named     []mention         // words that look like images, in commands that were not understood
-	instances []options         // These are the options of each "flux batch" and "flux alloc".
+	instances []options         // the options of each "flux batch" and "flux alloc" command
 }
 
 type mention struct {
@@ -44,8 +44,8 @@ type mention struct {
 // A place is where a command runs.
 type place struct {
 	line       uint
-	nodes      int         // maxNodes is all of them
-	container  bool        // in an image that has been counted
+	nodes      int         // The command runs on this many nodes; maxNodes means all nodes.
+	container  bool        // The command runs in a container whose image is already counted.
 	repeated   bool        // The command runs an unknown number of times.
 	submission *submission // This is nil if the script waits for the command.
 }
@@ -126,7 +126,7 @@ func (r *scriptReader) command(at place, c command) {
 	}
 }
 
-// launch adds the images in the options of srun or of a Flux job, and returns where its command runs.
+// launch adds the images named in the options of srun or of a Flux job, and returns where the launched command runs.
 func (r *scriptReader) launch(at place, o options) place {
 	n, _ := o.nodes() // such as $SLURM_NNODES
 	at.nodes = cmp.Or(n, at.nodes)
@@ -149,7 +149,7 @@ func (r *scriptReader) launch(at place, o options) place {
 	return at
 }
 
-// imageName applies the script's working directory to an image that is a file or a directory.
+// imageName resolves the path of an image file or directory against the script's working directory.
 func (r *scriptReader) imageName(at place, image string) string {
 	if strings.HasPrefix(image, ".") || origin.HasImageExtension(image) && !strings.Contains(image, ":") {
 		return r.file(at, image)

@@ -8,18 +8,18 @@ import (
 	"sync"
 )
 
-// These limit the jobs of one "flux bulksubmit" that are read one by one, and its input lists.
+// These constants limit how many jobs and input lists of one "flux bulksubmit" command are analyzed individually.
 const (
 	maxBulkJobs  = 1000
 	maxBulkLists = 32
 )
 
-// bulkInputs splits the arguments of "flux bulksubmit" into a template and the inputs of each job. There is a job for each
-// combination of the lists after ":::". A list after ":::+" adds no jobs, and is repeated as often as needed.
+// bulkInputs splits the arguments of "flux bulksubmit" into a template and the inputs of each job. There is a job for each combination of
+// the lists after ":::". A list after ":::+" adds no jobs, and is repeated as often as needed.
 //
-// A list that only running the script would tell becomes one unknown value. The result is then not complete.
+// If a list's values are only known at run time, the list is replaced by one unknown value, and the complete result is false.
 func bulkInputs(args []string) (template []string, jobs [][]string, complete bool) {
-	var lists [][]string // Each begins with its separator.
+	var lists [][]string // Each list begins with its separator, such as ":::".
 	for _, arg := range args {
 		switch {
 		case strings.HasPrefix(arg, ":::"):

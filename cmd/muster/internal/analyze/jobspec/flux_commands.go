@@ -11,14 +11,14 @@ import (
 type fluxCommand struct {
 	verb    string
 	args    []string
-	outside bool // The jobs go to an enclosing instance, so they get other nodes than the script's.
+	outside bool // The jobs go to an enclosing Flux instance, so they do not run on the script's nodes.
 }
 
 // parseFluxCommand reads the arguments of the program flux, and reports whether they submit jobs.
 func parseFluxCommand(args []string) (c fluxCommand, submits bool) {
 	for i, arg := range args {
 		switch {
-		case arg == "mini": // Early releases had the submission commands below this one.
+		case arg == "mini": // Early Flux releases had the submission commands under "flux mini".
 		case strings.HasPrefix(arg, "--"):
 			c.outside = c.outside || arg == "--parent" || arg == "--root"
 		case strings.HasPrefix(arg, "-"):
@@ -31,16 +31,17 @@ func parseFluxCommand(args []string) (c fluxCommand, submits bool) {
 	return c, false
 }
 
-// A submission is a job that runs while the script continues, so that its nodes add to those of other jobs.
+// A submission is a job that runs while the script continues. Its nodes are therefore counted in addition to those of other jobs.
 type submission struct {
 	copies int
-	nodes  map[string]int // This has the nodes that have been counted for each image.
+	nodes  map[string]int // the number of nodes counted so far for each image
 	// outer is the submission of the instance in which this job runs, or nil. outerNodes is the size of that instance.
 	outer      *submission
 	outerNodes int
 }
 
-// add notes that each copy of the job needs an image on some nodes, and returns how many nodes that adds in all.
+// add records that each copy of the job needs the image ref on the given number of nodes. It returns the increase in the image's total
+// node count.
 func (s *submission) add(ref string, nodes int) int {
 	more := max(0, min(nodes*s.copies, maxNodes)-s.nodes[ref])
 	s.nodes[ref] += more
@@ -68,7 +69,8 @@ func (r *scriptReader) flux(at place, c fluxCommand) {
 	}
 }
 
-// fluxJob adds the images of one job, for which bulksubmit may have inputs. It reports false if the reader's budget is used up.
+// fluxJob adds the images of one job. For bulksubmit, the inputs parameter holds the values of the job's placeholders. fluxJob reports
+// false if the reader's budget is used up.
 func (r *scriptReader) fluxJob(at place, verb string, args, inputs []string) bool {
 	if verb == "submit" || verb == "bulksubmit" {
 		args = fillPlaceholders(args, inputs)
@@ -103,7 +105,8 @@ func (r *scriptReader) fluxJob(at place, verb string, args, inputs []string) boo
 	return true
 }
 
-// fluxPlace returns where a job runs if it has no node count, and whether it runs beside other jobs.
+// fluxPlace returns where a job runs, before any explicit node count is applied. If the job runs concurrently with other jobs, the result
+// has a new submission.
 func fluxPlace(at place, verb string, f fluxOptions) place {
 	instanceNodes := at.nodes
 	if n, err := strconv.Atoi(cmp.Or(f.named["ntasks"], f.named["cores"])); err == nil && n > 0 && !f.has("nodes", unknownOption) {
@@ -121,8 +124,8 @@ func fluxPlace(at place, verb string, f fluxOptions) place {
 	return at
 }
 
-// adoptInstance takes the job's size and time limit from the script's only "flux batch" or "flux alloc", if no directive has
-// given the size. Such a script is run on a login node.
+// adoptInstance handles a script that runs on a login node and has exactly one "flux batch" or "flux alloc" command. It takes the job's
+// size and time limit from that command, unless a directive has set the size.
 func (r *scriptReader) adoptInstance() {
 	if r.job.Nodes > 0 || len(r.instances) != 1 {
 		return
@@ -131,7 +134,7 @@ func (r *scriptReader) adoptInstance() {
 	if err != nil || nodes == 0 {
 		return
 	}
-	limit, _ := r.instances[0].timeLimit() // A limit in an unknown variable counts as none.
+	limit, _ := r.instances[0].timeLimit() // A time limit given by an unknown variable is ignored.
 	r.job.Nodes, r.job.TimeLimit = nodes, cmp.Or(r.job.TimeLimit, limit.Seconds())
 	r.job.note("The node count is that of the script's 'flux batch' or 'flux alloc' command.")
 }

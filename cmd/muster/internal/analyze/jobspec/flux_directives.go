@@ -8,7 +8,7 @@ import (
 	"sync"
 )
 
-// fluxSentinel matches the start of a directive. Its group is the prefix, which is usually the language's comment sign.
+// fluxSentinel matches the start of a directive. It captures the text before "flux:", usually the script language's comment marker.
 var fluxSentinel = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^([^\pL\pN_]*)(?:flux|FLUX):`) })
 
 var (
@@ -56,8 +56,8 @@ func fluxDirectives(text string) (all []fluxDirective, _ error) {
 
 var tripleQuotes = []string{`"""`, `'''`}
 
-// joinQuotedLines returns the text of the directive that begins in lines[0], and the number of its lines. A directive has
-// several lines if the first one ends with an opening triple quote. The others then lose the indentation of the first.
+// joinQuotedLines returns the text and line count of the directive that begins in lines[0]. A directive spans several lines if its first
+// line ends with an opening triple quote. The first line's indentation is then removed from the other lines.
 func joinQuotedLines(lines []string, sentinel string) (text string, count int) {
 	first := strings.TrimPrefix(lines[0], sentinel)
 	indent := strings.TrimSuffix(first, strings.TrimLeft(first, " \t"))

@@ -30,7 +30,7 @@ var usedAttributes = []string{
 // fluxOptions are the options of flux run, submit, bulksubmit, batch or alloc.
 type fluxOptions struct {
 	named options
-	// setopt and setattr hold the usedAttributes that the options with these names have set.
+	// setopt and setattr hold the values that --setopt and --setattr have assigned to the keys in usedAttributes.
 	setopt, setattr map[string]string
 }
 
@@ -146,7 +146,7 @@ func (f fluxOptions) options() options {
 		}
 	}
 	attributes := maps.Clone(f.setopt)
-	maps.Copy(attributes, f.setattr) // Flux applies --setattr last, wherever it stands.
+	maps.Copy(attributes, f.setattr) // Flux applies --setattr last, regardless of the order of the options.
 	for _, parent := range []string{musterAttributes, musterShellOptions} {
 		for key, name := range map[string]string{".image": "image", ".mount": "image-mount"} {
 			if value, ok := attributes[parent+key]; ok {

@@ -5,17 +5,17 @@ import "strings"
 // fluxViewImage is the Flux Operator's default for spec.flux.container.image, as of June 2026.
 const fluxViewImage = "ghcr.io/converged-computing/flux-view-ubuntu:tag-noble"
 
-// A miniCluster is the job of the Flux Operator.
+// A miniCluster describes a job for the Flux Operator.
 type miniCluster struct {
 	Size       *count
 	Deadline   count `yaml:"deadlineSeconds"`
 	Containers []container
 	Services   []container // These run in one further pod.
-	// Flux has the init container of every pod. The operator starts it even if its "disable" is set.
+	// Flux describes the init container of every pod. The operator starts this container even if its "disable" field is set.
 	Flux struct{ Container container }
 	Pod  pod
 
-	version string // The API had no init container in v1alpha1.
+	version string // the API version; v1alpha1 has no init container
 }
 
 func (m *miniCluster) addTo(j *Job) {

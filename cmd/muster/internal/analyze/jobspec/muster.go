@@ -9,8 +9,8 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 )
 
-// musterSwitches returns the flags of "muster run" whose value, if any, is not in the next word. A test of the command
-// checks that none is missing.
+// musterSwitches returns the flags of "muster run" that do not take the next word as their value. A test of that command checks that the
+// list is complete.
 var musterSwitches = sync.OnceValue(func() []string {
 	names := strings.Fields(`entry help no-rank quiet read-only require-lazy tty`)
 	for _, s := range config.Settings(new(config.Config)) {
@@ -23,7 +23,7 @@ var musterSwitches = sync.OnceValue(func() []string {
 
 const musterShortSwitches = "hqt"
 
-// muster reads muster's arguments. If they are those of "muster run", it adds the image and returns the words after it.
+// muster parses the arguments of a muster command. For "muster run", it adds the image and returns the words after the image.
 func (r *scriptReader) muster(at place, args []string) (place, []string) {
 	rest := skipMusterFlags(args)
 	if len(rest) == 0 || rest[0] != "run" {

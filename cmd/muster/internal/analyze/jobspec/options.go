@@ -21,8 +21,8 @@ var longNames = map[byte]string{'N': "nodes", 'n': "ntasks", 't': "time", 'w': "
 // unknownOption is the key of a variable without a known value that stands among the options.
 const unknownOption = "$"
 
-// switches are the long options of srun, sbatch and pyxis whose value, if any, is not in the next word.
-// The same holds for all that begin with "no-".
+// switches lists the long options of srun, sbatch and pyxis that do not take the next word as their value. Options that begin with "no-"
+// are treated the same way.
 var switches = strings.Fields(`compress container-entrypoint container-entrypoint-log container-mount-home
 	container-readonly container-remap-root container-writable contiguous disable-status exact exclusive
 	external-launcher hold immediate kill-on-bad-exit label multi-prog nice overcommit overlap oversubscribe

@@ -77,13 +77,13 @@ func parseScript(text string, getenv func(string) string) (*Job, error) {
 // fluxBatchOptions returns the options in a script's Flux directives.
 func (j *Job) fluxBatchOptions(text string) (options, error) {
 	top := header(text)
-	if isForOtherThanFlux(top) { // Later directives belong to a script that this one writes.
+	if isForOtherThanFlux(top) { // Flux directives after the header belong to another script that this script generates.
 		text = top
 	}
 	o, err := j.readFluxDirectives(text)
 	isDirective := fluxSentinel().MatchString
 	switch {
-	case err != nil && !slices.ContainsFunc(strings.Split(top, "\n"), isDirective): // It may be a comment or a here-document.
+	case err != nil && !slices.ContainsFunc(strings.Split(top, "\n"), isDirective): // The match may be in a comment or here-document.
 		j.skip("What looks like a directive for Flux is ignored (%v).", err)
 		return nil, nil
 	case errors.Is(err, errUnexpandedImage):
@@ -96,7 +96,7 @@ func (j *Job) fluxBatchOptions(text string) (options, error) {
 var errUnexpandedImage = errors.New("a directive takes an image from a file, which is not read, or from a variable, " +
 	"which Flux does not expand; name the image on the command line")
 
-// readFluxDirectives also returns the options if its error is errUnexpandedImage.
+// readFluxDirectives parses a script's Flux directives into options. It returns the options even if the error is errUnexpandedImage.
 func (j *Job) readFluxDirectives(text string) (options, error) {
 	directives, err := fluxDirectives(text)
 	if errors.Is(err, errMisplaced) { // The script may still work if it is run by a shell.
@@ -118,7 +118,7 @@ func (j *Job) readFluxDirectives(text string) (options, error) {
 	return o, nil
 }
 
-// checkDirective validates the options after a directive has been added to them. rest is what followed its options.
+// checkDirective validates o after a directive's options have been added. The rest parameter holds the directive's remaining words.
 func (o options) checkDirective(line int, rest []string) error {
 	if len(rest) > 0 {
 		return fmt.Errorf("line %d: %.40q is not an option", line, rest[0])

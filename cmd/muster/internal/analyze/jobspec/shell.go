@@ -30,7 +30,7 @@ type shell struct {
 type command struct {
 	line   uint
 	words  []string
-	input  string // its here-documents
+	input  string // the command's here-documents
 	inLoop bool
 }
 
@@ -47,7 +47,7 @@ func (sh *shell) child() *shell {
 	return &shell{getenv: sh.getenv, vars: maps.Clone(sh.vars), unused: sh.unused, dir: sh.dir, budget: sh.budget}
 }
 
-// spend takes bytes from the budget, and reports whether it had that many.
+// spend subtracts the given number of bytes from the budget, and reports whether the budget was sufficient.
 func (sh *shell) spend(bytes int) bool {
 	*sh.budget -= bytes
 	return *sh.budget >= 0

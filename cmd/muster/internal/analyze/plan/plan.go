@@ -61,7 +61,7 @@ type Plan struct {
 	Summary  []estimate.Start `json:"summary"`
 	Notes    []string         `json:"notes,omitempty"`
 	estimate *estimate.Result
-	source   string // of the image, such as "registry"
+	source   string // where the image comes from, such as "registry"
 }
 
 // A Host is one host's part in a plan.
@@ -88,7 +88,7 @@ func Run(ctx context.Context, args []string, f Options) (plans []*Plan, err erro
 	for name, rate := range map[string]units.Megabits{
 		costmodel.ParamLink: f.Link, costmodel.ParamOrigin: f.OriginLink, costmodel.ParamSharedFS: f.OriginLink,
 	} {
-		if rate > 0 { // otherwise the plan assumes what an estimate does
+		if rate > 0 { // otherwise the plan uses the same default as an estimate
 			f.Given[name] = new(rate.String() + "Mbit/s")
 		}
 	}

@@ -197,8 +197,8 @@ func (o Options) check(ctx context.Context, ref string, price float64) (*Result,
 	return p, err
 }
 
-// withLocated returns the layers that have an index: those in the attached map, and those that o.Located finds an index for.
-// It records the location of the latter in p.
+// withLocated returns the layers that have an index, either in the attached map or found by o.Located. It records in p where o.Located
+// found its indexes.
 func (o Options) withLocated(ctx context.Context, p *Result, img origin.Image, attached map[ztoc.Digest]int64) map[ztoc.Digest]int64 {
 	isUncovered := func(l origin.Descriptor) bool { return l.Size >= image.WholeBelow && attached[l.Digest] == 0 }
 	if o.Located == nil || !slices.ContainsFunc(img.Layers, isUncovered) {

@@ -32,7 +32,7 @@ var pageFuncs = template.FuncMap{
 	},
 	"shown": func(r *report.Report) []report.Host {
 		hosts := r.SlowestHosts(200)
-		slices.Reverse(hosts) // as in the timeline
+		slices.Reverse(hosts) // use the same order as the timeline
 		return hosts
 	},
 }

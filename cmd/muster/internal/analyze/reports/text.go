@@ -86,7 +86,7 @@ func waitingCost(r *report.Report) string {
 	return fmt.Sprintf("The start took %.1f node-seconds%s. Nodes spent %.1f of them%s waiting for others.", r.NodeSeconds, total, r.Idle, idle)
 }
 
-// readCost describes the waits of reads. It is empty below a second, which is the resolution of the records.
+// readCost describes how long reads waited. It returns "" if they waited less than a second, the resolution of the records.
 func readCost(r *report.Report) string {
 	if r.Reads == nil || r.Reads.Seconds < 1 {
 		return ""

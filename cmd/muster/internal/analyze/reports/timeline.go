@@ -184,5 +184,5 @@ func timeline(r *report.Report) template.HTML {
 		y += row
 	}
 	fmt.Fprintf(&s, `<line class="whisker" x1="%.1f" x2="%.1f" y1="%d" y2="%d"><title>all ready as asked: %.2f s</title></line></svg>`, x(r.Makespan), x(r.Makespan), top-6, height-8, r.Makespan)
-	return template.HTML(s.String()) // every text in it is escaped above
+	return template.HTML(s.String()) // all embedded text is escaped above
 }

@@ -22,8 +22,8 @@ var pageFuncs = template.FuncMap{
 	"bytes": units.Bytes[float64], "took": units.Seconds,
 	"percent": func(v float64) string { return fmt.Sprintf("%.1f %%", 100*v) },
 	"three":   func(v float64) string { return fmt.Sprintf("%.3f", v) },
-	"map":     func(s Result) template.HTML { return template.HTML(HeatMap(s.Similarity, true)) }, // HeatMap escapes
-	"fileMap": func(s Result) template.HTML { // heatMap escapes
+	"map":     func(s Result) template.HTML { return template.HTML(HeatMap(s.Similarity, true)) }, // HeatMap escapes all text
+	"fileMap": func(s Result) template.HTML { // heatMap escapes all text
 		return template.HTML(heatMap(s.Similarity, s.Files.Matrix, true, func(i, j int) string { return fmt.Sprintf("%.3f by files", s.Files.Matrix[i][j]) }))
 	},
 	"rate": func() string { return fmt.Sprintf("%.1f MB/s", costmodel.StudyRate.Mid/1e6) },

@@ -27,7 +27,7 @@ func writePage(w io.Writer, events []costmodel.Event, images *costmodel.Similari
 	}{Rows: summarize(events), Events: len(events), Similar: images}
 	data.Charts = figures(events)
 	if images != nil {
-		data.Heat = template.HTML(similarity.HeatMap(*images, true)) // similarity.HeatMap escapes
+		data.Heat = template.HTML(similarity.HeatMap(*images, true)) // HeatMap escapes all text
 	}
 	return chart.Render(w, "muster study", pageBody, pageFuncs, data)
 }

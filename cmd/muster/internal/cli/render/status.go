@@ -52,7 +52,8 @@ func Status(w io.Writer, s control.Status) {
 	}
 }
 
-// sourceNote says since when a job no longer needs its source, such as the registry, and what it reuses.
+// sourceNote describes when a job stopped needing the image's source, such as the registry, and how much data it reused from an earlier
+// version of the image.
 func sourceNote(s control.HostState, source string) string {
 	reused := fmt.Sprintf("%s of %s reused from an earlier version", Bytes(s.Reused), Bytes(s.Total))
 	if at, ok := s.At(control.PointLocal); ok && s.Local {

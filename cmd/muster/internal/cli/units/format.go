@@ -54,11 +54,11 @@ func Figure(v float64) string {
 	return thousands(fmt.Sprintf("%.*f", min(digits, 4), v))
 }
 
-// Round writes an estimate with at most two significant digits, which is all that the model can tell.
+// Round formats an estimate with at most two significant digits, because the model is no more precise than that.
 func Round(v float64) string { return thousands(strconv.FormatFloat(twoDigits(v), 'f', -1, 64)) }
 
 func twoDigits(v float64) float64 {
-	rounded, _ := strconv.ParseFloat(strconv.FormatFloat(v, 'e', 1, 64), 64) // it parses whatever FormatFloat writes
+	rounded, _ := strconv.ParseFloat(strconv.FormatFloat(v, 'e', 1, 64), 64) // cannot fail on the output of FormatFloat
 	return rounded
 }
 

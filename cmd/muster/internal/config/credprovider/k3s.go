@@ -16,13 +16,14 @@ const (
 	k3sProviders = "/var/lib/rancher/credentialprovider"
 )
 
-// ofK3s is OfKubelet for k3s, which overwrites its command line at startup. It reads the configuration files below root instead.
-// Like k3s, it has default paths, and uses providers only if both paths exist.
+// ofK3s finds the same paths as OfKubelet on a k3s node. Because k3s overwrites its command line at startup, ofK3s reads the
+// configuration files under the given root directory. Like k3s, it falls back to default paths, and uses providers only if both paths
+// exist.
 func ofK3s(root, cmdline string) (config, binDir string) {
 	args := []string{configFlag + "=" + k3sProviders + "/config.yaml", binDirFlag + "=" + k3sProviders + "/bin"}
 	dropIns, _ := filepath.Glob(root + k3sConfig + ".d/*.y*ml")
 	for _, file := range append([]string{root + k3sConfig}, dropIns...) {
-		text, _ := os.ReadFile(file) // each is optional
+		text, _ := os.ReadFile(file) // each file is optional
 		args = append(args, k3sFlags(text)...)
 	}
 	config, binDir = parseFlags(strings.Join(append(args, cmdline), "\x00"))
@@ -34,10 +35,10 @@ func ofK3s(root, cmdline string) (config, binDir string) {
 	return config, binDir
 }
 
-// k3sFlags converts a configuration file to flags. A list repeats its flag, and a key may end in "+" to extend an earlier list.
+// k3sFlags converts a configuration file to flags, with one flag for each item of a list. A key may end in "+" to extend an earlier list.
 func k3sFlags(text []byte) (flags []string) {
 	var settings map[string]any
-	_ = yaml.Unmarshal(text, &settings) // k3s would not be running with an invalid file
+	_ = yaml.Unmarshal(text, &settings) // the file must be valid, or k3s would not be running
 	for _, key := range slices.Sorted(maps.Keys(settings)) {
 		values, isList := settings[key].([]any)
 		if !isList {

@@ -97,10 +97,10 @@ func (c Cache) workDir() string { return c.path("blob/muster") }
 // Indexes is the directory of the layer indexes and startup profiles that belong to the cache's layers.
 func (c Cache) Indexes() string { return filepath.Join(c.workDir(), "indexes") }
 
-// CheckRoom returns ENOSPC unless the cache's file system has room for n bytes and a reserve. Writes that only serve later jobs
-// must leave space for the files of the running job. Most disk quotas do not show in the free space.
+// CheckRoom returns ENOSPC unless the cache's file system has room for n bytes plus a reserve. The reserve keeps data cached for later
+// jobs from using up space that the running job needs. CheckRoom sees only free space, which does not reflect most disk quotas.
 func (c Cache) CheckRoom(n int64) error {
-	reserve := min(n, 1e9+n/4) // a quarter, because a SIF can be that much larger than expected
+	reserve := min(n, 1e9+n/4) // a SIF can be a quarter larger than expected
 	var st unix.Statfs_t
 	if unix.Statfs(string(c), &st) != nil || st.Blocks == 0 || uint64(n+reserve) <= st.Bavail*uint64(st.Frsize) {
 		return nil
@@ -165,13 +165,13 @@ func (e Entry) Find() string {
 	return ""
 }
 
-// freshStat is os.Stat, but bypasses the caches of a network file system.
+// freshStat is like os.Stat, but bypasses the caches of a network file system.
 func freshStat(name string) (fs.FileInfo, error) {
 	hostpath.Refresh(name)
 	return os.Stat(name)
 }
 
-// freshOpen is the same for os.Open.
+// freshOpen is like os.Open, but bypasses the caches of a network file system.
 func freshOpen(name string) (*os.File, error) {
 	hostpath.Refresh(name)
 	return os.Open(name)

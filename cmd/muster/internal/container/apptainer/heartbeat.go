@@ -13,28 +13,30 @@ import (
 
 const (
 	heartbeat = time.Second
-	// stallTimeout is how long a lock is respected without a heartbeat: its job is suspended, or has died on another node.
+	// stallTimeout is how long a lock stays valid without a heartbeat. After that, the holder is assumed to be suspended, or to have died
+	// on another node.
 	stallTimeout = 10 * heartbeat
-	// confirmTimeout is how long a heartbeat that looks old is watched, in case it comes from a node with another clock.
+	// confirmTimeout is how long to wait for an old-looking heartbeat to change. It may only look old because the nodes' clocks differ.
 	confirmTimeout = 3 * heartbeat
 )
 
-// released is the modification time of an attempt that its holder has given up.
+// released is the modification time that a holder sets on its attempt's directory to release the lock.
 var released = time.Unix(1, 0)
 
-// A monitor decides which attempts to hold a Lock are dead. On Lustre and others, each client stamps files with its own clock.
-// There only a heartbeat that does not change proves anything. A monitor is not safe for concurrent use.
+// A monitor decides which attempts to hold a Lock are dead. On file systems such as Lustre, each client sets file times from its own
+// clock. An old timestamp proves nothing there, so the monitor checks that the heartbeat has stopped changing. A monitor is not safe for
+// concurrent use.
 type monitor struct {
 	now      func() time.Time // the time that a file would get if this node touched it
-	oneClock bool             // all nodes would get that time
+	oneClock bool             // file times come from the same clock on all nodes
 	seen     map[string]observation
 }
 
-// An observation is the last heartbeat that a monitor has seen of an attempt.
+// An observation records an attempt's latest heartbeat, as seen by a monitor.
 type observation struct {
 	stamp   time.Time
-	since   time.Time // on this node's monotonic clock
-	changed bool      // it is not the first one
+	since   time.Time // when the stamp was first seen, on this node's monotonic clock
+	changed bool      // the monitor has seen a different stamp before
 }
 
 func (c Cache) newMonitor() *monitor {
@@ -51,7 +53,8 @@ func (c Cache) newMonitor() *monitor {
 	return m
 }
 
-// isDead reports whether an attempt has no heartbeat. On the holder's node, its death shows at once if flock works.
+// isDead reports whether an attempt's heartbeat has stopped. If the holder ran on this node and flock works, isDead detects the holder's
+// exit immediately.
 func (m *monitor) isDead(attempt string) bool {
 	info, err := freshStat(attempt)
 	return err != nil || m.hasStopped(attempt, info.ModTime()) || hasExited(attempt)
@@ -82,7 +85,7 @@ func hasExited(attempt string) bool {
 	return holder == mountID(f) && unix.Flock(int(f.Fd()), unix.LOCK_SH|unix.LOCK_NB) == nil
 }
 
-// mountID is equal for the processes that are sure to see each other's file locks on f.
+// mountID identifies the mount that f is on. Processes that get the same ID are sure to see each other's file locks on f.
 func mountID(f *os.File) string {
 	var st unix.Stat_t
 	_ = unix.Fstat(int(f.Fd()), &st)

@@ -56,7 +56,7 @@ func (e Entry) Lock(ctx context.Context) (*Lock, error) {
 	return e.LockUnless(ctx, func() bool { return false })
 }
 
-// LockUnless is Lock, but returns ErrLocked as soon as giveUp reports true.
+// LockUnless is like Lock, but returns ErrLocked as soon as giveUp reports true.
 func (e Entry) LockUnless(ctx context.Context, giveUp func() bool) (*Lock, error) {
 	m := e.Cache.newMonitor()
 	for pause := maxPoll / 32; ; pause = min(2*pause, maxPoll) {
@@ -153,15 +153,15 @@ func (c Cache) removeAbandoned(m *monitor) {
 	c.removeOldPartials(m.now())
 }
 
-// RemoveUnfinished deletes the files of a conversion that was killed. It is for an entry that has got its SIF since, for
-// example from Apptainer itself.
+// RemoveUnfinished deletes the files of a conversion that was killed. Call it when the entry's SIF has since been created in another way,
+// for example by Apptainer itself.
 func (e Entry) RemoveUnfinished() {
 	n := e.attempts()
 	if n == 0 {
 		return
 	}
 	m := e.Cache.newMonitor()
-	m.oneClock = true // a wrong guess only ends a conversion that nobody needs
+	m.oneClock = true // if the clocks do differ, this at worst aborts a conversion that is no longer needed
 	if m.isDead(e.attemptDir(n)) {
 		_ = os.RemoveAll(e.workDir())
 		e.Cache.removeOldPartials(m.now())

@@ -64,7 +64,7 @@ func EntryAt(sif string) Entry {
 // A Record identifies the image of a cache entry. The first job that mounts the image writes the record.
 type Record struct {
 	URI    string      // as given by the job that wrote the record
-	Digest ztoc.Digest // of the manifest or index that names the entry
+	Digest ztoc.Digest // digest of the manifest or index after which the entry is named
 	Image  origin.Image
 }
 

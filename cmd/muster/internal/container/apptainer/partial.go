@@ -55,7 +55,7 @@ type Partial struct {
 
 func (c Cache) partialsDir() string { return filepath.Join(c.workDir(), "layers") }
 
-// BlobPath is where the cache has a complete blob.
+// BlobPath returns the path of a complete blob in the cache.
 func (c Cache) BlobPath(d ztoc.Digest) string { return filepath.Join(c.Blobs(), d.Hex()) }
 
 // completePaths lists where a complete blob may be. The only layer of an oras:// image is kept as that image's SIF.
@@ -63,7 +63,7 @@ func (c Cache) completePaths(d ztoc.Digest) []string {
 	return []string{c.BlobPath(d), c.Downloaded(d).Path()}
 }
 
-// HasBlob reports whether the cache has all of a blob. Some programs write blobs in place, so the size must match.
+// HasBlob reports whether the cache has all of a blob. It checks the size, because some programs download directly to the final path.
 func (c Cache) HasBlob(ref ztoc.BlobRef) bool {
 	return slices.ContainsFunc(c.completePaths(ref.Digest), func(file string) bool {
 		info, err := os.Stat(file)
@@ -74,7 +74,7 @@ func (c Cache) HasBlob(ref ztoc.BlobRef) bool {
 	})
 }
 
-// A BlobPart is an open file with some ranges of a blob, at their own offsets.
+// A BlobPart is an open file that holds some ranges of a blob, at the same offsets as in the blob.
 type BlobPart struct {
 	File    *os.File
 	Present []ztoc.Range // sorted and disjoint
@@ -108,7 +108,7 @@ func (c Cache) OpenBlob(d ztoc.Digest) (parts []BlobPart) {
 
 // HasRange reports whether one of the files that OpenBlob returns for d contains all of the range r.
 func (c Cache) HasRange(d ztoc.Digest, r ztoc.Range) (found bool) {
-	// OpenBlob does not ask the server for files that were missing, because it runs before every fetch.
+	// Refresh cached lookups of missing files first. OpenBlob skips this request to the file server, because it runs before every fetch.
 	hostpath.Refresh(c.BlobPath(d))
 	hostpath.Refresh(filepath.Join(c.partialsDir(), d.Hex()))
 	for _, part := range c.OpenBlob(d) {
@@ -190,7 +190,7 @@ func (p *Partial) Missing() int64 {
 	return max(missing, 0)
 }
 
-// A Source has some ranges of a blob, like a blob of muster's cache.
+// A Source provides some ranges of a blob. A blob in muster's cache is one example.
 type Source interface {
 	Missing(ztoc.Range) []ztoc.Range
 	ReadAt(p []byte, off int64) error
@@ -221,7 +221,8 @@ func (p *Partial) Fill(src Source, stop func() bool) error {
 	return p.flush()
 }
 
-// write stores b at offset off, skipping the ranges that p has already. If correct is true, it also overwrites those that differ.
+// write stores b at offset off, skipping the ranges that p has already. If the correct parameter is true, it also overwrites existing
+// ranges whose content differs from b.
 func (p *Partial) write(b []byte, off int64, correct bool) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
