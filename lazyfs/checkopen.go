@@ -13,7 +13,7 @@ import (
 	"github.com/muster-hpc/muster/lazyfs/tree"
 )
 
-// parkOpen answers an OPEN once Config.CheckOpen has returned. It reports whether it has taken the slot.
+// parkOpen answers an OPEN in the background, after Config.CheckOpen returns. It reports whether it has taken ownership of the slot.
 func (s *Server) parkOpen(w *scratch, sl slot, h *fuse.InHeader) bool {
 	row, ok := s.table.Row(h.NodeId)
 	if !ok {
@@ -40,7 +40,7 @@ func (s *Server) parkOpen(w *scratch, sl slot, h *fuse.InHeader) bool {
 	return true
 }
 
-// checkOpen calls Config.CheckOpen. Like a read, that is abandoned only if the program is being killed.
+// checkOpen calls Config.CheckOpen. As with a read, an interrupt cancels the call only if the program is being killed.
 func (s *Server) checkOpen(h *fuse.InHeader, row tree.Row) syscall.Errno {
 	var interrupted atomic.Bool
 	s.checking.Store(h.Unique, &interrupted)
@@ -82,7 +82,7 @@ func (s *Server) interruptOpen(target uint64) bool {
 	return ok
 }
 
-// fileContent is ReadFile as an io.ReaderAt.
+// fileContent adapts Server.ReadFile to io.ReaderAt.
 type fileContent struct {
 	ctx    context.Context
 	server *Server

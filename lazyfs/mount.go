@@ -104,7 +104,7 @@ func mountDirect(dir string, o MountOptions) (*os.File, error) {
 	const flags = unix.MS_RDONLY | unix.MS_NOSUID | unix.MS_NODEV
 	if err := unix.Mount(o.source(), dir, "fuse."+Subtype, flags, data); err != nil {
 		unix.Close(fd)
-		if errors.Is(err, unix.ENOSPC) { // no disk is full
+		if errors.Is(err, unix.ENOSPC) { // here ENOSPC means too many mounts, not a full disk
 			err = fmt.Errorf("%w: too many mounts; ask an administrator to raise the sysctl fs.mount-max", ErrNoFUSE)
 		}
 		if errors.Is(err, unix.EPERM) || errors.Is(err, unix.ENODEV) {

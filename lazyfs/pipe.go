@@ -88,7 +88,7 @@ func (s *Server) sendPipe(w *scratch, unique uint64, n int64) {
 		if errors.Is(err, unix.EINTR) {
 			continue
 		}
-		errno, _ := err.(syscall.Errno) // Splice returns nothing else
+		errno, _ := err.(syscall.Errno) // Splice returns no other type of error
 		if errno != 0 {
 			w.pipe.close()
 		}

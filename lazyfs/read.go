@@ -32,7 +32,7 @@ type miss struct {
 	next     *miss     // the next waiter on the same unit
 	retained []*unit   // units that are already loaded, pinned against eviction
 	done     bool      // answered; guarded by Server.mu
-	timed    bool      // The read keeps Server.waited running.
+	timed    bool      // set while the stopwatch Server.waited is timing this read
 	long     bool      // part of a long sequential read
 	copy     *fileCopy // if set, the read is served from this copy and not from units
 

@@ -202,10 +202,9 @@ func (s *Server) reportProfile(final bool) {
 	}
 }
 
-// CheckpointProfile periodically passes the unfinished startup profile to Config.OnProfile, and calls the function saved after
-// each checkpoint. Use it in a process that may be killed as soon as the user's program exits. The pauses between checkpoints
-// grow with the time since the first read. CheckpointProfile returns when Config.OnProfile has received the final profile, or
-// when ctx ends.
+// CheckpointProfile periodically passes the unfinished startup profile to Config.OnProfile, and calls saved() after each
+// checkpoint. Use it in a process that may be killed as soon as the user's program exits. The pauses between checkpoints grow with
+// the time since the first read. CheckpointProfile returns when Config.OnProfile has received the final profile, or when ctx ends.
 func (s *Server) CheckpointProfile(ctx context.Context, saved func()) {
 	r := &s.recorder
 	select {

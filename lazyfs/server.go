@@ -119,8 +119,9 @@ type Config struct {
 	Log   *slog.Logger
 	// Counter receives slow and failed reads; nil: none.
 	Counter ReadCounter
-	// OnReadWait is told how much longer programs have waited for data that was not local, counting overlapping waits once.
-	// It is called after each second of waiting and when Serve ends, by one goroutine that delays no read. It may be nil.
+	// OnReadWait, if not nil, receives the time that programs have waited for non-local data since the previous call. Overlapping
+	// waits count once. It is called after each second of waiting and when Serve ends. All calls come from one goroutine and do not
+	// delay reads.
 	OnReadWait func(added time.Duration)
 	// AlwaysXattrs answers getxattr with ENODATA even if the image has no extended attributes. By default such an image
 	// answers ENOTSUP, which saves a request per lookup but makes containerd's diff fail.
@@ -128,7 +129,7 @@ type Config struct {
 	// CheckOpen, if not nil, is called whenever a program opens a regular file, with that file's content. It may block until ctx
 	// ends. After an error the program gets ESTALE, unless the kernel's second lookup of the path leads to another file.
 	CheckOpen func(ctx context.Context, row tree.Row, content io.ReaderAt) error
-	// ReadOriginal, if not nil, supplies the n bytes for a program's read that has failed.
+	// ReadOriginal, if not nil, is called as a fallback when a program's read fails. It returns n bytes of the file at offset off.
 	ReadOriginal func(ctx context.Context, row tree.Row, off, n int64) ([]byte, error)
 }
 
@@ -163,7 +164,7 @@ type Server struct {
 	warm        atomic.Pointer[warm] // nil without a warm file; a replacement begins with the same pieces
 	capture     *capture             // nil without Config.KeepWarm
 	passthrough *passthroughState    // nil unless passthrough was negotiated
-	checking    sync.Map             // by request, an *atomic.Bool for each OPEN in CheckOpen: whether it was interrupted
+	checking    sync.Map             // maps the ID of each OPEN in CheckOpen to an *atomic.Bool that an INTERRUPT sets
 	copier      *copier              // nil unless copies of large files are made
 	recorder    recorder
 	watcher     atomic.Pointer[readWatcher] // nil unless Readers is running

@@ -18,13 +18,13 @@ const (
 // A Delay is a phase that made a whole start slow.
 type Delay struct {
 	Phase   string  `json:"phase"`   // start, resolve, index, mount, download or read
-	Seconds float64 `json:"seconds"` // on the node that was ready last, or whose reads waited longest
+	Seconds float64 `json:"seconds"` // duration on the node that was ready last; for "read", on the node that waited longest
 	Cause   string  `json:"cause"`
 	Remedy  string  `json:"remedy"`
 }
 
-// delays explains a slow start by the phases of the node that was ready last. builtIndex says that a node
-// of the job had to build a layer index.
+// delays explains a slow start by examining the phases of the node that was ready last. builtIndex is true if a node of the job had
+// to build a layer index.
 func delays(r *Report, by route, builtIndex bool) (all []Delay) {
 	if r.Makespan < slowStart {
 		return nil

@@ -10,10 +10,10 @@ import (
 
 // Reads says how long a job's programs waited for data after the image was mounted. The makespan does not include that.
 type Reads struct {
-	Seconds     float64 `json:"seconds"` // This is the wait of Host, which waited longest.
+	Seconds     float64 `json:"seconds"` // This is the longest wait of any node. Host names that node.
 	Host        string  `json:"host"`
 	NodeSeconds float64 `json:"nodeSeconds"`
-	// Source is what they mostly waited for: "registry", "web server", "file system", "other nodes" or "agent's cache".
+	// Source names what the programs mostly waited for: "registry", "web server", "file system", "other nodes" or "agent's cache".
 	Source string `json:"source"`
 }
 
@@ -39,8 +39,8 @@ func (r *Report) sumReads(originWait float64) {
 	if r.Money != nil {
 		r.Money.Reads = r.Reads.NodeSeconds / 3600 * r.Money.PerHour
 	}
-	// Most nodes get their data from peers even if the origin is what holds them up, so the seeds' waits decide. Those of
-	// seeds outside the job are not known.
+	// Most nodes get their data from peers even if the origin is the bottleneck, so the seeds' waits determine the source. The
+	// waits of seeds outside the job are unknown, so the origin is assumed if such seeds supplied data.
 	switch {
 	case originWait >= last.ReadWait/2 || r.SeedBytes > 0:
 	case r.Bytes.Peer > 0:
@@ -50,7 +50,7 @@ func (r *Report) sumReads(originWait float64) {
 	}
 }
 
-// readDelay explains the waits of reads, if they were long.
+// readDelay returns the cause and a remedy if reads waited a long time for data.
 func readDelay(r *Report, by route) []Delay {
 	if r.Reads == nil || r.Reads.Seconds < slowStart {
 		return nil

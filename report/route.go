@@ -8,14 +8,14 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 )
 
-// A route is how a job got its image. It decides which remedies are open to the job.
+// A route describes how a job got its image, which determines the remedies that apply to the job.
 type route struct {
 	scheduler string // It is "slurm", "flux", "kubernetes" or empty.
-	mounted   bool   // Agents mounted the image, and not the job's own commands.
+	mounted   bool   // It is true if agents, rather than the job's own commands, mounted the image.
 	agentless bool
 }
 
-// podsRunning is the readiness in the report of a Kubernetes Job.
+// podsRunning is the readiness level that the report of a Kubernetes Job uses.
 const podsRunning control.Ready = "running"
 
 func routeOf(stage control.Record, hosts []Host) route {
@@ -50,7 +50,7 @@ func (by route) prestage(image string) string {
 		return "ask the administrator for muster's agents, which can fetch it before the job"
 	case by.scheduler == "kubernetes":
 		return "add the image to the chart's prestage.images"
-	case isFile(image): // Prestaging would read it once for each node.
+	case isFile(image): // Suggest staging, because prestaging would read the file once for each node.
 		return fmt.Sprintf("run 'muster stage %s --ready complete --no-mount --hosts NODES' on one of the nodes beforehand", shellWord(image))
 	}
 	return fmt.Sprintf("have an administrator run 'muster prestage %s' on the nodes beforehand", image)

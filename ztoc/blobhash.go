@@ -8,18 +8,19 @@ import (
 	"github.com/muster-hpc/muster/ztoc/twosum"
 )
 
-// spanBacklog is how many bytes may wait for a free lane. It fills all lanes with spans of the default size.
+// spanBacklog limits the bytes that wait for a free vector lane. The limit is enough to fill all lanes with spans of the default size.
 const spanBacklog = 4 << 20
 
 var hasLanes = multisha.Lanes() > 1
 
-// A blobHasher computes the digest of a blob, its states between segments, and the digests of its spans.
+// A blobHasher computes a blob's digest, the SHA-256 state at each segment boundary, and the digest of each span.
 type blobHasher struct {
 	blob   hash.Hash
-	hashed int64  // bytes in blob
-	chunks []byte // the chunk table with the states
+	hashed int64  // number of bytes written to h.blob so far
+	chunks []byte // the chunk table, which stores the state at each segment boundary
 
-	// Spans are hashed in the lanes of queue. On a CPU without lanes it is nil, and span is hashed together with blob.
+	// queue hashes several spans at once in vector lanes. On a CPU without lanes, queue is nil, and h.span hashes the current span
+	// in the same pass as h.blob.
 	queue *multisha.Queue
 	span  hash.Hash
 	sums  [][sha256.Size]byte
@@ -50,7 +51,7 @@ func (h *blobHasher) write(p []byte, inSpan bool) {
 	}
 }
 
-// writeUpTo adds the bytes of b before the offset end to the blob's digest, unless it has them.
+// writeUpTo adds b to the blob's digest, stopping at the blob offset given by end. It skips bytes that are already hashed.
 func (h *blobHasher) writeUpTo(b *buffer, end int64) {
 	end = min(end, b.end())
 	if end > h.hashed {
@@ -58,8 +59,8 @@ func (h *blobHasher) writeUpTo(b *buffer, end int64) {
 	}
 }
 
-// writeSpan adds the range r of b to the current span and to the blob. The blob's digest must have all bytes before r, and
-// may have some of r, because spans can share a byte.
+// writeSpan adds the range r of b to the digests of the current span and the blob. The blob must already be hashed up to r.Start.
+// Part of r may be hashed as well, because spans can share a byte.
 func (h *blobHasher) writeSpan(b *buffer, r Range) {
 	p := b.slice(r)
 	if h.queue != nil {

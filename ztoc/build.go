@@ -28,8 +28,8 @@ type BuildOptions struct {
 	// HashInflated asks for Sums.DiffID also where there is no DiffID to check against. It costs
 	// about a third as much CPU as inflating.
 	HashInflated bool
-	// FileDigests asks for Ztoc.FileDigests. They are computed on another goroutine, at most at the CPU cost of
-	// HashInflated. On a CPU that hashes in vector lanes they cost a fraction of that, and up to 20 MiB of memory.
+	// FileDigests makes Build compute Ztoc.FileDigests on another goroutine. This takes at most as much CPU time as HashInflated.
+	// On a CPU that hashes in vector lanes, it takes a fraction of that time and up to 20 MiB of memory.
 	FileDigests bool
 	// MaxBlock is the largest deflate block or zstd frame that may be in one span. 0: MaxBlock.
 	MaxBlock int64

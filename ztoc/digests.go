@@ -100,7 +100,7 @@ func (z *Ztoc) VerifySpan(i int, blob []byte) error {
 	return nil
 }
 
-// fileBacklog is how many bytes may wait for a free lane. It fills eight lanes with the chunks of a large file.
+// fileBacklog limits the bytes that wait for a free vector lane. The limit is enough to fill eight lanes with the chunks of a large file.
 const fileBacklog = 4 * DigestChunk
 
 // A fileHasher computes FileDigests during a Build. The tar reader's goroutine announces entries and passes on what it

@@ -12,10 +12,10 @@
 //  3. It notes a checkpoint at the first deflate block end (zstd: frame end; tar: anywhere) after SpanSize
 //     inflated bytes. What lies between two checkpoints is a span.
 //  4. It reads the tar headers in what comes out, where it lies, and packs the entries; content is skipped.
-//  5. Another goroutine hashes the blob and each span's compressed bytes: both at once with the SHA extensions
-//     (package twosum), and otherwise several spans at once in vector lanes. It decompresses a span's first 32 KiB
-//     to find out which bytes of the 32 KiB before it are referred to, and keeps only those, compressed. Two more
-//     goroutines compute the diff ID and the file digests, if those are wanted.
+//  5. Another goroutine hashes the blob and each span's compressed bytes. With the SHA extensions it computes both digests at once
+//     (package twosum); otherwise it hashes several spans at once in vector lanes. It also decompresses each span's first 32 KiB to
+//     find which bytes of the preceding 32 KiB the span refers to. It keeps only those bytes, compressed. Two more goroutines
+//     compute the diff ID and the file digests, if requested.
 //  6. At the end the blob's digest and the diff ID are compared with what was wanted. Only then is
 //     there a table.
 //

@@ -7,9 +7,10 @@ import (
 	"github.com/muster-hpc/muster/internal/multisha"
 )
 
-// An index that was built from its blob records the state of the blob's SHA-256 at regular offsets, in the chunk table, which
-// such formats have no other use for. The stretches between them can then be hashed at the same time. The states need not be
-// trusted: if every segment leads to the next state, together they are the computation of the blob's digest.
+// An index that was built by reading its blob records the blob's SHA-256 state at regular offsets. The states are stored in the
+// chunk table, which these formats do not otherwise use. The segments between the offsets can then be hashed in parallel. The
+// states need not be trusted: checking that each segment produces the next state repeats the whole computation of the blob's
+// digest.
 
 // segmentSize is a multiple of SHA-256's block size, so a state is just its eight words.
 const segmentSize = 16 << 20
@@ -20,10 +21,11 @@ type Segment struct {
 	hashStates
 }
 
-// hashStates lets multisha.Verify take several segments at once, and adds nothing to the exported API.
+// hashStates is embedded in Segment so that multisha.Verify can take several Segments at once. The alias keeps the field unexported.
 type hashStates = multisha.Segment
 
-// Segments divides a blob. It has its digest if all of them match. The result is nil if z has no states for such a blob.
+// Segments divides a blob into segments. If all of them match, the blob matches its digest. The result is nil if z has no hash
+// states for such a blob.
 func (z *Ztoc) Segments(blob BlobRef) []Segment {
 	count := int64(len(z.chunks) / chunkSize)
 	digest, err := rawSum(blob.Digest)

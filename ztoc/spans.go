@@ -50,7 +50,7 @@ func newSpanDigester() *spanDigester {
 	return d
 }
 
-// finish waits for the rows of all cuts. Their digests are missing until the hasher has finished.
+// finish waits until every cut has been turned into a row. The rows have no digests until blobHasher.finish fills them in.
 func (d *spanDigester) finish() error {
 	close(d.in)
 	<-d.done
@@ -93,7 +93,7 @@ func (d *spanDigester) drop(off int64) {
 	d.queue = slices.Delete(d.queue, 0, n)
 }
 
-// each calls f for the buffers that hold r, with their parts of it.
+// each calls f for every buffer that overlaps r, and passes the part of r that lies in that buffer.
 func (d *spanDigester) each(r Range, f func(b *buffer, part Range)) error {
 	d.drop(r.Start)
 	at := r.Start

@@ -27,8 +27,8 @@ var (
 	ErrInvalid = errors.New("malformed")
 )
 
-// DefaultSpanSize is how many inflated bytes are between two checkpoints unless told otherwise; docs/reference/performance.md has
-// the measurements it comes from.
+// DefaultSpanSize is the default number of decompressed bytes between two seek points. It is based on the measurements in
+// docs/reference/performance.md.
 const DefaultSpanSize = 512 << 10
 
 // MaxBlock is the largest deflate block or zstd frame, in inflated bytes, that a layer may have and
@@ -89,7 +89,7 @@ type row struct {
 
 const (
 	rowSize   = 96
-	rowDigest = 48 // offset in a row
+	rowDigest = 48 // offset of the span's digest within a row
 	chunkSize = 40 // offset in the member u32, length u32, digest [32]
 )
 

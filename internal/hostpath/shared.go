@@ -31,7 +31,7 @@ func Refresh(path string) {
 	if err == unix.ENOENT && dir != path {
 		Refresh(dir)
 	}
-	if err != nil || isFUSE(dir, unix.Mkdev(st.Dev_major, st.Dev_minor)) { // elsewhere it would only lock the directory
+	if err != nil || isFUSE(dir, unix.Mkdev(st.Dev_major, st.Dev_minor)) { // on other file systems, RepeatLookup only locks dir
 		RepeatLookup(unix.AT_FDCWD, path)
 	}
 	_ = stat(path)
@@ -50,11 +50,12 @@ func isFUSE(path string, device uint64) bool {
 	return known.(bool)
 }
 
-// RepeatLookup replaces a name in a FUSE client's cache, which a change of its directory does not. The kernel bypasses that
-// cache only for a name that is about to be created. The call creates nothing, because linking a directory always fails.
+// RepeatLookup refreshes a FUSE client's cache entry for name, which stays cached even if its directory changes. The kernel
+// bypasses that cache only for a name that is about to be created, so RepeatLookup tries to create a hard link to "/". This creates
+// nothing, because linking a directory always fails.
 func RepeatLookup(dir int, name string) { _ = unix.Linkat(unix.AT_FDCWD, "/", dir, name, 0) }
 
-// plainRenames makes the last resort of RenameNew atomic within this process.
+// plainRenames makes RenameNew's last fallback, an Lstat followed by a plain rename, atomic within this process.
 var plainRenames sync.Mutex
 
 // RenameNew renames a regular file, or returns fs.ErrExist if the new name is taken. On a file system with neither rename flags

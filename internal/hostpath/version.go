@@ -46,10 +46,10 @@ func VersionOfFile(f *os.File) (Version, error) {
 	return Version{f.Name(), *info.Sys().(*syscall.Stat_t)}, nil
 }
 
-// IsDir reports whether the path is a directory, whose version says nothing about the files in it.
+// IsDir reports whether the path is a directory. A directory's version says nothing about the files in it.
 func (v Version) IsDir() bool { return v.st.Mode&syscall.S_IFMT == syscall.S_IFDIR }
 
-// OnThisNode is equal for the processes of one node that see the same version of a file, or the same directory.
+// OnThisNode returns a string that is equal for all processes on a node that see the same version of a file, or the same directory.
 func (v Version) OnThisNode() string {
 	if v.IsDir() {
 		return fmt.Sprint(v.st.Ino)

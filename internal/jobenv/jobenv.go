@@ -2,9 +2,9 @@
 //
 //  1. Each process of muster begins with Isolate, which renames the variables that tune the dynamic linker, the allocator, the
 //     locale, shells and Go's runtime. So no helper inherits them.
-//  2. The user's programs get Original, in which they have their names again.
-//  3. PATH and LD_LIBRARY_PATH stay, because a helper from an environment module needs them. The system's helpers do without
-//     (programs.go).
+//  2. The user's programs get their environment from Original, which restores the names of those variables.
+//  3. PATH and LD_LIBRARY_PATH are not renamed, because a helper from an environment module needs them. Helpers in the system
+//     directories use the system's libraries and programs instead (programs.go).
 package jobenv
 
 import (
@@ -18,19 +18,19 @@ import (
 // hiddenPrefix precedes the name of a hidden variable.
 const hiddenPrefix = "_MUSTER_HIDDEN_"
 
-// maxCPUs is the largest GOMAXPROCS that can describe a node.
+// maxCPUs is the largest plausible number of CPUs in a node. A larger GOMAXPROCS is hidden.
 const maxCPUs = 1024
 
 // minMemory is the lowest GOMEMLIMIT under which muster does not spend most of its time collecting garbage.
 const minMemory = 128 << 20
 
 var (
-	// hidden are the beginnings of the variables to hide.
+	// hidden lists the prefixes of the NAME=VALUE entries to hide.
 	hidden = []string{
 		"LD_", "GLIBC_TUNABLES=", "MALLOC_", "LANG=", "LANGUAGE=", "LC_", "LOCPATH=", "GCONV_PATH=",
 		"BASH_ENV=", "SHELLOPTS=", "BASHOPTS=", "POSIXLY_CORRECT=", "GOGC=", "GOMEMLIMIT=", "GOTRACEBACK=",
 	}
-	// keptDebug are the beginnings of the settings in GODEBUG that describe the node's CPU or the site's servers and policies.
+	// keptDebug lists the prefixes of the GODEBUG settings to keep. They describe the node's CPU or the site's servers and policies.
 	keptDebug = []string{"cpu.", "fips140=", "http2client=", "netdns=", "rsa1024min=", "tls", "x509"}
 )
 
@@ -38,7 +38,7 @@ func hasAnyPrefix(s string, prefixes []string) bool {
 	return slices.ContainsFunc(prefixes, func(prefix string) bool { return strings.HasPrefix(s, prefix) })
 }
 
-// own returns what muster's processes get of a NAME=VALUE, or "".
+// own returns a NAME=VALUE entry as muster's own processes should see it, or "" if they should not see it at all.
 func own(variable string) string {
 	name, value, _ := strings.Cut(variable, "=")
 	switch {
@@ -49,7 +49,7 @@ func own(variable string) string {
 		if n, _ := strconv.Atoi(value); n > maxCPUs {
 			return ""
 		}
-	case name == "GOMEMLIMIT" && isWorkableLimit(value): // it also limits the workers of a conversion
+	case name == "GOMEMLIMIT" && isWorkableLimit(value): // kept, because GOMEMLIMIT also limits the workers of a conversion
 	case !isLibraryPath(variable) && hasAnyPrefix(variable, hidden):
 		return ""
 	}
@@ -90,12 +90,12 @@ func restore(environ []string) []string {
 	return env
 }
 
-// Isolate hides the job's settings from this process and its children. Go's runtime has read its own already, so if there are
-// any, the program is executed again. Isolate must therefore precede all side effects.
+// Isolate hides the job's settings from this process and its children. Go's runtime has already read its variables, so Isolate
+// re-executes the program if any of those must be hidden. Call it before anything that has side effects.
 func Isolate() {
 	environ := os.Environ()
 	if slices.ContainsFunc(environ, func(v string) bool { return strings.HasPrefix(v, "GO") && own(v) != v }) {
-		self, _ := os.Readlink("/proc/self/exe")       // unlike the link, this keeps the name of the process
+		self, _ := os.Readlink("/proc/self/exe")       // executing the link itself would change the process name
 		_ = syscall.Exec(self, os.Args, hide(environ)) // if it fails, the children are still protected
 	}
 	for _, variable := range environ {

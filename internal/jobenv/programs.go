@@ -7,13 +7,13 @@ import (
 	"strings"
 )
 
-// systemDirs have the programs of the node's distribution.
+// systemDirs lists the directories where the node's Linux distribution installs programs.
 var systemDirs = []string{"/usr/bin", "/bin", "/usr/sbin", "/sbin"}
 
 func isLibraryPath(variable string) bool { return strings.HasPrefix(variable, "LD_LIBRARY_PATH=") }
 
-// Program returns the path of the system's program of a name, whatever PATH is. If there is none, it returns the name, which
-// package exec looks up in PATH.
+// Program returns the path of the named program in the system directories, ignoring PATH. If the program is not there, it returns
+// name unchanged, so that package exec searches PATH.
 func Program(name string) string {
 	for _, dir := range systemDirs {
 		info, err := os.Stat(dir + "/" + name)
@@ -24,8 +24,8 @@ func Program(name string) string {
 	return name
 }
 
-// For adapts an environment to the helper at a path. One of the system's gets the system's libraries and programs. Any other
-// gets the job's first.
+// For returns the environment for the helper program at path. A helper in a system directory gets no LD_LIBRARY_PATH, and its PATH
+// begins with the system directories. Any other helper searches the job's directories first.
 func For(path string, environ []string) (env []string) {
 	isSystem := slices.Contains(systemDirs, filepath.Dir(path))
 	var jobDirs []string
@@ -43,8 +43,8 @@ func For(path string, environ []string) (env []string) {
 	return append(env, "PATH="+strings.Join(dirs, ":"))
 }
 
-// Split divides the environment of a program that the system's helpers execute. The helpers get the harmless variables, and
-// the last of them, env(1), sets the others.
+// Split divides the environment of a program that is started through a chain of system helpers. The helpers run with only the
+// harmless variables. The last helper, env(1), sets the other variables for the program.
 func Split(environ []string) (harmless, others []string) {
 	for _, variable := range environ {
 		if strings.Contains(variable, "=") && (own(variable) != variable || isLibraryPath(variable)) {

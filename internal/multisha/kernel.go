@@ -47,11 +47,11 @@ const maxPadding = blockSize + 8
 // A laneKernel hashes the same number of blocks in each of its lanes. words[i][lane] is word i of that lane's state.
 type laneKernel struct {
 	lanes int
-	least int // with fewer messages, a narrower kernel or serial hashing is faster
+	least int // minimum number of messages; with fewer, a narrower kernel or serial hashing is faster
 	run   func(words *[8][maxLanes]uint32, data *[maxLanes]*byte, blocks int)
 }
 
-// A kernelSet is the assembly for one kind of CPU. The zero value leaves everything to crypto/sha256.
+// A kernelSet holds the assembly routines for one kind of CPU. The zero value leaves all hashing to crypto/sha256.
 type kernelSet struct {
 	parallel []laneKernel // widest first
 	// serial, unless nil, hashes groups of serialGroup bytes of one message.
@@ -70,7 +70,8 @@ func (k *kernelSet) lanes() int {
 	return k.parallel[0].lanes
 }
 
-// withoutIdleLanes rounds a number of messages down to the width of a kernel, if they fill one.
+// withoutIdleLanes returns the lane count of the widest kernel that the given number of messages can fill. If they fill no kernel,
+// it returns the number unchanged.
 func (k *kernelSet) withoutIdleLanes(messages int) int {
 	for _, p := range k.parallel {
 		if messages >= p.lanes {
@@ -168,7 +169,7 @@ func save(h hash.Hash, scratch *[marshaledSize]byte) (state, int64) {
 	return decodeState([sha256.Size]byte(b[len(marshaledMagic):])), int64(binary.BigEndian.Uint64(b[marshaledLength:]))
 }
 
-// restore sets a crypto/sha256 hash to a state after length bytes, which are whole blocks.
+// restore puts a crypto/sha256 hash into state s, as if it had hashed length bytes. length must be a multiple of the block size.
 func restore(h hash.Hash, s *state, length int64, scratch *[marshaledSize]byte) {
 	words := s.encode()
 	copy(scratch[copy(scratch[:], marshaledMagic):], words[:])

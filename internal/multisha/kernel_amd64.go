@@ -10,7 +10,7 @@ import (
 
 // HasSHAExtensions reports whether the CPU is an amd64 whose SHA extensions are enabled.
 func HasSHAExtensions() bool {
-	// Package cpu does not know the extensions.
+	// Package cpu does not detect the SHA extensions, so shaBit checks for them.
 	return cpu.X86.HasSSSE3 && shaBit() && !disabled(os.Getenv("GODEBUG"), "sha")
 }
 

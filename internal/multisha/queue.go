@@ -11,8 +11,8 @@ type Queue struct {
 	engine
 	done     func(index int, sum [sha256.Size]byte)
 	limit    int
-	delayed  int        // bytes in all messages' parts
-	open     *message   // the message that Write adds to; it is the last of messages, or nil
+	delayed  int        // number of bytes waiting to be hashed, in the parts of all messages
+	open     *message   // the message that Write adds to: the last element of q.messages, or nil
 	messages []*message // begun and not finished; at most one per lane
 	begun    int
 	free     []*message
@@ -34,12 +34,12 @@ type message struct {
 	length  int64
 	parts   []part // not hashed yet
 	joined  [blockSize]byte
-	partial int // bytes in joined, which collects a block that is divided among parts
+	partial int // number of bytes used in m.joined, which assembles a block that spans several parts
 	padding [maxPadding]byte
 }
 
-// NewQueue returns a Queue that delays at most limit bytes. To fill n lanes with messages of m bytes, it needs about n·m/2.
-// It calls done from within its methods, once for each message and in any order. Messages are numbered from 0.
+// NewQueue returns a Queue that delays at most limit bytes. Filling n lanes with messages of m bytes needs a limit of about n·m/2.
+// The Queue's methods call done once for each message, in any order. Messages are numbered from 0.
 func NewQueue(limit int, done func(index int, sum [sha256.Size]byte)) *Queue {
 	return &Queue{engine: engine{kernelSet: native}, limit: limit, done: done}
 }
@@ -104,8 +104,8 @@ func (q *Queue) hash(limit int) {
 	}
 }
 
-// gather reports the finished messages, and sets states and data to the next blocks of the others. It returns how many
-// messages have blocks, and the bytes that all of these have.
+// gather calls q.done for each finished message, and fills q.states and q.data with the states and next blocks of the others. It
+// returns the number of messages that have blocks ready, and the length in bytes of their shortest entry in q.data.
 func (q *Queue) gather() (ready, n int) {
 	q.messages = slices.DeleteFunc(q.messages, func(m *message) bool {
 		if blocks := q.nextBlocks(m); len(blocks) > 0 {

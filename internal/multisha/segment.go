@@ -12,7 +12,7 @@ import (
 type Segment struct {
 	start, end int64
 	from, to   state
-	last       bool // to is the digest, so it includes the padding
+	last       bool // set for the final segment, whose end state is the digest and so covers the padding
 }
 
 func (s Segment) segment() Segment { return s }
@@ -23,8 +23,9 @@ func State(h hash.Hash) [sha256.Size]byte {
 	return s.encode()
 }
 
-// Split divides a message of size bytes into len(states)+1 segments. states[i] is its State after (i+1)·step bytes, which
-// are whole blocks and less than size. If all segments match, the message has the digest, whoever supplied the states.
+// Split divides a message of size bytes into len(states)+1 segments. states[i] is the message's State at offset (i+1)·step. Each
+// such offset must be a multiple of the block size and less than size. The states need not be trusted: if all segments match, the
+// message has the given digest.
 func Split(size, step int64, states [][sha256.Size]byte, digest [sha256.Size]byte) []Segment {
 	list := make([]Segment, 0, len(states)+1)
 	next := Segment{from: initial}
@@ -40,8 +41,9 @@ func Split(size, step int64, states [][sha256.Size]byte, digest [sha256.Size]byt
 // MinBuffer is the smallest buffer that Verify accepts.
 const MinBuffer = maxLanes * 4 * blockSize
 
-// Verify reports whether all segments lead from their first state to their second. It hashes Lanes segments at a time, and
-// reads them through buf. open returns the message from an offset on. A message that ends early does not match.
+// Verify reports whether hashing each segment from its start state produces its end state. It hashes Lanes() segments at a time,
+// using buf as the read buffer. The function open returns a reader for the message, starting at off. A message that ends early does
+// not match.
 func Verify[S interface{ segment() Segment }](segments []S, open func(off int64) io.Reader, buf []byte) (bool, error) {
 	list := make([]Segment, len(segments))
 	for i, s := range segments {
@@ -60,7 +62,7 @@ func (k *kernelSet) verify(segments []Segment, open func(off int64) io.Reader, b
 	return true, nil
 }
 
-// A segmentReader is a segment that is being hashed: start and from advance.
+// A segmentReader tracks the progress of hashing a segment. Its fields start and from hold the current offset and state.
 type segmentReader struct {
 	Segment
 	r io.Reader
@@ -112,7 +114,7 @@ func (s *segmentReader) read(p []byte) (bool, error) {
 	return err == nil, err
 }
 
-// finish hashes the incomplete block that ends a message, and compares the segment's state.
+// finish reports whether s has reached its expected end state. For the last segment, it first hashes the incomplete final block.
 func (e *engine) finish(s *segmentReader, buf []byte) (bool, error) {
 	if s.last {
 		tail := buf[:s.end-s.start]
@@ -121,5 +123,5 @@ func (e *engine) finish(s *segmentReader, buf []byte) (bool, error) {
 		}
 		e.advanceOne(&s.from, appendPadding(tail, s.end))
 	}
-	return s.from == s.to && s.Segment != Segment{}, nil // the zero value verifies nothing
+	return s.from == s.to && s.Segment != Segment{}, nil // a zero Segment never matches
 }

@@ -6,7 +6,7 @@ import (
 	"sync"
 )
 
-// minSerial is the shortest write for which the serial kernel saves more time than moving the state costs.
+// minSerial is the shortest write that uses the serial kernel. For shorter writes, copying the state costs more than the kernel saves.
 const minSerial = 4 * serialGroup
 
 // Write adds p to h, which is from sha256.New.
@@ -38,10 +38,10 @@ func (k *kernelSet) write(h hash.Hash, p []byte) {
 	h.Write(p)
 }
 
-// A Writer is a hash from sha256.New whose Write is this package's.
+// A Writer wraps a hash from sha256.New, and writes to it with this package's Write function.
 type Writer struct{ hash.Hash }
 
-// New returns the hash of an empty message.
+// New returns a Writer that has not hashed any data yet.
 func New() Writer { return Writer{sha256.New()} }
 
 func (w Writer) Write(p []byte) (int, error) {

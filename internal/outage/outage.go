@@ -14,10 +14,10 @@ import (
 // Warning tells a user that the registry has not confirmed the image.
 const Warning = "the registry is unavailable; using the image as it was resolved before"
 
-// A LastUse is the cache's record of the version of a tag that a user last ran on this node. The cache's own record of the
-// tag may be older than that, or of a version that was only resolved or converted. For a local image it stays empty.
+// A LastUse records in the cache which version of a tag a user last ran on this node. The cache's ordinary entry for the tag cannot
+// tell this: it may be older, or name a version that was only resolved or converted. Nothing is recorded for a local image.
 type LastUse struct {
-	// Key names the record, and the scope of the layer indexes that an agent keeps with it.
+	// Key is the record's cache key. An agent also uses it as the scope of the layer indexes that it keeps with the record.
 	Key string
 
 	cache *store.Store // nil for a local image

@@ -1,4 +1,4 @@
-// Package startup decides when the download of a lazily mounted image begins, wherever no scheduler has asked for it.
+// Package startup decides when to begin downloading a lazily mounted image, if no scheduler has requested the download.
 package startup
 
 import (
@@ -12,15 +12,16 @@ const (
 	Period = 5 * time.Second
 	// maxIdleWait ends WaitIdle for a program that never stops reading.
 	maxIdleWait = 4 * Period
-	// maxMisses is how many cache misses show that no startup profile or guess has foreseen what the program reads.
+	// maxMisses is the number of cache misses that ends a Grace early. So many misses show that no startup profile or guess has
+	// predicted what the program reads.
 	maxMisses = 8
 	// minGrace is the minimum delay before the download begins. A command that exits sooner causes no download. Such a download
 	// would be of little use, because it would stop with the command before much data was cached.
 	minGrace = Period / 5
 )
 
-// A Grace leaves the network and the CPUs to a program while it starts. It ends early if the program waits for one cache
-// miss after another, because that leaves both idle.
+// A Grace delays the download, so that a starting program has the network and the CPUs to itself. The delay ends early if the
+// program waits for one cache miss after another, because the network and the CPUs are then idle.
 type Grace struct {
 	misses  atomic.Int64
 	waiting chan struct{}
@@ -50,8 +51,8 @@ func (g *Grace) Wait(ctx context.Context) error {
 	return context.Cause(ctx)
 }
 
-// WaitIdle returns once a program's count of bytes read has not changed for a Period. It precedes a download that ends
-// with the program, so that a short command fetches only what it reads.
+// WaitIdle returns once the number of bytes that a program has read stays unchanged for a Period. Call it before starting a
+// download that stops when the program exits. A short command then fetches only what it reads.
 func WaitIdle(ctx context.Context, bytesRead func() int64) error {
 	began := time.Now()
 	for count, changed := bytesRead(), began; time.Since(changed) < Period && time.Since(began) < maxIdleWait; {

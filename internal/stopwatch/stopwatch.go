@@ -12,8 +12,8 @@ type Stopwatch struct {
 	mu      sync.Mutex
 	active  int
 	since   time.Time     // This is when the current run began.
-	total   time.Duration // This leaves out the current run.
-	started chan struct{} // The next Start closes it. It is nil unless Watch is waiting for that.
+	total   time.Duration // This is the elapsed time of all finished runs.
+	started chan struct{} // The next Start closes this channel. It is nil unless Watch is waiting for a Start.
 }
 
 // Start notes that an activity begins.
@@ -50,12 +50,12 @@ func (s *Stopwatch) Elapsed() time.Duration {
 	return s.total
 }
 
-// Watch calls report with the time that has been added, whenever that is at least step. When ctx ends, it returns the time
-// that it has not reported. It sets no timers while the stopwatch is idle. Only one Watch may run at a time.
+// Watch calls report each time the elapsed time has grown by at least step, and passes it the increase. When ctx ends, Watch
+// returns the time not yet reported. It sets no timers while the stopwatch is idle. Only one Watch may run at a time.
 func (s *Stopwatch) Watch(ctx context.Context, step time.Duration, report func(added time.Duration)) (rest time.Duration) {
 	var reported time.Duration
 	for {
-		// Asking in this order ensures that a run cannot end unnoticed between the two calls.
+		// Call nextStart before Elapsed, so that a run cannot end unnoticed between the two calls.
 		started := s.nextStart()
 		added := s.Elapsed() - reported
 		switch {

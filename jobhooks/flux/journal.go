@@ -6,14 +6,14 @@ import (
 	"github.com/muster-hpc/muster/jobhooks"
 )
 
-// Journal is a program for "flux python -c" that prints one line for each job as it is submitted. A job with muster's
-// options has two more, whose "event" is "alloc" and "clean". ParseShell reads these lines.
-// Flux's job manager sends the underlying events only to the instance owner.
+// Journal is a program for "flux python -c" that prints one line for each job as it is submitted. For a job with muster's options,
+// it prints two more lines, with "event" set to "alloc" and "clean". ParseShell reads these lines. Flux's job manager sends the
+// underlying events only to the instance owner.
 //
 //go:embed journal.py
 var Journal string
 
-// ParseSubmitted reads a line of Journal: a job, and what its user asks for. It fails with ErrNoImage, or with ErrImage.
+// ParseSubmitted parses a line printed by Journal, and returns the job with its user's options. It can fail with ErrNoImage or ErrImage.
 //
 // Deprecated: Use ParseShell and Spec.Options, which know all container options.
 func ParseSubmitted(line []byte, parse func(string) error) (j jobhooks.Job, err error) {

@@ -13,12 +13,12 @@ func quote(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) + 
 const (
 	writtenBy = "Written by 'muster install flux'.\n"
 
-	// The IMP resets PATH, but FLUX_EXEC_PATH still leads to flux.
+	// The IMP (Flux's setuid helper) resets PATH, so the script finds the flux command through FLUX_EXEC_PATH.
 	readJobspec = `PATH="$PATH:${FLUX_EXEC_PATH%%:*}/../../../bin"
 jobspec=$(flux job info "$FLUX_JOB_ID" jobspec)
 `
-	// These patterns match a jobspec with a muster key, and one that may start an instance. Inside a string, the quotes
-	// would be escaped.
+	// hasOptions matches a jobspec with a muster key. isInstance matches a jobspec that may start a Flux instance. Quoted words
+	// inside a JSON string do not match, because their quotes are escaped.
 	hasOptions      = `*'"muster":'*`
 	isInstance      = `*'"broker"'* | *'"start"'*`
 	caseJobspec     = readJobspec + `case "$jobspec" in` + "\n"
@@ -78,8 +78,8 @@ func program(command any) string {
 	return first(command)
 }
 
-// Rc returns the job shell's lua.d file. It loads the plug-in; if that is missing or does not load, it fails the jobs
-// that ask for an image, and no others. A shell may read the file twice, because such jobs also name it as their userrc.
+// Rc returns the job shell's lua.d file, which loads the plug-in. If the plug-in is missing or does not load, only the jobs that
+// ask for an image fail. A shell may read the file twice, because such jobs also name it as their userrc.
 func (s Site) Rc() string {
 	conf := "muster = " + strconv.Quote(s.Muster)
 	if s.Config != "" {

@@ -45,7 +45,7 @@ func (s *Shell) Place(instance func(string) string) (j jobhooks.Job, err error) 
 	return j, err
 }
 
-// Wants is Place with the job's image, bind mounts and readiness, its own or inherited from the instance.
+// Wants is like Place, but also fills in the image, bind mounts and readiness that the job sets or inherits from the Flux instance.
 //
 // Deprecated: Use Place and Spec.Options, which know all container options.
 func (s *Shell) Wants(instance func(string) string, parse func(string) error) (j jobhooks.Job, a Ask, err error) {

@@ -105,8 +105,8 @@ func (s Site) LauncherFiles(c Cluster) []string {
 	return slices.DeleteFunc(paths, func(p string) bool { return p == "" })
 }
 
-// Add appends a block with keys to conf, for any version of Slurm. whole is conf with its includes. Keys that the site
-// has set stay as they are, and notes say what to do about each.
+// Add appends a block with the given keys to conf, regardless of Slurm's version. The parameter whole holds conf together with its
+// included files. Keys that the site has already set are left unchanged, and the returned notes say what to do about each.
 //
 // Deprecated: Use Site.Plan and AddLines, which take Slurm's version into account.
 func Add(conf string, whole []byte, keys []Key) (changed string, notes []string) {

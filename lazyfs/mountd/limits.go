@@ -17,7 +17,7 @@ import (
 // that needs much CPU time belongs in a process that serves no requests, or in a cgroup, which limits
 // whole processes (cgroup.go, configs/systemd). Reads for file copies use idle I/O priority (lazyfs.AtIdle).
 
-// A server uses all cores of a node with up to fewThreads. On larger ones it leaves half to the programs that it serves.
+// On a node with at most fewThreads cores, a server uses all of them. On larger nodes it leaves half to the programs that it serves.
 const fewThreads, maxThreads = 8, 32
 
 // heapLimit is the memory, in bytes, at which a server with fewThreads collects garbage. It also does so when readers have

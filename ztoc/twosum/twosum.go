@@ -7,7 +7,8 @@
 //  1. Write has crypto/sha256 take the bytes up to the next whole block of either sum, and takes the two
 //     states out of it in their marshalled form.
 //  2. The kernel (blocks, in assembly) does as many blocks of both as there are.
-//  3. The states go back, and package multisha takes the rest. On other machines it takes everything.
+//  3. Write copies the states back into the hashes, and package multisha hashes the remaining bytes. On machines that cannot use
+//     the kernel, multisha hashes all bytes.
 //
 // The kernel is tried once when the program starts and not used if it does not agree with crypto/sha256.
 package twosum
