@@ -1,8 +1,10 @@
 package failures
 
 import (
+	"fmt"
 	"net/http"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -18,12 +20,18 @@ type Registry struct {
 	down bool
 }
 
+// firstPort is below the ephemeral ports. Another socket could take one of those while a Registry is down.
+const firstPort = 15000
+
+// registries counts the calls of NewRegistry.
+var registries atomic.Int32
+
 // NewRegistry starts a Registry on the lab's first host.
 func NewRegistry(t testing.TB, l *lab.Lab) *Registry {
 	t.Helper()
 	r := &Registry{t: t, host: l.Hosts[0]}
 	r.inside(func() (err error) {
-		r.Proxy, err = registry.StartProxyAt(r.host.IP()+":0", registry.Upstream(l.Direct()))
+		r.Proxy, err = registry.StartProxyAt(fmt.Sprint(r.host.IP(), ":", firstPort+registries.Add(1)), registry.Upstream(l.Direct()))
 		return err
 	})
 	t.Cleanup(func() { _ = r.Close() })
