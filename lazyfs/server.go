@@ -127,7 +127,8 @@ type Config struct {
 	// answers ENOTSUP, which saves a request per lookup but makes containerd's diff fail.
 	AlwaysXattrs bool
 	// CheckOpen, if not nil, is called whenever a program opens a regular file, with that file's content. It may block until ctx
-	// ends. After an error the program gets ESTALE, unless the kernel's second lookup of the path leads to another file.
+	// ends. The program gets EACCES after fs.ErrPermission.
+	// After another error it gets ESTALE, unless the kernel's second lookup of the path leads to another file.
 	CheckOpen func(ctx context.Context, row tree.Row, content io.ReaderAt) error
 	// ReadOriginal, if not nil, is called as a fallback when a program's read fails. It returns n bytes of the file at offset off.
 	ReadOriginal func(ctx context.Context, row tree.Row, off, n int64) ([]byte, error)

@@ -62,7 +62,7 @@ func (v Version) OnThisNode() string {
 type Key int
 
 const (
-	// TasksKey identifies the swarm that the tasks of one launch form. Copies of a file get the same string if their size and
+	// TasksKey identifies the swarm formed by the tasks of one launch. Copies of a file get the same string if their size and
 	// modification time are equal. Copies of a directory count as different images.
 	TasksKey Key = iota
 	// LeaseKey identifies the job that the agents run for a launch. Tasks can join that job for as long as it runs, so the

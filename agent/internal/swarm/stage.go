@@ -239,7 +239,7 @@ func (j *Job) run() {
 				s.Phase, s.Over, s.Error, s.Took = control.PhaseFailed, true, err.Error(), time.Since(j.Progress.Began)
 			}
 		})
-	case (!j.Claimed() || j.traits().Leased) && j.swarm.drop(j): // a failed resolver stays, because later nodes need its plan
+	case (!j.Claimed() || j.traits().Leased) && j.swarm.drop(j): // a claimed job is kept, because later nodes may need its plan
 	case !j.traits().ofThisNode: // a delegated job: the nodes that run the job report the failure
 		j.swarm.Log.Warn("cannot get an image for another node's job", "job", j.ID, "image", j.Request().Image, "cause", err)
 		j.Progress.Fail(err, j.swarm.o.ExitCode(err))
