@@ -36,7 +36,7 @@ func BindFiles(dir string, files map[string]*os.File) error {
 	if err := unix.Mount(from, view, "", unix.MS_BIND, ""); err != nil {
 		return wrapPath("bind mount", from, err)
 	}
-	defer unix.Unmount(view, unix.MNT_DETACH) // nothing else can have unmounted it
+	defer unix.Unmount(view, unix.MNT_DETACH) // ignore the error, because nothing else can have unmounted this directory
 	if err := unix.Mount("", view, "", unix.MS_REMOUNT|unix.MS_BIND|unix.MS_RDONLY|unix.MS_NOSUID|unix.MS_NODEV, ""); err != nil {
 		return wrapPath("remount", view, err)
 	}

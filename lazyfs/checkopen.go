@@ -29,7 +29,8 @@ func (s *Server) parkOpen(w *scratch, sl slot, h *fuse.InHeader) bool {
 		errno := s.checkOpen(h, row)
 		switch {
 		case s.ctx.Err() != nil:
-			return // the next server finds the request in its slot
+			return
+			// This server is stopping. Leave the request in its slot, where the next server will find it.
 		case errno != 0:
 			s.send(newScratch(), h.Unique, errno)
 		default:

@@ -257,7 +257,7 @@ func Dead(dir string) bool {
 		return false
 	}
 	err := unix.Statfs(dir, new(unix.Statfs_t))
-	// A request that is still waiting when the last process exits gets ECONNABORTED.
+	// Statfs fails with ECONNABORTED instead of ENOTCONN if it is still waiting when the last process holding the connection exits.
 	return errors.Is(err, unix.ENOTCONN) || errors.Is(err, unix.ECONNABORTED)
 }
 

@@ -126,9 +126,9 @@ type Config struct {
 	// AlwaysXattrs answers getxattr with ENODATA even if the image has no extended attributes. By default such an image
 	// answers ENOTSUP, which saves a request per lookup but makes containerd's diff fail.
 	AlwaysXattrs bool
-	// CheckOpen, if not nil, is called whenever a program opens a regular file, with that file's content. It may block until ctx
-	// ends. The program gets EACCES after fs.ErrPermission.
-	// After another error it gets ESTALE, unless the kernel's second lookup of the path leads to another file.
+	// CheckOpen, if not nil, is called with a regular file's content whenever a program opens the file. It may block until ctx ends. If it
+	// returns fs.ErrPermission, the open fails with EACCES. Any other error makes the kernel look up the path again, and the open fails
+	// with ESTALE unless that lookup finds a different file.
 	CheckOpen func(ctx context.Context, row tree.Row, content io.ReaderAt) error
 	// ReadOriginal, if not nil, is called as a fallback when a program's read fails. It returns n bytes of the file at offset off.
 	ReadOriginal func(ctx context.Context, row tree.Row, off, n int64) ([]byte, error)
@@ -165,12 +165,14 @@ type Server struct {
 	warm        atomic.Pointer[warm] // nil without a warm file; a replacement begins with the same pieces
 	capture     *capture             // nil without Config.KeepWarm
 	passthrough *passthroughState    // nil unless passthrough was negotiated
-	checking    sync.Map             // maps the ID of each OPEN in CheckOpen to an *atomic.Bool that an INTERRUPT sets
-	copier      *copier              // nil unless copies of large files are made
-	recorder    recorder
-	watcher     atomic.Pointer[readWatcher] // nil unless Readers is running
-	logged      loggedCauses
-	working     sync.WaitGroup // workers; added to under mu while not closed
+	// checking tracks the OPEN requests for which CheckOpen is running. It maps each request ID to an *atomic.Bool, which is set when an
+	// INTERRUPT arrives for that request.
+	checking sync.Map
+	copier   *copier // nil unless copies of large files are made
+	recorder recorder
+	watcher  atomic.Pointer[readWatcher] // nil unless Readers is running
+	logged   loggedCauses
+	working  sync.WaitGroup // workers; added to under mu while not closed
 
 	mu sync.Mutex // for everything in cache
 	cache

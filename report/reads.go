@@ -39,8 +39,8 @@ func (r *Report) sumReads(originWait float64) {
 	if r.Money != nil {
 		r.Money.Reads = r.Reads.NodeSeconds / 3600 * r.Money.PerHour
 	}
-	// Most nodes get their data from peers even if the origin is the bottleneck, so the seeds' waits determine the source. The
-	// waits of seeds outside the job are unknown, so the origin is assumed if such seeds supplied data.
+	// Use the seeds' waits to decide whether the origin was the bottleneck, because most other nodes get their data from peers either way.
+	// If seeds outside the job supplied data, their waits are unknown, so assume that the origin was the bottleneck.
 	switch {
 	case originWait >= last.ReadWait/2 || r.SeedBytes > 0:
 	case r.Bytes.Peer > 0:

@@ -53,7 +53,7 @@ type Report struct {
 	// SeedBytes is the part of Bytes.Origin that seeds outside the job fetched. Its hosts got that from them, as from peers.
 	SeedBytes int64 `json:"seedBytes,omitempty"`
 
-	Reads *Reads `json:"reads,omitempty"` // It is nil if no node has recorded a wait.
+	Reads *Reads `json:"reads,omitempty"` // nil if no node has recorded a wait
 	Reuse *Reuse `json:"reuse,omitempty"` // nil: no host read files from an earlier version
 
 	Instance string   `json:"instance,omitempty"` // the hosts' instance type, if the scheduler knows it and all have the same

@@ -10,8 +10,8 @@ import (
 
 // A route describes how a job got its image, which determines the remedies that apply to the job.
 type route struct {
-	scheduler string // It is "slurm", "flux", "kubernetes" or empty.
-	mounted   bool   // It is true if agents, rather than the job's own commands, mounted the image.
+	scheduler string // "slurm", "flux", "kubernetes" or empty
+	mounted   bool   // true if agents, rather than the job's own commands, mounted the image
 	agentless bool
 }
 

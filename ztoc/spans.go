@@ -36,7 +36,7 @@ type spanDigester struct {
 	// Used by the digester's goroutine until done is closed.
 	queue   []*buffer
 	hasher  *blobHasher
-	head    []byte // scratch: the first bytes of a span
+	head    []byte // scratch buffer for the first bytes of a span
 	used    [windowSize]byte
 	rows    []byte
 	windows []byte

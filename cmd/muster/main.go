@@ -80,12 +80,13 @@ func run(args []string) int {
 
 // coresFor returns how many cores a command can use. Each core adds threads, which are scarce on login nodes and in large launches.
 func coresFor(root *cobra.Command, args []string) int {
-	cmd, _, _ := root.Find(args) // executing the command reports the error
+	cmd, _, _ := root.Find(args) // ignore the error, which is reported when the command is executed
 	if cmd == nil {
 		return procs.All
 	}
 	switch cmd.Name() {
-	case "run", "mount", "host-exec": // these only wait for other processes, except once "run" opens the image itself
+	case "run", "mount", "host-exec":
+		// These commands only wait for other processes. The exception is "run", from the moment that it opens the image itself.
 		return procs.Few
 	case wrapper.ServeCommand, container.ServeSharedCommand:
 		return 32 // a mount has at most this many decompressors

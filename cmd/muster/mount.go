@@ -160,7 +160,7 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 		return seen.progress
 	})
 	started, err := mountd.Start(ctx, mountd.Options{Dir: abs, Request: request, Log: log, OnEvent: func(b []byte) {
-		turn.Advance(0) // any event shows that the mount is still being made
+		turn.Advance(0) // count every event as progress, because it shows that mounting continues
 		var e mountEvent
 		if json.Unmarshal(b, &e) != nil {
 			return

@@ -24,7 +24,7 @@ const threadsPerCore = 32
 func WithinThreadLimit(n int) int {
 	threads := CgroupLimits(os.DirFS("/")).Tasks
 	var limit unix.Rlimit
-	if os.Getuid() != 0 && unix.Getrlimit(unix.RLIMIT_NPROC, &limit) == nil { // the kernel exempts root
+	if os.Getuid() != 0 && unix.Getrlimit(unix.RLIMIT_NPROC, &limit) == nil { // RLIMIT_NPROC does not apply to root
 		threads = min(threads, float64(limit.Cur))
 	}
 	return withinThreads(n, threads)
@@ -38,7 +38,7 @@ func withinThreads(n int, threads float64) int {
 func UseDefault(most int) {
 	runtime.SetDefaultGOMAXPROCS()
 	cpus := runtime.GOMAXPROCS(0)
-	// Set GOMAXPROCS only to lower it, because setting it stops the runtime from following the CPU affinity and quota.
+	// Set GOMAXPROCS only if it must be lowered. Once it is set, the Go runtime no longer adapts it to the CPU affinity and quota.
 	if n := WithinThreadLimit(min(cpus, most)); n < cpus {
 		runtime.GOMAXPROCS(n)
 	}
@@ -65,7 +65,7 @@ func CgroupLimits(root fs.FS) Limits {
 	}
 	lower := func(limit *float64, values ...float64) {
 		for _, v := range values {
-			if v < *limit { // false for NaN
+			if v < *limit { // a NaN compares as false, and so leaves the limit unchanged
 				*limit = v
 			}
 		}

@@ -45,7 +45,7 @@ var (
 		"9p", "afs", "autofs", "beegfs", "ceph", "cifs", "dvs", "efs", "fhgfs", "gfs2", "glusterfs", "gpfs", "lustre", "nfs",
 		"nfs4", "ocfs2", "panfs", "pvfs2", "smb3", "virtiofs", "wekafs", "yrfs",
 	}
-	// unsharedFUSE are the subtypes and sources of FUSE mounts that hold no users' data.
+	// unsharedFUSE lists the FUSE file systems that hold no user data, by mount subtype or mount source.
 	unsharedFUSE = []string{
 		"cvmfs2", "fuse-overlayfs", "gvfsd-fuse", "lxcfs", "muster", "portal", "rawBridge", "snapfuse", "squashfuse", "stargz",
 	}
@@ -92,12 +92,13 @@ func FileSystemOf(path string) (FileSystem, error) {
 	if err != nil {
 		return FileSystem{}, err
 	}
-	// A btrfs subvolume or a file in an overlay may have a device number that no mount has.
+	// Find the mount by device number, or else by path. The device number of a btrfs subvolume or of a file in an overlay may not match any
+	// mount.
 	m := cmp.Or(mountOfDevice(mounts, st.Dev), MountAt(mounts, Real(path)))
 	if m == nil {
 		return FileSystem{}, fmt.Errorf("cannot find the mount of %s in /proc/self/mountinfo", path)
 	}
-	if m.FSType == "overlay" && isOverTmpfs(mounts, m.Mountpoint) { // as on many diskless nodes
+	if m.FSType == "overlay" && isOverTmpfs(mounts, m.Mountpoint) { // many diskless nodes use an overlay on tmpfs
 		return FileSystem{Memory, m.FSType}, nil
 	}
 	return FileSystem{KindOfMount(m.FSType, m.Source, m.VFSOptions), m.FSType}, nil

@@ -43,7 +43,8 @@ func Abs(path string) (string, error) {
 	dir, rest := path[:last+len("/..")], path[last+len("/.."):]
 	resolved, err := filepath.EvalSymlinks(dir)
 	shortened, _ := filepath.EvalSymlinks(filepath.Clean(dir))
-	if err != nil || resolved == shortened { // keep the path as typed if it names the same directory
+	// Leave symbolic links unresolved if resolving them fails, or if removing ".." lexically leads to the same directory.
+	if err != nil || resolved == shortened {
 		return filepath.Clean(path), nil
 	}
 	return filepath.Join(resolved, rest), nil

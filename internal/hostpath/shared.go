@@ -27,11 +27,13 @@ func Refresh(path string) {
 		return unix.Statx(unix.AT_FDCWD, path, unix.AT_STATX_FORCE_SYNC, unix.STATX_BASIC_STATS, &st)
 	}
 	dir := filepath.Dir(path)
-	err := stat(dir) // NFS drops the cached names of a directory that has changed
+	// Stat the parent directory first. If the directory has changed, NFS then drops its cached entries.
+	err := stat(dir)
 	if err == unix.ENOENT && dir != path {
 		Refresh(dir)
 	}
-	if err != nil || isFUSE(dir, unix.Mkdev(st.Dev_major, st.Dev_minor)) { // on other file systems, RepeatLookup only locks dir
+	// Skip RepeatLookup if dir is known not to be on FUSE. The call would then lock dir without any benefit.
+	if err != nil || isFUSE(dir, unix.Mkdev(st.Dev_major, st.Dev_minor)) {
 		RepeatLookup(unix.AT_FDCWD, path)
 	}
 	_ = stat(path)
@@ -75,9 +77,10 @@ func RenameNew(from, to string) error {
 	case err == nil && linkErr != nil:
 		return &os.LinkError{Op: "rename", Old: from, New: to, Err: unix.EEXIST}
 	case err == nil && info.Mode().IsRegular():
-		_ = os.Remove(from) // the file has its new name in any case
+		_ = os.Remove(from) // ignore the error, because the file already has its new name
 		return nil
 	}
-	// This also replaces the symbolic link that BeeGFS makes with sysCreateHardlinksAsSymlinks.
+	// Fall back to a plain rename. On BeeGFS with sysCreateHardlinksAsSymlinks, os.Link has created a symbolic link, which the rename
+	// replaces.
 	return os.Rename(from, to)
 }

@@ -26,7 +26,8 @@ func VersionOf(path string) (Version, error) {
 	if err != nil {
 		return Version{}, err
 	}
-	if !info.IsDir() && !info.Mode().IsRegular() { // opening a device can have side effects
+	if !info.IsDir() && !info.Mode().IsRegular() {
+		// Do not open special files, because opening a device can have side effects.
 		return Version{path, *info.Sys().(*syscall.Stat_t)}, nil
 	}
 	f, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NONBLOCK, 0)

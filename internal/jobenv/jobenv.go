@@ -49,7 +49,8 @@ func own(variable string) string {
 		if n, _ := strconv.Atoi(value); n > maxCPUs {
 			return ""
 		}
-	case name == "GOMEMLIMIT" && isWorkableLimit(value): // kept, because GOMEMLIMIT also limits the workers of a conversion
+	case name == "GOMEMLIMIT" && isWorkableLimit(value):
+		// Keep the variable, because GOMEMLIMIT also limits the workers of a conversion.
 	case !isLibraryPath(variable) && hasAnyPrefix(variable, hidden):
 		return ""
 	}
@@ -95,8 +96,10 @@ func restore(environ []string) []string {
 func Isolate() {
 	environ := os.Environ()
 	if slices.ContainsFunc(environ, func(v string) bool { return strings.HasPrefix(v, "GO") && own(v) != v }) {
-		self, _ := os.Readlink("/proc/self/exe")       // executing the link itself would change the process name
-		_ = syscall.Exec(self, os.Args, hide(environ)) // if it fails, the children are still protected
+		// Resolve the link first, because executing /proc/self/exe directly would change the process name.
+		self, _ := os.Readlink("/proc/self/exe")
+		// Ignore the error: if Exec fails, the loop below still hides the variables from child processes.
+		_ = syscall.Exec(self, os.Args, hide(environ))
 	}
 	for _, variable := range environ {
 		if own(variable) == variable {
@@ -106,7 +109,7 @@ func Isolate() {
 		_ = os.Unsetenv(name)
 		for _, replacement := range hide([]string{variable}) {
 			name, value, _ := strings.Cut(replacement, "=")
-			_ = os.Setenv(name, value) // both come from the environment, so they are valid
+			_ = os.Setenv(name, value) // cannot fail, because the name and value come from the environment
 		}
 	}
 }

@@ -10,7 +10,7 @@ import (
 const (
 	blockSize = sha256.BlockSize
 	maxLanes  = 16
-	// maxRun limits the bytes per lane of one call into assembly, which the Go scheduler cannot preempt.
+	// maxRun limits how many bytes per lane one assembly call hashes, because the Go scheduler cannot preempt such a call.
 	maxRun = 32 << 10
 )
 
@@ -54,7 +54,7 @@ type laneKernel struct {
 // A kernelSet holds the assembly routines for one kind of CPU. The zero value leaves all hashing to crypto/sha256.
 type kernelSet struct {
 	parallel []laneKernel // widest first
-	// serial, unless nil, hashes groups of serialGroup bytes of one message.
+	// serial hashes a single message, serialGroup bytes at a time. It may be nil.
 	serial func(s *state, data *byte, groups int)
 }
 

@@ -11,9 +11,9 @@ type Queue struct {
 	engine
 	done     func(index int, sum [sha256.Size]byte)
 	limit    int
-	delayed  int        // number of bytes waiting to be hashed, in the parts of all messages
+	delayed  int        // total number of bytes, across all messages, that are waiting to be hashed
 	open     *message   // the message that Write adds to: the last element of q.messages, or nil
-	messages []*message // begun and not finished; at most one per lane
+	messages []*message // the messages in progress; at most one per lane
 	begun    int
 	free     []*message
 	states   [maxLanes]*state
@@ -32,7 +32,7 @@ type message struct {
 	state   state
 	index   int
 	length  int64
-	parts   []part // not hashed yet
+	parts   []part // the data that has not been hashed yet
 	joined  [blockSize]byte
 	partial int // number of bytes used in m.joined, which assembles a block that spans several parts
 	padding [maxPadding]byte
@@ -90,11 +90,13 @@ func (q *Queue) hash(limit int) {
 		if ready == 0 || ready < q.lanes() && limit > 0 && q.delayed <= limit {
 			return
 		}
-		if limit > 0 { // more messages will come, so the newest can wait
+		if limit > 0 {
+			// More messages will arrive, so postpone the newest messages rather than run a kernel with idle lanes.
 			ready = q.withoutIdleLanes(ready)
 		}
 		q.advance(q.states[:ready], q.data[:ready], n)
-		for _, m := range q.messages[:ready] { // only the last message can be waiting for data
+		// The messages just hashed are at the start of q.messages, because only the last message can be waiting for data.
+		for _, m := range q.messages[:ready] {
 			if m.partial == blockSize {
 				m.partial = 0
 			} else {

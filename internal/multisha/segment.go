@@ -12,7 +12,7 @@ import (
 type Segment struct {
 	start, end int64
 	from, to   state
-	last       bool // set for the final segment, whose end state is the digest and so covers the padding
+	last       bool // true for the final segment; its end state includes the padding and equals the digest
 }
 
 func (s Segment) segment() Segment { return s }

@@ -25,7 +25,7 @@ var ErrUnconfirmed = fmt.Errorf("%w, and the cached image may be outdated", orig
 // A Result is the version of an image that a caller should use.
 type Result struct {
 	origin.Image
-	// Fetched says that the image was read from its source, because the cached version is not the current one.
+	// Fetched is true if the cached version was outdated and the image was read from its source instead.
 	Fetched bool
 	// Outage is the registry's error if the image is the cached version and has not been confirmed. Otherwise it is nil.
 	Outage error
@@ -39,7 +39,8 @@ func Resolve(ctx context.Context, repo origin.Repository, last origin.Image, pla
 	if current {
 		return Result{Image: last}, nil
 	}
-	if !origin.Unavailable(err) { // the tag has moved, or the registry refuses HEAD requests
+	if !origin.Unavailable(err) {
+		// The registry is available, so resolve the reference again. Either the tag has moved or the registry refuses HEAD requests.
 		var img origin.Image
 		img, err = repo.Resolve(ctx, platform)
 		if err == nil {

@@ -8,15 +8,15 @@ import (
 )
 
 const (
-	// Period is how long a program counts as starting.
+	// Period is the assumed duration of a program's startup.
 	Period = 5 * time.Second
-	// maxIdleWait ends WaitIdle for a program that never stops reading.
+	// maxIdleWait limits how long WaitIdle waits if a program never stops reading.
 	maxIdleWait = 4 * Period
 	// maxMisses is the number of cache misses that ends a Grace early. So many misses show that no startup profile or guess has
 	// predicted what the program reads.
 	maxMisses = 8
-	// minGrace is the minimum delay before the download begins. A command that exits sooner causes no download. Such a download
-	// would be of little use, because it would stop with the command before much data was cached.
+	// minGrace is the minimum delay before the download begins, so a command that exits sooner causes no download. The download stops when
+	// the command exits, so it would cache little data for such a short command.
 	minGrace = Period / 5
 )
 

@@ -50,7 +50,8 @@ func (s Site) Scripts() map[string]string {
 		return prepare + "set --\n[ -x " + ask + " ] && set -- " + ask + " " + quote(s.Socket) + "\n" +
 			`"$@" ` + muster + " hook slurm " + hook + "\n[ $? != 1 ]\n"
 	}
-	// A prolog finds a record if an earlier run of the job had no epilog. It then has to remove that run's containers.
+	// Always run the prolog if the job already has a record. The record means that an earlier run of the job ended without an epilog, so
+	// the prolog must remove that run's containers.
 	hasRecord := "[ -e " + quote(s.Jobs) + `/slurm-"$SLURM_JOB_ID" ]`
 	return map[string]string{
 		"prolog":      scriptHead + hasRecord + " || " + exitUnlessImage + run("prolog"),

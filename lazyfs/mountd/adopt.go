@@ -23,7 +23,7 @@ func startParent(exe, dir string, log *os.File, k *fdSet, m message) (*pipe, *os
 		ours.Close()
 		return nil, nil, fmt.Errorf("start a parent: %w", err)
 	}
-	go cmd.Wait() // the outcome arrives over the socket, as a message or EOF
+	go cmd.Wait() // only reap the process; its result arrives over the socket, as a message or EOF
 	var files []*os.File
 	m.Files, files = k.pack(false)
 	if err := ours.write(m, files...); err != nil {

@@ -158,7 +158,7 @@ func (p *parent) fork() error {
 		ours.Close()
 		return fmt.Errorf("start a server: %w", err)
 	}
-	go cmd.Wait() // the outcome arrives over the socket, as a message or EOF
+	go cmd.Wait() // only reap the process; its result arrives over the socket, as a message or EOF
 	p.watch(&server{pipe: ours, proc: cmd.Process})
 	return nil
 }

@@ -31,7 +31,7 @@ var (
 // different times, and must not wait for each other every time.
 func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Reference, o image.Options) (_ *image.Image, leave func(), err error) {
 	var version hostpath.Version
-	// A cache directory gets no version. It may change while the nodes start, and they must still join the same group.
+	// Leave the version empty for a cache directory, so that all nodes join the same group even if the directory changes while they start.
 	if ref.File != "" && !ref.IsLargeFiles() {
 		version, err = hostpath.VersionOf(ref.File)
 		if err != nil {

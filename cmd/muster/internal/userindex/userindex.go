@@ -39,7 +39,7 @@ type Dir string
 // Home returns the index directory below os.UserCacheDir, usually ~/.cache, or "" if the user has no cache directory.
 func Home() Dir {
 	cache, err := os.UserCacheDir()
-	// Every node has its own /root, so no other node would find the entries there.
+	// Do not use /root/.cache. Every node has its own /root, so no other node would find the entries there.
 	if err != nil || !filepath.IsAbs(cache) || cache == "/root/.cache" {
 		return ""
 	}

@@ -50,7 +50,7 @@ type conversion struct {
 	Output string // an empty file, which is deleted after a failure
 	// Background is true if a container runs during the conversion. The layers are then already in Apptainer's cache.
 	Background bool
-	Scratch    string // holds the layers unless Background is set; this directory is deleted afterwards
+	Scratch    string // temporary directory, deleted afterwards; holds the layers unless Background is set
 }
 
 // encode makes the argument of a helper. JSON would alter paths that are not UTF-8.
@@ -133,7 +133,8 @@ func (v conversion) run(ctx context.Context, notes io.Writer) error {
 	cmd.Args[0], cmd.Stderr, cmd.SysProcAttr = "muster", notes, &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) } // so that it removes its temporary files
 	cmd.WaitDelay = 5 * time.Second
-	if v.Background { // without GOMAXPROCS, the child would start its threads before reading its limits
+	if v.Background {
+		// Set GOMAXPROCS in the environment. Otherwise the child would start its threads before it has read its limits.
 		cmd.Env = append(os.Environ(), fmt.Sprint("GOMAXPROCS=", min(backgroundLimits.Cores, runtime.GOMAXPROCS(0))))
 	}
 	runtime.LockOSThread() // the signal comes when the starting thread exits

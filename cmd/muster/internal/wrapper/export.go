@@ -25,8 +25,8 @@ type export struct {
 	store   *store.Store
 	launch  launch.Launch
 	arrived arrivals
-	img     *image.Image // set by opened
-	// follower is nil unless the mount has started while the holder of the lock was still downloading.
+	img     *image.Image // set by export.opened
+	// follower is set only if this mount started while another process held the lock and was still downloading the image.
 	follower *follower
 
 	contended bool            // another process has the lock
@@ -136,7 +136,8 @@ func (e *export) Write() {
 }
 
 func (e *export) convert() error {
-	var size int64 // a SIF is about as large as its layers
+	// Estimate the SIF's size as the total size of the layers.
+	var size int64
 	for _, l := range e.img.Resolved.Layers {
 		size += l.Size
 	}

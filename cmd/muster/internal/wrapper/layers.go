@@ -87,7 +87,8 @@ func (w *layerWriter) copyArrived(ctx context.Context) (more bool) {
 	}
 	for _, l := range layers {
 		err := l.to.Fill(l.from, func() bool { return ctx.Err() != nil })
-		w.giveUpIfFull(err) // other errors recur in commit, which reports them
+		// Stop only if there is no space left. Any other error occurs again in commit, which reports it.
+		w.giveUpIfFull(err)
 	}
 	return !known || len(layers) > 0
 }
@@ -124,7 +125,8 @@ func (w *layerWriter) begin(img origin.Image) {
 		missing += l.to.Missing()
 	}
 	if err := cache.CheckRoom(missing); err != nil {
-		w.giveUp(err, (*apptainer.Partial).Close) // keep the partial layers: this job can still read what earlier jobs downloaded
+		// Stop copying, but keep the partial layers, so that this job can still read the data that earlier jobs downloaded.
+		w.giveUp(err, (*apptainer.Partial).Close)
 	}
 }
 

@@ -24,7 +24,7 @@ const ServeCommand = "serve-view"
 // A view is the argument of ServeCommand.
 type view struct {
 	Source   source
-	Alias    string // the path of the mount that Apptainer gets; see apptainer.NewAlias
+	Alias    string // the path by which Apptainer accesses the mount; see apptainer.NewAlias
 	Progress bool
 	// StagedOnly says that a mount is of use only if other nodes or the agent share the image.
 	StagedOnly bool

@@ -33,7 +33,7 @@ type source struct {
 	Digest ztoc.Digest     // of the manifest or index that names Entry
 	Entry  apptainer.Entry // zero if there is no cache
 	Limits apptainer.Limits
-	// Discard says that the user has disabled the cache, and wants no copy of the image to stay.
+	// Discard is true if the user has disabled the cache, so no copy of the image may be kept.
 	Discard bool
 }
 
@@ -125,7 +125,7 @@ func (c *call) lookUp(ctx context.Context, cache apptainer.Cache) (source, error
 	if agreed := c.stepVersion(s); err == nil && agreed != s.Digest {
 		fmt.Fprintf(os.Stderr, "muster: %s: %s\n", s.URI, open.TagMovedWarning)
 		s.URI = pinnedURI(s.URI, repo.Reference(), agreed)
-		// If muster fails later, Apptainer gets this URI and so runs the same version.
+		// Put the pinned URI in the arguments, so that Apptainer still runs the agreed version if muster fails later.
 		c.Args[c.Image] = s.URI
 		s.Digest, s.Entry, err = find(ctx, repo, string(agreed), cache)
 	}

@@ -209,7 +209,8 @@ func (c *call) mount(ctx context.Context, v view) error {
 	}
 	defer func() { _, _ = lease.Release() }()
 	err = c.checkView(ctx, mounted)
-	if err != nil { // Cleaning the cache during the download removes the alias, but not the mount.
+	if err != nil {
+		// Retry with the mount point itself. If the cache was cleaned during the download, the alias is gone but the mount still exists.
 		mounted.Dir = mounted.MountPoint
 		err = c.checkView(ctx, mounted)
 	}

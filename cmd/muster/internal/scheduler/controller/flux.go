@@ -62,7 +62,8 @@ func (r *Hooks) fluxEvent(ctx context.Context, line []byte, prefetched map[strin
 		return
 	}
 	s := job.Request{Dir: cmp.Or(entry.Spec.Attributes.System.Cwd, "/")}
-	s.Job, _ = entry.Place(func(string) string { return "" }) // the error is ignored, because only allocation events list nodes
+	// Ignore the error: only allocation events list nodes, so Place is expected to fail for other events.
+	s.Job, _ = entry.Place(func(string) string { return "" })
 	s.UID, s.Here = entry.UID, ""
 	maps.DeleteFunc(prefetched, func(_ string, at time.Time) bool { return time.Since(at) > prefetchInterval })
 	_, err := s.ConfigureFlux(&entry.Spec, nil)

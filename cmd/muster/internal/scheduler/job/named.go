@@ -102,7 +102,7 @@ func DiscardContainersOfEarlierBoots(c *hook.Call) (remove func()) {
 		dir := filepath.Join(parent, entry.Name())
 		created, _ := os.Readlink(filepath.Join(dir, bootLink))
 		switch {
-		case strings.HasSuffix(dir, discardedSuffix): // an earlier agent has not finished deleting it
+		case strings.HasSuffix(dir, discardedSuffix): // an earlier agent did not finish deleting this directory
 			discarded[dir] = uint32(uid)
 		case created != "" && boot != "" && created != boot:
 			renamed := dir + "." + boot + discardedSuffix

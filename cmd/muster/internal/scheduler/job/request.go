@@ -31,9 +31,10 @@ type Request struct {
 	Tasks          dialect.Tasks
 	InheritedImage bool // the image is the job's; the step named none
 	RereadMounts   bool // use the files and directories of Options.Mounts as they are now
-	InheritedSave  bool // the save path is the job's
-	InheritedName  bool // the container's name is the job's
-	// The last OwnMounts of Options.Mounts are the step's. The paths of the others start at JobDir, if that is known.
+	InheritedSave  bool // the step inherited its save path from the job
+	InheritedName  bool // the step inherited its container name from the job
+	// OwnMounts counts the entries at the end of Options.Mounts that the step itself requested. Relative paths in the earlier entries are
+	// resolved against JobDir, if JobDir is set.
 	OwnMounts int
 	JobDir    string
 }

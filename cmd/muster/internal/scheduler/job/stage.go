@@ -18,8 +18,8 @@ import (
 type Stager struct {
 	Client   *control.Client
 	ExitCode func(error) int
-	// SharedDir says that the image is a shared directory. Each node must then be served the files that the node itself has at that
-	// path. Staging does not wait for an agent to restart, because the job can read the original directory.
+	// SharedDir is true if the image is a shared directory. Each node's mount must then match that node's own view of the directory.
+	// Staging does not wait for an agent to restart, because the job can read the original directory instead.
 	SharedDir bool
 }
 

@@ -65,7 +65,8 @@ func (r *Hooks) FluxStep(ctx context.Context) error {
 		return r.passToInstance(ctx, s, settings)
 	}
 	s.record = jobRecord(r.records.Path(s.Stage()))
-	if _, missing := os.Stat(string(s.record)); missing != nil { // no prolog has run here, so no epilog will
+	// Without a record, no prolog has run on this node and no epilog will run, so the step must release its own images.
+	if _, missing := os.Stat(string(s.record)); missing != nil {
 		s.releaseByItself()
 	}
 	if onHost {
@@ -93,8 +94,9 @@ func (r *Hooks) placeFluxStep(ctx context.Context, s *step, shell *fluxShell) (e
 	s.Job, err = shell.Place(func(string) string { return "" })
 	s.FluxID = shell.Job.String()
 	path := shell.Env("FLUX_JOB_ID_PATH")
-	if path == "" { // older job shells do not set it
-		parent, _ := queue.FluxCommand(ctx, "getattr", "jobid") // this fails in an instance that is not a job
+	if path == "" { // older job shells do not set this variable
+		// Ignore the error: the command fails if this Flux instance is not itself a job, and there is then no parent.
+		parent, _ := queue.FluxCommand(ctx, "getattr", "jobid")
 		path = strings.TrimSpace(string(parent)) + "/" + s.ID
 	}
 	ids := launch.FluxAncestry(shell.Job, path)
@@ -110,7 +112,8 @@ func (r *Hooks) placeFluxStep(ctx context.Context, s *step, shell *fluxShell) (e
 		s.Instance = strings.Join(ids[1:len(ids)-1], ".")
 	}
 	switch {
-	case len(ids) > 2 || slurmJob != "": // the job's size is unknown, because the instance may have only some of its nodes
+	case len(ids) > 2 || slurmJob != "":
+		// Assume the maximum size. The outermost job's node count is unknown, because this instance may run on only some of its nodes.
 		s.JobNodes = hostlist.MaxHosts
 	case len(ids) == 2:
 		s.JobNodes = shell.Brokers
@@ -121,13 +124,15 @@ func (r *Hooks) placeFluxStep(ctx context.Context, s *step, shell *fluxShell) (e
 // enclosingSlurmJob returns the ID of the Slurm job that has started Flux, if that job has an image.
 func (r *Hooks) enclosingSlurmJob(nested bool) string {
 	id := r.Getenv("SLURM_JOB_ID")
-	if nested { // Flux hides Slurm's variables from its jobs, so use flux.VarJob, which forgetSubmitter has checked
+	if nested {
+		// Flux hides Slurm's variables from its jobs, so read the ID from flux.VarJob. forgetSubmitter has already checked that variable.
 		id = strings.TrimPrefix(r.Getenv(flux.VarJob), "slurm-")
 	}
 	if _, err := strconv.ParseUint(id, 10, 32); err != nil {
 		return ""
 	}
-	record, _ := job.ReadRecord(r.records.Path("slurm-"+id) + job.UserSuffix) // another user's record is unreadable, and counts as empty
+	// Ignore the error: another user's record cannot be read, and is treated as empty.
+	record, _ := job.ReadRecord(r.records.Path("slurm-"+id) + job.UserSuffix)
 	if record.Image == "" {
 		return ""
 	}
@@ -162,7 +167,8 @@ func (r *Hooks) readFluxStep(ctx context.Context, shell *fluxShell) (s step, set
 	settings, err = s.ConfigureFlux(&shell.Spec, inherited)
 	// An outermost job does not reread its files, because its prolog has just read them.
 	s.Reread, s.RereadMounts = s.Number != "" && !s.InheritedImage, s.Number != "" && s.RereadMounts
-	s.RereadMounts = s.RereadMounts || s.Instance != "" // an earlier instance may have mounted older files of the same names
+	// Always reread the mounts in a nested instance, because an earlier instance may have mounted older versions of the same files.
+	s.RereadMounts = s.RereadMounts || s.Instance != ""
 	cwd := shell.Spec.Attributes.System.Cwd
 	inBind := func(b runtime.Bind) bool { return hostpath.Contains(b.Target, cwd) }
 	if s.Options.Workdir == "" && slices.ContainsFunc(s.Options.Binds, inBind) {

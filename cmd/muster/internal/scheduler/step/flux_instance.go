@@ -21,7 +21,7 @@ const (
 // inherits the options of the batch job that submitted it, as a Slurm job does.
 func (r *Hooks) inheritedSettings(s *step, spec *flux.Spec) ([]jobopts.Setting, error) {
 	settings, err := instanceSettings(r.Getenv)
-	own, _ := spec.Options() // ConfigureFlux reports the error
+	own, _ := spec.Options() // ignore the error, which ConfigureFlux reports later
 	if err != nil || len(settings) > 0 || !spec.Instance() || own["image"] != "" {
 		return settings, err
 	}
@@ -63,7 +63,8 @@ func (r *Hooks) passToInstance(ctx context.Context, s step, settings []jobopts.S
 			others = append(others, setting)
 		}
 	}
-	// Commas separate mounts, so the settings are rewritten only if no image name contains a comma.
+	// Rewrite the mount settings to use absolute image paths. Skip this if an image name contains a comma, because the comma would be
+	// parsed as a separator between two mounts.
 	if !slices.ContainsFunc(s.Options.Mounts, func(m jobopts.Mount) bool { return strings.Contains(m.Image, ",") }) {
 		others = slices.DeleteFunc(others, func(setting jobopts.Setting) bool { return setting.Is("mount") })
 		for _, m := range s.Options.Mounts {
@@ -84,7 +85,8 @@ func (r *Hooks) passToInstance(ctx context.Context, s step, settings []jobopts.S
 	if s.NameScope != "" || s.Getenv(varNameScope) != "" {
 		export(varNameScope, s.NameScope)
 	}
-	record, _ := job.ReadRecord(r.records.Path(s.Stage()) + job.UserSuffix) // the instance's jobs report the error
+	// Ignore the error: the jobs inside the instance read the same record and report the error then.
+	record, _ := job.ReadRecord(r.records.Path(s.Stage()) + job.UserSuffix)
 	if record.Rootfs != "" && record.Image == s.Image {
 		export(varRootfs, record.Rootfs)
 	} else if s.Getenv(varRootfs) != "" {

@@ -150,7 +150,8 @@ func (r *Hooks) mountedImage(ctx context.Context, s *step, image string) (string
 	}
 	tree := record.Rootfs
 	if tree == "" {
-		s.listed = s.listed || releasesImage // set first, so that the image is released even if staging fails
+		// Set s.listed before staging, so that the image is released even if staging fails.
+		s.listed = s.listed || releasesImage
 		if tree, err = r.stageAsUser(ctx, s, j); err != nil {
 			return "", err
 		}

@@ -89,7 +89,8 @@ func startSaver(s *step, from savedImage, containers string) (*saver, error) {
 // the batch script (no number) get no warning.
 func (r *Hooks) warnOfSharedPath(s *step, path string) {
 	isFirst := s.Scheduler == "slurm" && (s.Number == "" || s.Number == "0")
-	hasAllWrites := s.InheritedName && len(s.Hosts) >= s.JobNodes // each node has its own named container
+	// Each node has its own copy of a named container, so a step sees all of the job's writes only if it runs on all of the job's nodes.
+	hasAllWrites := s.InheritedName && len(s.Hosts) >= s.JobNodes
 	if s.InheritedSave && !hasAllWrites && !isFirst && s.Speaks() {
 		r.plugin.say("this step saves its own container as %s, replacing whatever the job's other steps save there; "+
 			"to keep the writes of all steps, run them in one named container on one node", path)
