@@ -116,7 +116,8 @@ func (m *Member) Open(ctx context.Context, q control.StageRequest, o image.Optio
 	}
 	plan := j.Plan()
 	opened.Offline = plan.Offline
-	for i, l := range opened.Layers { // OpenOwn reports ModeKept even for an index that this job has just built
+	// Mark the layers that this job has just indexed as ModePulled, because OpenOwn reports them as ModeKept.
+	for i, l := range opened.Layers {
 		if l.Mode == image.ModeKept && !img.Ref.IsFile() && plan.IsLayer(plan.Number(l.Digest)) && plan.NodesIndex(l.Digest) {
 			opened.Layers[i].Mode = image.ModePulled
 		}

@@ -9,13 +9,14 @@ import (
 type Waits struct {
 	// Reads is how long programs waited for data that the node did not have.
 	Reads time.Duration `json:"reads"`
-	// Origin is how long the node waited for the image's origin, or found it unavailable. That includes the background download.
+	// Origin is how long the node waited for the image's origin, including the time during which the origin was unavailable. Waits of the
+	// background download count too.
 	Origin time.Duration `json:"origin"`
 }
 
 // A ReadWaitRequest adds to Waits.Reads in the record of a stage.
 type ReadWaitRequest struct {
-	Job   string        `json:"job"` // This is the stage's ID.
+	Job   string        `json:"job"` // the stage's ID
 	Added time.Duration `json:"added"`
 }
 

@@ -91,7 +91,8 @@ func (im *Image) downloadPatiently(ctx context.Context) {
 	for origin.Unavailable(err) && await.Sleep(ctx, policy.MaxRetryPause) == nil {
 		err = im.download(ctx)
 	}
-	if err != nil && ctx.Err() == nil { // a read that needs the data reports the error itself
+	// Only log the error. If a program needs the missing data, its read reports the error.
+	if err != nil && ctx.Err() == nil {
 		im.o.Log.Debug("the background download has failed", "image", im.Resolved.Ref, "cause", err)
 	}
 }
@@ -101,7 +102,8 @@ func (im *Image) download(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	isCached := func(l rootfs.Layer) bool { return im.o.Store.Present(l.Blob()) >= l.Blob().Size }
-	layers := slices.DeleteFunc(slices.Clone(im.indexed.Layers), isCached) // a prefetch would read these into the page cache
+	// Skip the cached layers, because prefetching would needlessly read them into the page cache.
+	layers := slices.DeleteFunc(slices.Clone(im.indexed.Layers), isCached)
 	im.prefetch(ctx, layers)
 	for _, l := range layers {
 		for _, r := range im.donors.missing(l.Index.Ztoc) {

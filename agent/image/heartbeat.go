@@ -16,7 +16,7 @@ import (
 type heartbeat struct {
 	task    store.Task
 	taken   atomic.Int64 // how many bytes of the layer the builder has read
-	waiting atomic.Int32 // reads of the layer that have not returned
+	waiting atomic.Int32 // how many reads of the layer are in progress
 }
 
 // advance reports how much of the layer the builder has taken in.

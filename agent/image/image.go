@@ -72,7 +72,8 @@ type Options struct {
 	OnFetch  func(fetch.Event) // told of each request to the origin; may be nil
 	// OnReadWait is passed on to lazyfs.Config.
 	OnReadWait func(added time.Duration)
-	// AskAlways contacts the registry even for a cached digest. Only the registry knows whether the credentials allow access.
+	// AskAlways forces a registry request even if the image is named by digest and is cached, because only the registry knows whether the
+	// credentials allow access.
 	AskAlways bool
 	// UsableOffline reports whether the caller would accept a cached image without the registry's confirmation. If not,
 	// a slow registry gets the full timeout. Nil: it would.
@@ -128,9 +129,9 @@ type Image struct {
 	Layers     []LayerReport
 	Offline    bool // the registry was unavailable, so the manifest comes from the cache
 	Tree       tree.Totals
-	Notes      []string // entries that are not in the tree, and why
+	Notes      []string // explains which entries were left out of the root file system, and why
 	RawFiles   []RawFile
-	ResolvedAt time.Time // when Open had the manifest and the configuration
+	ResolvedAt time.Time // when Open obtained the manifest and the configuration
 
 	o        Options
 	indexed  rootfs.Image

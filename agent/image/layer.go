@@ -30,7 +30,8 @@ func (im *Image) CopyLayer(ctx context.Context, w io.Writer, layer int) error {
 		return err
 	}
 	if hex.EncodeToString(sum.Sum(nil)) != want {
-		// Reject's own limit on attempts is ignored, because the caller limits them.
+		// Drop the corrupt layer from the cache. Ignore the error that Reject returns after too many attempts, because the caller has its
+		// own retry limit.
 		_ = im.blobs.chain.Reject(ref, ztoc.Range{End: ref.Size}, ztoc.ErrMismatch)
 		return fmt.Errorf("layer %s: %w", ref.Digest, fetch.ErrWrong)
 	}

@@ -100,7 +100,8 @@ func (o Options) askLocation(ctx context.Context, img origin.Image, what string,
 		return nil
 	}
 	log := o.Log.Info
-	if published.IsWithheld(err) { // unlike an outage, a block by the registry's policy does not end by itself
+	// Warn if the registry's policy blocks the read. Unlike an outage, such a block does not end by itself.
+	if published.IsWithheld(err) {
 		log = o.Log.Warn
 	}
 	log("cannot read "+what+" from index.location", "image", img.Ref, "cause", err)

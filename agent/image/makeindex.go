@@ -289,13 +289,15 @@ func (x *Index) Push(ctx context.Context, repo origin.Repository) error {
 
 // A ListedIndex is an index found beside an image.
 type ListedIndex struct {
-	Digest  ztoc.Digest `json:"digest"`
-	Version string      `json:"version"` // SOCI "v1" (a referrer), SOCI "v2" (named by the manifest), or "location" (see Location)
-	Layers  int         `json:"layers"`  // with a ztoc in either form
-	Packed  int         `json:"packed"`  // of them in muster's form
-	Bytes   int64       `json:"bytes"`   // what muster would fetch
-	Profile bool        `json:"profile"`
-	Reason  string      `json:"reason,omitempty"` // why it cannot be used
+	Digest ztoc.Digest `json:"digest"`
+	// Version is "v1" for a SOCI index that is an OCI referrer, "v2" for a SOCI index that the image's manifest names, or "location" for an
+	// index that is stored in Location.
+	Version string `json:"version"`
+	Layers  int    `json:"layers"` // with a ztoc in either form
+	Packed  int    `json:"packed"` // of them in muster's form
+	Bytes   int64  `json:"bytes"`  // what muster would fetch
+	Profile bool   `json:"profile"`
+	Reason  string `json:"reason,omitempty"` // why it cannot be used
 
 	// Covers is the bytes of the table that muster would fetch, by layer.
 	Covers map[ztoc.Digest]int64 `json:"covers,omitempty"`

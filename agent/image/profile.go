@@ -124,7 +124,8 @@ func (im *Image) keepProfile(p lazyfs.Profile) {
 
 // mergeProfile adds p to the profile of img that is cached under key.
 func (o Options) mergeProfile(m *published.ProfileMerger, img rootfs.Image, key string, p lazyfs.Profile) {
-	old, _ := lazyfs.DecodeProfile(KeptProfile(o.Store, key)) // a damaged profile counts as empty
+	// Ignore the error: a damaged profile is treated as empty.
+	old, _ := lazyfs.DecodeProfile(KeptProfile(o.Store, key))
 	p, changed := m.Merge(old, p)
 	if !changed {
 		return

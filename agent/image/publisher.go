@@ -23,7 +23,7 @@ type Publisher struct {
 	im       *Image
 	location origin.IndexLocation
 	offerAll bool
-	offered  []byte // the last known startup profile; PutProfile does nothing until the cached one differs
+	offered  []byte // the last known startup profile; PutProfile publishes the cached profile only if the two differ
 	profiles published.ProfileMerger
 }
 
@@ -34,7 +34,7 @@ func (im *Image) Publisher(name string, location origin.IndexLocation) *Publishe
 	today := time.Now().UTC().Format(time.DateOnly)
 	p := &Publisher{im: im, location: location, offerAll: im.Pulled() || !fileContains(im.o.Store, record, today)}
 	if p.offerAll {
-		// If this record is lost, the next start contacts the location again.
+		// Ignore the error: without this record, the next start merely contacts the location again.
 		_ = im.o.Store.PutBytes(record.Kind, record.Key, []byte(today))
 	} else {
 		p.offered = im.keptProfile()
@@ -71,7 +71,8 @@ func (p *Publisher) PutIndexes(ctx context.Context, sources []origin.IndexLocati
 	indexes := published.Indexes{}
 	for _, source := range sources {
 		if lacksLarge {
-			found, _ := published.GetIndexes(ctx, source, im.Resolved, maxLocatedIndexes()) // most sources have none
+			// Ignore the error, because most sources have no indexes for this image.
+			found, _ := published.GetIndexes(ctx, source, im.Resolved, maxLocatedIndexes())
 			maps.Copy(indexes, found)
 		}
 	}

@@ -40,7 +40,8 @@ func (o Options) resolve(ctx context.Context) (resolution, error) {
 	case err != nil:
 		r.Fetched = true
 		r.Image, err = o.Repo.Resolve(ctx, o.Platform)
-	case ref.Digest == "" || o.AskAlways: // a digest always names the same image, so it normally needs no new lookup
+	case ref.Digest == "" || o.AskAlways:
+		// Ask the registry again. This is normally unnecessary for a digest, which always names the same image.
 		r, err = outage.Resolve(ctx, o.Repo, last, o.Platform, o.outageMode(last))
 	}
 	switch {

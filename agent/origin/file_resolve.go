@@ -99,7 +99,8 @@ func (r fileResolver) importLayer(ctx context.Context, layer *io.SectionReader, 
 	if user := r.repo.o.User; user != nil {
 		key += fmt.Sprint(" uid ", user.UID)
 	}
-	// Do not make up a layer digest if the reference pins an image digest, which may depend on the layer's real digest.
+	// If only sizes are needed, skip hashing and use the stated digest or a placeholder. Do not use a placeholder if the reference pins an
+	// image digest, because that digest may depend on the layer's real digest.
 	if r.repo.o.SizesOnly && (want != "" || r.repo.ref.Digest == "") {
 		return Descriptor{Digest: cmp.Or(want, ztoc.DigestOf([]byte(key))), Size: size}, nil
 	}

@@ -20,7 +20,8 @@ var revisionSuffix = regexp.MustCompile(`\.[0-9a-f]{12}\.[0-9]+$`)
 func (l registryLocation) Prune(ctx context.Context, before time.Time) (removed int, refusal error) {
 	ctx = ForUpdate(ctx)
 	tags, err := l.repo.Tags(ctx)
-	if err != nil && !errors.Is(err, ErrNotFound) { // a repository does not exist until the first push
+	// Treat a missing repository as empty, because a repository does not exist until the first push.
+	if err != nil && !errors.Is(err, ErrNotFound) {
 		return 0, l.explain(err)
 	}
 	entries := map[string][]string{}

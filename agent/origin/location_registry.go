@@ -183,7 +183,8 @@ func (l registryLocation) replace(ctx context.Context, tag string, blobs entryBl
 	if err == nil {
 		brief, cancel := Optional(ctx)
 		defer cancel()
-		_ = l.deleteReplaced(brief, string(old.digest)) // many writers lack permission to delete; Prune cleans up after them
+		// Ignore the error, because many writers lack permission to delete. Prune removes the replaced manifests later.
+		_ = l.deleteReplaced(brief, string(old.digest))
 	}
 	return err
 }

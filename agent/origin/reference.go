@@ -21,11 +21,11 @@ import (
 type Reference struct {
 	Registry   string      // host or host:port as users write it: "docker.io", "localhost:5000"
 	Repository string      // "library/debian"; empty for a layout
-	Layout     string      // absolute path of the layout's directory; clean, except for ".." after a name
+	Layout     string      // absolute path of the layout's directory; normalized, except that "name/.." is not collapsed
 	Tag        string      // may be empty if Digest is set; a layout with only one image needs neither
 	Digest     ztoc.Digest // of the manifest or index
 	File       string      // absolute path of a squashfs, a SIF or an archive
-	Archive    string      // "docker-archive:", "oci-archive:" or "large-files:"; empty: the content of File decides
+	Archive    string      // "docker-archive:", "oci-archive:" or "large-files:"; if empty, the format is detected from the file
 	URL        string      // web address of a squashfs or SIF; Registry is then its host
 }
 
@@ -139,7 +139,8 @@ func parseLayoutReference(whole, path string) (Reference, error) {
 		return Reference{}, usage(whole, "no path", "write oci:/path/to/layout:tag")
 	}
 	start := leadingDots.FindString(path)
-	dir, err := hostpath.Abs(start) // accesses only the working directory and its parents
+	// Resolve only the path's leading dots, so that parsing accesses only the working directory and its parents.
+	dir, err := hostpath.Abs(start)
 	abs := hostpath.Join(dir, path[len(start):])
 	if err != nil {
 		return Reference{}, usage(whole, err.Error(), "give an absolute path")

@@ -18,7 +18,8 @@ func (s *Session) Cover(ctx context.Context, dir string) (*os.File, error) {
 		return nil, s.lost(err)
 	}
 	device := m.file(0)
-	return device, os.NewSyscallError("setnonblock", syscall.SetNonblock(int(device.Fd()), false)) // as in start
+	// Make the descriptor blocking, because FUSE readers wait in read(2) instead of using Go's poller.
+	return device, os.NewSyscallError("setnonblock", syscall.SetNonblock(int(device.Fd()), false))
 }
 
 // NarrowCover replaces the mount that Cover has placed over dir with one mount per file, each over the original file. The caller must
@@ -33,7 +34,7 @@ func (s *Session) NarrowCover(ctx context.Context, dir string) error {
 
 // serveCovers answers Session.Cover and Session.NarrowCover until the front closes the session.
 func (s *stage) serveCovers(mount Mount) error {
-	originals := map[string]*os.File{} // closed when this process exits
+	originals := map[string]*os.File{} // these files stay open until this process exits
 	answer := func(m message) (_ *os.File, err error) {
 		if m.Narrow {
 			return nil, errors.Join(coverFiles(m.Cover, proc(originals[m.Cover])), unix.Unmount(m.Cover, unix.MNT_DETACH))

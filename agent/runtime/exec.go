@@ -76,7 +76,7 @@ type helper struct {
 	output  *os.File    // the runtime's standard output and error
 	process process
 	wire    *wire
-	socket  *os.File // the helper's end of wire
+	socket  *os.File // the helper's end of the connection in the wire field
 }
 
 // newHelper prepares a helper that inherits the descriptors in files and executes p. The caller must close the helper.
@@ -233,7 +233,7 @@ func (p *process) execute() error {
 // terminal, so that programs can open /dev/stdout.
 func (p *process) connectStreams() error {
 	if p.Streams == nil && !p.Unprivileged {
-		_ = unix.Fchown(unix.Stdout, p.UID, -1) // the descriptors work even if this fails
+		_ = unix.Fchown(unix.Stdout, p.UID, -1) // ignore the error, because the open descriptors still work
 	}
 	for fd, from := range p.Streams {
 		if err := unix.Dup3(from, fd, 0); err != nil {

@@ -26,7 +26,8 @@ func asLimit(err, limit error) error {
 // mountFS calls mount(2), and reports ENOSPC as the kernel's limit on mounts.
 func mountFS(source, target, fsType string, flags uintptr, data string) error {
 	err := unix.Mount(source, target, fsType, flags, data)
-	if fsType == "overlay" { // an overlay writes to its work directory, so ENOSPC may really mean a full disk
+	// Return an overlay's error unchanged. An overlay writes to its work directory, so ENOSPC may really mean a full disk.
+	if fsType == "overlay" {
 		return err
 	}
 	return asLimit(err, errMountLimit)

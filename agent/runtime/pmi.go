@@ -44,7 +44,8 @@ func (s *stage) installPMI(library string) error {
 		return err
 	}
 	cached := ldcache.Files(cache)
-	if len(cache) > 0 && len(cached) == 0 { // replacing a cache of an unknown format would hide the image's own libraries
+	// Leave a linker cache of an unknown format alone, because replacing it would hide the image's own libraries.
+	if len(cache) > 0 && len(cached) == 0 {
 		return nil
 	}
 	missing := slices.DeleteFunc(dependencies(library), func(file string) bool {
@@ -94,7 +95,8 @@ func (s *stage) hasContent(path string) bool {
 
 // dependencies returns the host's files that a library needs, directly or not, except for the C library.
 func dependencies(library string) []string {
-	cache, _ := os.ReadFile(linkerCache) // without the cache, the default directories are still searched
+	// Ignore the error: without the linker cache, the default directories are still searched.
+	cache, _ := os.ReadFile(linkerCache)
 	cached := ldcache.Files(cache)
 	exists := func(path string) bool {
 		_, err := os.Stat(path)

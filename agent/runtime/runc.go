@@ -144,7 +144,8 @@ func (s *stage) startOCI(binary string, p process, global ...string) (r running,
 	if err != nil {
 		return r, err
 	}
-	// The runtime exits as soon as the helper runs, and has sent the terminal by then.
+	// Wait for the runtime, which exits as soon as the helper is running. By then, the runtime has sent the terminal's descriptor, if there
+	// is one.
 	if code := waitChild(pid); code != 0 {
 		return r, h.runtimeError(binary, code)
 	}

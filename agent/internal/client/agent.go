@@ -41,7 +41,7 @@ func (a AgentBlobs) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
 func (a AgentBlobs) ReadWait(added time.Duration) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
-	// If the agent is down or of an earlier release, the job's report lacks this time.
+	// Ignore the error. If the agent is down or runs an earlier release, the job's report merely omits this wait time.
 	_ = a.Client.ReadWait(ctx, control.ReadWaitRequest{Job: a.Job, Added: added})
 }
 

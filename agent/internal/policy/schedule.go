@@ -9,11 +9,11 @@ type Traits struct {
 	Mounts    bool // the agent mounts the image
 	Leased    bool // a process holds a lease on the image, and mounts the image by itself
 	Lazy      bool // the job is ready as soon as its image can be mounted
-	// Unscheduled says that the image is for a container whose start and end no scheduler reports.
+	// Unscheduled says that no scheduler reports when the image's container starts and ends.
 	Unscheduled bool
 	// Member says that the job runs in a user's process instead of the agent. The process exits when the job ends.
 	Member bool
-	// PartlyRead says that the image is a cache of many models or data sets, of which a job reads few.
+	// PartlyRead says that the image is a cache of many models or data sets, and a job reads only a few of them.
 	PartlyRead bool
 }
 
@@ -36,7 +36,7 @@ type State struct {
 	Done         bool // the job has reached the requested readiness, or has failed
 	ModelReader  bool // a program has recently waited for a part of a raw file, such as a model
 	MountBlocked bool // the mount is waiting for data that only the background download fetches
-	SeedAwaited  bool // the job is delegated, and a user is waiting on one of the nodes that it fetches for
+	SeedAwaited  bool // the job is delegated to this node, and a user is waiting on one of the nodes that run the job
 
 	TasksRunning  bool // any job's tasks are running on this node
 	FetchOn       bool // the node's settings let downloads go on while tasks are running

@@ -49,7 +49,9 @@ func (e *recentEnds) admit(q resolve.Request, from string) error {
 		e.remove(q.Job, endReleased)
 	}
 	e.remove(q.ID(), endAbandoned)
-	if from == "" || q.Delegation != "" { // a requeued job on other nodes may use this node as an outside seed
+	// Admit local and delegated requests even if the job has ended here. A job that was requeued on other nodes may still use this node as
+	// an outside seed.
+	if from == "" || q.Delegation != "" {
 		return nil
 	}
 	return e.checkNotEnded(q.ID())

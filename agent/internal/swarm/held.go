@@ -18,8 +18,8 @@ import (
 // cancelled first, or run no task here. So a job that is not held mounts nothing, and ends once no peer holds it either.
 
 const (
-	// holderPoll is how often a node that does not hold a job checks that a peer still does. The nodes of a large job check less
-	// often, so that together they send one request per holderPollShare.
+	// holderPoll is how often a node that does not hold a job checks whether a peer still holds it. For a large job, the interval grows to
+	// holderPollShare times the number of nodes, which limits the total request rate.
 	holderPoll      = 2 * time.Second
 	holderPollShare = 10 * time.Millisecond
 	// maxAskers bounds Job.askers.
@@ -105,7 +105,8 @@ func (sw *Swarm) findHolder(j *Job, patient bool) bool {
 // stateAt asks one of a job's nodes or outside seeds for its state.
 func (sw *Swarm) stateAt(j *Job, name string) (stateResponse, error) {
 	id, hosts := j.ID, j.Request().Hosts
-	if p := j.Plan(); p != nil { // unlike the request, the plan lists the outside seeds
+	// Prefer the plan's node list, because the request does not list the outside seeds.
+	if p := j.Plan(); p != nil {
 		id, hosts = resolve.JobOn(p.Spec, name), resolve.RequestOf(p.Spec).Hosts
 	}
 	i := slices.IndexFunc(hosts, func(h peer.Host) bool { return h.Name == name })

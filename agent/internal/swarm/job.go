@@ -40,7 +40,7 @@ type Job struct {
 	ending   sync.Mutex            // held while the consumer releases the image
 	stalled  atomic.Pointer[error] // see Stalled
 
-	awaitsHolder atomic.Bool // see awaitHolder
+	awaitsHolder atomic.Bool // true while awaitHolder waits for the job to be held
 
 	request    *request
 	resolution *resolve.Resolution

@@ -73,7 +73,8 @@ func (p *pacer) notePlan(plan *resolve.Plan) {
 		SingleNode: len(plan.Nodes) == 1,
 		Local:      file != "" && plan.Size > 0 && len(plan.Donors) == 0 && !slices.ContainsFunc(plan.Digests, isHashed),
 	}
-	if layers.Local && len(plan.Layers) == 1 && p.job.traits().Member { // only a Member has the user's permissions to stat the file
+	// Stat the file only if the job runs in the user's own process, because the agent does not have the user's permissions.
+	if layers.Local && len(plan.Layers) == 1 && p.job.traits().Member {
 		info, err := os.Stat(file)
 		layers.PlainFile = err == nil && info.Mode().IsRegular()
 	}

@@ -12,7 +12,8 @@ func (sw *Swarm) ReadWait(c control.Caller, q control.ReadWaitRequest) error {
 	added := max(q.Added, 0)
 	if j := sw.Job(q.Job); j != nil && !j.restored && (c.Root() || c.UID == j.Request().UID) {
 		j.Progress.ReadWait.Add(int64(added))
-		// Only a mount that is ending reports less than a second. Skip saving then, because the record is saved when the job ends.
+		// Do not save the record for a wait of less than a second. A mount reports such a short wait only when it is ending, and the record
+		// is saved at the end of the job anyway.
 		if added >= time.Second && j.Progress.Done() {
 			j.saveHistory()
 		}

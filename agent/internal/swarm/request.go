@@ -16,7 +16,7 @@ import (
 // A request is what is wanted of a job. Later requests with the same ID are merged into it.
 type request struct {
 	claimed chan struct{} // closed by the first real request
-	held    chan struct{} // closed by the first request whose sender will release the job on this node; see held.go
+	held    chan struct{} // closed once a request arrives from a caller that will later release the job on this node; see held.go
 	timeout *time.Timer
 
 	mu      sync.Mutex
@@ -42,7 +42,8 @@ func (r *request) merge(q resolve.Request, state *progress.Tracker) {
 		return
 	case !await.Closed(r.claimed):
 		q.Array = cmp.Or(q.Array, r.current.Array) // a node's hooks may not know it
-		q.Delegation = r.current.Delegation        // Job.leases is set up only for a job that is delegated from its start
+		// Keep the original Delegation. A job cannot become delegated later, because Job.leases is allocated only when the job is created.
+		q.Delegation = r.current.Delegation
 		r.current = q
 		close(r.claimed)
 	case progress.Satisfies(r.current.Ready, q.Ready):

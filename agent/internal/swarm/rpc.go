@@ -137,7 +137,8 @@ func (sw *Swarm) offerPlan(ctx context.Context, from string, encoded []byte) (*J
 
 func (sw *Swarm) handleState(ctx context.Context, from string, q stateRequest) (r stateResponse, _ error) {
 	j := sw.Job(q.ID)
-	// An unstaged job can reappear unclaimed if a peer that still had the job has offered its plan. Report it as unstaged too.
+	// Report an unstaged job as unstaged even if it has reappeared as an unclaimed job. That happens when a peer that still has the job
+	// offers its plan to this node.
 	if (j == nil || !j.Claimed()) && sw.ends.has(q.ID, endUnstaged) {
 		r.State = control.HostState{Phase: control.PhaseFailed, Error: errUnstaged.Error(), Code: control.CodeOther}
 		return r, nil

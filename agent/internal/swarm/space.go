@@ -35,7 +35,9 @@ func (sw *Swarm) prepareCache() error {
 func (s *space) reserve() error {
 	j := s.job
 	p, st := j.Session.Plan, j.swarm.o.Store
-	if j.traits().PartlyRead && j.pacer.schedule().OnDemand { // its size says nothing about what the job reads
+	// Reserve nothing if the job fetches only parts of the image on demand, because the image's size does not predict how much the job
+	// reads.
+	if j.traits().PartlyRead && j.pacer.schedule().OnDemand {
 		if p.Size/bytesPerChecksumByte > st.Quota()/2 {
 			return fmt.Errorf("the checksums of its %d bytes would take more than half of the cache on node %s: %w; "+
 				"share only the subdirectories that the job needs", p.Size, j.swarm.o.Name, store.ErrNoSpace)

@@ -124,7 +124,8 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 	}
 	if err == nil {
 		differs := j.Session.CheckOwnFiles(ctx, img)
-		if j.traits().Mounts { // otherwise the user's command reports the difference itself
+		// Fail on differing files only if the agent mounts the image. Otherwise, the user's command reports the difference itself.
+		if j.traits().Mounts {
 			err = differs
 		}
 	}
@@ -138,7 +139,8 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 		err = j.awaitHolder(ctx)
 	}
 	if err == nil {
-		err = j.space.reserve() // the first call did nothing if the job was not held yet
+		// Reserve space again, because the earlier call did nothing if the job was not yet held.
+		err = j.space.reserve()
 	}
 	if err == nil {
 		err = j.donors.handOver(ctx, img)
@@ -239,8 +241,10 @@ func (j *Job) run() {
 				s.Phase, s.Over, s.Error, s.Took = control.PhaseFailed, true, err.Error(), time.Since(j.Progress.Began)
 			}
 		})
-	case (!j.Claimed() || j.traits().Leased) && j.swarm.drop(j): // a claimed job is kept, because later nodes may need its plan
-	case !j.traits().ofThisNode: // a delegated job: the nodes that run the job report the failure
+	case (!j.Claimed() || j.traits().Leased) && j.swarm.drop(j):
+		// The job has been dropped. A claimed job without a lease is kept instead, because nodes that start later may need its plan.
+	case !j.traits().ofThisNode:
+		// Log only a warning for a delegated job, because the nodes that run the job report the failure.
 		j.swarm.Log.Warn("cannot get an image for another node's job", "job", j.ID, "image", j.Request().Image, "cause", err)
 		j.Progress.Fail(err, j.swarm.o.ExitCode(err))
 	case j.Progress.State().Done(): // as ready as requested; reads fetch what is missing

@@ -50,8 +50,8 @@ func traitsOf(q resolve.Request, owner Owner) traits {
 		listsFiles:        q.NoMount && !delegated,
 		keepsReusePlan:    q.Pulled,
 		publishes:         !member && q.Layers == 0,
-		// A peer can start a job with any name and user, but the peer must be one of the job's nodes. A job with a single node
-		// therefore cannot come from a peer.
+		// Require a single-node job, so that a peer cannot use this node's credentials. A peer can start a job with any name and user, but
+		// must itself be one of the job's nodes, so a single-node job cannot come from a peer.
 		renewsCredentials: len(q.Hosts) == 1 && (unscheduled || prestage && q.UID == 0),
 		skipsAccessChecks: q.Privileged(),
 	}

@@ -52,7 +52,8 @@ func (t *Table) Close() {
 func (t *Table) JobOf(id string, d ztoc.Digest) *swarm.Job {
 	for _, j := range t.swarm.Jobs() {
 		if m, _ := Of(j).Identity(); m.Job == id && j.ID != id {
-			if p := j.Plan(); p == nil || d == "" || p.Number(d) >= 0 { // the plan is nil just after a restart
+			// Also accept a job without a plan, because the plan is nil just after a restart.
+			if p := j.Plan(); p == nil || d == "" || p.Number(d) >= 0 {
 				return j
 			}
 		}

@@ -208,8 +208,8 @@ func (b Builder) Prepare(l origin.Descriptor, layer io.Reader) error {
 // derive is Reframe into the cache.
 func (b Builder) derive(l origin.Descriptor, layer io.Reader) (*ztoc.Ztoc, error) {
 	// The blob's digest is known only at its end, so it first goes to a file without a name.
-	// The blob's digest is known only after it is written, so the blob first goes to an unlinked temporary file. O_TMPFILE is not
-	// used, because network file systems lack it.
+	// Write the blob to an unlinked temporary file first, because its digest is known only after it is written. Do not use O_TMPFILE,
+	// because network file systems lack it.
 	tmp, err := os.CreateTemp(b.Cache.Dir(), "derived-")
 	if err != nil {
 		return nil, err

@@ -72,7 +72,7 @@ type Index struct {
 	*ztoc.Ztoc
 	Scope Scope
 
-	file *cachedFile // is nil unless Ztoc is mapped from the cache
+	file *cachedFile // the cache file from which Ztoc is mapped, or nil
 }
 
 // Describes reports whether z is about the blob of l, and reads it the way the manifest asks for.

@@ -10,8 +10,8 @@ import (
 // its profile over time. Each version replaces the previous one, because a later version leaves out reads that have turned out
 // to be bulk reads (long sequential reads that are not part of startup).
 type ProfileMerger struct {
-	base lazyfs.Profile // the stored profile without this run
-	last lazyfs.Profile // the last result that differed from the stored profile
+	base lazyfs.Profile // the stored profile before this run's profile was merged into it
+	last lazyfs.Profile // the last profile that Merge reported as changed
 }
 
 // Merge merges version, the run's latest profile, into stored. It returns the profile to store, and whether that profile

@@ -106,7 +106,8 @@ func RenewIndexes(ctx context.Context, location origin.IndexLocation, img origin
 	content := indexes.encode()
 	asking, cancel := origin.Optional(origin.ForUpdate(ctx))
 	defer cancel()
-	sealed, _ := location.Get(asking, e.name, int64(len(content)+e.aead.Overhead())) // an unreadable entry is replaced
+	// Ignore the error: if the entry cannot be read, it is replaced below.
+	sealed, _ := location.Get(asking, e.name, int64(len(content)+e.aead.Overhead()))
 	stored, err := e.aead.Open(nil, nil, sealed, nil)
 	if err == nil && bytes.Equal(stored, content) {
 		return location.Put(ctx, e.name, sealed)

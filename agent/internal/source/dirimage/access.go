@@ -37,7 +37,7 @@ func (w *walk) mayOmit(name string) bool {
 
 func matchesAny(patterns []string, name string) bool {
 	return slices.ContainsFunc(patterns, func(pattern string) bool {
-		matched, _ := path.Match(pattern, name) // the patterns are valid
+		matched, _ := path.Match(pattern, name) // cannot fail, because the patterns are valid
 		return matched
 	})
 }
@@ -61,7 +61,8 @@ func (w *walk) confine(ctx context.Context, f folder, e *userfile.Entry) error {
 		return err
 	}
 	maps.DeleteFunc(searched, func(dir string, st userfile.Stat) bool {
-		guardsLink := hostpath.Contains(dir, entrance) && !hostpath.Contains(dir, real) // dir guards the link in the mount too
+		// Skip a directory that contains the link but not its target, because that directory restricts access to the link in the mount too.
+		guardsLink := hostpath.Contains(dir, entrance) && !hostpath.Contains(dir, real)
 		return guardsLink || st.Mode&0o011 == 0o011
 	})
 	for _, dir := range searched {

@@ -33,7 +33,8 @@ func (w *walk) readLarge(ctx context.Context, dir string, limit int) (userfile.E
 	if err != nil && dir != "." && ctx.Err() == nil {
 		return userfile.Entry{Stat: userfile.Stat{Mode: syscall.S_IFDIR}}, nil, nil
 	}
-	self.ModTime = 0 // otherwise every new lock file would change the listing
+	// Clear the directory's modification time, so that a new lock file does not change the listing.
+	self.ModTime = 0
 	return self, slices.DeleteFunc(entries, func(e userfile.Entry) bool { return matchesAny(unfinished, e.Name) }), err
 }
 

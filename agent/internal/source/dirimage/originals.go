@@ -21,9 +21,9 @@ type Originals struct {
 }
 
 type original struct {
-	turn    chan struct{} // a lock on equal and differs; holds an element during a check
-	equal   userfile.Stat // the file's attributes when it last had the listed content
-	differs userfile.Stat // the file's attributes when its content last differed
+	turn    chan struct{} // guards the next two fields; a check takes this lock by sending an element
+	equal   userfile.Stat // the file's attributes when its content last matched the listing
+	differs userfile.Stat // the file's attributes when its content last differed from the listing
 
 	pinned atomic.Pointer[userfile.Pinned] // set when a program first opens the file; Read uses it without the lock
 }
@@ -86,7 +86,8 @@ func (o *Originals) check(ctx context.Context, name string, copied io.ReaderAt) 
 	}
 	f.equal = now.Stat
 	if f.pinned.Load() == nil {
-		pinned, _ := o.dir.Pin(ctx, path, now.Stat) // if pinning fails, only Read is affected
+		// Ignore the error: the check has passed, and only Read needs the pinned file.
+		pinned, _ := o.dir.Pin(ctx, path, now.Stat)
 		f.pinned.Store(pinned)
 	}
 	return nil
@@ -108,7 +109,8 @@ func (o *Originals) isUnchanged(ctx context.Context, path string, was, now userf
 	if now.Number == was.Number {
 		return true
 	}
-	_, err := o.dir.File([]string{path}, was, false).Read(ctx, nil, 0) // File.Read tolerates inode numbers that differ between nodes
+	// The inode numbers differ. Check the file with an empty read, because File.Read tolerates inode numbers that differ between nodes.
+	_, err := o.dir.File([]string{path}, was, false).Read(ctx, nil, 0)
 	return err == nil
 }
 

@@ -219,8 +219,10 @@ func (w *walk) resolve(ctx context.Context, at folder, link userfile.Entry) (fol
 	if err != nil || target == "" {
 		return at, link, err
 	}
-	if hostpath.Contains("/proc", target) || hostpath.Contains("/sys", target) { // these files have no true size, and differ by node
-		link.Target = absTarget(w.dir.Abs(at.path), link.Target) // target would have this process's ID for /proc/self
+	// Keep a link into /proc or /sys as a link, because those files do not report their true size and differ between nodes.
+	if hostpath.Contains("/proc", target) || hostpath.Contains("/sys", target) {
+		// Do not use the resolved target, in which /proc/self has been expanded to this process's ID.
+		link.Target = absTarget(w.dir.Abs(at.path), link.Target)
 		return at, link, nil
 	}
 	via := append(slices.Clip(at.via), w.dir.Abs(at.path))

@@ -39,7 +39,7 @@ const (
 
 // An Authorizer holds a node's authorization state.
 type Authorizer struct {
-	offered  sync.Map // see Offer
+	offered  sync.Map // the digests of the blobs that every peer may read; see Offer
 	node     *cluster.Node
 	cache    *blob.Cache
 	sources  *provenance

@@ -94,7 +94,8 @@ func (s *Search) fromEarlier(ctx context.Context, d *download, pulls []cluster.P
 			}
 		}
 		n.Log.Debug("cannot get a blob from a peer", "host", p.Node.Name, "blob", d.blob.Digest, "cause", err)
-		// Only a timeout marks the peer. A cancellation is not the peer's fault, and the job may still need its other blobs.
+		// Mark the peer as unresponsive only after a timeout. A cancellation is not the peer's fault, and the job may still need other
+		// blobs from that peer.
 		if errors.Is(ctx.Err(), context.DeadlineExceeded) {
 			s.silent.Mark(p.Node.Name, cluster.Unresponsive)
 		}

@@ -29,7 +29,8 @@ type Clock struct {
 
 // Now reads the local clocks.
 func Now() Clock {
-	boot, _ := hostpath.BootID() // if the boot ID is unknown, clocks are not aligned
+	// Ignore the error: without a boot ID, clock alignment is skipped.
+	boot, _ := hostpath.BootID()
 	r := Clock{Wall: time.Now(), Boot: boot}
 	var ts unix.Timespec
 	if unix.ClockGettime(unix.CLOCK_BOOTTIME, &ts) == nil {

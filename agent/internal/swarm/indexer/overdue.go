@@ -78,13 +78,15 @@ func (x *Indexer) handleProgress(ctx context.Context, _ string, q progressReques
 		return false, err
 	}
 	switch attempt := s.attempts[n].Load(); {
-	case await.Closed(s.used[n].done): // the caller is fetching the index
+	case await.Closed(s.used[n].done): // the index is finished and the caller is fetching it, which counts as progress
 		return true, nil
-	case attempt == building: // report no progress if the link or the budget limits this build: another node would be faster
+	case attempt == building:
+		// Report no progress if the layer is still downloading or the background budget throttles the build, because another node would
+		// build the index faster.
 		return s.session.Blobs[n].Complete() && !s.session.Background() && x.isAdvancing(), nil
 	default:
-		// This node is waiting for the index too, with the same kind of deadline. If it is on a later attempt than the caller, it may
-		// be waiting for the caller. It then reports no progress, so that the two do not wait for each other.
+		// This node is also waiting for the index, under its own deadline. Report no progress if this node is on a later attempt than the
+		// caller: it may be waiting for the caller's build, and the two nodes must not wait for each other.
 		return attempt != notStarted && attempt <= q.Attempt, nil
 	}
 }

@@ -36,8 +36,8 @@ type Set struct {
 	scope        layerindex.Scope // of indexes that are valid for this job only
 	log          *slog.Logger
 	finished     <-chan struct{}
-	used, second []*result      // by layer: the index in use, and a second node's
-	attempts     []atomic.Int32 // by layer: how this node is obtaining the index
+	used, second []*result      // for each layer, the index in use and the index that a second node built
+	attempts     []atomic.Int32 // for each layer, how this node is obtaining the index
 	digests      bool           // whether the indexes that this node builds include file digests; see Ensure
 	confirmed    *origin.Image  // set by Confirm if it cached the indexes for later jobs
 

@@ -26,7 +26,7 @@ type Tracker struct {
 
 	// ReadWait is how long programs have waited for data, in nanoseconds.
 	ReadWait atomic.Int64
-	// RegistryBusy runs while any request waits for the registry, and while the registry is down.
+	// RegistryBusy measures the time during which a request is waiting for the registry or the registry is down.
 	RegistryBusy stopwatch.Stopwatch
 
 	firstByte sync.Once
@@ -37,8 +37,8 @@ type Tracker struct {
 	state          control.HostState
 	version        int
 	changed        await.Signal
-	work           *control.Work // set at readiness or failure
-	busyUntilReady time.Duration // This is the value of RegistryBusy at readiness.
+	work           *control.Work // set when the job becomes ready or fails
+	busyUntilReady time.Duration // the value of RegistryBusy when the job became ready
 }
 
 // New starts the clock. written returns the node's total cache write time and bytes.

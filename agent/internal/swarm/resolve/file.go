@@ -83,7 +83,7 @@ func (q Request) CheckListing(ctx context.Context, img origin.Image) error {
 	if ref, _ := origin.ParseReference(q.Image); ref.Digest != "" { // the request is for that version
 		return nil
 	}
-	if q.IsLargeFiles() { // each file is checked when it is opened
+	if q.IsLargeFiles() { // skip the listing, because each file is checked when it is opened
 		return nil
 	}
 	listing, err := list(ctx, q.File(), &userfile.User{UID: q.UID, GID: q.GID})

@@ -54,7 +54,7 @@ type Resolution struct {
 	err  error
 
 	mu          sync.Mutex
-	remembered  Generated // see Remember
+	remembered  Generated // the generated blobs that an earlier agent saved; see Remember
 	regenerated Generated
 }
 

@@ -64,7 +64,8 @@ func (s *Session) regenerate(ctx context.Context, d ztoc.Digest) ([]byte, error)
 	switch {
 	case err != nil || b != nil || !q.OwnFiles || s.Plan.IsProfile(s.Plan.Number(d)):
 		return b, err
-	case q.File() == "" && s.Progress.Done(): // The image is in use, and the download of its layers must go on.
+	case q.File() == "" && s.Progress.Done():
+		// Return no error, because the image is in use and the download of its layers must continue.
 		return nil, nil
 	case q.File() == "":
 		return nil, errResolverLeft
