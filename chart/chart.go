@@ -30,7 +30,7 @@ func Render(w io.Writer, title, body string, funcs template.FuncMap, data any) e
 	if err := t.Execute(&out, data); err != nil {
 		return err
 	}
-	return Page(w, title, template.HTML(out.String())) // safe, because a template has produced this HTML
+	return Page(w, title, template.HTML(out.String())) // The template has already escaped its output.
 }
 
 // Ticks returns a function that labels ticks in multiples of unit, without trailing zeros.

@@ -24,7 +24,8 @@ import (
 type streamAccess struct {
 	mu    sync.Mutex
 	loans []loan
-	ended bool // Set by revoke. This process is about to exit, so access granted later would never be revoked.
+	// ended is set by revoke and prevents further grants. The process is about to exit, so it would never revoke them.
+	ended bool
 }
 
 // mayRead and mayWrite are the permission bits for "others". modeBits covers all bits that chmod can set.
@@ -47,7 +48,8 @@ func (a *streamAccess) grant(p process) {
 		switch {
 		case unix.Fstat(fd, &st) != nil || st.Mode&needed == needed:
 		case isAnonymousPipe(fd):
-			_ = unix.Fchmod(fd, 0o666) // The pipe has no name, so only the processes that hold it can reach it.
+			// Give all users access. This is safe because only the processes that hold an anonymous pipe can reach it.
+			_ = unix.Fchmod(fd, 0o666)
 		default:
 			// Clear the parent-death signal, so that this process can still restore the file's permissions if its parent is
 			// killed. In that case passSignals notices the closed socket and exits.
@@ -69,7 +71,7 @@ func (a *streamAccess) revoke() (err error) {
 	}
 	a.loans, a.ended = nil, true
 	if err != nil {
-		// The error is not wrapped, because ENOSPC would be reported as a full writable layer.
+		// Use %v instead of %w, because a wrapped ENOSPC would be misreported as a full writable layer.
 		return fmt.Errorf("restoring the permissions of the standard streams: %v", err)
 	}
 	return nil
@@ -103,8 +105,9 @@ func isAnonymousPipe(fd int) bool {
 // restores them. The runs lock the record file instead of the caller's file, whose locks the caller may be using.
 type loan struct {
 	fd     int
-	record *os.File // The record file contains a value of type original, as JSON.
-	dir    *os.Root // The record's directory, kept open because this process may change its root; nil for a record in memory.
+	record *os.File // The record file holds the JSON encoding of an "original" struct.
+	// dir is the record's directory, or nil if the record is in memory. It is kept open because this process may change its root.
+	dir *os.Root
 }
 
 // recordPath is the format of a record's path. Its arguments are the file's device and inode numbers.
@@ -119,9 +122,9 @@ const (
 // An original holds a file's original owner and permissions, and says which of them have to be restored.
 type original struct {
 	UID, GID, Mode uint32
-	ACL            acl    // The ACL is nil unless it was changed.
-	Borrower       uint32 // The user who was made the owner, or 0.
-	ChangedBits    uint32 // Only these bits of Mode are restored, so that the caller may change the others meanwhile.
+	ACL            acl    // The original ACL, or nil if lend has not changed the ACL.
+	Borrower       uint32 // The UID of the file's temporary owner, or 0 if lend has not changed the owner.
+	ChangedBits    uint32 // The bits of Mode to restore. The caller's own changes to the other bits are kept.
 }
 
 // joinLoan gives the user of p the needed permissions on fd, and notes the changes in the record at path.
@@ -136,9 +139,11 @@ func joinLoan(fd int, path string, p process, needed uint32) (loan, error) {
 	}
 	l := loan{fd, record, dir}
 	if lockByte(record, unix.F_OFD_SETLK, unix.F_WRLCK, useLock) == nil {
-		_ = record.Truncate(0) // No other run uses the record. Discard what a killed run left, as the inode may have been reused.
+		// No other run is using the record, so clear it. Data left by a killed run may describe an earlier file with the same inode.
+		_ = record.Truncate(0)
 	}
-	_ = lockByte(record, unix.F_OFD_SETLK, unix.F_RDLCK, useLock) // No conflict is possible while this run holds editLock.
+	// Ignore the error: no other run can hold useLock exclusively while this run holds editLock.
+	_ = lockByte(record, unix.F_OFD_SETLK, unix.F_RDLCK, useLock)
 	o := l.read()
 	o.lend(fd, p, needed)
 	err = json.NewEncoder(io.NewOffsetWriter(record, 0)).Encode(o)
@@ -162,7 +167,8 @@ func openRecord(path string) (dir *os.Root, record *os.File, err error) {
 		}
 		var st unix.Stat_t
 		err = errors.Join(lockByte(record, unix.F_OFD_SETLKW, unix.F_WRLCK, editLock), unix.Fstat(int(record.Fd()), &st))
-		if err == nil && st.Nlink > 0 { // The previous holder of the lock may have removed the record.
+		// Use the record only if it still exists. If the previous lock holder has removed it, try again.
+		if err == nil && st.Nlink > 0 {
 			return dir, record, nil
 		}
 		_ = record.Close()
@@ -223,7 +229,8 @@ func (o *original) lend(fd int, p process, needed uint32) {
 		err = list.granting(uint32(p.UID), uint16(needed)).write(fd)
 	}
 	if err == nil {
-		o.ChangedBits |= needed << 3 &^ st.Mode // If a file has an ACL, the group bits of its mode hold the ACL's mask.
+		// Record which group bits the new ACL entry has set. In a file with an ACL, the mode's group bits hold the ACL's mask.
+		o.ChangedBits |= needed << 3 &^ st.Mode
 		if o.ACL == nil {
 			o.ACL = list
 		}
@@ -248,7 +255,8 @@ func (o original) restore(fd int) error {
 	if err != nil {
 		return os.NewSyscallError("fstat", err)
 	}
-	if o.Borrower != 0 && st.Uid == o.Borrower { // Otherwise the caller has chosen another owner meanwhile.
+	// Restore the owner, unless the caller has given the file to another user in the meantime.
+	if o.Borrower != 0 && st.Uid == o.Borrower {
 		err = os.NewSyscallError("chown", unix.Fchown(fd, int(o.UID), int(o.GID)))
 	}
 	if o.ACL != nil {

@@ -287,7 +287,8 @@ func (f *file) clearStaleLocks() {
 		return
 	}
 	defer f.s.lock.unlock()
-	catchFault(func() { f.table.unlockWords(0, int64(len(f.table.words))) }) // an unreadable table cannot be unlocked
+	// Ignore the error: if the block table cannot be read, there is no way to unlock it.
+	catchFault(func() { f.table.unlockWords(0, int64(len(f.table.words))) })
 }
 
 // Drop marks the blocks that overlap r as absent, after the caller found them corrupt. The next WriteAt rewrites them.
@@ -299,7 +300,8 @@ func (b *Blob) Drop(r ztoc.Range) {
 	defer b.releaseMapping()
 	b.file.drops.Add(1)
 	lo, hi := b.file.table.outer(r)
-	b.file.access(func() { b.file.table.drop(lo, hi) }) // unreadable blocks count as absent
+	// Ignore the error: if the block table cannot be read, its blocks already count as absent.
+	b.file.access(func() { b.file.table.drop(lo, hi) })
 }
 
 // Drops returns how often this process has dropped corrupt blocks. Evictions are not counted.

@@ -42,7 +42,7 @@ func (s *Store) probeHoles() (holes, punch bool) {
 	if _, err := t.f.WriteAt(make([]byte, 64<<10), 0); err != nil {
 		return holes, true
 	}
-	// Without locks, eviction cannot tell which blobs are reserved.
+	// Report hole punching as usable only if file locks work too, because eviction needs them to tell which blobs are reserved.
 	return holes, punchHole(fd, 0, 64<<10) == nil && tryFlock(t.f, unix.LOCK_EX) == nil
 }
 

@@ -289,7 +289,8 @@ func (s *Store) punch(it item, target int64) {
 	if f.sealed() {
 		return
 	}
-	catchFault(func() { // a blob that cannot be read is left alone
+	// Ignore the error: eviction skips a blob that cannot be read.
+	catchFault(func() {
 		hand := int64(min(atomic.LoadUint64(f.hand())/punchStep*punchStep, uint64(it.ref.Size)))
 		end := f.punchFrom(hand, it.ref.Size, target)
 		if end >= it.ref.Size && s.used().Load() > target {
@@ -316,7 +317,8 @@ func (s *Store) punchExcept(it item, ranges []ztoc.Range) {
 	}
 	slices.SortFunc(ranges, func(a, b ztoc.Range) int { return cmp.Compare(a.Start, b.Start) })
 	before := s.used().Load()
-	catchFault(func() { // a blob that cannot be read is left alone
+	// Ignore the error: eviction skips a blob that cannot be read.
+	catchFault(func() {
 		var at int64
 		for _, r := range ranges {
 			r = r.Widen(punchStep, it.ref.Size)

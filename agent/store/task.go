@@ -28,7 +28,8 @@ func (s *Store) BeginTask(ctx context.Context, name string, follow func(progress
 	changed := time.Now()
 	return s.lockTask(ctx, name, func(f *os.File) bool {
 		var report [16]byte
-		_, _ = f.ReadAt(report[:], 0) // empty until the first Advance; releases up to 0.2.0 write only the progress
+		// Ignore a short read. The file is empty until the first Advance, and releases up to 0.2.0 write the progress without a timestamp.
+		_, _ = f.ReadAt(report[:], 0)
 		if report != last {
 			last, changed = report, time.Now()
 			follow(int64(binary.LittleEndian.Uint64(report[:])))
@@ -80,7 +81,8 @@ func (s *Store) createLocked(path string) (*os.File, error) {
 func (t Task) Advance(progress int64) {
 	if t.f != nil {
 		report := binary.LittleEndian.AppendUint64(nil, uint64(progress))
-		_, _ = t.f.WriteAt(binary.LittleEndian.AppendUint64(report, uint64(time.Now().UnixNano())), 0) // at worst, waiters redo the work
+		// Ignore the error: at worst, the waiting processes time out and do the work themselves.
+		_, _ = t.f.WriteAt(binary.LittleEndian.AppendUint64(report, uint64(time.Now().UnixNano())), 0)
 	}
 }
 

@@ -61,7 +61,7 @@ func (a *app) activate(dir, shellName string, modulefile bool) error {
 		return err
 	}
 	for _, other := range []wrapper.Shell{wrapper.Csh, wrapper.Fish} {
-		// Write every shell's script now, because the users of a site-wide directory cannot write to it.
+		// Write the scripts for all shells now. If dir is site-wide, its users lack the permission to create them later.
 		_, _ = other.Activate(dir)
 	}
 	if modulefile {

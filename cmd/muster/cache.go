@@ -79,7 +79,8 @@ are in Apptainer's cache, which 'apptainer cache clean' empties.`,
 
 // trimCache evicts data down to target bytes, or to the quota if target is 0, and prints what that has freed.
 func (a *app) trimCache(st *store.Store, target int64, grace time.Duration) error {
-	r, err := st.GC(store.GCOptions{Target: target, Grace: max(grace, 1)}) // a Grace of 0 would select the default
+	// Pass a grace period of at least 1 ns, because GC treats 0 as a request for the default.
+	r, err := st.GC(store.GCOptions{Target: target, Grace: max(grace, 1)})
 	if err != nil {
 		return err
 	}

@@ -14,9 +14,9 @@ import (
 // An indexListing holds the results of 'index list'.
 type indexListing struct {
 	image   string
-	indexes []image.ListedIndex // attached to the image, or in index.location
-	why     string              // the reason if no index is attached
-	own     *image.ListedIndex  // in the user's index directories; not counted as published
+	indexes []image.ListedIndex // the indexes that are attached to the image or stored in index.location
+	why     string              // explains why the image has no attached index
+	own     *image.ListedIndex  // an index from the user's index directories, which does not count as published
 }
 
 func (a *app) indexList() *cobra.Command {

@@ -32,7 +32,7 @@ func (a *app) pushToLocation(ctx context.Context, name string, f indexFlags) err
 	if err := a.requireIndexLocation(); err != nil {
 		return err
 	}
-	// Check the permission now, so that the user does not learn of it only after the download.
+	// Check for write permission first, so that the command fails before it downloads the image.
 	if dir := a.cfg.Index.Location; filepath.IsAbs(dir) && errors.Is(unix.Access(dir, unix.W_OK), unix.EACCES) {
 		return fmt.Errorf("writing to %s: %w", dir, &fs.PathError{Op: "access", Path: dir, Err: unix.EACCES})
 	}
@@ -82,7 +82,8 @@ write an image's entries again when they next have to download and index it.`,
 				return err
 			}
 			before := time.Now().Add(-age)
-			if age == 0 { // include everything, even files from writers whose clocks are ahead
+			// An age of 0 prunes everything. Move the cutoff into the future to include files written by nodes whose clocks are ahead.
+			if age == 0 {
 				before = before.AddDate(100, 0, 0)
 			}
 			removed, err := location.Prune(cmd.Context(), before)

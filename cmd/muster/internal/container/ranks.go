@@ -43,7 +43,7 @@ func (p *plan) rankRequest(ref origin.Reference) string {
 	if ref.Layout != "" {
 		path = ref.Layout + "/index.json"
 	}
-	// The error is ignored: an image in a registry has no file version, and the server reports a missing file.
+	// Ignore the error. Either the image is in a registry and has no file, or the file is missing and the server will report that.
 	version, _ := hostpath.VersionOf(path)
 	return fmt.Sprintln("ranks", ref, version.OnThisNode(), p.OpenSettings, p.SELinux)
 }
@@ -51,7 +51,7 @@ func (p *plan) rankRequest(ref origin.Reference) string {
 // serveRanks runs the server that createRank attaches to. If the image is a directory, the server admits new ranks only for
 // hostpath.ListingTTL after mounting it, because the directory may change.
 func serveRanks(r Request, launcher int) error {
-	var listedAt atomic.Pointer[time.Time] // stays nil unless a directory has been mounted
+	var listedAt atomic.Pointer[time.Time] // the time of the mount if the image is a directory; otherwise nil
 	isRecent := func(int) bool {
 		at := listedAt.Load()
 		return at == nil || time.Since(*at) <= hostpath.ListingTTL

@@ -29,8 +29,8 @@ import (
 
 // serverInfo is what a server tells its tasks.
 type serverInfo struct {
-	runtime.View // is zero for ranks, which each get a clone of the mount instead
-	mountInfo    // is set only for ranks
+	runtime.View // View is zero if the server serves ranks, because each rank gets a clone of the mount instead.
+	mountInfo    // mountInfo is set only if the server serves ranks.
 
 	Served   []string // the shared directories that the view covers
 	Warnings []string // why the other shared directories are not covered
@@ -40,7 +40,8 @@ type serverInfo struct {
 // such server, attach starts this program with args, which must select a command that calls serve.
 func attach(ctx context.Context, request string, args []string) (_ *runtime.Lease, info serverInfo, _ error) {
 	env := launch.Environment(os.Environ())
-	// A server is shared only within one launch, whose tasks are certain to want the same image for a tag and to end with the same job.
+	// Share a server only among the tasks of one launch. These tasks expect a tag to resolve to the same image, and they all end with the
+	// same job.
 	owner := os.Getpid()
 	if env.IsTask() {
 		owner = launch.LauncherPID()
@@ -69,7 +70,8 @@ type offer struct {
 // If open fails, serve sends the error to the tasks, which print it. The admit parameter decides whether a process may attach.
 // Once admit has refused a process, that process and all later ones get a new server.
 func serve(admit func(pid int) bool, open func(context.Context) (offer, error)) error {
-	// Survive the signals that a scheduler sends to all processes of a job. The tasks may still read files while they handle a signal.
+	// Catch and discard the signals that a scheduler sends to all processes of a job. The server must keep running, because the tasks may
+	// read files while they handle such a signal.
 	signal.Notify(make(chan os.Signal, 1), unix.SIGQUIT, unix.SIGPIPE, unix.SIGUSR1, unix.SIGUSR2)
 	if launcher, ok := launch.ServerOf(os.Args[0]); ok && launch.Environment(os.Environ()).IsTask() {
 		useCPUsOf(launcher)
@@ -89,7 +91,8 @@ func serve(admit func(pid int) bool, open func(context.Context) (offer, error)) 
 		tasks.Share(o.info.encode())
 		err = o.session.Close()
 		for _, m := range o.mounts {
-			<-m.served // a task may have left processes in the view, such as an Apptainer instance
+			// Wait until the mount is no longer in use. A task may have left processes running in the view, such as an Apptainer instance.
+			<-m.served
 		}
 	}
 	for _, m := range o.mounts {

@@ -7,9 +7,10 @@ import (
 
 // A Step is a parallel launch that has a unique ID from its scheduler: a Slurm job step or a Flux job.
 type Step struct {
-	Job  string // as in Launch
-	ID   string // equal on all nodes
-	Task string // equal for the processes of one task; empty in an image server, which serves all tasks of its node
+	Job string // the job's name, as in Launch.Job
+	ID  string // identifies the step, and is the same on all nodes
+	// Task identifies the task that this process belongs to. It is empty in an image server, which serves all tasks of its node.
+	Task string
 }
 
 // CurrentStep returns the multi-node step that this process belongs to. It uses only the environment and the host name, and runs

@@ -27,9 +27,9 @@ import (
 // An Export writes an image to a cache that the user's nodes share. Only one process exports an image at a time, and that
 // process downloads the rest of the image for all nodes.
 type Export interface {
-	// Claim waits until it is this process's turn. It reports false if ctx ends first, or if there is nothing left to do.
+	// Claim waits for this process's turn to export the image. It reports false if ctx ends first or nothing is left to export.
 	Claim(ctx context.Context) bool
-	// Write is called once, after Claim has reported true.
+	// Write exports the image. It is called once, after Claim has reported true.
 	Write()
 }
 
@@ -38,7 +38,7 @@ type Image struct {
 	*image.Image
 	Cache *store.Store
 	Leave func() // ends the staging; nil for an image that was opened directly
-	// IsStoredElsewhere reports whether another cache of the user has all layers. It may be nil.
+	// IsStoredElsewhere, if not nil, reports whether all layers are in one of the user's other caches.
 	IsStoredElsewhere func() bool
 	// Export is optional, and must be set before Mounted. Its Write method is called once the container's program has had time to
 	// start up, or during Close if the program exits earlier.
@@ -62,11 +62,12 @@ func (i *Image) Mounted(server *lazyfs.Server) {
 	exporting.Go(func() {
 		isMine := i.awaitTurn(running)
 		if (isMine || running.Err() == nil) && i.canComplete() {
-			// Close does not wait for this goroutine, because it may be blocked by a file server that is down.
+			// This goroutine may block if a file server is down, so Close does not wait for it.
 			go i.complete(working)
 		}
 		if isMine {
-			_ = await.Sleep(running, startup.Period) // let the program start up, unless it has already exited
+			// Delay the export until the container's program has had time to start up, or has exited.
+			_ = await.Sleep(running, startup.Period)
 			i.Export.Write()
 		}
 	})
@@ -93,7 +94,7 @@ func (i *Image) awaitTurn(ctx context.Context) (exports bool) {
 		return i.Export.Claim(ctx)
 	}
 	if i.canComplete() {
-		_ = startup.WaitIdle(ctx, i.bytesRead) // the caller checks ctx
+		_ = startup.WaitIdle(ctx, i.bytesRead) // Ignore the error: the caller checks whether ctx has ended.
 	}
 	return false
 }

@@ -18,10 +18,10 @@ const MaxDelay = 2 * time.Second
 type Destination struct {
 	Name     string
 	Location origin.IndexLocation
-	// IsDirectory is true for a directory, where replacing an entry is cheap, so the startup profile is rewritten as it grows.
-	// A registry keeps every version, so a profile that is still being recorded is not sent there.
+	// IsDirectory is true if Location is a directory. Replacing an entry there is cheap, so the startup profile is rewritten as it grows. A
+	// registry would keep every version, so it receives only the final profile.
 	IsDirectory bool
-	// Sources lists locations that may hold indexes that the user has built on other nodes. Those indexes are published here too.
+	// Sources lists where to look for indexes that the user has built on other nodes. Those indexes are also published to Location.
 	Sources []origin.IndexLocation
 }
 

@@ -41,9 +41,9 @@ func (s storedBlob) ReadAt(p []byte, off int64) (int, error) {
 type localFirst struct {
 	origin.Repository
 	caches   func() []apptainer.Cache
-	store    *store.Store                                   // may be nil
-	before   func(context.Context, ztoc.Digest, ztoc.Range) // may be nil
-	rejected *sync.Map                                      // digests whose cached data is not used any more
+	store    *store.Store                                   // Opener.NodeCache; may be nil
+	before   func(context.Context, ztoc.Digest, ztoc.Range) // Opener.BeforeFetch; may be nil
+	rejected *sync.Map                                      // the set of digests for which the caches are bypassed
 }
 
 // PreferCached wraps repo so that blobs and manifests are read from the user's caches where possible. The wrapper cannot push.
@@ -145,7 +145,8 @@ func (l localFirst) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.R
 		present = append(present, b.present...)
 	}
 	cached, missing := interval.Split([]ztoc.Range{r}, interval.Union(present))
-	// A registry that ignores ranges would send the whole blob for each gap, so make a single request to such a registry.
+	// Fetch the whole range in one request if nothing is cached. Do the same if parts are missing and the registry ignores range requests,
+	// because it would send the whole blob for each missing part.
 	if len(cached) == 0 || len(missing) > 0 && l.RangesIgnored() {
 		_ = body.Close()
 		return l.Repository.Blob(ctx, d, r)

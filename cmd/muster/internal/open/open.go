@@ -30,8 +30,8 @@ type Opener struct {
 	Config   *config.Config
 	Version  string
 	ExitCode func(error) int
-	// Apptainer is the cache of the Apptainer or Singularity that the wrapper runs. Open reads layers from this cache, and stores
-	// indexes in it. If the field is empty, Open reads the caches of apptainer.FindCaches, and stores indexes in the home directory.
+	// Apptainer is the cache used by the wrapped apptainer or singularity program. Open reads layers from it and stores indexes in it. If
+	// the field is empty, Open reads the caches that apptainer.FindCaches returns, and stores indexes in the home directory.
 	Apptainer apptainer.Cache
 	// Discard says that the user has disabled Apptainer's cache. Open then reads no Apptainer cache, and writes nothing to the
 	// user's index directories.
@@ -39,8 +39,8 @@ type Opener struct {
 	// NodeCache is an optional, additional cache to read layers from. It is set to the node's usual cache when Config names a
 	// temporary one.
 	NodeCache *store.Store
-	// BeforeFetch is set if another job is downloading the image into Apptainer's cache. It is called before a range of a blob is
-	// read, and may wait for that job. Range requests are then not enlarged, because the other job enlarges its own.
+	// BeforeFetch is called before a range of a blob is read. It is set if another job is downloading the image into Apptainer's cache, and
+	// may wait for that job. When it is set, this process does not enlarge its range requests, because the other job already does.
 	BeforeFetch func(context.Context, ztoc.Digest, ztoc.Range)
 	// StagedOnly makes Open fail where it would open the image directly.
 	StagedOnly bool
@@ -100,7 +100,8 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 	o.LastDigest = last.Digest()
 	if p.shares(l, o) {
 		img, leave, err = p.staged(ctx, *l, ref, o)
-		if err == nil && img.Offline { // the swarm's own warning does not reach the user
+		// Repeat the warning about the registry outage here, because the user does not see the warning that the swarm logs.
+		if err == nil && img.Offline {
 			o.Log.Warn(outage.Warning, "image", ref, "digest", img.Resolved.Digest)
 		}
 		if err != nil {
@@ -159,7 +160,7 @@ func SuggestDirectory(name string, err error) error {
 		return err
 	}
 	remedy := "if you meant the directory, write ./" + name
-	// Put the hint inside the origin.Error, because the user sees only that error's own remedy.
+	// If err wraps an origin.Error, add the hint to its Next field, because the user would not see advice added anywhere else.
 	if cause, ok := errors.AsType[*origin.Error](err); ok {
 		hinted := *cause
 		_, usual := cause.Summary()

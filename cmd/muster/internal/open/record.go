@@ -27,7 +27,7 @@ type soloRecord struct {
 }
 
 func newSoloRecord(job, name string) *soloRecord {
-	host, _ := os.Hostname() // A report can do without the name.
+	host, _ := os.Hostname() // Ignore the error: the host name is optional in a report.
 	host, _, _ = strings.Cut(host, ".")
 	s := &soloRecord{record: control.Record{
 		ID: job + "/" + rand.Text(), Job: job, Image: name, UID: int64(os.Geteuid()), Asked: control.Mounted, Hosts: []string{host},
@@ -49,7 +49,7 @@ func (s *soloRecord) opened(img *image.Image) {
 	}
 	mark(control.PointResolved, max(img.ResolvedAt.Sub(r.Began), 0))
 	if slices.ContainsFunc(img.Layers, func(l image.LayerReport) bool { return l.Mode == image.ModePulled }) {
-		mark("index", r.State.Took) // swarms use the same phase name for building an index
+		mark("index", r.State.Took) // Record the index build under the same phase name that a swarm uses.
 	}
 	if img.Fetched().OriginBytes > 0 {
 		mark(control.PointIndexed, r.State.Took)

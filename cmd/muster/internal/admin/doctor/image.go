@@ -155,7 +155,8 @@ func fluxSubmitter(in install.FluxInstallation) submitter {
 			"-o", "muster.image=" + image, "-o", "muster.bind=" + bind,
 		}, args...)
 		id, err := in.Run(ctx, submit...)
-		if err != nil && strings.Contains(err.Error(), "Direct job submission disabled") { // refused by Flux's require-instance validator
+		// If Flux's require-instance validator has rejected the job, run the probe inside a new Flux instance.
+		if err != nil && strings.Contains(err.Error(), "Direct job submission disabled") {
 			id, err = in.Run(ctx, slices.Insert(submit, slices.Index(submit, probePath), in.Program(), "start", in.Program(), "run")...)
 		}
 		if err != nil {

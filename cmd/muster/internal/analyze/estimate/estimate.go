@@ -39,12 +39,12 @@ type Result struct {
 	RunTime  float64            `json:"run_s,omitempty"`
 	Files    *FileSavings       `json:"file_sharing,omitempty"` // nil unless versions of one repository have file digests
 
-	// Indexes says what has been prepared for the images. It only affects the advice.
+	// Indexes describes which layer indexes exist for the images. It affects only the advice, not the figures.
 	Indexes Indexes `json:"-"`
 
 	refs            []string
 	onlyDirectories bool
-	pulls           bool // some image is not on the shared file system
+	pulls           bool // true if at least one image must be pulled, because it is not on the shared file system
 	runs            int  // number of consecutive runs on the same nodes; the figures are totals over all runs
 }
 

@@ -30,7 +30,7 @@ var (
 type scriptReader struct {
 	job       *Job
 	shell     *shell
-	pulled    map[string]string // the source of each file that the script pulls or builds
+	pulled    map[string]string // maps each file that the script pulls or builds to its source
 	scripts   []string          // other scripts that this script runs
 	named     []mention         // words that look like images, in commands that were not understood
 	instances []options         // the options of each "flux batch" and "flux alloc" command
@@ -47,7 +47,7 @@ type place struct {
 	nodes      int         // The command runs on this many nodes; maxNodes means all nodes.
 	container  bool        // The command runs in a container whose image is already counted.
 	repeated   bool        // The command runs an unknown number of times.
-	submission *submission // This is nil if the script waits for the command.
+	submission *submission // The background job that runs the command, or nil if the script waits for the command.
 }
 
 func (r *scriptReader) read(text string) error {

@@ -35,7 +35,7 @@ func parseFluxCommand(args []string) (c fluxCommand, submits bool) {
 type submission struct {
 	copies int
 	nodes  map[string]int // the number of nodes counted so far for each image
-	// outer is the submission of the instance in which this job runs, or nil. outerNodes is the size of that instance.
+	// outer is the submission that started this job's Flux instance, or nil. outerNodes is the number of nodes in that instance.
 	outer      *submission
 	outerNodes int
 }
@@ -91,7 +91,8 @@ func (r *scriptReader) fluxJob(at place, verb string, args, inputs []string) boo
 	}
 	at = r.launch(fluxPlace(at, verb, f), o)
 	if verb == "batch" || verb == "alloc" {
-		at.container = false // An instance runs on the host, and only passes its image on to its jobs.
+		// The new Flux instance does not run in a container itself. Its image option applies only to the jobs that it starts.
+		at.container = false
 		r.instances = append(r.instances, o)
 	}
 	switch {
@@ -134,7 +135,7 @@ func (r *scriptReader) adoptInstance() {
 	if err != nil || nodes == 0 {
 		return
 	}
-	limit, _ := r.instances[0].timeLimit() // A time limit given by an unknown variable is ignored.
+	limit, _ := r.instances[0].timeLimit() // Ignore the time limit if it depends on a variable whose value is unknown.
 	r.job.Nodes, r.job.TimeLimit = nodes, cmp.Or(r.job.TimeLimit, limit.Seconds())
 	r.job.note("The node count is that of the script's 'flux batch' or 'flux alloc' command.")
 }

@@ -26,7 +26,8 @@ type fluxDirective struct {
 // fluxDirectives returns a script's directives, whose syntax is defined by Flux's RFC 36. Unlike those of sbatch, they may be
 // indented or follow a command. With an error, it also returns the directives that precede the error.
 func fluxDirectives(text string) (all []fluxDirective, _ error) {
-	var sentinel, comment string // These are taken from the first directive.
+	// The first directive determines the directive prefix (such as "# flux:") and the comment marker (such as "#").
+	var sentinel, comment string
 	ended := false
 	lines := strings.Split(text, "\n")
 	for i := 0; i < len(lines); i++ {
@@ -110,7 +111,7 @@ func cutWordPart(text string) (part, rest string, _ error) {
 			if !closed {
 				return "", "", errOpenQuote
 			}
-			// In a longer run of quotes, the last three close the string.
+			// If the string ends with more than three quotes, the last three close it and the others are part of its text.
 			after := strings.TrimLeft(rest, quote[:1])
 			return part + strings.TrimSuffix(rest, after), after, nil
 		}

@@ -108,7 +108,8 @@ func (f fluxOptions) assign(option, argument string) {
 			attributes[name] = unknown
 		case found:
 			attributes[name] = value
-		default: // An object replaces everything that was below its key.
+		default:
+			// The option replaces a parent of this attribute with a value that lacks the attribute, so delete the old value.
 			delete(attributes, name)
 		}
 	}

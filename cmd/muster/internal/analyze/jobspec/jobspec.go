@@ -26,8 +26,8 @@ type Job struct {
 	TimeLimit float64  `json:"time_limit_s,omitempty"`
 	Instance  string   `json:"instance,omitempty"`
 	Notes     []string `json:"notes,omitempty"` // assumptions made while reading, and what was skipped
-	// InitImage is the default image of an operator's init container, if the file names none. It is not among Images,
-	// because the cluster's operator may have another default.
+	// InitImage is the image that a Kubernetes operator uses by default for its init container. It is set if the job file names no such
+	// image. Images omits it, because the operator installed on the cluster may have a different default.
 	InitImage string `json:"init_image,omitempty"`
 
 	unresolved error    // an image that cannot be determined or read

@@ -10,7 +10,7 @@ type miniCluster struct {
 	Size       *count
 	Deadline   count `yaml:"deadlineSeconds"`
 	Containers []container
-	Services   []container // These run in one further pod.
+	Services   []container // The service containers share one additional pod.
 	// Flux describes the init container of every pod. The operator starts this container even if its "disable" field is set.
 	Flux struct{ Container container }
 	Pod  pod

@@ -77,13 +77,15 @@ func parseScript(text string, getenv func(string) string) (*Job, error) {
 // fluxBatchOptions returns the options in a script's Flux directives.
 func (j *Job) fluxBatchOptions(text string) (options, error) {
 	top := header(text)
-	if isForOtherThanFlux(top) { // Flux directives after the header belong to another script that this script generates.
+	// If the script is for another scheduler, read only its header. Any later Flux directives belong to a script that it generates.
+	if isForOtherThanFlux(top) {
 		text = top
 	}
 	o, err := j.readFluxDirectives(text)
 	isDirective := fluxSentinel().MatchString
 	switch {
-	case err != nil && !slices.ContainsFunc(strings.Split(top, "\n"), isDirective): // The match may be in a comment or here-document.
+	case err != nil && !slices.ContainsFunc(strings.Split(top, "\n"), isDirective):
+		// Do not fail if the header has no directive: the invalid line may just be part of a comment or here-document.
 		j.skip("What looks like a directive for Flux is ignored (%v).", err)
 		return nil, nil
 	case errors.Is(err, errUnexpandedImage):
@@ -99,7 +101,8 @@ var errUnexpandedImage = errors.New("a directive takes an image from a file, whi
 // readFluxDirectives parses a script's Flux directives into options. It returns the options even if the error is errUnexpandedImage.
 func (j *Job) readFluxDirectives(text string) (options, error) {
 	directives, err := fluxDirectives(text)
-	if errors.Is(err, errMisplaced) { // The script may still work if it is run by a shell.
+	// Only add a note for a misplaced directive, because the script may still work if a shell runs it directly.
+	if errors.Is(err, errMisplaced) {
 		j.skip("'flux batch' would refuse this script (%v); the directives from there on are ignored.", err)
 	} else if err != nil {
 		return nil, err

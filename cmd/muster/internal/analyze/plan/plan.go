@@ -88,7 +88,8 @@ func Run(ctx context.Context, args []string, f Options) (plans []*Plan, err erro
 	for name, rate := range map[string]units.Megabits{
 		costmodel.ParamLink: f.Link, costmodel.ParamOrigin: f.OriginLink, costmodel.ParamSharedFS: f.OriginLink,
 	} {
-		if rate > 0 { // otherwise the plan uses the same default as an estimate
+		// Leave out a rate that is not set, so that the plan uses the same default as an estimate.
+		if rate > 0 {
 			f.Given[name] = new(rate.String() + "Mbit/s")
 		}
 	}

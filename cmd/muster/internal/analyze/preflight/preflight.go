@@ -69,7 +69,7 @@ type Result struct {
 	Index       ztoc.Digest `json:"index,omitempty"`
 	IndexSize   int64       `json:"index_size,omitempty"`
 	IndexReason string      `json:"index_reason,omitempty"` // why none is used
-	// IndexLocation is the directory or repository that has the indexes which are not attached to the image.
+	// IndexLocation names the directory or repository where indexes are stored if they are not attached to the image.
 	IndexLocation string `json:"index_location,omitempty"`
 
 	FirstPull     int64   `json:"first_pull"`         // bytes to stream before the first mount

@@ -38,7 +38,7 @@ func ofK3s(root, cmdline string) (config, binDir string) {
 // k3sFlags converts a configuration file to flags, with one flag for each item of a list. A key may end in "+" to extend an earlier list.
 func k3sFlags(text []byte) (flags []string) {
 	var settings map[string]any
-	_ = yaml.Unmarshal(text, &settings) // the file must be valid, or k3s would not be running
+	_ = yaml.Unmarshal(text, &settings) // Ignore the error: k3s is running, so its configuration file is valid.
 	for _, key := range slices.Sorted(maps.Keys(settings)) {
 		values, isList := settings[key].([]any)
 		if !isList {

@@ -100,7 +100,8 @@ func (c Cache) Indexes() string { return filepath.Join(c.workDir(), "indexes") }
 // CheckRoom returns ENOSPC unless the cache's file system has room for n bytes plus a reserve. The reserve keeps data cached for later
 // jobs from using up space that the running job needs. CheckRoom sees only free space, which does not reflect most disk quotas.
 func (c Cache) CheckRoom(n int64) error {
-	reserve := min(n, 1e9+n/4) // a SIF can be a quarter larger than expected
+	// The reserve includes n/4 because a SIF can be 25% larger than expected.
+	reserve := min(n, 1e9+n/4)
 	var st unix.Statfs_t
 	if unix.Statfs(string(c), &st) != nil || st.Blocks == 0 || uint64(n+reserve) <= st.Bavail*uint64(st.Frsize) {
 		return nil

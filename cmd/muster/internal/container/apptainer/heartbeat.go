@@ -16,7 +16,8 @@ const (
 	// stallTimeout is how long a lock stays valid without a heartbeat. After that, the holder is assumed to be suspended, or to have died
 	// on another node.
 	stallTimeout = 10 * heartbeat
-	// confirmTimeout is how long to wait for an old-looking heartbeat to change. It may only look old because the nodes' clocks differ.
+	// confirmTimeout is how long to watch a heartbeat with an old timestamp before its holder counts as dead. The timestamp alone is not
+	// enough, because the nodes' clocks may differ.
 	confirmTimeout = 3 * heartbeat
 )
 
@@ -27,7 +28,7 @@ var released = time.Unix(1, 0)
 // clock. An old timestamp proves nothing there, so the monitor checks that the heartbeat has stopped changing. A monitor is not safe for
 // concurrent use.
 type monitor struct {
-	now      func() time.Time // the time that a file would get if this node touched it
+	now      func() time.Time // returns the modification time that a file would get if this node touched it now
 	oneClock bool             // file times come from the same clock on all nodes
 	seen     map[string]observation
 }
@@ -36,7 +37,7 @@ type monitor struct {
 type observation struct {
 	stamp   time.Time
 	since   time.Time // when the stamp was first seen, on this node's monotonic clock
-	changed bool      // the monitor has seen a different stamp before
+	changed bool      // true if the monitor has seen the stamp change
 }
 
 func (c Cache) newMonitor() *monitor {

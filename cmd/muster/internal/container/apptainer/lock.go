@@ -75,7 +75,7 @@ func (e Entry) LockUnless(ctx context.Context, giveUp func() bool) (*Lock, error
 
 // SetOwner records the name of the parallel launch that the lock holder belongs to. Other processes read it with Entry.Owner.
 func (l *Lock) SetOwner(name string) {
-	// If this fails, the launch's other nodes wait for this one as they would for another job.
+	// Ignore the error: without the link, the launch's other nodes wait for this node as if it belonged to another job.
 	_ = os.Symlink(name, filepath.Join(l.attempt.Name(), "owner"))
 }
 
@@ -136,7 +136,7 @@ func (e Entry) tryLock(ctx context.Context, m *monitor) (*Lock, error) {
 			e.Cache.removeAbandoned(m)
 		}
 	})
-	// Remove an old attempt's directory, because short jobs may take the lock thousands of times.
+	// Remove an old attempt's directory. These would otherwise pile up, because short jobs may take the lock thousands of times.
 	if n > 1 {
 		_ = os.RemoveAll(e.attemptDir(n - 1))
 	}
@@ -161,7 +161,9 @@ func (e Entry) RemoveUnfinished() {
 		return
 	}
 	m := e.Cache.newMonitor()
-	m.oneClock = true // if the clocks do differ, this at worst aborts a conversion that is no longer needed
+	// Assume that all nodes have the same clock. If they do not, a running conversion may be aborted, which is harmless because the SIF
+	// exists.
+	m.oneClock = true
 	if m.isDead(e.attemptDir(n)) {
 		_ = os.RemoveAll(e.workDir())
 		e.Cache.removeOldPartials(m.now())

@@ -63,8 +63,8 @@ func EntryAt(sif string) Entry {
 
 // A Record identifies the image of a cache entry. The first job that mounts the image writes the record.
 type Record struct {
-	URI    string      // as given by the job that wrote the record
-	Digest ztoc.Digest // digest of the manifest or index after which the entry is named
+	URI    string      // the image's URI, as given by the job that wrote the record
+	Digest ztoc.Digest // the manifest or index digest from which the entry's name is derived
 	Image  origin.Image
 }
 

@@ -67,7 +67,8 @@ func (c Cache) completePaths(d ztoc.Digest) []string {
 func (c Cache) HasBlob(ref ztoc.BlobRef) bool {
 	return slices.ContainsFunc(c.completePaths(ref.Digest), func(file string) bool {
 		info, err := os.Stat(file)
-		if err != nil { // NFS may have answered from a cached failed lookup
+		// Retry without the NFS client's cache, which may still list the file as missing.
+		if err != nil {
 			info, err = freshStat(file)
 		}
 		return err == nil && info.Size() == ref.Size
@@ -108,7 +109,8 @@ func (c Cache) OpenBlob(d ztoc.Digest) (parts []BlobPart) {
 
 // HasRange reports whether one of the files that OpenBlob returns for d contains all of the range r.
 func (c Cache) HasRange(d ztoc.Digest, r ztoc.Range) (found bool) {
-	// Refresh cached lookups of missing files first. OpenBlob skips this request to the file server, because it runs before every fetch.
+	// Refresh the file system's lookup cache, which may still list these paths as missing. OpenBlob does not do this itself, because that
+	// would add a request to the file server before every fetch.
 	hostpath.Refresh(c.BlobPath(d))
 	hostpath.Refresh(filepath.Join(c.partialsDir(), d.Hex()))
 	for _, part := range c.OpenBlob(d) {
@@ -124,7 +126,7 @@ func readLog(dir string) []ztoc.Range {
 		return nil
 	}
 	defer f.Close()
-	// A read error is ignored, because the beginning of a log is a valid log too.
+	// Ignore a read error and use the records read so far, because a truncated log is still valid.
 	log, _ := io.ReadAll(io.LimitReader(f, maxLog))
 	return decodeLog(log)
 }
@@ -150,7 +152,7 @@ func (e Entry) ResumeBlob(ref ztoc.BlobRef) (_ *Partial, err error) {
 	}
 	p := &Partial{dir: filepath.Join(e.Cache.partialsDir(), ref.Digest.Hex(), writer), ref: ref}
 	for _, dir := range []string{e.Cache.partialsDir(), filepath.Dir(p.dir), p.dir} {
-		// The error is ignored, because the directory usually exists. Any other failure shows in the next step.
+		// Ignore the error: the directory usually exists already. If it cannot be created, opening the log fails below.
 		_ = os.Mkdir(dir, 0o700)
 	}
 	logFlags := os.O_WRONLY | os.O_CREATE | os.O_APPEND
@@ -208,7 +210,7 @@ func (p *Partial) Fill(src Source, stop func() bool) error {
 		for off := r.Start; off < r.End && !stop(); off += copyChunk {
 			n := int(min(copyChunk, r.End-off))
 			buf = slices.Grow(buf[:0], n)[:n]
-			if src.ReadAt(buf, off) != nil { // src has evicted the range
+			if src.ReadAt(buf, off) != nil { // Skip data that has been evicted from the source.
 				continue
 			}
 			if err := p.write(buf, off, false); err != nil {
@@ -324,7 +326,7 @@ func (p *Partial) Commit(copyVerified func(io.Writer) error) (file string, _ err
 	if err := errors.Join(p.flush(), p.data.Sync()); err != nil {
 		return "", err
 	}
-	// The sync can take seconds, during which the file may have been deleted or replaced.
+	// Check that the file was not deleted or replaced during the sync, which can take seconds.
 	if !p.isCurrent() {
 		return "", fs.ErrClosed
 	}
@@ -342,7 +344,7 @@ func (p *Partial) Close() {
 
 // Remove closes p and deletes its files.
 func (p *Partial) Remove() {
-	p.Close() // NFS cannot delete open files
+	p.Close() // Close the files first, because NFS cannot delete open files.
 	removePartial(p.dir)
 }
 
@@ -353,7 +355,7 @@ func (c Cache) RemovePartials(d ztoc.Digest) {
 
 func removePartial(dir string) {
 	_ = os.RemoveAll(dir)
-	// This fails, as it should, while another image has an unfinished download of the same layer.
+	// Remove the parent directory if it is empty. It stays if another image has an unfinished download of the same layer.
 	_ = os.Remove(filepath.Dir(dir))
 }
 

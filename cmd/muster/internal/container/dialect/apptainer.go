@@ -102,7 +102,8 @@ func inheritedBinds(c Caller) (binds []runtime.Bind, err error) {
 		}
 		for _, b := range more {
 			if !b.Tmpfs {
-				b.Source = path.Clean(b.Source) // Apptainer resolves ".." lexically, even after a symbolic link
+				// Resolve ".." lexically, even if it follows a symbolic link, because Apptainer does the same.
+				b.Source = path.Clean(b.Source)
 			}
 			binds = append(binds, b)
 		}

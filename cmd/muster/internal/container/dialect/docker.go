@@ -28,7 +28,7 @@ type Run struct {
 	JobDirs      bool     // mount the caller's home and working directories, as for a job
 	LauncherEnv  []string // the variables of a parallel launcher
 	LauncherDirs []string // where it keeps sockets and shared memory
-	PMILibrary   string   // see runtime.Drivers
+	PMILibrary   string   // the host path of the launcher's PMI library; see runtime.Drivers
 
 	Image string // as an absolute path, if it is a file
 	Caller

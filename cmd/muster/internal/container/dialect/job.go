@@ -36,7 +36,7 @@ type Tasks struct {
 	FirstHost             string // where task 0 runs
 	JobNumber             uint64 // the same on all nodes
 	RankVar, LocalRankVar string // the variables in which a task finds its ranks
-	PMILibrary            string // see runtime.Drivers
+	PMILibrary            string // the host path of the launcher's PMI library; see runtime.Drivers
 }
 
 // Job describes a container that is as close to the host as possible: tasks keep the job's working directory, and

@@ -40,7 +40,8 @@ type List struct {
 	Dirs     []Dir
 	Warnings []string // one for each name that is not in Dirs
 
-	names []string // absolute paths, each with its cacheMark if any; includes paths that are not in Dirs
+	// names lists the absolute paths of the named directories, including those not in Dirs. Caches have the prefix cacheMark.
+	names []string
 }
 
 // A Dir is a directory by its two absolute paths.
@@ -69,7 +70,8 @@ func marked(path string, cache bool) string {
 
 // Image returns the name of the image that covers the directory.
 func (d Dir) Image() (string, error) {
-	ref, err := origin.ParseReference(d.Real + "/") // with the slash, no part of the name is taken for a digest
+	// Append a slash, so that no part of the directory's name is parsed as a digest.
+	ref, err := origin.ParseReference(d.Real + "/")
 	if d.Cache {
 		ref = ref.LargeFiles()
 	}

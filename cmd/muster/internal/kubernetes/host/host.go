@@ -39,7 +39,7 @@ const (
 	recordFile = stateDir + "/install.json"
 	removeFile = stateDir + "/uninstall" // exists once the installation is to be removed
 	runDir     = "/run/muster"
-	AuthFile   = runDir + "/index-auth.json" // in memory, so that no password is on the node's disk
+	AuthFile   = runDir + "/index-auth.json" // /run is in memory, so no password is written to the node's disk
 	lockFile   = "/run/muster-kubernetes.lock"
 	statusFile = "/run/muster-kubernetes.json"
 	unitDir    = "/etc/systemd/system/"

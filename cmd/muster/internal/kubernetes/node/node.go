@@ -59,7 +59,7 @@ type Pod struct {
 	Program      io.ReadSeeker
 	Settings     []byte // the chart's settings for the agent
 	Prestage     Prestage
-	// IndexAuthFile has the agent's credentials for index.location. It may be empty, or name a missing file.
+	// IndexAuthFile is the path of the agent's credentials for index.location. The path may be empty, and the file need not exist.
 	IndexAuthFile string
 
 	fitted    host.Installation // to this node

@@ -23,7 +23,8 @@ func (j Options) registerUnlessAlone(ctx context.Context, r *rendezvous, self re
 		return roster{}, ErrNoPeers
 	}
 	members, err := r.register(ctx, self)
-	// Errors of these two updates are ignored. With a wrong record, the next image merely waits too long or too briefly for peers.
+	// Record whether this node was alone. Ignore errors: a wrong record only affects how long the node waits for peers when it opens the
+	// next image.
 	if errors.Is(err, ErrNoPeers) {
 		_ = cache.PutBytes(store.KindRef, key, []byte("alone"))
 	} else if err == nil {

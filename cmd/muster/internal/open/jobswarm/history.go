@@ -75,7 +75,8 @@ func saveRecord(l launch.Launch, r control.Record) error {
 	if err := os.WriteFile(file+".new", b, 0o600); err != nil {
 		return errors.Join(err, os.Remove(file+".new"))
 	}
-	if _, err := os.Stat(file); position == 0 && err != nil { // An update adds no file, so it needs no pruning.
+	// Prune only on the first node, and only when the file is new. Replacing a file does not make the history grow.
+	if _, err := os.Stat(file); position == 0 && err != nil {
 		defer prune(root, dir)
 	}
 	return os.Rename(file+".new", file)

@@ -15,7 +15,7 @@ type Recorder struct {
 	// Records returns the current records. Its argument is the sum of the durations passed to ReadWait.
 	Records func(readWait time.Duration) []control.Record
 
-	mu            sync.Mutex // It is held while saving.
+	mu            sync.Mutex // mu guards the fields below, and is held while the records are saved.
 	waited, saved time.Duration
 }
 
