@@ -49,8 +49,7 @@ func dial(socket string, more ...grpc.DialOption) (*Client, error) {
 
 // Lend gives a client that uses this one's connection, and leaves it open: making one takes longer than most questions.
 //
-// Lend returns a client that shares c's connection, because connecting takes longer than most requests. Closing the returned client
-// leaves the connection open.
+// Deprecated: Share the Client itself, and close it once.
 func (c *Client) Lend() *Client { return &Client{socket: c.socket, conn: c.conn, lent: true} }
 
 // Close ends the connection and all calls, unless it is lent.

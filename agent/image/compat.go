@@ -33,8 +33,7 @@ func scopesOf(job string) []layerindex.Scope {
 // KeepTable caches a layer's packed index for one job (Options.Job), or with an empty job for all. It checks that the
 // index is well-formed and about that layer, but not what it says.
 //
-// KeepTable caches a layer's packed index for one job (Options.Job), or for all jobs if job is empty. It checks that the index is
-// well-formed and belongs to the layer, but does not verify the index's contents.
+// Deprecated: Open finds and caches indexes by itself.
 func KeepTable(st *store.Store, layer origin.Descriptor, packed []byte, job string) error {
 	return layerindex.In(st).Put(layer, scopeOf(job), packed)
 }
@@ -55,8 +54,7 @@ func ForgetTable(st *store.Store, layer ztoc.Digest, job string) error {
 
 // KeptTable returns a layer's packed index that is valid for every job, or else for this one, or nil.
 //
-// KeptTable returns a layer's cached packed index, or nil. It prefers an index that is valid for every job to an index that is valid
-// only for the given job.
+// Deprecated: Open finds and caches indexes by itself.
 func KeptTable(st *store.Store, layer origin.Descriptor, job string) []byte {
 	return layerindex.In(st).Get(layer, scopesOf(job)...)
 }
@@ -70,14 +68,14 @@ func TableOf(st *store.Store, layer origin.Descriptor, job string) (ref ztoc.Blo
 
 // HasIndex reports whether the store has an index of a layer that is valid for every job. It does not count as a use.
 //
-// HasIndex reports whether the store has a layer's index that is valid for every job. It does not mark the index as used.
+// Deprecated: Open finds and caches indexes by itself.
 func HasIndex(st *store.Store, layer ztoc.Digest) bool {
 	return layerindex.In(st).Has(layer, layerindex.Trusted)
 }
 
 // ReadIndexAt fills p from the packed index of a layer that is valid for every job.
 //
-// ReadIndexAt fills p from a layer's packed index. The index must be valid for every job.
+// Deprecated: Open finds and caches indexes by itself.
 func ReadIndexAt(st *store.Store, layer origin.Descriptor, p []byte, off int64) error {
 	return layerindex.In(st).ReadAt(layer.Digest, layerindex.Trusted, p, off)
 }
@@ -89,9 +87,7 @@ var ErrDerive = errors.New("the layer has no seek points")
 // A layer without seek points is ErrDerive, possibly before all of it was read. For a squashfs layer, r must also be an
 // io.ReaderAt.
 //
-// BuildTable reads a layer sequentially and builds its packed index. It returns ztoc.ErrMismatch if the digest is wrong. If the layer
-// has no seek points, it returns ErrDerive, possibly before reading the whole layer. For a squashfs layer, r must also be an
-// io.ReaderAt.
+// Deprecated: Open builds the indexes that an image lacks.
 func BuildTable(r io.Reader, layer origin.Descriptor, o Options, cores int) ([]byte, error) {
 	src := layerindex.Source{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(r), nil }}
 	src.At, _ = r.(io.ReaderAt)
@@ -108,8 +104,7 @@ func BuildTable(r io.Reader, layer origin.Descriptor, o Options, cores int) ([]b
 // Derive caches a seekable blob for a layer of which BuildTable said ErrDerive, unless there is one. It reads r once,
 // so it can run during the download, and Open then finds the result.
 //
-// Derive builds and caches a seekable blob for a layer, unless the blob is already cached. Use it if BuildTable returned ErrDerive. It
-// reads r once, so it can run during the download. Open then finds the result.
+// Deprecated: Open derives the seekable blobs that an image needs.
 func Derive(r io.Reader, layer origin.Descriptor, options Options, cores int) error {
 	if err := options.withDefaults().builder(cores).Prepare(layer, r); err != nil {
 		return fmt.Errorf("layer %s: %w", layer.Digest, err)

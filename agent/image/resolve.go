@@ -40,8 +40,7 @@ func (o Options) resolve(ctx context.Context) (resolution, error) {
 	case err != nil:
 		r.Fetched = true
 		r.Image, err = o.Repo.Resolve(ctx, o.Platform)
-	case ref.Digest == "" || o.AskAlways:
-		// Ask the registry again. This is normally unnecessary for a digest, which always names the same image.
+	case ref.Digest == "" || o.AskAlways: // a digest never changes its meaning
 		r, err = outage.Resolve(ctx, o.Repo, last, o.Platform, o.outageMode(last))
 	}
 	switch {
@@ -60,7 +59,7 @@ func (o Options) resolve(ctx context.Context) (resolution, error) {
 }
 
 // lastVersion returns the cached image to which ref resolved last time. It prefers the image that Options.LastDigest names. The
-// boolean result is true if the image comes from the cache's own record of ref instead.
+// result recorded is true if the image comes from the cache's own record of ref instead.
 func (o Options) lastVersion(ref origin.Reference) (_ origin.Image, recorded bool, _ error) {
 	cached, err := Cached(o.Store, ref, o.Platform)
 	if o.LastDigest != "" && o.LastDigest != cached.Digest && ref.Digest == "" {
@@ -160,8 +159,7 @@ func DecodeImage(b []byte, ref origin.Reference, platform string) (img origin.Im
 // LastUseKey names the store's record, of kind store.KindRef, of the manifest digest that a user last got for a reference
 // on this node. It is the source of Options.LastDigest.
 //
-// LastUseKey returns the key of a record of kind store.KindRef. The record holds the manifest digest that a user last got for a
-// reference on this node, and supplies Options.LastDigest.
+// Deprecated: The record is private to muster's commands. Keep the digest of your last use yourself.
 func LastUseKey(uid uint32, ref origin.Reference, platform string) string {
 	return outage.LastUseOf(nil, uid, ref, platform).Key
 }
