@@ -43,7 +43,9 @@ func (c *cell) leftovers(jobs []*job) (left []string) {
 		}
 		for _, path := range c.files(h, localDisk+"/*", "/dev/shm/*") {
 			isBrokers := strings.HasPrefix(path, localDisk+"/flux-") // Flux leaves these when it kills a batch job
-			if c.owns(h, path) && !isBrokers && !strings.HasPrefix(path, c.user.cacheDir()) {
+			// mountCommand creates these itself, and the scheduler may kill it before it removes them.
+			isScripts := strings.HasPrefix(path, localDisk+"/mountpoint.")
+			if c.owns(h, path) && !isBrokers && !isScripts && !strings.HasPrefix(path, c.user.cacheDir()) {
 				found("temporary file", path)
 			}
 		}

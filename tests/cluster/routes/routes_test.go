@@ -58,7 +58,7 @@ func mountCommand(src *source, program string) string {
 	if src.kind == sharedDirectory {
 		name = src.directory
 	}
-	return fmt.Sprintf(`dir=$(mktemp -d); trap 'mountpoint -q $dir && muster umount -q $dir; rmdir $dir' EXIT; trap 'exit 143' TERM
+	return fmt.Sprintf(`dir=$(mktemp -d -t mountpoint.XXXXXX); trap 'mountpoint -q $dir && muster umount -q $dir; rmdir $dir' EXIT; trap 'exit 143' TERM
 		muster mount %s $dir && /bin/sh %s $dir`, name, program)
 }
 
