@@ -141,3 +141,46 @@ func TestIdleMountYieldsItsDiskSpace(t *testing.T) {
 		t.Errorf("the node is unhealthy, although it can free an idle mount: %v", fault)
 	}
 }
+
+func TestIdleMountIsReusedOnlyIfItsFilesAreIntact(t *testing.T) {
+	w := newWorld(t, 2<<20, 1<<20)
+	n := w.start("n0", func(o *agent.Options) { o.Mounts, o.Spare = filepath.Join(w.dir, "mounts"), time.Hour })
+	jobs := 0
+	run := func(inside func(dir string)) (dir string) {
+		t.Helper()
+		jobs++
+		job := fmt.Sprint("job", jobs)
+		r := w.stage(n, 1, func(q *control.StageRequest) { q.Job, q.UID, q.Ready, q.NoMount = job, 4797, control.Complete, false })
+		if r.Failed > 0 {
+			t.Fatalf("%s: %s", job, r.Hosts[0].Error)
+		}
+		inside(r.Hosts[0].Mount)
+		if _, err := n.client.Unstage(t.Context(), control.UnstageRequest{Job: job, Here: true, Spare: true}); err != nil {
+			t.Fatal(err)
+		}
+		return r.Hosts[0].Mount
+	}
+	var want string
+	idle := run(func(dir string) { want = fmt.Sprint(sums(t, dir)) })
+	compare := func(dir string) {
+		if fmt.Sprint(sums(t, dir)) != want {
+			t.Errorf("%s shows other files", dir)
+		}
+	}
+	for _, kind := range []string{"table", "ztoc"} {
+		if run(compare) != idle {
+			t.Fatal("an intact mount was not reused")
+		}
+		files, _ := filepath.Glob(filepath.Join(n.store.Dir(), "files", kind, "*"))
+		for _, file := range files { // Deleting a file hides its damage from the cache's own checks.
+			if err := errors.Join(os.Truncate(file, 100), os.Remove(file)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		damaged := idle
+		idle = run(compare)
+		if idle == damaged {
+			t.Fatalf("a mount with a damaged %s was reused", kind)
+		}
+	}
+}

@@ -194,6 +194,9 @@ func (s *Store) Get(kind Kind, key string) (*os.File, error) {
 		f.Close()
 		return nil, err
 	}
+	if kind.isMapped() {
+		s.uses.add(f)
+	}
 	return f, nil
 }
 

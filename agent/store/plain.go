@@ -243,6 +243,7 @@ func (s *Store) OpenPlain(ref ztoc.BlobRef) (*os.File, error) {
 		direct.Close()
 		return nil, ErrAbsent
 	}
+	s.uses.add(direct)
 	f.touch()
 	return direct, nil
 }

@@ -165,7 +165,9 @@ func (s *Store) noteDamage() {
 }
 
 // LastDamage verifies the files that mounts have mapped, and returns when any process last found a damaged file, in
-// Unix nanoseconds. While that stays the same, a mount that was made before is intact.
+// Unix nanoseconds.
+//
+// Deprecated: Use VerifyUseLog. LastDamage misses a file that was damaged and then deleted.
 func (s *Store) LastDamage() (when int64) {
 	for _, kind := range []Kind{KindZtoc, KindTable, KindBacking} {
 		names, _ := os.ReadDir(s.path(filesDir, string(kind)))

@@ -124,6 +124,7 @@ func (s *Store) Spare(kind Kind, key string) (*os.File, error) {
 		_ = f.Close()
 		return nil, fmt.Errorf("%s: %w", f.Name(), ErrUnchecked)
 	}
+	s.uses.add(f)
 	now := time.Now()
 	_ = os.Chtimes(s.path(filesDir, string(kindStamp), key), now, now) // only the order of eviction depends on it
 	return f, nil

@@ -52,6 +52,9 @@ type Options struct {
 	Private bool
 	// Logger gets the store's few warnings. Nil means slog.Default().
 	Logger *slog.Logger
+	// UseLog optionally names an existing file. The store appends an entry to it for each index, metadata file, copy and plain blob
+	// that it opens. See VerifyUseLog.
+	UseLog string
 
 	host *hostID // overrides the node's identity in tests
 	fs   *FS     // overrides the file system probe in tests
@@ -77,6 +80,7 @@ type Store struct {
 
 	reserving sync.Mutex
 	verified  verifiedFiles
+	uses      useLog
 
 	diskFull, quotaFull backoff // while active, writes and evictions are not attempted
 	warned              atomic.Bool
@@ -132,6 +136,7 @@ func Open(dir string, o Options) (*Store, error) {
 		dir: dir, fs: found, log: o.Logger, mapsWrites: mapsWrites(found, runtime.GOMAXPROCS(0)),
 		slots: make(chan struct{}, writeSlots()),
 		lock:  dirLock{private: o.Private},
+		uses:  useLog{path: o.UseLog, logged: map[fileUse]bool{}},
 		open:  map[string]*file{},
 	}
 	if s.log == nil {

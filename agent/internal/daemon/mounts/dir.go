@@ -21,9 +21,10 @@ import (
 // The entries of a mount's directory.
 const (
 	rootName   = "rootfs"
-	ConfigName = "image.json"  // the image's environment and command
-	BundleName = "config.json" // a prolog may add it, to make the directory an OCI bundle
-	idleName   = "idle"        // an empty file, while the mount belongs to no job
+	ConfigName = "image.json"   // the image's environment and command
+	BundleName = "config.json"  // a prolog may add it, to make the directory an OCI bundle
+	idleName   = "idle"         // an empty file, while the mount belongs to no job
+	useLogName = "cached-files" // the store.Options.UseLog of a reusable mount
 )
 
 const (
@@ -85,6 +86,11 @@ func makeDir(dir string, s Spec) error {
 			return err
 		}
 	}
+	if s.Reusable {
+		if err := createUseLog(dir); err != nil {
+			return err
+		}
+	}
 	_ = os.Remove(filepath.Join(parent, ConfigName))
 	f, err := os.OpenFile(filepath.Join(parent, ConfigName), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o644)
 	if err != nil {
@@ -100,7 +106,19 @@ func RemoveDir(dir string) {
 	_ = os.Remove(filepath.Join(filepath.Dir(dir), ConfigName))
 	_ = os.Remove(filepath.Join(filepath.Dir(dir), BundleName))
 	_ = os.Remove(idleMark(dir))
+	_ = os.Remove(useLog(dir))
 	_ = os.Remove(filepath.Dir(dir))
+}
+
+func useLog(dir string) string { return filepath.Join(filepath.Dir(dir), useLogName) }
+
+func createUseLog(dir string) error {
+	_ = os.Remove(useLog(dir))
+	f, err := os.OpenFile(useLog(dir), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	if err != nil {
+		return err
+	}
+	return f.Close()
 }
 
 func idleMark(dir string) string { return filepath.Join(filepath.Dir(dir), idleName) }

@@ -129,9 +129,6 @@ func (m *Mount) reuseKey(s Spec) string {
 	if plan := reuse.Load(m.t.Store, m.job); plan != nil {
 		b = append(b, " reusing "+plan.Scope()...)
 	}
-	if damage := m.t.Store.LastDamage(); damage != 0 { // an older mount may have the damaged file mapped
-		b = fmt.Appendf(b, " damage %d", damage)
-	}
 	return store.Key(string(b))
 }
 
@@ -141,17 +138,9 @@ func (m *Mount) Claim(ctx context.Context, s Spec, persist func()) (reused bool)
 	t, key := m.t, m.reuseKey(s)
 	match := func(idle *idleMount) bool { return idle.key == key }
 	for idle := t.takeIdle(match); idle != nil; idle = t.takeIdle(match) {
-		m.Adopt(idle.identity, key)
-		persist()
-		dir := m.Dir()
-		err := os.RemoveAll(idleMark(dir))
+		dir := t.dir(idle.identity.Home)
+		err := m.takeOver(ctx, idle, persist)
 		if err == nil {
-			err = GrantAccess(filepath.Dir(dir), idle.UID)
-		}
-		if err == nil {
-			err = idle.tie.Free(ctx)
-		}
-		if err == nil && !lazyfs.Dead(dir) { // this access also clears the expiry mark of inUse
 			t.Log.Info("reusing an idle mount", "job", m.job, "from", idle.Job, "mount", dir)
 			return true
 		}
@@ -166,6 +155,29 @@ func (m *Mount) Claim(ctx context.Context, s Spec, persist func()) (reused bool)
 	t.mu.Unlock()
 	persist()
 	return false
+}
+
+// takeOver gives an idle mount to this job, provided that the cached files that the mount has opened are still intact.
+func (m *Mount) takeOver(ctx context.Context, idle *idleMount, persist func()) error {
+	dir := m.t.dir(idle.identity.Home)
+	if err := m.t.Store.VerifyUseLog(useLog(dir)); err != nil {
+		return err
+	}
+	m.Adopt(idle.identity, idle.key)
+	persist()
+	if err := os.RemoveAll(idleMark(dir)); err != nil {
+		return err
+	}
+	if err := GrantAccess(filepath.Dir(dir), idle.UID); err != nil {
+		return err
+	}
+	if err := idle.tie.Free(ctx); err != nil {
+		return err
+	}
+	if lazyfs.Dead(dir) { // This access also clears the MNT_EXPIRE mark that inUse has set.
+		return errDead
+	}
+	return nil
 }
 
 func (m *Mount) keepIdle(ctx context.Context, last Idle) bool {

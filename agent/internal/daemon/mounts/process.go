@@ -44,6 +44,7 @@ type request struct {
 	Squashfs     bool              `json:"squashfs,omitempty"`
 	RuntimeFiles bool              `json:"runtime_files,omitempty"`
 	Resolved     []byte            `json:"resolved,omitempty"` // see packImage
+	UseLog       string            `json:"use_log,omitempty"`  // see store.Options
 	Config
 }
 
@@ -59,7 +60,7 @@ func Build(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 	if err := json.Unmarshal(r.Request, &q); err != nil {
 		return nil, fmt.Errorf("request: %w", err)
 	}
-	st, err := store.Open(q.Store, store.Options{Quota: q.Quota, AllowNetwork: q.AllowNetwork})
+	st, err := store.Open(q.Store, store.Options{Quota: q.Quota, AllowNetwork: q.AllowNetwork, UseLog: q.UseLog})
 	if err != nil {
 		return nil, err
 	}
