@@ -71,7 +71,9 @@ func (s *space) reserve() error {
 	}
 	var err error
 	s.reserved, err = st.Reserve(blobs)
-	for errors.Is(err, store.ErrNoSpace) && j.swarm.freeIdleSpace() {
+	// Try again even if no idle image was left, because another job may just have removed the last one.
+	for freed := true; freed && errors.Is(err, store.ErrNoSpace); {
+		freed = j.swarm.freeIdleSpace()
 		s.reserved, err = st.Reserve(blobs)
 	}
 	// A layer without seek points needs as much again for its seekable blob.

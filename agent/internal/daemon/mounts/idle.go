@@ -18,6 +18,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/index/reuse"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 	"github.com/muster-hpc/muster/ztoc"
@@ -50,8 +51,15 @@ type idleMount struct {
 	identity Identity
 	key      string
 	tie      tie
-	taken    chan struct{} // closed when it leaves the table
+	taken    chan struct{} // closed when its removal or reuse begins
+	gone     chan struct{} // closed when it leaves the table; until then, it occupies its directory and its cache space
 }
+
+func newIdleMount(last Idle, id Identity, key string) *idleMount {
+	return &idleMount{Idle: last, identity: id, key: key, taken: make(chan struct{}), gone: make(chan struct{})}
+}
+
+func (m *idleMount) isTaken() bool { return await.Closed(m.taken) }
 
 // A tie makes a mount end with the agent. It is a *mountd.Tie.
 type tie interface {
@@ -60,25 +68,39 @@ type tie interface {
 	Close()
 }
 
-// takeIdle removes the oldest match from the table and makes the caller responsible for it.
+// available returns the idle mounts that are not being removed or reused. The caller holds t.mu.
+func (t *Table) available() []*idleMount {
+	return slices.DeleteFunc(slices.Clone(t.idle), (*idleMount).isTaken)
+}
+
+// takeIdle returns the oldest available match, which the caller must destroy or take over.
 func (t *Table) takeIdle(match func(*idleMount) bool) *idleMount {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	i := slices.IndexFunc(t.idle, match)
-	if i < 0 {
-		return nil
+	for _, m := range t.available() {
+		if match(m) {
+			close(m.taken)
+			return m
+		}
 	}
-	m := t.idle[i]
-	t.idle = slices.Delete(t.idle, i, i+1)
-	close(m.taken)
-	return m
+	return nil
+}
+
+// forgetIdle removes m from the table, if it is still there.
+func (t *Table) forgetIdle(m *idleMount) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if i := slices.Index(t.idle, m); i >= 0 {
+		t.idle = slices.Delete(t.idle, i, i+1)
+		close(m.gone)
+	}
 }
 
 // HasIdle reports whether a job will probably find a mount to reuse.
 func (t *Table) HasIdle(uid uint32, layers []ztoc.Digest) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return slices.ContainsFunc(t.idle, func(m *idleMount) bool { return m.UID == uid && slices.Equal(m.Layers, layers) })
+	return slices.ContainsFunc(t.available(), func(m *idleMount) bool { return m.UID == uid && slices.Equal(m.Layers, layers) })
 }
 
 // RemoveIdle removes the idle mounts of a job and user (-1: any), and reports whether there were any.
@@ -86,20 +108,28 @@ func (t *Table) RemoveIdle(job string, uid int64) bool {
 	return t.evict(func(m *idleMount) bool { return m.Job == job && (uid < 0 || int64(m.UID) == uid) })
 }
 
-// AnyIdle reports whether there is an idle mount.
-func (t *Table) AnyIdle() bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return len(t.idle) > 0
+// AnyIdle reports whether an idle mount occupies cache space.
+func (t *Table) AnyIdle() bool { return t.oldestIdle() != nil }
+
+// RemoveOldestIdle frees the cache space that an idle mount has reserved, and reports whether there was one. If another goroutine is
+// already removing or reusing that mount, RemoveOldestIdle waits for it.
+func (t *Table) RemoveOldestIdle() bool {
+	oldest := t.oldestIdle()
+	if oldest == nil {
+		return false
+	}
+	t.evict(func(m *idleMount) bool { return m == oldest })
+	<-oldest.gone
+	return true
 }
 
-// RemoveOldestIdle frees the cache space that an idle mount has reserved, and reports whether there was one.
-func (t *Table) RemoveOldestIdle() bool {
-	m := t.takeIdle(func(*idleMount) bool { return true })
-	if m != nil {
-		t.destroy(m)
+func (t *Table) oldestIdle() *idleMount {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if len(t.idle) == 0 {
+		return nil
 	}
-	return m != nil
+	return t.idle[0]
 }
 
 func (t *Table) evict(match func(*idleMount) bool) (found bool) {
@@ -113,6 +143,7 @@ func (t *Table) evict(match func(*idleMount) bool) (found bool) {
 func (t *Table) destroy(m *idleMount) {
 	t.discard(t.dir(m.identity.Home))
 	m.tie.Close()
+	t.forgetIdle(m)
 	t.dropIndexes(m.identity.Job, m.Layers)
 }
 
@@ -164,6 +195,7 @@ func (m *Mount) takeOver(ctx context.Context, idle *idleMount, persist func()) e
 		return err
 	}
 	m.Adopt(idle.identity, idle.key)
+	m.t.forgetIdle(idle)
 	persist()
 	if err := os.RemoveAll(idleMark(dir)); err != nil {
 		return err
@@ -181,8 +213,9 @@ func (m *Mount) takeOver(ctx context.Context, idle *idleMount, persist func()) e
 }
 
 func (m *Mount) keepIdle(ctx context.Context, last Idle) bool {
-	t, dir, idle := m.t, m.Dir(), &idleMount{Idle: last, taken: make(chan struct{})}
-	if idle.identity, idle.key = m.Identity(); idle.key == "" || t.ctx.Err() != nil || lowMemory() {
+	id, key := m.Identity()
+	t, dir, idle := m.t, m.Dir(), newIdleMount(last, id, key)
+	if key == "" || t.ctx.Err() != nil || lowMemory() {
 		return false
 	}
 	err := revokeAccess(filepath.Dir(dir))
@@ -214,7 +247,7 @@ func (m *Mount) keepIdle(ctx context.Context, last Idle) bool {
 
 // expire enforces maxIdle, then removes m when its time has come.
 func (t *Table) expire(m *idleMount) {
-	t.evict(func(*idleMount) bool { return len(t.idle) > maxIdle })
+	t.evict(func(*idleMount) bool { return len(t.available()) > maxIdle })
 	for deadline, keep := time.After(t.IdleTTL), true; keep; {
 		keep = false
 		select {

@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -138,12 +139,40 @@ func (fakeTie) Free(context.Context) error { return nil }
 func (fakeTie) Gone() <-chan struct{}      { return nil }
 func (fakeTie) Close()                     {}
 
+func addIdle(table *Table, last Idle, key string) {
+	m := newIdleMount(last, Identity{last.Job, last.Job}, key)
+	m.tie = fakeTie{}
+	table.idle = append(table.idle, m)
+}
+
+func TestIdleMountKeepsItsSpaceAndDirectoryUntilItIsRemoved(t *testing.T) {
+	table, _, spec := newTable(t)
+	synctest.Test(t, func(t *testing.T) {
+		requeued := table.Add("job")
+		addIdle(table, Idle{Job: "job"}, requeued.reuseKey(spec))
+		removing := table.takeIdle(func(*idleMount) bool { return true })
+		if requeued.Claim(t.Context(), spec, func() {}) || requeued.Dir() == table.dir("job") {
+			t.Error("a job got the directory that is being removed")
+		}
+		freed := make(chan bool, 1)
+		go func() { freed <- table.RemoveOldestIdle() }()
+		synctest.Wait()
+		if len(freed) > 0 || !table.AnyIdle() {
+			t.Error("a job that needs the space does not wait for the removal")
+		}
+		table.destroy(removing)
+		if !<-freed || table.AnyIdle() {
+			t.Error("the waiting job is not told that the space is free")
+		}
+	})
+}
+
 func TestIdleMountGoesToTheSameImageAndUser(t *testing.T) {
 	table, _, spec := newTable(t)
 	nodetest.Check(t, makeDir(table.dir("job"), spec))
 	layerindex.In(table.Store).Promote(spec.Image.Layers[0].Digest, layerindex.Job("job"), layerindex.Trusted)
 	stranger, next, other := table.Add("stranger"), table.Add("next"), spec
-	table.idle = []*idleMount{{identity: Identity{"job", "job"}, key: next.reuseKey(spec), tie: fakeTie{}, taken: make(chan struct{})}}
+	addIdle(table, Idle{Job: "job"}, next.reuseKey(spec))
 	other.UID++
 	if stranger.Claim(t.Context(), other, func() {}) || !table.AnyIdle() {
 		t.Error("another user took it")
@@ -158,9 +187,7 @@ func TestIdleMountsAreEvictedOldestFirst(t *testing.T) {
 	layers := []ztoc.Digest{r.Image.Layers[0].Digest}
 	for uid, job := range []string{"oldest", "job", "newest"} {
 		nodetest.Check(t, makeDir(table.dir(job), spec))
-		table.idle = append(table.idle, &idleMount{
-			Idle: Idle{job, uint32(uid), layers}, identity: Identity{job, job}, tie: fakeTie{}, taken: make(chan struct{}),
-		})
+		addIdle(table, Idle{job, uint32(uid), layers}, "")
 	}
 	if !table.RemoveOldestIdle() || table.HasIdle(0, layers) || !table.HasIdle(1, layers) {
 		t.Error("another than the oldest was removed")
