@@ -84,7 +84,7 @@ func (c *Cache) Find(d ztoc.Digest) (ztoc.BlobRef, bool) {
 func (c *Cache) Complete(refs []ztoc.BlobRef) (list []ztoc.Digest) {
 	checked := map[ztoc.BlobRef]bool{}
 	for _, ref := range refs {
-		if !checked[ref] && c.isComplete(ref) {
+		if !checked[ref] && c.IsComplete(ref) {
 			list = append(list, ref.Digest)
 		}
 		checked[ref] = true
@@ -92,9 +92,9 @@ func (c *Cache) Complete(refs []ztoc.BlobRef) (list []ztoc.Digest) {
 	return list
 }
 
-// isComplete reports whether a blob is fully cached, and does not create a missing one. It never opens a blob that a job has open,
+// IsComplete reports whether a blob is fully cached, and does not create a missing one. It never opens a blob that a job has open,
 // because Store.MakePlain would take the second descriptor for another process.
-func (c *Cache) isComplete(ref ztoc.BlobRef) bool {
+func (c *Cache) IsComplete(ref ztoc.BlobRef) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, h := range c.open[ref.Digest] {

@@ -133,15 +133,3 @@ func (c *Catalog) Keys(layers []ztoc.BlobRef) (keys []ztoc.Digest) {
 	}
 	return keys
 }
-
-func (c *Catalog) complete(layer ztoc.BlobRef) bool {
-	if ref, _ := c.Cache.Find(layer.Digest); ref != layer {
-		return false
-	}
-	h, err := c.Cache.Open(layer)
-	if err != nil {
-		return false
-	}
-	defer h.Close()
-	return h.Complete()
-}

@@ -178,7 +178,7 @@ var errUnverified = errors.New("a layer is not cached and verified")
 
 // verifiedSample reads from the cache. The bytes of an unverified layer may have come from the peer that is being checked.
 func (c *Catalog) verifiedSample(_ context.Context, s sample) ([]byte, error) {
-	if ref, _ := c.Cache.Find(s.layer.Digest); ref != s.layer {
+	if !c.Cache.IsComplete(s.layer) {
 		return nil, errUnverified
 	}
 	h, err := c.Cache.Open(s.layer)

@@ -142,7 +142,7 @@ func (s *Search) Locate(ctx context.Context, img origin.Image, unindexed []origi
 		for _, l := range img.Layers {
 			if slices.ContainsFunc(unindexed, func(u origin.Descriptor) bool { return u.Digest == l.Digest }) {
 				keys = append(keys, indexKey(l.Digest))
-			} else if s.c.complete(l.Ref()) {
+			} else if s.c.Cache.IsComplete(l.Ref()) {
 				continue
 			}
 			s.layers, keys = append(s.layers, l.Ref()), append(keys, l.Digest)

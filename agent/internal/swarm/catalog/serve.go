@@ -63,7 +63,7 @@ func (c *Catalog) handleInventory(_ context.Context, from string, q inventoryReq
 			return r, fmt.Errorf("%w: %w", peer.ErrProtocol, err)
 		}
 		index, indexed := layerindex.In(c.Cache.Store).Stat(origin.Descriptor{Digest: l.Digest, Size: l.Size}, layerindex.Trusted)
-		complete := c.complete(l)
+		complete := c.Cache.IsComplete(l)
 		var digests []byte
 		if q.Digests {
 			digests = c.ownDigests(l.Digest)

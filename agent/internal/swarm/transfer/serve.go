@@ -41,15 +41,7 @@ func (v *Service) Open(ctx context.Context, from peer.Asker, d ztoc.Digest) (pee
 // holds reports whether this node can serve a blob as a holder, without waiting for a plan that it may not be part of.
 func (v *Service) holds(d ztoc.Digest) bool {
 	ref, ok := v.Cache.Find(d)
-	if !ok || !v.Serves("") {
-		return false
-	}
-	h, err := v.Cache.Open(ref)
-	if err != nil {
-		return false
-	}
-	defer h.Close()
-	return h.Complete()
+	return ok && v.Serves("") && v.Cache.IsComplete(ref)
 }
 
 func (v *Service) open(ctx context.Context, from peer.Asker, s *Session, d ztoc.Digest) (_ peer.Blob, err error) {
