@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
-	"sync"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/policy"
@@ -51,19 +50,21 @@ func (n *Node) Grace(ctx context.Context, d time.Duration) error {
 // compare context.Cause with context.DeadlineExceeded; the context's Err may be context.Canceled.
 func (n *Node) WithGrace(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
 	limited, cancel := context.WithTimeout(ctx, policy.MaxStretch*timeout)
-	ctx, expire := context.WithCancelCause(limited)
-	go func() { expire(cmp.Or(n.Grace(limited, timeout), context.DeadlineExceeded)) }()
-	return ctx, cancel
+	return n.endAfterGrace(limited, timeout, context.DeadlineExceeded), cancel
+}
+
+// endAfterGrace returns a context that is canceled with the given cause when Grace returns. Canceling parent releases it.
+func (n *Node) endAfterGrace(parent context.Context, timeout time.Duration, cause error) context.Context {
+	ctx, cancel := context.WithCancelCause(parent)
+	go func() { cancel(cmp.Or(n.Grace(ctx, timeout), cause)) }()
+	return ctx
 }
 
 // AskWithin is like Ask, but gives up after the timeout. The timeout is extended while this node is starved (see Node.Grace).
 func AskWithin[Q, A any](ctx context.Context, n *Node, to peer.Host, rpc peer.Question[Q, A], q Q, timeout time.Duration) (A, error) {
 	ctx, cancel := context.WithCancel(ctx)
-	var grace sync.WaitGroup
-	defer grace.Wait()
 	defer cancel()
-	grace.Go(func() { _ = n.Grace(ctx, timeout); cancel() })
-	return Ask(ctx, n, to, rpc, q)
+	return Ask(n.endAfterGrace(ctx, timeout, context.Canceled), n, to, rpc, q)
 }
 
 // Responds reports whether a peer's agent answers within the timeout, which Node.Grace may extend.
