@@ -231,8 +231,8 @@ func (b *Blob) replaceAndWrite(p []byte, off int64) error {
 // writeBlocks writes one chunk of whole blocks, which the caller found absent, and marks them present.
 func (b *Blob) writeBlocks(p []byte, r ztoc.Range) error {
 	f, s := b.file, b.file.s
-	if s.diskFull.active() {
-		return ErrNoSpace
+	if err := s.checkDiskBackoff(); err != nil {
+		return err
 	}
 	charge := (r.Len() + BlockSize - 1) / BlockSize * BlockSize
 	if !s.fs.Holes {

@@ -97,6 +97,9 @@ func (s *Store) Put(kind Kind, key string, write func(io.Writer) error) error {
 	if err != nil {
 		return err
 	}
+	if err := s.checkDiskBackoff(); err != nil {
+		return err
+	}
 	err = s.retryIfFull(func() error { return os.Mkdir(s.path(filesDir, string(kind)), 0o700) })
 	if err != nil && !errors.Is(err, os.ErrExist) {
 		return s.spaceError(err)

@@ -28,8 +28,8 @@ func (s *Store) charge(n int64) error {
 	if n == 0 {
 		return nil
 	}
-	if s.diskFull.active() {
-		return fmt.Errorf("%w: %s", ErrNoSpace, s.dir)
+	if err := s.checkDiskBackoff(); err != nil {
+		return err
 	}
 	if s.used().Add(n) <= s.quota {
 		return nil
@@ -50,6 +50,15 @@ func (s *Store) charge(n int64) error {
 	}
 	s.used().Add(-n)
 	return s.degrade(&s.quotaFull, fmt.Sprintf("the quota of %d bytes is used up by running jobs, pinned images and files in use", s.quota))
+}
+
+// checkDiskBackoff returns ErrNoSpace for a few seconds after the disk was found full, so that not every write scans the store
+// for something to evict.
+func (s *Store) checkDiskBackoff() error {
+	if s.diskFull.active() {
+		return fmt.Errorf("%w: %s", ErrNoSpace, s.dir)
+	}
+	return nil
 }
 
 // lowWater returns the usage at which eviction stops. It is somewhat below the quota, so that eviction runs rarely.
