@@ -57,6 +57,8 @@ type recorder struct {
 	refuse  error         // the result of Deliver
 	blocked chan struct{} // if set, Deliver sends on it and waits for the job to end
 
+	neverCompletes bool // Prepare waits for the job to end
+
 	mu    sync.Mutex
 	calls []string
 }
@@ -91,6 +93,12 @@ func (r recorded) Deliver(ctx context.Context, _ origin.Image) error {
 		return context.Cause(ctx)
 	}
 	return r.refuse
+}
+
+func (r recorded) Prepare(ctx context.Context) {
+	if r.neverCompletes {
+		<-ctx.Done()
+	}
 }
 
 func (r recorded) Complete(context.Context) { r.note("complete") }
@@ -227,6 +235,18 @@ func TestLeaseEndsWithItsCall(t *testing.T) {
 		t.Error(err)
 	}
 	s.expectJobs(t, 0)
+}
+
+func TestImageIsListedBeforeAShortJobCanEnd(t *testing.T) {
+	s := newSite(t)
+	s.request.Hosts, s.request.NoMount, s.request.Ready = nil, true, control.Mounted
+	s.owners[0].neverCompletes = true
+	if r := s.stage(t, user); r.Failed > 0 {
+		t.Fatalf("%+v", r.Hosts)
+	}
+	if listed, err := s.nodes[0].o.Store.Images(); len(listed) != 1 {
+		t.Errorf("the cache lists %v: %v", listed, err)
+	}
 }
 
 func TestRestoredJobNeedsNoRegistry(t *testing.T) {
