@@ -1,7 +1,10 @@
 package swarm
 
 import (
+	"sync"
+
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 )
 
@@ -36,12 +39,29 @@ func (j *Job) fileMetadata() (blobs [][]byte) {
 		if j.Session.Plan.IsLayer(n) || j.Session.Plan.IsForReuse(n) || h.Ref.Size > room {
 			continue
 		}
-		if content, err := h.Bytes(h.Whole()); err == nil {
+		if content, err := j.metadata.read(h); err == nil {
 			blobs = append(blobs, content)
 			room -= h.Ref.Size
 		}
 	}
 	return blobs
+}
+
+// savedMetadata keeps the blobs of Checkpoint.Metadata in memory once a checkpoint has read them. Later checkpoints, which may be taken
+// under Swarm.mu, then need no disk and are complete even if the cache has lost the blobs.
+type savedMetadata struct {
+	blobs sync.Map // ztoc.Digest → []byte
+}
+
+func (m *savedMetadata) read(h *blob.Handle) ([]byte, error) {
+	if content, ok := m.blobs.Load(h.Ref.Digest); ok {
+		return content.([]byte), nil
+	}
+	content, err := h.Bytes(h.Whole())
+	if err == nil {
+		m.blobs.Store(h.Ref.Digest, content)
+	}
+	return content, err
 }
 
 func (j *Job) resume(c Checkpoint) {

@@ -51,6 +51,7 @@ type Job struct {
 	renewal    *renewal
 	donors     *donors
 	seeds      *outsideSeeds
+	metadata   savedMetadata
 	leases     *leases // nil unless this node is a seed outside the job
 }
 

@@ -263,6 +263,24 @@ func TestRestoredJobNeedsNoRegistry(t *testing.T) {
 	}
 }
 
+func TestSavedMetadataOutlivesTheCache(t *testing.T) {
+	listing := []byte("a directory's listing")
+	h, err := newSite(t).nodes[0].Cache.Open(ztoc.BlobRef{Digest: ztoc.DigestOf(listing), Size: int64(len(listing))})
+	nodetest.Check(t, err)
+	defer h.Close()
+	var saved savedMetadata
+	if _, err := saved.read(h); err == nil {
+		t.Error("a blob was read before it arrived")
+	}
+	nodetest.Check(t, h.WriteAt(listing, 0))
+	for range 2 {
+		if got, err := saved.read(h); !bytes.Equal(got, listing) {
+			t.Errorf("%q: %v", got, err)
+		}
+		h.Drop(h.Whole())
+	}
+}
+
 func TestSeedWorksWhileItHasLeases(t *testing.T) {
 	l := newLeases()
 	l.begin()
