@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/internal/errtext"
 )
 
 // Size limits of what is put into a scheduler's records, in bytes.
@@ -37,7 +38,7 @@ func Message(j Job, o Outcome) string {
 
 // Cause is the first part of Message. It names the image and the node once.
 func Cause(j Job, o Outcome) string {
-	cause, _, _ := strings.Cut(o.Text, "; ")
+	cause, _ := errtext.Split(o.Text)
 	if !strings.Contains(cause, j.Image) {
 		cause = "image " + j.Image + ": " + cause
 	}
@@ -53,7 +54,7 @@ func Cause(j Job, o Outcome) string {
 // Remedy is the second part of Message. The agent's errors read "cause; remedy". Their remedy is kept if the fault is in
 // the request, unless it names a flag or a command of muster, which a job's owner does not run.
 func Remedy(o Outcome) string {
-	_, remedy, _ := strings.Cut(o.Text, "; ")
+	_, remedy := errtext.Split(o.Text)
 	forOwner := o.Code == control.CodeUsage || permanent(o.Code) && !strings.Contains(remedy, "--") && !strings.Contains(remedy, "'muster ")
 	if remedy == "" || !forOwner && remedies[o.Code] != "" {
 		remedy = remedies[o.Code]

@@ -13,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/errtext"
 	"github.com/muster-hpc/muster/internal/panics"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -309,7 +310,6 @@ func (f *finder) checkLazy() error {
 	if why == "" || !f.o.RequireLazy {
 		return nil
 	}
-	why = strings.ReplaceAll(why, "; ", ", ") // commands print what follows a semicolon as the remedy
 	return fmt.Errorf("image %s: %w: %s; push an index with `muster index push`, or allow a first pull",
-		f.img.Resolved.Ref, ErrNotLazy, why)
+		f.img.Resolved.Ref, ErrNotLazy, errtext.Cause(why))
 }

@@ -11,6 +11,8 @@ import (
 	"regexp"
 	"strings"
 	"syscall"
+
+	"github.com/muster-hpc/muster/internal/errtext"
 )
 
 // Summary describes the error for a user: a cause without the image's name, and a remedy, which may be empty. The Error
@@ -29,7 +31,7 @@ func (e *Error) Summary() (cause, remedy string) {
 	if message := e.informativeMessage(); message != "" {
 		cause += ": " + message
 	}
-	return strings.ReplaceAll(cause, "; ", ", "), cmp.Or(e.Next, defaultRemedy[e.Err])
+	return errtext.Cause(cause), cmp.Or(e.Next, defaultRemedy[e.Err])
 }
 
 var errorCode = regexp.MustCompile(`^([A-Z][A-Z_]{3,})(?:: |$)`)

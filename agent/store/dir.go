@@ -6,9 +6,10 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"strings"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/errtext"
 )
 
 // DefaultDir returns the default directory of this user's store. For root it is /var/lib/muster. For other users it is
@@ -52,7 +53,7 @@ func defaultDir(uid int, cache string, tmps ...string) (string, error) {
 		}
 		why = append(why, err.Error())
 	}
-	return "", fmt.Errorf("no usable cache directory; specify one with --store-dir DIR: %s", strings.Join(why, "; "))
+	return "", fmt.Errorf("no usable cache directory: %s; specify one with --store-dir DIR", errtext.Cause(why...))
 }
 
 // checkLocal returns an error unless dir, or its nearest existing ancestor, is writable and on a local file system.

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"strings"
 
 	"golang.org/x/sys/unix"
 
@@ -14,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
+	"github.com/muster-hpc/muster/internal/errtext"
 )
 
 // complain prints an error and, where one is known, what to try next.
@@ -37,7 +37,7 @@ func explain(err error) (cause, remedy string) {
 		}
 		return cause, cmp.Or(remedy, usual)
 	}
-	if cause, remedy, ok := strings.Cut(err.Error(), "; "); ok && usual != "" {
+	if cause, remedy := errtext.Split(err.Error()); remedy != "" && usual != "" {
 		return cause, remedy
 	}
 	return err.Error(), usual

@@ -8,6 +8,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/errtext"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -115,10 +116,11 @@ func (s *space) releaseUnused() {
 func (s *space) explain(err error) error {
 	j := s.job
 	dir, node := j.swarm.o.Store.Dir(), j.swarm.o.Name
+	_, remedy := errtext.Split(err.Error())
 	switch full := errors.Is(err, store.ErrNoSpace); {
 	case errors.As(err, new(*store.FullError)):
 		return fmt.Errorf("%w; submit the job again when others have ended, or ask an administrator to raise store.quota", err)
-	case full && strings.Contains(err.Error(), "; "):
+	case full && remedy != "":
 		return err
 	case full || errors.Is(err, fetch.ErrNotKept):
 		j.swarm.Log.Warn("the cache is full", "job", j.ID, "cause", err)

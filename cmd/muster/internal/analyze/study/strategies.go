@@ -13,6 +13,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
+	"github.com/muster-hpc/muster/internal/errtext"
 )
 
 // A strategy is how a host pulls an image into an empty directory. Its steps are commands in which {image}, {dir} and {muster} stand for what they
@@ -100,7 +101,7 @@ func (s *Study) available(ctx context.Context) (names, left []string, err error)
 		}
 	}
 	if len(names) == 0 {
-		return nil, nil, input.Unsupportedf("no strategy is possible here: %s", strings.Join(left, "; "))
+		return nil, nil, input.Unsupportedf("no strategy is possible here: %s", errtext.Cause(left...))
 	}
 	return names, left, nil
 }

@@ -6,11 +6,11 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
+	"github.com/muster-hpc/muster/internal/errtext"
 )
 
 // sharedDirs reads the directories that the step's environment names, and passes them on with absolute paths.
@@ -95,7 +95,7 @@ func (r *Hooks) mountedShared(ctx context.Context, s *step, dir shareddirs.Dir) 
 	// Staging goes on after a timeout.
 	s.listed = s.listed || j.Revision == s.listingRevision() && (err == nil || ctx.Err() != nil)
 	if err != nil {
-		cause, _, _ := strings.Cut(err.Error(), "; ") // the remedy is for a step that has failed
+		cause, _ := errtext.Split(err.Error()) // the remedy is for a step that has failed
 		return "", errors.New(cause)
 	}
 	return tree, checkMounted(tree, s.Here)

@@ -17,13 +17,13 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/containerd/platforms"
 	oci "github.com/opencontainers/image-spec/specs-go/v1"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/errtext"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -172,7 +172,7 @@ func (p *publisher) convertAll(ctx context.Context, entries []oci.Descriptor) ([
 		for _, r := range results {
 			reasons = append(reasons, r.Platform+": "+r.Reason)
 		}
-		return nil, nil, fmt.Errorf("%s: %w: %s", p.repo.Reference(), image.ErrNoIndexNeeded, strings.Join(reasons, "; "))
+		return nil, nil, fmt.Errorf("%s: %w: %s", p.repo.Reference(), image.ErrNoIndexNeeded, errtext.Cause(reasons...))
 	}
 	return append(images, indexes...), results, nil
 }
