@@ -49,8 +49,8 @@ func outputPattern(line string) string {
 	return ` *` + line + "\n+"
 }
 
-// patientRevalidation keeps a registry on a busy machine from being reported as unavailable, in tests that compare all output.
-const patientRevalidation = "export MUSTER_ORIGIN_RESOLVE_PATIENCE=5m\n"
+// slowRegistryWarning matches what muster prints if a busy machine's registry takes two seconds to confirm a cached image.
+var slowRegistryWarning = regexp.MustCompile(`(?m)^muster: .*the registry is unavailable; using .*\n`)
 
 // followPage follows a page as a new user, with a local image.
 func followPage(t *testing.T, name, bin string) {
@@ -75,8 +75,9 @@ func followPageAs(t *testing.T, u apptainerUser, name, bin, ref string) {
 	if shown == "" {
 		t.Fatalf("%s shows no output", name)
 	}
-	r := u.mustBash(patientRevalidation + script)
+	r := u.mustBash(script)
 	output := regexp.MustCompile(`(?m)^INFO: .*\n`).ReplaceAllString(r.stdout, "") // Apptainer's, about its installation
+	output = slowRegistryWarning.ReplaceAllString(output, "")
 	if !regexp.MustCompile(`\A` + shown + `\z`).MatchString(output) {
 		t.Errorf("the output does not match %s:\n%s", shown, r.stdout)
 	}

@@ -8,7 +8,7 @@ import (
 
 // sharedPrelude makes shared/model and shared/data. Its command "look DIR..." prints for each directory the content of its file f,
 // and whether muster serves it.
-const sharedPrelude = patientRevalidation + `
+const sharedPrelude = `
 	mkdir -p shared/model/sub shared/data; echo m >shared/model/f; echo s >shared/model/sub/f; echo d >shared/data/f
 	S=$PWD/shared; export MUSTER_SHARED_DIRS=$S/model MUSTER_AGENT_SOCKET=$PWD/none MUSTER_ORIGIN_PLAIN_HTTP='*'
 	export look='for d; do case $(stat -f -c %T "$d") in fuse*) how=served;; *) how=original;; esac; echo "$(cat "$d/f") $how"; done'
@@ -24,6 +24,7 @@ func (u apptainerUser) expectShared(script string, want ...string) {
 	dir := tempDir(u.t, u.user)
 	got := strings.ReplaceAll(u.bash(dir, sharedPrelude+script).stdout, dir+"/shared", "$S")
 	got = progressLine.ReplaceAllString(got, "")
+	got = slowRegistryWarning.ReplaceAllString(got, "")
 	if got != strings.Join(want, "\n")+"\n" {
 		u.t.Errorf("%s\nprints\n%swant\n%s", script, got, strings.Join(want, "\n"))
 	}
