@@ -184,3 +184,27 @@ func TestIdleMountIsReusedOnlyIfItsFilesAreIntact(t *testing.T) {
 		}
 	}
 }
+
+// When a job ends, its nodes rename the metadata that they have derived from a peer's index.
+func TestIdleMountsOfAnImagesFirstJobAreReused(t *testing.T) {
+	w := newWorld(t, 12<<20)
+	nodes := w.swarm(3, func(i int, o *agent.Options) { w.withMounts(i, o); o.Spare = time.Hour })
+	stage := func(job string) []control.HostState {
+		r := w.stage(nodes[0], len(nodes), func(q *control.StageRequest) { q.Job, q.UID, q.NoMount = job, 4796, false })
+		if r.Failed > 0 {
+			t.Fatalf("%+v", r.Hosts)
+		}
+		return r.Hosts
+	}
+	first := stage("first")
+	w.awaitIndexes(nodes...)
+	for _, n := range nodes {
+		w.keepIdle(n, "first")
+	}
+	for i, second := range stage("second") {
+		if second.Mount != first[i].Mount {
+			t.Errorf("%s has not reused its mount", second.Host)
+		}
+	}
+	w.unstage(nodes[0], "second")
+}

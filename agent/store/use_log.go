@@ -24,10 +24,17 @@ type useLog struct {
 
 // A fileUse is one entry of a useLog.
 type fileUse struct {
-	Kind  Kind   `json:"kind"` // the name of the file's directory
-	Key   string `json:"key"`
+	Kind Kind   `json:"kind"` // the name of the file's directory
+	Key  string `json:"key"`
+	fileIdentity
+}
+
+// A fileIdentity distinguishes a file from its replacement.
+type fileIdentity struct {
 	Inode uint64 `json:"inode"`
-	Size  int64  `json:"size"`
+	// BirthTime is needed because file systems reuse inode numbers. It is zero if the file system does not report it.
+	BirthTime int64 `json:"btime,omitempty"`
+	Size      int64 `json:"size"`
 	// ChangeTime is zero for a memory-mapped file, because every use updates such a file's timestamps. Its checksum is verified instead.
 	ChangeTime int64 `json:"ctime,omitempty"`
 }
@@ -37,11 +44,21 @@ func (k Kind) isMapped() bool { return k == KindZtoc || k == KindTable }
 
 func useOf(f *os.File) (fileUse, error) {
 	v, err := versionOf(f)
-	use := fileUse{Kind: Kind(filepath.Base(filepath.Dir(f.Name()))), Key: filepath.Base(f.Name()), Inode: v.ino, Size: v.size}
+	use := fileUse{Kind: Kind(filepath.Base(filepath.Dir(f.Name()))), Key: filepath.Base(f.Name())}
+	use.fileIdentity = fileIdentity{Inode: v.ino, BirthTime: birthTime(f), Size: v.size}
 	if !use.Kind.isMapped() {
 		use.ChangeTime = v.ctime
 	}
 	return use, err
+}
+
+func birthTime(f *os.File) int64 {
+	var x unix.Statx_t
+	err := unix.Statx(int(f.Fd()), "", unix.AT_EMPTY_PATH, unix.STATX_BTIME, &x)
+	if err != nil || x.Mask&unix.STATX_BTIME == 0 {
+		return 0
+	}
+	return x.Btime.Sec*1e9 + int64(x.Btime.Nsec)
 }
 
 // add logs f. If that fails, add removes the log, so that an incomplete log never passes VerifyUseLog.
@@ -91,7 +108,7 @@ func (s *Store) VerifyUseLog(path string) error {
 }
 
 func (s *Store) verifyUse(use fileUse) error {
-	f, err := os.OpenFile(s.path(filesDir, string(use.Kind), use.Key), os.O_RDONLY|unix.O_NOFOLLOW, 0)
+	f, err := os.OpenFile(s.currentPath(use), os.O_RDONLY|unix.O_NOFOLLOW, 0)
 	if err != nil {
 		return err
 	}
@@ -100,10 +117,28 @@ func (s *Store) verifyUse(use fileUse) error {
 	switch {
 	case err != nil:
 		return err
-	case current != use:
+	case current.fileIdentity != use.fileIdentity:
 		return fmt.Errorf("%s was modified or replaced", f.Name())
 	case use.Kind.isMapped():
 		return s.verify(f, use.Kind)
 	}
 	return nil
+}
+
+// currentPath returns the path of a logged file, even if Rename has changed its key. If the file is gone, it returns the logged path.
+func (s *Store) currentPath(use fileUse) string {
+	dir := s.path(filesDir, string(use.Kind))
+	hasInode := func(key string) bool {
+		var st unix.Stat_t
+		return unix.Lstat(filepath.Join(dir, key), &st) == nil && st.Ino == use.Inode
+	}
+	if !hasInode(use.Key) {
+		entries, _ := os.ReadDir(dir)
+		for _, e := range entries {
+			if hasInode(e.Name()) {
+				return filepath.Join(dir, e.Name())
+			}
+		}
+	}
+	return filepath.Join(dir, use.Key)
 }

@@ -59,7 +59,7 @@ func TestUseLogShowsWhetherAMountsFilesAreIntact(t *testing.T) {
 					must(t, os.Remove(f.Name()))
 				case "restored":
 					flipBit(t, f.Name(), 100)
-					must(t, os.RemoveAll(agent.Dir()), agent.Repair())
+					must(t, f.Close(), os.RemoveAll(agent.Dir()), agent.Repair()) // The new file may get the same inode number.
 					openAgain(agent)
 				case "log lost":
 					must(t, os.Remove(log))

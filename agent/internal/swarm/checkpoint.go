@@ -6,6 +6,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // maxSavedMetadata bounds Checkpoint.Metadata, in bytes, because one copy of a job's record is kept in memory.
@@ -58,7 +59,7 @@ func (m *savedMetadata) read(h *blob.Handle) ([]byte, error) {
 		return content.([]byte), nil
 	}
 	content, err := h.Bytes(h.Whole())
-	if err == nil {
+	if err == nil && ztoc.DigestOf(content) == h.Ref.Digest {
 		m.blobs.Store(h.Ref.Digest, content)
 	}
 	return content, err

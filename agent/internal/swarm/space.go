@@ -32,12 +32,10 @@ func (sw *Swarm) prepareCache() error {
 
 // freeIdleSpace removes the oldest idle image, and reports whether there was one.
 func (sw *Swarm) freeIdleSpace() bool {
-	if !sw.Owner.RemoveOldestIdle() {
-		return false
-	}
+	freed := sw.Owner.RemoveOldestIdle()
 	// A cache that was full refuses writes for some seconds, unless it is repaired. If that fails, the next write reports why.
 	_ = sw.o.Store.Repair()
-	return true
+	return freed
 }
 
 // reserve makes sure that the whole image fits into the cache, and protects it from eviction until the job ends. A reservation can

@@ -105,8 +105,16 @@ func (t *Tree) load(key string, o Options, build func(io.Writer) error) error {
 		}
 		o.Log.Warn("rebuilding the file system metadata", "cause", err)
 	}
-	err = o.Cache.Put(store.KindTable, key, build)
-	if err == nil {
+	wasMissing := errors.Is(err, fs.ErrNotExist)
+	err = o.Cache.Put(store.KindTable, key, func(w io.Writer) error {
+		err := build(w)
+		// Keep the file that a concurrent mount has written. Replacing it would prevent the reuse of that mount.
+		if err == nil && wasMissing && o.Cache.Has(store.KindTable, key) {
+			return fs.ErrExist
+		}
+		return err
+	})
+	if err == nil || errors.Is(err, fs.ErrExist) {
 		f, err = o.Cache.Get(store.KindTable, key)
 	}
 	if err == nil {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -105,5 +106,35 @@ func TestMemoryLimitsCores(t *testing.T) {
 		if got := b.Cores(64, 1); got != want {
 			t.Errorf("%d MiB free: %d cores, want %d", free>>20, got, want)
 		}
+	}
+}
+
+func TestConcurrentMountsShareOneMetadataFile(t *testing.T) {
+	st, err := store.Open(t.TempDir(), store.Options{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer st.Close()
+	var files []os.FileInfo
+	assemble := func(l Layer) error {
+		assembled, err := Assemble(Image{Layers: []Layer{l}}, Options{Cache: st, Budget: new(Budget), Log: slog.Default()})
+		if err != nil {
+			return err
+		}
+		t.Cleanup(assembled.Close)
+		info, err := assembled.File.Stat()
+		files = append(files, info)
+		return err
+	}
+	fast := layerOf(t, layerindex.Trusted, images.File("file", "1"))
+	slow := fast
+	slow.entries = func() ([]ztoc.Entry, error) {
+		if err := assemble(fast); err != nil {
+			return nil, err
+		}
+		return fast.entries()
+	}
+	if err := assemble(slow); err != nil || !os.SameFile(files[0], files[1]) {
+		t.Errorf("the slower mount has replaced the file: %v", err)
 	}
 }

@@ -224,6 +224,9 @@ func (m *Mount) keepIdle(ctx context.Context, last Idle) bool {
 		err = errors.New("it is still in use")
 	}
 	if err == nil {
+		err = t.Store.VerifyUseLog(useLog(dir))
+	}
+	if err == nil {
 		err = os.WriteFile(idleMark(dir), nil, 0o600)
 	}
 	if err == nil {

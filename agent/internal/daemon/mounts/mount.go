@@ -119,7 +119,6 @@ func (m *Mount) Squashfs(ctx context.Context, s Spec) (string, error) {
 	if m.removed { // nothing would unmount it
 		return "", fmt.Errorf("job %s has ended", m.job)
 	}
-	s.Reusable = false
 	dir := m.t.squashfsDir(m.job)
 	return filepath.Join(dir, image.SquashfsName), m.start(ctx, s, dir, true)
 }
@@ -181,6 +180,7 @@ func (m *Mount) startOnce(ctx context.Context, s Spec, dir string, squashfs bool
 func (m *Mount) launch(ctx context.Context, s Spec, dir string, squashfs bool) error {
 	q := m.request(s)
 	q.Job, q.Squashfs, q.Resolved = m.job, squashfs, packImage(s.Image)
+	s.Reusable = s.Reusable && !squashfs && m.t.IdleTTL > 0
 	if s.Reusable {
 		q.UseLog = useLog(dir)
 	}
