@@ -26,6 +26,8 @@ type LeaseEvent struct {
 	Image *LeasedImage `json:"image,omitempty"`
 	// Revoked says that an index has turned out to be wrong.
 	Revoked bool `json:"revoked,omitempty"`
+	// CachedOnly confirms that the agent applies LeaseCondition.CachedOnly.
+	CachedOnly bool `json:"cachedOnly,omitempty"`
 }
 
 // A LeasedImage is what a mount needs besides the layers.
@@ -53,13 +55,22 @@ func HoldLease(ctx context.Context, socket string, q StageRequest, each func(Lea
 		return err
 	}
 	defer c.Close()
-	return listen(ctx, c, "Lease", q, func(e LeaseEvent) error { each(e); return nil })
+	return listen(ctx, c, "Lease", q, func(e LeaseEvent) error {
+		if q.Condition.CachedOnly && !e.CachedOnly { // An older agent would download the image.
+			return Decline("")
+		}
+		each(e)
+		return nil
+	})
 }
 
 func serveLease(s *Server, ctx context.Context, c Caller, q StageRequest, send func(LeaseEvent) error) error {
 	lessor, ok := s.Agent.(Lessor)
 	if !ok {
 		return Errorf(CodeOther, "this agent does not lease images")
+	}
+	if q.Condition.isTooLarge() {
+		return Errorf(CodeUsage, "a lease's condition may list at most %d abbreviated digests", maxCallerBlobs)
 	}
 	return lessor.Lease(ctx, c, q, send)
 }

@@ -38,8 +38,8 @@ const maxSurveyed = 4 * WholeBelow
 
 // Survey does the first half of Open: it resolves the image and looks for its layer indexes. It pulls nothing, unless
 // only those of a few layers below WholeBelow are missing, which attached indexes leave out. Of Options it heeds Repo,
-// Store, Platform, Layers, RequireLazy, SpanSize, Tool, NoIndex, IndexLocation, Requests, OnFetch, PeerIndexes, Compare and Log, and
-// Job only while the registry is unavailable.
+// Store, Platform, Layers, RequireLazy, SpanSize, Tool, NoIndex, IndexLocation, Requests, OnFetch, OnResolved, PeerIndexes, Compare
+// and Log, and Job only while the registry is unavailable.
 func Survey(ctx context.Context, opts Options) (*Surveyed, error) {
 	o := opts.withDefaults()
 	file := o.cacheFile()
@@ -47,6 +47,11 @@ func Survey(ctx context.Context, opts Options) (*Surveyed, error) {
 	r, err := o.resolve(ctx)
 	if err != nil {
 		return nil, err
+	}
+	if o.OnResolved != nil {
+		if err := o.OnResolved(r.Image); err != nil {
+			return nil, err
+		}
 	}
 	file.resolved(r.Image)
 	o.offline = r.offline

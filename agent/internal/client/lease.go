@@ -202,7 +202,7 @@ func (l *Lease) keep(ctx context.Context, q control.StageRequest, progress *imag
 		return
 	}
 	// The job's other nodes are not starting now, and the tag may have moved.
-	q.Hosts = nil
+	q.Hosts, q.Condition.CallerHas = nil, nil
 	if ref := first.resolved.Ref; !ref.IsFile() {
 		q.Image = ref.WithDigest(first.resolved.Digest).String()
 	}

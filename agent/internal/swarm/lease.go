@@ -10,6 +10,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -24,7 +25,30 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 		sw.Log.Audit("refused", "image", q.Image, "caller", c.String(), "cause", err.Error())
 		return err
 	}
-	request.Leased, request.OwnFiles = true, true
+	request.Leased, request.OwnFiles, request.Condition = true, true, q.Condition
+	if q.Condition.CachedOnly {
+		return sw.leaseCached(ctx, c, request, send)
+	}
+	return sw.lease(ctx, c, request, send)
+}
+
+// leaseCached leases an image only if this node has it. A user without access to the image must not learn whether it is cached, so
+// leaseCached sends no progress, and reports every failure as a declined lease.
+func (sw *Swarm) leaseCached(ctx context.Context, c control.Caller, request resolve.Request, send func(control.LeaseEvent) error) error {
+	if sw.Resolver.IsCached(request) {
+		err := sw.lease(ctx, c, request, func(e control.LeaseEvent) error {
+			if e.Image == nil && !e.Revoked {
+				return nil
+			}
+			e.CachedOnly = true
+			return send(e)
+		})
+		sw.Log.Debug("the lease of a cached image has ended", "image", request.Image, "cause", err)
+	}
+	return control.Decline("")
+}
+
+func (sw *Swarm) lease(ctx context.Context, c control.Caller, request resolve.Request, send func(control.LeaseEvent) error) error {
 	sw.Log.Audit("stage-asked", "job", request.Job, "image", request.Image, "uid", request.UID, "caller", c.String(), "hosts", len(request.Hosts))
 	j, err := sw.Begin(request)
 	if err != nil {
@@ -36,8 +60,8 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 	}
 	err = errors.Join(err, sw.End(j))
 	// This node may have started the job on nodes that run no task. Tell them to end the job, because agents up to release 0.2.0 would
-	// otherwise keep it for an hour.
-	if len(request.Hosts) <= cluster.TreeAbove {
+	// otherwise keep it for an hour. A declined job ends by itself, after those nodes have passed the refusal on.
+	if len(request.Hosts) <= cluster.TreeAbove && !j.wasDeclined() {
 		unheld := unstageRequest{Job: j.ID, UID: int64(request.UID), Unclaimed: true}
 		sw.Go(func() { sw.unstageAt(sw.ctx, sw.Node.Others(request.Hosts), unheld, sw.o.Ask) })
 	}

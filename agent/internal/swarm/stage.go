@@ -251,6 +251,8 @@ func (j *Job) run() {
 		})
 	case (!j.Claimed() || j.traits().Leased) && j.swarm.drop(j):
 		// The job has been dropped. A claimed job without a lease is kept instead, because nodes that start later may need its plan.
+	case j.wasDeclined(): // This is not a failure, because the user's command opens the image by itself.
+		j.Progress.Fail(err, control.CodeUnsupported)
 	case !j.traits().ofThisNode:
 		// Log only a warning for a delegated job, because the nodes that run the job report the failure.
 		j.swarm.Log.Warn("cannot get an image for another node's job", "job", j.ID, "image", j.Request().Image, "cause", err)

@@ -97,7 +97,7 @@ func (j *Job) summary() control.Record {
 }
 
 func (j *Job) saveHistory() {
-	if j.restored || !j.traits().ofThisNode {
+	if !j.needsRecord() {
 		return
 	}
 	if err := j.swarm.History.Save(j.summary()); err != nil {
@@ -105,10 +105,21 @@ func (j *Job) saveHistory() {
 	}
 }
 
+// needsRecord reports whether the job belongs in the history, and a previous agent has not recorded it.
+func (j *Job) needsRecord() bool {
+	return !j.restored && j.traits().ofThisNode && !j.Request().Condition.CachedOnly && !j.wasDeclined()
+}
+
+// wasDeclined reports whether the job is a lease whose control.LeaseCondition was not met.
+func (j *Job) wasDeclined() bool {
+	_, declined := control.Declined(j.Stalled())
+	return declined
+}
+
 // Records returns the history records of the current jobs.
 func (sw *Swarm) Records() (list []control.Record) {
 	for _, j := range sw.Jobs() {
-		if !j.restored && j.traits().ofThisNode {
+		if j.needsRecord() {
 			list = append(list, j.summary())
 		}
 	}

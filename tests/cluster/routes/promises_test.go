@@ -113,21 +113,32 @@ func cacheIsUsed(c *cell) {
 		src := c.newSource(small)
 		c.runJob(src, stepOptions{}, src.early, src.late)
 		expectNoDownload(src)
+		if c.route.opens(registryImage) {
+			before := src.copies()
+			c.mustRun(c.hosts[0], "muster pull "+src.image+" "+c.newDir("pulled")+"/image.sif")
+			if more := src.copies() - before; more > 0.01 {
+				c.errorf("muster pull downloaded %.2f copies", more)
+			}
+		}
 	})
 	// A scheduler's plug-in and containerd get their images from the agent, which reads no user's cache.
 	if !c.route.isCommand() || !c.route.opens(registryImage) {
 		return
 	}
-	if c.route != runRoute && c.nodes == 1 {
+	if c.route != runRoute {
 		c.part("after muster run", func() {
 			src := c.newSource(small)
 			c.runJob(src, stepOptions{route: runRoute}, src.early, src.late)
 			expectNoDownload(src)
 		})
 	}
-	if c.agents { // an agent downloads for all users, and reads the files of none
-		return
-	}
+	c.part("after muster pull", func() {
+		src := c.newSource(small)
+		for _, h := range c.hosts {
+			c.mustRun(h, "muster pull "+src.image+" "+c.newDir("pulled")+"/image.sif")
+		}
+		expectNoDownload(src)
+	})
 	c.part("with the layers in Apptainer's cache", func() {
 		src := c.newSource(small)
 		// Apptainer keeps the blobs that it has pulled in an OCI layout.
@@ -236,8 +247,7 @@ func indexStays(c *cell) {
 	before := src.copies()
 	out, err := c.site.run(owner, c.hosts[0], "muster index push --to-location --index-location "+c.newDir("indexes")+" "+src.image)
 	c.must(err)
-	// Beside an agent, the user's own cache has only what was read, and 'index push' verifies whole layers.
-	if more := src.copies() - before; more > 0.01 && !(c.agents && c.route.isCommand()) {
+	if more := src.copies() - before; more > 0.01 {
 		c.errorf("index push downloaded %.2f copies", more)
 	}
 	if !strings.Contains(out, "profile") {

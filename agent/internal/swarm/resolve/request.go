@@ -42,6 +42,8 @@ type Request struct {
 	Pulled bool `json:"pulled,omitempty"`
 	// Leased marks a request of a process that mounts the image by itself.
 	Leased bool `json:"leased,omitempty"`
+	// Condition is that of a lease.
+	Condition control.LeaseCondition `json:"condition,omitzero"`
 	// Here marks a request that each node makes for itself, and later releases for itself, as a scheduler's hooks do.
 	Here bool `json:"here,omitempty"`
 	// OwnFiles marks the request of a command for which a path means each node's own file. If that is not the resolver's,

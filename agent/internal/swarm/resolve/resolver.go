@@ -120,6 +120,7 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 	search := r.search(q)
 	o.Repo = &cachingRepository{Repository: repo, r: r, search: search, registry: registry, needIndex: q.Lazy}
 	o.PeerIndexes = search.Indexes
+	o.OnResolved = func(img origin.Image) error { return r.checkCondition(ctx, q, img) }
 	o.Platform, o.Layers, o.RequireLazy, o.AskAlways = q.Platform, q.Layers, q.Lazy, !accepted && !q.Pulled
 	firstLayerRequest := sync.OnceValue(time.Now)
 	o.OnFetch = func(fetch.Event) { firstLayerRequest() }

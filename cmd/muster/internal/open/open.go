@@ -70,8 +70,11 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if err != nil {
 		return nil, err
 	}
+	if l == nil {
+		p.copyFromAgent(ctx, ref, o)
+	}
 	var solo *soloRecord
-	if l != nil && l.Job != "" && len(l.Nodes) == 0 && (!p.hasAgent() || !p.shares(l, o)) {
+	if l != nil && l.Job != "" && len(l.Nodes) == 0 {
 		solo = newSoloRecord(l.Job, ref.String())
 		solo.Launch.Lookup = l.Lookup
 		o.OnReadWait = solo.ReadWait
@@ -84,7 +87,7 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 		_ = o.Store.Close()
 		return nil, err
 	}
-	if solo != nil {
+	if solo != nil && leave == nil {
 		solo.opened(img)
 	}
 	return p.own(img, l, o, leave), nil
@@ -204,6 +207,3 @@ func (p Opener) source(ref origin.Reference) (origin.Repository, error) {
 	}
 	return c.Repository(ref)
 }
-
-// UsesAgent reports whether Open would ask the node's agent for an image from a registry.
-func (p Opener) UsesAgent() bool { return p.Config.Run.Share && p.Config.Index.Use && p.hasAgent() }

@@ -17,7 +17,7 @@ import (
 // slowStart is the threshold at which a start counts as slow, and is explained in a report.
 const slowStart = 2 * time.Second
 
-// A soloRecord records a job's start on a single node without an agent, where there is no swarm to write the history. The record is
+// A soloRecord records a job's start on a single node that opens its image directly, so that no swarm writes the history. The record is
 // saved only if the start was slow or reads have waited. This keeps the many fast starts of a job array or a loop from putting load
 // on the home directory.
 type soloRecord struct {

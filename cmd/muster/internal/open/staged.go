@@ -2,15 +2,12 @@ package open
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"log/slog"
 	"os"
 
-	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -30,6 +27,7 @@ var (
 // Only a launch's first call for an image involves its other nodes. Tasks that start containers in a loop do so at
 // different times, and must not wait for each other every time.
 func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Reference, o image.Options) (_ *image.Image, leave func(), err error) {
+	o.OnReadWait = nil // A swarm records the waits itself.
 	var version hostpath.Version
 	// Leave the version empty for a cache directory, so that all nodes join the same group even if the directory changes while they start.
 	if ref.File != "" && !ref.IsLargeFiles() {
@@ -53,7 +51,9 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 		return nil, nil, err
 	}
 	if useAgent {
-		img, leave, err := p.lease(ctx, l, revisionOf(l, ref, o.Platform, version), q, o)
+		leased := q
+		leased.Revision = revisionOf(l, ref, o.Platform, version)
+		img, leave, err := p.leaseUnlessCached(ctx, l, ref, leased, o)
 		if err == nil || len(l.Nodes) == 0 || ref.IsLocal() && p.isOtherFile(err) {
 			return img, leave, err
 		}
@@ -70,24 +70,6 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 // isOtherFile reports whether a lease has failed because this node's file is not the one that the others have.
 func (p Opener) isOtherFile(err error) bool {
 	return errors.Is(err, origin.ErrFileChanged) || p.ExitCode != nil && p.ExitCode(err) == p.ExitCode(origin.ErrDigest)
-}
-
-func (p Opener) hasAgent() bool {
-	_, err := os.Stat(p.Config.Agent.Socket)
-	return err == nil
-}
-
-func (p Opener) lease(ctx context.Context, l launch.Launch, revision string, q control.StageRequest, o image.Options) (*image.Image, func(), error) {
-	q.Hosts, q.Revision = l.Nodes, revision
-	if len(l.Nodes) == 0 {
-		q.Revision = rand.Text() // another lease may hold what the tag meant earlier
-	}
-	fallback := func(img origin.Image) (fetch.Origin, error) { return p.repository(img.Ref) }
-	img, lease, err := agent.OpenLeased(ctx, agent.LeaseOptions{Socket: p.Config.Agent.Socket, Direct: fallback}, q, o)
-	if err != nil {
-		return nil, nil, err
-	}
-	return img, lease.Close, nil
 }
 
 // groupOf returns a name that is equal on the nodes that open the same image in the same launch.

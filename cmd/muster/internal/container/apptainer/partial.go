@@ -65,6 +65,17 @@ func (c Cache) completePaths(d ztoc.Digest) []string {
 	return []string{c.BlobPath(d), c.Downloaded(d).Path()}
 }
 
+// ListBlobs returns the digests of the cache's blobs, some of which may be incomplete. It returns none if the cache is unreadable.
+func (c Cache) ListBlobs() (blobs []ztoc.Digest) {
+	entries, _ := os.ReadDir(c.Blobs())
+	for _, e := range entries {
+		if d, err := ztoc.ParseDigest("sha256:" + e.Name()); err == nil {
+			blobs = append(blobs, d)
+		}
+	}
+	return blobs
+}
+
 // HasBlob reports whether the cache has all of a blob. It checks the size, because some programs download directly to the final path.
 func (c Cache) HasBlob(ref ztoc.BlobRef) bool {
 	return slices.ContainsFunc(c.completePaths(ref.Digest), func(file string) bool {

@@ -1,0 +1,61 @@
+package control
+
+import (
+	"errors"
+	"slices"
+	"strings"
+
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// A LeaseCondition keeps an agent from downloading an image without need. The agent cannot read a user's cache instead, because
+// its access checks rely on knowing which registry has sent each cached byte. Agents up to release 0.2.0 ignore the condition.
+type LeaseCondition struct {
+	// CallerHas lists the blobs in the caller's own caches; see AddBlob. If they include all layers of the image, the agent
+	// declines the lease, unless it or its peers have all layers too.
+	CallerHas []string `json:"callerHas,omitempty"`
+	// CachedOnly makes the agent decline the lease unless its own cache has all layers.
+	CachedOnly bool `json:"cachedOnly,omitempty"`
+}
+
+// The nodes of a job send the condition to each other, so it lists a limited number of abbreviated digests.
+const (
+	maxCallerBlobs = 4096
+	abbreviation   = 8 // hexadecimal digits
+)
+
+func abbreviate(d ztoc.Digest) string { return d.Hex()[:min(abbreviation, len(d.Hex()))] }
+
+// AddBlob adds a blob to CallerHas, unless the list is full.
+func (c *LeaseCondition) AddBlob(d ztoc.Digest) {
+	if len(c.CallerHas) < maxCallerBlobs {
+		c.CallerHas = append(c.CallerHas, abbreviate(d))
+	}
+}
+
+// HasBlob reports whether CallerHas lists a blob.
+func (c LeaseCondition) HasBlob(d ztoc.Digest) bool {
+	return slices.Contains(c.CallerHas, abbreviate(d))
+}
+
+func (c LeaseCondition) isTooLarge() bool {
+	return len(c.CallerHas) > maxCallerBlobs || slices.ContainsFunc(c.CallerHas, func(s string) bool { return len(s) > abbreviation })
+}
+
+// declinedText is part of the protocol, because errors pass between processes as a text and a code.
+const declinedText = "the lease was declined to avoid a download "
+
+// Decline returns the error of a lease whose condition is not met. The manifest is that of the image, and may be empty.
+func Decline(manifest ztoc.Digest) error {
+	return Errorf(CodeUnsupported, "%s%s", declinedText, manifest)
+}
+
+// Declined reports whether err stems from Decline, and returns the manifest that it names.
+func Declined(err error) (manifest ztoc.Digest, ok bool) {
+	e, ok := errors.AsType[*Error](err)
+	if !ok || e.Code != CodeUnsupported {
+		return "", false
+	}
+	_, rest, ok := strings.Cut(e.Text, declinedText)
+	return ztoc.Digest(rest), ok
+}

@@ -1,0 +1,52 @@
+package resolve
+
+import (
+	"context"
+	"slices"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// checkCondition declines a lease whose control.LeaseCondition forbids the download of img. The resolver decides for all nodes of
+// the job, so that they all take the same route.
+func (r *Resolver) checkCondition(ctx context.Context, q Request, img origin.Image) error {
+	if q.Condition.CachedOnly && len(r.missingLayers(img)) > 0 {
+		return control.Decline(img.Digest)
+	}
+	callerLacks := func(l origin.Descriptor) bool { return !q.Condition.HasBlob(l.Digest) }
+	// A node without a route to the registry could not resolve the image without the agents.
+	needsAgents := func(node string) bool { return !r.Node.Seed(node) }
+	if slices.ContainsFunc(img.Layers, callerLacks) || slices.ContainsFunc(q.Names(), needsAgents) || q.Delegation != "" {
+		return nil
+	}
+	missing := r.missingLayers(img)
+	holders := r.Node.Holders(ctx, missing...)
+	if slices.ContainsFunc(missing, func(d ztoc.Digest) bool { return len(holders[d]) == 0 }) {
+		return control.Decline(img.Digest)
+	}
+	return nil
+}
+
+func (r *Resolver) missingLayers(img origin.Image) (missing []ztoc.Digest) {
+	for _, l := range img.Layers {
+		if !r.Catalog.Cache.IsComplete(l.Ref()) {
+			missing = append(missing, l.Digest)
+		}
+	}
+	return missing
+}
+
+// IsCached reports whether this node has all layers of the version that it last saw for the request's image. It does not contact the
+// registry.
+func (r *Resolver) IsCached(q Request) bool {
+	ref, _ := origin.ParseReference(q.Image) // validated with the request
+	isComplete := func(ref origin.Reference) bool {
+		img, err := image.Cached(r.Image.Store, ref, q.Platform)
+		return err == nil && len(r.missingLayers(img)) == 0
+	}
+	last := r.lastUse(q).Digest() // Only the node that has resolved a tag caches the image under that tag.
+	return isComplete(ref) || last != "" && isComplete(ref.WithDigest(last))
+}

@@ -1,0 +1,136 @@
+package open
+
+import (
+	"context"
+	"crypto/rand"
+	"io"
+	"log/slog"
+	"os"
+
+	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// The user and the node's agent have separate caches. This file leases images from the agent, in such a way that neither of them
+// downloads an image that the other has.
+
+// UsesAgent reports whether Open would ask the node's agent for an image from a registry.
+func (p Opener) UsesAgent() bool { return p.Config.Run.Share && p.Config.Index.Use && p.hasAgent() }
+
+func (p Opener) hasAgent() bool {
+	_, err := os.Stat(p.Config.Agent.Socket)
+	return err == nil
+}
+
+func (p Opener) lease(ctx context.Context, l launch.Launch, q control.StageRequest, o image.Options) (*image.Image, func(), error) {
+	q.Hosts = l.Nodes
+	if len(l.Nodes) == 0 {
+		q.Revision = rand.Text() // another lease may hold what the tag meant earlier
+	}
+	fallback := func(img origin.Image) (fetch.Origin, error) { return p.repository(img.Ref) }
+	img, lease, err := agent.OpenLeased(ctx, agent.LeaseOptions{Socket: p.Config.Agent.Socket, Direct: fallback}, q, o)
+	if err != nil {
+		return nil, nil, err
+	}
+	return img, lease.Close, nil
+}
+
+// leaseUnlessCached is like lease, but fails if the agents would have to download an image that the user's caches have. The caller
+// then opens the image as it would without an agent.
+func (p Opener) leaseUnlessCached(
+	ctx context.Context, l launch.Launch, ref origin.Reference, q control.StageRequest, o image.Options,
+) (*image.Image, func(), error) {
+	// Without the agent, the whole image may be copied into the user's cache. A cache in memory counts against the job's limit.
+	if ref.IsLocal() || p.StagedOnly || o.Store.FS().Memory {
+		return p.lease(ctx, l, q, o)
+	}
+	conditional := q
+	conditional.Condition = p.conditionFor(ref, o)
+	img, leave, err := p.lease(ctx, l, conditional, o)
+	manifest, declined := control.Declined(err)
+	if !declined || manifest == o.LastDigest || p.reachesRegistry(ctx, ref, manifest) {
+		return img, leave, err
+	}
+	q.Revision = store.Key(q.Revision + " unconditional")
+	return p.lease(ctx, l, q, o)
+}
+
+// conditionFor lists the user's cached blobs that may be layers of ref. Apptainer's cache does not record the names of images, so
+// all of its blobs are listed.
+func (p Opener) conditionFor(ref origin.Reference, o image.Options) (c control.LeaseCondition) {
+	cached, err := image.Cached(o.Store, ref, o.Platform)
+	if err == nil && hasLayers(o.Store, cached) {
+		for _, l := range cached.Layers {
+			c.AddBlob(l.Digest)
+		}
+	}
+	for _, cache := range p.caches() {
+		for _, d := range cache.ListBlobs() {
+			c.AddBlob(d)
+		}
+	}
+	return c
+}
+
+// reachesRegistry reports whether this process can get a manifest by itself. The agent may have a proxy that the user lacks.
+func (p Opener) reachesRegistry(ctx context.Context, ref origin.Reference, manifest ztoc.Digest) bool {
+	ctx, cancel := origin.FailFast(ctx)
+	defer cancel()
+	repo, err := p.source(ref)
+	if err == nil {
+		_, err = repo.Digest(ctx, string(manifest))
+	}
+	return err == nil
+}
+
+// copyFromAgent copies an image's layers into the user's cache, if the node's agent has them all. It serves commands that read a
+// whole image directly, such as pull. After an error, such a command downloads whatever is still missing.
+func (p Opener) copyFromAgent(ctx context.Context, ref origin.Reference, o image.Options) {
+	if ref.IsLocal() || !p.UsesAgent() {
+		return
+	}
+	if err := p.copyLayers(ctx, ref, o); err != nil {
+		slog.Debug("not using the cache of the node's agent", "image", ref, "cause", err)
+	}
+}
+
+func (p Opener) copyLayers(ctx context.Context, ref origin.Reference, o image.Options) error {
+	secret, err := registries.Secret(ctx, p.Config, ref, origin.Docker())
+	if err != nil {
+		return err
+	}
+	q := control.StageRequest{
+		Image: ref.String(), Platform: o.Platform, Secret: secret, Exact: true, Condition: control.LeaseCondition{CachedOnly: true},
+	}
+	room := o.Store.Room()
+	options := image.Options{Store: o.Store, Platform: o.Platform, Patience: o.Patience, Log: debugOnly(o.Log)}
+	img, leave, err := p.lease(ctx, launch.Launch{}, q, options)
+	if err != nil {
+		return err
+	}
+	defer leave()
+	defer img.Close()
+	if p.IsInApptainersCache(img.Resolved) {
+		return nil
+	}
+	for i, l := range img.Resolved.Layers {
+		room -= l.Size
+		if room < 0 { // Further layers would evict the first ones.
+			return store.ErrNoSpace
+		}
+		if o.Store.Present(l.Ref()) == l.Size {
+			continue
+		}
+		if err := img.CopyLayer(ctx, io.Discard, i); err != nil {
+			return err
+		}
+	}
+	return nil
+}
