@@ -245,3 +245,22 @@ func TestLeaseReportsAnUnconfirmedTag(t *testing.T) {
 		t.Errorf("offline: %v before the outage, and %v during it", confirmed.Offline, img.Offline)
 	}
 }
+
+func TestNextJobUsesWhatAShortLeaseHasDownloaded(t *testing.T) {
+	w := newWorld(t, 64<<20)
+	w.index()
+	nodes, layer := w.mirrors(2, patient), w.layers[0]
+	img, leave := w.mustLease(nodes[0], noRoute{})
+	w.must(img.Config().Blobs.ReadAt(t.Context(), layer, make([]byte, layer.Size/2), 0, ztoc.Demand))
+	leave()
+	w.until(func() bool { return len(w.jobs(nodes[0])) == 0 })
+	w.awaitListed(nodes[1], nodes[0])
+	t.Logf("the first node has %d of %d bytes", nodes[0].store.Present(layer), layer.Size)
+
+	w.proxy.ResetLog()
+	w.prologs(nodes[1:], control.StageRequest{Job: "second", Ready: control.Complete, NoMount: true})
+	if got := w.layerBytes(); got > layer.Size*6/10 {
+		t.Errorf("the second job took %d bytes from the registry", got)
+	}
+	w.verify(nodes[1])
+}

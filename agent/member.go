@@ -12,6 +12,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/client"
 	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/swarm"
+	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/peer"
@@ -69,16 +70,23 @@ func (b memberBlobs) Open(ctx context.Context, from peer.Asker, d ztoc.Digest) (
 // Addr is where peers reach the member.
 func (m *Member) Addr() string { return m.swarm.Node.Self().Addr }
 
-// SetHolders names other members that probably have the whole image cached. This member then tries them before the registry.
-// Call SetHolders before Open.
-func (m *Member) SetHolders(hosts []peer.Host) { m.swarm.Node.AssumeHolders(hosts) }
+// SetHolders names other members that probably have the whole image cached, or a large part of it. This member then tries them
+// before the registry. Call SetHolders before Open.
+func (m *Member) SetHolders(complete, partial []peer.Host) {
+	m.swarm.Node.AssumeHolders(cluster.BlobHolders{Complete: complete, Partial: partial})
+}
 
-// Offer lets all peers read the given cached layers, without an authorization check at the registry. Call it only if all peers
-// belong to the same user.
-func (m *Member) Offer(layers []origin.Descriptor) {
+// Offer lets all peers read what this node has cached of the given layers, without an authorization check at the registry. Call it
+// only if all peers belong to the same user. It reports whether this node is a complete or a partial holder; see SetHolders.
+func (m *Member) Offer(layers []origin.Descriptor) (complete, partial bool) {
+	var present, size int64
 	for _, l := range layers {
 		m.swarm.Authz.Offer(l.Digest)
+		present += m.swarm.Cache.Present(l.Ref())
+		size += l.Size
 	}
+	complete = size > 0 && present == size
+	return complete, !complete && policy.IsWorthOffering(present, size)
 }
 
 // Open stages an image for the calling user, and returns it when this node has reached q.Ready. Each node in q.Hosts

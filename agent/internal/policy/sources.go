@@ -66,12 +66,16 @@ type Node struct {
 // A Layer says who has a layer, apart from the job's trees.
 type Layer struct {
 	Resolvers []int     // those that have read it while they resolved the image
-	Holders   []Outside // nodes with a complete copy
+	Holders   []Outside // nodes with a complete copy or, if there are none, a partial one
 	Turn      int       // the holder to begin with, modulo their number
 	Pulls     []Outside // other jobs that began to pull it earlier, nearest first
 	Position  int       // of this job among them
 	Suspect   bool      // it has had corrupt data, which cannot be traced outside the job
 }
+
+// IsWorthOffering reports whether a node has enough of a layer to offer it as a holder. With less than an eighth, most requests to
+// the node would only delay those to the registry.
+func IsWorthOffering(present, size int64) bool { return present > 0 && present >= size/8 }
 
 // An Outside is the state of a holder or an earlier pull.
 type Outside struct {

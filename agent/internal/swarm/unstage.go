@@ -169,5 +169,8 @@ func (sw *Swarm) retire(ctx context.Context, j *Job, keepIdle bool, deleteFiles 
 	}
 	j.saveHistory()
 	j.release()
+	if j.Session != nil && j.Progress.State().Ready != control.Complete { // The job's next step can use the partial layers.
+		sw.Node.AnnounceSoon()
+	}
 	return busy, nil
 }

@@ -172,6 +172,7 @@ func oneCopy(c *cell) {
 	c.part("all nodes first", func() { check(equalHalves(large).withIndex(), stepOptions{}, stepOptions{perNode: 2}) })
 	if c.nodes > 1 {
 		c.part("one node first", func() { check(equalHalves(small), stepOptions{on: c.hosts[1:]}, stepOptions{}) })
+		c.part("one node first, lazily", func() { check(equalHalves(large).withIndex(), stepOptions{on: c.hosts[1:]}, stepOptions{}) })
 	}
 	// Without an agent, no process serves a node's cache once its task has ended. Only the wrapper has a cache that nodes share.
 	if c.nodes > 1 && (c.agents || c.route.name == "wrapper") {

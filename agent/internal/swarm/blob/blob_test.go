@@ -188,8 +188,10 @@ func TestCompleteDoesNotScanTheCache(t *testing.T) {
 		t.Fatal(err)
 	}
 	list := func() {
-		if got := c.Complete(refs); len(got) != 1 || got[0] != whole.Digest {
-			t.Errorf("complete blobs: %v", got)
+		for _, ref := range refs {
+			if got := c.IsComplete(ref); got != (ref == whole) {
+				t.Errorf("%v is complete: %v", ref, got)
+			}
 		}
 	}
 	before := testing.AllocsPerRun(10, list)

@@ -80,29 +80,20 @@ func (c *Cache) Find(d ztoc.Digest) (ztoc.BlobRef, bool) {
 	return c.Store.Find(d)
 }
 
-// Complete lists the fully cached blobs among refs. It does not use Find, which reads the whole cache directory for each blob.
-func (c *Cache) Complete(refs []ztoc.BlobRef) (list []ztoc.Digest) {
-	checked := map[ztoc.BlobRef]bool{}
-	for _, ref := range refs {
-		if !checked[ref] && c.IsComplete(ref) {
-			list = append(list, ref.Digest)
-		}
-		checked[ref] = true
-	}
-	return list
-}
+// IsComplete reports whether a blob is fully cached.
+func (c *Cache) IsComplete(ref ztoc.BlobRef) bool { return ref.Size > 0 && c.Present(ref) == ref.Size }
 
-// IsComplete reports whether a blob is fully cached, and does not create a missing one. It never opens a blob that a job has open,
+// Present returns how many bytes of a blob are cached, and does not create a missing one. It never opens a blob that a job has open,
 // because Store.MakePlain would take the second descriptor for another process.
-func (c *Cache) IsComplete(ref ztoc.BlobRef) bool {
+func (c *Cache) Present(ref ztoc.BlobRef) int64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, h := range c.open[ref.Digest] {
 		if h.Ref == ref {
-			return h.Complete()
+			return h.Present()
 		}
 	}
-	return ref.Size > 0 && c.Store.Present(ref) == ref.Size
+	return c.Store.Present(ref)
 }
 
 // Written returns the total time spent in writes, and their bytes.

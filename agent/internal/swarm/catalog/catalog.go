@@ -18,6 +18,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/memo"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
@@ -100,9 +101,9 @@ func (c *Catalog) List(img origin.Image) {
 	}
 }
 
-// Keys lists what this node announces in the holder directory. layers are those of its running jobs.
-func (c *Catalog) Keys(layers []ztoc.BlobRef) (keys []ztoc.Digest) {
-	st := c.Cache.Store
+// Keys lists what this node announces in the holder directory. running lists the layers of its running jobs.
+func (c *Catalog) Keys(running []ztoc.BlobRef) (keys []ztoc.Digest) {
+	st, layers := c.Cache.Store, slices.Clone(running)
 	for _, key := range c.images.Keys() {
 		img, ok := c.images.Peek(key)
 		if ok && c.Authz.IsPublic(img.blob.Digest) {
@@ -122,13 +123,32 @@ func (c *Catalog) Keys(layers []ztoc.BlobRef) (keys []ztoc.Digest) {
 			}
 		}
 	}
-	keys = append(keys, c.Cache.Complete(layers)...)
+	keys = append(keys, c.layerKeys(layers, running)...)
 	for _, l := range layers {
 		if layerindex.In(st).Has(l.Digest, layerindex.Trusted) {
 			keys = append(keys, indexKey(l.Digest))
 		}
 		if layerindex.In(st).HasDigests(l.Digest, layerindex.Trusted) {
 			keys = append(keys, digestsKey(l.Digest))
+		}
+	}
+	return keys
+}
+
+// layerKeys returns the keys of the complete and the partial copies among layers. A running job's partial copy is left out, because
+// the pull directory lists it. So is a part of a user's file, because no digest could verify it.
+func (c *Catalog) layerKeys(layers, running []ztoc.BlobRef) (keys []ztoc.Digest) {
+	checked := map[ztoc.BlobRef]bool{}
+	for _, l := range layers {
+		if checked[l] || l.Size == 0 {
+			continue
+		}
+		checked[l] = true
+		switch present := c.Cache.Present(l); {
+		case present == l.Size:
+			keys = append(keys, l.Digest)
+		case policy.IsWorthOffering(present, l.Size) && !l.Digest.IsIdentity() && !slices.Contains(running, l):
+			keys = append(keys, cluster.PartialKey(l.Digest))
 		}
 	}
 	return keys

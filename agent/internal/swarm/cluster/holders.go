@@ -24,16 +24,53 @@ func (n *Node) directory() *peer.Directory {
 	return &peer.Directory{Client: n.Client, Self: n.Self(), Table: n.holders, TTL: policy.HolderTTL, Hosts: n.Members}
 }
 
-// AssumeHolders makes Holders return the given peers for every key, without a lookup. It is meant for a node that does not take
-// part in gossip and serves only one image.
-func (n *Node) AssumeHolders(hosts []peer.Host) { n.assumed.Store(&hosts) }
+// BlobHolders are the peers that have a blob cached.
+type BlobHolders struct {
+	Complete []peer.Host
+	Partial  []peer.Host // These have a large part of it, because a job ended before its download did.
+}
+
+// maxPartialHolders limits how many peers are asked in vain before the registry. The nodes of one job lack much the same ranges.
+const maxPartialHolders = 3
+
+// Best returns the peers with a complete copy if there are any, and otherwise a few with a partial one.
+func (h BlobHolders) Best() []peer.Host {
+	if len(h.Complete) > 0 {
+		return h.Complete
+	}
+	return h.Partial[:min(len(h.Partial), maxPartialHolders)]
+}
+
+// PartialKey returns the key under which a node announces a partial copy of a blob.
+func PartialKey(blob ztoc.Digest) ztoc.Digest { return ztoc.DigestOf([]byte("part of " + blob)) }
+
+// AssumeHolders makes Holders and HoldersOfBlobs return the given peers for every key, without a lookup. It is meant for a node
+// that does not take part in gossip and serves only one image.
+func (n *Node) AssumeHolders(h BlobHolders) { n.assumed.Store(&h) }
+
+// HoldersOfBlobs is like Holders, but also finds partial copies.
+func (n *Node) HoldersOfBlobs(ctx context.Context, blobs []ztoc.Digest) map[ztoc.Digest]BlobHolders {
+	keys := slices.Clone(blobs)
+	for _, d := range blobs {
+		keys = append(keys, PartialKey(d))
+	}
+	found, all := n.Holders(ctx, keys...), map[ztoc.Digest]BlobHolders{}
+	for _, d := range blobs {
+		h := BlobHolders{found[d], found[PartialKey(d)]}
+		if assumed := n.assumed.Load(); assumed != nil {
+			h.Partial = n.Others(assumed.Partial)
+		}
+		all[d] = h
+	}
+	return all
+}
 
 // Holders returns peers that have announced each key: for a blob's digest, a complete copy. The result is only a hint.
 func (n *Node) Holders(ctx context.Context, keys ...ztoc.Digest) map[ztoc.Digest][]peer.Host {
 	if assumed := n.assumed.Load(); assumed != nil {
 		all := map[ztoc.Digest][]peer.Host{}
 		for _, key := range keys {
-			all[key] = n.Others(*assumed)
+			all[key] = n.Others(assumed.Complete)
 		}
 		return all
 	}

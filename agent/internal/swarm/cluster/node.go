@@ -40,7 +40,7 @@ type Node struct {
 	dns      memo.Flight[string, string]
 	lookupIP func(ctx context.Context, network, host string) ([]netip.Addr, error)
 	holders  *peer.HolderTable
-	assumed  atomic.Pointer[[]peer.Host] // if set, Holders returns these peers for every key; see AssumeHolders
+	assumed  atomic.Pointer[BlobHolders] // see AssumeHolders
 	pulls    pullTable
 	announce chan struct{} // pending request for an early announcement
 

@@ -47,7 +47,7 @@ func (c *Client) cached(h peer.Host, read readFunc) Source {
 	}}
 }
 
-// Holder returns a source for a peer that has the whole blob. It streams within its budget, or refuses to, unless the
+// Holder returns a source for a peer that has cached the blob. It streams within its budget, or refuses to, unless the
 // read is urgent.
 func (c *Client) Holder(h peer.Host, urgent bool) Source {
 	return Source{h.Name, func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {

@@ -32,7 +32,7 @@ func (r *Resolver) checkCondition(ctx context.Context, q Request, img origin.Ima
 
 func (r *Resolver) missingLayers(img origin.Image) (missing []ztoc.Digest) {
 	for _, l := range img.Layers {
-		if !r.Catalog.Cache.IsComplete(l.Ref()) {
+		if r.Catalog.Cache.Present(l.Ref()) < l.Size {
 			missing = append(missing, l.Digest)
 		}
 	}

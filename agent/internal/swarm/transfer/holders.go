@@ -46,7 +46,7 @@ func (t *router) pullState(p cluster.Pull, o outside) policy.Outside {
 	switch {
 	case p.Node.Name == t.node.Name:
 		return policy.Outside{}
-	case slices.Contains(o.holders, p.Node): // it is measured as a holder, with its budget's delays
+	case slices.Contains(o.holders.Complete, p.Node): // it is measured as a holder, with its budget's delays
 		return policy.Outside{Avoid: true}
 	case t.client.Health.Is(p.Node.Name, cluster.Quarantined):
 		return policy.Outside{Avoid: true}

@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
+	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/internal/swarm/progress"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -96,7 +97,7 @@ func (v *Service) NewSession(ctx context.Context, j Job, generated resolve.Gener
 		members: s.members, registry: s.registry, seeding: s.seeding, request: j.Request, idle: j.Background,
 		guest:    newGuest(s.members, s.resolver(), j.Authorize, &s.registry.down),
 		ancestry: s.follower.ancestry, local: v.localPull, relays: &v.relays, selector: s.selector,
-		holders: sync.OnceValue(func() map[ztoc.Digest][]peer.Host { return v.Node.Holders(ctx, p.DigestsWithDonors()...) }),
+		holders: sync.OnceValue(func() map[ztoc.Digest]cluster.BlobHolders { return v.Node.HoldersOfBlobs(ctx, p.DigestsWithDonors()) }),
 	}
 	s.metadata = &metadata{
 		members: s.members, blobs: s.Blobs, router: s.router, sources: s.pieces, resolver: s.resolver(),

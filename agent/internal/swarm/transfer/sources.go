@@ -15,7 +15,6 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/internal/swarm/ranges"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
-	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -26,9 +25,9 @@ type router struct {
 	registry *registry
 	seeding  *seeding
 	guest    *guest
-	ancestry func() map[int]cluster.Ancestry    // the earlier pulls, by layer
-	holders  func() map[ztoc.Digest][]peer.Host // looked up once
-	local    func(pull string) ranges.Source    // an earlier pull on this node
+	ancestry func() map[int]cluster.Ancestry            // the earlier pulls, by layer
+	holders  func() map[ztoc.Digest]cluster.BlobHolders // looked up once
+	local    func(pull string) ranges.Source            // an earlier pull on this node
 	relays   *relays
 	selector *selector
 	request  func() resolve.Request
@@ -60,7 +59,7 @@ func (t *router) openLayer(ctx context.Context, n int, r ztoc.Range) (io.ReadClo
 		Sources: func(r ztoc.Range) []ranges.Source { return t.layerSources(ctx, n, r, f) },
 		Fallback: func(r ztoc.Range) []ranges.Source {
 			o := outside{holders: t.holders()[d]}
-			return t.sources(t.view(ctx).Fallback(t.Plan.TreeAt(n, r.Start), len(o.holders), t.resolvers(n)), o)
+			return t.sources(t.view(ctx).Fallback(t.Plan.TreeAt(n, r.Start), len(o.holders.Best()), t.resolvers(n)), o)
 		},
 	})
 	if err != nil {
@@ -85,7 +84,7 @@ func (t *router) view(ctx context.Context) policy.Node {
 
 // outside has what choices refer to, apart from the plan's nodes.
 type outside struct {
-	holders []peer.Host
+	holders cluster.BlobHolders
 	pulls   []cluster.Pull
 	need    policy.Need
 	flight  *flight
@@ -99,7 +98,7 @@ func (t *router) layerSources(ctx context.Context, n int, r ztoc.Range, f *fligh
 	}}
 	l := policy.Layer{Resolvers: t.resolvers(n), Position: ancestry.Position, Turn: t.Plan.Me + int(t.turn.Add(1)%math.MaxInt16)}
 	_, l.Suspect = t.suspect.Load(b.Digest)
-	for _, h := range o.holders {
+	for _, h := range o.holders.Best() {
 		l.Holders = append(l.Holders, t.holderState(h, o.need))
 	}
 	for _, p := range o.pulls {
@@ -165,9 +164,9 @@ func (t *router) source(c policy.Choice, o outside) ranges.Source {
 	case policy.Resolver:
 		return t.known(c.Index)[0]
 	case policy.Holder:
-		return t.holder(o.holders[c.Index], o.need)
+		return t.holder(o.holders.Best()[c.Index], o.need)
 	case policy.CachedHolder:
-		return t.guest.cached(o.holders[c.Index])
+		return t.guest.cached(o.holders.Best()[c.Index])
 	case policy.Pull:
 		return t.pull(o.pulls[c.Index], o.need)
 	}

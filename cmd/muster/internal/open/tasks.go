@@ -30,9 +30,7 @@ func (p Opener) withTasks(
 		}
 	}
 	cached, suffices := last.cached(ref, o)
-	if suffices && hasLayers(o.Store, cached) {
-		j.Cached = cached.Layers
-	}
+	j.Cached = cached.Layers
 	join := func(ctx context.Context, o image.Options) (*image.Image, func(), error) {
 		img, leave, err := jobswarm.Join(ctx, j, q, o)
 		last.record(err)

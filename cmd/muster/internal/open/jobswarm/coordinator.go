@@ -128,6 +128,9 @@ func rosterOf(round []arrival) roster {
 		if a.HasLayers && len(members.Holders) < maxHolders {
 			members.Holders = append(members.Holders, a.Node)
 		}
+		if a.HasPart && len(members.PartialHolders) < maxHolders {
+			members.PartialHolders = append(members.PartialHolders, a.Node)
+		}
 	}
 	return members
 }

@@ -42,8 +42,8 @@ type Options struct {
 	Group    string              // equal on the nodes that open the same image
 	Networks []string            // network.data
 	Member   agent.MemberOptions // without name, address and network
-	// Cached lists the image's layers if this node's cache has all of them, and is empty otherwise. The node offers these layers
-	// to its peers, which then need not download them from the registry.
+	// Cached lists the layers of the version of the image that this node last used, if any. The node offers what it has of them
+	// to its peers, which then need not download that from the registry.
 	Cached []origin.Descriptor
 }
 
@@ -64,7 +64,7 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	if err != nil {
 		return nil, nil, err
 	}
-	m.Offer(j.Cached)
+	hasAll, hasPart := m.Offer(j.Cached)
 	stop := r.coordinate()
 	defer func() {
 		if err != nil {
@@ -74,7 +74,7 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	}()
 	// A parse error is ignored here, because Open reports it below.
 	ref, _ := origin.ParseReference(q.Image)
-	self := registration{Node: r.self, Port: port, Fabric: fabric, HasLayers: len(j.Cached) > 0}
+	self := registration{Node: r.self, Port: port, Fabric: fabric, HasLayers: hasAll, HasPart: hasPart}
 	var members roster
 	if ref.IsLocal() {
 		members, err = j.registerUnlessAlone(ctx, r, self)
@@ -89,7 +89,6 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	}
 	l.Nodes = nil
 	var peers []netip.AddrPort
-	var holders []peer.Host
 	for i, node := range j.Launch.Nodes {
 		addr, present := members.Addrs[i]
 		if present {
@@ -98,11 +97,8 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 		if present && i != r.self {
 			peers = append(peers, addr)
 		}
-		if present && slices.Contains(members.Holders, i) {
-			holders = append(holders, peer.Host{Name: node, Addr: addr.String()})
-		}
 	}
-	m.SetHolders(holders)
+	m.SetHolders(members.hosts(members.Holders, j.Launch.Nodes), members.hosts(members.PartialHolders, j.Launch.Nodes))
 	q.Ready, q.Revision = control.Mounted, shortKey(fmt.Sprint(l.Step, l.Nodes)) // each round of each step is a stage of its own
 	opening, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -121,6 +117,16 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 		stop()
 		m.Close()
 	}, nil
+}
+
+// hosts returns the members with the given numbers. names lists the nodes of the launch.
+func (r roster) hosts(numbers []int, names []string) (hosts []peer.Host) {
+	for i, name := range names {
+		if addr, present := r.Addrs[i]; present && slices.Contains(numbers, i) {
+			hosts = append(hosts, peer.Host{Name: name, Addr: addr.String()})
+		}
+	}
+	return hosts
 }
 
 // listen starts this node's member on a free port.

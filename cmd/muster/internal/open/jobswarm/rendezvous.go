@@ -55,6 +55,8 @@ type registration struct {
 	Fabric fabric
 	// HasLayers says that the node's cache has all layers of the image.
 	HasLayers bool `json:",omitempty"`
+	// HasPart says that it has a large part of them instead.
+	HasPart bool `json:",omitempty"`
 }
 
 // A roster lists the members that share one pull.
@@ -63,6 +65,8 @@ type roster struct {
 	Slow  bool // some node has a faster network than that of these addresses
 	// Holders lists nodes that have all layers cached, at most maxHolders of them.
 	Holders []int `json:",omitempty"`
+	// PartialHolders is the same for nodes that have a large part of the layers.
+	PartialHolders []int `json:",omitempty"`
 }
 
 func newRendezvous(l launch.Launch, group string, secret []byte, ports *portSet) *rendezvous {

@@ -41,8 +41,8 @@ func TestRosterPrefersACommonFabric(t *testing.T) {
 		{{Exists: true}, {Exists: true}}:       named + "true [1]}",
 	} {
 		got := rosterOf([]arrival{
-			{registration{0, 7, fabrics[0], false}, ip("127.0.0.1"), ip("127.0.0.1"), t.Context(), nil},
-			{registration{1, 8, fabrics[1], true}, ip("10.1.0.2"), ip("10.1.0.1"), t.Context(), nil},
+			{registration{Node: 0, Port: 7, Fabric: fabrics[0]}, ip("127.0.0.1"), ip("127.0.0.1"), t.Context(), nil},
+			{registration{Node: 1, Port: 8, Fabric: fabrics[1], HasLayers: true}, ip("10.1.0.2"), ip("10.1.0.1"), t.Context(), nil},
 		})
 		if fmt.Sprint(got) != want {
 			t.Errorf("%v: got %v, want %s", fabrics, got, want)
