@@ -79,9 +79,10 @@ func (c *cell) newStep(src *source, o stepOptions) *step {
 	s.gate = c.newShell(s.dir + "/gate")
 	c.writeFile(s.program(), taskProgram)
 	if o.route.isCommand() {
+		c.writeFile(s.dir+"/binding", "")
 		script := ""
 		for _, h := range o.late {
-			script += fmt.Sprintf("[ $(hostname) != %s ] || { echo $PPID $$ >%s/%[1]s.pids; read line <%[2]s/gate.in; }\n", h.Name, s.dir)
+			script += fmt.Sprintf("[ $(hostname) != %s ] || { read line <%s/gate.in; . %[2]s/binding; }\n", h.Name, s.dir)
 		}
 		c.writeFile(s.dir+"/task", script+o.route.command(src, s.program())+"\n")
 	}
@@ -108,15 +109,12 @@ func (s *step) release() {
 	}
 }
 
-// confine binds the late tasks and their launchers to one CPU, as the cpuset of an allocation would.
+// confine makes the late tasks bind themselves to one CPU. Like Slurm's task/affinity without a cpuset, it leaves their launchers
+// unbound.
 func (s *step) confine() {
-	for _, h := range s.late {
-		pids := s.dir + "/" + h.Name + ".pids"
-		s.await("the launch of its tasks", func() bool { return readFile(pids) != "" })
-		const firstCPU = `$(awk '/^Cpus_allowed_list/ { print $2 + 0 }' /proc/self/status)`
-		_, err := s.c.site.run(root, h, "for pid in $(cat "+pids+"); do taskset -apc "+firstCPU+" $pid; done")
-		s.c.must(err)
-	}
+	s.c.writeFile(s.dir+"/binding", `taskset -pc $(awk '/^Cpus_allowed_list/ { print $2 + 0 }' /proc/self/status) $$ >/dev/null
+export SLURM_CPUS_ON_NODE=1 SLURM_CPU_BIND_TYPE=mask_cpu: SLURM_CPU_BIND_LIST=0x$(taskset -p $$ | awk '{ print $NF }')
+`)
 }
 
 // started returns how many tasks have started their program.

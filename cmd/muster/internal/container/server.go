@@ -74,7 +74,7 @@ func serve(admit func(pid int) bool, open func(context.Context) (offer, error)) 
 	// read files while they handle such a signal.
 	signal.Notify(make(chan os.Signal, 1), unix.SIGQUIT, unix.SIGPIPE, unix.SIGUSR1, unix.SIGUSR2)
 	if launcher, ok := launch.ServerOf(os.Args[0]); ok && launch.Environment(os.Environ()).IsTask() {
-		useCPUsOf(launcher)
+		useCPUsOfStep(launcher)
 	}
 	tasks, ctx, err := runtime.AcceptRanksWhile(admit)
 	if err != nil {
@@ -108,13 +108,15 @@ func (i serverInfo) encode() []byte {
 	return b
 }
 
-// useCPUsOf gives this process the CPU affinity of the process pid. The server inherits its affinity from one rank, which may be
+// useCPUsOfStep lets this process run on all CPUs of its step. The server inherits its affinity from one rank, which may be
 // busy-polling on its only core. This is an optimization, so errors are ignored.
-func useCPUsOf(pid int) {
-	var cpus unix.CPUSet
-	if unix.SchedGetaffinity(pid, &cpus) != nil {
+func useCPUsOfStep(launcherPID int) {
+	var launcher, task unix.CPUSet
+	err := errors.Join(unix.SchedGetaffinity(launcherPID, &launcher), unix.SchedGetaffinity(0, &task))
+	if err != nil {
 		return
 	}
+	cpus := launch.Environment(os.Environ()).CPUsOfStep(launcher, task)
 	threads, _ := os.ReadDir("/proc/self/task")
 	for _, t := range threads {
 		tid, _ := strconv.Atoi(t.Name())
