@@ -132,6 +132,22 @@ func TestPathsOutsideTheFile(t *testing.T) {
 	}
 }
 
+func TestPathsWithDotDotAfterALink(t *testing.T) {
+	home, _ := filepath.EvalSymlinks(t.TempDir())
+	t.Setenv("HOME", home)
+	t.Chdir(home)
+	if os.MkdirAll("real/run", 0o755) != nil || os.Symlink("real/run", "link") != nil {
+		t.Fatal("cannot make the link")
+	}
+	for _, start := range []string{home, "~", "."} {
+		path, want := start+"/link/../dir", home+"/real/dir"
+		c, err := Load(os.DevNull, flagSet(t, "--index-location="+path, "--cluster-keys="+path))
+		if err != nil || c.Index.Location != want || c.Cluster.Keys != want {
+			t.Errorf("%s: %q, %q, %v", path, c.Index.Location, c.Cluster.Keys, err)
+		}
+	}
+}
+
 func TestSnapshotReplacesTheFile(t *testing.T) {
 	dir := t.TempDir()
 	head := "agent:\n  socket: " + dir + "/agent.sock\n"

@@ -65,6 +65,8 @@ func (v validator) validate(text string) (string, error) {
 	case text == "":
 	case slices.Contains(paths, v.key), v.key == "index.location" && strings.ContainsAny(text[:1], ".~"):
 		resolved, err = v.resolve(text)
+	case v.key == "index.location" && filepath.IsAbs(text):
+		resolved, err = absolutePath(text)
 	case isFile && slices.Contains(pathItems, v.key):
 		resolved, err = v.resolve(file)
 		resolved = "file:" + resolved
@@ -98,7 +100,7 @@ func (v validator) resolve(p string) (string, error) {
 // absolutePath also expands ~, since shells do not in --store-dir=~/cache.
 func absolutePath(p string) (string, error) {
 	switch {
-	case filepath.IsAbs(p):
+	case filepath.IsAbs(p) && !strings.Contains(p, "/.."):
 		return p, nil
 	case !strings.HasPrefix(p, "~"):
 		return hostpath.Abs(p)
@@ -107,7 +109,7 @@ func absolutePath(p string) (string, error) {
 	if err != nil || p != "~" && p[1] != '/' {
 		return "", errors.New("cannot be expanded; write the path in full")
 	}
-	return filepath.Join(home, p[1:]), nil
+	return hostpath.Abs(home + p[1:])
 }
 
 // hostPort is a host name or an IP address, with an optional port.
