@@ -20,8 +20,11 @@ type Version struct {
 	st   syscall.Stat_t
 }
 
-// VersionOf returns the current version of a path. It opens the file, because NFS answers a plain stat from its cache.
+// VersionOf returns the current version of a path. It bypasses the attribute cache of a network file system.
 func VersionOf(path string) (Version, error) {
+	if path != "" {
+		Refresh(path)
+	}
 	info, err := os.Stat(path)
 	if err != nil {
 		return Version{}, err
