@@ -59,10 +59,12 @@ With neither, lists the jobs recorded on this node. Users see their own jobs; ro
 			if err != nil {
 				return err
 			}
-			if q.Client, err = a.agentClient(); err != nil {
+			client, err := a.agentClient()
+			if err != nil {
 				return err
 			}
-			defer q.Client.Close()
+			defer client.Close()
+			q.Client = client
 			q.Controller, q.Slurm = sync.OnceValue(func() reports.Source { return a.reportService(cmd.Context()) }), slurmClient()
 			q.Own = jobswarm.History{}
 			if !a.quiet && render.IsTerminal(a.err) {

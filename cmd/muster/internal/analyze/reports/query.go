@@ -26,7 +26,7 @@ type Source interface {
 
 // A Query asks the local agent, which asks the others, or else the controller.
 type Query struct {
-	Client *control.Client
+	Client Source
 	// Controller returns the issuer's Service, or nil if there is none. It is called only when needed, and may be nil.
 	Controller func() Source
 	Own        Source      // the user's jobs that ran without agents; may be nil
@@ -87,32 +87,47 @@ func isNotFound(err error) bool {
 type recordedJob struct {
 	stages []control.Record
 	hosts  []control.HostRecords
+	nodes  int // how many nodes the job has according to the scheduler, or 0
 }
 
-// find looks for a job at the local agent, in the user's own records, and then at the controller.
+// hasPartialStage reports whether a stage ran on only some of the job's nodes. Its other nodes may then have stages of their own.
+func (j recordedJob) hasPartialStage() bool {
+	return slices.ContainsFunc(j.stages, func(s control.Record) bool { return len(s.Hosts) < j.nodes })
+}
+
+func countStages(jobs []recordedJob) (n int) {
+	for _, j := range jobs {
+		n += len(j.stages)
+	}
+	return n
+}
+
+// find collects a job's stages from the user's own records and from the agents, because a job can run some steps without them. It
+// asks the controller if the local agent may not know all stages.
 func (q Query) find(ctx context.Context, job string) ([]recordedJob, error) {
 	meanings := q.meanings(ctx, job)
-	local, err := q.findAt(ctx, q.Client, meanings)
+	staged, err := q.findAt(ctx, q.Client, meanings)
 	_, isKubernetes := kubejob.ParseName(job)
 	noAgent := errors.Is(err, control.ErrNoAgent)
-	if isKubernetes || !noAgent && !isNotFound(err) {
-		return local, err
+	if isKubernetes || err != nil && !noAgent && !isNotFound(err) {
+		return staged, err
 	}
+	var own []recordedJob
 	if q.Own != nil {
-		if own, _ := q.findAt(ctx, q.Own, meanings); len(own) > len(local) {
-			return own, nil
+		own, _ = q.findAt(ctx, q.Own, meanings)
+	}
+	cause := errors.New("this node has no running agent")
+	mayLackStages := err != nil || slices.ContainsFunc(staged, recordedJob.hasPartialStage)
+	if mayLackStages && q.controller() != nil {
+		var remote []recordedJob
+		remote, cause = q.findAt(ctx, q.controller(), meanings)
+		if countStages(remote) >= countStages(staged) {
+			staged = remote
 		}
 	}
-	var remote []recordedJob
-	cause := errors.New("this node has no running agent")
-	if controller := q.controller(); controller != nil {
-		remote, cause = q.findAt(ctx, controller, meanings)
-	}
 	switch {
-	case len(remote) > 0:
-		return remote, nil
-	case len(local) > 0:
-		return local, nil
+	case len(staged)+len(own) > 0:
+		return append(staged, own...), nil
 	case isArrayTask(job) && len(meanings) == 1:
 		return nil, control.Errorf(control.CodeNotFound, "job %s: Slurm does not know this array task, or no longer does; "+
 			"give the task's own ID, which its script has in $SLURM_JOB_ID", job)
@@ -133,7 +148,7 @@ func (q Query) findAt(ctx context.Context, source Source, meanings [][]stagedJob
 			if len(q.Hosts) > 0 {
 				request.Hosts = q.Hosts
 			}
-			var j recordedJob
+			j := recordedJob{nodes: len(job.nodes)}
 			var err error
 			j.stages, err = q.records(ctx, source, request, func(h control.HostRecords) { j.hosts = append(j.hosts, h) })
 			switch {
