@@ -249,13 +249,16 @@ func TestLeaseReportsAnUnconfirmedTag(t *testing.T) {
 func TestNextJobUsesWhatAShortLeaseHasDownloaded(t *testing.T) {
 	w := newWorld(t, 64<<20)
 	w.index()
-	nodes, layer := w.mirrors(2, patient), w.layers[0]
+	nodes, layer := w.mirrors(2, func(i int, o *agent.Options) { patient(i, o); o.FetchOn = false }), w.layers[0]
+	w.markBusy("job", nodes[0]) // The node then fetches only what is read, as if the job ended before the download.
 	img, leave := w.mustLease(nodes[0], noRoute{})
 	w.must(img.Config().Blobs.ReadAt(t.Context(), layer, make([]byte, layer.Size/2), 0, ztoc.Demand))
 	leave()
 	w.until(func() bool { return len(w.jobs(nodes[0])) == 0 })
 	w.awaitListed(nodes[1], nodes[0])
-	t.Logf("the first node has %d of %d bytes", nodes[0].store.Present(layer), layer.Size)
+	if nodes[0].store.Present(layer) == layer.Size {
+		t.Fatal("the first node has the whole layer")
+	}
 
 	w.proxy.ResetLog()
 	w.prologs(nodes[1:], control.StageRequest{Job: "second", Ready: control.Complete, NoMount: true})
