@@ -28,6 +28,7 @@ type cell struct {
 	names    int      // how many names newName has returned
 	context  string   // the part of the promise that is being checked
 	problems []string // the ways in which the promise was broken
+	omitted  []string // the parts of the promise that do not apply, with the reasons
 	steps    []*step
 	cleanups []func()
 	// checksLeftovers says that each job must remove what it has pulled when it ends.
@@ -36,8 +37,8 @@ type cell struct {
 
 var cellCount atomic.Int32
 
-// runCell calls check with a new cell, and returns the problems that it has found.
-func runCell(t *testing.T, s *site, col column, check func(*cell)) []string {
+// runCell calls check with a new cell, and returns the problems that it has found and the parts that it has omitted.
+func runCell(t *testing.T, s *site, col column, check func(*cell)) (problems, omitted []string) {
 	number := int(cellCount.Add(1))
 	c := &cell{column: col, t: t, site: s, name: fmt.Sprintf("cell%03d", number)}
 	for i := range col.nodes {
@@ -56,7 +57,7 @@ func runCell(t *testing.T, s *site, col column, check func(*cell)) []string {
 			}
 		}
 	})
-	return c.problems
+	return c.problems, c.omitted
 }
 
 // part checks one part of a promise. A call of fatalf ends only that part. Afterwards the part's jobs have ended, and the
@@ -73,6 +74,13 @@ func (c *cell) part(name string, check func()) {
 		untilFatal(last)
 	}
 	c.context = outer
+}
+
+// omit records why a part of the promise is not checked in this cell. The table shows the reason.
+func (c *cell) omit(reason string) {
+	if !slices.Contains(c.omitted, reason) {
+		c.omitted = append(c.omitted, reason)
+	}
 }
 
 // untilFatal runs f until it returns or calls fatalf.

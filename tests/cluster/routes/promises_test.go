@@ -121,8 +121,11 @@ func cacheIsUsed(c *cell) {
 			}
 		}
 	})
-	// A scheduler's plug-in and containerd get their images from the agent, which reads no user's cache.
-	if !c.route.isCommand() || !c.route.opens(registryImage) {
+	if !c.route.opens(registryImage) {
+		return
+	}
+	if !c.route.isCommand() {
+		c.omit("only the agent can serve this route, and it must not read a user's cache")
 		return
 	}
 	if c.route != runRoute {
@@ -174,9 +177,22 @@ func oneCopy(c *cell) {
 		c.part("one node first", func() { check(equalHalves(small), stepOptions{on: c.hosts[1:]}, stepOptions{}) })
 		c.part("one node first, lazily", func() { check(equalHalves(large).withIndex(), stepOptions{on: c.hosts[1:]}, stepOptions{}) })
 	}
-	// Without an agent, no process serves a node's cache once its task has ended. Only the wrapper has a cache that nodes share.
-	if c.nodes > 1 && (c.agents || c.route.name == "wrapper") {
+	if c.nodes > 1 && c.route.isCommand() && c.route.opens(registryImage) {
+		c.part("a task's second container", func() {
+			src := equalHalves(large).withIndex()
+			c.runJob(src, stepOptions{warmUp: true}, src.early, src.late)
+			// The first container's download ends with it, and up to half of the image may be in transit then.
+			if copies := src.copies(); copies > 1.5 {
+				c.errorf("the job took %.2f copies%s", copies, src.requests())
+			}
+		})
+	}
+	switch {
+	case c.nodes == 1:
+	case c.agents || c.route.name == "wrapper": // The wrapper has a cache that nodes share.
 		c.part("on different nodes", func() { check(equalHalves(small), stepOptions{on: c.hosts[1:]}, stepOptions{on: c.hosts[:1]}) })
+	default:
+		c.omit("steps on different nodes cannot share a copy, because no process serves a node's cache once its task has ended")
 	}
 }
 
@@ -194,8 +210,8 @@ func oneVersion(c *cell) {
 				expectOneVersion(c, s.send(printVersion, s.tasks...)())
 				s.end()
 			})
-			// A command that starts after a file or a directory has changed finds no earlier version that it could run.
 			if c.route.isCommand() && kind != registryImage {
+				c.omit("a command that starts after a file or a directory has changed has no earlier version that it could run")
 				j.end()
 				return
 			}

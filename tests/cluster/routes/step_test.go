@@ -38,6 +38,8 @@ type stepOptions struct {
 	on      []*lab.Host // some of the job's nodes
 	perNode int         // the number of tasks on each node
 	route   *route      // a route other than the cell's
+	// warmUp makes each task run the route's command with an empty program first.
+	warmUp bool
 	// The tasks on the late nodes wait for step.release before they run the route's command. This has no effect on routes
 	// that are not commands, because their schedulers prepare all nodes at once.
 	late []*lab.Host
@@ -83,6 +85,9 @@ func (c *cell) newStep(src *source, o stepOptions) *step {
 		script := ""
 		for _, h := range o.late {
 			script += fmt.Sprintf("[ $(hostname) != %s ] || { read line <%s/gate.in; . %[2]s/binding; }\n", h.Name, s.dir)
+		}
+		if o.warmUp {
+			script += "(" + o.route.command(src, "/dev/null") + ") || exit\n"
 		}
 		c.writeFile(s.dir+"/task", script+o.route.command(src, s.program())+"\n")
 	}

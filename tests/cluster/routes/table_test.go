@@ -84,11 +84,15 @@ func TestPromises(t *testing.T) {
 					t.Parallel()
 					s := sites.get(t, siteKind{col.route.scheduler, col.agents, p.needsLocation})
 					outcome := "ok"
-					for _, problem := range runCell(t, s, col, p.check) {
+					problems, omitted := runCell(t, s, col, p.check)
+					if len(omitted) > 0 {
+						outcome = "partly"
+					}
+					for _, problem := range problems {
 						t.Error(problem)
 						outcome = "FAIL"
 					}
-					results.set(p, col, outcome, "")
+					results.set(p, col, outcome, strings.Join(omitted, "; "))
 				})
 			}
 		})

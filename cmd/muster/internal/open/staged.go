@@ -24,8 +24,8 @@ var (
 
 // staged opens an image through the node's agent, or else together with the launch's other nodes, which make the same call.
 //
-// Only a launch's first call for an image involves its other nodes. Tasks that start containers in a loop do so at
-// different times, and must not wait for each other every time.
+// Only a launch's first calls for an image involve its other nodes (see maxSharedStarts). Tasks that start containers in a loop
+// do so at different times, and must not wait for each other every time.
 func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Reference, o image.Options) (_ *image.Image, leave func(), err error) {
 	o.OnReadWait = nil // A swarm records the waits itself.
 	var version hostpath.Version
@@ -36,11 +36,19 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 			return nil, nil, err
 		}
 	}
-	group := groupOf(l, ref, o.Platform, version)
-	if len(l.Nodes) > 0 && !firstUse(o.Store, group+" "+l.Instance) {
-		l.Nodes = nil
-	}
 	useAgent := p.hasAgent() && p.Config.Index.Use // the agent would use attached indexes
+	var earlier int
+	if len(l.Nodes) > 0 {
+		earlier = countStart(o.Store, groupOf(l, ref, o.Platform, version)+" "+l.Instance)
+	}
+	switch {
+	case earlier == 0:
+	// Agents and the wrapper share later downloads without a meeting, and a file needs no download.
+	case earlier == maxSharedStarts || useAgent || p.Apptainer != "" || p.StagedOnly || ref.IsLocal():
+		l.Nodes = nil
+	default:
+		l.Step = fmt.Sprint(l.Step, " start ", earlier+1)
+	}
 	// An agent gains a single node nothing on an image file, but it may have a directory, and keeps one copy for all users.
 	if len(l.Nodes) == 0 && (!useAgent || ref.IsLocal() && !version.IsDir() && !ref.IsLargeFiles()) {
 		return nil, nil, errAlone
@@ -63,8 +71,9 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 	if err != nil {
 		return nil, nil, err
 	}
-	j := jobswarm.Options{Launch: l, Group: group, Networks: p.Config.Network.Data, Member: member}
-	return p.withTasks(ctx, j, ref, version, q, o)
+	j := jobswarm.Options{Launch: l, Group: groupOf(l, ref, o.Platform, version), Networks: p.Config.Network.Data, Member: member}
+	last := lastJoinOf(o.Store, groupOf(launch.Launch{}, ref, o.Platform, version), earlier > 0)
+	return p.withTasks(ctx, j, ref, last, q, o)
 }
 
 // isOtherFile reports whether a lease has failed because this node's file is not the one that the others have.
@@ -85,6 +94,21 @@ func revisionOf(l launch.Launch, ref origin.Reference, platform string, v hostpa
 
 func imageInLaunch(l launch.Launch, ref origin.Reference, platform string) string {
 	return fmt.Sprintf("%d %q %q %q %q", os.Geteuid(), l.Job, l.Step, ref.String(), platform)
+}
+
+// maxSharedStarts is how many starts of an image the nodes of a launch make together, if they have no agents. A script often runs a
+// few short commands before its main program, and those end before the image has been downloaded.
+const maxSharedStarts = 4
+
+// countStart records a start under key, and returns the number of earlier ones, at most maxSharedStarts.
+func countStart(cache *store.Store, key string) (earlier int) {
+	for ; earlier < maxSharedStarts; earlier++ {
+		if firstUse(cache, key) {
+			break
+		}
+		key += " again"
+	}
+	return earlier
 }
 
 // firstUse reports whether the cache has no record of key yet, and adds one.

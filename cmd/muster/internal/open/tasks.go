@@ -10,18 +10,15 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
-	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
-	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/internal/outage"
 )
 
 // withTasks opens an image together with a launch's other nodes. A node that does not need them opens it directly, and
 // joins in the background so that they do not wait for it.
 func (p Opener) withTasks(
-	ctx context.Context, j jobswarm.Options, ref origin.Reference, v hostpath.Version, q control.StageRequest, o image.Options,
+	ctx context.Context, j jobswarm.Options, ref origin.Reference, last lastJoin, q control.StageRequest, o image.Options,
 ) (*image.Image, func(), error) {
-	last := lastJoin{o.Store, store.Key("no peers " + groupOf(launch.Launch{}, ref, o.Platform, v))}
 	if p.StagedOnly {
 		// No process stays to join in the background, which would clear the record. So it holds only for this job.
 		last.aloneKey = store.Key(fmt.Sprintln(last.aloneKey, j.Launch.Job, j.Launch.Nodes))
@@ -88,6 +85,15 @@ func (p Opener) openCached(ctx context.Context, ref origin.Reference, cached ori
 type lastJoin struct {
 	cache    *store.Store
 	aloneKey string
+}
+
+// lastJoinOf returns the record for an image. A launch's later starts have their own record, because a script may make those on one
+// node only, although it makes the first start on all.
+func lastJoinOf(cache *store.Store, image string, isLaterStart bool) lastJoin {
+	if isLaterStart {
+		image += " again"
+	}
+	return lastJoin{cache, store.Key("no peers " + image)}
 }
 
 func (l lastJoin) record(err error) {
