@@ -50,6 +50,10 @@ func TestLeaseIsDeclinedOnlyToAvoidADownload(t *testing.T) {
 		})
 	}
 	tasks.Wait()
+	requests := w.proxy.Count(registry.Match{})
+	if !w.isDeclined(nodes[1], control.StageRequest{Job: "declined", Hosts: hosts(len(nodes))}) || w.proxy.Count(registry.Match{}) > requests {
+		t.Error("a late node must get the same answer whatever it has cached, without a request to the registry")
+	}
 	if n := w.layerBytes(); n > 0 {
 		t.Errorf("the agents have downloaded %d bytes", n)
 	}

@@ -32,7 +32,7 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 	return sw.lease(ctx, c, request, send)
 }
 
-// leaseCached leases an image only if this node has it. A user without access to the image must not learn whether it is cached, so
+// leaseCached leases an image only if this node has it. A user without access to the image is not told whether it is cached, so
 // leaseCached sends no progress, and reports every failure as a declined lease.
 func (sw *Swarm) leaseCached(ctx context.Context, c control.Caller, request resolve.Request, send func(control.LeaseEvent) error) error {
 	if sw.Resolver.IsCached(request) {

@@ -53,6 +53,8 @@ type Swarm struct {
 	cancel   context.CancelCauseFunc
 	work     await.Group // of jobs; requests may arrive until the connections are closed
 	draining atomic.Bool
+	// leftCrowd says that a large job has just ended here, whose first nodes announce its partial layers; see Holdings.
+	leftCrowd atomic.Bool
 
 	mu     sync.Mutex
 	jobs   map[string]*Job       // by request ID
@@ -151,7 +153,9 @@ func (sw *Swarm) Close() {
 // Holdings lists this node's keys for the holder directory. Of a large job, only the first nodes announce at once.
 func (sw *Swarm) Holdings() (keys []ztoc.Digest, crowded bool) {
 	jobs := sw.Jobs()
-	return sw.Catalog.Keys(sw.Transfers.Layers()), len(jobs) > 0 && !slices.ContainsFunc(jobs, func(j *Job) bool {
+	keys = sw.Catalog.Keys(sw.Transfers.Layers())
+	leftCrowd := sw.leftCrowd.Swap(false)
+	return keys, leftCrowd || len(jobs) > 0 && !slices.ContainsFunc(jobs, func(j *Job) bool {
 		p := j.Plan()
 		return p == nil || p.Me < cluster.EnoughHolders
 	})

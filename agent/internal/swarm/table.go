@@ -145,6 +145,8 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 		switch finished, s := await.Closed(old.finished), old.Progress.State(); {
 		case q.Announced && s.Mount != "", old.traits().Delegated:
 			return old, nil
+		case from != "" && s.Phase == control.PhaseFailed && old.Held() && old.traits().Leased:
+			return old, nil // The lease is about to end this job, and would not end a replacement.
 		case !q.Announced && !old.Claimed() && old.resolution.GaveUp(): // retry with the user's credentials
 		case s.Phase == control.PhaseFailed && (!finished || q.Try != "" && q.Try == old.Request().Try):
 			return old, nil

@@ -170,6 +170,7 @@ func (sw *Swarm) retire(ctx context.Context, j *Job, keepIdle bool, deleteFiles 
 	j.saveHistory()
 	j.release()
 	if j.Session != nil && j.Progress.State().Ready != control.Complete { // The job's next step can use the partial layers.
+		sw.leftCrowd.Store(j.Session.Plan.Me >= cluster.EnoughHolders)
 		sw.Node.AnnounceSoon()
 	}
 	return busy, nil

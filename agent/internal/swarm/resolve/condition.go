@@ -3,12 +3,16 @@ package resolve
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
 )
+
+// declinedTTL is how long a resolver repeats a refusal to the job's later nodes. The job itself ends as soon as it is declined.
+const declinedTTL = time.Minute
 
 // checkCondition declines a lease whose control.LeaseCondition forbids the download of img. The resolver decides for all nodes of
 // the job, so that they all take the same route.
@@ -25,6 +29,7 @@ func (r *Resolver) checkCondition(ctx context.Context, q Request, img origin.Ima
 	missing := r.missingLayers(img)
 	holders := r.Node.Holders(ctx, missing...)
 	if slices.ContainsFunc(missing, func(d ztoc.Digest) bool { return len(holders[d]) == 0 }) {
+		r.declined.Put(q.Identity(), img.Digest, declinedTTL)
 		return control.Decline(img.Digest)
 	}
 	return nil

@@ -291,6 +291,7 @@ func (x *Resolution) Regenerate(ctx context.Context, q Request, d ztoc.Digest) (
 		return b, nil
 	}
 	if x.regenerated[d] == nil {
+		q.Condition = control.LeaseCondition{} // The lease has already been granted.
 		res, err := x.r.resolve(ctx, q)
 		if err != nil {
 			return nil, err

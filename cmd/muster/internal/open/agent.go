@@ -13,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/ztoc"
@@ -42,17 +43,21 @@ func (p Opener) lease(ctx context.Context, l launch.Launch, q control.StageReque
 	return img, lease.Close, nil
 }
 
+// maxNodesWithoutAgents is the largest step that does without its agents to save a download. In a larger step, one download costs
+// less than every node listing Apptainer's cache and contacting the registry.
+const maxNodesWithoutAgents = 64
+
 // leaseUnlessCached is like lease, but fails if the agents would have to download an image that the user's caches have. The caller
 // then opens the image as it would without an agent.
 func (p Opener) leaseUnlessCached(
 	ctx context.Context, l launch.Launch, ref origin.Reference, q control.StageRequest, o image.Options,
 ) (*image.Image, func(), error) {
 	// Without the agent, the whole image may be copied into the user's cache. A cache in memory counts against the job's limit.
-	if ref.IsLocal() || p.StagedOnly || o.Store.FS().Memory {
+	if ref.IsLocal() || p.StagedOnly || o.Store.FS().Memory || len(l.Nodes) > maxNodesWithoutAgents {
 		return p.lease(ctx, l, q, o)
 	}
 	conditional := q
-	conditional.Condition = p.conditionFor(ref, o)
+	conditional.Condition = p.conditionFor(l, ref, o)
 	img, leave, err := p.lease(ctx, l, conditional, o)
 	manifest, declined := control.Declined(err)
 	if !declined || manifest == o.LastDigest || p.reachesRegistry(ctx, ref, manifest) {
@@ -62,16 +67,20 @@ func (p Opener) leaseUnlessCached(
 	return p.lease(ctx, l, q, o)
 }
 
-// conditionFor lists the user's cached blobs that may be layers of ref. Apptainer's cache does not record the names of images, so
-// all of its blobs are listed.
-func (p Opener) conditionFor(ref origin.Reference, o image.Options) (c control.LeaseCondition) {
-	cached, err := image.Cached(o.Store, ref, o.Platform)
-	if err == nil && hasLayers(o.Store, cached) {
-		for _, l := range cached.Layers {
-			c.AddBlob(l.Digest)
+// conditionFor lists the cached blobs that may be layers of ref, and that all nodes of the launch can read. Apptainer's cache does not
+// record the names of images, so all of its blobs are listed.
+func (p Opener) conditionFor(l launch.Launch, ref origin.Reference, o image.Options) (c control.LeaseCondition) {
+	isAlone := len(l.Nodes) == 0
+	cached, err := cachedVersion(ref, o)
+	if isAlone && err == nil && hasLayers(o.Store, cached) {
+		for _, layer := range cached.Layers {
+			c.AddBlob(layer.Digest)
 		}
 	}
 	for _, cache := range p.caches() {
+		if !isAlone && !sharedfs.IsOnAllNodes(string(cache)) {
+			continue
+		}
 		for _, d := range cache.ListBlobs() {
 			c.AddBlob(d)
 		}
@@ -117,7 +126,7 @@ func (p Opener) copyLayers(ctx context.Context, ref origin.Reference, o image.Op
 	}
 	defer leave()
 	defer img.Close()
-	if p.IsInApptainersCache(img.Resolved) {
+	if p.IsInApptainersCache(img.Resolved) || p.NodeCache != nil && hasLayers(p.NodeCache, img.Resolved) {
 		return nil
 	}
 	for i, l := range img.Resolved.Layers {

@@ -12,14 +12,18 @@ import (
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
-func TestLaunchJoinsOnlyOnce(t *testing.T) {
+func TestStartsOfALaunchAreCounted(t *testing.T) {
 	cache, err := store.Open(t.TempDir(), store.Options{AllowNetwork: true})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer cache.Close()
-	if !firstUse(cache, "step 1") || firstUse(cache, "step 1") || !firstUse(cache, "step 2") {
-		t.Error("want one use of each step")
+	for start := range maxSharedStarts + 2 {
+		for _, step := range []string{"step 1", "step 2"} {
+			if got := countStart(cache, step); got != min(start, maxSharedStarts) {
+				t.Errorf("%s: start %d has %d earlier ones", step, start, got)
+			}
+		}
 	}
 }
 

@@ -111,13 +111,19 @@ func (l lastJoin) cached(ref origin.Reference, o image.Options) (_ origin.Image,
 	if ref.IsLocal() {
 		return origin.Image{}, alone
 	}
+	img, err := cachedVersion(ref, o)
+	return img, err == nil && (alone || hasLayers(l.cache, img))
+}
+
+// cachedVersion returns the version of an image that this node last ran, or else the one that it last resolved.
+func cachedVersion(ref origin.Reference, o image.Options) (origin.Image, error) {
 	pinned := ref
 	if o.LastDigest != "" {
 		pinned = ref.WithDigest(o.LastDigest)
 	}
-	img, err := image.Cached(l.cache, pinned, o.Platform)
+	img, err := image.Cached(o.Store, pinned, o.Platform)
 	img.Ref = ref
-	return img, err == nil && (alone || hasLayers(l.cache, img))
+	return img, err
 }
 
 // hasLayers reports whether the cache has all layers of img. It is false for an image without layers, such as the zero value.

@@ -146,7 +146,7 @@ func (c *call) startShared(ctx context.Context, file string) error {
 	if err := cmp.Or(err, checkParallel(), c.checkMountable()); err != nil {
 		return err
 	}
-	if !sharedfs.Contains(file) && !isInHome(file) {
+	if !sharedfs.IsOnAllNodes(file) {
 		return errors.New("the image is on the node's own disk")
 	}
 	version, err := versionOf(file)

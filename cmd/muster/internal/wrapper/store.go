@@ -28,16 +28,10 @@ func (c *call) storeOnDisk() (string, error) {
 		return "", fmt.Errorf("%s is in memory", st.Dir())
 	}
 	elsewhere := onOtherDevices(st.Dir(), c.site.Getenv("CACHEDIR")) || onOtherDevices(st.Dir(), c.site.Getenv("TMPDIR"))
-	if c.opener.Config.Store.Dir == "" && isInHome(st.Dir()) && elsewhere {
+	if c.opener.Config.Store.Dir == "" && hostpath.IsInHome(st.Dir()) && elsewhere {
 		return "", fmt.Errorf("%s is in the home directory, and the real program's files are not", st.Dir())
 	}
 	return st.Dir(), nil
-}
-
-// isInHome reports whether a path leads into the home directory. It ignores HOME=/, which is common for accounts without a home.
-func isInHome(path string) bool {
-	home := os.Getenv("HOME")
-	return home != "/" && hostpath.ContainsReal(home, path)
 }
 
 func onOtherDevices(a, b string) bool {

@@ -34,14 +34,14 @@ func TestRosterPrefersACommonFabric(t *testing.T) {
 	on := func(s string) fabric { p := netip.MustParsePrefix(s); return fabric{true, p.Addr(), p.Masked()} }
 	const named = "{map[0:10.1.0.1:7 1:10.1.0.2:8] "
 	for fabrics, want := range map[[2]fabric]string{
-		{}:                                     named + "false [1]}",
-		{on("10.2.0.1/24"), on("10.2.0.2/24")}: "{map[0:10.2.0.1:7 1:10.2.0.2:8] false [1]}",
-		{on("10.2.0.1/24"), on("10.3.0.2/24")}: named + "true [1]}",
-		{on("10.2.0.1/24"), {}}:                named + "true [1]}",
-		{{Exists: true}, {Exists: true}}:       named + "true [1]}",
+		{}:                                     named + "false [1] [0]}",
+		{on("10.2.0.1/24"), on("10.2.0.2/24")}: "{map[0:10.2.0.1:7 1:10.2.0.2:8] false [1] [0]}",
+		{on("10.2.0.1/24"), on("10.3.0.2/24")}: named + "true [1] [0]}",
+		{on("10.2.0.1/24"), {}}:                named + "true [1] [0]}",
+		{{Exists: true}, {Exists: true}}:       named + "true [1] [0]}",
 	} {
 		got := rosterOf([]arrival{
-			{registration{Node: 0, Port: 7, Fabric: fabrics[0]}, ip("127.0.0.1"), ip("127.0.0.1"), t.Context(), nil},
+			{registration{Node: 0, Port: 7, Fabric: fabrics[0], HasPart: true}, ip("127.0.0.1"), ip("127.0.0.1"), t.Context(), nil},
 			{registration{Node: 1, Port: 8, Fabric: fabrics[1], HasLayers: true}, ip("10.1.0.2"), ip("10.1.0.1"), t.Context(), nil},
 		})
 		if fmt.Sprint(got) != want {
