@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
@@ -37,9 +38,10 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 		}
 	}
 	useAgent := p.hasAgent() && p.Config.Index.Use // the agent would use attached indexes
+	starts := startCounter{o.Store, groupOf(l, ref, o.Platform, version) + " " + l.Instance}
 	var earlier int
 	if len(l.Nodes) > 0 {
-		earlier = countStart(o.Store, groupOf(l, ref, o.Platform, version)+" "+l.Instance)
+		earlier = starts.add()
 	}
 	switch {
 	case earlier == 0:
@@ -48,6 +50,7 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 		l.Nodes = nil
 	default:
 		l.Step = fmt.Sprint(l.Step, " start ", earlier+1)
+		defer starts.stopIfSlow(time.Now())
 	}
 	// An agent gains a single node nothing on an image file, but it may have a directory, and keeps one copy for all users.
 	if len(l.Nodes) == 0 && (!useAgent || ref.IsLocal() && !version.IsDir() && !ref.IsLargeFiles()) {
@@ -94,21 +97,6 @@ func revisionOf(l launch.Launch, ref origin.Reference, platform string, v hostpa
 
 func imageInLaunch(l launch.Launch, ref origin.Reference, platform string) string {
 	return fmt.Sprintf("%d %q %q %q %q", os.Geteuid(), l.Job, l.Step, ref.String(), platform)
-}
-
-// maxSharedStarts is how many starts of an image the nodes of a launch make together, if they have no agents. A script often runs a
-// few short commands before its main program, and those end before the image has been downloaded.
-const maxSharedStarts = 4
-
-// countStart records a start under key, and returns the number of earlier ones, at most maxSharedStarts.
-func countStart(cache *store.Store, key string) (earlier int) {
-	for ; earlier < maxSharedStarts; earlier++ {
-		if firstUse(cache, key) {
-			break
-		}
-		key += " again"
-	}
-	return earlier
 }
 
 // firstUse reports whether the cache has no record of key yet, and adds one.
