@@ -37,7 +37,8 @@ func (p *plan) createRank(ctx context.Context) (container, error) {
 	}}, nil
 }
 
-// rankRequest describes the mount that a rank needs. Ranks that run different commands in the same image share one mount.
+// rankRequest describes the mount that a rank needs. The description omits the command, so that ranks that run different commands in the
+// same image share one mount.
 func (p *plan) rankRequest(ref origin.Reference) string {
 	path := ref.File
 	if ref.Layout != "" {

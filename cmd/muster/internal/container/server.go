@@ -108,8 +108,8 @@ func (i serverInfo) encode() []byte {
 	return b
 }
 
-// useCPUsOfStep lets this process run on all CPUs of its step. The server inherits its affinity from one rank, which may be
-// busy-polling on its only core. This is an optimization, so errors are ignored.
+// useCPUsOfStep lets the server process run on all CPUs of its job step. Otherwise the server would keep the CPU affinity of the rank
+// that started it, and that rank may be busy-polling on its only core. This is an optimization, so errors are ignored.
 func useCPUsOfStep(launcherPID int) {
 	var launcher, task unix.CPUSet
 	err := errors.Join(unix.SchedGetaffinity(launcherPID, &launcher), unix.SchedGetaffinity(0, &task))

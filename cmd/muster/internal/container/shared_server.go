@@ -92,9 +92,11 @@ func detach() error {
 	return cmd.Start()
 }
 
-// oncePerTask returns an admit function that accepts only the first command of each task. A refused command starts a new server, which
-// lists the shared directories again and so sees their changes. A task's first command is accepted however late it comes, because a
-// new server has its own user namespace, and tasks in different namespaces cannot share memory.
+// oncePerTask returns an admit function that accepts only the first command of each task. A task's later command starts a new server,
+// which lists the shared directories again and so sees their changes.
+//
+// A task's first command is accepted however late it arrives. If it were rejected, the task would run in the user namespace of a new
+// server, and could not share memory with the other tasks.
 func oncePerTask() func(pid int) bool {
 	launcher, _ := launch.ServerOf(os.Args[0])
 	seen := map[string]bool{}
@@ -106,8 +108,8 @@ func oncePerTask() func(pid int) bool {
 	}
 }
 
-// fit deducts the opened image from budget and, if dir is a cache, returns how many of its files may be covered. If the image does
-// not fit, it is closed.
+// fit reserves file descriptors from budget for the opened image. If the budget is too small, fit closes the image and fails. If
+// dir.Cache is set, files are mounted over their originals one by one, and covered is the number of files that the budget allows.
 func (m *mount) fit(budget *openfiles.Budget, dir shareddirs.Dir) (covered int, err error) {
 	layers := len(m.image.Resolved.Layers)
 	if dir.Cache {

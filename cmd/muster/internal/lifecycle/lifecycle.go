@@ -119,7 +119,7 @@ func (i *Image) bytesRead() int64 {
 	return fetched.OriginBytes + fetched.StoreBytes
 }
 
-// Close ends the background work and releases the image. No server may read from it any more.
+// Close stops the background work and releases the image. The caller must ensure that no server still reads from the image.
 func (i *Image) Close() error {
 	defer i.Cache.Close()
 	if i.Leave != nil {

@@ -25,7 +25,8 @@ type Destination struct {
 	Sources []origin.IndexLocation
 }
 
-// publishing writes to each destination in a goroutine of its own, so that a slow one delays no other.
+// publishing tracks the goroutines that Publish starts. Each destination has its own goroutine, so that a slow destination does not delay
+// the others.
 type publishing struct {
 	cancel         context.CancelFunc
 	writers        sync.WaitGroup

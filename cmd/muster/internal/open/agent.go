@@ -19,8 +19,8 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// The user and the node's agent have separate caches. This file leases images from the agent, in such a way that neither of them
-// downloads an image that the other has.
+// This file leases images from the node's agent. The user and the agent have separate caches, so the code avoids downloading an image
+// into one cache when the image is already in the other.
 
 // UsesAgent reports whether Open would ask the node's agent for an image from a registry.
 func (p Opener) UsesAgent() bool { return p.Config.Run.Share && p.Config.Index.Use && p.hasAgent() }
@@ -33,7 +33,8 @@ func (p Opener) hasAgent() bool {
 func (p Opener) lease(ctx context.Context, l launch.Launch, q control.StageRequest, o image.Options) (*image.Image, func(), error) {
 	q.Hosts = l.Nodes
 	if len(l.Nodes) == 0 {
-		q.Revision = rand.Text() // another lease may hold what the tag meant earlier
+		// Use a unique revision, so that the agent resolves the tag again. Another lease may still hold an older version of the image.
+		q.Revision = rand.Text()
 	}
 	fallback := func(img origin.Image) (fetch.Origin, error) { return p.repository(img.Ref) }
 	img, lease, err := agent.OpenLeased(ctx, agent.LeaseOptions{Socket: p.Config.Agent.Socket, Direct: fallback}, q, o)
@@ -43,8 +44,9 @@ func (p Opener) lease(ctx context.Context, l launch.Launch, q control.StageReque
 	return img, lease.Close, nil
 }
 
-// maxNodesWithoutAgents is the largest step that does without its agents to save a download. In a larger step, one download costs
-// less than every node listing Apptainer's cache and contacting the registry.
+// maxNodesWithoutAgents is the maximum size of a job step that bypasses the agents when the user has already cached the image. Bypassing
+// the agents saves one download, but every node must list Apptainer's cache and contact the registry. In a larger step, that work costs
+// more than the download.
 const maxNodesWithoutAgents = 64
 
 // leaseUnlessCached is like lease, but fails if the agents would have to download an image that the user's caches have. The caller
@@ -52,7 +54,8 @@ const maxNodesWithoutAgents = 64
 func (p Opener) leaseUnlessCached(
 	ctx context.Context, l launch.Launch, ref origin.Reference, q control.StageRequest, o image.Options,
 ) (*image.Image, func(), error) {
-	// Without the agent, the whole image may be copied into the user's cache. A cache in memory counts against the job's limit.
+	// Always use the agent if the user's cache is in memory. Without the agent, the whole image might be copied into that cache, where it
+	// would count against the job's memory limit.
 	if ref.IsLocal() || p.StagedOnly || o.Store.FS().Memory || len(l.Nodes) > maxNodesWithoutAgents {
 		return p.lease(ctx, l, q, o)
 	}
@@ -88,7 +91,8 @@ func (p Opener) conditionFor(l launch.Launch, ref origin.Reference, o image.Opti
 	return c
 }
 
-// reachesRegistry reports whether this process can get a manifest by itself. The agent may have a proxy that the user lacks.
+// reachesRegistry reports whether this process can fetch a manifest without the agent. The registry may be reachable only through a proxy
+// that is configured for the agent but not for the user.
 func (p Opener) reachesRegistry(ctx context.Context, ref origin.Reference, manifest ztoc.Digest) bool {
 	ctx, cancel := origin.FailFast(ctx)
 	defer cancel()
@@ -99,8 +103,8 @@ func (p Opener) reachesRegistry(ctx context.Context, ref origin.Reference, manif
 	return err == nil
 }
 
-// copyFromAgent copies an image's layers into the user's cache, if the node's agent has them all. It serves commands that read a
-// whole image directly, such as pull. After an error, such a command downloads whatever is still missing.
+// copyFromAgent copies an image's layers into the user's cache, if the node's agent has cached every layer. It is used by commands that
+// read a whole image directly, such as pull. Errors are only logged, because the command then downloads the missing data.
 func (p Opener) copyFromAgent(ctx context.Context, ref origin.Reference, o image.Options) {
 	if ref.IsLocal() || !p.UsesAgent() {
 		return

@@ -13,7 +13,7 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A decliningAgent declines leases whose callers have any blob, and counts the others.
+// A decliningAgent declines every lease request that lists cached blobs in its condition. It counts and fails all other requests.
 type decliningAgent struct {
 	control.Agent
 	manifest      ztoc.Digest
@@ -37,7 +37,8 @@ func TestDeclinedLeaseIsRepeatedOnlyWithoutARouteToTheRegistry(t *testing.T) {
 		must(t, err)
 		agent, inMemory := &decliningAgent{manifest: pulled.Resolved.Digest}, pulled.Cache.FS().Memory
 		must(t, pulled.Close())
-		if inMemory { // Such a cache always leaves the download to the agent.
+		// If the user's cache is in memory, Open always requests an unconditional lease.
+		if inMemory {
 			want = 1
 		}
 

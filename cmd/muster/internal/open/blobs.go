@@ -85,9 +85,10 @@ func (l localFirst) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
 	}
 }
 
-// open returns the parts of a blob that the caches hold, with one entry per cache.
+// open returns the cached parts of a blob. One Apptainer cache may contribute several parts.
 func (l localFirst) open(ctx context.Context, d ztoc.Digest) (all []localBlob) {
-	resume := origin.SuspendTimeout(ctx) // a slow home directory is not a slow registry
+	// Time spent on a slow home directory must not count toward the registry's timeout.
+	resume := origin.SuspendTimeout(ctx)
 	defer resume()
 	_, rejected := l.rejected.Load(d)
 	if _, err := ztoc.ParseDigest(string(d)); err != nil || rejected {

@@ -16,7 +16,7 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// Two caches have random parts of a blob. With an odd seed, their files end early, as after they were cleaned.
+// Two caches hold random parts of a blob. For odd seeds, the cache files are truncated, to simulate caches that have been cleaned.
 func TestMixedBodyFetchesOnlyGaps(t *testing.T) {
 	content := make([]byte, 1000)
 	_, _ = rand.NewChaCha8([32]byte{}).Read(content)

@@ -8,9 +8,9 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 )
 
-// fromApptainersCache opens an image that this node has never used, while its registry is unavailable. It uses the version that the
-// wrapper last resolved for the name on any node. If Apptainer's cache lacks a layer of that version, it returns the error passed as
-// cause.
+// fromApptainersCache is the fallback for when the registry is unavailable and this node has never used the image. It opens the version
+// that the Apptainer wrapper last resolved for name, on any node. If Apptainer's cache lacks a layer of that version, fromApptainersCache
+// returns the cause parameter as its error.
 func (p Opener) fromApptainersCache(ctx context.Context, name string, ref origin.Reference, o image.Options, cause error) (*image.Image, error) {
 	if p.Confirmed || o.LastDigest != "" || o.Platform != "" {
 		return nil, cause

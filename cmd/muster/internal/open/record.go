@@ -17,9 +17,9 @@ import (
 // slowStart is the threshold at which a start counts as slow, and is explained in a report.
 const slowStart = 2 * time.Second
 
-// A soloRecord records a job's start on a single node that opens its image directly, so that no swarm writes the history. The record is
-// saved only if the start was slow or reads have waited. This keeps the many fast starts of a job array or a loop from putting load
-// on the home directory.
+// A soloRecord records the start of a single-node job that opens its image directly. In that case, there is no swarm to write the job's
+// history. The record is saved only if the start was slow or reads had to wait for data. Otherwise, the many fast starts of a job array
+// or a loop would put load on the home directory.
 type soloRecord struct {
 	jobswarm.Recorder
 	image  *image.Image

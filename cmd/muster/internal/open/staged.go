@@ -25,19 +25,21 @@ var (
 
 // staged opens an image through the node's agent, or else together with the launch's other nodes, which make the same call.
 //
-// Only a launch's first calls for an image involve its other nodes (see maxSharedStarts). Tasks that start containers in a loop
-// do so at different times, and must not wait for each other every time.
+// The nodes coordinate only the first few times that a launch opens an image (see maxSharedStarts). The limit exists because tasks that
+// start containers in a loop reach each start at different times, and must not wait for each other in every iteration.
 func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Reference, o image.Options) (_ *image.Image, leave func(), err error) {
 	o.OnReadWait = nil // A swarm records the waits itself.
 	var version hostpath.Version
-	// Leave the version empty for a cache directory, so that all nodes join the same group even if the directory changes while they start.
+	// Leave the version empty for a directory that programs write to (IsLargeFiles). The version is part of the group's name, and all
+	// nodes must join the same group even if the directory changes while the nodes start.
 	if ref.File != "" && !ref.IsLargeFiles() {
 		version, err = hostpath.VersionOf(ref.File)
 		if err != nil {
 			return nil, nil, err
 		}
 	}
-	useAgent := p.hasAgent() && p.Config.Index.Use // the agent would use attached indexes
+	// Bypass the agent if the user has disabled indexes, because the agent would still use indexes that are attached to the image.
+	useAgent := p.hasAgent() && p.Config.Index.Use
 	starts := startCounter{o.Store, groupOf(l, ref, o.Platform, version) + " " + l.Instance}
 	var earlier int
 	if len(l.Nodes) > 0 {
@@ -45,7 +47,8 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 	}
 	switch {
 	case earlier == 0:
-	// Agents and the wrapper share later downloads without a meeting, and a file needs no download.
+	// After the first start, do not wait for the other nodes if the limit is reached or waiting has no benefit. Agents and the Apptainer
+	// wrapper share later downloads without a rendezvous, and a local image needs no download.
 	case earlier == maxSharedStarts || useAgent || p.Apptainer != "" || p.StagedOnly || ref.IsLocal():
 		l.Nodes = nil
 	default:

@@ -7,8 +7,9 @@ import (
 	"github.com/muster-hpc/muster/agent/store"
 )
 
-// maxSharedStarts is how many starts of an image the nodes of a launch make together, if they have no agents. A script often runs a
-// few short commands before its main program, and those end before the image has been downloaded.
+// maxSharedStarts limits how many times the nodes of a launch open the same image together when there are no agents. Sharing only the
+// first start is not enough: a script often runs a few short commands before its main program, and the short commands exit before the
+// image is fully downloaded.
 const maxSharedStarts = 4
 
 // A startCounter counts how often a launch has started an image on this node. It keeps the count in the cache, because each start
@@ -29,8 +30,8 @@ func (c startCounter) add() (earlier int) {
 	return maxSharedStarts
 }
 
-// stopIfSlow uses up the remaining shared starts if this one was slow. The tasks have then probably drifted apart, and would wait for
-// each other again at the next start.
+// stopIfSlow raises the count to maxSharedStarts if the current start was slow, so that later starts are not shared. A slow start
+// suggests that the tasks are no longer synchronized, and would wait for each other again at the next start.
 func (c startCounter) stopIfSlow(began time.Time) {
 	if time.Since(began) < slowStart {
 		return

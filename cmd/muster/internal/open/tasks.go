@@ -87,8 +87,8 @@ type lastJoin struct {
 	aloneKey string
 }
 
-// lastJoinOf returns the record for an image. A launch's later starts have their own record, because a script may make those on one
-// node only, although it makes the first start on all.
+// lastJoinOf returns the lastJoin record for an image. A launch's first start and its later starts use separate records, because a script
+// may start the first container on all nodes and later containers on only one node.
 func lastJoinOf(cache *store.Store, image string, isLaterStart bool) lastJoin {
 	if isLaterStart {
 		image += " again"

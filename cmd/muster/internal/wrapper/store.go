@@ -70,8 +70,8 @@ func dropLayers(st *store.Store, manifests ...ztoc.Digest) {
 	}
 }
 
-// dropMountedLayers removes what a killed mount has left of an image, in muster's cache and in Apptainer's. It is called
-// once the image has a SIF.
+// dropMountedLayers removes an image's leftover layer data from muster's cache and from Apptainer's cache. Data is left over when the
+// process that serves a mount is killed. dropMountedLayers is called once the image has been converted to a SIF.
 func (c *call) dropMountedLayers(e apptainer.Entry) {
 	r, err := e.Record()
 	if err != nil { // no job has mounted the image

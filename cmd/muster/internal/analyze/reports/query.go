@@ -90,7 +90,8 @@ type recordedJob struct {
 	nodes  int // how many nodes the job has according to the scheduler, or 0
 }
 
-// hasPartialStage reports whether a stage ran on only some of the job's nodes. Its other nodes may then have stages of their own.
+// hasPartialStage reports whether a stage ran on only some of the job's nodes. If so, the job's remaining nodes may have run other
+// stages.
 func (j recordedJob) hasPartialStage() bool {
 	return slices.ContainsFunc(j.stages, func(s control.Record) bool { return len(s.Hosts) < j.nodes })
 }
@@ -102,8 +103,8 @@ func countStages(jobs []recordedJob) (n int) {
 	return n
 }
 
-// find collects a job's stages from the user's own records and from the agents, because a job can run some steps without them. It
-// asks the controller if the local agent may not know all stages.
+// find collects a job's stages from the agents and from the user's own records, because a job can run some steps without agents. If the
+// local agent might not know all stages, find also asks the controller.
 func (q Query) find(ctx context.Context, job string) ([]recordedJob, error) {
 	meanings := q.meanings(ctx, job)
 	staged, err := q.findAt(ctx, q.Client, meanings)

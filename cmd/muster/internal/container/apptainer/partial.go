@@ -36,8 +36,8 @@ const (
 
 var copyBuffers = sync.Pool{New: func() any { return new([copyChunk]byte) }}
 
-// A Partial is an unfinished download of a blob into the cache. Ranges may arrive in any order, and a later job can resume the
-// download. Images that share a layer have separate Partials, so only the holder of one image's lock writes to each.
+// A Partial is an unfinished download of a blob into the cache. Ranges may arrive in any order, and a later job can resume the download.
+// Each image has its own Partial, even for a shared layer. The only writer is therefore the process that holds the image's lock.
 //
 // A Partial's directory has two files. "data" is a sparse file that becomes the blob. "ranges" is a log of the byte ranges
 // written to "data": a start and an end for each range, as big-endian 64-bit numbers.
@@ -60,7 +60,8 @@ func (c Cache) partialsDir() string { return filepath.Join(c.workDir(), "layers"
 // BlobPath returns the path of a complete blob in the cache.
 func (c Cache) BlobPath(d ztoc.Digest) string { return filepath.Join(c.Blobs(), d.Hex()) }
 
-// completePaths lists where a complete blob may be. The only layer of an oras:// image is kept as that image's SIF.
+// completePaths lists the paths at which a complete blob may be stored. The list includes a SIF path, because the single layer of an
+// oras:// image is stored as that image's SIF.
 func (c Cache) completePaths(d ztoc.Digest) []string {
 	return []string{c.BlobPath(d), c.Downloaded(d).Path()}
 }
@@ -94,7 +95,8 @@ type BlobPart struct {
 	Present []ztoc.Range // sorted and disjoint
 }
 
-// OpenBlob opens the blob with digest d, which may be truncated, and all unfinished downloads of it. The caller closes the files.
+// OpenBlob opens the cached files of the blob with digest d, including all unfinished downloads. Even the file at the blob's final path
+// may be truncated. The caller must close the files.
 func (c Cache) OpenBlob(d ztoc.Digest) (parts []BlobPart) {
 	for _, file := range c.completePaths(d) {
 		f, err := os.Open(file)
@@ -194,7 +196,7 @@ func (p *Partial) isCurrent() bool {
 	return os.SameFile(mine, named)
 }
 
-// Missing returns how many bytes of the blob p lacks.
+// Missing returns the number of bytes that p still needs to complete the blob.
 func (p *Partial) Missing() int64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -267,7 +269,7 @@ func (p *Partial) write(b []byte, off int64, correct bool) error {
 	return p.flush()
 }
 
-// contains reports whether the file has b at an offset.
+// contains reports whether the data file's bytes at offset off equal b.
 func (p *Partial) contains(b []byte, off int64) bool {
 	var buf [64 << 10]byte
 	for part := range slices.Chunk(b, len(buf)) {

@@ -12,10 +12,10 @@ import (
 // briefWait is how long a node looks for peers if it found none for the previous image of the same launch.
 const briefWait = 500 * time.Millisecond
 
-// registerUnlessAlone calls r.register for an image file or a directory, but avoids repeated waits for absent peers. A script may
-// start containers on only one rank, and that rank should not wait for peerWait before each image. So after a node has found no
-// peers, it looks for only briefWait, until it finds peers again. A node that misses its peers because of the shorter wait reads
-// the file itself, as it would without muster.
+// registerUnlessAlone calls r.register for an image file or a directory, but avoids repeated waits for absent peers. A script may start
+// containers on only one rank, and that rank should not be delayed by peerWait for each image. After a node has found no peers, its
+// timeout therefore drops to briefWait until it finds peers again. If a node misses its peers because of the shorter timeout, the node
+// reads the file directly, as it would without muster.
 func (j Options) registerUnlessAlone(ctx context.Context, r *rendezvous, self registration) (roster, error) {
 	cache, l := j.Member.Store, j.Launch
 	key := store.Key(fmt.Sprintln("alone in launch", l.Job, l.Step, l.Instance))

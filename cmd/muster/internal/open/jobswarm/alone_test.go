@@ -21,7 +21,8 @@ func TestNodeThatWasAloneOnlyLooksForOthers(t *testing.T) {
 	cache, err := store.Open(t.TempDir(), store.Options{AllowNetwork: true})
 	must(t, err)
 	defer cache.Close()
-	ctx := context.WithValue(t.Context(), lookupsKey{}, new(atomic.Int32)) // for countLookup, if TestJoin has run
+	// An earlier test may have set lookupHost to countLookup, which needs a counter in the context.
+	ctx := context.WithValue(t.Context(), lookupsKey{}, new(atomic.Int32))
 	nodes := []string{"127.0.0.1", "127.0.0.2"}
 	j := Options{Launch: launch.Launch{Job: "job", Step: "0", Nodes: nodes, Self: nodes[0]}, Member: agent.MemberOptions{Store: cache}}
 	rendezvousOn := func(node int, image string) *rendezvous {

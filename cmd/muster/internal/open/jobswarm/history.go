@@ -54,7 +54,7 @@ func saveRecords(l launch.Launch, records []control.Record) {
 	}
 }
 
-// beginEarlier returns a record that begins earlier by d, and whose phases end at the same moments as before.
+// beginEarlier returns a copy of r with the start time moved earlier by d. The phases keep their absolute times.
 func beginEarlier(r control.Record, d time.Duration) control.Record {
 	r.Began, r.Up = r.Began.Add(-d), max(r.Up-d, 0)
 	r.State.Took += d

@@ -42,8 +42,8 @@ type Options struct {
 	Group    string              // equal on the nodes that open the same image
 	Networks []string            // network.data
 	Member   agent.MemberOptions // without name, address and network
-	// Cached lists the layers of the version of the image that this node last used, if any. The node offers what it has of them
-	// to its peers, which then need not download that from the registry.
+	// Cached lists the layers of the image version that this node last used, if any. The node offers the cached parts of these layers to
+	// its peers, so that the peers need not download those parts from the registry.
 	Cached []origin.Descriptor
 }
 
@@ -119,7 +119,8 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	}, nil
 }
 
-// hosts returns the members with the given numbers. names lists the nodes of the launch.
+// hosts returns the names and addresses of selected members. The names parameter lists all nodes of the launch, and numbers holds the
+// indexes of the selected nodes in that list.
 func (r roster) hosts(numbers []int, names []string) (hosts []peer.Host) {
 	for i, name := range names {
 		if addr, present := r.Addrs[i]; present && slices.Contains(numbers, i) {

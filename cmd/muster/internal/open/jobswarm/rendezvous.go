@@ -55,7 +55,7 @@ type registration struct {
 	Fabric fabric
 	// HasLayers says that the node's cache has all layers of the image.
 	HasLayers bool `json:",omitempty"`
-	// HasPart says that it has a large part of them instead.
+	// HasPart says that the node's cache holds a large part of the image's layer data, but not all of it.
 	HasPart bool `json:",omitempty"`
 }
 
@@ -65,7 +65,7 @@ type roster struct {
 	Slow  bool // some node has a faster network than that of these addresses
 	// Holders lists nodes that have all layers cached, at most maxHolders of them.
 	Holders []int `json:",omitempty"`
-	// PartialHolders is the same for nodes that have a large part of the layers.
+	// PartialHolders lists up to maxHolders nodes that have cached a large part of the layer data, but not all of it.
 	PartialHolders []int `json:",omitempty"`
 }
 

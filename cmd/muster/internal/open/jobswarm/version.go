@@ -17,7 +17,7 @@ const agreementTTL = 10 * time.Minute
 // The what parameter identifies the image, and own is the version that this node has found. The earliest caller records its version
 // in the home directory, and later callers get that version. If the record is unavailable or has expired, the result is own.
 //
-// The record is a symbolic link beside the job's other records, because creating one is atomic on every file system.
+// The record is stored in the job's history directory. It is a symbolic link, because creating a link is atomic on every file system.
 func AgreeOnVersion(step launch.Step, what, own string) string {
 	link, err := versionLink(step, what)
 	if err != nil {

@@ -41,7 +41,7 @@ func (r *Hooks) sharedDirs(s *step) shareddirs.List {
 	return l
 }
 
-// A cover is the agent's mount of a shared directory.
+// A cover is the agent's mount of a shared directory. The job step sees this mount in place of the original files.
 type cover struct {
 	dir  shareddirs.Dir
 	tree string
@@ -95,7 +95,8 @@ func (r *Hooks) mountedShared(ctx context.Context, s *step, dir shareddirs.Dir) 
 	// Staging goes on after a timeout.
 	s.listed = s.listed || j.Revision == s.listingRevision() && (err == nil || ctx.Err() != nil)
 	if err != nil {
-		cause, _ := errtext.Split(err.Error()) // the remedy is for a step that has failed
+		// Drop the advice from the error message. The advice assumes that the step has failed, but this step continues.
+		cause, _ := errtext.Split(err.Error())
 		return "", errors.New(cause)
 	}
 	return tree, checkMounted(tree, s.Here)
