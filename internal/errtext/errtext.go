@@ -12,7 +12,8 @@ func Split(text string) (cause, remedy string) {
 	return cause, remedy
 }
 
-// Cause joins texts for use in an error's cause, so that Split takes no part of them for the remedy.
+// Cause joins texts into the cause of an error. It replaces each "; " with ", ", because Split would treat the text after a "; " as the
+// remedy.
 func Cause(texts ...string) string {
 	return strings.ReplaceAll(strings.Join(texts, separator), separator, ", ")
 }

@@ -65,8 +65,8 @@ func KindOfMount(fsType, source, options string) Kind {
 	return localTypes[fsType].kind
 }
 
-// KindOfStatfs classifies the result of statfs, which is cheaper than FileSystemOf and also works for an open file. It
-// recognizes only the common local file systems, and takes every overlay for a Disk.
+// KindOfStatfs classifies a file system by the result of statfs. Calling statfs is cheaper than FileSystemOf, and also works for an open
+// file. KindOfStatfs recognizes only the common local file systems, and classifies every overlay as Disk.
 func KindOfStatfs(st unix.Statfs_t) Kind {
 	for _, t := range localTypes {
 		if t.magic == uint32(st.Type) {

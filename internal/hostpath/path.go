@@ -26,8 +26,8 @@ func Join(dir, path string) string {
 	return strings.Join(names, "/")
 }
 
-// Abs returns a clean, absolute path to the file that the kernel would open. It resolves symbolic links, including those
-// in $PWD, only where a later ".." requires that. After a missing directory, ".." removes that directory's name.
+// Abs returns a clean, absolute path to the file that the kernel would open. It resolves symbolic links, including links in $PWD, only if
+// they change the meaning of a later "..". If the directory before a ".." does not exist, Abs cleans the path lexically.
 func Abs(path string) (string, error) {
 	if !filepath.IsAbs(path) {
 		dir, err := os.Getwd()

@@ -32,7 +32,7 @@ func Refresh(path string) {
 	if err == unix.ENOENT && dir != path {
 		Refresh(dir)
 	}
-	// Skip RepeatLookup if dir is known not to be on FUSE. The call would then lock dir without any benefit.
+	// Skip RepeatLookup if dir is known not to be on FUSE. On other file systems, RepeatLookup would lock dir without any benefit.
 	if err != nil || isFUSE(dir, unix.Mkdev(st.Dev_major, st.Dev_minor)) {
 		RepeatLookup(unix.AT_FDCWD, path)
 	}

@@ -9,12 +9,12 @@ import (
 	"time"
 )
 
-// ListingTTL is how long a task may reuse another task's listing of an image directory without checking the files again. This
-// is long enough for tasks that start together. Without agents, their nodes wait for each other for the same length of time.
+// ListingTTL is how long a task may reuse another task's listing of an image directory without checking the files again. The TTL is long
+// enough for tasks that start together. It equals the time for which nodes without agents wait for each other.
 const ListingTTL = 5 * time.Second
 
-// A Version is the state of an image file or a directory at one moment. It decides who may share a mount or a download.
-// The zero Version is that of an image in a registry.
+// A Version is the state of an image file or a directory at one moment. Processes compare versions to decide whether they may share a
+// mount or a download. An image in a registry has the zero Version.
 type Version struct {
 	path string
 	st   syscall.Stat_t
@@ -69,8 +69,8 @@ const (
 	// TasksKey identifies the swarm formed by the tasks of one launch. Copies of a file get the same string if their size and
 	// modification time are equal. Copies of a directory count as different images.
 	TasksKey Key = iota
-	// LeaseKey identifies the job that the agents run for a launch. Tasks can join that job for as long as it runs, so the
-	// string also includes a file's change time. This distinguishes rebuilt files with the same size and modification time.
+	// LeaseKey identifies the job that the agents run for a launch. Tasks can join the job for as long as it runs, and the file may be
+	// rebuilt in that time. The string therefore includes the change time, which differs even if the size and modification time do not.
 	LeaseKey
 	// StepKey identifies the image of a job step whose nodes all see the same file. The string includes a file's change time.
 	StepKey

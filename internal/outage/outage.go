@@ -1,5 +1,5 @@
-// Package outage holds what commands and agents share for running an image while its registry is unavailable: the rule
-// for falling back on a cached version (Resolve), the record of that version (LastUse), and the warning.
+// Package outage lets commands and agents run an image while its registry is unavailable. Resolve decides whether to fall back on a
+// cached version, LastUse records which version to fall back on, and Warning informs the user.
 package outage
 
 import (
@@ -14,8 +14,9 @@ import (
 // Warning tells a user that the registry has not confirmed the image.
 const Warning = "the registry is unavailable; using the image as it was resolved before"
 
-// A LastUse records in the cache which version of a tag a user last ran on this node. The cache's ordinary entry for the tag cannot
-// tell this: it may be older, or name a version that was only resolved or converted. Nothing is recorded for a local image.
+// A LastUse records in the cache which version of a tag a user last ran on this node. The cache's ordinary entry for the tag is not
+// enough, because that entry may name an older version, or a version that was resolved or converted but never run. Nothing is recorded
+// for a local image.
 type LastUse struct {
 	// Key is the record's cache key. An agent also uses it as the scope of the layer indexes that it keeps with the record.
 	Key string
@@ -46,7 +47,8 @@ func (l LastUse) Digest() ztoc.Digest {
 	return d
 }
 
-// Record notes a manifest that the registry has confirmed. A failure is ignored, because it matters only in an outage.
+// Record saves the digest of a manifest that the registry has confirmed. It ignores write errors, because the record is needed only
+// during an outage.
 func (l LastUse) Record(manifest ztoc.Digest) {
 	if l.cache != nil && l.Digest() != manifest {
 		_ = l.cache.PutBytes(store.KindRef, l.Key, []byte(manifest))

@@ -11,7 +11,7 @@ import (
 type Mode int
 
 const (
-	// MayUseLast uses the cached version without the registry's confirmation, and so waits only briefly for a slow registry.
+	// MayUseLast waits only briefly for the registry, and then uses the cached version without confirmation.
 	MayUseLast Mode = iota
 	// MustConfirm waits for the registry's full timeout, and then fails with ErrUnconfirmed.
 	MustConfirm

@@ -12,11 +12,11 @@ const (
 	Period = 5 * time.Second
 	// MaxPeriod limits how long a program counts as starting if it never stops reading.
 	MaxPeriod = 4 * Period
-	// maxMisses is the number of cache misses that ends a Grace early. So many misses show that no startup profile or guess has
-	// predicted what the program reads.
+	// maxMisses is the number of cache misses that ends a Grace early. Reaching this number shows that prefetching, whether based on a
+	// startup profile or on the image's command, has failed to predict what the program reads.
 	maxMisses = 8
-	// minGrace is the minimum delay before the download begins, so a command that exits sooner causes no download. The download stops when
-	// the command exits, so it would cache little data for such a short command.
+	// minGrace is the minimum delay before the download begins, so a command that exits sooner causes no download. A download would cache
+	// little data in that case, because downloads are aborted when the command exits.
 	minGrace = Period / 5
 )
 
@@ -30,7 +30,7 @@ type Grace struct {
 // NewGrace returns the Grace of one image.
 func NewGrace() *Grace { return &Grace{waiting: make(chan struct{})} }
 
-// Miss records a request that a reader waits for.
+// Miss records a cache miss that blocks a reader.
 func (g *Grace) Miss() {
 	if g.misses.Add(1) == maxMisses {
 		close(g.waiting)

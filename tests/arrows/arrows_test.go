@@ -15,8 +15,8 @@ import (
 
 const module = "github.com/muster-hpc/muster/"
 
-// allowed names, for each product package, the packages of ours that it may import, and why the list
-// is not longer. A package that may import any of ours may also import those in the top-level internal folder.
+// allowed lists, for each product package, which of this module's packages it may import, and the reason for the restriction. A package
+// with a non-empty list may also import the packages in the top-level internal directory.
 var allowed = map[string]struct {
 	imports []string
 	why     string

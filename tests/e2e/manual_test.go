@@ -28,13 +28,14 @@ var machineSpecific = []struct {
 	{regexp.MustCompile(`\bnow\b`), `(now|.+ ago)`},
 	{regexp.MustCompile(`\d+(?:\\\.\d+)? (files|of them|node-seconds)`), `[\d.]+ $1`},
 	{regexp.MustCompile(`\d+\\\.\d+ s\b`), `[\d.]+ s`},
-	{regexp.MustCompile(`\b0\\\.\d\d\b`), `[\d.]+`}, // the cost of a measured time
+	{regexp.MustCompile(`\b0\\\.\d\d\b`), `[\d.]+`}, // a price that depends on a measured time
 	{regexp.MustCompile(`\d{4}-\d\d-\d\d \d\d:\d\d:\d\d`), `\S+ \S+`},
 	{regexp.MustCompile(`node vm`), `node \S+`},
-	{regexp.MustCompile(`^slow start: `), `(slow start: .*\n.*\n *)*$0`}, // a busy machine adds causes
+	{regexp.MustCompile(`^slow start: `), `(slow start: .*\n.*\n *)*$0`}, // a busy machine may report additional causes
 }
 
-// outputPattern matches a line of a page's output on any machine. An ellipsis alone stands for any lines.
+// outputPattern converts a line of a page's sample output into a regular expression that matches on any machine. A line that contains
+// only an ellipsis matches any number of lines.
 func outputPattern(line string) string {
 	switch line {
 	case "":
@@ -52,12 +53,13 @@ func outputPattern(line string) string {
 // slowRegistryWarning matches what muster prints if a busy machine's registry takes two seconds to confirm a cached image.
 var slowRegistryWarning = regexp.MustCompile(`(?m)^muster: .*the registry is unavailable; using .*\n`)
 
-// followPage follows a page as a new user, with a local image.
+// followPage calls followPageAs with a new user and an image from the test registry.
 func followPage(t *testing.T, name, bin string) {
 	followPageAs(t, newApptainerUser(t), name, bin, image(t, "debian-python"))
 }
 
-// followPageAs runs the shell sessions of a page with the image ref and the muster in bin, and compares their whole output.
+// followPageAs runs a page's shell sessions as user u, and compares their whole output with the output that the page shows. It replaces
+// the page's image with ref, and uses the muster binary in the directory bin.
 func followPageAs(t *testing.T, u apptainerUser, name, bin, ref string) {
 	script, shown := "set -e; exec 2>&1; PATH="+bin+":$PATH\n", ""
 	for _, block := range codeBlocks(t, name) {
@@ -83,7 +85,7 @@ func followPageAs(t *testing.T, u apptainerUser, name, bin, ref string) {
 	}
 }
 
-// TestTutorial is apart from TestGuide because the short tier runs it.
+// TestTutorial is separate from TestGuide so that the short test tier (tests/gate/short.go) can run it alone.
 func TestTutorial(t *testing.T) { followPage(t, "docs/guide/apptainer.md", filepath.Dir(binary)) }
 
 func TestGuide(t *testing.T) {
@@ -92,14 +94,14 @@ func TestGuide(t *testing.T) {
 	noError(t, err)
 	for _, page := range pages {
 		name := page.Name()
-		if name == "apptainer.md" || name == "jobs.md" { // TestTutorial and the tests of Slurm and Flux follow these.
+		if name == "apptainer.md" || name == "jobs.md" { // TestTutorial and the Slurm and Flux tests cover these pages.
 			continue
 		}
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			u, ref := newApptainerUser(t), image(t, "debian-python")
 			switch name {
-			case "fast-starts.md", "troubleshooting.md": // Their image has no index. Other tests attach one in the shared repository.
+			case "fast-starts.md", "troubleshooting.md": // These pages need an unindexed image, but other tests index the shared image.
 				ref = strings.Replace(ref, "/debian-python", "/guide-"+strings.TrimSuffix(name, ".md"), 1)
 				_, err := registry.Push(t.Context(), ref, layout(t, "debian-python"), "latest")
 				noError(t, err)
@@ -144,8 +146,8 @@ func TestReportCoversTheWrappersLookup(t *testing.T) {
 	}
 }
 
-// inCheckout runs commands in a fresh copy of the checkout, with another home directory, and returns their output.
-// It runs them as root, because Go's caches are root's.
+// inCheckout runs commands in a fresh copy of the checkout, with HOME set to home, and returns their output. The commands run as root,
+// because root owns Go's caches.
 func inCheckout(t *testing.T, home, commands string) string {
 	const prepare = `tar -C ../.. -c --exclude=./build --exclude=./.git . | tar -C "$1" -x; cd "$1"
 		export GOCACHE=$(go env GOCACHE) GOMODCACHE=$(go env GOMODCACHE) XDG_CONFIG_HOME=$HOME/.config
@@ -158,7 +160,7 @@ func inCheckout(t *testing.T, home, commands string) string {
 	return string(out)
 }
 
-// TestREADME installs muster as the README says, and then follows the page with the muster that is in PATH.
+// TestREADME installs muster as the README says, and then runs the README's shell sessions with the installed binary.
 func TestREADME(t *testing.T) {
 	t.Parallel()
 	home := tempDir(t, somebody)

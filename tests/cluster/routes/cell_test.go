@@ -13,7 +13,7 @@ import (
 	"github.com/muster-hpc/muster/tests/cluster/lab"
 )
 
-// bound is how long anything may take. It is much longer than necessary, so that a busy machine causes no failure.
+// bound is the timeout for any single operation. It is much longer than necessary, so that a busy machine causes no failure.
 const bound = 90 * time.Second
 
 // A cell is the test of one promise in one column. Its methods are called from one goroutine.
@@ -21,7 +21,7 @@ type cell struct {
 	column
 	t     *testing.T
 	site  *site
-	name  string // begins the names of the cell's images and files, and is part of no other cell's name
+	name  string // the name prefix for the cell's images and files; never a substring of another cell's name
 	user  user
 	hosts []*lab.Host // the nodes of the cell's jobs
 
@@ -31,7 +31,7 @@ type cell struct {
 	omitted  []string // the parts of the promise that do not apply, with the reasons
 	steps    []*step
 	cleanups []func()
-	// checksLeftovers says that each job must remove what it has pulled when it ends.
+	// checksLeftovers makes each containerd job remove its image as soon as the job ends.
 	checksLeftovers bool
 }
 
@@ -60,8 +60,8 @@ func runCell(t *testing.T, s *site, col column, check func(*cell)) (problems, om
 	return c.problems, c.omitted
 }
 
-// part checks one part of a promise. A call of fatalf ends only that part. Afterwards the part's jobs have ended, and the
-// pauses of its sources too.
+// part checks one part of a promise, like a subtest. A call to fatalf aborts only that part. Before returning, part runs the cleanups
+// that check has registered, which cancel unfinished jobs and resume paused sources.
 func (c *cell) part(name string, check func()) {
 	outer, kept := c.context, len(c.cleanups)
 	if name != "" {
@@ -101,7 +101,7 @@ func (c *cell) errorf(format string, args ...any) {
 	c.problems = append(c.problems, c.context+fmt.Sprintf(format, args...))
 }
 
-// fatalf records a problem and ends the current part.
+// fatalf records a problem and aborts the current part (see cell.part).
 func (c *cell) fatalf(format string, args ...any) {
 	c.errorf(format, args...)
 	runtime.Goexit()
@@ -113,14 +113,14 @@ func (c *cell) must(err error) {
 	}
 }
 
-// await waits until ready returns true, and ends the current part if that takes too long.
+// await waits until ready returns true. On a timeout, it aborts the current part.
 func (c *cell) await(what string, ready func() bool) {
 	if !within(bound, ready) {
 		c.fatalf("timed out waiting for %s", what)
 	}
 }
 
-// within reports whether ready has returned true before the limit. The longer it has waited, the less often it asks.
+// within polls ready at growing intervals, and reports whether ready returned true within the time limit.
 func within(limit time.Duration, ready func() bool) bool {
 	for began := time.Now(); !ready(); time.Sleep(min(20*time.Millisecond+time.Since(began)/5, time.Second)) {
 		if time.Since(began) > limit {

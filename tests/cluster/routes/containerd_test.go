@@ -39,7 +39,7 @@ func (s *site) startContainerd(*testing.T) error {
 		return err
 	}
 	for _, h := range s.nodes {
-		// Commands then find the agent and its cache at their default paths.
+		// Create symbolic links, so that commands find the agent and its cache at the default paths.
 		script := fmt.Sprintf(`mount -t tmpfs run /run; mount -t tmpfs lib /var/lib; mount -t tmpfs disk %s
 			ln -s %s /run/muster; ln -s %s /var/lib/muster`, localDisk, h.Dir, h.Store())
 		if _, err := s.run(root, h, script); err != nil {
@@ -67,8 +67,8 @@ func (nodes containerdScheduler) submit(c *cell, src *source, _ string) allocati
 	return j
 }
 
-// A containerdJob is a set of containers. Removing its image frees the layers too, so the image stays on the nodes until the
-// cell ends, unless the cell checks what jobs leave.
+// A containerdJob is a set of containers. Removing the job's image also frees the cached layers, so the image normally stays on the nodes
+// until the current part of the cell ends. If cell.checksLeftovers is set, the image is removed when the job ends.
 type containerdJob struct {
 	c         *cell
 	nodes     containerdScheduler
@@ -125,7 +125,7 @@ func (j *containerdJob) cancel() {
 		}
 		for n, names := range j.containers {
 			for _, name := range names {
-				_, _ = n.Ctr(j.c.t.Context(), "-n", "k8s.io", "tasks", "kill", "-s", "KILL", name) // it may not run
+				_, _ = n.Ctr(j.c.t.Context(), "-n", "k8s.io", "tasks", "kill", "-s", "KILL", name) // fails if the container is not running
 			}
 		}
 		return false

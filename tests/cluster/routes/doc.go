@@ -2,12 +2,12 @@
 // TestPromises, is a table of promises and routes.
 //
 //  1. A row of the table is a promise (promises_test.go). Each promise is one function that works for any route.
-//  2. A column is a route (routes_test.go) on one node or on several, with or without agents. A route only says how a
-//     user starts a program on it.
-//  3. A cell runs one promise in one column. It has a user account and images of its own, so cells run in parallel on a
-//     few shared sites: clusters with a real Slurm, Flux or containerd, on which muster has its default settings.
+//  2. A column is a route (routes_test.go) on one node or on several, with or without agents. A route defines only how
+//     a user starts a program.
+//  3. A cell runs one promise in one column. Each cell has its own user account and images, so cells can run in parallel on a
+//     few shared sites. A site is a cluster with a real Slurm, Flux or containerd, on which muster has its default settings.
 //  4. A promise submits jobs and starts steps in them. Each task of a step is a shell that takes its commands from the
-//     test, so the promise decides when a task reads a file and when it ends. When a step ends, the test kills the
+//     test, so the promise decides when a task reads a file and when the task exits. When a step ends, the test kills the
 //     processes that the step has left, as a scheduler with cgroups does.
 //  5. A cell that does not apply gives its reason. With -v, the test ends by printing the table.
 //

@@ -33,7 +33,7 @@ func (s *site) startFlux(t *testing.T) error {
 	if err := s.adopt(instance.Lab); err != nil {
 		return err
 	}
-	if err := s.prepareNodes(t, "/dev/null"); err != nil { // Flux's plug-in does not use the step program
+	if err := s.prepareNodes(t, "/dev/null"); err != nil { // Flux's plug-in does not use the cmd/step binary
 		return err
 	}
 	return s.setUpAgents("--scheduler flux")

@@ -15,13 +15,13 @@ type scheduler interface {
 	submit(c *cell, src *source, settings string) allocation
 }
 
-// An allocation is what a scheduler knows of a job.
+// An allocation is the scheduler-specific part of a job.
 type allocation interface {
 	// id returns the name by which the user knows the job.
 	id() string
 	// launch starts a step in the background.
 	launch(s *step)
-	// finish ends the job in the normal way, and cancel ends it by force. Both wait until the scheduler is done with it.
+	// finish lets the job exit normally, and cancel kills the job. Both wait until the scheduler has cleaned up after the job.
 	finish()
 	cancel()
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/muster-hpc/muster/tests/cluster/lab"
 )
 
-// leftovers describes what the site's nodes still have of the cell's jobs, apart from caches and records for reports. It
-// also looks at the nodes that the jobs did not have.
+// leftovers lists what the cell's jobs have left behind, apart from caches and the records for 'muster report'. It checks all compute
+// nodes of the site, including nodes that were not allocated to the jobs.
 func (c *cell) leftovers(jobs []*job) (left []string) {
 	// Other cells use the same nodes, so a leftover counts only if it has the name of this cell, its user or one of its jobs.
 	names := []string{c.name}
@@ -42,8 +42,8 @@ func (c *cell) leftovers(jobs []*job) (left []string) {
 			}
 		}
 		for _, path := range c.files(h, localDisk+"/*", "/dev/shm/*") {
-			isBrokers := strings.HasPrefix(path, localDisk+"/flux-") // Flux leaves these when it kills a batch job
-			// mountCommand creates these itself, and the scheduler may kill it before it removes them.
+			isBrokers := strings.HasPrefix(path, localDisk+"/flux-") // Flux leaves its broker's files when it kills a batch job
+			// The script from mountCommand creates these mount points. The scheduler may kill the script before it has removed them.
 			isScripts := strings.HasPrefix(path, localDisk+"/mountpoint.")
 			if c.owns(h, path) && !isBrokers && !isScripts && !strings.HasPrefix(path, c.user.cacheDir()) {
 				found("temporary file", path)
@@ -73,13 +73,13 @@ func (c *cell) files(h *lab.Host, patterns ...string) (paths []string) {
 	return paths
 }
 
-// owns reports whether a file on a host belongs to the cell's user, unless that user is root.
+// owns reports whether a file on a host belongs to the cell's user. It always returns false if the user is root.
 func (c *cell) owns(h *lab.Host, path string) bool {
 	info, err := os.Lstat(rootOf(h) + path)
 	return err == nil && c.user.id != 0 && int(info.Sys().(*syscall.Stat_t).Uid) == c.user.id
 }
 
-// agentJobs returns the jobs of all users that a host's agent has.
+// agentJobs returns every job that is staged on a host's agent, regardless of the job's owner.
 func (c *cell) agentJobs(h *lab.Host) []control.JobStatus {
 	if !c.agents {
 		return nil

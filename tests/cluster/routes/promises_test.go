@@ -65,10 +65,11 @@ func exceptContainerd(reason string) func(column) string {
 	}
 }
 
-// slack is the part of a copy that nodes may fetch twice. A read that overtakes the download repeats one of its requests.
+// slack is the fraction of a source's data that nodes may fetch twice. If a read gets ahead of the background download, both may request
+// the same range.
 const slack = 0.15
 
-// restArrives: after a lazy start the rest of the image arrives, so a long job outlives its registry.
+// restArrives checks that the rest of the image is downloaded after a lazy start, so that a long job survives a registry outage.
 func restArrives(c *cell) {
 	j, s, withheld := startLazily(c)
 	src := j.source
@@ -80,8 +81,8 @@ func restArrives(c *cell) {
 	j.end()
 }
 
-// startLazily starts a job's tasks while their server withholds the source's data, which proves that the start is lazy.
-// On a very busy machine muster gives up its search for the index, so this function makes several attempts.
+// startLazily starts a job while all requests for the source's data are paused. If the tasks start anyway, the start is lazy. On a very
+// busy machine, muster's index lookup can time out, which prevents a lazy start. startLazily therefore makes several attempts.
 func startLazily(c *cell) (*job, *step, pause) {
 	for limit := bound / 8; limit <= bound; limit *= 2 {
 		src := c.newSource(large).withIndex()
@@ -100,7 +101,7 @@ func startLazily(c *cell) (*job, *step, pause) {
 	return nil, nil, pause{}
 }
 
-// cacheIsUsed: nothing is downloaded that the node or Apptainer's cache already has.
+// cacheIsUsed checks that a job downloads no data that is already cached on the node or by Apptainer.
 func cacheIsUsed(c *cell) {
 	expectNoDownload := func(src *source) {
 		before := src.copies()
@@ -157,7 +158,7 @@ func cacheIsUsed(c *cell) {
 	})
 }
 
-// oneCopy: a job takes one copy, however many steps and containers it starts, and in whatever order.
+// oneCopy checks that a job downloads its source only once, regardless of the number and order of its steps and containers.
 func oneCopy(c *cell) {
 	// The first step reads half of the data, and the second reads everything.
 	equalHalves := func(size int) *source { return c.newSourceWith(c.route.kinds[0], size, size) }
@@ -167,7 +168,8 @@ func oneCopy(c *cell) {
 		afterFirst := src.copies()
 		j.start(second).read(src.early, src.late).end()
 		j.end()
-		// A command's download ends with the command. After a lazy start, data that its program has not read may still be in transit.
+		// A command's download is aborted when the command exits. After a lazy start, data that the first step has not read may still be
+		// in transit at that moment. The second step then downloads that data again.
 		var inTransit float64
 		if c.route.isCommand() && len(src.late.content) == large {
 			inTransit = min(afterFirst, 1) - 0.5
@@ -185,7 +187,8 @@ func oneCopy(c *cell) {
 		c.part("a task's second container", func() {
 			src := equalHalves(large).withIndex()
 			c.runJob(src, stepOptions{warmUp: true}, src.early, src.late)
-			// The first container's download ends with it, and up to half of the image may be in transit then.
+			// The first container's download is aborted when that container exits. Up to half of the image may be in transit at that
+			// moment, and is downloaded again for the second container.
 			if copies := src.copies(); copies > 1.5 {
 				c.errorf("the job took %.2f copies%s", copies, src.requests())
 			}
@@ -200,7 +203,7 @@ func oneCopy(c *cell) {
 	}
 }
 
-// oneVersion: all nodes of a step run one version of a tag, a file or a directory.
+// oneVersion checks that all nodes of a step run the same version of a tag, a file or a directory.
 func oneVersion(c *cell) {
 	for _, kind := range c.route.kinds {
 		c.part("a "+string(kind), func() {
@@ -246,7 +249,7 @@ func expectOneVersion(c *cell, digests []string) {
 	}
 }
 
-// indexStays: a run leaves its index and startup profile, and publishes them where a location is set.
+// indexStays checks that a run caches the image's index and startup profile on the node, and publishes both to index.location.
 func indexStays(c *cell) {
 	src := c.newSource(large)
 	c.runJob(src, stepOptions{}, src.early)
@@ -260,7 +263,7 @@ func indexStays(c *cell) {
 		c.errorf("index.location has no entry for: %s", strings.Join(missing, ", "))
 	}
 
-	// Pushing the index to another location shows what the node has kept.
+	// Push the index to another location. If the node has cached the index and the profile, the push finds both without a download.
 	owner := root
 	if c.route.isCommand() {
 		owner = c.user
@@ -276,11 +279,11 @@ func indexStays(c *cell) {
 	}
 }
 
-// publishing is how long an agent may take to publish after a job has ended.
+// publishing is how long an agent may take to publish the index and the startup profile after a job has ended.
 const publishing = 20 * time.Second
 
-// cleanEnd: after a cancellation nothing starts. After the end nothing remains or comes back, also on a node that only a
-// peer had asked.
+// cleanEnd checks that no task starts after its job is cancelled. It also checks that an ended job leaves nothing behind, and that
+// nothing reappears later. This includes nodes that learned of the job only through a peer's request.
 func cleanEnd(c *cell) {
 	c.checksLeftovers = true
 	var (
@@ -315,7 +318,7 @@ func cleanEnd(c *cell) {
 		cancelWhileWaiting(listing, listing.pauseAll(), stepOptions{})
 	}
 
-	// Whatever still waits for a server now gets its answer, and has time to act on it.
+	// Let the servers answer all pending requests, and give any surviving process time to act on the responses.
 	for _, p := range pauses {
 		p.resume()
 	}
@@ -331,9 +334,9 @@ func cleanEnd(c *cell) {
 	}
 }
 
-// followsLimits: threads and cores follow the allocation and the user's limits, not the size of the node.
+// followsLimits checks that muster's use of threads and cores depends on the allocation and the user's limits, not on the node's size.
 func followsLimits(c *cell) {
-	// Four starts at once must fit into the limit, which is a usual one on login nodes.
+	// This thread limit is typical for login nodes. Four concurrent starts must fit within the limit.
 	const threadLimit, starts = 300, 4
 	src := c.newSource(large)
 	// GOMAXPROCS makes muster see a node with 128 cores.
@@ -343,7 +346,7 @@ func followsLimits(c *cell) {
 	s.release()
 	s.read(src.early, src.late)
 
-	// The samples cover the background work that begins some seconds after the start.
+	// Sample for long enough to include the background work, which begins a few seconds after the start.
 	most, unbound := 0, map[string]string{}
 	for range 14 {
 		for _, h := range c.hosts {
@@ -371,7 +374,8 @@ func followsLimits(c *cell) {
 	}
 }
 
-// filesAndOutput: the caller's files keep their owners, and its output has no message of an attempt that was replaced.
+// filesAndOutput checks that the caller's files keep their owners. It also checks that a failed attempt prints no error if a retry or a
+// fallback succeeds.
 func filesAndOutput(c *cell) {
 	c.part("the first download fails", func() {
 		src := c.newSource(small)
@@ -384,7 +388,7 @@ func filesAndOutput(c *cell) {
 		return
 	}
 	if c.route.opens(imageFile) {
-		// Apptainer cannot start a container that binds its own installation, so 'muster run' needs another runtime.
+		// Apptainer cannot start a container that bind-mounts Apptainer's installation directory, so 'muster run' needs another runtime.
 		c.part("the container binds Apptainer's installation", func() {
 			src := c.newSourceOf(imageFile, small)
 			j := c.submit(src, "export PATH=$PATH:$APPTAINER_DIR/bin APPTAINER_BIND=$APPTAINER_DIR")
@@ -392,7 +396,7 @@ func filesAndOutput(c *cell) {
 			j.end()
 		})
 	}
-	// Only root can give files away, and only for root does the image's user count.
+	// Test as root too, because only root can change a file's owner, and the image's USER applies only when root starts the container.
 	c.part("as root", func() {
 		src, admin := c.newSource(small), user{home: c.site.Dir + "/" + c.newName("root")}
 		c.must(os.Mkdir(admin.home, 0o755))
@@ -406,7 +410,8 @@ func filesAndOutput(c *cell) {
 
 var complaint = regexp.MustCompile(`(?im)^.*(fatal|error|fail|warn|retry|reset|EOF).*$`)
 
-// expectUntouched ends a step, and checks the files on its standard input and output.
+// expectUntouched ends a step. It checks that the user still owns the step's input and output files, and that the output contains no
+// error or warning.
 func expectUntouched(c *cell, s *step) {
 	s.end()
 	for _, name := range []string{"input", "output"} {
@@ -423,13 +428,13 @@ func expectUntouched(c *cell, s *step) {
 
 var readsWaited = regexp.MustCompile(`reads waited .* node-seconds for the `)
 
-// reportHasJob: the report has the job under the ID that the user knows, with the time that its reads waited.
+// reportHasJob checks that 'muster report' finds a job by the scheduler's job ID, and shows how long the job's reads waited.
 func reportHasJob(c *cell) {
 	j, s, slow := startLazily(c)
 	src := j.source
 	wait := s.startReading(src.late)
 	s.await("the first read", slow.isFelt)
-	// The pause lasts until the wait is on record, however late the tasks begin to read.
+	// Keep the source paused until the report shows that reads have waited. A fixed delay could expire before the tasks begin to read.
 	within(bound/3, func() bool {
 		text, _ := c.site.run(c.user, c.site.login, "muster report "+j.id())
 		return readsWaited.MatchString(text)

@@ -9,14 +9,15 @@ import (
 type route struct {
 	name      string
 	scheduler schedulerName
-	// kinds are the sources that the route can open. Promises use the first unless they are about a particular kind.
+	// kinds lists the kinds of source that the route can open. A promise uses kinds[0] unless it tests a particular kind.
 	kinds []sourceKind
 
-	// command is set for a route that is a command of the user's. It returns the shell line with which a task runs the
-	// script named program on the source. The script's argument is the directory in which it finds the source's files.
+	// command is set if the user invokes the route as a command, such as 'muster run'. It returns a shell line that opens src and runs
+	// the script at the path program. The script's argument is the directory that contains the source's files.
 	command func(src *source, program string) string
 
-	// The other routes are options of the scheduler. These functions return the options for a job and for a step.
+	// jobOptions or stepOptions is set if the user selects the route with scheduler options. They return the options for a job and for a
+	// step, respectively.
 	jobOptions, stepOptions func(src *source) string
 }
 
@@ -52,7 +53,8 @@ func runCommand(src *source, program string) string {
 	return fmt.Sprintf(`MUSTER_SHARED_DIRS=%s exec muster run --bind "$HOME" %s /bin/sh %s %[1]s`, src.directory, src.image, program)
 }
 
-// mountCommand runs the script on the node itself. Like a careful job script, it also unmounts if it is terminated.
+// mountCommand returns a shell line that mounts the source and runs program outside any container. Like a careful job script, the shell
+// line unmounts the source even after SIGTERM.
 func mountCommand(src *source, program string) string {
 	name := src.image
 	if src.kind == sharedDirectory {
@@ -66,7 +68,7 @@ func hostExecCommand(src *source, program string) string {
 	return fmt.Sprintf("exec muster host-exec --shared-dirs %s /bin/sh %s %[1]s", src.directory, program)
 }
 
-// slurmOptions serves a directory to a step without an image.
+// slurmOptions returns the Slurm options that select the source. For a shared directory, the step runs without an image.
 func slurmOptions(src *source) string {
 	if src.kind == sharedDirectory {
 		return "--export=ALL,MUSTER_SHARED_DIRS=" + src.directory

@@ -28,7 +28,7 @@ const (
 	containerdName
 )
 
-// A siteKind says which cells can share a site.
+// A siteKind is the configuration of a site. Cells that need the same configuration share a site.
 type siteKind struct {
 	schedulerName schedulerName
 	agents        bool
@@ -56,14 +56,15 @@ const (
 
 var root = user{home: "/"}
 
-// sites has what all sites share, and starts each site when its first cell needs it.
+// sites holds the resources that all sites share. It starts each site when a cell first needs that site.
 type sites struct {
-	t         *testing.T // ends the sites
+	t         *testing.T // the sites are shut down when this test ends
 	dir       string
 	muster    string
 	apptainer string // the prefix of the real Apptainer
 	files     *parallelfs.FS
-	// The nodes of each site reach the registry through their lab's proxy. The authors of images use the address direct.
+	// The nodes of each site reach the registry through their lab's proxy. The field direct is the registry's own address, which the test
+	// uses to publish images.
 	registry http.Handler
 	direct   string
 	programs images.Blob // a layer with the programs that tasks use
@@ -81,7 +82,7 @@ func newSites(t *testing.T) *sites {
 	}
 	s := &sites{t: t, apptainer: tools.Dir(t, "apptainer"), started: map[siteKind]*site{}}
 	var err error
-	// The directory of t.TempDir would be closed to other users, and too long for the names of Slurm's sockets.
+	// Avoid t.TempDir: other users cannot access that directory, and its path is too long for Slurm's socket names.
 	s.dir, err = os.MkdirTemp("", "routes")
 	must(err)
 	t.Cleanup(func() { must(os.RemoveAll(s.dir)) })
@@ -103,7 +104,7 @@ func newSites(t *testing.T) *sites {
 	return s
 }
 
-// directRef returns the reference by which its author names an image.
+// directRef returns an image reference that bypasses the lab's registry proxy. The test uses this reference to publish the image.
 func (s *sites) directRef(name string) string { return s.direct + "/" + name + ":latest" }
 
 // push writes an image to an OCI layout, and copies it from there to the registry.
@@ -139,7 +140,7 @@ func (all *sites) get(t *testing.T, kind siteKind) *site {
 	return s
 }
 
-// adopt makes a new lab the site's. Its first host is the login node.
+// adopt assigns a newly created lab to the site. The lab's first host becomes the login node.
 func (s *site) adopt(l *lab.Lab) error {
 	s.Lab, s.login, s.nodes = l, l.Hosts[0], l.Hosts[1:]
 	s.t.Cleanup(func() {
@@ -158,12 +159,13 @@ func (s *site) adopt(l *lab.Lab) error {
 // location returns the directory that index.location names, if the site has that setting.
 func (s *site) location() string { return s.Dir + "/indexes" }
 
-// prepareNodes gives isolated hosts what the nodes of a cluster have, and installs muster's files. It starts no agent.
+// prepareNodes gives each of the lab's hosts a local disk, /dev/fuse and the parallel file system, and installs muster's files. It starts
+// no agent.
 func (s *site) prepareNodes(t *testing.T, stepProgram string) error {
 	installed := s.Dir + "/installed"
 	hostsetup.Make(t, "install", "PREFIX=/usr", "DESTDIR="+installed, "BIN="+s.muster, "STEP="+stepProgram)
 	for _, h := range s.Hosts {
-		// Without bubblewrap and Charliecloud, 'muster run' prefers Apptainer whenever a job has it on its PATH.
+		// Remove bubblewrap and Charliecloud, so that 'muster run' prefers Apptainer whenever Apptainer is on the job's PATH.
 		script := fmt.Sprintf(`cp -a %s/usr /; rm -f /usr/bin/bwrap /usr/bin/ch-run
 			install -d -m 1777 %s/disk; mount --bind %[2]s/disk %s
 			mknod -m 666 /run/fuse-device c 10 229; mount --bind /run/fuse-device /dev/fuse`, installed, h.Dir, localDisk)
@@ -177,7 +179,7 @@ func (s *site) prepareNodes(t *testing.T, stepProgram string) error {
 	return s.files.Attach(s.Lab)
 }
 
-// setUpAgents follows the manual's quick start. Both of its commands get the options.
+// setUpAgents runs 'muster setup controller' and 'muster setup node', as in the manual's quick start. It passes options to both commands.
 func (s *site) setUpAgents(options string) error {
 	for _, h := range s.Hosts {
 		role := "node"
@@ -191,7 +193,7 @@ func (s *site) setUpAgents(options string) error {
 	return nil
 }
 
-// publisher runs muster as the author of an image does: outside of the cluster, and with another cache than its nodes.
+// publisher runs muster as the author of an image would: outside the cluster, and with a separate cache.
 func (s *site) publisher(c *cell, args ...string) {
 	ctx, cancel := context.WithTimeout(c.t.Context(), bound)
 	defer cancel()

@@ -16,7 +16,7 @@ var slurmCommands = batchCommands{
 	running: "squeue -h -o %%i | grep -x %s || true",
 }
 
-// slurmScheduler runs the jobs of the Slurm routes, and those of the routes that are commands.
+// slurmScheduler runs jobs for the Slurm routes and for the command routes (see route.command).
 type slurmScheduler struct{ cluster *slurm.Cluster }
 
 func (s *site) startSlurm(t *testing.T) error {
@@ -50,7 +50,7 @@ func (s *site) startSlurm(t *testing.T) error {
 	if err := s.setUpAgents("--from " + plugin); err != nil {
 		return err
 	}
-	// The nodes reload their configuration a moment after the set-up has changed it.
+	// The nodes reload their configuration shortly after 'muster setup' has changed it. Retry a probe job until all nodes have reloaded.
 	probe := fmt.Sprintf("srun -N%d --image=%s /bin/sh -c true", siteNodes, s.Ref(programsImage))
 	within(bound, func() bool {
 		_, err = s.run(user{id: cluster.Users[0].ID, home: cluster.Users[0].Home}, s.login, probe)

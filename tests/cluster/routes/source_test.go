@@ -43,22 +43,23 @@ type source struct {
 	c    *cell
 	kind sourceKind
 	name string
-	// image is the reference or the path of the image. For a directory it is an image with only the programs.
+	// image is the reference or the path of the image. If the source is a directory, image refers to programsImage.
 	image     string
 	directory string // empty unless the source is a directory
 
-	// Every source has these three files. A short job reads only early.
+	// Every source has these three files. A short job reads only the file "early".
 	version, early, late file
 
 	layout     string      // the OCI layout of an image
-	data       images.Blob // the layer of an image that has the three files
+	data       images.Blob // the image layer that contains the three files
 	readBefore int64       // the bytes that the user had read from the parallel file system before the source existed
 }
 
 // newSource returns a source of the kind that the cell's route usually opens.
 func (c *cell) newSource(size int) *source { return c.newSourceOf(c.route.kinds[0], size) }
 
-// These are the sizes of the file late. A large source costs more CPU time, but muster starts no smaller layer lazily.
+// These are the sizes of the file "late". A large source costs more CPU time, but lazy starts need it, because muster does not load
+// smaller layers lazily.
 const (
 	large = 4 << 20
 	small = 128 << 10
@@ -85,7 +86,8 @@ func (c *cell) newSourceWith(kind sourceKind, early, late int) *source {
 	return s
 }
 
-// writeNewVersion gives the file version another content of the same size. It moves a tag, and replaces a file by renaming.
+// writeNewVersion replaces the content of the file "version" without changing its size. For a registry image, it moves the tag. For a SIF
+// or a directory, it renames new files over the old files.
 func (s *source) writeNewVersion() {
 	c := s.c
 	s.version = newFile("version", 16)
@@ -107,8 +109,8 @@ func (s *source) writeNewVersion() {
 	}
 }
 
-// content returns the image. Its lowest layer is the data, because containerd would otherwise share a snapshot of the
-// programs between all cells.
+// content returns the source's image. The data layer is the lowest layer. If the programs layer were the lowest, containerd would share
+// that layer's snapshot between all cells.
 func (s *source) content() images.Image {
 	return images.Image{Layers: []images.Blob{s.data, s.c.site.programs}, Config: imageConfig}
 }
@@ -116,7 +118,7 @@ func (s *source) content() images.Image {
 // imageConfig names a user who exists on no node.
 var imageConfig = images.RunConfig{Env: []string{"PATH=/usr/bin:/bin"}, User: "4321"}
 
-// dataLayer does not try to compress the files, which are random.
+// dataLayer returns a gzip layer that contains the files. Compression is disabled, because the files contain random data.
 func dataLayer(files []file) images.Blob {
 	var entries []images.Entry
 	for _, f := range files {
@@ -179,7 +181,8 @@ func (s *source) isPublished(kind string) bool {
 	return exists(fmt.Sprintf("%s/muster-1-%x", s.c.site.location(), name))
 }
 
-// A pause delays the answers of a source's server. It ends with the current part, if not earlier.
+// A pause delays the responses of the registry or file system that serves a source. It lasts until resume is called or the current part
+// ends (see cell.part).
 type pause struct {
 	isFelt func() bool // reports whether a request has had to wait
 	resume func()

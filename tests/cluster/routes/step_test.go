@@ -15,7 +15,8 @@ type shell struct {
 	output string
 }
 
-// newShell creates the pipe PATH.in for a shell that will write to PATH.out. The shell ends with the current part.
+// newShell creates the pipe PATH.in for a shell that will write to PATH.out. The pipe is closed when the current part ends, which makes
+// the shell exit.
 func (c *cell) newShell(path string) *shell {
 	c.must(syscall.Mkfifo(path+".in", 0o644))
 	input, err := os.OpenFile(path+".in", os.O_RDWR, 0) // unlike O_WRONLY, this mode does not wait for a reader
@@ -26,22 +27,22 @@ func (c *cell) newShell(path string) *shell {
 
 func (s *shell) send(line string) { _, _ = s.input.WriteString(line + "\n") }
 
-// taskProgram is the script that every task runs on its source. A task takes the lowest number that no other has taken,
-// by creating its output file. It then becomes a shell, in which $ROOT is the directory with the source's files.
+// taskProgram is the script that every task runs on its source. Each task claims the lowest free task number by creating the output file
+// for that number. The task then becomes a shell, in which $ROOT is the directory with the source's files.
 const taskProgram = `export ROOT=$1; dir=${0%/*}; n=0
 set -C; until true 2>/dev/null >$dir/task$n.out; do n=$((n+1)); [ $n -lt 9 ] || exit 1; done
 exec /bin/sh <$dir/task$n.in >>$dir/task$n.out 2>&1
 `
 
-// stepOptions say how a step differs from one task on each node of the job.
+// stepOptions configure a step. By default, a step runs one task on each node of the job.
 type stepOptions struct {
-	on      []*lab.Host // some of the job's nodes
+	on      []*lab.Host // the nodes that run the step; nil means all of the job's nodes
 	perNode int         // the number of tasks on each node
 	route   *route      // a route other than the cell's
 	// warmUp makes each task run the route's command with an empty program first.
 	warmUp bool
-	// The tasks on the late nodes wait for step.release before they run the route's command. This has no effect on routes
-	// that are not commands, because their schedulers prepare all nodes at once.
+	// late lists the nodes whose tasks wait for step.release before running the route's command. It affects only command routes, because
+	// on other routes the scheduler prepares all nodes at once.
 	late []*lab.Host
 }
 
@@ -63,7 +64,7 @@ func (j *job) start(o stepOptions) *step {
 	return s
 }
 
-// newStep writes the scripts of a step. If the route is a command, each task has to run the script named task.
+// newStep writes the scripts of a step. If the route is a command, the caller must make each task run the script "task" in step.dir.
 func (c *cell) newStep(src *source, o stepOptions) *step {
 	if o.on == nil {
 		o.on = c.hosts
@@ -96,7 +97,7 @@ func (c *cell) newStep(src *source, o stepOptions) *step {
 
 func (s *step) program() string { return s.dir + "/program" }
 
-// recorded returns a shell line that runs command in the background, and saves its output and exit code as the step's.
+// recorded returns a shell line that runs command in the background, and saves the results for step.output and step.status.
 func (s *step) recorded(command string) string {
 	return fmt.Sprintf(": >%s/input; { %s; echo $? >%[1]s/status; } <%[1]s/input >%[1]s/output 2>&1 &", s.dir, command)
 }
@@ -107,15 +108,15 @@ func (s *step) output() string { return readFile(s.dir + "/output") }
 // status returns the step's exit code, or "" while the step runs.
 func (s *step) status() string { return strings.TrimSpace(readFile(s.dir + "/status")) }
 
-// release lets the late tasks go on.
+// release unblocks the tasks on the nodes in stepOptions.late.
 func (s *step) release() {
 	for range s.late {
 		s.gate.send("")
 	}
 }
 
-// confine makes the late tasks bind themselves to one CPU. Like Slurm's task/affinity without a cpuset, it leaves their launchers
-// unbound.
+// confine makes each task on the nodes in stepOptions.late bind itself to one CPU. The processes that launch the tasks stay unbound, as
+// with Slurm's task/affinity plug-in without a cpuset.
 func (s *step) confine() {
 	s.c.writeFile(s.dir+"/binding", `taskset -pc $(awk '/^Cpus_allowed_list/ { print $2 + 0 }' /proc/self/status) $$ >/dev/null
 export SLURM_CPUS_ON_NODE=1 SLURM_CPU_BIND_TYPE=mask_cpu: SLURM_CPU_BIND_LIST=0x$(taskset -p $$ | awk '{ print $NF }')

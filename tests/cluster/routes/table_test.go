@@ -11,7 +11,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	// Cells mostly wait. The command line is parsed later, and overrides this value.
+	// Cells spend most of their time waiting, so run many in parallel. A -parallel flag is parsed later, and overrides this value.
 	_ = flag.Set("test.parallel", "8")
 	os.Exit(m.Run())
 }
@@ -23,7 +23,7 @@ type column struct {
 	agents bool
 }
 
-// several is the number of nodes of a job that has more than one. A site has one node more.
+// several is the number of nodes in a multi-node job. A site has several+1 compute nodes.
 const several = 2
 
 func columns() (all []column) {
@@ -46,8 +46,8 @@ func (c column) String() string {
 	return c.route.name + "," + nodes + "," + agents
 }
 
-// isRare reports whether the column runs only in 'make e2e-long'. One node with an agent differs least from the other
-// columns, and costs a quarter of the table's CPU time.
+// isRare reports whether the column runs only in 'make e2e-long'. The columns with one node and an agent add the least coverage, but cost
+// a quarter of the table's CPU time.
 func (c column) isRare() bool { return c.nodes == 1 && c.agents }
 
 // whyNot returns the reason for which a promise does not apply in this column, or "" if it applies.

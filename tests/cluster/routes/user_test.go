@@ -97,8 +97,8 @@ func (c *cell) processes(h *lab.Host) (all []process) {
 	return all
 }
 
-// killOrphans kills those of the user's processes that have lost their parent, with their descendants. A real site finds
-// them by the cgroup of their step. The lab's schedulers use no cgroups, and would let them run on.
+// killOrphans kills the user's orphaned processes and their descendants. At a real site, the scheduler finds and kills orphans through
+// the step's cgroup. The lab's schedulers use no cgroups, and would leave the orphans running.
 func (c *cell) killOrphans() {
 	for _, h := range c.hosts {
 		c.await("the end of the job's processes", func() bool {
@@ -109,7 +109,7 @@ func (c *cell) killOrphans() {
 				}
 			}
 			if len(orphans) > 0 {
-				// The children of these processes are orphans in the next round.
+				// Killing these processes orphans their children, which the next iteration kills.
 				_, _ = c.site.run(c.user, h, "kill -KILL "+strings.Join(orphans, " "))
 			}
 			return len(orphans) == 0
