@@ -16,7 +16,7 @@ func callerHas(layers []ztoc.BlobRef) (c control.LeaseCondition) {
 	return c
 }
 
-// isDeclined leases the image and reads it, unless the agent declines.
+// isDeclined requests a lease on the image, and reports whether the agent declined. If the lease is granted, it reads the image.
 func (w *world) isDeclined(n *node, q control.StageRequest) bool {
 	q.Image = w.image
 	img, leave, err := w.lease(n, q, noRoute{})

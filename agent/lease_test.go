@@ -250,7 +250,8 @@ func TestNextJobUsesWhatAShortLeaseHasDownloaded(t *testing.T) {
 	w := newWorld(t, 64<<20)
 	w.index()
 	nodes, layer := w.mirrors(2, func(i int, o *agent.Options) { patient(i, o); o.FetchOn = false }), w.layers[0]
-	w.markBusy("job", nodes[0]) // The node then fetches only what is read, as if the job ended before the download.
+	// A busy node fetches only what is read. This simulates a job that ends before its download is complete.
+	w.markBusy("job", nodes[0])
 	img, leave := w.mustLease(nodes[0], noRoute{})
 	w.must(img.Config().Blobs.ReadAt(t.Context(), layer, make([]byte, layer.Size/2), 0, ztoc.Demand))
 	leave()

@@ -70,14 +70,14 @@ func (b memberBlobs) Open(ctx context.Context, from peer.Asker, d ztoc.Digest) (
 // Addr is where peers reach the member.
 func (m *Member) Addr() string { return m.swarm.Node.Self().Addr }
 
-// SetHolders names other members that probably have the whole image cached, or a large part of it. This member then tries them
-// before the registry. Call SetHolders before Open.
+// SetHolders names other members that have probably cached the whole image (complete) or a large part of the image (partial). This member
+// then tries those members before the registry. Call SetHolders before Open.
 func (m *Member) SetHolders(complete, partial []peer.Host) {
 	m.swarm.Node.AssumeHolders(cluster.BlobHolders{Complete: complete, Partial: partial})
 }
 
-// Offer lets all peers read what this node has cached of the given layers, without an authorization check at the registry. Call it
-// only if all peers belong to the same user. It reports whether this node is a complete or a partial holder; see SetHolders.
+// Offer lets all peers read the cached parts of the given layers, without an authorization check at the registry. Call Offer only if all
+// peers belong to the same user. The results say whether this node has cached the layers completely or in large part; see SetHolders.
 func (m *Member) Offer(layers []origin.Descriptor) (complete, partial bool) {
 	var present, size int64
 	for _, l := range layers {

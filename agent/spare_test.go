@@ -109,7 +109,7 @@ func TestSpare(t *testing.T) {
 	goes(dir, "its time is over")
 }
 
-// The disk may be full before the quota is, because jobs use it too.
+// The disk may fill up before the cache reaches its quota, because jobs write to the same disk.
 func TestIdleMountYieldsItsDiskSpace(t *testing.T) {
 	w := newWorld(t, 19<<20)
 	disk := filepath.Join(w.dir, "n0")
@@ -185,7 +185,8 @@ func TestIdleMountIsReusedOnlyIfItsFilesAreIntact(t *testing.T) {
 	}
 }
 
-// When a job ends, its nodes rename the metadata that they have derived from a peer's index.
+// When an image's first job ends, its nodes rename the metadata files that they derived from a peer's index. The renaming must not
+// prevent the reuse of the job's idle mounts.
 func TestIdleMountsOfAnImagesFirstJobAreReused(t *testing.T) {
 	w := newWorld(t, 12<<20)
 	nodes := w.swarm(3, func(i int, o *agent.Options) { w.withMounts(i, o); o.Spare = time.Hour })

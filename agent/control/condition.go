@@ -8,17 +8,19 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A LeaseCondition keeps an agent from downloading an image without need. The agent cannot read a user's cache instead, because
-// its access checks rely on knowing which registry has sent each cached byte. Agents up to release 0.2.0 ignore the condition.
+// A LeaseCondition keeps an agent from downloading an image unnecessarily, for example when the user has already cached the image. The
+// agent cannot read from the user's cache, because the agent's access checks must know which registry sent each cached byte. Agents up to
+// release 0.2.0 ignore the condition.
 type LeaseCondition struct {
-	// CallerHas lists the blobs in the caller's own caches; see AddBlob. If they include all layers of the image, the agent
-	// declines the lease, unless it or its peers have all layers too.
+	// CallerHas lists the blobs in the caller's own caches; see AddBlob. If the list includes all layers of the image, the agent declines
+	// the lease, unless every layer is also cached by the agent or by a peer.
 	CallerHas []string `json:"callerHas,omitempty"`
 	// CachedOnly makes the agent decline the lease unless its own cache has all layers.
 	CachedOnly bool `json:"cachedOnly,omitempty"`
 }
 
-// The nodes of a job send the condition to each other, so it lists a limited number of abbreviated digests.
+// The nodes of a job send the condition to each other. To keep these messages small, CallerHas has a limited length and holds abbreviated
+// digests.
 const (
 	maxCallerBlobs = 4096
 	abbreviation   = 8 // hexadecimal digits
@@ -42,10 +44,11 @@ func (c LeaseCondition) isTooLarge() bool {
 	return len(c.CallerHas) > maxCallerBlobs || slices.ContainsFunc(c.CallerHas, func(s string) bool { return len(s) > abbreviation })
 }
 
-// declinedText is part of the protocol, because errors pass between processes as a text and a code.
+// declinedText identifies the error of a declined lease. It is part of the protocol, because only an error's text and code are sent
+// between processes.
 const declinedText = "the lease was declined to avoid a download "
 
-// Decline returns the error of a lease whose condition is not met. The manifest is that of the image, and may be empty.
+// Decline returns the error for a lease whose condition is not met. manifest is the image's manifest digest, and may be empty.
 func Decline(manifest ztoc.Digest) error {
 	return Errorf(CodeUnsupported, "%s%s", declinedText, manifest)
 }

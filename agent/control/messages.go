@@ -58,7 +58,7 @@ type StageRequest struct {
 	// OwnFiles makes a node fail if a path leads to other files there than on the node that has resolved it. By default,
 	// all nodes show that node's files.
 	OwnFiles bool `json:"ownFiles,omitempty"`
-	// Condition applies only to a lease.
+	// Condition says when the agent must decline a lease. Requests other than Lease ignore it.
 	Condition LeaseCondition `json:"condition,omitzero"`
 	// Array names jobs that are to have the same image, whatever its tag means meanwhile.
 	Array   string        `json:"array,omitempty"`

@@ -52,9 +52,8 @@ type Options struct {
 	Apptainer bool
 	// NoIndex passes over indexes beside the image, as if there were none.
 	NoIndex bool
-	// IndexLocation is searched for the indexes and the startup profile that are not attached to the image. May be nil.
-	// If the value has a method Locations() []origin.IndexLocation, the locations that it returns are searched in order
-	// instead.
+	// IndexLocation is where to look for indexes and a startup profile if they are not attached to the image. May be nil. If the value
+	// has a method Locations() []origin.IndexLocation, the returned locations are searched instead, in order.
 	IndexLocation origin.IndexLocation
 	// Verified is for writing the image to a file. Only layers whose digest has been verified are read, so all are fetched
 	// whole, no attached index is used even if it is cached, and no files come from earlier versions.
@@ -70,7 +69,7 @@ type Options struct {
 	Progress *Progress         // may be nil
 	Requests int               // to the origin at once; 0: the chain's default
 	OnFetch  func(fetch.Event) // told of each request to the origin; may be nil
-	// OnReadWait is passed on to lazyfs.Config.
+	// OnReadWait receives the time that programs have waited for data; see lazyfs.Config.OnReadWait.
 	OnReadWait func(added time.Duration)
 	// AskAlways forces a registry request even if the image is named by digest and is cached, because only the registry knows whether the
 	// credentials allow access.

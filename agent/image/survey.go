@@ -36,10 +36,11 @@ func (s *Surveyed) UpdateDigests(ctx context.Context) {
 // maxSurveyed bounds what Survey pulls. Beyond it, the nodes of a job build the indexes in less time than one alone.
 const maxSurveyed = 4 * WholeBelow
 
-// Survey does the first half of Open: it resolves the image and looks for its layer indexes. It pulls nothing, unless
-// only those of a few layers below WholeBelow are missing, which attached indexes leave out. Of Options it heeds Repo,
-// Store, Platform, Layers, RequireLazy, SpanSize, Tool, NoIndex, IndexLocation, Requests, OnFetch, OnResolved, PeerIndexes, Compare
-// and Log, and Job only while the registry is unavailable.
+// Survey does the first half of Open: it resolves the image and looks for its layer indexes. It normally pulls no layers. However,
+// attached indexes omit layers smaller than WholeBelow. If only a few small layers lack an index, Survey pulls those layers.
+//
+// Survey uses these Options: Repo, Store, Platform, Layers, RequireLazy, SpanSize, Tool, NoIndex, IndexLocation, Requests, OnFetch,
+// OnResolved, PeerIndexes, Compare and Log. It uses Job only while the registry is unavailable.
 func Survey(ctx context.Context, opts Options) (*Surveyed, error) {
 	o := opts.withDefaults()
 	file := o.cacheFile()

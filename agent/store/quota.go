@@ -76,8 +76,8 @@ func (s *Store) capacity() int64 {
 	return min(s.quota, s.used().Load()+int64(disk.Bavail)*disk.Bsize)
 }
 
-// retryIfFull calls write. If the disk is full, it evicts and calls write again. It does so even if nothing was left to
-// evict, because a concurrent writer may just have freed the space.
+// retryIfFull calls write. If the disk is full, retryIfFull evicts data and calls write again. It retries even if nothing was left to
+// evict, because a concurrent writer may just have freed space.
 func (s *Store) retryIfFull(write func() error) error {
 	if err := write(); !isFull(err) {
 		return err
@@ -86,8 +86,8 @@ func (s *Store) retryIfFull(write func() error) error {
 	return write()
 }
 
-// evictSome tries to free about n bytes on a full disk. It spares open blobs and files, because evicting those would
-// only move the shortage to their readers.
+// evictSome tries to free about n bytes on a full disk. It skips open blobs and files, because their readers would need the space again
+// to restore the evicted data.
 func (s *Store) evictSome(n int64) {
 	if s.lock.lock() != nil {
 		return
@@ -312,7 +312,7 @@ func (s *Store) punch(it item, target int64) {
 	if err != nil {
 		return
 	}
-	defer f.unmap() // errors are harmless: nothing was written through the mapping
+	defer f.unmap() // errors are harmless: only the header and the block table are written through the mapping
 	if f.sealed() {
 		return
 	}
@@ -338,7 +338,7 @@ func (s *Store) punchExcept(it item, ranges []ztoc.Range) {
 	if err != nil {
 		return
 	}
-	defer f.unmap() // errors are harmless: nothing was written through the mapping
+	defer f.unmap() // errors are harmless: only the header and the block table are written through the mapping
 	if f.sealed() {
 		return
 	}

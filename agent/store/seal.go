@@ -164,8 +164,8 @@ func (s *Store) noteDamage() {
 	s.withActivity(func(a *sharedActivity) { a.lastDamage.Store(time.Now().UnixNano()) })
 }
 
-// LastDamage verifies the files that mounts have mapped, and returns when any process last found a damaged file, in
-// Unix nanoseconds.
+// LastDamage verifies the files that mounts have mapped. It returns the time, in Unix nanoseconds, at which any process last found a
+// damaged file.
 //
 // Deprecated: Use VerifyUseLog. LastDamage misses a file that was damaged and then deleted.
 func (s *Store) LastDamage() (when int64) {

@@ -52,8 +52,8 @@ type Options struct {
 	Private bool
 	// Logger gets the store's few warnings. Nil means slog.Default().
 	Logger *slog.Logger
-	// UseLog optionally names an existing file. The store appends an entry to it for each index, metadata file, copy and plain blob
-	// that it opens. See VerifyUseLog.
+	// UseLog optionally names an existing log file. The store appends an entry whenever it first opens an index, a metadata file, a
+	// decompressed copy or a plain blob. See VerifyUseLog.
 	UseLog string
 
 	host *hostID // overrides the node's identity in tests

@@ -58,7 +58,8 @@ type Schedule struct {
 	Paused bool
 	// Budgeted says that downloading, hashing and indexing count against the node's budget of CPU time and bandwidth.
 	Budgeted bool
-	// HashingYields and DownloadYields say that this work runs at the budget's minimum rate, unless the node has spare cores.
+	// HashingYields and DownloadYields limit hashing and downloading, respectively, to the budget's minimum rate, unless the node has
+	// spare cores.
 	HashingYields, DownloadYields bool
 }
 
@@ -75,7 +76,7 @@ func IsAwaited(t Traits, s State) bool { return t.Awaited && s.Claimed && !s.Don
 
 // onDemand decides Schedule.OnDemand. A local image stays readable at its source, so copying it is skipped in three cases:
 //   - The image is leased on a single node, so no other node would benefit from the copy.
-//   - The job runs in a user's process (Traits.Member), so copying would use the job's own resources.
+//   - The image is a single file and the job runs in a user's process (Traits.Member), so copying would use the job's own resources.
 //   - The image is a cache of models or data sets (Traits.PartlyRead), so most of the copy would never be read.
 func onDemand(t Traits, s State) bool {
 	if !s.Layers.Local || s.Claimed && !t.Lazy {
@@ -92,20 +93,20 @@ func afterStartup(t Traits, s State) bool {
 }
 
 // verifyLater decides Schedule.VerifyLater. A lazy mount verifies each span that it reads, so a starting program does not need the
-// digests of whole layers. Computing them early would take CPU time from the program and from the download that it is waiting for.
+// digests of whole layers. Computing those digests early would take CPU time from the program and from the download of its data.
 func verifyLater(t Traits, s State) bool {
 	return t.Lazy && s.Layers.Indexed && !s.Layers.Local && !s.RebuildsIndex
 }
 
-// paused decides Schedule.Paused. A download pauses while tasks run on this node, unless a program needs the download to start.
+// paused decides Schedule.Paused. A download pauses while tasks run on this node, unless a program cannot start without the download.
 // Downloads for delegated and unscheduled jobs never pause, because this node's tasks are unrelated to those jobs.
 func paused(t Traits, s State) bool {
 	delaysStart := t.Served && s.Claimed && !s.Done
 	return s.TasksRunning && !s.FetchOn && !delaysStart && !t.Delegated && !t.Unscheduled
 }
 
-// budgeted decides Schedule.Budgeted. The budget protects running tasks from work that nobody is waiting for. A node that seeds
-// for a job on other nodes always has other users, so there the budget applies even if no tasks are running.
+// budgeted decides Schedule.Budgeted. The budget protects running tasks from work that nobody is waiting for. For a delegated job, the
+// budget applies even if no tasks are running, because a node that seeds for other nodes always has other users.
 func budgeted(t Traits, s State) bool {
 	if t.Delegated {
 		return !s.SeedAwaited
@@ -113,14 +114,15 @@ func budgeted(t Traits, s State) bool {
 	return s.TasksRunning && !IsAwaited(t, s) && !s.ModelReader
 }
 
-// hashingYields decides Schedule.HashingYields. Verifying whole layers does not help a program to start. A program without a startup
-// profile takes longer, so it also counts as starting while it has cache misses.
+// hashingYields decides Schedule.HashingYields. Hashing yields to a starting program, because verifying whole layers does not help the
+// program to start. A program counts as starting while its tasks are new. Without a startup profile, startup takes longer, so the program
+// also counts as starting while it has cache misses.
 func hashingYields(t Traits, s State) bool {
 	return budgeted(t, s) && verifyLater(t, s) && (s.TasksAreNew || s.StillLoading && !s.Layers.Profiled)
 }
 
-// downloadYields decides Schedule.DownloadYields. With a startup profile, the program has its data once the startup working set has
-// arrived. Without one, the download saves the program most of its cache misses, so it does not yield.
+// downloadYields decides Schedule.DownloadYields. The download yields to a starting program only if there is a startup profile, because
+// the program then needs only the startup working set. Without a profile, the download prevents most of the program's cache misses.
 func downloadYields(t Traits, s State) bool {
 	return budgeted(t, s) && s.TasksAreNew && s.Layers.Profiled
 }

@@ -2,7 +2,7 @@ package policy
 
 import "testing"
 
-// Package swarm has a table of the schedules of real requests. These are the cases that it cannot set up on every machine.
+// Package swarm tests the schedules of real requests. This test covers the cases that the swarm test cannot set up on every machine.
 func TestScheduleOf(t *testing.T) {
 	var (
 		mount     = Traits{Awaited: true, Served: true, Mounts: true, Lazy: true}

@@ -53,8 +53,8 @@ type Node struct {
 	Plan         *planner.Plan
 	Me           int
 	Excluded     func(node int) bool
-	Unresponsive func(node int) bool // a request to it has failed recently
-	Random       int                 // chooses among equal sources; not negative
+	Unresponsive func(node int) bool // reports whether a request to the given node has failed recently
+	Random       int                 // a non-negative random number that breaks ties between sources
 
 	Seed         bool // it can reach the registry
 	RegistryDown bool // a request failed, and nothing has arrived since
@@ -73,8 +73,8 @@ type Layer struct {
 	Suspect   bool      // it has had corrupt data, which cannot be traced outside the job
 }
 
-// IsWorthOffering reports whether a node has enough of a layer to offer it as a holder. With less than an eighth, most requests to
-// the node would only delay those to the registry.
+// IsWorthOffering reports whether a node has cached enough of a layer to offer the layer to peers. If the node has less than an eighth,
+// most requests to the node would miss, and would only delay the fallback to the registry.
 func IsWorthOffering(present, size int64) bool { return present > 0 && present >= size/8 }
 
 // An Outside is the state of a holder or an earlier pull.
@@ -125,7 +125,7 @@ func (n Node) Fallback(tree, holders int, resolvers []int) (list []Choice) {
 	}
 	list = append(list, n.AnyPeer(tree)...)
 	for _, c := range choices(Resolver, resolvers) {
-		if n.isUnresponsiveCache(c) && !slices.Contains(list, Choice{Kind: Cached, Index: c.Index}) { // Sources has skipped it
+		if n.isUnresponsiveCache(c) && !slices.Contains(list, Choice{Kind: Cached, Index: c.Index}) { // Sources skipped this resolver
 			list = append(list, c)
 		}
 	}

@@ -9,7 +9,8 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// maxSavedMetadata bounds Checkpoint.Metadata, in bytes, because one copy of a job's record is kept in memory.
+// maxSavedMetadata bounds Checkpoint.Metadata, in bytes. The metadata is saved in the job's record, and one copy of the record is stored
+// next to the agent's socket, normally on a memory-backed file system.
 const maxSavedMetadata = 4 << 20
 
 // A Checkpoint is what a job needs to continue another whose image is in use.

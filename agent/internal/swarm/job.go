@@ -118,8 +118,8 @@ func (j *Job) inUse() bool { return j.Progress.State().Mount != "" }
 // hasReaders reports whether programs may read the image, through the job's mount or through a lease.
 func (j *Job) hasReaders() bool { return j.inUse() || j.traits().Leased }
 
-// isReady reports whether the job has reached the requested readiness, or is only waiting to be held (see held.go). The remaining work
-// of such a job runs in the background.
+// isReady reports whether the job has reached the requested readiness, or is only waiting for a request that allows it to mount (see
+// awaitHolder). In both cases, the job's remaining work runs in the background.
 func (j *Job) isReady() bool { return j.Progress.Done() || j.awaitsHolder.Load() }
 
 // retriesDownload reports whether a failed download is tried again instead of failing the job: the user already has the

@@ -32,7 +32,8 @@ type pacer struct {
 	rawMiss  atomic.Pointer[time.Time]     // see noteMiss
 	lastMiss atomic.Pointer[time.Time]     // when a program last waited for any layer
 	needed   atomic.Bool                   // the mount is waiting for a whole layer
-	// verifiesLate says that layers are hashed after their download, which has already counted against the budget's bandwidth.
+	// verifiesLate says that layers are hashed after their download. Hashing then does not count against the bandwidth budget, because
+	// the download has already counted the same bytes.
 	verifiesLate atomic.Bool
 }
 
@@ -191,12 +192,12 @@ func (p *pacer) awaitLayer(ctx context.Context, h *blob.Handle) error {
 		defer stop()
 		_, _ = p.job.Until(waiting, func(control.HostState) bool { return !p.schedule().VerifyLater })
 	}()
-	_ = h.Wait(waiting, h.Whole()) // it fails only when waiting ends
+	_ = h.Wait(waiting, h.Whole()) // Wait fails only when its context is canceled
 	return context.Cause(ctx)
 }
 
-// lacksMetadata reports whether a blob other than a layer is missing. A full disk can evict such a blob. The mount then waits
-// for the blob, and only the download restores it.
+// lacksMetadata reports whether a metadata blob (any blob other than a layer) is missing. Metadata can be evicted when the disk is full.
+// The mount then waits for the missing blob, which only the background download restores.
 func (p *pacer) lacksMetadata() bool {
 	session := p.job.Session
 	for n, h := range session.Blobs {

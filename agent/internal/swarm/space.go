@@ -33,7 +33,7 @@ func (sw *Swarm) prepareCache() error {
 // freeIdleSpace removes the oldest idle image, and reports whether there was one.
 func (sw *Swarm) freeIdleSpace() bool {
 	freed := sw.Owner.RemoveOldestIdle()
-	// A cache that was full refuses writes for some seconds, unless it is repaired. If that fails, the next write reports why.
+	// A cache that was full refuses writes for some seconds. Repair ends that back-off. If Repair fails, the next write reports why.
 	_ = sw.o.Store.Repair()
 	return freed
 }

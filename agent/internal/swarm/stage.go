@@ -250,7 +250,7 @@ func (j *Job) run() {
 			}
 		})
 	case (!j.Claimed() || j.traits().Leased) && j.swarm.drop(j):
-		// The job has been dropped. A claimed job without a lease is kept instead, because nodes that start later may need its plan.
+		// drop has ended the job. A claimed job without a lease is never dropped here, because nodes that start later may need its plan.
 	case j.wasDeclined(): // This is not a failure, because the user's command opens the image by itself.
 		j.Progress.Fail(err, control.CodeUnsupported)
 	case !j.traits().ofThisNode:

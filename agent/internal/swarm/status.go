@@ -105,7 +105,7 @@ func (j *Job) saveHistory() {
 	}
 }
 
-// needsRecord reports whether the job belongs in the history, and a previous agent has not recorded it.
+// needsRecord reports whether the job belongs in the history and was not already recorded before an agent restart.
 func (j *Job) needsRecord() bool {
 	return !j.restored && j.traits().ofThisNode && !j.Request().Condition.CachedOnly && !j.wasDeclined()
 }

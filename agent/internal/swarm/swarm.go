@@ -53,7 +53,8 @@ type Swarm struct {
 	cancel   context.CancelCauseFunc
 	work     await.Group // of jobs; requests may arrive until the connections are closed
 	draining atomic.Bool
-	// leftCrowd says that a large job has just ended here, whose first nodes announce its partial layers; see Holdings.
+	// leftCrowd says that a large job has just ended, and that this node was not among the first cluster.EnoughHolders nodes in the job's
+	// plan. Those nodes announce the partly cached layers immediately, so this node does not have to; see Holdings.
 	leftCrowd atomic.Bool
 
 	mu     sync.Mutex

@@ -10,15 +10,15 @@ import (
 type traits struct {
 	policy.Traits // These traits decide when the job's background work runs.
 
-	// ofThisNode says that the job belongs to one of this node's users. Such a job can be found by its name, counts against its
-	// user's limit, and has a history record. For a delegated job, the nodes that run the job take care of these things.
+	// ofThisNode says that the job belongs to one of this node's users. The job can then be found by its name, counts against the user's
+	// job limit, and has a history record. The field is false for a delegated job, which is tracked by the nodes that run it.
 	ofThisNode bool
 	// reservesSpace says that the job protects its layers from eviction, and fails if they do not fit into the cache.
 	reservesSpace bool
-	// needsPrestageRoom says that Options.PrestageRoom must also accept the job's layers.
+	// needsPrestageRoom says that the job must also pass the space check in Options.PrestageRoom before it downloads its layers.
 	needsPrestageRoom bool
-	// listsImage says that the job adds the image to the list of cached images when the download is complete. It is set for
-	// jobs without a mount, because otherwise mounting adds the image.
+	// listsImage says that the job adds the image to the list of cached images when the download is complete. It is set only for jobs
+	// without a mount, because mounting already adds an image to the list.
 	listsImage bool
 	// listsFiles says that the job adds the image to the list of cached images as soon as all its files are on this node. Some
 	// files may still be read from an earlier version of the image at that point.

@@ -169,7 +169,8 @@ func (sw *Swarm) retire(ctx context.Context, j *Job, keepIdle bool, deleteFiles 
 	}
 	j.saveHistory()
 	j.release()
-	if j.Session != nil && j.Progress.State().Ready != control.Complete { // The job's next step can use the partial layers.
+	// Announce partly downloaded layers, so that the next job step can fetch the cached parts from this node.
+	if j.Session != nil && j.Progress.State().Ready != control.Complete {
 		sw.leftCrowd.Store(j.Session.Plan.Me >= cluster.EnoughHolders)
 		sw.Node.AnnounceSoon()
 	}

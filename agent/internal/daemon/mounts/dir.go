@@ -23,7 +23,7 @@ const (
 	rootName   = "rootfs"
 	ConfigName = "image.json"   // the image's environment and command
 	BundleName = "config.json"  // a prolog may add it, to make the directory an OCI bundle
-	idleName   = "idle"         // an empty file, while the mount belongs to no job
+	idleName   = "idle"         // an empty file that exists while the mount belongs to no job
 	useLogName = "cached-files" // the store.Options.UseLog of a reusable mount
 )
 

@@ -51,8 +51,8 @@ type idleMount struct {
 	identity Identity
 	key      string
 	tie      tie
-	taken    chan struct{} // closed when its removal or reuse begins
-	gone     chan struct{} // closed when it leaves the table; until then, it occupies its directory and its cache space
+	taken    chan struct{} // closed when the mount's removal or reuse begins
+	gone     chan struct{} // closed when the mount leaves the table; until then, the mount occupies its directory and cache space
 }
 
 func newIdleMount(last Idle, id Identity, key string) *idleMount {
@@ -111,8 +111,8 @@ func (t *Table) RemoveIdle(job string, uid int64) bool {
 // AnyIdle reports whether an idle mount occupies cache space.
 func (t *Table) AnyIdle() bool { return t.oldestIdle() != nil }
 
-// RemoveOldestIdle frees the cache space that an idle mount has reserved, and reports whether there was one. If another goroutine is
-// already removing or reusing that mount, RemoveOldestIdle waits for it.
+// RemoveOldestIdle removes the oldest idle mount to free its reserved cache space, and reports whether an idle mount existed. If another
+// goroutine is already removing or reusing that mount, RemoveOldestIdle waits until the mount has left the table.
 func (t *Table) RemoveOldestIdle() bool {
 	oldest := t.oldestIdle()
 	if oldest == nil {

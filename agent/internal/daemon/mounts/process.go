@@ -84,7 +84,9 @@ func Build(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 		release()
 		return nil, err
 	}
-	// A step covers all files of a shared cache, so it has to read the originals if they do not fit. A resumed mount is already in use.
+	// For a shared cache directory, a job step mounts every file of this image over the original file. Fail if serving all these files
+	// would exceed the limit on open files, so that the step reads the originals instead. Skip the check for a resumed mount, which is
+	// already in use.
 	if covered := len(img.Config().Originals); covered > 0 && r.Table == nil {
 		err = openfiles.NewBudget().Take(len(img.Resolved.Layers), covered)
 	}

@@ -163,7 +163,7 @@ func TestWaitRechecksDroppedPrefix(t *testing.T) {
 	}
 }
 
-// Every announcement lists the complete blobs, so checking one must not cost more in a larger cache.
+// Every announcement lists the complete blobs, so the cost of checking one blob must not grow with the size of the cache.
 func TestCompleteDoesNotScanTheCache(t *testing.T) {
 	st, err := store.Open(t.TempDir(), store.Options{Quota: 64 << 20})
 	if err != nil {

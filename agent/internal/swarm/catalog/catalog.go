@@ -135,8 +135,9 @@ func (c *Catalog) Keys(running []ztoc.BlobRef) (keys []ztoc.Digest) {
 	return keys
 }
 
-// layerKeys returns the keys of the complete and the partial copies among layers. A running job's partial copy is left out, because
-// the pull directory lists it. So is a part of a user's file, because no digest could verify it.
+// layerKeys returns the keys to announce for the layers that are fully or partly cached. It omits a partial layer of a running job,
+// because the pull directory already lists that layer. It also omits a partial copy of a user's file, because there is no content digest
+// to verify the copy against.
 func (c *Catalog) layerKeys(layers, running []ztoc.BlobRef) (keys []ztoc.Digest) {
 	checked := map[ztoc.BlobRef]bool{}
 	for _, l := range layers {

@@ -31,7 +31,7 @@ type Job struct {
 	Resolvers []peer.Host
 	Platform  string
 	Secret    map[string]string
-	User      *userfile.User // whose permissions apply to an image file; nil if unknown
+	User      *userfile.User // the user whose permissions apply when an image file is read; nil if unknown
 }
 
 // A Search finds what the cluster has of one image. Failures are not errors: the registry remains.

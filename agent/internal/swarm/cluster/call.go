@@ -45,15 +45,15 @@ func (n *Node) Grace(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// WithGrace returns a context for looking up data that the caller can also get from the registry. While this node is starved, the timeout
-// is extended as in Grace, up to policy.MaxStretch times its length, because giving up would only add to the load. To detect a timeout,
-// compare context.Cause with context.DeadlineExceeded; the context's Err may be context.Canceled.
+// WithGrace returns a context for looking up data that the caller can also get from the registry. While this node is starved of CPU, the
+// timeout is extended as in Grace, by a factor of at most policy.MaxStretch, because falling back to the registry would only add load. To
+// detect a timeout, compare context.Cause with context.DeadlineExceeded; the context's Err may be context.Canceled.
 func (n *Node) WithGrace(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
 	limited, cancel := context.WithTimeout(ctx, policy.MaxStretch*timeout)
 	return n.endAfterGrace(limited, timeout, context.DeadlineExceeded), cancel
 }
 
-// endAfterGrace returns a context that is canceled with the given cause when Grace returns. Canceling parent releases it.
+// endAfterGrace returns a context that is canceled with the given cause when Grace returns. Cancel parent to release the context.
 func (n *Node) endAfterGrace(parent context.Context, timeout time.Duration, cause error) context.Context {
 	ctx, cancel := context.WithCancelCause(parent)
 	go func() { cancel(cmp.Or(n.Grace(ctx, timeout), cause)) }()

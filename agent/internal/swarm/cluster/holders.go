@@ -27,10 +27,11 @@ func (n *Node) directory() *peer.Directory {
 // BlobHolders are the peers that have a blob cached.
 type BlobHolders struct {
 	Complete []peer.Host
-	Partial  []peer.Host // These have a large part of it, because a job ended before its download did.
+	Partial  []peer.Host // peers that have cached a large part of the blob, because a job ended before its download was complete
 }
 
-// maxPartialHolders limits how many peers are asked in vain before the registry. The nodes of one job lack much the same ranges.
+// maxPartialHolders limits how many peers with a partial copy are tried before the registry. Trying more peers would rarely help, because
+// nodes that ran the same job lack mostly the same ranges.
 const maxPartialHolders = 3
 
 // Best returns the peers with a complete copy if there are any, and otherwise a few with a partial one.

@@ -47,8 +47,8 @@ func (c *Client) cached(h peer.Host, read readFunc) Source {
 	}}
 }
 
-// Holder returns a source for a peer that has cached the blob. It streams within its budget, or refuses to, unless the
-// read is urgent.
+// Holder returns a source that reads from a peer that has cached the blob. For a read that is not urgent, the peer streams the data
+// within its background budget, or refuses the request. Urgent reads are exempt from that budget.
 func (c *Client) Holder(h peer.Host, urgent bool) Source {
 	return Source{h.Name, func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
 		if urgent {

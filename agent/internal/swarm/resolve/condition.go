@@ -11,17 +11,18 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// declinedTTL is how long a resolver repeats a refusal to the job's later nodes. The job itself ends as soon as it is declined.
+// declinedTTL is how long a resolver remembers that it has declined a lease, so that nodes that ask later get the same answer. The job
+// cannot store the answer, because the job ends as soon as the lease is declined.
 const declinedTTL = time.Minute
 
-// checkCondition declines a lease whose control.LeaseCondition forbids the download of img. The resolver decides for all nodes of
-// the job, so that they all take the same route.
+// checkCondition declines a lease whose control.LeaseCondition forbids the download of img. The resolver decides for all nodes of the
+// job, so that either all nodes or none get the image through their agents.
 func (r *Resolver) checkCondition(ctx context.Context, q Request, img origin.Image) error {
 	if q.Condition.CachedOnly && len(r.missingLayers(img)) > 0 {
 		return control.Decline(img.Digest)
 	}
 	callerLacks := func(l origin.Descriptor) bool { return !q.Condition.HasBlob(l.Digest) }
-	// A node without a route to the registry could not resolve the image without the agents.
+	// Grant the lease if any node cannot reach the registry, because that node needs the agents to resolve the image.
 	needsAgents := func(node string) bool { return !r.Node.Seed(node) }
 	if slices.ContainsFunc(img.Layers, callerLacks) || slices.ContainsFunc(q.Names(), needsAgents) || q.Delegation != "" {
 		return nil
@@ -47,11 +48,12 @@ func (r *Resolver) missingLayers(img origin.Image) (missing []ztoc.Digest) {
 // IsCached reports whether this node has all layers of the version that it last saw for the request's image. It does not contact the
 // registry.
 func (r *Resolver) IsCached(q Request) bool {
-	ref, _ := origin.ParseReference(q.Image) // validated with the request
+	ref, _ := origin.ParseReference(q.Image) // q.Image was checked when the request was validated
 	isComplete := func(ref origin.Reference) bool {
 		img, err := image.Cached(r.Image.Store, ref, q.Platform)
 		return err == nil && len(r.missingLayers(img)) == 0
 	}
-	last := r.lastUse(q).Digest() // Only the node that has resolved a tag caches the image under that tag.
+	// Also look the image up by its last known digest, because only the node that resolved a tag caches the image under that tag.
+	last := r.lastUse(q).Digest()
 	return isComplete(ref) || last != "" && isComplete(ref.WithDigest(last))
 }

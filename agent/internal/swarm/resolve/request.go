@@ -42,7 +42,7 @@ type Request struct {
 	Pulled bool `json:"pulled,omitempty"`
 	// Leased marks a request of a process that mounts the image by itself.
 	Leased bool `json:"leased,omitempty"`
-	// Condition is that of a lease.
+	// Condition says when a lease must be declined. It is set only if Leased is true.
 	Condition control.LeaseCondition `json:"condition,omitzero"`
 	// Here marks a request that each node makes for itself, and later releases for itself, as a scheduler's hooks do.
 	Here bool `json:"here,omitempty"`

@@ -46,7 +46,8 @@ func (t *router) pullState(p cluster.Pull, o outside) policy.Outside {
 	switch {
 	case p.Node.Name == t.node.Name:
 		return policy.Outside{}
-	case slices.Contains(o.holders.Complete, p.Node): // it is measured as a holder, with its budget's delays
+	case slices.Contains(o.holders.Complete, p.Node):
+		// Use this peer only as a holder of the complete layer. The peer's rate as a holder includes the delays that its budget causes.
 		return policy.Outside{Avoid: true}
 	case t.client.Health.Is(p.Node.Name, cluster.Quarantined):
 		return policy.Outside{Avoid: true}

@@ -27,7 +27,7 @@ type router struct {
 	guest    *guest
 	ancestry func() map[int]cluster.Ancestry            // the earlier pulls, by layer
 	holders  func() map[ztoc.Digest]cluster.BlobHolders // looked up once
-	local    func(pull string) ranges.Source            // an earlier pull on this node
+	local    func(pull string) ranges.Source            // returns a source that reads from an earlier pull on this node
 	relays   *relays
 	selector *selector
 	request  func() resolve.Request
