@@ -1,7 +1,8 @@
 package agent_test
 
 import (
-	"sync"
+	"fmt"
+	"net/http"
 	"testing"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -35,29 +36,19 @@ func (w *world) isDeclined(n *node, q control.StageRequest) bool {
 
 func TestLeaseIsDeclinedOnlyToAvoidADownload(t *testing.T) {
 	w := newWorld(t, 2<<20, 1<<20)
-	nodes := w.swarm(3, nil)
+	nodes := w.swarm(1, nil)
 	cachedOnly := control.StageRequest{Condition: control.LeaseCondition{CachedOnly: true}}
 	if !w.isDeclined(nodes[0], cachedOnly) || w.proxy.Count(registry.Match{}) > 0 {
 		t.Error("an agent without the image must decline, and must not ask the registry")
 	}
 
-	var tasks sync.WaitGroup
-	for _, n := range nodes {
-		tasks.Go(func() {
-			if !w.isDeclined(n, control.StageRequest{Job: "declined", Hosts: hosts(len(nodes)), Condition: callerHas(w.layers)}) {
-				t.Errorf("%s has not declined an image that only the user has", n.name)
-			}
-		})
-	}
-	tasks.Wait()
-	requests := w.proxy.Count(registry.Match{})
-	if !w.isDeclined(nodes[1], control.StageRequest{Job: "declined", Hosts: hosts(len(nodes))}) || w.proxy.Count(registry.Match{}) > requests {
-		t.Error("a late node must get the same answer whatever it has cached, without a request to the registry")
+	if !w.isDeclined(nodes[0], control.StageRequest{Job: "declined", Condition: callerHas(w.layers)}) {
+		t.Error("not declined, although only the user has the image")
 	}
 	if n := w.layerBytes(); n > 0 {
-		t.Errorf("the agents have downloaded %d bytes", n)
+		t.Errorf("the agent has downloaded %d bytes", n)
 	}
-	w.until(func() bool { return len(w.jobs(nodes[0]))+len(w.jobs(nodes[1]))+len(w.jobs(nodes[2])) == 0 })
+	w.until(func() bool { return len(w.jobs(nodes[0])) == 0 })
 
 	if w.isDeclined(nodes[0], control.StageRequest{Job: "partly", Condition: callerHas(w.layers[1:])}) {
 		t.Error("declined, although the user lacks a layer")
@@ -65,4 +56,30 @@ func TestLeaseIsDeclinedOnlyToAvoidADownload(t *testing.T) {
 	if w.isDeclined(nodes[0], control.StageRequest{Job: "both", Condition: callerHas(w.layers)}) || w.isDeclined(nodes[0], cachedOnly) {
 		t.Error("declined, although the agent has the image")
 	}
+}
+
+func TestOutageAfterADeclinedLeaseKeepsTheNewVersion(t *testing.T) {
+	w := newWorld(t, 1<<20)
+	n := w.start("n0", nil)
+	if w.isDeclined(n, control.StageRequest{Job: "old version"}) {
+		t.Fatal("a lease without a condition was declined")
+	}
+	w.retag()
+	current, q := w.resolved(), control.StageRequest{Image: w.image}
+	for _, l := range current.Layers {
+		q.Condition.AddBlob(l.Digest)
+	}
+	expectCurrent := func() error {
+		_, leave, err := w.lease(n, q, noRoute{})
+		if err == nil {
+			leave()
+		}
+		if manifest, _ := control.Declined(err); manifest != current.Digest {
+			return fmt.Errorf("the lease was not declined for the current version: %v", err)
+		}
+		return nil
+	}
+	w.until(func() bool { return expectCurrent() == nil }) // On a busy machine, the agent may give up waiting for the registry.
+	w.proxy.Inject(registry.Match{}, 0, registry.Answer(http.StatusServiceUnavailable, ""))
+	w.must(expectCurrent())
 }

@@ -10,7 +10,7 @@ import (
 
 // A LeaseCondition keeps an agent from downloading an image unnecessarily, for example when the user has already cached the image. The
 // agent cannot read from the user's cache, because the agent's access checks must know which registry sent each cached byte. Agents up to
-// release 0.2.0 ignore the condition.
+// release 0.2.0 ignore the condition. Only a lease for a single node may have a condition.
 type LeaseCondition struct {
 	// CallerHas lists the blobs in the caller's own caches; see AddBlob. If the list includes all layers of the image, the agent declines
 	// the lease, unless every layer is also cached by the agent or by a peer.
@@ -19,8 +19,7 @@ type LeaseCondition struct {
 	CachedOnly bool `json:"cachedOnly,omitempty"`
 }
 
-// The nodes of a job send the condition to each other. To keep these messages small, CallerHas has a limited length and holds abbreviated
-// digests.
+// The agent keeps each condition in memory, so CallerHas has a limited length and holds abbreviated digests.
 const (
 	maxCallerBlobs = 4096
 	abbreviation   = 8 // hexadecimal digits
@@ -43,6 +42,8 @@ func (c LeaseCondition) HasBlob(d ztoc.Digest) bool {
 func (c LeaseCondition) isTooLarge() bool {
 	return len(c.CallerHas) > maxCallerBlobs || slices.ContainsFunc(c.CallerHas, func(s string) bool { return len(s) > abbreviation })
 }
+
+func (c LeaseCondition) isSet() bool { return c.CachedOnly || len(c.CallerHas) > 0 }
 
 // declinedText identifies the error of a declined lease. It is part of the protocol, because only an error's text and code are sent
 // between processes.

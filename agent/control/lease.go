@@ -69,8 +69,8 @@ func serveLease(s *Server, ctx context.Context, c Caller, q StageRequest, send f
 	if !ok {
 		return Errorf(CodeOther, "this agent does not lease images")
 	}
-	if q.Condition.isTooLarge() {
-		return Errorf(CodeUsage, "a lease's condition may list at most %d abbreviated digests", maxCallerBlobs)
+	if q.Condition.isTooLarge() || q.Condition.isSet() && len(q.Hosts) > 1 {
+		return Errorf(CodeUsage, "a lease's condition requires a single node, and may list at most %d abbreviated digests", maxCallerBlobs)
 	}
 	return lessor.Lease(ctx, c, q, send)
 }

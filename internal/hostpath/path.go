@@ -80,9 +80,3 @@ func AnyContains(dirs []string, path string) bool {
 
 // ContainsReal reports whether path is dir or below it, after resolving symbolic links in both. They need not be clean or absolute.
 func ContainsReal(dir, path string) bool { return dir != "" && Contains(Real(dir), Real(path)) }
-
-// IsInHome reports whether a path leads into the home directory. It ignores HOME=/, which is common for accounts without a home.
-func IsInHome(path string) bool {
-	home := os.Getenv("HOME")
-	return home != "/" && ContainsReal(home, path)
-}

@@ -32,7 +32,7 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 	return sw.lease(ctx, c, request, send)
 }
 
-// leaseCached leases an image only if this node has cached it. A user without access to the image must not learn whether the image is
+// leaseCached leases an image only if this node has cached it. A user without access to the image must not be told whether the image is
 // cached, so leaseCached sends no progress, and reports every failure as a declined lease.
 func (sw *Swarm) leaseCached(ctx context.Context, c control.Caller, request resolve.Request, send func(control.LeaseEvent) error) error {
 	if sw.Resolver.IsCached(request) {
@@ -60,9 +60,8 @@ func (sw *Swarm) lease(ctx context.Context, c control.Caller, request resolve.Re
 	}
 	err = errors.Join(err, sw.End(j))
 	// This node may have started the job on nodes that run no task. Tell those nodes to end the job, because agents up to release 0.2.0
-	// would otherwise keep it for an hour. Skip this if the lease was declined: those nodes then forward the error to their peers and end
-	// the job by themselves.
-	if len(request.Hosts) <= cluster.TreeAbove && !j.wasDeclined() {
+	// would otherwise keep it for an hour.
+	if len(request.Hosts) <= cluster.TreeAbove {
 		unheld := unstageRequest{Job: j.ID, UID: int64(request.UID), Unclaimed: true}
 		sw.Go(func() { sw.unstageAt(sw.ctx, sw.Node.Others(request.Hosts), unheld, sw.o.Ask) })
 	}

@@ -1,6 +1,6 @@
 // Package sharedfs finds a node's shared file systems, and detects when a container writes under the path of a shared file system that is
-// not mounted in the container. Except for Contains and IsOnAllNodes, the package reads only mount tables and the symbolic links in /, so
-// an unresponsive file server cannot block it.
+// not mounted in the container. Except for Contains, the package reads only mount tables and the symbolic links in /, so an unresponsive
+// file server cannot block it.
 package sharedfs
 
 import (
@@ -36,9 +36,6 @@ func Mounted() []Mount { return withLinks(mounted(), "/") }
 
 // Contains reports whether a path leads into one of the mounted shared file systems.
 func Contains(path string) bool { return hostpath.AnyContains(Paths(Mounted()), hostpath.Real(path)) }
-
-// IsOnAllNodes reports whether a job's nodes probably all see a path. It assumes that they share the home directory.
-func IsOnAllNodes(path string) bool { return Contains(path) || hostpath.IsInHome(path) }
 
 // Configured also returns those in /etc/fstab, which a node image has not mounted.
 func Configured() []Mount {

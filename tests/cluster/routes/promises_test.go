@@ -136,11 +136,11 @@ func cacheIsUsed(c *cell) {
 			expectNoDownload(src)
 		})
 	}
+	if c.agents && c.nodes > 1 {
+		c.omit("agents must not read a user's cache, and without its agents a step would wait for late nodes")
+		return
+	}
 	c.part("after muster pull", func() {
-		if c.agents && c.nodes > 1 {
-			c.omit("a step stays with its agents unless its nodes share the cache that has the image")
-			return
-		}
 		src := c.newSource(small)
 		for _, h := range c.hosts {
 			c.mustRun(h, "muster pull "+src.image+" "+c.newDir("pulled")+"/image.sif")

@@ -3,7 +3,6 @@ package resolve
 import (
 	"context"
 	"slices"
-	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
@@ -11,26 +10,21 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// declinedTTL is how long a resolver remembers that it has declined a lease, so that nodes that ask later get the same answer. The job
-// cannot store the answer, because the job ends as soon as the lease is declined.
-const declinedTTL = time.Minute
-
-// checkCondition declines a lease whose control.LeaseCondition forbids the download of img. The resolver decides for all nodes of the
-// job, so that either all nodes or none get the image through their agents.
+// checkCondition declines a lease whose control.LeaseCondition forbids the download of img.
 func (r *Resolver) checkCondition(ctx context.Context, q Request, img origin.Image) error {
 	if q.Condition.CachedOnly && len(r.missingLayers(img)) > 0 {
 		return control.Decline(img.Digest)
 	}
 	callerLacks := func(l origin.Descriptor) bool { return !q.Condition.HasBlob(l.Digest) }
-	// Grant the lease if any node cannot reach the registry, because that node needs the agents to resolve the image.
-	needsAgents := func(node string) bool { return !r.Node.Seed(node) }
-	if slices.ContainsFunc(img.Layers, callerLacks) || slices.ContainsFunc(q.Names(), needsAgents) || q.Delegation != "" {
+	// Grant the lease if this node cannot reach the registry, because the caller then needs the agents to resolve the image.
+	if slices.ContainsFunc(img.Layers, callerLacks) || !r.Node.Seed(r.Node.Name) {
 		return nil
 	}
 	missing := r.missingLayers(img)
 	holders := r.Node.Holders(ctx, missing...)
 	if slices.ContainsFunc(missing, func(d ztoc.Digest) bool { return len(holders[d]) == 0 }) {
-		r.declined.Put(q.Identity(), img.Digest, declinedTTL)
+		// The user will run this version. Record it, so that the agent does not fall back on an older version during a registry outage.
+		r.lastUse(q).Record(img.Digest)
 		return control.Decline(img.Digest)
 	}
 	return nil

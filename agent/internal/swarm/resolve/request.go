@@ -42,8 +42,8 @@ type Request struct {
 	Pulled bool `json:"pulled,omitempty"`
 	// Leased marks a request of a process that mounts the image by itself.
 	Leased bool `json:"leased,omitempty"`
-	// Condition says when a lease must be declined. It is set only if Leased is true.
-	Condition control.LeaseCondition `json:"condition,omitzero"`
+	// Condition says when a lease must be declined. It is set only if Leased is true, and is not sent to peers.
+	Condition control.LeaseCondition `json:"-"`
 	// Here marks a request that each node makes for itself, and later releases for itself, as a scheduler's hooks do.
 	Here bool `json:"here,omitempty"`
 	// OwnFiles marks the request of a command for which a path means each node's own file. If that is not the resolver's,

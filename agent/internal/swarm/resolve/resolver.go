@@ -19,7 +19,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
@@ -55,7 +54,6 @@ type Resolver struct {
 	arrays    memo.Flight[arrayRequest, string]
 	indexing  memo.Flight[ztoc.BlobRef, error] // see indexCached
 	unindexed memo.Map[string, bool]           // by name@digest: the registry had no index attached
-	declined  memo.Map[string, ztoc.Digest]    // the manifests of declined leases, by Request.Identity
 }
 
 // New registers the resolver's RPCs. Background work ends with ctx.
@@ -105,9 +103,6 @@ type result struct {
 
 // resolve makes the spec on this node.
 func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err error) {
-	if manifest, ok := r.declined.Get(q.Identity()); ok {
-		return res, control.Decline(manifest)
-	}
 	if q.Hosts, err = r.Node.LocateAll(ctx, q.Hosts); err != nil {
 		r.Node.Log.Warn("cannot find the address of every node", "job", q.Job, "cause", err)
 	}

@@ -13,7 +13,6 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
-	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/ztoc"
@@ -44,46 +43,39 @@ func (p Opener) lease(ctx context.Context, l launch.Launch, q control.StageReque
 	return img, lease.Close, nil
 }
 
-// maxNodesWithoutAgents is the maximum size of a job step that bypasses the agents when the user has already cached the image. Bypassing
-// the agents saves one download, but every node must list Apptainer's cache and contact the registry. In a larger step, that work costs
-// more than the download.
-const maxNodesWithoutAgents = 64
-
 // leaseUnlessCached is like lease, but fails if the agents would have to download an image that the user's caches have. The caller
 // then opens the image as it would without an agent.
+//
+// A step on several nodes always uses its agents. Without them, its nodes would wait for each other, or would each read the whole image
+// from the user's home directory. Either costs more than the one download.
 func (p Opener) leaseUnlessCached(
 	ctx context.Context, l launch.Launch, ref origin.Reference, q control.StageRequest, o image.Options,
 ) (*image.Image, func(), error) {
 	// Always use the agent if the user's cache is in memory. Without the agent, the whole image might be copied into that cache, where it
 	// would count against the job's memory limit.
-	if ref.IsLocal() || p.StagedOnly || o.Store.FS().Memory || len(l.Nodes) > maxNodesWithoutAgents {
+	if ref.IsLocal() || p.StagedOnly || o.Store.FS().Memory || len(l.Nodes) > 0 {
 		return p.lease(ctx, l, q, o)
 	}
 	conditional := q
-	conditional.Condition = p.conditionFor(l, ref, o)
+	conditional.Condition = p.conditionFor(ref, o)
 	img, leave, err := p.lease(ctx, l, conditional, o)
 	manifest, declined := control.Declined(err)
 	if !declined || manifest == o.LastDigest || p.reachesRegistry(ctx, ref, manifest) {
 		return img, leave, err
 	}
-	q.Revision = store.Key(q.Revision + " unconditional")
 	return p.lease(ctx, l, q, o)
 }
 
-// conditionFor lists the cached blobs that may be layers of ref, and that all nodes of the launch can read. Apptainer's cache does not
-// record the names of images, so all of its blobs are listed.
-func (p Opener) conditionFor(l launch.Launch, ref origin.Reference, o image.Options) (c control.LeaseCondition) {
-	isAlone := len(l.Nodes) == 0
+// conditionFor lists the user's cached blobs that may be layers of ref. Apptainer's cache does not record the names of images,
+// so all of its blobs are listed.
+func (p Opener) conditionFor(ref origin.Reference, o image.Options) (c control.LeaseCondition) {
 	cached, err := cachedVersion(ref, o)
-	if isAlone && err == nil && hasLayers(o.Store, cached) {
+	if err == nil && hasLayers(o.Store, cached) {
 		for _, layer := range cached.Layers {
 			c.AddBlob(layer.Digest)
 		}
 	}
 	for _, cache := range p.caches() {
-		if !isAlone && !sharedfs.IsOnAllNodes(string(cache)) {
-			continue
-		}
 		for _, d := range cache.ListBlobs() {
 			c.AddBlob(d)
 		}

@@ -146,7 +146,7 @@ func (c *call) startShared(ctx context.Context, file string) error {
 	if err := cmp.Or(err, checkParallel(), c.checkMountable()); err != nil {
 		return err
 	}
-	if !sharedfs.IsOnAllNodes(file) {
+	if !sharedfs.Contains(file) && !isInHome(file) {
 		return errors.New("the image is on the node's own disk")
 	}
 	version, err := versionOf(file)
@@ -210,8 +210,7 @@ func (c *call) mount(ctx context.Context, v view) error {
 	defer func() { _, _ = lease.Release() }()
 	err = c.checkView(ctx, mounted)
 	if err != nil {
-		// Retry with the mount point itself. mounted.Dir may be a symbolic link in Apptainer's cache (see newAlias). If the cache was
-		// cleaned during the download, the link is gone but the mount still exists.
+		// Retry with the mount point itself. If the cache was cleaned during the download, the alias is gone but the mount still exists.
 		mounted.Dir = mounted.MountPoint
 		err = c.checkView(ctx, mounted)
 	}

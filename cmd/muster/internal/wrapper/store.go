@@ -28,10 +28,16 @@ func (c *call) storeOnDisk() (string, error) {
 		return "", fmt.Errorf("%s is in memory", st.Dir())
 	}
 	elsewhere := onOtherDevices(st.Dir(), c.site.Getenv("CACHEDIR")) || onOtherDevices(st.Dir(), c.site.Getenv("TMPDIR"))
-	if c.opener.Config.Store.Dir == "" && hostpath.IsInHome(st.Dir()) && elsewhere {
+	if c.opener.Config.Store.Dir == "" && isInHome(st.Dir()) && elsewhere {
 		return "", fmt.Errorf("%s is in the home directory, and the real program's files are not", st.Dir())
 	}
 	return st.Dir(), nil
+}
+
+// isInHome reports whether a path leads into the home directory. It ignores HOME=/, which is common for accounts without a home.
+func isInHome(path string) bool {
+	home := os.Getenv("HOME")
+	return home != "/" && hostpath.ContainsReal(home, path)
 }
 
 func onOtherDevices(a, b string) bool {
@@ -70,8 +76,8 @@ func dropLayers(st *store.Store, manifests ...ztoc.Digest) {
 	}
 }
 
-// dropMountedLayers removes an image's leftover layer data from muster's cache and from Apptainer's cache. Data is left over when the
-// process that serves a mount is killed. dropMountedLayers is called once the image has been converted to a SIF.
+// dropMountedLayers removes what a killed mount has left of an image, in muster's cache and in Apptainer's. It is called
+// once the image has a SIF.
 func (c *call) dropMountedLayers(e apptainer.Entry) {
 	r, err := e.Record()
 	if err != nil { // no job has mounted the image
