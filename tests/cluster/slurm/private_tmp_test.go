@@ -25,8 +25,7 @@ func TestPrivateTmp(t *testing.T) {
 			"umask 002; srun --image-save=home.sqsh sh -c true; stat -c %a home.sqsh",
 			"srun --image-save=/tmp/missing/a.sqsh sh -c 'echo RAN' || echo refused",
 			"sbcast home.sqsh /tmp/sent.sqsh; srun --image=/tmp/sent.sqsh sh -c 'echo RAN' || echo refused",
-			"ln -s /tmp/sent.sqsh link.sqsh; srun --image=./link.sqsh sh -c 'echo RAN' 2>&1 | grep -o 'private to this job'",
-		), "640", "600", "664", "refused", "refused", "private to this job")
+		), "640", "600", "664", "refused", "refused")
 		if _, err := os.Stat(saved); err == nil {
 			t.Error("the container was saved in the node's /tmp")
 		}

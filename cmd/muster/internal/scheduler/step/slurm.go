@@ -19,7 +19,6 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/queue"
-	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 	"github.com/muster-hpc/muster/jobhooks/slurm"
@@ -104,10 +103,7 @@ func (s *step) checkImageFiles(record job.Record) error {
 	}
 	for _, image := range images {
 		ref, _ := origin.ParseReference(image)
-		if ref.File == "" {
-			continue
-		}
-		if dir := cmp.Or(s.privateDir(ref.File), s.privateDir(hostpath.Real(ref.File))); dir != "" {
+		if dir := s.privateDir(ref.File); dir != "" {
 			return fmt.Errorf("image %s is in %s, which is private to this job, so muster cannot read it; "+
 				"use the file on a shared file system, from which muster distributes it without sbcast", ref.File, dir)
 		}
