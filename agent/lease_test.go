@@ -256,6 +256,7 @@ func TestNextJobUsesWhatAShortLeaseHasDownloaded(t *testing.T) {
 	w.must(img.Config().Blobs.ReadAt(t.Context(), layer, make([]byte, layer.Size/2), 0, ztoc.Demand))
 	leave()
 	w.until(func() bool { return len(w.jobs(nodes[0])) == 0 })
+	w.must(nodes[0].client.Tasks(t.Context(), control.TasksRequest{Job: "job"}))
 	w.awaitListed(nodes[1], nodes[0])
 	if nodes[0].store.Present(layer) == layer.Size {
 		t.Fatal("the first node has the whole layer")
