@@ -40,7 +40,7 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 	}
 	// Bypass the agent if the user has disabled indexes, because the agent would still use indexes that are attached to the image.
 	useAgent := p.hasAgent() && p.Config.Index.Use
-	starts := startCounter{o.Store, groupOf(l, ref, o.Platform, version) + " " + l.Instance}
+	starts := startCounter{o.Store, fmt.Sprintln(l.Job, l.Step, l.Instance), groupOf(l, ref, o.Platform, version)}
 	var earlier int
 	if len(l.Nodes) > 0 {
 		earlier = starts.add()

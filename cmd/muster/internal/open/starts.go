@@ -15,14 +15,20 @@ const maxSharedStarts = 4
 // A startCounter counts how often a launch has started an image on this node. It keeps the count in the cache, because each start
 // is a separate process.
 type startCounter struct {
-	cache *store.Store
-	key   string
+	cache  *store.Store
+	launch string // identifies the launch on this node
+	image  string
 }
 
-// add counts a start, and returns the number of earlier ones, at most maxSharedStarts.
+func (c startCounter) stoppedKey() string { return store.Key("no more shared starts " + c.launch) }
+
+// add counts a start, and returns the number of earlier starts. It returns maxSharedStarts if no further start is to be shared.
 func (c startCounter) add() (earlier int) {
 	for earlier := range maxSharedStarts {
-		isNew := firstUse(c.cache, c.key+strings.Repeat(" again", earlier))
+		if earlier > 0 && c.cache.Has(store.KindRef, c.stoppedKey()) {
+			break
+		}
+		isNew := firstUse(c.cache, c.launch+" "+c.image+strings.Repeat(" again", earlier))
 		if isNew {
 			return earlier
 		}
@@ -30,13 +36,10 @@ func (c startCounter) add() (earlier int) {
 	return maxSharedStarts
 }
 
-// stopIfSlow raises the count to maxSharedStarts if the current start was slow, so that later starts are not shared. A slow start
-// suggests that the tasks are no longer synchronized, and would wait for each other again at the next start.
+// stopIfSlow is called at the end of a repeated start. If that start was slow, the tasks have probably drifted apart, and would wait for
+// each other again. The launch then shares only the first start of each image.
 func (c startCounter) stopIfSlow(began time.Time) {
-	if time.Since(began) < slowStart {
-		return
-	}
-	for range maxSharedStarts {
-		c.add()
+	if time.Since(began) >= slowStart {
+		_ = c.cache.PutBytes(store.KindRef, c.stoppedKey(), []byte("slow")) // After an error, the next start may wait too.
 	}
 }
