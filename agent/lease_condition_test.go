@@ -82,4 +82,9 @@ func TestOutageAfterADeclinedLeaseKeepsTheNewVersion(t *testing.T) {
 	w.until(func() bool { return expectCurrent() == nil }) // On a busy machine, the agent may give up waiting for the registry.
 	w.proxy.Inject(registry.Match{}, 0, registry.Answer(http.StatusServiceUnavailable, ""))
 	w.must(expectCurrent())
+
+	job := w.stage(n, 1, nil).Hosts[0]
+	if _, resolved := job.At(control.PointResolved); resolved || job.Phase != control.PhaseFailed {
+		t.Errorf("a job that needs the agent's cache must neither run the old version nor wait for the layers: %+v", job)
+	}
 }

@@ -15,19 +15,22 @@ func (r *Resolver) checkCondition(ctx context.Context, q Request, img origin.Ima
 	if q.Condition.CachedOnly && len(r.missingLayers(img)) > 0 {
 		return control.Decline(img.Digest)
 	}
-	callerLacks := func(l origin.Descriptor) bool { return !q.Condition.HasBlob(l.Digest) }
 	// Grant the lease if this node cannot reach the registry, because the caller then needs the agents to resolve the image.
-	if slices.ContainsFunc(img.Layers, callerLacks) || !r.Node.Seed(r.Node.Name) {
+	if !q.callerHas(img) || !r.Node.Seed(r.Node.Name) {
 		return nil
 	}
 	missing := r.missingLayers(img)
 	holders := r.Node.Holders(ctx, missing...)
 	if slices.ContainsFunc(missing, func(d ztoc.Digest) bool { return len(holders[d]) == 0 }) {
-		// The user will run this version. Record it, so that the agent does not fall back on an older version during a registry outage.
-		r.lastUse(q).Record(img.Digest)
+		r.recordDeclined(q, img)
 		return control.Decline(img.Digest)
 	}
 	return nil
+}
+
+// callerHas reports whether the caches of a lease's caller have all layers of img.
+func (q Request) callerHas(img origin.Image) bool {
+	return !slices.ContainsFunc(img.Layers, func(l origin.Descriptor) bool { return !q.Condition.HasBlob(l.Digest) })
 }
 
 func (r *Resolver) missingLayers(img origin.Image) (missing []ztoc.Digest) {

@@ -10,6 +10,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/planner"
 )
@@ -39,10 +40,25 @@ func (r *Resolver) RecordUse(q Request, p *Plan, img origin.Image) {
 		}
 	}
 	r.lastUse(q).Record(img.Digest)
+	_ = r.Image.Store.Delete(store.KindRef, r.declinedKey(q))
+}
+
+// declinedKey names a marker file. The file exists if the user last ran the image without this agent, after a declined lease.
+func (r *Resolver) declinedKey(q Request) string { return r.lastUse(q).Key + "-declined" }
+
+// recordDeclined notes that the user runs img without this agent. The record keeps the agent from falling back on an older version
+// during an outage. Errors are ignored, as in outage.LastUse.Record.
+func (r *Resolver) recordDeclined(q Request, img origin.Image) {
+	_ = r.Image.Store.PutBytes(store.KindRef, r.declinedKey(q), []byte("declined"))
+	r.lastUse(q).Record(img.Digest)
 }
 
 // usableOffline reports whether the user may have a cached image without the registry's confirmation.
 func (r *Resolver) usableOffline(q Request, img origin.Image) bool {
+	// After a declined lease, only the user's caches have the layers. A job that cannot read them there would wait for the whole outage.
+	if r.Image.Store.Has(store.KindRef, r.declinedKey(q)) && !q.callerHas(img) && !q.Pulled && len(r.missingLayers(img)) > 0 {
+		return false
+	}
 	return q.UID == 0 || r.Authz.ImageAllowed(pinned(img), q.UID) || r.lastUse(q).Digest() == img.Digest
 }
 
