@@ -17,23 +17,25 @@ import (
 	"github.com/muster-hpc/muster/internal/cores"
 )
 
-// The tasks of one launch on a node share their mounts through a server, which is another process of this program. Ranks
-// (ranks.go), views of an image (view.go) and shared directories (shared_server.go) differ only in what the server mounts.
+// The tasks of one launch on a node share their mounts through a server, which is another process of this program. There are three kinds of
+// server, which differ only in what they mount: an image for the ranks of muster run (ranks.go), an image for another container runtime
+// (view.go), or shared directories (shared_server.go).
 //
 //  1. Each task calls attach. The first task starts the server, and the others connect to it.
 //  2. The server calls serve, which mounts the images and sends a serverInfo to every task.
 //  3. The server exits when no process uses its mounts any more.
 //
-// No task gets an outdated mount. A task puts the version of an image file into its request, so a changed file gets a new server.
-// A directory has no version. Instead, the admit function passed to serve refuses tasks once the listing may be outdated.
+// A task must not get an outdated mount. A task puts the version of an image file into its request, so a changed file gets a new server. A
+// directory has no version. Instead, the admit function passed to serve refuses tasks once the server's listing of the directory may be
+// outdated.
 
 // serverInfo is what a server tells its tasks.
 type serverInfo struct {
-	runtime.View // View is zero if the server serves ranks, because each rank gets a clone of the mount instead.
-	mountInfo    // mountInfo is set only if the server serves ranks.
+	runtime.View // View is the mount namespace that tasks enter. serveRanks leaves it zero, because each rank gets a clone of the mount.
+	mountInfo    // mountInfo is set only by serveRanks.
 
-	Served   []string // the shared directories that the view covers
-	Warnings []string // why the other shared directories are not covered
+	Served   []string // the shared directories that the server has mounted over their original paths
+	Warnings []string // why the other shared directories could not be mounted
 }
 
 // attach connects to the server that handles the given request in this launch, and waits for the server's mounts. If there is no
@@ -91,7 +93,8 @@ func serve(admit func(pid int) bool, open func(context.Context) (offer, error)) 
 		tasks.Share(o.info.encode())
 		err = o.session.Close()
 		for _, m := range o.mounts {
-			// Wait until the mount is no longer in use. A task may have left processes running in the view, such as an Apptainer instance.
+			// Wait until the mount is no longer in use. A process that outlives its task, such as an Apptainer instance, may still use the
+			// mount.
 			<-m.served
 		}
 	}

@@ -31,8 +31,8 @@ func ServeShared(args []string, open func(context.Context, shareddirs.Dir) (*lif
 	return serve(oncePerTask(), func(ctx context.Context) (offer, error) { return coverAll(ctx, dirs, open) })
 }
 
-// coverAll creates a view and, inside the view, mounts each of dirs over its original path. A directory that cannot be served
-// only causes a warning.
+// coverAll creates a mount namespace and, inside it, mounts each of dirs over its original path. A directory that cannot be served only
+// causes a warning.
 func coverAll(ctx context.Context, dirs []shareddirs.Dir, open func(context.Context, shareddirs.Dir) (*lifecycle.Image, error)) (offer, error) {
 	session, view, err := runtime.StartHostView(ctx)
 	if err != nil {
@@ -92,8 +92,8 @@ func detach() error {
 	return cmd.Start()
 }
 
-// oncePerTask returns an admit function that accepts only the first command of each task. A task's later command starts a new server,
-// which lists the shared directories again and so sees their changes.
+// oncePerTask returns an admit function for serve. A task may run several commands, and the function accepts only the first. A later
+// command starts a new server, which lists the shared directories again and so sees any changes to them.
 //
 // A task's first command is accepted however late it arrives. If it were rejected, the task would run in the user namespace of a new
 // server, and could not share memory with the other tasks.
@@ -108,8 +108,8 @@ func oncePerTask() func(pid int) bool {
 	}
 }
 
-// fit reserves file descriptors from budget for the opened image. If the budget is too small, fit closes the image and fails. If
-// dir.Cache is set, files are mounted over their originals one by one, and covered is the number of files that the budget allows.
+// fit reserves file descriptors from budget for the opened image. If the budget is too small, fit closes the image and fails. If dir.Cache
+// is set, each file is later mounted separately over its original, and the covered result is how many files fit in the budget.
 func (m *mount) fit(budget *openfiles.Budget, dir shareddirs.Dir) (covered int, err error) {
 	layers := len(m.image.Resolved.Layers)
 	if dir.Cache {

@@ -8,9 +8,9 @@ import (
 	"github.com/muster-hpc/muster/agent/runtime"
 )
 
-// AttachView returns a view of an image, for use by another container runtime. The tasks of one launch on this node share the view if
-// they pass equal args. The first task starts the server by running this program with args, which must select a command that calls
-// ServeView. The details are appended to the server's arguments, but tasks with different details still share the view.
+// AttachView returns a mount namespace in which an image is mounted, for use by another container runtime. The tasks of one launch on this
+// node share the namespace if they pass equal args. The first task starts the server by running this program with args, which must select a
+// command that calls ServeView. The details parameter holds further server arguments, which may differ between the tasks.
 func AttachView(ctx context.Context, args []string, details ...string) (runtime.View, *runtime.Lease, error) {
 	lease, info, err := attach(ctx, fmt.Sprint(args), slices.Concat(args, details))
 	return info.View, lease, err

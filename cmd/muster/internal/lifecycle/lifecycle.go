@@ -10,7 +10,7 @@
 // A scheduler kills the processes that a job leaves running, so Close may never be called. Data for later jobs is therefore
 // written as early as possible.
 //
-// An agent's mounts do not use this package, because the agent's job downloads and releases their images.
+// The agent does not use this package. It downloads and releases the images that it mounts as part of staging them for a job.
 package lifecycle
 
 import (
@@ -37,7 +37,7 @@ type Export interface {
 type Image struct {
 	*image.Image
 	Cache *store.Store
-	Leave func() // ends the staging; nil for an image that was opened directly
+	Leave func() // stops sharing the image with the agent or other nodes; nil for an image that was opened directly
 	// IsStoredElsewhere, if not nil, reports whether all layers are in one of the user's other caches.
 	IsStoredElsewhere func() bool
 	// Export is optional, and must be set before Mounted. Its Write method is called once the container's program has had time to

@@ -32,7 +32,8 @@ func (p Opener) hasAgent() bool {
 func (p Opener) lease(ctx context.Context, l launch.Launch, q control.StageRequest, o image.Options) (*image.Image, func(), error) {
 	q.Hosts = l.Nodes
 	if len(l.Nodes) == 0 {
-		// Use a unique revision, so that the agent resolves the tag again. Another lease may still hold an older version of the image.
+		// The agent resolves a tag only once per job and Revision, and another lease may still hold an older version of the image. Use a
+		// unique Revision, so that the agent resolves the tag again.
 		q.Revision = rand.Text()
 	}
 	fallback := func(img origin.Image) (fetch.Origin, error) { return p.repository(img.Ref) }
@@ -43,11 +44,11 @@ func (p Opener) lease(ctx context.Context, l launch.Launch, q control.StageReque
 	return img, lease.Close, nil
 }
 
-// leaseUnlessCached is like lease, but fails if the agents would have to download an image that the user's caches have. The caller
+// leaseUnlessCached is like lease, but fails if the agent would have to download an image that is already in the user's caches. The caller
 // then opens the image as it would without an agent.
 //
-// A step on several nodes always uses its agents. Without them, its nodes would wait for each other, or would each read the whole image
-// from the user's home directory. Either costs more than the one download.
+// A multi-node job step always uses the agents. Without agents, the nodes would wait for each other, or would each read the whole image
+// from the user's home directory. Both cost more than downloading the image once more.
 func (p Opener) leaseUnlessCached(
 	ctx context.Context, l launch.Launch, ref origin.Reference, q control.StageRequest, o image.Options,
 ) (*image.Image, func(), error) {

@@ -74,7 +74,7 @@ func (p Opener) IsInApptainersCache(img origin.Image) bool {
 	})
 }
 
-// BypassCache makes all further reads of a blob go to the registry. A swarm calls it when it repairs the blob.
+// BypassCache makes all further reads of a blob go to the registry. The peer-to-peer download calls it when repairing a corrupt blob.
 func (l localFirst) BypassCache(d ztoc.Digest) { l.rejected.Store(d, true) }
 
 // Reject implements fetch.Rejecter.

@@ -39,8 +39,8 @@ func (p Opener) ownLocations() (all []origin.IndexLocation) {
 	return all
 }
 
-// searched combines several locations for use as image.Options.IndexLocation. Its Locations method lists the user's index
-// directories, followed by index.location. The embedded methods access only index.location.
+// The searched type combines several locations for use as image.Options.IndexLocation. Its Locations method lists the user's index
+// directories, followed by index.location. Its other methods access only index.location.
 type searched struct {
 	origin.IndexLocation
 	all func() []origin.IndexLocation

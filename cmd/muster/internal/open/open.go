@@ -39,8 +39,9 @@ type Opener struct {
 	// NodeCache is an optional, additional cache to read layers from. It is set to the node's usual cache when Config names a
 	// temporary one.
 	NodeCache *store.Store
-	// BeforeFetch is called before a range of a blob is read. It is set if another job is downloading the image into Apptainer's cache, and
-	// may wait for that job. When it is set, this process does not enlarge its range requests, because the other job already does.
+	// BeforeFetch is called before a range of a blob is read. It is set if another job is downloading the image into Apptainer's cache. The
+	// function may wait for that job to fetch the range. When BeforeFetch is set, this process does not enlarge its range requests to read
+	// ahead, because the other job already reads ahead.
 	BeforeFetch func(context.Context, ztoc.Digest, ztoc.Range)
 	// StagedOnly makes Open fail where it would open the image directly.
 	StagedOnly bool
@@ -97,14 +98,15 @@ func (p Opener) shares(l *launch.Launch, o image.Options) bool {
 	return l != nil && p.Config.Run.Share && !o.RequireLazy && !p.Confirmed
 }
 
-// open opens an image by staging it, if the pull can be shared. Otherwise, or if staging fails and StagedOnly is not set, it
-// opens the image directly. The returned leave function is nil for an image that was opened directly.
+// open first tries to open an image through the agent or together with other nodes (p.staged), if p.shares allows that. It opens the image
+// directly if sharing is not allowed, or if p.staged fails and StagedOnly is not set. The returned leave function is nil for an image that
+// was opened directly.
 func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref origin.Reference, o image.Options) (img *image.Image, leave func(), err error) {
 	last := outage.LastUseOf(o.Store, uint32(os.Geteuid()), ref, o.Platform)
 	o.LastDigest = last.Digest()
 	if p.shares(l, o) {
 		img, leave, err = p.staged(ctx, *l, ref, o)
-		// Repeat the warning about the registry outage here, because the user does not see the warning that the swarm logs.
+		// Warn about the registry outage. The shared download has logged the same warning, but the user does not see that log.
 		if err == nil && img.Offline {
 			o.Log.Warn(outage.Warning, "image", ref, "digest", img.Resolved.Digest)
 		}
@@ -125,8 +127,8 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 	return img, leave, err
 }
 
-// own wraps img in a lifecycle.Image. If the image is opened for a launch or a conversion, own also publishes its indexes. In a
-// launch, a node publishes only if it is the first node or has pulled the image by itself.
+// own wraps img in a lifecycle.Image. It also publishes the image's indexes if the image is opened for a launch or a conversion (o.Export).
+// In a launch, a node publishes only if it is first in the node list or has pulled the image by itself.
 func (p Opener) own(img *image.Image, l *launch.Launch, o image.Options, leave func()) *lifecycle.Image {
 	owned := &lifecycle.Image{
 		Image: img, Cache: o.Store, Leave: leave,

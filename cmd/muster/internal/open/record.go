@@ -14,12 +14,12 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 )
 
-// slowStart is the threshold at which a start counts as slow, and is explained in a report.
+// slowStart is the duration from which a container start counts as slow. Reports use the same threshold to decide which starts to explain.
 const slowStart = 2 * time.Second
 
-// A soloRecord records the start of a single-node job that opens its image directly. In that case, there is no swarm to write the job's
-// history. The record is saved only if the start was slow or reads had to wait for data. Otherwise, the many fast starts of a job array
-// or a loop would put load on the home directory.
+// A soloRecord records the start of a single-node job that opens its image directly. Such a job uses neither an agent nor jobswarm.Join,
+// which normally write the job's history. The record is saved only if the start was slow or reads had to wait for data. Saving every fast
+// start of a job array or a loop would put load on the home directory.
 type soloRecord struct {
 	jobswarm.Recorder
 	image  *image.Image

@@ -26,12 +26,12 @@ var (
 // staged opens an image through the node's agent, or else together with the launch's other nodes, which make the same call.
 //
 // The nodes coordinate only the first few times that a launch opens an image (see maxSharedStarts). The limit exists because tasks that
-// start containers in a loop reach each start at different times, and must not wait for each other in every iteration.
+// start containers in a loop run at different speeds, and must not wait for each other in every iteration.
 func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Reference, o image.Options) (_ *image.Image, leave func(), err error) {
-	o.OnReadWait = nil // A swarm records the waits itself.
+	o.OnReadWait = nil // A shared download keeps its own record of how long reads wait.
 	var version hostpath.Version
-	// Leave the version empty for a directory that programs write to (IsLargeFiles). The version is part of the group's name, and all
-	// nodes must join the same group even if the directory changes while the nodes start.
+	// Leave the version empty for a directory that programs write to (IsLargeFiles). Nodes share a download only if their versions are
+	// equal (see groupOf), and they must share it even if the directory changes while they start.
 	if ref.File != "" && !ref.IsLargeFiles() {
 		version, err = hostpath.VersionOf(ref.File)
 		if err != nil {
@@ -47,8 +47,8 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 	}
 	switch {
 	case earlier == 0:
-	// After the first start, do not wait for the other nodes if the limit is reached or waiting has no benefit. Agents and the Apptainer
-	// wrapper share later downloads without a rendezvous, and a local image needs no download.
+	// This launch has opened the image before. Do not wait for the other nodes if maxSharedStarts is reached or waiting has no benefit:
+	// agents and the Apptainer wrapper share later downloads even if the nodes do not wait, and a local image needs no download.
 	case earlier == maxSharedStarts || useAgent || p.Apptainer != "" || p.StagedOnly || ref.IsLocal():
 		l.Nodes = nil
 	default:
@@ -92,8 +92,8 @@ func groupOf(l launch.Launch, ref origin.Reference, platform string, v hostpath.
 	return imageInLaunch(l, ref, platform) + v.OnAllNodes(hostpath.TasksKey)
 }
 
-// revisionOf returns the revision for a staging request to the agents. Like the result of groupOf, it is equal on the nodes that
-// open the same image in the same launch.
+// revisionOf returns the value for control.StageRequest.Revision. The value is equal on the nodes that open the same image in the same
+// launch.
 func revisionOf(l launch.Launch, ref origin.Reference, platform string, v hostpath.Version) string {
 	return store.Key(imageInLaunch(l, ref, platform) + v.OnAllNodes(hostpath.LeaseKey))
 }

@@ -7,9 +7,9 @@ import (
 	"github.com/muster-hpc/muster/agent/store"
 )
 
-// maxSharedStarts limits how many times the nodes of a launch open the same image together when there are no agents. Sharing only the
-// first start is not enough: a script often runs a few short commands before its main program, and the short commands exit before the
-// image is fully downloaded.
+// maxSharedStarts limits how many times the nodes of a launch wait for each other to download the same image together, when there are no
+// agents. Once is not enough: a script often runs a few short commands before its main program. The short commands exit before the download
+// is complete, so the main program still has to fetch the rest of the image.
 const maxSharedStarts = 4
 
 // A startCounter counts how often a launch has started an image on this node. It keeps the count in the cache, because each start
@@ -22,7 +22,8 @@ type startCounter struct {
 
 func (c startCounter) stoppedKey() string { return store.Key("no more shared starts " + c.launch) }
 
-// add counts a start, and returns the number of earlier starts. It returns maxSharedStarts if no further start is to be shared.
+// add counts a container start, and returns the number of earlier starts. It returns maxSharedStarts if this node should no longer wait for
+// the other nodes.
 func (c startCounter) add() (earlier int) {
 	for earlier := range maxSharedStarts {
 		if earlier > 0 && c.cache.Has(store.KindRef, c.stoppedKey()) {
@@ -36,10 +37,10 @@ func (c startCounter) add() (earlier int) {
 	return maxSharedStarts
 }
 
-// stopIfSlow is called at the end of a repeated start. If that start was slow, the tasks have probably drifted apart, and would wait for
-// each other again. The launch then shares only the first start of each image.
+// stopIfSlow is called after a launch has opened an image for the second or a later time. If opening was slow, the tasks probably run at
+// different speeds, and would delay each other again. From then on, this node waits for peers only the first time that it opens an image.
 func (c startCounter) stopIfSlow(began time.Time) {
 	if time.Since(began) >= slowStart {
-		_ = c.cache.PutBytes(store.KindRef, c.stoppedKey(), []byte("slow")) // After an error, the next start may wait too.
+		_ = c.cache.PutBytes(store.KindRef, c.stoppedKey(), []byte("slow")) // If this fails, the next start may wait for peers again.
 	}
 }

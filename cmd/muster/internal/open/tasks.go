@@ -72,7 +72,8 @@ func (p Opener) openCached(ctx context.Context, ref origin.Reference, cached ori
 	if err != nil {
 		return nil, err
 	}
-	// If the registry does not confirm the cached version, the job's nodes decide together which version to use.
+	// Fail unless the registry confirms that the cached version is current. After a failure, the caller waits for the job's other nodes,
+	// and the nodes choose a version together.
 	current, err := outage.IsCurrent(ctx, repo, cached, o.Platform, outage.MayUseLast)
 	if !current {
 		return nil, errors.Join(errors.New("the cached image may be outdated"), err)

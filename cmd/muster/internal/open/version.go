@@ -19,8 +19,8 @@ const TagMovedWarning = "the tag has moved; using the version that this step's f
 // StepVersion returns the digest that all nodes of this job step should use for a tag. The found parameter is the digest that this
 // node has resolved. The result differs from found if the tag has moved since the step's earliest node resolved it.
 //
-// Only a task's first use of a tag is adjusted, because the task may push a new image afterwards. On a later use, StepVersion
-// returns the given digest unchanged, and records it as the step's version.
+// StepVersion overrides the digest only the first time that a task uses a tag, because the task may later push a new image to that tag and
+// expect to run it. On a later use, StepVersion returns the given digest unchanged, and records it as the step's version.
 //
 // The name parameter identifies the tag and the kind of digest. A caller that passes the digest of a platform's manifest must not
 // use the same name as a caller that may pass the digest of a multi-platform index.

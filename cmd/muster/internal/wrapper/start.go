@@ -210,7 +210,8 @@ func (c *call) mount(ctx context.Context, v view) error {
 	defer func() { _, _ = lease.Release() }()
 	err = c.checkView(ctx, mounted)
 	if err != nil {
-		// Retry with the mount point itself. If the cache was cleaned during the download, the alias is gone but the mount still exists.
+		// Retry with the mount point itself. mounted.Dir may be a symbolic link in Apptainer's cache (see newAlias). If the cache was
+		// cleaned during the download, the link is gone but the mount still exists.
 		mounted.Dir = mounted.MountPoint
 		err = c.checkView(ctx, mounted)
 	}
@@ -229,7 +230,8 @@ func (c *call) mount(ctx context.Context, v view) error {
 	return runtime.Exec(command[0], command, env)
 }
 
-// checkView verifies that Apptainer can start in a view. The check must precede the exec, after which muster can no longer fall back.
+// checkView verifies that Apptainer can start in the mount namespace v. The check must run before muster execs Apptainer, because muster
+// cannot fall back to a SIF after the exec.
 func (c *call) checkView(ctx context.Context, v runtime.View) error {
 	test, err := v.Command(jobenv.Program("test"), "-d", filepath.Join(v.Dir, ".singularity.d"), "-a", "-x", c.program)
 	if err != nil {

@@ -158,8 +158,9 @@ func decodeLog(log []byte) []ztoc.Range {
 	return interval.Union(ranges)
 }
 
-// ResumeBlob resumes or starts the download of one of the entry's blobs. The caller must hold the entry's lock. An entry without
-// Names has no lock, and always gets a new download. ResumeBlob fails if the cache has been cleaned since it was opened.
+// ResumeBlob resumes or starts the download of one of the entry's blobs. The caller must hold the entry's lock. If e.Names is empty, the
+// entry has no lock, so ResumeBlob always starts a new download. ResumeBlob fails if the cache has been cleaned since this process opened
+// it.
 func (e Entry) ResumeBlob(ref ztoc.BlobRef) (_ *Partial, err error) {
 	writer := rand.Text()
 	if len(e.Names) > 0 {
@@ -313,7 +314,8 @@ func writeThrough(f *os.File) error {
 	return unix.Close(fd)
 }
 
-// A corrector is an io.Writer that takes a whole blob from offset 0 on, and stores the ranges that are missing or different in p.
+// A corrector is an io.Writer that completes and repairs p. The caller writes the whole blob to it, starting at offset 0. The corrector
+// stores only the ranges that are missing from p or differ from p's data.
 type corrector struct {
 	p   *Partial
 	off int64

@@ -13,9 +13,9 @@ import (
 const briefWait = 500 * time.Millisecond
 
 // registerUnlessAlone calls r.register for an image file or a directory, but avoids repeated waits for absent peers. A script may start
-// containers on only one rank, and that rank should not be delayed by peerWait for each image. After a node has found no peers, its
-// timeout therefore drops to briefWait until it finds peers again. If a node misses its peers because of the shorter timeout, the node
-// reads the file directly, as it would without muster.
+// containers on only one rank, and that rank should not be delayed by peerWait for each image. After a node has found no peers, the node
+// therefore waits only for briefWait, until it finds peers again. If a node misses its peers because of the shorter timeout, the node reads
+// the file directly, as it would without muster.
 func (j Options) registerUnlessAlone(ctx context.Context, r *rendezvous, self registration) (roster, error) {
 	cache, l := j.Member.Store, j.Launch
 	key := store.Key(fmt.Sprintln("alone in launch", l.Job, l.Step, l.Instance))

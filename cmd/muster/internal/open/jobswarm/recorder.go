@@ -9,7 +9,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 )
 
-// A Recorder keeps a node's records in the History up to date, because the scheduler may kill the process at any time.
+// A Recorder saves a node's records to the History. It saves them repeatedly, because the scheduler may kill the process at any time.
 type Recorder struct {
 	Launch launch.Launch
 	// Records returns the current records. Its argument is the sum of the durations passed to ReadWait.

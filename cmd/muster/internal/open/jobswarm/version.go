@@ -13,9 +13,10 @@ import (
 // agreementTTL is how long the version recorded by a step's earliest node applies to the step's other nodes.
 const agreementTTL = 10 * time.Minute
 
-// AgreeOnVersion makes the nodes of a step use the same version of an image, even nodes that start too late for the rendezvous.
-// The what parameter identifies the image, and own is the version that this node has found. The earliest caller records its version
-// in the home directory, and later callers get that version. If the record is unavailable or has expired, the result is own.
+// AgreeOnVersion makes the nodes of a step use the same version of an image, even nodes that start too late to share the download. The
+// parameter "what" identifies the image, and "own" is the version that this node has found. The earliest caller records its version in the
+// home directory, and later callers get that version. If the record is unavailable or has expired, AgreeOnVersion returns this node's
+// version.
 //
 // The record is stored in the job's history directory. It is a symbolic link, because creating a link is atomic on every file system.
 func AgreeOnVersion(step launch.Step, what, own string) string {

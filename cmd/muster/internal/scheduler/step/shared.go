@@ -108,7 +108,7 @@ func (r *Hooks) holdCovered(ctx context.Context, root runtime.HoldOptions, cover
 		return runtime.Hold(ctx, root)
 	}
 	deadline, _ := ctx.Deadline()
-	// Use only half of the remaining time: access to an original directory may hang, and the fallback needs time too.
+	// Use only half of the remaining time. Mounting over a shared directory may hang, and the retry without these mounts needs time too.
 	covering, cancel := context.WithTimeout(ctx, time.Until(deadline)/2)
 	defer cancel()
 	h, coverErr := runtime.Hold(covering, withCovers(root, covers))
