@@ -15,8 +15,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// threadsPerCore is how many threads the user's limit must allow for each core that a process uses. A mount needs about two threads per
-// core. The rest are left for muster's other processes, concurrent starts, and the user's own programs.
+// threadsPerCore is the thread budget for each core: a process uses one core for every 32 threads that the user may create. A mount needs
+// about two threads per core. The other threads are left for muster's other processes, concurrent starts, and the user's own programs.
 const threadsPerCore = 32
 
 // WithinThreadLimit returns n, or fewer cores if "ulimit -u" or a cgroup allows too few threads for n. A Go program that
@@ -34,7 +34,7 @@ func withinThreads(n int, threads float64) int {
 	return int(min(float64(n), math.Ceil(max(1, threads/threadsPerCore))))
 }
 
-// UseDefault sets GOMAXPROCS to the number of CPUs that the process may use now, capped by the argument and by WithinThreadLimit.
+// UseDefault sets GOMAXPROCS to the number of CPUs that the process may use now, but no higher than WithinThreadLimit(most).
 func UseDefault(most int) {
 	runtime.SetDefaultGOMAXPROCS()
 	cpus := runtime.GOMAXPROCS(0)

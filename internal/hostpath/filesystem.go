@@ -45,7 +45,8 @@ var (
 		"9p", "afs", "autofs", "beegfs", "ceph", "cifs", "dvs", "efs", "fhgfs", "gfs2", "glusterfs", "gpfs", "lustre", "nfs",
 		"nfs4", "ocfs2", "panfs", "pvfs2", "smb3", "virtiofs", "wekafs", "yrfs",
 	}
-	// unsharedFUSE lists the FUSE file systems that hold no user data, by mount subtype or mount source.
+	// unsharedFUSE lists the FUSE file systems that never count as Shared, because they hold no user data. Each entry is a prefix of a
+	// mount's subtype or source.
 	unsharedFUSE = []string{
 		"cvmfs2", "fuse-overlayfs", "gvfsd-fuse", "lxcfs", "muster", "portal", "rawBridge", "snapfuse", "squashfuse", "stargz",
 	}

@@ -19,8 +19,8 @@ func IsUnsupported(err error) bool {
 	return errors.Is(err, errors.ErrUnsupported) || errors.Is(err, errNotSupp) || errors.Is(err, unix.ENOLCK)
 }
 
-// Refresh makes the client of a network file system ask its server whether a file exists, and for its attributes. Opening the
-// file is not enough on FUSE, or on NFS with nocto. Errors are left for the caller's next access to report.
+// Refresh makes a network file system check with its server whether a file exists, and reload the file's attributes. Opening the file is
+// not enough on FUSE, or on NFS with nocto. Refresh ignores errors, because the caller's next access reports them.
 func Refresh(path string) {
 	var st unix.Statx_t
 	stat := func(path string) error {
@@ -52,9 +52,9 @@ func isFUSE(path string, device uint64) bool {
 	return known.(bool)
 }
 
-// RepeatLookup refreshes a FUSE client's cache entry for name, which stays cached even if its directory changes. The kernel
-// bypasses that cache only for a name that is about to be created, so RepeatLookup tries to create a hard link to "/". This creates
-// nothing, because linking a directory always fails.
+// RepeatLookup makes the kernel look up name again on a FUSE file system, where lookups stay cached even if the directory changes. The
+// kernel bypasses this cache only for a name that is about to be created, so RepeatLookup tries to create name as a hard link to "/".
+// Nothing is created, because linking a directory always fails.
 func RepeatLookup(dir int, name string) { _ = unix.Linkat(unix.AT_FDCWD, "/", dir, name, 0) }
 
 // plainRenames makes RenameNew's last fallback, an Lstat followed by a plain rename, atomic within this process.

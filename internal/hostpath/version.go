@@ -10,7 +10,7 @@ import (
 )
 
 // ListingTTL is how long a task may reuse another task's listing of an image directory without checking the files again. The TTL is long
-// enough for tasks that start together. It equals the time for which nodes without agents wait for each other.
+// enough for tasks that start together: nodes that share a download without agents wait equally long for each other to start.
 const ListingTTL = 5 * time.Second
 
 // A Version is the state of an image file or a directory at one moment. Processes compare versions to decide whether they may share a
@@ -53,7 +53,8 @@ func VersionOfFile(f *os.File) (Version, error) {
 // IsDir reports whether the path is a directory. A directory's version says nothing about the files in it.
 func (v Version) IsDir() bool { return v.st.Mode&syscall.S_IFMT == syscall.S_IFDIR }
 
-// OnThisNode returns a string that is equal for all processes on a node that see the same version of a file, or the same directory.
+// OnThisNode returns a version ID that processes on one node can compare. A file's ID changes when the file is modified or replaced. A
+// directory's ID changes only when the directory is replaced.
 func (v Version) OnThisNode() string {
 	if v.IsDir() {
 		return fmt.Sprint(v.st.Ino)
@@ -61,26 +62,26 @@ func (v Version) OnThisNode() string {
 	return fmt.Sprint(v.st.Ino, v.st.Size, v.st.Mtim, v.st.Ctim)
 }
 
-// A Key selects the format of the string that Version.OnAllNodes returns. There is one Key for each use of the string. Nodes
-// with different releases of muster must compute the same string, so never change the fields or the format of a released Key.
+// A Key selects the format of the version ID that Version.OnAllNodes returns. Each use of version IDs has its own Key. Nodes with different
+// releases of muster must compute the same ID, so never change a format that has been released.
 type Key int
 
 const (
-	// TasksKey identifies the swarm formed by the tasks of one launch. Copies of a file get the same string if their size and
-	// modification time are equal. Copies of a directory count as different images.
+	// TasksKey is used by tasks that were launched together and share a download without agents. Copies of a file get the same version ID
+	// if their size and modification time are equal. Copies of a directory get different IDs.
 	TasksKey Key = iota
-	// LeaseKey identifies the job that the agents run for a launch. Tasks can join the job for as long as it runs, and the file may be
-	// rebuilt in that time. The string therefore includes the change time, which differs even if the size and modification time do not.
+	// LeaseKey is used by tasks that ask the agents to stage an image. More tasks can join the staging operation later, possibly after the
+	// file was rebuilt with the same size and modification time. The version ID therefore includes the file's ctime.
 	LeaseKey
-	// StepKey identifies the image of a job step whose nodes all see the same file. The string includes a file's change time.
+	// StepKey is used for the image of a job step whose nodes all see the same file. The version ID includes the file's ctime.
 	StepKey
-	// StepCopiesKey is like StepKey, for nodes that may each have their own copy of the file. Instead of the change time, the
-	// string includes a hash of the file's beginning and end.
+	// StepCopiesKey is like StepKey, for nodes that may each have their own copy of the file. Copies differ in ctime, so the version ID
+	// includes a hash of the file's beginning and end instead.
 	StepCopiesKey
 )
 
-// OnAllNodes returns a string that is equal on all nodes that may share one download of the file or directory. The parameter k
-// selects the format. The string is empty for the zero Version.
+// OnAllNodes returns a version ID in the format k. Nodes that compute the same ID may share one download of the file or directory. The ID
+// is empty for the zero Version.
 func (v Version) OnAllNodes(k Key) string {
 	st, forStep := v.st, k == StepKey || k == StepCopiesKey
 	switch {

@@ -11,14 +11,14 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// Warning tells a user that the registry has not confirmed the image.
+// Warning tells a user that a cached image is being used, although the registry could not confirm that the image is up to date.
 const Warning = "the registry is unavailable; using the image as it was resolved before"
 
 // A LastUse records in the cache which version of a tag a user last ran on this node. The cache's ordinary entry for the tag is not
 // enough, because that entry may name an older version, or a version that was resolved or converted but never run. Nothing is recorded
 // for a local image.
 type LastUse struct {
-	// Key is the record's cache key. An agent also uses it as the scope of the layer indexes that it keeps with the record.
+	// Key is the record's cache key. An agent also uses Key to name the layerindex.Scope in which it caches the image's layer indexes.
 	Key string
 
 	cache *store.Store // nil for a local image

@@ -31,9 +31,9 @@ type Result struct {
 	Outage error
 }
 
-// Resolve returns the image to which the reference of repo points now. The parameter last is the cached image to which the
-// reference pointed last time. If the registry is unavailable, mode decides whether last is used. If the registry refuses the
-// request, Resolve always returns an error.
+// Resolve returns the current image for repo.Reference(). The parameter last is the cached result of the previous resolution. If the
+// registry is unavailable, mode decides whether Resolve falls back on last. If the registry refuses the request, Resolve always returns an
+// error.
 func Resolve(ctx context.Context, repo origin.Repository, last origin.Image, platform string, mode Mode) (Result, error) {
 	current, err := IsCurrent(ctx, repo, last, platform, mode)
 	if current {

@@ -15,13 +15,13 @@ const (
 	// maxMisses is the number of cache misses that ends a Grace early. Reaching this number shows that prefetching, whether based on a
 	// startup profile or on the image's command, has failed to predict what the program reads.
 	maxMisses = 8
-	// minGrace is the minimum delay before the download begins, so a command that exits sooner causes no download. A download would cache
-	// little data in that case, because downloads are aborted when the command exits.
+	// minGrace is the minimum delay before the download begins. A command that exits within minGrace causes no download. Little is lost by
+	// this, because the download would be aborted at the command's exit, before caching much data.
 	minGrace = Period / 5
 )
 
-// A Grace delays the download, so that a starting program has the network and the CPUs to itself. The delay ends early if the
-// program waits for one cache miss after another, because the network and the CPUs are then idle.
+// A Grace delays an image's background download, so that a starting program has the network and the CPUs to itself. The delay ends early
+// after maxMisses cache misses, because a program that keeps blocking on reads leaves the network and the CPUs idle.
 type Grace struct {
 	misses  atomic.Int64
 	waiting chan struct{}

@@ -16,7 +16,7 @@ import (
 // bound is the timeout for any single operation. It is much longer than necessary, so that a busy machine causes no failure.
 const bound = 90 * time.Second
 
-// A cell is the test of one promise in one column. Its methods are called from one goroutine.
+// A cell tests one promise in one column of the test table (see doc.go). The cell's methods are called from one goroutine.
 type cell struct {
 	column
 	t     *testing.T

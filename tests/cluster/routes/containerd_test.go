@@ -67,8 +67,8 @@ func (nodes containerdScheduler) submit(c *cell, src *source, _ string) allocati
 	return j
 }
 
-// A containerdJob is a set of containers. Removing the job's image also frees the cached layers, so the image normally stays on the nodes
-// until the current part of the cell ends. If cell.checksLeftovers is set, the image is removed when the job ends.
+// A containerdJob is a set of containers. The job's image normally stays on the nodes until cell.part returns, because removing the image
+// would also free cached layers that later jobs should reuse. If cell.checksLeftovers is set, the image is removed when the job ends.
 type containerdJob struct {
 	c         *cell
 	nodes     containerdScheduler
@@ -105,7 +105,7 @@ func (j *containerdJob) launch(s *step) {
 		if err := tasks.Wait(); err != nil {
 			output, status = err.Error(), 1
 		}
-		// If these files cannot be written, the cell times out waiting for them.
+		// Ignore write errors. If the status file is missing, the test fails with a timeout.
 		_ = errors.Join(os.WriteFile(s.dir+"/output", []byte(output), 0o644), os.WriteFile(s.dir+"/status", []byte(strconv.Itoa(status)), 0o644))
 	})
 }

@@ -9,7 +9,7 @@ import (
 
 // A scheduler runs the jobs of a site.
 type scheduler interface {
-	// newUser returns the account of a cell. No two cells have the same number.
+	// newUser returns the account that runs the cell's jobs. The parameter number is unique to the cell, so a UID can be derived from it.
 	newUser(c *cell, number int) user
 	// submit starts a job on the cell's nodes. The job runs the shell lines in settings before its steps.
 	submit(c *cell, src *source, settings string) allocation
@@ -26,7 +26,7 @@ type allocation interface {
 	cancel()
 }
 
-// A job runs steps on one source.
+// A job is a scheduler job whose steps all use the same image or directory.
 type job struct {
 	allocation
 	c      *cell

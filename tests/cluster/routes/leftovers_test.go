@@ -43,7 +43,7 @@ func (c *cell) leftovers(jobs []*job) (left []string) {
 		}
 		for _, path := range c.files(h, localDisk+"/*", "/dev/shm/*") {
 			isBrokers := strings.HasPrefix(path, localDisk+"/flux-") // Flux leaves its broker's files when it kills a batch job
-			// The script from mountCommand creates these mount points. The scheduler may kill the script before it has removed them.
+			// Ignore the mount points that mountCommand's script creates, because the scheduler may kill the script before its cleanup.
 			isScripts := strings.HasPrefix(path, localDisk+"/mountpoint.")
 			if c.owns(h, path) && !isBrokers && !isScripts && !strings.HasPrefix(path, c.user.cacheDir()) {
 				found("temporary file", path)

@@ -168,8 +168,8 @@ func oneCopy(c *cell) {
 		afterFirst := src.copies()
 		j.start(second).read(src.early, src.late).end()
 		j.end()
-		// A command's download is aborted when the command exits. After a lazy start, data that the first step has not read may still be
-		// in transit at that moment. The second step then downloads that data again.
+		// A command such as 'muster run' aborts its background download on exit, and loses any data that is still in transit. After a lazy
+		// start, the second step may therefore download again some data that the first step did not read.
 		var inTransit float64
 		if c.route.isCommand() && len(src.late.content) == large {
 			inTransit = min(afterFirst, 1) - 0.5
@@ -196,7 +196,7 @@ func oneCopy(c *cell) {
 	}
 	switch {
 	case c.nodes == 1:
-	case c.agents || c.route.name == "wrapper": // The wrapper has a cache that nodes share.
+	case c.agents || c.route.name == "wrapper": // With the Apptainer wrapper, nodes share a cache even without agents.
 		c.part("on different nodes", func() { check(equalHalves(small), stepOptions{on: c.hosts[1:]}, stepOptions{on: c.hosts[:1]}) })
 	default:
 		c.omit("steps on different nodes cannot share a copy, because no process serves a node's cache once its task has ended")
@@ -282,8 +282,8 @@ func indexStays(c *cell) {
 // publishing is how long an agent may take to publish the index and the startup profile after a job has ended.
 const publishing = 20 * time.Second
 
-// cleanEnd checks that no task starts after its job is cancelled. It also checks that an ended job leaves nothing behind, and that
-// nothing reappears later. This includes nodes that learned of the job only through a peer's request.
+// cleanEnd checks that no task starts after its job is cancelled. It also checks that an ended job leaves nothing behind, and that nothing
+// reappears later. The checks also cover nodes that ran no task, but received a peer's request for the job.
 func cleanEnd(c *cell) {
 	c.checksLeftovers = true
 	var (

@@ -12,8 +12,8 @@ type route struct {
 	// kinds lists the kinds of source that the route can open. A promise uses kinds[0] unless it tests a particular kind.
 	kinds []sourceKind
 
-	// command is set if the user invokes the route as a command, such as 'muster run'. It returns a shell line that opens src and runs
-	// the script at the path program. The script's argument is the directory that contains the source's files.
+	// command is set if the user invokes the route as a command, such as 'muster run'. It returns a shell line that opens src and runs a
+	// script. The parameter program is the script's path. The script's argument is the directory that contains the source's files.
 	command func(src *source, program string) string
 
 	// jobOptions or stepOptions is set if the user selects the route with scheduler options. They return the options for a job and for a

@@ -48,7 +48,7 @@ type site struct {
 
 const (
 	siteNodes = several + 1
-	// localDisk is a directory that is different on each node.
+	// localDisk is the path at which each node mounts its own local disk.
 	localDisk = "/srv"
 	// programsImage is the name of an image that has only the layer with the programs.
 	programsImage = "programs"
@@ -61,7 +61,7 @@ type sites struct {
 	t         *testing.T // the sites are shut down when this test ends
 	dir       string
 	muster    string
-	apptainer string // the prefix of the real Apptainer
+	apptainer string // Apptainer's installation directory
 	files     *parallelfs.FS
 	// The nodes of each site reach the registry through their lab's proxy. The field direct is the registry's own address, which the test
 	// uses to publish images.
@@ -94,7 +94,8 @@ func newSites(t *testing.T) *sites {
 	t.Cleanup(s.files.Close)
 	entries, err := images.Programs("/bin/sh", "/usr/bin/md5sum")
 	must(err)
-	s.programs = images.Layer(append(entries, images.File("etc/passwd", ""), images.File("etc/group", ""))...) // Apptainer wants these two
+	// Apptainer expects /etc/passwd and /etc/group in the image.
+	s.programs = images.Layer(append(entries, images.File("etc/passwd", ""), images.File("etc/group", ""))...)
 	s.registry, err = registry.NewHandler(s.dir+"/registry", registry.Options{Referrers: true})
 	must(err)
 	server := httptest.NewServer(s.registry)

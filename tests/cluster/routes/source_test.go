@@ -28,7 +28,7 @@ const (
 	sharedDirectory sourceKind = "directory"
 )
 
-// A file is one of the files of a source.
+// A file is test data that tasks read from an image or a directory. Its digest is the MD5 sum of its content.
 type file struct{ name, content, digest string }
 
 func newFile(name string, size int) file {
@@ -58,8 +58,8 @@ type source struct {
 // newSource returns a source of the kind that the cell's route usually opens.
 func (c *cell) newSource(size int) *source { return c.newSourceOf(c.route.kinds[0], size) }
 
-// These are the sizes of the file "late". A large source costs more CPU time, but lazy starts need it, because muster does not load
-// smaller layers lazily.
+// large and small are sizes for the file source.late. Tests of lazy starts need the large size, because muster does not load smaller layers
+// lazily. The small size saves CPU time.
 const (
 	large = 4 << 20
 	small = 128 << 10
@@ -109,8 +109,8 @@ func (s *source) writeNewVersion() {
 	}
 }
 
-// content returns the source's image. The data layer is the lowest layer. If the programs layer were the lowest, containerd would share
-// that layer's snapshot between all cells.
+// content returns the source's image. The data layer comes first, so that cells share no containerd snapshots. The layer sites.programs is
+// identical in all images, so containerd would share its snapshot if it came first.
 func (s *source) content() images.Image {
 	return images.Image{Layers: []images.Blob{s.data, s.c.site.programs}, Config: imageConfig}
 }
@@ -132,8 +132,8 @@ func dataLayer(files []file) images.Blob {
 	return images.NewLayer(images.MediaLayerGzip, blob.Bytes(), archive)
 }
 
-// withIndex attaches an index to an image in the registry, so that jobs can start before it is downloaded. The other
-// kinds of sources need no index for that.
+// withIndex attaches an index to a registry image, so that jobs can start before the image is downloaded. It does nothing for a SIF or a
+// directory, which start lazily without an index.
 func (s *source) withIndex() *source {
 	if s.kind == registryImage {
 		s.c.site.publisher(s.c, "index", "push", s.c.site.directRef(s.name))
@@ -157,7 +157,7 @@ func (s *source) copies() float64 {
 	return float64(s.c.site.Origin.Bytes(s.dataRequests())) / float64(s.data.Size)
 }
 
-// requests lists the registry's responses with the source's data, one on each line.
+// requests formats the registry's log of requests for the data layer, one request per line.
 func (s *source) requests() string {
 	var text strings.Builder
 	for _, r := range s.c.site.Origin.Log(s.dataRequests()) {

@@ -38,7 +38,7 @@ exec /bin/sh <$dir/task$n.in >>$dir/task$n.out 2>&1
 type stepOptions struct {
 	on      []*lab.Host // the nodes that run the step; nil means all of the job's nodes
 	perNode int         // the number of tasks on each node
-	route   *route      // a route other than the cell's
+	route   *route      // overrides the cell's route, if set
 	// warmUp makes each task run the route's command with an empty program first.
 	warmUp bool
 	// late lists the nodes whose tasks wait for step.release before running the route's command. It affects only command routes, because
@@ -51,9 +51,9 @@ type step struct {
 	stepOptions
 	c      *cell
 	source *source
-	dir    string   // has the step's scripts, pipes and output
+	dir    string   // contains the step's scripts, pipes and output
 	tasks  []*shell // in the order in which the tasks start
-	gate   *shell   // each late task reads one line from this pipe
+	gate   *shell   // a pipe that blocks the tasks on the nodes in stepOptions.late until release is called
 	calls  int      // how many commands the test has sent
 }
 
@@ -74,7 +74,7 @@ func (c *cell) newStep(src *source, o stepOptions) *step {
 	}
 	o.perNode = max(1, o.perNode)
 	s := &step{stepOptions: o, c: c, source: src, dir: c.newDir("step")}
-	c.must(os.Chmod(s.dir, 0o777)) // tasks that root starts run as the image's user
+	c.must(os.Chmod(s.dir, 0o777)) // if root starts the tasks, they run as the image's USER, who must be able to write here
 	c.steps = append(c.steps, s)
 	for i := range len(o.on) * o.perNode {
 		s.tasks = append(s.tasks, c.newShell(fmt.Sprint(s.dir, "/task", i)))
@@ -115,8 +115,8 @@ func (s *step) release() {
 	}
 }
 
-// confine makes each task on the nodes in stepOptions.late bind itself to one CPU. The processes that launch the tasks stay unbound, as
-// with Slurm's task/affinity plug-in without a cpuset.
+// confine makes each task on the nodes in stepOptions.late bind itself to one CPU. The processes that launch the tasks stay unbound. This
+// imitates Slurm's task/affinity plug-in on a cluster that uses no cpusets.
 func (s *step) confine() {
 	s.c.writeFile(s.dir+"/binding", `taskset -pc $(awk '/^Cpus_allowed_list/ { print $2 + 0 }' /proc/self/status) $$ >/dev/null
 export SLURM_CPUS_ON_NODE=1 SLURM_CPU_BIND_TYPE=mask_cpu: SLURM_CPU_BIND_LIST=0x$(taskset -p $$ | awk '{ print $NF }')
@@ -161,7 +161,7 @@ func (s *step) send(command string, tasks ...*shell) (outputs func() []string) {
 	}
 }
 
-// startReading makes every task read a file of the source. The returned function waits for them, and checks the content.
+// startReading makes every task read a file of the source. The returned function waits for the reads, and checks the content.
 func (s *step) startReading(f file) (wait func()) {
 	s.awaitTasks(len(s.tasks))
 	outputs := s.send("md5sum <$ROOT/"+f.name, s.tasks...)

@@ -102,7 +102,7 @@ func TestPromises(t *testing.T) {
 // A table collects the outcomes of the cells.
 type table struct {
 	mu       sync.Mutex
-	outcomes map[[2]string][2]string // the outcome and its reason, by the names of the promise and the column
+	outcomes map[[2]string][2]string // maps {promise name, column name} to {outcome, reason}
 }
 
 func (t *table) set(p promise, c column, outcome, reason string) {
@@ -114,7 +114,8 @@ func (t *table) set(p promise, c column, outcome, reason string) {
 	t.outcomes[[2]string{p.name, c.String()}] = [2]string{outcome, reason}
 }
 
-// String returns one line for each column, followed by the reasons as numbered notes. A cell that has not run is empty.
+// String formats the table transposed, so each value of type column gets one line. The reasons for the outcomes follow as numbered
+// footnotes. A cell that has not run is left blank.
 func (t *table) String() string {
 	var text, notes strings.Builder
 	numbers := map[string]int{}

@@ -28,7 +28,8 @@ func (s *site) command(u user, h *lab.Host, script string) *exec.Cmd {
 	cmd := h.Command("setpriv", "--reuid", id, "--regid", id, "--clear-groups", "sh", "-ec", `cd "$HOME"; `+script)
 	cmd.Env = slices.Concat(s.env, []string{"HOME=" + u.home, "TMPDIR=" + localDisk, "APPTAINER_NOHTTPS=1", "APPTAINER_DIR=" + s.apptainer})
 	if u.id != 0 {
-		// The lab's home directories are on a local file system, so muster would keep one cache there for all nodes.
+		// Give each node its own cache. The lab's nodes share home directories that are on a local file system. By default, muster would
+		// put the cache there, and all nodes would use the same cache.
 		cmd.Env = append(cmd.Env, "MUSTER_STORE_DIR="+u.cacheDir())
 	}
 	return cmd
@@ -57,7 +58,7 @@ func (c *cell) become(other user) (restore func()) {
 	return func() { c.user = own }
 }
 
-// A process is one of the user's processes.
+// A process describes a Linux process that the cell's user runs on a node, as read from /proc.
 type process struct {
 	host        *lab.Host
 	pid, parent string // as the host sees them
