@@ -124,7 +124,7 @@ func (m *Member) Open(ctx context.Context, q control.StageRequest, o image.Optio
 	}
 	plan := j.Plan()
 	opened.Offline = plan.Offline
-	// Mark the layers that this job has just indexed as ModePulled, because OpenOwn reports them as ModeKept.
+	// OpenOwn reports ModeKept for every layer whose index is cached. Change the mode to ModePulled if this job has just built the index.
 	for i, l := range opened.Layers {
 		if l.Mode == image.ModeKept && !img.Ref.IsFile() && plan.IsLayer(plan.Number(l.Digest)) && plan.NodesIndex(l.Digest) {
 			opened.Layers[i].Mode = image.ModePulled

@@ -185,8 +185,8 @@ func TestIdleMountIsReusedOnlyIfItsFilesAreIntact(t *testing.T) {
 	}
 }
 
-// When an image's first job ends, its nodes rename the metadata files that they derived from a peer's index. The renaming must not
-// prevent the reuse of the job's idle mounts.
+// Metadata files that are derived from a peer's index are first cached under job-specific names, and are renamed when the job ends. The
+// renaming must not prevent the reuse of the job's idle mounts.
 func TestIdleMountsOfAnImagesFirstJobAreReused(t *testing.T) {
 	w := newWorld(t, 12<<20)
 	nodes := w.swarm(3, func(i int, o *agent.Options) { w.withMounts(i, o); o.Spare = time.Hour })

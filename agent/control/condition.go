@@ -8,9 +8,9 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A LeaseCondition keeps an agent from downloading an image unnecessarily, for example when the user has already cached the image. The
-// agent cannot read from the user's cache, because the agent's access checks must know which registry sent each cached byte. Agents up to
-// release 0.2.0 ignore the condition. Only a lease for a single node may have a condition.
+// A LeaseCondition tells an agent to decline a lease that would cause a needless download, for example of an image in the user's own cache.
+// The agent cannot copy from the user's cache, because the agent's access checks must know which registry sent each cached byte. Agents up
+// to release 0.2.0 ignore the condition. Only a lease for a single node may have a condition.
 type LeaseCondition struct {
 	// CallerHas lists the blobs in the caller's own caches; see AddBlob. If the list includes all layers of the image, the agent declines
 	// the lease, unless every layer is also cached by the agent or by a peer.

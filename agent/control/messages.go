@@ -195,8 +195,8 @@ type UnstageRequest struct {
 	Revision string `json:"revision,omitempty"`
 	// Announced ends what was announced by this agent, and only where nobody has asked for it in earnest.
 	Announced bool `json:"announced,omitempty"`
-	// Over says that the scheduler has ended the job. If Announced is set, requests stop waiting for the job's image. Otherwise, the
-	// job's other nodes can no longer start the job on this node. Only an administrator's request has these effects.
+	// Over says that the scheduler has ended the job. With Announced, Over aborts the requests that are waiting for the job's image.
+	// Without Announced, it stops peers from starting the job on this node again. Over is ignored unless the caller is an administrator.
 	Over bool `json:"over,omitempty"`
 }
 

@@ -312,7 +312,7 @@ func (s *Store) punch(it item, target int64) {
 	if err != nil {
 		return
 	}
-	defer f.unmap() // errors are harmless: only the header and the block table are written through the mapping
+	defer f.unmap() // ignore the error: eviction writes no blob data, so none can be lost
 	if f.sealed() {
 		return
 	}
@@ -338,7 +338,7 @@ func (s *Store) punchExcept(it item, ranges []ztoc.Range) {
 	if err != nil {
 		return
 	}
-	defer f.unmap() // errors are harmless: only the header and the block table are written through the mapping
+	defer f.unmap() // ignore the error: eviction writes no blob data, so none can be lost
 	if f.sealed() {
 		return
 	}

@@ -12,9 +12,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A useLog lists the cached files that a mount verifies only once, when it opens them: indexes, file system metadata, decompressed
-// copies and plain blobs. If one of them is overwritten later, the mount may serve wrong data, even after the cache has been repaired.
-// The log is a file, so that it survives a restart of the agent or of the mount's server.
+// A useLog lists the cached files that a mount has opened: indexes, file system metadata, decompressed copies and plain blobs. A mount
+// verifies these files only when it opens them. If a file is overwritten later, the mount may serve wrong data, even after the cache has
+// been repaired. VerifyUseLog detects this case. The log is a file, so that it survives a restart of the agent or of the mount's server.
 type useLog struct {
 	path string // empty if nothing is logged
 
@@ -35,7 +35,8 @@ type fileIdentity struct {
 	// BirthTime is needed because file systems reuse inode numbers. It is zero if the file system does not report it.
 	BirthTime int64 `json:"btime,omitempty"`
 	Size      int64 `json:"size"`
-	// ChangeTime is zero for a memory-mapped file, because every use updates such a file's timestamps. Its checksum is verified instead.
+	// ChangeTime is left zero for memory-mapped files, because every use updates their timestamps. Changes to these files are detected by
+	// checksum instead.
 	ChangeTime int64 `json:"ctime,omitempty"`
 }
 

@@ -33,7 +33,7 @@ type Layers struct {
 type State struct {
 	Layers Layers
 
-	Claimed      bool // a staging request has arrived; false if the job is known only from an announcement or a peer's plan
+	Claimed      bool // a staging request has arrived; false if only the scheduler's advance notice or a peer's plan has arrived
 	Done         bool // the job has reached the requested readiness, or has failed
 	ModelReader  bool // a program has recently waited for a part of a raw file, such as a model
 	StillLoading bool // the job's tasks started less than startup.MaxPeriod ago, and have recently waited for data
@@ -98,15 +98,15 @@ func verifyLater(t Traits, s State) bool {
 	return t.Lazy && s.Layers.Indexed && !s.Layers.Local && !s.RebuildsIndex
 }
 
-// paused decides Schedule.Paused. A download pauses while tasks run on this node, unless a program cannot start without the download.
-// Downloads for delegated and unscheduled jobs never pause, because this node's tasks are unrelated to those jobs.
+// paused decides Schedule.Paused. A download pauses while tasks run on this node, unless a program cannot start without the download. With
+// Traits.Delegated or Traits.Unscheduled, the download never pauses, because this node's tasks are unrelated to the job.
 func paused(t Traits, s State) bool {
 	delaysStart := t.Served && s.Claimed && !s.Done
 	return s.TasksRunning && !s.FetchOn && !delaysStart && !t.Delegated && !t.Unscheduled
 }
 
-// budgeted decides Schedule.Budgeted. The budget protects running tasks from work that nobody is waiting for. For a delegated job, the
-// budget applies even if no tasks are running, because a node that seeds for other nodes always has other users.
+// budgeted decides Schedule.Budgeted. The budget protects running tasks from work that nobody is waiting for. With Traits.Delegated, the
+// budget applies even if no tasks are running, because a node that fetches images for other nodes is assumed to have other users.
 func budgeted(t Traits, s State) bool {
 	if t.Delegated {
 		return !s.SeedAwaited
@@ -114,9 +114,9 @@ func budgeted(t Traits, s State) bool {
 	return s.TasksRunning && !IsAwaited(t, s) && !s.ModelReader
 }
 
-// hashingYields decides Schedule.HashingYields. Hashing yields to a starting program, because verifying whole layers does not help the
-// program to start. A program counts as starting while its tasks are new. Without a startup profile, startup takes longer, so the program
-// also counts as starting while it has cache misses.
+// hashingYields decides Schedule.HashingYields. Hashing slows down while a program starts, because verifying whole layers does not help the
+// program to start. Startup normally lasts while State.TasksAreNew is true. Without a startup profile, startup takes longer, so it also
+// lasts while State.StillLoading is true.
 func hashingYields(t Traits, s State) bool {
 	return budgeted(t, s) && verifyLater(t, s) && (s.TasksAreNew || s.StillLoading && !s.Layers.Profiled)
 }

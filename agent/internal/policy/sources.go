@@ -125,7 +125,8 @@ func (n Node) Fallback(tree, holders int, resolvers []int) (list []Choice) {
 	}
 	list = append(list, n.AnyPeer(tree)...)
 	for _, c := range choices(Resolver, resolvers) {
-		if n.isUnresponsiveCache(c) && !slices.Contains(list, Choice{Kind: Cached, Index: c.Index}) { // Sources skipped this resolver
+		// Node.Sources omits unresponsive resolvers. Try them last, unless they are already in the list.
+		if n.isUnresponsiveCache(c) && !slices.Contains(list, Choice{Kind: Cached, Index: c.Index}) {
 			list = append(list, c)
 		}
 	}

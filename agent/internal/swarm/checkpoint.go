@@ -49,8 +49,8 @@ func (j *Job) fileMetadata() (blobs [][]byte) {
 	return blobs
 }
 
-// savedMetadata keeps the blobs of Checkpoint.Metadata in memory once a checkpoint has read them. Later checkpoints, which may be taken
-// under Swarm.mu, then need no disk and are complete even if the cache has lost the blobs.
+// savedMetadata keeps the blobs of Checkpoint.Metadata in memory after the first read. Later checkpoints thus avoid disk I/O, which matters
+// because the caller may hold Swarm.mu. They also include any blobs that the cache has lost since then.
 type savedMetadata struct {
 	blobs sync.Map // ztoc.Digest → []byte
 }

@@ -30,7 +30,7 @@ type Job struct {
 	accepted bool           // see Checkpoint.Accepted
 
 	startedBy string   // the peer that started the job; cleared when a local user requests the job; guarded by Swarm.mu
-	askers    []string // peers that may hold the job; see held.go; guarded by Swarm.mu
+	askers    []string // peers that may still need the job; see watchHolders; guarded by Swarm.mu
 	evicted   bool     // makeRoom has evicted the job; guarded by Swarm.mu
 
 	ctx      context.Context // ended by Unstage and by shutdown
@@ -40,7 +40,7 @@ type Job struct {
 	ending   sync.Mutex            // held while the consumer releases the image
 	stalled  atomic.Pointer[error] // see Stalled
 
-	awaitsHolder atomic.Bool // true while awaitHolder waits for the job to be held
+	awaitsHolder atomic.Bool // true while mounting is delayed because Job.Held is false
 
 	request    *request
 	resolution *resolve.Resolution
@@ -118,8 +118,8 @@ func (j *Job) inUse() bool { return j.Progress.State().Mount != "" }
 // hasReaders reports whether programs may read the image, through the job's mount or through a lease.
 func (j *Job) hasReaders() bool { return j.inUse() || j.traits().Leased }
 
-// isReady reports whether the job has reached the requested readiness, or is only waiting for a request that allows it to mount (see
-// awaitHolder). In both cases, the job's remaining work runs in the background.
+// isReady reports whether the job is as ready as its request demands, or is only waiting in awaitHolder for permission to mount. In both
+// cases, the job's remaining work runs in the background.
 func (j *Job) isReady() bool { return j.Progress.Done() || j.awaitsHolder.Load() }
 
 // retriesDownload reports whether a failed download is tried again instead of failing the job: the user already has the

@@ -59,8 +59,8 @@ func (sw *Swarm) lease(ctx context.Context, c control.Caller, request resolve.Re
 		return control.Errorf(control.CodeNoAgent, "%v", errStopped)
 	}
 	err = errors.Join(err, sw.End(j))
-	// This node may have started the job on nodes that run no task. Tell those nodes to end the job, because agents up to release 0.2.0
-	// would otherwise keep it for an hour.
+	// This node may have started the job on peers where no task runs, and thus no lease will end the job. Tell the peers to end it, because
+	// agents up to release 0.2.0 would otherwise keep the job for an hour.
 	if len(request.Hosts) <= cluster.TreeAbove {
 		unheld := unstageRequest{Job: j.ID, UID: int64(request.UID), Unclaimed: true}
 		sw.Go(func() { sw.unstageAt(sw.ctx, sw.Node.Others(request.Hosts), unheld, sw.o.Ask) })

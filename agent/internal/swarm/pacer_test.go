@@ -23,7 +23,8 @@ type daemonOwner struct{ noOwner }
 
 func (daemonOwner) Unscheduled(q resolve.Request) bool { return q.FromContainerd() }
 
-// newIdleJob returns a job that has a plan for one layer and is not running. The words of situation describe its state.
+// newIdleJob returns a job that has a plan for one layer and is not running. The situation parameter holds keywords, such as "member", that
+// select the job's state.
 func newIdleJob(t *testing.T, q resolve.Request, situation string) *Job {
 	is := func(word string) bool { return strings.Contains(situation, word) }
 	sw := newSwarm(t, peer.NewMemory(), "here", nil)

@@ -139,7 +139,7 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 		err = j.awaitHolder(ctx)
 	}
 	if err == nil {
-		// Reserve space again, because the earlier call did nothing if the job was not yet held.
+		// Call reserve again. If a peer started the job, the first call may have done nothing, because no local user needed the image yet.
 		err = j.space.reserve()
 	}
 	if err == nil {
@@ -151,7 +151,8 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if j.traits().listsImage && j.Session.Complete() { // a short job may end before Job.stage lists the image
+	// Add the image to the list of cached images now, because a short job may end before Job.stage adds it.
+	if j.traits().listsImage && j.Session.Complete() {
 		j.swarm.Catalog.List(img)
 	}
 	j.reached(control.Mounted)
@@ -250,7 +251,8 @@ func (j *Job) run() {
 			}
 		})
 	case (!j.Claimed() || j.traits().Leased) && j.swarm.drop(j):
-		// drop has ended the job. A claimed job without a lease is never dropped here, because nodes that start later may need its plan.
+		// The job has been removed. A job with a staging request other than a lease is kept, because nodes that start later may need its
+		// plan.
 	case j.wasDeclined(): // This is not a failure, because the user's command opens the image by itself.
 		j.Progress.Fail(err, control.CodeUnsupported)
 	case !j.traits().ofThisNode:

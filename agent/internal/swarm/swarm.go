@@ -53,8 +53,8 @@ type Swarm struct {
 	cancel   context.CancelCauseFunc
 	work     await.Group // of jobs; requests may arrive until the connections are closed
 	draining atomic.Bool
-	// leftCrowd says that a large job has just ended, and that this node was not among the first cluster.EnoughHolders nodes in the job's
-	// plan. Those nodes announce the partly cached layers immediately, so this node does not have to; see Holdings.
+	// leftCrowd says that this node need not hurry to tell peers about the partly cached layers of a job that has just ended. Only the
+	// first cluster.EnoughHolders nodes of a job announce their layers immediately, and this node was not one of them. See Holdings.
 	leftCrowd atomic.Bool
 
 	mu     sync.Mutex

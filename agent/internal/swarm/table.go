@@ -146,7 +146,7 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 		case q.Announced && s.Mount != "", old.traits().Delegated:
 			return old, nil
 		case from != "" && s.Phase == control.PhaseFailed && old.Held() && old.traits().Leased:
-			// Keep the failed job. The lease is about to end it, and would leave a replacement job running.
+			// Do not replace the failed job. Swarm.lease is about to end only the old job, so a replacement would keep running.
 			return old, nil
 		case !q.Announced && !old.Claimed() && old.resolution.GaveUp(): // retry with the user's credentials
 		case s.Phase == control.PhaseFailed && (!finished || q.Try != "" && q.Try == old.Request().Try):

@@ -23,8 +23,8 @@ type traits struct {
 	// listsFiles says that the job adds the image to the list of cached images as soon as all its files are on this node. Some
 	// files may still be read from an earlier version of the image at that point.
 	listsFiles bool
-	// keepsReusePlan says that the job must not delete the reuse plan that is cached under its ID. That plan, which says which
-	// files come from earlier versions of the image, is pinned together with the image.
+	// keepsReusePlan says that the job must not delete its cached reuse plan, because the plan is pinned together with the image. A reuse
+	// plan lists the files that are read from earlier versions of the image.
 	keepsReusePlan bool
 	// publishes says that the job may write indexes and a startup profile to the index location.
 	publishes bool
@@ -57,5 +57,5 @@ func traitsOf(q resolve.Request, owner Owner) traits {
 	}
 }
 
-// traits returns what the job may do. The result can change when a request claims the job or asks for a higher readiness.
+// traits returns what the job may do. The result can change when a later staging request is merged into the job's request.
 func (j *Job) traits() traits { return traitsOf(j.Request(), j.swarm.Owner) }

@@ -24,7 +24,7 @@ const (
 	ConfigName = "image.json"   // the image's environment and command
 	BundleName = "config.json"  // a prolog may add it, to make the directory an OCI bundle
 	idleName   = "idle"         // an empty file that exists while the mount belongs to no job
-	useLogName = "cached-files" // the store.Options.UseLog of a reusable mount
+	useLogName = "cached-files" // lists the cached files that a reusable mount has opened; see store.Options.UseLog
 )
 
 const (

@@ -84,9 +84,8 @@ func Build(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 		release()
 		return nil, err
 	}
-	// For a shared cache directory, a job step mounts every file of this image over the original file. Fail if serving all these files
-	// would exceed the limit on open files, so that the step reads the originals instead. Skip the check for a resumed mount, which is
-	// already in use.
+	// If the image is a copy of a shared directory, a job step mounts each copied file over its original. Fail if serving all the copies
+	// would exceed the limit on open files; the step then reads the originals. Skip the check for a resumed mount, which is already in use.
 	if covered := len(img.Config().Originals); covered > 0 && r.Table == nil {
 		err = openfiles.NewBudget().Take(len(img.Resolved.Layers), covered)
 	}

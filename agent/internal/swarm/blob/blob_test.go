@@ -163,7 +163,7 @@ func TestWaitRechecksDroppedPrefix(t *testing.T) {
 	}
 }
 
-// Every announcement lists the complete blobs, so the cost of checking one blob must not grow with the size of the cache.
+// A node checks every blob each time it tells peers what it has cached, so one check must not get slower as the cache grows.
 func TestCompleteDoesNotScanTheCache(t *testing.T) {
 	st, err := store.Open(t.TempDir(), store.Options{Quota: 64 << 20})
 	if err != nil {

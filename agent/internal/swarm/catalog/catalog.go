@@ -101,7 +101,8 @@ func (c *Catalog) List(img origin.Image) {
 	}
 }
 
-// Keys lists what this node announces in the holder directory. running lists the layers of its running jobs.
+// Keys returns the keys under which peers can find this node's cached data in peer.Directory. The running parameter lists the layers of
+// this node's running jobs.
 func (c *Catalog) Keys(running []ztoc.BlobRef) (keys []ztoc.Digest) {
 	st, layers := c.Cache.Store, slices.Clone(running)
 	for _, key := range c.images.Keys() {
@@ -135,9 +136,9 @@ func (c *Catalog) Keys(running []ztoc.BlobRef) (keys []ztoc.Digest) {
 	return keys
 }
 
-// layerKeys returns the keys to announce for the layers that are fully or partly cached. It omits a partial layer of a running job,
-// because the pull directory already lists that layer. It also omits a partial copy of a user's file, because there is no content digest
-// to verify the copy against.
+// layerKeys returns the keys to announce for the layers that are fully or partly cached. It omits a partial layer of a running job, because
+// peers already find that layer as a download in progress (cluster.Pull). It also omits a partial copy of a user's file, because there is
+// no content digest to verify the copy against.
 func (c *Catalog) layerKeys(layers, running []ztoc.BlobRef) (keys []ztoc.Digest) {
 	checked := map[ztoc.BlobRef]bool{}
 	for _, l := range layers {

@@ -15,7 +15,7 @@ func (r *Resolver) checkCondition(ctx context.Context, q Request, img origin.Ima
 	if q.Condition.CachedOnly && len(r.missingLayers(img)) > 0 {
 		return control.Decline(img.Digest)
 	}
-	// Grant the lease if this node cannot reach the registry, because the caller then needs the agents to resolve the image.
+	// Grant the lease if this node cannot reach the registry. The caller runs on this node too, so it cannot resolve the image by itself.
 	if !q.callerHas(img) || !r.Node.Seed(r.Node.Name) {
 		return nil
 	}
@@ -42,8 +42,8 @@ func (r *Resolver) missingLayers(img origin.Image) (missing []ztoc.Digest) {
 	return missing
 }
 
-// IsCached reports whether this node has all layers of the version that it last saw for the request's image. It does not contact the
-// registry.
+// IsCached reports whether this node has cached all layers of the requested image. It checks the image's last known version, and does not
+// contact the registry.
 func (r *Resolver) IsCached(q Request) bool {
 	ref, _ := origin.ParseReference(q.Image) // q.Image was checked when the request was validated
 	isComplete := func(ref origin.Reference) bool {

@@ -46,8 +46,8 @@ func (r *Resolver) RecordUse(q Request, p *Plan, img origin.Image) {
 // declinedKey names a marker file. The file exists if the user last ran the image without this agent, after a declined lease.
 func (r *Resolver) declinedKey(q Request) string { return r.lastUse(q).Key + "-declined" }
 
-// recordDeclined notes that the user runs img without this agent. The record keeps the agent from falling back on an older version
-// during an outage. Errors are ignored, as in outage.LastUse.Record.
+// recordDeclined records that the agent declined a lease on img. It also records img as the user's latest version, so that the agent does
+// not serve an older version during a registry outage. Errors are ignored, as in outage.LastUse.Record.
 func (r *Resolver) recordDeclined(q Request, img origin.Image) {
 	_ = r.Image.Store.PutBytes(store.KindRef, r.declinedKey(q), []byte("declined"))
 	r.lastUse(q).Record(img.Digest)
@@ -55,7 +55,8 @@ func (r *Resolver) recordDeclined(q Request, img origin.Image) {
 
 // usableOffline reports whether the user may have a cached image without the registry's confirmation.
 func (r *Resolver) usableOffline(q Request, img origin.Image) bool {
-	// After a declined lease, only the user's caches have the layers. A job that cannot read them there would wait for the whole outage.
+	// After a declined lease, the layers may be only in the user's own caches. Reject a request that cannot use those caches, because its
+	// job would block until the registry is back.
 	if r.Image.Store.Has(store.KindRef, r.declinedKey(q)) && !q.callerHas(img) && !q.Pulled && len(r.missingLayers(img)) > 0 {
 		return false
 	}

@@ -273,7 +273,7 @@ func (x *Resolution) Respond(ctx context.Context) ([]byte, error) {
 	return x.r.encode(failedPrefix, x.err), nil
 }
 
-// Remember supplies generated blobs that an earlier agent has saved, so that Regenerate need not rebuild them.
+// Remember stores generated blobs that were saved before the agent restarted, so that Regenerate need not rebuild them.
 func (x *Resolution) Remember(blobs [][]byte) {
 	x.mu.Lock()
 	defer x.mu.Unlock()

@@ -192,8 +192,9 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 
 func pinned(img origin.Image) string { return img.Ref.WithDigest(img.Digest).String() }
 
-// authorize reports whether the registry has granted the user access to the image. If the registry is down, authorize relies on an
-// earlier authorization. A false result does not stop the job, because usableOffline has already allowed the cached image.
+// authorize reports whether the registry has granted the user access to the image. If the registry is down, authorize looks for an earlier
+// authorization. If there is none, the job gets no signed access token. The job still runs, because usableOffline has already allowed the
+// user to run the cached image.
 func (r *Resolver) authorize(q Request, ref string, found *image.Surveyed) (accepted bool) {
 	if found.Offline {
 		return r.Authz.ImageAllowed(pinned(found.Image), q.UID)

@@ -47,7 +47,8 @@ func (t *router) pullState(p cluster.Pull, o outside) policy.Outside {
 	case p.Node.Name == t.node.Name:
 		return policy.Outside{}
 	case slices.Contains(o.holders.Complete, p.Node):
-		// Use this peer only as a holder of the complete layer. The peer's rate as a holder includes the delays that its budget causes.
+		// This peer is also listed as having the complete layer, so use it only through router.holder. The rate measured there includes the
+		// delays that the peer's background budget causes.
 		return policy.Outside{Avoid: true}
 	case t.client.Health.Is(p.Node.Name, cluster.Quarantined):
 		return policy.Outside{Avoid: true}
