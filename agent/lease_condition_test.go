@@ -87,4 +87,7 @@ func TestOutageAfterADeclinedLeaseKeepsTheNewVersion(t *testing.T) {
 	if _, resolved := job.At(control.PointResolved); resolved || job.Phase != control.PhaseFailed {
 		t.Errorf("a job that needs the agent's cache must neither run the old version nor wait for the layers: %+v", job)
 	}
+	if other := w.stage(n, 1, func(q *control.StageRequest) { q.UID = 4711 }); other.Failed > 0 || other.Digest == current.Digest {
+		t.Errorf("another user must still get the version that the agent has: %+v", other.Hosts)
+	}
 }

@@ -95,7 +95,8 @@ type Options struct {
 	// PeerIndexes returns the packed index, or nil, of each layer that has none in the store. Only Survey calls it, before
 	// it looks in the registry. May be nil.
 	PeerIndexes func(context.Context, origin.Image, []origin.Descriptor) [][]byte
-	// OnResolved may reject the image before any index or layer is fetched. Only Survey calls it. May be nil.
+	// OnResolved may reject the image before any index or layer is fetched. The cache's entry for the tag then stays
+	// unchanged. May be nil.
 	OnResolved func(origin.Image) error
 	// Compare says that the image is surveyed only to compare its files with another's: nothing is pulled, and file digests
 	// are looked for even if the layer's index is cached.

@@ -43,6 +43,9 @@ func (o Options) resolve(ctx context.Context) (resolution, error) {
 	case ref.Digest == "" || o.AskAlways: // a digest never changes its meaning
 		r, err = outage.Resolve(ctx, o.Repo, last, o.Platform, o.outageMode(last))
 	}
+	if err == nil {
+		err = o.accept(r.Image)
+	}
 	switch {
 	case err != nil:
 		return resolution{}, err
@@ -56,6 +59,19 @@ func (o Options) resolve(ctx context.Context) (resolution, error) {
 		o.cacheImage(r.Image, ref)
 	}
 	return resolution{Image: r.Image}, nil
+}
+
+// accept calls Options.OnResolved. A rejected image is cached under its digest only. Its layers will not be downloaded, so the tag
+// must keep pointing to the earlier version, which can still run during a registry outage.
+func (o Options) accept(img origin.Image) error {
+	if o.OnResolved == nil {
+		return nil
+	}
+	err := o.OnResolved(img)
+	if err != nil {
+		Keep(o.Store, img, o.Platform)
+	}
+	return err
 }
 
 // lastVersion returns the cached image to which ref resolved last time. If Options.LastDigest names a different cached image than

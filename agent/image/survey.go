@@ -49,11 +49,6 @@ func Survey(ctx context.Context, opts Options) (*Surveyed, error) {
 	if err != nil {
 		return nil, err
 	}
-	if o.OnResolved != nil {
-		if err := o.OnResolved(r.Image); err != nil {
-			return nil, err
-		}
-	}
 	file.resolved(r.Image)
 	o.offline = r.offline
 	if !o.offline {

@@ -35,7 +35,8 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 // leaseCached leases an image only if this node has cached it. A user without access to the image must not be told whether the image is
 // cached, so leaseCached sends no progress, and reports every failure as a declined lease.
 func (sw *Swarm) leaseCached(ctx context.Context, c control.Caller, request resolve.Request, send func(control.LeaseEvent) error) error {
-	if sw.Resolver.IsCached(request) {
+	// A node that is not a seed cannot reach the registry. It would pass the request to a seed, which would ignore the condition.
+	if sw.Node.Seed(sw.Node.Name) && sw.Resolver.IsCached(request) {
 		err := sw.lease(ctx, c, request, func(e control.LeaseEvent) error {
 			if e.Image == nil && !e.Revoked {
 				return nil

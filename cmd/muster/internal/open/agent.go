@@ -14,7 +14,6 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
-	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -29,9 +28,8 @@ func (p Opener) hasAgent() bool {
 	return err == nil
 }
 
-func (p Opener) lease(ctx context.Context, l launch.Launch, q control.StageRequest, o image.Options) (*image.Image, func(), error) {
-	q.Hosts = l.Nodes
-	if len(l.Nodes) == 0 {
+func (p Opener) lease(ctx context.Context, q control.StageRequest, o image.Options) (*image.Image, func(), error) {
+	if len(q.Hosts) == 0 {
 		// The agent resolves a tag only once per job and Revision, and another lease may still hold an older version of the image. Use a
 		// unique Revision, so that the agent resolves the tag again.
 		q.Revision = rand.Text()
@@ -46,25 +44,20 @@ func (p Opener) lease(ctx context.Context, l launch.Launch, q control.StageReque
 
 // leaseUnlessCached is like lease, but fails if the agent would have to download an image that is already in the user's caches. The caller
 // then opens the image as it would without an agent.
-//
-// A multi-node job step always uses the agents. Without agents, the nodes would wait for each other, or would each read the whole image
-// from the user's home directory. Both cost more than downloading the image once more.
-func (p Opener) leaseUnlessCached(
-	ctx context.Context, l launch.Launch, ref origin.Reference, q control.StageRequest, o image.Options,
-) (*image.Image, func(), error) {
+func (p Opener) leaseUnlessCached(ctx context.Context, ref origin.Reference, q control.StageRequest, o image.Options) (*image.Image, func(), error) {
 	// Always use the agent if the user's cache is in memory. Without the agent, the whole image might be copied into that cache, where it
 	// would count against the job's memory limit.
-	if ref.IsLocal() || p.StagedOnly || o.Store.FS().Memory || len(l.Nodes) > 0 {
-		return p.lease(ctx, l, q, o)
+	if ref.IsLocal() || p.StagedOnly || o.Store.FS().Memory {
+		return p.lease(ctx, q, o)
 	}
 	conditional := q
 	conditional.Condition = p.conditionFor(ref, o)
-	img, leave, err := p.lease(ctx, l, conditional, o)
+	img, leave, err := p.lease(ctx, conditional, o)
 	manifest, declined := control.Declined(err)
 	if !declined || manifest == o.LastDigest || p.reachesRegistry(ctx, ref, manifest) {
 		return img, leave, err
 	}
-	return p.lease(ctx, l, q, o)
+	return p.lease(ctx, q, o)
 }
 
 // conditionFor lists the user's cached blobs that may be layers of ref. Apptainer's cache does not record the names of images,
@@ -117,7 +110,7 @@ func (p Opener) copyLayers(ctx context.Context, ref origin.Reference, o image.Op
 	}
 	room := o.Store.Room()
 	options := image.Options{Store: o.Store, Platform: o.Platform, Patience: o.Patience, Log: debugOnly(o.Log)}
-	img, leave, err := p.lease(ctx, launch.Launch{}, q, options)
+	img, leave, err := p.lease(ctx, q, options)
 	if err != nil {
 		return err
 	}

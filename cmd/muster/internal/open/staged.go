@@ -41,8 +41,9 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 	// Bypass the agent if the user has disabled indexes, because the agent would still use indexes that are attached to the image.
 	useAgent := p.hasAgent() && p.Config.Index.Use
 	starts := startCounter{o.Store, fmt.Sprintln(l.Job, l.Step, l.Instance), groupOf(l, ref, o.Platform, version)}
+	isMultiNode := len(l.Nodes) > 0
 	var earlier int
-	if len(l.Nodes) > 0 {
+	if isMultiNode {
 		earlier = starts.add()
 	}
 	switch {
@@ -64,10 +65,15 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 	if err != nil {
 		return nil, nil, err
 	}
+	// Only a single-node step may bypass the agent to use the user's caches. In a multi-node step, one more download costs less than
+	// every node reading the image from the user's home directory.
+	if useAgent && !isMultiNode {
+		return p.leaseUnlessCached(ctx, ref, q, o)
+	}
 	if useAgent {
 		leased := q
-		leased.Revision = revisionOf(l, ref, o.Platform, version)
-		img, leave, err := p.leaseUnlessCached(ctx, l, ref, leased, o)
+		leased.Hosts, leased.Revision = l.Nodes, revisionOf(l, ref, o.Platform, version)
+		img, leave, err := p.lease(ctx, leased, o)
 		if err == nil || len(l.Nodes) == 0 || ref.IsLocal() && p.isOtherFile(err) {
 			return img, leave, err
 		}
