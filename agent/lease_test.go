@@ -262,7 +262,7 @@ func TestNextJobUsesWhatAShortLeaseHasDownloaded(t *testing.T) {
 		t.Fatal("the first node has the whole layer")
 	}
 
-	w.proxy.ResetLog()
+	w.delayLayers() // A node prefers a peer only if the registry is slower.
 	w.prologs(nodes[1:], control.StageRequest{Job: "second", Ready: control.Complete, NoMount: true})
 	if got := w.layerBytes(); got > layer.Size*6/10 {
 		t.Errorf("the second job took %d bytes from the registry", got)

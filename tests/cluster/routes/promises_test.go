@@ -186,11 +186,16 @@ func oneCopy(c *cell) {
 	if c.nodes > 1 && c.route.isCommand() && c.route.opens(registryImage) {
 		c.part("a task's second container", func() {
 			src := equalHalves(large).withIndex()
-			c.runJob(src, stepOptions{warmUp: true}, src.early, src.late)
-			// The first container's download is aborted when that container exits. Up to half of the image may be in transit at that
-			// moment, and is downloaded again for the second container.
-			if copies := src.copies(); copies > 1.5 {
-				c.errorf("the job took %.2f copies%s", copies, src.requests())
+			j := c.submit(src)
+			s := j.start(stepOptions{warmUp: true, late: c.hosts})
+			s.await("the end of the first containers", func() bool { return len(readFile(s.dir+"/warm")) == c.nodes })
+			// Leave out the first containers' downloads, because any part of their data may have been in transit when they exited.
+			before := src.copies()
+			s.release()
+			s.read(src.early, src.late).end()
+			j.end()
+			if more := src.copies() - before; more > 1+2*slack {
+				c.errorf("the second containers took %.2f copies%s", more, src.requests())
 			}
 		})
 	}

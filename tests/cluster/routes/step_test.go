@@ -39,7 +39,7 @@ type stepOptions struct {
 	on      []*lab.Host // the nodes that run the step; nil means all of the job's nodes
 	perNode int         // the number of tasks on each node
 	route   *route      // overrides the cell's route, if set
-	// warmUp makes each task run the route's command with an empty program first.
+	// warmUp makes each task run the route's command with an empty program first, and then append a newline to the file "warm".
 	warmUp bool
 	// late lists the nodes whose tasks wait for step.release before running the route's command. It affects only command routes, because
 	// on other routes the scheduler prepares all nodes at once.
@@ -84,11 +84,11 @@ func (c *cell) newStep(src *source, o stepOptions) *step {
 	if o.route.isCommand() {
 		c.writeFile(s.dir+"/binding", "")
 		script := ""
+		if o.warmUp {
+			script += fmt.Sprintf("(%s) || exit\necho >>%s/warm\n", o.route.command(src, "/dev/null"), s.dir)
+		}
 		for _, h := range o.late {
 			script += fmt.Sprintf("[ $(hostname) != %s ] || { read line <%s/gate.in; . %[2]s/binding; }\n", h.Name, s.dir)
-		}
-		if o.warmUp {
-			script += "(" + o.route.command(src, "/dev/null") + ") || exit\n"
 		}
 		c.writeFile(s.dir+"/task", script+o.route.command(src, s.program())+"\n")
 	}
