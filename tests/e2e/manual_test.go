@@ -50,7 +50,8 @@ func outputPattern(line string) string {
 	return ` *` + line + "\n+"
 }
 
-// slowRegistryWarning matches what muster prints if a busy machine's registry takes two seconds to confirm a cached image.
+// slowRegistryWarning matches the warning that muster prints when it falls back on a cached image. muster falls back if the registry does
+// not respond within two seconds, which can happen on a busy machine.
 var slowRegistryWarning = regexp.MustCompile(`(?m)^muster: .*the registry is unavailable; using .*\n`)
 
 // followPage calls followPageAs with a new user and an image from the test registry.
@@ -113,7 +114,7 @@ func TestGuide(t *testing.T) {
 	}
 }
 
-// runSlowGuideJob runs job 4711, whose reads wait for a slow registry, and returns its image.
+// runSlowGuideJob runs the guide's example job (ID 4711) against a slow registry, and returns the reference of the job's image.
 func runSlowGuideJob(t *testing.T, u apptainerUser) string {
 	proxy := front(t)
 	ref := through(proxy, indexed(t, "debian-python"))

@@ -15,10 +15,10 @@ const sharedPrelude = `
 	exec 2>&1
 `
 
-// progressLine matches what muster prints while a start is slow, as it can be on a busy machine.
+// progressLine matches the progress messages that muster prints during a slow start. On a busy machine, any test may see these messages.
 var progressLine = regexp.MustCompile(`(?m)^muster: \S+: (resolving|looking for an index|downloading whole|building file system|opening$).*\n`)
 
-// expectShared runs a script after sharedPrelude, and compares its output, in which $S stands for that path.
+// expectShared runs sharedPrelude and then script, and compares the output with want. In want, $S stands for the shared directory's path.
 func (u apptainerUser) expectShared(script string, want ...string) {
 	u.t.Helper()
 	dir := tempDir(u.t, u.user)

@@ -9,15 +9,15 @@ import (
 type route struct {
 	name      string
 	scheduler schedulerName
-	// kinds lists the kinds of source that the route can open. A promise uses kinds[0] unless it tests a particular kind.
+	// kinds lists the kinds of source that the route can open. Tests use kinds[0] by default.
 	kinds []sourceKind
 
-	// command is set if the user invokes the route as a command, such as 'muster run'. It returns a shell line that opens src and runs a
-	// script. The parameter program is the script's path. The script's argument is the directory that contains the source's files.
+	// command returns a shell line that opens src and runs the script at the path program. The script finds the source's files under "$1/".
+	// The field is nil unless the route is a command, such as 'muster run'.
 	command func(src *source, program string) string
 
-	// jobOptions or stepOptions is set if the user selects the route with scheduler options. They return the options for a job and for a
-	// step, respectively.
+	// These functions return the scheduler options that select src, such as --image. jobOptions is for submitting a job (sbatch), and
+	// stepOptions is for starting a step (srun). A route sets at most one of the two fields.
 	jobOptions, stepOptions func(src *source) string
 }
 
@@ -53,8 +53,8 @@ func runCommand(src *source, program string) string {
 	return fmt.Sprintf(`MUSTER_SHARED_DIRS=%s exec muster run --bind "$HOME" %s /bin/sh %s %[1]s`, src.directory, src.image, program)
 }
 
-// mountCommand returns a shell line that mounts the source and runs program outside any container. Like a careful job script, the shell
-// line unmounts the source even after SIGTERM.
+// mountCommand returns a shell line that mounts the source and runs program outside any container. The shell unmounts the source on exit,
+// even after SIGTERM, as a well-written job script would.
 func mountCommand(src *source, program string) string {
 	name := src.image
 	if src.kind == sharedDirectory {
@@ -68,7 +68,7 @@ func hostExecCommand(src *source, program string) string {
 	return fmt.Sprintf("exec muster host-exec --shared-dirs %s /bin/sh %s %[1]s", src.directory, program)
 }
 
-// slurmOptions returns the Slurm options that select the source. For a shared directory, the step runs without an image.
+// slurmOptions returns the Slurm options that select the source. For a shared directory, the options name no image.
 func slurmOptions(src *source) string {
 	if src.kind == sharedDirectory {
 		return "--export=ALL,MUSTER_SHARED_DIRS=" + src.directory

@@ -28,7 +28,7 @@ const (
 	containerdName
 )
 
-// A siteKind is the configuration of a site. Cells that need the same configuration share a site.
+// A siteKind is the configuration of a test cluster. Test cases that need the same configuration share one cluster.
 type siteKind struct {
 	schedulerName schedulerName
 	agents        bool
@@ -50,7 +50,7 @@ const (
 	siteNodes = several + 1
 	// localDisk is the path at which each node mounts its own local disk.
 	localDisk = "/srv"
-	// programsImage is the name of an image that has only the layer with the programs.
+	// programsImage is the name of an image that contains sh and md5sum, but no test data.
 	programsImage = "programs"
 )
 
@@ -63,8 +63,8 @@ type sites struct {
 	muster    string
 	apptainer string // Apptainer's installation directory
 	files     *parallelfs.FS
-	// The nodes of each site reach the registry through their lab's proxy. The field direct is the registry's own address, which the test
-	// uses to publish images.
+	// All sites share one registry. Tests push images straight to the registry's address (sites.direct). Nodes pull images through their
+	// site's proxy.
 	registry http.Handler
 	direct   string
 	programs images.Blob // a layer with the programs that tasks use
@@ -157,7 +157,7 @@ func (s *site) adopt(l *lab.Lab) error {
 	return err
 }
 
-// location returns the directory that index.location names, if the site has that setting.
+// location returns the directory for published indexes. If hasLocation is true, the agents' index.location is set to this directory.
 func (s *site) location() string { return s.Dir + "/indexes" }
 
 // prepareNodes gives each of the lab's hosts a local disk, /dev/fuse and the parallel file system, and installs muster's files. It starts
@@ -194,7 +194,7 @@ func (s *site) setUpAgents(options string) error {
 	return nil
 }
 
-// publisher runs muster as the author of an image would: outside the cluster, and with a separate cache.
+// publisher runs a muster command outside the cluster, with an empty cache. This imitates an author who publishes an image.
 func (s *site) publisher(c *cell, args ...string) {
 	ctx, cancel := context.WithTimeout(c.t.Context(), bound)
 	defer cancel()

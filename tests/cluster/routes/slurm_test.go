@@ -16,7 +16,7 @@ var slurmCommands = batchCommands{
 	running: "squeue -h -o %%i | grep -x %s || true",
 }
 
-// slurmScheduler runs jobs for the Slurm routes and for the command routes (see route.command).
+// slurmScheduler runs jobs under Slurm. The tests of commands such as 'muster run' also use this scheduler.
 type slurmScheduler struct{ cluster *slurm.Cluster }
 
 func (s *site) startSlurm(t *testing.T) error {
@@ -35,7 +35,7 @@ func (s *site) startSlurm(t *testing.T) error {
 	}
 	cluster, err := slurm.New(s.t.Context(), slurm.Options{
 		Nodes: siteNodes, Bare: true, SlurmUser: true, Dir: dir, Upstream: s.registry,
-		Conf: "PartitionName=shared Nodes=@NODES@ OverSubscribe=FORCE:32 State=UP\n", // so that no cell waits for another
+		Conf: "PartitionName=shared Nodes=@NODES@ OverSubscribe=FORCE:32 State=UP\n", // jobs share nodes, so parallel tests do not queue
 	})
 	if err != nil {
 		return err

@@ -43,11 +43,11 @@ type source struct {
 	c    *cell
 	kind sourceKind
 	name string
-	// image is the reference or the path of the image. If the source is a directory, image refers to programsImage.
+	// image is a registry reference or the path of a SIF. A directory contains no programs, so a directory source uses programsImage.
 	image     string
 	directory string // empty unless the source is a directory
 
-	// Every source has these three files. A short job reads only the file "early".
+	// Every source contains three files, named "version", "early" and "late". Tests that imitate a short job read only "early".
 	version, early, late file
 
 	layout     string      // the OCI layout of an image
@@ -58,8 +58,8 @@ type source struct {
 // newSource returns a source of the kind that the cell's route usually opens.
 func (c *cell) newSource(size int) *source { return c.newSourceOf(c.route.kinds[0], size) }
 
-// large and small are sizes for the file source.late. Tests of lazy starts need the large size, because muster does not load smaller layers
-// lazily. The small size saves CPU time.
+// These constants are sizes for the file "late". muster loads only large layers lazily, so tests of lazy starts must use the large size.
+// Other tests can use the small size to save CPU time.
 const (
 	large = 4 << 20
 	small = 128 << 10
@@ -86,8 +86,8 @@ func (c *cell) newSourceWith(kind sourceKind, early, late int) *source {
 	return s
 }
 
-// writeNewVersion replaces the content of the file "version" without changing its size. For a registry image, it moves the tag. For a SIF
-// or a directory, it renames new files over the old files.
+// writeNewVersion gives the file "version" new content of the same size. A registry image is pushed again under the same tag. A SIF, or
+// each file in a directory, is replaced by an atomic rename.
 func (s *source) writeNewVersion() {
 	c := s.c
 	s.version = newFile("version", 16)
@@ -109,13 +109,13 @@ func (s *source) writeNewVersion() {
 	}
 }
 
-// content returns the source's image. The data layer comes first, so that cells share no containerd snapshots. The layer sites.programs is
-// identical in all images, so containerd would share its snapshot if it came first.
+// content returns the source's image. containerd shares snapshots between images that begin with the same layers. The random data layer
+// therefore comes first, so that test cases share no snapshots.
 func (s *source) content() images.Image {
 	return images.Image{Layers: []images.Blob{s.data, s.c.site.programs}, Config: imageConfig}
 }
 
-// imageConfig names a user who exists on no node.
+// imageConfig sets the image's USER to a UID that has no account on the nodes.
 var imageConfig = images.RunConfig{Env: []string{"PATH=/usr/bin:/bin"}, User: "4321"}
 
 // dataLayer returns a gzip layer that contains the files. Compression is disabled, because the files contain random data.
@@ -141,7 +141,7 @@ func (s *source) withIndex() *source {
 	return s
 }
 
-// dataRequests matches the downloads of the data layer, and allRequests every request for the image.
+// dataRequests returns a filter that matches downloads of the data layer.
 func (s *source) dataRequests() registry.Match {
 	return registry.Match{Method: http.MethodGet, Repo: s.name, Ref: s.data.Digest}
 }
@@ -166,8 +166,8 @@ func (s *source) requests() string {
 	return text.String()
 }
 
-// isPublished reports whether index.location has the image's entry of the given kind, "indexes" or "profile".
-// docs/internals/formats.md specifies the names of the entries.
+// isPublished reports whether the image's indexes (kind "indexes") or startup profile (kind "profile") have been written to the
+// index.location directory. docs/internals/formats.md specifies the file names.
 func (s *source) isPublished(kind string) bool {
 	blob := func(digest string) []byte {
 		return []byte(readFile(s.layout + "/blobs/sha256/" + strings.TrimPrefix(digest, "sha256:")))
@@ -181,8 +181,8 @@ func (s *source) isPublished(kind string) bool {
 	return exists(fmt.Sprintf("%s/muster-1-%x", s.c.site.location(), name))
 }
 
-// A pause delays the responses of the registry or file system that serves a source. It lasts until resume is called or the current part
-// ends (see cell.part).
+// A pause blocks a source's registry or file system from responding until resume is called. The enclosing cell.part calls resume during
+// cleanup.
 type pause struct {
 	isFelt func() bool // reports whether a request has had to wait
 	resume func()
@@ -204,7 +204,7 @@ func (s *source) pause(ofRegistry registry.Match, ofFileSystem parallelfs.Reques
 	} else {
 		var felt atomic.Bool
 		paused, resume := context.WithCancel(context.Background())
-		ofRegistry.Where = func(*registry.Record) bool { // the proxy calls this only if the other fields match
+		ofRegistry.Where = func(*registry.Record) bool { // called only for requests that match the rest of the filter
 			felt.Store(true)
 			return paused.Err() == nil
 		}

@@ -15,8 +15,8 @@ type shell struct {
 	output string
 }
 
-// newShell creates the pipe PATH.in for a shell that will write to PATH.out. The pipe is closed when the current part ends, which makes
-// the shell exit.
+// newShell creates the named pipe PATH.in for a shell that will write to PATH.out. The enclosing cell.part closes the pipe during cleanup.
+// The shell then reads EOF and exits.
 func (c *cell) newShell(path string) *shell {
 	c.must(syscall.Mkfifo(path+".in", 0o644))
 	input, err := os.OpenFile(path+".in", os.O_RDWR, 0) // unlike O_WRONLY, this mode does not wait for a reader
@@ -27,8 +27,8 @@ func (c *cell) newShell(path string) *shell {
 
 func (s *shell) send(line string) { _, _ = s.input.WriteString(line + "\n") }
 
-// taskProgram is the script that every task runs on its source. Each task claims the lowest free task number by creating the output file
-// for that number. The task then becomes a shell, in which $ROOT is the directory with the source's files.
+// taskProgram is the script that every task runs. A task claims the lowest unused number N by creating taskN.out. The task then starts a
+// shell that reads commands from taskN.in. These commands find the source's files under $ROOT/.
 const taskProgram = `export ROOT=$1; dir=${0%/*}; n=0
 set -C; until true 2>/dev/null >$dir/task$n.out; do n=$((n+1)); [ $n -lt 9 ] || exit 1; done
 exec /bin/sh <$dir/task$n.in >>$dir/task$n.out 2>&1
@@ -39,10 +39,11 @@ type stepOptions struct {
 	on      []*lab.Host // the nodes that run the step; nil means all of the job's nodes
 	perNode int         // the number of tasks on each node
 	route   *route      // overrides the cell's route, if set
-	// warmUp makes each task run the route's command with an empty program first, and then append a newline to the file "warm".
+	// warmUp makes each task run the route's command twice, the first time with an empty script. After the first run, each task appends a
+	// newline to the file "warm", so that the test can count the finished runs.
 	warmUp bool
-	// late lists the nodes whose tasks wait for step.release before running the route's command. It affects only command routes, because
-	// on other routes the scheduler prepares all nodes at once.
+	// late lists the nodes whose tasks wait for step.release before they run the route's command. The field is ignored if the route has no
+	// command, because the scheduler then prepares all nodes at once.
 	late []*lab.Host
 }
 
@@ -143,7 +144,7 @@ func (s *step) awaitTasks(n int) {
 	s.await("the start of its tasks", func() bool { return s.started() >= n })
 }
 
-// send gives a command to some tasks. The returned function waits for the output of each.
+// send sends a shell command to the given tasks. The returned function waits for the command to finish, and returns each task's output.
 func (s *step) send(command string, tasks ...*shell) (outputs func() []string) {
 	s.calls++
 	begin, end := fmt.Sprintf("[begin %d]", s.calls), fmt.Sprintf("[end %d]", s.calls)
@@ -182,7 +183,7 @@ func (s *step) read(files ...file) *step {
 	return s
 }
 
-// end makes the tasks exit, and then kills the processes that they have left.
+// end makes the tasks exit, and then kills any orphaned processes.
 func (s *step) end() {
 	s.awaitTasks(len(s.tasks))
 	for _, task := range s.tasks {

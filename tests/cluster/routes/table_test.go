@@ -16,7 +16,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// A column is a route on some number of nodes, with or without agents.
+// A column is one test configuration: a route, a number of nodes, and whether the nodes run agents.
 type column struct {
 	route  *route
 	nodes  int
@@ -46,11 +46,11 @@ func (c column) String() string {
 	return c.route.name + "," + nodes + "," + agents
 }
 
-// isRare reports whether the column runs only in 'make e2e-long'. The columns with one node and an agent add the least coverage, but cost
-// a quarter of the table's CPU time.
+// isRare reports whether the configuration is tested only by 'make e2e-long'. Single-node tests with an agent are otherwise skipped,
+// because they add the least coverage and use a quarter of the total CPU time.
 func (c column) isRare() bool { return c.nodes == 1 && c.agents }
 
-// whyNot returns the reason for which a promise does not apply in this column, or "" if it applies.
+// whyNot explains why p does not apply to this configuration. It returns "" if p applies.
 func (c column) whyNot(p promise) string {
 	if !c.agents && !c.route.isCommand() {
 		return "this route is a part of the agent's installation"
@@ -114,8 +114,8 @@ func (t *table) set(p promise, c column, outcome, reason string) {
 	t.outcomes[[2]string{p.name, c.String()}] = [2]string{outcome, reason}
 }
 
-// String formats the table transposed, so each value of type column gets one line. The reasons for the outcomes follow as numbered
-// footnotes. A cell that has not run is left blank.
+// String formats the results with one line per test configuration, and the promise names as headings. The reasons for the outcomes follow
+// as numbered footnotes. A cell that has not run is left blank.
 func (t *table) String() string {
 	var text, notes strings.Builder
 	numbers := map[string]int{}

@@ -13,7 +13,7 @@ import (
 	hostsetup "github.com/muster-hpc/muster/tests/internal/site"
 )
 
-// A user is the account of a cell.
+// A user is the Unix account under which a test case runs its jobs.
 type user struct {
 	id   int
 	home string
@@ -28,8 +28,8 @@ func (s *site) command(u user, h *lab.Host, script string) *exec.Cmd {
 	cmd := h.Command("setpriv", "--reuid", id, "--regid", id, "--clear-groups", "sh", "-ec", `cd "$HOME"; `+script)
 	cmd.Env = slices.Concat(s.env, []string{"HOME=" + u.home, "TMPDIR=" + localDisk, "APPTAINER_NOHTTPS=1", "APPTAINER_DIR=" + s.apptainer})
 	if u.id != 0 {
-		// Give each node its own cache. The lab's nodes share home directories that are on a local file system. By default, muster would
-		// put the cache there, and all nodes would use the same cache.
+		// Give each node its own cache. By default, muster puts the cache in the home directory if that directory is on a local file
+		// system. Here the home directory is local, but all simulated nodes share it, so they would also share the cache.
 		cmd.Env = append(cmd.Env, "MUSTER_STORE_DIR="+u.cacheDir())
 	}
 	return cmd
@@ -51,7 +51,7 @@ func (c *cell) mustRun(h *lab.Host, script string) string {
 	return out
 }
 
-// become gives the cell another account, until restore is called.
+// become makes the cell run its commands as another user until restore is called.
 func (c *cell) become(other user) (restore func()) {
 	own := c.user
 	c.user = other
@@ -61,7 +61,7 @@ func (c *cell) become(other user) (restore func()) {
 // A process describes a Linux process that the cell's user runs on a node, as read from /proc.
 type process struct {
 	host        *lab.Host
-	pid, parent string // as the host sees them
+	pid, parent string // IDs in the node's PID namespace
 	name        string
 	isMuster    bool
 	threads     int
