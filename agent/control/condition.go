@@ -8,12 +8,15 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A LeaseCondition tells an agent to decline a lease that would cause a needless download, for example of an image in the user's own cache.
-// The agent cannot copy from the user's cache, because the agent's access checks must know which registry sent each cached byte. Agents up
-// to release 0.2.0 ignore the condition. Only a lease for a single node may have a condition.
+// A LeaseCondition tells the agent when to decline a lease (a request to serve an image to the caller) in order to avoid a download.
+//
+// For example, the caller may already have the image in its own cache. The agent would still have to download the image, because the agent
+// checks access rights against the registry that sent the data, and cannot tell where the caller's copy came from.
+//
+// Only single-node leases may have a condition. Agents up to release 0.2.0 ignore the condition.
 type LeaseCondition struct {
-	// CallerHas lists the blobs in the caller's own caches; see AddBlob. If the list includes all layers of the image, the agent declines
-	// the lease, unless every layer is also cached by the agent or by a peer.
+	// CallerHas lists the blobs in the caller's own caches; see AddBlob. The agent declines the lease if the caller has all layers and the
+	// agent would have to download a layer from the registry.
 	CallerHas []string `json:"callerHas,omitempty"`
 	// CachedOnly makes the agent decline the lease unless its own cache has all layers.
 	CachedOnly bool `json:"cachedOnly,omitempty"`
@@ -54,7 +57,7 @@ func Decline(manifest ztoc.Digest) error {
 	return Errorf(CodeUnsupported, "%s%s", declinedText, manifest)
 }
 
-// Declined reports whether err stems from Decline, and returns the manifest that it names.
+// Declined reports whether err was created by Decline. If so, it also returns the manifest digest that was passed to Decline.
 func Declined(err error) (manifest ztoc.Digest, ok bool) {
 	e, ok := errors.AsType[*Error](err)
 	if !ok || e.Code != CodeUnsupported {

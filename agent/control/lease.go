@@ -26,7 +26,8 @@ type LeaseEvent struct {
 	Image *LeasedImage `json:"image,omitempty"`
 	// Revoked says that an index has turned out to be wrong.
 	Revoked bool `json:"revoked,omitempty"`
-	// CachedOnly confirms that the agent applies LeaseCondition.CachedOnly.
+	// CachedOnly confirms that the agent has understood LeaseCondition.CachedOnly and will not download the image. Older agents never set
+	// it.
 	CachedOnly bool `json:"cachedOnly,omitempty"`
 }
 

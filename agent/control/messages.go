@@ -193,10 +193,10 @@ type UnstageRequest struct {
 	Spare bool `json:"spare,omitempty"`
 	// Revision ends only the job's stages that have it, and only on this host.
 	Revision string `json:"revision,omitempty"`
-	// Announced ends what was announced by this agent, and only where nobody has asked for it in earnest.
+	// Announced cancels the prefetch that this agent started for the job. Nodes that have received a staging request keep the job.
 	Announced bool `json:"announced,omitempty"`
-	// Over says that the scheduler has ended the job. With Announced, Over aborts the requests that are waiting for the job's image.
-	// Without Announced, it stops peers from starting the job on this node again. Over is ignored unless the caller is an administrator.
+	// Over says that the scheduler has ended the job. If this request cancels a prefetch, callers that are still waiting for the image get
+	// an error. Otherwise, peers can no longer restart the job on this node. The field is honored only for administrators.
 	Over bool `json:"over,omitempty"`
 }
 

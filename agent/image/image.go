@@ -77,8 +77,8 @@ type Options struct {
 	// UsableOffline reports whether the caller would accept a cached image without the registry's confirmation. If not,
 	// a slow registry gets the full timeout. Nil: it would.
 	UsableOffline func(origin.Image) bool
-	// RefuseUnusable applies when the registry is unavailable and UsableOffline rejects the cached image. If it is set, the
-	// call fails with origin.ErrUnreachable. Otherwise the cached image is returned and marked Offline.
+	// RefuseUnusable makes the call fail with origin.ErrUnreachable if the registry is unavailable and UsableOffline returns false. By
+	// default, the call returns the cached image anyway, with the Offline field set.
 	RefuseUnusable bool
 	// LastDigest is the manifest that the caller last got for the reference. If that image is cached, it takes the place
 	// of the store's own record of the tag. May be empty.
@@ -147,11 +147,11 @@ type Image struct {
 	config   lazyfs.Config
 	start    string
 	startKey string
-	recorded published.ProfileMerger // merges the startup profile that the mount records into the cached profile
+	recorded published.ProfileMerger // updates the cached startup profile with this mount's reads
 	reserved *store.Reservation      // the image's space in the cache; nil if the image does not fit
 
 	downloads downloads
-	originals io.Closer // the source files of the image; nil unless checkOriginals has opened them
+	originals io.Closer // the open files of the directory that the image was copied from; may be nil
 }
 
 // Open opens an image; see the package comment. It may pull whole layers, and ends with ctx.
@@ -321,7 +321,7 @@ func (im *Image) configure() {
 		im.config.KeepWarm = nil // nothing is decompressed, so it would be a second copy
 	}
 	if im.Resolved.Ref.IsLargeFiles() {
-		im.config.OnProfile = nil // record no startup profile, because the next job may load another model
+		im.config.OnProfile = nil // jobs load different models from this image, so a startup profile would not help
 	}
 	if !im.o.Uncached {
 		im.config.Backing = newBacking(im.o, im.indexed)

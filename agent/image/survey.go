@@ -36,8 +36,9 @@ func (s *Surveyed) UpdateDigests(ctx context.Context) {
 // maxSurveyed bounds what Survey pulls. Beyond it, the nodes of a job build the indexes in less time than one alone.
 const maxSurveyed = 4 * WholeBelow
 
-// Survey does the first half of Open: it resolves the image and looks for its layer indexes. It normally pulls no layers. However,
-// attached indexes omit layers smaller than WholeBelow. If only a few small layers lack an index, Survey pulls those layers.
+// Survey does the first half of Open: it resolves the image and looks for its layer indexes. It normally pulls no layers. The exception is
+// an image in which only a few small layers lack an index: Survey pulls and indexes those layers. This case is common, because the indexes
+// attached to an image do not cover layers smaller than WholeBelow.
 //
 // Survey uses these Options: Repo, Store, Platform, Layers, RequireLazy, SpanSize, Tool, NoIndex, IndexLocation, Requests, OnFetch,
 // OnResolved, PeerIndexes, Compare and Log. It uses Job only while the registry is unavailable.

@@ -33,9 +33,9 @@ type Layers struct {
 type State struct {
 	Layers Layers
 
-	Claimed      bool // a staging request has arrived; false if only the scheduler's advance notice or a peer's plan has arrived
-	Done         bool // the job has reached the requested readiness, or has failed
-	ModelReader  bool // a program has recently waited for a part of a raw file, such as a model
+	Claimed      bool // the job's staging request has arrived; until then, the job only prefetches
+	Done         bool // the job is ready or has failed
+	ModelReader  bool // a program has recently waited for data from a model file (see image.RawFile)
 	StillLoading bool // the job's tasks started less than startup.MaxPeriod ago, and have recently waited for data
 	TasksAreNew  bool // the job's own tasks have just started on this node
 	MountBlocked bool // the mount is waiting for data that only the background download fetches
@@ -74,7 +74,7 @@ func ScheduleOf(t Traits, s State) Schedule {
 // IsAwaited reports whether a caller on this node is waiting for a job to become ready.
 func IsAwaited(t Traits, s State) bool { return t.Awaited && s.Claimed && !s.Done }
 
-// onDemand decides Schedule.OnDemand. A local image stays readable at its source, so copying it is skipped in three cases:
+// onDemand decides Schedule.OnDemand. A local image can be read where it is, so it is not copied into the cache in these cases:
 //   - The image is leased on a single node, so no other node would benefit from the copy.
 //   - The image is a single file and the job runs in a user's process (Traits.Member), so copying would use the job's own resources.
 //   - The image is a cache of models or data sets (Traits.PartlyRead), so most of the copy would never be read.
@@ -85,8 +85,8 @@ func onDemand(t Traits, s State) bool {
 	return t.PartlyRead || t.Leased && s.Layers.SingleNode || t.Member && s.Layers.PlainFile && s.Layers.Indexed
 }
 
-// afterStartup decides Schedule.AfterStartup. The download waits so that a starting container has the network and the CPUs to
-// itself. The download does not wait if the image cannot be mounted without it.
+// afterStartup decides Schedule.AfterStartup. The download is delayed so that it does not compete with a starting container for the network
+// and the CPUs. There is no delay if mounting the image requires the download.
 func afterStartup(t Traits, s State) bool {
 	mountNeedsDownload := !s.Layers.Indexed || s.RebuildsIndex || s.MountBlocked && !s.Done
 	return t.Unscheduled && t.Mounts && t.Lazy && !mountNeedsDownload
@@ -98,15 +98,15 @@ func verifyLater(t Traits, s State) bool {
 	return t.Lazy && s.Layers.Indexed && !s.Layers.Local && !s.RebuildsIndex
 }
 
-// paused decides Schedule.Paused. A download pauses while tasks run on this node, unless a program cannot start without the download. With
-// Traits.Delegated or Traits.Unscheduled, the download never pauses, because this node's tasks are unrelated to the job.
+// paused decides Schedule.Paused. A download pauses while tasks run on this node, unless a program needs the download in order to start.
+// Delegated and unscheduled jobs never pause, because this node's tasks are unrelated to those jobs.
 func paused(t Traits, s State) bool {
 	delaysStart := t.Served && s.Claimed && !s.Done
 	return s.TasksRunning && !s.FetchOn && !delaysStart && !t.Delegated && !t.Unscheduled
 }
 
-// budgeted decides Schedule.Budgeted. The budget protects running tasks from work that nobody is waiting for. With Traits.Delegated, the
-// budget applies even if no tasks are running, because a node that fetches images for other nodes is assumed to have other users.
+// budgeted decides Schedule.Budgeted. Work that nobody is waiting for is rate-limited, so that it does not slow down running tasks. A
+// delegated job is rate-limited even if no tasks are running, because the seed node is assumed to have other users.
 func budgeted(t Traits, s State) bool {
 	if t.Delegated {
 		return !s.SeedAwaited
@@ -114,15 +114,15 @@ func budgeted(t Traits, s State) bool {
 	return s.TasksRunning && !IsAwaited(t, s) && !s.ModelReader
 }
 
-// hashingYields decides Schedule.HashingYields. Hashing slows down while a program starts, because verifying whole layers does not help the
-// program to start. Startup normally lasts while State.TasksAreNew is true. Without a startup profile, startup takes longer, so it also
-// lasts while State.StillLoading is true.
+// hashingYields decides Schedule.HashingYields. Hashing is throttled while a program starts, because the program does not need the result.
+// A program counts as starting for a short time after its launch. A program without a startup profile starts more slowly, so it also counts
+// as starting while it is still loading data.
 func hashingYields(t Traits, s State) bool {
 	return budgeted(t, s) && verifyLater(t, s) && (s.TasksAreNew || s.StillLoading && !s.Layers.Profiled)
 }
 
-// downloadYields decides Schedule.DownloadYields. The download yields to a starting program only if there is a startup profile, because
-// the program then needs only the startup working set. Without a profile, the download prevents most of the program's cache misses.
+// downloadYields decides Schedule.DownloadYields. With a startup profile, the data that a program needs to start is fetched first, so the
+// rest of the download can be throttled during startup. Without a profile, throttling would cause more cache misses and delay the program.
 func downloadYields(t Traits, s State) bool {
 	return budgeted(t, s) && s.TasksAreNew && s.Layers.Profiled
 }

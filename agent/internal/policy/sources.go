@@ -1,13 +1,13 @@
-// Package policy makes the decisions of the transfer path. It does no I/O, reads no clock and takes no lock: callers
-// measure (cluster.Measurements), describe their state in plain values, and carry out the answers.
+// Package policy decides when image data is fetched, and from where. It does no I/O, reads no clock and takes no lock. Callers pass in
+// their state and measurements (cluster.Measurements) as plain values, and act on the results.
 //
-//   - sources.go: where a range is looked for when no parent stream delivers it.
-//   - rate.go: when a peer outside the job's trees is too slow.
-//   - pacing.go: how much is requested at once, and how long it waits.
+//   - sources.go: where to fetch a byte range that the node's parent in the distribution tree does not send.
+//   - rate.go: when a peer outside the job's distribution trees is too slow.
+//   - pacing.go: request sizes and waiting times.
 //   - schedule.go: when a job's background work runs.
 //   - params.go: the durations and rates.
 //
-// The decisions about parent streams are planner.Referee and planner.Plan.NextParent, where the simulator can use them.
+// The choice of a node's parent is made in package planner (Referee and Plan.NextParent), so that the simulator can use the same code.
 package policy
 
 import (
@@ -66,7 +66,7 @@ type Node struct {
 // A Layer says who has a layer, apart from the job's trees.
 type Layer struct {
 	Resolvers []int     // those that have read it while they resolved the image
-	Holders   []Outside // nodes with a complete copy or, if there are none, a partial one
+	Holders   []Outside // nodes that have cached the whole layer; if there are none, nodes that have cached part of it
 	Turn      int       // the holder to begin with, modulo their number
 	Pulls     []Outside // other jobs that began to pull it earlier, nearest first
 	Position  int       // of this job among them
@@ -105,7 +105,7 @@ func (n Node) Sources(now time.Time, tree int, l Layer, need Need) (list []Choic
 	case n.Plan.Root(tree) != n.Me: // standing in for the root: others may have it by now
 		list = append(list, n.Upstream(tree)...)
 	}
-	if !n.RegistryDown { // asking a dead node first would add a timeout to every read
+	if !n.RegistryDown { // the registry works, so skip unresponsive peers, which would add a timeout to every read
 		list = slices.DeleteFunc(list, n.isUnresponsiveCache)
 	}
 	return append(list, Choice{Kind: Registry})
@@ -125,7 +125,7 @@ func (n Node) Fallback(tree, holders int, resolvers []int) (list []Choice) {
 	}
 	list = append(list, n.AnyPeer(tree)...)
 	for _, c := range choices(Resolver, resolvers) {
-		// Node.Sources omits unresponsive resolvers. Try them last, unless they are already in the list.
+		// Sources skipped this node if it was unresponsive. The registry has now failed, so add the node as a last resort.
 		if n.isUnresponsiveCache(c) && !slices.Contains(list, Choice{Kind: Cached, Index: c.Index}) {
 			list = append(list, c)
 		}

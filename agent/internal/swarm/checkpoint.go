@@ -9,8 +9,8 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// maxSavedMetadata bounds Checkpoint.Metadata, in bytes. The metadata is saved in the job's record, and one copy of the record is stored
-// next to the agent's socket, normally on a memory-backed file system.
+// maxSavedMetadata limits the size of Checkpoint.Metadata, in bytes. Checkpoints are saved next to the agent's socket, which is normally on
+// a tmpfs, so they use memory.
 const maxSavedMetadata = 4 << 20
 
 // A Checkpoint is what a job needs to continue another whose image is in use.
@@ -19,8 +19,8 @@ type Checkpoint struct {
 	// Accepted says that the job fetched its layers itself, so its nodes may read them without another access check.
 	Accepted bool
 	Path     string // where programs see the image
-	// Metadata holds the blobs that the resolver generated for a file or a directory, in case the cache loses them. The blobs cannot
-	// be regenerated after any change to the files, even if the files' content stays the same.
+	// Metadata is a backup of the metadata blobs of an image that comes from a file or a directory. If the cache loses these blobs,
+	// regenerating them may not work: any change to the source files, even to their attributes, results in different blobs.
 	Metadata [][]byte
 }
 
@@ -31,7 +31,7 @@ func (j *Job) Checkpoint() Checkpoint {
 	}
 }
 
-// fileMetadata returns as many of the blobs for Checkpoint.Metadata as fit. The first one is the resolved image.
+// fileMetadata returns the blobs for Checkpoint.Metadata, up to maxSavedMetadata bytes in total. The first blob describes the image.
 func (j *Job) fileMetadata() (blobs [][]byte) {
 	if j.Request().File() == "" {
 		return nil
@@ -49,8 +49,8 @@ func (j *Job) fileMetadata() (blobs [][]byte) {
 	return blobs
 }
 
-// savedMetadata keeps the blobs of Checkpoint.Metadata in memory after the first read. Later checkpoints thus avoid disk I/O, which matters
-// because the caller may hold Swarm.mu. They also include any blobs that the cache has lost since then.
+// savedMetadata keeps the blobs of Checkpoint.Metadata in memory after the first read. This avoids disk I/O while Swarm.mu may be held. It
+// also lets later checkpoints include blobs that the disk cache has lost.
 type savedMetadata struct {
 	blobs sync.Map // ztoc.Digest → []byte
 }

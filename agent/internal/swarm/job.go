@@ -40,7 +40,7 @@ type Job struct {
 	ending   sync.Mutex            // held while the consumer releases the image
 	stalled  atomic.Pointer[error] // see Stalled
 
-	awaitsHolder atomic.Bool // true while mounting is delayed because Job.Held is false
+	awaitsHolder atomic.Bool // true while the job is blocked in awaitHolder
 
 	request    *request
 	resolution *resolve.Resolution
@@ -118,8 +118,8 @@ func (j *Job) inUse() bool { return j.Progress.State().Mount != "" }
 // hasReaders reports whether programs may read the image, through the job's mount or through a lease.
 func (j *Job) hasReaders() bool { return j.inUse() || j.traits().Leased }
 
-// isReady reports whether the job is as ready as its request demands, or is only waiting in awaitHolder for permission to mount. In both
-// cases, the job's remaining work runs in the background.
+// isReady reports whether the job's remaining work is background work. That is the case once the job has reached the requested state, and
+// also while the job is blocked in awaitHolder.
 func (j *Job) isReady() bool { return j.Progress.Done() || j.awaitsHolder.Load() }
 
 // retriesDownload reports whether a failed download is tried again instead of failing the job: the user already has the

@@ -35,7 +35,8 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 // leaseCached leases an image only if this node has cached it. A user without access to the image must not be told whether the image is
 // cached, so leaseCached sends no progress, and reports every failure as a declined lease.
 func (sw *Swarm) leaseCached(ctx context.Context, c control.Caller, request resolve.Request, send func(control.LeaseEvent) error) error {
-	// A node that is not a seed cannot reach the registry. It would pass the request to a seed, which would ignore the condition.
+	// Decline unless this node is a seed (a node with registry access). Other nodes forward the request to a seed, which would ignore
+	// CachedOnly and might download the image.
 	if sw.Node.Seed(sw.Node.Name) && sw.Resolver.IsCached(request) {
 		err := sw.lease(ctx, c, request, func(e control.LeaseEvent) error {
 			if e.Image == nil && !e.Revoked {
@@ -60,8 +61,8 @@ func (sw *Swarm) lease(ctx context.Context, c control.Caller, request resolve.Re
 		return control.Errorf(control.CodeNoAgent, "%v", errStopped)
 	}
 	err = errors.Join(err, sw.End(j))
-	// This node may have started the job on peers where no task runs, and thus no lease will end the job. Tell the peers to end it, because
-	// agents up to release 0.2.0 would otherwise keep the job for an hour.
+	// A peer normally ends the job when its own lease ends, but a peer that runs no task never has a lease. Tell those peers to end the job
+	// now. Otherwise, agents up to release 0.2.0 would keep the job for an hour.
 	if len(request.Hosts) <= cluster.TreeAbove {
 		unheld := unstageRequest{Job: j.ID, UID: int64(request.UID), Unclaimed: true}
 		sw.Go(func() { sw.unstageAt(sw.ctx, sw.Node.Others(request.Hosts), unheld, sw.o.Ask) })

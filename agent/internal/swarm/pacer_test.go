@@ -77,7 +77,7 @@ func newIdleJob(t *testing.T, q resolve.Request, situation string) *Job {
 	return j
 }
 
-// givePlan sets a job up for an image of one layer, whose metadata is cached.
+// givePlan gives j a plan for a single-layer image, and caches the image's metadata.
 func givePlan(t *testing.T, j *Job, layer planner.Blob, indexed bool) {
 	spec := &planner.JobSpec{Planner: planner.Version, Job: j.ID, Image: j.Request().Image, Manifest: ztoc.DigestOf(nil)}
 	for _, h := range j.Request().Hosts {

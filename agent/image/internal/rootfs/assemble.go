@@ -108,7 +108,8 @@ func (t *Tree) load(key string, o Options, build func(io.Writer) error) error {
 	wasMissing := errors.Is(err, fs.ErrNotExist)
 	err = o.Cache.Put(store.KindTable, key, func(w io.Writer) error {
 		err := build(w)
-		// Keep the file that a concurrent mount has written. A later job can reuse that mount only if its files were not replaced.
+		// Another mount may have written the same file in the meantime. Do not replace the file, because that would prevent later jobs from
+		// reusing the other mount.
 		if err == nil && wasMissing && o.Cache.Has(store.KindTable, key) {
 			return fs.ErrExist
 		}

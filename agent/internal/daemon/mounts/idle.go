@@ -73,7 +73,7 @@ func (t *Table) available() []*idleMount {
 	return slices.DeleteFunc(slices.Clone(t.idle), (*idleMount).isTaken)
 }
 
-// takeIdle returns the oldest available match, which the caller must destroy or take over.
+// takeIdle claims the oldest available idle mount that satisfies match, or returns nil. The caller must remove or reuse the mount.
 func (t *Table) takeIdle(match func(*idleMount) bool) *idleMount {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -188,7 +188,7 @@ func (m *Mount) Claim(ctx context.Context, s Spec, persist func()) (reused bool)
 	return false
 }
 
-// takeOver gives an idle mount to this job, provided that the cached files that the mount has opened are still intact.
+// takeOver reuses an idle mount for this job. It fails if any cached file opened by the idle mount is no longer intact.
 func (m *Mount) takeOver(ctx context.Context, idle *idleMount, persist func()) error {
 	dir := m.t.dir(idle.identity.Home)
 	if err := m.t.Store.VerifyUseLog(useLog(dir)); err != nil {
@@ -206,7 +206,7 @@ func (m *Mount) takeOver(ctx context.Context, idle *idleMount, persist func()) e
 	if err := idle.tie.Free(ctx); err != nil {
 		return err
 	}
-	if lazyfs.Dead(dir) { // This access also clears the MNT_EXPIRE mark that inUse has set.
+	if lazyfs.Dead(dir) { // Dead accesses the mount, so the kernel also clears the MNT_EXPIRE flag set by inUse.
 		return errDead
 	}
 	return nil

@@ -84,8 +84,9 @@ func Build(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 		release()
 		return nil, err
 	}
-	// If the image is a copy of a shared directory, a job step mounts each copied file over its original. Fail if serving all the copies
-	// would exceed the limit on open files; the step then reads the originals. Skip the check for a resumed mount, which is already in use.
+	// Serving a copy of a shared directory needs file descriptors for every file. If that would exceed the open file limit, fail now, so
+	// that the job reads the shared directory directly. Skip this check when resuming a mount, because programs are already using the
+	// mount.
 	if covered := len(img.Config().Originals); covered > 0 && r.Table == nil {
 		err = openfiles.NewBudget().Take(len(img.Resolved.Layers), covered)
 	}

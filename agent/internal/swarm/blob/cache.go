@@ -83,8 +83,10 @@ func (c *Cache) Find(d ztoc.Digest) (ztoc.BlobRef, bool) {
 // IsComplete reports whether a blob is fully cached.
 func (c *Cache) IsComplete(ref ztoc.BlobRef) bool { return ref.Size > 0 && c.Present(ref) == ref.Size }
 
-// Present returns how many bytes of a blob are cached. It does not create a missing blob. If a job has the blob open, Present uses the
-// job's handle, because a second file descriptor would make Store.MakePlain conclude that another process is using the blob.
+// Present returns how many bytes of a blob are cached. It does not create a missing blob.
+//
+// If a job has the blob open, Present reuses the job's handle. A second open file would look like another process using the blob, and
+// Store.MakePlain skips blobs that other processes use.
 func (c *Cache) Present(ref ztoc.BlobRef) int64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -136,9 +136,9 @@ func (c *Catalog) Keys(running []ztoc.BlobRef) (keys []ztoc.Digest) {
 	return keys
 }
 
-// layerKeys returns the keys to announce for the layers that are fully or partly cached. It omits a partial layer of a running job, because
-// peers already find that layer as a download in progress (cluster.Pull). It also omits a partial copy of a user's file, because there is
-// no content digest to verify the copy against.
+// layerKeys returns the keys to announce for fully or partly cached layers. A partly cached layer is omitted if a running job uses it,
+// because the job's download is announced separately (cluster.Pull). It is also omitted if it comes from a user's file, because peers would
+// have no content digest to verify the data against.
 func (c *Catalog) layerKeys(layers, running []ztoc.BlobRef) (keys []ztoc.Digest) {
 	checked := map[ztoc.BlobRef]bool{}
 	for _, l := range layers {

@@ -45,9 +45,10 @@ func (n *Node) Grace(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// WithGrace returns a context for looking up data that the caller can also get from the registry. While this node is starved of CPU, the
-// timeout is extended as in Grace, by a factor of at most policy.MaxStretch, because falling back to the registry would only add load. To
-// detect a timeout, compare context.Cause with context.DeadlineExceeded; the context's Err may be context.Canceled.
+// WithGrace is like context.WithTimeout, but extends the timeout while this node is starved of CPU, up to policy.MaxStretch times its
+// length. Use it for peer lookups that fall back to the registry, because the fallback would add load to an overloaded node.
+//
+// After a timeout, context.Cause returns context.DeadlineExceeded, but the context's Err method may return context.Canceled.
 func (n *Node) WithGrace(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
 	limited, cancel := context.WithTimeout(ctx, policy.MaxStretch*timeout)
 	return n.endAfterGrace(limited, timeout, context.DeadlineExceeded), cancel

@@ -27,7 +27,7 @@ func (n *Node) directory() *peer.Directory {
 // BlobHolders are the peers that have a blob cached.
 type BlobHolders struct {
 	Complete []peer.Host
-	Partial  []peer.Host // peers that have cached a large part of the blob, because a job ended before its download was complete
+	Partial  []peer.Host // peers that have part of the blob, left over from an unfinished download
 }
 
 // maxPartialHolders limits how many peers with a partial copy are tried before the registry. Trying more peers would rarely help, because

@@ -15,7 +15,8 @@ func (r *Resolver) checkCondition(ctx context.Context, q Request, img origin.Ima
 	if q.Condition.CachedOnly && len(r.missingLayers(img)) > 0 {
 		return control.Decline(img.Digest)
 	}
-	// Grant the lease if this node cannot reach the registry. The caller runs on this node too, so it cannot resolve the image by itself.
+	// Grant the lease if the caller cannot open the image on its own. To do so, the caller needs all layers in its own caches, and needs
+	// registry access to resolve the image name. Only seed nodes have registry access.
 	if !q.callerHas(img) || !r.Node.Seed(r.Node.Name) {
 		return nil
 	}
@@ -28,7 +29,7 @@ func (r *Resolver) checkCondition(ctx context.Context, q Request, img origin.Ima
 	return nil
 }
 
-// callerHas reports whether the caches of a lease's caller have all layers of img.
+// callerHas reports whether the process that requests the lease has cached all layers of img.
 func (q Request) callerHas(img origin.Image) bool {
 	return !slices.ContainsFunc(img.Layers, func(l origin.Descriptor) bool { return !q.Condition.HasBlob(l.Digest) })
 }
