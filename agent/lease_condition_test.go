@@ -79,7 +79,8 @@ func TestOutageAfterADeclinedLeaseKeepsTheNewVersion(t *testing.T) {
 		}
 		return nil
 	}
-	w.until(func() bool { return expectCurrent() == nil }) // On a busy machine, the agent may give up waiting for the registry.
+	// Retry, because on a busy machine the agent's registry request may time out, and the agent then uses the old version.
+	w.until(func() bool { return expectCurrent() == nil })
 	w.proxy.Inject(registry.Match{}, 0, registry.Answer(http.StatusServiceUnavailable, ""))
 	w.must(expectCurrent())
 

@@ -250,7 +250,7 @@ func TestNextJobUsesWhatAShortLeaseHasDownloaded(t *testing.T) {
 	w := newWorld(t, 64<<20)
 	w.index()
 	nodes, layer := w.mirrors(2, func(i int, o *agent.Options) { patient(i, o); o.FetchOn = false }), w.layers[0]
-	// A busy node fetches only what is read. This simulates a job that ends before its download is complete.
+	// Mark the node as busy, so that it fetches only the data that the test reads. The job then ends with an incomplete download.
 	w.markBusy("job", nodes[0])
 	img, leave := w.mustLease(nodes[0], noRoute{})
 	w.must(img.Config().Blobs.ReadAt(t.Context(), layer, make([]byte, layer.Size/2), 0, ztoc.Demand))

@@ -77,7 +77,8 @@ func (m *Member) SetHolders(complete, partial []peer.Host) {
 }
 
 // Offer lets all peers read the cached parts of the given layers, without an authorization check at the registry. Call Offer only if all
-// peers belong to the same user. The results say whether this node has cached the layers completely or in large part; see SetHolders.
+// peers belong to the same user. It reports whether this node has cached all of the layers' data (complete), or only a large part
+// (partial); see SetHolders.
 func (m *Member) Offer(layers []origin.Descriptor) (complete, partial bool) {
 	var present, size int64
 	for _, l := range layers {
@@ -124,7 +125,8 @@ func (m *Member) Open(ctx context.Context, q control.StageRequest, o image.Optio
 	}
 	plan := j.Plan()
 	opened.Offline = plan.Offline
-	// OpenOwn reports ModeKept for every layer whose index is cached. Change the mode to ModePulled if this job has just built the index.
+	// OpenOwn finds the layer indexes in the cache, so it reports them as already cached (ModeKept). Correct this to ModePulled for the
+	// layers that this job has just downloaded and indexed.
 	for i, l := range opened.Layers {
 		if l.Mode == image.ModeKept && !img.Ref.IsFile() && plan.IsLayer(plan.Number(l.Digest)) && plan.NodesIndex(l.Digest) {
 			opened.Layers[i].Mode = image.ModePulled

@@ -172,7 +172,8 @@ func TestIdleMountIsReusedOnlyIfItsFilesAreIntact(t *testing.T) {
 			t.Fatal("an intact mount was not reused")
 		}
 		files, _ := filepath.Glob(filepath.Join(n.store.Dir(), "files", kind, "*"))
-		for _, file := range files { // Deleting a file hides its damage from the cache's own checks.
+		// Corrupt each file that the mount has open. Then delete the file, so that a scan of the cache cannot find the corruption.
+		for _, file := range files {
 			if err := errors.Join(os.Truncate(file, 100), os.Remove(file)); err != nil {
 				t.Fatal(err)
 			}
@@ -185,8 +186,8 @@ func TestIdleMountIsReusedOnlyIfItsFilesAreIntact(t *testing.T) {
 	}
 }
 
-// Metadata files that are derived from a peer's index are first cached under job-specific names, and are renamed when the job ends. The
-// renaming must not prevent the reuse of the job's idle mounts.
+// When a node builds a metadata file from a peer's layer index, it caches the file under a job-specific name. The node renames the file
+// when the job ends. A later job must still be able to reuse the mount that opened the file under its old name.
 func TestIdleMountsOfAnImagesFirstJobAreReused(t *testing.T) {
 	w := newWorld(t, 12<<20)
 	nodes := w.swarm(3, func(i int, o *agent.Options) { w.withMounts(i, o); o.Spare = time.Hour })

@@ -86,8 +86,8 @@ func (s *Store) retryIfFull(write func() error) error {
 	return write()
 }
 
-// evictSome tries to free about n bytes on a full disk. It skips open blobs and files, because their readers would need the space again
-// to restore the evicted data.
+// evictSome tries to free about n bytes on a full disk. It skips open blobs and files, because their readers would fetch the evicted data
+// again and refill the disk.
 func (s *Store) evictSome(n int64) {
 	if s.lock.lock() != nil {
 		return

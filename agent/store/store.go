@@ -47,8 +47,8 @@ type Options struct {
 	// AllowNetwork permits a store on a network or unknown file system. This is safe only if no other node uses the
 	// directory.
 	AllowNetwork bool
-	// Private says that no other process uses the directory, which may then be on any file system. If the file system does not support
-	// file locks, nothing is evicted.
+	// Private says that no other process uses the directory. A private store may be on any file system. Eviction needs file locks, however,
+	// so nothing is evicted on a file system that lacks them.
 	Private bool
 	// Logger gets the store's few warnings. Nil means slog.Default().
 	Logger *slog.Logger

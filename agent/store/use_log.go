@@ -84,8 +84,9 @@ func (l *useLog) write(f *os.File) error {
 	return errors.Join(json.NewEncoder(out).Encode(use), out.Close())
 }
 
-// VerifyUseLog returns nil if all files that are listed in another process's Options.UseLog are still cached and intact. A deleted
-// file is an error, because it may have been damaged before it was deleted.
+// VerifyUseLog reads the log at path, in which another process has listed the files that it opened (see Options.UseLog). It returns nil if
+// all listed files are still cached and intact. A deleted file is an error, because the process may still be reading the file, and its
+// content can no longer be checked.
 func (s *Store) VerifyUseLog(path string) error {
 	log, err := os.Open(path)
 	if err != nil {

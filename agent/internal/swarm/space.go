@@ -38,9 +38,9 @@ func (sw *Swarm) freeIdleSpace() bool {
 	return freed
 }
 
-// reserve makes sure that the whole image fits into the cache, and protects it from eviction until the job ends. A reservation can
-// keep other jobs from starting, so space is reserved only for jobs that a user of this node needs. No space is reserved for a lease
-// that downloads nothing.
+// reserve checks that the whole image fits into the cache, and protects the image from eviction until the job ends. A reservation can keep
+// other jobs from starting, so space is reserved only once a local user needs the image. Nothing is reserved if the user's own process
+// mounts the image and fetches data only on demand.
 func (s *space) reserve() error {
 	j := s.job
 	p, st := j.Session.Plan, j.swarm.o.Store
@@ -70,7 +70,8 @@ func (s *space) reserve() error {
 	}
 	var err error
 	s.reserved, err = st.Reserve(blobs)
-	// Try again even if no idle image was left, because another job may just have removed the last one.
+	// Remove idle images until the reservation fits. When there is nothing left to remove, try once more, because another job may just have
+	// freed space.
 	for freed := true; freed && errors.Is(err, store.ErrNoSpace); {
 		freed = j.swarm.freeIdleSpace()
 		s.reserved, err = st.Reserve(blobs)

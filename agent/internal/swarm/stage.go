@@ -124,7 +124,8 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 	}
 	if err == nil {
 		differs := j.Session.CheckOwnFiles(ctx, img)
-		// Fail on differing files only if the agent mounts the image. Otherwise, the user's command reports the difference itself.
+		// The image's path may hold different files here than on the node that resolved the image. That fails the job only if the agent
+		// mounts the image. If the user's command mounts the image, the command reports the mismatch.
 		if j.traits().Mounts {
 			err = differs
 		}
@@ -251,12 +252,12 @@ func (j *Job) run() {
 			}
 		})
 	case (!j.Claimed() || j.traits().Leased) && j.swarm.drop(j):
-		// The job has been removed. A job with a staging request other than a lease is kept, because nodes that start later may need its
-		// plan.
-	case j.wasDeclined(): // This is not a failure, because the user's command opens the image by itself.
+		// drop has removed the job, so there is nothing to report. Only unclaimed jobs and leases are dropped. Other failed jobs are kept,
+		// because nodes that start later may still request the transfer plan.
+	case j.wasDeclined(): // Log no error, because the user's command will open the image without the agent.
 		j.Progress.Fail(err, control.CodeUnsupported)
 	case !j.traits().ofThisNode:
-		// Log only a warning for a delegated job, because the nodes that run the job report the failure.
+		// This node was only fetching the image for a job on other nodes. Those nodes report the failure, so a warning is enough here.
 		j.swarm.Log.Warn("cannot get an image for another node's job", "job", j.ID, "image", j.Request().Image, "cause", err)
 		j.Progress.Fail(err, j.swarm.o.ExitCode(err))
 	case j.Progress.State().Done(): // as ready as requested; reads fetch what is missing

@@ -53,13 +53,14 @@ type Swarm struct {
 	cancel   context.CancelCauseFunc
 	work     await.Group // of jobs; requests may arrive until the connections are closed
 	draining atomic.Bool
-	// leftCrowd says that this node need not hurry to tell peers about the partly cached layers of a job that has just ended. Only the
-	// first cluster.EnoughHolders nodes of a job announce their layers immediately, and this node was not one of them. See Holdings.
+	// leftCrowd lets this node delay its next announcement of cached layers; see Holdings. It is set when a job ends with an incomplete
+	// download and this node's index in the job is at least cluster.EnoughHolders. The nodes with lower indexes announce the same layers
+	// immediately, which gives peers enough sources.
 	leftCrowd atomic.Bool
 
 	mu     sync.Mutex
 	jobs   map[string]*Job       // by request ID
-	coming map[string]*announced // jobs that this node has announced
+	coming map[string]*announced // upcoming jobs whose nodes this agent has told to prefetch, by job name
 	ends   recentEnds
 }
 

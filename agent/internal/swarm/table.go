@@ -146,7 +146,8 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 		case q.Announced && s.Mount != "", old.traits().Delegated:
 			return old, nil
 		case from != "" && s.Phase == control.PhaseFailed && old.Held() && old.traits().Leased:
-			// Do not replace the failed job. Swarm.lease is about to end only the old job, so a replacement would keep running.
+			// Do not start a new job in place of the failed job. Swarm.lease is about to clean up, but knows only the failed job, so
+			// nothing would stop the new job.
 			return old, nil
 		case !q.Announced && !old.Claimed() && old.resolution.GaveUp(): // retry with the user's credentials
 		case s.Phase == control.PhaseFailed && (!finished || q.Try != "" && q.Try == old.Request().Try):

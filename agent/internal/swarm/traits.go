@@ -10,8 +10,8 @@ import (
 type traits struct {
 	policy.Traits // These traits decide when the job's background work runs.
 
-	// ofThisNode says that the job belongs to one of this node's users. The job can then be found by its name, counts against the user's
-	// job limit, and has a history record. The field is false for a delegated job, which is tracked by the nodes that run it.
+	// ofThisNode says that the job belongs to a local user. The job can then be looked up by name, counts against the user's job limit, and
+	// gets a history record. The field is false if this node only fetches the image for other nodes, which track the job themselves.
 	ofThisNode bool
 	// reservesSpace says that the job protects its layers from eviction, and fails if they do not fit into the cache.
 	reservesSpace bool
@@ -20,21 +20,21 @@ type traits struct {
 	// listsImage says that the job adds the image to the list of cached images when the download is complete. It is set only for jobs
 	// without a mount, because mounting already adds an image to the list.
 	listsImage bool
-	// listsFiles says that the job adds the image to the list of cached images as soon as all its files are on this node. Some
-	// files may still be read from an earlier version of the image at that point.
+	// listsFiles says that the job adds the image to the list of cached images as soon as every file can be read from the cache. This can
+	// happen before the layers are fully downloaded, because unchanged files are reused from an older cached version of the image.
 	listsFiles bool
-	// keepsReusePlan says that the job must not delete its cached reuse plan, because the plan is pinned together with the image. A reuse
-	// plan lists the files that are read from earlier versions of the image.
+	// keepsReusePlan says that the job must not delete the saved list of files that are reused from older versions of the image. The list
+	// is pinned in the cache together with the image.
 	keepsReusePlan bool
 	// publishes says that the job may write indexes and a startup profile to the index location.
 	publishes bool
-	// renewsCredentials says that the job may be given the node's own registry credentials, because no user will send new ones.
+	// renewsCredentials says that the job may switch to the node's own credentials if the registry rejects the job's credentials. It is set
+	// for jobs that have no user who could send new credentials.
 	renewsCredentials bool
 	// skipsAccessChecks says that the job's user may read everything in the cache.
 	skipsAccessChecks bool
 }
 
-// traitsOf decides what the job of a request may do.
 func traitsOf(q resolve.Request, owner Owner) traits {
 	_, member := owner.(noOwner)
 	delegated, prestage, unscheduled := q.Delegation != "", q.Job == prestageJob, owner.Unscheduled(q)
@@ -50,8 +50,8 @@ func traitsOf(q resolve.Request, owner Owner) traits {
 		listsFiles:        q.NoMount && !delegated,
 		keepsReusePlan:    q.Pulled,
 		publishes:         !member && q.Layers == 0,
-		// Require a single-node job, so that a peer cannot use this node's credentials. A peer can start a job with any name and user, but
-		// must itself be one of the job's nodes, so a single-node job cannot come from a peer.
+		// A peer must not be able to use this node's credentials. Checking the job's name and user is not enough, because a peer can choose
+		// both. But a job that a peer starts always includes that peer, so a single-node job must have been started locally.
 		renewsCredentials: len(q.Hosts) == 1 && (unscheduled || prestage && q.UID == 0),
 		skipsAccessChecks: q.Privileged(),
 	}

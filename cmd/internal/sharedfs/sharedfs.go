@@ -1,6 +1,6 @@
-// Package sharedfs finds a node's shared file systems, and detects when a container writes under the path of a shared file system that is
-// not mounted in the container. Except for Contains, the package reads only mount tables and the symbolic links in /, so an unresponsive
-// file server cannot block it.
+// Package sharedfs finds a node's shared file systems. It also detects misdirected writes, for example when a container writes to /scratch
+// but the node's /scratch is not mounted in the container. Only Contains can block on an unresponsive file server. The other functions read
+// only mount tables and the symbolic links in /.
 package sharedfs
 
 import (

@@ -43,11 +43,13 @@ func (r *Resolver) RecordUse(q Request, p *Plan, img origin.Image) {
 	_ = r.Image.Store.Delete(store.KindRef, r.declinedKey(q))
 }
 
-// declinedKey names a marker file. The file exists if the user last ran the image without this agent, after a declined lease.
+// declinedKey returns the cache key of the marker file that recordDeclined writes. RecordUse deletes the file when the user next runs the
+// image through this agent.
 func (r *Resolver) declinedKey(q Request) string { return r.lastUse(q).Key + "-declined" }
 
-// recordDeclined records that the agent declined a lease on img. It also records img as the user's latest version, so that the agent does
-// not serve an older version during a registry outage. Errors are ignored, as in outage.LastUse.Record.
+// recordDeclined records that the agent declined to serve img, which the user has already cached elsewhere. It also records img as the
+// version that the user last ran, so that the agent does not serve an older version during a registry outage. Write errors are ignored, as
+// in outage.LastUse.Record.
 func (r *Resolver) recordDeclined(q Request, img origin.Image) {
 	_ = r.Image.Store.PutBytes(store.KindRef, r.declinedKey(q), []byte("declined"))
 	r.lastUse(q).Record(img.Digest)
@@ -55,8 +57,8 @@ func (r *Resolver) recordDeclined(q Request, img origin.Image) {
 
 // usableOffline reports whether the user may have a cached image without the registry's confirmation.
 func (r *Resolver) usableOffline(q Request, img origin.Image) bool {
-	// After a declined lease, the layers may be only in the user's own caches. Reject a request that cannot use those caches, because its
-	// job would block until the registry is back.
+	// If the agent declined to serve this image last time, some layers may exist only in the user's own caches. A job that cannot read
+	// those caches would hang until the registry is back, so reject its request.
 	if r.Image.Store.Has(store.KindRef, r.declinedKey(q)) && !q.callerHas(img) && !q.Pulled && len(r.missingLayers(img)) > 0 {
 		return false
 	}

@@ -42,9 +42,10 @@ type Request struct {
 	Pulled bool `json:"pulled,omitempty"`
 	// Leased marks a request of a process that mounts the image by itself.
 	Leased bool `json:"leased,omitempty"`
-	// Condition says when a lease must be declined. It is set only if Leased is true, and is not sent to peers.
+	// Condition tells the agent when to decline the request, to avoid a needless download. It is set only if Leased is true, and is not
+	// sent to peers.
 	Condition control.LeaseCondition `json:"-"`
-	// Here marks a request that each node makes for itself, and later releases for itself, as a scheduler's hooks do.
+	// Here means that the image is requested and released separately on each node, for example by a scheduler's prolog and epilog.
 	Here bool `json:"here,omitempty"`
 	// OwnFiles marks the request of a command for which a path means each node's own file. If that is not the resolver's,
 	// the command reads it by itself.

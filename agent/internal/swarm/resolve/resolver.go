@@ -192,9 +192,9 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 
 func pinned(img origin.Image) string { return img.Ref.WithDigest(img.Digest).String() }
 
-// authorize reports whether the registry has granted the user access to the image. If the registry is down, authorize looks for an earlier
-// authorization. If there is none, the job gets no signed access token. The job still runs, because usableOffline has already allowed the
-// user to run the cached image.
+// authorize reports whether the registry has granted the user access to the image. If the registry is down, authorize uses a cached
+// authorization result. Returning false only denies the job a signed access token. The job still runs, because usableOffline has already
+// allowed the user to run the cached image.
 func (r *Resolver) authorize(q Request, ref string, found *image.Surveyed) (accepted bool) {
 	if found.Offline {
 		return r.Authz.ImageAllowed(pinned(found.Image), q.UID)

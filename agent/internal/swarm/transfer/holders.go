@@ -47,8 +47,8 @@ func (t *router) pullState(p cluster.Pull, o outside) policy.Outside {
 	case p.Node.Name == t.node.Name:
 		return policy.Outside{}
 	case slices.Contains(o.holders.Complete, p.Node):
-		// This peer is also listed as having the complete layer, so use it only through router.holder. The rate measured there includes the
-		// delays that the peer's background budget causes.
+		// This peer already has the whole layer, so read from the peer only through router.holder. That method measures a more realistic
+		// transfer rate, which includes the peer's throttling of background work.
 		return policy.Outside{Avoid: true}
 	case t.client.Health.Is(p.Node.Name, cluster.Quarantined):
 		return policy.Outside{Avoid: true}
@@ -56,8 +56,8 @@ func (t *router) pullState(p cluster.Pull, o outside) policy.Outside {
 	return t.state(pullRoute(p, o.need))
 }
 
-// holder returns a source that reads from the holder h. Each attempt is measured separately, so that the time spent getting an access
-// token does not make the holder look slow.
+// holder returns a source that reads from the cache of peer h. If h denies a read, the source gets an access token and retries. The two
+// attempts are timed separately, so that the wait for the token does not make h look slow.
 func (t *router) holder(h peer.Host, need policy.Need) ranges.Source {
 	return t.guest.holder(h, func(c *ranges.Client) ranges.Source {
 		return t.metered(c.Holder(h, need.Urgent()), holderRoute(h, need), func() float64 { return t.current(need).OfHolder() })

@@ -36,7 +36,7 @@ type Job struct {
 	OnDemand   bool                   // no layer is downloaded before SelectExact
 	Request    func() resolve.Request // may change: a plan can arrive before the user's credentials
 	Background func() bool            // whether tasks run on this node and nobody is waiting for the operation
-	Yields     func() bool            // whether the download gives way to a starting program
+	Yields     func() bool            // whether to throttle the download because a program is starting
 	Regenerate func(context.Context, resolve.Request, ztoc.Digest) ([]byte, error)
 	Authorize  func(context.Context, peer.Host) []byte // gets an access token with the help of an outside node; nil: none
 	Renew      func() bool                             // renews refused credentials, and reports whether to try again; may be nil
@@ -113,7 +113,7 @@ func (v *Service) NewSession(ctx context.Context, j Job, generated resolve.Gener
 	return s, nil
 }
 
-// Background reports whether the session's work is limited by the node's budget.
+// Background reports whether the session counts as background work, which the node throttles while tasks are running.
 func (s *Session) Background() bool { return s.job.Background() }
 
 func (v *Service) newChain(p *resolve.Plan, from chainOrigin, renew func() bool) *fetch.Chain {

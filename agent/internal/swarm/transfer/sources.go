@@ -25,7 +25,7 @@ type router struct {
 	registry *registry
 	seeding  *seeding
 	guest    *guest
-	ancestry func() map[int]cluster.Ancestry            // by layer, other jobs' downloads that began earlier
+	ancestry func() map[int]cluster.Ancestry            // returns, for each layer, the downloads that other jobs started earlier
 	holders  func() map[ztoc.Digest]cluster.BlobHolders // looked up once
 	local    func(pull string) ranges.Source            // returns a source that reads from an earlier pull on this node
 	relays   *relays

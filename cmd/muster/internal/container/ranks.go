@@ -49,8 +49,8 @@ func (p *plan) rankRequest(ref origin.Reference) string {
 	return fmt.Sprintln("ranks", ref, version.OnThisNode(), p.OpenSettings, p.SELinux)
 }
 
-// serveRanks runs the server that createRank attaches to. If the image is a directory, its files may change after it is mounted. The server
-// then stops accepting new ranks once the mount is older than hostpath.ListingTTL.
+// serveRanks runs the server that createRank attaches to. If the image is a directory, the server accepts new ranks only until the mount is
+// older than hostpath.ListingTTL, because the mount does not show later changes to the directory.
 func serveRanks(r Request, launcher int) error {
 	var listedAt atomic.Pointer[time.Time] // the time of the mount if the image is a directory; otherwise nil
 	isRecent := func(int) bool {

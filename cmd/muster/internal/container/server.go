@@ -17,17 +17,17 @@ import (
 	"github.com/muster-hpc/muster/internal/cores"
 )
 
-// The tasks of one launch on a node share their mounts through a server, which is another process of this program. There are three kinds of
-// server, which differ only in what they mount: an image for the ranks of muster run (ranks.go), an image for another container runtime
+// Tasks that are launched together on a node, for example by one srun, share their mounts through a server. The server is another process
+// of this program. It mounts one of three things: an image for the ranks of muster run (ranks.go), an image for another container runtime
 // (view.go), or shared directories (shared_server.go).
 //
 //  1. Each task calls attach. The first task starts the server, and the others connect to it.
 //  2. The server calls serve, which mounts the images and sends a serverInfo to every task.
 //  3. The server exits when no process uses its mounts any more.
 //
-// A task must not get an outdated mount. A task puts the version of an image file into its request, so a changed file gets a new server. A
-// directory has no version. Instead, the admit function passed to serve refuses tasks once the server's listing of the directory may be
-// outdated.
+// An image file or a directory may change after a server has mounted it. Later tasks then need a new server. For an image file, the file's
+// version is part of the key that tasks use to find the server, so a change leads to a new server. Changes in a directory are not detected.
+// Instead, the server stops accepting tasks once its mount could be stale; see the admit parameter of serve.
 
 // serverInfo is what a server tells its tasks.
 type serverInfo struct {
@@ -42,8 +42,8 @@ type serverInfo struct {
 // such server, attach starts this program with args, which must select a command that calls serve.
 func attach(ctx context.Context, request string, args []string) (_ *runtime.Lease, info serverInfo, _ error) {
 	env := launch.Environment(os.Environ())
-	// Share a server only among the tasks of one launch. These tasks expect a tag to resolve to the same image, and they all end with the
-	// same job.
+	// Share a server only among tasks that were launched together. Other tasks may expect a tag to resolve to a newer image, or may outlive
+	// the job in which the server runs.
 	owner := os.Getpid()
 	if env.IsTask() {
 		owner = launch.LauncherPID()
@@ -68,9 +68,9 @@ type offer struct {
 	info    serverInfo
 }
 
-// serve is the main function of a server. It calls the open parameter once, with a context that ends when all tasks have left.
-// If open fails, serve sends the error to the tasks, which print it. The admit parameter decides whether a process may attach.
-// Once admit has refused a process, that process and all later ones get a new server.
+// serve is the main function of a server. It calls open once to create the mounts, with a context that is canceled when all tasks have
+// disconnected. If open fails, serve sends the error to the tasks, which print it. The admit callback decides whether a process may attach.
+// Once admit returns false, the rejected process and all later processes use a new server.
 func serve(admit func(pid int) bool, open func(context.Context) (offer, error)) error {
 	// Catch and discard the signals that a scheduler sends to all processes of a job. The server must keep running, because the tasks may
 	// read files while they handle such a signal.

@@ -103,8 +103,8 @@ func countStages(jobs []recordedJob) (n int) {
 	return n
 }
 
-// find collects the records of a job's staging operations (stages). It asks the local agent, and also reads the user's own records, because
-// a job can run some steps without agents. If the local agent might not know all stages, find also asks the controller.
+// find collects the records of a job's staging operations (stages). It queries the local agent, and also the controller if the local
+// agent's records may be incomplete. It adds the records in the user's home directory, which cover job steps that ran without an agent.
 func (q Query) find(ctx context.Context, job string) ([]recordedJob, error) {
 	meanings := q.meanings(ctx, job)
 	staged, err := q.findAt(ctx, q.Client, meanings)

@@ -37,7 +37,7 @@ const (
 var copyBuffers = sync.Pool{New: func() any { return new([copyChunk]byte) }}
 
 // A Partial is an unfinished download of a blob into the cache. Ranges may arrive in any order, and a later job can resume the download.
-// Each image has its own Partial, even for a shared layer. The only writer is therefore the process that holds the image's lock.
+// Images that share a layer get separate Partials, so that each Partial has one writer: the process that holds the image's lock.
 //
 // A Partial's directory has two files. "data" is a sparse file that becomes the blob. "ranges" is a log of the byte ranges
 // written to "data": a start and an end for each range, as big-endian 64-bit numbers.
@@ -77,7 +77,8 @@ func (c Cache) ListBlobs() (blobs []ztoc.Digest) {
 	return blobs
 }
 
-// HasBlob reports whether the cache has all of a blob. It checks the size, because some programs download directly to the final path.
+// HasBlob reports whether the cache has the complete blob. It checks the file's size, because some programs download directly to the final
+// path, so an existing file may be incomplete.
 func (c Cache) HasBlob(ref ztoc.BlobRef) bool {
 	return slices.ContainsFunc(c.completePaths(ref.Digest), func(file string) bool {
 		info, err := os.Stat(file)
@@ -158,9 +159,9 @@ func decodeLog(log []byte) []ztoc.Range {
 	return interval.Union(ranges)
 }
 
-// ResumeBlob resumes or starts the download of one of the entry's blobs. The caller must hold the entry's lock. If e.Names is empty, the
-// entry has no lock, so ResumeBlob always starts a new download. ResumeBlob fails if the cache has been cleaned since this process opened
-// it.
+// ResumeBlob resumes or starts the download of one of the entry's blobs. If e.Names is not empty, the caller must hold the entry's lock. An
+// entry without names cannot be locked, so it always gets a new download. ResumeBlob fails if the cache was cleaned after this process
+// opened the cache.
 func (e Entry) ResumeBlob(ref ztoc.BlobRef) (_ *Partial, err error) {
 	writer := rand.Text()
 	if len(e.Names) > 0 {
@@ -190,7 +191,8 @@ func (e Entry) ResumeBlob(ref ztoc.BlobRef) (_ *Partial, err error) {
 
 func (p *Partial) dataPath() string { return filepath.Join(p.dir, "data") }
 
-// isCurrent reports whether p's open file is still at dataPath. A job that has taken over the lock may have committed and moved it.
+// isCurrent reports whether p's open data file is still at dataPath. Another job may have taken over the image's lock, finished the
+// download and moved the file.
 func (p *Partial) isCurrent() bool {
 	mine, _ := p.data.Stat()
 	named, _ := os.Stat(p.dataPath())
@@ -239,8 +241,8 @@ func (p *Partial) Fill(src Source, stop func() bool) error {
 	return p.flush()
 }
 
-// write stores b at offset off, skipping the ranges that p has already. If the correct parameter is true, it also overwrites existing
-// ranges whose content differs from b.
+// write stores b at offset off. Ranges that were written earlier are skipped, unless the parameter "correct" is true and their content
+// differs from b.
 func (p *Partial) write(b []byte, off int64, correct bool) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -376,8 +378,8 @@ func removePartial(dir string) {
 	_ = os.Remove(filepath.Dir(dir))
 }
 
-// removeOldPartials deletes the unfinished downloads that have been idle for partialTTL. If the cache has the complete blob,
-// being idle for stallTimeout is enough.
+// removeOldPartials deletes each unfinished download whose last write is older than partialTTL. If the complete blob is already cached, the
+// shorter stallTimeout applies instead.
 func (c Cache) removeOldPartials(now time.Time) {
 	logs, _ := fs.Glob(os.DirFS(c.partialsDir()), "*/*/ranges")
 	for _, name := range logs {
