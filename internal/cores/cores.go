@@ -15,12 +15,13 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// threadsPerCore is the thread budget for each core: a process uses one core for every 32 threads that the user may create. A mount needs
-// about two threads per core. The other threads are left for muster's other processes, concurrent starts, and the user's own programs.
+// threadsPerCore converts the user's thread limit into a core limit: a process may use one core for every 32 allowed threads. Serving a
+// mount takes only about two threads per core. The margin is for muster's other processes, for containers that start at the same time, and
+// for the user's own programs.
 const threadsPerCore = 32
 
-// WithinThreadLimit returns n, or fewer cores if "ulimit -u" or a cgroup allows too few threads for n. A Go program that
-// cannot create a thread crashes.
+// WithinThreadLimit returns how many cores the process can safely use, at most n. The result depends on the thread limits of "ulimit -u"
+// and cgroups, because a Go program crashes if it cannot create a thread.
 func WithinThreadLimit(n int) int {
 	threads := CgroupLimits(os.DirFS("/")).Tasks
 	var limit unix.Rlimit
@@ -34,7 +35,7 @@ func withinThreads(n int, threads float64) int {
 	return int(min(float64(n), math.Ceil(max(1, threads/threadsPerCore))))
 }
 
-// UseDefault sets GOMAXPROCS to the number of CPUs that the process may use now, but no higher than WithinThreadLimit(most).
+// UseDefault resets GOMAXPROCS to the Go runtime's default, and then caps it at WithinThreadLimit(most).
 func UseDefault(most int) {
 	runtime.SetDefaultGOMAXPROCS()
 	cpus := runtime.GOMAXPROCS(0)

@@ -1,5 +1,5 @@
-// Package errtext defines how an error's text carries advice: it reads "cause; remedy". Errors pass between processes and
-// releases as text, so the remedy cannot be a field.
+// Package errtext handles error messages of the form "cause; remedy", where the remedy tells the user what to do. The remedy cannot be a
+// struct field, because errors are sent as plain text between processes, which may run different releases.
 package errtext
 
 import "strings"

@@ -22,7 +22,7 @@ const (
 	Shared       // the site provides the files to several nodes
 )
 
-// IsLocal reports whether no other kernel accesses the file system.
+// IsLocal reports whether only this node accesses the file system.
 func (k Kind) IsLocal() bool { return k == Disk || k == Memory }
 
 const zfsMagic = 0x2fc12fc1
@@ -66,8 +66,8 @@ func KindOfMount(fsType, source, options string) Kind {
 	return localTypes[fsType].kind
 }
 
-// KindOfStatfs classifies a file system by the result of statfs. Calling statfs is cheaper than FileSystemOf, and also works for an open
-// file. KindOfStatfs recognizes only the common local file systems, and classifies every overlay as Disk.
+// KindOfStatfs classifies a file system by the result of statfs or fstatfs. It is cheaper than FileSystemOf, but less precise: it
+// recognizes only the common local file systems, and classifies every overlay as Disk.
 func KindOfStatfs(st unix.Statfs_t) Kind {
 	for _, t := range localTypes {
 		if t.magic == uint32(st.Type) {
@@ -114,8 +114,8 @@ func mountOfDevice(mounts []*mountinfo.Info, device uint64) *mountinfo.Info {
 	return nil
 }
 
-// MountAt returns the innermost mount that contains path, or nil. The path must be free of symbolic links. Later mounts hide earlier
-// ones.
+// MountAt returns the innermost mount that contains path, or nil. The path must contain no symbolic links. If several mounts share a mount
+// point, MountAt returns the last mount, which hides the others.
 func MountAt(mounts []*mountinfo.Info, path string) (found *mountinfo.Info) {
 	for _, m := range mounts {
 		if Contains(m.Mountpoint, path) && (found == nil || len(m.Mountpoint) >= len(found.Mountpoint)) {
@@ -125,8 +125,9 @@ func MountAt(mounts []*mountinfo.Info, path string) (found *mountinfo.Info) {
 	return found
 }
 
-// isOverTmpfs reports whether an overlay's upper directory appears to be on a tmpfs. It compares capacities, because an overlay reports
-// the capacity of its upper directory. The directory's path cannot be used: it may be relative, or predate a switch of the root.
+// isOverTmpfs guesses whether an overlay's upper directory is on a tmpfs. An overlay reports the capacity of its upper file system, so the
+// function looks for a tmpfs with the same capacity. The upperdir mount option is unreliable, because its path may be relative or may have
+// become invalid after switch_root.
 func isOverTmpfs(mounts []*mountinfo.Info, overlay string) bool {
 	var own unix.Statfs_t
 	if unix.Statfs(overlay, &own) != nil {

@@ -1,9 +1,10 @@
-// Package hostpath inspects paths on the node. It makes a path absolute, checks whether it is below a directory, and identifies its
-// kind of file system and the version of the file that it names.
+// Package hostpath resolves and compares paths on the node. It also identifies file system types and file versions.
 //
-// After a symbolic link, ".." leads to the parent of the link's target, so filepath.Abs, Clean and Join can change which file a user's
-// path names. This package's Join and Contains access no files, so they suit code that may run as another user or on another node. The
-// other functions follow links with the permissions of the calling process.
+// filepath.Abs, Clean and Join are unsafe for paths from users. They simplify "link/.." to ".", whereas the kernel follows the symbolic
+// link first and may reach a different directory.
+//
+// This package's Join and Contains access no files, so their results do not depend on the user or the node. The other functions follow
+// symbolic links with the permissions of the calling process.
 package hostpath
 
 import (

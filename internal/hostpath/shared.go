@@ -27,7 +27,7 @@ func Refresh(path string) {
 		return unix.Statx(unix.AT_FDCWD, path, unix.AT_STATX_FORCE_SYNC, unix.STATX_BASIC_STATS, &st)
 	}
 	dir := filepath.Dir(path)
-	// Stat the parent directory first. If the directory has changed, NFS then drops its cached entries.
+	// Stat the parent directory first. This makes NFS drop its cached directory entries if the directory has changed.
 	err := stat(dir)
 	if err == unix.ENOENT && dir != path {
 		Refresh(dir)
@@ -39,7 +39,8 @@ func Refresh(path string) {
 	_ = stat(path)
 }
 
-// fuseDevices caches isFUSE by device, because statfs asks every server of a parallel file system.
+// fuseDevices caches the result of isFUSE for each device number. The statfs call in isFUSE is expensive on a parallel file system, where
+// it contacts every server.
 var fuseDevices sync.Map
 
 func isFUSE(path string, device uint64) bool {

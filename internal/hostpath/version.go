@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// ListingTTL is how long a task may reuse another task's listing of an image directory without checking the files again. The TTL is long
-// enough for tasks that start together: nodes that share a download without agents wait equally long for each other to start.
+// ListingTTL is how long a listing of an image directory may be reused without checking the files again. It lets tasks that start together
+// share one listing. The value matches how long nodes wait for each other when they share a download without agents.
 const ListingTTL = 5 * time.Second
 
 // A Version is the state of an image file or a directory at one moment. Processes compare versions to decide whether they may share a
@@ -62,13 +62,13 @@ func (v Version) OnThisNode() string {
 	return fmt.Sprint(v.st.Ino, v.st.Size, v.st.Mtim, v.st.Ctim)
 }
 
-// A Key selects the format of the version ID that Version.OnAllNodes returns. Each use of version IDs has its own Key. Nodes with different
-// releases of muster must compute the same ID, so never change a format that has been released.
+// A Key selects the format of the version ID that Version.OnAllNodes returns. Never change a released format, because nodes that run
+// different releases of muster must compute the same ID.
 type Key int
 
 const (
-	// TasksKey is used by tasks that were launched together and share a download without agents. Copies of a file get the same version ID
-	// if their size and modification time are equal. Copies of a directory get different IDs.
+	// TasksKey is used by tasks that start together and share a download without agents. A file's version ID consists of its size and
+	// modification time, so copies of a file can have the same ID. A directory's ID also includes the ctime, which differs between copies.
 	TasksKey Key = iota
 	// LeaseKey is used by tasks that ask the agents to stage an image. More tasks can join the staging operation later, possibly after the
 	// file was rebuilt with the same size and modification time. The version ID therefore includes the file's ctime.

@@ -14,11 +14,12 @@ import (
 // Warning tells a user that a cached image is being used, although the registry could not confirm that the image is up to date.
 const Warning = "the registry is unavailable; using the image as it was resolved before"
 
-// A LastUse records in the cache which version of a tag a user last ran on this node. The cache's ordinary entry for the tag is not
-// enough, because that entry may name an older version, or a version that was resolved or converted but never run. Nothing is recorded
-// for a local image.
+// A LastUse is a cache record of the digest that a user last ran for an image tag on this node. Local images have no record.
+//
+// The cache also maps each tag to a digest, but that mapping cannot replace LastUse. It may point to an older image, or to an image that
+// was resolved or converted but never run.
 type LastUse struct {
-	// Key is the record's cache key. An agent also uses Key to name the layerindex.Scope in which it caches the image's layer indexes.
+	// Key is the record's cache key. The agent also caches the image's layer indexes under this key (see layerindex.Job).
 	Key string
 
 	cache *store.Store // nil for a local image

@@ -1,4 +1,5 @@
-// Package startup decides when to begin downloading a lazily mounted image, if no scheduler has requested the download.
+// Package startup decides when the background download of a lazily mounted image begins. It does not apply to downloads that a scheduler
+// requests.
 package startup
 
 import (
@@ -10,13 +11,13 @@ import (
 const (
 	// Period is the assumed duration of a program's startup.
 	Period = 5 * time.Second
-	// MaxPeriod limits how long a program counts as starting if it never stops reading.
+	// MaxPeriod is the maximum time to wait for a starting program to stop reading from the image.
 	MaxPeriod = 4 * Period
-	// maxMisses is the number of cache misses that ends a Grace early. Reaching this number shows that prefetching, whether based on a
-	// startup profile or on the image's command, has failed to predict what the program reads.
+	// maxMisses is the number of cache misses after which Grace stops delaying the download. This many misses mean that prefetching has
+	// failed to predict what the program reads.
 	maxMisses = 8
-	// minGrace is the minimum delay before the download begins. A command that exits within minGrace causes no download. Little is lost by
-	// this, because the download would be aborted at the command's exit, before caching much data.
+	// minGrace is the minimum delay before the background download begins. Downloading for a command that exits sooner is pointless,
+	// because the exit would abort the download before much data is cached.
 	minGrace = Period / 5
 )
 
@@ -27,7 +28,7 @@ type Grace struct {
 	waiting chan struct{}
 }
 
-// NewGrace returns the Grace of one image.
+// NewGrace returns a new Grace. Each image needs its own.
 func NewGrace() *Grace { return &Grace{waiting: make(chan struct{})} }
 
 // Miss records a cache miss that blocks a reader.

@@ -16,35 +16,35 @@ import (
 // bound is the timeout for any single operation. It is much longer than necessary, so that a busy machine causes no failure.
 const bound = 90 * time.Second
 
-// A cell tests one promise in one column of the test table (see doc.go). The cell's methods are called from one goroutine.
+// A cell is one test case: it checks one guarantee for one way of running an image (see doc.go). It is not safe for concurrent use.
 type cell struct {
 	column
 	t     *testing.T
 	site  *site
-	name  string // the name prefix for the cell's images and files; never a substring of another cell's name
+	name  string // prefix for image and file names; must not be a substring of another cell's name
 	user  user
-	hosts []*lab.Host // the nodes of the cell's jobs
+	hosts []*lab.Host // the compute nodes on which this test case runs its jobs
 
 	names    int      // how many names newName has returned
-	context  string   // the part of the promise that is being checked
-	problems []string // the ways in which the promise was broken
-	omitted  []string // the parts of the promise that do not apply, with the reasons
+	context  string   // prefix for failure messages; names the running subtest (see cell.part)
+	problems []string // failure messages
+	omitted  []string // the reasons why checks were skipped
 	steps    []*step
 	cleanups []func()
-	// checksLeftovers makes each containerd job remove its image as soon as the job ends.
+	// checksLeftovers is set by tests that check cleanup. It makes a containerd job remove its image as soon as the job ends.
 	checksLeftovers bool
 }
 
 var cellCount atomic.Int32
 
-// runCell calls check with a new cell, and returns the problems that it has found and the parts that it has omitted.
+// runCell calls check with a new cell. It returns the failure messages and the reasons for any skipped checks.
 func runCell(t *testing.T, s *site, col column, check func(*cell)) (problems, omitted []string) {
 	number := int(cellCount.Add(1))
 	c := &cell{column: col, t: t, site: s, name: fmt.Sprintf("cell%03d", number)}
 	for i := range col.nodes {
 		c.hosts = append(c.hosts, s.nodes[(number+i)%len(s.nodes)])
 	}
-	// Schedulers order a job's nodes by name.
+	// Sort the nodes by name, to match the order that the scheduler uses.
 	slices.SortFunc(c.hosts, func(a, b *lab.Host) int { return strings.Compare(a.Name, b.Name) })
 	c.part("", func() {
 		c.user = s.scheduler.newUser(c, number)
@@ -60,8 +60,7 @@ func runCell(t *testing.T, s *site, col column, check func(*cell)) (problems, om
 	return c.problems, c.omitted
 }
 
-// part checks one part of a promise, like a subtest. A call to fatalf aborts only that part. Before returning, part runs the cleanups
-// that check has registered, which cancel unfinished jobs and resume paused sources.
+// part runs check as a subtest: a call to fatalf aborts only check. Afterwards, part runs the cleanup functions that check registered.
 func (c *cell) part(name string, check func()) {
 	outer, kept := c.context, len(c.cleanups)
 	if name != "" {
@@ -76,7 +75,7 @@ func (c *cell) part(name string, check func()) {
 	c.context = outer
 }
 
-// omit records why a part of the promise is not checked in this cell. The table shows the reason.
+// omit records why a check is skipped. The reason is printed with the test results.
 func (c *cell) omit(reason string) {
 	if !slices.Contains(c.omitted, reason) {
 		c.omitted = append(c.omitted, reason)
@@ -93,15 +92,15 @@ func untilFatal(f func()) {
 	<-done
 }
 
-// cleanup registers a function that runs at the end of the current part.
+// cleanup registers f to run at the end of the current subtest (see cell.part).
 func (c *cell) cleanup(f func()) { c.cleanups = append(c.cleanups, f) }
 
-// errorf records a problem, which fails the test when the cell has ended.
+// errorf records a failure and lets the test case continue. Failures are reported when the test case finishes.
 func (c *cell) errorf(format string, args ...any) {
 	c.problems = append(c.problems, c.context+fmt.Sprintf(format, args...))
 }
 
-// fatalf records a problem and aborts the current part (see cell.part).
+// fatalf records a failure and aborts the current subtest (see cell.part).
 func (c *cell) fatalf(format string, args ...any) {
 	c.errorf(format, args...)
 	runtime.Goexit()
@@ -113,7 +112,7 @@ func (c *cell) must(err error) {
 	}
 }
 
-// await waits until ready returns true. On a timeout, it aborts the current part.
+// await waits until ready returns true. On a timeout, it calls fatalf.
 func (c *cell) await(what string, ready func() bool) {
 	if !within(bound, ready) {
 		c.fatalf("timed out waiting for %s", what)
@@ -130,7 +129,7 @@ func within(limit time.Duration, ready func() bool) bool {
 	return true
 }
 
-// newName returns a name for one of the cell's images or files.
+// newName returns a unique name for a test resource, such as an image or a file.
 func (c *cell) newName(kind string) string {
 	c.names++
 	return fmt.Sprint(c.name, "-", kind, c.names)

@@ -67,8 +67,8 @@ func (nodes containerdScheduler) submit(c *cell, src *source, _ string) allocati
 	return j
 }
 
-// A containerdJob is a set of containers. The job's image normally stays on the nodes until cell.part returns, because removing the image
-// would also free cached layers that later jobs should reuse. If cell.checksLeftovers is set, the image is removed when the job ends.
+// A containerdJob simulates a job with a set of containers. Its image stays on the nodes until the subtest ends, so that later jobs can
+// reuse the cached layers. If cell.checksLeftovers is set, the image is instead removed when the job ends.
 type containerdJob struct {
 	c         *cell
 	nodes     containerdScheduler
@@ -77,7 +77,7 @@ type containerdJob struct {
 	pulls     context.Context
 	stopPulls context.CancelFunc
 	steps     sync.WaitGroup
-	// containers has the names of the containers that the job has tried to start on each node.
+	// containers lists the job's container names for each node, including containers that failed to start.
 	containers map[*node.Node][]string
 }
 

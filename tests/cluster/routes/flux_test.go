@@ -33,7 +33,7 @@ func (s *site) startFlux(t *testing.T) error {
 	if err := s.adopt(instance.Lab); err != nil {
 		return err
 	}
-	if err := s.prepareNodes(t, "/dev/null"); err != nil { // Flux's plug-in does not use the cmd/step binary
+	if err := s.prepareNodes(t, "/dev/null"); err != nil { // /dev/null replaces the cmd/step binary, which Flux does not need
 		return err
 	}
 	return s.setUpAgents("--scheduler flux")

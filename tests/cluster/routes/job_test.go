@@ -7,7 +7,7 @@ import (
 	"github.com/muster-hpc/muster/tests/cluster/lab"
 )
 
-// A scheduler runs the jobs of a site.
+// A scheduler runs jobs on a test cluster.
 type scheduler interface {
 	// newUser returns the account that runs the cell's jobs. The parameter number is unique to the cell, so a UID can be derived from it.
 	newUser(c *cell, number int) user
@@ -34,7 +34,7 @@ type job struct {
 	over   bool
 }
 
-// submit starts a job. If it still runs at the end of the current part, it is cancelled.
+// submit starts a job. The job is cancelled if it is still running when the current subtest ends (see cell.part).
 func (c *cell) submit(src *source, settings ...string) *job {
 	j := &job{allocation: c.site.scheduler.submit(c, src, strings.Join(settings, "\n")), c: c, source: src}
 	c.cleanup(func() {
@@ -57,7 +57,7 @@ func (j *job) abort() {
 	j.c.killOrphans()
 }
 
-// runJob runs a job of one step, whose tasks read the files.
+// runJob runs a single-step job to completion. Each task reads the given files.
 func (c *cell) runJob(src *source, o stepOptions, files ...file) *job {
 	j := c.submit(src)
 	j.start(o).read(files...).end()
@@ -65,7 +65,7 @@ func (c *cell) runJob(src *source, o stepOptions, files ...file) *job {
 	return j
 }
 
-// batchCommands are the commands of Slurm or Flux, as format strings.
+// batchCommands holds format strings for the Slurm or Flux command lines that manage a job.
 type batchCommands struct {
 	submit  string // takes the number of nodes, their names, more options and a script, and prints the job's ID
 	step    string // takes the number of nodes, their names, the number of tasks, more options and a command

@@ -16,7 +16,7 @@ import (
 // leftovers lists what the cell's jobs have left behind, apart from caches and the records for 'muster report'. It checks all compute
 // nodes of the site, including nodes that were not allocated to the jobs.
 func (c *cell) leftovers(jobs []*job) (left []string) {
-	// Other cells use the same nodes, so a leftover counts only if it has the name of this cell, its user or one of its jobs.
+	// Other test cases use the same nodes. Recognize this test case's leftovers by its name, its UID and its job IDs.
 	names := []string{c.name}
 	if c.user.id != 0 {
 		names = append(names, fmt.Sprintf(`user_id=%d\b`, c.user.id))
@@ -58,7 +58,7 @@ func (c *cell) leftovers(jobs []*job) (left []string) {
 	return left
 }
 
-// rootOf returns the directory in which the test sees a host's file systems.
+// rootOf returns the path through which the test process can access the root directory of node h.
 func rootOf(h *lab.Host) string { return fmt.Sprintf("/proc/%d/root", h.PID()) }
 
 // files returns the paths on a host that match one of the patterns.

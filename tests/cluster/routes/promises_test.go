@@ -16,13 +16,13 @@ import (
 	"github.com/muster-hpc/muster/tests/registry"
 )
 
-// A promise is something that holds on every route.
+// A promise is a guarantee that muster gives for every way of running an image.
 type promise struct {
 	name  string
 	check func(*cell)
-	// whyNot returns the reason for which the promise does not apply in a column, or "" if it applies.
+	// whyNot returns the reason to skip the check in the given test configuration, or "" if the check should run.
 	whyNot        func(column) string
-	needsLocation bool // the site must set index.location
+	needsLocation bool // the check needs a cluster on which index.location is set
 }
 
 var promises = []promise{
@@ -65,8 +65,8 @@ func exceptContainerd(reason string) func(column) string {
 	}
 }
 
-// slack is the fraction of a source's data that nodes may fetch twice. If a read gets ahead of the background download, both may request
-// the same range.
+// slack is the tolerance for duplicate downloads, as a fraction of the data size. Duplicates occur when an on-demand read and the
+// background download request the same range.
 const slack = 0.15
 
 // restArrives checks that the rest of the image is downloaded after a lazy start, so that a long job survives a registry outage.
@@ -75,14 +75,14 @@ func restArrives(c *cell) {
 	src := j.source
 	withheld.resume()
 	s.await("the download of the rest", func() bool { return src.copies() >= 0.99 })
-	time.Sleep(time.Second) // the registry may still be sending the last hundredth
+	time.Sleep(time.Second) // the registry may still be sending the last 1% of the data
 	c.site.Origin.Inject(src.allRequests(), 0, registry.Answer(http.StatusServiceUnavailable, ""))
 	s.read(src.early, src.late).end()
 	j.end()
 }
 
-// startLazily starts a job while all requests for the source's data are paused. If the tasks start anyway, the start is lazy. On a very
-// busy machine, muster's index lookup can time out, which prevents a lazy start. startLazily therefore makes several attempts.
+// startLazily pauses the download of file contents, submits a job, and waits for the tasks to start. Only a lazy start can succeed during
+// the pause. startLazily retries, because on a busy machine muster's index lookup can time out, which prevents a lazy start.
 func startLazily(c *cell) (*job, *step, pause) {
 	for limit := bound / 8; limit <= bound; limit *= 2 {
 		src := c.newSource(large).withIndex()
@@ -158,9 +158,9 @@ func cacheIsUsed(c *cell) {
 	})
 }
 
-// oneCopy checks that a job downloads its source only once, regardless of the number and order of its steps and containers.
+// oneCopy checks that a job downloads its image or directory only once, however many steps and containers it runs, and in any order.
 func oneCopy(c *cell) {
-	// The first step reads half of the data, and the second reads everything.
+	// Give the files src.early and src.late the same size, so that reading only src.early reads half of the data.
 	equalHalves := func(size int) *source { return c.newSourceWith(c.route.kinds[0], size, size) }
 	check := func(src *source, first, second stepOptions) {
 		j := c.submit(src)
@@ -168,8 +168,8 @@ func oneCopy(c *cell) {
 		afterFirst := src.copies()
 		j.start(second).read(src.early, src.late).end()
 		j.end()
-		// A command such as 'muster run' aborts its background download on exit, and loses any data that is still in transit. After a lazy
-		// start, the second step may therefore download again some data that the first step did not read.
+		// A large image starts lazily, so a command such as 'muster run' can exit during the background download. The data in transit is
+		// then lost, and the second step downloads it again. Only the half that the first step read is certain to be cached.
 		var inTransit float64
 		if c.route.isCommand() && len(src.late.content) == large {
 			inTransit = min(afterFirst, 1) - 0.5
@@ -189,7 +189,7 @@ func oneCopy(c *cell) {
 			j := c.submit(src)
 			s := j.start(stepOptions{warmUp: true, late: c.hosts})
 			s.await("the end of the first containers", func() bool { return len(readFile(s.dir+"/warm")) == c.nodes })
-			// Leave out the first containers' downloads, because any part of their data may have been in transit when they exited.
+			// Count only the downloads from here on. The warm-up containers may have exited before caching the data that they requested.
 			before := src.copies()
 			s.release()
 			s.read(src.early, src.late).end()
@@ -268,7 +268,7 @@ func indexStays(c *cell) {
 		c.errorf("index.location has no entry for: %s", strings.Join(missing, ", "))
 	}
 
-	// Push the index to another location. If the node has cached the index and the profile, the push finds both without a download.
+	// Check that the node has cached the index and the profile: 'muster index push' must find both without downloading the image.
 	owner := root
 	if c.route.isCommand() {
 		owner = c.user
@@ -287,8 +287,8 @@ func indexStays(c *cell) {
 // publishing is how long an agent may take to publish the index and the startup profile after a job has ended.
 const publishing = 20 * time.Second
 
-// cleanEnd checks that no task starts after its job is cancelled. It also checks that an ended job leaves nothing behind, and that nothing
-// reappears later. The checks also cover nodes that ran no task, but received a peer's request for the job.
+// cleanEnd checks that no task starts after its job is cancelled, and that finished or cancelled jobs leave nothing behind. This must hold
+// even if a delayed response arrives after the job has ended, and even on nodes that only received requests from peers.
 func cleanEnd(c *cell) {
 	c.checksLeftovers = true
 	var (
@@ -315,7 +315,8 @@ func cleanEnd(c *cell) {
 	if c.route.opens(registryImage) {
 		resolving, downloading := c.newSource(small), c.newSource(small)
 		cancelWhileWaiting(resolving, resolving.pauseAll(), stepOptions{})
-		// The last node hears of this job only from its peers, because its own task never runs the command.
+		// If the tasks use a command such as 'muster run', let only c.hosts[0] run the command. This tests cleanup on the other nodes,
+		// which learn of the job only through requests from c.hosts[0].
 		cancelWhileWaiting(downloading, downloading.pauseData(), stepOptions{late: c.hosts[1:]})
 	}
 	if c.route.opens(sharedDirectory) {
@@ -379,8 +380,8 @@ func followsLimits(c *cell) {
 	}
 }
 
-// filesAndOutput checks that the caller's files keep their owners. It also checks that a failed attempt prints no error if a retry or a
-// fallback succeeds.
+// filesAndOutput checks that running a container does not change the owner of the user's files. It also checks that muster prints no error
+// when it recovers from a failure by a retry or a fallback.
 func filesAndOutput(c *cell) {
 	c.part("the first download fails", func() {
 		src := c.newSource(small)
@@ -389,7 +390,7 @@ func filesAndOutput(c *cell) {
 		expectUntouched(c, j.start(stepOptions{}).read(src.early))
 		j.end()
 	})
-	if !c.route.isCommand() || c.nodes > 1 { // the other parts are about the choice of a runtime on one node
+	if !c.route.isCommand() || c.nodes > 1 { // the remaining checks test how a command picks a container runtime; one node is enough
 		return
 	}
 	if c.route.opens(imageFile) {
@@ -407,7 +408,7 @@ func filesAndOutput(c *cell) {
 		c.must(os.Mkdir(admin.home, 0o755))
 		defer c.become(admin)()
 		s := c.newStep(src, stepOptions{})
-		// Without a user namespace, root's Apptainer needs every capability, which a test machine may not have.
+		// Use a user namespace. Otherwise, Apptainer needs all Linux capabilities when run as root, and the test machine may lack some.
 		c.mustRun(c.hosts[0], "set +e; export APPTAINER_USERNS=1; "+s.recorded("/bin/sh "+s.dir+"/task"))
 		expectUntouched(c, s.read(src.early))
 	})
