@@ -92,11 +92,11 @@ func detach() error {
 	return cmd.Start()
 }
 
-// oncePerTask returns an admit function for serve. A task may run several commands, and the function accepts only the first. A later
-// command starts a new server, which lists the shared directories again and so sees any changes to them.
+// oncePerTask returns the function that decides which clients the server accepts. Only the first command of each task is accepted. A later
+// command starts a new server, which lists the shared directories again and so sees any changes.
 //
-// A task's first command is accepted however late it arrives. If it were rejected, the task would run in the user namespace of a new
-// server, and could not share memory with the other tasks.
+// There is no deadline for a task's first command. A task that missed a deadline would start its own server in a separate user namespace,
+// and so could not share memory with the other tasks.
 func oncePerTask() func(pid int) bool {
 	launcher, _ := launch.ServerOf(os.Args[0])
 	seen := map[string]bool{}
@@ -108,8 +108,9 @@ func oncePerTask() func(pid int) bool {
 	}
 }
 
-// fit reserves file descriptors from budget for the opened image. If the budget is too small, fit closes the image and fails. If dir.Cache
-// is set, each file is later mounted separately over its original, and the covered result is how many files fit in the budget.
+// fit reserves file descriptors for the open image. If the budget is too small, fit closes the image and returns an error.
+//
+// If dir.Cache is set, each file needs its own mount and descriptor. fit then returns the number of files that the budget allows.
 func (m *mount) fit(budget *openfiles.Budget, dir shareddirs.Dir) (covered int, err error) {
 	layers := len(m.image.Resolved.Layers)
 	if dir.Cache {

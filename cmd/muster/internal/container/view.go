@@ -8,9 +8,11 @@ import (
 	"github.com/muster-hpc/muster/agent/runtime"
 )
 
-// AttachView returns a mount namespace in which an image is mounted, for use by another container runtime. The tasks of one launch on this
-// node share the namespace if they pass equal args. The first task starts the server by running this program with args, which must select a
-// command that calls ServeView. The details parameter holds further server arguments, which may differ between the tasks.
+// AttachView returns a mount namespace in which an image is mounted, for use by another container runtime.
+//
+// The first task to call AttachView starts a server by running this program with args followed by details. That command line must lead to
+// ServeView. Other tasks of the same launch on this node reuse the server and its namespace if their args match. The details need not
+// match.
 func AttachView(ctx context.Context, args []string, details ...string) (runtime.View, *runtime.Lease, error) {
 	lease, info, err := attach(ctx, fmt.Sprint(args), slices.Concat(args, details))
 	return info.View, lease, err

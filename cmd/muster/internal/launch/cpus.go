@@ -8,10 +8,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// CPUsOfStep returns the CPUs that the job step may use on this node, given the CPU affinity of its launcher and of one task.
+// CPUsOfStep returns the CPUs that the job step may use on this node. Its arguments are the CPU affinities of the launcher and of one task.
 //
-// Usually the result is the launcher's affinity. But without a cpuset, Slurm binds only the tasks, so the launcher's affinity includes
-// other jobs' CPUs. The result is then limited to the CPUs that the step's tasks are bound to.
+// Usually the result is the launcher's affinity. But if Slurm does not use cpusets, it pins only the tasks, and the launcher may also run
+// on other jobs' CPUs. In that case, the result includes only the CPUs that the step's tasks are pinned to.
 func (e Environment) CPUsOfStep(launcher, task unix.CPUSet) unix.CPUSet {
 	allocated, _ := strconv.Atoi(e.Get("SLURM_CPUS_ON_NODE"))
 	if e.Get("SLURM_CPU_BIND_TYPE") != "mask_cpu:" || allocated >= launcher.Count() {

@@ -1,16 +1,16 @@
 // Package lifecycle owns an open image until it is released. Every command that serves an image in its own process takes
 // the same steps:
 //
-//  1. Publish writes new layer indexes to where other nodes find them (publish.go).
+//  1. Publish stores new layer indexes where other nodes can find them (publish.go).
 //  2. Mounted starts the background work. It prefetches what the container's program will probably read first, and records and
 //     publishes the startup profile. Once the program has started up, the rest of the image is downloaded, so that a long job
 //     survives a registry outage. Mounted also starts the Export, if there is one.
-//  3. Close finishes the publishing and the export, abandons the download, and releases the image, its source and its cache.
+//  3. Close waits for publishing and exporting to finish, cancels the download, and releases the image, its source and its cache.
 //
 // A scheduler kills the processes that a job leaves running, so Close may never be called. Data for later jobs is therefore
 // written as early as possible.
 //
-// The agent does not use this package. It downloads and releases the images that it mounts as part of staging them for a job.
+// The agent does not use this package, because its own staging code downloads and releases images.
 package lifecycle
 
 import (
@@ -24,8 +24,8 @@ import (
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
-// An Export writes an image to a cache that the user's nodes share. Only one process exports an image at a time, and that
-// process downloads the rest of the image for all nodes.
+// An Export writes an image to a cache on a shared file system. Only one process exports an image at a time. That process downloads the
+// whole image, so the user's other nodes do not have to.
 type Export interface {
 	// Claim waits for this process's turn to export the image. It reports false if ctx ends first or nothing is left to export.
 	Claim(ctx context.Context) bool
@@ -37,11 +37,11 @@ type Export interface {
 type Image struct {
 	*image.Image
 	Cache *store.Store
-	Leave func() // stops sharing the image with the agent or other nodes; nil for an image that was opened directly
+	Leave func() // stops sharing the image with the agent or other nodes; nil if the image is not shared
 	// IsStoredElsewhere, if not nil, reports whether all layers are in one of the user's other caches.
 	IsStoredElsewhere func() bool
-	// Export is optional, and must be set before Mounted. Its Write method is called once the container's program has had time to
-	// start up, or during Close if the program exits earlier.
+	// Export may be nil. To export the image, set this field before calling Mounted. Export.Write runs once the container's program has had
+	// time to start up. If the program exits sooner, Export.Write runs during Close.
 	Export Export
 
 	publishing *publishing // nil before Publish
@@ -49,8 +49,10 @@ type Image struct {
 	finish     func() // waits for the export and cancels the other work; nil before Mounted
 }
 
-// Mounted starts the background work, and is called at most once. The server parameter is nil if this process takes over the mount
-// from an earlier server. In that case, the container's program has already started.
+// Mounted starts the background work. Call it at most once.
+//
+// Pass a nil server when taking over a mount from another process. The container's program is already running in that case, so Mounted
+// neither prefetches startup files nor records a startup profile.
 func (i *Image) Mounted(server *lazyfs.Server) {
 	working, cancelWork := context.WithCancel(context.Background())
 	running, endProgram := context.WithCancel(working)
@@ -78,7 +80,7 @@ func (i *Image) Mounted(server *lazyfs.Server) {
 	}
 }
 
-// record saves the startup profile while it grows, and notifies the goroutines that publish it.
+// record periodically saves the startup profile recorded so far, and notifies the publishing goroutines after each save.
 func (i *Image) record(ctx context.Context, server *lazyfs.Server) {
 	if i.publishing == nil {
 		return
@@ -87,8 +89,10 @@ func (i *Image) record(ctx context.Context, server *lazyfs.Server) {
 	i.publishing.profileIsFinal()
 }
 
-// awaitTurn waits until this process should download the rest of the image, and reports whether it should also export the image.
-// If Export is nil, awaitTurn waits for the container's program to be idle, so that a short command fetches only what it reads.
+// awaitTurn blocks until the background download may begin, and reports whether this process should also export the image.
+//
+// If Export is nil, awaitTurn waits until the container's program is idle. A short command exits before then, and so does not download data
+// that it never reads.
 func (i *Image) awaitTurn(ctx context.Context) (exports bool) {
 	if i.Export != nil {
 		return i.Export.Claim(ctx)
@@ -99,12 +103,12 @@ func (i *Image) awaitTurn(ctx context.Context) (exports bool) {
 	return false
 }
 
-// canComplete reports whether the rest of the image should be downloaded in the background. It is false for a local image, which
-// needs no registry, and for a cache in memory, which counts against the job's memory limit.
+// canComplete reports whether the rest of the image should be downloaded in the background. The download guards against a registry outage,
+// so a local image does not need it. The download is also skipped if the cache is in memory, because the data would count against the job's
+// memory limit.
 func (i *Image) canComplete() bool { return !i.Resolved.Ref.IsLocal() && !i.Cache.FS().Memory }
 
-// complete downloads the rest of the image. While another cache has all layers, complete only polls that cache, and starts the
-// download if the layers disappear.
+// complete downloads the rest of the image. The download is postponed for as long as another cache holds all layers.
 func (i *Image) complete(ctx context.Context) {
 	for i.IsStoredElsewhere != nil && i.IsStoredElsewhere() {
 		if await.Sleep(ctx, startup.Period) != nil {

@@ -35,8 +35,10 @@ type publishing struct {
 	profileIsFinal func()
 }
 
-// Publish writes the image's new layer indexes to the destinations, and later its startup profile. It waits up to MaxDelay for the
-// indexes, because the job may end at any time once its program has started. A failure only makes later jobs start more slowly.
+// Publish writes the image's new layer indexes to the destinations. The startup profile follows later, in the background.
+//
+// Publish waits up to MaxDelay for the indexes to be written, because this process may be killed as soon as the container's program exits.
+// Errors are only logged: at worst, later jobs start more slowly.
 func (i *Image) Publish(destinations []Destination) {
 	if len(destinations) == 0 {
 		return

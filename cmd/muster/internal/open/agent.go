@@ -20,7 +20,7 @@ import (
 // This file leases images from the node's agent. The user and the agent have separate caches, so the code avoids downloading an image
 // into one cache when the image is already in the other.
 
-// UsesAgent reports whether Open would ask the node's agent for an image from a registry.
+// UsesAgent reports whether Open would fetch registry images through the node's agent.
 func (p Opener) UsesAgent() bool { return p.Config.Run.Share && p.Config.Index.Use && p.hasAgent() }
 
 func (p Opener) hasAgent() bool {
@@ -30,8 +30,8 @@ func (p Opener) hasAgent() bool {
 
 func (p Opener) lease(ctx context.Context, q control.StageRequest, o image.Options) (*image.Image, func(), error) {
 	if len(q.Hosts) == 0 {
-		// The agent resolves a tag only once per job and Revision, and another lease may still hold an older version of the image. Use a
-		// unique Revision, so that the agent resolves the tag again.
+		// Force the agent to resolve the tag again. If q.Job and q.Revision matched an existing lease, the agent would reuse that lease's
+		// image, which may be outdated.
 		q.Revision = rand.Text()
 	}
 	fallback := func(img origin.Image) (fetch.Origin, error) { return p.repository(img.Ref) }
@@ -45,8 +45,8 @@ func (p Opener) lease(ctx context.Context, q control.StageRequest, o image.Optio
 // leaseUnlessCached is like lease, but fails if the agent would have to download an image that is already in the user's caches. The caller
 // then opens the image as it would without an agent.
 func (p Opener) leaseUnlessCached(ctx context.Context, ref origin.Reference, q control.StageRequest, o image.Options) (*image.Image, func(), error) {
-	// Always use the agent if the user's cache is in memory. Without the agent, the whole image might be copied into that cache, where it
-	// would count against the job's memory limit.
+	// Always use the agent in three cases. A local image needs no download. StagedOnly forbids opening the image directly. And if the
+	// user's cache is in memory, opening directly might copy the whole image there, which counts against the job's memory limit.
 	if ref.IsLocal() || p.StagedOnly || o.Store.FS().Memory {
 		return p.lease(ctx, q, o)
 	}
@@ -60,8 +60,9 @@ func (p Opener) leaseUnlessCached(ctx context.Context, ref origin.Reference, q c
 	return p.lease(ctx, q, o)
 }
 
-// conditionFor lists the user's cached blobs that may be layers of ref. Apptainer's cache does not record the names of images,
-// so all of its blobs are listed.
+// conditionFor returns a condition that lets the agent decline the lease if the user has already cached the image. The condition lists the
+// cached blobs that may be layers of ref. It includes every blob in Apptainer's cache, because that cache does not record which image a
+// blob belongs to.
 func (p Opener) conditionFor(ref origin.Reference, o image.Options) (c control.LeaseCondition) {
 	cached, err := cachedVersion(ref, o)
 	if err == nil && hasLayers(o.Store, cached) {
@@ -121,7 +122,7 @@ func (p Opener) copyLayers(ctx context.Context, ref origin.Reference, o image.Op
 	}
 	for i, l := range img.Resolved.Layers {
 		room -= l.Size
-		if room < 0 { // Further layers would evict the first ones.
+		if room < 0 { // Copying this layer would evict the layers already copied.
 			return store.ErrNoSpace
 		}
 		if o.Store.Present(l.Ref()) == l.Size {

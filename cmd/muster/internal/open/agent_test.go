@@ -13,7 +13,8 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A decliningAgent declines every lease request that lists cached blobs in its condition. It counts and fails all other requests.
+// A decliningAgent is a fake agent that never grants a lease. If a request lists blobs that the caller has cached, the agent responds with
+// control.Decline. Otherwise the agent counts the request and returns control.ErrRefused.
 type decliningAgent struct {
 	control.Agent
 	manifest      ztoc.Digest

@@ -36,8 +36,8 @@ func (s storedBlob) ReadAt(p []byte, off int64) (int, error) {
 	return len(p), nil
 }
 
-// localFirst is a repository that reads from the user's caches first, and fetches only the missing data from the registry.
-// The caller verifies cached and fetched data in the same way.
+// localFirst is a repository that reads from the user's caches first, and fetches only the missing data from the registry. It does not
+// verify cached blobs, because the caller verifies all blob data regardless of its source.
 type localFirst struct {
 	origin.Repository
 	caches   func() []apptainer.Cache

@@ -39,8 +39,8 @@ func (p Opener) ownLocations() (all []origin.IndexLocation) {
 	return all
 }
 
-// The searched type combines several locations for use as image.Options.IndexLocation. Its Locations method lists the user's index
-// directories, followed by index.location. Its other methods access only index.location.
+// The searched type is the value for image.Options.IndexLocation. It wraps the site's index.location, and adds a Locations method so that
+// lookups search the user's index directories first.
 type searched struct {
 	origin.IndexLocation
 	all func() []origin.IndexLocation
@@ -104,8 +104,8 @@ func (p Opener) OwnIndex(ctx context.Context, img origin.Image) *image.ListedInd
 	return nil
 }
 
-// LocatedIndex looks up an image's index in index.location, and then in the user's index directories. It returns nil if there is
-// none. It ignores indexes that are attached to the image, and gives up on a slow location, as Open does.
+// LocatedIndex looks for an image's index in index.location, and then in the user's index directories. It returns nil if neither has an
+// index. It does not look for indexes attached to the image in the registry. Like Open, it skips a location that responds too slowly.
 func (p Opener) LocatedIndex(ctx context.Context, img origin.Image) *image.ListedIndex {
 	if !p.Config.Index.Use {
 		return nil

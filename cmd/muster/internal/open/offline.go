@@ -8,9 +8,9 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 )
 
-// fromApptainersCache is the fallback for when the registry is unavailable and this node has never used the image. It opens the version
-// that the Apptainer wrapper last resolved for name, on any node. If Apptainer's cache lacks a layer of that version, fromApptainersCache
-// returns the cause parameter as its error.
+// fromApptainersCache opens an image from Apptainer's cache when the registry is unavailable and this node has never used the image. It
+// picks the version that the Apptainer wrapper most recently resolved on any node. If that version is not fully cached, the original
+// registry error (cause) is returned.
 func (p Opener) fromApptainersCache(ctx context.Context, name string, ref origin.Reference, o image.Options, cause error) (*image.Image, error) {
 	if p.Confirmed || o.LastDigest != "" || o.Platform != "" {
 		return nil, cause

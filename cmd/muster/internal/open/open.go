@@ -36,12 +36,12 @@ type Opener struct {
 	// Discard says that the user has disabled Apptainer's cache. Open then reads no Apptainer cache, and writes nothing to the
 	// user's index directories.
 	Discard bool
-	// NodeCache is an optional, additional cache to read layers from. It is set to the node's usual cache when Config names a
-	// temporary one.
+	// NodeCache, if not nil, is a second cache to read layers from. A command that works in a temporary cache sets this field to the node's
+	// regular cache.
 	NodeCache *store.Store
-	// BeforeFetch is called before a range of a blob is read. It is set if another job is downloading the image into Apptainer's cache. The
-	// function may wait for that job to fetch the range. When BeforeFetch is set, this process does not enlarge its range requests to read
-	// ahead, because the other job already reads ahead.
+	// BeforeFetch, if not nil, is called before a range of a blob is read. Use it to wait for another job that is downloading the same
+	// image into Apptainer's cache. Setting BeforeFetch also stops this process from enlarging its range requests to read ahead, because
+	// the other job already reads ahead.
 	BeforeFetch func(context.Context, ztoc.Digest, ztoc.Range)
 	// StagedOnly makes Open fail where it would open the image directly.
 	StagedOnly bool
@@ -98,15 +98,14 @@ func (p Opener) shares(l *launch.Launch, o image.Options) bool {
 	return l != nil && p.Config.Run.Share && !o.RequireLazy && !p.Confirmed
 }
 
-// open first tries to open an image through the agent or together with other nodes (p.staged), if p.shares allows that. It opens the image
-// directly if sharing is not allowed, or if p.staged fails and StagedOnly is not set. The returned leave function is nil for an image that
-// was opened directly.
+// open opens an image through the agent or together with other nodes. If sharing is disabled or fails, this process opens the image
+// directly, and the returned leave function is nil. StagedOnly disables this fallback.
 func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref origin.Reference, o image.Options) (img *image.Image, leave func(), err error) {
 	last := outage.LastUseOf(o.Store, uint32(os.Geteuid()), ref, o.Platform)
 	o.LastDigest = last.Digest()
 	if p.shares(l, o) {
 		img, leave, err = p.staged(ctx, *l, ref, o)
-		// Warn about the registry outage. The shared download has logged the same warning, but the user does not see that log.
+		// If the registry was unavailable, warn the user. The shared download also logs this warning, but the user does not see its log.
 		if err == nil && img.Offline {
 			o.Log.Warn(outage.Warning, "image", ref, "digest", img.Resolved.Digest)
 		}
@@ -127,8 +126,9 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 	return img, leave, err
 }
 
-// own wraps img in a lifecycle.Image. It also publishes the image's indexes if the image is opened for a launch or a conversion (o.Export).
-// In a launch, a node publishes only if it is first in the node list or has pulled the image by itself.
+// own wraps img in a lifecycle.Image, and publishes the image's indexes if this process is responsible for doing so. In a launch, node 0
+// publishes them, as does any node that pulled the image by itself. Outside a launch, the indexes are published only when the image is
+// being converted (o.Export).
 func (p Opener) own(img *image.Image, l *launch.Launch, o image.Options, leave func()) *lifecycle.Image {
 	owned := &lifecycle.Image{
 		Image: img, Cache: o.Store, Leave: leave,
@@ -166,7 +166,7 @@ func SuggestDirectory(name string, err error) error {
 		return err
 	}
 	remedy := "if you meant the directory, write ./" + name
-	// If err wraps an origin.Error, add the hint to its Next field, because the user would not see advice added anywhere else.
+	// For an origin.Error, the user sees only the advice in the error itself, so put the hint in the error's Next field.
 	if cause, ok := errors.AsType[*origin.Error](err); ok {
 		hinted := *cause
 		_, usual := cause.Summary()

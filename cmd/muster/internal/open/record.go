@@ -14,12 +14,14 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 )
 
-// slowStart is the duration from which a container start counts as slow. Reports use the same threshold to decide which starts to explain.
+// A container start that takes at least slowStart counts as slow. "muster report" uses the same threshold.
 const slowStart = 2 * time.Second
 
-// A soloRecord records the start of a single-node job that opens its image directly. Such a job uses neither an agent nor jobswarm.Join,
-// which normally write the job's history. The record is saved only if the start was slow or reads had to wait for data. Saving every fast
-// start of a job array or a loop would put load on the home directory.
+// A soloRecord is the history record for a single-node job that opens its image directly. For other jobs, the agent or jobswarm.Join writes
+// the record.
+//
+// The record is saved only if the container started slowly or reads had to wait for data. Otherwise, a job array or a loop that starts many
+// containers would flood the home directory with writes.
 type soloRecord struct {
 	jobswarm.Recorder
 	image  *image.Image
@@ -37,7 +39,7 @@ func newSoloRecord(job, name string) *soloRecord {
 	return s
 }
 
-// opened completes the record. It must be called before the image is served.
+// opened adds the image's details and timings to the record. Call it before serving the image.
 func (s *soloRecord) opened(img *image.Image) {
 	r := &s.record
 	s.image, r.Digest, r.Layers, r.State.Took = img, img.Resolved.Digest, len(img.Resolved.Layers), time.Since(r.Began)
@@ -49,7 +51,7 @@ func (s *soloRecord) opened(img *image.Image) {
 	}
 	mark(control.PointResolved, max(img.ResolvedAt.Sub(r.Began), 0))
 	if slices.ContainsFunc(img.Layers, func(l image.LayerReport) bool { return l.Mode == image.ModePulled }) {
-		mark("index", r.State.Took) // Record the index build under the same phase name that a swarm uses.
+		mark("index", r.State.Took) // A layer index was built. Shared downloads use the same name for this phase.
 	}
 	if img.Fetched().OriginBytes > 0 {
 		mark(control.PointIndexed, r.State.Took)

@@ -23,15 +23,16 @@ var (
 	errSharingOff = errors.New("sharing is off")
 )
 
-// staged opens an image through the node's agent, or else together with the launch's other nodes, which make the same call.
+// staged opens an image through the node's agent. Without a usable agent, it shares the download with the launch's other nodes, which also
+// call staged.
 //
-// The nodes coordinate only the first few times that a launch opens an image (see maxSharedStarts). The limit exists because tasks that
-// start containers in a loop run at different speeds, and must not wait for each other in every iteration.
+// The nodes wait for each other only the first few times that they open an image (see maxSharedStarts). Otherwise, tasks that start
+// containers in a loop would wait for the slowest task in every iteration.
 func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Reference, o image.Options) (_ *image.Image, leave func(), err error) {
 	o.OnReadWait = nil // A shared download keeps its own record of how long reads wait.
 	var version hostpath.Version
-	// Leave the version empty for a directory that programs write to (IsLargeFiles). Nodes share a download only if their versions are
-	// equal (see groupOf), and they must share it even if the directory changes while they start.
+	// Nodes share a local image only if they compute the same version for it (see groupOf). A cache directory (IsLargeFiles) may change
+	// while the nodes start. Leave its version empty, so that the nodes still share the directory.
 	if ref.File != "" && !ref.IsLargeFiles() {
 		version, err = hostpath.VersionOf(ref.File)
 		if err != nil {
@@ -48,8 +49,8 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 	}
 	switch {
 	case earlier == 0:
-	// This launch has opened the image before. Do not wait for the other nodes if maxSharedStarts is reached or waiting has no benefit:
-	// agents and the Apptainer wrapper share later downloads even if the nodes do not wait, and a local image needs no download.
+	// This launch has opened the image before. Do not wait for the other nodes again if the limit is reached or waiting gains nothing.
+	// Agents and the Apptainer wrapper (p.Apptainer, p.StagedOnly) share downloads without waiting, and a local image needs no download.
 	case earlier == maxSharedStarts || useAgent || p.Apptainer != "" || p.StagedOnly || ref.IsLocal():
 		l.Nodes = nil
 	default:
@@ -65,8 +66,8 @@ func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Referenc
 	if err != nil {
 		return nil, nil, err
 	}
-	// Only a single-node step may bypass the agent to use the user's caches. In a multi-node step, one more download costs less than
-	// every node reading the image from the user's home directory.
+	// A single-node step skips the agent if the image is already in the user's caches. A multi-node step uses the agent even then, because
+	// downloading the image once more is cheaper than having every node read it from the home directory.
 	if useAgent && !isMultiNode {
 		return p.leaseUnlessCached(ctx, ref, q, o)
 	}

@@ -7,9 +7,10 @@ import (
 	"github.com/muster-hpc/muster/agent/store"
 )
 
-// maxSharedStarts limits how many times the nodes of a launch wait for each other to download the same image together, when there are no
-// agents. Once is not enough: a script often runs a few short commands before its main program. The short commands exit before the download
-// is complete, so the main program still has to fetch the rest of the image.
+// Without agents, nodes must wait for each other to share a download. maxSharedStarts limits how often a launch does so for one image.
+//
+// The limit is above 1 because a script often runs a few short commands before its main program. The short commands exit before the
+// download is complete, so the nodes still need to share the rest of the download when the main program starts.
 const maxSharedStarts = 4
 
 // A startCounter counts how often a launch has started an image on this node. It keeps the count in the cache, because each start
@@ -22,8 +23,8 @@ type startCounter struct {
 
 func (c startCounter) stoppedKey() string { return store.Key("no more shared starts " + c.launch) }
 
-// add counts a container start, and returns the number of earlier starts. It returns maxSharedStarts if this node should no longer wait for
-// the other nodes.
+// add counts a container start, and returns the number of earlier starts. If the limit is reached or stopIfSlow has disabled waiting, add
+// returns maxSharedStarts, which tells the caller not to wait for other nodes.
 func (c startCounter) add() (earlier int) {
 	for earlier := range maxSharedStarts {
 		if earlier > 0 && c.cache.Has(store.KindRef, c.stoppedKey()) {
@@ -37,8 +38,8 @@ func (c startCounter) add() (earlier int) {
 	return maxSharedStarts
 }
 
-// stopIfSlow is called after a launch has opened an image for the second or a later time. If opening was slow, the tasks probably run at
-// different speeds, and would delay each other again. From then on, this node waits for peers only the first time that it opens an image.
+// stopIfSlow disables waiting for peers if reopening an image was slow. The delay suggests that the tasks run at different speeds, and
+// would hold each other up again. The node still waits for peers when the launch opens a new image.
 func (c startCounter) stopIfSlow(began time.Time) {
 	if time.Since(began) >= slowStart {
 		_ = c.cache.PutBytes(store.KindRef, c.stoppedKey(), []byte("slow")) // If this fails, the next start may wait for peers again.

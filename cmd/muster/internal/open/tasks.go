@@ -72,8 +72,8 @@ func (p Opener) openCached(ctx context.Context, ref origin.Reference, cached ori
 	if err != nil {
 		return nil, err
 	}
-	// Fail unless the registry confirms that the cached version is current. After a failure, the caller waits for the job's other nodes,
-	// and the nodes choose a version together.
+	// Use the cached version only if the registry confirms that it is current. Otherwise return an error, so that the caller waits for the
+	// job's other nodes and uses the same version as they do.
 	current, err := outage.IsCurrent(ctx, repo, cached, o.Platform, outage.MayUseLast)
 	if !current {
 		return nil, errors.Join(errors.New("the cached image may be outdated"), err)
@@ -88,8 +88,8 @@ type lastJoin struct {
 	aloneKey string
 }
 
-// lastJoinOf returns the lastJoin record for an image. A launch's first start and its later starts use separate records, because a script
-// may start the first container on all nodes and later containers on only one node.
+// lastJoinOf returns the record of whether this node found peers the last time that it opened the image. There is one record for a launch's
+// first container and another for later containers, because a script may run its first container on all nodes and the rest on one node.
 func lastJoinOf(cache *store.Store, image string, isLaterStart bool) lastJoin {
 	if isLaterStart {
 		image += " again"

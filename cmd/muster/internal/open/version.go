@@ -16,14 +16,14 @@ import (
 // TagMovedWarning tells the user that StepVersion has returned an earlier version.
 const TagMovedWarning = "the tag has moved; using the version that this step's first node found"
 
-// StepVersion returns the digest that all nodes of this job step should use for a tag. The found parameter is the digest that this
-// node has resolved. The result differs from found if the tag has moved since the step's earliest node resolved it.
+// StepVersion returns the digest that all nodes of this job step should use for a tag. The caller passes the digest that this node has
+// resolved (found). If another node resolved the tag first, StepVersion returns that node's digest, even if the tag has since moved.
 //
-// StepVersion overrides the digest only the first time that a task uses a tag, because the task may later push a new image to that tag and
-// expect to run it. On a later use, StepVersion returns the given digest unchanged, and records it as the step's version.
+// This applies only the first time that a task uses the tag, because the task may later push a new image to the tag and expect to run it.
+// Later calls return the caller's digest, and record it for the other nodes.
 //
-// The name parameter identifies the tag and the kind of digest. A caller that passes the digest of a platform's manifest must not
-// use the same name as a caller that may pass the digest of a multi-platform index.
+// The digest is recorded under name, which must identify both the tag and the kind of digest. Otherwise, a caller that expects a manifest
+// digest could receive the digest of a multi-platform index.
 func StepVersion(cache *store.Store, name string, found ztoc.Digest) ztoc.Digest {
 	step, ok := launch.CurrentStep()
 	if !ok {

@@ -76,8 +76,8 @@ func dropLayers(st *store.Store, manifests ...ztoc.Digest) {
 	}
 }
 
-// dropMountedLayers cleans up after a process that was killed while it had the image mounted. It removes the leftover data from muster's
-// cache and from Apptainer's cache. It is called once the image has a SIF.
+// dropMountedLayers is called once an image has been converted to a SIF. If a process was killed while it had the image mounted, data may
+// be left in muster's cache and in Apptainer's cache. dropMountedLayers removes that data.
 func (c *call) dropMountedLayers(e apptainer.Entry) {
 	r, err := e.Record()
 	if err != nil { // no job has mounted the image

@@ -9,13 +9,14 @@ import (
 	"github.com/muster-hpc/muster/agent/store"
 )
 
-// briefWait is how long a node looks for peers if it found none for the previous image of the same launch.
+// briefWait is the shortened timeout for finding peers; see registerUnlessAlone.
 const briefWait = 500 * time.Millisecond
 
-// registerUnlessAlone calls r.register for an image file or a directory, but avoids repeated waits for absent peers. A script may start
-// containers on only one rank, and that rank should not be delayed by peerWait for each image. After a node has found no peers, the node
-// therefore waits only for briefWait, until it finds peers again. If a node misses its peers because of the shorter timeout, the node reads
-// the file directly, as it would without muster.
+// registerUnlessAlone is like r.register, but gives up after briefWait if this node's previous attempt in the launch found no peers.
+// Otherwise, a script that starts containers on only one rank would wait out the full timeout (peerWait) for every image.
+//
+// It is used only for image files and directories, where giving up too early does little harm: the node reads the files directly, as it
+// would without muster.
 func (j Options) registerUnlessAlone(ctx context.Context, r *rendezvous, self registration) (roster, error) {
 	cache, l := j.Member.Store, j.Launch
 	key := store.Key(fmt.Sprintln("alone in launch", l.Job, l.Step, l.Instance))
@@ -33,8 +34,8 @@ func (j Options) registerUnlessAlone(ctx context.Context, r *rendezvous, self re
 	return members, err
 }
 
-// findsCoordinator reports whether a coordinator on another node accepts a connection within the given time. A coordinator only
-// listens while its node wants the same image.
+// findsCoordinator reports whether a coordinator on another node accepts a connection within the given time. Each image has its own
+// coordinators, so a connection shows that another node is opening the same image.
 func (r *rendezvous) findsCoordinator(ctx context.Context, within time.Duration) bool {
 	ctx, cancel := context.WithTimeout(ctx, within)
 	defer cancel()

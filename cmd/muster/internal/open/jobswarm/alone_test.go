@@ -28,7 +28,8 @@ func TestNodeThatWasAloneOnlyLooksForOthers(t *testing.T) {
 	rendezvousOn := func(node int, image string) *rendezvous {
 		return newRendezvous(launch.Launch{Nodes: nodes, Self: nodes[node]}, image, nil, usablePorts(os.Environ()))
 	}
-	// registersAlone reports whether the first node registers with its own coordinator while the second node is absent.
+	// registersAlone calls registerUnlessAlone on node 0 while node 1 is absent. It returns true if node 0 tried to register, and false if
+	// node 0 gave up early.
 	registersAlone := func(image string) bool {
 		r := rendezvousOn(0, image)
 		listener, err := net.Listen("tcp", fmt.Sprint("127.0.0.1:", r.coordinators[0].port))

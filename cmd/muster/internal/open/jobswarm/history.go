@@ -26,8 +26,8 @@ const (
 	listingNodes = 4
 )
 
-// History reads the records of the user's jobs that ran without agents. The records are in the home directory, so that login nodes
-// can read them. Each job has a directory, with one file per node and staging operation.
+// History reads the records that the user's jobs write when they run without agents. The records are stored in the home directory, so that
+// login nodes can read them. Each job has a directory, in which each node writes one file per staging operation.
 type History struct{}
 
 type storedRecord struct {
@@ -88,7 +88,7 @@ func saveRecord(l launch.Launch, r control.Record) error {
 	if err := os.WriteFile(file+".new", b, 0o600); err != nil {
 		return errors.Join(err, os.Remove(file+".new"))
 	}
-	// Prune only on the first node, and only when the file is new. Replacing a file does not make the history grow.
+	// Remove old jobs only when adding a file, because replacing a file does not make the history grow. Only node 0 does this cleanup.
 	if _, err := os.Stat(file); position == 0 && err != nil {
 		defer prune(root, dir)
 	}

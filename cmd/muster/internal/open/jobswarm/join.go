@@ -119,8 +119,8 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	}, nil
 }
 
-// hosts returns the names and addresses of selected members. The names parameter lists all nodes of the launch, and numbers holds the
-// indexes of the selected nodes in that list.
+// hosts returns the name and address of each node in numbers, skipping nodes that are not in the roster. Each number is an index into
+// names, which lists all nodes of the launch.
 func (r roster) hosts(numbers []int, names []string) (hosts []peer.Host) {
 	for i, name := range names {
 		if addr, present := r.Addrs[i]; present && slices.Contains(numbers, i) {

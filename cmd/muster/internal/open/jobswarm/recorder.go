@@ -27,9 +27,10 @@ func (r *Recorder) Save() {
 	saveRecords(r.Launch, r.Records(r.waited))
 }
 
-// ReadWait adds to the total time that reads have waited. All of a job's nodes write to one file server, so the records are saved only
-// when the total has grown by at least one second and 10% since the last save. ReadWait must not block for long even if the file server
-// is down, because unmounting waits for ReadWait to return.
+// ReadWait adds to the total time that reads have waited for data. It saves the records only if the total has grown by at least one second
+// and at least 10% since the last save. This limits the load on the file server, which all nodes of the job write to.
+//
+// Unmounting waits for ReadWait, so ReadWait returns after a short timeout even if the file server is down.
 func (r *Recorder) ReadWait(added time.Duration) { lifecycle.WaitBriefly(func() { r.add(added) }) }
 
 func (r *Recorder) add(added time.Duration) {

@@ -10,15 +10,15 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 )
 
-// agreementTTL is how long the version recorded by a step's earliest node applies to the step's other nodes.
+// agreementTTL is how long a version recorded by AgreeOnVersion stays valid.
 const agreementTTL = 10 * time.Minute
 
-// AgreeOnVersion makes the nodes of a step use the same version of an image, even nodes that start too late to share the download. The
-// parameter "what" identifies the image, and "own" is the version that this node has found. The earliest caller records its version in the
-// home directory, and later callers get that version. If the record is unavailable or has expired, AgreeOnVersion returns this node's
-// version.
+// AgreeOnVersion returns the image version that all nodes of a job step should use, including nodes that start too late to share the
+// download. Each node passes a name for the image (what) and the version that the node has resolved (own). The first caller's version is
+// recorded, and is returned to later callers. If the record is unavailable or has expired, the caller gets its own version back.
 //
-// The record is stored in the job's history directory. It is a symbolic link, because creating a link is atomic on every file system.
+// The record is stored with the job's history in the home directory. It is a symbolic link, because creating a link is atomic on every file
+// system.
 func AgreeOnVersion(step launch.Step, what, own string) string {
 	link, err := versionLink(step, what)
 	if err != nil {

@@ -95,7 +95,7 @@ func (r *Hooks) mountedShared(ctx context.Context, s *step, dir shareddirs.Dir) 
 	// Staging goes on after a timeout.
 	s.listed = s.listed || j.Revision == s.listingRevision() && (err == nil || ctx.Err() != nil)
 	if err != nil {
-		// Drop the advice from the error message. The advice assumes that the step has failed, but this step continues.
+		// Keep only the cause from the error message. The rest tells the user how to fix a failed step, but this step continues.
 		cause, _ := errtext.Split(err.Error())
 		return "", errors.New(cause)
 	}
@@ -108,7 +108,7 @@ func (r *Hooks) holdCovered(ctx context.Context, root runtime.HoldOptions, cover
 		return runtime.Hold(ctx, root)
 	}
 	deadline, _ := ctx.Deadline()
-	// Use only half of the remaining time. Mounting over a shared directory may hang, and the retry without these mounts needs time too.
+	// Mounting over a shared directory may hang. Allow only half of the remaining time, so that there is time to retry without the mounts.
 	covering, cancel := context.WithTimeout(ctx, time.Until(deadline)/2)
 	defer cancel()
 	h, coverErr := runtime.Hold(covering, withCovers(root, covers))
