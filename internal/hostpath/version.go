@@ -67,8 +67,8 @@ func (v Version) OnThisNode() string {
 type Key int
 
 const (
-	// TasksKey is used by tasks that start together and share a download without agents. A file's version ID consists of its size and
-	// modification time, so copies of a file can have the same ID. A directory's ID also includes the ctime, which differs between copies.
+	// TasksKey is used by tasks that start together and share a download without agents. With this key, OnAllNodes compares files by size
+	// and modification time, so nodes may each have their own copy. Directories must also have the same ctime, so copies do not match.
 	TasksKey Key = iota
 	// LeaseKey is used by tasks that ask the agents to stage an image. More tasks can join the staging operation later, possibly after the
 	// file was rebuilt with the same size and modification time. The version ID therefore includes the file's ctime.

@@ -99,7 +99,7 @@ func verifyLater(t Traits, s State) bool {
 }
 
 // paused decides Schedule.Paused. A download pauses while tasks run on this node, unless a program needs the download in order to start.
-// Delegated and unscheduled jobs never pause, because this node's tasks are unrelated to those jobs.
+// A download never pauses if it is for other nodes (Traits.Delegated) or for work outside the batch scheduler (Traits.Unscheduled).
 func paused(t Traits, s State) bool {
 	delaysStart := t.Served && s.Claimed && !s.Done
 	return s.TasksRunning && !s.FetchOn && !delaysStart && !t.Delegated && !t.Unscheduled

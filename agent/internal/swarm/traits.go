@@ -17,8 +17,8 @@ type traits struct {
 	reservesSpace bool
 	// needsPrestageRoom says that the job must also pass the space check in Options.PrestageRoom before it downloads its layers.
 	needsPrestageRoom bool
-	// listsImage says that the job adds the image to the list of cached images when the download is complete. It is set only for jobs
-	// without a mount, because mounting already adds an image to the list.
+	// listsImage says that the job adds the image to the list of cached images when the download is complete. It is false if the
+	// agent mounts the image, because the agent's mount process adds the image to the list.
 	listsImage bool
 	// listsFiles says that the job adds the image to the list of cached images as soon as every file can be read from the cache. This can
 	// happen before the layers are fully downloaded, because unchanged files are reused from an older cached version of the image.

@@ -15,8 +15,8 @@ func (r *Resolver) checkCondition(ctx context.Context, q Request, img origin.Ima
 	if q.Condition.CachedOnly && len(r.missingLayers(img)) > 0 {
 		return control.Decline(img.Digest)
 	}
-	// Grant the lease if the caller cannot open the image on its own. To do so, the caller needs all layers in its own caches, and needs
-	// registry access to resolve the image name. Only seed nodes have registry access.
+	// The caller needs the agent if the caller's caches lack a layer. It also needs the agent to resolve the image name if this node
+	// cannot reach the registry (only seed nodes can).
 	if !q.callerHas(img) || !r.Node.Seed(r.Node.Name) {
 		return nil
 	}

@@ -110,7 +110,8 @@ func oncePerTask() func(pid int) bool {
 
 // fit reserves file descriptors for the open image. If the budget is too small, fit closes the image and returns an error.
 //
-// If dir.Cache is set, each file needs its own mount and descriptor. fit then returns the number of files that the budget allows.
+// If dir.Cache is set, each large file in dir is covered by a separate bind mount, which needs a descriptor. fit then returns how
+// many of those files can be covered within the budget.
 func (m *mount) fit(budget *openfiles.Budget, dir shareddirs.Dir) (covered int, err error) {
 	layers := len(m.image.Resolved.Layers)
 	if dir.Cache {

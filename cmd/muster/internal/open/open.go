@@ -105,7 +105,7 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 	o.LastDigest = last.Digest()
 	if p.shares(l, o) {
 		img, leave, err = p.staged(ctx, *l, ref, o)
-		// If the registry was unavailable, warn the user. The shared download also logs this warning, but the user does not see its log.
+		// If the registry was unavailable, warn the user. The resolving node's own warning goes to a log that the user does not see.
 		if err == nil && img.Offline {
 			o.Log.Warn(outage.Warning, "image", ref, "digest", img.Resolved.Digest)
 		}

@@ -7,7 +7,8 @@ import (
 	"github.com/muster-hpc/muster/agent/store"
 )
 
-// Without agents, nodes must wait for each other to share a download. maxSharedStarts limits how often a launch does so for one image.
+// Without agents, nodes must wait for each other to share a download. They wait only for the first maxSharedStarts containers that
+// a job step starts from one image.
 //
 // The limit is above 1 because a script often runs a few short commands before its main program. The short commands exit before the
 // download is complete, so the nodes still need to share the rest of the download when the main program starts.

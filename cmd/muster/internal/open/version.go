@@ -19,8 +19,8 @@ const TagMovedWarning = "the tag has moved; using the version that this step's f
 // StepVersion returns the digest that all nodes of this job step should use for a tag. The caller passes the digest that this node has
 // resolved (found). If another node resolved the tag first, StepVersion returns that node's digest, even if the tag has since moved.
 //
-// This applies only the first time that a task uses the tag, because the task may later push a new image to the tag and expect to run it.
-// Later calls return the caller's digest, and record it for the other nodes.
+// StepVersion substitutes a digest only the first time that a task uses the tag, because the task may later push a new image and expect
+// to run it. A later call returns found, and also records found for the nodes that have not used the tag yet.
 //
 // The digest is recorded under name, which must identify both the tag and the kind of digest. Otherwise, a caller that expects a manifest
 // digest could receive the digest of a multi-platform index.
