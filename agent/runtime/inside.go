@@ -61,6 +61,7 @@ type setup struct {
 	Options Options
 	Role    role
 	Caller  account
+	Front   hostPID
 	Dir     string // the mount point of a viewer's image; empty if it has none
 	Link    string // the path at which a viewer creates a symbolic link to Dir; may be empty
 }
@@ -74,6 +75,7 @@ type stage struct {
 	user     bool // in a user namespace
 	uid, gid int
 	caller   account
+	front    hostPID
 
 	dir    string     // the private tmpfs
 	tree   string     // the image, in dir
@@ -127,7 +129,7 @@ func (s *stage) serve(mount Mount) error {
 	if err != nil || m.Setup == nil {
 		return fmt.Errorf("no setup from the parent process: %v", err)
 	}
-	s.o, s.role, s.caller = m.Setup.Options, m.Setup.Role, m.Setup.Caller
+	s.o, s.role, s.caller, s.front = m.Setup.Options, m.Setup.Role, m.Setup.Caller, m.Setup.Front
 	if s.role == viewer {
 		return s.serveView(mount, m.Setup.Dir, m.Setup.Link)
 	}
@@ -183,6 +185,9 @@ func (s *stage) runCommand() error {
 	}
 	if !s.o.Terminal {
 		s.streams.grant(p)
+	}
+	if s.role == standalone {
+		usePIDRange(s.front)
 	}
 	r, err := s.launch(p)
 	if err != nil {

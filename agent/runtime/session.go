@@ -105,7 +105,7 @@ func start(ctx context.Context, first setup, userNS, tree *os.File) (*Session, e
 		return nil, namespaceError(err)
 	}
 	if first.Role != mountOnly && first.Role != viewer {
-		first.Caller = callerAccount(ctx)
+		first.Caller, first.Front = callerAccount(ctx), hostPID{os.Getpid(), pidMax()}
 	}
 	m, err := front.call(ctx, message{Setup: &first}, tree)
 	if s.device = m.file(0); err == nil && s.device != nil {
