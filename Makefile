@@ -15,7 +15,7 @@ export GOFLAGS += -trimpath
 PLUGIN  := build
 SPANK   := jobhooks/slurm/spank
 
-.PHONY: build image manifest plugin plugin-flux demo test test-full test-changed setup setup-short setup-full test-images releases test-binaries lint lint-go lint-shell unit e2e e2e-long e2e-kubernetes e2e-kernels soak race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-apptainer bench-model bench-estimate sim sim-trees clean
+.PHONY: build image manifest plugin plugin-flux demo test test-full test-changed setup setup-short setup-routes setup-full test-images releases test-binaries lint lint-go lint-shell unit e2e e2e-long e2e-kubernetes e2e-kernels soak race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-apptainer bench-model bench-estimate sim sim-trees clean
 
 build:
 	$(GO) build -trimpath -ldflags "-s -w -X main.version=$(VERSION)" -o $(BIN) ./cmd/muster
@@ -57,13 +57,15 @@ test-images: setup
 releases:
 	$(GO) run ./tests/internal/release/cmd/releases
 
-# What the short tier's real tests need. They run only as root.
+# What the short tier's real tests need. They are left out on a machine that lacks something that cannot be installed.
+MISSING = $(shell tests/missing)
 setup-short:
-ifeq ($(shell id -u),0)
+	$(if $(MISSING),@:,$(MAKE) --no-print-directory setup-routes)
+
+setup-routes:
 	tests/setup short
 	tests/setup-tools apptainer
 	$(GO) run ./tests/images/cmd/images debian-python
-endif
 
 # Tests get no proxy settings, so whatever they need is downloaded here. Installing uses at most one core, so Go compiles meanwhile.
 setup-full:
@@ -73,12 +75,12 @@ setup-full:
 GATE := $(GO) run ./tests/gate
 
 test-binaries:
-	$(GATE) -short -build
+	$(GATE) -short -missing '$(MISSING)' -build
 
 # The short tier: short tests, and one real test for each route.
 test:
 	$(MAKE) --no-print-directory -j2 setup-short test-binaries
-	$(GATE) -short
+	$(GATE) -short -missing '$(MISSING)'
 
 # The full tier, or some of its stages: make test-full STAGES='agent e2e'. tests/gate/stages.go has their names.
 STAGES :=
@@ -131,13 +133,11 @@ lint-go:
 	$(GO) vet -tags stagecap ./agent/internal/stagecap
 	$(GO) tool staticcheck ./...
 
-SCRIPTS := .ci/run tests/setup tests/setup-tools tests/kernels/unpack tests/kernels/testdata/* configs/packaging/*.sh
+SCRIPTS := .ci/run tests/bare-root tests/missing tests/setup tests/setup-tools tests/kernels/unpack tests/kernels/testdata/* configs/packaging/*.sh
 lint-shell:
-ifeq ($(shell id -u),0)
-	tests/setup lint
-endif
+	@if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then tests/setup lint; fi
 	@if command -v shellcheck >/dev/null; then shellcheck -x --severity=warning $(SCRIPTS); \
-	else echo "left out: shellcheck, which only root can install"; fi
+	else echo "left out: shellcheck, which is not installed"; fi
 
 # The stages whose tests run muster's code in their own process.
 race: test-images

@@ -40,7 +40,7 @@ jobs:
       - uses: ./.github/actions/prepare
         with:
           cache: ${{ matrix.target }}
-      - run: make ${{ matrix.target }}
+      - run: tests/bare-root make ${{ matrix.target }}
 
   full:
     name: stage ${{ matrix.stage }}

@@ -19,6 +19,9 @@ import (
 
 // localImages returns a squashfs, an OCI layout, and an OCI archive and a Docker archive of that.
 func localImages(t *testing.T) []string {
+	if testing.Short() {
+		t.Skip("needs mksquashfs")
+	}
 	dir, data := t.TempDir(), make([]byte, 4<<20)
 	rand.NewChaCha8([32]byte{}).Read(data)
 	layer := images.Layer(images.File("data", string(data)))

@@ -33,7 +33,7 @@ const module = "github.com/muster-hpc/muster/"
 
 type options struct {
 	short, afterShort, race, buildOnly bool
-	stages, changed, run               string
+	stages, changed, run, missing      string
 	timeout                            time.Duration
 	patterns                           []string
 }
@@ -46,6 +46,7 @@ func main() {
 	flag.BoolVar(&o.buildOnly, "build", false, "only build the tests")
 	flag.StringVar(&o.stages, "stages", "", "only these stages, separated by commas or spaces: "+strings.Join(stageNames(), ", "))
 	flag.StringVar(&o.changed, "changed", "", "only the packages that the changes since this `revision` can affect")
+	flag.StringVar(&o.missing, "missing", "", "leave out the short tier's real tests, because this machine lacks this `requirement`")
 	flag.StringVar(&o.run, "run", "", "only tests that match this expression")
 	flag.DurationVar(&o.timeout, "timeout", time.Hour, "longest time for the tests of one package, which shares the cores with others")
 	flag.Parse()
@@ -71,8 +72,10 @@ func gate(o options) error {
 		fmt.Println("no test is affected by the changes since", o.changed)
 		return nil
 	}
-	root := os.Geteuid() == 0
-	jobs, err := plan(o, packages, root)
+	if os.Geteuid() != 0 {
+		o.missing = "root"
+	}
+	jobs, err := plan(o, packages)
 	if err != nil {
 		return err
 	}
@@ -94,7 +97,7 @@ func gate(o options) error {
 		count.fail(os.Stdout, "left behind: file "+file)
 	}
 	if o.short {
-		count.checkRoutes(os.Stdout, root)
+		count.checkRoutes(os.Stdout, o.missing)
 		if err := savePassed(passedFile, count.passedWhole()); err != nil {
 			return err
 		}
@@ -110,9 +113,9 @@ func gate(o options) error {
 }
 
 // plan returns the jobs of the tier that the options select.
-func plan(o options, packages []goPackage, root bool) ([]job, error) {
+func plan(o options, packages []goPackage) ([]job, error) {
 	if o.short {
-		return shortTier(packages, root), nil
+		return shortTier(packages, o.missing == ""), nil
 	}
 	var passed map[string][]string
 	if o.afterShort && len(optionalDirs(os.Getenv("PATH"))) == 0 { // the short tier has not used the optional programs

@@ -17,12 +17,12 @@ var routes = []route{
 	{"containerd", "tests/containerd", "TestPullAndRun"},
 }
 
-// shortTier returns the jobs of the short tier: the routes if this user can run them, and every package with -short.
-func shortTier(packages []goPackage, root bool) (jobs []job) {
+// shortTier returns the jobs of the short tier: every package with -short and, optionally, the routes.
+func shortTier(packages []goPackage, withRoutes bool) (jobs []job) {
 	for _, p := range packages {
 		var patterns []string
 		for _, r := range routes {
-			if r.pkg == p.name() && root {
+			if r.pkg == p.name() && withRoutes {
 				patterns = append(patterns, "^"+strings.ReplaceAll(r.test, "/", "$/^")+"$")
 			}
 		}
@@ -35,11 +35,11 @@ func shortTier(packages []goPackage, root bool) (jobs []job) {
 }
 
 // checkRoutes says which routes were left out and why. A route whose test has been renamed is a failure.
-func (n *tally) checkRoutes(w io.Writer, root bool) {
+func (n *tally) checkRoutes(w io.Writer, missing string) {
 	for _, r := range routes {
 		switch outcome := n.outcomes[r.pkg+" "+r.test]; {
-		case !root:
-			fmt.Fprintf(w, "left out: %s, whose test needs root\n", r.name)
+		case missing != "":
+			fmt.Fprintf(w, "left out: %s, whose test needs %s\n", r.name, missing)
 		case outcome == "skip":
 			fmt.Fprintf(w, "left out: %s, whose test %s was skipped\n", r.name, r.test)
 		case outcome == "":

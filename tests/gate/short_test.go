@@ -7,15 +7,15 @@ import (
 	"testing"
 )
 
-func TestShortTierWithoutRootNamesWhatItLeavesOut(t *testing.T) {
+func TestShortTierNamesWhatItLeavesOut(t *testing.T) {
 	if jobs := shortTier(packagesNamed(routes[0].pkg), false); len(jobs) != 1 || !jobs[0].short {
 		t.Errorf("jobs: %v", jobs)
 	}
 	var out strings.Builder
 	count := newTally()
-	count.checkRoutes(&out, false)
+	count.checkRoutes(&out, "Debian 12")
 	for _, r := range routes {
-		if !strings.Contains(out.String(), "left out: "+r.name) {
+		if !strings.Contains(out.String(), "left out: "+r.name+", whose test needs Debian 12") {
 			t.Errorf("%s is not named: %s", r.name, &out)
 		}
 	}
@@ -37,7 +37,7 @@ func TestRouteWithoutItsTestFails(t *testing.T) {
 		count.record(io.Discard, event{Action: action, Test: r.test}, r.pkg+" "+r.test, nil)
 	}
 	var out strings.Builder
-	count.checkRoutes(&out, true)
+	count.checkRoutes(&out, "")
 	lines := strings.Split(strings.TrimSpace(out.String()), "\n")
 	if count.failed != 1 || len(lines) != 2 || !strings.HasPrefix(lines[0], "FAIL "+routes[0].name) || !strings.HasPrefix(lines[1], "left out: "+routes[1].name) {
 		t.Errorf("%d failures: %s", count.failed, &out)
