@@ -167,7 +167,7 @@ type layer struct {
 	cur       *buffer
 	curAt     int
 	taken     int64        // bytes of the blob
-	ahead     int64        // of these, not inflated yet but taken ahead, as frames are
+	ahead     int64        // at most so many of these are read ahead, and have not been searched for seek points
 	pos       atomic.Int64 // inflated bytes; a zstd decoder calls Read, which reports it, from a goroutine of its own
 	broken    bool         // reading failed for a reason that is not the layer's fault
 	spans     *spanDigester
@@ -257,6 +257,7 @@ func (l *layer) Read(p []byte) (int, error) {
 		}
 		l.taken += int64(len(b.b))
 		l.spans.in <- spanEvent{data: b.retain()}
+		// This only bounds the buffers of a span that cut would refuse. It must never decide, because it depends on timing.
 		if l.taken-l.ahead-l.spans.kept > maxSpan {
 			l.giveUp()
 		}
