@@ -57,6 +57,15 @@ type Layer struct {
 	Generated bool
 }
 
+// matches reports whether the offsets that a table has for ref are valid in l.
+func (l Layer) matches(ref tree.LayerRef) bool {
+	if ref.Blob.Digest == "" || ref.Blob == l.Ref {
+		return true
+	}
+	// The table names a blob that was derived from l, and has the same content.
+	return "sha256:"+ref.Ztoc == string(l.Ref.Digest) && ref.Size == inflatedSize(l)
+}
+
 // Config describes the image that a Server serves and the resources that it may use. Zero values select the defaults.
 type Config struct {
 	Table        *tree.Table // must stay mapped as long as Serve runs
@@ -185,7 +194,7 @@ func New(c Config) (*Server, error) {
 		return nil, fmt.Errorf("lazyfs: table has %d layers, %d given", len(refs), len(c.Layers))
 	}
 	for i, l := range c.Layers {
-		if l.Ztoc == nil || (refs[i].Blob.Digest != "" && refs[i].Blob != l.Ref) {
+		if l.Ztoc == nil || !l.matches(refs[i]) {
 			return nil, fmt.Errorf("lazyfs: layer %d is %s in the table, %s given", i, refs[i].Blob.Digest, l.Ref.Digest)
 		}
 	}

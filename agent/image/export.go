@@ -6,13 +6,15 @@ import (
 	"runtime"
 	"runtime/debug"
 
+	"github.com/muster-hpc/muster/internal/cores"
 	"github.com/muster-hpc/muster/lazyfs/squash"
 )
 
-// exportWorkers returns GOMAXPROCS, or as many workers as GOMEMLIMIT has room for.
+// exportWorkers returns GOMAXPROCS, or as many workers as GOMEMLIMIT and half of the cgroup's memory limit have room for.
 func exportWorkers() int {
 	const perWorker = 48 << 20 // two compressed batches and a span, and as much garbage
-	return int(max(1, min(int64(runtime.GOMAXPROCS(0)), debug.SetMemoryLimit(-1)/perWorker)))
+	workers := cores.WithinMemoryLimit(runtime.GOMAXPROCS(0), 2*perWorker)
+	return int(max(1, min(int64(workers), debug.SetMemoryLimit(-1)/perWorker)))
 }
 
 // WriteSquashfs writes the image as a compressed squashfs, on as many cores as GOMAXPROCS and GOMEMLIMIT allow. The caller

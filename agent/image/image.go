@@ -58,6 +58,8 @@ type Options struct {
 	// Verified is for writing the image to a file. Only layers whose digest has been verified are read, so all are fetched
 	// whole, no attached index is used even if it is cached, and no files come from earlier versions.
 	Verified bool
+	// ForIndex is for MakeIndex and PushToLocation. A cached layer is then downloaded again if that may give it an index.
+	ForIndex bool
 	// Export is for WriteSquashfs, together with Verified. Files are then compressed while their layers arrive.
 	Export bool
 	// NoFileDigests saves hashing the files of pulled layers, where no later version of the image will find them in the cache.

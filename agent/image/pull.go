@@ -21,7 +21,7 @@ const minPulls = 4
 const compressionCost = 4
 
 // parallelPulls is how many layers are pulled at once. Each costs its builder's windows and buffers.
-func parallelPulls() int { return min(max(minPulls, runtime.GOMAXPROCS(0)/2), 16) }
+func parallelPulls() int { return max(minPulls, min(runtime.GOMAXPROCS(0)/2, layerindex.MaxWorkers(), 16)) }
 
 // builder returns the index builder with the options' settings.
 func (o Options) builder(cores int) layerindex.Builder {
@@ -42,7 +42,7 @@ func (f *finder) pullMissing(ctx context.Context) error {
 	g.SetLimit(parallelPulls())
 	for _, i := range wanted {
 		cores := layerindex.Cores(f.layer(i).Size, total, runtime.GOMAXPROCS(0))
-		cores = f.budget.Cores(cores, min(len(wanted), parallelPulls()))
+		cores = f.budget.Cores(min(cores, layerindex.MaxWorkers()), min(len(wanted), parallelPulls()))
 		g.Go(func() error { return f.pull(ctx, i, cores) })
 	}
 	if err := g.Wait(); err != nil {

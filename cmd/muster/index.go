@@ -43,7 +43,7 @@ type indexFlags struct {
 }
 
 func (a *app) indexMake(push bool) *cobra.Command {
-	f := indexFlags{imageFlags: imageFlags{confirmed: push}}
+	f := indexFlags{imageFlags: imageFlags{confirmed: push, forIndex: push}}
 	c := &cobra.Command{
 		Use:   "create IMAGE",
 		Short: "download an image, build its index and cache it locally",

@@ -22,6 +22,7 @@ type imageFlags struct {
 	requireLazy bool
 
 	confirmed bool // see open.Opener; not a flag
+	forIndex  bool // see image.Options; not a flag
 	verified  bool // see image.Options; not a flag
 }
 
@@ -53,7 +54,7 @@ func (a *app) openImage(ctx context.Context, l *launch.Launch, ref string, f ima
 	opener.Confirmed = f.confirmed
 	return opener.Open(ctx, l, ref, image.Options{
 		Platform: f.platform, RequireLazy: f.requireLazy, Verified: f.verified, Command: command, Progress: progress,
-		Presentation: presentation(false),
+		ForIndex: f.forIndex, Presentation: presentation(false),
 	})
 }
 

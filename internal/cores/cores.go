@@ -35,6 +35,16 @@ func withinThreads(n int, threads float64) int {
 	return int(min(float64(n), math.Ceil(max(1, threads/threadsPerCore))))
 }
 
+// WithinMemoryLimit returns how many of n workers the process can run if each needs perWorker bytes of its cgroup's memory limit.
+// The result is at least 1.
+func WithinMemoryLimit(n int, perWorker int64) int {
+	return CgroupLimits(os.DirFS("/")).workers(n, perWorker)
+}
+
+func (l Limits) workers(n int, perWorker int64) int {
+	return int(max(1, min(float64(n), l.Memory/float64(perWorker))))
+}
+
 // UseDefault resets GOMAXPROCS to the Go runtime's default, and then caps it at WithinThreadLimit(most).
 func UseDefault(most int) {
 	runtime.SetDefaultGOMAXPROCS()

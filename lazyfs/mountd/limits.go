@@ -27,8 +27,9 @@ const heapLimit = 56 << 20
 
 // setRuntimeLimits configures a server's GOMAXPROCS and garbage collector.
 func setRuntimeLimits() {
-	runtime.GOMAXPROCS(lazyfs.Threads(inflaters()))
-	limitHeap(heapLimit * int64(max(inflaters(), fewThreads)) / fewThreads)
+	n := inflaters()
+	runtime.GOMAXPROCS(lazyfs.Threads(n))
+	limitHeap(heapLimit * int64(max(n, fewThreads)) / fewThreads)
 	debug.SetGCPercent(-1)
 }
 
@@ -57,5 +58,7 @@ func memoryInUse() int64 {
 
 // inflaters returns the number of spans that a server decompresses concurrently.
 func inflaters() int {
-	return cores.WithinThreadLimit(min(runtime.NumCPU(), max(fewThreads, runtime.NumCPU()/2), maxThreads))
+	const memoryPerInflater = 64 << 20 // its caches and its share of the heap take 27 MiB
+	n := min(runtime.NumCPU(), max(fewThreads, runtime.NumCPU()/2), maxThreads)
+	return cores.WithinThreadLimit(cores.WithinMemoryLimit(n, memoryPerInflater))
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/source/imagefile"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/cores"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -28,6 +29,12 @@ const (
 	// hashingCores are busy receiving and hashing a layer while it is decompressed.
 	hashingCores = 2
 )
+
+// MaxWorkers limits the layers that a process indexes at once, and the cores for one layer, to what its cgroup has memory for.
+var MaxWorkers = sync.OnceValue(func() int {
+	const perWorker = 128 << 20 // the buffers of one layer and of one core, and as much garbage
+	return cores.WithinMemoryLimit(32, perWorker)
+})
 
 // Cores shares cores among layers of total bytes in proportion to their size, so that they finish together. A layer
 // that outweighs all others is soon alone, and gets every core that it can use.
@@ -184,6 +191,7 @@ func fetchAll(r *io.SectionReader) error {
 // Reframe writes the seekable blob of a layer without seek points to w, and returns its index. The same layer always
 // gives the same blob.
 func (b Builder) Reframe(w io.Writer, l origin.Descriptor, layer io.Reader) (*ztoc.Ztoc, error) {
+	b.Tool += derivedMark
 	z, _, err := ztoc.Derive(layer, w, b.options(l))
 	return z, err
 }

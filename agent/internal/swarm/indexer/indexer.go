@@ -65,7 +65,7 @@ func New(o Options) *Indexer {
 
 // Workers limits both the layers that are indexed at once and the cores for one layer. Each takes workerBytes, which is
 // most of an agent's memory.
-func Workers() int { return min(runtime.GOMAXPROCS(0), 32) }
+func Workers() int { return min(runtime.GOMAXPROCS(0), layerindex.MaxWorkers()) }
 
 // Reserve takes n of the Workers slots.
 func (x *Indexer) Reserve(ctx context.Context, n int) (release func(), err error) {
