@@ -42,6 +42,17 @@ func TestVersion(t *testing.T) {
 	}
 }
 
+// Cleaners of /var/tmp delete old files, and may keep any directory.
+func TestCleanedStoreOpens(t *testing.T) {
+	for _, left := range []string{"blobs", "aliases/1", "importer/1", "state/history", "derived-123"} {
+		dir := t.TempDir()
+		if err := os.MkdirAll(dir+"/"+left, 0o700); err != nil {
+			t.Fatal(err)
+		}
+		openStore(t, dir, Options{}).Close()
+	}
+}
+
 func TestHosts(t *testing.T) {
 	here := hostID{Boot: "b1", Machine: "m1", Node: "n1"}
 	booted := hostID{Boot: "b2", Machine: "m1", Node: "n1"}

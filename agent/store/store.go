@@ -275,10 +275,12 @@ func (s *Store) writeFormat() error {
 // makes itself.
 func ownName(n string) bool {
 	switch n {
-	case blobsDir, filesDir, imagesDir, pinsDir, tmpDir, "lock", "host", "usage", "lost+found", "mounts", "state", "run", "mount.log":
+	case blobsDir, filesDir, imagesDir, pinsDir, tmpDir, "lock", "host", "usage", "lost+found":
+		return true
+	case "aliases", "importer", "mount.log", "mounts", "run", "state": // made by the store's users
 		return true
 	}
-	return strings.HasPrefix(n, "format")
+	return strings.HasPrefix(n, "format") || strings.HasPrefix(n, "derived-")
 }
 
 // warnOnce logs why nothing is stored, the first time.
