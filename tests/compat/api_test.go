@@ -17,7 +17,7 @@ import (
 
 const module = "github.com/muster-hpc/muster"
 
-// api loads the importable product packages of the source tree in dir.
+// api loads the importable packages of the source tree in dir.
 func api(t *testing.T, dir string) *apidiff.Module {
 	t.Helper()
 	load := func(mode packages.LoadMode, patterns ...string) []*packages.Package {
@@ -29,7 +29,7 @@ func api(t *testing.T, dir string) *apidiff.Module {
 	}
 	var public []string
 	for _, p := range load(packages.NeedName, "./...") {
-		if p.Name != "main" && !strings.Contains(p.PkgPath, "/internal/") && !strings.HasPrefix(p.PkgPath, module+"/tests/") {
+		if p.Name != "main" && !strings.Contains(p.PkgPath, "/internal/") {
 			public = append(public, p.PkgPath)
 		}
 	}
@@ -67,7 +67,7 @@ func TestGoAPI(t *testing.T) {
 			case onlyMoved(c.Message):
 			case !c.Compatible:
 				t.Error(c.Message)
-			case strings.HasPrefix(c.Message, "package "):
+			case strings.HasPrefix(c.Message, "package ") && !strings.Contains(c.Message, module+"/tests/"):
 				t.Errorf("%s: new packages go under internal/", c.Message)
 			}
 		}

@@ -60,7 +60,7 @@ var scripts = []script{
 		muster preflight $APP --json
 		muster similarity $APP $V1 $V2 --json
 		muster plan $APP --hosts a,b,c,d --json # varies
-		muster estimate $APP --hosts 4 --price 3 >/dev/null`},
+		muster estimate $APP --hosts 4 --price 3 --json # varies`},
 	{name: "keys", lines: `
 		muster agent init keys --hosts 'node[1-2]' >/dev/null
 		find keys -printf '%p %m\n' | sort
@@ -123,6 +123,11 @@ var scripts = []script{
 		CALLER=1 muster run app.sif sh -c 'echo $CALLER $FROM; pwd; echo result >f'; cat f
 		muster run --entry $APP sh -c "echo kept >$HOME/g"; cat g
 		mkdir m; muster mount ./app.sif m >/dev/null; find m -printf '%p %y %m %U\n' | ` + withoutAddedFiles + ` | sort; cat m/data/* | sha256sum; muster umount m`},
+	{name: "reports on image files", since: release.V020, lines: `
+		muster pull $APP app.sif
+		muster estimate app.sif --hosts 4 --price 3 --json # varies
+		muster plan app.sif --hosts a,b,c,d --json # varies
+		muster preflight app.sif --json # varies`},
 	{name: "results beside the image's software", needsMount: true, since: release.V010, lines: `
 		muster pull $APP app.sif; mkdir root; cp "$(command -v muster)" .
 		unshare -m sh -c 'mount --bind root /root; cd /root; ~/muster run ~/app.sif sh -c "echo result >f"'; cat root/f

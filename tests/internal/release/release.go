@@ -17,9 +17,10 @@ const (
 	Second Release = "23c6fa947a3908aa7aeb989761d005b1c76eb5f5"
 	V010   Release = "fab0ead7663bc916aea5ef4897d6cee7569c88e4"
 	V020   Release = "d6a2b532d0ce773bf640dfa33b183cdd7db9ee9b"
+	V030   Release = "4bb08b54c605d38e111aec5020f343d071a446ea"
 )
 
-var all = []Release{Oldest, Second, V010, V020}
+var all = []Release{Oldest, Second, V010, V020, V030}
 
 // Before reports whether r is older than other. Nothing is older than the zero Release.
 func (r Release) Before(other Release) bool { return slices.Index(all, r) < slices.Index(all, other) }

@@ -34,7 +34,7 @@ type Result struct {
 	Summary []Start `json:"summary"`
 	costmodel.Estimation
 	Model    string             `json:"model"` // what fitted parameters were fitted on
-	Accuracy costmodel.Accuracy `json:"accuracy,omitzero"`
+	Accuracy costmodel.Accuracy `json:"accuracy,omitzero"` // of the model's pulls from registries
 	Job      *jobspec.Job       `json:"job,omitempty"`
 	RunTime  float64            `json:"run_s,omitempty"`
 	Files    *FileSavings       `json:"file_sharing,omitempty"` // nil unless versions of one repository have file digests
@@ -241,7 +241,7 @@ func (r *Request) Estimate(ctx context.Context, images []costmodel.Image, plan c
 			"The result depends on the total rate of that file system (--shared-fs).")
 	}
 	result.pulls = slices.ContainsFunc(images, func(i costmodel.Image) bool { return i.Directory == nil && i.File == "" })
-	if s.Parameters[costmodel.ParamRate].Origin != costmodel.Given && result.pulls {
+	if s.Parameters[costmodel.ParamRate].Origin != costmodel.Given && !result.onlyDirectories {
 		result.Accuracy = r.model.Plain().Accuracy
 	}
 	result.summarize()
