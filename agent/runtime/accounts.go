@@ -179,7 +179,7 @@ func (s *stage) callerIdentity(who string, p *process) (home string, err error) 
 	name, group, _ := strings.Cut(who, ":")
 	if !slices.Contains([]string{"", strconv.Itoa(s.uid), s.caller.Name}, name) ||
 		!slices.Contains([]string{"", strconv.Itoa(s.gid), s.caller.Group}, group) {
-		return "", fmt.Errorf("%w: --user %s: without root, a command can only run as its caller (%s)",
+		return "", fmt.Errorf("%w: --user %s: without root, a command can only run as its caller (%s), or appear as root with --user 0",
 			ErrUnsupported, who, s.caller.Name)
 	}
 	return s.callerHome(), s.addCaller()
@@ -188,6 +188,7 @@ func (s *stage) callerIdentity(who string, p *process) (home string, err error) 
 // identity sets who p runs as, and returns the home directory.
 func (s *stage) identity(who string, p *process) (home string, err error) {
 	if s.spec.RemapRoot {
+		p.UID, p.GID, p.Unprivileged, p.RemapRoot = s.uid, s.gid, true, true
 		s.configureApt()
 		return "/root", nil // the image's own account
 	}

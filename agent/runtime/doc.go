@@ -23,6 +23,20 @@
 // host sees no mount. The command stays in the caller's cgroup, where the scheduler's limits apply. runc and crun see the cgroup file
 // systems read-only, so that they create no cgroup.
 //
+// # Job control
+//
+// The shell knows only the front. The command shares the front's session and terminal, but leads its own process group: in
+// the front's, kill(0) would reach out of the PID namespace, and a shell in the container could not name its group.
+// A job (jobcontrol.go) makes the two groups act as one:
+//
+//  1. While the shell has the job in the foreground, the front gives the terminal to the group that needs it. The kernel
+//     signals a group that uses the terminal without having it.
+//  2. Keyboard signals reach one group, and the front repeats them for the other. A groupWatcher reports those of the command's.
+//  3. When the command has stopped, the front stops. When the front is continued, it continues the command.
+//
+// A command that runs as another user, or under runc or crun, is in a session of its own. If it is interactive, it gets a
+// second terminal (terminal.go).
+//
 // # Ranks
 //
 // Shared-memory MPI transports address ranks by PID, and the kernel only lets them copy within one user namespace.
@@ -49,7 +63,8 @@
 //
 // Every runtime gets the same root file system, and starts this program in it as a helper (exec.go). The helper connects the
 // standard streams (streams.go), changes to the command's user and executes the command unchanged.
-// Root has Docker's default capabilities except CAP_MKNOD. An ordinary user has none and cannot gain any.
+// Root has Docker's default capabilities except CAP_MKNOD. An ordinary user has none and cannot gain any, except
+// inside the user namespace of HoldOptions.RemapRoot.
 //
 // The namespaces keep the host clean. They do not contain a hostile program that root has started.
 package runtime

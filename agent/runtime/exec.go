@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -95,12 +96,13 @@ func (s *stage) newHelper(p process, files descriptors) (*helper, error) {
 	for _, f := range s.self {
 		self = append(self, files.add(f))
 	}
-	if !s.o.Terminal {
-		for _, f := range []*os.File{os.Stdin, os.Stdout, os.Stderr} {
-			p.Streams = append(p.Streams, files.add(f))
+	p.Streams = map[int]int{}
+	for fd, f := range s.callerStreams {
+		if f != nil {
+			p.Streams[fd] = files.add(f)
 		}
 	}
-	p.Private = slices.Concat(p.Private, self, p.Streams)
+	p.Private = slices.AppendSeq(slices.Concat(p.Private, self), maps.Values(p.Streams))
 	h.args = append(selfCommand(self), execFlag, strconv.Itoa(files.add(h.socket)))
 	h.files, h.process = files, p
 	return h, nil
@@ -116,8 +118,8 @@ func (h *helper) runtimeCommand(args, env []string) *exec.Cmd {
 	return &exec.Cmd{Path: args[0], Args: args, Env: jobenv.For(args[0], env), ExtraFiles: h.files, Stdout: h.output, Stderr: h.output}
 }
 
-// execute sends the command to the helper, waits until the helper has executed it, and sets r.pid. The caller must already have
-// started the runtime that starts the helper.
+// execute sends the command to the helper, and sets r.pid and r.helper. The caller must already have started the
+// runtime that starts the helper.
 func (h *helper) execute(runtimeName string, r *running) error {
 	_ = h.socket.Close()
 	// No timeout is needed: this process exits if its parent, which called Start, gives up.
@@ -126,8 +128,7 @@ func (h *helper) execute(runtimeName string, r *running) error {
 		err = h.runtimeError(runtimeName, waitChild(r.ends))
 	}
 	if err == nil {
-		r.pid = m.Started.PID
-		err = awaitExec(m.file(0))
+		r.pid, r.helper = m.Started.PID, m.file(0)
 	}
 	if err != nil {
 		r.drop()
@@ -193,10 +194,34 @@ func execMain() error {
 	if err != nil {
 		return err
 	}
-	if err := w.send(message{Started: &started{os.Getpid()}}, socket); err != nil {
+	resetSignals()
+	if m.Exec.JobControl {
+		m.Exec.becomeJob()
+	}
+	if err := w.send(message{Started: &started{PID: os.Getpid()}}, socket); err != nil {
 		return err
 	}
+	_ = socket.Close()
+	if m.Exec.JobControl {
+		goAhead, err := result.receive()
+		if err != nil {
+			return err
+		}
+		if goAhead.Nohup {
+			sigaction(int(unix.SIGHUP), &ignoreAction)
+		}
+	}
 	return result.send(message{Failed: asFailure(m.Exec.execute())})
+}
+
+// becomeJob gives the helper the process group and the signal actions of the command, whose signals it may get from now on.
+func (p *process) becomeJob() {
+	if !p.OwnTerminal {
+		_ = unix.Setpgid(0, 0) // fails if the runtime has made it a session leader, which leads a group too
+	}
+	for _, sig := range []unix.Signal{unix.SIGHUP, unix.SIGINT, unix.SIGQUIT, unix.SIGTERM, unix.SIGUSR1, unix.SIGUSR2, unix.SIGALRM} {
+		sigaction(int(sig), new(signalAction))
+	}
 }
 
 func (p *process) execute() error {
@@ -219,7 +244,6 @@ func (p *process) execute() error {
 		unix.CloseOnExec(fd)
 	}
 	unix.Umask(p.Umask)
-	resetSignals()
 	err := syscall.Exec(p.Path, p.Args, p.Env)
 	text := fmt.Sprintf("%s cannot be executed: %v", filepath.Clean(p.Path), err)
 	if errors.Is(err, unix.ENOENT) {
@@ -232,7 +256,7 @@ func (p *process) execute() error {
 // terminal, the runtime has already connected it. In a container started by root, the command's user is made the owner of that
 // terminal, so that programs can open /dev/stdout.
 func (p *process) connectStreams() error {
-	if p.Streams == nil && !p.Unprivileged {
+	if p.OwnTerminal && !p.Unprivileged {
 		_ = unix.Fchown(unix.Stdout, p.UID, -1) // ignore the error, because the open descriptors still work
 	}
 	for fd, from := range p.Streams {
@@ -248,6 +272,9 @@ func dropPrivileges(p *process) error {
 	if p.Unprivileged {
 		if err := unix.Prctl(unix.PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0); err != nil {
 			return os.NewSyscallError("no_new_privs", err)
+		}
+		if p.RemapRoot {
+			return fakeRootCalls()
 		}
 		return nil // executed as not-root without ambient capabilities: none are left
 	}

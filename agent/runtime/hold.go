@@ -31,6 +31,7 @@ type Holding struct {
 	upper   *os.File // the overlay's upper directory; nil if it could not be opened
 	scratch *scratch // nil if the layer is not in one
 	limit   Limit
+	initial *layerSnapshot // nil with HoldOptions.Layer
 }
 
 // HoldOptions say what the root is made of, besides the host's /dev, /proc and /sys.
@@ -122,6 +123,9 @@ func (h *Holding) setup(ctx context.Context, setup holdSetup) (err error) {
 	setup.Caller = callerAccount(ctx)
 	m, err := h.wire.call(ctx, message{Hold: &setup, Scratch: h.scratch.path()}, overlay)
 	h.upper, h.limit = m.file(0), m.Limit
+	if o.Layer == "" {
+		h.initial = snapshotLayer(h.Written())
+	}
 	if h.limit != NoLimit { // the kernel has refused the scratch directory
 		h.scratch.Close()
 		h.scratch = nil
@@ -153,6 +157,9 @@ func (h *Holding) Written() string {
 	return proc(h.upper)
 }
 
+// Discarded is like Session.Discarded, for tasks with the environment env. It returns "" if HoldOptions.Layer keeps the files.
+func (h *Holding) Discarded(env []string) string { return h.initial.describeChanges(env) }
+
 // MustStay reports whether Close removes the writable layer, so that it must wait until no process uses the root.
 func (h *Holding) MustStay() bool { return h.scratch != nil }
 
@@ -165,6 +172,7 @@ func (h *Holding) Close() {
 	defer h.layer.Close()
 	_ = h.wire.Close()
 	_ = h.upper.Close()
+	h.initial.close()
 	_ = h.process.Kill() // it may hang in a directory of the host's that does not answer
 	select {
 	case <-h.done:
@@ -189,8 +197,8 @@ func (s *stage) serveHold() error {
 		_, _ = s.wire.receive() // until the front disconnects
 		return nil
 	}
-	if o.RemapRoot { // package managers need the image's own accounts, and add to them
-		o.Binds = slices.DeleteFunc(o.Binds, func(b Bind) bool { return b.Optional && isHostAccounts(b) })
+	if o.RemapRoot {
+		o.Binds = withoutHostAccounts(o.Binds)
 	}
 	o.Binds = append(hostBinds(slices.Concat(kernelAndResolver, o.Optional)), o.Binds...)
 	s.role, s.user, s.caller, s.spec = holder, true, m.Hold.Caller, o

@@ -90,7 +90,8 @@ type stage struct {
 	upper     string              // the overlay's upper directory
 	limit     Limit
 
-	streams streamAccess
+	callerStreams []*os.File // the standard streams that the command inherits, by descriptor; nil for its own terminal
+	streams       streamAccess
 
 	// See hiddenSoftware. A job step has none of these.
 	jobDirs  []string
@@ -169,37 +170,41 @@ func (s *stage) runCommand() error {
 	// From here on files of the image are read, and they may never come.
 	var pid atomic.Int64
 	go s.passSignals(&pid)
-	s.spec = m.Spec.Root
+	s.spec, s.jobDirs, s.command = m.Spec.Root, m.JobDirs, m.Spec.Command
+	if m.Spec.JobDirs.NodeTmp {
+		s.spec.Binds = append(s.nodeTmpBinds(s.command.Dir), s.spec.Binds...)
+	}
+	if s.spec.RemapRoot {
+		s.o.Runtime = builtin.name // see spawn
+		s.spec.Binds, s.jobDirs = withoutHostAccounts(s.spec.Binds), append(s.jobDirs, "/root")
+	}
 	if err := s.openSources(s.spec.Binds); err != nil {
 		return err
 	}
-	s.jobDirs, s.command = m.JobDirs, m.Spec.Command
 	defer s.software.release()
 	s.openScratch(m.Scratch)
 	p, err := s.resolve(m.Spec.Command)
 	if err != nil {
 		return err
 	}
-	if s.limit != NoLimit && s.o.Terminal { // scripts and ranks would repeat it in every log
+	if s.limit != NoLimit && s.o.hasTerminal() { // scripts and ranks would repeat it in every log
 		fmt.Fprintln(os.Stderr, "muster: note:", s.limit)
-	}
-	if !s.o.Terminal {
-		s.streams.grant(p)
 	}
 	if s.role == standalone {
 		usePIDRange(s.front)
 	}
+	if err := s.setUpTerminal(&p); err != nil {
+		return err
+	}
+	s.streams.grant(p, s.callerStreams)
+	layer := snapshotLayer(s.upper)
+	defer layer.close()
 	r, err := s.launch(p)
 	if err != nil {
 		return err
 	}
 	pid.Store(int64(r.pid))
-	err = s.wire.send(message{Started: &started{r.pid}}, r.terminal)
-	r.drop()
-	if err != nil {
-		return err
-	}
-	status, err := reap(r)
+	status, err := s.awaitCommand(p, r)
 	pid.Store(0) // The PID may be reused from now on, so stop forwarding signals to it.
 	if err != nil {
 		return err
@@ -213,7 +218,37 @@ func (s *stage) runCommand() error {
 		fmt.Fprintln(os.Stderr, "muster:", err)
 	}
 	s.software.release() // the front may end this process once it has the status
-	return s.wire.send(message{Exited: &status})
+	return s.wire.send(message{Exited: &status, Discarded: layer.describeChanges(p.Env)})
+}
+
+// awaitCommand tells the front that the command has started, and waits for its end.
+func (s *stage) awaitCommand(p process, r running) (status exited, err error) {
+	announce := func(files ...*os.File) error {
+		defer r.drop()
+		return s.wire.send(message{Started: &started{r.pid, r.terminal != nil}}, append([]*os.File{r.terminal}, files...)...)
+	}
+	var reports *os.File
+	if p.SharesTerminal {
+		watcher, err := watchGroup(r.pid)
+		if err != nil {
+			return status, err
+		}
+		defer watcher.stop()
+		reports = watcher.reports
+	}
+	if p.JobControl { // the command must not run before the front has given it the terminal
+		err = announce(r.helper, reports)
+	}
+	if err == nil {
+		err = awaitExec(r.helper)
+	}
+	if err == nil && !p.JobControl {
+		err = announce()
+	}
+	if err != nil {
+		return status, err
+	}
+	return reap(r)
 }
 
 // passSignals sends what the front asks for to pid, and ends the process, and with it the namespaces,

@@ -26,23 +26,25 @@ type running struct {
 	pid      int      // its own process
 	ends     int      // the child of the stage whose end tells the command's: pid, or a runtime that stays above it
 	terminal *os.File // the master of its terminal, if it has one
+	helper   *os.File // a socket that the helper closes when it executes the command
 }
 
 var (
 	builtin = starter{"builtin", (*stage).startBuiltin}
 
-	// The order is the order of preference.
+	// The first is the default. The others change the user's ID, the limits or the session, so a default that depended on
+	// what is installed would give different results on different nodes.
 	rootStarters = []starter{
+		builtin,
 		{"runc", (*stage).startRunc},
 		{"crun", (*stage).startCrun},
-		builtin,
 	}
 	userStarters = []starter{
+		builtin,
 		{"bwrap", (*stage).startBwrap},
 		{"ch-run", (*stage).startChRun},
 		{"apptainer", (*stage).startApptainer},
 		{"runc", (*stage).startRunc},
-		builtin,
 	}
 )
 
@@ -53,7 +55,7 @@ func starters(root bool) []starter {
 	return userStarters
 }
 
-// Names are the runtimes for root, or for others, the preferred first.
+// Names are the runtimes for root, or for others, the default first.
 func Names(root bool) (names []string) {
 	for _, st := range starters(root) {
 		names = append(names, st.name)
@@ -99,46 +101,36 @@ func (s *stage) runtimeEnv() []string {
 	}
 }
 
-// launch starts p with the runtime that was asked for, or with the first that can.
-func (s *stage) launch(p process) (r running, err error) {
+// launch starts a helper for p with the runtime that was asked for.
+func (s *stage) launch(p process) (running, error) {
 	all := starters(!s.user)
 	if s.user && s.role == rank {
 		all = []starter{builtin} // see CheckRank
 	}
+	name := cmp.Or(s.o.Runtime, builtin.name)
+	chosen := slices.IndexFunc(all, func(st starter) bool { return st.name == name })
+	if chosen < 0 {
+		return running{}, fmt.Errorf("%w: no runtime %q for this user: it must be one of %s", ErrUnsupported, name, strings.Join(Names(!s.user), ", "))
+	}
+	if name == builtin.name {
+		return builtin.start(s, "", p)
+	}
 	s.reveal(filepath.SplitList(os.Getenv("PATH"))...)
-	chosen := slices.IndexFunc(all, func(st starter) bool { return st.name == s.o.Runtime })
-	if s.o.Runtime != "" {
-		if chosen < 0 {
-			return r, fmt.Errorf("%w: no runtime %q for this user: it must be one of %s", ErrUnsupported, s.o.Runtime, strings.Join(Names(!s.user), ", "))
-		}
-		all = all[chosen : chosen+1]
+	binary, err := lookPath(name)
+	if err != nil {
+		return running{}, err
 	}
-	var refused []error
-	for _, st := range all {
-		binary := ""
-		if st.name != builtin.name {
-			binary, err = lookPath(st.name)
-		}
-		if err == nil {
-			r, err = st.start(s, binary, p)
-		}
-		if err == nil {
-			return r, nil
-		}
-		var command *CommandError
-		if errors.As(err, &command) || s.o.Runtime != "" {
-			return r, err
-		}
-		refused = append(refused, fmt.Errorf("%s: %w", st.name, err))
-		err = nil
-	}
-	return r, errors.Join(refused...)
+	return all[chosen].start(s, binary, p)
 }
 
 // spawn starts a runtime's program as the plain caller: what the stage may do in its user namespace is
 // not inherited. With a terminal the program is in its foreground.
 func (s *stage) spawn(cmd *exec.Cmd) (r running, err error) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	if s.spec.RemapRoot { // root of a nested user namespace cannot change the stage's mounts
+		withUserNamespace(cmd.SysProcAttr, 0, 0)
+		cmd.SysProcAttr.AmbientCaps = nil
+	}
 	var slave *os.File
 	if s.o.Terminal {
 		if r.terminal, slave, err = openTerminal(s.root); err != nil {

@@ -42,9 +42,10 @@ func namespaceError(err error) error {
 }
 
 // forkStage starts a stage in new namespaces.
-func forkStage(r role, socket *os.File) (*os.Process, error) {
-	// In a session of its own, the stage gets signals only from the front, so each arrives once.
-	attr := &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNS, Setsid: true}
+func forkStage(r role, newSession bool, socket *os.File) (*os.Process, error) {
+	// In a session of its own, the stage gets signals only from the front, so each arrives once. With job control, it
+	// leaves the front's process group later, in setUpTerminal.
+	attr := &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNS, Setsid: newSession}
 	if r == standalone {
 		attr.Cloneflags |= syscall.CLONE_NEWPID
 	}
@@ -64,8 +65,8 @@ func forkStage(r role, socket *os.File) (*os.Process, error) {
 // forkStageInto starts a stage in an existing user namespace and a new mount namespace. Only a single-threaded process
 // can join a user namespace, so that must happen between fork and exec, where package syscall does not offer it.
 // The caller has locked its thread. If the child fails, it exits with the errno.
-func forkStageInto(userNS, socket *os.File) (*os.Process, error) {
-	c := &joiningChild{userNS: userNS.Fd(), keep: []uintptr{socket.Fd()}}
+func forkStageInto(userNS *os.File, newSession bool, socket *os.File) (*os.Process, error) {
+	c := &joiningChild{userNS: userNS.Fd(), newSession: newSession, keep: []uintptr{socket.Fd()}}
 	for _, f := range inherited() {
 		if f != nil {
 			c.keep = append(c.keep, f.Fd())
@@ -94,11 +95,8 @@ func forkStageInto(userNS, socket *os.File) (*os.Process, error) {
 		defer func() { _ = unix.Setrlimit(unix.RLIMIT_NOFILE, &raised) }()
 	}
 
-	var all, old unix.Sigset_t // no Go signal handler may run in the child
-	for i := range all.Val {
-		all.Val[i] = ^all.Val[i]
-	}
-	if err := unix.PthreadSigmask(unix.SIG_SETMASK, &all, &old); err != nil {
+	var old unix.Sigset_t // no Go signal handler may run in the child
+	if err := unix.PthreadSigmask(unix.SIG_SETMASK, allSignals(), &old); err != nil {
 		return nil, err
 	}
 	pid, errno := c.fork()
@@ -113,6 +111,7 @@ func forkStageInto(userNS, socket *os.File) (*os.Process, error) {
 // A joiningChild holds all that the child of forkStageInto uses, because it must not allocate or grow its stack.
 type joiningChild struct {
 	userNS           uintptr
+	newSession       bool
 	keep             []uintptr // descriptors that survive exec
 	header           unix.CapUserHeader
 	capabilities     [2]unix.CapUserData
@@ -126,7 +125,9 @@ func (c *joiningChild) fork() (uintptr, syscall.Errno) {
 	if errno != 0 || pid != 0 {
 		return pid, errno
 	}
-	childCall(unix.SYS_SETSID, 0, 0, 0)
+	if c.newSession {
+		childCall(unix.SYS_SETSID, 0, 0, 0)
+	}
 	childCall(unix.SYS_SETNS, c.userNS, unix.CLONE_NEWUSER, 0)
 	childCall(unix.SYS_UNSHARE, unix.CLONE_NEWNS, 0, 0)
 	childCall(unix.SYS_CAPSET, uintptr(unsafe.Pointer(&c.header)), uintptr(unsafe.Pointer(&c.capabilities)), 0)

@@ -19,9 +19,14 @@ type process struct {
 	UID, GID     int
 	Umask        int
 	Groups       []int
-	Unprivileged bool  // started by an ordinary user
-	Private      []int // descriptors that the command must not inherit
-	Streams      []int // descriptors that become standard input, output and error; nil if the command has its own terminal
+	Unprivileged bool        // started by an ordinary user
+	RemapRoot    bool        // who appears as root
+	Private      []int       // descriptors that the command must not inherit
+	Streams      map[int]int // for each standard stream that is the caller's, the descriptor that has it
+
+	OwnTerminal    bool // the runtime connects the standard streams to a new terminal
+	SharesTerminal bool // the command stays in the caller's session
+	JobControl     bool // the helper waits for the front's job before it executes the command
 }
 
 // DefaultPath is docker's, for images that say none.

@@ -1,5 +1,12 @@
 package runtime
 
+import "slices"
+
+// withoutHostAccounts removes the site's mounts of account files. Package managers need the image's own accounts, and add to them.
+func withoutHostAccounts(binds []Bind) []Bind {
+	return slices.DeleteFunc(binds, func(b Bind) bool { return b.Optional && isHostAccounts(b) })
+}
+
 // apt downloads as the user _apt, and verifies that it has become that user. A remapped root is the container's only
 // user, so apt has to be told to stay root.
 const (

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 
 	"golang.org/x/sys/unix"
 
@@ -216,7 +217,7 @@ func (s *stage) dev() error {
 			return err
 		}
 	}
-	if s.o.Terminal {
+	if s.o.hasTerminal() {
 		// A runtime may mount the terminal here, too.
 		if err := os.WriteFile(filepath.Join(s.root, "dev/console"), nil, 0o600); err != nil {
 			return err
@@ -247,6 +248,38 @@ func (s *stage) proc() error {
 		return s.at("/proc", "/proc", "", unix.MS_BIND|unix.MS_REC, "")
 	}
 	return err
+}
+
+// As in Docker, a container of root cannot read the first of these kernel files, or write the second.
+var (
+	maskedPaths   = []string{"/proc/kcore", "/proc/keys", "/proc/latency_stats", "/proc/timer_list", "/proc/sched_debug", "/sys/firmware"}
+	readOnlyPaths = []string{"/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"}
+)
+
+// protectKernelFiles does what an OCI runtime does with maskedPaths and readOnlyPaths.
+func (s *stage) protectKernelFiles() error {
+	for _, path := range slices.Concat(maskedPaths, readOnlyPaths) {
+		f, err := beneath(s.root, path, missingFails)
+		if errors.Is(err, unix.ENOENT) {
+			continue
+		}
+		if err != nil {
+			return err
+		}
+		switch kind, _ := fileType(int(f.Fd()), ""); {
+		case slices.Contains(readOnlyPaths, path):
+			err = bindInto(s.root, f, path, readOnly)
+		case kind == unix.S_IFDIR:
+			err = s.at(path, "tmpfs", "tmpfs", unix.MS_RDONLY, "")
+		default:
+			err = s.bindPath(os.DevNull, path, 0)
+		}
+		_ = f.Close()
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // sys is the host's, read-only: the network namespace is the host's too. Control groups come with it.

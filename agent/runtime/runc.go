@@ -58,8 +58,8 @@ func (s *stage) ociSpec(h *helper) specs.Spec {
 		Mounts:  []specs.Mount{ociBind(filepath.Join(s.root, "dev"), "/dev")},
 		Linux: &specs.Linux{
 			Namespaces:    []specs.LinuxNamespace{{Type: specs.MountNamespace}},
-			MaskedPaths:   []string{"/proc/kcore", "/proc/keys", "/proc/latency_stats", "/proc/timer_list", "/proc/sched_debug", "/sys/firmware"},
-			ReadonlyPaths: []string{"/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"},
+			MaskedPaths:   maskedPaths,
+			ReadonlyPaths: readOnlyPaths,
 		},
 	}
 	if s.o.Terminal {

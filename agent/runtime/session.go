@@ -45,7 +45,15 @@ type Options struct {
 	Runtime      string
 	Context      string // SELinux context of the tree's files
 	Drivers      Drivers
+
+	// JobControl makes the command part of the caller's job, if the caller has a controlling terminal. RunSpec then
+	// handles the stop signals, and stops the calling process while the command is stopped.
+	JobControl bool
+	// Interactive says that standard input and output are terminals. It implies Terminal for a command that cannot share them.
+	Interactive bool
 }
+
+func (o Options) hasTerminal() bool { return o.Terminal || o.Interactive }
 
 // A Command is what to run. Paths and users are the image's.
 type Command struct {
@@ -60,15 +68,17 @@ type Command struct {
 
 // A Session is one stage. It serves one command.
 type Session struct {
-	wire    *wire
-	device  *os.File
-	options *Options
-	signal  int                     // that killed the command
-	pid     int                     // of the stage
-	share   *share                  // of its user namespace, if other image servers may join it
-	scratch atomic.Pointer[scratch] // removed by Close
-	done    chan struct{}           // closed when the stage has ended
-	status  error                   // of the stage, once done is closed
+	wire      *wire
+	device    *os.File
+	options   *Options
+	discarded string
+	job       *job                    // nil without job control
+	signal    int                     // that killed the command
+	pid       int                     // of the stage
+	share     *share                  // of its user namespace, if other image servers may join it
+	scratch   atomic.Pointer[scratch] // removed by Close
+	done      chan struct{}           // closed when the stage has ended
+	status    error                   // of the stage, once done is closed
 }
 
 // The names of the stage (its os.Args[0]) and of the process that executes the command.
@@ -93,16 +103,25 @@ func start(ctx context.Context, first setup, userNS, tree *os.File) (*Session, e
 		return nil, err
 	}
 	s := &Session{wire: front, options: &first.Options, done: make(chan struct{})}
+	var tty *os.File
+	if first.Options.JobControl {
+		tty, _ = os.Open("/dev/tty") // fails without a controlling terminal
+	}
+	first.Options.JobControl = tty != nil
 	err = s.supervise(func() (*os.Process, error) {
 		if userNS != nil {
-			return forkStageInto(userNS, socket)
+			return forkStageInto(userNS, tty == nil, socket)
 		}
-		return forkStage(first.Role, socket)
+		return forkStage(first.Role, tty == nil, socket)
 	})
 	_ = socket.Close()
 	if err != nil {
 		_ = front.Close()
+		_ = tty.Close()
 		return nil, namespaceError(err)
+	}
+	if tty != nil {
+		s.job = &job{tty: controllingTerminal{tty}, stage: s.pid}
 	}
 	if first.Role != mountOnly && first.Role != viewer {
 		first.Caller, first.Front = callerAccount(ctx), hostPID{os.Getpid(), pidMax()}
@@ -164,7 +183,7 @@ func (s *Session) resolve(spec Spec) Spec {
 			root.Binds[i].Source = source
 		}
 	}
-	return Spec{Root: root, Command: spec.Startup.Wrap(spec.Command)}
+	return Spec{Root: root, JobDirs: spec.JobDirs, Command: spec.Startup.Wrap(spec.Command)}
 }
 
 // RunSpec runs the command of spec and returns its exit code, which is 128 + N if signal N has killed it. The settings in spec
@@ -185,7 +204,6 @@ func (s *Session) RunSpec(ctx context.Context, spec Spec, signals <-chan os.Sign
 		return 0, s.lost(err)
 	}
 	m, err := s.wire.receive()
-	master := m.file(0)
 	if err == nil && m.Started != nil {
 		started() // before ctx is let go, so that a signal goes one way or the other
 	}
@@ -198,45 +216,66 @@ func (s *Session) RunSpec(ctx context.Context, spec Spec, signals <-chan os.Sign
 	case m.Started == nil:
 		return 0, errors.New("the container's helper did not start the command")
 	}
-	var t *terminal
-	if s.options.Terminal && master != nil {
-		if t, err = joinTerminal(master, os.Stdin, os.Stdout); err != nil {
-			return 0, err
-		}
-		defer t.Close()
-	}
-	// The only sender from here on.
-	ended := make(chan struct{})
-	quiet := make(chan struct{})
-	go func() {
-		defer close(quiet)
-		for {
-			select {
-			case sig := <-signals:
-				n, ok := sig.(syscall.Signal)
-				switch {
-				case !ok:
-				case n == syscall.SIGWINCH && t != nil:
-					t.resize()
-				default:
-					_ = s.wire.send(message{Signal: int(n)})
-				}
-			case <-ended:
-				return
-			}
-		}
-	}()
-	m, err = s.wire.receive()
-	close(ended)
-	<-quiet
+	m, err = s.attend(m, signals)
 	switch {
 	case err != nil:
 		return 0, s.lost(err)
 	case m.Exited == nil:
 		return 0, errors.New("the container's helper did not report the command's exit status")
 	}
-	s.signal = m.Exited.Signal
+	s.signal, s.discarded = m.Exited.Signal, m.Discarded
 	return m.Exited.Code, nil
+}
+
+// Discarded names the files that the command has changed in the writable layer, as in `12 files in "/opt/conda"`. It returns ""
+// if there are only caches and temporary files.
+func (s *Session) Discarded() string { return s.discarded }
+
+// attend connects the caller's terminal and signals to the command that m announces, and returns the stage's next message.
+func (s *Session) attend(m message, signals <-chan os.Signal) (_ message, err error) {
+	var t *terminal
+	if m.Started.HasTerminal {
+		t, m.files = joinTerminal(m.file(0), os.Stdin, os.Stdout), m.files[1:]
+		defer t.Close()
+	}
+	relay := forwardAll
+	if s.job != nil {
+		s.job.second, relay = t, s.job.run
+		err = s.job.begin(m.file(0), m.file(1))
+	} else if t != nil {
+		err = t.attach()
+	}
+	if err != nil {
+		return message{}, err
+	}
+	forward := func(sig os.Signal) {
+		switch n, ok := sig.(syscall.Signal); {
+		case !ok:
+		case n == syscall.SIGWINCH && t != nil:
+			t.resize()
+		default:
+			_ = s.wire.send(message{Signal: int(n)})
+		}
+	}
+	ended := make(chan struct{})
+	go func() {
+		defer close(ended)
+		m, err = s.wire.receive()
+	}()
+	relay(signals, forward, ended)
+	return m, err
+}
+
+// forwardAll is job.run without job control.
+func forwardAll(signals <-chan os.Signal, forward func(os.Signal), ended <-chan struct{}) {
+	for {
+		select {
+		case sig := <-signals:
+			forward(sig)
+		case <-ended:
+			return
+		}
+	}
 }
 
 // lost explains a broken socket: the stage has ended without a word.
@@ -258,6 +297,9 @@ func (s *Session) lost(err error) error {
 // time, more than once.
 func (s *Session) Close() error {
 	s.share.Close()
+	if s.job != nil {
+		defer s.job.tty.Close()
+	}
 	_ = s.wire.Close()
 	select {
 	case <-s.done:

@@ -1,6 +1,7 @@
 package runtime
 
 import (
+	"math/bits"
 	"os"
 	"os/signal"
 	"runtime"
@@ -28,10 +29,20 @@ func (s *Session) RaiseSignal() {
 	_ = unix.Tgkill(os.Getpid(), unix.Gettid(), unix.Signal(s.signal))
 }
 
+// ShellExpectsSignal reports whether the caller should call RaiseSignal for the sake of job control.
+func (s *Session) ShellExpectsSignal() bool {
+	return s.job != nil && s.job.shellExpectsSignal(unix.Signal(s.signal))
+}
+
 const numSignals = 64
 
 // A signalAction is the kernel's struct sigaction, which starts with the handler. Its zero value is the default action.
 type signalAction [4]uintptr
+
+var ignoreAction = signalAction{1} // SIG_IGN
+
+// underNohup is evaluated before the program installs its handlers.
+var underNohup = signal.Ignored(unix.SIGHUP)
 
 // sigaction returns the action for sig, and replaces it unless set is nil.
 func sigaction(sig int, set *signalAction) (old signalAction) {
@@ -42,11 +53,58 @@ func sigaction(sig int, set *signalAction) (old signalAction) {
 
 // resetSignals makes the programs that this thread starts begin with no signal ignored or blocked.
 func resetSignals() {
-	const ignore = 1 // SIG_IGN
 	for sig := 1; sig <= numSignals; sig++ {
-		if sigaction(sig, nil)[0] == ignore {
+		if sigaction(sig, nil)[0] == ignoreAction[0] {
 			sigaction(sig, new(signalAction))
 		}
 	}
 	_ = unix.PthreadSigmask(unix.SIG_SETMASK, new(unix.Sigset_t), nil)
+}
+
+// signalSet returns a set with the given signals.
+func signalSet(signals ...unix.Signal) *unix.Sigset_t {
+	set := new(unix.Sigset_t)
+	for _, sig := range signals {
+		set.Val[(sig-1)/bits.UintSize] |= 1 << ((sig - 1) % bits.UintSize)
+	}
+	return set
+}
+
+func allSignals() *unix.Sigset_t {
+	set := new(unix.Sigset_t)
+	for i := range set.Val {
+		set.Val[i] = ^set.Val[i]
+	}
+	return set
+}
+
+// withBlocked calls f on a thread that blocks sig.
+func withBlocked(sig unix.Signal, f func()) {
+	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
+	var old unix.Sigset_t
+	_ = unix.PthreadSigmask(unix.SIG_BLOCK, signalSet(sig), &old)
+	f()
+	_ = unix.PthreadSigmask(unix.SIG_SETMASK, &old, nil)
+}
+
+// signalRestOfGroup signals the other processes in the caller's process group.
+func signalRestOfGroup(sig unix.Signal) {
+	old := sigaction(int(sig), &ignoreAction)
+	_ = unix.Kill(0, sig)
+	sigaction(int(sig), &ignoreAction) // discards the signal if it was queued because a thread had it blocked
+	sigaction(int(sig), &old)
+}
+
+// stopSelf stops this process or its whole group with sig, and returns when it has been continued.
+func stopSelf(sig unix.Signal, wholeGroup bool) {
+	old := sigaction(int(sig), new(signalAction))
+	// This thread's signal is pending before the shell can see the group stop, so an early SIGCONT cancels it.
+	withBlocked(sig, func() {
+		_ = unix.Tgkill(os.Getpid(), unix.Gettid(), sig)
+		if wholeGroup {
+			_ = unix.Kill(0, sig)
+		}
+	})
+	sigaction(int(sig), &old)
 }

@@ -9,7 +9,7 @@ import (
 // A Spec describes a container completely. It is a plain value: making one needs neither privileges nor the image's
 // files. Session.RunSpec runs a command in it, and Hold keeps its root for a scheduler's tasks.
 type Spec struct {
-	Root    HoldOptions // Tree, Layer and RemapRoot are for Hold only
+	Root    HoldOptions // Tree and Layer are for Hold only
 	JobDirs JobDirs     `json:",omitzero"`
 	Command Command     // for a job step, only Env and Dir; an empty Dir is then the job's own
 	Startup *Startup    `json:",omitempty"`
@@ -21,6 +21,7 @@ type JobDirs struct {
 	Home, Tmp string `json:",omitempty"`
 	Workdir   string `json:",omitempty"` // without symbolic links
 	PWD       string `json:",omitempty"` // used if it is another path to Workdir
+	NodeTmp   bool   `json:",omitempty"` // for RunSpec: also /tmp and /var/tmp, where they hide nothing of the image
 }
 
 // A TaskSetup is what a scheduler's plug-in does for each task, besides setting Command.Env.

@@ -35,17 +35,18 @@ const (
 	modeBits = 0o7777
 )
 
-// grant gives the user of p access to the standard streams. If that fails, the command can still use the descriptors.
-func (a *streamAccess) grant(p process) {
+// grant gives the user of p access to the standard streams that are not nil. If that fails, the command can still use the descriptors.
+func (a *streamAccess) grant(p process, streams []*os.File) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.ended || p.Unprivileged || p.UID == 0 {
 		return
 	}
-	for fd := range firstExtra {
+	for fd, stream := range streams {
 		var st unix.Stat_t
 		needed := neededPermissions(fd)
 		switch {
+		case stream == nil:
 		case unix.Fstat(fd, &st) != nil || st.Mode&needed == needed:
 		case isAnonymousPipe(fd):
 			// Give all users access. This is safe because only the processes that hold an anonymous pipe can reach it.

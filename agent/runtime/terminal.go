@@ -4,6 +4,7 @@ import (
 	"io"
 	"os"
 	"strconv"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -14,28 +15,70 @@ import (
 type terminal struct {
 	master *os.File
 	in     *os.File
-	saved  *term.State
-	drain  chan struct{} // closed when the command's side has nothing more to say
+	saved  atomic.Pointer[term.State] // the modes of in; nil unless attached
+	drain  chan struct{}              // closed when the command's side has nothing more to say
 }
 
 // drainWait bounds how long output is read after the command has ended; the kernel ends the rest of
 // its processes, and with them the last user of the terminal, much sooner.
 const drainWait = 2 * time.Second
 
-func joinTerminal(master, in, out *os.File) (*terminal, error) {
-	saved, err := term.MakeRaw(int(in.Fd()))
-	if err != nil {
-		return nil, err
-	}
-	t := &terminal{master: master, in: in, saved: saved, drain: make(chan struct{})}
-	t.resize()
-	// This copy ends with the process: a read of a terminal cannot be called off.
-	go func() { _, _ = io.Copy(master, in) }()
+// joinTerminal starts copying output. Input needs attach.
+func joinTerminal(master, in, out *os.File) *terminal {
+	t := &terminal{master: master, in: in, drain: make(chan struct{})}
 	go func() {
 		defer close(t.drain)
 		_, _ = io.Copy(out, master) // ends with EIO when the last user of the other side is gone
 	}()
-	return t, nil
+	return t
+}
+
+// inBackground reports whether attach would stop this process.
+func (t *terminal) inBackground() bool {
+	group := controllingTerminal{t.in}.foreground()
+	return group != 0 && group != unix.Getpgrp()
+}
+
+// attach makes the caller's terminal raw, and copies its input until detach.
+func (t *terminal) attach() error {
+	if t.saved.Load() != nil {
+		return nil
+	}
+	saved, err := term.MakeRaw(int(t.in.Fd()))
+	if err != nil {
+		return err
+	}
+	t.saved.Store(saved)
+	t.resize()
+	go t.copyInput(saved)
+	return nil
+}
+
+// copyInput reads only when there is input, because a read cannot be cancelled, and would stop a job in the background.
+func (t *terminal) copyInput(attachment *term.State) {
+	buf := make([]byte, 4096)
+	for {
+		ready, _ := unix.Poll([]unix.PollFd{{Fd: int32(t.in.Fd()), Events: unix.POLLIN}}, int(pollInterval.Milliseconds()))
+		if t.saved.Load() != attachment {
+			return
+		}
+		if ready <= 0 {
+			continue
+		}
+		n, err := t.in.Read(buf)
+		if err != nil {
+			return
+		}
+		_, _ = t.master.Write(buf[:n]) // fails once the command has exited
+	}
+}
+
+// detach restores the caller's terminal.
+func (t *terminal) detach() {
+	saved := t.saved.Swap(nil)
+	if saved != nil && !t.inBackground() { // otherwise the shell has already set its own modes
+		_ = term.Restore(int(t.in.Fd()), saved)
+	}
 }
 
 // resize gives the command's terminal the size of the caller's.
@@ -53,7 +96,7 @@ func (t *terminal) Close() {
 	case <-t.drain:
 	case <-time.After(drainWait):
 	}
-	_ = term.Restore(int(t.in.Fd()), t.saved)
+	t.detach()
 	_ = t.master.Close()
 }
 

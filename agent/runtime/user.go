@@ -14,6 +14,11 @@ import (
 
 // startBuiltin changes the stage's own root, which also releases the host's mounts.
 func (s *stage) startBuiltin(_ string, p process) (running, error) {
+	if !s.user && s.o.Runtime == "" { // scripts that name builtin may rely on writing to /proc/sys
+		if err := s.protectKernelFiles(); err != nil {
+			return running{}, err
+		}
+	}
 	if err := s.pivot(); err != nil {
 		return running{}, err
 	}

@@ -29,13 +29,15 @@ type message struct {
 	Largest int    // with Narrow: how many files to cover
 
 	// From a stage.
-	Mounted bool     // carries the FUSE descriptor or the clone, if any
-	Limit   Limit    // with Mounted, from a holder
-	Started *started // carries the terminal's master, if any
-	Exited  *exited
-	Failed  *failure
+	Mounted   bool     // carries the FUSE descriptor or the clone, if any
+	Limit     Limit    // with Mounted, from a holder
+	Started   *started // carries the terminal's master, if any; then, for job control, the helper's socket and any groupWatcher's pipe
+	Exited    *exited
+	Discarded string // with Exited: see Session.Discarded
+	Failed    *failure
 
-	Exec *process // to the process that executes the command
+	Exec  *process // to the process that executes the command
+	Nohup bool     // to the same, with the permission to go ahead: ignore SIGHUP
 
 	Follow bool // to an image server: the lease lasts as long as the sender's process
 
@@ -47,8 +49,11 @@ type message struct {
 }
 
 type (
-	started struct{ PID int }
-	exited  struct{ Code, Signal int }
+	started struct {
+		PID         int
+		HasTerminal bool
+	}
+	exited struct{ Code, Signal int }
 )
 
 // A failure is an error in a message.

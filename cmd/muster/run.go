@@ -31,24 +31,24 @@ IMAGE is a Docker reference (debian:12, ghcr.io/org/app@sha256:…), an OCI layo
 
 The command sees the image, a minimal /dev, its own processes, and the host's network,
 /dev/shm, /sys (read-only), /etc/resolv.conf and /etc/hosts. Writes to the image are kept
-in memory and discarded. Use --bind for home and scratch directories. Open file
-descriptors, signals and the terminal size are passed on.
+in memory and discarded, with a note. Use --bind for home and scratch directories. Open file
+descriptors and signals are passed on. The command uses your terminal, with job control.
 
 An image that Apptainer has built runs as under "apptainer run", or with a COMMAND as under
 "apptainer exec": in your working directory, with your home directory, /tmp, /var/tmp and
 environment variables. --dialect chooses either behavior for any image.
 
 For root, the image's USER and file owners apply. Other users run the command as
-themselves, own every file and gain no privileges.
+themselves, own every file and gain no privileges. With --user 0 they appear as root.
 
 Under mpiexec, srun, flux run or torchrun, the command is a rank: it gets the launcher's
 environment variables, and the ranks on a node share one mount of the image and the PID
 and user namespaces.
 
-By default the runtime is the first one installed of
+The default runtime, "builtin", needs no other program. --runtime chooses one of
   ` + strings.Join(runtime.Names(true), ", ") + ` (root)
   ` + strings.Join(runtime.Names(false), ", ") + ` (other users; ranks use builtin)
-"builtin" needs no other program. With runc, your UID is mapped to root in the container.`,
+With runc, your UID is mapped to root in the container.`,
 		Args: func(cmd *cobra.Command, args []string) error {
 			if err := refuseImageAsVariable(r.Env); err != nil {
 				return failedRun(err)
@@ -70,7 +70,7 @@ By default the runtime is the first one installed of
 	fl.StringArrayVarP(&r.Binds, "bind", "b", nil, "bind-mount host files or directories: SRC[:DST[:FLAGS]],…")
 	fl.StringArrayVarP(&r.Env, "env", "e", nil, "set an environment variable: NAME=VALUE, or NAME or a pattern like 'APP_*' to pass yours")
 	fl.StringVarP(&r.Workdir, "workdir", "w", "", "working directory in the container")
-	fl.StringVarP(&r.User, "user", "u", "", "USER[:GROUP] to run as, by name or ID (root only)")
+	fl.StringVarP(&r.User, "user", "u", "", "USER[:GROUP] to run as, by name or ID (ordinary users: only 0, to appear as root)")
 	fl.StringVar(&r.Entrypoint, "entrypoint", "", "override the image's entrypoint; an empty value removes it")
 	fl.StringVar(&r.App, "app", "", "use this application of a SIF: its environment and its runscript")
 	fl.StringVar(&r.Dialect, "dialect", "", "docker or apptainer: whose conventions to follow; by default apptainer for a SIF")
@@ -78,7 +78,7 @@ By default the runtime is the first one installed of
 	fl.StringVar(&r.GPUs, "gpus", "", "GPUs to add: all, a count, or device=ID[,ID…] with indexes, UUIDs or CDI names")
 	fl.BoolVar(&r.NoRank, "no-rank", false, "run in isolation even under mpiexec, srun or flux run (not for MPI programs)")
 	fl.BoolVar(&r.ReadOnly, "read-only", false, "make the root file system read-only; bind mounts and /dev/shm stay writable")
-	fl.StringVarP(&r.TTY, "tty", "t", "auto", "allocate a terminal: true, false, or auto (if standard input and output are terminals)")
+	fl.StringVarP(&r.TTY, "tty", "t", "auto", "allocate a second terminal: true, false, or auto (if the command cannot share yours)")
 	fl.Lookup("tty").NoOptDefVal = "true"
 	fl.StringVar(&r.Report, "report", "", "write a JSON report of how the image was opened and what was fetched to this file")
 	fl.StringVar(&r.SELinux, "selinux-context", "", "SELinux context of the image's files")
@@ -106,7 +106,7 @@ func failedRun(err error) error {
 
 func (a *app) run(ctx context.Context, r container.Request, f imageFlags) error {
 	r.Runtime, r.WritableSize, r.Entry = a.cfg.Run.Runtime, int64(a.cfg.Run.WritableSize), a.cfg.Entry
-	r.HandOver = a.handOver
+	r.HandOver, r.Notes = a.handOver, a.notes()
 	r.OpenSettings = fmt.Sprint(f, a.cfg.Store.Dir)
 	r.Open = func(ctx context.Context) (*lifecycle.Image, error) {
 		procs.Restore(procs.All)

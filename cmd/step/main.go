@@ -38,7 +38,7 @@ func main() {
 		os.Exit(1)
 	}
 	defer h.Close()
-	watcher := sharedfs.Watch(h, s.Hold, "--image-bind")
+	watcher := sharedfs.Watch(h, s.Hold, s.Env, sharedfs.SlurmOptions)
 	if watcher != nil || h.MustStay() {
 		signal.Ignore(syscall.SIGHUP, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM) // they are meant for the tasks
 	}

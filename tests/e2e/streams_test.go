@@ -116,7 +116,7 @@ func TestImageUserOpensRootsStreams(t *testing.T) {
 	}
 }
 
-func TestReplacedRuntimePrintsNothing(t *testing.T) {
+func TestBrokenRuntimeMattersOnlyIfChosen(t *testing.T) {
 	t.Parallel()
 	ref := toolbox(t, "replaced-runtime", images.RunConfig{Env: []string{"PATH=/bin"}})
 	for user, runtimes := range map[uint32][]string{0: {"runc", "crun"}, somebody: {"bwrap", "ch-run", "apptainer", "runc"}} {

@@ -62,7 +62,7 @@ func TestReportNamesNewFiles(t *testing.T) {
 		}
 	}
 	create("/a/earlier", "/b/earlier")
-	w := watch(layer, []Mount{{"/a", "nfs"}, {"/b", "nfs"}, {"/c", "nfs"}}, "--bind")
+	w := watch(layer, []Mount{{"/a", "nfs"}, {"/b", "nfs"}, {"/c", "nfs"}}, SlurmOptions)
 	create("/b/x\npid 2", "/b/y", "/elsewhere")
 	plugin := bytes.NewBufferString("\x00")
 	w.Report(plugin)

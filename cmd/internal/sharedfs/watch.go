@@ -16,17 +16,24 @@ import (
 // maxFiles limits the search below each mount, which delays the end of a step.
 const maxFiles = 10000
 
-// A Watcher finds the files that a step writes to its container's temporary layer at the paths of shared file systems.
+// Options are the names of a scheduler's options, for the advice in warnings.
+type Options struct{ Bind, Save string }
+
+// SlurmOptions are those of srun and sbatch.
+var SlurmOptions = Options{Bind: "--image-bind", Save: "--image-save"}
+
+// A Watcher finds the files that a step writes to its container's temporary layer, above all at the paths of shared file systems.
 type Watcher struct {
-	layer  string
-	option string // with which the user binds a path
-	mounts []Mount
-	before map[string]time.Time // mount points, and the files of a named container's earlier steps
+	layer     string
+	options   Options
+	mounts    []Mount
+	before    map[string]time.Time // mount points, and the files of a named container's earlier steps
+	discarded func() string        // describes the changes to the whole layer; may be nil
 }
 
-// Watch starts watching a container whose tasks have not started. bindOption is the scheduler's option for bind mounts. It
-// returns nil if there is nothing to watch.
-func Watch(h *runtime.Holding, o runtime.HoldOptions, bindOption string) *Watcher {
+// Watch starts watching a container whose tasks have not started, and will get the variables env. It returns nil if there is
+// nothing to watch.
+func Watch(h *runtime.Holding, o runtime.HoldOptions, env []string, options Options) *Watcher {
 	if o.ReadOnly || h.Written() == "" {
 		return nil
 	}
@@ -34,14 +41,13 @@ func Watch(h *runtime.Holding, o runtime.HoldOptions, bindOption string) *Watche
 	for _, b := range o.Binds {
 		bound = append(bound, b.Target)
 	}
-	return watch(h.Written(), Outside(Mounted(), bound), bindOption)
+	w := watch(h.Written(), Outside(Mounted(), bound), options)
+	w.discarded = func() string { return h.Discarded(env) }
+	return w
 }
 
-func watch(layer string, mounts []Mount, bindOption string) *Watcher {
-	if len(mounts) == 0 {
-		return nil
-	}
-	w := &Watcher{layer: layer, option: bindOption, mounts: mounts}
+func watch(layer string, mounts []Mount, options Options) *Watcher {
+	w := &Watcher{layer: layer, options: options, mounts: mounts}
 	before := map[string]time.Time{}
 	for _, m := range mounts {
 		maps.Copy(before, w.newFiles(m))
@@ -70,12 +76,13 @@ func (w *Watcher) newFiles(m Mount) map[string]time.Time {
 }
 
 // Report waits until the plug-in sends a byte, which it does when the step's last task on this node has ended. It answers
-// with a "say" line for each file system below which files are lost.
+// with a "say" line for each file system below which files are lost, or else with one for any other discarded files.
 func (w *Watcher) Report(plugin io.ReadWriter) {
 	if _, err := plugin.Read(make([]byte, 1)); err != nil {
 		return
 	}
 	node, _ := os.Hostname()
+	warned := false
 	for _, m := range w.mounts {
 		files := slices.Sorted(maps.Keys(w.newFiles(m)))
 		if len(files) == 0 {
@@ -86,6 +93,14 @@ func (w *Watcher) Report(plugin io.ReadWriter) {
 			what = fmt.Sprintf("%.200q and other files are", files[0])
 		}
 		fmt.Fprintf(plugin, "say %s discarded with the container on node %s, because the shared file system %q is not mounted in it; "+
-			"add it with %s, or ask the administrator to list it in entry.binds\n", what, node, m.Path, w.option)
+			"add it with %s, or ask the administrator to list it in entry.binds\n", what, node, m.Path, w.options.Bind)
+		warned = true
+	}
+	if warned || w.discarded == nil {
+		return
+	}
+	if files := w.discarded(); files != "" {
+		fmt.Fprintf(plugin, "say discarded the changes to %s on node %s; to keep files, use %s, or write them to a directory mounted with %s\n",
+			files, node, w.options.Save, w.options.Bind)
 	}
 }

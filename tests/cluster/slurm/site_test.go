@@ -20,6 +20,7 @@ func TestSite(t *testing.T) {
 			c.t.Fatal(err, out)
 		}
 		c.run("discarded results", func() { c.discardedResults(ref) })
+		c.run("a terminal", func() { c.stepAtTerminal(ref) })
 		c.run("all steps use the agent's settings", func() { c.oneVersionOfSettings(ref) })
 	})
 }
@@ -61,6 +62,15 @@ func (c *cluster) oneVersionOfSettings(ref string) {
 	c.same(c.finished(id, out), "1 first", "1 first", "2 first", "2 first", "3 second", "3 second")
 }
 
+// Under "srun --pty", a task is in the foreground of Slurm's terminal, and the user hears of discarded files.
+func (c *cluster) stepAtTerminal(ref string) {
+	const task = `read -r _ _ _ _ group _ _ foreground _ </proc/$$/stat; [ $group = $foreground ] && echo foreground >/dev/tty; echo >/lost`
+	r := c.Run(c.Users[0], "sh", "-c", `mkfifo keys; script -qec "$0" /dev/null <>keys`, "srun --pty --image="+ref+" sh -c '"+task+"'")
+	if r.Code != 0 || !strings.Contains(r.Out, "foreground") || !strings.Contains(r.Out, `discarded the changes to "/lost"`) {
+		c.t.Errorf("%+v", r)
+	}
+}
+
 // discardedResults also shows that a file system that does not respond stops no step, whether or not it is bound.
 func (c *cluster) discardedResults(ref string) {
 	const write = "mkdir -p /srv/unbound/run && echo x >/srv/unbound/run/out"
@@ -73,7 +83,7 @@ func (c *cluster) discardedResults(ref string) {
 		{"--image-name=kept", write, 1},
 		{"--image-save=saved.sqsh", write, 0},
 		{"--image-bind=.:/srv/unbound", write, 0},
-		{"--image-bind=/etc/hosts:/srv/unbound/hosts", "mkdir /srv/unbound/empty; echo x >/elsewhere", 0},
+		{"--image-bind=/etc/hosts:/srv/unbound/hosts", "mkdir /srv/unbound/empty; mkdir /.cache; echo x >/.cache/x", 0},
 	} {
 		r := c.Run(c.Users[0], "srun", append(strings.Fields(x.options), "--image="+ref, "sh", "-c", x.script)...)
 		if got := strings.Count(r.Err, `"/srv/unbound/run/out" is discarded`); r.Code != 0 || got != x.warnings || strings.Count(r.Err, "muster:") != got {

@@ -44,6 +44,7 @@ type Request struct {
 	UseEntry      bool
 	Entry         entry.Config
 	Shared        Shared
+	Notes         io.Writer // gets what --quiet suppresses
 
 	// Open opens Image. Ranks share a mount only if their OpenSettings are equal.
 	Open         func(context.Context) (*lifecycle.Image, error)
@@ -80,6 +81,12 @@ func newPlan(r Request, environ []string) (p plan, err error) {
 	if ref, err := origin.ParseReference(r.Image); err == nil && ref.File != "" {
 		p.run.Image = ref.File
 	}
+	if !p.run.Root && dialect.IsRoot(r.User) {
+		p.run.User, p.run.RemapRoot = "", true
+	}
+	if r.UseEntry {
+		p.run.TmpDir = existingTmpDir(environ)
+	}
 	if r.HasEntrypoint {
 		p.run.Entrypoint = &r.Entrypoint
 	}
@@ -93,8 +100,8 @@ func newPlan(r Request, environ []string) (p plan, err error) {
 		return p, err
 	}
 	p.options = runtime.Options{
-		Name: r.Image, Binds: p.run.Mounts(), WritableSize: r.WritableSize, Terminal: p.run.Terminal, Runtime: r.Runtime,
-		Context: r.SELinux,
+		Name: r.Image, Binds: p.run.Mounts(), WritableSize: r.WritableSize, Runtime: r.Runtime, Context: r.SELinux,
+		Terminal: r.TTY == "true", Interactive: p.run.Terminal, JobControl: true,
 	}
 	return p, nil
 }
@@ -111,6 +118,15 @@ func currentCaller(environ []string) dialect.Caller {
 	return c
 }
 
+// existingTmpDir returns $TMPDIR, or "" if a container could not use it.
+func existingTmpDir(environ []string) string {
+	dir := runtime.Getenv(environ, "TMPDIR")
+	if !path.IsAbs(dir) || unix.Access(dir+"/.", unix.W_OK) != nil {
+		return ""
+	}
+	return dir
+}
+
 func (p *plan) addLauncher(env launch.Environment) error {
 	if p.NoRank || !env.IsTask() {
 		return nil
@@ -119,6 +135,10 @@ func (p *plan) addLauncher(env launch.Environment) error {
 	p.run.LauncherEnv, p.run.LauncherDirs, p.run.PMILibrary = env.Forwarded(), env.Dirs(), env.PMILibrary()
 	if p.GPUs == "" {
 		p.run.LauncherEnv = append(p.run.LauncherEnv, env.Matching(entry.GPUVariables...)...)
+	}
+	if p.rank && p.run.RemapRoot {
+		return input.Errorf("--user %s puts each MPI rank in its own user namespace, which breaks shared-memory transports: "+
+			"add --no-rank if the tasks do not communicate", p.User)
 	}
 	if err := runtime.CheckRank(p.Runtime); p.rank && err != nil {
 		return input.Errorf("%v: use --runtime builtin, or --no-rank if the tasks do not communicate", err)

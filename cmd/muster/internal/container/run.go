@@ -28,7 +28,8 @@ type container struct {
 	close   func() (mountInfo, error)
 }
 
-// Run runs the request and returns the command's exit code. A rank dies of the signal that killed its command.
+// Run runs the request and returns the command's exit code. A rank, or a job of an interactive shell, dies of the signal that
+// killed its command.
 func Run(ctx context.Context, r Request) (int, error) {
 	if launcher, ok := launch.ServerOf(os.Args[0]); ok {
 		return 0, serveRanks(r, launcher)
@@ -63,14 +64,26 @@ func Run(ctx context.Context, r Request) (int, error) {
 	}
 	info, closeErr := c.close()
 	err = cmp.Or(closeErr, err) // a failed server explains the rest
+	if files := c.session.Discarded(); files != "" {
+		fmt.Fprintf(r.Notes, "muster: discarded the changes to %s; to keep files, write or install them to %s\n", files, keptDirs(spec))
+	}
 	if r.Report != "" {
 		result := report{info.Summary, info.Stats, ready.Seconds(), time.Since(began).Seconds(), code}
 		err = errors.Join(err, result.write(r.Report))
 	}
-	if p.rank && err == nil {
+	diesOfSignal := p.rank || c.session.ShellExpectsSignal()
+	if diesOfSignal && err == nil {
 		c.session.RaiseSignal()
 	}
 	return code, r.named(err)
+}
+
+// keptDirs tells the user where a container's writes last.
+func keptDirs(spec runtime.Spec) string {
+	if spec.JobDirs.Home != "" {
+		return spec.JobDirs.Home + " or a directory mounted with --bind"
+	}
+	return "a directory mounted with --bind"
 }
 
 func (p *plan) createStandalone(ctx context.Context) (container, error) {

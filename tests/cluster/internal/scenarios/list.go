@@ -27,6 +27,12 @@ var list = []scenario{
 		want: "missing,invalid,one",
 	},
 	{
+		name: "a step mentions discarded files", options: "-N1 --image=$ONE",
+		script: `srun sh -c 'echo >/package' 2>&1 | grep -o 'discarded the changes to "/package"'
+			srun sh -c 'echo >/module.pyc; echo >result' 2>&1; srun --image-name=c sh -c 'echo >/package' 2>&1`,
+		want: `discarded the changes to "/package"`,
+	},
+	{
 		name: "binds accumulate", options: "-N1 --image=$ONE --image-bind=model:/a:ro",
 		script: `srun --image-bind=run/model:/b sh -c 'cat /a/w /b/w; echo >/a/w || echo read-only'`,
 		want:   "job,step,read-only",

@@ -41,7 +41,7 @@ func Apptainer(r Run, image origin.Config) (runtime.Spec, error) {
 	if r.User != "" {
 		r.Home = "" // that user has another
 	}
-	pwd := runtime.Getenv(r.Environ, "PWD")
+	r.JobDirs = true
 	r.Workdir = cmp.Or(r.Workdir, r.Dir, r.Home)
 	if !IsApptainer(image) { // otherwise its scripts set PATH
 		image.Env = withUserPath(withStandardPath(image.Env), r.Env)
@@ -52,7 +52,7 @@ func Apptainer(r Run, image origin.Config) (runtime.Spec, error) {
 	spec := Docker(r, image)
 	spec.Root.Drivers.NVIDIA = nil // Apptainer uses the node's driver, whatever the image has or requires
 	spec.Root.Optional = []string{"/tmp", "/var/tmp", "/etc/localtime"}
-	spec.JobDirs = runtime.JobDirs{Home: r.Home, Workdir: r.Dir, PWD: pwd}
+	spec.JobDirs.NodeTmp = false // they are mounted whatever the image has there
 	spec.Command.Umask, spec.Command.HasUmask = r.Umask, true
 	inherited := without(inheritedEnv(r.Environ), r.Unset...)
 	if spec.Startup != nil {

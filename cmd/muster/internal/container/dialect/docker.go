@@ -2,7 +2,9 @@ package dialect
 
 import (
 	"cmp"
+	"path"
 	"slices"
+	"strings"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
@@ -23,9 +25,11 @@ type Run struct {
 	ReadOnly      bool
 	WritableSize  int64
 	Terminal      bool
+	RemapRoot     bool // an ordinary user appears as root; User is then empty
 
 	Site         entry.Entry
-	JobDirs      bool     // mount the caller's home and working directories, as for a job
+	JobDirs      bool     // mount the caller's home, working and temporary directories, as for a job
+	TmpDir       string   // with JobDirs: the caller's $TMPDIR, if it exists
 	LauncherEnv  []string // the variables of a parallel launcher
 	LauncherDirs []string // where it keeps sockets and shared memory
 	PMILibrary   string   // the host path of the launcher's PMI library; see runtime.Drivers
@@ -53,6 +57,20 @@ func (r Run) Mounts() []runtime.Bind {
 	return runtime.OrderBinds(slices.Concat(launcher, r.Shared.Binds(chosen), chosen))
 }
 
+// IsRoot reports whether USER[:GROUP] names root.
+func IsRoot(user string) bool {
+	name, group, _ := strings.Cut(user, ":")
+	return slices.Contains([]string{"0", "root"}, name) && slices.Contains([]string{"", "0", "root"}, group)
+}
+
+// tmpDirFor returns TmpDir, unless root runs the command as another user, who may be unable to write there.
+func (r Run) tmpDirFor(image origin.Config) string {
+	if r.Root && !IsRoot(cmp.Or(r.User, image.User, "root")) {
+		return ""
+	}
+	return r.TmpDir
+}
+
 // Docker combines the image's configuration and the user's overrides by Docker's rules.
 func Docker(r Run, image origin.Config) runtime.Spec {
 	if r.Entrypoint != nil {
@@ -63,6 +81,13 @@ func Docker(r Run, image origin.Config) runtime.Spec {
 	}
 	// Unlike a job step, this container inherits no LD_LIBRARY_PATH that setting one could overwrite.
 	env := slices.Concat(image.Env, r.Site.Env(append([]string{"LD_LIBRARY_PATH="}, image.Env...)), r.LauncherEnv)
+	tmpDir := r.tmpDirFor(image)
+	if _, isSet := runtime.LookupEnv(env, "TMPDIR"); tmpDir != "" && !isSet {
+		env = append(env, "TMPDIR="+tmpDir)
+	}
+	if r.RemapRoot {
+		env = append(env, "HOME=/root")
+	}
 	if term := runtime.Getenv(r.Environ, "TERM"); r.Terminal && term != "" {
 		env = append(env, "TERM="+term)
 	}
@@ -76,9 +101,13 @@ func Docker(r Run, image origin.Config) runtime.Spec {
 	if len(r.Args) > 0 {
 		image.Cmd = r.Args
 	}
+	binds := r.Mounts()
+	if r.RemapRoot && r.JobDirs && path.IsAbs(r.Home) && r.Home != "/" {
+		binds = runtime.OrderBinds(append([]runtime.Bind{{Source: r.Home, Target: "/root", Optional: true}}, binds...))
+	}
 	spec := runtime.Spec{
 		Root: runtime.HoldOptions{
-			Binds: r.Mounts(), ReadOnly: r.ReadOnly, WritableSize: r.WritableSize,
+			Binds: binds, RemapRoot: r.RemapRoot, ReadOnly: r.ReadOnly, WritableSize: r.WritableSize,
 			Drivers: r.Site.DriversFor(env, r.Environ),
 		},
 		Command: runtime.Command{
@@ -88,7 +117,7 @@ func Docker(r Run, image origin.Config) runtime.Spec {
 	}
 	spec.Root.Drivers.PMILibrary = r.PMILibrary
 	if r.JobDirs {
-		spec.JobDirs = runtime.JobDirs{Home: r.Home, Workdir: r.Dir, PWD: runtime.Getenv(r.Environ, "PWD")}
+		spec.JobDirs = runtime.JobDirs{Home: r.Home, Workdir: r.Dir, PWD: runtime.Getenv(r.Environ, "PWD"), Tmp: tmpDir, NodeTmp: true}
 	}
 	if runtime.Getenv(env, runtime.ScriptsVariable) != "" {
 		spec.Startup = &runtime.Startup{Overrides: r.Env}

@@ -197,7 +197,7 @@ func (r *Hooks) holdContainer(ctx context.Context, s *step) error {
 	}
 	var watcher *sharedfs.Watcher
 	if s.Options.Save == "" {
-		watcher = sharedfs.Watch(h, root, s.bindOption())
+		watcher = sharedfs.Watch(h, root, slices.Concat(s.Environ, spec.Command.Env), s.optionNames())
 	}
 	if watcher == nil && s.listed {
 		watcher = new(sharedfs.Watcher) // only to learn when the tasks have ended
@@ -222,13 +222,13 @@ func (r *Hooks) holdContainer(ctx context.Context, s *step) error {
 	return nil
 }
 
-// bindOption is the option with which the step's user would add a bind mount.
-func (s *step) bindOption() string {
+// optionNames returns the options as the step's user would spell them.
+func (s *step) optionNames() sharedfs.Options {
 	switch {
 	case s.Scheduler == "flux":
-		return "-o muster.bind"
+		return sharedfs.Options{Bind: "-o muster.bind", Save: "-o muster.save"}
 	case s.Options.Pyxis:
-		return "--container-mounts"
+		return sharedfs.Options{Bind: "--container-mounts", Save: "--container-save"}
 	}
-	return "--image-bind"
+	return sharedfs.SlurmOptions
 }

@@ -1,0 +1,99 @@
+package runtime
+
+import (
+	"bytes"
+	"fmt"
+	"os"
+
+	"golang.org/x/sys/unix"
+	"golang.org/x/term"
+)
+
+// A controllingTerminal is /dev/tty.
+type controllingTerminal struct{ *os.File }
+
+// foreground returns the foreground process group, or 0 after a hangup.
+func (t controllingTerminal) foreground() int {
+	group, _ := unix.IoctlGetUint32(int(t.Fd()), unix.TIOCGPGRP)
+	return int(group)
+}
+
+// setForeground also works from the background. It does nothing if the group or the terminal is gone.
+func (t controllingTerminal) setForeground(group int) {
+	withBlocked(unix.SIGTTOU, func() { _ = unix.IoctlSetPointerInt(int(t.Fd()), unix.TIOCSPGRP, group) })
+}
+
+// A terminalOwner says whose process group is in the foreground.
+type terminalOwner int
+
+const (
+	otherJob         terminalOwner = iota // or the shell: this job is in the background
+	frontGroup                            // the front, with the rest of its pipeline or script
+	thisContainer                         // the command, or a job that it has started
+	siblingContainer                      // another container of the same pipeline or script
+)
+
+func (o terminalOwner) isRestOfJob() bool { return o == frontGroup || o == siblingContainer }
+
+// ownerOf classifies a process group by the ancestors of its leader. stage is the caller's own.
+func ownerOf(group, stage int) terminalOwner {
+	own := unix.Getpgrp()
+	if group == own {
+		return frontGroup
+	}
+	for pid := group; pid > 1; {
+		parent := statOf(pid).parent
+		switch {
+		case pid == stage:
+			return thisContainer
+		case statOf(parent).group == own && isStage(pid):
+			return siblingContainer
+		}
+		pid = parent
+	}
+	return otherJob
+}
+
+func isStage(pid int) bool {
+	args, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid))
+	return bytes.HasPrefix(args, []byte(insideName+"\x00"))
+}
+
+// isSoleTerminalUser guesses whether the other processes in the caller's group can do without the terminal: there are none,
+// or they are a script that waits for an interactive command.
+func isSoleTerminalUser() bool {
+	if term.IsTerminal(unix.Stdin) && term.IsTerminal(unix.Stdout) {
+		return true
+	}
+	inPipeline := isAnonymousPipe(unix.Stdout) || isAnonymousPipe(unix.Stderr)
+	return unix.Getpgrp() == os.Getpid() && !inPipeline
+}
+
+// isShellJob reports whether a shell with job control has started this process as the first of a job.
+func isShellJob() bool { return unix.Getpgrp() == os.Getpid() && !isOrphaned() }
+
+// isOrphaned reports whether the caller's process group has no parent in its session, as under "ssh -t" and "srun --pty".
+func isOrphaned() bool {
+	self := statOf(os.Getpid())
+	ancestor := self
+	for ancestor.group == self.group && ancestor.parent != 0 {
+		ancestor = statOf(ancestor.parent)
+	}
+	return ancestor.session != self.session
+}
+
+// A processStat is part of /proc/PID/stat.
+type processStat struct {
+	stopped                bool
+	parent, group, session int
+}
+
+// statOf returns the zero value if there is no such process.
+func statOf(pid int) (s processStat) {
+	text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+	afterName := text[bytes.LastIndexByte(text, ')')+1:]
+	var state string
+	_, _ = fmt.Sscan(string(afterName), &state, &s.parent, &s.group, &s.session)
+	s.stopped = state == "T"
+	return s
+}

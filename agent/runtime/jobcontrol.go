@@ -1,0 +1,247 @@
+package runtime
+
+import (
+	"os"
+	"os/signal"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// A job makes the front and the command look like one process to the shell. The package comment has the rules.
+// One goroutine uses it at a time.
+type job struct {
+	tty     controllingTerminal
+	second  *terminal // the command's own terminal, if it has one
+	stage   int       // process IDs are those of the front's namespace
+	command int
+
+	stops      chan os.Signal     // the stop signals that the front gets
+	observed   <-chan groupSignal // the signals that the command's group gets; nil unless it shares tty
+	timer      *time.Timer        // for the next poll
+	oldActions map[unix.Signal]signalAction
+
+	wantsTTY    int         // the container's process group that gets tty while the job is in the foreground, or 0
+	lent        bool        // the front has given tty to the container, and has not taken it back
+	stop        unix.Signal // asked the command to stop, or 0
+	stopGroup   bool        // the front's process group would have got stop too, and has not
+	resuming    bool        // the next poll continues the command
+	interrupted bool        // Ctrl-C was typed
+}
+
+const (
+	// The command is not the front's child, and a shell's "fg" sends no signal to a running job. So the front polls for both.
+	pollInterval = 250 * time.Millisecond
+	// settleDelay lets a signal take effect before the next poll. A program that handles SIGTTOU stops itself a moment
+	// later, and would miss an immediate SIGCONT.
+	settleDelay = 50 * time.Millisecond
+)
+
+var stopSignals = []unix.Signal{unix.SIGTSTP, unix.SIGTTIN, unix.SIGTTOU}
+
+// begin takes control of a helper that waits to execute the command, and lets it do so. reports is the pipe of a groupWatcher,
+// or nil. Unless begin fails, the caller must call run.
+func (j *job) begin(socket, reports *os.File) error {
+	helper, err := newWire(socket)
+	if err != nil {
+		return err
+	}
+	defer helper.Close()
+	j.command = int(helper.peer().Pid)
+	j.stops, j.timer = make(chan os.Signal, len(stopSignals)), time.NewTimer(pollInterval)
+	j.oldActions = map[unix.Signal]signalAction{}
+	for _, sig := range stopSignals {
+		j.oldActions[sig] = sigaction(int(sig), nil)
+		signal.Notify(j.stops, sig)
+	}
+	if reports != nil {
+		j.observed = readGroupSignals(reports)
+	}
+	if reports != nil && isSoleTerminalUser() {
+		j.wantsTTY = j.command
+	}
+	j.followForeground()
+	_ = helper.send(message{Nohup: underNohup}) // if the helper has been killed, the stage reports that
+	return nil
+}
+
+// run handles signals until ended is closed. forward sends one to the command's own process.
+func (j *job) run(signals <-chan os.Signal, forward func(os.Signal), ended <-chan struct{}) {
+	defer j.end()
+	for observed := j.observed; ; {
+		select {
+		case sig := <-signals:
+			j.received(sig, forward)
+		case sig := <-j.stops:
+			j.receivedStop(sig.(unix.Signal))
+		case sig, ok := <-observed:
+			if !ok {
+				observed = nil
+			}
+			j.observe(sig)
+		case <-j.timer.C:
+			j.timer.Reset(pollInterval)
+			j.poll()
+		case <-ended:
+			return
+		}
+	}
+}
+
+// end passes on the last keyboard signals, and returns the terminal to the front's process group.
+func (j *job) end() {
+	timeout := time.After(drainWait)
+	for open := j.observed != nil; open; {
+		var sig groupSignal
+		select {
+		case sig, open = <-j.observed:
+			j.relayToCaller(sig)
+		case <-timeout:
+			open = false
+		}
+	}
+	j.reclaim()
+	for sig, action := range j.oldActions {
+		signal.Ignore(sig) // signal.Stop would leave Go's handler installed
+		sigaction(int(sig), &action)
+	}
+}
+
+// received handles a signal that the front has got.
+func (j *job) received(sig os.Signal, forward func(os.Signal)) {
+	isTerminalSignal := sig == unix.SIGINT || sig == unix.SIGQUIT || sig == unix.SIGWINCH
+	switch {
+	case sig == unix.SIGCONT:
+		j.resumeSoon()
+	case isTerminalSignal && j.second == nil && j.owner().isRestOfJob():
+		j.interrupted = j.interrupted || sig == unix.SIGINT
+		j.signalCommand(sig.(unix.Signal))
+	default:
+		forward(sig)
+	}
+}
+
+// receivedStop handles a stop signal that the front has got.
+func (j *job) receivedStop(sig unix.Signal) {
+	if sig != unix.SIGTSTP && j.owner() != otherJob { // another process of the job, such as a pager, needs the terminal
+		j.reclaim()
+		j.wantsTTY = 0
+		signalRestOfGroup(unix.SIGCONT)
+		return
+	}
+	j.stop, j.stopGroup = sig, false
+	if session, _ := unix.Getsid(j.command); session == j.command {
+		sig = unix.SIGSTOP // runc's command leads a session, where the kernel discards the other stop signals
+	}
+	j.signalCommand(sig)
+	j.timer.Reset(settleDelay)
+}
+
+// observe handles a signal that the command's process group has got.
+func (j *job) observe(sig groupSignal) {
+	needsTTY := sig.number == unix.SIGTTIN || sig.number == unix.SIGTTOU
+	switch owner := j.owner(); {
+	case needsTTY && owner != otherJob:
+		j.wantsTTY = j.command
+		if owner.isRestOfJob() {
+			j.lend()
+		}
+		j.resumeSoon()
+	case needsTTY || sig.number == unix.SIGTSTP:
+		// An editor reads Ctrl-Z as a key, and sends the signal itself.
+		fromEditor := j.stop == 0 && owner == thisContainer
+		j.stop, j.stopGroup = sig.number, sig.fromTerminal || fromEditor
+		j.timer.Reset(settleDelay)
+	default:
+		j.relayToCaller(sig)
+	}
+}
+
+// relayToCaller gives the front's process group a signal that it has missed because the container had the terminal.
+func (j *job) relayToCaller(sig groupSignal) {
+	_, isStop := j.oldActions[sig.number]
+	if sig.fromTerminal && !isStop {
+		j.interrupted = j.interrupted || sig.number == unix.SIGINT
+		signalRestOfGroup(sig.number)
+	}
+}
+
+func (j *job) poll() {
+	j.followForeground()
+	switch {
+	case j.resuming:
+		j.resuming = false
+		j.signalCommand(unix.SIGCONT)
+	case !statOf(j.command).stopped:
+	case j.stop != 0:
+		j.suspend(j.stop, j.stopGroup)
+	case j.second != nil:
+		j.suspend(unix.SIGTSTP, true)
+	case j.owner() != otherJob && isShellJob(): // the command has stopped itself
+		j.suspend(unix.SIGTSTP, false)
+	}
+}
+
+// suspend stops the front, whose command has stopped, until the shell continues it.
+func (j *job) suspend(sig unix.Signal, wholeGroup bool) {
+	defer j.resumeSoon()
+	if isOrphaned() || j.oldActions[sig][0] == ignoreAction[0] { // no shell would continue the front
+		if sig != unix.SIGTSTP && j.owner() == otherJob {
+			j.signalCommand(unix.SIGHUP) // it would wait for the terminal forever
+		}
+		return
+	}
+	j.reclaim()
+	if j.second != nil {
+		j.second.detach()
+	}
+	stopSelf(sig, wholeGroup)
+}
+
+func (j *job) resumeSoon() {
+	j.stop, j.resuming = 0, true
+	j.timer.Reset(settleDelay)
+}
+
+// signalCommand signals the command's process group.
+func (j *job) signalCommand(sig unix.Signal) {
+	if group := statOf(j.command).group; group > 1 {
+		_ = unix.Kill(-group, sig)
+	}
+}
+
+func (j *job) owner() terminalOwner { return ownerOf(j.tty.foreground(), j.stage) }
+
+// followForeground connects the command to the terminal if the shell has put the job in the foreground.
+func (j *job) followForeground() {
+	switch {
+	case j.second != nil && !j.second.inBackground():
+		_ = j.second.attach() // fails after a hangup
+	case j.wantsTTY != 0 && j.tty.foreground() == unix.Getpgrp():
+		j.lend()
+	}
+}
+
+func (j *job) lend() {
+	j.tty.setForeground(j.wantsTTY)
+	j.lent = true
+}
+
+// reclaim takes the terminal back, unless the shell or another container has taken it meanwhile.
+func (j *job) reclaim() {
+	group := j.tty.foreground()
+	leaderHasExited := statOf(group) == processStat{}
+	isContainers := leaderHasExited || group == j.command || ownerOf(group, j.stage) == thisContainer
+	if j.lent && isContainers {
+		j.tty.setForeground(unix.Getpgrp())
+	}
+	j.lent = false
+}
+
+// shellExpectsSignal reports whether the front should die of the signal that killed the command. A shell ends a loop or a script
+// after Ctrl-C, and restores the terminal's modes after a crash, only if its child has died of the signal.
+func (j *job) shellExpectsSignal(sig unix.Signal) bool {
+	byKeyboard := sig == unix.SIGINT && j.interrupted
+	hasShell := statOf(os.Getpid()).session != os.Getpid()
+	return hasShell && (byKeyboard || isShellJob())
+}

@@ -1,0 +1,188 @@
+package e2e
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/muster-hpc/muster/tests/images"
+)
+
+// shellImage pushes an image with two shells and some utilities.
+func shellImage(t *testing.T, name string, more ...images.Entry) string {
+	var files []string
+	for program := range strings.FieldsSeq("sh bash cat chown grep id mkdir mktemp rm sleep stty timeout tty") {
+		files = append(files, "/bin/"+program)
+	}
+	entries, err := images.Programs(files...)
+	if err != nil {
+		t.Fatal(err)
+	}
+	entries = append(entries, images.Dir("tmp").With(0o1777, 0, 0), images.File("opt/site/old", "old\n"),
+		images.File("etc/passwd", "root:x:0:0::/root:/bin/sh\n"), images.File("etc/group", "root:x:0:\n"))
+	layer := images.Layer(append(entries, more...)...)
+	return made(t, name, images.Image{Config: images.RunConfig{Env: []string{"PATH=/bin"}}, Layers: []images.Blob{layer}})
+}
+
+// The output that a dialogue waits for has an expanded variable, so that the echo of the keys does not match.
+const (
+	echoLoop   = `$RUN sh -c 'echo up$?; while read x; do echo got-$x; done'`
+	askForName = `$RUN sh -c 'stty -echo </dev/tty; echo name$? >/dev/tty; read x </dev/tty; stty echo </dev/tty; echo got-$x'`
+	awaitStop  = `until jobs | grep -q Stopped; do sleep 0.05; done; echo stopped$?` + "\n"
+)
+
+// inScript runs a line in a shell without job control.
+func inScript(line string) string {
+	return "bash -c '" + strings.ReplaceAll(line, "'", `'\''`) + "'"
+}
+
+// dialogues are pairs of keys and the output that must follow.
+var dialogues = map[string][]string{
+	"suspend": {echoLoop + "\n", "up0", ctrlZ, "Stopped", "fg\n", "done'", "a\n", "got-a", ctrlZ, "Stopped", "fg\n", "done'", "b\n", "got-b"},
+	"suspend a script": {
+		inScript(echoLoop+"; echo end$?") + "\n", "up0", ctrlZ, "Stopped", "fg\na\n", "got-a", ctrlD, "end0",
+	},
+	"suspend a pipeline": {
+		`$RUN sh -c 'echo up$?; exec sleep 600' | cat` + "\n", "up0", ctrlZ, "Stopped",
+		"kill %1; while kill -0 %1; do sleep 0.05; done; echo end$?\n", "end0",
+	},
+	"an editor suspends itself": {`$RUN sh -c 'kill -TSTP 0; echo back$?'` + "\n", "Stopped", "fg\n", "back0"},
+	"bg": {
+		`mkfifo f$$; $RUN sh -c 'echo up$?; read x <&3; exit $x' 3<>f$$` + "\n", "up0", ctrlZ, "Stopped",
+		"bg; echo 7 >f$$; wait %1; echo end$?\n", "end7",
+	},
+	"background":         {`$RUN sh -c 'echo up$?; exit 7' & wait $!; echo end$?` + "\n", "up0", "", "end7"},
+	"interrupt":          {echoLoop + "\n", "up0", ctrlC, shellPrompt, "echo end$?\n", "end130"},
+	"interrupt a loop":   {"while :; do " + echoLoop + "; done\n", "up0", ctrlC, shellPrompt},
+	"interrupt a script": {inScript("while :; do "+echoLoop+"; done") + "\n", "up0", ctrlC, shellPrompt},
+	"interrupt children in a pipeline": {
+		`$RUN bash -c 'sh -c "echo up$?; exec sleep 600"; :' | cat` + "\n", "up0", ctrlC, shellPrompt,
+	},
+	"type ahead":               {"$RUN sleep 0.1\necho ahead$?\n", "ahead0"},
+	"prompt":                   {askForName + " </dev/null >out$$; cat out$$\n", "name0", "a\n", "got-a"},
+	"prompt in a pipeline":     {": | " + askForName + " | cat\n", "name0", "a\n", "got-a"},
+	"prompt in a substitution": {"echo $(" + askForName + ")\n", "name0", "a\n", "got-a"},
+	"a script reads afterwards": {
+		inScript(echoLoop+"; echo end$?; read y; echo then-$y") + "\n", "up0", ctrlD, "end0", "b\n", "then-b",
+	},
+	"a pager": {`$RUN sh -c 'read x; echo $x; exec sleep 600' | { read x; read y </dev/tty; echo got-$x$y; }` + "\na\nb\n", "got-ab"},
+	"a shell with its own jobs": {
+		"$RUN sh -c 'PS1=inner$? exec sh -i'; echo end$?\n", "inner0", "sh -c 'echo up$?; exec cat'\n", "up0", ctrlZ, "Stopped",
+		"fg\n" + ctrlD + "exit 3\n", "end3",
+	},
+}
+
+// sameOutput are lines that print the same under both programs, at a terminal and without one.
+var sameOutput = []string{
+	`$RUN sh -c 'echo out; echo err >&2; exit 3' 2>err$$; echo "$? [$(cat err$$)]"`,
+	`$RUN sh -c 'for fd in 0 1 2; do test -t $fd; echo $?; done; stty size; echo $TERM >>/dev/stderr' 2>&1`,
+	`echo in | $RUN sh -c 'cat; test -t 2; echo $?' | cat`,
+	`test "$($RUN tty)" = "$(tty)"; echo $?`,
+	`seq 3 >in$$; { $RUN sh -c 'read x'; cat; } <in$$`,
+	`(ulimit -Sn 777; ulimit -Ss 4000; umask 027; $RUN sh -c 'id -u; id -g; umask; pwd; cat /proc/self/limits')`,
+	`$RUN sh -c 'kill -PIPE $$'; echo $?`,
+	`for i in 1 2 3; do $RUN sh -c 'echo $$'; done | sort -u | wc -l`,
+	`file=$($RUN mktemp); dirname $file; rm $file`,
+}
+
+// TestRunIsAnOrdinaryCommand gives the same lines and keys to "muster run" and "apptainer exec".
+func TestRunIsAnOrdinaryCommand(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, somebody)
+	h.useTool("apptainer")
+	h.must("pull", shellImage(t, "ordinary"), h.dir+"/app.sif")
+	muster, apptainer := binary+" -q run app.sif", "apptainer -s exec --home "+h.dir+" app.sif"
+	for name, dialogue := range dialogues {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			t.Run("apptainer", func(t *testing.T) { h.startShell(t, apptainer).converse(dialogue...) })
+			t.Run("muster", func(t *testing.T) { h.startShell(t, muster).converse(dialogue...) })
+		})
+	}
+	for where, outputOf := range map[string]func(t *testing.T, run, line string) string{
+		"terminal": func(t *testing.T, run, line string) string {
+			return strings.ReplaceAll(h.startShell(t, run).output(line), "\r\n", "\n")
+		},
+		"no terminal": func(_ *testing.T, run, line string) string {
+			return h.program("RUN="+run, "setsid", "-w", "bash", "-c", "cd; exec >log 2>&1; "+line).stdout + h.program("cat", h.dir+"/log").stdout
+		},
+	} {
+		t.Run(where, func(t *testing.T) {
+			t.Parallel()
+			for _, line := range sameOutput {
+				if got, want := outputOf(t, muster, line), outputOf(t, apptainer, line); got != want || want == "" {
+					t.Errorf("%s\nmuster    %q\nApptainer %q", line, got, want)
+				}
+			}
+			// run.md lists these differences.
+			for _, c := range []struct{ line, muster, apptainer string }{
+				{`$RUN sh -c 'echo >/opt/site/new && echo written || echo refused' 2>/dev/null`, "written\n", "refused\n"},
+				{`$RUN sh -c "grep -qs bash /proc/$$/comm && echo visible || echo hidden"; :`, "hidden\n", "visible\n"},
+				{inScript(`trap 'echo signalled' URG; $RUN sh -c 'kill -URG 0'; echo end`), "end\n", "signalled\nend\n"},
+			} {
+				if got, other := outputOf(t, muster, c.line), outputOf(t, apptainer, c.line); got != c.muster || other != c.apptainer {
+					t.Errorf("%q\nmuster    %q\nApptainer %q", c, got, other)
+				}
+			}
+		})
+	}
+}
+
+// The dialogues that Apptainer passes also hold for the other ways to start a command.
+func TestJobControlOnEveryRoute(t *testing.T) {
+	t.Parallel()
+	ref := shellImage(t, "job-control")
+	run := func(flags string) string { return binary + " -q run " + flags + " " + ref }
+	second := []string{"background", "interrupt", "suspend a pipeline", "suspend"}
+	shared := append([]string{"prompt in a pipeline", "interrupt a script", "type ahead"}, second...)
+	for name, c := range map[string]struct {
+		user      uint32
+		run       string
+		dialogues []string
+	}{
+		"root":         {0, run(""), shared},
+		"another user": {0, run("--user 4321"), second},
+		"runc":         {0, run("--runtime runc"), second[:3]},
+		"crun":         {0, run("--runtime crun"), second[:3]},
+		"--tty":        {somebody, run("--tty"), []string{"background", "suspend"}},
+		"as root":      {somebody, run("--user 0"), shared},
+		"bwrap":        {somebody, run("--runtime bwrap"), shared},
+		"ch-run":       {somebody, run("--runtime ch-run"), shared},
+		"apptainer":    {somebody, run("--runtime apptainer"), shared},
+		"rank":         {somebody, "env PMI_RANK=0 PMI_SIZE=2 " + run(""), shared},
+		"host-exec":    {somebody, binary + " host-exec --shared-dirs model", shared},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			h := newHost(t, c.user)
+			h.useTool("apptainer")
+			h.executable("model/weights", "weights")
+			for _, name := range c.dialogues {
+				t.Run(name, func(t *testing.T) { h.startShell(t, c.run).converse(dialogues[name]...) })
+			}
+		})
+	}
+}
+
+func TestRunAtATerminal(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, 0)
+	h.env = []string{"IMAGE=" + shellImage(t, "at-a-terminal")}
+	for name, dialogue := range map[string][]string{
+		"kill 0 stays inside":                {inScript(`$RUN $IMAGE sh -c 'kill -INT 0'; $RUN $IMAGE sh -c 'kill -KILL 0'; echo end$?`) + "\n", "end137"},
+		"read in the background":             {`RUN+=" $IMAGE"; ` + echoLoop + " &\n", "up0", awaitStop, "stopped0", "fg\na\n", "got-a"},
+		"a program that makes its own group": {`$RUN $IMAGE timeout 600 sh -c 'read x; echo got-$x'` + "\na\n", "got-a"},
+		"nohup":                              {`nohup $RUN $IMAGE sh -c 'kill -HUP $$; echo alive$?' | cat` + "\n", "alive0"},
+		"no shell to return to": {
+			`exec $RUN $IMAGE sh -c 'echo up$?; read x; echo got-$x'` + "\n", "up0", ctrlZ, "^Z", "a\n", "got-a",
+		},
+		"another user has no access": {`$RUN -u 4321 $IMAGE sh -c '(: </dev/tty); echo end$?' | cat` + "\n", "end2"},
+		"another user's errors":      {`$RUN -u 4321 $IMAGE sh -c 'echo x >/dev/stderr' 2>err; echo got-$(cat err)` + "\n", "got-x"},
+		"a failed exec":              {inScript(`echo >bad; chmod +x bad; $RUN -b bad:/bad $IMAGE /bad; code=$?; read x; echo $x$code`) + "\na\n", "a126"},
+	} {
+		t.Run(name, func(t *testing.T) { h.startShell(t, binary+" -q run").converse(dialogue...) })
+	}
+	s := h.startShell(t, binary+" -q run")
+	s.converse(`$RUN $IMAGE sh -c 'trap "stty size; exit" WINCH; echo up$?; while :; do sleep 0.05; done'`+"\n", "up0")
+	resize(t, s.master, 44, 99)
+	s.await("44 99")
+}
