@@ -1,7 +1,9 @@
 package lazyfs
 
 import (
+	"bytes"
 	"context"
+	"slices"
 
 	"github.com/muster-hpc/muster/lazyfs/tree"
 	"github.com/muster-hpc/muster/ztoc"
@@ -14,6 +16,7 @@ type stream struct {
 	from         int64       // starting offset in the decompressed layer
 	next         int64       // offset just past the furthest read
 	bytesRead    int64       // bytes read sequentially so far
+	libraryBytes int64       // of these, in shared libraries, which belong to startup at any size
 	skipped      int64       // unread bytes before next, whose requests may arrive out of order
 	row          tree.Row    // the file read last
 	files        int         // number of files read, capped at 2
@@ -52,6 +55,7 @@ func (s *Server) readAhead(ranges []layerRange, row tree.Row, left int64, newDat
 		st := s.streamAt(x, row)
 		st.lastUsed = s.clock
 		s.clock++
+		before := st.bytesRead
 		if gain := x.off + x.n - st.next; gain > 0 {
 			read := min(gain, x.n)
 			st.bytesRead += read
@@ -64,8 +68,13 @@ func (s *Server) readAhead(ranges []layerRange, row tree.Row, left int64, newDat
 		if st.row != row {
 			st.row, st.files = row, 2
 		}
+		if st.bytesRead > streamConfirmed && s.isLibrary(row) {
+			st.libraryBytes += st.bytesRead - before
+		}
 		if st.bytesRead > bulkRead {
 			s.capture.abandon()
+		}
+		if st.bytesRead-st.libraryBytes > bulkRead {
 			st.bulk = s.recorder.excludeBulk(st.bulk, st.layer, st.from, st.next)
 		}
 		long = long || st.bytesRead > longRead && st.files == 1
@@ -82,6 +91,14 @@ func (s *Server) readAhead(ranges []layerRange, row tree.Row, left int64, newDat
 		s.extendStream(st, limit)
 	}
 	return long
+}
+
+// isLibrary reports whether a file is named like a shared library.
+func (s *Server) isLibrary(row tree.Row) bool {
+	var buf [256]byte
+	path := s.table.AppendPath(buf[:0], row)
+	name := path[bytes.LastIndexByte(path, '/')+1:]
+	return bytes.HasSuffix(name, []byte(".so")) || bytes.Contains(name, []byte(".so."))
 }
 
 func (s *Server) streamAt(x layerRange, row tree.Row) *stream {
@@ -225,11 +242,18 @@ type replay struct {
 func (s *Server) startReplay() {
 	s.warm.Load().advise()
 	units := s.unitsOf(s.cfg.Profile)
-	s.fetchAhead(units)
+	first := min(len(units), len(s.unitsOf(s.cfg.Profile.Beginning())))
+	s.fetchAhead(units[:first])
+	s.working.Go(func() { s.fetchAhead(s.notLocal(units[first:])) }) // queueing gigabytes would delay the first reply
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.replay.units = units
 	s.startLoads()
+}
+
+// notLocal leaves out the cached units. Prefetching those would read them into the page cache, also for a short command.
+func (s *Server) notLocal(units []unitID) []unitID {
+	return slices.DeleteFunc(slices.Clone(units), s.isLocal)
 }
 
 // Ahead prefetches the ranges of p in order, after those of earlier calls. Only the first spans are also decompressed,

@@ -91,7 +91,7 @@ func (c *capture) add(layer int, off int64, b []byte) {
 		tail = c.seen.ranges[before-1].End
 	}
 	c.seen.add(layer, off, off+int64(len(b)))
-	if c.seen.full {
+	if c.seen.exceedsWarm() {
 		c.stop(false)
 		return
 	}
@@ -134,7 +134,7 @@ func (c *capture) laterReads() (p Profile) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.abandoned.CompareAndSwap(true, false) || c.later.full {
+	if c.abandoned.CompareAndSwap(true, false) || c.later.exceedsWarm() {
 		c.later = coverage{}
 	} else if c.laterChanged {
 		p.Ranges = slices.Clone(c.later.ranges)

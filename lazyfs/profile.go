@@ -1,11 +1,7 @@
 package lazyfs
 
 import (
-	"bytes"
-	"errors"
-	"fmt"
 	"slices"
-	"strconv"
 
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -22,22 +18,16 @@ type ProfileRange struct {
 	Start, End int64
 }
 
-// Bounds of a profile. Beyond them recording and merging drop what comes last.
 const (
+	// MaxProfileRanges bounds a profile, as do 8 GiB. Beyond either, recording and merging drop what comes last.
 	MaxProfileRanges = 16 << 10
-	MaxProfileBytes  = 512 << 20
+	maxRecorded      = 8 << 30
+	// MaxProfileBytes bounds a profile's Beginning, and a warm file.
+	MaxProfileBytes = 512 << 20
 
-	profilePage = 4 << 10   // granularity of recording
-	profileGap  = 32 << 10  // gaps up to this size are merged, because reading them costs less than another range
-	maxLayers   = 1 << 16   // as in the table
-	maxInflated = 1 << 56   // bytes of a layer
-	maxEncoded  = 1<<20 | 1 // 16k ranges take about 400 KiB
+	profilePage = 4 << 10  // granularity of recording
+	profileGap  = 32 << 10 // gaps up to this size are merged, because reading them costs less than another range
 )
-
-// ErrProfile says that bytes are not an encoded profile.
-var ErrProfile = errors.New("not a profile")
-
-const profileHeader = "muster profile 1\n"
 
 // Bytes returns the total length of p's ranges.
 func (p Profile) Bytes() (n int64) {
@@ -47,57 +37,25 @@ func (p Profile) Bytes() (n int64) {
 	return n
 }
 
-// Encode writes p as text: a header line with the version, then "layer start end" for each range, decimal.
-func (p Profile) Encode() []byte {
-	b := []byte(profileHeader)
-	for _, r := range p.Ranges {
-		b = strconv.AppendInt(b, int64(r.Layer), 10)
-		b = strconv.AppendInt(append(b, ' '), r.Start, 10)
-		b = strconv.AppendInt(append(b, ' '), r.End, 10)
-		b = append(b, '\n')
-	}
-	return b
+// Beginning returns the first MaxProfileBytes of p.
+func (p Profile) Beginning() Profile {
+	beginning, _ := p.split(MaxProfileBytes)
+	return beginning
 }
 
-// DecodeProfile reads what Encode wrote, and nothing else: whatever it accepts encodes to the same bytes.
-func DecodeProfile(b []byte) (Profile, error) {
-	if len(b) > maxEncoded {
-		return Profile{}, fmt.Errorf("%w: %d bytes", ErrProfile, len(b))
+// split returns the first n bytes of p, and the rest.
+func (p Profile) split(n int64) (beginning, rest Profile) {
+	for _, r := range p.Ranges {
+		at := min(r.End, r.Start+n)
+		if at > r.Start {
+			beginning.Ranges = append(beginning.Ranges, ProfileRange{r.Layer, r.Start, at})
+			n -= at - r.Start
+		}
+		if at < r.End {
+			rest.Ranges = append(rest.Ranges, ProfileRange{r.Layer, at, r.End})
+		}
 	}
-	rest, ok := bytes.CutPrefix(b, []byte(profileHeader))
-	if !ok {
-		return Profile{}, fmt.Errorf("%w: begins with %.20q", ErrProfile, b)
-	}
-	var p Profile
-	var total int64
-	for len(rest) > 0 {
-		line, tail, ok := bytes.Cut(rest, []byte("\n"))
-		if !ok {
-			return Profile{}, fmt.Errorf("%w: cut", ErrProfile)
-		}
-		rest = tail
-		var n [3]int64
-		fields := bytes.Split(line, []byte(" "))
-		if len(fields) != len(n) {
-			return Profile{}, fmt.Errorf("%w: line %.60q", ErrProfile, line)
-		}
-		for i, f := range fields {
-			v, err := strconv.ParseInt(string(f), 10, 64)
-			if err != nil || strconv.FormatInt(v, 10) != string(f) || v < 0 || v > maxInflated {
-				return Profile{}, fmt.Errorf("%w: line %.60q", ErrProfile, line)
-			}
-			n[i] = v
-		}
-		if n[0] >= maxLayers || n[1] >= n[2] {
-			return Profile{}, fmt.Errorf("%w: line %.60q", ErrProfile, line)
-		}
-		total += n[2] - n[1]
-		if len(p.Ranges) == MaxProfileRanges || total > MaxProfileBytes {
-			return Profile{}, fmt.Errorf("%w: profile exceeds the size limit", ErrProfile)
-		}
-		p.Ranges = append(p.Ranges, ProfileRange{int(n[0]), n[1], n[2]})
-	}
-	return p, nil
+	return beginning, rest
 }
 
 // Merge returns the union of p and others. Each byte keeps the position of its first occurrence, starting with p.
@@ -105,7 +63,7 @@ func (p Profile) Merge(others ...Profile) Profile {
 	var m coverage
 	for _, o := range append([]Profile{p}, others...) {
 		for _, r := range o.Ranges {
-			if r.Layer >= 0 && r.Layer < maxLayers && r.Start >= 0 && r.Start < r.End {
+			if r.Layer >= 0 && r.Layer < pagedLayer && r.Start >= 0 && r.Start < r.End {
 				m.add(r.Layer, r.Start, r.End)
 			}
 		}
@@ -175,13 +133,13 @@ func (c *coverage) add(layer int, start, end int64) {
 // append appends an uncovered range, extending the last one if they are adjacent. It returns false if c is full.
 func (c *coverage) append(layer int, start, end int64) bool {
 	if n := len(c.ranges); n > 0 {
-		if l := &c.ranges[n-1]; l.Layer == layer && l.End == start && c.bytes+end-start <= MaxProfileBytes {
+		if l := &c.ranges[n-1]; l.Layer == layer && l.End == start && c.bytes+end-start <= maxRecorded {
 			l.End = end
 			c.bytes += end - start
 			return true
 		}
 	}
-	if len(c.ranges) == MaxProfileRanges || c.bytes+end-start > MaxProfileBytes {
+	if len(c.ranges) == MaxProfileRanges || c.bytes+end-start > maxRecorded {
 		c.full = true
 		return false
 	}
@@ -189,6 +147,9 @@ func (c *coverage) append(layer int, start, end int64) bool {
 	c.bytes += end - start
 	return true
 }
+
+// exceedsWarm reports whether the ranges are too many or too long for a warm file.
+func (c *coverage) exceedsWarm() bool { return c.full || c.bytes > MaxProfileBytes }
 
 // last returns the most recently appended range.
 func (c *coverage) last() (ProfileRange, bool) {

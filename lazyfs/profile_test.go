@@ -44,12 +44,18 @@ func TestProfileEncoding(t *testing.T) {
 
 func FuzzDecodeProfile(f *testing.F) {
 	f.Add([]byte("muster profile 1\n3 8192 12288\n0 0 100\n"))
+	f.Add([]byte("muster profile 1\n0 0 500000000\n32769 7 900000\n"))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		p, err := lazyfs.DecodeProfile(b)
 		if err != nil {
 			return
 		}
-		if got := p.Encode(); !bytes.Equal(got, b) {
+		got := p.Encode()
+		if _, err := lazyfs.DecodeProfile(got); err != nil {
+			t.Fatalf("%q became %q: %v", b, got, err)
+		}
+		paged := slices.ContainsFunc(rowsOf(b).Ranges, func(r lazyfs.ProfileRange) bool { return r.Layer >= 32768 })
+		if !paged && !bytes.Equal(got, b) {
 			t.Fatalf("%q became %q", b, got)
 		}
 		m := p.Merge(p)

@@ -7,6 +7,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/muster-hpc/muster/internal/await"
 )
 
 const (
@@ -28,22 +30,30 @@ type recorder struct {
 	asleep  atomic.Bool   // housekeeping is waiting on wake
 	wake    chan struct{} // signals the first read after an idle period
 
-	mu   sync.Mutex
-	seen coverage
-	bulk []*layerRange // sequential reads too long to be part of startup
-	once sync.Once
+	startup time.Duration // Config.Startup
 
-	firstRead     chan struct{} // closed by noteFirstRead
-	noteFirstRead func()
-	delivering    sync.Mutex    // keeps a checkpoint from reaching Config.OnProfile after the final profile
-	delivered     chan struct{} // closed when Config.OnProfile has received the final profile
+	mu        sync.Mutex
+	seen      coverage
+	bulk      []*layerRange // sequential reads too long to be part of startup
+	changed   bool          // since the last report
+	firstRead time.Time
+	burst     burst
+
+	delivering sync.Mutex // keeps the versions of the profile in order on their way to Config.OnProfile
+	warmOnce   sync.Once
 }
 
-func (r *recorder) init(layers []Layer) {
-	r.layers = layers
+// A burst is the reads between two pauses. After the last burst of a profile, both channels stay closed.
+type burst struct {
+	begun chan struct{} // closed at its first read
+	ended chan struct{} // closed when Config.OnProfile has received its reads
+}
+
+func newBurst() burst { return burst{make(chan struct{}), make(chan struct{})} }
+
+func (r *recorder) init(layers []Layer, startup time.Duration) {
+	r.layers, r.startup, r.burst = layers, startup, newBurst()
 	r.wake = make(chan struct{}, 1)
-	r.firstRead, r.delivered = make(chan struct{}), make(chan struct{})
-	r.noteFirstRead = sync.OnceFunc(func() { close(r.firstRead) })
 	r.asleep.Store(true)
 	for _, l := range layers {
 		r.sizes = append(r.sizes, inflatedSize(l))
@@ -56,13 +66,19 @@ func (r *recorder) begin(ranges []layerRange) {
 	r.last.Store(time.Now().UnixNano())
 	if r.asleep.Load() && r.asleep.CompareAndSwap(true, false) {
 		r.wake <- struct{}{} // cannot block: only the goroutine that cleared asleep sends
-		r.noteFirstRead()
 	}
 	if r.stopped.Load() {
 		return
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	if !await.Closed(r.burst.begun) {
+		r.beginBurst()
+	}
+	if r.stopped.Load() {
+		return
+	}
+	r.changed = true
 	for _, x := range ranges {
 		if r.isBulk(x) || r.layers[x.layer].Generated {
 			continue
@@ -77,6 +93,42 @@ func (r *recorder) begin(ranges []layerRange) {
 	if r.seen.full {
 		r.stopped.Store(true)
 	}
+}
+
+// beginBurst stops the recording if the burst begins too late to be a part of startup. The caller holds mu.
+func (r *recorder) beginBurst() {
+	close(r.burst.begun)
+	if r.firstRead.IsZero() {
+		r.firstRead = time.Now()
+	} else if time.Since(r.firstRead) >= r.startup {
+		r.stopped.Store(true)
+	}
+}
+
+// endBurst returns the burst that has ended, if there was one. Unless that is the last, later reads belong to a new one.
+func (r *recorder) endBurst(last bool) (_ burst, ok bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	b := r.burst
+	if last && !await.Closed(b.begun) {
+		close(b.begun)
+	}
+	if !await.Closed(b.begun) || await.Closed(b.ended) {
+		return b, false
+	}
+	if last || time.Since(r.firstRead) >= r.startup {
+		r.stopped.Store(true)
+	}
+	if !r.stopped.Load() {
+		r.burst = newBurst()
+	}
+	return b, true
+}
+
+func (r *recorder) currentBurst() burst {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.burst
 }
 
 func (r *recorder) done() {
@@ -98,7 +150,7 @@ func (r *recorder) excludeBulk(b *layerRange, layer int, from, end int64) *layer
 			r.bulk = append(r.bulk, b)
 		}
 	}
-	b.n = end - from
+	b.n, r.changed = end-from, true
 	return b
 }
 
@@ -157,7 +209,7 @@ func (s *Server) housekeeping(ctx context.Context) {
 			}
 			silence := r.idleTime()
 			if silence >= s.cfg.Quiet {
-				s.deliverProfile()
+				s.deliverProfile(false)
 				s.growWarm(ctx)
 			}
 			busy = silence < max(s.cfg.Idle, s.cfg.Quiet)
@@ -172,28 +224,30 @@ func (s *Server) housekeeping(ctx context.Context) {
 	}
 }
 
-// deliverProfile stops recording, calls Config.OnProfile and completes the warm file. Only the first call has an
-// effect.
-func (s *Server) deliverProfile() {
-	r := &s.recorder
-	r.once.Do(func() {
-		r.stopped.Store(true)
-		s.reportProfile(true)
-		close(r.delivered)
-		s.useWarm(s.capture.finish())
-	})
+// deliverProfile ends a burst of reads: it calls Config.OnProfile and, the first time, completes the warm file. It must not be called
+// concurrently.
+func (s *Server) deliverProfile(last bool) {
+	b, ok := s.recorder.endBurst(last)
+	if !ok {
+		return
+	}
+	s.reportProfile()
+	close(b.ended)
+	s.recorder.warmOnce.Do(func() { s.useWarm(s.capture.finish()) })
 }
 
-// reportProfile passes the profile recorded so far to Config.OnProfile. If final is true, it also clears the recording, so that
-// later calls report nothing.
-func (s *Server) reportProfile(final bool) {
+// reportProfile passes the profile to Config.OnProfile, if something has been read since the last call.
+func (s *Server) reportProfile() {
 	r := &s.recorder
 	r.delivering.Lock()
 	defer r.delivering.Unlock()
+	var p Profile
 	r.mu.Lock()
-	// The ranges are copied, because further recording modifies the last range in place.
-	p := Profile{Ranges: slices.Clone(r.profile().Ranges)}
-	if final {
+	if r.changed {
+		// The ranges are copied, because further recording modifies the last range in place.
+		p.Ranges, r.changed = slices.Clone(r.profile().Ranges), false
+	}
+	if r.stopped.Load() {
 		r.seen = coverage{}
 	}
 	r.mu.Unlock()
@@ -202,25 +256,27 @@ func (s *Server) reportProfile(final bool) {
 	}
 }
 
+// Recording reports whether Config.OnProfile may receive another version of the profile.
+func (s *Server) Recording() bool { return !await.Closed(s.recorder.currentBurst().ended) }
+
 // CheckpointProfile periodically passes the unfinished startup profile to Config.OnProfile, and calls saved() after each
-// checkpoint. Use it in a process that may be killed as soon as the user's program exits. The pauses between checkpoints grow with
-// the time since the first read. CheckpointProfile returns when Config.OnProfile has received the final profile, or when ctx ends.
+// checkpoint. Use it in a process that may be killed as soon as the user's program exits. The intervals grow with the time since
+// the reads began. CheckpointProfile returns when they have paused for Config.Quiet and Config.OnProfile has received them, or when
+// ctx ends. With Config.Startup, call it again while the server is Recording.
 func (s *Server) CheckpointProfile(ctx context.Context, saved func()) {
-	r := &s.recorder
-	select {
-	case <-r.firstRead:
-	case <-r.delivered:
-	case <-ctx.Done():
+	b := s.recorder.currentBurst()
+	if await.Chan(ctx, b.begun) != nil {
+		return
 	}
 	began := time.Now()
 	for {
 		select {
-		case <-r.delivered:
+		case <-b.ended:
 			return
 		case <-ctx.Done():
 			return
 		case <-time.After(max(minCheckpointPause, time.Since(began)/checkpointFraction)):
-			s.reportProfile(false)
+			s.reportProfile()
 			saved()
 		}
 	}

@@ -95,9 +95,11 @@ type Config struct {
 	// Loops is how many threads answer requests as they come, at least 2. The default is 4, and more from 8 Inflaters on.
 	// One of them waits at the device, and all others may wait for the disk (copies.go).
 	Loops int
-	// Quiet is the time without a new or pending read after which startup is considered over and the profile is complete.
-	// The default is 2 s.
+	// Quiet is the time without a new or pending read that counts as a pause. The default is 2 s.
 	Quiet time.Duration
+	// Startup is how long after the first read the profile goes on after a pause, such as a program's wait for MPI or a GPU. By
+	// default, the first pause completes it.
+	Startup time.Duration
 	// Idle is the time without reads after which cache memory is freed. The default is 10 s.
 	Idle time.Duration
 
@@ -107,15 +109,15 @@ type Config struct {
 	// Slots is the memory for requests when it is shared with a parent; nil: private.
 	Slots *Slots
 
-	// OnProfile receives the recorded profile once: after Quiet, or when Serve ends if that is earlier. It is not called
-	// if nothing was read. It may block. If Server.CheckpointProfile is running, OnProfile also receives unfinished
-	// versions of the profile before the final one.
+	// OnProfile receives the whole profile at each pause until it is complete, and when Serve ends. It is not called if nothing
+	// has been recorded since the last call, so without Startup it is called once. It may block. If Server.CheckpointProfile is
+	// running, OnProfile also receives unfinished versions.
 	OnProfile func(Profile)
 	// KeepWarm stores a warm file for this mount and later ones. It calls write with the destination, and returns the file
 	// opened for reading, or nil if there is no space.
 	//
 	// If Warm is nil, KeepWarm is called in its own goroutine at the first read. write then streams the data as it is
-	// read, and returns when the profile is complete, with an error if the file should be discarded. KeepWarm is also
+	// read, and returns at the first pause, with an error if the file should be discarded. KeepWarm is also
 	// called to write a larger file when programs have read much data that the current one lacks.
 	KeepWarm func(write func(io.Writer) error) (*os.File, error)
 	// DropWarm removes the kept warm file, once a piece of it has turned out corrupt, so that the next mount writes a new one.
@@ -206,7 +208,7 @@ func New(c Config) (*Server, error) {
 		table: c.Table, presentation: c.Presentation, xattrs: c.AlwaysXattrs || c.Table.AnyXattrs(c.Presentation), layers: c.Layers, log: c.Log, cfg: c, slots: c.Slots, serving: make(chan struct{}),
 		inflated: newPool(4 << 20), compressed: newPool(4 << 20), spans: newSources(c.Layers, c.Blobs, c.Reuse),
 	}
-	s.recorder.init(c.Layers)
+	s.recorder.init(c.Layers, c.Startup)
 	s.cache.init(c)
 	if c.Warm != nil {
 		w, err := openWarm(c.Warm, c.Layers)
@@ -322,7 +324,7 @@ func (s *Server) Serve(ctx context.Context, dev *os.File) error {
 		s.watchParked()
 	}()
 	s.startReplay()
-	defer s.deliverProfile()
+	defer s.deliverProfile(true)
 	housekeepingDone := make(chan struct{})
 	go func() { defer close(housekeepingDone); s.housekeeping(ctx) }()
 	backingDone := make(chan struct{})

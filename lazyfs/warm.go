@@ -121,7 +121,7 @@ func writeWarm(ctx context.Context, w io.Writer, layers []Layer, from *sources, 
 			valid.Ranges = append(valid.Ranges, r)
 		}
 	}
-	for _, r := range old.without((Profile{}).Merge(valid)).Ranges { // Merge removes overlaps
+	for _, r := range old.without(valid.Merge().Beginning()).Ranges { // Merge removes overlaps
 		for at := r.Start; at < r.End; at += int64(len(buf)) {
 			buf = buf[:min(r.End-at, WarmPiece)]
 			if err := in.read(ctx, r.Layer, at, buf); err != nil {

@@ -67,6 +67,8 @@ type Ztoc struct {
 	windows []byte // frames that rows point to
 	toc     entryTable
 	digests FileDigests // computed by Build; not part of the packed form
+
+	prioritized int64 // see Prioritized
 }
 
 // A row is one span of the table as it lies in the packed form: rowSize bytes, little endian.

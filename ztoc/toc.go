@@ -23,8 +23,15 @@ import (
 // The bounds of a JSON table of contents, bytes. containers/storage has the same one.
 const maxTOC = 150 << 20
 
+// prefetchLandmark follows the files that a layer's builder has moved to the front, to be prefetched.
+const prefetchLandmark = ".prefetch.landmark"
+
+// Prioritized returns how many bytes at the start of the decompressed layer are eStargz's prioritized files. That is not part of the
+// packed form, so it is 0 after Unpack.
+func (z *Ztoc) Prioritized() int64 { return z.prioritized }
+
 // landmarks are files that eStargz puts into a layer for itself.
-var landmarks = map[string]bool{".prefetch.landmark": true, ".no.prefetch.landmark": true, "stargz.index.json": true}
+var landmarks = map[string]bool{prefetchLandmark: true, ".no.prefetch.landmark": true, "stargz.index.json": true}
 
 // A tocEntry is one entry as JSON has it.
 type tocEntry struct {
@@ -152,9 +159,9 @@ func (b *tocBuilder) add(j *tocEntry) error {
 		return b.chunk(j)
 	}
 	b.file = -1
-	if landmarks[strings.TrimPrefix(path.Clean("/"+j.Name), "/")] {
+	if clean := strings.TrimPrefix(path.Clean("/"+j.Name), "/"); landmarks[clean] {
 		b.file = len(b.entries) // its chunks are taken and then belong to nobody
-		b.entries = append(b.entries, Entry{Type: numTypes, Size: j.Size})
+		b.entries = append(b.entries, Entry{Name: clean, Type: numTypes, Size: j.Size})
 		return b.fileChunk(j)
 	}
 	typ, ok := tocTypes[j.Type]
@@ -270,6 +277,11 @@ func (b *tocBuilder) finish(tool string, blobSize int64) (*Ztoc, error) {
 	})
 	if err := b.spans(z, order); err != nil {
 		return nil, err
+	}
+	for _, c := range b.chunks {
+		if b.entries[c.entry].Name == prefetchLandmark {
+			z.prioritized = c.out
+		}
 	}
 	if err := b.place(); err != nil {
 		return nil, err

@@ -63,13 +63,14 @@ type finder struct {
 	// acquired, if not nil, is called with each layer whose index was not cached.
 	acquired func(rootfs.Layer)
 
-	fetched int64  // bytes of the attached index
-	profile []byte // that came with it
+	fetched int64    // bytes of the attached index
+	profile []byte   // that came with it
+	hints   [][]hint // for each layer whose index was not cached
 }
 
 // newFinder starts with the cached indexes. All indexes are valid until the loader is closed.
 func newFinder(o Options, img origin.Image, b *blobs, loader *layerindex.Loader) *finder {
-	f := &finder{o: o, blobs: b, loader: loader, budget: new(rootfs.Budget)}
+	f := &finder{o: o, blobs: b, loader: loader, budget: new(rootfs.Budget), hints: make([][]hint, len(img.Layers))}
 	f.img = rootfs.Image{Resolved: img, Layers: make([]rootfs.Layer, len(img.Layers))}
 	for i, l := range img.Layers {
 		f.reports = append(f.reports, LayerReport{Digest: l.Digest, Size: l.Size, MediaType: l.MediaType})
@@ -245,7 +246,7 @@ func (f *finder) findLayer(ctx context.Context, i int, attached func() (*foundIn
 	blob := &blobReader{ctx: ctx, chain: f.blobs.chain, ref: l.Ref()}
 	z, err := ownTOC(l, blob)
 	if err == nil {
-		f.reports[i].Index = blob.n
+		f.reports[i].Index, f.hints[i] = blob.n, estargzHints(i, z)
 		f.save(i, scope, z, ModeTOC)
 		return ""
 	}
@@ -264,15 +265,17 @@ func (f *finder) findLayer(ctx context.Context, i int, attached func() (*foundIn
 		defer close(digests)
 		digests <- f.o.fetchDigests(ctx, ix, f.img.Resolved.Ref, l.Digest)
 	})
+	fetchingList := f.fetchPrefetchList(ctx, ix, l.Digest)
 	z, n, err := ix.ztocOf(ctx, f.o.Repo, l)
-	n += <-digests
+	list := <-fetchingList
+	n += <-digests + int64(len(list))
 	if err == nil && !layerindex.Interprets(z, l) {
 		err = errNoEntry
 	}
 	if err != nil {
 		return reason + fmt.Sprintf("index %.19s: %v", cmp.Or(ix.Digest, "in index.location"), err)
 	}
-	f.reports[i].Index = n
+	f.reports[i].Index, f.hints[i] = n, sociHints(i, z, list)
 	f.save(i, scope, z, ModeIndex)
 	return ""
 }

@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"os"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/fetch"
@@ -18,6 +19,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/index/reuse"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/startup"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/tree"
 	"github.com/muster-hpc/muster/ztoc"
@@ -152,6 +154,7 @@ type Image struct {
 	recorded published.ProfileMerger // updates the cached startup profile with this mount's reads
 	reserved *store.Reservation      // the image's space in the cache; nil if the image does not fit
 
+	wroteWarm atomic.Bool // this mount has written the cached warm file
 	downloads downloads
 	originals io.Closer // the open files of the directory that the image was copied from; may be nil
 }
@@ -208,6 +211,7 @@ func OpenResolved(ctx context.Context, img origin.Image, upstream fetch.Origin, 
 	}
 	f.cacheProfile()
 	f.carryProfile()
+	f.cacheHints()
 	im.donors = f.openDonors(f.findPlan(ctx))
 	if plan := im.donors.plan; plan != nil {
 		f.img.Reuse = plan.Scope()
@@ -307,6 +311,7 @@ func (im *Image) configure() {
 		Presentation: im.o.Presentation,
 		Log:          im.o.Log,
 		OnReadWait:   im.o.OnReadWait,
+		Startup:      startup.Recorded,
 		OnProfile:    im.keepProfile,
 		DropWarm:     im.dropWarm,
 		KeepWarm: func(write func(io.Writer) error) (*os.File, error) {
@@ -316,6 +321,7 @@ func (im *Image) configure() {
 			} else if err != nil {
 				return nil, err
 			}
+			im.wroteWarm.Store(true)
 			return im.o.Store.Get(store.KindWarm, key)
 		},
 	}

@@ -115,7 +115,7 @@ func (im *Image) UpdateProfile(ctx context.Context) {
 		return
 	}
 	if p, err := lazyfs.DecodeProfile(im.o.locatedProfile(ctx, im.Resolved)); err == nil {
-		im.o.mergeProfile(new(published.ProfileMerger), im.indexed, im.startKey, p)
+		im.o.mergeProfile(im.indexed, p)
 	}
 }
 

@@ -29,6 +29,9 @@ func (im *Image) loadProfile() string {
 		im.o.Log.Warn("ignoring a startup profile", "cause", err)
 		return "guess"
 	}
+	if im.reserved == nil || im.o.Store.FS().Memory { // the rest would evict the beginning, or take the job's memory
+		p = p.Beginning()
+	}
 	im.config.Profile = p
 	if im.openWarm() {
 		return "warm"
@@ -106,36 +109,42 @@ func (f *finder) fetchProfile(ctx context.Context, ix *foundIndex) []byte {
 	return b
 }
 
-// cacheProfile caches the profile that came with the attached index, unless this node has one.
+// cacheProfile adds the published profile to this node's, which may come from a shorter run.
 func (f *finder) cacheProfile() {
-	key := f.img.StartKey()
-	if f.profile == nil || KeptProfile(f.o.Store, key) != nil {
-		return
-	}
-	if err := f.o.Store.PutBytes(store.KindProfile, key, f.profile); err != nil {
-		f.o.notCached("cannot cache the startup profile", err)
+	if p, err := lazyfs.DecodeProfile(f.profile); err == nil {
+		f.o.mergeProfile(f.img, p)
 	}
 }
 
 // keepProfile merges what a mount has recorded so far into the cached profile.
 func (im *Image) keepProfile(p lazyfs.Profile) {
-	im.o.mergeProfile(&im.recorded, im.indexed, im.startKey, p)
+	extended := im.o.storeProfile(&im.recorded, im.startKey, p)
+	if extended && !im.wroteWarm.Load() { // a mount extends its own warm file by itself
+		im.dropWarm()
+	}
 }
 
-// mergeProfile adds p to the profile of img that is cached under key.
-func (o Options) mergeProfile(m *published.ProfileMerger, img rootfs.Image, key string, p lazyfs.Profile) {
+// mergeProfile adds p to the cached profile of img.
+func (o Options) mergeProfile(img rootfs.Image, p lazyfs.Profile) {
+	key := img.StartKey()
+	extended := o.storeProfile(new(published.ProfileMerger), key, p)
+	if extended {
+		_ = o.Store.Delete(store.KindWarm, img.ContentKey(key)) // it lacks what is new, but is not wrong
+	}
+}
+
+// storeProfile adds p to the profile that is cached under key, and reports whether that has changed an existing one.
+func (o Options) storeProfile(m *published.ProfileMerger, key string, p lazyfs.Profile) (extended bool) {
 	// Ignore the error: a damaged profile is treated as empty.
 	old, _ := lazyfs.DecodeProfile(KeptProfile(o.Store, key))
 	p, changed := m.Merge(old, p)
 	if !changed {
-		return
-	}
-	if len(old.Ranges) > 0 {
-		_ = o.Store.Delete(store.KindWarm, img.ContentKey(key)) // it lacks what is new, but is not wrong
+		return false
 	}
 	if err := o.Store.PutBytes(store.KindProfile, key, p.Encode()); err != nil {
 		o.notCached("cannot cache the startup profile", err)
 	}
+	return len(old.Ranges) > 0
 }
 
 // A Server is what the image asks of the lazyfs.Server that serves it.

@@ -21,7 +21,9 @@ const minPulls = 4
 const compressionCost = 4
 
 // parallelPulls is how many layers are pulled at once. Each costs its builder's windows and buffers.
-func parallelPulls() int { return max(minPulls, min(runtime.GOMAXPROCS(0)/2, layerindex.MaxWorkers(), 16)) }
+func parallelPulls() int {
+	return max(minPulls, min(runtime.GOMAXPROCS(0)/2, layerindex.MaxWorkers(), 16))
+}
 
 // builder returns the index builder with the options' settings.
 func (o Options) builder(cores int) layerindex.Builder {

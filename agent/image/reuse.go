@@ -8,7 +8,6 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
-	"github.com/muster-hpc/muster/agent/internal/index/published"
 	"github.com/muster-hpc/muster/agent/internal/index/reuse"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -226,7 +225,7 @@ func (f *finder) carryProfile() {
 		}
 		p = reuse.TranslateProfile(p, indexesOf(earlier), indexesOf(f.img))
 		if len(p.Ranges) > 0 {
-			f.o.mergeProfile(new(published.ProfileMerger), f.img, key, p)
+			f.o.mergeProfile(f.img, p)
 		}
 		return
 	}

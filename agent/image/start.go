@@ -8,7 +8,6 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
-	"github.com/muster-hpc/muster/agent/internal/index/published"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
@@ -67,7 +66,7 @@ func KeepProfile(st *store.Store, img origin.Image, job string, profile []byte) 
 	loader := layerindex.In(st).Loader()
 	defer loader.Close()
 	if indexed, ok := withCachedIndexes(loader, img, scopesOf(job)...); ok {
-		Options{Store: st}.withDefaults().mergeProfile(new(published.ProfileMerger), indexed, indexed.StartKey(), p)
+		Options{Store: st}.withDefaults().mergeProfile(indexed, p)
 	}
 	return nil
 }
@@ -92,7 +91,7 @@ func (s *Surveyed) StartRanges() map[ztoc.Digest][]ztoc.Range {
 	}
 	tables := make([]*ztoc.Ztoc, len(s.Tables))
 	out := map[ztoc.Digest][]ztoc.Range{}
-	for _, r := range p.Ranges {
+	for _, r := range p.Beginning().Ranges {
 		if r.Layer < 0 || r.Layer >= len(tables) || s.Tables[r.Layer] == nil {
 			continue
 		}

@@ -88,6 +88,7 @@ func Survey(ctx context.Context, opts Options) (*Surveyed, error) {
 	if len(f.missing()) == 0 { // the key of a profile depends on the indexes
 		s.Start = f.img.StartKey()
 		f.cacheProfile()
+		f.cacheHints()
 		s.Profile = KeptProfile(o.Store, s.Start)
 	}
 	s.Bytes = r.fetched + f.fetched + blobs.chain.Stats().OriginBytes

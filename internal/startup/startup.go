@@ -13,6 +13,8 @@ const (
 	Period = 5 * time.Second
 	// MaxPeriod is the maximum time to wait for a starting program to stop reading from the image.
 	MaxPeriod = 4 * Period
+	// Recorded is how long after its first read a program's startup profile goes on after a pause.
+	Recorded = 2 * time.Minute
 	// maxMisses is the number of cache misses after which Grace stops delaying the download. This many misses mean that prefetching has
 	// failed to predict what the program reads.
 	maxMisses = 8

@@ -119,6 +119,11 @@ func buildMixed(_ context.Context, b *build) error {
 // EStargz makes an eStargz layer as ctr-remote does, with chunks of 4 MiB.
 func EStargz(archive []byte) (Blob, error) { return eStargz(archive, 0) }
 
+// PrioritizedEStargz makes an eStargz layer whose first files are to be prefetched, as 'ctr-remote image optimize' does.
+func PrioritizedEStargz(archive []byte, first ...string) (Blob, error) {
+	return buildStargz(archive, MediaLayerGzip, nil, estargz.WithCompressionLevel(gzip.BestSpeed), estargz.WithPrioritizedFiles(first))
+}
+
 // eStargz makes an eStargz layer with chunks of chunkSize bytes, 0 for the usual 4 MiB.
 func eStargz(archive []byte, chunkSize int) (Blob, error) {
 	return buildStargz(archive, MediaLayerGzip, nil, estargz.WithChunkSize(chunkSize), estargz.WithCompression(&pooledGzip{

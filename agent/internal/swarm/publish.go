@@ -11,6 +11,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/index/published"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/internal/startup"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -18,7 +19,7 @@ const (
 	publishTimeout = 5 * time.Minute
 	publishedTTL   = 24 * time.Hour // after which an entry may have been pruned
 	// startupPeriod is when a job that is still running publishes its startup profile.
-	startupPeriod = 2 * time.Minute
+	startupPeriod = startup.Recorded + startup.MaxPeriod
 )
 
 // A publisher writes what a job has learned about its image to Options.IndexLocation, on the job's first resolver only.

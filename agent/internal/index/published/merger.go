@@ -11,7 +11,7 @@ import (
 // to be bulk reads (long sequential reads that are not part of startup).
 type ProfileMerger struct {
 	base lazyfs.Profile // the stored profile before this run's profile was merged into it
-	last lazyfs.Profile // the last profile that Merge reported as changed
+	last lazyfs.Profile // the last profile that Merge reported as changed, as it reads back from storage
 }
 
 // Merge merges version, the run's latest profile, into stored. It returns the profile to store, and whether that profile
@@ -22,7 +22,11 @@ func (m *ProfileMerger) Merge(stored, version lazyfs.Profile) (_ lazyfs.Profile,
 		m.base = stored
 	}
 	merged := m.base.Merge(version)
-	if slices.Equal(merged.Ranges, stored.Ranges) || !storedByThisRun && merged.Bytes() <= stored.Bytes()+stored.Bytes()/20 {
+	if merged.Bytes() > lazyfs.MaxProfileBytes { // storing rounds it to pages
+		merged, _ = lazyfs.DecodeProfile(merged.Encode())
+	}
+	negligible := !storedByThisRun && merged.Bytes() <= stored.Bytes()+stored.Bytes()/20
+	if negligible || slices.Equal(merged.Ranges, stored.Ranges) {
 		return stored, false
 	}
 	m.last = merged

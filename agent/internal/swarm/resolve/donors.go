@@ -83,7 +83,7 @@ func (d donation) addTo(spec *planner.JobSpec, generated Generated, found *image
 	extended.Blobs = slices.Concat(spec.Blobs[:ReuseBlob], []planner.Blob{describe(planner.Meta, d.plan.Encode())},
 		spec.Blobs[ReuseBlob:layers], indexes, spec.Blobs[layers:], donors)
 	extended.SetDonors(len(donors))
-	startup := d.plan.Startup(profile, unpack(found.Tables), donorIndexes)
+	startup := d.plan.Startup(profile.Beginning(), unpack(found.Tables), donorIndexes)
 	for n := range extended.Blobs {
 		if b := &extended.Blobs[n]; d.plan.Layer(b.BlobRef) != nil || extended.IsDonor(n) {
 			b.First = startup[b.Digest]

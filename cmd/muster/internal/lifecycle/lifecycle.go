@@ -85,8 +85,10 @@ func (i *Image) record(ctx context.Context, server *lazyfs.Server) {
 	if i.publishing == nil {
 		return
 	}
-	server.CheckpointProfile(ctx, i.publishing.profileGrew)
-	i.publishing.profileIsFinal()
+	for server.Recording() && ctx.Err() == nil {
+		server.CheckpointProfile(ctx, i.publishing.profileGrew)
+		i.publishing.readsPaused()
+	}
 }
 
 // awaitTurn blocks until the background download may begin, and reports whether this process should also export the image.

@@ -19,7 +19,7 @@ type Destination struct {
 	Name     string
 	Location origin.IndexLocation
 	// IsDirectory is true if Location is a directory. Replacing an entry there is cheap, so the startup profile is rewritten as it grows. A
-	// registry would keep every version, so it receives only the final profile.
+	// registry would keep every version, so it receives the profile only when the program pauses or ends.
 	IsDirectory bool
 	// Sources lists where to look for indexes that the user has built on other nodes. Those indexes are also published to Location.
 	Sources []origin.IndexLocation
@@ -30,7 +30,8 @@ type Destination struct {
 type publishing struct {
 	cancel         context.CancelFunc
 	writers        sync.WaitGroup
-	grown          []chan struct{} // signals that the profile has grown; one channel per directory destination
+	all            []chan struct{} // for each destination, signals that the profile is due
+	directories    []chan struct{} // those of directories
 	final          chan struct{}   // closed by profileIsFinal
 	profileIsFinal func()
 }
@@ -49,10 +50,10 @@ func (i *Image) Publish(destinations []Destination) {
 	var indexes sync.WaitGroup
 	for _, d := range destinations {
 		publisher := i.Publisher(d.Name, d.Location)
-		var grown chan struct{}
+		grown := make(chan struct{}, 1)
+		p.all = append(p.all, grown)
 		if d.IsDirectory {
-			grown = make(chan struct{}, 1)
-			p.grown = append(p.grown, grown)
+			p.directories = append(p.directories, grown)
 		}
 		indexes.Add(1)
 		p.writers.Go(func() {
@@ -85,7 +86,13 @@ func (p *publishing) putProfiles(ctx context.Context, publisher *image.Publisher
 }
 
 func (p *publishing) profileGrew() {
-	for _, grown := range p.grown {
+	for _, grown := range p.directories {
+		await.Poke(grown)
+	}
+}
+
+func (p *publishing) readsPaused() {
+	for _, grown := range p.all {
 		await.Poke(grown)
 	}
 }

@@ -1,0 +1,83 @@
+package image
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"slices"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/panics"
+	"github.com/muster-hpc/muster/lazyfs"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// A hint is a range of a decompressed layer that the image's publisher has marked for prefetching, with SOCI or eStargz.
+type hint struct {
+	lazyfs.ProfileRange
+	priority int // lower values come first
+}
+
+// estargzHints returns the prioritized files of a layer, whose table of contents has just been parsed.
+func estargzHints(layer int, z *ztoc.Ztoc) []hint {
+	return []hint{{ProfileRange: lazyfs.ProfileRange{Layer: layer, End: z.Prioritized()}}}
+}
+
+// fetchPrefetchList begins to download SOCI's prefetch list of a layer. The result is nil if there is no usable one.
+func (f *finder) fetchPrefetchList(ctx context.Context, ix *foundIndex, layer ztoc.Digest) <-chan []byte {
+	list := make(chan []byte, 1)
+	d, listed := ix.Prefetch[layer]
+	_, hasOtherSpans := ix.packed[layer] // the list counts the spans of SOCI's layer index
+	if !listed || hasOtherSpans || ix.profile != nil {
+		close(list)
+		return list
+	}
+	go panics.Log(func() {
+		defer close(list)
+		ctx, cancel := origin.Optional(ctx)
+		defer cancel()
+		b, err := origin.ReadBlob(ctx, f.o.Repo, d, maxProfile)
+		if err != nil {
+			f.o.Log.Info("ignoring a SOCI prefetch list", "layer", layer, "cause", err)
+			return
+		}
+		list <- b
+	})
+	return list
+}
+
+// sociHints decodes a prefetch list for the layer index z. It skips what it does not understand.
+func sociHints(layer int, z *ztoc.Ztoc, encoded []byte) (hints []hint) {
+	var list struct {
+		Version string `json:"version"`
+		Spans   []struct {
+			First    int `json:"start_span"`
+			Last     int `json:"end_span"`
+			Priority int `json:"priority"`
+		} `json:"prefetch_spans"`
+	}
+	if json.Unmarshal(encoded, &list) != nil || list.Version != "1.0" {
+		return nil
+	}
+	for _, s := range list.Spans {
+		if last := min(s.Last, z.NumSpans()-1); s.First >= 0 && s.First <= last {
+			r := lazyfs.ProfileRange{Layer: layer, Start: z.Span(s.First).Out.Start, End: z.Span(last).Out.End}
+			hints = append(hints, hint{r, s.Priority})
+		}
+	}
+	return hints
+}
+
+// cacheHints makes the hints of all layers the startup profile of an image that has none.
+func (f *finder) cacheHints() {
+	hints := slices.Concat(f.hints...)
+	slices.SortStableFunc(hints, func(a, b hint) int { return cmp.Compare(a.priority, b.priority) })
+	var p lazyfs.Profile
+	for _, h := range hints {
+		p.Ranges = append(p.Ranges, h.ProfileRange)
+	}
+	if p.Bytes() > 0 && !f.o.Store.Has(store.KindProfile, f.img.StartKey()) {
+		f.o.mergeProfile(f.img, p)
+	}
+}
