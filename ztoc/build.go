@@ -29,7 +29,7 @@ type BuildOptions struct {
 	// about a third as much CPU as inflating.
 	HashInflated bool
 	// FileDigests makes Build compute Ztoc.FileDigests on another goroutine. This takes at most as much CPU time as HashInflated.
-	// On a CPU that hashes in vector lanes, it takes a fraction of that time and up to 20 MiB of memory.
+	// On a CPU that hashes in vector lanes, it takes a fraction of that time and up to 20 MiB of memory for every eight Cores.
 	FileDigests bool
 	// MaxBlock is the largest deflate block or zstd frame that may be in one span. 0: MaxBlock.
 	MaxBlock int64
@@ -80,7 +80,7 @@ func Build(r io.Reader, o BuildOptions) (*Ztoc, Sums, error) {
 	entries := newEntryWriter()
 	l := openLayer(r, &o)
 	if o.FileDigests {
-		l.files = newFileHasher()
+		l.files = newFileHasher(max(o.Cores, 1))
 	}
 	sums, tarEnd, err := l.walk(&o, entries.add)
 	digests := l.files.finish()
@@ -98,7 +98,7 @@ func Build(r io.Reader, o BuildOptions) (*Ztoc, Sums, error) {
 	z := &Ztoc{
 		Tool: o.Tool, Format: sums.Format, Blob: sums.Blob, BlobSize: sums.BlobSize,
 		InflatedSize: sums.InflatedSize, TarSize: tarEnd, SpanSize: o.SpanSize,
-		rows: l.spans.rows, chunks: l.spans.hasher.chunks, windows: l.spans.windows, toc: toc, digests: digests,
+		rows: l.spans.packer.rows, chunks: l.spans.hasher.chunks, windows: l.spans.packer.windows, toc: toc, digests: digests,
 	}
 	if err := z.check(); err != nil {
 		return nil, sums, err
@@ -150,10 +150,11 @@ func (b *buffer) Release() {
 // A layer is one pass over a blob. These goroutines work on it at once:
 //
 //	reader    reads the blob ahead
-//	digester  digests of the blob and of its spans, what their windows need, packing of the windows
+//	digester  digests of the blob and of its spans
+//	packers   what the spans need of their windows, packed; with few cores the digester does this
 //	(caller)  inflates, or has others inflate, finds where spans end and reads the tar headers
 //	diffID    digest of the inflated layer, if wanted
-//	files     digests of the files, if wanted
+//	files     digests of the files, if wanted; several with many cores
 //
 // Every channel between them is bounded, so memory is the same for any size of layer, but for the
 // table itself. Inflating takes longest and waits for nobody but the slowest of the others.
@@ -180,7 +181,7 @@ type layer struct {
 }
 
 func openLayer(r io.Reader, o *BuildOptions) *layer {
-	l := &layer{o: o, in: make(chan *buffer, 8), stop: make(chan struct{}), spans: newSpanDigester()}
+	l := &layer{o: o, in: make(chan *buffer, 8), stop: make(chan struct{}), spans: newSpanDigester(max(o.Cores, 1))}
 	l.workers.Go(func() { l.read(r) })
 	return l
 }
@@ -331,7 +332,7 @@ func (l *layer) walk(o *BuildOptions, add func(*Entry) error) (sums Sums, tarEnd
 	}
 	l.workers.Wait()
 	sums.BlobSize = l.taken
-	sums.Blob = l.spans.hasher.finish(l.spans.rows)
+	sums.Blob = l.spans.hasher.finish(l.spans.packer.rows)
 	if err != nil {
 		partial := errors.Is(err, ErrTooLarge) // the digest covers only what was read
 		if o.Want != "" && o.Want != sums.Blob && !partial && (errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnsupported)) {

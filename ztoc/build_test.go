@@ -170,8 +170,8 @@ func TestBuildCores(t *testing.T) {
 	layer = tarOf(t, fs...)
 	blob := gz(t, layer)
 	var want []byte
-	for _, cores := range []int{1, 2, 3} {
-		z, _, err := Build(bytes.NewReader(blob), BuildOptions{Cores: cores, Want: DigestOf(blob), DiffID: DigestOf(layer)})
+	for _, cores := range []int{1, 2, 24} {
+		z, _, err := Build(bytes.NewReader(blob), BuildOptions{Cores: cores, FileDigests: true, Want: DigestOf(blob), DiffID: DigestOf(layer)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -179,6 +179,7 @@ func TestBuildCores(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+		b = append(b, z.FileDigests().Encode()...)
 		if want == nil {
 			want = b
 		}

@@ -46,7 +46,7 @@ func TestIndexDoesNotDependOnCores(t *testing.T) {
 		var first []byte
 		for _, cores := range []int{1, 30, 192} {
 			arriving := unevenReader{bytes.NewReader(blob), rand.New(rand.NewPCG(1, uint64(cores)))}
-			z, _, err := Build(arriving, BuildOptions{Cores: cores, SpanSize: spanSize, MaxBlock: 1 << 20})
+			z, _, err := Build(arriving, BuildOptions{Cores: cores, SpanSize: spanSize, MaxBlock: 1 << 20, FileDigests: true})
 			if err != nil {
 				t.Fatalf("spans of %d bytes, %d cores: %v", spanSize, cores, err)
 			}
@@ -54,6 +54,7 @@ func TestIndexDoesNotDependOnCores(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+			packed = append(packed, z.FileDigests().Encode()...)
 			if first == nil {
 				first = packed
 			}

@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
@@ -250,7 +251,7 @@ func (im *Image) forSOCI(ctx context.Context, l origin.Descriptor, z *ztoc.Ztoc,
 	if z.SpanSize == span || z.Format != ztoc.FormatGzip {
 		return ztoc.EncodeSOCI(z)
 	}
-	b := im.o.builder(0)
+	b := im.o.builder(coresFor(l, l.Size, 1, new(rootfs.Budget)))
 	b.SpanSize = span
 	b.NoDigests = layerindex.In(im.o.Store).HasDigests(l.Digest, layerindex.Trusted)
 	z, err := b.Index(ctx, l, im.blobs.source(ctx, l))

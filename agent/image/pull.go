@@ -9,6 +9,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/internal/panics"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -30,6 +31,12 @@ func (o Options) builder(cores int) layerindex.Builder {
 	return layerindex.Builder{Cache: o.Store, SpanSize: o.SpanSize, Tool: o.Tool, Cores: cores, Log: o.Log}
 }
 
+// coresFor returns the cores that decompress l, out of layers with total bytes of which so many are indexed concurrently.
+func coresFor(l origin.Descriptor, total int64, concurrent int, memory *rootfs.Budget) int {
+	share := layerindex.Cores(l.Size, total, runtime.GOMAXPROCS(0))
+	return memory.Cores(min(share, layerindex.MaxWorkers()), concurrent)
+}
+
 // pullMissing fetches the layers without an index, and builds their indexes while they arrive.
 func (f *finder) pullMissing(ctx context.Context) error {
 	wanted := f.wanted()
@@ -43,8 +50,7 @@ func (f *finder) pullMissing(ctx context.Context) error {
 	g, ctx := panics.WithContext(ctx)
 	g.SetLimit(parallelPulls())
 	for _, i := range wanted {
-		cores := layerindex.Cores(f.layer(i).Size, total, runtime.GOMAXPROCS(0))
-		cores = f.budget.Cores(min(cores, layerindex.MaxWorkers()), min(len(wanted), parallelPulls()))
+		cores := coresFor(f.layer(i), total, min(len(wanted), parallelPulls()), f.budget)
 		g.Go(func() error { return f.pull(ctx, i, cores) })
 	}
 	if err := g.Wait(); err != nil {

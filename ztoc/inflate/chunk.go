@@ -6,9 +6,12 @@ const (
 	chunkSize = 2 << 20   // compressed bytes per chunk, except in tests; in a large chunk, less of the output needs markers
 	pieceSize = 1 << 20   // approximate decompressed bytes per piece
 	maxPieces = 16        // pieces per chunk, on average, above which decoding falls back to one core
-	wideSize  = 2 << 20   // bytes that a worker may decode with markers before it must wait for the window
 	stepSize  = 128 << 10 // bytes that a worker decodes between checks of the shared state
 )
+
+// wideSize returns how many bytes each of n workers may decode with markers before it must wait for the window. The rest of such a
+// chunk is decoded only after the previous one, which limits many workers. Few gain more by waiting, since markers halve their speed.
+func wideSize(n int) int { return min(max(2, n/2), 12) << 20 }
 
 // A piece is a buffer of decompressed data, buf[windowSize:][:n], preceded by its window.
 type piece struct {

@@ -13,6 +13,7 @@ type workerPool struct {
 	size       int64 // of every chunk but the last
 	ahead      int   // number of chunks whose input a worker may wait for, including its own
 	pieceLimit int64 // maximum number of pieces in use
+	wideSize   int
 	tasks      chan *chunk
 	stop       chan struct{} // closed to stop
 	slots      chan struct{} // semaphore with one element for each running worker
@@ -34,7 +35,7 @@ type workerPool struct {
 func newWorkerPool(begin, size int64, n int) *workerPool {
 	w := &workerPool{
 		begin: begin, size: size, inputEnd: begin, ahead: n + 2, tasks: make(chan *chunk, n+3), stop: make(chan struct{}),
-		slots: make(chan struct{}, n), pieceLimit: maxPieces * int64(n+3),
+		slots: make(chan struct{}, n), pieceLimit: maxPieces * int64(n+3), wideSize: wideSize(n),
 	}
 	w.cond.L = &w.mu
 	return w
