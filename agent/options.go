@@ -11,6 +11,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/daemon/containerd"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/swarm"
 	"github.com/muster-hpc/muster/agent/internal/swarm/indexer"
 	"github.com/muster-hpc/muster/agent/internal/swarm/transfer"
@@ -75,7 +76,7 @@ type Options struct {
 	BusyCPU              int   // percent of all cores for that work, besides idle time. Default 1
 	BusyBandwidth        int64 // its disk and network traffic in bytes per second. Default 1 GB
 
-	Requests  int           // concurrent registry requests per job. Default 16
+	Requests  int           // concurrent registry requests per job. Default 32
 	Patience  time.Duration // how long a failing registry is retried. Default 1 minute
 	Introduce time.Duration // how long a peer's request for an unknown plan waits for it. Default 500 ms
 	Absent    time.Duration // how long Stage waits for an unreachable node. Default 30 s
@@ -123,7 +124,7 @@ func (o Options) withDefaults() Options {
 	o.Absent = cmp.Or(max(o.Absent, 0), 30*time.Second)
 	o.Ask = cmp.Or(max(o.Ask, 0), 3*time.Second)
 	o.Drain = cmp.Or(max(o.Drain, 0), 20*time.Second)
-	o.Requests = cmp.Or(max(o.Requests, 0), 16)
+	o.Requests = cmp.Or(max(o.Requests, 0), policy.NodeRequests)
 	o.BusyCPU, o.BusyBandwidth = cmp.Or(max(o.BusyCPU, 0), 1), cmp.Or(max(o.BusyBandwidth, 0), 1e9)
 	o.Peer.Demand = cmp.Or(max(o.Peer.Demand, 0), transfer.DemandConns)
 	o.Trust = cmp.Or(o.Trust, TrustTwo)

@@ -17,7 +17,7 @@ store:
 
 origin:
   # Concurrent requests per registry host, for all jobs together. A quarter is reserved for cache misses.
-  # 0: agent.requests in the agent, 8 in other commands. Too many can trigger rate limits.
+  # 0: agent.requests in the agent, up to 32 in other commands. Too many can trigger rate limits.
   connections: 0
   # How long to retry an unresponsive registry. 0: 5m, or 1m in the agent. If it is too short, a registry restart causes
   # read errors in jobs.
@@ -100,8 +100,8 @@ agent:
   # How long to wait for staging in progress after SIGTERM.
   drain: 20s
   # Concurrent registry requests per staging operation on this node, within origin.connections.
-  # Fewer are used for a nearby registry.
-  requests: 16
+  # Fewer are used if they fill the link.
+  requests: 32
   # How long to keep an idle mount for the same user's next job. 0: disabled. It is unmounted earlier if memory runs
   # low.
   spare: 0s

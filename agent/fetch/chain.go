@@ -103,6 +103,9 @@ type Options struct {
 	// Reserved is how many of those requests are reserved for demand reads, so that a reader never waits for a prefetch
 	// to finish. The default is a quarter, and at least 1.
 	Reserved int
+	// Ramp, unless nil, raises the limit for streams and prefetches while readers wait and throughput grows, up to three quarters
+	// of 32 requests.
+	Ramp *policy.Ramp
 	// Unit is the aligned size to which smaller reads are widened, a multiple of 4 KiB. If it is too small, each read
 	// costs a round trip. If it is too large, reads download and wait for unneeded data. Default 256 KiB.
 	Unit int64
@@ -190,6 +193,7 @@ type Chain struct {
 	closed  bool
 	stats   Stats
 	link    link
+	waited  time.Time // when data last arrived for a blob that a reader was waiting for
 
 	sleepers int // requests so far whose body was a Sleeper
 }

@@ -14,6 +14,10 @@ const (
 
 	maxRoundTrip = 4 << 20 // bounds link.roundTrip
 	minSegment   = 8 << 20 // bytes of one request of a parallel stream
+
+	// recentWait is how long after a reader's wait the download still counts as awaited. Segments arrive together, so a reader
+	// that keeps up with them waits only now and then.
+	recentWait = time.Second
 )
 
 // A link estimates the connection to the origin from recent requests. It is guarded by Chain.mu.
@@ -59,6 +63,33 @@ func (c *Chain) roundTrip() int64 { return min(c.link.roundTrip(), c.o.Window/8/
 // segment returns the request size of a parallel stream, chosen so that a connection is idle for at most about a fifth
 // of the time.
 func (c *Chain) segment() int64 { return max(minSegment, 4*c.roundTrip()) }
+
+// width returns how many streams and prefetches may run at once.
+func (c *Chain) width() int {
+	usual := c.o.Requests - c.o.Reserved
+	if c.o.Ramp == nil || time.Since(c.waited) > recentWait {
+		return usual
+	}
+	return max(usual, min(c.o.Ramp.Requests(), policy.NodeRequests*3/4))
+}
+
+// measure tells Options.Ramp of n bytes that f has received, and starts the requests that it adds.
+func (c *Chain) measure(f *request, n int, awaited bool) {
+	if c.o.Ramp == nil {
+		return
+	}
+	if awaited {
+		c.waited = f.lastReceived
+	}
+	grown := c.o.Ramp.Received(int64(n), c.running[demand]+c.running[streaming]+c.running[prefetch])
+	if !grown {
+		return
+	}
+	if f.stream != nil {
+		f.stream.fillWindow()
+	}
+	c.dispatch()
+}
 
 // readAhead prefetches the data after a miss that continues a sequential read. It fetches at most as much as the reader
 // has covered so far, which bounds the waste when the reader stops.

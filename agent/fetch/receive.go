@@ -205,6 +205,7 @@ func (f *request) grow() {
 func (c *Chain) arrived(f *request, n int) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	awaited := f.b.awaitedUrgently(ztoc.Range{End: f.b.ref.Size})
 	old := len(f.buf)
 	f.buf = f.buf[:old+n]
 	for w := range f.b.waiters {
@@ -217,6 +218,7 @@ func (c *Chain) arrived(f *request, n int) bool {
 	f.b.fetchedBytes += int64(n)
 	f.lastReceived = time.Now()
 	c.stats.OriginBytes += int64(n)
+	c.measure(f, n, awaited)
 	return !f.unstored && (len(f.buf) == cap(f.buf) || f.smallPieces && f.pos%ztoc.SmallPiece == 0 || f.pos >= f.end)
 }
 

@@ -5,9 +5,11 @@ import (
 	"errors"
 	"io"
 	"sync"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/internal/panics"
@@ -29,6 +31,7 @@ type blobs struct {
 	o        Options
 	upstream fetch.Origin
 	chain    *fetch.Chain
+	ramp     *policy.Ramp // nil if the number of requests is fixed
 	grace    *startup.Grace
 	crcs     sync.Map // maps the digest of each pulled and verified layer to its CRC in hex; see verifier
 
@@ -41,15 +44,19 @@ type blobs struct {
 
 func newBlobs(o Options, upstream fetch.Origin) *blobs {
 	b := &blobs{o: o, upstream: upstream, grace: startup.NewGrace(), derived: map[ztoc.Digest]origin.Descriptor{}}
-	b.chain = o.newChain(b)
+	fromRegistry := o.Repo != nil && !o.Repo.Reference().IsLocal() && !o.Unclaimed
+	if fromRegistry && o.Requests == 0 {
+		b.ramp = new(policy.Ramp)
+	}
+	b.chain = o.newChain(b, b.ramp)
 	return b
 }
 
-func (o Options) newChain(from fetch.Origin) *fetch.Chain {
+func (o Options) newChain(from fetch.Origin, ramp *policy.Ramp) *fetch.Chain {
 	c := fetch.Options{
 		Origin: from, Requests: o.Requests, Temporary: o.Temporary, Patience: o.Patience, OnEvent: o.OnFetch,
-		PatientPrefetch: o.PatientPrefetch,
-		Unit:            store.BlockSize, // other nodes fetch the surroundings, and a reader would wait for them too
+		PatientPrefetch: o.PatientPrefetch, Ramp: ramp,
+		Unit: store.BlockSize, // other nodes fetch the surroundings, and a reader would wait for them too
 	}
 	if o.Alone {
 		c.Unit, c.MaxUnit = 0, 4*ztoc.PieceSize
@@ -115,7 +122,7 @@ func (b *blobs) layerOf(blob ztoc.Digest) (origin.Descriptor, *fetch.Chain) {
 		return layer, nil
 	}
 	if b.layers == nil {
-		b.layers = b.o.newChain(b.upstream)
+		b.layers = b.o.newChain(b.upstream, nil)
 	}
 	return layer, b.layers
 }
@@ -146,6 +153,9 @@ func (b *blobs) Blob(ctx context.Context, blob ztoc.Digest, r ztoc.Range) (io.Re
 // fetch reads a range of a blob from upstream. If a reader is waiting for the range, fetch reports a cache miss to b.grace. A
 // response that comes wholly or partly from another cache does not count as a miss.
 func (b *blobs) fetch(ctx context.Context, blob ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+	if b.ramp != nil {
+		ctx = origin.OnQuiet(ctx, func(time.Duration) { b.ramp.Retreat() })
+	}
 	body, err := b.upstream.Blob(ctx, blob, r)
 	if _, isCached := body.(interface{ Cached() }); !isCached && fetch.Priority(ctx) == ztoc.Demand {
 		b.grace.Miss()

@@ -71,7 +71,7 @@ type Options struct {
 	Table    *os.File
 	Tool     string            // what tables built here say they were built by
 	Progress *Progress         // may be nil
-	Requests int               // to the origin at once; 0: the chain's default
+	Requests int               // to the origin at once; 0: as many as fill the link
 	OnFetch  func(fetch.Event) // told of each request to the origin; may be nil
 	// OnReadWait receives the time that programs have waited for data; see lazyfs.Config.OnReadWait.
 	OnReadWait func(added time.Duration)

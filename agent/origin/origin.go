@@ -87,7 +87,7 @@ type Options struct {
 	ResolveWait time.Duration
 	// MaxConns bounds the requests in flight per host, each of which takes a connection. Once the registry's bandwidth
 	// is saturated, more connections slow downloads: each gets less, and slow ones are mistaken for faults. The default
-	// is 8. The prefetch of a fetch.Chain leaves a quarter of them free, and is interrupted if other requests need
+	// is 32. The prefetch of a fetch.Chain leaves a quarter of them free, and is interrupted if other requests need
 	// more.
 	MaxConns int
 	// SharesLimit, if set, is a client whose MaxConns applies to the requests of both together.
@@ -112,7 +112,7 @@ func (o Options) withDefaults() Options {
 	o.MirrorIdle = cmp.Or(o.MirrorIdle, 2*time.Second)
 	o.RateWindow = cmp.Or(o.RateWindow, 5*time.Second)
 	o.MinRate = cmp.Or(o.MinRate, 8<<10)
-	o.MaxConns = cmp.Or(o.MaxConns, 8)
+	o.MaxConns = cmp.Or(o.MaxConns, 32)
 	o.CertsDir = cmp.Or(o.CertsDir, "/etc/containerd/certs.d")
 	o.Version = cmp.Or(o.Version, "devel")
 	if o.Proxy == nil {

@@ -24,6 +24,7 @@ const (
 type Link struct {
 	Near      bool  // its latency is known, and not worth hiding
 	RoundTrip int64 // the bandwidth-delay product of one response in bytes; 0 if it is near or unmeasured
+	Ramp      int   // Ramp.Requests if somebody waits for the download, and otherwise 0
 }
 
 // Distant reports whether a miss costs mostly latency. An idle link then does not shorten it, but fetching its
@@ -38,7 +39,7 @@ func (l Link) Window(run int64, seeds, requests int) int {
 	if run <= shortRun && !l.Near {
 		return most
 	}
-	return min(most, minRuns+int(l.RoundTrip/bytesPerExtraRun))
+	return min(most, max(l.Ramp, minRuns+int(l.RoundTrip/bytesPerExtraRun)))
 }
 
 // Lead returns the part of a run that must have arrived before the next one is requested. It may be empty.

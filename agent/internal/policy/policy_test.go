@@ -86,6 +86,9 @@ func TestWindow(t *testing.T) {
 		"short runs":             {slow, 64 << 10, 2, 8, 6},
 		"short runs, unmeasured": {Link{}, 64 << 10, 2, 8, 6},
 		"many seeds":             {far, 8 << 20, 16, 8, 4},
+		"ramp":                   {Link{Ramp: 40}, 8 << 20, 1, 32, 24},
+		"ramp, the site's limit": {Link{Ramp: 40}, 8 << 20, 1, 4, 3},
+		"ramp, the job's limit":  {Link{Ramp: 40}, 8 << 20, 16, 32, 4},
 		"few requests":           {far, 8 << 20, 2, 4, 3},
 	} {
 		if got := tc.link.Window(tc.run, tc.seeds, tc.requests); got != tc.want {

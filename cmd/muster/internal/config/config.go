@@ -29,7 +29,7 @@ type Config struct {
 		AllowNetworkFS bool   `mapstructure:"allow-network-fs" help:"allow the cache on a network file system"`
 	} `mapstructure:"store"`
 	Origin struct {
-		Connections     int           `mapstructure:"connections" help:"concurrent requests per registry host, for all jobs together; 0: agent.requests in the agent, otherwise 8"`
+		Connections     int           `mapstructure:"connections" help:"concurrent requests per registry host, for all jobs together; 0: agent.requests in the agent, otherwise up to 32"`
 		Patience        time.Duration `mapstructure:"patience" help:"how long to retry an unresponsive registry; 0: 5m, or 1m in the agent"`
 		ResolvePatience time.Duration `mapstructure:"resolve-patience" help:"how long to retry manifest and token requests; the last attempt may add 10s; 0: 20s"`
 		PlainHTTP       []string      `mapstructure:"plain-http" help:"registries (host or host:port) to contact without TLS, in addition to localhost"`
@@ -137,7 +137,7 @@ func Default() Config {
 		c.Agent.RegistryNetworks = append(c.Agent.RegistryNetworks, n.String())
 	}
 	c.Agent.Drain = 20 * time.Second
-	c.Agent.Requests = 16
+	c.Agent.Requests = 32
 	c.Agent.FetchOn, c.Agent.ServeOthers = true, true
 	c.Agent.BusyCPU, c.Agent.BusyBandwidth = 1, 1e9
 	c.Hooks.Jobs = "/run/muster/jobs"

@@ -1,0 +1,90 @@
+package policy
+
+import (
+	"math"
+	"sync"
+	"time"
+)
+
+const (
+	// NodeRequests is the default limit on a node's concurrent requests to one registry.
+	NodeRequests = 32
+	// RampInterval is the time over which a Ramp measures throughput.
+	RampInterval = 200 * time.Millisecond
+
+	rampGain = 1.5
+	// staleIntervals is for how long requests must be far slower than the best rate, before that no longer counts.
+	staleIntervals = 15
+	retreatFor     = time.Minute
+)
+
+// A Ramp says how many requests a download keeps open while somebody waits for it: half as many again as would carry its
+// throughput, if each were as fast as requests have been at best. So the number grows for as long as throughput does, as with an
+// object store that limits each response. Once the link is full, more requests only slow each other, and the number stays.
+//
+// The zero Ramp is ready for use, and is safe for concurrent use.
+type Ramp struct {
+	mu sync.Mutex
+
+	// The current interval.
+	began    time.Time
+	bytes    int64
+	inFlight int // the most at one time
+
+	best     float64 // bytes per second of one request
+	stale    int     // consecutive intervals that call for fewer requests than were open
+	requests int
+
+	ceiling   int // applies for retreatFor
+	retreated time.Time
+}
+
+// Received records n bytes that have arrived while so many requests were open. It reports whether Requests has grown.
+func (r *Ramp) Received(n int64, inFlight int) (grown bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	now := time.Now()
+	if r.began.IsZero() {
+		r.began = now
+		return false
+	}
+	r.bytes, r.inFlight = r.bytes+n, max(r.inFlight, inFlight, 1)
+	took := now.Sub(r.began)
+	if took < RampInterval || r.bytes == 0 {
+		return false
+	}
+	before := r.requests
+	r.adjust(float64(r.bytes) / took.Seconds())
+	r.began, r.bytes, r.inFlight = now, 0, 0
+	return r.requests > before
+}
+
+func (r *Ramp) adjust(throughput float64) {
+	if r.stale == staleIntervals {
+		r.best = 0
+	}
+	r.best = max(r.best, throughput/float64(r.inFlight))
+	r.requests = int(math.Round(rampGain * throughput / r.best))
+	r.stale++
+	if r.requests >= r.inFlight {
+		r.stale = 0
+	}
+	if time.Since(r.retreated) < retreatFor {
+		r.requests = min(r.requests, r.ceiling)
+	}
+}
+
+// Retreat halves the number of requests after a 429, and keeps it from growing for a while.
+func (r *Ramp) Retreat() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.requests /= 2
+	r.ceiling, r.retreated = r.requests, time.Now()
+}
+
+// Requests is 0 until there is a measurement. Callers apply their own minimum and limit.
+func (r *Ramp) Requests() int {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.requests
+}
