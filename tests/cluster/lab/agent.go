@@ -31,6 +31,7 @@ type node struct {
 
 // StartOptions change what an agent is started with.
 type StartOptions struct {
+	Env []string // more environment variables
 	// Alone leaves the agent without anybody to join: it learns of others by host lists only.
 	Alone bool
 	// Set are settings by key, as the config file has them, instead of the lab's.
@@ -108,6 +109,7 @@ func (h *Host) Start(ctx context.Context, o StartOptions) error {
 	}
 	cmd := h.Command(binary, "agent", "--config", config)
 	cmd.Env = slices.DeleteFunc(h.env(), func(e string) bool { return strings.HasPrefix(e, "MUSTER_ORIGIN_PLAIN_HTTP=") }) // the file sets it
+	cmd.Env = append(cmd.Env, o.Env...)
 	cmd.Stdout, cmd.Stderr = log, log
 	// Tests stop agents. The test's own process group may be orphaned, where stopped processes get SIGHUP and SIGCONT.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}

@@ -48,6 +48,7 @@ func runCell(t *testing.T, s *site, col column, check func(*cell)) (problems, om
 	slices.SortFunc(c.hosts, func(a, b *lab.Host) int { return strings.Compare(a.Name, b.Name) })
 	c.part("", func() {
 		c.user = s.scheduler.newUser(c, number)
+		c.useCaches()
 		check(c)
 	})
 	t.Cleanup(func() {

@@ -35,7 +35,7 @@ func (s *site) startContainerd(*testing.T) error {
 	if s.hasLocation {
 		settings["index.location"] = s.location()
 	}
-	if err := l.Start(s.t.Context(), lab.StartOptions{Set: settings}, s.nodes...); err != nil {
+	if err := l.Start(s.t.Context(), lab.StartOptions{Set: settings, Env: []string{"GOMAXPROCS=" + nodeCores}}, s.nodes...); err != nil {
 		return err
 	}
 	for _, h := range s.nodes {

@@ -6,6 +6,7 @@
 //     a user starts a program.
 //  3. A cell runs one promise in one column. Each cell has its own user account and images, so cells can run in parallel on a
 //     few shared sites. A site is a cluster with a real Slurm, Flux or containerd, on which muster has its default settings.
+//     Its nodes appear to have 64 cores, and their caches already hold many images (used_node_test.go).
 //  4. A promise submits jobs and starts steps in them. Each task of a step is a shell that takes its commands from the
 //     test, so the promise decides when a task reads a file and when the task exits. When a step ends, the test kills the
 //     processes that the step has left, as a scheduler with cgroups does.

@@ -102,6 +102,7 @@ func newSites(t *testing.T) *sites {
 	t.Cleanup(server.Close)
 	s.direct = server.Listener.Addr().String()
 	must(s.push(t.Context(), programsImage, t.TempDir(), images.Image{Layers: []images.Blob{s.programs}, Config: imageConfig}))
+	must(s.fillUsedCache(t.Context()))
 	return s
 }
 
@@ -153,6 +154,11 @@ func (s *site) adopt(l *lab.Lab) error {
 		}
 		l.Close()
 	})
+	for _, h := range s.nodes {
+		if err := s.copyUsedCache(h.Store(), root); err != nil {
+			return err
+		}
+	}
 	_, err := s.run(root, s.login, "chmod 755 "+l.Dir+"; install -d -m 1777 "+s.location())
 	return err
 }
@@ -169,7 +175,10 @@ func (s *site) prepareNodes(t *testing.T, stepProgram string) error {
 		// Remove bubblewrap and Charliecloud, so that 'muster run' prefers Apptainer whenever Apptainer is on the job's PATH.
 		script := fmt.Sprintf(`cp -a %s/usr /; rm -f /usr/bin/bwrap /usr/bin/ch-run
 			install -d -m 1777 %s/disk; mount --bind %[2]s/disk %s
-			mknod -m 666 /run/fuse-device c 10 229; mount --bind /run/fuse-device /dev/fuse`, installed, h.Dir, localDisk)
+			mknod -m 666 /run/fuse-device c 10 229; mount --bind /run/fuse-device /dev/fuse
+			mkdir -p /etc/systemd/system/muster-agent.service.d
+			printf '[Service]\nEnvironment=GOMAXPROCS=%s\n' >/etc/systemd/system/muster-agent.service.d/cores.conf`,
+			installed, h.Dir, localDisk, nodeCores)
 		if s.hasLocation {
 			script += "\necho 'index: {location: " + s.location() + "}' >>/etc/muster/agent.yaml"
 		}

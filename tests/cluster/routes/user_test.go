@@ -27,6 +27,7 @@ func (s *site) command(u user, h *lab.Host, script string) *exec.Cmd {
 	id := strconv.Itoa(u.id)
 	cmd := h.Command("setpriv", "--reuid", id, "--regid", id, "--clear-groups", "sh", "-ec", `cd "$HOME"; `+script)
 	cmd.Env = slices.Concat(s.env, []string{"HOME=" + u.home, "TMPDIR=" + localDisk, "APPTAINER_NOHTTPS=1", "APPTAINER_DIR=" + s.apptainer})
+	cmd.Env = append(cmd.Env, "GOMAXPROCS="+nodeCores)
 	if u.id != 0 {
 		// Give each node its own cache. By default, muster puts the cache in the home directory if that directory is on a local file
 		// system. Here the home directory is local, but all simulated nodes share it, so they would also share the cache.

@@ -25,7 +25,7 @@ stop() {
 start() {
     umask 022
     mkdir -p "/run/$(setting RuntimeDirectory)"
-    run="env -i PATH=/usr/sbin:/usr/bin"
+    run="env -i PATH=/usr/sbin:/usr/bin $(setting Environment)"
     $run sh -c "$(setting ExecStartPre)" || exit
     $run setsid sh -c "exec $(setting ExecStart)" </dev/null >>"$log" 2>&1 &
     echo $! >"$pidfile"
