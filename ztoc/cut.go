@@ -31,12 +31,21 @@ func (l *layer) source(f Format, blob io.Reader) source {
 // inflate.Options.Cores describes, and one more for the buffers in between.
 func gzipReadAhead(cores int) int64 { return int64(max(cores, 1)+3+1) * (2 << 20) }
 
+// An arrivingBlob tells an inflate.Reader when it can read without waiting.
+type arrivingBlob struct {
+	io.Reader
+	l *layer
+}
+
+// Buffered returns a lower bound: each waiting buffer has at least one byte.
+func (b arrivingBlob) Buffered() int { return len(b.l.in) }
+
 // gzipSpans inflates gzip and cuts a span at each checkpoint.
 func (l *layer) gzipSpans(blob io.Reader) *gzipReader {
 	var z *inflate.Reader
 	first := true
 	l.ahead = gzipReadAhead(l.o.Cores)
-	z = inflate.NewReader(blob, inflate.Options{
+	z = inflate.NewReader(arrivingBlob{blob, l}, inflate.Options{
 		// SOCI cuts where more than its span size has been inflated since the last checkpoint.
 		Interval: l.o.SpanSize + 1,
 		Cores:    l.o.Cores,
