@@ -75,10 +75,6 @@ func newFinder(o Options, img origin.Image, b *blobs, loader *layerindex.Loader)
 	for i, l := range img.Layers {
 		f.reports = append(f.reports, LayerReport{Digest: l.Digest, Size: l.Size, MediaType: l.MediaType})
 		ix, err := loader.Load(l, o.scopes(img.Ref)...)
-		if err == nil && o.shouldReindex(l, ix) {
-			_ = layerindex.In(o.Store).Delete(l.Digest, layerindex.Trusted) // if it stays, it is used
-			ix, err = loader.Load(l, o.scopes(img.Ref)...)
-		}
 		if err == nil {
 			f.use(i, ix, ModeKept)
 		} else if !errors.Is(err, fs.ErrNotExist) {
@@ -86,15 +82,6 @@ func newFinder(o Options, img origin.Image, b *blobs, loader *layerindex.Loader)
 		}
 	}
 	return f
-}
-
-// shouldReindex reports whether a cached index is replaced by one that other nodes can use too. The cached one is correct, so a
-// start that it makes possible must not depend on the registry or fail instead.
-func (o Options) shouldReindex(l origin.Descriptor, cached layerindex.Index) bool {
-	if !cached.MayHaveSeekPoints(l) || o.RequireLazy || o.Table != nil {
-		return false
-	}
-	return o.ForIndex || o.Store.Present(l.Ref()) == l.Size
 }
 
 // scopes lists where the indexes of an image are looked for, the most trusted first.

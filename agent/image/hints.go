@@ -69,15 +69,33 @@ func sociHints(layer int, z *ztoc.Ztoc, encoded []byte) (hints []hint) {
 	return hints
 }
 
-// cacheHints makes the hints of all layers the startup profile of an image that has none.
-func (f *finder) cacheHints() {
-	hints := slices.Concat(f.hints...)
+// hintedProfile returns the hints of all layers, which must have their indexes. It leaves out those of an eStargz base image,
+// which describe another program.
+func (f *finder) hintedProfile() (p lazyfs.Profile) {
+	var hints []hint
+	extended := false // a large layer has been added since the image was optimized
+	for i, l := range slices.Backward(f.img.Layers) {
+		chunked := l.Index.Format.Chunked()
+		if !chunked && l.Size >= WholeBelow {
+			extended = true
+		}
+		if !chunked || !extended {
+			hints = slices.Concat(f.hints[i], hints)
+		}
+	}
 	slices.SortStableFunc(hints, func(a, b hint) int { return cmp.Compare(a.priority, b.priority) })
-	var p lazyfs.Profile
 	for _, h := range hints {
 		p.Ranges = append(p.Ranges, h.ProfileRange)
 	}
-	if p.Bytes() > 0 && !f.o.Store.Has(store.KindProfile, f.img.StartKey()) {
-		f.o.mergeProfile(f.img, p)
+	return p.Merge()
+}
+
+// cacheHints makes the hints the startup profile of an image that has none, and reports whether it did.
+func (f *finder) cacheHints() bool {
+	p := f.hintedProfile()
+	if len(p.Ranges) == 0 || f.o.Store.Has(store.KindProfile, f.img.StartKey()) {
+		return false
 	}
+	f.o.mergeProfile(f.img, p)
+	return true
 }

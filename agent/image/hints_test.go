@@ -43,7 +43,7 @@ func (w *world) expectProfile(want ...lazyfs.ProfileRange) {
 	if err != nil {
 		w.t.Fatal(err)
 	}
-	job, _ := lazyfs.DecodeProfile(surveyed.Profile)
+	job, _ := lazyfs.DecodeProfile(surveyed.Hints)
 	for i, got := range []lazyfs.Profile{w.open(s).Config().Profile, w.open(s).Config().Profile, job} {
 		if !slices.Equal(got.Ranges, want) {
 			w.t.Errorf("start %d has the profile %v, want %v", i, got.Ranges, want)

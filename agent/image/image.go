@@ -151,6 +151,7 @@ type Image struct {
 	config   lazyfs.Config
 	start    string
 	startKey string
+	hinted   bool                    // the profile is only a publisher's list, which may omit much
 	recorded published.ProfileMerger // updates the cached startup profile with this mount's reads
 	reserved *store.Reservation      // the image's space in the cache; nil if the image does not fit
 
@@ -211,7 +212,7 @@ func OpenResolved(ctx context.Context, img origin.Image, upstream fetch.Origin, 
 	}
 	f.cacheProfile()
 	f.carryProfile()
-	f.cacheHints()
+	im.hinted = f.cacheHints()
 	im.donors = f.openDonors(f.findPlan(ctx))
 	if plan := im.donors.plan; plan != nil {
 		f.img.Reuse = plan.Scope()
@@ -258,6 +259,9 @@ func (f *finder) findAll(ctx context.Context) error {
 		return err
 	}
 	f.o.Progress.phase("pull")
+	if err := f.reindex(ctx); err != nil {
+		return err
+	}
 	return f.pullMissing(ctx)
 }
 

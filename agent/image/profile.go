@@ -157,7 +157,7 @@ type Server interface {
 // Guess has s fetch ahead what the command will probably touch first, when nothing better is known. It returns
 // when the guess is made, long before everything has arrived; run it beside the mount.
 func (im *Image) Guess(ctx context.Context, s Server) {
-	if im.start != "guess" {
+	if im.start != "guess" && !im.hinted {
 		return
 	}
 	args := im.o.Command

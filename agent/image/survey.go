@@ -18,6 +18,7 @@ type Surveyed struct {
 	Reasons []string
 	Whole   string // names the layers that have to be fetched before the image can be mounted, and why; empty: none has to
 	Profile []byte // startup profile, encoded; nil: none is known
+	Hints   []byte // a profile from the publisher's prefetch lists, for want of a recorded one; may be nil
 	Start   string // names the profile in a store (KeptProfile); empty: not all indexes are known
 	Offline bool   // as Image.Offline
 	Bytes   int64  // that came from the origin
@@ -88,8 +89,10 @@ func Survey(ctx context.Context, opts Options) (*Surveyed, error) {
 	if len(f.missing()) == 0 { // the key of a profile depends on the indexes
 		s.Start = f.img.StartKey()
 		f.cacheProfile()
-		f.cacheHints()
 		s.Profile = KeptProfile(o.Store, s.Start)
+		if p := f.hintedProfile(); len(p.Ranges) > 0 {
+			s.Hints = p.Encode()
+		}
 	}
 	s.Bytes = r.fetched + f.fetched + blobs.chain.Stats().OriginBytes
 	return s, nil

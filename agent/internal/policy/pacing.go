@@ -17,6 +17,7 @@ const (
 	maxJobRuns       = 64        // in flight on all seeds together
 	bytesPerExtraRun = 512 << 10 // of one response's bandwidth-delay product
 	shortRun         = 1 << 20   // bytes of a run that costs mostly latency
+	shortRuns        = 12        // of those in flight per seed, at first
 	runOverlap       = 1 << 20   // bytes left of a run when the next is requested, to hide the registry's latency
 )
 
@@ -37,7 +38,7 @@ func (l Link) Distant() bool { return l.RoundTrip >= ztoc.PieceSize }
 func (l Link) Window(run int64, seeds, requests int) int {
 	most := max(minRuns, min(requests-requests/4, maxJobRuns/seeds)) // a quarter is reserved for misses
 	if run <= shortRun && !l.Near {
-		return most
+		return min(most, max(l.Ramp, shortRuns))
 	}
 	return min(most, max(l.Ramp, minRuns+int(l.RoundTrip/bytesPerExtraRun)))
 }

@@ -55,7 +55,7 @@ func (r *Ramp) Received(n int64, inFlight int) (grown bool) {
 	}
 	before := r.requests
 	r.adjust(float64(r.bytes) / took.Seconds())
-	r.began, r.bytes, r.inFlight = now, 0, 0
+	r.began, r.bytes, r.inFlight = now, 0, inFlight
 	return r.requests > before
 }
 
@@ -78,7 +78,7 @@ func (r *Ramp) adjust(throughput float64) {
 func (r *Ramp) Retreat() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.requests /= 2
+	r.requests = min(r.requests, r.inFlight) / 2
 	r.ceiling, r.retreated = r.requests, time.Now()
 }
 

@@ -46,5 +46,10 @@ func TestRampRetreatsAndRecovers(t *testing.T) {
 		if got := download(&r, 20*time.Second, 80, 10); got != 12 {
 			t.Errorf("%d requests a minute after a 429", got)
 		}
+		download(&r, 10*time.Second, 1000, 10)
+		r.Retreat()
+		if got := download(&r, time.Second, 1000, 10); got != 12 {
+			t.Errorf("%d requests after a 429 at the limit of 24", got)
+		}
 	})
 }

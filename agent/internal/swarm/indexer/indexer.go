@@ -63,7 +63,7 @@ func New(o Options) *Indexer {
 	return x
 }
 
-// Workers limits both the layers that are indexed at once and the cores for one layer. Each takes workerBytes, which is
+// Workers limits both the layers that are indexed at once and the cores for one layer. Each takes at least workerBytes, which is
 // most of an agent's memory.
 func Workers() int { return min(runtime.GOMAXPROCS(0), layerindex.MaxWorkers()) }
 

@@ -159,6 +159,9 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 	}
 	res.notLazy, res.offline, res.token, res.confirmed = found.Whole, found.Offline, search.Token(), search.Confirmed()
 	donation := earlier.use(ctx)
+	if found.Profile == nil {
+		found.Profile = found.Hints
+	}
 	if donation.token != nil { // it also covers the layers that both versions have
 		res.token = donation.token
 	}

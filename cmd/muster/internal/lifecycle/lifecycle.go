@@ -85,10 +85,15 @@ func (i *Image) record(ctx context.Context, server *lazyfs.Server) {
 	if i.publishing == nil {
 		return
 	}
-	for server.Recording() && ctx.Err() == nil {
+	const publishedPauses = 6 // a registry keeps every version
+	for pauses := 0; server.Recording() && ctx.Err() == nil; pauses++ {
 		server.CheckpointProfile(ctx, i.publishing.profileGrew)
-		i.publishing.readsPaused()
+		i.publishing.profileGrew()
+		if pauses < publishedPauses {
+			i.publishing.readsPaused()
+		}
 	}
+	i.publishing.profileIsFinal()
 }
 
 // awaitTurn blocks until the background download may begin, and reports whether this process should also export the image.

@@ -33,7 +33,7 @@ type Options struct {
 type Result struct {
 	Summary []Start `json:"summary"`
 	costmodel.Estimation
-	Model    string             `json:"model"` // what fitted parameters were fitted on
+	Model    string             `json:"model"`             // what fitted parameters were fitted on
 	Accuracy costmodel.Accuracy `json:"accuracy,omitzero"` // of the model's pulls from registries
 	Job      *jobspec.Job       `json:"job,omitempty"`
 	RunTime  float64            `json:"run_s,omitempty"`
