@@ -30,17 +30,18 @@ const (
 
 // A layerSnapshot is the state of a writable layer before the command starts, when it has only what muster has put there.
 type layerSnapshot struct {
-	upper  *os.Root
-	before map[string]syscall.Timespec
+	upper   *os.Root
+	workdir string
+	before  map[string]syscall.Timespec
 }
 
 // snapshotLayer returns nil if upper cannot be read. The methods accept nil.
-func snapshotLayer(upper string) *layerSnapshot {
+func snapshotLayer(upper, workdir string) *layerSnapshot {
 	root, err := os.OpenRoot(upper)
 	if err != nil {
 		return nil
 	}
-	l := &layerSnapshot{upper: root}
+	l := &layerSnapshot{upper: root, workdir: workdir}
 	l.before, _ = l.changeTimes(nil)
 	return l
 }
@@ -54,6 +55,8 @@ func (l *layerSnapshot) close() {
 // changeTimes lists the layer's files, links and deletions, except transient ones and those in the directories of skip.
 func (l *layerSnapshot) changeTimes(skip []string) (times map[string]syscall.Timespec, complete bool) {
 	times, skip = map[string]syscall.Timespec{}, slices.Concat(transientDirs, skip)
+	// A working directory has results, even if it is in /tmp or also serves as a cache.
+	searchWorkdir := hostpath.AnyContains(skip, l.workdir) && !slices.Contains(transientDirs, l.workdir)
 	visited := 0
 	_ = fs.WalkDir(l.upper.FS(), ".", func(name string, e fs.DirEntry, err error) error {
 		visited++
@@ -64,7 +67,12 @@ func (l *layerSnapshot) changeTimes(skip []string) (times map[string]syscall.Tim
 			return nil
 		}
 		name = "/" + name
-		transient := slices.Contains(skip, name) || hasTransientName(name)
+		if searchWorkdir && hostpath.Contains(name, l.workdir) {
+			return nil
+		}
+		inWorkdir := searchWorkdir && hostpath.Contains(l.workdir, name)
+		isSkipped := hostpath.AnyContains(skip, name) && !inWorkdir
+		transient := isSkipped || hasTransientName(name)
 		if transient && e.IsDir() {
 			return fs.SkipDir
 		}
@@ -96,7 +104,8 @@ func (l *layerSnapshot) describeChanges(env []string) string {
 	var transient, files []string
 	for _, kv := range env {
 		name, value, _ := strings.Cut(kv, "=")
-		if name == "TMPDIR" || strings.Contains(name, "CACHE") {
+		namesTransient := name == "TMPDIR" || strings.Contains(name, "CACHE")
+		if namesTransient && path.IsAbs(value) && path.Clean(value) != "/" {
 			transient = append(transient, path.Clean(value))
 		}
 	}

@@ -231,6 +231,9 @@ func (p *process) execute() error {
 	// Change to the working directory before dropping privileges, so that, as in Docker, the command's user needs no permission
 	// to enter it. If that fails, try again as the command's user, because NFS may deny access to root.
 	dirErr := unix.Chdir(p.Dir)
+	if p.NewKeyring {
+		_, _ = unix.KeyctlInt(unix.KEYCTL_JOIN_SESSION_KEYRING, 0, 0, 0, 0) // fails where keyrings are not available
+	}
 	if err := dropPrivileges(p); err != nil {
 		return err
 	}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"os"
+	"strconv"
 
 	"golang.org/x/sys/unix"
 	"golang.org/x/term"
@@ -62,11 +63,11 @@ func isStage(pid int) bool {
 // isSoleTerminalUser guesses whether the other processes in the caller's group can do without the terminal: there are none,
 // or they are a script that waits for an interactive command.
 func isSoleTerminalUser() bool {
-	if term.IsTerminal(unix.Stdin) && term.IsTerminal(unix.Stdout) {
-		return true
+	if unix.Getpgrp() == os.Getpid() {
+		return !isAnonymousPipe(unix.Stdout) && !isAnonymousPipe(unix.Stderr)
 	}
-	inPipeline := isAnonymousPipe(unix.Stdout) || isAnonymousPipe(unix.Stderr)
-	return unix.Getpgrp() == os.Getpid() && !inPipeline
+	parentSleepsIn, _ := os.ReadFile(fmt.Sprintf("/proc/%d/wchan", os.Getppid()))
+	return string(parentSleepsIn) == "do_wait" && term.IsTerminal(unix.Stdin) && term.IsTerminal(unix.Stdout)
 }
 
 // isShellJob reports whether a shell with job control has started this process as the first of a job.
@@ -82,9 +83,23 @@ func isOrphaned() bool {
 	return ancestor.session != self.session
 }
 
+// isGroupStopped reports whether all processes of a group are stopped.
+func isGroupStopped(group int) bool {
+	entries, _ := os.ReadDir("/proc")
+	for _, e := range entries {
+		pid, _ := strconv.Atoi(e.Name())
+		if s := statOf(pid); s.group == group && !s.stopped && !s.zombie {
+			return false
+		}
+	}
+	return true
+}
+
+func hasExited(pid int) bool { return statOf(pid) == processStat{} }
+
 // A processStat is part of /proc/PID/stat.
 type processStat struct {
-	stopped                bool
+	stopped, zombie        bool
 	parent, group, session int
 }
 
@@ -94,6 +109,6 @@ func statOf(pid int) (s processStat) {
 	afterName := text[bytes.LastIndexByte(text, ')')+1:]
 	var state string
 	_, _ = fmt.Sscan(string(afterName), &state, &s.parent, &s.group, &s.session)
-	s.stopped = state == "T"
+	s.stopped, s.zombie = state == "T", state == "Z"
 	return s
 }

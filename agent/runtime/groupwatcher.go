@@ -47,7 +47,7 @@ func watchGroup(group int) (*groupWatcher, error) {
 	w := &groupWatcher{reports: reports, pipe: pipe, stopped: make(chan struct{})}
 	child := &watchingChild{
 		pipe:    pipe.Fd(),
-		signals: signalSet(unix.SIGINT, unix.SIGQUIT, unix.SIGWINCH, unix.SIGTSTP, unix.SIGTTIN, unix.SIGTTOU, lastSignal),
+		signals: signalSet(unix.SIGHUP, unix.SIGINT, unix.SIGQUIT, unix.SIGWINCH, unix.SIGTSTP, unix.SIGTTIN, unix.SIGTTOU, lastSignal),
 	}
 	forked := make(chan syscall.Errno)
 	go func() {

@@ -124,7 +124,7 @@ func (h *Holding) setup(ctx context.Context, setup holdSetup) (err error) {
 	m, err := h.wire.call(ctx, message{Hold: &setup, Scratch: h.scratch.path()}, overlay)
 	h.upper, h.limit = m.file(0), m.Limit
 	if o.Layer == "" {
-		h.initial = snapshotLayer(h.Written())
+		h.initial = snapshotLayer(h.Written(), cmp.Or(o.Workdir, "/"))
 	}
 	if h.limit != NoLimit { // the kernel has refused the scratch directory
 		h.scratch.Close()

@@ -31,6 +31,9 @@ func init() {
 	switch {
 	case os.Args[0] == holdName:
 		stageMain((*stage).serveHold)
+	case len(os.Args) == 2 && os.Args[0] == guardName:
+		guardMain()
+		os.Exit(0)
 	case os.Args[0] == probeName:
 		if err := probeMain(); err != nil {
 			fmt.Fprintln(os.Stderr, "muster:", err)
@@ -187,7 +190,8 @@ func (s *stage) runCommand() error {
 	if err != nil {
 		return err
 	}
-	if s.limit != NoLimit && s.o.hasTerminal() { // scripts and ranks would repeat it in every log
+	wantsNote := s.o.hasTerminal() || s.spec.RemapRoot // other scripts and ranks would repeat it in every log
+	if s.limit != NoLimit && wantsNote {
 		fmt.Fprintln(os.Stderr, "muster: note:", s.limit)
 	}
 	if s.role == standalone {
@@ -197,7 +201,7 @@ func (s *stage) runCommand() error {
 		return err
 	}
 	s.streams.grant(p, s.callerStreams)
-	layer := snapshotLayer(s.upper)
+	layer := snapshotLayer(s.upper, p.Dir)
 	defer layer.close()
 	r, err := s.launch(p)
 	if err != nil {
@@ -258,6 +262,9 @@ func (s *stage) passSignals(pid *atomic.Int64) {
 		m, err := s.wire.receive()
 		if err != nil {
 			s.exit(1)
+		}
+		if m.LeaveSession {
+			s.leaveSession(int(pid.Load()))
 		}
 		if p := pid.Load(); p > 0 && m.Signal > 0 {
 			_ = unix.Kill(int(p), unix.Signal(m.Signal))

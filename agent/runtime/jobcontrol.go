@@ -15,23 +15,31 @@ type job struct {
 	second  *terminal // the command's own terminal, if it has one
 	stage   int       // process IDs are those of the front's namespace
 	command int
+	wire    *wire // to the stage
 
 	stops      chan os.Signal     // the stop signals that the front gets
 	observed   <-chan groupSignal // the signals that the command's group gets; nil unless it shares tty
 	timer      *time.Timer        // for the next poll
+	hangup     <-chan time.Time   // passes on a hangup of tty, unless the kernel has done so by then
 	oldActions map[unix.Signal]signalAction
 
-	wantsTTY    int         // the container's process group that gets tty while the job is in the foreground, or 0
-	lent        bool        // the front has given tty to the container, and has not taken it back
-	stop        unix.Signal // asked the command to stop, or 0
-	stopGroup   bool        // the front's process group would have got stop too, and has not
-	resuming    bool        // the next poll continues the command
-	interrupted bool        // Ctrl-C was typed
+	wantsTTY    bool           // the command's process group gets tty while the job is in the foreground
+	lent        bool           // the front has given tty to the container, and has not taken it back
+	guard       *terminalGuard // only while lent
+	stop        unix.Signal    // asked the command to stop, or 0
+	stopGroup   bool           // the front's process group would have got stop too, and has not
+	resuming    bool           // the next poll continues the command
+	abandoned   bool           // see abandonTerminal
+	hungUp      bool           // the command's group has got the hangup
+	interrupted bool           // Ctrl-C was typed
 }
 
 const (
 	// The command is not the front's child, and a shell's "fg" sends no signal to a running job. So the front polls for both.
 	pollInterval = 250 * time.Millisecond
+	// After a hangup, the shell signals the front and exits, and the kernel then signals the foreground group. hangupDelay waits for
+	// that, because a second SIGHUP could interrupt the command's handler.
+	hangupDelay = 500 * time.Millisecond
 	// settleDelay lets a signal take effect before the next poll. A program that handles SIGTTOU stops itself a moment
 	// later, and would miss an immediate SIGCONT.
 	settleDelay = 50 * time.Millisecond
@@ -57,9 +65,7 @@ func (j *job) begin(socket, reports *os.File) error {
 	if reports != nil {
 		j.observed = readGroupSignals(reports)
 	}
-	if reports != nil && isSoleTerminalUser() {
-		j.wantsTTY = j.command
-	}
+	j.wantsTTY = reports != nil && isSoleTerminalUser()
 	j.followForeground()
 	_ = helper.send(message{Nohup: underNohup}) // if the helper has been killed, the stage reports that
 	return nil
@@ -82,6 +88,8 @@ func (j *job) run(signals <-chan os.Signal, forward func(os.Signal), ended <-cha
 		case <-j.timer.C:
 			j.timer.Reset(pollInterval)
 			j.poll()
+		case <-j.hangup:
+			j.passHangup()
 		case <-ended:
 			return
 		}
@@ -113,7 +121,9 @@ func (j *job) received(sig os.Signal, forward func(os.Signal)) {
 	switch {
 	case sig == unix.SIGCONT:
 		j.resumeSoon()
-	case isTerminalSignal && j.second == nil && j.owner().isRestOfJob():
+	case sig == unix.SIGHUP && j.observed != nil && j.tty.foreground() == 0 && !underNohup:
+		j.hangup = time.After(hangupDelay)
+	case isTerminalSignal && j.second == nil && j.owner() != thisContainer: // it may come from the keyboard
 		j.interrupted = j.interrupted || sig == unix.SIGINT
 		j.signalCommand(sig.(unix.Signal))
 	default:
@@ -121,11 +131,18 @@ func (j *job) received(sig os.Signal, forward func(os.Signal)) {
 	}
 }
 
+func (j *job) passHangup() {
+	if !j.hungUp {
+		j.signalCommand(unix.SIGHUP)
+	}
+	j.hungUp = false
+}
+
 // receivedStop handles a stop signal that the front has got.
 func (j *job) receivedStop(sig unix.Signal) {
 	if sig != unix.SIGTSTP && j.owner() != otherJob { // another process of the job, such as a pager, needs the terminal
 		j.reclaim()
-		j.wantsTTY = 0
+		j.wantsTTY = false
 		signalRestOfGroup(unix.SIGCONT)
 		return
 	}
@@ -142,7 +159,7 @@ func (j *job) observe(sig groupSignal) {
 	needsTTY := sig.number == unix.SIGTTIN || sig.number == unix.SIGTTOU
 	switch owner := j.owner(); {
 	case needsTTY && owner != otherJob:
-		j.wantsTTY = j.command
+		j.wantsTTY = true
 		if owner.isRestOfJob() {
 			j.lend()
 		}
@@ -153,6 +170,9 @@ func (j *job) observe(sig groupSignal) {
 		j.stop, j.stopGroup = sig.number, sig.fromTerminal || fromEditor
 		j.timer.Reset(settleDelay)
 	default:
+		if sig == (groupSignal{unix.SIGHUP, true}) {
+			j.hungUp = true
+		}
 		j.relayToCaller(sig)
 	}
 }
@@ -175,7 +195,7 @@ func (j *job) poll() {
 	case !statOf(j.command).stopped:
 	case j.stop != 0:
 		j.suspend(j.stop, j.stopGroup)
-	case j.second != nil:
+	case j.second != nil, j.owner() == thisContainer && isGroupStopped(j.command): // as after nano's kill(0, SIGSTOP)
 		j.suspend(unix.SIGTSTP, true)
 	case j.owner() != otherJob && isShellJob(): // the command has stopped itself
 		j.suspend(unix.SIGTSTP, false)
@@ -187,7 +207,7 @@ func (j *job) suspend(sig unix.Signal, wholeGroup bool) {
 	defer j.resumeSoon()
 	if isOrphaned() || j.oldActions[sig][0] == ignoreAction[0] { // no shell would continue the front
 		if sig != unix.SIGTSTP && j.owner() == otherJob {
-			j.signalCommand(unix.SIGHUP) // it would wait for the terminal forever
+			j.abandonTerminal()
 		}
 		return
 	}
@@ -196,6 +216,16 @@ func (j *job) suspend(sig unix.Signal, wholeGroup bool) {
 		j.second.detach()
 	}
 	stopSelf(sig, wholeGroup)
+}
+
+// abandonTerminal keeps a command from waiting for a terminal that its job will never get. In an orphaned process group, its
+// access fails with EIO. If a runtime's process keeps the group from becoming one, the command gets a hangup the next time.
+func (j *job) abandonTerminal() {
+	if j.abandoned && statOf(j.command).parent != j.stage {
+		j.signalCommand(unix.SIGHUP)
+	}
+	j.abandoned = true
+	_ = j.wire.send(message{LeaveSession: true})
 }
 
 func (j *job) resumeSoon() {
@@ -217,31 +247,34 @@ func (j *job) followForeground() {
 	switch {
 	case j.second != nil && !j.second.inBackground():
 		_ = j.second.attach() // fails after a hangup
-	case j.wantsTTY != 0 && j.tty.foreground() == unix.Getpgrp():
+	case j.wantsTTY && j.tty.foreground() == unix.Getpgrp():
 		j.lend()
 	}
 }
 
 func (j *job) lend() {
-	j.tty.setForeground(j.wantsTTY)
+	if j.guard == nil && unix.Getpgrp() != os.Getpid() {
+		j.guard = startTerminalGuard(j.tty, j.command)
+	}
+	j.tty.setForeground(j.command)
 	j.lent = true
 }
 
 // reclaim takes the terminal back, unless the shell or another container has taken it meanwhile.
 func (j *job) reclaim() {
 	group := j.tty.foreground()
-	leaderHasExited := statOf(group) == processStat{}
-	isContainers := leaderHasExited || group == j.command || ownerOf(group, j.stage) == thisContainer
+	isContainers := hasExited(group) || group == j.command || ownerOf(group, j.stage) == thisContainer
 	if j.lent && isContainers {
 		j.tty.setForeground(unix.Getpgrp())
 	}
-	j.lent = false
+	j.guard.stop()
+	j.lent, j.guard = false, nil
 }
 
 // shellExpectsSignal reports whether the front should die of the signal that killed the command. A shell ends a loop or a script
 // after Ctrl-C, and restores the terminal's modes after a crash, only if its child has died of the signal.
 func (j *job) shellExpectsSignal(sig unix.Signal) bool {
-	byKeyboard := sig == unix.SIGINT && j.interrupted
-	hasShell := statOf(os.Getpid()).session != os.Getpid()
-	return hasShell && (byKeyboard || isShellJob())
+	leadsSession := statOf(os.Getpid()).session == os.Getpid() // then no shell waits for it
+	byKeyboard := sig == unix.SIGINT && j.interrupted && !leadsSession
+	return byKeyboard || isShellJob()
 }

@@ -126,7 +126,7 @@ func (s *stage) launch(p process) (running, error) {
 // spawn starts a runtime's program as the plain caller: what the stage may do in its user namespace is
 // not inherited. With a terminal the program is in its foreground.
 func (s *stage) spawn(cmd *exec.Cmd) (r running, err error) {
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: s.o.JobControl}
 	if s.spec.RemapRoot { // root of a nested user namespace cannot change the stage's mounts
 		withUserNamespace(cmd.SysProcAttr, 0, 0)
 		cmd.SysProcAttr.AmbientCaps = nil

@@ -43,8 +43,8 @@ func namespaceError(err error) error {
 
 // forkStage starts a stage in new namespaces.
 func forkStage(r role, newSession bool, socket *os.File) (*os.Process, error) {
-	// In a session of its own, the stage gets signals only from the front, so each arrives once. With job control, it
-	// leaves the front's process group later, in setUpTerminal.
+	// In a session of its own, the stage gets signals only from the front, so each arrives once. With job control,
+	// setUpTerminal chooses the session later.
 	attr := &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNS, Setsid: newSession}
 	if r == standalone {
 		attr.Cloneflags |= syscall.CLONE_NEWPID

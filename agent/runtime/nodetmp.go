@@ -6,10 +6,12 @@ import (
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
+var nodeTmpDirs = []string{"/tmp", "/var/tmp"}
+
 // nodeTmpBinds returns the mounts for JobDirs.NodeTmp. It leaves out a directory in which the image has files, since the command
 // may need them, and one in which the container would leave a mount point or its working directory behind on the node.
 func (s *stage) nodeTmpBinds(workdir string) (binds []Bind) {
-	for _, dir := range []string{"/tmp", "/var/tmp"} {
+	for _, dir := range nodeTmpDirs {
 		needsMountPoint := func(b Bind) bool { return hostpath.Contains(dir, b.Target) && !s.existsOnHost(b.Target) }
 		needsWorkdir := hostpath.Contains(dir, workdir) && !s.existsOnHost(workdir)
 		if !needsWorkdir && !slices.ContainsFunc(s.spec.Binds, needsMountPoint) && !s.imageHasEntries(dir) {

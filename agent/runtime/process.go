@@ -21,6 +21,7 @@ type process struct {
 	Groups       []int
 	Unprivileged bool        // started by an ordinary user
 	RemapRoot    bool        // who appears as root
+	NewKeyring   bool        // the command does not get the caller's session keyring
 	Private      []int       // descriptors that the command must not inherit
 	Streams      map[int]int // for each standard stream that is the caller's, the descriptor that has it
 

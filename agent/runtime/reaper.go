@@ -69,8 +69,6 @@ func reap(r running) (exited, error) {
 			r.ends = r.pid
 		case ws.Signaled():
 			return exited{128 + int(ws.Signal()), int(ws.Signal())}, nil
-		case r.ends != r.pid && ws.ExitStatus() == 128+int(unix.SIGINT): // how bwrap reports a command that Ctrl-C has killed
-			return exited{ws.ExitStatus(), int(unix.SIGINT)}, nil
 		case ws.Exited():
 			return exited{Code: ws.ExitStatus()}, nil
 		}

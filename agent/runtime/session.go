@@ -121,7 +121,7 @@ func start(ctx context.Context, first setup, userNS, tree *os.File) (*Session, e
 		return nil, namespaceError(err)
 	}
 	if tty != nil {
-		s.job = &job{tty: controllingTerminal{tty}, stage: s.pid}
+		s.job = &job{tty: controllingTerminal{tty}, stage: s.pid, wire: front}
 	}
 	if first.Role != mountOnly && first.Role != viewer {
 		first.Caller, first.Front = callerAccount(ctx), hostPID{os.Getpid(), pidMax()}
@@ -224,6 +224,10 @@ func (s *Session) RunSpec(ctx context.Context, spec Spec, signals <-chan os.Sign
 		return 0, errors.New("the container's helper did not report the command's exit status")
 	}
 	s.signal, s.discarded = m.Exited.Signal, m.Discarded
+	interrupted := s.job != nil && s.job.interrupted
+	if interrupted && s.options.Runtime == "bwrap" && m.Exited.Code == 128+int(unix.SIGINT) { // bwrap turns signals into exit codes
+		s.signal = int(unix.SIGINT)
+	}
 	return m.Exited.Code, nil
 }
 

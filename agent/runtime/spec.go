@@ -35,7 +35,10 @@ type TaskSetup struct {
 func (s Spec) ResolveRoot() HoldOptions {
 	root := s.Root
 	root.Optional = slices.Clone(root.Optional)
-	root.ShowJobDirs(s.JobDirs.Tmp)
+	isNodeTmp := s.JobDirs.NodeTmp && slices.Contains(nodeTmpDirs, path.Clean(s.JobDirs.Tmp)) // then nodeTmpBinds decides
+	if !isNodeTmp {
+		root.ShowJobDirs(s.JobDirs.Tmp)
+	}
 	root.ShowWorkdir(s.JobDirs.Workdir, s.JobDirs.PWD)
 	root.ShowJobDirs(s.JobDirs.Home)
 	return root

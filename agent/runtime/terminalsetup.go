@@ -32,11 +32,22 @@ func (s *stage) setUpTerminal(p *process) error {
 		return nil // the stage has been in a session of its own from the start
 	}
 	p.SharesTerminal = mayShare
-	if p.SharesTerminal {
+	switch {
+	case !p.SharesTerminal:
+		_, err := unix.Setsid()
+		return os.NewSyscallError("setsid", err)
+	case s.role == rank: // it has to survive a SIGKILL for the front's group, to kill its descendants
 		return os.NewSyscallError("setpgid", unix.Setpgid(0, 0))
 	}
-	_, err := unix.Setsid()
-	return os.NewSyscallError("setsid", err)
+	return nil
+}
+
+// leaveSession orphans the process group of the command, which stays in the caller's session.
+func (s *stage) leaveSession(command int) {
+	if s.role == rank {
+		_ = unix.Setpgid(0, command) // the leader of a group cannot start a session
+	}
+	_, _ = unix.Setsid() // fails if it has done so before
 }
 
 // nameTerminal mounts the caller's terminal on its own path, where ttyname(3) looks for it. Failing that, glibc also finds it

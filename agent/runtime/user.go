@@ -15,6 +15,7 @@ import (
 // startBuiltin changes the stage's own root, which also releases the host's mounts.
 func (s *stage) startBuiltin(_ string, p process) (running, error) {
 	if !s.user && s.o.Runtime == "" { // scripts that name builtin may rely on writing to /proc/sys
+		p.NewKeyring = true
 		if err := s.protectKernelFiles(); err != nil {
 			return running{}, err
 		}

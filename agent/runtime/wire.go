@@ -28,6 +28,8 @@ type message struct {
 	Narrow  bool   // with Cover: asks the viewer to replace the directory's mount with mounts of its files
 	Largest int    // with Narrow: how many files to cover
 
+	LeaveSession bool // to a stage: see stage.leaveSession
+
 	// From a stage.
 	Mounted   bool     // carries the FUSE descriptor or the clone, if any
 	Limit     Limit    // with Mounted, from a holder

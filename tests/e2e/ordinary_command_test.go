@@ -45,7 +45,11 @@ var dialogues = map[string][]string{
 		`$RUN sh -c 'echo up$?; exec sleep 600' | cat` + "\n", "up0", ctrlZ, "Stopped",
 		"kill %1; while kill -0 %1; do sleep 0.05; done; echo end$?\n", "end0",
 	},
-	"an editor suspends itself": {`$RUN sh -c 'kill -TSTP 0; echo back$?'` + "\n", "Stopped", "fg\n", "back0"},
+	"an editor suspends itself":          {`$RUN sh -c 'kill -TSTP 0; echo back$?'` + "\n", "Stopped", "fg\n", "back0"},
+	"an editor in a script stops itself": {inScript(`$RUN sh -c 'kill -STOP 0'; echo back$?`) + "\n", "Stopped", "fg\n", "back0"},
+	"interrupt two containers": {
+		`$RUN cat | $RUN bash -c 'read x; sh -c "echo got-$x; exec sleep 600"; :'` + "\na\n", "got-a", ctrlC, shellPrompt,
+	},
 	"bg": {
 		`mkfifo f$$; $RUN sh -c 'echo up$?; read x <&3; exit $x' 3<>f$$` + "\n", "up0", ctrlZ, "Stopped",
 		"bg; echo 7 >f$$; wait %1; echo end$?\n", "end7",
@@ -171,7 +175,20 @@ func TestRunAtATerminal(t *testing.T) {
 		"kill 0 stays inside":                {inScript(`$RUN $IMAGE sh -c 'kill -INT 0'; $RUN $IMAGE sh -c 'kill -KILL 0'; echo end$?`) + "\n", "end137"},
 		"read in the background":             {`RUN+=" $IMAGE"; ` + echoLoop + " &\n", "up0", awaitStop, "stopped0", "fg\na\n", "got-a"},
 		"a program that makes its own group": {`$RUN $IMAGE timeout 600 sh -c 'read x; echo got-$x'` + "\na\n", "got-a"},
-		"nohup":                              {`nohup $RUN $IMAGE sh -c 'kill -HUP $$; echo alive$?' | cat` + "\n", "alive0"},
+		"detached": {
+			`mkfifo go; ($RUN $IMAGE sh -c 'read x <&3; stty sane </dev/tty; echo failed$?' 3<>go &); echo >go` + "\n", "failed1",
+		},
+		"a script kills muster": {
+			inScript(`mkfifo up; $RUN $IMAGE sh -c 'stty sane; echo >&3; sleep 600' 3>up <&0 & read x <up; kill -KILL $!
+until read -ra stat </proc/$$/stat; [ ${stat[7]} = $$ ]; do sleep 0.05; done; echo foreground$?`) + "\n", "foreground0",
+		},
+		"a detached interactive shell": {
+			`mkfifo start; ($RUN $IMAGE sh -c 'read x <&3; exec bash -ic "echo result$?"' 3<>start &); echo >start` + "\n", "result0",
+		},
+		"the caller reads meanwhile": {
+			inScript(`mkfifo ready; $RUN $IMAGE sh -c 'echo >&3; sleep 600' 3>ready <&0 & read x <ready; read x; kill $!; echo got-$x`) + "\na\n", "got-a",
+		},
+		"nohup": {`nohup $RUN $IMAGE sh -c 'kill -HUP $$; echo alive$?' | cat` + "\n", "alive0"},
 		"no shell to return to": {
 			`exec $RUN $IMAGE sh -c 'echo up$?; read x; echo got-$x'` + "\n", "up0", ctrlZ, "^Z", "a\n", "got-a",
 		},
@@ -185,4 +202,11 @@ func TestRunAtATerminal(t *testing.T) {
 	s.converse(`$RUN $IMAGE sh -c 'trap "stty size; exit" WINCH; echo up$?; while :; do sleep 0.05; done'`+"\n", "up0")
 	resize(t, s.master, 44, 99)
 	s.await("44 99")
+
+	// A hangup reaches the command's children, in the background and in the foreground.
+	h.executable("checkpoint", `trap 'echo >/out/$1; exit' HUP; echo $1$?; while :; do sleep 0.05; done`)
+	const wrapped = `$RUN -b $HOME:/out $IMAGE sh -c 'trap : HUP; sh /out/checkpoint $0; :' `
+	s.converse(wrapped+"back &\n", "back0", wrapped+"fore\n", "fore0")
+	s.master.Close()
+	eventually(t, "both checkpoints", func() bool { return h.program("ls", h.dir+"/back", h.dir+"/fore").code == 0 })
 }

@@ -29,10 +29,15 @@ func TestRunMentionsDiscardedFiles(t *testing.T) {
 	h := newHost(t, somebody)
 	check(h, "", "rm /opt/site/old", `"/opt/site/old"`)
 	check(h, "", install+"; echo >>/etc/passwd", `3 files in "/opt/site", "/etc"`)
+	check(h, "-w /tmp/job", "echo >result; echo >../other", `"/tmp/job/result"`)
+	check(h, "-w /work -e XDG_CACHE_HOME=/work", "echo >result", `"/work/result"`)
 	check(h, "--quiet", install, "")
 	check(h, "--user 0 --bind "+h.newDir()+":/opt/site", install, "")
 	check(h, "-e TMPDIR=/spill -e PIP_CACHE_DIR=/wheels",
 		"for d in /tmp /var/cache/apt ~/.cache/pip /opt/site/__pycache__ /spill /wheels; do mkdir -p $d; echo >$d/f; done; echo >~/.bash_history", "")
+	// The note's reader has left.
+	h.program("bash", "-c", `"$@" 2>&1 | grep -qx up; echo $PIPESTATUS`, "bash", binary, "run", ref, "sh", "-c",
+		`trap "" PIPE; echo >/lost; while echo up; do sleep 0.05; done`).expect(t, "0\n")
 	h.env = []string{"PMI_RANK=0", "PMI_SIZE=2"}
 	check(h, "", install, `2 files in "/opt/site"`)
 }
@@ -48,6 +53,8 @@ func TestEntryHasTemporaryDirectories(t *testing.T) {
 			{ref, scratch + "/missing", "mktemp", "/tmp"},
 			{ref, "", "mktemp -p /var/tmp", "/var/tmp"},
 			{withFiles, scratch, "grep -q image /tmp/input && mktemp", scratch},
+			{ref, "/tmp", "mktemp", "/tmp"},
+			{withFiles, "/tmp", "grep -q image /tmp/input && mktemp -p /var/tmp", "/var/tmp"},
 		} {
 			h.env = []string{"TMPDIR=" + c.tmpdir}
 			file := strings.TrimSpace(h.must("run", "--entry", c.image, "sh", "-c", c.script).stdout)

@@ -35,7 +35,11 @@ func (h *host) startShell(t *testing.T, run string) *terminalShell {
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = slave, slave, slave
 	cmd.SysProcAttr = cmp.Or(cmd.SysProcAttr, new(syscall.SysProcAttr))
 	cmd.SysProcAttr.Setsid, cmd.SysProcAttr.Setctty = true, true
-	if err := cmp.Or(slave.Chown(int(h.user), -1), cmd.Start()); err != nil {
+	err := slave.Chown(int(h.user), -1)
+	if err == nil {
+		err = cmd.Start()
+	}
+	if err != nil {
 		t.Fatal(err)
 	}
 	s := &terminalShell{t: t, master: master}

@@ -11,6 +11,8 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/signal"
+	"syscall"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
@@ -65,6 +67,7 @@ func Run(ctx context.Context, r Request) (int, error) {
 	info, closeErr := c.close()
 	err = cmp.Or(closeErr, err) // a failed server explains the rest
 	if files := c.session.Discarded(); files != "" {
+		signal.Ignore(syscall.SIGPIPE) // a reader that has left must not change the exit code
 		fmt.Fprintf(r.Notes, "muster: discarded the changes to %s; to keep files, write or install them to %s\n", files, keptDirs(spec))
 	}
 	if r.Report != "" {
