@@ -366,6 +366,11 @@ func TestSlurm(t *testing.T) {
 					mine = append(mine, s)
 				}
 			}
+			isNote := func(line string) bool { return strings.HasPrefix(line, `muster: discarded the changes to "/new"`) }
+			if !slices.ContainsFunc(mine, isNote) {
+				c.t.Errorf("task %d has no note about /new: %q", i, mine)
+			}
+			mine = slices.DeleteFunc(mine, isNote)
 			if len(mine) != 4 || !strings.Contains(mine[0], "No such file") || mine[1] != "ada" || !strings.HasPrefix(mine[2], "slurm-"+id+" /usr/local/sbin:") || mine[3] != "writable" {
 				c.t.Errorf("task %d: %q", i, mine)
 			}
