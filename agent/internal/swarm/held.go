@@ -140,6 +140,10 @@ func (sw *Swarm) discardUnlessHeld(j *Job) bool {
 	if j.Held() || sw.jobs[j.ID] != j {
 		return false
 	}
+	// A stopped swarm cannot release a job in the background, so the job stays in the table for Close.
+	if sw.ctx.Err() != nil {
+		return false
+	}
 	sw.discard(j)
 	return true
 }

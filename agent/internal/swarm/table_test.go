@@ -38,6 +38,19 @@ func TestMakeRoom(t *testing.T) {
 	}
 }
 
+// Peers can still withdraw a job between Stop and Close.
+func TestJobDroppedAfterStopIsLeftForClose(t *testing.T) {
+	sw := newSwarm(t, peer.NewMemory(), "n0", nil)
+	j := sw.newJob("job", resolve.Request{Job: "job", Announced: true})
+	close(j.finished)
+	sw.jobs[j.ID] = j
+	sw.Stop()
+	sw.drop(j)
+	if sw.Job(j.ID) != j {
+		t.Error("the job has left the table, so nothing will close its files")
+	}
+}
+
 // A host of a job has taken its id for an order of its own.
 func TestSameID(t *testing.T) {
 	real := resolve.Request{Job: "1", Image: "a@" + string(ztoc.DigestOf(nil)), Hosts: []peer.Host{{Name: "here"}, {Name: "there"}}}
