@@ -11,12 +11,17 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
 // retryChallenge is how long a job's denial is remembered. A passed challenge lasts for the job.
 const retryChallenge = 10 * time.Second
+
+// firstBytesPoll is how often awaitFirstBytes checks a blob.
+const firstBytesPoll = 10 * time.Millisecond
 
 // A Job is the authorization state of one staging operation. Blobs are numbered as in its spec.
 type Job struct {
@@ -101,18 +106,31 @@ func (j *Job) isLayer(n int) bool { return j.spec.Blobs[n].Kind == planner.Layer
 func (j *Job) owns(n int) bool { return j.accepted || j.leases[n].sole.Load() }
 
 // mayServe decides about a node of the job. An error means that the registry could not be asked.
-func (j *Job) mayServe(ctx context.Context, to string, d ztoc.Digest) (bool, error) {
+func (j *Job) mayServe(ctx context.Context, to peer.Asker, d ztoc.Digest) (bool, error) {
 	subject, ok := j.subjects.Load(d)
 	if !ok {
 		return false, nil
 	}
 	n := subject.(int)
 	l := j.leases[n]
-	signed := j.Signer != "" && j.Signer != to && (!j.isLayer(n) || j.z.sources.has(l.blob.Ref, l.registry))
+	signed := j.Signer != "" && j.Signer != to.Name && (!j.isLayer(n) || j.z.sources.has(l.blob.Ref, l.registry))
 	if allowed := signed || j.owns(n) || j.z.IsPublic(l.blob.Ref.Digest); allowed || !j.isLayer(n) {
 		return allowed, nil
 	}
+	if to.Priority == ztoc.Prefetch && j.z.sources.has(l.blob.Ref, l.registry) {
+		j.awaitFirstBytes(ctx, l.blob)
+	}
 	return j.passes(ctx, n)
+}
+
+// awaitFirstBytes gives a download that has just begun time to deliver something to sample. A challenge of an empty blob fails, and
+// the child that has caused it would exclude this node and turn to the registry.
+func (j *Job) awaitFirstBytes(ctx context.Context, h *blob.Handle) {
+	ctx, cancel := context.WithTimeout(ctx, j.z.node.Timeout)
+	defer cancel()
+	for h.Present() == 0 && ctx.Err() == nil && j.ctx.Err() == nil {
+		_ = await.Sleep(ctx, firstBytesPoll)
+	}
 }
 
 // passes makes a quick challenge. An error means that it was not decided.
