@@ -10,6 +10,8 @@ import (
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/await"
 )
 
 // A batchConn lies between TLS and TCP. TLS writes each record of 16 KiB by itself and reads about as much at a time; a
@@ -24,7 +26,7 @@ type batchConn struct {
 	coming int // bytes of a frame that are still to come through TLS; used by the reader only
 	low    int // what the kernel was told last; 0: nothing
 
-	mu   sync.Mutex
+	mu   await.Mutex
 	held *[]byte // records of a frame that is being written; nil: written through
 }
 

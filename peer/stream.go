@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -56,7 +57,7 @@ type Stream struct {
 	passed   time.Time // see gate.wait; used by Next only
 	prefetch bool
 
-	writing sync.Mutex // held while a frame is written
+	writing await.Mutex // held while a frame is written
 	mu      sync.Mutex
 	last    uint32
 	wants   map[uint32]*asked

@@ -3,13 +3,13 @@ package image
 import (
 	"context"
 	"slices"
-	"sync"
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/index/reuse"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/internal/panics"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -29,7 +29,7 @@ func ReadContents(ctx context.Context, repo origin.Repository, img origin.Image)
 	}
 	chain := fetch.New(fetch.Options{Origin: repo})
 	defer chain.Close()
-	attached := sync.OnceValue(func() *foundIndex {
+	attached := await.OnceValue(func() *foundIndex {
 		ix, _ := findIndex(ctx, repo, img, false)
 		return ix
 	})

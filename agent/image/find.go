@@ -13,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/internal/errtext"
 	"github.com/muster-hpc/muster/internal/panics"
 	"github.com/muster-hpc/muster/ztoc"
@@ -169,7 +170,7 @@ func (f *finder) findPublished(ctx context.Context, pullSmall func(*foundIndex) 
 
 	var found *foundIndex
 	needed, located := f.fetchedWhole() != "", f.lookUpLocation(ctx)
-	attached := sync.OnceValues(func() (_ *foundIndex, why string) {
+	attached := await.OnceValues(func() (_ *foundIndex, why string) {
 		switch {
 		case !needed || f.o.Repo == nil:
 			return nil, ""

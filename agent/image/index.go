@@ -7,12 +7,12 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
-	"sync"
 	"sync/atomic"
 
 	"github.com/muster-hpc/muster/agent/image/internal/memlimit"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -78,7 +78,7 @@ type packedTable struct {
 type tables struct {
 	origin.Descriptor
 	several bool
-	once    sync.Once
+	once    await.Once
 	b       []byte
 	err     error
 }

@@ -6,12 +6,12 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"sync"
 
 	"github.com/muster-hpc/muster/agent/image/internal/memlimit"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/index/published"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/internal/panics"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/ztoc"
@@ -41,8 +41,8 @@ func (f *finder) lookUpLocation(ctx context.Context) locationLookup {
 		return locationLookup{func() (published.Indexes, error) { return nil, nil }, func() []byte { return nil }}
 	}
 	l := locationLookup{
-		index:   sync.OnceValues(func() (published.Indexes, error) { return o.locatedIndexes(ctx, img) }),
-		profile: sync.OnceValue(func() []byte { return o.locatedProfile(ctx, img) }),
+		index:   await.OnceValues(func() (published.Indexes, error) { return o.locatedIndexes(ctx, img) }),
+		profile: await.OnceValue(func() []byte { return o.locatedProfile(ctx, img) }),
 	}
 	go l.index()
 	go l.profile()

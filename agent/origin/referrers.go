@@ -8,9 +8,9 @@ import (
 	"net/http"
 	"net/url"
 	"strings"
-	"sync"
 	"time"
 
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -39,7 +39,7 @@ func (r *remote) Referrers(ctx context.Context, subject ztoc.Digest, artifactTyp
 	defer cancel()
 	api, cancelAPI := context.WithCancel(ctx)
 	defer cancelAPI()
-	tagged := sync.OnceValues(func() (Manifest, error) { return r.Manifest(ctx, fallbackTag(subject)) })
+	tagged := await.OnceValues(func() (Manifest, error) { return r.Manifest(ctx, fallbackTag(subject)) })
 	if isOptional(ctx) { // an API that hangs must not use up the time for the tag
 		defer time.AfterFunc(stallHedge, func() {
 			if _, err := tagged(); err == nil {

@@ -2,7 +2,6 @@ package swarm
 
 import (
 	"context"
-	"sync"
 	"sync/atomic"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -37,7 +36,7 @@ type Job struct {
 	cancel   context.CancelCauseFunc
 	finished chan struct{}         // closed when run has returned
 	release  func()                // closes Session and indexes, once
-	ending   sync.Mutex            // held while the consumer releases the image
+	ending   await.Mutex           // held while the consumer releases the image
 	stalled  atomic.Pointer[error] // see Stalled
 
 	awaitsHolder atomic.Bool // true while the job is blocked in awaitHolder
@@ -70,7 +69,7 @@ func (sw *Swarm) newJob(id string, q resolve.Request) *Job {
 		j.Progress.Update(func(s *control.HostState) { s.Retrying = cause.Error() })
 	}
 	j.ctx, j.cancel = context.WithCancelCause(sw.ctx)
-	j.release = sync.OnceFunc(func() {
+	j.release = await.OnceFunc(func() {
 		<-j.finished
 		j.renewal.attempts.Close()
 		j.space.release()

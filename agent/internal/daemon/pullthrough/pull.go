@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"sync"
 	"sync/atomic"
 
 	"github.com/muster-hpc/muster/agent/fetch"
@@ -82,14 +81,14 @@ func (s *Source) openPull(from mirror.Request, ref ztoc.BlobRef) (p *pull, err e
 	p.client = authz.Client{Origin: p.repo, ID: key.client, Anonymous: from.Credential.Empty()}
 	p.writer = s.Authz.Begin(p.blob, authz.RegistryOf(from.Name()))
 	p.chain = fetch.New(fetch.Options{Store: s.Cache, Origin: p, Requests: s.Requests, MaxPrefetch: segmentSize})
-	p.holders = sync.OnceValue(func() []peer.Host {
+	p.holders = await.OnceValue(func() []peer.Host {
 		found := s.Node.Holders(s.ctx, ref.Digest)[ref.Digest]
 		slices.SortFunc(found, func(x, y peer.Host) int { // a different order on each node spreads the load
 			return cmp.Compare(store.Key(s.Node.Name+x.Name), store.Key(s.Node.Name+y.Name))
 		})
 		return found[:min(len(found), maxHolders)]
 	})
-	p.proof = sync.OnceValues(func() ([]byte, error) {
+	p.proof = await.OnceValues(func() ([]byte, error) {
 		ctx, cancel := context.WithTimeout(s.ctx, s.Node.Timeout)
 		defer cancel()
 		return s.Catalog.ProveBlob(ctx, p.repo, ref)

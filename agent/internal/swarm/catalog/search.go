@@ -5,7 +5,6 @@ import (
 	"errors"
 	"math/rand/v2"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
@@ -14,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/progress"
 	"github.com/muster-hpc/muster/agent/internal/swarm/ranges"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -41,7 +41,7 @@ type Search struct {
 	silent   *cluster.Health // peers are waited for only once
 	trustJob bool            // see TrustJob
 
-	once      sync.Once
+	once      await.Once
 	layers    []ztoc.BlobRef // of which this node lacks the data or the index
 	answers   []answer[inventory]
 	token     []byte

@@ -55,7 +55,7 @@ func (r *Resolver) searchEarlier(ctx context.Context, q Request, found *image.Su
 	if e.applies && !found.Offline && !q.Pulled {
 		e.layers = e.candidates()
 	}
-	e.versions = sync.OnceValues(func() (reuse.Nodes, bool) { return search.Versions(ctx, found.Image.Ref, len(e.layers) > 0) })
+	e.versions = await.OnceValues(func() (reuse.Nodes, bool) { return search.Versions(ctx, found.Image.Ref, len(e.layers) > 0) })
 	if len(e.layers) > 0 {
 		go panics.Log(func() { e.versions() })
 	}

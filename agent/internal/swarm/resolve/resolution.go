@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -53,7 +52,7 @@ type Resolution struct {
 	plan *Plan
 	err  error
 
-	mu          sync.Mutex
+	mu          await.Mutex
 	remembered  Generated // the generated blobs that an earlier agent saved; see Remember
 	regenerated Generated
 }

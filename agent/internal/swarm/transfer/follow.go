@@ -3,11 +3,11 @@ package transfer
 import (
 	"context"
 	"slices"
-	"sync"
 
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -27,7 +27,7 @@ type follower struct {
 
 func newFollower(m *members, blobs []*blob.Handle, resolver, pullID string) *follower {
 	f := &follower{members: m, blobs: blobs, resolver: resolver, pullID: pullID}
-	f.ancestry = sync.OnceValue(f.lookUp)
+	f.ancestry = await.OnceValue(f.lookUp)
 	return f
 }
 

@@ -12,6 +12,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/internal/swarm/ranges"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -23,7 +24,7 @@ type guest struct {
 	getToken     func(context.Context, peer.Host) []byte // see Job.Authorize
 	registryDown *atomic.Bool
 
-	authorizing sync.Mutex
+	authorizing await.Mutex
 	token       atomic.Pointer[[]byte] // signed by another node
 	clients     sync.Map               // visit → *ranges.Client
 }

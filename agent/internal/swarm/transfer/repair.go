@@ -42,10 +42,10 @@ type repair struct {
 	sources  *pieceSources
 	badSpans func(n int, r ztoc.Range) (*ztoc.Ztoc, []int)
 
-	running  sync.Mutex // guards rebuilds
+	running  await.Mutex // guards rebuilds
 	rebuilds int
 
-	hashing  sync.Mutex // guards verified
+	hashing  await.Mutex // guards verified
 	verified hashes
 }
 

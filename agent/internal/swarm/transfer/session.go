@@ -9,7 +9,6 @@ import (
 	"io"
 	"maps"
 	"slices"
-	"sync"
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
@@ -19,6 +18,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/progress"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/internal/panics"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
@@ -65,7 +65,7 @@ type Session struct {
 	misses   *misses
 	repairs  []*repair // by blob
 
-	opening sync.Mutex // guards the rest
+	opening await.Mutex // guards the rest
 	repo    origin.Repository
 	secret  map[string]string // that repo was opened with
 	gid     uint32            // likewise; an announcement may not know it
@@ -97,7 +97,7 @@ func (v *Service) NewSession(ctx context.Context, j Job, generated resolve.Gener
 		members: s.members, registry: s.registry, seeding: s.seeding, request: j.Request, idle: j.Background,
 		guest:    newGuest(s.members, s.resolver(), j.Authorize, &s.registry.down),
 		ancestry: s.follower.ancestry, local: v.localPull, relays: &v.relays, selector: s.selector,
-		holders: sync.OnceValue(func() map[ztoc.Digest]cluster.BlobHolders { return v.Node.HoldersOfBlobs(ctx, p.DigestsWithDonors()) }),
+		holders: await.OnceValue(func() map[ztoc.Digest]cluster.BlobHolders { return v.Node.HoldersOfBlobs(ctx, p.DigestsWithDonors()) }),
 	}
 	s.metadata = &metadata{
 		members: s.members, blobs: s.Blobs, router: s.router, sources: s.pieces, resolver: s.resolver(),
