@@ -6,17 +6,24 @@ import (
 	"maps"
 	"net"
 	"sync"
+
+	"github.com/muster-hpc/muster/internal/seam"
 )
 
 // Memory is a network inside one process, for tests with many agents: the same protocol over pipes, without
 // TLS. Each host of it is a Network of its own.
 type Memory struct {
+	connectSlot
+
 	mu        sync.Mutex
 	listeners map[string]*pipeListener // by address
 	cut       map[string]bool          // hosts that nobody reaches
 	conns     map[*pipeConn]struct{}
 	port      int
 }
+
+// connectSlot lets tests replace the pipes by connections that have rates and latency.
+type connectSlot = seam.Slot[seam.Connect]
 
 // NewMemory makes a network without hosts.
 func NewMemory() *Memory {
@@ -69,26 +76,37 @@ func (h memoryHost) greet(_ context.Context, conn net.Conn) (*session, error) {
 }
 
 func (h memoryHost) dial(ctx context.Context, to Host, proto string) (*session, error) {
+	a, b, err := h.m.pipe(ctx, h.name, to.Name, proto)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", to, err)
+	}
+	if err := h.offer(ctx, to, b); err != nil {
+		a.Close()
+		b.Close()
+		return nil, fmt.Errorf("%s: %w", to, err)
+	}
+	return &session{Conn: a, peer: to.Name, proto: proto}, nil
+}
+
+// offer waits until a host's listener has accepted its end of a connection.
+func (h memoryHost) offer(ctx context.Context, to Host, c *pipeConn) error {
 	h.m.mu.Lock()
 	l := h.m.listeners[to.Addr]
 	gone := l == nil || h.m.cut[h.name] || h.m.cut[to.Name]
 	h.m.mu.Unlock()
 	if gone {
-		return nil, fmt.Errorf("%s: %w", to, net.ErrClosed)
+		return net.ErrClosed
 	}
 	if l.host != to.Name {
-		return nil, fmt.Errorf("%s: %w: %s answers there", to, ErrDenied, l.host)
+		return fmt.Errorf("%w: %s answers there", ErrDenied, l.host)
 	}
-	a, b := pipe(h.m, h.name, to.Name, proto)
 	select {
-	case l.conns <- b:
-		return &session{Conn: a, peer: to.Name, proto: proto}, nil
+	case l.conns <- c:
+		return nil
 	case <-l.closed:
-		a.Close()
-		return nil, fmt.Errorf("%s: %w", to, net.ErrClosed)
+		return net.ErrClosed
 	case <-ctx.Done():
-		a.Close()
-		return nil, fmt.Errorf("%s: %w", to, context.Cause(ctx))
+		return context.Cause(ctx)
 	}
 }
 
@@ -127,20 +145,34 @@ func (l *pipeListener) Close() error {
 
 func (l *pipeListener) Addr() net.Addr { return l.addr }
 
-// A pipeConn is one end of a connection in memory: a net.Pipe with a name at each end.
+// A pipeConn is one end of a connection in memory, with a name at each end.
 type pipeConn struct {
 	net.Conn
 	m                    *Memory
 	local, remote, proto string
 }
 
-func pipe(m *Memory, from, to, proto string) (a, b *pipeConn) {
-	x, y := net.Pipe()
+func (m *Memory) pipe(ctx context.Context, from, to, proto string) (a, b *pipeConn, _ error) {
+	x, y, err := m.connect(ctx, from, to)
+	if err != nil {
+		return nil, nil, err
+	}
 	a, b = &pipeConn{x, m, from, to, proto}, &pipeConn{y, m, to, from, proto}
 	m.mu.Lock()
 	m.conns[a], m.conns[b] = struct{}{}, struct{}{}
 	m.mu.Unlock()
-	return a, b
+	return a, b, nil
+}
+
+func (m *Memory) connect(ctx context.Context, from, to string) (dialed, accepted net.Conn, _ error) {
+	connect := seam.Get(m)
+	if connect == nil {
+		dialed, accepted = net.Pipe()
+		return dialed, accepted, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, defaultDial)
+	defer cancel()
+	return connect(ctx, from, to)
 }
 
 func (c *pipeConn) Close() error {

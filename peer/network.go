@@ -4,6 +4,8 @@ import (
 	"context"
 	"net"
 	"time"
+
+	"github.com/muster-hpc/muster/internal/seam"
 )
 
 // What a connection is for, as ALPN says it.
@@ -24,6 +26,9 @@ type Network interface {
 	sign(b []byte) ([]byte, error)
 	signer(b, signature []byte) (string, error)
 }
+
+// socketsSlot lets tests replace the kernel's sockets.
+type socketsSlot = seam.Slot[seam.Sockets]
 
 // A session is a connection of which both ends know who is at the other.
 type session struct {

@@ -20,6 +20,7 @@ const (
 
 // Connections.
 const (
+	defaultDial    = 3 * time.Second  // see TCPOptions.Dial
 	defaultKeep    = 30 * time.Second // see ClientOptions.Keep
 	defaultAccept  = 10 * time.Second // see ServerOptions.Accept
 	greetTimeout   = 5 * time.Second  // for each step before a connection's first request

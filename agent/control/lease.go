@@ -7,6 +7,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/keepalive"
 
+	"github.com/muster-hpc/muster/internal/seam"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -56,6 +57,7 @@ func HoldLease(ctx context.Context, socket string, q StageRequest, each func(Lea
 		return err
 	}
 	defer c.Close()
+	seam.Set(c, seam.SocketsIn(ctx))
 	return listen(ctx, c, "Lease", q, func(e LeaseEvent) error {
 		if q.Condition.CachedOnly && !e.CachedOnly { // An older agent would download the image.
 			return Decline("")

@@ -167,6 +167,8 @@ type Stats struct {
 // A Client accesses registries for all repositories of a process. It keeps connections, tokens and what it learned
 // about hosts.
 type Client struct {
+	socketsSlot
+
 	o      Options
 	slots  *slots.Pool
 	certs  *certsDir

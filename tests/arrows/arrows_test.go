@@ -40,6 +40,8 @@ var allowed = map[string]struct {
 		"image is the one place that puts an image together; mounting it is its caller's business",
 	},
 	"internal/await":       {[]string{"internal/panics"}, "waits know contexts and channels only"},
+	"internal/seam":        {nil, "it names what tests may replace, and knows no replacement"},
+	"internal/memnet":      {[]string{"internal/await"}, "a simulated network carries bytes, and knows no protocol"},
 	"internal/panics":      {nil, "every goroutine may start through it, so it imports nothing"},
 	"internal/interval":    {[]string{"ztoc"}, "set operations know ranges only"},
 	"internal/fingerprint": {nil, "it knows bytes only"},

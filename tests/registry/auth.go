@@ -39,6 +39,7 @@ type Tokens struct {
 // Requests to the token server are in the log as [Token].
 func (p *Proxy) RequireTokens(o TokenOptions) (*Tokens, error) {
 	t := &Tokens{o: o, p: p, valid: map[string]time.Time{}}
+	t.srv.sockets = p.up.sockets
 	t.srv.handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		p.handle(w, r, question{kind: Token}, t.issue)
 	})
@@ -47,7 +48,7 @@ func (p *Proxy) RequireTokens(o TokenOptions) (*Tokens, error) {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.tokens = t
+	p.tokens, p.servers = t, append(p.servers, &t.srv)
 	return t, nil
 }
 
@@ -136,6 +137,7 @@ func (p *Proxy) RedirectBlobs(o RedirectOptions) (*SignedStorage, error) {
 		o.TTL = time.Hour
 	}
 	s := &SignedStorage{o: o, p: p, key: []byte(rand.Text())}
+	s.srv.sockets = p.up.sockets
 	s.srv.handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		q := parsePath(r.URL.Path)
 		q.kind = Storage
@@ -146,7 +148,7 @@ func (p *Proxy) RedirectBlobs(o RedirectOptions) (*SignedStorage, error) {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.storage = s
+	p.storage, p.servers = s, append(p.servers, &s.srv)
 	return s, nil
 }
 

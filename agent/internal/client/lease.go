@@ -21,6 +21,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/internal/seam"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -58,7 +59,9 @@ func OpenLeased(ctx context.Context, lo LeaseOptions, q control.StageRequest, o 
 	if err != nil {
 		return nil, nil, err
 	}
-	holding, cancel := context.WithCancel(context.Background())
+	sockets := seam.SocketsIn(ctx)
+	seam.Set(client, sockets)
+	holding, cancel := context.WithCancel(seam.WithSockets(context.Background(), sockets))
 	l := &Lease{socket: lo.Socket, client: client, cancel: cancel, ended: make(chan struct{})}
 	l.beginTerm(holding, "")
 	granted := make(chan grant, 1)
