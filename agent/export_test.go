@@ -95,3 +95,6 @@ func (a *Agent) Finds(ctx context.Context, holder *Agent) bool {
 
 // Fault returns what the health check reports.
 func (a *Agent) Fault() *control.Error { return a.fault() }
+
+// HasJob reports whether a job with this ID is in the agent's table.
+func (a *Agent) HasJob(id string) bool { return a.swarm.Job(id) != nil }

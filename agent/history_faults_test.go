@@ -1,0 +1,101 @@
+package agent_test
+
+import (
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/google/go-containerregistry/pkg/name"
+	v1 "github.com/google/go-containerregistry/pkg/v1"
+	"github.com/google/go-containerregistry/pkg/v1/mutate"
+	"github.com/google/go-containerregistry/pkg/v1/remote"
+
+	"github.com/muster-hpc/muster/internal/await"
+)
+
+// recoveryTime is how long a fault may still have effects after its end. Gossip needs that to merge the sides of a partition.
+const recoveryTime = 2 * time.Minute
+
+// A faultLog knows when a cluster was last disturbed.
+type faultLog struct {
+	mu        sync.Mutex
+	active    int
+	recovered time.Time
+}
+
+func (l *faultLog) begin() (end func()) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.active++
+	return func() {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		l.active--
+		l.recovered = time.Now().Add(recoveryTime)
+	}
+}
+
+// affects reports whether a fault may have had effects between since and now.
+func (l *faultLog) affects(since time.Time) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.active > 0 || since.Before(l.recovered)
+}
+
+func (l *faultLog) untilRecovered() time.Duration {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return time.Until(l.recovered)
+}
+
+// A restartable is a node whose agent can be replaced. Its cache and its addresses stay.
+type restartable struct {
+	start      func() *node
+	current    atomic.Pointer[node]
+	restarting await.Mutex
+}
+
+func newRestartable(start func() *node) *restartable {
+	r := &restartable{start: start}
+	r.current.Store(start())
+	return r
+}
+
+func (r *restartable) restart(downtime time.Duration) {
+	r.restarting.Lock()
+	defer r.restarting.Unlock()
+	r.current.Load().stop()
+	time.Sleep(downtime)
+	r.current.Store(r.start())
+}
+
+func (h *history) restart(d dice) {
+	end := h.faults.begin()
+	defer end()
+	name := oneOf(d, historyNodes...)
+	h.logf("%s stops", name)
+	h.nodes[name].restart(d.delay())
+	h.logf("%s has restarted", name)
+}
+
+func (h *history) partition(d dice)      { h.isolate(d.someNodes(), d.delay()) }
+func (h *history) registryOutage(d dice) { h.isolate([]string{registryHost}, d.delay()) }
+
+func (h *history) isolate(hosts []string, duration time.Duration) {
+	end := h.faults.begin()
+	defer end()
+	h.logf("%v are cut off for %v", hosts, duration)
+	heal := h.links.Partition(hosts...)
+	time.Sleep(duration)
+	heal()
+}
+
+// moveTag pushes another manifest with the same layers. That is not a fault, and excuses nothing.
+func (h *history) moveTag(dice) {
+	h.logf("the tag moves")
+	ref, err := name.ParseReference(h.direct, name.Insecure)
+	h.must(err)
+	img, err := remote.Image(ref, h.transport())
+	h.must(err)
+	h.must(remote.Put(ref, mutate.Annotations(img, map[string]string{"version": "2"}).(v1.Image), h.transport()))
+}
