@@ -17,6 +17,9 @@ import (
 // requeueDelay is how long Slurm waits before it starts a requeued job.
 const requeueDelay = 2 * time.Minute
 
+// schedulingDelay is the least time between the end of an array's element and the start of the next.
+const schedulingDelay = 100 * time.Millisecond
+
 func (h *history) request(job string, nodes []string) control.StageRequest {
 	q := control.StageRequest{Job: job, Image: h.image, UID: -1, Here: true, Ready: control.Complete}
 	for _, name := range nodes {
@@ -115,16 +118,20 @@ func (h *history) expectStaysEnded(began time.Time, name, job string) {
 	}
 }
 
-// arrayJob runs single-node jobs, which must all get one version of the image.
+// arrayJob runs single-node jobs, together or in turn. They must all get one version of the image.
 func (h *history) arrayJob(d dice, array string) {
 	began := time.Now()
 	var versions versionSet
-	d.onEach(d.someNodes(), func(d dice, name string) {
-		time.Sleep(d.delay())
+	runElement := func(d dice, name string) {
+		time.Sleep(schedulingDelay + d.delay())
 		q := h.request(array+"_"+name, []string{name})
 		q.Array = array
 		versions.add(h.runToCompletion(d, q, []string{name}, func(dice) time.Duration { return 0 })...)
-	})
+	}
+	nodes, concurrent := d.someNodes(), oneOf(d, 1, 1, len(computeNodes))
+	for group := range slices.Chunk(nodes, concurrent) {
+		d.onEach(group, runElement)
+	}
 	h.expectOneVersion(began, array, &versions)
 }
 
