@@ -13,6 +13,7 @@ import (
 // Memory is a network inside one process, for tests with many agents: the same protocol over pipes, without
 // TLS. Each host of it is a Network of its own.
 type Memory struct {
+	//lint:ignore U1000 package seam uses it through a promoted method
 	connectSlot
 
 	mu        sync.Mutex

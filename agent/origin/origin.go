@@ -167,6 +167,7 @@ type Stats struct {
 // A Client accesses registries for all repositories of a process. It keeps connections, tokens and what it learned
 // about hosts.
 type Client struct {
+	//lint:ignore U1000 package seam uses it through a promoted method
 	socketsSlot
 
 	o      Options
