@@ -234,6 +234,11 @@ func (p *process) execute() error {
 	if p.NewKeyring {
 		_, _ = unix.KeyctlInt(unix.KEYCTL_JOIN_SESSION_KEYRING, 0, 0, 0, 0) // fails where keyrings are not available
 	}
+	if p.SharesTerminal && !p.Unprivileged {
+		if err := denyTerminalInjection(); err != nil {
+			return err
+		}
+	}
 	if err := dropPrivileges(p); err != nil {
 		return err
 	}
