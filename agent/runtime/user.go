@@ -14,7 +14,7 @@ import (
 
 // startBuiltin changes the stage's own root, which also releases the host's mounts.
 func (s *stage) startBuiltin(_ string, p process) (running, error) {
-	if !s.user && s.o.Runtime == "" { // scripts that name builtin may rely on writing to /proc/sys
+	if s.replacesOCIRuntime() {
 		p.NewKeyring = true
 		if err := s.protectKernelFiles(); err != nil {
 			return running{}, err
@@ -24,6 +24,17 @@ func (s *stage) startBuiltin(_ string, p process) (running, error) {
 		return running{}, err
 	}
 	return s.startThrough(nil, nil, p)
+}
+
+// replacesOCIRuntime reports whether releases up to 0.3.0 would have chosen runc or crun, whose protections then still apply.
+// Elsewhere, scripts may rely on writing to /proc/sys and on the caller's keyring.
+func (s *stage) replacesOCIRuntime() bool {
+	if s.user || s.o.Runtime != "" {
+		return false
+	}
+	_, runcErr := lookPath("runc")
+	_, crunErr := lookPath("crun")
+	return runcErr == nil || crunErr == nil
 }
 
 // startBwrap uses bubblewrap. Devices are allowed because the stage has chosen them.

@@ -91,4 +91,8 @@ func TestDefaultRuntime(t *testing.T) {
 		newHost(t, user).program("sh", "-c", `ulimit -Sn 777; exec "$@"`, "sh", binary, "run", ref, "sh", "-c",
 			`echo $(id -u; ulimit -Sn); ! test -w /proc/sys/kernel/hostname`).expect(t, want)
 	}
+	// Without runc and crun, root can set the kernel's parameters.
+	const hideRuntimes = `for p in {/usr/local,/usr}/{s,}bin/{runc,crun}; do test -e $p && mount --bind /dev/null $p; done; exec "$@"`
+	newHost(t, 0).program("unshare", "--mount", "bash", "-c", hideRuntimes, "bash", binary, "run", ref, "sh", "-c",
+		"test -w /proc/sys/kernel/hostname && echo writable").expect(t, "writable\n")
 }
