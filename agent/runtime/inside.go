@@ -208,11 +208,13 @@ func (s *stage) runCommand() error {
 		return err
 	}
 	pid.Store(int64(r.pid))
+	group := followGroup(r.pid, p.SharesTerminal && s.role == standalone)
 	status, err := s.awaitCommand(p, r)
 	pid.Store(0) // The PID may be reused from now on, so stop forwarding signals to it.
 	if err != nil {
 		return err
 	}
+	group.finish(unix.Signal(status.Signal))
 	// If the command has failed, report its exit code even if the permissions of its standard streams cannot be restored.
 	err = s.streams.revoke()
 	if err != nil && status.Code == 0 {

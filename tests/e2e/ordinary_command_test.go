@@ -1,8 +1,11 @@
 package e2e
 
 import (
+	"fmt"
 	"strings"
 	"testing"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/tests/images"
 )
@@ -54,6 +57,9 @@ var dialogues = map[string][]string{
 		`mkfifo f$$; $RUN sh -c 'echo up$?; read x <&3; exit $x' 3<>f$$` + "\n", "up0", ctrlZ, "Stopped",
 		"bg; echo 7 >f$$; wait %1; echo end$?\n", "end7",
 	},
+	"kill reaches children": {
+		`$RUN sh -c 'trap : TERM; sh -c "echo up$?; exec sleep 600"; echo end$?' &` + "\n", "up0", "kill %1\n", "end143",
+	},
 	"background":         {`$RUN sh -c 'echo up$?; exit 7' & wait $!; echo end$?` + "\n", "up0", "", "end7"},
 	"interrupt":          {echoLoop + "\n", "up0", ctrlC, shellPrompt, "echo end$?\n", "end130"},
 	"interrupt a loop":   {"while :; do " + echoLoop + "; done\n", "up0", ctrlC, shellPrompt},
@@ -85,6 +91,9 @@ var sameOutput = []string{
 	`(ulimit -Sn 777; ulimit -Ss 4000; umask 027; $RUN sh -c 'id -u; id -g; umask; pwd; cat /proc/self/limits')`,
 	`$RUN sh -c 'kill -PIPE $$'; echo $?`,
 	`for i in 1 2 3; do $RUN sh -c 'echo $$'; done | sort -u | wc -l`,
+	// A wrapper script dies of the timeout, and its program writes a checkpoint.
+	inScript(`mkfifo up$$; { timeout 600 $RUN sh -c '(trap "sleep 0.3; echo saved; exit" TERM; echo >&3; while :; do sleep 0.05; done); :' ` +
+		`2>/dev/null 3>up$$ & read x <up$$; kill -ALRM $!; wait; } | cat`),
 	`file=$($RUN mktemp); dirname $file; rm $file`,
 }
 
@@ -209,4 +218,18 @@ until read -ra stat </proc/$$/stat; [ ${stat[7]} = $$ ]; do sleep 0.05; done; ec
 	s.converse(wrapped+"back &\n", "back0", wrapped+"fore\n", "fore0")
 	s.master.Close()
 	eventually(t, "both checkpoints", func() bool { return h.program("ls", h.dir+"/back", h.dir+"/fore").code == 0 })
+}
+
+func TestServiceCannotTypeIntoRootsTerminal(t *testing.T) {
+	t.Parallel()
+	perl, err := images.Programs("/usr/bin/perl")
+	if err != nil {
+		t.Fatal(err)
+	}
+	ref := made(t, "typing", images.Image{Layers: []images.Blob{images.Layer(perl...)}})
+	s := newHost(t, 0).startShell(t, binary+" -q run "+ref)
+	line := fmt.Sprintf(`$RUN /usr/bin/perl -e '$> = 4321; $key = " "; print ioctl(STDIN, %d, $key) ? "typed" : $!'`, unix.TIOCSTI)
+	if got := s.output(line); got != "Operation not permitted" {
+		t.Errorf("TIOCSTI: %q", got)
+	}
 }
