@@ -8,13 +8,14 @@ import (
 )
 
 // cachePrelude marks shared/model as a cache, and puts the large file $W into it. The command "how FILE..." prints whether
-// muster serves each. "meanwhile CHANGE" reads $W, has another process run CHANGE, and prints how $W begins then.
+// muster serves each. "meanwhile CHANGE" reads $W, has another process run CHANGE, and prints how $W begins then. Its $W
+// ends within a page, so that appending changes a page that has been served.
 const cachePrelude = `
 	export MUSTER_SHARED_DIRS=cache=$S/model W=$S/model/sub/weights; yes old | head -c 9M >$W
 	export how='stat -f -c %T "$@" | sed "s/^fuse.*/served/; t; s/.*/original/" | xargs'
 	x() { $MUSTER host-exec "$@"; }; how() { x sh -c "$how" - "$@"; }
 	meanwhile() {
-		yes old | head -c 9M >$W; rm -f began go; mkfifo began go
+		yes old | head -c 9500000 >$W; rm -f began go; mkfifo began go
 		x sh -c 'cat $W >/dev/null; echo >began; read a <go; head -1 $W 2>&1 | sed "s/.*: //"' 2>/dev/null &
 		read a <began; eval "$1"; echo >go; wait
 	}
@@ -69,6 +70,13 @@ func TestSharedCache(t *testing.T) {
 			meanwhile 'echo new >new; mv new $W'; meanwhile 'rm $W'; meanwhile 'chmod 600 $W; touch $W'
 			meanwhile 'echo >>$W'; meanwhile 'touch -r $W time; echo new 1<>$W; touch -r time $W'`,
 			[]string{"new", "No such file or directory", "old", "Stale file handle", "Stale file handle"},
+		},
+		// The node follows such a change, unless it had cached the whole file before the first read.
+		"others append after a whole page": {
+			`
+			mkfifo began go; x sh -c 'cat $W >/dev/null; echo >began; read a <go; tail -1 $W >last 2>&1' 2>/dev/null &
+			read a <began; echo more >>$W; echo >go; wait; grep -cx 'more\|.*: Stale file handle' last`,
+			[]string{"1"},
 		},
 		"an open file outlives changes by others": {
 			whileOpen + `
