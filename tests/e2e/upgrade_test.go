@@ -40,7 +40,7 @@ func other(t *testing.T, file, old, changed string) string {
 			t.Fatal(err)
 		}
 	}
-	cmd := exec.Command("go", "build", "-overlay", dir+"/overlay", "-o", dir+"/muster", "../../cmd/muster")
+	cmd := exec.Command("go", "build", "-ldflags=-w", "-overlay", dir+"/overlay", "-o", dir+"/muster", "../../cmd/muster")
 	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Fatalf("build a muster with another %s: %v\n%s", file, err, out)
