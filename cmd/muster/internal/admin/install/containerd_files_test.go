@@ -21,6 +21,7 @@ func TestUndoRemovesOnlyACreatedConfiguration(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+			files.settings.Version = 2 // this machine may have no containerd to ask
 			texts, err := files.site()
 			if err == nil && !undo {
 				texts, _, err = files.settings.SetAll(texts)
