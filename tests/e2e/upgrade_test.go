@@ -60,6 +60,10 @@ func TestUpgradeMounts(t *testing.T) {
 		case a.order > b.order:
 			return -1`)
 	later := other(t, "format.go", "	version = 1\n", "	version = 2\n")
+	var bodies [bigFiles]string
+	for i := range bodies {
+		bodies[i] = string(bigBody(2, i))
+	}
 	for _, compat := range []string{"", string(lazyfs.Compat514)} {
 		for name, user := range map[string]uint32{"root": 0, "user": somebody} {
 			t.Run(name+" "+compat, func(t *testing.T) {
@@ -82,7 +86,7 @@ func TestUpgradeMounts(t *testing.T) {
 							unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_DONTNEED)
 							f.Close()
 						}
-						if b, err := h.readFile(file); err != nil || string(b) != string(bigBody(2, n%bigFiles)) {
+						if b, err := h.readFile(file); err != nil || string(b) != bodies[n%bigFiles] {
 							t.Errorf("%s: %d bytes, %v", file, len(b), err)
 							return
 						}
