@@ -18,7 +18,7 @@ var (
 
 	transientNames = []string{
 		"cache", "caches", "*.cache", "*_cache", "*-cache", "__pycache__", "*.pyc", ".ccache", ".nv", ".triton", ".npm", ".fontconfig",
-		"tmp", ".tmp", "*.tmp", "*.pid", "*.lock", "lock", "lock-frontend",
+		".tmp", "*.tmp", "*.pid", ".lock", ".*.lock", "lock", "lock-frontend",
 		".*history", ".lesshst", ".viminfo", ".wget-hsts", ".wh..*",
 	}
 )

@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -31,6 +32,7 @@ func TestRunMentionsDiscardedFiles(t *testing.T) {
 	check(h, "", install+"; echo >>/etc/passwd", `3 files in "/opt/site", "/etc"`)
 	check(h, "-w /tmp/job", "echo >result; echo >../other", `"/tmp/job/result"`)
 	check(h, "-w /work -e XDG_CACHE_HOME=/work", "echo >result", `"/work/result"`)
+	check(h, "-w /project", "mkdir tmp; echo >tmp/a; echo >uv.lock; echo >.pwd.lock", `2 files in "/project"`)
 	check(h, "--quiet", install, "")
 	check(h, "--user 0 --bind "+h.newDir()+":/opt/site", install, "")
 	check(h, "-e TMPDIR=/spill -e PIP_CACHE_DIR=/wheels",
@@ -62,6 +64,10 @@ func TestEntryHasTemporaryDirectories(t *testing.T) {
 			if err != nil || !strings.HasPrefix(file, c.want+"/tmp.") {
 				t.Errorf("user %d, %+v: %s, %v", user, c, file, err)
 			}
+		}
+		h.env = []string{"TMPDIR=" + scratch}
+		for _, bind := range []string{"tmpfs:/tmp", h.newDir() + ":" + filepath.Dir(scratch), scratch + ":" + scratch + ":ro"} {
+			h.must("run", "--entry", "--bind", bind, ref, "sh", "-ec", "file=$(mktemp); rm $file")
 		}
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/entry"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // A Run is a validated muster run, and what is known of its caller.
@@ -63,9 +64,19 @@ func IsRoot(user string) bool {
 	return slices.Contains([]string{"0", "root"}, name) && slices.Contains([]string{"", "0", "root"}, group)
 }
 
-// tmpDirFor returns TmpDir, unless root runs the command as another user, who may be unable to write there.
+// tmpDirFor returns TmpDir, unless the command may be unable to write there: root runs it as another user, or a mount hides the directory.
 func (r Run) tmpDirFor(image origin.Config) string {
 	if r.Root && !IsRoot(cmp.Or(r.User, image.User, "root")) {
+		return ""
+	}
+	dir, writable := path.Clean(r.TmpDir), true
+	for _, b := range r.Mounts() { // the innermost comes last
+		if hostpath.Contains(b.Target, dir) {
+			hasDir := b.Source == b.Target || b.Target == dir
+			writable = hasDir && !b.ReadOnly
+		}
+	}
+	if !writable {
 		return ""
 	}
 	return r.TmpDir

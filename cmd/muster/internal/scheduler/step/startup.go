@@ -91,7 +91,7 @@ func (r *Hooks) probeStartup(ctx context.Context, s *step, spec *runtime.Spec, h
 	})
 	c := spec.Startup.Wrap(runtime.Command{Args: []string{"/bin/sh", "-c", probe}, Env: slices.Concat(scheduler, spec.Command.Env)})
 	cmd := exec.Command(c.Args[0], c.Args[1:]...)
-	cmd.Env, cmd.Dir = c.Env, cmp.Or(spec.Root.Workdir, s.Dir, "/")
+	cmd.Env, cmd.Dir = c.Env, cmp.Or(spec.Root.Workdir, ifVisible(root, s.Dir), "/")
 	cmd.Stdout, cmd.Stderr, cmd.ExtraFiles = log, log, []*os.File{theirs}
 	// A Go program has threads and so cannot join a user namespace, but its child can create one and change its root.
 	cmd.SysProcAttr = newUserNamespace(s.Options.RemapRoot)
@@ -124,6 +124,15 @@ func (r *Hooks) probeStartup(ctx context.Context, s *step, spec *runtime.Spec, h
 		spec.Root.Workdir = dir
 	}
 	return stop, nil
+}
+
+// ifVisible returns dir, or "" if a mount hides it in root.
+func ifVisible(root *os.File, dir string) string {
+	_, err := os.Lstat(root.Name() + dir)
+	if errors.Is(err, os.ErrNotExist) {
+		return ""
+	}
+	return dir
 }
 
 // awaitProbe returns the probe's environment and directory. It fails if the entrypoint exits first.
