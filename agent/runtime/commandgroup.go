@@ -1,75 +1,130 @@
 package runtime
 
 import (
+	"cmp"
 	"errors"
+	"fmt"
 	"os"
 	"os/signal"
-	"strconv"
+	"slices"
+	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
 )
 
-// terminationGrace is how long the command's children may outlive a command that SIGTERM or SIGHUP has killed. A wrapper script
-// dies at once, while its program may still have to write a checkpoint.
-const terminationGrace = 10 * time.Second
+const (
+	// terminationGrace is how long the command's children may outlive a command that was asked to terminate. A wrapper script
+	// exits at once, while its program may still have to write a checkpoint. It is Slurm's default KillWait.
+	terminationGrace = 30 * time.Second
+	// sameRequest is how long after a signal its copies may still arrive.
+	sameRequest = time.Second
+)
 
-// A commandGroup is the command's process group, as the stage sees it. The front forwards a request to terminate only to the command's
-// own process. A commandGroup gives it to the others.
+// checkpointSignals are those with which schedulers and users announce the end of a job.
+var checkpointSignals = []os.Signal{unix.SIGTERM, unix.SIGHUP, unix.SIGUSR1, unix.SIGUSR2}
+
+// A commandGroup is the command's process group, as the stage sees it. It delivers the signals that the front forwards. Each process
+// should get a request to terminate once, because a second signal can interrupt the handler of the first.
+//
+// Without a terminal, the stage leads the group. In a PID namespace its ID is then 1, and kill(-1) and wait4(-1) apply to the whole container.
 type commandGroup struct {
 	id, command int
-	signals     chan os.Signal
-	done        chan struct{}      // closed when signals has been drained
-	received    map[os.Signal]bool // by the stage, and so by the group; valid once done is closed
+
+	mu        sync.Mutex
+	toStage   map[os.Signal]time.Time // when each signal last reached the stage, and so every process of the job
+	watched   unix.Signal             // the result of groupWatcher.stop
+	requested unix.Signal             // SIGTERM once the front has forwarded it
+	delaying  bool                    // deliverTermination is due
+	exited    bool                    // the command's PID may have been reused
 }
 
-// followGroup starts to note the signals that reach the stage. These were sent to the whole job: by a scheduler to each process,
-// or, if the stage is inCallersGroup, by "kill %1" or timeout(1) to that group. The caller must call finish or exit.
-func followGroup(command int, inCallersGroup bool) *commandGroup {
-	g := &commandGroup{command: command, signals: make(chan os.Signal, 2), done: make(chan struct{}), received: map[os.Signal]bool{}}
+// newCommandGroup ignores the stage's own signals if it is inCallersGroup, where "kill %1" reaches it but not the command.
+func newCommandGroup(command int, inCallersGroup bool) *commandGroup {
+	g := &commandGroup{command: command, toStage: map[os.Signal]time.Time{}}
 	g.id, _ = unix.Getpgid(command) // -1 if it has exited already
-	signal.Notify(g.signals, unix.SIGTERM, unix.SIGHUP)
-	go func() {
-		defer close(g.done)
-		for sig := range g.signals {
-			g.received[sig] = true
-			if inCallersGroup && sig == unix.SIGTERM { // the front passes a hangup on
-				g.signalOthers(unix.SIGTERM)
-			}
+	if inCallersGroup {
+		return g
+	}
+	signals := make(chan os.Signal, len(checkpointSignals)+1)
+	signal.Notify(signals, checkpointSignals...)
+	signal.Notify(signals, unix.SIGCONT)
+	go func() { // ends with the stage
+		for sig := range signals {
+			g.mu.Lock()
+			g.toStage[sig] = time.Now()
+			g.mu.Unlock()
 		}
 	}()
 	return g
 }
 
-// signalOthers signals the group's processes, except the command's own.
-func (g *commandGroup) signalOthers(sig unix.Signal) {
-	entries, _ := os.ReadDir("/proc")
-	for _, e := range entries {
-		pid, err := strconv.Atoi(e.Name())
-		if err != nil || pid == g.command {
-			continue
-		}
-		group, err := unix.Getpgid(pid)
-		if err == nil && group == g.id {
-			_ = unix.Kill(pid, sig)
-		}
+// forward passes on a signal that the front has got. SIGTERM waits for its copies: timeout(1) signals both the front and its group,
+// and a scheduler signals each process.
+func (g *commandGroup) forward(sig unix.Signal) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	switch {
+	case g.exited:
+	case sig != unix.SIGTERM:
+		_ = unix.Kill(g.command, sig)
+	case !g.delaying:
+		g.requested, g.delaying = sig, true
+		time.AfterFunc(settleDelay, g.deliverTermination)
 	}
 }
 
-// finish lets the group's other processes handle the signal that has killed the command, if that was a request to terminate.
+func (g *commandGroup) deliverTermination() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.delaying = false
+	// Slurm and systemd send SIGCONT too. That tells them from "pkill -f muster", which reaches the stage but not the command.
+	hasGotIt := time.Since(g.toStage[unix.SIGTERM]) < sameRequest && time.Since(g.toStage[unix.SIGCONT]) < sameRequest
+	if !hasGotIt && !g.exited {
+		delete(g.toStage, unix.SIGTERM)
+		_ = unix.Kill(g.command, unix.SIGTERM)
+	}
+}
+
+// noteWatched records the result of groupWatcher.stop.
+func (g *commandGroup) noteWatched(sig unix.Signal) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.watched = sig
+}
+
+// finish is called when the command has exited. If it was asked to terminate, the rest of the group gets time to do so too.
 func (g *commandGroup) finish(killedBy unix.Signal) {
-	signal.Stop(g.signals)
-	close(g.signals)
-	<-g.done
-	isTermination := killedBy == unix.SIGTERM || killedBy == unix.SIGHUP
-	if !isTermination || g.id <= 0 {
+	g.mu.Lock()
+	g.exited = true
+	sig := cmp.Or(g.requested, g.watched)
+	if !g.toStage[unix.SIGTERM].IsZero() { // the front's copy may still be on its way
+		sig = unix.SIGTERM
+	}
+	g.mu.Unlock()
+	if slices.Contains(checkpointSignals, os.Signal(killedBy)) {
+		sig = killedBy
+		time.Sleep(settleDelay) // a scheduler signals the processes in turn
+	}
+	if sig == 0 || g.id <= 0 {
 		return
 	}
-	if !g.received[killedBy] { // a second signal could interrupt a handler
-		_ = unix.Kill(-g.id, killedBy)
+	if !g.allHaveGot(sig) {
+		_ = unix.Kill(-g.id, sig)
 	}
+	g.awaitExit()
+}
+
+func (g *commandGroup) allHaveGot(sig unix.Signal) bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.watched == sig || !g.toStage[sig].IsZero()
+}
+
+// awaitExit reaps the group's processes, which the stage has inherited from the command.
+func (g *commandGroup) awaitExit() {
 	for deadline := time.Now().Add(terminationGrace); time.Now().Before(deadline); {
-		pid, err := unix.Wait4(-g.id, nil, unix.WNOHANG, nil) // the stage has inherited the command's children
+		pid, err := unix.Wait4(-g.id, nil, unix.WNOHANG, nil)
 		if errors.Is(err, unix.ECHILD) {
 			return
 		}
@@ -77,4 +132,5 @@ func (g *commandGroup) finish(killedBy unix.Signal) {
 			time.Sleep(5 * time.Millisecond)
 		}
 	}
+	fmt.Fprintf(os.Stderr, "muster: killing the processes that still run %s after the command has exited\n", terminationGrace)
 }

@@ -15,7 +15,8 @@
 //     /sys, resolv.conf, hosts and the bind mounts, with every target resolved inside the new root. It runs the device
 //     hooks, looks up the user and the program, and starts the chosen runtime.
 //  4. The stage forwards signals, reaps children and reports the exit code. When it exits, the kernel removes every
-//     process and mount in its namespaces. It also exits when the front dies.
+//     process and mount in its namespaces. It also exits when the front dies. After a request to terminate, it first waits
+//     for the command's children (commandgroup.go).
 //
 // Before Linux 6.6, an ordinary user's overlay writes to a temporary directory on disk instead: see scratch.
 //

@@ -46,8 +46,9 @@ func watchGroup(group int) (*groupWatcher, error) {
 	}
 	w := &groupWatcher{reports: reports, pipe: pipe, stopped: make(chan struct{})}
 	child := &watchingChild{
-		pipe:    pipe.Fd(),
-		signals: signalSet(unix.SIGHUP, unix.SIGINT, unix.SIGQUIT, unix.SIGWINCH, unix.SIGTSTP, unix.SIGTTIN, unix.SIGTTOU, lastSignal),
+		pipe: pipe.Fd(),
+		signals: signalSet(unix.SIGHUP, unix.SIGINT, unix.SIGQUIT, unix.SIGTERM, unix.SIGWINCH,
+			unix.SIGTSTP, unix.SIGTTIN, unix.SIGTTOU, lastSignal),
 	}
 	forked := make(chan syscall.Errno)
 	go func() {
@@ -66,16 +67,18 @@ func watchGroup(group int) (*groupWatcher, error) {
 	return w, os.NewSyscallError("setpgid", unix.Setpgid(w.pid, group))
 }
 
-// stop ends the reports after the last pending signal.
-func (w *groupWatcher) stop() {
+// stop ends the reports after the last pending signal. It returns the last SIGTERM or SIGHUP that the group has got, or 0.
+func (w *groupWatcher) stop() unix.Signal {
+	var status unix.WaitStatus
 	pid, err := unix.Wait4(w.pid, nil, unix.WNOHANG, nil) // the command may have killed it
 	if pid == 0 && err == nil {
 		_ = unix.Kill(w.pid, lastSignal)
 		_ = unix.Kill(w.pid, unix.SIGCONT)
-		_, _ = unix.Wait4(w.pid, nil, unix.WUNTRACED, nil)
+		_, _ = unix.Wait4(w.pid, &status, unix.WUNTRACED, nil)
 	}
 	close(w.stopped)
 	closeFiles([]*os.File{w.pipe, w.reports})
+	return unix.Signal(max(status.ExitStatus(), 0))
 }
 
 // readGroupSignals decodes a watcher's reports. When they end, it closes the file and the channel.
@@ -99,6 +102,7 @@ func readGroupSignals(reports *os.File) <-chan groupSignal {
 // A watchingChild holds all that a watcher's process uses, because it must not allocate or grow its stack.
 type watchingChild struct {
 	pipe    uintptr
+	status  uintptr // the exit code: see groupWatcher.stop
 	signals *unix.Sigset_t
 	info    signalInfo
 }
@@ -118,8 +122,11 @@ func (c *watchingChild) fork() (uintptr, syscall.Errno) {
 		switch {
 		case errno == unix.EINTR:
 		case errno != 0 || sig == uintptr(lastSignal):
-			childCall(unix.SYS_EXIT_GROUP, 0, 0, 0)
+			childCall(unix.SYS_EXIT_GROUP, c.status, 0, 0)
 		default:
+			if sig == uintptr(unix.SIGTERM) || sig == uintptr(unix.SIGHUP) {
+				c.status = sig
+			}
 			childCall(unix.SYS_WRITE, c.pipe, uintptr(unsafe.Pointer(&c.info)), unsafe.Sizeof(c.info))
 		}
 	}

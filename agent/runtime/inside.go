@@ -171,8 +171,8 @@ func (s *stage) runCommand() error {
 		return errors.New("no command from the parent process")
 	}
 	// From here on files of the image are read, and they may never come.
-	var pid atomic.Int64
-	go s.passSignals(&pid)
+	var target atomic.Pointer[commandGroup]
+	go s.passSignals(&target)
 	s.spec, s.jobDirs, s.command = m.Spec.Root, m.JobDirs, m.Spec.Command
 	if m.Spec.JobDirs.NodeTmp {
 		s.spec.Binds = append(s.nodeTmpBinds(s.command.Dir), s.spec.Binds...)
@@ -207,10 +207,9 @@ func (s *stage) runCommand() error {
 	if err != nil {
 		return err
 	}
-	pid.Store(int64(r.pid))
-	group := followGroup(r.pid, p.SharesTerminal && s.role == standalone)
-	status, err := s.awaitCommand(p, r)
-	pid.Store(0) // The PID may be reused from now on, so stop forwarding signals to it.
+	group := newCommandGroup(r.pid, p.SharesTerminal && s.role == standalone)
+	target.Store(group)
+	status, err := s.awaitCommand(p, r, group)
 	if err != nil {
 		return err
 	}
@@ -228,7 +227,7 @@ func (s *stage) runCommand() error {
 }
 
 // awaitCommand tells the front that the command has started, and waits for its end.
-func (s *stage) awaitCommand(p process, r running) (status exited, err error) {
+func (s *stage) awaitCommand(p process, r running, group *commandGroup) (status exited, err error) {
 	announce := func(files ...*os.File) error {
 		defer r.drop()
 		return s.wire.send(message{Started: &started{r.pid, r.terminal != nil}}, append([]*os.File{r.terminal}, files...)...)
@@ -239,7 +238,7 @@ func (s *stage) awaitCommand(p process, r running) (status exited, err error) {
 		if err != nil {
 			return status, err
 		}
-		defer watcher.stop()
+		defer func() { group.noteWatched(watcher.stop()) }()
 		reports = watcher.reports
 	}
 	if p.JobControl { // the command must not run before the front has given it the terminal
@@ -257,19 +256,20 @@ func (s *stage) awaitCommand(p process, r running) (status exited, err error) {
 	return reap(r)
 }
 
-// passSignals sends what the front asks for to pid, and ends the process, and with it the namespaces,
+// passSignals sends what the front asks for to target, and ends the process, and with it the namespaces,
 // when the front closes the socket. The front has signals for it from Started on.
-func (s *stage) passSignals(pid *atomic.Int64) {
+func (s *stage) passSignals(target *atomic.Pointer[commandGroup]) {
 	for {
 		m, err := s.wire.receive()
 		if err != nil {
 			s.exit(1)
 		}
-		if m.LeaveSession {
-			s.leaveSession(int(pid.Load()))
-		}
-		if p := pid.Load(); p > 0 && m.Signal > 0 {
-			_ = unix.Kill(int(p), unix.Signal(m.Signal))
+		switch group := target.Load(); {
+		case group == nil:
+		case m.LeaveSession:
+			s.leaveSession(group.command)
+		case m.Signal > 0:
+			group.forward(unix.Signal(m.Signal))
 		}
 	}
 }

@@ -29,6 +29,7 @@ type job struct {
 	stop        unix.Signal    // asked the command to stop, or 0
 	stopGroup   bool           // the front's process group would have got stop too, and has not
 	resuming    bool           // the next poll continues the command
+	expectsCont bool           // the SIGCONT that has ended a suspension is yet to be received
 	abandoned   bool           // see abandonTerminal
 	hungUp      bool           // the command's group has got the hangup
 	interrupted bool           // Ctrl-C was typed
@@ -119,6 +120,8 @@ func (j *job) end() {
 func (j *job) received(sig os.Signal, forward func(os.Signal)) {
 	isTerminalSignal := sig == unix.SIGINT || sig == unix.SIGQUIT || sig == unix.SIGWINCH
 	switch {
+	case sig == unix.SIGCONT && j.expectsCont: // resuming twice could undo the next Ctrl-Z
+		j.expectsCont = false
 	case sig == unix.SIGCONT:
 		j.resumeSoon()
 	case sig == unix.SIGHUP && j.observed != nil && j.tty.foreground() == 0 && !underNohup:
@@ -216,6 +219,7 @@ func (j *job) suspend(sig unix.Signal, wholeGroup bool) {
 		j.second.detach()
 	}
 	stopSelf(sig, wholeGroup)
+	j.expectsCont = true
 }
 
 // abandonTerminal keeps a command from waiting for a terminal that its job will never get. In an orphaned process group, its

@@ -57,9 +57,6 @@ var dialogues = map[string][]string{
 		`mkfifo f$$; $RUN sh -c 'echo up$?; read x <&3; exit $x' 3<>f$$` + "\n", "up0", ctrlZ, "Stopped",
 		"bg; echo 7 >f$$; wait %1; echo end$?\n", "end7",
 	},
-	"kill reaches children": {
-		`$RUN sh -c 'trap : TERM; sh -c "echo up$?; exec sleep 600"; echo end$?' &` + "\n", "up0", "kill %1\n", "end143",
-	},
 	"background":         {`$RUN sh -c 'echo up$?; exit 7' & wait $!; echo end$?` + "\n", "up0", "", "end7"},
 	"interrupt":          {echoLoop + "\n", "up0", ctrlC, shellPrompt, "echo end$?\n", "end130"},
 	"interrupt a loop":   {"while :; do " + echoLoop + "; done\n", "up0", ctrlC, shellPrompt},
@@ -81,6 +78,13 @@ var dialogues = map[string][]string{
 	},
 }
 
+// checkpointAtTimeout returns a line in which timeout ends a wrapper script, whose program then writes a checkpoint.
+func checkpointAtTimeout(signal, trap string) string {
+	const program = `(trap "trap : TERM HUP; sleep 0.3; echo saved; exit" TERM HUP; echo >&3; while :; do sleep 0.05; done)`
+	run := fmt.Sprintf(`timeout -s %s 600 $RUN sh -c '%s %s & wait' 2>/dev/null`, signal, trap, program)
+	return inScript(`mkfifo up$$; { ` + run + ` 3>up$$ & read x <up$$; kill -ALRM $!; wait; rm up$$; } | cat`)
+}
+
 // sameOutput are lines that print the same under both programs, at a terminal and without one.
 var sameOutput = []string{
 	`$RUN sh -c 'echo out; echo err >&2; exit 3' 2>err$$; echo "$? [$(cat err$$)]"`,
@@ -91,9 +95,9 @@ var sameOutput = []string{
 	`(ulimit -Sn 777; ulimit -Ss 4000; umask 027; $RUN sh -c 'id -u; id -g; umask; pwd; cat /proc/self/limits')`,
 	`$RUN sh -c 'kill -PIPE $$'; echo $?`,
 	`for i in 1 2 3; do $RUN sh -c 'echo $$'; done | sort -u | wc -l`,
-	// A wrapper script dies of the timeout, and its program writes a checkpoint.
-	inScript(`mkfifo up$$; { timeout 600 $RUN sh -c '(trap "sleep 0.3; echo saved; exit" TERM; echo >&3; while :; do sleep 0.05; done); :' ` +
-		`2>/dev/null 3>up$$ & read x <up$$; kill -ALRM $!; wait; } | cat`),
+	checkpointAtTimeout("TERM", ""),
+	checkpointAtTimeout("TERM", `trap "exit 143" TERM;`),
+	checkpointAtTimeout("HUP", ""),
 	`file=$($RUN mktemp); dirname $file; rm $file`,
 }
 
@@ -196,6 +200,10 @@ until read -ra stat </proc/$$/stat; [ ${stat[7]} = $$ ]; do sleep 0.05; done; ec
 		},
 		"the caller reads meanwhile": {
 			inScript(`mkfifo ready; $RUN $IMAGE sh -c 'echo >&3; sleep 600' 3>ready <&0 & read x <ready; read x; kill $!; echo got-$x`) + "\na\n", "got-a",
+		},
+		"a script decides how its children end": {
+			`$RUN $IMAGE sh -c 'sleep 600 & trap "kill -USR1 $!; wait $!; echo end\$?; exit" TERM; echo up$?; while :; do sleep 0.05; done' &` + "\n",
+			"up0", "kill %1\n", "end138",
 		},
 		"nohup": {`nohup $RUN $IMAGE sh -c 'kill -HUP $$; echo alive$?' | cat` + "\n", "alive0"},
 		"no shell to return to": {
