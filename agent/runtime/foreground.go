@@ -32,17 +32,25 @@ const (
 	frontGroup                            // the front, with the rest of its pipeline or script
 	thisContainer                         // the command, or a job that it has started
 	siblingContainer                      // another container of the same pipeline or script
+	noOwner                               // the group has exited, and whoever started it has yet to take the terminal back
 )
 
 func (o terminalOwner) isRestOfJob() bool { return o == frontGroup || o == siblingContainer }
 
-// ownerOf classifies a process group by the ancestors of its leader. stage is the caller's own.
+// ownerOf classifies a process group by the ancestors of one of its processes. stage is the caller's own.
 func ownerOf(group, stage int) terminalOwner {
 	own := unix.Getpgrp()
 	if group == own {
 		return frontGroup
 	}
-	for pid := group; pid > 1; {
+	pid := group
+	if group > 0 && hasExited(group) {
+		pid = findProcess(func(s processStat) bool { return s.group == group })
+		if pid == 0 {
+			return noOwner
+		}
+	}
+	for pid > 1 {
 		parent := statOf(pid).parent
 		switch {
 		case pid == stage:
@@ -85,14 +93,19 @@ func isOrphaned() bool {
 
 // isGroupStopped reports whether all processes of a group are stopped.
 func isGroupStopped(group int) bool {
+	return findProcess(func(s processStat) bool { return s.group == group && !s.stopped && !s.zombie }) == 0
+}
+
+// findProcess returns the ID of a process that matches, or 0.
+func findProcess(matches func(processStat) bool) int {
 	entries, _ := os.ReadDir("/proc")
 	for _, e := range entries {
-		pid, _ := strconv.Atoi(e.Name())
-		if s := statOf(pid); s.group == group && !s.stopped && !s.zombie {
-			return false
+		pid, err := strconv.Atoi(e.Name())
+		if err == nil && matches(statOf(pid)) {
+			return pid
 		}
 	}
-	return true
+	return 0
 }
 
 func hasExited(pid int) bool { return statOf(pid) == processStat{} }

@@ -24,6 +24,7 @@ type job struct {
 	oldActions map[unix.Signal]signalAction
 
 	wantsTTY    bool           // the command's process group gets tty while the job is in the foreground
+	awaitsTTY   bool           // the command has been stopped for using tty, and gets it when it is continued
 	lent        bool           // the front has given tty to the container, and has not taken it back
 	guard       *terminalGuard // only while lent
 	stop        unix.Signal    // asked the command to stop, or 0
@@ -162,10 +163,7 @@ func (j *job) observe(sig groupSignal) {
 	needsTTY := sig.number == unix.SIGTTIN || sig.number == unix.SIGTTOU
 	switch owner := j.owner(); {
 	case needsTTY && owner != otherJob:
-		j.wantsTTY = true
-		if owner.isRestOfJob() {
-			j.lend()
-		}
+		j.wantsTTY, j.awaitsTTY = true, true
 		j.resumeSoon()
 	case needsTTY || sig.number == unix.SIGTSTP:
 		// An editor reads Ctrl-Z as a key, and sends the signal itself.
@@ -193,9 +191,15 @@ func (j *job) poll() {
 	j.followForeground()
 	switch {
 	case j.resuming:
-		j.resuming = false
+		// If it got the terminal any earlier, the containers of one script could keep taking it from each other.
+		if j.awaitsTTY && j.owner().isRestOfJob() {
+			j.lend()
+		}
+		j.resuming, j.awaitsTTY = false, false
 		j.signalCommand(unix.SIGCONT)
 	case !statOf(j.command).stopped:
+	case j.stop != 0 && j.stop != unix.SIGTSTP && j.observed != nil && j.owner() != otherJob: // the job has the terminal after all
+		j.resumeSoon()
 	case j.stop != 0:
 		j.suspend(j.stop, j.stopGroup)
 	case j.second != nil, j.owner() == thisContainer && isGroupStopped(j.command): // as after nano's kill(0, SIGSTOP)

@@ -68,6 +68,9 @@ var dialogues = map[string][]string{
 	"prompt":                   {askForName + " </dev/null >out$$; cat out$$\n", "name0", "a\n", "got-a"},
 	"prompt in a pipeline":     {": | " + askForName + " | cat\n", "name0", "a\n", "got-a"},
 	"prompt in a substitution": {"echo $(" + askForName + ")\n", "name0", "a\n", "got-a"},
+	"parallel commands set the modes": {
+		`seq 4 | xargs -P4 -n1 $RUN sh -c 'for i in 1 2 3; do stty sane </dev/tty; sleep 0.2; done'; echo end$?` + "\n", "end0",
+	},
 	"a script reads afterwards": {
 		inScript(echoLoop+"; echo end$?; read y; echo then-$y") + "\n", "up0", ctrlD, "end0", "b\n", "then-b",
 	},
