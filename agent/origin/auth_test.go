@@ -62,34 +62,34 @@ func TestTokenIsRenewedOnceForAll(t *testing.T) {
 func TestNothingExpiresForTheReader(t *testing.T) {
 	for _, refused := range []int{401, 403} {
 		t.Run(fmt.Sprint(refused), func(t *testing.T) {
-			t.Parallel()
-			w := newWorld(t, registry.Options{})
-			if _, err := w.RequireTokens(registry.TokenOptions{TTL: 250 * time.Millisecond, Refused: refused, User: "u", Password: "hunter2"}); err != nil {
-				t.Fatal(err)
-			}
-			if _, err := w.RedirectBlobs(registry.RedirectOptions{TTL: 100 * time.Millisecond}); err != nil {
-				t.Fatal(err)
-			}
-			o := quick()
-			o.Idle = 10 * time.Second
-			o.Credentials = Static(w.Addr, Credential{Username: "u", Password: "hunter2"})
-			repo := w.open(o)
-			var wg sync.WaitGroup
-			for range 4 {
-				wg.Go(func() {
-					for i := int64(0); i < 40; i++ {
-						wantRange(t, repo, ztoc.Range{Start: i * 100, End: i*100 + 5000})
-						time.Sleep(15 * time.Millisecond)
-					}
-				})
-			}
-			wg.Wait()
-			if n := w.Count(registry.Match{Kind: registry.Storage, Status: 400}); n > 0 {
-				t.Errorf("%d times credentials followed the redirect", n)
-			}
-			if n := w.Count(registry.Match{Kind: registry.Storage, Status: 403}); n == 0 {
-				t.Error("no signed URL has expired: the test tests nothing")
-			}
+			inVirtualTime(t, func(t *testing.T, w *world) {
+				if _, err := w.RequireTokens(registry.TokenOptions{TTL: 250 * time.Millisecond, Refused: refused, User: "u", Password: "hunter2"}); err != nil {
+					t.Fatal(err)
+				}
+				if _, err := w.RedirectBlobs(registry.RedirectOptions{TTL: 100 * time.Millisecond}); err != nil {
+					t.Fatal(err)
+				}
+				o := quick()
+				o.Idle = 10 * time.Second
+				o.Credentials = Static(w.Addr, Credential{Username: "u", Password: "hunter2"})
+				repo := w.open(o)
+				var wg sync.WaitGroup
+				for range 4 {
+					wg.Go(func() {
+						for i := int64(0); i < 40; i++ {
+							wantRange(t, repo, ztoc.Range{Start: i * 100, End: i*100 + 5000})
+							time.Sleep(15 * time.Millisecond)
+						}
+					})
+				}
+				wg.Wait()
+				if n := w.Count(registry.Match{Kind: registry.Storage, Status: 400}); n > 0 {
+					t.Errorf("%d times credentials followed the redirect", n)
+				}
+				if n := w.Count(registry.Match{Kind: registry.Storage, Status: 403}); n == 0 {
+					t.Error("no signed URL has expired: the test tests nothing")
+				}
+			})
 		})
 	}
 }

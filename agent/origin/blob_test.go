@@ -284,12 +284,13 @@ func TestTrickleIsLeft(t *testing.T) {
 }
 
 // F14: a slow registry and many readers: few connections, no storm of retries, every byte once.
-func TestSlowRegistryManyReaders(t *testing.T) {
-	w := newWorld(t, registry.Options{})
+func TestSlowRegistryManyReaders(t *testing.T) { inVirtualTime(t, slowRegistryManyReaders) }
+
+func slowRegistryManyReaders(t *testing.T, w *world) {
 	o := quick()
 	o.MaxConns, o.Idle = 4, 10*time.Second
 	o.MinRate = 64 << 10
-	c := newClient(t, o)
+	c := w.client(o)
 	repo := openRepo(t, c, w.repo+":one")
 	w.SetRate(100_000) // 25 KB/s each: below MinRate, but the host as a whole is not
 	const readers, size = 100, 1000

@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	v1 "github.com/google/go-containerregistry/pkg/v1"
@@ -20,6 +21,8 @@ import (
 	"github.com/google/go-containerregistry/pkg/v1/static"
 	"github.com/google/go-containerregistry/pkg/v1/types"
 
+	"github.com/muster-hpc/muster/internal/memnet"
+	"github.com/muster-hpc/muster/internal/seam"
 	"github.com/muster-hpc/muster/tests/registry"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -89,21 +92,40 @@ type world struct {
 	*registry.Proxy
 	t    testing.TB
 	repo string // "127.0.0.1:port/test"
+
+	sockets seam.Sockets // nil on the real clock
 }
 
 func newWorld(t testing.TB, o registry.Options) *world {
+	t.Helper()
+	return newWorldOn(t, nil, o)
+}
+
+// inVirtualTime runs a test whose result would depend on the machine's load with a real clock.
+func inVirtualTime(t *testing.T, test func(*testing.T, *world)) {
+	synctest.Test(t, func(t *testing.T) {
+		test(t, newWorldOn(t, memnet.New(memnet.Link{}).Host("test"), registry.Options{}))
+	})
+}
+
+func newWorldOn(t testing.TB, sockets seam.Sockets, o registry.Options) *world {
 	t.Helper()
 	h, err := registry.NewHandler(t.TempDir(), o)
 	if err != nil {
 		t.Fatal(err)
 	}
-	p, err := registry.StartProxy(h)
+	upstream := &struct {
+		http.Handler
+		seam.Slot[seam.Sockets]
+	}{Handler: h}
+	seam.Set(upstream, sockets)
+	p, err := registry.StartProxy(upstream)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { p.Close() })
-	w := &world{p, t, p.Addr + "/test"}
-	if _, err := registry.PushAll(context.Background(), w.repo, newLayout(t)); err != nil {
+	w := &world{p, t, p.Addr + "/test", sockets}
+	if _, err := registry.PushAll(seam.WithSockets(context.Background(), sockets), w.repo, newLayout(t)); err != nil {
 		t.Fatal(err)
 	}
 	for begun := time.Now(); p.Conns() > 0 && time.Since(begun) < 10*time.Second; {
@@ -135,7 +157,14 @@ func newClient(t testing.TB, o Options) *Client {
 
 func (w *world) open(o Options) Repository {
 	w.t.Helper()
-	return openRepo(w.t, newClient(w.t, o), w.repo+":one")
+	return openRepo(w.t, w.client(o), w.repo+":one")
+}
+
+func (w *world) client(o Options) *Client {
+	w.t.Helper()
+	c := newClient(w.t, o)
+	seam.Set(c, w.sockets)
+	return c
 }
 
 func openRepo(t testing.TB, c *Client, name string) Repository {
