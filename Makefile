@@ -168,7 +168,7 @@ bench-kubernetes: build
 
 bench-site: build
 	tests/setup bench
-	tests/setup-tools apptainer pytorch
+	tests/setup-tools apptainer pytorch cuda
 	$(GO) run ./tests/bench/site $(ARGS)
 
 bench-apptainer: build

@@ -14,6 +14,8 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+
+	fastgzip "github.com/klauspost/compress/gzip"
 )
 
 // Media types of what layouts hold.
@@ -313,6 +315,19 @@ func Gunzip(b Blob) ([]byte, error) {
 		return nil, err
 	}
 	return io.ReadAll(z)
+}
+
+// StreamedLayer is a gzip layer that is too large for memory. write supplies its archive. The blob is a new file in dir.
+func StreamedLayer(dir string, write func(archive io.Writer) error) (Blob, error) {
+	l, err := newLayerFile(dir)
+	if err != nil {
+		return Blob{}, err
+	}
+	l.z = fastgzip.NewWriter(l.blob()) // Go's own encoder takes minutes for each gigabyte
+	l.toInner = io.MultiWriter(l.inner, l.z)
+	writeErr := write(l)
+	b, err := l.finish()
+	return b, errors.Join(writeErr, err)
 }
 
 // A layerFile streams a layer's archive into a compressed file and sums both sides.

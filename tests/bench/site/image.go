@@ -32,7 +32,9 @@ type image struct {
 	layout   string
 	root     string // unpacked
 	size     int64  // compressed
+	gpuSize  int64  // of the GPU image, if a scenario needs it
 	registry http.Handler
+	blobs    string // the registry's directory of blobs
 }
 
 // unit is T.
@@ -70,6 +72,7 @@ func prepare(ctx context.Context, binary string) (*image, error) {
 	if img.registry, err = registry.NewHandler(cache+"/registry", registry.Options{Referrers: true}); err != nil {
 		return nil, err
 	}
+	img.blobs = cache + "/registry/blobs/sha256"
 	server := httptest.NewServer(img.registry)
 	defer server.Close()
 	if strings.Contains(*only, rebuilt) {
@@ -79,7 +82,7 @@ func prepare(ctx context.Context, binary string) (*image, error) {
 	}
 	for _, name := range []string{bare, indexed, profiled} {
 		ref := fmt.Sprintf("%s/%s:latest", server.Listener.Addr(), name)
-		if _, err := registry.Push(ctx, ref, img.layout, ""); err != nil {
+		if _, err := img.push(ctx, ref, img.layout); err != nil {
 			return nil, err
 		}
 		store := "--store-dir=" + filepath.Join(cache, name)
@@ -93,7 +96,27 @@ func prepare(ctx context.Context, binary string) (*image, error) {
 			return nil, err
 		}
 	}
-	return img, nil
+	if strings.Contains(*only, prefetched) {
+		err = img.pushSOCI(ctx, server.Listener.Addr().String())
+	}
+	if err == nil && strings.Contains(*only, gpu) {
+		err = img.pushGPU(ctx, server.Listener.Addr().String())
+	}
+	return img, err
+}
+
+// push adds a layout's image to the registry, and returns its size. It links the layers, which saves gigabytes of disk space.
+func (i *image) push(ctx context.Context, ref, layout string) (size int64, _ error) {
+	layers, err := benchlab.Layers(layout)
+	if err != nil {
+		return 0, err
+	}
+	for _, l := range layers {
+		_ = os.Link(l.Path, filepath.Join(i.blobs, filepath.Base(l.Path))) // or else it is uploaded
+		size += l.Size
+	}
+	_, err = registry.Push(ctx, ref, layout, "")
+	return size, err
 }
 
 // once builds dir unless an earlier run has completed it.
@@ -116,11 +139,7 @@ func buildPyTorch(ctx context.Context, dir string) error {
 	if !ok {
 		return errors.New("no PyTorch environment: run tests/setup-tools pytorch, or give -image")
 	}
-	base, err := images.Get("debian-python")
-	if err != nil {
-		return err
-	}
-	layers, err := images.ReadLayout(base)
+	layers, err := debianLayers()
 	if err != nil {
 		return err
 	}
@@ -142,6 +161,14 @@ func buildPyTorch(ctx context.Context, dir string) error {
 	}
 	layers = append(layers, images.NewLayer(layers[0].MediaType, blob, archive))
 	return images.WriteImage(dir, images.Image{Layers: layers, Config: images.RunConfig{Env: []string{images.PathEnv}}})
+}
+
+func debianLayers() ([]images.Blob, error) {
+	base, err := images.Get("debian-python")
+	if err != nil {
+		return nil, err
+	}
+	return images.ReadLayout(base)
 }
 
 func execute(ctx context.Context, name string, args ...string) error {

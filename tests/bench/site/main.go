@@ -34,7 +34,7 @@ var (
 	layout   = flag.String("image", "", "OCI layout of the image; by default PyTorch on Debian")
 	command  = flag.String("command", `/opt/conda/bin/python -B -c 'import torch; print(torch.ones(3).sum())'`, "shell command to run in the image")
 	rounds   = flag.Int("rounds", 3, "rounds; the medians are reported")
-	only     = flag.String("only", "profile,index,nothing,profile-one,index-one,nothing-one,location,second,rebuilt,complete,run,cpu,interference,containerd,size,prolog", "scenarios to run")
+	only     = flag.String("only", "profile,index,nothing,profile-one,index-one,nothing-one,location,second,rebuilt,complete,run,cpu,interference,containerd,size,prolog,cores,responses,pause,prefetch,gpu,gpu-containerd,gpu-enroot", "scenarios to run")
 	set      = flag.String("set", "", "agent settings, as KEY=VALUE separated by spaces")
 	name     = flag.String("name", "site", "name of the results in build/bench")
 	verbose  = flag.Bool("v", false, "print each node's phases, the registry's requests and each round's figures")
@@ -63,7 +63,17 @@ var scenarios = map[string]func(*site) error{
 	"shell":           (*site).firstShell,
 	"wrapper":         (*site).firstWrappedShell,
 	"pull":            (*site).firstPull,
+	"cores":           (*site).manyCores,
+	"responses":       (*site).slowResponses,
+	"pause":           (*site).afterPause,
+	"prefetch":        (*site).prefetchLists,
+	"gpu":             (*site).gpuStarts,
+	"gpu-containerd":  (*site).gpuWithContainerd,
+	"gpu-enroot":      (*site).gpuWithEnroot,
 }
+
+// withoutMuster are scenarios that a baseline need not repeat.
+var withoutMuster = []string{"gpu-containerd", "gpu-enroot"}
 
 func main() {
 	flag.Parse()
@@ -104,6 +114,9 @@ func run(ctx context.Context) error {
 			for _, s := range subjects {
 				if err := measure(ctx, name, s.image, s.results); err != nil {
 					return fmt.Errorf("%s with %s: %w", name, s.image.binary, err)
+				}
+				if slices.Contains(withoutMuster, name) {
+					break
 				}
 			}
 		}
@@ -174,11 +187,14 @@ func (r *results) medians() (rows []report.Row) {
 	return rows
 }
 
-// ratiosTo divides the median of each time by that of the baseline.
+// ratiosTo divides the median of each cost by that of the baseline. Of a ratio with a target, it gives the baseline's own.
 func (r *results) ratiosTo(baseline *results) (rows []report.Row) {
 	for _, f := range r.figures {
 		theirs := report.Median(baseline.values[f.name])
-		if theirs > 0 && slices.Contains([]string{"s", "T", "s/GB"}, f.unit) {
+		if f.unit == "" && f.limit > 0 {
+			rows = append(rows, report.Figure("baseline: "+f.name, theirs, ""))
+		}
+		if theirs > 0 && slices.Contains([]string{"s", "T", "s/GB", "MiB", "reads"}, f.unit) {
 			rows = append(rows, report.Figure("ratio to the baseline: "+f.name, report.Median(r.values[f.name])/theirs, ""))
 		}
 	}

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -101,6 +102,17 @@ func (s *site) prologs(name, repo string, nodes []*lab.Host, ready control.Ready
 		return time.Since(began), nil
 	})
 	return j, err
+}
+
+// resetAfter ends a job, and restarts all agents with empty caches.
+func (s *site) resetAfter(j job) error {
+	_, err := j.nodes[0].Agent().Unstage(s.ctx, control.UnstageRequest{Job: j.name})
+	for _, h := range s.Hosts {
+		err = errors.Join(err, h.Stop())
+		h.Sweep()
+		err = errors.Join(err, h.Wipe())
+	}
+	return errors.Join(err, s.startAgents(s.Hosts))
 }
 
 // tasks tells the agents whether the job's tasks are running.

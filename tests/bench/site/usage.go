@@ -62,13 +62,37 @@ func treeCPU(pid int) (total time.Duration) {
 			total += time.Duration(n) * benchlab.Tick
 		}
 	}
+	for _, child := range childrenOf(pid) {
+		total += treeCPU(child)
+	}
+	return total
+}
+
+// treeMemory adds up the peak resident bytes of a process and its descendants, as far as they run this binary.
+func treeMemory(pid int, binary string) (total int64) {
+	want, _ := os.Stat(binary)
+	running, _ := os.Stat(fmt.Sprintf("/proc/%d/exe", pid))
+	if os.SameFile(want, running) {
+		status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+		_, peak, _ := strings.Cut(string(status), "VmHWM:")
+		var kib int64
+		_, _ = fmt.Sscan(peak, &kib)
+		total = kib << 10
+	}
+	for _, child := range childrenOf(pid) {
+		total += treeMemory(child, binary)
+	}
+	return total
+}
+
+func childrenOf(pid int) (pids []int) {
 	lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", pid))
 	for _, list := range lists {
 		children, _ := os.ReadFile(list)
 		for child := range strings.FieldsSeq(string(children)) {
 			n, _ := strconv.Atoi(child)
-			total += treeCPU(n)
+			pids = append(pids, n)
 		}
 	}
-	return total
+	return pids
 }

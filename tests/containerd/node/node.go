@@ -31,7 +31,17 @@ type Options struct {
 	// Stock leaves muster out of the configuration, for 'muster install containerd' to add. The file then has the newest
 	// version that this containerd knows.
 	Stock bool
+	// FastPulls downloads and unpacks with as much concurrency as this version of containerd has.
+	FastPulls bool
 }
+
+// fastPulls continues the CRI's section. A version ignores the settings that it does not know.
+const fastPulls = `  max_concurrent_downloads = 32
+[plugins."io.containerd.transfer.v1.local"]
+  max_concurrent_downloads = 32
+  concurrent_layer_fetch_buffer = 16777216
+  max_concurrent_unpacks = 16
+`
 
 // A Node is a containerd.
 type Node struct {
@@ -142,6 +152,10 @@ func (n *Node) config(o Options) string {
 	if o.Stock {
 		proxy, o.Snapshotter = "", "overlayfs"
 	}
+	tuning := ""
+	if o.FastPulls {
+		tuning = fastPulls
+	}
 	return fmt.Sprintf(`version = 2
 root = %q
 state = %q
@@ -158,7 +172,7 @@ disabled_plugins = ["io.containerd.snapshotter.v1.btrfs", "io.containerd.snapsho
   disable_apparmor = true
   restrict_oom_score_adj = true
   disable_cgroup = true
-  [plugins."io.containerd.grpc.v1.cri".cni]
+%[10]s  [plugins."io.containerd.grpc.v1.cri".cni]
     bin_dir = %[6]q
     conf_dir = %[6]q
   [plugins."io.containerd.grpc.v1.cri".containerd]
@@ -169,7 +183,7 @@ disabled_plugins = ["io.containerd.snapshotter.v1.btrfs", "io.containerd.snapsho
       runtime_type = "io.containerd.runc.v2"
   [plugins."io.containerd.grpc.v1.cri".registry]
     config_path = %[8]q
-`, n.path("root"), n.path("state"), n.path("sock"), proxy, o.Pause, n.path("none"), o.Snapshotter, n.path("certs"), o.Stock)
+`, n.path("root"), n.path("state"), n.path("sock"), proxy, o.Pause, n.path("none"), o.Snapshotter, n.path("certs"), o.Stock, tuning)
 }
 
 // Kill kills containerd. What it runs goes on.
