@@ -19,6 +19,8 @@ type stream struct {
 	libraryBytes int64       // of these, in shared libraries, which belong to startup at any size
 	skipped      int64       // unread bytes before next, whose requests may arrive out of order
 	row          tree.Row    // the file read last
+	named        tree.Row    // the last file whose name was examined
+	inLibrary    bool        // that file is a shared library
 	files        int         // number of files read, capped at 2
 	loadedTo     int64       // spans up to this offset are cached or being loaded
 	prefetchedTo int64       // Blobs has been asked to prefetch up to this offset
@@ -68,7 +70,10 @@ func (s *Server) readAhead(ranges []layerRange, row tree.Row, left int64, newDat
 		if st.row != row {
 			st.row, st.files = row, 2
 		}
-		if st.bytesRead > streamConfirmed && s.isLibrary(row) {
+		if st.bytesRead > streamConfirmed && st.named != row {
+			st.named, st.inLibrary = row, s.isLibrary(row)
+		}
+		if st.inLibrary {
 			st.libraryBytes += st.bytesRead - before
 		}
 		if st.bytesRead > bulkRead {
@@ -241,13 +246,15 @@ type replay struct {
 // startReplay starts loading the spans of the configured profile.
 func (s *Server) startReplay() {
 	s.warm.Load().advise()
-	units := s.unitsOf(s.cfg.Profile)
-	first := min(len(units), len(s.unitsOf(s.cfg.Profile.Beginning())))
-	s.fetchAhead(units[:first])
-	s.working.Go(func() { s.fetchAhead(s.notLocal(units[first:])) }) // queueing gigabytes would delay the first reply
+	beginning, rest := s.cfg.Profile.split(MaxProfileBytes)
+	seen := map[unitID]bool{}
+	first := s.unseenUnits(beginning, seen)
+	s.fetchAhead(first)
+	later := s.unseenUnits(rest, seen)
+	s.working.Go(func() { s.fetchAhead(s.notLocal(later)) }) // queueing gigabytes would delay the first reply
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.replay.units = units
+	s.replay.units = slices.Concat(first, later)
 	s.startLoads()
 }
 
@@ -292,8 +299,10 @@ func (s *Server) waitServing(ctx context.Context) error {
 const minReplayGap = 64 << 10
 
 // unitsOf returns the units that hold the ranges of p, in order and without duplicates.
-func (s *Server) unitsOf(p Profile) (units []unitID) {
-	seen := map[unitID]bool{}
+func (s *Server) unitsOf(p Profile) []unitID { return s.unseenUnits(p, map[unitID]bool{}) }
+
+// unseenUnits is unitsOf without the units in seen, to which it adds the result.
+func (s *Server) unseenUnits(p Profile, seen map[unitID]bool) (units []unitID) {
 	for _, r := range p.Ranges {
 		if r.Layer < 0 || r.Layer >= len(s.layers) {
 			continue

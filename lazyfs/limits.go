@@ -22,5 +22,7 @@ func DefaultInflaters() int { return inflatersFor(os.DirFS("/"), runtime.GOMAXPR
 // inflatersFor applies the limits of the process's cgroups and of their ancestors, in either cgroup version.
 func inflatersFor(root fs.FS, cpus int) int {
 	limits := cores.CgroupLimits(root)
-	return int(math.Ceil(min(float64(cpus), maxInflaters, limits.CPUs, limits.Memory/memoryPerInflater)))
+	usable := math.Ceil(min(float64(cpus), maxInflaters, limits.CPUs))
+	limits.Memory += memoryPerInflater - 1 // rounds up
+	return limits.Workers(int(usable), memoryPerInflater)
 }

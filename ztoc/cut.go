@@ -27,10 +27,6 @@ func (l *layer) source(f Format, blob io.Reader) source {
 	return &tarSpans{l: l, r: blob, buf: make([]byte, bufferSize)}
 }
 
-// gzipReadAhead bounds the bytes that are taken from a gzip blob before their seek points are known: the chunks that
-// inflate.Options.Cores describes, and one more for the buffers in between.
-func gzipReadAhead(cores int) int64 { return int64(max(cores, 1)+3+1) * (2 << 20) }
-
 // An arrivingBlob tells an inflate.Reader when it can read without waiting.
 type arrivingBlob struct {
 	io.Reader
@@ -44,7 +40,7 @@ func (b arrivingBlob) Buffered() int { return len(b.l.in) }
 func (l *layer) gzipSpans(blob io.Reader) *gzipReader {
 	var z *inflate.Reader
 	first := true
-	l.ahead = gzipReadAhead(l.o.Cores)
+	l.ahead = inflate.Options{Cores: l.o.Cores}.ReadAhead()
 	z = inflate.NewReader(arrivingBlob{blob, l}, inflate.Options{
 		// SOCI cuts where more than its span size has been inflated since the last checkpoint.
 		Interval: l.o.SpanSize + 1,

@@ -38,10 +38,11 @@ func withinThreads(n int, threads float64) int {
 // WithinMemoryLimit returns how many of n workers the process can run if each needs perWorker bytes of its cgroup's memory limit.
 // The result is at least 1.
 func WithinMemoryLimit(n int, perWorker int64) int {
-	return CgroupLimits(os.DirFS("/")).workers(n, perWorker)
+	return CgroupLimits(os.DirFS("/")).Workers(n, perWorker)
 }
 
-func (l Limits) workers(n int, perWorker int64) int {
+// Workers is WithinMemoryLimit for these limits.
+func (l Limits) Workers(n int, perWorker int64) int {
 	return int(max(1, min(float64(n), l.Memory/float64(perWorker))))
 }
 

@@ -31,7 +31,7 @@ func TestCoresFollowTheThreadLimit(t *testing.T) {
 func TestWorkersFollowTheMemoryLimit(t *testing.T) {
 	for limit, want := range map[string]int{"1048576": 1, "536870912": 8, "max": 64} {
 		root := fstest.MapFS{"proc/self/cgroup": {Data: []byte("0::/slice/unit\n")}, "sys/fs/cgroup/slice/memory.max": {Data: []byte(limit)}}
-		if got := CgroupLimits(root).workers(64, 64<<20); got != want {
+		if got := CgroupLimits(root).Workers(64, 64<<20); got != want {
 			t.Errorf("a limit of %s allows %d workers, want %d", limit, got, want)
 		}
 	}
