@@ -66,7 +66,7 @@ type finder struct {
 
 	fetched int64    // bytes of the attached index
 	profile []byte   // that came with it
-	hints   [][]hint // for each layer whose index was not cached
+	hints   [][]hint // for each layer
 }
 
 // newFinder starts with the cached indexes. All indexes are valid until the loader is closed.

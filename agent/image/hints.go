@@ -4,8 +4,10 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"fmt"
 	"slices"
 
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/internal/panics"
@@ -16,11 +18,14 @@ import (
 // A hint is a range of a decompressed layer that the image's publisher has marked for prefetching, with SOCI or eStargz.
 type hint struct {
 	lazyfs.ProfileRange
-	priority int // lower values come first
+	Priority int // lower values come first
 }
 
 // estargzHints returns the prioritized files of a layer, whose table of contents has just been parsed.
 func estargzHints(layer int, z *ztoc.Ztoc) []hint {
+	if z.Prioritized() == 0 {
+		return nil
+	}
 	return []hint{{ProfileRange: lazyfs.ProfileRange{Layer: layer, End: z.Prioritized()}}}
 }
 
@@ -83,19 +88,71 @@ func (f *finder) hintedProfile() (p lazyfs.Profile) {
 			hints = slices.Concat(f.hints[i], hints)
 		}
 	}
-	slices.SortStableFunc(hints, func(a, b hint) int { return cmp.Compare(a.priority, b.priority) })
+	slices.SortStableFunc(hints, func(a, b hint) int { return cmp.Compare(a.Priority, b.Priority) })
 	for _, h := range hints {
 		p.Ranges = append(p.Ranges, h.ProfileRange)
 	}
 	return p.Merge()
 }
 
-// cacheHints makes the hints the startup profile of an image that has none, and reports whether it did.
-func (f *finder) cacheHints() bool {
+// adoptHints makes the hints the startup profile of an image that has none, and reports whether it did.
+func (f *finder) adoptHints() bool {
+	if f.o.Store.Has(store.KindProfile, f.img.StartKey()) {
+		return false
+	}
+	f.loadHints()
 	p := f.hintedProfile()
-	if len(p.Ranges) == 0 || f.o.Store.Has(store.KindProfile, f.img.StartKey()) {
+	if len(p.Ranges) == 0 {
 		return false
 	}
 	f.o.mergeProfile(f.img, p)
 	return true
+}
+
+// savedHints are the hints of one layer, as they are cached.
+type savedHints struct {
+	Form  string // what their offsets refer to
+	Hints []hint
+}
+
+// hintsKey names the cached hints of an image. Like the indexes that they came with, they are valid only for its repository.
+func hintsKey(img origin.Image) string {
+	return store.Key(fmt.Sprintln("hints 1", img.Digest, len(img.Layers), layerindex.Repository(img.Ref)))
+}
+
+// saveHints caches the hints for a later start, which finds the indexes cached and so does not fetch what came with them. They are
+// not cached as the profile, because other nodes would take that for a recorded one.
+func (f *finder) saveHints() {
+	saved, isNew := map[int]savedHints{}, false
+	for i, hints := range f.hints {
+		if len(hints) > 0 {
+			saved[i] = savedHints{f.img.Layers[i].Form(), hints}
+			isNew = isNew || f.reports[i].Mode != ModeKept
+		}
+	}
+	if !isNew {
+		return
+	}
+	encoded, _ := json.Marshal(saved) // only strings and numbers
+	if err := f.o.Store.PutBytes(store.KindZtoc, hintsKey(f.img.Resolved), encoded); err != nil {
+		f.o.notCached("cannot cache the prefetch hints", err)
+	}
+}
+
+// loadHints restores what saveHints has cached, for the layers whose indexes were cached too.
+func (f *finder) loadHints() {
+	file, err := f.o.Store.Get(store.KindZtoc, hintsKey(f.img.Resolved))
+	if err != nil {
+		return
+	}
+	defer file.Close()
+	var saved map[int]savedHints
+	if err := json.NewDecoder(file).Decode(&saved); err != nil {
+		return
+	}
+	for i, l := range f.img.Layers {
+		if f.reports[i].Mode == ModeKept && saved[i].Form == l.Form() {
+			f.hints[i] = saved[i].Hints
+		}
+	}
 }

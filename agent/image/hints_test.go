@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/ztoc"
@@ -35,16 +36,21 @@ func worldWithBlob(t *testing.T, layer images.Blob) *world {
 	return newWorldOf(t, layout)
 }
 
-// expectProfile checks the startup profile of a command, of its next start, and of a job.
+// expectProfile checks the startup profile of two commands on one cache, and of two surveys and then a command on another.
 func (w *world) expectProfile(want ...lazyfs.ProfileRange) {
 	w.t.Helper()
-	s := newStore(w.t)
-	surveyed, err := Survey(w.t.Context(), Options{Repo: w.repo(), Store: newStore(w.t)})
-	if err != nil {
-		w.t.Fatal(err)
+	start := func(s *store.Store) lazyfs.Profile { return w.open(s).Config().Profile }
+	survey := func(s *store.Store) lazyfs.Profile {
+		surveyed, err := Survey(w.t.Context(), Options{Repo: w.repo(), Store: s})
+		check(w.t, err)
+		if surveyed.Profile != nil {
+			w.t.Error("hints were taken for a recorded profile")
+		}
+		p, _ := lazyfs.DecodeProfile(surveyed.Hints)
+		return p
 	}
-	job, _ := lazyfs.DecodeProfile(surveyed.Hints)
-	for i, got := range []lazyfs.Profile{w.open(s).Config().Profile, w.open(s).Config().Profile, job} {
+	a, b := newStore(w.t), newStore(w.t)
+	for i, got := range []lazyfs.Profile{start(a), start(a), survey(b), survey(b), start(b)} {
 		if !slices.Equal(got.Ranges, want) {
 			w.t.Errorf("start %d has the profile %v, want %v", i, got.Ranges, want)
 		}

@@ -212,7 +212,7 @@ func OpenResolved(ctx context.Context, img origin.Image, upstream fetch.Origin, 
 	}
 	f.cacheProfile()
 	f.carryProfile()
-	im.hinted = f.cacheHints()
+	im.hinted = f.adoptHints()
 	im.donors = f.openDonors(f.findPlan(ctx))
 	if plan := im.donors.plan; plan != nil {
 		f.img.Reuse = plan.Scope()

@@ -17,6 +17,7 @@ func (im *Image) record() {
 	}
 	add := func(kind store.Kind, key string) { rec.Files = append(rec.Files, store.File{Kind: kind, Key: key}) }
 	add(store.KindProfile, im.startKey)
+	add(store.KindZtoc, hintsKey(img))
 	add(store.KindWarm, im.warmKey())
 	for _, key := range refKeys(img, img.Ref, im.o.Platform) {
 		add(store.KindRef, key)

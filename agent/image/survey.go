@@ -68,6 +68,8 @@ func Survey(ctx context.Context, opts Options) (*Surveyed, error) {
 	if err := f.findPublished(ctx, func(ix *foundIndex) bool { return !o.Compare && coversAllButSmall(ix, img.Layers) }); err != nil {
 		return nil, err
 	}
+	f.loadHints()
+	f.saveHints()
 	if o.Compare {
 		f.completeDigests(ctx)
 	}

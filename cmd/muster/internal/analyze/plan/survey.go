@@ -32,5 +32,8 @@ func (f Options) survey(ctx context.Context, name string) (*image.Surveyed, erro
 	if err != nil {
 		return nil, open.SuggestDirectory(name, fmt.Errorf("%s: %w", name, err))
 	}
+	if found.Profile == nil { // as in a job
+		found.Profile = found.Hints
+	}
 	return found, nil
 }
