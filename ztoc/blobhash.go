@@ -15,8 +15,8 @@ var queuesSpans = multisha.Lanes() > 2
 
 // A blobHasher computes a blob's digest, the SHA-256 state at each segment boundary, and the digest of each span.
 type blobHasher struct {
-	blob        hash.Hash
-	hashed      int64 // number of bytes written to h.blob so far
+	blob        hash.Hash // nil if only the spans are hashed
+	hashed      int64     // number of bytes written to h.blob so far
 	segmentSize int64
 	chunks      []byte // the chunk table, which stores the state at each segment boundary
 
@@ -37,6 +37,13 @@ func newBlobHasher(segmentSize int64, lanes bool) *blobHasher {
 
 // write adds the next bytes of the blob to its digest, and to that of the current span if inSpan is set.
 func (h *blobHasher) write(p []byte, inSpan bool) {
+	if h.blob == nil {
+		if inSpan {
+			multisha.Write(h.span, p)
+		}
+		h.hashed += int64(len(p))
+		return
+	}
 	for len(p) > 0 {
 		if h.hashed > 0 && h.hashed%h.segmentSize == 0 {
 			c := chunk{len: uint32(h.segmentSize), digest: multisha.State(h.blob)}
@@ -85,13 +92,18 @@ func (h *blobHasher) endSpan() {
 	h.span.Reset()
 }
 
-// finish releases all buffers, puts the digests of the spans into their rows, and returns the blob's digest.
-func (h *blobHasher) finish(rows []byte) Digest {
+// finishSpans releases all buffers, and puts the digests of the spans into their rows.
+func (h *blobHasher) finishSpans(rows []byte) {
 	if h.queue != nil {
 		h.queue.Flush()
 	}
 	for i := range len(rows) / rowSize {
 		copy(rows[i*rowSize+rowDigest:], h.sums[i][:])
 	}
+}
+
+// finish is finishSpans, and returns the blob's digest.
+func (h *blobHasher) finish(rows []byte) Digest {
+	h.finishSpans(rows)
 	return DigestFromSum([sha256.Size]byte(h.blob.Sum(nil)))
 }

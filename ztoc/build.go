@@ -19,6 +19,8 @@ type BuildOptions struct {
 	// SpanSize is how many inflated bytes lie between two checkpoints, at least. Small spans cost
 	// less to read one file from and more table: a checkpoint is 1–8 KiB when packed. 0: DefaultSpanSize.
 	SpanSize int64
+	// SOCISpanSize, unless 0, has the same pass over a gzip layer make a second table with this span size: see Ztoc.ForSOCI.
+	SOCISpanSize int64
 	// Tool goes into the table as the program that built it. At most 1 KiB.
 	Tool string
 	// Want is the digest the blob must have, ErrMismatch otherwise. Empty: not checked.
@@ -47,6 +49,10 @@ type BuildOptions struct {
 	Contents func(off, size int64, content io.Reader)
 }
 
+func (o *BuildOptions) allowsSpan(size int64) bool {
+	return size >= 4<<10 && size <= maxSpan-o.MaxBlock
+}
+
 // Sums is what one pass over a layer has established.
 type Sums struct {
 	Format   Format
@@ -73,17 +79,19 @@ func Build(r io.Reader, o BuildOptions) (*Ztoc, Sums, error) {
 	if o.MaxBlock == 0 {
 		o.MaxBlock = MaxBlock
 	}
-	if o.SpanSize < 4<<10 || o.MaxBlock < zstdMaxBlock || o.SpanSize+o.MaxBlock > maxSpan || len(o.Tool) > maxTool {
+	if !o.allowsSpan(o.SpanSize) || o.MaxBlock < zstdMaxBlock || len(o.Tool) > maxTool {
 		return nil, Sums{}, fmt.Errorf("%w: span size %d, largest block %d, tool %d bytes",
 			ErrInvalid, o.SpanSize, o.MaxBlock, len(o.Tool))
 	}
 	entries := newEntryWriter()
 	l := openLayer(r, &o)
+	l.soci = newSOCISpans(&o)
 	if o.FileDigests {
 		l.files = newFileHasher(max(o.Cores, 1))
 	}
 	sums, tarEnd, err := l.walk(&o, entries.add)
 	digests := l.files.finish()
+	l.soci.finish()
 	if err != nil {
 		entries.abandon()
 		return nil, sums, err
@@ -103,6 +111,7 @@ func Build(r io.Reader, o BuildOptions) (*Ztoc, Sums, error) {
 	if err := z.check(); err != nil {
 		return nil, sums, err
 	}
+	z.forSOCI = l.soci.table(z)
 	return z, sums, nil
 }
 
@@ -172,6 +181,7 @@ type layer struct {
 	pos       atomic.Int64 // inflated bytes; a zstd decoder calls Read, which reports it, from a goroutine of its own
 	broken    bool         // reading failed for a reason that is not the layer's fault
 	spans     *spanDigester
+	soci      sociSpans
 	noRestart bool
 	draining  bool         // the rest of the blob is read only for its digest
 	framer    *framer      // takes the inflated layer too, in Derive
@@ -181,7 +191,7 @@ type layer struct {
 }
 
 func openLayer(r io.Reader, o *BuildOptions) *layer {
-	l := &layer{o: o, in: make(chan *buffer, 8), stop: make(chan struct{}), spans: newSpanDigester(max(o.Cores, 1))}
+	l := &layer{o: o, in: make(chan *buffer, 8), stop: make(chan struct{}), spans: newSpanDigester(max(o.Cores, 1), newBlobHasher(layerSegment, queuesSpans))}
 	l.workers.Go(func() { l.read(r) })
 	return l
 }
@@ -258,6 +268,7 @@ func (l *layer) Read(p []byte) (int, error) {
 		}
 		l.taken += int64(len(b.b))
 		l.spans.in <- spanEvent{data: b.retain()}
+		l.soci.addData(b, l.ahead)
 		// This only bounds the buffers of a span that cut would refuse. It must never decide, because it depends on timing.
 		if l.taken-l.ahead-l.spans.kept > maxSpan {
 			l.giveUp()
@@ -276,6 +287,7 @@ func (l *layer) giveUp() {
 	if !l.noRestart {
 		l.noRestart = true
 		l.spans.in <- spanEvent{giveUp: true}
+		l.soci.abandon()
 	}
 }
 
@@ -382,6 +394,9 @@ func (l *layer) inflate(o *BuildOptions, add func(*Entry) error) (f Format, tarE
 	}
 	if (o.DiffID != "" || o.HashInflated) && f != FormatTar { // there it is the blob's digest
 		l.hashInflated()
+	}
+	if f != FormatGzip {
+		l.soci.abandon()
 	}
 	src := l.source(f, head)
 	t := &tape{next: func() ([]byte, error) { return l.next(src) }, files: l.files}

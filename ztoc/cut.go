@@ -36,41 +36,58 @@ type arrivingBlob struct {
 // Buffered returns a lower bound: each waiting buffer has at least one byte.
 func (b arrivingBlob) Buffered() int { return len(b.l.in) }
 
-// gzipSpans inflates gzip and cuts a span at each checkpoint.
+// gzipSpans inflates gzip and cuts spans at its checkpoints.
 func (l *layer) gzipSpans(blob io.Reader) *gzipReader {
 	var z *inflate.Reader
-	first := true
-	l.ahead = inflate.Options{Cores: l.o.Cores}.ReadAhead()
-	z = inflate.NewReader(arrivingBlob{blob, l}, inflate.Options{
-		// SOCI cuts where more than its span size has been inflated since the last checkpoint.
-		Interval: l.o.SpanSize + 1,
-		Cores:    l.o.Cores,
-		OnCheckpoint: func(c inflate.Checkpoint, window []byte) error {
-			if z.MaxBlock() > l.o.MaxBlock {
-				l.giveUp()
-			}
-			next := &l.spans.open
-			if !first {
-				s := *next
-				s.blob.End, s.out.End = c.In, c.Out
-				if err := l.cut(s); err != nil {
-					return err
-				}
-			}
-			first = false
-			*next = cut{blob: Range{Start: c.In}, out: Range{Start: c.Out}, bits: c.Bits}
-			if c.Bits > 0 {
-				next.blob.Start--
-			}
-			if len(window) > 0 && !l.noRestart {
-				next.window = windowBuffers.Get().(*[windowSize]byte)
-				n := copy(next.window[windowSize-len(window):], window)
-				clear(next.window[:windowSize-n])
-			}
+	cutter := gzipCutter{size: l.o.SpanSize, open: &l.spans.open}
+	o := inflate.Options{Interval: l.o.SpanSize + 1, Cores: l.o.Cores}
+	if l.soci.active {
+		o.Interval = 1 // the two tables choose different checkpoints
+	}
+	o.OnCheckpoint = func(c inflate.Checkpoint, window []byte) error {
+		if z.MaxBlock() > l.o.MaxBlock {
+			l.giveUp()
+		}
+		if l.noRestart {
 			return nil
-		},
-	})
+		}
+		l.soci.addCheckpoint(c, window)
+		finished, ok := cutter.advance(c, window)
+		if !ok {
+			return nil
+		}
+		return l.cut(finished)
+	}
+	l.ahead = o.ReadAhead()
+	z = inflate.NewReader(arrivingBlob{blob, l}, o)
 	return &gzipReader{l, z}
+}
+
+// A gzipCutter chooses the checkpoints of one table. Like SOCI, it cuts where more than size bytes have been inflated since the last.
+type gzipCutter struct {
+	size  int64
+	open  *cut
+	begun bool
+}
+
+// advance begins a new span at c if one is due. It returns the span that this has finished, if any.
+func (g *gzipCutter) advance(c inflate.Checkpoint, window []byte) (finished cut, ok bool) {
+	if g.begun && c.Out-g.open.out.Start <= g.size {
+		return cut{}, false
+	}
+	finished, ok = *g.open, g.begun
+	finished.blob.End, finished.out.End = c.In, c.Out
+	next := cut{blob: Range{Start: c.In}, out: Range{Start: c.Out}, bits: c.Bits}
+	if c.Bits > 0 {
+		next.blob.Start--
+	}
+	if len(window) > 0 {
+		next.window = windowBuffers.Get().(*[windowSize]byte)
+		n := copy(next.window[windowSize-len(window):], window)
+		clear(next.window[:windowSize-n])
+	}
+	*g.open, g.begun = next, true
+	return finished, ok
 }
 
 // gzipReader looks for blocks too large to restart in.
@@ -99,6 +116,7 @@ func (l *layer) lastCut(f Format, size int64) error {
 	switch f {
 	case FormatGzip:
 		s.blob.End = l.taken
+		l.soci.addLast(l.taken, size)
 	case FormatZstd:
 		if s.out.Start == size {
 			return nil // nothing but empty frames since the last cut

@@ -68,6 +68,7 @@ type Ztoc struct {
 	toc     entryTable
 	digests FileDigests // computed by Build; not part of the packed form
 
+	forSOCI     *Ztoc // see ForSOCI
 	prioritized int64 // see Prioritized
 }
 

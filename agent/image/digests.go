@@ -103,7 +103,7 @@ func (im *Image) ownDigests(ctx context.Context, l origin.Descriptor) ([]byte, e
 	if b := layerindex.In(im.o.Store).Digests(l.Digest, layerindex.Trusted); b != nil {
 		return b, nil
 	}
-	z, err := im.o.builder(0).Index(ctx, l, im.blobs.source(ctx, l))
+	z, err := im.o.soleBuilder(l).Index(ctx, l, im.blobs.source(ctx, l))
 	if err != nil {
 		return nil, fmt.Errorf("layer %s: %w", l.Digest, err)
 	}

@@ -64,14 +64,16 @@ type finder struct {
 	// acquired, if not nil, is called with each layer whose index was not cached.
 	acquired func(rootfs.Layer)
 
-	fetched int64    // bytes of the attached index
-	profile []byte   // that came with it
-	hints   [][]hint // for each layer
+	fetched int64        // bytes of the attached index
+	profile []byte       // that came with it
+	hints   [][]hint     // for each layer
+	soci    []*ztoc.Ztoc // for each layer that was pulled with Options.Index, its index with SOCI's spans; otherwise nil
 }
 
 // newFinder starts with the cached indexes. All indexes are valid until the loader is closed.
 func newFinder(o Options, img origin.Image, b *blobs, loader *layerindex.Loader) *finder {
 	f := &finder{o: o, blobs: b, loader: loader, budget: new(rootfs.Budget), hints: make([][]hint, len(img.Layers))}
+	f.soci = make([]*ztoc.Ztoc, len(img.Layers))
 	f.img = rootfs.Image{Resolved: img, Layers: make([]rootfs.Layer, len(img.Layers))}
 	for i, l := range img.Layers {
 		f.reports = append(f.reports, LayerReport{Digest: l.Digest, Size: l.Size, MediaType: l.MediaType})

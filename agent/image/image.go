@@ -62,6 +62,8 @@ type Options struct {
 	Verified bool
 	// ForIndex is for MakeIndex and PushToLocation. A cached layer is then downloaded again if that may give it an index.
 	ForIndex bool
+	// Index announces a call of MakeIndex with these options, which then need not decompress the pulled layers again. May be nil.
+	Index *IndexOptions
 	// Export is for WriteSquashfs, together with Verified. Files are then compressed while their layers arrive.
 	Export bool
 	// NoFileDigests saves hashing the files of pulled layers, where no later version of the image will find them in the cache.
@@ -145,9 +147,10 @@ type Image struct {
 	tree     *rootfs.Tree
 	blobs    *blobs
 	donors   donors
-	spool    *spool     // may be nil
-	file     *imageFile // nil unless the image is one
-	fetched  int64      // bytes of manifests and attached indexes
+	spool    *spool       // may be nil
+	soci     []*ztoc.Ztoc // see finder
+	file     *imageFile   // nil unless the image is one
+	fetched  int64        // bytes of manifests and attached indexes
 	config   lazyfs.Config
 	start    string
 	startKey string
@@ -218,6 +221,7 @@ func OpenResolved(ctx context.Context, img origin.Image, upstream fetch.Origin, 
 		f.img.Reuse = plan.Scope()
 	}
 	im.indexed, im.Layers, im.fetched, im.startKey = f.img, f.reports, f.fetched, f.img.StartKey()
+	im.soci = f.soci
 	for i, l := range im.indexed.Layers {
 		if im.donors.plan.Layer(l.Ref()) != nil {
 			im.blobs.chain.Scattered(l.Ref())

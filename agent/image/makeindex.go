@@ -13,7 +13,6 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
@@ -30,6 +29,25 @@ type IndexOptions struct {
 	SOCISpan int64
 	// PlainSOCI leaves out what only muster reads (packed tables, file digests, profile).
 	PlainSOCI bool
+}
+
+func (o IndexOptions) withDefaults() IndexOptions {
+	if o.MinLayer <= 0 {
+		o.MinLayer = WholeBelow
+	}
+	if o.SOCISpan <= 0 {
+		o.SOCISpan = sociSpan
+	}
+	return o
+}
+
+// sociSpanOf returns the span size of a layer's table in SOCI's form, or 0 if it gets none.
+func (o IndexOptions) sociSpanOf(l origin.Descriptor) int64 {
+	o = o.withDefaults()
+	if l.Size < o.MinLayer {
+		return 0
+	}
+	return o.SOCISpan
 }
 
 // An Index is a SOCI version 1 index of an image, ready to be pushed. SOCI reads it; muster finds its packed
@@ -74,18 +92,16 @@ const emptyConfig = "{}"
 const sociSpan = 4 << 20
 
 // MakeIndex makes an index of the image. Packed tables are those it was opened with; for SOCI's, layers are read
-// once more.
+// once more, unless they were pulled with Options.Index.
 func (im *Image) MakeIndex(ctx context.Context, o IndexOptions) (*Index, error) {
 	minPacked := o.MinLayer
 	if o.MinLayer <= 0 {
-		o.MinLayer, minPacked = WholeBelow, WholeBelow
+		minPacked = WholeBelow
 		if !o.PlainSOCI && slices.ContainsFunc(im.Resolved.Layers, func(l origin.Descriptor) bool { return l.Size >= WholeBelow }) {
 			minPacked = 0
 		}
 	}
-	if o.SOCISpan <= 0 {
-		o.SOCISpan = sociSpan
-	}
+	o = o.withDefaults()
 	x := &Index{Subject: im.Resolved.Digest, blobs: map[ztoc.Digest][]byte{}}
 	m := ociManifest{
 		SchemaVersion: 2,
@@ -108,7 +124,7 @@ func (im *Image) MakeIndex(ctx context.Context, o IndexOptions) (*Index, error) 
 			var soci []byte
 			var err error
 			if l.Size >= o.MinLayer {
-				soci, err = im.forSOCI(ctx, l, z, o.SOCISpan)
+				soci, err = im.forSOCI(ctx, i, z, o.SOCISpan)
 			}
 			switch {
 			case errors.Is(err, ztoc.ErrUnsupported):
@@ -246,12 +262,16 @@ func (x *Index) supersede(ctx context.Context, repo origin.Repository) error {
 // ErrNoIndexNeeded says that an index of the image would be empty.
 var ErrNoIndexNeeded = errors.New("nothing to index")
 
-// forSOCI is the table of a layer in SOCI's form. ErrUnsupported: that form cannot say what the layer is.
-func (im *Image) forSOCI(ctx context.Context, l origin.Descriptor, z *ztoc.Ztoc, span int64) ([]byte, error) {
+// forSOCI is the table of layer i in SOCI's form. ErrUnsupported: that form cannot say what the layer is.
+func (im *Image) forSOCI(ctx context.Context, i int, z *ztoc.Ztoc, span int64) ([]byte, error) {
 	if z.SpanSize == span || z.Format != ztoc.FormatGzip {
 		return ztoc.EncodeSOCI(z)
 	}
-	b := im.o.builder(coresFor(l, l.Size, 1, new(rootfs.Budget)))
+	if built := im.soci[i]; built != nil && built.SpanSize == span {
+		return ztoc.EncodeSOCI(built)
+	}
+	l := im.Resolved.Layers[i]
+	b := im.o.soleBuilder(l)
 	b.SpanSize = span
 	b.NoDigests = layerindex.In(im.o.Store).HasDigests(l.Digest, layerindex.Trusted)
 	z, err := b.Index(ctx, l, im.blobs.source(ctx, l))

@@ -6,6 +6,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
+	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -41,4 +42,27 @@ func TestNewestIndexIsUsed(t *testing.T) {
 	}
 	push(IndexOptions{PlainSOCI: true})
 	expect("after an index without a profile", last)
+}
+
+// Each pass over a layer reads all of it, so the bytes that MakeIndex reads are those that it decompresses.
+func TestIndexDecompressesOnce(t *testing.T) {
+	archive := fiveFiles(t)
+	layer := images.NewLayer(images.MediaLayerGzip, images.Gzip(archive), archive)
+	w, s, options := worldOfLayers(t, layer), newStore(t), IndexOptions{SOCISpan: 1 << 20}
+	index := func(wantMode Mode, wantRead int64) ztoc.Digest {
+		im := w.open(s, func(o *Options) { o.Index = &options })
+		before := im.Fetched()
+		x, err := im.MakeIndex(t.Context(), options)
+		check(t, err)
+		read := im.Fetched().StoreBytes - before.StoreBytes
+		if mode := im.Layers[0].Mode; mode != wantMode || read != wantRead {
+			t.Errorf("the layer is %s, and %d bytes were decompressed afterwards; want %s and %d", mode, read, wantMode, wantRead)
+		}
+		return x.Digest
+	}
+	cold := index(ModePulled, 0)
+	cached := index(ModeKept, layer.Size)
+	if cold != cached {
+		t.Errorf("index %s from an empty cache, and %s from a full one", cold, cached)
+	}
 }

@@ -31,6 +31,11 @@ func (o Options) builder(cores int) layerindex.Builder {
 	return layerindex.Builder{Cache: o.Store, SpanSize: o.SpanSize, Tool: o.Tool, Cores: cores, Log: o.Log}
 }
 
+// soleBuilder returns the builder for a layer that has all cores to itself.
+func (o Options) soleBuilder(l origin.Descriptor) layerindex.Builder {
+	return o.builder(coresFor(l, l.Size, 1, new(rootfs.Budget)))
+}
+
 // coresFor returns the cores that decompress l, out of layers with total bytes of which so many are indexed concurrently.
 func coresFor(l origin.Descriptor, total int64, concurrent int, memory *rootfs.Budget) int {
 	share := layerindex.Cores(l.Size, total, runtime.GOMAXPROCS(0))
@@ -100,6 +105,9 @@ func (f *finder) pull(ctx context.Context, i, cores int) error {
 		beat.advance(blob)
 	}
 	b.NoDigests = f.o.NoFileDigests
+	if f.o.Index != nil {
+		b.SOCISpan = f.o.Index.sociSpanOf(l)
+	}
 	if f.spool != nil {
 		b.Contents = f.spool.passes(f.img.Resolved.Layers, i)
 		b.Cores = max(1, cores/compressionCost)
@@ -116,6 +124,7 @@ func (f *finder) pull(ctx context.Context, i, cores int) error {
 	} else {
 		verified()
 	}
+	f.soci[i] = z.ForSOCI()
 	f.save(i, layerindex.Trusted, z, mode)
 	return nil
 }

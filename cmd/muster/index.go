@@ -102,13 +102,14 @@ repository that the setting index.location names.
 }
 
 func (a *app) buildIndex(ctx context.Context, ref string, f indexFlags) (*image.Index, error) {
+	f.index = &image.IndexOptions{MinLayer: int64(f.minLayer), SOCISpan: int64(f.sociSpan), PlainSOCI: f.plain}
 	img, err := a.openImage(ctx, nil, ref, f.imageFlags, nil)
 	if err != nil {
 		return nil, err
 	}
 	defer img.Close()
 	img.UpdateProfile(ctx)
-	return img.MakeIndex(ctx, image.IndexOptions{MinLayer: int64(f.minLayer), SOCISpan: int64(f.sociSpan), PlainSOCI: f.plain})
+	return img.MakeIndex(ctx, *f.index)
 }
 
 func (a *app) publishSOCIv2(ctx context.Context, name string, f indexFlags) error {

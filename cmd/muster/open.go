@@ -21,9 +21,10 @@ type imageFlags struct {
 	platform    string
 	requireLazy bool
 
-	confirmed bool // see open.Opener; not a flag
-	forIndex  bool // see image.Options; not a flag
-	verified  bool // see image.Options; not a flag
+	confirmed bool                // see open.Opener; not a flag
+	forIndex  bool                // see image.Options; not a flag
+	index     *image.IndexOptions // see image.Options; not a flag
+	verified  bool                // see image.Options; not a flag
 }
 
 func (f *imageFlags) add(c *cobra.Command) {
@@ -54,7 +55,7 @@ func (a *app) openImage(ctx context.Context, l *launch.Launch, ref string, f ima
 	opener.Confirmed = f.confirmed
 	return opener.Open(ctx, l, ref, image.Options{
 		Platform: f.platform, RequireLazy: f.requireLazy, Verified: f.verified, Command: command, Progress: progress,
-		ForIndex: f.forIndex, Presentation: presentation(false),
+		ForIndex: f.forIndex, Index: f.index, Presentation: presentation(false),
 	})
 }
 

@@ -64,6 +64,7 @@ type Source struct {
 type Builder struct {
 	Cache     *store.Store // receives derived blobs and file digests
 	SpanSize  int64        // decompressed bytes between seek points; 0: the default
+	SOCISpan  int64        // see ztoc.BuildOptions.SOCISpanSize
 	Tool      string       // recorded in the index
 	Cores     int
 	NoDigests bool                       // compute no file digests
@@ -165,6 +166,7 @@ func (b Builder) index(l origin.Descriptor, stream io.Reader, at io.ReaderAt) (*
 		return root.Build(stream, b.options(l))
 	}
 	o := b.options(l)
+	o.SOCISpanSize = b.SOCISpan
 	o.FileDigests = b.Cache != nil && l.Size >= MinDigested && !b.NoDigests
 	z, _, err := ztoc.Build(stream, o)
 	if err != nil {
