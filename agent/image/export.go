@@ -19,7 +19,7 @@ func exportWorkers() int {
 
 // WriteSquashfs writes the image as a compressed squashfs, on as many cores as GOMAXPROCS and GOMEMLIMIT allow. The caller
 // stores the returned superblock over the first bytes. The image must have been opened without Options.Squashfs, and
-// is written fastest with Options.Export.
+// is written fastest with Options.Export and to an *io.OffsetWriter.
 func (im *Image) WriteSquashfs(ctx context.Context, w io.Writer) (superblock []byte, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

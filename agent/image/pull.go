@@ -17,10 +17,6 @@ import (
 // minPulls is how many layers even a small node pulls at once, to keep its link busy.
 const minPulls = 4
 
-// compressionCost is about how many cores it takes to compress what one decompresses. Decompressing on more cores than that
-// needs only adds speculative work.
-const compressionCost = 4
-
 // parallelPulls is how many layers are pulled at once. Each costs its builder's windows and buffers.
 func parallelPulls() int {
 	return max(minPulls, min(runtime.GOMAXPROCS(0)/2, layerindex.MaxWorkers(), 16))
@@ -110,7 +106,6 @@ func (f *finder) pull(ctx context.Context, i, cores int) error {
 	}
 	if f.spool != nil {
 		b.Contents = f.spool.passes(f.img.Resolved.Layers, i)
-		b.Cores = max(1, cores/compressionCost)
 	}
 	src, verified := f.blobs.withCRC(f.blobs.source(ctx, l), l.Digest)
 	z, err := b.Build(ctx, l, beat.watch(src))

@@ -25,7 +25,7 @@ type LayerReader func(ctx context.Context, layer int, off int64, p []byte) error
 
 // Write writes the tree of t as a squashfs that is compressed with zlib, which every squashfs reader supports. It
 // runs one worker for each reader. The superblock is known only at the end: Write returns it, and the caller stores it
-// over the first bytes.
+// over the first bytes. An *io.OffsetWriter gets concurrent calls of WriteAt.
 func Write(ctx context.Context, w io.Writer, t *tree.Table, p tree.Presentation, readers []LayerReader) (superblock []byte, err error) {
 	return new(Spool).Write(ctx, w, t, p, readers)
 }
@@ -98,7 +98,7 @@ type batch struct {
 	done   chan struct{}
 }
 
-// writeData compresses batches in parallel and writes them in order.
+// writeData compresses batches in parallel and places them in order.
 func (e *encoder) writeData(ctx context.Context, w io.Writer, rows []tree.Row, readers []LayerReader) error {
 	g, ctx := errgroup.WithContext(ctx)
 	work, ordered := make(chan *batch), make(chan *batch, 2*len(readers))
@@ -119,6 +119,7 @@ func (e *encoder) writeData(ctx context.Context, w io.Writer, rows []tree.Row, r
 	for _, read := range readers {
 		g.Go(func() error { return e.compress(ctx, work, read) })
 	}
+	out := newBatchWriter(w, len(readers))
 	g.Go(func() error {
 		for b := range ordered {
 			select {
@@ -126,7 +127,8 @@ func (e *encoder) writeData(ctx context.Context, w io.Writer, rows []tree.Row, r
 			case <-ctx.Done():
 				return context.Cause(ctx)
 			}
-			if err := e.writeBlocks(w, b.blocks); err != nil {
+			size := e.placeBlocks(b.blocks)
+			if err := out.write(g, b.blocks, size); err != nil {
 				return err
 			}
 		}
@@ -244,8 +246,9 @@ func (e *encoder) readBlock(ctx context.Context, read LayerReader, r tree.Row, p
 	return nil
 }
 
-// writeBlocks writes the next batch, and records where its blocks are.
-func (e *encoder) writeBlocks(w io.Writer, blocks []block) error {
+// placeBlocks records where the blocks of the next batch go, and returns their size.
+func (e *encoder) placeBlocks(blocks []block) int64 {
+	start := e.im.Size
 	offset := uint32(0) // in the current fragment
 	for _, k := range blocks {
 		f := &e.packed[k.row]
@@ -262,12 +265,9 @@ func (e *encoder) writeBlocks(w io.Writer, blocks []block) error {
 			e.fragments.data = le.AppendUint64(le.AppendUint64(e.fragments.data, uint64(e.im.Size)), uint64(k.size))
 			offset = 0
 		}
-		if _, err := w.Write(k.data); err != nil {
-			return err
-		}
 		e.im.Size += int64(len(k.data))
 	}
-	return nil
+	return e.im.Size - start
 }
 
 // add records the next block of a large file.

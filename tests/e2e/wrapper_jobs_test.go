@@ -321,3 +321,28 @@ func TestMountDoesNotShow(t *testing.T) {
 		MUSTER_APPTAINER=off apptainer exec $path cat /opt/data`
 	s.download(activate+script, "is mounted on.*\n1\n.*in the image")
 }
+
+// docs/internals/design.md lists the copies. The kernel adds the bytes that a process has written to the count of its parent.
+func TestPullWritesEachCopyOnce(t *testing.T) {
+	if _, err := os.Stat("/proc/self/io"); err != nil {
+		t.Skip("needs a kernel with I/O accounting")
+	}
+	j := newJobImage(t)
+	s := newCacheSite(t, j.bare)
+	for _, c := range []struct {
+		name, flags  string
+		layers, sifs int64 // the spool counts as a SIF
+	}{{"without a cache", "--disable-cache", 1, 2}, {"first", "", 2, 3}, {"cached", "", 0, 1}} {
+		r, _ := s.measure(tempDir(t, somebody), "set -e\n"+activate+"GOMAXPROCS=8 apptainer pull "+c.flags+` a.sif $IMAGE >&2
+			sed -n 's/^wchar://p' /proc/$$/io; stat -c '%s %h' a.sif`)
+		var written, size, links int64
+		if _, err := fmt.Sscan(r.stdout, &written, &size, &links); err != nil {
+			t.Fatalf("%s: %v: %s%s", c.name, err, r.stdout, r.stderr)
+		}
+		want := c.layers*j.size + c.sifs*size
+		t.Logf("%s: %d bytes written, for copies of %d", c.name, written, want)
+		if written > want+j.size/2 || links != 1 {
+			t.Errorf("%s: a copy too many, or an output with %d links", c.name, links)
+		}
+	}
+}

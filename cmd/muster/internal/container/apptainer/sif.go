@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -44,29 +45,39 @@ func WriteSIFTo(ctx context.Context, img *image.Image, f *os.File) error {
 		return err
 	}
 	arch := cmp.Or(img.Resolved.ConfigFile.Architecture, runtime.GOARCH) // a directory or a squashfs states none
-	r, w := io.Pipe()
+	r := rootWriter{ctx, img, f}
 	root, err := sif.NewDescriptorInput(sif.DataPartition, r, sif.OptPartitionMetadata(sif.FsSquash, sif.PartPrimSys, arch))
 	if err != nil {
 		return err
 	}
-	superblock := make(chan []byte, 1)
-	go func() {
-		b, err := img.WriteSquashfs(ctx, w)
-		w.CloseWithError(err)
-		superblock <- b
-	}()
-	container, err := sif.CreateContainer(f, append(options, sif.OptCreateWithDescriptors(append(metadata, root)...))...)
-	_ = r.Close()
-	first := <-superblock
-	if err != nil {
-		return err
-	}
-	written, err := container.GetDescriptor(sif.WithPartitionType(sif.PartPrimSys))
-	if err != nil {
-		return err
-	}
-	_, err = f.WriteAt(first, written.Offset())
+	_, err = sif.CreateContainer(f, append(options, sif.OptCreateWithDescriptors(append(metadata, root)...))...)
 	return err
+}
+
+// A rootWriter writes the root file system straight into a SIF, where a pipe would allow only one writer. The SIF library passes it
+// to io.Copy, which calls WriteTo with the file at the partition's offset.
+type rootWriter struct {
+	ctx  context.Context
+	img  *image.Image
+	file *os.File
+}
+
+func (rootWriter) Read([]byte) (int, error) { return 0, errors.ErrUnsupported }
+
+func (r rootWriter) WriteTo(io.Writer) (size int64, _ error) {
+	start, err := r.file.Seek(0, io.SeekCurrent)
+	if err != nil {
+		return 0, err
+	}
+	partition := io.NewOffsetWriter(r.file, start)
+	superblock, err := r.img.WriteSquashfs(r.ctx, partition)
+	if err != nil {
+		return 0, err
+	}
+	if _, err := partition.WriteAt(superblock, 0); err != nil {
+		return 0, err
+	}
+	return partition.Seek(0, io.SeekCurrent)
 }
 
 // SameRoot reports whether two SIFs have the same root file system, byte for byte.
