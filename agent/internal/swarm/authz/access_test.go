@@ -6,6 +6,8 @@ import (
 	"errors"
 	"io"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
@@ -69,6 +71,36 @@ func TestWhichPeerIsServed(t *testing.T) {
 			t.Errorf("%s, public layer: %v", name, err)
 		}
 	}
+}
+
+// Two jobs have begun to download a layer, so neither owns it, and there is nothing to sample yet.
+func TestPeerWithTokenDoesNotWaitForFirstBytes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var n *nodetest.Node
+		nodetest.Start(t, peer.NewMemory(), func(node *nodetest.Node) { n = node }, "a")
+		h, err := n.Cache.Open(layer)
+		nodetest.Check(t, err)
+		defer h.Close()
+		other := n.Authz.Begin(h, home)
+		defer other.End()
+		client := authz.Client{Origin: fakeRegistry{content: content}}
+		j := n.Authz.NewJob(t.Context(), specOf(home, layer), []*blob.Handle{h}, false, func() authz.Client { return client })
+		j.Begin(nil)
+		defer j.Close()
+		defer j.End()
+		signed := specOf(home, layer)
+		nodetest.Check(t, authz.Sign(n.Client, signed, false))
+
+		for name, valid := range map[string]bool{"reader": true, "c": false} {
+			asker := peer.Asker{Name: name, Hello: peer.Hello{Priority: ztoc.Prefetch, Grant: authz.TokenFor(signed, 1)}}
+			began := time.Now()
+			err := n.Authz.MayServe(t.Context(), asker, j, layer)
+			served, atOnce := err == nil, time.Since(began) == 0
+			if served != valid || atOnce != valid {
+				t.Errorf("%s: %v after %v", name, err, time.Since(began))
+			}
+		}
+	})
 }
 
 type fakeRegistry struct {

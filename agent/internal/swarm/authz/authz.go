@@ -180,7 +180,7 @@ func (z *Authorizer) MayServe(ctx context.Context, to peer.Asker, j *Job, b ztoc
 	var allowed bool
 	var undecided error
 	if j != nil {
-		allowed, undecided = j.mayServe(ctx, to, b.Digest)
+		allowed, undecided = j.mayServe(ctx, to, b)
 	}
 	if allowed || z.IsPublic(b.Digest) {
 		return nil

@@ -106,8 +106,8 @@ func (j *Job) isLayer(n int) bool { return j.spec.Blobs[n].Kind == planner.Layer
 func (j *Job) owns(n int) bool { return j.accepted || j.leases[n].sole.Load() }
 
 // mayServe decides about a node of the job. An error means that the registry could not be asked.
-func (j *Job) mayServe(ctx context.Context, to peer.Asker, d ztoc.Digest) (bool, error) {
-	subject, ok := j.subjects.Load(d)
+func (j *Job) mayServe(ctx context.Context, to peer.Asker, b ztoc.BlobRef) (bool, error) {
+	subject, ok := j.subjects.Load(b.Digest)
 	if !ok {
 		return false, nil
 	}
@@ -117,7 +117,10 @@ func (j *Job) mayServe(ctx context.Context, to peer.Asker, d ztoc.Digest) (bool,
 	if allowed := signed || j.owns(n) || j.z.IsPublic(l.blob.Ref.Digest); allowed || !j.isLayer(n) {
 		return allowed, nil
 	}
-	if to.Priority == ztoc.Prefetch && j.z.sources.has(l.blob.Ref, l.registry) {
+	if to.Priority == ztoc.Prefetch && l.blob.Present() == 0 && j.z.sources.has(l.blob.Ref, l.registry) {
+		if j.z.CheckToken(to.Name, to.Grant, b) == nil {
+			return true, nil
+		}
 		j.awaitFirstBytes(ctx, l.blob)
 	}
 	return j.passes(ctx, n)
