@@ -90,12 +90,17 @@ func (h *history) isolate(hosts []string, duration time.Duration) {
 	heal()
 }
 
-// moveTag pushes another manifest with the same layers. That is not a fault, and excuses nothing.
-func (h *history) moveTag(dice) {
-	h.logf("the tag moves")
+// tagMove returns an event that pushes another manifest with the same layers. That is not a fault, and excuses nothing.
+func (h *history) tagMove() func(dice) {
 	ref, err := name.ParseReference(h.direct, name.Insecure)
 	h.must(err)
 	img, err := remote.Image(ref, h.transport())
 	h.must(err)
-	h.must(remote.Put(ref, mutate.Annotations(img, map[string]string{"version": "2"}).(v1.Image), h.transport()))
+	return func(dice) {
+		h.logf("the tag moves")
+		err := remote.Put(ref, mutate.Annotations(img, map[string]string{"version": "2"}).(v1.Image), h.transport())
+		if err != nil {
+			h.t.Errorf("FAILED: moving the tag: %v", err)
+		}
+	}
 }

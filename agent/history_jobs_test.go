@@ -42,9 +42,12 @@ func (h *history) batchJob(d dice, job string) {
 		if announced {
 			h.announceJob(q)
 		}
-		if run == 0 && d.oneIn(2) {
+		switch {
+		case run == 0 && d.oneIn(2):
 			h.runAndCancel(d, q, nodes)
-		} else {
+		case d.oneIn(2):
+			h.runWithoutSteps(d, q, nodes)
+		default:
 			h.runToCompletion(d, q, nodes, dice.delay)
 		}
 	}
@@ -75,8 +78,29 @@ func (h *history) runToCompletion(d dice, q control.StageRequest, nodes []string
 	return versions.list()
 }
 
+// runWithoutSteps is a batch script that starts no step. Without PrologFlags=Alloc, only its first node runs the prolog, so the others
+// know the job only from their peers. All run the epilog.
+func (h *history) runWithoutSteps(d dice, q control.StageRequest, nodes []string) {
+	began := time.Now()
+	_, err := h.prolog(h.t.Context(), nodes[0], q)
+	if err == nil {
+		h.noteLateSeeds(q.Job, nodes)
+		err = h.task(nodes[0], q.Job)
+	}
+	if err != nil {
+		h.failUnlessFault(began, "%s on %s: %v", q.Job, nodes[0], err)
+	}
+	time.Sleep(d.delay())
+	h.withdrawJob(q.Job)
+	d.onEach(nodes, func(d dice, name string) {
+		time.Sleep(d.delay())
+		h.epilog(name, q.Job)
+		h.expectStaysEnded(began, name, q.Job)
+	})
+}
+
 // runAndCancel cancels a job at a random time. Each node learns of that late, so its prolog may follow another node's epilog. Some
-// nodes run neither.
+// nodes run only the epilog, and some run neither.
 func (h *history) runAndCancel(d dice, q control.StageRequest, nodes []string) {
 	began, runtime := time.Now(), d.delay()
 	var controller sync.WaitGroup
@@ -90,7 +114,13 @@ func (h *history) runAndCancel(d dice, q control.StageRequest, nodes []string) {
 		h.withdrawJob(q.Job)
 	})
 	d.onEach(nodes, func(d dice, name string) {
+		if d.oneIn(4) {
+			return
+		}
 		if d.oneIn(3) {
+			time.Sleep(runtime + d.delay())
+			h.epilog(name, q.Job)
+			h.expectStaysEnded(began, name, q.Job)
 			return
 		}
 		start := d.delay()
@@ -194,6 +224,9 @@ func (h *history) prolog(ctx context.Context, name string, q control.StageReques
 		return "", errors.New(r.Hosts[0].Error)
 	}
 	h.logf("%s: ready on %s, with %+v", q.Job, name, r.Hosts[0].Bytes)
+	if q.Ready == control.Complete {
+		h.checks.Go(func() { h.expectListedSoon(name) })
+	}
 	return r.Digest, nil
 }
 

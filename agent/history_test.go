@@ -19,6 +19,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/internal/memnet"
+	"github.com/muster-hpc/muster/peer"
 )
 
 // TestHistories runs random jobs and faults on a small cluster. A seed fixes the events and their times, but not the order of
@@ -34,7 +35,7 @@ func TestHistories(t *testing.T) {
 	}
 }
 
-func numberFromEnv(t *testing.T, name, byDefault string) uint64 {
+func numberFromEnv(t testing.TB, name, byDefault string) uint64 {
 	n, err := strconv.ParseUint(cmp.Or(os.Getenv(name), byDefault), 10, 64)
 	if err != nil {
 		t.Fatalf("%s: %v", name, err)
@@ -57,13 +58,14 @@ func runHistory(t *testing.T, d dice) {
 		schedule(oneOf(d, h.restart, h.partition, h.registryOutage))
 	}
 	if d.oneIn(2) {
-		schedule(h.moveTag)
+		schedule(h.tagMove())
 	}
 	events.Wait()
 	h.expectNoJobsLeft()
 
 	time.Sleep(h.faults.untilRecovered())
 	h.runToCompletion(d, h.request("last", computeNodes), computeNodes, func(dice) time.Duration { return 0 })
+	h.checks.Wait()
 	h.expectOneCopy()
 	h.expectNoJobsLeft()
 	h.stopAndExpectNoOpenFiles()
@@ -82,7 +84,8 @@ type history struct {
 	began   time.Time
 	nodes   map[string]*restartable
 	faults  faultLog
-	content []byte // of the layer, as pushed
+	checks  sync.WaitGroup // assertions that run beside the jobs
+	content []byte         // of the layer, as pushed
 
 	indexed bool        // jobs can start before the layer has arrived
 	cached  atomic.Bool // a node has the whole image
@@ -168,6 +171,16 @@ func (h *history) noteLateSeeds(job string, nodes []string) {
 	}
 }
 
+// expectListedSoon is called when a node has verified the whole image. Later jobs find that copy only through the holder directory.
+func (h *history) expectListedSoon(name string) {
+	time.Sleep(time.Second)
+	layer := h.layers[0].Digest
+	holders := h.node(controllerNode).agent.Node().Holders(h.t.Context(), layer)[layer]
+	if !slices.ContainsFunc(holders, func(p peer.Host) bool { return p.Name == name }) {
+		h.failUnlessFault(h.began, "%s has had the image for a second, but the holders are %v", name, holders)
+	}
+}
+
 func (h *history) expectOneCopy() {
 	if h.interrupted.Load() || h.seedWasLate.Load() || h.faults.affects(h.began) {
 		return
@@ -201,7 +214,8 @@ func (h *history) stopAndExpectNoOpenFiles() {
 	h.must(err)
 	for _, fd := range descriptors {
 		path, _ := os.Readlink(fd) // another test may have closed it
-		if strings.HasPrefix(path, h.dir+"/n") {
+		isOfNode := func(name string) bool { return strings.HasPrefix(path+"/", filepath.Join(h.dir, name)+"/") }
+		if slices.ContainsFunc(historyNodes, isOfNode) {
 			h.t.Errorf("FAILED: %s is still open", path)
 		}
 	}
