@@ -208,6 +208,7 @@ type blob struct {
 	cache       storeHandle
 
 	scattered atomic.Bool // see Chain.Scattered
+	recent    recentReads
 
 	// Guarded by Chain.mu.
 	requests     []*request // queued and running, sorted by end; their ranges [pos, end) never overlap
@@ -261,11 +262,13 @@ func (c *Chain) ReadAt(ctx context.Context, ref ztoc.BlobRef, p []byte, off int6
 	if pri == ztoc.Prefetch {
 		cl = prefetch
 	}
-	b, err := c.blob(ref, ztoc.Range{Start: off, End: off + int64(len(p))})
+	r := ztoc.Range{Start: off, End: off + int64(len(p))}
+	b, err := c.blob(ref, r)
 	if err != nil || len(p) == 0 {
 		return err
 	}
-	return c.read(ctx, b, readTarget{p: p, off: off}, []ztoc.Range{{Start: off, End: off + int64(len(p))}}, cl, nil)
+	jump := b.recent.add(r)
+	return c.read(ctx, b, readTarget{p: p, off: off, jump: jump}, []ztoc.Range{r}, cl, nil)
 }
 
 // ErrNotKept means that data could not be written to the store.
@@ -286,7 +289,11 @@ func (c *Chain) Ensure(ctx context.Context, ref ztoc.BlobRef, r ztoc.Range, pri 
 	if b.cache.get() == nil {
 		return fmt.Errorf("blob %s: %w", ref.Digest, ErrNotKept)
 	}
-	return c.read(ctx, b, readTarget{off: r.Start}, []ztoc.Range{r}, cl, nil)
+	to := readTarget{off: r.Start}
+	if cl == demand { // otherwise the caller is a download, not a reader
+		to.jump = b.recent.add(r)
+	}
+	return c.read(ctx, b, to, []ztoc.Range{r}, cl, nil)
 }
 
 // Give stores data that the caller obtained elsewhere, and delivers it to waiting readers. An error means that the data
@@ -316,8 +323,9 @@ func (c *Chain) Give(ref ztoc.BlobRef, p []byte, off int64) error {
 // A readTarget is the destination of a read. p receives the blob's data from offset off. If p is nil, the data is only
 // stored.
 type readTarget struct {
-	p   []byte
-	off int64
+	p    []byte
+	off  int64
+	jump bool // see recentReads.add
 }
 
 // storeTries is how often a read tries the store before bypassing it. On a failing disk, blocks can be marked present
@@ -481,7 +489,7 @@ func (c *Chain) join(b *blob, to readTarget, todo []ztoc.Range, cl class, s *str
 	}
 	b.waiters[w] = struct{}{}
 	joined := true
-	o := coverOptions{stream: s, force: !trust, storeOnly: w.storeOnly}
+	o := coverOptions{stream: s, force: !trust, storeOnly: w.storeOnly, jump: to.jump}
 	if s != nil {
 		o.group = s.group
 	}

@@ -45,7 +45,8 @@ func (c *Chain) claim(f *request) bool {
 	if f.blockedSince.IsZero() || by != f.blocker {
 		f.blocker, f.blockedSince = by, now
 	}
-	if now.Sub(f.blockedSince) > c.o.Yield || f.class == demand && f.pos-by.Start > demandAhead {
+	farAhead := f.class == demand && f.pos-by.Start > sequentialAhead
+	if farAhead || now.Sub(f.blockedSince) > c.o.Yield {
 		return true // fetch without a claim, in parallel with the other process
 	}
 	c.stats.Yielded++

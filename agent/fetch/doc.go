@@ -18,7 +18,7 @@
 //
 // Demand reads have priority over streams, and streams over prefetches. Some request slots are reserved for demand
 // reads. If a demand read needs a range of a prefetch or stream that is still queued or far from reaching it, that
-// range is split off into a request of its own.
+// range is split off into a request of its own. Far means 1 MiB for a scattered reader, and 4 MiB for a sequential one.
 //
 // A reader returns as soon as its context is done. A request that is no longer needed is cancelled unless it is nearly
 // complete. Close cancels all requests and waits for them.

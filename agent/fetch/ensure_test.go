@@ -242,25 +242,45 @@ func TestPrefetchSleeps(t *testing.T) {
 
 // The kernel sends the reads of its read-ahead window concurrently, so the last one can arrive first.
 func TestOnlyDistantReadsOvertakeAPrefetch(t *testing.T) {
-	for offset, want := range map[int]string{3 * mib: "0+8192", 6 * mib: "0+8192 6144+512 6656+1536"} {
-		data := fetchtest.Content(1, 8*mib)
+	for name, x := range map[string]struct {
+		earlier []int // offsets of cache hits
+		offset  int
+		want    string
+	}{
+		"first read":              {nil, 4 * mib, "1024+8192"},
+		"distant first read":      {nil, 7 * mib, "1024+8192 7168+512 7680+1536"},
+		"sequential":              {[]int{0}, 4 * mib, "1024+8192"},
+		"beside another reader":   {[]int{0, 10 * mib}, 4 * mib, "1024+8192"},
+		"sequential after a jump": {[]int{10 * mib, 0, 512 * kib}, 4 * mib, "1024+8192"},
+		"scattered, on two nodes": {[]int{10 * mib, 0, 0}, 4 * mib, "1024+8192 4096+512 4608+4608"},
+		"scattered":               {[]int{10 * mib}, 4 * mib, "1024+8192 4096+512 4608+4608"},
+		"scattered, but close":    {[]int{10 * mib}, 2 * mib, "1024+8192"},
+	} {
+		data := fetchtest.Content(1, 11*mib)
 		ref := fetchtest.Ref(data)
 		o := fetchtest.NewOrigin(data)
 		o.Gate = make(chan struct{})
 		c := newChain(t, fetch.Options{Store: fetchtest.NewStore(), Origin: o})
+		for _, at := range x.earlier {
+			err := c.Give(ref, data[at:at+512*kib], int64(at))
+			if err != nil {
+				t.Fatal(err)
+			}
+			mustRead(t, c, data, ref, at, at+512*kib)
+		}
 		var readers sync.WaitGroup
 		readers.Go(func() {
-			if err := c.Ensure(t.Context(), ref, ztoc.Range{End: ref.Size}, ztoc.Prefetch); err != nil {
+			if err := c.Ensure(t.Context(), ref, ztoc.Range{Start: mib, End: 9 * mib}, ztoc.Prefetch); err != nil {
 				t.Error(err)
 			}
 		})
 		eventually(t, "the prefetch runs", func() bool { return len(o.Requests()) == 1 })
-		readers.Go(func() { mustRead(t, c, data, ref, offset, offset+512*kib) })
+		readers.Go(func() { mustRead(t, c, data, ref, x.offset, x.offset+512*kib) })
 		eventually(t, "both wait", func() bool { return c.Stats().Waiting == 2 })
 		close(o.Gate)
 		readers.Wait()
-		if got := trace(o); got != want {
-			t.Errorf("a read at %d KiB: requests %s, want %s", offset/kib, got, want)
+		if got := trace(o); got != x.want {
+			t.Errorf("%s: requests %s, want %s", name, got, x.want)
 		}
 	}
 }

@@ -14,16 +14,23 @@ type coverOptions struct {
 	stream    *stream
 	force     bool
 	storeOnly bool // the caller only needs the data stored, so data in a request's buffer counts as covered
+	jump      bool // see recentReads.add
 }
 
 // cover ensures that a request will fetch every byte of need, soon enough for class cl. It reports whether it had to
 // create one for an uncovered range.
 func (c *Chain) cover(b *blob, need ztoc.Range, cl class, o coverOptions) (launched bool) {
+	waitLimit := int64(sequentialAhead)
+	if o.jump {
+		waitLimit = max(demandAhead, c.link.roundTrip())
+	}
 	for pos := need.Start; pos < need.End; {
 		i := b.at(pos)
 		if i < len(b.requests) && b.requests[i].pos <= pos {
 			f := b.requests[i]
-			if cl == demand && (f.tooFarBehind(pos) || c.o.PatientPrefetch && f.stalled()) {
+			stalled := c.o.PatientPrefetch && f.stalled()
+			tooSlow := stalled || f.tooFarBehind(pos, waitLimit)
+			if cl == demand && tooSlow {
 				c.splitForDemand(f, ztoc.Range{Start: pos, End: min(need.End, f.end)})
 				continue
 			}

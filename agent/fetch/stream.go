@@ -91,7 +91,7 @@ func (s *stream) Read(p []byte) (int, error) {
 		}
 		return 0, nil
 	}
-	if err := s.c.read(s.ctx, s.b, readTarget{p[:n], s.pos}, []ztoc.Range{{Start: s.pos, End: s.pos + n}}, streaming, s); err != nil {
+	if err := s.c.read(s.ctx, s.b, readTarget{p: p[:n], off: s.pos}, []ztoc.Range{{Start: s.pos, End: s.pos + n}}, streaming, s); err != nil {
 		return 0, err
 	}
 	if s.pos+n == s.b.ref.Size {
