@@ -191,7 +191,8 @@ type layer struct {
 }
 
 func openLayer(r io.Reader, o *BuildOptions) *layer {
-	l := &layer{o: o, in: make(chan *buffer, 8), stop: make(chan struct{}), spans: newSpanDigester(max(o.Cores, 1), newBlobHasher(layerSegment, queuesSpans))}
+	l := &layer{o: o, in: make(chan *buffer, 8), stop: make(chan struct{})}
+	l.spans = newSpanDigester(max(o.Cores, 1), newBlobHasher(layerSegment, queuesSpans))
 	l.workers.Go(func() { l.read(r) })
 	return l
 }

@@ -1,7 +1,6 @@
 package runtime
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -26,24 +25,27 @@ var checkpointSignals = []os.Signal{unix.SIGTERM, unix.SIGHUP, unix.SIGUSR1, uni
 
 // A commandGroup is the command's process group, as the stage sees it. It delivers the signals that the front forwards. Each process
 // should get a request to terminate once, because a second signal can interrupt the handler of the first.
-//
-// Without a terminal, the stage leads the group. In a PID namespace its ID is then 1, and kill(-1) and wait4(-1) apply to the whole container.
 type commandGroup struct {
 	id, command int
+	// At a terminal, the stage may be in the front's group, so its own signals say nothing about the command's.
+	atTerminal bool
 
 	mu        sync.Mutex
-	toStage   map[os.Signal]time.Time // when each signal last reached the stage, and so every process of the job
+	toStage   map[os.Signal]time.Time // when each signal last reached the stage
+	forwarded map[os.Signal]time.Time // when the front last forwarded it
 	watched   unix.Signal             // the result of groupWatcher.stop
-	requested unix.Signal             // SIGTERM once the front has forwarded it
-	delaying  bool                    // deliverTermination is due
 	exited    bool                    // the command's PID may have been reused
 }
 
-// newCommandGroup ignores the stage's own signals if it is inCallersGroup, where "kill %1" reaches it but not the command.
-func newCommandGroup(command int, inCallersGroup bool) *commandGroup {
-	g := &commandGroup{command: command, toStage: map[os.Signal]time.Time{}}
+// Arguments of kill(2) and wait4(2).
+const everyProcess, ownGroup = -1, 0
+
+func newCommandGroup(command int, atTerminal bool) *commandGroup {
+	g := &commandGroup{
+		command: command, atTerminal: atTerminal, toStage: map[os.Signal]time.Time{}, forwarded: map[os.Signal]time.Time{},
+	}
 	g.id, _ = unix.Getpgid(command) // -1 if it has exited already
-	if inCallersGroup {
+	if atTerminal {
 		return g
 	}
 	signals := make(chan os.Signal, len(checkpointSignals)+1)
@@ -59,31 +61,36 @@ func newCommandGroup(command int, inCallersGroup bool) *commandGroup {
 	return g
 }
 
-// forward passes on a signal that the front has got. SIGTERM waits for its copies: timeout(1) signals both the front and its group,
-// and a scheduler signals each process.
+// forward passes on a signal that the front has got.
 func (g *commandGroup) forward(sig unix.Signal) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+	if sig == unix.SIGTERM && time.Since(g.forwarded[sig]) < settleDelay { // timeout(1) signals both the front and its group
+		return
+	}
+	g.forwarded[sig] = time.Now()
 	switch {
 	case g.exited:
-	case sig != unix.SIGTERM:
-		_ = unix.Kill(g.command, sig)
-	case !g.delaying:
-		g.requested, g.delaying = sig, true
+	case sig == unix.SIGTERM && !g.atTerminal: // a scheduler signals the processes in turn
 		time.AfterFunc(settleDelay, g.deliverTermination)
+	default:
+		_ = unix.Kill(g.command, sig)
 	}
 }
 
 func (g *commandGroup) deliverTermination() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.delaying = false
-	// Slurm and systemd send SIGCONT too. That tells them from "pkill -f muster", which reaches the stage but not the command.
-	hasGotIt := time.Since(g.toStage[unix.SIGTERM]) < sameRequest && time.Since(g.toStage[unix.SIGCONT]) < sameRequest
-	if !hasGotIt && !g.exited {
+	if !g.exited && !g.isSchedulerTerminating() {
 		delete(g.toStage, unix.SIGTERM)
 		_ = unix.Kill(g.command, unix.SIGTERM)
 	}
+}
+
+// isSchedulerTerminating reports whether every process has just got SIGTERM. Slurm and systemd send SIGCONT too. That tells them
+// from "pkill -f muster", which reaches the stage but not the command. The caller holds mu.
+func (g *commandGroup) isSchedulerTerminating() bool {
+	return time.Since(g.toStage[unix.SIGTERM]) < sameRequest && time.Since(g.toStage[unix.SIGCONT]) < sameRequest
 }
 
 // noteWatched records the result of groupWatcher.stop.
@@ -93,38 +100,49 @@ func (g *commandGroup) noteWatched(sig unix.Signal) {
 	g.watched = sig
 }
 
-// finish is called when the command has exited. If it was asked to terminate, the rest of the group gets time to do so too.
+// finish is called when the command has exited. If it was asked to terminate, its children get time to do so too.
 func (g *commandGroup) finish(killedBy unix.Signal) {
 	g.mu.Lock()
 	g.exited = true
-	sig := cmp.Or(g.requested, g.watched)
-	if !g.toStage[unix.SIGTERM].IsZero() { // the front's copy may still be on its way
-		sig = unix.SIGTERM
-	}
+	wasAsked := g.isSchedulerTerminating() || !g.forwarded[unix.SIGTERM].IsZero()
 	g.mu.Unlock()
-	if slices.Contains(checkpointSignals, os.Signal(killedBy)) {
-		sig = killedBy
-		time.Sleep(settleDelay) // a scheduler signals the processes in turn
+	switch {
+	case g.id <= 0:
+	case slices.Contains(checkpointSignals, os.Signal(killedBy)):
+		time.Sleep(settleDelay) // for the copies of that signal
+		awaitChildren(g.signalRest(killedBy))
+	case wasAsked:
+		awaitChildren(g.signalRest(unix.SIGTERM))
 	}
-	if sig == 0 || g.id <= 0 {
-		return
-	}
-	if !g.allHaveGot(sig) {
-		_ = unix.Kill(-g.id, sig)
-	}
-	g.awaitExit()
 }
 
-func (g *commandGroup) allHaveGot(sig unix.Signal) bool {
+// signalRest sends sig to the command's children unless they have got it. It returns those that have, as an argument of wait4.
+func (g *commandGroup) signalRest(sig unix.Signal) (children int) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return g.watched == sig || !g.toStage[sig].IsZero()
+	children = -g.id
+	if g.id == os.Getpid() { // the stage survives, because it handles the signal
+		children = ownGroup
+	}
+	reachedStage := !g.toStage[sig].IsZero()
+	reachedFront := !g.forwarded[sig].IsZero() || g.isSchedulerTerminating()
+	switch {
+	case reachedStage && reachedFront:
+		return everyProcess
+	case reachedStage, g.watched == sig: // "kill 0", or a hangup
+		return children
+	case os.Getpid() == 1: // every process is the container's
+		children = everyProcess
+	}
+	_ = unix.Kill(children, sig)
+	_ = unix.Kill(children, unix.SIGCONT)
+	return children
 }
 
-// awaitExit reaps the group's processes, which the stage has inherited from the command.
-func (g *commandGroup) awaitExit() {
+// awaitChildren reaps processes that the stage has inherited from the command.
+func awaitChildren(children int) {
 	for deadline := time.Now().Add(terminationGrace); time.Now().Before(deadline); {
-		pid, err := unix.Wait4(-g.id, nil, unix.WNOHANG, nil)
+		pid, err := unix.Wait4(children, nil, unix.WNOHANG, nil)
 		if errors.Is(err, unix.ECHILD) {
 			return
 		}

@@ -25,7 +25,8 @@ func TestTerminationIsNotRepeated(t *testing.T) {
 			t.Fatal(err)
 		}
 		synctest.Test(t, func(t *testing.T) {
-			g := newCommandGroup(command.Process.Pid, true)
+			g := newCommandGroup(command.Process.Pid, true) // which installs no signal handlers
+			g.atTerminal = false
 			for sig, ago := range c.toStage {
 				g.toStage[sig] = time.Now().Add(-ago)
 			}

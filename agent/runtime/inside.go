@@ -207,7 +207,7 @@ func (s *stage) runCommand() error {
 	if err != nil {
 		return err
 	}
-	group := newCommandGroup(r.pid, p.SharesTerminal && s.role == standalone)
+	group := newCommandGroup(r.pid, p.JobControl)
 	target.Store(group)
 	status, err := s.awaitCommand(p, r, group)
 	if err != nil {

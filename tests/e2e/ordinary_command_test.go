@@ -98,9 +98,6 @@ var sameOutput = []string{
 	`(ulimit -Sn 777; ulimit -Ss 4000; umask 027; $RUN sh -c 'id -u; id -g; umask; pwd; cat /proc/self/limits')`,
 	`$RUN sh -c 'kill -PIPE $$'; echo $?`,
 	`for i in 1 2 3; do $RUN sh -c 'echo $$'; done | sort -u | wc -l`,
-	checkpointAtTimeout("TERM", ""),
-	checkpointAtTimeout("TERM", `trap "exit 143" TERM;`),
-	checkpointAtTimeout("HUP", ""),
 	`file=$($RUN mktemp); dirname $file; rm $file`,
 }
 
@@ -131,6 +128,14 @@ func TestRunIsAnOrdinaryCommand(t *testing.T) {
 			for _, line := range sameOutput {
 				if got, want := outputOf(t, muster, line), outputOf(t, apptainer, line); got != want || want == "" {
 					t.Errorf("%s\nmuster    %q\nApptainer %q", line, got, want)
+				}
+			}
+			// Apptainer may unmount the image before the checkpoint is written, so these are not compared.
+			for _, line := range []string{
+				checkpointAtTimeout("TERM", ""), checkpointAtTimeout("TERM", `trap "exit 143" TERM;`), checkpointAtTimeout("HUP", ""),
+			} {
+				if got := outputOf(t, muster, line); got != "saved\n" {
+					t.Errorf("%s\nprints %q", line, got)
 				}
 			}
 			// run.md lists these differences.
@@ -207,6 +212,9 @@ until read -ra stat </proc/$$/stat; [ ${stat[7]} = $$ ]; do sleep 0.05; done; ec
 		"a script decides how its children end": {
 			`$RUN $IMAGE sh -c 'sleep 600 & trap "kill -USR1 $!; wait $!; echo end\$?; exit" TERM; echo up$?; while :; do sleep 0.05; done' &` + "\n",
 			"up0", "kill %1\n", "end138",
+		},
+		"kill a suspended reader": {
+			`RUN+=" $IMAGE"; ` + echoLoop + "\n", "up0", ctrlZ, "Stopped", "kill %1; while kill -0 %1; do sleep 0.05; done; echo end$?\n", "end0",
 		},
 		"nohup": {`nohup $RUN $IMAGE sh -c 'kill -HUP $$; echo alive$?' | cat` + "\n", "alive0"},
 		"no shell to return to": {
