@@ -113,6 +113,8 @@ func (g *commandGroup) finish(killedBy unix.Signal) {
 		awaitChildren(g.signalRest(killedBy))
 	case wasAsked:
 		awaitChildren(g.signalRest(unix.SIGTERM))
+	default:
+		awaitFilters()
 	}
 }
 
@@ -150,5 +152,9 @@ func awaitChildren(children int) {
 			time.Sleep(5 * time.Millisecond)
 		}
 	}
-	fmt.Fprintf(os.Stderr, "muster: killing the processes that still run %s after the command has exited\n", terminationGrace)
+	warnOfKill(terminationGrace)
+}
+
+func warnOfKill(grace time.Duration) {
+	fmt.Fprintf(os.Stderr, "muster: killing the processes that still run %s after the command has exited\n", grace)
 }

@@ -45,7 +45,7 @@ func ownerOf(group, stage int) terminalOwner {
 	}
 	pid := group
 	if group > 0 && hasExited(group) {
-		pid = findProcess(func(s processStat) bool { return s.group == group })
+		pid = findProcess(func(_ int, s processStat) bool { return s.group == group })
 		if pid == 0 {
 			return noOwner
 		}
@@ -93,15 +93,15 @@ func isOrphaned() bool {
 
 // isGroupStopped reports whether all processes of a group are stopped.
 func isGroupStopped(group int) bool {
-	return findProcess(func(s processStat) bool { return s.group == group && !s.stopped && !s.zombie }) == 0
+	return findProcess(func(_ int, s processStat) bool { return s.group == group && !s.stopped && !s.zombie }) == 0
 }
 
 // findProcess returns the ID of a process that matches, or 0.
-func findProcess(matches func(processStat) bool) int {
+func findProcess(matches func(pid int, s processStat) bool) int {
 	entries, _ := os.ReadDir("/proc")
 	for _, e := range entries {
 		pid, err := strconv.Atoi(e.Name())
-		if err == nil && matches(statOf(pid)) {
+		if err == nil && matches(pid, statOf(pid)) {
 			return pid
 		}
 	}

@@ -130,9 +130,10 @@ func TestRunIsAnOrdinaryCommand(t *testing.T) {
 					t.Errorf("%s\nmuster    %q\nApptainer %q", line, got, want)
 				}
 			}
-			// Apptainer may unmount the image before the checkpoint is written, so these are not compared.
+			// Apptainer may unmount the image before these children have finished, so there is no comparison.
 			for _, line := range []string{
 				checkpointAtTimeout("TERM", ""), checkpointAtTimeout("TERM", `trap "exit 143" TERM;`), checkpointAtTimeout("HUP", ""),
+				`mkfifo ready$$; $RUN bash -c 'exec > >(echo >&3; read x; read end; sleep 0.3; echo $x); read x <&3; echo saved' 3<>ready$$`,
 			} {
 				if got := outputOf(t, muster, line); got != "saved\n" {
 					t.Errorf("%s\nprints %q", line, got)
