@@ -26,7 +26,7 @@
 //
 // # Job control
 //
-// The shell knows only the front. The command shares the front's session and terminal, but leads its own process group: in
+// The shell knows only the front. The command shares the front's session and terminal, but has its own process group: in
 // the front's, kill(0) would reach out of the PID namespace, and a shell in the container could not name its group.
 // A job (jobcontrol.go) makes the two groups act as one:
 //

@@ -151,7 +151,14 @@ func (h *helper) runtimeError(runtimeName string, code int) error {
 }
 
 // startThrough starts p through a runtime whose command line is wrapper. The helper's command line is appended to wrapper.
-func (s *stage) startThrough(wrapper, env []string, p process) (running, error) {
+func (s *stage) startThrough(wrapper, env []string, p process) (_ running, err error) {
+	if p.SharesTerminal {
+		s.watcher, err = watchGroup()
+		if err != nil {
+			return running{}, err
+		}
+		p.ProcessGroup = s.watcher.pid
+	}
 	h, err := s.newHelper(p, inherited())
 	if err != nil {
 		return running{}, err
@@ -217,7 +224,7 @@ func execMain() error {
 // becomeJob gives the helper the process group and the signal actions of the command, whose signals it may get from now on.
 func (p *process) becomeJob() {
 	if !p.OwnTerminal {
-		_ = unix.Setpgid(0, 0) // fails if the runtime has made it a session leader, which leads a group too
+		_ = unix.Setpgid(0, p.ProcessGroup) // fails if the runtime has made it a session leader, which leads a group too
 	}
 	for _, sig := range []unix.Signal{unix.SIGHUP, unix.SIGINT, unix.SIGQUIT, unix.SIGTERM, unix.SIGUSR1, unix.SIGUSR2, unix.SIGALRM} {
 		sigaction(int(sig), new(signalAction))

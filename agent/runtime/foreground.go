@@ -2,6 +2,7 @@ package runtime
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"os"
 	"strconv"
@@ -53,10 +54,13 @@ func ownerOf(group, stage int) terminalOwner {
 	for pid > 1 {
 		parent := statOf(pid).parent
 		switch {
-		case pid == stage:
+		case pid == stage, parent == stage: // a groupWatcher looks like a stage
 			return thisContainer
 		case statOf(parent).group == own && isStage(pid):
 			return siblingContainer
+		}
+		if parent == 0 && errors.Is(unix.Kill(-group, 0), unix.ESRCH) { // it has exited meanwhile
+			return noOwner
 		}
 		pid = parent
 	}

@@ -10,7 +10,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A groupWatcher is a process in the command's process group that reports the group's terminal signals to the front.
+// A groupWatcher leads the command's process group, and reports the group's terminal signals to the front. If the command led
+// the group, its setsid(2) would fail.
 //
 // It is a fork of the stage that runs no Go runtime, because os/signal does not tell whether the terminal or a process has sent
 // a signal. The stage cannot join the group itself: a PID namespace never ends while its first process is in another's group.
@@ -38,8 +39,8 @@ const (
 	lastSignal = unix.Signal(numSignals)
 )
 
-// watchGroup starts a watcher. The caller must stop it or exit.
-func watchGroup(group int) (*groupWatcher, error) {
+// watchGroup starts a watcher in a new group. The caller must stop it or exit.
+func watchGroup() (*groupWatcher, error) {
 	reports, pipe, err := os.Pipe()
 	if err != nil {
 		return nil, err
@@ -64,7 +65,7 @@ func watchGroup(group int) (*groupWatcher, error) {
 	if errno != 0 {
 		return nil, os.NewSyscallError("fork", errno)
 	}
-	return w, os.NewSyscallError("setpgid", unix.Setpgid(w.pid, group))
+	return w, os.NewSyscallError("setpgid", unix.Setpgid(w.pid, w.pid))
 }
 
 // stop ends the reports after the last pending signal. It returns the last SIGTERM or SIGHUP that the group has got, or 0.

@@ -95,6 +95,7 @@ type stage struct {
 
 	callerStreams []*os.File // the standard streams that the command inherits, by descriptor; nil for its own terminal
 	streams       streamAccess
+	watcher       *groupWatcher // if the command shares the terminal
 
 	// See hiddenSoftware. A job step has none of these.
 	jobDirs  []string
@@ -233,13 +234,9 @@ func (s *stage) awaitCommand(p process, r running, group *commandGroup) (status 
 		return s.wire.send(message{Started: &started{r.pid, r.terminal != nil}}, append([]*os.File{r.terminal}, files...)...)
 	}
 	var reports *os.File
-	if p.SharesTerminal {
-		watcher, err := watchGroup(r.pid)
-		if err != nil {
-			return status, err
-		}
-		defer func() { group.noteWatched(watcher.stop()) }()
-		reports = watcher.reports
+	if s.watcher != nil {
+		defer func() { group.noteWatched(s.watcher.stop()) }()
+		reports = s.watcher.reports
 	}
 	if p.JobControl { // the command must not run before the front has given it the terminal
 		err = announce(r.helper, reports)
@@ -267,7 +264,7 @@ func (s *stage) passSignals(target *atomic.Pointer[commandGroup]) {
 		switch group := target.Load(); {
 		case group == nil:
 		case m.LeaveSession:
-			s.leaveSession(group.command)
+			s.leaveSession(group.id)
 		case m.Signal > 0:
 			group.forward(unix.Signal(m.Signal))
 		}

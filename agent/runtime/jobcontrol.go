@@ -15,6 +15,7 @@ type job struct {
 	second  *terminal // the command's own terminal, if it has one
 	stage   int       // process IDs are those of the front's namespace
 	command int
+	group   int   // in which the command has started
 	wire    *wire // to the stage
 
 	stops      chan os.Signal     // the stop signals that the front gets
@@ -25,7 +26,7 @@ type job struct {
 
 	wantsTTY    bool           // the command's process group gets tty while the job is in the foreground
 	awaitsTTY   bool           // the command has been stopped for using tty, and gets it when it is continued
-	lent        bool           // the front has given tty to the container, and has not taken it back
+	lent        bool           // the container may have got tty from the front, which has to take it back
 	guard       *terminalGuard // only while lent
 	stop        unix.Signal    // asked the command to stop, or 0
 	stopGroup   bool           // the front's process group would have got stop too, and has not
@@ -58,6 +59,7 @@ func (j *job) begin(socket, reports *os.File) error {
 	}
 	defer helper.Close()
 	j.command = int(helper.peer().Pid)
+	j.group = j.commandGroup()
 	j.stops, j.timer = make(chan os.Signal, len(stopSignals)), time.NewTimer(pollInterval)
 	j.oldActions = map[unix.Signal]signalAction{}
 	for _, sig := range stopSignals {
@@ -68,6 +70,7 @@ func (j *job) begin(socket, reports *os.File) error {
 		j.observed = readGroupSignals(reports)
 	}
 	j.wantsTTY = reports != nil && isSoleTerminalUser()
+	j.lent = reports != nil && j.owner() == frontGroup // an init such as tini takes tty without asking
 	j.followForeground()
 	_ = helper.send(message{Nohup: underNohup}) // if the helper has been killed, the stage reports that
 	return nil
@@ -161,6 +164,9 @@ func (j *job) receivedStop(sig unix.Signal) {
 // observe handles a signal that the command's process group has got.
 func (j *job) observe(sig groupSignal) {
 	needsTTY := sig.number == unix.SIGTTIN || sig.number == unix.SIGTTOU
+	if sig.fromTerminal && !needsTTY && j.commandGroup() != j.group { // timeout(1) makes a group of its own
+		j.signalCommand(sig.number)
+	}
 	switch owner := j.owner(); {
 	case needsTTY && owner != otherJob:
 		j.wantsTTY, j.awaitsTTY = true, true
@@ -197,16 +203,30 @@ func (j *job) poll() {
 		}
 		j.resuming, j.awaitsTTY = false, false
 		j.signalCommand(unix.SIGCONT)
+	case j.stop == 0 && j.awaitsTTYUnobserved():
+		j.lend()
+		j.signalCommand(unix.SIGCONT)
 	case !statOf(j.command).stopped:
 	case j.stop != 0 && j.stop != unix.SIGTSTP && j.observed != nil && j.owner() != otherJob: // the job has the terminal after all
 		j.resumeSoon()
 	case j.stop != 0:
 		j.suspend(j.stop, j.stopGroup)
-	case j.second != nil, j.owner() == thisContainer && isGroupStopped(j.command): // as after nano's kill(0, SIGSTOP)
+	case j.second != nil, j.owner() == thisContainer && isGroupStopped(j.commandGroup()): // as after nano's kill(0, SIGSTOP)
 		j.suspend(unix.SIGTSTP, true)
 	case j.owner() != otherJob && isShellJob(): // the command has stopped itself
 		j.suspend(unix.SIGTSTP, false)
 	}
+}
+
+// awaitsTTYUnobserved reports whether the command has made a group of its own, where a process has stopped although the job is in
+// the foreground.
+func (j *job) awaitsTTYUnobserved() bool {
+	group := j.commandGroup()
+	if j.observed == nil || group == j.group || group == 0 {
+		return false
+	}
+	inForeground := j.tty.foreground() == j.group || j.owner().isRestOfJob()
+	return inForeground && findProcess(func(_ int, s processStat) bool { return s.group == group && s.stopped }) != 0
 }
 
 // suspend stops the front, whose command has stopped, until the shell continues it.
@@ -243,10 +263,13 @@ func (j *job) resumeSoon() {
 
 // signalCommand signals the command's process group.
 func (j *job) signalCommand(sig unix.Signal) {
-	if group := statOf(j.command).group; group > 1 {
+	if group := j.commandGroup(); group > 1 {
 		_ = unix.Kill(-group, sig)
 	}
 }
+
+// commandGroup returns 0 once the command has exited.
+func (j *job) commandGroup() int { return statOf(j.command).group }
 
 func (j *job) owner() terminalOwner { return ownerOf(j.tty.foreground(), j.stage) }
 
@@ -262,16 +285,17 @@ func (j *job) followForeground() {
 
 func (j *job) lend() {
 	if j.guard == nil && unix.Getpgrp() != os.Getpid() {
-		j.guard = startTerminalGuard(j.tty, j.command)
+		j.guard = startTerminalGuard(j.tty, j.commandGroup())
 	}
-	j.tty.setForeground(j.command)
+	j.tty.setForeground(j.commandGroup())
 	j.lent = true
 }
 
 // reclaim takes the terminal back, unless the shell or another container has taken it meanwhile.
 func (j *job) reclaim() {
 	group := j.tty.foreground()
-	isContainers := hasExited(group) || group == j.command || ownerOf(group, j.stage) == thisContainer
+	owner := ownerOf(group, j.stage)
+	isContainers := group == j.group || group == j.command || owner == thisContainer || owner == noOwner
 	if j.lent && isContainers {
 		j.tty.setForeground(unix.Getpgrp())
 	}

@@ -27,6 +27,7 @@ type process struct {
 
 	OwnTerminal    bool // the runtime connects the standard streams to a new terminal
 	SharesTerminal bool // the command stays in the caller's session
+	ProcessGroup   int  // to join under job control; 0 is a new one
 	JobControl     bool // the helper waits for the front's job before it executes the command
 }
 

@@ -43,9 +43,9 @@ func (s *stage) setUpTerminal(p *process) error {
 }
 
 // leaveSession orphans the process group of the command, which stays in the caller's session.
-func (s *stage) leaveSession(command int) {
+func (s *stage) leaveSession(group int) {
 	if s.role == rank {
-		_ = unix.Setpgid(0, command) // the leader of a group cannot start a session
+		_ = unix.Setpgid(0, group) // the leader of a group cannot start a session
 	}
 	_, _ = unix.Setsid() // fails if it has done so before
 }

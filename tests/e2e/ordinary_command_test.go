@@ -13,7 +13,7 @@ import (
 // shellImage pushes an image with two shells and some utilities.
 func shellImage(t *testing.T, name string, more ...images.Entry) string {
 	var files []string
-	for program := range strings.FieldsSeq("sh bash cat chown grep id mkdir mktemp rm sleep stty timeout tty") {
+	for program := range strings.FieldsSeq("sh bash cat chown grep id mkdir mktemp rm setsid sleep stty timeout tty") {
 		files = append(files, "/bin/"+program)
 	}
 	entries, err := images.Programs(files...)
@@ -96,6 +96,7 @@ var sameOutput = []string{
 	`test "$($RUN tty)" = "$(tty)"; echo $?`,
 	`seq 3 >in$$; { $RUN sh -c 'read x'; cat; } <in$$`,
 	`(ulimit -Sn 777; ulimit -Ss 4000; umask 027; $RUN sh -c 'id -u; id -g; umask; pwd; cat /proc/self/limits')`,
+	`$RUN setsid sh -c 'sleep 0.2; echo result; exit 3'; echo $?`,
 	`$RUN sh -c 'kill -PIPE $$'; echo $?`,
 	`for i in 1 2 3; do $RUN sh -c 'echo $$'; done | sort -u | wc -l`,
 	`file=$($RUN mktemp); dirname $file; rm $file`,
@@ -216,6 +217,9 @@ until read -ra stat </proc/$$/stat; [ ${stat[7]} = $$ ]; do sleep 0.05; done; ec
 		},
 		"kill a suspended reader": {
 			`RUN+=" $IMAGE"; ` + echoLoop + "\n", "up0", ctrlZ, "Stopped", "kill %1; while kill -0 %1; do sleep 0.05; done; echo end$?\n", "end0",
+		},
+		"interrupt a program with its own group": {
+			`$RUN $IMAGE timeout 600 sh -c 'echo up$?; exec sleep 600'` + "\n", "up0", ctrlC, shellPrompt,
 		},
 		"nohup": {`nohup $RUN $IMAGE sh -c 'kill -HUP $$; echo alive$?' | cat` + "\n", "alive0"},
 		"no shell to return to": {
