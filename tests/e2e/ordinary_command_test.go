@@ -31,6 +31,8 @@ const (
 	echoLoop   = `$RUN sh -c 'echo up$?; while read x; do echo got-$x; done'`
 	askForName = `$RUN sh -c 'stty -echo </dev/tty; echo name$? >/dev/tty; read x </dev/tty; stty echo </dev/tty; echo got-$x'`
 	awaitStop  = `until jobs | grep -q Stopped; do sleep 0.05; done; echo stopped$?` + "\n"
+	// The shell reports a stop as soon as its own child has stopped. An echoLoop below that may still read one key.
+	fg = " fg\n"
 )
 
 // inScript runs a line in a shell without job control.
@@ -40,9 +42,9 @@ func inScript(line string) string {
 
 // dialogues are pairs of keys and the output that must follow.
 var dialogues = map[string][]string{
-	"suspend": {echoLoop + "\n", "up0", ctrlZ, "Stopped", "fg\n", "done'", "a\n", "got-a", ctrlZ, "Stopped", "fg\n", "done'", "b\n", "got-b"},
+	"suspend": {echoLoop + "\n", "up0", ctrlZ, "Stopped", fg, "done'", "a\n", "got-a", ctrlZ, "Stopped", fg, "done'", "b\n", "got-b"},
 	"suspend a script": {
-		inScript(echoLoop+"; echo end$?") + "\n", "up0", ctrlZ, "Stopped", "fg\na\n", "got-a", ctrlD, "end0",
+		inScript(echoLoop+"; echo end$?") + "\n", "up0", ctrlZ, "Stopped", fg + "a\n", "got-a", ctrlD, "end0",
 	},
 	"suspend a pipeline": {
 		`$RUN sh -c 'echo up$?; exec sleep 600' | cat` + "\n", "up0", ctrlZ, "Stopped",
