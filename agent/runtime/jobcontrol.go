@@ -70,7 +70,7 @@ func (j *job) begin(socket, reports *os.File) error {
 		j.observed = readGroupSignals(reports)
 	}
 	j.wantsTTY = reports != nil && isSoleTerminalUser()
-	j.lent = reports != nil && j.owner() == frontGroup // an init such as tini takes tty without asking
+	j.lent = reports != nil && j.owner().isRestOfJob() // an init such as tini takes tty without asking
 	j.followForeground()
 	_ = helper.send(message{Nohup: underNohup}) // if the helper has been killed, the stage reports that
 	return nil
@@ -198,7 +198,7 @@ func (j *job) poll() {
 	switch {
 	case j.resuming:
 		// If it got the terminal any earlier, the containers of one script could keep taking it from each other.
-		if j.awaitsTTY && j.owner().isRestOfJob() {
+		if j.awaitsTTY && j.mayLend() {
 			j.lend()
 		}
 		j.resuming, j.awaitsTTY = false, false
@@ -225,7 +225,7 @@ func (j *job) awaitsTTYUnobserved() bool {
 	if j.observed == nil || group == j.group || group == 0 {
 		return false
 	}
-	inForeground := j.tty.foreground() == j.group || j.owner().isRestOfJob()
+	inForeground := j.tty.foreground() == j.group || j.mayLend()
 	return inForeground && findProcess(func(_ int, s processStat) bool { return s.group == group && s.stopped }) != 0
 }
 
@@ -281,6 +281,13 @@ func (j *job) followForeground() {
 	case j.wantsTTY && j.tty.foreground() == unix.Getpgrp():
 		j.lend()
 	}
+}
+
+// mayLend reports whether the rest of the job has the terminal, or a group of the job that has exited without returning it.
+func (j *job) mayLend() bool {
+	owner := j.owner()
+	isLeftOver := j.lent && owner == noOwner
+	return isLeftOver || owner.isRestOfJob()
 }
 
 func (j *job) lend() {

@@ -223,6 +223,9 @@ until read -ra stat </proc/$$/stat; [ ${stat[7]} = $$ ]; do sleep 0.05; done; ec
 		"interrupt a program with its own group": {
 			`$RUN $IMAGE timeout 600 sh -c 'echo up$?; exec sleep 600'` + "\n", "up0", ctrlC, shellPrompt,
 		},
+		"a child does not return the terminal": {
+			`$RUN $IMAGE sh -c 'bash --norc -ic "kill -KILL \$\$"; echo up$?; read x; echo got-$x'` + "\n", "up137", "a\n", "got-a",
+		},
 		"nohup": {`nohup $RUN $IMAGE sh -c 'kill -HUP $$; echo alive$?' | cat` + "\n", "alive0"},
 		"no shell to return to": {
 			`exec $RUN $IMAGE sh -c 'echo up$?; read x; echo got-$x'` + "\n", "up0", ctrlZ, "^Z", "a\n", "got-a",
