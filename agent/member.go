@@ -107,7 +107,10 @@ func (m *Member) Open(ctx context.Context, q control.StageRequest, o image.Optio
 	if err != nil {
 		return nil, err
 	}
+	endWait := j.BeginWait(request)
 	state, err := j.Until(ctx, control.HostState.Done)
+	endWait()
+	staged := time.Now()
 	if err != nil {
 		return nil, err
 	}
@@ -123,6 +126,7 @@ func (m *Member) Open(ctx context.Context, q control.StageRequest, o image.Optio
 	if err != nil {
 		return nil, err
 	}
+	j.AddMountWait(time.Since(staged))
 	plan := j.Plan()
 	opened.Offline = plan.Offline
 	// OpenOwn finds the layer indexes in the cache, so it reports them as already cached (ModeKept). Correct this to ModePulled for the

@@ -60,6 +60,11 @@ type StageRequest struct {
 	OwnFiles bool `json:"ownFiles,omitempty"`
 	// Condition says when the agent must decline a lease. Requests other than Lease ignore it.
 	Condition LeaseCondition `json:"condition,omitzero"`
+	// Step names the job step, or the job inside a Flux batch, for reports.
+	Step string `json:"step,omitempty"`
+	// Waited is how long the caller has already been waiting for this image, for example in earlier attempts. It is negative if no
+	// program is waiting.
+	Waited time.Duration `json:"waited,omitempty"`
 	// Array names jobs that are to have the same image, whatever its tag means meanwhile.
 	Array   string        `json:"array,omitempty"`
 	Timeout time.Duration `json:"timeout,omitempty"` // 0: the agent's own bound

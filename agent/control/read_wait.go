@@ -18,6 +18,8 @@ type Waits struct {
 type ReadWaitRequest struct {
 	Job   string        `json:"job"` // the stage's ID
 	Added time.Duration `json:"added"`
+	// Mounting is how long the caller has just taken to open a leased image. It adds to the record's StartWait.
+	Mounting time.Duration `json:"mounting,omitempty"`
 }
 
 // ReadWait tells the agent how much more time a mount's reads have spent waiting for data.

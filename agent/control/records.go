@@ -20,7 +20,7 @@ type Record struct {
 	Layers int         `json:"layers"`
 	// Hosts are all of the job, "name=address:port". Set in Stages only: what each host says leaves them out.
 	Hosts []string `json:"hosts,omitempty"`
-	// Nodes is the number of hosts, where Hosts is left out of the answer to a request with Since.
+	// Nodes is the number of hosts, where Hosts is left out.
 	Nodes int `json:"nodes,omitempty"`
 
 	// Began is when the host began. In a HostRecords it is by the clock of the agent that was asked, right within Bound; Bound is
@@ -34,6 +34,10 @@ type Record struct {
 	State HostState `json:"state"`
 	Work  Work      `json:"work"`
 	Waits Waits     `json:"waits,omitzero"`
+	// StartWait is nil in the records of releases up to 0.3.0.
+	StartWait *StartWait `json:"startWait,omitempty"`
+	// Step is the first of the job's steps that waited for the image, if known.
+	Step string `json:"step,omitempty"`
 	// Agentless says that the job's own processes fetched the image.
 	Agentless bool `json:"agentless,omitempty"`
 }
@@ -107,6 +111,8 @@ type HostRecords struct {
 	// With Since: the host has withheld jobs that the asking host took no part in; its history may not reach back that far.
 	Restricted bool `json:"restricted,omitempty"`
 	Truncated  bool `json:"truncated,omitempty"`
+	// Copied says that the host is down, and that Records are the copies that it has sent to the controller.
+	Copied bool `json:"copied,omitempty"`
 }
 
 // An Earlier is a stage that a host had before.

@@ -37,12 +37,17 @@ func (a AgentBlobs) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
 	_ = a.Client.Reject(ctx, q)
 }
 
-// ReadWait implements Source. Its timeout is short, because the end of a mount waits for it.
+// ReadWait implements Source.
 func (a AgentBlobs) ReadWait(added time.Duration) {
+	reportWait(a.Client, control.ReadWaitRequest{Job: a.Job, Added: added})
+}
+
+// reportWait has a short timeout, because the start or the end of a mount waits for it.
+func reportWait(agent *control.Client, q control.ReadWaitRequest) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	// Ignore the error. If the agent is down or runs an earlier release, the job's report merely omits this wait time.
-	_ = a.Client.ReadWait(ctx, control.ReadWaitRequest{Job: a.Job, Added: added})
+	_ = agent.ReadWait(ctx, q)
 }
 
 // Temporary is true if there was no answer at all: the agent may be restarting.

@@ -28,6 +28,9 @@ import (
 // renewInterval is how often a Lease looks for an agent that has stopped.
 const renewInterval = time.Second
 
+// minMountWait is the least time for opening a leased image that is worth reporting to the agent.
+const minMountWait = 100 * time.Millisecond
+
 // LeaseOptions are those of package agent.
 type LeaseOptions struct {
 	Socket string
@@ -77,10 +80,14 @@ func OpenLeased(ctx context.Context, lo LeaseOptions, q control.StageRequest, o 
 	case <-ctx.Done():
 		g.err = context.Cause(ctx)
 	}
+	staged := time.Now()
 	img, err := l.open(ctx, g, lo, o)
 	if err != nil {
 		l.Close()
 		return nil, nil, err
+	}
+	if took := time.Since(staged); took >= minMountWait {
+		reportWait(client, control.ReadWaitRequest{Job: g.term.job, Mounting: took})
 	}
 	return img, l, nil
 }
@@ -206,6 +213,7 @@ func (l *Lease) keep(ctx context.Context, q control.StageRequest, progress *imag
 	}
 	// The job's other nodes are not starting now, and the tag may have moved.
 	q.Hosts, q.Condition.CallerHas = nil, nil
+	q.Waited = -1 // the program is already running
 	if ref := first.resolved.Ref; !ref.IsFile() {
 		q.Image = ref.WithDigest(first.resolved.Digest).String()
 	}

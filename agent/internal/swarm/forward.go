@@ -57,7 +57,7 @@ func (sw *Swarm) admitStage(ctx context.Context, from string, encoded json.RawMe
 		if q.Announced && sw.checkPeerRequest(from, q) == nil { // another node has forwarded the scheduler's announcement
 			sw.ends.remove(q.Job, endReleased)
 		}
-		_, err = sw.beginFor(from, q)
+		err = sw.stageFor(from, q)
 	}
 	return q.Hosts, func() (struct{}, error) { return struct{}{}, nil }, err
 }

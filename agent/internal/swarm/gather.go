@@ -140,7 +140,12 @@ func (g *gathering) follow(ctx context.Context, i int, start bool) {
 	here := h.Name == g.swarm.o.Name
 	var err error
 	if here {
-		_, err = g.swarm.Begin(g.o)
+		var j *Job
+		j, err = g.swarm.Begin(g.o)
+		if err == nil {
+			endWait := j.BeginWait(g.o)
+			defer endWait()
+		}
 	} else if start {
 		err = g.beginAt(ctx, h)
 	}

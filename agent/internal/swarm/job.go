@@ -65,10 +65,12 @@ func (sw *Swarm) newJob(id string, q resolve.Request) *Job {
 	if j.traits().Delegated {
 		j.leases = newLeases()
 	}
+	j.resolution.OriginWait = &j.Progress.Resolving
 	j.resolution.OnFailover = func(cause error) {
 		j.Progress.Update(func(s *control.HostState) { s.Retrying = cause.Error() })
 	}
 	j.ctx, j.cancel = context.WithCancelCause(sw.ctx)
+	context.AfterFunc(j.ctx, j.Progress.Release)
 	j.release = await.OnceFunc(func() {
 		<-j.finished
 		j.renewal.attempts.Close()

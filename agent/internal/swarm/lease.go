@@ -56,6 +56,7 @@ func (sw *Swarm) lease(ctx context.Context, c control.Caller, request resolve.Re
 	if err != nil {
 		return err
 	}
+	j.BeginWait(request)
 	err = serveLease(ctx, j, send)
 	if sw.ctx.Err() != nil {
 		return control.Errorf(control.CodeNoAgent, "%v", errStopped)

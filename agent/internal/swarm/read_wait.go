@@ -11,7 +11,10 @@ import (
 func (sw *Swarm) ReadWait(c control.Caller, q control.ReadWaitRequest) error {
 	added := max(q.Added, 0)
 	if j := sw.Job(q.Job); j != nil && !j.restored && (c.Root() || c.UID == j.Request().UID) {
-		j.Progress.ReadWait.Add(int64(added))
+		Blobs{Job: j}.ReadWait(added)
+		if q.Mounting > 0 {
+			j.AddMountWait(q.Mounting)
+		}
 		// Do not save the record for a wait of less than a second. A mount reports such a short wait only when it is ending, and the record
 		// is saved at the end of the job anyway.
 		if added >= time.Second && j.Progress.Done() {
@@ -24,9 +27,13 @@ func (sw *Swarm) ReadWait(c control.Caller, q control.ReadWaitRequest) error {
 			return fmt.Errorf("%w: stage %s is another user's", control.ErrRefused, q.Job)
 		}
 		r.Waits.Reads += added
+		sw.Log.Waiting.AddReads(added)
 		return nil
 	})
 }
 
 // ReadWait adds to the time that the job's reads have waited for data, for a mount that this process serves.
-func (b Blobs) ReadWait(added time.Duration) { b.Job.Progress.ReadWait.Add(int64(added)) }
+func (b Blobs) ReadWait(added time.Duration) {
+	b.Job.Progress.ReadWait.Add(int64(added))
+	b.Job.swarm.Log.Waiting.AddReads(added)
+}

@@ -60,8 +60,7 @@ func (sw *Swarm) handle() {
 	peer.Handle(s, stateRPC, sw.handleState)
 	peer.Handle(s, unstageRPC, sw.handleUnstage)
 	peer.Handle(s, stageRPC, func(_ context.Context, from string, q resolve.Request) (struct{}, error) {
-		_, err := sw.beginFor(from, q)
-		return struct{}{}, err
+		return struct{}{}, sw.stageFor(from, q)
 	})
 	peer.Handle(s, resolve.SpecRPC, func(ctx context.Context, from string, q resolve.Request) ([]byte, error) {
 		if q.Delegation == "" {

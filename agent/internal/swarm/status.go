@@ -87,8 +87,12 @@ func (j *Job) summary() control.Record {
 		ID: j.ID, Job: q.Job, Image: q.Image, UID: int64(q.UID), Asked: q.Ready, Began: j.Progress.Began.Round(0),
 		Boot: j.clock.Boot, Up: j.clock.Up, State: j.Progress.State(), Work: j.Progress.Work(), Waits: j.Progress.Waits(),
 	}
+	r.StartWait, r.Step = j.Progress.StartWait()
 	if p := j.Plan(); p != nil {
 		r.Digest, r.Plan, r.Layers = p.Spec.Manifest, p.ID, len(p.Layers)
+		if p.LargestUnindexed() >= 0 {
+			r.StartWait.Unindexed = q.Image
+		}
 	}
 	for _, h := range q.Hosts {
 		r.Hosts = append(r.Hosts, h.Name+"="+h.Addr)
@@ -97,8 +101,11 @@ func (j *Job) summary() control.Record {
 }
 
 func (j *Job) saveHistory() {
-	if !j.needsRecord() {
+	if !j.needsRecord() || j.traits().Member { // a member's records are saved in the user's home
 		return
+	}
+	if j.ctx.Err() != nil {
+		j.Progress.Release() // the context's callback may not have run yet
 	}
 	if err := j.swarm.History.Save(j.summary()); err != nil {
 		j.swarm.Log.Warn("cannot save a history record; the job will be missing from reports", "job", j.ID, "cause", err)

@@ -33,13 +33,14 @@ func (sw *Swarm) Scope(c control.Caller) int64 {
 func (sw *Swarm) RequestOf(ctx context.Context, c control.Caller, q control.StageRequest) (resolve.Request, error) {
 	o := resolve.Request{Job: q.Job, Image: q.Image, Platform: q.Platform, UID: c.UID, GID: c.GID, NoMount: q.NoMount, Timeout: q.Timeout, Secret: q.Secret, Array: q.Array, Revision: q.Revision}
 	o.Exact, o.OwnFiles, o.Here = q.Exact, q.OwnFiles, q.Here
+	o.Step, o.Waited = q.Step, q.Waited
 	if q.UID >= 0 && uint32(q.UID) != c.UID {
 		if !sw.MayActForOthers(c) {
 			return o, fmt.Errorf("%w: uid %d cannot stage for uid %d", control.ErrRefused, c.UID, q.UID)
 		}
 		o.UID, o.GID = uint32(q.UID), uint32(max(q.GID, 0))
 	}
-	for _, name := range []string{q.Job, q.Array, q.Platform, q.Revision} { // they are kept, sent to all hosts, and shown to root
+	for _, name := range []string{q.Job, q.Array, q.Platform, q.Revision, q.Step} { // they are kept, sent to all hosts, and shown to root
 		if len(name) > peer.MaxName || strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsGraphic(r) }) {
 			return o, control.Errorf(control.CodeUsage, "invalid name %.40q: at most %d printable bytes are allowed", name, peer.MaxName)
 		}

@@ -114,7 +114,9 @@ func (c images) Layers(ctx context.Context, image string) (layers []snapshotter.
 	reading, cancel := context.WithCancelCause(ctx)
 	context.AfterFunc(reading, release)
 	go func() { // whoever waits for a byte waits for the stage
+		endWait := j.BeginWait(o)
 		s, err := j.Until(reading, control.HostState.Done)
+		endWait()
 		if s.Phase == control.PhaseFailed {
 			err = &control.Error{Text: s.Error, Code: s.Code}
 			if s.Code == control.CodeNotFound || s.Code == control.CodeUnauthorized {
@@ -246,11 +248,13 @@ func (c images) stage(ctx context.Context, t snapshotter.Tree, lazy, soon bool) 
 		if err != nil {
 			return nil, err
 		}
+		endWait := j.BeginWait(o)
 		s, err := j.Until(ctx, func(s control.HostState) bool {
 			mounted := s.Ready != "" && s.Mount != "" // another request may be waiting for the whole image
 			return s.Done() || mounted || soon && (s.Phase == "fetch" && j.Session.Plan.NotLazy != "" ||
 				slices.ContainsFunc(s.Phases, func(p control.Phase) bool { return p.Name == control.PointIndexed }))
 		})
+		endWait()
 		if err != nil {
 			return nil, err
 		}

@@ -88,7 +88,7 @@ func (m *Mount) Deliver(ctx context.Context, img origin.Image) error {
 	m.bindRawFiles(ctx)
 	dir := m.Dir()
 	m.job.Progress.Update(func(s *control.HostState) { s.Mount, s.Start = dir, cmp.Or(s.Start, control.StartGuess) })
-	m.job.Progress.Event("mount", time.Since(began))
+	m.job.Progress.Event(control.PartMount, time.Since(began))
 	return nil
 }
 

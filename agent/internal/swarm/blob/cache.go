@@ -14,6 +14,8 @@ import (
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/seam"
+	"github.com/muster-hpc/muster/internal/stopwatch"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -23,10 +25,12 @@ const verifiedTTL = 24 * time.Hour
 
 // A Cache tracks the open blobs of a store.
 type Cache struct {
-	Store *store.Store
+	Store                      *store.Store
+	seam.Slot[func(bytes int)] // a test's delay for each write, which simulates a slow disk
 
-	writeTime, written atomic.Int64
-	verified           memo.Map[ztoc.BlobRef, bool]
+	writing  stopwatch.Stopwatch
+	written  atomic.Int64
+	verified memo.Map[ztoc.BlobRef, bool]
 
 	mu sync.Mutex
 	// A digest can be open with several sizes: a manifest with a false size must not keep others from the blob.
@@ -98,9 +102,9 @@ func (c *Cache) Present(ref ztoc.BlobRef) int64 {
 	return c.Store.Present(ref)
 }
 
-// Written returns the total time spent in writes, and their bytes.
+// Written returns the time in which at least one write was in progress, and the bytes written.
 func (c *Cache) Written() (time.Duration, int64) {
-	return time.Duration(c.writeTime.Load()), c.written.Load()
+	return c.writing.Elapsed(), c.written.Load()
 }
 
 // ReadFile returns up to limit bytes of one of the store's small files.

@@ -8,6 +8,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/internal/seam"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -52,9 +53,12 @@ func (h *Handle) Close() error {
 // WriteAt stores bytes and notifies watchers.
 func (h *Handle) WriteAt(p []byte, off int64) error {
 	h.cache.verified.Put(h.Ref, false, 0)
-	began := time.Now()
+	h.cache.writing.Start()
+	if delay := seam.Get(h.cache); delay != nil {
+		delay(len(p))
+	}
 	err := h.Blob.WriteAt(p, off)
-	h.cache.writeTime.Add(int64(time.Since(began)))
+	h.cache.writing.Stop()
 	h.cache.written.Add(int64(len(p)))
 	h.Notify(Extent(p, off))
 	return err

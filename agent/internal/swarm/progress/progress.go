@@ -28,6 +28,8 @@ type Tracker struct {
 	ReadWait atomic.Int64
 	// RegistryBusy measures the time during which a request is waiting for the registry or the registry is down.
 	RegistryBusy stopwatch.Stopwatch
+	// Resolving measures the time that this node, as the job's resolver, spends on the image's origin.
+	Resolving stopwatch.Stopwatch
 
 	firstByte sync.Once
 	written   func() (time.Duration, int64)
@@ -36,6 +38,7 @@ type Tracker struct {
 	mu             sync.Mutex
 	state          control.HostState
 	version        int
+	waits          waitLog
 	changed        await.Signal
 	work           *control.Work // set when the job becomes ready or fails
 	busyUntilReady time.Duration // the value of RegistryBusy when the job became ready
@@ -53,6 +56,9 @@ func (t *Tracker) Update(f func(*control.HostState)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	f(&t.state)
+	if t.state.Done() {
+		t.endSpan()
+	}
 	t.version++
 	t.changed.Notify()
 }

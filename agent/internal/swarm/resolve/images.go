@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
-	"github.com/muster-hpc/muster/agent/internal/swarm/catalog"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -44,7 +43,7 @@ func (r *Resolver) DecodeImage(b []byte, q Request, p *Plan) (img origin.Image, 
 type cachingRepository struct {
 	origin.Repository
 	r         *Resolver
-	search    *catalog.Search
+	search    untimedSearch
 	registry  string
 	needIndex bool
 	resolved  *origin.Image // set by Resolve

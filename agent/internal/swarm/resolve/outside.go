@@ -156,7 +156,7 @@ func (r *Resolver) probe(ctx context.Context, h peer.Host) error {
 func (x *Resolution) resolveOrDelegate(ctx context.Context, q Request) (result, error) {
 	r := x.r
 	if q.Pulled || !isRemote(q.Image) || !r.lacksSeed(q) {
-		return r.resolve(ctx, q)
+		return r.resolve(ctx, q, x.OriginWait)
 	}
 	cached, patience := r.lastUse(q).Digest() != "", r.Node.Timeouts().Seeds()
 	if cached || r.Node.Gossip() == nil {
@@ -170,7 +170,7 @@ func (x *Resolution) resolveOrDelegate(ctx context.Context, q Request) (result, 
 			return res, err
 		}
 	}
-	res, local := r.resolve(ctx, q) // the job's nodes may have the image
+	res, local := r.resolve(ctx, q, x.OriginWait) // the job's nodes may have the image
 	if r.isOutage(local) {
 		return res, err
 	}

@@ -45,6 +45,9 @@ type Request struct {
 	// Condition tells the agent when to decline the request, to avoid a needless download. It is set only if Leased is true, and is not
 	// sent to peers.
 	Condition control.LeaseCondition `json:"-"`
+	// Step and Waited are those of control.StageRequest. They differ between nodes, and are not sent to peers.
+	Step   string        `json:"-"`
+	Waited time.Duration `json:"-"`
 	// Here means that the image is requested and released separately on each node, for example by a scheduler's prolog and epilog.
 	Here bool `json:"here,omitempty"`
 	// OwnFiles marks the request of a command for which a path means each node's own file. If that is not the resolver's,

@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/internal/panics"
+	"github.com/muster-hpc/muster/internal/stopwatch"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
@@ -41,6 +42,8 @@ const (
 type Resolution struct {
 	// OnFailover, if set before Run, is told the best explanation so far whenever a resolver has failed.
 	OnFailover func(cause error)
+	// OriginWait runs while this node queries the image's origin. It may be replaced before Run.
+	OriginWait *stopwatch.Stopwatch
 
 	r       *Resolver
 	job     string
@@ -59,7 +62,10 @@ type Resolution struct {
 
 // Begin returns an unfinished Resolution.
 func (r *Resolver) Begin(job string) *Resolution {
-	return &Resolution{r: r, job: job, offered: make(chan []byte, 1), gaveUp: make(chan struct{}), done: make(chan struct{})}
+	return &Resolution{
+		OriginWait: new(stopwatch.Stopwatch),
+		r:          r, job: job, offered: make(chan []byte, 1), gaveUp: make(chan struct{}), done: make(chan struct{}),
+	}
 }
 
 // Offer supplies a trusted spec, which Run takes instead of waiting for a resolver.
@@ -291,7 +297,7 @@ func (x *Resolution) Regenerate(ctx context.Context, q Request, d ztoc.Digest) (
 	}
 	if x.regenerated[d] == nil {
 		q.Condition = control.LeaseCondition{} // The lease has already been granted.
-		res, err := x.r.resolve(ctx, q)
+		res, err := x.r.resolve(ctx, q, new(stopwatch.Stopwatch))
 		if err != nil {
 			return nil, err
 		}

@@ -29,6 +29,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/internal/panics"
+	"github.com/muster-hpc/muster/internal/stopwatch"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
@@ -101,8 +102,8 @@ type result struct {
 	confirmed []ztoc.Digest
 }
 
-// resolve makes the spec on this node.
-func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err error) {
+// resolve makes the spec on this node. It runs originWait while it queries the image's origin.
+func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch.Stopwatch) (res result, err error) {
 	if q.Hosts, err = r.Node.LocateAll(ctx, q.Hosts); err != nil {
 		r.Node.Log.Warn("cannot find the address of every node", "job", q.Job, "cause", err)
 	}
@@ -118,13 +119,16 @@ func (r *Resolver) resolve(ctx context.Context, q Request) (res result, err erro
 	registry, o := authz.RegistryOf(ref), r.imageOptions(q)
 	accepted := ref != q.Image && r.Authz.ImagePublic(ref)
 	search := r.search(q)
-	o.Repo = &cachingRepository{Repository: repo, r: r, search: search, registry: registry, needIndex: q.Lazy}
-	o.PeerIndexes = search.Indexes
+	peers := untimedSearch{search, originWait}
+	o.Repo = &cachingRepository{Repository: repo, r: r, search: peers, registry: registry, needIndex: q.Lazy}
+	o.PeerIndexes = peers.Indexes
 	o.OnResolved = func(img origin.Image) error { return r.checkCondition(ctx, q, img) }
 	o.Platform, o.Layers, o.RequireLazy, o.AskAlways = q.Platform, q.Layers, q.Lazy, !accepted && !q.Pulled
 	firstLayerRequest := sync.OnceValue(time.Now)
 	o.OnFetch = func(fetch.Event) { firstLayerRequest() }
+	originWait.Start()
 	found, err := image.Survey(ctx, o)
+	originWait.Stop()
 	surveyed := time.Now()
 	res.layerWait = max(0, surveyed.Sub(firstLayerRequest())) // the difference is negative if no layer was requested
 	if errors.Is(err, outage.ErrUnconfirmed) {

@@ -20,6 +20,7 @@ type Log struct {
 	WithdrawnImages                                   prometheus.Counter
 	UnreadableImages                                  prometheus.Gauge
 	StageSeconds                                      prometheus.Histogram
+	Waiting                                           Waiting
 
 	node     string
 	audit    *slog.Logger
@@ -56,6 +57,9 @@ func New(node string, log, audit *slog.Logger) *Log {
 		Name: "muster_containerd_images_unreadable", Help: "containerd's images that cannot be completed or have a wrong diff ID.",
 	})
 	l.registry.MustRegister(l.StageSeconds, l.UnreadableImages)
+	l.Register(prometheus.NewCounterFunc(prometheus.CounterOpts{
+		Name: "muster_wait_seconds_total", Help: "Time that jobs have waited for images on this node, including failed attempts and reads.",
+	}, l.Waiting.seconds))
 	l.Register(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	// A series must exist at zero, or rate() misses its first increment.
 	for _, outcome := range []string{"done", "failed", "refused"} {

@@ -1,6 +1,7 @@
 package job
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"math"
@@ -21,6 +22,9 @@ type Stager struct {
 	// SharedDir is true if the image is a shared directory. Each node's mount must then match that node's own view of the directory.
 	// Staging does not wait for an agent to restart, because the job can read the original directory instead.
 	SharedDir bool
+	// Step and Since tell reports which step is waiting, and since when. Without Since, it waits from the call of Stage.
+	Step  string
+	Since time.Time
 }
 
 // StagerOf returns the Stager of a hook.
@@ -51,6 +55,7 @@ func (a Stager) Stage(ctx context.Context, j jobhooks.Job, secret map[string]str
 	ctx, cancel := context.WithTimeout(ctx, deadline)
 	defer cancel()
 	began := time.Now()
+	a.Since = cmp.Or(a.Since, began)
 	heard := began // from the agent
 	var o jobhooks.Outcome
 	for {
@@ -80,7 +85,7 @@ func (a Stager) request(ctx context.Context, j jobhooks.Job, secret map[string]s
 	var o jobhooks.Outcome
 	q := control.StageRequest{
 		Job: j.Stage(), Image: j.Image, Hosts: j.Hosts, Ready: j.Ready, UID: int64(j.UID), GID: int64(j.GID),
-		Here: true, Secret: secret, Revision: j.Revision, OwnFiles: a.SharedDir,
+		Here: true, Secret: secret, Revision: j.Revision, OwnFiles: a.SharedDir, Step: a.Step, Waited: time.Since(a.Since),
 	}
 	report, err := a.Client.Stage(ctx, q, func(e control.StageEvent) {
 		for _, h := range e.Hosts {

@@ -95,7 +95,9 @@ func (r *Hooks) stageInProlog(ctx context.Context, p prolog) jobhooks.Outcome {
 	defer late.Stop()
 	fromRegistry, resolving := !job.IsImageFile(p.Image), false
 	cause := fmt.Sprintf("the registry has not resolved the image within %v", jobhooks.ResolveTimeout)
-	o := r.stager.Stage(ctx, p.Job, secret, p.limit-time.Since(began), func(h control.HostState) {
+	stager := r.stager
+	stager.Since = time.Now().Add(-r.Age())
+	o := stager.Stage(ctx, p.Job, secret, p.limit-time.Since(began), func(h control.HostState) {
 		cause = cmp.Or(h.Retrying, cause)
 		was := resolving
 		resolving = fromRegistry && h.Phase == "resolve"

@@ -128,7 +128,7 @@ func (r *Hooks) stageAsUser(ctx context.Context, s *step, j jobhooks.Job) (strin
 		}
 	}}
 	stager := r.stager
-	stager.SharedDir = s.forShared
+	stager.SharedDir, stager.Step, stager.Since = s.forShared, s.Number, time.Now()
 	var o jobhooks.Outcome
 	job.RetryOutage(ctx, func() bool {
 		var secret map[string]string

@@ -1,0 +1,124 @@
+package progress
+
+import (
+	"slices"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/swarm/telemetry"
+)
+
+// Limits of what callers can add to a record.
+const (
+	maxSpans  = 64
+	maxWaited = 24 * time.Hour
+)
+
+// waitLog records when callers were blocked on the image. Tracker.mu guards it.
+type waitLog struct {
+	spans      []control.Phase // those that have ended
+	open       *openSpan       // nil if nobody is waiting
+	step       string
+	prefetched int64
+	released   time.Duration
+}
+
+type openSpan struct {
+	name    string
+	start   time.Duration
+	waiters int
+	metric  *telemetry.Waiting
+}
+
+// BeginWait notes that a step, which has already waited for some time, is blocked on the image. The wait lasts until end is called,
+// or the operation is done.
+func (t *Tracker) BeginWait(metric *telemetry.Waiting, step string, waited time.Duration) (end func()) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	w := &t.waits
+	isOver := t.state.Done() || w.released > 0
+	if len(w.spans) == 0 && w.open == nil {
+		w.step, w.prefetched = step, t.Received()
+	} else if isOver {
+		return func() {}
+	}
+	if w.open == nil {
+		t.beginSpan(metric, "", waited)
+	}
+	span := w.open
+	span.waiters++
+	if isOver {
+		t.endSpan()
+	}
+	return func() {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		span.waiters--
+		if span.waiters == 0 && w.open == span {
+			t.endSpan()
+		}
+	}
+}
+
+// AddMountWait records that a user's process has just spent some time preparing its own mount of the staged image.
+func (t *Tracker) AddMountWait(metric *telemetry.Waiting, took time.Duration) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.waits.open == nil {
+		t.beginSpan(metric, control.PartMount, took)
+		t.endSpan()
+	}
+}
+
+// Release records that the job has ended on this node.
+func (t *Tracker) Release() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.endSpan()
+	if t.waits.released == 0 {
+		t.waits.released = time.Since(t.Began)
+	}
+}
+
+func (t *Tracker) beginSpan(metric *telemetry.Waiting, name string, ago time.Duration) {
+	start := time.Since(t.Began) - min(ago, maxWaited)
+	if n := len(t.waits.spans); n > 0 {
+		start = max(start, t.waits.spans[n-1].End)
+	}
+	t.waits.open = &openSpan{name: name, start: start, metric: metric}
+	metric.Begin(t.Began.Add(start))
+}
+
+func (t *Tracker) endSpan() {
+	if w := &t.waits; w.open != nil {
+		w.open.metric.End()
+		w.spans, w.open = t.spans(), nil
+	}
+}
+
+// spans returns the waits until now. Beyond maxSpans, they lengthen the last one, which keeps their sum right.
+func (t *Tracker) spans() []control.Phase {
+	spans, open, now := slices.Clone(t.waits.spans), t.waits.open, time.Since(t.Began)
+	switch {
+	case open == nil:
+	case len(spans) < maxSpans:
+		spans = append(spans, control.Phase{Name: open.name, Start: open.start, End: now})
+	default:
+		spans[maxSpans-1].End += now - open.start
+	}
+	return spans
+}
+
+// StartWait returns the waits until now, and the first step that has waited.
+func (t *Tracker) StartWait() (_ *control.StartWait, step string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	w := &control.StartWait{
+		Spans: t.spans(), Released: t.waits.released, Prefetched: t.waits.prefetched,
+		Resolving: t.Resolving.Elapsed(), Fetching: t.busyUntilReady,
+	}
+	if t.state.Phase != control.PhaseDone {
+		w.Fetching = t.RegistryBusy.Elapsed()
+	}
+	return w, t.waits.step
+}
