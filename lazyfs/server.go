@@ -363,6 +363,7 @@ func (s *Server) Serve(ctx context.Context, dev *os.File) error {
 
 // counters holds the live values behind Stats.
 type counters struct {
+	fetchWaits                                             atomic.Int64
 	requests, reads, readBytes, hits, misses, interrupted  atomic.Int64
 	inflated, inflatedBytes, fetchedBytes, inflateTime     atomic.Int64
 	aheadInflated, aheadUsed, rejected, failed, warmPieces atomic.Int64
@@ -376,6 +377,7 @@ type Stats struct {
 	ReadBytes     int64         `json:"read_bytes"`     // bytes requested by reads
 	Hits          int64         `json:"hits"`           // reads answered from inflated bytes
 	Misses        int64         `json:"misses"`         // reads that had to wait
+	FetchWaits    int64         `json:"fetch_waits"`    // times that a read waited for data that was not on the node
 	Interrupted   int64         `json:"interrupted"`    // waiting reads given up because the reader was killed
 	Failed        int64         `json:"failed"`         // reads answered with EIO
 	Inflated      int64         `json:"inflated"`       // spans and warm file pieces loaded
@@ -407,6 +409,6 @@ func (s *Server) Stats() Stats {
 		InflateTime:   time.Duration(c.inflateTime.Load()),
 		AheadInflated: c.aheadInflated.Load(), AheadUsed: c.aheadUsed.Load(), Rejected: c.rejected.Load(),
 		WarmPieces: c.warmPieces.Load(), WarmBad: c.warmBad.Load(), CopyReads: c.copyReads.Load(), Passed: c.passed.Load(), Backed: c.backed.Load(),
-		Waiting: waiting, Memory: s.inflated.bytes() + s.compressed.bytes(),
+		FetchWaits: c.fetchWaits.Load(), Waiting: waiting, Memory: s.inflated.bytes() + s.compressed.bytes(),
 	}
 }

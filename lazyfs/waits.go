@@ -10,8 +10,9 @@ const minLastWait = 100 * time.Millisecond
 
 // beginWait starts to time a parked read, unless its unit only has to be decompressed. The caller holds s.mu.
 func (s *Server) beginWait(m *miss) {
-	m.timed = s.cfg.OnReadWait != nil && !s.isLocal(m.on.id)
+	m.timed = !s.isLocal(m.on.id)
 	if m.timed {
+		s.stats.fetchWaits.Add(1)
 		s.waited.Start()
 	}
 }

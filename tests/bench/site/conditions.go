@@ -54,7 +54,7 @@ func (s *site) slowResponses() error {
 // afterPause compares the command on the next node with and without a pause before it.
 func (s *site) afterPause() error {
 	_, direct, directErr := s.runOnTwoNodes(bare, program{command: *command})
-	_, paused, pausedErr := s.runOnTwoNodes(bare, program{5 * time.Second, *command})
+	_, paused, pausedErr := s.runOnTwoNodes(bare, program{pause: 5 * time.Second, command: *command})
 	s.add("pause: the next node's command, without", direct.load.Seconds(), "s", 0)
 	s.add("pause: the next node's command, with", paused.load.Seconds(), "s", 0)
 	s.add("pause: with / without", float64(paused.load)/float64(direct.load), "", 1.15)

@@ -4,10 +4,11 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"os"
+	"path/filepath"
 	"slices"
 
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/ztoc"
@@ -19,40 +20,29 @@ const (
 	prefetched = "prefetch"
 )
 
-// prefetchLists counts a job's reads that wait for the registry, without and with SOCI's prefetch lists.
+// prefetchLists counts a command's reads that wait for the registry, without and with SOCI's prefetch lists.
 func (s *site) prefetchLists() error {
-	var reads [2]float64
-	for i, repo := range []string{plainSOCI, prefetched} {
-		j, _, err := s.start(repo, repo, s.Hosts[:1])
-		if err != nil {
-			return err
-		}
-		n, err := slowReads(s.Hosts[0].Store())
-		if err := errors.Join(err, s.resetAfter(j)); err != nil {
-			return err
-		}
-		reads[i] = float64(n)
+	without, withoutErr := s.waitingReads(plainSOCI, "without a list")
+	with, withErr := s.waitingReads(prefetched, "with a list")
+	if without > 0 { // earlier releases do not count them
+		s.add("prefetch: with / without", with/without, "", 0.3)
 	}
-	s.add("prefetch: waiting reads, without a list", reads[0], "reads", 0)
-	s.add("prefetch: waiting reads, with a list", reads[1], "reads", 0)
-	s.add("prefetch: with / without", reads[1]/max(reads[0], 1), "", 0.3)
-	return nil
+	return errors.Join(withoutErr, withErr)
 }
 
-// slowReads counts the reads from a cache's mounts that may have lasted as long as a request to the registry.
-func slowReads(cache string) (int64, error) {
-	st, err := store.Open(cache, store.Options{})
+func (s *site) waitingReads(repo, name string) (float64, error) {
+	file := filepath.Join(s.Hosts[0].Dir, "report.json")
+	t, err := s.runOnNewNode(repo, program{command: *command, flags: []string{"--report", file}})
 	if err != nil {
 		return 0, err
 	}
-	defer st.Close()
-	activity, fast := st.Activity(), int64(0)
-	for bound, n := range activity.ReadWaitWithin {
-		if bound <= latency {
-			fast = max(fast, n)
-		}
-	}
-	return activity.ReadWaits - fast, nil
+	var report struct{ Server lazyfs.Stats }
+	encoded, err := os.ReadFile(file)
+	err = errors.Join(err, json.Unmarshal(encoded, &report))
+	reads := float64(report.Server.FetchWaits)
+	s.add("prefetch: first output, "+name, (t.start + t.load).Seconds(), "s", 0)
+	s.add("prefetch: waiting reads, "+name, reads, "reads", 0)
+	return reads, err
 }
 
 // pushSOCI fills both repositories from the index and the startup profile that muster has pushed.

@@ -20,6 +20,7 @@ import (
 type program struct {
 	pause   time.Duration
 	command string
+	flags   []string // of muster run
 }
 
 var echo = program{command: "echo"}
@@ -70,9 +71,9 @@ func (s *site) runOnNewNode(repo string, p program, env ...string) (timing, erro
 		return timing{}, err
 	}
 	defer os.RemoveAll(cache)
-	run := []string{s.image.binary, "--store-dir", cache, "--quiet", "--origin-plain-http", lab.OriginAddr, "run", s.Ref(repo)}
+	run := []string{s.image.binary, "--store-dir", cache, "--quiet", "--origin-plain-http", lab.OriginAddr, "run"}
 	syscall.Sync()
-	return s.timeProgram(h.Command("env", slices.Concat(env, run, p.args())...), p)
+	return s.timeProgram(h.Command("env", slices.Concat(env, run, p.flags, []string{s.Ref(repo)}, p.args())...), p)
 }
 
 // runOnTwoNodes runs a program on one new node and then on another, which finds the first one's indexes and startup profile.
