@@ -30,7 +30,7 @@ func ReadContents(ctx context.Context, repo origin.Repository, img origin.Image)
 	chain := fetch.New(fetch.Options{Origin: repo})
 	defer chain.Close()
 	attached := await.OnceValue(func() *foundIndex {
-		ix, _ := findIndex(ctx, repo, img, false)
+		ix, _, _ := findIndex(ctx, repo, img, indexNeed{})
 		return ix
 	})
 	read := func(l origin.Descriptor) reuse.Source {

@@ -52,7 +52,7 @@ func (o Options) updateDigests(ctx context.Context, img origin.Image, layers []z
 	if len(layers) == 0 || o.NoIndex || o.offline || o.Repo == nil {
 		return
 	}
-	ix, _ := findIndex(ctx, o.Repo, img, false)
+	ix, _, _ := findIndex(ctx, o.Repo, img, indexNeed{})
 	if ix == nil {
 		return
 	}

@@ -64,10 +64,12 @@ type finder struct {
 	// acquired, if not nil, is called with each layer whose index was not cached.
 	acquired func(rootfs.Layer)
 
-	fetched int64        // bytes of the attached index
-	profile []byte       // that came with it
-	hints   [][]hint     // for each layer
-	soci    []*ztoc.Ztoc // for each layer that was pulled with Options.Index, its index with SOCI's spans; otherwise nil
+	usedAttached bool         // the image has an attached index, which was just looked up
+	fallback     string       // see Image.Fallback
+	fetched      int64        // bytes of the attached index
+	profile      []byte       // that came with it
+	hints        [][]hint     // for each layer
+	soci         []*ztoc.Ztoc // for each layer that was pulled with Options.Index, its index with SOCI's spans; otherwise nil
 }
 
 // newFinder starts with the cached indexes. All indexes are valid until the loader is closed.
@@ -171,7 +173,9 @@ func (f *finder) findPublished(ctx context.Context, pullSmall func(*foundIndex) 
 	g.SetLimit(2 * minPulls)
 
 	var found *foundIndex
-	needed, located := f.fetchedWhole() != "", f.lookUpLocation(ctx)
+	var gaveUp bool
+	need := indexNeed{required: f.o.RequireLazy, saves: f.unindexedBytes()}
+	needed, located := need.saves > 0, f.lookUpLocation(ctx, need)
 	attached := await.OnceValues(func() (_ *foundIndex, why string) {
 		switch {
 		case !needed || f.o.Repo == nil:
@@ -179,7 +183,7 @@ func (f *finder) findPublished(ctx context.Context, pullSmall func(*foundIndex) 
 		case f.o.NoIndex:
 			return nil, "index.use is false"
 		}
-		found, why = findIndex(layerCtx, f.o.Repo, f.img.Resolved, f.o.RequireLazy)
+		found, why, gaveUp = findIndex(layerCtx, f.o.Repo, f.img.Resolved, need)
 		if ix := found; ix != nil && ix.profile != nil {
 			profile.Go(func() { panics.Log(func() { f.profile = f.fetchProfile(ctx, ix) }) })
 		}
@@ -188,6 +192,7 @@ func (f *finder) findPublished(ctx context.Context, pullSmall func(*foundIndex) 
 			if err != nil {
 				why += fmt.Sprintf(", and index.location cannot be read: %v", err)
 			}
+			gaveUp = gaveUp || origin.Unavailable(err)
 			found = extend(found, indexes)
 		}
 		return found, why
@@ -212,11 +217,16 @@ func (f *finder) findPublished(ctx context.Context, pullSmall func(*foundIndex) 
 	if err := g.Wait(); err != nil {
 		return err
 	}
+	stalled := found != nil && found.stalled.Load() != nil
+	if gaveUp || stalled {
+		f.doWithoutRegistry(ctx)
+	}
 	profile.Wait()
 	if f.profile == nil {
 		f.profile = located.profile()
 	}
 	if found != nil {
+		f.usedAttached = found.Digest != ""
 		f.fetched = found.Bytes + int64(len(f.profile))
 	}
 	for _, r := range f.reports {
@@ -225,6 +235,27 @@ func (f *finder) findPublished(ctx context.Context, pullSmall func(*foundIndex) 
 		}
 	}
 	return nil
+}
+
+// unindexedBytes returns the size of the layers that need an index for a lazy start, and have none yet.
+func (f *finder) unindexedBytes() (n int64) {
+	for _, i := range f.wanted() {
+		if size := f.layer(i).Size; size >= WholeBelow {
+			n += size
+		}
+	}
+	return n
+}
+
+// doWithoutRegistry is called after the search for an index has timed out.
+func (f *finder) doWithoutRegistry(ctx context.Context) {
+	if f.unindexedBytes() > 0 {
+		f.useCopiedIndexes(ctx)
+	}
+	if n := f.unindexedBytes(); n > 0 && !f.o.offline {
+		f.fallback = fmt.Sprintf("the lookup of an index got no answer in time, so the start waited for %.0f MB; "+
+			"set index.location to a shared directory, where the next start finds the index", float64(n)/1e6)
+	}
 }
 
 // findLayer gives layer i a published index, or says why there is none.

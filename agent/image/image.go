@@ -140,6 +140,8 @@ type Image struct {
 	Notes      []string // explains which entries were left out of the root file system, and why
 	RawFiles   []RawFile
 	ResolvedAt time.Time // when Open obtained the manifest and the configuration
+	// Fallback is a sentence for the user if opening took a slower way than usual. It has the cause and the remedy.
+	Fallback string
 
 	o        Options
 	indexed  rootfs.Image
@@ -154,6 +156,7 @@ type Image struct {
 	config   lazyfs.Config
 	start    string
 	startKey string
+	attached bool                    // see finder.usedAttached
 	hinted   bool                    // the profile is only a publisher's list, which may omit much
 	recorded published.ProfileMerger // updates the cached startup profile with this mount's reads
 	reserved *store.Reservation      // the image's space in the cache; nil if the image does not fit
@@ -221,7 +224,7 @@ func OpenResolved(ctx context.Context, img origin.Image, upstream fetch.Origin, 
 		f.img.Reuse = plan.Scope()
 	}
 	im.indexed, im.Layers, im.fetched, im.startKey = f.img, f.reports, f.fetched, f.img.StartKey()
-	im.soci = f.soci
+	im.soci, im.attached, im.Fallback = f.soci, f.usedAttached, f.fallback
 	for i, l := range im.indexed.Layers {
 		if im.donors.plan.Layer(l.Ref()) != nil {
 			im.blobs.chain.Scattered(l.Ref())

@@ -44,8 +44,22 @@ type foundIndex struct {
 	digests map[ztoc.Digest]packedTable // the file digests, likewise
 	profile *origin.Descriptor
 
-	required bool                  // the caller cannot do without it, so the usual timeouts apply
-	stalled  atomic.Pointer[error] // set when a download timed out; no others are tried
+	need    indexNeed
+	stalled atomic.Pointer[error] // set when a download timed out; no others are tried
+}
+
+// An indexNeed says how long an index is worth waiting for.
+type indexNeed struct {
+	required bool  // the caller cannot do without it, so the usual timeouts apply
+	saves    int64 // bytes that have to be downloaded before the start without it
+}
+
+// limit returns the context for a lookup or a download.
+func (n indexNeed) limit(ctx context.Context) (context.Context, context.CancelFunc) {
+	if n.required {
+		return context.WithCancel(ctx)
+	}
+	return origin.OptionalFor(ctx, n.saves)
 }
 
 // download fetches a blob of the index. Unless the index is required, it gives up when the registry stalls.
@@ -53,13 +67,13 @@ func (ix *foundIndex) download(ctx context.Context, repo origin.Repository, d or
 	if d.Size > maxTogether {
 		limit = min(limit, memlimit.Available().Bytes/4) // it is decoded and packed in memory
 	}
-	if ix.required {
+	if ix.need.required {
 		return origin.ReadBlob(ctx, repo, d, limit)
 	}
 	if err := ix.stalled.Load(); err != nil {
 		return nil, *err
 	}
-	ctx, cancel := origin.Optional(ctx)
+	ctx, cancel := ix.need.limit(ctx)
 	defer cancel()
 	b, err := origin.ReadBlob(ctx, repo, d, limit)
 	if origin.Unavailable(err) {
@@ -129,24 +143,22 @@ func (ix *foundIndex) enter(byLayer map[ztoc.Digest]packedTable, d origin.Descri
 }
 
 // findIndex looks for an index beside img. There being none, or none that can be used, is no error:
-// it returns nil and a reason for the report.
-func findIndex(ctx context.Context, repo origin.Repository, img origin.Image, required bool) (*foundIndex, string) {
+// it returns nil and a reason for the report. gaveUp says that the registry was too slow or busy to tell.
+func findIndex(ctx context.Context, repo origin.Repository, img origin.Image, need indexNeed) (_ *foundIndex, why string, gaveUp bool) {
 	// The timeout is for registries: an image on a file system is as slow as its index.
-	if required = required || repo.Reference().IsLocal(); !required {
-		var cancel context.CancelFunc
-		ctx, cancel = origin.Optional(ctx)
-		defer cancel()
-	}
+	need.required = need.required || repo.Reference().IsLocal()
+	ctx, cancel := need.limit(ctx)
+	defer cancel()
 	x, why, err := origin.FindIndex(ctx, repo, img)
 	switch {
 	case err != nil:
-		return nil, fmt.Sprintf("looking for an index: %v", err)
+		return nil, fmt.Sprintf("looking for an index: %v", err), origin.GaveUp(ctx)
 	case x.Empty():
-		return nil, cmp.Or(why, "the image has no index")
+		return nil, cmp.Or(why, "the image has no index"), origin.GaveUp(ctx)
 	}
 	ix := withPacked(x)
-	ix.required = required
-	return ix, ""
+	ix.need = need
+	return ix, "", false
 }
 
 // withPacked sorts out what only muster reads. Types it does not know are passed over, and so is a second

@@ -35,13 +35,13 @@ func (o Options) locations() []origin.IndexLocation {
 }
 
 // lookUpLocation begins the search, so that it runs beside that for an attached index. Cancel ctx to end it.
-func (f *finder) lookUpLocation(ctx context.Context) locationLookup {
+func (f *finder) lookUpLocation(ctx context.Context, need indexNeed) locationLookup {
 	o, img := f.o, f.img.Resolved
 	if o.IndexLocation == nil || o.NoIndex || o.Repo == nil || img.Ref.IsFile() || f.fetchedWhole() == "" {
 		return locationLookup{func() (published.Indexes, error) { return nil, nil }, func() []byte { return nil }}
 	}
 	l := locationLookup{
-		index:   await.OnceValues(func() (published.Indexes, error) { return o.locatedIndexes(ctx, img) }),
+		index:   await.OnceValues(func() (published.Indexes, error) { return o.locatedIndexes(ctx, img, need) }),
 		profile: await.OnceValue(func() []byte { return o.locatedProfile(ctx, img) }),
 	}
 	go l.index()
@@ -50,11 +50,11 @@ func (f *finder) lookUpLocation(ctx context.Context) locationLookup {
 }
 
 // locatedIndexes collects layer indexes from one location after another, until every large layer has one.
-func (o Options) locatedIndexes(ctx context.Context, img origin.Image) (all published.Indexes, errs error) {
+func (o Options) locatedIndexes(ctx context.Context, img origin.Image, need indexNeed) (all published.Indexes, errs error) {
 	all = published.Indexes{}
 	lacksIndex := func(l origin.Descriptor) bool { return l.Size >= WholeBelow && all[l.Digest].Packed == nil }
 	for _, location := range o.locations() {
-		errs = errors.Join(errs, o.askLocation(ctx, img, "layer indexes", o.RequireLazy, func(ctx context.Context) error {
+		errs = errors.Join(errs, o.askLocation(ctx, img, "layer indexes", need, func(ctx context.Context) error {
 			found, err := published.GetIndexes(ctx, location, img, maxLocatedIndexes())
 			if err == nil {
 				maps.Copy(found, all)
@@ -69,13 +69,31 @@ func (o Options) locatedIndexes(ctx context.Context, img origin.Image) (all publ
 	return all, errs
 }
 
+// useCopiedIndexes takes the missing indexes from what Publisher.PutAttached has written on another node. The registry is asked first,
+// because its index may have been corrected since.
+func (f *finder) useCopiedIndexes(ctx context.Context) {
+	ctx, cancel := origin.Optional(ctx)
+	defer cancel()
+	for _, location := range f.o.locations() {
+		copied, err := published.GetAttached(ctx, location, f.img.Resolved, maxLocatedIndexes())
+		if err != nil {
+			continue
+		}
+		ix := extend(nil, copied)
+		for _, i := range f.wanted() {
+			f.reports[i].Reason = f.findLayer(ctx, i, func() (*foundIndex, string) { return ix, f.reports[i].Reason })
+		}
+		return
+	}
+}
+
 func maxLocatedIndexes() int64 { return min(layerindex.MaxSize, memlimit.Available().Bytes/4) }
 
 // locatedProfile returns the union of the startup profiles in all locations, encoded, or nil if there is none.
 func (o Options) locatedProfile(ctx context.Context, img origin.Image) []byte {
 	var all [][]byte
 	for _, location := range o.locations() {
-		_ = o.askLocation(ctx, img, "a startup profile", false, func(ctx context.Context) error {
+		_ = o.askLocation(ctx, img, "a startup profile", indexNeed{}, func(ctx context.Context) error {
 			p, err := published.GetProfile(ctx, location, img)
 			if err == nil {
 				all = append(all, p.Encode())
@@ -87,14 +105,10 @@ func (o Options) locatedProfile(ctx context.Context, img origin.Image) []byte {
 }
 
 // askLocation calls get, which reads from an index location, and logs a failure. The parameter what names the data for the log.
-// Unless required is true, get has a short timeout. It is not an error if the location lacks the data.
-func (o Options) askLocation(ctx context.Context, img origin.Image, what string, required bool, get func(context.Context) error) error {
-	asking := ctx
-	if !required {
-		var cancel context.CancelFunc
-		asking, cancel = origin.Optional(ctx)
-		defer cancel()
-	}
+// It is not an error if the location lacks the data.
+func (o Options) askLocation(ctx context.Context, img origin.Image, what string, need indexNeed, get func(context.Context) error) error {
+	asking, cancel := need.limit(ctx)
+	defer cancel()
 	err := panics.Catch(func() error { return get(asking) })
 	if err == nil || errors.Is(err, origin.ErrNotFound) || ctx.Err() != nil {
 		return nil

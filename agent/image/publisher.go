@@ -102,6 +102,28 @@ func (p *Publisher) PutIndexes(ctx context.Context, sources []origin.IndexLocati
 	return published.PutIndexes(ctx, p.location, im.Resolved, indexes)
 }
 
+// PutAttached writes a copy of an attached index that has just been fetched. It serves nodes that the registry does not answer in time.
+func (p *Publisher) PutAttached(ctx context.Context) error {
+	im, indexes := p.im, published.Indexes{}
+	if !im.attached || im.Resolved.Ref.IsLocal() {
+		return nil
+	}
+	for _, l := range im.indexed.Layers {
+		if l.Index.Scope != layerindex.Repository(im.Resolved.Ref) || l.Index.Format.Chunked() {
+			continue
+		}
+		packed, err := l.Index.Packed()
+		if err != nil {
+			return err
+		}
+		indexes[l.Digest] = published.Layer{Packed: packed}
+	}
+	if len(indexes) == 0 {
+		return nil
+	}
+	return published.PutAttached(ctx, p.location, im.Resolved, indexes)
+}
+
 // PutProfile merges the cached startup profile into the profile that the location stores.
 func (p *Publisher) PutProfile(ctx context.Context) error {
 	profile := p.im.keptProfile()

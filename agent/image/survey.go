@@ -15,13 +15,14 @@ type Surveyed struct {
 	// Tables are the packed indexes, one for each layer that was asked for (Options.Layers); nil where it has to be built.
 	Tables [][]byte
 	// Reasons say why there is none.
-	Reasons []string
-	Whole   string // names the layers that have to be fetched before the image can be mounted, and why; empty: none has to
-	Profile []byte // startup profile, encoded; nil: none is known
-	Hints   []byte // a profile from the publisher's prefetch lists, for want of a recorded one; may be nil
-	Start   string // names the profile in a store (KeptProfile); empty: not all indexes are known
-	Offline bool   // as Image.Offline
-	Bytes   int64  // that came from the origin
+	Reasons  []string
+	Whole    string // names the layers that have to be fetched before the image can be mounted, and why; empty: none has to
+	Profile  []byte // startup profile, encoded; nil: none is known
+	Hints    []byte // a profile from the publisher's prefetch lists, for want of a recorded one; may be nil
+	Start    string // names the profile in a store (KeptProfile); empty: not all indexes are known
+	Offline  bool   // as Image.Offline
+	Bytes    int64  // that came from the origin
+	Fallback string // see Image.Fallback
 
 	updateDigests func(context.Context)
 }
@@ -76,7 +77,7 @@ func Survey(ctx context.Context, opts Options) (*Surveyed, error) {
 	if err := f.checkLazy(); err != nil {
 		return nil, err
 	}
-	s := &Surveyed{Image: r.Image, Offline: r.offline, Whole: f.fetchedWhole()}
+	s := &Surveyed{Image: r.Image, Offline: r.offline, Whole: f.fetchedWhole(), Fallback: f.fallback}
 	unconfirmed := f.unconfirmedDigests()
 	s.updateDigests = func(ctx context.Context) { o.updateDigests(ctx, img, unconfirmed) }
 	if !o.Compare && f.onlySmallMissing() || img.File != nil { // resolving an archive has cached its layers

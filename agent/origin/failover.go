@@ -49,13 +49,15 @@ func (r *remote) do(ctx context.Context, c *call, p *retryBudget) (*response, er
 }
 
 // doExcept is like do, but skips the endpoints in refused. It adds those that fail permanently.
-func (r *remote) doExcept(ctx context.Context, c *call, p *retryBudget, refused map[*endpoint]*endpointError) (*response, error) {
+func (r *remote) doExcept(ctx context.Context, c *call, p *retryBudget, refused map[*endpoint]*endpointError) (_ *response, err error) {
 	f := &failover{
 		r: r, c: c, p: p, timeout: p.max, optional: c.optional(ctx), refused: refused, failed: map[*endpoint]*endpointError{},
 		retryAt: map[*endpoint]time.Time{}, running: map[*endpoint]*attempt{}, done: make(chan *attempt),
 	}
 	if w := watchdogOf(ctx); w != nil {
-		f.timeout = min(f.timeout, stallRetries)
+		began := time.Now()
+		defer func() { w.ended(began, err) }()
+		f.timeout = min(f.timeout, w.retries())
 		if !w.optional {
 			w.raise(r.c.o.ResolveWait / 10)
 		}

@@ -103,8 +103,8 @@ func brief(err error) string {
 	return cp.details()
 }
 
-// referrersWait is the timeout for the referrers API. An index saves only seconds, so it is not worth retrying for
-// longer on a registry that responds with 500, as Harbor has done.
+// referrersWait is the timeout for the referrers API, unless OptionalFor allows more. Some registries always respond with 500, as
+// Harbor has done.
 const referrersWait = 4 * time.Second
 
 // The reasons that referrersAPI returns for a definite result.
@@ -116,7 +116,11 @@ const (
 // referrersAPI queries the referrers API. It returns an error only if the context whole is done. All other outcomes are
 // described by why.
 func (r *remote) referrersAPI(whole context.Context, subject ztoc.Digest, artifactType string) (list []Descriptor, why string, err error) {
-	ctx, cancel := context.WithTimeout(whole, referrersWait)
+	timeout := referrersWait
+	if w := watchdogOf(whole); w != nil {
+		timeout = max(timeout, w.timeout)
+	}
+	ctx, cancel := context.WithTimeout(whole, timeout)
 	defer cancel()
 	q := url.Values{}
 	if artifactType != "" {
@@ -143,7 +147,7 @@ func (r *remote) referrersAPI(whole context.Context, subject ztoc.Digest, artifa
 		case whole.Err() != nil:
 			return nil, "", context.Cause(whole)
 		case ctx.Err() != nil:
-			return list, fmt.Sprintf("referrers API: no usable response within %v", referrersWait), nil
+			return list, fmt.Sprintf("referrers API: no usable response within %v", timeout.Round(time.Second)), nil
 		case errors.Is(err, ErrNotFound):
 			return list, whyNoAPI, nil
 		case err != nil:

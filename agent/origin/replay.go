@@ -13,6 +13,28 @@ func Replay(ctx context.Context, repo Repository, d ztoc.Digest, platform string
 	return resolve(ctx, replayed{repo, from}, repo.Reference(), string(d), platform)
 }
 
+// ResolveDigest resolves the digest d of repo, and downloads only the manifests for which cached has no verified copy. Registries count
+// those downloads against their pull limits.
+func ResolveDigest(ctx context.Context, repo Repository, d ztoc.Digest, platform string, cached func(ztoc.Digest) (Manifest, bool)) (Image, error) {
+	img, err := resolve(ctx, cachedManifests{repo, cached}, repo.Reference(), string(d), platform)
+	if r, ok := repo.(*remote); ok && err == nil {
+		r.probeRanges(ctx, img)
+	}
+	return img, err
+}
+
+type cachedManifests struct {
+	Repository
+	cached func(ztoc.Digest) (Manifest, bool)
+}
+
+func (c cachedManifests) Manifest(ctx context.Context, digest string) (Manifest, error) {
+	if m, ok := c.cached(ztoc.Digest(digest)); ok {
+		return m, nil
+	}
+	return c.Repository.Manifest(ctx, digest)
+}
+
 // replayed serves the documents of an image from memory.
 type replayed struct {
 	Repository

@@ -5,13 +5,18 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
 const (
 	// stallTimeout is how long container startup waits for a response that it can do without.
 	stallTimeout = 1800 * time.Millisecond
-	// stallRetries is how long such a request is retried after errors.
+	// savingRate adds a second to stallTimeout for so many bytes of download that the response could save, up to maxStallTimeout.
+	// A node seldom downloads and indexes faster, so a wait in vain at most doubles the start.
+	savingRate      = 400 << 20
+	maxStallTimeout = time.Minute
+	// stallRetries is how long such a request is retried after errors, for each stallTimeout of its timeout.
 	stallRetries = 500 * time.Millisecond
 	// stallHedge is how long it waits for one endpoint before it also tries the next.
 	stallHedge = 500 * time.Millisecond
@@ -24,8 +29,10 @@ const (
 // A watchdog cancels a context once its requests have waited too long for the registry. It does not count time spent in a
 // credential helper, queued for a connection, waiting for peers, or while this process is stopped or starved. A nil watchdog never expires.
 type watchdog struct {
-	optional bool // failures say nothing about the endpoint's other requests
+	optional bool          // failures say nothing about the endpoint's other requests
+	timeout  time.Duration // the initial limit
 	cancel   context.CancelCauseFunc
+	gaveUp   atomic.Bool // see GaveUp
 
 	mu       sync.Mutex
 	timer    *time.Timer
@@ -43,9 +50,9 @@ func watchdogOf(ctx context.Context) *watchdog {
 	return w
 }
 
-func withWatchdog(ctx context.Context, optional bool) (context.Context, context.CancelFunc) {
+func withWatchdog(ctx context.Context, optional bool, timeout time.Duration) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(ctx)
-	w := &watchdog{optional: optional, cancel: cancel, limit: stallTimeout, left: stallTimeout, since: time.Now()}
+	w := &watchdog{optional: optional, timeout: timeout, cancel: cancel, limit: timeout, left: timeout, since: time.Now()}
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.timer = time.AfterFunc(watchdogTick, func() { w.update(func() {}) })
@@ -56,10 +63,37 @@ func withWatchdog(ctx context.Context, optional bool) (context.Context, context.
 }
 
 // Optional returns a context for requests that container startup can do without, such as those for an index. It ends
-// with ErrUnreachable after less than 2 s of waiting for the registry; a blob that keeps arriving may take longer.
+// with ErrUnreachable after less than 2 s of waiting for one response; a blob that keeps arriving may take longer.
 // Failures under it neither demote a mirror nor pause other requests.
 func Optional(ctx context.Context) (context.Context, context.CancelFunc) {
-	return withWatchdog(ctx, true)
+	return OptionalFor(ctx, 0)
+}
+
+// OptionalFor is like Optional, with a timeout that grows with the bytes that would have to be downloaded without the response.
+func OptionalFor(ctx context.Context, saved int64) (context.Context, context.CancelFunc) {
+	seconds := min(stallTimeout.Seconds()+float64(max(saved, 0))/savingRate, maxStallTimeout.Seconds())
+	return withWatchdog(ctx, true, time.Duration(seconds*float64(time.Second)))
+}
+
+// GaveUp reports whether a request under a context from OptionalFor has ended because the registry was slow, busy or down.
+func GaveUp(ctx context.Context) bool {
+	w := watchdogOf(ctx)
+	return w != nil && w.gaveUp.Load()
+}
+
+// retries returns how long requests are retried after errors.
+func (w *watchdog) retries() time.Duration {
+	return time.Duration(float64(stallRetries) * float64(w.timeout) / float64(stallTimeout))
+}
+
+// ended accounts for a request. Finding an index takes several in a row, so one that was answered gets its time back.
+func (w *watchdog) ended(began time.Time, err error) {
+	switch {
+	case Unavailable(err) || errors.Is(err, context.DeadlineExceeded):
+		w.gaveUp.Store(true)
+	case w.optional && !errors.Is(err, context.Canceled):
+		w.credit(time.Since(began))
+	}
 }
 
 func isOptional(ctx context.Context) bool {
@@ -70,7 +104,7 @@ func isOptional(ctx context.Context) bool {
 // FailFast returns a context for requests that have a cached result to fall back on. It ends with ErrUnreachable after
 // a tenth of Options.ResolveWait, by default 2 s, of waiting for the registry.
 func FailFast(ctx context.Context) (context.Context, context.CancelFunc) {
-	return withWatchdog(ctx, false)
+	return withWatchdog(ctx, false, stallTimeout)
 }
 
 // SuspendTimeout stops the clock of a context from Optional or FailFast, for a wait that is not the registry's fault. The first call of
@@ -95,6 +129,7 @@ func (w *watchdog) update(change func()) {
 	switch {
 	case w.suspends > 0 || w.stopped:
 	case w.left <= 0:
+		w.gaveUp.Store(true)
 		w.cancel(fmt.Errorf("%w: the registry did not respond in time", ErrUnreachable))
 	default:
 		w.timer.Reset(min(w.left, watchdogTick))

@@ -25,3 +25,17 @@ func TestWatchdogDoesNotCountAStallOfThisProcess(t *testing.T) {
 		}
 	})
 }
+
+func TestOptionalTimeoutGrowsWithWhatItSaves(t *testing.T) {
+	for saved, want := range map[int64]time.Duration{0: 2 * time.Second, 10e9: 26 * time.Second, 1 << 62: time.Minute} {
+		synctest.Test(t, func(t *testing.T) {
+			began := time.Now()
+			ctx, cancel := OptionalFor(t.Context(), saved)
+			defer cancel()
+			<-ctx.Done()
+			if got := time.Since(began).Round(time.Second); got != want || !GaveUp(ctx) {
+				t.Errorf("%d bytes: waited %v, want %v", saved, got, want)
+			}
+		})
+	}
+}

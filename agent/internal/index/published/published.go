@@ -76,7 +76,33 @@ func IsWithheld(err error) bool {
 
 // GetIndexes returns the layer indexes of an image, or origin.ErrNotFound. limit bounds their total size.
 func GetIndexes(ctx context.Context, location origin.IndexLocation, img origin.Image, limit int64) (Indexes, error) {
-	e, err := entryOf(location, img, "indexes")
+	return getIndexes(ctx, location, img, "indexes", limit)
+}
+
+// attachedKind names the copy of an attached index. It includes the repository, because the index is trusted only there.
+func attachedKind(img origin.Image) string { return "attached indexes of " + img.Ref.Name() }
+
+// GetAttached is like GetIndexes, for what PutAttached has written.
+func GetAttached(ctx context.Context, location origin.IndexLocation, img origin.Image, limit int64) (Indexes, error) {
+	return getIndexes(ctx, location, img, attachedKind(img), limit)
+}
+
+// PutAttached stores a copy of the layer indexes that are attached to an image.
+func PutAttached(ctx context.Context, location origin.IndexLocation, img origin.Image, indexes Indexes) error {
+	e, err := entryOf(location, img, attachedKind(img))
+	if err != nil {
+		return err
+	}
+	content := indexes.encode()
+	stored, err := e.get(ctx, int64(len(content)+e.aead.Overhead()))
+	if err == nil && bytes.Equal(stored, content) {
+		return nil
+	}
+	return e.put(ctx, content)
+}
+
+func getIndexes(ctx context.Context, location origin.IndexLocation, img origin.Image, kind string, limit int64) (Indexes, error) {
+	e, err := entryOf(location, img, kind)
 	if err != nil {
 		return nil, err
 	}
