@@ -1,12 +1,10 @@
 package pullthrough
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/memo"
@@ -39,13 +37,15 @@ func (s *Source) Manifest(ctx context.Context, r mirror.Request, ref string) (do
 		return doc, err
 	}
 	d, _ := ztoc.ParseDigest(ref)
-	doc, ok := s.publicManifest(d)
+	doc, ok := s.Catalog.PublicManifest(d)
 	if !ok {
 		if doc, err = s.sharedFetch(ctx, r, ref); err == nil {
 			s.Secrets.record(r, doc)
 		}
 	}
 	if err == nil {
+		name, _ := origin.ParseReference(r.Name()) // the mirror has validated it
+		s.Catalog.NoteServed(name, doc.Digest)
 		s.recordImage(r, doc)
 	}
 	return doc, err
@@ -85,14 +85,18 @@ func (s *Source) fetchManifest(ctx context.Context, r mirror.Request, ref string
 	d, _ := ztoc.ParseDigest(ref)
 	q := manifestRequest{r, ref}
 	if s.Node.IsSeed() {
-		if d == "" {
-			if d, err = repo.Digest(ctx, ref); err != nil {
+		if _, served := s.privateManifest(r, d); d == "" || served {
+			d, err = repo.Digest(ctx, ref)
+			if err != nil {
 				return doc, s.observe(r, err)
+			}
+			if doc, ok := s.privateManifest(r, d); ok {
+				return doc, nil
 			}
 		}
 		q.From.Credential, q.Ref = origin.Credential{}, string(d)
 	}
-	if doc, ok := s.publicManifest(d); ok {
+	if doc, ok := s.Catalog.PublicManifest(d); ok {
 		return doc, nil
 	}
 	for _, h := range s.owners(r.Name()+" "+q.Ref, 1) {
@@ -104,7 +108,7 @@ func (s *Source) fetchManifest(ctx context.Context, r mirror.Request, ref string
 			}
 		}
 		if m := got.Manifest; err == nil && m.Digest == ztoc.DigestOf(m.Body) && (d == "" || d == m.Digest) {
-			s.saveManifest(m)
+			s.Catalog.SaveManifest(m)
 			return m, nil
 		}
 	}
@@ -114,29 +118,18 @@ func (s *Source) fetchManifest(ctx context.Context, r mirror.Request, ref string
 	if r.Credential.Empty() {
 		s.Authz.MarkPublic(doc.Digest)
 	}
-	s.saveManifest(doc)
+	s.Catalog.SaveManifest(doc)
 	return doc, nil
 }
 
-// saveManifest stores a manifest after a line with its media type.
-func (s *Source) saveManifest(doc origin.Manifest) {
-	if strings.ContainsRune(doc.MediaType, '\n') {
-		return
-	}
-	content := append([]byte(doc.MediaType+"\n"), doc.Body...)
-	if err := s.Cache.Store.PutBytes(store.KindManifest, doc.Digest.Hex(), content); err != nil {
-		s.Node.Log.Debug("cannot cache a manifest", "cause", err)
-	}
-}
-
-// publicManifest never returns a private manifest: the registry that named its digest may be the client's own.
-func (s *Source) publicManifest(d ztoc.Digest) (origin.Manifest, bool) {
-	if d == "" || !s.Authz.IsPublic(d) {
+// privateManifest returns what the client's repository has served before, if the client has credentials. Without them, a download
+// is what shows that a manifest is public.
+func (s *Source) privateManifest(r mirror.Request, d ztoc.Digest) (origin.Manifest, bool) {
+	name, err := origin.ParseReference(r.Name())
+	if err != nil || r.Credential.Empty() {
 		return origin.Manifest{}, false
 	}
-	b, _ := s.Cache.ReadFile(store.KindManifest, d.Hex(), origin.MaxDocument+256)
-	mediaType, body, ok := bytes.Cut(b, []byte("\n"))
-	return origin.Manifest{MediaType: string(mediaType), Digest: d, Body: body}, ok && ztoc.DigestOf(body) == d
+	return s.Catalog.ServedManifest(name, d)
 }
 
 // recordImage remembers the sizes of a manifest's blobs, and tells the cache that they belong together.

@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
 	"github.com/muster-hpc/muster/agent/internal/swarm/backoff"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
+	"github.com/muster-hpc/muster/agent/internal/swarm/catalog"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/internal/swarm/telemetry"
 	"github.com/muster-hpc/muster/agent/mirror"
@@ -101,8 +102,10 @@ func newSource(t *testing.T, network *peer.Memory, name string, g *testRegistry)
 		Log: telemetry.New(name, discard, discard), Timeout: time.Minute, Seed: func(string) bool { return true },
 	})
 	cache := blob.NewCache(st)
+	access := authz.New(node, cache)
 	source.Source = New(t.Context(), Options{
-		Node: node, Cache: cache, Authz: authz.New(node, cache), Backoff: new(backoff.Table), Repository: g.open,
+		Node: node, Cache: cache, Authz: access, Backoff: new(backoff.Table), Repository: g.open,
+		Catalog: catalog.New(catalog.Options{Node: node, Cache: cache, Authz: access}),
 		Allowed: func(string) error { return nil }, Serves: func() bool { return true }, Requests: 4,
 	})
 	check(t, node.Listen(name+":1"))
@@ -144,6 +147,23 @@ func TestPublicImageIsFetchedOnce(t *testing.T) {
 	}
 	if g.manifests.Load() != 1 || g.bytes.Load() != int64(len(g.layer)) {
 		t.Errorf("the registry sent %d manifests and %d bytes", g.manifests.Load(), g.bytes.Load())
+	}
+}
+
+func TestPrivateManifestIsDownloadedOnce(t *testing.T) {
+	g := newTestRegistry(1000, true)
+	s, digest := newSource(t, peer.NewMemory(), "a", g), string(g.manifest().Digest)
+	for _, ref := range []string{"latest", digest} {
+		_, err := s.Manifest(t.Context(), alice, ref)
+		check(t, err)
+	}
+	if n := g.manifests.Load(); n != 1 {
+		t.Errorf("%d downloads", n)
+	}
+	other := alice
+	other.Credential.Password = "wrong"
+	if _, err := s.Manifest(t.Context(), other, digest); err == nil {
+		t.Error("the manifest was served without the registry's consent")
 	}
 }
 

@@ -47,6 +47,7 @@ type Catalog struct {
 	Options
 	images     *lru.Cache[ztoc.Digest, recent] // by imageKey
 	downloads  sync.Map                        // pull ID → *download
+	served     memo.Map[string, bool]          // see NoteServed
 	proofs     memo.Flight[ztoc.Digest, []byte]
 	fileLayers memo.Flight[fileAccess, []origin.Descriptor]
 }

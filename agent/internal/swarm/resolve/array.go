@@ -114,5 +114,5 @@ func (r *Resolver) Anonymous(ctx context.Context, ref, platform string) (origin.
 	if err != nil {
 		return origin.Image{}, err
 	}
-	return repo.Resolve(ctx, platform)
+	return r.resolveServed(ctx, repo, platform)
 }

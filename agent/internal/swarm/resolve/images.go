@@ -71,7 +71,25 @@ func (c *cachingRepository) resolve(ctx context.Context, platform string) (origi
 			return img, nil
 		}
 	}
-	return c.Repository.Resolve(ctx, platform)
+	return c.r.resolveServed(ctx, c.Repository, platform)
+}
+
+// resolveServed resolves a reference without downloading the manifests that the node's mirror has just served.
+func (r *Resolver) resolveServed(ctx context.Context, repo origin.Repository, platform string) (origin.Image, error) {
+	ref := repo.Reference()
+	if _, served := r.Catalog.ServedManifest(ref, ref.Digest); !served {
+		return repo.Resolve(ctx, platform)
+	}
+	_, err := repo.Digest(ctx, string(ref.Digest)) // verifies the user's access
+	switch {
+	case origin.Unavailable(err):
+		return origin.Image{}, err
+	case err != nil: // some registries refuse only HEAD requests
+		return repo.Resolve(ctx, platform)
+	}
+	return origin.ResolveDigest(ctx, repo, ref.Digest, platform, func(d ztoc.Digest) (origin.Manifest, bool) {
+		return r.Catalog.ServedManifest(ref, d)
+	})
 }
 
 func (c *cachingRepository) Referrers(ctx context.Context, subject ztoc.Digest, kind string) (origin.Referrers, error) {
