@@ -3,6 +3,7 @@ package agent_test
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"io"
 	"math/rand/v2"
 	"net/http"
@@ -11,6 +12,8 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 
 	"github.com/muster-hpc/muster/agent"
@@ -155,6 +158,24 @@ func TestJobOnAnotherNodeGetsAFileFromItsHolder(t *testing.T) {
 				t.Errorf("the second job read %d bytes from the file system", read)
 			}
 		})
+	}
+}
+
+func TestArrayReadsAFileOnce(t *testing.T) {
+	w := newWorld(t)
+	size := int64(len(w.imageFile(32 << 20)))
+	nodes := w.mirrors(4, patient)
+	var read atomic.Int64
+	var tasks sync.WaitGroup
+	for i := range 2 * len(nodes) {
+		tasks.Go(func() {
+			q := control.StageRequest{Job: fmt.Sprint("task", i), Ready: control.Complete, NoMount: true, UID: -1}
+			read.Add(w.prologs(nodes[i/2:i/2+1], q)[0].Hosts[0].Bytes.Origin)
+		})
+	}
+	tasks.Wait()
+	if got := read.Load(); got < size || got > size*12/10 {
+		t.Errorf("the tasks read %d bytes of a file of %d", got, size)
 	}
 }
 

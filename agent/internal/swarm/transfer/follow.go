@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -36,10 +37,10 @@ func (f *follower) lookUp() map[int]cluster.Ancestry {
 	ref, err := origin.ParseReference(p.Spec.Image)
 	resolver := p.Host(f.resolver)
 	switch {
-	case err != nil || ref.IsLocal() || f.node.Gossip() == nil || resolver < 0:
+	case err != nil || ref.Layout != "" || f.node.Gossip() == nil || resolver < 0:
 		return nil
 	case resolver == p.Me:
-		return f.join(ref.Registry)
+		return f.join(authz.RegistryOf(p.Spec.Image))
 	case !slices.Contains(p.Seeds(), p.Me):
 		return nil
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync/atomic"
 
 	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
@@ -72,7 +73,8 @@ func (v *Service) open(ctx context.Context, from peer.Asker, s *Session, d ztoc.
 		return nil, peer.ErrNotHere
 	}
 	err = v.Authz.MayServe(ctx, from, access, b.Ref)
-	if err == nil && s == nil && b.leader == nil && from.Plan != "" && b.prefetch && !b.Complete() {
+	lacksPlan := s == nil && from.Plan != "" && !strings.HasPrefix(from.Plan, pullPrefix) // a pull that has ended serves what it has cached
+	if err == nil && lacksPlan && b.prefetch && !b.Complete() {
 		err = peer.ErrNotHere // makes the peer send its plan
 	}
 	if err != nil {
