@@ -102,7 +102,7 @@ func (m *Member) Open(ctx context.Context, q control.StageRequest, o image.Optio
 	if err != nil {
 		return nil, err
 	}
-	request.OwnFiles = true
+	request.OwnFiles, request.OwnCopy = true, q.OwnCopy
 	j, err := m.swarm.Begin(request)
 	if err != nil {
 		return nil, err
@@ -128,7 +128,7 @@ func (m *Member) Open(ctx context.Context, q control.StageRequest, o image.Optio
 	}
 	j.AddMountWait(time.Since(staged))
 	plan := j.Plan()
-	opened.Offline = plan.Offline
+	opened.Offline, opened.Fallback = plan.Offline, plan.Fallback
 	// OpenOwn finds the layer indexes in the cache, so it reports them as already cached (ModeKept). Correct this to ModePulled for the
 	// layers that this job has just downloaded and indexed.
 	for i, l := range opened.Layers {

@@ -109,7 +109,8 @@ type Outcome struct {
 	Over  bool          // the scheduler has ended the job meanwhile
 	Took  time.Duration
 
-	Offline bool // the registry has not confirmed the image's version
+	Offline  bool   // the registry has not confirmed the image's version
+	Fallback string // a sentence for the user if staging took a slower way than usual
 }
 
 // A Verdict is what becomes of the job.

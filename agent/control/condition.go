@@ -10,13 +10,9 @@ import (
 
 // A LeaseCondition tells the agent when to decline a lease (a request to serve an image to the caller) in order to avoid a download.
 //
-// For example, the caller may already have the image in its own cache. The agent would still have to download the image, because the agent
-// checks access rights against the registry that sent the data, and cannot tell where the caller's copy came from.
-//
 // Only single-node leases may have a condition. Agents up to release 0.2.0 ignore the condition.
 type LeaseCondition struct {
-	// CallerHas lists the blobs in the caller's own caches; see AddBlob. The agent declines the lease if the caller has all layers and the
-	// agent would have to download a layer from the registry.
+	// CallerHas lists the blobs in the caller's own caches; see AddBlob. Only agents of release 0.3.0 decline a lease because of it.
 	CallerHas []string `json:"callerHas,omitempty"`
 	// CachedOnly makes the agent decline the lease unless its own cache has all layers.
 	CachedOnly bool `json:"cachedOnly,omitempty"`

@@ -42,6 +42,8 @@ type LeasedImage struct {
 	Reuse []byte `json:"reuse,omitempty"`
 	// Offline is as in image.Image. Of a job's nodes, only the one that has resolved the image reports it.
 	Offline bool `json:"offline,omitempty"`
+	// Fallback is as in HostState.
+	Fallback string `json:"fallback,omitempty"`
 	// Store is the directory of the agent's cache. Older agents leave it empty.
 	Store string `json:"store,omitempty"`
 }

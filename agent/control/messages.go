@@ -58,6 +58,9 @@ type StageRequest struct {
 	// OwnFiles makes a node fail if a path leads to other files there than on the node that has resolved it. By default,
 	// all nodes show that node's files.
 	OwnFiles bool `json:"ownFiles,omitempty"`
+	// OwnCopy says that the caller of Lease has a complete copy of the image. The lease then fails at once if the registry is unavailable
+	// and the agents lack the image.
+	OwnCopy bool `json:"ownCopy,omitempty"`
 	// Condition says when the agent must decline a lease. Requests other than Lease ignore it.
 	Condition LeaseCondition `json:"condition,omitzero"`
 	// Step names the job step, or the job inside a Flux batch, for reports.
@@ -101,6 +104,8 @@ type HostState struct {
 	Incomplete string `json:"incomplete,omitempty"`
 	// Offline says that this node has resolved the image from its cache, because the registry was slow or down.
 	Offline bool `json:"offline,omitempty"`
+	// Fallback is a sentence for the user if this node has taken a slower way than usual. It has the cause and the remedy.
+	Fallback string `json:"fallback,omitempty"`
 	// Seeds is what each seed outside the job had fetched for it when this node last heard from that seed.
 	Seeds map[string]Sources `json:"seeds,omitempty"`
 }

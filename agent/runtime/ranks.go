@@ -10,6 +10,9 @@ import (
 	"os/exec"
 	"sync"
 	"syscall"
+	"time"
+
+	"github.com/muster-hpc/muster/internal/await"
 )
 
 // A Lease is one rank's use of the mount that the ranks on a node share.
@@ -53,12 +56,19 @@ func startServer(ctx context.Context, at rendezvous, listener *os.File, args []s
 	}
 	err = cmd.Start()
 	_ = listener.Close()
-	if err == nil {
-		go func() { _ = cmd.Wait() }()
-		m, err = w.await(ctx)
-	}
 	if err != nil {
 		_ = w.Close()
+		return w, m, err
+	}
+	running, exited := context.WithCancel(ctx)
+	go func() {
+		defer exited()
+		_ = cmd.Wait()
+	}()
+	m, err = w.await(ctx)
+	if err != nil {
+		_ = w.Close()
+		_ = await.Sleep(running, time.Second) // this process copies the server's last messages
 	}
 	return w, m, err
 }

@@ -94,6 +94,9 @@ func (a *app) stage(ctx context.Context, q control.StageRequest) error {
 		slog.Warn(outage.Warning, "image", q.Image)
 	}
 	for _, h := range report.Hosts {
+		if h.Fallback != "" {
+			slog.Warn(h.Fallback, "image", q.Image)
+		}
 		if h.Phase == control.PhaseFailed {
 			return control.Errorf(max(h.Code, 1), "%d of %d nodes failed, first %s: %s",
 				report.Failed, len(report.Hosts), h.Host, strings.TrimPrefix(h.Error, "node "+h.Host+": "))

@@ -145,7 +145,7 @@ func (l *Lease) open(ctx context.Context, g grant, lo LeaseOptions, o image.Opti
 	if l.revoked {
 		return nil, errors.Join(ztoc.ErrIndex, img.Close())
 	}
-	img.Offline = g.Offline
+	img.Offline, img.Fallback = g.Offline, g.Fallback
 	l.image = img
 	return img, nil
 }
@@ -212,7 +212,7 @@ func (l *Lease) keep(ctx context.Context, q control.StageRequest, progress *imag
 		return
 	}
 	// The job's other nodes are not starting now, and the tag may have moved.
-	q.Hosts, q.Condition.CallerHas = nil, nil
+	q.Hosts, q.Condition.CallerHas, q.OwnCopy = nil, nil, false
 	q.Waited = -1 // the program is already running
 	if ref := first.resolved.Ref; !ref.IsFile() {
 		q.Image = ref.WithDigest(first.resolved.Digest).String()

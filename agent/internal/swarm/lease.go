@@ -25,7 +25,7 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 		sw.Log.Audit("refused", "image", q.Image, "caller", c.String(), "cause", err.Error())
 		return err
 	}
-	request.Leased, request.OwnFiles, request.Condition = true, true, q.Condition
+	request.Leased, request.OwnFiles, request.Condition, request.OwnCopy = true, true, q.Condition, q.OwnCopy
 	if q.Condition.CachedOnly {
 		return sw.leaseCached(ctx, c, request, send)
 	}
@@ -127,7 +127,7 @@ func leasedImage(ctx context.Context, j *Job, began time.Time) (*control.LeasedI
 			leased.Indexes[l.Digest] = index
 		}
 	}
-	leased.Offline, leased.Store = j.Plan().Offline, st.Dir()
+	leased.Offline, leased.Fallback, leased.Store = j.Plan().Offline, j.Plan().Fallback, st.Dir()
 	j.donors.addTo(leased)
 	leased.Resolved, err = image.EncodeImage(img)
 	return leased, err

@@ -92,7 +92,7 @@ func (j *Job) use(p *resolve.Plan, generated resolve.Generated) error {
 		return err
 	}
 	j.Progress.Update(func(s *control.HostState) {
-		s.Retrying, s.Incomplete, s.Offline = "", "", p.Offline
+		s.Retrying, s.Incomplete, s.Offline, s.Fallback = "", "", p.Offline, p.Fallback
 		if s.Total = p.Size; p.Spec.KnowsFirst() {
 			s.Start = control.StartProfile
 		}

@@ -1,37 +1,57 @@
 package resolve
 
 import (
+	"cmp"
 	"context"
 	"slices"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// checkCondition declines a lease whose control.LeaseCondition forbids the download of img.
-func (r *Resolver) checkCondition(ctx context.Context, q Request, img origin.Image) error {
+// checkRegistry fails a lease at once if its caller has a copy of the image, this node knows no version, and the registry is unavailable.
+func (r *Resolver) checkRegistry(ctx context.Context, q Request, repo origin.Repository) error {
+	if !q.OwnCopy || r.lastUse(q).Digest() != "" {
+		return nil
+	}
+	ref := repo.Reference()
+	return probe(ctx, func(ctx context.Context) error {
+		_, err := repo.Digest(ctx, cmp.Or(string(ref.Digest), ref.Tag))
+		return err
+	})
+}
+
+// checkLayers fails a lease that forbids a download, or whose caller has a copy of the image while the agents cannot get its layers.
+func (r *Resolver) checkLayers(ctx context.Context, q Request, repo origin.Repository, img origin.Image) error {
 	if q.Condition.CachedOnly && len(r.missingLayers(img)) > 0 {
 		return control.Decline(img.Digest)
 	}
-	// The caller needs the agent if the caller's caches lack a layer. It also needs the agent to resolve the image name if this node
-	// cannot reach the registry (only seed nodes can).
-	if !q.callerHas(img) || !r.Node.Seed(r.Node.Name) {
+	if !q.OwnCopy {
 		return nil
 	}
 	missing := r.missingLayers(img)
 	holders := r.Node.Holders(ctx, missing...)
-	if slices.ContainsFunc(missing, func(d ztoc.Digest) bool { return len(holders[d]) == 0 }) {
-		r.recordDeclined(q, img)
-		return control.Decline(img.Digest)
+	i := slices.IndexFunc(missing, func(d ztoc.Digest) bool { return len(holders[d]) == 0 })
+	if i < 0 {
+		return nil
 	}
-	return nil
+	return probe(ctx, func(ctx context.Context) error {
+		_, err := authz.ReadSample(ctx, repo, missing[i], ztoc.Range{End: 1})
+		return err
+	})
 }
 
-// callerHas reports whether the process that requests the lease has cached all layers of img.
-func (q Request) callerHas(img origin.Image) bool {
-	return !slices.ContainsFunc(img.Layers, func(l origin.Descriptor) bool { return !q.Condition.HasBlob(l.Digest) })
+// probe makes a request with a short timeout. It returns an error only if the registry is unavailable.
+func probe(ctx context.Context, request func(context.Context) error) error {
+	ctx, cancel := origin.FailFast(ctx)
+	defer cancel()
+	if err := request(ctx); origin.Unavailable(err) {
+		return err
+	}
+	return nil
 }
 
 func (r *Resolver) missingLayers(img origin.Image) (missing []ztoc.Digest) {

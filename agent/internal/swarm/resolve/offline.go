@@ -10,7 +10,6 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/planner"
 )
@@ -40,28 +39,10 @@ func (r *Resolver) RecordUse(q Request, p *Plan, img origin.Image) {
 		}
 	}
 	r.lastUse(q).Record(img.Digest)
-	_ = r.Image.Store.Delete(store.KindRef, r.declinedKey(q))
-}
-
-// declinedKey returns the cache key of the marker file that recordDeclined writes. RecordUse deletes the file when the user next runs the
-// image through this agent.
-func (r *Resolver) declinedKey(q Request) string { return r.lastUse(q).Key + "-declined" }
-
-// recordDeclined records that the agent declined to serve img, which the user has already cached elsewhere. It also records img as the
-// version that the user last ran, so that the agent does not serve an older version during a registry outage. Write errors are ignored, as
-// in outage.LastUse.Record.
-func (r *Resolver) recordDeclined(q Request, img origin.Image) {
-	_ = r.Image.Store.PutBytes(store.KindRef, r.declinedKey(q), []byte("declined"))
-	r.lastUse(q).Record(img.Digest)
 }
 
 // usableOffline reports whether the user may have a cached image without the registry's confirmation.
 func (r *Resolver) usableOffline(q Request, img origin.Image) bool {
-	// If the agent declined to serve this image last time, some layers may exist only in the user's own caches. A job that cannot read
-	// those caches would hang until the registry is back, so reject its request.
-	if r.Image.Store.Has(store.KindRef, r.declinedKey(q)) && !q.callerHas(img) && !q.Pulled && len(r.missingLayers(img)) > 0 {
-		return false
-	}
 	return q.UID == 0 || r.Authz.ImageAllowed(pinned(img), q.UID) || r.lastUse(q).Digest() == img.Digest
 }
 

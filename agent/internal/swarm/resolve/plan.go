@@ -34,6 +34,7 @@ type Plan struct {
 	Size       int64         // of Layers
 	Donors     []int         // numbers of the layers that are not the image's; see package reuse
 	NotLazy    string        // why layers must be fetched before mounting; known only on the resolver
+	Fallback   string        // see image.Image; likewise
 	Offline    bool          // the registry has not confirmed the image; likewise
 	FileBytes  int64         // read from the image file to resolve it; known only on the resolver
 	LayerWait  time.Duration // the part of resolving that was spent fetching small layers; known only on the resolver

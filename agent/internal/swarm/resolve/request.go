@@ -48,6 +48,8 @@ type Request struct {
 	// Step and Waited are those of control.StageRequest. They differ between nodes, and are not sent to peers.
 	Step   string        `json:"-"`
 	Waited time.Duration `json:"-"`
+	// OwnCopy is as in control.StageRequest.
+	OwnCopy bool `json:"ownCopy,omitempty"`
 	// Here means that the image is requested and released separately on each node, for example by a scheduler's prolog and epilog.
 	Here bool `json:"here,omitempty"`
 	// OwnFiles marks the request of a command for which a path means each node's own file. If that is not the resolver's,

@@ -87,7 +87,7 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 			return err
 		}
 		p.NotLazy, p.Offline, p.FileBytes, p.confirmed = res.notLazy, res.offline, res.fileBytes, res.confirmed
-		p.LayerWait = res.layerWait
+		p.LayerWait, p.Fallback = res.layerWait, res.fallback
 		if n := p.LargestUnindexed(); n >= 0 && len(p.Nodes) > len(q.Hosts) { // only an outside seed knows the details
 			p.NotLazy = fmt.Sprintf("layer %s has no index", p.Spec.Blobs[n].Digest)
 		}
@@ -296,7 +296,7 @@ func (x *Resolution) Regenerate(ctx context.Context, q Request, d ztoc.Digest) (
 		return b, nil
 	}
 	if x.regenerated[d] == nil {
-		q.Condition = control.LeaseCondition{} // The lease has already been granted.
+		q.Condition, q.OwnCopy = control.LeaseCondition{}, false // The lease has already been granted.
 		res, err := x.r.resolve(ctx, q, new(stopwatch.Stopwatch))
 		if err != nil {
 			return nil, err

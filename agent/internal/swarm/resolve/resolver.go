@@ -95,6 +95,7 @@ type result struct {
 	offered   bool
 	generated Generated
 	notLazy   string
+	fallback  string
 	offline   bool
 	fileBytes int64
 	layerWait time.Duration
@@ -116,13 +117,16 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 	if isFile {
 		defer file.Close()
 	}
+	if err := r.checkRegistry(ctx, q, repo); err != nil {
+		return res, err
+	}
 	registry, o := authz.RegistryOf(ref), r.imageOptions(q)
 	accepted := ref != q.Image && r.Authz.ImagePublic(ref)
 	search := r.search(q)
 	peers := untimedSearch{search, originWait}
 	o.Repo = &cachingRepository{Repository: repo, r: r, search: peers, registry: registry, needIndex: q.Lazy}
 	o.PeerIndexes = peers.Indexes
-	o.OnResolved = func(img origin.Image) error { return r.checkCondition(ctx, q, img) }
+	o.OnResolved = func(img origin.Image) error { return r.checkLayers(ctx, q, repo, img) }
 	o.Platform, o.Layers, o.RequireLazy, o.AskAlways = q.Platform, q.Layers, q.Lazy, !accepted && !q.Pulled
 	firstLayerRequest := sync.OnceValue(time.Now)
 	o.OnFetch = func(fetch.Event) { firstLayerRequest() }
@@ -162,6 +166,7 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 		return res, err
 	}
 	res.notLazy, res.offline, res.token, res.confirmed = found.Whole, found.Offline, search.Token(), search.Confirmed()
+	res.fallback = found.Fallback
 	donation := earlier.use(ctx)
 	if found.Profile == nil {
 		found.Profile = found.Hints

@@ -37,6 +37,7 @@ type Record struct {
 	Revision string `json:"revision,omitempty"` // under which a named container's image is staged
 	Dir      string `json:"dir,omitempty"`      // the job's working directory
 	Nodes    string `json:"nodes,omitempty"`    // of the step that has created a named container, as a host list
+	Fallback string `json:"fallback,omitempty"` // see jobhooks.Outcome
 	Offline  bool   `json:"offline,omitempty"`  // the registry has not confirmed the image's version
 }
 

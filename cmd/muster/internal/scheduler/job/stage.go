@@ -89,7 +89,7 @@ func (a Stager) request(ctx context.Context, j jobhooks.Job, secret map[string]s
 	}
 	report, err := a.Client.Stage(ctx, q, func(e control.StageEvent) {
 		for _, h := range e.Hosts {
-			o.Mount, o.Ready, o.Offline = h.Mount, h.Ready, h.Offline
+			o.Mount, o.Ready, o.Offline, o.Fallback = h.Mount, h.Ready, h.Offline, h.Fallback
 			each(h)
 		}
 	})

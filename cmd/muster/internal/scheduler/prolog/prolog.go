@@ -67,7 +67,7 @@ func (r *Hooks) mountFor(ctx context.Context, p prolog) (v jobhooks.Verdict, o j
 	if o.Code != 0 {
 		message = jobhooks.Message(j, o)
 	}
-	record.Rootfs, record.Code, record.Offline = o.Mount, o.Code, o.Offline
+	record.Rootfs, record.Code, record.Offline, record.Fallback = o.Mount, o.Code, o.Offline, o.Fallback
 	if v != jobhooks.Retry && v != jobhooks.Elsewhere { // steps retry transient failures
 		record.Error = message
 	}

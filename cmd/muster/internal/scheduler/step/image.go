@@ -145,9 +145,7 @@ func (r *Hooks) mountedImage(ctx context.Context, s *step, image string) (string
 	if record.Error != "" && record.Code != control.CodeUnauthorized { // the job's environment may have other credentials
 		return "", errors.New(strings.TrimPrefix(record.Error, "muster: "))
 	}
-	if record.Offline {
-		r.warnOffline(image)
-	}
+	r.warn(image, record.Offline, record.Fallback)
 	tree := record.Rootfs
 	if tree == "" {
 		// Set s.listed before staging, so that the image is released even if staging fails.
@@ -163,8 +161,14 @@ func (r *Hooks) mountedImage(ctx context.Context, s *step, image string) (string
 	return tree, nil
 }
 
-func (r *Hooks) warnOffline(image string) {
-	r.plugin.say("image %s: %s", image, outage.Warning)
+// warn tells the user how staging has differed from the usual. Only the node that has resolved the image knows that.
+func (r *Hooks) warn(image string, offline bool, fallback string) {
+	if offline {
+		r.plugin.say("image %s: %s", image, outage.Warning)
+	}
+	if fallback != "" {
+		r.plugin.say("image %s: %s", image, fallback)
+	}
 }
 
 // checkMounted keeps a step from entering the empty directory under a mount that it cannot see.
