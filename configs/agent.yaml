@@ -64,6 +64,9 @@ run:
   # The tasks of a job share one pull of an image, for 'muster run' and 'muster activate'. Each node listens on a TCP
   # port between 20000 and 31999 while they run.
   share: true
+  # Commands on a single node also get a SIF or squashfs on a shared file system from the node's agent, so that the
+  # tasks of an array read it once between them. Leave it off if the file system is fast.
+  share-files: false
 
 log:
   # debug, info, warn or error

@@ -159,6 +159,7 @@ func TestWrapperDuringOutage(t *testing.T) {
 	s.download(activate+"apptainer pull a.sif $IMAGE", "is written to")
 	s.proxy.Inject(registry.Match{}, 0, down)
 	s.download(activate+"MUSTER_ORIGIN_RESOLVE_PATIENCE=1s "+readData, "using the cached version.*version 2")
+	s.download(activate+"MUSTER_ORIGIN_RESOLVE_PATIENCE=1h "+readData, "using the cached version.*version 2") // only the first start retries
 
 	push("version 3")
 	s.proxy.Clear()

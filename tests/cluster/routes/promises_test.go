@@ -1,6 +1,7 @@
 package routes
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"net/http"
@@ -29,6 +30,10 @@ var promises = []promise{
 	{name: "rest arrives", check: restArrives, whyNot: unlessImage("a shared directory has no registry")},
 	{name: "cache is used", check: cacheIsUsed},
 	{name: "one copy", check: oneCopy},
+	{name: "one manifest", check: oneManifest, whyNot: unlessImage("a shared directory has no registry")},
+	{name: "fallback is told", check: fallbackIsTold, whyNot: func(c column) string {
+		return cmp.Or(unlessImage("a shared directory has no index")(c), exceptContainerd("muster cannot write to a container's output")(c))
+	}},
 	{name: "one version", check: oneVersion, whyNot: func(c column) string {
 		if c.nodes == 1 {
 			return "one node has no other to differ from"
@@ -136,17 +141,20 @@ func cacheIsUsed(c *cell) {
 			expectNoDownload(src)
 		})
 	}
-	if c.agents && c.nodes > 1 {
-		c.omit("agents must not read a user's cache, and without its agents a step would wait for late nodes")
-		return
-	}
 	c.part("after muster pull", func() {
 		src := c.newSource(small)
 		for _, h := range c.hosts {
 			c.mustRun(h, "muster pull "+src.image+" "+c.newDir("pulled")+"/image.sif")
 		}
+		if copies := src.copies(); c.agents && copies > 1.1 {
+			c.errorf("the pulls took %.2f copies", copies)
+		}
 		expectNoDownload(src)
 	})
+	if c.agents {
+		c.omit("agents must not read a user's cache, so they download once what only that has")
+		return
+	}
 	c.part("with the layers in Apptainer's cache", func() {
 		src := c.newSource(small)
 		// Apptainer keeps the blobs that it has pulled in an OCI layout.

@@ -49,6 +49,7 @@ type Config struct {
 		Runtime      string `mapstructure:"runtime" help:"container runtime: runc, crun, bwrap, ch-run, apptainer or builtin"`
 		WritableSize Size   `mapstructure:"writable-size" help:"memory limit of the container's writable layer; 0: half of the memory"`
 		Share        bool   `mapstructure:"share" help:"share pulls through the node's agent or, without one, between a job's tasks over TCP"`
+		ShareFiles   bool   `mapstructure:"share-files" help:"single-node commands also get image files on a shared file system from the node's agent"`
 	} `mapstructure:"run"`
 	Log struct {
 		// Level is debug, info, warn or error.

@@ -21,6 +21,8 @@ type Destination struct {
 	// IsDirectory is true if Location is a directory. Replacing an entry there is cheap, so the startup profile is rewritten as it grows. A
 	// registry would keep every version, so it receives the profile only when the program pauses or ends.
 	IsDirectory bool
+	// IsOwn is true for one of the user's own directories, which also gets a copy of an attached index.
+	IsOwn bool
 	// Sources lists where to look for indexes that the user has built on other nodes. Those indexes are also published to Location.
 	Sources []origin.IndexLocation
 }
@@ -59,6 +61,9 @@ func (i *Image) Publish(destinations []Destination) {
 		p.writers.Go(func() {
 			err := publisher.PutIndexes(ctx, d.Sources)
 			indexes.Done()
+			if err == nil && d.IsOwn {
+				err = publisher.PutAttached(ctx)
+			}
 			if err == nil {
 				err = p.putProfiles(ctx, publisher, grown)
 			}

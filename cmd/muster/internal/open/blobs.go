@@ -2,7 +2,6 @@ package open
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"io"
 	"slices"
@@ -12,12 +11,10 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/cmd/muster/internal/userindex"
 	"github.com/muster-hpc/muster/internal/interval"
 	"github.com/muster-hpc/muster/ztoc"
 )
-
-// maxManifest is the largest manifest that registries accept.
-const maxManifest = 4 << 20
 
 // A localBlob is a blob, or a part of one, in a cache.
 type localBlob struct {
@@ -43,6 +40,7 @@ type localFirst struct {
 	caches   func() []apptainer.Cache
 	store    *store.Store                                   // Opener.NodeCache; may be nil
 	before   func(context.Context, ztoc.Digest, ztoc.Range) // Opener.BeforeFetch; may be nil
+	home     userindex.Dir                                  // keeps manifests for the user's other nodes; may be empty
 	rejected *sync.Map                                      // the set of digests for which the caches are bypassed
 }
 
@@ -52,7 +50,11 @@ func (p Opener) PreferCached(repo origin.Repository) origin.Repository {
 	if repo.Reference().IsLocal() {
 		return repo
 	}
-	return localFirst{repo, sync.OnceValue(p.caches), p.NodeCache, p.BeforeFetch, new(sync.Map)}
+	l := localFirst{Repository: repo, caches: sync.OnceValue(p.caches), store: p.NodeCache, before: p.BeforeFetch, rejected: new(sync.Map)}
+	if p.Apptainer == "" && !p.Discard { // the wrapper has its records in Apptainer's cache
+		l.home = userindex.Home()
+	}
+	return l
 }
 
 // caches returns the Apptainer caches that Open reads.
@@ -120,20 +122,6 @@ func (l localFirst) openStored(d ztoc.Digest) (_ localBlob, ok bool) {
 	whole := ztoc.Range{End: ref.Size}
 	_, present := interval.Split([]ztoc.Range{whole}, b.Missing(whole))
 	return localBlob{storedBlob{b}, b, present}, true
-}
-
-// Manifest implements origin.Repository.
-func (l localFirst) Manifest(ctx context.Context, target string) (origin.Manifest, error) {
-	cached := &mixedBody{local: l.open(ctx, ztoc.Digest(target))}
-	defer cached.Close()
-	for _, b := range cached.local {
-		body, _ := io.ReadAll(io.NewSectionReader(b, 0, maxManifest))
-		var head struct{ MediaType string }
-		if string(ztoc.DigestOf(body)) == target && json.Unmarshal(body, &head) == nil {
-			return origin.Manifest{MediaType: head.MediaType, Digest: ztoc.Digest(target), Body: body}, nil
-		}
-	}
-	return l.Repository.Manifest(ctx, target)
 }
 
 // Blob implements origin.Repository.

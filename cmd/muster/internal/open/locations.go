@@ -75,7 +75,7 @@ func (p Opener) destinations(img origin.Image, site origin.IndexLocation) (all [
 		own = userindex.Dir(p.Apptainer.Indexes())
 	}
 	if own != "" && !p.Discard {
-		all = append(all, lifecycle.Destination{Name: string(own), Location: own.For(img), IsDirectory: true})
+		all = append(all, lifecycle.Destination{Name: string(own), Location: own.For(img), IsDirectory: true, IsOwn: true})
 	}
 	if name := p.Config.Index.Location; name != "" {
 		all = append(all, lifecycle.Destination{Name: name, Location: site, IsDirectory: filepath.IsAbs(name), Sources: p.ownLocations()})

@@ -1,4 +1,4 @@
-// Package open is how every command gets an image. There are two ways, and Opener.Open chooses:
+// Package open is how every command gets an image. There are two ways, between which route.go chooses:
 //
 //   - Direct: this process reads the registry or the file.
 //   - Staged: a swarm does, which is the node's agent or else the job's own tasks (staged.go).
@@ -8,7 +8,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
+	"io"
 	"os"
 	"runtime"
 	"strings"
@@ -48,6 +48,8 @@ type Opener struct {
 	// Confirmed makes Open fail where it would fall back on the cache because the registry is slow or down. It is for
 	// results that outlive the outage, in which nothing would show that the tag was not checked.
 	Confirmed bool
+	// Notices receives the sentences about fallbacks. If it is nil, they are logged as warnings.
+	Notices io.Writer
 }
 
 // Open opens an image as people name it. With a launch, it first tries to have it staged; if that fails, or l is nil, this
@@ -56,9 +58,6 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	ref, err := parse(name)
 	if err != nil {
 		return nil, err
-	}
-	if p.StagedOnly && !p.shares(l, o) {
-		return nil, errSharingOff
 	}
 	if n := p.Config.Cores; n > 0 {
 		runtime.GOMAXPROCS(n)
@@ -70,9 +69,6 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	o.Store, err = p.Config.OpenStore()
 	if err != nil {
 		return nil, err
-	}
-	if l == nil {
-		p.copyFromAgent(ctx, ref, o)
 	}
 	var solo *soloRecord
 	if l != nil && l.Job != "" && len(l.Nodes) == 0 {
@@ -94,8 +90,8 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	return p.own(img, l, o, leave), nil
 }
 
-func (p Opener) shares(l *launch.Launch, o image.Options) bool {
-	return l != nil && p.Config.Run.Share && !o.RequireLazy && !p.Confirmed
+func (p Opener) shares(o image.Options) bool {
+	return p.Config.Run.Share && !o.RequireLazy && !p.Confirmed
 }
 
 // open opens an image through the agent or together with other nodes. If sharing is disabled or fails, this process opens the image
@@ -103,27 +99,29 @@ func (p Opener) shares(l *launch.Launch, o image.Options) bool {
 func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref origin.Reference, o image.Options) (img *image.Image, leave func(), err error) {
 	last := outage.LastUseOf(o.Store, uint32(os.Geteuid()), ref, o.Platform)
 	o.LastDigest = last.Digest()
-	if p.shares(l, o) {
-		img, leave, err = p.staged(ctx, *l, ref, o)
-		// If the registry was unavailable, warn the user. The resolving node's own warning goes to a log that the user does not see.
-		if err == nil && img.Offline {
-			o.Log.Warn(outage.Warning, "image", ref, "digest", img.Resolved.Digest)
-		}
-		if err != nil {
-			slog.Debug("not sharing the pull", "image", name, "cause", err)
-		}
+	if l == nil {
+		img, err = p.openWhole(ctx, name, ref, o)
+		return img, nil, err
 	}
-	if !p.shares(l, o) || err != nil && !p.StagedOnly && ctx.Err() == nil {
-		leave = nil
-		img, err = p.direct(ctx, name, ref, o)
-		if origin.Unavailable(err) {
-			img, err = p.fromApptainersCache(ctx, name, ref, o, err)
+	s := &start{Opener: p, launch: *l, name: name, ref: ref, options: o}
+	s.gather()
+	img, leave, err = s.open(ctx)
+	if err != nil {
+		if p.StagedOnly && ref.IsLocal() && ctx.Err() == nil { // the caller goes on with the file itself
+			s.tell(s.fallback(nil))
 		}
+		return nil, nil, err
 	}
-	if err == nil && l != nil && !img.Offline {
+	// The resolving node's own warning goes to a log that the user does not see.
+	if img.Offline && leave != nil {
+		o.Log.Warn(outage.Warning, "image", ref, "digest", img.Resolved.Digest)
+	}
+	if !img.Offline {
 		last.Record(img.Resolved.Digest)
 	}
-	return img, leave, err
+	img.Fallback = s.fallback(img)
+	s.tell(img.Fallback)
+	return img, leave, nil
 }
 
 // own wraps img in a lifecycle.Image, and publishes the image's indexes if this process is responsible for doing so. In a launch, node 0

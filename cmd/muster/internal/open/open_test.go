@@ -44,11 +44,11 @@ func TestStagedOnlyNeverOpensDirectly(t *testing.T) {
 		}
 	}
 	expect("1", jobswarm.ErrNoPeers)
-	expect("1", errAlone)
+	expect("1", outOfStep)
 	p.Config.Network.Data = []string{"absent0"} // another attempt to join would fail on this
-	expect("2", jobswarm.ErrNoPeers)
+	expect("2", nobodyCame)
 	p.Config.Run.Share = false
-	expect("3", errSharingOff)
+	expect("3", sharingOff)
 }
 
 func TestMembersPreferLocalBlobs(t *testing.T) {

@@ -6,92 +6,140 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
-	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
-	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
-var (
-	errAlone      = errors.New("no agent and no other node")
-	errSharingOff = errors.New("sharing is off")
-)
+// A start is one launch's request for an image on this node.
+type start struct {
+	Opener
+	launch  launch.Launch
+	name    string // as the user wrote it
+	ref     origin.Reference
+	options image.Options
 
-// staged opens an image through the node's agent. Without a usable agent, it shares the download with the launch's other nodes, which also
-// call staged.
-//
-// The nodes wait for each other only the first few times that they open an image (see maxSharedStarts). Otherwise, tasks that start
-// containers in a loop would wait for the slowest task in every iteration.
-func (p Opener) staged(ctx context.Context, l launch.Launch, ref origin.Reference, o image.Options) (_ *image.Image, leave func(), err error) {
-	o.OnReadWait = nil // A shared download keeps its own record of how long reads wait.
-	var version hostpath.Version
-	// Nodes share a local image only if they compute the same version for it (see groupOf). A cache directory (IsLargeFiles) may change
-	// while the nodes start. Leave its version empty, so that the nodes still share the directory.
-	if ref.File != "" && !ref.IsLargeFiles() {
-		version, err = hostpath.VersionOf(ref.File)
-		if err != nil {
-			return nil, nil, err
-		}
-	}
-	// Bypass the agent if the user has disabled indexes, because the agent would still use indexes that are attached to the image.
-	useAgent := p.hasAgent() && p.Config.Index.Use
-	starts := startCounter{o.Store, fmt.Sprintln(l.Job, l.Step, l.Instance), groupOf(l, ref, o.Platform, version)}
-	isMultiNode := len(l.Nodes) > 0
-	var earlier int
-	if isMultiNode {
-		earlier = starts.add()
-	}
-	switch {
-	case earlier == 0:
-	// This launch has opened the image before. Do not wait for the other nodes again if the limit is reached or waiting gains nothing.
-	// Agents and the Apptainer wrapper (p.Apptainer, p.StagedOnly) share downloads without waiting, and a local image needs no download.
-	case earlier == maxSharedStarts || useAgent || p.Apptainer != "" || p.StagedOnly || ref.IsLocal():
-		l.Nodes = nil
-	default:
-		l.Step = fmt.Sprint(l.Step, " start ", earlier+1)
-		defer starts.stopIfSlow(time.Now())
-	}
-	// An agent gains a single node nothing on an image file, but it may have a directory, and keeps one copy for all users.
-	if len(l.Nodes) == 0 && (!useAgent || ref.IsLocal() && !version.IsDir() && !ref.IsLargeFiles()) {
-		return nil, nil, errAlone
-	}
-	q := control.StageRequest{Job: l.Job, Image: ref.String(), Platform: o.Platform}
-	q.Secret, err = registries.Secret(ctx, p.Config, ref, origin.Docker())
-	if err != nil {
-		return nil, nil, err
-	}
-	// A single-node step skips the agent if the image is already in the user's caches. A multi-node step uses the agent even then, because
-	// downloading the image once more is cheaper than having every node read it from the home directory.
-	if useAgent && !isMultiNode {
-		return p.leaseUnlessCached(ctx, ref, q, o)
-	}
-	if useAgent {
-		leased := q
-		leased.Hosts, leased.Revision = l.Nodes, revisionOf(l, ref, o.Platform, version)
-		img, leave, err := p.lease(ctx, leased, o)
-		if err == nil || len(l.Nodes) == 0 || ref.IsLocal() && p.isOtherFile(err) {
-			return img, leave, err
-		}
-		slog.Debug("not using the node's agent", "image", q.Image, "cause", err)
-	}
-	member, err := p.memberOptions(o)
-	if err != nil {
-		return nil, nil, err
-	}
-	j := jobswarm.Options{Launch: l, Group: groupOf(l, ref, o.Platform, version), Networks: p.Config.Network.Data, Member: member}
-	last := lastJoinOf(o.Store, groupOf(launch.Launch{}, ref, o.Platform, version), earlier > 0)
-	return p.withTasks(ctx, j, ref, last, q, o)
+	facts
+	version             hostpath.Version // of a local image
+	last                origin.Image     // the version that this node has cached, if any
+	stepWait, imageWait marker           // see facts
+
+	reason   reason
+	agentErr error
+	tasksErr error
 }
 
-// isOtherFile reports whether a lease has failed because this node's file is not the one that the others have.
-func (p Opener) isOtherFile(err error) bool {
-	return errors.Is(err, origin.ErrFileChanged) || p.ExitCode != nil && p.ExitCode(err) == p.ExitCode(origin.ErrDigest)
+// gather collects the facts, and counts the start.
+func (s *start) gather() {
+	ref, l, cache := s.ref, s.launch, s.options.Store
+	s.sharing = s.shares(s.options)
+	// Nodes share a local image only if they compute the same version for it (see groupOf). A cache directory (IsLargeFiles) may change
+	// while the nodes start. Leave its version empty, so that the nodes still share the directory.
+	if s.sharing && ref.File != "" && !ref.IsLargeFiles() {
+		var err error
+		s.version, err = hostpath.VersionOf(ref.File)
+		s.sharing = err == nil // opening the file reports the error
+	}
+	if !s.sharing {
+		return
+	}
+	isDirectory := s.version.IsDir() || ref.IsLargeFiles()
+	s.agent, s.parallel = s.UsesAgent(), len(l.Nodes) > 0
+	s.unsharedFile = ref.IsLocal() && !isDirectory && !s.SharesFile(ref.File)
+	s.sharedCache = s.Apptainer != "" && !ref.IsLocal() && !s.StagedOnly
+	if !s.parallel {
+		return
+	}
+	s.earlierStarts = countStart(cache, l.Instance+" "+groupOf(l, ref, s.options.Platform, s.version))
+	// A script may start its first container on all nodes and the rest on one, so later starts have a marker of their own.
+	scope := fmt.Sprintln(groupOf(launch.Launch{}, ref, s.options.Platform, s.version), s.earlierStarts > 0)
+	if s.StagedOnly { // no process stays to join in the background, which would clear the marker
+		scope += fmt.Sprintln(l.Job, l.Nodes)
+	}
+	s.stepWait, s.imageWait = newMarker(cache, "waited", l.Job, l.Step, l.Instance), newMarker(cache, "waited", scope)
+	s.stepWaited, s.imageWaited = s.stepWait.isSet(), s.imageWait.isSet()
+	if !ref.IsLocal() { // every node would have to list a directory again
+		s.last, _ = cachedVersion(ref, s.options)
+		s.cached = hasLayers(cache, s.last) && !s.StagedOnly
+	}
+}
+
+// SharesFile reports whether a job on a single node gets an image file from the node's agent.
+func (p Opener) SharesFile(path string) bool {
+	return p.Config.Run.ShareFiles && path != "" && p.UsesAgent() && IsOnAllNodes(path)
+}
+
+// IsOnAllNodes reports whether a file is on a shared file system or in the home directory.
+func IsOnAllNodes(path string) bool {
+	home := os.Getenv("HOME")
+	inHome := home != "/" && hostpath.ContainsReal(home, path)
+	return inHome || sharedfs.Contains(path)
+}
+
+// open takes the chosen route. If that fails, it chooses again without it. leave is nil if this process has opened the image by itself.
+func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err error) {
+	var way route
+	way, s.reason = choose(s.facts)
+	slog.Debug("choosing the route", "image", s.name, "reason", s.reason)
+	opensItself := way == direct || way == directServing
+	switch {
+	case opensItself && s.StagedOnly:
+		return nil, nil, errors.Join(s.agentErr, s.tasksErr, s.reason)
+	case way == direct:
+		img, err = s.fromOwnSources(ctx, s.name, s.ref, s.options, s.isLike(s.agentErr, origin.ErrUnreachable))
+		return img, nil, err
+	case way == agentAlone || way == agentWithStep:
+		img, leave, err = s.fromAgent(ctx, way)
+		s.agent, s.agentErr = false, err
+		// The nodes with a working agent have not waited for a later start.
+		s.parallel = way == agentWithStep && !s.isOtherFile(err)
+	default:
+		img, leave, err = s.fromTasks(ctx, way)
+		s.parallel, s.tasksErr = false, err
+	}
+	if err == nil || ctx.Err() != nil {
+		return img, leave, err
+	}
+	slog.Debug("not sharing the pull", "image", s.name, "cause", err)
+	return s.open(ctx)
+}
+
+// request returns the arguments for a swarm, which keeps its own record of how long reads wait.
+func (s *start) request(ctx context.Context) (q control.StageRequest, o image.Options, err error) {
+	o = s.options
+	o.OnReadWait = nil
+	q = control.StageRequest{Job: s.launch.Job, Image: s.ref.String(), Platform: o.Platform}
+	q.Secret, err = registries.Secret(ctx, s.Config, s.ref, origin.Docker())
+	return q, o, err
+}
+
+func (s *start) fromAgent(ctx context.Context, way route) (*image.Image, func(), error) {
+	q, o, err := s.request(ctx)
+	if err != nil {
+		return nil, nil, err
+	}
+	if way == agentWithStep {
+		q.Hosts, q.Revision = s.launch.Nodes, revisionOf(s.launch, s.ref, o.Platform, s.version)
+	}
+	q.OwnCopy = s.hasOwnCopy()
+	return s.lease(ctx, q, o)
+}
+
+// isOtherFile reports whether sharing has failed because this node's file is not the one that the others have.
+func (s *start) isOtherFile(err error) bool {
+	differs := errors.Is(err, origin.ErrFileChanged) || s.isLike(err, origin.ErrDigest)
+	return s.ref.IsLocal() && differs
+}
+
+// isLike compares errors by their exit codes, which is all that is left of their kind when they come from the agent.
+func (p Opener) isLike(err, kind error) bool {
+	return err != nil && p.ExitCode != nil && p.ExitCode(err) == p.ExitCode(kind)
 }
 
 // groupOf returns a name that is equal on the nodes that open the same image in the same launch.
@@ -107,14 +155,4 @@ func revisionOf(l launch.Launch, ref origin.Reference, platform string, v hostpa
 
 func imageInLaunch(l launch.Launch, ref origin.Reference, platform string) string {
 	return fmt.Sprintf("%d %q %q %q %q", os.Geteuid(), l.Job, l.Step, ref.String(), platform)
-}
-
-// firstUse reports whether the cache has no record of key yet, and adds one.
-func firstUse(cache *store.Store, key string) bool {
-	key = store.Key("job swarm " + key)
-	if cache.Has(store.KindRef, key) {
-		return false
-	}
-	_ = cache.PutBytes(store.KindRef, key, []byte("joined")) // without it, the next use waits again
-	return true
 }

@@ -20,19 +20,10 @@ func TestStartsOfALaunchAreCounted(t *testing.T) {
 	defer cache.Close()
 	for start := range maxSharedStarts + 2 {
 		for _, step := range []string{"step 1", "step 2"} {
-			if got := (startCounter{cache, step, "image"}).add(); got != min(start, maxSharedStarts) {
+			if got := countStart(cache, step); got != min(start, maxSharedStarts) {
 				t.Errorf("%s: start %d has %d earlier ones", step, start, got)
 			}
 		}
-	}
-	one, other := startCounter{cache, "step 3", "one image"}, startCounter{cache, "step 3", "another"}
-	one.stopIfSlow(time.Now())
-	if first, second := one.add(), one.add(); first != 0 || second != 1 {
-		t.Error("a fast start has ended the sharing")
-	}
-	one.stopIfSlow(time.Now().Add(-slowStart))
-	if first, second := other.add(), other.add(); first != 0 || second != maxSharedStarts {
-		t.Error("after a slow start, exactly the first start of an image must be shared")
 	}
 }
 

@@ -5,8 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
-	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -14,27 +14,39 @@ import (
 	"github.com/muster-hpc/muster/internal/outage"
 )
 
-// withTasks opens an image together with a launch's other nodes. A node that does not need them opens it directly, and
+// fromTasks opens an image together with the launch's other nodes. On the route directServing, the node opens it directly, and
 // joins in the background so that they do not wait for it.
-func (p Opener) withTasks(
-	ctx context.Context, j jobswarm.Options, ref origin.Reference, last lastJoin, q control.StageRequest, o image.Options,
-) (*image.Image, func(), error) {
-	if p.StagedOnly {
-		// No process stays to join in the background, which would clear the record. So it holds only for this job.
-		last.aloneKey = store.Key(fmt.Sprintln(last.aloneKey, j.Launch.Job, j.Launch.Nodes))
-		if o.Store.Has(store.KindRef, last.aloneKey) {
-			return nil, nil, jobswarm.ErrNoPeers
-		}
+func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(), error) {
+	q, o, err := s.request(ctx)
+	if err != nil {
+		return nil, nil, err
 	}
-	cached, suffices := last.cached(ref, o)
-	j.Cached = cached.Layers
+	member, err := s.memberOptions(o)
+	if err != nil {
+		return nil, nil, err
+	}
+	q.OwnCopy = s.StagedOnly && s.hasOwnCopy() // otherwise the members read that copy
+	l := s.launch
+	if s.earlierStarts > 0 {
+		l.Step = fmt.Sprint(l.Step, " start ", s.earlierStarts+1)
+	}
+	j := jobswarm.Options{
+		Launch: l, Group: groupOf(l, s.ref, o.Platform, s.version), Networks: s.Config.Network.Data, Member: member, Cached: s.last.Layers,
+		Brief: s.stepWaited && s.ref.IsLocal(), // giving up too early does little harm there
+	}
 	join := func(ctx context.Context, o image.Options) (*image.Image, func(), error) {
 		img, leave, err := jobswarm.Join(ctx, j, q, o)
-		last.record(err)
+		if err == nil || errors.Is(err, jobswarm.ErrNoPeers) {
+			s.imageWait.set(err != nil)
+		}
 		return img, leave, err
 	}
-	if !suffices || p.StagedOnly {
-		return join(ctx, o)
+	if way == withTasks {
+		began := time.Now()
+		img, leave, err := join(ctx, o)
+		heldUp := s.earlierStarts > 0 && time.Since(began) >= slowStart
+		s.stepWait.set(heldUp || errors.Is(err, jobswarm.ErrNoPeers))
+		return img, leave, err
 	}
 
 	var shared *image.Image
@@ -47,8 +59,9 @@ func (p Opener) withTasks(
 		defer close(joined)
 		shared, leave, joinErr = join(joining, quiet)
 	}()
-	img, err := p.openCached(ctx, ref, cached, o)
+	img, err := s.openCached(ctx, s.ref, s.last, o)
 	if err != nil {
+		s.reason = startedTogether
 		defer context.AfterFunc(ctx, cancel)()
 		<-joined
 		return shared, leave, joinErr
@@ -80,40 +93,6 @@ func (p Opener) openCached(ctx context.Context, ref origin.Reference, cached ori
 	}
 	o.Repo, o.Alone = repo, true
 	return image.OpenResolved(ctx, cached, repo, o)
-}
-
-// lastJoin is the cache's record of this node's last attempt to share an image. Losing it only costs a wait.
-type lastJoin struct {
-	cache    *store.Store
-	aloneKey string
-}
-
-// lastJoinOf returns the record of whether this node found peers the last time that it opened the image. There is one record for a launch's
-// first container and another for later containers, because a script may run its first container on all nodes and the rest on one node.
-func lastJoinOf(cache *store.Store, image string, isLaterStart bool) lastJoin {
-	if isLaterStart {
-		image += " again"
-	}
-	return lastJoin{cache, store.Key("no peers " + image)}
-}
-
-func (l lastJoin) record(err error) {
-	if err == nil {
-		_ = l.cache.Delete(store.KindRef, l.aloneKey)
-	} else if errors.Is(err, jobswarm.ErrNoPeers) {
-		_ = l.cache.PutBytes(store.KindRef, l.aloneKey, []byte("alone"))
-	}
-}
-
-// cached returns the cached version of an image, and whether waiting for peers is useless: all its layers are here, or the
-// last wait found nobody. Layers do not count for a local image, which every node would have to list again.
-func (l lastJoin) cached(ref origin.Reference, o image.Options) (_ origin.Image, suffices bool) {
-	alone := l.cache.Has(store.KindRef, l.aloneKey)
-	if ref.IsLocal() {
-		return origin.Image{}, alone
-	}
-	img, err := cachedVersion(ref, o)
-	return img, err == nil && (alone || hasLayers(l.cache, img))
 }
 
 // cachedVersion returns the version of an image that this node last ran, or else the one that it last resolved.

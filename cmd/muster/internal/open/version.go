@@ -29,7 +29,7 @@ func StepVersion(cache *store.Store, name string, found ztoc.Digest) ztoc.Digest
 	if !ok {
 		return found
 	}
-	if !firstUse(cache, fmt.Sprintln("version", step, name)) {
+	if earlier := countStart(cache, fmt.Sprintln("version", step, name)); earlier > 0 {
 		jobswarm.ReplaceVersion(step, name, string(found))
 		return found
 	}

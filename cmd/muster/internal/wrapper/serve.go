@@ -26,6 +26,7 @@ type view struct {
 	Source   source
 	Alias    string // the path by which Apptainer accesses the mount; see apptainer.NewAlias
 	Progress bool
+	Silent   bool // print no warnings
 	// StagedOnly says that a mount is of use only if other nodes or the agent share the image.
 	StagedOnly bool
 	// FileVersion is that of a SIF. Equal views share a mount, so this gives a replaced file a new one.
@@ -49,6 +50,9 @@ func Serve(ctx context.Context, opener open.Opener, args []string, p tree.Presen
 	err := errors.Join(decode(args[0], &s.view), decode(args[1], &s.launch.Lookup))
 	if err != nil {
 		return err
+	}
+	if !s.Silent {
+		opener.Notices = notes
 	}
 	if !s.Progress {
 		notes = io.Discard

@@ -14,10 +14,10 @@ import (
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
-	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/internal/jobenv"
 )
 
@@ -57,21 +57,36 @@ func (c *call) startFrom(ctx context.Context, s source) error {
 
 // lookUpOrJoin executes the real program on the image of the agent or the job's other nodes, if this node has no route to
 // the registry. A registry that accepts a connection is waited for, because their image may be outdated.
-func (c *call) lookUpOrJoin(ctx context.Context, cache apptainer.Cache) (source, error) {
-	if c.checkMountable() == nil && (c.opener.UsesAgent() || launch.IsParallel()) {
-		brief, cancel := origin.FailFast(ctx)
-		defer cancel()
-		var connected atomic.Bool
-		brief = httptrace.WithClientTrace(brief, &httptrace.ClientTrace{ConnectDone: func(_, _ string, err error) {
-			connected.CompareAndSwap(false, err == nil)
-		}})
-		s, err := c.lookUp(brief, cache)
-		if !origin.Unavailable(err) {
-			return s, err
+//
+// If the registry was unavailable the last time and the image is cached, failed requests are retried only briefly.
+func (c *call) lookUpOrJoin(ctx context.Context, cache apptainer.Cache) (s source, err error) {
+	hasPeers := c.opener.UsesAgent() || launch.IsParallel()
+	asksPeers := hasPeers && c.checkMountable() == nil
+	wasDown := c.wasRegistryDown()
+	defer func() {
+		if origin.Unavailable(err) != wasDown {
+			c.recordRegistryDown(!wasDown)
 		}
-		if !connected.Load() {
-			c.startFromPeers(ctx, s, cache)
-		}
+	}()
+	if !asksPeers && !wasDown {
+		return c.lookUp(ctx, cache)
+	}
+	brief, cancel := origin.FailFast(ctx)
+	defer cancel()
+	var connected atomic.Bool
+	brief = httptrace.WithClientTrace(brief, &httptrace.ClientTrace{ConnectDone: func(_, _ string, err error) {
+		connected.CompareAndSwap(false, err == nil)
+	}})
+	s, err = c.lookUp(brief, cache)
+	if !origin.Unavailable(err) {
+		return s, err
+	}
+	isSlow := connected.Load() && brief.Err() != nil
+	if asksPeers && !connected.Load() {
+		c.startFromPeers(ctx, s, cache)
+	}
+	if wasDown && !isSlow && c.isCached(cache.Last(s.URI)) {
+		return s, err
 	}
 	return c.lookUp(ctx, cache)
 }
@@ -96,17 +111,15 @@ func (c *call) isInStore() bool {
 // startOffline runs the version that the image's name has last led to.
 func (c *call) startOffline(ctx context.Context, s source, cache apptainer.Cache) error {
 	last := cache.Last(s.URI)
-	file := last.Find()
-	recorded, img, err := c.recordedSource(last)
-	hasLayers := err == nil && recorded.withCache(c.opener).IsInApptainersCache(img)
-	if file == "" && !hasLayers && !c.isInStore() {
+	if !c.isCached(last) {
 		if c.opener.UsesAgent() {
 			c.startFromPeers(ctx, s, cache)
 		}
 		return errors.New("the image is not cached")
 	}
 	fmt.Fprintf(os.Stderr, "muster: the registry is unavailable; using the cached version of %s\n", s.URI)
-	switch {
+	recorded, hasLayers := c.withAllLayers(last)
+	switch file := last.Find(); {
 	case file != "":
 		return c.execReal(c.WithImage(file))
 	case hasLayers:
@@ -138,15 +151,17 @@ func (c *call) startLazily(ctx context.Context, v view) error {
 	return c.mount(ctx, v)
 }
 
-func (c *call) viewOf(s source) view { return view{Source: s, Progress: c.showsProgress()} }
+func (c *call) viewOf(s source) view {
+	return view{Source: s, Progress: c.showsProgress(), Silent: c.isSet("silent")}
+}
 
 // startShared mounts a SIF that the nodes of a job would otherwise each read from a shared file system.
 func (c *call) startShared(ctx context.Context, file string) error {
 	file, err := filepath.Abs(file)
-	if err := cmp.Or(err, checkParallel(), c.checkMountable()); err != nil {
+	if err := cmp.Or(err, c.checkSharing(file), c.checkMountable()); err != nil {
 		return err
 	}
-	if !sharedfs.Contains(file) && !isInHome(file) {
+	if !open.IsOnAllNodes(file) {
 		return errors.New("the image is on the node's own disk")
 	}
 	version, err := versionOf(file)
@@ -161,7 +176,7 @@ func (c *call) startShared(ctx context.Context, file string) error {
 	if err != nil {
 		return err
 	}
-	return c.mount(ctx, view{Source: source{URI: file}, Alias: alias, FileVersion: version, StagedOnly: true})
+	return c.mount(ctx, view{Source: source{URI: file}, Alias: alias, FileVersion: version, StagedOnly: true, Silent: c.isSet("silent")})
 }
 
 func versionOf(sif string) (string, error) {
@@ -172,8 +187,9 @@ func versionOf(sif string) (string, error) {
 	return p.Version, p.Close()
 }
 
-func checkParallel() error {
-	if !launch.IsParallel() {
+// checkSharing returns an error unless other nodes could gain from a mount of an image file.
+func (c *call) checkSharing(file string) error {
+	if !launch.IsParallel() && !c.opener.SharesFile(file) {
 		return errors.New("a single node gains nothing on a local image")
 	}
 	return nil

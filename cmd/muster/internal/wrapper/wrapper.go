@@ -139,7 +139,7 @@ func (c *call) accelerate(ctx context.Context, args []string) (err error) {
 	return c.startShared(ctx, c.ImageArg())
 }
 
-// checkUseful rejects most calls by their arguments alone, so that those cost next to nothing.
+// checkUseful rejects most calls by their arguments and muster's settings, so that those cost next to nothing.
 func (c *call) checkUseful() error {
 	switch arg := c.ImageArg(); {
 	case c.Verb == "inspect":
@@ -151,7 +151,11 @@ func (c *call) checkUseful() error {
 	case strings.Contains(arg, ":"):
 		return errors.New("the image is not from a registry")
 	}
-	return checkParallel()
+	file, err := filepath.Abs(c.ImageArg())
+	if err := cmp.Or(err, c.loadConfig()); err != nil {
+		return err
+	}
+	return c.checkSharing(file)
 }
 
 // configure reads the real program's settings and muster's.

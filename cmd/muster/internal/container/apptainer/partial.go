@@ -66,17 +66,6 @@ func (c Cache) completePaths(d ztoc.Digest) []string {
 	return []string{c.BlobPath(d), c.Downloaded(d).Path()}
 }
 
-// ListBlobs returns the digests of the cache's blobs, some of which may be incomplete. It returns none if the cache is unreadable.
-func (c Cache) ListBlobs() (blobs []ztoc.Digest) {
-	entries, _ := os.ReadDir(c.Blobs())
-	for _, e := range entries {
-		if d, err := ztoc.ParseDigest("sha256:" + e.Name()); err == nil {
-			blobs = append(blobs, d)
-		}
-	}
-	return blobs
-}
-
 // HasBlob reports whether the cache has the complete blob. It checks the file's size, because some programs download directly to the final
 // path, so an existing file may be incomplete.
 func (c Cache) HasBlob(ref ztoc.BlobRef) bool {

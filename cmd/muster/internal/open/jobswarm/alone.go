@@ -2,36 +2,18 @@ package jobswarm
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"time"
-
-	"github.com/muster-hpc/muster/agent/store"
 )
 
-// briefWait is the shortened timeout for finding peers; see registerUnlessAlone.
+// briefWait is how long a node looks for others with Options.Brief.
 const briefWait = 500 * time.Millisecond
 
-// registerUnlessAlone is like r.register, but gives up after briefWait if this node's previous attempt in the launch found no peers.
-// Otherwise, a script that starts containers on only one rank would wait out the full timeout (peerWait) for every image.
-//
-// It is used only for image files and directories, where giving up too early does little harm: the node reads the files directly, as it
-// would without muster.
-func (j Options) registerUnlessAlone(ctx context.Context, r *rendezvous, self registration) (roster, error) {
-	cache, l := j.Member.Store, j.Launch
-	key := store.Key(fmt.Sprintln("alone in launch", l.Job, l.Step, l.Instance))
-	if cache.Has(store.KindRef, key) && !r.findsCoordinator(ctx, briefWait) && ctx.Err() == nil {
+// register is like r.register, but honors Brief.
+func (j Options) register(ctx context.Context, r *rendezvous, self registration) (roster, error) {
+	if j.Brief && !r.findsCoordinator(ctx, briefWait) && ctx.Err() == nil {
 		return roster{}, ErrNoPeers
 	}
-	members, err := r.register(ctx, self)
-	// Record whether this node was alone. Ignore errors: a wrong record only affects how long the node waits for peers when it opens the
-	// next image.
-	if errors.Is(err, ErrNoPeers) {
-		_ = cache.PutBytes(store.KindRef, key, []byte("alone"))
-	} else if err == nil {
-		_ = cache.Delete(store.KindRef, key)
-	}
-	return members, err
+	return r.register(ctx, self)
 }
 
 // findsCoordinator reports whether a coordinator on another node accepts a connection within the given time. Each image has its own

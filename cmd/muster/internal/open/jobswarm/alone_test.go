@@ -12,23 +12,18 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/muster-hpc/muster/agent"
-	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 )
 
 func TestNodeThatWasAloneOnlyLooksForOthers(t *testing.T) {
-	cache, err := store.Open(t.TempDir(), store.Options{AllowNetwork: true})
-	must(t, err)
-	defer cache.Close()
 	// An earlier test may have set lookupHost to countLookup, which needs a counter in the context.
 	ctx := context.WithValue(t.Context(), lookupsKey{}, new(atomic.Int32))
 	nodes := []string{"127.0.0.1", "127.0.0.2"}
-	j := Options{Launch: launch.Launch{Job: "job", Step: "0", Nodes: nodes, Self: nodes[0]}, Member: agent.MemberOptions{Store: cache}}
+	var j Options
 	rendezvousOn := func(node int, image string) *rendezvous {
 		return newRendezvous(launch.Launch{Nodes: nodes, Self: nodes[node]}, image, nil, usablePorts(os.Environ()))
 	}
-	// registersAlone calls registerUnlessAlone on node 0 while node 1 is absent. It returns true if node 0 tried to register, and false if
+	// registersAlone calls register on node 0 while node 1 is absent. It returns true if node 0 tried to register, and false if
 	// node 0 gave up early.
 	registersAlone := func(image string) bool {
 		r := rendezvousOn(0, image)
@@ -44,14 +39,16 @@ func TestNodeThatWasAloneOnlyLooksForOthers(t *testing.T) {
 			}
 			accepted <- err == nil
 		}()
-		if _, err := j.registerUnlessAlone(ctx, r, registration{Port: 1}); !errors.Is(err, ErrNoPeers) {
+		if _, err := j.register(ctx, r, registration{Port: 1}); !errors.Is(err, ErrNoPeers) {
 			t.Errorf("%s: got %v", image, err)
 		}
 		listener.Close()
 		return <-accepted
 	}
-	if !registersAlone("first") || registersAlone("second") {
-		t.Error("want a full wait for the first image only")
+	for _, j.Brief = range []bool{false, true} {
+		if registersAlone(fmt.Sprint(j.Brief)) == j.Brief {
+			t.Errorf("brief: %v; want a full wait only without it", j.Brief)
+		}
 	}
 
 	own, other := rendezvousOn(0, "common"), rendezvousOn(1, "common")
@@ -59,17 +56,9 @@ func TestNodeThatWasAloneOnlyLooksForOthers(t *testing.T) {
 	defer other.coordinate()()
 	var second sync.WaitGroup
 	second.Go(func() { _, _ = other.register(ctx, registration{Node: 1, Port: 2}) })
-	members, err := j.registerUnlessAlone(ctx, own, registration{Port: 1})
+	members, err := j.register(ctx, own, registration{Port: 1})
 	second.Wait()
 	if err != nil || len(members.Addrs) != 2 {
 		t.Errorf("an image that both nodes want has the members %v: %v", members, err)
-	}
-
-	if !registersAlone("third") {
-		t.Error("want a full wait after the nodes have met")
-	}
-	j.Launch.Step = "1"
-	if !registersAlone("fourth") {
-		t.Error("want a full wait in another step")
 	}
 }

@@ -26,9 +26,12 @@ import (
 // ErrNoPeers says that no other node has asked for the image in time.
 var ErrNoPeers = errors.New("no other node of the job can be reached")
 
+// ErrSlowNetwork says that a local image is not shared, because reading it is probably faster.
+var ErrSlowNetwork = errors.New("the file system may be on a faster network than the one between the nodes; set network.data")
+
 var (
-	errPeersLeft   = errors.New("the job's other nodes have finished")
-	errSlowNetwork = errors.New("the file system may be on a faster network than the one between the nodes; set network.data")
+	errPeersLeft = errors.New("the job's other nodes have finished")
+	errNoSecret  = errors.New("the nodes have no common secret")
 )
 
 // listenTries is how many ports a member tries.
@@ -45,6 +48,9 @@ type Options struct {
 	// Cached lists the layers of the image version that this node last used, if any. The node offers the cached parts of these layers to
 	// its peers, so that the peers need not download those parts from the registry.
 	Cached []origin.Descriptor
+	// Brief gives up at once unless another node is already waiting. Otherwise, a script that starts containers on only one rank would
+	// wait out the full timeout for every image.
+	Brief bool
 }
 
 // Join opens an image together with the launch's other nodes, which make the same call. Close the image before calling leave.
@@ -52,7 +58,7 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	l := j.Launch
 	secret, err := Secret()
 	if err != nil {
-		return nil, nil, err
+		return nil, nil, fmt.Errorf("%w (%w)", errNoSecret, err)
 	}
 	fabric, err := findFabric(j.Networks)
 	if err != nil {
@@ -75,17 +81,12 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	// A parse error is ignored here, because Open reports it below.
 	ref, _ := origin.ParseReference(q.Image)
 	self := registration{Node: r.self, Port: port, Fabric: fabric, HasLayers: hasAll, HasPart: hasPart}
-	var members roster
-	if ref.IsLocal() {
-		members, err = j.registerUnlessAlone(ctx, r, self)
-	} else {
-		members, err = r.register(ctx, self)
-	}
+	members, err := j.register(ctx, r, self)
 	if err != nil {
 		return nil, nil, err
 	}
 	if members.Slow && ref.IsLocal() {
-		return nil, nil, errSlowNetwork
+		return nil, nil, ErrSlowNetwork
 	}
 	l.Nodes = nil
 	var peers []netip.AddrPort

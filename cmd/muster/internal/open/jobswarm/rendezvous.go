@@ -11,6 +11,7 @@ import (
 	"net"
 	"net/netip"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
@@ -32,15 +33,15 @@ const (
 	maxHolders = 16
 )
 
-var lookupHost = net.DefaultResolver.LookupNetIP
-
 // A rendezvous tells the nodes of a launch which of them want an image, and at which addresses. Each node registers with
 // all coordinators and follows the first in their order that answers. Only the coordinators' names are looked up.
 type rendezvous struct {
+	job          string
 	nodes        []string
 	self         int
 	coordinators []coordinator
-	key          []byte // authenticates messages
+	key          []byte    // authenticates messages
+	published    sync.Once // see publishAddresses
 }
 
 type coordinator struct {
@@ -70,7 +71,8 @@ type roster struct {
 }
 
 func newRendezvous(l launch.Launch, group string, secret []byte, ports *portSet) *rendezvous {
-	r := &rendezvous{nodes: l.Nodes, self: slices.Index(l.Nodes, l.Self), key: mac(secret, fmt.Appendln(nil, "rendezvous", group, l.Nodes))}
+	key := mac(secret, fmt.Appendln(nil, "rendezvous", group, l.Nodes))
+	r := &rendezvous{job: l.Job, nodes: l.Nodes, self: slices.Index(l.Nodes, l.Self), key: key}
 	// They are far apart, because the nodes that run another program tend to be adjacent.
 	for _, node := range slices.Compact([]int{0, len(l.Nodes) / 2, len(l.Nodes) - 1}) {
 		r.coordinators = append(r.coordinators, coordinator{node, ports.take(group + " " + l.Nodes[node])})
@@ -116,18 +118,12 @@ func (r *rendezvous) ask(ctx context.Context, c coordinator, self registration) 
 }
 
 // connect looks up a coordinator once, and waits for it to listen.
-func (r *rendezvous) connect(ctx context.Context, c coordinator) (_ net.Conn, err error) {
+func (r *rendezvous) connect(ctx context.Context, c coordinator) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, peerWait)
 	defer cancel()
-	ips := []netip.Addr{netip.AddrFrom4([4]byte{127, 0, 0, 1})}
-	if c.node != r.self {
-		ips, err = lookupHost(ctx, "ip", r.nodes[c.node])
-	}
-	if err != nil {
-		return nil, err
-	}
+	addresses := r.locate(ctx, c.node)
 	for pause := minRedial; ; pause = min(2*pause, maxRedial) {
-		for _, ip := range ips {
+		for _, ip := range addresses() {
 			if conn, err := dial(ctx, netip.AddrPortFrom(ip.Unmap(), c.port)); err == nil {
 				return conn, nil
 			}

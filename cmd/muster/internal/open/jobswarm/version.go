@@ -2,7 +2,6 @@ package jobswarm
 
 import (
 	"os"
-	"path/filepath"
 	"time"
 
 	"github.com/google/renameio/v2"
@@ -17,16 +16,13 @@ const agreementTTL = 10 * time.Minute
 // download. Each node passes a name for the image (what) and the version that the node has resolved (own). The first caller's version is
 // recorded, and is returned to later callers. If the record is unavailable or has expired, the caller gets its own version back.
 //
-// The record is stored with the job's history in the home directory. It is a symbolic link, because creating a link is atomic on every file
-// system.
+// The record is stored with the job's history in the home directory.
 func AgreeOnVersion(step launch.Step, what, own string) string {
 	link, err := versionLink(step, what)
 	if err != nil {
 		return own
 	}
-	dir := filepath.Dir(link)
-	if _, err := os.Lstat(link); err != nil && os.MkdirAll(dir, 0o700) == nil && os.Symlink(own, link) == nil {
-		prune(filepath.Dir(dir), dir)
+	if err := createLink(link, own); err == nil {
 		return own
 	}
 	first, err := os.Readlink(link)
@@ -50,6 +46,5 @@ func ReplaceVersion(step launch.Step, what, version string) {
 }
 
 func versionLink(step launch.Step, what string) (string, error) {
-	root, err := historyDir()
-	return filepath.Join(root, shortKey(step.Job), shortKey(step.ID+" "+what)+".version"), err
+	return jobFile(step.Job, step.ID+" "+what, ".version")
 }

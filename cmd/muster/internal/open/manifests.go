@@ -1,0 +1,102 @@
+package open
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"io"
+	"slices"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// Registries count the downloads of manifests against their pull limits, but no HEAD requests. So the manifests that one of a user's nodes
+// has fetched serve the others. The registry still says what a tag means, and every copy is verified against its digest.
+
+// maxManifest is the largest manifest that registries accept.
+const maxManifest = 4 << 20
+
+// Manifest implements origin.Repository.
+func (l localFirst) Manifest(ctx context.Context, target string) (origin.Manifest, error) {
+	if m, ok := l.cachedManifest(ctx, ztoc.Digest(target), nil); ok {
+		return m, nil
+	}
+	return l.Repository.Manifest(ctx, target)
+}
+
+// cachedManifest looks for a manifest among some documents and in the user's caches.
+func (l localFirst) cachedManifest(ctx context.Context, d ztoc.Digest, documents [][]byte) (origin.Manifest, bool) {
+	documents = slices.Clone(documents)
+	for _, b := range l.open(ctx, d) {
+		body, _ := io.ReadAll(io.NewSectionReader(b, 0, maxManifest))
+		_ = b.Close()
+		documents = append(documents, body)
+	}
+	for _, body := range documents {
+		var head struct{ MediaType string }
+		if ztoc.DigestOf(body) == d && json.Unmarshal(body, &head) == nil {
+			return origin.Manifest{MediaType: head.MediaType, Digest: d, Body: body}, true
+		}
+	}
+	return origin.Manifest{}, false
+}
+
+// Resolve implements origin.Repository.
+func (l localFirst) Resolve(ctx context.Context, platform string) (origin.Image, error) {
+	if l.home == "" {
+		return l.Repository.Resolve(ctx, platform)
+	}
+	entry := store.Key("manifests of " + l.Reference().String() + " " + cmp.Or(platform, origin.DefaultPlatform()))
+	kept := l.keptManifests(ctx, entry)
+	img, err := l.resolveWith(ctx, platform, kept)
+	if err != nil {
+		return img, err
+	}
+	if all := manifestsOf(img); !slices.EqualFunc(all, kept, slices.Equal) {
+		content, _ := json.Marshal(all) // only bytes
+		// After a failure, the next node downloads them again.
+		lifecycle.WaitBriefly(func() { _ = l.home.For(img).Put(ctx, entry, content) })
+	}
+	return img, nil
+}
+
+func manifestsOf(img origin.Image) [][]byte {
+	return append([][]byte{img.Manifest, img.IndexManifest}, img.Above...)
+}
+
+func (l localFirst) keptManifests(ctx context.Context, entry string) (kept [][]byte) {
+	ctx, cancel := origin.Optional(ctx)
+	defer cancel()
+	content, _ := l.home.Get(ctx, entry, 4*maxManifest)
+	_ = json.Unmarshal(content, &kept) // a missing or damaged entry is replaced
+	return kept
+}
+
+func (l localFirst) resolveWith(ctx context.Context, platform string, kept [][]byte) (origin.Image, error) {
+	if len(kept) == 0 && len(l.caches()) == 0 { // a HEAD request would only add a round trip
+		return l.Repository.Resolve(ctx, platform)
+	}
+	ref := l.Reference()
+	d, err := l.Digest(ctx, cmp.Or(string(ref.Digest), ref.Tag))
+	if origin.Unavailable(err) {
+		return origin.Image{}, err
+	}
+	if err != nil { // some registries refuse only HEAD requests
+		return l.Repository.Resolve(ctx, platform)
+	}
+	for _, cache := range l.caches() {
+		for _, site := range []apptainer.Site{{}, {Singularity: true}} {
+			record, _ := site.Converted(cache, d).Record() // it exists if the wrapper has started the image
+			kept = slices.Concat(kept, manifestsOf(record.Image))
+		}
+	}
+	cached := func(d ztoc.Digest) (origin.Manifest, bool) { return l.cachedManifest(ctx, d, kept) }
+	if _, ok := cached(d); !ok {
+		return l.Repository.Resolve(ctx, platform)
+	}
+	return origin.ResolveDigest(ctx, l.Repository, d, platform, cached)
+}

@@ -1,0 +1,147 @@
+package open
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"fmt"
+	"net/http"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/tests/registry"
+)
+
+func TestRouteOfEachReason(t *testing.T) {
+	step := facts{sharing: true, parallel: true}
+	with := func(change func(*facts)) facts { f := step; change(&f); return f }
+	for _, c := range []struct {
+		facts  facts
+		route  route
+		reason reason
+		says   string
+	}{
+		{facts{agent: true, parallel: true}, direct, sharingOff, ""},
+		{facts{sharing: true, agent: true, unsharedFile: true}, direct, fileOnOneNode, ""},
+		{facts{sharing: true, agent: true}, agentAlone, hasAgent, ""},
+		{with(func(f *facts) { f.agent, f.cached = true, true }), agentWithStep, hasAgent, ""},
+		{with(func(f *facts) { f.agent, f.unsharedFile, f.earlierStarts = true, true, 1 }), agentAlone, hasAgent, ""},
+		{facts{sharing: true}, direct, oneNode, ""},
+		{with(func(f *facts) { f.sharedCache, f.earlierStarts = true, 1 }), direct, sharedByCache, ""},
+		{with(func(f *facts) { f.earlierStarts = 4 }), direct, outOfStep, "; run the commands in one container"},
+		{with(func(f *facts) { f.stepWaited, f.earlierStarts = true, 1 }), direct, outOfStep, "node n1 reads app by itself"},
+		{with(func(f *facts) { f.cached, f.imageWaited = true, true }), directServing, cachedWhole, ""},
+		{with(func(f *facts) { f.imageWaited = true }), directServing, nobodyCame, "; allow TCP ports 20000-31999"},
+		{with(func(f *facts) { f.stepWaited, f.sharedCache = true, true }), withTasks, startedTogether, ""},
+		{with(func(f *facts) { f.unsharedFile, f.earlierStarts = true, 3 }), withTasks, startedTogether, ""},
+	} {
+		way, why := choose(c.facts)
+		if way != c.route || why != c.reason {
+			t.Errorf("%+v: route %d because %s, want %d because %s", c.facts, way, why, c.route, c.reason)
+		}
+		var seen bytes.Buffer
+		s := &start{Opener: newOpener(t), name: "app", reason: why, launch: launch.Launch{Job: "7", Nodes: []string{"n1", "n2"}}}
+		s.Notices = &seen
+		for _, s.launch.Self = range s.launch.Nodes {
+			s.tell(s.fallback(nil))
+		}
+		if got := seen.String(); !strings.Contains(got, c.says) || strings.Count(got, "\n") != min(len(c.says), 1) {
+			t.Errorf("%s: the job prints %q, want %q", why, got, c.says)
+		}
+	}
+}
+
+// onNewNode starts the registry's image with an empty cache and the same home directory. It returns whether layers were downloaded
+// before the start, and what the user sees.
+func (r tagRegistry) onNewNode(p Opener) (pulled bool, seen string) {
+	r.t.Helper()
+	p.Config.Store.Dir = r.t.TempDir() + "/store"
+	return r.start(p)
+}
+
+func (r tagRegistry) start(p Opener) (pulled bool, seen string) {
+	r.t.Helper()
+	var notices bytes.Buffer
+	p.Notices = &notices
+	img, err := p.Open(r.t.Context(), new(launch.Launch), r.proxy.Addr+"/app", image.Options{})
+	must(r.t, err)
+	defer img.Close()
+	return img.Pulled(), notices.String()
+}
+
+func TestNextNodeDownloadsNoManifest(t *testing.T) {
+	p, r := newOpener(t), newTagRegistry(t)
+	for version := 1; version <= 2; version++ {
+		r.push(fmt.Sprint(version))
+		r.onNewNode(p)
+		r.onNewNode(p)
+		if n := r.proxy.Count(registry.Match{Kind: registry.Manifest, Method: http.MethodGet}); n != version {
+			t.Errorf("%d downloads of %d versions", n, version)
+		}
+	}
+}
+
+func TestIndexSurvivesABusyRegistry(t *testing.T) {
+	if testing.Short() {
+		t.Skip("waits for a slow registry")
+	}
+	r, data := newTagRegistry(t), make([]byte, 12<<20)
+	rand.Read(data)
+	r.push(string(data))
+	author := newOpener(t)
+	index, err := r.open(author).MakeIndex(t.Context(), image.IndexOptions{})
+	must(t, err)
+	repo, err := author.Repository(r.proxy.Addr + "/app")
+	must(t, err)
+	must(t, index.Push(t.Context(), repo))
+
+	user := newOpener(t)
+	r.proxy.Inject(registry.Match{}, 0, registry.Delay(700*time.Millisecond))
+	if pulled, seen := r.onNewNode(user); pulled || seen != "" {
+		t.Errorf("slow answers: pulled %v, said %q", pulled, seen)
+	}
+	r.proxy.Clear()
+	isLookup := func(q *registry.Record) bool {
+		return strings.Contains(q.Path, "/referrers/") || strings.Contains(q.Path, "/sha256-")
+	}
+	r.proxy.Inject(registry.Match{Where: isLookup}, 0, registry.Answer(http.StatusServiceUnavailable, ""))
+	if pulled, seen := r.onNewNode(user); pulled || seen != "" {
+		t.Errorf("the user's next node: pulled %v, said %q", pulled, seen)
+	}
+	if pulled, seen := r.onNewNode(newOpener(t)); !pulled || !strings.Contains(seen, "waited for 13 MB; set index.location") {
+		t.Errorf("another user: pulled %v, said %q", pulled, seen)
+	}
+}
+
+type refusingAgent struct {
+	control.Agent
+	requests chan control.StageRequest
+}
+
+func (a refusingAgent) Lease(_ context.Context, _ control.Caller, q control.StageRequest, _ func(control.LeaseEvent) error) error {
+	a.requests <- q
+	return os.ErrDeadlineExceeded
+}
+
+func TestFailedAgentIsMentionedIfItCostsADownload(t *testing.T) {
+	p, r, agent := newOpener(t), newTagRegistry(t), refusingAgent{requests: make(chan control.StageRequest, 2)}
+	r.push("content")
+	t.Chdir(t.TempDir()) // The path of a socket must be short.
+	p.Config.Agent.Socket = "agent.sock"
+	listener, err := control.Listen(p.Config.Agent.Socket)
+	must(t, err)
+	server := control.New(agent, func(error) int { return 1 })
+	go server.Serve(listener)
+	defer server.Stop()
+	for _, cached := range []bool{false, true} {
+		_, seen := r.start(p)
+		if q := <-agent.requests; q.OwnCopy != cached || strings.Contains(seen, "muster doctor") == cached {
+			t.Errorf("cached: %v; the agent was told %v, and the user %q", cached, q.OwnCopy, seen)
+		}
+	}
+}
