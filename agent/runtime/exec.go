@@ -152,7 +152,7 @@ func (h *helper) runtimeError(runtimeName string, code int) error {
 
 // startThrough starts p through a runtime whose command line is wrapper. The helper's command line is appended to wrapper.
 func (s *stage) startThrough(wrapper, env []string, p process) (_ running, err error) {
-	if p.SharesTerminal {
+	if p.SharesTerminal || p.OwnTerminal {
 		s.watcher, err = watchGroup()
 		if err != nil {
 			return running{}, err

@@ -14,7 +14,8 @@ const filterGrace = 10 * time.Second
 
 // awaitFilters lets the processes that the command has left finish the input that it has written for them.
 func awaitFilters() {
-	if !hasChildren() {
+	remain := reapChildren()
+	if !remain {
 		return
 	}
 	time.Sleep(settleDelay) // one that has just been forked has yet to connect its input

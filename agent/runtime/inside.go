@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"os/signal"
 	"path/filepath"
@@ -236,7 +237,11 @@ func (s *stage) awaitCommand(p process, r running, group *commandGroup) (status 
 	var reports *os.File
 	if s.watcher != nil {
 		defer func() { group.noteWatched(s.watcher.stop()) }()
-		reports = s.watcher.reports
+		if p.SharesTerminal {
+			reports = s.watcher.reports
+		} else { // the signals of a second terminal do not concern the caller
+			go func() { _, _ = io.Copy(io.Discard, s.watcher.reports) }()
+		}
 	}
 	if p.JobControl { // the command must not run before the front has given it the terminal
 		err = announce(r.helper, reports)

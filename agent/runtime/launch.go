@@ -144,6 +144,7 @@ func (s *stage) spawn(cmd *exec.Cmd) (r running, err error) {
 		}
 		cmd.Stdin, cmd.Stdout, cmd.Stderr = slave, slave, slave
 		cmd.SysProcAttr.Foreground, cmd.SysProcAttr.Ctty = true, int(slave.Fd())
+		cmd.SysProcAttr.Pgid = s.watcher.pid
 	}
 	r.pid, err = s.forkPlain(cmd)
 	r.ends = r.pid

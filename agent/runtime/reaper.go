@@ -17,7 +17,7 @@ import (
 func (s *stage) exit(code int) {
 	if s.role == rank {
 		syscall.ForkLock.Lock() // another goroutine may be about to start the command
-		for deadline := time.Now().Add(closeWait); hasChildren() && time.Now().Before(deadline); {
+		for deadline := time.Now().Add(closeWait); reapChildren() && time.Now().Before(deadline); {
 			killChildren()
 			time.Sleep(time.Millisecond)
 		}
@@ -30,8 +30,8 @@ func (s *stage) exit(code int) {
 	os.Exit(code)
 }
 
-// hasChildren reaps the children that have exited and reports whether any remain.
-func hasChildren() bool {
+// reapChildren reaps the children that have exited and reports whether any remain.
+func reapChildren() bool {
 	for {
 		if pid, err := unix.Wait4(-1, nil, unix.WNOHANG|unix.WALL, nil); pid <= 0 {
 			return !errors.Is(err, unix.ECHILD)

@@ -230,9 +230,10 @@ until read -ra stat </proc/$$/stat; [ ${stat[7]} = $$ ]; do sleep 0.05; done; ec
 		"no shell to return to": {
 			`exec $RUN $IMAGE sh -c 'echo up$?; read x; echo got-$x'` + "\n", "up0", ctrlZ, "^Z", "a\n", "got-a",
 		},
-		"another user has no access": {`$RUN -u 4321 $IMAGE sh -c '(: </dev/tty); echo end$?' | cat` + "\n", "end2"},
-		"another user's errors":      {`$RUN -u 4321 $IMAGE sh -c 'echo x >/dev/stderr' 2>err; echo got-$(cat err)` + "\n", "got-x"},
-		"a failed exec":              {inScript(`echo >bad; chmod +x bad; $RUN -b bad:/bad $IMAGE /bad; code=$?; read x; echo $x$code`) + "\na\n", "a126"},
+		"setsid on a second terminal": {`$RUN --tty $IMAGE setsid sh -c 'sleep 0.2; exit 3'; echo end$?` + "\n", "end3"},
+		"another user has no access":  {`$RUN -u 4321 $IMAGE sh -c '(: </dev/tty); echo end$?' | cat` + "\n", "end2"},
+		"another user's errors":       {`$RUN -u 4321 $IMAGE sh -c 'echo x >/dev/stderr' 2>err; echo got-$(cat err)` + "\n", "got-x"},
+		"a failed exec":               {inScript(`echo >bad; chmod +x bad; $RUN -b bad:/bad $IMAGE /bad; code=$?; read x; echo $x$code`) + "\na\n", "a126"},
 	} {
 		t.Run(name, func(t *testing.T) { h.startShell(t, binary+" -q run").converse(dialogue...) })
 	}
