@@ -62,7 +62,6 @@ func (h *history) runToCompletion(d dice, q control.StageRequest, nodes []string
 		version, err := h.prolog(h.t.Context(), name, q)
 		if err == nil {
 			versions.add(version)
-			h.noteLateSeeds(q.Job, nodes)
 			err = h.task(name, q.Job)
 		}
 		if err != nil {
@@ -84,7 +83,6 @@ func (h *history) runWithoutSteps(d dice, q control.StageRequest, nodes []string
 	began := time.Now()
 	_, err := h.prolog(h.t.Context(), nodes[0], q)
 	if err == nil {
-		h.noteLateSeeds(q.Job, nodes)
 		err = h.task(nodes[0], q.Job)
 	}
 	if err != nil {
@@ -180,7 +178,6 @@ func (h *history) leasedStep(d dice, job string) {
 		if err == nil {
 			defer leave()
 			versions.add(img.Resolved.Digest)
-			h.noteLateSeeds(job, nodes)
 			err = h.readLayers(img)
 		}
 		if errors.Is(err, ztoc.ErrMismatch) {

@@ -91,7 +91,6 @@ type history struct {
 	cached  atomic.Bool // a node has the whole image
 	// These prevent "one copy", and are set only before the image is cached.
 	interrupted atomic.Bool // a job was cancelled, which loses data in transit
-	seedWasLate atomic.Bool // see noteLateSeeds
 }
 
 // newHistory starts the cluster. Its image has one layer: a small one, or one that is just large enough for an attached index. With
@@ -157,20 +156,6 @@ func (h *history) jobsOn(name string) []control.JobStatus {
 	return status.Jobs
 }
 
-// noteLateSeeds is called when a task begins to read. While a node does not have the job's plan, each reader that misses in that
-// node's share fetches the range from the registry.
-func (h *history) noteLateSeeds(job string, nodes []string) {
-	if !h.indexed || h.cached.Load() {
-		return
-	}
-	hasPlan := func(j control.JobStatus) bool { return j.Job == job && j.Plan != "" }
-	for _, name := range nodes {
-		if !slices.ContainsFunc(h.jobsOn(name), hasPlan) {
-			h.seedWasLate.Store(true)
-		}
-	}
-}
-
 // expectListedSoon is called when a node has verified the whole image. Later jobs find that copy only through the holder directory.
 func (h *history) expectListedSoon(name string) {
 	time.Sleep(time.Second)
@@ -182,7 +167,7 @@ func (h *history) expectListedSoon(name string) {
 }
 
 func (h *history) expectOneCopy() {
-	if h.interrupted.Load() || h.seedWasLate.Load() || h.faults.affects(h.began) {
+	if h.interrupted.Load() || h.faults.affects(h.began) {
 		return
 	}
 	h.logf("expecting exactly one copy")

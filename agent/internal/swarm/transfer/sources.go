@@ -2,6 +2,7 @@ package transfer
 
 import (
 	"context"
+	"errors"
 	"io"
 	"math"
 	"math/rand/v2"
@@ -15,6 +16,8 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/internal/swarm/ranges"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
+	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -34,6 +37,7 @@ type router struct {
 	idle     func() bool // see Job.Background
 
 	suspect     sync.Map // digests of layers that had corrupt data, and no longer come from outside the job
+	plansSent   sync.Map // see withPlan
 	turn        atomic.Uint32
 	startedLate atomic.Bool // backup seeds have already fetched part of this node's share
 }
@@ -156,7 +160,7 @@ func (t *router) source(c policy.Choice, o outside) ranges.Source {
 		}
 		return t.client.Proxy(t.Plan.Nodes[c.Index], t.node.Timeout)
 	case policy.Ancestor:
-		proxy := t.client.Proxy(t.Plan.Nodes[c.Index], t.node.Timeouts().Proxy(c.Hops))
+		proxy := t.withPlan(c.Index, t.client.Proxy(t.Plan.Nodes[c.Index], t.node.Timeouts().Proxy(c.Hops)))
 		if c.Hops == 0 {
 			return proxy
 		}
@@ -171,4 +175,25 @@ func (t *router) source(c policy.Choice, o outside) ranges.Source {
 		return t.pull(o.pulls[c.Index], o.need)
 	}
 	return t.registry.source(o.flight)
+}
+
+// withPlan sends the plan to a node of the job that refuses a read, once, and repeats the read. Otherwise every reader would fetch
+// the share of a late seed from the registry.
+func (t *router) withPlan(node int, source ranges.Source) ranges.Source {
+	return ranges.Source{Peer: source.Peer, Open: func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+		began := time.Now()
+		body, err := source.Open(ctx, d, r)
+		if !errors.Is(err, peer.ErrNotHere) {
+			return body, err
+		}
+		send, _ := t.plansSent.LoadOrStore(node, await.OnceValues(func() (time.Time, error) {
+			err := t.SendPlan(t.ctx, node)
+			return time.Now(), err
+		}))
+		sentAt, sendErr := send.(func() (time.Time, error))()
+		if sendErr != nil || sentAt.Before(began) {
+			return nil, err
+		}
+		return source.Open(ctx, d, r)
+	}}
 }
