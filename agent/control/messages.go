@@ -58,9 +58,11 @@ type StageRequest struct {
 	// OwnFiles makes a node fail if a path leads to other files there than on the node that has resolved it. By default,
 	// all nodes show that node's files.
 	OwnFiles bool `json:"ownFiles,omitempty"`
-	// OwnCopy says that the caller of Lease has a complete copy of the image. The lease then fails at once if the registry is unavailable
-	// and the agents lack the image.
-	OwnCopy bool `json:"ownCopy,omitempty"`
+	// OwnCopy is the version of the image that the caller of Lease could start without the agent, if any. The lease then fails at once
+	// if the registry is unavailable and the agents lack the image.
+	OwnCopy ztoc.Digest `json:"ownCopy,omitempty"`
+	// ForCopy says that the caller of Lease does not run the image. The lease then does not change which version starts during an outage.
+	ForCopy bool `json:"forCopy,omitempty"`
 	// Condition says when the agent must decline a lease. Requests other than Lease ignore it.
 	Condition LeaseCondition `json:"condition,omitzero"`
 	// Step names the job step, or the job inside a Flux batch, for reports.

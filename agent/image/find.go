@@ -254,7 +254,7 @@ func (f *finder) doWithoutRegistry(ctx context.Context) {
 	}
 	if n := f.unindexedBytes(); n > 0 && !f.o.offline {
 		f.fallback = fmt.Sprintf("the lookup of an index got no answer in time, so the start waited for %.0f MB; "+
-			"set index.location to a shared directory, where the next start finds the index", float64(n)/1e6)
+			"keep indexes in a shared directory (index.location), and verify that it is available", float64(n)/1e6)
 	}
 }
 

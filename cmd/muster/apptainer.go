@@ -181,17 +181,23 @@ func (a *app) writeSIF(ctx context.Context, ref, file string, replace bool, o im
 	return nil
 }
 
-// logToCache redirects standard error to the log of mounts. If the cache is unusable, opening the image reports that.
-func (a *app) logToCache() {
+// logToCache redirects standard error to the log of mounts, and returns the previous one. If the cache is unusable, opening the image
+// reports that.
+func (a *app) logToCache() (previous io.Writer) {
+	previous = io.Discard
+	if fd, err := unix.FcntlInt(uintptr(unix.Stderr), unix.F_DUPFD_CLOEXEC, 0); err == nil {
+		previous = os.NewFile(uintptr(fd), "standard error")
+	}
 	st, err := a.cfg.OpenStore()
 	if err != nil {
-		return
+		return previous
 	}
 	defer st.Close()
 	if log, err := mountLog(st.Dir()); err == nil {
 		_ = unix.Dup3(int(log.Fd()), unix.Stderr, 0)
 		_ = log.Close()
 	}
+	return previous
 }
 
 // serveViewCommand is started by the wrapper.
@@ -199,12 +205,8 @@ func (a *app) serveViewCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: wrapper.ServeCommand + " VIEW LOOKUP", Hidden: true, Args: arguments(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			fd, err := unix.FcntlInt(uintptr(unix.Stderr), unix.F_DUPFD_CLOEXEC, 0)
-			if err != nil {
-				return err
-			}
-			a.logToCache()
-			return wrapper.Serve(cmd.Context(), a.opener(), args, presentation(false), os.NewFile(uintptr(fd), "wrapper"))
+			task := a.logToCache()
+			return wrapper.Serve(cmd.Context(), a.opener(), args, presentation(false), task)
 		},
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"runtime/debug"
@@ -53,6 +54,7 @@ type mountState struct {
 type mountEvent struct {
 	Progress *image.Snapshot `json:",omitempty"`
 	Opened   *image.Summary  `json:",omitempty"`
+	Fallback string          `json:",omitempty"` // see open.Opener.Notify
 	// Layers continue those of Opened, because the size of an event is limited.
 	Layers []image.LayerReport `json:",omitempty"`
 }
@@ -174,6 +176,9 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 		}
 		if e.Opened != nil {
 			seen.opened = *e.Opened
+		}
+		if e.Fallback != "" {
+			slog.Warn(e.Fallback)
 		}
 		seen.opened.Layers = append(seen.opened.Layers, e.Layers...)
 	}})
@@ -316,7 +321,9 @@ func buildMount(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 			}
 		}
 	}()
-	img, err := a.opener().Open(ctx, &q.Launch, s.Image, image.Options{
+	opener := a.opener()
+	opener.Notify = func(sentence string) { tell(mountEvent{Fallback: sentence}) }
+	img, err := opener.Open(ctx, &q.Launch, s.Image, image.Options{
 		Platform: q.Platform, RequireLazy: q.RequireLazy, Squashfs: q.Squashfs, Progress: progress, Table: r.Table, Presentation: presentation(true), AnyCommand: true,
 		RuntimeFiles: !q.Raw, Job: s.Job,
 	})

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"strings"
+	"sync"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -14,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
@@ -45,14 +47,16 @@ func (a *app) serveSharedCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: container.ServeSharedCommand + " DIR…", Hidden: true, Args: arguments(cobra.MinimumNArgs(1)),
 		RunE: func(_ *cobra.Command, dirs []string) error {
-			a.logToCache()
-			return container.ServeShared(dirs, a.openShared)
+			task := sync.OnceValue(a.logToCache) // not before the server has detached, so that it inherits the task's standard error
+			return container.ServeShared(dirs, func(ctx context.Context, dir shareddirs.Dir) (*lifecycle.Image, error) {
+				return a.openShared(ctx, dir, task())
+			})
 		},
 	}
 }
 
 // openShared refuses a directory if caching it could make the program fail.
-func (a *app) openShared(ctx context.Context, dir shareddirs.Dir) (*lifecycle.Image, error) {
+func (a *app) openShared(ctx context.Context, dir shareddirs.Dir, task io.Writer) (*lifecycle.Image, error) {
 	st, err := a.cfg.OpenStore()
 	if err != nil {
 		return nil, err
@@ -65,7 +69,9 @@ func (a *app) openShared(ctx context.Context, dir shareddirs.Dir) (*lifecycle.Im
 	if err != nil {
 		return nil, err
 	}
-	img, err := a.opener().Open(ctx, new(launch.Current()), name, image.Options{Presentation: presentation(false)})
+	opener := a.opener()
+	opener.Notify = open.PrintTo(task)
+	img, err := opener.Open(ctx, new(launch.Current()), name, image.Options{Presentation: presentation(false)})
 	if err != nil {
 		return nil, err
 	}

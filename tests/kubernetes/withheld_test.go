@@ -9,7 +9,7 @@ import (
 
 // The pods run while the registry withholds a layer that they do not read.
 //
-// The search for an index is given up after 1.8 s, which the other cluster's reboots can exceed on two cores. So this test
+// The search for an index is given up after about 2 s, which the other cluster's reboots can exceed on two cores. So this test
 // waits for those, and its file sorts last, so that no other test waits too.
 func TestJobIsLazy(t *testing.T) {
 	c := withChart(t)

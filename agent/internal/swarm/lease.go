@@ -25,7 +25,8 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 		sw.Log.Audit("refused", "image", q.Image, "caller", c.String(), "cause", err.Error())
 		return err
 	}
-	request.Leased, request.OwnFiles, request.Condition, request.OwnCopy = true, true, q.Condition, q.OwnCopy
+	request.Leased, request.OwnFiles, request.Condition = true, true, q.Condition
+	request.OwnCopy, request.ForCopy = q.OwnCopy, q.ForCopy
 	if q.Condition.CachedOnly {
 		return sw.leaseCached(ctx, c, request, send)
 	}

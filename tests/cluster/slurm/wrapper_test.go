@@ -71,7 +71,7 @@ func (s *apptainerSite) job(step string, want ...string) int64 {
 
 // pull writes app.sif, and returns the size of one copy of the image.
 func (s *apptainerSite) pull() int64 {
-	return s.job("singularity pull app.sif docker://"+s.ref+"; echo pulled", "pulled")
+	return s.job("MUSTER_RUN_SHARE=false singularity pull app.sif docker://"+s.ref+"; echo pulled", "pulled")
 }
 
 // reportsOneCopy checks the login node's report of the last job: one stage on all nodes, which read their source once.
@@ -123,9 +123,9 @@ func TestApptainerJobWithoutInstallation(t *testing.T) {
 		binary + " mount " + s.ref + " $D >&2; wc -c <$D/data; " + binary + " umount $D'"
 	s.oneCopy("muster mount", s.job(mount, slices.Repeat([]string{"8388608"}, 4)...), size)
 	s.runSIF()
-	// The second container has no peers to wait for, so it gets the file unless the first one's mount is still there.
-	s.job(`srun --ntasks-per-node=1 -n4 sh -c 'for say in verbose on; do MUSTER_APPTAINER=$say singularity exec app.sif sh -c "echo \$APPTAINER_NAME"; done 2>&1 | grep -Ec "^app.sif$|is mounted"'`,
-		"3", "3", "3", "3")
+	// The second container is shared too.
+	s.job(`srun --ntasks-per-node=1 -n4 sh -c 'for i in 1 2; do MUSTER_APPTAINER=verbose singularity exec app.sif sh -c "echo \$APPTAINER_NAME"; done 2>&1 | grep -Ec "^app.sif$|is mounted"'`,
+		"4", "4", "4", "4")
 
 	// With Apptainer's cache, the first job leaves a SIF there for later ones.
 	cached := "APPTAINER_CACHEDIR=$PWD/sifs srun --mpi=pmi2 singularity exec docker://" + s.ref

@@ -85,12 +85,17 @@ func (s *Source) fetchManifest(ctx context.Context, r mirror.Request, ref string
 	d, _ := ztoc.ParseDigest(ref)
 	q := manifestRequest{r, ref}
 	if s.Node.IsSeed() {
-		if _, served := s.privateManifest(r, d); d == "" || served {
-			d, err = repo.Digest(ctx, ref)
-			if err != nil {
+		isTag := d == ""
+		if isTag {
+			if d, err = repo.Digest(ctx, ref); err != nil {
 				return doc, s.observe(r, err)
 			}
-			if doc, ok := s.privateManifest(r, d); ok {
+		}
+		if doc, ok := s.privateManifest(r, d); ok {
+			if !isTag { // the registry has yet to confirm the client's access; after a failure, the download below decides
+				_, err = repo.Digest(ctx, ref)
+			}
+			if err == nil {
 				return doc, nil
 			}
 		}

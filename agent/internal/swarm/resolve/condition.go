@@ -14,7 +14,7 @@ import (
 
 // checkRegistry fails a lease at once if its caller has a copy of the image, this node knows no version, and the registry is unavailable.
 func (r *Resolver) checkRegistry(ctx context.Context, q Request, repo origin.Repository) error {
-	if !q.OwnCopy || r.lastUse(q).Digest() != "" {
+	if q.OwnCopy == "" || r.lastUse(q).Digest() != "" {
 		return nil
 	}
 	ref := repo.Reference()
@@ -29,7 +29,7 @@ func (r *Resolver) checkLayers(ctx context.Context, q Request, repo origin.Repos
 	if q.Condition.CachedOnly && len(r.missingLayers(img)) > 0 {
 		return control.Decline(img.Digest)
 	}
-	if !q.OwnCopy {
+	if q.OwnCopy != img.Digest {
 		return nil
 	}
 	missing := r.missingLayers(img)

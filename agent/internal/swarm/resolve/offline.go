@@ -28,7 +28,7 @@ func (r *Resolver) lastUse(q Request) outage.LastUse {
 // It also keeps the layer indexes that the spec names: without them, an image that was read lazily or from an earlier
 // version would have to be downloaded whole.
 func (r *Resolver) RecordUse(q Request, p *Plan, img origin.Image) {
-	if signer, _ := r.Authz.SignerOf(p.Spec); signer == "" || img.Ref.IsLocal() {
+	if signer, _ := r.Authz.SignerOf(p.Spec); signer == "" || img.Ref.IsLocal() || q.ForCopy {
 		return
 	}
 	indexes, scope := layerindex.In(r.Image.Store), layerindex.Job(r.lastUse(q).Key)

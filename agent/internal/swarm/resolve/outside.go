@@ -159,7 +159,7 @@ func (x *Resolution) resolveOrDelegate(ctx context.Context, q Request) (result, 
 		return r.resolve(ctx, q, x.OriginWait)
 	}
 	cached, patience := r.lastUse(q).Digest() != "", r.Node.Timeouts().Seeds()
-	if cached || q.OwnCopy || r.Node.Gossip() == nil {
+	if cached || q.OwnCopy != "" || r.Node.Gossip() == nil {
 		patience = 0
 	}
 	seeds, err := r.respondingSeeds(ctx, q, patience)

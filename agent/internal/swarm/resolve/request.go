@@ -12,6 +12,7 @@ import (
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // ContainerdJob is the job name of images that containerd pulls. They stay staged until containerd removes them.
@@ -48,8 +49,9 @@ type Request struct {
 	// Step and Waited are those of control.StageRequest. They differ between nodes, and are not sent to peers.
 	Step   string        `json:"-"`
 	Waited time.Duration `json:"-"`
-	// OwnCopy is as in control.StageRequest.
-	OwnCopy bool `json:"ownCopy,omitempty"`
+	// OwnCopy and ForCopy are as in control.StageRequest.
+	OwnCopy ztoc.Digest `json:"ownCopy,omitempty"`
+	ForCopy bool        `json:"forCopy,omitempty"`
 	// Here means that the image is requested and released separately on each node, for example by a scheduler's prolog and epilog.
 	Here bool `json:"here,omitempty"`
 	// OwnFiles marks the request of a command for which a path means each node's own file. If that is not the resolver's,

@@ -296,7 +296,7 @@ func (x *Resolution) Regenerate(ctx context.Context, q Request, d ztoc.Digest) (
 		return b, nil
 	}
 	if x.regenerated[d] == nil {
-		q.Condition, q.OwnCopy = control.LeaseCondition{}, false // The lease has already been granted.
+		q.Condition, q.OwnCopy = control.LeaseCondition{}, "" // The lease has already been granted.
 		res, err := x.r.resolve(ctx, q, new(stopwatch.Stopwatch))
 		if err != nil {
 			return nil, err

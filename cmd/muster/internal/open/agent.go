@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -46,9 +47,11 @@ func (p Opener) lease(ctx context.Context, q control.StageRequest, o image.Optio
 // them from the node's agent into the user's cache.
 func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference, o image.Options) (*image.Image, error) {
 	var agentErr error
+	var needsLayers bool
 	if !ref.IsLocal() && p.UsesAgent() && !p.hasCurrentVersion(ctx, ref, o) {
 		var copied ztoc.Digest
-		copied, agentErr = p.copyFromAgent(ctx, ref, o)
+		needsLayers = o.Verified || !p.StartsLazily(ctx, name, o.Platform)
+		copied, agentErr = p.copyFromAgent(ctx, ref, o, !needsLayers)
 		o.LastDigest = cmp.Or(copied, o.LastDigest) // so that the manifest is not downloaded again
 		slog.Debug("copying the layers from the node's agent", "image", ref, "error", agentErr)
 	}
@@ -56,8 +59,9 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 	if err != nil {
 		return nil, err
 	}
-	if agentErr != nil && o.Verified && img.Fetched().OriginBytes > 0 {
-		p.notify(agentFailed(name, agentErr))
+	if agentErr != nil && needsLayers && img.Fetched().OriginBytes > 0 {
+		s := start{Opener: p, launch: launch.Current(), ref: ref, options: o}
+		s.tell(agentFailed(name, agentErr))
 	}
 	return img, nil
 }
@@ -76,14 +80,15 @@ func (p Opener) hasCurrentVersion(ctx context.Context, ref origin.Reference, o i
 	return current || origin.Unavailable(err)
 }
 
-// copyFromAgent returns the digest of the image that it has copied. A command that may need no layers takes only what the agent has already.
-func (p Opener) copyFromAgent(ctx context.Context, ref origin.Reference, o image.Options) (ztoc.Digest, error) {
+// copyFromAgent returns the digest of the image that it has copied. With cachedOnly, the agent downloads nothing.
+func (p Opener) copyFromAgent(ctx context.Context, ref origin.Reference, o image.Options, cachedOnly bool) (ztoc.Digest, error) {
 	secret, err := registries.Secret(ctx, p.Config, ref, origin.Docker())
 	if err != nil {
 		return "", err
 	}
 	q := control.StageRequest{
-		Image: ref.String(), Platform: o.Platform, Secret: secret, Exact: true, Condition: control.LeaseCondition{CachedOnly: !o.Verified},
+		Image: ref.String(), Platform: o.Platform, Secret: secret, Exact: true, ForCopy: true,
+		Condition: control.LeaseCondition{CachedOnly: cachedOnly},
 	}
 	room := o.Store.Room()
 	options := image.Options{Store: o.Store, Platform: o.Platform, Patience: o.Patience, Progress: o.Progress, Log: debugOnly(o.Log)}

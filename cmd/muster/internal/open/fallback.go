@@ -3,9 +3,12 @@ package open
 import (
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/internal/errtext"
 )
@@ -28,15 +31,16 @@ func (s *start) fallback(img *image.Image) string {
 func (s *start) whyNotShared() string {
 	alone := fmt.Sprintf("node %s reads %s by itself, because ", s.launch.Self, s.name)
 	ownFile := s.isOtherFile(s.agentErr) || s.isOtherFile(s.tasksErr)
+	metNobody := s.reason == nobodyCame || errors.Is(s.tasksErr, jobswarm.ErrNoPeers)
 	localOnOneNode := s.ref.IsLocal() && len(s.launch.Nodes) == 0 && !s.Config.Run.ShareFiles
 	switch {
 	case ownFile || localOnOneNode || errors.Is(s.tasksErr, jobswarm.ErrSlowNetwork):
+	case s.reason == outOfStep, metNobody && s.earlierStarts > 0:
+		return alone + string(outOfStep) + "; run the commands in one container, or set MUSTER_RUN_SHARE=false for those of a single node"
+	case metNobody:
+		return alone + jobswarm.Advice(jobswarm.ErrNoPeers)
 	case s.tasksErr != nil:
 		return alone + jobswarm.Advice(s.tasksErr)
-	case s.reason == nobodyCame:
-		return alone + jobswarm.Advice(jobswarm.ErrNoPeers)
-	case s.reason == outOfStep:
-		return alone + string(outOfStep) + "; run the commands in one container, or each in a step of its own"
 	case s.agentErr != nil && s.reason != startedTogether:
 		return agentFailed(s.name, s.agentErr)
 	}
@@ -50,6 +54,9 @@ func (s *start) needsSource(img *image.Image) bool {
 }
 
 func agentFailed(name string, err error) string {
+	if errors.Is(err, store.ErrNoSpace) {
+		return name + " is not shared with other nodes, because your cache is too small for it; set MUSTER_STORE_DIR to a larger disk"
+	}
 	return fmt.Sprintf("%s is not shared with other nodes, because the node's agent did not provide it (%s); run 'muster doctor' on this node",
 		name, errtext.Cause(err.Error()))
 }
@@ -59,16 +66,21 @@ func (s *start) tell(sentence string) {
 	if sentence == "" {
 		return
 	}
+	toldHere := false
+	if s.launch.Job != "" { // the claim below is not recorded if the home directory is read-only
+		toldHere = countStart(s.options.Store, fmt.Sprintln("fallback", s.launch.Job, s.ref)) > 0
+	}
 	isFirst := jobswarm.ClaimNotice(s.launch, s.ref.String())
-	if isFirst {
-		s.notify(sentence)
+	switch {
+	case toldHere || !isFirst:
+	case s.Notify != nil:
+		s.Notify(sentence)
+	default:
+		slog.Warn(sentence)
 	}
 }
 
-func (p Opener) notify(sentence string) {
-	if p.Notices == nil {
-		slog.Warn(sentence)
-		return
-	}
-	fmt.Fprintln(p.Notices, "muster:", sentence)
+// PrintTo returns a value for Opener.Notify.
+func PrintTo(w io.Writer) func(string) {
+	return func(sentence string) { fmt.Fprintf(w, "muster: %s\n", render.Sanitize([]byte(sentence))) }
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // fromOwnSources opens an image without sharing. If this node has never used it and the registry is unavailable, it takes the version that
@@ -21,18 +22,16 @@ func (p Opener) fromOwnSources(ctx context.Context, name string, ref origin.Refe
 	if !cached {
 		return p.direct(ctx, name, ref, o)
 	}
-	down := OutageOf(o.Store, ref)
-	if !down.IsKnown() && !outageSeen {
+	if LastOutage(o.Store, ref) == NoOutage && !outageSeen {
 		img, err := p.direct(ctx, name, ref, o)
 		if !origin.Unavailable(err) {
 			return img, err
 		}
+		RecordOutage(o.Store, ref, Failing)
 	}
 	record.Restore(o.Store, ref)
 	o.LastDigest = record.Image.Digest
-	img, err := p.direct(ctx, name, ref, o)
-	down.Record(err == nil && img.Offline)
-	return img, err
+	return p.direct(ctx, name, ref, o) // waits only briefly, like any start of a cached image
 }
 
 func (p Opener) inApptainersCache(name string) (apptainer.Record, bool) {
@@ -45,18 +44,22 @@ func (p Opener) inApptainersCache(name string) (apptainer.Record, bool) {
 	return apptainer.Record{}, false
 }
 
-// hasOwnCopy reports whether the user's caches could start a registry's image during an outage.
-func (s *start) hasOwnCopy() bool {
+// ownCopy returns the version of a registry's image that the user's caches could start during an outage, or "".
+func (s *start) ownCopy() ztoc.Digest {
 	if s.ref.IsLocal() {
-		return false
+		return ""
 	}
 	last, err := cachedVersion(s.ref, s.options)
 	if err == nil && s.isCached(last, s.options.Store) {
-		return true
+		return last.Digest
 	}
-	_, hasLayers := s.inApptainersCache(s.name)
-	wrapperHasSIF := s.StagedOnly && s.Apptainer.Last(s.name).Find() != ""
-	return hasLayers || wrapperHasSIF
+	if record, cached := s.inApptainersCache(s.name); cached {
+		return record.Image.Digest
+	}
+	if s.StagedOnly && s.Apptainer.Last(s.name).Find() != "" {
+		return ztoc.DigestOf(nil) // the wrapper has a SIF, whose manifest is unknown
+	}
+	return ""
 }
 
 // isCached reports whether one of the user's caches has all layers of an image.
@@ -64,18 +67,3 @@ func (p Opener) isCached(img origin.Image, cache *store.Store) bool {
 	onNode := p.NodeCache != nil && hasLayers(p.NodeCache, img)
 	return onNode || hasLayers(cache, img) || p.IsInApptainersCache(img)
 }
-
-// An Outage records that this node has waited in vain for a registry. Many compute nodes can never reach one, so later starts of cached
-// images ask it only briefly.
-type Outage struct{ marker marker }
-
-// OutageOf returns the record for the registry of ref.
-func OutageOf(cache *store.Store, ref origin.Reference) Outage {
-	return Outage{newMarker(cache, "waited", ref.Registry)}
-}
-
-// IsKnown reports whether the registry was unavailable the last time.
-func (o Outage) IsKnown() bool { return o.marker.isSet() }
-
-// Record notes the outcome of a request.
-func (o Outage) Record(unavailable bool) { o.marker.set(unavailable) }

@@ -8,7 +8,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"runtime"
 	"strings"
@@ -48,8 +47,8 @@ type Opener struct {
 	// Confirmed makes Open fail where it would fall back on the cache because the registry is slow or down. It is for
 	// results that outlive the outage, in which nothing would show that the tag was not checked.
 	Confirmed bool
-	// Notices receives the sentences about fallbacks. If it is nil, they are logged as warnings.
-	Notices io.Writer
+	// Notify receives the sentences about fallbacks. If it is nil, they are logged as warnings.
+	Notify func(sentence string)
 }
 
 // Open opens an image as people name it. With a launch, it first tries to have it staged; if that fails, or l is nil, this

@@ -44,7 +44,7 @@ type facts struct {
 
 	// These are gathered only for a parallel launch.
 	earlierStarts int  // of this image, by this launch on this node
-	stepWaited    bool // the launch has waited in vain or for long on this node, and has met nobody since
+	stepWaited    bool // the launch's last such start on this node, of any image, waited in vain or for long
 	imageWaited   bool // the last such start of this image on this node found no other node
 	cached        bool // the node's cache has all layers
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/tests/registry"
 )
@@ -46,9 +47,13 @@ func TestRouteOfEachReason(t *testing.T) {
 		}
 		var seen bytes.Buffer
 		s := &start{Opener: newOpener(t), name: "app", reason: why, launch: launch.Launch{Job: "7", Nodes: []string{"n1", "n2"}}}
-		s.Notices = &seen
+		s.Notify = PrintTo(&seen)
 		for _, s.launch.Self = range s.launch.Nodes {
+			cache, err := store.Open(t.TempDir(), store.Options{AllowNetwork: true})
+			must(t, err)
+			s.options.Store = cache
 			s.tell(s.fallback(nil))
+			cache.Close()
 		}
 		if got := seen.String(); !strings.Contains(got, c.says) || strings.Count(got, "\n") != min(len(c.says), 1) {
 			t.Errorf("%s: the job prints %q, want %q", why, got, c.says)
@@ -67,7 +72,7 @@ func (r tagRegistry) onNewNode(p Opener) (pulled bool, seen string) {
 func (r tagRegistry) start(p Opener) (pulled bool, seen string) {
 	r.t.Helper()
 	var notices bytes.Buffer
-	p.Notices = &notices
+	p.Notify = PrintTo(&notices)
 	img, err := p.Open(r.t.Context(), new(launch.Launch), r.proxy.Addr+"/app", image.Options{})
 	must(r.t, err)
 	defer img.Close()
@@ -113,7 +118,7 @@ func TestIndexSurvivesABusyRegistry(t *testing.T) {
 	if pulled, seen := r.onNewNode(user); pulled || seen != "" {
 		t.Errorf("the user's next node: pulled %v, said %q", pulled, seen)
 	}
-	if pulled, seen := r.onNewNode(newOpener(t)); !pulled || !strings.Contains(seen, "waited for 13 MB; set index.location") {
+	if pulled, seen := r.onNewNode(newOpener(t)); !pulled || !strings.Contains(seen, "waited for 13 MB; keep indexes") {
 		t.Errorf("another user: pulled %v, said %q", pulled, seen)
 	}
 }
@@ -140,7 +145,7 @@ func TestFailedAgentIsMentionedIfItCostsADownload(t *testing.T) {
 	defer server.Stop()
 	for _, cached := range []bool{false, true} {
 		_, seen := r.start(p)
-		if q := <-agent.requests; q.OwnCopy != cached || strings.Contains(seen, "muster doctor") == cached {
+		if q := <-agent.requests; (q.OwnCopy != "") != cached || strings.Contains(seen, "muster doctor") == cached {
 			t.Errorf("cached: %v; the agent was told %v, and the user %q", cached, q.OwnCopy, seen)
 		}
 	}

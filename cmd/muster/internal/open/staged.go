@@ -57,12 +57,13 @@ func (s *start) gather() {
 		return
 	}
 	s.earlierStarts = countStart(cache, l.Instance+" "+groupOf(l, ref, s.options.Platform, s.version))
-	// A script may start its first container on all nodes and the rest on one, so later starts have a marker of their own.
-	scope := fmt.Sprintln(groupOf(launch.Launch{}, ref, s.options.Platform, s.version), s.earlierStarts > 0)
+	// A script may start its first container on all nodes and the rest on one, so later starts have markers of their own.
+	isLater := s.earlierStarts > 0
+	scope := fmt.Sprintln(groupOf(launch.Launch{}, ref, s.options.Platform, s.version), isLater)
 	if s.StagedOnly { // no process stays to join in the background, which would clear the marker
 		scope += fmt.Sprintln(l.Job, l.Nodes)
 	}
-	s.stepWait, s.imageWait = newMarker(cache, "waited", l.Job, l.Step, l.Instance), newMarker(cache, "waited", scope)
+	s.stepWait, s.imageWait = newMarker(cache, "waited", l.Job, l.Step, l.Instance, isLater), newMarker(cache, "waited", scope)
 	s.stepWaited, s.imageWaited = s.stepWait.isSet(), s.imageWait.isSet()
 	if !ref.IsLocal() { // every node would have to list a directory again
 		s.last, _ = cachedVersion(ref, s.options)
@@ -127,7 +128,7 @@ func (s *start) fromAgent(ctx context.Context, way route) (*image.Image, func(),
 	if way == agentWithStep {
 		q.Hosts, q.Revision = s.launch.Nodes, revisionOf(s.launch, s.ref, o.Platform, s.version)
 	}
-	q.OwnCopy = s.hasOwnCopy()
+	q.OwnCopy = s.ownCopy()
 	return s.lease(ctx, q, o)
 }
 

@@ -25,7 +25,9 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 	if err != nil {
 		return nil, nil, err
 	}
-	q.OwnCopy = s.StagedOnly && s.hasOwnCopy() // otherwise the members read that copy
+	if s.StagedOnly { // otherwise the members read that copy
+		q.OwnCopy = s.ownCopy()
+	}
 	l := s.launch
 	if s.earlierStarts > 0 {
 		l.Step = fmt.Sprint(l.Step, " start ", s.earlierStarts+1)

@@ -50,6 +50,7 @@ type conversion struct {
 	Output string // an empty file, which is deleted after a failure
 	// Background is true if a container runs during the conversion. The layers are then already in Apptainer's cache.
 	Background bool
+	Warns      bool   // the user sees the sentences about fallbacks, which go to standard output
 	Scratch    string // temporary directory, deleted afterwards; holds the layers unless Background is set
 }
 
@@ -125,7 +126,7 @@ func (c *call) convert(ctx context.Context, s source, file string) error {
 	if isVerbose() || c.showsProgress() {
 		notes = os.Stderr
 	}
-	return conversion{Source: s, Output: file, Scratch: scratch.path()}.run(ctx, notes)
+	return conversion{Source: s, Output: file, Scratch: scratch.path(), Warns: !c.isSet("silent")}.run(ctx, notes)
 }
 
 func (v conversion) run(ctx context.Context, notes io.Writer) error {
@@ -133,6 +134,9 @@ func (v conversion) run(ctx context.Context, notes io.Writer) error {
 	cmd.Args[0], cmd.Stderr, cmd.SysProcAttr = "muster", notes, &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) } // so that it removes its temporary files
 	cmd.WaitDelay = 5 * time.Second
+	if v.Warns {
+		cmd.Stdout = os.Stderr
+	}
 	if v.Background {
 		// Set GOMAXPROCS in the environment. Otherwise the child would start its threads before it has read its limits.
 		cmd.Env = append(os.Environ(), fmt.Sprint("GOMAXPROCS=", min(backgroundLimits.Cores, runtime.GOMAXPROCS(0))))
@@ -152,6 +156,7 @@ func Convert(ctx context.Context, opener open.Opener, argument string, notes io.
 		return err
 	}
 	opener = v.Source.withCache(opener)
+	opener.Notify = open.PrintTo(os.Stdout)
 	applyLimits(opener.Config, v.Source.Limits)
 	if v.Background {
 		applyLimits(opener.Config, backgroundLimits)

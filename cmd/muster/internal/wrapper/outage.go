@@ -1,30 +1,88 @@
 package wrapper
 
 import (
+	"context"
+	"net/http/httptrace"
+	"sync/atomic"
+
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 )
 
-// wasRegistryDown reports whether this node's last lookup in the image's registry has failed; see open.Outage.
-func (c *call) wasRegistryDown() bool {
-	st := openExistingStore(c.opener.Config)
-	if st == nil {
-		return false
+// lookUpOrJoin executes the real program on the image of the agent or the job's other nodes, if this node has no route to
+// the registry. A registry that accepts a connection is waited for, because their image may be outdated.
+//
+// It gives up early if the image is cached and the registry behaves as in this node's last outage.
+func (c *call) lookUpOrJoin(ctx context.Context, cache apptainer.Cache) (source, error) {
+	hasPeers := c.opener.UsesAgent() || launch.IsParallel()
+	asksPeers := hasPeers && c.checkMountable() == nil
+	last := c.lastOutage()
+	if asksPeers || last != open.NoOutage {
+		brief, cancel := origin.FailFast(ctx)
+		defer cancel()
+		var seen connections
+		s, err := c.lookUp(seen.trace(brief), cache)
+		if !origin.Unavailable(err) {
+			c.updateOutage(last, open.NoOutage)
+			return s, err
+		}
+		mayBeSlow := seen.connected.Load() && brief.Err() != nil && last != open.Silent
+		if asksPeers && !seen.connected.Load() {
+			c.startFromPeers(ctx, s, cache)
+		}
+		if last != open.NoOutage && !mayBeSlow && c.isCached(cache.Last(s.URI)) {
+			return s, err
+		}
 	}
-	defer st.Close()
-	ref, err := origin.ParseReference(c.ImageArg())
-	return err == nil && open.OutageOf(st, ref).IsKnown()
+	var seen connections
+	s, err := c.lookUp(seen.trace(ctx), cache)
+	c.updateOutage(last, seen.outage(err))
+	return s, err
 }
 
-func (c *call) recordRegistryDown(down bool) {
+// connections notes how far the requests of a lookup got.
+type connections struct{ connected, answered atomic.Bool }
+
+func (c *connections) trace(ctx context.Context) context.Context {
+	return httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		ConnectDone:          func(_, _ string, err error) { c.connected.CompareAndSwap(false, err == nil) },
+		GotFirstResponseByte: func() { c.answered.Store(true) },
+	})
+}
+
+func (c *connections) outage(err error) open.Outage {
+	switch {
+	case !origin.Unavailable(err):
+		return open.NoOutage
+	case c.connected.Load() && !c.answered.Load():
+		return open.Silent
+	}
+	return open.Failing
+}
+
+func (c *call) lastOutage() open.Outage {
+	st := openExistingStore(c.opener.Config)
+	if st == nil {
+		return open.NoOutage
+	}
+	defer st.Close()
+	ref, _ := origin.ParseReference(c.ImageArg()) // the lookup reports an error
+	return open.LastOutage(st, ref)
+}
+
+func (c *call) updateOutage(last, now open.Outage) {
+	if last == now {
+		return
+	}
 	st, err := c.opener.Config.OpenStore()
 	if err != nil {
 		return
 	}
 	defer st.Close()
-	ref, _ := origin.ParseReference(c.ImageArg()) // the lookup has parsed it
-	open.OutageOf(st, ref).Record(down)
+	ref, _ := origin.ParseReference(c.ImageArg())
+	open.RecordOutage(st, ref, now)
 }
 
 // isCached reports whether the image can start without its registry. last is the entry that its name has last led to.

@@ -52,7 +52,7 @@ func Serve(ctx context.Context, opener open.Opener, args []string, p tree.Presen
 		return err
 	}
 	if !s.Silent {
-		opener.Notices = notes
+		opener.Notify = open.PrintTo(notes)
 	}
 	if !s.Progress {
 		notes = io.Discard

@@ -5,12 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/http/httptrace"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync/atomic"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
@@ -53,42 +51,6 @@ func (c *call) startFrom(ctx context.Context, s source) error {
 	}
 	_ = c.startShared(ctx, file)
 	return c.execReal(c.WithImage(file)) // with the URI, it would ask the registry again
-}
-
-// lookUpOrJoin executes the real program on the image of the agent or the job's other nodes, if this node has no route to
-// the registry. A registry that accepts a connection is waited for, because their image may be outdated.
-//
-// If the registry was unavailable the last time and the image is cached, failed requests are retried only briefly.
-func (c *call) lookUpOrJoin(ctx context.Context, cache apptainer.Cache) (s source, err error) {
-	hasPeers := c.opener.UsesAgent() || launch.IsParallel()
-	asksPeers := hasPeers && c.checkMountable() == nil
-	wasDown := c.wasRegistryDown()
-	defer func() {
-		if origin.Unavailable(err) != wasDown {
-			c.recordRegistryDown(!wasDown)
-		}
-	}()
-	if !asksPeers && !wasDown {
-		return c.lookUp(ctx, cache)
-	}
-	brief, cancel := origin.FailFast(ctx)
-	defer cancel()
-	var connected atomic.Bool
-	brief = httptrace.WithClientTrace(brief, &httptrace.ClientTrace{ConnectDone: func(_, _ string, err error) {
-		connected.CompareAndSwap(false, err == nil)
-	}})
-	s, err = c.lookUp(brief, cache)
-	if !origin.Unavailable(err) {
-		return s, err
-	}
-	isSlow := connected.Load() && brief.Err() != nil
-	if asksPeers && !connected.Load() {
-		c.startFromPeers(ctx, s, cache)
-	}
-	if wasDown && !isSlow && c.isCached(cache.Last(s.URI)) {
-		return s, err
-	}
-	return c.lookUp(ctx, cache)
 }
 
 func (c *call) startFromPeers(ctx context.Context, s source, cache apptainer.Cache) {

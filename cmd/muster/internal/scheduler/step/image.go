@@ -145,6 +145,9 @@ func (r *Hooks) mountedImage(ctx context.Context, s *step, image string) (string
 	if record.Error != "" && record.Code != control.CodeUnauthorized { // the job's environment may have other credentials
 		return "", errors.New(strings.TrimPrefix(record.Error, "muster: "))
 	}
+	if s.Number != "" && s.Number != "0" && !s.IsScript { // an earlier step has said it
+		record.Fallback = ""
+	}
 	r.warn(image, record.Offline, record.Fallback)
 	tree := record.Rootfs
 	if tree == "" {
