@@ -26,6 +26,8 @@ type Image struct {
 	Directory *Directory `json:"directory,omitempty"`
 	// File is empty unless the image is a file on the shared file system.
 	File FileKind `json:"file,omitempty"`
+	// Use is zero if each node pulls the image once, or mounts its file.
+	Use Use `json:"use,omitzero"`
 }
 
 // Bytes of all distinct layers.
@@ -180,6 +182,7 @@ type piece struct {
 	name                     string
 	directory                *Directory
 	file                     FileKind
+	use                      Use
 
 	// Seconds that the model predicts, or 0: a plain pull, the same on at most studyNodes hosts, muster's first pull.
 	pull, smallPull, staged float64
@@ -192,7 +195,7 @@ func (s *Scenario) pieces() []piece {
 	for i, img := range s.Images {
 		p := &out[i]
 		p.name, p.hosts = img.Name, max(1, min(s.Hosts, cmp.Or(s.ImageHosts[img.Name], s.Hosts)))
-		p.directory, p.file = img.Directory, img.File
+		p.directory, p.file, p.use = img.Directory, img.File, img.Use
 		own := distinct([]Image{img})
 		for _, name := range slices.Sorted(maps.Keys(own)) {
 			b := own[name]

@@ -17,7 +17,7 @@ const (
 
 // fileStrategies replace the descriptions in Strategies if no image is pulled.
 var fileStrategies = []Strategy{
-	{StrategyRegistry, "every host reads the shared file system", "the start-up set, or all of an archive, ÷ min(link, shared-fs ÷ hosts)"},
+	{StrategyRegistry, "every host reads the shared file system", "the start-up set, or all of a file that is unpacked, ÷ min(link, shared-fs ÷ hosts)"},
 	{StrategyFirst, "muster, first job", "mount, read the start-up set, or all of an archive, once for all hosts"},
 }
 
@@ -32,6 +32,13 @@ func (s *Scenario) strategies(images []piece) []Strategy {
 		if k >= 0 && len(pulled(images)) == 0 {
 			all[i] = fileStrategies[k]
 		}
+	}
+	switch {
+	case slices.ContainsFunc(s.Images, Image.EachNodePulls):
+	case slices.ContainsFunc(images, func(p piece) bool { return p.use.Conversion == ConvertedInJob }):
+		all[0] = convertingStrategy
+	default:
+		all[0] = fileStrategies[0]
 	}
 	return all
 }
@@ -51,7 +58,7 @@ func (s stage) readFile(strategy string) start {
 	case strategy == "prestaged":
 		return start{}
 	case !byMuster(strategy) && s.file == MountedFile:
-		return start{seconds: s.v.readSquashfs(s.piece, 1)}
+		return start{seconds: s.v.readImageFile(s.piece, 1)}
 	case !byMuster(strategy):
 		return start{seconds: max(s.newBytes/s.v[ParamRate], s.v.pullBound(s.piece, s.v[ParamSharedFS], 1, 1, unpackRatio))}
 	case strategy == StrategyAgain || s.newBytes == 0:

@@ -178,9 +178,12 @@ func (s *Scenario) evaluate(strategy string, images []piece, v values) figures {
 			t = stage{p, v, s.Plan}.readDirectory(strategy)
 		case p.file != "":
 			t = stage{p, v, s.Plan}.readFile(strategy)
+		case p.use.Conversion != "" && pullsWhole(strategy):
+			t = s.readConverted(strategy, p, v, known)
 		default:
 			t = startOf(strategy, p, v, known)
 		}
+		t.seconds += float64(p.use.Repeats) * stage{p, v, s.Plan}.repeat(strategy)
 		slowest := t.seconds*Spread{SlowShare: s.Slow}.Slowest(p.hosts, max(1, v[ParamSlow])) + ramp*float64(p.hosts)
 		f.median += t.seconds
 		f.slowest += slowest
@@ -201,11 +204,15 @@ func (s *Scenario) predict(images []piece) (notes []string) {
 		}
 	}
 	for i, p := range images {
-		images[i].pull, images[i].smallPull = plain.seconds(p, p.hosts), plain.seconds(p, min(p.hosts, studyNodes))
+		images[i].pull, images[i].smallPull = plain.seconds(p, p.pullers()), plain.seconds(p, min(p.pullers(), studyNodes))
 		images[i].staged = staged.seconds(p, p.hosts)
 	}
 	if plain != nil {
-		notes = plain.extrapolation("plain pulls", pulled(images))
+		pulls := pulled(images)
+		for i := range pulls {
+			pulls[i].hosts = pulls[i].pullers()
+		}
+		notes = plain.extrapolation("plain pulls", pulls)
 		if _, ok := plain.model.Growth(s.Registry); !ok && s.Registry != "" {
 			notes = append(notes, fmt.Sprintf("Extrapolated: there is no data on %s; plain pulls are those of other registries.", s.Registry))
 		}

@@ -28,9 +28,10 @@ func (a *app) estimateCommand() *cobra.Command {
 with muster and with other strategies. Only manifests are fetched, and the indexes of images
 that are versions of one repository, to show what reusing their unchanged files saves.
 
-JOBFILE is an sbatch script, a Flux jobspec, a Kubernetes Job or JobSet, a MiniCluster, or a
-job of Kubeflow or Volcano. It gives the images, node count and time limit; flags and further
-arguments override it. Notes name what may start containers but was not followed.
+JOBFILE is a Slurm or Flux script, a Flux jobspec, a Kubernetes Job or JobSet, a MiniCluster, a
+LeaderWorkerSet, or a job of Kubeflow, Ray or Volcano. It gives the images, who pulls them, the
+node count and the time limit; flags and further arguments override it. Notes say what was
+assumed or not followed.
 IMAGE is in a registry, or a file that the nodes would read from the shared file system.
 DIR is a model or environment on the shared file system, written as a path. It is only listed.
 SIZES are compressed layers in place of an image: 20GB, 16x12MB, NAME=30MB@base+900MB. Layers

@@ -45,6 +45,7 @@ type Result struct {
 	refs            []string
 	onlyDirectories bool
 	pulls           bool // true if at least one image must be pulled, because it is not on the shared file system
+	plainPulls      bool // true if, without muster, every node pulls at least one image
 	runs            int  // number of consecutive runs on the same nodes; the figures are totals over all runs
 }
 
@@ -115,6 +116,9 @@ func NewRequest(args []string, o Options) (*Request, error) {
 		return nil, err
 	}
 	job := cmp.Or(r.Job, &jobspec.Job{})
+	if strings.TrimSpace(o.Hosts) == "" {
+		job.AssumeNodes()
+	}
 	r.runTime, r.notes = job.TimeLimit, slices.Concat(job.Notes, r.notes)
 	if err := r.readHosts(job.Nodes); err != nil {
 		return nil, err
@@ -188,24 +192,15 @@ func (r *Request) readHosts(jobNodes int) (err error) {
 	return nil
 }
 
-// HostsOf returns the number of hosts that need an image.
-func (r *Request) HostsOf(ref string) int {
-	for _, i := range cmp.Or(r.Job, &jobspec.Job{}).Images {
-		if i.Ref == ref && i.Nodes > 0 {
-			return (i.Nodes*r.Hosts + r.Job.Nodes - 1) / r.Job.Nodes
-		}
-	}
-	return r.Hosts
-}
-
 // Estimate evaluates the request for its images. Costs are 0 if no price is known.
 func (r *Request) Estimate(ctx context.Context, images []costmodel.Image, plan costmodel.Plan) (*Result, error) {
+	images = r.withRoutes(images)
 	s := costmodel.Scenario{
 		Images: images, Hosts: r.Hosts, Slow: r.model.Plain().Spread.SlowShare, Model: r.model, Plan: plan,
 		Registry: costmodel.Registry(r.options.Registry), Instance: r.instance.Name, ImageHosts: map[string]int{},
 	}
 	for _, ref := range r.Refs {
-		s.Registry, s.ImageHosts[ref] = cmp.Or(s.Registry, registryOf(ref)), r.HostsOf(ref)
+		s.Registry, s.ImageHosts[imageName(ref)] = cmp.Or(s.Registry, registryOf(ref)), r.HostsOf(ref)
 	}
 	s.Parameters = costmodel.Defaults(r.model, s.Registry)
 	s.Parameters[costmodel.ParamPrice] = r.price
@@ -236,10 +231,8 @@ func (r *Request) Estimate(ctx context.Context, images []costmodel.Image, plan c
 		result.Notes = append(result.Notes, "Without muster, every node reads a directory from the shared file system: all of a model, and "+
 			"the touched share of software. The result depends on the rates of that file system and of the nodes' disks.")
 	}
-	if slices.ContainsFunc(images, func(i costmodel.Image) bool { return i.File != "" }) {
-		result.Notes = append(result.Notes, "Without muster, every node reads an image file from the shared file system. "+
-			"The result depends on the total rate of that file system (--shared-fs).")
-	}
+	result.Notes = append(result.Notes, r.routeNotes(images)...)
+	result.plainPulls = slices.ContainsFunc(images, costmodel.Image.EachNodePulls)
 	result.pulls = slices.ContainsFunc(images, func(i costmodel.Image) bool { return i.Directory == nil && i.File == "" })
 	if s.Parameters[costmodel.ParamRate].Origin != costmodel.Given && !result.onlyDirectories {
 		result.Accuracy = r.model.Plain().Accuracy

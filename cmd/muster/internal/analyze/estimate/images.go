@@ -114,6 +114,14 @@ var sizesPattern = sync.OnceValue(func() *regexp.Regexp {
 
 func isSizes(arg string) bool { return sizesPattern().MatchString(arg) }
 
+// imageName returns the name that an argument's image has in an estimate.
+func imageName(arg string) string {
+	if isSizes(arg) {
+		arg, _, _ = strings.Cut(arg, "=")
+	}
+	return arg
+}
+
 const maxLayers = 10_000
 
 // parseSizes reads [NAME=][COUNTx]SIZE[@LABEL]+…

@@ -23,7 +23,7 @@ func (r *Result) Headline() string {
 		subject = fmt.Sprintf("Starting %d times on %s", r.runs, units.Count(r.Hosts, "node"))
 	}
 	without, with := "with plain pulls", "with muster's first pull"
-	if !r.pulls {
+	if !r.plainPulls {
 		without, with = "without muster", "in the first job with it"
 	}
 	if units.Dollars(plain.Cost) == units.Dollars(0) {
@@ -74,7 +74,7 @@ func (r *Result) applies(strategy string) bool {
 // Caveats are the error of the estimate and its notes.
 func (r *Result) Caveats() []string {
 	a, text := r.Accuracy, "The error of this estimate has not been measured."
-	if a.All.N > 0 && r.pulls {
+	if a.All.N > 0 && r.plainPulls {
 		text = fmt.Sprintf("Error of the plain pull's median node on %d held-out runs, as median (P90):", a.All.N)
 		names := []string{"images seen before", "images never seen", "from size and registry only", "slowest node"}
 		for i, s := range []costmodel.Score{a.Seen, a.Unseen, a.SizeOnly, a.Slowest} {

@@ -2,7 +2,6 @@ package jobspec
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"maps"
 	"path"
@@ -18,22 +17,28 @@ var (
 	// inert programs never run their arguments.
 	inert = strings.Fields(`echo printf module ml spack which type test [ ls cd pushd mkdir rm chmod grep export`)
 	// unread programs start containers in ways that this package does not follow.
-	unread = strings.Fields(`docker podman podman-hpc nerdctl shifter sarus enroot ch-run udocker nextflow snakemake cwltool
+	unread = strings.Fields(`shifterimg ch-run udocker nextflow snakemake cwltool
 		miniwdl toil-cwl-runner toil-wdl-runner sbatch qsub bsub`)
-	shells = strings.Fields(`sh bash dash ksh zsh`)
+	copiers = strings.Fields(`cp mv ln rsync sbcast`)
+	shells  = strings.Fields(`sh bash dash ksh zsh`)
 
-	startsContainer = regexp.MustCompile(`\b(apptainer|singularity)\s.*\b(exec|run|shell|start)\s|\bsrun\s.*--(container-)?image\b|\bmuster(\.image=|=\S*\{|\s+run\s)`)
+	startsContainer = regexp.MustCompile(`\b(apptainer|singularity)\s.*\b(exec|run|shell|start)\s|\b(docker|podman(-hpc)?|enroot)\s+(run|start)\s|\bsrun\s.*--(container-)?image\b|\bmuster(\.image=|=\S*\{|\s+run\s)`)
 	shellCommand    = regexp.MustCompile(`^-[a-z]*c[a-z]*$`)
 )
 
 // A scriptReader finds the images that a script's commands start, and reports what it cannot follow.
 type scriptReader struct {
-	job       *Job
-	shell     *shell
-	pulled    map[string]string // maps each file that the script pulls or builds to its source
-	scripts   []string          // other scripts that this script runs
-	named     []mention         // words that look like images, in commands that were not understood
-	instances []options         // the options of each "flux batch" and "flux alloc" command
+	job        *Job
+	shell      *shell
+	components []options         // the directives of each component of the job
+	written    map[string]source // the files that the script pulls, builds or copies, by fileKey
+	containers map[string]source // enroot's containers, by name
+	cached     map[string]bool   // the images that one node has pulled into a runtime's cache
+	selections map[string]bool   // the nodes that steps have asked for by name
+	foreign    []foreignUse
+	scripts    []string  // other scripts that this script runs
+	named      []mention // words that look like images, in commands that were not understood
+	instances  []options // the options of each "flux batch" and "flux alloc" command
 }
 
 type mention struct {
@@ -41,22 +46,26 @@ type mention struct {
 	ref  string
 }
 
-// A place is where a command runs.
-type place struct {
-	line       uint
-	nodes      int         // The command runs on this many nodes; maxNodes means all nodes.
-	container  bool        // The command runs in a container whose image is already counted.
-	repeated   bool        // The command runs an unknown number of times.
-	submission *submission // The background job that runs the command, or nil if the script waits for the command.
+func newScriptReader(j *Job, components []options, getenv func(string) string) *scriptReader {
+	sh := newShell(getenv, components[0]["chdir"])
+	if j.Nodes > 0 {
+		nodes := []string{fmt.Sprint(j.Nodes)}
+		sh.vars["SLURM_NNODES"], sh.vars["SLURM_JOB_NUM_NODES"] = nodes, nodes
+	}
+	return &scriptReader{
+		job: j, shell: sh, components: components,
+		written: map[string]source{}, containers: map[string]source{}, cached: map[string]bool{}, selections: map[string]bool{},
+	}
 }
 
 func (r *scriptReader) read(text string) error {
 	err := r.shell.commands(text, func(c command) { r.command(place{line: c.line, nodes: maxNodes}, c) })
 	r.adoptInstance()
+	r.countForeignUses()
 	for _, m := range r.named {
 		same := func(name string) bool { return path.Base(name) == path.Base(m.ref) } // perhaps seen from another directory
 		counted := slices.ContainsFunc(r.job.Images, func(i Image) bool { return same(i.Ref) })
-		if !counted && !slices.ContainsFunc(slices.Collect(maps.Keys(r.pulled)), same) {
+		if !counted && !slices.ContainsFunc(slices.Collect(maps.Keys(r.written)), same) {
 			r.job.skip("Line %d names %.80q in a command that is not understood; it is not counted.", m.line, m.ref)
 		}
 	}
@@ -77,7 +86,7 @@ func (r *scriptReader) command(at place, c command) {
 	if startsContainer.MatchString(c.input) {
 		r.job.skip("Line %d: the containers in a here-document are not counted.", at.line)
 	}
-	at.repeated = at.repeated || c.inLoop
+	at = at.within(c.flow)
 	words, outer := c.words, at
 	if len(words) == 0 || slices.Contains(inert, words[0]) {
 		if text := strings.Join(words, " "); startsContainer.MatchString(text) { // a log line, or a script that is being written
@@ -88,7 +97,25 @@ func (r *scriptReader) command(at place, c command) {
 	for isProgram, launched := true, false; len(words) > 0; {
 		word, name := words[0], path.Base(words[0])
 		words = words[1:]
+		_, isEngine := engines[name]
+		mayBeProgram := !at.container && (isProgram || word == name)
 		switch {
+		case isProgram && slices.Contains(inert, word):
+			return
+		case isProgram && !at.container && slices.Contains(copiers, name):
+			r.copy(at, name, words)
+			return
+		case mayBeProgram && name == "enroot":
+			r.enroot(at, words)
+			return
+		case mayBeProgram && name == "shifter":
+			r.shifter(at, words)
+			return
+		case mayBeProgram && isEngine:
+			r.engine(at, name, words)
+			return
+		case at.container && !at.launched && r.job.Nodes > 1 && slices.Contains(mpiLaunchers, name):
+			r.job.skip("Line %d: containers that %s starts on other nodes are not counted.", at.line, name)
 		case name == "flux":
 			if c, submits := parseFluxCommand(words); submits {
 				r.flux(at, c)
@@ -99,7 +126,7 @@ func (r *scriptReader) command(at place, c command) {
 		case name == "srun", word == ":" && launched:
 			o := options{}
 			words = o.read(words)
-			at = r.launch(outer, o)
+			at = r.launch(r.step(outer, o), o)
 			isProgram, launched = true, true
 			continue
 		case cmdline.IsProgram(word) && !strings.ContainsAny(word, " ="):
@@ -114,10 +141,13 @@ func (r *scriptReader) command(at place, c command) {
 				words = words[1:]
 			}
 		case isProgram && !at.container && isSIF(word):
-			r.use(at, r.file(at, word))
+			r.use(at, r.trace(r.file(at, word)))
 			at.container = true
 		case !at.container:
 			r.otherWord(at, word, isProgram)
+			if isProgram || slices.Contains(mpiLaunchers, name) {
+				at = at.behind(name, words)
+			}
 			if isProgram && (word == "source" || word == "." || slices.Contains(shells, name)) && len(words) > 0 {
 				r.otherScript(words[0])
 			}
@@ -128,13 +158,24 @@ func (r *scriptReader) command(at place, c command) {
 
 // launch adds the images named in the options of srun or of a Flux job, and returns where the launched command runs.
 func (r *scriptReader) launch(at place, o options) place {
-	n, _ := o.nodes() // such as $SLURM_NNODES
-	at.nodes = cmp.Or(n, at.nodes)
-	if image := o.image(); image != "" && image != "none" {
-		r.use(at, r.imageName(at, image))
+	n, err := o.nodes()
+	if err != nil {
+		n, at.assumption = 0, "the number of nodes is only known when the script runs; all are assumed"
+	}
+	at.nodes, at.launched = cmp.Or(n, at.nodes), true
+	r.job.skipDefinitions(o)
+	switch image := o.image(); {
+	case o["image"] == "" && o["container-image"]+o["container-name"] != "":
+		r.pyxis(at, o)
 		at.container = true
-	} else if word := o[unknownOption]; word != "" {
-		r.job.skip("Line %d: %s is only known when the script runs; a container that it selects is not counted.", at.line, describe(word))
+	case image != "" && r.job.usesShifter:
+		r.use(at, shifterSource(image))
+		at.container = true
+	case image != "" && image != "none":
+		r.use(at, r.trace(r.imageName(at, image)))
+		at.container = true
+	case o[unknownOption] != "":
+		r.job.skip("Line %d: %s is only known when the script runs; a container that it selects is not counted.", at.line, describe(o[unknownOption]))
 	}
 	for _, ref := range o.mounts() {
 		if strings.HasPrefix(ref, ".") {
@@ -143,7 +184,7 @@ func (r *scriptReader) launch(at place, o options) place {
 		if strings.Contains(ref, "$") {
 			r.job.skip("Line %d: what the job mounts is only known when the script runs; it is not counted.", at.line)
 		} else {
-			r.use(at, ref)
+			r.use(at, r.trace(ref))
 		}
 	}
 	return at
@@ -155,78 +196,6 @@ func (r *scriptReader) imageName(at place, image string) string {
 		return r.file(at, image)
 	}
 	return image
-}
-
-// apptainer reads the arguments of Apptainer or Singularity, and returns those that follow the image.
-func (r *scriptReader) apptainer(at place, args []string) (place, []string) {
-	c, err := cmdline.Parse(args)
-	switch {
-	case errors.Is(err, cmdline.ErrNoImage) && (len(args) == 0 || !isUnknown(args[0])): // the verb is known
-		return at, args
-	case err != nil && slices.Contains([]string{"--version", "--help", "-h"}, args[len(args)-1]):
-		return at, args
-	}
-	if err != nil || isUnknown(c.ImageArg()) { // a variable in the image's place may also hold options
-		if i := slices.IndexFunc(args, looksLikeImage); i >= 0 {
-			r.job.note(fmt.Sprintf("Line %d: not all of Apptainer's arguments are understood; %.80q is taken to be the image.", at.line, args[i]))
-			c, err = cmdline.Command{Args: args, Verb: "exec", Image: i}, nil
-		}
-	}
-	switch {
-	case err != nil:
-		r.job.unresolved = fmt.Errorf("line %d: Apptainer's arguments are not understood (%v); name the image on the command line", at.line, err)
-		return at, nil
-	case c.Starts():
-		r.use(at, r.apptainerImage(at, c.ImageArg()))
-	case c.Verb != "inspect":
-		r.pull(at, c)
-	}
-	at.container = true
-	return at, args[c.Image+1:]
-}
-
-// pull counts an image that the script converts on one node, and lets the file stand for it from then on.
-func (r *scriptReader) pull(at place, c cmdline.Command) {
-	if !strings.Contains(c.ImageArg(), ":") && !isUnknown(c.ImageArg()) {
-		r.job.skip("Line %d: what building from %.80q downloads is not counted.", at.line, c.ImageArg())
-		return
-	}
-	source := r.apptainerImage(at, c.ImageArg())
-	at.nodes = 1
-	r.use(at, source)
-	name, _ := c.Value("name")
-	file := cmp.Or(c.Output, name, pulledName(c.ImageArg()))
-	if dir, ok := c.Value("dir"); ok {
-		file = path.Join(dir, file)
-	}
-	r.pulled[r.file(at, file)] = source
-}
-
-// pulledName is the file that "apptainer pull" writes by default.
-func pulledName(source string) string {
-	if strings.HasPrefix(source, "http") {
-		return path.Base(source)
-	}
-	name, tag, _ := strings.Cut(path.Base(source), ":")
-	return name + "_" + cmp.Or(tag, "latest") + ".sif"
-}
-
-// apptainerImage converts Apptainer's name of an image to muster's. It returns "" if there is nothing to count.
-func (r *scriptReader) apptainerImage(at place, arg string) string {
-	switch scheme, rest, _ := strings.Cut(arg, ":"); scheme {
-	case "docker":
-		return normalizeRef("docker://" + strings.TrimPrefix(rest, "//"))
-	case "oras", "http", "https":
-		return arg
-	case "docker-archive", "oci-archive", "oci":
-		return scheme + ":" + strings.TrimPrefix(rest, "//")
-	case "instance": // counted where it starts
-		return ""
-	case "library", "shub", "docker-daemon", "ipfs":
-		r.job.unresolved = fmt.Errorf("line %d: muster cannot read %.80q; pull it and name the file on the command line", at.line, arg)
-		return ""
-	}
-	return r.file(at, arg)
 }
 
 // file returns the name of an image file, as seen from the directory in which the job is submitted.
@@ -243,22 +212,6 @@ func (r *scriptReader) file(at place, name string) string {
 		return "./" + name // never a name in a registry
 	}
 	return name
-}
-
-func (r *scriptReader) use(at place, ref string) {
-	bare := strings.TrimPrefix(ref, "./")
-	ref = cmp.Or(r.pulled[bare], r.pulled["./"+bare], ref)
-	if strings.Contains(ref, "$") {
-		ref = strings.ReplaceAll(ref, unknown, "…")
-		r.job.unresolved = fmt.Errorf("line %d: the image %.80q is only known when the script runs; "+
-			"set the variable in the environment or name the image on the command line", at.line, ref)
-		return
-	}
-	image := r.job.image(ref)
-	if at.submission != nil {
-		image.Nodes += at.submission.add(ref, at.nodes)
-	}
-	image.Nodes = max(image.Nodes, at.nodes)
 }
 
 // nested reads the argument of "bash -c" or eval.
@@ -278,7 +231,7 @@ func (r *scriptReader) nested(at place, text string) {
 func (r *scriptReader) otherWord(at place, word string, isProgram bool) {
 	switch {
 	case slices.Contains(unread, word) || isProgram && slices.Contains(unread, path.Base(word)):
-		r.job.skip("Line %d: containers that %s starts are not counted.", at.line, path.Base(word))
+		r.skipProgram(at, path.Base(word))
 	case startsContainer.MatchString(word):
 		r.job.skip("Line %d: a command in quotes is not understood; containers that it starts are not counted.", at.line)
 	case isProgram && isUnknown(word):

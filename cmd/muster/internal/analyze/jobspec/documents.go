@@ -28,7 +28,15 @@ func parseDocuments(text string) (*Job, error) {
 	}
 	var job *Job
 	var jobs, others []string
+	hasBatchJob := slices.ContainsFunc(docs, func(d document) bool {
+		j, _ := d.job()
+		return j != nil && !d.mayServe()
+	})
 	for _, doc := range docs {
+		if hasBatchJob && doc.mayServe() {
+			others = append(others, doc.name())
+			continue
+		}
 		j, err := doc.job()
 		switch {
 		case err != nil:
@@ -53,7 +61,7 @@ func parseDocuments(text string) (*Job, error) {
 	return job, nil
 }
 
-const jobKinds = "one batch script, Flux jobspec, Kubernetes Job, JobSet, MiniCluster, or job of Kubeflow or Volcano"
+const jobKinds = "one batch script, Flux jobspec, Kubernetes Job, JobSet, MiniCluster, LeaderWorkerSet, or job of Kubeflow, Ray or Volcano"
 
 // decodeDocuments returns the documents of a file, and the items of those that are lists.
 func decodeDocuments(text string) (docs []document, err error) {
@@ -117,6 +125,9 @@ func (d *document) name() string {
 	return name
 }
 
+// mayServe reports whether d is of a kind that often runs a service. It is then the file's job only if there is no other.
+func (d *document) mayServe() bool { return d.Kind == "LeaderWorkerSet" || d.Kind == "RayJob" }
+
 type container struct{ Image string }
 
 type musterOptions struct{ Image, Mount string }
@@ -159,6 +170,10 @@ func (d *document) job() (*Job, error) {
 		spec = new(jobSet)
 	case j.Kind == "MiniCluster":
 		spec = &miniCluster{version: version}
+	case j.Kind == "LeaderWorkerSet":
+		spec = new(leaderWorkerSet)
+	case j.Kind == "RayJob":
+		spec = new(rayJob)
 	case j.Kind == "TrainJob":
 		spec = new(trainJob)
 	case strings.HasSuffix(j.Kind, "Job") && strings.HasSuffix(group, "kubeflow.org"):
@@ -168,7 +183,7 @@ func (d *document) job() (*Job, error) {
 			return nil, nil
 		}
 		system := d.Attributes.System
-		j.Kind, j.TimeLimit = "Flux jobspec", system.Duration
+		j.Kind, j.TimeLimit = kindJobspec, system.Duration
 		shell := system.Shell.Options.Muster
 		o := options{"image-mount": cmp.Or(shell.Mount, system.Muster.Mount)}
 		j.addGroup(fluxNodes(d.Resources), append(o.mounts(), cmp.Or(shell.Image, system.Muster.Image))...)

@@ -58,7 +58,7 @@ func (r *scriptReader) flux(at place, c fluxCommand) {
 		r.job.skip("Line %d submits a separate job to an enclosing instance; its containers are not counted.", at.line)
 	case c.verb == "bulksubmit":
 		template, inputs, complete := bulkInputs(c.args)
-		at.repeated = at.repeated || !complete
+		at.inLoop = at.inLoop || !complete
 		for _, values := range inputs {
 			if !r.fluxJob(at, c.verb, template, values) {
 				return
@@ -92,7 +92,7 @@ func (r *scriptReader) fluxJob(at place, verb string, args, inputs []string) boo
 	at = r.launch(fluxPlace(at, verb, f), o)
 	if verb == "batch" || verb == "alloc" {
 		// The new Flux instance does not run in a container itself. Its image option applies only to the jobs that it starts.
-		at.container = false
+		at.container, at.launched = false, false
 		r.instances = append(r.instances, o)
 	}
 	switch {
@@ -110,16 +110,17 @@ func (r *scriptReader) fluxJob(at place, verb string, args, inputs []string) boo
 // has a new submission.
 func fluxPlace(at place, verb string, f fluxOptions) place {
 	instanceNodes := at.nodes
+	at.assumption = ""
 	if n, err := strconv.Atoi(cmp.Or(f.named["ntasks"], f.named["cores"])); err == nil && n > 0 && !f.has("nodes", unknownOption) {
 		at.nodes = min(at.nodes, n)
 	}
 	waits := verb == "run" || verb == "alloc" && !f.has("bg") || verb == "submit" && f.has("wait", "watch") && !f.has("cc")
-	if waits {
+	if waits && !at.background {
 		return at
 	}
 	copies := f.copies()
-	if at.repeated {
-		copies = maxNodes
+	if at.inLoop {
+		copies, at.assumption = maxNodes, "these jobs are assumed to cover all nodes"
 	}
 	at.submission = &submission{copies: copies, nodes: map[string]int{}, outer: at.submission, outerNodes: instanceNodes}
 	return at

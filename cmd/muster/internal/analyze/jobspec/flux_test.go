@@ -19,7 +19,7 @@ var fluxExamples = []struct{ text, want string }{
 	{fluxEight + "#flux: --conf='''\nx", "line 3: a quote"},
 	{fluxEight + "#flux: -x \\\n#flux: -N2", "line 3: a backslash"},
 	{fluxEight + "#flux: -o muster.image=$I", "does not expand"},
-	{fluxEight + "#flux: --cwd=/w\nflux run --cwd sub muster run ./a x\nmuster run b.sif", "8 0 [{/w/sub/a 0} {/w/b.sif 0}]"},
+	{fluxEight + "#flux: --cwd=/w\nflux run --cwd sub muster run ./a x\nmuster run b.sif", "8 0 [{/w/sub/a 0} {/w/b.sif 1}]"},
 	{eight + "cat >job <<X\n#flux: -N$N\nX\nsrun muster run a", "8 0 [{a 0}]"},
 
 	{fluxEight + "flux run -N2 -x muster -q run --entry -te A=b --bind /x a muster run b", "8 0 [{a 2}]"},

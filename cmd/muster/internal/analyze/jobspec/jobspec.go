@@ -1,6 +1,12 @@
 // Package jobspec reads the images, node count and time limit of a job from the file that it is submitted with: a
-// Slurm or Flux batch script, a Flux jobspec, a Kubernetes Job or JobSet, a MiniCluster, or a job of Kubeflow or
-// Volcano. Nothing is executed. Whatever may start a container but cannot be followed is an error or a note.
+// Slurm or Flux batch script, a Flux jobspec, a Kubernetes Job or JobSet, a MiniCluster, a LeaderWorkerSet, or a
+// job of Kubeflow, Ray or Volcano. Nothing is executed. Whatever may start a container but cannot be followed is an error or a note.
+//
+// A script is read in three steps:
+//
+//  1. Its directives give the job's size (script.go).
+//  2. Its commands are expanded in order (walk.go), and each is placed on the nodes that run it (placement.go).
+//  3. Each image is traced through pulls and copies to its source, which gives its [Route] (routes.go).
 package jobspec
 
 import (
@@ -30,14 +36,34 @@ type Job struct {
 	// image. Images omits it, because the operator installed on the cluster may have a different default.
 	InitImage string `json:"init_image,omitempty"`
 
-	unresolved error    // an image that cannot be determined or read
-	skipped    []string // the notes on what may start containers but was not followed
+	unresolved   error    // an image that cannot be determined or read
+	skipped      []string // the notes on what may start containers but was not followed
+	uses         []Image  // like Images, but with those that cannot be looked up, and with node counts that the job's size does not limit
+	usesShifter  bool
+	guessedNodes int // for AssumeNodes
+	guessReason  string
 }
+
+const (
+	kindScript  = "batch script"
+	kindJobspec = "Flux jobspec"
+)
+
+// OnKubernetes reports whether the job's nodes are pods.
+func (j *Job) OnKubernetes() bool { return j.Kind != kindScript && j.Kind != kindJobspec }
 
 // An Image is an image and the number of nodes that need it; 0 means all.
 type Image struct {
-	Ref   string `json:"ref"`
-	Nodes int    `json:"nodes,omitempty"`
+	Ref       string `json:"ref"`
+	Nodes     int    `json:"nodes,omitempty"`
+	Route     Route  `json:"route,omitempty"`
+	ReadWhole bool   `json:"read_whole,omitempty"` // Each node copies or unpacks the file, and does not mount it.
+	Repeats   int    `json:"repeats,omitempty"`    // the number of further steps that unpack the image again
+
+	routed      bool // A command or directive has set Route.
+	conditional bool // Only commands that may not run use the image.
+	concurrent  int  // the nodes of the jobs and steps that run side by side
+	unpackedOn  int  // the nodes of the largest step for pyxis
 }
 
 const (
@@ -83,13 +109,40 @@ func parse(text string, getenv func(string) string) (j *Job, err error) {
 	case len(j.Images) > maxImages:
 		return nil, fmt.Errorf("more than %d images", maxImages)
 	}
-	for i := range j.Images {
-		if j.Images[i].Nodes >= j.Nodes {
-			j.Images[i].Nodes = 0
+	if j.unresolved != nil {
+		j.note(fmt.Sprintf("An image could not be determined (%v).", j.unresolved))
+	}
+	if len(j.Images) > 1 && slices.ContainsFunc(j.Images, func(i Image) bool { return i.conditional }) {
+		j.note("The script's conditions are not evaluated; the images of all branches are counted.")
+	}
+	j.uses = j.Images
+	j.listImages()
+	return j, nil
+}
+
+// Uses is like Images, but includes the images that cannot be looked up.
+func (j *Job) Uses() []Image {
+	all := slices.Clone(j.uses)
+	for i := range all {
+		if all[i].Nodes >= j.Nodes {
+			all[i].Nodes = 0
 		}
 	}
-	slices.SortStableFunc(j.Images, func(a, b Image) int { return cmp.Or(b.Nodes, j.Nodes) - cmp.Or(a.Nodes, j.Nodes) })
-	return j, nil
+	slices.SortStableFunc(all, func(a, b Image) int { return cmp.Or(b.Nodes, j.Nodes) - cmp.Or(a.Nodes, j.Nodes) })
+	return all
+}
+
+func (j *Job) listImages() {
+	j.Images = slices.DeleteFunc(j.Uses(), func(i Image) bool { return j.unresolved != nil && checkReadable(i.Ref) != nil })
+}
+
+// AssumeNodes gives a Slurm job without a node count its likely size, and notes that.
+func (j *Job) AssumeNodes() {
+	if j.Nodes == 0 && j.guessedNodes > 0 {
+		j.Nodes = j.guessedNodes
+		j.note(fmt.Sprintf("The script gives no node count, so muster assumes %d, %s; otherwise give --hosts.", j.Nodes, j.guessReason))
+		j.listImages()
+	}
 }
 
 // image returns the entry for ref, adding it if necessary. The list stops growing once it is past the limit.
@@ -100,7 +153,7 @@ func (j *Job) image(ref string) *Image {
 	}
 	i := slices.IndexFunc(j.Images, func(i Image) bool { return i.Ref == ref })
 	if i < 0 {
-		i, j.Images = len(j.Images), append(j.Images, Image{Ref: ref})
+		i, j.Images = len(j.Images), append(j.Images, Image{Ref: ref, Route: sourceOf(ref).route})
 	}
 	return &j.Images[i]
 }

@@ -45,10 +45,10 @@ spec:
 	{eight + "srun -N2 apptainer run oras://r.io/a:1 : -N3 apptainer exec sandbox x", "8 0 [{./sandbox 3} {oras://r.io/a:1 2}]"},
 	{eight + "I=docker://a\nsrun -N2 bash -lc \"cd /; apptainer exec $I x\"\neval 'srun ./b.sif'", "8 0 [{./b.sif 0} {a 2}]"},
 	{eight + "apptainer pull docker://r.io/a:1\napptainer build b.sif docker://b\nsrun apptainer exec ./a_1.sif x", "8 0 [{r.io/a:1 0} {b 1}]"},
-	{eight + "apptainer instance start a.sif db\napptainer exec instance://db x", "8 0 [{a.sif 0}]"},
-	{eight + "cd /images\n(cd other)\napptainer exec a.sif x\nsrun --image=$(pwd)/b.sqsh x", "8 0 [{/images/a.sif 0} {/images/b.sqsh 0}]"},
-	{eight + "cd sub\napptainer exec $SLURM_SUBMIT_DIR/a.sif x\napptainer exec b.sif x", "8 0 [{/submit/a.sif 0} {./sub/b.sif 0}]"},
-	{eight + "apptainer exec $FLAGS a.sif x", "8 0 [{a.sif 0}]"},
+	{eight + "apptainer instance start a.sif db\napptainer exec instance://db x", "8 0 [{a.sif 1}]"},
+	{eight + "cd /images\n(cd other)\napptainer exec a.sif x\nsrun --image=$(pwd)/b.sqsh x", "8 0 [{/images/b.sqsh 0} {/images/a.sif 1}]"},
+	{eight + "cd sub\napptainer exec $SLURM_SUBMIT_DIR/a.sif x\napptainer exec b.sif x", "8 0 [{/submit/a.sif 1} {./sub/b.sif 1}]"},
+	{eight + "apptainer exec $FLAGS a.sif x", "8 0 [{a.sif 1}]"},
 	{eight + "srun --image=a x\nsrun apptainer exec \"$IMAGE\" x", `line 4: the image "$IMAGE"`},
 	{eight + "srun --image=a x\napptainer exec --new-flag b x", "line 4: Apptainer's arguments"},
 	{eight + "apptainer exec library://a x", "line 3: muster cannot read"},
@@ -61,6 +61,13 @@ spec:
 	{"{apiVersion: batch.volcano.sh/v1alpha1, kind: Job, spec: {tasks: [{replicas: 64, " + podOf + "a]}}}]}}", "64 0 [{a 0}]"},
 	{"{apiVersion: other.io/v1, kind: Job, spec: {" + podOf + "a]}}}}", "only Job of other.io/v1"},
 	{"{kind: Job, spec: {" + podOf + "a], volumes: [{name: tmp}, {image: {reference: model}}]}}}}", "1 0 [{a 0} {model 0}]"},
+	{"{kind: LeaderWorkerSet, spec: {replicas: 2, leaderWorkerTemplate: {size: 4, workerTemplate: {spec: {containers: [image: a]}}}}}", "8 0 [{a 0}]"},
+	{`{kind: LeaderWorkerSet, spec: {replicas: 2, leaderWorkerTemplate: {size: 4,
+		leaderTemplate: {spec: {containers: [image: a]}}, workerTemplate: {spec: {containers: [image: b]}}}}}`, "8 0 [{b 6} {a 2}]"},
+	{`{kind: RayJob, spec: {activeDeadlineSeconds: 60, rayClusterSpec: {headGroupSpec: {` + podOf + `a]}}}, workerGroupSpecs: [
+		{minReplicas: 2, numOfHosts: 4, ` + podOf + `b]}}}, {replicas: 9, maxReplicas: 3, ` + podOf + `a]}}}]}}}`, "12 60 [{b 8} {a 4}]"},
+	{"{kind: RayJob, spec: {clusterSelector: {a: b}}}", "existing cluster"},
+	{"{kind: RayJob, spec: {}}\n---\n{kind: Job, spec: {" + podOf + "a]}}}}", "1 0 [{a 0}]"},
 	{"# images\nr.io/a:1\nr.io/b:2", "lists of images are not read"},
 }
 
@@ -75,7 +82,7 @@ func TestSkippedPartsAreReported(t *testing.T) {
 		script + "export RUN='apptainer exec b'\npython x.py":          "The command in $RUN",
 		script + "echo apptainer run b.sif x | parallel":               `Line 4 names "b.sif"`,
 		script + "$RUN x":                                              "Line 4: $RUN",
-		script + "$(which singularity) exec b.sif x":                   `Line 4 names "b.sif"`,
+		script + "$(find-a-runtime) exec b.sif x":                      `Line 4 names "b.sif"`,
 		script + "ssh n1 'apptainer exec b x'":                         "Line 4: a command in quotes",
 		script + "bash -c 'if'":                                        "Line 4: a command in quotes",
 		script + "A='eval $A; eval $A'; eval $A":                       "Line 4: a command in quotes",
@@ -117,13 +124,21 @@ func TestExpandWarnsOfSkippedParts(t *testing.T) {
 
 func onlyPWD(name string) string { return map[string]string{"PWD": "/submit"}[name] }
 
+func outline(j *Job) string {
+	var images []string
+	for _, i := range j.Images {
+		images = append(images, fmt.Sprintf("{%s %d}", i.Ref, i.Nodes))
+	}
+	return fmt.Sprint(j.Nodes, j.TimeLimit, images)
+}
+
 func TestParse(t *testing.T) {
 	for _, e := range slices.Concat(examples, fluxExamples) {
 		j, err := parse(e.text, onlyPWD)
 		if err == nil {
 			_, err = j.Refs()
 		}
-		if err != nil && !strings.Contains(err.Error(), e.want) || err == nil && fmt.Sprint(j.Nodes, j.TimeLimit, j.Images) != e.want {
+		if err != nil && !strings.Contains(err.Error(), e.want) || err == nil && outline(j) != e.want {
 			t.Errorf("%s\ngives %+v, %v; want %s", e.text, j, err, e.want)
 		}
 	}
@@ -146,6 +161,9 @@ func TestIsFile(t *testing.T) {
 func FuzzParse(f *testing.F) {
 	for _, e := range slices.Concat(examples, fluxExamples) {
 		f.Add(e.text)
+	}
+	for _, e := range routeExamples {
+		f.Add(eight + e.script)
 	}
 	f.Fuzz(func(t *testing.T, text string) {
 		j, err := parse(text, onlyPWD)

@@ -36,7 +36,7 @@ func (r *scriptReader) muster(at place, args []string) (place, []string) {
 	if strings.Contains(rest[0], "$") {
 		r.job.skip("Line %d: the image of 'muster run' is only known at run time, and is not counted.", at.line)
 	} else {
-		r.use(at, r.imageName(at, normalizeRef(rest[0])))
+		r.use(at, r.trace(r.imageName(at, normalizeRef(rest[0]))))
 	}
 	at.container = true
 	return at, rest[1:]

@@ -82,3 +82,59 @@ func (v *volcanoJob) addTo(j *Job) {
 		task.Template.Spec.add(j, task.Replicas.or(1))
 	}
 }
+
+// A leaderWorkerSet has groups of Size pods, one of which is the leader.
+type leaderWorkerSet struct {
+	Replicas *count
+	Group    struct {
+		Size   *count
+		Leader *struct{ Spec pod } `yaml:"leaderTemplate"`
+		Worker struct{ Spec pod }  `yaml:"workerTemplate"`
+	} `yaml:"leaderWorkerTemplate"`
+}
+
+func (s *leaderWorkerSet) addTo(j *Job) {
+	groups := s.Replicas.or(1)
+	cmp.Or(s.Group.Leader, &s.Group.Worker).Spec.add(j, groups)
+	s.Group.Worker.Spec.add(j, groups*max(0, s.Group.Size.or(1)-1))
+}
+
+// A rayJob creates a Ray cluster, or selects one that exists.
+type rayJob struct {
+	Deadline  count              `yaml:"activeDeadlineSeconds"`
+	Submitter struct{ Spec pod } `yaml:"submitterPodTemplate"`
+	Cluster   *struct {
+		Autoscaling bool       `yaml:"enableInTreeAutoscaling"`
+		Head        replicaSet `yaml:"headGroupSpec"`
+		Workers     []struct {
+			Replicas *count
+			Min      *count `yaml:"minReplicas"`
+			Max      *count `yaml:"maxReplicas"`
+			Hosts    *count `yaml:"numOfHosts"` // per replica
+			Suspend  bool
+			Template struct{ Spec pod }
+		} `yaml:"workerGroupSpecs"`
+	} `yaml:"rayClusterSpec"`
+}
+
+func (r *rayJob) addTo(j *Job) {
+	if r.Cluster == nil {
+		j.unresolved = errors.New("the RayJob runs on an existing cluster; name that cluster's image on the command line")
+		return
+	}
+	j.TimeLimit = float64(r.Deadline)
+	r.Cluster.Head.Template.Spec.add(j, 1)
+	for _, w := range r.Cluster.Workers {
+		if !w.Suspend {
+			w.Template.Spec.add(j, min(max(w.Replicas.or(0), w.Min.or(0)), w.Max.or(maxNodes+1))*w.Hosts.or(1))
+		}
+	}
+	for _, c := range r.Submitter.Spec.Containers {
+		image := j.image(c.Image)
+		image.Nodes = max(image.Nodes, 1)
+		j.note("The RayJob's submitter is assumed to run on one of its nodes.")
+	}
+	if r.Cluster.Autoscaling {
+		j.note("The Ray cluster scales automatically; only its initial workers are counted.")
+	}
+}

@@ -16,7 +16,7 @@ import (
 // options are the options of a directive or launcher, by long name.
 type options map[string]string
 
-var longNames = map[byte]string{'N': "nodes", 'n': "ntasks", 't': "time", 'w': "nodelist", 'a': "array", 'D': "chdir"}
+var longNames = map[byte]string{'N': "nodes", 'n': "ntasks", 't': "time", 'w': "nodelist", 'a': "array", 'D': "chdir", 'c': "cpus-per-task", 'r': "relative"}
 
 // unknownOption is the key of a variable without a known value that stands among the options.
 const unknownOption = "$"
@@ -56,6 +56,9 @@ func (o options) read(words []string) []string {
 		isSwitch := slices.Contains(switches, name) || strings.HasPrefix(name, "no-")
 		if !complete && !isSwitch && len(words) > 0 && !strings.HasPrefix(words[0], "-") {
 			value, words = words[0], words[1:]
+		}
+		if name == "tasks" || name == "tasks-per-node" {
+			name = "n" + name
 		}
 		if name == "image-mount" { // a list that accumulates
 			value = o[name] + "," + value
@@ -111,11 +114,13 @@ func (o options) nodes() (int, error) {
 		tasks, err1 := number("ntasks")
 		each, err2 := number("ntasks-per-node")
 		return (tasks + each - 1) / max(each, 1), cmp.Or(err1, err2)
+	case o["ntasks"] == "1":
+		return 1, nil
+	case strings.Contains(o["nodelist"], "$"):
+		return 0, fmt.Errorf("--nodelist is %.40q, not a list of nodes", o["nodelist"])
 	case o["nodelist"] != "" && !strings.Contains(o["nodelist"], "/"):
 		hosts, err := hostlist.ExpandAll(o["nodelist"])
 		return len(hosts), err
-	case o["ntasks"] == "1":
-		return 1, nil
 	}
 	return 0, nil
 }

@@ -35,7 +35,7 @@ func header(text string) string {
 }
 
 func parseScript(text string, getenv func(string) string) (*Job, error) {
-	j := &Job{Kind: "batch script"}
+	j := &Job{Kind: kindScript, usesShifter: forShifter.MatchString(text)}
 	components, err := j.directives(text)
 	if err != nil {
 		return nil, err
@@ -50,7 +50,7 @@ func parseScript(text string, getenv func(string) string) (*Job, error) {
 		nodes, _ := o.nodes() // validated line by line
 		limit, _ := o.timeLimit()
 		counted = counted && nodes > 0
-		j.addGroup(nodes, append(o.mounts(), o.image())...)
+		j.addComponent(nodes, o)
 		j.TimeLimit = max(j.TimeLimit, limit.Seconds())
 		if strings.ContainsAny(o["nodes"], "-,") {
 			j.note("The node count is a range; its lower end is used.")
@@ -61,6 +61,9 @@ func parseScript(text string, getenv func(string) string) (*Job, error) {
 	}
 	if !counted {
 		j.Nodes = 0
+		if len(components) == 1 && strings.Contains("\n"+header(text), "\n#SBATCH") {
+			j.guessedNodes, j.guessReason = components[0].guessNodes()
+		}
 		if m := otherDirective.FindStringSubmatch(text); m != nil {
 			j.note("#" + m[1] + " directives are not read; give --hosts and --time.")
 		}
@@ -70,8 +73,30 @@ func parseScript(text string, getenv func(string) string) (*Job, error) {
 		j.skip("The script is not for a POSIX shell; only its directives were read.")
 		return j, nil
 	}
-	r := scriptReader{job: j, shell: newShell(getenv, components[0]["chdir"]), pulled: map[string]string{}}
-	return j, r.read(text)
+	return j, newScriptReader(j, components, getenv).read(text)
+}
+
+// addComponent adds the nodes and images that a script's directives ask for.
+func (j *Job) addComponent(nodes int, o options) {
+	s := sourceOf(o.image())
+	if j.usesShifter && o["image"] != "" {
+		s = shifterSource(o["image"])
+	}
+	j.addGroup(nodes, append(o.mounts(), s.ref)...)
+	image := j.image(s.ref)
+	image.Route, image.routed = s.route, true
+	image.Nodes = cmp.Or(image.Nodes, maxNodes)
+	image.ReadWhole = s.route == SharedFile && o["container-image"] != ""
+	j.skipDefinitions(o)
+}
+
+// skipDefinitions notes the options that take a container from another file.
+func (j *Job) skipDefinitions(o options) {
+	for _, name := range []string{"container", "environment", "uenv"} {
+		if o[name] != "" {
+			j.skip("The image that --%s=%.80s selects is not counted.", name, o[name])
+		}
+	}
 }
 
 // fluxBatchOptions returns the options in a script's Flux directives.

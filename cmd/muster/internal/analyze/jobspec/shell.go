@@ -2,10 +2,10 @@ package jobspec
 
 import (
 	"cmp"
-	"fmt"
 	"maps"
 	"path"
 	"slices"
+	"strconv"
 	"strings"
 
 	"mvdan.cc/sh/v3/syntax"
@@ -22,16 +22,9 @@ type shell struct {
 	getenv func(string) string
 	vars   map[string][]string // a scalar has one element
 	unused map[string]string   // what was assigned to variables that have not been expanded since; shared with children
+	args   []string            // the name and arguments of the function that is being read; nil if they are unknown
 	dir    string              // absolute, or relative to where the job is submitted
 	budget *int                // bytes left to parse, shared with children: quoted commands can expand without end
-}
-
-// A command is a simple command with its words expanded.
-type command struct {
-	line   uint
-	words  []string
-	input  string // the command's here-documents
-	inLoop bool
 }
 
 func newShell(getenv func(string) string, dir string) *shell {
@@ -51,60 +44,6 @@ func (sh *shell) child() *shell {
 func (sh *shell) spend(bytes int) bool {
 	*sh.budget -= bytes
 	return *sh.budget >= 0
-}
-
-// commands calls visit with each simple command.
-func (sh *shell) commands(text string, visit func(command)) error {
-	*sh.budget -= len(text)
-	if len(text) > maxScript || *sh.budget < 0 {
-		return fmt.Errorf("the script is larger than %d MiB", maxScript>>20)
-	}
-	file, err := syntax.NewParser().Parse(strings.NewReader(strings.ToValidUTF8(text, "?")), "")
-	if err != nil {
-		return fmt.Errorf("line %w", err)
-	}
-	var branchEnd uint // assignments before this offset may or may not run
-	var loopEnd uint   // Commands before this offset may run several times.
-	var leave []func() // what to do at the end of each node that is being walked
-	syntax.Walk(file, func(node syntax.Node) bool {
-		var assigns []*syntax.Assign
-		atEnd := func() {}
-		switch n := node.(type) {
-		case nil:
-			leave[len(leave)-1]()
-			leave = leave[:len(leave)-1]
-			return true
-		case *syntax.IfClause, *syntax.CaseClause, *syntax.BinaryCmd:
-			branchEnd = max(branchEnd, n.End().Offset())
-		case *syntax.Subshell, *syntax.FuncDecl, *syntax.CmdSubst:
-			branchEnd = max(branchEnd, n.End().Offset())
-			dir := sh.dir
-			atEnd = func() { sh.dir = dir }
-		case *syntax.ForClause, *syntax.WhileClause:
-			loopEnd = max(loopEnd, n.End().Offset())
-		case *syntax.WordIter:
-			sh.vars[n.Name.Value] = []string{unknown}
-		case *syntax.DeclClause:
-			assigns = n.Args
-		case *syntax.Redirect:
-			if n.Hdoc != nil {
-				visit(command{line: n.Pos().Line(), input: literalText(n.Hdoc)})
-			}
-		case *syntax.CallExpr:
-			if len(n.Args) == 0 {
-				assigns = n.Assigns
-			}
-			words := sh.fields(n.Args...)
-			visit(command{line: n.Pos().Line(), words: words, inLoop: n.Pos().Offset() < loopEnd})
-			sh.changeDir(words)
-		}
-		for _, a := range assigns {
-			sh.assign(a, a.Pos().Offset() < branchEnd)
-		}
-		leave = append(leave, atEnd)
-		return true
-	})
-	return nil
 }
 
 // literalText returns a word without its expansions.
@@ -141,14 +80,55 @@ func (sh *shell) pwd() string {
 
 func (sh *shell) submitDir() string { return cmp.Or(sh.getenv("PWD"), "$PWD") }
 
-// substitution returns the output of $(pwd). That of any other command is unknown.
+// substitution returns the output of the commands with which scripts compute paths. That of any other command is unknown.
 func (sh *shell) substitution(s *syntax.CmdSubst) string {
-	if len(s.Stmts) == 1 {
-		if call, ok := s.Stmts[0].Cmd.(*syntax.CallExpr); ok && len(call.Args) > 0 && call.Args[0].Lit() == "pwd" {
-			return sh.pwd()
+	if len(s.Stmts) != 1 {
+		return unknown
+	}
+	call, ok := s.Stmts[0].Cmd.(*syntax.CallExpr)
+	if !ok || len(call.Args) == 0 {
+		return unknown
+	}
+	if call.Args[0].Lit() == "pwd" {
+		return sh.pwd()
+	}
+	var program []string
+	for _, w := range call.Args[:len(call.Args)-1] {
+		program = append(program, w.Lit())
+	}
+	operand := sh.expand(call.Args[len(call.Args)-1].Parts)
+	if strings.Contains(operand, "$") {
+		return unknown
+	}
+	switch strings.Join(program, " ") {
+	case "which", "command -v":
+		return operand
+	case "basename":
+		return path.Base(operand)
+	case "dirname":
+		return path.Dir(operand)
+	case "realpath", "readlink -f":
+		if strings.IndexAny(operand, "/~") == 0 {
+			return operand
 		}
+		return path.Join(sh.pwd(), operand)
 	}
 	return unknown
+}
+
+// variable returns a variable that the script has set, or an argument of a function.
+func (sh *shell) variable(name string) (elements []string, set bool) {
+	switch n, err := strconv.Atoi(name); {
+	case sh.args == nil:
+	case name == "@" || name == "*":
+		return sh.args[1:], true
+	case err == nil && n >= len(sh.args):
+		return nil, true
+	case err == nil && n > 0:
+		return sh.args[n : n+1], true
+	}
+	elements, set = sh.vars[name]
+	return elements, set
 }
 
 // inherited returns a variable that the script has not set.
@@ -197,7 +177,9 @@ func (sh *shell) fields(words ...*syntax.Word) (out []string) {
 		_, split := w.Parts[0].(*syntax.ParamExp)
 		if q, ok := w.Parts[0].(*syntax.DblQuoted); ok && len(q.Parts) == 1 {
 			p, ok := q.Parts[0].(*syntax.ParamExp)
-			split = ok && p.Index != nil
+			isArray := ok && p.Index != nil
+			isArguments := ok && p.Param != nil && p.Param.Value == "@"
+			split = isArray || isArguments
 		}
 		if text := sh.expand(w.Parts); split {
 			out = append(out, strings.Fields(text)...)
@@ -239,7 +221,7 @@ func (sh *shell) parameter(p *syntax.ParamExp) string {
 	}
 	name := p.Param.Value
 	delete(sh.unused, name)
-	elements, set := sh.vars[name]
+	elements, set := sh.variable(name)
 	value := strings.Join(elements, " ")
 	if !set {
 		value = sh.inherited(name)

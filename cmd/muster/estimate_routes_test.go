@@ -1,0 +1,29 @@
+package main
+
+import (
+	"math"
+	"testing"
+)
+
+// The image has 1 GB. One pull takes 10 s and a conversion 10 s. Each of the 100 nodes gets 10 MB/s from the registry,
+// and 20 MB/s from the file system. Unpacking takes 2.5 s.
+func TestEstimateFollowsTheImage(t *testing.T) {
+	const site = `--price 1 --rate 100MB/s --response-rate 1GB/s --origin-rate 1GB/s --shared-fs 2GB/s --touched 0.1 --squashfs-size 1
+		--node-cores 10 --disk-rate 1GB/s`
+	file := t.TempDir() + "/job.sbatch"
+	for script, want := range map[string]struct{ seconds, pulls float64 }{
+		"srun --container-image=$I x":                                          {100, 100},
+		"srun --container-image=$I x; srun --container-image=$I y":             {102.5, 100},
+		"srun -N1 --container-image=$I x":                                      {10, 1},
+		"apptainer build a.sif docker://$I; srun apptainer run a.sif":          {25, 1},
+		"enroot import -o a.sqsh docker://$I; srun --container-image=./a.sqsh": {70, 1},
+		"srun shifter --image=$I x":                                            {5, 0},
+		"srun apptainer run $NOT_SET/a.sif":                                    {5, 0},
+	} {
+		write(t, file, "#!/bin/sh\n#SBATCH -N 100\nI=127.0.0.1:1/app\n"+script)
+		got := estimated(t, site, file, "app=1GB").Outcome("registry")
+		if math.Abs(got.Median.Mid-want.seconds) > 0.01 || got.Egress.Mid != want.pulls*1e9 {
+			t.Errorf("%s: %g s and %g bytes, want %+v", script, got.Median.Mid, got.Egress.Mid, want)
+		}
+	}
+}

@@ -1,0 +1,99 @@
+package estimate
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/jobspec"
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
+	"github.com/muster-hpc/muster/costmodel"
+)
+
+// useOf returns how the job uses an image. The images on the command line stand for those of the job file, in order.
+func (r *Request) useOf(ref string) jobspec.Image {
+	if r.Job == nil {
+		return jobspec.Image{}
+	}
+	uses := r.Job.Uses()
+	i := slices.IndexFunc(uses, func(i jobspec.Image) bool { return i.Ref == ref })
+	if i < 0 {
+		i = slices.Index(r.Refs, ref)
+	}
+	if i < 0 || i >= len(uses) {
+		return jobspec.Image{}
+	}
+	use := uses[i]
+	if use.Ref != ref && len(r.Refs) < len(uses) { // It stands for several images, which may be on different nodes.
+		use.Nodes = 0
+	}
+	return use
+}
+
+// HostsOf returns the number of hosts that need an image.
+func (r *Request) HostsOf(ref string) int {
+	if nodes := r.useOf(ref).Nodes; nodes > 0 {
+		return (nodes*r.Hosts + r.Job.Nodes - 1) / r.Job.Nodes
+	}
+	return r.Hosts
+}
+
+// withRoutes returns the images with the routes that the job file gives them.
+func (r *Request) withRoutes(images []costmodel.Image) []costmodel.Image {
+	refs := map[string]string{}
+	for _, ref := range r.Refs {
+		refs[imageName(ref)] = ref
+	}
+	images = slices.Clone(images)
+	for i := range images {
+		img := &images[i]
+		if img.Directory != nil {
+			continue
+		}
+		use := r.useOf(refs[img.Name])
+		img.Use = costmodel.Use{ReadWhole: use.ReadWhole, Repeats: use.Repeats}
+		switch {
+		case img.File != "":
+		case use.Route == jobspec.Converted:
+			img.Use.Conversion = costmodel.ConvertedInJob
+		case use.Route == jobspec.SharedFile && isSizes(refs[img.Name]):
+			img.File = costmodel.MountedFile
+		case use.Route != jobspec.EachNodePulls:
+			img.Use.Conversion = costmodel.ConvertedEarlier
+		}
+	}
+	return images
+}
+
+// routeNotes say how the images reach the nodes without muster, unless every node pulls each once.
+func (r *Request) routeNotes(images []costmodel.Image) (notes []string) {
+	add := func(note string) {
+		if !slices.Contains(notes, note) {
+			notes = append(notes, note)
+		}
+	}
+	for _, ref := range r.Refs {
+		if hosts := r.HostsOf(ref); hosts < r.Hosts {
+			add(fmt.Sprintf("%s is needed on %d of the %d nodes; the others wait.", ref, hosts, r.Hosts))
+		}
+	}
+	for _, img := range images {
+		switch img.Use.Conversion {
+		case costmodel.ConvertedInJob:
+			add("The script pulls on one node and converts the image to a file. With muster, the job would start the image itself.")
+		case costmodel.ConvertedEarlier:
+			add("The image is assumed to be converted to a file before the job; that pull is not counted.")
+		}
+		if img.Directory == nil && !img.EachNodePulls() {
+			what := "an image file"
+			if img.Use.ReadWhole {
+				what = "a whole image file"
+			}
+			add("Without muster, every node reads " + what + " from the shared file system. " +
+				"The result depends on the total rate of that file system (--shared-fs).")
+		}
+		if img.Use.Repeats > 0 {
+			add(fmt.Sprintf("Pyxis unpacks %s again for %s; --container-name would avoid that.", img.Name, units.Count(img.Use.Repeats, "further step")))
+		}
+	}
+	return notes
+}

@@ -1,0 +1,101 @@
+package jobspec
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"path"
+	"slices"
+	"strings"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer/cmdline"
+)
+
+// apptainer reads the arguments of Apptainer or Singularity, and returns those that follow the image.
+func (r *scriptReader) apptainer(at place, args []string) (place, []string) {
+	c, err := cmdline.Parse(args)
+	switch {
+	case errors.Is(err, cmdline.ErrNoImage) && (len(args) == 0 || !isUnknown(args[0])): // the verb is known
+		return at, args
+	case err != nil && slices.Contains([]string{"--version", "--help", "-h"}, args[len(args)-1]):
+		return at, args
+	}
+	if err != nil || isUnknown(c.ImageArg()) { // a variable in the image's place may also hold options
+		if i := slices.IndexFunc(args, looksLikeImage); i >= 0 {
+			r.job.note(fmt.Sprintf("Line %d: not all of Apptainer's arguments are understood; %.80q is taken to be the image.", at.line, args[i]))
+			c, err = cmdline.Command{Args: args, Verb: "exec", Image: i}, nil
+		}
+	}
+	switch {
+	case err != nil:
+		r.job.unresolved = fmt.Errorf("line %d: Apptainer's arguments are not understood (%v); name the image on the command line", at.line, err)
+		return at, nil
+	case c.Starts():
+		r.apptainerStart(at, c.ImageArg())
+	case c.Verb != "inspect":
+		r.pull(at, c)
+	}
+	at.container = true
+	return at, args[c.Image+1:]
+}
+
+// apptainerStart counts the image of a container. Apptainer converts an image from a registry to a SIF in its cache.
+func (r *scriptReader) apptainerStart(at place, arg string) {
+	s := r.trace(r.apptainerImage(at, arg))
+	switch {
+	case s.route != EachNodePulls || s.ref == "":
+	case isUnknown(s.ref) && isUnknown(arg):
+		s.route = SharedFile
+	case !strings.Contains(arg, "://"): // a file that every node has pulled, or an archive
+	case at.running() == 1 && at.submission == nil, r.job.Nodes == 1:
+		s.route, r.cached[s.ref] = Converted, true
+	case r.cached[s.ref]:
+		s.route = Converted
+		r.job.note("Apptainer's cache is assumed to be on the shared file system, so the nodes read the image that was pulled earlier.")
+	default:
+		r.job.note("Apptainer's cache is assumed to be empty, so every node pulls the image.")
+	}
+	r.use(at, s)
+}
+
+// pull counts the image of "apptainer pull" or "apptainer build".
+func (r *scriptReader) pull(at place, c cmdline.Command) {
+	if !strings.Contains(c.ImageArg(), ":") && !isUnknown(c.ImageArg()) && !isSIF(c.ImageArg()) {
+		r.job.skip("Line %d: what building from %.80q downloads is not counted.", at.line, c.ImageArg())
+		return
+	}
+	ref := r.apptainerImage(at, c.ImageArg())
+	name, _ := c.Value("name")
+	file := cmp.Or(c.Output, name, pulledName(c.ImageArg()))
+	if dir, ok := c.Value("dir"); ok {
+		file = path.Join(dir, file)
+	}
+	r.convert(at, ref, file)
+	r.cached[ref] = at.running() == 1
+}
+
+// pulledName is the file that "apptainer pull" writes by default.
+func pulledName(source string) string {
+	if strings.HasPrefix(source, "http") {
+		return path.Base(source)
+	}
+	name, tag, _ := strings.Cut(path.Base(source), ":")
+	return name + "_" + cmp.Or(tag, "latest") + ".sif"
+}
+
+// apptainerImage converts Apptainer's name of an image to muster's. It returns "" if there is nothing to count.
+func (r *scriptReader) apptainerImage(at place, arg string) string {
+	switch scheme, rest, _ := strings.Cut(arg, ":"); scheme {
+	case "docker":
+		return normalizeRef("docker://" + strings.TrimPrefix(rest, "//"))
+	case "oras", "http", "https":
+		return arg
+	case "docker-archive", "oci-archive", "oci":
+		return scheme + ":" + strings.TrimPrefix(rest, "//")
+	case "instance": // counted where it starts
+		return ""
+	case "library", "shub", "docker-daemon", "ipfs":
+		return scheme + "://" + strings.TrimPrefix(rest, "//")
+	}
+	return r.file(at, arg)
+}

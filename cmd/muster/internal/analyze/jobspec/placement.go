@@ -1,0 +1,108 @@
+package jobspec
+
+import (
+	"cmp"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+var (
+	// localPrograms run their arguments on their own node.
+	localPrograms = append(strings.Fields(`time env exec eval command nohup timeout nice numactl taskset stdbuf sudo xargs`), shells...)
+	// mpiLaunchers run their arguments on the nodes of the job.
+	mpiLaunchers = strings.Fields(`mpirun mpiexec mpiexec.hydra mpirun_rsh orterun prterun mpprun ibrun aprun jsrun lrun`)
+)
+
+// A place is where and how often a command runs.
+type place struct {
+	flow
+	line       uint
+	nodes      int         // The command's job or step has this many nodes; maxNodes means all nodes.
+	launched   bool        // The command runs on each of these nodes, and not only on the first.
+	assumption string      // Why the nodes are a guess, as part of a note; empty if they are known.
+	container  bool        // The command runs in a container whose image is already counted.
+	submission *submission // The background job or step that runs the command, or nil if the script waits for the command.
+}
+
+// running returns the number of nodes that run the command.
+func (at place) running() int {
+	if at.launched {
+		return at.nodes
+	}
+	return 1
+}
+
+// within returns the place of a command that the control flow f reaches from at.
+func (at place) within(f flow) place {
+	at.inLoop = at.inLoop || f.inLoop
+	at.conditional = at.conditional || f.conditional
+	at.background = at.background || f.background
+	if f.indirect && !at.launched {
+		at.launched, at.assumption = true, "the function is assumed to run on all nodes"
+	}
+	return at
+}
+
+// behind returns where a program other than srun and flux runs its arguments.
+func (at place) behind(program string, args []string) place {
+	switch {
+	case slices.Contains(mpiLaunchers, program):
+		at.launched, at.assumption = true, ""
+		i := slices.IndexFunc(args, func(arg string) bool { return arg == "-n" || arg == "-np" })
+		if i < 0 || i+1 == len(args) {
+			break
+		}
+		if ranks, err := strconv.Atoi(args[i+1]); err == nil && ranks > 0 && ranks < at.nodes {
+			at.nodes = ranks
+		}
+	case !at.launched && !slices.Contains(localPrograms, program):
+		at.launched, at.assumption = true, describe(program)+" is assumed to start the container on all nodes"
+	}
+	return at
+}
+
+// step returns where srun runs its command, before any explicit node count is applied.
+func (r *scriptReader) step(at place, o options) place {
+	jobNodes := at.nodes
+	at.assumption = ""
+	if group, err := strconv.Atoi(o["het-group"]); err == nil && group >= 0 && group < len(r.components) {
+		nodes, _ := r.components[group].nodes()
+		at.nodes = cmp.Or(nodes, at.nodes)
+	}
+	if tasks, err := strconv.Atoi(o["ntasks"]); err == nil && tasks > 0 {
+		at.nodes = min(at.nodes, tasks)
+	}
+	selection := o["nodelist"] + o["relative"]
+	selectsOtherNodes := selection != "" && (!r.selections[selection] || strings.Contains(selection, unknown))
+	r.selections[selection] = true
+	if !at.background && !selectsOtherNodes {
+		return at
+	}
+	at.submission = &submission{copies: 1, nodes: map[string]int{}, outer: at.submission, outerNodes: jobNodes}
+	nodes, _ := o.nodes()
+	switch {
+	case cmp.Or(nodes, at.nodes) >= r.job.Nodes:
+	case at.inLoop:
+		at.submission.copies, at.assumption = maxNodes, "the steps of this loop are assumed to cover all nodes"
+	default:
+		at.assumption = "the step is assumed to have nodes of its own"
+	}
+	return at
+}
+
+// assumedCPUs is the size of a node where a job asks only for tasks.
+const assumedCPUs = 64
+
+// guessNodes returns the likely size of a Slurm job that does not state it, and the reason. It returns 0 if there is no guess.
+func (o options) guessNodes() (nodes int, reason string) {
+	if o["ntasks"] == "" {
+		return 1, "as sbatch does by default"
+	}
+	tasks, tasksErr := strconv.ParseUint(o["ntasks"], 10, 20)
+	cpus, cpusErr := strconv.ParseUint(cmp.Or(o["cpus-per-task"], "1"), 10, 20)
+	if tasksErr != nil || cpusErr != nil {
+		return 0, ""
+	}
+	return int(min(tasks, (tasks*cpus+assumedCPUs-1)/assumedCPUs)), "for its tasks on nodes with " + strconv.Itoa(assumedCPUs) + " CPUs"
+}

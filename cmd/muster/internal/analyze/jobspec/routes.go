@@ -1,0 +1,141 @@
+package jobspec
+
+import (
+	"cmp"
+	"fmt"
+	"path"
+	"slices"
+	"strings"
+
+	"github.com/muster-hpc/muster/agent/origin"
+)
+
+// A Route is how an image reaches a job's nodes without muster.
+type Route string
+
+// The routes. With all but the first, the nodes read a file on the shared file system.
+const (
+	EachNodePulls Route = ""
+	Converted     Route = "converted" // The job pulls the image once and converts it.
+	Prepared      Route = "prepared"  // The site has converted the image before the job.
+	SharedFile    Route = "file"      // The job names the file.
+)
+
+// A source is an image and the route by which a command gets it.
+type source struct {
+	ref   string
+	route Route
+	whole bool // Each node copies or unpacks the whole file.
+}
+
+// sourceOf returns the source of an image that the script has not pulled or copied.
+func sourceOf(ref string) source {
+	isPath := strings.IndexAny(ref, "./~") == 0
+	isImageFile := origin.HasImageExtension(ref) && !strings.Contains(ref, ":")
+	if isPath || isImageFile {
+		return source{ref: ref, route: SharedFile}
+	}
+	return source{ref: ref}
+}
+
+// fileKey returns the same key for all spellings of a path.
+func (r *scriptReader) fileKey(name string) string {
+	if rest, ok := strings.CutPrefix(name, "~/"); ok {
+		name = path.Join(cmp.Or(r.shell.getenv("HOME"), "$HOME"), rest)
+	}
+	if strings.IndexAny(name, "/$") == 0 {
+		return path.Clean(name)
+	}
+	return path.Join(r.shell.submitDir(), name)
+}
+
+// trace returns where the image or file with the given name comes from.
+func (r *scriptReader) trace(name string) source {
+	return cmp.Or(r.written[r.fileKey(name)], sourceOf(name))
+}
+
+// write lets a file stand for its source from now on.
+func (r *scriptReader) write(at place, file string, s source) {
+	key := r.fileKey(r.file(at, file))
+	if old, ok := r.written[key]; ok && old.ref != s.ref {
+		r.job.note(fmt.Sprintf("Line %d: several images may be written to this file; it is taken to hold %.80q.", at.line, s.ref))
+	}
+	r.written[key] = s
+}
+
+// convert counts an image that the script pulls and converts to a file.
+func (r *scriptReader) convert(at place, ref, file string) {
+	s := r.trace(ref)
+	onOneNode := at.running() == 1 && at.submission == nil
+	if s.route == EachNodePulls && (onOneNode || r.job.Nodes == 1) {
+		s.route = Converted
+	}
+	if at.conditional {
+		r.job.note(fmt.Sprintf("Line %d: the pull is assumed to happen. For a run that finds the file, name that file on the command line.", at.line))
+		at.conditional = false
+	}
+	r.use(at, s)
+	r.write(at, file, s)
+}
+
+// copy follows an image file through cp, mv, ln, rsync or sbcast. It ignores other files.
+func (r *scriptReader) copy(at place, program string, args []string) {
+	files := slices.DeleteFunc(slices.Clone(args), func(arg string) bool { return strings.HasPrefix(arg, "-") })
+	for _, from := range files[:max(0, len(files)-1)] {
+		if !origin.HasImageExtension(from) {
+			continue
+		}
+		to, s := files[len(files)-1], r.trace(r.file(at, from))
+		if !origin.HasImageExtension(to) {
+			to = path.Join(to, path.Base(from))
+		}
+		onEachNode := at.launched || program == "sbcast" || r.job.Nodes == 1
+		movesData := program != "ln" && program != "mv"
+		if onEachNode && movesData {
+			s.whole = true
+		}
+		r.write(at, to, s)
+	}
+}
+
+// use counts an image on the nodes that run a command, and returns its entry.
+func (r *scriptReader) use(at place, s source) *Image {
+	if s.ref == "" {
+		return &Image{}
+	}
+	if err := checkReadable(s.ref); err != nil {
+		r.job.unresolved = fmt.Errorf("line %d: %w", at.line, err)
+	}
+	if at.assumption != "" && r.job.Nodes != 1 {
+		r.job.note(fmt.Sprintf("Line %d: %s.", at.line, at.assumption))
+	}
+	image := r.job.image(s.ref)
+	switch {
+	case !image.routed:
+		image.Route, image.routed, image.conditional = s.route, true, at.conditional
+	case image.Route != s.route:
+		r.job.note(fmt.Sprintf("Line %d: %.80q reaches the nodes in several ways; only the one on most nodes is priced.", at.line, s.ref))
+		if at.running() > image.Nodes {
+			image.Route = s.route
+		}
+	}
+	image.conditional = image.conditional && at.conditional
+	image.ReadWhole = image.Route != EachNodePulls && (image.ReadWhole || s.whole)
+	if at.submission != nil {
+		image.concurrent += at.submission.add(s.ref, at.running())
+	}
+	image.Nodes = max(image.Nodes, image.concurrent, at.running())
+	return image
+}
+
+// checkReadable fails for an image that a script names, but that muster cannot look up.
+func checkReadable(ref string) error {
+	switch scheme, _, _ := strings.Cut(ref, "://"); {
+	case strings.Contains(ref, "$"):
+		return fmt.Errorf("the image %.80q is only known when the script runs; "+
+			"set the variable in the environment or name the image on the command line", strings.ReplaceAll(ref, unknown, "…"))
+	case scheme != ref && slices.Contains([]string{"library", "shub", "docker-daemon", "ipfs"}, scheme):
+		return fmt.Errorf("muster cannot read %.80q; pull it and name the file on the command line", ref)
+	}
+	return nil
+}

@@ -1,0 +1,80 @@
+package jobspec
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+)
+
+// routeExamples are scripts for eight nodes. They give each image with its nodes (0 is all) and route, and a part of the notes.
+var routeExamples = []struct{ script, want, note string }{
+	{"test -f a.sif || singularity build a.sif docker://a\nsrun singularity run $PWD/a.sif", "a 0 converted", "assumed to happen"},
+	{"srun apptainer pull /tmp/a.sif docker://a\nsrun apptainer run /tmp/a.sif", "a 0", ""},
+	{"apptainer exec docker://a true\nsrun apptainer run docker://a", "a 0 converted", "on the shared file system"},
+	{"srun apptainer run docker://a", "a 0", "every node pulls"},
+	{"apptainer pull a.sif docker://a\nmv a.sif $S/\nsrun $(which apptainer) run $S/a.sif", "a 0 converted", ""},
+	{"sbcast -f a.sif /tmp/b.sif\nsrun apptainer run /tmp/b.sif", "a.sif 0 file whole", ""},
+	{"srun apptainer run $DIR/a.sif", "$DIR/a.sif 0 file", "could not be determined"},
+	{"enroot import -o a.sqsh docker://r.io#a\nsrun --container-image=$(realpath a.sqsh) x", "r.io/a 0 converted whole", ""},
+	{"enroot import docker://r.io#o/a:1\nsrun enroot create -n c o+a+1.sqsh\nsrun enroot start --rw c", "r.io/o/a:1 0 converted whole", ""},
+	{"enroot import -o a.sqsh dockerd://a\nsrun --container-image=./a.sqsh x", "./a.sqsh 0 file whole", "is not counted"},
+	{"#SBATCH --image=docker:a:1\nsrun shifter x", "a:1 0 prepared", ""},
+	{"srun -N2 shifter -E --image a x", "a 2 prepared", ""},
+	{"srun podman-hpc run --rm --gpu a x", "a 0 prepared", ""},
+	{"srun docker run -it --gpus all -v /x:/x a x", "a 0", ""},
+
+	{"for i in x {1..2}; do srun --container-image=a x | tee log; done", "a 0 +2", ""},
+	{"srun --container-image=a --container-name=c x\nsrun --container-name=c y", "a 0", ""},
+	{"while x; do srun --container-image=a x; done", "a 0", "one pass"},
+	{"if x; then srun --image=a x; else srun --image=b x; fi", "a 0, b 0", "all branches"},
+
+	{"time apptainer run a.sif", "a.sif 1 file", ""},
+	{"time mpirun -np 4 apptainer run a.sif", "a.sif 4 file", ""},
+	{"pdsh -a apptainer run a.sif", "a.sif 0 file", "pdsh is assumed"},
+	{"for n in $(hosts); do srun -N1 -w $n --image=a x; done", "a 0", "cover all nodes"},
+	{"for ((i=0; i<N; i++)); do (srun -n1 --image=a x) & done", "a 0", "cover all nodes"},
+	{"for i in 1 2 3; do srun -N2 --image=a x & done", "a 6", "nodes of its own"},
+	{"for i in a b; do srun -N2 --image=$i x; done", "a 2, b 2", ""},
+	{"srun -N $N --image=a x", "a 0", "all are assumed"},
+	{"f() { n=$1; shift; srun -N$n apptainer run \"$@\"; }\nf 2 a.sif x\nf $SLURM_NNODES b.sif", "b.sif 0 file, a.sif 2 file", ""},
+	{"f() { apptainer run a.sif; }\nsrun bash -c f", "a.sif 0 file", "the function"},
+	{"f() { f; f; f; f; f; f; f; f; }\nf", "", ""},
+	{"srun --environment=torch x", "", "--environment=torch"},
+}
+
+func TestRoutes(t *testing.T) {
+	for _, e := range routeExamples {
+		j, err := parse(eight+e.script, onlyPWD)
+		if err != nil {
+			t.Fatalf("%s: %v", e.script, err)
+		}
+		var images []string
+		for _, i := range j.Uses() {
+			text := strings.TrimSpace(fmt.Sprintln(i.Ref, i.Nodes, i.Route))
+			if i.ReadWhole {
+				text += " whole"
+			}
+			if i.Repeats > 0 {
+				text += fmt.Sprint(" +", i.Repeats)
+			}
+			images = append(images, text)
+		}
+		got, notes := strings.Join(images, ", "), strings.Join(j.Notes, " ")
+		if got != e.want || !strings.Contains(notes, e.note) || (notes == "") != (e.note == "") {
+			t.Errorf("%s\ngives %q and %q; want %q and %q", e.script, got, notes, e.want, e.note)
+		}
+	}
+}
+
+func TestAssumeNodes(t *testing.T) {
+	for directive, want := range map[string]int{"-t 5": 1, "-n 4": 1, "-n 32 -c 8": 4, "-n 2 -c 128": 2} {
+		j, err := parse(bash+"#SBATCH "+directive+"\nsrun --image=a x", onlyPWD)
+		if err != nil {
+			t.Fatal(err)
+		}
+		j.AssumeNodes()
+		if j.Nodes != want || len(j.Notes) != 1 {
+			t.Errorf("%s: %+v", directive, j)
+		}
+	}
+}

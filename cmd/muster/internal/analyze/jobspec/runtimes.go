@@ -1,0 +1,103 @@
+package jobspec
+
+import (
+	"cmp"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// A runtimeSyntax lists the options of a container runtime that take no value.
+type runtimeSyntax struct{ switches, shortSwitches string }
+
+// parse returns the leading options, by the names that they were given with, and the words after them.
+func (s runtimeSyntax) parse(args []string) (options, []string) {
+	o := options{}
+	for len(args) > 0 && strings.HasPrefix(args[0], "-") {
+		word := args[0]
+		args = args[1:]
+		name, value, complete := strings.Cut(strings.TrimLeft(word, "-"), "=")
+		if !strings.HasPrefix(word, "--") {
+			name = strings.TrimLeft(word[1:], s.shortSwitches)
+			if complete = len(name) > 1; complete {
+				name, value = name[:1], name[1:]
+			}
+		}
+		isSwitch := name == "" || slices.Contains(strings.Fields(s.switches), name)
+		if !complete && !isSwitch && len(args) > 0 && !strings.HasPrefix(args[0], "-") {
+			value, args = args[0], args[1:]
+		}
+		o[name] = value
+	}
+	return o, args
+}
+
+var (
+	shifterSyntax = runtimeSyntax{switches: "clearenv entrypoint verbose", shortSwitches: "Ev"}
+	engineSyntax  = runtimeSyntax{shortSwitches: "Pditq", switches: `centralized-repository cfs cuda-mpi cvmfs detach glibc gpu home
+		init interactive jupyter mpi nccl no-healthcheck no-hosts oom-kill-disable openmpi-pmi2 openmpi-pmix privileged publish-all
+		quiet read-only replace rm scratch ssh tty`}
+
+	// engines are the runtimes with Docker's command line, and the routes of their images.
+	engines = map[string]Route{"docker": EachNodePulls, "podman": EachNodePulls, "nerdctl": EachNodePulls, "podman-hpc": Prepared, "sarus": Prepared}
+
+	// forShifter matches a script whose --image is Shifter's option and not muster's.
+	forShifter = regexp.MustCompile(`(?m)^([^#\n]*[\s"'/=(])?shifter([\s"']|$)|^#SBATCH.*--(module[= ]|image[= ]"?docker:\w[\w.-]*[/:])`)
+)
+
+func shifterSource(image string) source {
+	return source{ref: strings.TrimPrefix(normalizeRef(image), "docker:"), route: Prepared}
+}
+
+// shifter counts the image of a shifter command, which is by default that of the job.
+func (r *scriptReader) shifter(at place, args []string) {
+	o, _ := shifterSyntax.parse(args)
+	r.useIfAlone(at, "shifter", shifterSource(cmp.Or(o["image"], o["i"], r.components[0]["image"])))
+}
+
+// engine counts the image of a command such as "docker run".
+func (r *scriptReader) engine(at place, program string, args []string) {
+	var s source
+	if len(args) > 0 && slices.Contains([]string{"run", "shared-run", "pull"}, args[0]) {
+		if _, operands := engineSyntax.parse(args[1:]); len(operands) > 0 && sourceOf(operands[0]).route != SharedFile {
+			s = source{ref: normalizeRef(operands[0]), route: engines[program]}
+		}
+		if args[0] == "pull" && s.route == Prepared {
+			r.cached[s.ref] = true
+		}
+	}
+	if s.route == Prepared && r.cached[s.ref] {
+		s.route = Converted
+	}
+	r.useIfAlone(at, program, s)
+}
+
+// A foreignUse is a use of an image by a runtime that has its own image store.
+type foreignUse struct {
+	at      place
+	program string
+	source
+}
+
+// useIfAlone counts an image at the end of the script, unless the job has different images by then. Such an image may exist only in
+// its runtime's store, and failing to find it must not stop muster from preparing the others.
+func (r *scriptReader) useIfAlone(at place, program string, s source) {
+	r.foreign = append(r.foreign, foreignUse{at, program, s})
+}
+
+func (r *scriptReader) countForeignUses() {
+	alone := len(r.job.Images) == 0
+	for _, u := range r.foreign {
+		counted := slices.ContainsFunc(r.job.Images, func(i Image) bool { return i.Ref == u.ref })
+		wanted := alone || counted
+		if wanted && u.ref != "" {
+			r.use(u.at, u.source)
+		} else {
+			r.skipProgram(u.at, u.program)
+		}
+	}
+}
+
+func (r *scriptReader) skipProgram(at place, program string) {
+	r.job.skip("Line %d: containers that %s starts are not counted.", at.line, program)
+}

@@ -1,0 +1,195 @@
+package jobspec
+
+import (
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"mvdan.cc/sh/v3/syntax"
+)
+
+const (
+	maxIterations = 64 // A longer loop is read once, like one of unknown length.
+	maxCallDepth  = 8
+)
+
+// A command is a simple command with its words expanded.
+type command struct {
+	line  uint
+	words []string
+	input string // the command's here-documents
+	flow
+}
+
+// A flow says how the script's control flow reaches a command.
+type flow struct {
+	inLoop      bool // in a loop of unknown length
+	conditional bool
+	background  bool
+	indirect    bool // in a function that the script is not seen to call
+	depth       int  // of function calls
+}
+
+// A walker visits a script's commands in the order in which they would run. It takes every branch.
+type walker struct {
+	*shell
+	visit     func(command)
+	functions map[string]*syntax.Stmt
+	called    map[string]bool
+}
+
+// commands calls visit with each simple command.
+func (sh *shell) commands(text string, visit func(command)) error {
+	*sh.budget -= len(text)
+	if len(text) > maxScript || *sh.budget < 0 {
+		return fmt.Errorf("the script is larger than %d MiB", maxScript>>20)
+	}
+	file, err := syntax.NewParser().Parse(strings.NewReader(strings.ToValidUTF8(text, "?")), "")
+	if err != nil {
+		return fmt.Errorf("line %w", err)
+	}
+	w := walker{sh, visit, map[string]*syntax.Stmt{}, map[string]bool{}}
+	w.walk(file, flow{})
+	for _, name := range slices.Sorted(maps.Keys(w.functions)) {
+		if !w.called[name] {
+			w.walk(w.functions[name], flow{conditional: true, indirect: true})
+		}
+	}
+	return nil
+}
+
+func (w walker) walk(node syntax.Node, f flow) {
+	var assigns []*syntax.Assign
+	switch n := node.(type) {
+	case *syntax.Stmt:
+		f.background = f.background || n.Background
+	case *syntax.IfClause, *syntax.CaseClause:
+		f.conditional = true
+	case *syntax.BinaryCmd:
+		w.walk(n.X, f)
+		f.conditional = f.conditional || n.Op == syntax.AndStmt || n.Op == syntax.OrStmt
+		w.walk(n.Y, f)
+		return
+	case *syntax.Subshell, *syntax.CmdSubst:
+		defer func(dir string, vars map[string][]string) { w.dir, w.vars = dir, vars }(w.dir, w.vars)
+		if w.affords(len(w.vars)) {
+			w.spend(len(w.vars))
+			w.vars = maps.Clone(w.vars)
+		}
+	case *syntax.FuncDecl:
+		w.functions[n.Name.Value] = n.Body
+		return
+	case *syntax.ForClause:
+		w.loop(n, f)
+		return
+	case *syntax.WhileClause:
+		f.inLoop = true
+	case *syntax.DeclClause:
+		assigns = n.Args
+	case *syntax.Redirect:
+		if n.Hdoc != nil {
+			w.visit(command{line: n.Pos().Line(), input: literalText(n.Hdoc)})
+		}
+	case *syntax.CallExpr:
+		if len(n.Args) == 0 {
+			assigns = n.Assigns
+		} else {
+			w.call(command{line: n.Pos().Line(), words: w.fields(n.Args...), flow: f})
+		}
+	}
+	syntax.Walk(node, func(child syntax.Node) bool {
+		if child != nil && child != node {
+			w.walk(child, f)
+		}
+		return child == node
+	})
+	for _, a := range assigns {
+		w.assign(a, f.conditional)
+	}
+}
+
+// affords reports whether so many bytes can be read again, and leave enough of the budget for quoted commands.
+func (w walker) affords(bytes int) bool { return *w.budget-bytes > maxScript }
+
+// length is what reading a node again takes from the budget.
+func length(n syntax.Node) int { return max(256, int(n.End().Offset())-int(n.Pos().Offset())) }
+
+// call visits a command, or the commands of the function that it names.
+func (w walker) call(c command) {
+	if len(c.words) == 0 {
+		return
+	}
+	name := c.words[0]
+	body := w.functions[name]
+	if body == nil || c.depth >= maxCallDepth || !w.affords(length(body)) {
+		w.called[name] = false
+		w.visit(c)
+		w.changeDir(c.words)
+		if name == "shift" {
+			w.shift(c)
+		}
+		return
+	}
+	w.spend(length(body))
+	w.called[name] = true
+	defer func(args []string) { w.args = args }(w.args)
+	w.args = c.words
+	c.depth++
+	w.walk(body, c.flow)
+}
+
+// shift drops a function's first argument. After any other form of the command, the arguments are unknown.
+func (w walker) shift(c command) {
+	if len(c.words) == 1 && len(w.args) > 1 && !c.inLoop {
+		w.args = w.args[1:]
+	} else {
+		w.args = nil
+	}
+}
+
+// loop reads the body of a for loop once for each value, if the values are known.
+func (w walker) loop(n *syntax.ForClause, f flow) {
+	var name string
+	var values []string
+	w.walk(n.Loop, f)
+	if iter, ok := n.Loop.(*syntax.WordIter); ok {
+		name, values = iter.Name.Value, loopValues(w.fields(iter.Items...))
+	}
+	if len(values) == 0 || !w.affords(len(values)*length(n)) {
+		values, f.inLoop = []string{unknown}, true
+	}
+	w.spend((len(values) - 1) * length(n))
+	for _, value := range values {
+		w.vars[name] = []string{value}
+		for _, stmt := range n.Do {
+			w.walk(stmt, f)
+		}
+	}
+}
+
+var sequence = regexp.MustCompile(`^\{(0|[1-9]\d{0,8})\.\.(0|[1-9]\d{0,8})\}$`)
+
+// loopValues expands sequences such as {1..4}. It returns nil if the values are unknown or too many.
+func loopValues(words []string) (values []string) {
+	for _, word := range words {
+		switch m := sequence.FindStringSubmatch(word); {
+		case m != nil:
+			first, _ := strconv.Atoi(m[1])
+			last, _ := strconv.Atoi(m[2])
+			for i := min(first, last); i <= max(first, last) && len(values) <= maxIterations; i++ {
+				values = append(values, strconv.Itoa(i))
+			}
+		case strings.ContainsAny(word, "$*?[{"):
+			return nil
+		default:
+			values = append(values, word)
+		}
+	}
+	if len(values) > maxIterations {
+		return nil
+	}
+	return values
+}

@@ -1,0 +1,86 @@
+package costmodel
+
+import "slices"
+
+// A Use is how a job gets an image without muster.
+type Use struct {
+	// Conversion is set if the image is in a registry, but the nodes read a file that was made from it.
+	Conversion Conversion `json:"conversion,omitempty"`
+	// ReadWhole is set if each node copies or unpacks the file, and does not mount it.
+	ReadWhole bool `json:"read_whole,omitempty"`
+	// Repeats is the number of further steps, each of which unpacks the image again.
+	Repeats int `json:"repeats,omitempty"`
+}
+
+// A Conversion says when an image becomes a file on the shared file system.
+type Conversion string
+
+// The times of a conversion.
+const (
+	ConvertedInJob   Conversion = "in-job"  // by one node, while the others wait
+	ConvertedEarlier Conversion = "earlier" // at no cost to the job
+)
+
+// compressRate is the assumed rate at which one core compresses files into a squashfs, in bytes per second.
+const compressRate = 25e6
+
+var convertingStrategy = Strategy{
+	StrategyRegistry, "one host pulls, all read its file",
+	"a plain pull and a conversion on one host, then reads ÷ min(link, shared-fs ÷ hosts)",
+}
+
+// EachNodePulls reports whether, without muster, every node that needs the image pulls it from a registry.
+func (i Image) EachNodePulls() bool {
+	return i.Directory == nil && i.File == "" && i.Use.Conversion == ""
+}
+
+// pullsWhole reports whether a strategy is the job's own way to get its image, or a variant of it.
+func pullsWhole(strategy string) bool {
+	return slices.Contains([]string{StrategyRegistry, "near", "ssd", "zstd"}, strategy)
+}
+
+// pullers is the number of hosts that make a plain pull.
+func (p piece) pullers() int {
+	if p.use.Conversion != "" {
+		return 1
+	}
+	return p.hosts
+}
+
+// readConverted is a start from a file that is made from an image in a registry.
+func (s *Scenario) readConverted(strategy string, p piece, v, known values) (t start) {
+	if p.use.Conversion == ConvertedInJob && p.newBytes > 0 {
+		alone := p
+		alone.hosts = 1
+		t = s.withoutMuster(strategy, alone, v, known)
+		compress := p.bytes * unpackRatio / compressRate / v[ParamCores]
+		write := p.bytes * v[ParamSquashSize] / min(v[ParamLink], v[ParamSharedFS])
+		t.seconds += max(compress, write)
+	}
+	t.seconds += v.readImageFile(p, v[ParamSquashSize])
+	return t
+}
+
+// readImageFile is like readSquashfs, but also for a file that the nodes read whole.
+func (v values) readImageFile(p piece, size float64) float64 {
+	if !p.use.ReadWhole {
+		return v.readSquashfs(p, size)
+	}
+	return max(p.bytes*size/min(v[ParamLink], v[ParamSharedFS]/float64(p.hosts)), v.unpack(p))
+}
+
+// unpack is the time for a node to unpack an image that it has cached.
+func (v values) unpack(p piece) float64 {
+	return max(p.bytes/v[ParamInflate]/v[ParamCores], p.bytes*unpackRatio/v[ParamDisk])
+}
+
+// repeat is the wait of a further step on the same nodes.
+func (s stage) repeat(strategy string) float64 {
+	switch {
+	case byMuster(strategy):
+		return s.cached().seconds
+	case pullsWhole(strategy):
+		return s.v.unpack(s.piece)
+	}
+	return 0
+}
