@@ -16,7 +16,7 @@ type Accuracy struct {
 
 type printedErrors struct{ seen, unseen, sizeOnly, slowest []float64 }
 
-// printed evaluates the plain pull of a run exactly as [Estimate] does with default parameters.
+// printed evaluates the plain pull of a run as [Estimate] does with default parameters, but without fitting the registry's total rate.
 func (m *Model) printed(r *run) figures {
 	from := registry(r.Strategy)
 	s := Scenario{

@@ -29,6 +29,7 @@
 //
 // [Estimate] and [Evaluate] take a plain pull from the same predictor (predict.go), and raise it to the bounds of link,
 // registry, CPU and disk (strategies.go). muster's own strategies follow a physical model of measured costs (muster.go).
+// A site's model gives both sides the same registry and ramp (site.go).
 //
 // Nothing runs concurrently here, and all functions may be called from several goroutines at once. Fitting takes time with the
 // cube of the number of runs; [Fit] takes the newest [MaxRuns] of them.

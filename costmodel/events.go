@@ -203,9 +203,10 @@ func WriteEvents(w io.Writer, events []Event) error {
 	return c.Error()
 }
 
-// Usable drops the events that say nothing: pulls of layers that were there already.
+// Usable drops the events that say nothing: pulls of layers that were there already, and kubelet's events for pulls that muster has
+// reported too.
 func Usable(events []Event) []Event {
-	return slices.DeleteFunc(slices.Clone(events), Event.cached)
+	return slices.DeleteFunc(withoutDuplicates(events), Event.cached)
 }
 
 func (e Event) cached() bool {

@@ -45,7 +45,7 @@ func Fit(events []Event, source string) (*Model, error) {
 	m.Lazy = lazyOf(runs)
 	m.Runs = make([]learned, len(runs))
 	for i := range runs {
-		m.Runs[i].run = runs[i]
+		m.Runs[i].run, m.Runs[i].Load = runs[i], runs[i].observedLoad()
 	}
 	if err := m.fitPulls(); err != nil {
 		return nil, err

@@ -16,11 +16,23 @@ import (
 // A kubeEvent is a Kubernetes event as kubernetes-event-exporter or kubectl prints it, or a list of events.
 type kubeEvent struct {
 	Reason, Message, Note                    string
-	Source                                   struct{ Host string }
+	Source                                   struct{ Host, Component string }
+	InvolvedObject, Regarding                struct{ Namespace, Name string }
 	ReportingInstance                        string
 	FirstTimestamp, LastTimestamp, EventTime time.Time
 	Items                                    []kubeEvent
 }
+
+func (e kubeEvent) node() string {
+	return strings.TrimSpace(cmp.Or(e.Source.Host, e.ReportingInstance))
+}
+
+func (e kubeEvent) time() time.Time {
+	return cmp.Or(e.FirstTimestamp, e.EventTime, e.LastTimestamp).UTC()
+}
+
+// kubernetesExperiment is the experiment of kubelet's events.
+const kubernetesExperiment = "kubernetes"
 
 // A kubePull is one "Pulled" event.
 type kubePull struct {
@@ -48,6 +60,7 @@ func isKubernetesEvents(text string) bool {
 // readKubernetesEvents reads a sequence of JSON values, between which there may be lines of a plain log.
 func readKubernetesEvents(text string) ([]Event, error) {
 	var pulls []kubePull
+	changes := map[string][]nodeChange{} // by node
 	for rest := text; rest != ""; {
 		rest = strings.TrimLeft(rest, "[], \t\n")
 		if !strings.HasPrefix(rest, "{") {
@@ -63,6 +76,11 @@ func readKubernetesEvents(text string) ([]Event, error) {
 		if err != nil {
 			return nil, fmt.Errorf("line %d: %w", 1+strings.Count(text[:len(text)-len(rest)], "\n"), err)
 		}
+		for _, item := range append(e.Items, e) {
+			if c, ok := item.change(); ok {
+				changes[item.node()] = append(changes[item.node()], c)
+			}
+		}
 		rest = rest[d.InputOffset():]
 	}
 	if len(pulls) == 0 {
@@ -71,7 +89,7 @@ func readKubernetesEvents(text string) ([]Event, error) {
 	slices.SortFunc(pulls, func(a, b kubePull) int {
 		return cmp.Or(a.start().Compare(b.start()), cmp.Compare(a.image, b.image), cmp.Compare(a.node, b.node))
 	})
-	return groupPulls(slices.Compact(pulls)), nil // a restarted exporter repeats events
+	return groupPulls(slices.Compact(pulls), changes), nil // a restarted exporter repeats events
 }
 
 func (e kubeEvent) appendPulls(pulls []kubePull) ([]kubePull, error) {
@@ -84,10 +102,7 @@ func (e kubeEvent) appendPulls(pulls []kubePull) ([]kubePull, error) {
 		if m == nil || m[3] == "" {
 			return nil, fmt.Errorf("%.120q lacks the duration or the image size, which older kubelets do not report", message)
 		}
-		p := kubePull{
-			image: m[1], node: strings.TrimSpace(cmp.Or(e.Source.Host, e.ReportingInstance)),
-			end: cmp.Or(e.FirstTimestamp, e.EventTime, e.LastTimestamp).UTC(),
-		}
+		p := kubePull{image: m[1], node: e.node(), end: e.time()}
 		p.bytes, _ = strconv.ParseFloat(m[3], 64) // digits only
 		var err error
 		p.took, err = time.ParseDuration(m[2])
@@ -100,30 +115,30 @@ func (e kubeEvent) appendPulls(pulls []kubePull) ([]kubePull, error) {
 }
 
 // groupPulls turns pulls, sorted by start, into runs. Events do not say which layers a node had, so all count as new.
-func groupPulls(pulls []kubePull) []Event {
+func groupPulls(pulls []kubePull, changes map[string][]nodeChange) []Event {
 	type group struct {
 		start, end time.Time
 		nodes      map[string]bool
 	}
-	current := map[string]*group{} // by image
+	current := map[string]*group{} // by name
 	pulled := map[kubePull]bool{}
 	groups, events := make([]*group, len(pulls)), make([]Event, len(pulls))
 	for i, p := range pulls {
-		g := current[p.image]
+		name, strategy := p.image, p.strategy(changes[p.node])
+		if mounting(strategy) {
+			name += " " + strategy
+		}
+		g := current[name]
 		if g == nil || p.start().Sub(g.end) > runGap {
 			g = &group{start: p.start(), nodes: map[string]bool{}}
-			current[p.image] = g
+			current[name] = g
 		}
 		if p.end.After(g.end) {
 			g.end = p.end
 		}
-		host, _, qualified := strings.Cut(p.image, "/")
-		if !qualified || !strings.ContainsAny(host, ".:") {
-			host = "docker.io"
-		}
 		onNode := kubePull{image: p.image, node: p.node, bytes: p.bytes}
 		groups[i], events[i] = g, Event{
-			Run: p.image + "@" + g.start.Format("20060102T150405"), Experiment: "kubernetes", Strategy: Registry(host),
+			Run: name + "@" + g.start.Format("20060102T150405"), Experiment: kubernetesExperiment, Strategy: strategy,
 			Image: p.image, Content: ContentApp, TotalBytes: p.bytes, NewBytes: p.bytes, InstanceType: "unknown",
 			Node: p.node, Start: p.start().Sub(g.start).Seconds(), Pull: p.took.Seconds(),
 			Suspect: pulled[onNode] || p.bytes > cachedRate*p.took.Seconds(),

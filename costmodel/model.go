@@ -102,6 +102,7 @@ type learned struct {
 	PullWeight  float64 `json:"pull_weight"`
 	StartWeight float64 `json:"start_weight"`
 	LastWeight  float64 `json:"last_weight"`
+	Load        load    `json:"load,omitzero"`
 }
 
 // WriteModel writes m as JSON.

@@ -64,7 +64,6 @@ const (
 
 	// Present only with a model of muster's own reports.
 	paramSiteMount = "site-mount"
-	paramSiteRamp  = "site-ramp"
 )
 
 func (p Parameters) set(name, unit string, r Range, origin, note string) {
@@ -103,7 +102,7 @@ func (p Parameters) setMuster(m *Model) {
 		p.set(paramSiteMount, "s", around(f.Fixed, 1.5), Fitted, "time for muster to mount an image lazily: "+source)
 	}
 	if r, ok := m.Ramp[ContentApp]; ok && m.Plain() != m {
-		p.set(paramSiteRamp, "s/host", around(r[1], 2), Fitted, "ramp of muster's stages: "+source)
+		p.set(ParamRamp, "s/host", around(r[1], 2), Fitted, "ramp of muster's stages: "+source)
 	}
 }
 

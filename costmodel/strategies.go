@@ -168,9 +168,6 @@ func (s *Scenario) evaluate(strategy string, images []piece, v values) figures {
 	if byMuster(strategy) {
 		startOf = s.withMuster
 	}
-	if own, ok := v[paramSiteRamp]; ok && s.Parameters[ParamRamp].Origin != Given && (byMuster(strategy) || strategy == "prestaged") {
-		ramp = own
-	}
 	for _, p := range images {
 		var t start
 		switch {

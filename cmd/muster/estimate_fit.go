@@ -38,6 +38,9 @@ A fit needs at least three runs that were not cached.`,
 			if err := writeFile(out, func(w io.Writer) error { return costmodel.WriteModel(w, m) }); err != nil {
 				return err
 			}
+			if caveat := estimate.KubernetesCaveat(events); caveat != "" {
+				a.warn(caveat)
+			}
 			return a.result(m.Summary(), func(w io.Writer) { estimate.PrintFit(w, m.Summary(), out) })
 		},
 	}

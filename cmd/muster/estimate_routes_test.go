@@ -2,6 +2,8 @@ package main
 
 import (
 	"math"
+	"os"
+	"strings"
 	"testing"
 )
 
@@ -25,5 +27,26 @@ func TestEstimateFollowsTheImage(t *testing.T) {
 		if math.Abs(got.Median.Mid-want.seconds) > 0.01 || got.Egress.Mid != want.pulls*1e9 {
 			t.Errorf("%s: %g s and %g bytes, want %+v", script, got.Median.Mid, got.Egress.Mid, want)
 		}
+	}
+}
+
+func TestOnlyKubernetesHasARamp(t *testing.T) {
+	for file, want := range map[string]bool{"job.sbatch": false, "job-flux.json": false, "job-kubernetes.yaml": true} {
+		if got := estimated(t, "--price 1 1GB", inputs+file).Outcome("prestaged").Slowest.High; (got > 0) != want {
+			t.Errorf("%s has a ramp of %g s", file, got)
+		}
+		if got := estimated(t, "--price 1 --ramp 0.5 1GB", inputs+file).Outcome("prestaged").Slowest.Mid; got != 32 {
+			t.Errorf("%s: 64 nodes at 0.5 s each take %g s", file, got)
+		}
+	}
+}
+
+// Behind a slow link, a faster disk changes nothing.
+func TestEstimatePageMergesEqualRows(t *testing.T) {
+	file := t.TempDir() + "/page.html"
+	estimated(t, "--hosts 64 --price 1 --origin-rate 10MB/s 1GB --html", file)
+	checkPage(t, file, ">without muster, local SSD<")
+	if page, err := os.ReadFile(file); err != nil || strings.Count(string(page), "<svg") != 1 {
+		t.Errorf("the page does not have one chart: %v", err)
 	}
 }

@@ -44,8 +44,8 @@ func TestInputsEvents(t *testing.T) {
 			t.Errorf("%s: %+v", file, s)
 		}
 		e := estimated(t, "--hosts 4 --price 98 4GB --model", model)
-		if got := e.Outcome("muster").Slowest.Mid; math.Abs(got-8) > 0.4 || e.Outcome("registry").Slowest != plain.Slowest {
-			t.Errorf("%s: muster %g s, want 8; plain pull %v, want %v", file, got, e.Outcome("registry").Slowest, plain.Slowest)
+		if got := e.Outcome("muster").Slowest.Mid; math.Abs(got-8) > 0.4 || e.Outcome("registry").Median != plain.Median {
+			t.Errorf("%s: muster %g s, want 8; plain pull %v, want %v", file, got, e.Outcome("registry").Median, plain.Median)
 		}
 	}
 	oneLineError(t, "2 GB in 62.5 s on n1", "estimate", "fit", inputs+"events-exporter.json", "-o", model)

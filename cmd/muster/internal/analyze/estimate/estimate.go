@@ -205,6 +205,9 @@ func (r *Request) Estimate(ctx context.Context, images []costmodel.Image, plan c
 	s.Parameters = costmodel.Defaults(r.model, s.Registry)
 	s.Parameters[costmodel.ParamPrice] = r.price
 	r.instance.Apply(s.Parameters)
+	if r.Job != nil && !r.Job.OnKubernetes() {
+		s.Parameters.DropKubernetesRamp(r.model)
+	}
 	if r.options.Measure {
 		if err := measureHere(ctx, s.Parameters); err != nil {
 			return nil, err
@@ -241,19 +244,22 @@ func (r *Request) Estimate(ctx context.Context, images []costmodel.Image, plan c
 	return result, nil
 }
 
+func (r *Result) startOf(o costmodel.Outcome) Start {
+	s := Start{Strategy: o.Name, Seconds: o.Slowest.Mid, Cost: o.Cost.Mid + o.EgressCost.Mid}
+	if r.RunTime > 0 {
+		s.Share = s.Seconds / r.RunTime
+		s.PerNodeHour = 3600 * s.Share
+	}
+	return s
+}
+
 func (r *Result) summarize() {
 	names := []string{costmodel.StrategyRegistry, costmodel.StrategyFirst, costmodel.StrategyIndexed, costmodel.StrategyKnown, costmodel.StrategyLater}
 	if r.onlyDirectories {
 		names = []string{costmodel.StrategyRegistry, costmodel.StrategyFirst, costmodel.StrategyKnown, costmodel.StrategyAgain}
 	}
 	for _, name := range names {
-		o := r.Outcome(name)
-		s := Start{Strategy: name, Seconds: o.Slowest.Mid, Cost: o.Cost.Mid + o.EgressCost.Mid}
-		if r.RunTime > 0 {
-			s.Share = s.Seconds / r.RunTime
-			s.PerNodeHour = 3600 * s.Share
-		}
-		r.Summary = append(r.Summary, s)
+		r.Summary = append(r.Summary, r.startOf(r.Outcome(name)))
 	}
 	if ramp := r.Outcome("prestaged").Slowest; ramp.Low < ramp.High && ramp.Mid > r.Summary[1].Seconds/3 {
 		r.Notes = append(r.Notes, fmt.Sprintf("Each wait includes %s until the last node is dispatched, as in the model's data; "+

@@ -3,6 +3,8 @@ package estimate
 import (
 	"fmt"
 	"io"
+	"slices"
+	"strings"
 	"text/tabwriter"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
@@ -19,6 +21,16 @@ func ReadEvents(files ...string) (all []costmodel.Event, err error) {
 		all = append(all, events...)
 	}
 	return all, nil
+}
+
+// KubernetesCaveat returns a warning if kubelet's events count as plain pulls, and nothing shows which nodes use muster.
+func KubernetesCaveat(events []costmodel.Event) string {
+	fromKubelet := func(e costmodel.Event) bool { return e.Experiment == "kubernetes" }
+	byMuster := func(e costmodel.Event) bool { return strings.HasPrefix(e.Strategy, "muster-") }
+	if !slices.ContainsFunc(events, fromKubelet) || slices.ContainsFunc(events, byMuster) {
+		return ""
+	}
+	return "kubelet's pulls are taken to be plain pulls; if these nodes use muster, also give the files from 'muster report --csv'"
 }
 
 // Fit fits a model and cross-validates it, so that its estimates can state their error.

@@ -1,7 +1,6 @@
 package estimate
 
 import (
-	"fmt"
 	"html/template"
 	"io"
 
@@ -10,42 +9,31 @@ import (
 	"github.com/muster-hpc/muster/costmodel"
 )
 
-// Page writes an estimate as one HTML file with charts.
+// Page writes an estimate as one HTML file with a chart.
 func (r *Result) Page(w io.Writer) error {
-	return chart.Render(w, "muster estimate", pageBody, pageFuncs, r)
-}
-
-// withInterval labels a bar. The label follows the interval's line, so a lone value would be read as its upper end.
-func withInterval(q costmodel.Quantity, format string) string {
-	return fmt.Sprintf(format+" (%s to %s)", units.Round(q.Mid), units.Round(q.Low), units.Round(q.High))
+	var leading []costmodel.Outcome
+	for _, row := range merge(r.leading()) {
+		leading = append(leading, row.Outcome)
+	}
+	return chart.Render(w, "muster estimate", pageBody, pageFuncs, struct {
+		*Result
+		SummaryTable [][]string
+		Rows         []mergedRow
+	}{r, r.summaryTable(leading), merge(r.Ranked())})
 }
 
 var pageFuncs = template.FuncMap{
 	"took": units.Seconds, "dollars": units.RoundDollars, "figure": units.Figure, "bytes": units.Bytes[float64],
-	"totalEgress": totalEgress, "amount": amount, "unit": shownUnit,
-	"times": func(all []costmodel.Outcome) template.HTML {
+	"amount": amount, "unit": shownUnit,
+	"times": func(all []mergedRow) template.HTML {
 		var bars []chart.Bar
 		for _, o := range all {
 			bars = append(bars, chart.Bar{
-				Label: o.Label, Value: o.Median.Mid, Further: o.Slowest.Mid, Low: o.Slowest.Low, High: o.Slowest.High,
-				Text: withInterval(o.Slowest, "%s s"), Hint: o.Label + ": " + o.How,
+				Label: o.shortLabel(), Value: o.Median.Mid, Further: o.Slowest.Mid, Low: o.Slowest.Low, High: o.Slowest.High,
+				Text: withRange(o.Slowest.Range, units.Seconds), Hint: o.Label,
 			})
 		}
 		return chart.Bars(bars, 0.1, chart.Ticks("", " s", 1))
-	},
-	"costs": func(all []costmodel.Outcome) template.HTML {
-		var bars []chart.Bar
-		for _, o := range all {
-			bars = append(bars, chart.Bar{Label: o.Label, Value: o.Cost.Mid, Low: o.Cost.Low, High: o.Cost.High, Text: withInterval(o.Cost, "$%s"), Hint: fmt.Sprintf("%s: %s node-hours", o.Label, units.Figure(o.NodeHours.Mid))})
-		}
-		return chart.Bars(bars, 0.01, chart.Ticks("$", "", 1))
-	},
-	"egress": func(all []costmodel.Outcome) template.HTML {
-		var bars []chart.Bar
-		for _, o := range all {
-			bars = append(bars, chart.Bar{Label: o.Label, Value: totalEgress(o), Text: units.Bytes(totalEgress(o)), Hint: units.RoundDollars(o.EgressCost.Mid)})
-		}
-		return chart.Bars(bars, 1e6, chart.Ticks("", " GB", 1e9))
 	},
 }
 
@@ -56,15 +44,11 @@ const pageBody = `<h1>{{.Headline}}</h1>
 <p class="note">{{.Hosts}} node{{if ne .Hosts 1}}s{{end}}, {{.Pulls}}; nodes keep the layers they have. Fitted parameters: {{.Model}}.</p>
 <h2>Time to start</h2>
 <p class="note">Solid bars: median node. Faint bars and labels: slowest node. Lines: its interval over the ranges of the parameters.</p>
-{{times .Ranked}}
-<h2>Cost of the nodes while they wait</h2>
-<p class="note">A job starts when its last node does, so all nodes wait for the slowest.</p>
-{{costs .Ranked}}
-<h2>Bytes that leave the registry</h2>
-{{egress .Ranked}}
+{{times .Rows}}
 <h2>The numbers</h2>
+<p class="note">All nodes wait for the slowest, so their cost is proportional to its time. Strategies that the model cannot tell apart share a row.</p>
 <div class="wide"><table><tr><th>strategy</th><th>median node</th><th>slowest node</th><th>interval</th><th>main cause</th><th>node-hours</th><th>cost</th><th>interval</th><th>from the registry</th><th>its cost</th></tr>
-{{range .Ranked}}<tr><td>{{.Label}}{{with .Preparation}}<br><span class="note">before: {{.}}</span>{{end}}</td><td class="n">{{took .Median.Mid}}</td><td class="n">{{took .Slowest.Mid}}</td><td class="n">{{took .Slowest.Low}} to {{took .Slowest.High}}</td><td>{{.Slowest.Main}}</td><td class="n">{{figure .NodeHours.Mid}}</td><td class="n">{{dollars .Cost.Mid}}</td><td class="n">{{dollars .Cost.Low}} to {{dollars .Cost.High}}</td><td class="n">{{bytes (totalEgress .)}}</td><td class="n">{{dollars .EgressCost.Mid}}</td></tr>
+{{range .Rows}}<tr><td>{{range .Members}}<div>{{.Label}}</div>{{end}}</td><td class="n">{{took .Median.Mid}}</td><td class="n">{{took .Slowest.Mid}}</td><td class="n">{{took .Slowest.Low}} to {{took .Slowest.High}}</td><td>{{.Slowest.Main}}</td><td class="n">{{figure .NodeHours.Mid}}</td><td class="n">{{dollars .Cost.Mid}}</td><td class="n">{{dollars .Cost.Low}} to {{dollars .Cost.High}}</td><td class="n">{{.Traffic}}</td><td class="n">{{dollars .EgressCost.Mid}}</td></tr>
 {{end}}</table></div>
 {{with .LayerSharing}}<h2>Sharing of layers</h2>
 <p>{{.}}</p>{{end}}
@@ -79,5 +63,5 @@ const pageBody = `<h1>{{.Headline}}</h1>
 {{range .Parameters}}<tr><td>{{.Name}}</td><td class="n">{{amount .Low .Unit}}</td><td class="n">{{amount .Mid .Unit}}</td><td class="n">{{amount .High .Unit}}</td><td>{{unit .Unit}}</td><td>{{.Origin}}</td><td class="note">{{.Note}}</td></tr>
 {{end}}</table></div>
 <h2>How each strategy is counted</h2>
-<table>{{range .Ranked}}<tr><td>{{.Label}}</td><td class="note">{{.How}}</td></tr>
+<table>{{range .Ranked}}<tr><td>{{.Label}}</td><td class="note">{{.How}}{{with .Preparation}}. Not counted: {{.}}{{end}}</td></tr>
 {{end}}</table>`

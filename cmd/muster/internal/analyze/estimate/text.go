@@ -32,14 +32,21 @@ func (r *Result) Headline() string {
 	return fmt.Sprintf("%s costs about %s %s and %s %s.", subject, units.RoundDollars(plain.Cost), without, units.RoundDollars(first.Cost), with)
 }
 
-// SummaryTable is the summary as rows of text, header first. Columns without data are left out.
-func (r *Result) SummaryTable() [][]string {
-	rows := [][]string{{"start", "wait", "cost", "share of run", "pull s per node-hour"}}
+// leading returns the outcomes of the summary that apply.
+func (r *Result) leading() (all []costmodel.Outcome) {
 	for _, s := range r.Summary {
-		if !r.applies(s.Strategy) {
-			continue
+		if r.applies(s.Strategy) {
+			all = append(all, r.Outcome(s.Strategy))
 		}
-		o := r.Outcome(s.Strategy)
+	}
+	return all
+}
+
+// summaryTable returns outcomes as rows of text, header first. Columns without data are left out.
+func (r *Result) summaryTable(all []costmodel.Outcome) [][]string {
+	rows := [][]string{{"start", "wait", "cost", "share of run", "pull s per node-hour"}}
+	for _, o := range all {
+		s := r.startOf(o)
 		cost := costmodel.Range{Low: o.Cost.Low + o.EgressCost.Low, Mid: s.Cost, High: o.Cost.High + o.EgressCost.High}
 		rows = append(rows, []string{
 			manualTerms.Replace(o.Label), withRange(o.Slowest.Range, units.Seconds), withRange(cost, units.RoundDollars),
@@ -106,7 +113,7 @@ func (r *Result) PrintSummary(w io.Writer) {
 }
 
 func (r *Result) printConclusion(w io.Writer) {
-	tw, rows := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0), r.SummaryTable()
+	tw, rows := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0), r.summaryTable(r.leading())
 	fmt.Fprintf(tw, "%s\n\n  %s\n", r.Headline(), strings.ToUpper(strings.Join(rows[0], "\t")))
 	for _, row := range rows[1:] {
 		fmt.Fprintln(tw, "  "+strings.Join(row, "\t"))

@@ -1,0 +1,114 @@
+package costmodel
+
+import (
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+)
+
+// A load is what a run has asked of its registry.
+type load struct {
+	Pulls int     `json:"pulls"` // at the same time
+	Rate  float64 `json:"rate"`  // B/s of these together
+}
+
+// observedLoad needs the observed part of a run. With muster, all hosts share one pull.
+func (r *run) observedLoad() load {
+	ends := make([]float64, len(r.pull))
+	for i := range ends {
+		ends[i] = r.start[i] + r.pull[i]
+	}
+	slices.Sort(ends)
+	pulls := 1
+	for i, start := range slices.Sorted(slices.Values(r.start)) {
+		ended, _ := slices.BinarySearch(ends, start+startGrain)
+		pulls = max(pulls, i+1-ended)
+	}
+	return r.loadOf(pulls, median(r.pull))
+}
+
+func (r *run) loadOf(pulls int, seconds float64) load {
+	if byMuster(r.Strategy) {
+		pulls = 1
+	}
+	return load{pulls, float64(pulls) * r.New / seconds}
+}
+
+// deliveries returns the total rates that a registry has delivered in runs of some kind, by the number of simultaneous pulls. If the
+// model has no run of that registry, all count.
+func (m *Model) deliveries(kind func(*run) bool, from string) map[int]float64 {
+	runs := slices.DeleteFunc(slices.Clone(m.Runs), func(l learned) bool { return !kind(&l.run) })
+	elsewhere := func(l learned) bool {
+		return !strings.EqualFold(registry(l.Strategy), registry(from)) && Registry(l.Image) != from
+	}
+	if matching := slices.DeleteFunc(slices.Clone(runs), elsewhere); len(matching) > 0 {
+		runs = matching
+	}
+	largest := map[int]float64{}
+	for i := range runs {
+		l := &runs[i]
+		if l.Load.Pulls < 1 || l.Load.Rate <= 0 { // Models of release 0.3.0 and earlier have no loads.
+			l.Load = l.loadOf(max(1, l.Hosts), math.Exp(m.predictPull(&l.run)))
+		}
+		largest[l.Load.Pulls] = max(largest[l.Load.Pulls], l.New)
+	}
+	samples := map[int][]float64{}
+	for _, l := range runs {
+		if l.New >= largest[l.Load.Pulls]/2 { // Fixed costs hide the rate of smaller pulls.
+			samples[l.Load.Pulls] = append(samples[l.Load.Pulls], l.Load.Rate)
+		}
+	}
+	rates := map[int]float64{}
+	for pulls, all := range samples {
+		rates[pulls] = Quantile(all, 0.75) // The fastest runs may have had layers cached.
+	}
+	return rates
+}
+
+// saturation is the share of its highest rate that a registry at its limit also delivers to half as many pulls.
+const saturation = 0.7
+
+// fitRegistry replaces the assumed total rate of the registry by what a site's model shows, for all strategies alike. It returns notes.
+func (s *Scenario) fitRegistry() []string {
+	m, assumed := s.Model, s.Parameters[ParamOrigin]
+	if m == nil || m == Study() || assumed.Origin != Assumed {
+		return nil
+	}
+	rates, ofMuster := m.deliveries((*run).plain, s.Registry), m.deliveries(m.staged, s.Registry)[1]
+	if len(rates) == 0 {
+		if ofMuster == 0 || ofMuster > s.Parameters[ParamInflate].Low { // Indexing may have been the limit.
+			return []string{"The model's data do not show the registry's total rate, so it is assumed; give --origin-rate."}
+		}
+		rates[1] = ofMuster
+	}
+	counts := slices.Sorted(maps.Keys(rates))
+	most, seen, withHalf := slices.Max(counts), ofMuster, 0.0
+	for _, pulls := range counts {
+		seen = max(seen, rates[pulls])
+		if 2*pulls <= most {
+			withHalf = max(withHalf, rates[pulls])
+		}
+	}
+	// A pull also unpacks, so the link is faster than what was seen. If it has no limit in sight, the rate may grow with the hosts.
+	rate := Range{seen / 1.25, seen, max(2*seen, min(assumed.High, 2*seen*float64(s.Hosts)/float64(most)))}
+	verdict := "it may be faster"
+	switch {
+	case withHalf >= saturation*seen:
+		rate.High, verdict = 1.5*seen, "more nodes got little more"
+	case withHalf > 0:
+		rate.Mid, verdict = math.Sqrt(seen*rate.High), "its limit was not reached"
+	}
+	s.Parameters.set(ParamOrigin, "B/s", rate, Fitted, "total rate of the registry: fitted on "+m.Source)
+	return []string{fmt.Sprintf("The registry delivered %.1f MB/s in the model's data; %s. All rows assume %.1f MB/s (--origin-rate).",
+		seen/1e6, verdict, rate.Mid/1e6)}
+}
+
+// DropKubernetesRamp sets the ramp to 0 if m has it from Kubernetes. Slurm and Flux start a job's nodes together.
+func (p Parameters) DropKubernetesRamp(m *Model) {
+	fromKubernetes := func(l learned) bool { return l.Experiment == kubernetesExperiment }
+	if _, own := m.Ramp[ContentApp]; !own || m == Study() || slices.ContainsFunc(m.Runs, fromKubernetes) {
+		p.set(ParamRamp, "s/host", exactly(0), Assumed, "Slurm and Flux start a job's nodes together")
+	}
+}

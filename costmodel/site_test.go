@@ -1,0 +1,104 @@
+package costmodel
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+)
+
+// siteModel is fitted on pulls of 1, 2 and 3 GB, in which each of so many nodes gets the given rate.
+func siteModel(t *testing.T, strategy string, rates map[int]float64) *Model {
+	t.Helper()
+	var events []Event
+	for nodes, rate := range rates {
+		for _, bytes := range []float64{1e9, 2e9, 3e9} {
+			for node := range nodes {
+				events = append(events, Event{
+					Run: fmt.Sprint(nodes, bytes), Strategy: strategy, Image: fmt.Sprint("app:", bytes), Content: ContentApp,
+					TotalBytes: bytes, NewBytes: bytes, ClusterNodes: nodes, Node: itoa(node), Pull: bytes / rate,
+				})
+			}
+		}
+	}
+	m, err := Fit(events, "site")
+	if err != nil {
+		t.Fatal(err)
+	}
+	return m
+}
+
+func estimateAtSite(t *testing.T, m *Model, hosts int) Estimation {
+	t.Helper()
+	s := Scenario{Images: sequence(1, true, 1000, 1000, 1000), Hosts: hosts, Model: m, Parameters: Defaults(m, "")}
+	s.Parameters.Give(ParamPrice, exactly(1), "")
+	e, err := Estimate(s)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return e
+}
+
+// 3 GB need 250 s on a link of 12 MB/s.
+func TestNoRowBeatsTheSitesLink(t *testing.T) {
+	shared := map[int]float64{1: 12e6, 2: 6e6, 4: 3e6}
+	released := siteModel(t, "harbor", shared)
+	for i := range released.Runs {
+		released.Runs[i].Load = load{}
+	}
+	for name, m := range map[string]*Model{
+		"several nodes": siteModel(t, "harbor", shared), "a model without loads": released,
+		"one node":    siteModel(t, "podman", map[int]float64{1: 12e6}),
+		"only muster": siteModel(t, "muster-complete", map[int]float64{4: 12e6}),
+	} {
+		e := estimateAtSite(t, m, 64)
+		for _, o := range e.Strategies {
+			if o.Median.Mid < 0.95*o.Egress.Mid/12e6 {
+				t.Errorf("%s: %s takes %g bytes in %g s", name, o.Name, o.Egress.Mid, o.Median.Mid)
+			}
+		}
+		if got := e.Outcome(StrategyFirst).Slowest; got.Low > 255 || got.Mid > 275 {
+			t.Errorf("%s: the first pull takes %+v", name, got)
+		}
+	}
+}
+
+func TestRegistryWithoutALimitInSight(t *testing.T) {
+	e := estimateAtSite(t, siteModel(t, "harbor", map[int]float64{1: 30e6, 4: 30e6}), 8)
+	if got := e.Outcome(StrategyRegistry).Median.Mid; got < 95 || got > 110 {
+		t.Errorf("3 GB at 30 MB/s take %g s", got)
+	}
+}
+
+func TestMustersPullsAreNotPlain(t *testing.T) {
+	const (
+		started  = `{"reason":"Started","source":{"host":"n1"},"involvedObject":{"namespace":"muster","name":"muster-x7k2p"},`
+		fellBack = `{"reason":"FellBack","source":{"host":"n1","component":"muster"},`
+	)
+	at := func(hour string) string { return `"firstTimestamp":"2024-11-10T` + hour + `:00:00Z"}` }
+	pull := pulledEvent("n1", "10:01:00", "20s")
+	reported := func(seconds float64) []Event {
+		return []Event{{Strategy: "muster-mounted", Image: "ghcr.io/a@sha256:0", Node: "n1", TotalBytes: 1.999e9, NewBytes: 1.999e9, Pull: seconds}}
+	}
+	for name, c := range map[string]struct {
+		text    string
+		reports []Event
+		plain   bool
+	}{
+		"before muster":    {pull + started + at("11"), nil, true},
+		"after muster":     {pull + started + at("09"), nil, false},
+		"after a fallback": {pull + fellBack + at("09") + started + at("08"), nil, true},
+		"another node":     {pulledEvent("n2", "10:01:00", "20s") + started + at("09"), nil, true},
+		"too fast":         {pulledEvent("n1", "10:01:00", "3s"), nil, false},
+		"also in a report": {pull, reported(19), false},
+		"another start":    {pull, reported(2), true},
+	} {
+		events, err := ReadEvents(strings.NewReader(c.text))
+		if err != nil {
+			t.Fatal(err)
+		}
+		runs, err := runsOf(Usable(append(events, c.reports...)))
+		if err != nil || runs[0].plain() != c.plain {
+			t.Errorf("%s: %+v, %v", name, runs, err)
+		}
+	}
+}
