@@ -31,7 +31,7 @@ type scriptReader struct {
 	job        *Job
 	shell      *shell
 	components []options         // the directives of each component of the job
-	written    map[string]source // the files that the script pulls, builds or copies, by fileKey
+	written    map[string]source // the files that the script pulls, builds or copies, by fileKey; pulled ones also by base name
 	containers map[string]source // enroot's containers, by name
 	cached     map[string]bool   // the images that one node has pulled into a runtime's cache
 	selections map[string]bool   // the nodes that steps have asked for by name

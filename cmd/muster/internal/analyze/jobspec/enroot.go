@@ -3,7 +3,6 @@ package jobspec
 import (
 	"cmp"
 	"fmt"
-	"os"
 	"path"
 	"strings"
 )
@@ -48,7 +47,7 @@ func (r *scriptReader) enrootImport(at place, uri, file string) {
 	if file == "" {
 		file = strings.NewReplacer("/", "+", ":", "+").Replace(name[strings.IndexByte(name, '#')+1:]) + ".sqsh"
 	}
-	if _, err := os.Stat(r.fileKey(r.file(at, file))); err == nil {
+	if r.exists(r.file(at, file)) {
 		r.job.note(fmt.Sprintf("Line %d: %.80q exists and enroot does not overwrite it, so the import is not counted.", at.line, file))
 		return
 	}

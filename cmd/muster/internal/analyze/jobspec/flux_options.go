@@ -14,7 +14,7 @@ var fluxSwitches = strings.Fields(`bg debug debug-emulate dry dry-run exclusive 
 
 const fluxShortSwitches = "luvx"
 
-var fluxLongNames = map[byte]string{'N': "nodes", 'n': "ntasks", 't': "time-limit", 'o': "setopt", 'S': "setattr"}
+var fluxLongNames = map[byte]string{'N': "nodes", 'n': "ntasks", 't': "time-limit", 'o': "setopt", 'S': "setattr", 'c': "cores-per-task"}
 
 // These are the two places for muster's options among the attributes of a jobspec. The second overrides the first.
 const (
@@ -72,6 +72,8 @@ func (f fluxOptions) set(name, value string) {
 		f.assign(name, value)
 	case "nslots":
 		f.named["ntasks"] = value
+	case "cores-per-task", "cores-per-slot":
+		f.named["cpus-per-task"] = value
 	case "cwd":
 		f.named["chdir"] = value
 	case "bcc":
@@ -141,7 +143,7 @@ func (f fluxOptions) has(names ...string) bool {
 // options returns the options under the names that they have in Slurm.
 func (f fluxOptions) options() options {
 	o := options{}
-	for _, name := range []string{"nodes", "ntasks", "time", "time-limit", "chdir", unknownOption} {
+	for _, name := range []string{"nodes", "ntasks", "cpus-per-task", "time", "time-limit", "chdir", unknownOption} {
 		if f.has(name) {
 			o[name] = f.named[name]
 		}

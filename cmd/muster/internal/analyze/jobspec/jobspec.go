@@ -136,7 +136,7 @@ func (j *Job) listImages() {
 	j.Images = slices.DeleteFunc(j.Uses(), func(i Image) bool { return j.unresolved != nil && checkReadable(i.Ref) != nil })
 }
 
-// AssumeNodes gives a Slurm job without a node count its likely size, and notes that.
+// AssumeNodes gives a script without a node count its likely size, and notes that.
 func (j *Job) AssumeNodes() {
 	if j.Nodes == 0 && j.guessedNodes > 0 {
 		j.Nodes = j.guessedNodes

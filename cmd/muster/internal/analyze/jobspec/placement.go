@@ -94,7 +94,7 @@ func (r *scriptReader) step(at place, o options) place {
 // assumedCPUs is the size of a node where a job asks only for tasks.
 const assumedCPUs = 64
 
-// guessNodes returns the likely size of a Slurm job that does not state it, and the reason. It returns 0 if there is no guess.
+// guessNodes returns the likely size of a job that does not state it, and the reason. It returns 0 if there is no guess.
 func (o options) guessNodes() (nodes int, reason string) {
 	if o["ntasks"] == "" {
 		return 1, "as sbatch does by default"

@@ -3,6 +3,7 @@ package jobspec
 import (
 	"cmp"
 	"fmt"
+	"os"
 	"path"
 	"slices"
 	"strings"
@@ -31,7 +32,8 @@ type source struct {
 // sourceOf returns the source of an image that the script has not pulled or copied.
 func sourceOf(ref string) source {
 	isPath := strings.IndexAny(ref, "./~") == 0
-	isImageFile := origin.HasImageExtension(ref) && !strings.Contains(ref, ":")
+	hasScheme := strings.Contains(ref, ":/") || strings.Contains(ref, "-archive:")
+	isImageFile := origin.HasImageExtension(ref) && !hasScheme
 	if isPath || isImageFile {
 		return source{ref: ref, route: SharedFile}
 	}
@@ -51,7 +53,20 @@ func (r *scriptReader) fileKey(name string) string {
 
 // trace returns where the image or file with the given name comes from.
 func (r *scriptReader) trace(name string) source {
-	return cmp.Or(r.written[r.fileKey(name)], sourceOf(name))
+	if s, ok := r.written[r.fileKey(name)]; ok {
+		return s
+	}
+	if s, ok := r.written[path.Base(name)]; ok && origin.HasImageExtension(name) && !r.exists(name) {
+		r.job.note(fmt.Sprintf("%.80q is assumed to be the file of that name that the script pulls.", name))
+		return s
+	}
+	return sourceOf(name)
+}
+
+// exists reports whether a file is there before the job runs.
+func (r *scriptReader) exists(name string) bool {
+	_, err := os.Stat(r.fileKey(name))
+	return err == nil
 }
 
 // write lets a file stand for its source from now on.
@@ -76,6 +91,7 @@ func (r *scriptReader) convert(at place, ref, file string) {
 	}
 	r.use(at, s)
 	r.write(at, file, s)
+	r.written[path.Base(file)] = s
 }
 
 // copy follows an image file through cp, mv, ln, rsync or sbcast. It ignores other files.
@@ -88,6 +104,9 @@ func (r *scriptReader) copy(at place, program string, args []string) {
 		to, s := files[len(files)-1], r.trace(r.file(at, from))
 		if !origin.HasImageExtension(to) {
 			to = path.Join(to, path.Base(from))
+		}
+		if copied := r.file(at, to); s.route == SharedFile && !r.exists(s.ref) && r.exists(copied) {
+			s.ref = copied
 		}
 		onEachNode := at.launched || program == "sbcast" || r.job.Nodes == 1
 		movesData := program != "ln" && program != "mv"
@@ -106,7 +125,8 @@ func (r *scriptReader) use(at place, s source) *Image {
 	if err := checkReadable(s.ref); err != nil {
 		r.job.unresolved = fmt.Errorf("line %d: %w", at.line, err)
 	}
-	if at.assumption != "" && r.job.Nodes != 1 {
+	isNoted := slices.ContainsFunc(r.job.Notes, func(note string) bool { return strings.Contains(note, at.assumption) })
+	if at.assumption != "" && r.job.Nodes != 1 && !isNoted {
 		r.job.note(fmt.Sprintf("Line %d: %s.", at.line, at.assumption))
 	}
 	image := r.job.image(s.ref)

@@ -39,7 +39,13 @@ var (
 		quiet read-only replace rm scratch ssh tty`}
 
 	// engines are the runtimes with Docker's command line, and the routes of their images.
-	engines = map[string]Route{"docker": EachNodePulls, "podman": EachNodePulls, "nerdctl": EachNodePulls, "podman-hpc": Prepared, "sarus": Prepared}
+	engines = map[string]Route{
+		"docker": EachNodePulls, "nvidia-docker": EachNodePulls, "podman": EachNodePulls, "nerdctl": EachNodePulls,
+		"podman-hpc": Prepared, "sarus": Prepared,
+	}
+
+	// inertVerbs of the engines neither fetch nor start an image.
+	inertVerbs = strings.Fields(`exec images info inspect kill login logs migrate ps rm rmi stop version wait`)
 
 	// forShifter matches a script whose --image is Shifter's option and not muster's.
 	forShifter = regexp.MustCompile(`(?m)^([^#\n]*[\s"'/=(])?shifter([\s"']|$)|^#SBATCH.*--(module[= ]|image[= ]"?docker:\w[\w.-]*[/:])`)
@@ -57,6 +63,9 @@ func (r *scriptReader) shifter(at place, args []string) {
 
 // engine counts the image of a command such as "docker run".
 func (r *scriptReader) engine(at place, program string, args []string) {
+	if len(args) > 0 && slices.Contains(inertVerbs, args[0]) {
+		return
+	}
 	var s source
 	if len(args) > 0 && slices.Contains([]string{"run", "shared-run", "pull"}, args[0]) {
 		if _, operands := engineSyntax.parse(args[1:]); len(operands) > 0 && sourceOf(operands[0]).route != SharedFile {

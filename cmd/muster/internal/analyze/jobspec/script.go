@@ -61,7 +61,8 @@ func parseScript(text string, getenv func(string) string) (*Job, error) {
 	}
 	if !counted {
 		j.Nodes = 0
-		if len(components) == 1 && strings.Contains("\n"+header(text), "\n#SBATCH") {
+		hasDirectives := strings.Contains("\n"+header(text), "\n#SBATCH") || ofFlux["ntasks"] != ""
+		if len(components) == 1 && hasDirectives {
 			j.guessedNodes, j.guessReason = components[0].guessNodes()
 		}
 		if m := otherDirective.FindStringSubmatch(text); m != nil {
