@@ -15,7 +15,7 @@ export GOFLAGS += -trimpath
 PLUGIN  := build
 SPANK   := jobhooks/slurm/spank
 
-.PHONY: build image manifest plugin plugin-flux demo test test-full test-changed setup setup-short setup-routes setup-full test-images releases test-binaries lint lint-go lint-shell unit e2e e2e-long e2e-kubernetes e2e-kernels soak race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-apptainer bench-model bench-estimate sim sim-trees clean
+.PHONY: build image manifest plugin plugin-flux demo test test-full test-changed setup setup-short setup-routes setup-full test-images releases test-binaries lint lint-go lint-shell unit e2e e2e-long e2e-kubernetes e2e-kernels soak race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-apptainer bench-model bench-estimate bench-loop sim sim-trees clean
 
 build:
 	$(GO) build -trimpath -ldflags "-s -w -X main.version=$(VERSION)" -o $(BIN) ./cmd/muster
@@ -155,7 +155,7 @@ fuzz:
 	MUSTER_STREAMS=1000000 $(GO) test -timeout 60m -run TestZlib ./ztoc/inflate
 
 # Each benchmark prints a table and writes build/bench/NAME.json.
-bench: bench-inflate bench-ztoc bench-read bench-mount bench-start bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-apptainer bench-model bench-estimate
+bench: bench-inflate bench-ztoc bench-read bench-mount bench-start bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-apptainer bench-model bench-estimate bench-loop
 
 bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs: bench-%: build
 	tests/setup bench
@@ -183,6 +183,11 @@ bench-model: build
 # Compares muster estimate with the last bench-site, bench-swarm and bench-model.
 bench-estimate: build
 	$(GO) run ./tests/bench/estimate $(ARGS)
+
+# Fits a model on plain pulls behind three registries, and compares its estimates with muster's reports.
+bench-loop: build
+	tests/setup test
+	$(GO) run ./tests/bench/estimate/loop $(ARGS)
 
 # Simulates staging on up to 16,384 nodes, and writes build/bench/sim.{json,html,svg}. Takes a few minutes.
 sim:
