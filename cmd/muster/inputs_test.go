@@ -148,7 +148,7 @@ func TestInputsLayers(t *testing.T) {
 func TestInputsStudyDryRun(t *testing.T) {
 	out := filepath.Join(t.TempDir(), "out")
 	p := jsonOf[study.Preview](t, "study", inputs+"study-units.yaml", "-o", out, "--dry-run", "--strategies", "muster-lazy")
-	if _, err := os.Stat(out); err == nil || p.Runs != 3 || p.Push != 20e9 || p.Pull != 60e9 {
+	if _, err := os.Stat(out); err == nil || p.Runs != 3 || p.Push != 20e9 || p.Pull != 80e9 { // three starts, and one pull to build the index
 		t.Errorf("%+v, %v", p, err)
 	}
 }

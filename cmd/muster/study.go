@@ -26,8 +26,10 @@ and DIR/study.html. An interrupted study resumes where it stopped.
   iterations: 3
 
 Strategies: ` + strings.Join(study.StrategyNames(), ", ") + `.
-muster-mounted and muster-complete stage on all --hosts through this node's agent. The others
-run on all nodes at once through --launch, or without it on this node only.`,
+muster-lazy mounts the image with an index and a startup profile, and is timed until the first
+output of a program that reads an eighth of it. muster-mounted and muster-complete are first
+pulls without an index, on all --hosts through this node's agent. All but these two run on all
+nodes at once through --launch, or without it on this node only.`,
 		Args: arguments(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			if s.Out == "" && !dryRun {
@@ -71,6 +73,13 @@ run on all nodes at once through --launch, or without it on this node only.`,
 			}
 			return json.NewEncoder(a.out).Encode(p)
 		},
+	})
+	c.AddCommand(&cobra.Command{
+		Use:    "program ROOT",
+		Short:  "read the startup working set of a generated image, and print one line",
+		Args:   arguments(cobra.ExactArgs(1)),
+		Hidden: true,
+		RunE:   func(_ *cobra.Command, args []string) error { return study.Program(a.out, args[0]) },
 	})
 	return c
 }

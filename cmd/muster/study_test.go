@@ -132,3 +132,21 @@ func oneLineError(t *testing.T, want string, args ...string) {
 		t.Errorf("muster %s: code %d, %q %q; want code 2 and one line that says %q", strings.Join(args, " "), code, out, errs, want)
 	}
 }
+
+// The earlier result is that of release 0.3.0, which published no index.
+func TestStudyStartsLazily(t *testing.T) {
+	c := newCLI(t, 0, images.RunConfig{})
+	repo, file := c.registry().Addr+"/study", filepath.Join(c.dir, "study.yaml")
+	const tag = "6000000-bytes-1-layers"
+	write(t, file, "uri: "+repo+"\nsizes: [{total: 6MB}]\nlayers: [{exact: 1}]\niterations: 1\n")
+	write(t, filepath.Join(c.dir, "events.csv"),
+		"run_id,experiment,strategy,image,content,total_bytes,new_bytes,cluster_nodes,instance_type,node,start_s,pull_s\n"+
+			"study/muster-lazy/"+tag+"/1-hosts/0,study,muster-lazy,"+repo+":"+tag+",app,6000000,6000000,1,unknown,n1,0,9\n")
+	rows := decode[[]study.Row](t, c.ok("study", file, "-o", c.dir, "--strategies", "muster-lazy", "--json"))
+	if len(rows) != 2 || rows[0].Median != 9 || rows[1].Strategy != "muster-lazy" || rows[1].Pulls != 1 {
+		t.Errorf("%+v", rows)
+	}
+	mount := t.TempDir()
+	c.ok("mount", "--require-lazy", repo+":"+tag, mount)
+	c.ok("umount", mount)
+}

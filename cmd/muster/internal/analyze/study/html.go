@@ -33,11 +33,12 @@ func writePage(w io.Writer, events []costmodel.Event, images *costmodel.Similari
 }
 
 var pageFuncs = template.FuncMap{
-	"lasted": units.ExactSeconds, "bytes": units.Bytes[float64],
+	"compareLazy": compareLazy, "lasted": units.ExactSeconds, "bytes": units.Bytes[float64],
 }
 
 const pageBody = `<h1>Pulls</h1>
 <p class="note">{{.Events}} pulls. Bars and points are medians over hosts and iterations; light bars extend to the slowest pull.</p>
+{{with compareLazy .Rows}}<ul>{{range .}}<li>{{.}}</li>{{end}}</ul>{{end}}
 {{range .Charts}}<h2>{{.Title}}</h2>
 {{.SVG}}
 {{end}}{{with .Similar}}<h2>What the images share</h2>

@@ -21,6 +21,7 @@ type testImage struct {
 
 	size     int64 // of all layers
 	unpacked int64
+	indexed  bool
 }
 
 // makeImage makes an image and pushes it. The same parameters give the same bytes, so that what a registry has already is not sent again.
@@ -35,6 +36,18 @@ func (s *Study) makeImage(ctx context.Context, img *testImage) error {
 	img.size, img.unpacked, err = synthetic.Push(ctx, repo, oci.ImageConfig{}, img.Layers, func(i int, l *synthetic.Layer) {
 		fillStudyLayer(l, studySeed(img, i), img.Bytes/int64(img.Layers))
 	})
+	return err
+}
+
+// makeIndex prepares an image as its publisher would: it runs the program once, and pushes the index with that startup profile.
+func (s *Study) makeIndex(ctx context.Context, img *testImage) error {
+	if img.indexed {
+		return nil
+	}
+	indexing := localStrategies[lazyStrategy]
+	indexing.after = [][]string{coldMuster("index", "push", "{image}")}
+	_, err := s.runHere(ctx, indexing, img.ref)
+	img.indexed = err == nil
 	return err
 }
 
@@ -62,8 +75,12 @@ func fillStudyLayer(l *synthetic.Layer, seed [32]byte, bytes int64) {
 	for i, ok := 0, true; ok && l.Packed.Size < bytes; i++ {
 		left := (bytes - l.Packed.Size) * 2 // about what it takes uncompressed
 		size := min(studyFileLeast<<random.IntN(8), studyFileMost, int(max(left, studyChunk)))
-		ok = l.Add(fmt.Sprintf("opt/%x/%d/file%d", seed[:4], i/100, i), 0o644, studyContent(random, size))
+		ok = l.Add(studyFileName(fmt.Sprintf("%x", seed[:4]), i), 0o644, studyContent(random, size))
 	}
+}
+
+func studyFileName(layer string, i int) string {
+	return fmt.Sprintf("opt/%s/%d/file%d", layer, i/100, i)
 }
 
 var studyWords = []string{"the ", "import ", "return ", "node", "float64 ", "lib/", "self.", "index", "\n    ", "result = ", "value", "error: ", "(x, y)", "0x00", "if not ", "module\n"}

@@ -105,12 +105,17 @@ func (s *Study) stage(ctx context.Context, r trial) ([]Pull, error) {
 
 // PullHere pulls an image into an empty directory, which it removes.
 func (s *Study) PullHere(ctx context.Context, strategy, image string) (p Pull, err error) {
-	ctx, cancel := context.WithTimeout(ctx, pullTimeout)
-	defer cancel()
 	tool, ok := localStrategies[strategy]
 	if !ok {
 		return p, input.Errorf("no strategy %.40q that runs on a single node; there are %s", strategy, strings.Join(slices.Sorted(maps.Keys(localStrategies)), ", "))
 	}
+	return s.runHere(ctx, tool, image)
+}
+
+// runHere times the steps of a strategy in an empty directory.
+func (s *Study) runHere(ctx context.Context, tool strategy, image string) (p Pull, err error) {
+	ctx, cancel := context.WithTimeout(ctx, pullTimeout)
+	defer cancel()
 	self, err := os.Executable()
 	if err != nil {
 		return p, err
@@ -160,6 +165,9 @@ func (s *Study) PullHere(ctx context.Context, strategy, image string) (p Pull, e
 	defer cancel()
 	if clean := run(end, tool.clean); err == nil {
 		err = clean
+	}
+	if err == nil {
+		err = run(ctx, tool.after)
 	}
 	return p, err
 }

@@ -25,12 +25,23 @@ type strategy struct {
 	ready  []string   // succeeds when the daemon answers
 	steps  [][]string // measured
 	clean  [][]string
+	after  [][]string // run last, if all others have succeeded
 }
+
+const lazyStrategy = "muster-lazy"
+
+// coldMuster is a muster command that gets nothing from the node's agent or from earlier runs.
+func coldMuster(args ...string) []string {
+	return append([]string{"{muster}", "--store-dir", "{dir}/store", "--run-share=false", "--index-location=", "--index-push=false"}, args...)
+}
+
+// program ends with its first output.
+func program(root string) []string { return []string{"{muster}", "study", "program", root} }
 
 // localStrategies are the strategies that run on a host by themselves.
 var localStrategies = map[string]strategy{
-	"muster-lazy": {
-		steps: [][]string{{"mkdir", "{dir}/mnt"}, {"{muster}", "--store-dir", "{dir}/store", "mount", "{image}", "{dir}/mnt"}},
+	lazyStrategy: {
+		steps: [][]string{{"mkdir", "{dir}/mnt"}, coldMuster("mount", "--index-use", "{image}", "{dir}/mnt"), program("{dir}/mnt")},
 		clean: [][]string{{"{muster}", "--store-dir", "{dir}/store", "umount", "{dir}/mnt"}},
 	},
 	"skopeo-umoci": {
@@ -38,6 +49,7 @@ var localStrategies = map[string]strategy{
 		steps: [][]string{
 			{"skopeo", "copy", "--quiet", "--src-tls-verify={tls}", "docker://{image}", "oci:{dir}/layout:i"},
 			{"umoci", "unpack", "--rootless", "--image", "{dir}/layout:i", "{dir}/bundle"},
+			program("{dir}/bundle/rootfs"),
 		},
 	},
 	"podman": {

@@ -51,8 +51,14 @@ type trial struct {
 	hosts     int
 }
 
+// indexedTag marks the IDs of lazy starts with an index. Those of release 0.3.0 and earlier had none.
+const indexedTag = "+index"
+
 func (r trial) id(experiment string) string {
 	tag := r.image.ref[strings.LastIndexByte(r.image.ref, ':')+1:]
+	if r.strategy == lazyStrategy {
+		tag += indexedTag
+	}
 	return fmt.Sprintf("%s/%s/%s/%d-hosts/%d", experiment, r.strategy, tag, r.hosts, r.iteration)
 }
 
@@ -82,6 +88,11 @@ func (s *Study) Load(ctx context.Context, file string) error {
 	if _, err := os.Stat(s.eventsFile()); s.Out != "" && !errors.Is(err, fs.ErrNotExist) {
 		if s.events, err = estimate.ReadEvents(s.eventsFile()); err != nil {
 			return err // a damaged file is not overwritten
+		}
+	}
+	for i, e := range s.events {
+		if e.Strategy == lazyStrategy && !strings.Contains(e.Run, indexedTag) {
+			s.events[i].Strategy = "muster-no-index"
 		}
 	}
 	s.schedule(strategies, p.Iterations)
@@ -142,6 +153,11 @@ func (s *Study) measure(ctx context.Context, runs []trial) error {
 		}
 		if err := s.makeImage(ctx, r.image); err != nil {
 			return fmt.Errorf("image %s: %w", r.image.ref, err)
+		}
+		if r.strategy == lazyStrategy {
+			if err := s.makeIndex(ctx, r.image); err != nil {
+				return fmt.Errorf("index of %s: %w", r.image.ref, err)
+			}
 		}
 		pulls, err := s.pull(ctx, r)
 		if err != nil {

@@ -1,6 +1,7 @@
 package study
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"slices"
@@ -48,6 +49,26 @@ func summarize(events []costmodel.Event) []Row {
 	return rows
 }
 
+// compareLazy sets each lazy start beside the fastest plain pull of the same image on as many hosts.
+func compareLazy(rows []Row) (sentences []string) {
+	for _, lazy := range rows {
+		if lazy.Strategy != lazyStrategy {
+			continue
+		}
+		plain := slices.DeleteFunc(slices.Clone(rows), func(r Row) bool {
+			return strings.HasPrefix(r.Strategy, "muster-") || r.Bytes != lazy.Bytes || r.Layers != lazy.Layers || r.Hosts != lazy.Hosts
+		})
+		beside := "no plain pull was measured"
+		if len(plain) > 0 {
+			best := slices.MinFunc(plain, func(a, b Row) int { return cmp.Compare(a.Median, b.Median) })
+			beside = fmt.Sprintf("%s took %s", best.Strategy, units.ExactSeconds(best.Median))
+		}
+		sentences = append(sentences, fmt.Sprintf("%s in %s on %s: a lazy start had its first output after %s; %s.",
+			units.Bytes(lazy.Bytes), units.Count(lazy.Layers, "layer"), units.Count(lazy.Hosts, "node"), units.ExactSeconds(lazy.Median), beside))
+	}
+	return sentences
+}
+
 // Print writes the results as text.
 func (s *Study) Print(w io.Writer) {
 	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
@@ -57,6 +78,9 @@ func (s *Study) Print(w io.Writer) {
 			r.Strategy, units.Bytes(r.Bytes), r.Layers, r.Hosts, r.Pulls, units.ExactSeconds(r.Median), units.ExactSeconds(r.Slowest))
 	}
 	_ = tw.Flush()
+	if text := compareLazy(summarize(s.events)); len(text) > 0 {
+		fmt.Fprintf(w, "\n%s\n", strings.Join(text, "\n"))
+	}
 	fmt.Fprintf(w, "\n%s: %d events; charts: %s\n", s.eventsFile(), len(s.events), s.pageFile())
 }
 
@@ -73,7 +97,7 @@ type Preview struct {
 // Preview adds up the pending runs.
 func (s *Study) Preview() Preview {
 	p := Preview{Runs: len(s.pending), Finished: s.finished, Images: []string{}, Strategies: []string{}}
-	var listed, pushed *testImage
+	var listed, pushed, indexed *testImage
 	for _, r := range s.pending {
 		if r.image != listed {
 			listed, p.Images = r.image, append(p.Images, r.image.ref)
@@ -84,6 +108,9 @@ func (s *Study) Preview() Preview {
 		if staged(r.strategy) { // a new image each time, which the registry sends once
 			p.Push, p.Pull = p.Push+r.image.Bytes, p.Pull+r.image.Bytes
 			continue
+		}
+		if r.strategy == lazyStrategy && r.image != indexed {
+			indexed, p.Pull = r.image, p.Pull+r.image.Bytes
 		}
 		if p.Pull += r.image.Bytes * int64(r.hosts); r.image != pushed {
 			pushed, p.Push = r.image, p.Push+r.image.Bytes
