@@ -67,8 +67,15 @@ func (m *Model) deliveries(kind func(*run) bool, from string) map[int]float64 {
 	return rates
 }
 
+// marginalRate is the rate of a link that few and many pulls have shared. Each further pull adds its transfer to everybody's time,
+// while unpacking and latency stay the same and cancel out.
+func marginalRate(rates map[int]float64, few, many int) float64 {
+	secondsPerByte := func(pulls int) float64 { return float64(pulls) / rates[pulls] }
+	return float64(many-few) / (secondsPerByte(many) - secondsPerByte(few))
+}
+
 // saturation is the share of its highest rate that a registry at its limit also delivers to half as many pulls.
-const saturation = 0.7
+const saturation = 0.65
 
 // fitRegistry replaces the assumed total rate of the registry by what a site's model shows, for all strategies alike. It returns notes.
 func (s *Scenario) fitRegistry() []string {
@@ -96,7 +103,8 @@ func (s *Scenario) fitRegistry() []string {
 	verdict := "it may be faster"
 	switch {
 	case withHalf >= saturation*seen:
-		rate.High, verdict = 1.5*seen, "more nodes got little more"
+		link := min(max(marginalRate(rates, counts[0], most), seen), 2*seen)
+		rate, verdict = Range{link / 1.4, link, 1.8 * link}, "more nodes got little more"
 	case withHalf > 0:
 		rate.Mid, verdict = math.Sqrt(seen*rate.High), "its limit was not reached"
 	}

@@ -62,6 +62,14 @@ func TestNoRowBeatsTheSitesLink(t *testing.T) {
 	}
 }
 
+// Each GB takes 100 s on the link, and then 50 s to unpack. muster does not unpack.
+func TestUnpackingIsNotTakenForTheLink(t *testing.T) {
+	e := estimateAtSite(t, siteModel(t, "harbor", map[int]float64{1: 1e9 / 150, 2: 1e9 / 250}), 4)
+	if got := e.Outcome(StrategyFirst).Slowest; got.Mid < 300 || got.Mid > 315 || got.High > 3*got.Low {
+		t.Errorf("the first pull takes %+v", got)
+	}
+}
+
 func TestRegistryWithoutALimitInSight(t *testing.T) {
 	e := estimateAtSite(t, siteModel(t, "harbor", map[int]float64{1: 30e6, 4: 30e6}), 8)
 	if got := e.Outcome(StrategyRegistry).Median.Mid; got < 95 || got > 110 {
