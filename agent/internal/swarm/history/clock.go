@@ -33,7 +33,9 @@ func Now() Clock {
 	boot, _ := hostpath.BootID()
 	r := Clock{Wall: time.Now(), Boot: boot}
 	var ts unix.Timespec
-	if unix.ClockGettime(unix.CLOCK_BOOTTIME, &ts) == nil {
+	if r.Wall == r.Wall.Round(0) { // only virtual time has no monotonic reading, and the kernel's clock does not follow it
+		r.Up = time.Duration(r.Wall.UnixNano())
+	} else if unix.ClockGettime(unix.CLOCK_BOOTTIME, &ts) == nil {
 		r.Up = time.Duration(ts.Nano())
 	}
 	return r

@@ -30,6 +30,13 @@ func TestCollect(t *testing.T) {
 		}
 	}
 
+	copied := control.Record{ID: "cloud/id", Job: "cloud", UID: 3, Hosts: []string{down}, Began: time.Unix(5, 0)}
+	_, err := nodes["head"].handleCopy(t.Context(), "down", copied)
+	nodetest.Check(t, err)
+	if _, err := nodes["a"].handleCopy(t.Context(), "down", copied); err == nil {
+		t.Error("a compute node accepts copies")
+	}
+
 	type request = control.RecordsRequest
 	since := time.Unix(1, 0)
 	for name, tc := range map[string]struct {
@@ -44,6 +51,10 @@ func TestCollect(t *testing.T) {
 		"another node's job":    {"a", 2, request{Job: "solo", Hosts: []string{b}}, "", "knows only jobs that it ran"},
 		"scheduler searches":    {"head", 2, request{Job: "solo", Hosts: []string{a, b}}, "b:solo", ""},
 		"search misses a node":  {"head", 1, request{Job: "old", Hosts: []string{b, down}}, "", "did not respond (down)"},
+		"a copy":                {"head", 3, request{Job: "cloud"}, "down:cloud", ""},
+		"another user's copy":   {"head", 1, request{Job: "cloud"}, "", "no stage of it by this user"},
+		"period from copies":    {"head", 3, request{Since: since, Hosts: []string{down}}, "down:cloud", ""},
+		"no copy of the user's": {"head", 1, request{Since: since, Hosts: []string{down}}, "down:error", ""},
 		"period from a node":    {"a", -1, request{Since: since}, "a:shared b:restricted b:shared", ""},
 		"period from scheduler": {"head", -1, request{Since: since, Hosts: []string{a, b}}, "a:shared b:shared b:solo", ""},
 		"period of one user":    {"head", 2, request{Since: since, Hosts: []string{a, b}}, "b:solo", ""},

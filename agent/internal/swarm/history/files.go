@@ -2,10 +2,11 @@ package history
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"io/fs"
+	"iter"
 	"log/slog"
-	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -29,7 +30,12 @@ type Files struct {
 	Dir string
 	Log *slog.Logger
 
-	mu sync.Mutex // held while writing or removing
+	fileLimit, byteLimit int64                // 0: maxFiles and maxBytes
+	onSave               func(control.Record) // may be nil
+
+	updating sync.Mutex // held from reading a record until it is written back; lock it before mu
+	mu       sync.Mutex // held while writing or removing
+	listed   *listing   // nil until first needed
 }
 
 type stored struct {
@@ -40,86 +46,113 @@ type stored struct {
 // nameEnd is how the file names of an operation's records end.
 func nameEnd(id string) string { return "-" + store.Key(id)[:16] + suffix }
 
-// userOf returns the uid in a file name. Names from early versions have none.
-func userOf(name string) string {
-	if parts := strings.Split(name, "-"); len(parts) > 2 {
-		return parts[1]
+func nameStart(r control.Record) string { return fmt.Sprintf("%020d-%d", r.Began.UnixNano(), r.UID) }
+
+func fileName(r control.Record) string { return nameStart(r) + nameEnd(r.ID) }
+
+func endOf(name string) string { return name[max(0, strings.LastIndexByte(name, '-')):] }
+
+// hasAnyID returns a filter for the file names of the given operations, or of all.
+func hasAnyID(ids []string) func(name string) bool {
+	wanted := map[string]bool{}
+	for _, id := range ids {
+		wanted[nameEnd(id)] = true
 	}
-	return ""
+	return func(name string) bool { return len(ids) == 0 || wanted[endOf(name)] }
 }
 
 // Save writes or replaces a record.
 func (f *Files) Save(r control.Record) error {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	defer f.prune()
+	f.updating.Lock()
+	defer f.updating.Unlock()
 	return f.write(r)
 }
 
 func (f *Files) write(r control.Record) error {
-	name := fmt.Sprintf("%020d-%d%s", r.Began.UnixNano(), r.UID, nameEnd(r.ID))
-	return statefile.Write(filepath.Join(f.Dir, name), stored{statefile.Header{Version: statefile.Version}, r})
+	if f.onSave != nil {
+		f.onSave(r)
+	}
+	return f.saveAs(fileName(r), r)
 }
 
-// prune removes the oldest records of the user with the largest share, so that one user cannot push out the others.
-func (f *Files) prune() {
-	const overhead = maxBytes / maxFiles // makes a share reflect both limits
-	files, share := map[string][]fs.FileInfo{}, map[string]int64{}
-	var count, total int64
-	for _, name := range f.names() {
-		if st, err := os.Stat(filepath.Join(f.Dir, name)); err == nil {
-			user := userOf(name)
-			files[user], share[user] = append(files[user], st), share[user]+st.Size()+overhead
-			count, total = count+1, total+st.Size()
-		}
+// saveAs writes a file, and removes others that exceed the limits.
+func (f *Files) saveAs(name string, r control.Record) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	path := filepath.Join(f.Dir, name)
+	if err := statefile.Write(path, stored{statefile.Header{Version: statefile.Version}, r}); err != nil {
+		return err
 	}
-	for count > maxFiles || total > maxBytes {
-		user := slices.MaxFunc(slices.Collect(maps.Keys(share)), func(a, b string) int { return cmp.Compare(share[a], share[b]) })
-		oldest := files[user][0]
-		statefile.Remove[stored](filepath.Join(f.Dir, oldest.Name()))
-		files[user], share[user] = files[user][1:], share[user]-oldest.Size()-overhead
-		count, total = count-1, total-oldest.Size()
+	info, err := os.Stat(path)
+	if err != nil {
+		return err
 	}
+	f.listing().put(name, info.Size())
+	for !f.hasRoom(0, 0) {
+		statefile.Remove[stored](filepath.Join(f.Dir, f.listed.evict()))
+	}
+	return nil
+}
+
+// listing returns the directory's listing. The caller holds f.mu.
+func (f *Files) listing() *listing {
+	if f.listed == nil {
+		f.listed = readListing(f.Dir)
+	}
+	return f.listed
+}
+
+func (f *Files) hasRoom(files, bytes int64) bool {
+	l := f.listing()
+	return int64(len(l.files))+files <= cmp.Or(f.fileLimit, maxFiles) && l.bytes+bytes <= cmp.Or(f.byteLimit, maxBytes)
 }
 
 // full reports whether the history is at one of its limits, so that records may have been pruned.
 func (f *Files) full() bool {
-	var total, largest int64
-	names := f.names()
-	for _, name := range names {
-		if st, err := os.Stat(filepath.Join(f.Dir, name)); err == nil {
-			total, largest = total+st.Size(), max(largest, st.Size())
-		}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	var largest int64
+	for _, file := range f.listing().files {
+		largest = max(largest, file.size)
 	}
-	return len(names) >= maxFiles || total+largest > maxBytes
+	return !f.hasRoom(1, largest)
+}
+
+// open removes what a killed agent has left, and lists the directory.
+func (f *Files) open() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	statefile.RemovePartial(f.Dir)
+	f.listed = readListing(f.Dir)
 }
 
 // names lists the record files, oldest first.
-func (f *Files) names() (names []string) {
-	entries, _ := os.ReadDir(f.Dir)
-	for _, e := range entries {
-		if strings.HasSuffix(e.Name(), suffix) {
-			names = append(names, e.Name())
-		}
+func (f *Files) names() []string {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	names := make([]string, len(f.listing().files))
+	for i, file := range f.listed.files {
+		names[i] = file.name
 	}
 	return names
 }
 
 // newest yields the readable records of the given operations, or of all, newest first.
-func (f *Files) newest(ids ...string) func(yield func(control.Record) bool) {
-	wanted := map[string]bool{}
-	for _, id := range ids {
-		wanted[nameEnd(id)] = true
-	}
+func (f *Files) newest(ids ...string) iter.Seq[control.Record] { return f.read(hasAnyID(ids)) }
+
+// read yields the readable records in the wanted files, newest first.
+func (f *Files) read(wanted func(name string) bool) iter.Seq[control.Record] {
 	return func(yield func(control.Record) bool) {
 		for _, name := range slices.Backward(f.names()) {
-			if len(ids) > 0 && !wanted[name[max(0, strings.LastIndexByte(name, '-')):]] {
+			if !wanted(name) {
 				continue
 			}
 			var r stored
-			if err := statefile.Read(filepath.Join(f.Dir, name), &r); err != nil || r.ID == "" {
+			switch err := statefile.Read(filepath.Join(f.Dir, name), &r); {
+			case errors.Is(err, fs.ErrNotExist):
+			case err != nil || r.ID == "":
 				f.Log.Warn("skipping an unreadable history record", "file", filepath.Join(f.Dir, name), "cause", err)
-			} else if !yield(r.Record) {
+			case !yield(r.Record):
 				return
 			}
 		}
@@ -136,8 +169,8 @@ func (f *Files) Find(id string) (control.Record, error) {
 
 // Update changes the newest record of an operation.
 func (f *Files) Update(id string, change func(*control.Record) error) error {
-	f.mu.Lock()
-	defer f.mu.Unlock()
+	f.updating.Lock()
+	defer f.updating.Unlock()
 	r, err := f.Find(id)
 	if err == nil {
 		err = change(&r)

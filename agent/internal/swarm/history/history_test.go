@@ -20,11 +20,7 @@ func TestHistory(t *testing.T) {
 		return control.Record{ID: id, Job: id, Began: time.Unix(second, 0), State: control.HostState{Took: took}}
 	}
 	for i := range int64(maxFiles + 20) {
-		save := h.Save
-		if i < maxFiles-20 {
-			save = h.write // nothing to prune yet
-		}
-		if err := save(at(fmt.Sprint("job/", i%7), 1000+i, time.Duration(i))); err != nil {
+		if err := h.Save(at(fmt.Sprint("job/", i%7), 1000+i, time.Duration(i))); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -91,6 +87,7 @@ func TestAlign(t *testing.T) {
 func TestWire(t *testing.T) {
 	wiretest.RPC(t, clockRPC)
 	wiretest.RPC(t, recordsRPC)
+	wiretest.RPC(t, copyRPC)
 }
 
 // A lazy start is recorded when it is mounted, and goes on transferring after that.
@@ -115,7 +112,7 @@ func TestCurrentPrefersRunning(t *testing.T) {
 		t.Errorf("sent %v, want %v", sent, want)
 	}
 	h.node = &cluster.Node{Options: cluster.Options{Name: "self"}}
-	if r := h.local("self", query{IDs: []string{"a"}}).Records; len(r) != 1 || r[0].State.Sent != 20 {
+	if r := h.local("self", query{IDs: []string{"a"}}).Records; len(r) != 2 || r[1].State.Sent != 20 {
 		t.Errorf("a job's report has %+v", r)
 	}
 }

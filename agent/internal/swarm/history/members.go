@@ -95,3 +95,10 @@ func (h *History) departed() []string {
 	}
 	return slices.Sorted(maps.Keys(nodes))
 }
+
+func (h *History) hasDeparted(node string) bool {
+	h.seen.mu.Lock()
+	_, wasMember := h.seen.nodes[node]
+	h.seen.mu.Unlock()
+	return wasMember && !slices.ContainsFunc(h.node.Members(), func(m peer.Host) bool { return m.Name == node })
+}

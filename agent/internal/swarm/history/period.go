@@ -6,17 +6,16 @@ import (
 	"maps"
 	"slices"
 	"strings"
-	"sync"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 )
 
-// current returns all records, newest first. Running operations replace their stored records, which lack what was
+// current returns the running operations' records and the stored ones of the given operations, or of all, newest first.
+// Running operations replace their stored records, which lack what was
 // transferred after the readiness was reached.
-func (h *History) current() []control.Record {
+func (h *History) current(ids ...string) []control.Record {
 	running := h.running()
-	all := slices.DeleteFunc(slices.Collect(h.newest()), func(c control.Record) bool {
+	all := slices.DeleteFunc(slices.Collect(h.newest(ids...)), func(c control.Record) bool {
 		return slices.ContainsFunc(running, func(r control.Record) bool { return r.ID == c.ID && r.Began.Equal(c.Began) })
 	})
 	all = append(all, running...)
@@ -68,16 +67,5 @@ func (h *History) collectPeriod(ctx context.Context, q query, nodes []string, se
 	if len(nodes) == 0 {
 		nodes = h.knownNodes(q)
 	}
-	var sending sync.Mutex
-	return cmp.Or(cluster.FanOut(nodes, collectFanOut, func(node string) error {
-		var r control.HostRecords
-		if host, err := h.node.Lookup(ctx, node); err != nil {
-			r = control.HostRecords{Host: control.HostName(node), Error: err.Error()}
-		} else {
-			r = h.collectFrom(ctx, host, q)
-		}
-		sending.Lock()
-		defer sending.Unlock()
-		return send(control.RecordsEvent{Hosts: []control.HostRecords{r}})
-	})...)
+	return h.collectAll(ctx, q, nodes, send)
 }

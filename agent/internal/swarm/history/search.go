@@ -12,6 +12,39 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 )
 
+// findRuns returns a record of each operation that matches q, and for each set of nodes that it has run on, oldest first.
+func (h *History) findRuns(ctx context.Context, q query, nodes []string) ([]control.Record, error) {
+	local, copied := h.local(h.node.Name, q).Records, h.copiedStages(q)
+	searches := q.Job != "" || len(nodes) > 0
+	if len(copied) > 0 && len(nodes) > 0 {
+		nodes = slices.DeleteFunc(slices.Clone(nodes), h.hasDeparted)
+		searches = len(nodes) > 0
+	}
+	var remote []control.Record
+	if len(local) == 0 && searches {
+		var err error
+		remote, err = h.search(ctx, q, nodes)
+		if err != nil && q.Job != "" && len(copied) == 0 {
+			return nil, err
+		}
+	}
+	return newestBy(slices.Concat(local, remote, copied), idAndNodes), nil
+}
+
+func idAndNodes(r control.Record) string { return r.ID + " " + strings.Join(r.Hosts, ",") }
+
+// newestBy keeps the newest record for each key, oldest first.
+func newestBy(records []control.Record, keyOf func(control.Record) string) []control.Record {
+	newest := map[string]control.Record{}
+	for _, r := range records {
+		key := keyOf(r)
+		if old, ok := newest[key]; !ok || old.Began.Before(r.Began) {
+			newest[key] = r
+		}
+	}
+	return slices.SortedFunc(maps.Values(newest), byStart)
+}
+
 // search finds a job's operations on other nodes: the given ones, or from a scheduler all members.
 func (h *History) search(ctx context.Context, q query, nodes []string) ([]control.Record, error) {
 	isScheduler := h.node.Scheduler(h.node.Name)
@@ -35,20 +68,16 @@ func (h *History) search(ctx context.Context, q query, nodes []string) ([]contro
 		}
 		return a
 	})
-	newest := map[string]control.Record{}
+	var found []control.Record
 	for i, a := range answers {
 		if a.err != nil {
 			h.Log.Info("cannot get a node's records", "host", nodes[i], "cause", a.err)
 			silent = append(silent, control.HostName(nodes[i]))
 		}
-		for _, r := range a.Records {
-			if old, ok := newest[r.ID]; !ok || old.Began.Before(r.Began) {
-				newest[r.ID] = r
-			}
-		}
+		found = append(found, a.Records...)
 	}
-	if len(newest) > 0 {
-		return slices.SortedFunc(maps.Values(newest), byStart), nil
+	if len(found) > 0 {
+		return found, nil
 	}
 	remedy := "check the job ID, and note that only jobs with an image have a report"
 	switch {
