@@ -2,6 +2,8 @@ package agent
 
 import (
 	"context"
+	"fmt"
+	"net/http/httptest"
 	"slices"
 	"strings"
 
@@ -13,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/indexer"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/seam"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
@@ -98,3 +101,15 @@ func (a *Agent) Fault() *control.Error { return a.fault() }
 
 // HasJob reports whether a job with this ID is in the agent's table.
 func (a *Agent) HasJob(id string) bool { return a.swarm.Job(id) != nil }
+
+// DelayWrites calls delay before each write of blob data. Call it before the first job.
+func (a *Agent) DelayWrites(delay func(bytes int)) { seam.Set(a.swarm.Cache, delay) }
+
+// Metric returns the value of a metric without labels, or -1.
+func (a *Agent) Metric(name string) float64 {
+	w, value := httptest.NewRecorder(), -1.0
+	a.swarm.Log.Metrics().ServeHTTP(w, httptest.NewRequest("GET", "/metrics", nil))
+	_, rest, _ := strings.Cut(w.Body.String(), "\n"+name+" ")
+	_, _ = fmt.Sscan(rest, &value)
+	return value
+}

@@ -3,6 +3,7 @@ package report
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"regexp"
 	"slices"
 	"strings"
@@ -11,60 +12,232 @@ import (
 )
 
 const (
-	slowStart  = 2.0  // seconds of makespan from which a start is explained
-	delayShare = 0.25 // of the makespan, from which a phase counts as a cause
+	slowStart  = 2.0  // seconds of waiting from which a start is explained
+	delayShare = 0.25 // of a wait, from which a phase is listed
 )
 
 // A Delay is a phase that made a whole start slow.
 type Delay struct {
-	Phase   string  `json:"phase"`   // start, resolve, index, mount, download or read
-	Seconds float64 `json:"seconds"` // duration on the node that was ready last; for "read", on the node that waited longest
+	Phase   string  `json:"phase"`   // start, requeue, request, retry, resolve, index, checks, mount, download, pod or read
+	Seconds float64 `json:"seconds"` // duration on the node that waited longest
 	Cause   string  `json:"cause"`
 	Remedy  string  `json:"remedy"`
+	Kind    Cause   `json:"kind"` // CauseUnknown if the time is unexplained
 }
 
-// delays explains a slow start by examining the phases of the node that was ready last. builtIndex is true if a node of the job had
-// to build a layer index. layerWait is the number of seconds that the job's resolver spent fetching small layers, which it
-// does before the image counts as resolved.
-func delays(r *Report, by route, builtIndex bool, layerWait float64) (all []Delay) {
-	if r.Makespan < slowStart {
+// The kinds that only a Delay has.
+const (
+	causeLateNode Cause = "late node"
+	causeFailure  Cause = "failure"
+	causeNoIndex  Cause = "no index"
+	causeMount    Cause = "mount"
+	causeAgent    Cause = "agent"
+)
+
+// An explainer finds the causes of the waits of one run.
+type explainer struct {
+	r       *Report
+	by      route
+	run     []*visit
+	longest *visit // the node that waited longest
+}
+
+func longestWait(visits []*visit) *visit {
+	return slices.MaxFunc(visits, func(a, b *visit) int { return cmp.Compare(length(a.own), length(b.own)) })
+}
+
+// explain sets the slow nodes and the delays of a report.
+func (r *Report) explain(by route, run, earlier []*visit) {
+	r.Slow = slowHosts(r)
+	e := explainer{r, by, run, longestWait(run)}
+	r.Delays = slices.Concat(e.lateStart(), e.earlierRun(earlier), e.start(), readDelay(r, by))
+	slices.SortStableFunc(r.Delays, func(a, b Delay) int { return cmp.Compare(b.Seconds, a.Seconds) })
+}
+
+func (e explainer) lateStart() []Delay {
+	last := slices.MaxFunc(e.r.Hosts, func(a, b Host) int { return cmp.Compare(a.Start, b.Start) })
+	if last.Start < max(slowStart, delayShare*e.r.Makespan) {
 		return nil
 	}
-	last := slices.MaxFunc(r.done(), func(a, b Host) int { return cmp.Compare(a.end(), b.end()) })
-	prestage := by.prestage(r.Image)
-	at := 0.0
-	phase := func(name string, end float64, cause, remedy string) {
-		end = min(end, last.end())
-		if end-at >= delayShare*r.Makespan {
-			all = append(all, Delay{name, end - at, cause, remedy})
-		}
-		at = max(at, end)
+	cause := fmt.Sprintf("node %s began later than the others, which does not count as waiting for the image", last.Host)
+	return []Delay{{"start", last.Start, cause, e.by.lateStart(), causeLateNode}}
+}
+
+// earlierRun explains the longest wait before the job was requeued.
+func (e explainer) earlierRun(visits []*visit) []Delay {
+	if len(visits) == 0 {
+		return nil
 	}
-	phase("start", last.Start, fmt.Sprintf("node %s began later than the others", last.Host), by.lateStart())
-	if isFile(r.Image) {
-		phase("resolve", last.Phases["resolved"], "the image was slow to list or read", "keep it on a faster file system, or use a registry")
-	} else {
-		phase("resolve", last.Phases["resolved"]-layerWait, "the registry was slow to resolve the image, unreachable or limiting requests",
-			"log in to raise its rate limit, or use a registry or mirror near the cluster")
-		phase("index", last.Phases["resolved"],
-			"the registry was slow to send the small layers and layer indexes that are needed to mount the image, or was limiting requests",
-			slowSourceRemedy(sourceRegistry)+", or "+prestage)
-	}
-	switch downloaded := builtIndex || r.Size > 0 && last.Work.Written > r.Size/2; {
-	case downloaded && !isFile(r.Image):
-		phase("index", last.Phases["indexed"], "the image has no usable layer index, so its layers had to be downloaded before it could be mounted"+
-			fromOrigin(r), fmt.Sprintf("run 'muster index push %s' once, so that jobs start before the download ends; without push access, "+
-			"later jobs get the index if index.location is set; otherwise %s", r.Image, prestage))
-	default:
-		phase("index", last.Phases["indexed"], "the image's file lists had to be fetched", prestage)
-	}
-	phase("mount", last.Phases["mounted"], fmt.Sprintf("node %s was slow to mount the image, which has many files or met a busy node", last.Host),
-		"remove files that the job does not need from the image, or ask the administrator for agent.spare, which keeps mounts between jobs")
-	if level(r.Asked) > 0 {
-		phase("download", last.end(), fmt.Sprintf("the job asked to wait until the image was %s%s", r.Asked, fromOrigin(r)),
-			"request the readiness '"+string(control.Mounted)+"', the default, or "+prestage)
+	e.run, e.longest = visits, longestWait(visits)
+	e.r = &Report{Job: e.r.Job, Image: e.r.Image, Asked: e.r.Asked} // the slow nodes and the bytes are those of the latest run
+	all := e.start()
+	for i := range all {
+		all[i].Phase, all[i].Cause = "requeue", all[i].Cause+", in an earlier run"
 	}
 	return all
+}
+
+// start explains the long phases of the node that waited longest.
+func (e explainer) start() (all []Delay) {
+	total := length(e.longest.own)
+	if total < slowStart {
+		return nil
+	}
+	longestPhase := slices.Max(slices.Collect(maps.Values(e.longest.phases)))
+	for _, phase := range slices.Sorted(maps.Keys(e.longest.phases)) {
+		if seconds := e.longest.phases[phase]; seconds >= min(delayShare*total, longestPhase) {
+			d := e.causeOf(phase, seconds)
+			d.Phase, d.Seconds = cmp.Or(d.Phase, phase), seconds
+			all = append(all, d)
+		}
+	}
+	return all
+}
+
+func (e explainer) causeOf(phase string, seconds float64) Delay {
+	switch phase {
+	case phaseRequest:
+		return e.unexplained("before the agent of node %s got the request")
+	case phaseRetry:
+		return e.failure()
+	case phaseResolve:
+		return e.resolving(seconds)
+	case phaseIndex:
+		return e.indexing(seconds)
+	case phaseChecks:
+		return e.unexplained("between indexing and mounting on node %s")
+	case phaseMount:
+		return Delay{
+			Kind: causeMount, Cause: fmt.Sprintf("node %s was slow to mount the image", e.longest.State.Host),
+			Remedy: "remove files that the job does not need from the image, or ask the administrator for agent.spare, which keeps mounts between jobs",
+		}
+	case phaseDownload:
+		return e.downloading(seconds)
+	}
+	return e.unexplained("before a container started on node %s")
+}
+
+// unexplained says only when time passed. The format has a verb for the node.
+func (e explainer) unexplained(format string) Delay {
+	return Delay{Kind: CauseUnknown, Cause: "unexplained, " + fmt.Sprintf(format, e.longest.State.Host), Remedy: e.by.inspect()}
+}
+
+func (e explainer) failure() Delay {
+	failure := e.longest.failure
+	if failure.Text == "" {
+		return e.unexplained("in attempts that node %s had to repeat")
+	}
+	d := Delay{Kind: causeFailure, Cause: fmt.Sprintf("attempts failed (%.300s)", failure.Text), Remedy: "correct that error, or pass it on to the administrator"}
+	askedOrigin := e.most(func(v *visit) float64 { w := measured(v.Record); return (w.Resolving + w.Fetching).Seconds() }) > 0
+	if failure.Code == control.CodeUnreachable && askedOrigin {
+		d.Kind, d.Remedy = CauseOrigin, e.slowOriginRemedy()
+	}
+	return d
+}
+
+func (e explainer) resolving(seconds float64) Delay {
+	source := originOf(e.r.Image)
+	smallLayers := e.most(func(v *visit) float64 { p, _ := v.State.Part("small layers"); return (p.End - p.Start).Seconds() })
+	switch {
+	case e.most(func(v *visit) float64 { return measured(v.Record).Resolving.Seconds() }) < enough*seconds:
+		return e.unexplained("while node %s waited for the image to be resolved")
+	case isFile(e.r.Image):
+		return Delay{Kind: CauseOrigin, Cause: "the image was slow to list or read", Remedy: slowSourceRemedy(source) + ", or use a registry"}
+	case smallLayers >= enough*seconds:
+		return Delay{
+			Phase: phaseIndex, Kind: CauseOrigin, Remedy: e.slowOriginRemedy(),
+			Cause: "the registry was slow to send the small layers that are needed to mount the image",
+		}
+	}
+	return Delay{Kind: CauseOrigin, Cause: "the registry was slow to resolve the image", Remedy: slowSourceRemedy(source)}
+}
+
+func (e explainer) indexing(seconds float64) Delay {
+	for _, v := range e.run {
+		if image := measured(v.Record).Unindexed; image != "" && !isFile(image) {
+			return Delay{
+				Kind:  causeNoIndex,
+				Cause: "the image has no usable layer index, so its layers had to be downloaded before it could be mounted" + fromOrigin(e.r),
+				Remedy: fmt.Sprintf("run 'muster index push %s' once, so that jobs start before the download ends; without push access, "+
+					"later jobs get the index if index.location is set; otherwise %s", shellWord(image), e.by.prestage(image)),
+			}
+		}
+	}
+	d, found := e.bottleneck(seconds)
+	if !found {
+		return e.unexplained("while node %s fetched and loaded the layer indexes")
+	}
+	d.Cause = "the layer indexes had to be fetched, and " + d.Cause
+	return d
+}
+
+func (e explainer) downloading(seconds float64) Delay {
+	d, found := e.bottleneck(seconds)
+	if found {
+		d.Cause = fmt.Sprintf("the job waited for the download, and %s", d.Cause)
+	} else {
+		d = e.unexplained("while node %s downloaded and verified the image")
+		d.Remedy = e.by.prestage(e.r.Image)
+	}
+	if level(e.r.Asked) > 0 {
+		option := cmp.Or(e.by.readyOption(control.Mounted), "--ready mounted")
+		d.Remedy += fmt.Sprintf("; with '%s', the job does not wait until the image is %s", option, e.r.Asked)
+	}
+	return d
+}
+
+// bottleneck returns what a transfer has measurably waited for.
+func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
+	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.Work.Write, b.Work.Write) })
+	switch {
+	case writer.Work.Write.Seconds() >= enough*seconds:
+		return Delay{Kind: CauseDisk, Cause: fmt.Sprintf("node %s was slow to write to its disk", writer.State.Host), Remedy: remedies[CauseDisk]}, true
+	case e.waitedForOrigin(seconds):
+		return Delay{Kind: CauseOrigin, Cause: "the " + originOf(e.r.Image) + " was the bottleneck" + fromOrigin(e.r), Remedy: e.slowOriginRemedy()}, true
+	}
+	if len(e.r.Hosts) < 2 {
+		return Delay{}, false
+	}
+	mid := middle(e.r.Hosts)
+	for _, h := range e.r.Hosts {
+		if lostOnLink(h, mid) >= enough*seconds && h.Bytes.Origin > 0 { // with peers alone, the link may have been a peer's
+			return Delay{Kind: CauseLink, Cause: fmt.Sprintf("node %s received data slowly from all sources", h.Host), Remedy: remedies[CauseLink]}, true
+		}
+	}
+	for _, s := range e.r.Slow {
+		if s.Host == e.longest.State.Host && s.Cause != CauseUnknown && s.More >= enough*seconds {
+			return Delay{Kind: s.Cause, Cause: fmt.Sprintf("node %s was slow (%s)", s.Host, s.Cause), Remedy: s.Remedy}, true
+		}
+	}
+	return Delay{}, false
+}
+
+// waitedForOrigin reports whether a node's wait for the origin explains some seconds. The median node must have waited noticeably too,
+// because one node's wait may be due to its own link.
+func (e explainer) waitedForOrigin(seconds float64) bool {
+	const noticeable = 0.1
+	var waits []float64
+	for _, v := range e.run {
+		if d := measured(v.Record).Fetching; d > 0 {
+			waits = append(waits, d.Seconds())
+		}
+	}
+	if len(waits) == 0 {
+		return false
+	}
+	slices.Sort(waits)
+	return slices.Max(waits) >= enough*seconds && waits[(len(waits)-1)/2] >= noticeable*seconds
+}
+
+func (e explainer) most(measure func(*visit) float64) (most float64) {
+	for _, v := range e.run {
+		most = max(most, measure(v))
+	}
+	return most
+}
+
+func (e explainer) slowOriginRemedy() string {
+	return slowSourceRemedy(originOf(e.r.Image)) + ", or " + e.by.prestage(e.r.Image)
 }
 
 // isFile reports whether an image's canonical name is a path.

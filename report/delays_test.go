@@ -18,11 +18,11 @@ func TestSlowStartHasCauseAndRemedy(t *testing.T) {
 		phase, wordOfCause, wordsOfRemedy string
 	}{
 		{control.Mounted, 0, 1, 79, 80, 80, true, "index", "no usable layer index", "muster index push registry/app:1"},
-		{control.Mounted, 0, 1, 9, 10, 10, false, "index", "file lists", "muster prestage registry/app:1"},
+		{control.Mounted, 0, 1, 9, 10, 10, false, "index", "unexplained", "'muster report job --detail'"},
 		{control.Mounted, 0, 30, 31, 32, 32, false, "resolve", "registry", "mirror"},
 		{control.Mounted, 0, 0, 1, 9, 9, false, "mount", "node0001", "agent.spare"},
 		{control.Mounted, 40, 0, 1, 1, 1, false, "start", "node0001", "what ran on that node"},
-		{control.Complete, 0, 0, 1, 1, 60, false, "download", "complete", "'mounted'"},
+		{control.Complete, 0, 0, 1, 1, 60, false, "download", "unexplained", "'--ready mounted'"},
 		{control.Mounted, 0, 0, 1, 1, 1, true, "", "", ""},
 	} {
 		stage, hosts := stageOf(2)
@@ -37,7 +37,9 @@ func TestSlowStartHasCauseAndRemedy(t *testing.T) {
 			{Name: control.PointResolved, End: x.resolved * second},
 			{Name: control.PointIndexed, End: x.indexed * second},
 			{Name: "ready mounted", End: x.mounted * second},
+			{Name: control.PartMount, Start: x.indexed * second, End: x.mounted * second},
 		}
+		slow.StartWait = &control.StartWait{Spans: []control.Phase{{End: x.took * second}}, Resolving: x.resolved * second}
 		r, err := report.Of(stage, hosts, 0)
 		if err != nil || len(r.Delays) != min(1, len(x.phase)) {
 			t.Errorf("%+v: %v, %+v", x, err, r.Delays)
@@ -59,12 +61,12 @@ func TestSlowStartHasCauseAndRemedy(t *testing.T) {
 func TestRemedyForADirectory(t *testing.T) {
 	stage, hosts := stageOf(1)
 	stage.Image, stage.Asked = "/shared/my model;$x", control.Complete
-	hosts[0].Records[0].State.Took, hosts[0].Records[0].State.Phases = 60*second, nil
+	hosts[0].Records[0].State.Took = 60 * second
 	r, err := report.Of(stage, hosts, 0)
 	if err != nil || len(r.Delays) != 1 {
 		t.Fatalf("%v, %+v", err, r)
 	}
-	if d := r.Delays[0]; strings.Contains(d.Cause, "registry") || !strings.Contains(d.Remedy, `muster stage /shared/my\ model\;\$x --ready`) {
+	if d := r.Delays[0]; strings.Contains(d.Cause, "registry") || !strings.Contains(d.Remedy, `muster stage /shared/my\ model\;\$x --ready complete --no-mount --hosts node0000'`) {
 		t.Errorf("%+v", d)
 	}
 }

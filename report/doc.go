@@ -1,20 +1,19 @@
-// Package report says what starting a job really took: how well its hosts were coordinated, who was slow and why, and what the waiting cost. It
-// is arithmetic over what the hosts' agents remember ([control.Record]): no network, no disk, no clock.
+// Package report says how long a job waited for its images, why, and what that cost. It is arithmetic over what the nodes have recorded
+// ([control.Record]): no network, no disk, no clock.
 //
-//  1. [Of] takes the records of one stage, whose times are by one clock already (the agent that was asked has seen to that, and says how far it
-//     may be off), and places each host's phases on the job's own time line: seconds after the first host began.
-//  2. From these: start skew, makespan, slowest ÷ median, bytes by source, and the time that hosts stood ready and waited for others.
-//     The time that programs waited for data after that is added up separately (reads.go).
-//  3. A host that took more than [SlowAbove] times as long as the median host is slow. The reason is what of its time stands out most against
-//     the median host's (slow.go).
-//  4. What hosts took in earlier stages tells whether it is always the same ones.
-//  5. [Events] gives the same in the columns of the study, so that package costmodel fits and scores on it.
-//  6. A [Collector] sums up all stages of a [Period].
+// Waiting is the time in which a node that the job pays for could have run its program, but for the image.
 //
-// Seconds and bytes everywhere.
+//  1. [Waits] extracts from one record the periods in which the job was blocked, and names their phases (waits.go).
+//  2. A node's failed attempts and their retry form one visit, and the visits of a stage's nodes form runs (visit.go).
+//  3. Each visit is charged for its own waits, for those of the run's other nodes from its own start on, and for its reads. No node is
+//     charged twice for the same time of one job (waiting.go).
+//  4. [OfJob] and [Of] present the visits of a job, and a [Collector] those of a [Period]. [Events] exports them for package costmodel.
+//  5. A long wait is given a cause if a measurement covers at least half of it, and is called unexplained otherwise (delays.go). A node
+//     that took more than [SlowAbove] times as long as the median node is slow (slow.go).
+//
+// Exported figures are seconds and bytes.
 //
 // # What is not promised
 //
-// A reason is what stands out, not a proof: a host whose disk and link are both bad gets the one that cost more. What
-// nobody measured has no reason.
+// A node whose disk and link are both bad gets only one cause. A single node cannot tell a slow registry from its own slow link.
 package report

@@ -12,15 +12,15 @@ type Site struct {
 	Instance   string // type of the hosts
 }
 
-// Events are the hosts that got ready, in the columns of the study: pull_s is a host's time until it was as ready as asked, which the strategy
-// names, and new_bytes what it did not have before.
+// Events are the hosts that got ready, in the columns of the study: pull_s is a host's own waiting, for the readiness that the strategy
+// names and then in reads. new_bytes is what it did not have when the job asked.
 func Events(r *Report, s Site) (events []costmodel.Event) {
 	for _, h := range r.done() {
-		fresh := max(0, r.Size-h.Bytes.Store)
+		fresh := max(0, r.Size-h.Bytes.Store-h.Prefetched)
 		events = append(events, costmodel.Event{
 			Run: fmt.Sprintf("%s@%s", r.Stage, r.Began.UTC().Format("20060102T150405.000")), Experiment: s.Experiment, Strategy: "muster-" + string(r.Asked), Image: r.Image,
 			Content: costmodel.ContentApp, TotalBytes: float64(r.Size), NewBytes: float64(fresh), Layers: float64(r.Layers), ClusterNodes: r.Nodes,
-			InstanceType: s.Instance, Node: h.Host, Start: h.Start, Pull: h.Took, Suspect: fresh == 0,
+			InstanceType: s.Instance, Node: h.Host, Start: h.Start, Pull: h.StartWait + h.ReadWait, Suspect: fresh == 0,
 		})
 	}
 	return events

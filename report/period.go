@@ -19,9 +19,10 @@ type Period struct {
 	Prestage  []ImageTotals `json:"prestage"`  // images that jobs had to wait for repeatedly, most avoidable first
 
 	// Gaps in the data; each makes the totals too low.
-	Silent     []Silent `json:"silent"`     // hosts that did not answer
-	Restricted []string `json:"restricted"` // hosts that only report jobs shared with the asking host
-	Truncated  []string `json:"truncated"`  // hosts whose history is full and begins after Since
+	Silent     []Silent `json:"silent"`           // hosts that did not answer
+	Copied     []string `json:"copied,omitempty"` // hosts that did not answer, but whose records the controller has
+	Restricted []string `json:"restricted"`       // hosts that only report jobs shared with the asking host
+	Truncated  []string `json:"truncated"`        // hosts whose history is full and begins after Since
 	Incomplete int      `json:"incompleteStages"`
 }
 
@@ -29,10 +30,10 @@ type Period struct {
 type Totals struct {
 	Stages        int     `json:"stages"`
 	Failed        int     `json:"failed"`    // on at least one host
-	NodeHours     float64 `json:"nodeHours"` // from the first host's start until the last was ready
+	NodeHours     float64 `json:"nodeHours"` // of waiting: the sum of Report.Waiting
 	Cost          float64 `json:"cost,omitempty"`
 	RegistryBytes int64   `json:"registryBytes"`
-	SavedBytes    int64   `json:"savedBytes"`    // that came from peers and not from a registry
+	SavedBytes    int64   `json:"savedBytes"`    // that nodes needed, less those that a registry has sent
 	ColdStages    int     `json:"coldStages"`    // in which some host lacked part of the image
 	ColdNodeHours float64 `json:"coldNodeHours"` // their waiting: the most that pre-staging can save
 
@@ -56,27 +57,10 @@ type SlowHost struct {
 	Factor float64 `json:"factor"` // mean of its time ÷ the median host's, when it was slow
 }
 
-// A Collector builds a Period from hosts' answers as they arrive, keeping little of each record.
+// A Collector builds a Period from hosts' answers as they arrive.
 type Collector struct {
 	period Period
-	stages map[stageKey][]visit
-}
-
-type stageKey struct {
-	id, image string
-	prestage  bool // no job waits for it
-}
-
-// A visit is one host's part in a stage.
-type visit struct {
-	host               string
-	start              float64 // seconds after Since
-	took               [len(levels)]float64
-	level, nodes       int
-	size, origin, peer int64
-	cold, failed       bool
-	fromFileSystem     bool
-	seeds              map[string]control.Sources
+	stages map[string][]control.Record // by ID
 }
 
 // NewCollector returns a collector of the stages that began at or after since.
@@ -86,7 +70,7 @@ func NewCollector(since time.Time) *Collector {
 			Since: since, Images: []ImageTotals{}, SlowHosts: []SlowHost{}, Prestage: []ImageTotals{},
 			Silent: []Silent{}, Restricted: []string{}, Truncated: []string{},
 		},
-		stages: map[stageKey][]visit{},
+		stages: map[string][]control.Record{},
 	}
 }
 
@@ -98,6 +82,9 @@ func (c *Collector) Add(h control.HostRecords) {
 		return
 	}
 	p.Hosts++
+	if h.Copied {
+		p.Copied = append(p.Copied, h.Host)
+	}
 	if h.Restricted {
 		p.Restricted = append(p.Restricted, h.Host)
 	}
@@ -105,66 +92,55 @@ func (c *Collector) Add(h control.HostRecords) {
 		p.Truncated = append(p.Truncated, h.Host)
 	}
 	for _, r := range h.Records {
-		s := r.State
-		if r.Began.Before(p.Since) || !s.Done() {
+		if r.Began.Before(p.Since) {
 			continue
 		}
-		v := visit{
-			host: h.Host, start: r.Began.Sub(p.Since).Seconds(), level: level(r.Asked), nodes: max(r.Nodes, len(r.Hosts)),
-			size: s.Total, origin: s.Bytes.Origin, peer: s.Bytes.Peer, cold: s.Bytes.Store < s.Total, failed: s.Phase == control.PhaseFailed,
-			seeds: s.Seeds, fromFileSystem: originOf(r.Image) == sourceFileSystem,
+		r.State.Host, r.Nodes, r.Hosts, r.State.Late = h.Host, max(r.Nodes, len(r.Hosts)), nil, nil
+		if r.StartWait != nil { // a period has many records, and does not need their phases
+			r.State.Phases = nil
 		}
-		for i, ready := range levels {
-			v.took[i] = timeUntil(s, ready)
-		}
-		key := stageKey{r.ID, r.Image, r.Job == "prestage"}
-		c.stages[key] = append(c.stages[key], v)
+		c.stages[r.ID] = append(c.stages[r.ID], r)
 	}
 }
 
-// attempts splits the visits of a stage that ran several times, as that of a requeued job does.
-func attempts(visits []visit) (all [][]visit) {
-	slices.SortFunc(visits, func(a, b visit) int { return cmp.Or(cmp.Compare(a.start, b.start), cmp.Compare(a.host, b.host)) })
-	from, seen := 0, map[string]bool{}
-	for i, v := range visits {
-		if i > 0 && (seen[v.host] || i-from == visits[from].nodes || v.start-visits[i-1].start > attemptGap.Seconds()) {
-			all, from = append(all, visits[from:i]), i
-			clear(seen)
-		}
-		seen[v.host] = true
-	}
-	return append(all, visits[from:])
+// isCold reports whether the node lacked part of the image when the job asked for it.
+func (v *visit) isCold() bool {
+	return v.State.Bytes.Store+measured(v.Record).Prefetched < v.State.Total
 }
 
-func askedLevel(attempt []visit) int {
-	return slices.MaxFunc(attempt, func(a, b visit) int { return a.level - b.level }).level
-}
-
-func (t *Totals) add(attempt []visit, waited bool, price float64) {
-	var makespan float64
-	var cold, failed bool
-	var fromPeers int64
-	asked, seeds := askedLevel(attempt), seedBytes{}
+// addBytes counts what a run's origin has sent, and what it would have sent besides if each node had fetched its own data once.
+func (t *Totals) addBytes(run []*visit) {
 	sent, saved := &t.RegistryBytes, &t.SavedBytes
-	if attempt[0].fromFileSystem {
+	if originOf(run[0].Image) == sourceFileSystem {
 		sent, saved = &t.FileBytes, &t.SavedFileBytes
 	}
-	for _, v := range attempt {
-		makespan = max(makespan, v.start+v.took[asked]-attempt[0].start)
-		cold, failed = cold || v.cold, failed || v.failed
-		*sent += v.origin
-		fromPeers += v.peer
-		seeds.merge(v.seeds)
+	var needed, fromOrigin int64
+	seeds := seedBytes{}
+	for _, v := range run {
+		needed += min(v.received(), max(0, v.State.Total-v.State.Bytes.Store))
+		fromOrigin += v.State.Bytes.Origin
+		seeds.merge(v.State.Seeds)
 	}
-	*sent += seeds.fromRegistry().Origin
-	*saved += max(0, fromPeers-seeds.fromRegistry().Origin)
-	if !waited {
-		return
+	fromOrigin += seeds.fromRegistry().Origin
+	*sent += fromOrigin
+	*saved += max(0, needed-fromOrigin)
+}
+
+func (t *Totals) add(run []*visit, price float64) {
+	t.addBytes(run)
+	var hours float64
+	var asked, cold, failed bool
+	for _, v := range run {
+		hours += v.waiting() / 3600
+		if v.asked {
+			asked, cold, failed = true, cold || v.isCold(), failed || v.State.Phase == control.PhaseFailed
+		}
 	}
-	hours := makespan * float64(len(attempt)) / 3600
-	t.Stages++
 	t.NodeHours += hours
 	t.Cost += hours * price
+	if asked {
+		t.Stages++
+	}
 	if failed {
 		t.Failed++
 	} else if cold {
@@ -174,12 +150,11 @@ func (t *Totals) add(attempt []visit, waited bool, price float64) {
 }
 
 // compareHosts counts who was slow among the hosts that had to fetch the image.
-func compareHosts(attempt []visit, hosts map[string]SlowHost) {
+func compareHosts(run []*visit, hosts map[string]SlowHost) {
 	var fetched []Host
-	asked := askedLevel(attempt)
-	for _, v := range attempt {
-		if v.cold && !v.failed {
-			fetched = append(fetched, Host{Host: v.host, Start: v.start, Took: v.took[asked]})
+	for _, v := range run {
+		if v.asked && v.isCold() && v.isReady() {
+			fetched = append(fetched, Host{Host: v.State.Host, Start: time.Duration(v.start - run[0].start).Seconds(), Took: v.took()})
 		}
 	}
 	if len(fetched) < minCommon {
@@ -200,17 +175,20 @@ func compareHosts(attempt []visit, hosts map[string]SlowHost) {
 // Period returns the summary. Price is in dollars per node-hour, or 0.
 func (c *Collector) Period(price float64) *Period {
 	p, images, hosts := c.period, map[string]ImageTotals{}, map[string]SlowHost{}
-	for _, key := range slices.SortedFunc(maps.Keys(c.stages), func(a, b stageKey) int { return cmp.Compare(a.id, b.id) }) {
-		for _, attempt := range attempts(c.stages[key]) {
-			image := images[key.image]
-			image.Image, image.Size = key.image, max(image.Size, attempt[0].size)
-			image.add(attempt, !key.prestage, price)
-			images[key.image] = image
-			p.add(attempt, !key.prestage, price)
-			compareHosts(attempt, hosts)
-			if len(attempt) < attempt[0].nodes {
-				p.Incomplete++
-			}
+	var runs [][]*visit
+	for _, id := range slices.Sorted(maps.Keys(c.stages)) {
+		runs = append(runs, runsOf(visitsOf(completeRecords(c.stages[id][0], c.stages[id])))...)
+	}
+	charge(runs)
+	for _, run := range runs {
+		image := images[run[0].Image]
+		image.Image, image.Size = run[0].Image, max(image.Size, run[0].State.Total)
+		image.add(run, price)
+		images[image.Image] = image
+		p.add(run, price)
+		compareHosts(run, hosts)
+		if len(run) < run[0].Nodes {
+			p.Incomplete++
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(images)) {
@@ -228,6 +206,7 @@ func (c *Collector) Period(price float64) *Period {
 	slices.SortStableFunc(p.Prestage, func(a, b ImageTotals) int { return cmp.Compare(b.ColdNodeHours, a.ColdNodeHours) })
 	slices.SortStableFunc(p.SlowHosts, func(a, b SlowHost) int { return b.Slow - a.Slow })
 	slices.SortFunc(p.Silent, func(a, b Silent) int { return cmp.Compare(a.Host, b.Host) })
+	slices.Sort(p.Copied)
 	slices.Sort(p.Restricted)
 	slices.Sort(p.Truncated)
 	return &p

@@ -53,7 +53,7 @@ func TestOnlySlurmJobsGetSlurmsRemedy(t *testing.T) {
 		late := &hosts[1].Records[0]
 		stage.Job, stage.Asked, late.Began, late.State.Mount = job, asked, began.Add(time.Minute), "/m"
 		r, err := report.Of(stage, hosts, 0)
-		if err != nil || len(r.Delays) != 1 || strings.Contains(r.Delays[0].Remedy, "PrologFlags=Alloc") != (job == "slurm-1") {
+		if err != nil || len(r.Delays) == 0 || r.Delays[0].Phase != "start" || strings.Contains(r.Delays[0].Remedy, "PrologFlags=Alloc") != (job == "slurm-1") {
 			t.Errorf("%s: %v, %+v", job, err, r)
 		}
 	}

@@ -3,7 +3,6 @@ package report
 import (
 	"cmp"
 	"errors"
-	"fmt"
 	"slices"
 	"time"
 
@@ -22,6 +21,11 @@ type Report struct {
 	Size   int64         `json:"size"`  // of the layers, compressed
 	Layers int           `json:"layers"`
 
+	// Step is the first step that waited, if known. For a Slurm array or a Flux batch, PartOf is its ID and Member that of the task or job.
+	Step   string `json:"step,omitempty"`
+	PartOf string `json:"partOf,omitempty"`
+	Member string `json:"member,omitempty"`
+
 	Nodes  int      `json:"nodes"`  // hosts of the job
 	Ready  int      `json:"ready"`  // of them, as ready as asked
 	Failed int      `json:"failed"` // of them, failed
@@ -37,10 +41,13 @@ type Report struct {
 	Slowest   float64 `json:"slowest"`
 	Ratio     float64 `json:"slowestOverMedian"`
 
-	// NodeSeconds are from the first start until the last host was ready, of all ready hosts; Idle is the part of them in which hosts
-	// stood ready, or had not been told to begin yet.
+	// Waiting is what the image has cost the job, in node-seconds: NodeSeconds, Reads.NodeSeconds and EarlierRuns together.
+	Waiting float64 `json:"waitingNodeSeconds"`
+	// NodeSeconds is the waiting until the image was ready, including failed attempts. Idle is the part in which nodes waited for others.
 	NodeSeconds float64 `json:"nodeSeconds"`
 	Idle        float64 `json:"idleNodeSeconds"`
+	// EarlierRuns is the waiting before the job was requeued or staged again.
+	EarlierRuns float64 `json:"earlierRunsNodeSeconds,omitempty"`
 	// Prologs are the node-seconds that the scheduler's prologs took; 0: none has told.
 	Prologs float64 `json:"prologNodeSeconds,omitempty"`
 	Money   *Money  `json:"money,omitempty"` // nil: no price was given
@@ -82,6 +89,7 @@ type Money struct {
 	Total   float64 `json:"total"`   // NodeSeconds
 	Idle    float64 `json:"idle"`
 	Reads   float64 `json:"reads,omitempty"` // This is the cost of Reads.NodeSeconds, which Total does not include.
+	Waiting float64 `json:"waiting"`         // This is the cost of all waiting.
 }
 
 // Silent is a host that has told nothing, and why.
@@ -109,6 +117,11 @@ type Host struct {
 	Reused  int64              `json:"reused,omitempty"`  // see Reuse.Bytes
 	// ReadWait is how long programs waited for data that the host did not have.
 	ReadWait float64 `json:"readWait,omitempty"`
+	// StartWait is how long the job was blocked on this host's own copy of the image, and Idle how long on other hosts' after that.
+	StartWait float64 `json:"startWait"`
+	Idle      float64 `json:"idle"`
+	// Prefetched is the bytes that had arrived before the job asked for the image.
+	Prefetched int64 `json:"prefetched,omitempty"`
 }
 
 // A Prolog is when a host's prolog, as far as it is muster's, began and ended, after the first host's start: the first ones began before that.
@@ -149,95 +162,9 @@ const minCommon = 3
 // ErrEmpty says that no node has a record of the stage.
 var ErrEmpty = errors.New("no node has a record")
 
-// Of makes the report of one stage: of what the agent said of it, which names the hosts, and of what each host has answered. price is dollars per
-// hour and host, 0 when it is not known.
-func Of(stage control.Record, answers []control.HostRecords, price float64) (*Report, error) {
-	r := &Report{
-		Job: stage.Job, Stage: stage.ID, Image: stage.Image, Digest: string(stage.Digest), Asked: stage.Asked, Layers: stage.Layers,
-		Nodes: len(stage.Hosts), Silent: []Silent{}, Hosts: []Host{}, Slow: []Slow{},
-	}
-	records := map[string]control.Record{}
-	whys := map[string]string{}
-	earlier := map[string][]control.Earlier{}
-	member := map[string]bool{}
-	for _, name := range hostNames(stage.Hosts) {
-		member[name] = true
-	}
-	for _, a := range answers {
-		whys[a.Host] = a.Error
-		earlier[a.Host] = a.Earlier
-		for _, c := range a.Records {
-			if old, ok := records[a.Host]; member[a.Host] && sameAttempt(c, stage) && (!ok || old.Began.Before(c.Began)) {
-				records[a.Host] = c
-			}
-		}
-	}
-	builtIndex, seeds, originWait, layerWait := false, seedBytes{}, 0.0, 0.0
-	for _, c := range records {
-		originWait = max(originWait, c.Waits.Origin.Seconds())
-		seeds.merge(c.State.Seeds)
-		_, built := c.State.Part("index")
-		builtIndex = builtIndex || built
-		small, _ := c.State.Part("small layers")
-		layerWait = max(layerWait, (small.End - small.Start).Seconds())
-		if level(c.Asked) > level(r.Asked) {
-			r.Asked = c.Asked
-		}
-		if r.Began.IsZero() || c.Began.Before(r.Began) {
-			r.Began = c.Began
-		}
-	}
-	if r.Began.IsZero() {
-		why := ""
-		for _, a := range answers {
-			if a.Error != "" {
-				why = ": " + a.Host + ": " + a.Error
-				break
-			}
-		}
-		return nil, fmt.Errorf("stage %s: %w%s", stage.ID, ErrEmpty, why)
-	}
-	factors := earlierOf(earlier)
-	for _, name := range hostNames(stage.Hosts) {
-		c, ok := records[name]
-		if !ok {
-			r.Silent = append(r.Silent, Silent{name, cmp.Or(whys[name], "it has no record of this stage")})
-			continue
-		}
-		r.add(c, factors[name])
-	}
-	r.Bytes.Sources, r.SeedBytes = r.Bytes.Add(seeds.fromRegistry()), seeds.fromRegistry().Origin
-	r.sum(price)
-	r.sumReads(originWait)
-	by := routeOf(stage, r.Hosts)
-	r.Slow, r.Delays = slowHosts(r), append(delays(r, by, builtIndex, layerWait), readDelay(r, by)...)
-	slices.SortStableFunc(r.Delays, func(a, b Delay) int { return cmp.Compare(b.Seconds, a.Seconds) })
-	return r, nil
-}
-
-// attemptGap separates two runs of a stage from one run with late hosts.
-const attemptGap = 15 * time.Minute
-
-// sameAttempt rejects the record of an earlier run, which a host returns if it missed the latest.
-func sameAttempt(c, stage control.Record) bool {
-	return c.ID == stage.ID && (c.Bound < 0 || stage.Began.Sub(c.Began.Add(c.State.Took)) < attemptGap)
-}
-
 var levels = [...]control.Ready{control.Mounted, control.Warm, control.Complete}
 
 func level(r control.Ready) int { return max(0, slices.Index(levels[:], r)) }
-
-// timeUntil is a host's time to a readiness, in seconds. When a job is staged again for a higher one, hosts that have
-// already reached it keep the time of the first request in Took, and the others do not.
-func timeUntil(s control.HostState, ready control.Ready) float64 {
-	var reached time.Duration
-	for _, r := range levels[level(ready):] {
-		if t, ok := s.At(control.PointReady + string(r)); ok && (reached == 0 || t < reached) {
-			reached = t
-		}
-	}
-	return max(s.Took, reached).Seconds()
-}
 
 // hostNames are the names in "name=address" or "name".
 func hostNames(hosts []string) []string {
@@ -249,20 +176,23 @@ func hostNames(hosts []string) []string {
 }
 
 // add enters one host.
-func (r *Report) add(c control.Record, e *Earlier) {
+func (r *Report) add(v *visit, e *Earlier) {
+	c := v.Record
+	began := c.Began.Sub(r.Began).Seconds() // negative after a prefetch
 	h := Host{
-		Host: c.State.Host, Error: c.State.Error, Start: c.Began.Sub(r.Began).Seconds(), Took: timeUntil(c.State, r.Asked), Ready: c.State.Ready, Mount: c.State.Mount,
+		Host: c.State.Host, Error: c.State.Error, Start: max(0, time.Duration(v.start-instant(r.Began)).Seconds()), Took: v.took(),
+		Ready: c.State.Ready, Mount: c.State.Mount,
 		Phases: map[string]float64{}, Bytes: Sources{c.State.Bytes, c.State.Sent}, Late: c.State.Late, Work: c.Work, Bound: c.Bound.Seconds(), Earlier: e,
-		ReadWait: max(c.Waits.Reads, 0).Seconds(),
+		ReadWait: v.reads(), StartWait: length(v.own), Idle: v.forPeer, Prefetched: measured(c).Prefetched,
 	}
 	for _, name := range Phases {
 		if t, ok := c.State.At(points[name]); ok {
-			h.Phases[name] = h.Start + t.Seconds()
+			h.Phases[name] = max(0, began+t.Seconds())
 		}
 	}
-	r.addReuse(&h, c.State)
+	r.addReuse(&h, c.State, began)
 	if p, ok := c.State.Part(control.PartProlog); ok {
-		h.Prolog = &Prolog{h.Start + p.Start.Seconds(), h.Start + p.End.Seconds()}
+		h.Prolog = &Prolog{began + p.Start.Seconds(), began + p.End.Seconds()}
 		r.Prologs += (p.End - p.Start).Seconds()
 	}
 	if c.Bound < 0 {
@@ -285,7 +215,7 @@ func (r *Report) add(c control.Record, e *Earlier) {
 	r.Hosts = append(r.Hosts, h)
 }
 
-func (r *Report) addReuse(h *Host, s control.HostState) {
+func (r *Report) addReuse(h *Host, s control.HostState, began float64) {
 	if s.Reused == 0 {
 		return
 	}
@@ -293,7 +223,7 @@ func (r *Report) addReuse(h *Host, s control.HostState) {
 	r.Reuse.Hosts++
 	r.Reuse.Bytes += s.Reused
 	if t, ok := s.At(control.PointLocal); ok {
-		h.Phases[PhaseLocal] = h.Start + t.Seconds()
+		h.Phases[PhaseLocal] = max(0, began+t.Seconds())
 		r.Reuse.Local++
 		r.Reuse.After = max(r.Reuse.After, h.Phases[PhaseLocal])
 	}
@@ -310,7 +240,27 @@ func (r *Report) done() (list []Host) {
 }
 
 // sum computes what is said of all hosts together.
-func (r *Report) sum(price float64) {
+func (r *Report) sum(run, earlier []*visit, price float64) {
+	var reads, originWait float64
+	for _, v := range run {
+		r.NodeSeconds, r.Idle, reads = r.NodeSeconds+v.waited, r.Idle+v.forPeer, reads+v.reads()
+		originWait = max(originWait, v.Waits.Origin.Seconds())
+	}
+	for _, v := range earlier {
+		r.EarlierRuns += v.waiting()
+	}
+	r.Waiting = r.NodeSeconds + reads + r.EarlierRuns
+	if perSecond := price / 3600; price > 0 {
+		r.Money = &Money{
+			PerHour: price, Total: r.NodeSeconds * perSecond, Idle: r.Idle * perSecond, Reads: reads * perSecond, Waiting: r.Waiting * perSecond,
+		}
+	}
+	r.sumReads(originWait)
+	r.compareTimes()
+}
+
+// compareTimes sets the figures that say how well the hosts were coordinated.
+func (r *Report) compareTimes() {
 	var took []float64
 	for _, h := range r.Hosts {
 		r.StartSkew = max(r.StartSkew, h.Start)
@@ -326,13 +276,6 @@ func (r *Report) sum(price float64) {
 	r.Median = costmodel.Quantile(took, 0.5)
 	if r.Median > 0 {
 		r.Ratio = r.Slowest / r.Median
-	}
-	for _, t := range took {
-		r.NodeSeconds += r.Makespan
-		r.Idle += r.Makespan - t
-	}
-	if price > 0 {
-		r.Money = &Money{PerHour: price, Total: r.NodeSeconds / 3600 * price, Idle: r.Idle / 3600 * price}
 	}
 }
 

@@ -64,9 +64,9 @@ func TestReport(t *testing.T) {
 	near(t, "makespan", r.Makespan, 12.03)
 	near(t, "median", r.Median, 10)
 	near(t, "ratio", r.Ratio, 1.2)
-	near(t, "node-seconds", r.NodeSeconds, 48.12)
-	near(t, "idle", r.Idle, 48.12-42)
-	near(t, "money", r.Money.Total, 0.04812)
+	near(t, "node-seconds", r.NodeSeconds, 12.03+12.02+12.01+12) // each from its own start
+	near(t, "idle", r.Idle, 48.06-42)
+	near(t, "money", r.Money.Total, 0.04806)
 	near(t, "bound", r.ClockBound, 0.003)
 	near(t, "mounted", r.Hosts[1].Phases["mounted"], 3.01)
 	near(t, "prologs", r.Prologs, 12.4)
@@ -89,7 +89,7 @@ func TestReport(t *testing.T) {
 	if r.Ready != 2 || r.Failed != 1 || len(r.Silent) != 1 || r.Silent[0].Why != "connection refused" || r.ClockUnknown != 1 || r.Money != nil || len(r.Hosts) != 3 {
 		t.Errorf("%+v", r)
 	}
-	near(t, "node-seconds of those that got ready", r.NodeSeconds, 2*r.Makespan)
+	near(t, "node-seconds with the failed node", r.NodeSeconds, 10+12.01+12)
 	if _, err := report.Of(stage, []control.HostRecords{{Host: "node0000", Error: "gone"}}, 0); err == nil {
 		t.Error("a report of nothing")
 	}

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
 
 // A route describes how a job got its image, which determines the remedies that apply to the job.
@@ -13,13 +14,16 @@ type route struct {
 	scheduler string // "slurm", "flux", "kubernetes" or empty
 	mounted   bool   // true if agents, rather than the job's own commands, mounted the image
 	agentless bool
+	job       string
+	nodes     []string
 }
 
 // podsRunning is the readiness level that the report of a Kubernetes Job uses.
 const podsRunning control.Ready = "running"
 
 func routeOf(stage control.Record, hosts []Host) route {
-	by := route{agentless: stage.Agentless, mounted: slices.ContainsFunc(hosts, func(h Host) bool { return h.Mount != "" })}
+	by := route{agentless: stage.Agentless, job: stage.Job, nodes: hostNames(stage.Hosts)}
+	by.mounted = slices.ContainsFunc(hosts, func(h Host) bool { return h.Mount != "" })
 	switch prefix, _, _ := strings.Cut(stage.Job, "-"); {
 	case stage.Asked == podsRunning:
 		by.scheduler = "kubernetes"
@@ -51,15 +55,25 @@ func (by route) prestage(image string) string {
 	case by.scheduler == "kubernetes":
 		return "add the image to the chart's prestage.images"
 	case isFile(image): // Suggest staging, because prestaging would read the file once for each node.
-		return fmt.Sprintf("run 'muster stage %s --ready complete --no-mount --hosts NODES' on one of the nodes beforehand", shellWord(image))
+		return fmt.Sprintf("run 'muster stage %s --ready complete --no-mount --hosts %s' on one of these nodes beforehand",
+			shellWord(image), shellWord(hostlist.Fold(by.nodes)))
 	}
-	return fmt.Sprintf("have an administrator run 'muster prestage %s' on the nodes beforehand", image)
+	return fmt.Sprintf("have an administrator run 'muster prestage %s' on the nodes beforehand", shellWord(image))
 }
 
-// completeOption returns the scheduler's option that makes a job wait for its whole image, if there is one.
-func (by route) completeOption() string {
-	if !by.mounted {
+// readyOption returns the scheduler's option that makes a job wait for a readiness, if there is one.
+func (by route) readyOption(ready control.Ready) string {
+	option := map[string]string{"slurm": "--image-ready=", "flux": "-o muster.ready="}[by.scheduler]
+	if !by.mounted || option == "" {
 		return ""
 	}
-	return map[string]string{"slurm": "--image-ready=complete", "flux": "-o muster.ready=complete"}[by.scheduler]
+	return option + string(ready)
+}
+
+// inspect is the remedy for unexplained time.
+func (by route) inspect() string {
+	if namespace, name, _ := strings.Cut(by.job, "/"); by.scheduler == "kubernetes" {
+		return fmt.Sprintf("run 'kubectl describe pods -n %s -l job-name=%s' for the pods' events", shellWord(namespace), shellWord(name))
+	}
+	return fmt.Sprintf("if it recurs, send the output of 'muster report %s --detail' to the administrator", shellWord(by.job))
 }

@@ -57,19 +57,28 @@ func (m medians) exceededBy(h Host) bool {
 
 // slowHosts finds slow hosts and what stands out of their work.
 func slowHosts(r *Report) []Slow {
-	all := r.done()
+	// A node that has run no task did not wait, and would make the others look slow.
+	all := slices.DeleteFunc(r.done(), func(h Host) bool { return h.Took == 0 })
+	if r.Asked == podsRunning { // a pod's time includes its init containers
+		for i := range all {
+			all[i].Took = all[i].StartWait
+		}
+	}
 	out := []Slow{}
 	if len(all) < 2 {
 		return out
 	}
-	mid, typical := middle(all), medianOf(all)
+	mid, typical, byName := middle(all), medianOf(all), map[string]Host{}
 	for _, h := range all {
-		more := h.Took - r.Median
+		byName[h.Host] = h
+	}
+	for _, h := range all {
+		more := h.Took - typical.took
 		if !typical.exceededBy(h) {
 			continue
 		}
-		s := Slow{Host: h.Host, Factor: h.Took / r.Median, More: more, Always: h.Earlier.Always()}
-		if s.Cause, s.Why = why(h, mid, more, originOf(r.Image)); s.Cause == CauseUnknown {
+		s := Slow{Host: h.Host, Factor: h.Took / typical.took, More: more, Always: h.Earlier.Always()}
+		if s.Cause, s.Why = why(h, byName, mid, more, originOf(r.Image)); s.Cause == CauseUnknown {
 			s.Why += lostIn(h, all)
 		}
 		s.Remedy = remedies[s.Cause]
@@ -140,6 +149,7 @@ func middle(all []Host) worked {
 const (
 	enough   = 0.5  // of the time that a host took longer, that a cause explains
 	lower    = 0.75 // of the others' rate
+	faster   = 4    // times the pace from peers, at which data from the origin proves that the link was not the limit
 	busyHost = 0.9  // share of the processors
 	busyMore = 1.25 // times the median host's share
 )
@@ -149,7 +159,8 @@ const (
 //   - Times (late parents, writing, waiting for the origin) explain what they are above the median host's, where their rate is lower too.
 //     Writing and waiting happen many at once, so a time is believed up to what the host took longer.
 //   - A low pace of pieces that were on their way, from all parents together, is the host's own link, unless its processors were busy.
-func why(h Host, mid worked, more float64, source string) (Cause, string) {
+//   - A parent that was late because it waited for the origin is not to blame.
+func why(h Host, hosts map[string]Host, mid worked, more float64, source string) (Cause, string) {
 	w := workOf(h)
 	type found struct {
 		cause Cause
@@ -159,17 +170,20 @@ func why(h Host, mid worked, more float64, source string) (Cause, string) {
 	var list []found
 	if s := w.late - mid.late; s > 0 && len(h.Late) > 0 {
 		l := slices.MaxFunc(h.Late, func(a, b control.LatePeer) int { return cmp.Compare(a.Waited, b.Waited) })
-		list = append(list, found{CauseParent, s, fmt.Sprintf("waited %.1f s for peers before failing over, most for %s: %s", w.late, l.Host, l.Why)})
+		list = append(list, found{causeAtParent(hosts[l.Host], mid, l.Waited.Seconds()), s, fmt.Sprintf("waited %.1f s for peers before failing over, most for %s: %s", w.late, l.Host, l.Why)})
 	}
-	if s := w.write - mid.write; s > 0 && w.writes < lower*mid.writes {
+	writesSlowly := mid.writes == 0 || w.writes < lower*mid.writes
+	if s := w.write - mid.write; s > 0 && writesSlowly {
 		list = append(list, found{CauseDisk, s, fmt.Sprintf("its disk took %s, the median node's %s; its CPUs waited %.0f %% of the time for disks", mbs(w.writes), mbs(mid.writes), 100*h.Work.IOWait)})
 	}
-	if s := w.origin - mid.origin; s > 0 && h.Bytes.Origin > 0 && (mid.origins == 0 || w.origins <= lower*mid.origins || mid.origin == 0) {
+	onLink := lostOnLink(h, mid)
+	fetchesSlowly := mid.origins == 0 || w.origins <= lower*mid.origins || mid.origin == 0
+	if s := w.origin - mid.origin; s > 0 && h.Bytes.Origin > 0 && fetchesSlowly && onLink < enough*more { // a slow link slows the origin too
 		list = append(list, found{CauseOrigin, s, fmt.Sprintf("waited %.1f s for %.1f MB from the %s (%s)", w.origin, float64(h.Bytes.Origin)/1e6, source, mbs(w.origins))})
 	}
 	cpu := w.busy >= busyHost && w.busy >= busyMore*mid.busy
-	if w.pace > 0 && w.pace < lower*mid.pace && !cpu {
-		list = append(list, found{CauseLink, float64(h.Work.Paced) * (1/w.pace - 1/mid.pace), fmt.Sprintf("pieces came at %s from all parents, at the median node at %s", mbs(w.pace), mbs(mid.pace))})
+	if onLink > 0 && !cpu { // it comes first, because all parents look late over a slow link
+		list = slices.Insert(list, 0, found{CauseLink, onLink, fmt.Sprintf("pieces came at %s from all parents, at the median node at %s", mbs(w.pace), mbs(mid.pace))})
 	}
 	if len(list) > 0 {
 		best := slices.MaxFunc(list, func(a, b found) int { return cmp.Compare(min(a.share, more), min(b.share, more)) })
@@ -180,7 +194,26 @@ func why(h Host, mid worked, more float64, source string) (Cause, string) {
 	if cpu {
 		return CauseCPU, fmt.Sprintf("its CPUs were busy %.0f %% of the time, the median node's %.0f %%", 100*w.busy, 100*mid.busy)
 	}
-	return CauseUnknown, "nothing that was measured stands out"
+	return CauseUnknown, "unexplained, since nothing that was measured stands out"
+}
+
+// lostOnLink returns the seconds that a host lost because data reached it more slowly than the median host, whatever the source.
+func lostOnLink(h Host, mid worked) float64 {
+	w := workOf(h)
+	if w.pace == 0 || w.pace >= lower*mid.pace || w.origins > faster*w.pace {
+		return 0
+	}
+	return float64(h.Work.Paced) * (1/w.pace - 1/mid.pace)
+}
+
+// causeAtParent returns why a parent has kept a host waiting for some seconds, if its own record says so.
+func causeAtParent(parent Host, mid worked, seconds float64) Cause {
+	w := workOf(parent)
+	isOwnFault := w.write >= enough*seconds || lostOnLink(parent, mid) >= enough*seconds
+	if !isOwnFault && w.origin > enough*seconds {
+		return CauseOrigin
+	}
+	return CauseParent
 }
 
 // lostIn says on the way to which phase a host lost most against the median host.

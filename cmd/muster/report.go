@@ -37,10 +37,10 @@ func (a *app) reportCommand() *cobra.Command {
 	c := &cobra.Command{
 		Use:   "report [JOB... | --since PERIOD]",
 		Short: "show how long jobs waited for images, what that cost, and which nodes were slow",
-		Long: `With JOB, shows how long the start took, what it cost, why it was slow and what to do about it.
+		Long: `With JOB, shows how long it waited for images, what it cost, why it was slow and what to do about it.
 JOB is a Slurm or Flux job ID, such as 4711, 4711_2 or 4711+1, or the
 name given to 'muster stage'. A login node gets the records from the controller. Jobs that shared
-a pull without agents have theirs in your home directory.
+a pull without agents have theirs in your home directory. An array or a Flux batch gets one summary.
 
 For Kubernetes, JOB is job/NAME or minicluster/NAME. That needs kubectl and no local agent, and
 the price defaults to that of the nodes' instance type label.
@@ -190,8 +190,8 @@ func (a *app) reportJobs(ctx context.Context, q reports.Query, jobs []string, f 
 	}
 	for _, r := range all {
 		r.Notes = append(r.Notes, f.priceNotes()...)
-		a.updateIndexRemedy(ctx, r)
 	}
+	a.updateIndexRemedies(ctx, all)
 	if err := writeIfNamed(f.html, func(w io.Writer) error { return reports.Page(w, all) }); err != nil {
 		return err
 	}

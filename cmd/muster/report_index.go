@@ -12,9 +12,29 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
+// updateIndexRemedies looks up each image once, however many tasks of an array have used it.
+func (a *app) updateIndexRemedies(ctx context.Context, all []*report.Report) {
+	remedies := map[string]string{}
+	for _, r := range all {
+		for i, d := range r.Delays {
+			if !advisesIndex(d) {
+				continue
+			}
+			key := d.Remedy + r.Digest
+			if remedies[key] == "" {
+				a.updateIndexRemedy(ctx, r)
+				remedies[key] = r.Delays[i].Remedy
+			}
+			r.Delays[i].Remedy = remedies[key]
+		}
+	}
+}
+
+func advisesIndex(d report.Delay) bool { return strings.HasPrefix(d.Remedy, "run 'muster index push") }
+
 // updateIndexRemedy corrects a report's advice to publish an index, because the job may already have published the index.
 func (a *app) updateIndexRemedy(ctx context.Context, r *report.Report) {
-	i := slices.IndexFunc(r.Delays, func(d report.Delay) bool { return strings.HasPrefix(d.Remedy, "run 'muster index push") })
+	i := slices.IndexFunc(r.Delays, advisesIndex)
 	ref, err := origin.ParseReference(r.Image)
 	if i < 0 || err != nil || r.Digest == "" {
 		return

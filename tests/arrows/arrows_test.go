@@ -62,7 +62,7 @@ var allowed = map[string]struct {
 	"jobhooks/hostlist":    {nil, "a list of hosts is text: who reads one needs nothing else"},
 	"costmodel":            {nil, "arithmetic over numbers that others bring: planner and cmd ask it, it asks nobody"},
 	"chart":                {nil, "pages and charts know what is drawn, not what it means"},
-	"report":               {[]string{"agent/control", "costmodel", "ztoc"}, "a report is arithmetic over what agents remember; fetching that and drawing it is others' business"},
+	"report":               {[]string{"agent/control", "costmodel", "jobhooks/hostlist", "ztoc"}, "a report is arithmetic over what agents remember; fetching that and drawing it is others' business"},
 	"agent": {
 		[]string{
 			"agent/control", "agent/fetch", "agent/image", "agent/mirror", "agent/origin", "agent/snapshotter", "agent/store", "peer", "planner",

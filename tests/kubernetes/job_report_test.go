@@ -106,9 +106,12 @@ func TestJobReport(t *testing.T) {
 			t.Errorf("%s ran after %.2f s, with phases %v", h.Host, h.Start+h.Took, h.Phases)
 		}
 	}
+	if r.NodeSeconds <= 0 || r.Hosts[0].StartWait > r.Hosts[0].Took-1 {
+		t.Errorf("the init container counts as waiting, or the images do not: %+v", r.Hosts)
+	}
 	price := costmodel.BuiltinCatalogue().Find(lab.InstanceType).Price
-	if r.Money == nil || math.Abs(r.Money.Total-3*r.Makespan*price/3600) > 1e-9 {
-		t.Errorf("cost %+v of %.2f s at $%g", r.Money, r.Makespan, price)
+	if r.Money == nil || math.Abs(r.Money.Total-r.NodeSeconds*price/3600) > 1e-9 {
+		t.Errorf("cost %+v of %.2f node-seconds at $%g", r.Money, r.NodeSeconds, price)
 	}
 	html, err := os.ReadFile(page)
 	check(t, err)

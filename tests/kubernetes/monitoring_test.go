@@ -28,7 +28,7 @@ func TestMonitoring(t *testing.T) {
 	for _, v := range f.victims {
 		r := v.scrape()
 		fromPeers += r.value(`muster_received_bytes_total{source="peer"}`)
-		if r.value("muster_stage_seconds_sum") <= 0 {
+		if r.value("muster_wait_seconds_total") <= 0 {
 			t.Errorf("%s has not waited for its images", v.node)
 		}
 	}

@@ -204,13 +204,19 @@ func (in *instance) outages() {
 
 func (in *instance) lateOutage() {
 	r, ref := in.slowImage("late")
+	submitted := time.Now()
 	j := in.submit(onGood+"-o muster.image="+ref, which)
 	j.logs("fetching, ")
+	outageBegan := time.Now()
 	failures.Outages["refused"](r)
 	j.logs("; retrying for up to 15m0s")
+	outage := time.Since(outageBegan)
 	r.SetRate(0)
 	r.Repair()
 	j.ranIn("late", 1)
+	text, err := in.run(in.Hosts[0], "muster report --json "+j.id)
+	in.must(err)
+	failures.CheckReportOfOutage(in.t, text, outage, time.Since(submitted))
 }
 
 const restartAgent = "systemctl restart muster-agent.service"

@@ -444,6 +444,7 @@ var readsWaited = regexp.MustCompile(`reads waited .* node-seconds for the `)
 
 // reportHasJob checks that 'muster report' finds a job by the scheduler's job ID, and shows how long the job's reads waited.
 func reportHasJob(c *cell) {
+	submitted := time.Now()
 	j, s, slow := startLazily(c)
 	src := j.source
 	wait := s.startReading(src.late)
@@ -466,6 +467,13 @@ func reportHasJob(c *cell) {
 	c.must(json.Unmarshal([]byte(out), &stages))
 	if !slices.ContainsFunc(stages, func(r report.Report) bool { return strings.Contains(r.Image, src.name) && r.Ready == c.nodes }) {
 		c.errorf("the report does not have the source on %d nodes: %s", c.nodes, out)
+	}
+	var waiting float64
+	for _, r := range stages {
+		waiting += r.Waiting
+	}
+	if paid := time.Since(submitted).Seconds() * float64(c.nodes); waiting < 1 || waiting > paid {
+		c.errorf("reads waited for a second, and the job took %.1f node-seconds, but the report has %.1f: %s", paid, waiting, out)
 	}
 	text := c.mustRun(c.site.login, "muster report "+j.id())
 	if !readsWaited.MatchString(text) {

@@ -291,14 +291,20 @@ func (c *cluster) slowImage(name string) (*failures.Registry, string) {
 
 func (c *cluster) lateOutage() {
 	r, ref := c.slowImage("late")
+	submitted := time.Now()
 	id, out := c.submit("-N2 --image="+ref, whichStep)
 	c.prints(out, "fetching, ")
+	outageBegan := time.Now()
 	failures.Outages["refused"](r)
 	c.prints(out, "; retrying for up to 9m0s")
+	outage := time.Since(outageBegan)
 	r.SetRate(0)
 	r.Repair()
 	c.ranIn(id, out, "late", 2)
 	c.until(id, "Restarts=0 ")
+	text, err := c.Muster(c.Ctl, "report", "--json", "slurm-"+id)
+	c.must(err)
+	failures.CheckReportOfOutage(c.t, text, outage, time.Since(submitted))
 }
 
 // patienceEnds takes nine minutes with the default, so only 'make e2e-long' uses that.

@@ -58,6 +58,7 @@ func TestSetupAndReports(t *testing.T) {
 	reportsFrom(login) // without an agent or settings
 	a.sh(a.node, login)
 	reportsFrom(login)
+	expect(a.sh("muster report "+array, login), "\n  "+array+"_2: ")
 	since := "setpriv --reuid %d --regid %[1]d --clear-groups muster report --since 1d"
 	expect(a.sh(fmt.Sprintf(since, ada.ID), login), "3 stages on")
 	expect(a.sh(fmt.Sprintf(since, bob.ID), login), "\n0 stages on")
@@ -68,11 +69,11 @@ func TestSetupAndReports(t *testing.T) {
 	expect(report(login, ada.ID, het+"+1"), "1 reported")
 	expect(report(login, ada.ID, het), "2 reported")
 
-	// A node that is down is named, also by a controller that has restarted since.
+	// A node that is down is named, and its jobs are reported, also by a controller that has restarted since.
 	a.sh("systemctl stop muster-agent.service", h1)
 	a.sh("systemctl restart muster-agent.service", a.Ctl)
 	expect(a.sh("muster report --since 1d", a.Ctl), "(h1) did not answer")
-	expect(report(login, ada.ID, plain), "did not respond (h1)")
+	expect(report(login, ada.ID, plain), "1 reported")
 	a.sh("systemctl stop muster-issuer.service", a.Ctl)
 	expect(report(login, ada.ID, plain), "run this on one of the job's nodes or on the controller")
 	expect(report(h1, ada.ID, plain), "run this on one of the job's nodes or on the controller")

@@ -15,7 +15,7 @@ import (
 
 // Page writes reports as one HTML file with timelines.
 func Page(w io.Writer, all []*report.Report) error {
-	return chart.Render(w, "muster report", pageBody, pageFuncs, all)
+	return chart.Render(w, "muster report", pageBody, pageFuncs, summarize(all, false))
 }
 
 var pageFuncs = template.FuncMap{
@@ -23,7 +23,8 @@ var pageFuncs = template.FuncMap{
 	"when": func(t time.Time) string { return t.Format(time.DateTime) }, "two": func(v float64) string { return fmt.Sprintf("%.2f", v) },
 	"one":         func(v float64) string { return fmt.Sprintf("%.1f", v) },
 	"waitingCost": waitingCost, "originOf": render.OriginOf, "count": units.Count, "before": before, "phases": phases, "reuseNote": reuseNote,
-	"readCost": readCost,
+	"readCost": readCost, "totalCost": totalCost, "delay": delay, "nameOf": nameOf,
+	"waiting": func(r *report.Report) string { return group{r}.waiting() },
 	"at": func(h report.Host, p string) string {
 		if t, ok := reached(h, p); ok {
 			return fmt.Sprintf("%.2f", t)
@@ -37,16 +38,18 @@ var pageFuncs = template.FuncMap{
 	},
 }
 
-const pageBody = `{{range .}}{{$r := .}}<h1>Job {{.Job}} waited {{seconds .Makespan}} {{if eq .Asked "running"}}for its containers{{else}}for its image{{end}}</h1>
+const pageBody = `{{range .}}{{with .Total}}<h1>{{.}}</h1>
+{{end}}{{with .Slowest}}<h2>Slowest members</h2><ul>{{range .}}<li>{{.}}</li>{{end}}</ul>
+{{end}}{{range .Reports}}{{$r := .}}<h1>Job {{nameOf .}} waited {{waiting .}} for its image</h1>
 <p>{{.Image}} was {{.Asked}} on {{.Ready}} of {{.Nodes}} nodes {{seconds .Makespan}} after the first began, {{when .Began}}.</p>
 {{with readCost .}}<p>{{.}}</p>
 {{end}}<p class="note">The last node began {{seconds .StartSkew}} after the first; the median node took {{seconds .Median}}, slowest ÷ median {{two .Ratio}}; {{clocks .}}.
-{{waitingCost .}}{{if .Prologs}} The job's prologs took {{one .Prologs}} node-seconds.{{end}}
+{{waitingCost .}} {{totalCost .}}{{if .Prologs}} The job's prologs took {{one .Prologs}} node-seconds.{{end}}
 {{if hasBytes .}}The image has {{bytes .Size}} in {{count .Layers "layer"}}. Of all nodes' copies, {{bytes .Bytes.Origin}} came from the {{originOf .Image}} in {{.Bytes.OriginRequests}} requests, {{bytes .Bytes.Peer}} from other nodes, and {{bytes .Bytes.Store}} was cached.{{end}}</p>
 {{if .Reuse}}<p class="note">{{reuseNote .}}.</p>
 {{end}}{{range .Notes}}<p class="note">{{.}}</p>
 {{end}}{{if .Delays}}<h2>Why the start was slow</h2>
-{{range .Delays}}<p>{{seconds .Seconds}} because {{.Cause}}. <strong>Remedy:</strong> {{.Remedy}}.</p>
+{{range .Delays}}<p>{{delay .}}. <strong>Remedy:</strong> {{.Remedy}}.</p>
 {{end}}{{end}}<h2>Timeline</h2>
 {{timeline .}}
 {{if .Slow}}<h2>Slow nodes</h2>
@@ -60,4 +63,4 @@ const pageBody = `{{range .}}{{$r := .}}<h1>Job {{.Job}} waited {{seconds .Makes
 <div class="wide"><table><tr><th>node</th><th>start</th>{{range phases .}}<th>{{.}}</th>{{end}}<th>origin</th><th>peers</th><th>cached</th><th>sent</th><th></th></tr>
 {{range shown .}}{{$h := .}}<tr><td>{{.Host}}</td><td class="n">{{two .Start}}</td>{{range phases $r}}<td class="n">{{at $h .}}</td>{{end}}{{range sources $r $h}}<td class="n">{{.}}</td>{{end}}<td>{{.Error}}</td></tr>
 {{end}}</table></div>
-{{end}}`
+{{end}}{{end}}`

@@ -21,6 +21,7 @@ const (
 type stagedJob struct {
 	name  string
 	nodes []string
+	task  string // as in 106_1, for a task of an array
 }
 
 // A SlurmClient runs one of Slurm's commands.
@@ -52,7 +53,7 @@ func (q Query) meanings(ctx context.Context, job string) (all [][]stagedJob) {
 		case len(known) == 0:
 			all = append(all, []stagedJob{{name: name}})
 		case !strings.HasPrefix(name, "slurm-"): // without searching the whole cluster
-			all = append(all, []stagedJob{{name, known[0].nodes}})
+			all = append(all, []stagedJob{{name: name, nodes: known[0].nodes}})
 		}
 	}
 	return all
@@ -105,7 +106,11 @@ func parseJobs(id, lines string) (jobs []stagedJob) {
 		}
 		listed[f[1]] = true
 		nodes, _ := hostlist.ExpandAll(f[2]) // a job that has not started has none
-		jobs = append(jobs, stagedJob{"slurm-" + f[1], nodes[:min(len(nodes), maxHints)]})
+		job := stagedJob{name: "slurm-" + f[1], nodes: nodes[:min(len(nodes), maxHints)]}
+		if isArrayTask(f[0]) {
+			job.task = f[0]
+		}
+		jobs = append(jobs, job)
 	}
 	return jobs
 }

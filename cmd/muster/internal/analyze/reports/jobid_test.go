@@ -19,18 +19,18 @@ func TestJobIDs(t *testing.T) {
 		return map[string]string{"squeue": squeueOutput, "sacct": sacctOutput}[client], nil
 	}}
 	for id, want := range map[string]string{
-		"300":       "[{slurm-300 [n1]}]",
-		"300.batch": "[{slurm-300 [n1]}]",
-		"106":       "[{slurm-109 [n3]} {slurm-107 [n1]}]",
-		"106_1":     "[{slurm-107 [n1]}]",
-		"109":       "[{slurm-109 [n3]}]",
-		"50_7.0":    "[{slurm-58 [n2]}]",
-		"200":       "[{slurm-200 [n1 n2]} {slurm-201 [n3]}]",
-		"200+1":     "[{slurm-201 [n3]}]",
-		"400+2":     "[{slurm-402 []}]", // forgotten by Slurm
-		"ƒ2r8M74B":  "[{flux-f2r8M74B []}]",
-		"f2r8M74B":  "[{flux-f2r8M74B []}]",
-		"58":        "[{flux-f21 [n2]}]",
+		"300":       "[{slurm-300 [n1] }]",
+		"300.batch": "[{slurm-300 [n1] }]",
+		"106":       "[{slurm-109 [n3] 106_3} {slurm-107 [n1] 106_1}]",
+		"106_1":     "[{slurm-107 [n1] 106_1}]",
+		"109":       "[{slurm-109 [n3] 106_3}]",
+		"50_7.0":    "[{slurm-58 [n2] 50_7}]",
+		"200":       "[{slurm-200 [n1 n2] } {slurm-201 [n3] }]",
+		"200+1":     "[{slurm-201 [n3] }]",
+		"400+2":     "[{slurm-402 [] }]", // forgotten by Slurm
+		"ƒ2r8M74B":  "[{flux-f2r8M74B [] }]",
+		"f2r8M74B":  "[{flux-f2r8M74B [] }]",
+		"58":        "[{flux-f21 [n2] }]",
 	} {
 		if got := fmt.Sprint(q.meanings(t.Context(), id)); !strings.Contains(got, want) {
 			t.Errorf("%s: got %s, want %s", id, got, want)

@@ -68,6 +68,10 @@ func conclusion(p *report.Period) []string {
 		silent = append(silent, s.Host)
 	}
 	gap(silent, "did not answer, so jobs that ran there are missing")
+	if len(p.Copied) > 0 {
+		lines = append(lines, fmt.Sprintf("%s (%.100s) did not answer, so the controller's copies of the records were used.",
+			units.Count(len(p.Copied), "node"), hostlist.Fold(p.Copied)))
+	}
 	gap(p.Restricted, "reported only jobs shared with this node; run the report on a node in cluster.schedulers")
 	gap(p.Truncated, "may have discarded the oldest records of this period")
 	if p.Incomplete > 0 {

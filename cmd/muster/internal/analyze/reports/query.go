@@ -85,15 +85,33 @@ func isNotFound(err error) bool {
 
 // A recordedJob is the stages of one job, and what its nodes have recorded of them.
 type recordedJob struct {
+	stagedJob
 	stages []control.Record
 	hosts  []control.HostRecords
-	nodes  int // how many nodes the job has according to the scheduler, or 0
 }
 
 // hasPartialStage reports whether a stage ran on only some of the job's nodes. If so, the job's remaining nodes may have run other
 // stages.
 func (j recordedJob) hasPartialStage() bool {
-	return slices.ContainsFunc(j.stages, func(s control.Record) bool { return len(s.Hosts) < j.nodes })
+	return slices.ContainsFunc(j.stages, func(s control.Record) bool { return len(s.Hosts) < len(j.nodes) })
+}
+
+// hasSilentNode reports whether a node did not answer. The controller may have copies of its records.
+func (j recordedJob) hasSilentNode() bool {
+	return slices.ContainsFunc(j.hosts, func(h control.HostRecords) bool { return h.Error != "" })
+}
+
+// mergeJobs joins the records of the same job, which may have run some steps with agents and some without.
+func mergeJobs(staged, own []recordedJob) []recordedJob {
+	for _, j := range own {
+		i := slices.IndexFunc(staged, func(s recordedJob) bool { return s.name == j.name })
+		if i < 0 {
+			staged = append(staged, j)
+			continue
+		}
+		staged[i].stages, staged[i].hosts = append(staged[i].stages, j.stages...), append(staged[i].hosts, j.hosts...)
+	}
+	return staged
 }
 
 func countStages(jobs []recordedJob) (n int) {
@@ -118,7 +136,7 @@ func (q Query) find(ctx context.Context, job string) ([]recordedJob, error) {
 		own, _ = q.findAt(ctx, q.Own, meanings)
 	}
 	cause := errors.New("this node has no running agent")
-	mayLackStages := err != nil || slices.ContainsFunc(staged, recordedJob.hasPartialStage)
+	mayLackStages := err != nil || slices.ContainsFunc(staged, recordedJob.hasPartialStage) || slices.ContainsFunc(staged, recordedJob.hasSilentNode)
 	if mayLackStages && q.controller() != nil {
 		var remote []recordedJob
 		remote, cause = q.findAt(ctx, q.controller(), meanings)
@@ -128,7 +146,7 @@ func (q Query) find(ctx context.Context, job string) ([]recordedJob, error) {
 	}
 	switch {
 	case len(staged)+len(own) > 0:
-		return append(staged, own...), nil
+		return mergeJobs(staged, own), nil
 	case isArrayTask(job) && len(meanings) == 1:
 		return nil, control.Errorf(control.CodeNotFound, "job %s: Slurm does not know this array task, or no longer does; "+
 			"give the task's own ID, which its script has in $SLURM_JOB_ID", job)
@@ -149,7 +167,7 @@ func (q Query) findAt(ctx context.Context, source Source, meanings [][]stagedJob
 			if len(q.Hosts) > 0 {
 				request.Hosts = q.Hosts
 			}
-			j := recordedJob{nodes: len(job.nodes)}
+			j := recordedJob{stagedJob: job}
 			var err error
 			j.stages, err = q.records(ctx, source, request, func(h control.HostRecords) { j.hosts = append(j.hosts, h) })
 			switch {
@@ -187,13 +205,12 @@ func (q Query) Jobs(ctx context.Context, jobs ...string) (all []*report.Report, 
 			return nil, err
 		}
 		for _, j := range found {
-			for _, s := range j.stages {
-				r, err := report.Of(s, j.hosts, q.Price)
-				if err != nil {
-					return nil, fmt.Errorf("job %s: %w", job, err)
-				}
-				all = append(all, r)
+			stages, err := report.OfJob(j.stages, j.hosts, q.Price)
+			if err != nil {
+				return nil, fmt.Errorf("job %s: %w", job, err)
 			}
+			labelMembers(stages, j.task)
+			all = append(all, stages...)
 		}
 	}
 	return all, nil

@@ -27,10 +27,22 @@ func PrintList(w io.Writer, stages []control.Record, quiet bool) {
 			said = append(said, s.Job)
 			fmt.Fprintln(tw, s.Job)
 		} else if !quiet {
-			fmt.Fprintf(tw, "%s\t%s\t%s\t%d\t%d\t%s\t%.2f s\n", s.Began.Format(time.DateTime), s.Job, s.Image, len(s.Hosts), s.UID, s.State.Phase, s.State.Took.Seconds())
+			fmt.Fprintf(tw, "%s\t%s\t%s\t%d\t%d\t%s\t%.2f s\n", s.Began.Format(time.DateTime), s.Job, s.Image, len(s.Hosts), s.UID, s.State.Phase, readyAfter(s).Seconds())
 		}
 	}
 	_ = tw.Flush()
+}
+
+// readyAfter leaves out the time before a job asked for its image.
+func readyAfter(s control.Record) (took time.Duration) {
+	waits := report.Waits(s)
+	if len(waits) == 0 {
+		return s.State.Took
+	}
+	for _, w := range waits {
+		took += w.End - w.Start
+	}
+	return took
 }
 
 // A Verbosity is how much of a report is printed.
@@ -45,11 +57,19 @@ const (
 
 // Print writes reports as text.
 func Print(w io.Writer, all []*report.Report, v Verbosity) {
-	for i, r := range all {
+	for i, s := range summarize(all, v != Answer) {
 		if i > 0 {
 			fmt.Fprintln(w)
 		}
-		printRecords(w, r, v)
+		if v != Headline {
+			s.print(w)
+		}
+		for k, r := range s.Reports {
+			if k > 0 {
+				fmt.Fprintln(w)
+			}
+			printRecords(w, r, v)
+		}
 	}
 	if v == Answer {
 		fmt.Fprintln(w, "--detail shows the times and bytes of each node.")
@@ -60,7 +80,7 @@ func Print(w io.Writer, all []*report.Report, v Verbosity) {
 const shownHosts = 24
 
 func printRecords(w io.Writer, r *report.Report, v Verbosity) {
-	fmt.Fprintf(w, "job %s: %s was %s on %d of %d nodes %s after the first began, %s\n", r.Job, r.Image, r.Asked, r.Ready, r.Nodes, units.ExactSeconds(r.Makespan), r.Began.Format(time.DateTime))
+	fmt.Fprintf(w, "job %s: %s was %s on %d of %d nodes %s after the first began, %s\n", nameOf(r), r.Image, r.Asked, r.Ready, r.Nodes, units.ExactSeconds(r.Makespan), r.Began.Format(time.DateTime))
 	if v == Headline {
 		return
 	}
@@ -68,14 +88,43 @@ func printRecords(w io.Writer, r *report.Report, v Verbosity) {
 	if text := readCost(r); text != "" {
 		fmt.Fprintf(w, "  %s\n", text)
 	}
+	if text := totalCost(r); text != "" {
+		fmt.Fprintf(w, "  %s\n", text)
+	}
 	for _, d := range r.Delays {
-		fmt.Fprintf(w, "  slow start: %s because %s\n    remedy: %s\n", units.ExactSeconds(d.Seconds), d.Cause, d.Remedy)
+		fmt.Fprintf(w, "  slow start: %s\n    remedy: %s\n", delay(d), d.Remedy)
 	}
 	printProblems(w, r)
 	if v == Detail {
 		printTotals(w, r)
 		printHosts(w, r)
 	}
+}
+
+// nameOf adds the ID by which users know a member of an array or a batch.
+func nameOf(r *report.Report) string {
+	if strings.HasSuffix(r.Job, r.Member) {
+		return r.Job
+	}
+	return r.Job + " (" + r.Member + ")"
+}
+
+func delay(d report.Delay) string {
+	if d.Kind == report.CauseUnknown {
+		return units.ExactSeconds(d.Seconds) + " " + d.Cause
+	}
+	return units.ExactSeconds(d.Seconds) + " because " + d.Cause
+}
+
+// totalCost gives all of a stage's waiting, or "" if that is hardly more than its start.
+func totalCost(r *report.Report) string {
+	switch {
+	case r.EarlierRuns >= 0.05:
+		return fmt.Sprintf("In all, the job waited %s, %.1f of them in earlier runs.", group{r}.waiting(), r.EarlierRuns)
+	case r.Waiting-r.NodeSeconds >= 0.05:
+		return fmt.Sprintf("In all, the job waited %s.", group{r}.waiting())
+	}
+	return ""
 }
 
 func waitingCost(r *report.Report) string {
@@ -210,7 +259,7 @@ func clocks(r *report.Report) string {
 	}
 	s := fmt.Sprintf("clocks aligned within %.1f ms", 1000*r.ClockBound)
 	if r.ClockUnknown > 0 {
-		s += fmt.Sprintf(" (%d nodes have rebooted since, so their clocks are not aligned)", r.ClockUnknown)
+		s += fmt.Sprintf(" (%d nodes have rebooted or gone down since, so their clocks are not aligned)", r.ClockUnknown)
 	}
 	return s
 }

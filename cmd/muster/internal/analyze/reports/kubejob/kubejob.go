@@ -5,7 +5,7 @@
 //  2. A node begins when the first of these pods is scheduled to it, and is ready when all their containers have
 //     started. Kubernetes records both in whole seconds.
 //  3. kubectl exec asks each node's agent, through the chart's pod, for its records of the Job's images. Those from
-//     that time give the bytes and phases.
+//     that time give the waiting, the bytes and the phases.
 //  4. Both are merged into one record per node, from which package report computes the report as for any other job.
 //
 // Whatever is missing apart from the Job and its pods becomes a note in the report.

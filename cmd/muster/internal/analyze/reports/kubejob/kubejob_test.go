@@ -193,7 +193,8 @@ func TestReport(t *testing.T) {
 			if got := summary(r); got != c.want || !strings.Contains(remarks(r), c.note) {
 				t.Errorf("got  %s\nwant %s\nand %q in:\n%s", got, c.want, c.note, remarks(r))
 			}
-			if want := c.dollarsHour * r.Makespan / 3600; (r.Money == nil) != (want == 0) || want > 0 && math.Abs(r.Money.Total-want) > 1e-9 {
+			want := c.dollarsHour * r.NodeSeconds / float64(max(r.Ready, 1)) / 3600
+			if (r.Money == nil) != (c.dollarsHour == 0) || want > 0 && math.Abs(r.Money.Total-want) > 1e-9 {
 				t.Errorf("cost %+v, want $%g", r.Money, want)
 			}
 		})
@@ -208,7 +209,9 @@ func TestTimesAndFlags(t *testing.T) {
 	if began := time.Date(2026, 12, 25, 19, 6, 21, 0, time.UTC); !r.Began.Equal(began) || r.Job != "research/cold" || r.Instance != "p5.48xlarge" || r.Layers != 4 {
 		t.Errorf("%+v", r)
 	}
-	if m := r.Money; r.NodeSeconds != 42 || r.Idle != 2 || math.Abs(m.Total-0.42) > 1e-9 || math.Abs(m.Idle-0.02) > 1e-9 {
+	// Some node was pulling from 19:06:22.604 to 26.536, and from 29.578 to 33.441. The six pulls took 15.159 s together.
+	const waited, idle = 3 * (3.932 + 3.863), 3*(3.932+3.863) - 15.159
+	if m := r.Money; max(math.Abs(r.NodeSeconds-waited), math.Abs(r.Idle-idle), math.Abs(100*m.Total-waited), math.Abs(100*m.Idle-idle)) > 0.01 {
 		t.Errorf("%g node-seconds, %g idle, %+v", r.NodeSeconds, r.Idle, m)
 	}
 	if h := r.Hosts[1]; h.Host != "node2" || h.Took != 13 || math.Abs(h.Phases["mounted"]-11.29) > 0.01 {
@@ -229,9 +232,9 @@ func TestTimesAndFlags(t *testing.T) {
 func TestRoundingMakesNoNodeSlow(t *testing.T) {
 	for later, slow := range map[time.Duration]int{time.Second: 0, 2 * time.Second: 1} {
 		at := time.Unix(1e9, 0)
-		s := &start{}
+		s := &start{images: []image{{name: "app"}}}
 		for i, took := range []time.Duration{time.Second, time.Second, time.Second + later} {
-			s.nodes = append(s.nodes, &node{name: fmt.Sprint(i), scheduled: at, started: at.Add(took)})
+			s.nodes = append(s.nodes, &node{name: fmt.Sprint(i), scheduled: at, started: at.Add(took), preparations: []preparation{{"app", at, at.Add(took)}}})
 		}
 		if r, err := s.report(0); err != nil || len(r.Slow) != slow {
 			t.Errorf("a node that is %v later: %+v, %v", later, r, err)

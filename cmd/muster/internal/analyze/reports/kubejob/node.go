@@ -20,6 +20,7 @@ type node struct {
 	restarted          bool      // started is only an upper bound
 	err                error     // of a pod that has not started
 	failed             bool      // and never will
+	preparations       []preparation
 
 	history    []control.Record
 	historyErr error
@@ -29,6 +30,7 @@ func (n *node) add(p pod) {
 	if at, _ := p.scheduled(); n.scheduled.IsZero() || at.Before(n.scheduled) {
 		n.scheduled = at
 	}
+	n.preparations = append(n.preparations, p.preparations()...)
 	at, exact, err := p.started()
 	if err != nil {
 		n.err, n.failed = cmp.Or(n.err, err), n.failed || p.Status.Phase == "Failed"
@@ -40,8 +42,12 @@ func (n *node) add(p pod) {
 // record describes the node as if it had staged all images at once, from the time that it was scheduled.
 func (n *node) record(images []image) (r control.Record, notes []string) {
 	r = control.Record{Began: n.scheduled, Bound: -1, State: control.HostState{Host: n.name, Phase: control.PhaseDone}}
+	r.StartWait = &control.StartWait{Spans: []control.Phase{{}}} // the empty span says that the pods have asked for their images
 	if n.historyErr != nil {
 		notes = append(notes, fmt.Sprintf("no bytes or phases: %v", n.historyErr))
+		for _, img := range images {
+			n.addUnmeasuredWaits(&r, img)
+		}
 		images = nil
 	}
 	var pulled [][]control.Record
@@ -55,9 +61,11 @@ func (n *node) record(images []image) (r control.Record, notes []string) {
 		switch {
 		case len(known) == 0 && n.err == nil:
 			notes = append(notes, "no bytes or phases for "+img.name+": it was already there, or did not come through muster's snapshotter")
+			n.addUnmeasuredWaits(&r, img)
 			continue
 		case slices.ContainsFunc(pulls, func(p control.Record) bool { return p.Digest != pulls[0].Digest }):
 			notes = append(notes, "no bytes or phases for "+img.name+": other images of its repository were pulled at the same time")
+			n.addUnmeasuredWaits(&r, img)
 			continue
 		case len(known) == 0 || counted[known[0].Digest]:
 			continue
@@ -70,6 +78,7 @@ func (n *node) record(images []image) (r control.Record, notes []string) {
 			continue
 		}
 		addWork(&r, pulls)
+		n.addWaits(&r, img, pulls)
 		pulled = append(pulled, pulls)
 	}
 	r.State.Phases = n.phases(pulled)

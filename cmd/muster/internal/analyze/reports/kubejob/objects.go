@@ -52,7 +52,7 @@ type (
 
 	containerState struct {
 		Waiting             struct{ Reason, Message string }
-		Running, Terminated struct{ StartedAt time.Time }
+		Running, Terminated struct{ StartedAt, FinishedAt time.Time }
 	}
 )
 
@@ -89,13 +89,7 @@ func (p pod) scheduled() (at time.Time, why string) {
 func (p pod) started() (at time.Time, exact bool, err error) {
 	exact = true
 	for _, c := range p.Status.ContainerStatuses {
-		first, runs := time.Time{}, 0
-		for _, s := range []containerState{c.State, c.LastState} {
-			// A container that could not be started has the Unix epoch as its start.
-			if t := cmp.Or(s.Running.StartedAt, s.Terminated.StartedAt); t.Unix() > 0 {
-				first, runs = t, runs+1
-			}
-		}
+		first, runs := c.firstStart()
 		if runs == 0 {
 			return time.Time{}, false, p.notStarted()
 		}
@@ -105,6 +99,17 @@ func (p pod) started() (at time.Time, exact bool, err error) {
 		return at, false, p.notStarted()
 	}
 	return at, exact, nil
+}
+
+// firstStart returns the earliest start that Kubernetes still has, and how many it has.
+func (c container) firstStart() (first time.Time, runs int) {
+	for _, s := range []containerState{c.State, c.LastState} {
+		// A container that could not be started has the Unix epoch as its start.
+		if t := cmp.Or(s.Running.StartedAt, s.Terminated.StartedAt); t.Unix() > 0 {
+			first, runs = t, runs+1
+		}
+	}
+	return first, runs
 }
 
 func (p pod) notStarted() error {

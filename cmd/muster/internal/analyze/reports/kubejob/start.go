@@ -143,6 +143,13 @@ func (s *start) report(price float64) (*report.Report, error) {
 	// Rounding alone can make two nodes' times differ by almost twice the resolution.
 	r.Slow = slices.DeleteFunc(r.Slow, func(slow report.Slow) bool { return slow.More < 2*resolution.Seconds() })
 	r.Notes = s.notes
+	var unexplained float64
+	for i, n := range s.nodes { // r.Hosts has the same order
+		unexplained = max(unexplained, n.preparing().Seconds()-r.Hosts[i].StartWait)
+	}
+	if unexplained >= 2*resolution.Seconds() {
+		r.Notes = append(r.Notes, fmt.Sprintf("up to %.0f s per node are unexplained and not counted: they passed outside the agent and the init containers", unexplained))
+	}
 	for _, note := range slices.Sorted(maps.Keys(affected)) {
 		r.Notes = append(r.Notes, some(affected[note])+": "+note)
 	}

@@ -1,0 +1,299 @@
+package agent_test
+
+import (
+	"fmt"
+	"math"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+	"github.com/muster-hpc/muster/internal/memnet"
+	"github.com/muster-hpc/muster/report"
+	"github.com/muster-hpc/muster/tests/registry"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+const timedJobName = "slurm-7"
+
+// A timedJob plays the hooks and the programs of a job on four nodes, and times them with its own clock.
+type timedJob struct {
+	*world
+	controller *node
+	nodes      []*node
+	request    control.StageRequest
+	since      time.Time
+
+	mu      sync.Mutex
+	lost    time.Duration // by all nodes together, including their waits for each other
+	blocked time.Duration // in the nodes' own requests
+}
+
+func newTimedJob(t *testing.T, indexed bool) *timedJob {
+	j := &timedJob{world: newWorld(t, 12<<20), since: time.Now()}
+	if indexed {
+		j.index()
+	}
+	all := j.swarm(5, j.configure)
+	j.controller, j.nodes = all[0], all[1:]
+	j.request = control.StageRequest{Job: timedJobName, Image: j.image, Ready: control.Mounted, UID: -1, Here: true, NoMount: true}
+	for _, n := range j.nodes {
+		j.request.Hosts = append(j.request.Hosts, n.name+"="+n.agent.Addr())
+	}
+	for _, n := range all {
+		j.until(func() bool { return len(n.agent.Node().Members()) == len(all) })
+	}
+	return j
+}
+
+func (j *timedJob) configure(i int, o *agent.Options) {
+	j.joinGossip(i, o)
+	o.FetchOn, o.ServeOthers, o.ExitCode = true, true, registryExitCode
+	o.Scheduler = func(name string) bool { return name == "n0" }
+}
+
+func (j *timedJob) observe(total *time.Duration, d time.Duration) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	*total += d
+}
+
+// startOn requests images on some nodes. The program starts when all of them are ready.
+func (j *timedJob) startOn(nodes []*node, attempts int, requests ...control.StageRequest) {
+	began := time.Now()
+	cluster.FanOut(nodes, len(nodes), func(n *node) []bool {
+		defer func() { j.observe(&j.blocked, time.Since(began)) }()
+		return cluster.FanOut(requests, len(requests), func(q control.StageRequest) bool {
+			for attempt := 1; ; attempt++ {
+				q.Waited = time.Since(began)
+				r, err := n.client.Stage(j.t.Context(), q, nil)
+				if err != nil {
+					j.t.Error(err)
+				}
+				if err != nil || r.Failed == 0 || attempt == attempts {
+					return true
+				}
+				time.Sleep(5 * time.Second)
+			}
+		})
+	})
+	j.observe(&j.lost, time.Since(began)*time.Duration(len(nodes)))
+}
+
+func (j *timedJob) start() { j.startOn(j.nodes, 100, j.request) }
+
+func (j *timedJob) startWhenComplete() {
+	j.request.Ready = control.Complete
+	j.start()
+}
+
+// read reads the whole layer on every node, and reports the wait as a mount does.
+func (j *timedJob) read() {
+	id := agent.OrderID(timedJobName, j.image)
+	for _, err := range cluster.FanOut(j.nodes, len(j.nodes), func(n *node) error {
+		began := time.Now()
+		if err := n.readAndDiscard(control.ReadRequest{Job: id, Blob: j.layers[0], Range: ztoc.Range{End: j.size}}); err != nil {
+			return err
+		}
+		j.observe(&j.lost, time.Since(began))
+		j.observe(&j.blocked, time.Since(began))
+		return n.client.ReadWait(j.t.Context(), control.ReadWaitRequest{Job: id, Added: time.Since(began)})
+	}) {
+		j.must(err)
+	}
+}
+
+func (j *timedJob) end() {
+	for _, n := range j.nodes {
+		j.runEpilog(n, timedJobName)
+	}
+}
+
+// slowRegistry makes one copy of the image take 20 s.
+func (j *timedJob) slowRegistry() {
+	j.links.Host(registryHost).SetLink(memnet.Link{Rate: j.size / 20, Latency: time.Millisecond})
+}
+
+func (j *timedJob) prefetch(lead time.Duration) {
+	q := j.request
+	q.Announce, q.Here = true, false
+	_, err := j.controller.client.Stage(j.t.Context(), q, nil)
+	j.must(err)
+	time.Sleep(lead)
+}
+
+func (j *timedJob) records(q control.RecordsRequest) (stages []control.Record, hosts []control.HostRecords) {
+	j.must(j.controller.client.Records(j.t.Context(), q, func(e control.RecordsEvent) {
+		stages, hosts = append(stages, e.Stages...), append(hosts, e.Hosts...)
+	}))
+	return stages, hosts
+}
+
+func (j *timedJob) expectNear(what string, got float64, observed time.Duration) {
+	j.t.Helper()
+	j.t.Logf("%s: %.2f node-seconds; observed: %.2f", what, got, observed.Seconds())
+	if want := observed.Seconds(); math.Abs(got-want) > max(0.5, want/10) {
+		j.t.Errorf("%s has %.2f node-seconds, but the test observed %.2f", what, got, want)
+	}
+}
+
+// expectReports checks the job's report and the period's against the test's clock.
+func (j *timedJob) expectReports(cause report.Cause) {
+	stages, hosts := j.records(control.RecordsRequest{Job: timedJobName})
+	for _, h := range hosts {
+		for i := range h.Records {
+			h.Records[i].Work.Busy = 0 // the real machine's load means nothing in virtual time
+		}
+	}
+	reports, err := report.OfJob(stages, hosts, 0)
+	j.must(err)
+	var waiting float64
+	var causes []report.Cause
+	for _, r := range reports {
+		j.t.Logf("delays %+v, slow nodes %+v", r.Delays, r.Slow)
+		waiting += r.Waiting
+		for _, d := range r.Delays {
+			causes = append(causes, d.Kind)
+		}
+		for _, s := range r.Slow {
+			if s.Cause != report.CauseUnknown {
+				causes = append(causes, s.Cause)
+			}
+		}
+		if r.Ready != r.Nodes {
+			j.t.Errorf("%d of %d nodes were ready: %+v", r.Ready, r.Nodes, r)
+		}
+	}
+	j.expectNear("the report", waiting, j.lost)
+	if got := fmt.Sprint(slices.Compact(causes)); got != "["+string(cause)+"]" {
+		j.t.Errorf("the causes are %s, want [%s]; nodes: %+v", got, cause, reports[0].Hosts)
+	}
+
+	period := report.NewCollector(j.since)
+	_, hosts = j.records(control.RecordsRequest{Since: j.since})
+	for _, h := range hosts {
+		period.Add(h)
+	}
+	if got := period.Period(0).NodeHours * 3600; math.Abs(got-waiting) > 0.05 { // each report aligns the clocks anew
+		j.t.Errorf("the period has %.2f node-seconds, and its only job %.2f", got, waiting)
+	}
+}
+
+// injectedDelays lack an init container, which only kubelet knows of. Package kubejob has those rows.
+var injectedDelays = []struct {
+	name  string
+	cause report.Cause
+	run   func(*timedJob)
+}{
+	{"none", "", (*timedJob).start},
+	{"slow manifest", report.CauseOrigin, func(j *timedJob) {
+		j.proxy.Inject(registry.Match{Ref: "1"}, -1, registry.Delay(4*time.Second))
+		j.start()
+	}},
+	{"slow registry", report.CauseOrigin, func(j *timedJob) {
+		j.slowRegistry()
+		j.startWhenComplete()
+	}},
+	{"absent registry", report.CauseOrigin, func(j *timedJob) {
+		j.must(j.proxy.Down())
+		time.AfterFunc(200*time.Second, func() { _ = j.proxy.Up() })
+		j.start()
+	}},
+	{"late node", "late node", func(j *timedJob) {
+		j.startOn(j.nodes[:3], 1, j.request)
+		time.Sleep(40 * time.Second)
+		j.startOn(j.nodes[3:], 1, j.request)
+	}},
+	{"slow link", report.CauseLink, func(j *timedJob) {
+		j.links.Host(j.nodes[2].name).SetLink(memnet.Link{Rate: j.size / 20, Latency: defaultLink.Latency})
+		j.startWhenComplete()
+	}},
+	{"slow disk", report.CauseDisk, func(j *timedJob) {
+		disk := make(chan struct{}, 1)
+		j.nodes[2].agent.DelayWrites(func(bytes int) {
+			disk <- struct{}{}
+			time.Sleep(20 * time.Second * time.Duration(bytes) / time.Duration(j.size))
+			<-disk
+		})
+		j.startWhenComplete()
+	}},
+	{"no index", "no index", func(j *timedJob) {
+		j.slowRegistry()
+		j.start()
+	}},
+	{"slow reads", report.CauseOrigin, func(j *timedJob) {
+		j.slowRegistry()
+		j.start()
+		j.read()
+	}},
+	{"prefetch", "", func(j *timedJob) {
+		j.slowRegistry()
+		j.prefetch(150 * time.Second)
+		j.startWhenComplete()
+	}},
+	{"unfinished prefetch", report.CauseOrigin, func(j *timedJob) {
+		j.slowRegistry()
+		j.prefetch(10 * time.Second)
+		j.startWhenComplete()
+	}},
+	{"requeue on other nodes", report.CauseOrigin, func(j *timedJob) {
+		first, second := j.request, j.request
+		first.Hosts, second.Hosts = first.Hosts[:2], second.Hosts[1:]
+		j.must(j.proxy.Down())
+		j.startOn(j.nodes[:2], 1, first)
+		j.end()
+		j.must(j.proxy.Up())
+		time.Sleep(2 * time.Minute)
+		j.startOn(j.nodes[1:], 1, second)
+	}},
+	{"two images", report.CauseOrigin, func(j *timedJob) {
+		other := j.request
+		other.Image = j.proxy.Addr + "/test/image@" + string(j.resolved().Digest)
+		j.proxy.Inject(registry.Match{Kind: registry.Manifest}, -1, registry.Delay(3*time.Second))
+		j.startOn(j.nodes, 1, j.request, other)
+	}},
+}
+
+func TestWaitingAgreesWithAStopwatch(t *testing.T) {
+	for _, row := range injectedDelays {
+		runInVirtualTime(t, row.name, func(t *testing.T) {
+			j := newTimedJob(t, row.cause != "no index")
+			row.run(j)
+			time.Sleep(30 * time.Second) // the program runs
+			j.end()
+			j.expectReports(row.cause)
+			var metric float64
+			for _, n := range j.nodes {
+				metric += n.agent.Metric("muster_wait_seconds_total")
+			}
+			j.expectNear("the metric", metric, j.blocked)
+		})
+	}
+}
+
+func TestReportOutlivesItsNodes(t *testing.T) { inVirtualTime(t, testReportOutlivesItsNodes) }
+
+func testReportOutlivesItsNodes(t *testing.T) {
+	j := newTimedJob(t, true)
+	j.slowRegistry()
+	j.startWhenComplete()
+	j.end()
+	for _, n := range j.nodes {
+		n.stop()
+		j.must(os.RemoveAll(filepath.Join(j.dir, n.name)))
+	}
+	time.Sleep(5 * time.Minute) // gossip is slow to believe that all other nodes have failed
+	j.until(func() bool { return len(j.controller.agent.Node().Members()) == 1 })
+	j.expectReports(report.CauseOrigin)
+
+	// The controller restarts, and a new instance takes the name of a node.
+	j.controller.stop()
+	j.controller = j.swarm(2, j.configure)[0]
+	j.until(func() bool { return len(j.controller.agent.Node().Members()) == 2 })
+	j.expectReports(report.CauseOrigin)
+}

@@ -1,0 +1,132 @@
+package reports
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
+	"github.com/muster-hpc/muster/report"
+)
+
+// shownMembers is how many members of an array or a batch are listed.
+const shownMembers = 5
+
+// labelMembers marks the reports of a Flux batch, or those of a Slurm array's task, given as in 4711_2.
+func labelMembers(all []*report.Report, task string) {
+	hasSteps := slices.ContainsFunc(all, func(r *report.Report) bool { return r.Step != "" || strings.Contains(r.Job, ".") })
+	for _, r := range all {
+		id, isFlux := strings.CutPrefix(r.Job, "flux-")
+		batch, inner, _ := strings.Cut(id, ".")
+		if array, _, isTask := strings.Cut(task, "_"); isTask {
+			r.PartOf, r.Member = array, task
+		} else if isFlux && hasSteps {
+			r.PartOf, r.Member = batch, cmp.Or(inner, r.Step, batch)
+		}
+	}
+}
+
+// A group is the reports of one job, array or batch.
+type group []*report.Report
+
+// groupBy keeps the order in which the keys first occur.
+func groupBy(all []*report.Report, key func(*report.Report) string) (groups []group) {
+	index := map[string]int{}
+	for _, r := range all {
+		i, ok := index[key(r)]
+		if !ok {
+			i, index[key(r)], groups = len(groups), len(groups), append(groups, nil)
+		}
+		groups[i] = append(groups[i], r)
+	}
+	return groups
+}
+
+func jobOf(r *report.Report) string { return cmp.Or(r.PartOf, r.Job) }
+
+// members returns the group's members, slowest first.
+func (g group) members() []group {
+	members := groupBy(g, func(r *report.Report) string { return r.Member })
+	slices.SortStableFunc(members, func(a, b group) int { return cmp.Compare(b.longestWait(), a.longestWait()) })
+	return members
+}
+
+// longestWait adds up, for each stage, the seconds of the node that waited longest.
+func (g group) longestWait() (seconds float64) {
+	for _, r := range g {
+		var longest float64
+		for _, h := range r.Hosts {
+			longest = max(longest, h.StartWait+h.ReadWait)
+		}
+		seconds += longest + r.EarlierRuns/float64(max(r.Nodes, 1))
+	}
+	return seconds
+}
+
+func (g group) hasFailed() bool {
+	return slices.ContainsFunc(g, func(r *report.Report) bool { return r.Failed > 0 })
+}
+
+// waiting gives the group's node-seconds and their cost.
+func (g group) waiting() string {
+	var seconds, dollars float64
+	for _, r := range g {
+		seconds += r.Waiting
+		dollars += cmp.Or(r.Money, &report.Money{}).Waiting
+	}
+	if g[0].Money == nil {
+		return fmt.Sprintf("%.1f node-seconds", seconds)
+	}
+	return fmt.Sprintf("%.1f node-seconds (%s)", seconds, units.Dollars(dollars))
+}
+
+// A summary introduces the reports of a job that has several.
+type summary struct {
+	Total   string   // empty for a single report
+	Slowest []string // one line for each of the slowest members
+	Reports group    // those that are shown in full
+}
+
+// summarize returns a summary for each job. Unless every report is wanted, an array or a batch keeps only its slowest member's.
+func summarize(all []*report.Report, everyReport bool) (summaries []summary) {
+	for _, g := range groupBy(all, jobOf) {
+		s, members := summary{Reports: g}, g.members()
+		switch {
+		case len(members) > 1:
+			failed := slices.DeleteFunc(slices.Clone(members), func(m group) bool { return !m.hasFailed() })
+			s.Total = fmt.Sprintf("Job %s waited %s in %d members, of which %d failed. The median member waited %s.",
+				jobOf(g[0]), g.waiting(), len(members), len(failed), units.ExactSeconds(members[len(members)/2].longestWait()))
+			for _, m := range members[:min(len(members), shownMembers)] {
+				s.Slowest = append(s.Slowest, m.describeMember())
+			}
+		case len(g) > 1:
+			s.Total = fmt.Sprintf("Job %s waited %s in %d stages.", g[0].Job, g.waiting(), len(g))
+		}
+		if !everyReport {
+			s.Reports = members[0]
+		}
+		summaries = append(summaries, s)
+	}
+	return summaries
+}
+
+func (g group) describeMember() string {
+	text := fmt.Sprintf("%s: %s", g[0].Member, units.ExactSeconds(g.longestWait()))
+	if g.hasFailed() {
+		text += ", failed"
+	}
+	return text
+}
+
+func (s summary) print(w io.Writer) {
+	if s.Total == "" {
+		return
+	}
+	fmt.Fprintln(w, s.Total)
+	if len(s.Slowest) > 0 {
+		fmt.Fprintf(w, "Slowest members:\n  %s\n", strings.Join(s.Slowest, "\n  "))
+	}
+	fmt.Fprintln(w)
+}

@@ -1,0 +1,71 @@
+package reports
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+)
+
+// recordsOfNode is a Source with the records of node n1.
+type recordsOfNode []control.Record
+
+func (s recordsOfNode) Records(_ context.Context, q control.RecordsRequest, each func(control.RecordsEvent)) error {
+	var found []control.Record
+	for _, r := range s {
+		if outermost, _, _ := strings.Cut(r.Job, "."); outermost == q.Job {
+			found = append(found, r)
+		}
+	}
+	if len(found) == 0 {
+		return control.Errorf(control.CodeNotFound, "no such job")
+	}
+	each(control.RecordsEvent{Stages: found, Hosts: []control.HostRecords{{Host: "n1", Records: found}}})
+	return nil
+}
+
+// Member i of 40 waits for i seconds, which makes 820 in all.
+func TestManyMembersGetOneSummary(t *testing.T) {
+	var queue strings.Builder
+	for i := 1; i <= 40; i++ {
+		fmt.Fprintf(&queue, "100_%d|%d|n1\n", i, 200+i)
+	}
+	batch := jobNames("f2r8M74B")[1]
+	for _, row := range []struct {
+		id, slowest string
+		name        func(i int) (job, step string)
+	}{
+		{"100", "100_40: 40", func(i int) (string, string) { return fmt.Sprint("slurm-", 200+i), "0" }},
+		{"f2r8M74B", "f40: 40", func(i int) (string, string) { return batch, fmt.Sprint("f", i) }},
+		{"f2r8M74B", "f40: 40", func(i int) (string, string) { return fmt.Sprint(batch, ".f", i), "" }},
+	} {
+		var records recordsOfNode
+		for i := 1; i <= 40; i++ {
+			job, step := row.name(i)
+			records = append(records, control.Record{
+				ID: fmt.Sprint(job, "/", i), Job: job, Step: step, Hosts: []string{"n1"}, Began: time.Unix(1e9+60*int64(i), 0),
+				State: control.HostState{Phase: control.PhaseDone, Took: time.Duration(i) * time.Second},
+			})
+		}
+		q := Query{Client: records, Price: 36, Slurm: func(context.Context, string, ...string) (string, error) { return queue.String(), nil }}
+		all, err := q.Jobs(t.Context(), row.id)
+		if err != nil || len(all) != 40 {
+			t.Fatalf("%s: %d reports, %v", row.id, len(all), err)
+		}
+		var text, page strings.Builder
+		Print(&text, all, Answer)
+		t.Log("\n" + text.String())
+		if err := Page(&page, all); err != nil {
+			t.Fatal(err)
+		}
+		for _, got := range []string{text.String(), page.String()} {
+			hasSummary := strings.Contains(got, "820.0 node-seconds ($8.20) in 40 members") && strings.Contains(got, row.slowest)
+			if !hasSummary || strings.Count(got, "The start took") != 1 {
+				t.Errorf("%s:\n%s", row.id, got)
+			}
+		}
+	}
+}

@@ -1,0 +1,132 @@
+package report
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+)
+
+// Of makes the report of a job's only stage. See [OfJob].
+func Of(stage control.Record, answers []control.HostRecords, price float64) (*Report, error) {
+	all, err := OfJob([]control.Record{stage}, answers, price)
+	if err != nil {
+		return nil, err
+	}
+	return all[0], nil
+}
+
+// OfJob makes a report for each of a job's stages, which name their nodes, from what the nodes have answered. Time in which a node waited
+// for several images counts for the first, so the job's waiting is the sum of its reports'. price is in dollars per node-hour, or 0.
+func OfJob(stages []control.Record, answers []control.HostRecords, price float64) (all []*Report, _ error) {
+	records, whys, earlier := map[string][]control.Record{}, map[string]string{}, map[string][]control.Earlier{}
+	firstError := ""
+	for _, a := range answers {
+		whys[a.Host], earlier[a.Host] = cmp.Or(whys[a.Host], a.Error), append(earlier[a.Host], a.Earlier...)
+		if a.Error != "" {
+			firstError = cmp.Or(firstError, ": "+a.Host+": "+a.Error)
+		}
+		for _, c := range a.Records {
+			c.State.Host = a.Host
+			records[c.ID] = append(records[c.ID], c)
+		}
+	}
+	visits := make([][]*visit, len(stages))
+	var runs [][]*visit
+	for i, stage := range stages {
+		visits[i] = visitsOf(completeRecords(stage, records[stage.ID]))
+		runs = append(runs, runsOf(visits[i])...)
+	}
+	charge(runs)
+	factors := earlierOf(earlier)
+	for i, stage := range stages {
+		latest, others := latestRun(stage, visits[i])
+		if len(latest) == 0 {
+			return nil, fmt.Errorf("stage %s: %w%s", stage.ID, ErrEmpty, firstError)
+		}
+		r := newReport(stage, latest, factors)
+		r.addSilent(stage, whys)
+		r.sum(latest, others, price)
+		r.explain(routeOf(stage, r.Hosts), latest, others)
+		all = append(all, r)
+	}
+	return all, nil
+}
+
+// completeRecords fills in what a node's record may lack of its stage. All nodes get the highest readiness that any was asked for.
+func completeRecords(stage control.Record, records []control.Record) []control.Record {
+	asked := stage.Asked
+	for _, c := range records {
+		if level(c.Asked) > level(asked) {
+			asked = c.Asked
+		}
+	}
+	for i := range records {
+		c := &records[i]
+		c.Image, c.Nodes = cmp.Or(c.Image, stage.Image), cmp.Or(c.Nodes, len(c.Hosts), len(stage.Hosts))
+		if c.StartWait == nil || c.Asked == "" {
+			c.Asked = asked
+		}
+	}
+	return records
+}
+
+// latestRun returns the newest visit of each of a stage's nodes, in the job's order, and all other visits. It leaves out a node that has
+// missed the latest run.
+func latestRun(stage control.Record, visits []*visit) (latest, others []*visit) {
+	newest := map[string]*visit{}
+	for _, v := range visits {
+		isRecent := v.Bound < 0 || stage.Began.Sub(v.Began.Add(v.State.Took)) < runGap
+		old := newest[v.State.Host]
+		replaces := old == nil || v.asked || !old.asked
+		if isRecent && replaces {
+			newest[v.State.Host] = v
+		}
+	}
+	isLatest := map[*visit]bool{}
+	for _, name := range hostNames(stage.Hosts) {
+		if v := newest[name]; v != nil {
+			latest, isLatest[v] = append(latest, v), true
+		}
+	}
+	return latest, slices.DeleteFunc(slices.Clone(visits), func(v *visit) bool { return isLatest[v] })
+}
+
+func newReport(stage control.Record, run []*visit, earlier map[string]*Earlier) *Report {
+	r := &Report{
+		Job: stage.Job, Stage: stage.ID, Image: stage.Image, Digest: string(stage.Digest), Asked: stage.Asked, Layers: stage.Layers,
+		Nodes: len(stage.Hosts), Silent: []Silent{}, Hosts: []Host{}, Slow: []Slow{},
+	}
+	first := run[0]
+	for _, v := range run {
+		isEarlier, isFirstAsked := v.asked == first.asked && v.start < first.start, v.asked && !first.asked
+		if isEarlier || isFirstAsked {
+			first = v
+		}
+	}
+	r.Began, r.Step = first.Began.Add(time.Duration(first.start-instant(first.Began))), first.Step
+	seeds := seedBytes{}
+	for _, v := range run {
+		if level(v.Asked) > level(r.Asked) {
+			r.Asked = v.Asked
+		}
+		seeds.merge(v.State.Seeds)
+		r.add(v, earlier[v.State.Host])
+	}
+	r.Bytes.Sources, r.SeedBytes = r.Bytes.Add(seeds.fromRegistry()), seeds.fromRegistry().Origin
+	return r
+}
+
+func (r *Report) addSilent(stage control.Record, whys map[string]string) {
+	reported := map[string]bool{}
+	for _, h := range r.Hosts {
+		reported[h.Host] = true
+	}
+	for _, name := range hostNames(stage.Hosts) {
+		if !reported[name] {
+			r.Silent = append(r.Silent, Silent{name, cmp.Or(whys[name], "it has no record of this stage")})
+		}
+	}
+}

@@ -1,0 +1,170 @@
+package report
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/internal/interval"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// The job names under which agents record their own stages, and containerd's.
+const (
+	prestageJob   = "prestage"
+	containerdJob = "containerd"
+)
+
+const (
+	// runGap separates two runs of a stage from one run with late nodes.
+	runGap = 15 * time.Minute
+	// A request retries a failed one if it follows within these times. Hooks pause for 5 s, and kubelet for up to 5 minutes.
+	retryGap        = 10 * time.Second
+	kubeletRetryGap = 6 * time.Minute
+)
+
+// A span is a period of time, in nanoseconds since the Unix epoch.
+type span = ztoc.Range
+
+func instant(t time.Time) int64 { return int64(min(max(t.Sub(time.Unix(0, 0)), 0), 200*maxOffset)) }
+
+func length(spans []span) (seconds float64) {
+	for _, s := range spans {
+		seconds += time.Duration(s.Len()).Seconds()
+	}
+	return seconds
+}
+
+// A visit is one node's part in one run of a stage: its last attempt, and the failed attempts before that.
+type visit struct {
+	control.Record // of the last attempt, with the bytes and reads of all
+
+	asked           bool  // false if only the scheduler or a peer has requested the image
+	start, end      int64 // of the first and the last wait
+	released        int64
+	own             []span             // sorted and disjoint
+	phases          map[string]float64 // the seconds of own
+	failure         control.Error      // of the last attempt that failed
+	waited, forPeer float64            // the seconds of the start that charge has assigned, and the part spent on other nodes
+}
+
+func newVisit(c control.Record) *visit {
+	began := instant(c.Began)
+	v := &visit{Record: c, start: began, end: began, released: math.MaxInt64, phases: map[string]float64{}}
+	waits := Waits(c)
+	slices.SortStableFunc(waits, func(a, b control.Phase) int { return cmp.Compare(a.Start, b.Start) })
+	if len(waits) > 0 {
+		v.asked, v.start, v.end = true, began+int64(waits[0].Start), began+int64(waits[0].Start)
+	}
+	for _, w := range waits {
+		v.addWait(w.Name, span{Start: began + int64(w.Start), End: began + int64(w.End)})
+	}
+	if released := measured(c).Released; released > 0 {
+		v.released = began + int64(min(released, maxOffset))
+	}
+	if hasFailed(c) {
+		v.failure = control.Error{Text: c.State.Error, Code: c.State.Code}
+	}
+	if c.Asked == podsRunning { // a pod starts before it needs its images
+		v.start = began
+	}
+	return v
+}
+
+// addWait adds the part of s that follows the visit's earlier waits.
+func (v *visit) addWait(phase string, s span) {
+	s.Start = max(s.Start, v.end)
+	if s.End > s.Start {
+		v.phases[phase] += length([]span{s})
+		v.own, v.end = interval.Union(append(v.own, s)), s.End
+	}
+}
+
+func (v *visit) isReady() bool { return v.State.Phase == control.PhaseDone }
+
+func (v *visit) reads() float64 { return max(v.Waits.Reads, 0).Seconds() }
+
+// took is the node's time until it was ready or had failed.
+func (v *visit) took() float64 {
+	if !v.asked && v.Job != prestageJob {
+		return 0
+	}
+	if !v.asked || v.Asked == podsRunning {
+		return v.State.Took.Seconds()
+	}
+	return length(v.own)
+}
+
+// isRetriedBy reports whether the job went on waiting between v and the node's next visit.
+func (v *visit) isRetriedBy(next *visit) bool {
+	gap := retryGap
+	if v.Job == containerdJob {
+		gap = kubeletRetryGap
+	}
+	return !v.isReady() && next.start-v.end <= int64(gap)
+}
+
+// addRetry makes next the visit's last attempt.
+func (v *visit) addRetry(next *visit) {
+	began, earlier := instant(next.Began), v.Record
+	v.addWait(phaseRetry, span{Start: v.end, End: max(began, next.start)})
+	for _, w := range Waits(next.Record) {
+		v.addWait(w.Name, span{Start: began + int64(w.Start), End: began + int64(w.End)})
+	}
+	v.Record, v.released, v.failure = next.Record, next.released, cmp.Or(next.failure, v.failure)
+	v.State.Bytes, v.State.Sent = v.State.Bytes.Add(earlier.State.Bytes), v.State.Sent+earlier.State.Sent
+	v.Waits.Reads += earlier.Waits.Reads
+	if earlier.State.Total > 0 { // the retry has found the earlier attempt's bytes in the cache
+		v.State.Bytes.Store = earlier.State.Bytes.Store
+	}
+}
+
+// visitsOf turns the records of one stage into visits, in the order of their starts.
+func visitsOf(records []control.Record) (visits []*visit) {
+	slices.SortStableFunc(records, func(a, b control.Record) int { return a.Began.Compare(b.Began) })
+	last := map[string]*visit{} // by node, if a job has asked there
+	for _, c := range records {
+		v := newVisit(c)
+		if earlier := last[c.State.Host]; earlier != nil && v.asked && earlier.isRetriedBy(v) {
+			earlier.addRetry(v)
+			continue
+		}
+		if v.asked {
+			last[c.State.Host] = v
+		}
+		visits = append(visits, v)
+	}
+	// During an outage, peers start attempts that fail before this node's own retry joins them.
+	visits = slices.DeleteFunc(visits, func(v *visit) bool { return !v.asked && last[v.State.Host] != nil && v.received() == 0 })
+	slices.SortStableFunc(visits, func(a, b *visit) int {
+		return cmp.Or(cmp.Compare(a.start, b.start), cmp.Compare(a.State.Host, b.State.Host))
+	})
+	return visits
+}
+
+func (v *visit) received() int64 { return v.State.Bytes.Peer + v.State.Bytes.Origin }
+
+// runsOf splits the visits of a stage that ran several times, as that of a requeued job does.
+func runsOf(visits []*visit) (runs [][]*visit) {
+	var run []*visit
+	seen := map[string]bool{}
+	for _, v := range visits {
+		if n := len(run); n > 0 {
+			isFull := len(seen) > 0 && len(seen) == run[0].Nodes
+			if seen[v.State.Host] || isFull || v.start-run[n-1].start > int64(runGap) {
+				runs, run = append(runs, run), nil
+				clear(seen)
+			}
+		}
+		run = append(run, v)
+		if v.asked || v.Job == prestageJob {
+			seen[v.State.Host] = true
+		}
+	}
+	if len(run) > 0 {
+		runs = append(runs, run)
+	}
+	return runs
+}
