@@ -126,7 +126,9 @@ func (m *Member) Open(ctx context.Context, q control.StageRequest, o image.Optio
 	if err != nil {
 		return nil, err
 	}
-	j.AddMountWait(time.Since(staged))
+	if q.Waited >= 0 {
+		j.AddMountWait(time.Since(staged))
+	}
 	plan := j.Plan()
 	opened.Offline, opened.Fallback = plan.Offline, plan.Fallback
 	// OpenOwn finds the layer indexes in the cache, so it reports them as already cached (ModeKept). Correct this to ModePulled for the

@@ -69,6 +69,12 @@ func (e Environment) isFluxParallel() bool {
 	return e.Get("FLUX_JOB_ID") != "" && !mpirun && nodes > 1
 }
 
+// InnerFluxJob returns the ID of this process's job inside a Flux batch, or "".
+func (e Environment) InnerFluxJob() string {
+	_, inner := e.fluxJob()
+	return inner
+}
+
 func (e Environment) jobName() string {
 	if id, _ := e.fluxJob(); id != "" {
 		return jobhooks.Job{Scheduler: "flux", ID: id}.Stage()

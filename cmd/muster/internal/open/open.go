@@ -73,11 +73,14 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if l != nil && l.Job != "" && len(l.Nodes) == 0 {
 		solo = newSoloRecord(l.Job, ref.String())
 		solo.Launch.Lookup = l.Lookup
-		o.OnReadWait = solo.ReadWait
+		solo.observe(&o)
 	}
 	img, leave, err := p.open(ctx, l, name, ref, o)
 	if err == nil && l != nil && ref.Digest == "" && !ref.IsLocal() && !img.Offline {
 		img, leave, err = p.followStep(ctx, l, img, leave, o)
+	}
+	if err != nil && solo != nil && !p.StagedOnly {
+		solo.failed(err)
 	}
 	if err != nil {
 		_ = o.Store.Close()

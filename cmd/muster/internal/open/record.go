@@ -8,10 +8,13 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
+	"github.com/muster-hpc/muster/internal/stopwatch"
 )
 
 // A container start that takes at least slowStart counts as slow. "muster report" uses the same threshold.
@@ -24,8 +27,9 @@ const slowStart = 2 * time.Second
 // containers would flood the home directory with writes.
 type soloRecord struct {
 	jobswarm.Recorder
-	image  *image.Image
-	record control.Record
+	image    *image.Image
+	record   control.Record
+	fetching stopwatch.Stopwatch // runs while a request for layer data is in progress
 }
 
 func newSoloRecord(job, name string) *soloRecord {
@@ -33,10 +37,47 @@ func newSoloRecord(job, name string) *soloRecord {
 	host, _, _ = strings.Cut(host, ".")
 	s := &soloRecord{record: control.Record{
 		ID: job + "/" + rand.Text(), Job: job, Image: name, UID: int64(os.Geteuid()), Asked: control.Mounted, Hosts: []string{host},
+		Step:  launch.Environment(os.Environ()).InnerFluxJob(),
 		Began: time.Now(), State: control.HostState{Host: host, Phase: control.PhaseDone, Ready: control.Mounted},
 	}}
 	s.Launch, s.Records = launch.Launch{Job: job, Nodes: []string{host}, Self: host}, s.current
 	return s
+}
+
+// observe makes an image that is opened with o report its waits.
+func (s *soloRecord) observe(o *image.Options) {
+	notifyCaller := o.OnFetch
+	o.OnReadWait = s.ReadWait
+	o.OnFetch = func(e fetch.Event) {
+		switch e.Kind {
+		case fetch.Started:
+			s.fetching.Start()
+		case fetch.Ended:
+			s.fetching.Stop()
+		}
+		if notifyCaller != nil {
+			notifyCaller(e)
+		}
+	}
+}
+
+// failed records a start that has ended without an image.
+func (s *soloRecord) failed(err error) {
+	state := &s.record.State
+	state.Phase, state.Ready, state.Error, state.Took = control.PhaseFailed, "", err.Error(), time.Since(s.record.Began)
+	var w control.StartWait
+	if origin.Unavailable(err) {
+		state.Code, w.Resolving = control.CodeUnreachable, state.Took
+	}
+	s.endStart(w)
+}
+
+func (s *soloRecord) endStart(w control.StartWait) {
+	w.Spans, w.Fetching = []control.Phase{{End: s.record.State.Took}}, s.fetching.Elapsed()
+	s.record.StartWait = &w
+	if s.Launch.Lookup+s.record.State.Took >= slowStart {
+		lifecycle.WaitBriefly(s.Save)
+	}
 }
 
 // opened adds the image's details and timings to the record. Call it before serving the image.
@@ -49,20 +90,23 @@ func (s *soloRecord) opened(img *image.Image) {
 	mark := func(point string, at time.Duration) {
 		r.State.Phases = append(r.State.Phases, control.Phase{Name: point, Start: at, End: at})
 	}
-	mark(control.PointResolved, max(img.ResolvedAt.Sub(r.Began), 0))
+	w := control.StartWait{Resolving: max(img.ResolvedAt.Sub(r.Began), 0)}
+	mark(control.PointResolved, w.Resolving)
 	if slices.ContainsFunc(img.Layers, func(l image.LayerReport) bool { return l.Mode == image.ModePulled }) {
 		mark("index", r.State.Took) // A layer index was built. Shared downloads use the same name for this phase.
+		w.Unindexed = r.Image
 	}
 	if img.Fetched().OriginBytes > 0 {
 		mark(control.PointIndexed, r.State.Took)
 	}
 	mark(control.PointReady+string(control.Mounted), r.State.Took)
-	if s.Launch.Lookup+r.State.Took >= slowStart {
-		lifecycle.WaitBriefly(s.Save)
-	}
+	s.endStart(w)
 }
 
 func (s *soloRecord) current(readWait time.Duration) []control.Record {
+	if s.image == nil {
+		return []control.Record{s.record}
+	}
 	r, fetched := s.record, s.image.Fetched()
 	r.State.Bytes = control.Sources{Origin: fetched.OriginBytes, OriginRequests: fetched.OriginRequests}
 	r.Waits = control.Waits{Reads: readWait, Origin: readWait}

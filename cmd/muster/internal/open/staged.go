@@ -116,6 +116,7 @@ func (s *start) request(ctx context.Context) (q control.StageRequest, o image.Op
 	o = s.options
 	o.OnReadWait = nil
 	q = control.StageRequest{Job: s.launch.Job, Image: s.ref.String(), Platform: o.Platform}
+	q.Step = launch.Environment(os.Environ()).InnerFluxJob()
 	q.Secret, err = registries.Secret(ctx, s.Config, s.ref, origin.Docker())
 	return q, o, err
 }
@@ -125,6 +126,7 @@ func (s *start) fromAgent(ctx context.Context, way route) (*image.Image, func(),
 	if err != nil {
 		return nil, nil, err
 	}
+	q.Waited = s.launch.Lookup
 	if way == agentWithStep {
 		q.Hosts, q.Revision = s.launch.Nodes, revisionOf(s.launch, s.ref, o.Platform, s.version)
 	}

@@ -51,6 +51,7 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 		return img, leave, err
 	}
 
+	q.Waited = -1 // the container starts from the cache
 	var shared *image.Image
 	var leave func()
 	var joinErr error

@@ -54,16 +54,26 @@ func saveRecords(l launch.Launch, records []control.Record) {
 	}
 }
 
-// beginEarlier returns a copy of r with the start time moved earlier by d. The phases keep their absolute times.
+// beginEarlier returns a copy of r with the start time moved earlier by d, which was spent looking up the tag. The phases keep their
+// absolute times.
 func beginEarlier(r control.Record, d time.Duration) control.Record {
 	r.Began, r.Up = r.Began.Add(-d), max(r.Up-d, 0)
 	r.State.Took += d
-	r.State.Phases = slices.Clone(r.State.Phases)
-	for i := range r.State.Phases {
-		r.State.Phases[i].Start += d
-		r.State.Phases[i].End += d
+	r.State.Phases = shift(r.State.Phases, d)
+	if r.StartWait != nil && len(r.StartWait.Spans) > 0 {
+		w := *r.StartWait
+		w.Spans, w.Resolving = shift(w.Spans, d), w.Resolving+d
+		w.Spans[0].Start -= d
+		r.StartWait = &w
 	}
 	return r
+}
+
+func shift(phases []control.Phase, d time.Duration) (shifted []control.Phase) {
+	for _, p := range phases {
+		shifted = append(shifted, control.Phase{Name: p.Name, Start: p.Start + d, End: p.End + d})
+	}
+	return shifted
 }
 
 func saveRecord(l launch.Launch, r control.Record) error {

@@ -19,6 +19,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/peer"
 )
@@ -107,6 +108,9 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	recorder := &Recorder{Launch: l, Records: func(time.Duration) []control.Record { return m.Records() }}
 	o.OnReadWait = recorder.ReadWait
 	img, err := m.Open(opening, q, o)
+	if e, ok := errors.AsType[*control.Error](err); ok && e.Code == control.CodeUnreachable {
+		lifecycle.WaitBriefly(recorder.Save) // the job has waited through an outage
+	}
 	if err != nil {
 		return nil, nil, err
 	}
