@@ -294,6 +294,7 @@ func testReportOutlivesItsNodes(t *testing.T) {
 	// The controller restarts, and a new instance takes the name of a node.
 	j.controller.stop()
 	j.controller = j.swarm(2, j.configure)[0]
+	time.Sleep(2 * time.Minute)
 	j.until(func() bool { return len(j.controller.agent.Node().Members()) == 2 })
 	j.expectReports(report.CauseOrigin)
 }

@@ -27,6 +27,7 @@ type History struct {
 	node    *cluster.Node
 	running func() []control.Record
 	seen    lastSeen
+	started time.Time
 	copies  Files
 	outbox  outbox
 }
@@ -62,7 +63,7 @@ type response struct {
 
 // New registers the history RPCs. running returns records of the current jobs.
 func New(node *cluster.Node, dir string, running func() []control.Record) *History {
-	h := &History{Files: Files{Dir: dir, Log: node.Log.Logger}, node: node, running: running}
+	h := &History{Files: Files{Dir: dir, Log: node.Log.Logger}, node: node, running: running, started: time.Now()}
 	h.copies = Files{Dir: dir + "-copies", Log: h.Log, fileLimit: maxCopies, byteLimit: maxCopyBytes}
 	h.outbox = outbox{urgent: make(chan struct{}, 1), pending: map[string]*control.Record{}}
 	h.onSave = h.outbox.add

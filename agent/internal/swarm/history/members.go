@@ -18,6 +18,7 @@ import (
 const (
 	keepMembers = 366 * 24 * time.Hour
 	saveEvery   = 10 * time.Second // at most, while nodes come and go
+	rejoinTime  = time.Minute      // after a restart, until gossip knows the live nodes again
 )
 
 // lastSeen remembers when each node was last a gossip member. Gossip forgets a node that is powered down, but a report
@@ -96,7 +97,11 @@ func (h *History) departed() []string {
 	return slices.Sorted(maps.Keys(nodes))
 }
 
+// hasDeparted reports whether gossip shows that a former member is down.
 func (h *History) hasDeparted(node string) bool {
+	if time.Since(h.started) < rejoinTime {
+		return false
+	}
 	h.seen.mu.Lock()
 	_, wasMember := h.seen.nodes[node]
 	h.seen.mu.Unlock()
