@@ -34,12 +34,12 @@ var (
 		magic uint32
 	}{
 		"tmpfs": {Memory, unix.TMPFS_MAGIC}, "ramfs": {Memory, unix.RAMFS_MAGIC},
-		"ext4": {Disk, unix.EXT4_SUPER_MAGIC}, "xfs": {Disk, unix.XFS_SUPER_MAGIC}, "btrfs": {Disk, unix.BTRFS_SUPER_MAGIC},
+		"rootfs": {Memory, unix.TMPFS_MAGIC}, // the initramfs, which Warewulf's nodes run from
+		"ext4":   {Disk, unix.EXT4_SUPER_MAGIC}, "xfs": {Disk, unix.XFS_SUPER_MAGIC}, "btrfs": {Disk, unix.BTRFS_SUPER_MAGIC},
 		"f2fs": {Disk, unix.F2FS_SUPER_MAGIC}, "zfs": {Disk, zfsMagic}, "overlay": {Disk, unix.OVERLAYFS_SUPER_MAGIC},
 	}
 	otherDiskTypes = []string{
-		"aufs", "bcachefs", "ecryptfs", "exfat", "ext2", "ext3", "hfsplus", "jfs", "nilfs2", "ntfs3", "reiserfs", "rootfs",
-		"ufs", "vfat",
+		"aufs", "bcachefs", "ecryptfs", "exfat", "ext2", "ext3", "hfsplus", "jfs", "nilfs2", "ntfs3", "reiserfs", "ufs", "vfat",
 	}
 	sharedTypes = []string{
 		"9p", "afs", "autofs", "beegfs", "ceph", "cifs", "dvs", "efs", "fhgfs", "gfs2", "glusterfs", "gpfs", "lustre", "nfs",
@@ -60,6 +60,8 @@ func KindOfMount(fsType, source, options string) Kind {
 	switch {
 	case slices.Contains(sharedTypes, fsType), isFUSE && !isPrivate && !slices.ContainsFunc(unsharedFUSE, isNamed):
 		return Shared
+	case strings.HasPrefix(source, "/dev/zram"), strings.HasPrefix(source, "/dev/ram"):
+		return Memory
 	case slices.Contains(otherDiskTypes, fsType):
 		return Disk
 	}
@@ -135,6 +137,6 @@ func isOverTmpfs(mounts []*mountinfo.Info, overlay string) bool {
 	}
 	return slices.ContainsFunc(mounts, func(m *mountinfo.Info) bool {
 		var st unix.Statfs_t
-		return m.FSType == "tmpfs" && unix.Statfs(m.Mountpoint, &st) == nil && st.Blocks == own.Blocks && st.Files == own.Files
+		return localTypes[m.FSType].kind == Memory && unix.Statfs(m.Mountpoint, &st) == nil && st.Blocks == own.Blocks && st.Files == own.Files
 	})
 }

@@ -11,7 +11,7 @@ import (
 func TestKindOfMount(t *testing.T) {
 	for want, types := range map[Kind]string{
 		Disk:    "ext4 ext2 xfs zfs overlay",
-		Memory:  "tmpfs ramfs",
+		Memory:  "tmpfs ramfs rootfs",
 		Shared:  "nfs nfs4 lustre gpfs cifs smb3 ceph beegfs fuse fuse.sshfs 9p virtiofs gfs2 ocfs2 wekafs",
 		Unknown: "fuse.cvmfs2 fuse.muster fuseblk never-heard-of",
 	} {
@@ -20,6 +20,9 @@ func TestKindOfMount(t *testing.T) {
 				t.Errorf("%s has kind %d, want %d", name, got, want)
 			}
 		}
+	}
+	if KindOfMount("ext4", "/dev/zram0", "rw") != Memory {
+		t.Error("a RAM disk counts as a disk")
 	}
 	if KindOfMount("fuse.sshfs", "ada@host:", "rw,user_id=1000,group_id=1000") != Unknown {
 		t.Error("a user's private mount counts as the site's")
