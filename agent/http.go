@@ -70,8 +70,5 @@ func (a *Agent) registerGauges() {
 	gauge("muster_members", "Agents known to gossip.", func() float64 { return float64(len(a.swarm.Node.Members())) })
 	gauge("muster_peer_connections", "Connections from peers.", func() float64 { return float64(a.swarm.Node.Server.Stats().Conns) })
 	gauge("muster_store_quota_bytes", "Size limit of the cache.", func() float64 { return float64(a.o.Store.Quota()) })
-	gauge("muster_store_used_bytes", "Disk space used by the cache.", func() float64 {
-		u, _ := a.o.Store.Usage()
-		return float64(u.Used)
-	})
+	gauge("muster_store_used_bytes", "Disk space used by the cache.", func() float64 { return float64(a.o.Store.Used()) })
 }

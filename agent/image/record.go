@@ -55,11 +55,7 @@ func (im *Image) record() {
 
 // withRecordedFiles returns the files of a record, and those of the record that it replaces.
 func withRecordedFiles(st *store.Store, rec store.Image) []store.File {
-	records, _ := st.Images() // without them, garbage collection removes those files
-	i := slices.IndexFunc(records, func(old store.Image) bool { return old.Key == rec.Key })
-	if i < 0 {
-		return rec.Files
-	}
-	only := slices.DeleteFunc(records[i].Files, func(f store.File) bool { return f.Kind == store.KindRef || slices.Contains(rec.Files, f) })
+	old, _ := st.Image(rec.Key) // without it, garbage collection removes those files
+	only := slices.DeleteFunc(old.Files, func(f store.File) bool { return f.Kind == store.KindRef || slices.Contains(rec.Files, f) })
 	return append(rec.Files, only...) // the store keeps references by itself
 }

@@ -33,9 +33,9 @@ func (o Options) earlierVersions(img origin.Image) reuse.Nodes {
 	if img.Ref.IsFile() || o.Layers > 0 {
 		return reuse.Nodes{{}}
 	}
-	list := reuse.Cached(o.Store, func(d ztoc.Digest) (origin.Image, error) { return Cached(o.Store, img.Ref.WithDigest(d), o.Platform) })
-	own := slices.IndexFunc(list, func(v reuse.Version) bool { return v.Digest == img.Digest })
-	return reuse.Nodes{{InJob: true, Versions: list[own+1:]}}
+	resolved := func(d ztoc.Digest) (origin.Image, error) { return Cached(o.Store, img.Ref.WithDigest(d), o.Platform) }
+	list := reuse.Cached(o.Store, img.Ref, img.Digest, resolved)
+	return reuse.Nodes{{InJob: true, Versions: list}}
 }
 
 func (o Options) chooseVersions(img origin.Image) []reuse.Version {

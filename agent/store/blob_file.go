@@ -195,7 +195,7 @@ func (s *Store) writeEmptyFile(path string, ref ztoc.BlobRef) error {
 	if _, err := t.f.WriteAt(header(ref), off); err != nil {
 		return err
 	}
-	return t.link(path)
+	return s.inventory.change(path, blobLine(ref), func() error { return t.link(path) })
 }
 
 // allocate makes the kernel find blocks for [off, off+n) of f now, all zero.

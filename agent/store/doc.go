@@ -25,6 +25,9 @@
 //     file. Programs then read the blob directly, and need no copy.
 //  8. When the disk is full or the quota cannot be met, writes return ErrNoSpace and one warning names the directory.
 //     Writes are attempted again every few seconds. Reads are not affected.
+//  9. Only eviction and listing scan the store. Lookups use an inventory (inventory.go), which also notices when a crash, a cleaner
+//     or an earlier release has made a scan necessary. An image's record is removed with its data (remove.go).
+//  10. A user's store leaves room on a disk that it shares with others (shared_disk.go).
 //
 // The store does not guarantee that written data can be read later. The eviction order is approximate, because the time
 // of use is recorded once a second. If processes open one store with different quotas, the smallest takes effect. Usage
@@ -36,11 +39,13 @@
 //	format              "muster store 1"
 //	host                JSON: boot ID, machine ID and node name of the host that has claimed the store
 //	lock                locked with flock during eviction and garbage collection
-//	usage               one page; at byte 64 the counter of allocated bytes, at 256 those of Activity, in the host's byte order
+//	usage               one page; at byte 64 the counter of allocated bytes, at 128 sharedInventory, at 256 those of Activity, in the host's byte order
 //	blobs/HEX-SIZE      a blob: its bytes; at the next multiple of 64 KiB a header of 4 KiB (magic "MUSTERB\x01", size,
 //	                    at byte 48 where the next punch starts, at 56 the mark of Unmodified, at 64 the digest) and the words, in the host's byte order
 //	files/plain/HEX-SIZE    a plain blob's bytes, and in files/presence/HEX-SIZE the rest; its header also has the seal, from byte 16
 //	files/KIND/KEY      small files, each with a checksum record (seal.go)
+//	files/inventory     the blobs and image records (listing.go)
+//	files/locked/       empty files that name the reserved blobs and mapped files (locked.go)
 //	images/KEY pins/KEY JSON records
 //	tmp/                files being written, and the locks of tasks (task.go)
 //

@@ -105,12 +105,12 @@ func (s *Store) Put(kind Kind, key string, write func(io.Writer) error) error {
 		return s.spaceError(err)
 	}
 	if kind == KindWarm { // only an optimization, so it may use half of the available space
-		return s.putFile(path, warmTemp, s.Room()/2, write)
+		return s.putFile(path, warmTemp, "", s.Room()/2, write)
 	}
-	return s.putFile(path, "", math.MaxInt64, write)
+	return s.putFile(path, "", "", math.MaxInt64, write)
 }
 
-func (s *Store) putFile(path, tempPrefix string, limit int64, write func(io.Writer) error) error {
+func (s *Store) putFile(path, tempPrefix, inventoryLine string, limit int64, write func(io.Writer) error) error {
 	var t *temp
 	err := s.retryIfFull(func() (err error) {
 		t, err = s.newNamedTemp(tempPrefix)
@@ -136,7 +136,8 @@ func (s *Store) putFile(path, tempPrefix string, limit int64, write func(io.Writ
 	if unix.Lstat(path, &old) != nil {
 		old.Blocks = 0
 	}
-	if err := s.retryIfFull(func() error { return t.rename(path) }); err != nil {
+	rename := func() error { return t.rename(path) }
+	if err := s.retryIfFull(func() error { return s.inventory.change(path, inventoryLine, rename) }); err != nil {
 		s.used().Add(-w.charged)
 		return s.spaceError(err)
 	}
@@ -199,6 +200,7 @@ func (s *Store) Get(kind Kind, key string) (*os.File, error) {
 	}
 	if kind.isMapped() {
 		s.uses.add(f)
+		s.markLocked(item{kind: kind, key: key})
 	}
 	return f, nil
 }
@@ -230,6 +232,9 @@ func (s *Store) Rename(kind Kind, from, to string) error {
 	}
 	if err := hostpath.RenameNew(old, path); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
+	}
+	if kind.isMapped() {
+		s.markLocked(item{kind: kind, key: to})
 	}
 	return nil
 }
@@ -276,6 +281,10 @@ func (s *Store) Delete(kind Kind, key string) error {
 	return err
 }
 
+func (s *Store) unlink(path string) error {
+	return s.inventory.change(path, "", func() error { return os.Remove(path) })
+}
+
 // removeCounted removes a file and subtracts its blocks from the usage counter.
 func (s *Store) removeCounted(path string) (freed int64, err error) {
 	var st unix.Stat_t
@@ -285,7 +294,7 @@ func (s *Store) removeCounted(path string) (freed int64, err error) {
 		}
 		return 0, fmt.Errorf("%s: %w", path, err)
 	}
-	if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
+	if err := s.unlink(path); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return 0, err
 	}
 	s.used().Add(-st.Blocks * 512)

@@ -7,7 +7,6 @@ import (
 	"io"
 	"io/fs"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -84,14 +83,19 @@ func (s *Store) PutImage(im Image) error {
 			return err
 		}
 	}
-	if old, err := s.image(im.Key); err == nil && !old.Created.IsZero() {
+	old, err := s.Image(im.Key)
+	if err == nil && !old.Created.IsZero() {
 		im.Created = old.Created
 		im.inherit(old)
 	}
 	if im.Created.IsZero() {
 		im.Created = time.Now().UTC()
 	}
-	return s.putRecord(imagesDir, im.Key, im)
+	line := imageLine(im)
+	if line == imageLine(old) {
+		line = ""
+	}
+	return s.putRecord(imagesDir, im.Key, line, im)
 }
 
 // Images returns the recorded images, sorted by key.
@@ -115,7 +119,7 @@ func (s *Store) PutPin(p Pin) error {
 			return err
 		}
 	}
-	return s.putRecord(pinsDir, p.Key, p)
+	return s.putRecord(pinsDir, p.Key, "", p)
 }
 
 // Unpin removes a pin. A missing pin is not an error.
@@ -132,19 +136,16 @@ func (s *Store) Pins() ([]Pin, error) {
 	return readRecords(s, pinsDir, func(p Pin) string { return p.Key })
 }
 
-func (s *Store) putRecord(dir, key string, v any) error {
+// putRecord writes a record, and adds line to the inventory.
+func (s *Store) putRecord(dir, key, line string, v any) error {
 	b, err := json.Marshal(v)
 	if err != nil {
 		return err
 	}
-	return s.putFile(s.path(dir, key), "", maxRecord, func(w io.Writer) error {
+	return s.putFile(s.path(dir, key), "", line, maxRecord, func(w io.Writer) error {
 		_, err := w.Write(b)
 		return err
 	})
-}
-
-func (s *Store) image(key string) (Image, error) {
-	return readRecord[Image](s.path(imagesDir, key))
 }
 
 func readRecord[T any](path string) (v T, err error) {
@@ -196,10 +197,12 @@ type itemSet struct {
 	blobs map[ztoc.Digest]bool
 	files map[File]bool
 	parts map[ztoc.Digest][]ztoc.Range // ranges of donor layers; ignored by the methods has and uses
+	// records are the keys of the images that pins name.
+	records map[string]bool
 }
 
 func newItemSet() itemSet {
-	return itemSet{map[ztoc.Digest]bool{}, map[File]bool{}, map[ztoc.Digest][]ztoc.Range{}}
+	return itemSet{map[ztoc.Digest]bool{}, map[File]bool{}, map[ztoc.Digest][]ztoc.Range{}, map[string]bool{}}
 }
 
 func (t itemSet) add(im Image) {
@@ -232,8 +235,16 @@ func (t itemSet) has(it item) bool {
 
 // uses reports whether t contains the item, or the blob that the item was copied from (see BackingKey).
 func (t itemSet) uses(it item) bool {
+	return t.has(it) || t.blobs[it.layer()]
+}
+
+// layer returns the digest of a blob, or of the blob that a copy was made from. It is empty for other items.
+func (it item) layer() ztoc.Digest {
 	of, _, ok := strings.Cut(it.key, "-")
-	return t.has(it) || ok && (it.kind == KindBacking || it.kind == kindStamp) && t.blobs[ztoc.Digest("sha256:"+of)]
+	if isCopy := it.kind == KindBacking || it.kind == kindStamp; isCopy && ok {
+		return ztoc.Digest("sha256:" + of)
+	}
+	return it.ref.Digest
 }
 
 // pinned returns everything that pins protect from eviction.
@@ -252,7 +263,8 @@ func (s *Store) pinned() (itemSet, error) {
 			if checkKey(key) != nil {
 				continue
 			}
-			switch im, err := s.image(key); {
+			keep.records[key] = true
+			switch im, err := s.Image(key); {
 			case err == nil && key == p.Key:
 				keep.add(im)
 			case err == nil && len(im.Donors) > 0 && s.lacksPinned(p, im):
@@ -270,42 +282,6 @@ func (s *Store) lacksPinned(p Pin, im Image) bool {
 	return slices.ContainsFunc(im.Blobs, func(b ztoc.BlobRef) bool { return slices.Contains(p.Blobs, b.Digest) && s.Present(b) < b.Size })
 }
 
-// Remove deletes an image's record, its pin, and those of its blobs and files that no other image or pin refers to. If
-// a mount has a blob open, its data is freed at once and its file is removed later. An open plain blob is instead
-// unlinked at once, and its space is freed on close. Remove returns the number of bytes freed, or fs.ErrNotExist if the
-// image is not recorded.
-func (s *Store) Remove(key string) (freed int64, err error) {
-	if err := checkKey(key); err != nil {
-		return 0, err
-	}
-	if err := s.lock.lock(); err != nil {
-		return 0, err
-	}
-	defer s.lock.unlock()
-	im, err := s.image(key)
-	if err != nil {
-		return 0, err
-	}
-	if _, err := s.removeCounted(s.path(pinsDir, key)); err != nil {
-		return 0, err
-	}
-	if freed, err = s.removeCounted(s.path(imagesDir, key)); err != nil {
-		return freed, err
-	}
-	gone := newItemSet()
-	gone.add(im)
-	keep, err := s.referenced()
-	if err != nil {
-		return freed, err
-	}
-	for _, it := range s.recount().items {
-		if gone.uses(it) && !keep.uses(it) {
-			freed += s.forceRemove(it)
-		}
-	}
-	return freed, nil
-}
-
 // referenced returns everything that images and pins refer to.
 func (s *Store) referenced() (itemSet, error) {
 	keep, err := s.pinned()
@@ -320,19 +296,6 @@ func (s *Store) referenced() (itemSet, error) {
 		keep.add(im)
 	}
 	return keep, nil
-}
-
-// forceRemove frees an item whether or not it is in use. The caller holds the store's lock.
-func (s *Store) forceRemove(it item) int64 {
-	before := s.used().Load()
-	if !s.unlinkIdle(it) {
-		if it.kind == "" && !it.plain {
-			s.punch(it, -1<<62)
-		} else {
-			it.test(s.unlinkOpen) // if it is still there, the next collection finds it
-		}
-	}
-	return max(0, before-s.used().Load())
 }
 
 // GCOptions control what GC removes.
@@ -360,7 +323,7 @@ type GCReport struct {
 }
 
 // GC removes the temporary files of dead processes, and unreferenced blobs and files whose grace period has expired. It
-// then evicts down to the target. The zero GCOptions select the defaults.
+// then evicts down to the target, and removes the records of evicted images. The zero GCOptions select the defaults.
 func (s *Store) GC(o GCOptions) (GCReport, error) {
 	var r GCReport
 	if o.Grace == 0 {
@@ -389,6 +352,11 @@ func (s *Store) GC(o GCOptions) (GCReport, error) {
 		}
 	}
 	s.evict(o.Target, o.Target)
+	s.forgetEvicted(s.scan().items, func(im Image) bool { // a pull may record its image before the first layer
+		record, _ := statItem(s.path(imagesDir, im.Key))
+		return time.Since(record.used) > o.Grace
+	})
+	s.lockedItems() // removes outdated marks
 	end := s.recount()
 	r.Files = max(0, len(start.items)-len(end.items))
 	r.Used = end.total
@@ -422,7 +390,7 @@ type Usage struct {
 	Loose int64 `json:"loose"`
 }
 
-// Usage scans the store and returns its space usage.
+// Usage scans the store and returns its space usage. Used needs no scan.
 func (s *Store) Usage() (Usage, error) {
 	c := s.scan()
 	u := Usage{Used: c.total, Quota: s.quota, Type: s.fs.Type, Memory: s.fs.Memory}
@@ -458,46 +426,39 @@ func (s *Store) List() ([]ImageInfo, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := s.scan()
-	sets := make([]itemSet, len(images))
-	for i, im := range images {
-		sets[i] = newItemSet()
-		sets[i].add(im)
-	}
 	out, open := make([]ImageInfo, len(images)), make([]openItems, len(images))
+	pinned, ofLayer, ofFile := map[string]bool{}, map[ztoc.Digest][]int{}, map[File][]int{}
+	for _, p := range pins {
+		pinned[p.Key] = true
+	}
 	for i, im := range images {
-		info := ImageInfo{Image: im, Pinned: slices.ContainsFunc(pins, func(p Pin) bool { return p.Key == im.Key })}
+		out[i] = ImageInfo{Image: im, Pinned: pinned[im.Key]}
 		for _, b := range im.Blobs {
-			info.Size += b.Size
+			out[i].Size += b.Size
 		}
-		for _, it := range c.items {
-			if !sets[i].uses(it) {
-				continue
-			}
-			info.Alloc += it.alloc
-			if it.used.After(info.Used) {
-				info.Used = it.used
-			}
-			inUse := it.kind == KindTable && it.test(isInUse)
-			if it.kind == "" {
-				var present int64
-				present, inUse = s.inspect(it)
-				if !slices.Contains(im.Donors, it.ref) {
-					info.Present += present
-				}
-			}
+		for _, b := range slices.Concat(im.Blobs, im.Donors) {
+			ofLayer[b.Digest] = append(ofLayer[b.Digest], i)
+		}
+		for _, f := range im.Files {
+			ofFile[f] = append(ofFile[f], i)
+		}
+	}
+	for _, it := range s.scan().items {
+		owners := slices.Concat(ofLayer[it.layer()], ofFile[File{it.kind, it.key}])
+		slices.Sort(owners)
+		owners = slices.Compact(owners)
+		var present int64
+		inUse := it.kind == KindTable && it.test(isInUse)
+		if it.kind == "" && len(owners) > 0 {
+			inUse = it.isOpenBlob()
+			present = s.Present(it.ref)
+		}
+		for _, i := range owners {
+			out[i].count(it, present, len(owners) == 1)
 			if inUse {
 				open[i] = append(open[i], it.path)
 			}
-			shared := false
-			for j := range sets {
-				shared = shared || j != i && sets[j].uses(it)
-			}
-			if !shared {
-				info.Unique += it.alloc
-			}
 		}
-		out[i] = info
 	}
 	for i := range out {
 		out[i].InUse = open[i].inUse(open)
@@ -524,40 +485,16 @@ func (s *Store) Present(ref ztoc.BlobRef) int64 {
 	return (&Blob{file: f}).Present()
 }
 
-// inspect returns the number of cached bytes of a blob, and whether any process has it open or reserved.
-func (s *Store) inspect(it item) (present int64, inUse bool) {
-	g, err := os.OpenFile(it.path, os.O_RDONLY|unix.O_NOFOLLOW, 0)
-	if err != nil {
-		return 0, false
+// count adds one of the image's blobs or files.
+func (info *ImageInfo) count(it item, present int64, unique bool) {
+	info.Alloc += it.alloc
+	if it.used.After(info.Used) {
+		info.Used = it.used
 	}
-	inUse = isInUse(g) || isReserved(g)
-	g.Close()
-	return s.Present(it.ref), inUse
-}
-
-// Find looks up a cached blob, which may be incomplete, by its digest. A manifest can state a wrong size, so several
-// blobs may share a digest. Find then returns the one with the most cached data.
-func (s *Store) Find(d ztoc.Digest) (found ztoc.BlobRef, ok bool) {
-	if _, err := ztoc.ParseDigest(string(d)); err != nil {
-		return found, false
+	if !slices.Contains(info.Donors, it.ref) {
+		info.Present += present
 	}
-	var names []string
-	for _, dir := range []string{blobsDir, plainDir} {
-		matches, _ := filepath.Glob(s.path(dir, d.Hex()+"-*"))
-		names = append(names, matches...)
+	if unique {
+		info.Unique += it.alloc
 	}
-	most := int64(-1)
-	for _, n := range names {
-		ref, isBlob := parseBlobName(filepath.Base(n))
-		if !isBlob {
-			continue
-		}
-		if len(names) == 1 {
-			return ref, true
-		}
-		if present, _ := s.inspect(item{path: n, ref: ref}); present > most {
-			found, most = ref, present
-		}
-	}
-	return found, most >= 0
 }

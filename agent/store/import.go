@@ -5,7 +5,6 @@ import (
 	"crypto/sha256"
 	"errors"
 	"io"
-	"os"
 
 	"golang.org/x/sys/unix"
 
@@ -76,7 +75,8 @@ func (b *Blob) moveTo(ref ztoc.BlobRef) error {
 		return s.spaceError(err)
 	}
 	from, to := s.path(blobsDir, b.file.name), s.path(blobsDir, blobName(ref))
-	if unix.Renameat2(unix.AT_FDCWD, from, unix.AT_FDCWD, to, unix.RENAME_NOREPLACE) == nil {
+	rename := func() error { return unix.Renameat2(unix.AT_FDCWD, from, unix.AT_FDCWD, to, unix.RENAME_NOREPLACE) }
+	if err := s.inventory.change(to, blobLine(ref), rename); err == nil {
 		return nil
 	}
 	target, err := s.Blob(ref)
@@ -97,7 +97,8 @@ func (b *Blob) moveTo(ref ztoc.BlobRef) error {
 
 // discard closes a provisional blob and removes it, unless it was renamed.
 func (b *Blob) discard() {
-	if s := b.file.s; os.Remove(s.path(blobsDir, b.file.name)) == nil {
+	s := b.file.s
+	if err := s.unlink(s.path(blobsDir, b.file.name)); err == nil {
 		s.used().Add(-b.Present() - mapLen(b.file.ref))
 	}
 	b.Close()

@@ -50,8 +50,10 @@ func tryFlock(f *os.File, how int) error {
 }
 
 // waitFlock takes a flock, waiting at most lockWait.
-func waitFlock(f *os.File, how int) error {
-	end := time.Now().Add(lockWait)
+func waitFlock(f *os.File, how int) error { return waitFlockFor(f, how, lockWait) }
+
+func waitFlockFor(f *os.File, how int, timeout time.Duration) error {
+	end := time.Now().Add(timeout)
 	pause := 100 * time.Microsecond
 	for {
 		err := tryFlock(f, how)

@@ -64,7 +64,7 @@ func (s *Store) MakePlain(ref ztoc.BlobRef, executable bool, modTime time.Time) 
 	if tryFlock(f.f, unix.LOCK_EX) != nil {
 		return nil
 	}
-	return s.spaceError(f.moveTable(mode, modTime))
+	return s.spaceError(s.inventory.change(f.f.Name(), "", func() error { return f.moveTable(mode, modTime) }))
 }
 
 func (b *Blob) isPlain() bool {

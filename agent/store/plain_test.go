@@ -90,7 +90,7 @@ func TestBlobOfAnotherProcessStaysAsItIs(t *testing.T) {
 		t.Errorf("made plain under another process: %v", err)
 	}
 	must(t, theirs.Close())
-	if _, inUse := s.inspect(item{path: s.path(blobsDir, blobName(ref)), ref: ref}); !inUse {
+	if blob := (item{path: s.path(blobsDir, blobName(ref)), ref: ref}); !blob.isOpenBlob() {
 		t.Error("the attempt has lost this process its lock")
 	}
 	must(t, s.MakePlain(ref, false, fileTime), mine.Verify(t.Context()))

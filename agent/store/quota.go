@@ -128,14 +128,9 @@ func (s *Store) recount() scanResult {
 func (s *Store) scan() scanResult {
 	var c scanResult
 	add := func(dir, name string) (item, bool) {
-		path := s.path(dir, name)
-		var st unix.Stat_t
-		if unix.Lstat(path, &st) != nil {
-			return item{}, false // evicted by another process
-		}
-		it := item{path: path, alloc: st.Blocks * 512, size: st.Size, used: time.Unix(st.Mtim.Sec, st.Mtim.Nsec)}
+		it, ok := statItem(s.path(dir, name))
 		c.total += it.alloc
-		return it, st.Mode&unix.S_IFMT == unix.S_IFREG
+		return it, ok
 	}
 	list := func(dir string) []os.DirEntry {
 		add(dir, "")
@@ -154,7 +149,7 @@ func (s *Store) scan() scanResult {
 	}
 	var tables []item
 	for _, k := range list(filesDir) {
-		if !k.IsDir() {
+		if !k.IsDir() || k.Name() == filepath.Base(lockedDir) {
 			add(filesDir, k.Name())
 			continue
 		}
@@ -193,8 +188,24 @@ func (s *Store) scan() scanResult {
 	return c
 }
 
-// evictedLast reports whether files of kind k are evicted only as a last resort, being small and expensive to recreate.
+// evictedLast reports whether recently used files of kind k are evicted only as a last resort, being small and expensive to recreate.
 func evictedLast(k Kind) bool { return k == KindProfile || k == KindRef || k == KindManifest }
+
+// expiryOf returns the time before which the evictedLast kinds are evicted like any other. A small file may say that a blob with an
+// identity digest is not to be trusted, so that time is before the creation of all such blobs.
+func expiryOf(items []item) time.Time {
+	expiry := time.Now().Add(-refAndProfileGrace).UnixNano()
+	for _, it := range items {
+		if it.kind != "" || !it.ref.Digest.IsIdentity() {
+			continue
+		}
+		if f, err := os.Open(it.path); err == nil {
+			expiry = min(expiry, birthTime(f)-int64(DefaultGrace))
+			f.Close()
+		}
+	}
+	return time.Unix(0, expiry)
+}
 
 // evictionPriority returns 1 for files that are evicted first, because they only save time and can be rebuilt from
 // other cached data. It returns 0 for all others.
@@ -208,7 +219,12 @@ func evictionPriority(k Kind) int {
 // evict removes blobs and files that are not open until usage reaches target. If usage still exceeds limit, it evicts
 // open warm files, then ranges of open blobs, and finally the evictedLast kinds. Pinned and reserved blobs stay. The
 // caller holds the store's lock.
-func (s *Store) evict(target, limit int64) {
+func (s *Store) evict(target, limit int64) { s.evictOnly(anyItem, target, limit) }
+
+func anyItem(item) bool { return true }
+
+// evictOnly is evict for the items for which mayEvict is true.
+func (s *Store) evictOnly(mayEvict func(item) bool, target, limit int64) {
 	c := s.recount()
 	if s.used().Load() <= target {
 		return
@@ -222,21 +238,33 @@ func (s *Store) evict(target, limit int64) {
 		return cmp.Or(-cmp.Compare(evictionPriority(a.kind), evictionPriority(b.kind)), a.used.Compare(b.used), cmp.Compare(a.path, b.path))
 	})
 	enough := func() bool { return s.used().Load() <= target }
+	gone := map[ztoc.BlobRef]bool{}
+	defer func() {
+		if len(gone) > 0 {
+			s.forgetEvicted(slices.DeleteFunc(c.items, func(it item) bool { return gone[it.ref] }), func(im Image) bool {
+				return slices.ContainsFunc(im.Blobs, func(b ztoc.BlobRef) bool { return gone[b] })
+			})
+		}
+	}()
 
 	// Evict whole blobs and files that are not open.
 	var busy, last []item
+	expired := expiryOf(c.items)
 	for _, it := range c.items {
 		if enough() {
 			return
 		}
 		switch {
-		case keep.has(it):
+		case keep.has(it), !mayEvict(it):
 		case keep.parts[it.ref.Digest] != nil:
 			s.punchExcept(it, keep.parts[it.ref.Digest])
-		case evictedLast(it.kind):
+		case evictedLast(it.kind) && it.used.After(expired):
 			last = append(last, it)
 		case s.unlinkIdle(it):
 			s.countEviction(it.alloc)
+			if it.kind == "" {
+				gone[it.ref] = true
+			}
 		default:
 			busy = append(busy, it)
 		}
@@ -295,7 +323,7 @@ func (s *Store) unlinkOpen(f *os.File) bool {
 	if s.isPlainPath(f.Name()) { // remove the presence file first; later it could belong to a new copy of the blob
 		_, _ = s.removeCounted(s.path(presenceDir, filepath.Base(f.Name())))
 	}
-	if os.Remove(f.Name()) != nil {
+	if err := s.unlink(f.Name()); err != nil {
 		return false
 	}
 	s.used().Add(-st.Blocks * 512)

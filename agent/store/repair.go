@@ -29,7 +29,8 @@ func (s *Store) Repair() error {
 	if err == nil && !(s.usage.current() && s.lock.current() && stillAtPath(s.host)) {
 		s.log.Warn("muster: recreating the deleted cache", "dir", s.dir)
 		err = s.attach()
-		s.tryRecount()
+		s.distrustCount()
+		s.reconcile()
 	}
 	if err != nil {
 		return fmt.Errorf("cache %s: %w", s.dir, s.spaceError(err))
@@ -83,16 +84,44 @@ func (s *Store) attach() error {
 	if err := s.claim(); err != nil {
 		return err
 	}
+	err := s.mapUsage()
 	s.sweepTemp()
-	return s.mapUsage()
+	if isFull(err) { // there may be room now
+		return s.mapUsage()
+	}
+	return err
 }
 
-// tryRecount corrects the usage counter, unless another process holds the lock and is probably doing that.
-func (s *Store) tryRecount() {
-	if s.lock.try() {
-		s.recount()
-		s.lock.unlock()
+// Used returns the allocated bytes. It scans the store only after a crash or a change by another program.
+func (s *Store) Used() int64 {
+	s.reconcile()
+	return s.used().Load()
+}
+
+// reconcile corrects the inventory, the usage counter and the marks of locked files, if there is a reason to doubt them.
+func (s *Store) reconcile() {
+	s.inventory.refresh()
+	var counted bool
+	s.inventory.shared(func(p *sharedInventory) { counted = p.counted.Load() })
+	if counted && s.used().Load() > 0 {
+		return
 	}
+	if locked := s.lock.try(); !locked { // another process is probably counting
+		return
+	}
+	defer s.lock.unlock()
+	s.inventory.shared(func(p *sharedInventory) { p.counted.Store(true) })
+	_ = os.Mkdir(s.path(lockedDir), 0o700)
+	for _, it := range s.recount().items {
+		if it.isLocked() { // earlier releases set no marks
+			s.markLocked(it)
+		}
+	}
+}
+
+// distrustCount makes the next reconcile scan the store.
+func (s *Store) distrustCount() {
+	s.inventory.shared(func(p *sharedInventory) { p.counted.Store(false) })
 }
 
 // stillAtPath reports whether f is still the file at the path by which it was opened.

@@ -35,6 +35,7 @@ func (e *FullError) Error() string {
 // Reserve reserves blobs if they fit into the quota beside everything else that cannot be evicted. Blobs that are
 // already reserved always fit.
 func (s *Store) Reserve(refs []ztoc.BlobRef) (_ *Reservation, err error) {
+	s.ranJob.Store(true)
 	s.reserving.Lock()
 	defer s.reserving.Unlock()
 	r, added := new(Reservation), map[ztoc.BlobRef]bool{}
@@ -62,12 +63,18 @@ func (s *Store) Reserve(refs []ztoc.BlobRef) (_ *Reservation, err error) {
 		return r, nil
 	}
 	// The locks come first, so that two processes cannot both count on the same room.
-	taken, err := s.unevictable(added)
-	if err != nil {
-		return nil, err
+	locked := s.lockedSpace(added)
+	if s.used().Load()+sum(locked)+need > s.quota { // otherwise they fit even if everything is pinned
+		taken, err := s.withPinned(locked)
+		if err != nil {
+			return nil, err
+		}
+		if taken+need > s.quota {
+			return nil, &FullError{Dir: s.dir, Need: need, Taken: taken, Quota: s.quota}
+		}
 	}
-	if taken+need > s.quota {
-		return nil, &FullError{Dir: s.dir, Need: need, Taken: taken, Quota: s.quota}
+	if s.sharesDisk {
+		s.leaveRoomAtStart(refs)
 	}
 	return r, nil
 }
@@ -97,6 +104,7 @@ func (s *Store) openReserved(ref ztoc.BlobRef) (*os.File, error) {
 	if unix.FcntlFlock(blob.f.Fd(), unix.F_OFD_SETLK, &lock) == nil {
 		_ = tryFlock(blob.f, unix.LOCK_UN)
 	}
+	s.markLocked(item{ref: ref})
 	_, _ = unix.Munmap(blob.m), blob.closeTail()
 	return blob.f, nil
 }
@@ -121,26 +129,50 @@ func fullSize(ref ztoc.BlobRef) int64 { return blocks(ref.Size)*BlockSize + mapL
 // Room returns how much more could be stored, comfortably within the quota and the disk, if everything possible were
 // evicted. It is negative when running jobs and pins fill the cache, or other files fill the disk.
 func (s *Store) Room() int64 {
-	taken, _ := s.unevictable(nil) // after an error eviction fails too, which writes will report
+	taken, _ := s.withPinned(s.lockedSpace(nil)) // after an error eviction fails too, which writes will report
 	return withMargin(s.capacity()) - taken
 }
 
-// unevictable returns the space of pinned items, mapped files, and reserved blobs other than except.
-func (s *Store) unevictable(except map[ztoc.BlobRef]bool) (total int64, err error) {
+// lockedSpace returns the space of each mapped file and reserved blob, by path. That of the blobs in except is zero.
+func (s *Store) lockedSpace(except map[ztoc.BlobRef]bool) map[string]int64 {
+	s.reconcile()
+	space := map[string]int64{}
+	for _, it := range s.lockedItems() {
+		switch {
+		case it.kind != "":
+			space[it.path] = it.alloc
+		case except[it.ref]:
+			space[it.path] = 0
+		default:
+			space[it.path] = fullSize(it.ref)
+		}
+	}
+	return space
+}
+
+// withPinned returns the space that cannot be evicted, given the result of lockedSpace.
+func (s *Store) withPinned(locked map[string]int64) (int64, error) {
 	keep, err := s.pinned()
 	if err != nil {
 		return 0, err
 	}
-	for _, it := range s.scan().items {
-		switch {
-		case it.kind == "" && except[it.ref]:
-		case it.kind == "" && it.test(isReserved):
-			total += fullSize(it.ref)
-		case keep.has(it), keep.parts[it.ref.Digest] != nil, (it.kind == KindZtoc || it.kind == KindTable) && it.test(isInUse):
+	for donor := range keep.parts {
+		keep.blobs[donor] = true
+	}
+	total := sum(locked)
+	for _, it := range s.itemsOf(keep) {
+		if _, isLocked := locked[it.path]; !isLocked {
 			total += it.alloc
 		}
 	}
 	return total, nil
+}
+
+func sum(space map[string]int64) (total int64) {
+	for _, n := range space {
+		total += n
+	}
+	return total
 }
 
 // isInUse reports whether a descriptor other than f may hold a lock on the file. If none does, isInUse locks f until f is closed.

@@ -42,7 +42,8 @@ var (
 // Options configure Open. The zero value suits most callers.
 type Options struct {
 	// Quota limits the total space that the store allocates, in bytes. If it is too small, blobs are fetched
-	// repeatedly. If it is too large, jobs find their scratch disk full. Zero means DefaultQuota.
+	// repeatedly. If it is too large, jobs find their scratch disk full. Zero means DefaultQuota, and that the store of a user other
+	// than root also evicts unused data to keep a quarter of the disk free.
 	Quota int64
 	// AllowNetwork permits a store on a network or unknown file system. This is safe only if no other node uses the
 	// directory.
@@ -73,7 +74,10 @@ type Store struct {
 	usage usagePage     // mapped until the store is closed and has no handles
 	slots chan struct{} // semaphore that limits concurrent writes
 
-	mapsWrites bool // see write.go
+	mapsWrites bool        // see write.go
+	sharesDisk bool        // see shared_disk.go
+	ranJob     atomic.Bool // whether Reserve was called
+	inventory  inventory
 
 	layoutMu sync.Mutex // held by Repair and Close
 	host     *os.File   // shared flock held while open; guarded by layoutMu
@@ -139,6 +143,7 @@ func Open(dir string, o Options) (*Store, error) {
 		uses:  useLog{path: o.UseLog, logged: map[fileUse]bool{}},
 		open:  map[string]*file{},
 	}
+	s.inventory.s = s
 	if s.log == nil {
 		s.log = slog.Default()
 	}
@@ -166,11 +171,12 @@ func (s *Store) initialize(o Options) error {
 	if o.fs == nil { // after mapUsage: the probe may take the last free blocks, and a forked child can hold on to them
 		s.fs.Holes, s.fs.Punch = s.probeHoles()
 	}
+	s.reconcile()
 	s.quota = o.Quota
 	if s.quota <= 0 {
 		s.quota = DefaultQuota(s.dir, s.fs, s.used().Load())
 	}
-	s.tryRecount() // the counter may stem from before a crash
+	s.sharesDisk = o.Quota <= 0 && !o.Private && !s.fs.Memory && os.Geteuid() != 0
 	return nil
 }
 
@@ -180,6 +186,9 @@ func (s *Store) used() *usagePage { return &s.usage }
 // Close releases the store. Handles of blobs that are still open stay usable; other methods of the store must have
 // returned.
 func (s *Store) Close() error {
+	if ranJob := s.ranJob.Swap(false); ranJob && s.sharesDisk {
+		s.leaveRoom(0, anyItem)
+	}
 	s.layoutMu.Lock()
 	defer s.layoutMu.Unlock()
 	s.mu.Lock()

@@ -10,6 +10,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// taskTemp is the name prefix of a Task's file.
+const taskTemp = "lock-"
+
 // A Task is an advisory lock on work whose result all users of the store share, such as a layer's index. It is a locked
 // file in tmp/ that contains the holder's progress and the time of its last report. The zero Task holds no lock, and its methods do nothing.
 type Task struct {
@@ -44,7 +47,7 @@ func (s *Store) Lock(ctx context.Context, name string) (unlock func()) {
 }
 
 func (s *Store) lockTask(ctx context.Context, name string, keepWaiting func(*os.File) bool) Task {
-	path := s.path(tmpDir, "lock-"+Key(name))
+	path := s.path(tmpDir, taskTemp+Key(name))
 	if f, err := s.createLocked(path); err == nil {
 		return Task{f, path}
 	}

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"path/filepath"
+	"strings"
 
 	"golang.org/x/sys/unix"
 
@@ -84,10 +86,27 @@ func (s *Store) sweepTemp() (removed int) {
 		if err != nil {
 			continue
 		}
-		if tryFlock(f, unix.LOCK_EX) == nil && stillAtPath(f) && os.Remove(name) == nil { // a Task's name is reused
-			removed++
+		err = tryFlock(f, unix.LOCK_EX)
+		if err == nil && stillAtPath(f) { // a Task's name is reused
+			removed += s.removeOrphan(name)
 		}
 		f.Close()
 	}
 	return removed
+}
+
+// removeOrphan removes the temporary file of a killed process, and returns 1 if it did. Killed jobs routinely leave warm files, which
+// were charged, and tasks, which were not. Only other files are a reason to count again.
+func (s *Store) removeOrphan(path string) int {
+	it, _ := statItem(path)
+	if err := os.Remove(path); err != nil {
+		return 0
+	}
+	switch name := filepath.Base(path); {
+	case strings.HasPrefix(name, warmTemp):
+		s.used().Add(-it.alloc)
+	case !strings.HasPrefix(name, taskTemp):
+		s.distrustCount()
+	}
+	return 1
 }

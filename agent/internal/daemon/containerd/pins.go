@@ -164,11 +164,8 @@ func (p *pinTable) sizeWith(img origin.Image) (size int64) {
 
 // donors returns the layers of earlier versions that an image's pin may keep besides its own.
 func (p *pinTable) donors(r pinRecord) []ztoc.BlobRef {
-	recorded, _ := p.store.Images() // without them, no donors are kept
-	if i := slices.IndexFunc(recorded, func(im store.Image) bool { return im.Key == r.image.Digest.Hex() }); i >= 0 {
-		return recorded[i].Donors
-	}
-	return nil
+	recorded, _ := p.store.Image(r.image.Digest.Hex()) // without it, no donors are kept
+	return recorded.Donors
 }
 
 func (p *pinTable) donorSize(r pinRecord) (size int64) {

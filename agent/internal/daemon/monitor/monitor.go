@@ -114,10 +114,9 @@ func (m *Monitor) snapshot() events {
 // Local returns the status of this node.
 func (m *Monitor) Local() control.NodeStatus {
 	load, activity, events := m.cfg.Load(), m.cfg.Store.Activity(), m.snapshot()
-	usage, err := m.cfg.Store.Usage()
 	s := control.NodeStatus{
 		Host: m.cfg.Node.Name, State: control.NodeUp, Version: m.cfg.Version, Up: time.Since(m.began), Time: time.Now(),
-		Store: control.StoreStatus{Dir: m.cfg.Store.Dir(), Used: usage.Used, Quota: usage.Quota},
+		Store: control.StoreStatus{Dir: m.cfg.Store.Dir(), Used: m.cfg.Store.Used(), Quota: m.cfg.Store.Quota()},
 		Jobs:  load.Jobs, Failed: load.Failed,
 	}
 	s.FromRegistries, s.FromPeers, s.Sent = m.cfg.Node.Log.Traffic()
@@ -127,11 +126,8 @@ func (m *Monitor) Local() control.NodeStatus {
 	if m.cfg.Fault != nil {
 		s.Fault = m.cfg.Fault()
 	}
-	switch {
-	case s.Fault != nil && !load.Draining: // the state says so
+	if s.Fault != nil && !load.Draining { // the state says so
 		s.Problems = append(s.Problems, s.Fault.Text)
-	case err != nil:
-		s.Problems = append(s.Problems, "cannot read the cache")
 	}
 	ifRecent := func(what string, at time.Time) {
 		if ago := time.Since(at); ago < recent {

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"slices"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/memo"
@@ -150,8 +149,7 @@ func (s *Source) recordImage(r mirror.Request, doc origin.Manifest) {
 	if len(im.Blobs) == 0 {
 		return
 	}
-	known, _ := s.Cache.Store.Images()
-	if slices.ContainsFunc(known, func(k store.Image) bool { return k.Key == im.Key }) {
+	if _, err := s.Cache.Store.Image(im.Key); err == nil {
 		return // a job's record says more
 	}
 	if err := s.Cache.Store.PutImage(im); err != nil {

@@ -3,36 +3,63 @@ package reuse
 import (
 	"slices"
 	"sort"
+	"strings"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// maxListed bounds the versions that a node lists.
-const maxListed = 64
+const (
+	// minListed is how many versions a node lists if one of them is complete. Choose would not take older ones.
+	minListed = maxVersions + 2
+	// maxExamined bounds the search for a complete version.
+	maxExamined = 64
+)
 
-// Cached lists what a cache has of a repository. resolved returns an image by its manifest's digest, and must fail unless
-// it was resolved in that repository. Of many versions, the fullest and the newest are listed.
-func Cached(st *store.Store, resolved func(ztoc.Digest) (origin.Image, error)) (list []Version) {
-	records, _ := st.Images() // without them there is nothing to reuse
-	for _, r := range records {
-		img, err := resolved(ztoc.Digest("sha256:" + r.Key))
-		if err != nil {
-			continue
+// Cached lists the newest versions that a cache has of ref's repository, and those whose files the newest ones reuse. If the image
+// before is cached, only older ones count. resolved returns an image by its manifest's digest, and must fail unless it was resolved in
+// that repository.
+func Cached(st *store.Store, ref origin.Reference, before ztoc.Digest, resolved func(ztoc.Digest) (origin.Image, error)) (list []Version) {
+	own, _ := st.Image(strings.TrimPrefix(string(before), "sha256:"))
+	examined := map[string]bool{}
+	add := func(r store.Image) {
+		isLater := own.Key != "" && !r.Created.Before(own.Created)
+		if isLater || examined[r.Key] {
+			return
 		}
-		v := Version{Digest: img.Digest, Seen: r.Created}
-		v.Profiled = slices.ContainsFunc(r.Files, func(f store.File) bool { return f.Kind == store.KindProfile && st.Has(f.Kind, f.Key) })
-		for _, l := range img.Layers {
-			v.Layers = append(v.Layers, CachedLayer{l.Ref(), st.Present(l.Ref())})
+		examined[r.Key] = true
+		if img, err := resolved(ztoc.Digest("sha256:" + r.Key)); err == nil {
+			list = append(list, versionOf(st, r, img))
 		}
-		list = append(list, v)
 	}
-	list = Nodes{{Versions: list}}.Newest("")
-	if len(list) > maxListed {
-		list = append(list[:maxListed-1], fullest(list[maxListed-1:]))
+	for r := range st.Versions(ref.String()) {
+		add(r)
+		for _, donor := range r.Donors { // after a long series of rebuilds, the complete version is an old one
+			for owner := range st.ImagesWithLayer(donor.Digest) {
+				add(owner)
+				break
+			}
+		}
+		hasEnough := len(list) >= minListed && slices.ContainsFunc(list, Version.isComplete)
+		if hasEnough || len(examined) >= maxExamined {
+			break
+		}
 	}
-	return list
+	return Nodes{{Versions: list}}.Newest("")
+}
+
+func versionOf(st *store.Store, r store.Image, img origin.Image) Version {
+	v := Version{Digest: img.Digest, Seen: r.Created}
+	v.Profiled = slices.ContainsFunc(r.Files, func(f store.File) bool { return f.Kind == store.KindProfile && st.Has(f.Kind, f.Key) })
+	for _, l := range img.Layers {
+		v.Layers = append(v.Layers, CachedLayer{l.Ref(), st.Present(l.Ref())})
+	}
+	return v
+}
+
+func (v Version) isComplete() bool {
+	return !slices.ContainsFunc(v.Layers, func(l CachedLayer) bool { return !l.Complete() })
 }
 
 // Blobs lists an image's layers.
@@ -41,21 +68,6 @@ func Blobs(img origin.Image) (list []ztoc.BlobRef) {
 		list = append(list, l.Ref())
 	}
 	return list
-}
-
-// fullest returns the version with the most cached bytes.
-func fullest(list []Version) (best Version) {
-	most := int64(-1)
-	for _, v := range list {
-		var present int64
-		for _, l := range v.Layers {
-			present += l.Present
-		}
-		if present > most {
-			best, most = v, present
-		}
-	}
-	return best
 }
 
 // Snapshot returns Source.Has for what is cached of a blob now, or nil if nothing is.

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"io/fs"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -35,6 +36,8 @@ type Cache struct {
 	mu sync.Mutex
 	// A digest can be open with several sizes: a manifest with a false size must not keep others from the blob.
 	open map[ztoc.Digest][]*Handle
+	// closed has the blobs that were closed since the last call of TakeUsed. It is nil before the first.
+	closed map[ztoc.BlobRef]bool
 }
 
 // NewCache wraps a store.
@@ -69,6 +72,20 @@ func (c *Cache) Blob(ref ztoc.BlobRef) (fetch.Blob, error) {
 		return nil, err
 	}
 	return h, nil
+}
+
+// TakeUsed returns the blobs that have been open since the last call.
+func (c *Cache) TakeUsed() []ztoc.BlobRef {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	used := slices.Collect(maps.Keys(c.closed))
+	c.closed = map[ztoc.BlobRef]bool{}
+	for _, handles := range c.open {
+		for _, h := range handles {
+			used = append(used, h.Ref)
+		}
+	}
+	return used
 }
 
 // Find looks up a cached blob by digest. Of several sizes it picks the verified one, or else the fullest.

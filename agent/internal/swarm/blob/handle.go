@@ -47,6 +47,9 @@ func (h *Handle) Close() error {
 	if c.open[d] = slices.DeleteFunc(c.open[d], func(o *Handle) bool { return o == h }); len(c.open[d]) == 0 {
 		delete(c.open, d)
 	}
+	if c.closed != nil {
+		c.closed[h.Ref] = true
+	}
 	return h.Blob.Close()
 }
 

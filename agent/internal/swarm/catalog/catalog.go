@@ -11,14 +11,12 @@ package catalog
 import (
 	"cmp"
 	"context"
-	"slices"
 	"sync"
 
 	lru "github.com/hashicorp/golang-lru/v2"
 
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/memo"
-	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
@@ -48,6 +46,7 @@ type Catalog struct {
 	images     *lru.Cache[ztoc.Digest, recent] // by imageKey
 	downloads  sync.Map                        // pull ID → *download
 	served     memo.Map[string, bool]          // see NoteServed
+	announced  announced
 	proofs     memo.Flight[ztoc.Digest, []byte]
 	fileLayers memo.Flight[fileAccess, []origin.Descriptor]
 }
@@ -90,7 +89,7 @@ func (c *Catalog) Add(img origin.Image, platform string, encoded ztoc.BlobRef) {
 // A mount's record knows more, and stays.
 func (c *Catalog) List(img origin.Image) {
 	st, r := c.Cache.Store, store.Image{Key: img.Digest.Hex(), Reference: img.Ref.String()}
-	if known, _ := st.Images(); slices.ContainsFunc(known, func(o store.Image) bool { return o.Key == r.Key }) {
+	if _, err := st.Image(r.Key); err == nil {
 		return
 	}
 	for _, l := range img.Layers {
@@ -100,59 +99,4 @@ func (c *Catalog) List(img origin.Image) {
 	if err := st.PutImage(r); err != nil {
 		c.Node.Log.Info("cannot list an image in the cache", "image", r.Reference, "cause", err)
 	}
-}
-
-// Keys returns the keys under which peers can find this node's cached data in peer.Directory. The running parameter lists the layers of
-// this node's running jobs.
-func (c *Catalog) Keys(running []ztoc.BlobRef) (keys []ztoc.Digest) {
-	st, layers := c.Cache.Store, slices.Clone(running)
-	for _, key := range c.images.Keys() {
-		img, ok := c.images.Peek(key)
-		if ok && c.Authz.IsPublic(img.blob.Digest) {
-			keys = append(keys, key)
-		}
-		for _, l := range img.Layers {
-			layers = append(layers, l.Ref())
-		}
-	}
-	mounted, _ := st.Images()
-	for _, img := range mounted {
-		layers = append(layers, img.Blobs...)
-		keys = append(keys, repositoryKeys(append(img.Aliases, img.Reference)...)...)
-		for _, f := range img.Files {
-			if f.Kind == store.KindProfile { // even if it is missing: a running mount may record it at any moment
-				keys = append(keys, profileKey(f.Key))
-			}
-		}
-	}
-	keys = append(keys, c.layerKeys(layers, running)...)
-	for _, l := range layers {
-		if layerindex.In(st).Has(l.Digest, layerindex.Trusted) {
-			keys = append(keys, indexKey(l.Digest))
-		}
-		if layerindex.In(st).HasDigests(l.Digest, layerindex.Trusted) {
-			keys = append(keys, digestsKey(l.Digest))
-		}
-	}
-	return keys
-}
-
-// layerKeys returns the keys to announce for fully or partly cached layers. A partly cached layer is omitted if a running job uses it,
-// because the job's download is announced separately (cluster.Pull). It is also omitted if it comes from a user's file, because peers would
-// have no content digest to verify the data against.
-func (c *Catalog) layerKeys(layers, running []ztoc.BlobRef) (keys []ztoc.Digest) {
-	checked := map[ztoc.BlobRef]bool{}
-	for _, l := range layers {
-		if checked[l] || l.Size == 0 {
-			continue
-		}
-		checked[l] = true
-		switch present := c.Cache.Present(l); {
-		case present == l.Size:
-			keys = append(keys, l.Digest)
-		case policy.IsWorthOffering(present, l.Size) && !l.Digest.IsIdentity() && !slices.Contains(running, l):
-			keys = append(keys, cluster.PartialKey(l.Digest))
-		}
-	}
-	return keys
 }

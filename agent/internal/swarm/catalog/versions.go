@@ -34,7 +34,7 @@ func digestsKey(layer ztoc.Digest) ztoc.Digest { return ztoc.DigestOf([]byte("fi
 
 func (c *Catalog) versions(ref origin.Reference, platform string) []reuse.Version {
 	st := c.Cache.Store
-	return reuse.Cached(st, func(d ztoc.Digest) (origin.Image, error) { return image.Cached(st, ref.WithDigest(d), platform) })
+	return reuse.Cached(st, ref, "", func(d ztoc.Digest) (origin.Image, error) { return image.Cached(st, ref.WithDigest(d), platform) })
 }
 
 func (c *Catalog) handleVersions(_ context.Context, _ string, q versionsRequest) ([]reuse.Version, error) {

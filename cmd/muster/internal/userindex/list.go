@@ -44,6 +44,7 @@ func (d Dir) List() ([]Image, error) {
 	}
 	entries, err := os.ReadDir(string(d))
 	var images []Image
+	position := map[ztoc.Digest]int{}
 	for _, e := range entries {
 		info, statErr := e.Info()
 		if statErr != nil || !info.Mode().IsRegular() || strings.HasPrefix(e.Name(), tempPrefix) {
@@ -51,8 +52,9 @@ func (d Dir) List() ([]Image, error) {
 		}
 		file := filepath.Join(string(d), e.Name())
 		digest, reference := readLabel(file)
-		i := slices.IndexFunc(images, func(im Image) bool { return im.Digest == digest })
-		if i < 0 {
+		i, known := position[digest]
+		if !known {
+			position[digest] = len(images)
 			i, images = len(images), append(images, Image{Dir: d, Digest: digest})
 		}
 		im := &images[i]
@@ -97,8 +99,13 @@ func (im Image) Remove() (err error) {
 // limit, and returns the total bytes of the removed images.
 func (d Dir) Trim(limit int64) (freed int64, _ error) {
 	images, err := d.List()
+	freed, _, trimErr := d.trim(images, limit)
+	return freed, errors.Join(err, trimErr)
+}
+
+// trim also returns what the remaining images are charged.
+func (d Dir) trim(images []Image, limit int64) (freed, total int64, err error) {
 	d.removeAbandoned()
-	var total int64
 	for _, im := range images {
 		total += im.charged
 	}
@@ -110,13 +117,14 @@ func (d Dir) Trim(limit int64) (freed int64, _ error) {
 		total -= im.charged
 		freed += im.Size
 	}
-	return freed, err
+	return freed, total, err
 }
 
 func (d Dir) removeAbandoned() {
 	if checkOwned(string(d)) != nil {
 		return
 	}
+	_ = os.Remove(filepath.Join(string(d), allowanceFile))
 	names, _ := fs.Glob(os.DirFS(string(d)), tempPrefix+"*")
 	for _, name := range names {
 		file := filepath.Join(string(d), name)

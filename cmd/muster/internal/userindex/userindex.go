@@ -127,7 +127,7 @@ func (w writer) write(name string, content []byte) error {
 	file := filepath.Join(string(w.Dir), name)
 	// Make room only for a new entry. Replacing an entry, which is frequent for startup profiles, needs little extra space.
 	if _, err := os.Stat(file); err != nil {
-		_, _ = w.Trim(Limit - charge(int64(len(content))))
+		w.makeRoom(charge(int64(len(content))))
 	}
 	f, err := os.CreateTemp(string(w.Dir), tempPrefix)
 	if err != nil {

@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"log/slog"
 	"maps"
+	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"slices"
@@ -22,6 +23,8 @@ const (
 	recordVersion = 1
 	// keptRecords bounds the files in the home directory. The latest job's are kept even if it has more.
 	keptRecords = 1000
+	// alwaysPruned is the number of jobs up to which every start enforces keptRecords.
+	alwaysPruned = 8
 	// listingNodes is how many nodes record the job's node list, which is long in a large job.
 	listingNodes = 4
 )
@@ -105,10 +108,14 @@ func saveRecord(l launch.Launch, r control.Record) error {
 	return os.Rename(file+".new", file)
 }
 
-// prune removes the oldest jobs other than current, until the rest have at most keptRecords files.
+// prune removes the oldest jobs other than current, until the rest have at most keptRecords files. The more jobs there are, the more
+// rarely it does so, which keeps the average cost of a start the same.
 func prune(root, current string) {
 	var jobs []fs.FileInfo
 	entries, _ := os.ReadDir(root)
+	if len(entries) > alwaysPruned && rand.N(len(entries)) >= alwaysPruned {
+		return
+	}
 	for _, e := range entries {
 		if info, err := e.Info(); err == nil && info.IsDir() {
 			jobs = append(jobs, info)

@@ -1,0 +1,158 @@
+package store
+
+import (
+	"errors"
+	"io/fs"
+	"os"
+	"slices"
+
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// Remove deletes an image's record, its pin, and those of its blobs and files that no other image or pin refers to. If
+// a mount has a blob open, its data is freed at once and its file is removed later. An open plain blob is instead
+// unlinked at once, and its space is freed on close. Remove returns the number of bytes freed, or fs.ErrNotExist if the
+// image is not recorded.
+func (s *Store) Remove(key string) (freed int64, err error) {
+	if err := s.lock.lock(); err != nil {
+		return 0, err
+	}
+	defer s.lock.unlock()
+	im, err := s.Image(key)
+	if err != nil {
+		return 0, err
+	}
+	if _, err := s.removeCounted(s.path(pinsDir, key)); err != nil {
+		return 0, err
+	}
+	if freed, err = s.removeCounted(s.path(imagesDir, key)); err != nil {
+		return freed, err
+	}
+	keep, err := s.referenced() // not the inventory, which is only a hint: this takes data from running programs
+	if err != nil {
+		return freed, err
+	}
+	for _, it := range s.itemsOfImage(im) {
+		if !keep.uses(it) {
+			freed += s.forceRemove(it)
+		}
+	}
+	return freed, nil
+}
+
+// RemoveUnused is Remove for an image that is neither pinned nor in use, and reports whether the image is gone. It reads no other
+// image's record, except for pinned ones.
+func (s *Store) RemoveUnused(key string) bool {
+	if err := s.lock.lock(); err != nil {
+		return false
+	}
+	defer s.lock.unlock()
+	im, err := s.Image(key)
+	if err != nil {
+		return errors.Is(err, fs.ErrNotExist)
+	}
+	keep, err := s.pinned()
+	if err != nil || keep.records[key] || s.isMounted(im) {
+		return false
+	}
+	own := slices.DeleteFunc(s.itemsOfImage(im), keep.uses)
+	isAnother := func(other string) bool { return other != key && s.isRecorded(other) }
+	s.inventory.lookUp(func(l listing) {
+		own = slices.DeleteFunc(own, func(it item) bool {
+			keys := l.keysWith(fileTerm(File{it.kind, it.key}))
+			if d := it.layer(); d != "" {
+				keys = slices.Concat(keys, l.keysWith(blobTerm(d)), l.keysWith(donorTerm(d)))
+			}
+			return slices.ContainsFunc(keys, isAnother)
+		})
+	})
+	if slices.ContainsFunc(own, item.isOpenBlob) {
+		return false
+	}
+	for _, it := range own {
+		s.unlinkIdle(it)
+	}
+	_, err = s.removeCounted(s.path(imagesDir, key))
+	return err == nil
+}
+
+// itemsOfImage returns an image's blobs and files, and the copies that were made of its blobs.
+func (s *Store) itemsOfImage(im Image) []item {
+	set := newItemSet()
+	set.add(im)
+	for _, kind := range []Kind{KindBacking, kindStamp} {
+		copies, _ := os.ReadDir(s.path(filesDir, string(kind)))
+		for _, c := range copies {
+			if set.uses(item{kind: kind, key: c.Name()}) {
+				set.files[File{kind, c.Name()}] = true
+			}
+		}
+	}
+	return s.itemsOf(set)
+}
+
+// isMounted reports whether a process has the image's file system metadata open.
+func (s *Store) isMounted(im Image) bool {
+	return slices.ContainsFunc(im.Files, func(f File) bool {
+		if f.Kind != KindTable {
+			return false
+		}
+		it, exists := s.fileItem(f)
+		return exists && it.isLocked()
+	})
+}
+
+func (it item) isOpenBlob() bool {
+	return it.kind == "" && it.test(func(f *os.File) bool { return isInUse(f) || isReserved(f) })
+}
+
+// forgetEvicted removes the records of images that have lost a layer, and have no data that another record does not account for.
+// It considers only those for which isCandidate is true. The caller holds the store's lock.
+func (s *Store) forgetEvicted(remaining []item, isCandidate func(Image) bool) {
+	pinned, pinErr := s.pinned()
+	images, err := s.Images()
+	if err != nil || pinErr != nil {
+		return
+	}
+	blobs, records := map[ztoc.BlobRef]item{}, map[ztoc.BlobRef]map[string]bool{}
+	for _, it := range remaining {
+		blobs[it.ref] = it
+	}
+	for _, im := range images {
+		for _, b := range im.Blobs {
+			if records[b] == nil {
+				records[b] = map[string]bool{}
+			}
+			records[b][im.Key] = true
+		}
+	}
+	isLost := func(b ztoc.BlobRef) bool { return blobs[b].path == "" }
+	isLive := func(b ztoc.BlobRef) bool { return blobs[b].alloc > mapLen(b) || blobs[b].isOpenBlob() }
+	isOwn := func(b ztoc.BlobRef) bool { return len(records[b]) == 1 && isLive(b) }
+	slices.SortFunc(images, func(a, b Image) int { return a.Created.Compare(b.Created) }) // shared layers stay with the newest
+	for _, im := range images {
+		if pinned.records[im.Key] || len(im.Blobs) == 0 || !isCandidate(im) {
+			continue
+		}
+		isEvicted := slices.ContainsFunc(im.Blobs, isLost) || !slices.ContainsFunc(slices.Concat(im.Blobs, im.Donors), isLive)
+		if isEvicted && !slices.ContainsFunc(im.Blobs, isOwn) && !s.isMounted(im) {
+			_, _ = s.removeCounted(s.path(imagesDir, im.Key)) // otherwise the next collection tries again
+			for _, b := range im.Blobs {
+				delete(records[b], im.Key)
+			}
+		}
+	}
+}
+
+// forceRemove frees an item whether or not it is in use. The caller holds the store's lock.
+func (s *Store) forceRemove(it item) int64 {
+	before := s.used().Load()
+	if !s.unlinkIdle(it) {
+		if it.kind == "" && !it.plain {
+			s.punch(it, -1<<62)
+		} else {
+			it.test(s.unlinkOpen) // if it is still there, the next collection finds it
+		}
+	}
+	return max(0, before-s.used().Load())
+}

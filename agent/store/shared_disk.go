@@ -1,0 +1,63 @@
+package store
+
+import (
+	"io/fs"
+	"math"
+	"os"
+	"path/filepath"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// No user can evict another's data, and no epilog does. So a user's store without a configured quota leaves room by itself: when a job
+// ends and, because most jobs are killed, when the next one starts.
+
+// idleLimit returns how many bytes a store may keep for later jobs. room is what would be free without the store, on a disk of the given
+// size. crowded says that any number of users may have a store beside this one.
+//
+// Large stores leave 30 % free. Beyond that, each store in a crowd takes a part of what is left above 26 %, so together they never
+// reach a quarter. If other files have filled the disk, emptying a small store would not help, so it stays.
+func idleLimit(size, room int64, crowded bool) int64 {
+	percent := size / 100
+	small := min(2*percent, room/8)
+	if crowded && room > 20*percent {
+		small = min(small, (room-26*percent)/4)
+	}
+	return max(room-30*percent, small, 0)
+}
+
+// leaveRoom evicts unused items for which mayEvict is true, until the store is within its idleLimit with coming more bytes.
+func (s *Store) leaveRoom(coming int64, mayEvict func(item) bool) {
+	var disk unix.Statfs_t
+	if err := unix.Statfs(s.dir, &disk); err != nil || disk.Blocks == 0 {
+		return
+	}
+	parent, err := os.Stat(filepath.Dir(s.dir))
+	crowded := err == nil && parent.Mode()&fs.ModeSticky != 0
+	size := int64(disk.Blocks-disk.Bfree+disk.Bavail) * disk.Bsize // as df counts: without the blocks that are reserved for root
+	used := s.Used()
+	limit := idleLimit(size, used+int64(disk.Bavail)*disk.Bsize, crowded)
+	if used+coming <= limit {
+		return
+	}
+	if err := s.lock.lock(); err != nil {
+		return
+	}
+	defer s.lock.unlock()
+	s.evictOnly(mayEvict, withMargin(limit)-coming, math.MaxInt64)
+}
+
+// leaveRoomAtStart is called with the reserved blobs of a starting job. Recent small files stay, because the job may be about to open them.
+func (s *Store) leaveRoomAtStart(refs []ztoc.BlobRef) {
+	var coming int64
+	for _, ref := range refs {
+		if !ref.Digest.IsIdentity() { // a job may read only a little of a shared directory
+			it, _ := s.blobItem(ref)
+			coming += max(0, fullSize(ref)-it.alloc)
+		}
+	}
+	s.leaveRoom(coming, func(it item) bool { return it.layer() != "" || time.Since(it.used) > DefaultGrace })
+}
