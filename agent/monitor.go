@@ -20,7 +20,7 @@ func (a *Agent) newMonitor() *monitor.Monitor {
 				failed[name] = true
 			}
 		}
-		return monitor.Load{Jobs: len(jobs), Failed: len(failed), Draining: a.swarm.Draining()}
+		return monitor.Load{Jobs: len(jobs), Failed: len(failed), Draining: a.swarm.Draining(), Shortage: a.swarm.Shortage()}
 	}}
 	if a.o.Identity != nil {
 		cfg.Certificate = a.o.Identity
@@ -34,7 +34,7 @@ func (a *Agent) fault() *control.Error {
 		return &control.Error{Text: "draining", Code: a.o.ExitCode(control.ErrNoAgent)}
 	}
 	err := a.o.Store.Health()
-	if errors.Is(err, store.ErrNoSpace) && a.swarm.Owner.AnyIdle() { // the next job frees the space of idle mounts
+	if errors.Is(err, store.ErrNoSpace) && a.swarm.CanFreeSpace() {
 		err = nil
 	}
 	if err == nil && a.o.Mounts != "" {

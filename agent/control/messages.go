@@ -45,6 +45,10 @@ type StageRequest struct {
 	// Here asks for this host alone, as a prolog does that runs on each of the job's hosts: the plan is for all of Hosts, but the others
 	// begin when they are asked themselves, and are not reported.
 	Here bool `json:"here,omitempty"`
+	// ForStep, with Here, says that only the calling process needs the mount. Afterwards, the job's other images may take its space.
+	ForStep bool `json:"forStep,omitempty"`
+	// Within, without Here, names the scheduler's job in which the caller runs. Until that ends, no other job takes the image's space.
+	Within string `json:"within,omitempty"`
 	// NoMount leaves the image unmounted: its bytes are all that is wanted.
 	NoMount bool `json:"noMount,omitempty"`
 	// Exact says that the layers themselves will be read, not only their files, so earlier versions cannot stand in.

@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/jobspec"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/internal/outage"
 )
 
@@ -37,7 +38,8 @@ func (a *app) stageCommand() *cobra.Command {
   complete   every layer is cached and verified
 
 IMAGE may also be an artifact, or an image file or a directory on a shared file system.
-Staging continues if you interrupt this command. 'muster unstage JOB' stops it.
+Staging continues if you interrupt this command. 'muster unstage JOB' stops it. An image that no job needs
+and no process uses is unstaged when another needs its space.
 
 LIST is a host list such as node[01-16],login1. If names do not resolve, add addresses: node01=10.0.0.1:7464.`,
 		Args: arguments(cobra.ExactArgs(1)),
@@ -49,7 +51,7 @@ LIST is a host list such as node[01-16],login1. If names do not resolve, add add
 			if q.Ready, err = control.ParseReady(ready); err != nil {
 				return usage(err)
 			}
-			q.Image = args[0]
+			q.Image, q.Within = args[0], launch.Current().Job
 			return a.stage(cmd.Context(), q)
 		},
 	}

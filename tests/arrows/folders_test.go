@@ -15,7 +15,7 @@ var folders = map[string][]string{
 		"index",
 		"source",
 		"memo",
-		"mmap policy slots stagecap statefile",
+		"mmap policy procuse slots stagecap statefile",
 	},
 	"agent/internal/daemon": {"containerd", "jobmount", "connlimit monitor mounts pullthrough"},
 	"agent/internal/swarm": {

@@ -81,7 +81,7 @@ func (sw *Swarm) Restore(id string, q resolve.Request, c Checkpoint, adopt func(
 	known, err := sw.History.Find(id)
 	j.restored, j.earlier = err == nil && known.State.Done(), known
 	close(j.request.claimed)
-	j.request.hold(q)
+	j.request.own(ownerOf(q, ""), q)
 	sw.mu.Lock()
 	defer sw.mu.Unlock()
 	sw.start(j, "")

@@ -32,7 +32,7 @@ func (sw *Swarm) handleSeedLease(_ context.Context, from string, q seedLease) (s
 	case q.Request != nil:
 		j.RenewSecret(*q.Request)
 	}
-	j.leases.update(from, q)
+	j.seedLeases.update(from, q)
 	s := j.Progress.State()
 	return seedStatus{Error: s.Error, Bytes: s.Bytes}, nil
 }
@@ -54,7 +54,7 @@ func (sw *Swarm) resumeDelegated(from string, q resolve.Request, encoded []byte)
 	if sw.jobs[q.ID()] == nil && !sw.draining.Load() && sw.ctx.Err() == nil {
 		j := sw.newJob(q.ID(), q)
 		close(j.request.claimed)
-		j.request.hold(q)
+		j.request.own(ownerOf(q, ""), q)
 		j.resolution.Offer(encoded)
 		sw.start(j, from)
 	}
@@ -68,60 +68,60 @@ func (sw *Swarm) endWhenReleased(j *Job) {
 		_ = await.Sleep(j.ctx, sw.o.Ask) // the other seed gets the same error, without asking the registry again
 		return
 	}
-	j.leases.begin()
-	for finished := j.finished; j.leases.needed(finished == nil, j.Session.Complete()); {
+	j.seedLeases.begin()
+	for finished := j.finished; j.seedLeases.needed(finished == nil, j.Session.Complete()); {
 		select {
 		case <-j.ctx.Done():
 			return
 		case <-finished:
 			finished = nil
-		case <-j.leases.released:
+		case <-j.seedLeases.released:
 		case <-time.After(policy.SeedLeaseRenewal):
 		}
 	}
 }
 
-// leases are the nodes that need a delegated job.
-type leases struct {
+// seedLeases are the nodes that need a delegated job.
+type seedLeases struct {
 	released chan struct{} // capacity 1
 
 	mu        sync.Mutex
-	nodes     map[string]lease // nil until the first renewal
-	last      time.Time        // of any renewal or release, or of the spec
-	completed bool             // see seedLease.Complete
+	nodes     map[string]seedLeaseTerm // nil until the first renewal
+	last      time.Time                // of any renewal or release, or of the spec
+	completed bool                     // see seedLease.Complete
 }
 
-type lease struct {
+type seedLeaseTerm struct {
 	expires time.Time
 	waiting bool
 }
 
-func newLeases() *leases { return &leases{released: make(chan struct{}, 1)} }
+func newSeedLeases() *seedLeases { return &seedLeases{released: make(chan struct{}, 1)} }
 
 // begin starts the time within which the first node must take a lease.
-func (l *leases) begin() {
+func (l *seedLeases) begin() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.last = time.Now()
 }
 
-func (l *leases) update(node string, q seedLease) {
+func (l *seedLeases) update(node string, q seedLease) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.nodes == nil {
-		l.nodes = map[string]lease{}
+		l.nodes = map[string]seedLeaseTerm{}
 	}
 	l.last, l.completed = time.Now(), l.completed || q.Complete
 	if q.Release {
 		delete(l.nodes, node)
 		await.Poke(l.released)
 	} else {
-		l.nodes[node] = lease{l.last.Add(policy.SeedLeaseTTL), q.Waiting}
+		l.nodes[node] = seedLeaseTerm{l.last.Add(policy.SeedLeaseTTL), q.Waiting}
 	}
 }
 
 // awaited reports whether a user is waiting for the job. That is assumed until a node has told.
-func (l *leases) awaited() bool {
+func (l *seedLeases) awaited() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, held := range l.nodes {
@@ -134,11 +134,11 @@ func (l *leases) awaited() bool {
 
 // needed reports whether the job should go on. After the last release it may finish a copy that a node has completed,
 // so that the next job finds it verified and indexed.
-func (l *leases) needed(finished, downloaded bool) bool {
+func (l *seedLeases) needed(finished, downloaded bool) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := time.Now()
-	maps.DeleteFunc(l.nodes, func(_ string, held lease) bool { return now.After(held.expires) })
+	maps.DeleteFunc(l.nodes, func(_ string, held seedLeaseTerm) bool { return now.After(held.expires) })
 	recent := now.Sub(l.last) < policy.SeedLeaseTTL
 	if l.nodes == nil {
 		return recent

@@ -4,7 +4,7 @@
 // # Staging (stage.go)
 //
 //  1. A request arrives from the control socket, from another node of the job, as a plan that a peer already follows,
-//     or as advance notice from the scheduler. Repeating a request joins the running operation (table.go).
+//     or as advance notice from the scheduler. Repeating a request joins the running operation (table.go, admission.go).
 //  2. One node resolves the image, and all compute the same plan (resolve).
 //  3. Pieces flow down the plan's trees, and each layer is verified (transfer).
 //  4. Meanwhile, missing layer indexes are built and relayed (indexer).
@@ -17,6 +17,8 @@
 // Every kind of job follows the sequence above: a scheduler's job, a lease, a request from containerd, prestaging, and seeding
 // for a job on other nodes. traitsOf decides what a job may do (traits.go), and policy.ScheduleOf decides when the job's
 // background work runs (pacer.go).
+//
+// A job's owner is who will end it (admission.go). A job that nobody needs any more gives way when space is short (reclaim.go).
 //
 // # Concurrency
 //

@@ -32,7 +32,7 @@ const (
 	endCancelled ending = iota // the scheduler has reported the end of the job with this name
 	endReleased                // the epilog of the job with this name has run on this node
 	endUnstaged                // the job with this ID was unstaged on all its nodes
-	endAbandoned               // the job with this ID was not held here, and no peer holds it any more
+	endAbandoned               // the job with this ID was not owned here, and no peer owns it any more
 )
 
 func (e *recentEnds) add(job string, how ending)      { e.marks.Put(endMark{job, how}, true, endedTTL) }

@@ -29,8 +29,7 @@ type Job struct {
 	accepted bool           // see Checkpoint.Accepted
 
 	startedBy string   // the peer that started the job; cleared when a local user requests the job; guarded by Swarm.mu
-	askers    []string // peers that may still need the job; see watchHolders; guarded by Swarm.mu
-	evicted   bool     // makeRoom has evicted the job; guarded by Swarm.mu
+	askers    []string // peers that may still need the job; see watchOwners; guarded by Swarm.mu
 
 	ctx      context.Context // ended by Unstage and by shutdown
 	cancel   context.CancelCauseFunc
@@ -39,7 +38,7 @@ type Job struct {
 	ending   await.Mutex           // held while the consumer releases the image
 	stalled  atomic.Pointer[error] // see Stalled
 
-	awaitsHolder atomic.Bool // true while the job is blocked in awaitHolder
+	awaitsOwner atomic.Bool // true while the job is blocked in awaitOwner
 
 	request    *request
 	resolution *resolve.Resolution
@@ -51,7 +50,7 @@ type Job struct {
 	donors     *donors
 	seeds      *outsideSeeds
 	metadata   savedMetadata
-	leases     *leases // nil unless this node is a seed outside the job
+	seedLeases *seedLeases // nil unless this node is a seed outside the job
 }
 
 func (sw *Swarm) newJob(id string, q resolve.Request) *Job {
@@ -63,7 +62,7 @@ func (sw *Swarm) newJob(id string, q resolve.Request) *Job {
 	j.space, j.pacer, j.donors, j.seeds = &space{job: j}, &pacer{job: j, grace: startup.NewGrace()}, &donors{job: j}, &outsideSeeds{job: j}
 	j.renewal = &renewal{job: j}
 	if j.traits().Delegated {
-		j.leases = newLeases()
+		j.seedLeases = newSeedLeases()
 	}
 	j.resolution.OriginWait = &j.Progress.Resolving
 	j.resolution.OnFailover = func(cause error) {
@@ -120,8 +119,8 @@ func (j *Job) inUse() bool { return j.Progress.State().Mount != "" }
 func (j *Job) hasReaders() bool { return j.inUse() || j.traits().Leased }
 
 // isReady reports whether the job's remaining work is background work. That is the case once the job has reached the requested state, and
-// also while the job is blocked in awaitHolder.
-func (j *Job) isReady() bool { return j.Progress.Done() || j.awaitsHolder.Load() }
+// also while the job is blocked in awaitOwner.
+func (j *Job) isReady() bool { return j.Progress.Done() || j.awaitsOwner.Load() }
 
 // retriesDownload reports whether a failed download is tried again instead of failing the job: the user already has the
 // image, or the job's own nodes decide how long to wait.

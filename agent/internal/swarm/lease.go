@@ -66,8 +66,8 @@ func (sw *Swarm) lease(ctx context.Context, c control.Caller, request resolve.Re
 	// A peer normally ends the job when its own lease ends, but a peer that runs no task never has a lease. Tell those peers to end the job
 	// now. Otherwise, agents up to release 0.2.0 would keep the job for an hour.
 	if len(request.Hosts) <= cluster.TreeAbove {
-		unheld := unstageRequest{Job: j.ID, UID: int64(request.UID), Unclaimed: true}
-		sw.Go(func() { sw.unstageAt(sw.ctx, sw.Node.Others(request.Hosts), unheld, sw.o.Ask) })
+		unowned := unstageRequest{Job: j.ID, UID: int64(request.UID), Unclaimed: true}
+		sw.Go(func() { sw.unstageAt(sw.ctx, sw.Node.Others(request.Hosts), unowned, sw.o.Ask) })
 	}
 	return err
 }

@@ -37,6 +37,8 @@ type Consumer interface {
 	Complete(context.Context)
 	// SyncCredentials is called when the job has other credentials, or may no longer need any.
 	SyncCredentials()
+	// Mounts lists where the image is mounted.
+	Mounts() []string
 	// Lost reports whether programs can no longer reach a delivered image.
 	Lost() bool
 	// Release takes the image away, and reports whether a program was still using it. With keepIdle, it may stay as an idle
@@ -66,6 +68,7 @@ func (noConsumer) Prepare(context.Context)                     {}
 func (noConsumer) Deliver(context.Context, origin.Image) error { return nil }
 func (noConsumer) Complete(context.Context)                    {}
 func (noConsumer) SyncCredentials()                            {}
+func (noConsumer) Mounts() []string                            { return nil }
 func (noConsumer) Lost() bool                                  { return false }
 func (noConsumer) Release(bool) (bool, error)                  { return false, nil }
 func (noConsumer) Forget()                                     {}

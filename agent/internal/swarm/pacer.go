@@ -55,7 +55,7 @@ func (p *pacer) state() policy.State {
 		StillLoading:  tasksAge < startup.MaxPeriod && isWithin(p.lastMiss.Load(), startup.Period),
 		TasksAreNew:   tasksAge < startup.Period,
 		MountBlocked:  p.needed.Load(),
-		SeedAwaited:   j.leases != nil && j.leases.awaited(),
+		SeedAwaited:   j.seedLeases != nil && j.seedLeases.awaited(),
 		TasksRunning:  j.swarm.Tasks.busy(),
 		FetchOn:       o.FetchOn,
 		RebuildsIndex: o.Trust == indexer.TrustSelf,

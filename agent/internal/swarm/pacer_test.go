@@ -61,7 +61,7 @@ func newIdleJob(t *testing.T, q resolve.Request, situation string) *Job {
 		j.pacer.rawMiss.Store(new(time.Now().Add(time.Hour)))
 	}
 	if is("nobody-waits") {
-		j.leases.update("there", seedLease{})
+		j.seedLeases.update("there", seedLease{})
 	}
 	if is("missed") {
 		j.pacer.noteMiss(layer.Digest, false)

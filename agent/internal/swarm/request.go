@@ -3,10 +3,12 @@ package swarm
 import (
 	"cmp"
 	"maps"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/procuse"
 	"github.com/muster-hpc/muster/agent/internal/swarm/progress"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -16,15 +18,18 @@ import (
 // A request is what is wanted of a job. Later requests with the same ID are merged into it.
 type request struct {
 	claimed chan struct{} // closed by the first real request
-	held    chan struct{} // closed once a request arrives from a caller that will later release the job on this node; see held.go
+	owned   chan struct{} // closed when the job gets an owner
 	timeout *time.Timer
 
 	mu      sync.Mutex
 	current resolve.Request
+	owner   jobOwner
+	asked   time.Time         // of the latest request that has an owner
+	callers []procuse.Process // local processes that have asked for a job that may give way
 }
 
 func newRequest(q resolve.Request) *request {
-	return &request{claimed: make(chan struct{}), held: make(chan struct{}), timeout: time.NewTimer(q.Limit()), current: q}
+	return &request{claimed: make(chan struct{}), owned: make(chan struct{}), timeout: time.NewTimer(q.Limit()), current: q}
 }
 
 func (r *request) get() resolve.Request {
@@ -42,7 +47,7 @@ func (r *request) merge(q resolve.Request, state *progress.Tracker) {
 		return
 	case !await.Closed(r.claimed):
 		q.Array = cmp.Or(q.Array, r.current.Array) // a node's hooks may not know it
-		// Keep the original Delegation. A job cannot become delegated later, because Job.leases is allocated only when the job is created.
+		// Keep the original Delegation. A job cannot become delegated later, because Job.seedLeases is allocated only when the job is created.
 		q.Delegation = r.current.Delegation
 		r.current = q
 		close(r.claimed)
@@ -58,14 +63,50 @@ func (r *request) merge(q resolve.Request, state *progress.Tracker) {
 	})
 }
 
-// hold marks the job as held. It restarts the staging timeout, because nobody was waiting for the job on this node until now.
-func (r *request) hold(q resolve.Request) {
+// own gives the job an owner. The first one restarts the staging timeout, because nobody was waiting for the job on this node until now.
+// If a later request has another owner, the job is no longer one that gives way.
+func (r *request) own(owner jobOwner, q resolve.Request) {
+	if owner == unowned {
+		return
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if !await.Closed(r.held) {
+	switch r.owner {
+	case unowned:
+		r.owner = owner
 		r.timeout.Reset(q.Limit())
-		close(r.held)
+		close(r.owned)
+	case ownedByStep, ownedByUser:
+		if owner != r.owner {
+			r.owner = ownedByJob
+		}
 	}
+	r.asked = time.Now()
+	r.current.Within, r.current.StagedOn = cmp.Or(q.Within, r.current.Within), q.StagedOn
+	if r.owner == ownedByStep || r.owner == ownedByUser {
+		r.callers = slices.DeleteFunc(r.callers, procuse.Process.HasExited)
+		if caller, ok := procuse.Find(q.CallerPID); ok && !slices.Contains(r.callers, caller) {
+			r.callers = append(r.callers, caller)
+		}
+	}
+}
+
+func (r *request) getOwner() jobOwner {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.owner
+}
+
+func (r *request) lastAsked() time.Time {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.asked
+}
+
+func (r *request) hasLiveCaller() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.ContainsFunc(r.callers, func(p procuse.Process) bool { return !p.HasExited() })
 }
 
 // reach records a readiness level, and reports whether that is the one wanted.

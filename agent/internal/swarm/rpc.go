@@ -58,6 +58,7 @@ func (sw *Swarm) handle() {
 	peer.Handle(s, seedLeaseRPC, sw.handleSeedLease)
 	sw.handleTrees()
 	peer.Handle(s, stateRPC, sw.handleState)
+	peer.Handle(s, neededRPC, sw.handleNeeded)
 	peer.Handle(s, unstageRPC, sw.handleUnstage)
 	peer.Handle(s, stageRPC, func(_ context.Context, from string, q resolve.Request) (struct{}, error) {
 		return struct{}{}, sw.stageFor(from, q)
@@ -154,7 +155,7 @@ func (sw *Swarm) handleState(ctx context.Context, from string, q stateRequest) (
 		var changed <-chan struct{}
 		if r.State, r.Version, changed = j.Progress.Watch(); r.Version > q.Version && r.State.Done() || await.Chan(poll, changed) != nil {
 			r.Digest, r.Plan = j.resolved()
-			r.DependsOn = sw.presumedHolder(j)
+			r.DependsOn = sw.presumedOwner(j)
 			return r, context.Cause(ctx)
 		}
 	}

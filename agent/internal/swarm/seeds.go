@@ -57,7 +57,7 @@ func (o *outsideSeeds) hold() {
 	seeds, _ := p.OutsideSeeds(resolve.Request{})
 	first, every := policy.SeedRenewals(p.Me, len(p.Nodes))
 	for _, seed := range seeds {
-		h := &leaseHolder{j: j, seed: seed, id: resolve.JobOn(p.Spec, seed.Name), held: first == 0}
+		h := &seedLeaseClient{j: j, seed: seed, id: resolve.JobOn(p.Spec, seed.Name), held: first == 0}
 		j.swarm.Go(func() { h.run(first, every) })
 	}
 }
@@ -75,8 +75,8 @@ func (o *outsideSeeds) explain(err error) error {
 	return err
 }
 
-// A leaseHolder is one node's lease on one seed.
-type leaseHolder struct {
+// A seedLeaseClient is one node's lease on one seed.
+type seedLeaseClient struct {
 	j      *Job
 	seed   peer.Host
 	id     string
@@ -84,7 +84,7 @@ type leaseHolder struct {
 	secret map[string]string // that the seed has from this node
 }
 
-func (h *leaseHolder) run(first, every time.Duration) {
+func (h *seedLeaseClient) run(first, every time.Duration) {
 	j, finished := h.j, h.j.finished
 	defer h.release()
 	for next := time.After(first); ; {
@@ -99,7 +99,7 @@ func (h *leaseHolder) run(first, every time.Duration) {
 		switch s := j.Progress.State(); {
 		case finished == nil && s.Mount == "" && (!j.traits().Leased || j.failed()): // nothing will read the image
 			return
-		case (s.Local || j.awaitsHolder.Load()) && j.Session.HasSelected():
+		case (s.Local || j.awaitsOwner.Load()) && j.Session.HasSelected():
 			h.release()
 		case finished != nil || !j.Session.Complete(): // a mount may also lose data later
 			h.renew(policy.IsAwaited(j.traits().Traits, j.pacer.state()))
@@ -109,7 +109,7 @@ func (h *leaseHolder) run(first, every time.Duration) {
 	}
 }
 
-func (h *leaseHolder) renew(waiting bool) {
+func (h *seedLeaseClient) renew(waiting bool) {
 	j, p, q := h.j, h.j.Plan(), h.j.Request()
 	lease := seedLease{ID: h.id, Waiting: waiting}
 	withRequest := func() {
@@ -138,7 +138,7 @@ func (h *leaseHolder) renew(waiting bool) {
 }
 
 // record keeps what the seed has fetched for reports, since the seed does not.
-func (h *leaseHolder) record(fetched control.Sources) {
+func (h *seedLeaseClient) record(fetched control.Sources) {
 	if fetched.Origin <= h.j.Progress.State().Seeds[h.seed.Name].Origin {
 		return
 	}
@@ -150,7 +150,7 @@ func (h *leaseHolder) record(fetched control.Sources) {
 }
 
 // release gives up the lease, unless the agent is stopping: its successor continues the job.
-func (h *leaseHolder) release() {
+func (h *seedLeaseClient) release() {
 	j := h.j
 	if !h.held {
 		return

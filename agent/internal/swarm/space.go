@@ -4,7 +4,10 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"slices"
 	"strings"
+	"sync/atomic"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/store"
@@ -16,18 +19,67 @@ import (
 // is never read.
 const bytesPerChecksumByte = 1000
 
+// metadataAllowance is what the indexes and the metadata of a small image may take.
+const metadataAllowance = 1 << 20
+
 // A space is a job's room in the cache.
 type space struct {
 	job      *Job
 	reserved *store.Reservation // set by run
+	size     atomic.Int64       // of the image, while it is reserved
 }
 
-// prepareCache repairs the cache, and makes sure that idle images leave room for a new job's metadata.
-func (sw *Swarm) prepareCache() error {
+// prepare repairs the cache, and makes sure that unused images leave room for the job's metadata.
+func (s *space) prepare() error {
+	sw := s.job.swarm
 	for sw.Owner.AnyIdle() && sw.o.Store.Room() < 0 {
 		sw.Owner.RemoveOldestIdle()
 	}
+	s.reclaimWhileFull()
 	return sw.o.Store.Repair()
+}
+
+// yielding lists the jobs whose end may make room for this one.
+func (s *space) yielding() []*Job {
+	j := s.job
+	if !j.Owned() || j.inUse() {
+		return nil
+	}
+	return slices.DeleteFunc(j.swarm.yielding(j.Request()), func(other *Job) bool {
+		own, _ := j.resolved()
+		theirs, _ := other.resolved()
+		mayBeSame := own == "" && other.Request().Image == j.Request().Image
+		return theirs == "" || theirs == own || mayBeSame
+	})
+}
+
+// reclaimWhileFull covers what a reservation does not: metadata, and a disk that is full before the quota is.
+func (s *space) reclaimWhileFull() {
+	sw := s.job.swarm
+	for freed := true; freed && len(s.yielding()) > 0 && sw.o.Store.Room() < 0; {
+		freed = sw.freeIdleSpace() || sw.reclaim(s.yielding(), s.job.Request())
+	}
+}
+
+// reclaimFor ends one job after Reserve has failed with err, and reports whether it did. It ends none if all would not be enough.
+func (s *space) reclaimFor(err error) bool {
+	j := s.job
+	candidates := slices.DeleteFunc(s.yielding(), func(other *Job) bool { return !other.inUse() })
+	var most int64
+	for _, other := range candidates {
+		most += 2*other.Progress.State().Total + metadataAllowance // seekable blobs can double it
+	}
+	if full, ok := errors.AsType[*store.FullError](err); ok && full.Taken+full.Need-most > full.Quota {
+		return false
+	}
+	hasStep := slices.ContainsFunc(candidates, func(other *Job) bool { return other.request.getOwner() == ownedByStep })
+	for began := time.Now(); ; time.Sleep(stepExitWait / 10) {
+		freed := j.swarm.reclaim(candidates, j.Request())
+		if freed || !hasStep || time.Since(began) > stepExitWait {
+			_ = j.swarm.o.Store.Repair() // as in freeIdleSpace
+			return freed
+		}
+	}
 }
 
 // freeIdleSpace removes the oldest idle image, and reports whether there was one.
@@ -59,7 +111,8 @@ func (s *space) reserve() error {
 			p.Spec.Image, p.Size, st.Dir(), j.swarm.o.Name, st.Quota(), store.ErrNoSpace)
 	}
 	t := j.traits()
-	if s.reserved != nil || !j.Claimed() || t.Mounts && !j.Held() || !t.reservesSpace || t.Leased && j.pacer.schedule().OnDemand {
+	awaitsOwner, keepsNoCopy := t.Mounts && !j.Owned(), t.Leased && j.pacer.schedule().OnDemand
+	if s.reserved != nil || !j.Claimed() || !t.reservesSpace || awaitsOwner || keepsNoCopy {
 		return nil
 	}
 	var blobs []ztoc.BlobRef
@@ -70,11 +123,15 @@ func (s *space) reserve() error {
 	}
 	var err error
 	s.reserved, err = st.Reserve(blobs)
-	// Remove idle images until the reservation fits. When there is nothing left to remove, try once more, because another job may just have
+	// Remove unused images until the reservation fits. When there is nothing left to remove, try once more, because another job may just have
 	// freed space.
 	for freed := true; freed && errors.Is(err, store.ErrNoSpace); {
-		freed = j.swarm.freeIdleSpace()
+		freed = j.swarm.freeIdleSpace() || s.reclaimFor(err)
 		s.reserved, err = st.Reserve(blobs)
+	}
+	if err == nil {
+		s.size.Store(p.Size)
+		s.reclaimWhileFull()
 	}
 	// A layer without seek points needs as much again for its seekable blob.
 	for idle := j.swarm.Owner; idle.AnyIdle() && !idle.HasIdle(j.Request().UID, p.Digests) && st.Room() < p.Size; {
@@ -106,7 +163,7 @@ func (s *space) admitPrestage(blobs []ztoc.BlobRef) error {
 // with the job.
 func (s *space) releaseUnused() {
 	if !s.job.hasReaders() {
-		s.reserved.Release()
+		s.release()
 	}
 }
 
@@ -118,12 +175,16 @@ func (s *space) explain(err error) error {
 	_, remedy := errtext.Split(err.Error())
 	switch full := errors.Is(err, store.ErrNoSpace); {
 	case errors.As(err, new(*store.FullError)):
-		return fmt.Errorf("%w; submit the job again when others have ended, or ask an administrator to raise store.quota", err)
+		j.swarm.refused.Store(new(time.Now()))
+		return fmt.Errorf("%w%s; submit the job again when others have ended, or ask an administrator to raise store.quota",
+			err, j.swarm.spaceUsers(j))
 	case full && remedy != "":
 		return err
 	case full || errors.Is(err, fetch.ErrNotKept):
 		j.swarm.Log.Warn("the cache is full", "job", j.ID, "cause", err)
-		return fmt.Errorf("%w %s: its disk or its quota is full; ask an administrator to free space on node %s", store.ErrNoSpace, dir, node)
+		j.swarm.refused.Store(new(time.Now()))
+		return fmt.Errorf("%w %s: its disk or its quota is full%s; ask an administrator to free space on node %s",
+			store.ErrNoSpace, dir, j.swarm.spaceUsers(j), node)
 	case errors.Is(err, fs.ErrNotExist) && strings.Contains(err.Error(), dir):
 		j.swarm.Log.Warn("the cache was deleted during staging", "job", j.ID, "cause", err)
 		return fmt.Errorf("%w %s: it was deleted on node %s while the image was being staged; try again", store.ErrNoSpace, dir, node)
@@ -131,4 +192,7 @@ func (s *space) explain(err error) error {
 	return err
 }
 
-func (s *space) release() { s.reserved.Release() }
+func (s *space) release() {
+	s.reserved.Release()
+	s.size.Store(0)
+}

@@ -19,7 +19,7 @@ import (
 func (j *Job) stage(ctx context.Context) error {
 	j.Progress.Phase("resolve")
 	defer j.space.releaseUnused()
-	if err := j.swarm.prepareCache(); err != nil {
+	if err := j.space.prepare(); err != nil {
 		return err
 	}
 	end := j.Consumer.Begin(ctx)
@@ -137,7 +137,7 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 		err = j.Session.HoldFile(ctx)
 	}
 	if err == nil {
-		err = j.awaitHolder(ctx)
+		err = j.awaitOwner(ctx)
 	}
 	if err == nil {
 		// Call reserve again. If a peer started the job, the first call may have done nothing, because no local user needed the image yet.

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
@@ -53,6 +54,7 @@ type Swarm struct {
 	cancel   context.CancelCauseFunc
 	work     await.Group // of jobs; requests may arrive until the connections are closed
 	draining atomic.Bool
+	refused  atomic.Pointer[time.Time] // when a job last did not fit into the cache
 	// leftCrowd lets this node delay its next announcement of cached layers; see Holdings. It is set when a job ends with an incomplete
 	// download and this node's index in the job is at least cluster.EnoughHolders. The nodes with lower indexes announce the same layers
 	// immediately, which gives peers enough sources.

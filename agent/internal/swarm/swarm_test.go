@@ -282,7 +282,7 @@ func TestSavedMetadataOutlivesTheCache(t *testing.T) {
 }
 
 func TestSeedWorksWhileItHasLeases(t *testing.T) {
-	l := newLeases()
+	l := newSeedLeases()
 	l.begin()
 	for _, step := range []struct {
 		node            string

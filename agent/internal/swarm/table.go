@@ -8,7 +8,6 @@ import (
 	"slices"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/internal/swarm/progress"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/peer"
@@ -47,6 +46,7 @@ func (sw *Swarm) Begin(q resolve.Request) (*Job, error) {
 	if err := sw.clearStale(q.ID()); err != nil {
 		return nil, err
 	}
+	sw.reclaimSlot(q)
 	for {
 		sw.mu.Lock()
 		j := sw.jobs[q.ID()]
@@ -142,39 +142,30 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 		if from == "" {
 			old.startedBy = ""
 		}
-		switch finished, s := await.Closed(old.finished), old.Progress.State(); {
-		case q.Announced && s.Mount != "", old.traits().Delegated:
-			return old, nil
-		case from != "" && s.Phase == control.PhaseFailed && old.Held() && old.traits().Leased:
-			// Do not start a new job in place of the failed job. Swarm.lease is about to clean up, but knows only the failed job, so
-			// nothing would stop the new job.
-			return old, nil
-		case !q.Announced && !old.Claimed() && old.resolution.GaveUp(): // retry with the user's credentials
-		case s.Phase == control.PhaseFailed && (!finished || q.Try != "" && q.Try == old.Request().Try):
-			return old, nil
-		case s.Phase != control.PhaseFailed && (!finished || progress.Satisfies(old.currentState().Ready, q.Ready)):
-			old.request.merge(q, old.Progress)
-			if holds(q, from) {
-				old.request.hold(q)
-			}
-			old.RenewSecret(q)
-			return old, nil
-		}
+	}
+	facts := old.facts()
+	switch admit(facts, q, from) {
+	case admitObserve:
+		return old, nil
+	case admitMerge:
+		old.request.merge(q, old.Progress)
+		old.request.own(ownerOf(q, from), q)
+		old.RenewSecret(q)
+		return old, nil
 	}
 	if sw.draining.Load() || sw.ctx.Err() != nil {
 		return nil, control.Errorf(control.CodeNoAgent, "%v; try again in a moment", errStopped)
 	}
 	if traitsOf(q, sw.Owner).ofThisNode {
-		if err := sw.makeRoom(q.UID, old); err != nil {
+		if err := sw.enforceUserLimit(q.UID, old); err != nil {
 			return nil, err
 		}
 	}
 	j := sw.newJob(q.ID(), q)
 	if !q.Announced {
 		close(j.request.claimed)
-	}
-	if holds(q, from) || !q.Announced && old != nil && old.Held() {
-		j.request.hold(q)
+		j.request.own(ownerOf(q, from), q)
+		j.request.own(facts.owner, q)
 	}
 	if old != nil {
 		if old.inUse() && old.Session != nil {
@@ -192,13 +183,14 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 	return j, nil
 }
 
-// makeRoom enforces maxPerUser, by ending one of the user's failed jobs if possible. The caller holds sw.mu.
-func (sw *Swarm) makeRoom(uid uint32, replaced *Job) error {
+// enforceUserLimit enforces maxPerUser, by ending one of the user's failed jobs if possible. The caller holds sw.mu.
+func (sw *Swarm) enforceUserLimit(uid uint32, replaced *Job) error {
 	n := 0
 	var failed *Job
 	for _, j := range sw.jobs {
 		if j.Request().UID == uid && j != replaced && j.traits().ofThisNode {
-			if n++; !j.evicted && await.Closed(j.finished) && j.failed() {
+			n++
+			if j.state() == stateFailed && !errors.Is(context.Cause(j.ctx), errUnstaged) {
 				failed = j
 			}
 		}
@@ -209,7 +201,7 @@ func (sw *Swarm) makeRoom(uid uint32, replaced *Job) error {
 	if failed == nil {
 		return control.Errorf(control.CodeOther, "uid %d already has %d images on node %s: 'muster unstage' some", uid, n, sw.o.Name)
 	}
-	failed.evicted = true // it stays listed until it has ended, but makes room only once
+	failed.cancel(errUnstaged) // it stays listed until it has ended, but makes room only once
 	sw.Go(func() { _ = sw.End(failed) })
 	return nil
 }
@@ -219,8 +211,8 @@ func (sw *Swarm) start(j *Job, from string) {
 	sw.jobs[j.ID], j.startedBy = j, from
 	sw.Go(j.run)
 	j.noteAsker(from)
-	if !j.Held() {
-		sw.Go(func() { sw.watchHolders(j) })
+	if !j.Owned() {
+		sw.Go(func() { sw.watchOwners(j) })
 	}
 	if j.traits().Delegated {
 		sw.Go(func() { sw.endWhenReleased(j) })

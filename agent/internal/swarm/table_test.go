@@ -14,7 +14,7 @@ import (
 )
 
 // Orders that have failed make room for as many others, also while they take long to end.
-func TestMakeRoom(t *testing.T) {
+func TestUserLimit(t *testing.T) {
 	sw := newSwarm(t, peer.NewMemory(), "n0", nil)
 	sw.mu.Lock()
 	defer sw.mu.Unlock()
@@ -30,7 +30,7 @@ func TestMakeRoom(t *testing.T) {
 		sw.jobs[j.ID] = j
 	}
 	n := 0
-	for n < maxPerUser && sw.makeRoom(user, nil) == nil {
+	for n < maxPerUser && sw.enforceUserLimit(user, nil) == nil {
 		n++
 	}
 	if n != failed {

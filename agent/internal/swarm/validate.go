@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"unicode"
@@ -40,7 +41,7 @@ func (sw *Swarm) RequestOf(ctx context.Context, c control.Caller, q control.Stag
 		}
 		o.UID, o.GID = uint32(q.UID), uint32(max(q.GID, 0))
 	}
-	for _, name := range []string{q.Job, q.Array, q.Platform, q.Revision, q.Step} { // they are kept, sent to all hosts, and shown to root
+	for _, name := range []string{q.Job, q.Array, q.Platform, q.Revision, q.Step, q.Within} { // they are kept, sent to all hosts, and shown to root
 		if len(name) > peer.MaxName || strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsGraphic(r) }) {
 			return o, control.Errorf(control.CodeUsage, "invalid name %.40q: at most %d printable bytes are allowed", name, peer.MaxName)
 		}
@@ -74,7 +75,12 @@ func (sw *Swarm) RequestOf(ctx context.Context, c control.Caller, q control.Stag
 		return o, control.Errorf(control.CodeUsage, "this node, %s, is not among the nodes %s: run the command on a node of the job", sw.o.Name, strings.Join(q.Hosts, ","))
 	}
 	if o.Job == "" {
-		o.Job = "muster-" + store.Key(fmt.Sprint(o.UID) + " " + o.Image + " " + strings.Join(o.Names(), " "))[:10]
+		o.Job = defaultNamePrefix + store.Key(fmt.Sprint(o.UID) + " " + o.Image + " " + strings.Join(o.Names(), " "))[:10]
+	}
+	o.ForStep, o.CallerPID = q.ForStep && q.Here, int(c.PID)
+	isOfSitesProlog := o.UID != c.UID && q.Job != ""
+	if !q.Here && !q.Announce && !isOfSitesProlog {
+		o.StagedOn, o.Within = sw.o.Name, q.Within
 	}
 	// A job with a name of its own keeps its version, and nodes that are asked one by one could disagree.
 	if ref.File != "" && q.Job == "" && q.Revision == "" && !q.Here && !q.Announce {
@@ -82,6 +88,12 @@ func (sw *Swarm) RequestOf(ctx context.Context, c control.Caller, q control.Stag
 	}
 	return o, nil
 }
+
+const defaultNamePrefix = "muster-"
+
+var defaultName = regexp.MustCompile("^" + defaultNamePrefix + "[0-9a-f]{10}$")
+
+func hasDefaultName(q resolve.Request) bool { return defaultName.MatchString(q.Job) }
 
 // maxLookups is the largest job for which a prolog looks up all addresses. Beyond it, only the resolver does.
 const maxLookups = 64

@@ -18,6 +18,7 @@ func TestWire(t *testing.T) {
 	wiretest.RPC(t, stateRPC)
 	wiretest.RPC(t, unstageRPC)
 	wiretest.RPC(t, announceRPC)
+	wiretest.RPC(t, neededRPC)
 	wiretest.RPC(t, seedLeaseRPC)
 	wiretest.Golden(t, "peer-StageTree", map[string]any{
 		"rpc": stageTree, "request": cluster.TreeRequest[json.RawMessage]{Request: []byte("{}"), To: []string{"a"}},

@@ -48,7 +48,7 @@ func (m *Mount) Begin(ctx context.Context) (end func()) {
 }
 
 func (m *Mount) wanted() bool {
-	return m.job.Held() && !m.job.Request().NoMount && m.table.Root != ""
+	return m.job.Owned() && !m.job.Request().NoMount && m.table.Root != ""
 }
 
 // Prepare starts the mount's processes while the last index is being built, which all nodes are waiting for.

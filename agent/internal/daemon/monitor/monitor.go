@@ -29,6 +29,7 @@ type Certificate interface {
 type Load struct {
 	Jobs, Failed int
 	Draining     bool
+	Shortage     string // who has the space that a job was refused; may be empty
 }
 
 // Config is what a Monitor observes.
@@ -137,7 +138,7 @@ func (m *Monitor) Local() control.NodeStatus {
 	ifRecent("read error", activity.LastReadError)
 	ifRecent("cache full", activity.LastFull)
 	ifRecent("HTTP 429 from a registry", events.lastRateLimited)
-	for _, problem := range []string{certificateProblem(m.cfg.Certificate), events.configProblem, events.networkProblem, m.joinProblem()} {
+	for _, problem := range []string{load.Shortage, certificateProblem(m.cfg.Certificate), events.configProblem, events.networkProblem, m.joinProblem()} {
 		if problem != "" {
 			s.Problems = append(s.Problems, problem)
 		}

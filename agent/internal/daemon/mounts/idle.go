@@ -17,6 +17,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/index/reuse"
+	"github.com/muster-hpc/muster/agent/internal/procuse"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/lazyfs"
@@ -29,8 +30,6 @@ const (
 	memoryInterval = 5 * time.Second
 	minFreePercent = 10
 	exitGrace      = 200 * time.Millisecond // for a job's exiting processes to leave the mount
-	// stepRootSource, followed by the mount's minor device number, is the source of a step's root (agent/runtime).
-	stepRootSource = "muster-root-"
 )
 
 // Idle describes the finished job of a mount with a complete image.
@@ -283,7 +282,7 @@ func inUse(dir string, uid uint32) bool {
 		return true
 	}
 	uses := func(m *mountinfo.Info) bool {
-		return m.Major == int(conn.Major) && m.Minor == int(conn.Minor) || m.Source == fmt.Sprint(stepRootSource, conn.Minor)
+		return m.Major == int(conn.Major) && m.Minor == int(conn.Minor) || m.Source == fmt.Sprint(procuse.StepRootSource, conn.Minor)
 	}
 	own, _ := os.Readlink("/proc/self/ns/mnt")
 	seen := map[string]bool{own: true}

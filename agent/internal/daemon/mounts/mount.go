@@ -12,6 +12,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 	"github.com/muster-hpc/muster/lazyfs/tree"
@@ -91,6 +92,16 @@ func (m *Mount) Adopt(id Identity, key string) {
 func (m *Mount) Dir() string {
 	id, _ := m.Identity()
 	return m.t.dir(id.Home)
+}
+
+// Mounts lists the mount points that are mounted, without symbolic links.
+func (m *Mount) Mounts() (dirs []string) {
+	for _, dir := range []string{m.Dir(), m.t.squashfsDir(m.job)} {
+		if m.t.Root != "" && IsMounted(dir) {
+			dirs = append(dirs, filepath.Join(hostpath.Real(filepath.Dir(dir)), filepath.Base(dir)))
+		}
+	}
+	return dirs
 }
 
 // Prepare starts the mount's processes ahead of time. Errors are left for Start to report.

@@ -54,6 +54,11 @@ type Request struct {
 	ForCopy bool        `json:"forCopy,omitempty"`
 	// Here means that the image is requested and released separately on each node, for example by a scheduler's prolog and epilog.
 	Here bool `json:"here,omitempty"`
+	// StagedOn is the node on which a user has run 'muster stage'. It is empty for all other requests.
+	StagedOn  string `json:"stagedOn,omitempty"`
+	Within    string `json:"within,omitempty"` // see control.StageRequest
+	ForStep   bool   `json:"-"`                // see control.StageRequest
+	CallerPID int    `json:"-"`                // of the local process that has made the request
 	// OwnFiles marks the request of a command for which a path means each node's own file. If that is not the resolver's,
 	// the command reads it by itself.
 	OwnFiles bool `json:"ownFiles,omitempty"`

@@ -19,6 +19,7 @@ import (
 type Stager struct {
 	Client   *control.Client
 	ExitCode func(error) int
+	ForStep  bool // see control.StageRequest
 	// SharedDir is true if the image is a shared directory. Each node's mount must then match that node's own view of the directory.
 	// Staging does not wait for an agent to restart, because the job can read the original directory instead.
 	SharedDir bool
@@ -87,6 +88,7 @@ func (a Stager) request(ctx context.Context, j jobhooks.Job, secret map[string]s
 		Job: j.Stage(), Image: j.Image, Hosts: j.Hosts, Ready: j.Ready, UID: int64(j.UID), GID: int64(j.GID),
 		Here: true, Secret: secret, Revision: j.Revision, OwnFiles: a.SharedDir, Step: a.Step, Waited: time.Since(a.Since),
 	}
+	q.ForStep = a.ForStep
 	report, err := a.Client.Stage(ctx, q, func(e control.StageEvent) {
 		for _, h := range e.Hosts {
 			o.Mount, o.Ready, o.Offline, o.Fallback = h.Mount, h.Ready, h.Offline, h.Fallback

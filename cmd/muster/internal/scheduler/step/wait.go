@@ -130,6 +130,7 @@ func (r *Hooks) stageAsUser(ctx context.Context, s *step, j jobhooks.Job) (strin
 	stager := r.stager
 	stager.SharedDir, stager.Step, stager.Since = s.forShared, s.Number, time.Now()
 	var o jobhooks.Outcome
+	stager.ForStep = s.Options.Name == "" && !s.forShared // a named container outlives its step
 	job.RetryOutage(ctx, func() bool {
 		var secret map[string]string
 		withEnv(s.Environ, func() { secret, err = r.Credentials(ctx, ref) }) // credential files and helpers may use any variable

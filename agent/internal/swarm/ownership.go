@@ -12,41 +12,35 @@ import (
 	"github.com/muster-hpc/muster/peer"
 )
 
-// A job is held on a node if somebody will release it there: an epilog, the end of a lease, or 'muster unstage'.
+// A job is owned on a node if somebody will release it there: an epilog, the end of a lease, or 'muster unstage'.
 //
 // A peer can also start a job on this node, to have the image resolved or downloaded. A local request may never follow: the job may be
-// cancelled first, or run no task here. So a job that is not held mounts nothing, and ends once no peer holds it either.
+// cancelled first, or run no task here. So a job that is not owned mounts nothing, and ends once no peer owns it either.
 
 const (
-	// holderPoll is how often a node that does not hold a job checks whether a peer still holds it. For a large job, the interval grows to
-	// holderPollShare times the number of nodes, which limits the total request rate.
-	holderPoll      = 2 * time.Second
-	holderPollShare = 10 * time.Millisecond
+	// ownerPoll is how often a node that does not own a job checks whether a peer still owns it. For a large job, the interval grows to
+	// ownerPollShare times the number of nodes, which limits the total request rate.
+	ownerPoll      = 2 * time.Second
+	ownerPollShare = 10 * time.Millisecond
 	// maxAskers bounds Job.askers.
 	maxAskers = 64
 )
 
-// holds reports whether q causes its job to be held on this node. The from parameter names the peer that sent q, and is empty for a
-// local request.
-func holds(q resolve.Request, from string) bool {
-	return !q.Announced && (from == "" || q.Delegation != "" || !q.Here && !q.Leased)
-}
+// Owned reports whether somebody will release the job on this node.
+func (j *Job) Owned() bool { return await.Closed(j.request.owned) }
 
-// Held reports whether somebody will release the job on this node.
-func (j *Job) Held() bool { return await.Closed(j.request.held) }
-
-// awaitHolder delays mounting until the job is held. The wait has no timeout, because this node may be the job's resolver: nodes
+// awaitOwner delays mounting until the job is owned. The wait has no timeout, because this node may be the job's resolver: nodes
 // that start much later must still get the same version of the image.
-func (j *Job) awaitHolder(ctx context.Context) error {
+func (j *Job) awaitOwner(ctx context.Context) error {
 	if !j.traits().Mounts {
 		return nil
 	}
-	j.awaitsHolder.Store(true)
-	defer j.awaitsHolder.Store(false)
-	return await.Chan(ctx, j.request.held)
+	j.awaitsOwner.Store(true)
+	defer j.awaitsOwner.Store(false)
+	return await.Chan(ctx, j.request.owned)
 }
 
-// noteAsker records a peer that may hold the job. The caller holds Swarm.mu.
+// noteAsker records a peer that may own the job. The caller holds Swarm.mu.
 func (j *Job) noteAsker(name string) {
 	if name != "" && name != j.swarm.o.Name && len(j.askers) < maxAskers && !slices.Contains(j.askers, name) {
 		j.askers = append(j.askers, name)
@@ -57,11 +51,11 @@ func (j *Job) noteAsker(name string) {
 // ends when the scheduler withdraws it. The caller holds Swarm.mu.
 func (j *Job) dependsOnPeers() bool {
 	isAnnounced := !j.Claimed() && (j.startedBy == "" || j.Request().Announced)
-	return !j.Held() && !isAnnounced
+	return !j.Owned() && !isAnnounced
 }
 
-// presumedHolder returns the peer that a job depends on, or "" if it depends on none.
-func (sw *Swarm) presumedHolder(j *Job) string {
+// presumedOwner returns the peer that a job depends on, or "" if it depends on none.
+func (sw *Swarm) presumedOwner(j *Job) string {
 	sw.mu.Lock()
 	defer sw.mu.Unlock()
 	if !j.dependsOnPeers() || len(j.askers) == 0 {
@@ -70,22 +64,22 @@ func (sw *Swarm) presumedHolder(j *Job) string {
 	return j.askers[0]
 }
 
-// watchHolders ends a job when none of the peers that have asked for it holds it. It returns once the job is held on this node.
-// A peer that does not answer may be restarting, so it counts as a holder for endedTTL.
-func (sw *Swarm) watchHolders(j *Job) {
-	every, lastSeen := max(holderPoll, time.Duration(len(j.Request().Hosts))*holderPollShare), time.Now()
-	for await.Sleep(j.ctx, every) == nil && !j.Held() {
-		if sw.findHolder(j, time.Since(lastSeen) < endedTTL+every) {
+// watchOwners ends a job when none of the peers that have asked for it owns it. It returns once the job is owned on this node.
+// A peer that does not answer may be restarting, so it counts as an owner for endedTTL.
+func (sw *Swarm) watchOwners(j *Job) {
+	every, lastSeen := max(ownerPoll, time.Duration(len(j.Request().Hosts))*ownerPollShare), time.Now()
+	for await.Sleep(j.ctx, every) == nil && !j.Owned() {
+		if sw.findOwner(j, time.Since(lastSeen) < endedTTL+every) {
 			lastSeen = time.Now()
 		}
 	}
 }
 
-// findHolder looks for a peer that holds the job. It returns false only if patient is true and a peer does not answer, which stops the
-// search. If no peer holds the job, replaceAsker ends it.
-func (sw *Swarm) findHolder(j *Job, patient bool) bool {
+// findOwner looks for a peer that owns the job. It returns false only if patient is true and a peer does not answer, which stops the
+// search. If no peer owns the job, replaceAsker ends it.
+func (sw *Swarm) findOwner(j *Job, patient bool) bool {
 	asked := map[string]bool{}
-	for name := sw.presumedHolder(j); name != "" && j.ctx.Err() == nil; name = sw.presumedHolder(j) {
+	for name := sw.presumedOwner(j); name != "" && j.ctx.Err() == nil; name = sw.presumedOwner(j) {
 		asked[name] = true
 		state, err := sw.stateAt(j, name)
 		if err == nil && state.DependsOn == "" {
@@ -123,21 +117,21 @@ func (sw *Swarm) replaceAsker(j *Job, next string) {
 	defer sw.mu.Unlock()
 	j.askers = j.askers[1:]
 	j.noteAsker(next)
-	if len(j.askers) == 0 && j.dependsOnPeers() && sw.discardUnlessHeld(j) {
+	if len(j.askers) == 0 && j.dependsOnPeers() && sw.discardUnlessOwned(j) {
 		sw.ends.add(j.ID, endAbandoned)
 	}
 }
 
-// drop ends a job unless it is held. A job that is not held has no mount to remove.
+// drop ends a job unless it is owned. A job that is not owned has no mount to remove.
 func (sw *Swarm) drop(j *Job) (dropped bool) {
 	sw.mu.Lock()
 	defer sw.mu.Unlock()
-	return sw.discardUnlessHeld(j)
+	return sw.discardUnlessOwned(j)
 }
 
-// discardUnlessHeld is like drop, but the caller must hold sw.mu.
-func (sw *Swarm) discardUnlessHeld(j *Job) bool {
-	if j.Held() || sw.jobs[j.ID] != j {
+// discardUnlessOwned is like drop, but the caller must hold sw.mu.
+func (sw *Swarm) discardUnlessOwned(j *Job) bool {
+	if j.Owned() || sw.jobs[j.ID] != j {
 		return false
 	}
 	// A stopped swarm cannot release a job in the background, so the job stays in the table for Close.

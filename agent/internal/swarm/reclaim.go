@@ -1,0 +1,121 @@
+package swarm
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/internal/procuse"
+	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
+	"github.com/muster-hpc/muster/peer"
+)
+
+// When space is short, a job that nobody needs is ended for one that is starting:
+//
+//   - What 'muster unstage' has not ended gives way to anybody, unless the scheduler's job that has staged it is still running.
+//   - The image of a finished step gives way to the other steps of its job.
+//
+// Neither does while a process uses the mount, or the process that has asked for it is alive.
+
+const (
+	// namedGrace protects what was staged with a job name outside any known scheduler. The name stands for a job that may be starting.
+	namedGrace = time.Hour
+	// stepExitWait is how long a step waits for the processes of the previous one to exit.
+	stepExitWait = 2 * time.Second
+)
+
+// neededRPC asks the node on which 'muster stage' was run whether the job with an ID is still needed there.
+var neededRPC = peer.Question[string, bool]{Name: "Needed"}
+
+// mayYield reports whether a job with this owner and request, last asked for so long ago, may give way to the request next.
+func mayYield(owner jobOwner, q resolve.Request, age time.Duration, next resolve.Request) bool {
+	switch {
+	case next.Job == prestageJob || next.Delegation != "":
+		return false
+	case owner == ownedByStep:
+		return q.UID == next.UID && (q.Job == next.Job || q.Job == next.Within)
+	case owner == ownedByUser:
+		return hasDefaultName(q) || q.Within != "" || age > namedGrace
+	}
+	return false
+}
+
+// yielding lists the jobs that may give way to a request, the least recently requested first.
+func (sw *Swarm) yielding(next resolve.Request) []*Job {
+	jobs := slices.DeleteFunc(sw.Jobs(), func(j *Job) bool {
+		age := time.Since(j.request.lastAsked())
+		return j.ID == next.ID() || !j.Progress.State().Done() || !mayYield(j.request.getOwner(), j.Request(), age, next)
+	})
+	slices.SortFunc(jobs, func(a, b *Job) int { return a.request.lastAsked().Compare(b.request.lastAsked()) })
+	return jobs
+}
+
+// CanFreeSpace reports whether the next job may find images that give way to it.
+func (sw *Swarm) CanFreeSpace() bool {
+	return sw.Owner.AnyIdle() || slices.ContainsFunc(sw.yielding(resolve.Request{}), func(j *Job) bool { return j.inUse() && !j.isNeededHere() })
+}
+
+// reclaim ends the first of some yielding jobs that nobody needs, and reports whether there was one.
+func (sw *Swarm) reclaim(candidates []*Job, next resolve.Request) bool {
+	for _, j := range candidates {
+		asked := j.request.lastAsked()
+		if j.isNeededHere() || j.isNeededByStarter() {
+			continue
+		}
+		sw.mu.Lock() // a request that has been merged into the job must not lose it
+		isUnchanged := j.request.lastAsked().Equal(asked)
+		if isUnchanged {
+			j.cancel(errUnstaged)
+		}
+		sw.mu.Unlock()
+		if !isUnchanged {
+			continue
+		}
+		sw.Log.Audit("unstage", "job", j.Request().Job, "uid", j.Request().UID, "cause", "unused, and job "+next.Job+" needs the space")
+		if err := sw.End(j); err == nil {
+			return true
+		}
+	}
+	return false
+}
+
+// reclaimSlot keeps a user's forgotten stages from using up maxPerUser for that user's jobs.
+func (sw *Swarm) reclaimSlot(q resolve.Request) {
+	isOthers := func(j *Job) bool { return j.Request().UID != q.UID }
+	if q.UID != 0 && q.StagedOn == "" && sw.Job(q.ID()) == nil && len(slices.DeleteFunc(sw.Jobs(), isOthers)) >= maxPerUser {
+		sw.reclaim(slices.DeleteFunc(sw.yielding(q), isOthers), q)
+	}
+}
+
+func (j *Job) isNeededHere() bool {
+	q, sw := j.Request(), j.swarm
+	if j.request.getOwner() == ownedByUser && (sw.isRunning(q.Job, q.UID) || sw.isRunning(q.Within, q.UID)) {
+		return true
+	}
+	return j.request.hasLiveCaller() || procuse.Any(j.ctx, procuse.Query{UID: q.UID, Job: q.Within, Mounts: j.Consumer.Mounts()})
+}
+
+// isRunning reports whether a scheduler's hooks have begun a job on this node, and not ended it.
+func (sw *Swarm) isRunning(name string, uid uint32) bool {
+	isOfHook := func(j *Job) bool { return j.Owned() && j.Request().Here }
+	return name != "" && (sw.Tasks.Running(name) || slices.ContainsFunc(sw.JobsOf(name, int64(uid)), isOfHook))
+}
+
+// isNeededByStarter asks the node that has started the job: between two steps, a scheduler's job has no process on its other nodes.
+func (j *Job) isNeededByStarter() bool {
+	sw, q := j.swarm, j.Request()
+	i := slices.IndexFunc(q.Hosts, func(h peer.Host) bool { return h.Name == q.StagedOn })
+	if i < 0 || q.StagedOn == sw.o.Name {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(j.ctx, sw.o.Ask)
+	defer cancel()
+	needed, _ := cluster.Ask(ctx, sw.Node, q.Hosts[i], neededRPC, j.ID) // a node that is down runs no job
+	return needed
+}
+
+func (sw *Swarm) handleNeeded(_ context.Context, from, id string) (bool, error) {
+	j := sw.Job(id)
+	return j != nil && j.Request().Has(from) && j.isNeededHere(), nil
+}

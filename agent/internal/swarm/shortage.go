@@ -1,0 +1,46 @@
+package swarm
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+)
+
+const (
+	shortageTTL   = 15 * time.Minute // how long a refusal counts as a problem
+	maxNamedUsers = 3
+)
+
+// Shortage says who has the cache's space, if a job was recently refused for lack of it. Otherwise it is empty.
+func (sw *Swarm) Shortage() string {
+	at := sw.refused.Load()
+	if at == nil || time.Since(*at) > shortageTTL {
+		return ""
+	}
+	return fmt.Sprintf("no space for a job %v ago%s", time.Since(*at).Round(time.Second), sw.spaceUsers(nil))
+}
+
+// spaceUsers names the largest jobs other than except, and counts the pins, in parentheses after a blank. Any user may see the
+// result, so it names no image.
+func (sw *Swarm) spaceUsers(except *Job) string {
+	jobs := slices.DeleteFunc(sw.Jobs(), func(j *Job) bool { return j == except || j.space.size.Load() == 0 })
+	slices.SortFunc(jobs, func(a, b *Job) int {
+		return cmp.Or(cmp.Compare(b.space.size.Load(), a.space.size.Load()), cmp.Compare(a.ID, b.ID))
+	})
+	var parts []string
+	for _, j := range jobs[:min(len(jobs), maxNamedUsers)] {
+		parts = append(parts, fmt.Sprintf("job %.40s of uid %d has %.1f MB", j.Request().Job, j.Request().UID, float64(j.space.size.Load())/1e6))
+	}
+	if len(jobs) > maxNamedUsers {
+		parts = append(parts, fmt.Sprintf("%d more staged", len(jobs)-maxNamedUsers))
+	}
+	if pins, _ := sw.o.Store.Pins(); len(pins) > 0 {
+		parts = append(parts, fmt.Sprintf("%d pinned", len(pins)))
+	}
+	if len(parts) == 0 {
+		return ""
+	}
+	return " (" + strings.Join(parts, ", ") + ")"
+}
