@@ -10,7 +10,7 @@ store:
   # /var/tmp/muster-UID.
   dir: ""
   # Cache size limit, such as 20GiB or 1.5TB. Unused blobs are evicted first, least recently used first. 0: half of the
-  # free space.
+  # free space; users other than root then also leave a quarter of the disk free after their jobs.
   quota: 0
   # Allow the cache on NFS, Lustre, GPFS and the like. This is slow, and safe only if one node uses the directory.
   allow-network-fs: false
@@ -67,6 +67,11 @@ run:
   # Commands on a single node also get a SIF or squashfs on a shared file system from the node's agent, so that the
   # tasks of an array read it once between them. Leave it off if the file system is fast.
   share-files: false
+
+apptainer:
+  # Behind 'muster activate', convert a mounted image to a SIF in the background. With false, Apptainer's cache holds only
+  # the layers, which is about half, and every start mounts them.
+  convert: true
 
 log:
   # debug, info, warn or error

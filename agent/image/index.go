@@ -9,10 +9,10 @@ import (
 	"strings"
 	"sync/atomic"
 
-	"github.com/muster-hpc/muster/agent/image/internal/memlimit"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/internal/memlimit"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

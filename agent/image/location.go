@@ -7,11 +7,11 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/muster-hpc/muster/agent/image/internal/memlimit"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/index/published"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/internal/memlimit"
 	"github.com/muster-hpc/muster/internal/panics"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/ztoc"

@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/cmd/muster/internal/tools/cache"
 	"github.com/muster-hpc/muster/cmd/muster/internal/userindex"
 	"github.com/muster-hpc/muster/ztoc"
@@ -35,6 +36,8 @@ func (a *app) cacheLs() *cobra.Command {
 			if l.Usage, err = st.Usage(); err != nil {
 				return err
 			}
+			jobRecords, _ := jobswarm.HistoryDir() // empty without a home directory
+			l.FindPlaces(jobRecords)
 			return a.result(l, l.Print)
 		}),
 	}

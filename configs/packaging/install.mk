@@ -47,6 +47,7 @@ uninstall:
 	cd "$(dest)" && rm -rf bin/muster libexec/muster $(patsubst configs/systemd/%,lib/systemd/system/%,$(wildcard configs/systemd/*)) \
 		share/muster share/doc/muster share/man/man1/muster*.1.gz share/bash-completion/completions/muster \
 		share/zsh/site-functions/_muster share/fish/vendor_completions.d/muster.fish
+	@[ -n "$(DESTDIR)" ] || sh configs/packaging/preremove.sh caches
 
 packages: build
 	set -e; for arch in $(ARCHES); do \

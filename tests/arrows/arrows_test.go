@@ -50,6 +50,7 @@ var allowed = map[string]struct {
 	"internal/startup":     {nil, "a rule about time knows no image"},
 	"internal/outage":      {[]string{"agent/origin", "agent/store", "ztoc"}, "it decides which version of an image is used: opening that version is the caller's business"},
 	"internal/cores":       {nil, "it is initialized before the large packages only if it imports none"},
+	"internal/memlimit":    {nil, "it reads limits, and does not know what the memory is for"},
 	"internal/openfiles":   {nil, "it counts descriptors, and opens no image"},
 	"internal/jobenv":      {nil, "it runs before the large packages are initialized, so it imports none"},
 	"internal/hostpath":    {nil, "every package may import it, so it imports none"},

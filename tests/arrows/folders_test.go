@@ -32,7 +32,7 @@ var folders = map[string][]string{
 	"agent/internal/index":  {"reuse", "layerindex published"},
 	"agent/internal/source": {"dirimage filecache", "imagefile userfile"},
 
-	"agent/image/internal":   {"rootfs runtimefiles", "memlimit"},
+	"agent/image/internal":   {"rootfs runtimefiles"},
 	"agent/origin/internal":  {"credentials registriesconf", "conffile"},
 	"agent/runtime/internal": {"cuda ldcache"},
 

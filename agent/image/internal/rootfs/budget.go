@@ -5,7 +5,7 @@ import (
 	"sync"
 	"unsafe"
 
-	"github.com/muster-hpc/muster/agent/image/internal/memlimit"
+	"github.com/muster-hpc/muster/internal/memlimit"
 	"github.com/muster-hpc/muster/ztoc"
 )
 

@@ -11,10 +11,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/muster-hpc/muster/agent/image/internal/memlimit"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/memlimit"
 	"github.com/muster-hpc/muster/lazyfs/tree"
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/ztoc"

@@ -51,6 +51,9 @@ type Config struct {
 		Share        bool   `mapstructure:"share" help:"share pulls through the node's agent or, without one, between a job's tasks over TCP"`
 		ShareFiles   bool   `mapstructure:"share-files" help:"single-node commands also get image files on a shared file system from the node's agent"`
 	} `mapstructure:"run"`
+	Apptainer struct {
+		Convert bool `mapstructure:"convert" help:"behind 'muster activate', convert a mounted image to a SIF in the background"`
+	} `mapstructure:"apptainer"`
 	Log struct {
 		// Level is debug, info, warn or error.
 		Level  string `mapstructure:"level" help:"debug, info, warn or error"`
@@ -131,6 +134,7 @@ func Default() Config {
 	c.Origin.CertsDir = "/etc/containerd/certs.d"
 	c.Index.Use = true
 	c.Run.Share = true
+	c.Apptainer.Convert = true
 	c.Index.Trust = string(agent.TrustTwo)
 	c.Agent.Socket = control.DefaultSocket
 	c.Agent.Mounts = "/run/muster/mounts"

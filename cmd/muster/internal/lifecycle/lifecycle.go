@@ -29,8 +29,8 @@ import (
 type Export interface {
 	// Claim waits for this process's turn to export the image. It reports false if ctx ends first or nothing is left to export.
 	Claim(ctx context.Context) bool
-	// Write exports the image. It is called once, after Claim has reported true.
-	Write()
+	// Write exports the image. It is called once, after Claim has reported true. running ends when the container's program does.
+	Write(running context.Context)
 }
 
 // An Image is an open image with its background work. Its methods must not be called concurrently.
@@ -70,7 +70,7 @@ func (i *Image) Mounted(server *lazyfs.Server) {
 		if isMine {
 			// Delay the export until the container's program has had time to start up, or has exited.
 			_ = await.Sleep(running, startup.Period)
-			i.Export.Write()
+			i.Export.Write(running)
 		}
 	})
 	i.finish = func() {

@@ -138,6 +138,7 @@ func (v conversion) run(ctx context.Context, notes io.Writer) error {
 		cmd.Stdout = os.Stderr
 	}
 	if v.Background {
+		cmd.WaitDelay = time.Second // the job may need its memory
 		// Set GOMAXPROCS in the environment. Otherwise the child would start its threads before it has read its limits.
 		cmd.Env = append(os.Environ(), fmt.Sprint("GOMAXPROCS=", min(backgroundLimits.Cores, runtime.GOMAXPROCS(0))))
 	}
@@ -175,6 +176,9 @@ func Convert(ctx context.Context, opener open.Opener, argument string, notes io.
 		opener.Config.UsePrivateStore(v.Output + ".layers")
 		defer os.RemoveAll(opener.Config.Store.Dir)
 		err = v.write(ctx, opener, notes)
+	}
+	if v.Background {
+		v.Source.Entry.Cache.NoteFailure(err)
 	}
 	if err != nil {
 		removePartial(v.Output)

@@ -6,12 +6,15 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
+	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/internal/memlimit"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -20,12 +23,14 @@ import (
 //
 // An export implements lifecycle.Export.
 type export struct {
-	ctx     context.Context // cancelling ctx stops the export, but not the mount
-	source  source
-	store   *store.Store
-	launch  launch.Launch
-	arrived arrivals
-	img     *image.Image // set by export.opened
+	ctx      context.Context // cancelling ctx stops the export, but not the mount
+	source   source
+	store    *store.Store
+	launch   launch.Launch
+	arrived  arrivals
+	img      *image.Image // set by export.opened
+	openedAt time.Time
+	converts bool // whether a SIF follows the layers
 	// follower is set only if this mount started while another process held the lock and was still downloading the image.
 	follower *follower
 
@@ -85,7 +90,7 @@ func (e *export) awaitOpened(ctx context.Context) {
 // unblocks other jobs in awaitOpened. It is called before the container starts, because the job may end at any time once the container
 // runs.
 func (e *export) opened(img *image.Image) {
-	e.img = img
+	e.img, e.openedAt = img, time.Now()
 	s := e.source
 	if !s.hasEntry() {
 		return
@@ -124,15 +129,41 @@ func (e *export) Claim(ctx context.Context) bool {
 
 // Write implements lifecycle.Export. It fetches the rest of the image from the same source as the mount, which may be the agent or
 // other nodes.
-func (e *export) Write() {
+func (e *export) Write(running context.Context) {
 	err := e.commitLayers(false)
-	if err == nil && isDocker(e.source.URI) {
+	isDue := err == nil && e.converts
+	if isDue && e.launch.Job != "" {
+		isDue = e.awaitLongJob(running)
+	}
+	if isDue {
 		err = e.convert()
 	}
-	if err != nil && e.lock.Context().Err() == nil {
+	switch cache := e.source.Entry.Cache; {
+	case err == nil, e.lock.Context().Err() != nil, errors.Is(err, apptainer.ErrWasFull):
+	case cache.WasFull():
+		slog.Warn("Apptainer's cache has reached a quota, so jobs no longer add to it in the background", "dir", cache, "cause", err,
+			"next", "run 'apptainer cache clean', or move it with APPTAINER_CACHEDIR")
+	default:
 		slog.Warn("cannot add the image to Apptainer's cache", "image", e.source.URI, "cause", err)
 	}
 	e.end(err)
+}
+
+// awaitLongJob waits until the container has run for jobConversionDelay, and reports whether this process is then to convert the image.
+// It releases the lock meanwhile, so that a command that needs the SIF does not wait.
+func (e *export) awaitLongJob(running context.Context) bool {
+	e.end(nil)
+	_ = await.Sleep(running, jobConversionDelay-time.Since(e.openedAt))
+	entry := e.source.Entry
+	if running.Err() != nil || !entry.HasRecord() { // without the record, the cache was cleaned
+		return false
+	}
+	lock, err := entry.TryLock(e.ctx)
+	if errors.Is(err, apptainer.ErrLocked) {
+		lock, err = entry.LockUnless(e.ctx, func() bool { return running.Err() != nil })
+	}
+	e.begin(lock, err)
+	return e.lock == lock
 }
 
 func (e *export) convert() error {
@@ -145,7 +176,10 @@ func (e *export) convert() error {
 		return err
 	}
 	sif := draftOf(e.lock)
-	if err := (conversion{Source: e.source, Output: sif, Background: true}).run(e.lock.Context(), os.Stderr); err != nil {
+	err := withSpareMemory(e.lock.Context(), memlimit.Available, func(ctx context.Context) error {
+		return conversion{Source: e.source, Output: sif, Background: true}.run(ctx, os.Stderr)
+	})
+	if err != nil {
 		return err
 	}
 	return e.lock.Commit(sif)
@@ -157,9 +191,10 @@ func (e *export) end(failure error) {
 	if e.lock == nil {
 		return
 	}
-	concernsThisJob := errors.Is(failure, store.ErrNoSpace) || errors.Is(failure, context.Canceled) || e.lock.Context().Err() != nil
+	concernsThisJob := errors.Is(failure, store.ErrNoSpace) || errors.Is(failure, errLowMemory) ||
+		errors.Is(failure, context.Canceled) || e.lock.Context().Err() != nil
 	e.layers.stop()
-	if failure == nil || concernsThisJob {
+	if failure == nil || concernsThisJob || errors.Is(failure, apptainer.ErrWasFull) {
 		e.lock.Release()
 	} else {
 		e.lock.Finish()

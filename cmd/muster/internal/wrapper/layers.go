@@ -8,7 +8,6 @@ import (
 	"os"
 	"slices"
 	"sync"
-	"syscall"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/fetch"
@@ -146,8 +145,11 @@ func (w *layerWriter) add(ref ztoc.BlobRef) error {
 
 // giveUpIfFull stops the copying and deletes the unfinished layers if err is ENOSPC or EDQUOT. The job may need the disk space.
 func (w *layerWriter) giveUpIfFull(err error) {
-	if !errors.Is(err, syscall.ENOSPC) && !errors.Is(err, syscall.EDQUOT) {
+	if !apptainer.IsFull(err) {
 		return
+	}
+	if w.inBackground {
+		w.source.Entry.Cache.NoteFailure(err)
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()

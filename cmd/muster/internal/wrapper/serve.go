@@ -66,6 +66,7 @@ func Serve(ctx context.Context, opener open.Opener, args []string, p tree.Presen
 			return nil, storeErr
 		}
 		s.export = newExport(ctx, s.Source, s.store, s.launch)
+		s.export.converts = opener.Config.Apptainer.Convert && isDocker(s.Source.URI)
 		img, err := s.openImage(opening, p, notes)
 		if err != nil {
 			s.export.end(err)
@@ -89,8 +90,8 @@ func Serve(ctx context.Context, opener open.Opener, args []string, p tree.Presen
 	if s.export != nil {
 		s.export.end(nil)
 	}
-	if !s.keepsLayers() {
-		dropLayers(s.store, s.resolved.Digest)
+	if s.resolved.Digest != "" && !s.keepsLayers() {
+		dropLayers(s.store, s.resolved.Digest.Hex())
 	}
 	return err
 }
@@ -127,6 +128,9 @@ func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Wr
 	s.resolved = img.Resolved
 	if !known {
 		markLayers(s.store, s.resolved.Digest)
+	}
+	if s.Source.hasEntry() {
+		dropLeftovers(s.store, s.Source.Entry.Cache, s.resolved.Digest.Hex())
 	}
 	return img, nil
 }

@@ -4,9 +4,12 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"io"
 	"os"
 	"slices"
+	"strings"
 	"syscall"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -27,7 +30,7 @@ func (c *call) storeOnDisk() (string, error) {
 	if st.FS().Memory {
 		return "", fmt.Errorf("%s is in memory", st.Dir())
 	}
-	elsewhere := onOtherDevices(st.Dir(), c.site.Getenv("CACHEDIR")) || onOtherDevices(st.Dir(), c.site.Getenv("TMPDIR"))
+	elsewhere := onOtherDevices(st.Dir(), cmp.Or(string(c.openCache()), c.site.Getenv("CACHEDIR"))) || onOtherDevices(st.Dir(), c.site.Getenv("TMPDIR"))
 	if c.opener.Config.Store.Dir == "" && isInHome(st.Dir()) && elsewhere {
 		return "", fmt.Errorf("%s is in the home directory, and the real program's files are not", st.Dir())
 	}
@@ -48,13 +51,7 @@ func onOtherDevices(a, b string) bool {
 // hasImage reports whether muster's cache has a record of an image.
 func hasImage(st *store.Store, uri string) bool {
 	ref, err := origin.ParseReference(uri)
-	if err != nil {
-		return false
-	}
-	images, _ := st.Images()
-	return slices.ContainsFunc(images, func(im store.Image) bool {
-		return im.Reference == ref.String() || slices.Contains(im.Aliases, ref.String())
-	})
+	return err == nil && st.HasImage(ref.String())
 }
 
 func ownedKey(imageKey string) string { return store.Key("mounted by the wrapper " + imageKey) }
@@ -64,34 +61,90 @@ func markLayers(st *store.Store, manifest ztoc.Digest) {
 	_ = st.PutBytes(store.KindRef, ownedKey(manifest.Hex()), []byte("1")) // without it, the image stays until it is evicted
 }
 
-// dropLayers removes marked images that nothing uses: those with the given manifests, or else all.
-func dropLayers(st *store.Store, manifests ...ztoc.Digest) {
-	images, _ := st.List()
-	for _, im := range images {
-		chosen := len(manifests) == 0 || slices.ContainsFunc(manifests, func(d ztoc.Digest) bool { return d.Hex() == im.Key })
-		if chosen && !im.InUse && !im.Pinned && st.Has(store.KindRef, ownedKey(im.Key)) {
-			_, _ = st.Remove(im.Key)
-			_ = st.Delete(store.KindRef, ownedKey(im.Key))
-		}
+// dropLayers removes an image that is marked and unused. It reports false if a marked image stays.
+func dropLayers(st *store.Store, imageKey string) bool {
+	if !st.Has(store.KindRef, ownedKey(imageKey)) {
+		return true
 	}
+	gone := st.RemoveUnused(imageKey)
+	if gone {
+		_ = st.Delete(store.KindRef, ownedKey(imageKey))
+	}
+	return gone
 }
 
-// dropMountedLayers is called once an image has been converted to a SIF. If a process was killed while it had the image mounted, data may
+const (
+	// mountedKey names the list of the images that were last mounted on this node, and may still be in muster's cache.
+	mountedKey = "mounted-by-the-wrapper"
+	// maxMounted bounds that list. Older images stay until they are evicted.
+	maxMounted = 32
+)
+
+// dropLeftovers removes the images that killed jobs have left on this node, if Apptainer's cache has their layers. It lists the image
+// that is being mounted, if any, for a later start to do the same.
+func dropLeftovers(st *store.Store, cache apptainer.Cache, mounting string) {
+	if mounting == "" && !st.Has(store.KindRef, mountedKey) {
+		return
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+	defer cancel()
+	unlock := st.Lock(ctx, mountedKey)
+	defer unlock()
+	var listed []byte
+	if f, err := st.Get(store.KindRef, mountedKey); err == nil {
+		listed, _ = io.ReadAll(f)
+		_ = f.Close()
+	}
+	kept := strings.Fields(mounting)
+	for key := range strings.FieldsSeq(string(listed)) {
+		im, err := st.Image(key)
+		if err != nil || key == mounting {
+			continue
+		}
+		gone := false
+		if hasLayers(cache, st, im) {
+			gone = dropLayers(st, key)
+		}
+		if !gone && len(kept) < maxMounted {
+			kept = append(kept, key)
+		}
+	}
+	if len(kept) == 0 {
+		_ = st.Delete(store.KindRef, mountedKey)
+		return
+	}
+	_ = st.PutBytes(store.KindRef, mountedKey, []byte(strings.Join(kept, "\n")))
+}
+
+// hasLayers goes by the image's manifest if possible, because its record also lists blobs that muster has derived.
+func hasLayers(cache apptainer.Cache, st *store.Store, im store.Image) bool {
+	layers := im.Blobs
+	if img, err := (source{URI: im.Reference, Digest: ztoc.Digest("sha256:" + im.Key)}).cachedIn(st); err == nil {
+		layers = nil
+		for _, l := range img.Layers {
+			layers = append(layers, l.Ref())
+		}
+	}
+	return !slices.ContainsFunc(layers, func(l ztoc.BlobRef) bool { return !cache.HasBlob(l) })
+}
+
+// dropMountedLayers is called once an image has been converted to a SIF. If a process was killed while it had an image mounted, data may
 // be left in muster's cache and in Apptainer's cache. dropMountedLayers removes that data.
 func (c *call) dropMountedLayers(e apptainer.Entry) {
 	r, err := e.Record()
-	if err != nil { // no job has mounted the image
-		return
+	wasMounted := err == nil
+	if wasMounted {
+		e.RemoveUnfinished()
 	}
-	e.RemoveUnfinished()
 	st := openExistingStore(c.opener.Config)
 	if st == nil {
 		return
 	}
 	defer st.Close()
-	if st.Has(store.KindRef, ownedKey(r.Image.Digest.Hex())) {
-		dropLayers(st, r.Image.Digest)
+	if wasMounted {
+		dropLayers(st, r.Image.Digest.Hex())
 	}
+	dropLeftovers(st, e.Cache, "")
 }
 
 // openExistingStore returns muster's cache, or nil if this node has none that can be used.
@@ -105,21 +158,4 @@ func openExistingStore(cfg *config.Config) *store.Store {
 		return nil
 	}
 	return st
-}
-
-// prepareClean does muster's part of "cache clean".
-func (c *call) prepareClean(ctx context.Context) error {
-	if err := cmp.Or(c.readSite(ctx), c.loadConfig()); err != nil {
-		return err
-	}
-	if cache := c.openCache(); cache != "" {
-		cache.StopConversions()
-	}
-	st, err := c.opener.Config.OpenStore()
-	if err != nil {
-		return err
-	}
-	defer st.Close()
-	dropLayers(st)
-	return nil
 }

@@ -80,6 +80,9 @@ func wrap(link string, args []string, version string) int {
 		if errors.Is(err, errPulled) {
 			return 0
 		}
+		if status, ok := errors.AsType[exitStatus](err); ok {
+			return int(status)
+		}
 		explain("running %s unchanged: %v", program, err)
 	}
 	fmt.Fprintf(os.Stderr, "%s: %v\n", name, c.execReal(args))
@@ -109,10 +112,10 @@ func (c *call) announce(what string) {
 	}
 }
 
-// accelerate returns errPulled, or the reason to run the real program unchanged. No container has started by then.
+// accelerate returns errPulled, an exitStatus, or the reason to run the real program unchanged. No container has started by then.
 func (c *call) accelerate(ctx context.Context, args []string) (err error) {
 	if cmdline.CleansCache(args) {
-		return cmp.Or(c.prepareClean(ctx), errors.New("it cleans its own cache"))
+		return cmp.Or(c.clean(ctx, args), errors.New("it cleans its own cache"))
 	}
 	c.Command, err = cmdline.Parse(args)
 	if errors.Is(err, cmdline.ErrNoImage) {

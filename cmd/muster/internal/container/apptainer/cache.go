@@ -97,16 +97,27 @@ func (c Cache) workDir() string { return c.path("blob/muster") }
 // Indexes is the directory of the layer indexes and startup profiles that belong to the cache's layers.
 func (c Cache) Indexes() string { return filepath.Join(c.workDir(), "indexes") }
 
-// CheckRoom returns ENOSPC unless the cache's file system has room for n bytes plus a reserve. The reserve keeps data cached for later
-// jobs from using up space that the running job needs. CheckRoom sees only free space, which does not reflect most disk quotas.
-func (c Cache) CheckRoom(n int64) error {
-	// The reserve includes n/4 because a SIF can be 25% larger than expected.
-	reserve := min(n, 1e9+n/4)
-	var st unix.Statfs_t
-	if unix.Statfs(string(c), &st) != nil || st.Blocks == 0 || uint64(n+reserve) <= st.Bavail*uint64(st.Frsize) {
-		return nil
+// Program names the program whose cache this is.
+func (c Cache) Program() string {
+	if own, _ := (Site{}).cache(); c == own {
+		return "apptainer"
 	}
-	return fmt.Errorf("%d MB would leave too little space in %s: %w", n/1e6, c, unix.ENOSPC)
+	return "singularity"
+}
+
+// WatchCleaning returns a function that reports, once, whether the program has emptied the cache in the meantime.
+func (c Cache) WatchCleaning() (wasCleaned func() bool, _ error) {
+	if c == "" {
+		return nil, errors.New("there is no cache")
+	}
+	probe := filepath.Join(c.workDir(), fmt.Sprint("cleaning-", os.Getpid()))
+	if err := os.Mkdir(probe, 0o700); err != nil { // as at a quota
+		return func() bool {
+			_, err := os.Lstat(c.workDir())
+			return errors.Is(err, fs.ErrNotExist)
+		}, nil
+	}
+	return func() bool { return errors.Is(os.Remove(probe), fs.ErrNotExist) }, nil
 }
 
 // An Entry is the place of one SIF in the cache.

@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"io/fs"
+	mathrand "math/rand/v2"
 	"os"
 	"path/filepath"
 	"slices"
@@ -130,10 +131,11 @@ func (e Entry) tryLock(ctx context.Context, m *monitor) (*Lock, error) {
 		return nil, err
 	}
 	l.beating.Go(l.beat)
-	e.Cache.removeAbandoned(m)
+	examined := append(sampleDirs(e.Cache.workDir()), filepath.Base(e.workDir()))
+	e.Cache.removeAbandoned(m, examined)
 	l.beating.Go(func() {
 		if !m.oneClock && await.Sleep(l.ctx, confirmTimeout) == nil {
-			e.Cache.removeAbandoned(m)
+			e.Cache.removeAbandoned(m, examined)
 		}
 	})
 	// Remove an old attempt's directory. These would otherwise pile up, because short jobs may take the lock thousands of times.
@@ -143,9 +145,29 @@ func (e Entry) tryLock(ctx context.Context, m *monitor) (*Lock, error) {
 	return l, nil
 }
 
-// removeAbandoned deletes the files of dead attempts. Those are common, because a job's end kills its conversion.
-func (c Cache) removeAbandoned(m *monitor) {
-	all, _ := fs.Glob(os.DirFS(c.workDir()), "*/[0-9]*/work/*")
+// maxExamined is how many directories one start examines for leftovers, however many images the cache has.
+const maxExamined = 12
+
+// sampleDirs returns the names of up to maxExamined subdirectories, chosen at random.
+func sampleDirs(dir string) (names []string) {
+	entries, _ := os.ReadDir(dir)
+	for _, i := range mathrand.Perm(len(entries)) {
+		if entries[i].IsDir() && len(names) < maxExamined {
+			names = append(names, entries[i].Name())
+		}
+	}
+	return names
+}
+
+// removeAbandoned deletes the files of some entries' dead attempts. Those are common, because a job's end kills its conversion.
+func (c Cache) removeAbandoned(m *monitor, entries []string) {
+	var all []string
+	for _, entry := range entries {
+		if entry != filepath.Base(c.Aliases()) && entry != filepath.Base(c.Indexes()) && entry != filepath.Base(c.partialsDir()) {
+			found, _ := fs.Glob(os.DirFS(c.workDir()), entry+"/[0-9]*/work/*")
+			all = append(all, found...)
+		}
+	}
 	all = slices.DeleteFunc(all, func(files string) bool { return !m.isDead(filepath.Join(c.workDir(), files, "../..")) })
 	for _, files := range all {
 		_ = os.RemoveAll(filepath.Join(c.workDir(), files))

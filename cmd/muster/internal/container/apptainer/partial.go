@@ -367,10 +367,14 @@ func removePartial(dir string) {
 	_ = os.Remove(filepath.Dir(dir))
 }
 
-// removeOldPartials deletes each unfinished download whose last write is older than partialTTL. If the complete blob is already cached, the
+// removeOldPartials deletes unfinished downloads whose last write is older than partialTTL. If the complete blob is already cached, the
 // shorter stallTimeout applies instead.
 func (c Cache) removeOldPartials(now time.Time) {
-	logs, _ := fs.Glob(os.DirFS(c.partialsDir()), "*/*/ranges")
+	var logs []string
+	for _, blob := range sampleDirs(c.partialsDir()) {
+		found, _ := fs.Glob(os.DirFS(c.partialsDir()), blob+"/*/ranges")
+		logs = append(logs, found...)
+	}
 	for _, name := range logs {
 		log, err := os.Stat(filepath.Join(c.partialsDir(), name))
 		if err != nil {

@@ -38,7 +38,7 @@ type storedRecord struct {
 	control.Record
 }
 
-func historyDir() (string, error) {
+func HistoryDir() (string, error) {
 	home, err := os.UserHomeDir()
 	if err != nil {
 		return "", err
@@ -80,7 +80,7 @@ func shift(phases []control.Phase, d time.Duration) (shifted []control.Phase) {
 }
 
 func saveRecord(l launch.Launch, r control.Record) error {
-	root, err := historyDir()
+	root, err := HistoryDir()
 	if err != nil {
 		return err
 	}
@@ -155,7 +155,7 @@ func readRecords(root, pattern string) (records []control.Record) {
 
 // Records answers like an agent: with the stages of q.Job and their nodes' records, or without a job with all stages.
 func (History) Records(_ context.Context, q control.RecordsRequest, each func(control.RecordsEvent)) error {
-	root, err := historyDir()
+	root, err := HistoryDir()
 	if err != nil {
 		return err
 	}

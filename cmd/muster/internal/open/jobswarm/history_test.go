@@ -53,7 +53,7 @@ func TestHistoryReportsNodesWithoutRecord(t *testing.T) {
 
 func TestHistoryDropsOldestJobs(t *testing.T) {
 	t.Setenv("XDG_STATE_HOME", t.TempDir())
-	root, _ := historyDir()
+	root, _ := HistoryDir()
 	for i, job := range []string{"old", "middle", "new"} {
 		runJob(job, keptRecords*6/10, 0)
 		when := time.Now().Add(time.Duration(i-10) * time.Minute)

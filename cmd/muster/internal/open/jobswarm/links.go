@@ -8,7 +8,7 @@ import (
 
 // jobFile returns a path that all nodes of a job see. It is removed with the job's records.
 func jobFile(job, name, extension string) (string, error) {
-	root, err := historyDir()
+	root, err := HistoryDir()
 	return filepath.Join(root, shortKey(job), shortKey(name)+extension), err
 }
 

@@ -23,6 +23,7 @@ type Listing struct {
 	Images []store.ImageInfo `json:"images"`
 	// Indexes lists the images in the user's index directories, which all of the user's nodes share.
 	Indexes []userindex.Image `json:"indexes,omitempty"`
+	Places  []Place           `json:"places,omitempty"`
 }
 
 // Print writes the listing as a table.
@@ -47,6 +48,7 @@ func (l Listing) Print(w io.Writer) {
 	_ = tw.Flush()
 	fmt.Fprintf(w, "%s: %s used of %s, %s free on the disk\n", l.Dir, render.Bytes(l.Usage.Used), render.Bytes(l.Usage.Quota), render.Bytes(l.Usage.Free))
 	l.printIndexes(w)
+	l.printPlaces(w)
 }
 
 // printIndexes prints a summary line for each index directory. It omits image names, because scripts search the listing to find

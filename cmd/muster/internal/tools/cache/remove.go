@@ -60,8 +60,8 @@ func Remove(st *store.Store, indexes []userindex.Image, names []string) ([]Remov
 func ForgetEvicted(st *store.Store) error {
 	images, err := st.List()
 	for _, im := range images {
-		if err == nil && im.Alloc == 0 && !im.Pinned && !im.InUse {
-			_, err = st.Remove(im.Key)
+		if im.Alloc == 0 && !im.Pinned && !im.InUse {
+			st.RemoveUnused(im.Key)
 		}
 	}
 	return err

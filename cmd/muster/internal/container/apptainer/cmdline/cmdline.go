@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"path"
 	"slices"
+	"strconv"
 	"strings"
 )
 
@@ -61,15 +62,29 @@ func Parse(args []string) (Command, error) {
 
 // CleansCache reports whether the arguments ask to empty the whole cache.
 func CleansCache(args []string) bool {
+	_, cleans := parseClean(args)
+	return cleans
+}
+
+// CleansWithoutAsking is CleansCache for a command that needs no confirmation.
+func CleansWithoutAsking(args []string) bool {
+	c, cleans := parseClean(args)
+	value, _ := c.Value("force")
+	force, _ := strconv.ParseBool(value)
+	return cleans && force
+}
+
+func parseClean(args []string) (_ Command, cleans bool) {
 	p := parser{Command: Command{Args: args}}
 	for _, word := range []string{"cache", "clean"} {
 		if i, err := p.operand(nil); err != nil || args[i] != word {
-			return false
+			return Command{}, false
 		}
 	}
 	_, err := p.operand(cleanFlags)
 	kinds, limited := p.Value("type")
-	return errors.Is(err, ErrNoImage) && (!limited || strings.Contains(kinds, "all") || strings.Contains(kinds, "blob"))
+	includesBlobs := !limited || strings.Contains(kinds, "all") || strings.Contains(kinds, "blob")
+	return p.Command, errors.Is(err, ErrNoImage) && includesBlobs
 }
 
 // ImageArg returns the image as it was written.

@@ -55,14 +55,14 @@ func read(root fs.FS, reusable int64) Headroom {
 
 	groups, _ := fs.ReadFile(root, "proc/self/cgroup")
 	for line := range strings.Lines(string(groups)) {
-		mount, limit, used := "sys/fs/cgroup", "memory.max", "anon " // the page cache can be reclaimed
+		mount, limit, used, shared := "sys/fs/cgroup", "memory.max", "anon ", "shmem " // the rest of the page cache can be reclaimed
 		group, ok := strings.CutPrefix(line, "0::")
 		if !ok {
-			mount, limit, used = "sys/fs/cgroup/memory", "memory.limit_in_bytes", "total_rss "
+			mount, limit, used, shared = "sys/fs/cgroup/memory", "memory.limit_in_bytes", "total_rss ", "total_shmem "
 			_, group, ok = strings.Cut(line, ":memory:")
 		}
 		for dir := path.Join(mount, strings.TrimSpace(group)); ok && strings.HasPrefix(dir, mount); dir = path.Dir(dir) {
-			consider("the cgroup's memory limit", number(dir+"/"+limit, ""), number(dir+"/memory.stat", used))
+			consider("the cgroup's memory limit", number(dir+"/"+limit, ""), number(dir+"/memory.stat", used)+number(dir+"/memory.stat", shared))
 		}
 	}
 	return h

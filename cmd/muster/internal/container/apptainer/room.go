@@ -1,0 +1,87 @@
+package apptainer
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/hostpath"
+)
+
+// Most quotas show only when a write fails, and by then the job's own writes fail too. So optional writes stop after the first failure,
+// until something has changed. No file can be created at a quota. CheckRoom therefore writes roomFile beforehand, with the circumstances
+// of the attempt, and NoteFailure only changes its mode.
+const (
+	roomFile               = "room"
+	tryingMode, failedMode = 0o600, 0o400
+	// failureTTL allows for changes that cannot be seen, such as deleted files elsewhere in the home directory.
+	failureTTL = 7 * 24 * time.Hour
+)
+
+// ErrWasFull means that an earlier write has failed for lack of space, which was reported then.
+var ErrWasFull = errors.New("the quota was reached earlier")
+
+// IsFull reports whether a write has failed for lack of space or quota.
+func IsFull(err error) bool { return errors.Is(err, unix.ENOSPC) || errors.Is(err, unix.EDQUOT) }
+
+func (c Cache) roomPath() string { return filepath.Join(c.workDir(), roomFile) }
+
+// CheckRoom is called before an optional write. It returns ErrWasFull, or ENOSPC unless there is room for n bytes plus a reserve. The
+// reserve keeps data cached for later jobs from using up space that the running job needs.
+func (c Cache) CheckRoom(n int64) error {
+	if n == 0 {
+		return nil
+	}
+	if c.WasFull() {
+		return ErrWasFull
+	}
+	// The reserve includes n/4 because a SIF can be 25% larger than expected.
+	reserve, room := min(n, 1e9+n/4), hostpath.QuotaLeft(string(c))
+	var st unix.Statfs_t
+	if err := unix.Statfs(string(c), &st); err == nil && st.Blocks > 0 {
+		room = int64(min(uint64(room), st.Bavail*uint64(st.Frsize)))
+	}
+	if n+reserve > room {
+		return fmt.Errorf("%d MB would leave too little space in %s: %w", n/1e6, c, unix.ENOSPC)
+	}
+	_ = os.Chmod(c.roomPath(), tryingMode)
+	if err := os.WriteFile(c.roomPath(), []byte(c.circumstances()), tryingMode); IsFull(err) {
+		return err
+	}
+	return nil
+}
+
+// NoteFailure makes WasFull true if an optional write has failed for lack of space.
+func (c Cache) NoteFailure(err error) {
+	if IsFull(err) {
+		_ = os.Chmod(c.roomPath(), failedMode) // otherwise the next job tries again
+	}
+}
+
+// WasFull reports whether an optional write has failed for lack of space, and nothing has changed since.
+func (c Cache) WasFull() bool {
+	info, err := freshStat(c.roomPath())
+	if err != nil || info.Mode().Perm() != failedMode || time.Since(info.ModTime()) > failureTTL {
+		return false
+	}
+	then, _ := os.ReadFile(c.roomPath())
+	return string(then) == c.circumstances()
+}
+
+// circumstances change when a SIF is added or deleted, or the size of the file system changes, which is how many show a quota. The free
+// space does not count, because other users change it all the time.
+func (c Cache) circumstances() string {
+	var st unix.Statfs_t
+	_ = unix.Statfs(string(c), &st)
+	text := fmt.Sprintf("%.1e", float64(st.Blocks)*float64(st.Frsize))
+	for _, dir := range []string{"oci-tmp", "oras"} {
+		if info, err := freshStat(c.path(dir)); err == nil {
+			text += fmt.Sprint(" ", info.ModTime().Unix())
+		}
+	}
+	return text + "\n"
+}
