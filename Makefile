@@ -100,6 +100,7 @@ e2e: setup-full
 	$(GATE) -stages 'e2e cluster soak slurm flux containerd promises'
 
 e2e-long: setup-full
+	tests/setup long
 	tests/setup-tools nfpm pytorch
 	$(GO) mod download
 	MUSTER_LONG=1 $(GATE) -timeout 2h ./tests/e2e/... ./tests/cluster/... ./tests/containerd/... ./lazyfs/mountd ./peer/... ./agent \

@@ -5,6 +5,7 @@ import (
 	"io/fs"
 	"maps"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -147,5 +148,55 @@ func TestDamageIsNotServedToLaterJob(t *testing.T) {
 				t.Error("the files differ")
 			}
 		})
+	}
+}
+
+func TestForgottenStageGivesWay(t *testing.T) {
+	w, other := newWorld(t, 4<<20), newWorld(t, 1<<20, 4<<20)
+	n := w.mountingNode(w.size+other.size-1<<20, 0)
+	mount := w.stage(n, 1, func(q *control.StageRequest) { q.Within, q.NoMount = "slurm-9", false }).Hosts[0].Mount
+	expectRefusal := func(when string) {
+		t.Helper()
+		refused := w.mountAs(n, "next", other.image)
+		w.unstage(n, "next")
+		status, err := n.client.Status(t.Context(), control.StatusRequest{})
+		w.must(err)
+		for _, text := range []string{refused.Error, strings.Join(status.Node.Problems, "\n")} {
+			if !strings.Contains(text, "job muster-") || !strings.Contains(text, "of uid 0") {
+				t.Fatalf("%s: %q does not say who has the space", when, text)
+			}
+		}
+	}
+	w.must(n.client.Tasks(t.Context(), control.TasksRequest{Job: "slurm-9", Running: true}))
+	expectRefusal("between the prolog and the epilog")
+	w.must(n.client.Tasks(t.Context(), control.TasksRequest{Job: "slurm-9"}))
+	for _, script := range []string{"cd $0; exec", "exec 3<$0/d1/f0", "export SLURM_JOB_ID=9; exec", "mount --bind $0/d1 /mnt; exec"} {
+		cmd := exec.Command("unshare", "-m", "sh", "-ec", script+" sh -c 'echo; read line'", mount)
+		in, _ := cmd.StdinPipe()
+		out, _ := cmd.StdoutPipe()
+		w.must(cmd.Start())
+		_, err := out.Read(make([]byte, 1))
+		w.must(err)
+		expectRefusal(script)
+		in.Close()
+		_ = cmd.Wait()
+	}
+	defer w.unstage(n, "next")
+	if next := w.mountAs(n, "next", other.image); next.Ready != control.Complete || len(w.jobs(n)) != 1 {
+		t.Errorf("an unused image has stayed: %s", next.Error)
+	}
+}
+
+// Between two steps, a job has processes only on the node of its script.
+func TestStageIsKeptForAJobOnAnotherNode(t *testing.T) {
+	w, other := newWorld(t, 4<<20), newWorld(t, 1<<20, 4<<20)
+	n, first := w.mountingNode(w.size+other.size-1<<20, 0), w.start("n1", nil)
+	w.stage(first, 2, func(q *control.StageRequest) { q.Within, q.NoMount = "slurm-9", false })
+	for _, running := range []bool{true, false} {
+		w.must(first.client.Tasks(t.Context(), control.TasksRequest{Job: "slurm-9", Running: running}))
+		if next := w.mountAs(n, "next", other.image); (next.Code == 7) != running {
+			t.Errorf("running: %v; the next job: %q", running, next.Error)
+		}
+		w.unstage(n, "next")
 	}
 }

@@ -5,6 +5,7 @@ package e2e
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"flag"
 	"fmt"
@@ -235,7 +236,11 @@ type host struct {
 func newHost(t testing.TB, user uint32) *host {
 	t.Helper()
 	dir := tempDir(t, user)
-	h := &host{t: t, dir: dir, store: filepath.Join(dir, "store"), tmp: filepath.Join(dir, "tmp"), user: user}
+	local := dir
+	if sharedHomes != "" {
+		local = tempDirIn(t, home, user)
+	}
+	h := &host{t: t, dir: dir, store: filepath.Join(local, "store"), tmp: filepath.Join(local, "tmp"), user: user}
 	for _, d := range []string{h.store, h.tmp} {
 		if err := os.Mkdir(d, 0o700); err != nil {
 			t.Fatal(err)
@@ -265,7 +270,12 @@ func (h *host) files() []string {
 // tempDir is a directory of a user, on a real disk, that goes with the test.
 func tempDir(t testing.TB, user uint32) string {
 	t.Helper()
-	dir, err := os.MkdirTemp(home, "dir-")
+	return tempDirIn(t, cmp.Or(sharedHomes, home), user)
+}
+
+func tempDirIn(t testing.TB, parent string, user uint32) string {
+	t.Helper()
+	dir, err := os.MkdirTemp(parent, "dir-")
 	if err != nil {
 		t.Fatal(err)
 	}

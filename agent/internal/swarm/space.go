@@ -56,9 +56,23 @@ func (s *space) yielding() []*Job {
 // reclaimWhileFull covers what a reservation does not: metadata, and a disk that is full before the quota is.
 func (s *space) reclaimWhileFull() {
 	sw := s.job.swarm
-	for freed := true; freed && len(s.yielding()) > 0 && sw.o.Store.Room() < 0; {
-		freed = sw.freeIdleSpace() || sw.reclaim(s.yielding(), s.job.Request())
+	for freed := true; freed && len(s.yielding()) > 0 && sw.o.Store.Room() < unmountedSize(s.yielding()); {
+		candidates := s.yielding()
+		if sw.o.Store.Room() >= 0 {
+			candidates = slices.DeleteFunc(candidates, (*Job).inUse)
+		}
+		freed = sw.freeIdleSpace() || sw.reclaim(candidates, s.job.Request())
 	}
+}
+
+// unmountedSize adds up the images that were staged without a mount. They are not reserved, but a full disk cannot evict their open blobs.
+func unmountedSize(jobs []*Job) (total int64) {
+	for _, j := range jobs {
+		if s := j.Progress.State(); s.Mount == "" {
+			total += s.Total
+		}
+	}
+	return total
 }
 
 // reclaimFor ends one job after Reserve has failed with err, and reports whether it did. It ends none if all would not be enough.

@@ -93,3 +93,13 @@ func FuzzLabel(f *testing.F) {
 		}
 	})
 }
+
+func TestLimitHoldsWithoutListingEachTime(t *testing.T) {
+	d := Dir(t.TempDir() + "/indexes")
+	for i := range 1200 {
+		put(t, d, fmt.Sprint("image", i), fmt.Sprint("entry", i), 0)
+	}
+	if n := len(references(t, d)); n > 976 || n < 800 { // 256 MB at 256 KiB each
+		t.Errorf("%d images are kept", n)
+	}
+}

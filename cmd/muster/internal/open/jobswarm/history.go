@@ -38,6 +38,7 @@ type storedRecord struct {
 	control.Record
 }
 
+// HistoryDir returns the directory of the records of the user's jobs.
 func HistoryDir() (string, error) {
 	home, err := os.UserHomeDir()
 	if err != nil {

@@ -1,0 +1,126 @@
+package store
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// addImage caches an image with one layer of 256 KiB for each seed.
+func addImage(t *testing.T, s *Store, key string, seeds ...uint64) Image {
+	t.Helper()
+	im := Image{Key: key, Reference: "localhost:5000/app:" + key}
+	for _, seed := range seeds {
+		data := content(seed, 256<<10)
+		b := openBlob(t, s, refOf(data))
+		if err := errors.Join(b.WriteAt(data, 0), b.Close()); err != nil {
+			t.Fatal(err)
+		}
+		im.Blobs = append(im.Blobs, refOf(data))
+	}
+	if err := s.PutImage(im); err != nil {
+		t.Fatal(err)
+	}
+	return im
+}
+
+func TestChangesByOtherProgramsAreNoticed(t *testing.T) {
+	for name, tt := range map[string]struct {
+		script         string
+		layers, images int
+	}{
+		"an earlier release":   {"cp $0/blobs/* blobs; cp $0/images/* images", 2, 2},
+		"a cleaner":            {"rm blobs/* images/*", 0, 0},
+		"systemd-tmpfiles":     {"touch -r blobs $0/time; sleep 0.02; rm blobs/*; touch -r $0/time blobs", 0, 1},
+		"a deleted inventory":  {"rm files/inventory", 1, 1},
+		"an emptied inventory": {": >files/inventory", 1, 1},
+		"a damaged inventory":  {"printf xx | dd of=files/inventory conv=notrunc", 1, 1},
+	} {
+		s, other := openStore(t, t.TempDir()+"/s", Options{}), openStore(t, t.TempDir()+"/s", Options{})
+		refs := slices.Concat(addImage(t, s, "a", 1).Blobs, addImage(t, other, "b", 2).Blobs)
+		cmd := exec.Command("sh", "-ec", tt.script+"; du -sB1 .", other.Dir())
+		cmd.Dir = s.Dir()
+		out, err := cmd.Output()
+		var du int64
+		if _, scanErr := fmt.Sscan(string(out), &du); err != nil || scanErr != nil {
+			t.Fatal(name, err, scanErr)
+		}
+		found := slices.DeleteFunc(refs, func(ref ztoc.BlobRef) bool { _, ok := s.Find(ref.Digest); return !ok })
+		versions := slices.Collect(s.Versions("localhost:5000/app@" + string(ztoc.DigestOf(nil))))
+		if used := s.Used(); len(found) != tt.layers || len(versions) != tt.images || max(used-du, du-used) > BlockSize {
+			t.Errorf("after %s: %d layers, %d images and %d bytes; du says %d", name, len(found), len(versions), used, du)
+		}
+	}
+}
+
+func TestRecordsGoWithTheirData(t *testing.T) {
+	s := openStore(t, t.TempDir()+"/s", Options{Quota: 4 << 20})
+	base := addImage(t, s, "pinned", 0).Blobs[0]
+	if err := s.Pin("pinned", []ztoc.Digest{base.Digest}); err != nil {
+		t.Fatal(err)
+	}
+	for i := range uint64(60) {
+		addImage(t, s, fmt.Sprint("night", i), 0, i+1)
+	}
+	records, _ := os.ReadDir(s.path(imagesDir))
+	blobs, _ := os.ReadDir(s.path(blobsDir))
+	if len(records) != len(blobs) || len(blobs) > 16 || !s.HasImage("localhost:5000/app:pinned") {
+		t.Errorf("%d records for %d layers", len(records), len(blobs))
+	}
+}
+
+func TestRemoveUnused(t *testing.T) {
+	s := openStore(t, t.TempDir()+"/s", Options{})
+	a := addImage(t, s, "a", 0, 1)
+	addImage(t, s, "b", 0, 2)
+	open := openBlob(t, s, a.Blobs[1])
+	if gone := s.RemoveUnused("a"); gone {
+		t.Error("an image in use was removed")
+	}
+	open.Close()
+	if gone := s.RemoveUnused("a"); !gone || s.Present(a.Blobs[0]) == 0 || s.Present(a.Blobs[1]) > 0 {
+		t.Error("not just the image's own layer was removed")
+	}
+}
+
+func TestAnyNumberOfUsersLeaveAQuarter(t *testing.T) {
+	const size int64 = 100e9
+	for _, wanted := range []int64{1e6, 1e9, size} {
+		free := size * 8 / 10
+		for range 100_000 {
+			free -= min(wanted, idleLimit(size, free, true))
+		}
+		if free < size/4 {
+			t.Errorf("users with %d bytes each leave %d", wanted, free)
+		}
+	}
+	if kept := idleLimit(size, size/10, true); kept < 1e9 {
+		t.Errorf("on a disk that other files have filled, a user keeps %d bytes", kept)
+	}
+}
+
+func FuzzListing(f *testing.F) {
+	f.Add(blobLine(refOf(nil)) + imageLine(Image{Key: "a", Reference: "localhost/a:1"}))
+	f.Add("image ../a 1 b\nblob\n")
+	f.Fuzz(func(t *testing.T, text string) {
+		l := newListing()
+		_ = l.add(text)
+		for d, sizes := range l.sizes {
+			if !strings.Contains(text, blobLine(ztoc.BlobRef{Digest: d, Size: sizes[0]})) {
+				t.Errorf("%s is not in the text", d)
+			}
+		}
+		for _, key := range l.keysWith("") {
+			if !filepath.IsLocal(key) || filepath.Base(key) != key {
+				t.Errorf("%q leaves the directory", key)
+			}
+		}
+	})
+}

@@ -1,0 +1,32 @@
+package apptainer
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+func TestQuotaErrorIsRememberedUntilAChange(t *testing.T) {
+	longAgo := time.Now().AddDate(0, 0, -8)
+	for name, change := range map[string]func(Entry) error{
+		"cleaning":  func(e Entry) error { return os.RemoveAll(e.Cache.path("blob")) },
+		"a new SIF": func(e Entry) error { return os.WriteFile(e.Path(), nil, 0o600) },
+		"a week":    func(e Entry) error { return os.Chtimes(e.Cache.roomPath(), longAgo, longAgo) },
+	} {
+		e := newEntry(t)
+		if err := errors.Join(os.Chtimes(filepath.Dir(e.Path()), longAgo, longAgo), e.Cache.CheckRoom(1)); err != nil {
+			t.Fatal(err)
+		}
+		e.Cache.NoteFailure(unix.EDQUOT)
+		if err := e.Cache.CheckRoom(1); !errors.Is(err, ErrWasFull) {
+			t.Errorf("before %s: %v", name, err)
+		}
+		if err := errors.Join(change(e), e.Cache.CheckRoom(1)); err != nil {
+			t.Errorf("after %s: %v", name, err)
+		}
+	}
+}

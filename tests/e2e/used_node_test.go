@@ -1,0 +1,191 @@
+package e2e
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// addPast adds the images numbered [from, to) to a host's cache, each with ten layers and their indexes, and two past jobs for each.
+func (h *host) addPast(from, to int) {
+	t := h.t.(*testing.T)
+	st, err := store.Open(h.store, store.Options{})
+	noError(t, err)
+	defer st.Close()
+	noError(t, os.MkdirAll(h.store+"/state/history", 0o700))
+	for i := from; i < to; i++ {
+		im := store.Image{Key: store.Key(fmt.Sprint(i)), Reference: fmt.Sprintf("127.0.0.1:1/past%d:1", i)}
+		for k := range 10 {
+			data := fmt.Append(nil, i, k)
+			ref := ztoc.BlobRef{Digest: ztoc.DigestOf(data), Size: int64(len(data))}
+			b, err := st.Blob(ref)
+			noError(t, err)
+			noError(t, errors.Join(b.WriteAt(data, 0), b.Close(), st.PutBytes(store.KindZtoc, ref.Digest.Hex(), data)))
+			im.Blobs, im.Files = append(im.Blobs, ref), append(im.Files, store.File{Kind: store.KindZtoc, Key: ref.Digest.Hex()})
+		}
+		noError(t, st.PutImage(im))
+		for uid := range 2 {
+			noError(t, os.WriteFile(fmt.Sprintf("%s/state/history/%020d-%d-%.16s.json.gz", h.store, i, uid, im.Key), nil, 0o600))
+		}
+	}
+}
+
+// straceFiles traces the calls that find, list and open files. The number of others, such as futex, depends on timing.
+var straceFiles = []string{"-f", "-y", "-e", "trace=%file,getdents64", "-o"}
+
+// callsIn counts the calls in a trace that concern the host's cache or home directory.
+func (h *host) callsIn(trace string) (n int) {
+	text, _ := os.ReadFile(trace)
+	for line := range strings.Lines(string(text)) {
+		if strings.Contains(line, h.dir) && !strings.Contains(line, "resumed>") {
+			n++
+		}
+	}
+	return n
+}
+
+// callsOfAgent counts the calls of an agent and its mounts during an operation.
+func (m *monitored) callsOfAgent(t *testing.T, operation func()) int {
+	trace, attached := t.TempDir()+"/trace", new(locked)
+	strace := exec.Command("strace", append(straceFiles, trace, "-p", fmt.Sprint(m.agent.Process.Pid))...)
+	strace.Stderr = attached
+	noError(t, strace.Start())
+	stop := sync.OnceFunc(func() { _, _ = strace.Process.Signal(os.Interrupt), strace.Wait() })
+	defer stop()
+	eventually(t, "strace is attached", func() bool { return strings.Contains(attached.String(), "attached") })
+	operation()
+	stop()
+	return m.callsIn(trace)
+}
+
+func TestCostDoesNotGrow(t *testing.T) {
+	admin := newHost(t, 0)
+	admin.must("agent", "init", admin.dir+"/keys", "--hosts", "n[1-2]")
+	n, other := startMonitored(t, admin.dir+"/keys", 1), startMonitored(t, admin.dir+"/keys", 2)
+	eventually(t, "the agents know each other", func() bool { return n.metric("muster_members") == 2 && other.metric("muster_members") == 2 })
+	n.useTool("apptainer")
+	n.env = append(n.env, "MUSTER_RUN_SHARE=false", "MUSTER_APPTAINER_CONVERT=false", "APPTAINER_NOHTTPS=1", "MUSTER="+binary,
+		"APPTAINER_CACHEDIR="+n.dir+"/apptainer", "APPTAINER_CONFIGDIR="+n.dir+"/apptainer")
+	warm, serial := coreutilsImage(t), 0
+	programs, err := toolboxLayer()
+	noError(t, err)
+	wrapped := made(t, "counted", images.Image{Layers: []images.Blob{programs}})
+	fresh := func() string {
+		serial++
+		name := fmt.Sprint("fresh", serial)
+		return made(t, name, images.Image{Layers: []images.Blob{images.Layer(images.File("name", name))}})
+	}
+	stage := func(on *monitored, ref string) {
+		on.must("stage", ref, "--job", "j", "--ready", "complete")
+		on.must("unstage", "j")
+	}
+	ofAgent := func(operation func()) func() int { return func() int { return n.callsOfAgent(t, operation) } }
+	ofCommand := func(command string) func() int {
+		return func() int {
+			trace := t.TempDir() + "/trace"
+			apptainerUser{n.host}.mustBash(activate + "strace --seccomp-bpf " + strings.Join(straceFiles, " ") + " " + trace + " " + command)
+			return n.callsIn(trace)
+		}
+	}
+	operations := []struct {
+		name  string
+		calls func() int
+	}{
+		{"a warm start", ofCommand("$MUSTER run --runtime builtin " + warm)},
+		{"a start through the wrapper", ofCommand("apptainer exec docker://" + wrapped + " sh -c :")},
+		{"a scrape", ofAgent(func() { n.metric("muster_jobs") })},
+		{"a health check", ofAgent(func() { n.must("health") })},
+		{"a warm stage", ofAgent(func() { stage(n, warm) })},
+		{"a cold stage", ofAgent(func() { stage(n, fresh()) })},
+		{"a peer's stage", func() int {
+			ref := fresh()
+			stage(n, ref)
+			return n.callsOfAgent(t, func() { stage(other, ref); other.must("status", "--cluster") })
+		}},
+	}
+	n.addPast(0, 5)
+	few := map[string]int{}
+	for _, o := range operations {
+		o.calls()
+		few[o.name] = o.calls()
+	}
+	n.addPast(5, 500)
+	for _, o := range operations {
+		many, limit := o.calls(), few[o.name]*12/10
+		for try := 0; many > limit && try < 5; try++ { // the agent's periodic announcement may have fallen into the trace
+			many = o.calls()
+		}
+		t.Logf("%s: %d calls with 5 images, %d with 500", o.name, few[o.name], many)
+		if many > limit || many == 0 {
+			t.Errorf("%s: the limit is %d", o.name, limit)
+		}
+	}
+}
+
+func TestUsersLeaveAQuarterOfTheDisk(t *testing.T) {
+	t.Parallel()
+	admin := newHost(t, 0)
+	disk := admin.dir + "/var-tmp"
+	out, err := admin.sh("cd " + admin.dir + ` && truncate -s 160M disk && mkfs.ext4 -q disk && mkdir var-tmp && mount -o loop disk var-tmp &&
+		chmod 1777 var-tmp && for i in 0 1 2; do mkdir model$i; head -c 15M /dev/urandom >model$i/weights; done`)
+	if err != nil {
+		t.Fatal(out, err)
+	}
+	t.Cleanup(func() { _ = unix.Unmount(disk, unix.MNT_DETACH) })
+	for uid := range uint32(4) {
+		user := newHost(t, 61000+uid)
+		user.store = fmt.Sprint(disk, "/muster-", user.user)
+		for i := range 3 {
+			model := fmt.Sprint(admin.dir, "/model", i)
+			user.must("host-exec", "--shared-dirs", model, "cksum", model+"/weights")
+			left(user.dir)
+		}
+	}
+	out, _ = admin.sh("df --output=pcent " + disk + " | tr -dc 0-9")
+	if used, _ := strconv.Atoi(out); used > 75 || used < 50 {
+		t.Errorf("the disk is %s %% full", out)
+	}
+}
+
+func TestStartRemovesLayersOfOtherKilledJobs(t *testing.T) {
+	t.Parallel()
+	j := newJobImage(t)
+	j.copies(newCacheSite(t, j.bare), "export SLURM_JOB_ID=7; job 1 "+readTenth("1")+`
+		until test -e $APPTAINER_CACHEDIR/cache/blob/blobs/sha256/`+j.data.Ref[len("sha256:"):]+`; do job 1 `+readTenth("1")+`; done
+		job 1 apptainer exec docker://`+coreutilsImage(t)+` sh -c :; test -z "$(find $HOME/node1/blobs -size +30M)"`, "is mounted on.*is mounted on")
+}
+
+func TestConversionIsOptional(t *testing.T) {
+	t.Parallel()
+	s := newCacheSite(t, coreutilsImage(t))
+	for _, variable := range []string{"SLURM_JOB_ID=7", "MUSTER_APPTAINER_CONVERT=false", ""} {
+		s.download(activate+variable+" "+readData, "is mounted on")
+	}
+	s.download(activate+readData, "is cached as")
+}
+
+func TestCacheIsCleanedOnlyIfConfirmed(t *testing.T) {
+	t.Parallel()
+	s := newCacheSite(t, coreutilsImage(t))
+	s.download(activate+readData, "is mounted on")
+	s.download(activate+`files() { find $APPTAINER_CACHEDIR/cache ! -type d; }; before=$(files); "$MUSTER" cache list
+		echo N | apptainer cache clean; test "$(files)" = "$before"
+		echo y | apptainer cache clean; test -z "$(files)"`, `/store +[\d.]+ .B +muster cache clean\n.*/.apptainer/cache +[\d.]+ MB +apptainer cache clean\n`)
+}
+
+func TestLinkedCacheSparesTheHomeDirectory(t *testing.T) {
+	t.Parallel()
+	newCacheSite(t, coreutilsImage(t)).download(activate+"unset MUSTER_STORE_DIR APPTAINER_CACHEDIR; mkdir m; ln -s $PWD/m ~/.apptainer\n"+
+		"unshare -cm --keep-caps sh -ec 'mount -t tmpfs none m; "+readData+"'", "not mounting.*is cached as.*in the image")
+}
