@@ -27,6 +27,7 @@ import (
 
 const (
 	yearUsers = 20
+	yearJobs  = 2000
 	// yearRunning jobs run at a time. Their images have about 150 kB each, so they always fit.
 	yearRunning = 3
 	yearQuota   = 3 << 20
@@ -35,9 +36,9 @@ const (
 func TestYear(t *testing.T) { inVirtualTime(t, testYear) }
 
 func testYear(t *testing.T) {
-	jobs := 200
+	jobs := yearJobs / 10
 	if os.Getenv("MUSTER_LONG") != "" {
-		jobs = 2000
+		jobs = yearJobs
 	}
 	w, random := newWorld(t, 1), rand.New(rand.NewPCG(1, 1))
 	images := w.pushNightlies(jobs / 2)
@@ -66,7 +67,7 @@ func testYear(t *testing.T) {
 			q.Job = fmt.Sprint("slurm-", i)
 			running = append(running, w.runUntilKilled(n, user, q, i%7 == 0))
 		}
-		time.Sleep(365 * 24 * time.Hour / time.Duration(jobs))
+		time.Sleep(365 * 24 * time.Hour / yearJobs)
 		if len(running) == yearRunning {
 			running[0]()
 			running = running[1:]

@@ -191,10 +191,21 @@ func (s *Store) scan() scanResult {
 // evictedLast reports whether recently used files of kind k are evicted only as a last resort, being small and expensive to recreate.
 func evictedLast(k Kind) bool { return k == KindProfile || k == KindRef || k == KindManifest }
 
-// expiryOf returns the time before which the evictedLast kinds are evicted like any other. A small file may say that a blob with an
-// identity digest is not to be trusted, so that time is before the creation of all such blobs.
-func expiryOf(items []item) time.Time {
+// expiryOf returns the time before which the evictedLast kinds are evicted like any other, given all items in eviction order.
+// Unless they were used in the last day, they may take an eighth of the quota. A small file may say that a blob with an identity digest
+// is not to be trusted, so that time is before the creation of all such blobs.
+func (s *Store) expiryOf(items []item) time.Time {
 	expiry := time.Now().Add(-refAndProfileGrace).UnixNano()
+	var newer int64
+	for _, it := range slices.Backward(items) {
+		if evictedLast(it.kind) {
+			newer += it.alloc
+		}
+		if newer > s.quota/8 && time.Since(it.used) > 24*time.Hour {
+			expiry = max(expiry, it.used.UnixNano())
+			break
+		}
+	}
 	for _, it := range items {
 		if it.kind != "" || !it.ref.Digest.IsIdentity() {
 			continue
@@ -249,7 +260,7 @@ func (s *Store) evictOnly(mayEvict func(item) bool, target, limit int64) {
 
 	// Evict whole blobs and files that are not open.
 	var busy, last []item
-	expired := expiryOf(c.items)
+	expired := s.expiryOf(c.items)
 	for _, it := range c.items {
 		if enough() {
 			return
