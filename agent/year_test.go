@@ -51,6 +51,7 @@ func testYear(t *testing.T) {
 	t.Cleanup(func() { st.Close() })
 	n := w.start("n0", func(o *agent.Options) { o.Store = st })
 
+	began := time.Now()
 	var running []func()
 	peaks := [4]map[string]int{{}, {}, {}, {}} // by quarter
 	for i := range jobs {
@@ -67,10 +68,13 @@ func testYear(t *testing.T) {
 			q.Job = fmt.Sprint("slurm-", i)
 			running = append(running, w.runUntilKilled(n, user, q, i%7 == 0))
 		}
-		time.Sleep(365 * 24 * time.Hour / yearJobs)
+		time.Sleep(time.Minute)
 		if len(running) == yearRunning {
-			running[0]()
-			running = running[1:]
+			for _, kill := range running {
+				kill()
+			}
+			running = nil
+			time.Sleep(time.Until(began.Add(time.Duration(i+1) * (365 * 24 * time.Hour / yearJobs))))
 		}
 		if i%25 == 24 {
 			deleteSomeFiles(disk, random)

@@ -103,7 +103,7 @@ func TestCostDoesNotGrow(t *testing.T) {
 		calls func() int
 	}{
 		{"a warm start", ofCommand("$MUSTER run --runtime builtin " + warm)},
-		{"a start through the wrapper", ofCommand("apptainer exec docker://" + wrapped + " sh -c :")},
+		{"a start through the wrapper", ofCommand("apptainer exec --userns docker://" + wrapped + " sh -c :")},
 		{"a scrape", ofAgent(func() { n.metric("muster_jobs") })},
 		{"a health check", ofAgent(func() { n.must("health") })},
 		{"a warm stage", ofAgent(func() { stage(n, warm) })},
