@@ -39,9 +39,14 @@ func (c *Catalog) Keys(running []ztoc.BlobRef) (keys []ztoc.Digest) {
 	for _, l := range running {
 		a.addLayer(l)
 	}
-	for _, key := range c.images.Keys() {
+	resolved := c.images.Keys()
+	for i, key := range resolved {
 		img, ok := c.images.Peek(key)
-		if ok && a.isPublic(c, img.blob) {
+		_, known := a.public[img.blob]
+		if isLatest := i == len(resolved)-1; isLatest || !known { // the latest job may still be checking
+			a.public[img.blob] = ok && c.Authz.IsPublic(img.blob.Digest)
+		}
+		if a.public[img.blob] {
 			keys = append(keys, key)
 		}
 		for _, l := range img.Layers {
@@ -109,13 +114,6 @@ func (a *announced) addLayer(l ztoc.BlobRef) {
 	if _, known := a.layers[l]; !known {
 		a.layers[l] = nil
 	}
-}
-
-func (a *announced) isPublic(c *Catalog, image ztoc.BlobRef) bool {
-	if _, known := a.public[image]; !known {
-		a.public[image] = c.Authz.IsPublic(image.Digest)
-	}
-	return a.public[image]
 }
 
 // keys omits a partly cached layer if a running job uses it, because the job's download is announced separately (cluster.Pull). It also
