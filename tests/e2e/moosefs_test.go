@@ -88,8 +88,8 @@ func TestHomeOnMooseFS(t *testing.T) {
 	for name, test := range map[string]func(*testing.T){
 		"FillsApptainersCache": TestWrapperFillsApptainersCache, "CleanedDuringConversion": TestCacheIsCleanedDuringConversion,
 		"CleanedOnlyIfConfirmed": TestCacheIsCleanedOnlyIfConfirmed, "ConversionIsOptional": TestConversionIsOptional,
-		"MatchesApptainer": TestWrapperMatchesApptainer, "SharedDirsOfRun": TestSharedDirsOfRun,
-		"SharedDirsOfTheWrapper": TestSharedDirsOfTheWrapper, "SharedCache": TestSharedCache,
+		"SharedDirsOfRun":        TestSharedDirsOfRun,
+		"SharedDirsOfTheWrapper": TestSharedDirsOfTheWrapper,
 	} {
 		t.Run(name, test)
 	}

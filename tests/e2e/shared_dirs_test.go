@@ -11,7 +11,7 @@ import (
 const sharedPrelude = `
 	mkdir -p shared/model/sub shared/data; echo m >shared/model/f; echo s >shared/model/sub/f; echo d >shared/data/f
 	S=$PWD/shared; export MUSTER_SHARED_DIRS=$S/model MUSTER_AGENT_SOCKET=$PWD/none MUSTER_ORIGIN_PLAIN_HTTP='*'
-	export look='for d; do case $(stat -f -c %T "$d") in fuse*) how=served;; *) how=original;; esac; echo "$(cat "$d/f") $how"; done'
+	export look='for d; do case $(stat -L -c %d "$d"):$(stat -f -c %T "$d") in '$(stat -c %d .)':*) how=original;; *:fuse*) how=served;; *) how=original;; esac; echo "$(cat "$d/f") $how"; done'
 	exec 2>&1
 `
 
