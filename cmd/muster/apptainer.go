@@ -96,8 +96,8 @@ func (a *app) writeLinks(dir string) (string, error) {
 		if _, err := jobswarm.Secret(); err != nil { // the home directory may be read-only on compute nodes
 			a.warn(fmt.Sprintf("the nodes of a job cannot share a pull: %v", err))
 		}
-	} else if os.Geteuid() != 0 { // an account that installs the links for others may have no home directory
-		_, _ = jobswarm.Secret()
+	} else if os.Getenv("HOME") != "/root" { // nodes do not share that
+		_, _ = jobswarm.Secret() // an account that installs the links for others may have no home directory
 	}
 	dir, err := hostpath.Abs(dir)
 	if err != nil {

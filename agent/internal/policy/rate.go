@@ -45,6 +45,7 @@ type Need struct {
 	Demand       bool    // a reader is waiting for it
 	Startup      bool    // it belongs to the startup working set
 	Background   bool    // nobody is waiting for the download
+	OfFile       bool    // the source is a file system
 	RegistryRate float64 // bytes per second of such a request; 0: unknown
 }
 
@@ -58,7 +59,12 @@ func (n Need) OfHolder() float64 {
 
 // OfPull is the rate at which an earlier pull is preferred to the registry. It is lower, as for a parent: a second
 // pull would share the registry's link with the first.
-func (n Need) OfPull() float64 { return n.atLeast(cmp.Or(n.RegistryRate/2, planner.KeepUpRate)) }
+func (n Need) OfPull() float64 {
+	if n.OfFile { // the rate of one reader says nothing about that of a whole array
+		return n.atLeast(planner.KeepUpRate)
+	}
+	return n.atLeast(cmp.Or(n.RegistryRate/2, planner.KeepUpRate))
+}
 
 func (n Need) atLeast(rate float64) float64 {
 	if n.Background && !n.Urgent() {

@@ -3,6 +3,7 @@ package transfer
 import (
 	"context"
 	"io"
+	"strings"
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/policy"
@@ -36,9 +37,16 @@ func (v *Service) leader(id string, d ztoc.Digest) (*Session, int) {
 	return s, s.Plan.Number(d)
 }
 
+// isBudgeted reports whether serving a blob to a node outside the job counts against the budget. Those that follow a pull of a file set
+// the pace themselves, as within a job: their tasks are running from the start, and each pull has few followers.
+func isBudgeted(plan string, b ztoc.BlobRef) bool {
+	followsFile := strings.HasPrefix(plan, pullPrefix) && b.Digest.IsIdentity()
+	return b.Size > smallBlob && !followsFile
+}
+
 // declines reports whether a follower is better off elsewhere, because it is waiting and the budget would slow it down.
 func (v *Service) declines(from peer.Asker, b ztoc.BlobRef) bool {
-	return from.Priority == ztoc.Prefetch && from.Rank != backgroundRank && b.Size > smallBlob && v.Busy() && v.Budget.Exhausted()
+	return from.Priority == ztoc.Prefetch && from.Rank != backgroundRank && isBudgeted(from.Plan, b) && v.Busy() && v.Budget.Exhausted()
 }
 
 // fetchForFollower caches a range of layer n.

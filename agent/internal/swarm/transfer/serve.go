@@ -155,7 +155,7 @@ func (b *upload) ReadAt(p []byte, off int64) error {
 	if s == nil {
 		s, _ = b.svc.find(b.plan) // the job may have started here since
 	}
-	if s == nil && b.prefetch && b.Ref.Size > smallBlob { // within a job, the receivers set the pace
+	if s == nil && b.prefetch && isBudgeted(b.plan, b.Ref) { // within a job, the receivers set the pace
 		b.svc.Budget.Wait(context.Background(), int64(len(p)), b.svc.Busy)
 	}
 	if err := b.Handle.ReadAt(p, off); err != nil {

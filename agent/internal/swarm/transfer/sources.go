@@ -127,6 +127,7 @@ func (t *router) resolvers(n int) []int {
 // current fills in the parts of a need that change during a response.
 func (t *router) current(need policy.Need) policy.Need {
 	need.Background, need.RegistryRate = t.idle(), t.registry.link.Rate(need.Bytes)
+	need.OfFile = t.Plan.Spec.Blobs[t.Plan.Layers[0]].Digest.IsIdentity()
 	return need
 }
 
