@@ -191,6 +191,9 @@ func (r *Report) add(v *visit, e *Earlier) {
 		}
 	}
 	r.addReuse(&h, c.State, began)
+	if note := c.State.Fallback; note != "" && !slices.Contains(r.Notes, note) {
+		r.Notes = append(r.Notes, note)
+	}
 	if p, ok := c.State.Part(control.PartProlog); ok {
 		h.Prolog = &Prolog{began + p.Start.Seconds(), began + p.End.Seconds()}
 		r.Prologs += (p.End - p.Start).Seconds()

@@ -84,3 +84,11 @@ func (s *start) tell(sentence string) {
 func PrintTo(w io.Writer) func(string) {
 	return func(sentence string) { fmt.Fprintf(w, "muster: %s\n", render.Sanitize([]byte(sentence))) }
 }
+
+// A fallbackError ends a start whose caller goes on without muster.
+type fallbackError struct {
+	error
+	sentence string // see start.fallback
+}
+
+func (e fallbackError) Unwrap() error { return e.error }

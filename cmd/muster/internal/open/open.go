@@ -70,24 +70,20 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 		return nil, err
 	}
 	var solo *soloRecord
-	if l != nil && l.Job != "" && len(l.Nodes) == 0 {
-		solo = newSoloRecord(l.Job, ref.String())
-		solo.Launch.Lookup = l.Lookup
+	if l != nil && l.Job != "" {
+		solo = newSoloRecord(*l, ref.String())
 		solo.observe(&o)
 	}
 	img, leave, err := p.open(ctx, l, name, ref, o)
 	if err == nil && l != nil && ref.Digest == "" && !ref.IsLocal() && !img.Offline {
 		img, leave, err = p.followStep(ctx, l, img, leave, o)
 	}
-	if err != nil && solo != nil && !p.StagedOnly {
-		solo.failed(err)
+	if solo != nil {
+		p.record(solo, *l, img, leave == nil, err)
 	}
 	if err != nil {
 		_ = o.Store.Close()
 		return nil, err
-	}
-	if solo != nil && leave == nil {
-		solo.opened(img)
 	}
 	return p.own(img, l, o, leave), nil
 }
@@ -110,7 +106,9 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 	img, leave, err = s.open(ctx)
 	if err != nil {
 		if p.StagedOnly && ref.IsLocal() && ctx.Err() == nil { // the caller goes on with the file itself
-			s.tell(s.fallback(nil))
+			sentence := s.fallback(nil)
+			s.tell(sentence)
+			err = fallbackError{err, sentence}
 		}
 		return nil, nil, err
 	}

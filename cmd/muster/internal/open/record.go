@@ -1,7 +1,9 @@
 package open
 
 import (
+	"cmp"
 	"crypto/rand"
+	"errors"
 	"os"
 	"slices"
 	"strings"
@@ -20,7 +22,7 @@ import (
 // A container start that takes at least slowStart counts as slow. "muster report" uses the same threshold.
 const slowStart = 2 * time.Second
 
-// A soloRecord is the history record for a single-node job that opens its image directly. For other jobs, the agent or jobswarm.Join writes
+// A soloRecord is the history record for a node that opens its image directly. For other nodes, the agent or jobswarm.Join writes
 // the record.
 //
 // The record is saved only if the container started slowly or reads had to wait for data. Otherwise, a job array or a loop that starts many
@@ -32,15 +34,33 @@ type soloRecord struct {
 	fetching stopwatch.Stopwatch // runs while a request for layer data is in progress
 }
 
-func newSoloRecord(job, name string) *soloRecord {
+// record completes the record of a start. A parallel launch gets one only after a fallback, because its swarm has recorded the rest.
+func (p Opener) record(s *soloRecord, l launch.Launch, img *image.Image, direct bool, err error) {
+	unshared, _ := errors.AsType[fallbackError](err)
+	isSingle := len(l.Nodes) == 0
+	switch {
+	case unshared.sentence != "":
+		s.record.State.Fallback, s.record.State.Took = unshared.sentence, time.Since(s.record.Began)
+		s.endStart(control.StartWait{})
+	case err != nil && isSingle && !p.StagedOnly:
+		s.failed(err)
+	case err != nil || !direct:
+	case isSingle || img.Fallback != "":
+		s.record.State.Fallback = img.Fallback
+		s.opened(img)
+	}
+}
+
+func newSoloRecord(l launch.Launch, name string) *soloRecord {
 	host, _ := os.Hostname() // Ignore the error: the host name is optional in a report.
 	host, _, _ = strings.Cut(host, ".")
+	job, host := l.Job, cmp.Or(l.Self, host)
 	s := &soloRecord{record: control.Record{
 		ID: job + "/" + rand.Text(), Job: job, Image: name, UID: int64(os.Geteuid()), Asked: control.Mounted, Hosts: []string{host},
 		Step:  launch.Environment(os.Environ()).InnerFluxJob(),
 		Began: time.Now(), State: control.HostState{Host: host, Phase: control.PhaseDone, Ready: control.Mounted},
 	}}
-	s.Launch, s.Records = launch.Launch{Job: job, Nodes: []string{host}, Self: host}, s.current
+	s.Launch, s.Records = launch.Launch{Job: job, Nodes: []string{host}, Self: host, Lookup: l.Lookup}, s.current
 	return s
 }
 
@@ -75,7 +95,7 @@ func (s *soloRecord) failed(err error) {
 func (s *soloRecord) endStart(w control.StartWait) {
 	w.Spans, w.Fetching = []control.Phase{{End: s.record.State.Took}}, s.fetching.Elapsed()
 	s.record.StartWait = &w
-	if s.Launch.Lookup+s.record.State.Took >= slowStart {
+	if s.Launch.Lookup+s.record.State.Took >= slowStart || s.record.State.Fallback != "" {
 		lifecycle.WaitBriefly(s.Save)
 	}
 }
@@ -104,6 +124,9 @@ func (s *soloRecord) opened(img *image.Image) {
 }
 
 func (s *soloRecord) current(readWait time.Duration) []control.Record {
+	if s.record.StartWait == nil { // the start has not been recorded
+		return nil
+	}
 	if s.image == nil {
 		return []control.Record{s.record}
 	}
