@@ -46,7 +46,8 @@ func TestMayYield(t *testing.T) {
 		want bool
 	}{
 		"a stage":                  {resolve.Request{Job: "muster-0123456789", StagedOn: "n"}, 0, "slurm-2", true},
-		"a stage of release 0.3.0": {resolve.Request{Job: "muster-0123456789"}, 0, "slurm-2", true},
+		"a stage of release 0.3.0": {resolve.Request{Job: "muster-0123456789"}, day, "slurm-2", true},
+		"a new stage of 0.3.0":     {resolve.Request{Job: "muster-0123456789"}, 0, "slurm-2", false},
 		"a stage, to prestaging":   {resolve.Request{Job: "muster-0123456789", StagedOn: "n"}, day, prestageJob, false},
 		"a new named stage":        {resolve.Request{Job: "mine", StagedOn: "n"}, time.Minute, "slurm-2", false},
 		"an old named stage":       {resolve.Request{Job: "mine", StagedOn: "n"}, day, "slurm-2", true},

@@ -36,7 +36,8 @@ func mayYield(owner jobOwner, q resolve.Request, age time.Duration, next resolve
 	case owner == ownedByStep:
 		return q.UID == next.UID && (q.Job == next.Job || q.Job == next.Within)
 	case owner == ownedByUser:
-		return hasDefaultName(q) || q.Within != "" || age > namedGrace
+		isOutsideJobs := hasDefaultName(q) && q.StagedOn != "" // releases up to 0.3.0 do not say in which job they run
+		return isOutsideJobs || q.Within != "" || age > namedGrace
 	}
 	return false
 }
@@ -93,6 +94,15 @@ func (j *Job) isNeededHere() bool {
 	if j.request.getOwner() == ownedByUser && (sw.isRunning(q.Job, q.UID) || sw.isRunning(q.Within, q.UID)) {
 		return true
 	}
+	isRunningSibling := func(name string) bool {
+		if name == q.Within {
+			return false
+		}
+		return sw.isRunning(name, q.UID) || procuse.Any(j.ctx, procuse.Query{UID: q.UID, Job: name})
+	}
+	if slices.ContainsFunc(j.request.askingJobs(), isRunningSibling) {
+		return true
+	}
 	return j.request.hasLiveCaller() || procuse.Any(j.ctx, procuse.Query{UID: q.UID, Job: q.Within, Mounts: j.Consumer.Mounts()})
 }
 
@@ -111,7 +121,10 @@ func (j *Job) isNeededByStarter() bool {
 	}
 	ctx, cancel := context.WithTimeout(j.ctx, sw.o.Ask)
 	defer cancel()
-	needed, _ := cluster.Ask(ctx, sw.Node, q.Hosts[i], neededRPC, j.ID) // a node that is down runs no job
+	needed, err := cluster.Ask(ctx, sw.Node, q.Hosts[i], neededRPC, j.ID)
+	if err != nil { // a node that is down runs no job, but one that is slow may
+		return slices.ContainsFunc(sw.Node.Members(), func(h peer.Host) bool { return h.Name == q.StagedOn })
+	}
 	return needed
 }
 

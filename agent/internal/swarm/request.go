@@ -25,6 +25,7 @@ type request struct {
 	current resolve.Request
 	owner   jobOwner
 	asked   time.Time         // of the latest request that has an owner
+	within  []string          // the latest values of Request.Within: the tasks of an array repeat each other's stage
 	callers []procuse.Process // local processes that have asked for a job that may give way
 }
 
@@ -83,12 +84,25 @@ func (r *request) own(owner jobOwner, q resolve.Request) {
 	}
 	r.asked = time.Now()
 	r.current.Within, r.current.StagedOn = cmp.Or(q.Within, r.current.Within), q.StagedOn
+	if q.Within != "" && !slices.Contains(r.within, q.Within) {
+		r.within = append(r.within[max(0, len(r.within)+1-maxWithin):], q.Within)
+	}
 	if r.owner == ownedByStep || r.owner == ownedByUser {
 		r.callers = slices.DeleteFunc(r.callers, procuse.Process.HasExited)
 		if caller, ok := procuse.Find(q.CallerPID); ok && !slices.Contains(r.callers, caller) {
 			r.callers = append(r.callers, caller)
 		}
 	}
+}
+
+// maxWithin is about the number of jobs that a node can run at once.
+const maxWithin = 256
+
+// askingJobs lists the scheduler's jobs that have asked for the stage.
+func (r *request) askingJobs() []string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Clone(r.within)
 }
 
 func (r *request) getOwner() jobOwner {

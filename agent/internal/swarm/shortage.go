@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 )
 
 const (
@@ -31,7 +33,7 @@ func (sw *Swarm) spaceUsers(except *Job) string {
 	})
 	var parts []string
 	for _, j := range jobs[:min(len(jobs), maxNamedUsers)] {
-		parts = append(parts, fmt.Sprintf("job %.40s of uid %d has %.1f MB", j.Request().Job, j.Request().UID, float64(j.space.size.Load())/1e6))
+		parts = append(parts, fmt.Sprintf("%s of uid %d has %.1f MB", publicName(j.Request()), j.Request().UID, float64(j.space.size.Load())/1e6))
 	}
 	if len(jobs) > maxNamedUsers {
 		parts = append(parts, fmt.Sprintf("%d more staged", len(jobs)-maxNamedUsers))
@@ -43,4 +45,12 @@ func (sw *Swarm) spaceUsers(except *Job) string {
 		return ""
 	}
 	return " (" + strings.Join(parts, ", ") + ")"
+}
+
+// publicName leaves out a job name that a user has chosen.
+func publicName(q resolve.Request) string {
+	if q.StagedOn != "" && !hasDefaultName(q) {
+		return "a stage"
+	}
+	return fmt.Sprintf("job %.40s", q.Job)
 }

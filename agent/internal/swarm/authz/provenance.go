@@ -4,6 +4,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
@@ -30,6 +31,9 @@ const (
 	mixed = "?"
 )
 
+// rereadAfter keeps the record of a layer that is in use from looking old to eviction.
+const rereadAfter = time.Hour
+
 func newProvenance(c *blob.Cache) *provenance {
 	return &provenance{cache: c, unsaved: map[ztoc.BlobRef][]string{}}
 }
@@ -46,7 +50,7 @@ func (p *provenance) update(b ztoc.BlobRef, f func([]string) []string) []string 
 		if text, err := p.cache.ReadFile(store.KindRef, provenanceKey(b), 64<<10); err == nil {
 			list = strings.Fields(string(text))
 		}
-		p.saved.Put(b, list, memo.Forever)
+		p.saved.Put(b, list, rereadAfter)
 	}
 	next := f(slices.Clone(list))
 	if !slices.Equal(next, list) {
@@ -64,7 +68,7 @@ func (p *provenance) save() {
 	defer p.mu.Unlock()
 	for b, list := range p.unsaved {
 		if p.cache.Store.PutBytes(store.KindRef, provenanceKey(b), []byte(strings.Join(list, " "))) == nil {
-			p.saved.Put(b, list, memo.Forever)
+			p.saved.Put(b, list, rereadAfter)
 			delete(p.unsaved, b)
 		}
 	}

@@ -130,7 +130,9 @@ func (r *Hooks) stageAsUser(ctx context.Context, s *step, j jobhooks.Job) (strin
 	stager := r.stager
 	stager.SharedDir, stager.Step, stager.Since = s.forShared, s.Number, time.Now()
 	var o jobhooks.Outcome
-	stager.ForStep = s.Options.Name == "" && !s.forShared // a named container outlives its step
+	// If only some of a job's nodes gave up a tag's image, a later step could run two versions.
+	hasOneVersion := s.JobNodes == 1 || ref.Digest != "" || j.Revision != ""
+	stager.ForStep = hasOneVersion && s.Options.Name == "" && !s.forShared // a named container outlives its step
 	job.RetryOutage(ctx, func() bool {
 		var secret map[string]string
 		withEnv(s.Environ, func() { secret, err = r.Credentials(ctx, ref) }) // credential files and helpers may use any variable
