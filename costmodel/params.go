@@ -102,7 +102,9 @@ func (p Parameters) setMuster(m *Model) {
 		p.set(paramSiteMount, "s", around(f.Fixed, 1.5), Fitted, "time for muster to mount an image lazily: "+source)
 	}
 	if r, ok := m.Ramp[ContentApp]; ok && m.Plain() != m {
-		p.set(ParamRamp, "s/host", around(r[1], 2), Fitted, "ramp of muster's stages: "+source)
+		for _, name := range []string{ParamRamp, "site-ramp"} { // the JSON of earlier releases has the second
+			p.set(name, "s/host", around(r[1], 2), Fitted, "ramp of muster's stages: "+source)
+		}
 	}
 }
 

@@ -91,7 +91,7 @@ func (s *Scenario) fitRegistry() []string {
 		rates[1] = ofMuster
 	}
 	counts := slices.Sorted(maps.Keys(rates))
-	most, seen, withHalf := slices.Max(counts), ofMuster, 0.0
+	most, seen, withHalf := slices.Max(counts), 0.0, 0.0
 	for _, pulls := range counts {
 		seen = max(seen, rates[pulls])
 		if 2*pulls <= most {

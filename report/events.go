@@ -16,6 +16,9 @@ type Site struct {
 // names and then in reads. new_bytes is what it did not have when the job asked.
 func Events(r *Report, s Site) (events []costmodel.Event) {
 	for _, h := range r.done() {
+		if h.Took == 0 && h.ReadWait == 0 { // nobody has waited here, which a fit would take for a warm start
+			continue
+		}
 		fresh := max(0, r.Size-h.Bytes.Store-h.Prefetched)
 		events = append(events, costmodel.Event{
 			Run: fmt.Sprintf("%s@%s", r.Stage, r.Began.UTC().Format("20060102T150405.000")), Experiment: s.Experiment, Strategy: "muster-" + string(r.Asked), Image: r.Image,

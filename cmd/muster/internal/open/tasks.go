@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
@@ -51,7 +52,8 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 		return img, leave, err
 	}
 
-	q.Waited = -1 // the container starts from the cache
+	j.Background = new(atomic.Bool)
+	j.Background.Store(true)
 	var shared *image.Image
 	var leave func()
 	var joinErr error
@@ -65,6 +67,7 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 	img, err := s.openCached(ctx, s.ref, s.last, o)
 	if err != nil {
 		s.reason = startedTogether
+		j.Background.Store(false)
 		defer context.AfterFunc(ctx, cancel)()
 		<-joined
 		return shared, leave, joinErr

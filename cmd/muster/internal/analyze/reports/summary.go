@@ -101,6 +101,11 @@ func summarize(all []*report.Report, everyReport bool) (summaries []summary) {
 			for _, m := range members[:min(len(members), shownMembers)] {
 				s.Slowest = append(s.Slowest, m.describeMember())
 			}
+			for _, m := range failed[:min(len(failed), shownMembers)] { // a member that fails at once is not among the slowest
+				if line := m.describeMember(); !slices.Contains(s.Slowest, line) {
+					s.Slowest = append(s.Slowest, line)
+				}
+			}
 		case len(g) > 1:
 			s.Total = fmt.Sprintf("Job %s waited %s in %d stages.", g[0].Job, g.waiting(), len(g))
 		}

@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
 
 	oci "github.com/opencontainers/image-spec/specs-go/v1"
@@ -47,6 +48,10 @@ func (s *Study) makeIndex(ctx context.Context, img *testImage) error {
 	indexing := localStrategies[lazyStrategy]
 	indexing.after = [][]string{coldMuster("index", "push", "{image}")}
 	_, err := s.runHere(ctx, indexing, img.ref)
+	if err != nil && ctx.Err() == nil { // a login node may have no FUSE
+		slog.Warn("the study's image gets an index without a startup profile", "cause", err)
+		_, err = s.runHere(ctx, strategy{steps: indexing.after}, img.ref)
+	}
 	img.indexed = err == nil
 	return err
 }

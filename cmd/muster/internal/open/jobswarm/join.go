@@ -11,6 +11,7 @@ import (
 	"os"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -52,6 +53,8 @@ type Options struct {
 	// Brief gives up at once unless another node is already waiting. Otherwise, a script that starts containers on only one rank would
 	// wait out the full timeout for every image.
 	Brief bool
+	// Background, if not nil, is true while the container does not wait for Join, because it starts from the cache.
+	Background *atomic.Bool
 }
 
 // Join opens an image together with the launch's other nodes, which make the same call. Close the image before calling leave.
@@ -105,7 +108,7 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	opening, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	go func() { cancel(awaitDeparture(opening, peers)) }()
-	recorder := &Recorder{Launch: l, Records: func(time.Duration) []control.Record { return m.Records() }}
+	recorder := &Recorder{Launch: l, Records: func(time.Duration) []control.Record { return j.recordsOf(m) }}
 	o.OnReadWait = recorder.ReadWait
 	img, err := m.Open(opening, q, o)
 	if e, ok := errors.AsType[*control.Error](err); ok && e.Code == control.CodeUnreachable {
@@ -122,6 +125,16 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 		stop()
 		m.Close()
 	}, nil
+}
+
+func (j Options) recordsOf(m *agent.Member) []control.Record {
+	records := m.Records()
+	if j.Background != nil && j.Background.Load() {
+		for i := range records {
+			records[i].StartWait = new(control.StartWait)
+		}
+	}
+	return records
 }
 
 // hosts returns the name and address of each node in numbers, skipping nodes that are not in the roster. Each number is an index into
