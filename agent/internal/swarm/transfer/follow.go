@@ -36,8 +36,11 @@ func (f *follower) lookUp() map[int]cluster.Ancestry {
 	p := f.Plan
 	ref, err := origin.ParseReference(p.Spec.Image)
 	resolver := p.Host(f.resolver)
+	// Of local images, only a single node's file is followed. The token for a directory would cost another listing.
+	isOneFile := ref.File != "" && len(p.Nodes) == 1 && len(p.Layers) == 1
+	isFollowed := isOneFile || !ref.IsLocal()
 	switch {
-	case err != nil || ref.Layout != "" || f.node.Gossip() == nil || resolver < 0:
+	case err != nil || !isFollowed || f.node.Gossip() == nil || resolver < 0:
 		return nil
 	case resolver == p.Me:
 		return f.join(authz.RegistryOf(p.Spec.Image))
