@@ -30,7 +30,9 @@ var promises = []promise{
 	{name: "rest arrives", check: restArrives, whyNot: unlessImage("a shared directory has no registry")},
 	{name: "cache is used", check: cacheIsUsed},
 	{name: "one copy", check: oneCopy},
-	{name: "one manifest", check: oneManifest, whyNot: unlessImage("a shared directory has no registry")},
+	{name: "one manifest", check: oneManifest, whyNot: func(c column) string {
+		return cmp.Or(unlessImage("a shared directory has no registry")(c), exceptContainerd("manifests are shared by the mirror, which this site lacks")(c))
+	}},
 	{name: "fallback is told", check: fallbackIsTold, whyNot: func(c column) string {
 		return cmp.Or(unlessImage("a shared directory has no index")(c), exceptContainerd("muster cannot write to a container's output")(c))
 	}},
