@@ -633,8 +633,8 @@ func TestPin(t *testing.T) {
 	}
 	c.ok("cache", "unpin", c.image)
 	c.ok("cache", "gc", "--target", "4KiB")
-	if n, pinned := here(); n != 0 || pinned {
-		t.Errorf("unpinned: %d bytes are here, pinned %v", n, pinned)
+	if list := c.ok("cache", "ls"); strings.Contains(list, "%") { // an evicted image loses its record
+		t.Errorf("unpinned:\n%s", list)
 	}
 	if _, errs, code := c.run("cache", "pin", "nobody/knows:this"); code != exitNoImage || !strings.Contains(errs, "not in the cache") {
 		t.Errorf("code %d: %s", code, errs)
