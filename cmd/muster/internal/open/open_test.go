@@ -44,6 +44,7 @@ func TestStagedOnlyNeverOpensDirectly(t *testing.T) {
 		}
 	}
 	expect("1", jobswarm.ErrNoPeers)
+	expect("1", jobswarm.ErrNoPeers) // the other node may have been late only for the first container
 	expect("1", outOfStep)
 	p.Config.Network.Data = []string{"absent0"} // another attempt to join would fail on this
 	expect("2", nobodyCame)
