@@ -19,7 +19,7 @@ func TestArraysShareASIF(t *testing.T) {
 	}
 	const used = 48 << 20
 	apptainer := tools.Dir(t, "apptainer")
-	fs, err := parallelfs.New(5) // with the controller
+	fs, err := parallelfs.NewShared(5) // with the controller
 	if err := errors.Join(err, os.Chmod("/dev/fuse", 0o666)); err != nil {
 		t.Fatal(err)
 	}

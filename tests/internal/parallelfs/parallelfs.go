@@ -38,12 +38,15 @@ type FS struct {
 }
 
 // New makes a file system for so many hosts. It needs root, and must be called before their lab is made.
-func New(hosts int) (*FS, error) { return create(hosts, nil) }
+func New(hosts int) (*FS, error) { return create(hosts, nil, "") }
+
+// NewShared is like New, with a type by which muster recognizes a shared file system.
+func NewShared(hosts int) (*FS, error) { return create(hosts, nil, "glusterfs") }
 
 // Imitate is New for a file system that every user can write to. It neither counts nor limits requests.
-func Imitate(hosts int, p Personality) (*FS, error) { return create(hosts, &p) }
+func Imitate(hosts int, p Personality) (*FS, error) { return create(hosts, &p, "") }
 
-func create(hosts int, p *Personality) (_ *FS, err error) {
+func create(hosts int, p *Personality, subtype string) (_ *FS, err error) {
 	top, err := os.MkdirTemp("/tmp", "muster-parallelfs-") // TMPDIR may be private
 	if err != nil {
 		return nil, err
@@ -54,7 +57,7 @@ func create(hosts int, p *Personality) (_ *FS, err error) {
 		err = errors.Join(err, os.Chmod(f.Source, 0o777))
 	}
 	for i := 0; i < hosts && err == nil; i++ {
-		err = f.mount(i, p)
+		err = f.mount(i, p, subtype)
 	}
 	if err != nil {
 		f.Close()
@@ -66,14 +69,14 @@ func create(hosts int, p *Personality) (_ *FS, err error) {
 // Client returns where the mount of host i is without a lab.
 func (f *FS) Client(i int) string { return filepath.Join(f.top, fmt.Sprint("client", i)) }
 
-func (f *FS) mount(host int, p *Personality) error {
+func (f *FS) mount(host int, p *Personality, subtype string) error {
 	dir := f.Client(host)
 	root, err := fs.NewLoopbackRoot(f.Source)
 	if err := errors.Join(err, os.Mkdir(dir, 0o755)); err != nil {
 		return err
 	}
 	o := &fs.Options{MountOptions: fuse.MountOptions{
-		AllowOther: true, DirectMountStrict: true, Options: []string{"ro", "default_permissions"}, MaxWrite: 1 << 20,
+		Name: subtype, AllowOther: true, DirectMountStrict: true, Options: []string{"ro", "default_permissions"}, MaxWrite: 1 << 20,
 		DisableXAttrs: true, DisableSplice: true, DisableReadDirPlus: true, DisabledCapabilities: fuse.CAP_PASSTHROUGH,
 	}}
 	var client fuse.RawFileSystem
