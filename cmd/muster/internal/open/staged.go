@@ -77,10 +77,12 @@ func (p Opener) SharesFile(path string) bool {
 }
 
 // IsOnAllNodes reports whether a file is on a shared file system or in the home directory.
-func IsOnAllNodes(path string) bool {
+func IsOnAllNodes(path string) bool { return IsInHome(path) || sharedfs.Contains(path) }
+
+// IsInHome reports whether a path leads into the home directory. It ignores HOME=/, which is common for accounts without a home.
+func IsInHome(path string) bool {
 	home := os.Getenv("HOME")
-	inHome := home != "/" && hostpath.ContainsReal(home, path)
-	return inHome || sharedfs.Contains(path)
+	return home != "/" && hostpath.ContainsReal(home, path)
 }
 
 // open takes the chosen route. If that fails, it chooses again without it. leave is nil if this process has opened the image by itself.

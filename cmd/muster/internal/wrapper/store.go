@@ -15,7 +15,7 @@ import (
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
-	"github.com/muster-hpc/muster/internal/hostpath"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -31,16 +31,10 @@ func (c *call) storeOnDisk() (string, error) {
 		return "", fmt.Errorf("%s is in memory", st.Dir())
 	}
 	elsewhere := onOtherDevices(st.Dir(), cmp.Or(string(c.openCache()), c.site.Getenv("CACHEDIR"))) || onOtherDevices(st.Dir(), c.site.Getenv("TMPDIR"))
-	if c.opener.Config.Store.Dir == "" && isInHome(st.Dir()) && elsewhere {
+	if c.opener.Config.Store.Dir == "" && open.IsInHome(st.Dir()) && elsewhere {
 		return "", fmt.Errorf("%s is in the home directory, and the real program's files are not", st.Dir())
 	}
 	return st.Dir(), nil
-}
-
-// isInHome reports whether a path leads into the home directory. It ignores HOME=/, which is common for accounts without a home.
-func isInHome(path string) bool {
-	home := os.Getenv("HOME")
-	return home != "/" && hostpath.ContainsReal(home, path)
 }
 
 func onOtherDevices(a, b string) bool {

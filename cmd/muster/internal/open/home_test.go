@@ -1,4 +1,4 @@
-package wrapper
+package open
 
 import (
 	"errors"
@@ -15,12 +15,12 @@ func TestIsInHomeFollowsLinks(t *testing.T) {
 	}
 	t.Setenv("HOME", top+"/home")
 	for file, want := range map[string]bool{"/ada/a.sif": true, "/project/a.sif": true, "/home/local/a.sif": false, "/disk/a.sif": false} {
-		if got := isInHome(top + file); got != want {
+		if got := IsInHome(top + file); got != want {
 			t.Errorf("%s: got %v", file, got)
 		}
 	}
 	t.Setenv("HOME", "/")
-	if isInHome(top) {
+	if IsInHome(top) {
 		t.Error("with HOME=/, every file is in the home directory")
 	}
 }
