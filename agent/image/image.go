@@ -235,7 +235,10 @@ func OpenResolved(ctx context.Context, img origin.Image, upstream fetch.Origin, 
 	if !o.Uncached && !img.Ref.IsLargeFiles() {
 		im.reserve()
 	}
-	im.record()
+	recorded := im.record()
+	if im.reserved != nil {
+		o.Store.LeaveRoomFor(recorded)
+	}
 	im.configure()
 	if err := im.checkOriginals(ctx); err != nil {
 		_ = im.Close()

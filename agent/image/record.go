@@ -9,7 +9,7 @@ import (
 )
 
 // record tells the store what belongs to the image, for cache ls, gc and rm.
-func (im *Image) record() {
+func (im *Image) record() store.Image {
 	img := im.Resolved
 	rec := store.Image{Key: img.Digest.Hex(), Reference: img.Ref.String()}
 	if im.o.Layers > 0 { // not the image, but what others have in common with it
@@ -51,6 +51,7 @@ func (im *Image) record() {
 	if err := im.o.Store.PutImage(rec); err != nil {
 		im.o.Log.Debug("cannot record the image in the cache", "cause", err)
 	}
+	return rec
 }
 
 // withRecordedFiles returns the files of a record, and those of the record that it replaces.

@@ -73,9 +73,6 @@ func (s *Store) Reserve(refs []ztoc.BlobRef) (_ *Reservation, err error) {
 			return nil, &FullError{Dir: s.dir, Need: need, Taken: taken, Quota: s.quota}
 		}
 	}
-	if s.sharesDisk {
-		s.leaveRoomAtStart(refs)
-	}
 	return r, nil
 }
 

@@ -8,8 +8,6 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
-
-	"github.com/muster-hpc/muster/ztoc"
 )
 
 // No user can evict another's data, and no epilog does. So a user's store without a configured quota leaves room by itself: when a job
@@ -50,14 +48,23 @@ func (s *Store) leaveRoom(coming int64, mayEvict func(item) bool) {
 	s.evictOnly(mayEvict, withMargin(limit)-coming, math.MaxInt64)
 }
 
-// leaveRoomAtStart is called with the reserved blobs of a starting job. Recent small files stay, because the job may be about to open them.
-func (s *Store) leaveRoomAtStart(refs []ztoc.BlobRef) {
+// LeaveRoomFor evicts what earlier jobs have left, so that a disk which other users share has room even once a starting image is complete.
+// The image's own data and its donors stay. So do recent small files, which other starts may be about to open.
+func (s *Store) LeaveRoomFor(im Image) {
+	if !s.sharesDisk {
+		return
+	}
 	var coming int64
-	for _, ref := range refs {
-		if !ref.Digest.IsIdentity() { // a job may read only a little of a shared directory
-			it, _ := s.blobItem(ref)
+	for _, ref := range im.Blobs {
+		it, _ := s.blobItem(ref)
+		if !ref.Digest.IsIdentity() && it.test(isReserved) { // a job may read only a little of a shared directory
 			coming += max(0, fullSize(ref)-it.alloc)
 		}
 	}
-	s.leaveRoom(coming, func(it item) bool { return it.layer() != "" || time.Since(it.used) > DefaultGrace })
+	own := newItemSet()
+	own.add(im)
+	s.leaveRoom(coming, func(it item) bool {
+		isRecentFile := it.layer() == "" && time.Since(it.used) <= DefaultGrace
+		return !isRecentFile && !own.uses(it)
+	})
 }
