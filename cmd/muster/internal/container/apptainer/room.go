@@ -16,8 +16,10 @@ import (
 // until something has changed. No file can be created at a quota. CheckRoom therefore writes roomFile beforehand, with the circumstances
 // of the attempt, and NoteFailure only changes its mode.
 const (
-	roomFile               = "room"
-	tryingMode, failedMode = 0o600, 0o400
+	roomFile    = "room"
+	tryingMode  = 0o600
+	failedMode  = 0o400
+	refusedMode = 0o500 // CheckRoom has found too little space; it looks again each time, but reports that only once
 	// failureTTL allows for changes that cannot be seen, such as deleted files elsewhere in the home directory.
 	failureTTL = 7 * 24 * time.Hour
 )
@@ -45,11 +47,17 @@ func (c Cache) CheckRoom(n int64) error {
 	if err := unix.Statfs(string(c), &st); err == nil && st.Blocks > 0 {
 		room = int64(min(uint64(room), st.Bavail*uint64(st.Frsize)))
 	}
-	if n+reserve > room {
-		return fmt.Errorf("%d MB would leave too little space in %s: %w", n/1e6, c, unix.ENOSPC)
+	fits := n+reserve <= room
+	if !fits && c.hasMark(refusedMode) {
+		return ErrWasFull
 	}
 	_ = os.Chmod(c.roomPath(), tryingMode)
-	if err := os.WriteFile(c.roomPath(), []byte(c.circumstances()), tryingMode); IsFull(err) {
+	err := os.WriteFile(c.roomPath(), []byte(c.circumstances()), tryingMode)
+	switch {
+	case !fits:
+		_ = os.Chmod(c.roomPath(), refusedMode)
+		return fmt.Errorf("%d MB would leave too little space in %s: %w", n/1e6, c, unix.ENOSPC)
+	case IsFull(err):
 		return err
 	}
 	return nil
@@ -63,9 +71,11 @@ func (c Cache) NoteFailure(err error) {
 }
 
 // WasFull reports whether an optional write has failed for lack of space, and nothing has changed since.
-func (c Cache) WasFull() bool {
+func (c Cache) WasFull() bool { return c.hasMark(failedMode) }
+
+func (c Cache) hasMark(mode os.FileMode) bool {
 	info, err := freshStat(c.roomPath())
-	if err != nil || info.Mode().Perm() != failedMode || time.Since(info.ModTime()) > failureTTL {
+	if err != nil || info.Mode().Perm() != mode || time.Since(info.ModTime()) > failureTTL {
 		return false
 	}
 	then, _ := os.ReadFile(c.roomPath())

@@ -30,3 +30,15 @@ func TestQuotaErrorIsRememberedUntilAChange(t *testing.T) {
 		}
 	}
 }
+
+func TestLackOfRoomIsReportedOnce(t *testing.T) {
+	cache := newEntry(t).Cache
+	for i, want := range []error{unix.ENOSPC, ErrWasFull} {
+		if err := cache.CheckRoom(1 << 60); !errors.Is(err, want) {
+			t.Errorf("job %d: got %v, want %v", i+1, err, want)
+		}
+	}
+	if err := cache.CheckRoom(1); err != nil {
+		t.Errorf("a smaller image: %v", err)
+	}
+}
