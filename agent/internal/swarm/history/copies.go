@@ -56,7 +56,8 @@ func (h *History) copiesOf(node string, q query, sent []control.Record) (records
 	}
 	for c := range h.copies.read(func(name string) bool {
 		start, _, isOfNode := strings.Cut(name, tag)
-		return isOfNode && hasID(name) && !known[start+endOf(name)]
+		isOfUser := q.UID < 0 || len(q.IDs) > 0 || strings.HasSuffix(start, fmt.Sprint("-", q.UID))
+		return isOfNode && isOfUser && hasID(name) && !known[start+endOf(name)]
 	}) {
 		if c.Began.Before(q.Since) {
 			break

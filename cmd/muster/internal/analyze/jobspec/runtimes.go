@@ -19,7 +19,8 @@ func (s runtimeSyntax) parse(args []string) (options, []string) {
 		name, value, complete := strings.Cut(strings.TrimLeft(word, "-"), "=")
 		if !strings.HasPrefix(word, "--") {
 			name = strings.TrimLeft(word[1:], s.shortSwitches)
-			if complete = len(name) > 1; complete {
+			complete = len(name) > 1
+			if complete {
 				name, value = name[:1], name[1:]
 			}
 		}
