@@ -2,6 +2,7 @@ package routes
 
 import (
 	"fmt"
+	"iter"
 	"os"
 	"runtime"
 	"slices"
@@ -155,4 +156,18 @@ func exists(path string) bool {
 func readFile(path string) string {
 	b, _ := os.ReadFile(path)
 	return string(b)
+}
+
+// eachHost confines the cell to each of its nodes in turn.
+func (c *cell) eachHost() iter.Seq[*lab.Host] {
+	return func(yield func(*lab.Host) bool) {
+		all := c.hosts
+		defer func() { c.hosts = all }()
+		for _, h := range all {
+			c.hosts = []*lab.Host{h}
+			if !yield(h) {
+				return
+			}
+		}
+	}
 }

@@ -3,6 +3,7 @@ package routes
 import (
 	"net/http"
 	"strings"
+	"time"
 
 	"github.com/muster-hpc/muster/tests/registry"
 )
@@ -11,9 +12,83 @@ import (
 func oneManifest(c *cell) {
 	src := c.newSource(small)
 	c.runJob(src, stepOptions{}, src.early)
+	expectOneManifest(c, src)
+	if c.nodes > 1 {
+		c.part("on the user's next node", func() {
+			src := c.newSource(large)
+			for range c.eachHost() {
+				c.runJob(src, stepOptions{}, src.early, src.late)
+			}
+			expectOneManifest(c, src)
+		})
+	}
+}
+
+func expectOneManifest(c *cell, src *source) {
 	downloads := registry.Match{Repo: src.name, Kind: registry.Manifest, Method: http.MethodGet, Status: http.StatusOK}
 	if n := c.site.Origin.Count(downloads); n != 1 {
 		c.errorf("the job downloaded %d manifests", n)
+	}
+}
+
+// oneReadOfAFile checks that the nodes together read a SIF on a shared file system once.
+func oneReadOfAFile(c *cell) {
+	if c.route.isCommand() {
+		c.part("a task's second container", func() {
+			src := c.newSourceOf(imageFile, 4*large).onSharedFileSystem()
+			j := c.submit(src)
+			s := j.start(stepOptions{warmUp: true, late: c.hosts})
+			s.await("the end of the first containers", func() bool { return len(readFile(s.dir+"/warm")) == c.nodes })
+			before := src.copies()
+			s.release()
+			s.read(src.early, src.late).end()
+			j.end()
+			if more := src.copies() - before; more > 1.2 {
+				c.errorf("the second containers read %.2f copies", more)
+			}
+		})
+	}
+	if !c.agents {
+		c.omit("single-node jobs share only through agents")
+		return
+	}
+	c.part("single-node jobs", func() {
+		src := c.newSourceOf(imageFile, 4*large).onSharedFileSystem()
+		for range c.eachHost() {
+			j := c.submit(src, "export MUSTER_RUN_SHARE_FILES=true")
+			j.start(stepOptions{}).read(src.early, src.late).end()
+			j.end()
+		}
+		if copies := src.copies(); copies < 0.9 || copies > 1.2 {
+			c.errorf("the jobs read %.2f copies", copies)
+		}
+	})
+}
+
+// busyRegistry checks that a registry which takes 0.7 s for each answer does not cost a job its index.
+func busyRegistry(c *cell) {
+	src := c.newSource(large).withIndex()
+	withheld := src.pauseData()
+	c.site.Origin.Inject(src.allRequests(), 0, registry.Delay(700*time.Millisecond))
+	j := c.submit(src)
+	s := j.start(stepOptions{perNode: 2})
+	s.awaitTasks(len(s.tasks)) // only a lazy start gets this far
+	withheld.resume()
+	s.read(src.early).end()
+	j.end()
+}
+
+// startsOffline checks that a cached image starts without its registry, and that the job says so once.
+func startsOffline(c *cell) {
+	src := c.newSource(small)
+	c.runJob(src, stepOptions{}, src.early, src.late)
+	c.site.Origin.Inject(src.allRequests(), 0, registry.Answer(http.StatusServiceUnavailable, ""))
+	j := c.submit(src)
+	s := j.start(stepOptions{}).read(src.early, src.late)
+	s.end()
+	j.end()
+	if n := strings.Count(s.output(), "the registry is unavailable"); n != 1 {
+		c.errorf("the step warned %d times: %s", n, s.output())
 	}
 }
 

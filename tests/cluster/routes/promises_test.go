@@ -33,6 +33,16 @@ var promises = []promise{
 	{name: "one manifest", check: oneManifest, whyNot: func(c column) string {
 		return cmp.Or(unlessImage("a shared directory has no registry")(c), exceptContainerd("manifests are shared by the mirror, which this site lacks")(c))
 	}},
+	{name: "one read of a file", check: oneReadOfAFile, whyNot: func(c column) string {
+		if c.nodes == 1 || !c.route.opens(imageFile) {
+			return "it takes an image file and several nodes"
+		}
+		return ""
+	}},
+	{name: "busy registry", check: busyRegistry, whyNot: unlessImage("a shared directory has no registry")},
+	{name: "offline", check: startsOffline, whyNot: func(c column) string {
+		return cmp.Or(unlessImage("a shared directory has no registry")(c), exceptContainerd("containerd resolves the tag by itself")(c))
+	}},
 	{name: "fallback is told", check: fallbackIsTold, whyNot: func(c column) string {
 		return cmp.Or(unlessImage("a shared directory has no index")(c), exceptContainerd("muster cannot write to a container's output")(c))
 	}},

@@ -89,7 +89,7 @@ func newSites(t *testing.T) *sites {
 	must(os.Chmod(s.dir, 0o755))
 	s.muster = s.dir + "/muster"
 	must(program.Install(s.muster))
-	s.files, err = parallelfs.New(1 + siteNodes)
+	s.files, err = parallelfs.NewShared(1 + siteNodes)
 	must(err)
 	t.Cleanup(s.files.Close)
 	entries, err := images.Programs("/bin/sh", "/usr/bin/md5sum")

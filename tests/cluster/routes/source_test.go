@@ -52,6 +52,7 @@ type source struct {
 
 	layout     string      // the OCI layout of an image
 	data       images.Blob // the image layer that contains the three files
+	size       int         // of a source on the parallel file system
 	readBefore int64       // the bytes that the user had read from the parallel file system before the source existed
 }
 
@@ -79,7 +80,7 @@ func (c *cell) newSourceWith(kind sourceKind, early, late int) *source {
 		s.image = c.user.home + "/" + s.name + ".sif"
 	case sharedDirectory:
 		s.image, s.directory = c.site.Ref(programsImage), c.site.files.Path+"/"+s.name
-		s.readBefore = c.site.files.User(c.user.id).Bytes()
+		s.size, s.readBefore = early+late, c.site.files.User(c.user.id).Bytes()
 		c.must(os.Mkdir(c.site.files.Source+"/"+s.name, 0o755))
 	}
 	s.writeNewVersion()
@@ -141,6 +142,15 @@ func (s *source) withIndex() *source {
 	return s
 }
 
+// onSharedFileSystem moves a SIF to the parallel file system, where its reads are counted.
+func (s *source) onSharedFileSystem() *source {
+	files, name := s.c.site.files, "/"+s.name+".sif"
+	content := readFile(s.image)
+	s.c.writeFile(files.Source+name, content)
+	s.image, s.size, s.readBefore = files.Path+name, len(content), files.User(s.c.user.id).Bytes()
+	return s
+}
+
 // dataRequests returns a filter that matches downloads of the data layer.
 func (s *source) dataRequests() registry.Match {
 	return registry.Match{Method: http.MethodGet, Repo: s.name, Ref: s.data.Digest}
@@ -150,9 +160,9 @@ func (s *source) allRequests() registry.Match { return registry.Match{Repo: s.na
 
 // copies returns how many times the registry or the file system has sent the source's data.
 func (s *source) copies() float64 {
-	if s.kind == sharedDirectory {
+	if s.kind != registryImage {
 		read := s.c.site.files.User(s.c.user.id).Bytes() - s.readBefore
-		return float64(read) / float64(len(s.early.content)+len(s.late.content))
+		return float64(read) / float64(s.size)
 	}
 	return float64(s.c.site.Origin.Bytes(s.dataRequests())) / float64(s.data.Size)
 }
