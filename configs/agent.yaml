@@ -172,7 +172,7 @@ hooks:
   pyxis-defaults: [container-writable, container-mount-home]
 
 # Host mounts and devices for job steps and 'muster run --entry'. Job steps also get the host's /dev, /proc, /sys, /tmp,
-# /var/tmp, and the home and working directories; 'muster run' needs --bind for /tmp and /var/tmp. Whatever a node lacks
+# /var/tmp, and the home and working directories. Whatever a node lacks
 # is skipped, so one file suits all nodes.
 entry:
   # Named sets of host files (docs/reference/gpus-mpi.md). All but slurm are enabled by default.

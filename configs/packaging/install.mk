@@ -31,7 +31,7 @@ install: $(if $(and $(wildcard $(BIN)),$(wildcard $(STEP))),$(if $(outdated),bui
 	install -D -m 755 $(STEP) "$(dest)/libexec/muster/step"
 	install -D -m 644 -t "$(dest)/lib/systemd/system" configs/systemd/*
 	sed -i 's|/usr/bin/muster|$(PREFIX)/bin/muster|' "$(dest)"/lib/systemd/system/muster*.service
-	install -D -m 644 -t "$(dest)/share/doc/muster" README.md LICENSE
+	install -D -m 644 -t "$(dest)/share/doc/muster" README.md CHANGELOG.md LICENSE
 	install -D -m 644 -t "$(dest)/share/doc/muster/docs" docs/*.svg
 	set -e; for d in guide admin reference; do install -D -m 644 -t "$(dest)/share/doc/muster/docs/$$d" docs/$$d/*.md; done
 	set -e; for f in $(linked); do install -D -m 644 $$f "$(dest)/share/doc/muster/$$f"; done
