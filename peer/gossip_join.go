@@ -2,6 +2,7 @@ package peer
 
 import (
 	"context"
+	"crypto/fips140"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -71,7 +72,8 @@ func (s *incarnation) join(ctx context.Context, addrs []netip.AddrPort) (err err
 		case s.control.Addr().IsLoopback() && !a.Addr().IsLoopback():
 			err = errors.New("this node has only a loopback address")
 		default:
-			if _, err = s.list.Join([]string{a.String()}); err == nil {
+			fips140.WithoutEnforcement(func() { _, err = s.list.Join([]string{a.String()}) }) // see start
+			if err == nil {
 				return nil
 			}
 			if cause := errors.Unwrap(err); cause != nil { // memberlist returns a list of one
