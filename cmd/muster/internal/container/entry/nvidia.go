@@ -144,6 +144,7 @@ func (e *Entry) addNVIDIA(n node) {
 	for _, f := range n.glob([]string{"/usr/share", "/etc"}, nvidiaConfigs) {
 		if !isForeignConfig(path.Base(f)) {
 			e.addOptional(f, path.Join("/", strings.TrimPrefix(f, n.root)), true)
+			e.addNamedLibraries(f, d.Libraries)
 		}
 	}
 	for _, f := range n.glob([]string{"/dev"}, []string{"gdrdrv"}) {
@@ -151,6 +152,22 @@ func (e *Entry) addNVIDIA(n node) {
 	}
 	if version := cmp.Or(d.Module, d.Version); version != "" && d.HasCUDA() {
 		e.Drivers.NVIDIA = &runtime.NVIDIA{Version: version, Dir: nvidiaLibraries, Compat: !d.GeForce, Workstation: d.Workstation}
+	}
+}
+
+// absoluteLibrary matches the path by which a loader's manifest names a library, as those of the driver's RPMs do.
+var absoluteLibrary = regexp.MustCompile(`"library_path"\s*:\s*"(/[^"]+)"`)
+
+// addNamedLibraries also puts the driver's libraries where a manifest expects them.
+func (e *Entry) addNamedLibraries(manifest string, libraries []string) {
+	if path.Ext(manifest) != ".json" {
+		return
+	}
+	text, _ := os.ReadFile(manifest) // the loader could not read it either
+	for _, m := range absoluteLibrary.FindAllStringSubmatch(string(text), -1) {
+		if i := slices.IndexFunc(libraries, func(f string) bool { return path.Base(f) == path.Base(m[1]) }); i >= 0 {
+			e.addOptional(libraries[i], path.Clean(m[1]), true)
+		}
 	}
 }
 
