@@ -69,8 +69,11 @@ func (s Site) launcher(hook string) string {
 	if hook != "task-prolog" {
 		return scriptHead + "[ -x " + path + " ] || exit 0\n. " + path + "\n"
 	}
-	return scriptHead + "[ -x " + path + " ] && exec " + path + `
-case "${SLURM_MUSTER_STEP_OPTIONS:-${SLURM_SPANK_MUSTER_OPTIONS:-$MUSTER_STEP_IMAGE}}" in ""|none|*'image=none&') exit 0 ;; esac
+	// For a task without an image only the guard's own refusal counts, since a node may forbid users to run the program.
+	return scriptHead + `case "${SLURM_MUSTER_STEP_OPTIONS:-${SLURM_SPANK_MUSTER_OPTIONS:-$MUSTER_STEP_IMAGE}}" in
+""|none|*'image=none&') ` + path + ` 2>/dev/null; [ $? != 1 ]; exit ;;
+esac
+[ -x ` + path + " ] && exec " + path + `
 echo "print muster is not installed on node $SLURMD_NODENAME: refusing to run the job outside its image"
 exit 1
 `

@@ -58,10 +58,18 @@ func (s Slurm) Apply(ctx context.Context, c *Change) error {
 		return errors.New("the plug-in of Shifter is loaded and owns --image, so jobs could run outside their images: " +
 			"remove it from plugstack.conf, or use 'muster run' and 'muster activate', which need no plug-in")
 	}
-	if err := s.installFiles(ctx, c, in); err != nil || s.Configless {
+	if err := s.installFiles(ctx, c, in); err != nil {
 		return err
 	}
-	return c.checked(check, func() error { return s.configure(ctx, c, conf) })
+	if err := trustPrograms(ctx, c, s.Site.Hooks, s.Site.Plugin); err != nil || s.Configless {
+		return err
+	}
+	return c.checked(check, func() error {
+		if err := s.configure(ctx, c, conf); err != nil || s.launcherDir(conf) == "" {
+			return err
+		}
+		return trustPrograms(ctx, c, filepath.Join(s.launcherDir(conf), "muster"))
+	})
 }
 
 // installFiles installs the files of this node. It builds everything first, so a failed build changes nothing.
@@ -159,7 +167,7 @@ func (s Slurm) purge(c *Change, conf slurmConf) error {
 	if left := conf.outsideBlocks(); left != nil {
 		return fmt.Errorf("the configuration still names %s: remove that first", strings.Join(left, ", "))
 	}
-	if err := c.Remove(append(launchers, s.Site.Plugin, s.Enroot)...); err != nil {
+	if err := c.Remove(append(launchers, s.Site.Plugin, s.Enroot, trustFile)...); err != nil {
 		return err
 	}
 	if s.Site.Launchers != "" {
