@@ -75,7 +75,7 @@ func (a *app) agent(cmd *cobra.Command) (err error) {
 	ctx, stop := context.WithCancel(cmd.Context())
 	defer stop()
 	if a.cfg.Cluster.Issuer != "" {
-		go enroll.KeepRenewed(ctx, a.cfg.Cluster.Issuer, a.cfg.Cluster.Keys, o.Identity, setup.SiteMunge, d.ReloadKeys)
+		go enroll.KeepRenewed(ctx, a.cfg.Cluster.Issuer, a.cfg.Cluster.Keys, o.Identity, setup.SiteRealm, d.ReloadKeys)
 	}
 	hooks := prolog.Server{Call: *a.hookCall(), Settings: d.Settings}
 	go hooks.Serve(ctx)

@@ -77,13 +77,13 @@ func (a *app) agentIssue() *cobra.Command {
 			slog.Info("certificates are issued", "address", l.Addr().String(), "life", life)
 			issuer := &peer.Issuer{Dir: dir, Life: life, Log: slog.Default()}
 			if munge {
-				site := setup.SiteMunge(cmd.Context())
-				issuer.Tokens, issuer.Reports = site.Handler(dir, issuer.Log), reports.Handler(site, a.control, a.cfg.Agent.Admins)
+				site := setup.SiteRealm(cmd.Context())
+				issuer.Tokens, issuer.Reports = site.Handler(dir, issuer.Log), reports.Handler(site.Munge, a.control, a.cfg.Agent.Admins)
 			}
 			return issuer.Serve(cmd.Context(), l)
 		},
 	}
-	c.Flags().BoolVar(&munge, "munge", false, "also enroll nodes whose root has this site's MUNGE key, and serve users' reports")
+	c.Flags().BoolVar(&munge, "munge", false, "also enroll nodes whose root has this site's MUNGE key or slurm.key, and serve users' reports")
 	c.Flags().StringVar(&listen, "listen", ":7465", "address to listen on")
 	c.Flags().DurationVar(&life, "life", 30*24*time.Hour, "how long certificates are valid")
 	return c
@@ -118,7 +118,7 @@ certificate that it has.`,
 		},
 	}
 	c.Flags().StringVar(&j.Token, "token", "", "this node's token from 'muster agent token'")
-	c.Flags().BoolVar(&j.Munge, "munge", false, "authenticate as root with MUNGE")
+	c.Flags().BoolVar(&j.Munge, "munge", false, "authenticate as root with MUNGE or, under auth/slurm, with slurm.key")
 	c.Flags().BoolVar(&j.IfNeeded, "if-needed", false, "do nothing if this node has a valid certificate")
 	c.Flags().StringVar(&j.Name, "name", "", "the scheduler's name for this node (default: agent.name, Slurm's NodeName, or the host name)")
 	a.jsonFlag(c)

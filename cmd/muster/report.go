@@ -116,7 +116,7 @@ func (a *app) reportService(ctx context.Context) reports.Source {
 	if addr == "" {
 		return nil
 	}
-	return reports.Service{Addr: addr, Munge: setup.SiteMunge(ctx)}
+	return reports.Service{Addr: addr, Munge: setup.SiteRealm(ctx).Munge}
 }
 
 // slurmClient finds Slurm when it is first needed.

@@ -22,7 +22,7 @@ It can be repeated. 'muster install slurm --undo' or 'muster install flux --undo
 		a.setupRole(setup.Options{}, &cobra.Command{
 			Use: "node [CONTROLLER]", Short: "set up a compute or login node", Args: arguments(cobra.MaximumNArgs(1)),
 			Long: `Installs the scheduler's plug-in and hooks, adds the controller to /etc/muster/agent.yaml, gets a certificate with
-MUNGE, and starts the agent. The controller's name comes from the scheduler's configuration by default. Run it as root.
+MUNGE or Slurm's key, and starts the agent. The controller's name comes from the scheduler's configuration by default. Run it as root.
 
 For diskless nodes, run it once inside the node image with --no-start. Each node then enrolls when it boots.`,
 		}),

@@ -8,6 +8,7 @@ import (
 	"github.com/muster-hpc/muster/tests/cluster/lab"
 	"github.com/muster-hpc/muster/tests/cluster/slurm"
 	"github.com/muster-hpc/muster/tests/internal/site"
+	"github.com/muster-hpc/muster/tests/internal/tools"
 )
 
 // An admin works as root on a bare cluster of two nodes.
@@ -145,6 +146,17 @@ func TestQuickStart(t *testing.T) {
 			t.Errorf("before:\n%s\nafter:\n%s", before, after)
 		}
 	})
+}
+
+// TestQuickStartWithoutMunge follows the manual under auth/slurm. The second node enrolls only when it boots.
+func TestQuickStartWithoutMunge(t *testing.T) {
+	a := newAdmin(t, slurm.Options{Slurm: slurm.Installation{Name: "debian13", Root: tools.Dir(t, "trixie")}, SlurmAuth: true})
+	a.sh("rm -f /usr/bin/munge /usr/bin/unmunge", a.Hosts...)
+	a.makeInstall()
+	a.reconfigure(a.controller)
+	a.sh(a.node, a.Nodes[0])
+	a.sh(a.node+" --no-start; test ! -e /etc/muster/keys; systemctl restart muster-agent.service", a.Nodes[1])
+	a.quickStartJobWorks()
 }
 
 // TestSetupConfigless sets up nodes that get their configuration from the controller.

@@ -60,6 +60,8 @@ type Options struct {
 	Bare bool
 	// Configless has the nodes of a bare cluster get their configuration from the controller.
 	Configless bool
+	// SlurmAuth has a bare cluster use auth/slurm, and run no munged.
+	SlurmAuth bool
 	// SlurmUser runs slurmctld as the account slurm instead of root.
 	SlurmUser bool
 	Dir       string
@@ -237,6 +239,13 @@ PartitionName=batch Nodes=@NODES@ Default=YES MaxTime=60 State=UP
 	if o.Configless {
 		conf += "SlurmctldParameters=enable_configless\n"
 	}
+	if o.SlurmAuth {
+		conf = strings.NewReplacer("auth/munge", "auth/slurm", "cred/munge", "cred/slurm", "AuthInfo=", "#").Replace(conf)
+		script := `umask 077; head -c 1024 /dev/urandom >"$0"; mkdir -m 755 -p /run/slurmctld; chown slurm: "$0" /run/slurmctld`
+		if out, err := c.Ctl.Command("sh", "-ec", script, c.etc+"/slurm.key").CombinedOutput(); err != nil {
+			return fmt.Errorf("%w: %s", err, out)
+		}
+	}
 	if o.SlurmUser {
 		conf = strings.Replace(conf, "SlurmUser=root", "SlurmUser=slurm", 1)
 		script := `cd "$0" && touch slurmctld.log slurmctld.pid && chown slurm: state slurmctld.log slurmctld.pid`
@@ -361,6 +370,9 @@ func (c *Cluster) startDaemons(ctx context.Context, o Options) error {
 		return err
 	}
 	for _, h := range c.Hosts {
+		if o.SlurmAuth {
+			break
+		}
 		if err := c.StartMunge(ctx, h); err != nil {
 			return err
 		}

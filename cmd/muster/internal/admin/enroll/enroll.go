@@ -11,6 +11,8 @@
 //
 // Root on any node of the MUNGE realm can enroll under any name, just as it can act as any user towards the scheduler.
 //
+// With Slurm's own authentication, the same messages are encrypted with a key derived from Slurm's (slurmkey.go).
+//
 // With a bearer token, such as that of a Kubernetes pod, the node must know the CA beforehand to verify the issuer. The
 // issuer derives the node's name from the token.
 package enroll
@@ -40,7 +42,7 @@ const (
 	tokenLifetime = 5 * time.Minute
 )
 
-// unverified is for a node that does not know the CA yet. MUNGE authenticates and encrypts both directions.
+// unverified is for a node that does not know the CA yet. The Realm authenticates and encrypts both directions.
 var unverified = &tls.Config{InsecureSkipVerify: true}
 
 // Addr adds the issuer's default port to an address that has none.
@@ -52,7 +54,7 @@ func Addr(issuer string) string {
 }
 
 // Handler serves tokens of the CA in caDir. It is meant for peer.Issuer.Tokens.
-func (m Munge) Handler(caDir string, log *slog.Logger) http.Handler {
+func (m Realm) Handler(caDir string, log *slog.Logger) http.Handler {
 	return handler(log, func(ctx context.Context, credential []byte) ([]byte, error) { return m.grant(ctx, caDir, credential) })
 }
 
@@ -81,7 +83,10 @@ func handler(log *slog.Logger, grant func(context.Context, []byte) ([]byte, erro
 	})
 }
 
-func (m Munge) grant(ctx context.Context, caDir string, credential []byte) ([]byte, error) {
+func (m Realm) grant(ctx context.Context, caDir string, credential []byte) ([]byte, error) {
+	if bytes.HasPrefix(credential, []byte("MUNGE:")) { // a site may run both
+		m.SlurmKey = ""
+	}
 	request, err := m.decode(ctx, credential, kindRequest)
 	if err != nil {
 		return nil, err
@@ -95,13 +100,19 @@ func (m Munge) grant(ctx context.Context, caDir string, credential []byte) ([]by
 
 // Join enrolls this node. At boot neither munged nor the issuer may be up yet, so it retries until ctx ends, unless it
 // is refused.
-func (m Munge) Join(ctx context.Context, issuer, name string) (*peer.Issued, error) {
-	if err := Available(); err != nil {
+func (m Realm) Join(ctx context.Context, issuer, name string) (*peer.Issued, error) {
+	if err := m.Available(); err != nil {
 		return nil, err
 	}
 	var last error
 	for wait := 100 * time.Millisecond; ; wait = min(2*wait, 5*time.Second) {
 		issued, err := m.join(ctx, Addr(issuer), name)
+		if errors.Is(err, peer.ErrDenied) && m.SlurmKey != "" { // issuers up to 0.3.0 accept only MUNGE
+			issued, mungeErr := Realm{Munge: m.Munge}.join(ctx, Addr(issuer), name)
+			if mungeErr == nil {
+				return issued, nil
+			}
+		}
 		if err == nil || errors.Is(err, peer.ErrDenied) {
 			return issued, err
 		}
@@ -116,7 +127,7 @@ func (m Munge) Join(ctx context.Context, issuer, name string) (*peer.Issued, err
 	}
 }
 
-func (m Munge) join(ctx context.Context, addr, name string) (*peer.Issued, error) {
+func (m Realm) join(ctx context.Context, addr, name string) (*peer.Issued, error) {
 	request := message{Kind: kindRequest, Name: name, Nonce: rand.Text()}
 	credential, err := m.encode(ctx, request)
 	if err != nil {

@@ -43,7 +43,7 @@ func startIssuerIn(t *testing.T, m *Munge, dir string) string {
 	t.Helper()
 	issuer := &peer.Issuer{Dir: dir, Life: time.Hour, Log: slog.New(slog.DiscardHandler)}
 	if m != nil {
-		issuer.Tokens = m.Handler(issuer.Dir, issuer.Log)
+		issuer.Tokens = Realm{Munge: *m}.Handler(issuer.Dir, issuer.Log)
 	}
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err := errors.Join(err, peer.Init(issuer.Dir)); err != nil {
@@ -61,7 +61,7 @@ func TestJoin(t *testing.T) {
 	site := startMunge(t)
 	addr, keys := startIssuer(t, &site), t.TempDir()
 	for range 2 { // a diskless node enrolls at every boot
-		issued, err := site.Join(ctx, addr, "node1")
+		issued, err := Realm{Munge: site}.Join(ctx, addr, "node1")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -79,9 +79,9 @@ func TestJoin(t *testing.T) {
 			t.Errorf("got %v, want a refusal with %q", err, want)
 		}
 	}
-	_, err := startMunge(t).Join(ctx, addr, "node1")
+	_, err := Realm{Munge: startMunge(t)}.Join(ctx, addr, "node1")
 	refused(err, "MUNGE keys")
-	_, err = site.Join(ctx, startIssuer(t, nil), "node1")
+	_, err = Realm{Munge: site}.Join(ctx, startIssuer(t, nil), "node1")
 	refused(err, "--munge")
 	for want, x := range map[string]struct{ uid, kind string }{
 		"not root's": {"65534", kindRequest}, "another purpose": {"0", kindResponse},
@@ -115,7 +115,7 @@ func TestExpiredCertificateEnrollsAgain(t *testing.T) {
 		t.Fatal(err)
 	}
 	time.Sleep(time.Until(id.Expires()))
-	munge := func(context.Context) Munge { return site }
+	munge := func(context.Context) Realm { return Realm{Munge: site} }
 	if err := renew(t.Context(), startIssuer(t, &site), keys, id, munge); !errors.Is(err, peer.ErrDenied) || Enrolled(keys, "node1") {
 		t.Errorf("with another CA: %v", err)
 	}

@@ -34,14 +34,6 @@ const (
 	firstCredentialError = 8
 )
 
-// Available returns an error if MUNGE's programs are not installed.
-func Available() error {
-	if _, err := exec.LookPath("munge"); err != nil {
-		return fmt.Errorf("%w; without MUNGE, enroll nodes with 'muster agent token'", err)
-	}
-	return nil
-}
-
 func (m Munge) encode(ctx context.Context, msg message) ([]byte, error) {
 	payload, err := json.Marshal(msg)
 	if err != nil {

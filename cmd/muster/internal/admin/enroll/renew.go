@@ -16,12 +16,12 @@ const renewRetry = 5 * time.Minute
 
 // KeepRenewed renews the certificate of id, which is in the directory keys, until ctx ends. It calls reload after each
 // renewal, which must reload id. The issuer does not renew an expired certificate, so the node then enrolls again with
-// the munged that munge finds.
-func KeepRenewed(ctx context.Context, issuer, keys string, id *peer.Identity, munge func(context.Context) Munge, reload func() error) {
+// the scheduler's credentials.
+func KeepRenewed(ctx context.Context, issuer, keys string, id *peer.Identity, realm func(context.Context) Realm, reload func() error) {
 	for {
 		wait := min(time.Until(id.RenewAt()), time.Hour) // an administrator may replace the certificate meanwhile
 		if wait <= 0 {
-			err := renew(ctx, issuer, keys, id, munge)
+			err := renew(ctx, issuer, keys, id, realm)
 			if err == nil {
 				err = reload()
 			}
@@ -40,14 +40,14 @@ func KeepRenewed(ctx context.Context, issuer, keys string, id *peer.Identity, mu
 	}
 }
 
-func renew(ctx context.Context, issuer, keys string, id *peer.Identity, munge func(context.Context) Munge) (err error) {
+func renew(ctx context.Context, issuer, keys string, id *peer.Identity, realm func(context.Context) Realm) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	var issued *peer.Issued
 	if time.Now().Before(id.Expires()) {
 		issued, err = peer.Renew(ctx, Addr(issuer), keys)
 	} else {
-		issued, err = munge(ctx).rejoin(ctx, issuer, keys, id.Name())
+		issued, err = realm(ctx).rejoin(ctx, issuer, keys, id.Name())
 	}
 	if err != nil {
 		return err
@@ -57,14 +57,14 @@ func renew(ctx context.Context, issuer, keys string, id *peer.Identity, munge fu
 
 // rejoin enrolls with a CA that the node already trusts. A site that enrolls by other means does not let the holders of
 // its MUNGE key replace that.
-func (m Munge) rejoin(ctx context.Context, issuer, keys, name string) (*peer.Issued, error) {
+func (m Realm) rejoin(ctx context.Context, issuer, keys, name string) (*peer.Issued, error) {
 	trusted, err := os.ReadFile(filepath.Join(keys, peer.CAFile))
 	if err != nil {
 		return nil, err
 	}
 	issued, err := m.Join(ctx, issuer, name)
 	if err != nil {
-		return nil, fmt.Errorf("it has expired, and enrolling with MUNGE failed: %w", err)
+		return nil, fmt.Errorf("it has expired, and enrolling again failed: %w", err)
 	}
 	if !bytes.Contains(trusted, issued.CA) || len(issued.CA) == 0 {
 		return nil, fmt.Errorf("%w: %s has another CA; if that is intended, run 'muster agent join'", peer.ErrDenied, issuer)

@@ -1,10 +1,12 @@
 package setup
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io/fs"
 	"os"
+	"path"
 	"time"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/admin/enroll"
@@ -37,7 +39,7 @@ func (j Join) Run(ctx context.Context, cfg *config.Config) (name string, err err
 	case j.IfNeeded && enroll.Enrolled(cfg.Cluster.Keys, j.Name):
 		return j.Name, nil
 	case j.Munge:
-		issued, err = SiteMunge(ctx).Join(ctx, j.Issuer, j.Name)
+		issued, err = SiteRealm(ctx).Join(ctx, j.Issuer, j.Name)
 	case j.Token != "":
 		issued, err = peer.Join(ctx, enroll.Addr(j.Issuer), j.Name, j.Token)
 	default:
@@ -69,10 +71,28 @@ func NodeName(ctx context.Context, cfg *config.Config) string {
 	return install.Hostname()
 }
 
-// SiteMunge returns the munged that Slurm uses, or without Slurm the default one.
-func SiteMunge(ctx context.Context) enroll.Munge {
-	cluster, _ := install.FindSlurm(ctx, "", "").Cluster()
-	return enroll.Munge{Socket: cluster.MungeSocket()}
+// SiteRealm returns the authentication that Slurm uses, or without Slurm the default munged.
+func SiteRealm(ctx context.Context) enroll.Realm { return realmOf(install.FindSlurm(ctx, "", "")) }
+
+func realmOf(in install.SlurmInstallation) enroll.Realm {
+	cluster, err := in.Cluster()
+	realm := enroll.Realm{Munge: enroll.Munge{Socket: cluster.MungeSocket()}}
+	usesKey := path.Base(cluster.Get("AuthType")) == "slurm"
+	if err == nil && !usesKey {
+		return realm
+	}
+	// A configless node has its key before it has a slurm.conf. A node image may get its key only at boot.
+	confDir := path.Dir(cmp.Or(in.Conf, "/etc/slurm/slurm.conf"))
+	for _, dir := range []string{confDir, "/etc/slurm", in.Prefix + "/etc", in.Prefix + "/etc/slurm"} {
+		if key := enroll.SlurmKey(dir); key.Exists() {
+			realm.SlurmKey = key
+			return realm
+		}
+	}
+	if usesKey {
+		realm.SlurmKey = enroll.SlurmKey(confDir)
+	}
+	return realm
 }
 
 // IssuerAddr returns where the issuer should be: at cluster.issuer, or else on the scheduler's controller. It returns ""

@@ -3,7 +3,7 @@
 //  1. Install the scheduler's plug-in and hooks (package install).
 //  2. Point agent.yaml at the controller, and list the shared file systems and the way to registries in it.
 //  3. On the controller, create the cluster's CA and start the issuer.
-//  4. Enroll with MUNGE (package enroll) and start the agent. A drop-in enrolls again whenever the agent starts without
+//  4. Enroll with MUNGE or Slurm's key (package enroll) and start the agent. A drop-in enrolls again whenever the agent starts without
 //     a valid certificate, as on a diskless node.
 //  5. Have the scheduler reload.
 //
@@ -23,7 +23,6 @@ import (
 
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
-	"github.com/muster-hpc/muster/cmd/muster/internal/admin/enroll"
 	"github.com/muster-hpc/muster/cmd/muster/internal/admin/install"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/entry"
@@ -46,7 +45,7 @@ type Options struct {
 
 // Run sets up this node.
 func (o Options) Run(ctx context.Context, c *install.Change) error {
-	if err := o.check(c); err != nil {
+	if err := o.check(ctx, c); err != nil {
 		return err
 	}
 	s, err := o.findScheduler(ctx)
@@ -103,7 +102,7 @@ func (o Options) setUpAgent(ctx context.Context, c *install.Change, settings sec
 	return o.start(ctx, c, issuer)
 }
 
-func (o Options) check(c *install.Change) error {
+func (o Options) check(ctx context.Context, c *install.Change) error {
 	if os.Geteuid() != 0 && !c.DryRun {
 		return errors.New("setup must run as root")
 	}
@@ -115,7 +114,10 @@ func (o Options) check(c *install.Change) error {
 	if have := o.Config.Cluster.Seeds; len(o.Seeds) > 0 && len(have) > 0 && !slices.Equal(have, o.Seeds) {
 		return fmt.Errorf("cluster.seeds is already %s: change it in %s", strings.Join(have, ","), config.DefaultFile)
 	}
-	return enroll.Available()
+	if o.NoStart && o.Install.Configless { // the image may get Slurm's key only at boot
+		return nil
+	}
+	return realmOf(install.FindSlurm(ctx, o.Install.Prefix, o.Install.Conf)).Available()
 }
 
 // settings returns what agent.yaml needs, by section and key.
