@@ -25,6 +25,8 @@ type batchConn struct {
 	raw    syscall.RawConn
 	coming int // bytes of a frame that are still to come through TLS; used by the reader only
 	low    int // what the kernel was told last; 0: nothing
+	// checkPeer, if set, ends an open connection whose peer has been revoked.
+	checkPeer func() error
 
 	mu   await.Mutex
 	held *[]byte // records of a frame that is being written; nil: written through
@@ -45,11 +47,18 @@ func (c *batchConn) batch() {
 	}
 }
 
-func (c *batchConn) Read(p []byte) (int, error) {
+func (c *batchConn) Read(p []byte) (n int, err error) {
 	if c.in == nil {
-		return c.Conn.Read(p)
+		n, err = c.Conn.Read(p)
+	} else {
+		n, err = c.in.Read(p)
 	}
-	return c.in.Read(p)
+	if c.checkPeer != nil {
+		if err := c.checkPeer(); err != nil {
+			return 0, err
+		}
+	}
+	return n, err
 }
 
 // fill reads what is there. When there is nothing, it waits for nearly all that is known to come.

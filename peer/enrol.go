@@ -22,6 +22,8 @@ import (
 	"path/filepath"
 	"strings"
 	"time"
+
+	"github.com/muster-hpc/muster/internal/revocation"
 )
 
 // How a host gets its certificate when nobody copies one there:
@@ -178,6 +180,10 @@ func (i *Issuer) answer(w http.ResponseWriter, r *http.Request) {
 		i.Reports.ServeHTTP(w, r)
 		return
 	}
+	if r.URL.Path == revocation.Path {
+		i.serveRevoked(w)
+		return
+	}
 	a, name, err := i.enrol(r)
 	if err != nil {
 		i.Log.Warn("certificate request failed", "host", name, "from", r.RemoteAddr, "cause", err)
@@ -207,7 +213,7 @@ func (i *Issuer) enrol(r *http.Request) (a enrolled, name string, err error) {
 	} else if len(r.TLS.VerifiedChains) == 0 {
 		err = fmt.Errorf("%w: a token or a certificate of this cluster is required", ErrDenied)
 	} else {
-		err = named(*r.TLS, q.Name)
+		err = i.mayRenew(*r.TLS, q.Name)
 	}
 	if err != nil {
 		return a, q.Name, err
@@ -219,6 +225,27 @@ func (i *Issuer) enrol(r *http.Request) (a enrolled, name string, err error) {
 	a.CA, a.Cert = ca, pemOf("CERTIFICATE", cert)
 	a.Gossip, err = os.ReadFile(filepath.Join(i.Dir, GossipFile))
 	return a, q.Name, err
+}
+
+func (i *Issuer) mayRenew(s tls.ConnectionState, name string) error {
+	if err := named(s, name); err != nil {
+		return err
+	}
+	revoked, err := revocation.Read(i.Dir)
+	if revoked.Has(s.PeerCertificates[0]) {
+		return revokedError(name)
+	}
+	return err
+}
+
+func (i *Issuer) serveRevoked(w http.ResponseWriter) {
+	revoked, err := revocation.Read(i.Dir)
+	if err != nil {
+		i.Log.Error("cannot read the revoked certificates", "cause", err)
+		http.Error(w, "see the issuer's log", http.StatusServiceUnavailable)
+		return
+	}
+	_ = json.NewEncoder(w).Encode(revoked)
 }
 
 // Join gets a host what it needs to be of the cluster from the Issuer at addr, for a token.

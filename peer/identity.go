@@ -10,7 +10,10 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
+
+	"github.com/muster-hpc/muster/internal/revocation"
 )
 
 // Files of an identity in its directory, and of the CA in the admin's.
@@ -27,11 +30,12 @@ const (
 // its place (the key first), and a CA by adding the new one to ca.pem everywhere, then the certificates, then taking the old one out. Open connections go on
 // until the certificate that they began with expires.
 type Identity struct {
-	dir string // empty for a derived identity
+	dir     string // empty for a derived identity
+	revoked atomic.Pointer[revocation.List]
 
 	mu     sync.Mutex
 	looked time.Time
-	stamp  [3]fileStamp
+	stamp  [4]fileStamp
 	cert   *tls.Certificate
 	pool   *x509.CertPool
 }
@@ -92,11 +96,16 @@ func (id *Identity) load() error {
 	if !pool.AppendCertsFromPEM(text) {
 		return fmt.Errorf("identity in %s: no certificate in %s", id.dir, CAFile)
 	}
+	revoked, err := revocation.Read(id.dir)
+	if err != nil {
+		return fmt.Errorf("identity in %s: %w", id.dir, err)
+	}
+	id.revoked.Store(&revoked)
 	id.cert, id.pool, id.stamp, id.looked = &cert, pool, stamp, time.Now()
 	return nil
 }
 
-func (id *Identity) stat() (stamp [3]fileStamp, err error) {
+func (id *Identity) stat() (stamp [4]fileStamp, err error) {
 	if id.dir == "" {
 		return stamp, errors.New("a derived identity has no files")
 	}
@@ -107,7 +116,22 @@ func (id *Identity) stat() (stamp [3]fileStamp, err error) {
 		}
 		stamp[i] = fileStamp{fi.Size(), fi.ModTime()}
 	}
+	if fi, err := os.Stat(filepath.Join(id.dir, revocation.File)); err == nil {
+		stamp[3] = fileStamp{fi.Size(), fi.ModTime()}
+	}
 	return stamp, nil
+}
+
+// checkRevoked returns an error if a peer's certificate is revoked.
+func (id *Identity) checkRevoked(cert *x509.Certificate) error {
+	if list := id.revoked.Load(); list != nil && list.Has(cert) {
+		return revokedError(cert.DNSNames[0])
+	}
+	return nil
+}
+
+func revokedError(node string) error {
+	return fmt.Errorf("%w: the certificate of node %s is revoked", ErrDenied, node)
 }
 
 // now is the certificate and pool to use. Files that cannot be read, or not together (a rotation is half done), leave the old ones in use.

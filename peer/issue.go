@@ -17,6 +17,8 @@ import (
 	"time"
 
 	"github.com/google/renameio/v2"
+
+	"github.com/muster-hpc/muster/internal/revocation"
 )
 
 // An Issued is what one host needs to be part of the cluster. It goes to the host over a channel that keeps Key secret.
@@ -74,7 +76,7 @@ func Init(dir string) error {
 }
 
 // skew is how far clocks of hosts may be apart: certificates begin that much earlier.
-const skew = 10 * time.Minute
+const skew = revocation.Backdating
 
 // Issue makes a key and certificate for a host, with the CA in dir. name is the scheduler's node name; addresses are for tools that
 // look at them, muster itself checks the name only. life is the time until it must be issued again.
@@ -108,6 +110,13 @@ func sign(dir, name string, key any, addresses []netip.Addr, life time.Duration)
 	}
 	if life <= 0 {
 		return nil, nil, fmt.Errorf("invalid certificate lifetime %v", life)
+	}
+	revoked, err := revocation.Read(dir)
+	if err != nil {
+		return nil, nil, err
+	}
+	if revoked.IsShutOut(name) && name != issuerName {
+		return nil, nil, fmt.Errorf("%w; 'muster agent revoke --undo' readmits the node", revokedError(name))
 	}
 	parent, caKey, ca, err := loadCA(dir)
 	if err != nil {

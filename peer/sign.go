@@ -81,6 +81,9 @@ func (t *tcp) signer(b, signature []byte) (string, error) {
 	if _, err := chain[0].Verify(x509.VerifyOptions{Roots: roots, Intermediates: between}); err != nil {
 		return bad(err)
 	}
+	if err := t.id.checkRevoked(chain[0]); err != nil {
+		return "", err
+	}
 	algorithm := x509.SHA256WithRSA
 	switch chain[0].PublicKey.(type) {
 	case *ecdsa.PublicKey:

@@ -37,7 +37,7 @@ SIGHUP reloads certificates, gossip keys and the settings below. Other changes n
 		Args: arguments(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error { return a.agent(cmd) },
 	}
-	c.AddCommand(a.agentInit(), a.agentToken(), a.agentIssue(), a.agentJoin())
+	c.AddCommand(a.agentInit(), a.agentToken(), a.agentIssue(), a.agentJoin(), a.agentRevoke())
 	return c
 }
 
@@ -76,6 +76,7 @@ func (a *app) agent(cmd *cobra.Command) (err error) {
 	defer stop()
 	if a.cfg.Cluster.Issuer != "" {
 		go enroll.KeepRenewed(ctx, a.cfg.Cluster.Issuer, a.cfg.Cluster.Keys, o.Identity, setup.SiteRealm, d.ReloadKeys)
+		go enroll.FollowRevoked(ctx, a.cfg.Cluster.Issuer, a.cfg.Cluster.Keys, o.Identity.Reload)
 	}
 	hooks := prolog.Server{Call: *a.hookCall(), Settings: d.Settings}
 	go hooks.Serve(ctx)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/enroll"
 	"github.com/muster-hpc/muster/cmd/muster/internal/admin/setup"
 	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/reports"
 	"github.com/muster-hpc/muster/peer"
@@ -122,5 +123,41 @@ certificate that it has.`,
 	c.Flags().BoolVar(&j.IfNeeded, "if-needed", false, "do nothing if this node has a valid certificate")
 	c.Flags().StringVar(&j.Name, "name", "", "the scheduler's name for this node (default: agent.name, Slurm's NodeName, or the host name)")
 	a.jsonFlag(c)
+	return c
+}
+
+func (a *app) agentRevoke() *cobra.Command {
+	var hosts string
+	var undo bool
+	c := &cobra.Command{
+		Use:   "revoke DIR --hosts LIST",
+		Short: "shut out nodes by revoking their certificates",
+		Long: `Revokes all certificates of the nodes, and keeps them from getting new ones. DIR is the directory of
+'muster agent init', or /var/lib/muster-ca after 'muster setup controller'.
+
+Agents with cluster.issuer refuse the nodes within three minutes. For others, copy DIR/ca/revoked.json to cluster.keys
+and reload them.`,
+		Args: arguments(cobra.ExactArgs(1)),
+		RunE: func(_ *cobra.Command, args []string) error {
+			names, err := expandHosts(hosts)
+			if err != nil {
+				return err
+			}
+			if len(names) == 0 {
+				return usagef("--hosts names no node")
+			}
+			if err := enroll.Revoke(filepath.Join(args[0], "ca"), names, undo); err != nil {
+				return err
+			}
+			outcome := "revoked; agents with cluster.issuer learn that within three minutes"
+			if undo {
+				outcome = "readmitted; run 'muster agent join' there, with --munge or a new token"
+			}
+			fmt.Fprintf(a.out, "%s: %s\n", hosts, outcome)
+			return nil
+		},
+	}
+	c.Flags().StringVar(&hosts, "hosts", "", "the scheduler's names of the nodes, such as node[001-016]")
+	c.Flags().BoolVar(&undo, "undo", false, "let the nodes enroll again; their earlier certificates stay revoked")
 	return c
 }

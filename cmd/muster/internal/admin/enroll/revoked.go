@@ -1,0 +1,121 @@
+package enroll
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"maps"
+	"math/rand/v2"
+	"net/http"
+	"os"
+	"path/filepath"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/internal/revocation"
+	"github.com/muster-hpc/muster/peer"
+)
+
+const (
+	// revokedEvery is the shortest time between two requests of a node for the revoked certificates. The longest is twice that.
+	revokedEvery   = 90 * time.Second
+	maxRevokedList = 16 << 20
+)
+
+// errNoList is the answer of an issuer up to 0.3.0, which logs a warning for each such request.
+var errNoList = errors.New("the issuer does not support revocation")
+
+// Revoke shuts out nodes in the CA's directory, or with undo lets them get new certificates.
+func Revoke(caDir string, nodes []string, undo bool) error {
+	key, err := os.Open(filepath.Join(caDir, peer.CAKeyFile))
+	if err != nil {
+		return fmt.Errorf("%w; name the directory of the cluster's CA, on the controller", err)
+	}
+	defer key.Close()
+	if err := unix.Flock(int(key.Fd()), unix.LOCK_EX|unix.LOCK_NB); errors.Is(err, unix.EWOULDBLOCK) {
+		return errors.New("another revocation is in progress; try again")
+	}
+	list, err := revocation.Read(caDir)
+	if err != nil {
+		return err
+	}
+	for _, node := range nodes {
+		switch {
+		case !undo:
+			list.Nodes[node] = revocation.Entry{}
+		case list.IsShutOut(node):
+			list.Nodes[node] = revocation.Entry{Readmitted: time.Now().Unix()}
+		default:
+			return fmt.Errorf("node %s is not shut out", node)
+		}
+	}
+	return list.Write(caDir)
+}
+
+// FollowRevoked copies the issuer's revoked certificates into the directory keys until ctx ends. It calls reload after each change.
+func FollowRevoked(ctx context.Context, issuer, keys string, reload func() error) {
+	var wasFailing bool
+	for ctx.Err() == nil {
+		wait := revokedEvery + rand.N(revokedEvery)
+		err := updateRevoked(ctx, issuer, keys, reload)
+		if err != nil && !wasFailing && ctx.Err() == nil {
+			slog.Warn("cannot update the list of revoked certificates", "cause", err)
+		}
+		if errors.Is(err, errNoList) {
+			wait *= 10
+		}
+		wasFailing = err != nil
+		_ = await.Sleep(ctx, wait)
+	}
+}
+
+func updateRevoked(ctx context.Context, issuer, keys string, reload func() error) error {
+	list, err := fetchRevoked(ctx, issuer, keys)
+	if err != nil {
+		return err
+	}
+	if have, err := revocation.Read(keys); err == nil && maps.Equal(have.Nodes, list.Nodes) {
+		return nil
+	}
+	if err := list.Write(keys); err != nil {
+		return err
+	}
+	return reload()
+}
+
+func fetchRevoked(ctx context.Context, issuer, keys string) (none revocation.List, _ error) {
+	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
+	defer cancel()
+	ca, err := os.ReadFile(filepath.Join(keys, peer.CAFile))
+	if err != nil {
+		return none, err
+	}
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(ca)
+	r, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+Addr(issuer)+revocation.Path, nil)
+	if err != nil {
+		return none, err
+	}
+	t := &http.Transport{DisableKeepAlives: true, TLSClientConfig: &tls.Config{RootCAs: roots, ServerName: issuerName}}
+	resp, err := t.RoundTrip(r)
+	if err != nil {
+		return none, err
+	}
+	defer resp.Body.Close()
+	text, err := io.ReadAll(io.LimitReader(resp.Body, maxRevokedList))
+	switch {
+	case err != nil:
+		return none, err
+	case resp.StatusCode == http.StatusForbidden:
+		return none, errNoList
+	case resp.StatusCode != http.StatusOK:
+		return none, fmt.Errorf("issuer %s: %s", issuer, resp.Status)
+	}
+	return revocation.Parse(text)
+}
