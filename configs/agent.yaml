@@ -73,6 +73,12 @@ apptainer:
   # the layers, which is about half, and every start mounts them.
   convert: true
 
+policy:
+  # Absolute path of a program that decides whether an image may run (docs/admin/security.md). Empty: all may.
+  command: ""
+  # Users may run 'muster stage' for other nodes only if they have a running job there.
+  job-nodes-only: false
+
 log:
   # debug, info, warn or error
   level: warn

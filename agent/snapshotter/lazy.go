@@ -17,6 +17,8 @@ import (
 	"github.com/containerd/containerd/v2/core/snapshots"
 	"github.com/containerd/containerd/v2/core/snapshots/storage"
 	"github.com/containerd/errdefs"
+
+	"github.com/muster-hpc/muster/internal/sitepolicy"
 )
 
 // What containerd says about a layer that it pulls (containerd's docs/snapshotters/remote-snapshotter.md, pkg/snapshotters/annotations.go).
@@ -112,6 +114,8 @@ func (s *Snapshotter) adopt(ctx context.Context, parent string, labels map[strin
 		case err == nil:
 		case ctx.Err() != nil:
 			return "", context.Cause(ctx)
+		case sitepolicy.IsRefusal(err):
+			return "", fmt.Errorf("%v: %w", err, errdefs.ErrFailedPrecondition)
 		default:
 			why = err.Error()
 		}

@@ -19,6 +19,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/admin/service"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/step"
 	"github.com/muster-hpc/muster/costmodel"
+	"github.com/muster-hpc/muster/internal/sitepolicy"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
@@ -100,6 +101,7 @@ var sentinels = []struct {
 	err  error
 	code int
 }{
+	{sitepolicy.ErrRefused, exitUnauthorized},
 	{ztoc.ErrMismatch, exitIntegrity},
 	{origin.ErrDigest, exitIntegrity},
 	{store.ErrCorrupt, exitIntegrity},

@@ -1,6 +1,7 @@
 package swarm
 
 import (
+	"context"
 	"log/slog"
 	"net/netip"
 	"time"
@@ -17,6 +18,8 @@ type Options struct {
 	Store      *store.Store
 	Repository func(ref string, secret map[string]string) (origin.Repository, error)
 	Images     func(ref string) error
+	Approve    func(ctx context.Context, img origin.Image, uid uint32) error
+	MayStageOn func(ctx context.Context, uid uint32, nodes []string) error
 	Admins     []uint32
 
 	Network         peer.Network

@@ -74,6 +74,12 @@ func (sw *Swarm) RequestOf(ctx context.Context, c control.Caller, q control.Stag
 	if !q.Announce && !o.Has(sw.o.Name) {
 		return o, control.Errorf(control.CodeUsage, "this node, %s, is not among the nodes %s: run the command on a node of the job", sw.o.Name, strings.Join(q.Hosts, ","))
 	}
+	if sw.o.MayStageOn != nil && len(o.Hosts) > 1 && !q.Here && !sw.MayActForOthers(c) {
+		others := slices.DeleteFunc(o.Names(), func(name string) bool { return name == sw.o.Name })
+		if err := sw.o.MayStageOn(ctx, c.UID, others); err != nil {
+			return o, fmt.Errorf("%w: %w", control.ErrRefused, err)
+		}
+	}
 	if o.Job == "" {
 		o.Job = defaultNamePrefix + store.Key(fmt.Sprint(o.UID) + " " + o.Image + " " + strings.Join(o.Names(), " "))[:10]
 	}

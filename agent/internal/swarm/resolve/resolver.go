@@ -42,7 +42,8 @@ type Options struct {
 	Catalog    *catalog.Catalog
 	Image      image.Options // the node's store and index settings
 	Repository func(ref string, secret map[string]string) (origin.Repository, error)
-	Allowed    func(ref string) error // the site's image policy
+	Allowed    func(ref string) error                                        // the site's image policy
+	Approve    func(ctx context.Context, img origin.Image, uid uint32) error // may be nil
 	Group      func(node string) string
 	ExitCode   func(error) int
 	HashFiles  bool // read an image file first, so that every node can verify what peers send of it
@@ -126,7 +127,14 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 	peers := untimedSearch{search, originWait}
 	o.Repo = &cachingRepository{Repository: repo, r: r, search: peers, registry: registry, needIndex: q.Lazy}
 	o.PeerIndexes = peers.Indexes
-	o.OnResolved = func(img origin.Image) error { return r.checkLayers(ctx, q, repo, img) }
+	o.OnResolved = func(img origin.Image) error {
+		if err := r.checkLayers(ctx, q, repo, img); err != nil {
+			return err
+		}
+		originWait.Stop()
+		defer originWait.Start()
+		return r.approve(ctx, q, img)
+	}
 	o.Platform, o.Layers, o.RequireLazy, o.AskAlways = q.Platform, q.Layers, q.Lazy, !accepted && !q.Pulled
 	firstLayerRequest := sync.OnceValue(time.Now)
 	o.OnFetch = func(fetch.Event) { firstLayerRequest() }
@@ -200,6 +208,14 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 		res.encoded, err = spec.Encode()
 	}
 	return res, err
+}
+
+// approve applies the site's policy, except to an image that containerd already has.
+func (r *Resolver) approve(ctx context.Context, q Request, img origin.Image) error {
+	if r.Approve == nil || q.Pulled {
+		return nil
+	}
+	return r.Approve(ctx, img, q.UID)
 }
 
 func pinned(img origin.Image) string { return img.Ref.WithDigest(img.Digest).String() }

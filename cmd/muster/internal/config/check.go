@@ -28,6 +28,9 @@ func (c *Config) check() error {
 	if p, g := c.Network.Port, c.Network.GossipPort; p < 1 || p > 65535 || g < 1 || g > 65535 || p == g {
 		return fmt.Errorf("network.port %d and network.gossip-port %d must be different ports from 1 to 65535", p, g)
 	}
+	if p := c.Policy.Command; p != "" && p[0] != '/' {
+		return fmt.Errorf("policy.command is %q: it must be the absolute path of a program, without arguments", p)
+	}
 	for _, a := range c.Agent.Admins {
 		if _, err := strconv.ParseUint(a, 10, 32); err != nil {
 			return fmt.Errorf("agent.admins has %q: it must list numeric user IDs", a)

@@ -54,6 +54,10 @@ type Config struct {
 	Apptainer struct {
 		Convert bool `mapstructure:"convert" help:"behind 'muster activate', convert a mounted image to a SIF in the background"`
 	} `mapstructure:"apptainer"`
+	Policy struct {
+		Command      string `mapstructure:"command" help:"program that decides whether an image may run; empty: all may"`
+		JobNodesOnly bool   `mapstructure:"job-nodes-only" help:"users may stage images on other nodes only if they have a running job there"`
+	} `mapstructure:"policy"`
 	Log struct {
 		// Level is debug, info, warn or error.
 		Level  string `mapstructure:"level" help:"debug, info, warn or error"`

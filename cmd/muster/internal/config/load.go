@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"os"
 	"reflect"
+	"regexp"
 
 	"github.com/spf13/pflag"
 	"github.com/spf13/viper"
@@ -50,6 +51,14 @@ func load(file string, flags *pflag.FlagSet, tolerate tolerance) (Config, error)
 	return c, nil
 }
 
+var policyLine = regexp.MustCompile(`(?im)^[^#\n]*\bcommand["']?[ \t]*:[ \t]*["']?[^\s"'#]`)
+
+// MayHavePolicy reports whether the node's file sets policy.command, even if that file is invalid.
+func MayHavePolicy() bool {
+	text, _ := input.ReadText(DefaultFile)
+	return policyLine.Match(text)
+}
+
 // override is apply for values that an agent has accepted.
 func override(values map[string]any, nodeFile bool, flags *pflag.FlagSet) (Config, error) {
 	return apply(values, nodeFile, flags, ignore)
@@ -86,6 +95,9 @@ func apply(values map[string]any, nodeFile bool, flags *pflag.FlagSet, tolerate 
 		if err := s.set(value, check); err != nil {
 			return c, named(err)
 		}
+	}
+	if command, _ := values["policy.command"].(string); command != "" { // no variable or flag replaces it
+		c.Policy.Command = command
 	}
 	return c, c.check()
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/internal/outage"
+	"github.com/muster-hpc/muster/internal/sitepolicy"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -54,6 +55,9 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 		copied, agentErr = p.copyFromAgent(ctx, ref, o, !needsLayers)
 		o.LastDigest = cmp.Or(copied, o.LastDigest) // so that the manifest is not downloaded again
 		slog.Debug("copying the layers from the node's agent", "image", ref, "error", agentErr)
+	}
+	if sitepolicy.IsRefusal(agentErr) && !o.ForIndex {
+		return nil, agentErr
 	}
 	img, err := p.fromOwnSources(ctx, name, ref, o, false)
 	if err != nil {

@@ -21,6 +21,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/internal/outage"
+	"github.com/muster-hpc/muster/internal/sitepolicy"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -69,6 +70,9 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if err != nil {
 		return nil, err
 	}
+	if p.Config.Policy.Command != "" && !o.ForIndex { // an image may be indexed before it is signed
+		o.OnResolved = p.approver(ctx, l)
+	}
 	var solo *soloRecord
 	if l != nil && l.Job != "" {
 		solo = newSoloRecord(*l, ref.String())
@@ -105,7 +109,7 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 	s.gather()
 	img, leave, err = s.open(ctx)
 	if err != nil {
-		if p.StagedOnly && ref.IsLocal() && ctx.Err() == nil { // the caller goes on with the file itself
+		if p.StagedOnly && ref.IsLocal() && ctx.Err() == nil && !sitepolicy.IsRefusal(err) { // the caller goes on with the file itself
 			sentence := s.fallback(nil)
 			s.tell(sentence)
 			err = fallbackError{err, sentence}

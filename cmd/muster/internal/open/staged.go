@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/internal/hostpath"
+	"github.com/muster-hpc/muster/internal/sitepolicy"
 )
 
 // A start is one launch's request for an image on this node.
@@ -103,10 +104,10 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 		// The nodes with a working agent have not waited for a later start.
 		s.parallel = way == agentWithStep && !s.isOtherFile(err)
 	default:
-		img, leave, err = s.fromTasks(ctx, way)
+		img, leave, err = s.approvedFromTasks(ctx, way)
 		s.parallel, s.tasksErr = false, err
 	}
-	if err == nil || ctx.Err() != nil {
+	if err == nil || ctx.Err() != nil || sitepolicy.IsRefusal(err) {
 		return img, leave, err
 	}
 	slog.Debug("not sharing the pull", "image", s.name, "cause", err)

@@ -56,6 +56,9 @@ func (c *call) pull(ctx context.Context) error {
 }
 
 func (c *call) copyFromCache(ctx context.Context, s source, file string) error {
+	if err := c.approve(ctx, s); err != nil {
+		return err
+	}
 	cached, err := c.cachedSIF(ctx, s)
 	if err != nil {
 		return err

@@ -17,6 +17,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/internal/jobenv"
+	"github.com/muster-hpc/muster/internal/sitepolicy"
 )
 
 // mountOptions need the real image file, or IDs that the mount's user namespace does not have.
@@ -40,10 +41,13 @@ func (c *call) start(ctx context.Context) error {
 func (c *call) startFrom(ctx context.Context, s source) error {
 	if s.Entry.Find() == "" {
 		err := c.startLazily(ctx, c.viewOf(s))
-		if !s.hasEntry() {
+		if !s.hasEntry() || sitepolicy.IsRefusal(err) {
 			return err
 		}
 		explain("not mounting %s: %v", s.URI, err)
+	}
+	if err := c.approve(ctx, s); err != nil {
+		return err
 	}
 	file, err := c.cachedSIF(ctx, s)
 	if err != nil {
@@ -53,12 +57,13 @@ func (c *call) startFrom(ctx context.Context, s source) error {
 	return c.execReal(c.WithImage(file)) // with the URI, it would ask the registry again
 }
 
-func (c *call) startFromPeers(ctx context.Context, s source, cache apptainer.Cache) {
+func (c *call) startFromPeers(ctx context.Context, s source, cache apptainer.Cache) error {
 	fmt.Fprintf(os.Stderr, "muster: the registry is unavailable on this node; asking its peers for their version of %s\n", s.URI)
 	v := c.viewOf(s)
 	v.Source.Entry.Cache, v.StagedOnly = cache, true
 	err := c.startLazily(ctx, v)
 	explain("no peer provides %s: %v", s.URI, err)
+	return err
 }
 
 func (c *call) isInStore() bool {
@@ -75,7 +80,7 @@ func (c *call) startOffline(ctx context.Context, s source, cache apptainer.Cache
 	last := cache.Last(s.URI)
 	if !c.isCached(last) {
 		if c.opener.UsesAgent() {
-			c.startFromPeers(ctx, s, cache)
+			return c.startFromPeers(ctx, s, cache)
 		}
 		return errors.New("the image is not cached")
 	}
@@ -83,6 +88,9 @@ func (c *call) startOffline(ctx context.Context, s source, cache apptainer.Cache
 	recorded, hasLayers := c.withAllLayers(last)
 	switch file := last.Find(); {
 	case file != "":
+		if err := c.approve(ctx, source{URI: s.URI, Entry: last}); err != nil {
+			return err
+		}
 		return c.execReal(c.WithImage(file))
 	case hasLayers:
 		return c.startFrom(ctx, recorded)

@@ -9,6 +9,7 @@
 // Before these steps, the wrapper sets up the user's shared directories (shared.go).
 //
 // If the wrapper does not understand a command, cannot speed it up, or fails, it passes the command to the real program unchanged.
+// Only a refusal by the site's policy is final (policy.go).
 package wrapper
 
 import (
@@ -31,6 +32,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer/cmdline"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/internal/jobenv"
+	"github.com/muster-hpc/muster/internal/sitepolicy"
 )
 
 // SwitchVariable is "off" to run the real program unchanged, and "verbose" to print what the wrapper does.
@@ -73,8 +75,8 @@ func wrap(link string, args []string, version string) int {
 		return exitNotFound
 	}
 	c := &call{name: name, program: program, env: withPath(jobenv.Original(), pathWithoutLinks(path)), opener: open.Opener{Version: version}}
+	slog.SetDefault(slog.New(slog.DiscardHandler)) // standard error belongs to the real program
 	if os.Getenv(SwitchVariable) != "off" {
-		slog.SetDefault(slog.New(slog.DiscardHandler)) // standard error belongs to the real program
 		args = c.withSharedDirs(context.Background(), args)
 		err := c.accelerate(context.Background(), args)
 		if errors.Is(err, errPulled) {
@@ -83,7 +85,14 @@ func wrap(link string, args []string, version string) int {
 		if status, ok := errors.AsType[exitStatus](err); ok {
 			return int(status)
 		}
+		if sitepolicy.IsRefusal(err) {
+			return refuse(err)
+		}
 		explain("running %s unchanged: %v", program, err)
+	}
+	args, err := c.approveUnchanged(context.Background(), args)
+	if err != nil {
+		return refuse(err)
 	}
 	fmt.Fprintf(os.Stderr, "%s: %v\n", name, c.execReal(args))
 	return exitCannotExecute

@@ -1,12 +1,14 @@
 package service
 
 import (
+	"context"
 	"fmt"
 	"path"
 	"slices"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/internal/sitepolicy"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
 
@@ -20,7 +22,30 @@ func AllowImage(cfg *config.Config, ref string) error {
 		r.Registry = "file"
 	}
 	if allowed := cfg.Agent.Registries; len(allowed) > 0 && !Matches(allowed, r.Registry) {
-		return fmt.Errorf("image %s: registry %q is not among agent.registries %v", ref, r.Registry, allowed)
+		return fmt.Errorf("image %s: registry %q is not among agent.registries %v; use one of those, or ask an administrator", ref, r.Registry, allowed)
+	}
+	return nil
+}
+
+// approve asks policy.command.
+func (d *Daemon) approve(ctx context.Context, img origin.Image, uid uint32) error {
+	cfg, _ := d.Settings()
+	q := sitepolicy.About(img, uid)
+	return q.Verdict(ctx, q.Ask(ctx, cfg.Policy.Command))
+}
+
+// mayStageOn applies policy.job-nodes-only.
+func (d *Daemon) mayStageOn(ctx context.Context, uid uint32, nodes []string) error {
+	if cfg, _ := d.Settings(); !cfg.Policy.JobNodesOnly {
+		return nil
+	}
+	own, err := d.o.JobNodes(ctx, uid)
+	if err != nil {
+		return fmt.Errorf("policy.job-nodes-only is set, and the scheduler did not list your jobs: %w", err)
+	}
+	others := slices.DeleteFunc(slices.Clone(nodes), func(node string) bool { return own[node] })
+	if len(others) > 0 {
+		return fmt.Errorf("policy.job-nodes-only is set, and you have no running job on %s; stage the image from within a job", hostlist.Fold(others))
 	}
 	return nil
 }

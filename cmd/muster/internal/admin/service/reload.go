@@ -19,7 +19,7 @@ import (
 // Reloadable lists the settings that SIGHUP applies. A change to any other is reported as needing a restart.
 var Reloadable = []string{
 	"log.level", "origin.plain-http", "origin.certs-dir", "origin.connections", "origin.resolve-patience",
-	"origin.proxy", "origin.no-proxy", "agent.registries", "agent.registry-networks",
+	"origin.proxy", "origin.no-proxy", "agent.registries", "agent.registry-networks", "policy.command", "policy.job-nodes-only",
 	"hooks.deadline", "hooks.patience", "hooks.retries", "hooks.slurm-user", "hooks.pyxis-defaults", "run.writable-size",
 	"entry.profiles", "entry.binds", "entry.libraries", "entry.env", "entry.cdi", "entry.cdi-dirs",
 }

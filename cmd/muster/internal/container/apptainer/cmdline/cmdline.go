@@ -60,6 +60,12 @@ func Parse(args []string) (Command, error) {
 	return p.Command, nil
 }
 
+// MayStart reports whether arguments that Parse does not understand could start a container.
+func MayStart(args []string) bool {
+	i := slices.IndexFunc(args, func(arg string) bool { return slices.Contains([]string{"exec", "run", "shell", "test", "start"}, arg) })
+	return i >= 0 && slices.ContainsFunc(args[i+1:], func(arg string) bool { return !strings.HasPrefix(arg, "-") })
+}
+
 // CleansCache reports whether the arguments ask to empty the whole cache.
 func CleansCache(args []string) bool {
 	_, cleans := parseClean(args)

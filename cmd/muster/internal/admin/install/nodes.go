@@ -1,0 +1,60 @@
+package install
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/muster-hpc/muster/jobhooks/hostlist"
+)
+
+// queryTimeout bounds a question to the scheduler.
+const queryTimeout = 15 * time.Second
+
+// JobNodes asks Slurm or Flux on which nodes a user has running jobs.
+func JobNodes(ctx context.Context, uid uint32) (map[string]bool, error) {
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	lists, err := "", errors.New("this node has neither Slurm nor Flux")
+	if slurm := findSlurmFiles("", ""); slurm.Conf != "" {
+		lists, err = slurm.Run(ctx, "squeue", "--all", "--noheader", "--states=running,configuring", "--format=%N", fmt.Sprint("--user=", uid))
+	} else if flux := FindFlux(ctx, "", ""); flux.Prefix != "" {
+		lists, err = flux.Run(ctx, "jobs", "--no-header", "--count=0", "--filter=run", "--format={nodelist}", fmt.Sprint("--user=", uid))
+	}
+	if err != nil {
+		return nil, err
+	}
+	nodes := map[string]bool{}
+	for list := range strings.FieldsSeq(lists) {
+		names, err := hostlist.Expand(list)
+		if err != nil {
+			return nil, err
+		}
+		for _, name := range names {
+			nodes[name] = true
+		}
+	}
+	return nodes, nil
+}
+
+// PowerStates returns Slurm's nodes, by whether it keeps them powered up. Both lists are empty without Slurm.
+func PowerStates(ctx context.Context) (on, off []string, err error) {
+	in := findSlurmFiles("", "")
+	if !exists(in.Conf) {
+		return nil, nil, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	out, err := in.Run(ctx, "sinfo", "--all", "--noheader", "--Node", "--format=%N %t")
+	for line := range strings.Lines(out) {
+		name, state, _ := strings.Cut(line, " ")
+		if strings.ContainsAny(state, "~%#") { // powered down, powering down, powering up
+			off = append(off, name)
+		} else {
+			on = append(on, name)
+		}
+	}
+	return on, off, err
+}

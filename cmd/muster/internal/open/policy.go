@@ -1,0 +1,64 @@
+package open
+
+import (
+	"context"
+	"fmt"
+	"os"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
+	"github.com/muster-hpc/muster/internal/outage"
+	"github.com/muster-hpc/muster/internal/sitepolicy"
+)
+
+// Approve asks policy.command, once for all tasks of a job.
+func (p Opener) Approve(ctx context.Context, job string, q sitepolicy.Question) error {
+	command := p.Config.Policy.Command
+	if command == "" {
+		return nil
+	}
+	// A job's ID comes back after a requeue, and on another cluster with the same home directory.
+	run := launch.Environment(os.Environ()).Matching("SLURM_RESTART_COUNT", "SLURM_CLUSTER_NAME", "SLURM_JOB_START_TIME")
+	reason := jobswarm.Once(ctx, job, fmt.Sprintln(command, q, run), sitepolicy.Timeout, func() string { return q.Ask(ctx, command) })
+	return q.Verdict(ctx, reason)
+}
+
+// approver returns a value for image.Options.OnResolved. l may be nil.
+func (p Opener) approver(ctx context.Context, l *launch.Launch) func(origin.Image) error {
+	var job string
+	if l != nil {
+		job = l.Job
+	}
+	return func(img origin.Image) error { return p.Approve(ctx, job, sitepolicy.About(img, uint32(os.Geteuid()))) }
+}
+
+// approvedFromTasks applies the policy to an image that another node may have resolved. On the agents' routes, the agents do that.
+func (s *start) approvedFromTasks(ctx context.Context, way route) (*image.Image, func(), error) {
+	img, leave, err := s.fromTasks(ctx, way)
+	if err != nil || s.options.OnResolved == nil {
+		return img, leave, err
+	}
+	if err := s.options.OnResolved(img.Resolved); err != nil {
+		_ = img.Close()
+		leave()
+		return nil, nil, err
+	}
+	return img, leave, nil
+}
+
+// Resolve returns what a name means now, or during an outage what it last meant on this node.
+func (p Opener) Resolve(ctx context.Context, name string) (origin.Image, error) {
+	repo, err := p.Repository(name)
+	if err != nil {
+		return origin.Image{}, err
+	}
+	st, err := p.Config.OpenStore()
+	if err != nil {
+		return repo.Resolve(ctx, "")
+	}
+	defer st.Close()
+	last := outage.LastUseOf(st, uint32(os.Geteuid()), repo.Reference(), "")
+	return image.Resolve(ctx, image.Options{Repo: p.PreferCached(repo), Store: st, LastDigest: last.Digest()})
+}

@@ -1,0 +1,106 @@
+package wrapper
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer/cmdline"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open"
+	"github.com/muster-hpc/muster/internal/hostpath"
+	"github.com/muster-hpc/muster/internal/sitepolicy"
+)
+
+// Package open applies policy.command to what is mounted or converted. This file applies it to everything else that the real program gets.
+
+// exitRefused is the real program's exit code for an image that it cannot use.
+const exitRefused = 255
+
+// approve applies the policy to the version of an image that s stands for.
+func (c *call) approve(ctx context.Context, s source) error {
+	if c.opener.Config.Policy.Command == "" {
+		return nil
+	}
+	_, err := c.approvedURI(ctx, s)
+	return err
+}
+
+// approvedURI returns the name of the approved version.
+func (c *call) approvedURI(ctx context.Context, s source) (string, error) {
+	img, err := c.imageOf(ctx, s)
+	if err != nil {
+		return "", cannotAsk(ctx, s.URI, err)
+	}
+	uri := pinnedURI(s.URI, img.Ref, cmp.Or(img.IndexDigest, img.Digest))
+	return uri, c.opener.Approve(ctx, launch.Current().Job, sitepolicy.About(img, uint32(os.Geteuid())))
+}
+
+func (c *call) imageOf(ctx context.Context, s source) (origin.Image, error) {
+	ref, err := origin.ParseReference(s.URI)
+	if err != nil {
+		return origin.Image{}, err
+	}
+	if s.hasEntry() {
+		record, err := s.Entry.Record()
+		record.Image.Ref = ref // the entry may have been filled from another repository
+		if err == nil || s.Digest == "" {
+			return record.Image, err
+		}
+	}
+	opener := s.withCache(c.opener)
+	img, err := opener.Resolve(ctx, s.URI)
+	if err == nil && s.Digest != "" && !s.matches(img) {
+		return opener.Resolve(ctx, pinnedURI(s.URI, ref, s.Digest))
+	}
+	return img, err
+}
+
+// approveUnchanged applies the policy to a command that is left to the real program. It returns the arguments, in which a container's
+// image has the approved digest.
+func (c *call) approveUnchanged(ctx context.Context, args []string) ([]string, error) {
+	command, parseErr := cmdline.Parse(args)
+	if errors.Is(parseErr, cmdline.ErrNoImage) || command.Verb == "inspect" {
+		return args, nil
+	}
+	err := c.loadConfig()
+	switch {
+	case err != nil && config.MayHavePolicy():
+		return nil, cannotAsk(ctx, "the image", err)
+	case c.opener.Config.Policy.Command == "":
+		return args, nil
+	case parseErr != nil && cmdline.MayStart(args):
+		return nil, cannotAsk(ctx, "the image", parseErr)
+	case parseErr != nil:
+		return args, nil
+	}
+	name := command.ImageArg()
+	if isRemote(name) {
+		uri, err := c.approvedURI(ctx, source{URI: name})
+		if command.Starts() {
+			args = command.WithImage(uri)
+		}
+		return args, err
+	}
+	if !command.Starts() || strings.HasPrefix(name, "instance://") {
+		return args, nil
+	}
+	if _, err := os.Stat(name); err == nil {
+		name, _ = hostpath.Abs(name) // empty without a working directory
+	}
+	return args, c.opener.Approve(ctx, launch.Current().Job, sitepolicy.Question{Name: name, UID: uint32(os.Geteuid())})
+}
+
+func cannotAsk(ctx context.Context, name string, cause error) error {
+	return sitepolicy.Question{Name: name}.Verdict(ctx, fmt.Sprint("it cannot be asked: ", cause))
+}
+
+func refuse(err error) (exitCode int) {
+	open.PrintTo(os.Stderr)(err.Error())
+	return exitRefused
+}

@@ -1,0 +1,90 @@
+// Package sitepolicy asks the site's command, policy.command, whether a user may run an image.
+package sitepolicy
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os/exec"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/errtext"
+)
+
+// Timeout is how long the command may take.
+const Timeout = 30 * time.Second
+
+const maxReason = 300 // bytes
+
+// ErrRefused is final: no caller may get the image by other means.
+var ErrRefused = errors.New("refused by the site's policy.command")
+
+// IsRefusal also recognizes ErrRefused from another process, which only passes on its text.
+func IsRefusal(err error) bool {
+	return err != nil && strings.Contains(err.Error(), ErrRefused.Error())
+}
+
+// A Question is what the command gets as its arguments. An image that is not from a registry has no digests.
+type Question struct {
+	Name     string // the repository, or a path or URL
+	Digest   string // that the image's name leads to
+	UID      uint32
+	Manifest string // differs from Digest in an image for several platforms
+}
+
+// About returns the question whether a user may run an image.
+func About(img origin.Image, uid uint32) Question {
+	if img.Ref.IsLocal() {
+		return Question{Name: cmp.Or(img.Ref.File, img.Ref.Layout), UID: uid}
+	}
+	return Question{Name: img.Ref.Name(), Digest: string(cmp.Or(img.IndexDigest, img.Digest)), UID: uid, Manifest: string(img.Digest)}
+}
+
+// Ask returns the reason for which command refuses the image, or "". Without a command, every image may run.
+func (q Question) Ask(ctx context.Context, command string) (reason string) {
+	if command == "" {
+		return ""
+	}
+	ctx, cancel := context.WithTimeout(ctx, Timeout)
+	defer cancel()
+	var output tail
+	cmd := exec.CommandContext(ctx, command, q.Name, q.Digest, strconv.FormatUint(uint64(q.UID), 10), q.Manifest)
+	cmd.Dir, cmd.Stdout, cmd.Stderr, cmd.WaitDelay = "/", &output, &output, time.Second
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
+	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
+	err := cmd.Run()
+	switch {
+	case err == nil, errors.Is(err, exec.ErrWaitDelay): // it has left a helper, such as gpg-agent
+		return ""
+	case ctx.Err() != nil:
+		return fmt.Sprintf("%s did not answer within %v", command, Timeout)
+	}
+	return cmp.Or(output.lastLine(), err.Error())
+}
+
+// Verdict returns the error for a result of Ask. If ctx has ended, a refusal says nothing about the image.
+func (q Question) Verdict(ctx context.Context, reason string) error {
+	if reason == "" || ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+	return fmt.Errorf("%s is %w: %s; use another image, or ask an administrator", q.Name, ErrRefused, errtext.Cause(reason))
+}
+
+// A tail keeps the end of what is written to it.
+type tail struct{ text []byte }
+
+func (t *tail) Write(p []byte) (int, error) {
+	t.text = append(t.text[max(0, len(t.text)-4096):], p...)
+	return len(p), nil
+}
+
+func (t *tail) lastLine() string {
+	text := strings.TrimSpace(strings.ReplaceAll(string(t.text), "\x00", ""))
+	line := text[strings.LastIndexByte(text, '\n')+1:]
+	return strings.ToValidUTF8(line[:min(len(line), maxReason)], "")
+}
