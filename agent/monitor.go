@@ -1,7 +1,9 @@
 package agent
 
 import (
+	"context"
 	"errors"
+	"net/http"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/daemon/monitor"
@@ -22,6 +24,7 @@ func (a *Agent) newMonitor() *monitor.Monitor {
 		}
 		return monitor.Load{Jobs: len(jobs), Failed: len(failed), Draining: a.swarm.Draining(), Shortage: a.swarm.Shortage()}
 	}}
+	cfg.LastSeen = a.swarm.History.LastSeen
 	if a.o.Identity != nil {
 		cfg.Certificate = a.o.Identity
 	}
@@ -47,7 +50,12 @@ func (a *Agent) fault() *control.Error {
 }
 
 // CountRequest adds a registry request to the metrics. Use it as origin.Options.OnRequest.
-func (a *Agent) CountRequest(r origin.Request) { a.monitor.CountRequest(r.Status) }
+func (a *Agent) CountRequest(r origin.Request) {
+	a.monitor.CountRequest(r.Status)
+	if !r.Mirror && !errors.Is(r.Err, context.Canceled) { // the registry stands in for a failing mirror
+		a.monitor.CountOutcome(r.Status == 0 || r.Status >= http.StatusInternalServerError)
+	}
+}
 
 // SetConfigProblem shows in the status and metrics why the configuration is not fully in effect. Empty text clears it.
 func (a *Agent) SetConfigProblem(text string) { a.monitor.SetConfigProblem(text) }

@@ -28,6 +28,10 @@ func (a *Agent) Lease(ctx context.Context, c control.Caller, q control.StageRequ
 
 // Tasks is called by the hooks when a job's tasks start and end on this node.
 func (a *Agent) Tasks(_ context.Context, c control.Caller, q control.TasksRequest) error {
+	if q.Requeued { // a step's hook runs as the job's user
+		a.monitor.CountRequeue()
+		return nil
+	}
 	if !a.swarm.MayActForOthers(c) {
 		return fmt.Errorf("%w: only root can report tasks", control.ErrRefused)
 	}
@@ -53,7 +57,7 @@ func (a *Agent) Status(ctx context.Context, c control.Caller, q control.StatusRe
 		Store: node.Store, Node: &node,
 	}
 	if q.Cluster {
-		s.Nodes = a.monitor.Cluster(ctx, strings.Fields(q.Nodes))
+		s.Nodes = a.monitor.Cluster(ctx, strings.Fields(q.Nodes), strings.Fields(q.Expected)...)
 	}
 	if q.Check != nil {
 		var err error

@@ -238,6 +238,8 @@ type StatusRequest struct {
 	Nodes   string `json:"nodes,omitempty"`
 
 	Check *CheckRequest `json:"check,omitempty"` // requests Status.Check
+	// Expected lists the scheduler's nodes, like Nodes. Those that were ever members are listed, however long ago they left.
+	Expected string `json:"expected,omitempty"`
 }
 
 // A Status is an agent as a user may see it.
@@ -333,4 +335,6 @@ type TasksRequest struct {
 	Running bool   `json:"running"`
 	// Prolog is how long the scheduler's prolog has taken that tells of it; 0: none does.
 	Prolog time.Duration `json:"prolog,omitempty"`
+	// Requeued says only that a hook has requeued a job. The other fields are then empty.
+	Requeued bool `json:"requeued,omitempty"`
 }

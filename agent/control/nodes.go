@@ -7,6 +7,7 @@ const (
 	NodeUp          = "up"
 	NodeDraining    = "draining"
 	NodeUnreachable = "unreachable"
+	NodeOff         = "off"     // unreachable, because the scheduler has powered it down
 	NodeUnknown     = "unknown" // reachable, but its version has no status RPC
 )
 

@@ -1,13 +1,16 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/install"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
@@ -22,7 +25,8 @@ func (a *app) statusCommand() *cobra.Command {
 
 With --cluster they get one row per node, with its version, cache, jobs and problems. It lists the current and recent
 members of the gossip group, or the nodes given with --hosts. The exit code is 1 if one of them is unreachable or cannot
-stage images, except with --json, whose reader checks each node's state and fault.`,
+stage images, except with --json, whose reader checks each node's state and fault. A node that Slurm has powered
+down is listed as off, which is no failure.`,
 		Args: arguments(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			nodes, err := expandHosts(hosts)
@@ -33,6 +37,11 @@ stage images, except with --json, whose reader checks each node's state and faul
 			if q.Cluster && q.Job != "" {
 				return usagef("--job cannot be combined with --cluster or --hosts; 'muster report' shows a job's nodes")
 			}
+			var on, off []string
+			if q.Cluster {
+				on, off = a.powerStates(cmd.Context())
+			}
+			q.Expected = strings.Join(on, " ")
 			s, err := a.control.Status(cmd.Context(), q)
 			if err != nil {
 				return err
@@ -42,6 +51,11 @@ stage images, except with --json, whose reader checks each node's state and faul
 			}
 			if len(s.Nodes) == 0 {
 				return unsupported("the running agent (%s) is too old for --cluster; restart it", s.Version)
+			}
+			for i, n := range s.Nodes {
+				if n.State == control.NodeUnreachable && slices.Contains(off, n.Host) {
+					s.Nodes[i].State, s.Nodes[i].Problems = control.NodeOff, nil
+				}
 			}
 			if err := a.result(s, func(w io.Writer) { render.Cluster(w, s.Nodes) }); err != nil || a.json {
 				return err
@@ -54,6 +68,14 @@ stage images, except with --json, whose reader checks each node's state and faul
 	c.Flags().StringVar(&hosts, "hosts", "", "list these nodes, such as node[001-016]; implies --cluster")
 	a.jsonFlag(c)
 	return c
+}
+
+func (a *app) powerStates(ctx context.Context) (on, off []string) {
+	on, off, err := install.PowerStates(ctx)
+	if err != nil {
+		a.warn("cannot tell which nodes are powered down: " + err.Error())
+	}
+	return on, off
 }
 
 // brokenNodes returns an error that names the nodes on which a job could not get its image.

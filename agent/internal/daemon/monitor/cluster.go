@@ -57,28 +57,51 @@ func (m *Monitor) forgetDeparted() {
 	})
 }
 
-// Cluster returns the status of the given nodes, each "name" or "name=address:port". By default it lists this
-// node and all current and recent members, sorted by name.
-func (m *Monitor) Cluster(ctx context.Context, hosts []string) []control.NodeStatus {
+// known returns the current and recent members, and those earlier ones that are among expected.
+func (m *Monitor) known(expected []string) map[string]node {
 	m.mu.Lock()
 	m.forgetDeparted()
 	known := maps.Clone(m.nodes)
 	m.mu.Unlock()
-	if len(hosts) == 0 {
-		known[m.cfg.Node.Name] = node{}
-		hosts = slices.Sorted(maps.Keys(known))
+	known[m.cfg.Node.Name] = node{}
+	if m.cfg.LastSeen == nil {
+		return known
 	}
-	return cluster.FanOut(hosts, parallel, func(host string) control.NodeStatus {
+	for name, at := range m.cfg.LastSeen() {
+		if _, isKnown := known[name]; isKnown {
+			continue
+		}
+		if time.Since(at) < keepDeparted || slices.Contains(expected, name) {
+			known[name] = node{departed: at}
+		}
+	}
+	return known
+}
+
+// Hosts returns the given nodes, each "name" or "name=address:port". By default it returns the known ones, sorted by name. expected are
+// the scheduler's nodes. A node's address may be empty.
+func (m *Monitor) Hosts(names, expected []string) (hosts []peer.Host) {
+	known := m.known(expected)
+	if len(names) == 0 {
+		names = slices.Sorted(maps.Keys(known))
+	}
+	for _, host := range names {
 		name, addr, _ := strings.Cut(host, "=")
-		return m.status(ctx, peer.Host{Name: name, Addr: addr}, known[name])
-	})
+		hosts = append(hosts, peer.Host{Name: name, Addr: cmp.Or(addr, known[name].addr)})
+	}
+	return hosts
+}
+
+// Cluster returns the status of the nodes that Hosts returns.
+func (m *Monitor) Cluster(ctx context.Context, names []string, expected ...string) []control.NodeStatus {
+	known := m.known(expected)
+	return cluster.FanOut(m.Hosts(names, expected), parallel, func(h peer.Host) control.NodeStatus { return m.status(ctx, h, known[h.Name]) })
 }
 
 func (m *Monitor) status(ctx context.Context, h peer.Host, known node) control.NodeStatus {
 	if h.Name == m.cfg.Node.Name {
 		return m.Local()
 	}
-	h.Addr = cmp.Or(h.Addr, known.addr)
 	s, err := m.request(ctx, h)
 	switch skew := time.Until(s.Time).Round(time.Second); {
 	case errors.Is(err, peer.ErrUnknown):

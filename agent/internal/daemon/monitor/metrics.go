@@ -1,6 +1,10 @@
 package monitor
 
-import "github.com/prometheus/client_golang/prometheus"
+import (
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+)
 
 func describe(name, help string, labels ...string) *prometheus.Desc {
 	return prometheus.NewDesc(name, help, labels, nil)
@@ -15,6 +19,10 @@ var (
 	evictedBytes  = describe("muster_store_evicted_bytes_total", "Bytes evicted from the cache.")
 	requests      = describe("muster_registry_requests_total", "HTTP requests to registries and their token servers.")
 	rateLimited   = describe("muster_registry_rate_limited_total", "Registry responses with HTTP status 429.")
+	failures      = describe("muster_registry_errors_total", "Registry requests that got no response, or HTTP status 5xx.")
+	requeues      = describe("muster_requeues_total", "Jobs and array tasks that this node has requeued for lack of their image.")
+	healthy       = describe("muster_healthy", "0 if the node cannot stage any image, otherwise 1.")
+	storeFull     = describe("muster_store_full", "1 if the cache has lacked space in the last 15 minutes, otherwise 0.")
 	refused       = describe("muster_peer_refused_total", "Incoming peer connections and requests refused.", "reason")
 	certExpiry    = describe("muster_certificate_expiry_timestamp_seconds", "When the node certificate expires.")
 	certRenewal   = describe("muster_certificate_renewal_timestamp_seconds", "When the certificate is due for renewal.")
@@ -43,17 +51,24 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	counter(evictedBytes, activity.EvictedBytes)
 	counter(requests, events.requests)
 	counter(rateLimited, events.rateLimited)
+	counter(failures, events.failed)
+	counter(requeues, events.requeues)
 	counter(refused, server.Strangers, "handshake")
 	counter(refused, server.Refused, "limit")
 
 	gauge(buildInfo, 1, m.cfg.Version)
-	if events.configProblem == "" {
-		gauge(configApplied, 1)
-	} else {
-		gauge(configApplied, 0)
-	}
+	gauge(configApplied, oneIf(events.configProblem == ""))
+	gauge(healthy, oneIf(m.cfg.Fault == nil || m.cfg.Fault() == nil))
+	gauge(storeFull, oneIf(time.Since(activity.LastFull) < recent || m.cfg.Load().Shortage != ""))
 	if c := m.cfg.Certificate; c != nil {
 		gauge(certExpiry, c.Expires().Unix())
 		gauge(certRenewal, c.RenewAt().Unix())
 	}
+}
+
+func oneIf(condition bool) int64 {
+	if condition {
+		return 1
+	}
+	return 0
 }

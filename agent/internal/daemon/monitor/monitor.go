@@ -15,8 +15,9 @@ import (
 )
 
 const (
-	recent        = 15 * time.Minute // how long an event counts as a problem
-	expiryWarning = 14 * 24 * time.Hour
+	recent         = 15 * time.Minute // how long an event counts as a problem
+	expiryWarning  = 14 * 24 * time.Hour
+	outageFailures = 3 // consecutive failed requests that count as a problem
 )
 
 // A Certificate is the node's current certificate.
@@ -39,7 +40,9 @@ type Config struct {
 	Store       *store.Store
 	Certificate Certificate // nil: none
 	Load        func() Load
-	Fault       func() *control.Error // why the node cannot stage any image now; nil: not checked
+	// LastSeen returns when each node was last a member, also before this agent started. May be nil.
+	LastSeen func() map[string]time.Time
+	Fault    func() *control.Error // why the node cannot stage any image now; nil: not checked
 }
 
 // A Monitor is safe for concurrent use.
@@ -56,6 +59,10 @@ type Monitor struct {
 type events struct {
 	requests, rateLimited int64
 	lastRateLimited       time.Time
+	failed, failedInARow  int64 // of requests
+	lastOutage            time.Time
+	requeues              int64
+	lastRequeue           time.Time
 	configProblem         string
 	networkProblem        string
 }
@@ -80,6 +87,29 @@ func (m *Monitor) CountRequest(status int) {
 		m.events.rateLimited++
 		m.events.lastRateLimited = time.Now()
 	}
+}
+
+// CountOutcome records whether a registry has failed to serve a request.
+func (m *Monitor) CountOutcome(failed bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if !failed {
+		m.events.failedInARow = 0
+		return
+	}
+	m.events.failed++
+	m.events.failedInARow++
+	if m.events.failedInARow >= outageFailures {
+		m.events.lastOutage = time.Now()
+	}
+}
+
+// CountRequeue records that a hook has requeued a job for lack of its image.
+func (m *Monitor) CountRequeue() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.events.requeues++
+	m.events.lastRequeue = time.Now()
 }
 
 // SetConfigProblem records why the configuration on disk is not fully in effect. An empty text clears it.
@@ -138,6 +168,8 @@ func (m *Monitor) Local() control.NodeStatus {
 	ifRecent("read error", activity.LastReadError)
 	ifRecent("cache full", activity.LastFull)
 	ifRecent("HTTP 429 from a registry", events.lastRateLimited)
+	ifRecent("a registry was failing", events.lastOutage)
+	ifRecent("requeued a job", events.lastRequeue)
 	for _, problem := range []string{load.Shortage, certificateProblem(m.cfg.Certificate), events.configProblem, events.networkProblem, m.joinProblem()} {
 		if problem != "" {
 			s.Problems = append(s.Problems, problem)

@@ -88,6 +88,9 @@ func (s *lastSeen) since(t time.Time) map[string]time.Time {
 	return nodes
 }
 
+// LastSeen returns when each node was last a member. It is empty except on schedulers.
+func (h *History) LastSeen() map[string]time.Time { return h.seen.since(time.Time{}) }
+
 // departed returns the nodes that were members, but are none now.
 func (h *History) departed() []string {
 	nodes := h.seen.since(time.Time{})

@@ -90,6 +90,9 @@ func (c Slurm) Requeue(ctx context.Context, q Job, v jobhooks.Verdict, o jobhook
 	if !first {
 		return "", nil
 	}
+	if v != jobhooks.Hold {
+		defer c.countRequeue(ctx)
+	}
 	cause := "muster: " + jobhooks.Cause(q.Job, o)
 	switch {
 	case v == jobhooks.Hold:
@@ -109,6 +112,13 @@ func (c Slurm) Requeue(ctx context.Context, q Job, v jobhooks.Verdict, o jobhook
 		return cause + "; the job is requeued and will try again" + q.Mark(used+1), err
 	}
 	return jobhooks.Message(q.Job, o) + q.Mark(used+1), err
+}
+
+// countRequeue tells the agent, for its metrics. If the agent is down, that has an alert of its own.
+func (c Slurm) countRequeue(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	_ = c.Client.Tasks(ctx, control.TasksRequest{Requeued: true})
 }
 
 // leaveNodes requeues or holds a job, and reports whether this node was the first to do so.
