@@ -89,6 +89,11 @@ func (a *Agent) Status(ctx context.Context, c control.Caller, q control.StatusRe
 	return s, nil
 }
 
+// Remove removes images from the caches of many nodes.
+func (a *Agent) Remove(ctx context.Context, c control.Caller, q control.RemoveRequest) ([]control.Removal, error) {
+	return a.swarm.Remove(ctx, c, q.Images, a.monitor.Hosts(q.Nodes, q.Expected))
+}
+
 // Records sends the history records of a job's nodes, with times by this node's clock.
 func (a *Agent) Records(ctx context.Context, c control.Caller, q control.RecordsRequest, tell func(control.RecordsEvent) error) error {
 	return a.swarm.History.Collect(ctx, a.swarm.Scope(c), q, tell)

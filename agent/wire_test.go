@@ -26,5 +26,6 @@ func TestWireControl(t *testing.T) {
 	wiretest.Message[control.RecordsEvent](t, "control-RecordsEvent")
 	wiretest.Message[control.FirstReadRequest](t, "control-FirstReadRequest")
 	wiretest.Message[control.ReadWaitRequest](t, "control-ReadWaitRequest")
+	wiretest.Message[control.RemoveRequest](t, "control-RemoveRequest")
 	wiretest.Message[control.Error](t, "control-Error")
 }

@@ -138,6 +138,7 @@ var description = grpc.ServiceDesc{
 			return struct{}{}, s.Agent.FirstRead(ctx, c, q)
 		})},
 		{MethodName: "ReadWait", Handler: unary(serveReadWait)},
+		{MethodName: "Remove", Handler: unary(serveRemove)},
 	},
 	Streams: []grpc.StreamDesc{
 		{StreamName: "Stage", ServerStreams: true, Handler: streaming(func(s *Server, ctx context.Context, c Caller, q StageRequest, send func(StageEvent) error) error {

@@ -2,7 +2,6 @@ package main
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"io"
 	"time"
@@ -13,6 +12,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/cmd/muster/internal/tools/cache"
 	"github.com/muster-hpc/muster/cmd/muster/internal/userindex"
+	"github.com/muster-hpc/muster/internal/cachedimage"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -105,30 +105,6 @@ func (a *app) trimCache(st *store.Store, target int64, grace time.Duration) erro
 	})
 }
 
-func (a *app) cacheRm() *cobra.Command {
-	c := &cobra.Command{
-		Use:   "rm IMAGE…",
-		Short: "remove cached images by name, digest or digest prefix",
-		Args:  arguments(cobra.MinimumNArgs(1)),
-		RunE: a.withStore(func(st *store.Store, args []string) (err error) {
-			done, err := cache.Remove(st, a.ownIndexes(), args)
-			if notFound, ok := errors.AsType[cache.NotFoundError](err); ok {
-				return notCached(st, string(notFound))
-			}
-			if err != nil {
-				return err
-			}
-			return a.result(done, func(w io.Writer) {
-				for _, d := range done {
-					fmt.Fprintf(w, "%s (%.19s): %s freed\n", d.Image, d.Digest, megabytes(d.Freed))
-				}
-			})
-		}),
-	}
-	a.jsonFlag(c)
-	return c
-}
-
 func (a *app) cachePin() *cobra.Command {
 	return &cobra.Command{
 		Use:   "pin IMAGE…",
@@ -192,7 +168,7 @@ func eachImage(st *store.Store, names []string, f func(store.Image) error) error
 		return err
 	}
 	for _, name := range names {
-		found := cache.Find(images, name)
+		found := cachedimage.Find(images, name)
 		if len(found) == 0 {
 			return notCached(st, name)
 		}

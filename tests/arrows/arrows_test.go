@@ -51,6 +51,7 @@ var allowed = map[string]struct {
 	"internal/outage":      {[]string{"agent/origin", "agent/store", "ztoc"}, "it decides which version of an image is used: opening that version is the caller's business"},
 	"internal/revocation":  {nil, "the issuer and the nodes read the same list"},
 	"internal/sitepolicy":  {[]string{"agent/origin"}, "it asks the site's command, and opens no image"},
+	"internal/cachedimage": {[]string{"agent/origin", "agent/store"}, "commands and agents read the same names"},
 	"internal/cores":       {nil, "it is initialized before the large packages only if it imports none"},
 	"internal/memlimit":    {nil, "it reads limits, and does not know what the memory is for"},
 	"internal/openfiles":   {nil, "it counts descriptors, and opens no image"},

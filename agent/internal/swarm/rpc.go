@@ -59,6 +59,7 @@ func (sw *Swarm) handle() {
 	sw.handleTrees()
 	peer.Handle(s, stateRPC, sw.handleState)
 	peer.Handle(s, neededRPC, sw.handleNeeded)
+	peer.Handle(s, removeRPC, sw.handleRemove)
 	peer.Handle(s, unstageRPC, sw.handleUnstage)
 	peer.Handle(s, stageRPC, func(_ context.Context, from string, q resolve.Request) (struct{}, error) {
 		return struct{}{}, sw.stageFor(from, q)

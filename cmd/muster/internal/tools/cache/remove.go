@@ -7,6 +7,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/userindex"
+	"github.com/muster-hpc/muster/internal/cachedimage"
 )
 
 // A NotFoundError reports that no cached image has the given name.
@@ -37,7 +38,7 @@ func Remove(st *store.Store, indexes []userindex.Image, names []string) ([]Remov
 	}
 	done := []Removed{}
 	for _, name := range names {
-		found := Find(known, name)
+		found := cachedimage.Find(known, name)
 		if len(found) == 0 {
 			return done, NotFoundError(name)
 		}

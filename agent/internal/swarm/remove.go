@@ -1,0 +1,100 @@
+package swarm
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/cachedimage"
+	"github.com/muster-hpc/muster/peer"
+)
+
+var removeRPC = peer.Question[[]string, control.Removal]{Name: "RemoveImages", Timeout: time.Minute}
+
+const removeFanOut = 128
+
+// Remove removes images from the caches of some nodes.
+func (sw *Swarm) Remove(ctx context.Context, c control.Caller, images []string, hosts []peer.Host) ([]control.Removal, error) {
+	if !sw.MayActForOthers(c) || !sw.Node.Scheduler(sw.o.Name) {
+		return nil, fmt.Errorf("%w: only root and agent.admins may remove images from agents, on a node in cluster.schedulers", control.ErrRefused)
+	}
+	return cluster.FanOut(hosts, removeFanOut, func(h peer.Host) control.Removal {
+		r, err := sw.removeOn(ctx, h, images)
+		r.Host = h.Name
+		if err != nil {
+			r.Error = err.Error()
+		}
+		return r
+	}), nil
+}
+
+func (sw *Swarm) removeOn(ctx context.Context, h peer.Host, images []string) (r control.Removal, err error) {
+	if h.Name == sw.o.Name {
+		return sw.handleRemove(ctx, h.Name, images)
+	}
+	if h.Addr == "" {
+		h, err = sw.Node.Lookup(ctx, h.Name)
+	}
+	if err != nil {
+		return r, err
+	}
+	return peer.Ask(ctx, sw.Node.Client, h, removeRPC, images)
+}
+
+func (sw *Swarm) handleRemove(_ context.Context, from string, names []string) (r control.Removal, _ error) {
+	if !sw.Node.Scheduler(from) {
+		return r, fmt.Errorf("%w: node %s is not in cluster.schedulers", peer.ErrDenied, from)
+	}
+	images, err := sw.o.Store.Images()
+	if err != nil {
+		return r, err
+	}
+	needed := map[string]bool{}
+	for _, j := range sw.Jobs() {
+		manifest, _ := j.resolved()
+		state := j.Progress.State()
+		isOver := state.Ready == control.Complete || state.Phase == control.PhaseFailed
+		isIdle := isOver && !j.hasReaders()
+		if manifest == "" || isIdle {
+			continue
+		}
+		needed[manifest.Hex()] = true
+		if !slices.ContainsFunc(images, func(im store.Image) bool { return im.Key == manifest.Hex() }) { // it is still arriving
+			images = append(images, store.Image{Key: manifest.Hex(), Reference: j.Request().Image})
+		}
+	}
+	for _, name := range names {
+		for _, im := range cachedimage.Find(images, name) {
+			digest := "sha256:" + im.Key
+			gone := !needed[im.Key] && sw.removeUnused(im)
+			if gone {
+				r.Removed = append(r.Removed, digest)
+				sw.Log.Audit("image-removed", "image", im.Reference, "digest", digest, "source", from)
+			} else {
+				r.InUse = append(r.InUse, digest)
+			}
+		}
+	}
+	sw.Node.AnnounceSoon()
+	return r, nil
+}
+
+// removeUnused reports whether an image is gone. Finished stages without a mount, and idle mounts, give way.
+func (sw *Swarm) removeUnused(im store.Image) bool {
+	for _, j := range sw.Jobs() {
+		if manifest, _ := j.resolved(); manifest != "" && manifest.Hex() == im.Key && !j.hasReaders() {
+			_ = sw.End(j) // otherwise its blobs stay open
+		}
+	}
+	_ = sw.o.Store.Unpin(im.Key) // otherwise the image stays
+	gone := sw.o.Store.RemoveUnused(im.Key)
+	for !gone && sw.Owner.AnyIdle() {
+		sw.Owner.RemoveOldestIdle()
+		gone = sw.o.Store.RemoveUnused(im.Key)
+	}
+	return gone
+}

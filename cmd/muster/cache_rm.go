@@ -1,0 +1,101 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/tools/cache"
+	"github.com/muster-hpc/muster/jobhooks/hostlist"
+)
+
+func (a *app) cacheRm() *cobra.Command {
+	var everywhere bool
+	var hosts string
+	c := &cobra.Command{
+		Use:   "rm IMAGE…",
+		Short: "remove cached images by name, digest or digest prefix",
+		Long: `Removes images from your cache on this node, which for root is the agent's.
+
+With --cluster, every node's agent removes them, even if they are pinned. Run that as root on a node in
+cluster.schedulers. The exit code is 1 if a node was not reached or still uses an image, and 3 if no node had one.
+Users' own caches are not touched, and a job can fetch the image again unless policy.command refuses it.`,
+		Args: arguments(cobra.MinimumNArgs(1)),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			nodes, err := expandHosts(hosts)
+			if err != nil {
+				return err
+			}
+			if everywhere || cmd.Flags().Changed("hosts") {
+				return a.removeOnNodes(cmd.Context(), args, nodes, everywhere)
+			}
+			return a.withStore(a.removeHere)(cmd, args)
+		},
+	}
+	c.Flags().BoolVar(&everywhere, "cluster", false, "remove them from every node's agent")
+	c.Flags().StringVar(&hosts, "hosts", "", "remove them from the agents of these nodes, such as node[001-016]")
+	a.jsonFlag(c)
+	return c
+}
+
+func (a *app) removeHere(st *store.Store, args []string) error {
+	done, err := cache.Remove(st, a.ownIndexes(), args)
+	if notFound, ok := errors.AsType[cache.NotFoundError](err); ok {
+		return notCached(st, string(notFound))
+	}
+	if err != nil {
+		return err
+	}
+	return a.result(done, func(w io.Writer) {
+		for _, d := range done {
+			fmt.Fprintf(w, "%s (%.19s): %s freed\n", d.Image, d.Digest, megabytes(d.Freed))
+		}
+	})
+}
+
+func (a *app) removeOnNodes(ctx context.Context, images, nodes []string, everywhere bool) error {
+	if len(nodes) == 0 && !everywhere {
+		return usagef("--hosts names no node")
+	}
+	on, off := a.powerStates(ctx) // a node that is off may keep its disk
+	results, err := a.control.Remove(ctx, control.RemoveRequest{Images: images, Nodes: nodes, Expected: slices.Concat(on, off)})
+	if err != nil {
+		return err
+	}
+	const removed, absent = "removed", "not cached"
+	byOutcome := map[string][]string{}
+	for _, r := range results {
+		outcome := absent
+		switch {
+		case r.Error != "":
+			outcome = "not reached"
+		case len(r.InUse) > 0:
+			outcome = "still in use"
+		case len(r.Removed) > 0:
+			outcome = removed
+		}
+		byOutcome[outcome] = append(byOutcome[outcome], r.Host)
+	}
+	err = a.result(results, func(w io.Writer) {
+		for _, outcome := range slices.Sorted(maps.Keys(byOutcome)) {
+			fmt.Fprintf(w, "%s: %s\n", outcome, hostlist.Fold(byOutcome[outcome]))
+		}
+	})
+	switch left := len(results) - len(byOutcome[removed]) - len(byOutcome[absent]); {
+	case err != nil:
+		return err
+	case left > 0:
+		return fmt.Errorf("%d of %d nodes may still have the image; repeat this later ('muster status' there lists its jobs, and --json gives errors)",
+			left, len(results))
+	case len(byOutcome[removed]) == 0:
+		return &coded{exitNoImage, errors.New("no node has such an image")}
+	}
+	return nil
+}
