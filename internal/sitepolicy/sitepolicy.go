@@ -39,8 +39,8 @@ type Question struct {
 
 // About returns the question whether a user may run an image.
 func About(img origin.Image, uid uint32) Question {
-	if img.Ref.IsLocal() {
-		return Question{Name: cmp.Or(img.Ref.File, img.Ref.Layout), UID: uid}
+	if img.Ref.Registry == "" || img.Ref.IsFile() {
+		return Question{Name: cmp.Or(img.Ref.File, img.Ref.Layout, img.Ref.URL), UID: uid}
 	}
 	return Question{Name: img.Ref.Name(), Digest: string(cmp.Or(img.IndexDigest, img.Digest)), UID: uid, Manifest: string(img.Digest)}
 }

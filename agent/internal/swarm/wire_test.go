@@ -19,6 +19,7 @@ func TestWire(t *testing.T) {
 	wiretest.RPC(t, unstageRPC)
 	wiretest.RPC(t, announceRPC)
 	wiretest.RPC(t, neededRPC)
+	wiretest.RPC(t, removeRPC)
 	wiretest.RPC(t, seedLeaseRPC)
 	wiretest.Golden(t, "peer-StageTree", map[string]any{
 		"rpc": stageTree, "request": cluster.TreeRequest[json.RawMessage]{Request: []byte("{}"), To: []string{"a"}},

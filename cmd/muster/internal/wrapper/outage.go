@@ -9,6 +9,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
+	"github.com/muster-hpc/muster/internal/sitepolicy"
 )
 
 // lookUpOrJoin executes the real program on the image of the agent or the job's other nodes, if this node has no route to
@@ -30,7 +31,9 @@ func (c *call) lookUpOrJoin(ctx context.Context, cache apptainer.Cache) (source,
 		}
 		mayBeSlow := seen.connected.Load() && brief.Err() != nil && last != open.Silent
 		if asksPeers && !seen.connected.Load() {
-			c.startFromPeers(ctx, s, cache)
+			if err := c.startFromPeers(ctx, s, cache); sitepolicy.IsRefusal(err) {
+				return s, err
+			}
 		}
 		if last != open.NoOutage && !mayBeSlow && c.isCached(cache.Last(s.URI)) {
 			return s, err
