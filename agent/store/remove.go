@@ -70,7 +70,11 @@ func (s *Store) RemoveUnused(key string) bool {
 		return false
 	}
 	for _, it := range own {
-		s.unlinkIdle(it)
+		if it.kind == KindWarm { // the caller's own server may still have it mapped, which unlinking does not disturb
+			_, _ = s.removeCounted(it.path)
+		} else {
+			s.unlinkIdle(it)
+		}
 	}
 	_, err = s.removeCounted(s.path(imagesDir, key))
 	return err == nil
