@@ -12,6 +12,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/cmd/muster/internal/tools/cache"
 	"github.com/muster-hpc/muster/cmd/muster/internal/userindex"
+	"github.com/muster-hpc/muster/cmd/muster/internal/wrapper"
 	"github.com/muster-hpc/muster/internal/cachedimage"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -22,14 +23,14 @@ func (a *app) cacheCommand() *cobra.Command {
 	return c
 }
 
-func (a *app) cacheLs() *cobra.Command {
-	c := &cobra.Command{
+func (a *app) cacheLs() (c *cobra.Command) {
+	c = &cobra.Command{
 		Use:     "ls",
 		Aliases: []string{"list"},
 		Short:   "list cached images, least recently used first",
 		Args:    arguments(cobra.NoArgs),
 		RunE: a.withStore(func(st *store.Store, args []string) (err error) {
-			l := cache.Listing{Dir: st.Dir(), Indexes: a.ownIndexes()}
+			l := cache.Listing{Dir: st.Dir(), InMemory: st.FS().Memory, Indexes: a.ownIndexes()}
 			if l.Images, err = st.List(); err != nil {
 				return err
 			}
@@ -37,7 +38,7 @@ func (a *app) cacheLs() *cobra.Command {
 				return err
 			}
 			jobRecords, _ := jobswarm.HistoryDir() // empty without a home directory
-			l.FindPlaces(jobRecords)
+			l.FindPlaces(jobRecords, c.Flags().Changed("store-dir") || c.Flags().Changed("config"))
 			return a.result(l, l.Print)
 		}),
 	}
@@ -82,11 +83,15 @@ are in Apptainer's cache, which 'apptainer cache clean' empties.`,
 
 // trimCache evicts data down to target bytes, or to the quota if target is 0, and prints what that has freed.
 func (a *app) trimCache(st *store.Store, target int64, grace time.Duration) error {
+	before := st.Used()
+	wrapper.DropLeftovers(st)
+	dropped := max(0, before-st.Used())
 	// Pass a grace period of at least 1 ns, because GC treats 0 as a request for the default.
 	r, err := st.GC(store.GCOptions{Target: target, Grace: max(grace, 1)})
 	if err != nil {
 		return err
 	}
+	r.Freed += dropped
 	for _, dir := range a.opener().UserIndexes() {
 		freed, err := dir.Trim(min(userindex.Limit, cmp.Or(target, userindex.Limit)))
 		if err != nil {

@@ -36,7 +36,9 @@ func mayYield(owner jobOwner, q resolve.Request, age time.Duration, next resolve
 	case owner == ownedByStep:
 		return q.UID == next.UID && (q.Job == next.Job || q.Job == next.Within)
 	case owner == ownedByUser:
-		isOutsideJobs := hasDefaultName(q) && q.StagedOn != "" // releases up to 0.3.0 do not say in which job they run
+		hasScheduler := next.Here && !next.Leased // so a job would have been recognized
+		namesNoJob := hasDefaultName(q) || hasScheduler
+		isOutsideJobs := namesNoJob && q.StagedOn != "" // releases up to 0.3.0 do not say in which job they run
 		return isOutsideJobs || q.Within != "" || age > namedGrace
 	}
 	return false

@@ -13,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/internal/memlimit"
 	"github.com/muster-hpc/muster/ztoc"
@@ -60,6 +61,10 @@ func (e *export) begin(lock *apptainer.Lock, err error) {
 	if os.WriteFile(draftOf(lock), nil, sifMode) != nil {
 		lock.Finish()
 		return
+	}
+	if e.launch.Job != "" {
+		jobRecords, _ := jobswarm.HistoryDir() // empty without a home directory
+		e.source.Entry.Cache.Remember(jobRecords)
 	}
 	if e.isParallel() {
 		lock.SetOwner(e.owner())

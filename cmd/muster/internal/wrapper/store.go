@@ -110,6 +110,13 @@ func dropLeftovers(st *store.Store, cache apptainer.Cache, mounting string) {
 	_ = st.PutBytes(store.KindRef, mountedKey, []byte(strings.Join(kept, "\n")))
 }
 
+// DropLeftovers removes the images that killed jobs have left on this node, if one of the user's Apptainer caches has their layers.
+func DropLeftovers(st *store.Store) {
+	for _, cache := range apptainer.FindCaches() {
+		dropLeftovers(st, cache, "")
+	}
+}
+
 // hasLayers goes by the image's manifest if possible, because its record also lists blobs that muster has derived.
 func hasLayers(cache apptainer.Cache, st *store.Store, im store.Image) bool {
 	layers := im.Blobs

@@ -23,6 +23,8 @@ type Listing struct {
 	// Indexes lists the images in the user's index directories, which all of the user's nodes share.
 	Indexes []userindex.Image `json:"indexes,omitempty"`
 	Places  []Place           `json:"places,omitempty"`
+	// InMemory says that Dir is in RAM.
+	InMemory bool `json:"inMemory,omitempty"`
 }
 
 // Print writes the listing as a table.
@@ -46,6 +48,9 @@ func (l Listing) Print(w io.Writer) {
 	}
 	_ = tw.Flush()
 	fmt.Fprintf(w, "%s: %s used of %s, %s free on the disk\n", l.Dir, render.Bytes(l.Usage.Used), render.Bytes(l.Usage.Quota), render.Bytes(l.Usage.Free))
+	if l.InMemory {
+		fmt.Fprintf(w, "%s is in memory, which counts against the limits of jobs\n", l.Dir)
+	}
 	l.printIndexes(w)
 	l.printPlaces(w)
 }

@@ -6,6 +6,7 @@ import (
 	"io"
 	"io/fs"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -30,10 +31,14 @@ type Place struct {
 	Full bool `json:"full,omitempty"`
 }
 
-// FindPlaces fills in l.Places. jobRecords is the directory of the records for 'muster report'.
-func (l *Listing) FindPlaces(jobRecords string) {
+// FindPlaces fills in l.Places. jobRecords is the directory of the records for 'muster report'. isByFlag says that
+// l.Dir is from the command line.
+func (l *Listing) FindPlaces(jobRecords string, isByFlag bool) {
 	const clean = "muster cache clean"
 	l.Places = []Place{{Dir: l.Dir, Size: l.Usage.Used, Command: clean}}
+	if isByFlag {
+		l.Places[0].Command += " --store-dir " + quote(l.Dir)
+	}
 	add := func(p Place) {
 		isListed := slices.ContainsFunc(l.Places, func(known Place) bool { return hostpath.ContainsReal(known.Dir, p.Dir) })
 		if p.Dir == "" || isListed {
@@ -49,6 +54,14 @@ func (l *Listing) FindPlaces(jobRecords string) {
 	}
 	for _, c := range apptainer.FindCaches() {
 		add(Place{Dir: string(c), Command: c.Program() + " cache clean", Full: c.WasFull()})
+	}
+	for _, c := range apptainer.RememberedCaches(jobRecords) {
+		program := "apptainer"
+		if _, err := exec.LookPath(program); err != nil {
+			program = "singularity" // Apptainer has this name too
+		}
+		variable := strings.ToUpper(program) + "_CACHEDIR=" + quote(filepath.Dir(string(c)))
+		add(Place{Dir: string(c), Command: variable + " " + program + " cache clean", Full: c.WasFull()})
 	}
 	add(Place{Dir: string(userindex.Home()), Command: clean})
 	add(Place{Dir: jobRecords, Command: "rm -r " + quote(jobRecords)})

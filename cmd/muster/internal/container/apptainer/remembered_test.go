@@ -1,0 +1,18 @@
+package apptainer
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+)
+
+func TestChosenCachesAreRememberedWithinABound(t *testing.T) {
+	records := t.TempDir() + "/jobs"
+	t.Setenv("APPTAINER_CACHEDIR", "/scratch")
+	for job := range 300 {
+		Cache(fmt.Sprint("/scratch/", job)).Remember(records)
+	}
+	if all := RememberedCaches(records); len(all) > 128 || !slices.Contains(all, "/scratch/299") {
+		t.Errorf("got %q", all)
+	}
+}
