@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"io"
 	"net"
 	"net/http"
@@ -169,8 +170,8 @@ type monitored struct {
 }
 
 // startMonitored starts node n. It joins node 1 without naming the gossip port, which is not the default one.
-func startMonitored(t *testing.T, keys string, n int) *monitored {
-	network := fmt.Sprintf("127.94.%d.", os.Getpid()%256)
+func startMonitored(t *testing.T, keys string, n int, flags ...string) *monitored {
+	network := monitoredNetwork(t)
 	m := &monitored{host: newHost(t, 0), ip: network + strconv.Itoa(n)}
 	m.env = []string{"MUSTER_AGENT_SOCKET=" + m.dir + "/sock", "NOTIFY_SOCKET="}
 	noError(t, os.WriteFile(m.dir+"/agent.yaml", nil, 0o644))
@@ -178,9 +179,15 @@ func startMonitored(t *testing.T, keys string, n int) *monitored {
 		"--agent-mounts", m.dir+"/mounts", "--hooks-jobs", m.dir+"/jobs", "--agent-metrics", m.ip+":9464",
 		"--network-control", m.ip, "--network-gossip-port", "7950", "--cluster-join", network+"1",
 		"--agent-registry-networks", "127.0.0.1", "--origin-patience", "3s")
+	m.agent.Args = append(m.agent.Args, flags...)
 	m.stop = startService(t, m.agent)
 	eventually(t, "the agent responds", func() bool { return m.muster("status").code == 0 })
 	return m
+}
+
+// monitoredNetwork returns the beginning of loopback addresses that only this test uses.
+func monitoredNetwork(t *testing.T) string {
+	return fmt.Sprintf("127.%d.%d.", 128+crc32.ChecksumIEEE([]byte(t.Name()))%127, os.Getpid()%256)
 }
 
 // metric returns the value of a series, or -1 if it is absent.

@@ -63,3 +63,10 @@ func TestMayYield(t *testing.T) {
 		}
 	}
 }
+
+func TestNamedStageYieldsToASchedulersJob(t *testing.T) {
+	q := resolve.Request{Job: "mine", StagedOn: "n"}
+	if !mayYield(ownedByUser, q, 0, resolve.Request{Job: "slurm-2", Here: true}) {
+		t.Error("it keeps the job out")
+	}
+}

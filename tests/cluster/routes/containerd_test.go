@@ -34,6 +34,7 @@ func (s *site) startContainerd(*testing.T) error {
 	settings := map[string]string{}
 	if s.hasLocation {
 		settings["index.location"] = s.location()
+		settings["policy.command"] = s.policyCommand()
 	}
 	if err := l.Start(s.t.Context(), lab.StartOptions{Set: settings, Env: []string{"GOMAXPROCS=" + nodeCores}}, s.nodes...); err != nil {
 		return err

@@ -23,7 +23,7 @@ type promise struct {
 	check func(*cell)
 	// whyNot returns the reason to skip the check in the given test configuration, or "" if the check should run.
 	whyNot        func(column) string
-	needsLocation bool // the check needs a cluster on which index.location is set
+	needsLocation bool // the check needs a cluster on which index.location and policy.command are set
 }
 
 var promises = []promise{
@@ -53,6 +53,12 @@ var promises = []promise{
 		return exceptContainerd("containerd has no steps: each node resolves the tag by itself")(c)
 	}},
 	{name: "index stays", check: indexStays, needsLocation: true, whyNot: unlessImage("a shared directory has no layers to index")},
+	{name: "policy", check: policyDecides, needsLocation: true, whyNot: func(c column) string {
+		if c.nodes == 1 {
+			return "its jobs also run on a single node"
+		}
+		return unlessImage("a shared directory has no signature")(c)
+	}},
 	{name: "clean end", check: cleanEnd},
 	{name: "limits", check: followsLimits, whyNot: func(c column) string {
 		if c.route.isCommand() {

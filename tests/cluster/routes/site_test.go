@@ -32,7 +32,7 @@ const (
 type siteKind struct {
 	schedulerName schedulerName
 	agents        bool
-	hasLocation   bool // index.location is set
+	hasLocation   bool // index.location and policy.command are set
 }
 
 // A site is a cluster with a login node and compute nodes, which share the home directories and a parallel file system.
@@ -102,6 +102,7 @@ func newSites(t *testing.T) *sites {
 	t.Cleanup(server.Close)
 	s.direct = server.Listener.Addr().String()
 	must(s.push(t.Context(), programsImage, t.TempDir(), images.Image{Layers: []images.Blob{s.programs}, Config: imageConfig}))
+	must(s.writePolicyCommand())
 	must(s.fillUsedCache(t.Context()))
 	return s
 }
@@ -181,6 +182,7 @@ func (s *site) prepareNodes(t *testing.T, stepProgram string) error {
 			installed, h.Dir, localDisk, nodeCores)
 		if s.hasLocation {
 			script += "\necho 'index: {location: " + s.location() + "}' >>/etc/muster/agent.yaml"
+			script += "\necho 'policy: {command: " + s.policyCommand() + "}' >>/etc/muster/agent.yaml"
 		}
 		if _, err := s.run(root, h, script); err != nil {
 			return err

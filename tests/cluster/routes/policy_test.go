@@ -1,0 +1,78 @@
+package routes
+
+import (
+	"errors"
+	"os"
+	"os/exec"
+	"regexp"
+	"strings"
+)
+
+func (s *sites) policyCommand() string { return s.dir + "/policy/command" }
+
+// writePolicyCommand installs a policy that allows all images, except those for which guard has made a directory.
+func (s *sites) writePolicyCommand() error {
+	const script = `#!/bin/sh
+own=${0%/*}/${1##*/}
+[ -e "$own/verify" ] || exit 0
+echo "$3" >>"$own/asked"
+exec "$own/verify" "$@"
+`
+	return errors.Join(os.Mkdir(s.dir+"/policy", 0o755), os.WriteFile(s.policyCommand(), []byte(script), 0o755))
+}
+
+// guard signs an image with a new key, and puts it under the policy that the manual shows. It returns the directory of the signatures.
+func (s *source) guard() string {
+	c, dir := s.c, s.c.site.dir+"/policy/"+s.name
+	const sign = `mkdir -m 755 "$0"; cd "$0"; mkdir -m 700 key; export GNUPGHOME=/proc/$$/cwd/key; trap 'gpgconf --kill all' EXIT
+		gpg -q --batch --passphrase '' --quick-gen-key site ed25519 2>/dev/null; gpg --export >pubring.gpg
+		gpg -k --with-colons 2>/dev/null | awk -F: '/^fpr/ { print $10 }' >fingerprint
+		skopeo inspect --tls-verify=false --raw "docker://$1" >manifest; digest=$(skopeo manifest-digest manifest)
+		skopeo standalone-sign -o "$digest.sig" manifest "${2%:*}@$digest" "$(cat fingerprint)"
+		install -m 666 /dev/null asked`
+	if out, err := exec.Command("sh", "-ec", sign, dir, c.site.directRef(s.name), s.image).CombinedOutput(); err != nil {
+		c.fatalf("signing: %v: %s", err, out)
+	}
+	example := regexp.MustCompile("#!/bin/sh -e\n[^`]+").FindString(readFile("../../../docs/admin/security.md"))
+	local := strings.NewReplacer("/etc/muster/signatures", dir, "--raw", "--raw --tls-verify=false",
+		"KEY_FINGERPRINT", strings.TrimSpace(readFile(dir+"/fingerprint")))
+	c.must(os.WriteFile(dir+"/verify", []byte(local.Replace(example)), 0o755))
+	return dir
+}
+
+// policyDecides checks that a signed image runs, and that an unsigned one does not, even if it is cached.
+func policyDecides(c *cell) {
+	src := c.newSource(small)
+	dir := src.guard()
+	c.runJob(src, stepOptions{perNode: 2}, src.early, src.late)
+	if c.route.scheduler == containerdName {
+		c.omit("containerd has no jobs, and asks for no image that it has")
+		src.writeNewVersion()
+		expectRefusal(c, src)
+		return
+	}
+	if asked := strings.Fields(readFile(dir + "/asked")); len(asked) != 1 {
+		c.errorf("the policy was asked for the users %q", asked)
+	}
+	c.must(exec.Command("sh", "-c", `rm "$0"/*.sig`, dir).Run())
+	c.part("cached", func() { expectRefusal(c, src) })
+	src.writeNewVersion()
+	c.hosts = c.hosts[:1]
+	c.part("on a single node", func() { expectRefusal(c, src) })
+}
+
+func expectRefusal(c *cell, src *source) {
+	const reason = "policy.command: it is not signed"
+	j := c.submit(src)
+	s := j.start(stepOptions{})
+	told := s.output
+	if c.route.jobOptions != nil { // the job is held
+		told = func() string { return s.output() + c.mustRun(c.site.login, "scontrol show job "+j.id()) }
+		c.await("the refusal", func() bool { return s.started() > 0 || strings.Contains(told(), reason) })
+	} else {
+		c.await("the refusal", func() bool { return s.started() > 0 || s.status() != "" })
+	}
+	if s.started() > 0 || s.status() == "0" || !strings.Contains(told(), reason) || strings.Contains(told(), "docker login") {
+		c.errorf("%d tasks started, with exit code %q: %s", s.started(), s.status(), told())
+	}
+}

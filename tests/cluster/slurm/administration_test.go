@@ -1,0 +1,42 @@
+package slurm_test
+
+import (
+	"net/http"
+	"strings"
+	"testing"
+
+	"github.com/muster-hpc/muster/tests/cluster/slurm"
+	"github.com/muster-hpc/muster/tests/registry"
+)
+
+// TestAdministration checks the controls that depend on the scheduler.
+func TestAdministration(t *testing.T) {
+	a := newAdmin(t, slurm.Options{Conf: "SuspendProgram=/bin/true\nResumeProgram=/bin/true\nSuspendTime=3600\n"})
+	h1, h2 := a.Nodes[0], a.Nodes[1]
+	a.makeInstall()
+	a.sh("printf '%s\\n' 'policy: {job-nodes-only: true}' 'origin: {resolve-patience: 1s}' >>/etc/muster/agent.yaml; chmod 644 /etc/muster/agent.yaml", a.Hosts...)
+	a.reconfigure(a.controller)
+	a.sh(a.node, h1, h2)
+
+	stage := "muster stage --no-mount --hosts h1,h2 " + a.pushWith("small", nil, "/bin/dash")
+	a.refuses("setpriv --reuid ada --regid ada --clear-groups env HOME=/ "+stage, h1, "no running job on h2")
+	a.ok("srun", "-N2", "sh", "-c", "[ $SLURM_NODEID != 0 ] || "+stage)
+
+	a.Origin.Inject(registry.Match{}, 0, registry.Answer(http.StatusServiceUnavailable, ""))
+	id, _ := a.batch("#SBATCH --array=1-2 --exclusive --image="+a.image, "srun true")
+	a.must(a.Await(t.Context(), bound, "a requeue on each node", func() bool {
+		out, _ := a.Shell(a.Ctl, "muster status --cluster")
+		return strings.Count(out, "requeued a job") == 2 && strings.Contains(out, "a registry was failing")
+	}))
+	a.sh("scancel "+id, a.Ctl)
+	a.idle()
+
+	a.sh("systemctl stop muster-agent.service", h2)
+	a.sh("systemctl restart muster-agent.service", a.Ctl) // it must remember the dead node
+	a.refuses("muster status --cluster", a.Ctl, "cannot stage images: h2")
+	a.sh("scontrol update NodeName=h2 State=power_down", a.Ctl)
+	a.must(a.Await(t.Context(), bound, "a node that is off", func() bool {
+		out, err := a.Shell(a.Ctl, "muster status --cluster")
+		return err == nil && strings.Contains(out, "off (1)")
+	}))
+}
