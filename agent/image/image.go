@@ -161,9 +161,9 @@ type Image struct {
 	recorded published.ProfileMerger // updates the cached startup profile with this mount's reads
 	reserved *store.Reservation      // the image's space in the cache; nil if the image does not fit
 
-	wroteWarm atomic.Bool // this mount has written the cached warm file
-	downloads downloads
-	originals io.Closer // the open files of the directory that the image was copied from; may be nil
+	writtenWarm atomic.Pointer[os.File] // the cached warm file, if this mount has written it
+	downloads   downloads
+	originals   io.Closer // the open files of the directory that the image was copied from; may be nil
 }
 
 // Open opens an image; see the package comment. It may pull whole layers, and ends with ctx.
@@ -237,7 +237,7 @@ func OpenResolved(ctx context.Context, img origin.Image, upstream fetch.Origin, 
 	}
 	recorded := im.record()
 	if im.reserved != nil {
-		o.Store.LeaveRoomFor(recorded)
+		im.leaveRoom(recorded)
 	}
 	im.configure()
 	if err := im.checkOriginals(ctx); err != nil {
@@ -335,8 +335,9 @@ func (im *Image) configure() {
 			} else if err != nil {
 				return nil, err
 			}
-			im.wroteWarm.Store(true)
-			return im.o.Store.Get(store.KindWarm, key)
+			f, err := im.o.Store.Get(store.KindWarm, key)
+			im.writtenWarm.Store(f)
+			return f, err
 		},
 	}
 	if !slices.ContainsFunc(im.Resolved.Layers, func(l origin.Descriptor) bool { return l.Content.Format != ztoc.FormatRaw }) {
@@ -388,6 +389,9 @@ func (im *Image) Close() error {
 	err := im.blobs.Close()
 	if im.config.Warm != nil {
 		im.config.Warm.Close()
+	}
+	if f := im.writtenWarm.Load(); f != nil { // or it could not be evicted until the process ends
+		_ = f.Close()
 	}
 	if im.originals != nil {
 		_ = im.originals.Close()

@@ -119,7 +119,7 @@ func (f *finder) cacheProfile() {
 // keepProfile merges what a mount has recorded so far into the cached profile.
 func (im *Image) keepProfile(p lazyfs.Profile) {
 	extended := im.o.storeProfile(&im.recorded, im.startKey, p)
-	if extended && !im.wroteWarm.Load() { // a mount extends its own warm file by itself
+	if extended && im.writtenWarm.Load() == nil { // a mount extends its own warm file by itself
 		im.dropWarm()
 	}
 }

@@ -60,3 +60,13 @@ func withRecordedFiles(st *store.Store, rec store.Image) []store.File {
 	only := slices.DeleteFunc(old.Files, func(f store.File) bool { return f.Kind == store.KindRef || slices.Contains(rec.Files, f) })
 	return append(rec.Files, only...) // the store keeps references by itself
 }
+
+// leaveRoom makes room on a disk that users share, and notes if the next start will have to download the image again.
+func (im *Image) leaveRoom(recorded store.Image) {
+	stays := im.o.Store.LeaveRoomFor(recorded)
+	isOnlyCopy := im.o.Alone && !im.o.Apptainer && !im.o.Export && !im.o.ForIndex && !im.Resolved.Ref.IsLocal()
+	if !stays && isOnlyCopy && im.Fallback == "" {
+		im.Fallback = fmt.Sprintf("%s will not stay cached, because a quarter of the disk of %s must remain free; "+
+			"set MUSTER_STORE_DIR to a larger disk, or ask an administrator to delete old caches", im.Resolved.Ref, im.o.Store.Dir())
+	}
+}

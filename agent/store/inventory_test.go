@@ -90,19 +90,6 @@ func TestRemoveUnused(t *testing.T) {
 	}
 }
 
-func TestRemoveUnusedTakesAnOpenWarmFile(t *testing.T) {
-	s := openStore(t, t.TempDir()+"/s", Options{})
-	err := errors.Join(s.PutBytes(KindWarm, "w", []byte("data")), s.PutImage(Image{Key: "a", Files: []File{{KindWarm, "w"}}}))
-	f, getErr := s.Get(KindWarm, "w")
-	if err := errors.Join(err, getErr); err != nil {
-		t.Fatal(err)
-	}
-	defer f.Close()
-	if gone := s.RemoveUnused("a"); !gone || s.Has(KindWarm, "w") {
-		t.Error("the warm file has outlived its image")
-	}
-}
-
 func TestAnyNumberOfUsersLeaveAQuarter(t *testing.T) {
 	const size int64 = 100e9
 	for _, wanted := range []int64{1e6, 1e9, size} {

@@ -70,11 +70,7 @@ func (s *Store) RemoveUnused(key string) bool {
 		return false
 	}
 	for _, it := range own {
-		if it.kind == KindWarm { // the caller's own server may still have it mapped, which unlinking does not disturb
-			_, _ = s.removeCounted(it.path)
-		} else {
-			s.unlinkIdle(it)
-		}
+		s.unlinkIdle(it)
 	}
 	_, err = s.removeCounted(s.path(imagesDir, key))
 	return err == nil

@@ -27,44 +27,49 @@ func idleLimit(size, room int64, crowded bool) int64 {
 	return max(room-30*percent, small, 0)
 }
 
-// leaveRoom evicts unused items for which mayEvict is true, until the store is within its idleLimit with coming more bytes.
-func (s *Store) leaveRoom(coming int64, mayEvict func(item) bool) {
+// leaveRoom evicts unused items for which mayEvict is true, until the store is within its idleLimit with coming more bytes. It returns
+// that limit.
+func (s *Store) leaveRoom(coming int64, mayEvict func(item) bool) (limit int64) {
 	var disk unix.Statfs_t
 	if err := unix.Statfs(s.dir, &disk); err != nil || disk.Blocks == 0 {
-		return
+		return math.MaxInt64
 	}
 	parent, err := os.Stat(filepath.Dir(s.dir))
 	crowded := err == nil && parent.Mode()&fs.ModeSticky != 0
 	size := int64(disk.Blocks-disk.Bfree+disk.Bavail) * disk.Bsize // as df counts: without the blocks that are reserved for root
 	used := s.Used()
-	limit := idleLimit(size, used+int64(disk.Bavail)*disk.Bsize, crowded)
+	limit = idleLimit(size, used+int64(disk.Bavail)*disk.Bsize, crowded)
 	if used+coming <= limit {
-		return
+		return limit
 	}
 	if err := s.lock.lock(); err != nil {
-		return
+		return limit
 	}
 	defer s.lock.unlock()
 	s.evictOnly(mayEvict, withMargin(limit)-coming, math.MaxInt64)
+	return limit
 }
 
 // LeaveRoomFor evicts what earlier jobs have left, so that a disk which other users share has room even once a starting image is complete.
-// The image's own data and its donors stay. So do recent small files, which other starts may be about to open.
-func (s *Store) LeaveRoomFor(im Image) {
+// The image's own data and its donors stay. So do recent small files, which other starts may be about to open. It reports whether the
+// image can stay after its job.
+func (s *Store) LeaveRoomFor(im Image) (stays bool) {
 	if !s.sharesDisk {
-		return
+		return true
 	}
-	var coming int64
+	var coming, size int64
 	for _, ref := range im.Blobs {
 		it, _ := s.blobItem(ref)
 		if !ref.Digest.IsIdentity() && it.test(isReserved) { // a job may read only a little of a shared directory
 			coming += max(0, fullSize(ref)-it.alloc)
+			size += fullSize(ref)
 		}
 	}
 	own := newItemSet()
 	own.add(im)
-	s.leaveRoom(coming, func(it item) bool {
+	limit := s.leaveRoom(coming, func(it item) bool {
 		isRecentFile := it.layer() == "" && time.Since(it.used) <= DefaultGrace
 		return !isRecentFile && !own.uses(it)
 	})
+	return size <= limit
 }

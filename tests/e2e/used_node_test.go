@@ -152,6 +152,19 @@ func TestUsersLeaveAQuarterOfTheDisk(t *testing.T) {
 			left(user.dir)
 		}
 	}
+	late := newHost(t, 61009)
+	late.store = disk + "/muster-late"
+	entries, err := images.Programs("/usr/bin/cksum")
+	noError(t, err)
+	entries = append(entries, images.File("data", string(bigBody(7, 0))+string(bigBody(7, 1))))
+	small := made(t, "late-user", images.Image{Layers: []images.Blob{images.Layer(entries...)}})
+	if r := late.must("run", small, "/usr/bin/cksum", "/data"); !strings.Contains(r.stderr, "will not stay cached") {
+		t.Errorf("a user for whom no room is left was told: %q", r.stderr)
+	}
+	left(late.dir)
+	if files, _ := admin.sh("find " + late.store + " -size +5M"); strings.TrimSpace(files) != "" {
+		t.Errorf("that user's job has left %s", files)
+	}
 	out, _ = admin.sh("df --output=pcent " + disk + " | tr -dc 0-9")
 	if used, _ := strconv.Atoi(out); used > 75 || used < 50 {
 		t.Errorf("the disk is %s %% full", out)

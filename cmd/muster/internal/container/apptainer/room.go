@@ -30,7 +30,8 @@ var ErrWasFull = errors.New("the quota was reached earlier")
 // IsFull reports whether a write has failed for lack of space or quota.
 func IsFull(err error) bool { return errors.Is(err, unix.ENOSPC) || errors.Is(err, unix.EDQUOT) }
 
-func (c Cache) roomPath() string { return filepath.Join(c.workDir(), roomFile) }
+// RoomPath is the file whose removal ends WasFull.
+func (c Cache) RoomPath() string { return filepath.Join(c.workDir(), roomFile) }
 
 // CheckRoom is called before an optional write. It returns ErrWasFull, or ENOSPC unless there is room for n bytes plus a reserve. The
 // reserve keeps data cached for later jobs from using up space that the running job needs.
@@ -51,11 +52,11 @@ func (c Cache) CheckRoom(n int64) error {
 	if !fits && c.hasMark(refusedMode) {
 		return ErrWasFull
 	}
-	_ = os.Chmod(c.roomPath(), tryingMode)
-	err := os.WriteFile(c.roomPath(), []byte(c.circumstances()), tryingMode)
+	_ = os.Chmod(c.RoomPath(), tryingMode)
+	err := os.WriteFile(c.RoomPath(), []byte(c.circumstances()), tryingMode)
 	switch {
 	case !fits:
-		_ = os.Chmod(c.roomPath(), refusedMode)
+		_ = os.Chmod(c.RoomPath(), refusedMode)
 		return fmt.Errorf("%d MB would leave too little space in %s: %w", n/1e6, c, unix.ENOSPC)
 	case IsFull(err):
 		return err
@@ -66,7 +67,7 @@ func (c Cache) CheckRoom(n int64) error {
 // NoteFailure makes WasFull true if an optional write has failed for lack of space.
 func (c Cache) NoteFailure(err error) {
 	if IsFull(err) {
-		_ = os.Chmod(c.roomPath(), failedMode) // otherwise the next job tries again
+		_ = os.Chmod(c.RoomPath(), failedMode) // otherwise the next job tries again
 	}
 }
 
@@ -74,11 +75,11 @@ func (c Cache) NoteFailure(err error) {
 func (c Cache) WasFull() bool { return c.hasMark(failedMode) }
 
 func (c Cache) hasMark(mode os.FileMode) bool {
-	info, err := freshStat(c.roomPath())
+	info, err := freshStat(c.RoomPath())
 	if err != nil || info.Mode().Perm() != mode || time.Since(info.ModTime()) > failureTTL {
 		return false
 	}
-	then, _ := os.ReadFile(c.roomPath())
+	then, _ := os.ReadFile(c.RoomPath())
 	return string(then) == c.circumstances()
 }
 

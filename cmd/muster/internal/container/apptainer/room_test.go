@@ -15,7 +15,7 @@ func TestQuotaErrorIsRememberedUntilAChange(t *testing.T) {
 	for name, change := range map[string]func(Entry) error{
 		"cleaning":  func(e Entry) error { return os.RemoveAll(e.Cache.path("blob")) },
 		"a new SIF": func(e Entry) error { return os.WriteFile(e.Path(), nil, 0o600) },
-		"a week":    func(e Entry) error { return os.Chtimes(e.Cache.roomPath(), longAgo, longAgo) },
+		"a week":    func(e Entry) error { return os.Chtimes(e.Cache.RoomPath(), longAgo, longAgo) },
 	} {
 		e := newEntry(t)
 		if err := errors.Join(os.Chtimes(filepath.Dir(e.Path()), longAgo, longAgo), e.Cache.CheckRoom(1)); err != nil {

@@ -108,7 +108,8 @@ func (l Listing) printPlaces(w io.Writer) {
 	_ = tw.Flush()
 	for _, p := range l.Places {
 		if p.Full {
-			fmt.Fprintf(w, "%s has reached a quota, so jobs add nothing to it in the background\n", p.Dir)
+			fmt.Fprintf(w, "%s has reached a quota, so jobs add nothing to it in the background for a week; once there is room, run: rm -f %s\n",
+				p.Dir, quote(apptainer.Cache(p.Dir).RoomPath()))
 		}
 	}
 }
