@@ -36,6 +36,7 @@ type MemberOptions struct {
 	Log      *slog.Logger
 
 	IndexLocation origin.IndexLocation // a member only reads it
+	Approve       func(ctx context.Context, img origin.Image, uid uint32) error
 }
 
 // A Member shares image pulls with other members and agents from within any process. It needs no daemon, control socket
@@ -49,7 +50,7 @@ func Join(o MemberOptions) (*Member, error) {
 	m.swarm, err = newSwarm(Options{
 		Name: o.Name, Listen: []string{o.Listen}, Network: o.Network, Store: o.Store, Repository: o.Repository,
 		SpanSize: o.SpanSize, NoIndex: o.NoIndex, Tool: o.Tool, ExitCode: o.ExitCode, Log: o.Log,
-		Trust: o.Trust, Patience: cmp.Or(o.Patience, policy.DefaultPatience), IndexLocation: o.IndexLocation,
+		Approve: o.Approve, Trust: o.Trust, Patience: cmp.Or(o.Patience, policy.DefaultPatience), IndexLocation: o.IndexLocation,
 	}, memberBlobs{m})
 	if err != nil {
 		return nil, err

@@ -11,7 +11,7 @@ import (
 // record tells the store what belongs to the image, for cache ls, gc and rm.
 func (im *Image) record() store.Image {
 	img := im.Resolved
-	rec := store.Image{Key: img.Digest.Hex(), Reference: img.Ref.String()}
+	rec := store.Image{Key: img.Digest.Hex(), Reference: img.Ref.String(), IndexDigest: img.IndexDigest}
 	if im.o.Layers > 0 { // not the image, but what others have in common with it
 		rec.Key = store.Key(fmt.Sprintf("%s lowest %d", rec.Key, im.o.Layers))
 	}

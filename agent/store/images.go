@@ -1,6 +1,7 @@
 package store
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -30,6 +31,8 @@ type Image struct {
 	Donors []ztoc.BlobRef `json:"donors,omitempty"`
 	// DonorRanges are the parts of each donor that hold those files.
 	DonorRanges map[ztoc.Digest][]ztoc.Range `json:"donorRanges,omitempty"`
+	// IndexDigest is the digest of the image for several platforms through which this one was last opened.
+	IndexDigest ztoc.Digest `json:"indexDigest,omitempty"`
 }
 
 // maxAliases bounds the earlier references that a record remembers.
@@ -86,6 +89,7 @@ func (s *Store) PutImage(im Image) error {
 	old, err := s.Image(im.Key)
 	if err == nil && !old.Created.IsZero() {
 		im.Created = old.Created
+		im.IndexDigest = cmp.Or(im.IndexDigest, old.IndexDigest)
 		im.inherit(old)
 	}
 	if im.Created.IsZero() {

@@ -26,7 +26,7 @@ func Find(images []store.Image, name string) (found []store.Image) {
 		return nil
 	}
 	for _, im := range images {
-		if strings.HasPrefix(im.Key, hex) {
+		if strings.HasPrefix(im.Key, hex) || strings.HasPrefix(string(im.IndexDigest), "sha256:"+hex) {
 			found = append(found, im)
 		}
 	}
@@ -47,7 +47,7 @@ func knownAs(im store.Image, ref origin.Reference) bool {
 			return false
 		}
 		if ref.Digest != "" {
-			return ref.Digest == known.Digest || ref.Digest.Hex() == im.Key
+			return ref.Digest == known.Digest || ref.Digest == im.IndexDigest || ref.Digest.Hex() == im.Key
 		}
 		return ref.Tag == known.Tag // a job records NAME:TAG@DIGEST
 	})

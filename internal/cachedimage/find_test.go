@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 func TestEveryNameOfAnImageIsRemembered(t *testing.T) {
@@ -13,9 +14,9 @@ func TestEveryNameOfAnImageIsRemembered(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer st.Close()
-	key := strings.Repeat("a", 64)
+	key, index := strings.Repeat("a", 64), ztoc.DigestOf(nil)
 	for _, name := range []string{"r.example/app:1.2", "r.example/app:latest", "r.example/job:1@sha256:" + key, "r.example/app:latest"} {
-		if err := st.PutImage(store.Image{Key: key, Reference: name, Files: []store.File{{Kind: store.KindRef, Key: store.Key(name)}}}); err != nil {
+		if err := st.PutImage(store.Image{Key: key, IndexDigest: index, Reference: name, Files: []store.File{{Kind: store.KindRef, Key: store.Key(name)}}}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -25,6 +26,7 @@ func TestEveryNameOfAnImageIsRemembered(t *testing.T) {
 	}
 	for name, want := range map[string]int{
 		"r.example/app:1.2": 1, "r.example#app": 1, "r.example/job:1": 1, "r.example/app@sha256:" + key: 1, key[:8]: 1,
+		string(index): 1, "r.example/app@" + string(index): 1,
 		"r.example/app:1": 0, "r.example/other@sha256:" + key: 0,
 	} {
 		if got := len(Find(images, name)); got != want {

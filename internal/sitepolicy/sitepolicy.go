@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"os/exec"
 	"strconv"
 	"strings"
@@ -55,6 +56,7 @@ func (q Question) Ask(ctx context.Context, command string) (reason string) {
 	var output tail
 	cmd := exec.CommandContext(ctx, command, q.Name, q.Digest, strconv.FormatUint(uint64(q.UID), 10), q.Manifest)
 	cmd.Dir, cmd.Stdout, cmd.Stderr, cmd.WaitDelay = "/", &output, &output, time.Second
+	cmd.Env = environment()
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	err := cmd.Run()
@@ -65,6 +67,18 @@ func (q Question) Ask(ctx context.Context, command string) (reason string) {
 		return fmt.Sprintf("%s did not answer within %v", command, Timeout)
 	}
 	return cmp.Or(output.lastLine(), err.Error())
+}
+
+// environment leaves out the job's variables, so that the answer does not depend on the user's modules or credentials.
+func environment() []string {
+	env := []string{"PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
+	for _, entry := range os.Environ() {
+		name, _, _ := strings.Cut(strings.ToUpper(entry), "=")
+		if name == "HOME" || name == "TMPDIR" || strings.HasSuffix(name, "_PROXY") {
+			env = append(env, entry)
+		}
+	}
+	return env
 }
 
 // Verdict returns the error for a result of Ask. If ctx has ended, a refusal says nothing about the image.

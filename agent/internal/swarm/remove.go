@@ -56,10 +56,7 @@ func (sw *Swarm) handleRemove(_ context.Context, from string, names []string) (r
 	needed := map[string]bool{}
 	for _, j := range sw.Jobs() {
 		manifest, _ := j.resolved()
-		state := j.Progress.State()
-		isOver := state.Ready == control.Complete || state.Phase == control.PhaseFailed
-		isIdle := isOver && !j.hasReaders()
-		if manifest == "" || isIdle {
+		if manifest == "" || j.isIdle() {
 			continue
 		}
 		needed[manifest.Hex()] = true
@@ -86,7 +83,7 @@ func (sw *Swarm) handleRemove(_ context.Context, from string, names []string) (r
 // removeUnused reports whether an image is gone. Finished stages without a mount, and idle mounts, give way.
 func (sw *Swarm) removeUnused(im store.Image) bool {
 	for _, j := range sw.Jobs() {
-		if manifest, _ := j.resolved(); manifest != "" && manifest.Hex() == im.Key && !j.hasReaders() {
+		if manifest, _ := j.resolved(); manifest != "" && manifest.Hex() == im.Key && j.isIdle() {
 			_ = sw.End(j) // otherwise its blobs stay open
 		}
 	}
@@ -97,4 +94,12 @@ func (sw *Swarm) removeUnused(im store.Image) bool {
 		gone = sw.o.Store.RemoveUnused(im.Key)
 	}
 	return gone
+}
+
+// isIdle reports whether a job has failed, or has only filled the cache.
+func (j *Job) isIdle() bool {
+	state := j.Progress.State()
+	hasFilledCache := state.Ready == control.Complete && j.Claimed() && !j.traits().Mounts
+	isOver := hasFilledCache || state.Phase == control.PhaseFailed
+	return isOver && !j.hasReaders()
 }

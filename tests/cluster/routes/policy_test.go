@@ -44,7 +44,7 @@ func (s *source) guard() string {
 func policyDecides(c *cell) {
 	src := c.newSource(small)
 	dir := src.guard()
-	c.runJob(src, stepOptions{perNode: 2}, src.early, src.late)
+	c.runJob(src, stepOptions{warmUp: true}, src.early, src.late)
 	if c.route.scheduler == containerdName {
 		c.omit("containerd has no jobs, and asks for no image that it has")
 		src.writeNewVersion()

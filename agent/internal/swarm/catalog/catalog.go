@@ -88,7 +88,7 @@ func (c *Catalog) Add(img origin.Image, platform string, encoded ztoc.BlobRef) {
 // List records an image that was never mounted, so that the cache lists it and its layers are announced after a restart.
 // A mount's record knows more, and stays.
 func (c *Catalog) List(img origin.Image) {
-	st, r := c.Cache.Store, store.Image{Key: img.Digest.Hex(), Reference: img.Ref.String()}
+	st, r := c.Cache.Store, store.Image{Key: img.Digest.Hex(), Reference: img.Ref.String(), IndexDigest: img.IndexDigest}
 	if _, err := st.Image(r.Key); err == nil {
 		return
 	}

@@ -30,6 +30,7 @@ func (r *Resolver) DecodeImage(b []byte, q Request, p *Plan) (img origin.Image, 
 	if img.Digest != p.Spec.Manifest {
 		return img, fmt.Errorf("image %s: %w: manifest %s, the plan says %s", ref, ztoc.ErrMismatch, img.Digest, p.Spec.Manifest)
 	}
+	r.noteApproved(q, img)
 	image.Keep(r.Image.Store, img, q.Platform)
 	r.Catalog.Add(img, q.Platform, p.Spec.Blobs[0].BlobRef)
 	if p.LargestUnindexed() >= 0 {

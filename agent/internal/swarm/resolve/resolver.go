@@ -55,7 +55,8 @@ type Resolver struct {
 	ctx       context.Context
 	arrays    memo.Flight[arrayRequest, string]
 	indexing  memo.Flight[ztoc.BlobRef, error] // see indexCached
-	unindexed memo.Map[string, bool]           // by name@digest: the registry had no index attached
+	approved  memo.Map[approval, bool]
+	unindexed memo.Map[string, bool] // by name@digest: the registry had no index attached
 }
 
 // New registers the resolver's RPCs. Background work ends with ctx.
@@ -208,14 +209,6 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 		res.encoded, err = spec.Encode()
 	}
 	return res, err
-}
-
-// approve applies the site's policy, except to an image that containerd already has.
-func (r *Resolver) approve(ctx context.Context, q Request, img origin.Image) error {
-	if r.Approve == nil || q.Pulled {
-		return nil
-	}
-	return r.Approve(ctx, img, q.UID)
 }
 
 func pinned(img origin.Image) string { return img.Ref.WithDigest(img.Digest).String() }

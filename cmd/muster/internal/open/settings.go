@@ -33,10 +33,14 @@ func (p Opener) memberOptions(o image.Options) (agent.MemberOptions, error) {
 		}
 		return p.PreferCached(repo), nil
 	}
+	var approve func(context.Context, origin.Image, uint32) error
+	if o.OnResolved != nil {
+		approve = func(_ context.Context, img origin.Image, _ uint32) error { return o.OnResolved(img) }
+	}
 	return agent.MemberOptions{
 		Store: o.Store, Repository: repository, SpanSize: o.SpanSize, NoIndex: o.NoIndex, Tool: o.Tool,
-		IndexLocation: o.IndexLocation,
-		Trust:         agent.Trust(p.Config.Index.Trust), Patience: p.Config.Origin.Patience, ExitCode: p.ExitCode, Log: debugOnly(o.Log),
+		IndexLocation: o.IndexLocation, Approve: approve,
+		Trust: agent.Trust(p.Config.Index.Trust), Patience: p.Config.Origin.Patience, ExitCode: p.ExitCode, Log: debugOnly(o.Log),
 	}, err
 }
 

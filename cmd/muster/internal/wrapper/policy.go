@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/origin"
@@ -68,19 +69,27 @@ func (c *call) approveUnchanged(ctx context.Context, args []string) ([]string, e
 	if errors.Is(parseErr, cmdline.ErrNoImage) || command.Verb == "inspect" {
 		return args, nil
 	}
+	mayUseImage := cmdline.MayStart(args) || slices.ContainsFunc(args, isRemote)
 	err := c.loadConfig()
 	switch {
 	case err != nil && config.MayHavePolicy():
 		return nil, cannotAsk(ctx, "the image", err)
 	case c.opener.Config.Policy.Command == "":
 		return args, nil
-	case parseErr != nil && cmdline.MayStart(args):
+	case parseErr != nil && mayUseImage:
 		return nil, cannotAsk(ctx, "the image", parseErr)
 	case parseErr != nil:
 		return args, nil
 	}
 	name := command.ImageArg()
 	if isRemote(name) {
+		c.Command = command
+		if file := c.value("authfile"); file != "" {
+			_ = os.Setenv("REGISTRY_AUTH_FILE", file)
+		}
+		if err := cmp.Or(c.applyRegistryOptions(), c.loadConfig()); err != nil {
+			return nil, cannotAsk(ctx, name, err)
+		}
 		uri, err := c.approvedURI(ctx, source{URI: name})
 		if command.Starts() {
 			args = command.WithImage(uri)

@@ -58,6 +58,7 @@ type call struct {
 	opener  open.Opener
 	lookup  time.Duration // spent on asking the registry for the image's digest
 	options
+	hasRegistryOptions bool // see applyRegistryOptions
 }
 
 // Main does not return if this process was started as apptainer or singularity.
@@ -179,11 +180,20 @@ func (c *call) configure(ctx context.Context) error {
 		return err
 	}
 	if isRemote(c.ImageArg()) {
-		if err := c.exportRegistryOptions(); err != nil {
+		if err := c.applyRegistryOptions(); err != nil {
 			return err
 		}
 	}
 	return c.loadConfig()
+}
+
+// applyRegistryOptions calls exportRegistryOptions once, because that removes some of the variables that it reads.
+func (c *call) applyRegistryOptions() error {
+	if c.hasRegistryOptions {
+		return nil
+	}
+	c.hasRegistryOptions = true
+	return c.exportRegistryOptions()
 }
 
 func (c *call) readSite(ctx context.Context) error {

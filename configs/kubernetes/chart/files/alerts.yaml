@@ -37,34 +37,6 @@ groups:
         annotations:
           summary: A job was requeued for lack of its image. Its AdminComment gives the reason.
 
-      - alert: MusterNodeUnhealthy
-        expr: muster_healthy == 0
-        for: 5m
-        labels: {severity: critical}
-        annotations:
-          summary: The node cannot stage any image, for example because its disk is full. See 'muster health'.
-
-      - alert: MusterCacheFull
-        expr: muster_store_full == 1
-        labels: {severity: warning}
-        annotations:
-          summary: The cache had no space for a job. 'muster status' shows who has it.
-
-      - alert: MusterRegistryFailing
-        expr: |
-          increase(muster_registry_errors_total[10m]) > 3
-          and rate(muster_registry_errors_total[10m]) > rate(muster_registry_requests_total[10m]) / 10
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: Many registry requests get no response, or a server error.
-
-      - alert: MusterJobsRequeued
-        expr: increase(muster_requeues_total[30m]) > 0
-        labels: {severity: warning}
-        annotations:
-          summary: A job was requeued for lack of its image. Its AdminComment gives the reason.
-
       - alert: MusterReadErrors
         expr: increase(muster_read_errors_total[10m]) > 0
         labels: {severity: critical}

@@ -80,7 +80,13 @@ func updateRevoked(ctx context.Context, issuer, keys string, reload func() error
 	if err != nil {
 		return err
 	}
-	if have, err := revocation.Read(keys); err == nil && maps.Equal(have.Nodes, list.Nodes) {
+	have, err := revocation.Read(keys)
+	for node, entry := range have.Nodes {
+		if _, isListed := list.Nodes[node]; !isListed { // the CA was restored from a backup
+			list.Nodes[node] = entry
+		}
+	}
+	if err == nil && maps.Equal(have.Nodes, list.Nodes) {
 		return nil
 	}
 	if err := list.Write(keys); err != nil {

@@ -1,0 +1,35 @@
+package resolve
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/origin"
+)
+
+// approvalTTL is how long a job's further containers need no new answer from the site's policy.
+const approvalTTL = time.Hour
+
+type approval struct {
+	job, image string
+	uid        uint32
+}
+
+// approve applies the site's policy, except to an image that containerd already has.
+func (r *Resolver) approve(ctx context.Context, q Request, img origin.Image) error {
+	isRepeated := q.Leased && r.approved.Has(approval{q.Job, pinned(img), q.UID})
+	if r.Approve == nil || q.Pulled || isRepeated {
+		return nil
+	}
+	return r.Approve(ctx, img, q.UID)
+}
+
+// noteApproved is called on each node that has a plan, whose resolver has applied the policy. Only a scheduler's names stand for one job.
+func (r *Resolver) noteApproved(q Request, img origin.Image) {
+	key := approval{q.Job, pinned(img), q.UID}
+	isScheduled := strings.HasPrefix(q.Job, "slurm-") || strings.HasPrefix(q.Job, "flux-")
+	if q.Leased && isScheduled && !r.approved.Has(key) {
+		r.approved.Put(key, true, approvalTTL)
+	}
+}
