@@ -71,7 +71,7 @@ func TestAlertsFire(t *testing.T) {
 	p.Inject(blobs(bigLayer(1).Digest), 0, registry.Answer(http.StatusNotFound, "gone"))
 	zeroCached(t, disk+"/store", bigLayer(1).Digest, size)
 	_, _ = os.ReadFile(fmt.Sprint(mount, "/data/", bigFiles-1))
-	expect("ReadErrors", "SlowReads", "CorruptData")
+	expect("ReadErrors", "SlowReads")
 	n.must("unstage", "j")
 
 	p.Inject(registry.Match{}, 1, registry.TooMany(time.Second))
@@ -82,11 +82,12 @@ func TestAlertsFire(t *testing.T) {
 	expect("RegistryRateLimited", "RegistryFailing", "StagingFails")
 
 	p.Clear()
+	p.Inject(blobs(bigLayer(2).Digest), 1, registry.FlipAt(100))
 	for i := range 4 {
 		stage(refs[i%2])
 		n.must("unstage", "j")
 	}
-	expect("CacheThrashing")
+	expect("CacheThrashing", "CorruptData")
 
 	for range 6 {
 		conn, err := net.Dial("tcp", n.ip+":7464") // closed without a handshake
