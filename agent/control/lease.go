@@ -44,6 +44,8 @@ type LeasedImage struct {
 	Offline bool `json:"offline,omitempty"`
 	// Fallback is as in HostState.
 	Fallback string `json:"fallback,omitempty"`
+	// UseOwnCopy says that the image is StageRequest.OwnCopy, and that the agent is still downloading it. The caller opens its own copy.
+	UseOwnCopy bool `json:"useOwnCopy,omitempty"`
 	// Store is the directory of the agent's cache. Older agents leave it empty.
 	Store string `json:"store,omitempty"`
 }

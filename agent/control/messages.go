@@ -65,6 +65,10 @@ type StageRequest struct {
 	// OwnCopy is the version of the image that the caller of Lease could start without the agent, if any. The lease then fails at once
 	// if the registry is unavailable and the agents lack the image.
 	OwnCopy ztoc.Digest `json:"ownCopy,omitempty"`
+	// LastUsed is the version that the caller of Lease has last started on this node, and LastUsedSince when it first did so. During an
+	// outage, the lease fails instead of going back to the version that the agent gave the user before that.
+	LastUsed      ztoc.Digest `json:"lastUsed,omitempty"`
+	LastUsedSince time.Time   `json:"lastUsedSince,omitzero"`
 	// ForCopy says that the caller of Lease does not run the image. The lease then does not change which version starts during an outage.
 	ForCopy bool `json:"forCopy,omitempty"`
 	// Condition says when the agent must decline a lease. Requests other than Lease ignore it.

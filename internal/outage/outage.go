@@ -5,6 +5,9 @@ package outage
 import (
 	"fmt"
 	"io"
+	"time"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -46,6 +49,25 @@ func (l LastUse) Digest() ztoc.Digest {
 	b, _ := io.ReadAll(io.LimitReader(f, 128))
 	d, _ := ztoc.ParseDigest(string(b))
 	return d
+}
+
+// Since returns when the recorded digest last changed, or zero if that is unknown. It is the file's birth time, because earlier releases
+// accept nothing but a digest in the file, and the cache updates the modification time at each read.
+func (l LastUse) Since() time.Time {
+	if l.cache == nil {
+		return time.Time{}
+	}
+	f, err := l.cache.Get(store.KindRef, l.Key)
+	if err != nil {
+		return time.Time{}
+	}
+	defer f.Close()
+	var st unix.Statx_t
+	err = unix.Statx(int(f.Fd()), "", unix.AT_EMPTY_PATH, unix.STATX_BTIME, &st)
+	if err != nil || st.Mask&unix.STATX_BTIME == 0 {
+		return time.Time{}
+	}
+	return time.Unix(st.Btime.Sec, int64(st.Btime.Nsec))
 }
 
 // Record saves the digest of a manifest that the registry has confirmed. It ignores write errors, because the record is needed only

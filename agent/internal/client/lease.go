@@ -124,6 +124,9 @@ func (l *Lease) open(ctx context.Context, g grant, lo LeaseOptions, o image.Opti
 	if l.direct, err = directSource(g.resolved, lo, o.Store); err != nil {
 		return nil, err
 	}
+	if g.UseOwnCopy {
+		return l.openOwnCopy(ctx, g, o)
+	}
 	// The scope is named after the indexes, so that a later lease finds them again, and no other image uses them.
 	o.Job = "lease " + store.Key(fmt.Sprint(g.Indexes)+string(g.Reuse))
 	for _, layer := range g.resolved.Layers {
@@ -147,6 +150,18 @@ func (l *Lease) open(ctx context.Context, g grant, lo LeaseOptions, o image.Opti
 	}
 	img.Offline, img.Fallback = g.Offline, g.Fallback
 	l.image = img
+	return img, nil
+}
+
+// openOwnCopy opens the image as if there were no agent.
+func (l *Lease) openOwnCopy(ctx context.Context, g grant, o image.Options) (*image.Image, error) {
+	o.Repo, _ = l.direct.(origin.Repository) // without one, no index is looked up
+	image.Keep(o.Store, g.resolved, o.Platform)
+	img, err := image.OpenResolved(ctx, g.resolved, l.direct, o)
+	if err != nil {
+		return nil, err
+	}
+	img.Offline = g.Offline
 	return img, nil
 }
 
@@ -209,6 +224,9 @@ func (l *Lease) keep(ctx context.Context, q control.StageRequest, progress *imag
 	})
 	if first.term.job == "" {
 		granted <- grant{err: err}
+		return
+	}
+	if first.UseOwnCopy {
 		return
 	}
 	// The job's other nodes are not starting now, and the tag may have moved.

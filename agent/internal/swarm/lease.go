@@ -27,6 +27,7 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 	}
 	request.Leased, request.OwnFiles, request.Condition = true, true, q.Condition
 	request.OwnCopy, request.ForCopy = q.OwnCopy, q.ForCopy
+	request.Outdated = sw.Resolver.ReplacedBy(request, q.LastUsed, q.LastUsedSince)
 	if q.Condition.CachedOnly {
 		return sw.leaseCached(ctx, c, request, send)
 	}
@@ -57,8 +58,7 @@ func (sw *Swarm) lease(ctx context.Context, c control.Caller, request resolve.Re
 	if err != nil {
 		return err
 	}
-	j.BeginWait(request)
-	err = serveLease(ctx, j, send)
+	err = serveLease(ctx, j, request, send)
 	if sw.ctx.Err() != nil {
 		return control.Errorf(control.CodeNoAgent, "%v", errStopped)
 	}
@@ -73,14 +73,19 @@ func (sw *Swarm) lease(ctx context.Context, c control.Caller, request resolve.Re
 }
 
 // serveLease reports the job's progress and then its image. It returns when ctx or the job ends.
-func serveLease(ctx context.Context, j *Job, send func(control.LeaseEvent) error) error {
+func serveLease(ctx context.Context, j *Job, q resolve.Request, send func(control.LeaseEvent) error) error {
 	began := time.Now()
-	state, err := reportProgress(ctx, j, send)
+	endWait := j.BeginWait(q)
+	state, err := reportProgress(ctx, j, send, func(s control.HostState) bool { return s.Done() || ownCopyIsSooner(q, j.Plan()) })
 	if err != nil {
 		return err
 	}
 	if state.Phase == control.PhaseFailed {
 		return &control.Error{Text: state.Error, Code: state.Code}
+	}
+	if !state.Done() {
+		endWait()
+		return serveOwnCopy(ctx, j, send)
 	}
 	leased, err := leasedImage(ctx, j, began)
 	if err != nil {
@@ -97,15 +102,42 @@ func serveLease(ctx context.Context, j *Job, send func(control.LeaseEvent) error
 	return errors.Join(send(control.LeaseEvent{Job: j.ID, Revoked: true}), &control.Error{Text: state.Error, Code: state.Code})
 }
 
-// reportProgress returns when the job is ready or has failed. It sends at least one event.
-func reportProgress(ctx context.Context, j *Job, send func(control.LeaseEvent) error) (control.HostState, error) {
+// ownCopyIsSooner reports whether the caller has the image of a plan that needs whole layers before it can start. p may be nil.
+func ownCopyIsSooner(q resolve.Request, p *resolve.Plan) bool {
+	return p != nil && p.Spec.Manifest == q.OwnCopy && p.LargestUnindexed() >= 0 && !q.ForCopy
+}
+
+// serveOwnCopy lets the caller start while the job downloads the image for the cluster. The resolver has applied the site's policy.
+// The caller reads nothing from the job, so the job's failure does not concern it.
+func serveOwnCopy(ctx context.Context, j *Job, send func(control.LeaseEvent) error) error {
+	img, err := j.LoadImage(ctx)
+	if err != nil {
+		return err
+	}
+	if err := j.authorize(ctx); err != nil {
+		return err
+	}
+	leased := &control.LeasedImage{UseOwnCopy: true, Offline: j.Plan().Offline}
+	leased.Resolved, err = image.EncodeImage(img)
+	if err != nil {
+		return err
+	}
+	if err := send(control.LeaseEvent{Job: j.ID, Image: leased}); err != nil {
+		return err
+	}
+	_, err = j.Until(ctx, func(s control.HostState) bool { return s.Phase == control.PhaseFailed })
+	return err
+}
+
+// reportProgress returns the first state that is sufficient. It sends at least one event.
+func reportProgress(ctx context.Context, j *Job, send func(control.LeaseEvent) error, suffices func(control.HostState) bool) (control.HostState, error) {
 	for {
 		s := j.Progress.State()
-		if err := send(control.LeaseEvent{Job: j.ID, Total: s.Total, Present: s.Present}); err != nil || s.Done() {
+		if err := send(control.LeaseEvent{Job: j.ID, Total: s.Total, Present: s.Present}); err != nil || suffices(s) {
 			return s, err
 		}
 		poll, cancel := context.WithTimeout(ctx, stateEvery)
-		_, _ = j.Until(poll, control.HostState.Done)
+		_, _ = j.Until(poll, suffices)
 		cancel()
 		if err := cmp.Or(context.Cause(ctx), context.Cause(j.ctx)); err != nil {
 			return s, err

@@ -90,6 +90,28 @@ func startsOffline(c *cell) {
 	if n := strings.Count(s.output(), "the registry is unavailable"); n != 1 {
 		c.errorf("the step warned %d times: %s", n, s.output())
 	}
+	if !c.agents || !c.route.isCommand() {
+		return
+	}
+	runWithoutAgents := func(src *source) {
+		j := c.submit(src, "export MUSTER_RUN_SHARE=false")
+		j.start(stepOptions{}).read(src.early, src.late).end()
+		j.end()
+	}
+	c.part("only the user has the image, and its download stalls", func() {
+		src := c.newSource(large)
+		runWithoutAgents(src)
+		defer src.pauseData().resume()
+		c.runJob(src, stepOptions{}, src.early, src.late)
+	})
+	c.part("the user has a later version than the agents", func() {
+		src := c.newSource(small)
+		c.runJob(src, stepOptions{}, src.early, src.late)
+		src.writeNewVersion()
+		runWithoutAgents(src)
+		c.site.Origin.Inject(src.allRequests(), 0, registry.Answer(http.StatusServiceUnavailable, ""))
+		c.runJob(src, stepOptions{}, src.version)
+	})
 }
 
 // fallbackIsTold checks that a job says once why it has started more slowly, and that its report says the same.

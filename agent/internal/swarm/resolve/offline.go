@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
@@ -12,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/planner"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // Each job has its own resolver, so the node that last heard from the registry is seldom the one that resolves during
@@ -41,6 +43,15 @@ func (r *Resolver) RecordUse(q Request, p *Plan, img origin.Image) {
 	r.lastUse(q).Record(img.Digest)
 }
 
+// ReplacedBy returns the version that this node last gave the user, if the user has begun to use another one later. Otherwise it returns "".
+func (r *Resolver) ReplacedBy(q Request, other ztoc.Digest, since time.Time) ztoc.Digest {
+	last := r.lastUse(q)
+	if other == "" || other == last.Digest() || !since.After(last.Since()) {
+		return ""
+	}
+	return last.Digest()
+}
+
 // usableOffline reports whether the user may have a cached image without the registry's confirmation.
 func (r *Resolver) usableOffline(q Request, img origin.Image) bool {
 	return q.UID == 0 || r.Authz.ImageAllowed(pinned(img), q.UID) || r.lastUse(q).Digest() == img.Digest
@@ -63,10 +74,14 @@ func (r *Resolver) imageOptions(q Request) image.Options {
 }
 
 // checkOutage returns an error if another of the job's resolvers reaches the registry and does not get the cached image
-// from it. Then only this node lacks a route, and the job fails over instead of running an outdated image.
+// from it. Then only this node lacks a route, and the job fails over instead of running an outdated image. It also refuses q.Outdated.
 func (r *Resolver) checkOutage(ctx context.Context, q Request, cached origin.Image) error {
 	if cached.Ref.Digest != "" {
 		return nil
+	}
+	outdated := fmt.Errorf("image %s: %w from node %s, whose cached version is outdated", q.Image, origin.ErrUnreachable, r.Node.Name)
+	if cached.Digest == q.Outdated {
+		return outdated
 	}
 	ctx, cancel := context.WithTimeout(ctx, r.Node.Timeout)
 	defer cancel()
@@ -85,5 +100,5 @@ func (r *Resolver) checkOutage(ctx context.Context, q Request, cached origin.Ima
 	if !slices.Contains(disagrees, true) {
 		return nil
 	}
-	return fmt.Errorf("image %s: %w from node %s, whose cached version is outdated", q.Image, origin.ErrUnreachable, r.Node.Name)
+	return outdated
 }

@@ -52,6 +52,8 @@ type Request struct {
 	// OwnCopy and ForCopy are as in control.StageRequest.
 	OwnCopy ztoc.Digest `json:"ownCopy,omitempty"`
 	ForCopy bool        `json:"forCopy,omitempty"`
+	// Outdated is a version that the user has replaced without the agents. It does not start during an outage.
+	Outdated ztoc.Digest `json:"outdated,omitempty"`
 	// Here means that the image is requested and released separately on each node, for example by a scheduler's prolog and epilog.
 	Here bool `json:"here,omitempty"`
 	// StagedOn is the node on which a user has run 'muster stage'. It is empty for all other requests.

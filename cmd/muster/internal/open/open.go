@@ -105,7 +105,7 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 		img, err = p.openWhole(ctx, name, ref, o)
 		return img, nil, err
 	}
-	s := &start{Opener: p, launch: *l, name: name, ref: ref, options: o}
+	s := &start{Opener: p, launch: *l, name: name, ref: ref, options: o, lastUse: last}
 	s.gather()
 	img, leave, err = s.open(ctx)
 	if err != nil {

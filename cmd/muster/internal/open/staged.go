@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/internal/hostpath"
+	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/internal/sitepolicy"
 )
 
@@ -25,6 +26,7 @@ type start struct {
 	name    string // as the user wrote it
 	ref     origin.Reference
 	options image.Options
+	lastUse outage.LastUse
 
 	facts
 	version             hostpath.Version // of a local image
@@ -133,7 +135,7 @@ func (s *start) fromAgent(ctx context.Context, way route) (*image.Image, func(),
 	if way == agentWithStep {
 		q.Hosts, q.Revision = s.launch.Nodes, revisionOf(s.launch, s.ref, o.Platform, s.version)
 	}
-	q.OwnCopy = s.ownCopy()
+	q.OwnCopy, q.LastUsed, q.LastUsedSince = s.ownCopy(), o.LastDigest, s.lastUse.Since()
 	return s.lease(ctx, q, o)
 }
 
