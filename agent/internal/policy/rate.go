@@ -54,6 +54,9 @@ func (n Need) Urgent() bool { return n.Demand || n.Startup }
 
 // OfHolder is the rate at which a holder is preferred to the registry.
 func (n Need) OfHolder() float64 {
+	if n.OfFile {
+		return n.OfPull()
+	}
 	return n.atLeast(cmp.Or(n.RegistryRate, assumedRegistryRate*min(1, float64(n.Bytes)/planner.DefaultRun)))
 }
 
