@@ -28,6 +28,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/internal/openfiles"
+	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/mountd"
 )
@@ -193,6 +194,9 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 			return m, &coded{told.Code, open.SuggestDirectory(ref, err)}
 		}
 		return m, fmt.Errorf("%s: %w", ref, err)
+	}
+	if seen.opened.Offline { // the mount's process has only written this to its log
+		slog.Warn(outage.Warning, "image", ref, "digest", seen.opened.Digest)
 	}
 	return mounted{seen.opened, started.Dir, started.Parent}, nil
 }

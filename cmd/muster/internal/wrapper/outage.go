@@ -2,20 +2,23 @@ package wrapper
 
 import (
 	"context"
+	"fmt"
 	"net/http/httptrace"
+	"os"
 	"sync/atomic"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/internal/sitepolicy"
 )
 
 // lookUpOrJoin executes the real program on the image of the agent or the job's other nodes, if this node has no route to
 // the registry. A registry that accepts a connection is waited for, because their image may be outdated.
 //
-// It gives up early if the image is cached and the registry behaves as in this node's last outage.
+// It gives up early if the image is cached, and either the node has an agent or the registry behaves as in this node's last outage.
 func (c *call) lookUpOrJoin(ctx context.Context, cache apptainer.Cache) (source, error) {
 	hasPeers := c.opener.UsesAgent() || launch.IsParallel()
 	asksPeers := hasPeers && c.checkMountable() == nil
@@ -35,7 +38,8 @@ func (c *call) lookUpOrJoin(ctx context.Context, cache apptainer.Cache) (source,
 				return s, err
 			}
 		}
-		if last != open.NoOutage && !mayBeSlow && c.isCached(cache.Last(s.URI)) {
+		isBrief := last != open.NoOutage || c.opener.UsesAgent()
+		if isBrief && !mayBeSlow && c.isCached(cache.Last(s.URI)) {
 			return s, err
 		}
 	}
@@ -43,6 +47,16 @@ func (c *call) lookUpOrJoin(ctx context.Context, cache apptainer.Cache) (source,
 	s, err := c.lookUp(seen.trace(ctx), cache)
 	c.updateOutage(last, seen.outage(err))
 	return s, err
+}
+
+// warnOnce prints a sentence unless another task of the job step has done so. With a read-only home directory every task prints it,
+// because the outage may not affect the first node.
+func warnOnce(sentence string) {
+	l := launch.Current()
+	isFirst := jobswarm.ClaimNotice(launch.Launch{Job: l.Job}, l.Step+" "+sentence)
+	if isFirst {
+		fmt.Fprintln(os.Stderr, "muster:", sentence)
+	}
 }
 
 // connections notes how far the requests of a lookup got.

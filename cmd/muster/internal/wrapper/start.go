@@ -58,7 +58,7 @@ func (c *call) startFrom(ctx context.Context, s source) error {
 }
 
 func (c *call) startFromPeers(ctx context.Context, s source, cache apptainer.Cache) error {
-	fmt.Fprintf(os.Stderr, "muster: the registry is unavailable on this node; asking its peers for their version of %s\n", s.URI)
+	warnOnce("the registry is unavailable on this node; asking its peers for their version of " + s.URI)
 	v := c.viewOf(s)
 	v.Source.Entry.Cache, v.StagedOnly = cache, true
 	err := c.startLazily(ctx, v)
@@ -84,7 +84,7 @@ func (c *call) startOffline(ctx context.Context, s source, cache apptainer.Cache
 		}
 		return errors.New("the image is not cached")
 	}
-	fmt.Fprintf(os.Stderr, "muster: the registry is unavailable; using the cached version of %s\n", s.URI)
+	warnOnce("the registry is unavailable; using the cached version of " + s.URI)
 	recorded, hasLayers := c.withAllLayers(last)
 	switch file := last.Find(); {
 	case file != "":
