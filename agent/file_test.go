@@ -21,6 +21,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/memnet"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -159,6 +160,22 @@ func TestJobOnAnotherNodeGetsAFileFromItsHolder(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestHolderOfAFileMayBeSlowerThanTheFileSystem(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		w := newWorld(t)
+		w.imageFile(16 << 20)
+		nodes := w.mirrors(2, patient)
+		q := control.StageRequest{Job: "first", Ready: control.Complete, NoMount: true, UID: -1}
+		w.prologs(nodes[:1], q)
+		w.awaitListed(nodes[1], nodes[0])
+		w.links.Host("n0").SetLink(memnet.Link{Rate: 100 << 20, ConnRate: 3 << 20})
+		q.Job = "second"
+		if read := w.prologs(nodes[1:], q)[0].Hosts[0].Bytes.Origin; read > 1<<20 {
+			t.Errorf("the second job read %d bytes from the file system", read)
+		}
+	})
 }
 
 func TestArrayReadsAFileOnce(t *testing.T) {

@@ -173,7 +173,7 @@ func (f *finder) findPublished(ctx context.Context, pullSmall func(*foundIndex) 
 	g.SetLimit(2 * minPulls)
 
 	var found *foundIndex
-	var gaveUp bool
+	var gaveUp, locationFailed bool
 	need := indexNeed{required: f.o.RequireLazy, saves: f.unindexedBytes()}
 	needed, located := need.saves > 0, f.lookUpLocation(ctx, need)
 	attached := await.OnceValues(func() (_ *foundIndex, why string) {
@@ -192,7 +192,7 @@ func (f *finder) findPublished(ctx context.Context, pullSmall func(*foundIndex) 
 			if err != nil {
 				why += fmt.Sprintf(", and index.location cannot be read: %v", err)
 			}
-			gaveUp = gaveUp || origin.Unavailable(err)
+			locationFailed = origin.Unavailable(err)
 			found = extend(found, indexes)
 		}
 		return found, why
@@ -218,8 +218,11 @@ func (f *finder) findPublished(ctx context.Context, pullSmall func(*foundIndex) 
 		return err
 	}
 	stalled := found != nil && found.stalled.Load() != nil
-	if gaveUp || stalled {
-		f.doWithoutRegistry(ctx)
+	switch {
+	case locationFailed:
+		f.doWithoutRegistry(ctx, "index.location or the home directory", "verify that it is available")
+	case gaveUp || stalled:
+		f.doWithoutRegistry(ctx, "the registry", "keep indexes in a shared directory (index.location)")
 	}
 	profile.Wait()
 	if f.profile == nil {
@@ -247,14 +250,14 @@ func (f *finder) unindexedBytes() (n int64) {
 	return n
 }
 
-// doWithoutRegistry is called after the search for an index has timed out.
-func (f *finder) doWithoutRegistry(ctx context.Context) {
+// doWithoutRegistry is called after the search for an index has failed at source.
+func (f *finder) doWithoutRegistry(ctx context.Context, source, remedy string) {
 	if f.unindexedBytes() > 0 {
 		f.useCopiedIndexes(ctx)
 	}
 	if n := f.unindexedBytes(); n > 0 && !f.o.offline {
-		f.fallback = fmt.Sprintf("the lookup of an index got no answer in time, so the start waited for %.0f MB; "+
-			"keep indexes in a shared directory (index.location), and verify that it is available", float64(n)/1e6)
+		f.fallback = fmt.Sprintf("the lookup of an index failed because %s was slow or returned errors, so the start waited for %.0f MB; %s",
+			source, float64(n)/1e6, remedy)
 	}
 }
 

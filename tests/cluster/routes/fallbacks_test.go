@@ -131,7 +131,7 @@ func fallbackIsTold(c *cell) {
 	c.part("the registry does not say whether there is an index", func() {
 		src := c.newSource(large)
 		c.site.Origin.Inject(registry.Match{Repo: src.name, Path: "/referrers/"}, 0, registry.Answer(http.StatusServiceUnavailable, ""))
-		expect(src, stepOptions{perNode: 2}, "the lookup of an index got no answer")
+		expect(src, stepOptions{perNode: 2}, "the lookup of an index failed because the registry")
 	})
 	if c.nodes > 1 && !c.agents {
 		c.part("the nodes cannot share", func() {

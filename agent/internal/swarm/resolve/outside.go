@@ -73,6 +73,20 @@ func (r *Resolver) handleProbe(ctx context.Context, _ string, q probeRequest) (p
 	return probeResponse{Digest: img.Digest}, nil
 }
 
+// outcomeRPC asks a seed how it has resolved a Request.Delegation. The answer is nil if another seed did.
+var outcomeRPC = peer.Question[string, *outcome]{Name: "SeedOutcome"}
+
+// An outcome is what the job's user must be told, and the spec does not say.
+type outcome struct {
+	Offline  bool   `json:"offline,omitempty"`
+	Fallback string `json:"fallback,omitempty"`
+}
+
+func (r *Resolver) handleOutcome(_ context.Context, _, delegation string) (*outcome, error) {
+	found, _ := r.outcomes.Get(delegation)
+	return found, nil
+}
+
 // A SeedCheck is one seed's attempt to resolve an image.
 type SeedCheck struct {
 	Seed   string
@@ -184,18 +198,26 @@ func (x *Resolution) delegate(ctx context.Context, q Request, seeds []peer.Host)
 	defer cancel()
 	type answer struct {
 		result
-		err error
+		outcome *outcome
+		err     error
 	}
 	answers := cluster.FanOut(seeds, maxOutside, func(h peer.Host) answer {
 		res, err := x.ask(ctx, q, h.Name)
-		if err == nil {
-			time.AfterFunc(x.r.Node.Timeout, cancel) // the others get the spec from the same resolver
+		if err != nil {
+			return answer{err: err}
 		}
-		return answer{res, err}
+		time.AfterFunc(x.r.Node.Timeout, cancel)                           // the others get the spec from the same resolver
+		told, _ := cluster.Ask(ctx, x.r.Node, h, outcomeRPC, q.Delegation) // releases up to 0.3.0 lack this RPC
+		return answer{res, told, nil}
 	})
+	told := &outcome{Offline: q.ForCopy} // a copy outlives an outage, so it needs the seed's confirmation
+	for _, a := range answers {
+		told = cmp.Or(a.outcome, told)
+	}
 	for i, a := range answers {
 		switch {
 		case a.err == nil:
+			a.offline, a.fallback = told.Offline, told.Fallback
 			return a.result, nil
 		case errors.As(a.err, new(*control.Error)):
 			err = a.err

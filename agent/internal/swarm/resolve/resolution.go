@@ -2,12 +2,15 @@ package resolve
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -112,10 +115,18 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 		return named(q, err)
 	}
 	var cause error // the first that explains more than a node's silence
+	var isolation string
 	otherPlanner := false
 	for _, name := range resolvers {
 		res, err := x.ask(ctx, q, name)
 		answered := err == nil || name == node.Name || errors.As(err, new(*control.Error))
+		switch {
+		case name == node.Name:
+			res.fallback = cmp.Or(isolation, res.fallback)
+		case isUnreachable(err):
+			isolation = fmt.Sprintf("the agent on %s cannot reach the one on %s, so each may download the image; "+
+				"ask the administrator to run 'muster doctor' and to allow TCP port %d between the nodes", node.Name, name, node.Port)
+		}
 		if err = accept(res, err); err == nil {
 			return nil
 		}
@@ -147,6 +158,13 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 			"to check their agents", strings.Join(resolvers, ", "))
 	}
 	return named(q, cause)
+}
+
+// isUnreachable reports whether a request to a peer has failed as it does behind a firewall. A node without an agent refuses instead.
+func isUnreachable(err error) bool {
+	failure, isNetwork := errors.AsType[net.Error](err)
+	timedOut := isNetwork && failure.Timeout()
+	return timedOut || errors.Is(err, syscall.EHOSTUNREACH)
 }
 
 // named makes an error begin with the request's image, once. It returns nil for nil.

@@ -56,7 +56,8 @@ type Resolver struct {
 	arrays    memo.Flight[arrayRequest, string]
 	indexing  memo.Flight[ztoc.BlobRef, error] // see indexCached
 	approved  memo.Map[approval, bool]
-	unindexed memo.Map[string, bool] // by name@digest: the registry had no index attached
+	unindexed memo.Map[string, bool]     // by name@digest: the registry had no index attached
+	outcomes  memo.Map[string, *outcome] // by Request.Delegation
 }
 
 // New registers the resolver's RPCs. Background work ends with ctx.
@@ -64,6 +65,7 @@ func New(ctx context.Context, o Options) *Resolver {
 	r := &Resolver{Options: o, ctx: ctx}
 	peer.Handle(o.Node.Server, arrayRPC, r.handleArray)
 	peer.Handle(o.Node.Server, probeRPC, r.handleProbe)
+	peer.Handle(o.Node.Server, outcomeRPC, r.handleOutcome)
 	return r
 }
 
@@ -176,6 +178,9 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 	}
 	res.notLazy, res.offline, res.token, res.confirmed = found.Whole, found.Offline, search.Token(), search.Confirmed()
 	res.fallback = found.Fallback
+	if q.Delegation != "" {
+		r.outcomes.Put(q.Delegation, &outcome{found.Offline, found.Fallback}, registryTimeout)
+	}
 	donation := earlier.use(ctx)
 	if found.Profile == nil {
 		found.Profile = found.Hints

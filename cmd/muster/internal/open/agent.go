@@ -54,6 +54,7 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 		needsLayers = o.Verified || !p.StartsLazily(ctx, name, o.Platform)
 		copied, agentErr = p.copyFromAgent(ctx, ref, o, !needsLayers)
 		o.LastDigest = cmp.Or(copied, o.LastDigest) // so that the manifest is not downloaded again
+		p.Confirmed = p.Confirmed && copied == ""   // the agent has confirmed the tag, perhaps through a seed
 		slog.Debug("copying the layers from the node's agent", "image", ref, "error", agentErr)
 	}
 	if sitepolicy.IsRefusal(agentErr) && !o.ForIndex {
@@ -81,7 +82,8 @@ func (p Opener) hasCurrentVersion(ctx context.Context, ref origin.Reference, o i
 		return true
 	}
 	current, err := outage.IsCurrent(ctx, repo, last, o.Platform, outage.MayUseLast)
-	return current || origin.Unavailable(err)
+	startsOffline := origin.Unavailable(err) && !p.Confirmed // otherwise a seed may reach the registry
+	return current || startsOffline
 }
 
 // copyFromAgent returns the digest of the image that it has copied. With cachedOnly, the agent downloads nothing.

@@ -1,10 +1,12 @@
 package open
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
 	"log/slog"
+	"strings"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/store"
@@ -37,8 +39,10 @@ func (s *start) whyNotShared() string {
 	case ownFile || localOnOneNode || errors.Is(s.tasksErr, jobswarm.ErrSlowNetwork):
 	case s.reason == outOfStep, metNobody && s.earlierStarts > 0:
 		return alone + string(outOfStep) + "; run the commands in one container, or set MUSTER_RUN_SHARE=false for those of a single node"
-	case metNobody:
-		return alone + jobswarm.Advice(jobswarm.ErrNoPeers)
+	case metNobody && s.agentErr != nil: // the other nodes have probably used their agents
+		return agentFailed(s.name, s.agentErr)
+	case s.reason == nobodyCame:
+		return alone + cmp.Or(s.lastAdvice, jobswarm.Advice(jobswarm.ErrNoPeers))
 	case s.tasksErr != nil:
 		return alone + jobswarm.Advice(s.tasksErr)
 	case s.agentErr != nil && s.reason != startedTogether:
@@ -66,11 +70,15 @@ func (s *start) tell(sentence string) {
 	if sentence == "" {
 		return
 	}
+	if !strings.Contains(sentence, s.name) {
+		sentence = "image " + s.name + ": " + sentence
+	}
+	subject := s.ref.WithDigest("").String() // followStep opens the same image again by its digest
 	toldHere := false
 	if s.launch.Job != "" { // the claim below is not recorded if the home directory is read-only
-		toldHere = countStart(s.options.Store, fmt.Sprintln("fallback", s.launch.Job, s.ref)) > 0
+		toldHere = countStart(s.options.Store, fmt.Sprintln("fallback", s.launch.Job, subject)) > 0
 	}
-	isFirst := jobswarm.ClaimNotice(s.launch, s.ref.String())
+	isFirst := jobswarm.ClaimNotice(s.launch, subject)
 	switch {
 	case toldHere || !isFirst:
 	case s.Notify != nil:

@@ -37,7 +37,7 @@ func TestRouteOfEachReason(t *testing.T) {
 		{with(func(f *facts) { f.earlierStarts = 4 }), direct, outOfStep, "; run the commands in one container"},
 		{with(func(f *facts) { f.stepWaited, f.earlierStarts = true, 1 }), direct, outOfStep, "node n1 reads app by itself"},
 		{with(func(f *facts) { f.cached, f.imageWaited = true, true }), directServing, cachedWhole, ""},
-		{with(func(f *facts) { f.imageWaited = true }), directServing, nobodyCame, "; allow TCP ports 20000-31999"},
+		{with(func(f *facts) { f.imageWaited = true }), directServing, nobodyCame, "; unless it was late, allow TCP ports 20000-31999"},
 		{with(func(f *facts) { f.stepWaited, f.sharedCache = true, true }), withTasks, startedTogether, ""},
 		{with(func(f *facts) { f.unsharedFile, f.earlierStarts = true, 3 }), withTasks, startedTogether, ""},
 	} {

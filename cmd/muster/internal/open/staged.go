@@ -32,6 +32,7 @@ type start struct {
 	version             hostpath.Version // of a local image
 	last                origin.Image     // the version that this node has cached, if any
 	stepWait, imageWait marker           // see facts
+	lastAdvice          string           // the text of imageWait
 
 	reason   reason
 	agentErr error
@@ -68,6 +69,7 @@ func (s *start) gather() {
 	}
 	s.stepWait, s.imageWait = newMarker(cache, "waited", l.Job, l.Step, l.Instance, isLater), newMarker(cache, "waited", scope)
 	s.stepWaited, s.imageWaited = s.stepWait.isSet(), s.imageWait.isSet()
+	s.lastAdvice = s.imageWait.text()
 	if !ref.IsLocal() { // every node would have to list a directory again
 		s.last, _ = cachedVersion(ref, s.options)
 		s.cached = hasLayers(cache, s.last) && !s.StagedOnly

@@ -2,6 +2,7 @@ package open
 
 import (
 	"fmt"
+	"io"
 
 	"github.com/muster-hpc/muster/agent/store"
 )
@@ -19,13 +20,26 @@ func newMarker(cache *store.Store, name ...any) marker {
 
 func (m marker) isSet() bool { return m.cache.Has(store.KindRef, m.key) }
 
+// setText sets the marker, with an explanation for later starts.
+func (m marker) setText(text string) { _ = m.cache.PutBytes(store.KindRef, m.key, []byte(text)) }
+
+func (m marker) text() string {
+	f, err := m.cache.Get(store.KindRef, m.key)
+	if err != nil {
+		return ""
+	}
+	defer f.Close()
+	text, _ := io.ReadAll(f)
+	return string(text)
+}
+
 // set returns the previous state.
 func (m marker) set(on bool) (was bool) {
 	was = m.isSet()
 	switch {
 	case was == on:
 	case on:
-		_ = m.cache.PutBytes(store.KindRef, m.key, []byte("1"))
+		m.setText("1")
 	default:
 		_ = m.cache.Delete(store.KindRef, m.key)
 	}

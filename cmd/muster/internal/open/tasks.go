@@ -39,8 +39,11 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 	}
 	join := func(ctx context.Context, o image.Options) (*image.Image, func(), error) {
 		img, leave, err := jobswarm.Join(ctx, j, q, o)
-		if err == nil || errors.Is(err, jobswarm.ErrNoPeers) {
-			s.imageWait.set(err != nil)
+		switch {
+		case err == nil:
+			s.imageWait.set(false)
+		case errors.Is(err, jobswarm.ErrNoPeers):
+			s.imageWait.setText(jobswarm.Advice(err))
 		}
 		return img, leave, err
 	}

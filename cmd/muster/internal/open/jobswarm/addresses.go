@@ -55,7 +55,7 @@ func (r *rendezvous) addressLink(node int) (string, error) {
 	return jobFile(r.job, r.nodes[node], ".address")
 }
 
-// publishAddresses ignores errors: the nodes then do not meet, and say so.
+// publishAddresses only notes a failure, since a slow lookup may still succeed.
 func (r *rendezvous) publishAddresses() {
 	link, err := r.addressLink(r.self)
 	if err != nil || !slices.ContainsFunc(r.coordinators, func(c coordinator) bool { return c.node == r.self }) {
@@ -67,7 +67,8 @@ func (r *rendezvous) publishAddresses() {
 	}
 	text := strings.Join(all[:min(len(all), maxAddresses)], " ")
 	if err := createLink(link, text); err != nil { // a requeued job's node may have new addresses
-		_ = renameio.Symlink(text, link)
+		err = renameio.Symlink(text, link)
+		r.unpublished.Store(err != nil)
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net/netip"
 	"os"
+	"strings"
 	"sync"
 	"testing"
 
@@ -30,4 +31,20 @@ func TestNodesMeetWithoutDNSNames(t *testing.T) {
 		})
 	}
 	tasks.Wait()
+}
+
+func TestAdviceWithoutDNSNamesOrAWritableHome(t *testing.T) {
+	if testing.Short() {
+		t.Skip("waits for an absent node")
+	}
+	t.Setenv("XDG_STATE_HOME", os.DevNull)
+	lookup := lookupHost
+	defer func() { lookupHost = lookup }()
+	lookupHost = func(context.Context, string, string) ([]netip.Addr, error) { return nil, errors.New("no such host") }
+	r := newRendezvous(launch.Launch{Job: "job", Nodes: []string{"a", "b"}, Self: "a"}, "no home", nil, usablePorts(os.Environ()))
+	defer r.coordinate()()
+	_, err := r.register(t.Context(), registration{Port: 1})
+	if !errors.Is(err, ErrNoPeers) || !strings.Contains(Advice(err), "names do not resolve, and the home directory is not writable") {
+		t.Errorf("got %v", err)
+	}
 }

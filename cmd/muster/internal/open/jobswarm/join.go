@@ -3,6 +3,7 @@
 package jobswarm
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -32,8 +33,9 @@ var ErrNoPeers = errors.New("no other node of the job can be reached")
 var ErrSlowNetwork = errors.New("the file system may be on a faster network than the one between the nodes; set network.data")
 
 var (
-	errPeersLeft = errors.New("the job's other nodes have finished")
-	errNoSecret  = errors.New("the nodes have no common secret")
+	errPeersLeft   = errors.New("the job's other nodes have finished")
+	errNoAddresses = fmt.Errorf("%w: their addresses are unknown", ErrNoPeers)
+	errNoSecret    = errors.New("the nodes have no common secret")
 )
 
 // listenTries is how many ports a member tries.
@@ -108,7 +110,8 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	opening, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	go func() { cancel(awaitDeparture(opening, peers)) }()
-	recorder := &Recorder{Launch: l, Records: func(time.Duration) []control.Record { return j.recordsOf(m) }}
+	absence := absenceNotice(len(l.Nodes), len(j.Launch.Nodes))
+	recorder := &Recorder{Launch: l, Records: func(time.Duration) []control.Record { return j.recordsOf(m, absence) }}
 	o.OnReadWait = recorder.ReadWait
 	img, err := m.Open(opening, q, o)
 	if e, ok := errors.AsType[*control.Error](err); ok && e.Code == control.CodeUnreachable {
@@ -117,6 +120,7 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	if err != nil {
 		return nil, nil, err
 	}
+	img.Fallback = cmp.Or(img.Fallback, absence)
 	var saving sync.WaitGroup
 	saving.Go(recorder.Save) // save now, because the scheduler may kill this process before the image is closed
 	return img, func() {
@@ -127,11 +131,13 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	}, nil
 }
 
-func (j Options) recordsOf(m *agent.Member) []control.Record {
+func (j Options) recordsOf(m *agent.Member, fallback string) []control.Record {
 	records := m.Records()
-	if j.Background != nil && j.Background.Load() {
-		for i := range records {
+	for i := range records {
+		if j.Background != nil && j.Background.Load() {
 			records[i].StartWait = new(control.StartWait)
+		} else {
+			records[i].State.Fallback = cmp.Or(records[i].State.Fallback, fallback)
 		}
 	}
 	return records

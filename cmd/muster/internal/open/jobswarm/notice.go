@@ -2,6 +2,7 @@ package jobswarm
 
 import (
 	"errors"
+	"fmt"
 	"io/fs"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
@@ -11,13 +12,25 @@ import (
 // Advice returns the cause of an error of Join, and its remedy.
 func Advice(err error) string {
 	switch {
+	case errors.Is(err, errNoAddresses):
+		return "the nodes' names do not resolve, and the home directory is not writable for exchanging addresses; " +
+			"add the names to DNS or /etc/hosts, or set XDG_STATE_HOME to a writable shared directory"
 	case errors.Is(err, ErrNoPeers):
-		return "it met no other node of the step; allow TCP ports 20000-31999 between the nodes and give them the same home directory, " +
+		return "it met no other node of the step; unless it was late, allow TCP ports 20000-31999 between the nodes and give them the same home directory, " +
 			"or set MUSTER_RUN_SHARE=false where only one node needs the image"
 	case errors.Is(err, errNoSecret):
 		return err.Error() + "; run 'muster activate' once on a login node"
 	}
 	return "sharing did not work (" + errtext.Cause(err.Error()) + "); MUSTER_LOG_LEVEL=debug shows more"
+}
+
+// absenceNotice returns the sentence for nodes that have met only some of the others, or "".
+func absenceNotice(met, all int) string {
+	if met == all {
+		return ""
+	}
+	return fmt.Sprintf("only %d of the step's %d nodes met to share the download, which costs a wait or another copy; "+
+		"start the container on all nodes together, and if some have agents, run 'muster doctor' on the others", met, all)
 }
 
 // ClaimNotice reports whether this task is the first of its job to tell the user about a subject. If the home directory is read-only,

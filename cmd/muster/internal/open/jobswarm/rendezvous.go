@@ -12,6 +12,7 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
@@ -40,8 +41,9 @@ type rendezvous struct {
 	nodes        []string
 	self         int
 	coordinators []coordinator
-	key          []byte    // authenticates messages
-	published    sync.Once // see publishAddresses
+	key          []byte      // authenticates messages
+	published    sync.Once   // see publishAddresses
+	unpublished  atomic.Bool // that was needed, and has failed
 }
 
 type coordinator struct {
@@ -98,6 +100,9 @@ func (r *rendezvous) register(ctx context.Context, self registration) (roster, e
 	}
 	if ctx.Err() != nil {
 		return roster{}, context.Cause(ctx)
+	}
+	if r.unpublished.Load() {
+		return roster{}, errNoAddresses
 	}
 	return roster{}, ErrNoPeers
 }
