@@ -6,11 +6,13 @@ import (
 	"encoding/json"
 	"io"
 	"slices"
+	"sync"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -46,11 +48,18 @@ func (l localFirst) cachedManifest(ctx context.Context, d ztoc.Digest, documents
 }
 
 // Resolve implements origin.Repository.
-func (l localFirst) Resolve(ctx context.Context, platform string) (origin.Image, error) {
+func (l localFirst) Resolve(ctx context.Context, platform string) (img origin.Image, err error) {
 	if l.home == "" {
 		return l.Repository.Resolve(ctx, platform)
 	}
 	entry := store.Key("manifests of " + l.Reference().String() + " " + cmp.Or(platform, origin.DefaultPlatform()))
+	resolve := sync.OnceFunc(func() { img, err = l.resolveAndKeep(ctx, platform, entry) })
+	jobswarm.OnceInArray(ctx, entry, resolve) // tasks that start together would all find nothing kept
+	resolve()
+	return img, err
+}
+
+func (l localFirst) resolveAndKeep(ctx context.Context, platform, entry string) (origin.Image, error) {
 	kept := l.keptManifests(ctx, entry)
 	img, err := l.resolveWith(ctx, platform, kept)
 	if err != nil {

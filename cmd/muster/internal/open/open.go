@@ -43,7 +43,7 @@ type Opener struct {
 	// image into Apptainer's cache. Setting BeforeFetch also stops this process from enlarging its range requests to read ahead, because
 	// the other job already reads ahead.
 	BeforeFetch func(context.Context, ztoc.Digest, ztoc.Range)
-	// StagedOnly makes Open fail where it would open the image directly.
+	// StagedOnly makes Open fail where it would open the image directly, unless the step's earlier containers have cached its data.
 	StagedOnly bool
 	// Confirmed makes Open fail where it would fall back on the cache because the registry is slow or down. It is for
 	// results that outlive the outage, in which nothing would show that the tag was not checked.

@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"os"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -88,6 +89,26 @@ func TestNextNodeDownloadsNoManifest(t *testing.T) {
 		if n := r.proxy.Count(registry.Match{Kind: registry.Manifest, Method: http.MethodGet}); n != version {
 			t.Errorf("%d downloads of %d versions", n, version)
 		}
+	}
+}
+
+func TestArrayDownloadsOneManifest(t *testing.T) {
+	p, r := newOpener(t), newTagRegistry(t)
+	t.Setenv("SLURM_ARRAY_JOB_ID", "7")
+	r.push("content")
+	var tasks sync.WaitGroup
+	for range 4 {
+		repo, err := p.Repository(r.proxy.Addr + "/app")
+		must(t, err)
+		tasks.Go(func() {
+			if _, err := p.PreferCached(repo).Resolve(t.Context(), ""); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+	tasks.Wait()
+	if n := r.proxy.Count(registry.Match{Kind: registry.Manifest, Method: http.MethodGet}); n != 1 {
+		t.Errorf("%d downloads", n)
 	}
 }
 

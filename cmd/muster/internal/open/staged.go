@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"slices"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
@@ -97,7 +98,7 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 	slog.Debug("choosing the route", "image", s.name, "reason", s.reason)
 	opensItself := way == direct || way == directServing
 	switch {
-	case opensItself && s.StagedOnly:
+	case opensItself && s.StagedOnly && !s.hasEarlierReads(ctx):
 		return nil, nil, errors.Join(s.agentErr, s.tasksErr, s.reason)
 	case way == direct:
 		img, err = s.fromOwnSources(ctx, s.name, s.ref, s.options, s.isLike(s.agentErr, origin.ErrUnreachable))
@@ -116,6 +117,17 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 	}
 	slog.Debug("not sharing the pull", "image", s.name, "cause", err)
 	return s.open(ctx)
+}
+
+// hasEarlierReads reports whether a step that no longer shares an image file has left data of it in the node's cache. A mount then
+// still saves reads.
+func (s *start) hasEarlierReads(ctx context.Context) bool {
+	if s.reason != outOfStep || !s.ref.IsLocal() || s.version.IsDir() || s.ref.IsLargeFiles() {
+		return false
+	}
+	cache := s.options.Store
+	img, err := image.Resolve(ctx, image.Options{Repo: origin.OpenFile(s.ref, origin.FileOptions{}), Store: cache})
+	return err == nil && slices.ContainsFunc(img.Layers, func(l origin.Descriptor) bool { return cache.Present(l.Ref()) > 0 })
 }
 
 // request returns the arguments for a swarm, which keeps its own record of how long reads wait.

@@ -36,6 +36,16 @@ func Once(ctx context.Context, job, subject string, patience time.Duration, ask 
 	return answer
 }
 
+// OnceInArray lets the first task of a Slurm job array call fetch, while the others wait for it as for a peer. They call fetch only
+// if that takes too long.
+func OnceInArray(ctx context.Context, subject string, fetch func()) {
+	var job string
+	if id := os.Getenv("SLURM_ARRAY_JOB_ID"); id != "" {
+		job = "slurm-" + id
+	}
+	Once(ctx, job, subject, peerWait, func() string { fetch(); return "" })
+}
+
 // awaitLink returns the text of a link, or "" if it does not appear in time or the claim is withdrawn.
 func awaitLink(ctx context.Context, claim, link string, patience time.Duration) string {
 	ctx, cancel := context.WithTimeout(ctx, patience)
