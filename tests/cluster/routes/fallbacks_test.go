@@ -101,7 +101,10 @@ func startsOffline(c *cell) {
 	c.part("only the user has the image, and its download stalls", func() {
 		src := c.newSource(large)
 		runWithoutAgents(src)
-		defer src.pauseData().resume()
+		downloads, ended := src.dataRequests(), make(chan struct{})
+		defer close(ended)
+		downloads.Where = func(r *registry.Record) bool { return r.Range != "bytes=0-0" } // the registry is slow, not down
+		c.site.Origin.Inject(downloads, 0, registry.Hold(ended))
 		c.runJob(src, stepOptions{}, src.early, src.late)
 	})
 	c.part("the user has a later version than the agents", func() {
