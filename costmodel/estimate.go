@@ -229,6 +229,7 @@ func Estimate(s Scenario) (Estimation, error) {
 	e := Estimation{Hosts: s.Hosts, Notes: s.predict(ps)}
 	if len(pulled(ps)) > 0 {
 		e.Notes = append(e.Notes, s.fitRegistry()...)
+		e.Notes = append(e.Notes, s.applyGivenRate(pulled(ps))...)
 	}
 	for i, p := range ps {
 		e.Images = append(e.Images, Step{Image: s.Images[i].Name, Bytes: p.bytes, NewBytes: p.newBytes, Layers: p.layers, NewLayer: p.newLayers})

@@ -37,6 +37,7 @@ type Event struct {
 	Start         float64 // from the first start of the run
 	Pull          float64 // from the host's start until the image was there
 	Suspect       bool    // the layers were probably there already
+	Concurrent    int     // for muster, about how many starts waited on the host at once, if several; Pull is then only this one's part
 }
 
 // ErrEvents is what is wrong with a file of events: its text is one line that says what is accepted.
@@ -126,6 +127,9 @@ func eventOf(row *table.Row) Event {
 		Start:         row.Number("start_s", 0, maxSeconds*30, "seconds"),
 		Pull:          row.Number("pull_s", 0, maxSeconds, "seconds"),
 	}
+	if byMuster(e.Strategy) {
+		e.Concurrent = int(row.OptionalNumber("pods_on_node", 1e9, "starts"))
+	}
 	if nodes != math.Trunc(nodes) {
 		row.Fail("cluster_nodes is %g; it must be a whole number", nodes)
 	}
@@ -194,7 +198,7 @@ func WriteEvents(w io.Writer, events []Event) error {
 			table.Escape(e.Run), table.Escape(e.Experiment), table.Escape(e.Strategy), table.Escape(e.Image),
 			e.Content, number(e.TotalBytes), number(e.NewBytes),
 			known(e.UnpackedBytes), known(e.Layers), strconv.Itoa(e.ClusterNodes), strconv.Itoa(seen[e.Run]),
-			table.Escape(e.InstanceType), table.Escape(e.Node), "", number(e.Start), number(e.Pull), "", "", suspect, "",
+			table.Escape(e.InstanceType), table.Escape(e.Node), "", number(e.Start), number(e.Pull), "", known(float64(e.Concurrent)), suspect, "",
 		}); err != nil {
 			return err
 		}
@@ -203,10 +207,10 @@ func WriteEvents(w io.Writer, events []Event) error {
 	return c.Error()
 }
 
-// Usable drops the events that say nothing: pulls of layers that were there already, and kubelet's events for pulls that muster has
-// reported too.
+// Usable drops the events that say nothing: pulls of layers that were there already or that shared their host with others, and
+// kubelet's events for pulls that muster has reported too.
 func Usable(events []Event) []Event {
-	return slices.DeleteFunc(withoutDuplicates(events), Event.cached)
+	return slices.DeleteFunc(withoutDuplicates(events), func(e Event) bool { return e.cached() || e.Concurrent > 1 })
 }
 
 func (e Event) cached() bool {

@@ -42,7 +42,9 @@ func fitFormula(runs []*run, y []float64, mounted bool) Formula {
 		zeros = zeros && r.Content == ContentZeros
 	}
 	active := []int{0}
-	if !mounted && len(runs) >= 3 {
+	twoSizes := len(runs) == 2 && !zeros && max(runs[0].New, runs[1].New) >= 2*min(runs[0].New, runs[1].New)
+	showsRate := len(runs) >= 3 || twoSizes
+	if !mounted && showsRate {
 		if zeros && unpacked {
 			active = append(active, 4) // compressed bytes are a fixed part of these
 			if layers {

@@ -176,9 +176,9 @@ func (m *Model) mounts(r *run) bool {
 }
 
 // formulaKey is what runs share a formula: real images by registry (what they cost besides is the strategy's deviation),
-// zeros and mounts by strategy, which for them is a disk or a file system.
+// zeros, mounts and lazy starts by strategy, which for them is a disk or a file system.
 func formulaKey(r *run, mounted bool) string {
-	if r.Content == ContentApp && !mounted {
+	if r.Content == ContentApp && !mounted && r.Strategy != lazyStart {
 		return registry(r.Strategy) + "|" + r.Content
 	}
 	return r.Strategy + "|" + r.Content

@@ -99,6 +99,9 @@ func (p Parameters) setMuster(m *Model) {
 		p.set(ParamWarm, "s", m.Warm, Fitted, "time to mount a cached image: "+source)
 	}
 	if f, ok := m.Mount["muster-mounted|"+ContentApp]; ok {
+		if lazy, ok := m.Mount[lazyStart+"|"+ContentApp]; ok { // A study's other mounts have no index.
+			f.Fixed = min(f.Fixed, lazy.Fixed)
+		}
 		p.set(paramSiteMount, "s", around(f.Fixed, 1.5), Fitted, "time for muster to mount an image lazily: "+source)
 	}
 	if r, ok := m.Ramp[ContentApp]; ok && m.Plain() != m {
@@ -118,7 +121,7 @@ func (p Parameters) setPlain(m *Model, registry string) {
 		set(ParamRate, "B/s", Range{22e6, 31.5e6, 46e6}, Assumed, "the study's; the model given has no real pull above 200 MB")
 	}
 	if e := m.Accuracy.Unseen; e.N > 0 {
-		set(ParamPullFactor, "×", around(1, 1+e.P90), Fitted, "scales predicted plain pulls; the range is the P90 error on unseen images")
+		set(ParamPullFactor, "×", around(1, 1+e.P90), Fitted, "scales the pulls that the model predicts; the range is the P90 error on unseen images")
 	}
 	worst, best := 0.0, math.Inf(1)
 	for key := range maps.Keys(m.Pull) {
@@ -180,7 +183,7 @@ func physicalDefaults() Parameters {
 	set(ParamTouched, "share", Range{0.02, 0.13, 0.3}, Assumed, "startup working set, the part of an image read before the first output: 0.13 for 'import torch', measured on one machine")
 	set(ParamLazyRate, "B/s", Range{5e6, 9.7e6, 30e6}, Assumed, "compressed bytes that a program faults in one after another: SOCI and stargz, 'import torch', one machine")
 	set(ParamInflate, "B/s", around(indexRate, 2), Assumed, "compressed bytes decompressed, hashed and indexed per core as they stream; --measure measures it here")
-	set(ParamPullFactor, "×", around(1, 1.5), Assumed, "scales predicted plain pulls")
+	set(ParamPullFactor, "×", around(1, 1.5), Assumed, "scales the pulls that the model predicts")
 	set(ParamLatency, "s", Range{0.01, 0.05, 0.2}, Assumed, "latency of one registry request")
 	set(ParamResponse, "B/s", Range{30e6, 60e6, 120e6}, Assumed, "rate of one registry response")
 	set(ParamMirror, "B/s", around(12.5e9, 4), Assumed, "total rate of a near registry or mirror: 100 Gbit/s")

@@ -56,9 +56,15 @@ func (r *run) plain() bool {
 	return r.Content == ContentApp && r.New > 0 && !byMuster(r.Strategy) && !mounting(r.Strategy)
 }
 
+// The strategies of runs in which muster has fetched only the startup working set, and certainly the whole image.
+const (
+	lazyStart     = "muster-lazy"
+	completeStart = "muster-complete"
+)
+
 // staged reports whether muster transferred the whole image during a run.
 func (m *Model) staged(r *run) bool {
-	return r.Content == ContentApp && r.New > 0 && byMuster(r.Strategy) && !m.mounts(r)
+	return r.Content == ContentApp && r.New > 0 && byMuster(r.Strategy) && r.Strategy != lazyStart && !m.mounts(r)
 }
 
 // Plain returns the model that plain pulls are predicted with: m, or the study's if m was fitted without any.

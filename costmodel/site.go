@@ -108,9 +108,37 @@ func (s *Scenario) fitRegistry() []string {
 	case withHalf > 0:
 		rate.Mid, verdict = math.Sqrt(seen*rate.High), "its limit was not reached"
 	}
+	// muster does not unpack, so its complete pulls can prove a higher rate than plain ones.
+	isComplete := func(r *run) bool { return m.staged(r) && r.Strategy == completeStart }
+	if proven := m.deliveries(isComplete, s.Registry)[1]; proven > rate.Mid {
+		seen, rate, verdict = proven, Range{proven / 1.25, proven, max(rate.High, 2*proven)}, "it may be faster"
+	}
 	s.Parameters.set(ParamOrigin, "B/s", rate, Fitted, "total rate of the registry: fitted on "+m.Source)
 	return []string{fmt.Sprintf("The registry delivered %.1f MB/s in the model's data; %s. All rows assume %.1f MB/s (--origin-rate).",
 		seen/1e6, verdict, rate.Mid/1e6)}
+}
+
+// applyGivenRate raises the assumed rate of one response to a pull's given rate, for all strategies alike. It returns a note if other
+// limits keep plain pulls below that rate.
+func (s *Scenario) applyGivenRate(images []piece) []string {
+	rate, response := s.Parameters[ParamRate], s.Parameters[ParamResponse]
+	if rate.Origin != Given {
+		return nil
+	}
+	if response.Origin == Assumed {
+		least := rate.High
+		response.Range = Range{max(response.Low, least), max(response.Mid, least), max(response.High, least)}
+		s.Parameters[ParamResponse] = response
+	}
+	v := s.middle()
+	for _, p := range images {
+		p.hosts = p.pullers()
+		if bound := v.pullBound(p, v[ParamOrigin], 1, 1, unpackRatio); bound > 1.01*p.newBytes/rate.Mid*v.growth(p.hosts) {
+			return []string{fmt.Sprintf("Plain pulls reach only %.1f MB/s per node, less than --rate; "+
+				"see --origin-rate, --response-rate, --link, --node-cores and --disk-rate.", p.newBytes/bound/1e6)}
+		}
+	}
+	return nil
 }
 
 // DropKubernetesRamp sets the ramp to 0 if m has it from Kubernetes. Slurm and Flux start a job's nodes together.

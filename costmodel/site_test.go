@@ -110,3 +110,26 @@ func TestMustersPullsAreNotPlain(t *testing.T) {
 		}
 	}
 }
+
+// A study of two sizes: the link has 5 MB/s, and containerd needs as long again to unpack.
+func TestMustersPullsProveTheLink(t *testing.T) {
+	var events []Event
+	for strategy, rate := range map[string]float64{"containerd": 2.5e6, "muster-complete": 5e6, "muster-lazy": 40e6} {
+		for _, bytes := range []float64{0.3e9, 3e9} {
+			events = append(events, Event{
+				Run: fmt.Sprint(strategy, bytes), Strategy: strategy, Image: fmt.Sprint("app:", bytes), Content: ContentApp,
+				TotalBytes: bytes, NewBytes: bytes, ClusterNodes: 1, Node: "n", Pull: bytes / rate,
+			})
+		}
+	}
+	m, err := Fit(events, "site")
+	if err != nil {
+		t.Fatal(err)
+	}
+	e := estimateAtSite(t, m, 1)
+	for strategy, want := range map[string]float64{StrategyFirst: 600, StrategyRegistry: 1200} {
+		if got := e.Outcome(strategy).Median; got.Mid < 0.9*want || got.Mid > 1.1*want || got.Low == got.High {
+			t.Errorf("%s takes %+v, want %g s", strategy, got, want)
+		}
+	}
+}

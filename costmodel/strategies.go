@@ -142,7 +142,7 @@ func (s *Scenario) withMuster(strategy string, p piece, v, known values) start {
 	first := st.first()
 	if p.staged > 0 {
 		limits := stage{p, known, s.Plan}
-		first.seconds = max(p.staged, limits.network(p.newBytes, true), limits.local(p.newBytes, s.Parameters[ParamInflate].Origin != Assumed))
+		first.seconds = max(p.staged*v[ParamPullFactor], limits.network(p.newBytes, true), limits.local(p.newBytes, s.Parameters[ParamInflate].Origin != Assumed))
 	}
 	if strategy == StrategyFirst {
 		return first
@@ -179,6 +179,9 @@ func (s *Scenario) evaluate(strategy string, images []piece, v values) figures {
 			t = s.readConverted(strategy, p, v, known)
 		default:
 			t = startOf(strategy, p, v, known)
+			if p.use.ReadWhole && pullsWhole(strategy) { // pyxis also unpacks the layers that it has cached
+				t.seconds += v.unpack(piece{bytes: p.bytes - p.newBytes})
+			}
 		}
 		t.seconds += float64(p.use.Repeats) * stage{p, v, s.Plan}.repeat(strategy)
 		slowest := t.seconds*Spread{SlowShare: s.Slow}.Slowest(p.hosts, max(1, v[ParamSlow])) + ramp*float64(p.hosts)

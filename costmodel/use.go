@@ -6,7 +6,8 @@ import "slices"
 type Use struct {
 	// Conversion is set if the image is in a registry, but the nodes read a file that was made from it.
 	Conversion Conversion `json:"conversion,omitempty"`
-	// ReadWhole is set if each node copies or unpacks the file, and does not mount it.
+	// ReadWhole is set if each node copies or unpacks the file, and does not mount it. An image that each node pulls is then
+	// unpacked in every run, even if it is cached.
 	ReadWhole bool `json:"read_whole,omitempty"`
 	// Repeats is the number of further steps, each of which unpacks the image again.
 	Repeats int `json:"repeats,omitempty"`

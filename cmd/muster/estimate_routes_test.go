@@ -50,3 +50,22 @@ func TestEstimatePageMergesEqualRows(t *testing.T) {
 		t.Errorf("the page does not have one chart: %v", err)
 	}
 }
+
+// The pull of 1 GB takes 10 s, and each later job unpacks for 2.5 s.
+func TestPyxisUnpacksInEveryRun(t *testing.T) {
+	file := t.TempDir() + "/job.sbatch"
+	for _, line := range []string{"srun --container-image=127.0.0.1:1/app x", "#SBATCH --container-image=127.0.0.1:1/app\nx"} {
+		write(t, file, "#!/bin/sh\n#SBATCH -N 1\n"+line)
+		got := estimated(t, "--price 1 --rate 100MB/s --node-cores 10 --disk-rate 1GB/s --times 3", file, "app=1GB").Outcome("registry")
+		if math.Abs(got.Median.Mid-15) > 0.01 {
+			t.Errorf("%s: %g s, want 15", line, got.Median.Mid)
+		}
+	}
+}
+
+func TestEstimateSaysWhenARateCannotBeReached(t *testing.T) {
+	e := estimated(t, "--price 1 --hosts 10 --rate 100MB/s --origin-rate 200MB/s 1GB")
+	if !strings.Contains(strings.Join(e.Notes, " "), "only 20.0 MB/s per node") {
+		t.Error(e.Notes)
+	}
+}

@@ -59,6 +59,8 @@ func (r *Request) withRoutes(images []costmodel.Image) []costmodel.Image {
 			img.File = costmodel.MountedFile
 		case use.Route != jobspec.EachNodePulls:
 			img.Use.Conversion = costmodel.ConvertedEarlier
+		default:
+			img.Use.ReadWhole = use.IsUnpacked()
 		}
 	}
 	return images

@@ -64,7 +64,11 @@ type Image struct {
 	conditional bool // Only commands that may not run use the image.
 	concurrent  int  // the nodes of the jobs and steps that run side by side
 	unpackedOn  int  // the nodes of the largest step for pyxis
+	holdsScript bool // Pyxis runs the batch script in the image.
 }
+
+// IsUnpacked reports whether each run of the job unpacks the image, even if the nodes have cached it.
+func (i Image) IsUnpacked() bool { return i.unpackedOn > 0 || i.holdsScript }
 
 const (
 	maxNodes  = 10_000_000

@@ -87,7 +87,8 @@ func (j *Job) addComponent(nodes int, o options) {
 	image := j.image(s.ref)
 	image.Route, image.routed = s.route, true
 	image.Nodes = cmp.Or(image.Nodes, maxNodes)
-	image.ReadWhole = s.route == SharedFile && o["container-image"] != ""
+	image.holdsScript = o["container-image"] != ""
+	image.ReadWhole = s.route == SharedFile && image.holdsScript
 	j.skipDefinitions(o)
 }
 

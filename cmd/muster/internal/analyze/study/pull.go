@@ -100,7 +100,7 @@ func (s *Study) stage(ctx context.Context, r trial) ([]Pull, error) {
 	end, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Minute)
 	defer cancel()
 	_, gone := s.Agent.Unstage(end, control.UnstageRequest{Job: job})
-	return pulls, errors.Join(err, gone)
+	return pulls, cmp.Or(err, gone)
 }
 
 // PullHere pulls an image into an empty directory, which it removes.

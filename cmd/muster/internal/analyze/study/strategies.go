@@ -66,7 +66,10 @@ var localStrategies = map[string]strategy{
 	},
 	"apptainer": {
 		needs: []string{"apptainer"},
-		steps: [][]string{{"env", "APPTAINER_CACHEDIR={dir}/cache", "APPTAINER_TMPDIR={dir}", "apptainer", "--quiet", "pull", "{dir}/image.sif", "docker://{image}"}},
+		steps: [][]string{{
+			"env", "APPTAINER_CACHEDIR={dir}/cache", "APPTAINER_TMPDIR={dir}",
+			"apptainer", "--quiet", "pull", "--no-https={plain}", "{dir}/image.sif", "docker://{image}",
+		}},
 	},
 }
 
@@ -122,8 +125,12 @@ func (s *Study) available(ctx context.Context) (names, left []string, err error)
 func (s *Study) noAgent(ctx context.Context) string {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
-	if _, err := s.Agent.Status(ctx, control.StatusRequest{}); err != nil {
+	status, err := s.Agent.Status(ctx, control.StatusRequest{})
+	if err != nil {
 		return "no agent answers at " + cmp.Or(s.Config.Agent.Socket, control.DefaultSocket)
+	}
+	if len(s.Hosts) > 0 && !slices.ContainsFunc(s.Hosts, func(h string) bool { return control.HostName(h) == status.Host }) {
+		return "it must run on one of --hosts, and this node is " + status.Host
 	}
 	return ""
 }

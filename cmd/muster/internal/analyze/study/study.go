@@ -161,7 +161,7 @@ func (s *Study) measure(ctx context.Context, runs []trial) error {
 		}
 		pulls, err := s.pull(ctx, r)
 		if err != nil {
-			return fmt.Errorf("%s of %s: %w", r.strategy, r.image.ref, err)
+			return fmt.Errorf("%s of %s (--strategies can leave it out): %w", r.strategy, r.image.ref, err)
 		}
 		first := slices.MinFunc(pulls, func(a, b Pull) int { return a.Began.Compare(b.Began) }).Began
 		for _, p := range pulls {
