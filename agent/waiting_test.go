@@ -1,11 +1,14 @@
 package agent_test
 
 import (
+	"context"
 	"fmt"
+	"io"
 	"math"
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -174,14 +177,18 @@ func (j *timedJob) expectReports(cause report.Cause) {
 		j.t.Errorf("the causes are %s, want [%s]; nodes: %+v", got, cause, reports[0].Hosts)
 	}
 
+	if got := j.period().NodeHours * 3600; math.Abs(got-waiting) > 0.05 { // each report aligns the clocks anew
+		j.t.Errorf("the period has %.2f node-seconds, and its only job %.2f", got, waiting)
+	}
+}
+
+func (j *timedJob) period() *report.Period {
 	period := report.NewCollector(j.since)
-	_, hosts = j.records(control.RecordsRequest{Since: j.since})
+	_, hosts := j.records(control.RecordsRequest{Since: j.since})
 	for _, h := range hosts {
 		period.Add(h)
 	}
-	if got := period.Period(0).NodeHours * 3600; math.Abs(got-waiting) > 0.05 { // each report aligns the clocks anew
-		j.t.Errorf("the period has %.2f node-seconds, and its only job %.2f", got, waiting)
-	}
+	return period.Period(0)
 }
 
 // injectedDelays lack an init container, which only kubelet knows of. Package kubejob has those rows.
@@ -231,6 +238,11 @@ var injectedDelays = []struct {
 		j.start()
 		j.read()
 	}},
+	{"slow reads behind a slow link", report.CauseLink, func(j *timedJob) {
+		j.links.Host(j.nodes[2].name).SetLink(memnet.Link{Rate: j.size / 20, Latency: defaultLink.Latency})
+		j.start()
+		j.read()
+	}},
 	{"prefetch", "", func(j *timedJob) {
 		j.slowRegistry()
 		j.prefetch(150 * time.Second)
@@ -274,6 +286,110 @@ func TestWaitingAgreesWithAStopwatch(t *testing.T) {
 			j.expectNear("the metric", metric, j.blocked)
 		})
 	}
+}
+
+func (j *timedJob) reportOf(job string) *report.Report {
+	stages, hosts := j.records(control.RecordsRequest{Job: job})
+	r, err := report.Of(stages[0], hosts, 0)
+	j.must(err)
+	return r
+}
+
+// Three jobs start on the same four nodes at once, and then all their reads wait for the same 20 s.
+func TestJobsDivideTheTimeOfTheirNodes(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		j := newTimedJob(t, true)
+		j.slowRegistry()
+		j.request.Ready = control.Complete
+		jobs := []control.StageRequest{j.request, j.request, j.request}
+		jobs[1].Job, jobs[2].Job = "slurm-8", "slurm-9"
+		j.startOn(j.nodes, 1, jobs...)
+		for range 20 {
+			time.Sleep(time.Second)
+			for _, n := range j.nodes {
+				for _, q := range jobs {
+					j.must(n.client.ReadWait(t.Context(), control.ReadWaitRequest{Job: agent.OrderID(q.Job, j.image), Added: time.Second}))
+				}
+				j.lost, j.blocked = j.lost+time.Second, j.blocked+time.Second
+			}
+		}
+		var sum, exported, metric float64
+		for _, q := range jobs {
+			r := j.reportOf(q.Job)
+			j.expectNear("the reads of "+q.Job, r.Reads.NodeSeconds, 80*time.Second/3)
+			sum += r.Waiting
+			for _, e := range report.Events(r, report.Site{}) {
+				exported += e.Pull
+			}
+		}
+		for _, n := range j.nodes {
+			metric += n.agent.Metric("muster_wait_seconds_total")
+		}
+		j.expectNear("the sum of the jobs", sum, j.lost)
+		j.expectNear("the CSV", exported, j.blocked)
+		j.expectNear("the metric", metric, j.blocked)
+		p := j.period()
+		if math.Abs(p.NodeHours*3600-sum) > 0.05 || p.SavedBytes > 3*p.Images[0].Size {
+			t.Errorf("the jobs have waited %.2f node-seconds, and the period has %+v", sum, p.Totals)
+		}
+	})
+}
+
+func TestReportNamesAnOutageThatHasEnded(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		j := newTimedJob(t, true)
+		j.must(j.proxy.Down())
+		time.AfterFunc(12*time.Second, func() { _ = j.proxy.Up() })
+		j.start()
+		if d := j.reportOf(timedJobName).Delays; len(d) != 1 || !strings.Contains(d[0].Cause, "attempts failed") {
+			t.Errorf("%+v", d)
+		}
+	})
+}
+
+func TestCommandOutsideAJobIsNoWait(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		j := newTimedJob(t, false)
+		j.slowRegistry()
+		n := j.nodes[0]
+		_ = n.agent.Lease(t.Context(), control.Caller{}, control.StageRequest{Image: j.image}, func(e control.LeaseEvent) error {
+			if e.Image == nil {
+				return nil
+			}
+			j.must(n.client.ReadWait(t.Context(), control.ReadWaitRequest{Job: e.Job, Added: time.Second, Mounting: time.Second}))
+			return io.EOF
+		})
+		time.Sleep(time.Second)
+		if p := j.period(); p.Stages != 0 || p.NodeHours != 0 || p.RegistryBytes < j.size || n.agent.Metric("muster_wait_seconds_total") != 0 {
+			t.Errorf("%+v", p.Totals)
+		}
+	})
+}
+
+func TestWrappersLookupIsTheRegistrysTime(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		j := newTimedJob(t, true)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		q := control.StageRequest{Job: timedJobName, Image: j.image, Waited: 7 * time.Second}
+		_ = j.nodes[0].agent.Lease(ctx, control.Caller{}, q, func(control.LeaseEvent) error { return nil })
+		j.lost = q.Waited
+		j.expectReports(report.CauseOrigin)
+	})
+}
+
+func TestFallbackOnTheUsersCopyIsNoFailure(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		j := newTimedJob(t, true)
+		q := control.StageRequest{Job: timedJobName, Image: j.image, OwnCopy: j.resolved().Digest}
+		j.must(j.proxy.Down())
+		if j.nodes[0].agent.Lease(t.Context(), control.Caller{}, q, func(control.LeaseEvent) error { return nil }) == nil {
+			t.Fatal("the lease has succeeded")
+		}
+		if r := j.reportOf(timedJobName); r.Ready != 1 || len(r.Notes) != 1 || j.period().Failed != 0 {
+			t.Errorf("%+v", r)
+		}
+	})
 }
 
 func TestReportOutlivesItsNodes(t *testing.T) { inVirtualTime(t, testReportOutlivesItsNodes) }

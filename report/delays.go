@@ -18,7 +18,7 @@ const (
 
 // A Delay is a phase that made a whole start slow.
 type Delay struct {
-	Phase   string  `json:"phase"`   // start, requeue, request, retry, resolve, index, checks, mount, download, pod or read
+	Phase   string  `json:"phase"`   // start, requeue, request, rendezvous, retry, resolve, index, checks, mount, download, pod or read
 	Seconds float64 `json:"seconds"` // duration on the node that waited longest
 	Cause   string  `json:"cause"`
 	Remedy  string  `json:"remedy"`
@@ -30,7 +30,7 @@ const (
 	causeLateNode Cause = "late node"
 	causeFailure  Cause = "failure"
 	causeNoIndex  Cause = "no index"
-	causeMount    Cause = "mount"
+	causeNoPeers  Cause = "no peers"
 	causeAgent    Cause = "agent"
 )
 
@@ -39,7 +39,20 @@ type explainer struct {
 	r       *Report
 	by      route
 	run     []*visit
-	longest *visit // the node that waited longest
+	longest *visit   // the node that waited longest
+	ofImage []*visit // all of the job's visits for the same image
+}
+
+// witnesses returns the run, and the visits of other stages that waited for the same image meanwhile. Stages share their requests, and
+// only the one that makes a request measures it.
+func (e explainer) witnesses() []*visit {
+	all := slices.Clone(e.run)
+	for _, v := range e.ofImage {
+		if v.overlaps(e.longest) && v.ID != e.longest.ID {
+			all = append(all, v)
+		}
+	}
+	return all
 }
 
 func longestWait(visits []*visit) *visit {
@@ -47,9 +60,12 @@ func longestWait(visits []*visit) *visit {
 }
 
 // explain sets the slow nodes and the delays of a report.
-func (r *Report) explain(by route, run, earlier []*visit) {
+func (r *Report) explain(by route, run, earlier, ofImage []*visit) {
 	r.Slow = slowHosts(r)
-	e := explainer{r, by, run, longestWait(run)}
+	e := explainer{r, by, run, longestWait(run), ofImage}
+	if r.Reads != nil {
+		r.Reads.Source = e.readSource()
+	}
 	r.Delays = slices.Concat(e.lateStart(), e.earlierRun(earlier), e.start(), readDelay(r, by))
 	slices.SortStableFunc(r.Delays, func(a, b Delay) int { return cmp.Compare(b.Seconds, a.Seconds) })
 }
@@ -83,9 +99,14 @@ func (e explainer) start() (all []Delay) {
 	if total < slowStart {
 		return nil
 	}
-	longestPhase := slices.Max(slices.Collect(maps.Values(e.longest.phases)))
-	for _, phase := range slices.Sorted(maps.Keys(e.longest.phases)) {
-		if seconds := e.longest.phases[phase]; seconds >= min(delayShare*total, longestPhase) {
+	phases := maps.Clone(e.longest.phases)
+	if e.r.Asked == control.Complete && e.unindexed() != "" { // an index would not have shortened the wait
+		phases[phaseDownload] += phases[phaseIndex]
+		delete(phases, phaseIndex)
+	}
+	longestPhase := slices.Max(slices.Collect(maps.Values(phases)))
+	for _, phase := range slices.Sorted(maps.Keys(phases)) {
+		if seconds := phases[phase]; seconds >= min(delayShare*total, longestPhase) {
 			d := e.causeOf(phase, seconds)
 			d.Phase, d.Seconds = cmp.Or(d.Phase, phase), seconds
 			all = append(all, d)
@@ -98,6 +119,11 @@ func (e explainer) causeOf(phase string, seconds float64) Delay {
 	switch phase {
 	case phaseRequest:
 		return e.unexplained("before the agent of node %s got the request")
+	case control.PartRendezvous:
+		return Delay{
+			Kind: causeNoPeers, Cause: fmt.Sprintf("node %s waited in vain for the job's other nodes", e.longest.State.Host),
+			Remedy: "see the note on why the nodes did not meet, or set MUSTER_RUN_SHARE=false so that they do not try",
+		}
 	case phaseRetry:
 		return e.failure()
 	case phaseResolve:
@@ -107,10 +133,7 @@ func (e explainer) causeOf(phase string, seconds float64) Delay {
 	case phaseChecks:
 		return e.unexplained("between indexing and mounting on node %s")
 	case phaseMount:
-		return Delay{
-			Kind: causeMount, Cause: fmt.Sprintf("node %s was slow to mount the image", e.longest.State.Host),
-			Remedy: "remove files that the job does not need from the image, or ask the administrator for agent.spare, which keeps mounts between jobs",
-		}
+		return e.mounting()
 	case phaseDownload:
 		return e.downloading(seconds)
 	}
@@ -138,7 +161,10 @@ func (e explainer) failure() Delay {
 func (e explainer) resolving(seconds float64) Delay {
 	source := originOf(e.r.Image)
 	smallLayers := e.most(func(v *visit) float64 { p, _ := v.State.Part("small layers"); return (p.End - p.Start).Seconds() })
+	retried := slices.MaxFunc(e.witnesses(), func(a, b *visit) int { return cmp.Compare(measured(a.Record).FailedAt, measured(b.Record).FailedAt) })
 	switch {
+	case measured(retried.Record).FailedAt.Seconds() >= enough*seconds:
+		return Delay{Kind: CauseOrigin, Cause: fmt.Sprintf("attempts failed (%.300s)", retried.failure.Text), Remedy: e.slowOriginRemedy()}
 	case e.most(func(v *visit) float64 { return measured(v.Record).Resolving.Seconds() }) < enough*seconds:
 		return e.unexplained("while node %s waited for the image to be resolved")
 	case isFile(e.r.Image):
@@ -152,16 +178,51 @@ func (e explainer) resolving(seconds float64) Delay {
 	return Delay{Kind: CauseOrigin, Cause: "the registry was slow to resolve the image", Remedy: slowSourceRemedy(source)}
 }
 
-func (e explainer) indexing(seconds float64) Delay {
+func (e explainer) mounting() Delay {
+	if v := e.longest; v.Work.Busy >= busyHost {
+		cause := fmt.Sprintf("node %s had to mount the image while its CPUs were %.0f %% busy", v.State.Host, 100*v.Work.Busy)
+		return Delay{Kind: CauseCPU, Cause: cause, Remedy: remedies[CauseCPU]}
+	}
+	d := e.unexplained("while node %s mounted the image")
+	d.Remedy += ", who can keep mounts between jobs with agent.spare"
+	return d
+}
+
+// unindexed returns the name of the image if the run had no layer index for it.
+func (e explainer) unindexed() string {
 	for _, v := range e.run {
 		if image := measured(v.Record).Unindexed; image != "" && !isFile(image) {
-			return Delay{
-				Kind:  causeNoIndex,
-				Cause: "the image has no usable layer index, so its layers had to be downloaded before it could be mounted" + fromOrigin(e.r),
-				Remedy: fmt.Sprintf("run 'muster index push %s' once, so that jobs start before the download ends; without push access, "+
-					"later jobs get the index if index.location is set; otherwise %s", shellWord(image), e.by.prestage(image)),
-			}
+			return image
 		}
+	}
+	return ""
+}
+
+// failedLookup begins the HostState.Fallback of a start that could not find out whether its image has an index.
+const failedLookup = "the lookup of an index"
+
+func (e explainer) withoutIndex(image string, seconds float64) Delay {
+	const effect = ", so its layers had to be downloaded before it could be mounted"
+	d := Delay{
+		Kind: causeNoIndex, Cause: "the image has no usable layer index" + effect,
+		Remedy: fmt.Sprintf("run 'muster index push %s' once, so that jobs start before the download ends; without push access, "+
+			"later jobs get the index if index.location is set; otherwise %s", shellWord(image), e.by.prestage(image)),
+	}
+	if slices.ContainsFunc(e.run, func(v *visit) bool { return strings.Contains(v.State.Fallback, failedLookup) }) {
+		d.Cause = "the lookup of the image's layer index failed" + effect
+		d.Remedy = "see the note on that lookup, or " + e.by.prestage(image)
+	}
+	if limit, found := e.bottleneck(seconds); found {
+		d.Cause += ", and " + limit.Cause
+	} else {
+		d.Cause += fromOrigin(e.r)
+	}
+	return d
+}
+
+func (e explainer) indexing(seconds float64) Delay {
+	if image := e.unindexed(); image != "" {
+		return e.withoutIndex(image, seconds)
 	}
 	d, found := e.bottleneck(seconds)
 	if !found {
@@ -192,17 +253,11 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	switch {
 	case writer.Work.Write.Seconds() >= enough*seconds:
 		return Delay{Kind: CauseDisk, Cause: fmt.Sprintf("node %s was slow to write to its disk", writer.State.Host), Remedy: remedies[CauseDisk]}, true
-	case e.waitedForOrigin(seconds):
+	case e.waitedForOrigin(seconds, func(v *visit) float64 { return measured(v.Record).Fetching.Seconds() }):
 		return Delay{Kind: CauseOrigin, Cause: "the " + originOf(e.r.Image) + " was the bottleneck" + fromOrigin(e.r), Remedy: e.slowOriginRemedy()}, true
 	}
-	if len(e.r.Hosts) < 2 {
-		return Delay{}, false
-	}
-	mid := middle(e.r.Hosts)
-	for _, h := range e.r.Hosts {
-		if lostOnLink(h, mid) >= enough*seconds && h.Bytes.Origin > 0 { // with peers alone, the link may have been a peer's
-			return Delay{Kind: CauseLink, Cause: fmt.Sprintf("node %s received data slowly from all sources", h.Host), Remedy: remedies[CauseLink]}, true
-		}
+	if node := slowLink(e.r.Hosts, seconds); node != "" {
+		return Delay{Kind: CauseLink, Cause: slowLinkCause(node), Remedy: remedies[CauseLink]}, true
 	}
 	for _, s := range e.r.Slow {
 		if s.Host == e.longest.State.Host && s.Cause != CauseUnknown && s.More >= enough*seconds {
@@ -212,25 +267,43 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	return Delay{}, false
 }
 
-// waitedForOrigin reports whether a node's wait for the origin explains some seconds. The median node must have waited noticeably too,
-// because one node's wait may be due to its own link.
-func (e explainer) waitedForOrigin(seconds float64) bool {
-	const noticeable = 0.1
-	var waits []float64
-	for _, v := range e.run {
-		if d := measured(v.Record).Fetching; d > 0 {
-			waits = append(waits, d.Seconds())
+// slowLink returns the node whose own link explains some seconds, or "".
+func slowLink(hosts []Host, seconds float64) string {
+	if len(hosts) < 2 {
+		return ""
+	}
+	mid := middle(hosts)
+	for _, h := range hosts {
+		if lostOnLink(h, mid) >= enough*seconds && h.Bytes.Origin > 0 { // with peers alone, the link may have been a peer's
+			return h.Host
 		}
 	}
-	if len(waits) == 0 {
+	return ""
+}
+
+func slowLinkCause(node string) string {
+	return "node " + node + " received data slowly from all sources"
+}
+
+// waitedForOrigin reports whether a node's wait for the origin explains some seconds. The median node must have waited noticeably too,
+// because one node's wait may be due to its own link.
+func (e explainer) waitedForOrigin(seconds float64, waitOf func(*visit) float64) bool {
+	const noticeable = 0.1
+	byNode := map[string]float64{}
+	for _, v := range e.witnesses() {
+		if wait := waitOf(v); wait > byNode[v.State.Host] {
+			byNode[v.State.Host] = wait
+		}
+	}
+	if len(byNode) == 0 {
 		return false
 	}
-	slices.Sort(waits)
+	waits := slices.Sorted(maps.Values(byNode))
 	return slices.Max(waits) >= enough*seconds && waits[(len(waits)-1)/2] >= noticeable*seconds
 }
 
 func (e explainer) most(measure func(*visit) float64) (most float64) {
-	for _, v := range e.run {
+	for _, v := range e.witnesses() {
 		most = max(most, measure(v))
 	}
 	return most

@@ -5,8 +5,8 @@
 //
 //  1. [Waits] extracts from one record the periods in which the job was blocked, and names their phases (waits.go).
 //  2. A node's failed attempts and their retry form one visit, and the visits of a stage's nodes form runs (visit.go).
-//  3. Each visit is charged for its own waits, for those of the run's other nodes from its own start on, and for its reads. No node is
-//     charged twice for the same time of one job (waiting.go).
+//  3. Each visit is charged for its own waits, for those of the run's other nodes from its own start on, and for its reads. Visits that
+//     wait on one node at once divide that time (waiting.go).
 //  4. [OfJob] and [Of] present the visits of a job, and a [Collector] those of a [Period]. [Events] exports them for package costmodel.
 //  5. A long wait is given a cause if a measurement covers at least half of it, and is called unexplained otherwise (delays.go). A node
 //     that took more than [SlowAbove] times as long as the median node is slow (slow.go).

@@ -2,6 +2,7 @@ package report
 
 import (
 	"fmt"
+	"math"
 
 	"github.com/muster-hpc/muster/costmodel"
 )
@@ -13,17 +14,22 @@ type Site struct {
 }
 
 // Events are the hosts that got ready, in the columns of the study: pull_s is a host's own waiting, for the readiness that the strategy
-// names and then in reads. new_bytes is what it did not have when the job asked.
+// names and then in reads, less Host.Overlap. new_bytes is what it did not have when the job asked.
 func Events(r *Report, s Site) (events []costmodel.Event) {
 	for _, h := range r.done() {
 		if h.Took == 0 && h.ReadWait == 0 { // nobody has waited here, which a fit would take for a warm start
 			continue
 		}
 		fresh := max(0, r.Size-h.Bytes.Store-h.Prefetched)
+		share, concurrent := h.StartWait+h.ReadWait-h.Overlap, 0
+		if h.Overlap > share/10 {
+			share = max(share, 0.001) // an event needs a duration
+			concurrent = 1 + max(1, int(math.Round(h.Overlap/share)))
+		}
 		events = append(events, costmodel.Event{
 			Run: fmt.Sprintf("%s@%s", r.Stage, r.Began.UTC().Format("20060102T150405.000")), Experiment: s.Experiment, Strategy: "muster-" + string(r.Asked), Image: r.Image,
 			Content: costmodel.ContentApp, TotalBytes: float64(r.Size), NewBytes: float64(fresh), Layers: float64(r.Layers), ClusterNodes: r.Nodes,
-			InstanceType: s.Instance, Node: h.Host, Start: h.Start, Pull: h.StartWait + h.ReadWait, Suspect: fresh == 0,
+			InstanceType: s.Instance, Node: h.Host, Start: h.Start, Pull: share, Suspect: fresh == 0, Concurrent: concurrent,
 		})
 	}
 	return events

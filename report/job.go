@@ -18,8 +18,9 @@ func Of(stage control.Record, answers []control.HostRecords, price float64) (*Re
 	return all[0], nil
 }
 
-// OfJob makes a report for each of a job's stages, which name their nodes, from what the nodes have answered. Time in which a node waited
-// for several images counts for the first, so the job's waiting is the sum of its reports'. price is in dollars per node-hour, or 0.
+// OfJob makes a report for each of a job's stages, which name their nodes, from what the nodes have answered. Stages that wait on a node
+// at once divide that time, so the job's waiting is the sum of its reports'. Pass the tasks of an array together. price is in dollars
+// per node-hour, or 0.
 func OfJob(stages []control.Record, answers []control.HostRecords, price float64) (all []*Report, _ error) {
 	records, whys, earlier := map[string][]control.Record{}, map[string]string{}, map[string][]control.Earlier{}
 	firstError := ""
@@ -40,6 +41,16 @@ func OfJob(stages []control.Record, answers []control.HostRecords, price float64
 		runs = append(runs, runsOf(visits[i])...)
 	}
 	charge(runs)
+	ofImage := map[string][]*visit{}
+	for _, v := range slices.Concat(runs...) {
+		ofImage[v.Image] = append(ofImage[v.Image], v)
+	}
+	for _, same := range ofImage {
+		markFallbacks(same)
+	}
+	for host, list := range earlier { // an array's tasks list each other
+		earlier[host] = slices.DeleteFunc(list, func(e control.Earlier) bool { return records[e.ID] != nil })
+	}
 	factors := earlierOf(earlier)
 	for i, stage := range stages {
 		latest, others := latestRun(stage, visits[i])
@@ -49,10 +60,22 @@ func OfJob(stages []control.Record, answers []control.HostRecords, price float64
 		r := newReport(stage, latest, factors)
 		r.addSilent(stage, whys)
 		r.sum(latest, others, price)
-		r.explain(routeOf(stage, r.Hosts), latest, others)
+		r.explain(routeOf(stage, r.Hosts), latest, others, ofImage[latest[0].Image])
 		all = append(all, r)
 	}
 	return all, nil
+}
+
+// markFallbacks clears the failure of a visit whose command went on to open the same image by itself.
+func markFallbacks(visits []*visit) {
+	for _, v := range visits {
+		replaces := func(own *visit) bool {
+			return own.Agentless && own.isReady() && own.failure.Text != "" && own.allocation() == v.allocation() && own.overlaps(v)
+		}
+		if s := &v.State; hasFailed(v.Record) && slices.ContainsFunc(visits, replaces) {
+			s.Phase, s.Error, s.Fallback = control.PhaseDone, "", "the start fell back on opening the image by itself: "+s.Error
+		}
+	}
 }
 
 // completeRecords fills in what a node's record may lack of its stage. All nodes get the highest readiness that any was asked for.
@@ -107,6 +130,9 @@ func newReport(stage control.Record, run []*visit, earlier map[string]*Earlier) 
 		}
 	}
 	r.Began, r.Step = first.Began.Add(time.Duration(first.start-instant(first.Began))), first.Step
+	if !first.asked && first.Job != prestageJob {
+		r.Notes = append(r.Notes, "no job has waited for this image: it was fetched for a queued job, in the background, or outside any job")
+	}
 	seeds := seedBytes{}
 	for _, v := range run {
 		if level(v.Asked) > level(r.Asked) {

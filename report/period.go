@@ -108,7 +108,31 @@ func (v *visit) isCold() bool {
 	return v.State.Bytes.Store+measured(v.Record).Prefetched < v.State.Total
 }
 
-// addBytes counts what a run's origin has sent, and what it would have sent besides if each node had fetched its own data once.
+// countNeeded sets the bytes that each visit would have fetched without peers. Visits that use an image on a node at about the same time
+// need only one copy together.
+func countNeeded(visits []*visit) {
+	type place struct{ node, image string }
+	type download struct{ lacked, counted, until int64 }
+	downloads := map[place]download{}
+	slices.SortStableFunc(visits, func(a, b *visit) int { return a.Began.Compare(b.Began) })
+	for _, v := range visits {
+		at, lacked := place{v.State.Host, cmp.Or(string(v.Digest), v.Image)}, max(0, v.State.Total-v.State.Bytes.Store)
+		d := downloads[at]
+		if instant(v.Began) > d.until { // the image may have been evicted since
+			d = download{}
+		}
+		d.lacked = max(d.lacked, lacked)
+		v.needed = min(v.received(), lacked, d.lacked-d.counted)
+		if v.needed > 0 {
+			d.counted += v.needed
+			d.until = max(d.until, instant(v.Began.Add(max(v.State.Took+runGap, measured(v.Record).Released))))
+		}
+		downloads[at] = d
+	}
+}
+
+// addBytes counts what a run's origin has sent, and what it would have sent besides if each node had fetched its own data once. The
+// latter is negative for a run that has fetched for others.
 func (t *Totals) addBytes(run []*visit) {
 	sent, saved := &t.RegistryBytes, &t.SavedBytes
 	if originOf(run[0].Image) == sourceFileSystem {
@@ -117,13 +141,13 @@ func (t *Totals) addBytes(run []*visit) {
 	var needed, fromOrigin int64
 	seeds := seedBytes{}
 	for _, v := range run {
-		needed += min(v.received(), max(0, v.State.Total-v.State.Bytes.Store))
+		needed += v.needed
 		fromOrigin += v.State.Bytes.Origin
 		seeds.merge(v.State.Seeds)
 	}
 	fromOrigin += seeds.fromRegistry().Origin
 	*sent += fromOrigin
-	*saved += max(0, needed-fromOrigin)
+	*saved += needed - fromOrigin
 }
 
 func (t *Totals) add(run []*visit, price float64) {
@@ -180,6 +204,7 @@ func (c *Collector) Period(price float64) *Period {
 		runs = append(runs, runsOf(visitsOf(completeRecords(c.stages[id][0], c.stages[id])))...)
 	}
 	charge(runs)
+	countNeeded(slices.Concat(runs...))
 	for _, run := range runs {
 		image := images[run[0].Image]
 		image.Image, image.Size = run[0].Image, max(image.Size, run[0].State.Total)
@@ -191,10 +216,14 @@ func (c *Collector) Period(price float64) *Period {
 			p.Incomplete++
 		}
 	}
+	p.SavedBytes, p.SavedFileBytes = 0, 0
 	for _, name := range slices.Sorted(maps.Keys(images)) {
-		p.Images = append(p.Images, images[name])
-		if images[name].ColdStages >= 2 {
-			p.Prestage = append(p.Prestage, images[name])
+		image := images[name]
+		image.SavedBytes, image.SavedFileBytes = max(0, image.SavedBytes), max(0, image.SavedFileBytes)
+		p.SavedBytes, p.SavedFileBytes = p.SavedBytes+image.SavedBytes, p.SavedFileBytes+image.SavedFileBytes
+		p.Images = append(p.Images, image)
+		if image.ColdStages >= 2 {
+			p.Prestage = append(p.Prestage, image)
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(hosts)) {

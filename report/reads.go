@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/muster-hpc/muster/agent/control"
 )
@@ -13,8 +14,8 @@ type Reads struct {
 	Seconds     float64 `json:"seconds"` // This is the longest wait of any node. Host names that node.
 	Host        string  `json:"host"`
 	NodeSeconds float64 `json:"nodeSeconds"`
-	// Source names what the programs mostly waited for: "registry", "web server", "file system", "other nodes", "agent's cache" or
-	// "seeds outside the job". It is "image's data" if that was not measured.
+	// Source names what the programs mostly waited for: "registry", "web server", "file system", "other nodes", "agent's cache",
+	// "seeds outside the job" or "network link of node NAME". It is "image's data" if that was not measured.
 	Source string `json:"source"`
 }
 
@@ -25,32 +26,44 @@ const (
 	sourcePeers      = "other nodes"
 	sourceAgent      = "agent's cache"
 	sourceSeeds      = "seeds outside the job"
+	sourceLink       = "network link of node "
 	sourceUnknown    = "image's data"
 )
 
-// sumReads sets r.Reads if any read has waited. originWait is the longest time that a node waited for
-// the origin after it was ready.
-func (r *Report) sumReads(originWait float64) {
+// sumReads sets r.Reads, without its source, if any read has waited.
+func (r *Report) sumReads(nodeSeconds float64) {
 	last := slices.MaxFunc(r.Hosts, func(a, b Host) int { return cmp.Compare(a.ReadWait, b.ReadWait) })
-	if last.ReadWait == 0 {
-		return
+	if last.ReadWait > 0 {
+		r.Reads = &Reads{Seconds: last.ReadWait, Host: last.Host, NodeSeconds: nodeSeconds}
 	}
-	r.Reads = &Reads{Seconds: last.ReadWait, Host: last.Host, Source: originOf(r.Image)}
-	for _, h := range r.Hosts {
-		r.Reads.NodeSeconds += h.ReadWait
+}
+
+// readSource returns what the reads have measurably waited for.
+func (e explainer) readSource() string {
+	r, hosts := e.r, slices.Clone(e.r.Hosts)
+	for i, v := range e.run {
+		hosts[i].Work = v.Waits.Work
 	}
-	// Use the seeds' waits to decide whether the origin was the bottleneck, because most other nodes get their data from peers either way.
+	behindLink := slowLink(hosts, r.Reads.Seconds)
 	switch {
-	case originWait >= last.ReadWait/2:
+	case e.waitedForOrigin(r.Reads.Seconds, func(v *visit) float64 { return v.Waits.Origin.Seconds() }):
+		return originOf(r.Image)
+	case behindLink != "":
+		return sourceLink + behindLink
 	case r.SeedBytes > 0: // their own waits are unknown
-		r.Reads.Source = sourceSeeds
+		return sourceSeeds
 	case r.Bytes.Peer > 0:
-		r.Reads.Source = sourcePeers
-	case r.Bytes.Origin == 0 && r.Bytes.Store >= r.Size && r.Size > 0:
-		r.Reads.Source = sourceAgent
-	default:
-		r.Reads.Source = sourceUnknown
+		return sourcePeers
+	case r.Bytes.Store >= r.Size && r.Size > 0 && !slices.ContainsFunc(e.witnesses(), (*visit).readDuringDownload):
+		return sourceAgent
 	}
+	return sourceUnknown
+}
+
+// readDuringDownload reports whether the image was still arriving. Bytes that another job fetches meanwhile count as cached.
+func (v *visit) readDuringDownload() bool {
+	complete, _ := v.State.At(control.PointReady + string(control.Complete))
+	return v.received() > 0 || (complete-v.State.Took).Seconds() > max(slowLeast, enough*v.reads())
 }
 
 // readDelay returns the cause and a remedy if reads waited a long time for data.
@@ -61,6 +74,10 @@ func readDelay(r *Report, by route) []Delay {
 	d := Delay{
 		Phase: "read", Seconds: r.Reads.Seconds, Kind: CauseOrigin,
 		Cause: "the job read files that still had to come from the " + r.Reads.Source,
+	}
+	if node, isLink := strings.CutPrefix(r.Reads.Source, sourceLink); isLink {
+		d.Kind, d.Cause, d.Remedy = CauseLink, "the job read files that had not arrived, and "+slowLinkCause(node), remedies[CauseLink]
+		return []Delay{d}
 	}
 	switch r.Reads.Source {
 	case sourceUnknown:

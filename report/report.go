@@ -46,6 +46,8 @@ type Report struct {
 	// NodeSeconds is the waiting until the image was ready, including failed attempts. Idle is the part in which nodes waited for others.
 	NodeSeconds float64 `json:"nodeSeconds"`
 	Idle        float64 `json:"idleNodeSeconds"`
+	// Overlap is further time that this stage waited, but that counts for other images or jobs that waited on the same nodes.
+	Overlap float64 `json:"overlapNodeSeconds,omitempty"`
 	// EarlierRuns is the waiting before the job was requeued or staged again.
 	EarlierRuns float64 `json:"earlierRunsNodeSeconds,omitempty"`
 	// Prologs are the node-seconds that the scheduler's prologs took; 0: none has told.
@@ -120,6 +122,8 @@ type Host struct {
 	// StartWait is how long the job was blocked on this host's own copy of the image, and Idle how long on other hosts' after that.
 	StartWait float64 `json:"startWait"`
 	Idle      float64 `json:"idle"`
+	// Overlap is the part of StartWait and ReadWait that counts for other stages; see Report.Overlap.
+	Overlap float64 `json:"overlap,omitempty"`
 	// Prefetched is the bytes that had arrived before the job asked for the image.
 	Prefetched int64 `json:"prefetched,omitempty"`
 }
@@ -183,7 +187,7 @@ func (r *Report) add(v *visit, e *Earlier) {
 		Host: c.State.Host, Error: c.State.Error, Start: max(0, time.Duration(v.start-instant(r.Began)).Seconds()), Took: v.took(),
 		Ready: c.State.Ready, Mount: c.State.Mount,
 		Phases: map[string]float64{}, Bytes: Sources{c.State.Bytes, c.State.Sent}, Late: c.State.Late, Work: c.Work, Bound: c.Bound.Seconds(), Earlier: e,
-		ReadWait: v.reads(), StartWait: length(v.own), Idle: v.forPeer, Prefetched: measured(c).Prefetched,
+		ReadWait: v.reads(), StartWait: length(v.own), Idle: v.cost.forPeer, Overlap: v.overlap(), Prefetched: measured(c).Prefetched,
 	}
 	for _, name := range Phases {
 		if t, ok := c.State.At(points[name]); ok {
@@ -244,10 +248,10 @@ func (r *Report) done() (list []Host) {
 
 // sum computes what is said of all hosts together.
 func (r *Report) sum(run, earlier []*visit, price float64) {
-	var reads, originWait float64
+	var reads float64
 	for _, v := range run {
-		r.NodeSeconds, r.Idle, reads = r.NodeSeconds+v.waited, r.Idle+v.forPeer, reads+v.reads()
-		originWait = max(originWait, v.Waits.Origin.Seconds())
+		r.NodeSeconds, r.Idle, reads = r.NodeSeconds+v.cost.start+v.cost.forPeer, r.Idle+v.cost.forPeer, reads+v.cost.reads
+		r.Overlap += v.overlap()
 	}
 	for _, v := range earlier {
 		r.EarlierRuns += v.waiting()
@@ -258,7 +262,7 @@ func (r *Report) sum(run, earlier []*visit, price float64) {
 			PerHour: price, Total: r.NodeSeconds * perSecond, Idle: r.Idle * perSecond, Reads: reads * perSecond, Waiting: r.Waiting * perSecond,
 		}
 	}
-	r.sumReads(originWait)
+	r.sumReads(reads)
 	r.compareTimes()
 }
 

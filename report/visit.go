@@ -41,13 +41,19 @@ func length(spans []span) (seconds float64) {
 type visit struct {
 	control.Record // of the last attempt, with the bytes and reads of all
 
-	asked           bool  // false if only the scheduler or a peer has requested the image
-	start, end      int64 // of the first and the last wait
-	released        int64
-	own             []span             // sorted and disjoint
-	phases          map[string]float64 // the seconds of own
-	failure         control.Error      // of the last attempt that failed
-	waited, forPeer float64            // the seconds of the start that charge has assigned, and the part spent on other nodes
+	asked      bool  // false if only the scheduler or a peer has requested the image
+	start, end int64 // of the first and the last wait
+	released   int64
+	own        []span             // sorted and disjoint
+	phases     map[string]float64 // the seconds of own
+	failure    control.Error      // of the last attempt that failed
+
+	share   control.WaitShare // what needs no further division
+	divided []span            // the part of own that share covers
+	reading []span            // the reads that share does not cover
+
+	cost   struct{ start, forPeer, reads float64 } // seconds, set by charge
+	needed int64                                   // bytes, set by countNeeded
 }
 
 func newVisit(c control.Record) *visit {
@@ -64,6 +70,8 @@ func newVisit(c control.Record) *visit {
 	if released := measured(c).Released; released > 0 {
 		v.released = began + int64(min(released, maxOffset))
 	}
+	v.takeShare()
+	v.failure.Text = measured(c).Failure
 	if hasFailed(c) {
 		v.failure = control.Error{Text: c.State.Error, Code: c.State.Code}
 	}
@@ -71,6 +79,25 @@ func newVisit(c control.Record) *visit {
 		v.start = began
 	}
 	return v
+}
+
+// takeShare notes which waits of the visit's record are still to be divided with others.
+func (v *visit) takeShare() {
+	reads := min(max(v.Waits.Reads, 0), maxOffset)
+	switch {
+	case v.Share != nil:
+		v.share, v.divided = control.WaitShare{Start: max(v.Share.Start, 0), Reads: max(v.Share.Reads, 0)}, slices.Clone(v.own)
+	case v.Waits.Until > 0 && reads > 0:
+		end := instant(v.Began.Add(v.Waits.Until))
+		v.reading = []span{{Start: end - int64(reads), End: end}}
+	default: // it is not known when the reads waited
+		v.share.Reads = reads
+	}
+}
+
+// overlaps reports whether two visits were waiting at about the same time.
+func (v *visit) overlaps(other *visit) bool {
+	return v.start < other.end+int64(other.Waits.Reads) && other.start < v.end+int64(v.Waits.Reads)
 }
 
 // addWait adds the part of s that follows the visit's earlier waits.
@@ -103,7 +130,8 @@ func (v *visit) isRetriedBy(next *visit) bool {
 	if v.Job == containerdJob {
 		gap = kubeletRetryGap
 	}
-	return !v.isReady() && next.start-v.end <= int64(gap)
+	wasRequeued := v.State.Over && v.Job != containerdJob
+	return !v.isReady() && !wasRequeued && next.start-v.end <= int64(gap)
 }
 
 // addRetry makes next the visit's last attempt.
@@ -113,9 +141,19 @@ func (v *visit) addRetry(next *visit) {
 	for _, w := range Waits(next.Record) {
 		v.addWait(w.Name, span{Start: began + int64(w.Start), End: began + int64(w.End)})
 	}
-	v.Record, v.released, v.failure = next.Record, next.released, cmp.Or(next.failure, v.failure)
+	v.Record, v.released = next.Record, next.released
+	if hasFailed(next.Record) || v.failure.Text == "" {
+		v.failure = next.failure
+	}
 	v.State.Bytes, v.State.Sent = v.State.Bytes.Add(earlier.State.Bytes), v.State.Sent+earlier.State.Sent
 	v.Waits.Reads += earlier.Waits.Reads
+	v.share.Start, v.share.Reads = v.share.Start+next.share.Start, v.share.Reads+next.share.Reads
+	v.divided, v.reading = append(v.divided, next.divided...), append(v.reading, next.reading...)
+	if !hasFailed(earlier) { // its time keeps its phases, so keep what explains them
+		before, w := measured(earlier), measured(v.Record)
+		w.Resolving, w.Fetching, w.FailedAt = w.Resolving+before.Resolving, w.Fetching+before.Fetching, w.FailedAt+before.FailedAt
+		v.StartWait = &w
+	}
 	if earlier.State.Total > 0 { // the retry has found the earlier attempt's bytes in the cache
 		v.State.Bytes.Store = earlier.State.Bytes.Store
 	}

@@ -1,11 +1,12 @@
 package report
 
 import (
-	"cmp"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/muster-hpc/muster/internal/interval"
+	"github.com/muster-hpc/muster/internal/timeshare"
 )
 
 // An allocation is one node of one job, which pays for each moment only once.
@@ -22,21 +23,57 @@ func (v *visit) allocation() allocation {
 	return allocation{job, v.State.Host, v.UID}
 }
 
-// charge sets how long each visit of some runs has waited for its start. Every figure of waiting is a sum of visit.waiting.
+// ledgers divide the time of each node or allocation.
+type ledgers[K comparable] map[K]*timeshare.Ledger
+
+// claim claims the parts of spans that are not in taken.
+func (l ledgers[K]) claim(key K, a *timeshare.Account, spans, taken []span) {
+	_, free := interval.Split(spans, taken)
+	for _, s := range free {
+		if l[key] == nil {
+			l[key] = new(timeshare.Ledger)
+		}
+		l[key].Claim(time.Duration(s.Start), time.Duration(s.End), a)
+	}
+}
+
+func byAllocation(visits []*visit, spansOf func(*visit) []span) map[allocation][]span {
+	all := map[allocation][]span{}
+	for _, v := range visits {
+		all[v.allocation()] = append(all[v.allocation()], spansOf(v)...)
+	}
+	for a, spans := range all {
+		all[a] = interval.Union(spans)
+	}
+	return all
+}
+
+// charge sets the cost of each visit of some runs. Every figure of waiting is a sum of visit.waiting.
 func charge(runs [][]*visit) {
-	runs = slices.SortedFunc(slices.Values(runs), func(a, b []*visit) int {
-		return cmp.Or(cmp.Compare(a[0].start, b[0].start), cmp.Compare(a[0].ID, b[0].ID))
-	})
-	charged := map[allocation][]span{}
-	claim := func(v *visit, spans []span) float64 {
-		a := v.allocation()
-		_, unpaid := interval.Split(spans, charged[a])
-		charged[a] = interval.Union(append(charged[a], unpaid...))
-		return length(unpaid)
+	chargeOwnWaits(slices.Concat(runs...))
+	chargeWaitsForPeers(runs)
+}
+
+// chargeOwnWaits takes the shares that agents have recorded, because only they see all jobs of a node. It divides the other waits in the
+// same way among the given visits.
+func chargeOwnWaits(visits []*visit) {
+	divided, nodes := byAllocation(visits, func(v *visit) []span { return v.divided }), ledgers[string]{}
+	starts, reads := make([]timeshare.Account, len(visits)), make([]timeshare.Account, len(visits))
+	for i, v := range visits {
+		nodes.claim(v.State.Host, &starts[i], v.own, divided[v.allocation()])
+		nodes.claim(v.State.Host, &reads[i], v.reading, divided[v.allocation()])
 	}
-	for _, v := range slices.Concat(runs...) {
-		v.waited = claim(v, v.own)
+	for i, v := range visits {
+		v.cost.start = min((v.share.Start + starts[i].Share()).Seconds(), length(v.own))
+		v.cost.reads = min((v.share.Reads + reads[i].Share()).Seconds(), v.reads())
 	}
+}
+
+// chargeWaitsForPeers adds the time in which a ready node waited for the others of its run. No agent sees that time, so a job that shares
+// its nodes pays the same fraction of it as of its own waits.
+func chargeWaitsForPeers(runs [][]*visit) {
+	own := byAllocation(slices.Concat(runs...), func(v *visit) []span { return v.own })
+	paid, idle, jobs := map[allocation]float64{}, map[*visit]*timeshare.Account{}, ledgers[allocation]{}
 	for _, run := range runs {
 		var blocked []span // when any node of the run was waiting
 		for _, v := range run {
@@ -44,14 +81,31 @@ func charge(runs [][]*visit) {
 		}
 		blocked = interval.Union(blocked)
 		for _, v := range run {
+			a := v.allocation()
+			paid[a] += v.cost.start
+			idle[v] = new(timeshare.Account)
 			if v.asked && v.isReady() && v.released > v.start {
 				present, _ := interval.Split(blocked, []span{{Start: v.start, End: v.released}})
-				v.forPeer = claim(v, present)
-				v.waited += v.forPeer
+				jobs.claim(a, idle[v], present, own[a])
 			}
+		}
+	}
+	fraction := func(v *visit) float64 {
+		if whole := length(own[v.allocation()]); whole > 0 {
+			return paid[v.allocation()] / whole
+		}
+		return 1
+	}
+	for _, run := range runs {
+		ofSlowest := fraction(longestWait(run))
+		for _, v := range run {
+			v.cost.forPeer = idle[v].Share().Seconds() * min(1, fraction(v), ofSlowest)
 		}
 	}
 }
 
 // waiting returns the seconds that a visit has cost its job.
-func (v *visit) waiting() float64 { return v.waited + v.reads() }
+func (v *visit) waiting() float64 { return v.cost.start + v.cost.forPeer + v.cost.reads }
+
+// overlap returns the seconds of a visit's own waits that count for other visits.
+func (v *visit) overlap() float64 { return (length(v.own) - v.cost.start) + (v.reads() - v.cost.reads) }

@@ -9,8 +9,8 @@ import (
 
 // The phases of a wait, as in Delay.Phase.
 const (
-	phaseRequest  = "request" // before the request reached the agent
-	phaseRetry    = "retry"   // attempts that failed, and the pauses after them
+	phaseRequest  = "request"         // before the request reached the agent
+	phaseRetry    = control.PartRetry // attempts that failed, and the pauses after them
 	phaseResolve  = "resolve"
 	phaseIndex    = "index"
 	phaseChecks   = "checks" // between the index and the mount

@@ -12,6 +12,10 @@ type Waits struct {
 	// Origin is how long the node waited for the image's origin, including the time during which the origin was unavailable. Waits of the
 	// background download count too.
 	Origin time.Duration `json:"origin"`
+	// Work is like Record.Work, but continues after the node became ready. It has only the figures of the network.
+	Work Work `json:"work,omitzero"`
+	// Until is when the last read stopped waiting, after Record.Began. Only jobs without agents record it.
+	Until time.Duration `json:"until,omitempty"`
 }
 
 // A ReadWaitRequest adds to Waits.Reads in the record of a stage.

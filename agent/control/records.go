@@ -36,6 +36,8 @@ type Record struct {
 	Waits Waits     `json:"waits,omitzero"`
 	// StartWait is nil in the records of releases up to 0.3.0.
 	StartWait *StartWait `json:"startWait,omitempty"`
+	// Share is nil without agents, and in the records of releases up to 0.3.0.
+	Share *WaitShare `json:"share,omitempty"`
 	// Step is the first of the job's steps that waited for the image, if known.
 	Step string `json:"step,omitempty"`
 	// Agentless says that the job's own processes fetched the image.

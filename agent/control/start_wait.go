@@ -18,7 +18,23 @@ type StartWait struct {
 	Fetching  time.Duration `json:"fetching,omitempty"`
 	// Unindexed is the name of the image if one of its layers had to be downloaded for lack of a layer index.
 	Unindexed string `json:"unindexed,omitempty"`
+	// Failure is the error of the last request that had to be repeated before the image was resolved. FailedAt is when it
+	// failed, or when the pause after that ended.
+	Failure  string        `json:"failure,omitempty"`
+	FailedAt time.Duration `json:"failedAt,omitempty"`
 }
+
+// A WaitShare is a stage's part of the time that its node has lost. Stages that wait at once, of any job, divide that time equally.
+type WaitShare struct {
+	Start time.Duration `json:"start"` // of StartWait.Spans
+	Reads time.Duration `json:"reads"` // of Waits.Reads
+}
+
+// The names of spans in which a command tried in vain to share an image, before it opened the image by itself.
+const (
+	PartRendezvous = "rendezvous" // no other node came
+	PartRetry      = "retry"      // see StartWait.Failure
+)
 
 // PartMount is the time in which the agent, or the user's process, mounted the image.
 const PartMount = "mount"

@@ -40,10 +40,16 @@ type refusalKey struct {
 // callEndpoint sends a call to one endpoint. If the endpoint fails, the error is an *endpointError. If ctx is done, it
 // is the context's cause.
 func (r *remote) callEndpoint(ctx context.Context, e *endpoint, c *call) (*response, error) {
+	if c.tried > 0 {
+		c.notifyRetry(ctx, nil)
+	}
 	root := e.baseURL()
 	a, err := r.exchange(ctx, e, c, root)
 	if err != nil && ctx.Err() == nil && e.switchScheme(root.Scheme, err) {
-		return r.exchange(ctx, e, c, e.baseURL())
+		a, err = r.exchange(ctx, e, c, e.baseURL())
+	}
+	if f, ok := errors.AsType[*endpointError](err); ok && f.retryPolicy == retryLater {
+		c.notifyRetry(ctx, f.err)
 	}
 	return a, err
 }

@@ -258,6 +258,20 @@ func OnQuiet(ctx context.Context, f func(time.Duration)) context.Context {
 	return context.WithValue(ctx, rateLimitKey{}, f)
 }
 
+type retryKey struct{}
+
+// OnRetry returns a context whose requests call f with each error that is worth a retry, and with nil when the retry begins.
+// Optional requests do not.
+func OnRetry(ctx context.Context, f func(error)) context.Context {
+	return context.WithValue(ctx, retryKey{}, f)
+}
+
+func (c *call) notifyRetry(ctx context.Context, cause error) {
+	if notify, ok := ctx.Value(retryKey{}).(func(error)); ok && !c.optional(ctx) {
+		notify(cause)
+	}
+}
+
 // status converts a response whose status the call does not accept into an endpointError.
 func (r *remote) status(e *endpoint, c *call, a *response) *endpointError {
 	s := a.StatusCode

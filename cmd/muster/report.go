@@ -192,7 +192,7 @@ func (a *app) reportJobs(ctx context.Context, q reports.Query, jobs []string, f 
 		r.Notes = append(r.Notes, f.priceNotes()...)
 	}
 	a.updateIndexRemedies(ctx, all)
-	if err := writeIfNamed(f.html, func(w io.Writer) error { return reports.Page(w, all) }); err != nil {
+	if err := writeIfNamed(f.html, func(w io.Writer) error { return reports.Page(w, all, f.detail) }); err != nil {
 		return err
 	}
 	if err := writeIfNamed(f.csv, func(w io.Writer) error { return reports.WriteCSV(w, all, f.experiment, f.pricing.Instance) }); err != nil {

@@ -46,6 +46,7 @@ var allowed = map[string]struct {
 	"internal/interval":    {[]string{"ztoc"}, "set operations know ranges only"},
 	"internal/fingerprint": {nil, "it knows bytes only"},
 	"internal/errtext":     {nil, "it knows text only"},
+	"internal/timeshare":   {nil, "it divides time, and does not know among whom"},
 	"internal/stopwatch":   {nil, "it measures time, and does not know of what"},
 	"internal/startup":     {nil, "a rule about time knows no image"},
 	"internal/outage":      {[]string{"agent/origin", "agent/store", "ztoc"}, "it decides which version of an image is used: opening that version is the caller's business"},

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/internal/timeshare"
 )
 
 // ReadWait adds to the time that a job's reads have waited for data, for a mount that another process serves.
@@ -26,14 +27,22 @@ func (sw *Swarm) ReadWait(c control.Caller, q control.ReadWaitRequest) error {
 		if !c.Root() && int64(c.UID) != r.UID {
 			return fmt.Errorf("%w: stage %s is another user's", control.ErrRefused, q.Job)
 		}
+		if isOutsideJobs(r.Job, len(r.Hosts)) && r.StartWait != nil && len(r.StartWait.Spans) == 0 {
+			return nil
+		}
+		var account timeshare.Account
+		sw.Log.Waiting.Add(&account, min(added, time.Since(r.Began)))
 		r.Waits.Reads += added
-		sw.Log.Waiting.AddReads(added)
+		if r.Share != nil {
+			r.Share.Reads += sw.Log.Waiting.Share(&account, true)
+		}
 		return nil
 	})
 }
 
 // ReadWait adds to the time that the job's reads have waited for data, for a mount that this process serves.
 func (b Blobs) ReadWait(added time.Duration) {
-	b.Job.Progress.ReadWait.Add(int64(added))
-	b.Job.swarm.Log.Waiting.AddReads(added)
+	if delaysAJob(b.Job.Request()) {
+		b.Job.Progress.AddReadWait(&b.Job.swarm.Log.Waiting, added)
+	}
 }

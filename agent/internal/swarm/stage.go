@@ -10,6 +10,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/internal/swarm/transfer"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/internal/panics"
 	"github.com/muster-hpc/muster/internal/startup"
@@ -25,9 +26,10 @@ func (j *Job) stage(ctx context.Context) error {
 	end := j.Consumer.Begin(ctx)
 	defer end()
 	claimed := j.Claimed()
-	err := j.resolution.Run(ctx, j.Request(), j.use)
+	resolving := origin.OnRetry(ctx, j.Progress.Retrying)
+	err := j.resolution.Run(resolving, j.Request(), j.use)
 	if err != nil && !claimed && await.Chan(ctx, j.request.claimed) == nil { // retry with the user's request
-		err = j.resolution.Run(ctx, j.Request(), j.use)
+		err = j.resolution.Run(resolving, j.Request(), j.use)
 	}
 	if err != nil {
 		return err

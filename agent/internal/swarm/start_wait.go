@@ -3,20 +3,49 @@ package swarm
 import (
 	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 )
 
 // BeginWait records, for reports and metrics, that the sender of q is blocked on this node until the job is ready, has failed or has
 // ended. A caller that may give up earlier calls end.
 func (j *Job) BeginWait(q resolve.Request) (end func()) {
-	if q.Waited < 0 || q.Announced || q.Delegation != "" {
+	if q.Waited < 0 || q.Announced || q.Delegation != "" || !delaysAJob(q) {
 		return func() {}
 	}
 	return j.Progress.BeginWait(&j.swarm.Log.Waiting, q.Step, q.Waited)
 }
 
 // AddMountWait records the time that a user's process has just taken to open the staged image.
-func (j *Job) AddMountWait(took time.Duration) { j.Progress.AddMountWait(&j.swarm.Log.Waiting, took) }
+func (j *Job) AddMountWait(took time.Duration) {
+	if delaysAJob(j.Request()) {
+		j.Progress.AddMountWait(&j.swarm.Log.Waiting, took)
+	}
+}
+
+// delaysAJob is false for a user's command outside any job, such as 'muster index push' on a login node.
+func delaysAJob(q resolve.Request) bool { return !q.Leased || !isOutsideJobs(q.Job, len(q.Hosts)) }
+
+func isOutsideJobs(name string, nodes int) bool { return nodes == 1 && defaultName.MatchString(name) }
+
+// addWaits completes the job's record.
+func (j *Job) addWaits(r *control.Record) {
+	r.StartWait, r.Step = j.Progress.StartWait()
+	if !j.traits().Member { // a member does not see the node's other waits
+		r.Share = j.Progress.Share(&j.swarm.Log.Waiting)
+	}
+	// Before a lease, the caller has waited only for its own lookup of the tag.
+	if w := r.StartWait; j.Request().Leased && len(w.Spans) > 0 && w.Spans[0].Start < 0 {
+		lookup := control.Phase{Name: "resolve", Start: w.Spans[0].Start}
+		w.Spans[0].Start = 0
+		w.Spans, w.Resolving = append([]control.Phase{lookup}, w.Spans...), w.Resolving-lookup.Start
+	}
+	s := &r.State
+	if j.Request().OwnCopy != "" && s.Phase == control.PhaseFailed && s.Code == control.CodeUnreachable {
+		s.Fallback = "the start fell back on the user's cached copy: " + s.Error
+		s.Phase, s.Error, s.Code = control.PhaseDone, "", 0
+	}
+}
 
 // stageFor begins the job of a peer on which a command waits for all nodes.
 func (sw *Swarm) stageFor(from string, q resolve.Request) error {

@@ -87,7 +87,7 @@ func (j *Job) summary() control.Record {
 		ID: j.ID, Job: q.Job, Image: q.Image, UID: int64(q.UID), Asked: q.Ready, Began: j.Progress.Began.Round(0),
 		Boot: j.clock.Boot, Up: j.clock.Up, State: j.Progress.State(), Work: j.Progress.Work(), Waits: j.Progress.Waits(),
 	}
-	r.StartWait, r.Step = j.Progress.StartWait()
+	j.addWaits(&r)
 	if p := j.Plan(); p != nil {
 		r.Digest, r.Plan, r.Layers = p.Spec.Manifest, p.ID, len(p.Layers)
 		if p.LargestUnindexed() >= 0 {

@@ -24,8 +24,6 @@ type Tracker struct {
 	PeerWait, RegistryWait                atomic.Int64 // nanoseconds, summed over all requests
 	Paced                                 atomic.Int64 // bytes received during PeerWait
 
-	// ReadWait is how long programs have waited for data, in nanoseconds.
-	ReadWait atomic.Int64
 	// RegistryBusy measures the time during which a request is waiting for the registry or the registry is down.
 	RegistryBusy stopwatch.Stopwatch
 	// Resolving measures the time that this node, as the job's resolver, spends on the image's origin.
@@ -165,13 +163,16 @@ func (t *Tracker) Done() bool {
 // Waits returns the time spent waiting for reads and for the registry since the job became ready. The result is zero until a read has
 // had to wait.
 func (t *Tracker) Waits() control.Waits {
-	reads := time.Duration(t.ReadWait.Load())
-	if reads == 0 {
-		return control.Waits{}
-	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return control.Waits{Reads: reads, Origin: t.RegistryBusy.Elapsed() - t.busyUntilReady}
+	if t.waits.reads == 0 {
+		return control.Waits{}
+	}
+	return control.Waits{Reads: t.waits.reads, Origin: t.RegistryBusy.Elapsed() - t.busyUntilReady, Work: t.networkWork()}
+}
+
+func (t *Tracker) networkWork() control.Work {
+	return control.Work{Origin: time.Duration(t.RegistryWait.Load()), Peer: time.Duration(t.PeerWait.Load()), Paced: t.Paced.Load()}
 }
 
 // usage is a sample of the node's cumulative counters.
@@ -194,10 +195,8 @@ func (t *Tracker) usage() (u usage) {
 
 func (t *Tracker) measure() control.Work {
 	now, then := t.usage(), t.baseline
-	w := control.Work{
-		Write: now.write - then.write, Written: now.written - then.written,
-		Origin: time.Duration(t.RegistryWait.Load()), Peer: time.Duration(t.PeerWait.Load()), Paced: t.Paced.Load(),
-	}
+	w := t.networkWork()
+	w.Write, w.Written = now.write-then.write, now.written-then.written
 	if all := now.all - then.all; all > 0 {
 		w.Busy, w.IOWait = min(1, (now.busy-then.busy)/all), (now.iowait-then.iowait)/all
 	}

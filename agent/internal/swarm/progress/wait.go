@@ -6,6 +6,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/swarm/telemetry"
+	"github.com/muster-hpc/muster/internal/timeshare"
 )
 
 // Limits of what callers can add to a record.
@@ -21,6 +22,13 @@ type waitLog struct {
 	step       string
 	prefetched int64
 	released   time.Duration
+	failure    string
+	failedAt   time.Duration
+
+	reads    time.Duration
+	lastRead time.Duration // when reads were last reported
+
+	startAccount, readAccount timeshare.Account // guarded by the node's telemetry.Waiting
 }
 
 type openSpan struct {
@@ -70,6 +78,37 @@ func (t *Tracker) AddMountWait(metric *telemetry.Waiting, took time.Duration) {
 	}
 }
 
+// AddReadWait records that a mount's reads have just waited. Waits of several mounts that overlap count once.
+func (t *Tracker) AddReadWait(metric *telemetry.Waiting, added time.Duration) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	w, now := &t.waits, time.Since(t.Began)
+	added = min(added, now-w.lastRead)
+	w.reads, w.lastRead = w.reads+added, now
+	metric.Add(&w.readAccount, added)
+}
+
+// Retrying records that a request to the image's origin has failed or, with nil, that it is being repeated.
+func (t *Tracker) Retrying(cause error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if cause != nil {
+		t.waits.failure = cause.Error()
+	}
+	if t.waits.failure != "" {
+		t.waits.failedAt = time.Since(t.Began)
+	}
+}
+
+// Share returns the operation's part of the node's waiting. It is final once the record may have been saved for the last time.
+func (t *Tracker) Share(metric *telemetry.Waiting) *control.WaitShare {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	w := &t.waits
+	final := w.released > 0 || t.state.Phase == control.PhaseFailed
+	return &control.WaitShare{Start: metric.Share(&w.startAccount, final), Reads: metric.Share(&w.readAccount, final)}
+}
+
 // Release records that the job has ended on this node.
 func (t *Tracker) Release() {
 	t.mu.Lock()
@@ -86,13 +125,14 @@ func (t *Tracker) beginSpan(metric *telemetry.Waiting, name string, ago time.Dur
 		start = max(start, t.waits.spans[n-1].End)
 	}
 	t.waits.open = &openSpan{name: name, start: start, metric: metric}
-	metric.Begin(t.Began.Add(start))
+	metric.Begin(&t.waits.startAccount, t.Began.Add(start))
 }
 
 func (t *Tracker) endSpan() {
 	if w := &t.waits; w.open != nil {
-		w.open.metric.End()
-		w.spans, w.open = t.spans(), nil
+		w.spans = t.spans()
+		w.open.metric.End(&w.startAccount)
+		w.open = nil
 	}
 }
 
@@ -115,7 +155,7 @@ func (t *Tracker) StartWait() (_ *control.StartWait, step string) {
 	defer t.mu.Unlock()
 	w := &control.StartWait{
 		Spans: t.spans(), Released: t.waits.released, Prefetched: t.waits.prefetched,
-		Resolving: t.Resolving.Elapsed(), Fetching: t.busyUntilReady,
+		Resolving: t.Resolving.Elapsed(), Fetching: t.busyUntilReady, Failure: t.waits.failure, FailedAt: t.waits.failedAt,
 	}
 	if t.state.Phase != control.PhaseDone {
 		w.Fetching = t.RegistryBusy.Elapsed()

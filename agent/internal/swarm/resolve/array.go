@@ -8,6 +8,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/stopwatch"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -30,7 +31,7 @@ type arrayRequest struct {
 }
 
 // arrayImage returns the request's image, pinned to its array's digest if there is one.
-func (r *Resolver) arrayImage(ctx context.Context, q Request) (ref string) {
+func (r *Resolver) arrayImage(ctx context.Context, q Request, originWait *stopwatch.Stopwatch) (ref string) {
 	if q.Array == "" || !q.Anonymous() {
 		return q.Image
 	}
@@ -49,7 +50,9 @@ func (r *Resolver) arrayImage(ctx context.Context, q Request) (ref string) {
 		owner = n.Owners(q.Array+" "+q.Image, 1, n.Seed)
 	}
 	if len(owner) == 0 || owner[0].Name == n.Name {
+		originWait.Start()
 		ref, err = r.handleArray(ctx, n.Name, ask)
+		originWait.Stop()
 	} else {
 		ref, err = peer.Ask(ctx, n.Client, owner[0], arrayRPC, ask)
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/catalog"
 	"github.com/muster-hpc/muster/agent/internal/swarm/nodetest"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/stopwatch"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
@@ -181,9 +182,9 @@ func TestArrayIsResolvedOnce(t *testing.T) {
 	w := newWorld(t, 1)
 	q := w.request("job")
 	q.Array = "7"
-	first := w.resolvers["n0"].arrayImage(t.Context(), q)
+	first := w.resolvers["n0"].arrayImage(t.Context(), q, new(stopwatch.Stopwatch))
 	w.registry.Requests.Store(0)
-	if second := w.resolvers["n0"].arrayImage(t.Context(), q); second != first || !Pins(first, q.Image) || w.registry.Requests.Load() > 0 {
+	if second := w.resolvers["n0"].arrayImage(t.Context(), q, new(stopwatch.Stopwatch)); second != first || !Pins(first, q.Image) || w.registry.Requests.Load() > 0 {
 		t.Errorf("%s, then %s after %d requests", first, second, w.registry.Requests.Load())
 	}
 }

@@ -112,7 +112,7 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 	if q.Hosts, err = r.Node.LocateAll(ctx, q.Hosts); err != nil {
 		r.Node.Log.Warn("cannot find the address of every node", "job", q.Job, "cause", err)
 	}
-	ref := r.arrayImage(ctx, q)
+	ref := r.arrayImage(ctx, q, originWait)
 	repo, err := r.open(ref, q)
 	if err != nil {
 		return res, err

@@ -96,6 +96,9 @@ func (p Opener) copyFromAgent(ctx context.Context, ref origin.Reference, o image
 		Image: ref.String(), Platform: o.Platform, Secret: secret, Exact: true, ForCopy: true,
 		Condition: control.LeaseCondition{CachedOnly: cachedOnly},
 	}
+	if o.Export { // a job waits for its conversion, but not for an index
+		q.Job = launch.Current().Job
+	}
 	room := o.Store.Room()
 	options := image.Options{Store: o.Store, Platform: o.Platform, Patience: o.Patience, Progress: o.Progress, Log: debugOnly(o.Log)}
 	img, leave, err := p.lease(ctx, q, options)

@@ -50,6 +50,8 @@ type Opener struct {
 	Confirmed bool
 	// Notify receives the sentences about fallbacks. If it is nil, they are logged as warnings.
 	Notify func(sentence string)
+
+	solo *soloRecord // of the start in progress; nil outside a job
 }
 
 // Open opens an image as people name it. With a launch, it first tries to have it staged; if that fails, or l is nil, this
@@ -73,17 +75,16 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if p.Config.Policy.Command != "" && !o.ForIndex { // an image may be indexed before it is signed
 		o.OnResolved = p.approver(ctx, l)
 	}
-	var solo *soloRecord
 	if l != nil && l.Job != "" {
-		solo = newSoloRecord(*l, ref.String())
-		solo.observe(&o)
+		p.solo = newSoloRecord(*l, ref.String())
+		p.solo.observe(&o)
 	}
 	img, leave, err := p.open(ctx, l, name, ref, o)
 	if err == nil && l != nil && ref.Digest == "" && !ref.IsLocal() && !img.Offline {
 		img, leave, err = p.followStep(ctx, l, img, leave, o)
 	}
-	if solo != nil {
-		p.record(solo, *l, img, leave == nil, err)
+	if p.solo != nil {
+		p.record(p.solo, *l, img, leave == nil, err)
 	}
 	if err != nil {
 		_ = o.Store.Close()

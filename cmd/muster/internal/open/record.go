@@ -32,6 +32,11 @@ type soloRecord struct {
 	image    *image.Image
 	record   control.Record
 	fetching stopwatch.Stopwatch // runs while a request for layer data is in progress
+
+	// The attempts to share the image that have failed, the end of the last one, and its error.
+	attempts  []control.Phase
+	aloneFrom time.Duration
+	failure   string
 }
 
 // record completes the record of a start. A parallel launch gets one only after a fallback, because its swarm has recorded the rest.
@@ -81,6 +86,18 @@ func (s *soloRecord) observe(o *image.Options) {
 	}
 }
 
+// sharingFailed records the end of an attempt to share the image, whose time is not the origin's. s may be nil.
+func (s *soloRecord) sharingFailed(err error) {
+	if s == nil {
+		return
+	}
+	attempt := control.Phase{Name: control.PartRendezvous, Start: s.aloneFrom, End: time.Since(s.record.Began)}
+	if !errors.Is(err, jobswarm.ErrNoPeers) {
+		attempt.Name, s.failure = control.PartRetry, err.Error()
+	}
+	s.attempts, s.aloneFrom = append(s.attempts, attempt), attempt.End
+}
+
 // failed records a start that has ended without an image.
 func (s *soloRecord) failed(err error) {
 	state := &s.record.State
@@ -93,7 +110,11 @@ func (s *soloRecord) failed(err error) {
 }
 
 func (s *soloRecord) endStart(w control.StartWait) {
-	w.Spans, w.Fetching = []control.Phase{{End: s.record.State.Took}}, s.fetching.Elapsed()
+	if len(s.attempts) > 0 {
+		w.Spans = append([]control.Phase{{}}, s.attempts...) // the first span is extended by the wrapper's lookup
+	}
+	w.Spans = append(w.Spans, control.Phase{Start: s.aloneFrom, End: s.record.State.Took})
+	w.Resolving, w.Fetching, w.Failure = max(0, w.Resolving-s.aloneFrom), s.fetching.Elapsed(), s.failure
 	s.record.StartWait = &w
 	if s.Launch.Lookup+s.record.State.Took >= slowStart || s.record.State.Fallback != "" {
 		lifecycle.WaitBriefly(s.Save)

@@ -116,6 +116,7 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 		return img, leave, err
 	}
 	slog.Debug("not sharing the pull", "image", s.name, "cause", err)
+	s.solo.sharingFailed(err)
 	return s.open(ctx)
 }
 

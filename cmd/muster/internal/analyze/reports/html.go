@@ -13,9 +13,9 @@ import (
 	"github.com/muster-hpc/muster/report"
 )
 
-// Page writes reports as one HTML file with timelines.
-func Page(w io.Writer, all []*report.Report) error {
-	return chart.Render(w, "muster report", pageBody, pageFuncs, summarize(all, false))
+// Page writes reports as one HTML file with timelines. Without detail, an array or a batch has only that of its slowest member.
+func Page(w io.Writer, all []*report.Report, detail bool) error {
+	return chart.Render(w, "muster report", pageBody, pageFuncs, summarize(all, detail))
 }
 
 var pageFuncs = template.FuncMap{
@@ -23,7 +23,7 @@ var pageFuncs = template.FuncMap{
 	"when": func(t time.Time) string { return t.Format(time.DateTime) }, "two": func(v float64) string { return fmt.Sprintf("%.2f", v) },
 	"one":         func(v float64) string { return fmt.Sprintf("%.1f", v) },
 	"waitingCost": waitingCost, "originOf": render.OriginOf, "count": units.Count, "before": before, "phases": phases, "reuseNote": reuseNote,
-	"readCost": readCost, "totalCost": totalCost, "delay": delay, "nameOf": nameOf,
+	"readCost": readCost, "totalCost": totalCost, "delay": delay, "nameOf": nameOf, "elapsed": elapsed, "overlap": overlap,
 	"waiting": func(r *report.Report) string { return group{r}.waiting() },
 	"at": func(h report.Host, p string) string {
 		if t, ok := reached(h, p); ok {
@@ -41,10 +41,10 @@ var pageFuncs = template.FuncMap{
 const pageBody = `{{range .}}{{with .Total}}<h1>{{.}}</h1>
 {{end}}{{with .Slowest}}<h2>Slowest members</h2><ul>{{range .}}<li>{{.}}</li>{{end}}</ul>
 {{end}}{{range .Reports}}{{$r := .}}<h1>Job {{nameOf .}} waited {{waiting .}} for its image</h1>
-<p>{{.Image}} was {{.Asked}} on {{.Ready}} of {{.Nodes}} nodes {{seconds .Makespan}} after the first began, {{when .Began}}.</p>
+<p>{{.Image}} was {{.Asked}} on {{.Ready}} of {{.Nodes}} nodes {{seconds (elapsed .)}} after the first began, {{when .Began}}.</p>
 {{with readCost .}}<p>{{.}}</p>
 {{end}}<p class="note">The last node began {{seconds .StartSkew}} after the first; the median node took {{seconds .Median}}, slowest ÷ median {{two .Ratio}}; {{clocks .}}.
-{{waitingCost .}} {{totalCost .}}{{if .Prologs}} The job's prologs took {{one .Prologs}} node-seconds.{{end}}
+{{waitingCost .}} {{totalCost .}}{{with overlap .}} {{.}}{{end}}{{if .Prologs}} The job's prologs took {{one .Prologs}} node-seconds.{{end}}
 {{if hasBytes .}}The image has {{bytes .Size}} in {{count .Layers "layer"}}. Of all nodes' copies, {{bytes .Bytes.Origin}} came from the {{originOf .Image}} in {{.Bytes.OriginRequests}} requests, {{bytes .Bytes.Peer}} from other nodes, and {{bytes .Bytes.Store}} was cached.{{end}}</p>
 {{if .Reuse}}<p class="note">{{reuseNote .}}.</p>
 {{end}}{{range .Notes}}<p class="note">{{.}}</p>

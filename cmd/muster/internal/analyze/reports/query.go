@@ -204,14 +204,33 @@ func (q Query) Jobs(ctx context.Context, jobs ...string) (all []*report.Report, 
 		if err != nil {
 			return nil, err
 		}
-		for _, j := range found {
-			stages, err := report.OfJob(j.stages, j.hosts, q.Price)
-			if err != nil {
-				return nil, fmt.Errorf("job %s: %w", job, err)
-			}
-			labelMembers(stages, j.task)
-			all = append(all, stages...)
+		reports, err := q.reportsOf(found)
+		if err != nil {
+			return nil, fmt.Errorf("job %s: %w", job, err)
 		}
+		all = append(all, reports...)
+	}
+	var distinct []*report.Report // a job may be named twice, or also as part of its array
+	for _, same := range groupBy(all, func(r *report.Report) string { return r.Job + " " + r.Stage }) {
+		distinct = append(distinct, same[0])
+	}
+	return distinct, nil
+}
+
+// reportsOf evaluates the members of a job together, because they may have shared nodes and downloads.
+func (q Query) reportsOf(members []recordedJob) ([]*report.Report, error) {
+	var whole recordedJob
+	for _, j := range members {
+		whole.stages, whole.hosts = append(whole.stages, j.stages...), append(whole.hosts, j.hosts...)
+	}
+	all, err := report.OfJob(whole.stages, whole.hosts, q.Price)
+	if err != nil {
+		return nil, err
+	}
+	rest := all
+	for _, j := range members {
+		labelMembers(rest[:len(j.stages)], j.task)
+		rest = rest[len(j.stages):]
 	}
 	return all, nil
 }

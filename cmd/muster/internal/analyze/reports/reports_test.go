@@ -52,7 +52,7 @@ func madeReport(t *testing.T, n int) *report.Report {
 func TestReportPage(t *testing.T) {
 	for _, n := range []int{1, 4, 61, 4000} {
 		var b bytes.Buffer
-		if err := Page(&b, []*report.Report{madeReport(t, n)}); err != nil {
+		if err := Page(&b, []*report.Report{madeReport(t, n)}, false); err != nil {
 			t.Fatal(err)
 		}
 		if keep := os.Getenv("MUSTER_PAGES"); keep != "" {
@@ -103,7 +103,7 @@ func TestKubernetesJob(t *testing.T) {
 	r.Instance, r.Notes = "m7i.large", []string{"no <agent>"}
 	var text, page, csv bytes.Buffer
 	Print(&text, []*report.Report{r}, Detail)
-	if err := errors.Join(Page(&page, []*report.Report{r}), WriteCSV(&csv, []*report.Report{r}, "site", "")); err != nil {
+	if err := errors.Join(Page(&page, []*report.Report{r}, false), WriteCSV(&csv, []*report.Report{r}, "site", "")); err != nil {
 		t.Fatal(err)
 	}
 	for _, c := range []struct {

@@ -58,7 +58,7 @@ func TestManyMembersGetOneSummary(t *testing.T) {
 		var text, page strings.Builder
 		Print(&text, all, Answer)
 		t.Log("\n" + text.String())
-		if err := Page(&page, all); err != nil {
+		if err := Page(&page, all, false); err != nil {
 			t.Fatal(err)
 		}
 		for _, got := range []string{text.String(), page.String()} {

@@ -19,7 +19,7 @@ import (
 func PrintList(w io.Writer, stages []control.Record, quiet bool) {
 	var said []string
 	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
-	if !quiet {
+	if !quiet && len(stages) > 0 {
 		fmt.Fprintln(tw, "BEGAN\tJOB\tIMAGE\tNODES\tUID\tSTATE\tREADY AFTER")
 	}
 	for _, s := range stages {
@@ -80,16 +80,14 @@ func Print(w io.Writer, all []*report.Report, v Verbosity) {
 const shownHosts = 24
 
 func printRecords(w io.Writer, r *report.Report, v Verbosity) {
-	fmt.Fprintf(w, "job %s: %s was %s on %d of %d nodes %s after the first began, %s\n", nameOf(r), r.Image, r.Asked, r.Ready, r.Nodes, units.ExactSeconds(r.Makespan), r.Began.Format(time.DateTime))
+	fmt.Fprintf(w, "job %s: %s was %s on %d of %d nodes %s after the first began, %s\n", nameOf(r), r.Image, r.Asked, r.Ready, r.Nodes, units.ExactSeconds(elapsed(r)), r.Began.Format(time.DateTime))
 	if v == Headline {
 		return
 	}
-	fmt.Fprintf(w, "  %s\n", waitingCost(r))
-	if text := readCost(r); text != "" {
-		fmt.Fprintf(w, "  %s\n", text)
-	}
-	if text := totalCost(r); text != "" {
-		fmt.Fprintf(w, "  %s\n", text)
+	for _, text := range []string{waitingCost(r), readCost(r), totalCost(r), overlap(r)} {
+		if text != "" {
+			fmt.Fprintf(w, "  %s\n", text)
+		}
 	}
 	for _, d := range r.Delays {
 		fmt.Fprintf(w, "  slow start: %s\n    remedy: %s\n", delay(d), d.Remedy)
@@ -99,6 +97,25 @@ func printRecords(w io.Writer, r *report.Report, v Verbosity) {
 		printTotals(w, r)
 		printHosts(w, r)
 	}
+}
+
+// elapsed is the makespan or, if no node became ready, the time until the last one stopped waiting.
+func elapsed(r *report.Report) (seconds float64) {
+	if r.Ready > 0 {
+		return r.Makespan
+	}
+	for _, h := range r.Hosts {
+		seconds = max(seconds, h.Start+h.Took)
+	}
+	return seconds
+}
+
+// overlap says why a stage has cost less than it has waited, or returns "".
+func overlap(r *report.Report) string {
+	if r.Overlap < 0.5 {
+		return ""
+	}
+	return fmt.Sprintf("Another %.1f node-seconds count for other images or jobs that waited on the same nodes at the same time.", r.Overlap)
 }
 
 // nameOf adds the ID by which users know a member of an array or a batch.

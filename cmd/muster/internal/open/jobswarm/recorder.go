@@ -17,6 +17,7 @@ type Recorder struct {
 
 	mu            sync.Mutex // mu guards the fields below, and is held while the records are saved.
 	waited, saved time.Duration
+	lastRead      time.Time
 }
 
 // Save writes the records.
@@ -24,7 +25,13 @@ func (r *Recorder) Save() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.saved = r.waited
-	saveRecords(r.Launch, r.Records(r.waited))
+	records := r.Records(r.waited)
+	for i, c := range records {
+		if r.waited > 0 {
+			records[i].Waits.Until = r.lastRead.Sub(c.Began) + r.Launch.Lookup // see beginEarlier
+		}
+	}
+	saveRecords(r.Launch, records)
 }
 
 // ReadWait adds to the total time that reads have waited for data. It saves the records only if the total has grown by at least one second
@@ -35,7 +42,7 @@ func (r *Recorder) ReadWait(added time.Duration) { lifecycle.WaitBriefly(func() 
 
 func (r *Recorder) add(added time.Duration) {
 	r.mu.Lock()
-	r.waited += added
+	r.waited, r.lastRead = r.waited+added, time.Now()
 	isDue := r.waited-r.saved >= max(time.Second, r.saved/10)
 	r.mu.Unlock()
 	if isDue {

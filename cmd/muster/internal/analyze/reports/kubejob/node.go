@@ -137,6 +137,9 @@ func addWork(r *control.Record, pulls []control.Record) {
 		s, w := &r.State, &r.Work
 		s.Bytes, s.Sent, s.Late, s.Ready = s.Bytes.Add(p.State.Bytes), s.Sent+p.State.Sent, append(s.Late, p.State.Late...), p.State.Ready
 		w.Write, w.Written, w.Origin = w.Write+p.Work.Write, w.Written+p.Work.Written, w.Origin+p.Work.Origin
+		if p.Share != nil { // reads of several images may have waited at once
+			p.Waits.Reads = p.Share.Reads
+		}
 		r.Waits.Reads, r.Waits.Origin = r.Waits.Reads+p.Waits.Reads, r.Waits.Origin+p.Waits.Origin
 		w.Peer, w.Paced = w.Peer+p.Work.Peer, w.Paced+p.Work.Paced
 		w.Busy, w.IOWait = max(w.Busy, p.Work.Busy), max(w.IOWait, p.Work.IOWait)

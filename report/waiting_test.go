@@ -1,0 +1,99 @@
+package report_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/costmodel"
+	"github.com/muster-hpc/muster/report"
+)
+
+// onOneNode returns the reports of n stages of one image, each of which waits 10 s unless change says otherwise.
+func onOneNode(t *testing.T, n int, change func(i int, c *control.Record)) []*report.Report {
+	t.Helper()
+	var records []control.Record
+	for i := range n {
+		stage, hosts := stageOf(1)
+		c := hosts[0].Records[0]
+		c.ID, c.Hosts, c.Image, c.Asked = fmt.Sprint("job/", i), stage.Hosts, stage.Image, control.Mounted
+		c.StartWait = &control.StartWait{Spans: []control.Phase{{End: 10 * second}}}
+		change(i, &c)
+		records = append(records, c)
+	}
+	all, err := report.OfJob(records, []control.HostRecords{{Host: "node0000", Records: records}}, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return all
+}
+
+// Four tasks wait for the same 10 s, and then read for the same 6 s. One fetches for all.
+func TestTasksWithoutAgentsDivideTheirNode(t *testing.T) {
+	for _, r := range onOneNode(t, 4, func(i int, c *control.Record) {
+		c.Job, c.Waits = fmt.Sprint("slurm-", i), control.Waits{Reads: 6 * second, Until: 16 * second, Origin: 6 * second}
+		if i > 0 {
+			c.Waits.Origin, c.State.Bytes = 0, control.Sources{Store: 100e6}
+		}
+	}) {
+		events := report.Events(r, report.Site{})
+		near(t, "waiting", r.Waiting, 4)
+		near(t, "overlap", r.Overlap, 12)
+		near(t, "pull_s", events[0].Pull, 4)
+		if r.Reads.Source != "registry" || events[0].Concurrent != 4 || len(costmodel.Usable(events)) != 0 {
+			t.Errorf("%+v, %+v", r.Reads, events)
+		}
+	}
+}
+
+func TestOnlyTheMeasuredCauseIsNamed(t *testing.T) {
+	indexing := func(c *control.Record) {
+		c.StartWait.Unindexed, c.StartWait.Fetching = c.Image, 9*second
+		c.State.Phases = []control.Phase{{Name: control.PointResolved}}
+	}
+	for _, row := range []struct {
+		cause, never string
+		change       func(*control.Record)
+	}{
+		{"other nodes", "registry", func(c *control.Record) { c.StartWait.Spans[0].Name = control.PartRendezvous }},
+		{"unexplained", "files", func(c *control.Record) { c.StartWait.Spans[0].Name = control.PartMount }},
+		{"CPUs", "files", func(c *control.Record) { c.StartWait.Spans[0].Name, c.Work.Busy = control.PartMount, 1 }},
+		{"registry was the bottleneck", "lookup", indexing},
+		{"registry was the bottleneck", "index", func(c *control.Record) { indexing(c); c.Asked = control.Complete }},
+		{"lookup", "index push", func(c *control.Record) { indexing(c); c.State.Fallback = "the lookup of an index got no answer" }},
+	} {
+		d := onOneNode(t, 1, func(_ int, c *control.Record) { row.change(c) })[0].Delays
+		if len(d) != 1 || !strings.Contains(d[0].Cause, row.cause) || strings.Contains(d[0].Cause+d[0].Remedy, row.never) {
+			t.Errorf("want %q and not %q: %+v", row.cause, row.never, d)
+		}
+	}
+}
+
+// The agent fails after 4 s, and the command has opened the image by itself after 10 s.
+func TestFallbackIsNoFailure(t *testing.T) {
+	all := onOneNode(t, 2, func(i int, c *control.Record) {
+		if i == 0 {
+			c.State.Phase, c.StartWait.Spans[0].End, c.Share = control.PhaseFailed, 4*second, &control.WaitShare{Start: 4 * second}
+		} else {
+			c.Agentless, c.StartWait.Failure = true, "no space"
+		}
+	})
+	near(t, "waiting", all[0].Waiting+all[1].Waiting, 10)
+	if all[0].Failed != 0 || len(all[0].Notes) != 1 {
+		t.Errorf("%+v", all[0])
+	}
+}
+
+// The scheduler ends the first run after 50 s of an outage, and the job is queued for 5 s.
+func TestRequeueOnTheSameNode(t *testing.T) {
+	stage, hosts := stageOf(1)
+	first := hosts[0].Records[0]
+	first.Began, first.State = began.Add(-55*second), control.HostState{Phase: control.PhaseFailed, Over: true}
+	first.StartWait = &control.StartWait{Spans: []control.Phase{{End: 50 * second}}, Failure: "HTTP 503", FailedAt: 48 * second}
+	hosts[0].Records = append(hosts[0].Records, first)
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || r.Waiting != 60 || r.Delays[0].Phase != "requeue" || !strings.Contains(r.Delays[0].Cause, "HTTP 503") {
+		t.Errorf("%+v, %v", r, err)
+	}
+}
