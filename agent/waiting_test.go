@@ -378,6 +378,18 @@ func TestWrappersLookupIsTheRegistrysTime(t *testing.T) {
 	})
 }
 
+func TestOwnCopyEndsBeforeTheDownload(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		j := newTimedJob(t, false)
+		q := control.StageRequest{Job: timedJobName, Image: j.image, OwnCopy: j.resolved().Digest}
+		j.slowRegistry()
+		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+		defer cancel()
+		_ = j.nodes[0].agent.Lease(ctx, control.Caller{}, q, func(control.LeaseEvent) error { return nil })
+		j.expectReports("")
+	})
+}
+
 func TestFallbackOnTheUsersCopyIsNoFailure(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		j := newTimedJob(t, true)

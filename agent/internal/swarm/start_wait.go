@@ -40,11 +40,17 @@ func (j *Job) addWaits(r *control.Record) {
 		w.Spans[0].Start = 0
 		w.Spans, w.Resolving = append([]control.Phase{lookup}, w.Spans...), w.Resolving-lookup.Start
 	}
-	s := &r.State
-	if j.Request().OwnCopy != "" && s.Phase == control.PhaseFailed && s.Code == control.CodeUnreachable {
+	s, q := &r.State, j.Request()
+	isUnfinished := !s.Done() || s.Over
+	switch {
+	case q.OwnCopy != "" && s.Phase == control.PhaseFailed && s.Code == control.CodeUnreachable:
 		s.Fallback = "the start fell back on the user's cached copy: " + s.Error
-		s.Phase, s.Error, s.Code = control.PhaseDone, "", 0
+	case isUnfinished && ownCopyIsSooner(q, j.Plan()):
+		s.Fallback = "the user's cached copy was started, without waiting for the agent's download"
+	default:
+		return
 	}
+	s.Phase, s.Error, s.Code = control.PhaseDone, "", 0
 }
 
 // stageFor begins the job of a peer on which a command waits for all nodes.
