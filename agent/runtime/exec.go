@@ -152,7 +152,8 @@ func (h *helper) runtimeError(runtimeName string, code int) error {
 
 // startThrough starts p through a runtime whose command line is wrapper. The helper's command line is appended to wrapper.
 func (s *stage) startThrough(wrapper, env []string, p process) (_ running, err error) {
-	if p.SharesTerminal || p.OwnTerminal {
+	// In the group of process 1, a program that signals its group by number would call kill(-1).
+	if p.SharesTerminal || p.OwnTerminal || unix.Getpgrp() == 1 {
 		s.watcher, err = watchGroup()
 		if err != nil {
 			return running{}, err
@@ -204,6 +205,8 @@ func execMain() error {
 	resetSignals()
 	if m.Exec.JobControl {
 		m.Exec.becomeJob()
+	} else if m.Exec.ProcessGroup != 0 {
+		_ = unix.Setpgid(0, m.Exec.ProcessGroup) // as in becomeJob
 	}
 	if err := w.send(message{Started: &started{PID: os.Getpid()}}, socket); err != nil {
 		return err

@@ -96,7 +96,7 @@ type stage struct {
 
 	callerStreams []*os.File // the standard streams that the command inherits, by descriptor; nil for its own terminal
 	streams       streamAccess
-	watcher       *groupWatcher // if the command shares the terminal
+	watcher       *groupWatcher // nil if the command stays in the stage's group, or leads its own
 
 	// See hiddenSoftware. A job step has none of these.
 	jobDirs  []string

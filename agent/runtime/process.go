@@ -27,7 +27,7 @@ type process struct {
 
 	OwnTerminal    bool // the runtime connects the standard streams to a new terminal
 	SharesTerminal bool // the command stays in the caller's session
-	ProcessGroup   int  // to join under job control; 0 is a new one
+	ProcessGroup   int  // to join; under job control, 0 is a new one
 	JobControl     bool // the helper waits for the front's job before it executes the command
 }
 
@@ -49,6 +49,9 @@ func (s *stage) resolve(c Command) (process, error) {
 		p.Umask = c.Umask
 	}
 	p.Groups = append(p.Groups, s.spec.Drivers.Groups...)
+	if _, err := s.find(bash, "/", ""); err == nil {
+		p.Args = startWithBash(p.Args)
+	}
 	p.Path, err = s.find(p.Args[0], p.Dir, Getenv(p.Env, "PATH"))
 	return p, err
 }

@@ -100,6 +100,9 @@ var sameOutput = []string{
 	`(ulimit -Sn 777; ulimit -Ss 4000; umask 027; $RUN sh -c 'id -u; id -g; umask; pwd; cat /proc/self/limits')`,
 	`$RUN setsid sh -c 'sleep 0.2; echo result; exit 3'; echo $?`,
 	`$RUN sh -c 'kill -PIPE $$'; echo $?`,
+	`f() { echo function; }; export -f f; $RUN bash -c f`,
+	`env a.b=1 a-b=2 $RUN grep -zc '^a.b=' /proc/self/environ`,
+	`$RUN sh -c 'read _ _ _ _ group _ </proc/self/stat; test $group -gt 1; echo $?'`,
 	`for i in 1 2 3; do $RUN sh -c 'echo $$'; done | sort -u | wc -l`,
 	`file=$($RUN mktemp); dirname $file; rm $file`,
 }
