@@ -101,6 +101,9 @@ func TestAnyNumberOfUsersLeaveAQuarter(t *testing.T) {
 			t.Errorf("users with %d bytes each leave %d", wanted, free)
 		}
 	}
+	if kept := idleLimit(size, size*23/100, true); kept < 100e6 {
+		t.Errorf("with 23 GB free, a user keeps %d bytes", kept)
+	}
 	if kept := idleLimit(size, size/10, true); kept < 1e9 {
 		t.Errorf("on a disk that other files have filled, a user keeps %d bytes", kept)
 	}
