@@ -187,6 +187,21 @@ func TestForgottenStageGivesWay(t *testing.T) {
 	}
 }
 
+func TestMountOutsideJobsGivesWay(t *testing.T) {
+	for job, code := range map[string]int{"": 0, "slurm-1": 7} {
+		w, other := newWorld(t, 4<<20), newWorld(t, 1<<20, 4<<20)
+		n := w.mountingNode(w.size+other.size-1<<20, 0)
+		img, _, err := w.lease(n, control.StageRequest{Job: job, Image: w.image}, nil)
+		w.must(err)
+		w.must(w.readLayers(img))
+		next := w.stage(n, 1, func(q *control.StageRequest) { q.Job, q.Image, q.NoMount, q.Here = "slurm-2", other.image, false, true }).Hosts[0]
+		if next.Code != code {
+			t.Errorf("beside a mount of job %q: code %d: %s", job, next.Code, next.Error)
+		}
+		w.unstage(n, "slurm-2")
+	}
+}
+
 // Between two steps, a job has processes only on the node of its script.
 func TestStageIsKeptForAJobOnAnotherNode(t *testing.T) {
 	w, other := newWorld(t, 4<<20), newWorld(t, 1<<20, 4<<20)

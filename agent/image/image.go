@@ -161,6 +161,7 @@ type Image struct {
 	recorded published.ProfileMerger // updates the cached startup profile with this mount's reads
 	reserved *store.Reservation      // the image's space in the cache; nil if the image does not fit
 
+	isTransient bool                    // the disk has no room to keep the image after its job
 	writtenWarm atomic.Pointer[os.File] // the cached warm file, if this mount has written it
 	downloads   downloads
 	originals   io.Closer // the open files of the directory that the image was copied from; may be nil
@@ -328,17 +329,7 @@ func (im *Image) configure() {
 		Startup:      startup.Recorded,
 		OnProfile:    im.keepProfile,
 		DropWarm:     im.dropWarm,
-		KeepWarm: func(write func(io.Writer) error) (*os.File, error) {
-			key := im.warmKey()
-			if err := im.o.Store.Put(store.KindWarm, key, write); errors.Is(err, store.ErrNoSpace) {
-				return nil, nil // the store has said so
-			} else if err != nil {
-				return nil, err
-			}
-			f, err := im.o.Store.Get(store.KindWarm, key)
-			im.writtenWarm.Store(f)
-			return f, err
-		},
+		KeepWarm:     im.keepWarm,
 	}
 	if !slices.ContainsFunc(im.Resolved.Layers, func(l origin.Descriptor) bool { return l.Content.Format != ztoc.FormatRaw }) {
 		im.config.KeepWarm = nil // nothing is decompressed, so it would be a second copy

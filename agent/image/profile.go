@@ -2,7 +2,9 @@ package image
 
 import (
 	"context"
+	"errors"
 	"io"
+	"os"
 
 	"github.com/muster-hpc/muster/agent/image/internal/rootfs"
 	"github.com/muster-hpc/muster/agent/internal/index/published"
@@ -56,6 +58,30 @@ func (im *Image) openWarm() bool {
 	im.o.Log.Warn("ignoring the cached startup data", "cause", err)
 	im.dropWarm()
 	return false
+}
+
+// keepWarm implements lazyfs.Config.KeepWarm. Of the mounts that start together, only one writes the file.
+func (im *Image) keepWarm(write func(io.Writer) error) (*os.File, error) {
+	key := im.warmKey()
+	noWait, cancel := context.WithCancel(context.Background())
+	cancel()
+	task := im.o.Store.BeginTask(noWait, "warm "+key, func(int64) {})
+	defer task.End()
+	if task == (store.Task{}) || im.isTransient {
+		return nil, nil
+	}
+	err := im.o.Store.Put(store.KindWarm, key, write)
+	if errors.Is(err, store.ErrNoSpace) {
+		return nil, nil // the store has said so
+	}
+	if err != nil {
+		return nil, err
+	}
+	f, err := im.o.Store.Get(store.KindWarm, key)
+	if err == nil {
+		im.writtenWarm.Store(f)
+	}
+	return f, err
 }
 
 // dropWarm removes the kept warm file. The next mount writes a new one.

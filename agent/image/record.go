@@ -63,10 +63,10 @@ func withRecordedFiles(st *store.Store, rec store.Image) []store.File {
 
 // leaveRoom makes room on a disk that users share, and notes if the next start will have to download the image again.
 func (im *Image) leaveRoom(recorded store.Image) {
-	stays := im.o.Store.LeaveRoomFor(recorded)
+	im.isTransient = !im.o.Store.LeaveRoomFor(recorded)
 	isOnlyCopy := im.o.Alone && !im.o.Apptainer && !im.o.Export && !im.o.ForIndex && !im.Resolved.Ref.IsLocal()
-	if !stays && isOnlyCopy && im.Fallback == "" {
-		im.Fallback = fmt.Sprintf("%s will not stay cached, because a quarter of the disk of %s must remain free; "+
-			"set MUSTER_STORE_DIR to a larger disk, or ask an administrator to delete old caches", im.Resolved.Ref, im.o.Store.Dir())
+	if im.isTransient && isOnlyCopy && im.Fallback == "" {
+		im.Fallback = fmt.Sprintf("%s will not stay cached, because the disk of %s is short of space; "+
+			"set MUSTER_STORE_DIR to a larger disk, or MUSTER_STORE_QUOTA to keep it regardless", im.Resolved.Ref, im.o.Store.Dir())
 	}
 }

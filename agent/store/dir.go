@@ -25,7 +25,7 @@ func DefaultDir() (string, error) {
 	if home := os.Getenv("HOME"); !filepath.IsAbs(cache) && filepath.IsAbs(home) {
 		cache = filepath.Join(home, ".cache")
 	}
-	return defaultDir(uid, cache, "/var/tmp", "/tmp")
+	return defaultDir(uid, cache, usersDir, "/tmp")
 }
 
 // defaultDir implements DefaultDir for user uid. cache may be empty, and tmps are world-writable directories.

@@ -1,6 +1,7 @@
 package store
 
 import (
+	"errors"
 	"io/fs"
 	"math"
 	"os"
@@ -70,9 +71,27 @@ func (s *Store) LeaveRoomFor(im Image) (stays bool) {
 	}
 	own := newItemSet()
 	own.add(im)
-	limit := s.leaveRoom(coming, func(it item) bool {
-		isRecentFile := it.layer() == "" && time.Since(it.used) <= DefaultGrace
-		return !isRecentFile && !own.uses(it)
-	})
+	limit := s.leaveRoom(coming, func(it item) bool { return !isRecentFile(it) && !own.uses(it) })
 	return size <= limit
 }
+
+// LeaveRoomForUsers is called when a job of root's agent has ended. That store makes room only if users have theirs on the same disk.
+func (s *Store) LeaveRoomForUsers() {
+	if s.followsDisk && !s.sharesDisk && s.isBesideUsers() {
+		s.leaveRoom(0, func(it item) bool { return !isRecentFile(it) })
+	}
+}
+
+func (s *Store) isBesideUsers() bool {
+	var own, other unix.Stat_t
+	if err := errors.Join(unix.Stat(s.dir, &own), unix.Stat(usersDir, &other)); err != nil || own.Dev != other.Dev {
+		return false
+	}
+	stores, _ := filepath.Glob(usersDir + "/muster-[0-9]*")
+	return len(stores) > 0
+}
+
+// usersDir is where DefaultDir puts the stores of users whose home directory is on a network.
+const usersDir = "/var/tmp"
+
+func isRecentFile(it item) bool { return it.layer() == "" && time.Since(it.used) <= DefaultGrace }

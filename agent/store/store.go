@@ -74,10 +74,11 @@ type Store struct {
 	usage usagePage     // mapped until the store is closed and has no handles
 	slots chan struct{} // semaphore that limits concurrent writes
 
-	mapsWrites bool        // see write.go
-	sharesDisk bool        // see shared_disk.go
-	ranJob     atomic.Bool // whether Reserve was called
-	inventory  inventory
+	mapsWrites  bool        // see write.go
+	followsDisk bool        // no quota is configured
+	sharesDisk  bool        // see shared_disk.go
+	ranJob      atomic.Bool // whether Reserve was called
+	inventory   inventory
 
 	layoutMu sync.Mutex // held by Repair and Close
 	host     *os.File   // shared flock held while open; guarded by layoutMu
@@ -176,7 +177,8 @@ func (s *Store) initialize(o Options) error {
 	if s.quota <= 0 {
 		s.quota = DefaultQuota(s.dir, s.fs, s.used().Load())
 	}
-	s.sharesDisk = o.Quota <= 0 && !o.Private && !s.fs.Memory && os.Geteuid() != 0
+	s.followsDisk = o.Quota <= 0 && !o.Private && !s.fs.Memory
+	s.sharesDisk = s.followsDisk && os.Geteuid() != 0
 	return nil
 }
 

@@ -78,6 +78,9 @@ func (sw *Swarm) newJob(id string, q resolve.Request) *Job {
 			j.Session.Close()
 			j.indexes.Close()
 		}
+		if j.Session != nil && sw.ctx.Err() == nil { // running jobs outlive a stopping agent
+			sw.o.Store.LeaveRoomForUsers()
+		}
 	})
 	j.Consumer = sw.Owner.Attach(j)
 	return j

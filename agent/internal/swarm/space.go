@@ -96,6 +96,23 @@ func (s *space) reclaimFor(err error) bool {
 	}
 }
 
+// unreserveOutsideJobs lets a scheduler's job evict the image of one command that runs outside any job, and reports whether there was
+// one. That command goes on, with its own cache and the registry.
+func (s *space) unreserveOutsideJobs() bool {
+	if q := s.job.Request(); !q.Here || hasDefaultName(q) {
+		return false
+	}
+	for _, other := range s.job.swarm.Jobs() {
+		state := other.Progress.State()
+		isSettled := other.traits().Leased && state.Done() && state.Present >= state.Total
+		if isSettled && hasDefaultName(other.Request()) && other.space.size.Load() > 0 {
+			other.space.release()
+			return true
+		}
+	}
+	return false
+}
+
 // freeIdleSpace removes the oldest idle image, and reports whether there was one.
 func (sw *Swarm) freeIdleSpace() bool {
 	freed := sw.Owner.RemoveOldestIdle()
@@ -140,7 +157,7 @@ func (s *space) reserve() error {
 	// Remove unused images until the reservation fits. When there is nothing left to remove, try once more, because another job may just have
 	// freed space.
 	for freed := true; freed && errors.Is(err, store.ErrNoSpace); {
-		freed = j.swarm.freeIdleSpace() || s.reclaimFor(err)
+		freed = j.swarm.freeIdleSpace() || s.reclaimFor(err) || s.unreserveOutsideJobs()
 		s.reserved, err = st.Reserve(blobs)
 	}
 	if err == nil {

@@ -62,10 +62,8 @@ func (e *export) begin(lock *apptainer.Lock, err error) {
 		lock.Finish()
 		return
 	}
-	if e.launch.Job != "" {
-		jobRecords, _ := jobswarm.HistoryDir() // empty without a home directory
-		e.source.Entry.Cache.Remember(jobRecords)
-	}
+	jobRecords, _ := jobswarm.HistoryDir() // empty without a home directory
+	e.source.Entry.Cache.Remember(jobRecords)
 	if e.isParallel() {
 		lock.SetOwner(e.owner())
 	}

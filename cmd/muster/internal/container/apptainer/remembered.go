@@ -20,7 +20,8 @@ func rememberedDir(jobRecords string) string {
 
 // Remember adds the cache to RememberedCaches if a variable has chosen it. It ignores errors.
 func (c Cache) Remember(jobRecords string) {
-	if c == "" || jobRecords == "" || (Site{}).Getenv("CACHEDIR") == "" {
+	isDefault := (Site{}).Getenv("CACHEDIR") == "" || filepath.Dir(string(c)) == (Site{}).configDir()
+	if c == "" || jobRecords == "" || isDefault {
 		return
 	}
 	link := filepath.Join(rememberedDir(jobRecords), fmt.Sprint(crc32.ChecksumIEEE([]byte(c))%rememberedSlots))

@@ -52,6 +52,10 @@ func (l *Listing) FindPlaces(jobRecords string, isByFlag bool) {
 	if dir, err := store.DefaultDir(); err == nil && os.Geteuid() != 0 { // from before store.dir was set
 		add(Place{Dir: dir, Command: clean + " --store-dir " + quote(dir)})
 	}
+	for _, tmp := range []string{"/var/tmp", "/tmp"} { // the default of a job with another home directory or XDG_CACHE_HOME
+		dir := fmt.Sprint(tmp, "/muster-", os.Geteuid())
+		add(Place{Dir: dir, Command: clean + " --store-dir " + quote(dir)})
+	}
 	for _, c := range apptainer.FindCaches() {
 		add(Place{Dir: string(c), Command: c.Program() + " cache clean", Full: c.WasFull()})
 	}
