@@ -49,7 +49,7 @@ func watchGroup() (*groupWatcher, error) {
 	child := &watchingChild{
 		pipe: pipe.Fd(),
 		signals: signalSet(unix.SIGHUP, unix.SIGINT, unix.SIGQUIT, unix.SIGTERM, unix.SIGWINCH,
-			unix.SIGTSTP, unix.SIGTTIN, unix.SIGTTOU, lastSignal),
+			unix.SIGTSTP, unix.SIGTTIN, unix.SIGTTOU, unix.SIGUSR1, unix.SIGUSR2, lastSignal),
 	}
 	forked := make(chan syscall.Errno)
 	go func() {
@@ -68,7 +68,7 @@ func watchGroup() (*groupWatcher, error) {
 	return w, os.NewSyscallError("setpgid", unix.Setpgid(w.pid, w.pid))
 }
 
-// stop ends the reports after the last pending signal. It returns the last SIGTERM or SIGHUP that the group has got, or 0.
+// stop ends the reports after the last pending signal. It returns the last of checkpointSignals that the group has got, or 0.
 func (w *groupWatcher) stop() unix.Signal {
 	var status unix.WaitStatus
 	pid, err := unix.Wait4(w.pid, nil, unix.WNOHANG, nil) // the command may have killed it
@@ -124,6 +124,8 @@ func (c *watchingChild) fork() (uintptr, syscall.Errno) {
 		case errno == unix.EINTR:
 		case errno != 0 || sig == uintptr(lastSignal):
 			childCall(unix.SYS_EXIT_GROUP, c.status, 0, 0)
+		case sig == uintptr(unix.SIGUSR1) || sig == uintptr(unix.SIGUSR2):
+			c.status = sig
 		default:
 			if sig == uintptr(unix.SIGTERM) || sig == uintptr(unix.SIGHUP) {
 				c.status = sig

@@ -74,7 +74,7 @@ func environment() []string {
 	env := []string{"PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
 	for _, entry := range os.Environ() {
 		name, _, _ := strings.Cut(strings.ToUpper(entry), "=")
-		if name == "HOME" || name == "TMPDIR" || strings.HasSuffix(name, "_PROXY") {
+		if name == "HOME" || name == "TMPDIR" || strings.HasPrefix(name, "SSL_CERT_") || strings.HasSuffix(name, "_PROXY") {
 			env = append(env, entry)
 		}
 	}

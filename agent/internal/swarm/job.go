@@ -31,12 +31,13 @@ type Job struct {
 	startedBy string   // the peer that started the job; cleared when a local user requests the job; guarded by Swarm.mu
 	askers    []string // peers that may still need the job; see watchOwners; guarded by Swarm.mu
 
-	ctx      context.Context // ended by Unstage and by shutdown
-	cancel   context.CancelCauseFunc
-	finished chan struct{}         // closed when run has returned
-	release  func()                // closes Session and indexes, once
-	ending   await.Mutex           // held while the consumer releases the image
-	stalled  atomic.Pointer[error] // see Stalled
+	ctx        context.Context // ended by Unstage and by shutdown
+	cancel     context.CancelCauseFunc
+	finished   chan struct{}         // closed when run has returned
+	release    func()                // closes Session and indexes, once
+	ending     await.Mutex           // held while the consumer releases the image
+	ranOwnCopy atomic.Bool           // see serveOwnCopy
+	stalled    atomic.Pointer[error] // see Stalled
 
 	awaitsOwner atomic.Bool // true while the job is blocked in awaitOwner
 

@@ -125,6 +125,7 @@ func serveOwnCopy(ctx context.Context, j *Job, send func(control.LeaseEvent) err
 	if err := send(control.LeaseEvent{Job: j.ID, Image: leased}); err != nil {
 		return err
 	}
+	j.ranOwnCopy.Store(true)
 	_, err = j.Until(ctx, func(s control.HostState) bool { return s.Phase == control.PhaseFailed })
 	return err
 }

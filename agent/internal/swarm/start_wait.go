@@ -41,11 +41,11 @@ func (j *Job) addWaits(r *control.Record) {
 		w.Spans, w.Resolving = append([]control.Phase{lookup}, w.Spans...), w.Resolving-lookup.Start
 	}
 	s, q := &r.State, j.Request()
-	isUnfinished := !s.Done() || s.Over
+	isUnfinished := s.Phase != control.PhaseDone
 	switch {
 	case q.OwnCopy != "" && s.Phase == control.PhaseFailed && s.Code == control.CodeUnreachable:
 		s.Fallback = "the start fell back on the user's cached copy: " + s.Error
-	case isUnfinished && ownCopyIsSooner(q, j.Plan()):
+	case isUnfinished && j.ranOwnCopy.Load():
 		s.Fallback = "the user's cached copy was started, without waiting for the agent's download"
 	default:
 		return

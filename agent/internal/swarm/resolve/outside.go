@@ -87,6 +87,19 @@ func (r *Resolver) handleOutcome(_ context.Context, _, delegation string) (*outc
 	return found, nil
 }
 
+// outcomeAt returns nil if the seed does not tell. Releases up to 0.3.0 lack outcomeRPC, but can show that they reach the registry.
+func (r *Resolver) outcomeAt(ctx context.Context, seed peer.Host, q Request) *outcome {
+	told, err := cluster.Ask(ctx, r.Node, seed, outcomeRPC, q.Delegation)
+	if err == nil || !q.ForCopy {
+		return told
+	}
+	got, err := cluster.Ask(ctx, r.Node, seed, probeRPC, probeRequest{planner.Version, q.Image, q.Platform, q.Secret})
+	if err != nil || got.Error != nil {
+		return nil
+	}
+	return new(outcome)
+}
+
 // A SeedCheck is one seed's attempt to resolve an image.
 type SeedCheck struct {
 	Seed   string
@@ -206,9 +219,8 @@ func (x *Resolution) delegate(ctx context.Context, q Request, seeds []peer.Host)
 		if err != nil {
 			return answer{err: err}
 		}
-		time.AfterFunc(x.r.Node.Timeout, cancel)                           // the others get the spec from the same resolver
-		told, _ := cluster.Ask(ctx, x.r.Node, h, outcomeRPC, q.Delegation) // releases up to 0.3.0 lack this RPC
-		return answer{res, told, nil}
+		time.AfterFunc(x.r.Node.Timeout, cancel) // the others get the spec from the same resolver
+		return answer{res, x.r.outcomeAt(ctx, h, q), nil}
 	})
 	told := &outcome{Offline: q.ForCopy} // a copy outlives an outage, so it needs the seed's confirmation
 	for _, a := range answers {

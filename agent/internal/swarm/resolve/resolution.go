@@ -122,10 +122,10 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 		answered := err == nil || name == node.Name || errors.As(err, new(*control.Error))
 		switch {
 		case name == node.Name:
-			res.fallback = cmp.Or(isolation, res.fallback)
+			res.fallback = cmp.Or(res.fallback, isolation)
 		case isUnreachable(err):
 			isolation = fmt.Sprintf("the agent on %s cannot reach the one on %s, so each may download the image; "+
-				"ask the administrator to run 'muster doctor' and to allow TCP port %d between the nodes", node.Name, name, node.Port)
+				"unless that node is down or overloaded, ask the administrator to run 'muster doctor' and to allow TCP port %d between the nodes", node.Name, name, node.Port)
 		}
 		if err = accept(res, err); err == nil {
 			return nil
