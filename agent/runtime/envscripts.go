@@ -33,17 +33,6 @@ func (c Command) WithEnvScripts(overrides []string) Command {
 // chooseShell runs the script in $0. Apptainer evaluates environment scripts with bash's syntax, so bash is preferred.
 const chooseShell = `for sh in /bin/bash /bin/sh; do [ -x $sh ] && exec $sh -c "$0" muster "$@"; done`
 
-const bash = "/bin/bash"
-
-// startWithBash skips chooseShell in a wrapped command, for an image that is known to have bash. As /bin/sh, dash would drop exported
-// functions, and variables whose names are no identifiers.
-func startWithBash(args []string) []string {
-	if len(args) < 4 || args[2] != chooseShell {
-		return args
-	}
-	return append([]string{bash, "-c", args[3], "muster"}, args[4:]...)
-}
-
 // chooseLoginShell is chooseShell for Startup.Login.
 const chooseLoginShell = `export MUSTER_START_DIR="$PWD" MUSTER_START_PATH="$PATH"
 for sh in /bin/bash /bin/sh; do [ -x $sh ] && exec $sh -l -c "$0" muster "$@"; done`
@@ -148,7 +137,9 @@ set +aeu; unset MUSTER_ENV_SCRIPTS
 [ -z "$_muster_drivers" ] || export LD_LIBRARY_PATH="$_muster_drivers${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
 _muster_each MUSTER_DEFAULT_ _muster_default
 _muster_each MUSTER_OVERRIDE_ _muster_override
-exec "$@"`
+` + execCommand
+
+const execCommand = `exec "$@"`
 
 // Wrap returns a command that performs s and then executes c. It needs /bin/sh in the container, unless s is nil.
 func (s *Startup) Wrap(c Command) Command {

@@ -50,7 +50,7 @@ func (s *stage) resolve(c Command) (process, error) {
 	}
 	p.Groups = append(p.Groups, s.spec.Drivers.Groups...)
 	if _, err := s.find(bash, "/", ""); err == nil {
-		p.Args = startWithBash(p.Args)
+		p.Args, p.Env = startWithBash(p.Args, p.Env)
 	}
 	p.Path, err = s.find(p.Args[0], p.Dir, Getenv(p.Env, "PATH"))
 	return p, err

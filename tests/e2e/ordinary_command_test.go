@@ -101,6 +101,8 @@ var sameOutput = []string{
 	`$RUN setsid sh -c 'sleep 0.2; echo result; exit 3'; echo $?`,
 	`$RUN sh -c 'kill -PIPE $$'; echo $?`,
 	`f() { echo function; }; export -f f; $RUN bash -c f`,
+	`(test() { echo called; }; export -f test; $RUN bash -c test)`,
+	`env SHELLOPTS=errexit:pipefail BASHOPTS=nullglob $RUN bash -c 'echo a /absent*; false | true; echo went on'; echo $?`,
 	`env a.b=1 a-b=2 $RUN grep -zc '^a.b=' /proc/self/environ`,
 	`$RUN sh -c 'read _ _ _ _ group _ </proc/self/stat; test $group -gt 1; echo $?'`,
 	`for i in 1 2 3; do $RUN sh -c 'echo $$'; done | sort -u | wc -l`,
