@@ -25,6 +25,11 @@ func startWithBash(args, env []string) (_, changed []string) {
 	var functions, options string
 	for i, entry := range env {
 		name, value, _ := strings.Cut(entry, "=")
+		inner, rest, _ := strings.Cut(value, "=")
+		isNumbered := strings.HasPrefix(name, "MUSTER_DEFAULT_") || strings.HasPrefix(name, "MUSTER_OVERRIDE_")
+		if isNumbered && optionSetters[inner] != "" { // the loader cannot set it, but must find no gap in the numbers
+			changed, name, value = append(changed, entry), inner, rest
+		}
 		hidden := fmt.Sprint("MUSTER_BASH_", i)
 		switch function := exportedFunction.FindStringSubmatch(entry); {
 		case function != nil:
