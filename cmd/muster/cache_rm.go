@@ -92,7 +92,7 @@ func (a *app) removeOnNodes(ctx context.Context, images, nodes []string, everywh
 	case err != nil:
 		return err
 	case left > 0:
-		return fmt.Errorf("%d of %d nodes may still have the image; repeat this later ('muster status' there lists its jobs, and --json gives errors)",
+		return fmt.Errorf("%d of %d nodes may still have the image; repeat this later (there, 'muster status' lists its jobs and 'muster unstage' ends one)",
 			left, len(results))
 	case len(byOutcome[removed]) == 0:
 		return &coded{exitNoImage, errors.New("no node has such an image")}

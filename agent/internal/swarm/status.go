@@ -8,6 +8,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/swarm/history"
 	"github.com/muster-hpc/muster/agent/internal/swarm/progress"
+	"github.com/muster-hpc/muster/internal/sitepolicy"
 )
 
 func (j *Job) fail(err error) {
@@ -16,8 +17,12 @@ func (j *Job) fail(err error) {
 		code = e.Code
 	}
 	log.Error("a stage failed", "job", j.ID, "image", q.Image, "cause", err)
-	log.Audit("stage-failed", "job", j.ID, "image", q.Image, "uid", q.UID, "cause", err.Error())
-	log.Stages.WithLabelValues("failed").Inc()
+	event, outcome := "stage-failed", "failed"
+	if sitepolicy.IsRefusal(err) {
+		event, outcome = "refused", "refused"
+	}
+	log.Audit(event, "job", j.ID, "image", q.Image, "uid", q.UID, "cause", err.Error())
+	log.Stages.WithLabelValues(outcome).Inc()
 	j.Progress.Fail(err, code)
 	j.saveHistory()
 }

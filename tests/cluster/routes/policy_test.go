@@ -2,6 +2,7 @@ package routes
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"os/exec"
 	"regexp"
@@ -29,13 +30,12 @@ func (s *source) guard() string {
 		gpg -k --with-colons 2>/dev/null | awk -F: '/^fpr/ { print $10 }' >fingerprint
 		skopeo inspect --tls-verify=false --raw "docker://$1" >manifest; digest=$(skopeo manifest-digest manifest)
 		skopeo standalone-sign -o "$digest.sig" manifest "${2%:*}@$digest" "$(cat fingerprint)"
-		install -m 666 /dev/null asked`
+		mv manifest "$digest.json"; install -m 666 /dev/null asked`
 	if out, err := exec.Command("sh", "-ec", sign, dir, c.site.directRef(s.name), s.image).CombinedOutput(); err != nil {
 		c.fatalf("signing: %v: %s", err, out)
 	}
 	example := regexp.MustCompile("#!/bin/sh -e\n[^`]+").FindString(readFile("../../../docs/admin/security.md"))
-	local := strings.NewReplacer("/etc/muster/signatures", dir, "--raw", "--raw --tls-verify=false",
-		"KEY_FINGERPRINT", strings.TrimSpace(readFile(dir+"/fingerprint")))
+	local := strings.NewReplacer("/etc/muster/signatures", dir, "KEY_FINGERPRINT", strings.TrimSpace(readFile(dir+"/fingerprint")))
 	c.must(os.WriteFile(dir+"/verify", []byte(local.Replace(example)), 0o755))
 	return dir
 }
@@ -56,6 +56,14 @@ func policyDecides(c *cell) {
 	}
 	c.must(exec.Command("sh", "-c", `rm "$0"/*.sig`, dir).Run())
 	c.part("cached", func() { expectRefusal(c, src) })
+	if c.route.name == "wrapper" {
+		for _, line := range []string{"MUSTER_APPTAINER=off apptainer exec docker://%s true", "apptainer pull docker://%s"} {
+			out, err := c.site.run(c.user, c.hosts[0], `PATH=$PATH:$APPTAINER_DIR/bin; eval "$(muster activate)"; `+fmt.Sprintf(line, src.image))
+			if err == nil || !strings.Contains(out, "it is not signed") {
+				c.errorf("%s: %s", line, out)
+			}
+		}
+	}
 	src.writeNewVersion()
 	c.hosts = c.hosts[:1]
 	c.part("on a single node", func() { expectRefusal(c, src) })

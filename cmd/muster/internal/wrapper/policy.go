@@ -96,7 +96,7 @@ func (c *call) approveUnchanged(ctx context.Context, args []string) ([]string, e
 		}
 		return args, err
 	}
-	if !command.Starts() || strings.HasPrefix(name, "instance://") {
+	if strings.HasPrefix(name, "instance://") {
 		return args, nil
 	}
 	if _, err := os.Stat(name); err == nil {

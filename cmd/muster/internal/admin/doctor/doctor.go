@@ -77,6 +77,7 @@ func Run(ctx context.Context, o Options) Report {
 	d.kernel(ctx, f)
 	d.fuse(f)
 	d.clock()
+	d.policy()
 	d.cache()
 	d.gpus()
 	if d.expectsAgent() {

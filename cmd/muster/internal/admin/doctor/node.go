@@ -89,6 +89,19 @@ func (d *doctor) tryMount() {
 	}
 }
 
+func (d *doctor) policy() {
+	command := d.Config.Policy.Command
+	if command == "" {
+		return
+	}
+	info, err := os.Stat(command)
+	if err != nil || !info.Mode().IsRegular() || info.Mode()&0o001 == 0 {
+		d.add(fail, "policy", "install it with mode 755", "users cannot run policy.command %s, so their images are refused", command)
+		return
+	}
+	d.ok("policy", "%s decides what may run", command)
+}
+
 func (d *doctor) clock() {
 	state, err := unix.Adjtimex(&unix.Timex{})
 	switch now := time.Now().UTC(); {
