@@ -81,6 +81,8 @@ func TestRevokedNodeIsShutOut(t *testing.T) {
 	admin.fails(4, "revoked", renew...)
 	n3 := startMonitored(t, keys, 3, "--cluster-issuer", issuer)
 	n3.awaitNodes(t, "unreachable (1), up (2)")
+	noError(t, os.Link(keys+"/ca/revoked.json", keys+"/hosts/n2/revoked.json"))
+	admin.fails(4, "revoked", append(renew, "--if-needed")...)
 	admin.must(append(withToken(), "--cluster-keys", keys+"/new/hosts/n2")...)
 
 	stopIssuer()

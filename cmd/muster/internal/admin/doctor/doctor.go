@@ -78,6 +78,7 @@ func Run(ctx context.Context, o Options) Report {
 	d.fuse(f)
 	d.clock()
 	d.policy()
+	d.revocation()
 	d.cache()
 	d.gpus()
 	if d.expectsAgent() {

@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/enroll"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/internal/hostpath"
@@ -100,6 +101,13 @@ func (d *doctor) policy() {
 		return
 	}
 	d.ok("policy", "%s decides what may run", command)
+}
+
+func (d *doctor) revocation() {
+	if enroll.IsRevoked(d.Config.Cluster.Keys) {
+		d.add(fail, "revoked", "run 'muster agent revoke --undo' on the controller, and then 'muster agent join' here",
+			"this node's certificate is revoked, so its peers refuse it")
+	}
 }
 
 func (d *doctor) clock() {

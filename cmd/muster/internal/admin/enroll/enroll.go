@@ -172,5 +172,5 @@ func post(ctx context.Context, addr string, credential []byte, verify *tls.Confi
 // Enrolled reports whether the directory keys holds a valid certificate for name.
 func Enrolled(keys, name string) bool {
 	id, err := peer.LoadIdentity(keys)
-	return err == nil && id.Name() == name && time.Until(id.Expires()) > time.Minute
+	return err == nil && id.Name() == name && time.Until(id.Expires()) > time.Minute && !IsRevoked(keys)
 }

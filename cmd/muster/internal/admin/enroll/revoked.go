@@ -125,3 +125,10 @@ func fetchRevoked(ctx context.Context, issuer, keys string) (none revocation.Lis
 	}
 	return revocation.Parse(text)
 }
+
+// IsRevoked reports whether the certificate in the directory keys is on the list there.
+func IsRevoked(keys string) bool {
+	cert, err := tls.LoadX509KeyPair(filepath.Join(keys, peer.HostFile), filepath.Join(keys, peer.KeyFile))
+	list, _ := revocation.Read(keys) // peer.LoadIdentity reports a damaged one
+	return err == nil && list.Has(cert.Leaf)
+}
