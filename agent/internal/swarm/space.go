@@ -96,6 +96,18 @@ func (s *space) reclaimFor(err error) bool {
 	}
 }
 
+// awaitOwnCommand reports whether a command of the same job has released its image, which it does just after it has exited.
+func (s *space) awaitOwnCommand() bool {
+	q := s.job.Request()
+	commands := slices.DeleteFunc(s.job.swarm.JobsOf(q.Job, int64(q.UID)), func(j *Job) bool { return !j.traits().Leased || j.space.size.Load() == 0 })
+	for began := time.Now(); len(commands) > 0 && time.Since(began) < stepExitWait; time.Sleep(stepExitWait / 10) {
+		if slices.ContainsFunc(commands, func(j *Job) bool { return j.space.size.Load() == 0 }) {
+			return true
+		}
+	}
+	return false
+}
+
 // unreserveOutsideJobs lets a scheduler's job evict the image of one command that runs outside any job, and reports whether there was
 // one. That command goes on, with its own cache and the registry.
 func (s *space) unreserveOutsideJobs() bool {
@@ -157,7 +169,7 @@ func (s *space) reserve() error {
 	// Remove unused images until the reservation fits. When there is nothing left to remove, try once more, because another job may just have
 	// freed space.
 	for freed := true; freed && errors.Is(err, store.ErrNoSpace); {
-		freed = j.swarm.freeIdleSpace() || s.reclaimFor(err) || s.unreserveOutsideJobs()
+		freed = j.swarm.freeIdleSpace() || s.reclaimFor(err) || s.awaitOwnCommand() || s.unreserveOutsideJobs()
 		s.reserved, err = st.Reserve(blobs)
 	}
 	if err == nil {
