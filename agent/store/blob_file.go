@@ -158,8 +158,8 @@ func (s *Store) createFile(path string, ref ztoc.BlobRef) error {
 	if !s.fs.Holes {
 		charge += mapOffset(ref.Size) // such a file system allocates everything at once
 	}
-	if charge > s.quota { // not worth emptying the store and a warning: the size is anybody's claim
-		return fmt.Errorf("%w: blob of %d bytes, quota of %d", ErrNoSpace, ref.Size, s.quota)
+	if charge > s.Quota() { // not worth emptying the store and a warning: the size is anybody's claim
+		return fmt.Errorf("%w: blob of %d bytes, quota of %d", ErrNoSpace, ref.Size, s.Quota())
 	}
 	err := s.retryIfFull(func() error {
 		// Each attempt is charged separately, because eviction recounts the usage.

@@ -333,8 +333,8 @@ func (s *Store) GC(o GCOptions) (GCReport, error) {
 	if o.Grace == 0 {
 		o.Grace = DefaultGrace
 	}
-	if o.Target <= 0 || o.Target > s.quota {
-		o.Target = s.quota
+	if o.Target <= 0 || o.Target > s.Quota() {
+		o.Target = s.Quota()
 	}
 	if err := s.lock.lock(); err != nil {
 		return r, err
@@ -397,7 +397,7 @@ type Usage struct {
 // Usage scans the store and returns its space usage. Used needs no scan.
 func (s *Store) Usage() (Usage, error) {
 	c := s.scan()
-	u := Usage{Used: c.total, Quota: s.quota, Type: s.fs.Type, Memory: s.fs.Memory}
+	u := Usage{Used: c.total, Quota: s.Quota(), Type: s.fs.Type, Memory: s.fs.Memory}
 	keep, err := s.referenced()
 	if err != nil {
 		return u, err

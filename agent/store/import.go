@@ -19,7 +19,7 @@ const importChunk = 4 << 20
 //
 // The data is written under a random digest, so that the quota and eviction apply to it, and then renamed.
 func (s *Store) Import(r io.Reader, size int64) (ztoc.Digest, error) {
-	if size <= s.quota {
+	if size <= s.Quota() {
 		b, err := s.Blob(ztoc.BlobRef{Digest: ztoc.DigestOf([]byte(rand.Text())), Size: size})
 		if err == nil {
 			defer b.discard()

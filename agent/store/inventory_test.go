@@ -126,6 +126,16 @@ func TestStartOnAFullDiskKeepsWhatItReuses(t *testing.T) {
 	}
 }
 
+func TestDefaultQuotaFollowsACleanedDisk(t *testing.T) {
+	s := openStore(t, t.TempDir()+"/s", Options{Quota: 1 << 20})
+	for _, isDefault := range []bool{false, true} {
+		s.followsDisk = isDefault
+		if err := s.Repair(); err != nil || (s.Quota() > 1<<20) != isDefault {
+			t.Errorf("default: %v; quota %d, %v", isDefault, s.Quota(), err)
+		}
+	}
+}
+
 func FuzzListing(f *testing.F) {
 	f.Add(blobLine(refOf(nil)) + imageLine(Image{Key: "a", Reference: "localhost/a:1"}))
 	f.Add("image ../a 1 b\nblob\n")

@@ -31,7 +31,7 @@ func (s *Store) charge(n int64) error {
 	if err := s.checkDiskBackoff(); err != nil {
 		return err
 	}
-	if s.used().Add(n) <= s.quota {
+	if s.used().Add(n) <= s.Quota() {
 		return nil
 	}
 	s.used().Add(-n) // undo the charge, because the recount only sees allocated blocks
@@ -42,14 +42,14 @@ func (s *Store) charge(n int64) error {
 		return fmt.Errorf("%w: %w", ErrNoSpace, err)
 	}
 	defer s.lock.unlock()
-	if s.used().Load()+n > s.quota { // another process may have evicted while we waited
-		s.evict(s.lowWater()-n, s.quota-n)
+	if s.used().Load()+n > s.Quota() { // another process may have evicted while we waited
+		s.evict(s.lowWater()-n, s.Quota()-n)
 	}
-	if s.used().Add(n) <= s.quota {
+	if s.used().Add(n) <= s.Quota() {
 		return nil
 	}
 	s.used().Add(-n)
-	return s.degrade(&s.quotaFull, fmt.Sprintf("the quota of %d bytes is used up by running jobs, pinned images and files in use", s.quota))
+	return s.degrade(&s.quotaFull, fmt.Sprintf("the quota of %d bytes is used up by running jobs, pinned images and files in use", s.Quota()))
 }
 
 // checkDiskBackoff returns ErrNoSpace for a few seconds after the disk was found full, so that not every write scans the store
@@ -62,7 +62,7 @@ func (s *Store) checkDiskBackoff() error {
 }
 
 // lowWater returns the usage at which eviction stops. It is somewhat below the quota, so that eviction runs rarely.
-func (s *Store) lowWater() int64 { return withMargin(s.quota) }
+func (s *Store) lowWater() int64 { return withMargin(s.Quota()) }
 
 // withMargin returns a usage that is somewhat below the limit.
 func withMargin(limit int64) int64 { return limit - min(max(limit/20, 1<<20), 256<<20, limit/2) }
@@ -71,9 +71,9 @@ func withMargin(limit int64) int64 { return limit - min(max(limit/20, 1<<20), 25
 func (s *Store) capacity() int64 {
 	var disk unix.Statfs_t
 	if unix.Statfs(s.dir, &disk) != nil || disk.Blocks == 0 { // a file system without a size limit reports no blocks
-		return s.quota
+		return s.Quota()
 	}
-	return min(s.quota, s.used().Load()+int64(disk.Bavail)*disk.Bsize)
+	return min(s.Quota(), s.used().Load()+int64(disk.Bavail)*disk.Bsize)
 }
 
 // retryIfFull calls write. If the disk is full, retryIfFull evicts data and calls write again. It retries even if nothing was left to
@@ -201,7 +201,7 @@ func (s *Store) expiryOf(items []item) time.Time {
 		if evictedLast(it.kind) {
 			newer += it.alloc
 		}
-		if newer > s.quota/8 && time.Since(it.used) > 24*time.Hour {
+		if newer > s.Quota()/8 && time.Since(it.used) > 24*time.Hour {
 			expiry = max(expiry, it.used.UnixNano())
 			break
 		}

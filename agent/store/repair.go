@@ -35,6 +35,9 @@ func (s *Store) Repair() error {
 	if err != nil {
 		return fmt.Errorf("cache %s: %w", s.dir, s.spaceError(err))
 	}
+	if s.followsDisk { // the disk may have been cleaned since Open
+		s.quota.Store(max(s.Quota(), DefaultQuota(s.dir, s.fs, s.used().Load())))
+	}
 	return nil
 }
 

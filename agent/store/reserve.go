@@ -64,13 +64,13 @@ func (s *Store) Reserve(refs []ztoc.BlobRef) (_ *Reservation, err error) {
 	}
 	// The locks come first, so that two processes cannot both count on the same room.
 	locked := s.lockedSpace(added)
-	if s.used().Load()+sum(locked)+need > s.quota { // otherwise they fit even if everything is pinned
+	if s.used().Load()+sum(locked)+need > s.Quota() { // otherwise they fit even if everything is pinned
 		taken, err := s.withPinned(locked)
 		if err != nil {
 			return nil, err
 		}
-		if taken+need > s.quota {
-			return nil, &FullError{Dir: s.dir, Need: need, Taken: taken, Quota: s.quota}
+		if taken+need > s.Quota() {
+			return nil, &FullError{Dir: s.dir, Need: need, Taken: taken, Quota: s.Quota()}
 		}
 	}
 	return r, nil

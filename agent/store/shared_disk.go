@@ -94,4 +94,6 @@ func (s *Store) isBesideUsers() bool {
 // usersDir is where DefaultDir puts the stores of users whose home directory is on a network.
 const usersDir = "/var/tmp"
 
-func isRecentFile(it item) bool { return it.layer() == "" && time.Since(it.used) <= DefaultGrace }
+func isRecentFile(it item) bool {
+	return it.layer() == "" && it.kind != KindWarm && time.Since(it.used) <= DefaultGrace
+}

@@ -37,7 +37,7 @@ func (s *Store) PutSpare(kind Kind, key string, size int64, write func(io.Writer
 		return nil
 	}
 	if s.used().Load()+size > s.lowWater() {
-		return fmt.Errorf("%w: %d bytes would not be below %d of the quota of %d", ErrNoSpace, size, s.lowWater(), s.quota)
+		return fmt.Errorf("%w: %d bytes would not be below %d of the quota of %d", ErrNoSpace, size, s.lowWater(), s.Quota())
 	}
 	var disk unix.Statfs_t
 	if err := unix.Statfs(s.dir, &disk); err != nil {

@@ -65,7 +65,7 @@ type Options struct {
 // several processes that have the same directory open.
 type Store struct {
 	dir   string
-	quota int64
+	quota atomic.Int64
 	fs    FS
 	log   *slog.Logger
 
@@ -173,9 +173,9 @@ func (s *Store) initialize(o Options) error {
 		s.fs.Holes, s.fs.Punch = s.probeHoles()
 	}
 	s.reconcile()
-	s.quota = o.Quota
-	if s.quota <= 0 {
-		s.quota = DefaultQuota(s.dir, s.fs, s.used().Load())
+	s.quota.Store(o.Quota)
+	if o.Quota <= 0 {
+		s.quota.Store(DefaultQuota(s.dir, s.fs, s.used().Load()))
 	}
 	s.followsDisk = o.Quota <= 0 && !o.Private && !s.fs.Memory
 	s.sharesDisk = s.followsDisk && os.Geteuid() != 0
@@ -222,7 +222,7 @@ func (s *Store) Dir() string { return s.dir }
 func (s *Store) FS() FS { return s.fs }
 
 // Quota returns the store's size limit in bytes.
-func (s *Store) Quota() int64 { return s.quota }
+func (s *Store) Quota() int64 { return s.quota.Load() }
 
 func (s *Store) path(elem ...string) string {
 	return filepath.Join(append([]string{s.dir}, elem...)...)

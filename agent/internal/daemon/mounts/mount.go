@@ -137,7 +137,7 @@ func (m *Mount) Squashfs(ctx context.Context, s Spec) (string, error) {
 func (m *Mount) request(s Spec) request {
 	q := request{
 		Agent: m.t.Socket, Image: s.Image.Ref.WithDigest(s.Image.Digest).String(), Platform: s.Platform,
-		Layers: s.Layers, Alone: s.Alone, RuntimeFiles: !s.Raw, Store: m.t.Store.Dir(), Config: m.t.Config,
+		Layers: s.Layers, Alone: s.Alone, RuntimeFiles: !s.Raw, Store: m.t.Store.Dir(), Config: m.t.currentConfig(),
 	}
 	if s.UID != 0 {
 		q.Presentation = tree.Presentation{User: true, UID: s.UID, GID: s.GID, NoOwners: true}

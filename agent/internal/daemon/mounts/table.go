@@ -145,3 +145,12 @@ func (t *Table) dropIndexes(job string, layers []ztoc.Digest) {
 		}
 	}
 }
+
+// currentConfig follows a default quota that has grown since the agent started.
+func (t *Table) currentConfig() Config {
+	c := t.Config
+	if c.Quota > 0 {
+		c.Quota = max(c.Quota, t.Store.Quota())
+	}
+	return c
+}
