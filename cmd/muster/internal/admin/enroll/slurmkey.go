@@ -109,5 +109,5 @@ func (k SlurmKey) decode(credential []byte, kind string) (msg message, err error
 			return msg, err
 		}
 	}
-	return msg, fmt.Errorf("%w: the node and the issuer have different keys of Slurm's", peer.ErrDenied)
+	return msg, fmt.Errorf("%w: the node and the issuer have different keys of Slurm's; copy the controller's slurm.key or slurm.jwks", peer.ErrDenied)
 }
