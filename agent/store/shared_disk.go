@@ -75,11 +75,22 @@ func (s *Store) LeaveRoomFor(im Image) (stays bool) {
 	return size <= limit
 }
 
-// LeaveRoomForUsers is called when a job of root's agent has ended. That store makes room only if users have theirs on the same disk.
+// LeaveRoomForUsers is called when a job of root's agent has ended. If users have their stores on the same disk, it evicts unused data down
+// to the default quota that the store would get now. The users' stricter idleLimit would cost all jobs their cache, and undo prestaging.
 func (s *Store) LeaveRoomForUsers() {
-	if s.followsDisk && !s.sharesDisk && s.isBesideUsers() {
-		s.leaveRoom(0, func(it item) bool { return !isRecentFile(it) })
+	if !s.followsDisk || s.sharesDisk {
+		return
 	}
+	used := s.Used()
+	limit := DefaultQuota(s.dir, s.fs, used)
+	if used <= limit || !s.isBesideUsers() {
+		return
+	}
+	if err := s.lock.lock(); err != nil {
+		return
+	}
+	defer s.lock.unlock()
+	s.evictOnly(func(it item) bool { return !isRecentFile(it) }, withMargin(limit), math.MaxInt64)
 }
 
 func (s *Store) isBesideUsers() bool {
