@@ -67,7 +67,10 @@ func (im *Image) keepWarm(write func(io.Writer) error) (*os.File, error) {
 	cancel()
 	task := im.o.Store.BeginTask(noWait, "warm "+key, func(int64) {})
 	defer task.End()
-	if task == (store.Task{}) || im.isTransient {
+	if task == (store.Task{}) {
+		im.leftWarm.Store(true)
+	}
+	if im.leftWarm.Load() || im.isTransient {
 		return nil, nil
 	}
 	err := im.o.Store.Put(store.KindWarm, key, write)

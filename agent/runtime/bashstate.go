@@ -37,7 +37,7 @@ func startWithBash(args, env []string) (_, changed []string) {
 			functions += fmt.Sprintf(`builtin eval "$%s"; builtin unset %[1]s; `, hidden)
 		case optionSetters[name] != "":
 			entry = hidden + "=" + strings.ReplaceAll(value, ":", " ")
-			options += fmt.Sprintf(`for _muster_option in $%s; do builtin %s "$_muster_option" || :; done; builtin unset %[1]s; builtin export %[3]s; `,
+			options += fmt.Sprintf(`builtin unset IFS; for _muster_option in $%s; do builtin %s "$_muster_option" || :; done; builtin unset %[1]s; builtin export %[3]s; `,
 				hidden, optionSetters[name], name)
 		}
 		changed = append(changed, entry)

@@ -109,15 +109,21 @@ func (s *space) awaitOwnCommand() bool {
 }
 
 // unreserveOutsideJobs lets a scheduler's job evict the image of one command that runs outside any job, and reports whether there was
-// one. That command goes on, with its own cache and the registry.
-func (s *space) unreserveOutsideJobs() bool {
-	if q := s.job.Request(); !q.Here || hasDefaultName(q) {
+// one. That command goes on, with its own cache and the registry. None loses its reservation if all would not be enough for err.
+func (s *space) unreserveOutsideJobs(err error) bool {
+	full, isQuota := errors.AsType[*store.FullError](err)
+	if q := s.job.Request(); !isQuota || !q.Here || hasDefaultName(q) {
 		return false
 	}
+	var most int64
 	for _, other := range s.job.swarm.Jobs() {
-		state := other.Progress.State()
+		state, size := other.Progress.State(), other.space.size.Load()
 		isSettled := other.traits().Leased && state.Done() && state.Present >= state.Total
-		if isSettled && hasDefaultName(other.Request()) && other.space.size.Load() > 0 {
+		if !isSettled || !hasDefaultName(other.Request()) || size == 0 {
+			continue
+		}
+		most += size + metadataAllowance
+		if full.Taken+full.Need-most <= full.Quota {
 			other.space.release()
 			return true
 		}
@@ -169,7 +175,7 @@ func (s *space) reserve() error {
 	// Remove unused images until the reservation fits. When there is nothing left to remove, try once more, because another job may just have
 	// freed space.
 	for freed := true; freed && errors.Is(err, store.ErrNoSpace); {
-		freed = j.swarm.freeIdleSpace() || s.reclaimFor(err) || s.awaitOwnCommand() || s.unreserveOutsideJobs()
+		freed = j.swarm.freeIdleSpace() || s.reclaimFor(err) || s.awaitOwnCommand() || s.unreserveOutsideJobs(err)
 		s.reserved, err = st.Reserve(blobs)
 	}
 	if err == nil {

@@ -111,7 +111,7 @@ func (m *Monitor) status(ctx context.Context, h peer.Host, known node) control.N
 	case skew.Abs() > maxSkew:
 		s.Problems = append(s.Problems, fmt.Sprintf("clock differs from %s by %v", m.cfg.Node.Name, skew))
 	}
-	isRejoining := err == nil && known.addr == "" // this agent has restarted
+	isRejoining := err == nil && known.addr == "" && time.Since(m.began) < recent // this agent has restarted
 	if !known.departed.IsZero() && !isRejoining {
 		s.Problems = append(s.Problems, fmt.Sprintf("left gossip %v ago", time.Since(known.departed).Round(time.Second)))
 	}
