@@ -90,6 +90,7 @@ func (s *Store) LeaveRoomForUsers() {
 		return
 	}
 	defer s.lock.unlock()
+	s.evictOnly(func(it item) bool { return it.kind == KindWarm }, withMargin(limit), math.MaxInt64) // of no use without their layers
 	s.evictOnly(func(it item) bool { return !isRecentFile(it) }, withMargin(limit), math.MaxInt64)
 }
 

@@ -112,7 +112,10 @@ func (s *space) awaitOwnCommand() bool {
 // one. That command goes on, with its own cache and the registry. None loses its reservation if all would not be enough for err.
 func (s *space) unreserveOutsideJobs(err error) bool {
 	full, isQuota := errors.AsType[*store.FullError](err)
-	if q := s.job.Request(); !isQuota || !q.Here || hasDefaultName(q) {
+	q := s.job.Request()
+	isOfTask := q.Here && !hasDefaultName(q)
+	isInJob := isOfTask || q.Within != ""
+	if !isQuota || !isInJob {
 		return false
 	}
 	var most int64
