@@ -137,9 +137,7 @@ set +aeu; unset MUSTER_ENV_SCRIPTS
 [ -z "$_muster_drivers" ] || export LD_LIBRARY_PATH="$_muster_drivers${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
 _muster_each MUSTER_DEFAULT_ _muster_default
 _muster_each MUSTER_OVERRIDE_ _muster_override
-` + execCommand
-
-const execCommand = `exec "$@"`
+exec "$@"`
 
 // Wrap returns a command that performs s and then executes c. It needs /bin/sh in the container, unless s is nil.
 func (s *Startup) Wrap(c Command) Command {

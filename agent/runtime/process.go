@@ -49,9 +49,6 @@ func (s *stage) resolve(c Command) (process, error) {
 		p.Umask = c.Umask
 	}
 	p.Groups = append(p.Groups, s.spec.Drivers.Groups...)
-	if _, err := s.find(bash, "/", ""); err == nil {
-		p.Args, p.Env = startWithBash(p.Args, p.Env)
-	}
 	p.Path, err = s.find(p.Args[0], p.Dir, Getenv(p.Env, "PATH"))
 	return p, err
 }
