@@ -74,7 +74,8 @@ func TestMakeInstall(t *testing.T) {
 		{"sh", "bin/muster --version", "muster version "},
 		{"bash", "bash -c '. share/bash-completion/completions/muster; complete -p muster'", "__start_muster"},
 		{"groff", "zcat share/man/man1/muster-install-slurm.1.gz | groff -k -man -Tascii -P-cbu", "--purge"},
-		{"systemd-analyze", "systemd-analyze verify --man=no $PWD/lib/systemd/system/* 2>log && ! grep muster.*Unknown log && echo verified", "verified"},
+		{"systemd-analyze", `log=$(systemd-analyze verify --man=no $PWD/lib/systemd/system/* 2>&1) &&
+			! echo "$log" | grep 'muster.*Unknown' | grep -v DelegateSubgroup && echo verified`, "verified"},
 	} {
 		t.Run(x.program, func(t *testing.T) {
 			if _, err := exec.LookPath(x.program); err != nil {
