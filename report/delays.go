@@ -116,6 +116,12 @@ func (e explainer) start() (all []Delay) {
 }
 
 func (e explainer) causeOf(phase string, seconds float64) Delay {
+	// A node that gets its data from a peer just waits while that peer's attempts fail.
+	retried := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.phases[phaseRetry], b.phases[phaseRetry]) })
+	needsData := phase == phaseIndex || phase == phaseDownload
+	if needsData && retried.phases[phaseRetry]-e.longest.phases[phaseRetry] >= enough*seconds {
+		e.longest, phase = retried, phaseRetry
+	}
 	switch phase {
 	case phaseRequest:
 		return e.unexplained("before the agent of node %s got the request")

@@ -97,3 +97,19 @@ func TestRequeueOnTheSameNode(t *testing.T) {
 		t.Errorf("%+v, %v", r, err)
 	}
 }
+
+// One node's attempt fails after 60 s of an outage. The other waits a little longer, and only for that node.
+func TestOutageThatOnlyTheSeedSees(t *testing.T) {
+	stage, hosts := stageOf(2)
+	failed, waiting := hosts[0].Records[0], &hosts[1].Records[0]
+	failed.Began = began.Add(-60 * second)
+	failed.State = control.HostState{Phase: control.PhaseFailed, Code: control.CodeUnreachable, Error: "connection refused"}
+	failed.StartWait = &control.StartWait{Spans: []control.Phase{{End: 60 * second}}}
+	hosts[0].Records = append(hosts[0].Records, failed)
+	waiting.Began, waiting.State.Phases = failed.Began, waiting.State.Phases[:1]
+	waiting.StartWait = &control.StartWait{Spans: []control.Phase{{End: 71 * second}}, Unindexed: stage.Image}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || r.Delays[0].Kind != report.CauseOrigin || !strings.Contains(r.Delays[0].Cause, "connection refused") {
+		t.Errorf("%+v, %v", r, err)
+	}
+}
