@@ -36,6 +36,7 @@ const (
 	streamBack      = 2 << 20   // distance that a stream may move backwards, also because of reordering
 	fetchAhead      = 64 << 20  // maximum prefetch distance, in decompressed bytes
 	fetchStep       = 4 << 20   // prefetches are batched to at least this size
+	shortAheadPart  = 16        // see Config.ShortReadAhead
 )
 
 // streamBudget limits the decompressed bytes loaded ahead of all streams. replayBudget does the same for the profile.
@@ -129,7 +130,11 @@ func (s *Server) extendStream(st *stream, limit int64) {
 	if here, _ := s.unitAt(st.layer, st.next-1); s.profiled[here] && st.bytesRead < longRead {
 		return
 	}
-	window := min(st.bytesRead/4, s.streamBudget())
+	window, distance := st.bytesRead/4, 4*st.bytesRead
+	if s.cfg.ShortReadAhead {
+		window, distance = st.bytesRead/shortAheadPart, st.bytesRead/shortAheadPart
+	}
+	window = min(window, s.streamBudget())
 	at := max(st.loadedTo, st.next)
 	warm := s.inWarm(st.layer, st.next-1)
 	refill := s.needsRefill(at-st.next, window)
@@ -147,7 +152,7 @@ func (s *Server) extendStream(st *stream, limit int64) {
 	if s.spans.list[st.layer].prefetcher == nil || warm || st.files == 1 && limit-st.next < fetchStep {
 		return
 	}
-	to := min(limit, st.next+min(4*st.bytesRead, fetchAhead))
+	to := min(limit, st.next+min(distance, fetchAhead))
 	if from := max(st.prefetchedTo, at); to >= from+fetchStep || (to == limit && to > from) {
 		st.prefetchedTo = to
 		layer := st.layer // st may only be accessed under s.mu

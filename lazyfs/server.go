@@ -79,6 +79,9 @@ type Config struct {
 	// Warm holds the decompressed bytes of a profile (see WriteWarm), and is preferred to spans. New returns ErrWarm if
 	// the file is incomplete or belongs to other layers; the caller should then retry without it.
 	Warm *os.File
+	// ShortReadAhead limits read-ahead to a small part of what has been read in sequence, for a source whose load matters more than
+	// its latency.
+	ShortReadAhead bool
 
 	// Memory limits the cache of decompressed data (see DefaultMemory). With room for fewer than four spans, sequential
 	// reads decompress one span at a time. Beyond what read-ahead uses, more only helps readers that return to a span that

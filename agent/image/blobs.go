@@ -58,7 +58,7 @@ func (o Options) newChain(from fetch.Origin, ramp *policy.Ramp) *fetch.Chain {
 		PatientPrefetch: o.PatientPrefetch, Ramp: ramp,
 		Unit: store.BlockSize, // other nodes fetch the surroundings, and a reader would wait for them too
 	}
-	if o.Alone {
+	if o.Alone && !o.ShortReadAhead {
 		c.Unit, c.MaxUnit = 0, 4*ztoc.PieceSize
 	}
 	if o.Alone && !o.Unclaimed { // an agent hides the latency for its mounts

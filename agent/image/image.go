@@ -96,6 +96,8 @@ type Options struct {
 	Uncached bool
 	// Alone says that no other host brings parts of the image for this one: then a request may bring more than was asked for.
 	Alone bool
+	// ShortReadAhead fetches little more than programs read. It is for a file that is shared to relieve its file system.
+	ShortReadAhead bool
 	// Job names a job whose layer indexes (KeepTable) are used where the store has no trusted one.
 	Job string
 	// PeerIndexes returns the packed index, or nil, of each layer that has none in the store. Only Survey calls it, before
@@ -331,6 +333,8 @@ func (im *Image) configure() {
 		OnProfile:    im.keepProfile,
 		DropWarm:     im.dropWarm,
 		KeepWarm:     im.keepWarm,
+
+		ShortReadAhead: im.o.ShortReadAhead,
 	}
 	if !slices.ContainsFunc(im.Resolved.Layers, func(l origin.Descriptor) bool { return l.Content.Format != ztoc.FormatRaw }) {
 		im.config.KeepWarm = nil // nothing is decompressed, so it would be a second copy

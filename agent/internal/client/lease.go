@@ -120,6 +120,7 @@ func (l *Lease) open(ctx context.Context, g grant, lo LeaseOptions, o image.Opti
 	// A directory is large, and is read from its source without the agent. An image's layers must outlast a registry's outage.
 	o.Uncached = g.resolved.IsDirectory() && g.Store != "" && !isSameDir(g.Store, o.Store.Dir())
 	l.uncached = o.Uncached
+	o.ShortReadAhead = o.Alone && g.resolved.Ref.File != "" && !g.resolved.IsDirectory()
 	var err error
 	if l.direct, err = directSource(g.resolved, lo, o.Store); err != nil {
 		return nil, err

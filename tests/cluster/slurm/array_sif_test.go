@@ -26,19 +26,22 @@ func TestArraysShareASIF(t *testing.T) {
 	t.Cleanup(fs.Close)
 	c := newCluster(t, slurm.Options{Nodes: 4})
 	c.must(errors.Join(fs.Attach(c.Lab), os.Chmod(fs.Source, 0o777)))
-	data := make([]byte, 2*used)
-	rand.Read(data)
-	files := []images.Entry{images.File("used", string(data[:used])), images.File("unused", string(data[used:]))}
+	var files []images.Entry
+	for i := range 12 { // unused data follows each used file, where read-ahead would reach it
+		data := make([]byte, used/6)
+		rand.Read(data)
+		files = append(files, images.File(fmt.Sprintf("%02d.%s", i, []string{"used", "other"}[i%2]), string(data)))
+	}
 	ref := c.pushWith("app", files, "/bin/sh", "/usr/bin/cksum")
 	c.ok("sh", "-c", fmt.Sprintf("MUSTER_ORIGIN_PLAIN_HTTP='*' MUSTER_RUN_SHARE=false MUSTER_STORE_DIR=$HOME/login %s pull %s %s/app.sif", binary, ref, fs.Source))
 	script := fmt.Sprintf(`#!/bin/sh
 		export PATH=$PATH:%s/bin MUSTER_AGENT_SOCKET=%s/here/agent.sock MUSTER_STORE_DIR=%[2]s/here/containers/cache MUSTER_RUN_SHARE_FILES=true
 		eval "$(%s activate)"
-		apptainer exec %s/app.sif /usr/bin/cksum /used`, apptainer, c.Dir, binary, fs.Path)
+		apptainer exec %s/app.sif /bin/sh -c '/usr/bin/cksum /*.used'`, apptainer, c.Dir, binary, fs.Path)
 	c.must(os.WriteFile(c.Users[0].Home+"/task", []byte(script), 0o755))
 	for array, limit := range []int64{used * 12 / 10, used / 10} {
 		fs.Take()
-		c.same(c.ok("sh", "-c", `sbatch -Q --wait --array=1-24 -c2 -o %a.out task; cat *.out | grep /used | sort | uniq -c | awk '{print $1}'`), "24")
+		c.same(c.ok("sh", "-c", `sbatch -Q --wait --array=1-24 -c2 -o %a.out task; cat *.out | grep '\.used' | sort | uniq -c | awk '$1 == 24' | wc -l`), "6")
 		read, _ := fs.Take()
 		t.Logf("array %d read %.2f times what it uses", array+1, float64(read)/used)
 		if read > limit {
