@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"sync"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
@@ -54,7 +55,7 @@ func (r *Resolver) arrayImage(ctx context.Context, q Request, originWait *stopwa
 		ref, err = r.handleArray(ctx, n.Name, ask)
 		originWait.Stop()
 	} else {
-		ref, err = peer.Ask(ctx, n.Client, owner[0], arrayRPC, ask)
+		ref, err = r.askArrayOwner(ctx, owner[0], ask, originWait)
 	}
 	if err == nil && !Pins(ref, q.Image) {
 		err = fmt.Errorf("%w: unexpected image %.200q", peer.ErrProtocol, ref)
@@ -64,6 +65,22 @@ func (r *Resolver) arrayImage(ctx context.Context, q Request, originWait *stopwa
 		return q.Image
 	}
 	return ref
+}
+
+// askArrayOwner runs originWait while an owner that answers pings has not answered q, because it is then waiting for the registry.
+func (r *Resolver) askArrayOwner(ctx context.Context, owner peer.Host, q arrayRequest, originWait *stopwatch.Stopwatch) (string, error) {
+	var watcher sync.WaitGroup
+	defer watcher.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	watcher.Go(func() {
+		if r.Node.Responds(ctx, owner, r.Node.Timeout) {
+			originWait.Start()
+			<-ctx.Done()
+			originWait.Stop()
+		}
+	})
+	return peer.Ask(ctx, r.Node.Client, owner, arrayRPC, q)
 }
 
 func (r *Resolver) handleArray(ctx context.Context, _ string, q arrayRequest) (string, error) {
