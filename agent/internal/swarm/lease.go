@@ -161,7 +161,7 @@ func leasedImage(ctx context.Context, j *Job, began time.Time) (*control.LeasedI
 			leased.Indexes[l.Digest] = index
 		}
 	}
-	leased.Offline, leased.Fallback, leased.Store = j.Plan().Offline, j.Plan().Fallback, st.Dir()
+	leased.Offline, leased.Fallback, leased.Store = j.Plan().Offline, j.Progress.State().Fallback, st.Dir()
 	j.donors.addTo(leased)
 	leased.Resolved, err = image.EncodeImage(img)
 	return leased, err

@@ -1,6 +1,7 @@
 package swarm
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"time"
@@ -31,6 +32,9 @@ func (j *Job) fail(err error) {
 func (j *Job) reached(r control.Ready) {
 	if q := j.Request(); !j.Progress.State().Done() && progress.Satisfies(r, q.Ready) {
 		j.swarm.Resolver.RecordUse(q, j.Session.Plan, *j.Image())
+	}
+	if isolation := j.swarm.Node.IsolatedSince(j.Progress.Began); isolation != "" && j.Progress.Received() > 0 {
+		j.Progress.Update(func(s *control.HostState) { s.Fallback = cmp.Or(s.Fallback, isolation) })
 	}
 	q, done := j.request.reach(r, j.Progress)
 	if log, seconds := j.swarm.Log, time.Since(j.Progress.Began).Seconds(); done {

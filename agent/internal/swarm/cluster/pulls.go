@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/memo"
@@ -69,6 +70,8 @@ func (n *Node) JoinPulls(ctx context.Context, id string, keys []ztoc.Digest) map
 		}
 	}
 	unresponsive := n.Health.Scope()
+	var unreachable atomic.Pointer[string]
+	var reachedAny atomic.Bool
 	for round := range peer.DirectoryHosts + 1 {
 		batches := map[peer.Host][]ztoc.Digest{}
 		for key, list := range steps {
@@ -85,6 +88,11 @@ func (n *Node) JoinPulls(ctx context.Context, id string, keys []ztoc.Digest) map
 				n.Log.Info("cannot look up concurrent pulls", "host", h.Name, "cause", err)
 				unresponsive.Mark(h.Name, Unresponsive)
 			}
+			if IsUnreachable(err) {
+				unreachable.Store(&h.Name)
+			} else if h.Name != n.Name {
+				reachedAny.Store(true)
+			}
 			return answer
 		})
 		for key, list := range steps {
@@ -94,6 +102,9 @@ func (n *Node) JoinPulls(ctx context.Context, id string, keys []ztoc.Digest) map
 				delete(steps, key)
 			}
 		}
+	}
+	if name := unreachable.Load(); name != nil && !reachedAny.Load() {
+		n.isolated.Store(&isolation{*name, time.Now()})
 	}
 	return found
 }

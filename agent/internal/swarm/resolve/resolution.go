@@ -7,10 +7,8 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"net"
 	"slices"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -123,9 +121,8 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 		switch {
 		case name == node.Name:
 			res.fallback = cmp.Or(res.fallback, isolation)
-		case isUnreachable(err):
-			isolation = fmt.Sprintf("the agent on %s cannot reach the one on %s, so each may download the image; "+
-				"unless that node is down or overloaded, ask the administrator to run 'muster doctor' and to allow TCP port %d between the nodes", node.Name, name, node.Port)
+		case cluster.IsUnreachable(err):
+			isolation = node.CannotReach(name)
 		}
 		if err = accept(res, err); err == nil {
 			return nil
@@ -158,13 +155,6 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 			"to check their agents", strings.Join(resolvers, ", "))
 	}
 	return named(q, cause)
-}
-
-// isUnreachable reports whether a request to a peer has failed as it does behind a firewall. A node without an agent refuses instead.
-func isUnreachable(err error) bool {
-	failure, isNetwork := errors.AsType[net.Error](err)
-	timedOut := isNetwork && failure.Timeout()
-	return timedOut || errors.Is(err, syscall.EHOSTUNREACH)
 }
 
 // named makes an error begin with the request's image, once. It returns nil for nil.
