@@ -64,9 +64,11 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 	if err != nil {
 		return nil, err
 	}
+	s := start{Opener: p, launch: launch.Current(), name: name, ref: ref, options: o}
 	if agentErr != nil && needsLayers && img.Fetched().OriginBytes > 0 {
-		s := start{Opener: p, launch: launch.Current(), ref: ref, options: o}
 		s.tell(agentFailed(name, agentErr))
+	} else {
+		s.tellOfRepeatedPull(img)
 	}
 	return img, nil
 }

@@ -57,6 +57,18 @@ func (s *start) needsSource(img *image.Image) bool {
 	return !wasOnNode && !img.Offline && !s.IsInApptainersCache(img.Resolved)
 }
 
+// tellOfRepeatedPull speaks up when a step without agents downloads an image for the second conversion.
+func (s *start) tellOfRepeatedPull(img *image.Image) {
+	couldShare := s.Config.Run.Share && len(s.launch.Nodes) > 0 && !s.ref.IsLocal()
+	if !couldShare || !s.options.Export || s.hasAgent() || s.BeforeFetch != nil || !s.needsSource(img) {
+		return
+	}
+	isFirst := jobswarm.ClaimNotice(s.launch, fmt.Sprintln("pull", s.launch.Step, img.Resolved.Digest))
+	if !isFirst {
+		s.tell("each task that pulls " + s.name + " downloads it, because the nodes have no agents; pull it once, to a shared file system")
+	}
+}
+
 func agentFailed(name string, err error) string {
 	if errors.Is(err, store.ErrNoSpace) {
 		return name + " is not shared with other nodes, because your cache is too small for it; set MUSTER_STORE_DIR to a larger disk"
