@@ -27,13 +27,13 @@ func (sw *Swarm) Shortage() string {
 // spaceUsers names the largest jobs other than except, and counts the pins, in parentheses after a blank. Any user may see the
 // result, so it names no image.
 func (sw *Swarm) spaceUsers(except *Job) string {
-	jobs := slices.DeleteFunc(sw.Jobs(), func(j *Job) bool { return j == except || j.space.size.Load() == 0 })
+	jobs := slices.DeleteFunc(sw.Jobs(), func(j *Job) bool { return j == except || j.space.taken() == 0 })
 	slices.SortFunc(jobs, func(a, b *Job) int {
-		return cmp.Or(cmp.Compare(b.space.size.Load(), a.space.size.Load()), cmp.Compare(a.ID, b.ID))
+		return cmp.Or(cmp.Compare(b.space.taken(), a.space.taken()), cmp.Compare(a.ID, b.ID))
 	})
 	var parts []string
 	for _, j := range jobs[:min(len(jobs), maxNamedUsers)] {
-		parts = append(parts, fmt.Sprintf("%s of uid %d has %.1f MB", publicName(j.Request()), j.Request().UID, float64(j.space.size.Load())/1e6))
+		parts = append(parts, fmt.Sprintf("%s of uid %d has %.1f MB", publicName(j.Request()), j.Request().UID, float64(j.space.taken())/1e6))
 	}
 	if len(jobs) > maxNamedUsers {
 		parts = append(parts, fmt.Sprintf("%d more staged", len(jobs)-maxNamedUsers))
@@ -53,4 +53,12 @@ func publicName(q resolve.Request) string {
 		return "a stage"
 	}
 	return fmt.Sprintf("job %.40s", q.Job)
+}
+
+// taken is what the job keeps from eviction. A command of root's uses the agent's cache, and has its own reservation there.
+func (s *space) taken() int64 {
+	if q := s.job.Request(); q.Leased && q.UID == 0 {
+		return max(s.size.Load(), s.job.currentState().Present)
+	}
+	return s.size.Load()
 }
