@@ -163,8 +163,7 @@ type Image struct {
 	recorded published.ProfileMerger // updates the cached startup profile with this mount's reads
 	reserved *store.Reservation      // the image's space in the cache; nil if the image does not fit
 
-	isTransient bool                    // the disk has no room to keep the image after its job
-	leftWarm    atomic.Bool             // another mount writes the warm file, which this one must not replace with its later reads
+	skipsWarm   atomic.Bool             // the disk has no room for a warm file, or another mount writes it
 	writtenWarm atomic.Pointer[os.File] // the cached warm file, if this mount has written it
 	downloads   downloads
 	originals   io.Closer // the open files of the directory that the image was copied from; may be nil

@@ -68,9 +68,9 @@ func (im *Image) keepWarm(write func(io.Writer) error) (*os.File, error) {
 	task := im.o.Store.BeginTask(noWait, "warm "+key, func(int64) {})
 	defer task.End()
 	if task == (store.Task{}) {
-		im.leftWarm.Store(true)
+		im.skipsWarm.Store(true)
 	}
-	if im.leftWarm.Load() || im.isTransient {
+	if im.skipsWarm.Load() {
 		return nil, nil
 	}
 	err := im.o.Store.Put(store.KindWarm, key, write)

@@ -63,9 +63,10 @@ func withRecordedFiles(st *store.Store, rec store.Image) []store.File {
 
 // leaveRoom makes room on a disk that users share, and notes if the next start will have to download the image again.
 func (im *Image) leaveRoom(recorded store.Image) {
-	im.isTransient = !im.o.Store.LeaveRoomFor(recorded)
+	isTransient := !im.o.Store.LeaveRoomFor(recorded)
+	im.skipsWarm.Store(isTransient)
 	isOnlyCopy := im.o.Alone && !im.o.Apptainer && !im.o.Export && !im.o.ForIndex && !im.Resolved.Ref.IsLocal()
-	if im.isTransient && isOnlyCopy && im.Fallback == "" {
+	if isTransient && isOnlyCopy && im.Fallback == "" {
 		im.Fallback = fmt.Sprintf("%s will not stay cached, because the disk of %s is short of space; "+
 			"set MUSTER_STORE_DIR to a larger disk, or MUSTER_STORE_QUOTA to keep it regardless", im.Resolved.Ref, im.o.Store.Dir())
 	}
