@@ -28,7 +28,7 @@ var (
 )
 
 // DefaultSpanSize is the default number of decompressed bytes between two seek points. It is based on the measurements in
-// docs/reference/performance.md.
+// docs/internals/measurements.md.
 const DefaultSpanSize = 512 << 10
 
 // MaxBlock is the largest deflate block or zstd frame, in inflated bytes, that a layer may have and

@@ -6,7 +6,7 @@ import (
 	"github.com/muster-hpc/muster/planner"
 )
 
-// tableShare is the size of a packed layer index as a fraction of the layer's size (docs/reference/performance.md).
+// tableShare is the size of a packed layer index as a fraction of the layer's size (docs/internals/measurements.md).
 const tableShare = 0.01
 
 // tableFanout is to how many hosts one passes a table on (agent/internal/swarm/indexer).

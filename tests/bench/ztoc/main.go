@@ -3,7 +3,7 @@
 //  1. Building, digests included, against `gzip -dc` of the same layer, in turns.
 //  2. Inflating single cold spans against inflating the same bytes in one go.
 //  3. For a range of span sizes: bytes of the table in SOCI's form and packed, and what a read of a
-//     random 64 KiB costs to fetch. The table in docs/reference/performance.md comes from here.
+//     random 64 KiB costs to fetch. The table in docs/internals/measurements.md comes from here.
 package main
 
 import (
