@@ -13,6 +13,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
@@ -40,7 +41,12 @@ func (c *call) pull(ctx context.Context) error {
 	s := c.newSource(c.ImageArg())
 	if c.Verb == "build" { // it caches layers, but no SIF
 		s.Entry.Cache = c.openCache()
-	} else if s, err = c.lookUp(ctx, c.openCache()); err != nil {
+	} else {
+		s, err = c.lookUp(ctx, c.openCache())
+	}
+	hasSeeds := c.opener.UsesAgent() && len(c.opener.Config.Cluster.Seeds) > 0
+	seedMayReach := hasSeeds && isDocker(s.URI) && origin.Unavailable(err)
+	if err != nil && !seedMayReach {
 		return err
 	}
 	if s.hasEntry() {
