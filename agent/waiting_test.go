@@ -202,6 +202,18 @@ var injectedDelays = []struct {
 		j.proxy.Inject(registry.Match{Ref: "1"}, -1, registry.Delay(4*time.Second))
 		j.start()
 	}},
+	{"slow tag of an array", report.CauseOrigin, func(j *timedJob) {
+		j.proxy.Inject(registry.Match{Ref: "1"}, -1, registry.Delay(4*time.Second))
+		j.request.Array, j.request.Hosts = "array", j.request.Hosts[:1]
+		isOwn := func() bool {
+			owners := j.controller.agent.Node().Owners(j.request.Array+" "+j.image, 1, func(name string) bool { return name != "n0" })
+			return owners[0].Name == j.nodes[0].name
+		}
+		for isOwn() { // another node must make the request
+			j.request.Array += "s"
+		}
+		j.startOn(j.nodes[:1], 1, j.request)
+	}},
 	{"slow registry", report.CauseOrigin, func(j *timedJob) {
 		j.slowRegistry()
 		j.startWhenComplete()

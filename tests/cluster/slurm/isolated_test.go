@@ -11,6 +11,7 @@ import (
 	"github.com/muster-hpc/muster/tests/cluster/lab"
 	"github.com/muster-hpc/muster/tests/cluster/slurm"
 	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/tests/internal/tools"
 	"github.com/muster-hpc/muster/tests/registry"
 )
 
@@ -55,6 +56,10 @@ func TestQuickStartWithoutRouteOut(t *testing.T) {
 			t.Errorf("doctor on %s has not tried the seed and the peers", h.Name)
 		}
 	}
+
+	pull := fmt.Sprintf(`PATH=$PATH:%s/bin; eval "$(%s activate)"; export MUSTER_ORIGIN_RESOLVE_PATIENCE=1s
+		apptainer pull --no-https app.sif docker://%s >&2 && ls app.sif`, tools.Dir(t, "apptainer"), binary, public)
+	a.same(a.ok("srun", "sh", "-c", pull), "app.sif")
 
 	_, err := a.RequireTokens(registry.TokenOptions{User: "ada", Password: "secret"})
 	a.must(err)

@@ -119,6 +119,7 @@ func TestApptainerJobWithoutInstallation(t *testing.T) {
 		s.oneCopy(step, s.job(step+" /ring", s.ranks...), size)
 		s.reportsOneCopy()
 	}
+	s.job(`srun --ntasks-per-node=1 -n4 sh -c 'singularity pull $SLURM_PROCID.sif docker://`+s.ref+`' 2>&1 | grep -c 'each task that pulls'`, "1")
 	mount := `srun --ntasks-per-node=1 -n4 sh -c 'D=$MUSTER_STORE_DIR.tree; export MUSTER_ORIGIN_PLAIN_HTTP="*"; ` +
 		binary + " mount " + s.ref + " $D >&2; wc -c <$D/data; " + binary + " umount $D'"
 	s.oneCopy("muster mount", s.job(mount, slices.Repeat([]string{"8388608"}, 4)...), size)
