@@ -223,6 +223,13 @@ var injectedDelays = []struct {
 		time.AfterFunc(200*time.Second, func() { _ = j.proxy.Up() })
 		j.start()
 	}},
+	{"cached image in an outage", report.CauseOrigin, func(j *timedJob) {
+		earlier := j.request
+		earlier.Job, earlier.Ready, earlier.Waited = "earlier", control.Complete, -1
+		j.prologs(j.nodes, earlier)
+		j.proxy.Inject(registry.Match{}, -1, registry.Delay(time.Minute))
+		j.start()
+	}},
 	{"late node", "late node", func(j *timedJob) {
 		j.startOn(j.nodes[:3], 1, j.request)
 		time.Sleep(40 * time.Second)

@@ -90,7 +90,7 @@ func readDelay(r *Report, by route) []Delay {
 		return []Delay{d}
 	case sourcePeers:
 		d.Kind = CauseParent
-		d.Remedy = fmt.Sprintf("ask the administrator to check the network link of node %s and the load on its peers", r.Reads.Host)
+		d.Remedy = "ask the administrator to check the network links and the load of the job's nodes"
 	default:
 		d.Remedy = slowSourceRemedy(r.Reads.Source)
 	}

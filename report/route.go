@@ -58,7 +58,7 @@ func (by route) prestage(image string) string {
 		return fmt.Sprintf("run 'muster stage %s --ready complete --no-mount --hosts %s' on one of these nodes beforehand",
 			shellWord(image), shellWord(hostlist.Fold(by.nodes)))
 	}
-	return fmt.Sprintf("have an administrator run 'muster prestage %s' on the nodes beforehand", shellWord(image))
+	return fmt.Sprintf("have an administrator run 'muster prestage %s --wait' on the nodes beforehand", shellWord(image))
 }
 
 // readyOption returns the scheduler's option that makes a job wait for a readiness, if there is one.

@@ -113,3 +113,18 @@ func TestOutageThatOnlyTheSeedSees(t *testing.T) {
 		t.Errorf("%+v, %v", r, err)
 	}
 }
+
+// One node's prolog fails after 50 s and requeues the job, which ends the other's wait. The job is queued for 5 s.
+func TestRequeueThatOneNodeHasCaused(t *testing.T) {
+	stage, hosts := stageOf(2)
+	for i := range hosts {
+		first := hosts[i].Records[0]
+		first.Began, first.State = began.Add(-55*second), control.HostState{Phase: control.PhaseFailed, Over: i == 1}
+		first.StartWait = &control.StartWait{Spans: []control.Phase{{End: 50 * second}}}
+		hosts[i].Records = append(hosts[i].Records, first)
+	}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || r.EarlierRuns != 100 || r.StartSkew > 1 {
+		t.Errorf("%+v, %v", r, err)
+	}
+}

@@ -121,7 +121,10 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 	if isFile {
 		defer file.Close()
 	}
-	if err := r.checkRegistry(ctx, q, repo); err != nil {
+	originWait.Start()
+	err = r.checkRegistry(ctx, q, repo)
+	originWait.Stop()
+	if err != nil {
 		return res, err
 	}
 	registry, o := authz.RegistryOf(ref), r.imageOptions(q)
@@ -150,7 +153,9 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 		return res, r.refuseUnconfirmed(q)
 	}
 	if err == nil && found.Offline && !q.Pulled {
+		originWait.Start() // other nodes now wait for the registry
 		err = r.checkOutage(ctx, q, found.Image)
+		originWait.Stop()
 	}
 	if err != nil {
 		return res, err
