@@ -18,7 +18,7 @@ const (
 
 // A Delay is a phase that made a whole start slow.
 type Delay struct {
-	Phase   string  `json:"phase"`   // start, requeue, request, rendezvous, retry, resolve, index, checks, mount, download, pod or read
+	Phase   string  `json:"phase"`   // start, requeue, request, rendezvous, retry, resolve, index, checks, mount, download, pull, pod or read
 	Seconds float64 `json:"seconds"` // duration on the node that waited longest
 	Cause   string  `json:"cause"`
 	Remedy  string  `json:"remedy"`
@@ -31,6 +31,7 @@ const (
 	causeFailure  Cause = "failure"
 	causeNoIndex  Cause = "no index"
 	causeNoPeers  Cause = "no peers"
+	causePull     Cause = "pull"
 	causeAgent    Cause = "agent"
 )
 
@@ -130,6 +131,8 @@ func (e explainer) causeOf(phase string, seconds float64) Delay {
 			Kind: causeNoPeers, Cause: fmt.Sprintf("node %s waited in vain for the job's other nodes", e.longest.State.Host),
 			Remedy: "see the note on why the nodes did not meet, or set MUSTER_RUN_SHARE=false so that they do not try",
 		}
+	case control.PartPull:
+		return e.pulling(seconds)
 	case phaseRetry:
 		return e.failure()
 	case phaseResolve:
@@ -182,6 +185,17 @@ func (e explainer) resolving(seconds float64) Delay {
 		}
 	}
 	return Delay{Kind: CauseOrigin, Cause: "the registry was slow to resolve the image", Remedy: slowSourceRemedy(source)}
+}
+
+func (e explainer) pulling(seconds float64) Delay {
+	d := Delay{Kind: causePull, Cause: "the job pulled the whole image and converted it to a file", Remedy: "pull it before you submit the job"}
+	if idle := measured(e.longest.Record).IdleNodes; idle > 0 {
+		d.Cause += fmt.Sprintf(" while it had %d nodes", idle+1)
+	}
+	if limit, found := e.bottleneck(seconds); found {
+		d.Cause += ", and " + limit.Cause
+	}
+	return d
 }
 
 func (e explainer) mounting() Delay {

@@ -100,6 +100,7 @@ func chargeWaitsForPeers(runs [][]*visit) {
 		ofSlowest := fraction(longestWait(run))
 		for _, v := range run {
 			v.cost.forPeer = idle[v].Share().Seconds() * min(1, fraction(v), ofSlowest)
+			v.cost.forPeer += v.cost.start * float64(max(measured(v.Record).IdleNodes, 0))
 		}
 	}
 }

@@ -8,6 +8,8 @@ type StartWait struct {
 	// Spans are the periods in which a prolog, a step or a command was blocked. There are none if only the scheduler or a peer has
 	// requested the image. A span starts before zero if its caller had already been waiting; see StageRequest.Waited.
 	Spans []Phase `json:"spans,omitempty"`
+	// IdleNodes is as in StageRequest.
+	IdleNodes int `json:"idleNodes,omitempty"`
 	// Released is when the job ended on the node, or 0.
 	Released time.Duration `json:"released,omitempty"`
 	// Prefetched is the number of bytes that had arrived before the first span.
@@ -38,3 +40,6 @@ const (
 
 // PartMount is the time in which the agent, or the user's process, mounted the image.
 const PartMount = "mount"
+
+// PartPull is the time in which a command of the job downloaded the image and converted it to a file.
+const PartPull = "pull"

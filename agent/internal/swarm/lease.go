@@ -12,6 +12,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/internal/hostpath"
+	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -26,7 +27,7 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 		return err
 	}
 	request.Leased, request.OwnFiles, request.Condition = true, true, q.Condition
-	request.OwnCopy, request.ForCopy = q.OwnCopy, q.ForCopy
+	request.OwnCopy, request.ForCopy, request.IdleNodes = q.OwnCopy, q.ForCopy, min(max(q.IdleNodes, 0), planner.MaxHosts)
 	request.Outdated = sw.Resolver.ReplacedBy(request, q.LastUsed, q.LastUsedSince)
 	if q.Condition.CachedOnly {
 		return sw.leaseCached(ctx, c, request, send)
@@ -86,6 +87,10 @@ func serveLease(ctx context.Context, j *Job, q resolve.Request, send func(contro
 	if !state.Done() {
 		endWait()
 		return serveOwnCopy(ctx, j, send)
+	}
+	if q.ForCopy && q.Waited >= 0 { // the caller holds the lease until its file is written
+		staged := time.Now()
+		defer func() { j.AddMountWait(time.Since(staged)) }()
 	}
 	leased, err := leasedImage(ctx, j, began)
 	if err != nil {

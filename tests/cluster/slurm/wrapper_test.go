@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/report"
@@ -93,6 +94,18 @@ func (s *apptainerSite) reportsOneCopy() {
 	}
 }
 
+// reportsPull checks that a batch script's pull from a slow registry counts on all four nodes.
+func (s *apptainerSite) reportsPull() {
+	ref := s.pushWith("pulled", nil, "/bin/cat", "/usr/bin/cksum")
+	s.Origin.Inject(registry.Match{Kind: registry.Manifest}, 1, registry.Delay(3*time.Second))
+	s.job("MUSTER_ORIGIN_PLAIN_HTTP='*' "+binary+" pull "+ref+" slow.sif >&2; echo pulled", "pulled")
+	var all []report.Report
+	s.must(json.Unmarshal([]byte(s.ok("sh", "-c", s.socket()+"; "+binary+` report --json $(cat job-id) | tr -d '\n'`)[0]), &all))
+	if len(all) != 1 || all[0].Waiting < 4*3 || len(all[0].Delays) != 1 || all[0].Delays[0].Phase != "pull" {
+		s.t.Errorf("the report of a pull is %+v", all)
+	}
+}
+
 func (s *apptainerSite) oneCopy(what string, got, size int64) {
 	s.t.Helper()
 	s.t.Logf("%s: %.3f copies", what, float64(got)/float64(size))
@@ -110,6 +123,7 @@ func (s *apptainerSite) runSIF() {
 
 func TestApptainerJobWithoutInstallation(t *testing.T) {
 	s := newApptainerSite(t, slurm.Options{Bare: true})
+	s.reportsPull()
 	size := s.pull()
 	for _, step := range []string{
 		"srun --mpi=pmi2 singularity exec docker://" + s.ref,
@@ -161,6 +175,8 @@ func TestSharedSIFIsTouchedAndReplaced(t *testing.T) {
 func TestApptainerJobWithAgents(t *testing.T) {
 	s := newApptainerSite(t, slurm.Options{})
 	size := s.pull()
+	s.must(os.RemoveAll(s.Users[0].Home + "/.local/state/muster/jobs")) // that pull has bypassed the agents
+	s.reportsPull()
 	s.oneCopy("the first job", s.job("srun --mpi=pmi2 singularity exec docker://"+s.ref+" /ring", s.ranks...), size)
 	s.reportsOneCopy()
 	for _, later := range []struct {

@@ -46,9 +46,10 @@ type Request struct {
 	// Condition tells the agent when to decline the request, to avoid a needless download. It is set only if Leased is true, and is not
 	// sent to peers.
 	Condition control.LeaseCondition `json:"-"`
-	// Step and Waited are those of control.StageRequest. They differ between nodes, and are not sent to peers.
-	Step   string        `json:"-"`
-	Waited time.Duration `json:"-"`
+	// Step, Waited and IdleNodes are those of control.StageRequest. They differ between nodes, and are not sent to peers.
+	Step      string        `json:"-"`
+	Waited    time.Duration `json:"-"`
+	IdleNodes int           `json:"-"`
 	// OwnCopy and ForCopy are as in control.StageRequest.
 	OwnCopy ztoc.Digest `json:"ownCopy,omitempty"`
 	ForCopy bool        `json:"forCopy,omitempty"`

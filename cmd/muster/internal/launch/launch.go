@@ -69,6 +69,15 @@ func (e Environment) isFluxParallel() bool {
 	return e.Get("FLUX_JOB_ID") != "" && !mpirun && nodes > 1
 }
 
+// IdleNodes returns the number of a Slurm job's other nodes if this process is part of its batch script, and otherwise 0.
+func (e Environment) IdleNodes() int {
+	nodes, _ := strconv.Atoi(e.Get("SLURM_JOB_NUM_NODES"))
+	if isRank, _ := e.mpirun(); isRank || e.Get("SLURM_STEP_ID") != "" {
+		return 0
+	}
+	return max(nodes-1, 0)
+}
+
 // InnerFluxJob returns the ID of this process's job inside a Flux batch, or "".
 func (e Environment) InnerFluxJob() string {
 	_, inner := e.fluxJob()

@@ -46,31 +46,44 @@ func (p Opener) lease(ctx context.Context, q control.StageRequest, o image.Optio
 
 // openWhole opens an image for a command that converts or indexes it. Such a command verifies the layers by itself, so it first copies
 // them from the node's agent into the user's cache.
-func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference, o image.Options) (*image.Image, error) {
+// done ends the time that reports count for a pull.
+func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference, o image.Options) (_ *image.Image, done func(), _ error) {
+	s := start{Opener: p, launch: launch.Current(), name: name, ref: ref, options: o}
+	record := newSoloRecord(s.launch, ref.String())
 	var agentErr error
 	var needsLayers bool
+	var leave func()
 	if !ref.IsLocal() && p.UsesAgent() && !p.hasCurrentVersion(ctx, ref, o) {
 		var copied ztoc.Digest
 		needsLayers = o.Verified || !p.StartsLazily(ctx, name, o.Platform)
-		copied, agentErr = p.copyFromAgent(ctx, ref, o, !needsLayers)
+		copied, leave, agentErr = s.copyFromAgent(ctx, !needsLayers)
 		o.LastDigest = cmp.Or(copied, o.LastDigest) // so that the manifest is not downloaded again
 		p.Confirmed = p.Confirmed && copied == ""   // the agent has confirmed the tag, perhaps through a seed
 		slog.Debug("copying the layers from the node's agent", "image", ref, "error", agentErr)
 	}
 	if sitepolicy.IsRefusal(agentErr) && !o.ForIndex {
-		return nil, agentErr
+		return nil, nil, agentErr
+	}
+	recordsItself := leave == nil && p.Pulls && s.launch.Job != ""
+	if recordsItself {
+		record.observe(&o)
 	}
 	img, err := p.fromOwnSources(ctx, name, ref, o, false)
 	if err != nil {
-		return nil, err
+		if leave != nil {
+			leave()
+		}
+		return nil, nil, err
 	}
-	s := start{Opener: p, launch: launch.Current(), name: name, ref: ref, options: o}
+	sentence := s.repeatedPull(img)
 	if agentErr != nil && needsLayers && img.Fetched().OriginBytes > 0 {
-		s.tell(agentFailed(name, agentErr))
-	} else {
-		s.tellOfRepeatedPull(img)
+		sentence = agentFailed(name, agentErr)
 	}
-	return img, nil
+	s.tell(sentence)
+	if recordsItself {
+		return img, func() { record.pulled(img, sentence) }, nil
+	}
+	return img, leave, nil
 }
 
 // hasCurrentVersion reports whether the user's caches have all layers, as far as the registry tells.
@@ -88,44 +101,55 @@ func (p Opener) hasCurrentVersion(ctx context.Context, ref origin.Reference, o i
 	return current || startsOffline
 }
 
-// copyFromAgent returns the digest of the image that it has copied. With cachedOnly, the agent downloads nothing.
-func (p Opener) copyFromAgent(ctx context.Context, ref origin.Reference, o image.Options, cachedOnly bool) (ztoc.Digest, error) {
-	secret, err := registries.Secret(ctx, p.Config, ref, origin.Docker())
+// copyFromAgent returns the digest of the image that it has copied, and a function that ends the lease. With cachedOnly, the agent
+// downloads nothing.
+func (s *start) copyFromAgent(ctx context.Context, cachedOnly bool) (_ ztoc.Digest, leave func(), _ error) {
+	secret, err := registries.Secret(ctx, s.Config, s.ref, origin.Docker())
 	if err != nil {
-		return "", err
+		return "", nil, err
 	}
+	o := s.options
 	q := control.StageRequest{
-		Image: ref.String(), Platform: o.Platform, Secret: secret, Exact: true, ForCopy: true,
+		Image: s.ref.String(), Platform: o.Platform, Secret: secret, Exact: true, ForCopy: true,
 		Condition: control.LeaseCondition{CachedOnly: cachedOnly},
 	}
-	if o.Export { // a job waits for its conversion, but not for an index
-		q.Job = launch.Current().Job
+	if s.Pulls {
+		q.Job, q.IdleNodes = s.launch.Job, launch.Environment(os.Environ()).IdleNodes()
 	}
 	room := o.Store.Room()
 	options := image.Options{Store: o.Store, Platform: o.Platform, Patience: o.Patience, Progress: o.Progress, Log: debugOnly(o.Log)}
-	img, leave, err := p.lease(ctx, q, options)
+	img, leave, err := s.lease(ctx, q, options)
 	if err != nil {
-		return "", err
+		return "", nil, err
 	}
-	defer leave()
-	defer img.Close()
+	err = s.copyLayers(ctx, img, room)
+	_ = img.Close()
+	if err != nil {
+		leave()
+		return "", nil, err
+	}
+	return img.Resolved.Digest, leave, nil
+}
+
+func (s *start) copyLayers(ctx context.Context, img *image.Image, room int64) error {
 	if img.Offline { // it may be older than the user's version
-		return "", origin.ErrUnreachable
+		return origin.ErrUnreachable
 	}
-	if p.isCached(img.Resolved, o.Store) {
-		return img.Resolved.Digest, nil
+	cache := s.options.Store
+	if s.isCached(img.Resolved, cache) {
+		return nil
 	}
 	for i, l := range img.Resolved.Layers {
 		room -= l.Size
 		if room < 0 { // Copying this layer would evict the layers already copied.
-			return "", store.ErrNoSpace
+			return store.ErrNoSpace
 		}
-		if o.Store.Present(l.Ref()) == l.Size {
+		if cache.Present(l.Ref()) == l.Size {
 			continue
 		}
 		if err := img.CopyLayer(ctx, io.Discard, i); err != nil {
-			return "", err
+			return err
 		}
 	}
-	return img.Resolved.Digest, nil
+	return nil
 }

@@ -57,16 +57,17 @@ func (s *start) needsSource(img *image.Image) bool {
 	return !wasOnNode && !img.Offline && !s.IsInApptainersCache(img.Resolved)
 }
 
-// tellOfRepeatedPull speaks up when a step without agents downloads an image for the second conversion.
-func (s *start) tellOfRepeatedPull(img *image.Image) {
+// repeatedPull returns a sentence if another task of a step without agents has downloaded the same image for a file, and otherwise "".
+func (s *start) repeatedPull(img *image.Image) string {
 	couldShare := s.Config.Run.Share && len(s.launch.Nodes) > 0 && !s.ref.IsLocal()
-	if !couldShare || !s.options.Export || s.hasAgent() || s.BeforeFetch != nil || !s.needsSource(img) {
-		return
+	if !couldShare || !s.Pulls || s.hasAgent() || !s.needsSource(img) {
+		return ""
 	}
 	isFirst := jobswarm.ClaimNotice(s.launch, fmt.Sprintln("pull", s.launch.Step, img.Resolved.Digest))
-	if !isFirst {
-		s.tell("each task that pulls " + s.name + " downloads it, because the nodes have no agents; pull it once, to a shared file system")
+	if isFirst {
+		return ""
 	}
+	return "each task that pulls " + s.name + " downloads it, because the nodes have no agents; pull it once, to a shared file system"
 }
 
 func agentFailed(name string, err error) string {

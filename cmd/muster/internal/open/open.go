@@ -48,6 +48,8 @@ type Opener struct {
 	// Confirmed makes Open fail where it would fall back on the cache because the registry is slow or down. It is for
 	// results that outlive the outage, in which nothing would show that the tag was not checked.
 	Confirmed bool
+	// Pulls says that the job, if there is one, waits until the image is closed, because it is being written to a file.
+	Pulls bool
 	// Notify receives the sentences about fallbacks. If it is nil, they are logged as warnings.
 	Notify func(sentence string)
 
@@ -103,8 +105,7 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 	last := outage.LastUseOf(o.Store, uint32(os.Geteuid()), ref, o.Platform)
 	o.LastDigest = last.Digest()
 	if l == nil {
-		img, err = p.openWhole(ctx, name, ref, o)
-		return img, nil, err
+		return p.openWhole(ctx, name, ref, o)
 	}
 	s := &start{Opener: p, launch: *l, name: name, ref: ref, options: o, lastUse: last}
 	s.gather()

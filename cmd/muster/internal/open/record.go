@@ -46,7 +46,7 @@ func (p Opener) record(s *soloRecord, l launch.Launch, img *image.Image, direct 
 	switch {
 	case unshared.sentence != "":
 		s.record.State.Fallback, s.record.State.Took = unshared.sentence, time.Since(s.record.Began)
-		s.endStart(control.StartWait{})
+		s.endStart(control.StartWait{}, "")
 	case err != nil && isSingle && !p.StagedOnly:
 		s.failed(err)
 	case err != nil || !direct:
@@ -106,14 +106,15 @@ func (s *soloRecord) failed(err error) {
 	if origin.Unavailable(err) {
 		state.Code, w.Resolving = control.CodeUnreachable, state.Took
 	}
-	s.endStart(w)
+	s.endStart(w, "")
 }
 
-func (s *soloRecord) endStart(w control.StartWait) {
+// endStart completes the record. part names the last span; if it is empty, reports divide that span into the phases of a start.
+func (s *soloRecord) endStart(w control.StartWait, part string) {
 	if len(s.attempts) > 0 {
 		w.Spans = append([]control.Phase{{}}, s.attempts...) // the first span is extended by the wrapper's lookup
 	}
-	w.Spans = append(w.Spans, control.Phase{Start: s.aloneFrom, End: s.record.State.Took})
+	w.Spans = append(w.Spans, control.Phase{Name: part, Start: s.aloneFrom, End: s.record.State.Took})
 	w.Resolving, w.Fetching, w.Failure = max(0, w.Resolving-s.aloneFrom), s.fetching.Elapsed(), s.failure
 	s.record.StartWait = &w
 	if s.Launch.Lookup+s.record.State.Took >= slowStart || s.record.State.Fallback != "" {
@@ -121,13 +122,26 @@ func (s *soloRecord) endStart(w control.StartWait) {
 	}
 }
 
-// opened adds the image's details and timings to the record. Call it before serving the image.
-func (s *soloRecord) opened(img *image.Image) {
+// describe adds the image's details and the time until now.
+func (s *soloRecord) describe(img *image.Image) {
 	r := &s.record
 	s.image, r.Digest, r.Layers, r.State.Took = img, img.Resolved.Digest, len(img.Resolved.Layers), time.Since(r.Began)
 	for _, layer := range img.Resolved.Layers {
 		r.State.Total += layer.Size
 	}
+}
+
+// pulled records a pull whose file has been written.
+func (s *soloRecord) pulled(img *image.Image, fallback string) {
+	s.describe(img)
+	s.record.State.Fallback = fallback
+	s.endStart(control.StartWait{IdleNodes: launch.Environment(os.Environ()).IdleNodes()}, control.PartPull)
+}
+
+// opened adds the image's details and timings to the record. Call it before serving the image.
+func (s *soloRecord) opened(img *image.Image) {
+	s.describe(img)
+	r := &s.record
 	mark := func(point string, at time.Duration) {
 		r.State.Phases = append(r.State.Phases, control.Phase{Name: point, Start: at, End: at})
 	}
@@ -141,7 +155,7 @@ func (s *soloRecord) opened(img *image.Image) {
 		mark(control.PointIndexed, r.State.Took)
 	}
 	mark(control.PointReady+string(control.Mounted), r.State.Took)
-	s.endStart(w)
+	s.endStart(w, "")
 }
 
 func (s *soloRecord) current(readWait time.Duration) []control.Record {

@@ -157,7 +157,7 @@ func Convert(ctx context.Context, opener open.Opener, argument string, notes io.
 		return err
 	}
 	opener = v.Source.withCache(opener)
-	opener.Notify = open.PrintTo(os.Stdout)
+	opener.Notify, opener.Pulls = open.PrintTo(os.Stdout), !v.Background
 	applyLimits(opener.Config, v.Source.Limits)
 	if v.Background {
 		applyLimits(opener.Config, backgroundLimits)
