@@ -225,8 +225,8 @@ func (f *finder) findPublished(ctx context.Context, pullSmall func(*foundIndex) 
 		f.doWithoutRegistry(ctx, "the registry", "keep indexes in a shared directory (index.location)")
 	}
 	profile.Wait()
-	if f.profile == nil {
-		f.profile = located.profile()
+	if later := located.profile(); later != nil { // the attached one may be from a short test
+		f.profile = MergeProfiles([][]byte{f.profile, later})
 	}
 	if found != nil {
 		f.usedAttached = found.Digest != ""

@@ -5,8 +5,11 @@ import (
 	"errors"
 	"io"
 	"io/fs"
+	"slices"
 	"testing"
 
+	"github.com/muster-hpc/muster/agent/internal/index/published"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
 )
@@ -99,5 +102,23 @@ func TestBelieve(t *testing.T) {
 	}
 	if im := w.open(s); im.Start() != "warm" {
 		t.Errorf("the next mount starts by %q", im.Start())
+	}
+}
+
+func TestLongerProfileExtendsAnAttachedOne(t *testing.T) {
+	w := newWorld(t, "gzip")
+	short, long := lazyfs.ProfileRange{End: 4096}, lazyfs.ProfileRange{Start: 1 << 20, End: 2 << 20}
+	c, err := origin.New(origin.Options{})
+	check(t, err)
+	defer c.Close()
+	location, err := c.IndexLocation(t.TempDir())
+	check(t, err)
+	w.attachIndex(func(im *Image) {
+		im.keepProfile(lazyfs.Profile{Ranges: []lazyfs.ProfileRange{short}})
+		check(t, published.AddProfile(t.Context(), location, im.Resolved, lazyfs.Profile{Ranges: []lazyfs.ProfileRange{long}}.Encode()))
+	})
+	got := w.open(newStore(t), func(o *Options) { o.IndexLocation = location }).Config().Profile.Ranges
+	if !slices.Equal(got, []lazyfs.ProfileRange{short, long}) {
+		t.Errorf("the profile is %v", got)
 	}
 }
