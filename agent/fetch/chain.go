@@ -193,7 +193,7 @@ type Chain struct {
 	closed  bool
 	stats   Stats
 	link    link
-	waited  time.Time // when data last arrived for a blob that a reader was waiting for
+	waited  time.Time // when a reader last waited for the data of a stream or a prefetch
 
 	sleepers int // requests so far whose body was a Sleeper
 }

@@ -205,7 +205,8 @@ func (f *request) grow() {
 func (c *Chain) arrived(f *request, n int) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	awaited := f.b.awaitedUrgently(ztoc.Range{End: f.b.ref.Size})
+	isPlainMiss := f.class == demand && f.group == nil // more background requests would only slow it
+	awaited := !isPlainMiss && f.b.awaitedUrgently(f.remaining())
 	old := len(f.buf)
 	f.buf = f.buf[:old+n]
 	for w := range f.b.waiters {

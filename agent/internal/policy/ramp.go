@@ -9,10 +9,12 @@ import (
 const (
 	// NodeRequests is the default limit on a node's concurrent requests to one registry.
 	NodeRequests = 32
-	// RampInterval is the time over which a Ramp measures throughput.
+	// RampInterval is the least time over which a Ramp measures throughput.
 	RampInterval = 200 * time.Millisecond
 
 	rampGain = 1.5
+	// sampleBytes is how much an interval must have of each request. Data arrives in bursts, which would pass for growth on a slow link.
+	sampleBytes = 512 << 10
 	// staleIntervals is for how long requests must be far slower than the best rate, before that no longer counts.
 	staleIntervals = 15
 	retreatFor     = time.Minute
@@ -33,6 +35,7 @@ type Ramp struct {
 
 	best     float64 // bytes per second of one request
 	stale    int     // consecutive intervals that call for fewer requests than were open
+	probed   float64 // the throughput at which best was last forgotten
 	requests int
 
 	ceiling   int // applies for retreatFor
@@ -50,7 +53,7 @@ func (r *Ramp) Received(n int64, inFlight int) (grown bool) {
 	}
 	r.bytes, r.inFlight = r.bytes+n, max(r.inFlight, inFlight, 1)
 	took := now.Sub(r.began)
-	if took < RampInterval || r.bytes == 0 {
+	if took < RampInterval || r.bytes < int64(r.inFlight)*sampleBytes {
 		return false
 	}
 	before := r.requests
@@ -60,8 +63,10 @@ func (r *Ramp) Received(n int64, inFlight int) (grown bool) {
 }
 
 func (r *Ramp) adjust(throughput float64) {
-	if r.stale == staleIntervals {
-		r.best = 0
+	// Forgetting the best rate adds requests. If that has not changed the throughput, doing it again would only add more.
+	hasChanged := throughput > 2*r.probed || throughput < r.probed/2
+	if r.stale >= staleIntervals && hasChanged {
+		r.best, r.probed = 0, throughput
 	}
 	r.best = max(r.best, throughput/float64(r.inFlight))
 	r.requests = int(math.Round(rampGain * throughput / r.best))

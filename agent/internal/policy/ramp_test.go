@@ -53,3 +53,23 @@ func TestRampRetreatsAndRecovers(t *testing.T) {
 		}
 	})
 }
+
+// The caller keeps at least six requests open, and two more for cache misses. They share 3 MB/s, and deliver their bursts together.
+func TestRampStaysOnASlowLink(t *testing.T) {
+	for _, burst := range []int64{16 << 10, 256 << 10} {
+		synctest.Test(t, func(t *testing.T) {
+			var r Ramp
+			download(&r, time.Second, 3, 3)
+			for end := time.Now().Add(10 * time.Minute); time.Now().Before(end); {
+				open := max(6, r.Requests()) + 2
+				time.Sleep(time.Duration(int64(open)*burst) * time.Second / 3e6)
+				for range open {
+					r.Received(burst, open)
+				}
+				if r.Requests() > 14 {
+					t.Fatalf("bursts of %d bytes: %d requests", burst, r.Requests())
+				}
+			}
+		})
+	}
+}
