@@ -23,7 +23,7 @@ func TestSlowReads(t *testing.T) {
 		{"slurm-1", "registry/app:1", "", false, shared, 50 * second, "registry", "muster prestage", "ready"},
 		{"slurm-1", "registry/app:1", "", true, control.Sources{}, 50 * second, "registry", "mirror", "prestage"},
 		{"slurm-1", "/shared/model", "/m", false, shared, 50 * second, "file system", "muster stage", "registry"},
-		{"slurm-1", "registry/app:1", "/m", false, shared, second, "other nodes", "link of node node0001", "mirror"},
+		{"slurm-1", "registry/app:1", "/m", false, shared, second, "other nodes", "links and the load of the job's nodes", "mirror"},
 		{"slurm-1", "/shared/model", "", false, control.Sources{Store: 100e6}, 0, "agent's cache", "store.dir", "muster stage"},
 	} {
 		stage, hosts := stageOf(2)
