@@ -126,6 +126,7 @@ func (r *scriptReader) command(at place, c command) {
 		case name == "srun", word == ":" && launched:
 			o := options{}
 			words = o.read(words)
+			outer.flow = at.flow // parallel and xargs repeat the step
 			at = r.launch(r.step(outer, o), o)
 			isProgram, launched = true, true
 			continue
@@ -145,7 +146,7 @@ func (r *scriptReader) command(at place, c command) {
 			at.container = true
 		case !at.container:
 			r.otherWord(at, word, isProgram)
-			if isProgram || slices.Contains(mpiLaunchers, name) {
+			if isProgram || name == "parallel" || name == "xargs" || slices.Contains(mpiLaunchers, name) {
 				at = at.behind(name, words)
 			}
 			if isProgram && (word == "source" || word == "." || slices.Contains(shells, name)) && len(words) > 0 {

@@ -2,6 +2,7 @@ package jobspec
 
 import (
 	"cmp"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -12,6 +13,8 @@ var (
 	localPrograms = append(strings.Fields(`time env exec eval command nohup timeout nice numactl taskset stdbuf sudo xargs`), shells...)
 	// mpiLaunchers run their arguments on the nodes of the job.
 	mpiLaunchers = strings.Fields(`mpirun mpiexec mpiexec.hydra mpirun_rsh orterun prterun mpprun ibrun aprun jsrun lrun`)
+
+	maxProcs = regexp.MustCompile(`^(-[0rtx]*P|--max-procs)`)
 )
 
 // A place is where and how often a command runs.
@@ -37,6 +40,9 @@ func (at place) running() int {
 func (at place) within(f flow) place {
 	at.inLoop = at.inLoop || f.inLoop
 	at.conditional = at.conditional || f.conditional
+	if f.conditional && at.launched && at.nodes > 1 {
+		at.assumption = cmp.Or(at.assumption, "the condition is assumed to hold on all nodes")
+	}
 	at.background = at.background || f.background
 	if f.indirect && !at.launched {
 		at.launched, at.assumption = true, "the function is assumed to run on all nodes"
@@ -46,6 +52,10 @@ func (at place) within(f flow) place {
 
 // behind returns where a program other than srun and flux runs its arguments.
 func (at place) behind(program string, args []string) place {
+	isParallelXargs := program == "xargs" && slices.ContainsFunc(args, maxProcs.MatchString)
+	if program == "parallel" || isParallelXargs {
+		at.inLoop, at.background = true, true
+	}
 	switch {
 	case slices.Contains(mpiLaunchers, program):
 		at.launched, at.assumption = true, ""
