@@ -8,6 +8,7 @@ import (
 	"strings"
 	"text/tabwriter"
 
+	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
 	"github.com/muster-hpc/muster/costmodel"
 )
@@ -62,6 +63,12 @@ func compareLazy(rows []Row) (sentences []string) {
 		if len(plain) > 0 {
 			best := slices.MinFunc(plain, func(a, b Row) int { return cmp.Compare(a.Median, b.Median) })
 			beside = fmt.Sprintf("%s took %s", best.Strategy, units.ExactSeconds(best.Median))
+		}
+		if lazy.Hosts > 1 {
+			beside += ". Its nodes shared nothing, unlike those of a job"
+		}
+		if lazy.Bytes < float64(lazy.Layers)*image.WholeBelow {
+			beside += ". Layers this small are fetched whole"
 		}
 		sentences = append(sentences, fmt.Sprintf("%s in %s on %s: a lazy start had its first output after %s; %s.",
 			units.Bytes(lazy.Bytes), units.Count(lazy.Layers, "layer"), units.Count(lazy.Hosts, "node"), units.ExactSeconds(lazy.Median), beside))
